@@ -159,18 +159,21 @@ func LookupCache[V any](n *Node, name string) (*Cache[V], error) {
 // Node returns the node that was passed to [New].
 func (c *Cache[V]) Node() *Node { return c.n }
 
-// Close closes the cache on this node, so that [New] can create a cache of the same
-// name with new options. Later calls return [ErrClosed], as do calls that are
-// waiting for a load in this process. The loader is not called after Close returns.
+// Close closes the cache on this node, so that [New] can create a cache of the
+// same name with new options. Later calls return [ErrClosed], as do calls that
+// are waiting for a load in this process. The loader is not called after Close
+// returns.
 //
 // The entries stay in the cluster until they expire or are evicted; call
-// [Cache.Clear] first to remove them. This node keeps storing its share of them,
-// within MaxBytes until another member announces a different limit. The counters of
-// [Cache.Stats] continue in the next cache of the same name.
+// [Cache.Clear] first to remove them. This node keeps storing its share of the
+// entries. The closed cache's MaxBytes applies to that share until another
+// member reports a different limit. The counters of [Cache.Stats] continue in
+// the next cache of the same name.
 //
-// Close cancels the contexts of running loaders and waits up to a second for them.
-// After that it logs a warning and discards their results, so a loader may call
-// Close. Close returns nil; concurrent calls wait for the first call to finish.
+// Close cancels the contexts of running loaders and waits up to a second for
+// them. After that it logs a warning and discards their results, so a loader
+// may call Close. Close returns nil; concurrent calls wait for the first call
+// to finish.
 func (c *Cache[V]) Close() error {
 	c.closeOnce.Do(func() {
 		c.cancel()
@@ -183,7 +186,8 @@ func (c *Cache[V]) Close() error {
 		c.n.limits.RemoveLocal(c.ns)
 		c.n.store.Namespaces.Unregister(c.ns)
 		c.n.linear.Unregister()
-		// must come first, or a later rebalance could grow the near cache again
+		// Rebalance before shrinking the near cache to zero. In the opposite
+		// order, the rebalance could grow the near cache again.
 		c.n.memory.Rebalance()
 		c.near.SetMaxBytes(0)
 	})
@@ -379,8 +383,8 @@ func (c *Cache[V]) findMany(ctx context.Context, keys []string, load bool) (resu
 }
 
 // storeNear adds a value to the near cache, unless the cache's options or
-// consistency forbid a near copy. owned, readStart and generation must have
-// been captured before the read that produced r.
+// consistency model forbid that. The caller must have captured the arguments
+// owned, readStart and generation before the read that produced r.
 func (c *Cache[V]) storeNear(
 	hash uint64, key string, v V, r *read.Result,
 	owned bool, readStart time.Duration, generation uint64,
@@ -400,8 +404,10 @@ func (c *Cache[V]) storeNear(
 	}
 	want := store.KeyVersion{Order: e.Order, HasEntry: true}
 	if owned && !r.Local && c.n.store.CurrentVersion(c.ns, key) != want {
-		// An owner's near copy must mirror its store. A copy of an older value would
-		// miss its invalidation, and a copy of an evicted value would outlive it.
+		// On an owner, the near cache must match the local store. If the store
+		// has a newer value, the invalidation has already happened and a stale
+		// copy would stay cached. If the store has evicted the value, the copy
+		// would outlive the stored entry.
 		return
 	}
 	if expires == 0 || expires > readStart { // skip a value that has already expired
@@ -409,9 +415,9 @@ func (c *Cache[V]) storeNear(
 	}
 }
 
-// decode decodes the value of an entry. A cache with a loader treats a decoding
-// failure as a miss, which hides it from the caller, so decode counts all
-// failures and logs the first one.
+// decode decodes the value of an entry. It counts all failures and logs the
+// first one. Failures could otherwise go unnoticed, because a cache with a
+// loader treats them as misses.
 func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
 	if v, err = codec.DecodeOf(c.codec, c.codecID, e.CodecID, e.Value); err == nil {
 		return v, nil
@@ -451,8 +457,9 @@ func checkKey(key string) error {
 }
 
 // wrapError converts an internal error to the error that callers see, adding
-// the cache name and key. If a loader failed with one of Options.Errors, the
-// result matches this process's instance of that error.
+// the cache name and key. If a loader failed with an error listed in
+// Options.Errors, errors.Is matches the result against the corresponding error
+// in this cache's list.
 func (c *Cache[V]) wrapError(key string, err error) error {
 	if err == nil {
 		return nil

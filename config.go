@@ -168,20 +168,22 @@ type Config struct {
 	AuditSampleEvery int
 
 	// SnapshotDir is a directory in which the node keeps its data across
-	// restarts. Shutdown writes a snapshot there, and Start loads it and then
-	// copies only the changes from the other members. After a crash or Close,
-	// the node starts empty unless SnapshotEvery is set. If SnapshotDir is
-	// empty, no snapshots are written.
+	// restarts. Shutdown writes a snapshot there. Start loads the snapshot and
+	// then fetches only later changes from the other members. After a crash or
+	// Close, the node starts empty unless SnapshotEvery is set. If SnapshotDir
+	// is empty, no snapshots are written.
 	//
-	// The directory is created if necessary, and each node needs its own.
-	// Snapshots are encrypted if Secret is set. See docs/CONFIGURATION.md for
-	// how failures are handled.
+	// The directory is created if necessary, and must not be shared with
+	// another node. Snapshots are encrypted if Secret is set. See
+	// docs/CONFIGURATION.md for how failures are handled.
 	SnapshotDir string
 
-	// SnapshotEvery is the interval between snapshots while the node runs, at
-	// least one second. Setting it also makes the node load its newest snapshot
-	// after a crash: if all owners of a key crash, its writes and deletes since
-	// that snapshot are undone. If zero, only Shutdown writes a snapshot.
+	// SnapshotEvery is the interval between snapshots while the node runs. It
+	// must be at least one second. If zero, only Shutdown writes a snapshot.
+	//
+	// Setting SnapshotEvery also makes the node load its newest snapshot after
+	// a crash. If all owners of a key crash, any writes and deletes of the key
+	// since that snapshot are undone.
 	SnapshotEvery time.Duration
 
 	// Logger receives operational messages, such as membership changes and
@@ -270,7 +272,8 @@ func (c *Config) fillDefaults() {
 	}
 }
 
-// validate returns the problems of c. Each one starts with a field name.
+// validate returns a message for each problem in c. Each message starts with a
+// field name.
 func (c *Config) validate() (f problemList) {
 	f.If(c.Listen != "" && c.Listener != nil, "Listen", "cannot be set together with Listener")
 	if c.Listen != "" {

@@ -88,11 +88,13 @@ func (n *Node) Group() GroupStats {
 	return GroupStats{g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.LeaseLeft, g.ShardsLost}
 }
 
-// ResetGroup declares all members that this node cannot reach dead, so that
-// [Linearizable] caches become available again. An operator needs it after a
-// majority of [GroupStats].Voters has failed permanently within five seconds,
-// or when all owners of some keys are gone and their failure cannot be
-// confirmed.
+// ResetGroup marks every member that this node cannot reach as dead, so that
+// [Linearizable] caches become available again. An operator needs it in two
+// cases:
+//
+//   - A majority of [GroupStats].Voters has failed permanently within five
+//     seconds.
+//   - All owners of some keys are gone, and their failure cannot be confirmed.
 //
 // The cluster cannot distinguish these cases from a network partition, so call
 // ResetGroup only if you know that the members are dead. A member that is still
@@ -119,8 +121,8 @@ func (o *Options[V]) checkConsistency(n *Node, f *problemList) {
 	f.If(o.ReadReplicas, "ReadReplicas", "not needed: all owners of a Linearizable cache serve reads")
 }
 
-// chooseEngine selects the engine for the cache's consistency model, and sets
-// the fields of reg and hits that depend on the model.
+// chooseEngine selects the engine for the cache's consistency model. It also
+// sets the model-dependent fields in its two arguments.
 func (c *Cache[V]) chooseEngine(reg *store.Registration, hits *read.HitOptions) {
 	c.engine = availableEngine{Reader: c.n.reader, Writer: c.n.writer}
 	if c.opts.Consistency == Linearizable {

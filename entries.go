@@ -158,13 +158,13 @@ func (c *Cache[V]) scanError(err error) error {
 }
 
 // Scan returns one page of the cache's keys and the cursor of the next page.
-// Pass cursor 0 to start. The scan is complete when next is 0; an empty page
-// does not indicate the end. limit is the approximate page size, and is capped
-// at about 4,096.
+// Pass cursor 0 to start. The scan is complete when the returned cursor is 0;
+// an empty page does not indicate the end. limit is the approximate page size,
+// and is capped at about 4,096.
 //
 // A key that has a value during the whole scan is returned exactly once. A
-// cursor is a position in an order that all members share, so it never expires
-// and is valid on any node.
+// cursor is a position in a key order that is the same on all members, so a
+// cursor never expires and is valid on any node.
 func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []string, next uint64, err error) {
 	for from := (protocol.Cursor{Hash: cursor}); ; {
 		page, after, err := c.scanPage(ctx, from, limit, false)
@@ -183,8 +183,8 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []s
 	}
 }
 
-// scanPage returns a page of keys starting at from, and the cursor of the next
-// page. The cursor is zero after the last page.
+// scanPage returns the page of keys that starts at the given cursor, and the
+// cursor of the next page. The returned cursor is zero after the last page.
 func (c *Cache[V]) scanPage(
 	ctx context.Context, from protocol.Cursor, limit int, values bool,
 ) ([]read.ScanItem, protocol.Cursor, error) {

@@ -52,21 +52,21 @@ var (
 	// ErrLoad is wrapped by every [*LoadError].
 	ErrLoad = protocol.ErrLoad
 
-	// ErrLoadCycle is returned to a loader whose read would deadlock, because
-	// it requests the key that it is loading or a key whose loader is waiting
-	// for it. Cycles are detected across members. The message names the cache
-	// and the key. If the loader returns the error, [errors.Is] matches it on
-	// every node.
+	// ErrLoadCycle is returned when a loader makes a read that would deadlock.
+	// That happens if the loader requests the key that it is loading, or a key
+	// whose load is waiting for this loader. Cycles are detected across
+	// members. The message names the cache and the key. If the loader returns
+	// the error, [errors.Is] matches it on every node.
 	ErrLoadCycle = protocol.ErrLoadCycle
 )
 
-// A PartialWriteError reports that a write was applied and is readable, but
-// that some owners that may still be alive did not acknowledge it in time.
-// Replication to these owners continues in the background.
+// A PartialWriteError reports that a write was applied and is readable, but was
+// not acknowledged in time by some owners that may still be alive. Replication
+// to these owners continues in the background.
 //
-// No other member stores the write on their behalf. Until they receive the
-// write or are replaced as owners, it may exist on only one member, and they
-// may return the older value.
+// No other member stores the write on behalf of the missing owners. Until they
+// receive the write or are replaced as owners, the write may exist on only one
+// member, and the missing owners may return the older value.
 type PartialWriteError struct {
 	Missing []Member // owners that did not acknowledge the write
 	Err     error    // error that ended the wait for acknowledgements

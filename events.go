@@ -43,10 +43,10 @@ type Events struct {
 	// error instead.
 	SnapshotFailed func(error)
 	// GroupLost is called when this node has discarded its [Linearizable] data
-	// in order to join another consensus group. That happens when it finds an
-	// older group, or when its own group has had no quorum for 5 seconds and it
-	// finds a group that has a quorum. generation identifies the abandoned
-	// group.
+	// in order to join another consensus group. The node switches when it finds
+	// an older group. It also switches to any group with a quorum if its
+	// current group has had no quorum for 5 seconds. generation identifies the
+	// abandoned group.
 	GroupLost func(generation uint64)
 	// Key holds the callbacks for changes to individual keys of [Available]
 	// caches.
@@ -98,8 +98,8 @@ type KeyEvent struct {
 	Version Version // version of the write or delete, or of the expired or evicted value
 }
 
-// ShardsSynced summarizes the transfers and repairs since all shards of the
-// node were last synced.
+// ShardsSynced summarizes the shard transfers and repairs that a node has
+// completed since the last time that all of its shards were synced.
 type ShardsSynced struct {
 	Shards int   // number of shards transferred or repaired
 	Bytes  int64 // bytes received for these shards
@@ -139,7 +139,8 @@ func (n *Node) keyWatch() (w store.Watch) {
 	}
 	w.IsPrimary = func(shard int) bool { return n.local.View.Load().ReplicaIndex(n.local.Incarnation, shard) == 0 }
 	w.Synced = func(shard int) bool {
-		n.local.Pauses.Check() // a detected process pause marks all shards as stale
+		// If the process has been paused, this check marks all shards as stale.
+		n.local.Pauses.Check()
 		return n.shards.Synced(shard)
 	}
 	w.HandOff = func(e store.Eviction) bool { return n.shards.HandOffEviction(e) }

@@ -83,17 +83,18 @@ func (n *Node) awaitRefresh(ctx context.Context) {
 	}
 }
 
-// onDeclaredDead is called when another member has wrongly declared this node
-// dead. The node may have missed writes while it was out of that member's
-// routing table.
+// onDeclaredDead is called when a peer has wrongly declared this node dead.
+// This node may have missed writes while it was absent from the peer's routing
+// table.
 func (n *Node) onDeclaredDead() {
 	n.shards.DeclaredDead()
 	n.clearNearCaches()
 }
 
 // onPause is called once after the process has been paused for d. The other
-// members may have removed this node from their routing tables, so it closes
-// all connections, which discards buffered messages, and rejoins the cluster.
+// members may have removed this node from their routing tables in the meantime.
+// onPause therefore closes all connections, to discard buffered messages, and
+// rejoins the cluster.
 func (n *Node) onPause(d time.Duration) {
 	n.local.Log.Warn("process was paused", "duration", d)
 	n.inspector.RecordPause(d)

@@ -89,8 +89,8 @@ func (c *Cache[V]) loadFailure(key string, err error) protocol.Loaded {
 	return protocol.Loaded{Err: protocol.NormalizeLoadError(err)}
 }
 
-// loaderCluster implements load.Cluster, the loader's access to the other
-// owners.
+// loaderCluster implements load.Cluster, through which package load contacts
+// the other owners of a key.
 type loaderCluster struct {
 	*repair.Shards
 	*replication.Replicator

@@ -37,7 +37,7 @@ import (
 // been stopped; calls that need a running node then return [ErrClosed].
 type Node struct {
 	local  *local.Member
-	cfg    *Config      // a pointer, so that fmt prints an address instead of the secrets
+	cfg    *Config      // cfg is a pointer so that fmt prints an address instead of the secrets.
 	server *http.Server // nil unless the node has its own listener
 
 	buffers sync.Pool // pool of *readBuffer
@@ -95,7 +95,8 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		n.peers.Inbound.WarnIfUnauthenticated(listener, n.cfg.Advertise)
 	}
 	n.refresh()
-	// start first, because loading the snapshot can take a long time
+	// Start the pause detector first, because loading the snapshot can take a
+	// long time.
 	n.local.Go(n.local.Pauses.Run)
 	if err := n.restarter.Load(ctx); err != nil {
 		if listener != nil {
@@ -193,8 +194,9 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.abortCtx, n.abort = context.WithCancel(context.Background())
 
 	if len(n.nodeMeta().Encode()) > protocol.MaxNodeMetaBytes {
-		// Drop the placement token so that a Name that fit on the first start
-		// also fits after a restart.
+		// The metadata is too large, so drop the placement token, which a
+		// restart carries over. Otherwise a Name that fit on the first start
+		// could be rejected after a restart.
 		n.local.Token = 0
 	}
 	if size := len(n.nodeMeta().Encode()); size > protocol.MaxNodeMetaBytes {

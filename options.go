@@ -22,8 +22,9 @@ const (
 // expiry.
 //
 // Options apply only to this process. Other members may create the same cache
-// with different options, or not create it at all, and still store their share
-// of it. docs/CONFIGURATION.md describes the corner cases of each field.
+// with different options. Every member stores its share of the cache's entries,
+// even if it never creates the cache. docs/CONFIGURATION.md describes the
+// corner cases of each field.
 type Options[V any] struct {
 	// Load returns the value of a key that is not cached. It runs once for all
 	// concurrent callers in the cluster, usually on the key's primary. If both

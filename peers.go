@@ -90,8 +90,8 @@ func (n *Node) serve(
 	case protocol.OpEvicted:
 		reply = n.shards.ServeEvicted(req)
 	case protocol.OpForward:
-		// The final recipient has already set the reply fields, so return the
-		// reply unchanged.
+		// The member to which the request is forwarded sets the reply fields,
+		// so return its reply unchanged.
 		return n.peers.ServeForward(ctx, from, req, progress)
 	case protocol.OpPacket:
 		reply = n.membership.ServePacket(from, req)
@@ -127,8 +127,8 @@ func (n *Node) serve(
 // connection and must not block. If it returns false, the request is passed to
 // serve.
 func (n *Node) serveFast(from *mux.Identity, req *mux.Request) (reply mux.Reply, ok bool) {
-	// Advance the hybrid logical clock first, so that a write is ordered after
-	// all events that its sender has observed.
+	// Advance the hybrid logical clock to the sender's timestamp first. A write
+	// is then ordered after every event that the sender has observed.
 	n.local.HLC.ObserveReading(req.Fields.Clock)
 	switch req.Op {
 	case protocol.OpGet:

@@ -11,11 +11,11 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// reload handles an entry e that failed to decode with decodeErr. Without a
-// loader, it returns decodeErr. With a loader, the entry counts as a miss: if
-// mayLoad is true, reload loads the value and overwrites e, unless the key has
-// changed in the meantime. spent is the time that the call has already waited
-// for loads.
+// reload handles a cached entry e that failed to decode. If the cache has no
+// loader, reload returns decodeErr. Otherwise the entry counts as a miss. If
+// mayLoad is true, reload then calls the loader and overwrites e with the
+// result, unless the key has changed in the meantime. The argument spent is how
+// long the caller has already waited for loads.
 func (c *Cache[V]) reload(
 	ctx context.Context, key string, e *protocol.Entry,
 	mayLoad bool, spent time.Duration, decodeErr error,
@@ -31,15 +31,16 @@ func (c *Cache[V]) reload(
 		return v, false, c.wrapError(key, r.Err)
 	}
 	if v, ok = r.Decoded.(V); !ok && c.ctx.Err() != nil {
-		// The value was loaded by a newer cache with the same name and a
-		// different type.
+		// This cache has been closed, and the value was loaded by a newer cache
+		// with the same name but a different value type.
 		return v, false, ErrClosed
 	} else if !ok {
 		return v, false, fmt.Errorf("peercache: cache %q: key %q: reload returned no decoded value",
 			c.ns.Name, key)
 	}
 	if c.n.memory.CheckWrite(r.Entry.Value) != nil {
-		return c.cloneFound(v) // too large to overwrite the entry
+		// The loaded value is too large to store, so the old entry stays.
+		return c.cloneFound(v)
 	}
 	w := replication.NewWrite(protocol.Write{
 		Key: key, CodecID: r.Entry.CodecID, Value: r.Entry.Value,
@@ -70,7 +71,7 @@ type undecodable struct {
 }
 
 // reloadMany calls reload concurrently for the undecodable entries of a batch
-// read, and adds the results to values and failed.
+// read. It adds the reloaded values and the errors to the given maps.
 func (c *Cache[V]) reloadMany(
 	ctx context.Context, entries []undecodable, mayLoad bool, spent time.Duration,
 	values map[string]V, failed map[string]error,

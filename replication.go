@@ -189,9 +189,9 @@ func (c *Cache[V]) Clear(ctx context.Context) error {
 	return nil
 }
 
-// write executes writes and stores each result in the write's Err field. It
-// then invalidates the keys in the near cache, including values that were read
-// while the writes were in flight.
+// write executes the given writes and stores each result in the write's Err
+// field. It then removes the keys from the near cache. This also removes any
+// values that concurrent reads cached while the writes were in flight.
 func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
 	if err := c.checkWritable(ctx); err != nil {
 		for _, w := range writes {
@@ -254,8 +254,9 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 }
 
 // encode returns the encoding of v. For an unconditional write of a []byte to
-// an Available cache, it returns v itself and sets borrowed. Borrowed bytes are
-// valid only until Set returns.
+// an Available cache, it returns v itself without copying, and borrowed is
+// true. Such bytes belong to the caller of Set and are valid only until Set
+// returns.
 func (c *Cache[V]) encode(v V, o *setOptions) (value []byte, borrowed bool, err error) {
 	if raw, ok := any(&v).(*[]byte); ok && c.codecID == codec.BytesID && !c.linear && !o.cond {
 		return *raw, true, nil

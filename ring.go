@@ -57,7 +57,7 @@ type Member struct {
 	Addr   string      // host:port that peers dial; see Config.Advertise
 	Zone   string      // the member's Config.Zone
 	Weight int         // the member's Config.Weight
-	State  MemberState // state that the member last announced
+	State  MemberState // state that the member last gossiped
 	// Incarnation uniquely identifies this run of the process. Of two members
 	// that started at least 8 ms apart, the later member has the greater
 	// Incarnation.
@@ -126,7 +126,8 @@ func (n *Node) Report(ctx context.Context, o report.Options) *report.Cluster {
 }
 
 // refresh computes and installs a new view if the membership has changed. Start
-// calls it once before loop is running. After that, only loop may call it.
+// calls refresh once before it starts Node.loop. After that, only Node.loop may
+// call refresh.
 func (n *Node) refresh() {
 	before := n.local.View.Load()
 	after := cluster.Next(n.membership.LiveMembers(), before, n.local.Clock.Now(), n.local.Timeouts.Grace)
@@ -149,15 +150,15 @@ func (n *Node) refresh() {
 	n.local.Log.Debug("view changed", "members", len(after.Members), "digest", fmt.Sprintf("%016x", after.Digest))
 }
 
-// installView makes after the current view, and starts transferring the shards
-// that this node has gained.
+// installView replaces the current view with a new one, and starts transferring
+// the shards that this node has gained.
 func (n *Node) installView(before, after *cluster.View) {
 	lost := n.shards.ApplyView(before, after)
 	n.local.View.Swap(after)
 	after.AdoptedBy(n.local.Incarnation, n.local.Clock.Now)
 	if lost {
-		// This node no longer receives invalidations for the shards that it has
-		// lost.
+		// Clear the near caches, because this node no longer receives
+		// invalidations for the shards that it has lost.
 		n.clearNearCaches()
 	}
 }

@@ -105,9 +105,10 @@ func (n *Node) leave(ctx context.Context) error {
 	handoffErr := n.shards.Handoff(leaveCtx)
 	wg.Wait()
 	handoffErr = cmp.Or(handoffErr, linearErr)
-	// From now on, other members may write without replicating to this node. So
-	// it removes itself from its own routing table first, and sends its
-	// remaining requests to the other members like a client.
+	// From now on, other members may write without replicating to this node, so
+	// its data may become stale. The node therefore first removes itself from
+	// its own routing table. Like a client, it then sends its remaining
+	// requests to the other members.
 	n.backup.BeginLeave()
 	n.membership.MarkLeft()
 	n.awaitRefresh(leaveCtx)

@@ -42,8 +42,8 @@ type Stats struct {
 	// ReplicasBehind is the number of (shard, replica) pairs in which the
 	// replica may be missing data that this node has.
 	ReplicasBehind int
-	// PartialWrites is the number of this node's writes that a possibly live
-	// owner did not acknowledge in time.
+	// PartialWrites is the number of this node's writes that were not
+	// acknowledged in time by an owner that may still be alive.
 	PartialWrites int64
 	// PartitionHeals is the number of times this node has reconnected to the
 	// other side of a network partition.
@@ -82,15 +82,16 @@ type Stats struct {
 	// DiscoverErr is the error of the last call of [Config].Discover, or nil if
 	// it succeeded.
 	DiscoverErr error
-	// AnnounceErr is the reason why a node that is mounted in your HTTP server
-	// has not joined. It is nil if the node has joined, has not tried yet, or
-	// is not mounted.
+	// AnnounceErr is the reason why this node has not joined the cluster. It
+	// applies only to a node that is mounted in your own HTTP server; see
+	// [Node.ServeHTTP]. It is nil if the node has joined or has not tried yet.
 	AnnounceErr error
 	// Peers describes this node's connections to each of the other members in
 	// its view.
 	Peers []PeerStats
-	// Audits holds the results of the replica audit for each delay, shortest
-	// delay first.
+	// Audits holds the results of the replica audit, which checks sampled
+	// writes after several delays. There is one element per delay, shortest
+	// first.
 	Audits []AuditStats
 
 	// KeyEventsDropped is the number of [KeyEvents] that were dropped because a
@@ -229,9 +230,9 @@ type CacheStats struct {
 // Gets and Misses over all nodes first.
 func (s CacheStats) HitRatio() float64 { return float64(s.Gets-s.Misses) / float64(max(s.Gets, 1)) }
 
-// RequestStats describes this process's requests with one combination of
-// operation and result. A batch call counts once per key, each time with the
-// duration of the whole call.
+// RequestStats describes the requests of this process that had the same
+// operation and result. A batch call counts as one request per key, and each of
+// these requests is recorded with the duration of the whole call.
 type RequestStats struct {
 	// Op is "get", "set" or "delete". An Update or Touch counts as a get and a
 	// set.

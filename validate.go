@@ -54,8 +54,8 @@ const (
 	safeSecretBytes = 16 // shorter secrets cause a warning
 )
 
-// Secrets records a problem for each secret that is too short, and for accepted
-// secrets without a main secret.
+// Secrets records a problem for each secret that is too short. It also records
+// a problem if Config.AcceptSecrets is set without Config.Secret.
 func (f *problemList) Secrets(secret string, accepted []string) {
 	f.If(len(accepted) > 0 && secret == "", "AcceptSecrets", "requires Secret")
 	f.If(secret != "" && len(secret) < minSecretBytes,

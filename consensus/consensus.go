@@ -114,7 +114,8 @@ func (r *replica) Confirm(token uint64) {
 
 // resubmitConfirms reissues the pending ReadIndex requests after a
 // configuration change. Raft reevaluates a pending request only when a
-// heartbeat response arrives, and a sole voter never receives one.
+// heartbeat response arrives. If the change leaves this replica as the only
+// voter, no response would ever arrive.
 func (r *replica) resubmitConfirms() {
 	tokens := r.pendingTokens
 	r.pendingTokens = nil
@@ -206,9 +207,9 @@ func (r *replica) Output() (out group.Output) {
 	return out
 }
 
-// persist saves the snapshot, entries and hard state of a Ready. Memory is
-// sufficient, because a restarted process never rejoins under the same replica
-// ID.
+// persist saves the snapshot, entries and hard state of a Ready in memory. They
+// need not be written to disk, because a restarted process never rejoins under
+// the same replica ID.
 func (r *replica) persist(ready raft.Ready) {
 	if !raft.IsEmptySnap(ready.Snapshot) {
 		must(r.storage.ApplySnapshot(ready.Snapshot))

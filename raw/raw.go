@@ -20,9 +20,9 @@ import (
 
 // A Value is an encoded cache value together with the identity of its codec.
 //
-// A Value that was read from a cache can be written to any key of any cache,
-// and typed readers decode it like the original. A Value that the program
-// constructs itself is stored as a []byte.
+// A Value that was read from a cache can be written to any key of any cache. It
+// keeps its codec, so a typed cache decodes the copy just like the original. A
+// Value that the program constructs itself is stored as a []byte.
 type Value struct {
 	Data  []byte // encoded value
 	Codec string // description of the codec, such as "JSON" or "bytes"

@@ -18,9 +18,11 @@ type Options struct {
 	Scope Scope
 
 	// Caches lists the caches to write. If it is empty, all caches are written.
-	// A snapshot of selected caches includes their tombstones, but not the GC
-	// watermarks that all caches share. If all listed caches are Available, the
-	// snapshot needs no Raft quorum.
+	// If all listed caches are Available, the snapshot needs no Raft quorum.
+	//
+	// A snapshot of selected caches includes their tombstones. It omits the GC
+	// watermarks, which stand in for discarded tombstones, because these are
+	// shared by all caches.
 	Caches []string
 
 	// MaxRate limits the rate at which entries are read, in bytes per second
@@ -109,9 +111,10 @@ const (
 	// DroppedCleared counts entries whose cache has been cleared since the
 	// snapshot.
 	DroppedCleared = "cleared"
-	// DroppedForgotten counts entries below the GC watermark. The cluster has
-	// discarded its record of a later delete, expiry or eviction, so the key
-	// may have been deleted since the snapshot.
+	// DroppedForgotten counts entries whose key may have been deleted since the
+	// snapshot. The cluster cannot tell, because it has discarded its record of
+	// a later delete, expiry or eviction. That is, the entry is older than the
+	// GC watermark.
 	DroppedForgotten = "forgotten"
 	// DroppedTooLarge counts entries that exceed the members' value size limit,
 	// or that do not fit in a full Linearizable cache.

@@ -31,9 +31,11 @@ type Entry struct {
 	Cache, Key string // name of the cache, and key within the cache
 	Value      []byte // value as encoded by the cache's codec
 	Version    string // version in the format of peercache.Version.String
-	// time of the write or load, by the clock of the member that made it
+	// Written is when the entry was written or loaded, by the clock of the
+	// member that created the entry.
 	Written time.Time
-	// expiry by the clock of the snapshotting node; zero if there is none
+	// Expires is the expiry time, by the clock of the node that took the
+	// snapshot. It is zero if the entry does not expire.
 	Expires time.Time
 	Loaded  bool // whether the entry came from a loader
 	Absent  bool // whether the entry is a cached not-found result

@@ -14,8 +14,8 @@ import "context"
 // on the request path, so they must not block.
 type Tracer struct {
 	// Start is called before a request is sent or a loader is called. The
-	// operation runs with the returned context. When it finishes, end is called
-	// with its error.
+	// operation runs with the returned context. When the operation finishes,
+	// the returned function is called with the operation's error.
 	Start func(ctx context.Context, s Span) (spanCtx context.Context, end func(error))
 
 	// Inject serializes the trace context of ctx, such as a trace ID, for an
@@ -35,7 +35,8 @@ const MaxCarried = 256
 // A Span describes a traced operation: a request to another member or a loader
 // call.
 type Span struct {
-	// "get", "write", "clear" or "scan" for a request; "load" for a loader call
+	// Op is "get", "write", "clear" or "scan" for a request, and "load" for a
+	// loader call.
 	Op    string
 	Cache string // name of the cache
 	Peer  string // name of the member that receives the request; empty for "load"

@@ -42,9 +42,9 @@ type Replica interface {
 	// log but do not vote.
 	Configure(voters, learners []uint64) error
 	// Confirm starts a check that this replica is still the leader. Once a
-	// majority of the voters has confirmed that, token appears in
-	// Output.Confirmed, after all commands that were committed when Confirm was
-	// called.
+	// majority of the voters has confirmed its leadership, the token appears in
+	// Output.Confirmed. Before that, Output delivers all commands that were
+	// committed at the time of the Confirm call.
 	Confirm(token uint64)
 	// Transfer starts transferring leadership to another voter.
 	Transfer(to uint64)
@@ -81,8 +81,8 @@ type Status struct {
 	Leader   uint64 // ID of the leader, or 0 if unknown
 	Voters   []uint64
 	Learners []uint64
-	// Changing is true during a joint configuration, in which the outgoing
-	// voters still vote.
+	// Changing is true while the set of voters is being changed. In this joint
+	// configuration, the outgoing voters still vote.
 	Changing bool
 	// Current lists the learners that have caught up with the log. It is set
 	// only on the leader.

@@ -19,8 +19,8 @@ import (
 // can be added and removed at any time.
 
 const (
-	// LeaseTime is the duration of a lease, measured by its holder from just
-	// before it sent the request.
+	// LeaseTime is the duration of a lease. The holder measures it from just
+	// before sending the lease request.
 	LeaseTime = time.Second
 	// LeaseExpiry is how long after receiving a lease request the leader
 	// considers the lease expired. The margin over LeaseTime allows for 2%
@@ -129,9 +129,9 @@ func (l *Tracker) Next(g *protocol.Group, voters []uint64, now time.Duration) *p
 // unchanged.
 //
 // Joining members become owners, and leaving members are removed, only when
-// allSynced is true. Otherwise a shard could move to a set of owners that are
-// all unsynced, and it would be impossible to tell whether the last synced copy
-// is complete.
+// allSynced is true. Otherwise a shard could move to new owners before any of
+// them had synced it. It would then be impossible to determine whether the last
+// synced copy has every write.
 func (l *Tracker) nextMembers(
 	g *protocol.Group, voters []uint64, allSynced bool, now time.Duration,
 ) []protocol.GroupMember {
@@ -191,15 +191,15 @@ func (l *Tracker) retainedEpochs(g *protocol.Group, allSynced bool, now time.Dur
 		})
 	}
 	return slices.DeleteFunc(epochs, func(e protocol.Epoch) bool {
-		// If there are too many epochs, drop the second oldest. Members of the
-		// oldest may have the only copy of a shard.
+		// If there are too many epochs, drop the second oldest. The oldest
+		// epoch is kept because its members may have the only copy of a shard.
 		return e.Closed && (allSynced || len(epochs) >= protocol.MaxEpochs && e.Number == epochs[1].Number)
 	})
 }
 
-// allSynced reports whether all members that are not leaving have synced their
-// shards in the current epoch. It returns false if every member is leaving,
-// because their successors have no data yet.
+// allSynced reports whether every member, apart from leaving members, has
+// synced its shards in the current epoch. It returns false if all members are
+// leaving, because the members that will replace them have no data yet.
 func (l *Tracker) allSynced(g *protocol.Group) (allSynced bool) {
 	current := g.Current()
 	for _, m := range current.Members {

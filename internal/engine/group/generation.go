@@ -44,9 +44,9 @@ func resetGeneration(g uint64) uint64 {
 // resets.
 func sameGroup(a, b uint64) bool { return a>>resetBits == b>>resetBits }
 
-// supersedes reports whether generation a wins when it encounters generation b.
-// Between different groups the older group wins. Within one group the latest
-// reset wins.
+// supersedes reports whether generation a takes precedence over generation b.
+// If they belong to different groups, the older group wins. If they belong to
+// the same group, the latest reset wins.
 func supersedes(a, b uint64) bool {
 	if sameGroup(a, b) {
 		return a > b
@@ -54,10 +54,11 @@ func supersedes(a, b uint64) bool {
 	return a < b
 }
 
-// After a reset, epoch numbers jump to the next multiple of 1<<resetEpochBits,
-// plus a random offset that distinguishes concurrent resets. This keeps members
-// from mistaking epochs committed elsewhere in the meantime for epochs of the
-// reset group.
+// resetEpochBits determines how far epoch numbers jump when the group is reset.
+// They continue at the next multiple of 1<<resetEpochBits, plus a random offset
+// that distinguishes concurrent resets. Unreachable members may have committed
+// further epochs before the reset, and the jump keeps those epochs from being
+// mistaken for epochs of the reset group.
 const resetEpochBits = 16
 
 func resetEpoch(last, generation uint64) uint64 {

@@ -85,11 +85,12 @@ type Group struct {
 	latest     *protocol.Group // latest committed state seen from any source, or nil
 	election                   // most recent known election
 	hadLease   bool            // whether this member has had a lease and may store data
-	rival      rivalGroup      // other group with a quorum that was last observed
-	released   bool            // whether the leader has allowed this member to leave
+	// rival is the most recently observed other group that has a quorum.
+	rival    rivalGroup
+	released bool // whether the leader has allowed this member to leave
 	logState
 	leaderState  *leaderState   // nil unless this member is the leader
-	dormant      dormantGroup   // group that was most recently set aside
+	dormant      dormantGroup   // group most recently abandoned as presumed dead
 	confirmToken uint64         // token of the latest Replica.Confirm call
 	broken       error          // fatal error that removed this member from the group
 	inflight     map[uint64]int // number of Raft messages in flight, by recipient
@@ -102,10 +103,10 @@ type logState struct {
 	committed  *protocol.Group // state produced by the local log, or nil
 }
 
-// A dormantGroup holds this member's state for a group that it has set aside as
-// presumably dead. If the group turns out to be alive, the member resumes with
-// the same log, because Raft does not allow a voter to lose its entries or its
-// vote.
+// A dormantGroup holds this member's state for a group that the member has
+// abandoned because the group appeared to be dead. If the group turns out to be
+// alive, the member rejoins with the same log, because Raft does not allow a
+// voter to lose its log entries or its vote.
 type dormantGroup struct {
 	generation uint64
 	log        logState
@@ -300,9 +301,9 @@ func (g *Group) Leave(ctx context.Context) error {
 	}
 }
 
-// hasSuccessors reports whether any member can take over this member's data. A
-// successor is not leaving, and is either in the group or about to join it.
-// Members cannot join a leaderless group.
+// hasSuccessors reports whether any other member can take over this member's
+// data. Such a member must not be leaving, and must either be in the group or
+// be about to join it. No member can join while the group has no leader.
 func (g *Group) hasSuccessors(ctx context.Context) bool {
 	latest := g.Committed()
 	if latest == nil {
@@ -355,13 +356,16 @@ func (g *Group) clearState() {
 }
 
 // maybeJoin switches this member to a newly discovered group, if appropriate.
-// hasQuorum reports whether that group is known to have a quorum. g.mu must be
-// held.
+// hasQuorum reports whether the discovered group is known to have a quorum.
+// g.mu must be held.
 //
-// A member without a group joins any group. Otherwise it switches only if the
-// other group has a quorum, and either supersedes the current group or the
-// current group has been leaderless for too long. Without the quorum check, a
-// single survivor of a dead group would pull all other members into it.
+// A member without a group joins any group. A member that already has a group
+// switches only if both of these conditions hold:
+//
+//   - The discovered group has a quorum. Without this check, a single survivor
+//     of a dead group would pull all other members into that group.
+//   - The discovered group supersedes the current group, or the current group
+//     has been leaderless for too long.
 func (g *Group) maybeJoin(generation uint64, hasQuorum bool) {
 	if generation == 0 || generation == g.generation {
 		return
@@ -401,9 +405,10 @@ type rivalGroup struct {
 }
 
 // observe records a response from a member that has a lease in another group.
-// It returns true once such responses span more than one lease duration. A
-// single lease is not proof of a quorum, because the group may have lost its
-// quorum after granting it.
+// It returns true once such responses have been arriving for longer than one
+// lease duration, which proves that the group has a quorum. A single response
+// proves nothing, because the group may have lost its quorum after granting the
+// lease.
 func (m *rivalGroup) observe(generation uint64, now time.Duration) bool {
 	if m.generation != generation || now-m.last > SilenceTimeout {
 		*m = rivalGroup{generation: generation, first: now}
@@ -494,9 +499,9 @@ func (g *Group) updateLeadership(confirmed []uint64) bool {
 	return g.leaderState.grantConfirmed(g, confirmed)
 }
 
-// observeLeader records that leader was elected in term. It returns false and
-// records nothing if leader is 0 or a later term is already known. g.mu must be
-// held.
+// observeLeader records that the given member was elected leader in the given
+// term. It returns false and records nothing if the member's ID is 0 or a later
+// term is already known. g.mu must be held.
 func (g *Group) observeLeader(leader, term uint64) bool {
 	if leader == 0 || term < g.term {
 		return false
@@ -505,17 +510,19 @@ func (g *Group) observeLeader(leader, term uint64) bool {
 	return true
 }
 
-// observeNotLeader records that member id has reported not being the leader,
-// and that all terms before term have ended. g.mu must be held.
+// observeNotLeader records a response in which member id stated that it is not
+// the leader. It also records that all terms earlier than the given term have
+// ended. g.mu must be held.
 //
 // The term must come from the member's response. Incrementing the local term
 // instead would discard a valid leader in this race:
 //
 //  1. The member responds that it is not the leader.
-//  2. It is elected, and the local replica reports the election.
+//  2. The member is elected, and the local replica reports the election.
 //  3. The response arrives.
 func (g *Group) observeNotLeader(id, term uint64) {
-	// For this member's own leadership, the local replica is authoritative.
+	// Never clear the leader if it is this member. Only the local replica
+	// determines whether this member is the leader.
 	if g.leader == id && id != g.Incarnation {
 		g.leader, g.term = 0, max(g.term, term)
 	}

@@ -26,8 +26,9 @@ type leaderState struct {
 	term    uint64
 	tracker *Tracker
 
-	// confirming holds the lease requests covered by the leadership check in
-	// flight. waiting holds the requests that arrived after that check started.
+	// confirming holds the lease requests that will be granted if the
+	// leadership check in flight succeeds. Requests that arrived after that
+	// check started are queued in the waiting field.
 	confirming, waiting []*leaseRequest
 
 	proposedAt      time.Duration // time of the latest proposal, or 0 if there is none
@@ -70,8 +71,9 @@ func (l *leaderState) startConfirm(g *Group) bool {
 	return true
 }
 
-// grantConfirmed grants the pending leases if tokens includes the current
-// leadership check. It reports whether it started another check.
+// grantConfirmed grants the requested leases if the leadership check in flight
+// has succeeded, that is, if its token is among the given tokens. It reports
+// whether it started another check.
 func (l *leaderState) grantConfirmed(g *Group, tokens []uint64) bool {
 	if slices.Contains(tokens, g.confirmToken) {
 		for _, r := range l.confirming {

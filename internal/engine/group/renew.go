@@ -37,8 +37,9 @@ func (r *renewer) step(ctx context.Context) time.Duration {
 	resp, err := r.requestLease(ctx, to)
 	client := r.NodeMeta == nil || r.stopped
 	if err == nil && resp.HasLease && (client || r.State.Load() == uint32(ring.Leaving)) {
-		// This node needs no lease of its own, because it forwards requests to
-		// other members.
+		// A client or leaving member forwards its requests and needs no lease.
+		// The member that responded has a lease, so count the attempt as a
+		// success.
 		r.failingSince.Store(0)
 	} else {
 		r.failingSince.CompareAndSwap(0, int64(sentAt))
@@ -64,10 +65,11 @@ func (r *renewer) step(ctx context.Context) time.Duration {
 	return task.Jitter(retryInterval)
 }
 
-// hasGroup reports whether this member is in a group or has discovered one. If
-// the member never had a lease in that group and the group has been leaderless
-// for too long, hasGroup sets the group aside as dormant, since its members may
-// all be dead.
+// hasGroup reports whether this member is in a group or has discovered one.
+//
+// If the group has been leaderless for too long, its members may all be dead.
+// In that case hasGroup abandons the group and saves its state as dormant,
+// unless this member has ever had a lease in the group.
 func (r *renewer) hasGroup() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -145,8 +147,9 @@ func (g *Group) newRenewal() *protocol.LeaseRequest {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q := new(protocol.LeaseRequest)
-	// Do not advertise a leaderless group in which this member has no data. Its
-	// members may be dead, and other nodes would wait for them too.
+	// Advertise the group only if it has a leader or this member may have data
+	// in it. Otherwise all of the group's members may be dead, and nodes that
+	// learned of the group would wait for them in vain.
 	if g.hadLease || g.leader != 0 {
 		q.Generation = g.generation
 	}
@@ -181,9 +184,9 @@ func (g *Group) sendRenewal(
 	return protocol.ReadLeaseResponse(reply.Body)
 }
 
-// handleLease processes the response to a lease request that was sent at
-// sentAt. It reports whether a lease was granted, and whether this member now
-// has the address of a leader.
+// handleLease processes the response to a lease request that was sent at the
+// given time. It reports whether a lease was granted, and whether this member
+// now has the address of a leader.
 func (g *Group) handleLease(
 	a *protocol.LeaseResponse, from uint64, sentAt time.Duration,
 ) (granted, leaderKnown bool) {
@@ -201,7 +204,7 @@ func (g *Group) handleLease(
 		if g.leaderState == nil && a.Leader != g.Incarnation && g.observeLeader(a.Leader, a.Term) {
 			g.voters = a.Voters
 		}
-		// A leader whose address is unknown cannot be contacted next.
+		// The leader counts as known only if this member has an address for it.
 		_, leaderKnown = g.find(g.leader)
 		if len(a.Group) > 0 {
 			if next, err := protocol.ReadGroup(a.Group, g.CheckAddr); err == nil {
@@ -224,10 +227,9 @@ func (g *Group) handleLease(
 	return granted, leaderKnown
 }
 
-// discover queries all members for an existing group. If there is none,
-// membership is stable, and this member has the lowest incarnation among the
-// eligible members, it bootstraps a new group. It returns the delay until the
-// next step.
+// discover queries all members for an existing group, and returns the delay
+// until the next step. If there is no group and membership is stable, the
+// eligible member with the lowest incarnation bootstraps a new group.
 func (r *renewer) discover() time.Duration {
 	v := r.View.Load()
 	now := r.Clock.Elapsed()
@@ -257,8 +259,8 @@ func (r *renewer) discover() time.Duration {
 	if r.NodeMeta != nil {
 		eligible = append(eligible, *r.NodeMeta())
 	}
-	// unconfirmed is the last response that named a group without proving that
-	// the group has a quorum.
+	// unconfirmed is the last response that reported a group but did not prove
+	// that the group has a quorum.
 	viewsMatch, unconfirmed := true, result{}
 	for range sent {
 		a := <-responses

@@ -85,9 +85,9 @@ func (g *Group) Reset(ctx context.Context) error {
 }
 
 // fetchLatest fetches the latest committed group state from all members in the
-// view. Without it, a reset would discard writes made in epochs that this
-// member has not seen. It reports whether any of the members has a lease in the
-// given generation.
+// view. It reports whether any of them has a lease in the given generation. A
+// reset that started from an outdated state would discard the writes made in
+// later epochs.
 func (g *Group) fetchLatest(ctx context.Context, generation uint64) bool {
 	var hasQuorum atomic.Bool
 	q := g.newRenewal()

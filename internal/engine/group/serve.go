@@ -83,9 +83,10 @@ func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) prot
 		a.Group = g.latest.Append(nil)
 	}
 	if g.leaderState != nil && q.Member != nil && q.Member.State == ring.Leaving {
-		// Release a leaving member only when no retained epoch lists it. Epochs
-		// are retained until all members are synced, because a member that was
-		// removed as unresponsive may have the only copy of a shard.
+		// Allow a leaving member to exit only when it is not listed in any
+		// epoch of the group state. Old epochs stay in the state until all
+		// members are synced. This protects a member that was removed as
+		// unresponsive but has the only copy of a shard from exiting too early.
 		a.Released = !slices.ContainsFunc(g.committed.Epochs, func(e protocol.Epoch) bool {
 			return e.Find(q.Member.Incarnation) != nil
 		})
@@ -97,9 +98,10 @@ func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) prot
 // first message.
 func (g *Group) step(generation uint64, message []byte) {
 	g.withLock(func() {
-		// A Raft message alone does not revive a dormant group. Otherwise
-		// voters without a quorum would keep reviving it for each other
-		// forever.
+		// Do not rejoin a dormant group, one that this member abandoned as
+		// dead, merely because of a Raft message. Otherwise the surviving
+		// voters of a group without a quorum would keep pulling each other back
+		// into it.
 		if generation != g.dormant.generation {
 			g.maybeJoin(generation, false)
 		}

@@ -23,9 +23,10 @@ func wantedVoters(members int) int {
 }
 
 // candidates returns the members that are eligible to vote. It excludes members
-// that are leaving, are unresponsive or have never been synced. A synced joiner
-// that is only waiting for other members is eligible, so that the set of voters
-// does not shrink in the meantime.
+// that are leaving, are unresponsive or have never been synced. A joining
+// member is eligible as soon as it is synced, although it becomes active only
+// when all members are synced. This keeps the set of voters from shrinking in
+// the meantime.
 func (l *Tracker) candidates(g *protocol.Group, now time.Duration) (candidates []protocol.GroupMember) {
 	for _, m := range g.Current().Members {
 		r := l.records[m.Incarnation]
@@ -38,9 +39,10 @@ func (l *Tracker) candidates(g *protocol.Group, now time.Duration) (candidates [
 }
 
 // Voters returns the desired voters, given the leader and the current voters.
-// In order of priority, it prefers distinct zones, the leader, current voters,
-// and older members. Keeping the leader matters because a new leader must wait
-// out the leases granted by its predecessor.
+// Its first priority is to spread the voters over distinct zones. After that it
+// prefers the leader, then current voters, and then older members. Keeping the
+// leader matters because a new leader must wait for the leases of its
+// predecessor to expire.
 func (l *Tracker) Voters(g *protocol.Group, leader uint64, voters []uint64, now time.Duration) []uint64 {
 	candidates := l.candidates(g, now)
 	zones := make(map[string]int)

@@ -17,12 +17,13 @@ const maxConcurrentWrites = 64
 // Clear deletes every key currently in the cache and invalidates the loads in
 // flight, so that their results are not stored.
 //
-// It works in two steps. First the primaries delete the keys they store. Then
-// every member evicts its remaining evictable entries, which their primaries
-// may have evicted earlier. If the epoch changes between the start of the first
-// step and the end of the second, both are repeated for evictable entries,
-// because a new primary may re-replicate an entry that its predecessor had
-// evicted.
+// It works in two steps. First the primaries delete the keys that they store.
+// That misses any entry that a primary has evicted but a replica still has, so
+// in the second step every member drops its remaining evictable entries.
+//
+// If the epoch changes while Clear runs, both steps are repeated for evictable
+// entries. The reason is that a new primary may replicate an entry again that
+// the previous primary had evicted.
 func (l *Caches) Clear(ctx context.Context, cache string) error {
 	if err := l.abandoned.BeforeClear(ctx, cache); err != nil {
 		return err
@@ -32,8 +33,8 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 		if err := l.deleteAll(ctx, cache, retry); err != nil {
 			return err
 		}
-		// Evict last, once loads that started before Clear can no longer be
-		// stored.
+		// Evict after deleting. By then, loads that started before Clear have
+		// been invalidated and cannot store new entries.
 		endEpoch, err := l.evictAll(ctx, cache)
 		if err != nil || startPlacement != nil && startPlacement.epochNumber() == endEpoch {
 			return err
@@ -70,9 +71,9 @@ func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool
 }
 
 // evictAll makes every member that may serve reads drop its evictable entries
-// of the cache, and returns the epoch in which they all did so. This is
-// necessary because a primary that has evicted a value has no record that
-// replicas still store it.
+// of the cache, and returns the epoch in which they all did so. Deleting
+// through the primaries is not enough. Once a primary has evicted a key, it has
+// no record of the key, although replicas may still store the value.
 func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err error) {
 	for start := l.Clock.Elapsed(); ; {
 		changed := l.Group.Changed()
@@ -102,14 +103,14 @@ func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err 
 	}
 }
 
-// evictShards drops the evictable entries of the cache named in q. It returns
-// the shards that it could not process because they are still syncing or are in
-// a different epoch than the request.
+// evictShards drops this member's evictable entries of the cache named in q. It
+// returns the shards that it could not process because they are still syncing
+// or are in a different epoch than the request.
 //
-// Shards for which this member is the primary are skipped, since their entries
-// were written after Clear started. On a replica, pending entries are dropped
-// as well: they may predate the Clear, because commit notifications can be
-// delayed.
+// Shards for which this member is the primary are skipped. Clear has already
+// deleted their keys, so any entries were written after Clear started. On a
+// replica, an entry is dropped even if it is still pending. Commit
+// notifications can be delayed, so a pending entry may be older than the Clear.
 func (l *Caches) evictShards(q *protocol.LinearScan) (rejected []int) {
 	for shardID := range l.shards {
 		sh := &l.shards[shardID]

@@ -103,14 +103,15 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 }
 
 // Change sends a write to the key's primary and returns the key's new version.
-// A write whose outcome remains unknown never overtakes a later write from this
-// node; see package fence.
+// Even if the outcome of the write remains unknown, the write never takes
+// effect after a later write from this node; see package fence.
 func (l *Caches) Change(ctx context.Context, q *protocol.LinearWrite) (v protocol.LinearVersion, err error) {
 	if q.OpID == 0 {
 		q.OpID = newID()
 	}
-	// A loaded value needs no fencing. Any write invalidates the load, so the
-	// value cannot overtake a later write.
+	// Storing a loaded value needs no fencing. Any later write to the key
+	// invalidates the load, so a delayed loaded value cannot overwrite that
+	// write.
 	if q.LoadID != 0 {
 		v, _, err = l.submit(ctx, q)
 		return v, err
@@ -120,9 +121,10 @@ func (l *Caches) Change(ctx context.Context, q *protocol.LinearWrite) (v protoco
 	}
 	v, state, err := l.submit(ctx, q)
 	if state == unanswered {
-		// Every attempt of an operation gets the outcome of the first attempt
-		// to arrive, so sending an attempt that is marked as failed aborts the
-		// operation.
+		// The write may still be in flight. To abort it, send a request that
+		// has the same operation ID and is marked as failed. Whichever of the
+		// two requests reaches the primary first determines the outcome of
+		// both.
 		abort := protocol.LinearWrite{
 			LinearEntry: protocol.LinearEntry{CacheKey: q.CacheKey, OpID: q.OpID},
 			LoadErr:     errAborted,
@@ -178,11 +180,13 @@ func (l *Caches) submit(
 	return v, state, err
 }
 
-// callOwners sends a request to the owners of a shard and retries until handle
-// accepts a response. If anyOwner is set, any owner may be tried, and the
-// request goes to the primary once a replica has redirected it there. Otherwise
-// only the primary is tried. If handle returns errRetry, the request is sent to
-// the primary again and the timeout restarts.
+// callOwners sends a request to the owners of a shard and retries until the
+// handle callback accepts a response.
+//
+// If anyOwner is false, only the primary is tried. If it is true, any owner may
+// be tried until a replica redirects the request to the primary. If the
+// callback returns errRetry, the timeout restarts and the request is sent to
+// the primary.
 func (l *Caches) callOwners(
 	ctx context.Context,
 	shardID int,
@@ -248,12 +252,13 @@ var (
 	errInProgress = errors.New("write has not reached all replicas yet and may still be applied")
 )
 
-// pickOwner chooses the member to which a request for the shard is sent. Unless
-// primaryOnly is set, it picks a random healthy owner other than exclude, and
-// falls back to the primary.
+// pickOwner chooses the member to which a request for the shard is sent. If
+// primaryOnly is set, that is the primary. Otherwise it is a random healthy
+// owner whose incarnation is not excluded, or the primary if there is no such
+// owner.
 //
-// The caller has already checked the local entries, so this node picks itself
-// only if it is the primary, which can serve requests that a replica cannot.
+// This node picks itself only if it is the primary. As a replica it could not
+// serve the request, because the caller has already checked the local entries.
 func (l *Caches) pickOwner(p *placement, shardID int, primaryOnly bool, exclude uint64) (m ring.Member, ok bool) {
 	if p == nil {
 		return m, false
@@ -284,10 +289,10 @@ func (l *Caches) readAt(ctx context.Context, m ring.Member, q *protocol.LinearGe
 	return l.callForResponse(ctx, m, protocol.OpLinearGet, q.Append(nil))
 }
 
-// readHedged performs a hedged read. It sends q to m, and also to other if m
-// takes longer than usual. The first usable response wins. Either response is
-// linearizable, because each member checks its lease after it receives the
-// request.
+// readHedged performs a hedged read. It sends q to m, and also to a second
+// member if m takes longer than usual. The first usable response wins. Either
+// response is linearizable, because each member checks its lease after it
+// receives the request.
 func (l *Caches) readHedged(
 	ctx context.Context, m, other ring.Member, q *protocol.LinearGet,
 ) (protocol.Response, error) {
@@ -300,8 +305,8 @@ func (l *Caches) readHedged(
 	// Copy the request, because the hedge may still be running when the caller
 	// modifies q.
 	sentAt, hedgeReq, hasLoader := time.Now(), *q, q.LoadID != 0
-	// The hedged response may be discarded, so it must not delegate a load to
-	// this member.
+	// Clear LoadID so that the hedged request cannot be chosen to run the
+	// loader. Its response may be discarded, and the load would then not run.
 	hedgeReq.LoadID = 0
 	var hedge func()
 	hedge = func() {
@@ -329,10 +334,12 @@ func (l *Caches) readHedged(
 	return a, err
 }
 
-// acceptHedged reports whether the hedged response a can be used without
-// waiting for the slow member. A redirect to the primary is usable unless the
-// slow member is the primary. If the key is absent and the caller has a loader,
-// acceptHedged turns a into such a redirect.
+// acceptHedged reports whether the response to a hedged request can be used
+// without waiting for the slow member, which received the original request.
+//
+// A redirect to the primary is usable unless the slow member is the primary. If
+// the key is absent and the caller has a loader, acceptHedged changes the
+// response to a redirect to the primary.
 func (l *Caches) acceptHedged(a *protocol.Response, slow ring.Member, q *protocol.LinearGet, hasLoader bool) bool {
 	switch a.Kind {
 	case protocol.ResponseEntry:
@@ -364,7 +371,7 @@ func (l *Caches) callForResponse(
 }
 
 // errValueTooLarge is sent in place of a loaded value that exceeds the size
-// every member accepts. Callers waiting for that load then run the loader
+// limit of any member. Callers waiting for that load then run the loader
 // themselves.
 var errValueTooLarge = fmt.Errorf("%w: loaded value is too large to send", protocol.ErrUnavailable)
 
@@ -430,8 +437,8 @@ func (l *Caches) runLoad(
 }
 
 // keepLoadAlive sends periodic keepalives for a load to the key's primary until
-// ctx is done. It calls invalidated if the key has been written since the load
-// started.
+// ctx is done. If the key has been written since the load started, it calls the
+// given callback.
 func (l *Caches) keepLoadAlive(ctx context.Context, n protocol.CacheKey, id uint64, invalidated func()) {
 	l.Go(func(context.Context) {
 		for ctx.Err() == nil {

@@ -28,8 +28,8 @@ type commitQueue struct {
 
 const maxQueuedCommits = 1 << 12 // queue limit per recipient
 
-// add queues a commit notification for every write replica of the shard except
-// self.
+// add queues a commit notification for each write replica of the shard, except
+// for this member.
 func (cq *commitQueue) add(p *placement, shard int, k protocol.Commit, self uint64) {
 	cq.mu.Lock()
 	defer cq.mu.Unlock()

@@ -46,8 +46,8 @@ type EngineConfig struct {
 	// SettleTime is how long membership must be stable before the members
 	// create a group.
 	SettleTime time.Duration
-	// OnGroupLost is called when this node's group is superseded by another
-	// group, and all of its data has been discarded.
+	// OnGroupLost is called when this node's group has been superseded by
+	// another group and the node has discarded its linearizable data.
 	OnGroupLost func(generation uint64)
 }
 
@@ -137,7 +137,8 @@ func (s *Engine) registrationOf(cache string) *store.Registration {
 }
 
 // HasLeaseAt reports whether this member's lease is valid at the given time on
-// its clock, so that a read that started then may be served locally.
+// the local clock. If so, a read that started at that time may be served
+// locally.
 func (s *Engine) HasLeaseAt(at time.Duration) bool {
 	l := s.caches.Load()
 	return l != nil && l.Group.HasLeaseAt(at)
@@ -269,9 +270,10 @@ func (s *Engine) Reset(ctx context.Context) error {
 	return nil
 }
 
-// AwaitReady blocks until this member has a lease and has synced every shard
-// that has a reachable source. On a client, it blocks until the group is known.
-// It returns immediately if no linearizable cache has been used.
+// AwaitReady blocks until this member has a lease and has synced its shards,
+// except for shards that no reachable member can provide. On a client, it
+// blocks until the group is known. It returns immediately if no linearizable
+// cache has been used.
 func (s *Engine) AwaitReady(ctx context.Context) error {
 	l := s.caches.Load()
 	if l == nil {

@@ -48,8 +48,10 @@ func forEachConcurrently(count int, f func(i int)) {
 // A loadFunc loads the value of a key.
 type loadFunc func(ctx context.Context, key string) protocol.Loaded
 
-// Find reads a key. If load is set and the key is missing, one of the callers
-// in the cluster that request the key loads it. The last parameter is unused,
+// Find reads a key. If load is true and the key is missing, the key is loaded
+// by just one of the callers in the cluster that are requesting it.
+//
+// The last parameter, the time already spent waiting for loads, is unused
 // because only one load of a key runs at a time.
 func (s *Engine) Find(
 	ctx context.Context, ns *store.Namespace, key string, load bool, _ time.Duration,
@@ -97,7 +99,8 @@ func (s *Engine) find(
 		defer chain.Yield()()
 	}
 	var loadEntry Loader
-	// Get returns a loaded value only after loadEntry has set this variable.
+	// loaded is the result of a local load. It is set by loadEntry before Get
+	// returns the loaded value.
 	var loaded protocol.Loaded
 	if load {
 		loadEntry = func(ctx context.Context) (protocol.LinearEntry, error) {
@@ -170,8 +173,8 @@ func (s *Engine) toCacheEntry(c *protocol.LinearEntry) protocol.Entry {
 	return e
 }
 
-// batchWindow is how long a missing key waits for other keys of the same call,
-// so that they can be loaded together.
+// batchWindow is how long the load of a missing key is delayed, so that other
+// missing keys of the same call can be loaded in the same batch.
 const batchWindow = 2 * time.Millisecond
 
 // A loadBatch collects the keys that one FindMany call has to load.
@@ -203,8 +206,9 @@ func (b *loadBatch) add(key string, keyDone func()) load.Pending {
 	return <-result
 }
 
-// keyDone records that a key has either been resolved or joined the batch. The
-// batch is flushed when no unresolved keys remain.
+// keyDone records that the batch no longer needs to wait for one key, because
+// the key has either joined the batch or needs no load. When that is true of
+// all keys, the batch is flushed.
 func (b *loadBatch) keyDone() {
 	b.mu.Lock()
 	b.unresolved--
@@ -273,9 +277,9 @@ func (s *Engine) Count(ctx context.Context, ns *store.Namespace) (int, error) {
 	return s.start().Count(ctx, ns.Name)
 }
 
-// Scan returns one page of the cache's keys in cursor order, starting at from.
-// It also returns the cursor of the next page, or the zero Cursor after the
-// last page.
+// Scan returns the page of the cache's keys that starts at the given cursor. It
+// also returns the cursor of the next page, or the zero Cursor after the last
+// page.
 func (s *Engine) Scan(
 	ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
 ) ([]read.ScanItem, protocol.Cursor, error) {

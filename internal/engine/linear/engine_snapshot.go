@@ -22,8 +22,8 @@ var errNoGroup = errors.New(
 	"snapshot contains linearizable caches, but no member supports them; set Config.Consensus")
 
 // Pages returns one page of the entries of all linearizable caches, starting at
-// from. It also returns the cursor of the next page, or the zero Cursor after
-// the last page.
+// the given cursor. It also returns the cursor of the next page, or the zero
+// Cursor after the last page.
 func (s *Engine) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error) {
 	if l := s.caches.Load(); l != nil && s.NodeMeta != nil {
 		return l.Pages(ctx, from)

@@ -62,9 +62,9 @@ type Config struct {
 	// OnUsageChange is called periodically with the change in memory usage,
 	// which may be negative.
 	OnUsageChange func(bytes int64)
-	// OnInvalidate is called for each evicted key, and for each write before it
-	// is acknowledged, so that the near cache can drop the key. It must not
-	// call back into Caches.
+	// OnInvalidate is called so that the near cache can drop a key. It is
+	// called when the key is evicted, and before a write to the key is
+	// acknowledged. It must not call back into Caches.
 	OnInvalidate func(protocol.CacheKey)
 	// OnInvalidateAll is called when key ownership may have changed, which
 	// makes all near cache entries stale. It must not call back into Caches.
@@ -119,7 +119,7 @@ func (l *Caches) Run(ctx context.Context) {
 	l.runTransfers(ctx)
 }
 
-// LostShards returns the number of shards that this member restarted empty
+// LostShards returns the number of shards that this member has reset to empty
 // because no member had their data.
 func (l *Caches) LostShards() int64 { return l.lostShards.Load() }
 
@@ -127,8 +127,8 @@ func (l *Caches) LostShards() int64 { return l.lostShards.Load() }
 // synced, or 0 if there is none.
 func (l *Caches) Synced() uint64 { return l.epochOf(l.synced.Load()) }
 
-// SyncAttempted is like Synced, but ignores shards that are unavailable because
-// their sources are unresponsive.
+// SyncAttempted is like Synced, but ignores shards that cannot be synced
+// because the members that may have them are unresponsive.
 func (l *Caches) SyncAttempted() uint64 { return l.epochOf(l.attempted.Load()) }
 
 // epochOf returns the epoch number of p, or 0 if p is nil or does not belong to

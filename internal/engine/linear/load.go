@@ -8,17 +8,19 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// A loadCall is the primary's record of a load in flight. One of the callers
-// that request a missing key runs the loader, and the other callers wait for
-// the result.
+// A loadCall is the primary's record of a load in flight. When several callers
+// request a missing key, one of them runs the loader and the rest wait for the
+// result.
 //
-// The primary generates the load's ID. Using the requester's ID instead would
+// The primary generates the load's ID. Using an ID chosen by the caller would
 // allow this race:
 //
-//  1. A caller sends its request twice, and starts loading after the second.
+//  1. A caller sends its request twice. The first request is delayed, and the
+//     caller starts loading when the second is answered.
 //  2. The key is deleted, which invalidates the load.
-//  3. The first request arrives and starts a new load with the same ID, under
-//     which the stale value is accepted.
+//  3. The first request arrives and registers a new load with the same ID.
+//  4. The primary accepts the caller's stale value as the result of the new
+//     load.
 type loadCall struct {
 	requester uint64 // LinearGet.LoadID of the caller that runs the loader
 	id        uint64 // id identifies both the load and the write that stores its value.
@@ -30,9 +32,10 @@ type loadCall struct {
 	finished bool              // whether done is closed; guarded by shard.mu
 }
 
-// delegationTimeout is how long the primary waits for a keepalive before it
-// delegates a load to another caller. The response that delegated the load may
-// have been lost, or the chosen caller may have returned.
+// delegationTimeout is how long the primary waits for a keepalive from the
+// caller that it chose to run a load. After that, it chooses another caller.
+// Keepalives can be missing because the chosen caller never received the
+// primary's response, or has already returned.
 const delegationTimeout = 4 * callTimeout
 
 // finish delivers a response to the callers waiting for the load. Only the
@@ -117,8 +120,9 @@ func (l *Caches) serveRead(ctx context.Context, q *protocol.LinearGet) protocol.
 			}
 			sh.loadsByKey[q.CacheKey], sh.loadsByID[f.id] = f, f
 		}
-		// The requester owns this load. If the load was delegated earlier, that
-		// response was lost, so send it again.
+		// This requester is the caller chosen to run the load. If it was chosen
+		// on an earlier request, the response to that request was lost, so send
+		// the response again.
 		if f.requester == q.LoadID {
 			f.deadline = now + delegationTimeout
 			sh.scheduleSweep(f.deadline)
@@ -177,9 +181,10 @@ func awaitLoad(ctx context.Context, f *loadCall, epoch uint64) protocol.Response
 	return protocol.Response{Kind: protocol.ResponseLoading, Epoch: epoch, Entry: protocol.LinearEntry{OpID: f.id}}
 }
 
-// awaitCommitted commits an entry that an earlier primary left pending, or
-// deletes an expired entry, waiting up to progressInterval. If that does not
-// succeed in time, it returns false and the response to send to the requester.
+// awaitCommitted brings a key to a committed state. It commits an entry that an
+// earlier primary left pending, or deletes an entry that has expired. If that
+// does not succeed within progressInterval, it returns false and the response
+// to send to the requester.
 func (l *Caches) awaitCommitted(
 	ctx context.Context, sh *shard, shardID int, q *protocol.LinearGet,
 ) (protocol.Response, bool) {
@@ -244,12 +249,13 @@ func (l *Caches) finishLoad(sh *shard, q *protocol.LinearWrite, e *entry, err er
 var absentEntry = &entry{LinearEntry: protocol.LinearEntry{Flags: protocol.FlagTombstone}}
 
 // readLocal returns the local entry for a key, and reports whether this member
-// may serve the read from it. A missing key is served only if the requester has
-// no loader.
+// may serve the read from that entry. It reports a key as absent only if the
+// requester has no loader.
 //
-// If q names the shard's generation, the requester's epoch does not matter. The
-// shard's epoch cannot be closed until this member has moved past it or lost
-// its lease. Reads therefore do not block while a new epoch propagates.
+// The request may be from a different epoch than the shard, as long as both
+// have the same group generation. This is safe because writes keep reaching the
+// owners in the shard's epoch until this member has adopted a later epoch or
+// lost its lease. Reads therefore do not block while a new epoch propagates.
 func (l *Caches) readLocal(sh *shard, q *protocol.LinearGet) (*entry, bool) {
 	now := l.Clock.Elapsed()
 	if !l.Group.HasLeaseAt(now) {

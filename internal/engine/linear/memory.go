@@ -11,8 +11,8 @@ type Usage struct {
 	Entries, Bytes, Evictions atomic.Int64
 
 	evictable atomic.Int64 // number of evictable entries
-	// inUse is set once the cache has been modified, other than by a snapshot
-	// restore, since the group was created.
+	// inUse reports whether the cache has been modified since the group was
+	// created. Restoring a snapshot does not count as a modification.
 	inUse atomic.Bool
 }
 
@@ -48,16 +48,16 @@ func (l *Caches) releaseUsage(entries map[protocol.CacheKey]*entry) {
 	}
 }
 
-// isFull reports whether adding extra bytes to a cache would exceed the node's
-// capacity, and whether it would exceed the cache's own limit.
+// isFull reports whether adding the given number of bytes to a cache would
+// exceed the node's capacity, and whether it would exceed the cache's limit.
 func (l *Caches) isFull(cache string, extra int64) (nodeFull, cacheFull bool) {
 	limit := l.CacheLimit(cache)
 	return l.bytes.Load()+extra > l.Capacity(), limit != 0 && l.Usage(cache).Bytes.Load()+extra > limit
 }
 
-// fits reports whether there is enough memory to replace old, which may be nil,
-// with e. Tombstones and entries no larger than old always fit. The shard's mu
-// must be held.
+// fits reports whether there is enough memory to store e in place of the key's
+// old entry, which may be nil. A tombstone always fits, as does an entry that
+// is no larger than the old one. The shard's mu must be held.
 func (l *Caches) fits(e, old *entry) bool {
 	size := e.size()
 	if old != nil {
@@ -70,9 +70,11 @@ func (l *Caches) fits(e, old *entry) bool {
 	return !nodeFull && !cacheFull
 }
 
-// evictFor evicts entries that can be reloaded until extra more bytes fit in
-// e's cache or no candidates remain. It skips locked keys: a write in progress
-// may expose the previous value again, so Clear must be able to find it.
+// evictFor evicts reloadable entries until e's cache has room for the given
+// number of extra bytes, or until no such entries remain.
+//
+// It skips keys that are locked by a write. If that write is rolled back, the
+// previous value reappears, so the value must stay where Clear can find it.
 func (l *Caches) evictFor(e *entry, extra int64) {
 	first := shardOf(e.CacheKey) + 1
 	for shardID := range l.shards {

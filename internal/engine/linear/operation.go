@@ -60,8 +60,9 @@ type opRecord struct {
 	at        time.Duration
 }
 
-// errInDoubt is returned for a retried operation if the primary has a record of
-// it, but no longer has its entry and cannot tell whether it was committed.
+// errInDoubt is returned when the outcome of a retried operation is unknown.
+// The primary has a record of the operation, but no longer has the entry that
+// the operation wrote, and cannot determine whether the entry was committed.
 var errInDoubt = fmt.Errorf("%w: membership changed during the write; it may have been applied",
 	protocol.ErrUnavailable)
 
@@ -87,9 +88,9 @@ func (sh *shard) lookupOp(op uint64) (t opRecord, ok bool) {
 }
 
 // impliesCommitOf reports whether the existence of e proves that the key's
-// preceding entry was committed. Each epoch has one primary for a key, and that
-// primary writes the key again only after committing the preceding entry or in
-// order to roll it back.
+// preceding entry was committed. It does if both entries are from the same
+// epoch and e is not a rollback. A key has one primary per epoch, and that
+// primary commits or rolls back each entry before it writes the next.
 func (e *entry) impliesCommitOf(before *entry) bool {
 	return e.Stamp.Epoch == before.Stamp.Epoch && e.Flags&protocol.FlagRollback == 0
 }

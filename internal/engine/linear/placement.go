@@ -12,7 +12,7 @@ import (
 )
 
 // A placement maps shards to members for each epoch of a committed group state.
-// It is immutable, except for clocks.
+// It is immutable, except for the clocks field.
 type placement struct {
 	*protocol.Group
 	epochs []epoch  // one element for each of Group.Epochs
@@ -26,8 +26,8 @@ type epoch struct {
 	view *cluster.View
 }
 
-// newPlacement computes the placement for g. It reuses the routing tables of
-// unchanged epochs from before, which may be nil.
+// newPlacement computes the placement for g. For unchanged epochs, it reuses
+// the routing tables of the previous placement, which may be nil.
 func newPlacement(g *protocol.Group, before *placement) *placement {
 	p := &placement{Group: g}
 	var last *cluster.View
@@ -86,8 +86,8 @@ func (p *placement) isDead(id uint64) bool {
 }
 
 // writeReplicas returns the members that a write to the shard must reach. These
-// are the shard's owners and pending owners in every epoch that is not closed,
-// since they may still serve reads.
+// are the shard's owners and pending owners in every epoch that is not closed.
+// Owners in earlier epochs are included because they may still serve reads.
 func (p *placement) writeReplicas(shard int) (replicas []ring.Member) {
 	for _, e := range slices.Backward(p.epochs) {
 		if e.Closed {
@@ -142,10 +142,10 @@ func (l *Caches) Adopt(g *protocol.Group) {
 // resets.
 func sameGroup(a, b *placement) bool { return a.Generation>>16 == b.Generation>>16 }
 
-// hasAllEpochsAfter reports whether p contains every epoch after last, and thus
-// shows whether this member has stored a shard without interruption. Epochs are
-// missing if, for example, the group was reset on a member that had not seen
-// epoch last.
+// hasAllEpochsAfter reports whether p contains every epoch that follows the
+// given one. Only then can p show whether this member has stored a shard
+// without interruption. Epochs can be missing if, for example, the group was
+// reset on a member that had not seen the given epoch.
 func hasAllEpochsAfter(p *placement, last uint64) bool {
 	for i := len(p.epochs) - 1; i >= 0 && p.epochs[i].Number > last; i-- {
 		n := p.epochs[i].Number
@@ -163,21 +163,25 @@ func hasAllEpochsAfter(p *placement, last uint64) bool {
 }
 
 // applyPlacement updates this member's role for one shard. prevEpoch is the
-// epoch that the member had adopted until now, or 0 if there is none. last
-// equals prevEpoch if p contains every epoch since then, and is 0 otherwise.
+// epoch that the member had adopted until now, or 0 if there is none. The
+// argument last equals prevEpoch if p contains every epoch since prevEpoch, and
+// is 0 otherwise.
 //
-// Every write must reach all write replicas, which has two consequences. A
-// member that has stored the shard since before the first lease was granted
-// starts out synced, because it cannot have missed a write. And a synced member
-// that loses the shard has every write up to that epoch.
+// Every write must reach all write replicas, which has two consequences:
+//
+//   - A member that has stored the shard since before the first lease was
+//     granted cannot have missed a write, so it starts out synced.
+//   - When a synced member loses the shard, its copy contains every write up to
+//     the epoch in which it lost the shard.
 func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prevEpoch uint64) {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	if last == 0 && sh.since != 0 {
 		l.releaseShard(sh, prevEpoch+1)
 	}
-	// A load stays valid only if every write to its key has passed through this
-	// member.
+	// A load in flight stays valid only if this member has been the primary in
+	// every epoch. Otherwise the key may have been written through another
+	// primary without invalidating the load.
 	stayedPrimary := last != 0 && sh.generation == p.Generation
 	for _, e := range p.epochs {
 		if e.Number <= last {
@@ -205,8 +209,8 @@ func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prev
 }
 
 // releaseShard records that this member no longer stores the shard as of the
-// given epoch. If the shard was synced, its entries are kept as a transfer
-// source for the new owners. sh.mu must be held.
+// given epoch. If the shard was synced, its entries are kept so that the new
+// owners can copy them. sh.mu must be held.
 func (l *Caches) releaseShard(sh *shard, epoch uint64) {
 	if sh.synced {
 		l.releaseUsage(sh.orphaned)

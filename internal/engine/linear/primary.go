@@ -75,8 +75,8 @@ func (l *Caches) serveWrite(ctx context.Context, q *protocol.LinearWrite) protoc
 }
 
 // redirectOrFail returns the response to a request that this member cannot
-// serve as primary. The response is an error if this member is the primary but
-// the shard is unavailable, and a redirect otherwise. sh.mu must be held.
+// serve as primary. If this member is the primary but the shard is unavailable,
+// the response is an error. Otherwise it is a redirect. sh.mu must be held.
 func (l *Caches) redirectOrFail(sh *shard, shardID int, epoch uint64) protocol.Response {
 	p := l.placement.Load()
 	if sh.unavailable && sh.epoch == epoch && p != nil && p.isPrimary(l.Incarnation, shardID) {
@@ -139,10 +139,11 @@ func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v
 // only in the epoch in which it was sent, which prevents it from being applied
 // twice in this race:
 //
-//  1. An operation waits for the key lock.
+//  1. An operation waits for the key lock on this member.
 //  2. In the next epoch, another member is the primary and executes a retry of
 //     the operation.
-//  3. In the epoch after that, this member is the primary again.
+//  3. In the epoch after that, this member is the primary again, and the
+//     original operation acquires the lock.
 func (l *Caches) execute(
 	ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite,
 ) (v version.Version, err error) {
@@ -292,13 +293,14 @@ func (l *Caches) committedEntry(
 		return visible(e), nil
 	}
 	next := *e
-	// The write may already have been acknowledged, so it must not be rolled
-	// back.
+	// The previous primary may already have acknowledged the write, so mark the
+	// entry as final to prevent a rollback.
 	next.storedAt, next.final = now, true
 	next.Flags |= protocol.FlagPending
 	if e.pending() {
 		// Move the entry to the current epoch, so that it supersedes any
-		// entries of the previous primary that reached only other replicas.
+		// entries that the previous primary sent to other replicas but not to
+		// this member.
 		next.Stamp.Epoch = sh.epoch
 	} else {
 		next.Flags = e.Flags&protocol.FlagRestored | protocol.FlagTombstone | protocol.FlagPending
@@ -328,9 +330,11 @@ func visible(e *entry) *entry {
 }
 
 // undo rolls back a rejected operation by replicating the key's previous entry
-// under a new version. Replicas may otherwise keep the entry of this attempt,
-// the entry of an attempt in another epoch, or a value that the primary has
-// evicted. The key lock must be held.
+// under a new version. The key lock must be held.
+//
+// The rollback overwrites entries that replicas could otherwise keep: an entry
+// from this attempt, an entry from an attempt in another epoch, or a value that
+// the primary has evicted.
 func (l *Caches) undo(ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite, before *entry) error {
 	rollback := &entry{storedAt: l.Clock.Elapsed(), final: true}
 	rollback.CacheKey, rollback.Flags = q.CacheKey, q.Flags&protocol.FlagRestored|protocol.FlagTombstone

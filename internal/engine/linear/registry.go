@@ -54,8 +54,8 @@ func (s *Engine) encodeCacheList() []byte {
 	return protocol.EncodeNames(list)
 }
 
-// serveCacheList records a peer's list of linearizable caches. It replies with
-// the listed caches that are open on this node but not linearizable.
+// serveCacheList records a peer's list of linearizable caches. The reply names
+// any caches on that list that this node has opened as Available.
 func (s *Engine) serveCacheList(from mux.Identity, req mux.Request) mux.Reply {
 	list, err := protocol.ReadNames(req.Body)
 	if err != nil {
@@ -112,9 +112,9 @@ func (s *Engine) recordMismatches(m ring.Member, reply mux.Reply) {
 	}
 }
 
-// Register checks a newly opened cache against the other nodes, and announces it
-// if it is linearizable. It returns an error if a peer uses the same cache with
-// a different consistency level.
+// Register checks that the other nodes use a newly opened cache with the same
+// consistency level, and returns an error if a peer does not. If the cache is
+// linearizable, Register also broadcasts its name to the peers.
 func (s *Engine) Register(ns *store.Namespace) error {
 	if ns.Registration.Load().Linear {
 		s.start()

@@ -64,8 +64,8 @@ func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry
 }
 
 // commit marks e as committed and queues notifications for the replicas. It
-// returns false if the shard is no longer in the epoch of p, from which the
-// write replicas were computed.
+// returns false if the shard has moved on from the epoch of p. The write
+// replicas were computed from p, so they may have changed in that case.
 func (l *Caches) commit(sh *shard, p *placement, e *entry) bool {
 	sh.mu.Lock()
 	if sh.epochIn(p.Generation) != p.epochNumber() {
@@ -165,10 +165,10 @@ func fromWire(e protocol.LinearEntry, now time.Duration) *entry {
 	return stored
 }
 
-// waitBackoff sleeps for about limit, or until changed is closed or ctx is
-// done, and returns the next, longer backoff. The backoff grows because
-// hundreds of writes may be retrying against a dead member until the group
-// removes it.
+// waitBackoff sleeps for about the given duration and returns the next, longer
+// backoff. It returns early if the channel is closed or ctx is done. The
+// backoff grows because hundreds of writes may be retrying against a dead
+// member until the group removes that member.
 func waitBackoff(ctx context.Context, changed <-chan struct{}, limit time.Duration) (next time.Duration) {
 	timer := time.NewTimer(task.Jitter(limit))
 	defer timer.Stop()

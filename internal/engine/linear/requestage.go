@@ -9,15 +9,16 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// A primary remembers an operation for operationTTL. A duplicate of the request
-// that is delayed for longer would execute a second time, or execute even
-// though it was aborted. The primary therefore rejects requests that are too
-// old.
+// A primary remembers an operation for operationTTL. If a duplicate request
+// were delayed for longer than that, it would execute the operation a second
+// time, or execute an operation that had been aborted. The primary therefore
+// rejects requests that are too old.
 //
 // The age is measured on the primary's monotonic clock, so clock skew does not
-// matter. The sender puts a lower bound of that clock into each request. If the
-// bound is too low, the primary replies with its current clock reading, and a
-// sender that is still waiting retries immediately.
+// matter. The sender stamps each request with a conservative estimate of the
+// time on that clock. If the estimate is so low that the request appears too
+// old, the primary replies with its current time, and a sender that is still
+// waiting retries immediately.
 
 // maxRequestAge is the age at which a primary rejects a write request. It is
 // shorter than operationTTL to allow for the time a sender spends retrying.

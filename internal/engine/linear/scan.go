@@ -98,9 +98,9 @@ func (l *Caches) serveScan(q *protocol.LinearScan) protocol.LinearScanResponse {
 	return a
 }
 
-// Scan returns one page of the cache's keys in cursor order, starting at from.
-// It also returns the cursor of the next page, or the zero Cursor after the
-// last page. Each member contributes at most limit keys to a page.
+// Scan returns the page of the cache's keys that starts at the given cursor. It
+// also returns the cursor of the next page, or the zero Cursor after the last
+// page. Each member contributes at most limit keys to a page.
 func (l *Caches) Scan(
 	ctx context.Context, cache string, from protocol.Cursor, limit int, values bool,
 ) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
@@ -150,9 +150,9 @@ func (l *Caches) Count(ctx context.Context, cache string) (count int, err error)
 	return count, err
 }
 
-// scanAllShards sends q to the primary of every shard from q.From on, retrying until
-// all shards are covered. It calls handle for each response, possibly
-// concurrently.
+// scanAllShards sends q to the primary of every shard, starting with the shard
+// of the cursor q.From, and retries until all these shards are covered. It
+// passes each response to the callback, possibly concurrently.
 func (l *Caches) scanAllShards(
 	ctx context.Context, q protocol.LinearScan, handle func(*protocol.LinearScanResponse),
 ) error {

@@ -125,9 +125,10 @@ func (l *Caches) awaitEpoch(ctx context.Context, epoch uint64) {
 	}
 }
 
-// serveReplicate stores an entry sent by a primary. It rejects entries from any
-// epoch other than the shard's, because new owners may already have copied the
-// shard from this member and would miss a write from an earlier epoch.
+// serveReplicate stores an entry sent by a primary. It rejects the entry unless
+// it was sent in the shard's current epoch. New owners may already have copied
+// the shard from this member, so they would miss a late write from an earlier
+// epoch.
 func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateRequest) (a protocol.ReplicateResponse) {
 	l.awaitEpoch(ctx, q.Epoch)
 	e := fromWire(q.Entry, l.Clock.Elapsed())
@@ -165,9 +166,9 @@ func (l *Caches) applyCommits(commits []protocol.Commit) {
 const pageBytes = 256 << 10
 
 // serveTransfer returns as many pages of the requested shards as fit in one
-// reply. A page has entries only once this member has adopted the requester's
-// epoch. From then on it rejects writes from earlier epochs, so the requester
-// cannot miss a write.
+// reply. The pages contain no entries until this member has adopted the
+// requester's epoch. After adopting it, this member rejects writes from earlier
+// epochs, so the requester cannot miss a write.
 func (l *Caches) serveTransfer(ctx context.Context, q *protocol.LinearSync) (pages []protocol.ShardPage) {
 	l.awaitEpoch(ctx, q.Epoch)
 	sentInUse := false

@@ -20,16 +20,18 @@ type shard struct {
 	owned      bool // whether this member is an owner in the applied epoch
 
 	entries map[protocol.CacheKey]*entry
-	// incomplete is true if entries have been evicted here or on the transfer
-	// source, so a missing key may still exist on other replicas.
+	// incomplete is true if entries of the shard have been evicted, either by
+	// this member or by the member from which it copied the shard. A key that
+	// is missing here may then still exist on other replicas.
 	incomplete bool
 	// evictedWatermark is the highest version evicted from this shard.
 	evictedWatermark protocol.LinearVersion
-	// since is the epoch from which this member has received all writes, or 0
-	// if it does not store the shard.
+	// since is the epoch in which this member began to store the shard, or 0 if
+	// it does not store the shard. The member has received all writes from that
+	// epoch on.
 	since uint64
-	// synced is true if this member also has all writes that preceded epoch
-	// since.
+	// synced is true if this member also has all writes that were made before
+	// it began to store the shard.
 	synced bool
 	// unavailable is true if the shard cannot be synced because the members
 	// that have it are unresponsive but possibly alive.
@@ -64,8 +66,9 @@ type entry struct {
 	storedAt time.Duration // local time at which the entry was received
 
 	// previous is the entry that this pending entry replaces, or nil if the key
-	// was absent. It is set only on the primary that created the entry, which
-	// serves reads from previous until the entry is committed.
+	// was absent. It is set only on the primary that created the pending entry.
+	// That primary serves reads from the previous entry until the pending entry
+	// is committed.
 	previous *entry
 	// decidedHere is true for a pending entry that this member created as
 	// primary.
@@ -94,9 +97,9 @@ func (sh *shard) epochIn(generation uint64) uint64 {
 	return sh.epoch
 }
 
-// put stores e unless the key already has the same or a newer version. If a
-// newer version may have been evicted, e is treated as evicted and is not
-// stored. sh.mu must be held.
+// put stores e unless the key already has the same or a newer version. It also
+// discards an evictable e if a newer version of the key may have been evicted,
+// as if e had been evicted too. sh.mu must be held.
 func (l *Caches) put(sh *shard, e *entry) {
 	sh.recordOp(e.OpID, opRecord{v: e.Stamp.Version, committed: !e.pending(), at: e.storedAt})
 	old := sh.entries[e.CacheKey]
@@ -136,7 +139,7 @@ func (sh *shard) scheduleEntry(e *entry) {
 	}
 }
 
-// scheduleSweep ensures that the shard is swept once the time due is reached.
+// scheduleSweep ensures that the shard is swept once the given time is reached.
 // sh.mu must be held.
 func (sh *shard) scheduleSweep(due time.Duration) {
 	if sh.sweepAt == 0 || due < sh.sweepAt {

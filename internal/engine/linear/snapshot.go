@@ -14,9 +14,9 @@ import (
 // written to since the group was created. Tombstones are short-lived, so
 // restoring into a cache that is in use could resurrect deleted keys.
 
-// Pages returns one page of the entries of all caches, starting at from. It
-// also returns the cursor of the next page, or the zero Cursor after the last
-// page.
+// Pages returns one page of the entries of all caches, starting at the given
+// cursor. It also returns the cursor of the next page, or the zero Cursor after
+// the last page.
 func (l *Caches) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error) {
 	return l.Scan(ctx, "", from, protocol.MaxScanKeys, true)
 }

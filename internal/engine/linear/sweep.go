@@ -40,9 +40,10 @@ func (l *Caches) runSweeper(ctx context.Context) {
 	}
 }
 
-// sweepDue reports whether the shard should be swept now. If its deadline is in
-// the future, sweepDue registers the deadline again, as every shard must after
-// [earliestDeadline.resetIfDue] has cleared it.
+// sweepDue reports whether the shard should be swept now. If the shard's
+// deadline is still in the future, sweepDue adds it to sh.nextSweep again. This
+// is necessary because [earliestDeadline.resetIfDue] has cleared the deadlines
+// of all shards.
 func (sh *shard) sweepDue(now time.Duration) bool {
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
@@ -119,10 +120,12 @@ func (l *Caches) sweep(ctx context.Context, sh *shard, shardID int) {
 	}
 }
 
-// resolve determines the outcome of a pending or expired entry by consulting
-// the primary. An entry that the primary does not have was either evicted or
-// never acknowledged. Only a response from the current epoch counts, because a
-// primary in an earlier epoch may still accept the entry.
+// resolve queries the primary to determine the outcome of a pending or expired
+// entry. If the primary does not have the entry, then it was either evicted or
+// never acknowledged.
+//
+// Only a response from the current epoch is used. A primary that is still in an
+// earlier epoch may yet accept the entry.
 func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placement, e *entry) {
 	if p == nil {
 		return
@@ -161,8 +164,9 @@ func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placeme
 	} else {
 		l.drop(sh, e)
 	}
-	// Do not store an evictable entry from the response, since it may predate
-	// an eviction and a Clear.
+	// Do not store the primary's entry if it is evictable. Since the response
+	// was sent, the primary may have evicted the entry and a Clear may have
+	// run. Storing the entry would then bring back a cleared value.
 	if a.Kind == protocol.ResponseEntry && !primaryEntry.evictable() {
 		l.put(sh, primaryEntry)
 	}

@@ -86,7 +86,8 @@ func (l *Caches) syncAll(ctx context.Context) (syncing, unavailable int) {
 		l.dead.Clear()
 	}
 	if changed {
-		// The leader and AwaitReady callers are waiting for this progress.
+		// Report the sync progress to the leader and wake the callers of
+		// AwaitReady.
 		l.Group.NotifyChanged()
 	}
 	return 0, unavailable
@@ -112,8 +113,8 @@ type shardTransfer struct {
 }
 
 // unsyncedShards returns a transfer for each shard that this member stores but
-// has not synced. Shards for which it is the primary come first, because their
-// writes are blocked.
+// has not synced. Shards for which this member is the primary come first,
+// because writes to them are blocked until they are synced.
 func (l *Caches) unsyncedShards(p *placement) (missing []*shardTransfer) {
 	for shardID := range l.shards {
 		sh := &l.shards[shardID]
@@ -135,7 +136,8 @@ func (l *Caches) unsyncedShards(p *placement) (missing []*shardTransfer) {
 			s.addSources(l.Incarnation, m.Member)
 		}
 	}
-	// A pending owner has replica index -1, which sorts last as a uint.
+	// Rank shards by this member's replica index. For a pending owner the index
+	// is -1, which sorts last when converted to uint.
 	rank := func(s *shardTransfer) uint { return uint(p.current().view.ReplicaIndex(l.Incarnation, s.Shard)) }
 	slices.SortStableFunc(missing, func(a, b *shardTransfer) int { return cmp.Compare(rank(a), rank(b)) })
 	return missing
@@ -213,13 +215,13 @@ func (l *Caches) syncRound(
 
 // handleNoSource handles a shard that no member could provide.
 //
-// If every member that could have the shard is dead, and no earlier epoch can
-// still write to it, the shard is lost. The member that has stored it the
-// longest then declares it synced, and the other owners copy it from that
-// member.
+// If every member that could have the shard is dead, and no primary of an
+// earlier epoch can still write to it, the shard's data is lost. The member
+// that has stored the shard the longest then declares its copy synced, and the
+// other owners copy the shard from that member.
 //
-// An unresponsive member may still be alive and return with the data. In that
-// case the shard is marked unavailable until it does.
+// An unresponsive member may still be alive and have the data. In that case the
+// shard is marked unavailable until the member returns.
 func (l *Caches) handleNoSource(p *placement, s *shardTransfer) {
 	if _, declared := l.dead.Load(uint64(0)); !declared && p.Truncated && s.lost {
 		s.lost, s.unavailable = false, true
@@ -238,9 +240,9 @@ func (l *Caches) handleNoSource(p *placement, s *shardTransfer) {
 var errUnresponsive = errors.New("peercache: member skipped because an earlier request to it failed")
 
 // isDead reports whether a former group member is known to be dead, given the
-// error from a failed call to it. A member is dead if its address refuses
-// connections, if another process (possibly this one) now listens there, or if
-// the operator has declared it dead.
+// error from a failed call to the member. A member is dead if its address
+// refuses connections, if a different process now listens at that address, or
+// if the operator has declared it dead. The different process may be this node.
 func (l *Caches) isDead(p *placement, id uint64, err error) bool {
 	var refusal *mux.HandshakeError
 	if errors.Is(err, syscall.ECONNREFUSED) ||
@@ -260,8 +262,8 @@ func (l *Caches) DeclareUnreachableDead() int {
 	if p == nil {
 		return 0
 	}
-	// ID 0 stands for the members of epochs that were truncated from the group
-	// state.
+	// Old epochs may have been dropped from the group state, so their members
+	// are unknown. The special ID 0 marks all of those members as dead.
 	l.dead.Store(uint64(0), true)
 	for _, e := range p.epochs {
 		for _, m := range e.Members {

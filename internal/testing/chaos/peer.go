@@ -180,9 +180,9 @@ func (p *peer) read(ctx context.Context) {
 	}
 }
 
-// timed runs call with a timeout and measures its latency. The result is not
-// valid, and should not be counted, if the process was paused during the call
-// or is shutting down.
+// timed runs the given function with a timeout and measures its latency. The
+// result is not valid, and should not be counted, if the process was paused
+// during the call or is shutting down.
 func (p *peer) timed(
 	ctx context.Context, timeout time.Duration, call func(context.Context) error,
 ) (elapsed time.Duration, err error, valid bool) {
@@ -215,8 +215,8 @@ func (p *peer) readLoaded(ctx context.Context, i int) {
 	}
 }
 
-// readWritten reads key i of the writes cache and checks that the result is no
-// older than the last write acknowledged before the read began.
+// readWritten reads key i from p.writes and checks that the result is no older
+// than the last write acknowledged before the read began.
 func (p *peer) readWritten(ctx context.Context, i int) {
 	acked := p.board.acked[i].Load()
 	var v string

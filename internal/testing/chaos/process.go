@@ -124,7 +124,7 @@ func (p *process) resume() error {
 }
 
 // converged reports whether all running, unpaused peers are ready and agree
-// that they are the only members.
+// that the cluster consists of exactly these peers.
 func (r *run) converged() bool {
 	var digest uint64
 	running := uint64(0)

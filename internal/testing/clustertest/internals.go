@@ -39,8 +39,8 @@ func ringMember(m peercache.Member) ring.Member {
 	}
 }
 
-// RequestView requests m's view over the node's call connection and discards
-// the response.
+// RequestView sends m a request for its membership view, over the connection
+// that the node uses for ordinary requests. The response is discarded.
 func (n Internals) RequestView(ctx context.Context, m peercache.Member) error {
 	conn, err := n.Peers.Conn(ctx, ringMember(m))
 	// Retry a dropped connection, as regular calls do.
@@ -182,8 +182,9 @@ func (n Internals) Synced() bool { return n.Shards.TransferCount() == 0 }
 func (n Internals) LoadsInFlight() int { return n.Loader.InFlight() }
 
 // RaiseGCWatermark raises the GC watermark of a key's whole shard to the
-// current time. This simulates dropping a recent write of another key in the
-// shard when there is no room for a per-key watermark.
+// current time. A node does this when it drops a recently written entry and has
+// no room to record a watermark for that key alone. The test thus simulates the
+// loss of another key in the same shard.
 func (n Internals) RaiseGCWatermark(cache, key string) {
 	shard := ring.ShardOf(n.Namespace(cache).Keyspace, key)
 	n.Store.MergeGCWatermarks(shard, version.Watermarks{All: n.Local.HLC.Next()})
@@ -205,10 +206,10 @@ func (n Internals) Evict(cache, key string) {
 	n.Store.MergeGCWatermarks(shard, version.Watermarks{All: e.Order.Write})
 }
 
-// InjectEntry stores an entry for key on this node only, copying the value of
-// the key valueFrom. The entry's version is the given duration ahead of the
-// node's clock. The entry is a write if write is true, and a loaded value
-// otherwise.
+// InjectEntry stores an entry for key on this node only. The entry gets the
+// value of another key, valueFrom, and a version that is ahead of the node's
+// clock by the given duration. It is stored as a written value if write is
+// true, and as a loaded value otherwise.
 func (n Internals) InjectEntry(cache, key, valueFrom string, write bool, ahead time.Duration) {
 	ns := n.Namespace(cache)
 	e, ok := n.Store.Peek(ns, valueFrom)
@@ -236,9 +237,9 @@ func (n Internals) ReplicateTo(ctx context.Context, to peercache.Member, cache, 
 	}
 }
 
-// ApplyClearWatermark makes the node handle a clear watermark for all shards of
-// a cache, as if the member from had sent it. digest is the sender's routing
-// table digest, or 0 to use the node's own digest.
+// ApplyClearWatermark makes the node handle the watermark of a Clear, for all
+// shards of a cache, as if the given member had sent it. digest is the sender's
+// routing table digest, or 0 to use the node's own digest.
 func (n Internals) ApplyClearWatermark(ctx context.Context, from peercache.Member, cache string, digest uint64) {
 	if digest == 0 {
 		digest = n.Local.View.Load().Digest

@@ -37,8 +37,9 @@ const (
 	LeaveDetectionTime   = 500 * time.Millisecond // after a graceful leave
 	FailureDetectionTime = 3 * time.Second        // after a crash or partition
 	JoinDetectionTime    = time.Second            // after a join
-	MaxSeedInterval      = 15 * time.Second       // maximum time between seed rounds
-	RejoinDetectionTime  = MaxSeedInterval + 5*time.Second
+	// maximum time between attempts to contact the seeds
+	MaxSeedInterval     = 15 * time.Second
+	RejoinDetectionTime = MaxSeedInterval + 5*time.Second
 )
 
 // WithConsensus configures a node for Linearizable caches.

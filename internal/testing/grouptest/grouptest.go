@@ -145,8 +145,8 @@ func (m *Member) nodeMeta() protocol.NodeMeta {
 // UpdateViews sets every member's view to the set of all live members.
 func (w *Cluster) UpdateViews() { w.SetViews(func(*Member, *Member) bool { return true }) }
 
-// SetViews sets the view of each member a to a itself and the live members b
-// for which sees(a, b) is true.
+// SetViews sets the view of every member. A member a sees itself, and sees each
+// live member b for which sees(a, b) returns true.
 func (w *Cluster) SetViews(sees func(a, b *Member) bool) {
 	for _, a := range w.Members {
 		var seen []protocol.NodeMeta

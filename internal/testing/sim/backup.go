@@ -16,8 +16,8 @@ type backupState struct {
 	dirs     string
 	last     *backup
 	restores []restoreRecord
-	// busyUntil is the time since the start of the run until which a restore
-	// may be sending its per-shard requests.
+	// busyUntil is when a restore is expected to have finished sending its
+	// per-shard requests, measured from the start of the run.
 	busyUntil time.Duration
 }
 
@@ -128,9 +128,10 @@ func (w *World) setRestoreBusyUntil(until time.Duration) {
 // entries that were restored to one of its owners.
 const restoreSyncTime = 2 * time.Second
 
-// restoredBefore reports whether write w completed before the start of a backup
-// that was fully restored at least restoreSyncTime before read r. If so, r must
-// see w or a later write, even if all replicas of w were killed in between.
+// restoredBefore reports whether a restore guarantees that read r sees write w
+// or a later write, even if all replicas of w were killed in between. That is
+// the case if w completed before a backup started, and the backup was fully
+// restored at least restoreSyncTime before r.
 func (c *checker) restoredBefore(w, r *Op) bool {
 	return slices.ContainsFunc(c.result.restores, func(x restoreRecord) bool {
 		return w.Return.Seq < x.backup.call.Seq &&
@@ -149,9 +150,9 @@ func (c *checker) linkedByRestore(x restoreRecord, a, b *Op) bool {
 		into != 0 && c.result.ancestors[b.domain()][into]
 }
 
-// linkedByAnyRestore reports whether any restore can have carried the result of
-// call a into the domain of call b. In that case b has the higher version if it
-// started later.
+// linkedByAnyRestore reports whether any restore may have carried the result of
+// call a into the domain of call b. If so, and call b started later, then b
+// must have the higher version.
 func (c *checker) linkedByAnyRestore(a, b *Op) bool {
 	return slices.ContainsFunc(c.result.restores, func(x restoreRecord) bool { return c.linkedByRestore(x, a, b) })
 }

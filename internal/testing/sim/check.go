@@ -129,8 +129,8 @@ func (c *checker) writers() map[string]*Op {
 	return writers
 }
 
-// checkExpiry checks that read r does not return writer's value after its TTL
-// has elapsed.
+// checkExpiry checks that read r does not return a value whose TTL has elapsed.
+// writer is the write or load that produced the value.
 func (c *checker) checkExpiry(r, writer *Op) {
 	if writer.TTL > 0 && writer.Outcome == Done && r.Call.At > writer.Return.At+writer.TTL+expirySlack {
 		c.violate("expired value", "%v\nwritten with TTL %v by %v", r, writer.TTL, writer)
@@ -154,8 +154,8 @@ func (c *checker) inAncestorDomain(a, b *Op) bool {
 }
 
 // orderedBefore reports whether write b is guaranteed to have a higher version
-// than a. This requires that a is a write that was acknowledged, or a load that
-// started, before b started.
+// than call a. If call a is a write, it must have been acknowledged before b
+// started. If it is a load, it must have started before b.
 func (c *checker) orderedBefore(a, b *Op) bool {
 	if a.Kind == Load {
 		return a.Call.Seq < b.Call.Seq && (c.inAncestorDomain(a, b) || c.linkedByAnyRestore(a, b))
@@ -203,8 +203,10 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 			c.violate("stale value", "%v\nwritten by %v\nsuperseded by %v", r, writer, w)
 			return
 		}
-		// Returning a loaded value counts as losing w only if w is in an ancestor
-		// domain. After data loss, a load may be the newest surviving entry.
+		// If r returned a loaded value, w counts as lost only if w was made in
+		// r's domain or an ancestor of it. Otherwise data may have been lost
+		// since w, and the loaded value may rightly be the newest surviving
+		// entry.
 		loaded := writer != nil && writer.Kind == Load && c.inAncestorDomain(w, r)
 		if r.domain() != 0 && !w.deletes() && (writer == nil || loaded) && c.mustBeVisible(w, r) {
 			c.violate("lost write", "%v\nacknowledged write: %v", r, w)
@@ -258,10 +260,11 @@ func (c *checker) checkLoads() {
 	}
 }
 
-// requestedDuringFault reports whether a call that overlaps the start of load
-// began while guarantees were weakened by a cut link or while a node was
-// paused. Such a call sends a hedged read to the next owner, which can trigger
-// a second load even after the fault has ended.
+// requestedDuringFault reports whether the given load may have been requested
+// by a call that began during a fault, namely a cut link or a paused node. The
+// call must have been in flight when the load started. Such a call sends a
+// hedged read to the next owner, which can trigger a second load even after the
+// fault has ended.
 func (c *checker) requestedDuringFault(load *Op) bool {
 	for _, op := range c.ops {
 		if op.Kind != Load && (op.Call.Weak || op.Call.AnyPaused) &&
@@ -272,9 +275,9 @@ func (c *checker) requestedDuringFault(load *Op) bool {
 	return false
 }
 
-// cutBefore reports whether a link was cut or healed shortly before load. A
-// member that cannot reach any owner loads the key locally until it finds a
-// relay.
+// cutBefore reports whether a link was cut or healed shortly before the given
+// load started. That can explain a duplicate load, because a member that cannot
+// reach any owner loads the key locally until it finds a relay.
 func (c *checker) cutBefore(load *Op) bool {
 	since := load.Call.At - c.result.Script.timeout() - time.Second
 	return slices.ContainsFunc(c.result.cut, func(at time.Duration) bool {
@@ -282,8 +285,8 @@ func (c *checker) cutBefore(load *Op) bool {
 	})
 }
 
-// undisturbed reports whether the cluster was free of disturbances from the
-// start of load until its value was replicated.
+// undisturbed reports whether the cluster had no faults or membership changes
+// from the start of the given load until its value was replicated.
 func (c *checker) undisturbed(load *Op) bool {
 	for _, at := range c.result.disturbed {
 		if at >= load.Call.At && at <= load.Return.At+loadReplicationTime {

@@ -39,10 +39,12 @@ func (c *checker) checkLinearizable() {
 	}
 }
 
-// linearizableHistory converts the key's calls to porcupine operations. If a
-// write has an unknown outcome and its value was never observed, it must take
-// effect before the given number of later reads have succeeded, or not at all.
-// Passing math.MaxInt for reads removes that restriction.
+// linearizableHistory converts the key's calls to porcupine operations.
+//
+// The argument reads restricts writes that have an unknown outcome and whose
+// value was never observed. Such a write must take effect before that many
+// later reads have succeeded, or not at all. Pass math.MaxInt to remove the
+// restriction.
 func (c *checker) linearizableHistory(reads int) (history []porcupine.Operation) {
 	for _, op := range c.ops {
 		o := porcupine.Operation{
@@ -75,9 +77,10 @@ func (c *checker) wasObserved(write *Op) bool {
 	})
 }
 
-// afterReads returns the earliest sequence number by which the given number of
-// consecutive, non-overlapping reads had succeeded after sequence number from.
-// It returns math.MaxInt64 if there were fewer reads.
+// afterReads returns the earliest point in the history by which the given
+// number of reads had succeeded, one after another without overlap. Only reads
+// that started after the given sequence number count. The result is a sequence
+// number, or math.MaxInt64 if there were fewer reads.
 func (c *checker) afterReads(from int64, reads int) int64 {
 	for range reads {
 		next := int64(math.MaxInt64)
@@ -109,7 +112,7 @@ func (c *checker) expiringRegister() porcupine.Model {
 	}
 	type state struct {
 		held string
-		now  time.Duration // lower bound on the time, implied by expiries
+		now  time.Duration // latest expiry so far; a lower bound on the current time
 	}
 	return modelOf(func(s state, input any) (next []any) {
 		candidates := []state{s}
@@ -152,9 +155,9 @@ func (c *checker) checkLinearizableReads() {
 	}
 }
 
-// replaces reports whether op is an acknowledged write that supersedes earlier.
-// A write supersedes a load that started before it, and a write that was
-// acknowledged before it started.
+// replaces reports whether op is an acknowledged write that supersedes the
+// given earlier call. An earlier load is superseded if it started before op. An
+// earlier write is superseded if it was acknowledged before op started.
 func (op *Op) replaces(earlier *Op) bool {
 	if !op.writes() || op.Outcome != Done {
 		return false

@@ -95,9 +95,9 @@ func (c *checker) checkRegister() {
 	c.violate(kind, "%d calls in domain %d", len(history), domain)
 }
 
-// evaluatedAfterLoss reports whether data loss occurred during a successful
-// conditional write and its condition may have been evaluated against the state
-// after the loss.
+// evaluatedAfterLoss reports whether op is a successful conditional write
+// during which data was lost, and whose condition may have been evaluated after
+// the loss.
 func (c *checker) evaluatedAfterLoss(op *Op) bool {
 	if !op.conditional() || op.Outcome != Done || op.Return.Losses == op.Call.Losses {
 		return false
@@ -112,8 +112,8 @@ func (c *checker) evaluatedAfterLoss(op *Op) bool {
 
 // readOverlapsWrite reports whether r is a read that overlaps a write of a
 // different value. While a write is in flight, only some owners have applied
-// it, and each owner serves reads from its own store. Such a read may therefore
-// follow a read that already saw the write.
+// it, and each owner serves reads from its local store. So r may return the old
+// value even though an earlier read returned the new one.
 func readOverlapsWrite(history []porcupine.Operation, r porcupine.Operation) bool {
 	read := r.Input.(*Op)
 	return read.reads() && slices.ContainsFunc(history, func(w porcupine.Operation) bool {
@@ -137,9 +137,9 @@ func (c *checker) readsLostAttempt(r porcupine.Operation) bool {
 	})
 }
 
-// inFlightUntil returns the sequence number by which write has certainly
-// stopped propagating to the owners. A write with an unknown outcome may remain
-// in flight until a later write has been acknowledged.
+// inFlightUntil returns the sequence number by which the given write has
+// certainly stopped propagating to the owners. A write with an unknown outcome
+// may remain in flight until a later write has been acknowledged.
 func inFlightUntil(history []porcupine.Operation, write *Op) int64 {
 	if write.Outcome != Unknown {
 		return write.Return.Seq
@@ -186,9 +186,9 @@ func modelOf[S comparable](step func(state S, input any) []any) porcupine.Model 
 	}).ToModel()
 }
 
-// nextStates returns the values that a register holding current may hold after
-// the call given as input. It returns nil if the call is not legal in this
-// state.
+// nextStates returns the values that a register may hold after a call, given
+// the register's current value. The call is passed as input. nextStates returns
+// nil if the call is not legal in this state.
 func nextStates(current string, input any) []any {
 	if r, ok := input.(maybeWrite); ok {
 		if r.op.conditional() && r.op.Old != current {

@@ -44,8 +44,9 @@ func (w *World) markOutLocked(m *member) {
 	}
 }
 
-// smallestSideLocked returns the number of members that hold data on the
-// smallest side of the current partition, including members that are out.
+// smallestSideLocked counts the members that hold data on each side of the
+// current partition, and returns the smallest count. Members that are killed,
+// paused or excluded are counted too.
 func (w *World) smallestSideLocked() int {
 	smallest := w.script.Nodes
 	for _, side := range append(w.sidesLocked(), w.members) {
@@ -80,9 +81,10 @@ func (w *World) recordLossLocked() {
 	w.tracefLocked("too many nodes are out; acknowledged writes may be lost")
 }
 
-// sidesLocked groups the running, starting and out members by the current link
-// cuts. It returns nil unless the cuts form a clean partition, in which each
-// member can reach its entire side and no other member.
+// sidesLocked groups the members into the sides of the current partition. It
+// includes members that are running, starting or marked as out. It returns nil
+// unless the cut links form a clean partition, in which each member can reach
+// its entire side and no other member.
 func (w *World) sidesLocked() [][]*member {
 	var sides [][]*member
 	placed := make(map[*member]bool)
@@ -187,9 +189,10 @@ func (w *World) checkRelayLossLocked() {
 	}
 }
 
-// connectedLocked reports whether no member is out or starting, at least three
-// members are staying, and those members can reach each other directly or
-// through relays that are also staying.
+// connectedLocked reports whether the cluster is connected, possibly through
+// relays. This requires that no member is starting or marked as out, and that
+// at least three members are running and not leaving. These members must be
+// able to reach each other without relaying through a leaving member.
 func (w *World) connectedLocked() bool {
 	var remaining []*member
 	for _, m := range w.members {
@@ -240,9 +243,9 @@ func (w *World) watch(stop <-chan struct{}) {
 	}
 }
 
-// pollConvergence assigns a domain to each side whose members have converged,
-// and reports whether the entire cluster has converged. It must not be called
-// from a goroutine whose own call is blocking convergence.
+// pollConvergence assigns a domain to each side of a partition whose members
+// have converged, and reports whether the entire cluster has converged. It must
+// not be called from a goroutine that convergence is waiting for.
 func (w *World) pollConvergence() bool {
 	w.mu.Lock()
 	unsettled, fingerprint := w.faults.unsettled, w.fingerprintLocked()
@@ -339,9 +342,9 @@ func (w *World) fingerprintLocked() int {
 	return sum
 }
 
-// markConvergedLocked records that the unpaused members of side have converged,
-// and assigns them a common domain. entireCluster is true if side contains
-// every member and none is paused.
+// markConvergedLocked records that the unpaused members on one side of a
+// partition have converged, and assigns them a common domain. entireCluster is
+// true if the side contains every member and none is paused.
 func (w *World) markConvergedLocked(side []*member, entireCluster bool) {
 	var paused []*member
 	side = slices.DeleteFunc(slices.Clone(side), func(m *member) bool {

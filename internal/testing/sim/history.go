@@ -48,9 +48,9 @@ type Instant struct {
 	// is 0 once the node has a domain again.
 	ResumeDomain int
 	Losses       int  // number of possible data loss events so far
-	Weak         bool // replicas may return stale values
-	Slow         bool // a link is slow enough to appear dead
-	AnyPaused    bool // at least one node is paused
+	Weak         bool // whether replicas may return stale values
+	Slow         bool // whether a link is slow enough to appear dead
+	AnyPaused    bool // whether at least one node is paused
 }
 
 // An Op records one call for one key.

@@ -105,14 +105,17 @@ func (w *World) compareOwners(ctx context.Context, k [2]string, probes map[uint6
 	}
 }
 
-// onlyFillMissing reports whether the owners differ only in that some lack the
-// same loaded value. This is allowed because loaded values are replicated
-// asynchronously and a fault may drop them. The write version of the loaded
-// entry may differ between owners, because an owner stores it above its own GC
-// watermark, which can stem from another key.
+// onlyFillMissing reports whether the only difference between the owners is
+// that some have a loaded value and the rest lack it. This is allowed because
+// loaded values are replicated asynchronously and a fault may drop them.
+//
+// The owners that have the value may store it with different write versions.
+// Each owner picks a write version above its local GC watermark, and that
+// watermark may have been raised by another key.
 func onlyFillMissing(held []replicaState) bool {
 	var load replicaState
-	baseWrites := make(map[[2]uint64]bool) // write versions under the load
+	// write versions on which the loaded value is based
+	baseWrites := make(map[[2]uint64]bool)
 	for _, h := range held {
 		if !h.isLoaded() {
 			continue
@@ -181,9 +184,9 @@ func leakedGoroutines() string {
 }
 
 // onReplicaMismatch records a mismatch found by m's audit as a violation,
-// unless data loss explains it. A write that no owner holds is excused if at
-// least ReplicationFactor nodes were out at once, or if that many nodes are on
-// the other side of a partition.
+// unless data loss explains it. A write may be missing from all owners if at
+// least ReplicationFactor nodes were killed, paused or excluded at once, or if
+// that many nodes are on the other side of a partition.
 func (w *World) onReplicaMismatch(m *member, d report.Disagreement) {
 	w.tracef("n%d: %v", m.number, d)
 	w.mu.Lock()

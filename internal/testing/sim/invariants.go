@@ -87,10 +87,10 @@ const (
 	callFrames = 40
 )
 
-// checkRequestRate checks the number of requests sent since the previous check,
-// which is normally one second ago. The first check covers the cluster's
-// startup, which takes longer over slow links. calls is the number of call and
-// load starts and returns in that period.
+// checkRequestRate checks that the cluster has not sent too many requests since
+// the previous check. The argument counts how often a call or load started or
+// returned in that period. The period is normally one second. For the first
+// check it covers the cluster's startup, which takes longer over slow links.
 func (w *World) checkRequestRate(calls int64) {
 	sent, now := w.packets.frames.Load(), time.Since(w.startTime)
 	limit := idleFrames*max(int64((now-w.framesAt)/time.Second), 1) + callFrames*calls

@@ -239,9 +239,10 @@ func (g *generator) planPartition() {
 	g.step(Step{After: g.between(0, time.Second), Action: Wait})
 }
 
-// cutWithShortDeadlines cuts one link until the end of the script, which is
-// longer than replication keeps retrying a write. Writes have short deadlines
-// and time out first, and the clients stop soon after the cut.
+// cutWithShortDeadlines cuts one link until the end of the script. The cut
+// lasts longer than replication keeps retrying a write. Writes have short
+// deadlines, so they time out before the retries end. The clients stop soon
+// after the link is cut.
 func (g *generator) cutWithShortDeadlines() {
 	s := g.script
 	s.Nodes, s.WriteTimeout = max(s.Nodes, 3), g.between(500*time.Millisecond, time.Second)
@@ -350,8 +351,8 @@ func (g *generator) planAbsence() {
 	absence := g.between(5*time.Minute, 7*time.Minute)
 	g.clients(4 * time.Second)
 	for c := range g.script.Clients {
-		// Make three quarters of the calls before and at the start of the
-		// absence, and the rest when the node returns.
+		// Schedule three quarters of the calls before the node goes away or
+		// just after, and the rest for when the node returns.
 		calls := g.script.Clients[c]
 		calls[len(calls)*3/4].Think = absence - 2*time.Second
 	}

@@ -51,10 +51,13 @@ func (g *generator) planResets() {
 	g.connectedLinkFaults(func(one, other int) { g.step(Step{Action: Resets, Node: one, Other: other}) })
 }
 
-// connectedLinkFaults applies fault to a set of links and later heals them,
-// once or twice. The remaining links always keep the cluster connected. The set
-// is a single link, all links between two sides except those of one bridge
-// node, or all links outside a ring.
+// connectedLinkFaults applies the given fault to a set of links and later heals
+// them. It does this once or twice. The remaining links always keep the cluster
+// connected. The set is one of the following:
+//
+//   - a single link
+//   - all links between two sides, except the links of one bridge node
+//   - all links except those that connect the nodes in a ring
 func (g *generator) connectedLinkFaults(fault func(one, other int)) {
 	s := g.script
 	g.disableDeadlines()

@@ -146,10 +146,10 @@ func (g *generator) planLarge() {
 	}
 }
 
-// planTurnover uses three replicas and links so slow that ownership changes
-// again while new owners are still syncing. Two nodes die, the second soon
-// after the first is removed from the routing table, and other nodes join or
-// leave in between.
+// planTurnover changes ownership again while new owners are still syncing. It
+// uses three replicas and very slow links. One node dies, and a second node
+// dies soon after the first has been removed from the routing table. Other
+// nodes join or leave in between.
 func (g *generator) planTurnover() {
 	s := g.script
 	s.Nodes, s.ReplicationFactor = 5+g.IntN(4), 3

@@ -107,8 +107,8 @@ func (s Step) String() string {
 	return fmt.Sprint(b, " ", s.Node)
 }
 
-// A Call is one cache call made by a client. The client sleeps for Think after
-// its previous call before making it.
+// A Call is one cache call made by a client. The client sleeps for the duration
+// Think between its previous call and this one.
 type Call struct {
 	Think time.Duration
 	Kind  Kind

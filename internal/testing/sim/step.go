@@ -102,9 +102,9 @@ func (w *World) resetGroup(m *member) {
 	}
 }
 
-// nodesInRole returns the indexes of the running nodes that have a given role
-// in the Raft group according to their own stats. The role function returns the
-// members that have the role.
+// nodesInRole returns the indexes of the running nodes that report having a
+// certain role in the Raft group. The function argument extracts the members
+// with that role from a node's GroupStats.
 func (w *World) nodesInRole(role func(peercache.GroupStats) []peercache.Member) (numbers []int) {
 	for _, m := range w.members {
 		w.mu.Lock()

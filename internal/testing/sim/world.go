@@ -33,10 +33,10 @@ const (
 	// canceled.
 	noDeadlineCutoff = 2 * time.Minute
 
-	// One run in soakEvery idles for soakTime at the end, so that the audit
-	// finishes checking every write and tombstones expire. This costs more than
-	// the rest of the script, so the other runs skip it and must be consistent
-	// sooner.
+	// One in every soakEvery runs idles for soakTime at the end, so that the
+	// audit finishes checking every write and tombstones expire. Idling costs
+	// more than the rest of the script, so the remaining runs skip it and must
+	// become consistent without the extra time.
 	soakTime  = 75 * time.Second
 	soakEvery = 10
 )
@@ -86,7 +86,7 @@ type member struct {
 	sees              map[uint64]bool // incarnations in the node's view, from its events
 	domain            int
 	// lastDomain is the member's latest nonzero domain. For a paused member, it
-	// is the domain that the other members formed during the pause.
+	// is the domain that the rest of the cluster formed during the pause.
 	lastDomain int
 	// resumeDomain equals lastDomain from the end of a pause until the member
 	// has a domain again, and is 0 otherwise.
