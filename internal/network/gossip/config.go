@@ -103,10 +103,10 @@ type Config struct {
 	// Now returns the wall-clock time that is used to measure clock offsets
 	// between members. The default is time.Now.
 	Now func() time.Time
-	// WaitRunning, if not nil, blocks while this process is paused or until ctx
-	// is done, and reports whether the process ran without a pause. It is
-	// called before anything is sent, so that tests can simulate a paused
-	// process whose goroutines still run.
+	// WaitRunning, if not nil, blocks while this process is paused, but no
+	// longer than until ctx is done. It returns true if there was no pause. It
+	// is called before anything is sent, so that tests can simulate a paused
+	// process even though the process's goroutines keep running.
 	WaitRunning func(ctx context.Context) bool
 	// OnClockOffset, if not nil, is called with the amount by which a live
 	// member's clock is ahead of the local clock, and with the round-trip time
@@ -117,9 +117,10 @@ type Config struct {
 	// last received from a member. A member that was seen recently is not
 	// treated as dead merely because another member declares it dead.
 	SinceLastSeen func(name string) time.Duration
-	// SchedulerLag, if not nil, returns for how much of the most recent window
-	// this process was too overloaded to handle incoming messages promptly. A
-	// suspect gets that much extra time to refute the suspicion.
+	// SchedulerLag, if not nil, returns how much time this process recently
+	// spent too overloaded to handle incoming messages promptly. The argument
+	// says how far back to look. A suspected member gets that much extra time
+	// to refute the suspicion.
 	SchedulerLag func(last time.Duration) time.Duration
 	// OnSuspect, if not nil, is called when a live member has failed a probe
 	// from this member and may soon be declared dead. The call is repeated
@@ -129,10 +130,10 @@ type Config struct {
 	// this member dead. It is called once per declaration, before this member
 	// refutes it.
 	OnDeclaredDead func()
-	// BeforePushPull, if not nil, is called before this member starts a
-	// push/pull with the member at addr, which may not know this member or may
-	// consider it dead. Returning an error cancels the push/pull.
-	// BeforePushPull may block until ctx is done.
+	// BeforePushPull, if not nil, is called before the local member starts a
+	// push/pull (a full state exchange) with the peer at addr. That peer may
+	// not know the local member, or may consider it dead. Returning an error
+	// cancels the push/pull. BeforePushPull may block until ctx is done.
 	BeforePushPull func(ctx context.Context, addr string) error
 	// Logger receives memberlist's log output. If nil, the output is discarded.
 	Logger *slog.Logger

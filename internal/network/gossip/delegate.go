@@ -31,13 +31,13 @@ var (
 // dummyIP is the four-byte wire form of dummyHost.
 var dummyIP = net.IPv4(127, 0, 0, 1).To4()
 
-// NotifyAlive rejects nodes that are not valid members. Memberlist calls it for
-// every alive message, including stale messages, so it does not update the
-// member table.
+// NotifyAlive rejects nodes that are not valid members. It does not update the
+// member table, because memberlist calls it for every alive message, even a
+// stale one.
 //
-// Memberlist trusts the first address that it sees for a name. Accepting only
-// the dummy address prevents a forged message from binding a name to a wrong
-// address.
+// Memberlist trusts the first address that it sees for a name. NotifyAlive
+// accepts only the dummy address that all members advertise, so a forged
+// message cannot bind a name to a wrong address.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	if n.Name == d.g.cfg.Name {
 		// Rejecting the local node would leave it out of memberlist's map and

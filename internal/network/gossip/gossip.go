@@ -25,7 +25,7 @@ type Gossip struct {
 	table     *table
 	transport *transport
 	list      *memberlist.Memberlist
-	conf      *memberlist.Config // shared with list; see updateSuspicionMult
+	conf      *memberlist.Config // list's config; see updateSuspicionMult
 	sweeper   sweeper
 	lifecycle lifecycle
 	drops     dropCounts
@@ -36,9 +36,9 @@ type Gossip struct {
 
 	meta      atomic.Pointer[[]byte] // advertised metadata
 	left      atomic.Bool            // whether Leave was called
-	joinSeq   atomic.Uint64          // counter for unique join keys
+	joinSeq   atomic.Uint64          // counter for the keys of transport.joins
 	callbacks task.Gate              // in-flight calls to Config's callbacks and Link
-	ops       task.Gate              // in-flight method calls that use list
+	ops       task.Gate              // in-flight calls that use the memberlist
 	wg        sync.WaitGroup         // goroutines started by this package
 
 	// updateSem serializes the calls that Update and Leave make into
@@ -173,10 +173,12 @@ func (g *Gossip) Join(ctx context.Context, addr string) error {
 	return g.pushPull(ctx, Peer{Addr: addr})
 }
 
-// pushPull exchanges the full membership state with a peer. Memberlist's Join
-// accepts "name/address" and passes the name to the transport, so pushPull uses
-// the name as a key under which the transport looks up ctx and the real
-// destination.
+// pushPull exchanges the full membership state with a peer by calling
+// memberlist's Join.
+//
+// Join takes no context, but it accepts "name/address" and passes the name to
+// the transport. pushPull therefore passes a unique key as the name, and the
+// transport uses that key to look up ctx and the real destination.
 func (g *Gossip) pushPull(ctx context.Context, to Peer) error {
 	if !g.ops.Enter() {
 		return ErrClosed
@@ -239,9 +241,9 @@ func (g *Gossip) Update() error {
 		return ErrClosed
 	}
 	defer g.ops.Leave()
-	// UpdateNode reads the local node without a lock, so concurrent calls would
-	// race. It also panics after Leave, once memberlist has pruned the local
-	// node.
+	// Serialize the calls to UpdateNode, which reads the local node without a
+	// lock. UpdateNode must also not run after Leave, because it panics once
+	// memberlist has pruned the local node.
 	g.updateSem <- struct{}{}
 	defer func() { <-g.updateSem }()
 	if g.left.Load() {
@@ -251,9 +253,10 @@ func (g *Gossip) Update() error {
 		return err
 	}
 	// UpdateNode allocates an incarnation number before it takes memberlist's
-	// lock. A refutation in between carries a higher number and the old
-	// metadata, which makes memberlist discard the update as stale. Check the
-	// result and retry.
+	// lock. If memberlist refutes a suspicion between those two steps, the
+	// refutation carries a higher number and the old metadata, and the update
+	// is then discarded as stale. So check whether the update took effect, and
+	// retry if it did not.
 	for range 10 {
 		// Do not wait for the broadcast. The only possible error is a timeout.
 		_ = g.list.UpdateNode(time.Nanosecond)
@@ -381,13 +384,13 @@ func (g *Gossip) receiveLoop() {
 	}
 }
 
-// recordSender records that a packet arrived from a peer. If the peer is
-// suspected or considered dead, recordSender resends the accusation so that the
-// peer can refute it. If the peer is not in the member list, a reconnect is
-// scheduled.
+// recordSender records that a packet arrived from a peer. If the peer is not in
+// the member list, a reconnect is scheduled.
 //
-// The peer may have missed the original broadcast, and memberlist repeats an
-// accusation only when it next probes a suspect, and never to a dead member.
+// If the peer is suspected or considered dead, recordSender resends the suspect
+// or dead message so that the peer can refute it. The peer may have missed the
+// original broadcast. Memberlist itself repeats a suspect message only with its
+// next probe of the peer, and never repeats a message to a dead member.
 func (g *Gossip) recordSender(from Peer) {
 	if !isValidName(from.Name) || from.Name == g.cfg.Name {
 		return
@@ -429,8 +432,8 @@ func (g *Gossip) send(name string, b []byte) {
 // Stream delivers a stream that a peer has opened. It never blocks, and it
 // takes ownership of conn.
 func (g *Gossip) Stream(conn net.Conn) {
-	// Close drains the accepts channel after the last call to Stream has
-	// returned.
+	// Holding the ops gate keeps the stream from leaking: Close waits for the
+	// gate before it drains the accepts channel.
 	if !g.ops.Enter() {
 		conn.Close()
 		return

@@ -14,8 +14,8 @@ import "time"
 // which it stays in the member list. Memberlist considers the member dead in
 // the meantime, and revives it as soon as a refutation arrives.
 
-// schedulerLag returns for how much of the most recent window this process was
-// overloaded. It returns 0 after Close.
+// schedulerLag returns how much time this process spent overloaded during the
+// given window, which ends now. It returns 0 after Close.
 func (g *Gossip) schedulerLag(window time.Duration) time.Duration {
 	if !g.callbacks.Enter() {
 		return 0
@@ -25,8 +25,8 @@ func (g *Gossip) schedulerLag(window time.Duration) time.Duration {
 }
 
 // markDownAfter removes a member from the member list when its grace period
-// ends. If the member refutes its death before then, its table entry is
-// replaced and the member stays.
+// ends. If the member proves before then that it is alive, e is replaced by a
+// new table entry and the member stays in the list.
 func (g *Gossip) markDownAfter(name string, e *entry, after time.Duration) {
 	time.AfterFunc(after, func() {
 		if g.lifecycle.ctx.Err() != nil || !g.table.stillInGrace(name, e) {

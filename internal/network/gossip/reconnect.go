@@ -7,13 +7,14 @@ import (
 	"time"
 )
 
-// resendSuspicionsLoop sends each suspicion that this member raised directly to
-// the suspect, once per Interval, so that the suspect can refute it.
+// resendSuspicionsLoop runs once per Interval. For each peer that the local
+// member suspects, it sends the suspect message directly to that peer, so that
+// the peer can refute it.
 //
 // Memberlist broadcasts a suspicion once and repeats it only with the next
-// probe of the suspect, which in a cluster of ten members may come after the
-// suspicion timeout. If the broadcast is lost, for example because one of the
-// two members paused, a healthy member would be declared dead. Accusations
+// probe of the suspect. In a cluster of ten members, that probe may come after
+// the suspicion timeout. If the broadcast is lost, for example because one of
+// the two members paused, a healthy member would be declared dead. Accusations
 // raised by other members are resent by recordSender.
 func (g *Gossip) resendSuspicionsLoop() {
 	tick := time.NewTicker(g.timing.interval)
@@ -103,8 +104,9 @@ func (g *Gossip) reconnectDelay() time.Duration {
 	return g.timing.reconnect + rand.N(g.timing.reconnect)
 }
 
-// reconnect performs a push/pull with a lost member. It does nothing if that
-// member is live again or the local member has left.
+// reconnect performs a push/pull (a full state exchange) with a peer that is
+// missing from the member list. It does nothing if the peer is live again or
+// the local member has left the cluster.
 func (g *Gossip) reconnect(name string) {
 	if g.left.Load() || !g.table.isLost(name) {
 		return

@@ -56,20 +56,22 @@ func (g *Gossip) observe(m message) {
 	}
 }
 
-// A refutation tracks memberlist's response to the latest accusation against
-// this member, so that a lost response can be resent.
+// A refutation tracks memberlist's response to the latest suspect or dead
+// message about the local member, so that a lost response can be resent.
 //
 // Memberlist refutes only once, by broadcast, and its broadcast queue can drop
-// the message: the queue treats two messages with the same length and ID as
-// equal, and restarts the IDs whenever it becomes empty.
+// that broadcast. The queue treats two messages with the same length and ID as
+// duplicates, and IDs can repeat because they restart whenever the queue
+// becomes empty.
 type refutation struct {
 	incarnation uint64    // incarnation number in the accusation
 	at          time.Time // time of the last refutation, or zero if there was none
 }
 
-// needsResend records a message about this member. It reports whether the
-// message repeats an accusation whose refutation should have reached the sender
-// by now.
+// needsResend records m, a message about the local member, and reports whether
+// the refutation must be sent again. That is the case if m repeats a suspect or
+// dead message that was refuted long enough ago for the refutation to have
+// reached m's sender.
 func (o *refutation) needsResend(m message, now time.Time, p timing) bool {
 	switch {
 	case m.kind != kindSuspect && m.kind != kindDead || m.left:

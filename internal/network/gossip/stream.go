@@ -19,7 +19,7 @@ type stream struct {
 	net.Conn
 	g     *Gossip
 	peer  logAddr
-	close func() error // closes the connection and leaves the streamSet
+	close func() error // closes the connection and untracks the stream
 
 	// inbound is true if the peer opened the stream. The response on such a
 	// stream is buffered until Close, because memberlist responds to a

@@ -17,8 +17,8 @@ import (
 // that still do not respond are suspected, as if they had failed one of
 // memberlist's own probes.
 
-// A sweeper tracks the pings that the sweep sends in addition to memberlist's
-// probes.
+// A sweeper tracks the pings of the sweep, which probes many members in
+// parallel to detect a mass failure sooner than memberlist would.
 type sweeper struct {
 	mu    sync.Mutex
 	seq   uint32            // guarded by mu; last sequence number used
@@ -107,8 +107,8 @@ func (s *sweeper) nextSeq(name string) uint32 {
 	return s.seq
 }
 
-// observeRelayedAck marks the target of an indirect sweep ping as responsive if
-// m acknowledges that ping.
+// observeRelayedAck checks whether m acknowledges an indirect ping that the
+// sweep sent through a relay. If so, it marks the ping's target as responsive.
 func (g *Gossip) observeRelayedAck(m message) {
 	if m.kind != kindAck || m.seq < sweepSeqBit {
 		return

@@ -40,9 +40,9 @@ type table struct {
 	pendingAlive map[string]uint64
 }
 
-// An entry is the state of one member. A member that is not live and did not
-// leave gracefully is called lost: it was either declared dead or never added
-// to the member list.
+// An entry is the state of one member. A member is called "lost" if it is not
+// live but did not leave gracefully, which means that it was either declared
+// dead or never added to the member list.
 type entry struct {
 	addr    string
 	meta    []byte
@@ -99,9 +99,10 @@ func (t *table) markDown(name string) {
 	}
 }
 
-// observe records the details of an incoming or outgoing message that
-// memberlist's callbacks do not expose: incarnation numbers, accusations and
-// graceful leaves. Memberlist alone decides whether the member's state changes.
+// observe updates the table from an incoming or outgoing message. It records
+// the details that memberlist's callbacks do not expose: incarnation numbers,
+// suspect and dead messages, and graceful leaves. Memberlist alone decides
+// whether a member's state changes.
 func (t *table) observe(m message) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -131,12 +132,14 @@ func (t *table) observe(m message) {
 }
 
 // recordPacket records that a packet arrived from the named member at addr.
-// lost reports whether the member needs a reconnect because memberlist does not
-// consider it live. accusation, if not nil, should be sent to the member so
-// that it can refute it, and is returned at most once per gossip interval.
 //
-// An accusation against a member that is still live eventually expires, because
-// the member must have sent a refutation that the table missed.
+// The result lost is true if memberlist does not consider the member live, so
+// that a reconnect is needed. The result accusation, if not nil, is a suspect
+// or dead message that the caller should send to the member for it to refute.
+// It is returned at most once per gossip interval.
+//
+// If a member stays live long after an accusation, it must have sent a
+// refutation that the table missed, so the accusation is discarded.
 func (t *table) recordPacket(name, addr string) (lost bool, accusation []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -195,7 +198,8 @@ func (t *table) suspects() map[string][]byte {
 	return found
 }
 
-// isSuspect reports whether the member has an accusation that has not expired.
+// isSuspect reports whether there is an unexpired suspect or dead message about
+// the member.
 func (e *entry) isSuspect(now time.Time, p timing) bool {
 	return e.accusation != nil && now.Sub(e.accusedAt) <= 2*p.suspicion
 }
@@ -228,8 +232,8 @@ func (t *table) isLost(name string) bool {
 	return e != nil && (!e.live || e.inGrace) && !e.left
 }
 
-// markReplaced stops reconnect attempts to a lost member whose address now
-// belongs to another process.
+// markReplaced stops the attempts to reconnect to a member. It is called when
+// another process has taken over the member's address.
 func (t *table) markReplaced(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -238,8 +242,8 @@ func (t *table) markReplaced(name string) {
 	}
 }
 
-// randomLost returns the name of a random lost member with a known address, or
-// "" if there is none.
+// randomLost returns the name of a random member that has a known address and
+// is not live, but did not leave gracefully. It returns "" if there is none.
 func (t *table) randomLost() (name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -42,9 +42,10 @@ type timing struct {
 	reconnect time.Duration // minimum time between periodic reconnects
 }
 
-// maxAwareness is memberlist's AwarenessMaxMultiplier. A member whose probes
-// fail without confirmation from relays stretches each probe to at most this
-// many Intervals. A higher value would slow the detection of mass failures.
+// maxAwareness is memberlist's AwarenessMaxMultiplier. When a member's probes
+// fail and the relays do not respond either, memberlist slows that member's
+// probing down. Each probe then takes up to maxAwareness Intervals. A higher
+// value would delay the detection of mass failures.
 const maxAwareness = 2
 
 func newTiming(interval, timeout time.Duration) timing {
@@ -118,10 +119,10 @@ func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Co
 	}
 }
 
-// retransmitMult, multiplied by the number of digits in the member count, is
-// the number of random members to which each member forwards a new broadcast.
-// If that product is k, a member misses the broadcast with a probability of
-// about exp(-k). With memberlist's default of 4, one in four starts of a
-// 30-member cluster left two members unaware of each other until the next
-// push/pull.
+// retransmitMult determines how widely broadcasts spread. Each member forwards
+// a new broadcast to k random members, where k is retransmitMult times the
+// number of digits in the member count. A member misses the broadcast with a
+// probability of about exp(-k). With memberlist's default of 4, one in four
+// starts of a 30-member cluster left two members unaware of each other until
+// the next push/pull.
 const retransmitMult = 8

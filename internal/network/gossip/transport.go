@@ -78,9 +78,10 @@ var errPaused = errors.New("peercache: gossip: process was paused")
 // WriteToAddress sends a packet to the member a.Name.
 //
 // An error from the Link is wrapped in a net.OpError, which memberlist counts
-// as a failed probe. Memberlist treats other errors as local failures and
-// suspects no member. WriteToAddress returns such errors during Close, and
-// after a pause of this process that may have used up the ack timeout.
+// as a failed probe. Memberlist treats any other error as a local failure and
+// does not suspect the destination. WriteToAddress returns an error of this
+// second kind during Close. It also does so after this process was paused,
+// because the pause may have used up the ack timeout.
 func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, error) {
 	paused := t.g.waitIfPaused()
 	now := time.Now()
@@ -102,10 +103,10 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	return now, nil
 }
 
-// recordOutgoing records the pings and leave messages in an outgoing packet,
-// for Close and Leave. It runs before the callbacks gate is entered, so every
-// ping is either recorded in time for releaseAckWaiters or fails with
-// ErrClosed.
+// recordOutgoing records the pings in an outgoing packet for Close, and the
+// leave messages for Leave. It must run before the sender enters the callbacks
+// gate. That order guarantees that during Close, every ping is either recorded
+// in time for releaseAckWaiters or fails with ErrClosed.
 func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
 	_ = validatePacket(b, func(m message) {
 		t.g.table.observe(m)
@@ -133,7 +134,8 @@ func (t *transport) expireLocked(now time.Time) {
 	t.pings = append(t.pings[:0], t.pings[i:]...)
 }
 
-// busy reports whether too many pings are outstanding to relay another.
+// busy reports whether so many pings are outstanding that this member should
+// not relay another ping for a peer.
 func (t *transport) busy() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -225,10 +227,11 @@ func (t *transport) Shutdown() error { return nil }
 // memberlist's Shutdown, while memberlist still reads packets.
 //
 // Without the acks, the probe goroutine would wait for up to maxAwareness
-// intervals, and each relay goroutine for the ack timeout. Both record their
-// ping before they wait. The first barrier ensures that a relay in progress has
-// recorded its ping. The second barrier ensures that all acks have been
-// handled.
+// intervals, and each relay goroutine would wait for the ack timeout.
+//
+// Two dummy acks serve as barriers. Pings are recorded before the wait starts,
+// and the first barrier ensures that a ping that is just being relayed has been
+// recorded. The second barrier ensures that all acks have been handled.
 func (t *transport) releaseAckWaiters() {
 	const barrier = 0 // unused sequence number; memberlist starts at 1
 	t.injectAck(barrier)

@@ -14,11 +14,12 @@ import (
 )
 
 // A member that advertises a wrong address would own keys that no other member
-// can request. Before a node joins its first member, the two therefore verify
-// each other's advertised addresses. The node probes the member's address and
-// asks the member to dial back. If either check fails, both nodes log the
-// problem and stay separate until the address is corrected. One successful
-// dial-back is enough, because other members can use that member as a relay.
+// can request. So when a node first joins the cluster through a member, the two
+// verify each other's advertised addresses. The node probes the member's
+// address and asks the member to dial back. If either check fails, both nodes
+// log the problem and stay separate until the address is corrected. One
+// successful dial-back is enough, because the rest of the cluster can then use
+// that member as a relay to reach the node.
 //
 // The check is repeated after members have been lost, to prevent this loop:
 //
@@ -93,8 +94,9 @@ func (ms *Membership) checkOwnAddress(ctx context.Context) error {
 }
 
 // ServeDialBack handles an OpDialBack request by probing the sender's
-// advertised address. If the sender failed to reach this node's advertised
-// address, the request carries that error, which is logged instead.
+// advertised address. If the request reports that the sender could not reach
+// this node's advertised address, ServeDialBack logs that error and skips the
+// probe.
 func (ms *Membership) ServeDialBack(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	problem, err := protocol.ReadText(req.Body)
 	if err != nil {

@@ -7,10 +7,11 @@ import (
 )
 
 // Members with different routing tables normally converge quickly through
-// gossip. If gossip misses a member, however, its next full state sync may be
-// seconds away. Until then, the member would serve keys that it no longer owns
-// or receives writes for. To detect this sooner, requests and gossip packets
-// carry a digest of the sender's routing tables.
+// gossip. A member that misses a gossip message, however, may have to wait
+// seconds for its next full state sync. Until then, it would keep serving keys
+// that it no longer owns and for which it no longer receives writes. To detect
+// this sooner, requests and gossip packets carry a digest of the sender's
+// routing tables.
 
 // CompareDigest compares the digest from a peer's request or gossip packet with
 // the digest of this node's view. If they keep differing, it starts a full

@@ -28,8 +28,9 @@ const (
 	// seedMinBackoff is the initial time between rounds while no peer is known
 	// or after members were lost. It doubles up to seedInterval.
 	seedMinBackoff = 100 * time.Millisecond
-	// seedAloneBackoff caps the time between rounds during the first
-	// alonePeriod in which no peer is known.
+	// seedAloneBackoff caps the time between discovery rounds while this node
+	// knows no peer. The cap applies only until the node has been alone for
+	// alonePeriod.
 	seedAloneBackoff = time.Second
 	alonePeriod      = 30 * time.Second
 	// seedTimeout bounds joining through one address. An address that does not
@@ -62,7 +63,7 @@ type discovery struct {
 	found    []string            // last successful result of Discover
 	foundErr error               // error of the last Discover call, or nil
 	inFlight *discoverCall       // running Discover call, or nil
-	joining  map[string]struct{} // addresses that replaced is currently joining
+	joining  map[string]struct{} // addresses of new processes being joined
 	warnedAt time.Time           // time of the last warnIfAlone warning, or zero
 }
 
@@ -83,9 +84,9 @@ func newDiscovery(ms *Membership) *discovery {
 
 func (d *discovery) wakeUp() { trySignal(d.wake) }
 
-// membersLost shortens the time between rounds after members are lost. Their
-// replacements may not know any existing member and can only be found through
-// the seeds.
+// membersLost shortens the time between discovery rounds after members are
+// lost. The nodes that replace those members may not know any existing member,
+// in which case they can be found only through the seeds.
 func (d *discovery) membersLost() { trySignal(d.lost) }
 
 // trySignal sends on c without blocking.
@@ -131,7 +132,7 @@ func (d *discovery) run(ctx context.Context) {
 type roundSchedule struct {
 	backoff    time.Duration // next delay while rounds are frequent
 	fast       bool          // whether rounds are frequent even if a member is known
-	aloneSince time.Time     // start of the time without peers, or zero
+	aloneSince time.Time     // when this node became alone, or zero
 }
 
 // resetBackoff restarts the schedule at seedMinBackoff.
@@ -396,16 +397,17 @@ func (d *discovery) lookup(ctx context.Context, seed string) ([]string, error) {
 	return addrs, nil
 }
 
-// joinAddr joins the member at addr, unless addr belongs to this node or to a
-// member of the view. After a process pause the view is not trusted, because a
-// different process may now listen at addr.
+// joinAddr joins the cluster through the member at addr. It skips this node's
+// own address and the addresses of members that are already in the view. After
+// this process was paused, it contacts known addresses anyway, because a
+// different process may now listen there.
 func (d *discovery) joinAddr(ctx context.Context, addr string) error {
 	if addr == d.ms.local.Addr {
 		return d.ms.checkOwnAddress(ctx)
 	}
-	// While this node is announcing itself, its view comes from polling a
-	// member. Gossip does not know those members yet, so they must still be
-	// joined.
+	// While this node is still starting gossip, its view comes from polling
+	// another member. Gossip does not know the members of that view yet, so
+	// they must be joined even though their addresses are known.
 	announcing := d.ms.gossip.Load() != nil && !d.ms.announced.Load()
 	if d.ms.peers.KnowsAddr(addr) && !announcing && !d.ms.shards.IsRejoining() {
 		return nil
@@ -431,9 +433,9 @@ func (d *discovery) joinAddr(ctx context.Context, addr string) error {
 }
 
 // replaced handles a failed handshake with addr. If err shows that an unknown
-// process now listens at addr, replaced joins that process in the background.
-// The process may belong to a restarted cluster that knows none of this node's
-// members.
+// process now listens at addr, this node joins that process in the background.
+// The process may belong to a restarted cluster that knows none of the members
+// in this node's view.
 func (d *discovery) replaced(addr string, err error) {
 	var refusal *mux.HandshakeError
 	if !errors.As(err, &refusal) || refusal.Code != mux.RefusedIncarnation || addr == d.ms.local.Addr {

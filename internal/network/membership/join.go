@@ -21,8 +21,8 @@ const (
 	// advertised address, with exponential backoff between these bounds.
 	selfCheckMinBackoff = 20 * time.Millisecond
 	selfCheckMaxBackoff = 2 * time.Second
-	// selfCheckWarnAfter is how long that probe may fail before the node warns
-	// that it is not part of the cluster.
+	// selfCheckWarnAfter is how long a node may fail to reach its own
+	// advertised address before it warns that it is not part of the cluster.
 	selfCheckWarnAfter = 10 * time.Second
 	// maxJoinTime bounds the total wait for shard transfers while joining.
 	maxJoinTime = 10 * time.Minute
@@ -68,9 +68,10 @@ func (ms *Membership) Join(ctx context.Context) error {
 	return nil
 }
 
-// joinOnce runs the first discovery round and then activates the node if it has
-// been announced. The node becomes active immediately if no member responded,
-// and otherwise once its shards are synced.
+// joinOnce runs the first discovery round. If the node is already visible to
+// the cluster through gossip, joinOnce then activates it. The node becomes
+// active immediately if no member responded, and otherwise once its shards are
+// synced.
 func (ms *Membership) joinOnce(ctx context.Context) {
 	round, cancel := context.WithTimeout(ctx, firstRoundTimeout)
 	defer cancel()
@@ -145,9 +146,10 @@ func (ms *Membership) announce() error {
 	return nil
 }
 
-// CompareClock records that a member's clock is ahead of this node's by offset,
-// as measured with round-trip time rtt. It calls ClockChanged if this node's
-// clock skew status changes as a result.
+// CompareClock records a clock measurement: the given member's clock is ahead
+// of this node's clock by offset, and the measurement had the round-trip time
+// rtt. CompareClock calls ClockChanged if this node's clock now counts as
+// skewed, or has stopped counting as skewed.
 func (ms *Membership) CompareClock(incarnation uint64, offset, rtt time.Duration) {
 	if ms.local.Skew.Observe(incarnation, offset, rtt) {
 		ms.ClockChanged()

@@ -12,14 +12,15 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// limitTTL is how long a peer's limit remains valid without being rebroadcast.
-// An expired limit stays in effect until another limit is received.
+// limitTTL is how long a cache size limit from a peer remains valid unless the
+// peer broadcasts it again. An expired limit stays in effect until another
+// limit is received.
 const limitTTL = 3*peer.BroadcastInterval + 10*time.Second
 
-// Limits distributes the size limits of caches across the cluster. A node that
-// created a cache uses its own limit and broadcasts it. Members that store
-// entries of a cache without having created it use the largest limit that they
-// have received.
+// Limits distributes the size limits of caches across the cluster. A node on
+// which the application created a cache uses the limit configured there, and
+// broadcasts that limit. Other members may store entries of the cache without
+// having created it. They use the largest limit that they have received.
 type Limits struct {
 	local     *local.Member
 	store     *store.Store
@@ -74,14 +75,15 @@ func (l *Limits) RemoveLocal(ns *store.Namespace) {
 	delete(l.own, ns.Name)
 }
 
-// setRemote records the limit for ns received from the peer with incarnation
-// from, and applies the largest unexpired limit.
+// setRemote records a peer's size limit for ns and applies the largest
+// unexpired limit. The from argument is the peer's incarnation.
 func (l *Limits) setRemote(from uint64, ns *store.Namespace, bytes int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if ns.Registration.Load() != nil {
-		// The cache exists locally, so its own limit takes precedence. SetLocal
-		// has already run or is about to.
+		// The cache was created on this node, so the local limit takes
+		// precedence over the peer's. SetLocal has already set that limit or is
+		// about to.
 		return
 	}
 	now := l.local.Clock.Elapsed()

@@ -3,7 +3,8 @@
 //
 // It contacts the seeds, verifies advertised addresses, starts gossip, and
 // moves the node from joining to active once its shards are synced. A node
-// announces itself only when it is accepting connections. Clients, and nodes
+// announces itself, which means that it becomes visible to other members
+// through gossip, only when it is accepting connections. Clients, and nodes
 // that are not yet announced, do not gossip and poll a member for the member
 // list instead. The package also distributes the size limits of caches.
 //
@@ -34,14 +35,15 @@ type Membership struct {
 	shards Shards
 
 	discovery *discovery
-	// gossip is nil for a client, and until the node can be announced.
+	// gossip is nil until the node is ready to announce itself to the cluster.
+	// It is always nil for a client.
 	gossip atomic.Pointer[gossip.Gossip]
 	// polled is the member list most recently fetched from another member.
 	polled         atomic.Pointer[[]protocol.NodeMeta]
 	announced      atomic.Bool           // whether the member list comes from gossip
 	left           atomic.Bool           // whether this node has handed off its shards
 	firstRoundDone atomic.Bool           // whether the first discovery round has finished
-	announceErr    atomic.Pointer[error] // result of the last attempt to announce
+	announceErr    atomic.Pointer[error] // result of the last attempt to join gossip
 
 	replaced replacedSet // accessed only by LiveMembers
 	// unreadable is the set of members whose metadata could not be decoded. It
@@ -51,7 +53,7 @@ type Membership struct {
 	addrVerified atomic.Bool // whether a peer has verified the advertised address
 }
 
-// Config holds the node settings that control how it joins the cluster.
+// Config holds the settings that control how a node joins the cluster.
 type Config struct {
 	// Join lists the static seed addresses.
 	Join []string
@@ -62,8 +64,9 @@ type Config struct {
 	Resolve func(ctx context.Context, host string) ([]string, error)
 	// Client is true if the node stores no data and never becomes a member.
 	Client bool
-	// Listens is true if the node has its own listener, so that it can announce
-	// itself without first probing its advertised address.
+	// Listens is true if the node has its own listener. Such a node can start
+	// gossiping without first checking that it responds at its advertised
+	// address.
 	Listens bool
 	// Standalone is true if the node runs without networking.
 	Standalone bool
@@ -96,9 +99,9 @@ func (ms *Membership) Connect(peers *peer.Pool, shards Shards) {
 	ms.peers, ms.shards = peers, shards
 }
 
-// LiveMembers returns the current members of the cluster. The list comes from
-// gossip once this node is announced, and from polling another member until
-// then. LiveMembers must not be called concurrently.
+// LiveMembers returns the current members of the cluster. Once this node has
+// joined through gossip, the list comes from gossip. Before that, it comes from
+// polling another member. LiveMembers must not be called concurrently.
 func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	var members []protocol.NodeMeta
 	if !ms.cfg.Client && !ms.left.Load() {
@@ -175,8 +178,9 @@ func (ms *Membership) Seeds() ([]Seed, error) { return ms.discovery.stats() }
 // seed errors, or "" if there are none.
 func (ms *Membership) SeedFailures() string { return ms.discovery.failures() }
 
-// AnnounceErr returns the error of the last attempt to announce a node that is
-// mounted in the application's HTTP server, or nil.
+// AnnounceErr returns the error from this node's last attempt to announce
+// itself to the cluster, or nil. It applies to a node that is mounted in the
+// application's HTTP server.
 func (ms *Membership) AnnounceErr() error {
 	if err := ms.announceErr.Load(); err != nil {
 		return *err
@@ -196,7 +200,7 @@ func (ms *Membership) MembersLost() {
 }
 
 // Replaced is called when a handshake with addr fails. If err shows that an
-// unknown process now listens at addr, this node joins it.
+// unknown process now listens at addr, this node joins that process's cluster.
 func (ms *Membership) Replaced(addr string, err error) { ms.discovery.replaced(addr, err) }
 
 // JoinSeeds runs a discovery round and waits for it to finish.
@@ -232,12 +236,13 @@ func (ms *Membership) CheckPurpose(purpose mux.Purpose) error {
 // through gossip.
 func (ms *Membership) IsAnnounced() bool { return ms.announced.Load() }
 
-// MarkLeft records that this node has handed off its shards, which removes it
-// from its own member list. It has no effect if there are no other members.
+// MarkLeft records that this node has handed off its shards. From then on,
+// LiveMembers omits this node. MarkLeft has no effect if there are no other
+// members.
 func (ms *Membership) MarkLeft() { ms.left.Store(len(ms.peers.Members()) > 0) }
 
-// Gossip returns this node's gossip instance. It returns nil for a client, and
-// until the node can be announced.
+// Gossip returns this node's gossip instance, or nil if gossip has not started
+// yet. It always returns nil for a client.
 func (ms *Membership) Gossip() *gossip.Gossip { return ms.gossip.Load() }
 
 // Shards reports the progress of this node's shard transfers.

@@ -65,9 +65,9 @@ func (ms *Membership) AwaitReady(ctx context.Context, members int) error {
 	}
 }
 
-// awaitAgreement polls the other members of v until all of them report v's
-// digest, changed is closed or ctx is done. It returns the members that have
-// not reported that digest.
+// awaitAgreement polls the other members of v until all of them report the same
+// digest as v. It stops early if the channel changed is closed or ctx is done.
+// It returns the members that have not reported that digest.
 func (ms *Membership) awaitAgreement(
 	ctx context.Context, v *cluster.View, changed <-chan struct{},
 ) []ring.Member {

@@ -18,13 +18,14 @@ import (
 //     replicas sent to it are lost.
 //
 // The set stores each member's metadata at the time it was excluded. A member
-// whose metadata changes afterwards is alive and is included again. This
-// happens if its clock was set back before it started, which gave the newer
-// process the lower incarnation.
+// whose metadata changes afterwards is alive and is included again. A live
+// member can be excluded by mistake if the clock was set back between two runs,
+// because the newer process then has the lower incarnation.
 type replacedSet map[uint64]protocol.NodeMeta
 
-// filter updates the set and returns listed without the replaced members. It
-// modifies listed in place and never removes self.
+// filter updates the set from the member list in listed, and returns that list
+// without the replaced members. It modifies the list in place. It never removes
+// the local node, whose incarnation is self.
 func (r *replacedSet) filter(listed []protocol.NodeMeta, self uint64) []protocol.NodeMeta {
 	now := make(replacedSet)
 	for _, m := range listed {

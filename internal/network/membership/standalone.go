@@ -16,9 +16,9 @@ import (
 // An isolated node rejects writes. It discards its data when it joins the
 // cluster, and an acknowledged write must not be lost that way.
 
-// isIsolated reports whether this node is unannounced and knows no other
-// member. It returns false until the first discovery round has finished, which
-// a node with its own listener also waits for.
+// isIsolated reports whether this node has not yet announced itself through
+// gossip and knows no other member. It returns false until the first discovery
+// round has finished. (A node with its own listener waits for that round too.)
 func (ms *Membership) isIsolated() bool {
 	if ms.cfg.Client || !ms.firstRoundDone.Load() || ms.announced.Load() {
 		return false
@@ -27,9 +27,10 @@ func (ms *Membership) isIsolated() bool {
 	return polled == nil || len(*polled) == 0
 }
 
-// selfInView adjusts this node's metadata for its own view while it is not yet
-// announced. An isolated node appears as active. A node that knows other
-// members is excluded from the routing table.
+// selfInView returns the metadata that represents this node in its own view
+// before it has announced itself through gossip. If the node is isolated, it
+// appears as active. If it knows other members, it is excluded from the routing
+// table.
 func (ms *Membership) selfInView(self protocol.NodeMeta) protocol.NodeMeta {
 	switch {
 	case ms.cfg.Standalone:
@@ -41,8 +42,8 @@ func (ms *Membership) selfInView(self protocol.NodeMeta) protocol.NodeMeta {
 	return self
 }
 
-// CheckWritable returns an error if this node is isolated and must reject
-// writes.
+// CheckWritable returns an error if this node must reject writes because it is
+// isolated, that is, it has not yet joined gossip and knows no other member.
 func (ms *Membership) CheckWritable() error {
 	if !ms.isIsolated() {
 		return nil
@@ -51,9 +52,9 @@ func (ms *Membership) CheckWritable() error {
 		protocol.ErrUnavailable)
 }
 
-// activateIfAlone activates a newly announced node if gossip found no other
-// member. It must run before the view switches to the gossip member list, so
-// that the routing table does not change.
+// activateIfAlone activates a node that has just started gossip and found no
+// other member. It must run before the view switches to the gossip member list,
+// so that the switch does not change the routing table.
 func (ms *Membership) activateIfAlone() {
 	if g := ms.gossip.Load(); len(g.Members()) <= 1 {
 		ms.becomeActive()

@@ -18,9 +18,10 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// Clients and nodes that are not yet announced do not gossip. They learn the
-// member list by long polling a member, which responds when its view differs
-// from the caller's or after viewPollHold.
+// Clients do not gossip, and neither do nodes that have not yet announced
+// themselves to the cluster. They learn the member list by long polling a
+// member. The member responds as soon as its view differs from the caller's
+// view, or after viewPollHold.
 
 const (
 	viewPollHold    = time.Second     // maximum time a member holds a poll open
@@ -32,8 +33,8 @@ const (
 )
 
 // ServeView handles an OpView long poll. The request carries the hash of the
-// caller's member list. ServeView returns the current list as soon as it
-// differs, or ReplyUnchanged after viewPollHold.
+// caller's member list. ServeView returns this node's list as soon as the two
+// lists differ, or ReplyUnchanged after viewPollHold.
 func (ms *Membership) ServeView(ctx context.Context, req mux.Request) mux.Reply {
 	known, err := protocol.ReadDigest(req.Body)
 	if err != nil {
@@ -88,7 +89,7 @@ func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 
 // pollView keeps the member list up to date by polling a random member, and
 // switches to another member when a poll fails. It runs until ctx is done or
-// this node is announced.
+// this node starts getting the list from gossip.
 func (ms *Membership) pollView(ctx context.Context) {
 	failed := make(map[uint64]bool) // members already tried in this round
 	rounds := 0                     // consecutive rounds without a response
@@ -125,8 +126,9 @@ func (ms *Membership) pollView(ctx context.Context) {
 	}
 }
 
-// pollMember polls m repeatedly until a poll fails, ctx is done or this node is
-// announced. It returns an error only if the first poll fails.
+// pollMember polls m repeatedly until a poll fails, ctx is done or this node
+// starts getting the member list from gossip. It returns an error only if the
+// first poll fails.
 func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
 	var known uint64
 	for responses := 0; ; responses++ {

@@ -8,12 +8,13 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// An assembly collects a body that arrives in chunks. Its buffer grows as data
-// arrives, so a peer cannot consume memory just by announcing a large body. The
-// buffer of a reply, which this side requested, starts at about
-// initialReplyBuffer bytes.
+// An assembly collects a body that arrives in chunks. The sender first
+// announces the body's size in a frame of its own. The buffer grows only as
+// data arrives, so a peer cannot consume memory just by announcing a large
+// body. For a reply, the buffer starts at about initialReplyBuffer bytes,
+// because this side requested the data.
 type assembly struct {
-	header       wire.Header   // header of the announcing frame
+	header       wire.Header   // header of the frame before the first chunk
 	arrived      time.Duration // arrival of the header, since Conn.start
 	size         int
 	lastProgress atomic.Int64 // time of last progress, since Conn.start
@@ -51,8 +52,8 @@ const (
 	minProgressBytes = 16 << 10
 )
 
-// fits reports whether n is positive and n more bytes fit in the announced
-// size.
+// fits reports whether n is positive and n more bytes fit in the body size that
+// the sender declared.
 func (a *assembly) fits(n int) bool { return n > 0 && n <= a.size-a.received }
 
 func (a *assembly) complete() bool { return a.received == a.size }
@@ -165,9 +166,9 @@ func (c *Conn) appendChunk(a *assembly, chunk []byte) error {
 	return nil
 }
 
-// maxAnnouncedBytes returns the limit on the total size of the bodies being
-// received. It applies separately to requests and replies. The replies of a
-// peer that respects maxActiveBytes never reach it.
+// maxAnnouncedBytes returns the limit on the total declared size of the chunked
+// bodies being received. It applies separately to requests and replies. If the
+// peer respects maxActiveBytes, its replies never reach this limit.
 func (c *Conn) maxAnnouncedBytes() int { return 2 * maxActiveBytes(c.opts.MaxBody()) }
 
 // unbudgetedBodyBytes is the number of body bytes that each connection may hold
@@ -203,8 +204,8 @@ func (c *Conn) releaseBodyLocked(n int) {
 	}
 }
 
-// startReplyAssemblyLocked prepares cl to receive the chunked reply that f
-// announces.
+// startReplyAssemblyLocked prepares cl to receive a reply in chunks. f is the
+// reply's first frame, which declares the size of the body.
 func (c *Conn) startReplyAssemblyLocked(cl *call, f *wire.Frame) error {
 	if limit := c.opts.MaxBody(); f.Fields.BodySize > uint64(limit) {
 		return fmt.Errorf("%w: reply is %d bytes, limit is %d", ErrTooLarge, f.Fields.BodySize, limit)
@@ -332,9 +333,10 @@ func (c *Conn) onRequestBody(id uint64, a *assembly) {
 	c.mu.Unlock()
 	h := a.header
 	if h.Fields.Deadline != 0 {
-		// The deadline is relative to the announcing frame, so subtract the
-		// time spent receiving the body. Zero would mean no deadline; a
-		// negative value keeps the handler from being called.
+		// The deadline is relative to the request's first frame, so subtract
+		// the time spent receiving the body. Avoid a result of zero, which
+		// would mean no deadline. With a negative value, the handler is not
+		// called.
 		if h.Fields.Deadline -= time.Since(c.start) - a.arrived; h.Fields.Deadline == 0 {
 			h.Fields.Deadline = -1
 		}

@@ -48,8 +48,8 @@ func (b *Budget) Used() int {
 // An account tracks one connection's usage of a Budget.
 type account struct {
 	budget *Budget
-	// stalledFor returns how long the peer has made no progress on the held
-	// bytes. It may lock Conn.mu.
+	// stalledFor returns how long the peer has made no progress in sending or
+	// reading the data that this account holds. It may lock Conn.mu.
 	stalledFor func(now time.Duration) time.Duration
 	abort      func()    // closes the connection
 	start      time.Time // base time for the argument of stalledFor
@@ -88,9 +88,9 @@ func (t *account) withinShareLocked(n, limit int) bool {
 	return t.shareDivisor == 0 || t.held == 0 || t.held+n <= limit/t.shareDivisor
 }
 
-// acquire blocks until n bytes are available or ctx is done, in which case it
-// returns ctx.Err(). Waiters are served in FIFO order. The caller must not hold
-// any lock.
+// acquire blocks until it has acquired n bytes. It returns ctx.Err() if ctx is
+// done first. Waiters are served in FIFO order. The caller must not hold any
+// lock.
 func (t *account) acquire(ctx context.Context, n int) error {
 	b := t.budget
 	if t.tryAcquire(n, 0) {

@@ -19,15 +19,15 @@ const (
 )
 
 // A call is an outbound call. While it is in the call table, it is guarded by
-// Conn.mu. It is then owned by the goroutine that removed it, and by the caller
-// once done is signaled.
+// Conn.mu. The goroutine that removes the call from the table then owns it,
+// until that goroutine signals done and ownership passes to the caller.
 type call struct {
 	id uint64
 	// done is signaled once by the goroutine that removes the call from the
 	// table, unless that goroutine is the caller.
 	done chan struct{}
-	// notify is signaled when a progress reply arrives or the call becomes
-	// overdue.
+	// notify is signaled when a progress reply arrives or the call's hedge
+	// delay expires.
 	notify        chan struct{}
 	wantsProgress bool // whether to queue progress replies
 	hadProgress   bool // whether a progress reply has arrived
@@ -142,10 +142,10 @@ func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (R
 	return Pending{c, cl}.Wait(ctx, onProgress)
 }
 
-// Try is like [Conn.Call], but returns early if a progress reply arrives or no
-// reply arrives within hedgeDelay. In that case pending is non-zero, and the
-// caller must call [Pending.Wait] exactly once. The request's Body and Tail
-// must not be modified until Wait returns.
+// Try is like [Conn.Call], but returns early if a progress reply arrives, or if
+// hedgeDelay passes without a reply. After an early return, pending is
+// non-zero, and the caller must call [Pending.Wait] exactly once. The request's
+// Body and Tail must not be modified until Wait returns.
 func (c *Conn) Try(
 	ctx context.Context, req Request, hedgeDelay time.Duration,
 ) (reply Reply, pending Pending, err error) {
@@ -215,7 +215,7 @@ func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error
 
 // callOptions holds the settings that distinguish Call, Try and Offer.
 type callOptions struct {
-	hedgeDelay    time.Duration // delay until the call is overdue, or 0 for never
+	hedgeDelay    time.Duration // time until Try returns early, or 0 for never
 	wantsProgress bool          // whether to deliver progress replies
 	blocking      bool          // whether to wait for space in the write queue
 }
@@ -298,7 +298,8 @@ func (c *Conn) appendCallLocked(cl *call, h *wire.Header, req *Request, patch de
 	c.flushLocked(c.calls.used <= 1+backgroundCalls)
 }
 
-// scheduleOverdueLocked arranges for notifyOverdue to run no later than at.
+// scheduleOverdueLocked arranges for notifyOverdue to run by the given time,
+// which is relative to Conn.start.
 func (c *Conn) scheduleOverdueLocked(now, at time.Duration) {
 	if c.overdue.at != 0 && c.overdue.at <= at {
 		return
@@ -355,9 +356,9 @@ func (c *Conn) abandonCall(cl *call, err error) {
 	case cl.sent:
 		c.cancelLocked(cl)
 	case cl.batch != 0:
-		// The frame is still in the write buffer, so void it in place. This
-		// never happens to a chunked request, whose announcing frame is added
-		// only when the writer picks up the batch.
+		// The frame is still in the write buffer, so turn it into a no-op frame
+		// in place. A chunked request never gets here, because its first frame
+		// is added only when the writer picks up the batch.
 		wire.Void(c.out.buf[cl.offset:])
 		c.removePatchLocked(cl.offset)
 	}
@@ -369,8 +370,8 @@ func (c *Conn) abandonCall(cl *call, err error) {
 	cl.err = &CallError{Sent: cl.sent, Err: err}
 }
 
-// removePatchLocked removes the deadline patch of the withdrawn frame at
-// offset.
+// removePatchLocked cancels the pending update of the deadline field in the
+// withdrawn frame that starts at offset in the write buffer.
 func (c *Conn) removePatchLocked(offset int) {
 	for i := range c.out.patches {
 		if c.out.patches[i].offset == offset {
@@ -430,7 +431,8 @@ func (c *Conn) deliverProgress(cl *call, onProgress func(Reply)) {
 // The functions below run on the reader goroutine.
 
 // onReply handles a reply, error or progress frame for an outbound call. A
-// non-nil frameErr means that the frame has an unknown critical field.
+// non-nil frameErr means that the frame has a field that is marked as critical
+// but is unknown to this side.
 func (c *Conn) onReply(f *wire.Frame, frameErr error) error {
 	chunked := f.Fields.BodySize != 0 && f.Kind == wire.KindReply
 	c.mu.Lock()

@@ -29,8 +29,9 @@ type Conn struct {
 	traffic  traffic
 	in       inbox // state of the reader goroutine
 	accounts accounts
-	// direct is nil if the connection does not support non-blocking writes.
-	// Only the goroutine that set outbox.idle to false may use it.
+	// direct performs non-blocking writes. It is nil if the connection does not
+	// support them. Only the goroutine that set outbox.idle to false may use
+	// it.
 	direct *directWriter
 
 	// mu guards the fields below. It is never held across a blocking operation.

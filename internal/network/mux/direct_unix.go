@@ -51,8 +51,8 @@ func (d *directWriter) write(b []byte) int {
 }
 
 // writeParts writes as much of parts as the socket accepts and returns the
-// number of bytes written. Neither a full socket buffer nor an expired deadline
-// from an earlier write is an error.
+// number of bytes written. It returns no error if the socket buffer is full, or
+// if a deadline that was set for an earlier write has expired.
 func (d *directWriter) writeParts(parts [][]byte) (n int, err error) {
 	_ = d.raw.Write(func(fd uintptr) bool {
 		n, err = sysWritev(int(fd), parts)

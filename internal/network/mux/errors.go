@@ -76,8 +76,8 @@ func (e *RemoteError) Error() string {
 	return fmt.Sprintf("peercache: remote error: %v: %s", e.Code, e.Text)
 }
 
-// Is matches wire.CodeDeadline to context.DeadlineExceeded and
-// wire.CodeCanceled to context.Canceled.
+// Is makes an error with wire.CodeDeadline match context.DeadlineExceeded, and
+// an error with wire.CodeCanceled match context.Canceled.
 func (e *RemoteError) Is(target error) bool {
 	return e.Code == wire.CodeDeadline && target == context.DeadlineExceeded ||
 		e.Code == wire.CodeCanceled && target == context.Canceled

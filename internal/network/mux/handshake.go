@@ -120,7 +120,7 @@ type handshake struct {
 	transcript digest           // digest of both hello messages
 	clientAuth []byte           // the client's encoded authMessage
 	peerSecret string           // the secret that the peer authenticated with
-	key        *ecdh.PrivateKey // ephemeral key, or nil if records are not used
+	key        *ecdh.PrivateKey // ephemeral key, or nil without the record layer
 	sharedKey  []byte           // X25519 shared secret
 	// authenticated is set once the peer's authMessage has been accepted, even
 	// if no secret is configured.
@@ -187,8 +187,8 @@ func (s *handshake) setTranscript(version uint16, clientHello, serverHello []byt
 	s.transcript = newDigest([]byte(proofDomain), wire.AppendUint16(nil, version), clientHello, serverHello)
 }
 
-// sealAuth returns an encoded authMessage that carries payload for the given
-// role.
+// sealAuth returns an encoded authMessage that carries payload. The role says
+// whether the sender is the client or the server.
 func (s *handshake) sealAuth(role string, payload []byte) ([]byte, *HandshakeError) {
 	secret := s.local.Secret
 	if secret != "" {
@@ -279,9 +279,12 @@ func (s *handshake) deriveSharedKey(h *hello) *HandshakeError {
 }
 
 // read reads the next handshake message, which must be of one of the wanted
-// kinds. If a secret is configured, an unauthenticated refusal is trusted only
-// for failures that can occur before authentication. Otherwise an attacker
-// could forge a refusal claiming that a member has restarted.
+// kinds.
+//
+// If a secret is configured and the peer sends an unauthenticated refusal, read
+// trusts the refusal only if its reason can occur before authentication.
+// Otherwise an attacker could forge a refusal claiming that a member has
+// restarted.
 func (s *handshake) read(want ...byte) (kind byte, body []byte, failed *HandshakeError) {
 	kind, body, failed = readMessage(s.nc, want...)
 	if failed == nil || !failed.Remote || s.local.Secret == "" {
@@ -361,10 +364,10 @@ type mismatch struct {
 	localText, remoteText string // error text for this side and for the peer
 }
 
-// checkIdentity checks that the peer's identity is compatible with this side's.
-// expected is the incarnation that this side expects the peer to have, and
-// remote is the incarnation that the peer expects this side to have. Zero
-// matches any incarnation.
+// checkIdentity checks that the peer's identity is compatible with the local
+// identity. The expected argument is the incarnation that this side expects the
+// peer to have. The remote argument is the incarnation that the peer expects
+// this side to have. Zero matches any incarnation.
 func (s *handshake) checkIdentity(purpose Purpose, expected, remote uint64) *mismatch {
 	self, peer := &s.local.Self, &s.peer
 	switch {

@@ -79,8 +79,8 @@ func (e *HandshakeError) Error() string {
 // Unwrap returns e.Err.
 func (e *HandshakeError) Unwrap() error { return e.Err }
 
-// Refuse returns an error with which the admit function of [ServerHandshake]
-// can reject a connection. The client receives code and text.
+// Refuse returns an error that rejects a connection when the admit function of
+// [ServerHandshake] returns it. The client receives code and text.
 func Refuse(code HandshakeCode, text string) error {
 	return &HandshakeError{Code: code, Text: text}
 }

@@ -64,7 +64,7 @@ type hello struct {
 	hasSecret bool    // whether the sender requires authentication
 	nonce     [32]byte
 	channel   []byte // digest of the channel binding, or empty if none
-	keyShare  []byte // X25519 public key, or empty if records are not used
+	keyShare  []byte // X25519 public key; empty without the record layer
 	clock     uint64 // Unix time in microseconds
 }
 
@@ -81,9 +81,10 @@ func (h *hello) append(b []byte) []byte {
 	return wire.AppendUint64(b, h.clock)
 }
 
-// parse decodes a hello message. It passes the sender's version range to
-// common. If common returns false, the rest of the message may have an unknown
-// format, so parse stops and returns false.
+// parse decodes a hello message. It first passes the sender's version range to
+// the function common, which reports whether the two sides share a version. If
+// they do not, the rest of the message may have an unknown format, so parse
+// stops and returns false.
 func (h *hello) parse(b []byte, common func(min, max uint16) bool) (bool, error) {
 	if len(b) < len(helloMagic) || string(b[:len(helloMagic)]) != helloMagic {
 		return false, errors.New("not a peercache handshake")

@@ -21,8 +21,8 @@ type inbox struct {
 	streaming          bool          // last frame was a non-final chunk
 	req                Request       // reused argument for Options.Fast
 	scratch            []byte        // backing array for req.Scratch
-	announced          int           // announced reply bytes; guarded by Conn.mu
-	lastChunkAck       time.Duration // last send by ackChunks, since Conn.start
+	announced          int           // declared size of incoming replies; guarded by Conn.mu
+	lastChunkAck       time.Duration // time of the last chunk ack, since Conn.start
 	discardBuf         []byte        // read buffer for discarded bytes
 	bufferedAtProgress int           // bytes buffered at partialProgress
 	// partialProgress is when the partially received frame last made progress,
@@ -58,14 +58,14 @@ const (
 	minDirectRead = 8 << 10
 )
 
-// useRawSyscalls reports whether the reader and writer may make system calls
-// without notifying the Go scheduler. With a single processor they must not:
-// only the runtime's sysmon thread can preempt a long-running loader or the
-// writer, and raw system calls do not wake it.
+// useRawSyscalls reports whether the reader and writer may make raw system
+// calls, which do not notify the Go scheduler. Raw calls are not used with a
+// single processor. There, only the runtime's sysmon thread can preempt a
+// long-running loader or the writer, and a raw call does not wake sysmon.
 func (c *Conn) useRawSyscalls() bool { return c.direct != nil && runtime.GOMAXPROCS(0) > 1 }
 
-// socket returns the connection beneath the record layer, if any. The result
-// must be used by only one goroutine.
+// socket returns the underlying connection, bypassing the encrypting record
+// layer if there is one. The result must be used by only one goroutine.
 func (c *Conn) socket() io.ReadWriter {
 	if c.useRawSyscalls() {
 		return c.direct.socket()
@@ -240,8 +240,8 @@ func (c *Conn) handleBuffered() error {
 	return nil
 }
 
-// handleFrame dispatches f by kind. A non-nil frameErr means that f has an
-// unknown critical field.
+// handleFrame dispatches f by kind. A non-nil frameErr means that f has a field
+// that is marked as critical but is unknown to this side.
 func (c *Conn) handleFrame(f *wire.Frame, frameErr error) error {
 	c.in.streaming = false // onChunk sets it again if more chunks follow
 	switch f.Kind {

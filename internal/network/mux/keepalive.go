@@ -7,7 +7,7 @@ import (
 )
 
 // This file implements keepalives. After a network outage, a TCP connection can
-// stay unusable for minutes even though the link is back: data written during
+// stay unusable for minutes even though the link is back. Data written during
 // the outage is retransmitted with exponential backoff and blocks all later
 // data. So while a side is waiting for a reply, or after it sends packets or
 // progress replies, it pings the peer and closes the connection if no response
@@ -16,8 +16,8 @@ import (
 // Only a ping response proves that the peer receives this side's data, because
 // data may still arrive from the peer during a one-way partition. However, the
 // response may be queued behind a lot of other data, so the connection stays
-// open as long as bytes keep arriving. During a one-way partition they soon
-// stop, because the peer's TCP stack receives no acknowledgements.
+// open as long as bytes keep arriving. During a one-way partition, the incoming
+// bytes soon stop, because the peer's TCP stack receives no acknowledgements.
 
 // checksPerTimeout is the number of keepalive checks per
 // Options.SilenceTimeout.
@@ -110,8 +110,9 @@ func (c *Conn) checkKeepaliveLocked() error {
 	return nil
 }
 
-// onVoid handles a void frame. With wire.FlagPing, the frame is a ping and is
-// answered. Without the flag, it counts as a keepalive response.
+// onVoid handles a void frame, which carries no request or reply. If
+// wire.FlagPing is set, the frame is a ping, and onVoid responds to it.
+// Otherwise the frame counts as a keepalive response.
 func (c *Conn) onVoid(f *wire.Frame) error {
 	if f.Flags&wire.FlagPing == 0 {
 		c.traffic.pongs.Add(1)
@@ -125,9 +126,9 @@ func (c *Conn) onVoid(f *wire.Frame) error {
 const chunkAckInterval = 50 * time.Millisecond
 
 // ackChunks sends unsolicited keepalive responses while a chunked body is
-// arriving. Without them, the sender could time out, because it gets no reply
-// until the last chunk and its pings are queued behind the chunks already
-// written.
+// arriving. Without them, the sender could time out: it gets no reply until it
+// has sent the last chunk, and its pings wait behind the chunks that it has
+// already written.
 func (c *Conn) ackChunks() error {
 	if c.in.chunk.assembly == nil && !c.in.streaming {
 		return nil

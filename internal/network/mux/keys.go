@@ -25,9 +25,9 @@ func newGCM(key []byte) (cipher.AEAD, error) {
 	return cipher.NewGCM(block)
 }
 
-// payloadCipher returns the cipher and nonce for the payload of role's
-// authMessage. A fixed nonce is safe because each role sends at most one such
-// message per connection.
+// payloadCipher returns the cipher and nonce for the payload of the authMessage
+// that the given role (client or server) sends. A fixed nonce is safe because
+// each role sends at most one such message per connection.
 func payloadCipher(secret, role string, transcript digest) (gcm cipher.AEAD, nonce []byte, err error) {
 	key, err := deriveKey(secret, role+" word", transcript)
 	if err != nil {

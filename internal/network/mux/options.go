@@ -15,7 +15,8 @@ const (
 	// DefaultMaxBody is the default for Options.MaxBody.
 	DefaultMaxBody = 17 << 20
 	// maxStreams is the maximum number of chunked bodies sent concurrently.
-	// Further bodies are queued. Receivers size their limits for this many.
+	// Further bodies are queued. A receiver's memory limits assume that senders
+	// respect this maximum.
 	maxStreams = 4
 )
 
@@ -35,10 +36,10 @@ type Options struct {
 	// may change during the connection's lifetime. MaxBody must not block. If
 	// it is nil, the limit is DefaultMaxBody.
 	//
-	// The announced sizes of the bodies being received may total four times
-	// this limit, separately for requests and replies. For limits above
-	// largeBody, the total is twice the limit plus twice largeBody. Memory is
-	// allocated only as data arrives.
+	// Several bodies may be arriving at once. Their declared sizes may add up
+	// to four times this limit, counted separately for requests and replies. If
+	// the limit is above largeBody, they may add up to twice the limit plus
+	// twice largeBody. Memory is allocated only as data arrives.
 	MaxBody func() int
 	// ChunkThreshold is the size above which a body is sent in chunks. The
 	// default and maximum is MaxFrameBody.
@@ -75,14 +76,14 @@ type Options struct {
 	// closed. The timeout may fire after as little as three quarters of this
 	// duration. The default is 10 seconds.
 	WriteTimeout time.Duration
-	// SilenceTimeout is how long the peer may send nothing, while calls are
-	// outstanding or packets are being sent, before the connection is closed
-	// with ErrSilent. Keepalive pings are sent in the meantime. Zero disables
-	// the timeout.
+	// SilenceTimeout is how long the peer may send nothing before the
+	// connection is closed with ErrSilent. It applies only while calls are
+	// outstanding or packets are being sent. Keepalive pings are sent during
+	// the silence. Zero disables the timeout.
 	SilenceTimeout time.Duration
-	// SchedulerLag, if not nil, returns for how much of the most recent period
-	// of length last this process was delayed, for example by CPU starvation.
-	// That time does not count toward SilenceTimeout or StallTimeout.
+	// SchedulerLag, if not nil, returns by how much this process was recently
+	// delayed, for example by CPU starvation. The argument says how far back to
+	// look. The delay does not count toward SilenceTimeout or StallTimeout.
 	SchedulerLag func(last time.Duration) time.Duration
 
 	// Serve handles a request on a new goroutine. Its ctx is canceled when the

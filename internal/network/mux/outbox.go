@@ -45,7 +45,7 @@ type outbox struct {
 	active      []*stream // streams being sent, in round-robin order
 	activeBytes int       // total body size of the active streams
 	nextStream  int       // index in active of the next stream to send
-	queue       []*stream // streams that have not been announced yet
+	queue       []*stream // streams waiting to become active
 }
 
 // A deadlinePatch identifies a frame in outbox.buf whose deadline field is set
@@ -57,8 +57,8 @@ type deadlinePatch struct {
 
 // A stream is a body being sent in chunks.
 type stream struct {
-	header       wire.Header   // header of the announcing frame
-	patch        deadlinePatch // deadline of the announcing frame
+	header       wire.Header   // header of the frame before the first chunk
+	patch        deadlinePatch // deadline of the frame before the first chunk
 	call         *call         // the outbound call, or nil for a reply
 	body, tail   []byte
 	offset, size int
@@ -91,8 +91,9 @@ func (o *outbox) appendFrame(h *wire.Header, body, tail []byte) {
 	o.frames++
 }
 
-// appendWithDeadline is like appendFrame, but also records the frame's deadline
-// patch, if it has a deadline.
+// appendWithDeadline is like appendFrame. If the frame has a deadline, it also
+// records patch, so that the frame's deadline field is set to the remaining
+// time just before the write.
 func (o *outbox) appendWithDeadline(h *wire.Header, body, tail []byte, patch deadlinePatch) {
 	if patch.deadline != 0 {
 		patch.offset = len(o.buf)
@@ -104,8 +105,8 @@ func (o *outbox) appendWithDeadline(h *wire.Header, body, tail []byte, patch dea
 // add queues a stream for sending.
 func (o *outbox) add(s *stream) { o.queue = append(o.queue, s) }
 
-// remove stops sending s. It reports whether s was active, that is, announced
-// but not yet finished.
+// remove stops sending s. It reports whether s was active, meaning that its
+// transmission had started but not finished.
 func (o *outbox) remove(s *stream) bool {
 	if i := slices.Index(o.queue, s); i >= 0 {
 		o.queue = slices.Delete(o.queue, i, i+1)
@@ -119,17 +120,18 @@ func (o *outbox) remove(s *stream) bool {
 	return false
 }
 
-// largeBody is the largest body size limit at which a receiver accepts
-// maxStreams maximum-size bodies concurrently.
+// largeBody is the threshold above which a receiver accepts fewer concurrent
+// bodies. As long as Options.MaxBody does not exceed largeBody, the receiver
+// accepts maxStreams bodies of the maximum size at once.
 const largeBody = 32 << 20
 
 // maxActiveBytes returns the maximum total size of the active streams, given
 // the size limit for a single body.
 func maxActiveBytes(limit int) int { return limit + min(limit, largeBody) }
 
-// announce activates queued streams and appends their announcing frames,
-// keeping the total size of the active streams within limit. A single stream
-// may exceed limit.
+// announce activates queued streams. For each one, it appends the first frame,
+// which declares the size of the body. It keeps the total size of the active
+// streams within limit, except that a single stream may exceed it.
 func (o *outbox) announce(limit int) {
 	for len(o.active) < maxStreams && len(o.queue) > 0 {
 		s := o.queue[0]
@@ -146,8 +148,8 @@ func (o *outbox) announce(limit int) {
 	}
 }
 
-// advance adds up to portion bytes of the next active stream to b, split into
-// chunks.
+// advance takes the next active stream and adds chunks of its body to b. It
+// adds at most portion bytes.
 func (o *outbox) advance(b *batch, portion int) {
 	o.nextStream %= len(o.active)
 	s := o.active[o.nextStream]
@@ -180,8 +182,8 @@ func (s *stream) next(n int) (body, tail []byte) {
 	return body, tail
 }
 
-// maxCallsForYield is the largest number of in-flight calls at which the writer
-// yields so that other goroutines can add to the batch.
+// maxCallsForYield limits when the writer yields to let other goroutines add
+// frames to the batch. With more calls than this in flight, it does not yield.
 const maxCallsForYield = 256
 
 // yield lets other goroutines run. An idle processor may resume the yielding
@@ -302,9 +304,9 @@ func (c *Conn) nextBatch(b *batch) bool {
 		c.mu.Unlock()
 		select {
 		case <-c.wake:
-			// Let goroutines that are about to send add to the batch. With many
-			// concurrent calls, this halves the cost per call. With a single
-			// call, it would only add latency.
+			// Yield so that goroutines that are about to send can add their
+			// frames to the batch. With many concurrent calls, this halves the
+			// cost per call. With a single call, it would only add latency.
 			if crowded {
 				yield()
 			}
@@ -376,11 +378,12 @@ const (
 	maxBatchChunks = 5
 )
 
-// nextPortion returns the number of stream bytes for the next batch, given the
-// size and duration of the last write. The portion doubles while writes are
-// fast, because each write may wake the peer and fewer writes cost less. After
-// a slow write it returns 0, which resets the portion to Options.ChunkSize so
-// that other frames can be interleaved.
+// nextPortion returns how many bytes of a chunked body to put in the next
+// batch, given the size and duration of the last write. The amount doubles
+// while writes are fast, because each write may wake the peer, so fewer and
+// larger writes are cheaper. After a slow write, nextPortion returns 0. That
+// resets the amount to Options.ChunkSize, so that other frames can be
+// interleaved.
 func (c *Conn) nextPortion(size int, elapsed time.Duration) int {
 	switch {
 	case elapsed > fastChunkWrite*time.Duration(max(size/MaxFrameBody, 1)):
@@ -393,8 +396,9 @@ func (c *Conn) nextPortion(size int, elapsed time.Duration) int {
 }
 
 // abandonLocked records that the sender has stopped waiting for s. It returns
-// the free function for the caller to call, or nil if the writer is still
-// reading the body and will call the function itself.
+// the function that frees the body, which the caller must call. If the writer
+// is still reading the body, abandonLocked returns nil, and the writer frees
+// the body later.
 func (s *stream) abandonLocked() (free func()) {
 	if s.abandoned = s.writing; s.abandoned {
 		return nil
@@ -402,8 +406,9 @@ func (s *stream) abandonLocked() (free func()) {
 	return s.free
 }
 
-// swapBufferLocked patches the deadlines of the queued frames and returns the
-// frames. The next batch starts in spare.
+// swapBufferLocked returns the buffer of queued frames, after setting each
+// frame's deadline field to the time remaining. The spare buffer takes its
+// place and collects the next batch.
 func (c *Conn) swapBufferLocked(spare []byte) []byte {
 	o := &c.out
 	if len(o.patches) > 0 {
@@ -432,14 +437,14 @@ func (c *Conn) swapBufferLocked(spare []byte) []byte {
 const maxDirectWrite = 64 << 10
 
 // backgroundCalls is the number of in-flight calls to ignore when deciding
-// whether a call is the only active one. A client always has a long poll for
-// the next view in flight.
+// whether a call is the only active one. It accounts for the long poll for
+// membership changes that a client always has in flight.
 const backgroundCalls = 1
 
-// flushLocked ensures that the queued frames get written. The caller sets
-// complete if it expects no more frames soon. In that case, if the writer
-// goroutine is idle, flushLocked avoids waking it by attempting a non-blocking
-// write itself. It releases Conn.mu during that write.
+// flushLocked ensures that the queued frames get written. The complete argument
+// is true if the caller expects no more frames soon. In that case, if the
+// writer goroutine is idle, flushLocked attempts a non-blocking write itself
+// instead of waking the writer. It releases Conn.mu during that write.
 func (c *Conn) flushLocked(complete bool) {
 	o := &c.out
 	if !complete || c.direct == nil || !o.idle ||

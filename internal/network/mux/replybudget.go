@@ -59,10 +59,10 @@ func (c *Conn) addReservation(s *inboundCall, n int) {
 	s.replyReserved += n
 }
 
-// adjustReservation resizes the reservation of s to the actual size of its
-// reply. An existing reservation is adjusted without blocking, even if that
-// slightly exceeds the budget. It returns the number of bytes that the caller
-// must release once the reply is no longer in use.
+// adjustReservation resizes the memory reservation of s to the actual size of
+// its reply. If s already holds a reservation, the call does not block, even if
+// the new size slightly exceeds the budget. It returns the number of bytes that
+// the caller must release once the reply is no longer in use.
 func (c *Conn) adjustReservation(ctx context.Context, s *inboundCall, size int) (reserved int, err error) {
 	c.mu.Lock()
 	reserved = s.replyReserved
@@ -111,8 +111,8 @@ func (c *Conn) chargeReservedLocked(n, reserved int) {
 	c.releaseExcessLocked()
 }
 
-// releaseExcessLocked returns to the budget any charged bytes that the
-// unwritten replies do not need.
+// releaseExcessLocked releases the part of this connection's reply budget
+// charge that exceeds what its unwritten replies need.
 func (c *Conn) releaseExcessLocked() {
 	o := &c.out
 	if excess := o.charged - max(o.queuedReplyBytes+o.writingReplyBytes-unbudgetedReplyBytes, 0); excess > 0 {

@@ -29,7 +29,7 @@ type inboundCall struct {
 const scratchSize = 8 << 10
 
 // onRequest handles a request frame. A non-nil frameErr means that the frame
-// has an unknown critical field.
+// has a field that is marked as critical but is unknown to this side.
 func (c *Conn) onRequest(f *wire.Frame, frameErr error) error {
 	if frameErr != nil {
 		return c.refuse(f.Call, wire.CodeUnsupported, frameErr.Error())
@@ -297,8 +297,8 @@ func (c *Conn) sendReply(ctx context.Context, s *inboundCall, r Reply, failure e
 			break
 		}
 		c.mu.Unlock()
-		// Blocking is safe here, because a reply that holds a reservation has
-		// already left the loop.
+		// Blocking on the budget cannot deadlock, because this reply holds no
+		// reservation. If it held one, the loop would have ended above.
 		if waitErr = c.accounts.replies.acquire(ctx, size); waitErr == nil {
 			reserved = size
 		}
@@ -402,7 +402,7 @@ func (c *Conn) onGoaway(f *wire.Frame) {
 		return
 	}
 	c.goaway.received = true
-	// Fail the chunked requests that have not been announced yet, since the
+	// Fail the chunked requests that are still waiting to be sent, since the
 	// peer will not accept them.
 	for _, s := range append([]*stream(nil), c.out.queue...) {
 		if cl := s.call; cl != nil {

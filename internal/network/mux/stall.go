@@ -43,9 +43,9 @@ func (c *Conn) checkStalled() {
 // gone without progress, or a negative value if none is being received.
 //
 // The sender interleaves bodies in round-robin order, so a body's idle time is
-// divided by the number of open bodies. The idle time also restarts whenever
-// another body completes, because the remaining bodies were waiting for their
-// turn.
+// divided by the number of incomplete bodies. The idle time also restarts
+// whenever a body completes, because the remaining bodies may only have been
+// waiting for their turn.
 func (c *Conn) stalledForLocked(now time.Duration) time.Duration {
 	stalled, open, oldest := time.Duration(-1), 0, now
 	if at := time.Duration(c.in.partialProgress.Load()); at != 0 {

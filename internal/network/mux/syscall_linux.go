@@ -9,9 +9,9 @@ import (
 
 // These functions use raw system calls, which bypass the Go scheduler. A server
 // is idle between requests, and the first ordinary system call after an idle
-// period wakes the runtime's sysmon thread, which costs more than the call
-// itself. With raw calls, sysmon instead wakes on the next timer, and a node
-// has a timer every 50 ms.
+// period wakes the runtime's sysmon thread. That wakeup costs more than the
+// call itself. Raw calls leave sysmon asleep until the next timer fires, which
+// on a running node happens every 50 ms.
 //
 // The socket is non-blocking, so a raw call delays the garbage collector only
 // while the kernel copies data: at most one chunk for a read and one batch for

@@ -13,11 +13,12 @@ import (
 // Limits on unauthenticated connections, which are inbound connections that
 // have not completed the handshake.
 const (
-	// MaxUnauthenticated limits the total from addresses where no member is
-	// known.
+	// MaxUnauthenticated limits the total number of unauthenticated connections
+	// from addresses that belong to no known member.
 	MaxUnauthenticated = 512
-	// MaxPerAddress limits the connections from a single address. Connections
-	// from a member's address do not count toward MaxUnauthenticated.
+	// MaxPerAddress limits the number of unauthenticated connections from a
+	// single address. Connections from a member's address do not count toward
+	// MaxUnauthenticated.
 	MaxPerAddress  = 128
 	maxFromMembers = 4096 // maxFromMembers limits the total from members' addresses.
 	// AuthTimeout bounds the TLS handshake, the HTTP request and the peer
@@ -27,10 +28,10 @@ const (
 
 // An admissionLimiter bounds the number of unauthenticated connections. When an
 // address reaches its limit, its oldest connection is closed. When the total
-// reaches its limit, the oldest connection of the address with the most
-// connections is closed. An attacker who opens idle connections therefore only
-// evicts their own, and a peer is admitted as long as it authenticates before
-// its connection becomes the oldest.
+// reaches its limit, the address with the most connections loses its oldest
+// connection. Opening many idle connections therefore only evicts the
+// attacker's own connections. A real peer is admitted as long as it
+// authenticates before its connection becomes the oldest.
 //
 // An admissionLimiter is safe for concurrent use.
 type admissionLimiter struct {
@@ -91,8 +92,9 @@ func remoteAddr(conn net.Conn) string {
 }
 
 // add starts tracking conn. If a limit has been reached, it closes an older
-// connection to make room. If http is true, conn belongs to the node's HTTP
-// server and is closed unless it is upgraded within AuthTimeout.
+// connection to make room. The http argument is true if conn belongs to the
+// node's HTTP server. Such a connection is closed unless it is upgraded within
+// AuthTimeout.
 func (l *admissionLimiter) add(conn net.Conn, address string, http bool) *unauthConn {
 	u := &unauthConn{conn: conn, address: address, start: time.Now()}
 	l.mu.Lock()
@@ -186,10 +188,11 @@ func (l *admissionLimiter) expire(u *unauthConn) {
 	}
 }
 
-// upgraded returns the tracking record of a hijacked connection, or nil if the
-// connection has already been evicted. From then on, the handshake deadline
-// enforces AuthTimeout. If ownListener is false, conn came from the
-// application's HTTP server, and tracking starts here.
+// upgraded is called when conn has been hijacked from an HTTP server. It
+// returns conn's tracking record, or nil if conn has already been evicted.
+// After the call, the handshake deadline enforces AuthTimeout. If ownListener
+// is false, conn came from the application's HTTP server and was not tracked
+// before.
 func (l *admissionLimiter) upgraded(conn net.Conn, address string, ownListener bool) *unauthConn {
 	if !ownListener {
 		return l.add(conn, address, false)

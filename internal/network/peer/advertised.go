@@ -98,7 +98,7 @@ func hostAddresses() ([]hostAddress, error) {
 }
 
 // sourceAddrFor returns the source address that this host would use to reach
-// the address to, or the zero Addr if there is no route.
+// the given destination, or the zero Addr if there is no route.
 func sourceAddrFor(network, to string) netip.Addr {
 	conn, err := net.Dial(network, to)
 	if err != nil {

@@ -17,9 +17,10 @@ const (
 	// weight. Measurements decay because a slow member that has received no
 	// recent requests may have recovered.
 	latencyHalfLife = time.Second
-	// switchCostRatio is the cost ratio below which Pick prefers its second
-	// candidate. Smaller differences are noise, and acting on them would send
-	// all requests to the same member.
+	// switchCostRatio is the threshold for Pick to prefer its second random
+	// candidate: that candidate must cost less than this fraction of the first.
+	// Smaller differences are noise, and acting on them would send all requests
+	// to the same member.
 	switchCostRatio = 0.95
 	// busyCalls is the number of in-flight requests that doubles a member's
 	// cost.

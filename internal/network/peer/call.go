@@ -54,7 +54,8 @@ func withNested(ctx context.Context, purpose mux.Purpose) context.Context {
 }
 
 // IsFromCallsConn reports whether ctx belongs to a request that arrived on a
-// calls connection, which must not carry large values.
+// connection for ordinary calls (mux.PurposeCalls). Such a connection must not
+// carry large values.
 func IsFromCallsConn(ctx context.Context) bool { return ctx.Value(nestedKey{}) == mux.PurposeCalls }
 
 // Acquire blocks until the in-flight limits allow another request to r. If it
@@ -108,8 +109,9 @@ func (p *Pool) Release(r *Peer) {
 	p.limiter.release()
 }
 
-// SetRequestFields sets the header fields that every request carries: the load
-// chain and trace context from ctx, and this node's clock and view digest.
+// SetRequestFields sets the header fields that every request carries. The trace
+// context and the chain of enclosing loads come from ctx. The clock reading and
+// the view digest are this node's.
 func (p *Pool) SetRequestFields(ctx context.Context, req *mux.Request) {
 	req.Fields.Chain, req.Fields.Trace = ChainFromContext(ctx).Encode(), p.InjectTrace(ctx)
 	req.Fields.Clock = p.HLC.Read()
@@ -222,8 +224,8 @@ func (r *Peer) connectorFor(req *mux.Request) *connector {
 	case hasBulkResponse(op) || IsBulk(len(req.Body)+len(req.Tail)):
 		return &r.Bulk
 	case isGroupOp(op) && r.group.connectAsync():
-		// Use the group connection only once it is established, so that an
-		// election never waits for the dial.
+		// Use the dedicated connection for lease and Raft messages only once it
+		// is established, so that an election never waits for the dial.
 		return &r.group
 	default:
 		return &r.Calls
@@ -238,8 +240,9 @@ func (p *Pool) callDirect(
 	return p.callWithConnector(ctx, r, r.connectorFor(&req), req, onProgress)
 }
 
-// callWithConnector sends req on link's connection and waits for the reply. It
-// retries reads with exponential backoff while the peer is busy.
+// callWithConnector sends req on the connection that link maintains, and waits
+// for the reply. It retries reads with exponential backoff while the peer is
+// busy.
 func (p *Pool) callWithConnector(
 	ctx context.Context, r *Peer, link *connector, req mux.Request, onProgress func(mux.Reply),
 ) (mux.Reply, error) {
@@ -251,8 +254,9 @@ func (p *Pool) callWithConnector(
 		reply, err := p.callOnConn(ctx, conn, r, req, onProgress)
 		if link == &r.group && errors.Is(err, context.DeadlineExceeded) &&
 			conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
-			// Link checks do not cover the group connection, and a lease would
-			// expire before the keepalive found it half-open.
+			// The connection for lease and Raft messages may be half-open, so
+			// close it now. Link checks do not cover this connection, and a
+			// lease would expire before the keepalive detected the failure.
 			conn.Abort(err)
 		}
 		if !isBusy(err) || req.Op != protocol.OpGet && req.Op != protocol.OpGetMany {
@@ -305,8 +309,9 @@ func (p *Pool) CallBulk(
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
 	reply, err := conn.Call(ctx, req, func(progress mux.Reply) {
-		// The peer no longer has the value and is loading it again, so the
-		// connection may legitimately be idle.
+		// A progress reply means that the peer no longer has the value and is
+		// loading it again. The connection may be idle during the load, so stop
+		// the idle timer.
 		idle.Stop()
 		if onProgress != nil {
 			onProgress(progress)

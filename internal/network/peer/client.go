@@ -21,9 +21,10 @@ type GetResult struct {
 	Found  bool // whether Entry is set; it may be a tombstone
 	Loaded bool // whether the member had to load Entry
 	// Watermark is the member's GC watermark for the key. It is set only if the
-	// request was for the stored entry and the member has none.
+	// request asked for the stored entry and the member has no entry for the
+	// key.
 	Watermark      version.Version
-	ClearWatermark version.Version // cache's clear watermark, set along with Watermark
+	ClearWatermark version.Version // watermark of the last Clear; set with Watermark
 	NotOwner       []ring.Member   // key's owners, if the member is not an owner
 }
 
@@ -80,8 +81,9 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 	}
 }
 
-// CallDelegated sends the result of a delegated load, or a keepalive for it, to
-// the primary m. It reports whether the primary still needed the load.
+// CallDelegated reports back to the primary m on a load that m delegated to
+// this node. It sends either the load's result or a keepalive. It reports
+// whether the primary still needed the load.
 func (p *Pool) CallDelegated(
 	ctx context.Context, m ring.Member, delegated *protocol.DelegatedResult,
 ) (needed bool, err error) {
@@ -90,9 +92,9 @@ func (p *Pool) CallDelegated(
 	return err == nil && reply.Code != protocol.ReplyAbsent, err
 }
 
-// CallCompare sends this node's version vectors for shards to m and returns m's
-// verdict for each shard. If notify is true, m also fetches the entries that it
-// is missing.
+// CallCompare sends m this node's version vectors for the given shards, and
+// returns the result of m's comparison for each shard. If notify is true, m
+// also fetches the entries that it is missing.
 func (p *Pool) CallCompare(
 	ctx context.Context, m ring.Member, notify bool, shards []protocol.ShardVector,
 ) ([]protocol.Verdict, error) {
@@ -112,8 +114,8 @@ func (p *Pool) CallCompare(
 // ReplyError converts an unsuccessful reply to an error.
 func ReplyError(reply mux.Reply) error { return protocol.ErrorFromReply(reply.Code, reply.Body) }
 
-// delegatedTimeout is the idle timeout for sending the result of a delegated
-// load to the primary.
+// delegatedTimeout is the idle timeout for sending a loaded value back to the
+// primary that delegated the load to this node.
 const delegatedTimeout = 5 * time.Second
 
 // ErrorReply returns a reply that carries err.

@@ -20,8 +20,8 @@ const (
 	// consecutive failure, up to maxBackoff.
 	DialBackoff = 50 * time.Millisecond
 	maxBackoff  = 500 * time.Millisecond
-	// dialStallTimeout is the age after which retryNow restarts a dial that has
-	// received no response.
+	// dialStallTimeout is how long a dial may go without a response before
+	// retryNow restarts it.
 	dialStallTimeout = 500 * time.Millisecond
 	// maxQueuedBytes limits the packets that are queued during a dial.
 	maxQueuedBytes = 32 << 10
@@ -71,11 +71,12 @@ type dialAttempt struct {
 var ErrDialAborted = errors.New("dial aborted")
 
 // live returns the current connection, or nil if there is none or it has
-// failed. It checks the connection itself to prevent this race:
+// failed. It asks the connection whether it is closed, instead of relying on
+// the Live field alone, to prevent this race:
 //
 //  1. The connection breaks, and a call on it fails.
-//  2. The caller retries before watch has cleared Live, and gets the same
-//     broken connection.
+//  2. The caller retries before the watch goroutine has cleared Live, and gets
+//     the same broken connection.
 func (c *connector) live() *mux.Conn {
 	if conn := c.Live.Load(); conn != nil && !conn.IsClosed() {
 		return conn
@@ -291,9 +292,9 @@ func (c *connector) retryNow() {
 	}
 }
 
-// refusedSince reports whether the peer refuses connections, based on a dial
-// that started no earlier than since. It dials again if the last result is
-// older.
+// refusedSince reports whether the peer refuses connections. The answer is
+// based on a dial that started at or after the given time. If the last dial
+// started earlier, refusedSince dials again.
 func (c *connector) refusedSince(ctx context.Context, since time.Time) bool {
 	for {
 		c.resetBackoff(since)
@@ -304,8 +305,8 @@ func (c *connector) refusedSince(ctx context.Context, since time.Time) bool {
 	}
 }
 
-// resetBackoff ends the backoff if the last dial failed and started before
-// since. It reports whether it did so.
+// resetBackoff ends the backoff if the last dial failed and had started before
+// the given time. It reports whether it ended the backoff.
 func (c *connector) resetBackoff(since time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -43,8 +43,9 @@ func (p *Pool) dial(
 ) (net.Conn, *mux.Session, error) {
 	ctx, cancel := p.Lag.WithTimeout(ctx, DialTimeout)
 	defer cancel()
-	// claimed decides who owns the connection. If dial gives up and sets it
-	// first, the dialing goroutine closes the connection.
+	// Both this function and the dialing goroutine try to set claimed. If this
+	// function sets it first, it has stopped waiting, and the goroutine must
+	// close the new connection.
 	var claimed atomic.Bool
 	done := task.Call(p.Callbacks, hostDial, func() dialResult {
 		d := p.connect(ctx, purpose, incarnation, addr)
@@ -190,7 +191,8 @@ func (p *Pool) DialCalls(
 }
 
 // dialGossip opens a connection for sending gossip packets to a member. The
-// connection is one-way, and the member responds on a connection of its own.
+// connection is one-way. The member dials a separate connection to send its
+// responses.
 func (p *Pool) dialGossip(ctx context.Context, incarnation uint64, addr string) (*mux.Conn, error) {
 	options := mux.Options{
 		OnRead:       p.Pauses.Guard(),

@@ -9,8 +9,8 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Connected returns the Peer with the given incarnation and its calls
-// connection, without dialing. The connection is nil if the peer is not
+// Connected returns the Peer with the given incarnation and its connection for
+// ordinary calls, without dialing. The connection is nil if the peer is not
 // connected, or is unresponsive or stalled.
 func (p *Pool) Connected(incarnation uint64) (*Peer, *mux.Conn) {
 	r := p.Find(incarnation)
@@ -48,9 +48,10 @@ func (p *Pool) DeferredCall(m ring.Member, req mux.Request) Response {
 }
 
 // Try is the fast path of [Pool.Call] for requests with small replies. It waits
-// up to timeout without allocating a timer or a context, which is enough for
-// most requests. If the call has not succeeded by then, rest is not nil, and
-// the caller must call it to get the result.
+// for the reply for at most timeout, without allocating a timer or a context.
+// Most requests finish within that time. If the call has not succeeded by then,
+// Try returns a non-nil function rest, which the caller must call to get the
+// result.
 func (p *Pool) Try(
 	ctx context.Context, m ring.Member, req mux.Request, timeout time.Duration,
 ) (reply mux.Reply, rest Response) {

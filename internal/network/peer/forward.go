@@ -13,8 +13,8 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// callVia sends a request to r through the relay via. Its errors never satisfy
-// IsGone, because a relay's failure does not prove that r has exited.
+// callVia sends a request to r through the given relay. Its errors never
+// satisfy IsGone, because a relay's failure does not prove that r has exited.
 func (p *Pool) callVia(
 	ctx context.Context,
 	via ring.Member,
@@ -173,9 +173,11 @@ func (p *Pool) forward(
 	return reply, err
 }
 
-// forwardDirect relays another node's request over the direct link to m. Other
-// nodes use forwarded pings to search for relays, so a ping starts a link check
-// immediately and can continue through a second relay if the link is down.
+// forwardDirect relays another node's request over the direct link to m.
+//
+// Pings get special treatment, because other nodes use forwarded pings to
+// search for relays. A ping starts a check of the link immediately, so that it
+// can continue through a second relay if the link is down.
 func (p *Pool) forwardDirect(
 	ctx context.Context,
 	m ring.Member,

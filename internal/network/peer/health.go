@@ -40,7 +40,7 @@ type health struct {
 	latency      atomic.Int64 // moving average in nanoseconds, excluding loads
 	observed     atomic.Int64 // time of the last sample, in nanoseconds since processStart
 	tail         atomic.Int64 // estimated 98th percentile latency in nanoseconds
-	Reads        atomic.Int64 // number of reads sent, which funds the hedge budget
+	Reads        atomic.Int64 // number of reads sent; determines the hedge budget
 	load         atomic.Int64 // in-flight request count last reported by the peer
 	Unresponsive atomic.Bool  // whether requests avoid the peer until a ping succeeds
 	breaker      atomic.Pointer[breaker]
@@ -51,13 +51,15 @@ type health struct {
 
 	mu      sync.Mutex
 	pinging bool // guarded by mu
-	// spent is the part of Reads that has been spent on hedges or forfeited. It
-	// is guarded by mu.
+	// spent is the used part of the hedge budget, measured in reads. Each hedge
+	// adds requestsPerHedge, and unused budget beyond hedgeBurst hedges is
+	// added too. It is guarded by mu.
 	spent int64
 }
 
-// A breaker is the open circuit breaker of a stalled peer. It stays open until
-// conn receives data or is replaced.
+// A breaker represents a circuit breaker that has tripped because a peer
+// stalled. It stays tripped (open) until conn receives data or is replaced by a
+// new connection.
 type breaker struct {
 	conn  *mux.Conn
 	heard time.Time
@@ -136,12 +138,12 @@ func (r *Peer) IsStalled() bool {
 }
 
 // CheckStalled opens the peer's circuit breaker if no data has arrived from the
-// peer since sent, and reports whether the breaker is open.
+// peer since the given send time, and reports whether the breaker is open.
 //
 // Data may have arrived without being read yet, so the liveness monitor must
-// first confirm the silence. Until it has, CheckStalled returns false and a
-// channel that is closed when the caller should check again. The channel is
-// closed only while a Watch on the peer is active.
+// first confirm that the peer is silent. Until then, CheckStalled returns false
+// and a channel that is closed when the caller should check again. The channel
+// is closed only while a Watch on the peer is active.
 func (r *Peer) CheckStalled(sent time.Time) (stalled bool, recheck <-chan struct{}) {
 	conn := r.Calls.Live.Load()
 	if conn == nil {
@@ -188,8 +190,8 @@ func (p *Pool) Rank(m ring.Member) int {
 }
 
 // TimeUntilHedge returns how much longer to wait before hedging a request that
-// was sent to m at time sent. It returns 0 if the request should be hedged now,
-// because m is slow or not connected.
+// was sent to m at the given time. It returns 0 if the request should be hedged
+// now, because m is slow or not connected.
 func (p *Pool) TimeUntilHedge(m ring.Member, sent time.Time) time.Duration {
 	r := p.Find(m.Incarnation)
 	if r == nil || r.Calls.Live.Load() == nil && r.route.via.Load() == nil {
@@ -218,8 +220,8 @@ func (p *Pool) IsUnresponsive(m ring.Member) bool {
 	return r != nil && r.Health.Unresponsive.Load()
 }
 
-// IsConnected reports whether this node has a calls connection to m, which may
-// already have left the cluster.
+// IsConnected reports whether this node has a connection to m for ordinary
+// calls. It also works for a member that has already left the cluster.
 func (p *Pool) IsConnected(m ring.Member) bool {
 	r := p.Find(m.Incarnation)
 	return r != nil && r.Calls.Live.Load() != nil

@@ -14,8 +14,8 @@ import (
 // A large request or response can take arbitrarily long on a slow link or
 // behind another large transfer. Such calls therefore use an idle timeout
 // instead of a deadline, and any data received on the bulk connection extends
-// it. A large response provides that data itself. During a large request,
-// package mux on the receiving side sends keepalives.
+// the timeout. While a large response is arriving, its own chunks extend the
+// timeout. While a large request is being sent, the receiver's keepalives do.
 
 const (
 	// bulkIdleTimeout is how long a member may send no data while a large
@@ -40,10 +40,11 @@ func hasBulkResponse(op uint8) bool {
 	return op == protocol.OpSync || op == protocol.OpSnapshot || op == protocol.OpLinearSnapshot
 }
 
-// maxLargeWriteBytes limits the total size of the large writes that this node
-// coordinates and has in flight to one member. A single larger write is sent on
-// its own. The member's receive budget is twice this size, so that replication
-// traffic, which must never queue behind these writes, always finds room.
+// maxLargeWriteBytes limits the total size of the large writes that this node,
+// as their coordinator, has in flight to one member. A write that exceeds the
+// limit by itself is sent alone. The member's receive budget is twice this
+// size. That always leaves room for replication traffic, which must never queue
+// behind these writes.
 const maxLargeWriteBytes = 32 << 20
 
 // AcquireLargeWrite blocks until a large write of size bytes may be sent to m.
@@ -114,9 +115,9 @@ type idleTimer struct {
 	fired   bool
 }
 
-// NewIdleTimer returns a timer that calls remaining after timeout. If remaining
-// returns a positive duration, the timer waits that long and checks again.
-// Otherwise it calls onIdle.
+// NewIdleTimer returns a timer that expires after timeout and then calls the
+// function remaining. If that function returns a positive duration, the timer
+// waits that long and checks again. Otherwise the timer calls onIdle.
 func NewIdleTimer(timeout time.Duration, remaining func() time.Duration, onIdle func()) *idleTimer {
 	t := &idleTimer{remaining: remaining, onIdle: onIdle}
 	t.mu.Lock()
@@ -164,9 +165,10 @@ func (t *idleTimer) hasFired() bool {
 	return t.fired
 }
 
-// IdleRemaining returns the remaining function for an idle timer on a request
-// to the given member. If large is true, activity on the bulk connection
-// extends the timeout. Otherwise the timeout is never extended.
+// IdleRemaining returns a function, for use with NewIdleTimer, that computes
+// how much of the timeout is left for a request to the given member. If large
+// is true, activity on the bulk connection extends the timeout. Otherwise the
+// timeout is never extended.
 func (p *Pool) IdleRemaining(incarnation uint64, large bool, timeout time.Duration) func() time.Duration {
 	return func() time.Duration {
 		if !large {
@@ -200,10 +202,10 @@ func (p *Pool) AwaitWithIdleTimeout(
 }
 
 // WithResponseTimeout returns a context that is canceled after timeout, and a
-// progress callback to pass to the call. The timeout is disabled if the peer
-// reports that the response is large or is waiting for a load, so the caller
-// must bound those cases itself. The caller must call end to release the
-// context.
+// progress callback to pass to the call. The callback disables the timeout if
+// the peer reports that the response is large, or that it is waiting for a
+// load. The caller must bound those two cases itself. The caller must also call
+// the returned function end to release the context.
 func WithResponseTimeout(
 	ctx context.Context, timeout time.Duration,
 ) (bounded context.Context, onProgress func(mux.Reply), end func()) {
@@ -220,9 +222,9 @@ func WithResponseTimeout(
 	}
 }
 
-// WithProgressTimeout returns a context that is canceled when the value
-// returned by progress has not changed for the duration idle, or after limit at
-// the latest.
+// WithProgressTimeout returns a context that is canceled when work stops making
+// progress, that is, when the result of the progress function stays the same
+// for the idle duration. The context is also canceled once limit has elapsed.
 func WithProgressTimeout(
 	ctx context.Context, idle, limit time.Duration, progress func() int64,
 ) (context.Context, context.CancelFunc) {

@@ -74,9 +74,9 @@ type Inbound struct {
 }
 
 // evictIfFull makes room for a new connection if MaxConns has been reached. It
-// closes non-member connections from the address that has the most of them. It
-// closes a batch at a time so that the following connections do not each need
-// an eviction.
+// finds the address with the most non-member connections and closes some of
+// those connections. It closes several at once, so that the next few new
+// connections do not each need an eviction.
 func (in *Inbound) evictIfFull() error {
 	in.mu.Lock()
 	if in.closed {
@@ -102,9 +102,9 @@ func (in *Inbound) evictIfFull() error {
 	return nil
 }
 
-// evictableLocked groups the authenticated non-member connections that satisfy
-// pick by source address, and returns the largest group, oldest first. in.mu
-// must be held.
+// evictableLocked returns candidates for eviction, oldest first. It considers
+// the authenticated non-member connections for which pick returns true, groups
+// them by source address, and returns the largest group. in.mu must be held.
 func (in *Inbound) evictableLocked(pick func(*inboundConn) bool) []*inboundConn {
 	v := in.View.Load()
 	byAddress := make(map[string][]*inboundConn)
@@ -307,10 +307,12 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 }
 
 // enforcePeerLimit returns a connection that the caller must close to make room
-// for c, or nil. If c's peer has more than limit connections for c's purpose,
-// it returns the oldest, which is most likely dead. Otherwise, if c is a gossip
-// stream and more than maxStreams are open, it returns a stream of a
-// non-member.
+// for c, or nil if there is none.
+//
+// If c's peer has more than limit connections with the same purpose as c, the
+// result is the oldest of them, which is most likely dead. Otherwise, if c is a
+// gossip stream and more than maxStreams streams are open, the result is a
+// stream from a non-member.
 func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -401,8 +403,8 @@ func (in *Inbound) CloseAll() {
 }
 
 // ViewChanged updates the known member addresses and closes the connections of
-// members that have failed. Their connections may be half-open, and a member
-// that is still alive will reconnect.
+// members that have failed, because those connections may be half-open. A
+// member that is in fact still alive will reconnect.
 func (in *Inbound) ViewChanged(before, after *cluster.View) {
 	in.admission.updateMembers(after)
 	lost := after.Lost(before)
@@ -533,9 +535,11 @@ const (
 	MaxPerPeer        = 4
 	maxStreamsPerPeer = 16
 	maxInbound        = 1 << 14 // default for Inbound.MaxConns
-	// gossip stream count above which non-members are evicted
+	// maxStreams is the number of open gossip streams above which the streams
+	// of non-members are evicted.
 	maxStreams = gossip.MaxStreams / 2
-	// time for an exited process's connections to close
+	// hangupGrace is how long to wait for the connections of a process that has
+	// just exited to close.
 	hangupGrace       = 50 * time.Millisecond
 	maxRefusalsLogged = 256 // maximum size of Inbound.logged
 )

@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// bulkActiveWindow is how recently the bulk connection must have received data
-// for a read to be sent on it directly. Such a read is not hedged, so the peer
-// must be known to be alive.
+// bulkActiveWindow limits when a read may go straight to the bulk connection:
+// the connection must have received data within this window. Such a read is not
+// hedged, so the peer must be known to be alive.
 const bulkActiveWindow = 10 * time.Millisecond
 
 // largeKeys is a direct-mapped table of the hashes of keys for which a peer

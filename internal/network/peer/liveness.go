@@ -14,9 +14,10 @@ import (
 )
 
 const (
-	// silencePerCall extends a peer's silence timeout for each outstanding
-	// request. maxExtraSilence caps the extension, because by then the failure
-	// detector has determined whether the peer is alive.
+	// silencePerCall is added to a peer's silence timeout for each outstanding
+	// request. maxExtraSilence caps the total added. Waiting longer is
+	// pointless, because the failure detector will have determined by then
+	// whether the peer is alive.
 	silencePerCall  = time.Millisecond
 	maxExtraSilence = 2 * time.Second
 
@@ -38,10 +39,12 @@ const (
 // The monitor pings a peer that has been quiet for a while. The zero value is
 // ready to use.
 type livenessMonitor struct {
-	// quiet is the observed silence in nanoseconds. It is 0 if there are no
-	// watches or the peer has just sent data.
+	// quiet is how long the peer has been observed to be silent, in
+	// nanoseconds. It is 0 if no Watch is active or the peer has just sent
+	// data.
 	quiet atomic.Int64
-	// quietSignal fires on every tick at which quiet is at least minQuiet.
+	// quietSignal fires on every tick of the monitor once the peer has been
+	// silent for minQuiet.
 	quietSignal task.Signal
 
 	mu      sync.Mutex
@@ -60,8 +63,8 @@ type Watch struct {
 func (p *Pool) Watch(m ring.Member, onTimeout func(*Watch)) *Watch {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
-		// The caller's request will fail with the same error, so return an
-		// inactive watch.
+		// The caller's request will fail with this same error, so there is
+		// nothing to monitor. Return a Watch that never fires.
 		return &Watch{monitor: new(livenessMonitor), onTimeout: onTimeout}
 	}
 	v := &r.monitor
@@ -94,7 +97,7 @@ type activity struct {
 	conn      *mux.Conn // calls connection, or nil if not connected
 	at        time.Time // last read or dial progress on the calls connection
 	bulkAt    time.Time // last read or dial progress on the bulk connection
-	relayedAt int64     // value of route.heard
+	relayedAt int64     // time of the last relayed reply (route.heard)
 }
 
 // lastActivity returns a snapshot of the peer's latest activity. Each round

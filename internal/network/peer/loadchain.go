@@ -38,9 +38,9 @@ func ChainFromContext(ctx context.Context) *LoadChain {
 	return c
 }
 
-// WithLoad returns the context for a loader call, with keys added to the load
-// chain. slot is the loader's concurrency slot, or nil if loads are not
-// limited.
+// WithLoad returns the context for a loader call. It adds keys to the context's
+// load chain, which records the loads that enclose the call. The slot argument
+// is the loader's concurrency slot, or nil if loads are not limited.
 func WithLoad(ctx context.Context, slot *task.Slot, keyspace uint64, keys ...string) context.Context {
 	c := &LoadChain{Slot: slot, hashes: make([]uint64, len(keys)), outer: ChainFromContext(ctx)}
 	for i, key := range keys {
@@ -49,9 +49,9 @@ func WithLoad(ctx context.Context, slot *task.Slot, keyspace uint64, keys ...str
 	return context.WithValue(ctx, chainKey{}, c)
 }
 
-// Yield lets other loads use the innermost load's concurrency slot while its
-// loader waits for another key. The caller must call resume when the wait is
-// over.
+// Yield is called when a loader waits for another key. It releases the
+// concurrency slot of the innermost load, so that other loads can run. The
+// caller must call resume when the wait is over.
 func (c *LoadChain) Yield() (resume func()) {
 	if c == nil {
 		return func() {}

@@ -11,16 +11,17 @@ import (
 // packet might, for example, declare a healthy member dead. Each packet
 // therefore carries a timestamp, and the receiver drops stale packets.
 
-// maxPacketAge is how much a packet's delay may exceed the lowest delay seen on
-// its connection before the packet is dropped.
+// maxPacketAge is the extra delay after which a gossip packet is dropped as
+// stale. The extra delay is measured against the lowest delay seen on the
+// packet's connection.
 const maxPacketAge = 2 * time.Second
 
 // driftDivisor sets the tolerated drift between the sender's and the receiver's
 // clocks to 1/driftDivisor of the elapsed time.
 const driftDivisor = 20
 
-// timestampPacket returns a copy of packet prefixed with now, the sender's
-// monotonic time.
+// timestampPacket returns a copy of packet prefixed with a timestamp. The now
+// argument is the sender's monotonic time.
 func timestampPacket(now time.Duration, packet []byte) []byte {
 	b := make([]byte, 0, 8+len(packet))
 	b = binary.BigEndian.AppendUint64(b, uint64(now))

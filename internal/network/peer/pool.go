@@ -40,14 +40,14 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// peerIdleTimeout is how long unused connections are kept to a peer that is not
-// in the view, such as a dead member that gossip still tries to reach.
+// peerIdleTimeout is how long the pool keeps unused connections to a peer that
+// is not in the view, such as a dead member that gossip still tries to reach.
 const peerIdleTimeout = time.Minute
 
-// DeadlineOn returns the reading that m's hybrid logical clock will have after
-// d. It uses this node's clock instead if m's clock is unknown or exceeds the
-// maximum clock offset, because a write cannot be applied safely between nodes
-// whose clocks differ that much.
+// DeadlineOn returns a deadline that is d from now, expressed as a reading of
+// m's hybrid logical clock. It uses this node's clock instead if m's clock is
+// unknown. It also does so if the two clocks differ by more than the maximum
+// clock offset, because a write cannot be applied safely between such nodes.
 func (p *Pool) DeadlineOn(m ring.Member, d time.Duration) uint64 {
 	if reading, known := p.estimateClock(m); known && p.AcceptsReading(reading) {
 		return version.After(reading, d)
@@ -177,11 +177,15 @@ func (p *Pool) Conn(ctx context.Context, m ring.Member) (*mux.Conn, error) {
 // ViewChanged updates the pool after a view change.
 //
 // It connects to members that have joined, so that the first requests to them
-// do not wait for a dial. It closes the connections to members that have
-// failed, because TCP retransmission backoff could delay their data for as long
-// again as the outage lasted. Gossip keeps dialing those members in case they
-// are still alive. Connections to a member that left gracefully stay open,
-// since it finishes its in-flight requests and then closes them itself.
+// do not wait for a dial.
+//
+// It closes the connections to members that have failed. On those connections,
+// TCP's retransmission backoff could keep delaying data after an outage, for as
+// long as the outage itself lasted. Gossip keeps dialing the failed members in
+// case they are still alive.
+//
+// Connections to a member that left gracefully stay open. That member finishes
+// its in-flight requests and then closes the connections itself.
 func (p *Pool) ViewChanged(before, v *cluster.View) {
 	for _, m := range v.Joined(before) {
 		if m.Incarnation != p.Incarnation {
@@ -375,8 +379,8 @@ type Peer struct {
 	route       route
 	monitor     livenessMonitor
 	Limiter     callLimiter // limit on in-flight requests to the peer
-	// clockLead is the peer's clock minus this node's Clock.Elapsed in
-	// milliseconds, or 0 if unknown.
+	// clockLead is how far the peer's clock reading is ahead of this node's
+	// Clock.Elapsed, in milliseconds. It is 0 if unknown.
 	clockLead atomic.Int64
 	lastUsed  time.Duration // time of the last Pool.get; guarded by Pool.mu
 }

@@ -19,10 +19,10 @@ const (
 	reachNo                          // not reachable directly or through any relay
 )
 
-// AwaitReachable waits until one of members is found to be reachable, directly
-// or through a relay, and returns true. It returns false if all of them are
-// unreachable, the view changes, timeout passes or ctx is done. Results from
-// before since, a Clock.Elapsed value, are ignored.
+// AwaitReachable waits until one of the given members is found to be reachable,
+// directly or through a relay, and returns true. It returns false if all of
+// them are unreachable, the view changes, the timeout expires or ctx is done.
+// The since argument is a Clock.Elapsed value; older results are ignored.
 func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since, timeout time.Duration) bool {
 	deadline := time.NewTimer(timeout)
 	defer deadline.Stop()
@@ -43,7 +43,8 @@ func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since,
 		if !undecided {
 			return false
 		}
-		// Poll as well, because a direct response is not signaled.
+		// Wake up periodically too, because no signal fires when a member
+		// responds over its direct link.
 		retry := time.NewTimer(directPingGrace)
 		select {
 		case <-found:
@@ -63,8 +64,9 @@ func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since,
 	}
 }
 
-// checkReachability returns the reachability of m, ignoring results from before
-// since. It starts a link check if there is no such result yet.
+// checkReachability returns the reachability of m. It ignores results that are
+// older than the time given by since. If there is no newer result yet, it
+// starts a check of the link to m.
 func (p *Pool) checkReachability(ctx context.Context, m ring.Member, since time.Duration) reachability {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if _, inView := p.View.Load().Find(m.Incarnation); err != nil || !inView || m.Incarnation == p.Incarnation {

@@ -23,7 +23,8 @@ import (
 const (
 	// maxRelayCandidates limits the members that one relay search contacts.
 	maxRelayCandidates = 32
-	// maxRouteAttempts limits the routes to a member that one request tries.
+	// maxRouteAttempts limits how many routes, direct or relayed, one request
+	// tries in order to reach a member.
 	maxRouteAttempts = 4
 	// directPingGrace is how long a link check waits for a direct ping before
 	// it searches for a relay.
@@ -40,8 +41,8 @@ type route struct {
 	// mu guards the fields below.
 	mu       sync.Mutex
 	checking bool // checking reports whether a runLinkCheck goroutine is running.
-	// searchFailedAt is the Clock.Elapsed value at the start of the last relay
-	// search if that search failed, and 0 otherwise.
+	// searchFailedAt is the start time of the last relay search, as a
+	// Clock.Elapsed value. It is 0 unless that search failed.
 	searchFailedAt time.Duration
 	verdictAt      time.Time // verdictAt is the time at which verdict was determined.
 	verdict        int       // verdict is the cached result of diagnoseRefusal.
@@ -50,8 +51,8 @@ type route struct {
 	diagnosing chan struct{}
 }
 
-// dropRelay stops using via if it is still the current relay. runLinkCheck then
-// searches for a replacement.
+// dropRelay stops using the given relay if it is still the current one.
+// runLinkCheck then searches for a replacement.
 func (t *route) dropRelay(via *ring.Member) {
 	if t.via.CompareAndSwap(via, nil) {
 		t.relayLost.Fire()
@@ -62,8 +63,9 @@ func (t *route) dropRelay(via *ring.Member) {
 // running, for example because it has a connection open to this node.
 var ErrRefusedButAlive = errors.New("peercache: peer refuses connections but may still be running")
 
-// errRelayRefused means that a member also refuses the relay's connections and
-// has no connection open to the relay.
+// errRelayRefused means that a member that refuses this node's connections
+// refuses connections from the relay too, and has no connection open to the
+// relay.
 var errRelayRefused = errors.New("peercache: peer also refuses connections from the relay")
 
 // unreachedReply returns the reply that a relay sends when forwarding a request
@@ -123,8 +125,9 @@ const (
 	refusedMaybeAlive        // the member may be running, but no route was found
 )
 
-// bulkLinkTimeout replaces Timeouts.SilenceTimeout in link checks during a
-// large transfer, which delays the traffic behind it on a slow link.
+// bulkLinkTimeout is the timeout for link checks during a large transfer. It is
+// used instead of Timeouts.SilenceTimeout because, on a slow link, the transfer
+// delays the traffic behind it.
 const bulkLinkTimeout = time.Second
 
 // A linkWatch periodically checks the link to a member while a slow request is
@@ -175,8 +178,9 @@ func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring
 		case err != nil || other.Health.Unresponsive.Load():
 			continue
 		case other.route.via.Load() != nil:
-			// o may be able to reach m, but is itself behind a relay. Routes
-			// with two hops are found by the first relay.
+			// Member o may be able to reach m, but this node reaches o only
+			// through a relay. Skip o, because that relay finds any two-hop
+			// route by itself.
 			gone = false
 			continue
 		}
@@ -265,7 +269,7 @@ func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, 
 	close(done)
 }
 
-// setRelay routes traffic for m through the relay via until the direct link
+// setRelay routes traffic for m through the given relay until the direct link
 // recovers.
 func (p *Pool) setRelay(m ring.Member, r *Peer, via *ring.Member) {
 	r.route.mu.Lock()
@@ -285,8 +289,9 @@ func (p *Pool) setRelay(m ring.Member, r *Peer, via *ring.Member) {
 	}
 }
 
-// watchLink periodically checks the link to m once a request of size bytes has
-// been in flight for longer than the silence timeout. The caller must call stop
+// watchLink monitors a request to m. Once the request has been in flight for
+// longer than the silence timeout, watchLink periodically checks the link to m.
+// The size argument is the request's size in bytes. The caller must call stop
 // when the request finishes.
 func (p *Pool) watchLink(m ring.Member, size int) (stop func()) {
 	timeout := p.Timeouts.SilenceTimeout
@@ -386,8 +391,8 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 				p.diagnoseRefusal(ctx, m, r)
 			default:
 				if via, _ := p.searchRelay(search, m, r); via != nil {
-					// m responded through the relay. Give the direct ping, which was
-					// sent earlier, the rest of its timeout.
+					// m responded through the relay. Before switching to the relay,
+					// wait for the earlier direct ping until its timeout expires.
 					if !ended {
 						ended, err = p.waitError(ctx, pingResult, p.linkTimeout(r)-waited)
 					}
@@ -434,7 +439,8 @@ func (p *Pool) linkTimeout(r *Peer) time.Duration {
 	return max(limit, p.silenceTimeout(r))
 }
 
-// reachableVia reports whether r responds to a ping through the relay via.
+// reachableVia reports whether r responds to a ping sent through the given
+// relay.
 func (p *Pool) reachableVia(ctx context.Context, via ring.Member, r *Peer) bool {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
@@ -442,8 +448,8 @@ func (p *Pool) reachableVia(ctx context.Context, via ring.Member, r *Peer) bool 
 	return err == nil
 }
 
-// waitError waits up to d, not counting this process's scheduler lag, to
-// receive from errs. It reports whether a value was received.
+// waitError waits to receive a value from errs and reports whether it received
+// one. It gives up after d, not counting this process's scheduler lag.
 func (p *Pool) waitError(ctx context.Context, errs <-chan error, d time.Duration) (received bool, err error) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -465,7 +471,7 @@ func (p *Pool) waitError(ctx context.Context, errs <-chan error, d time.Duration
 	}
 }
 
-// sendVia sends a gossip packet to r through the relay via. Delivery is
+// sendVia sends a gossip packet to r through the given relay. Delivery is
 // asynchronous and best effort.
 func (p *Pool) sendVia(r *Peer, via *ring.Member, packet []byte) {
 	p.Go(func(ctx context.Context) {

@@ -42,8 +42,8 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	}
 	for _, c := range r.connectors() {
 		conn, err := c.state()
-		// The group connection may never be redialed, so its error can be
-		// stale.
+		// Ignore the error of the connection for lease and Raft messages. That
+		// connection may never be redialed, so its error can be stale.
 		if err != nil && c != &r.group {
 			s.Err = err
 		}

@@ -173,8 +173,8 @@ func status(response *http.Response) string {
 	return strings.TrimSpace(fmt.Sprint(response.StatusCode, " ", http.StatusText(response.StatusCode)))
 }
 
-// withPrefix returns a connection whose reads return early before reading from
-// conn.
+// withPrefix returns a connection whose reads first return the bytes in early
+// and then continue with conn.
 func withPrefix(conn net.Conn, early []byte) net.Conn {
 	if len(early) == 0 {
 		return conn
@@ -242,9 +242,9 @@ type upgradeRejection struct {
 }
 
 // checkUpgrade returns nil if r is a valid upgrade request (RFC 9110, section
-// 7.8), or else the reason for rejecting it. The Connection header must list
-// Upgrade, since otherwise a proxy has forwarded a hop-by-hop header by
-// mistake. The Upgrade header is not valid in HTTP/1.0.
+// 7.8), and otherwise the reason for rejecting it. The Connection header must
+// list Upgrade. If it does not, a proxy must have forwarded the hop-by-hop
+// Upgrade header by mistake. The Upgrade header is not valid in HTTP/1.0.
 func checkUpgrade(r *http.Request) *upgradeRejection {
 	upgradeRequired := func(detail string) *upgradeRejection {
 		return &upgradeRejection{http.StatusUpgradeRequired, "expected an upgrade to " + UpgradeToken + detail}

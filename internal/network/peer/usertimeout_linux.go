@@ -9,17 +9,18 @@ import (
 )
 
 // userTimeoutFactor is TCP_USER_TIMEOUT as a multiple of the heartbeat timeout.
-// The kernel also counts time in which the peer acknowledges packets but does
+// The kernel's timeout also runs while the peer acknowledges packets but does
 // not read from its socket, so a shorter timeout would cause this failure:
 //
-//  1. Thousands of callers send requests at once, and the peer's process does
-//     not get to read for two seconds.
+//  1. Thousands of callers send requests at once, and the peer's process is too
+//     busy to read for two seconds.
 //  2. The kernel closes the connection, and the calls on it fail.
 //  3. The calls are retried, and the keys that the peer was loading are loaded
 //     again.
 //
-// With this factor, mux.Options.SilenceTimeout expires first whenever a reply
-// is outstanding. Unlike the kernel's timeout, it accounts for scheduler lag.
+// With this factor, mux.Options.SilenceTimeout expires before the kernel's
+// timeout whenever a reply is outstanding. That is preferable because
+// SilenceTimeout accounts for scheduler lag.
 const userTimeoutFactor = 5
 
 // boundUnacknowledged sets TCP_USER_TIMEOUT on conn's underlying socket, if it
