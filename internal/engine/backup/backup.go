@@ -210,8 +210,8 @@ func (w *writeJob) copyFrom(
 			return append(skipped, shards...), err
 		}
 		for i, s := range read[:page.Done] {
-			// The shard spanned several pages, which are split by key rather
-			// than by access frequency.
+			// This shard spanned several pages. Pages are split by key, so the
+			// shard's entries must be sorted by access frequency again.
 			if i == 0 && after != 0 {
 				if err := s.SortByFrequency(); err != nil {
 					return append(skipped, shards...), err
@@ -230,8 +230,8 @@ func (w *writeJob) copyFrom(
 	return skipped, nil
 }
 
-// readPage decodes a page of records into shards. partial, if not nil, holds
-// the records of the first shard that arrived in earlier pages.
+// readPage decodes a page of records and groups them by shard. The partial
+// parameter, if not nil, holds the first shard's records from earlier pages.
 func (w *writeJob) readPage(
 	records []byte, at time.Time, partial *snapfile.Shard,
 ) (all []*snapfile.Shard, err error) {

@@ -125,7 +125,8 @@ func (d dir) markClean() error {
 	return nil
 }
 
-// setAside renames files, which are sorted newest first, by adding a suffix.
+// setAside adds a suffix to the names of the given files, so that they are no
+// longer loaded. The files must be sorted newest first.
 func (d dir) setAside(files []savedFile, suffix string) error {
 	if suffix == outdatedSuffix {
 		all, err := d.list()
@@ -209,8 +210,9 @@ func (d dir) sync() error {
 }
 
 // PlacementToken returns the placement token stored in the newest snapshot in a
-// directory, or 0 if there is none. A restarted node reuses the token so that
-// it is assigned the shards that the snapshot contains.
+// directory, or 0 if there is none. The token determines which shards a node is
+// assigned. A restarted node reuses it to get the shards that the snapshot
+// contains.
 func PlacementToken(path string) uint64 {
 	if path == "" {
 		return 0

@@ -20,14 +20,15 @@ type Linear interface {
 	// Restore writes entries from a snapshot and returns the counts of their
 	// outcomes. If dry is true, it only computes the counts.
 	Restore(ctx context.Context, entries []protocol.LinearEntry, dry bool) (protocol.RestoreResponse, error)
-	// ConsistencyOf returns the consistency with which the cluster uses a cache.
+	// ConsistencyOf returns the consistency mode that the cluster uses for a
+	// cache.
 	ConsistencyOf(ctx context.Context, cache string) protocol.Consistency
 }
 
-// writeWantedLinear writes the linearizable caches if the options may select
-// any of them. It skips them otherwise, because reading them requires a quorum
-// and a snapshot of only Available caches must succeed without a quorum. It
-// must be called after the Available caches have been written.
+// writeWantedLinear writes the linearizable caches to the snapshot, unless the
+// options cannot select any of them. Reading these caches requires a quorum, so
+// skipping them lets a snapshot of only Available caches succeed without one.
+// The method must be called after the Available caches have been written.
 func (w *writeJob) writeWantedLinear(ctx context.Context) error {
 	required, possible := len(w.Caches) == 0, false
 	for _, cache := range w.Caches {
@@ -53,8 +54,8 @@ type consistencyLookup struct {
 	result protocol.Consistency // set before done is closed
 }
 
-// conflicts reports whether the cluster uses a cache with a different
-// consistency than the snapshot records. Entries restored into such a cache
+// conflicts reports whether a cache's consistency mode in the cluster differs
+// from the mode recorded in the snapshot. Entries restored into such a cache
 // would be unreadable.
 func (r *restoreJob) conflicts(ctx context.Context, cache string, inFile protocol.Consistency) bool {
 	if r.consistency == nil {
@@ -106,7 +107,8 @@ func (w *writeJob) writeLinear(ctx context.Context) error {
 			}
 			e := protocol.Entry{Order: version.Order{Load: c.Version()}, CodecID: c.CodecID, Value: c.Value}
 			if c.Flags&protocol.FlagEvictable == 0 {
-				// Record the entry as a write, because it cannot be reloaded.
+				// Mark the entry as written rather than loaded, because a loader
+				// cannot recreate it.
 				e.Order.Write = c.Version()
 			}
 			if c.TTL != 0 {

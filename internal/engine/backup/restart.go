@@ -56,14 +56,17 @@ type Restarter struct {
 	inService atomic.Bool // whether the in-memory data supersedes the snapshots
 	dirty     sync.Once
 
-	disk        chan struct{} // semaphore for changes to snapshots; guards the fields below
-	aside       []savedFile   // files that have yet to be set aside
+	// disk is a semaphore that serializes changes to the snapshot files. It
+	// also guards the fields below.
+	disk        chan struct{}
+	aside       []savedFile // files that Load skipped and that must still be renamed
 	asideSuffix string
 }
 
 // NewRestarter returns the Restarter for a directory, or nil if path is empty.
-// every is the interval between periodic snapshots, or 0 for none. report is
-// called for each failure to read or write a snapshot.
+// The every parameter is the interval between periodic snapshots, or 0 to
+// disable them. The report function is called for each failure to read or write
+// a snapshot.
 func NewRestarter(b *Backup, path string, every time.Duration, report func(error)) *Restarter {
 	if path == "" {
 		return nil
@@ -146,8 +149,8 @@ func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, lo
 	if outdated {
 		return errOutdated
 	}
-	// The node received invalidations until it wrote the snapshot, so loaded
-	// values were valid at that time.
+	// The node kept receiving invalidations until it wrote the snapshot, so any
+	// values that came from a loader were still valid at that time.
 	restore.validUntil = restore.file.Header.Time
 	restore.send = func(
 		_ context.Context, _ int, parts []protocol.Restore,
@@ -191,7 +194,7 @@ func (r *Restarter) Start() {
 			r.fail("cannot write snapshot to SnapshotDir", string(r.dir), err)
 		}
 		// Once there are other members, they may accept writes that this node
-		// never sees but that make its snapshot outdated.
+		// never sees. Those writes would make this node's snapshot outdated.
 		if local.View.Await(ctx, func(v *cluster.View) bool { return len(v.Members) > 1 }) {
 			r.Modified()
 		}
@@ -206,9 +209,9 @@ func (r *Restarter) Start() {
 	})
 }
 
-// checkInService reports whether the node has entered service, which happens
-// when it accepts a write or becomes an active member after an uninterrupted
-// Load.
+// checkInService reports whether the node has entered service. A node enters
+// service when it accepts a write, or when it becomes an active member and its
+// Load was not interrupted.
 func (r *Restarter) checkInService() bool {
 	if !r.interrupted && r.backup.Local.Self().State == ring.Active {
 		r.inService.Store(true)

@@ -35,10 +35,10 @@ type restoreJob struct {
 	file      *snapfile.Reader
 	startTime time.Time     // wall-clock time at which the restore started
 	start     time.Duration // startTime on the monotonic clock
-	// validUntil is the time up to which loaded values are known to have been
-	// current, because the snapshot's writer was still receiving invalidations.
-	// It is zero for a file of unknown origin, in which case a value's age is
-	// measured from its load.
+	// validUntil is the time up to which values that came from a loader are
+	// known to have been current, because the node that wrote the snapshot was
+	// still receiving invalidations. It is zero for a file of unknown origin. A
+	// value's age is then measured from the time it was loaded.
 	validUntil time.Time
 	send       func(ctx context.Context, shard int, parts []protocol.Restore) (protocol.RestoreResponse, error)
 
@@ -46,8 +46,9 @@ type restoreJob struct {
 	info    snapshot.RestoreInfo // guarded by mu
 	failure error                // guarded by mu; first error
 
-	// consistency has a lookup for each cache in the file. It is nil
-	// while a node loads its own snapshot, before any cache has been created.
+	// consistency holds the lookup of the consistency mode for each cache in
+	// the file. It is nil while a node loads its own snapshot, before any cache
+	// has been created.
 	consistency map[string]*consistencyLookup // guarded by mu
 	conflict    error                         // guarded by mu; first consistency mismatch
 }
@@ -129,8 +130,8 @@ func (r *restoreJob) observe(timestamp uint64) error {
 		protocol.ErrClockSkew, r.Local.HLC.Ahead(timestamp).Round(time.Millisecond))
 }
 
-// run reads the file and restores its linearizable entries and the shards for
-// which include returns true.
+// run reads the snapshot file and restores its contents: the linearizable
+// entries, and the shards that the include function selects.
 func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
 	r.info.Dropped = make(map[string]int64)
 	ctx, cancel := context.WithCancel(ctx)
@@ -315,8 +316,8 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 		if *until == 0 {
 			continue
 		}
-		// Cap the TTL at its value when the snapshot was written, in case this
-		// node's clock is behind the writer's.
+		// Limit the remaining TTL to what it was when the snapshot was written,
+		// in case this node's clock is behind the writer's.
 		left := min(*until-time.Duration(r.startTime.UnixNano()), *until-time.Duration(s.Time.UnixNano()))
 		if left <= 0 {
 			return snapshot.DroppedExpired

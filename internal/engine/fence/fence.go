@@ -73,9 +73,9 @@ func (a *Abandoned) targets() []target {
 	return targets
 }
 
-// Add records a request until it has been aborted or its TTL has passed. The
-// table retains the pointer, so the caller must not modify the request
-// afterwards.
+// Add records an abandoned request. The request stays in the table until it has
+// been aborted or its TTL has passed. The table retains the pointer, so the
+// caller must not modify the request afterwards.
 func (t *Table) Add(a *Abandoned) {
 	a.expires = time.Now().Add(a.TTL)
 	t.mu.Lock()

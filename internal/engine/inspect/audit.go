@@ -80,7 +80,7 @@ type sample struct {
 	expires             time.Duration // earliest expiry, or 0 if there is none
 	round               int           // index of the next check in auditDelays
 	due                 time.Duration // time of the next check
-	missingSince        time.Duration // when missingCount was first seen, or 0
+	missingSince        time.Duration // when missingCount took its current value, or 0
 	missingCount        int           // number of owners missing the write
 	reported            bool
 }
@@ -91,8 +91,8 @@ func (w *sample) bytes() int64 { return sampleOverhead + int64(len(w.key)) }
 // it. minTTL is the minimum lifetime of the value, or 0 if the value does not
 // expire.
 func (a *Auditor) RecordWrite(cache, key string, v version.Version, minTTL time.Duration) {
-	// To reduce contention on the shared counter, increment it by step with
-	// probability 1/step.
+	// To reduce contention on the shared counter, update it only for a random
+	// one in step writes, and add step each time.
 	step := min(max(int64(a.SampleEvery)/64, 1), 16)
 	if rand.Int64N(step) != 0 || a.writes.Add(step) < a.nextSample.Load() {
 		return
@@ -206,7 +206,8 @@ func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
 	now, grace := a.Local.Clock.Elapsed(), a.Local.Timeouts.Convergence
 	retryAt := now + grace/5
 	// Stop auditing a write that is about to expire. A member that syncs the
-	// shard after the expiry has no record of the write.
+	// shard after the expiry has no record of the write, and would wrongly
+	// appear to have missed it.
 	if w.expires != 0 && now >= w.expires-grace/5 {
 		w.round = len(auditDelays)
 		return
@@ -252,9 +253,10 @@ const (
 )
 
 // compareReplicas determines whether the owners have the given version, and
-// returns the number of owners that are missing it. A newer version or a
-// watermark that covers the write also counts. The verdict is unknown unless
-// all responding owners are synced and use the same routing table.
+// returns the number of owners that are missing it. An owner also counts as
+// having the write if it has a newer version or a watermark that covers the
+// write. The verdict is unknown unless all responding owners are synced and use
+// the same routing table.
 func compareReplicas(version string, replicas []report.Holder) (v verdict, missing int) {
 	table, unreachable := "", false
 	for _, h := range replicas {
@@ -302,9 +304,9 @@ func (a *Auditor) reportMismatch(w *sample, replicas []report.Holder) {
 	}
 }
 
-// AuditStats counts the checks that were made at one delay after the write. It
-// is converted to peercache.AuditStats, so the two types must have the same
-// fields.
+// AuditStats counts the audit checks that were made at a particular delay after
+// a write. It is converted to peercache.AuditStats, so the two types must have
+// the same fields.
 type AuditStats struct {
 	After               time.Duration
 	Checked, Mismatches int64

@@ -14,8 +14,8 @@ import (
 
 const (
 	maxEvents = 256
-	// mergeWindow is the maximum time between matching reports from different
-	// members that are merged into one event.
+	// mergeWindow is how far apart in time matching reports from different
+	// members may be and still be merged into one event.
 	mergeWindow = 10 * time.Second
 )
 
@@ -170,22 +170,24 @@ func (s *Inspector) collectEvents(c *report.Cluster) []report.Event {
 	return mergeEvents(all)
 }
 
-// mergeEvents combines the reports of the same event by different members. all
-// must be sorted oldest first. The result is sorted newest first and has at
-// most maxEvents entries.
+// mergeEvents combines the reports of the same event by different members. The
+// input must be sorted oldest first. The result is sorted newest first and has
+// at most maxEvents entries.
 func mergeEvents(all []report.Event) []report.Event {
 	type eventKey struct {
 		kind                 report.Kind
 		member, text, digest string
 	}
-	last := make(map[eventKey]int) // index in merged of the latest event with each key
+	// position in the merged list of the latest event with each key
+	last := make(map[eventKey]int)
 	merged := make([]report.Event, 0, len(all))
 	for _, e := range all {
 		key := eventKey{e.Kind, e.Member, e.Text, e.Digest}
 		i, ok := last[key]
 		duplicate := ok && slices.Contains(merged[i].By, e.By[0])
-		// A repeated report from the same member is a new event, except that a
-		// member may finish syncing several times after one membership change.
+		// A repeated report from the same member counts as a new event. Synced
+		// reports are an exception, because a member may finish syncing several
+		// times after one membership change.
 		if !ok || e.Time.Sub(merged[i].Time) > mergeWindow || duplicate && e.Kind != report.Synced {
 			last[key] = len(merged)
 			merged = append(merged, e)

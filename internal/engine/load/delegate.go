@@ -11,13 +11,15 @@ import (
 
 // A primary that has no loader for a cache delegates the load to a peer that
 // requests the key. The peer delivers the result in a separate request, even if
-// its original request has been cancelled. The primary cannot distinguish a
-// cancelled request from a dead peer, so when the delegate's request ends, it
-// delegates the flight to the next waiter as well. The first result to arrive
-// wins.
+// its original request has been cancelled.
+//
+// When that original request ends, the primary cannot tell whether it was
+// cancelled or the peer has died. The primary therefore delegates the load to
+// the next waiting peer as well. The first result to arrive wins.
 
-// delegate assigns a claimed flight to d. It returns false if the flight has
-// ended, for example because another owner already has the value.
+// delegate assigns the load f, which the caller must have claimed, to the peer
+// d. It returns false if the load has ended, for example because another owner
+// already has the value.
 func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
 	if l.phaseOf(f) == preparing {
 		ctx, cancel := context.WithTimeout(ctx, maxCallDelay)
@@ -30,10 +32,12 @@ func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
 	return !hasEnded(f)
 }
 
-// redelegate assigns f to d if f is delegated to an earlier request from the
-// same member, and reports whether it did. A member has at most one request per
-// key in flight, so the connection of the earlier request must have broken,
-// even if this node has not detected that yet.
+// redelegate moves the load f to d, a new request from the member that f is
+// already delegated to. It returns false if f is not delegated to that member.
+//
+// A member has at most one request per key in flight. A new request therefore
+// means that the connection of the earlier request has broken, even if this
+// node has not detected that yet.
 func (l *Loader) redelegate(f *flight, d *Delegate) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -79,8 +83,8 @@ func (l *Loader) KeepAlive(id uint64) bool {
 }
 
 // renewDelegationLocked restarts the timer that abandons f after
-// delegationTimeout. The timer has no effect if f has a waiter or is running
-// locally when it fires.
+// delegationTimeout. If f has a waiter or is running locally when the timer
+// fires, f is not abandoned.
 func (l *Loader) renewDelegationLocked(f *flight) {
 	if f.expiry != nil {
 		f.expiry.Stop()
@@ -107,10 +111,10 @@ func (l *Loader) Complete(ns *store.Namespace, key string, id uint64, outcome pr
 	return true
 }
 
-// AwaitForPeer waits for this node's load of a key on behalf of a peer that
-// also considers itself the primary and is about to load the key. It calls
-// waiting before it blocks. It returns false if the peer must load the key
-// itself.
+// AwaitForPeer waits for this node's load of a key on behalf of a peer. The
+// peer also considers itself the primary and is about to load the same key. The
+// waiting callback is called before AwaitForPeer blocks. The result is false if
+// the peer must load the key itself.
 //
 // If neither member has committed to the load yet, the member with the greater
 // incarnation loads the key. This prevents two members from waiting for each

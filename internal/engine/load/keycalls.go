@@ -12,12 +12,13 @@ import (
 )
 
 const (
-	// maxCallsPerKey limits the concurrent loader calls for one key while no
-	// call has exceeded LoadTimeout. Calls overlap when a load is cancelled and
-	// the loader is slow to return.
+	// maxCallsPerKey limits the concurrent loader calls for one key, as long as
+	// none of them has exceeded LoadTimeout. Calls overlap when a load is
+	// cancelled and the loader is slow to return.
 	maxCallsPerKey = 4
-	// maxCallDelay is the maximum backoff for a hanging loader. If LoadTimeout
-	// is longer, LoadTimeout is the maximum.
+	// maxCallDelay is the maximum backoff between calls of a loader that hangs.
+	// If LoadTimeout is longer than maxCallDelay, it is used as the maximum
+	// instead.
 	maxCallDelay = time.Minute
 )
 

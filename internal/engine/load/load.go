@@ -34,11 +34,11 @@ import (
 )
 
 const (
-	// MaxRestarts is the number of times that invalidations can restart a
-	// request. After that, an invalidation no longer cancels the request's
-	// flight. The request receives the loaded value, but the value is not
-	// stored. Without this limit, reads would starve on a key that is deleted
-	// faster than it can be loaded.
+	// MaxRestarts is the number of times that a request starts over because a
+	// write has invalidated its load. After that, an invalidation no longer
+	// cancels the load. The request receives the loaded value, but the value is
+	// not stored. Without this limit, reads would starve on a key that is
+	// deleted faster than it can be loaded.
 	MaxRestarts = 5
 
 	// KeepaliveInterval is the interval at which a peer reports that it is
@@ -49,8 +49,9 @@ const (
 	// after the last keepalive, so that the peer can still deliver the value.
 	delegationTimeout = time.Minute
 
-	// maxReplyMargin is the maximum time reserved for returning the error of a
-	// shed request to its caller before the deadline.
+	// maxReplyMargin is the maximum time reserved before a request's deadline,
+	// so that an error can still reach the caller if the request is dropped
+	// from the queue.
 	maxReplyMargin = 100 * time.Millisecond
 )
 
@@ -70,8 +71,8 @@ type Cluster interface {
 	// or is loading it. It avoids duplicate loads while the key's owners are
 	// changing.
 	FindBeforeLoad(ctx context.Context, ns *store.Namespace, key string) (protocol.Entry, bool)
-	// ReplicateFills sends newly stored fills to the other owners. It may block
-	// briefly.
+	// ReplicateFills sends newly loaded and stored values to the other owners.
+	// It may block briefly.
 	ReplicateFills(ns *store.Namespace, fills []Fill)
 }
 
@@ -142,8 +143,8 @@ type Request struct {
 	// Batch selects the cache's LoadMany function, if the cache has one.
 	Batch bool
 	// Delegate is the requesting peer, or nil if there is no peer with a
-	// loader. The load is delegated to it if this process has no loader for the
-	// cache.
+	// loader. If this process has no loader for the cache, the load is
+	// delegated to that peer.
 	Delegate *Delegate
 }
 
@@ -206,7 +207,7 @@ type flight struct {
 	waiters   int
 	detached  bool        // whether a running load outlives its waiters
 	invalid   bool        // whether the key was written during the load
-	protected bool        // whether it survives invalidation; see MaxRestarts
+	protected bool        // whether the load survives invalidation; see MaxRestarts
 	urgent    bool        // whether another load is waiting for this load
 	slot      *task.Slot  // MaxLoads slot, set if the flight was queued
 	delegate  *Delegate   // peer that the load is delegated to, or nil
@@ -323,9 +324,9 @@ func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool
 		l.byID[f.id] = f
 		if mode != private {
 			l.flights[k] = f
-			// Publish the count before reading the store. A concurrent write is
-			// then either visible in the store or sees the count and
-			// invalidates the flight.
+			// Publish the number of flights before reading the store. A
+			// concurrent write is then either already visible in the store, or
+			// it finds a non-zero count and invalidates this flight.
 			l.joinable.Store(int64(len(l.flights)))
 		}
 		if mode == Owner {
@@ -333,8 +334,8 @@ func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool
 		}
 	}
 	f.protected = f.protected || protect
-	// A Fresh load is not detached, because no later request could use its
-	// value.
+	// A detached load keeps running after its waiters have left. That is
+	// pointless in Fresh mode, where no later request could use the value.
 	f.detached = f.detached || mode != Fresh
 	l.addWaiterLocked(ctx, f)
 	return f
@@ -426,7 +427,8 @@ func (l *Loader) startUnclaimed(
 	return claimed
 }
 
-// await starts any unclaimed flights, then waits for each flight and leaves it.
+// await starts any flights that have not been started yet. It then waits for
+// each flight and unregisters the caller as a waiter.
 func (l *Loader) await(
 	ctx context.Context, start time.Time, ns *store.Namespace, flights []*flight, req Request,
 ) []Result {
@@ -446,12 +448,13 @@ func (l *Loader) await(
 	return results
 }
 
-// shedMargin returns how long before its deadline a queued request is shed.
-// total is the time from the start of the request to its deadline.
+// shedMargin returns how long before its deadline a queued request is shed,
+// that is, dropped from the queue with an error. total is the time from the
+// start of the request to its deadline.
 //
 // A load that cannot finish in time would waste a slot, so the margin is the
-// shortest recent load duration. The margin also leaves time for the error to
-// reach a remote caller, which would otherwise see only a timeout.
+// duration of the fastest recent load. The margin also leaves time for the
+// error to reach a remote caller, which would otherwise see only a timeout.
 func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 	margin := min(total/10, maxReplyMargin)
 	if reg := ns.Loader(); reg != nil {
@@ -465,8 +468,8 @@ func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 	return margin
 }
 
-// wait waits for f to end. If f becomes unclaimed, wait starts or delegates the
-// load.
+// wait waits for the flight f to end. If the load is neither running nor
+// delegated at some point, wait starts or delegates it.
 func (l *Loader) wait(
 	ctx context.Context, shed <-chan struct{}, f *flight, d *Delegate, claimed bool,
 ) Result {

@@ -9,9 +9,10 @@ const (
 	batchConcurrency = 4  // limit for LoadMany
 )
 
-// A Pacer schedules the loads of one request. It limits their concurrency, but
-// because the loads share one LoadTimeout, it exceeds the limit if a load would
-// otherwise start too late. It is not safe for concurrent use.
+// A Pacer schedules the loads of one request and limits their concurrency. All
+// of the loads share one LoadTimeout, so the Pacer exceeds the concurrency
+// limit if a load would otherwise start too late. A Pacer is not safe for
+// concurrent use.
 type Pacer struct {
 	running chan struct{} // semaphore that enforces the concurrency limit
 	start   time.Time
@@ -21,8 +22,8 @@ type Pacer struct {
 	started  int
 }
 
-// NewPacer returns a Pacer for the given number of loads. If within is not
-// zero, every load starts within that duration.
+// NewPacer returns a Pacer for the given number of loads. The within parameter,
+// if not zero, is the longest time that any load may wait to start.
 func NewPacer(loads, concurrency int, within time.Duration) *Pacer {
 	return &Pacer{
 		running:  make(chan struct{}, concurrency),

@@ -21,8 +21,9 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// start runs claimed flights in the background. The loader's context inherits
-// the values of caller, but not its deadline or cancellation.
+// start runs the given loads, which the caller has claimed, in the background.
+// The loader's context inherits the values of the caller's context, but not its
+// deadline or cancellation.
 func (l *Loader) start(
 	caller context.Context,
 	reg *store.Registration,
@@ -65,8 +66,8 @@ func (l *Loader) run(
 	var calls sync.WaitGroup
 	defer calls.Wait()
 
-	// A key that is throttled by its earlier loader calls waits in a separate
-	// goroutine, so that it does not delay the other keys.
+	// If a key must wait because earlier loader calls for it are still running,
+	// wait in a separate goroutine so that the other keys are not delayed.
 	flights = slices.DeleteFunc(flights, func(f *flight) bool {
 		if l.calls.delay(f.cacheKey, reg.Timeout) <= 0 {
 			return false
@@ -110,9 +111,9 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 	check()
 	workers.Wait()
 
-	// Commit only after all lookups have finished. Peers wait for committed
-	// flights, so committing while this batch still waits for a peer could
-	// deadlock.
+	// Mark the flights as committed only after all lookups have finished. Peers
+	// wait for committed flights, so doing this while a lookup is still waiting
+	// for a peer could deadlock.
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
@@ -400,9 +401,10 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 		if stored || err != nil || !current.IsGCWatermark || e.Order.Load.Compare(current.Order.Write) <= 0 {
 			return stored
 		}
-		// The GC watermark rose during the load. That was caused by another
-		// key, since a write of this key would have invalidated the flight, so
-		// retry at the watermark.
+		// The store rejected the value because the shard's GC watermark rose
+		// during the load. Another key must have raised it, since a write of
+		// this key would have invalidated the load. It is therefore safe to
+		// retry with the watermark as the write version.
 		e.Order.Write = current.Order.Write
 	}
 	return false

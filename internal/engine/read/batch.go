@@ -107,9 +107,9 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 }
 
 // fetchByOwner groups the keys at the given indexes by owner and fetches the
-// groups concurrently. ownerOf maps a key's index to the owner's index in the
-// current routing table. Each owner receives one request, or several if its
-// keys exceed the batch limits.
+// groups concurrently. Given the index of a key, ownerOf returns the index of
+// that key's owner in the current routing table. Each owner receives one
+// request, or several if its keys exceed the batch limits.
 //
 // The indexes of unresolved keys are passed to fallback, which may be called
 // several times and concurrently.
@@ -196,9 +196,9 @@ func (rd *Reader) findEach(
 	wg.Wait()
 }
 
-// findManyAsPrimary resolves the keys at the given indexes, for which this node
-// is the primary and has no stored entry. It uses the cache's LoadMany if
-// possible.
+// findManyAsPrimary resolves the keys at the given indexes. This node must be
+// the primary of these keys and have no stored entry for them. The cache's
+// LoadMany is used if possible.
 func (rd *Reader) findManyAsPrimary(
 	ctx context.Context,
 	ns *store.Namespace,
@@ -412,17 +412,20 @@ type replyBudget struct {
 	// limit is the allowed size of the reply in bytes, excluding one status
 	// byte per key.
 	limit int
-	// unreserved is the allowance for small replies, which need no reservation.
-	// It must be reserved as soon as the reply grows beyond it.
+	// unreserved is the number of bytes that a small reply may use without
+	// reserving memory. Once the reply grows beyond this size, these bytes must
+	// be reserved as well.
 	unreserved int
 	reserved   bool                 // reserved reports whether any memory has been reserved.
 	reserve    func(size int) error // reserve blocks until size bytes have been reserved.
 }
 
-// grow tries to raise the limit to size bytes or, failing that, by part bytes.
-// If the memory is not available and the reply has no reservation yet, grow
-// blocks until it can reserve part bytes. A reply that already has a
-// reservation never blocks and keeps its current limit.
+// grow tries to raise the limit to size bytes. If that much memory is not
+// available, it tries to add only part bytes to the limit.
+//
+// If both attempts fail and the reply has no reservation yet, grow blocks until
+// it can reserve part bytes. A reply that already has a reservation never
+// blocks and keeps its current limit.
 func (r *replyBudget) grow(size, part int) error {
 	if size <= r.limit {
 		return nil
@@ -522,9 +525,9 @@ func fitsInBatch(size, value int) bool {
 	return size == 0 || size+value+entryOverhead <= protocol.MaxBatchBytes
 }
 
-// isCached reports whether a repeated request can get the same result from the
-// store. Deferring an uncached result to a later request would run the loader
-// again.
+// isCached reports whether a repeated request would find the result r in the
+// store. An uncached result must not be deferred to a later request, because
+// that request would run the loader again.
 func (rd *Reader) isCached(r *Result) bool {
 	return r.Err == nil && (r.Entry.Expires == 0 || r.Entry.Expires > rd.local.Clock.Elapsed())
 }

@@ -10,7 +10,8 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// fetchStripes is the number of lock stripes in a coalescer.
+// fetchStripes is the number of independently locked parts (stripes) into which
+// a coalescer's state is split.
 const fetchStripes = 64
 
 // A coalescer merges concurrent remote reads of the same key. At most one
@@ -103,10 +104,11 @@ func (fs *coalescer) tryStart(shard int, key fetchKey) bool {
 // finish marks the request in flight for key as complete, and sends the next
 // request if any caller is still waiting for it.
 //
-// If r is a load error, the waiting callers receive that error instead, since
-// they arrived while the load ran and a write cannot make an error stale.
-// ErrLoadQueued is not shared, because the load was shed on account of another
-// caller's deadline.
+// If r is a load error, no further request is sent and the waiting callers
+// receive that error. This is safe because they arrived while the load ran, and
+// a write cannot make an error stale. ErrLoadQueued is an exception and is not
+// shared, because it means that the load was dropped to meet another caller's
+// deadline.
 func (fs *coalescer) finish(shard int, key fetchKey, r Result) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
@@ -170,17 +172,17 @@ func (fs *coalescer) startNextLocked(s *fetchStripe, shard int, key fetchKey) {
 }
 
 // hasLiveWaiter reports whether any caller waiting for f has a context that is
-// not done. It avoids sending a request for callers that were cancelled
-// together with the previous request but have not returned yet.
+// not done. Callers may have been cancelled together with the previous request
+// without having returned yet. This check avoids sending a request for them.
 func (f *sharedFetch) hasLiveWaiter() bool {
 	return f.waiters > 0 &&
 		slices.ContainsFunc(f.callers, func(ctx context.Context) bool { return ctx.Err() == nil })
 }
 
-// joinNext waits for the next request for key and returns its result. The
-// request calls the run function of the first caller to join, after the request
-// in flight has finished. It is cancelled when all of its callers have
-// returned.
+// joinNext waits for the next request for key and returns its result. The next
+// request starts once the request in flight has finished, and uses the run
+// function passed by the first caller that joined. It is cancelled when all of
+// its callers have returned.
 //
 // If the request in flight waits for a load and does not succeed, limit bounds
 // the total wait for both requests. A limit of 0 means no bound.

@@ -41,7 +41,7 @@ type hedgedRead struct {
 	progress  chan progressReply
 	// timedOut receives a member's liveness monitor when that member times out.
 	timedOut chan *peer.Watch
-	// monitor is the liveness monitor of the member that was tried last.
+	// monitor detects a timeout of the member that was tried last.
 	monitor     *peer.Watch
 	outstanding int  // number of requests awaiting a response
 	next        int  // index of the next member to fail over to
@@ -220,8 +220,8 @@ func noOwnerError(ctx context.Context) error {
 	return errNoOwner
 }
 
-// start sends the request to the first member, or takes over the first attempt
-// if it went to one of the members.
+// start sends the request to the first member. If an earlier attempt was
+// already sent to one of the members, start takes over that attempt instead.
 func (q *hedgedRead) start(ctx context.Context, first *firstAttempt) {
 	index := -1
 	if first != nil && first.peer != nil {
@@ -274,9 +274,9 @@ func (q *hedgedRead) adopt(ctx context.Context, index int, mode uint8, first *fi
 }
 
 // adoptReplicaRead takes over a slow first attempt that was sent to a replica,
-// and also sends the request to the first member. If the hedge rate limit has
-// been reached, it first waits until the replica either responds or is
-// considered stalled.
+// and also sends the request to the first member in q.members. If the hedge
+// rate limit has been reached, this second request is delayed until the replica
+// either responds or is considered stalled.
 func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *firstAttempt) {
 	r := first.peer
 	_, unresponsiveAfter := r.Health.Timeouts()
@@ -428,9 +428,9 @@ func (q *hedgedRead) sendHedge(ctx context.Context) {
 
 func (q *hedgedRead) send(ctx context.Context, index int, mode uint8) {
 	m, forwarded := q.members[index], q.forwarded
-	// GetLookup only marks a request as a hedge locally. The member is sent
-	// GetStored, because its response is returned to the caller and must come
-	// from an owner.
+	// The GetLookup mode is used only locally, to mark a request as a hedge. On
+	// the wire it is replaced by GetStored, because the response is returned to
+	// the caller and must therefore come from an owner.
 	wireMode := max(mode, protocol.GetStored)
 	q.spawn(ctx, index, mode, func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error) {
 		q.ns.Count.PeerLoads.Add(1)
@@ -482,7 +482,8 @@ func (q *hedgedRead) markProgress(index int) {
 
 // cancelCalls cancels the requests in flight. A request is cancelled
 // immediately if ctx is done, if the member is still working on it, or if no
-// response is expected. Other requests may run for another lateResponseGrace.
+// response is expected. The other requests are given lateResponseGrace to
+// finish.
 func (q *hedgedRead) cancelCalls(ctx context.Context) {
 	for _, a := range q.calls {
 		r := q.rd.peers.Find(q.members[a.index].Incarnation)
@@ -527,8 +528,8 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, 
 		a.mode != protocol.GetLookup &&
 		q.rd.peers.Rank(q.members[a.index]) == 0:
 		// The request was rejected because the queue for this member is too
-		// slow. Another member may have the value stored, but only this member
-		// should load it, so send both a hedge and a retry.
+		// slow. Send a hedge, since another member may have the value stored.
+		// Also retry this member, since no other member should load the key.
 		q.sendHedge(ctx)
 		q.send(ctx, a.index, a.mode)
 	case q.shouldRetry(ctx, a):
@@ -558,7 +559,7 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, 
 // readLocal handles a redirect that names this node as an owner, which happens
 // when the responding member has left or has a newer view. It tries the local
 // store, and resolves the key if this node is the new primary. Otherwise it
-// follows the redirect and returns false for final.
+// follows the redirect, and final is false.
 func (q *hedgedRead) readLocal(ctx context.Context, owners []ring.Member) (r Result, final bool) {
 	shard := ring.ShardOf(q.ns.Keyspace, q.key)
 	if q.rd.local.View.Load().IsWriteReplica(q.rd.local.Incarnation, shard) &&

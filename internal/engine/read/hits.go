@@ -16,19 +16,20 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// PauseCheckInterval is the number of near cache hits per goroutine between
-// checks for a process pause under high load. At lower rates every hit checks.
+// PauseCheckInterval controls how often near cache hits check whether the
+// process has been paused. Under high load, a goroutine checks once per
+// PauseCheckInterval hits. At lower rates it checks on every hit.
 //
 // The check reads the CPU cycle counter, which costs more than the rest of the
 // hit and prevents the CPU from overlapping the cache misses of consecutive
 // hits. The interval must divide [store.HitSampleInterval], because a sampled
-// hit needs the start time from the check.
+// hit takes its start time from the check.
 const PauseCheckInterval = 16
 
-// Hits implements the fast path for reads of one cache, which serves and counts
-// hits in the near cache and the local store. It contains all the logic that is
-// independent of the value type, because the compiler inlines better outside
-// generic code. It is safe for concurrent use.
+// Hits implements the fast path for reads of one cache: it serves and counts
+// hits in the near cache and the local store. All logic that is independent of
+// the value type lives here, because the compiler inlines better outside
+// generic code. Hits is safe for concurrent use.
 type Hits struct {
 	HitOptions
 	local  *local.Member
@@ -86,11 +87,13 @@ func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
 	if e == nil || e.Expires() && h.Index.Expired(e, pauses.CoarseNow()) {
 		return nil, hash
 	}
-	// sum exceeds hit if another goroutine has incremented the same counter
-	// cell.
+	// sum is the new hit count. It is greater than the expected count, hit, if
+	// another goroutine has incremented the same counter in the meantime.
 	sum := cell.Add(1)
 	if !checkPause && !counted {
-		return e, hash // A burst is already active and this hit is not sampled.
+		// The hit rate is already known to be high, and this hit is not
+		// sampled.
+		return e, hash
 	}
 	if sum%PauseCheckInterval == 0 {
 		h.Burst.Count(pauses.Ticks(), PauseCheckInterval)
@@ -121,17 +124,19 @@ type LocalHit struct {
 	admission near.Sample
 }
 
-// Local appends the value of key in the local store to buf and fills in o,
-// which must be zero. nearHash is the hash returned by [Hits.Near]. Local
-// returns false if the read needs the slow path, for example because this node
-// does not own the key or its shard is still syncing.
+// Local looks up key in the local store and appends its value to buf. It
+// records the state of the read in *o, which must be zeroed. nearHash is the
+// hash returned by [Hits.Near]. Local returns false if the read needs the slow
+// path, for example because this node does not own the key or its shard is
+// still syncing.
 func (h *Hits) Local(o *LocalHit, nearHash uint64, key string, buf []byte) (value []byte, ok bool) {
 	hash := ring.Hash(h.Namespace.Keyspace, key)
 	shard := ring.ShardOfHash(hash)
-	// Prefetch the store's index, and do the work that does not need the value
-	// while it arrives from memory.
+	// Prefetch the store's index. While the CPU loads it from memory, do the
+	// work that does not depend on the value.
 	h.lru.Prefetch(hash)
-	// This also checks for a process pause, which marks the shards as stale.
+	// Reading the time also checks whether the process has been paused. If so,
+	// the shards are marked as stale.
 	o.start = h.local.Pauses.Instant()
 	if h.HasLease != nil || h.Ctx.Err() != nil || !h.shards.OwnsSynced(shard) {
 		return nil, false
@@ -159,13 +164,14 @@ func (h *Hits) Count(o *LocalHit, size int) (admitted bool) {
 // written or loaded.
 func (o *LocalHit) Timestamp() uint64 { return version.FromBytes(o.brief.Load).Time }
 
-// Generation returns the generation and expiry time with which to add the value
-// of a local hit to the near cache. It returns false if the stored value has
+// Generation returns the two values needed to add a local hit to the near
+// cache: the key's near cache generation, which detects concurrent
+// invalidations, and the expiry time. It returns false if the stored value has
 // changed or this node may no longer serve it.
 //
 // Reading the generation costs a CPU cache miss, and most hits are never added
-// to the near cache. It is therefore read only after admission, which requires
-// checking the shard and the store again.
+// to the near cache. The generation is therefore read only after the value has
+// been admitted, so the shard and the store must be checked again.
 func (h *Hits) Generation(o *LocalHit) (token uint64, until time.Duration, ok bool) {
 	// Read the generation first. A concurrent write or loss of the shard is
 	// then either visible to the checks below or invalidates the generation.

@@ -50,8 +50,9 @@ func (rd *Reader) loadFallback(ctx context.Context, s *query) Result {
 // loads.
 func (rd *Reader) Reload(ctx context.Context, ns *store.Namespace, key string, spent time.Duration) Result {
 	defer peer.ChainFromContext(ctx).Yield()()
-	// The call may wait for an earlier load before it starts a new load. A
-	// non-zero spent makes both waits share one LoadTimeout.
+	// The read may have to wait for an earlier load before it can start a new
+	// one. Passing a non-zero duration as the time already spent makes both
+	// waits share one LoadTimeout.
 	return rd.loadLocally(ctx, ns, key, max(spent, 1), load.Fresh)
 }
 
@@ -79,11 +80,11 @@ type delegation struct {
 }
 
 // loadDelegated starts a load on behalf of a primary and sends the result to
-// the primary. It does nothing if the same flight is already running here. The
-// returned function cancels the load.
+// the primary. It does nothing if this process is already running the same
+// delegated load. The returned function cancels the load.
 //
 // request is the context of the Get that received the delegation. Once the
-// loader has been called, the load continues even if request is cancelled.
+// loader has been called, the load continues even if that context is cancelled.
 func (rd *Reader) loadDelegated(
 	request context.Context, ns *store.Namespace, key string, flight uint64, owner ring.Member,
 ) context.CancelFunc {
@@ -94,7 +95,7 @@ func (rd *Reader) loadDelegated(
 		if old.flight == flight {
 			return old.cancel
 		}
-		old.cancel() // the primary has invalidated the old flight
+		old.cancel() // the primary has invalidated the earlier load
 	}
 	ctx, cancel := context.WithCancel(context.WithoutCancel(request))
 	d := &delegation{owner.Incarnation, flight, cancel}
@@ -179,8 +180,8 @@ func (rd *Reader) ServeDelegated(req mux.Request) mux.Reply {
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	// Copy the value, because the flight's waiters read it after the request
-	// buffer has been released.
+	// Copy the value, because the requests waiting for this load read the value
+	// after the request buffer has been released.
 	m.Loaded.Value = bytes.Clone(m.Loaded.Value)
 	if m.Running && !rd.loader.KeepAlive(m.Flight) ||
 		!m.Running && !rd.loader.Complete(ns, m.Key, m.Flight, m.Loaded) {

@@ -11,10 +11,10 @@ import (
 )
 
 // The total time that a read waits for loads is limited by LoadTimeout. Usually
-// the loading member enforces the limit. A read can also wait for several loads
-// in sequence, if a loading member dies or a delegate leaves, so the caller
-// tracks the total as well. Other waits, such as the time to detect a dead
-// owner, do not count.
+// the loading member enforces the limit. However, a read can wait for several
+// loads in sequence, if a loading member dies or if a peer that runs a
+// delegated load leaves. The caller therefore tracks the total as well. Other
+// waits, such as the time to detect a dead owner, do not count.
 
 // loadGrace is how long a caller waits beyond LoadTimeout, to give the loading
 // member time to report the timeout itself.

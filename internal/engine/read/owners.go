@@ -120,8 +120,8 @@ func (rd *Reader) continueRead(
 	if self < 0 {
 		return rd.readWithRelay(ctx, s, false, owners, &first)
 	}
-	// This node is a replica without the key, so query the owners that precede
-	// it.
+	// This node is a replica and does not have the key, so query the owners
+	// that rank before this node.
 	preceding, read := owners[:self], rd.readWithRelay
 	// Unreachable owners can be skipped if the key is known to be absent.
 	if !s.load && rd.isKnownAbsent(s) {
@@ -146,9 +146,12 @@ func (rd *Reader) continueRead(
 }
 
 // isKnownAbsent reports whether this node, an owner of the key, can prove that
-// the key was deleted or never written. That requires a synced shard and either
-// a tombstone, or neither an entry nor a watermark that could cover an evicted
-// entry.
+// the key was deleted or never written. The shard must be synced, and one of
+// the following must hold:
+//
+//   - The store has a tombstone for the key.
+//   - The store has no entry for the key, and no watermark suggests that an
+//     entry may have been evicted.
 func (rd *Reader) isKnownAbsent(s *query) bool {
 	if !rd.shards.Synced(s.shard) {
 		return false
@@ -202,8 +205,9 @@ func (rd *Reader) tryOwner(
 	})
 	s.ns.Count.PeerLoads.Add(1)
 	r.Health.Reads.Add(1)
-	// If the value was large last time, go straight to the bulk connection. On
-	// a miss, the regular request below loads the key.
+	// If the value was large last time, go straight to the bulk connection,
+	// which carries large values. If the owner does not have the key, the
+	// regular request below loads it.
 	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) {
 		stored := protocol.Get{Mode: protocol.GetStored, Cache: g.Cache, Key: g.Key}
 		o.reply, o.err = rd.fetchBulk(ctx, r, stored, nil)
@@ -242,9 +246,9 @@ func (rd *Reader) getRequest(
 	return req
 }
 
-// readGetReply decodes a reply to OpGet. If the value is too large for the call
-// connection, it fetches the value over the bulk connection. onProgress, if not
-// nil, receives the progress replies of that transfer.
+// readGetReply decodes a reply to OpGet. If the value is too large for the
+// regular connection, it fetches the value over the bulk connection.
+// onProgress, if not nil, receives the progress replies of that transfer.
 func (rd *Reader) readGetReply(
 	ctx context.Context, r *peer.Peer, g protocol.Get, reply *mux.Reply, onProgress func(mux.Reply),
 ) (peer.GetResult, error) {
@@ -254,7 +258,8 @@ func (rd *Reader) readGetReply(
 	return rd.fetchBulk(ctx, r, g, onProgress)
 }
 
-// fetchBulk requests a key over the peer's bulk connection.
+// fetchBulk requests a key over the peer's bulk connection, which is used for
+// large values.
 func (rd *Reader) fetchBulk(
 	ctx context.Context, r *peer.Peer, g protocol.Get, onProgress func(mux.Reply),
 ) (got peer.GetResult, err error) {

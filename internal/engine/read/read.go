@@ -172,9 +172,9 @@ func (rd *Reader) findReentrant(ctx context.Context, ns *store.Namespace, key st
 // the read checked the local store.
 var errBecameOwner = errors.New("peercache: this node became an owner of the key")
 
-// findLocal completes the read if this node has the key or is its primary.
-// Otherwise it returns false and records the view that it used in
-// s.checkedView.
+// findLocal completes the read if this node has the key or is the key's
+// primary. Otherwise it returns false and sets s.checkedView to the view that
+// it used.
 func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool) {
 	ns, key, load := s.ns, s.key, s.load
 	switch {
@@ -420,9 +420,10 @@ func (rd *Reader) ServeGet(
 	shard := ring.ShardOf(ns.Keyspace, g.Key)
 	replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
 	if replicaIndex < 0 && req.Fields.Digest != v.Digest && rd.shards.Synced(shard) {
-		// The caller's view may already list this pending owner as an owner, as
-		// a leaving member's view does after handoff. It is safe to serve the
-		// read, because all writes are already replicated to this node.
+		// This node may be a pending owner that the caller's view already lists
+		// as an owner. For example, a leaving member has such a view after its
+		// handoff. It is safe to serve the read, because all writes are already
+		// replicated to this node.
 		replicaIndex = v.Target.ReplicaIndex(rd.local.Incarnation, shard)
 	}
 	if replicaIndex < 0 {
@@ -464,9 +465,10 @@ func (rd *Reader) ServeGet(
 		r := rd.forwardToPrecedingOwners(ctx, &s, precedingOwners(v, rd.local.Incarnation, shard))
 		switch {
 		case r.Err == nil && r.hasNoEntry() && g.CanLoad && !ns.CanLoad():
-			// The preceding owner could not delegate the load, because this
-			// node has no loader. Return an error so that the caller, which has
-			// a loader, retries at that owner directly.
+			// The owner to which this node forwarded the request has no loader,
+			// and neither does this node, so the load could not be delegated.
+			// The caller does have a loader. Return an error so that the caller
+			// contacts that owner directly.
 			return peer.ErrorReply(fmt.Errorf(
 				"%w: replica has no loader; request the key from its primary", protocol.ErrUnavailable))
 		case !errors.Is(r.Err, errNoOwner):
@@ -489,9 +491,9 @@ func (rd *Reader) ServeGet(
 	return rd.resultReply(rd.loadAsOwner(ctx, ns, g.Key, delegate))
 }
 
-// missReply returns the reply for a key that is not in the local store. It
-// carries the key's watermark and, if the cache has been cleared, the clear
-// watermark.
+// missReply returns the reply for a key that is not in the local store. The
+// reply carries the key's watermark and, if the cache has been cleared, the
+// watermark of that Clear.
 func (rd *Reader) missReply(ns *store.Namespace, key string) mux.Reply {
 	b := protocol.AppendVersion(nil, rd.store.MinVersion(ns, key).Order.Write)
 	if cleared := rd.store.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key)); !cleared.IsZero() {

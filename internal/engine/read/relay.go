@@ -44,9 +44,10 @@ func (rd *Reader) readWithRelay(
 }
 
 // forwardToPrecedingOwners forwards a peer's load request to the owners that
-// rank before this node. The peer may merely have lost its link to them, and
-// waiting for their load, through a relay if necessary, avoids loading the key
-// twice. It returns errNoOwner if this node should load the key itself.
+// rank before this node. Those owners may be alive even though the peer cannot
+// reach them. Letting them load the key, through a relay if necessary, avoids
+// loading it twice. The result is errNoOwner if this node should load the key
+// itself.
 func (rd *Reader) forwardToPrecedingOwners(ctx context.Context, s *query, preceding []ring.Member) Result {
 	since := rd.local.Clock.Elapsed() - rd.peers.UnreachableTTL()
 	preceding = slices.DeleteFunc(preceding, func(m ring.Member) bool {

@@ -28,8 +28,9 @@ const (
 	// reply with a single entry may exceed it.
 	maxScanBytes = 128 << 10
 	// scanExtraKeys is the number of keys requested from each member beyond its
-	// proportional share. The merged page ends where the shortest response
-	// ends, so a short response wastes the keys returned by the other members.
+	// proportional share of a page. Extra keys make short responses less
+	// likely. The merged page must end where the shortest response ends, and
+	// any later keys from the other members are wasted.
 	scanExtraKeys = 16
 )
 
@@ -39,19 +40,19 @@ type ScanItem struct {
 	Entry protocol.Entry // zero unless values were requested
 }
 
-// Scan returns one page of the keys that have a value, in hash order starting
-// at from. It also returns the cursor of the next page, which is zero at the
-// end of the cache. A page has roughly limit keys, or fewer if a reply is full.
-// If values is set, the entries are returned too, which does not count as an
-// access.
+// Scan returns one page of the keys that have a value, in hash order, starting
+// at the given cursor. It also returns the cursor of the next page, which is
+// zero at the end of the cache. A page has roughly limit keys, or fewer if a
+// reply is full. If values is true, the entries are returned too. Returning an
+// entry does not count as an access to it.
 func (rd *Reader) Scan(
 	ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
 ) (found []ScanItem, next protocol.Cursor, err error) {
 	return rd.scanShards(ctx, ns, shardsFrom(from), from, limit, values)
 }
 
-// scanShards is like Scan, but covers only the shards in shardSet, none of
-// which may precede from.
+// scanShards is like Scan, but covers only the shards in shardSet. None of
+// these shards may lie before the starting cursor.
 func (rd *Reader) scanShards(
 	ctx context.Context,
 	ns *store.Namespace,
@@ -170,8 +171,8 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 }
 
 // A shardQuery sends a request about some shards to a member, and returns the
-// shards that the member refused because it has not synced them. On error it
-// returns the shards that remain unanswered, where nil means all of them.
+// shards that the member refused because it has not synced them. On error, the
+// query returns the shards that remain unanswered, or nil if none was answered.
 type shardQuery func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error)
 
 // eachOwner runs query on all reachable owners of the given shards. It succeeds
@@ -226,7 +227,7 @@ func shardsFrom(from protocol.Cursor) (shards protocol.ShardSet) {
 
 // EachShard runs query on one owner of each shard, failing over to the next
 // owner until a query succeeds. The primary is tried first, because a value
-// that it has just loaded may not have reached the replicas.
+// that the primary has just loaded may not have reached the replicas.
 func (rd *Reader) EachShard(ctx context.Context, pending protocol.ShardSet, query shardQuery) error {
 	var last, remoteErr error
 	tried := make(map[int]int) // number of failed owners per shard

@@ -32,8 +32,9 @@ type AccessReporter struct {
 	shards *Shards
 	// stored holds the hashes of keys read from the local store.
 	stored [accessSlots]atomic.Uint64
-	// near holds the hashes of keys read from the near cache. The local store
-	// has not seen these reads either.
+	// near holds the hashes of keys read from the near cache. These reads
+	// bypass the local store, so they must be reported to it as well as to the
+	// replicas.
 	near [accessSlots]atomic.Uint64
 	// dirty is true if a slot has been set since the last report.
 	dirty atomic.Bool
@@ -56,7 +57,8 @@ func (h *AccessReporter) recordIn(slots *[accessSlots]atomic.Uint64, hash uint64
 	}
 }
 
-// run periodically sends the recorded reads and renewals until ctx ends.
+// run periodically sends the recorded reads and TTL renewals to the keys'
+// owners, until ctx ends.
 func (h *AccessReporter) run(ctx context.Context) {
 	for {
 		if task.Sleep(ctx, accessReportInterval); ctx.Err() != nil {
@@ -66,13 +68,14 @@ func (h *AccessReporter) run(ctx context.Context) {
 	}
 }
 
-// send sends each owner the renewals and recorded reads of its keys. It calls
-// start once per owner with a function that makes the requests. start must run
-// that function on another goroutine.
+// send sends each owner the TTL renewals and recorded reads for the keys that
+// it owns. The start callback is called once per owner with a function that
+// makes the requests, and must run that function on another goroutine.
 func (h *AccessReporter) send(start func(call func(context.Context))) {
 	s := h.shards
 	v := s.local.View.Load()
-	// Take the reads first, because counting them can renew entries.
+	// Collect the reads before the TTL renewals, because counting a read can
+	// renew its entry.
 	reads := h.takeReads(v)
 	renewals := s.takeRenewals(v)
 	if len(reads) == 0 && len(renewals) == 0 {

@@ -26,11 +26,11 @@ const (
 // the death of the primary, a caller that stopped waiting, or a lost request
 // with loaded values.
 //
-// Each replica sends the other replicas its version vector for every shard that
-// has changed since they last confirmed being up to date. A replica that is
+// When a shard changes, each replica sends its version vector to the other
+// replicas until they confirm that they are up to date. A replica that is
 // behind fetches the missing entries from the sender. After a partition heals,
-// a previous owner also sends its version vector until the current owners have
-// caught up, because they may be unaware of the partition.
+// the current owners may be unaware that it happened. A previous owner
+// therefore also sends its version vector until they have caught up.
 type antiEntropy struct {
 	shards *Shards
 	// pending is the number of (shard, replica) pairs in which the replica may
@@ -42,11 +42,12 @@ type antiEntropy struct {
 
 	// mu is held for a whole round and guards the fields below.
 	mu sync.Mutex
-	// acked holds, by member and shard, the change count at which the member
-	// was last up to date.
+	// acked records, for each member and shard, the shard's change count at the
+	// time that the member was last up to date.
 	acked map[uint64]*[ring.Shards]uint32
-	// done holds, by shard, the change count at which all replicas in the view
-	// viewSerial were up to date.
+	// done records, for each shard, the shard's change count at the time that
+	// all replicas were last up to date. It is valid for the view identified by
+	// viewSerial.
 	done [ring.Shards]uint32
 	// viewSerial is the serial number of the view used in the last round.
 	viewSerial uint64
@@ -115,8 +116,8 @@ func (c *antiEntropy) round(ctx context.Context) {
 }
 
 // dueLocked returns the shards that need a comparison, grouped by member. It
-// optimistically marks them as done, and round reverts the mark if a comparison
-// fails.
+// optimistically marks them as done. The round method reverts the mark if a
+// comparison fails.
 func (c *antiEntropy) dueLocked() []comparison {
 	v := c.shards.local.View.Load()
 	for incarnation := range c.acked {
@@ -169,8 +170,8 @@ func (c *antiEntropy) compare(ctx context.Context, k comparison, acked *[ring.Sh
 	}
 	for first := 0; first < len(shards); first += protocol.MaxCompareShards {
 		part := shards[first:min(first+protocol.MaxCompareShards, len(shards))]
-		// Refresh the clear digests, because a Clear may have arrived since the
-		// round started.
+		// Recompute each shard's digest of Clear watermarks, because a Clear
+		// may have arrived since the round started.
 		for i := range part {
 			part[i].Cleared = c.shards.store.ClearDigest(part[i].Shard)
 		}
@@ -207,7 +208,8 @@ func (c *antiEntropy) markAcked(with ring.Member, shard int, changes uint32, ack
 	}
 }
 
-// shardVector returns the local version vector and clear digest of a shard.
+// shardVector returns the local version vector of a shard, together with a
+// digest of the Clears applied to the shard.
 func (s *Shards) shardVector(shard int) protocol.ShardVector {
 	return protocol.ShardVector{
 		Shard:         shard,
@@ -248,7 +250,8 @@ func (s *Shards) ServeCompare(from mux.Identity, req mux.Request) mux.Reply {
 			s.coverUntracked(shard, nil)
 		}
 		localVector := s.store.Vectors.VersionVector(shard)
-		// If the clear digests differ, either side may have missed a Clear.
+		// If the digests of the applied Clears differ, either side may have
+		// missed a Clear.
 		differ := remote.Cleared != s.store.ClearDigest(shard)
 		if isReplica && (differ || !version.Covers(localVector, remote.VersionVector)) {
 			verdict.Flags |= protocol.ResponderBehind
@@ -265,8 +268,8 @@ func (s *Shards) ServeCompare(from mux.Identity, req mux.Request) mux.Reply {
 	return mux.Reply{Body: protocol.EncodeVerdicts(verdicts)}
 }
 
-// pendingSources returns the members that this node must still sync a shard
-// from, or nil if the shard is synced.
+// pendingSources returns the members from which this node must still sync a
+// shard, or nil if the shard is synced.
 func (s *Shards) pendingSources(shard int) []uint64 {
 	if s.Synced(shard) {
 		return nil

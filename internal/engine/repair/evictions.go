@@ -20,9 +20,9 @@ import (
 // owner.
 
 const (
-	// evictionDelay gives a new value time to reach the other owners before its
-	// eviction is offered to them. The delay ends early once evictionBatch
-	// newer evictions are queued.
+	// evictionDelay is how long an eviction is queued before it is offered to
+	// the other owners. The delay gives a newly written value time to reach
+	// them. It ends early once evictionBatch newer evictions are queued.
 	evictionDelay = 200 * time.Millisecond
 	evictionBatch = 4096
 	// maxEvictions limits the length of the queue. The events for further
@@ -43,9 +43,10 @@ type evictions struct {
 	full     chan struct{} // signaled when a batch is full
 }
 
-// HandOffEviction queues an eviction whose event this node is responsible for,
-// so that it can be offered to the other owners. It returns false if the shard
-// has no other owner. It is called with the entry's lock held.
+// HandOffEviction queues an eviction that this node would have to report, so
+// that another owner that still holds the value can take over the reporting. It
+// returns false if the shard has no other owner. It is called with the entry's
+// lock held.
 func (s *Shards) HandOffEviction(e store.Eviction) bool {
 	isOther := func(id uint64) bool { return id != s.local.Incarnation }
 	if !slices.ContainsFunc(s.local.View.Load().WriteReplicaIncarnations(e.Shard), isOther) {
@@ -110,8 +111,9 @@ func (s *Shards) runEvictions(ctx context.Context) {
 	}
 }
 
-// offerEvictions asks m to take over the evictions in the shards that m holds.
-// It returns the evictions that m did not take over.
+// offerEvictions asks the member m to take over the reporting of the evictions
+// in the shards that it holds. It returns the evictions that m did not take
+// over.
 func (s *Shards) offerEvictions(
 	ctx context.Context, m ring.Member, batch []store.Eviction, holds func(shard int) bool,
 ) (rest []store.Eviction) {
@@ -143,9 +145,10 @@ func (s *Shards) offerEvictions(
 	return rest
 }
 
-// ServeEvicted handles OpEvicted. For each offered value that this node still
-// holds, it takes over the responsibility for the removal event. The reply has
-// one byte per value, which is 1 if the value was taken over.
+// ServeEvicted handles OpEvicted, which lists values that a peer has evicted.
+// If this node still holds one of the values, it becomes responsible for
+// reporting that value's eventual removal. The reply has one byte per value,
+// which is 1 if this node took over the responsibility.
 func (s *Shards) ServeEvicted(req mux.Request) mux.Reply {
 	offered, err := protocol.ReadEvicted(req.Body)
 	if err != nil {

@@ -33,8 +33,8 @@ type sourceShard struct {
 // A transferFailure records that a shard could not be copied from a source.
 type transferFailure struct {
 	until time.Duration // earliest time for a retry
-	// final is true if the request or reply was too large. The shard then
-	// counts as synced with the source.
+	// final is true if the request or reply was too large. The shard is then
+	// treated as if it had been synced from the source.
 	final bool
 }
 
@@ -60,8 +60,8 @@ func newTransferFailures(member *local.Member) transferFailures {
 	}
 }
 
-// lookup returns the failure of a shard on a source, and reports whether its
-// retry delay is still running.
+// lookup returns the recorded failure to copy a shard from a source, and
+// reports whether the retry delay is still running.
 func (fs *transferFailures) lookup(source uint64, shard int) (transferFailure, bool) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
@@ -95,8 +95,8 @@ func (fs *transferFailures) recordShard(source ring.Member, shard int, err error
 	}
 }
 
-// recordOmitted logs and counts an entry that is too large to send to a member,
-// unless its fingerprint has been recorded before.
+// recordOmitted logs and counts an entry that is too large to send to a member.
+// It does nothing if the same key and version have been recorded before.
 func (fs *transferFailures) recordOmitted(
 	fingerprint uint64, cache string, e *bytestore.Entry, to *ring.Member,
 ) {
@@ -115,6 +115,7 @@ func (fs *transferFailures) recordOmitted(
 }
 
 // maxPageOverhead is the space that a page reserves for data other than
-// entries. It excludes long lists of watermarks and missing fingerprints, which
-// are not expected in a page that one entry fills.
+// entries. It does not allow for long lists of watermarks or of missing
+// entries, because such lists are not expected in a page that is filled by a
+// single entry.
 const maxPageOverhead = 64 << 10

@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	// maxRequestFingerprints limits the fingerprints in one sync request, so
-	// that the request is much smaller than a page. The last shard may exceed
-	// it.
+	// maxRequestFingerprints limits the number of entry fingerprints (hashes of
+	// key and version) in one sync request, so that the request is much smaller
+	// than a page. The last shard in a request may take it over the limit.
 	maxRequestFingerprints = 1 << 15
 	// maxSyncRest is the maximum size of a sync reply in bytes, not counting
 	// two values.
@@ -53,8 +53,8 @@ type shardFetch struct {
 	ahead bool
 	// gc holds the source's GC watermarks after it sent all entries.
 	gc version.Watermarks
-	// localPrints holds the fingerprints of the local entries when the transfer
-	// started.
+	// localPrints holds the fingerprints (hashes of key and version) of the
+	// entries that this node had when the transfer started.
 	localPrints []uint64
 	// sourceLacks is the subset of localPrints that the source did not have.
 	sourceLacks []uint64
@@ -68,9 +68,9 @@ type shardFetch struct {
 }
 
 // sourceDropped reports whether the source has dropped the shard since the
-// transfer started, given its current version vector. A vector may lose
-// individual origins over time, so the shard counts as dropped only if no entry
-// of the initial vector is still covered.
+// transfer started. vector is the source's current version vector. Individual
+// elements may disappear from a vector over time, so the shard counts as
+// dropped only if the current vector covers no element of the initial one.
 func (f *shardFetch) sourceDropped(vector []version.VectorEntry) bool {
 	return len(f.vector) > 0 && !slices.ContainsFunc(f.vector, func(m version.VectorEntry) bool {
 		return version.Covers(vector, []version.VectorEntry{m})
@@ -119,10 +119,11 @@ func (s *Shards) fetchFrom(
 	}
 }
 
-// compareWith compares the version vectors of shards with m, and returns the
-// shards for which m has data that this node lacks. The other shards are
-// recorded as synced with m. A shard is skipped if m does not yet see this node
-// as a replica, because m would not send it later writes.
+// compareWith compares the version vectors of the given shards with those on
+// the member m. It returns the shards for which m has data that this node
+// lacks, and records the other shards as synced with m. A shard is skipped if m
+// does not yet see this node as a replica, because m would not send later
+// writes to this node.
 func (s *Shards) compareWith(
 	ctx context.Context, m ring.Member, shards []int, req syncRequest,
 ) (ahead []int) {
@@ -149,11 +150,11 @@ func (s *Shards) compareWith(
 	return ahead
 }
 
-// fetchBatch copies up to MaxSyncShards of shards from source. It returns the
-// state of each transfer that has started, and the number of leading shards
-// that are complete or have failed. If a page fails because of its contents,
-// the first shard is retried alone, so that one bad shard does not block the
-// rest.
+// fetchBatch copies the given shards from source, at most MaxSyncShards of
+// them. It returns the state of each transfer that has started, and the number
+// of shards at the front of the list that are complete or have failed. If a
+// page fails because of its contents, the first shard is retried alone, so that
+// one bad shard does not block the rest.
 func (s *Shards) fetchBatch(
 	ctx context.Context, source ring.Member, shards []int, hot bool,
 ) (fetches map[int]*shardFetch, done int, err error) {
@@ -205,12 +206,12 @@ type syncPage struct {
 	refused bool
 	// done is the number of requested shards that this page completes.
 	done int
-	// after is the position at which to resume in the next shard.
+	// after is the position at which to resume in the first incomplete shard.
 	after uint64
 }
 
-// fetchPage requests one page of shards from source, starting at position
-// after, and applies it.
+// fetchPage requests one page of shard data from source and applies it. The
+// after parameter is the position at which the page starts.
 func (s *Shards) fetchPage(
 	ctx context.Context,
 	source ring.Member,
@@ -258,8 +259,8 @@ func (s *Shards) fetchPage(
 
 // ServeSync handles OpSync. It replies with a page of the entries, tombstones
 // and watermarks that the peer lacks. The peer must be a write replica in this
-// node's view. That guarantees that it receives all later writes, so that no
-// write falls between the transfer and replication.
+// node's view. The peer then receives all later writes through replication, so
+// it cannot miss a write that the transfer does not include.
 func (s *Shards) ServeSync(
 	ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
 ) mux.Reply {
@@ -319,8 +320,9 @@ func (s *Shards) throttle(ctx context.Context, size, slowdown int, onProgress fu
 
 // buildPage encodes one page of the entries that the requester lacks. A page
 // consists of the number of completed shards, the position at which to resume
-// in the next shard, and the records. A shard for which has returns false is
-// skipped, unless its transfer has already started.
+// in the next shard, and the records. The has callback selects the shards to
+// include. A shard that it rejects is skipped, unless the shard's transfer has
+// already started.
 func (s *Shards) buildPage(
 	q *protocol.Sync, to *ring.Member, has func(member uint64, shard int) bool,
 ) []byte {
@@ -356,8 +358,8 @@ func (s *Shards) isPristine(shard int) bool {
 	if entries := s.store.Iterate(shard); entries.Next() {
 		return false
 	}
-	// Check the watermarks last, because an entry that is removed during the
-	// scan raises them.
+	// Check the GC watermarks last. If an entry is removed during the scan
+	// above, the scan may miss it, but the removal raises the watermarks.
 	return s.store.GCWatermarks(shard).IsZero()
 }
 
@@ -373,8 +375,8 @@ func (s *Shards) applyPage(
 	}
 	t := protocol.NewEntryCodec(&s.local.Skew, source)
 	var current *shardFetch
-	// at indexes the current shard in requested. Shards arrive in request
-	// order.
+	// at is the index of the current shard in the list of requested shards.
+	// Shards arrive in request order.
 	at := 0
 	for r.Err() == nil && r.Len() > 0 {
 		switch rec := t.ReadSyncRecord(&r); {
@@ -472,8 +474,9 @@ func (s *Shards) applyOmitted(rec *protocol.SyncRecord, f *shardFetch) {
 	s.recordReceived(f, ns, key, &e)
 }
 
-// applyTail applies the record that ends a shard's part of a page. Watermarks
-// beyond the maximum clock offset are ignored.
+// applyTail applies the record that follows a shard's entries in a page. It
+// ignores watermarks that are ahead of the local clock by more than the maximum
+// clock offset.
 func (s *Shards) applyTail(rec *protocol.SyncRecord, f *shardFetch) {
 	gc := rec.Watermarks.GC
 	if !s.local.HLC.ObserveTimestamp(gc.All.Time) {
@@ -487,8 +490,8 @@ func (s *Shards) applyTail(rec *protocol.SyncRecord, f *shardFetch) {
 	s.applyClears(rec.Shard, rec.Watermarks.Clear)
 }
 
-// applyClears applies another replica's clear watermarks, keyed by cache name,
-// to a shard.
+// applyClears applies another replica's Clears to a shard. The cleared map
+// holds the watermark of each Clear, keyed by cache name.
 func (s *Shards) applyClears(shard int, cleared map[string]version.Version) {
 	for name, watermark := range cleared {
 		if name == store.HorizonName {
@@ -500,8 +503,10 @@ func (s *Shards) applyClears(shard int, cleared map[string]version.Version) {
 			s.ApplyClear(ns, watermark, []int{shard})
 		}
 	}
-	// Apply the clear horizon last, because raising it hides the older
-	// watermarks from the clear digest.
+	// The clear horizon is the version up to which the watermarks of old Clears
+	// may have been discarded. Apply it last, because watermarks at or below
+	// the horizon are left out of the digest that replicas compare to detect a
+	// missed Clear.
 	horizon := cleared[store.HorizonName]
 	if s.local.HLC.ObserveTimestamp(horizon.Time) && s.store.RaiseClearHorizon(shard, horizon) {
 		s.store.Vectors.Touch(shard)
@@ -512,10 +517,10 @@ func (s *Shards) applyClears(shard int, cleared map[string]version.Version) {
 // entries. It merges their GC watermarks and version vectors into the local
 // ones.
 //
-// A local entry that a source lacks, and that is at or below the source's GC
-// watermark, may have been deleted by a tombstone that has since been
-// discarded. finishSync drops such an entry, unless one of these conditions
-// holds:
+// Suppose that a source lacks a local entry, and that the entry is at or below
+// the source's GC watermark. The key may then have been deleted and its
+// tombstone discarded. finishSync drops such an entry, unless one of these
+// conditions holds:
 //
 //   - The local version vector covers the source's vector.
 //   - Another source has the entry, and its vector covers the first source's

@@ -20,7 +20,8 @@ import (
 const handoffTimeout = 30 * time.Second
 
 // Handoff waits until the other members have synced all shards that they take
-// over from this node. The node must already have announced that it is leaving.
+// over from this node. The node must already have told its peers that it is
+// leaving.
 //
 // Handoff also waits, for up to the convergence timeout, until all members have
 // the same routing table. This prevents the following race:
@@ -120,8 +121,9 @@ func (s *Shards) awaitTakeover(ctx context.Context, m ring.Member) (table uint64
 // pending, and then replies with the view's digest.
 func (s *Shards) ServeAwaitHandoff(ctx context.Context, from mux.Identity) mux.Reply {
 	var digest uint64
-	// Shards are marked as syncing before a view is published, so the count
-	// includes the transfers that v causes.
+	// Shards are marked as syncing before a view is published. By the time a
+	// view is visible here, the transfer count therefore includes the transfers
+	// that the view requires.
 	if !s.local.View.Await(ctx, func(v *cluster.View) bool {
 		digest = v.Digest
 		m, listed := v.Find(from.Incarnation)

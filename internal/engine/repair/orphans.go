@@ -7,13 +7,13 @@ import (
 
 // An orphaned shard is the data that remains after this node stops being a
 // replica of the shard. The data soon becomes outdated, because writes no
-// longer reach this node. It stays a valid source for the members that took the
-// shard over, since they have received all later writes. This node may reuse it
-// only if it becomes a replica again shortly afterwards.
+// longer reach this node. The members that took over the shard can still copy
+// from it, since they have received all later writes. This node may reuse the
+// data only if it becomes a replica again shortly afterwards.
 //
 // If the current replicas may lack some of the data, the orphan has a pending
-// handoff, and stays valid until one of them has caught up. This prevents data
-// loss in the following case:
+// handoff, and stays valid until one of the replicas has caught up. This
+// prevents data loss in the following case:
 //
 //  1. A partition heals, and the two sides discover each other member by
 //     member.
@@ -39,16 +39,17 @@ type orphan struct {
 }
 
 // RetainOrphan must be called before an entry from a peer is applied. If this
-// node is not a replica of the shard, it tracks the shard as an orphan. That
-// happens if the sender has a different routing table, or addresses this node
-// as a previous owner.
+// node is not a replica of the shard, RetainOrphan tracks the shard as an
+// orphan. That happens if the sender has a different routing table, or sent the
+// entry to this node as a previous owner.
 //
 // RetainOrphan returns false if this node is only a previous owner, in which
-// case the current replicas have the entry. An entry that was meant for a
-// replica gets a pending handoff instead, so that it is not lost in this case:
+// case the current replicas have the entry. If the sender took this node for a
+// replica, the shard is instead marked for handoff to its current replicas.
+// Otherwise the entry could be lost:
 //
 //  1. A write arrives under a routing table that this node has not seen yet.
-//  2. The write's primary dies before it reaches the other replicas.
+//  2. The write's primary dies before the write reaches the other replicas.
 //  3. This node adopts the routing table, and has the only copy of the write.
 func (s *Shards) RetainOrphan(shard int, previousOwner bool) bool {
 	if s.holds(shard) {
@@ -98,10 +99,10 @@ func (s *Shards) dropOutdatedLocked(shard int) {
 	}
 }
 
-// HasDataFor reports whether this node has data for a shard that member may
-// copy. That is the case if this node is a replica, if the orphaned data is
-// still current, or if member has been a replica ever since the shard was
-// orphaned.
+// HasDataFor reports whether the given member may copy a shard from this node.
+// That is the case if this node is a replica of the shard. If the shard is
+// orphaned here, its data must still be current, or the member must have been a
+// replica ever since the shard was orphaned.
 func (s *Shards) HasDataFor(member uint64, shard int) bool {
 	if s.holds(shard) {
 		return true

@@ -7,11 +7,13 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// appendShard appends the entries of a shard that the requester lacks to page,
-// starting at position after. If hot is true, it appends only entries that have
-// been read recently. next is the position at which to resume if the page is
-// full, or 0 if the shard is complete. If no entry fits, appendShard returns
-// the unchanged page and false.
+// appendShard appends to page the entries of a shard that the requester lacks.
+// The after parameter is the position in the shard at which to start. If hot is
+// true, only recently read entries are appended.
+//
+// next is the position at which to resume if the page is full, or 0 if the
+// shard is complete. If no entry fits, appendShard returns the unchanged page
+// and false.
 func (s *Shards) appendShard(
 	page []byte,
 	t protocol.EntryCodec,
@@ -20,15 +22,16 @@ func (s *Shards) appendShard(
 	hot bool,
 	to *ring.Member,
 ) (extended []byte, next uint64, fits bool) {
-	// have maps each of the requester's fingerprints to whether the entry has
-	// been found locally.
+	// The requester identifies each of its entries by a fingerprint, a hash of
+	// the key and version. This map records which of those entries have been
+	// found locally.
 	have := make(map[uint64]bool, len(requested.Fingerprints))
 	for _, f := range requested.Fingerprints {
 		have[f] = false
 	}
-	// Purge expired entries, except for entries that the requester still has.
-	// An entry whose idle TTL has expired only on this node must not look
-	// deleted.
+	// Purge expired entries, except for those that the requester still has. An
+	// idle TTL may have expired only on this node, and the requester must not
+	// conclude that such an entry was deleted.
 	s.store.Purge(requested.Shard, func(e *bytestore.Entry) bool {
 		f := store.Fingerprint(e)
 		_, live := have[f]
@@ -39,7 +42,9 @@ func (s *Shards) appendShard(
 	})
 	// Read the version vector before the entries, and the watermarks after
 	// them. A concurrent change is then sent twice rather than missed.
-	// The version vector must cover all entries that are sent.
+	//
+	// First make sure that the version vector covers all entries that will be
+	// sent.
 	s.coverUntracked(requested.Shard, nil)
 	pending := s.pendingSources(requested.Shard)
 	b := protocol.AppendSyncHead(page, requested.Shard, s.store.Vectors.VersionVector(requested.Shard))
@@ -58,7 +63,9 @@ func (s *Shards) appendShard(
 		}
 		pos := s.store.PagePosition(&e)
 		if hot && e.Frequency == 0 || pos < after || !c.Accepts(pos) {
-			continue // Skip the entry. It has still been marked as found in have.
+			// Skip the entry. If the requester has it, it was marked as found
+			// above.
+			continue
 		}
 		if had { // The requester has the entry, but its copy may expire earlier.
 			c.Add(pos, s.appendExpiry(c.Records, t, &e))

@@ -58,13 +58,14 @@ func (s *Shards) FetchIfSyncing(
 // attempt fails if a concurrent eviction raises the shard's GC watermark.
 const maxRecoverAttempts = 8
 
-// RecoverKey copies a key from another owner after this node has lost it to an
-// eviction or a restart, and reports whether the key is present again. Without
-// it, every conditional write based on the other owner's value would fail.
+// RecoverKey copies a key from another owner after this node has lost the key
+// to an eviction or a restart. It reports whether the key is present again.
+// Without this recovery, every conditional write based on the other owner's
+// value would fail.
 //
 // Only owners whose version vector covers the local one are used. Any other
-// owner could hold a value that this node has deleted and whose tombstone it
-// has discarded.
+// owner could have missed a Delete of the key whose tombstone this node has
+// since discarded.
 func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string) bool {
 	for _, m := range s.local.View.Load().WriteReplicas(ring.ShardOf(ns.Keyspace, key)) {
 		retry := m.Incarnation != s.local.Incarnation && s.peers.Healthy(m)
@@ -80,8 +81,8 @@ func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string
 
 // recoverKeyFrom makes one attempt to recover key from m. retry is true if the
 // key's local version changed during the request, for example because the GC
-// watermark rose. The change may stem from a newer write of this key or of
-// another key.
+// watermark rose. Such a change can be caused by a newer write of either this
+// key or another key.
 func (s *Shards) recoverKeyFrom(
 	ctx context.Context, m ring.Member, ns *store.Namespace, key string,
 ) (held, retry bool) {
@@ -165,9 +166,9 @@ func (s *Shards) CopyFromCoOwners(
 	}
 	if !held && (all || !afterPause) {
 		// An entry that only this node holds may have been deleted elsewhere,
-		// and the tombstone discarded. After a pause, drop it only if all
-		// owners responded, because an owner that did not respond may hold an
-		// even older value.
+		// and the tombstone discarded. After a pause, drop the entry only if
+		// all owners responded. An owner that did not respond may hold an even
+		// older value.
 		s.store.DropAtOrBelow(ns, key, watermark)
 	}
 	return all && !(afterPause && held && s.possiblyDeleted(ns, key, watermark))

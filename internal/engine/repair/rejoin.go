@@ -17,9 +17,9 @@ import (
 // This file handles rejoining the cluster after a process pause.
 //
 // A process that resumes still has its old routing table. In the meantime the
-// other members may have declared it dead and sent writes to new owners, and
-// its local state shows no sign of that. It must therefore agree on a view with
-// the other members and sync its shards again.
+// other members may have declared it dead and sent writes to new owners. The
+// process cannot detect this from its local state, so it must agree on a view
+// with the other members and sync its shards again.
 
 // MarkStale starts the rejoin after a process pause by marking all local shards
 // as possibly outdated. It returns a number that identifies the pause, to be
@@ -74,16 +74,17 @@ func (s *Shards) IsRejoining() bool { return s.pause.stage.Load() == stageRejoin
 // the peers, because the local view does not show whether they have removed
 // this node or added new members.
 //
-// pause is the result of MarkStale, and before lists the incarnations in the
-// view when the pause ended. Rejoin returns after the rejoin timeout, when read
-// repair stops requiring a response from every member.
+// The pause parameter is the result of MarkStale. The before parameter lists
+// the incarnations that were in the view when the pause ended. Rejoin returns
+// once the rejoin timeout has expired. From then on, read repair no longer
+// requires a response from every member.
 func (s *Shards) Rejoin(ctx context.Context, pause uint64, before []uint64) {
 	ctx, cancel := context.WithTimeout(ctx, s.local.Timeouts.Rejoin)
 	defer cancel()
 	if s.awaitAgreement(ctx) {
-		// Wait briefly for the members from before the pause. The first member
-		// to reconnect may not have a key, and the owner that has it follows
-		// shortly unless it has died.
+		// Wait briefly for the members that were in the view before the pause.
+		// The first member to reconnect may lack some keys. The owners of those
+		// keys will reconnect shortly afterwards, unless they have died.
 		ctx, cancel := context.WithTimeout(ctx, s.local.Timeouts.RejoinExtra)
 		defer cancel()
 		s.local.View.Await(ctx, func(v *cluster.View) bool {
@@ -145,12 +146,13 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 	return false
 }
 
-// checkAgreement pings the other members of v. others reports whether any of
-// them may be alive, and agreed reports whether they all have v's routing
-// table.
+// checkAgreement pings the other members of the view v. The first result
+// reports whether any of them may be alive, and the second whether they all
+// have the same routing table as v.
 //
-// Members that are gone count as disagreeing until searched is true, which
-// means that the seeds have been contacted. This prevents the following race:
+// The searched parameter is true once the seeds have been contacted. Until
+// then, members that are gone count as disagreeing. This prevents the following
+// race:
 //
 //  1. This process is paused, possibly together with a second process.
 //  2. All other members are replaced, one at a time.

@@ -23,8 +23,8 @@ import (
 // other owners through repair.
 const maxRenewals = 1 << 17
 
-// renewals collects the renewals since the last batch. The zero value is ready
-// to use.
+// renewals collects the TTL renewals made since the last batch was sent. The
+// zero value is ready to use.
 type renewals struct {
 	mu         sync.Mutex
 	hashes     map[int][]uint64 // hashes of the renewed keys, by shard
@@ -50,8 +50,9 @@ func (s *Shards) RecordRenewal(hash uint64) {
 	r.hashes[shard] = hashes
 }
 
-// takeRenewals empties the queue and assigns a sequence number to each shard's
-// batch. It returns the request body for each other owner, by incarnation.
+// takeRenewals empties the queue of TTL renewals and assigns a sequence number
+// to each shard's batch. It returns the request body to send to each of the
+// other owners, keyed by the owner's incarnation.
 func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
 	r := &s.renewals
 	r.mu.Lock()

@@ -88,7 +88,8 @@ type syncProgress struct {
 	// retries is the number of times that the shard was fetched again because
 	// entries were rejected.
 	retries int
-	// round is the sync round that fetches belongs to.
+	// round is the sync round in which the transfers in the fetches field were
+	// made.
 	round shard.Round
 	// fetches holds the latest completed transfer from each source.
 	fetches []*shardFetch
@@ -136,8 +137,9 @@ type Hooks struct {
 	// Synced is called when the last syncing shard becomes synced, with the
 	// number of shards and bytes transferred. It must not block.
 	Synced func(shards int, bytes int64)
-	// Cleared is called after a Clear, so that in-flight loads of the keys for
-	// which is returns true can be invalidated.
+	// Cleared is called after a Clear, so that the node can invalidate the
+	// loads in flight for the cleared keys. The function argument reports
+	// whether a given key was cleared.
 	Cleared func(ns *store.Namespace, is func(key string) bool)
 	// Discover contacts all known seed addresses to find other members.
 	Discover func(ctx context.Context)
@@ -205,14 +207,15 @@ func machineMember(m *protocol.NodeMeta) shard.Member {
 	}
 }
 
-// ApplyView marks the shards that this node gains in the view after as syncing,
-// and the shards that it loses as orphans. It reports whether any shard was
-// lost. It must be called before the view is published, so that no caller
-// mistakes a newly gained shard for a synced one.
+// ApplyView handles a change from one view to the next. It marks the shards
+// that this node gains as syncing, and the shards that it loses as orphans. It
+// reports whether any shard was lost. ApplyView must be called before the new
+// view is published, so that no caller mistakes a newly gained shard for a
+// synced one.
 //
-// A view without owners is ignored only until the first view with owners. After
-// that it means that all owners have died, and the shards that this node was
-// waiting for may be assigned to other joining members.
+// Views without owners are ignored at startup, until the first view with owners
+// arrives. Later, such a view means that all owners have died, and the shards
+// that this node was waiting for may be assigned to other joining members.
 func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -228,8 +231,8 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 		s.partitionHeals.Add(1)
 	}
 	for shard, l := range s.orphans {
-		// The shard was restored from a snapshot. Start its retention period
-		// now that peers can copy it.
+		// Before the first view, an orphan can only have been restored from a
+		// snapshot. Start its retention period now that peers can copy it.
 		if s.viewSerial == 0 {
 			l.lastHeld = s.local.Clock.Elapsed()
 		}
@@ -265,9 +268,9 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 	return lost
 }
 
-// newlySeenActive returns the members that are new in after but are already
-// past the joining state. If this node was active too, such members indicate
-// that a partition has healed.
+// newlySeenActive returns the members that first appear in the newer of two
+// views but are already past the joining state. If this node was active too,
+// such members indicate that a partition has healed.
 func newlySeenActive(before, after *cluster.View) (seen []ring.Member) {
 	for _, m := range after.Members {
 		if _, known := before.Find(m.Incarnation); !known && m.State != ring.Joining {
@@ -303,9 +306,9 @@ func (s *Shards) Unsynced(v *cluster.View) []int {
 	return missing
 }
 
-// markBehind records that the member ahead has data for shards that this node
-// lacks. Reads of these shards need read repair until the data has been
-// fetched.
+// markBehind records that a peer is ahead of this node, meaning that it has
+// data for the given shards that this node lacks. Reads of these shards need
+// read repair until the data has been fetched.
 func (s *Shards) markBehind(ahead *protocol.NodeMeta, shards []int) {
 	if len(shards) == 0 {
 		return

@@ -18,9 +18,9 @@ import (
 )
 
 // A snapshot is restored as if it were a member that returns from a partition.
-// Its version vectors describe the writes that it has applied, its watermarks
-// cover the entries that it has discarded, and it has missed all later writes.
-// See "Snapshots" in docs/PROTOCOL.md.
+// Like such a member, the snapshot has version vectors that describe the writes
+// it contains and watermarks that cover the entries it has discarded, and it
+// has missed all later writes. See "Snapshots" in docs/PROTOCOL.md.
 
 // restorePartTimeout is how long a partially restored shard waits for its next
 // part.
@@ -44,8 +44,9 @@ type restoreKey struct {
 // restoreProgress is the state of a shard that is being restored.
 type restoreProgress struct {
 	shardFetch
-	// behind is true if the snapshot's version vector covered the local one at
-	// every part so far.
+	// behind is true if the local shard is no newer than the snapshot. That is,
+	// the snapshot's version vector covered the local one each time a part was
+	// applied.
 	behind bool
 	next   int // index of the next expected part
 	at     time.Duration
@@ -161,8 +162,9 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.RestoreRespo
 	return a, nil
 }
 
-// advance returns the restore state for the part q and moves it on to the next
-// part. It returns nil if q is out of order or the state has expired.
+// advance returns the state of the restore that the part q belongs to, and
+// updates the state to expect the following part. It returns nil if q is out of
+// order or the state has expired.
 func (rs *restoreTable) advance(
 	q *protocol.Restore, head *protocol.SyncRecord, now time.Duration,
 ) *restoreProgress {
@@ -221,9 +223,10 @@ func (s *Shards) restoreEntry(
 		case held.HasEntry && held.Order == e.Order:
 			return protocol.RestoredPresent, nil
 		case held.HasEntry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):
-			// A write normally outranks a load that did not observe it. Here
-			// the load wins, because a value that was loaded later is fresher
-			// than the snapshot.
+			// The local entry is newer than the snapshot's. This includes a
+			// local value that was loaded after the snapshot's entry was
+			// written. A write normally takes precedence over a load that did
+			// not observe it, but here the loaded value is fresher.
 			return protocol.RestoredNewer, nil
 		case e.Order.Compare(version.OfWrite(s.store.ClearWatermark(ns, f.shard))) <= 0:
 			return protocol.RestoredCleared, nil
@@ -252,12 +255,14 @@ func (s *Shards) restoreEntry(
 
 // finishRestore is called after the last part of a shard has been applied. If
 // the snapshot is complete and its version vector covers the local one, the
-// shard is finished like a transfer, which adopts the snapshot's vector and GC
-// watermarks. Otherwise the restored entries only get a local sequence number.
+// restore ends like a shard transfer, and this node adopts the snapshot's
+// vector and GC watermarks. Otherwise the restored entries only get a local
+// sequence number.
 //
-// own is true for this node's own snapshot. No extra sequence number is needed
-// then, because a replica with the same version vector lacks only entries that
-// it has legitimately removed.
+// own is true if this node wrote the snapshot itself. No extra sequence number
+// is needed then, because the other replicas need not fetch the restored
+// entries. If a replica with the same version vector lacks an entry, it has
+// removed that entry legitimately.
 func (s *Shards) finishRestore(q *protocol.Restore, f *restoreProgress, own bool) {
 	if !f.behind || q.Partial {
 		s.coverUntracked(f.shard, nil)
@@ -281,15 +286,15 @@ func includeAll(uint64, int) bool { return true }
 type CopiedPage struct {
 	// Done is the number of requested shards that this page completes.
 	Done int
-	// After is the position at which to resume in the next shard.
+	// After is the position at which to resume in the first incomplete shard.
 	After uint64
 	// Records holds the encoded sync records.
 	Records []byte
 }
 
-// CopyPage reads one page of shards from m, which may be this node, starting at
-// position after. ok is false if m is a peer and is not a synced owner of all
-// the shards.
+// CopyPage reads one page of shard data from the member m, which may be this
+// node. The after parameter is the position at which the page starts. ok is
+// false if m is a peer and is not a synced owner of all the requested shards.
 func (s *Shards) CopyPage(
 	ctx context.Context, m ring.Member, shards []int, after uint64,
 ) (p CopiedPage, ok bool, err error) {

@@ -25,7 +25,7 @@ func (s *Shards) wakeUp() {
 	signal(s.repairs.wake)
 }
 
-// sources returns the members that this node must still sync a shard from. If
+// sources returns the members from which this node must still sync a shard. If
 // there are none, it returns the shard's other replicas.
 func (s *Shards) sources(shard int) (sources []ring.Member) {
 	s.mu.Lock()
@@ -45,8 +45,8 @@ func (s *Shards) sources(shard int) (sources []ring.Member) {
 	return sources
 }
 
-// run runs the worker r until ctx ends. Incomplete passes are retried with
-// exponential backoff.
+// run is the main loop of a sync worker. It retries incomplete passes with
+// exponential backoff, and returns when ctx ends.
 func (s *Shards) run(ctx context.Context, r *syncWorker) {
 	backoff := minSyncBackoff
 	for {
@@ -110,8 +110,9 @@ type incarnation uint64
 // Same reports whether i and o identify the same member.
 func (i incarnation) Same(o incarnation) bool { return i == o }
 
-// dueSources returns the members that the worker r must sync from. ok is false
-// while this node is rejoining or the latest view has not been published.
+// dueSources returns the members from which the given worker must sync shards.
+// ok is false while this node is rejoining or the latest view has not been
+// published.
 func (s *Shards) dueSources(r *syncWorker) (sources []sourceShards, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -159,8 +160,9 @@ func (s *Shards) syncFrom(ctx context.Context, m *protocol.NodeMeta, shards []in
 // watermark rejected some of its entries.
 const maxRefetches = 8
 
-// shouldRefetch counts a transfer in which entries were rejected, and reports
-// whether to fetch the shard again. A valid entry can be rejected in this race:
+// shouldRefetch is called after a transfer in which entries were rejected. It
+// counts the attempt and reports whether to fetch the shard again. A valid
+// entry can be rejected in this race:
 //
 //  1. The source sends a page of the shard.
 //  2. A newer write reaches this node and expires, which raises the GC
@@ -169,8 +171,8 @@ const maxRefetches = 8
 //     been deleted.
 //
 // On the next attempt the source has usually seen the newer write, and its
-// entries are accepted. The limit applies to a source that has itself missed
-// writes.
+// entries are accepted. The number of attempts is limited in case the source
+// has itself missed writes.
 func (s *Shards) shouldRefetch(shard int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

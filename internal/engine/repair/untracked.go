@@ -46,10 +46,13 @@ func (u *untrackedSources) take(shard int) []uint64 {
 	return sources
 }
 
-// coverUntracked takes a new sequence number for a shard if it has entries from
-// a source that is not in fetches. It is called with the completed transfers
-// when the shard becomes synced, and with nil before a peer copies the shard
-// from this node.
+// coverUntracked makes a shard's version vector account for entries that were
+// copied from a source whose vector has not been merged. If there is such a
+// source and it is not in fetches, coverUntracked takes a new sequence number
+// for the shard.
+//
+// When a shard becomes synced, fetches holds the completed transfers. Before a
+// peer copies the shard from this node, the method is called with nil.
 func (s *Shards) coverUntracked(shard int, fetches []*shardFetch) {
 	for _, source := range s.untracked.take(shard) {
 		if !slices.ContainsFunc(fetches, func(f *shardFetch) bool { return f.source == source }) {

@@ -18,15 +18,17 @@ import (
 // before the write took effect.
 var errAborted = fmt.Errorf("%w: write abandoned by its coordinator", protocol.ErrUnavailable)
 
-// abandon records a request that owner may still execute within ttl, so that
-// this node can abort the request before it writes the same keys again. keys is
-// nil for a Clear. See package fence.
+// abandon records a request that this node has stopped waiting for, but that
+// the given owner may still execute within ttl. This node aborts the request
+// before writing the same keys again. keys is nil for a Clear. See package
+// fence.
 func (wr *Writer) abandon(
 	owner ring.Member, ns *store.Namespace, keys []string, ops []uint64, ttl time.Duration,
 ) *fence.Abandoned {
-	// Keep ttl positive, so that an abort is attempted even after the deadline. Clocks
-	// may be skewed, and an owner that has started the request continues until it
-	// sees the cancellation.
+	// Keep ttl positive, so that an abort is attempted even after the request's
+	// deadline. The request may still take effect then: clocks may be skewed,
+	// and an owner that has started the request continues until it sees the
+	// cancellation.
 	ttl = max(ttl, wr.local.Timeouts.SilenceTimeout)
 	req := mux.Request{Op: protocol.OpAbort, Body: protocol.EncodeAttempts(ops)}
 	a := &fence.Abandoned{Cache: ns.Name, Keys: keys, TTL: ttl, Abort: func(ctx context.Context) error {
@@ -56,8 +58,9 @@ func (wr *Writer) abandonWrites(owner ring.Member, ns *store.Namespace, writes [
 	wr.abandon(owner, ns, keys, ops, ttl)
 }
 
-// abortAbandoned aborts this node's abandoned requests for the same keys, which
-// could otherwise take effect after writes.
+// abortAbandoned aborts this node's abandoned requests for the keys of the
+// given writes. Those requests could otherwise take effect after the new
+// writes.
 func (wr *Writer) abortAbandoned(ctx context.Context, ns *store.Namespace, writes []*Write) error {
 	if wr.abandoned.Empty() {
 		return nil
@@ -69,9 +72,9 @@ func (wr *Writer) abortAbandoned(ctx context.Context, ns *store.Namespace, write
 	return wr.abandoned.BeforeWrite(ctx, ns.Name, keys...)
 }
 
-// ServeAbort handles OpAbort. It ensures that the listed operations never
-// execute if they have not arrived yet, and waits for the completion of any
-// that have.
+// ServeAbort handles OpAbort. A listed operation that has not arrived yet is
+// prevented from ever executing. If an operation has already arrived,
+// ServeAbort waits for it to finish.
 func (wr *Writer) ServeAbort(ctx context.Context, req mux.Request) mux.Reply {
 	ids, err := protocol.ReadAttempts(req.Body)
 	if err != nil {

@@ -18,9 +18,9 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A cache is cleared shard by shard. An owner of the shard picks a clear
-// watermark from its clock, drops all entries at or below the watermark, and
-// replicates the watermark to the other owners like a write.
+// A cache is cleared shard by shard. An owner of the shard takes a version from
+// its clock, called the clear watermark, and drops all entries at or below that
+// version. It then replicates the watermark to the other owners like a write.
 
 // Clear removes all entries of a cache from all shards. The first reachable
 // owner of each shard picks that shard's clear watermark. Clear returns a
@@ -92,9 +92,9 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 	return nil
 }
 
-// groupShardsByOwner groups the pending shards by their first owner that has
-// not failed yet. It returns an error and no groups if all owners of any shard
-// have failed.
+// groupShardsByOwner assigns each pending shard to the first of its owners that
+// has not failed yet, and groups the shards by that owner. It returns an error
+// and no groups if all owners of any shard have failed.
 func groupShardsByOwner(
 	v *cluster.View, pending map[int]map[uint64]error,
 ) (groups cluster.Batches[ring.Member, int], err error) {
@@ -110,16 +110,20 @@ func groupShardsByOwner(
 	return groups, nil
 }
 
-// clearVia asks owner to clear shards. If the outcome is unknown, it ensures
-// that the request does not execute after Clear has succeeded on another owner,
-// after the caller's deadline, or after a later write by this node.
+// clearVia asks one owner to clear the given shards. If the outcome is unknown,
+// clearVia ensures that the request cannot execute after any of these events:
+//
+//   - The Clear has succeeded on another owner.
+//   - The caller's deadline has passed.
+//   - This node has made a later write.
 func (wr *Writer) clearVia(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) error {
 	if owner.Incarnation == wr.local.Incarnation {
 		return wr.executeClear(ctx, ns, shards, 0)
 	}
 	reply, late, err := wr.sendClear(ctx, owner, ns, shards)
-	// Retry once. The deadline may have been wrong because the owner's clock
-	// offset was unknown before this reply.
+	// Retry once. The deadline is expressed on the owner's clock, and may have
+	// been wrong because this node did not know the owner's clock offset before
+	// this reply.
 	if late {
 		reply, _, err = wr.sendClear(ctx, owner, ns, shards)
 	}
@@ -140,7 +144,7 @@ func (wr *Writer) clearVia(ctx context.Context, owner ring.Member, ns *store.Nam
 }
 
 // sendClear sends one OpClear request. late reports whether the owner rejected
-// the request after its deadline had passed on the owner's clock.
+// the request because, by the owner's clock, the deadline had passed.
 func (wr *Writer) sendClear(
 	ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int,
 ) (reply mux.Reply, late bool, err error) {
@@ -199,9 +203,10 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	}
 }
 
-// executeClear picks one clear watermark for all of shards, applies it locally,
-// and replicates it to the other owners. It fails if until is nonzero and the
-// hybrid logical clock has passed it. The deadline prevents this race:
+// executeClear picks one clear watermark for all the given shards, applies it
+// locally, and replicates it to the other owners. The until parameter, if
+// nonzero, is a deadline on the hybrid logical clock after which executeClear
+// fails. The deadline prevents this race:
 //
 //  1. A Clear is delayed on its way to one owner, so the coordinator sends it
 //     to another owner.
@@ -234,10 +239,10 @@ func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards 
 	return nil
 }
 
-// ServeWatermark handles OpWatermark. It applies a clear watermark that another
-// owner has picked. If the sender has a different view, the watermark is
-// forwarded to the replicas in this node's view, which the sender may have
-// missed.
+// ServeWatermark handles OpWatermark. It applies the watermark that another
+// owner has picked for a Clear. If the sender has a different view, it may have
+// missed some of the replicas in this node's view, so the watermark is
+// forwarded to them.
 func (wr *Writer) ServeWatermark(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	cache, watermark, shards, err := protocol.ReadWatermark(req.Body)
 	if err != nil {

@@ -18,12 +18,13 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// Only the primary of a key evaluates conditional writes. It first sends a
-// prepare request to each replica. The replica checks that the sender is the
-// primary in its own view and that it holds no version newer than the write's
-// base. It then records the write as prepared, which forces a concurrent write
-// from another owner to take a higher version. Once all replicas have accepted,
-// the primary commits and replicates the write like an unconditional one.
+// Only the primary of a key evaluates conditional writes. The primary first
+// sends a prepare request to each replica. The replica checks two conditions:
+// the sender is the primary in the replica's view, and the replica holds no
+// version newer than the one that the write is based on. The replica then
+// records the write as prepared, which forces a concurrent write from another
+// owner to take a higher version. Once all replicas have accepted, the primary
+// commits and replicates the write like an unconditional one.
 
 const (
 	preparedTTL       = 10 * time.Second // lifetime of an uncommitted prepared write
@@ -94,9 +95,9 @@ func (s *preparedTable) lockKey(ctx context.Context, key preparedKey) (unlock fu
 	}
 }
 
-// put records a prepared write, replacing any earlier one for the key. This is
-// safe because the primary executes the conditional writes of a key one at a
-// time. put returns false if the table is full.
+// put records a prepared write. Any earlier prepared write of the key is
+// replaced, which is safe because the primary executes the conditional writes
+// of a key one at a time. put returns false if the table is full.
 func (s *preparedTable) put(key preparedKey, st preparedWrite) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -116,10 +117,12 @@ func (s *preparedTable) put(key preparedKey, st preparedWrite) bool {
 	return true
 }
 
-// blocks reports whether a prepared write with a higher version prevents e from
-// being applied, and if so returns that version. A prepared write blocks
-// neither its own commit nor other writes from the same primary, because the
-// primary took those writes into account when it evaluated the condition.
+// blocks reports whether a prepared write with a higher version prevents the
+// entry e from being applied, and if so returns that version.
+//
+// The entry that commits the prepared write is never blocked. Neither are other
+// writes from the same primary, because the primary took them into account when
+// it evaluated the condition.
 func (s *preparedTable) blocks(key preparedKey, op uint64, e *protocol.Entry) (version.Version, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -220,8 +223,8 @@ var (
 )
 
 // evaluateAndCommit evaluates the condition of w and commits the write if the
-// condition holds. It fails if the process's pause count no longer equals
-// pauses.
+// condition holds. pauses is the number of process pauses that the caller has
+// observed. The call fails if the process has been paused again since.
 //
 // The condition refers only to the key's current value or absence, so a
 // concurrent write leads to a new evaluation rather than a conflict. For
@@ -265,7 +268,7 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 }
 
 // tryCommit makes one attempt to evaluate, prepare and commit w. base is the
-// order of the local entry that the condition was evaluated against.
+// version of the local entry that the condition was evaluated against.
 func (wr *Writer) tryCommit(
 	ctx context.Context, ns *store.Namespace, w *Write, pauses uint64,
 ) (base version.Order, err error) {
@@ -313,15 +316,15 @@ func (wr *Writer) tryCommit(
 	return base, wr.replicator.Replicate(ctx, items).ErrorOf(0)
 }
 
-// meetsCondition reports whether the key's current version equals w.Base, and
-// returns the key's current order. If w.KeepTTL is set, it copies the current
-// expiry to e.
+// meetsCondition reports whether the key's current version equals w.Base. It
+// also returns that version as a [version.Order]. If w.KeepTTL is set, it
+// copies the key's current expiry to the new entry e.
 func (wr *Writer) meetsCondition(
 	ns *store.Namespace, w *Write, e *protocol.Entry,
 ) (base version.Order, ok bool) {
-	// Read the order before the entry. A write between the two reads is then
-	// either seen by the condition or detected by the comparison at commit
-	// time.
+	// Read the key's version before its entry. A write between the two reads is
+	// then either seen by the condition or detected by the version comparison
+	// at commit time.
 	base = wr.store.CurrentVersion(ns, w.Key).Order
 	old, held := wr.store.Peek(ns, w.Key)
 	if held && old.IsValue() {
@@ -436,15 +439,16 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 		err := fmt.Errorf("%w: too many concurrent conditional writes", protocol.ErrUnavailable)
 		return peer.ErrorReply(err)
 	}
-	// Check again. This node may have become the primary and started a
-	// conditional write before the prepared write was recorded.
+	// Check the sender again. Between the first check and the recording of the
+	// prepared write, this node may have become the primary and started a
+	// conditional write itself.
 	if !senderIsPrimary() {
 		wr.prepared.remove(preparedKey{ns, key}, op)
 		return mux.Reply{Code: protocol.ReplyNotOwner}
 	}
-	// A GC watermark above the base is not a conflict, because it may stem from
-	// another key. However, the new version must be above the watermark, or the
-	// store would reject the commit.
+	// A GC watermark above the write's base version is not a conflict, because
+	// another key may have raised the watermark. However, the new version must
+	// be above the watermark, or the store would reject the commit.
 	held, minVersion := wr.store.CurrentVersion(ns, key), wr.store.MinVersion(ns, key).Order.Write
 	hasNewer := held.HasEntry && held.Order.Compare(base) > 0
 	if hasNewer || minVersion.Compare(ver) >= 0 && wr.local.HLC.Accepts(minVersion.Time) {

@@ -45,8 +45,8 @@ const (
 	// viewRetryDelay is the delay before a write is retried because the
 	// coordinator and the owner have different views.
 	viewRetryDelay = 20 * time.Millisecond
-	// maxReplyMargin is the most time that a primary reserves before the
-	// caller's deadline for its reply to reach the coordinator.
+	// maxReplyMargin limits how long before the caller's deadline a primary
+	// gives up on a write, so that the reply reaches the coordinator in time.
 	maxReplyMargin = 100 * time.Millisecond
 	// progressDelay is how long a primary works on a write before it sends a
 	// progress reply to the coordinator.
@@ -69,8 +69,9 @@ type Writer struct {
 	checkSize func(value []byte) error
 
 	operations *operationLog
-	// forwarded records the writes that this node received only as a previous
-	// owner, so that it forwards each of them at most once.
+	// forwarded records the writes that this node received as a previous owner
+	// of the shard rather than as a replica. It ensures that each such write is
+	// forwarded at most once.
 	forwarded  *operationLog
 	prepared   *preparedTable
 	extensions deadlineExtensions
@@ -177,8 +178,8 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 		return
 	}
 	limit := operationTTL + peer.MaxTransferTime(sizeOf(writes))
-	// ownersLost is the time since which some writes have had no usable owner,
-	// or -1 if all have one.
+	// ownersLost is the time at which some of the writes were left without a
+	// usable owner, or -1 if every write has one.
 	ownersLost := time.Duration(-1)
 	for pending := writes; ; {
 		v := wr.local.View.Load()
@@ -254,10 +255,13 @@ func (wr *Writer) writeToEach(
 	return slices.Concat(retries...)
 }
 
-// groupByOwner groups writes by their first owner that has not failed yet. A
-// conditional write can go only to the primary. A write for which all owners
-// have failed is returned in lost with its error set, unless all of them
-// replied ErrNotOwner, in which case it is returned in retry.
+// groupByOwner assigns each write to the first owner of its key that has not
+// failed yet, and groups the writes by that owner. A conditional write can go
+// only to the primary.
+//
+// If all owners have failed for a write, the write is returned in the lost
+// slice with its error set. If they all replied ErrNotOwner, it is returned in
+// the retry slice instead.
 func (wr *Writer) groupByOwner(
 	ns *store.Namespace, v *cluster.View, writes []*Write,
 ) (groups writesByOwner, retry, lost []*Write) {
@@ -300,9 +304,10 @@ func (wr *Writer) resetFailures(writes []*Write) []*Write {
 	return writes
 }
 
-// resetIfAllRedirected reports whether all owners replied ErrNotOwner. In that
-// case they have a newer routing table that this node will soon receive, so the
-// failures are cleared and the write is retried after a delay.
+// resetIfAllRedirected reports whether all owners replied ErrNotOwner, which
+// means that they have a newer routing table. This node will soon receive that
+// table, so the method clears the failures of w and marks it to be retried
+// after a delay.
 func (w *Write) resetIfAllRedirected(owners []ring.Member) bool {
 	for _, m := range owners {
 		if w.failedOwners[m.Incarnation] != protocol.ErrNotOwner {
@@ -450,8 +455,8 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	for _, w := range writes {
 		switch tooLarge := wr.checkSize(w.Value); {
 		case tooLarge != nil:
-			// The coordinator's view may lack the member with the lowest size
-			// limit.
+			// The coordinator checks the size too, but its view may not include
+			// the member with the lowest size limit.
 			w.Err = tooLarge
 		case late && !wr.operations.contains(w.OpID):
 			w.Err = protocol.ErrWriteExpired
@@ -485,15 +490,15 @@ func (w *Write) pastDeadline(now uint64) bool { return w.deadline != 0 && now > 
 
 // abandoned reports whether the coordinator has stopped waiting for the write.
 // If so, the coordinator may have started a later write of the key without
-// aborting this one.
+// aborting w.
 func (w *Write) abandoned(now uint64) bool {
 	return w.pastDeadline(now) && w.senderGone() && w.op.waiters.Load() == 0
 }
 
 // executionContext returns the context in which to execute a peer's write
-// request of size bytes. A broken connection does not cancel the context,
-// because the coordinator will retry. The context expires early enough for the
-// reply to arrive before the caller's deadline.
+// request. size is the size of the request in bytes. A broken connection does
+// not cancel the context, because the coordinator will retry. The context
+// expires early enough for the reply to arrive before the caller's deadline.
 func (wr *Writer) executionContext(ctx context.Context, size int) (context.Context, context.CancelFunc) {
 	timeout := operationTTL + peer.MaxTransferTime(size)
 	if deadline, ok := ctx.Deadline(); ok {

@@ -10,15 +10,17 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// The coordinator gives each write a deadline, after which the primary must not
-// execute it and the coordinator can safely fail over. A large write can take
-// longer than that to arrive. The coordinator keeps waiting while bytes are
-// flowing, but the primary cannot tell whether the bytes merely sat in a buffer
-// after the coordinator gave up. The primary therefore requests an extension,
-// which the coordinator grants if it is still waiting.
+// The coordinator gives each write a deadline. After the deadline, the primary
+// must not execute the write, so the coordinator can safely fail over.
+//
+// A large write may still be in transit at its deadline. The coordinator keeps
+// waiting as long as bytes are flowing. However, the primary cannot tell
+// whether the coordinator is still waiting, or gave up while the bytes sat in a
+// buffer. The primary therefore requests an extension, which the coordinator
+// grants if it is still waiting.
 
-// deadlineExtensions tracks the late writes for which this node is waiting for
-// a new deadline from the coordinator.
+// deadlineExtensions tracks the writes that arrived after their deadline and
+// are waiting for the coordinator to grant a new one.
 type deadlineExtensions struct {
 	mu sync.Mutex
 	// byOp is keyed by the operation ID of a request's first write. Each
@@ -66,8 +68,8 @@ func (wr *Writer) requestExtension(
 	return until
 }
 
-// extendDeadline sends owner a new deadline for the request whose first
-// operation is op.
+// extendDeadline sends a new deadline for a write request to the given owner.
+// op is the operation ID of the first write in the request.
 func (wr *Writer) extendDeadline(ctx context.Context, owner ring.Member, op, until uint64) {
 	req := mux.Request{Op: protocol.OpExtendDeadline, Body: protocol.EncodeExtendDeadline(op, until)}
 	wr.peers.Call(ctx, owner, req, nil)

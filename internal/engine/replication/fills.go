@@ -101,8 +101,9 @@ func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 	return sends
 }
 
-// send sends loaded values to one owner. Values that the owner's GC watermark
-// rejects are raised above the watermark and sent a second time.
+// send sends loaded values to one owner. If the owner rejects a value because
+// it is below the owner's GC watermark, the value gets a higher version and is
+// sent once more.
 func (f *fillQueue) send(ctx context.Context, items []Item, d *delivery) {
 	retry := f.raiseAboveWatermark(items, d, f.deliver(ctx, d))
 	if len(retry) == 0 {
@@ -129,10 +130,12 @@ func (f *fillQueue) deliver(ctx context.Context, d *delivery) []Rejection {
 	return rejected
 }
 
-// raiseAboveWatermark raises the order of rejected loaded values above the
-// owner's GC watermark, and returns the items to resend. This is safe if the
-// local entry is unchanged since the load, because then the key has not been
-// written and the watermark stems from other keys.
+// raiseAboveWatermark handles loaded values that an owner rejected because of
+// its GC watermark. It raises their versions above the watermark and returns
+// the items to resend.
+//
+// This is safe if the local entry has not changed since the load. In that case
+// the key has not been written, so other keys must have raised the watermark.
 func (f *fillQueue) raiseAboveWatermark(items []Item, d *delivery, rejected []Rejection) (retry []Item) {
 	for _, r := range rejected {
 		it := items[d.indexes[r.item]]

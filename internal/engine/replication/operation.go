@@ -40,8 +40,8 @@ type operationStart struct {
 
 // A completedOperation is the compact form of an operation that succeeded and
 // has not been looked up since, which is the common case. It contains no
-// pointers, so that the garbage collector need not scan up to maxOperations
-// records in each cycle.
+// pointers, so the garbage collector does not have to scan these records, of
+// which there can be up to maxOperations.
 type completedOperation struct {
 	version    version.Version
 	replicated bool
@@ -52,9 +52,9 @@ type operation struct {
 	// replicated is true if this node received the write from a primary instead
 	// of executing it.
 	replicated bool
-	// replicatedVersion is the version with which another primary replicated
-	// the write while this node was also executing it. It is guarded by
-	// operationLog.mu.
+	// replicatedVersion is set if another primary replicated the write to this
+	// node while this node was also executing it. It is the version that the
+	// other primary assigned, and is guarded by operationLog.mu.
 	replicatedVersion version.Version
 	// waiters is the number of retries that are waiting for the result.
 	waiters atomic.Int64
@@ -132,9 +132,9 @@ func (o *operationLog) enqueueLocked(id uint64) {
 	}
 }
 
-// end records the result of w for an operation returned by begin. If the write
-// was rejected before it got a version, the operation is removed so that a
-// retry can execute it.
+// end records the result of the write w in op, which must have been returned by
+// begin. If the write was rejected before it got a version, the operation is
+// removed from the log so that a retry can execute the write.
 func (o *operationLog) end(op *operation, w *Write) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -218,9 +218,9 @@ func (o *operationLog) waitFor(id uint64) (*operation, <-chan struct{}) {
 	return op, op.done
 }
 
-// await waits for the earlier attempt of w and copies its result to w. It
-// reports whether this node received that attempt as a replica, in which case
-// the other replicas may not have received it.
+// await waits for the earlier attempt of the write w and copies that attempt's
+// result to w. It reports whether this node received the attempt as a replica.
+// If so, the other replicas may not have received the write.
 func (o *operationLog) await(ctx context.Context, w *Write) (replicated bool) {
 	op, done := o.waitFor(w.OpID)
 	if op == nil {

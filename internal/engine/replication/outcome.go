@@ -7,19 +7,20 @@ import (
 )
 
 // A Rejection describes an item that a replica did not apply, and the newer
-// version that prevented it.
+// version that caused the rejection.
 type Rejection struct {
 	item   int
 	member ring.Member
 	By     version.Order
-	// IsEntry is true if By belongs to a stored entry, rather than to a
-	// watermark or a prepared write.
+	// IsEntry is true if the newer version, By, belongs to a stored entry
+	// rather than to a watermark or a prepared write.
 	IsEntry bool
 	// AppliedBefore is true if the replica had applied the write before the
 	// newer version replaced it.
 	AppliedBefore bool
-	// clockErr is non-nil if By exceeds the maximum clock offset, so that this
-	// node cannot assign a higher version.
+	// clockErr is non-nil if the newer version, By, is ahead of the local clock
+	// by more than the maximum clock offset. This node then cannot assign a
+	// higher version.
 	clockErr error
 }
 
@@ -54,7 +55,8 @@ func (o *Outcome) addMissing(item int, m ring.Member) {
 	o.missing[item] = append(o.missing[item], m)
 }
 
-// addClockRejected records that a replica rejected the timestamps of items.
+// addClockRejected records that a replica rejected the timestamps of the given
+// items.
 func (o *Outcome) addClockRejected(items []int) {
 	if o.ClockRejected == nil {
 		o.ClockRejected = make(map[int]bool)

@@ -20,7 +20,8 @@ import (
 const (
 	maxReassignments = 16
 	// minSupersedeWait is the minimum time that a primary waits for a newer
-	// write that one of its replicas has already received.
+	// write to arrive, after a replica has reported that it already holds that
+	// write.
 	minSupersedeWait = 50 * time.Millisecond
 )
 
@@ -49,9 +50,10 @@ func (wr *Writer) execute(ctx context.Context, ns *store.Namespace, writes []*Wr
 	}
 }
 
-// executeConcurrently executes conditional writes and waits for the earlier
-// attempts of retried writes, each on its own goroutine. Meanwhile it calls
-// plain, which executes the unconditional writes.
+// executeConcurrently starts one goroutine for each conditional write, to
+// execute it, and one for each retried write, to wait for its earlier attempt.
+// Meanwhile it calls the function plain, which executes the unconditional
+// writes.
 func (wr *Writer) executeConcurrently(
 	ctx context.Context, ns *store.Namespace, writes []*Write, runUnconditional func(),
 ) {
@@ -69,8 +71,9 @@ func (wr *Writer) executeConcurrently(
 	wg.Wait()
 }
 
-// finishReplication replicates a write that this node received as a replica,
-// because the original primary may have died before it reached all replicas.
+// finishReplication sends a write to the other replicas after this node has
+// itself received it as a replica. The original primary may have died before
+// the write reached all of them.
 func (wr *Writer) finishReplication(ctx context.Context, ns *store.Namespace, w *Write) {
 	wr.reapply(ns, w, w.version) // The entry may have been dropped together with its shard.
 	e, ok := wr.store.Peek(ns, w.Key)
@@ -92,9 +95,9 @@ type localWrite struct {
 }
 
 // tryExecuteLocal is the fast path for a write whose coordinator is also the
-// primary. It returns false, without side effects, if canExecuteLocal does not
-// allow the write. Such a write is never retried, so it is not recorded in the
-// operation log.
+// primary. A write on this path is never retried, so it is not recorded in the
+// operation log. tryExecuteLocal returns false, without side effects, if
+// canExecuteLocal does not allow the write.
 func (wr *Writer) tryExecuteLocal(ctx context.Context, ns *store.Namespace, w *Write) bool {
 	var s localWrite
 	if wr.initLocalWrite(&s, ns, w); !wr.canExecuteLocal(wr.local.View.Load(), &s) {
@@ -172,9 +175,9 @@ func (wr *Writer) replicate(ctx context.Context, pending []localWrite) {
 				}
 				continue
 			}
-			// If a replica holds a newer version that does not supersede the
-			// write, assign a higher version. Otherwise the write would be
-			// acknowledged but invisible.
+			// A replica holds a newer version. Unless that version legitimately
+			// replaced this write (see superseded), assign a higher version.
+			// Otherwise the write would be acknowledged but invisible.
 			if round == maxReassignments || wr.superseded(ctx, &s.item, outcome.Rejections[i], until) {
 				continue
 			}
@@ -238,9 +241,9 @@ func (wr *Writer) readRepairKeys(ctx context.Context, ns *store.Namespace, write
 }
 
 // superseded reports whether the write can keep its version despite the
-// replicas' rejections. That is the case if a Clear or a newer write of the key
-// has replaced it after it became visible on this node. Assigning a higher
-// version would then undo the newer write:
+// replicas' rejections. That is the case if the write became visible on this
+// node and was then replaced by a Clear or a newer write of the key. Assigning
+// a higher version would undo the newer write:
 //
 //  1. This node applies a write and waits for an unresponsive replica.
 //  2. A caller reads the value and replaces it with a conditional write.
@@ -248,9 +251,10 @@ func (wr *Writer) readRepairKeys(ctx context.Context, ns *store.Namespace, write
 //  4. The replica rejects the first write because it holds a newer version.
 //
 // The newer write can also come from an owner that took over while this node
-// was unresponsive. In that case a replica reports that it had applied the
-// first write, or the newer write is still in flight to this node. superseded
-// waits for it until the clock's elapsed time reaches until.
+// was unresponsive. In that case, either a replica reports that it had applied
+// the first write, or the newer write is still in flight to this node. The
+// until parameter is the deadline for the newer write to arrive, in elapsed
+// clock time.
 func (wr *Writer) superseded(
 	ctx context.Context, it *Item, rejections []Rejection, until time.Duration,
 ) bool {
@@ -278,15 +282,17 @@ func (wr *Writer) superseded(
 	return true
 }
 
-// initLocalWrite initializes the zero value s from w. It works in place because
-// copying a struct right after writing its fields stalls the CPU.
+// initLocalWrite sets the fields of *s, which must be zeroed, from the write w.
+// It works in place instead of returning a struct, because copying a struct
+// right after writing its fields stalls the CPU.
 func (wr *Writer) initLocalWrite(s *localWrite, ns *store.Namespace, w *Write) {
 	s.write, s.item.Namespace, s.item.Key, s.item.OpID, s.item.Borrowed = w, ns, w.Key, w.OpID, w.Borrowed
 	s.key = ns.Key(w.Key)
 	wr.initEntry(&s.item.Entry, w)
 }
 
-// initEntry initializes the zero value e from w, except for its order.
+// initEntry sets all fields of *e except Order from the write w. The entry must
+// be zeroed.
 func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 	e.Flags, e.CodecID, e.Value = w.Flags, w.CodecID, w.Value
 	switch {

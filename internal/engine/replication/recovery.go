@@ -95,10 +95,11 @@ func (wr *Writer) queryAttemptsFrom(
 }
 
 // adoptAttempt applies w with the version that an earlier attempt was assigned,
-// and records the operation. The write is stored here because the replica that
-// reported the version may have dropped the entry since. A newer entry is not
-// overwritten. If the GC watermark rejects the version, the operation is not
-// recorded, so the write is executed again with a new version.
+// and records the operation. The write is stored on this node because the
+// replica that reported the version may since have dropped the entry. A newer
+// entry is not overwritten. If the version is below the GC watermark and is
+// rejected, the operation is not recorded, so the write is executed again with
+// a new version.
 func (wr *Writer) adoptAttempt(ns *store.Namespace, w *Write, ver version.Version) {
 	if wr.reapply(ns, w, ver) {
 		wr.operations.recordReplicated(w.OpID, ver)
@@ -106,9 +107,11 @@ func (wr *Writer) adoptAttempt(ns *store.Namespace, w *Write, ver version.Versio
 }
 
 // reapply stores w with the version of its earlier attempt. It returns true if
-// the write was stored or has been superseded by a newer entry or a Clear. A
-// KeepTTL write needs the expiry of its base entry. If the base is missing,
-// reapply treats the write as evicted and returns true without storing it.
+// the write was stored or has been superseded by a newer entry or a Clear.
+//
+// A KeepTTL write takes its expiry from the entry that it replaces. If that
+// entry is missing, reapply treats the write as evicted and returns true
+// without storing it.
 func (wr *Writer) reapply(ns *store.Namespace, w *Write, ver version.Version) bool {
 	var e protocol.Entry
 	wr.initEntry(&e, w)

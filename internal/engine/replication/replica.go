@@ -13,8 +13,8 @@ import (
 )
 
 // ServeApply handles OpApply. It stores entries that another owner has written
-// or loaded, and replies with the entries that it rejected because of a newer
-// version.
+// or loaded. The reply lists the entries that were rejected because this node
+// has a newer version.
 //
 // If the sender has a different view, new writes are forwarded to the replicas
 // in this node's view. The sender may have missed a new owner that copied the
@@ -97,10 +97,12 @@ func (wr *Writer) decodeApply(
 	return got, previousOwner, r.End() == nil
 }
 
-// receiveItem applies an entry from another owner and copies it into *it, which
-// must be zero. rejected is non-nil if the reply must report the entry as
-// rejected. If the entry is a write that the store now holds, log is non-nil
-// and the caller must record the operation in that log.
+// receiveItem applies an entry from another owner and copies the entry to the
+// given Item, which must be zeroed.
+//
+// The first result is non-nil if the reply must report the entry as rejected.
+// The second result is non-nil if the entry is a write that the store now
+// holds. The caller must then record the operation in the returned log.
 func (wr *Writer) receiveItem(
 	it *Item, from *mux.Identity, got *protocol.ApplyItem, previousOwner bool,
 ) (rejected *protocol.Rejection, log *operationLog, err error) {

@@ -96,8 +96,9 @@ func (r *Replicator) Replicate(ctx context.Context, items []Item) *Outcome {
 	}
 }
 
-// Forward sends items that were received from the member with incarnation from
-// to the other replicas in this node's view. Failures are ignored.
+// Forward sends items that this node has received to the other replicas in this
+// node's view. The from parameter is the incarnation of the member that sent
+// the items. Failures are ignored.
 func (r *Replicator) Forward(ctx context.Context, items []Item, from uint64) {
 	sent := make(sentSet)
 	for i := range items {
@@ -126,8 +127,9 @@ func (s sentSet) addAll(deliveries []*delivery) {
 	}
 }
 
-// needs reports whether item must still be sent to t. A member that received
-// the item as a previous owner needs it again if it has become a replica.
+// needs reports whether the item must still be sent to the target t. A member
+// that received the item as a previous owner must receive it again after
+// becoming a replica.
 func (s sentSet) needs(t cluster.ReplicationTarget, item int) bool {
 	kept, sent := s[sentItem{t.Incarnation, item}]
 	return !sent || !kept && !t.PreviousOwner
@@ -138,23 +140,23 @@ func (s sentSet) needs(t cluster.ReplicationTarget, item int) bool {
 type delivery struct {
 	to cluster.ReplicationTarget
 	op uint8
-	// batch holds the items that indexes refers to. It is nil once the request
-	// has been re-encoded without values.
+	// batch holds the items that the indexes field refers to. It is nil once
+	// the request has been re-encoded without values.
 	batch   []Item
 	indexes []int // positions in batch of the items to send
 	// shards lists the shards of the items. It is set only for large requests.
 	shards []int
 	body   []byte
-	// tail is the last value of the request, which is sent after body without
-	// being copied.
+	// tail is the last value in the request. It is kept separate from body so
+	// that it can be sent without being copied.
 	tail []byte
 	// large is true if the request, as first encoded, needs the bulk
 	// connection.
 	large        bool
 	maxTimestamp uint64 // highest timestamp in the request
 
-	// detached stops further attempts. It is set a grace period after the
-	// caller has stopped waiting.
+	// detached is true if no further attempts may be made. It is set once the
+	// caller has stopped waiting and the grace period has passed.
 	detached atomic.Bool
 	// grace is how long attempts continue after the caller has stopped waiting.
 	grace time.Duration
@@ -179,9 +181,9 @@ type delivery struct {
 
 func (d *delivery) request() mux.Request { return mux.Request{Op: d.op, Body: d.body, Tail: d.tail} }
 
-// deliveriesFor returns the deliveries that send items to all their replication
-// targets, except where sent shows that a target already has an item. sent may
-// be nil.
+// deliveriesFor returns the deliveries that send each item to all of its
+// replication targets. A target is skipped if the set sent, which may be nil,
+// shows that it already has the item.
 func (r *Replicator) deliveriesFor(items []Item, sent sentSet) []*delivery {
 	v, now := r.local.View.Load(), r.local.Clock.Now()
 	groups := cluster.Batches[cluster.ReplicationTarget, int]{
@@ -411,8 +413,9 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 			return
 		case err == nil:
 			d.err = peer.ReplyError(reply)
-			// If the replica's clock is the skewed one, the replica is about to
-			// be excluded. Keep retrying until then.
+			// If the skewed clock is the replica's rather than this node's, the
+			// replica is about to be excluded from the routing table. Keep
+			// retrying until then.
 			mayBeExcluded := !r.local.Skew.Skewed() && r.local.Clock.Elapsed()-start < r.local.Timeouts.Failure
 			if !errors.Is(d.err, protocol.ErrClockSkew) ||
 				!mayBeExcluded && !r.local.ShouldRetryTimestamp(d.maxTimestamp, reply.Fields.Clock, start) {
@@ -456,7 +459,8 @@ func (r *Replicator) encodeApply(d *delivery, limit int) {
 	}
 	t := protocol.NewEntryCodec(&r.local.Skew, 0)
 	b := protocol.AppendApply(wire.AllocUninitialized(size), d.to.PreviousOwner, len(d.indexes))
-	// value is the value of the previous item, which is not yet appended to b.
+	// value holds the previous item's value, which has not been appended to the
+	// buffer yet.
 	var value []byte
 	for _, i := range d.indexes {
 		it := &d.batch[i]
@@ -499,8 +503,9 @@ func (r *Replicator) decodeApplyReply(
 
 // ReplicateFills sends loaded values to the other owners, normally in the
 // background. If another member became the primary during the load,
-// ReplicateFills briefly waits for the values to arrive. Later reads go to that
-// member, which would otherwise load the keys again.
+// ReplicateFills waits briefly for the values to reach the owners. Later reads
+// go to the new primary, which would load the keys again if it did not have the
+// values yet.
 func (r *Replicator) ReplicateFills(ns *store.Namespace, fills []load.Fill) {
 	var urgent []Item
 	v := r.local.View.Load()

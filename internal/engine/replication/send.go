@@ -27,9 +27,10 @@ type writeCall struct {
 	large  bool
 	start  time.Time
 
-	// timeout limits how long the owner may be idle, and also sets the deadline
-	// for executing the writes. It no longer applies after a progress reply,
-	// and the owner does not count as idle while it is receiving large writes.
+	// timeout limits how long the owner may be idle, and also determines the
+	// deadline for executing the writes. The owner does not count as idle while
+	// it is receiving large writes. The timeout no longer applies once the
+	// owner has sent a progress reply.
 	timeout time.Duration
 }
 
@@ -75,8 +76,9 @@ func (wr *Writer) attempt(
 	return retry
 }
 
-// newWriteRequest encodes an OpWrite request with the deadline until. The last
-// value is referenced rather than copied, unless it is borrowed.
+// newWriteRequest encodes an OpWrite request. The until parameter is the
+// request's deadline. The value of the last write is referenced rather than
+// copied, unless the write has Borrowed set.
 func newWriteRequest(ns *store.Namespace, writes []*Write, until uint64) mux.Request {
 	size, last := 64+sizeOf(writes), writes[len(writes)-1]
 	if !last.Borrowed {
@@ -148,8 +150,8 @@ func (wr *Writer) awaitAttempt(
 			maybeSent = true
 		}
 		_, alive := wr.local.View.Load().Find(owner.Incarnation)
-		// If the owner is gone, another owner may have received the write as a
-		// replica.
+		// An owner that is gone may have replicated the write to another owner
+		// before it failed.
 		gone := peer.IsGone(err) || peer.IsPermanent(err) || writes[0].Cond && !alive
 		// Fail over if the owner is gone or the request was never sent. A
 		// conditional write can go only to the primary, so it reconnects
@@ -222,8 +224,9 @@ func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux
 				continue
 			}
 			w.lateCount = lateCount + 1
-			// Retry immediately the first time. The likely cause was the
-			// owner's clock offset, which is now known.
+			// Retry immediately the first time that the write arrives late. The
+			// likely cause is a deadline that did not account for the owner's
+			// clock offset, and that offset is now known.
 			w.needsBackoff = lateCount > 0
 		case protocol.OutcomeViewMismatch:
 			w.needsBackoff = true

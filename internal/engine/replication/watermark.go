@@ -13,8 +13,9 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// ReplicateWatermark sends a clear watermark to all other replicas of shards.
-// It returns the replicas that did not acknowledge it, and the reason.
+// ReplicateWatermark sends the watermark of a Clear to all other replicas of
+// the given shards. It returns the replicas that did not acknowledge the
+// watermark, and the reason.
 func (r *Replicator) ReplicateWatermark(
 	ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int,
 ) (missing []ring.Member, cause error) {
@@ -29,8 +30,8 @@ func (r *Replicator) ReplicateWatermark(
 	return missing, cause
 }
 
-// ForwardWatermark is like Forward, but sends a clear watermark instead of
-// entries.
+// ForwardWatermark is like Forward, but sends the watermark of a Clear instead
+// of entries.
 func (r *Replicator) ForwardWatermark(
 	ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int, from uint64,
 ) {
@@ -41,9 +42,10 @@ func (r *Replicator) ForwardWatermark(
 	r.deliverWatermark(ctx, ns, watermark, r.groupShardsByTarget(shards, sent))
 }
 
-// deliverWatermark sends a clear watermark to each member in groups. It returns
-// the replicas that did not acknowledge it, and the reason. It waits at most
-// SilenceTimeout for previous owners and ignores their failures.
+// deliverWatermark sends the watermark of a Clear to each member in groups. It
+// returns the replicas that did not acknowledge the watermark, and the reason.
+// It waits at most SilenceTimeout for previous owners and ignores their
+// failures.
 func (r *Replicator) deliverWatermark(
 	ctx context.Context, ns *store.Namespace, watermark version.Version, groups shardsByTarget,
 ) (missing []ring.Member, cause error) {
@@ -81,9 +83,9 @@ func (r *Replicator) deliverWatermark(
 	return missing, cause
 }
 
-// SyncClock advances the local clock past the clocks of the other replicas of
-// any shards that are still syncing. This prevents a Clear from missing an
-// earlier write:
+// SyncClock advances the local clock past the clocks of other replicas. It
+// contacts the replicas of those given shards that are still syncing. This
+// prevents a Clear from missing an earlier write:
 //
 //  1. Another owner, whose clock is ahead, assigns a version to a write.
 //  2. The write does not reach this node.
@@ -108,10 +110,10 @@ func (r *Replicator) SyncClock(ctx context.Context, shards []int) {
 // shardsByTarget groups shard numbers by replication target.
 type shardsByTarget = []cluster.Batch[cluster.ReplicationTarget, int]
 
-// groupShardsByTarget returns the shards to send to each replication target,
-// skipping the pairs that are already in sent and adding the new pairs to sent.
-// Previous owners are included, because a member with an older routing table
-// may still read from them.
+// groupShardsByTarget returns the shards to send to each replication target. It
+// skips the (target, shard) pairs that are already in the set sent, and adds
+// the new pairs to that set. Previous owners count as targets, because a member
+// with an older routing table may still read from them.
 func (r *Replicator) groupShardsByTarget(shards []int, sent sentSet) shardsByTarget {
 	var groups cluster.Batches[cluster.ReplicationTarget, int]
 	v, now := r.local.View.Load(), r.local.Clock.Now()

@@ -88,9 +88,11 @@ type Machine struct {
 	serial int               // number of views applied so far
 	alive  map[uint64]member // members of the current view, by ID
 	ids    []uint64          // sorted keys of alive
-	// lastRejoin is the serial of the last view in which a member rejoined.
+	// lastRejoin is the serial number of the last view in which a member
+	// rejoined.
 	lastRejoin int
-	// converged is the serial of the last view that all members have adopted.
+	// converged is the serial number of the last view that all members have
+	// adopted.
 	converged int
 	syncing   int // number of shards in phase Syncing
 
@@ -104,8 +106,8 @@ type Machine struct {
 // member is the Machine's record of a live member.
 type member struct {
 	rejoins uint64
-	// rejoinedAt is the serial of the view in which the member returned from a
-	// pause or a partition, or 0 if it never has.
+	// rejoinedAt is the serial number of the view in which the member returned
+	// from a pause or a partition, or 0 if it never has.
 	rejoinedAt int
 }
 
@@ -118,15 +120,16 @@ type state struct {
 	round     Round
 	responses []lastResponse // responses received in the current round
 
-	// The following fields determine the shard's sources:
+	// The following fields determine the shard's sources, which are the members
+	// to sync from:
 	//
-	//   - Members that rejoined after the view with serial since are always
-	//     sources.
+	//   - The since field is the serial number of a view. Members that rejoined
+	//     after that view are always sources.
 	//   - If afterPause is set, this node has resumed from a pause, and all
 	//     other members are sources.
 	//   - If fullSync is set, this node has become a replica or was declared
 	//     dead. The candidates, which are the current and recent replicas, are
-	//     sources, and so are their own pending sources.
+	//     sources. So are the members that the candidates must still sync from.
 	since                int
 	afterPause, fullSync bool
 	candidates           []uint64
@@ -174,9 +177,11 @@ func (m *Machine) SyncingCount() int { return m.syncing }
 func (m *Machine) ApplyView(v View) {
 	before, now := m.alive, make(map[uint64]member)
 	members := v.Members()
-	// The first view comes from a single side of any partition. In later views,
-	// an unknown member that is not newly joining indicates a healed partition.
-	// All members that appear together with it are treated as rejoining.
+	// Detect a healed partition. After the first view, it shows up as an
+	// unknown member that is not joining for the first time. All members that
+	// appear in the same view as such a member are treated as rejoining. The
+	// first view is exempt, because it comes from a single side of any
+	// partition.
 	healed := m.view != nil && slices.ContainsFunc(members, func(o Member) bool {
 		return before[o.ID].rejoins == 0 && !o.New
 	})
@@ -249,9 +254,9 @@ func (m *Machine) Resumed() {
 }
 
 // DeclaredDead records that another member has declared this node dead. The
-// node may have missed writes even though its own view is unchanged, so it must
-// sync from the other replicas again. Their responses are valid only once they
-// have resumed sending it writes.
+// node may have missed writes even though its view is unchanged, so it must
+// sync from the other replicas again. A replica's response is valid only once
+// that replica has resumed sending writes to this node.
 func (m *Machine) DeclaredDead() {
 	for i := range m.shards {
 		if s := &m.shards[i]; s.held {
@@ -265,9 +270,9 @@ func (m *Machine) DeclaredDead() {
 	}
 }
 
-// HandleResponse records that a shard has been synced from a member. That
-// member must have seen this node's latest rejoin and must be sending it the
-// shard's writes. Responses from an earlier round are ignored.
+// HandleResponse records that a shard has been synced from a member. The member
+// must have seen this node's latest rejoin and must be replicating the shard's
+// writes to this node. Responses from an earlier round are ignored.
 func (m *Machine) HandleResponse(a Response) {
 	s := &m.shards[a.Shard]
 	if !s.held || a.Round != s.round || m.alive[a.From.ID].rejoins != a.From.Rejoins {
@@ -278,8 +283,8 @@ func (m *Machine) HandleResponse(a Response) {
 	m.updatePhase(a.Shard)
 }
 
-// PeerAhead records that the member from has data for a shard that this node
-// lacks. It has no effect while the shard needs a transfer anyway.
+// PeerAhead records that the given member has data for a shard that this node
+// lacks. It has no effect if the shard already needs a transfer.
 func (m *Machine) PeerAhead(shard int, from Member) {
 	s := &m.shards[shard]
 	if !s.held || s.transfer || m.alive[from.ID].rejoins != from.Rejoins {
@@ -317,8 +322,9 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 		if h == nil || h.ahead {
 			missing = append(missing, sources[i])
 		}
-		// Only a full sync inherits a source's pending sources. Otherwise this
-		// node already has their data.
+		// A source may itself be waiting for other members. Those members
+		// become sources of this node only in a full sync. In any other sync,
+		// this node already has their data.
 		if h != nil && s.fullSync {
 			sources = m.appendPeers(sources, h.pending...)
 		}
@@ -385,9 +391,10 @@ func (m *Machine) updatePhase(shard int) {
 	s, phase := &m.shards[shard], Synced
 	switch {
 	case !s.held:
-		// The shard's replicas take care of members that rejoined up to the
-		// last converged view. If this node becomes a replica, it needs to sync
-		// directly only from members that rejoined later.
+		// This node does not hold the shard. The shard's replicas are
+		// responsible for syncing from members that rejoined in or before the
+		// last view that all members adopted. If this node becomes a replica,
+		// it needs to sync directly only from members that rejoined later.
 		phase, s.since = NotHeld, m.converged
 	case len(m.pendingSources(s)) > 0:
 		phase = Syncing
