@@ -6,7 +6,7 @@ import (
 )
 
 // A Key holds a cache key as both a string and a byte slice, so that no
-// contender pays for a conversion.
+// benchmarked cache pays for a conversion.
 type Key struct {
 	Name  string
 	Bytes []byte

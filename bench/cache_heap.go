@@ -129,8 +129,9 @@ func (c *groupLRU) Set(k *Key, value []byte) {
 func (c *groupLRU) Len() int { c.mu.Lock(); defer c.mu.Unlock(); return c.c.Len() }
 func (c *groupLRU) Close()   {}
 
-// group adapts a groupcache group without peers. groupcache has no Set, so Set
-// stores a value by triggering a load that returns it.
+// group adapts a groupcache group that has no peers to the Cache interface.
+// Because groupcache cannot store a value directly, the adapter's Set triggers
+// a load and makes the loader return the value.
 type group struct {
 	g     *groupcache.Group
 	mu    sync.Mutex
@@ -179,8 +180,8 @@ func (c *group) Set(k *Key, value []byte) {
 func (c *group) Len() int { return int(c.g.CacheStats(groupcache.MainCache).Items) }
 func (c *group) Close()   {}
 
-// syncMap is an unbounded cache. Together with mutexMap, it is a baseline that
-// shows the cost of eviction in the other caches.
+// syncMap is an unbounded cache. Like mutexMap, it never evicts, so it serves
+// as a baseline for the cost of eviction in the other caches.
 type syncMap struct{ m sync.Map }
 
 func (c *syncMap) Get(k *Key, _ []byte) ([]byte, bool) {

@@ -36,15 +36,15 @@ type lruStoreAppend struct{ lruStore }
 
 func (c lruStoreAppend) Get(k *Key, dst []byte) ([]byte, bool) { return c.s.Append(dst[:0], k.Name) }
 
-// singleNode adapts a peercache cluster that consists of one node.
+// singleNode adapts a one-node peercache cluster to the Cache interface.
 type singleNode struct {
 	n   *peercache.Node
 	c   *peercache.Cache[[]byte]
 	ctx context.Context
 }
 
-// newNode starts a node with the given number of caches and benchmarks the
-// first one. The caches share the near cache's memory budget, so creating
+// newNode starts a node, creates the given number of caches on it, and returns
+// the first cache. All caches share the near cache's memory budget, so creating
 // thousands of them makes most reads miss the near cache.
 func newNode(maxBytes int64, caches int) (Cache, error) {
 	ctx := context.Background()

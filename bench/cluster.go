@@ -25,11 +25,11 @@ import (
 // cluster. The measuring process is one of the members.
 type ClusterType struct {
 	Name string
-	// Join starts a member in this process that listens on self. all lists the
-	// addresses of every member.
+	// Join starts a cluster member in this process. The member listens on the
+	// address self, and the all argument lists the addresses of every member.
 	Join func(self string, all []string, load loader) (Getter, error)
-	// WaitMembers blocks until g, which was returned by Join, sees the given
-	// number of members.
+	// WaitMembers blocks until the member g sees a cluster of the given size.
+	// The member must have been returned by Join.
 	WaitMembers func(ctx context.Context, g Getter, members int) error
 }
 
@@ -191,9 +191,9 @@ func startCluster(section string, t ClusterType, delay time.Duration) (s *cluste
 	return s, nil
 }
 
-// serveMember runs a cluster member in a child process. For each key read from
-// standard input, it requests the key from many goroutines at once, then prints
-// the elapsed microseconds and the number of failed Gets.
+// serveMember runs a cluster member in a child process. It reads keys from
+// standard input and requests each key from many goroutines at once. After each
+// key, it prints the elapsed microseconds and the number of failed Gets.
 func serveMember(contender string, args []string) error {
 	t, err := clusterTypeByName(contender)
 	if err != nil {

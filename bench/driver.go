@@ -22,9 +22,9 @@ type Result struct {
 	Failed  map[string]error // errors of failed contenders, by name
 }
 
-// run measures every contender of s once per round, rotating the order between
-// rounds. If only is not empty, run skips competitors whose names contain none
-// of its strings.
+// run measures every contender of section s once per round, rotating the order
+// between rounds. A non-empty "only" list filters the competitors: a competitor
+// is measured only if its name contains one of the listed strings.
 func run(
 	ctx context.Context, s *Section, rounds int, only []string, set Settings, progress io.Writer,
 ) (*Result, error) {

@@ -102,7 +102,8 @@ func (d pairing) measure(s Settings) (_ Figures, err error) {
 }
 
 // localWorkload returns a function that sets up an in-process benchmark. One in
-// every writeEvery operations is a write, or none if writeEvery is 0.
+// every writeEvery operations is a write. If writeEvery is 0, all operations
+// are reads.
 func localWorkload(writeEvery, goroutines int) func(string, Settings) (runner, error) {
 	return func(contender string, s Settings) (runner, error) {
 		l, err := newLoop(contender, s, writeEvery)
@@ -116,9 +117,9 @@ func localWorkload(writeEvery, goroutines int) func(string, Settings) (runner, e
 	}
 }
 
-// remoteWorkload returns a function that sets up a remote Get benchmark. Its
-// runner reports the median latency for a single goroutine, and otherwise the
-// elapsed time divided by the number of Gets.
+// remoteWorkload returns a function that sets up a remote Get benchmark. With
+// one goroutine, the benchmark reports the median latency. With several, it
+// reports the elapsed time divided by the number of Gets.
 func remoteWorkload(section string, size, goroutines int) func(string, Settings) (runner, error) {
 	return func(contender string, s Settings) (runner, error) {
 		f, err := newFetcher(section, contender, size, s)

@@ -32,8 +32,8 @@ const (
 	frontRedis     = "redis"
 )
 
-// frontSection compares package front with memcached and Redis, using their
-// wire protocols.
+// frontSection compares the server in package front with memcached and Redis,
+// using the memcached and Redis wire protocols.
 func frontSection() *Section {
 	return &Section{
 		Name:  "front",
@@ -141,9 +141,9 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 }
 
 // driveFront sends requests to addr over frontConns connections and returns the
-// throughput in thousands of requests per second. The connections together
-// cover every key at least once. Each reply must be size bytes long and start
-// with the byte first.
+// throughput in thousands of requests per second. Together, the connections
+// request every key at least once. The size and first arguments are the
+// expected length and first byte of each reply.
 func driveFront(
 	addr string, depth int, request func(int) string, size int, first byte, length time.Duration,
 ) (float64, error) {

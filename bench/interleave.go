@@ -2,9 +2,9 @@ package main
 
 import "time"
 
-// timeSlice is how long one side of a comparison runs before switching to the
-// other side. It is short because the speed of a shared machine changes within
-// seconds.
+// timeSlice is how long one side of a comparison runs before the other side
+// takes its turn. It is short because the speed of a shared machine changes
+// within seconds, and both sides should run under the same conditions.
 const timeSlice = 50 * time.Millisecond
 
 // interleave calls a and b alternately for the given duration. It returns the

@@ -15,7 +15,8 @@ const (
 	localKeys  = 100_000
 	localValue = 128
 	localDraws = 1 << 20
-	// localBytes is large enough for all entries and their near cache copies.
+	// localBytes is the memory limit of the benchmarked caches. It is large
+	// enough for all entries and their copies in the near cache.
 	localBytes = 256 << 20
 )
 
@@ -96,9 +97,9 @@ func zipf(seed uint64, n, draws int, s float64) []uint32 {
 	return out
 }
 
-// newLoop creates the contender's cache, fills it with all keys and returns a
-// benchmark loop for it. One in every writeEvery operations is a write, or none
-// if writeEvery is 0. The caller must close the cache.
+// newLoop creates the contender's cache, stores all keys in it and returns a
+// benchmark loop for it. One in every writeEvery operations is a write. If
+// writeEvery is 0, all operations are reads. The caller must close the cache.
 func newLoop(contender string, s Settings, writeEvery int) (*loop, error) {
 	m, err := factoryByName(contender)
 	if err != nil {
@@ -190,8 +191,8 @@ type loop struct {
 	writeEvery int
 }
 
-// runBatch runs ops operations, starting at index from in l.order, and returns
-// the number of misses.
+// runBatch runs the given number of operations from l.order and returns the
+// number of misses. The from argument is the index of the first operation.
 func (l *loop) runBatch(ops, from int) (misses int) {
 	buf := make([]byte, 0, 2*localValue)
 	for i := from; i < from+ops; i++ {
@@ -205,8 +206,8 @@ func (l *loop) runBatch(ops, from int) (misses int) {
 	return misses
 }
 
-// check returns an error if too many operations missed for the timing to
-// represent cache hits.
+// check returns an error if too many operations missed the cache. The timing
+// would then no longer measure the cost of a hit.
 func (l *loop) check(ops, misses int) error {
 	// Workloads with writes may miss more often, because ring-buffer caches
 	// evict entries that are not rewritten.
@@ -216,9 +217,9 @@ func (l *loop) check(ops, misses int) error {
 	return nil
 }
 
-// timed is like run, but also stores the process's CPU time per operation in
-// f[cpu] if the platform reports it. CPU time is more reliable than wall time
-// on a busy machine.
+// timed is like run, but also measures the process's CPU time per operation, if
+// the platform reports it. The result is stored in f under the key cpu. CPU
+// time is more reliable than wall time on a busy machine.
 func (l *loop) timed(
 	f Figures, cpu string, goroutines int, length time.Duration,
 ) (ops int, took time.Duration, misses int) {
@@ -230,9 +231,9 @@ func (l *loop) timed(
 	return ops, took, misses
 }
 
-// run runs the loop on the given number of goroutines for roughly length, with
-// at least one batch per goroutine. It returns the number of operations, the
-// elapsed time and the number of misses.
+// run runs the loop on the given number of goroutines for roughly the given
+// duration. Each goroutine runs at least one batch. run returns the number of
+// operations, the elapsed time and the number of misses.
 func (l *loop) run(goroutines int, length time.Duration) (ops int, took time.Duration, misses int) {
 	const batch = 1 << 13
 	var done, missed atomic.Int64

@@ -106,9 +106,9 @@ const pageHead = "# Benchmark results\n\n" +
 	"Each cell shows the median over all rounds, with the range in parentheses.\n" +
 	"× is the ratio to the best competitor in the same column.\n\n"
 
-// writeSection writes a Markdown section to file. It replaces the existing
-// section with the same title, up to the next heading, or appends the section
-// if the title is new.
+// writeSection writes a Markdown section to file. If the file already has a
+// section with the same title, that section is replaced up to the next heading.
+// Otherwise the new section is appended.
 func writeSection(file, section string) error {
 	page, err := os.ReadFile(file)
 	if errors.Is(err, os.ErrNotExist) {

@@ -289,8 +289,8 @@ func fetchLoop(g Getter, d Data, samples [][]time.Duration, length time.Duration
 	return all, nil
 }
 
-// cpuTime returns the total CPU time used by the given processes. known is
-// false if /proc is unavailable.
+// cpuTime returns the total CPU time used by the given processes. The second
+// result is false if /proc is unavailable.
 func cpuTime(pids ...int) (sum time.Duration, known bool) {
 	const tick = 10 * time.Millisecond // unit of the CPU times in /proc
 	for _, pid := range pids {

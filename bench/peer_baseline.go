@@ -36,8 +36,8 @@ type bareConn struct {
 	next   uint32
 }
 
-// newBare starts the read and write loops for nc. If values is not nil, the
-// connection acts as the server and responds from that map.
+// newBare starts the read and write loops for nc. If the values map is not nil,
+// the connection acts as the server and looks up requested keys in the map.
 func newBare(nc net.Conn, values map[string][]byte) *bareConn {
 	b := &bareConn{nc: nc, wake: make(chan struct{}, 1), calls: make(map[uint32]chan []byte)}
 	go b.write()

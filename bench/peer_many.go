@@ -52,8 +52,8 @@ func manySection() *Section {
 	}
 }
 
-// withMembers starts a cluster of child processes, populates its cache and
-// calls measure with a client of that cluster.
+// withMembers starts a cluster of child processes and populates its cache. It
+// then calls the measure function with a client of that cluster.
 func withMembers(
 	members int, s Settings, measure func(*peercacheGetter, Data) (Figures, error),
 ) (f Figures, err error) {
@@ -90,8 +90,8 @@ func withMembers(
 		return nil, err
 	}
 	if !s.Quick {
-		// For one second after a join, writes also go to the previous owners.
-		// Wait until that period has passed.
+		// For one second after a member joins, writes also go to the previous
+		// owners of its shards. Wait for that period to pass before measuring.
 		time.Sleep(2 * time.Second)
 	}
 	return measure(&peercacheGetter{node, cache}, d)

@@ -51,8 +51,9 @@ func servePeercache(g security) func(Data, func(string, int)) error {
 	}
 }
 
-// servePeercacheWith runs a peercache node that serves the values in d. It
-// calls fill to store any additional entries before it calls ready.
+// servePeercacheWith runs a peercache node that serves the values in d. Before
+// it signals readiness, it calls the fill function, which may store additional
+// entries.
 func servePeercacheWith(
 	d Data,
 	g security,

@@ -105,18 +105,19 @@ func keysOf(trace []uint32) (keys []Key, distinct int) {
 }
 
 // hitRatio returns the percentage of hits when trace is replayed on a cache
-// that holds at most capacity entries. For a cache limited by bytes, it
-// searches for the matching byte limit. ok is false if the cache cannot be made
-// that small.
+// that holds at most capacity entries. If the cache is limited by bytes,
+// hitRatio searches for the byte limit at which the cache holds that many
+// entries. ok is false if the cache cannot be made that small.
 func hitRatio(m Factory, trace []uint32, keys []Key, capacity int) (ratio float64, ok bool, err error) {
 	if !m.ByteBounded {
 		hits, _, err := replay(m, Size{Entries: capacity, Synchronous: true}, trace, keys)
 		return 100 * float64(hits) / float64(len(trace)), true, err
 	}
-	// The size per entry varies with the capacity, because hash tables grow in
-	// steps. The peak entry count still rises almost monotonically with the
-	// byte limit, so scale the limit proportionally for the first few attempts
-	// and then fall back to bisection.
+	// Search for the byte limit. It cannot be computed directly, because hash
+	// tables grow in steps and so the memory per entry varies. The peak entry
+	// count does rise almost monotonically with the limit. The first few
+	// attempts scale the limit proportionally, and later attempts use
+	// bisection.
 	low, high := int64(capacity)*(ratioValue+16), int64(capacity)*(ratioValue+16+200)+16<<10
 	found, bound := -1, (low+high)/2
 	for try := range 12 {

@@ -24,8 +24,8 @@ type Section struct {
 
 	Contenders []string
 	Columns    []Column
-	// Rounds is an upper limit on the -rounds flag for this section, or 0 for
-	// no limit.
+	// Rounds caps the number of rounds for this section, even if the -rounds
+	// flag is higher. Zero means no limit.
 	Rounds int
 	// Transposed prints one column per contender and one row per metric, sorted
 	// by metric name.
@@ -38,9 +38,10 @@ type Section struct {
 	// Measure measures a contender once. It runs in a separate process.
 	Measure func(contender string, s Settings) (Figures, error)
 
-	// Serve, if not nil, runs the server side of a measurement in a process
-	// that Measure starts with startServer. It must print one line when it is
-	// ready and keep running until standard input is closed.
+	// Serve, if not nil, runs the server side of a measurement. It runs in a
+	// child process, which Measure starts by calling startServer. Serve must
+	// print one line when it is ready and keep running until standard input is
+	// closed.
 	Serve func(contender string, args []string) error
 }
 
@@ -53,8 +54,8 @@ type Column struct {
 	NoRatio        bool   // whether to omit the ratio to the best competitor
 }
 
-// A Mean adds a row to a transposed table that averages all metrics whose names
-// satisfy Match.
+// A Mean is an extra row in a transposed table. The row shows the average of
+// all metrics whose names satisfy Match.
 type Mean struct {
 	Heading string
 	Match   func(figure string) bool

@@ -55,7 +55,7 @@ type snapshotter interface {
 	addr() string
 	fill(ctx context.Context, keys []string, value func() []byte) error
 	save(ctx context.Context) error
-	// load restarts the server empty and restores the saved file.
+	// load restarts the server with an empty cache and restores the saved file.
 	load(ctx context.Context) error
 	close()
 }
@@ -141,8 +141,9 @@ func measureSnapshot(contender string, s Settings) (f Figures, err error) {
 	return f, nil
 }
 
-// getWhile issues sequential Gets until do returns. It returns their 99th
-// percentile latency in microseconds.
+// getWhile calls the function do and issues sequential Gets for as long as that
+// call runs. It returns the 99th percentile latency of the Gets in
+// microseconds.
 func getWhile(g Getter, d Data, do func() error) (float64, error) {
 	ended := make(chan error, 1)
 	go func() { ended <- do() }()
@@ -170,9 +171,9 @@ func getWhile(g Getter, d Data, do func() error) (float64, error) {
 
 const snapshotFile = "saved"
 
-// serveSnapshotter reads fill, save and load commands from standard input, one
-// per line. For each command, it prints either the elapsed microseconds or an
-// error.
+// serveSnapshotter reads the commands "fill", "save" and "load" from standard
+// input, one per line. For each command, it prints either the elapsed
+// microseconds or an error.
 func serveSnapshotter(contender string, args []string) error {
 	open := openPeercacheSnapshotter
 	if contender == "redis" {

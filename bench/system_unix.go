@@ -11,8 +11,8 @@ import (
 // stopSignal is the signal that suspends a process.
 var stopSignal os.Signal = syscall.SIGSTOP
 
-// processTime returns the CPU time used by this process. known is false if the
-// system call fails.
+// processTime returns the CPU time used by this process. The second result is
+// false if the system call fails.
 func processTime() (used time.Duration, known bool) {
 	var u syscall.Rusage
 	if syscall.Getrusage(syscall.RUSAGE_SELF, &u) != nil {

@@ -100,8 +100,9 @@ func (r *Result) print(w io.Writer) {
 	fmt.Fprintln(w)
 }
 
-// transposedRows returns a table with one row per metric and one per Mean. It
-// assumes that every metric is a percentage for which higher is better.
+// transposedRows returns a table with one row for each metric and one row for
+// each of the section's averages (see Mean). It assumes that every metric is a
+// percentage for which higher is better.
 func (r *Result) transposedRows() [][]string {
 	s := r.Section
 	var measured []string

@@ -86,9 +86,9 @@ func workloads() []workload {
 	}
 }
 
-// files returns a trace that reads whole files block by block, choosing files
-// by a Zipf distribution. The result is a mix of loops and scans of many
-// lengths.
+// files returns a trace that simulates reading whole files block by block. The
+// files are chosen from a Zipf distribution, so the trace mixes loops and scans
+// of many lengths.
 func files(length int) (out []uint32) {
 	const count, minBlocks, maxBlocks = 40, 1000, 30_000
 	r := rand.New(rand.NewPCG(2, 1))

@@ -11,13 +11,14 @@ import (
 // slot. Reads through other members are not recorded.
 type accessTable struct {
 	seed maphash.Seed
-	// Each slot holds the upper bits of a key's hash and the tick of the key's
-	// last read.
+	// Each slot holds the upper bits of a key's hash and the time of the key's
+	// last read, in ticks of the server's coarse clock.
 	slots [1 << 14]atomic.Uint64
 }
 
-// timeBits is the number of low bits of a slot that hold the tick. The tick is
-// stored plus one, so that 0 marks an empty slot.
+// timeBits is the number of low bits in a slot that hold the time of the last
+// read. The stored value is the clock tick plus one, so that 0 can mark an
+// empty slot.
 const timeBits = 32
 
 func newAccessTable() *accessTable { return &accessTable{seed: maphash.MakeSeed()} }
@@ -27,7 +28,8 @@ func (s *accessTable) slot(key string) (entry *atomic.Uint64, tag uint64) {
 	return &s.slots[h%uint64(len(s.slots))], h >> timeBits << timeBits
 }
 
-// record notes that key was read at the tick now.
+// record notes that key was read. The now argument is the current time in ticks
+// of the server's coarse clock.
 func (s *accessTable) record(key string, now int64) {
 	entry, tag := s.slot(key)
 	if value := tag | uint64(uint32(now+1)); entry.Load() != value {

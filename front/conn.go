@@ -16,8 +16,9 @@ import (
 const (
 	// initialBufferSize is the initial size of a connection's read buffer.
 	initialBufferSize = 4 << 10
-	// maxSmallBuffer is the size of the largest buffer that is kept between
-	// requests and is not charged to the server's buffer budget.
+	// maxSmallBuffer is the size limit for small buffers, in bytes. A small
+	// buffer is kept between requests and does not count against the server's
+	// buffer budget.
 	maxSmallBuffer = 64 << 10
 	// budgetTimeout is how long a large request or reply waits for space in the
 	// server's buffer budget.
@@ -39,8 +40,8 @@ type conn struct {
 	reserved int64 // bytes reserved from the server's buffer budget
 
 	state        connState
-	lastActive   atomic.Int64 // tick of the most recent read or write
-	requestStart atomic.Int64 // tick at which the partly read request started
+	lastActive   atomic.Int64 // time of the last read or write, in clock ticks
+	requestStart atomic.Int64 // start of the partly read request, in clock ticks
 	counters     counters
 
 	// authenticated is set if the client has sent the password or no password
@@ -136,8 +137,9 @@ func (c *conn) handshake() bool {
 func (c *conn) buffered() []byte { return c.in[c.from:c.to] }
 
 // fill flushes pending replies and then reads more input into the buffer,
-// growing the buffer if necessary. The connection is in the given state while
-// the read blocks. fill invalidates slices previously returned by buffered.
+// growing the buffer if necessary. While the read blocks, the connection's
+// state is set to the state argument. Slices previously returned by c.buffered
+// become invalid.
 func (c *conn) fill(state connState) error {
 	if err := c.flush(); err != nil {
 		return err
@@ -170,7 +172,7 @@ func (c *conn) fill(state connState) error {
 	}
 	n, err := c.net.Read(c.in[c.to:])
 	if n == 0 && state == stateReading && errors.Is(err, os.ErrDeadlineExceeded) {
-		// Shutdown saw this connection as idle and set a read deadline, but a
+		// Shutdown set a read deadline because this connection was idle, but a
 		// request has started since then. Clear the deadline so that the
 		// request can finish.
 		c.net.SetReadDeadline(time.Time{})
@@ -190,8 +192,8 @@ func (c *conn) fill(state connState) error {
 // idle and stall timeouts.
 func (c *conn) markActive() { c.lastActive.Store(c.server.state.now.Load()) }
 
-// findLine reads until the line that starts at offset from in c.buffered() is
-// complete. It returns the offset of the end of the line, excluding the
+// findLine reads input until c.buffered() contains a complete line at the given
+// starting offset. It returns the offset of the end of the line, excluding the
 // terminator, and the offset of the next line. It returns errLineTooLong if
 // more than limit bytes are buffered without a terminator.
 func (c *conn) findLine(from, limit int, state connState) (end, next int, err error) {

@@ -43,8 +43,8 @@ func (c *counters) add(o *counters) {
 }
 
 // totalCounters returns the sum of the counters of all open and closed
-// connections. It also returns the numbers of connections that are open, that
-// have been accepted in total, and that have been rejected.
+// connections. It also returns how many connections are currently open, how
+// many have been accepted in total, and how many have been rejected.
 func (s *Server) totalCounters() (sum *counters, open int, total, rejected int64) {
 	sum = new(counters)
 	s.state.mu.Lock()

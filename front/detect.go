@@ -6,8 +6,8 @@ import (
 	"net/http"
 )
 
-// maxFirstLine is the number of bytes that detect reads while it looks for the
-// first word or an HTTP request line.
+// maxFirstLine is the maximum number of bytes that protocol detection reads in
+// order to find the first word or an HTTP request line.
 const maxFirstLine = 8 << 10
 
 // detect determines the client's protocol from the first bytes of the
@@ -80,9 +80,9 @@ func (c *conn) detect() (Protocol, error) {
 	}
 }
 
-// inlineWordCounts lists commands that exist in both memcached and Redis. A
-// line with exactly the given number of words is treated as an inline Redis
-// command, because the memcached form has more words.
+// inlineWordCounts maps commands that exist in both memcached and Redis to the
+// number of words in their Redis form. The memcached form has more words, so a
+// line with exactly this many is treated as an inline Redis command.
 var inlineWordCounts = map[string]int{"set": 3, "append": 3, "incr": 2, "decr": 2, "touch": 2}
 
 // firstWord returns the first word in b and reports whether the word is

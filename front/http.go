@@ -30,10 +30,10 @@ const (
 	minTransferRate = 64 << 10
 )
 
-// An httpFront serves HTTP clients. They connect to the same port as all other
-// clients, and their connections are handed off after protocol detection.
-// httpFront implements net.Listener to pass these connections to an
-// http.Server.
+// An httpFront serves HTTP clients, which connect to the same port as memcached
+// and Redis clients. Once protocol detection has identified a connection as
+// HTTP, the httpFront passes it to an http.Server. It implements net.Listener
+// for that purpose.
 type httpFront struct {
 	owner  *Server
 	server *http.Server
@@ -257,9 +257,9 @@ func deadlineFor(size int) time.Time {
 }
 
 // parsePrecondition parses the If-Match and If-None-Match headers of a write
-// request. If ifVersion is not nil, the key must have that version, where the
-// zero version means that the key must not exist. mustExist is set for
-// "If-Match: *", which accepts any existing version.
+// request. If ifVersion is not nil, the write requires the key to have that
+// version. The zero version requires that the key does not exist. mustExist is
+// true for "If-Match: *", which accepts any existing version.
 func parsePrecondition(r *http.Request) (ifVersion *peercache.Version, mustExist bool, err error) {
 	match, none := r.Header.Get("If-Match"), r.Header.Get("If-None-Match")
 	switch {

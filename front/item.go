@@ -10,8 +10,8 @@ import (
 )
 
 // An Item is the value type of a cache that is served by a [Server]. Go code
-// can read and write the same items directly through the cache. It can leave
-// Flags zero unless its memcached clients assign a meaning to them.
+// can read and write the same items directly through the cache. Flags can be
+// left zero unless the application's memcached clients use them.
 type Item struct {
 	Value []byte // Value is the data stored by the client.
 	// Flags holds memcached's opaque client flags. It is 0 for items written
@@ -21,8 +21,9 @@ type Item struct {
 	lease lease
 }
 
-// A lease is the per-item state used by memcached's meta commands. It is stored
-// with the value, so it is shared by the whole cluster.
+// A lease is the per-item state with which memcached's meta commands choose one
+// client to recompute a stale or missing item. It is stored with the value, so
+// it is shared by the whole cluster.
 type lease struct {
 	state     uint8  // bit set of leaseStale, leaseWon and leaseBinary
 	casUnique uint64 // explicit CAS unique, or 0 to derive it from the version
@@ -34,22 +35,23 @@ const (
 	leaseBinary             // the client sent the key in base64
 )
 
-// Bits of the header byte of an encoded item. The header says which optional
-// fields follow, and its low bits hold the lease state.
+// Bits of the header byte of an encoded item. These bits indicate which
+// optional fields follow. The low bits of the header hold the lease state.
 const (
 	headerHasFlags  = 1 << 6
 	headerHasCAS    = 1 << 7
 	headerLeaseMask = leaseStale | leaseWon | leaseBinary
 )
 
-// Codec is the [peercache.Codec] for [Item] values. The encoding is a header
-// byte, then the flags and an explicit memcached CAS unique if they are
-// nonzero, then the value. The zero value is ready to use.
+// Codec is the [peercache.Codec] for [Item] values. An encoded item consists of
+// a header byte, the flags, an explicit memcached CAS unique, and the value.
+// The flags and the CAS unique are omitted when they are zero. The zero Codec
+// is ready to use.
 type Codec struct{}
 
 var _ peercache.Codec[Item] = Codec{}
 
-// Append appends the encoding of it to dst and returns the extended slice. The
+// Append appends the encoded item to dst and returns the extended slice. The
 // error is always nil.
 func (Codec) Append(dst []byte, it Item) ([]byte, error) {
 	head := it.lease.state
@@ -103,10 +105,10 @@ func (Codec) Decode(data []byte) (it Item, err error) {
 	return it, nil
 }
 
-// casUniqueOf returns the CAS unique that memcached clients see for version v
-// of an item. This is the explicit CAS unique stored in the item, if there is
-// one. Otherwise it is the version's timestamp, which increases with every
-// write.
+// casUniqueOf returns the CAS unique (memcached's compare-and-swap token) for
+// version v of an item. If the item stores an explicit CAS unique, that value
+// is returned. Otherwise the result is the version's timestamp, which increases
+// with every write.
 func casUniqueOf(it *Item, v peercache.Version) uint64 {
 	if it.lease.casUnique != 0 {
 		return it.lease.casUnique

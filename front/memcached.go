@@ -18,9 +18,9 @@ const (
 	// memcachedVersion is the memcached release that the server emulates.
 	memcachedVersion = "1.6.18"
 	maxKeyLen        = 250 // maxKeyLen is the maximum length of a memcached key in bytes.
-	// maxLineLen is the maximum length of a command line in bytes. The get and
-	// gets commands, which can list many keys, are limited by maxGetLineLen
-	// instead.
+	// maxLineLen is the maximum length of a command line in bytes. The "get"
+	// and "gets" commands, which can list many keys, are limited by
+	// maxGetLineLen instead.
 	maxLineLen    = 2 << 10
 	maxGetLineLen = 1 << 20
 	// maxRelativeExpiry is the largest expiration time that memcached treats as
@@ -126,8 +126,9 @@ func (c *conn) memcachedCommand() func(*conn, [][]byte) error {
 	return memcachedCommands[string(c.words[0])]
 }
 
-// memcachedLine reads and consumes one command line. Only get and gets commands
-// from authenticated clients may be longer than maxLineLen.
+// memcachedLine reads and consumes one command line. The line may be longer
+// than maxLineLen only if it is a "get" or "gets" command from an authenticated
+// client.
 func (c *conn) memcachedLine() ([]byte, error) {
 	end, next, err := c.findLine(0, maxLineLen, stateReading)
 	if errors.Is(err, errLineTooLong) && c.authenticated {
@@ -217,8 +218,9 @@ func oneLine(err error) string {
 // isNoReply reports whether the last word of a request is "noreply".
 func isNoReply(words [][]byte) bool { return string(words[len(words)-1]) == "noreply" }
 
-// mcGet handles the get and gets commands. If unique is set, the reply includes
-// each item's CAS unique.
+// mcGet handles the memcached commands "get" and "gets". If the unique argument
+// is true, the reply includes each item's CAS unique (its compare-and-swap
+// token).
 func (c *conn) mcGet(keys [][]byte, unique bool) error {
 	if len(keys) == 0 {
 		return c.writeLine(replyError)
@@ -263,8 +265,8 @@ func (c *conn) mcGet(keys [][]byte, unique bool) error {
 	return c.writeLine("END")
 }
 
-// mcGetEntries handles the gets command, which needs each entry's version to
-// compute its CAS unique.
+// mcGetEntries handles the memcached command "gets", which needs each entry's
+// version to compute the entry's compare-and-swap token.
 func (c *conn) mcGetEntries(keys []string) error {
 	s := c.server
 	if s.ReadThrough { // Load missing keys first, because LookupEntries never loads.
@@ -290,8 +292,8 @@ func (c *conn) mcGetEntries(keys []string) error {
 	return c.writeLine("END")
 }
 
-// writeItem writes a VALUE reply for an item. It includes the CAS unique if
-// unique is not nil.
+// writeItem writes a VALUE reply for an item. If the unique argument is not
+// nil, the reply includes it as the item's compare-and-swap token.
 func (c *conn) writeItem(key string, it *Item, unique *uint64) error {
 	c.counters[getHits].Add(1)
 	c.out = append(append(c.out, "VALUE "...), key...)
@@ -308,7 +310,7 @@ func (c *conn) writeItem(key string, it *Item, unique *uint64) error {
 	return nil
 }
 
-// mcGetAndTouch handles the gat and gats commands.
+// mcGetAndTouch handles memcached's get-and-touch commands, "gat" and "gats".
 func (c *conn) mcGetAndTouch(words [][]byte, unique bool) error {
 	if len(words) == 0 {
 		return c.writeLine(replyError)
@@ -379,8 +381,9 @@ func (c *conn) mcTouch(words [][]byte) error {
 	return c.writeLineUnless(noreply, resultReply(err, h.found, "TOUCHED", replyNotFound))
 }
 
-// resultReply chooses the reply line for a command. It returns an error reply
-// if err is not nil, yes if ok is set, and no otherwise.
+// resultReply chooses the reply line for a command. If err is not nil, it
+// returns an error reply. Otherwise it returns the "yes" argument if ok is true
+// and the "no" argument if ok is false.
 func resultReply(err error, ok bool, yes, no string) string {
 	switch {
 	case err != nil:

@@ -16,13 +16,14 @@ import (
 // is read and discarded.
 const maxDataLength = 1<<31 - 3
 
-// readDataBlock reads the size-byte data block of a storage command and its
-// trailing CRLF. The returned value points into the read buffer and is valid
-// until the next read.
+// readDataBlock reads the data block of a storage command, which consists of
+// size bytes and a trailing CRLF. The returned value points into the read
+// buffer and is valid until the next read.
 //
-// If rejection is not empty, or if the block is too large or malformed,
-// readDataBlock writes an error reply, discards the block and returns ok ==
-// false. The connection remains usable unless err is not nil.
+// A caller that has already rejected the command passes its error reply as
+// rejection. In that case, or if the block is too large or malformed,
+// readDataBlock writes an error reply, discards the block and returns false.
+// The connection remains usable unless err is not nil.
 func (c *conn) readDataBlock(size int, rejection string, noreply bool) (value []byte, ok bool, err error) {
 	if rejection == "" && size > c.server.maxValue() {
 		c.counters[tooLarge].Add(1)
@@ -74,7 +75,8 @@ func (c *conn) mcStore(words [][]byte) error {
 		rejection = replyBadFormat
 	}
 	key := string(words[1])
-	// Look up the command now, because the next read invalidates words.
+	// Look up the command now, because the next read invalidates the words
+	// slice.
 	command := memcachedStores[string(words[0])]
 	c.counters[sets].Add(1)
 	value, ok, err := c.readDataBlock(int(size), rejection, noreply)
@@ -158,8 +160,8 @@ func (c *conn) store(mode storeMode, key string, it Item, life lifetime, unique 
 	return reply
 }
 
-// concat returns the item in h with more appended to its value, or prepended if
-// before is set.
+// concat returns the item in h with the given bytes appended to its value. If
+// the before argument is true, the bytes are prepended instead.
 func concat(h *keyState, more []byte, before bool) Item {
 	first, second := h.Value, more
 	if before {
@@ -169,9 +171,9 @@ func concat(h *keyState, more []byte, before bool) Item {
 	return h.withValue(append(append(value, first...), second...))
 }
 
-// withValue returns a new item with the given value and the client flags of the
-// item in h. The stale and won bits and any explicit CAS unique are not carried
-// over.
+// withValue returns a new item that has the given value and keeps the client
+// flags of the item in h. The leaseStale and leaseWon bits and any explicit CAS
+// unique are not carried over.
 func (h *keyState) withValue(value []byte) Item {
 	return Item{Value: value, Flags: h.Flags, lease: lease{state: h.lease.state & leaseBinary}}
 }
@@ -206,8 +208,8 @@ func (c *conn) mcIncrDecr(words [][]byte) error {
 	return c.writeLineUnless(noreply, resultReply(err, h.found, strconv.FormatUint(number, 10), replyNotFound))
 }
 
-// recordIncrDecr updates the statistics for an increment (if up is set) or a
-// decrement.
+// recordIncrDecr updates the statistics for an increment or a decrement. The up
+// argument is true for an increment.
 func (c *conn) recordIncrDecr(up, hit bool) {
 	all, hits := decrs, decrHits
 	if up {
@@ -219,8 +221,9 @@ func (c *conn) recordIncrDecr(up, hit bool) {
 	}
 }
 
-// applyDelta adds delta to number if up is set, and subtracts it otherwise. As
-// in memcached, an increment wraps around on overflow and a decrement stops at 0.
+// applyDelta returns number+delta if the up argument is true, and number-delta
+// otherwise. As in memcached, an increment wraps around on overflow and a
+// decrement stops at 0.
 func applyDelta(number, delta uint64, up bool) uint64 {
 	switch {
 	case up:
@@ -241,9 +244,9 @@ func parseCounter(value []byte) (uint64, bool) {
 	return number, err == nil
 }
 
-// mcAuth handles every request from an unauthenticated memcached client. The
-// client authenticates with a set command for any key whose value is "user
-// password". All other commands are rejected.
+// mcAuth handles every request from an unauthenticated memcached client. To
+// authenticate, the client sends a "set" command with any key and the value
+// "user password". All other commands are rejected.
 func (c *conn) mcAuth() error {
 	words := c.words
 	if len(words) < 5 || string(words[0]) != "set" {

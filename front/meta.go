@@ -7,10 +7,13 @@ import (
 )
 
 // This file and meta_write.go implement memcached's meta commands. A meta
-// command has a key and a list of single-letter flags, some of which take a
-// token. Many flags request a field in the reply, and the fields are returned
-// in the order of the flags. Lease state is stored in the item itself, so only
-// one client in the whole cluster wins the right to recache an item.
+// command has a key and a list of single-letter flags, some of which take an
+// argument, called a token. Many flags request a field in the reply, and the
+// fields are returned in the order of the flags.
+//
+// Meta commands can grant a client a lease, which is the right to recompute
+// ("recache") an item. The lease state is stored in the item itself, so only
+// one client in the whole cluster wins the lease.
 
 // A metaRequest is a parsed memcached meta command.
 type metaRequest struct {
@@ -22,13 +25,13 @@ type metaRequest struct {
 	// respectively.
 	quiet, value, noBump, invalidate, removeValue bool
 	hasCompareCAS, hasNewCAS                      bool
-	compareCAS, newCAS                            uint64 // tokens of the C and E flags
-	// tokens of the T and N flags, or nil
+	compareCAS, newCAS                            uint64 // arguments of the C and E flags
+	// arguments of the T and N flags, or nil if not given
 	ttl, vivify    *lifetime
-	recache        *lifetime // token of the R flag, or nil
-	clientFlags    uint32    // token of the F flag
-	delta, initial uint64    // tokens of the D and J flags
-	mode           byte      // token of the M flag, or 0
+	recache        *lifetime // argument of the R flag, or nil if not given
+	clientFlags    uint32    // argument of the F flag
+	delta, initial uint64    // arguments of the D and J flags
+	mode           byte      // argument of the M flag, or 0 if not given
 }
 
 const (
@@ -46,8 +49,8 @@ const (
 	badOrDuplicateFlag = "CLIENT_ERROR invalid or duplicate flag"
 )
 
-// parseMeta parses the key and flags of a meta command. If they are invalid,
-// reason is the error reply to send. Otherwise reason is empty.
+// parseMeta parses the key and flags of a meta command. The second result is
+// the error reply to send if they are invalid, or "" if they are valid.
 func parseMeta(key []byte, flags [][]byte) (m metaRequest, reason string) {
 	m = metaRequest{key: string(key), flags: flags, delta: 1}
 	if len(key) > maxKeyLen {
@@ -160,7 +163,8 @@ func (m *metaRequest) hasAnyFlag(letters string) bool {
 }
 
 // newLease returns the lease to store with an item written by this request. It
-// combines state with the request's b and E flags.
+// combines the given state bits with the request's b flag (base64 key) and E
+// flag (explicit CAS unique).
 func (m *metaRequest) newLease(state uint8) lease {
 	if m.binary {
 		state |= leaseBinary
@@ -181,8 +185,8 @@ type metaResult struct {
 	created     bool // whether the command created the item
 }
 
-// writeMetaFlags appends the fields requested by m's flags to the reply. If
-// miss is set, it writes only the opaque token and the key.
+// writeMetaFlags appends the fields requested by m's flags to the reply. For a
+// cache miss, it writes only the opaque token and the key.
 func (c *conn) writeMetaFlags(m *metaRequest, res metaResult, miss bool) {
 	number := func(letter byte, n int64) { c.out = strconv.AppendInt(append(c.out, ' ', letter), n, 10) }
 	for _, flag := range m.flags {
@@ -260,10 +264,11 @@ func (c *conn) metaGet(words [][]byte) error {
 	return c.metaHit(&m, &h.Item, res, won)
 }
 
-// getWithLease looks up an item for the mg command and applies the command's
-// side effects: creating a missing item, updating the TTL and granting the
-// lease. The result won reports whether this client should recache the item.
-// Only one client in the cluster wins each lease.
+// getWithLease looks up an item for the mg (meta get) command and applies the
+// command's side effects. These are creating a missing item, updating the TTL,
+// and granting a lease, which is the right to recompute the item. The "won"
+// result reports whether this client received the lease. Only one client in the
+// cluster wins each lease.
 func (s *Server) getWithLease(m *metaRequest) (h keyState, unique uint64, res metaResult, won bool, err error) {
 	plan := func(h *keyState) mutation {
 		res.created, won = false, false

@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// metaReply writes the status code and the requested flags in reply to a meta
-// command that modifies an item. In quiet mode, it suppresses the success code
-// HD.
+// metaReply writes the reply to a meta command that modifies an item. The reply
+// consists of the status code and the requested flags. In quiet mode, the
+// success code HD is suppressed.
 func (c *conn) metaReply(m *metaRequest, code string, res metaResult, miss bool) error {
 	if m.quiet && code == "HD" {
 		return nil
@@ -77,7 +77,8 @@ func (c *conn) metaSet(words [][]byte) error {
 	return c.metaReply(&m, code, res, false)
 }
 
-// metaModes maps the token of the ms command's M flag to a storage mode.
+// metaModes maps the argument of the M (mode) flag of a meta set command to a
+// storage mode.
 var metaModes = map[byte]storeMode{
 	0:   storeSet,
 	'S': storeSet,
@@ -96,8 +97,8 @@ func (m *metaRequest) life() lifetime {
 	return *m.ttl
 }
 
-// planSet returns the mutation and the status code for an ms command, given the
-// key's current state. limit is the maximum value size.
+// planSet returns the mutation and the status code for an ms (meta set)
+// command, given the key's current state. limit is the maximum value size.
 func (m *metaRequest) planSet(h *keyState, mode storeMode, value []byte, limit int) (v mutation, code string) {
 	v = mutation{mutSet, Item{Value: value, Flags: m.clientFlags, lease: m.newLease(0)}, m.life()}
 	appends := mode == storeAppend || mode == storePrepend
@@ -112,14 +113,16 @@ func (m *metaRequest) planSet(h *keyState, mode storeMode, value []byte, limit i
 		}
 		return v, "HD"
 	}
-	// In append and prepend mode, a C token of 0 disables the comparison.
+	// In append and prepend mode, a C flag with the value 0 disables the
+	// compare-and-swap check.
 	mismatch := m.hasCompareCAS && m.compareCAS != h.casUnique && (m.compareCAS != 0 || mode == storeCAS)
 	switch {
 	case mode == storeAdd:
 		return mutation{}, "NS"
 	case mode == storeCAS && mismatch && m.invalidate && m.compareCAS != 0 && m.compareCAS < h.casUnique:
-		// With the I flag, a write with an older CAS unique still replaces the
-		// item, but marks it as stale so that a client recaches it.
+		// With the I (invalidate) flag, a write with an outdated CAS unique
+		// still replaces the item. The new item is marked as stale so that a
+		// client recomputes it.
 		v.kind = mutSetKeepTTL
 		v.item.lease.state |= leaseStale | h.lease.state&leaseWon
 	case mismatch:
@@ -168,8 +171,9 @@ func (c *conn) metaDelete(words [][]byte) error {
 	return c.metaReply(&m, code, metaResult{}, true)
 }
 
-// planInvalidate returns the mutation for an md command that keeps the item,
-// but marks it as stale (I flag) or removes its value (x flag).
+// planInvalidate returns the mutation for an md (meta delete) command that does
+// not remove the item. The I flag marks the item as stale, and the x flag
+// empties its value.
 func (m *metaRequest) planInvalidate(h *keyState) mutation {
 	v := mutation{kind: mutSetKeepTTL, item: h.Item}
 	v.item.lease.casUnique = m.newCAS
@@ -238,8 +242,9 @@ func (c *conn) metaArithmetic(words [][]byte) error {
 }
 
 // planArithmetic returns the mutation, the new counter value and the status
-// code for an ma command, given the key's current state. If the value is not a
-// number, code is a complete error reply.
+// code for an ma (meta arithmetic) command, given the key's current state. If
+// the stored value is not a number, a complete error reply is returned in place
+// of the status code.
 func (m *metaRequest) planArithmetic(h *keyState, up bool) (v mutation, number uint64, code string) {
 	switch number, ok := parseCounter(h.Value); {
 	case !h.found && m.vivify == nil:

@@ -17,9 +17,9 @@ const (
 	maxGetBatch      = 64 // maxGetBatch is the maximum number of GET commands in one batch.
 	sampleInterval   = 16 // sampleInterval is the number of unbatched reads per timed read.
 	minRemoteLatency = 10 * time.Microsecond
-	// maxLocalReadTime is the time allowed for each local read. Reads that
-	// exceed their allowance by more than minRemoteLatency in total are assumed
-	// to have used the network.
+	// maxLocalReadTime is the longest that one local read is expected to take.
+	// If n reads take longer than n*maxLocalReadTime + minRemoteLatency, they
+	// are assumed to have used the network.
 	maxLocalReadTime = 500 * time.Nanosecond
 )
 
@@ -30,8 +30,8 @@ type pipelineState struct {
 	remote bool // whether the last timed read seemed to use the network
 }
 
-// observe updates the estimate of whether keys are remote, given that the
-// specified number of reads took d in total.
+// observe updates the estimate of whether the connection's keys are stored on
+// other members. The arguments are a number of reads and their total duration.
 func (a *pipelineState) observe(reads int, d time.Duration) {
 	a.remote = d > minRemoteLatency+time.Duration(reads)*maxLocalReadTime
 }

@@ -117,8 +117,9 @@ func (c *conn) runRedis(words [][]byte) error {
 	}
 }
 
-// appendLower appends word to dst in lower case. It truncates word to
-// maxCommandLen bytes, which is too long to match any command name.
+// appendLower appends word to dst in lower case, truncated to maxCommandLen
+// bytes. Every command name is shorter than that, so a truncated word cannot
+// match a command by accident.
 func appendLower(dst, word []byte) []byte {
 	for _, b := range word[:min(len(word), maxCommandLen)] {
 		if 'A' <= b && b <= 'Z' {

@@ -66,8 +66,8 @@ func (f *expireFlags) parse(words [][]byte) (reason string) {
 	}
 }
 
-// allow reports whether the options permit changing the expiry of the item in h
-// to life.
+// allow reports whether the NX, XX, GT and LT options permit giving the item in
+// h the new lifetime.
 func (f *expireFlags) allow(h *keyState, life lifetime) bool {
 	expires := !h.expires.IsZero()
 	return !(f.nx && expires || f.xx && !expires ||

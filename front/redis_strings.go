@@ -74,10 +74,11 @@ func badExpiry(name string) string { return "ERR invalid expire time in '" + nam
 // clamped.
 const maxTTL = 200 * 365 * 24 * time.Hour
 
-// parseExpiry parses a TTL in the given unit, or a Unix timestamp if date is
-// set. A value of zero or less is an error if positive is set, and otherwise
-// means that the key has already expired. On failure, reason is the error reply
-// for the named command.
+// parseExpiry parses an expiry time in the given unit. The time is a Unix
+// timestamp if the date argument is true, and a TTL otherwise. A value of zero
+// or less normally means that the key has already expired, but is an error if
+// the positive argument is true. On failure, the second result is the error
+// reply for the named command.
 func parseExpiry(word []byte, unit time.Duration, date, positive bool, name string) (life lifetime, reason string) {
 	n, ok := parseInt(word)
 	if !ok {
@@ -314,10 +315,11 @@ func (c *conn) redisMSetNX(words [][]byte) error {
 	return c.writeInt(1)
 }
 
-// editValue atomically replaces the value of key and keeps its TTL. f receives
-// the current value, or nil if the key does not exist. It returns the new
-// value, nil to leave the key unchanged, or an error reply as reason. If ok is
-// false, editValue has already written an error reply.
+// editValue atomically replaces the value of key and keeps its TTL. It calls f
+// with the current value, or with nil if the key does not exist. f returns the
+// new value, or nil to leave the key unchanged. To reject the command, f
+// returns an error reply as its second result. If editValue returns false, it
+// has already written an error reply.
 func (c *conn) editValue(key []byte, f func(old []byte) (value []byte, reason string)) (ok bool, err error) {
 	reason := ""
 	c.counters[sets].Add(1)

@@ -1,11 +1,12 @@
 package front
 
 const (
-	// flushThreshold is the number of bytes of pending replies above which they
-	// are sent in the background while further requests are served.
+	// flushThreshold is a size in bytes. Once the pending replies exceed it,
+	// they are sent in the background while the connection serves further
+	// requests.
 	flushThreshold = 32 << 10
-	// zeroCopyThreshold is the size in bytes from which a value is sent
-	// directly instead of being copied into the reply buffer.
+	// zeroCopyThreshold is a size in bytes. Values of at least this size are
+	// sent directly instead of being copied into the reply buffer.
 	zeroCopyThreshold = 16 << 10
 	// writeChunkSize is the maximum number of bytes per write to the
 	// connection. Each completed write restarts the stall timeout.
@@ -15,11 +16,11 @@ const (
 	maxQueuedWrites = 1 << 10
 )
 
-// A replyWriter buffers the replies to a client. They are normally flushed when
-// no more requests are buffered. A pipelining client may not read any reply
-// until it has sent all its requests, so a blocking write could deadlock. A
-// large backlog of replies is therefore sent by a background goroutine while
-// the connection continues to serve requests.
+// A replyWriter buffers the replies to a client and normally flushes them once
+// all buffered requests have been served. A large backlog of replies is instead
+// sent by a background goroutine, while the connection continues to serve
+// requests. A blocking write could deadlock, because a pipelining client might
+// not read any reply until it has sent all its requests.
 type replyWriter struct {
 	out      []byte      // replies that have not been sent or queued yet
 	queue    chan []byte // input of writeLoop, or nil if it is not running
@@ -81,8 +82,8 @@ func (c *conn) enqueue(chunk []byte) bool {
 }
 
 // writeLoop is the background writer. It writes each chunk to the connection
-// and releases the chunk's share of the buffer budget. When chunks is closed,
-// it sends the first write error, or nil, on result.
+// and releases the chunk's share of the buffer budget. Once the chunks channel
+// is closed, it sends the first write error, or nil, on the result channel.
 func (c *conn) writeLoop(chunks <-chan []byte, result chan<- error) {
 	var err error
 	for chunk := range chunks {

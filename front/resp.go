@@ -19,9 +19,9 @@ const (
 	// maxBulkLenUnauthenticated is the maximum length in bytes of a bulk string
 	// from a client that has not authenticated.
 	maxBulkLenUnauthenticated = 16 << 10
-	// maxBulkLen is the bulk string length above which a request is a protocol
-	// error, as in Redis. A shorter string that exceeds Server.MaxValueBytes is
-	// read and discarded.
+	// maxBulkLen is the maximum length of a bulk string in bytes. As in Redis,
+	// a longer string is a protocol error. A string that is within this limit
+	// but exceeds Server.MaxValueBytes is read and discarded.
 	maxBulkLen   = 512 << 20
 	maxInlineLen = 64 << 10
 	// wordOverhead is the memory used per word of a request, in bytes, in
@@ -133,10 +133,10 @@ func (c *conn) readRequest() error {
 // A span is the position of a word in the buffered input.
 type span struct{ from, to int }
 
-// readBulk reads the bulk string that starts at offset at in the buffered
-// input, and returns the offsets of its contents. If the string exceeds the
-// maximum value size, readBulk returns the offsets and errBulkTooLarge without
-// reading the contents.
+// readBulk reads the bulk string that starts at the given offset in the
+// buffered input, and returns the start and end offsets of its contents. If the
+// string exceeds the maximum value size, readBulk returns the offsets and
+// errBulkTooLarge without reading the contents.
 func (c *conn) readBulk(at int) (from, to int, err error) {
 	end, next, err := c.findLine(at, maxInlineLen, stateReading)
 	if err != nil {
@@ -162,8 +162,8 @@ func (c *conn) readBulk(at int) (from, to int, err error) {
 	return next, next + int(size), c.fillAtLeast(next + int(size) + 2)
 }
 
-// skipWords discards the rest of a request that contains an oversized word.
-// from and to are the offsets of that word, and more is the number of words
+// skipWords discards the rest of a request that contains an oversized word. The
+// arguments are the start and end offsets of that word and the number of words
 // after it. skipWords returns errBulkTooLarge unless reading fails.
 func (c *conn) skipWords(from, to, more int) error {
 	c.from += from
@@ -261,9 +261,9 @@ func splitQuoted(line []byte) (words [][]byte, ok bool) {
 
 func isSpace(b byte) bool { return b == ' ' || b >= '\t' && b <= '\r' || b == 0 }
 
-// unescape decodes an escape sequence inside the given kind of quotes. rest is
-// the input after the backslash. It returns the decoded byte and the number of
-// bytes of rest that it consumed.
+// unescape decodes an escape sequence in a quoted word. The arguments are the
+// input after the backslash and the quote character that encloses the word. It
+// returns the decoded byte and the number of input bytes consumed.
 func unescape(rest []byte, quote byte) (b byte, size int) {
 	if quote == '\'' {
 		if rest[0] == '\'' {

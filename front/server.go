@@ -41,8 +41,9 @@ const (
 	// stallTimeout is how long a client may go without making progress while it
 	// is sending a request or reading a reply.
 	stallTimeout = 30 * time.Second
-	// evictAfter is how long a connection must have been idle, or sending a
-	// single request, before it can be evicted to admit a new connection.
+	// evictAfter is the minimum time that a connection must have spent idle, or
+	// in the middle of one request, before the server may close it to make room
+	// for a new connection.
 	evictAfter = 10 * time.Second
 	tick       = time.Second
 )
@@ -429,8 +430,8 @@ func (s *Server) warnOnce(kind warningKind, text string, c *conn) {
 	}
 }
 
-// checkPassword reports whether given equals the server's password. It uses a
-// constant-time comparison to prevent timing attacks.
+// checkPassword reports whether the given password matches the server's
+// password. It uses a constant-time comparison to prevent timing attacks.
 func (s *Server) checkPassword(given []byte) bool {
 	return subtle.ConstantTimeCompare(given, []byte(s.Password)) == 1
 }

@@ -74,9 +74,9 @@ const (
 )
 
 // update performs a read-modify-write of key that is atomic across the cluster.
-// It reads the key, calls decide to choose a mutation, and applies the mutation
-// with compare-and-swap. On a version conflict it retries with randomized
-// backoff, so decide may be called several times.
+// It reads the key, calls the decide function to choose a mutation, and applies
+// the mutation with compare-and-swap. On a version conflict it retries with
+// randomized backoff, so decide may be called several times.
 //
 // update returns the state that was passed to the last call of decide, and the
 // CAS unique of the item that was written.
@@ -130,9 +130,10 @@ func (s *Server) update(
 
 // ignorePartialWrite returns nil if err is ErrPartialWrite, and err otherwise.
 // A partial write counts as a success because the value is already readable and
-// the remaining replicas receive it in the background. For a multi-key write,
-// it returns one of the per-key errors that is not a partial write, if there is
-// any.
+// the remaining replicas receive it in the background.
+//
+// For a multi-key write, the result is nil if every per-key error is a partial
+// write. Otherwise it is one of the other per-key errors.
 func ignorePartialWrite(err error) error {
 	var keysErr *peercache.KeysError
 	if errors.As(err, &keysErr) {
@@ -149,8 +150,8 @@ func ignorePartialWrite(err error) error {
 	return err
 }
 
-// set writes an item without reading the key first. If life has already
-// expired, set deletes the key instead.
+// set writes an item without reading the key first. If the given lifetime has
+// already ended, the key is deleted instead.
 func (s *Server) set(
 	ctx context.Context, key string, it Item, life lifetime, options ...peercache.SetOption,
 ) error {
@@ -167,8 +168,8 @@ func (s *Server) remove(ctx context.Context, keys []string) (deleted int, err er
 	if err != nil {
 		return 0, err
 	}
-	// Delete the keys that were not found as well, because a load may be in
-	// flight for them.
+	// Also delete the keys that were not found. A load may be in flight for
+	// such a key and would otherwise store a value after the deletion.
 	if err := ignorePartialWrite(s.Cache.Delete(ctx, keys...)); err != nil {
 		return 0, err
 	}
@@ -207,16 +208,16 @@ func (s *Server) getMany(ctx context.Context, keys []string) (items map[string]I
 	return items, err
 }
 
-// keyLocks is a set of per-key locks. It serializes this server's updates to
-// each key, so that its own connections do not cause compare-and-swap conflicts
-// for each other.
+// keyLocks is a set of per-key locks. The locks serialize this server's updates
+// to each key, which prevents compare-and-swap conflicts between its
+// connections.
 type keyLocks struct {
 	mu    sync.Mutex
 	byKey map[string]*keyLock // guarded by mu
 }
 
-// A keyLock is the lock for one key. It is acquired by sending on token and
-// released by receiving from token.
+// A keyLock is the lock for one key. Sending on the token channel acquires the
+// lock, and receiving from the channel releases it.
 type keyLock struct {
 	token chan struct{}
 	refs  int // number of holders and waiters; guarded by keyLocks.mu

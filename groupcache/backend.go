@@ -22,26 +22,26 @@ const (
 	discoveryPollInterval = 2 * time.Millisecond
 )
 
-// A backend is a peercache node that groups can be bound to.
+// A backend wraps a peercache node that holds the caches of the groups.
 type backend struct {
 	node   *peercache.Node
 	log    *slog.Logger
 	pool   *HTTPPool // nil for the standalone node
 	client bool
-	// previous is the member backend that this client backend replaced, or nil
-	// if there is none.
+	// previous is set when this process has changed from a member to a client.
+	// It points to the backend that the process used as a member.
 	previous *backend
 	// closed is closed once the backend has been replaced and its node has shut
 	// down.
 	closed chan struct{}
-	// baseBytes is the configured peercache.Config.MaxBytes. Each group adds
-	// its cacheBytes to it to form the node's memory limit.
+	// baseBytes is the configured peercache.Config.MaxBytes. The node's memory
+	// limit is baseBytes plus the cacheBytes of every group.
 	baseBytes int64
 	// discovered is closed when initial peer discovery has finished, or
 	// immediately if the backend has no pool.
 	discovered chan struct{}
-	// isDiscovered is set just before discovered is closed. It is cheaper to
-	// check on every Get than the channel.
+	// isDiscovered is set just before the discovered channel is closed. Every
+	// Get checks this flag, which is cheaper than checking the channel.
 	isDiscovered atomic.Bool
 
 	mu         sync.Mutex
@@ -49,7 +49,8 @@ type backend struct {
 }
 
 // newBackendLocked starts a node without waiting for its peers. The pool is nil
-// for the standalone node. r.bindMu must be held.
+// for the standalone node, which serves groups while there is no cluster.
+// r.bindMu must be held.
 func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*backend, error) {
 	log := cfg.Logger
 	if log == nil {
@@ -87,8 +88,9 @@ func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*back
 	return b, nil
 }
 
-// runDiscovery waits up to joinTimeout until the node has found the key owners
-// or has found that no member is reachable. It then closes b.discovered.
+// runDiscovery waits until the node has either found the cluster's members or
+// failed to reach any of them, but no longer than joinTimeout. It then closes
+// b.discovered.
 func (b *backend) runDiscovery(ctx context.Context) {
 	defer b.finishDiscovery()
 	timeout := time.NewTimer(joinTimeout)
@@ -141,8 +143,9 @@ func (b *backend) awaitDiscovery(ctx context.Context) error {
 	}
 }
 
-// hasOwners reports whether the node's routing table has any owners. A member
-// that has found no peers is itself an owner.
+// hasOwners reports whether the node's routing table assigns keys to any
+// member. This is also true for a member that has found no peers, because that
+// member owns all keys itself.
 func (b *backend) hasOwners() bool { return len(b.node.Owners("", "")) > 0 }
 
 // isClosed reports whether the backend has been replaced and its node has shut
@@ -156,8 +159,9 @@ func (b *backend) isClosed() bool {
 	}
 }
 
-// discoveryComplete reports whether the node has found the key owners or, for a
-// client, has failed to reach every seed.
+// discoveryComplete reports whether initial peer discovery has finished. It has
+// finished when the node's routing table has owners, or when the node is a
+// client and none of its seeds is reachable.
 func (b *backend) discoveryComplete() bool {
 	if b.hasOwners() {
 		return true
@@ -210,7 +214,7 @@ type binding struct {
 	err     error
 
 	mu sync.Mutex
-	// lastStats holds the cache counters that were already added to
+	// lastStats holds the cache's counters as of the last update of
 	// Group.Stats. It is guarded by mu.
 	lastStats peercache.CacheStats
 }
@@ -239,8 +243,8 @@ func (b *binding) options() peercache.Options[string] {
 	return options
 }
 
-// updateStats adds the peer requests and peer errors that the cache has counted
-// since the previous call to the group's Stats.
+// updateStats brings the group's Stats up to date. It adds the peer requests
+// and peer errors that the cache has counted since the previous call.
 func (b *binding) updateStats() {
 	if b.cache == nil {
 		return

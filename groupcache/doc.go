@@ -24,8 +24,9 @@
 // original's subpackages. Groups are backed by a [peercache.Node], which
 // [Group.Node] returns.
 //
-// A dependency that imports the original has its own groups, pool and hooks.
-// [GetGroup] does not find its groups.
+// If a dependency of the program still imports golang/groupcache, its groups,
+// pool and hooks are separate from those of this package. [GetGroup] does not
+// find that dependency's groups.
 //
 // # Peers
 //
@@ -42,8 +43,8 @@
 //
 // The peer list may mix http and https URLs. Each peer is contacted with the
 // scheme of its URL, using the TLS configuration of [HTTPPool.Transport]. If
-// the URLs have a path, it precedes the base path and must be the same for all
-// peers.
+// the URLs contain a path, that path must be the same for all peers, and the
+// pool's base path is appended to it.
 //
 // The list passed to Set affects the cluster as follows:
 //
@@ -58,23 +59,23 @@
 //     wait for up to 5 seconds.
 //   - A client that adds itself to its list becomes a member. It keeps working
 //     as a client until its member node is ready.
-//   - A live peer remains a member even if another process omits it from its
-//     list, because otherwise every distinct list would produce a different
-//     ring. A member leaves only when it removes itself from its own list,
-//     shuts down or dies.
-//   - A peer that no other process lists still becomes a member if its own list
-//     contains other members.
+//   - Omitting a live peer from the list does not remove that peer from the
+//     cluster. Otherwise processes with different lists would disagree on who
+//     owns each key. A member leaves only when it removes itself from its own
+//     list, shuts down or dies.
+//   - A process can become a member without appearing in any other process's
+//     list, provided that it lists some existing members itself.
 //   - If the pool was created with a URL that is not in the list, such as
-//     ":8000" or a localhost URL, the process probes each listed URL once to
-//     check whether it leads back to itself. If one does, the process joins
-//     under that URL, and [HTTPPool.Err] reports the mismatch.
+//     ":8000" or a localhost URL, the process sends one probe to each listed
+//     URL. If a probe arrives back at the process, the process joins under that
+//     URL, and [HTTPPool.Err] reports the mismatch.
 //   - An empty list does not change the cluster, but it stops requests over the
 //     original's protocol.
 //
 // Without a pool, or before the first call to Set, groups are local to the
-// process. Until a process is reachable at its own URL, it uses the cluster
-// without being a member. If it cannot find any peer either, it caches loaded
-// values locally and rejects writes.
+// process. A process that peers cannot reach at its URL uses the cluster, but
+// does not become a member until it is reachable. If such a process also cannot
+// find any peer, it caches loaded values locally and rejects writes.
 //
 // # Differences from the original
 //
@@ -94,13 +95,13 @@
 //   - A value larger than 16 MiB or a quarter of the node's memory is returned
 //     but not cached, so its owner loads it on every Get. If a value is larger
 //     than 24 MiB or its key is larger than 64 KiB, each process that requests
-//     it runs the getter itself.
+//     the key runs the getter itself.
 //   - A load is canceled when all of its callers have given up, or after ten
 //     minutes, rather than when its first caller gives up.
 //   - A panic in a getter is logged and returned as an error that wraps a
 //     [peercache.PanicError].
-//   - As in the original, if the getter fails in another process, it is run
-//     again in the calling process, so the caller receives the error of its own
+//   - As in the original, a getter that fails in another process is run again
+//     in the calling process, so the caller receives the error from the local
 //     getter. If that second attempt succeeds, its value is not cached.
 //   - The counters in [Group].Stats only approximate the original's. The
 //     field's documentation defines them.
@@ -113,18 +114,19 @@
 // this process, including replicas and per-entry overhead. It corresponds to
 // [peercache.Options].MaxBytes. The node's limit is the sum over all groups and
 // grows as groups are created. An eighth of that limit is reserved for decoded
-// values and a sixteenth for data in flight. A process that has not created a
-// group still stores its share of the group's keys, within the limit of the
-// groups that it has created.
+// values and a sixteenth for data in flight. A process also stores its share of
+// the keys of groups that only other processes have created. Those keys count
+// against the same node limit.
 //
 // # Old processes
 //
-// During a rolling deploy, old processes, which still run the original, list
-// new processes as peers. A new process answers GET {BasePath}{group}/{key} as
-// the original does, with values from the new cluster. New processes do not
-// send requests to old ones, except when a client cannot reach any member. A
-// key may therefore be loaded twice, once by the old processes and once by the
-// new. docs/MIGRATING.md describes how to migrate without a cold cache.
+// During a rolling deploy, old processes still run golang/groupcache while new
+// processes run this package. The old processes list the new ones as peers. A
+// new process answers GET {BasePath}{group}/{key} as the original does, with
+// values from the new cluster. New processes do not send requests to old ones,
+// except when a client cannot reach any member. A key may therefore be loaded
+// twice, once by the old processes and once by the new. docs/MIGRATING.md
+// describes how to migrate without a cold cache.
 //
 // The original's HTTP protocol, also called the legacy protocol, is
 // unauthenticated. If [HTTPPool.Configure] sets a Secret, the pool neither
@@ -132,9 +134,9 @@
 //
 // The original's client escapes a space as "+", and the original's server reads
 // it as a literal plus sign. Between old processes, a key with a space is
-// therefore loaded as a key with a plus sign. This package decodes it as a
-// space. The original's client cannot request the keys "." and "..", or a group
-// with an empty name, through an [http.ServeMux], which redirects those paths.
+// therefore loaded as a key with a plus sign. This package decodes "+" as a
+// space. An [http.ServeMux] redirects the paths for the keys "." and ".." and
+// for a group with an empty name, so the original's client cannot request them.
 // In these cases the old process loads the key itself. All other keys work,
 // including the empty key and keys with slashes, percent signs or invalid
 // UTF-8.
@@ -149,15 +151,15 @@
 //
 // [HTTPPool.Context] supplies the context for loads requested by peers. An
 // upgraded connection has no HTTP request per key, so the hook receives a
-// synthetic request like the one the original would have received, but without
-// headers or a remote address. The load uses the values of the returned
+// synthetic request. That request resembles a golang/groupcache request, but
+// has no headers or remote address. The load uses the values of the returned
 // context, but not its deadline or cancellation.
 //
-// [HTTPPool.Transport] sends the requests of the getters that
-// [HTTPPool.PickPeer] returns. If it returns an [http.Transport], the pool also
-// uses that transport's DialContext, DialTLSContext and TLSClientConfig for
-// cluster connections, but not its proxy settings. Other RoundTripper types
-// have no effect on cluster connections.
+// The getters that [HTTPPool.PickPeer] returns send their requests through
+// [HTTPPool.Transport]. If the Transport function returns an [http.Transport],
+// the pool also uses that transport's DialContext, DialTLSContext and
+// TLSClientConfig for cluster connections, but not its proxy settings. Other
+// RoundTripper types have no effect on cluster connections.
 //
 // # Extensions
 //

@@ -61,7 +61,7 @@ func (g *Group) Get(ctx context.Context, key string, dest Sink) error {
 		return errors.New("groupcache: nil dest Sink")
 	}
 	if ctx == nil {
-		ctx = context.Background() // the original also accepts a nil context
+		ctx = context.Background() // golang/groupcache also accepts a nil context
 	}
 	value, err := g.get(ctx, key)
 	if err != nil {
@@ -126,8 +126,9 @@ func (g *Group) CacheStats(which CacheType) CacheStats {
 	s := b.cache.Stats()
 	switch {
 	case which == MainCache && g.opts.NearTTL == 0:
-		// Without NearTTL, the near cache holds only decoded copies of keys in
-		// the main cache, so it is counted as part of the main cache.
+		// Without NearTTL, the near cache holds only decoded copies of values
+		// that are also in the main cache. Count the near cache as part of the
+		// main cache.
 		return CacheStats{
 			Bytes:     s.Bytes + s.NearBytes,
 			Items:     s.Entries,
@@ -150,9 +151,9 @@ func (g *Group) CacheStats(which CacheType) CacheStats {
 	}
 }
 
-// peers returns the group's PeerPicker. It returns NoPeers until a picker is
-// registered. After that, it calls the registered function once and caches the
-// result.
+// peers returns the group's PeerPicker, or NoPeers if the program has not
+// registered a picker function yet. The registered function is called once, and
+// its result is cached.
 func (g *Group) peers() PeerPicker {
 	g.pickerMu.Lock()
 	defer g.pickerMu.Unlock()

@@ -18,8 +18,9 @@ import (
 // groupcache has no timeout.
 const defaultLoadTimeout = 10 * time.Minute
 
-// hotCacheSampleRate is N such that one in N values fetched through a custom
-// PeerPicker is cached locally.
+// hotCacheSampleRate controls how many of the values fetched through a custom
+// PeerPicker are cached locally. One in every hotCacheSampleRate values is
+// cached.
 const hotCacheSampleRate = 10
 
 // A getterError wraps an error returned by a getter in this process, so that
@@ -49,9 +50,9 @@ func (e *getterPanic) Error() string {
 // Unwrap returns a [*peercache.PanicError].
 func (e *getterPanic) Unwrap() error { return &e.cause }
 
-// An uncachedValue carries a value that was fetched from another process. The
-// loader returns it as an error so that local callers receive the value but the
-// cache does not store it.
+// An uncachedValue is an error that carries a value fetched from another
+// process. The loader returns it to pass the value to local callers without the
+// cache storing the value.
 type uncachedValue struct{ value string }
 
 // Error implements error.
@@ -76,9 +77,10 @@ func (b *binding) markLocalCall(ctx context.Context) context.Context {
 	return context.WithValue(ctx, localCallKey{}, true)
 }
 
-// load is the Load function of the group's cache. A standalone node first tries
-// the custom PeerPicker, and a client first tries the legacy protocol. If
-// neither yields a value, load calls the getter.
+// load is the Load function of the group's cache. On a standalone node, it
+// first tries the program's custom PeerPicker. On a client node, it first tries
+// the HTTP protocol of golang/groupcache. If that yields no value, load calls
+// the getter.
 func (b *binding) load(ctx context.Context, key string) (string, error) {
 	switch {
 	case b.backend.pool == nil:
@@ -96,9 +98,9 @@ func (b *binding) load(ctx context.Context, key string) (string, error) {
 	return b.group.callGetter(ctx, key)
 }
 
-// callGetter calls the group's getter and updates the group's Stats. It
-// converts a panic to an error that includes the stack trace, because the
-// caller that requested the key may be in another process.
+// callGetter calls the group's getter and updates the group's Stats. A panic is
+// converted to an error. The error includes the stack trace, because the caller
+// that requested the key may be in another process.
 func (g *Group) callGetter(ctx context.Context, key string) (value string, err error) {
 	g.Stats.LoadsDeduped.Add(1)
 	defer func() {
@@ -156,10 +158,11 @@ func (g *Group) trackLegacyRequest(key string, delta int) {
 	}
 }
 
-// getForLegacyPeer is like Get, but serves a request that arrived over the
-// legacy protocol. If this process has its own legacy request for key in
-// flight, it loads the key locally instead of waiting for that request.
-// Otherwise processes whose peer lists form a cycle would deadlock.
+// getForLegacyPeer is like Get, but serves a request that arrived over the HTTP
+// protocol of golang/groupcache. If this process is itself requesting the same
+// key over that protocol, getForLegacyPeer loads the key locally instead of
+// waiting for the response. Waiting would deadlock if processes with different
+// peer lists forwarded the request to each other in a cycle.
 func (g *Group) getForLegacyPeer(ctx context.Context, key string, dest Sink) error {
 	g.legacyMu.Lock()
 	cycle := g.legacyInFlight[key] > 0
@@ -177,9 +180,10 @@ func (g *Group) getForLegacyPeer(ctx context.Context, key string, dest Sink) err
 	return dest.SetString(value)
 }
 
-// maybeCache returns a value fetched from a peer so that it is cached with a
-// probability of one in ten, as in the original groupcache. Otherwise it
-// returns the value as an uncachedValue error.
+// maybeCache decides whether to cache a value that was fetched from a peer. As
+// in golang/groupcache, one in ten values is cached, and maybeCache returns
+// such a value normally. Any other value is wrapped in an uncachedValue error
+// so that the cache does not store it.
 func (b *binding) maybeCache(value string) (string, error) {
 	if rand.N(hotCacheSampleRate) == 0 {
 		return value, nil
@@ -188,10 +192,10 @@ func (b *binding) maybeCache(value string) (string, error) {
 }
 
 // handleGetError returns the result of a Get whose cache lookup failed with
-// err. Like the original groupcache, it retries a load locally if the load
-// failed in another process. Callers then receive their own getter's error, or
-// a value that was too large to send or that only the other process failed to
-// load.
+// err. Like golang/groupcache, it retries a load locally if the load failed in
+// another process. If the retry fails too, the caller receives the error of the
+// local getter. The retry can succeed if the value was too large to send, or if
+// the failure was specific to the other process.
 func (b *binding) handleGetError(ctx context.Context, key string, err error) (string, error) {
 	var load *peercache.LoadError
 	if !errors.As(err, &load) {

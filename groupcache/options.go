@@ -29,18 +29,18 @@ type GroupOptions struct {
 	NegativeTTL time.Duration
 
 	// NearTTL is how long this process may cache hot keys that other members
-	// own, like the original's hot cache. These copies may be stale by up to
-	// NearTTL. If zero, remote keys are not cached. NearTTL must not exceed TTL
-	// unless TTLFor is set.
+	// own, like the hot cache of golang/groupcache. These copies may be stale
+	// by up to NearTTL. If zero, remote keys are not cached. NearTTL must not
+	// exceed TTL unless TTLFor is set.
 	NearTTL time.Duration
 
 	// LoadTimeout limits the duration of one getter call. If zero, the limit is
 	// ten minutes.
 	LoadTimeout time.Duration
 
-	// Errors lists sentinel errors of the getter that still match with
-	// [errors.Is] when the getter ran in another process. A remote load that
-	// fails with one of these errors is not retried locally.
+	// Errors lists sentinel errors that the getter may return. [errors.Is]
+	// matches these errors even if the getter ran in another process. A remote
+	// load that fails with one of them is not retried locally.
 	Errors []error
 }
 
@@ -102,8 +102,8 @@ func (g *Group) Node() *peercache.Node {
 //
 // The pool overrides Advertise, Client, Path and Discover, and it wraps
 // DialContext and TLS. TLS applies only to peers with https URLs. Each group
-// adds its cacheBytes to MaxBytes. Setting a Secret disables the original's
-// protocol unless [HTTPPool.AllowOld] is true.
+// adds its cacheBytes to MaxBytes. Setting a Secret disables the HTTP protocol
+// of golang/groupcache unless [HTTPPool.AllowOld] is true.
 func (p *HTTPPool) Configure(fn func(*peercache.Config)) {
 	p.r.bindMu.Lock()
 	defer p.r.bindMu.Unlock()
@@ -114,12 +114,12 @@ func (p *HTTPPool) Configure(fn func(*peercache.Config)) {
 	p.hasSecret.Store(p.state.config().Secret != "")
 }
 
-// Err reports why the pool is not participating in the cluster as
-// [HTTPPool.Set] specified, or returns nil. There are two causes:
+// Err returns an error if the pool could not join the cluster in the way that
+// [HTTPPool.Set] specified, and nil otherwise. There are two causes:
 //
 //   - The configuration is invalid. Groups then cache locally only.
-//   - The URL passed to [NewHTTPPool] is not the URL under which Set lists this
-//     process. Shortly after Set, the pool detects which listed URL leads to
+//   - The URL passed to [NewHTTPPool] differs from this process's URL in the
+//     peer list. Shortly after Set, the pool detects which listed URL leads to
 //     this process and joins the cluster under that URL.
 //
 // Problems with reaching peers are reported by [peercache.Node.Stats] instead.

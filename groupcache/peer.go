@@ -22,9 +22,10 @@ type peerURL struct {
 	prefix string // URL path, without a trailing slash
 }
 
-// getFromLegacyPeer fetches key using the original groupcache's hash ring and
-// protocol. A client calls it when no owner responds, because the listed peers
-// may still run the original or may not have formed a cluster yet.
+// getFromLegacyPeer fetches key using the hash ring and HTTP protocol of
+// golang/groupcache. A client uses this fallback when no owner of the key
+// responds. The listed peers may still be running golang/groupcache, or may not
+// have formed a cluster yet.
 func (p *HTTPPool) getFromLegacyPeer(ctx context.Context, g *Group, key string) (value string, ok bool) {
 	peer, ok := p.PickPeer(key)
 	if !ok || p.checkLegacyAllowed() != nil {
@@ -58,9 +59,9 @@ func parsePeer(s string) (p peerURL, ok bool) {
 	return p, true
 }
 
-// dial opens a connection for the pool's node. It uses the dialer and TLS
-// configuration set by Configure, or otherwise the settings of the program's
-// Transport if that is an [http.Transport].
+// dial opens a connection for the pool's node. It prefers the dialer and TLS
+// configuration set by Configure. Otherwise, if HTTPPool.Transport returns an
+// [http.Transport], dial uses that transport's settings.
 func (p *HTTPPool) dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	p.mu.Lock()
 	transport := p.dialer.transport

@@ -29,10 +29,11 @@ const (
 	// cluster to agree on the key owners.
 	convergeTimeout = time.Second
 	// joinTimeout is how long to wait for a new node to find its peers or
-	// become ready, or for the node that it replaces to leave.
+	// become ready. It also limits the wait for a replaced node to leave the
+	// cluster.
 	joinTimeout = 5 * time.Second
-	// leaveTimeout limits the handoff of a replaced node. Node.Shutdown also
-	// has its own time limit.
+	// leaveTimeout limits how long a replaced node may spend handing off its
+	// data. Node.Shutdown applies a separate time limit as well.
 	leaveTimeout = 40 * time.Second
 	// legacyTimeout limits a client's request over the legacy protocol.
 	legacyTimeout = 10 * time.Second
@@ -58,19 +59,19 @@ type HTTPPool struct {
 	// Other RoundTripper types have no effect on cluster connections.
 	Transport func(context.Context) http.RoundTripper
 
-	// AllowOld enables the original's protocol, in both directions, even though
-	// [HTTPPool.Configure] has set a Secret. That protocol is unauthenticated,
-	// so anyone who can reach the port can read every value. Set AllowOld only
-	// while processes that run the original are being replaced.
+	// AllowOld lets the pool send and serve requests in the HTTP protocol of
+	// golang/groupcache even though [HTTPPool.Configure] has set a Secret. That
+	// protocol is unauthenticated, so anyone who can reach the port can read
+	// every value. Set AllowOld only while processes that run golang/groupcache
+	// are being replaced.
 	//
-	// If a Secret is set and AllowOld is false, requests in the original's
-	// protocol are rejected with status 403. AllowOld has no effect without a
-	// Secret.
+	// If a Secret is set and AllowOld is false, requests in that protocol are
+	// rejected with status 403. AllowOld has no effect without a Secret.
 	AllowOld bool
 
 	r    *registry
 	self string
-	id   string // random ID for detecting requests to this pool from itself
+	id   string // random ID that lets the pool recognize its own requests
 	opts HTTPPoolOptions
 
 	state nodeState // guarded by r.bindMu
@@ -259,8 +260,9 @@ func (p *HTTPPool) setPeersLocked(peers []string) {
 	}
 }
 
-// nodePath returns the URL path at which peers reach the node. It consists of
-// the path of the peer URLs and the base path, and ends in a slash.
+// nodePath returns the URL path at which peers reach the node. It is the path
+// prefix of the peer URLs followed by the pool's base path, and it ends in a
+// slash.
 func (p *HTTPPool) nodePath() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -271,11 +273,11 @@ func (p *HTTPPool) nodePath() string {
 	return base
 }
 
-// PickPeer returns the peer that owns key on the original's hash ring over the
-// URLs passed to [HTTPPool.Set]. It returns false if there are no peers or the
-// owner is this process. The returned getter uses the original's protocol,
-// which both old and new processes serve. Groups do not use this ring to place
-// keys.
+// PickPeer returns the peer that owns key on a golang/groupcache hash ring,
+// which is built from the URLs passed to [HTTPPool.Set]. It returns false if
+// there are no peers or the owner is this process. The returned getter uses the
+// HTTP protocol of golang/groupcache, which this package also serves. Groups do
+// not use this ring to place keys.
 func (p *HTTPPool) PickPeer(key string) (ProtoGetter, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

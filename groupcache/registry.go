@@ -186,9 +186,9 @@ func (r *registry) pickerFor(name string) PeerPicker {
 	return NoPeers{}
 }
 
-// bindToPool binds a new group to the pool's node, if that node is running.
-// Binding cannot wait for the first local Get, because peers may request the
-// group's keys earlier.
+// bindToPool creates a new group's cache on the pool's node, if that node is
+// running. This cannot be deferred until the first local Get, because peers may
+// request the group's keys before then.
 func (r *registry) bindToPool(g *Group) {
 	r.bindMu.Lock()
 	defer r.bindMu.Unlock()

@@ -12,9 +12,10 @@ const (
 	roleClient
 )
 
-// role returns the role that the current peer list gives this process. It
-// returns false if the list is empty or contains only p.self and p.self is not
-// a valid URL.
+// role returns whether the current peer list makes this process a member or a
+// client. The second result is false if the list has no usable entry. That
+// happens if the list is empty, or if its only entry is p.self and that URL is
+// invalid.
 func (p *HTTPPool) role() (role int, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -30,8 +31,8 @@ func (p *HTTPPool) role() (role int, ok bool) {
 	return role, ok
 }
 
-// isSelfLocked reports whether the URL peer refers to this process. p.mu must
-// be held.
+// isSelfLocked reports whether the given peer URL refers to this process. p.mu
+// must be held.
 func (p *HTTPPool) isSelfLocked(peer string) bool {
 	if peer == p.self || p.urls.aliases[peer] {
 		return true
@@ -40,9 +41,9 @@ func (p *HTTPPool) isSelfLocked(peer string) bool {
 	return ok && p.urls.known && u.addr == p.urls.advertised.addr
 }
 
-// reconcileLocked gives this process the role that the peer list specifies.
-// Slow steps, such as a handoff, continue in the background. p.r.bindMu must be
-// held.
+// reconcileLocked makes this process a member or a client, as the peer list
+// specifies. Slow steps, such as a handoff, continue in the background.
+// p.r.bindMu must be held.
 func (p *HTTPPool) reconcileLocked() {
 	role, ok := p.role()
 	switch {
@@ -98,8 +99,8 @@ func (p *HTTPPool) startBackendLocked(role int) (*backend, error) {
 	return b, nil
 }
 
-// startFirstBackendLocked starts the pool's first node and moves all groups to
-// it from the standalone node. p.r.bindMu must be held.
+// startFirstBackendLocked starts the pool's first node and moves all groups
+// from the standalone node to the new node. p.r.bindMu must be held.
 func (p *HTTPPool) startFirstBackendLocked(role int) {
 	if b, err := p.startBackendLocked(role); err == nil {
 		p.state.backend = b
@@ -132,10 +133,11 @@ func (p *HTTPPool) startTransitionLocked() {
 	}
 }
 
-// runTransition shuts down replaced backends and promotes this process from
-// client to member, until its role matches the latest peer list. The client
-// node stays in use until the member node is ready. A new member node starts
-// only after the previous one has left, because both use the same address.
+// runTransition runs until this process's role matches the latest peer list. It
+// shuts down replaced backends and, if necessary, promotes the process from
+// client to member. The client node stays in use until the member node is
+// ready. A new member node starts only after the previous member node has left,
+// because both use the same address.
 func (p *HTTPPool) runTransition() {
 	p.r.bindMu.Lock()
 	defer p.r.bindMu.Unlock()
@@ -155,8 +157,8 @@ func (p *HTTPPool) runTransition() {
 	p.state.transitioning = false
 }
 
-// retireLocked hands off the data of b's node and closes the node. p.r.bindMu
-// must be held. It is released during the handoff.
+// retireLocked hands off the data of b's node and closes the node. The caller
+// must hold p.r.bindMu, which retireLocked releases during the handoff.
 func (p *HTTPPool) retireLocked(b *backend) {
 	p.r.bindMu.Unlock()
 	ctx, cancel := context.WithTimeout(p.r.ctx, leaveTimeout)
@@ -169,8 +171,8 @@ func (p *HTTPPool) retireLocked(b *backend) {
 
 // becomeMemberLocked starts a member node and moves all groups to it, unless a
 // concurrent Set has made this process a client again. It reports whether the
-// node could be started. p.r.bindMu must be held. It is released while waiting
-// for the node to become ready.
+// node could be started. The caller must hold p.r.bindMu, which
+// becomeMemberLocked releases while it waits for the node to become ready.
 func (p *HTTPPool) becomeMemberLocked() bool {
 	next, err := p.startBackendLocked(roleMember)
 	if err != nil {
@@ -193,10 +195,11 @@ func (p *HTTPPool) becomeMemberLocked() bool {
 	return true
 }
 
-// getFrom calls GetFrom on the group's cache. After this process changes from
-// member to client, its old member node still owns keys until it has left, but
-// should no longer load them. On a miss for such a key, getFrom waits up to
-// joinTimeout for the old node to leave, so that another member loads the key.
+// getFrom calls GetFrom on the group's cache, with special handling for a
+// process that has just changed from member to client. The process's old member
+// node still owns keys until it has left the cluster, but should no longer load
+// them. On a miss for such a key, getFrom waits up to joinTimeout for the old
+// node to leave, so that another member loads the key.
 func (b *binding) getFrom(ctx context.Context, key string) (string, peercache.Source, error) {
 	previous := b.backend.previous
 	if previous == nil || previous.isClosed() {

@@ -123,8 +123,9 @@ func (p *HTTPPool) rejectSelfRequest(w http.ResponseWriter, r *http.Request) boo
 	return true
 }
 
-// recordSelfURL records that the URL peer leads to this process. The first such
-// URL becomes the address under which this process joins the cluster.
+// recordSelfURL records that the given peer URL leads to this process. The
+// first such URL becomes the address under which this process joins the
+// cluster.
 func (p *HTTPPool) recordSelfURL(peer string) {
 	u, ok := parsePeer(peer)
 	p.mu.Lock()
@@ -145,9 +146,12 @@ func (p *HTTPPool) recordSelfURL(peer string) {
 	}
 }
 
-// checkSelfURL returns an error if the URL passed to NewHTTPPool is listed as a
-// peer but is invalid, or if it is not listed but a listed URL leads to this
-// process.
+// checkSelfURL checks the URL that was passed to NewHTTPPool. It returns an
+// error in two cases:
+//
+//   - The URL is in the peer list but is invalid.
+//   - The URL is not in the peer list, but another listed URL leads to this
+//     process.
 func (p *HTTPPool) checkSelfURL() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -14,8 +14,8 @@ import (
 
 // ServeHTTP handles requests under the pool's base path. It upgrades cluster
 // connections from peers, and it serves GET {BasePath}{group}/{key} for
-// processes that still run the original. If a Secret is set, those GET requests
-// require [HTTPPool.AllowOld].
+// processes that still run golang/groupcache. If a Secret is set, those GET
+// requests require [HTTPPool.AllowOld].
 //
 // ServeHTTP panics if the request path is outside the base path, which means
 // that the pool is mounted in the wrong place.
@@ -73,16 +73,16 @@ func (p *HTTPPool) checkLegacyAllowed() error {
 		"because the pool has a Secret; set HTTPPool.AllowOld to allow them")
 }
 
-// splitPath extracts the group name and key from a request URL. The original
-// groupcache's client uses query escaping for both, so a space arrives as "+"
-// and a plus sign as "%2B". Unlike the original's server, splitPath decodes "+"
-// back to a space.
+// splitPath extracts the group name and key from a request URL. The
+// golang/groupcache client uses query escaping for both, so a space arrives as
+// "+" and a plus sign as "%2B". Unlike the golang/groupcache server, splitPath
+// decodes "+" back to a space.
 func splitPath(u *url.URL, base string) (group, key string, ok bool) {
 	escaped := u.EscapedPath()
 	rest, found := strings.CutPrefix(escaped, base)
 	if !found {
-		// The request escapes the base path differently, so use the decoded
-		// path.
+		// The client percent-encoded characters of the base path, so the prefix
+		// did not match. Remove the prefix from the decoded path instead.
 		rest = (&url.URL{Path: u.Path[len(base):]}).EscapedPath()
 	}
 	group, key, ok = strings.Cut(rest, "/")
@@ -114,8 +114,9 @@ func (p *HTTPPool) serveUpgrade(w http.ResponseWriter, r *http.Request) {
 }
 
 // contextFor returns the context for a load that a peer requested over an
-// upgraded connection. It calls [HTTPPool.Context] with a synthetic legacy
-// request and adds the values of the resulting context to loadCtx.
+// upgraded connection. Such a load has no HTTP request, so contextFor builds
+// one in the format of golang/groupcache and passes it to [HTTPPool.Context].
+// The values of the resulting context are added to loadCtx.
 func (p *HTTPPool) contextFor(loadCtx context.Context, group, key string) context.Context {
 	u := &url.URL{
 		Path:    p.opts.BasePath + group + "/" + key,
@@ -128,7 +129,8 @@ func (p *HTTPPool) contextFor(loadCtx context.Context, group, key string) contex
 	return &valuesContext{Context: loadCtx, values: p.Context(r)}
 }
 
-// A valuesContext is a context that looks up values in a second context first.
+// A valuesContext wraps a context and adds the values of a second context. The
+// added values take precedence.
 type valuesContext struct {
 	context.Context
 	values context.Context

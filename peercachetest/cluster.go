@@ -68,8 +68,9 @@ type Cluster struct {
 	running []bool
 
 	mu sync.Mutex
-	// pendingHosts maps each host that had a fault injected before it existed
-	// to the file and line of that call. It is guarded by mu.
+	// pendingHosts holds the hosts that were named in a fault injection call
+	// before they existed. It maps each host to the file and line of that call,
+	// and is guarded by mu.
 	pendingHosts map[string]string
 }
 
@@ -143,9 +144,9 @@ func inBubble() (in bool) {
 	return true
 }
 
-// node returns node i on behalf of the named Cluster method. It fails the test
-// if the node is not running, except that Resume also accepts a node that has
-// stopped.
+// node returns node i, and fails the test if that node is not running. The
+// method argument names the calling Cluster method for the failure message. If
+// the caller is Resume, a node that has stopped is also accepted.
 func (c *Cluster) node(i int, method string) *peercache.Node {
 	c.t.Helper()
 	switch {
@@ -361,9 +362,9 @@ func (c *Cluster) WaitAgree() time.Duration {
 	return c.WaitAgreeAmong(c.Running()...)
 }
 
-// WaitAgreeAmong is like [Cluster.WaitAgree], but waits until the given nodes
-// see exactly each other as members. Use it for one side of a network
-// partition.
+// WaitAgreeAmong is like [Cluster.WaitAgree], but considers only the given
+// nodes. It waits until each node's member list consists of exactly those
+// nodes. Use it for one side of a network partition.
 func (c *Cluster) WaitAgreeAmong(nodes ...*peercache.Node) time.Duration {
 	c.t.Helper()
 	elapsed, ok := poll(convergeTimeout, func() bool { return converged(nodes) })
@@ -402,8 +403,8 @@ func poll(timeout time.Duration, cond func() bool) (elapsed time.Duration, ok bo
 	}
 }
 
-// converged reports whether the nodes are ready, see exactly each other as
-// members, and have the same routing table.
+// converged reports whether the given nodes are all ready, have the same
+// routing table, and each list exactly those nodes as members.
 func converged(nodes []*peercache.Node) bool {
 	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -458,8 +459,8 @@ func describe(nodes []*peercache.Node) string {
 	return b.String()
 }
 
-// close reports faults that were injected on hosts that never started, then
-// closes the nodes and the network.
+// close fails the test if a fault was injected on a host that never started. It
+// then closes the nodes and the network.
 func (c *Cluster) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -468,7 +469,8 @@ func (c *Cluster) close() {
 		clear(c.pendingHosts) // the test may have ended before starting these hosts
 	}
 	for host := range c.pendingHosts {
-		// Refuse is called only to trigger the check that the host exists.
+		// This call injects no fault. It only triggers the Strict callback if
+		// the host still does not exist.
 		c.Network.Refuse(host, false)
 	}
 	for i := range c.Nodes {

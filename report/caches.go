@@ -10,8 +10,9 @@ import (
 const MaxHotKeys = 20
 
 // A Total aggregates one cache's statistics across the cluster. In the embedded
-// Cache, counters are summed over all members, each quantile is the maximum
-// reported by any member, and each option has its most common value.
+// Cache, each counter is the sum over all members and each quantile is the
+// maximum over all members. Each option has the value that is most common among
+// the members.
 type Total struct {
 	Cache
 	// number of members that created the cache with New
@@ -72,7 +73,8 @@ func Sum(members []Member) []Total {
 	return totals
 }
 
-// addValue records that member uses value and returns the updated list.
+// addValue records that a member has configured the given option value, and
+// returns the updated list.
 func addValue(given []Given, value, member string) []Given {
 	for i := range given {
 		if given[i].Value == value {
@@ -83,8 +85,9 @@ func addValue(given []Given, value, member string) []Given {
 	return append(given, Given{value, []string{member}})
 }
 
-// mergeOptions sets each of t.Options to its most common value and records the
-// options that differ between members in t.Mismatches.
+// mergeOptions sets each option in t.Options to the value that is most common
+// among the members. Options that differ between members are recorded in
+// t.Mismatches.
 func (t *Total) mergeOptions(options map[string][]Given) {
 	if t.Members == 0 {
 		return

@@ -139,8 +139,9 @@ func (dg *diagnosis) checkTables() {
 			"Check TCP connectivity between these groups in both directions."+dg.describeVisibility())
 }
 
-// describeVisibility returns a sentence for each member that is missing from
-// another member's peer list, up to maxNames sentences.
+// describeVisibility describes which members cannot see each other. It returns
+// one sentence for each member that is missing from another member's peer list,
+// but at most maxNames sentences.
 func (dg *diagnosis) describeVisibility() string {
 	var sentences []string
 	for _, m := range dg.cluster.Members {

@@ -6,20 +6,20 @@ import (
 	"time"
 )
 
-// A Disagreement describes a write that the consistency audit found to be
-// missing from an owner of the key, even after anti-entropy repair had time to
-// run.
+// A Disagreement describes a write that is missing from one of the key's owners
+// even though anti-entropy repair has had time to run. The consistency audit
+// detects such writes.
 type Disagreement struct {
 	Cache string `json:"cache"` // cache name
 	Hash  string `json:"hash"`  // key hash, as 16 hexadecimal digits
 	// version of the write, in peercache.Version text form
 	Version string    `json:"version"`
-	Time    time.Time `json:"time"`    // time of the write on the writing node's clock
+	Time    time.Time `json:"time"`    // when the write was made, by the writing node's clock
 	Holders []Holder  `json:"holders"` // state of the key on each member, primary first
 }
 
-// String returns a one-line description that lists the owners that are missing
-// the write and the owners that have the write or a newer version.
+// String returns a one-line description of which owners are missing the write,
+// and which owners have the write or a newer version.
 func (d Disagreement) String() string {
 	var missing, present []string
 	for _, h := range d.Holders {

@@ -33,13 +33,15 @@ type Options struct {
 type Cluster struct {
 	Schema int       `json:"schema"` // value of the Schema constant on the reporting node
 	Time   time.Time `json:"time"`   // time of the report on the reporting node's clock
-	// ID of the reporting node; not in Members if it is a client
+	// By is the ID of the reporting node. If that node is a client, it does not
+	// appear in Members.
 	By     string `json:"by"`
 	Digest string `json:"digest"` // digest of the reporting node's routing table
 	// detected problems, most severe first; empty if healthy
 	Problems []Problem `json:"problems"`
 	Members  []Member  `json:"members"` // all members, ordered by start time, oldest first
-	// owners of each of the 4,096 shards as indexes into Members, primary first
+	// Shards lists the owners of each of the 4,096 shards, primary first. Each
+	// owner is an index into Members.
 	Shards [][]int `json:"shards"`
 	Caches []Total `json:"caches"` // cluster-wide cache statistics, sorted by name
 	Events []Event `json:"events"` // latest 256 events from all members, newest first
@@ -95,15 +97,16 @@ type Member struct {
 	Absent string `json:"absent,omitempty"`
 	// the member's own status, or nil if it did not respond
 	Node *Node `json:"node,omitempty"`
-	// the reporting node's connection to the member, or nil for the reporting
-	// node itself
+	// Seen describes the reporting node's connection to the member. It is nil
+	// if the member is the reporting node itself.
 	Seen *Peer `json:"seen,omitempty"`
 }
 
 // PartInGroup returns the member's role in the consensus group that manages
-// linearizable caches: "leader", "voter" or "non-voter" if the member holds a
-// lease, and "no lease" if it cannot serve linearizable caches. It returns ""
-// if there is no group or the member did not respond.
+// linearizable caches. If the member holds a lease, the role is "leader",
+// "voter" or "non-voter". Otherwise the result is "no lease", and the member
+// cannot serve linearizable caches. The result is "" if there is no group or
+// the member did not respond.
 func (m *Member) PartInGroup() string {
 	switch {
 	case m.Node == nil || m.Node.Group == nil:
@@ -132,11 +135,13 @@ type Node struct {
 	Traffic   Traffic `json:"traffic"` // peer request and connection counters
 	// consensus group state, or nil if no linearizable cache exists
 	Group *Group `json:"group,omitempty"`
-	// errors that prevent peer discovery, in either direction
+	// Faults lists errors that prevent this node from discovering its peers, or
+	// prevent the peers from discovering this node.
 	Faults []string `json:"faults,omitempty"`
 	Peers  []Peer   `json:"peers"`  // connections to other members, at most 100
 	Caches []Cache  `json:"caches"` // the 100 largest caches by memory, sorted by name
-	// used only in transit; merged into Cluster.Events in a report
+	// Events carries this member's events to the reporting node, which moves
+	// them to Cluster.Events.
 	Events []Event `json:"events,omitempty"`
 }
 
@@ -151,7 +156,8 @@ type Group struct {
 	Voters []string `json:"voters"` // IDs of the voting members
 	// remaining lease time, or 0 if the member has no lease
 	LeaseMs float64 `json:"lease_ms"`
-	// number of shards lost because all owners failed at once
+	// number of shards whose data was lost because all their owners failed at
+	// once
 	ShardsLost int64 `json:"shards_lost"`
 	// number of shards whose owners are all unreachable but may be alive
 	ShardsUnavailable int `json:"shards_unavailable"`
@@ -176,7 +182,8 @@ type Shards struct {
 	Owned   int   `json:"owned"`   // number of shards owned as primary or replica
 	Primary int   `json:"primary"` // number of shards owned as primary
 	Missing []int `json:"missing"` // owned shards whose entries have not all arrived yet
-	// number of shards being transferred or repaired, including pending shards
+	// Syncing is the number of shards being transferred to the member or
+	// repaired on it, including shards that it is about to own.
 	Syncing int `json:"syncing"`
 }
 
@@ -186,7 +193,8 @@ type Repair struct {
 	BytesOut int64 `json:"bytes_out"` // bytes sent to peers
 	// number of entries and shards that could not be transferred (see the log)
 	Omitted int64 `json:"omitted"`
-	// number of shards for which another replica may be missing local writes
+	// Pending is the number of shards in which this member has writes that
+	// another replica may not have received.
 	Pending int `json:"pending"`
 	// number of times the member recovered from a network partition
 	PartitionHeals int64 `json:"partition_heals"`
@@ -194,9 +202,10 @@ type Repair struct {
 
 // Traffic holds a member's counters for peer requests and connections.
 type Traffic struct {
-	// number of hedged reads sent because the first owner was slow
+	// number of hedged reads sent because the first owner queried was slow
 	Hedges int64 `json:"hedges"`
-	// number of writes that a possibly live owner did not acknowledge in time
+	// PartialWrites is the number of writes that an owner did not acknowledge
+	// in time, although that owner may still have been alive.
 	PartialWrites int64  `json:"partial_writes"`
 	ConnsRejected uint64 `json:"conns_rejected"` // number of inbound connections rejected
 	Views         uint64 `json:"views"`          // number of membership or routing table changes
@@ -226,7 +235,7 @@ type Peer struct {
 	P50Ms float64 `json:"p50_ms"`
 	// 99th percentile request latency, or 0 if not measured
 	P99Ms float64 `json:"p99_ms"`
-	// number of requests the peer was serving at its last response
+	// number of requests that the peer was serving when it last responded
 	Load     int   `json:"load"`
 	Requests int   `json:"requests"`  // number of in-flight requests to the peer
 	BytesIn  int64 `json:"bytes_in"`  // bytes received on the current connections
@@ -252,8 +261,8 @@ type Cache struct {
 	Loads Loads `json:"loads"` // loader calls
 	Sets  int64 `json:"sets"`  // number of keys written by this process
 	Gone  Gone  `json:"gone"`  // evicted and expired entries
-	// the 20 most read keys, hottest first; sampled only while reports are
-	// being requested
+	// Hot lists the 20 most frequently read keys, hottest first. Reads are
+	// sampled only while reports are being requested.
 	Hot []Key `json:"hot"`
 }
 
@@ -330,9 +339,11 @@ const (
 
 	// an owner is still missing a write after repair had time to run
 	Mismatch Kind = "mismatch"
-	// a member discarded a separate consensus group and its linearizable data
+	// Replaced means that a member discarded its consensus group, along with
+	// that group's linearizable data, in favor of another group.
 	Replaced Kind = "replaced"
-	// a member failed to write its snapshot or to read the previous one
+	// Unsaved means that a member failed to write a snapshot or to read its
+	// previous snapshot.
 	Unsaved Kind = "unsaved"
 )
 
@@ -341,7 +352,9 @@ const (
 type Holder struct {
 	Member string `json:"member"` // the member's ID
 	Name   string `json:"name"`   // the member's name
-	// 1 for the primary, 2 or more for a replica, 0 for a pending owner
+	// Owner is the member's rank among the key's owners: 1 for the primary and
+	// 2 or more for a replica. It is 0 for a member that is about to become an
+	// owner.
 	Owner int `json:"owner"`
 	// error from querying the member, or empty on success
 	Absent string   `json:"absent,omitempty"`
@@ -352,9 +365,10 @@ type Holder struct {
 	TTLMs float64 `json:"ttl_ms,omitempty"`
 	Size  int     `json:"size"` // size of the stored value in bytes
 
-	// Written is the version of the latest write to the key that the member
-	// stores, or may have stored before the entry expired, was evicted or was
-	// cleared. A loaded value is ordered after this write.
+	// Written is the version of the latest write to the key on this member. If
+	// the entry has expired or was evicted or cleared, Written is the latest
+	// version that the member may have stored. If the member holds a value from
+	// the loader, that value is ordered after this write.
 	Written string `json:"written,omitempty"`
 	// whether the member owns the key and considers its shard synced
 	Complete bool   `json:"complete"`

@@ -45,8 +45,8 @@ func age(d time.Duration) string {
 	return fmt.Sprintf("%.0f days", d.Hours()/24)
 }
 
-// longDuration formats a duration given in milliseconds, switching to the
-// coarser units of age at 10 seconds.
+// longDuration formats a duration given in milliseconds. Durations of 10
+// seconds or more are shown in whole seconds, minutes, hours or days.
 func longDuration(ms float64) string {
 	if ms < 10_000 {
 		return milliseconds(ms)
@@ -140,8 +140,9 @@ func key(k *string) string {
 	return *k
 }
 
-// plural formats n followed by words[0] if n is 1, and by the plural form
-// otherwise. The plural form is words[1] if given, or words[0] + "s".
+// plural formats the count n followed by a noun. words[0] is the singular form,
+// which is used if n is 1. The plural form is words[1] if given, and words[0] +
+// "s" otherwise.
 func plural(n int, words ...string) string {
 	if n == 1 {
 		return "1 " + words[0]

@@ -32,7 +32,8 @@ import (
 const (
 	refreshInterval = time.Second      // time between status queries
 	maxSampleAge    = 10 * time.Second // maximum age of a report used to compute rates
-	// delay between two reports when no recent one exists
+	// warmupInterval is the delay between the first two reports after an idle
+	// period. Two reports are needed to compute rates.
 	warmupInterval = 250 * time.Millisecond
 	// maxStreamDuration limits the lifetime of a server-sent event stream. The
 	// browser reconnects automatically.
@@ -81,7 +82,8 @@ type page struct {
 	colours     map[string]int // colour index by Member.ID; guarded by mu
 
 	closingMu sync.Mutex
-	// channels closed on server shutdown; guarded by closingMu
+	// closing holds one channel per HTTP server, which is closed when that
+	// server shuts down. It is guarded by closingMu.
 	closing map[*http.Server]chan struct{}
 }
 
@@ -180,8 +182,8 @@ type sample struct {
 	colours     []int // colour index for each of now.Members
 }
 
-// sample returns the two most recent reports. It queries the cluster first if
-// the latest report is about refreshInterval old or older.
+// sample returns the two most recent reports. If the latest report is due for a
+// refresh (see refreshInterval), sample queries the cluster first.
 func (p *page) sample(ctx context.Context) sample {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -268,8 +270,9 @@ func (p *page) stream(w http.ResponseWriter, r *http.Request, query url.Values) 
 	}
 }
 
-// sendUpdates writes a "part" event for each section whose HTML differs from
-// the copy in sent, followed by a "done" event. It updates sent.
+// sendUpdates writes a "part" event for each page section that has changed,
+// followed by a "done" event. The sent map holds the HTML last sent for each
+// section, and is updated accordingly.
 func (p *page) sendUpdates(
 	ctx context.Context, w http.ResponseWriter, query url.Values, sent map[string]string,
 ) error {
@@ -296,8 +299,8 @@ func (p *page) sendUpdates(
 }
 
 // shutdownSignal returns a channel that is closed when the server handling r
-// shuts down, or nil if the server is unknown. Server.Shutdown waits for active
-// requests, so an open event stream would otherwise block it.
+// shuts down, or nil if the server is unknown. Event streams must end at that
+// point, because Server.Shutdown waits for all active requests.
 func (p *page) shutdownSignal(r *http.Request) <-chan struct{} {
 	server, ok := r.Context().Value(http.ServerContextKey).(*http.Server)
 	if !ok {

@@ -26,8 +26,9 @@ type view struct {
 	seconds float64 // time between the two reports used for rates
 }
 
-// colours and shapes are the numbers of colours and marker shapes in page.css.
-// Once all colours are in use, members are also distinguished by shape.
+// colours and shapes are the number of colours and the number of marker shapes
+// that page.css defines. Once all colours are in use, members are also
+// distinguished by shape.
 const colours, shapes = 6, 3
 
 // A member is a row of the Members table.
@@ -52,8 +53,8 @@ type cache struct {
 	Spark                            spark
 }
 
-// A source is one segment of the bar that breaks down a cache's reads by
-// result.
+// A source is one segment of a stacked bar chart that breaks down a cache's
+// reads by result.
 type source struct {
 	Name, Class string
 	From, Part  float64 // offset and width of the segment, in percent
@@ -211,7 +212,8 @@ func (m member) LastSeen() string {
 func (v *view) setCaches(l sample) {
 	for _, t := range l.now.Caches {
 		row := cache{Total: t, Failed: t.Reads.Failed + t.Loads.Failed}
-		// compute rates per member, since either report may lack a member
+		// Compute the rates for each member separately, because a member may
+		// appear in only one of the two reports.
 		for i := range v.Members {
 			now := cacheOf(&v.Members[i].Member, t.Name)
 			prev := cacheOf(memberBefore(l.before, v.Members[i].ID), t.Name)
@@ -392,8 +394,9 @@ type shards struct {
 	Primaries, Copies, Requests string
 }
 
-// An area is the part of the shard map that shows one member's primary shards.
-// Full and Hollow are SVG paths for the synced and the syncing shards.
+// An area is the part of the shard map that shows the shards for which one
+// member is the primary. Full is the SVG path that draws the synced shards, and
+// Hollow draws the shards that are still syncing.
 type area struct {
 	member
 	Full, Hollow string
@@ -457,8 +460,8 @@ func maxOverMean(all []float64) string {
 
 func round(f float64) float64 { return math.Round(10*f) / 10 }
 
-// part returns some as a percentage of all, capped at 100 and rounded to one
-// decimal place.
+// part returns the first argument as a percentage of the second, capped at 100
+// and rounded to one decimal place.
 func part(some, all float64) float64 {
 	if all <= 0 {
 		return 0

@@ -42,8 +42,8 @@ func isTerminal(w io.Writer) bool {
 	return err == nil && info.Mode()&os.ModeCharDevice != 0 && os.Getenv("TERM") != "dumb"
 }
 
-// show redraws the bar with done of total bytes completed, at most once per
-// redrawInterval. total is 0 if the size is unknown.
+// show redraws the bar, at most once per redrawInterval. The arguments are the
+// number of bytes completed and the total size, which is 0 if unknown.
 func (b *bar) show(done, total int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

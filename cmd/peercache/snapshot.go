@@ -16,8 +16,9 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// snapshotFlags returns the flags shared by backup and restore, and a function
-// that returns the names in the -caches flag after parsing.
+// snapshotFlags returns the flag set shared by the backup and restore commands.
+// Once the flags have been parsed, the returned function yields the cache names
+// given in the -caches flag.
 func (t *tool) snapshotFlags() (f *flag.FlagSet, caches func() []string) {
 	f = t.clusterFlags()
 	f.Lookup("join").Usage += " (default 127.0.0.1:7600)"
@@ -149,8 +150,8 @@ func restored(info *peercache.RestoreInfo, dry bool) string {
 	return text
 }
 
-// withFile opens the named file, or standard input for "-", and calls f with a
-// reader that updates a progress bar.
+// withFile opens the named file and calls f with a reader that updates a
+// progress bar. The name "-" selects standard input.
 func (t *tool) withFile(name, what string, f func(in io.Reader, b *bar) error) error {
 	in, size := t.in, int64(0)
 	if name != "-" {

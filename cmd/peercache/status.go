@@ -89,12 +89,13 @@ func (t *tool) withNode(ctx context.Context, f func(node *peercache.Node) error)
 	return f(node)
 }
 
-// settleTime is how long status and top wait for the members to agree on a
-// routing table before printing their state anyway.
+// settleTime is how long the status and top commands wait for the members to
+// agree on a routing table. After that time, the commands print the members'
+// state anyway.
 const settleTime = 2 * time.Second
 
 // withMembers is like withNode, but calls f even if the members do not agree on
-// a routing table, which is when their status is most useful.
+// a routing table. Their status is most useful in exactly that situation.
 func (t *tool) withMembers(ctx context.Context, f func(node *peercache.Node) error) error {
 	joining, cancel := context.WithTimeout(ctx, t.timeout)
 	defer cancel()

@@ -31,8 +31,8 @@ type tool struct {
 	linear                           bool
 }
 
-// secretFlags returns a new flag set for the current command that defines
-// -secret.
+// secretFlags returns a new flag set for the current command, with the -secret
+// flag defined.
 func (t *tool) secretFlags() *flag.FlagSet {
 	f := flag.NewFlagSet(t.command.name, flag.ContinueOnError)
 	f.SetOutput(io.Discard)
@@ -135,7 +135,8 @@ func (t *tool) client(ctx context.Context) (*peercache.Node, error) {
 	return node, nil
 }
 
-// connect is like client, but does not wait for the members to agree.
+// connect is like the client method, but does not wait for the members to agree
+// on a routing table.
 func (t *tool) connect(ctx context.Context) (*peercache.Node, error) {
 	if t.join == "" {
 		t.join = "127.0.0.1:7600"
@@ -219,7 +220,8 @@ func withCacheOf[V any](
 	return f(ctx, cache)
 }
 
-// show prints v as JSON if -o json was given, and calls text otherwise.
+// show prints v as JSON if the flag "-o json" was given. Otherwise it calls the
+// text function to print plain text.
 func (t *tool) show(v any, text func(w io.Writer)) error {
 	if t.format == "json" {
 		return json.NewEncoder(t.out).Encode(v)

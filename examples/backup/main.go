@@ -102,9 +102,9 @@ func runDemo(ctx context.Context) error {
 	return verify(ctx, cache, before, after)
 }
 
-// backUpAndKill populates a cluster of three peers, backs it up during
-// concurrent writes, and kills it. It returns the values of the counters before
-// and after the backup.
+// backUpAndKill populates a cluster of three peers, takes a backup while writes
+// are running, and then kills the peers. It returns the values of the counters
+// before and after the backup.
 func backUpAndKill(ctx context.Context, name string) (before, after []int64, err error) {
 	peers, node, cache, err := startCluster(ctx, 3)
 	if err != nil {
@@ -154,8 +154,8 @@ func populate(ctx context.Context, cache *peercache.Cache[int64]) error {
 	return cache.Delete(ctx, deletedKeys...)
 }
 
-// A workload is a set of goroutines that increment the counters in turn. Each
-// counter has a single writer.
+// A workload is a set of goroutines that repeatedly increment the counters.
+// Each counter is written by only one goroutine.
 type workload struct {
 	acked   [counters]atomic.Int64 // value of the last completed write, per counter
 	started [counters]atomic.Int64 // value of the last started write, per counter

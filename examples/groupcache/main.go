@@ -166,8 +166,8 @@ type peer struct {
 	done  chan struct{}
 }
 
-// startPeer starts a peer at url. The peer prints a line for each load, and
-// startPeer counts those lines in loads.
+// startPeer starts a peer at url. The peer prints a line for each key that it
+// loads, and each line increments the loads counter.
 func startPeer(url string, all []string, loads *atomic.Int64) (*peer, error) {
 	process, err := child.Start(peerEnv + "=" + url + " " + strings.Join(all, " "))
 	if err != nil {

@@ -104,8 +104,8 @@ func run(ctx context.Context, listen, advertise, join string, db database) error
 		return errors.Join(err, node.Close())
 	case <-ctx.Done():
 	}
-	// Shut down the node before the server, because the node hands off its data
-	// to the remaining peers through the server.
+	// Shut down the node before the HTTP server. The node needs the server in
+	// order to hand off its data to the remaining peers.
 	shutdownCtx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	return errors.Join(node.Shutdown(shutdownCtx), server.Shutdown(shutdownCtx))

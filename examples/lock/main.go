@@ -60,8 +60,9 @@ type ledger struct {
 	start time.Time
 	ready chan struct{} // receives one value per worker that is ready
 
+	// mu guards the fields below.
 	mu       sync.Mutex
-	latest   peercache.Version // newest fencing token; mu guards this field and those below
+	latest   peercache.Version // newest fencing token seen
 	holder   string
 	since    time.Time // when holder acquired the lock
 	holds    []hold
@@ -73,8 +74,9 @@ type ledger struct {
 }
 
 // A hold is an interval, in Unix nanoseconds, during which a worker certainly
-// held the lock. It starts when the acquiring Set returned, and ends when the
-// worker released the lock or the lock could first have expired.
+// held the lock. It starts when the Set call that acquired the lock returned.
+// It ends when the worker released the lock, or at the earliest time that the
+// lock could have expired.
 type hold struct {
 	name        string
 	from, until int64
@@ -220,8 +222,8 @@ func runDemo(ctx context.Context) error {
 	return l.summarize(ctx)
 }
 
-// announceFault waits until a worker has just acquired the lock, logs the fault
-// that the caller is about to inject, and returns the worker's name.
+// announceFault waits for the next worker to acquire the lock and returns that
+// worker's name. It also logs the fault that the caller is about to inject.
 func (l *ledger) announceFault(ctx context.Context, fault string) (holder string, err error) {
 	for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
 		l.mu.Lock()

@@ -106,8 +106,9 @@ func tryLock(ctx context.Context, locks *peercache.Cache[string], name string) (
 }
 
 // writeEntries writes to the ledger for holdTime, or for as long as the network
-// is down. It deliberately ignores the lock's expiry, as a process that was
-// paused would. The ledger is safe anyway because it checks the fencing token.
+// is down. It deliberately ignores the lock's expiry, to imitate a process that
+// was paused while holding the lock. The ledger is still safe because it checks
+// the fencing token.
 func writeEntries(token peercache.Version, network *link) {
 	for start := time.Now(); time.Since(start) < holdTime || network.isDown(); time.Sleep(50 * time.Millisecond) {
 		fmt.Println("writes", token)
@@ -141,9 +142,9 @@ func charge(ctx context.Context, charged *peercache.Cache[string], order, name s
 	return false
 }
 
-// takeGift takes a gift from the quota and reports whether it succeeded. After
-// an error a gift may be counted without being given out, but a gift is never
-// given out without being counted.
+// takeGift takes a gift from the quota and reports whether it succeeded. If an
+// error occurs, the gift may count against the quota even though it is not
+// given out. The reverse never happens, so the quota cannot be exceeded.
 func takeGift(ctx context.Context, quotas *peercache.Cache[int]) bool {
 	err := quotas.Update(ctx, "gifts", func(taken int, _ bool) (int, error) {
 		if taken == giftQuota {

@@ -153,7 +153,7 @@ type stats struct {
 }
 
 // runWorkload runs the workers for workTime and returns their combined
-// statistics. It calls kill after killAfter has elapsed.
+// statistics. Once the killAfter delay has elapsed, it calls the kill function.
 func (c *cache) runWorkload(ctx context.Context, kill func()) (total stats) {
 	ctx, cancel := context.WithTimeout(ctx, workTime)
 	defer cancel()
@@ -175,8 +175,8 @@ func (c *cache) runWorkload(ctx context.Context, kill func()) (total stats) {
 	return total
 }
 
-// runWorker repeatedly writes this worker's share of the keys until ctx is
-// done, and checks that each read returns the value just written.
+// runWorker repeatedly writes and reads back this worker's share of the keys
+// until ctx is done. It checks that each read returns the value just written.
 func (c *cache) runWorker(ctx context.Context, worker int) (t stats) {
 	record := func(start time.Time, failovers int, err error) {
 		t.requests++

@@ -15,9 +15,9 @@ import (
 	"github.com/peercache/peercache/front"
 )
 
-// These environment variables configure a child process as a peer. They hold
-// the address on which it serves clients and the addresses of the peers to
-// join.
+// These environment variables configure a child process as a peer. The first
+// holds the address on which the peer serves clients, and the second holds the
+// addresses of the peers to join.
 const (
 	listenEnv = "PEERCACHE_MEMCACHED_CLIENTS"
 	joinEnv   = "PEERCACHE_MEMCACHED_JOIN"

@@ -58,7 +58,7 @@ func main() {
 }
 
 // run starts three peers and serves their status page and metrics on ln until
-// ctx is canceled. It writes the peers' trace spans to spans.
+// ctx is canceled. The peers' trace spans are printed to the given writer.
 func run(ctx context.Context, ln net.Listener, spans io.Writer) error {
 	var first *peer
 	for i := range 3 {
@@ -91,7 +91,9 @@ type peer struct {
 	close  func()
 }
 
-// startPeer starts an instrumented peer. It joins first, unless first is nil.
+// startPeer starts a peer with metrics and tracing. The new peer joins the
+// cluster of the given existing peer, or starts a new cluster if that peer is
+// nil.
 func startPeer(ctx context.Context, name string, first *peer, spans io.Writer) (*peer, error) {
 	cfg := peercache.Config{Name: name, Listen: "127.0.0.1:0", MaxBytes: 1 << 20}
 	if first != nil {

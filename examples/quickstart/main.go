@@ -113,8 +113,8 @@ func startPeers(ctx context.Context, c *cluster) error {
 	return nil
 }
 
-// cold makes all peers request every page at once while the cache is empty.
-// Each page must be loaded exactly once.
+// cold is the step of the tour in which all peers request every page at once
+// while the cache is empty. Each page must be loaded exactly once.
 func cold(ctx context.Context, c *cluster) error {
 	before, err := c.run(ctx, command{Op: opLookup, Pages: packages}, c.peers...)
 	if err != nil {
@@ -136,7 +136,8 @@ func cold(ctx context.Context, c *cluster) error {
 	)
 }
 
-// warm reads every page many more times. No page may be loaded again.
+// warm is the step of the tour that reads every page many more times. All pages
+// are cached by now, so no page may be loaded again.
 func warm(ctx context.Context, c *cluster) error {
 	gets, all := c.gets(), 3*warmPasses*len(packages)
 	stop := showProgress("warm", func() float64 { return fraction(c.gets()-gets, all) })
@@ -247,7 +248,8 @@ func remove(ctx context.Context, c *cluster) error {
 	)
 }
 
-// expect returns an error if got differs from want.
+// expect returns an error if the actual value, got, differs from the expected
+// value, want.
 func expect(label string, got, want int) error {
 	if got != want {
 		return fmt.Errorf("%s: got %d, want %d", label, got, want)
@@ -282,9 +284,9 @@ func sleep(ctx context.Context, d time.Duration) error {
 }
 
 // joinWrongAddress starts a node whose join address is unreachable. Start
-// succeeds anyway, as it must for the first node of any cluster, and the node
-// logs a warning with the cause. If Config.Logger were nil, the warning would
-// go to slog.Default.
+// succeeds anyway, because the first node of any cluster has no peer to reach.
+// The node logs a warning with the cause. If Config.Logger were nil, the
+// warning would go to slog.Default.
 func joinWrongAddress(ctx context.Context, _ *cluster) error {
 	var logs bytes.Buffer
 	node, err := peercache.Start(ctx, peercache.Config{
@@ -296,7 +298,7 @@ func joinWrongAddress(ctx context.Context, _ *cluster) error {
 	if err != nil {
 		return err
 	}
-	node.Close() // no more log output after Close, so logs is safe to read
+	node.Close() // stops all logging, so the log buffer is safe to read
 	for line := range strings.Lines(logs.String()) {
 		if _, text, ok := strings.Cut(line, "level=WARN "); ok && strings.Contains(text, "single-node cluster") {
 			fmt.Printf("\nA node with a wrong join address still starts, and logs a warning:\n%s", text)

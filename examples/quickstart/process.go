@@ -87,8 +87,8 @@ func (p *process) latest() status {
 	return p.last
 }
 
-// wait blocks until the peer's status satisfies ok. The label prefixes any
-// error.
+// wait blocks until the function ok returns true for the peer's status. Any
+// returned error is prefixed with label.
 func (p *process) wait(ctx context.Context, label string, ok func(status) bool) error {
 	for !ok(p.latest()) {
 		select {

@@ -48,8 +48,8 @@ func (r report) merge(other report) report {
 // anyCount makes report.check accept any nonzero number of Gets.
 const anyCount = -1
 
-// check returns an error if a Get failed or if the number of Gets differs from
-// gets.
+// check returns an error if a Get failed or if the report does not contain the
+// expected number of Gets.
 func (r report) check(gets int) error {
 	switch {
 	case r.Failed > 0:
@@ -109,9 +109,9 @@ func formatDuration(d time.Duration) string {
 
 const barWidth = 40
 
-// showProgress draws a progress bar until stop is called, polling done for the
-// completed fraction. It draws no bar if standard output is not a terminal. It
-// is safe to call stop more than once.
+// showProgress draws a progress bar until the returned stop function is called.
+// It polls the done function for the completed fraction. No bar is drawn if
+// standard output is not a terminal. It is safe to call stop more than once.
 func showProgress(name string, done func() float64) (stop func()) {
 	if !isTerminal() {
 		return func() {}

@@ -25,8 +25,8 @@ type Bucket struct {
 	Refilled time.Time
 }
 
-// A Limiter allows each customer bursts of up to Burst requests and a sustained
-// Rate of requests per second.
+// A Limiter limits each customer to Rate requests per second on average, and
+// allows bursts of up to Burst requests.
 type Limiter struct {
 	Buckets     *peercache.Cache[Bucket]
 	Burst, Rate float64

@@ -23,8 +23,8 @@ type Source interface {
 // Prices serves prices from a cache shared by all instances of the service.
 type Prices struct{ cache *peercache.Cache[int] }
 
-// New returns an instance of the service that caches the prices from source on
-// node.
+// New returns an instance of the service. It looks up prices in source and
+// caches them on the given node.
 func New(node *peercache.Node, source Source) (*Prices, error) {
 	cache, err := peercache.New(node, "prices", peercache.Options[int]{Load: source.Price, TTL: time.Hour})
 	return &Prices{cache}, err

@@ -17,6 +17,6 @@ type (
 	Map = original.Map
 )
 
-// New returns an empty Map that places each key at replicas positions on the
-// ring. If fn is nil, crc32.ChecksumIEEE is used.
+// New returns an empty Map. The replicas argument is the number of positions
+// that each key occupies on the ring. If fn is nil, crc32.ChecksumIEEE is used.
 func New(replicas int, fn Hash) *Map { return original.New(replicas, fn) }

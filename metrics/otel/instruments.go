@@ -21,8 +21,8 @@ const (
 	offset             // gauge in seconds; not additive
 )
 
-// observed lists the asynchronous instruments, which are read on each
-// collection.
+// observed lists the asynchronous instruments, whose values are read each time
+// OpenTelemetry collects metrics.
 var observed = []struct {
 	name        string
 	kind        kind
@@ -203,7 +203,8 @@ func observe(m metric.Meter, node *peercache.Node) (metric.Registration, error) 
 	}, all...)
 }
 
-// with converts alternating attribute names and values to an ObserveOption.
+// with converts a list of attributes to an ObserveOption. The list alternates
+// between attribute names and values.
 func with(pairs []string) metric.ObserveOption {
 	attributes := make([]attribute.KeyValue, 0, len(pairs)/2)
 	for i := 0; i < len(pairs); i += 2 {

@@ -30,8 +30,9 @@ type histogram struct {
 	bounds []float64
 }
 
-// upTo estimates the number of observations of at most bound seconds, assuming
-// that observations are distributed uniformly within each bucket.
+// upTo estimates how many observed durations are less than or equal to bound,
+// which is in seconds. It assumes that observations are distributed uniformly
+// within each bucket.
 func (h *histogram) upTo(bound float64) (n uint64) {
 	at := time.Duration(bound * float64(time.Second))
 	for _, b := range h.Buckets {

@@ -54,7 +54,8 @@ func (s *scrape) gauge(desc *prometheus.Desc, v float64, labels ...string) {
 
 func (s *scrape) info(desc *prometheus.Desc, labels ...string) { s.values[s.find(desc, labels)] = 1 }
 
-// maxAbs sets a gauge to v unless its current value has a larger magnitude.
+// maxAbs sets a gauge to v, unless the gauge already has a larger absolute
+// value.
 func (s *scrape) maxAbs(desc *prometheus.Desc, v float64, labels ...string) {
 	if key := s.find(desc, labels); math.Abs(v) >= math.Abs(s.values[key]) {
 		s.values[key] = v

@@ -10,9 +10,9 @@ import (
 type clock struct {
 	created time.Time
 
-	// mu guards the fields below. It is held while calling time.Now, so that a
-	// concurrent reading is never later than the instant at which the clock was
-	// paused.
+	// mu guards the fields below. Readers call time.Now while holding mu.
+	// Otherwise a read that races with a pause could return a time later than
+	// the time at which the clock stopped.
 	mu          sync.Mutex
 	skew        time.Duration
 	rate        float64       // speed of the monotonic clock; 0 means normal

@@ -17,8 +17,8 @@ type conn struct {
 	local, remote net.Addr
 	in, out       *pipe
 
-	// Network.mu guards the fields below and is the Locker of both condition
-	// variables.
+	// Network.mu guards the fields below. Both condition variables use it as
+	// their lock.
 	readable, writable          sync.Cond
 	readDeadline, writeDeadline deadline
 
@@ -33,8 +33,8 @@ type conn struct {
 	sentEOF, sentClose bool          // whether endOfWrite and endOfConn were sent
 }
 
-// newConnsLocked connects port aPort of host a to port bPort of host b and
-// returns the two ends.
+// newConnsLocked creates a connection between hosts a and b on the given ports
+// and returns its two ends.
 func (nw *Network) newConnsLocked(a *Host, aPort int, b *Host, bPort int) (*conn, *conn) {
 	x := &conn{nw: nw, host: a, local: makeAddr(a.name, aPort), remote: makeAddr(b.name, bPort)}
 	y := &conn{nw: nw, host: b, local: x.remote, remote: x.local}
@@ -157,9 +157,9 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// sendCloseLocked notifies the peer of a CloseWrite or Close, unless it has
-// already been notified. On a paused host, the notification is deferred until
-// the host resumes.
+// sendCloseLocked notifies the peer that CloseWrite or Close was called, unless
+// that notification has already been sent. On a paused host, the notification
+// is deferred until the host resumes.
 func (c *conn) sendCloseLocked() {
 	if c.host.paused {
 		return
@@ -244,8 +244,8 @@ func (c *conn) setDeadlines(t time.Time, deadlines ...*deadline) error {
 	return nil
 }
 
-// A deadline wakes the calls waiting on cond when it expires. It is guarded by
-// Network.mu.
+// A deadline is a read or write deadline of a connection. When it expires, it
+// wakes the calls that are waiting on cond. It is guarded by Network.mu.
 type deadline struct {
 	nw      *Network
 	cond    *sync.Cond

@@ -49,6 +49,6 @@
 //
 // Closing a connection that has unread data closes it gracefully instead of
 // resetting it. Only the outcome and round-trip time of the handshake are
-// modeled, so a dial that is blocked by a cut continues as soon as the link
-// heals. UDP is not supported.
+// modeled, not its retransmissions. A dial over a cut link therefore continues
+// as soon as the link heals. UDP is not supported.
 package memnet

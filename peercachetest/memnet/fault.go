@@ -135,10 +135,10 @@ func (nw *Network) Reset(a, b string) {
 	}
 }
 
-// Resets simulates a firewall that rejects traffic between two hosts. If resets
-// is true, existing connections are reset as by [Network.Reset], and dials in
-// both directions fail with ECONNREFUSED even if the target is listening. If
-// resets is false, dials are allowed again.
+// Resets simulates a firewall that rejects traffic between two hosts. Passing
+// true enables the firewall. Existing connections are then reset as by
+// [Network.Reset], and dials in both directions fail with ECONNREFUSED even if
+// the target is listening. Passing false allows dials again.
 func (nw *Network) Resets(a, b string, resets bool) {
 	if resets {
 		nw.Reset(a, b)
@@ -157,8 +157,9 @@ func (nw *Network) resetsLocked(from, to string) bool {
 	return l != nil && l.resets
 }
 
-// Refuse sets whether dials to host fail with ECONNREFUSED even if it is
-// listening. Existing connections are not affected.
+// Refuse controls whether the host refuses new connections. While it does,
+// dials to it fail with ECONNREFUSED even if it is listening. Existing
+// connections are not affected.
 func (nw *Network) Refuse(host string, refuse bool) {
 	nw.checkHosts(host)
 	nw.mu.Lock()

@@ -24,7 +24,7 @@ type Host struct {
 	lastPort int
 	paused   bool
 	refuses  bool
-	down     bool // whether the host has crashed or vanished
+	down     bool // whether Crash or Vanish has stopped the host
 	vanished bool
 }
 
@@ -75,9 +75,10 @@ func (h *Host) SetRate(rate float64) { h.clock.setRate(rate) }
 
 // Running returns true immediately if the host is not paused. Otherwise it
 // blocks until the pause ends or ctx is done, and returns false. A pause ends
-// with [Host.Resume], a crash or [Network.Close]. A program that calls Running
-// before each action behaves like a stopped process during a pause, even if its
-// timers fire.
+// with [Host.Resume], a crash or [Network.Close].
+//
+// A program's timers still fire during a pause. By calling Running before each
+// action, the program can nevertheless behave like a stopped process.
 func (h *Host) Running(ctx context.Context) bool {
 	for waited := false; ; waited = true {
 		h.nw.mu.Lock()
@@ -100,10 +101,10 @@ func (h *Host) Running(ctx context.Context) bool {
 func (h *Host) SetSkew(d time.Duration) { h.clock.setSkew(d) }
 
 // Pause freezes the host, simulating SIGSTOP or a suspended virtual machine.
-// Its reads, writes, dials and accepts block, and its clock stops. Its
-// simulated kernel keeps running, so incoming connections are established up to
-// a backlog of 128, incoming data is buffered until the buffer is full, and
-// data written before the pause is delivered.
+// The host's reads, writes, dials and accepts block, and its clock stops. The
+// simulated kernel keeps running. It establishes incoming connections up to a
+// backlog of 128, buffers incoming data until the buffer is full, and delivers
+// data that was written before the pause.
 //
 // Pause cannot stop the host's goroutines or timers, except for goroutines that
 // call [Host.Running]. Deadlines, context cancellation and Close therefore

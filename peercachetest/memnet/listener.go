@@ -20,7 +20,8 @@ type listener struct {
 	port int
 	addr net.Addr
 
-	// Network.mu guards the fields below and is the Locker of acceptable.
+	// Network.mu guards the fields below. The condition variable uses it as its
+	// lock.
 	acceptable sync.Cond
 	queue      []*conn
 	closed     bool // closed by Close or a host crash; Accept fails

@@ -36,8 +36,8 @@ type Network struct {
 	buffer            int
 	noRetransmitDelay bool              // set by SetRetransmission(false)
 	onUnknownHost     func(host string) // callback set by Strict
-	// changes is closed at the next state change that may unblock a dial or end
-	// a pause. It is nil if no goroutine is waiting.
+	// The changes channel is closed at the next state change that may unblock a
+	// dial or end a pause. It is nil if no goroutine is waiting.
 	changes chan struct{}
 	closed  bool
 }
@@ -69,10 +69,11 @@ func (nw *Network) Host(name string) *Host {
 	return nw.hostLocked(hostName(name))
 }
 
-// Strict registers f to catch misspelled host names. Before a fault is
-// injected, f is called with each named host that does not exist. It is also
-// called before [Network.Host] creates a host whose name is not an IP address.
-// The function may call methods of the Network and may fail the test.
+// Strict registers a callback for catching misspelled host names. Before a
+// fault is injected, f is called for each host in that fault that does not
+// exist. f is also called before [Network.Host] creates a host whose name is
+// not an IP address. The callback may call methods of the Network and may fail
+// the test.
 //
 // Without Strict, faults may be injected for hosts that do not exist yet.
 func (nw *Network) Strict(f func(host string)) {
@@ -138,9 +139,10 @@ func (nw *Network) DialContext(ctx context.Context, network, address string) (ne
 	return nw.Host(Anonymous).DialContext(ctx, network, address)
 }
 
-// SetName makes name resolve to hosts, replacing any previous entry. If hosts
-// is empty, the name no longer resolves. The change affects only dials and
-// lookups that start after the call.
+// SetName registers a name that resolves to the given hosts, like a DNS record.
+// It replaces any previous entry for the name. If no hosts are given, the name
+// no longer resolves. The change affects only dials and lookups that start
+// after the call.
 func (nw *Network) SetName(name string, hosts ...string) {
 	list := make([]string, len(hosts))
 	for i, h := range hosts {

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// A link is the path from one host to another, in one direction, with its
-// faults. It is guarded by Network.mu.
+// A link is the one-way path from one host to another. It holds the faults
+// injected on that path, and is guarded by Network.mu.
 type link struct {
 	cut       bool
 	resets    bool
@@ -61,7 +61,7 @@ type pipe struct {
 }
 
 // stalledLocked reports whether delivery is blocked because the link is cut or
-// either host has vanished.
+// either host has lost power (see Host.Vanish).
 func (p *pipe) stalledLocked() bool {
 	return p.link.cut || p.src.host.vanished || p.dst.host.vanished
 }
@@ -103,8 +103,8 @@ func (p *pipe) resetLocked() {
 	p.sendLocked(reset, nil)
 }
 
-// deliverDueLocked delivers all segments that are due at now and arms the timer
-// for the next segment.
+// deliverDueLocked delivers all segments whose arrival time has been reached
+// and arms the timer for the next segment.
 func (p *pipe) deliverDueLocked(now time.Duration) {
 	if p.stalledLocked() {
 		return
@@ -166,8 +166,8 @@ func (p *pipe) readLocked(b []byte) int {
 	return n
 }
 
-// armLocked schedules a call to fire for the time at which the first segment in
-// flight is due.
+// armLocked sets the delivery timer to the arrival time of the first segment in
+// flight.
 func (p *pipe) armLocked(now time.Duration) {
 	if len(p.inFlight) == 0 || p.inFlight[0].due == never || p.inFlight[0].due == p.armed || p.stalledLocked() {
 		return

@@ -14,19 +14,20 @@ const (
 	maxRTO     = 120 * time.Second
 )
 
-// never is the arrival time of a lost segment whose retransmission has not been
-// scheduled yet.
+// never is a sentinel time that lies infinitely far in the future. It is the
+// arrival time of a lost segment until a retransmission is scheduled.
 const never time.Duration = math.MaxInt64
 
 // SetRetransmission sets whether the network models TCP retransmission backoff,
 // which it does by default. The setting applies to data sent after the call.
 //
-// When it is on, a connection that lost data to a cut stays stalled after the
-// link heals, until its next retransmission. This extra delay can be as long as
-// the data has already been outstanding, up to two minutes. A one-way cut also
-// stalls the opposite direction, 200 ms after the first byte whose
-// acknowledgement was lost. Connections that sent no data during the cut are
-// not affected.
+// When it is on, a connection that lost data while its link was cut stays
+// stalled after the link heals, until the next retransmission. Because the
+// backoff is exponential, this extra delay can equal the time that the data has
+// already waited, up to two minutes. A one-way cut also drops the
+// acknowledgements for the opposite direction, so that direction stalls 200 ms
+// after its first unacknowledged byte. Connections that sent no data during the
+// cut are not affected.
 //
 // When it is off, stalled data is delivered as soon as its direction of the
 // link heals.
@@ -41,17 +42,19 @@ func (nw *Network) SetRetransmission(on bool) {
 type unacked struct {
 	pending bool          // whether a segment or its ACK was lost
 	since   time.Duration // send time of the oldest lost segment
-	next    time.Duration // next retransmission time, or never during a cut
-	timer   *time.Timer   // user timeout timer, created on demand
+	// next is the time of the next retransmission. While the link is cut, it
+	// holds the sentinel value "never".
+	next  time.Duration
+	timer *time.Timer // user timeout timer, created on demand
 }
 
 // cutLocked reports whether a segment sent now, or its acknowledgement, would
 // be lost.
 func (p *pipe) cutLocked() bool { return p.stalledLocked() || p.dst.out.link.cut }
 
-// recordSendLocked updates the retransmission state for a new segment that
-// would normally arrive at due. It returns the actual arrival time, or never if
-// the segment is lost.
+// recordSendLocked updates the retransmission state for a new segment. The due
+// argument is the segment's arrival time in the absence of loss. The result is
+// the actual arrival time, or the constant never if the segment is lost.
 func (p *pipe) recordSendLocked(now, due time.Duration) time.Duration {
 	p.updateAckLocked(now)
 	u := &p.unacked
@@ -90,8 +93,8 @@ func (p *pipe) updateAckLocked(now time.Duration) {
 }
 
 // onCutLocked is called when either direction of the pipe's connection is cut.
-// A cut in the pipe's own direction loses the segments in flight, and a cut in
-// the reverse direction loses acknowledgements.
+// If the pipe's direction is cut, the segments in flight are lost. If the
+// reverse direction is cut, their acknowledgements are lost.
 func (p *pipe) onCutLocked(now time.Duration) {
 	p.updateAckLocked(now)
 	if p.unacked.pending {
@@ -197,9 +200,10 @@ func (p *pipe) fireUserTimeout() {
 	c.resetLocked()
 }
 
-// Waiting returns the number of connections between two hosts that are open at
-// both ends and are waiting to retransmit data lost to a cut. A connection may
-// still be waiting after the link has healed.
+// Waiting returns the number of connections between two hosts that are waiting
+// to retransmit data that was lost while the link was cut. Only connections
+// that are open at both ends are counted. A connection may still be waiting
+// after the link has healed.
 func (nw *Network) Waiting(a, b string) int {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
