@@ -2,8 +2,8 @@ package clock
 
 import "sync/atomic"
 
-// burstCalls is the number of calls within one [PauseInterval] that starts a
-// burst. It corresponds to 200,000 calls per second.
+// burstCalls is the threshold for a burst, in calls per [PauseInterval]. It
+// corresponds to 200,000 calls per second.
 const burstCalls = 10_000
 
 // A BurstDetector detects call rates so high that even a coarse clock read per
@@ -13,7 +13,7 @@ const burstCalls = 10_000
 type BurstDetector struct {
 	until atomic.Uint64 // first tick after the current burst
 
-	_     [64]byte      // keeps the read-mostly until on its own cache line
+	_     [64]byte      // padding that isolates the read-mostly until field
 	tick  atomic.Uint64 // tick that the calls counter belongs to
 	calls atomic.Int64
 }
@@ -22,8 +22,8 @@ type BurstDetector struct {
 // [PauseDetector.Ticks].
 func (r *BurstDetector) Active(tick uint64) bool { return tick < r.until.Load() }
 
-// Count records calls in the given tick. During a burst it does nothing, to
-// avoid contended writes.
+// Count adds the given number of calls to the count for the given tick. During
+// a burst it does nothing, to avoid contended writes.
 func (r *BurstDetector) Count(tick uint64, calls int64) {
 	if r.Active(tick) {
 		return

@@ -31,11 +31,12 @@ type System struct {
 	origin  time.Time
 	suspend func() time.Duration // returns the total suspended time since boot
 
-	// suspended is the time in nanoseconds that the machine has been suspended
-	// since origin, as of the last call of suspend.
+	// suspended is the total time in nanoseconds that the machine has spent
+	// suspended since the clock was created. It is updated whenever the
+	// operating system is queried through the suspend field.
 	suspended atomic.Int64
-	// wallOffset is the wall time minus the monotonic time in nanoseconds, as
-	// of the last call of suspend.
+	// wallOffset is the wall time minus the monotonic time, in nanoseconds. It
+	// was measured when the suspended time was last queried.
 	wallOffset       atomic.Int64
 	initialSuspended time.Duration
 }

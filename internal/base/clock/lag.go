@@ -12,9 +12,9 @@ import (
 
 // A LagClock measures elapsed time, discounting periods of scheduler lag. When
 // a tick is late, the goroutines that read connections are probably late too,
-// so a timeout should not blame the peer for that time. The later the tick, the
-// smaller the share of the elapsed time that counts. A LagClock is not safe for
-// concurrent use.
+// so the delay should not count toward a peer's timeout. The later a tick is,
+// the smaller the share of the elapsed time that counts. A LagClock is not safe
+// for concurrent use.
 type LagClock struct {
 	Interval time.Duration // expected time between ticks; immutable
 	probe    *pollProbe    // detects network poller lag; immutable, may be nil
@@ -60,10 +60,11 @@ func (a *LagClock) Tick() time.Duration {
 	passed := now.Sub(a.lastTick)
 	a.lastTick = now
 	if passed > a.Interval*3/2 {
-		// A request and its response pass through several goroutines, so the
-		// greater the lag, the less a missing response means. Some of the time
-		// must still count, or an overloaded process would never time out a
-		// dead peer.
+		// The tick is late, so count only part of the elapsed time. A request
+		// and its response pass through several goroutines, and lag in each of
+		// them can delay the response of a healthy peer. Some of the time must
+		// still count, or an overloaded process would never time out a dead
+		// peer.
 		counts := time.Duration(float64(a.Interval) * float64(a.Interval) / float64(passed))
 		return max(counts, passed/maxSlowdown)
 	}
@@ -127,9 +128,10 @@ func (l *lagHistory) record(now time.Time, lost time.Duration) {
 	}
 }
 
-// within returns the total scheduler lag during the most recent window,
-// including lag that is still ongoing. window should not exceed lagRetention.
-// interval is the expected time between ticks.
+// within returns the total scheduler lag during the most recent period of
+// length window, including lag that is still ongoing. The window should not
+// exceed lagRetention. The interval argument is the expected time between
+// ticks.
 func (l *lagHistory) within(window, interval time.Duration) (lag time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -33,8 +33,9 @@ type PauseDetector struct {
 	// reused, or 0 if the cycle counter is unusable.
 	CheckCycles uint64
 	cycleNanos  float64 // cycleNanos is the length of a CPU cycle in nanoseconds.
-	// maxStaleness is how many nanoseconds lastCheck may fall behind before
-	// Check updates it. It avoids a contended write on every check.
+	// maxStaleness is how far lastCheck may fall behind the clock, in
+	// nanoseconds, before Check updates lastCheck. This tolerance avoids a
+	// contended write on every check.
 	maxStaleness int64
 
 	lastCheck       atomic.Int64  // value of clock.Elapsed at the last check
@@ -122,9 +123,9 @@ type Instant struct {
 // Instant is like CoarseNow, but also captures the cycle counter for
 // [PauseDetector.Since].
 func (p *PauseDetector) Instant() Instant {
-	// Read the cycle counter before the clock. A goroutine that sees the stored
-	// counter value then knows that the clock was read within the last
-	// CheckCycles cycles.
+	// Read the cycle counter before the clock, so that the clock reading is
+	// never older than the stored counter value. Other goroutines can then
+	// safely reuse the clock reading until CheckCycles cycles after that value.
 	now := cycles()
 	if now-p.lastCheckCycles.Load() >= p.CheckCycles {
 		p.Check()
@@ -159,16 +160,17 @@ func (p *PauseDetector) recordPause(now int64) {
 	if gap <= p.limit {
 		return
 	}
-	// Update lastCheck last, so that a goroutine that sees the new value also
-	// sees the new count and the effects of onPause.
+	// Store lastCheck after the other updates, so that a goroutine that sees
+	// the new lastCheck also sees the new pause count and the effects of
+	// onPause.
 	p.count.Add(1)
 	p.onPause(gap)
 	p.lastCheck.Store(now)
 }
 
-// Guard returns a function that returns an error if the process has been paused
-// since Guard was called. It is used to reject data from connections that
-// predate a pause.
+// Guard returns a check function, which fails if the process has been paused
+// since the call to Guard. The check is used to reject data from connections
+// that were opened before a pause.
 func (p *PauseDetector) Guard() func() error {
 	initial := p.Check()
 	return func() error {

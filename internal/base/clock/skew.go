@@ -14,8 +14,8 @@ const (
 	// cluster median. A member that exceeds it is excluded from the routing
 	// tables.
 	MaxSkew = 500 * time.Millisecond
-	// recoverySkew is the distance from the median at which an excluded member
-	// is admitted again.
+	// recoverySkew is how close to the cluster median the clock of an excluded
+	// member must return before the member is readmitted to the routing tables.
 	recoverySkew = 400 * time.Millisecond
 	// maxSkewRTT is the longest round trip that yields a usable sample. The
 	// error of a sample is up to half of its round-trip time.
@@ -26,8 +26,9 @@ const (
 	// sends.
 	sampleTTL = 5 * time.Minute
 
-	// offsetTolerance is the difference below which advertised offsets are
-	// merged. It keeps their number small while the clock is being slewed.
+	// offsetTolerance is the smallest difference at which two offsets get
+	// separate elements in Skew.advertised. Merging closer offsets keeps that
+	// list short while the wall clock is being adjusted gradually.
 	offsetTolerance = time.Millisecond
 )
 
@@ -43,12 +44,13 @@ const (
 type Skew struct {
 	skewed atomic.Bool
 	ahead  atomic.Int64 // ahead is the local clock minus the median, in nanoseconds.
-	// median is the median wall offset of all members, including this node.
+	// median is the median of the wall offsets (Unix time minus Clock.Elapsed)
+	// of all members, including this node.
 	median atomic.Int64
 	// known reports whether the median includes at least one peer.
 	known atomic.Bool
-	// maxAdvertised is the largest local wall offset that a peer may still be
-	// using.
+	// maxAdvertised is the largest offset in advertised. A peer may still be
+	// using that offset to interpret this node's timestamps.
 	maxAdvertised atomic.Int64
 	LogThrottle   Throttle // LogThrottle limits the rate of log messages about clock skew.
 
@@ -58,7 +60,8 @@ type Skew struct {
 	// samples holds the latest sample of each peer, keyed by incarnation. It is
 	// guarded by mu.
 	samples map[uint64]offsetSample
-	// advertised holds the local wall offsets recently sent to peers, largest
+	// advertised holds the offsets (Unix time minus Clock.Elapsed) that the
+	// local wall clock had when its time was recently sent to peers, largest
 	// first. It is guarded by mu.
 	advertised []offsetSample
 }
@@ -77,10 +80,11 @@ func (s *Skew) Init(c Clock) {
 // Elapsed returns the elapsed time of the local clock.
 func (s *Skew) Elapsed() time.Duration { return s.clock.Elapsed() }
 
-// localOffset returns the wall offset of the local clock, and the elapsed time
-// at which it was measured.
+// localOffset returns the local Unix time minus Clock.Elapsed, and the value of
+// Clock.Elapsed at the time of the measurement.
 func (s *Skew) localOffset() (offset, elapsed time.Duration) {
-	// A slower measurement was probably interrupted, and is repeated.
+	// A measurement that takes longer than maxReadTime was probably
+	// interrupted, and is repeated.
 	const maxReadTime = 10 * time.Millisecond
 	for range 3 {
 		elapsed = s.clock.Elapsed()
@@ -92,13 +96,15 @@ func (s *Skew) localOffset() (offset, elapsed time.Duration) {
 	return offset, elapsed
 }
 
-// wallOffset returns the Unix time of now minus elapsed.
+// wallOffset converts now to a duration since the Unix epoch and subtracts
+// elapsed.
 func wallOffset(now time.Time, elapsed time.Duration) time.Duration {
 	return time.Duration(now.UnixNano()) - elapsed
 }
 
 // Advertise returns the current wall time to send to a peer for clock
-// comparison, and records the offset for Wall.
+// comparison. It also records the wall clock's offset, so that [Skew.Wall]
+// stays consistent with the time that the peer received.
 func (s *Skew) Advertise() time.Time {
 	offset, elapsed := s.localOffset()
 	s.mu.Lock()
@@ -116,9 +122,10 @@ func (s *Skew) Advertise() time.Time {
 	return s.clock.Now()
 }
 
-// Wall returns the wall time to put in a message whose receiver computes the
-// transit time from it. The result is never behind the clock that peers have
-// sampled, which prevents entries from expiring early:
+// Wall returns the wall time to put in an outgoing message. The receiver uses
+// this time to compute how long the message was in transit. The result is never
+// behind the clock that peers have sampled. Otherwise entries could expire
+// early:
 //
 //  1. The local clock is set back.
 //  2. An entry with a TTL is sent to a peer that has not sampled the clock
@@ -129,10 +136,10 @@ func (s *Skew) Wall(elapsed time.Duration) time.Time {
 	return time.Unix(0, int64(max(offset, time.Duration(s.maxAdvertised.Load()))+elapsed))
 }
 
-// UpperBound returns the latest time, in Unix milliseconds, that a clock within
-// MaxSkew of the median can show. It is based on the median because the local
-// wall clock may have been set. It returns math.MaxInt64 if no peer has been
-// sampled.
+// UpperBound returns the latest plausible wall time in Unix milliseconds, which
+// is the cluster's median clock plus MaxSkew. It does not use the local wall
+// clock, which may have been set to a wrong time. It returns math.MaxInt64 if
+// no peer's clock has been sampled.
 func (s *Skew) UpperBound() int64 {
 	if !s.known.Load() {
 		return math.MaxInt64

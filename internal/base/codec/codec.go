@@ -188,8 +188,9 @@ func (namedStringCodec[V]) Decode(data []byte) (v V, err error) {
 // binaryFormat returns the format of a type t with MarshalBinary and
 // UnmarshalBinary methods.
 func binaryFormat(t reflect.Type) *Format {
-	// An AppendBinary that is promoted from an embedded field does not match a
-	// MarshalBinary that t declares itself.
+	// Use AppendBinary only if t declares it directly. If the method is
+	// promoted from an embedded field, its output may differ from that of t's
+	// own MarshalBinary.
 	_, promoted := promotedFrom(t, "AppendBinary")
 	appends := hasMethod(t, "AppendBinary") && !promoted
 	return &Format{
@@ -201,7 +202,8 @@ func binaryFormat(t reflect.Type) *Format {
 			}
 			m, ok := ptr.(encoding.BinaryMarshaler)
 			if !ok {
-				// Here ptr points to a map key inside t rather than to a t.
+				// This happens when ptr points to a map key nested in the value,
+				// rather than to the whole value of type t.
 				return dst, errors.ErrUnsupported
 			}
 			data, err := m.MarshalBinary()

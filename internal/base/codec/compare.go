@@ -47,8 +47,9 @@ type comparer struct {
 	visited map[[2]reference]bool
 }
 
-// compare compares the original a with the decoded b. custom indicates that
-// both are inside a type that encodes itself.
+// compare compares the original value a with the decoded value b. The custom
+// argument is true if the values are nested in a type that has its own marshal
+// method.
 func (c *comparer) compare(a, b reflect.Value, custom bool) *difference {
 	t := a.Type()
 	// Predeclared types and unnamed non-struct types have no methods.
@@ -61,11 +62,14 @@ func (c *comparer) compare(a, b reflect.Value, custom bool) *difference {
 	}
 	d := c.compareParts(a, b, info, custom)
 	if d == nil || !info.encodes && !(custom && info.private) {
-		return d // an Equal method on plain data might compare only IDs
+		// Do not consult an Equal method on plain data, because it might
+		// compare only IDs.
+		return d
 	}
 	switch {
 	case info.equal != nil:
-		// The methods get copies, because some of them normalize their receiver.
+		// Pass copies to the equality method, because some such methods
+		// normalize their receiver in place.
 		if info.equal(shallowCopy(a), shallowCopy(b)) {
 			return nil
 		}
@@ -143,7 +147,8 @@ func (c *comparer) revisits(a, b reflect.Value) bool {
 
 func (c *comparer) compareStructs(a, b reflect.Value, info *typeInfo, custom bool) *difference {
 	if info.isTime {
-		// An offset with seconds is dropped or misread by most formats.
+		// Most formats drop or misread a zone offset that is not a whole number
+		// of minutes.
 		x, y := timeOf(a), timeOf(b)
 		if x.Equal(y) && (!hasOffsetSeconds(x) || x.Format(offsetLayout) == y.Format(offsetLayout)) {
 			return nil
@@ -204,8 +209,8 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 	if a.Len() == 0 && b.Len() == 0 || custom && c.revisits(a, b) {
 		return nil
 	}
-	// A key such as a time.Time can be the same without being ==. Its
-	// counterpart is found by its encoding.
+	// Two map keys, such as time.Time values, can be equivalent without being
+	// ==. Such keys are matched by their encodings.
 	var byEncoding map[string]reflect.Value
 	for it := a.MapRange(); it.Next(); {
 		key := it.Key()
@@ -242,7 +247,9 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 func (c *comparer) encode(v reflect.Value) string {
 	ptr := addressable(v).Addr().Interface()
 	data, err := c.format.Marshal(nil, ptr)
-	if err != nil { // MarshalBinary can encode a map without encoding its keys by themselves
+	// Fall back to JSON. A type's MarshalBinary method can encode a whole map
+	// even if the individual keys have no binary encoding.
+	if err != nil {
 		data, _ = json.Marshal(ptr)
 	}
 	return string(data)
@@ -350,7 +357,8 @@ func equalFunc(t reflect.Type) func(a, b reflect.Value) bool {
 	}
 	ptr := reflect.PointerTo(t)
 	for _, name := range []string{"Equal", "Equals", "Cmp", "Compare"} {
-		// A promoted method has another parameter type and does not match.
+		// A method promoted from an embedded field takes that field's type as
+		// its parameter, so it fails the signature check below.
 		m, ok := method(ptr, name)
 		if !ok || m.Type.NumIn() != 2 || m.Type.NumOut() != 1 {
 			continue
@@ -373,9 +381,10 @@ func equalFunc(t reflect.Type) func(a, b reflect.Value) bool {
 	return nil
 }
 
-// kubernetesTimePrecision returns the precision of t if it is a timestamp of
-// the Kubernetes API, and 0 otherwise. The API defines that precision, but
-// metav1.Now returns nanoseconds and the Equal methods compare them.
+// kubernetesTimePrecision returns the precision of t if t is a timestamp type
+// of the Kubernetes API, and 0 otherwise. These types are encoded with reduced
+// precision by design. Their Equal methods nevertheless compare the nanoseconds
+// that metav1.Now returns, so they cannot verify a round trip.
 func kubernetesTimePrecision(t reflect.Type) time.Duration {
 	if t.PkgPath() != "k8s.io/apimachinery/pkg/apis/meta/v1" {
 		return 0

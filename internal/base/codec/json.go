@@ -10,9 +10,10 @@ import (
 
 // jsonCodec is the default codec for types that pass checkJSONType.
 //
-// [Format.Append] decides whether a value survives JSON by decoding it again.
-// Plain data does not need that expense, so jsonCodec has a fast path, which
-// either accepts a value or leaves the decision to Format.Append.
+// [Format.Append] verifies that JSON preserves a value by decoding the output
+// again, which is expensive. jsonCodec has a fast path that skips this
+// verification for plain data (see plainCheck). All other values go through
+// Format.Append.
 type jsonCodec[V any] struct {
 	format   *Format
 	isPlain  plainCheck // nil if every value of V is plain

@@ -8,8 +8,9 @@ import (
 )
 
 // method is like t.MethodByName, but supports only the methods that this
-// package looks for. Every call names its method with a constant, because
-// otherwise the linker keeps all exported methods of the importing program.
+// package looks for. It always passes a constant name to MethodByName. A
+// variable name would force the linker to keep every exported method in the
+// importing program.
 func method(t reflect.Type, name string) (reflect.Method, bool) {
 	switch name {
 	case "AppendBinary":
@@ -68,8 +69,9 @@ func hasMarshalMethods(t reflect.Type) bool {
 	return hasJSONMethods(t) || hasMethod(t, "MarshalBinary", "MarshalCBOR")
 }
 
-// checkPromoted returns an error if the marshal method of t is promoted from an
-// embedded field, at any depth, and therefore ignores the fields beside it.
+// checkPromoted returns an error if the named marshal method of t is promoted
+// from an embedded field, at any depth. Such a method encodes only the embedded
+// field and ignores the struct's other fields.
 func checkPromoted(t reflect.Type, name string) error {
 	for seen := map[reflect.Type]bool{}; !seen[t]; {
 		seen[t] = true

@@ -23,15 +23,16 @@ const maxPlainDepth = 500
 
 func neverPlain(reflect.Value, int) bool { return false }
 
-// plainChecks builds the check of a type. It remembers the types that it has
-// seen, because types can be recursive.
+// plainChecks builds the plainCheck for a type. It caches the checks by type,
+// because types can be recursive.
 type plainChecks map[reflect.Type]*plainCheck
 
 func (seen plainChecks) of(t reflect.Type) plainCheck {
 	if check := seen[t]; check != nil {
 		return *check
 	}
-	// References to t from within t get this check, which counts the depth.
+	// If t is recursive, nested occurrences of t use a wrapper around the
+	// finished check. The wrapper tracks the nesting depth.
 	var complete plainCheck
 	check := plainCheck(func(v reflect.Value, depth int) bool {
 		return depth < maxPlainDepth && complete(v, depth+1)
@@ -70,7 +71,8 @@ func (seen plainChecks) ofPointer(t reflect.Type) plainCheck {
 	elem := seen.of(t.Elem())
 	switch t.Elem().Kind() {
 	case reflect.Pointer, reflect.Interface, reflect.Slice, reflect.Map:
-		// A pointer to nil is encoded as null and decoded as a nil pointer.
+		// A non-nil pointer to a nil value is not plain data, because JSON
+		// encodes it as null and decodes it as a nil pointer.
 		return func(v reflect.Value, depth int) bool {
 			return v.IsNil() || !v.Elem().IsNil() && (elem == nil || elem(v.Elem(), depth+1))
 		}
@@ -234,8 +236,8 @@ var timeType = reflect.TypeFor[time.Time]()
 func timeOf(v reflect.Value) time.Time { return *(*time.Time)(v.Addr().UnsafePointer()) }
 
 // hasOffsetSeconds reports whether the zone offset of t is not a whole number
-// of minutes, which RFC 3339 cannot express. Most zones have such an offset for
-// dates before standard time, and therefore for the zero time.
+// of minutes. RFC 3339 cannot express such an offset. Most zones have one for
+// dates before the introduction of standard time, including the zero time.
 func hasOffsetSeconds(t time.Time) bool {
 	_, offset := t.Zone()
 	return offset%60 != 0

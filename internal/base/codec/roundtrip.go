@@ -38,8 +38,8 @@ type Format struct {
 // would not decode to the same value, Append returns dst and an error that
 // names the field at fault. It does not modify the value.
 //
-// A time that the format cannot preserve because its zone offset has seconds
-// is stored as the same instant in UTC.
+// Some formats cannot preserve a time whose zone offset is not a whole number
+// of minutes. Such a time is stored as the same instant in UTC.
 func (f *Format) Append(dst []byte, ptr any) ([]byte, error) {
 	v := reflect.ValueOf(ptr).Elem()
 	if f.MaxDepth > 0 && f.deeperThan(v, f.MaxDepth) {
@@ -113,11 +113,13 @@ func (f *Format) tryDecode(v reflect.Value) bool {
 	return err != nil || f.Unmarshal(data, reflect.New(v.Type()).Interface()) == nil
 }
 
-// maxLocateDepth bounds the search of locate, which would not end in a cycle.
+// maxLocateDepth limits how deep locate descends, so that it terminates on
+// cyclic values.
 const maxLocateDepth = 32
 
-// locate adds a path to an error of the library, which rarely names the field.
-// It descends into the first part of v for which try fails as well.
+// locate adds a field path to err, because errors from serialization libraries
+// rarely name the field. It finds the field by repeatedly descending into the
+// first part of v for which the try function returns false.
 func (f *Format) locate(v reflect.Value, err error, try func(reflect.Value) bool) error {
 	root, path := v.Type(), ""
 descend:
@@ -156,7 +158,8 @@ func (s step) String() string {
 	return ""
 }
 
-// parts returns the values directly inside v that a library can see.
+// parts iterates over the direct children of v, such as its fields or elements,
+// that are visible to a serialization library.
 func (f *Format) parts(v reflect.Value) iter.Seq2[step, reflect.Value] {
 	return func(yield func(step, reflect.Value) bool) {
 		switch v.Kind() {
@@ -243,8 +246,9 @@ func referenceOf(v reflect.Value) reference {
 	return ref
 }
 
-// A utcConverter converts the times whose zone offset has seconds to UTC. It
-// copies the parts of a value that lead to such a time and shares the rest.
+// A utcConverter converts times to UTC if their zone offset is not a whole
+// number of minutes. It copies only the parts of a value that contain such a
+// time, and shares the other parts with the original.
 type utcConverter struct {
 	format *Format
 	open   map[reference]bool // references that convert is currently visiting

@@ -28,8 +28,8 @@ type counterCell struct {
 
 const (
 	cellBytes = 64
-	// cellsPerProc is the number of cells per processor. About one running
-	// goroutine in 16 shares its cell with another.
+	// cellsPerProc is the number of cells per processor. With this many cells,
+	// a running goroutine has about a 1 in 16 chance of sharing its cell.
 	cellsPerProc = 16
 	maxCells     = 512
 	// stripeThreshold is the number of increments after which cells are
@@ -37,9 +37,9 @@ const (
 	stripeThreshold = 256
 )
 
-// Cell returns the cell that the calling goroutine should increment. The choice
-// depends on the stack depth, so a caller that reads the cell before adding to
-// it must call Cell only once.
+// Cell returns the cell that the calling goroutine should increment. Calls from
+// different stack depths may return different cells, so a caller that needs to
+// read and then update the same cell must call Cell only once.
 func (c *Counter) Cell() *atomic.Int64 {
 	cells := c.cells.Load()
 	if cells == nil {

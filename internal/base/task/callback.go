@@ -128,9 +128,9 @@ type Outcome[T any] struct {
 }
 
 // Call runs a user callback in a new goroutine and returns a buffered channel
-// that receives its outcome. If the callback panics or calls runtime.Goexit and
-// panicked is not nil, panicked is called on that goroutine before the outcome
-// is sent, even if the caller has stopped waiting.
+// that receives the outcome. The panicked hook is optional. If the callback
+// panics or calls runtime.Goexit, the hook runs on the new goroutine before the
+// outcome is sent, even if the caller has stopped waiting.
 func Call[T any](h *Callbacks, f Func, call func() T, panicked func(*PanicError)) <-chan Outcome[T] {
 	done := make(chan Outcome[T], 1)
 	h.enter(f)
@@ -155,8 +155,9 @@ func Call[T any](h *Callbacks, f Func, call func() T, panicked func(*PanicError)
 	return done
 }
 
-// Await waits for the outcome of a [Call]. It returns false if the callback has
-// not returned within grace after ctx is done.
+// Await waits for the outcome of a [Call]. Once ctx is done, it keeps waiting
+// for the given grace period, and returns false if the callback has still not
+// returned.
 func Await[T any](ctx context.Context, done <-chan Outcome[T], grace time.Duration) (o Outcome[T], ok bool) {
 	select {
 	case o = <-done:

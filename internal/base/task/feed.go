@@ -40,9 +40,9 @@ func (f *Feed[T]) Drop() { f.dropped.Add(1) }
 func (f *Feed[T]) Dropped() uint64 { return f.dropped.Load() }
 
 // Run calls deliver for each queued value until ctx is done. Consecutive values
-// are delivered on one goroutine, which is tracked in running under the name
-// fn. If deliver panics, Run passes the panic to report and continues with the
-// next value.
+// are delivered on one goroutine, which is registered as callback fn in the
+// given Callbacks. If deliver panics, Run passes the panic to the report
+// function and continues with the next value.
 func (f *Feed[T]) Run(ctx context.Context, running *Callbacks, fn Func, deliver func(T), report func(*PanicError)) {
 	for {
 		var next T

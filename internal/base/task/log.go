@@ -5,17 +5,19 @@ import (
 	"log/slog"
 )
 
-// A Handler is a [slog.Handler] that isolates the node from a user-supplied
-// handler. If Next panics or calls runtime.Goexit, the record is lost. If Next
-// blocks, the caller stops waiting CloseGrace after the node is closed.
+// A Handler is a [slog.Handler] that isolates the node from Next, the
+// user-supplied handler. If Next panics or calls runtime.Goexit, the record is
+// lost. If Next blocks, the caller waits until the node has been closed for
+// [CloseGrace].
 type Handler struct {
 	Next  slog.Handler
 	Calls *Callbacks
 	Ctx   context.Context // cancelled when the node is closed
 }
 
-// Enabled implements [slog.Handler]. It always returns true. Handle calls
-// Next.Enabled instead, on a goroutine where a panic is recovered.
+// Enabled implements [slog.Handler]. It always returns true. The real level
+// check is deferred to Handle, which calls Next.Enabled on a goroutine that
+// recovers from panics.
 func (h Handler) Enabled(context.Context, slog.Level) bool { return true }
 
 // Handle implements [slog.Handler].

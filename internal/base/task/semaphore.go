@@ -137,14 +137,14 @@ func (c *waiter) prioritize() {
 	}
 }
 
-// yieldAfter is how long a call may wait for another call before it releases
-// its slot.
+// yieldAfter is how long a call keeps its slot while it waits for another call.
+// After this time the slot is released. See [Slot.Yield].
 const yieldAfter = 10 * time.Millisecond
 
-// A Slot holds one call's permits from two semaphores, the cache's and the
-// node's. The call releases both permits while it waits for another call, so
-// nested calls cannot deadlock. A Slot is safe for concurrent use. A nil *Slot
-// represents a call without limits.
+// A Slot holds the two permits that a call needs to run: one from the cache's
+// semaphore and one from the node's semaphore. The call releases both permits
+// while it waits for another call, so nested calls cannot deadlock. A Slot is
+// safe for concurrent use. A nil *Slot represents a call without limits.
 type Slot struct {
 	ctx         context.Context // context of the call that owns the slot
 	cache, node waiter
@@ -191,8 +191,8 @@ func (p *Slot) TryAcquire() bool {
 	return true
 }
 
-// Prioritize moves the slot ahead of all normal waiters, even if it is already
-// queued. It is used when another call is waiting for this call.
+// Prioritize moves the slot ahead of all normal waiters, even if the slot is
+// already queued. It is used when another call is blocked on the slot's owner.
 func (p *Slot) Prioritize() {
 	if p != nil && !p.urgent.Swap(true) {
 		p.cache.prioritize()
@@ -243,10 +243,10 @@ func (p *Slot) releaseIfHeldLocked() {
 }
 
 // Yield must be called before the slot's owner waits for another call, and the
-// returned function must be called when the wait ends. If the wait lasts longer
-// than yieldAfter, the slot is released in the meantime. resume then blocks
-// until the slot is reacquired or the slot's context is done, even if the wait
-// itself had a shorter deadline.
+// returned resume function must be called when the wait ends. If the wait lasts
+// longer than yieldAfter, the slot is released in the meantime. In that case,
+// resume blocks until the slot is reacquired or the slot's context is done,
+// even if the wait itself had a shorter deadline.
 func (p *Slot) Yield() (resume func()) {
 	if p == nil {
 		return func() {}

@@ -9,15 +9,16 @@ import (
 type ApplyItem struct {
 	Cache, Key string
 	OpID       uint64 // idempotency key of the write, or 0 if the entry is not a write
-	// Seq is the entry's sequence number among the writes and fills that its
-	// origin made in the shard, or 0 if the number is unknown.
+	// Seq is the entry's sequence number, or 0 if the number is unknown. The
+	// member that first stored the entry numbers its writes and loaded values
+	// consecutively within each shard.
 	Seq   uint64
 	Entry Entry
 }
 
-// AppendApply appends the header of an OpApply body, which count items must
-// follow. previousOwner indicates that the receiver is a previous owner of the
-// items' shards.
+// AppendApply appends the header of an OpApply body. The caller must then
+// append the number of items given by count. Set previousOwner if the receiver
+// is a previous owner of the items' shards.
 func AppendApply(b []byte, previousOwner bool, count int) []byte {
 	return wire.AppendUvarint(wire.AppendBool(b, previousOwner), uint64(count))
 }
@@ -38,9 +39,9 @@ const (
 	RejectedByWatermark uint8 = iota
 	// RejectedByEntry means that the stored entry is newer than the item.
 	RejectedByEntry
-	// RejectedSuperseded means that the receiver had already applied the item,
-	// and that an entry, a watermark or a prepared write has superseded it
-	// since.
+	// RejectedSuperseded means that the receiver applied the item earlier, but
+	// the item has since been superseded by a newer entry, watermark or
+	// prepared write.
 	RejectedSuperseded
 )
 

@@ -15,8 +15,9 @@ const (
 	flagIdle      = 1 << 3 // wire only: Idle and MaxExpires follow Expires
 )
 
-// Version returns the version that is exposed to callers. This is the timestamp
-// of a write, or the time at which the load of a loaded value started.
+// Version returns the version that is exposed to callers. For a written value,
+// this is the timestamp of the write. For a loaded value, it is the time at
+// which the load started.
 func (e *Entry) Version() version.Version { return e.Order.Load }
 
 // An Entry is the state that an owner stores for a key: a value, a tombstone or
@@ -26,8 +27,8 @@ type Entry struct {
 	// Expires is the expiry time on the node's monotonic clock, or 0 if the
 	// entry never expires.
 	Expires time.Duration
-	// Idle is the idle TTL. Each read moves Expires to this long after the
-	// read. If Idle is 0, reads do not affect the expiry. See SetExpiry.
+	// Idle is the idle TTL. Each read sets Expires to the time of the read plus
+	// Idle. If Idle is 0, reads do not affect the expiry. See SetExpiry.
 	Idle time.Duration
 	// MaxExpires is the limit up to which reads can extend Expires, or 0 if
 	// there is no limit. It is used only if Idle is nonzero.
@@ -38,9 +39,10 @@ type Entry struct {
 	Value      []byte
 }
 
-// SetExpiry makes the entry expire at end, or earlier if it is not read for the
-// duration idle. Both now and end are times on the node's monotonic clock. A
-// zero end or idle disables the corresponding limit.
+// SetExpiry sets the entry's expiry. The entry expires at the time given by
+// end, or as soon as it has gone unread for the duration given by idle. Both
+// now and end are times on the node's monotonic clock. Passing 0 for end or
+// idle disables that limit.
 func (e *Entry) SetExpiry(now, end, idle time.Duration) {
 	e.Expires, e.Idle, e.MaxExpires = end, idle, 0
 	if idle == 0 {
@@ -69,9 +71,9 @@ func (e *Entry) IsValue() bool { return e.Flags&(FlagTombstone|FlagNegative) == 
 // tombstone has a version like any write, so that an older value cannot return.
 func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
 
-// OmitLargeValue prepares e for a member that stores values of up to limit
-// bytes. If the value is larger, the result has no value and has FlagOmitted
-// set.
+// OmitLargeValue returns e as it should be sent to a member whose maximum value
+// size is limit bytes. If the value exceeds the limit, the result has no value
+// and has FlagOmitted set.
 func OmitLargeValue(e Entry, limit int) Entry {
 	if len(e.Value) > limit {
 		e.Flags, e.Value = e.Flags|FlagOmitted, nil
@@ -97,8 +99,8 @@ func (t *EntryCodec) AppendSyncOmitted(b []byte, cache string, key []byte, o ver
 	return t.AppendEntry(b, &Entry{Order: o})
 }
 
-// AppendSyncExpiry appends a SyncExpiry record, which carries only the order
-// and expiry of an entry, to a sync page.
+// AppendSyncExpiry appends a SyncExpiry record to a sync page. The record
+// carries an entry's version order and expiry, but not its value.
 func (t *EntryCodec) AppendSyncExpiry(
 	b []byte, cache string, key []byte, o version.Order, expires time.Duration,
 ) []byte {
@@ -170,8 +172,9 @@ type EntryCodec struct {
 	sampled bool
 	// elapsed is the sampled reading of this node's monotonic clock.
 	elapsed time.Duration
-	// wall is the sender's wall clock at elapsed. When encoding, it is this
-	// node's wall clock as advertised to peers.
+	// wall is the time on the sender's wall clock that corresponds to the
+	// elapsed field. When encoding, it is this node's wall clock as advertised
+	// to peers.
 	wall      time.Time
 	wallKnown bool // whether the offset of the peer's wall clock is known
 }
@@ -222,8 +225,8 @@ func (t *EntryCodec) AppendEntry(b []byte, e *Entry) []byte {
 	return append(t.AppendEntryHead(b, e), e.Value...)
 }
 
-// AppendEntryHead is like AppendEntry, but leaves out the bytes of the value,
-// which end the encoding.
+// AppendEntryHead is like AppendEntry, but omits the bytes of the value, which
+// are the last part of the encoding.
 func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	flags := e.Flags
 	if e.Idle != 0 {
@@ -266,7 +269,7 @@ type clocks interface {
 	// Wall converts a reading of Elapsed to this node's wall clock, as
 	// advertised to peers.
 	Wall(elapsed time.Duration) time.Time
-	// WallOffset returns how far a peer's wall clock is ahead of Elapsed. It
+	// WallOffset returns a peer's Unix time minus this node's Elapsed time. It
 	// returns false if the offset is unknown.
 	WallOffset(peer uint64) (time.Duration, bool)
 }

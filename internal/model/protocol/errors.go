@@ -146,12 +146,13 @@ func UnmarshalTextErrors(data []byte, v any, errs ...*error) error {
 }
 
 // NormalizeLoadError reduces a loader's error to the information that survives
-// transmission to a peer. Local and remote callers thus get the same error, and
-// a program that works on a single node cannot come to depend on details that
-// would be lost in a cluster.
+// transmission to a peer. Local and remote callers thus get the same error.
+// This keeps a program that is developed on a single node from depending on
+// error details that would be lost in a cluster.
 //
 // As an exception, errors.As still finds a task.PanicError or a [LocalError] in
-// the process that ran the loader. Package groupcache relies on the latter.
+// the process that ran the loader. Package groupcache relies on finding a
+// LocalError.
 func NormalizeLoadError(err error) error {
 	var p *task.PanicError
 	normalized := &RemoteError{nil, err.Error()}

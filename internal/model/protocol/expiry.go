@@ -5,8 +5,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Renewals lists the entries of a shard whose idle expiry a read has extended.
-// The body of OpRenewals is a sequence of Renewals.
+// Renewals lists the entries of a shard whose idle timeout was restarted by a
+// read. The body of an OpRenewals is a sequence of Renewals.
 type Renewals struct {
 	Shard  int
 	Seq    uint64   // sender's sequence number for the shard; 0 if Hashes is incomplete

@@ -19,7 +19,8 @@ const (
 	// GetLoad is like GetStored, but runs the loader on a miss.
 	GetLoad
 	// GetBeforeLoad is like GetLookup, but waits for a load that is in flight.
-	// A member sends it before loading the key itself.
+	// A member sends a request in this mode before it runs its own loader for
+	// the key.
 	GetBeforeLoad
 )
 
@@ -29,8 +30,9 @@ type Get struct {
 	// CanLoad is set if the requester has a loader, so that the receiver may
 	// delegate the load to it.
 	CanLoad bool
-	// FromOwner is set if the requester is an owner of the key and queries the
-	// higher-ranked owners itself, so that the receiver need not.
+	// FromOwner is set if the requester is itself an owner of the key. Such a
+	// requester queries the owners that rank higher in the owner list directly,
+	// so the receiver does not need to query them.
 	FromOwner bool
 	Cache     string
 	Key       string
@@ -69,18 +71,21 @@ func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 	return g, cache, key, r.End()
 }
 
-// AppendDelegation appends the body of a ProgressDelegate reply, which is the
-// ID of the singleflight call whose load is being delegated.
+// AppendDelegation appends the body of a ProgressDelegate reply, which asks the
+// requester to run the loader. The body is the ID of the singleflight call that
+// is waiting for the result.
 func AppendDelegation(b []byte, flight uint64) []byte { return wire.AppendUint64(b, flight) }
 
-// A DelegatedResult is the body of an OpDelegatedResult. It returns the outcome
-// of a delegated load to the owner that delegated it.
+// A DelegatedResult is the body of an OpDelegatedResult. When an owner has
+// asked a requester to run the loader on its behalf, the requester uses this
+// message to send the outcome back.
 type DelegatedResult struct {
 	Cache  string
 	Key    string
 	Flight uint64
 	Loaded Loaded
-	// Running marks a keepalive: the load has not finished, and Loaded is zero.
+	// Running is set if the message is only a keepalive for a load that has not
+	// finished. Loaded is then the zero value.
 	Running bool
 }
 
@@ -144,8 +149,9 @@ type Loaded struct {
 	// that the value must not be cached.
 	TTL  time.Duration
 	Idle time.Duration // idle TTL, or 0 if there is none
-	// Absent is set if the loader returned ErrNotFound. TTL is then the cache's
-	// NegativeTTL, and zero means that the miss is not cached.
+	// Absent is set if the loader returned ErrNotFound. TTL then holds the
+	// cache's NegativeTTL, and a TTL of zero means that the "not found" result
+	// is not cached.
 	Absent  bool
 	Decoded any // value as returned by the loader, before encoding
 	Err     error

@@ -4,14 +4,15 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// A Group is the state that members with linearizable caches replicate with
-// Raft. It records the membership as a sequence of epochs.
+// A Group is the Raft-replicated state shared by the members that have
+// linearizable caches. It records the membership as a sequence of epochs.
 type Group struct {
 	Generation       uint64 // unique ID of the group
 	Serial           uint64 // number of state changes committed so far
 	FirstLeasedEpoch uint64 // first epoch with leases, or 0 if none has been granted yet
-	// Truncated is set if an epoch was dropped to stay within MaxEpochs,
-	// although its members may still have data that the current owners lack.
+	// Truncated is set if an old epoch had to be dropped to stay within
+	// MaxEpochs while it was still needed. The members of the dropped epoch may
+	// have data that the current owners lack.
 	Truncated bool
 
 	// Epochs lists the earlier epochs that are still needed, followed by the
@@ -176,8 +177,8 @@ type LeaseResponse struct {
 	// Generation identifies the responder's group. It is 0 if the responder is
 	// in no group, or if it has neither the group's state nor a known leader.
 	Generation uint64
-	// HasLease is set if the responder holds a lease, which proves that its
-	// group had a quorum within the last second.
+	// HasLease is set if the responder holds a lease, which proves that the
+	// responder's group had a quorum within the last second.
 	HasLease     bool
 	Participates bool   // whether the responder takes part in Raft groups
 	ViewDigest   uint64 // digest of the responder's view

@@ -20,7 +20,8 @@ type LinearVersion struct {
 	Version version.Version
 }
 
-// Compare returns -1, 0 or 1 as s is before, equal to or after o.
+// Compare returns -1 if s is older than o, 0 if they are equal, and 1 if s is
+// newer.
 func (s LinearVersion) Compare(o LinearVersion) int {
 	return cmp.Or(cmp.Compare(s.Epoch, o.Epoch), s.Version.Compare(o.Version))
 }
@@ -174,24 +175,24 @@ func ReadReplicateResponse(body []byte) (a ReplicateResponse, err error) {
 // linearizable cache.
 type LinearGet struct {
 	CacheKey
-	// Generation identifies the requester's group if a response from any epoch
-	// of that group is acceptable. Otherwise it is 0.
+	// Generation is the ID of the requester's Raft group if the requester
+	// accepts a response from any epoch of that group. Otherwise it is 0.
 	Generation uint64
 	Epoch      uint64 // requester's epoch
 	// PrimaryOnly requires a response from the primary. It is set after a
 	// replica was unable to serve the read.
 	PrimaryOnly bool
-	// LoadID identifies a call that can load the value on a miss, or is 0 if
-	// the requester cannot load. If Keepalive is set, LoadID identifies the
-	// load in flight.
+	// LoadID is nonzero if the requester can load the value on a miss, and
+	// identifies the call that would run the loader. If Keepalive is set,
+	// LoadID identifies the load in flight.
 	LoadID      uint64
 	AwaitedLoad uint64 // ID of the load that the requester has been waiting for, or 0
 	// Keepalive is set if the request only signals that the requester's load is
 	// still running.
 	Keepalive bool
 
-	// Stamp, if nonzero, asks whether the primary has the entry with this
-	// version.
+	// Stamp, if nonzero, turns the request into a check of whether the primary
+	// has the entry with this version.
 	Stamp LinearVersion
 }
 
@@ -308,8 +309,9 @@ type LinearWrite struct {
 	KeepTTL bool            // whether to keep the expiry of the previous value
 	LoadID  uint64          // ID of the load that produced the value, or 0
 	LoadErr error           // error of the load, if it produced no value
-	// Sent is a lower bound on the receiver's monotonic clock at the time the
-	// request was sent.
+	// Sent is the time at which the request was sent, expressed on the
+	// receiver's monotonic clock. It is a lower bound, so the actual time may
+	// be later.
 	Sent time.Duration
 }
 
@@ -377,8 +379,8 @@ type ShardPage struct {
 	// Complete is set if the responder has all the data that the requester is
 	// missing. Otherwise Entries is empty.
 	Complete bool
-	// Since is the epoch from which the responder has all writes, if its own
-	// copy of the shard is incomplete. Otherwise Since is 0.
+	// Since is nonzero only if the responder's copy of the shard is incomplete.
+	// The responder then has all writes from this epoch onward.
 	Since     uint64
 	Entries   []LinearEntry
 	OpRecords []OpRecord // set only in the last page of the shard
@@ -386,9 +388,9 @@ type ShardPage struct {
 	Evicted bool // whether the responder evicted entries that other members may have
 	More    bool // whether another page follows the last of Entries
 
-	// UsedCaches lists the caches that have been written to, into which a
-	// snapshot must therefore not be restored. Only one page of each reply has
-	// the list.
+	// UsedCaches lists the caches that have already been written to. A snapshot
+	// must not be restored into these caches. Only one page of each reply
+	// carries the list.
 	UsedCaches []string
 }
 
@@ -458,8 +460,9 @@ type LinearSync struct {
 // MaxLinearSyncShards is the maximum number of shards in a LinearSync.
 const MaxLinearSyncShards = 256
 
-// A ShardRequest is one shard in a LinearSync. The requester has owned the
-// shard since the epoch Since and is missing the writes of earlier epochs.
+// A ShardRequest requests one shard in a LinearSync. Its Since field is the
+// epoch in which the requester became an owner of the shard. The requester is
+// missing the writes of all earlier epochs.
 type ShardRequest struct {
 	Shard int
 	Since uint64
@@ -565,8 +568,9 @@ func ReadLinearScanResponse(body []byte) (a LinearScanResponse, err error) {
 const LinearSnapshotBytes = 4 << 20
 
 // A LinearSnapshot is the body of an OpLinearSnapshot, which any member of the
-// group can serve. The request either reads entries for a snapshot and gets a
-// LinearScanResponse, or restores entries and gets a RestoreResponse.
+// Raft group can serve. The request either reads entries for a snapshot or
+// restores entries from a snapshot. The reply to a read is a
+// LinearScanResponse, and the reply to a restore is a RestoreResponse.
 type LinearSnapshot struct {
 	From    Cursor // position at which to start reading, across all caches
 	Restore bool   // whether to restore Entries instead of reading

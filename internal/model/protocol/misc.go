@@ -53,9 +53,9 @@ func ReadNames(body []byte) ([]string, error) {
 	return names, r.End()
 }
 
-// EncodeExtendDeadline returns the body of an OpExtendDeadline, which allows
-// the write with the idempotency key op to be assigned a version until the
-// given clock reading.
+// EncodeExtendDeadline returns the body of an OpExtendDeadline, which extends
+// the deadline for assigning a version to a write. The op argument is the
+// write's idempotency key, and until is the new deadline as a clock reading.
 func EncodeExtendDeadline(op, until uint64) []byte {
 	return wire.AppendUint64(wire.AppendUint64(nil, op), until)
 }
@@ -88,8 +88,9 @@ func ReadAttempts(body []byte) ([]uint64, error) {
 	return ids, r.End()
 }
 
-// EncodeVersions returns the reply to an OpAttempts. It has one version per
-// requested write, which is zero if the responder has no record of the write.
+// EncodeVersions returns the reply to an OpAttempts, which holds one version
+// for each requested write. A zero version means that the responder has no
+// record of that write.
 func EncodeVersions(versions []version.Version) []byte {
 	b := make([]byte, 0, 16*len(versions))
 	for _, v := range versions {

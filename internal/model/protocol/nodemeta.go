@@ -177,9 +177,10 @@ func DecodeNodeMeta(incarnation uint64, b []byte, checkAddr func(string) error) 
 	if checkAddr(a.Addr) != nil || a.State < ring.Joining || a.State > ring.Leaving {
 		return a, errBadNodeMeta
 	}
-	// Relaying re-encodes the metadata and adds the fields that the sender
-	// omitted. If that exceeded the size limit, the receiver would reject the
-	// entire member list.
+	// Check the size after re-encoding. When this node relays the metadata to
+	// another peer, the encoding includes fields that the original sender
+	// omitted. If that encoding exceeded the size limit, the peer would reject
+	// the entire member list.
 	if len(a.Encode()) > MaxNodeMetaBytes {
 		return a, errBadNodeMeta
 	}

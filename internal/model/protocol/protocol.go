@@ -53,7 +53,7 @@ const (
 
 	OpConsistency = 37 // queries the consistency mode of a cache
 	OpRenewals    = 38 // reports keys whose idle expiry was extended by a read
-	OpEvicted     = 39 // hands the key events of evicted values to another owner
+	OpEvicted     = 39 // asks another owner to report events for evicted values
 	OpAbort       = 40 // prevents abandoned writes from executing later
 
 	NumOps = 41 // one more than the highest operation code
@@ -103,8 +103,8 @@ const (
 	// ProgressExpired means that a large write arrived after its deadline. A
 	// sender that is still waiting responds with an OpExtendDeadline.
 	ProgressExpired = 3
-	// ProgressWorking means that the reply is slow for a reason other than a
-	// load.
+	// ProgressWorking means that the receiver is still working on the request,
+	// and that the delay is not caused by a load.
 	ProgressWorking = 4
 
 	// ProgressBulk notifies a local caller that a large reply is being fetched

@@ -13,8 +13,8 @@ import (
 const MaxReport = 4 << 20
 
 // reportVersion is the format version of report requests and of the JSON in
-// their replies. Later versions must still accept this version. A node that
-// receives a request with a later version serves the part that it can decode.
+// their replies. Future releases must continue to accept this version. A node
+// that receives a request in a newer format serves the part that it can decode.
 const reportVersion = 1
 
 // A ReportRequest is the body of an OpReport. It selects the contents of the

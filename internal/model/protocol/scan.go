@@ -20,7 +20,8 @@ type Cursor struct {
 	Key  string
 }
 
-// Compare returns -1, 0 or +1 as p is before, equal to or after q.
+// Compare returns -1 if p precedes q, 0 if they are equal, and +1 if p follows
+// q.
 func (p Cursor) Compare(q Cursor) int {
 	return cmp.Or(cmp.Compare(p.Hash, q.Hash), cmp.Compare(p.Key, q.Key))
 }

@@ -35,8 +35,9 @@ const (
 type ShardInventory struct {
 	Shard        int
 	Fingerprints []uint64 // one fingerprint per stored entry
-	// Cleared maps cache names to their clear watermarks. Both sides send
-	// theirs, so that they agree after the sync.
+	// Cleared maps each cache name to the watermark left by its last Clear. The
+	// requester and the source both send their watermarks, so that they have
+	// the same watermarks after the sync.
 	Cleared map[string]version.Version
 }
 
@@ -178,13 +179,13 @@ const (
 	SyncHead uint8 = iota + 1
 	// SyncEntry carries one entry of the shard.
 	SyncEntry
-	// syncTail ends a shard. It carries the shard's watermarks and the
-	// fingerprints that the source is missing.
+	// syncTail ends a shard. It carries the shard's watermarks, and the
+	// fingerprints of the entries that the requester has and the source lacks.
 	syncTail
 	// SyncOmitted carries an entry without its value, which is too large.
 	SyncOmitted
-	// SyncAwaiting lists the members that the source itself has yet to sync
-	// with.
+	// SyncAwaiting lists the members with which the sender of the page has not
+	// yet synced the shard.
 	SyncAwaiting
 	// syncLongTail is like syncTail, but also carries the GC watermarks of
 	// individual caches and keys.
@@ -194,8 +195,8 @@ const (
 	SyncExpiry
 )
 
-// SyncWatermarks holds the watermarks of a shard. The shard rejects entries at
-// or below them.
+// SyncWatermarks holds the watermarks of a shard. The shard rejects an entry
+// whose version is at or below the applicable watermark.
 type SyncWatermarks struct {
 	GC    version.Watermarks         // watermarks left by expired and evicted entries
 	Clear map[string]version.Version // version of the last Clear, by cache name
@@ -267,8 +268,8 @@ func readWatermarks(r *wire.Reader) []version.Watermark {
 	return watermarks
 }
 
-// RaiseFor raises the GC watermark of rec's key to the version of rec's entry.
-// It is called when that entry is discarded instead of stored.
+// RaiseFor raises the GC watermark of the record's key to the version of the
+// record's entry. It is called when that entry is discarded instead of stored.
 func (f *SyncWatermarks) RaiseFor(rec *SyncRecord) {
 	watermark := version.Watermark{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.Write}
 	f.GC.Raise(watermark, version.MaxWatermarks)
@@ -364,10 +365,9 @@ const (
 	RequesterBehind
 	// NotReplica means that the responder is not a write replica of the shard.
 	NotReplica
-	// RequesterUnknown means that the responder's view does not list the
-	// requester, with its current rejoin count, as a write replica of the
-	// shard. The responder therefore does not replicate writes to the
-	// requester.
+	// RequesterUnknown means that the responder does not replicate the shard's
+	// writes to the requester. In the responder's view, the requester either is
+	// not a write replica of the shard or has a different rejoin count.
 	RequesterUnknown
 	// verdictAwaiting is used only on the wire and indicates that
 	// Verdict.Awaiting follows.

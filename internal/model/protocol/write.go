@@ -32,9 +32,10 @@ const (
 	writeIdle
 )
 
-// AppendWrites appends the header of an OpWrite body, which count writes must
-// follow. until is the clock reading after which the receiver must not assign
-// versions to the writes.
+// AppendWrites appends the header of an OpWrite body. The caller must then
+// append the number of writes given by count. The until argument is a deadline,
+// given as a clock reading, after which the receiver must not assign versions
+// to the writes.
 func AppendWrites(b []byte, cache string, until uint64, count int) []byte {
 	return wire.AppendUvarint(wire.AppendUint64(wire.AppendString(b, cache), until), uint64(count))
 }
@@ -42,8 +43,8 @@ func AppendWrites(b []byte, cache string, until uint64, count int) []byte {
 // Append appends w to the body of an OpWrite.
 func (w *Write) Append(b []byte) []byte { return append(w.AppendHead(b), w.Value...) }
 
-// AppendHead is like Append, but leaves out the bytes of the value, which end
-// the encoding.
+// AppendHead is like Append, but omits the bytes of the value, which are the
+// last part of the encoding.
 func (w *Write) AppendHead(b []byte) []byte {
 	var options uint8
 	if w.KeepTTL {
@@ -106,8 +107,8 @@ const (
 	outcomeError                     // failed; an error follows
 	OutcomeExpired                   // not applied: the deadline passed on the responder's clock
 	// OutcomeViewMismatch means that the write was not applied because the
-	// responder's routing table differs from the sender's or from another
-	// owner's.
+	// responder's routing table differs from the table of the sender or of
+	// another owner.
 	OutcomeViewMismatch
 )
 
@@ -212,10 +213,10 @@ func ReadPrepare(body []byte) (p Prepare, err error) {
 	return p, r.End()
 }
 
-// EncodeClear returns the body of an OpClear. The body consists of the
-// idempotency key followed by an OpWatermark body. The watermark field holds
-// until, the clock reading after which the receiver must not assign a
-// watermark.
+// EncodeClear returns the body of an OpClear. The until argument is a deadline,
+// given as a clock reading, after which the receiver must not assign a
+// watermark. The body consists of the idempotency key op followed by an
+// OpWatermark body, which carries the deadline in place of the watermark.
 func EncodeClear(op uint64, cache string, until uint64, shards []int) []byte {
 	return append(wire.AppendUint64(nil, op), EncodeWatermark(cache, version.Version{Time: until}, shards)...)
 }
@@ -258,8 +259,9 @@ func readWatermarkBody(r *wire.Reader) (cache string, watermark version.Version,
 	return cache, watermark, shards
 }
 
-// EncodeClearResponse returns the reply to an OpClear. partial lists the owners
-// that did not acknowledge the clear, and is nil if all owners did.
+// EncodeClearResponse returns the reply to an OpClear. The partial argument
+// lists the owners that did not acknowledge the Clear, and is nil if all owners
+// did.
 func EncodeClearResponse(partial *PartialWriteError) []byte {
 	if partial == nil {
 		return wire.AppendBool(nil, false)
@@ -267,8 +269,8 @@ func EncodeClearResponse(partial *PartialWriteError) []byte {
 	return appendPartialWrite(wire.AppendBool(nil, true), partial)
 }
 
-// ReadClearResponse decodes the reply to an OpClear. partial is nil if all
-// owners acknowledged the clear.
+// ReadClearResponse decodes the reply to an OpClear. The partial result is nil
+// if all owners acknowledged the Clear.
 func ReadClearResponse(body []byte) (partial *PartialWriteError, err error) {
 	r := wire.NewReader(body)
 	if r.Bool() {

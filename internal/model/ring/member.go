@@ -51,8 +51,9 @@ type Member struct {
 	Incarnation uint64
 
 	// Token is the placement token, which determines the shards that the member
-	// owns. It is the incarnation of an earlier process whose data the member
-	// has restored. If Token is 0, the member's own Incarnation is used.
+	// owns. A member that has restored the data of an earlier process uses that
+	// process's incarnation as its token. If Token is 0, the member's own
+	// Incarnation is used.
 	Token uint64
 }
 

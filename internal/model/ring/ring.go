@@ -275,8 +275,9 @@ func placeShards(members []Member, copies int) []uint16 {
 // member unless noted otherwise.
 type placement struct {
 	copies int
-	// draws holds a random permutation of the ranks for each member, with a
-	// random fraction added to each rank. Rank 0 yields the lowest score.
+	// draws holds each member's random draw for every shard. A member's draws
+	// are a random permutation of the ranks 0 to Shards-1, each with a random
+	// fraction added. Rank 0 yields the lowest score.
 	draws          [][Shards]uint32
 	curve          [Shards + 1]uint64 // quantiles of the exponential distribution, by rank
 	allMembers     []int              // indices of all members
@@ -289,8 +290,9 @@ type placement struct {
 	// flat holds the owner lists, as in Table.flat. Each list is sorted by
 	// score, except for the moves made by balance.
 	flat []uint16
-	// shares holds each member's fair share in shards, in fixed point. Like
-	// load, it counts copies in the first pass and primaries in the second.
+	// shares holds each member's fair share as a fixed-point number of shards.
+	// Like the load field, it counts copies while copies are being balanced,
+	// and primaries afterwards.
 	shares []uint64
 	lo, hi []int // lower and upper bounds for load
 	load   []int // number of copies or primaries currently assigned
@@ -319,8 +321,9 @@ func newPlacement(members []Member, copies int) *placement {
 	tokens := make(map[uint64]bool)
 	for i, m := range members {
 		token := m.Token
-		// If several members have the same token, only the first uses it.
-		// Members with identical draws could not take over each other's shards.
+		// If several members have the same token, only the first of them uses
+		// the token. Otherwise they would get identical scores and could not
+		// take over each other's shards.
 		if token == 0 || tokens[token] {
 			token = m.Incarnation
 		}
@@ -333,9 +336,10 @@ func newPlacement(members []Member, copies int) *placement {
 		if !ok {
 			zone = len(sizes)
 			sizes = append(sizes, 0)
-			// Each member without a zone forms its own zone. If they shared a
-			// zone, the first member to get a zone in a rolling configuration
-			// change would have to hold a copy of every shard.
+			// Each member without a configured zone forms a zone by itself.
+			// Treating all such members as one zone would break a rolling
+			// change that introduces zones: the first member to get a zone
+			// would have to hold a copy of every shard.
 			if m.Zone != "" {
 				zoneIndex[m.Zone] = zone
 			}
@@ -397,8 +401,9 @@ func (b *placement) pickOwners() {
 			if score >= set[b.copies-1].score {
 				continue
 			}
-			// Find the slot to vacate. This is the last slot or, if m's zone is
-			// at its limit, the last slot that the zone occupies.
+			// Find the owner that m would replace. This is the owner in the
+			// last slot, unless m's zone has reached its limit. In that case it
+			// is the last owner from the same zone.
 			at, inZone := b.copies-1, 0
 			for p := b.copies - 1; p >= 0; p-- {
 				if set[p].score != free && b.zones[set[p].m] == b.zones[m] {
@@ -494,13 +499,13 @@ func (b *placement) distribute(members []int, total uint64, limit func(int) uint
 	}
 }
 
-// setBounds computes the range of loads that balance allows for each member.
-// The range is within 13% of the member's share, or within one shard if that is
-// wider.
+// setBounds computes the minimum and maximum load that balance allows for each
+// member. The bounds are within 13% of the member's share, or within one shard
+// if that is wider.
 //
-// In large clusters, shares are small and often fall short, and correcting that
-// would move too many shards on every join and leave. The lower bound is then
-// relaxed to 1.5 times the square root of the share below the share.
+// In large clusters, shares are small and members often fall short of them.
+// Correcting that would move too many shards on every join and leave, so the
+// lower bound is relaxed to share - 1.5*sqrt(share).
 func (b *placement) setBounds() {
 	const fractionMask = 1<<shareBits - 1
 	for i, share := range b.shares {
@@ -567,8 +572,9 @@ func (b *placement) balance(primaries bool) {
 	}
 }
 
-// moveAll applies the best moves, at most one per shard in each round, until
-// missing returns zero or no move is possible.
+// moveAll moves shards in rounds until the missing function returns zero or no
+// move is possible. In each round, the best function proposes at most one move
+// per shard, and moveAll applies the proposals with the lowest keys.
 func (b *placement) moveAll(missing func() int, best func(shard int) (transfer, bool), primaries bool) {
 	for n := missing(); n > 0; n = missing() {
 		var list []transfer // the n moves with the lowest keys, sorted
@@ -587,8 +593,8 @@ func (b *placement) moveAll(missing func() int, best func(shard int) (transfer, 
 		}
 		for _, m := range list {
 			if b.load[m.from] <= b.lo[m.from] || b.load[m.to] >= b.hi[m.to] {
-				// An earlier move used up the slack. The next round looks for
-				// another move.
+				// An earlier move in this round brought the donor or the receiver
+				// to its bound. The next round looks for another move.
 				continue
 			}
 			set := b.owners(m.shard)

@@ -162,8 +162,9 @@ func (s *Shard) SortByFrequency() error {
 	return nil
 }
 
-// All returns an iterator over the shard's entries. Their Expires and Last
-// fields are durations since the Unix epoch, and their values alias s.Records.
+// All returns an iterator over the shard's entries. In each entry, Expires and
+// MaxExpires are durations since the Unix epoch, and the value aliases
+// s.Records.
 func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 	return func(yield func(*protocol.SyncRecord, error) bool) {
 		r := wire.NewReader(s.Records)
@@ -182,12 +183,13 @@ func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 }
 
 // A fileTime is a clock frozen at the time that a shard was written, in Unix
-// nanoseconds. An entry that is decoded with it expires at the earlier of its
-// recorded wall-clock expiry and the write time plus its remaining TTL.
+// nanoseconds. An entry decoded with this clock expires at its recorded
+// wall-clock expiry, or at the frozen time plus its remaining TTL if that is
+// earlier.
 type fileTime int64
 
-// Elapsed, Wall and Lead implement the clock of a protocol.EntryCodec. Elapsed
-// time is measured from the Unix epoch, so it equals wall-clock time.
+// Elapsed, Wall and WallOffset implement the clock of a protocol.EntryCodec.
+// Elapsed time is measured from the Unix epoch, so it equals wall-clock time.
 func (t fileTime) Elapsed() time.Duration                  { return time.Duration(t) }
 func (t fileTime) Wall(at time.Duration) time.Time         { return time.Unix(0, int64(at)) }
 func (t fileTime) WallOffset(uint64) (time.Duration, bool) { return 0, true }

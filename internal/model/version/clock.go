@@ -17,9 +17,9 @@ const (
 	// must be corrupt.
 	MaxAhead = time.Minute
 	// maxFollow is like MaxAhead, but applies to the clock readings that
-	// accompany every request and reply. It is far enough below MaxAhead that
-	// every member with a correct clock accepts a timestamp issued after
-	// following such a reading.
+	// accompany every request and reply. It is much smaller than MaxAhead. A
+	// node that advances its clock by maxFollow therefore still issues
+	// timestamps that every member with a correct clock accepts.
 	maxFollow = 5 * time.Second
 )
 
@@ -35,16 +35,17 @@ type Clock struct {
 	maxWall     atomic.Uint64 // highest wall clock reading seen, capped by Bound
 	Rejected    atomic.Int64  // number of peer readings rejected as too far ahead
 
-	_    [64]byte // padding: keeps the frequently written last on its own cache line
+	_    [64]byte // padding that isolates the frequently written field below
 	last atomic.Uint64
 }
 
 // rawWall returns the wall clock as a timestamp, ignoring Bound.
 func (c *Clock) rawWall() uint64 { return uint64(max(c.Now().UnixMilli(), 0)) << CounterBits }
 
-// wall returns the wall clock as a timestamp, capped by Bound. The cap prevents
-// a clock that was set forward from issuing timestamps that peers would reject,
-// and from permanently raising this node's limit for accepting timestamps.
+// wall returns the wall clock as a timestamp, capped by Bound. The cap matters
+// if the wall clock is set too far forward. Without the cap, this node would
+// issue timestamps that peers reject, and its limit for accepting timestamps
+// would be raised permanently.
 func (c *Clock) wall() uint64 {
 	wall := c.rawWall()
 	for {
@@ -61,10 +62,9 @@ func (c *Clock) wall() uint64 {
 	}
 }
 
-// limit returns the timestamp that is offset ahead of the wall clock. If the
-// wall clock was set back, limit uses its highest earlier reading, so that
-// members whose clocks are set back together keep accepting each other's
-// timestamps.
+// limit returns the wall clock plus offset, as a timestamp. If the wall clock
+// was set back, limit uses the highest earlier reading instead. Members whose
+// clocks are set back together thus keep accepting each other's timestamps.
 func (c *Clock) limit(offset time.Duration) uint64 {
 	c.wall()
 	return After(max(c.rawWall(), c.maxWall.Load()), offset)
@@ -94,9 +94,9 @@ func (c *Clock) ObserveTimestamp(timestamp uint64) bool { return c.advanceTo(tim
 // and does not advance the clock if the reading is more than maxFollow in the
 // future.
 //
-// The reading may also reveal that the logical clock is far ahead of the peer
-// although the wall clock is not. This happens after a fast wall clock has been
-// corrected, and ObserveReading then rewinds the logical clock.
+// ObserveReading rewinds the local logical clock if that clock is far ahead of
+// the peer's reading while the local wall clock is not. This happens after a
+// wall clock that ran fast has been corrected.
 func (c *Clock) ObserveReading(reading uint64) bool {
 	if c.last.Load() > After(reading, MaxAhead) && c.wall() <= After(reading, MaxAhead) {
 		c.rewind()
@@ -153,8 +153,8 @@ func (c *Clock) Ahead(reading uint64) time.Duration {
 // It returns 0 if timestamp is ahead of the wall clock.
 func (c *Clock) Age(timestamp uint64) time.Duration { return max(-c.Ahead(timestamp), 0) }
 
-// After returns the clock reading that is d later than reading. A negative d is
-// treated as 0.
+// After returns the clock reading that results from adding d to the given
+// reading. A negative d is treated as 0.
 func After(reading uint64, d time.Duration) uint64 {
 	return reading + uint64(max(d, 0).Milliseconds())<<CounterBits
 }

@@ -10,10 +10,11 @@ const (
 	MaxSpans   = 16 // maximum length of VectorEntry.Beyond
 )
 
-// A VectorEntry is one element of a shard's version vector. It records the
-// sequence numbers of one origin's writes that a replica has applied, or has
-// superseded with newer writes to the same keys. The origin of a loaded value
-// is the owner that stored it first, regardless of which member ran the loader.
+// A VectorEntry is one element of a shard's version vector. It records which
+// writes from one origin a replica has applied, by sequence number. A write
+// also counts as applied if a newer write to the same key has superseded it.
+// The origin of a loaded value is the owner that stored the value first,
+// regardless of which member ran the loader.
 //
 // The entry includes all numbers up to UpTo and the spans in Beyond. The spans
 // are needed because a gap can be permanent: the origin may have died before a
@@ -24,9 +25,9 @@ type VectorEntry struct {
 	Beyond []Span // sorted; not adjacent to each other or to UpTo
 }
 
-// Add records a span of sequence numbers as applied. If Beyond is full, the
-// span may be dropped. That is safe, because anti-entropy detects the gap and
-// compares the entries.
+// Add records a span of sequence numbers as applied. If m.Beyond already has
+// MaxSpans elements, the span may be dropped. Dropping it is safe, because
+// anti-entropy detects the resulting gap and compares the stored entries.
 func (m *VectorEntry) Add(n Span) {
 	if n.First > m.UpTo+1 {
 		m.insert(n)
@@ -65,8 +66,8 @@ func (m *VectorEntry) has(n Span) bool {
 // A Span is an inclusive range of sequence numbers.
 type Span struct{ First, Last uint64 }
 
-// Covers reports whether the version vector mine includes every write in the
-// version vector theirs.
+// Covers reports whether the first version vector includes every write that the
+// second includes.
 func Covers(mine, theirs []VectorEntry) bool {
 	return !slices.ContainsFunc(theirs, func(t VectorEntry) bool {
 		i := slices.IndexFunc(mine, func(m VectorEntry) bool { return m.Origin == t.Origin })

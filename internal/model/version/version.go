@@ -26,7 +26,8 @@ type Version struct {
 // IsZero reports whether v is the zero Version.
 func (v Version) IsZero() bool { return v == Version{} }
 
-// Compare returns -1, 0 or +1 as v is before, equal to or after w.
+// Compare returns -1 if v is older than w, 0 if they are equal, and +1 if v is
+// newer.
 func (v Version) Compare(w Version) int {
 	switch {
 	case v == w:
@@ -100,11 +101,12 @@ func Later(a, b Version) Version {
 // the load started.
 type Order struct{ Write, Load Version }
 
-// IsWrite reports whether o belongs to a write rather than a fill.
+// IsWrite reports whether o belongs to a written entry rather than a loaded
+// value.
 func (o Order) IsWrite() bool { return o.Write == o.Load }
 
-// Compare returns -1, 0 or +1 as o is before, equal to or after p. It compares
-// Write first and then Load.
+// Compare returns -1 if o is older than p, 0 if they are equal, and +1 if o is
+// newer. It compares the Write fields first and then the Load fields.
 func (o Order) Compare(p Order) int {
 	if c := o.Write.Compare(p.Write); c != 0 {
 		return c

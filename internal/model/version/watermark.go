@@ -42,8 +42,10 @@ type Watermark struct {
 // The zero value means that no write has been discarded. Copies of a Watermarks
 // share the Scoped slice.
 type Watermarks struct {
-	All    Version     // watermark for every key of the shard
-	Scoped []Watermark // each higher than any wider watermark that covers it
+	All Version // watermark for every key of the shard
+	// Scoped holds the per-cache and per-key watermarks. Each is higher than
+	// every wider watermark that applies to the same keys.
+	Scoped []Watermark
 }
 
 // IsZero reports whether no watermark is set.
@@ -64,8 +66,9 @@ func (f Watermarks) Of(s Scope) Version {
 	return watermark
 }
 
-// Raise adds a watermark, and then widens watermarks until Scoped has at most
-// capacity elements. Scoped temporarily grows by one element.
+// Raise adds a watermark. If Scoped then has more than capacity elements, Raise
+// merges watermarks into watermarks with a wider scope until they fit. Scoped
+// temporarily grows by one element.
 func (f *Watermarks) Raise(to Watermark, capacity int) {
 	if capacity == 0 {
 		f.raiseAll(to.At)
@@ -105,11 +108,11 @@ func (f *Watermarks) dropCoveredBy(watermark Watermark) {
 	})
 }
 
-// widen reduces the number of scoped watermarks. It replaces the older half of
-// the watermarks of the cache that has the most with one cache-wide watermark,
-// so that a cache with many evictions does not affect other caches. If no cache
-// has more than one watermark, the oldest watermark is applied to the whole
-// shard.
+// widen reduces the number of scoped watermarks. It picks the cache with the
+// most watermarks and replaces the older half of them with one cache-wide
+// watermark. A cache with many evictions thus does not affect other caches. If
+// no cache has more than one watermark, the oldest watermark is applied to the
+// whole shard.
 func (f *Watermarks) widen() {
 	slices.SortFunc(f.Scoped, func(a, b Watermark) int {
 		return cmp.Or(cmp.Compare(a.Cache, b.Cache), a.At.Compare(b.At))

@@ -52,8 +52,8 @@ type Fields struct {
 	// Load is the number of requests that the sender is serving, plus one to
 	// distinguish an idle sender from an absent field.
 	Load uint64
-	// Chain lists the 8-byte IDs of the loads on whose behalf the request is
-	// made. It is truncated to MaxChain bytes when sent.
+	// Chain lists the 8-byte IDs of the loader calls that led to this request.
+	// It is truncated to MaxChain bytes when sent.
 	Chain string
 	// Trace is the request's trace context, as encoded by the application's
 	// tracer. A value longer than MaxTrace bytes is omitted by the sender and

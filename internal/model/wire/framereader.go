@@ -5,10 +5,10 @@ import (
 )
 
 // A FrameReader's buffer starts at initialBufferSize and doubles, up to
-// ReadBufferSize, whenever a read fills it. It grows further only for a larger
-// frame, and then only by doubling as data arrives, so a peer cannot force a
-// large allocation just by declaring a large frame. It shrinks back after
-// shrinkAfterFills reads that did not need the extra space.
+// ReadBufferSize, whenever a read fills it. The buffer exceeds that size only
+// to hold a larger frame. Even then it only doubles as data arrives, so a peer
+// cannot force a large allocation just by declaring a large frame. The buffer
+// shrinks back after shrinkAfterFills reads that did not need the extra space.
 const (
 	initialBufferSize = 4 << 10
 	ReadBufferSize    = 64 << 10

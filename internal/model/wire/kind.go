@@ -22,13 +22,15 @@ const (
 	KindCancel Kind = 5
 	// KindPacket is a one-way datagram, not part of a call.
 	KindPacket Kind = 6
-	// KindChunk carries the next part of a body announced by Fields.BodySize.
+	// KindChunk carries the next part of a body that is sent in chunks. The
+	// total size of the body was given earlier in Fields.BodySize.
 	KindChunk Kind = 7
 	// KindGoaway asks the receiver to stop sending requests. With FlagAck, it
 	// confirms that no more requests will follow.
 	KindGoaway Kind = 8
-	// KindVoid is a withdrawn frame or a keepalive response, and its content is
-	// ignored. With FlagPing, it requests a keepalive response.
+	// KindVoid marks a frame whose content is ignored. It is used for frames
+	// that the sender withdrew after queuing them, and for keepalives. With
+	// FlagPing, the frame requests a keepalive response.
 	KindVoid Kind = 9
 	// KindData is a record in a stream or snapshot and is not part of a call.
 	KindData Kind = 10
@@ -56,8 +58,8 @@ type Flags uint8
 const (
 	// FlagReply marks a chunk as part of a reply rather than a request.
 	FlagReply Flags = 1 << 0
-	// FlagAck marks a goaway frame as the acknowledgement of the receiver's
-	// goaway.
+	// FlagAck marks a goaway frame as the acknowledgement of a goaway frame
+	// that the peer sent earlier.
 	FlagAck Flags = 1 << 1
 	// FlagPing marks a void frame as a ping. The receiver responds with a void
 	// frame without the flag.

@@ -87,9 +87,9 @@ type Meta struct {
 	// MaxExpires is the latest time to which reads can extend Expires if Idle
 	// is set. Zero means no limit.
 	MaxExpires time.Duration
-	// Idle is the idle timeout in milliseconds. Each read extends Expires,
-	// which must be nonzero, to Idle milliseconds after the read. Zero means
-	// that reads do not extend the expiry.
+	// Idle is the idle timeout in milliseconds, or 0 if reads do not extend the
+	// expiry. Each read moves Expires to the time of the read plus Idle. An
+	// entry with an idle timeout must have a nonzero Expires.
 	Idle uint32
 	// CodecID and Flags are opaque to the Store and are returned unchanged.
 	CodecID uint16
@@ -146,7 +146,8 @@ type Error string
 // Error returns the error message.
 func (e Error) Error() string { return string(e) }
 
-// ErrTooLarge is returned when a key is longer than MaxKeyBytes, a value is
-// larger than a third of the memory limit, or an entry does not fit within its
-// namespace's limit or the memory left after the Store's overhead.
+// ErrTooLarge is returned when a key is longer than MaxKeyBytes or a value is
+// larger than a third of the memory limit. It is also returned when an entry
+// exceeds its namespace's limit, or does not fit in the memory that remains
+// after the Store's overhead.
 const ErrTooLarge = Error("lru: entry too large")

@@ -21,13 +21,16 @@ package bytestore
 //     changes.
 //  4. The sizes of the two rings adapt to the workload. See split.
 const (
-	// youngFraction is the fraction of a segment's memory, at the head of the
-	// small ring, in which reads are not counted.
+	// youngFraction is the fraction of a segment's memory that holds the newest
+	// records of the small ring. Reads of these records do not increase their
+	// access frequency.
 	youngFraction = 0.05
-	// During warm-up, one in warmupDropInterval unread entries is evicted and
-	// the rest are promoted.
+	// Until the main ring first reaches its target size, only one in
+	// warmupDropInterval unread entries is evicted from the small ring. The
+	// rest are promoted to the main ring.
 	warmupDropInterval = 10
-	// After warm-up, one in promoteInterval unread entries is promoted.
+	// Once the main ring has reached its target size, only one in
+	// promoteInterval unread entries is promoted to the main ring.
 	promoteInterval = 200
 )
 
@@ -47,9 +50,9 @@ func (g *segment) recordInsert(tag uint32) {
 // its segment's memory.
 const largeShare = 64
 
-// shouldPromoteUnread reports whether the unread record r should be promoted to
-// the main ring anyway. Large records never are, because each would displace
-// many other entries.
+// shouldPromoteUnread reports whether r should be promoted to the main ring
+// even though it has not been read. Large unread records are never promoted,
+// because each would displace many other entries.
 func (g *segment) shouldPromoteUnread(s *Store, r record) bool {
 	if r.external() && g.extents.cost(r.extent())*largeShare*int64(len(s.segments)) > s.limit.Load() {
 		return false
@@ -61,17 +64,19 @@ func (g *segment) shouldPromoteUnread(s *Store, r record) bool {
 	return g.unread%warmupDropInterval != 0
 }
 
-// updateYoungWindow recomputes youngUnits. Reads in the last quarter of the
-// small ring always count, so that a continuously read entry is never evicted.
+// updateYoungWindow recomputes youngUnits, the size of the region at the head
+// of the small ring in which reads are not counted. The region never includes
+// the oldest quarter of the ring, so that a continuously read entry is never
+// evicted.
 func (g *segment) updateYoungWindow() {
 	r := &g.rings[small]
 	units := float64(r.count+g.rings[main].count) * float64(g.layout.blockMask+1)
 	g.youngUnits = uint32(min(uint64(youngFraction*units), (r.head-r.tail)*3/4))
 }
 
-// victimRing returns the ring to evict from, or -1 if both rings are empty. It
-// averages the size of extents over all segments, so that a single large value
-// cannot skew the ring sizes of its segment.
+// victimRing returns the ring to evict from, or -1 if both rings are empty. For
+// large values that are stored outside the rings, it uses the average total
+// size per segment, so that a single large value cannot skew the choice.
 func (g *segment) victimRing(s *Store) int {
 	smallEmpty, mainEmpty := g.rings[small].empty(), g.rings[main].empty()
 	switch {
@@ -93,9 +98,9 @@ func (g *segment) victimRing(s *Store) int {
 	return main
 }
 
-// reclaim evicts records until it has freed want bytes, emptied the segment or
-// examined reclaimSteps records. It returns the number of bytes freed, which
-// may be negative, and reports whether it made progress.
+// reclaim evicts records until it has freed the requested number of bytes,
+// emptied the segment or examined reclaimSteps records. It returns the number
+// of bytes freed, which may be negative, and reports whether it made progress.
 func (g *segment) reclaim(s *Store, want int64) (freed int64, progress bool) {
 	for step := 0; freed < want && step < reclaimSteps; step++ {
 		from, compact := g.needsCompaction()
@@ -140,8 +145,9 @@ func (g *segment) processTail(s *Store, from int, compact bool) (freed int64) {
 	units := rec.units()
 	low := uint32(r.tail) & posMask
 	if head := &g.heads[from][uint32(rec.shard())&g.layout.headMask]; *head == low {
-		// Clear the chain head. A stale 31-bit position would eventually alias
-		// a new record.
+		// The record is the last one left in its shard's chain, so mark the
+		// chain as empty. A stale 31-bit position would eventually alias a new
+		// record.
 		*head = noLink
 	}
 	if !rec.dead() {
@@ -295,8 +301,8 @@ func (s *Store) acquire(g *segment, n int64) bool {
 	return false
 }
 
-// lockAndReclaim locks the segment and tries to free want bytes. It reports
-// whether it made progress.
+// lockAndReclaim locks the segment and tries to free the requested number of
+// bytes. It reports whether it made progress.
 func (g *segment) lockAndReclaim(s *Store, want int64) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -11,8 +11,9 @@ type ghost struct {
 
 const (
 	ghostWays = 16
-	// shadowWays is the number of tags at the front of each queue that count as
-	// just evicted. It is also the full length of the main ring's queue.
+	// shadowWays is the number of newest tags in each queue that are treated as
+	// just evicted when the ring sizes are adapted (see split). The queue for
+	// the main ring holds only this many tags.
 	shadowWays    = 1
 	ghostTagBytes = 4
 )
@@ -54,8 +55,8 @@ func (g *ghost) remove(ring int, tag uint32) (recent bool) {
 	return i < shadowWays
 }
 
-// resize reallocates the table for about n tags, keeping as many tags of the
-// small ring as fit.
+// resize reallocates the table to hold about n tags. Of the existing tags, it
+// keeps as many as fit of those that were evicted from the small ring.
 func (g *ghost) resize(n int) {
 	old := g.tags
 	g.tags = make([]uint32, ghostLen(n))

@@ -119,7 +119,8 @@ func (x *index) remove(i int) {
 			break
 		}
 		h := x.home(uint32(s >> 32))
-		// The slot at j may fill the gap at i unless its home lies cyclically in (i, j].
+		// Move slot j into the gap at i, unless the home slot of its tag lies
+		// in the range (i, j], which may wrap around the end of the table.
 		if i <= j && (h <= i || h > j) || i > j && h <= i && h > j {
 			x.slots[i] = s
 			i = j

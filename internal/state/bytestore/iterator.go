@@ -23,8 +23,9 @@ type Iterator struct {
 	segment int // next segment to collect entries from
 	found   []candidate
 	next    int // index of the next candidate in found
-	// duplicates is the number of entries with the tag of found[next] that have
-	// already been returned. It is used only if that record has moved.
+	// duplicates is used when the record of found[next] has moved, in which
+	// case all entries with the same tag are returned one by one. It counts the
+	// entries returned so far.
 	duplicates int
 	entry      Entry
 	buf        []byte
@@ -188,7 +189,7 @@ func (s *Store) Clear(shard uint16, ns uint32) int {
 
 const (
 	walkSteps  = 1024 // records visited per lock acquisition
-	walkRounds = 4    // round in which walk stops releasing the lock
+	walkRounds = 4    // round in which walk holds the lock throughout
 )
 
 // walk calls visit, with the segment's lock held, for every live record of a
@@ -197,17 +198,18 @@ const (
 // until it completes a round without releasing the lock. Every record that
 // remains in the segment is visited at least once.
 func (g *segment) walk(s *Store, shard uint16, visit func(r record, ref uint32)) {
-	// seen holds, for each ring, the position below which all records were
-	// visited in an earlier round.
+	// For each ring, all records below the position in seen were visited in an
+	// earlier round.
 	var seen [2]uint64
 	for round, done := 1, false; !done; round++ {
 		done = g.walkOnce(s, shard, &seen, round >= walkRounds, visit)
 	}
 }
 
-// walkOnce visits the records at or above the positions in seen, and advances
-// seen for the next round. It reports whether it held the lock throughout,
-// which is guaranteed if hold is true.
+// walkOnce performs one round of walk. It skips the records below the positions
+// in *seen, and updates those positions for the next round. It reports whether
+// it held the lock throughout, which is guaranteed if the hold argument is
+// true.
 func (g *segment) walkOnce(
 	s *Store, shard uint16, seen *[2]uint64, hold bool, visit func(r record, ref uint32),
 ) bool {

@@ -88,9 +88,9 @@ func (s *Store) locate(k *Key) (*segment, int, record) {
 		}
 		g.mu.Unlock()
 	}
-	// The two locations need not be checked atomically. A key never moves
-	// between them, so if both lookups miss, the key was absent at some point
-	// in between.
+	// The primary and secondary locations need not be checked atomically. A key
+	// never moves from one to the other, so if both lookups miss, the key was
+	// absent at some moment between the two lookups.
 	h2 := s.mixKey(k)
 	g2 := s.segment(h2)
 	g2.mu.Lock()
@@ -104,9 +104,9 @@ func (s *Store) locate(k *Key) (*segment, int, record) {
 }
 
 // lock locks and returns the segment in which the key is stored or will be
-// stored. If the key is absent and its two locations are in different segments,
-// lock also locks and returns the other segment, so that the key cannot be
-// inserted there concurrently.
+// stored. An absent key may have its primary and secondary locations in two
+// different segments. In that case both segments are locked and returned, so
+// that no other goroutine can insert the key concurrently.
 func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	h := s.mix(d.key.Hash)
 	g := s.segment(h)

@@ -242,8 +242,8 @@ func (s *Store) trimNamespace(ns uint32, l *namespaceLimit, g *segment, n int64)
 	}
 }
 
-// lockAndEvictNamespace locks the segment and tries to evict want bytes of a
-// namespace. It reports whether it made progress.
+// lockAndEvictNamespace locks the segment and tries to evict the requested
+// number of bytes from a namespace. It reports whether it made progress.
 func (g *segment) lockAndEvictNamespace(s *Store, ns uint32, want int64) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -252,9 +252,10 @@ func (g *segment) lockAndEvictNamespace(s *Store, ns uint32, want int64) bool {
 	return progress
 }
 
-// fullestForNamespace returns g if g holds at least fair bytes of the
-// namespace. Otherwise it returns the segment that holds the most bytes of the
-// namespace, or nil if the namespace is empty.
+// fullestForNamespace chooses the segment from which to evict entries of a
+// namespace. It returns g if g holds at least the given fair share of the
+// namespace, in bytes. Otherwise it returns the segment that holds the most
+// bytes of the namespace, or nil if the namespace is empty.
 func (s *Store) fullestForNamespace(ns uint32, g *segment, fair int64) *segment {
 	if g != nil {
 		g.mu.Lock()
@@ -278,10 +279,11 @@ func (s *Store) fullestForNamespace(ns uint32, g *segment, fair int64) *segment 
 	return best
 }
 
-// evictNamespace evicts entries of one namespace until it has removed want
-// bytes or examined namespaceEvictSteps records. It returns the number of bytes
-// freed and reports whether it made progress. Only extents are freed
-// immediately, because dead records remain in their blocks.
+// evictNamespace evicts entries of one namespace until it has removed the
+// requested number of bytes or examined namespaceEvictSteps records. It returns
+// the number of bytes freed and reports whether it made progress. Only the
+// separate allocations of large values are freed immediately. The evicted
+// records themselves remain in their blocks as dead space.
 func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, progress bool) {
 	c := g.namespaces.lookup(ns)
 	if c == nil || c.entries == 0 {

@@ -130,9 +130,10 @@ type layout struct {
 func newLayout(g *geometry, maxBytes int64) *layout {
 	var lay layout
 	share := maxBytes / int64(g.segments)
-	// The square root balances the waste in partly filled blocks against the
-	// fixed overhead per block. The lower bound of share/256 limits the number
-	// of blocks.
+	// Large blocks waste space when they are partly filled, and small blocks
+	// add fixed overhead per block. A block size proportional to the square
+	// root of the segment's share of memory balances the two costs. The lower
+	// bound of share/256 limits the number of blocks.
 	block := int64(math.Sqrt(40 * float64(share)))
 	block = min(max(block, share/256, minBlockBytes), maxBlockBytes)
 	block = min(int64(1)<<(bits.Len64(uint64(block+block/3))-1), maxBlockBytes)
@@ -148,8 +149,9 @@ func newLayout(g *geometry, maxBytes int64) *layout {
 		lay.poolMax = max(g.segments/16, 1)
 	}
 
-	// Chain heads may use up to 1/64 of the segment's memory. If that is not
-	// enough for one chain per shard, shards share chains.
+	// The records of each shard form a linked chain, and the chain heads may
+	// use up to 1/64 of the segment's memory. If that is not enough for one
+	// chain per shard, shards share chains.
 	heads := 1
 	for heads < g.shards && int64(heads)*2*8*64 <= share {
 		heads *= 2
@@ -161,9 +163,9 @@ func newLayout(g *geometry, maxBytes int64) *layout {
 // headBytes returns the memory used by the chain heads of one segment.
 func (lay *layout) headBytes() int64 { return 2 * heapBytes(4*int(lay.headMask+1)) }
 
-// reserve returns the memory that is set aside from the limit. It covers the
-// pooled blocks and one block per segment, which eviction may allocate before
-// it frees any memory.
+// reserve returns the number of bytes to set aside from the memory limit. It
+// covers the pooled free blocks, plus one block per segment because eviction
+// may allocate a block before it frees any memory.
 func (lay *layout) reserve(segments int) int64 {
 	return int64(segments+lay.poolMax) * lay.blockCost
 }
@@ -172,11 +174,11 @@ const (
 	unit          = 4 // record alignment in bytes
 	minBlockBytes = 512
 	maxBlockBytes = 256 << 10
-	// blockOverhead is the memory per block in a ring's block table, which may
-	// be half empty.
+	// blockOverhead is the number of bytes that each block costs in a ring's
+	// block table. It allows for the table being half empty.
 	blockOverhead = 48
-	// maxSegmentBytes is limited by the 31-bit positions, which count 4-byte
-	// units.
+	// maxSegmentBytes is the maximum size of a segment. The limit exists
+	// because record positions have 31 bits and are measured in 4-byte units.
 	maxSegmentBytes = 6 << 30
 	maxDuration     = time.Duration(math.MaxInt64)
 )

@@ -20,10 +20,11 @@ func (s *Store) Prefetch(hash uint64) {
 // key and value of a small record.
 func (r record) prefetch() { prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceData(r)))) }
 
-// prefetchNext prefetches the memory after a newly allocated small value, which
-// the allocator is likely to use for the next value of that size. This shortens
-// the next read's critical section, because releasing a lock waits for the copy
-// to reach the CPU cache.
+// prefetchNext prefetches the memory that follows a newly allocated small
+// value. The allocator is likely to use that memory for the next value of the
+// same size. The next read copies its value there with the segment's lock held,
+// and cannot release the lock until the memory is in the CPU cache, so the
+// prefetch shortens that critical section.
 func prefetchNext(value []byte) {
 	prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceData(value))) + uintptr(len(value)) - 1)
 }

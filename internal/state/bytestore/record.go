@@ -145,8 +145,8 @@ func (r record) idle() (idle uint32, maxExpires uint64) {
 }
 
 // renew restarts the record's idle timeout and reports whether the expiry
-// changed. It skips extensions of less than 1/steps of the timeout, unless they
-// reach the maximum expiry time.
+// changed. It does nothing if the expiry would move by less than the timeout
+// divided by steps, unless the new expiry is the record's maximum expiry time.
 func (r record) renew(now time.Duration, steps uint32) bool {
 	idle, maxExpires := r.idle()
 	until, old := millis(now)+uint64(idle), r.expires()
@@ -246,8 +246,9 @@ func optionsOf(m *Meta) (kind byte, n int) {
 	return kind, n
 }
 
-// write encodes all fields of the record except link. It stores the extent
-// index if the record is external, and the key and value otherwise.
+// write encodes all fields of the record except the link to the previous record
+// in the chain. An external record gets the index of the extent that holds its
+// key and value. Any other record gets the key and value themselves.
 func (r record) write(k *Key, m *Meta, kind byte, units uint64, value []byte, extent uint32) {
 	le.PutUint32(r[recNamespace:], k.Namespace)
 	le.PutUint64(r[recHash:], k.Hash)

@@ -6,8 +6,8 @@ package bytestore
 // A block's index in the block table is its block number modulo the table's
 // length.
 type ring struct {
-	// blocks is the block table. A closed block is resliced to end at its last
-	// record.
+	// blocks is the block table. When a block is closed to further appends, its
+	// slice is truncated to end after its last record.
 	blocks     [][]byte
 	head, tail uint64
 	count      int // number of blocks in use
@@ -105,8 +105,9 @@ func (r *ring) expand(low uint32) uint64 {
 	return r.tail + uint64((low-uint32(r.tail))&posMask)
 }
 
-// follow resolves the chain link of the record at pos to a full position, and
-// reports whether the linked record is still in the ring.
+// follow expands the link field of the record at pos to the full position of
+// the previous record in the chain. It reports whether that previous record is
+// still in the ring.
 func (r *ring) follow(pos uint64, link uint32) (uint64, bool) {
 	if link == noLink {
 		return 0, false

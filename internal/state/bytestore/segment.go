@@ -24,7 +24,8 @@ type segment struct {
 
 	readCounts // readCounts is adjacent to mu so that a read writes to only one cache line.
 
-	// The fields needed by every read are grouped to span few cache lines.
+	// The fields needed by every read are declared together, so that a read
+	// touches as few cache lines as possible.
 	overflow overflowBits
 	layout   *layout
 	// youngUnits is the distance from the head of the small ring within which
@@ -35,8 +36,9 @@ type segment struct {
 
 	id   int       // index in Store.segments
 	dead [2]uint64 // size of each ring's dead records, in units
-	// heads holds, for each ring and chain, the low 31 bits of the newest
-	// record's position, or noLink if the chain is empty.
+	// heads holds the start of each chain of records, indexed by ring and then
+	// by chain. An element is the low 31 bits of the position of the chain's
+	// newest record, or noLink if the chain is empty.
 	heads      [2][]uint32
 	ghost      ghost // tags of recently evicted entries
 	split      split // target sizes of the two rings
@@ -62,7 +64,7 @@ type segment struct {
 }
 
 // readCounts holds the counters that every read updates. The padding keeps the
-// segment's read-mostly fields off their cache line.
+// counters on a different cache line from the segment's read-mostly fields.
 type readCounts struct {
 	hits, misses uint64
 	_            [40]byte
@@ -203,8 +205,8 @@ func (g *segment) tagOf(s *Store, r record) uint32 {
 	return tagOf(s.mix(r.hash()))
 }
 
-// cost returns the number of bytes that r counts toward its namespace,
-// including its extent and its share of the index.
+// cost returns the number of bytes charged to the namespace of r. This includes
+// the record's share of the index and the separate allocation of a large value.
 func (g *segment) cost(r record) int64 {
 	n := int64(r.units())*unit + slotBytes*5/4
 	if r.external() {
@@ -246,15 +248,17 @@ func (d *pendingPut) size() (kind byte, units uint64) {
 	return kind, uint64(n+unit-1) / unit
 }
 
-// entryCost returns an upper bound on the bytes that an entry counts toward its
-// namespace, given the combined length n of its key and value.
+// entryCost returns an upper bound on the number of bytes that an entry is
+// charged to its namespace. n is the combined length of the entry's key and
+// value.
 func entryCost(n int) int64 {
 	return recHeader + maxOptionBytes + extentRefBytes + unit + slotBytes*5/4 + heapBytes(n)
 }
 
-// plan chooses the ring and the storage form for d, and returns the number of
-// bytes that must be reserved before storing it. The result assumes that all
-// optional fields are present, because decide may still change the metadata.
+// plan chooses the ring for d and whether to store its key and value inline or
+// in an extent. It returns the number of bytes that must be reserved before d
+// is stored. The result assumes that all optional fields are present, because
+// Apply's decide callback may still change the metadata.
 func (g *segment) plan(s *Store, d *pendingPut) (need int64) {
 	maxSize := recHeader + maxOptionBytes + d.klen + len(d.value)
 	if d.external = maxSize > g.layout.inlineMax; d.external {
@@ -293,9 +297,9 @@ func (g *segment) ghostTarget() int {
 	return 0
 }
 
-// prepare allocates or grows the segment's tables for one more record. It
-// deducts the memory from *reserved, which must cover the amount returned by
-// plan.
+// prepare allocates or grows the segment's tables to hold one more record. It
+// deducts the allocated memory from *reserved, which must be at least the
+// amount returned by segment.plan.
 func (g *segment) prepare(s *Store, exists bool, reserved *int64) {
 	if g.heads[0] == nil {
 		*reserved -= g.layout.headBytes()

@@ -23,10 +23,10 @@ const (
 	minSmallFraction     = 0.03
 	maxSmallFraction     = 0.80
 
-	// Each adjustment changes the fraction by a relative amount of
-	// growStep/entries or shrinkStep/entries. An eviction from the main ring
-	// has more weight, because the key may miss twice before it returns to that
-	// ring.
+	// Each adjustment changes the small ring's share by a relative amount of
+	// growStep/entries or shrinkStep/entries. A key that returns after eviction
+	// from the main ring causes the larger step, because such a key may miss
+	// twice before it is back in the main ring.
 	growStep   = 24
 	shrinkStep = 29
 

@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// TouchHash records a read of the entries with the given Key.Hash that was
-// served from a near cache or another node. It reports whether an unexpired
-// entry has that hash. A hash is cheaper to send than a key, and a collision
-// merely makes another entry appear to be in use.
+// TouchHash records a read that was served by a near cache or by another node.
+// It applies to all entries with the given Key.Hash, and reports whether at
+// least one of them is unexpired. It takes a hash because a hash is cheaper to
+// send than a key. A collision merely makes another entry appear to be in use.
 //
 // Unlike a local read, TouchHash raises the access frequency even of a recently
 // inserted entry. Remote reads are reported late and in batches, so the entry
@@ -71,9 +71,10 @@ func (s *Store) eachWithHash(hash uint64, f func(record)) {
 	}
 }
 
-// Extend postpones the expiry of the entry stored under k to expires, if the
-// entry has version v and an idle timeout. It never moves the expiry past
-// Meta.MaxExpires. It can revive an expired entry that has not been reclaimed.
+// Extend postpones the expiry of the entry stored under k until the given time.
+// It does so only if the entry has version v and has an idle timeout. It never
+// moves the expiry past Meta.MaxExpires. It can revive an expired entry that
+// has not been reclaimed.
 func (s *Store) Extend(k Key, v Version, expires time.Duration) {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()

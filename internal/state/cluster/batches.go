@@ -10,8 +10,8 @@ type Batch[M, T any] struct {
 }
 
 // Batches groups items by destination. M is a member or a type that identifies
-// a member. Batches are ordered by their first items. The zero value is ready
-// to use.
+// a member. The batches are kept in the order in which they were started. The
+// zero value is ready to use.
 type Batches[M interface{ Same(M) bool }, T any] struct {
 	// MaxItems and MaxSize limit the number of items and the total size of a
 	// batch. An item that would exceed a limit starts a new batch for its

@@ -38,15 +38,16 @@ func (v *View) PendingOwners(shard int) []ring.Member {
 	return v.WriteReplicas(shard)[len(v.Owners(shard)):]
 }
 
-// A previousTable is the current table of an earlier view, retained until its
-// grace period ends.
+// A previousTable is a routing table that has been replaced. It is retained
+// until its grace period ends.
 type previousTable struct {
 	*ring.Table
 	until time.Time
 }
 
-// previousTables returns the tables that were replaced by current or by its
-// predecessors and are still within their grace period.
+// previousTables returns the replaced routing tables that a new view must
+// retain because their grace period has not ended. The before argument is the
+// preceding view, and current is the new view's routing table.
 func previousTables(
 	before *View, current *ring.Table, now time.Time, grace time.Duration,
 ) (previous []previousTable) {
@@ -160,9 +161,9 @@ func (v *View) AppendReplicationTargets(dst []ReplicationTarget, shard int, now 
 }
 
 // RecentReplicationTargets is like AppendReplicationTargets, but includes
-// previous owners and newly active members for the full grace period, even
-// after the previous tables are retired. Operations that these members started
-// under a previous table may still be in flight.
+// previous owners and newly active members for the full grace period, even if
+// the previous routing tables were retired early. These members may still have
+// operations in flight that they started under a previous table.
 func (v *View) RecentReplicationTargets(shard int, now time.Time) []ReplicationTarget {
 	members := v.WriteReplicas(shard)
 	replicas := len(members)
@@ -214,8 +215,9 @@ func (v *View) PossibleLoaders(shard int, now time.Time) (members []ring.Member)
 	for _, t := range v.RecentReplicationTargets(shard, now) {
 		members = append(members, t.Member)
 	}
-	// A joining member may have become active by now and own the shard in its
-	// own table.
+	// Include joining members. Such a member may have become active without
+	// this node having seen the change yet, and may already consider itself an
+	// owner of the shard.
 	for i := range v.Members {
 		if m := &v.Members[i]; m.State == ring.Joining && !m.ClockSkewed && !ring.Contains(members, m.Incarnation) {
 			members = append(members, m.Member)

@@ -16,9 +16,10 @@ type adoption struct {
 	retireAt atomic.Pointer[time.Time]
 }
 
-// trackAdoption enables adoption tracking for a new view, unless the view
-// readmits a member. In that case an earlier view had the same digest, and a
-// delayed message from that view would be mistaken for adoption of this view.
+// trackAdoption starts tracking which members have adopted the new view v.
+// Tracking stays disabled if v readmits a member that had been removed. In that
+// case an earlier view had the same digest as v, so a delayed message sent
+// under the earlier view would be mistaken for adoption of v.
 func (v *View) trackAdoption(before *View) {
 	if before == nil {
 		return
@@ -36,8 +37,9 @@ func (v *View) trackAdoption(before *View) {
 // node or a peer that has sent a message with the view's digest.
 //
 // The previous tables are retired half a grace period after the last member has
-// adopted the view. The delay is needed because a previous owner treats its
-// orphaned shard as up to date for that long, in case it regains the shard.
+// adopted the view. For that long, a previous owner assumes that its copy of a
+// shard is still up to date, in case it becomes an owner again. It must
+// therefore keep receiving the shard's writes.
 func (v *View) AdoptedBy(incarnation uint64, now func() time.Time) {
 	e := &v.adoption
 	if e.seen == nil || e.retireAt.Load() != nil {

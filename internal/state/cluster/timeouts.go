@@ -19,24 +19,25 @@ type Timeouts struct {
 	// apply the write after the deadline, so the coordinator can then safely
 	// retry on another owner.
 	Attempt time.Duration
-	// Delivery is how long an attempt to replicate entries to an owner may go
-	// without progress.
+	// Delivery is the timeout for replicating entries to an owner. An attempt
+	// fails if it makes no progress for this long.
 	Delivery time.Duration
-	// Failover is how long a call waits for new owners while no owner of its
-	// key responds. By then, dead members have been removed from all routing
-	// tables and their successors have taken over.
+	// Failover is how long a call waits for its key to get new owners when none
+	// of the current owners responds. It is long enough for dead members to be
+	// removed from all routing tables and for their successors to take over.
 	Failover time.Duration
-	// Grace is how long previous owners continue to receive writes, because
-	// members that have not yet seen the current table still read from them.
-	// Members whose tables differ for longer catch up through anti-entropy.
+	// Grace is how long previous owners continue to receive writes after the
+	// routing table changes. They need the writes because members that have not
+	// yet seen the new table still read from them. If members disagree on the
+	// table for longer, anti-entropy repairs the missed writes.
 	Grace time.Duration
 	// Convergence is the maximum time for all members to arrive at the same
 	// routing tables.
 	Convergence time.Duration
 	// Rejoin is how long this node waits for its peers after the process was
-	// paused. By then, peers that died during the pause have been removed from
-	// all tables. RejoinExtra is how long the node waits for the remaining
-	// peers once it has found the first peer.
+	// paused. It is long enough for peers that died during the pause to be
+	// removed from all routing tables. RejoinExtra is how long the node waits
+	// for the remaining peers once it has found the first peer.
 	Rejoin, RejoinExtra time.Duration
 }
 

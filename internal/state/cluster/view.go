@@ -56,8 +56,8 @@ type View struct {
 	encoded    []byte // cached result of Encoded
 }
 
-// Joined returns the members that are in v but not in before, excluding members
-// that are leaving. before may be nil.
+// Joined returns the members that were added since the given earlier view,
+// excluding members that are leaving. The earlier view may be nil.
 func (v *View) Joined(before *View) (joined []protocol.NodeMeta) {
 	for _, m := range v.Members {
 		known := false
@@ -71,8 +71,9 @@ func (v *View) Joined(before *View) (joined []protocol.NodeMeta) {
 	return joined
 }
 
-// Lost returns the incarnations of the members that are in before but not in v
-// and did not announce that they were leaving. before may be nil.
+// Lost returns the incarnations of the members that have disappeared since the
+// given earlier view without first entering the Leaving state. The earlier view
+// may be nil.
 func (v *View) Lost(before *View) []uint64 {
 	if before == nil {
 		return nil
@@ -123,8 +124,8 @@ type MemberChange struct {
 	Old, New *ring.Member // Old is nil if the member joined, New if it left
 }
 
-// MemberChanges returns the differences between the members of before and the
-// members of v. before may be nil.
+// MemberChanges returns the members that joined, changed or left since the
+// given earlier view, which may be nil.
 func (v *View) MemberChanges(before *View) (changes []MemberChange) {
 	if before == nil {
 		before = new(View)
@@ -152,8 +153,9 @@ type Change struct {
 	Gained, Lost, Promoted int
 }
 
-// Change counts the shards that a member gained, lost or became the primary of
-// between the current tables of before and v. before may be nil.
+// Change counts the shards that a member has gained, lost or become the primary
+// of since the given earlier view, which may be nil. It compares the Current
+// tables of the two views.
 func (v *View) Change(before *View, incarnation uint64) Change {
 	c := Change{Digest: v.Digest}
 	for shard := range ring.Shards {
@@ -174,17 +176,17 @@ func (v *View) Change(before *View, incarnation uint64) Change {
 	return c
 }
 
-// Left reports whether a member is in v but not in next. It returns false for a
-// node that is in neither view, so that callers keep state such as the clock
-// offset of a node that is about to join.
+// Left reports whether a member of v is missing from the next view. It returns
+// false for a node that is in neither view. Such a node may be about to join,
+// and callers should keep their state for it, such as its clock offset.
 func (v *View) Left(next *View, incarnation uint64) bool {
 	_, inOld := v.Find(incarnation)
 	_, inNext := next.Find(incarnation)
 	return inOld && !inNext
 }
 
-// When a network partition heals, one side sees the other first, which allows
-// this race:
+// When a network partition heals, the two sides do not rediscover each other at
+// the same moment, which allows this race:
 //
 //  1. A member is partitioned away, and the other side keeps writing its keys.
 //  2. The partition heals. A peer sees the member again and restores it as the
@@ -205,8 +207,8 @@ func (v *View) RecentlyHealed(shard int, now time.Duration) bool {
 }
 
 // RecordHeal records the members that have just become reachable after a
-// network partition, and carries over the unexpired records of before. It must
-// be called before v is published.
+// network partition. It also carries over the unexpired records from the
+// preceding view. It must be called before v is published.
 func (v *View) RecordHeal(before *View, healed []ring.Member, now time.Duration) {
 	if now < before.healedUntil {
 		v.healed, v.healedUntil = before.healed, before.healedUntil
@@ -246,9 +248,10 @@ func (v *View) ValueLimit(incarnation uint64) int {
 	return protocol.MaxValueBytes
 }
 
-// Next returns the view for the given live members, which it sorts and filters
-// in place. before is the preceding view and may be nil. If the membership has
-// not changed, Next returns before.
+// Next returns the view for the given live members. It sorts and filters the
+// members slice in place. The before argument is the preceding view and may be
+// nil. If the membership has not changed, Next returns the preceding view
+// itself.
 func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.Duration) *View {
 	members = withoutReplaced(members)
 	if before != nil && slices.Equal(members, before.Members) {
@@ -297,9 +300,9 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 	return v
 }
 
-// reuseOrBuildTable returns the table for members, reusing a matching table of
-// before if there is one. Most membership changes affect only one of the two
-// tables.
+// reuseOrBuildTable returns the routing table for the given members. It reuses
+// a table of the preceding view if one matches, which is common because most
+// membership changes affect only one of the Current and Target tables.
 func reuseOrBuildTable(before *View, algorithm uint8, copies int, members []ring.Member) *ring.Table {
 	if before != nil {
 		for _, t := range []*ring.Table{before.Current, before.Target} {
@@ -311,11 +314,10 @@ func reuseOrBuildTable(before *View, algorithm uint8, copies int, members []ring
 	return ring.New(algorithm, copies, members)
 }
 
-// withoutReplaced sorts members by incarnation and keeps only the first member
-// with each incarnation. It also removes members whose address is advertised by
-// a later incarnation. Only one process can listen on an address, so the
-// earlier process must be gone even if the failure detector has not noticed
-// yet.
+// withoutReplaced sorts members by incarnation and removes duplicates, keeping
+// the first. If several members advertise the same address, it keeps only the
+// latest incarnation. Only one process can listen on an address, so the earlier
+// processes must be gone even if the failure detector has not noticed yet.
 func withoutReplaced(members []protocol.NodeMeta) []protocol.NodeMeta {
 	slices.SortStableFunc(members, func(a, b protocol.NodeMeta) int {
 		switch {

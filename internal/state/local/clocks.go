@@ -12,10 +12,11 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// Members accept each other's timestamps within the maximum clock offset. A
-// timestamp that one member accepts becomes acceptable to all members with
-// correct clocks shortly afterwards. A request that is rejected for its
-// timestamp is therefore never retried without a delay.
+// A member rejects a timestamp that is further ahead of its clock than the
+// maximum clock offset. Clocks differ slightly, so a timestamp that one member
+// accepts may become acceptable to the other members only a little later. A
+// request that is rejected for its timestamp is therefore retried only after a
+// delay.
 
 // clockConvergence is the maximum time until a timestamp accepted by one member
 // is acceptable to all members.
@@ -26,8 +27,9 @@ const clockConvergence = 2 * clock.MaxSkew
 const clockPollInterval = 20 * time.Millisecond
 
 // AcceptsReading reports whether a peer's clock reading is within the maximum
-// clock offset. If this node's clock is known to be skewed, only its current
-// wall clock is considered, and not any higher readings from before it was set.
+// clock offset. The reading is normally compared with the highest time that the
+// local wall clock has ever shown. If this node's clock is known to be skewed,
+// the current wall time is used instead.
 func (l *Member) AcceptsReading(reading uint64) bool {
 	if l.Skew.Skewed() {
 		return l.HLC.Ahead(reading) <= version.MaxAhead
@@ -36,9 +38,9 @@ func (l *Member) AcceptsReading(reading uint64) bool {
 }
 
 // ClockSkewError returns the error for a peer's timestamp or clock reading that
-// is too far ahead of the local clock, and logs it at a limited rate. If the
-// cluster's median clock shows which of the two clocks is wrong, the message
-// names it.
+// is too far ahead of the local clock. It also logs the error, at a limited
+// rate. If a comparison with the cluster's median clock shows whether the local
+// clock or the peer's clock is wrong, the message names the wrong clock.
 func (l *Member) ClockSkewError(other ring.Member, reading uint64) error {
 	self, ahead := l.Self(), l.HLC.Ahead(reading).Round(100*time.Millisecond)
 	known, _ := l.View.Load().Find(other.Incarnation)
@@ -82,9 +84,9 @@ func (l *Member) AwaitTimestamp(ctx context.Context, timestamp uint64) bool {
 	return false
 }
 
-// ShouldRetryTimestamp reports whether a peer that rejected timestamp as too
-// far ahead is likely to accept it soon. reading is the peer's clock reading,
-// and start is the monotonic time of the first attempt.
+// ShouldRetryTimestamp reports whether a peer that rejected a timestamp as too
+// far ahead is likely to accept the timestamp soon. The reading argument is the
+// peer's clock reading, and start is the monotonic time of the first attempt.
 func (l *Member) ShouldRetryTimestamp(timestamp, reading uint64, start time.Duration) bool {
 	return timestamp <= version.After(reading, version.MaxAhead+clockConvergence) &&
 		l.Clock.Elapsed()-start <= clockConvergence

@@ -7,7 +7,7 @@ import (
 )
 
 // Logger returns a logger that adds this member's name and address to each
-// record and writes to the handler of to.
+// record and passes the record to the handler of the given logger.
 func (l *Member) Logger(to *slog.Logger) *slog.Logger {
 	if handler := to.Handler(); handler != slog.DiscardHandler {
 		to = slog.New(task.Handler{Next: handler, Calls: l.Callbacks, Ctx: l.Ctx})

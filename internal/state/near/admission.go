@@ -12,10 +12,12 @@ type Sample struct {
 	minSize int // smallest value size eligible for admission
 }
 
-// Sample draws the admission sample for a read, given the number of reads so
-// far. While the near cache is full or has high write churn, only one in
-// cheapSampleInterval reads may admit a cheap value. Sample does not need the
-// value, so it can run while the value is being prefetched from memory.
+// Sample makes the pseudo-random draw that decides whether a read may admit its
+// value to the near cache. The reads argument is the number of reads so far.
+// While the near cache is full or its keys are overwritten often, only one in
+// cheapSampleInterval reads may admit a cheap value (see maxCheapBytes). Sample
+// does not need the value, so it can run while the value is being prefetched
+// from memory.
 func (n *Index) Sample(hash uint64, reads int64) Sample {
 	// Mix the read count so that keys read in round-robin order do not always
 	// get the same sample.
@@ -27,8 +29,8 @@ func (n *Index) Sample(hash uint64, reads int64) Sample {
 	return sample
 }
 
-// hasSpareCapacity reports whether adding bytes would leave more than
-// 1/maxShare of the capacity free.
+// hasSpareCapacity reports whether more than 1/maxShare of the capacity would
+// remain free after adding the given number of bytes.
 func (n *Index) hasSpareCapacity(bytes int64) bool {
 	limit := n.maxBytes.Load()
 	return n.bytes.Load()+bytes < limit-limit/maxShare
@@ -66,23 +68,28 @@ func (n *Index) admits(hash uint64, size int, sample uint64) bool {
 	return v.observe(mixHash(hash))
 }
 
-// A put is wasted if its key is overwritten before the entry has been read
-// maxUses times. Each put decrements the churn score of its stripe, and each
-// wasted put adds wastedPutPenalty. The score therefore rises when more than
-// one in wastedPutPenalty puts is wasted.
+// Each stripe of the hash table has a churn score, which measures how often
+// puts are wasted. A put is wasted if its key is overwritten before the entry
+// has been read maxUses times. Each put decrements the score, and each wasted
+// put adds wastedPutPenalty. The score therefore rises when more than one in
+// wastedPutPenalty puts is wasted.
 const (
 	wastedPutPenalty = 3
 	maxChurn         = 64
-	// cheapSampleInterval is the admission sampling interval for cheap values.
-	// During high churn, the few sampled puts detect when the churn ends.
+	// cheapSampleInterval limits the admission of cheap values (see
+	// maxCheapBytes) to one in this many reads while keys are overwritten
+	// often. The few remaining puts are needed to detect when the overwrites
+	// subside.
 	cheapSampleInterval = 32
 	// maxCheapBytes is the size of the largest cheap value. A value is cheap if
-	// it is raw and copying it from the store is faster than a put.
+	// it needs no decoding and is so small that copying it from the store is
+	// faster than putting it in the near cache.
 	maxCheapBytes = 1 << 10
 )
 
-// isChurning reports whether keys in the stripe of hash are overwritten so
-// often that reading cheap values from the store is faster than caching them.
+// isChurning reports whether the hash belongs to a stripe (a partition of the
+// table) whose keys are overwritten very often. In such a stripe, reading cheap
+// values from the store is faster than caching them.
 func (n *Index) isChurning(hash uint64) bool {
 	s := n.stripes[mixHash(hash)>>58].Load()
 	return s != nil && s.churn.Load() > maxChurn/2

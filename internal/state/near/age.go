@@ -14,15 +14,15 @@ func toAgeUnits(timestamp uint64) uint32 {
 	return uint32(timestamp >> version.CounterBits / uint64(ageUnit/time.Millisecond))
 }
 
-// Age returns the age of the entry's value at the hybrid logical clock time
-// now.
+// Age returns the age of the entry's value. The now argument is the current
+// hybrid logical clock timestamp.
 func (e *Entry) Age(now uint64) time.Duration {
 	return time.Duration(max(int32(toAgeUnits(now)-e.created), 0)) * ageUnit
 }
 
-// CopyExpiry returns the expiry time for a near copy of an entry. If the entry
-// has an idle timeout, the copy expires after an eighth of that timeout, so
-// that reads keep reaching the owner and renewing the entry.
+// CopyExpiry returns the expiry time for the near cache's copy of an entry. If
+// the entry has an idle timeout, the copy expires after an eighth of that
+// timeout, so that reads keep reaching the owner and renewing the entry.
 func (n *Index) CopyExpiry(expires, idle, now time.Duration) time.Duration {
 	if idle == 0 {
 		return expires

@@ -2,8 +2,8 @@ package near
 
 import "time"
 
-// reserve reserves need bytes, evicting entries if necessary. It reports
-// whether it succeeded.
+// reserve reserves the given number of bytes, evicting entries if necessary. It
+// reports whether it succeeded.
 func (n *Index) reserve(need int64, now time.Duration) bool {
 	ok := n.tryReserve(need)
 	for visits := 0; !ok && visits < evictVisits; visits++ {
@@ -13,8 +13,8 @@ func (n *Index) reserve(need int64, now time.Duration) bool {
 	return ok
 }
 
-// tryReserve reserves need bytes if they are available without eviction. It
-// reports whether it succeeded.
+// tryReserve reserves the given number of bytes if they are available without
+// eviction. It reports whether it succeeded.
 func (n *Index) tryReserve(need int64) bool {
 	for used := n.bytes.Load(); used+need <= n.maxBytes.Load(); used = n.bytes.Load() {
 		if n.bytes.CompareAndSwap(used, used+need) {
@@ -24,8 +24,9 @@ func (n *Index) tryReserve(need int64) bool {
 	return false
 }
 
-// evict evicts entries from stripe i until need bytes are available. It gives
-// up after examining a bounded number of entries.
+// evict evicts entries from stripe i of the hash table until the given number
+// of bytes is available. It gives up after examining a bounded number of
+// entries.
 func (n *Index) evict(i int, need int64, now time.Duration) {
 	s := n.stripes[i].Load()
 	if s == nil || s.entries.Load() == 0 {

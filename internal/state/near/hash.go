@@ -4,9 +4,9 @@ import (
 	"hash/maphash"
 )
 
-// Hash returns the key hash that the other methods of Index expect. It is
-// seeded and differs from the placement hash, for which an attacker could craft
-// colliding keys that would all share one bucket.
+// Hash returns the key hash that the other methods of Index expect. Unlike the
+// placement hash, it is seeded, so an attacker cannot craft keys that all fall
+// into one bucket.
 func (n *Index) Hash(key string) uint64 { return maphash.String(n.seed, key) }
 
 // mixHash spreads the bits of a key hash by multiplicative hashing (Knuth, The
@@ -17,12 +17,13 @@ func mixHash(hash uint64) uint64 { return hash * 0x9e3779b97f4a7c15 }
 
 func tagOf(mixed uint64) uint64 { return mixed>>46&0x7f | 0x80 }
 
-// tagBits has the top bit of each of a bucket's seven tag bytes set. Every tag
-// has its top bit set.
+// tagBits is a mask of the top bit in each of a bucket's seven tag bytes. This
+// bit is set in every valid tag.
 const tagBits = 0x80808080808080
 
-// matchTag returns a mask in which the top bit of byte i is set if way i may
-// have the given tag. There are no false negatives and few false positives.
+// matchTag compares a tag with all tags of a bucket at once. In the returned
+// mask, the top bit of byte i is set if slot i of the bucket may have the tag.
+// There are no false negatives and few false positives.
 func matchTag(tags, tag uint64) uint64 {
 	const ones = tagBits >> 7
 	x := tags ^ tag*ones

@@ -32,7 +32,8 @@ const (
 	// evictVisits is the maximum number of stripes that one put visits to evict
 	// entries.
 	evictVisits = 2 * stripeCount
-	// sweepWays is the maximum number of ways examined per visit to a stripe.
+	// sweepWays is the maximum number of bucket slots (ways) that eviction
+	// examines each time it visits a stripe.
 	sweepWays = 4 * wayCount
 	// generationStep is the amount that an invalidation adds to a generation
 	// counter.
@@ -76,7 +77,8 @@ type Index struct {
 	// tables holds the hash table of each stripe, or nil if the stripe is
 	// empty.
 	tables [stripeCount]atomic.Pointer[table]
-	// stripes are allocated on first use, so that a near cache with few keys
+	// stripes holds the write-side state of each partition of the cache. Each
+	// stripe is allocated on first use, so that a near cache with few keys
 	// stays small.
 	stripes [stripeCount]atomic.Pointer[stripe]
 	// AddOverhead, if not nil, is called with the size of each newly allocated
@@ -101,8 +103,9 @@ type stripe struct {
 	// mu serializes changes to the stripe's table and guards the fields below.
 	// No other lock may be acquired while mu is held.
 	mu sync.Mutex
-	// queue is the probation queue, oldest first. It may contain tickets of
-	// entries that have been removed.
+	// queue is the probation queue of newly inserted entries, oldest first.
+	// Removing an entry from the table does not remove its ticket from the
+	// queue.
 	queue      []queuedTicket
 	lastTicket uint32 // most recently issued ticket
 	ghosts     ghostFilter
@@ -130,9 +133,9 @@ type bucket struct {
 	ways [wayCount]atomic.Pointer[Entry]
 }
 
-// An Entry holds the key and metadata of a cached value. The fields needed for
-// a hit come first and directly follow the value in memory. Together with a
-// []byte value they fill 64 bytes.
+// An Entry holds the key and metadata of a cached value. It directly follows
+// the value in memory, and the fields needed for a hit come first. If the value
+// is a []byte, the value and those fields take 64 bytes, or one cache line.
 type Entry struct {
 	expires time.Duration // expiry time, or 0 for no expiry
 	uses    atomic.Uint32
@@ -187,8 +190,9 @@ func (n *Index) Find(hash uint64, key string) (e *Entry, counted bool) {
 		if e == nil || !e.hasKey(key, packed) {
 			continue
 		}
-		// The count of a hot entry is usually saturated, so readers do not
-		// write to its cache line. An increment lost to a race is harmless.
+		// The use count of a hot entry is usually at its maximum already, so
+		// readers rarely write to the entry's cache line. An increment lost to
+		// a race is harmless.
 		u := e.uses.Load()
 		if u < maxUses {
 			e.uses.Store(u + 1)
@@ -276,12 +280,14 @@ func (n *Index) put(
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// The limit may have been lowered since the bytes were reserved. In that
-	// case, either the checks below see the new limit or SetMaxBytes visits
-	// this stripe after the entry is installed.
+	// Check the memory limit again, because it may have been lowered since the
+	// bytes were reserved. If it is lowered after the checks below, SetMaxBytes
+	// visits this stripe after the entry is installed.
 	t := n.tables[mixed>>58].Load()
 	if t != seen || n.bytes.Load() > n.maxBytes.Load() {
-		// Another put has already grown the table, or a later put will.
+		// The table is not grown here, so release the bytes reserved for
+		// growth. Either another put has already grown the table, or a later
+		// put will.
 		n.bytes.Add(-growth)
 	} else if growth != 0 {
 		t = growTable(t)
@@ -310,8 +316,8 @@ func (n *Index) growthCost(s *stripe, t *table, mixed uint64) int64 {
 	}
 	dense := int64(5) // minimum entries per two buckets
 	if limit := n.maxBytes.Load(); n.bytes.Load() > limit-limit/8 {
-		// Require a higher load factor, because a larger table would displace
-		// entries.
+		// The cache is nearly full, so the memory for a larger table would come
+		// from evicting entries. Require a higher load factor before growing.
 		dense = 7
 	}
 	if t.bucket(mixed).tags.Load()&tagBits != tagBits ||
@@ -330,17 +336,18 @@ func growTable(old *table) *table {
 	t := &table{mask: old.mask<<1 | 1, buckets: make([]bucket, 2*len(old.buckets))}
 	for i := range wayCount * len(old.buckets) {
 		if e := old.buckets[i/wayCount].ways[i%wayCount].Load(); e != nil {
-			// The way is free, because all entries of a new bucket come from
-			// the same old bucket.
+			// The same slot of the new bucket is always free, because all
+			// entries of a new bucket come from a single old bucket.
 			t.bucket(mixHash(e.hash)).set(i%wayCount, e)
 		}
 	}
 	return t
 }
 
-// set stores e in the given way, or empties the way if e is nil. The caller
-// must hold the stripe's mutex. A concurrent reader that sees a mismatched tag
-// and entry gets a miss.
+// set stores e in the given slot (way) of the bucket, or empties the slot if e
+// is nil. The caller must hold the stripe's mutex. The tag and the entry are
+// not updated atomically, but a concurrent reader that sees only one of the
+// updates just gets a miss.
 func (b *bucket) set(way int, e *Entry) {
 	tags := b.tags.Load() &^ (0xff << (8 * way))
 	if e != nil {
@@ -409,8 +416,8 @@ func (n *Index) placeLocked(s *stripe, t *table, way int, e *Entry, promoted boo
 	s.entries.Add(1)
 }
 
-// findTicket returns the way of the entry that q refers to, or -1 if the entry
-// has been removed.
+// findTicket returns the position within its bucket of the entry that q refers
+// to, or -1 if the entry has been removed.
 func (t *table) findTicket(q queuedTicket) int {
 	b := t.bucket(mixHash(q.hash))
 	for w := range b.ways {
@@ -421,9 +428,9 @@ func (t *table) findTicket(q queuedTicket) int {
 	return -1
 }
 
-// dequeueLocked removes the oldest entry from the probation queue, which
-// promotes it. It returns the entry with its bucket and way, or nil if the
-// queue is empty.
+// dequeueLocked promotes the oldest entry on probation by removing it from the
+// probation queue. It returns the entry, its bucket and its position in the
+// bucket. The entry is nil if the queue is empty.
 func (n *Index) dequeueLocked(s *stripe, t *table) (*Entry, *bucket, int) {
 	for len(s.queue) > 0 {
 		q := s.queue[0]
@@ -449,14 +456,15 @@ func (n *Index) removeLocked(s *stripe, b *bucket, way int) {
 	n.bytes.Add(-e.cost())
 }
 
-// drop removes a key from the cache. After drop returns, Find never returns a
-// value that was put with an earlier generation of the key.
+// drop removes a key from the cache and advances the key's generation. After
+// drop returns, Find never returns a value that was put with an earlier
+// generation.
 func (n *Index) drop(hash uint64, key string) {
 	mixed := mixHash(hash)
 	s := n.stripes[mixed>>58].Load()
 	if s == nil {
-		// No generation has been issued for this stripe, so no put can be in
-		// progress.
+		// The stripe has never been used, so Generation has not been called for
+		// this key and no put of the key can be in progress.
 		return
 	}
 	// Advancing the generation handles a concurrent put at each of its stages:
@@ -492,8 +500,8 @@ func (n *Index) drop(hash uint64, key string) {
 	}
 }
 
-// Invalidate removes key from the cache and makes puts with an earlier
-// generation of the key fail.
+// Invalidate removes key from the cache. It also advances the key's generation,
+// so that a Put of a value that was read earlier fails.
 func (n *Index) Invalidate(key string) {
 	n.drop(n.Hash(key), key)
 }
@@ -524,7 +532,8 @@ func (n *Index) containsHash(hash uint64) bool {
 	return false
 }
 
-// Clear removes all entries and makes puts with an earlier generation fail.
+// Clear removes all entries. It also advances all generations, so that a Put of
+// a value that was read earlier fails.
 func (n *Index) Clear() {
 	for i := range n.stripes {
 		s := n.stripes[i].Load()
@@ -569,9 +578,10 @@ func (n *Index) SetMaxBytes(maxBytes int64) {
 	if n.tryReserve(0) {
 		return
 	}
-	// A few passes of the CLOCK hand are enough unless readers keep using all
-	// entries, in which case the cache is cleared. Tables never shrink, so the
-	// cache is also cleared if they take more than half of the new capacity.
+	// A few passes of the CLOCK hand normally evict enough entries. If they do
+	// not, because readers keep using every entry, the whole cache is cleared.
+	// Hash tables never shrink, so the cache is also cleared if the tables take
+	// more than half of the new capacity.
 	buckets := int64(0)
 	for i := range n.tables {
 		if t := n.tables[i].Load(); t != nil {

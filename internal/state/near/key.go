@@ -46,7 +46,7 @@ func (e *Entry) setKey(hash uint64, key string) {
 	}
 }
 
-// hasKey reports whether the entry's key equals key. The packed argument must
+// hasKey reports whether the entry has the given key. The packed argument must
 // be pack(key).
 func (e *Entry) hasKey(key string, packed packedKey) bool {
 	if len(key) > maxShortKey {

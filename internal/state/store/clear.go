@@ -24,13 +24,15 @@ import (
 // is replicated like a watermark. Watermarks at or below the horizon may have
 // been dropped and are excluded from the digest.
 
-// HorizonName is the key of the clear horizon in a map from cache names to
-// clear watermarks. It is not a valid cache name.
+// HorizonName is a reserved key in a map from cache names to clear watermarks.
+// Its value is the shard's clear horizon, the version up to which old clear
+// watermarks may have been dropped. HorizonName is not a valid cache name.
 const HorizonName = ""
 
-// A shardVersions maps each shard to a version. A Clear produces only one
-// version per primary, so each distinct version is stored once, with a bitmap
-// of its shards. The zero value maps every shard to the zero version.
+// A shardVersions maps each shard to a version. Most shards share their version
+// with many others, because a Clear produces only one version per primary. Each
+// distinct version is therefore stored once, with a bitmap of its shards. The
+// zero value maps every shard to the zero version.
 type shardVersions struct {
 	mu     sync.RWMutex // mu may be acquired while a bytestore lock is held.
 	groups []*shardGroup
@@ -95,7 +97,9 @@ func (sv *shardVersions) latest() (v version.Version) {
 	return v
 }
 
-// A clearTable holds the clear watermarks and clear horizons of a Store.
+// A clearTable holds the watermarks that Clear calls have left in a Store. It
+// also holds each shard's clear horizon, the version up to which old watermarks
+// may have been dropped.
 type clearTable struct {
 	mu sync.Mutex // serializes updates
 	// byCache is a copy-on-write map keyed by namespace ID.
@@ -172,7 +176,7 @@ func (s *Store) Clear(ns *Namespace, shard int, watermark version.Version) (isNe
 	s.clock.ObserveTimestamp(watermark.Time)
 
 	// Remove the entries even if the watermark is not new. A concurrent call
-	// may have raised it without having removed them yet.
+	// may have raised the watermark but not yet finished removing the entries.
 	s.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		return e.Namespace == ns.ID && OrderOf(e.Version).CoveredBy(watermark)
 	})
@@ -183,22 +187,26 @@ func (s *Store) isAbandoned(ns *Namespace) bool {
 	return ns.Registration.Load() == nil && s.Entries.NamespaceStats(ns.ID).Entries == 0
 }
 
-// ClearedSince reports whether the clear watermark that covers key is above
-// version w. It ignores a watermark that exceeds the maximum clock offset.
+// ClearedSince reports whether key is covered by a Clear whose watermark is
+// newer than the given version. It ignores a watermark that is further in the
+// future than the maximum clock offset.
 func (s *Store) ClearedSince(ns *Namespace, key string, since version.Version) bool {
 	watermark := s.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key))
 	return watermark.Compare(since) > 0 && s.clock.Accepts(watermark.Time)
 }
 
-// isCleared reports whether the clear watermark for k covers an entry with
-// order o. It ignores a watermark that exceeds the maximum clock offset.
+// isCleared reports whether an entry for k with order o is at or below the
+// watermark of a Clear. It ignores a watermark that is further in the future
+// than the maximum clock offset.
 func (s *Store) isCleared(k *bytestore.Key, o version.Order) bool {
 	watermark := s.keyClearWatermark(k)
 	return o.CoveredBy(watermark) && s.clock.Accepts(watermark.Time)
 }
 
-// ClearDigest returns a hash of a shard's clear horizon and of the clear
-// watermarks above that horizon.
+// ClearDigest returns a hash of the watermarks that Clear calls have left in a
+// shard. The hash covers the shard's clear horizon, which is the version up to
+// which old watermarks may have been dropped, and all watermarks above the
+// horizon.
 func (s *Store) ClearDigest(shard int) (digest uint64) {
 	hash := func(keyspace uint64, v version.Version) uint64 {
 		return ring.Mix(keyspace ^ ring.Mix(v.Time^ring.Mix(v.Incarnation)))
@@ -215,8 +223,9 @@ func (s *Store) ClearDigest(shard int) (digest uint64) {
 	return digest
 }
 
-// ClearsByName returns the clear watermarks of a shard, keyed by cache name.
-// The shard's clear horizon is included under HorizonName.
+// ClearsByName returns the watermark of each cache's last Clear in a shard,
+// keyed by cache name. The map also holds the shard's clear horizon; see
+// [HorizonName].
 func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
 	add := func(name string, v version.Version) {
 		if v.IsZero() {
@@ -234,8 +243,9 @@ func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
 	return named
 }
 
-// RaiseClearHorizon advances the clear horizon of a shard to horizon, and
-// reports whether it changed.
+// RaiseClearHorizon advances a shard's clear horizon, the version up to which
+// the watermarks of old Clear calls may have been dropped. It reports whether
+// the horizon changed.
 func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bool) {
 	var cost int64
 	s.clears.mu.Lock()
@@ -247,7 +257,8 @@ func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bo
 	return raised
 }
 
-// dropClears removes the clear watermarks and the horizon of a shard.
+// dropClears removes all state that Clear calls have left in a shard: the
+// watermarks and the clear horizon.
 func (s *Store) dropClears(shard int) {
 	s.clears.mu.Lock()
 	cost := s.clears.horizon.set(shard, version.Version{})
@@ -258,13 +269,15 @@ func (s *Store) dropClears(shard int) {
 	s.Namespaces.addOverhead(cost)
 }
 
-// maxAbandoned is the number of abandoned caches at which DropExcessClears
-// drops the clear watermarks of the older half.
+// maxAbandoned limits the number of abandoned caches (empty and not open in
+// this process) whose clear watermarks are kept. At this limit,
+// DropExcessClears drops the watermarks of the older half of those caches.
 const maxAbandoned = 512
 
 // DropExcessClears drops the clear watermarks of the oldest abandoned caches if
-// there are too many abandoned caches. Afterwards, a member that missed one of
-// those Clears, or an older snapshot, can resurrect the cleared entries. Other
+// there are too many such caches. A cache is abandoned if it is empty and not
+// open in this process. Once a watermark is dropped, the cleared entries can be
+// resurrected by an older snapshot or by a member that missed the Clear. Other
 // caches are not affected.
 func (s *Store) DropExcessClears() {
 	limit := min(maxAbandoned, s.Namespaces.maxRemote()/2)

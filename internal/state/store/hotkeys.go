@@ -22,9 +22,10 @@ const (
 // while inactive.
 //
 // It uses the Misra-Gries algorithm (Misra and Gries, "Finding repeated
-// elements", 1982). When the table is full, a new key decrements all counts,
-// including its own. Every key that accounts for more than 1/512 of all reads
-// is therefore found, and no count is an overestimate.
+// elements", 1982). When the table is full, a read of an untracked key
+// decrements the count of every key, including the new key. Every key that
+// accounts for more than 1/512 of all reads is therefore found, and no count is
+// an overestimate.
 type HotKeyTracker struct{ keys atomic.Pointer[hotKeyCounts] }
 
 type hotKeyCounts struct {
@@ -40,7 +41,8 @@ type HotKey struct {
 	Reads int64
 }
 
-// RecordRead adds reads to the read count of key if hot key tracking is active.
+// RecordRead counts the given number of reads of key, if hot key tracking is
+// active.
 func (s *Namespace) RecordRead(key string, reads int64) {
 	if k := s.Hot.keys.Load(); k != nil {
 		k.add(ring.Hash(s.Keyspace, key), key, reads)

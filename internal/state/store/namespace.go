@@ -16,8 +16,9 @@ import (
 )
 
 const (
-	// minSweepThreshold is the lowest number of remote-only namespaces that
-	// triggers a sweep for empty namespaces.
+	// minSweepThreshold is the minimum number of remote-only namespaces (caches
+	// that only peers have opened) at which the table is swept for empty
+	// namespaces.
 	minSweepThreshold = 64
 	// sweepInterval is the minimum time between sweeps while the namespace
 	// table is full.
@@ -41,7 +42,8 @@ type Namespace struct {
 	Registration atomic.Pointer[Registration]
 	// Timings is nil until the cache is first opened in this process.
 	Timings atomic.Pointer[Timings]
-	// retired is set when a sweep releases the namespace. See namespaceTable.
+	// retired is set when a sweep finds the namespace empty and unused, which
+	// allows it to be garbage collected. See namespaceTable.
 	retired atomic.Bool
 	// The account tracks the namespace's memory overhead. It is closed while
 	// the namespace is retired.
@@ -172,7 +174,8 @@ func (s *namespaceTable) register(
 			name, s.maxBytes(), limit)
 	}
 	if ns == nil {
-		// Sweep here as well, because a program may open and close any number
+		// Sweep for empty namespaces when a cache is opened locally, and not
+		// only on requests from peers. A program may open and close any number
 		// of differently named caches.
 		if s.numRemote >= s.sweepAt {
 			cost += s.sweepLocked()
@@ -275,14 +278,16 @@ func (s *namespaceTable) keyspace(id uint32) uint64 {
 	return keyspace
 }
 
-// retain reactivates ns if it is retired. It must be called after an entry or a
-// clear watermark is stored in ns.
+// retain reactivates ns if a sweep has retired it, so that ns cannot be garbage
+// collected. It must be called after an entry or a clear watermark is stored in
+// ns.
 func (s *namespaceTable) retain(ns *Namespace) {
 	if !ns.retired.Load() {
 		return
 	}
 	s.mu.Lock()
-	// The caller references ns, so the table still maps the name to ns.
+	// The caller's reference has kept ns from being garbage collected, so the
+	// table still maps the name to ns.
 	cost := s.retainLocked(s.byName[ns.Name], ns)
 	s.mu.Unlock()
 	s.addOverhead(cost)
@@ -301,8 +306,9 @@ func (s *namespaceTable) retainLocked(ref *namespaceRef, ns *Namespace) int64 {
 	return ns.reopen()
 }
 
-// sweepLocked retires the empty remote-only namespaces. It returns the change
-// in memory overhead, which is zero or negative.
+// sweepLocked retires the empty namespaces whose caches are not open in this
+// process, so that they can be garbage collected. It returns the change in
+// memory overhead, which is zero or negative.
 func (s *namespaceTable) sweepLocked() (cost int64) {
 	var marked []*namespaceRef
 	for name, ref := range s.byName {

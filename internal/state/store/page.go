@@ -12,9 +12,10 @@ const (
 	// MaxPageBytes limits the total size of the entries in one page of a shard
 	// transfer. A page exceeds it only if it consists of a single larger entry.
 	MaxPageBytes = 2 << 20
-	// maxFingerprints limits the fingerprints sent for one shard to half the
-	// capacity of a request. Entries beyond the limit are transferred again
-	// even though the requester has them.
+	// maxFingerprints limits the number of entry fingerprints that a sync
+	// request lists for one shard, so that they fill at most half of the
+	// request. Entries that are not listed are transferred again even though
+	// the requester already has them.
 	maxFingerprints = 1 << 20
 )
 
@@ -39,7 +40,7 @@ func (s *Store) Fingerprints(shard int) (fingerprints []uint64) {
 }
 
 // DropIf removes the entries of a shard for which match returns true, and
-// invalidates their near copies.
+// invalidates their keys in the near caches.
 func (s *Store) DropIf(shard int, match func(e *bytestore.Entry) bool) {
 	var dropped []bytestore.Key
 	s.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
@@ -88,9 +89,9 @@ type ShardPage struct {
 // the page.
 func (c *ShardPage) Accepts(position uint64) bool { return c.Limit == 0 || position < c.Limit }
 
-// Add adds the entry at the given position to the page. The records argument
-// must be c.Records with the encoded entry appended. Add trims the page
-// periodically to bound its memory use.
+// Add adds the entry at the given position to the page. The caller appends the
+// encoded entry to c.Records and passes the resulting slice as records. Add
+// trims the page periodically to bound the page's memory use.
 func (c *ShardPage) Add(position uint64, records []byte) {
 	c.Parts = append(c.Parts, pagePart{position, len(records) - len(c.Records)})
 	c.Records = records

@@ -66,7 +66,7 @@ func (s *Store) StatsOf(ns *Namespace) bytestore.NamespaceStats {
 // invalidateNear removes a key from the near cache before the key's entry
 // changes. The caller must hold the entry's lock, so that readers of the store
 // block until the change is complete. As a result, no reader can see the new
-// value and then a near copy of the old value.
+// value in the store and then the old value in the near cache.
 func (s *Namespace) invalidateNear(key string) {
 	if reg := s.Registration.Load(); reg != nil {
 		reg.Invalidate(key)

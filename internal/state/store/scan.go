@@ -40,9 +40,10 @@ func (s *Store) Count(ns *Namespace, shard int) protocol.ShardCount {
 	return count
 }
 
-// Keys returns up to limit keys of a cache that have a value in a shard, in
-// cursor order starting at from. It also returns the cursor of the next key, or
-// the zero Cursor if there are no more keys.
+// Keys lists the keys of a cache that have a value in the given shard. It
+// returns at most limit keys in cursor order, starting at the given cursor. It
+// also returns the cursor of the next key, or the zero Cursor if there are no
+// more keys.
 func (s *Store) Keys(
 	ns *Namespace, shard int, from protocol.Cursor, limit int,
 ) (keys []string, next protocol.Cursor) {

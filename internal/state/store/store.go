@@ -106,16 +106,17 @@ func (s *Store) Peek(ns *Namespace, key string) (protocol.Entry, bool) {
 	return EntryOf(meta, value), true
 }
 
-// BaseVersion returns the write version on which a fill of key is based. This
-// is the version of the key's last write, or the watermark if that write has
-// been dropped.
+// BaseVersion returns the version of the last write to key, which a newly
+// loaded value records in its Order.Write. If that write has been dropped,
+// BaseVersion returns the key's watermark instead.
 func (s *Store) BaseVersion(ns *Namespace, key string) version.Version {
 	return s.MinVersion(ns, key).Order.Write
 }
 
-// Apply stores e unless the key has a newer entry or a watermark covers e. It
-// returns the version that blocked e, or the version of e if it was stored. If
-// e was already stored, Apply reports it as applied.
+// Apply stores e unless the key has a newer entry or e is at or below a
+// watermark. If e is stored, Apply returns the version of e. Otherwise it
+// returns the version that blocked e. If the same entry is already stored,
+// Apply reports it as applied.
 func (s *Store) Apply(
 	ns *Namespace, key string, e protocol.Entry, from source,
 ) (current KeyVersion, applied bool, err error) {
@@ -176,11 +177,12 @@ func (s *Store) apply(
 		}
 		cleared := s.effectiveBound(s.keyClearWatermark(k), e, from)
 		watermark := cleared
-		// If the key is absent and e is at or below the GC watermark, the key
-		// may have been deleted and its tombstone dropped, so e is rejected.
-		// The check is unnecessary if the key is present, because then no later
-		// write of it was dropped, or if the sender has applied every write
-		// that this node has.
+		// If the key is absent, reject e when it is at or below the GC
+		// watermark, because the key may have been deleted and its tombstone
+		// dropped. The check is skipped in two cases. If the key is present, no
+		// later write to the key has been dropped. If the source is
+		// FromPeerAhead, the sender has already applied every write that this
+		// node has.
 		if !old.Exists && from != FromPeerAhead {
 			watermark = version.Later(watermark, s.effectiveBound(s.gcWatermark(k), e, from))
 		}
@@ -198,8 +200,8 @@ func (s *Store) apply(
 				return bytestore.Keep
 			}
 		}
-		// Invalidate the near copy before queuing the event, because the event
-		// callback may read the key immediately.
+		// Invalidate the key in the near cache before queuing the event,
+		// because the event callback may read the key immediately.
 		ns.invalidateNear(key)
 		if s.watch != nil {
 			s.watch.onReplace(k, &old, e, from)
@@ -211,8 +213,8 @@ func (s *Store) apply(
 	}
 	if verdict != bytestore.Put {
 		if e.Idle != 0 && from != FromRequest {
-			// Reads on the other owner may have extended the entry's idle
-			// timeout.
+			// The peer that sent e may have served reads that extended the
+			// entry's idle timeout, so adopt the peer's expiry if it is later.
 			s.Extend(ns, key, e)
 		}
 		// An entry that is already stored counts as applied.
@@ -229,16 +231,18 @@ func (s *Store) apply(
 	return true, nil
 }
 
-// Extend postpones the expiry of a stored entry that has an idle TTL to the
-// expiry of e, which is another owner's copy of the same entry.
+// Extend postpones the expiry of a stored entry to match e, which is another
+// owner's copy of the same entry. It affects only entries that have an idle
+// TTL.
 func (s *Store) Extend(ns *Namespace, key string, e *protocol.Entry) {
 	s.Entries.Extend(ns.Key(key), MetaOf(e).Version, e.Expires)
 }
 
-// effectiveBound returns bound, which is a stored version or watermark that e
-// must exceed, or the zero Version if e may ignore the bound. A new write with
-// a valid timestamp ignores a bound that exceeds the maximum clock offset. This
-// prevents a key from becoming unwritable:
+// effectiveBound returns the version that e must exceed to be stored. This is
+// normally the given bound, which is a stored version or a watermark. If the
+// bound is further in the future than the maximum clock offset, and e is a new
+// write with a valid timestamp, the result is the zero Version instead. This
+// exception prevents a key from becoming unwritable:
 //
 //  1. A member's clock briefly jumps ahead.
 //  2. The member stores a write with a future timestamp, which all other
@@ -262,8 +266,8 @@ func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 	k := ns.Key(key)
 	s.RaiseKeyWatermark(&k, o.Write)
 	s.removeIf(ns, key, func(old *bytestore.Existing) bool { return OrderOf(old.Version).Compare(o) < 0 })
-	// Notify even if no entry was stored, because a load of the key may be in
-	// flight.
+	// Call the onWrite hook even if no entry was stored, because a load of
+	// the key may be in flight.
 	if o.IsWrite() {
 		s.onWrite(ns, key)
 	}
@@ -324,8 +328,8 @@ func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
 		if t := (*s.Namespaces.timings.Load())[e.Namespace]; t != nil {
 			t.RecordEviction(s.clock.Age(o.Load.Time))
 		}
-		// Invalidate the near copy. Otherwise the key would remain readable
-		// although Keys no longer lists it.
+		// Invalidate the key in the near cache. Otherwise the key would remain
+		// readable although Keys no longer lists it.
 		if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil {
 			reg.Invalidate(unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes)))
 		}
@@ -356,10 +360,10 @@ func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 	return KeyVersion{Order: version.OfWrite(watermark)}
 }
 
-// CurrentVersion returns the version of the entry stored for key, even if it
-// has expired, or the key's watermark if the entry is absent or cleared. Unlike
-// MinVersion, the result for a stored entry does not change when dropping other
-// keys raises the GC watermark.
+// CurrentVersion returns the version of the entry stored for key, even if the
+// entry has expired. If the entry is absent or cleared, it returns the key's
+// watermark. Unlike MinVersion, it ignores the GC watermark when an entry is
+// stored, so the result does not change when other keys are dropped.
 func (s *Store) CurrentVersion(ns *Namespace, key string) KeyVersion {
 	k := ns.Key(key)
 	return s.currentVersion(&k, s.Entries.Stat(k))
@@ -393,9 +397,9 @@ type Options struct {
 	// AddOverhead receives changes in the memory that caches use in addition to
 	// their entries.
 	AddOverhead func(bytes int64)
-	// HasLimit reports whether a member has announced a memory limit for the
-	// cache. Such a namespace is kept even when empty, so that the limit
-	// applies to future entries.
+	// HasLimit reports whether any member has published a memory limit for the
+	// cache. The namespace of such a cache is kept even when empty, so that the
+	// limit applies to future entries.
 	HasLimit func(*Namespace) bool
 	Watch    Watch
 }

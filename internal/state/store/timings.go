@@ -52,13 +52,15 @@ type Timings struct {
 // timingsBytes is the memory used by a Timings with empty histograms.
 const timingsBytes = 640
 
-// RecordRequest records weight requests with outcome o and latency d.
+// RecordRequest records a request with outcome o and latency d. The weight is
+// the number of requests that this sample represents.
 func (t *Timings) RecordRequest(o Outcome, d time.Duration, weight int64) {
 	t.Add(&t.requests[o], d, weight)
 }
 
-// Add records weight samples of d in r, which must belong to t. The caller must
-// not hold any lock.
+// Add records the duration d in r, which must be one of the histograms of t.
+// The weight is the number of times to count d. The caller must not hold any
+// lock.
 func (t *Timings) Add(r *stats.Recorder, d time.Duration, weight int64) {
 	if allocated := r.Add(d, weight); allocated != 0 || t.unreported.Load() != 0 {
 		t.addOverhead(allocated + t.unreported.Swap(0))

@@ -10,11 +10,11 @@ import (
 )
 
 // Vectors holds one version vector per shard, which records the writes that
-// this node has applied from each origin. An origin is the node that assigned a
-// write its version. It gives its writes to a shard consecutive sequence
-// numbers starting at 1, so a replica that misses a write sees a gap, and two
-// owners can compare vectors to find out which of them is missing writes. Fills
-// are numbered like writes.
+// this node has applied from each origin. The origin of a write is the node
+// that assigned the write's version. Each origin numbers its writes to a shard
+// consecutively, starting at 1. A replica that misses a write therefore sees a
+// gap, and two owners can compare vectors to find out which of them is missing
+// writes. Loaded values are numbered like writes.
 //
 // See Parker et al., "Detection of Mutual Inconsistency in Distributed
 // Systems", 1983.
@@ -161,10 +161,10 @@ type Vector struct {
 	origins     []version.VectorEntry // guarded by mu
 }
 
-// originLocked returns the vector entry for an origin, creating it if
-// necessary. If the vector is full, the entry of the oldest incarnation is
-// replaced. At worst, this node then requests that origin's writes from other
-// members again.
+// originLocked returns the vector entry for an origin, creating the entry if
+// necessary. If the vector is full, the new entry replaces the entry of the
+// oldest incarnation. At worst, this node later fetches the writes of the
+// replaced origin from other members a second time.
 func (v *Vector) originLocked(origin uint64) *version.VectorEntry {
 	i := slices.IndexFunc(v.origins, func(m version.VectorEntry) bool { return m.Origin == origin })
 	if i >= 0 {

@@ -43,10 +43,12 @@ type Watch struct {
 	IsPrimary func(shard int) bool
 	// Synced reports whether this node's copy of a shard is up to date.
 	Synced func(shard int) bool
-	// HandOff is called, with locks held, instead of reporting an eviction. It
-	// returns false if the shard has no other owner. If it returns true, it
-	// must eventually transfer the event to another owner (TakeOverEvents),
-	// report the event (ReportEviction) or count it as lost (DropEvent).
+	// HandOff is called, with locks held, when this node evicts a value that
+	// another owner may still store. It returns false if the shard has no other
+	// owner. If it returns true, the Store does not report the eviction, and
+	// HandOff must eventually transfer the event to another owner
+	// (TakeOverEvents), report the event (ReportEviction) or count it as lost
+	// (DropEvent).
 	HandOff func(Eviction) bool
 
 	self uint64 // incarnation of this node
@@ -71,14 +73,16 @@ func (w *Watch) push(c Change, nsID uint32, key string, v version.Version) {
 // absent.
 func (w *Watch) onReplace(k *bytestore.Key, old *bytestore.Existing, e *protocol.Entry, from source) {
 	had := old.Exists && isValue(old.Flags)
-	// If the versions are equal, e is a copy that another owner renewed, so the
-	// value has not expired.
+	// Report that the old value expired, unless e has the same version. In that
+	// case e is a copy of the same value whose idle timeout was renewed on
+	// another owner.
 	if had && old.Expired && OrderOf(old.Version) != e.Order {
 		w.onRemove(k, &old.Meta, Expired)
 	}
-	// A write is reported by the owner that assigned its version. If that owner
-	// has already evicted the value, a delete is reported by the owner whose
-	// copy has flagReports set.
+	// The event for a write is reported by the owner that assigned the write's
+	// version. That owner cannot report a delete if it has already evicted the
+	// value. The delete is then reported by the owner that took over the
+	// value's events, whose copy has flagReports set.
 	own := from == FromRequest && e.Order.IsWrite() && e.Order.Write.Incarnation == w.self
 	switch {
 	case e.Flags&protocol.FlagTombstone == 0:
@@ -90,9 +94,9 @@ func (w *Watch) onReplace(k *bytestore.Key, old *bytestore.Existing, e *protocol
 	}
 }
 
-// flagReports marks an entry whose Deleted, Expired or Evicted event this node
-// must report, even if it is not the primary. The flag is internal to this
-// package and is never sent to peers.
+// flagReports marks an entry for which this node must report the Deleted,
+// Expired or Evicted event, even if this node is not the primary. The flag is
+// internal to this package and is never sent to peers.
 const flagReports = 1 << 7
 
 // An Eviction identifies a value that this node has evicted and that another
@@ -161,8 +165,8 @@ func (s *Store) WatchDropped() uint64 {
 }
 
 // RunWatch delivers key events to the application's callbacks until ctx is
-// done. Each callback invocation is tracked in running under the label f, and
-// panics are passed to report.
+// done. Each invocation is registered as callback f in the given Callbacks.
+// Panics are passed to the report function.
 func (s *Store) RunWatch(ctx context.Context, running *task.Callbacks, f task.Func, report func(*task.PanicError)) {
 	if s.watch != nil {
 		s.watch.feed.Run(ctx, running, f, s.dispatch, report)
@@ -171,8 +175,8 @@ func (s *Store) RunWatch(ctx context.Context, running *task.Callbacks, f task.Fu
 
 func (s *Store) dispatch(e event) {
 	ns := s.NamespaceByID(e.nsID)
-	// The cache is remote-only, and its namespace was released after its last
-	// key was removed.
+	// The namespace no longer exists. Only peers had opened the cache, so the
+	// namespace was released after its last key was removed.
 	if ns == nil {
 		s.watch.feed.Drop()
 		return
@@ -206,8 +210,9 @@ func (s *Store) RunExpiry(ctx context.Context) {
 	for part := 0; ctx.Err() == nil; part = (part + 1) % expireParts {
 		start := s.now()
 		for shard := part; shard < ring.Shards; shard += expireParts {
-			// Skip a syncing shard, which may have missed idle timeout
-			// renewals.
+			// Skip a shard that is still syncing. Its entries may only appear
+			// to be expired, because this node may have missed renewals of
+			// their idle timeouts.
 			if s.watch.Synced(shard) {
 				s.Purge(shard, nil)
 			}

@@ -10,8 +10,8 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
-// watermarkShare limits the per-cache and per-key GC watermarks to
-// 1/watermarkShare of the node's MaxBytes.
+// watermarkShare limits the memory used by per-cache and per-key GC watermarks
+// to 1/watermarkShare of the node's MaxBytes.
 const watermarkShare = 32
 
 // A gcState holds the GC watermarks of a shard. When a tombstone or any other
@@ -67,8 +67,8 @@ func (s *Store) GCWatermarks(shard int) version.Watermarks {
 	return f.watermarks.Clone()
 }
 
-// gcWatermark returns a version that is at or above every write of k that this
-// node has dropped.
+// gcWatermark returns the GC watermark of k. Every write to k that this node
+// has dropped has a version at or below the result.
 func (s *Store) gcWatermark(k *bytestore.Key) version.Version {
 	f := s.gc[k.Shard].Load()
 	if f == nil {
