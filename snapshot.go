@@ -8,15 +8,18 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// The options and results of [Node.Snapshot] and [Node.Restore]. They are
-// defined in package snapshot, which can also read snapshot files without a
-// node.
-type (
-	SnapshotOptions = snapshot.Options
-	SnapshotInfo    = snapshot.Info
-	RestoreOptions  = snapshot.RestoreOptions
-	RestoreInfo     = snapshot.RestoreInfo
-)
+// SnapshotOptions holds the options of [Node.Snapshot]. It is defined in
+// package snapshot, which can also read snapshot files without a node.
+type SnapshotOptions = snapshot.Options
+
+// SnapshotInfo is the result of [Node.Snapshot].
+type SnapshotInfo = snapshot.Info
+
+// RestoreOptions holds the options of [Node.Restore].
+type RestoreOptions = snapshot.RestoreOptions
+
+// RestoreInfo is the result of [Node.Restore].
+type RestoreInfo = snapshot.RestoreInfo
 
 // The values of SnapshotOptions.Scope and RestoreOptions.Loaded.
 const (

@@ -65,7 +65,8 @@ func TestAllocations(t *testing.T) {
 	if raceEnabled {
 		t.Skip("sync.Pool drops items at random under the race detector")
 	}
-	for request, serve := range map[string]func(*conn) error{oneGet: (*conn).serveMemcached, oneGET: (*conn).serveRESP} {
+	servers := map[string]func(*conn) error{oneGet: (*conn).serveMemcached, oneGET: (*conn).serveRESP}
+	for request, serve := range servers {
 		c := newReplayConn(t, strings.Repeat(request, batchSize))
 		c.net.(*replayConn).remaining = 100
 		require.ErrorIs(t, serve(c), errClosing)

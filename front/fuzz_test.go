@@ -92,7 +92,8 @@ func FuzzHTTP(f *testing.F) {
 		"",
 		"GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\n\r\n",
 		"PUT /v1/keys/a%2Fb HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\nCache-Control: max-age=5\r\n\r\nab",
-		"PUT /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\nIf-None-Match: *\r\n\r\n2\r\nab\r\n0\r\n\r\n",
+		"PUT /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\nIf-None-Match: *\r\n\r\n"+
+			"2\r\nab\r\n0\r\n\r\n",
 		"DELETE /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nIf-Match: \"0000\"\r\n\r\n",
 		"POST /v1/mget HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n{\"keys\":[\"a\"]}",
 	)
@@ -100,7 +101,11 @@ func FuzzHTTP(f *testing.F) {
 
 // FuzzMatchGlob compares matchGlob with a simple recursive implementation.
 func FuzzMatchGlob(f *testing.F) {
-	for _, seed := range [][2]string{{"a*b?c", "axxbyc"}, {"[a-c]*", "b"}, {"[^a]", "b"}, {`\*`, "*"}, {"[a", "a"}, {"**a", "a"}, {"*[", "["}} {
+	seeds := [][2]string{
+		{"a*b?c", "axxbyc"}, {"[a-c]*", "b"}, {"[^a]", "b"}, {`\*`, "*"},
+		{"[a", "a"}, {"**a", "a"}, {"*[", "["},
+	}
+	for _, seed := range seeds {
 		f.Add(seed[0], seed[1])
 	}
 	f.Fuzz(func(t *testing.T, pattern, key string) {

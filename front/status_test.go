@@ -31,7 +31,9 @@ func TestStatusPage(t *testing.T) {
 			return reply, bufio.NewReader(reply.Body)
 		}
 		for accept, part := range map[string]string{
-			"text/html,*/*": "3 members, routing tables consistent", "application/json": `"name":"node-2"`, "*/*": "GET, PUT, DELETE /v1/keys/{key}",
+			"text/html,*/*":    "3 members, routing tables consistent",
+			"application/json": `"name":"node-2"`,
+			"*/*":              "GET, PUT, DELETE /v1/keys/{key}",
 		} {
 			_, body := get(accept, "/")
 			text, err := io.ReadAll(body)

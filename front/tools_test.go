@@ -26,7 +26,11 @@ func TestTools(t *testing.T) {
 		{"memccapable", []string{"-a", "-h", host, "-p", port}, "All tests passed"},
 		{"redis-cli", []string{"-h", host, "-p", port, "SET", "a", "b c"}, "OK\n"},
 		{"redis-cli", []string{"-3", "-h", host, "-p", port, "GET", "a"}, "b c\n"},
-		{"redis-benchmark", []string{"-h", host, "-p", port, "-n", "1000", "-q", "-t", "ping,set,get,incr,mset", "-P", "4"}, "MSET"},
+		{
+			"redis-benchmark",
+			[]string{"-h", host, "-p", port, "-n", "1000", "-q", "-t", "ping,set,get,incr,mset", "-P", "4"},
+			"MSET",
+		},
 		{"curl", []string{"-sS", "-X", "PUT", "-d", "d e", "http://" + addr + "/v1/keys/b"}, ""},
 		{"curl", []string{"-sS", "http://" + addr + "/v1/keys/b"}, "d e"},
 	} {

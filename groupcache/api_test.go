@@ -147,7 +147,10 @@ func members(lines map[string]string, name string, t types.Type, qualify types.Q
 // This package and its subpackages export every identifier that
 // golang/groupcache exports, with the same type apart from the package path.
 func TestExportsMatchOriginal(t *testing.T) {
-	for subpackage, minCount := range map[string]int{"": 60, "/lru": 10, "/consistenthash": 5, "/singleflight": 1, "/groupcachepb": 14} {
+	minCounts := map[string]int{
+		"": 60, "/lru": 10, "/consistenthash": 5, "/singleflight": 1, "/groupcachepb": 14,
+	}
+	for subpackage, minCount := range minCounts {
 		both := loadPackages(t, oldPath+subpackage, newPath+subpackage)
 		old, ours := exportedAPI(
 			both[0],

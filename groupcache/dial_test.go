@@ -37,7 +37,11 @@ func TestParsePeer(t *testing.T) {
 		require.True(t, ok, s)
 		require.Equal(t, want, got, s)
 	}
-	for _, s := range []string{"", "me", "10.0.0.1:8000", "should-be-ignored", "ftp://a:1", "http://", "http://:80", "http://a:b", "%"} {
+	invalid := []string{
+		"", "me", "10.0.0.1:8000", "should-be-ignored", "ftp://a:1",
+		"http://", "http://:80", "http://a:b", "%",
+	}
+	for _, s := range invalid {
 		_, ok := parsePeer(s)
 		require.False(t, ok, s)
 	}
@@ -59,7 +63,8 @@ func testTLS(t *testing.T) (server, client *tls.Config) {
 // and dialer of the pool's Transport.
 func TestTLSPeers(t *testing.T) {
 	serverTLS, clientTLS := testTLS(t)
-	for name, schemes := range map[string][]string{"https": {"https", "https", "https"}, "mixed": {"https", "http", "https"}} {
+	clusters := map[string][]string{"https": {"https", "https", "https"}, "mixed": {"https", "http", "https"}}
+	for name, schemes := range clusters {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()

@@ -419,7 +419,11 @@ func TestHooks(t *testing.T) {
 // long names.
 func TestGroupNames(t *testing.T) {
 	withRegistry(t, func(t *testing.T, r *registry) {
-		for _, name := range []string{"", "a/b", "\xff\x00", strings.Repeat("n", 255), strings.Repeat("n", 256), strings.Repeat("n", 9999)} {
+		names := []string{
+			"", "a/b", "\xff\x00",
+			strings.Repeat("n", 255), strings.Repeat("n", 256), strings.Repeat("n", 9999),
+		}
+		for _, name := range names {
 			g := r.newGroup(name, 1<<20, new(echo), GroupOptions{})
 			for range 2 {
 				require.Equal(t, "ECHO:k", getString(t, g, "k"))

@@ -361,7 +361,8 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 		}
 		var out strings.Builder
 		for _, v := range []any{
-			p.pool, p.group, p.r, p.group.binding.Load(), p.group.binding.Load().backend, program{p.pool, p.pool, p.group}, []*HTTPPool{p.pool},
+			p.pool, p.group, p.r, p.group.binding.Load(), p.group.binding.Load().backend,
+			program{p.pool, p.pool, p.group}, []*HTTPPool{p.pool},
 			// Formatting a reflect.Value inspects the fields and bypasses
 			// Format.
 			reflect.ValueOf(p.pool).Elem(), reflect.ValueOf(p.group).Elem(),

@@ -73,7 +73,9 @@ func TestDetectsSelfUnderOtherURL(t *testing.T) {
 						t,
 						p.pool.Err(),
 						fmt.Sprintf(
-							"groupcache: NewHTTPPool: self %q is not in the peer list, but http://10.0.0.1:8000 leads to this process; pass the same URL to NewHTTPPool and Set",
+							"groupcache: NewHTTPPool: self %q is not in the peer list, "+
+								"but http://10.0.0.1:8000 leads to this process; "+
+								"pass the same URL to NewHTTPPool and Set",
 							self,
 						),
 					)
@@ -145,7 +147,8 @@ func TestSelfIsNotAURL(t *testing.T) {
 		require.EqualError(
 			t,
 			p.pool.Err(),
-			`groupcache: NewHTTPPool: self ":8000" is not a valid base URL; use the URL at which peers reach this process, such as http://10.0.0.1:8000`,
+			`groupcache: NewHTTPPool: self ":8000" is not a valid base URL; `+
+				`use the URL at which peers reach this process, such as http://10.0.0.1:8000`,
 		)
 		p.pool.Set(":8000", urlOf(addrOf(1)))
 		mustGetFast(t, p, "b")

@@ -89,7 +89,13 @@ func TestLegacyProtocol(t *testing.T) {
 		require.EqualValues(t, 1, g.Stats.ServerRequests.Get())
 		require.EqualValues(t, 1, g.Stats.Gets.Get())
 
-		for path, status := range map[string]int{"/_groupcache/": 400, "/_groupcache/g": 400, "/_groupcache/none/k": 404, "/_groupcache/v1/connect": 404} {
+		statuses := map[string]int{
+			"/_groupcache/":           400,
+			"/_groupcache/g":          400,
+			"/_groupcache/none/k":     404,
+			"/_groupcache/v1/connect": 404,
+		}
+		for path, status := range statuses {
 			require.Equal(t, status, serve(path).Code, path)
 		}
 		require.Equal(t, "bad request\n", serve("/_groupcache/g").Body.String())
@@ -143,7 +149,10 @@ func TestLegacyProtocolWithSecret(t *testing.T) {
 					p.pool.Set(urls(1)...)
 					p.mustGet("k")
 					open := secret == "" || allow
-					for path, status := range map[string]int{"things/k": 200, "things/cold": 200, "none/k": 404, "": 400, "things": 400} {
+					statuses := map[string]int{
+						"things/k": 200, "things/cold": 200, "none/k": 404, "": 400, "things": 400,
+					}
+					for path, status := range statuses {
 						w := httptest.NewRecorder()
 						p.pool.ServeHTTP(w, request("/_groupcache/"+path))
 						if open {

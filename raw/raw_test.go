@@ -82,7 +82,8 @@ func TestConstructedValueIsStoredAsBytes(t *testing.T) {
 		require.EqualError(
 			t,
 			err,
-			"raw: decode: value was encoded as bytes, but this cache decodes JSON; use the same value type and Options.Codec on all members",
+			"raw: decode: value was encoded as bytes, but this cache decodes JSON; "+
+				"use the same value type and Options.Codec on all members",
 		)
 		_, err = raw.Decode[any](got, nil)
 		require.ErrorContains(t, err, "need Options.Codec")

@@ -88,7 +88,9 @@ func TestDiagnose(t *testing.T) {
 		},
 		"cache users: Codec is JSON on c-1 and c-2, bytes on c-3": func(c *Cluster) {
 			for i, codec := range []string{"JSON", "JSON", "bytes"} {
-				c.Members[i].Node.Caches = []Cache{{Name: "users", Options: map[string]string{"Codec": codec, "TTL": codec}}}
+				c.Members[i].Node.Caches = []Cache{
+					{Name: "users", Options: map[string]string{"Codec": codec, "TTL": codec}},
+				}
 			}
 			c.Caches = Sum(c.Members)
 			// both differ, but a different TTL is not a problem

@@ -54,7 +54,11 @@ func TestPage(t *testing.T) {
 		w := request(page, "GET", "/any/path?cache=users&key=%3Cb%3E42%3C/b%3E", "Accept", "text/html")
 		require.Equal(t, http.StatusOK, w.Code)
 		text := w.Body.String()
-		for _, part := range []string{"<b>OK</b> 3 members", "node-0", "node-1", "node-2", "&lt;b&gt;42&lt;/b&gt;", "All responding members have the same version."} {
+		wantParts := []string{
+			"<b>OK</b> 3 members", "node-0", "node-1",
+			"node-2", "&lt;b&gt;42&lt;/b&gt;", "All responding members have the same version.",
+		}
+		for _, part := range wantParts {
 			require.True(t, strings.Contains(text, part), part)
 		}
 		require.False(t, strings.Contains(text, "<b>42</b>"))

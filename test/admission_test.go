@@ -334,8 +334,9 @@ func TestConnectionFloodOnLoopback(t *testing.T) {
 func TestAdmissionKey(t *testing.T) {
 	for remote, address := range map[string]string{
 		"10.0.0.1:80": "10.0.0.1", "[::ffff:10.0.0.1]:80": "10.0.0.1", "10.0.0.1": "10.0.0.1",
-		"[2001:db8:1:2:3:4:5:6]:1": "2001:db8:1:2::/64", "[2001:db8:1:2::9]:1": "2001:db8:1:2::/64", "[fe80::1%eth0]:1": "fe80::/64",
-		"a-host:80": "a-host", "@": "@", "": "",
+		"[2001:db8:1:2:3:4:5:6]:1": "2001:db8:1:2::/64", "[2001:db8:1:2::9]:1": "2001:db8:1:2::/64",
+		"[fe80::1%eth0]:1": "fe80::/64",
+		"a-host:80":        "a-host", "@": "@", "": "",
 	} {
 		require.Equal(t, address, peer.AdmissionKey(remote), remote)
 	}

@@ -43,7 +43,8 @@ func (h *hangingLoader) load(_ context.Context, key string) (string, error) {
 	call := h.calls.Add(1)
 	running := h.running.Add(1)
 	defer h.running.Add(-1)
-	for peak := h.maxRunning.Load(); running > peak && !h.maxRunning.CompareAndSwap(peak, running); peak = h.maxRunning.Load() {
+	for peak := h.maxRunning.Load(); running > peak && !h.maxRunning.CompareAndSwap(peak, running); {
+		peak = h.maxRunning.Load()
 	}
 	if h.duration == nil {
 		<-h.release
@@ -149,21 +150,32 @@ func TestLoadTimeoutBoundsTotalWait(t *testing.T) {
 	for _, tc := range []hangCase{
 		{name: "one key", nodes: 3, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
 		{name: "1,000 keys", nodes: 3, keys: 1000, many: true, owner: -1, maxLoads: 1, maxWait: hangTimeout + slack},
-		{name: "1,000 keys, half of them hang", nodes: 3, keys: 1000, many: true, owner: -1, maxLoads: 1, duration: half, maxWait: hangTimeout + slack},
-		{name: "1,000 keys on one node", nodes: 1, keys: 1000, many: true, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
-		{name: "1,000 keys, LoadMany", nodes: 3, keys: 1000, many: true, owner: -1, opts: asLoadMany, maxLoads: 1, maxWait: hangTimeout + slack},
-		{name: "1,000 keys, delegated", nodes: 3, cacheNodes: []int{2}, keys: 1000, many: true, owner: -1, maxLoads: 1, maxWait: hangTimeout + slack},
-		{name: "delegated", nodes: 3, cacheNodes: []int{2}, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "1,000 keys, half of them hang", nodes: 3, keys: 1000, many: true, owner: -1,
+			maxLoads: 1, duration: half, maxWait: hangTimeout + slack},
+		{name: "1,000 keys on one node", nodes: 1, keys: 1000, many: true, owner: 0,
+			maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "1,000 keys, LoadMany", nodes: 3, keys: 1000, many: true, owner: -1, opts: asLoadMany,
+			maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "1,000 keys, delegated", nodes: 3, cacheNodes: []int{2}, keys: 1000, many: true, owner: -1,
+			maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "delegated", nodes: 3, cacheNodes: []int{2}, keys: 1, owner: 0,
+			maxLoads: 1, maxWait: hangTimeout + slack},
 		{name: "ReadReplicas", nodes: 3, keys: 200, many: true, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack,
 			opts: func(o *peercache.Options[string]) { o.ReadReplicas = true }},
 		{name: "near", nodes: 3, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack,
 			opts: func(o *peercache.Options[string]) { o.NearTTL = time.Second }},
-		{name: "owner killed", nodes: 3, cacheNodes: []int{1, 2}, keys: 1, owner: 0, maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
-		{name: "owner with the loader killed", nodes: 4, keys: 1, owner: 0, maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
-		{name: "owner vanishes", nodes: 4, keys: 1, owner: 0, maxLoads: 2, fault: vanish(1500*time.Millisecond, 0), maxWait: hangTimeout + 3*time.Second},
-		{name: "owner of 200 keys killed", nodes: 4, keys: 200, many: true, owner: 0, maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
-		{name: "owner of 200 keys killed, LoadMany", nodes: 4, keys: 200, many: true, owner: 0, opts: asLoadMany, maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
-		{name: "only peer killed", nodes: 2, keys: 1, owner: 0, maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "owner killed", nodes: 3, cacheNodes: []int{1, 2}, keys: 1, owner: 0,
+			maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "owner with the loader killed", nodes: 4, keys: 1, owner: 0,
+			maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "owner vanishes", nodes: 4, keys: 1, owner: 0,
+			maxLoads: 2, fault: vanish(1500*time.Millisecond, 0), maxWait: hangTimeout + 3*time.Second},
+		{name: "owner of 200 keys killed", nodes: 4, keys: 200, many: true, owner: 0,
+			maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "owner of 200 keys killed, LoadMany", nodes: 4, keys: 200, many: true, owner: 0, opts: asLoadMany,
+			maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "only peer killed", nodes: 2, keys: 1, owner: 0,
+			maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -190,7 +190,8 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 						cfg.MaxLoads = 4
 					}
 				}
-				cache := s.open(t, peercachetest.NewCluster(t, 1, clustertest.WithConsensus, limit), o, func(cfg *peercache.Config) { limit(0, cfg) })[0]
+				cluster := peercachetest.NewCluster(t, 1, clustertest.WithConsensus, limit)
+				cache := s.open(t, cluster, o, func(cfg *peercache.Config) { limit(0, cfg) })[0]
 				const gets = 1000
 				var served, unexplained atomic.Int64
 				var callers sync.WaitGroup
@@ -248,12 +249,15 @@ func TestQueuedLoadNamesTheLimit(t *testing.T) {
 func TestGetManyListsADuplicateKeyOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var clones atomic.Int64
-		cache := clustertest.NewCaches(t, peercachetest.NewCluster(t, 1), peercache.Options[string]{Load: clustertest.EchoKey, Clone: func(v string) string {
-			if clones.Add(1) == 1 {
-				panic("once")
-			}
-			return v
-		}})[0]
+		cache := clustertest.NewCaches(t, peercachetest.NewCluster(t, 1), peercache.Options[string]{
+			Load: clustertest.EchoKey,
+			Clone: func(v string) string {
+				if clones.Add(1) == 1 {
+					panic("once")
+				}
+				return v
+			},
+		})[0]
 		values, err := cache.GetMany(t.Context(), []string{"k", "k"})
 		require.Error(t, err)
 		require.Empty(t, values)
@@ -268,13 +272,15 @@ func TestLinearizableGetManyLoadsKeysIndependently(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var cancelled atomic.Int64
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-		cache := newLinear(t, "things", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
-			if key == "slow" {
-				<-ctx.Done()
-				cancelled.Add(1)
-			}
-			return "value", ctx.Err()
-		}}, c.Nodes...)[0]
+		cache := newLinear(t, "things", peercache.Options[string]{
+			Load: func(ctx context.Context, key string) (string, error) {
+				if key == "slow" {
+					<-ctx.Done()
+					cancelled.Add(1)
+				}
+				return "value", ctx.Err()
+			},
+		}, c.Nodes...)[0]
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		values, err := cache.GetMany(ctx, []string{"slow", "a", "b"})
@@ -332,10 +338,12 @@ func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
-		cache := s.open(t, c, peercache.Options[string]{MaxLoads: 1, Load: func(context.Context, string) (string, error) {
-			time.Sleep(5 * time.Second)
-			return "v", nil
-		}})[0]
+		cache := s.open(t, c, peercache.Options[string]{MaxLoads: 1,
+			Load: func(context.Context, string) (string, error) {
+				time.Sleep(5 * time.Second)
+				return "v", nil
+			},
+		})[0]
 		keys := clustertest.KeysOf(c, 2, 1, 0)
 		shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -351,10 +359,12 @@ func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
 func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-		cache := s.open(t, c, peercache.Options[string]{LoadTimeout: time.Hour, Load: func(ctx context.Context, _ string) (string, error) {
-			task.Sleep(ctx, 90*time.Second)
-			return "v", ctx.Err()
-		}})[0]
+		cache := s.open(t, c, peercache.Options[string]{LoadTimeout: time.Hour,
+			Load: func(ctx context.Context, _ string) (string, error) {
+				task.Sleep(ctx, 90*time.Second)
+				return "v", ctx.Err()
+			},
+		})[0]
 		key := clustertest.KeysOf(c, 1, 1, 0)[0]
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()

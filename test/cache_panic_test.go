@@ -112,7 +112,10 @@ func TestLoaderPanicIsReported(t *testing.T) {
 				wg.Wait()
 				records := logs[0].Matching("level=ERROR", "panic in a loader")
 				require.Len(t, records, 1)
-				for _, word := range []string{"cache=things", "key=" + key, tc.text, "test.fellOver", "cache_panic_test.go:"} {
+				words := []string{
+					"cache=things", "key=" + key, tc.text, "test.fellOver", "cache_panic_test.go:",
+				}
+				for _, word := range words {
 					require.Contains(t, records[0], word)
 				}
 				require.Empty(t, logs[1].Matching("panic"))

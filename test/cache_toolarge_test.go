@@ -312,7 +312,11 @@ func TestErrorsNameTheKeyOnce(t *testing.T) {
 		peercache.Options[string]{},
 	)
 	large := strings.Repeat("x", 1001)
-	for _, err := range []error{cache.Set(t.Context(), "k", large), cache.SetMany(t.Context(), map[string]string{"k": large})} {
+	setErrs := []error{
+		cache.Set(t.Context(), "k", large),
+		cache.SetMany(t.Context(), map[string]string{"k": large}),
+	}
+	for _, err := range setErrs {
 		require.ErrorIs(t, err, peercache.ErrTooLarge)
 		require.Equal(t, 1, strings.Count(err.Error(), `"k"`), err)
 	}

@@ -102,7 +102,8 @@ func TestClientSurvivesUnresponsiveMember(t *testing.T) {
 
 func TestClientSurvivesTheDeathOfAllMembers(t *testing.T) {
 	for name, end := range map[string]func(*peercachetest.Cluster, int){
-		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish, "shut down": (*peercachetest.Cluster).Shutdown,
+		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
+		"shut down": (*peercachetest.Cluster).Shutdown,
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -211,7 +211,11 @@ func TestClockWithinMaxOffsetFailsNoWrites(t *testing.T) {
 // an owner, and must succeed again soon afterward.
 func TestClockStepUnderLoad(t *testing.T) {
 	long.Test(t)
-	for _, step := range []time.Duration{-time.Hour, -61 * time.Second, -30 * time.Second, 30 * time.Second, 61 * time.Second, 2 * time.Minute, time.Hour} {
+	steps := []time.Duration{
+		-time.Hour, -61 * time.Second, -30 * time.Second, 30 * time.Second,
+		61 * time.Second, 2 * time.Minute, time.Hour,
+	}
+	for _, step := range steps {
 		for _, long := range []time.Duration{500 * time.Millisecond, 5 * time.Second} {
 			t.Run(fmt.Sprint(step, " for ", long), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {

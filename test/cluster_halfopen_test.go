@@ -118,7 +118,10 @@ func newHalfOpenCluster(t *testing.T, n, few int) (c *peercachetest.Cluster, cut
 func TestHalfOpenConnectionsAreReplaced(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 5} {
-		for _, duration := range []time.Duration{time.Second, 1900 * time.Millisecond, 3 * time.Second, 20 * time.Second, time.Minute} {
+		durations := []time.Duration{
+			time.Second, 1900 * time.Millisecond, 3 * time.Second, 20 * time.Second, time.Minute,
+		}
+		for _, duration := range durations {
 			t.Run(fmt.Sprint(n, " nodes, ", duration), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					_, cut, heal := newHalfOpenCluster(t, n, 1)
@@ -139,7 +142,8 @@ func TestRepeatedPartitionsKeepEachSideIntact(t *testing.T) {
 		c, cut, heal := newHalfOpenCluster(t, 5, 2)
 		for _, duration := range []time.Duration{5, 60, 5, 30, 5, 120, 10} {
 			cut()
-			for end := time.Now().Add(duration * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
+			end := time.Now().Add(duration * time.Second)
+			for ; time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
 				for _, side := range [][]*peercache.Node{c.Nodes[:2], c.Nodes[2:]} {
 					for _, n := range side {
 						for _, other := range side {

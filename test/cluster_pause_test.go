@@ -176,7 +176,9 @@ func TestRepeatedPauses(t *testing.T) {
 func TestDeleteSurvivesPauseOfTwoOfThreeOwners(t *testing.T) {
 	long.Test(t)
 	ways := map[string]func(ctx context.Context, cache *peercache.Cache[string], keys []string) error{
-		"cleared": func(ctx context.Context, cache *peercache.Cache[string], _ []string) error { return cache.Clear(ctx) },
+		"cleared": func(ctx context.Context, cache *peercache.Cache[string], _ []string) error {
+			return cache.Clear(ctx)
+		},
 		"deleted": func(ctx context.Context, cache *peercache.Cache[string], keys []string) error {
 			defer time.Sleep(store.TombstoneTime + time.Minute)
 			return cache.Delete(ctx, keys...)
@@ -318,7 +320,10 @@ func TestClearRightAfterAPause(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys := append(clustertest.KeysOf(c, 20, 0), clustertest.KeysOf(c, 20, 1, 0)...)
 		cleared, failed := 0, 0
-		for _, timeout := range []time.Duration{0, 3 * time.Millisecond, 30 * time.Millisecond, 300 * time.Millisecond, 3 * time.Second} {
+		timeouts := []time.Duration{
+			0, 3 * time.Millisecond, 30 * time.Millisecond, 300 * time.Millisecond, 3 * time.Second,
+		}
+		for _, timeout := range timeouts {
 			c.Pause(0)
 			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
 			for _, key := range keys {

@@ -68,7 +68,9 @@ func TestMissedWritesAreRepaired(t *testing.T) {
 						clustertest.InternalsOf(c.Nodes[1]).Describe("plain", key) == now
 				})
 				c.WaitFor("no replica is behind", repairTime, func() bool {
-					return c.Nodes[0].Stats().ReplicasBehind+c.Nodes[1].Stats().ReplicasBehind+c.Nodes[2].Stats().ReplicasBehind == 0
+					return c.Nodes[0].Stats().ReplicasBehind+
+						c.Nodes[1].Stats().ReplicasBehind+
+						c.Nodes[2].Stats().ReplicasBehind == 0
 				})
 			})
 		})

@@ -24,7 +24,10 @@ import (
 // All owners must still end up with the same data.
 func TestWriteFromDeadMemberReachesAllOwners(t *testing.T) {
 	long.Test(t)
-	for _, known := range []time.Duration{5 * time.Millisecond, 50 * time.Millisecond, 200 * time.Millisecond, 500 * time.Millisecond} {
+	delays := []time.Duration{
+		5 * time.Millisecond, 50 * time.Millisecond, 200 * time.Millisecond, 500 * time.Millisecond,
+	}
+	for _, known := range delays {
 		t.Run(known.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })

@@ -42,7 +42,9 @@ func TestGCWatermarkAfterPartitionSparesOtherKeys(t *testing.T) {
 			}
 			time.Sleep(6 * time.Minute)
 		},
-		"another cache exceeds the watermark limit": func(t *testing.T, n *peercache.Node, things *peercache.Cache[string]) {
+		"another cache exceeds the watermark limit": func(
+			t *testing.T, n *peercache.Node, things *peercache.Cache[string],
+		) {
 			require.NoError(t, things.SetMany(t.Context(), replaced, brief))
 			counters, err := peercache.New(n, "counters", peercache.Options[string]{})
 			require.NoError(t, err)

@@ -170,10 +170,16 @@ func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 		run func(t *testing.T)
 	}{
 		"a loader": {run: func(t *testing.T) {
-			get(t, peercache.Options[string]{Load: func(context.Context, string) (string, error) { shut(); return "v", nil }})
+			get(t, peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+				shut()
+				return "v", nil
+			}})
 		}},
 		"TTLFor": {run: func(t *testing.T) {
-			get(t, peercache.Options[string]{Load: load, TTLFor: func(string, string) time.Duration { shut(); return 0 }})
+			get(t, peercache.Options[string]{Load: load, TTLFor: func(string, string) time.Duration {
+				shut()
+				return 0
+			}})
 		}},
 		"a Codec": {run: func(t *testing.T) {
 			cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{Codec: callbackCodec{shut}})
@@ -189,12 +195,19 @@ func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 		}},
 		"Events": {
 			cfg: func(cfg *peercache.Config) {
-				cfg.Events = &peercache.Events{TableChanged: func(peercache.TableChange) { time.Sleep(time.Second); shut() }}
+				cfg.Events = &peercache.Events{TableChanged: func(peercache.TableChange) {
+					time.Sleep(time.Second)
+					shut()
+				}}
 			},
 		},
 		"Discover": {
 			cfg: func(cfg *peercache.Config) {
-				cfg.Discover = func(context.Context) ([]string, error) { time.Sleep(10 * time.Second); shut(); return nil, nil }
+				cfg.Discover = func(context.Context) ([]string, error) {
+					time.Sleep(10 * time.Second)
+					shut()
+					return nil, nil
+				}
 			},
 		},
 		"DialContext": {
@@ -215,7 +228,9 @@ func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 				cfg.Logger = slog.New(callbackHandler{slog.DiscardHandler, func(r slog.Record) { shut() }})
 			},
 			run: func(t *testing.T) {
-				cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{Load: func(context.Context, string) (string, error) { panic("told") }})
+				cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{
+					Load: func(context.Context, string) (string, error) { panic("told") },
+				})
 				require.NoError(t, err)
 				_, err = cache.Get(t.Context(), "k")
 				require.Error(t, err)

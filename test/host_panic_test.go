@@ -138,7 +138,10 @@ func TestLoggerAndListenerPanicOrGoexit(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 					cfg.Logger = slog.New(callbackHandler{slog.DiscardHandler, func(slog.Record) { end() }})
 				})
-				for _, cache := range clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "v", nil }}) {
+				caches := clustertest.NewCaches(t, c, peercache.Options[string]{
+					Load: func(context.Context, string) (string, error) { return "v", nil },
+				})
+				for _, cache := range caches {
 					v, err := cache.Get(t.Context(), "k")
 					require.NoError(t, err)
 					require.Equal(t, "v", v)

@@ -442,9 +442,10 @@ func TestDeclaredSizesAreNotPreallocated(t *testing.T) {
 				)...)
 			claims = append(claims, frame(wire.Header{Kind: wire.KindChunk, Call: call + 1}, "1")...)
 		}
-		if purpose == mux.PurposeBulk {
+		switch purpose {
+		case mux.PurposeBulk:
 			claims = wire.AppendHeader(claims, &wire.Header{Kind: wire.KindChunk, Call: 1}, mux.MaxFrameBody)
-		} else if purpose == mux.PurposeCalls {
+		case mux.PurposeCalls:
 			claims = append(claims, frameHeader(mux.MaxFrameBody)...)
 		}
 		_, err = conn.Write(claims)

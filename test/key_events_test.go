@@ -91,8 +91,13 @@ func TestKeyEvents(t *testing.T) {
 				{func(c *peercache.Cache[string]) error { return c.Delete(ctx, key) }, "deleted"},
 				{func(c *peercache.Cache[string]) error { return c.Delete(ctx, key) }, ""},
 				{func(c *peercache.Cache[string]) error { _, err := c.Get(ctx, key); return err }, ""},
-				{func(c *peercache.Cache[string]) error { time.Sleep(time.Minute + 2*time.Second); return nil }, "expired"},
-				{func(c *peercache.Cache[string]) error { return c.Set(ctx, key, "3", peercache.WithTTL(time.Second)) }, "set"},
+				{func(c *peercache.Cache[string]) error {
+					time.Sleep(time.Minute + 2*time.Second)
+					return nil
+				}, "expired"},
+				{func(c *peercache.Cache[string]) error {
+					return c.Set(ctx, key, "3", peercache.WithTTL(time.Second))
+				}, "set"},
 				{func(c *peercache.Cache[string]) error { time.Sleep(3 * time.Second); return nil }, "expired"},
 				{func(c *peercache.Cache[string]) error { return c.Set(ctx, key, "4") }, "set"},
 				{func(c *peercache.Cache[string]) error { return c.Clear(ctx) }, ""},

@@ -131,7 +131,9 @@ func TestLinearizableSnapshotIsNotRestoredIntoUsedCache(t *testing.T) {
 		"cleared": func(t *testing.T, _ *peercachetest.Cluster, locks *peercache.Cache[string]) {
 			require.NoError(t, locks.Clear(t.Context()))
 		},
-		"deleted, and all members replaced": func(t *testing.T, c *peercachetest.Cluster, locks *peercache.Cache[string]) {
+		"deleted, and all members replaced": func(
+			t *testing.T, c *peercachetest.Cluster, locks *peercache.Cache[string],
+		) {
 			require.NoError(t, locks.Delete(t.Context(), "7"))
 			replace(t, c)
 		},
@@ -206,7 +208,11 @@ func TestLinearizableSnapshotWithManyEntries(t *testing.T) {
 // right after a member dies contains every key, although some shards have only
 // just changed owners.
 func TestSnapshotIsCompleteAfterMemberDies(t *testing.T) {
-	for name, end := range map[string]func(*peercachetest.Cluster, int){"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish} {
+	endings := map[string]func(*peercachetest.Cluster, int){
+		"killed":   (*peercachetest.Cluster).Kill,
+		"vanished": (*peercachetest.Cluster).Vanish,
+	}
+	for name, end := range endings {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4)

@@ -132,10 +132,10 @@ func TestLinearizableLoads(t *testing.T) {
 			Load: func(ctx context.Context, key string) (string, error) {
 				loads.Add(1)
 				time.Sleep(100 * time.Millisecond)
-				switch {
-				case key == "none":
+				switch key {
+				case "none":
 					return "", peercache.ErrNotFound
-				case key == "gone":
+				case "gone":
 					return "", fmt.Errorf("the row is %w", errGone)
 				}
 				return "v" + key, nil

@@ -34,7 +34,7 @@ func (m *mitmProxy) DialContext(ctx context.Context, network, addr string) (net.
 		return nil, err
 	}
 	node, near := net.Pipe()
-	var wrapped net.Conn = near
+	wrapped := near
 	if m.nodeTLS != nil {
 		wrapped = tls.Server(near, m.nodeTLS)
 	}
@@ -146,8 +146,9 @@ func TestTLSTerminatingProxyIsDetected(t *testing.T) {
 		client, near, far, owner *tls.Config
 		secret, text             string
 	}{
-		{name: "proxy between the nodes", client: ours(), near: ours(), far: ours(), owner: ours(), secret: "a secret of sixteen",
-			text: "TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes (Config.TLS"},
+		{name: "proxy between the nodes", client: ours(), near: ours(), far: ours(), owner: ours(),
+			secret: "a secret of sixteen",
+			text:   "TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes (Config.TLS"},
 		{name: "proxy terminates TLS for the server", client: ours(), near: ours(), secret: "a secret of sixteen",
 			text: "TLS is not end-to-end: this node uses TLS but the peer does not (Config.TLS"},
 		{name: "proxy originates TLS for the client", far: ours(), owner: ours(), secret: "a secret of sixteen",

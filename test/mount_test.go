@@ -377,14 +377,18 @@ func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 		text                        string
 		header                      [2]string
 	}{
-		{"mount path", "GET", "/_peercache/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
+		{"mount path", "GET", "/_peercache/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect",
+			[2]string{}},
 		{"another path", "GET", "/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
 		{"extra path segment", "GET", connect + "/x", upgradeHeader, 404, "peers connect at", [2]string{}},
 		{"another method", "POST", connect, upgradeHeader, 405, "GET only", [2]string{"Allow", "GET"}},
 		{"another method without a body", "HEAD", connect, upgradeHeader, 405, "", [2]string{"Allow", "GET"}},
-		{"no upgrade", "GET", connect, "", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"another protocol", "GET", connect, "websocket", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"another version", "GET", connect, "peercache/2", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
+		{"no upgrade", "GET", connect, "", 426, "expected an upgrade to peercache/1",
+			[2]string{"Upgrade", "peercache/1"}},
+		{"another protocol", "GET", connect, "websocket", 426, "expected an upgrade to peercache/1",
+			[2]string{"Upgrade", "peercache/1"}},
+		{"another version", "GET", connect, "peercache/2", 426, "expected an upgrade to peercache/1",
+			[2]string{"Upgrade", "peercache/1"}},
 		{"server without Hijacker", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -409,7 +413,11 @@ func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 // TestUpgradeFollowsRFC9110 checks which upgrade requests a node accepts. See
 // RFC 9110, section 7.8.
 func TestUpgradeFollowsRFC9110(t *testing.T) {
-	const line, upgrade, connection = "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n", "Upgrade: peercache/1\r\n", "Connection: Upgrade\r\n"
+	const (
+		line       = "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n"
+		upgrade    = "Upgrade: peercache/1\r\n"
+		connection = "Connection: Upgrade\r\n"
+	)
 	old := strings.Replace(line, "/1.1", "/1.0", 1)
 	for _, c := range []struct {
 		name, request string
@@ -421,7 +429,8 @@ func TestUpgradeFollowsRFC9110(t *testing.T) {
 		{"options in two lines", line + "Connection: keep-alive\r\nConnection: \t upgrade ,\r\n" + upgrade, 101},
 		{"one of several protocols", line + connection + "Upgrade: websocket, h2c ,peercache/1\r\n", 101},
 		{"protocols in two lines", line + connection + "Upgrade: websocket\r\n" + upgrade, 101},
-		{"with another protocol's headers", line + connection + "Upgrade: peercache/1, websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 101},
+		{"with another protocol's headers", line + connection + "Upgrade: peercache/1, websocket\r\n" +
+			"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 101},
 		{"Expect header", line + connection + upgrade + "Expect: 100-continue\r\n", 101},
 
 		{"no Connection", line + upgrade, 426},
@@ -436,8 +445,10 @@ func TestUpgradeFollowsRFC9110(t *testing.T) {
 		{"protocol without version", line + connection + "Upgrade: peercache\r\n", 426},
 		{"HTTP/1.0", old + connection + upgrade, 426},
 		{"HTTP/1.0 with keep-alive", old + "Connection: keep-alive, Upgrade\r\n" + upgrade, 426},
-		{"WebSocket upgrade", line + connection + "Upgrade: websocket\r\nOrigin: http://x\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 426},
-		{"h2c upgrade", line + "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n", 426},
+		{"WebSocket upgrade", line + connection + "Upgrade: websocket\r\nOrigin: http://x\r\n" +
+			"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 426},
+		{"h2c upgrade", line + "Connection: Upgrade, HTTP2-Settings\r\n" +
+			"Upgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n", 426},
 		{"another method", strings.Replace(line, "GET", "OPTIONS", 1) + connection + upgrade, 405},
 		{"a body", line + connection + upgrade + "Content-Length: 5\r\n\r\n123", 400},
 		{"a chunked body", line + connection + upgrade + "Transfer-Encoding: chunked\r\n\r\n0\r\n", 400},

@@ -43,9 +43,10 @@ func startAndCaptureLogs(t *testing.T, addr net.Addr, cfg peercache.Config) (log
 	slog.SetDefault(slog.New(slog.NewTextHandler(&all, nil)))
 	defer slog.SetDefault(before)
 	var logs clustertest.LogRecorder
-	if cfg.Logger == nil {
+	switch cfg.Logger {
+	case nil:
 		cfg.Logger = logs.Logger()
-	} else if cfg.Logger == noLogger {
+	case noLogger:
 		cfg.Logger = nil
 	}
 	if addr != nil {
@@ -78,25 +79,35 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		cfg   peercache.Config
 		warns bool
 	}{
-		"IPv4 wildcard":                 {v4, peercache.Config{}, true},
-		"IPv6 wildcard":                 {v6, peercache.Config{}, true},
-		"wildcard":                      {&net.TCPAddr{Port: 1}, peercache.Config{}, true},
-		"wildcard as text":              {textAddr(":7600"), peercache.Config{}, true},
-		"IPv6 wildcard as text":         {textAddr("[::]:7600"), peercache.Config{}, true},
-		"TLS without client auth":       {v4, peercache.Config{TLS: with(func(*tls.Config) {})}, true},
-		"TLS with RequestClientCert":    {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequestClientCert })}, true},
-		"TLS with RequireAnyClientCert": {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequireAnyClientCert })}, true},
+		"IPv4 wildcard":           {v4, peercache.Config{}, true},
+		"IPv6 wildcard":           {v6, peercache.Config{}, true},
+		"wildcard":                {&net.TCPAddr{Port: 1}, peercache.Config{}, true},
+		"wildcard as text":        {textAddr(":7600"), peercache.Config{}, true},
+		"IPv6 wildcard as text":   {textAddr("[::]:7600"), peercache.Config{}, true},
+		"TLS without client auth": {v4, peercache.Config{TLS: with(func(*tls.Config) {})}, true},
+		"TLS with RequestClientCert": {v4, peercache.Config{
+			TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequestClientCert }),
+		}, true},
+		"TLS with RequireAnyClientCert": {v4, peercache.Config{
+			TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequireAnyClientCert }),
+		}, true},
 		"TLS with VerifyClientCertIfGiven": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
 			c.ClientAuth, c.ClientCAs = tls.VerifyClientCertIfGiven, ca.Pool()
 		})}, true},
 		"mounted": {nil, peercache.Config{Advertise: "10.0.0.1:80"}, true},
 
-		"mounted on loopback":    {nil, peercache.Config{Advertise: "127.0.0.1:1"}, false},
-		"mounted, with a secret": {nil, peercache.Config{Advertise: "10.0.0.1:80", Secret: "of the whole cluster"}, false},
+		"mounted on loopback": {nil, peercache.Config{Advertise: "127.0.0.1:1"}, false},
+		"mounted, with a secret": {nil, peercache.Config{
+			Advertise: "10.0.0.1:80",
+			Secret:    "of the whole cluster",
+		}, false},
 
-		"a secret":         {v4, peercache.Config{Secret: "of the whole cluster"}, false},
-		"mutual TLS":       {v4, peercache.Config{TLS: ca.Mutual(t, "127.0.0.1")}, false},
-		"a secret and TLS": {v6, peercache.Config{Secret: "of the whole cluster", TLS: ca.OneWay(t, "127.0.0.1")}, false},
+		"a secret":   {v4, peercache.Config{Secret: "of the whole cluster"}, false},
+		"mutual TLS": {v4, peercache.Config{TLS: ca.Mutual(t, "127.0.0.1")}, false},
+		"a secret and TLS": {v6, peercache.Config{
+			Secret: "of the whole cluster",
+			TLS:    ca.OneWay(t, "127.0.0.1"),
+		}, false},
 		"custom VerifyPeerCertificate": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
 			c.ClientAuth = tls.RequireAnyClientCert
 			c.VerifyPeerCertificate = func([][]byte, [][]*x509.Certificate) error { return nil }

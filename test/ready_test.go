@@ -142,7 +142,11 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 		text        []string
 	}{
 		"seed not running": {nil, func(*peercache.Config) {}, []string{"refused"}},
-		"no such host":     {nil, func(c *peercache.Config) { c.Join = []string{"nowhere.example:7600"} }, []string{"nowhere.example"}},
+		"no such host": {
+			nil,
+			func(c *peercache.Config) { c.Join = []string{"nowhere.example:7600"} },
+			[]string{"nowhere.example"},
+		},
 		"Discover fails": {nil, func(c *peercache.Config) {
 			c.Join = nil
 			c.Discover = func(context.Context) ([]string, error) { return nil, fmt.Errorf("no registry") }
@@ -151,12 +155,36 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 			func(c *peercache.Config) { c.Secret = "0123456789abcdef" },
 			func(c *peercache.Config) { c.Secret = "0123456789ABCDEF" }, []string{"Config.Secret"},
 		},
-		"secret only on seed": {func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, func(*peercache.Config) {}, []string{"Config.Secret"}},
-		"secret only on node": {func(*peercache.Config) {}, func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, []string{"Config.Secret"}},
-		"TLS only on seed":    {func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.1") }, func(*peercache.Config) {}, []string{"Config.TLS"}},
-		"TLS only on node":    {func(*peercache.Config) {}, func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.2") }, []string{"Config.TLS"}},
-		"another path":        {func(c *peercache.Config) { c.Path = "/other/" }, func(*peercache.Config) {}, []string{"Config.Path"}},
-		"client":              {nil, func(c *peercache.Config) { c.Client, c.Listener = true, nil }, []string{"refused"}},
+		"secret only on seed": {
+			func(c *peercache.Config) { c.Secret = "0123456789abcdef" },
+			func(*peercache.Config) {},
+			[]string{"Config.Secret"},
+		},
+		"secret only on node": {
+			func(*peercache.Config) {},
+			func(c *peercache.Config) { c.Secret = "0123456789abcdef" },
+			[]string{"Config.Secret"},
+		},
+		"TLS only on seed": {
+			func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.1") },
+			func(*peercache.Config) {},
+			[]string{"Config.TLS"},
+		},
+		"TLS only on node": {
+			func(*peercache.Config) {},
+			func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.2") },
+			[]string{"Config.TLS"},
+		},
+		"another path": {
+			func(c *peercache.Config) { c.Path = "/other/" },
+			func(*peercache.Config) {},
+			[]string{"Config.Path"},
+		},
+		"client": {
+			nil,
+			func(c *peercache.Config) { c.Client, c.Listener = true, nil },
+			[]string{"refused"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -72,7 +72,11 @@ func TestRequestsWithoutSecretGetNoResponse(t *testing.T) {
 		})
 		dial := c.Network.Host("10.9.9.9").DialContext
 		for _, theirs := range []string{"", "another", secret + " ", secret[:len(secret)-1]} {
-			for _, purpose := range []mux.Purpose{mux.PurposeCalls, mux.PurposeGossip, mux.PurposeStream, mux.PurposeBulk, mux.PurposeProbe} {
+			purposes := []mux.Purpose{
+				mux.PurposeCalls, mux.PurposeGossip, mux.PurposeStream,
+				mux.PurposeBulk, mux.PurposeProbe,
+			}
+			for _, purpose := range purposes {
 				conn := dialUpgraded(t, dial, c.Addr(0))
 				_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(theirs), purpose, 0)
 				var refusal *mux.HandshakeError
@@ -158,7 +162,11 @@ func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
 		listener, err := nw.Host("10.5.5.5").Listen("10.5.5.5:7600")
 		require.NoError(t, err)
 		defer listener.Close()
-		for _, outsider := range []mux.Local{outsiderIdentity(""), outsiderIdentity("another"), {Self: outsiderIdentity("").Self, MinVersion: 1, MaxVersion: 1}} {
+		outsiders := []mux.Local{
+			outsiderIdentity(""), outsiderIdentity("another"),
+			{Self: outsiderIdentity("").Self, MinVersion: 1, MaxVersion: 1},
+		}
+		for _, outsider := range outsiders {
 			clustertest.EachConn(func(conn net.Conn) {
 				defer conn.Close()
 				request, err := http.ReadRequest(bufio.NewReader(conn))
@@ -199,8 +207,12 @@ func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
 		}
 		for _, n := range []*peercache.Node{own, mounted} {
 			for _, request := range []string{
-				"GET / HTTP/1.1\r\nHost: x\r\n", "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n", "GET /_peercache/ HTTP/1.0\r\n", "nonsense\r\n",
-				"POST /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n", "OPTIONS * HTTP/1.1\r\nHost: x\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n", "GET /_peercache/v1/connect HTTP/1.1\r\n",
+				"GET / HTTP/1.1\r\nHost: x\r\n", "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n",
+				"GET /_peercache/ HTTP/1.0\r\n", "nonsense\r\n",
+				"POST /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n",
+				"OPTIONS * HTTP/1.1\r\nHost: x\r\n",
+				"PRI * HTTP/2.0\r\n\r\nSM\r\n",
+				"GET /_peercache/v1/connect HTTP/1.1\r\n",
 			} {
 				conn, err := dial(t.Context(), "tcp", n.Addr())
 				require.NoError(t, err)
@@ -211,7 +223,11 @@ func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
 				requireNoLeak(request)
 			}
 			for _, theirs := range []string{"", "another"} {
-				for _, purpose := range []mux.Purpose{mux.PurposeCalls, mux.PurposeGossip, mux.PurposeStream, mux.PurposeBulk, mux.PurposeProbe, 99} {
+				purposes := []mux.Purpose{
+					mux.PurposeCalls, mux.PurposeGossip, mux.PurposeStream,
+					mux.PurposeBulk, mux.PurposeProbe, 99,
+				}
+				for _, purpose := range purposes {
 					for _, expect := range []uint64{0, 4711, 1} {
 						conn := dialUpgraded(t, dial, n.Addr())
 						_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(theirs), purpose, expect)
@@ -227,7 +243,8 @@ func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
 		require.NoError(t, err)
 		io.WriteString(
 			conn,
-			"GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nConnection: Upgrade, close\r\nUpgrade: peercache/1\r\n\r\n",
+			"GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n"+
+				"Connection: Upgrade, close\r\nUpgrade: peercache/1\r\n\r\n",
 		)
 		io.ReadAll(conn)
 		conn.Close()

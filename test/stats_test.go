@@ -132,7 +132,10 @@ func TestMethodsAfterClose(t *testing.T) {
 					t,
 					clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(1)}}),
 				)
-				for _, n := range []*peercache.Node{c.Nodes[0], client, mounted, clustertest.StartNode(t, peercache.Config{})} {
+				nodes := []*peercache.Node{
+					c.Nodes[0], client, mounted, clustertest.StartNode(t, peercache.Config{}),
+				}
+				for _, n := range nodes {
 					addr := n.Addr()
 					waiting := make(chan error, 1)
 					if n == mounted {

@@ -104,7 +104,9 @@ func TestMismatchedTLSConfig(t *testing.T) {
 			"missing client certificate",
 			func(ours, _ *clustertest.Authority, t *testing.T) *tls.Config {
 				c := ours.OneWay(t, "10.0.0.1")
-				c.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &tls.Certificate{}, nil }
+				c.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+					return &tls.Certificate{}, nil
+				}
 				return c
 			},
 			func(ours, _ *clustertest.Authority, t *testing.T) *tls.Config { return ours.Mutual(t, "10.0.0.2") },

@@ -56,7 +56,8 @@ func TestCommands(t *testing.T) {
 		{args: "get -- user:1", out: "ada\n"},
 		{args: "get user:2", out: "from standard input\n"},
 		{args: "get -cache users 1", out: `{"Name":"Ada"}` + "\n"},
-		{args: "get -cache locks door", code: 1, errs: "cache is Linearizable on the owner and Available on the caller"},
+		{args: "get -cache locks door", code: 1,
+			errs: "cache is Linearizable on the owner and Available on the caller"},
 		{args: "get -cache locks -linearizable door", out: "mine\n"},
 		{args: "get none", code: 1, errs: "key not found"},
 		{args: "keys user:*1", out: "user:1\n"},
@@ -143,7 +144,9 @@ func TestMisuse(t *testing.T) {
 		{"foo", 2, `unknown command "foo"; run 'peercache help' for usage`},
 		{"help", 0, ""},
 		{"help serve", 0, ""},
-		{"get -join 127.0.0.1:1 a", 1, "cannot reach a member at 127.0.0.1:1: connection refused; -join must be the -listen address of a running member\n"},
+		{"get -join 127.0.0.1:1 a", 1,
+			"cannot reach a member at 127.0.0.1:1: connection refused; " +
+				"-join must be the -listen address of a running member\n"},
 		{"get -join nonsense a", 2, "Join"},
 		{"serve -front " + addr, 1, "-front " + addr + ": address already in use"},
 		{"serve -front 127.0.0.1:0 -listen " + addr, 1, "-listen " + addr + ": address already in use"},
@@ -167,7 +170,13 @@ func TestServe(t *testing.T) {
 	var errs bytes.Buffer
 	ended := make(chan int, 1)
 	go func() {
-		ended <- run(ctx, []string{"serve", "-listen", "127.0.0.1:0", "-front", addr, "-memory", "64MiB"}, nil, &errs, &errs)
+		ended <- run(
+			ctx,
+			[]string{"serve", "-listen", "127.0.0.1:0", "-front", addr, "-memory", "64MiB"},
+			nil,
+			&errs,
+			&errs,
+		)
 	}()
 	var c net.Conn
 	require.Eventually(t, func() bool {
@@ -186,7 +195,11 @@ func TestServe(t *testing.T) {
 }
 
 func TestSizes(t *testing.T) {
-	for text, want := range map[string]int64{"1": 1, "1k": 1 << 10, "512MiB": 512 << 20, "3GB": 3 << 30, "": 0, "-1": 0, "1X": 0, "1MM": 0, "9999999999G": 0} {
+	sizes := map[string]int64{
+		"1": 1, "1k": 1 << 10, "512MiB": 512 << 20, "3GB": 3 << 30, "": 0,
+		"-1": 0, "1X": 0, "1MM": 0, "9999999999G": 0,
+	}
+	for text, want := range sizes {
 		size, err := parseSize(text)
 		require.Equal(t, want, size, text)
 		require.Equal(t, want == 0, err != nil, text)

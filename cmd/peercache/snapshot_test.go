@@ -36,15 +36,19 @@ func TestBackup(t *testing.T) {
 		{args: "set user:3 cora -cache other"},
 		{args: "delete user:4"},
 		{args: "backup -o @", errs: "3 entries and 1 tombstones in " + shards + " shards, "},
-		{args: "verify @", out: "@ is valid: 3 entries and 1 tombstones in " + shards + " shards, |, written or loaded between "},
+		{args: "verify @",
+			out: "@ is valid: 3 entries and 1 tombstones in " + shards + " shards, |, written or loaded between "},
 		{args: "verify -o json @", out: `{"entries":3,"deletes":1,"shards":` + shards + `,"bytes":`},
-		{args: "cat @", out: "\"shared\"\t\"user:1\"\t4 B\tnever expires\n|\"shared\"\t\"user:2\"\t5 B\texpires 2|\"other\"\t\"user:3\"\t"},
+		{args: "cat @",
+			out: "\"shared\"\t\"user:1\"\t4 B\tnever expires\n|\"shared\"\t\"user:2\"\t5 B\texpires 2|" +
+				"\"other\"\t\"user:3\"\t"},
 		{args: "cat -values @", out: "bert"},
 		{args: "cat -o json @", out: `"key":"user:1","size":4,"version":"`},
 		{args: "restore @", out: "0 entries restored (0 B) in |3 skipped: held\n"},
 		{args: "delete user:1"},
 		{args: "restore -dry-run @", out: "0 entries would be restored|2 skipped: held\n1 skipped: newer\n"},
-		{args: "restore -o json -dry-run @", out: `{"entries":0,"bytes":0,"dropped":{"held":2,"newer":1},"dry_run":true}` + "\n"},
+		{args: "restore -o json -dry-run @",
+			out: `{"entries":0,"bytes":0,"dropped":{"held":2,"newer":1},"dry_run":true}` + "\n"},
 		{args: "backup -o - -caches other", out: "PCS1", errs: "-: 1 entries and 0 tombstones"},
 
 		{args: "backup", code: 2, errs: "-o is required"},
@@ -101,7 +105,11 @@ func TestBar(t *testing.T) {
 }
 
 func TestSizeOf(t *testing.T) {
-	for bytes, want := range map[int64]string{0: "0 B", 999: "999 B", 1000: "1.0 KiB", 5 << 20: "5.0 MiB", 280 << 20: "280 MiB", 3 << 40: "3.0 TiB"} {
+	sizes := map[int64]string{
+		0: "0 B", 999: "999 B", 1000: "1.0 KiB",
+		5 << 20: "5.0 MiB", 280 << 20: "280 MiB", 3 << 40: "3.0 TiB",
+	}
+	for bytes, want := range sizes {
 		require.Equal(t, want, sizeOf(bytes))
 	}
 }

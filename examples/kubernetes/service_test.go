@@ -24,7 +24,8 @@ func TestManifests(t *testing.T) {
 		var header struct{ Kind string }
 		require.NoError(t, yaml.Unmarshal(part, &header))
 		object, known := map[string]any{
-			"Service": new(corev1.Service), "Deployment": new(appsv1.Deployment), "PodDisruptionBudget": new(policyv1.PodDisruptionBudget),
+			"Service": new(corev1.Service), "Deployment": new(appsv1.Deployment),
+			"PodDisruptionBudget": new(policyv1.PodDisruptionBudget),
 		}[header.Kind]
 		require.True(t, known, header.Kind)
 		require.NoError(t, yaml.UnmarshalStrict(part, object), header.Kind)

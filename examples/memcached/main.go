@@ -125,6 +125,7 @@ func runDemo(ctx context.Context) error {
 		for port, server := range c.servers {
 			item, err := server.Get(keyOf(i))
 			if err != nil || string(item.Value) != "0" {
+				//nolint:errorlint // err is nil if the value is wrong
 				return fmt.Errorf("get %s from %s: %v", keyOf(i), c.ports[port], err)
 			}
 		}
@@ -140,6 +141,7 @@ func runDemo(ctx context.Context) error {
 	fmt.Printf("%d requests failed over to another peer, %d failed, and %d values were lost.\n",
 		total.failovers, total.failed, total.lost)
 	if total.failed > 0 || total.lost > 0 {
+		//nolint:errorlint // total.err may be nil
 		return fmt.Errorf("requests failed or values were lost: %v", total.err)
 	}
 	return nil

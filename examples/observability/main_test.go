@@ -79,7 +79,9 @@ func startPrometheus(t *testing.T, target string) (addr string) {
 	config := filepath.Join(dir, "prometheus.yml")
 	require.NoError(t, os.WriteFile(config, fmt.Appendf(
 		nil,
-		"global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [%q]\nscrape_configs: [{job_name: example, static_configs: [{targets: [%q]}]}]\n",
+		"global: {scrape_interval: 1s, evaluation_interval: 1s}\n"+
+			"rule_files: [%q]\n"+
+			"scrape_configs: [{job_name: example, static_configs: [{targets: [%q]}]}]\n",
 		rules,
 		target,
 	), 0o644))

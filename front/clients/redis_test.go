@@ -47,7 +47,7 @@ func TestGoRedis(t *testing.T) {
 			}
 			found := 0
 			keys := other.Scan(ctx, 0, "key-*", 50).Iterator()
-			for keys.Next(ctx) {
+			for range keys.Vals(ctx) {
 				found++
 			}
 			require.NoError(t, keys.Err())
@@ -69,7 +69,7 @@ func goRedisStrings(ctx context.Context, t *testing.T, c, other *redis.Client) {
 	require.False(t, c.SetNX(ctx, "a", "2", 0).Val())
 	require.True(t, c.SetXX(ctx, "a", "2", redis.KeepTTL).Val())
 	require.Positive(t, c.PTTL(ctx, "a").Val())
-	require.Equal(t, "2", c.GetSet(ctx, "a", "3").Val())
+	require.Equal(t, "2", c.GetSet(ctx, "a", "3").Val()) //nolint:staticcheck // the server must support GETSET
 	require.Equal(t, "3", c.GetEx(ctx, "a", time.Hour).Val())
 	require.EqualValues(t, 4, c.Incr(ctx, "a").Val())
 	require.EqualValues(t, 14, other.IncrBy(ctx, "a", 10).Val())

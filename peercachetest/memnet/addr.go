@@ -71,7 +71,7 @@ func checkNetwork(op, network string) error {
 
 // opError wraps err in a *net.OpError in the same way as package net.
 func opError(op string, source, addr net.Addr, err error) error {
-	if number, ok := err.(syscall.Errno); ok {
+	if number, ok := err.(syscall.Errno); ok { //nolint:errorlint // only a bare errno becomes a SyscallError
 		call := op
 		switch op {
 		case "dial":

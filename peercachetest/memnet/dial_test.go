@@ -62,7 +62,8 @@ func TestDialRejectsBadArguments(t *testing.T) {
 	nw := memnet.New()
 	ctx := context.Background()
 	for _, c := range []struct{ network, address string }{
-		{"udp", addrB}, {"tcp", "10.0.0.2"}, {"tcp", "10.0.0.2:http"}, {"tcp", "10.0.0.2:70000"}, {"tcp", ""}, {"tcp", ":1"},
+		{"udp", addrB}, {"tcp", "10.0.0.2"}, {"tcp", "10.0.0.2:http"},
+		{"tcp", "10.0.0.2:70000"}, {"tcp", ""}, {"tcp", ":1"},
 	} {
 		_, err := nw.DialContext(ctx, c.network, c.address)
 		var e *net.OpError

@@ -268,7 +268,7 @@ func TestJitterKeepsTheOrderWithinAConnection(t *testing.T) {
 				buf := make([]byte, 1)
 				for i := range count {
 					if _, err := conn.Read(buf); err != nil || buf[0] != byte(i) {
-						return fmt.Errorf("byte %d is %d: %v", i, buf[0], err)
+						return fmt.Errorf("byte %d is %d: %v", i, buf[0], err) //nolint:errorlint // err may be nil
 					}
 					mu.Lock()
 					arrived = append(arrived, mark)

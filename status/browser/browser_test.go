@@ -113,7 +113,8 @@ func write(t *testing.T, name string, png []byte) {
 // the test after one minute.
 func await(t *testing.T, ctx context.Context, what, expression string) {
 	t.Helper()
-	for until := time.Now().Add(time.Minute); !get(t, ctx, chromedp.Evaluate[bool](expression)); time.Sleep(100 * time.Millisecond) {
+	until := time.Now().Add(time.Minute)
+	for ; !get(t, ctx, chromedp.Evaluate[bool](expression)); time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(until) {
 			png := get(t, ctx, chromedp.FullScreenshot(100))
 			name := filepath.Join(t.ArtifactDir(), "failed.png")
@@ -134,11 +135,14 @@ const captureErrors = `
 window.pageErrors = [];
 addEventListener('error', e => pageErrors.push(e.message));
 addEventListener('unhandledrejection', e => pageErrors.push(String(e.reason)));
-addEventListener('securitypolicyviolation', e => pageErrors.push('CSP violation: ' + e.violatedDirective + ' ' + e.blockedURI));`
+addEventListener('securitypolicyviolation',
+e => pageErrors.push('CSP violation: ' + e.violatedDirective + ' ' + e.blockedURI));`
 
 // kindsSince is a JavaScript expression that lists the kinds of the events
 // after the time in window.killed, oldest first.
-const kindsSince = `[...document.querySelectorAll('#events li')].filter(e => e.querySelector('time').dateTime > killed).map(e => e.classList[0]).reverse()`
+const kindsSince = `[...document.querySelectorAll('#events li')]` +
+	`.filter(e => e.querySelector('time').dateTime > killed)` +
+	`.map(e => e.classList[0]).reverse()`
 
 // fromKill returns the distinct event kinds in order of first appearance,
 // starting at the "lost" event. Earlier events are skipped because an unrelated
@@ -182,7 +186,8 @@ func TestPageInABrowser(t *testing.T) {
 		t,
 		ctx,
 		"two caches with reads",
-		`[...document.querySelectorAll('#caches tbody tr')].filter(r => parseFloat(r.querySelector('[data-l="Gets/s"]').textContent) > 0).length == 2`,
+		`[...document.querySelectorAll('#caches tbody tr')]`+
+			`.filter(r => parseFloat(r.querySelector('[data-l="Gets/s"]').textContent) > 0).length == 2`,
 	)
 	await(t, ctx, "hot keys", `document.querySelector('#hot .key')?.textContent.startsWith('user:')`)
 	await(t, ctx, "sparkline data", `document.querySelector('#sums polyline')?.points.length > 3`)
@@ -193,7 +198,8 @@ func TestPageInABrowser(t *testing.T) {
 		t,
 		ctx,
 		chromedp.Evaluate[[]float64](
-			`(b => [b.left + b.width/2, b.top + b.height/2])(document.querySelector('svg.ring').getBoundingClientRect())`,
+			`(b => [b.left + b.width/2, b.top + b.height/2])`+
+				`(document.querySelector('svg.ring').getBoundingClientRect())`,
 		),
 	)
 	do(t, ctx, chromedp.MouseEvent(input.DispatchMouseEventTypeMouseMoved, at[0], at[1]))

@@ -15,7 +15,8 @@ func TestLagClock(t *testing.T) {
 		const ms = time.Millisecond
 		a := LagClock{Interval: 10 * ms, lastTick: time.Now()}
 		for _, c := range []struct{ passed, counts time.Duration }{
-			{10 * ms, 10 * ms}, {15 * ms, 15 * ms}, {20 * ms, 5 * ms}, {100 * ms, 100 * ms / maxSlowdown}, {time.Second, time.Second / maxSlowdown},
+			{10 * ms, 10 * ms}, {15 * ms, 15 * ms}, {20 * ms, 5 * ms},
+			{100 * ms, 100 * ms / maxSlowdown}, {time.Second, time.Second / maxSlowdown},
 		} {
 			time.Sleep(c.passed)
 			require.Equal(t, c.counts, a.Tick(), "after %v", c.passed)

@@ -367,7 +367,9 @@ func TestMemberFailsDuringSnapshot(t *testing.T) {
 				var ended sync.WaitGroup
 				file := &killingWriter{at: 1 << 20, kill: func() {
 					ended.Go(
-						func() { map[string]func(int){"kill": c.Kill, "vanish": c.Vanish, "shutdown": c.Shutdown}[end](1) },
+						func() {
+							map[string]func(int){"kill": c.Kill, "vanish": c.Vanish, "shutdown": c.Shutdown}[end](1)
+						},
 					)
 				}}
 				client := c.StartClient()

@@ -72,7 +72,8 @@ func TestDeath(t *testing.T) {
 				time.Sleep(10 * time.Second)
 				victim := leaderOf(w)
 				if !leader {
-					victim = w.Members[slices.IndexFunc(w.Members, func(m *grouptest.Member) bool { return m != victim })]
+					i := slices.IndexFunc(w.Members, func(m *grouptest.Member) bool { return m != victim })
+					victim = w.Members[i]
 				}
 				left := victim.Group.Lease().Until - victim.Clock.Elapsed()
 				w.Kill(victim)

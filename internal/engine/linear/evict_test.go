@@ -88,7 +88,10 @@ func TestDelayedEntryAfterEviction(t *testing.T) {
 			deliver(l, c)
 		},
 		"shard transfer page": func(l *Caches, sh *shard, c protocol.LinearEntry) {
-			l.applyPage(l.placement.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Entries: []protocol.LinearEntry{c}})
+			l.applyPage(l.placement.Load(), sh, &protocol.ShardPage{
+				Epoch:   c.Stamp.Epoch,
+				Entries: []protocol.LinearEntry{c},
+			})
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {

@@ -34,12 +34,20 @@ func TestRetryAtTheNextPrimary(t *testing.T) {
 		err     error
 		value   string
 	}{
-		"replaced":                    {func(_, _ *protocol.LinearEntry) {}, nil, "second"},
-		"expired":                     {func(_, c *protocol.LinearEntry) { c.OpID, c.Value, c.Flags = 0, nil, c.Flags|protocol.FlagTombstone }, nil, ""},
-		"still pending":               {func(first, hedgeResp *protocol.LinearEntry) { *hedgeResp = *first }, nil, "first"},
-		"undone":                      {func(_, c *protocol.LinearEntry) { c.OpID, c.Flags = 0, c.Flags|protocol.FlagRollback }, errInDoubt, "second"},
+		"replaced": {func(_, _ *protocol.LinearEntry) {}, nil, "second"},
+		"expired": {func(_, c *protocol.LinearEntry) {
+			c.OpID, c.Value, c.Flags = 0, nil, c.Flags|protocol.FlagTombstone
+		}, nil, ""},
+		"still pending": {func(first, hedgeResp *protocol.LinearEntry) {
+			*hedgeResp = *first
+		}, nil, "first"},
+		"undone": {func(_, c *protocol.LinearEntry) {
+			c.OpID, c.Flags = 0, c.Flags|protocol.FlagRollback
+		}, errInDoubt, "second"},
 		"replaced by another primary": {func(c, _ *protocol.LinearEntry) { c.Stamp.Epoch-- }, errInDoubt, "second"},
-		"late":                        {func(first, hedgeResp *protocol.LinearEntry) { *first, *hedgeResp = *hedgeResp, *first }, errInDoubt, "second"},
+		"late": {func(first, hedgeResp *protocol.LinearEntry) {
+			*first, *hedgeResp = *hedgeResp, *first
+		}, errInDoubt, "second"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withSingleMember(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
@@ -111,7 +119,8 @@ func TestRejectionOverwritesEarlierAttempt(t *testing.T) {
 			_, err := primary.Change(t.Context(), set("a", "1"))
 			require.NoError(t, err)
 			q := set("a", "refused")
-			q.OpID, q.Epoch, q.Retry, q.Cond = newID(), primary.placement.Load().epochNumber(), true, refusal == protocol.ErrConflict
+			q.OpID, q.Epoch = newID(), primary.placement.Load().epochNumber()
+			q.Retry, q.Cond = true, refusal == protocol.ErrConflict
 			deliver(other, pendingEntry(primary, q))
 			primary.Capacity = func() int64 { return 0 }
 			require.ErrorIs(t, primary.serveWrite(t.Context(), q).Err, refusal)

@@ -29,7 +29,9 @@ func TestReset(t *testing.T) {
 		}
 		setAll(cs.all()[0], "1")
 		voters := cs.all()[0].Group.Stats().Voters
-		one := cs.Alive()[slices.IndexFunc(cs.Alive(), func(m *grouptest.Member) bool { return m.Incarnation == voters[0] })]
+		one := cs.Alive()[slices.IndexFunc(cs.Alive(), func(m *grouptest.Member) bool {
+			return m.Incarnation == voters[0]
+		})]
 		cs.Partition(func(m *grouptest.Member) bool { return m == one })
 		time.Sleep(10 * time.Second)
 		for _, m := range cs.Alive() {
@@ -77,7 +79,8 @@ func TestHasAllEpochsAfter(t *testing.T) {
 		is     bool
 	}{
 		{[]uint64{5}, 5, true}, {[]uint64{5}, 4, true}, {[]uint64{5}, 3, false}, {[]uint64{5}, 6, false},
-		{[]uint64{2, 3, 4}, 2, true}, {[]uint64{2, 3, 4}, 1, true}, {[]uint64{2, 4}, 3, true}, {[]uint64{2, 4}, 2, false},
+		{[]uint64{2, 3, 4}, 2, true}, {[]uint64{2, 3, 4}, 1, true},
+		{[]uint64{2, 4}, 3, true}, {[]uint64{2, 4}, 2, false},
 		{[]uint64{2, 3, anew}, 3, true}, {[]uint64{2, 3, anew, anew + 1}, 2, true}, {[]uint64{2, 3, anew}, 4, false},
 		{[]uint64{anew}, 3, false}, {[]uint64{3, anew}, anew + 64, false}, {[]uint64{3, anew + 64}, anew, false},
 	} {

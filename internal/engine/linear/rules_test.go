@@ -234,9 +234,13 @@ func TestRemovedMemberIsTransferSource(t *testing.T) {
 		own := g.Current().Members[0]
 		after := withNextEpoch(withNextEpoch(withNextEpoch(g, own), own, newMember(g)), newMember(g))
 		l.Adopt(after)
-		page := l.serveTransfer(t.Context(), &protocol.LinearSync{Generation: g.Generation, Epoch: after.Current().Number, Shards: []protocol.ShardRequest{
-			{Shard: shardOf(set("k", "").CacheKey), Since: after.Current().Number - 1},
-		}})[0]
+		page := l.serveTransfer(t.Context(), &protocol.LinearSync{
+			Generation: g.Generation,
+			Epoch:      after.Current().Number,
+			Shards: []protocol.ShardRequest{
+				{Shard: shardOf(set("k", "").CacheKey), Since: after.Current().Number - 1},
+			},
+		})[0]
 		require.True(t, page.Complete)
 		require.Len(t, page.Entries, 1)
 	})

@@ -41,8 +41,18 @@ func byGetMany(ctx context.Context, c *peercache.Cache[string], key string) (str
 // A load cycle fails immediately, regardless of how many keys and members it
 // spans and which member starts it.
 func TestLoadCycle(t *testing.T) {
-	for name, get := range map[string]func(context.Context, *peercache.Cache[string], string) (string, error){"Get": byGet, "GetMany": byGetMany} {
-		for rings, owners := range map[string][]int{"one key": {0}, "one member": {0, 0}, "two members": {0, 1}, "three members": {0, 1, 2}} {
+	getters := map[string]func(context.Context, *peercache.Cache[string], string) (string, error){
+		"Get":     byGet,
+		"GetMany": byGetMany,
+	}
+	for name, get := range getters {
+		layouts := map[string][]int{
+			"one key":       {0},
+			"one member":    {0, 0},
+			"two members":   {0, 1},
+			"three members": {0, 1, 2},
+		}
+		for rings, owners := range layouts {
 			t.Run(name+", "+rings, func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
@@ -146,7 +156,9 @@ func TestUndetectedLoadCycleTimesOut(t *testing.T) {
 		var cache *peercache.Cache[string]
 		cache, err := peercache.New(n, "things", peercache.Options[string]{
 			LoadTimeout: 3 * time.Second,
-			Load:        func(_ context.Context, key string) (string, error) { return cache.Get(context.Background(), key) },
+			Load: func(_ context.Context, key string) (string, error) {
+				return cache.Get(context.Background(), key)
+			},
 		})
 		require.NoError(t, err)
 		_, err = cache.Get(t.Context(), "k")

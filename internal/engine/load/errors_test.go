@@ -38,7 +38,9 @@ func TestLoadErrorsAreTheSameOnAllMembers(t *testing.T) {
 			for _, node := range c.Nodes {
 				o := peercache.Options[int]{Errors: []error{listed}}
 				if many {
-					o.LoadMany = func(_ context.Context, keys []string) (map[string]int, error) { return nil, loaded[keys[0][1:]] }
+					o.LoadMany = func(_ context.Context, keys []string) (map[string]int, error) {
+						return nil, loaded[keys[0][1:]]
+					}
 				} else {
 					o.Load = func(_ context.Context, key string) (int, error) { return 0, loaded[key[1:]] }
 				}

@@ -79,7 +79,8 @@ func numberedKeys(n int) []string {
 // once, regardless of which node requests it.
 func TestLoadManyMax(t *testing.T) {
 	for _, tc := range []struct{ nodes, keys, max, want int }{
-		{1, 10_000, 0, 1000}, {1, 999, 0, 999}, {1, 1000, 0, 1000}, {1, 1001, 0, 1000}, {1, 100, 7, 7}, {1, 20, 1, 1}, {1, 3000, 1 << 30, 3000},
+		{1, 10_000, 0, 1000}, {1, 999, 0, 999}, {1, 1000, 0, 1000}, {1, 1001, 0, 1000},
+		{1, 100, 7, 7}, {1, 20, 1, 1}, {1, 3000, 1 << 30, 3000},
 		{3, 9000, 0, 1000}, {3, 300, 7, 7},
 	} {
 		t.Run(fmt.Sprintf("%d nodes, %d keys, %d at most", tc.nodes, tc.keys, tc.max), func(t *testing.T) {

@@ -330,7 +330,8 @@ func TestSlowLoadDoesNotCauseFailover(t *testing.T) {
 
 func TestOwnerDiesDuringLoad(t *testing.T) {
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
-		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish, "paused": (*peercachetest.Cluster).Pause,
+		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
+		"paused": (*peercachetest.Cluster).Pause,
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -333,7 +333,7 @@ func (rd *Reader) unreachableError(owners []ring.Member) error {
 		if cause == nil {
 			cause = errNoResponse
 		}
-		err = fmt.Errorf("%w; %s: %v", err, m, cause)
+		err = fmt.Errorf("%w; %s: %v", err, m, cause) //nolint:errorlint // errors.Is must not match the cause
 	}
 	return err
 }

@@ -21,9 +21,6 @@ const (
 	// that the request is much smaller than a page. The last shard may exceed
 	// it.
 	maxRequestFingerprints = 1 << 15
-	// maxSyncRest is the maximum size of a sync reply in bytes, not counting
-	// two values.
-	maxSyncRest = 64 << 20
 )
 
 // recordReceived records in f that the source sent an entry.

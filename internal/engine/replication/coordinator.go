@@ -341,7 +341,7 @@ func unavailableError(msg string, owners []ring.Member, failures map[uint64]erro
 		if cause := failures[m.Incarnation]; errors.Is(cause, protocol.ErrClockSkew) {
 			err = fmt.Errorf("%w; %s: %w", err, m, cause)
 		} else {
-			err = fmt.Errorf("%w; %s: %v", err, m, cause)
+			err = fmt.Errorf("%w; %s: %v", err, m, cause) //nolint:errorlint // errors.Is must not match other causes
 		}
 	}
 	return err

@@ -138,6 +138,7 @@ func UnmarshalTextErrors(data []byte, v any, errs ...*error) error {
 	}
 	decodeErr := json.Unmarshal(data, v)
 	for _, err := range errs {
+		//nolint:errorlint // matches only the placeholder that was stored above
 		if textErr, ok := (*err).(*TextError); ok && textErr.Err == nil {
 			*err = nil
 		}

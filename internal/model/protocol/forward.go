@@ -13,10 +13,7 @@ import (
 // a fully connected cluster, as long as every pair of members is connected via
 // at most MaxForwards relays. A member whose address refuses connections is
 // considered gone only if no relay can reach it and it has no open connection.
-
-const (
-	MaxForwards = 3
-)
+const MaxForwards = 3
 
 // A Forward is the header of an OpForward, which asks the receiver to relay a
 // request to a member that the sender cannot reach. The body of the relayed

@@ -69,14 +69,19 @@ func goldenBodies() map[string][]byte {
 				},
 			},
 		),
-		"get":              (&Get{Mode: GetLoad, CanLoad: true, Cache: "users", Key: "42"}).Append(nil),
-		"get from owner":   (&Get{Mode: GetBeforeLoad, FromOwner: true, Cache: "users", Key: ""}).Append(nil),
-		"entry value":      t.AppendEntry(nil, &value),
-		"entry tombstone":  t.AppendEntry(nil, &tombstone),
-		"entry absent":     t.AppendEntry(nil, &absent),
-		"delegation":       AppendDelegation(nil, 77),
-		"delegated value":  (&DelegatedResult{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), CodecID: 5, TTL: time.Minute}}).Encode(),
-		"delegated absent": (&DelegatedResult{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Absent: true, TTL: -1}}).Encode(),
+		"get":             (&Get{Mode: GetLoad, CanLoad: true, Cache: "users", Key: "42"}).Append(nil),
+		"get from owner":  (&Get{Mode: GetBeforeLoad, FromOwner: true, Cache: "users", Key: ""}).Append(nil),
+		"entry value":     t.AppendEntry(nil, &value),
+		"entry tombstone": t.AppendEntry(nil, &tombstone),
+		"entry absent":    t.AppendEntry(nil, &absent),
+		"delegation":      AppendDelegation(nil, 77),
+		"delegated value": (&DelegatedResult{
+			Cache: "users", Key: "42",
+			Flight: 77, Loaded: Loaded{Value: []byte("v"), CodecID: 5, TTL: time.Minute},
+		}).Encode(),
+		"delegated absent": (&DelegatedResult{
+			Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Absent: true, TTL: -1},
+		}).Encode(),
 		"write": encodeWrites("users", 99,
 			Write{Key: "42", OpID: 5, CodecID: 5, Value: []byte("v"), TTL: time.Minute},
 			Write{Key: "43", OpID: 6, Flags: FlagTombstone, Cond: true, Base: v(1), Retry: true, KeepTTL: true}),
@@ -92,9 +97,9 @@ func goldenBodies() map[string][]byte {
 			AppendApply(nil, false, 1),
 			&ApplyItem{"users", "42", 5, 3, OmitLargeValue(Entry{Order: fill, CodecID: 1, Value: []byte("v")}, 0)},
 		),
-		"sync": (&Sync{3, []ShardInventory{{7, []uint64{1, 2}, map[string]version.Version{"users": v(8)}}, {8, nil, nil}}, 5, true}).Append(
-			nil,
-		),
+		"sync": (&Sync{
+			3, []ShardInventory{{7, []uint64{1, 2}, map[string]version.Version{"users": v(8)}}, {8, nil, nil}}, 5, true,
+		}).Append(nil),
 		"version vector": appendVersionVector(nil, vector),
 		"forward":        (&Forward{To: 5, From: a, Via: []uint64{6, 7}, Op: OpGet, Digest: 8, Clock: 9}).Append(nil),
 		"unreachable": EncodeUnreachable(
@@ -105,7 +110,9 @@ func goldenBodies() map[string][]byte {
 	idle := value
 	idle.SetExpiry(5*time.Second, 3*time.Hour, time.Minute)
 	bodies["entry idle"] = t.AppendEntry(nil, &idle)
-	bodies["delegated idle"] = (&DelegatedResult{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), Idle: time.Minute}}).Encode()
+	bodies["delegated idle"] = (&DelegatedResult{
+		Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), Idle: time.Minute},
+	}).Encode()
 	bodies["write idle"] = encodeWrites("users", 99, Write{Key: "42", OpID: 5, Value: []byte("v"), Idle: time.Minute})
 	bodies["get many"] = AppendGetMany(nil, true, "users", 2, slices.Values([]string{"42", "43"}))
 	bodies["get many reply"] = t.AppendEntry(
@@ -138,10 +145,9 @@ func goldenBodies() map[string][]byte {
 	scan.Shards.Add(0)
 	scan.Shards.Add(ring.Shards - 1)
 	bodies["scan"] = scan.Append(nil)
-	bodies["scan reply"] = (&ScanResponse{Next: Cursor{6, ""}, Rejected: []int{7}, Counts: []ShardCount{{8, 2, 9}}, Keys: []string{"42", "43"}}).Append(
-		nil,
-		nil,
-	)
+	bodies["scan reply"] = (&ScanResponse{
+		Next: Cursor{6, ""}, Rejected: []int{7}, Counts: []ShardCount{{8, 2, 9}}, Keys: []string{"42", "43"},
+	}).Append(nil, nil)
 	bodies["renewals"] = (&Renewals{Shard: 7, Seq: 3, Hashes: []uint64{1, 2}}).Append(nil)
 	bodies["evicted"] = (&Evicted{Cache: "users", Key: "42", Order: fill}).Append(nil)
 	bodies["sync expiry"] = t.AppendSyncExpiry(nil, "users", []byte("42"), fill, time.Minute)
@@ -187,17 +193,19 @@ func goldenBodies() map[string][]byte {
 		ReplicationFactor: 2,
 		Algorithm:         1,
 	}
-	group := (&Group{Generation: 5, Serial: 6, FirstLeasedEpoch: 1, Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}}}).Append(
-		nil,
-	)
+	group := (&Group{
+		Generation: 5, Serial: 6, FirstLeasedEpoch: 1,
+		Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}},
+	}).Append(nil)
 	bodies["epoch"] = group
-	bodies["lease"] = (&LeaseRequest{Generation: 5, Serial: 6, Epoch: 3, Synced: 2, Stopped: true, Member: &member}).Append(
-		nil,
-	)
+	bodies["lease"] = (&LeaseRequest{
+		Generation: 5, Serial: 6, Epoch: 3, Synced: 2, Stopped: true, Member: &member,
+	}).Append(nil)
 	bodies["lease empty"] = (&LeaseRequest{}).Append(nil)
-	bodies["lease reply"] = (&LeaseResponse{Generation: 5, Participates: true, ViewDigest: 7, Leader: 1, Term: 9, Granted: true, Released: true, Voters: []uint64{1, 2}, Group: group}).Append(
-		nil,
-	)
+	bodies["lease reply"] = (&LeaseResponse{
+		Generation: 5, Participates: true, ViewDigest: 7, Leader: 1, Term: 9,
+		Granted: true, Released: true, Voters: []uint64{1, 2}, Group: group,
+	}).Append(nil)
 	entry := LinearEntry{
 		CacheKey: CacheKey{"locks", "42"},
 		Stamp:    LinearVersion{3, v(1)},
@@ -211,14 +219,14 @@ func goldenBodies() map[string][]byte {
 	bodies["replicate reply"] = (&ReplicateResponse{Epoch: 3, Full: true}).Append(nil)
 	bodies["linear get"] = (&LinearGet{CacheKey: entry.CacheKey, Epoch: 3, PrimaryOnly: true, LoadID: 7}).Append(nil)
 	bodies["linear get reply"] = (&Response{Kind: ResponseEntry, Epoch: 3, Entry: entry}).Append(nil)
-	bodies["linear write"] = (&LinearWrite{Epoch: 3, LinearEntry: entry, Cond: true, Base: v(1), KeepTTL: true, LoadID: 7}).Append(
-		nil,
-	)
+	bodies["linear write"] = (&LinearWrite{
+		Epoch: 3, LinearEntry: entry, Cond: true, Base: v(1), KeepTTL: true, LoadID: 7,
+	}).Append(nil)
 	bodies["linear write reply"] = (&Response{Kind: ResponseFailed, Epoch: 3, Err: ErrConflict}).Append(nil)
 	bodies["commit"] = EncodeCommits([]Commit{{entry.CacheKey, entry.Stamp}})
-	bodies["linear sync"] = (&LinearSync{Generation: 9, Epoch: 3, Shards: []ShardRequest{{7, 2, entry.CacheKey}, {8, 3, CacheKey{}}}}).Append(
-		nil,
-	)
+	bodies["linear sync"] = (&LinearSync{
+		Generation: 9, Epoch: 3, Shards: []ShardRequest{{7, 2, entry.CacheKey}, {8, 3, CacheKey{}}},
+	}).Append(nil)
 	bodies["linear sync reply"] = EncodeShardPages(
 		[]ShardPage{
 			{Epoch: 3, Since: 2},
@@ -232,12 +240,12 @@ func goldenBodies() map[string][]byte {
 		},
 	)
 	bodies["linear scan"] = (&LinearScan{Epoch: 3, Scan: scan, ForClear: true}).Append(nil)
-	bodies["linear snapshot"] = (&LinearSnapshot{From: Cursor{9, "43"}, Restore: true, Entries: []LinearEntry{entry}}).Append(
-		nil,
-	)
-	bodies["linear scan reply"] = (&LinearScanResponse{Epoch: 3, Rejected: []int{7}, Used: true, Count: 1, Entries: []LinearEntry{entry}, Next: Cursor{9, "43"}}).Append(
-		nil,
-	)
+	bodies["linear snapshot"] = (&LinearSnapshot{
+		From: Cursor{9, "43"}, Restore: true, Entries: []LinearEntry{entry},
+	}).Append(nil)
+	bodies["linear scan reply"] = (&LinearScanResponse{
+		Epoch: 3, Rejected: []int{7}, Used: true, Count: 1, Entries: []LinearEntry{entry}, Next: Cursor{9, "43"},
+	}).Append(nil)
 	bodies["raft"] = EncodeRaft(5, []byte("message"))
 
 	partial := &PartialWriteError{Missing: []ring.Member{a, b}, Err: context.Canceled}

@@ -37,7 +37,9 @@ func TestDecodeMembersRejectsMalformedInput(t *testing.T) {
 		"count too low":     append(wire.AppendUvarint(nil, 0), one[1:]...),
 		"truncated":         one[:len(one)-1],
 		"trailing bytes":    append(append([]byte(nil), one...), 0),
-		"malformed member":  wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte{nodeMetaVersion}),
+		"malformed member": wire.AppendBytes(
+			wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte{nodeMetaVersion},
+		),
 	} {
 		_, err := DecodeMembers(b, checkAddr)
 		require.Error(t, err, name)

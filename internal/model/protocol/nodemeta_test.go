@@ -38,9 +38,28 @@ func largestNodeMeta() NodeMeta {
 
 func TestNodeMetaRoundTrip(t *testing.T) {
 	for _, a := range []NodeMeta{
-		{Member: ring.Member{Name: "n", Addr: "10.0.0.1:7600", Zone: "z", Weight: 1, State: ring.Joining, Incarnation: 1}, ReplicationFactor: 1, Algorithm: 1},
-		{Member: ring.Member{Addr: "[2001:db8::1]:1", Weight: 7, State: ring.Active}, ReplicationFactor: 2, Algorithm: 2},
-		{Member: ring.Member{Name: "ä\x00\xff", Addr: "a:1", Weight: 300, State: ring.Leaving, Incarnation: math.MaxUint64}, ReplicationFactor: 16, Algorithm: 1, ClockSkewed: true},
+		{
+			Member: ring.Member{
+				Name: "n", Addr: "10.0.0.1:7600", Zone: "z",
+				Weight: 1, State: ring.Joining, Incarnation: 1,
+			},
+			ReplicationFactor: 1,
+			Algorithm:         1,
+		},
+		{
+			Member:            ring.Member{Addr: "[2001:db8::1]:1", Weight: 7, State: ring.Active},
+			ReplicationFactor: 2,
+			Algorithm:         2,
+		},
+		{
+			Member: ring.Member{
+				Name: "ä\x00\xff", Addr: "a:1", Weight: 300,
+				State: ring.Leaving, Incarnation: math.MaxUint64,
+			},
+			ReplicationFactor: 16,
+			Algorithm:         1,
+			ClockSkewed:       true,
+		},
 		largestNodeMeta(),
 	} {
 		b := a.Encode()
@@ -63,14 +82,16 @@ func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
 	with := func(more ...byte) []byte { return slices.Concat(good, more) }
 	long := func(tag byte, size int) []byte { return field(tag, []byte(strings.Repeat("x", size))...) }
 	for name, b := range map[string][]byte{
-		"empty":                        nil,
-		"no fields":                    {nodeMetaVersion},
-		"unknown version":              slices.Concat([]byte{2}, addr, active),
-		"no address":                   slices.Concat([]byte{nodeMetaVersion}, active),
-		"no state":                     slices.Concat([]byte{nodeMetaVersion}, addr),
-		"invalid address":              slices.Concat([]byte{nodeMetaVersion}, field(tagAddr, []byte("a")...), active),
-		"address too long":             with(slices.Concat(long(tagAddr, 255), long(tagAddrEnd, MaxAddrBytes-254))...),
-		"address suffix only":          slices.Concat([]byte{nodeMetaVersion}, field(tagAddrEnd, []byte("a")...), active),
+		"empty":            nil,
+		"no fields":        {nodeMetaVersion},
+		"unknown version":  slices.Concat([]byte{2}, addr, active),
+		"no address":       slices.Concat([]byte{nodeMetaVersion}, active),
+		"no state":         slices.Concat([]byte{nodeMetaVersion}, addr),
+		"invalid address":  slices.Concat([]byte{nodeMetaVersion}, field(tagAddr, []byte("a")...), active),
+		"address too long": with(slices.Concat(long(tagAddr, 255), long(tagAddrEnd, MaxAddrBytes-254))...),
+		"address suffix only": slices.Concat(
+			[]byte{nodeMetaVersion}, field(tagAddrEnd, []byte("a")...), active,
+		),
 		"name too long":                with(long(tagName, MaxNameBytes+1)...),
 		"zone too long":                with(long(tagZone, MaxZoneBytes+1)...),
 		"weight 0":                     with(field(tagWeight, 0)...),

@@ -21,8 +21,10 @@ import (
 // regardless of the sender.
 
 const (
-	MaxSyncShards   = 1024    // maximum number of shards in a Sync
-	maxFingerprints = 1 << 22 // maximum number of fingerprints per shard
+	// MaxSyncShards is the maximum number of shards in a Sync.
+	MaxSyncShards = 1024
+	// maxFingerprints is the maximum number of fingerprints per shard.
+	maxFingerprints = 1 << 22
 )
 
 // MaxCompareShards is the maximum number of shards in a Compare.

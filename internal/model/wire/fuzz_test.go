@@ -62,7 +62,8 @@ func FuzzRoundTrip(f *testing.F) {
 		[]byte("tail"),
 	)
 	f.Fuzz(
-		func(t *testing.T, kind, code, flags uint8, call uint64, deadline int64, digest, clock, operation, size uint64, body, tail []byte) {
+		func(t *testing.T, kind, code, flags uint8, call uint64,
+			deadline int64, digest, clock, operation, size uint64, body, tail []byte) {
 			h := Header{
 				Kind:  Kind(kind%uint8(kindEnd-1)) + 1,
 				Code:  code,

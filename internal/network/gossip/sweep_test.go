@@ -79,7 +79,9 @@ func TestSweepAfterPause(t *testing.T) {
 // member refutes a suspicion that the sweep has raised.
 func TestSweepMessages(t *testing.T) {
 	for _, b := range [][]byte{
-		pingPacket(sweepSeqBit|7, testName, testName), indirectPingPacket(sweepSeqBit|7, testName, testName), suspectPacket(7, testName, testName),
+		pingPacket(sweepSeqBit|7, testName, testName),
+		indirectPingPacket(sweepSeqBit|7, testName, testName),
+		suspectPacket(7, testName, testName),
 	} {
 		require.NoError(t, validatePacket(b, func(m message) {
 			require.Equal(t, testName, string(m.node))

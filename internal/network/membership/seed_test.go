@@ -337,7 +337,8 @@ func TestPeerWithMismatchedConfig(t *testing.T) {
 		}, {
 			"another path",
 			peercache.Config{Path: "/a/"}, peercache.Config{Path: "/b/"},
-			`no peercache endpoint at /a/v1/connect (Config.Path): 404 Not Found: "peercache: peers connect at /b/v1/connect"`, "",
+			`no peercache endpoint at /a/v1/connect (Config.Path): 404 Not Found: ` +
+				`"peercache: peers connect at /b/v1/connect"`, "",
 		},
 	} {
 		t.Run(c.is, func(t *testing.T) {

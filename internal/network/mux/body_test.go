@@ -27,7 +27,11 @@ func testSizes(t *testing.T, pair func(t testing.TB, client, server Options) (c,
 	c, s := pair(t, Options{}, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
 		return Reply{Body: req.Body[:len(req.Body)/3], Tail: req.Body[len(req.Body)/3:]}
 	}})
-	for _, n := range []int{0, 1, chunk - 1, chunk, chunk + 1, MaxFrameBody - 1, MaxFrameBody, MaxFrameBody + 1, 5 * chunk, 5*chunk - 1, 3 << 20} {
+	sizes := []int{
+		0, 1, chunk - 1, chunk, chunk + 1, MaxFrameBody - 1,
+		MaxFrameBody, MaxFrameBody + 1, 5 * chunk, 5*chunk - 1, 3 << 20,
+	}
+	for _, n := range sizes {
 		for _, split := range []int{0, n / 2, chunk, n} {
 			body := pattern(n)
 			split = min(split, n)
@@ -65,7 +69,11 @@ func TestLargeFastReplyIsCopied(t *testing.T) {
 func TestNextPortion(t *testing.T) {
 	c := &Conn{direct: new(directWriter)}
 	size := 64 << 10
-	for _, want := range []int{128 << 10, MaxFrameBody, 2 * MaxFrameBody, 4 * MaxFrameBody, maxBatchChunks * MaxFrameBody, maxBatchChunks * MaxFrameBody} {
+	batchSizes := []int{
+		128 << 10, MaxFrameBody, 2 * MaxFrameBody,
+		4 * MaxFrameBody, maxBatchChunks * MaxFrameBody, maxBatchChunks * MaxFrameBody,
+	}
+	for _, want := range batchSizes {
 		size = c.nextPortion(size, 0)
 		require.Equal(t, want, size)
 	}

@@ -249,15 +249,44 @@ func TestStalled(t *testing.T) {
 		limit time.Duration
 		slow  bool // whether the connection must stay open
 	}{
-		"body announced only":         {send: func(r *rawPeer) { r.announce(1, 1<<20) }, limit: 10 * time.Second},
-		"one byte of a body":          {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunk(1, 1) }, limit: 10 * time.Second},
-		"a body byte by byte":         {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 1, limit: 10 * time.Second},
-		"one of two bodies stalls":    {send: func(r *rawPeer) { r.announce(1, 1<<20); r.announce(2, 1<<20); r.chunkHeader(2, MaxFrameBody) }, piece: 8 << 10, limit: 20 * time.Second},
-		"partial header":              {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:3]) }, limit: 10 * time.Second},
-		"half a frame":                {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:100<<10]) }, limit: 10 * time.Second},
-		"a frame byte by byte":        {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 1, limit: 10 * time.Second},
-		"a slow frame":                {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 2 << 10, slow: true},
-		"a slow body":                 {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 2 << 10, slow: true},
+		"body announced only": {send: func(r *rawPeer) { r.announce(1, 1<<20) }, limit: 10 * time.Second},
+		"one byte of a body": {
+			send:  func(r *rawPeer) { r.announce(1, 1<<20); r.chunk(1, 1) },
+			limit: 10 * time.Second,
+		},
+		"a body byte by byte": {
+			send:  func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) },
+			piece: 1,
+			limit: 10 * time.Second,
+		},
+		"one of two bodies stalls": {
+			send:  func(r *rawPeer) { r.announce(1, 1<<20); r.announce(2, 1<<20); r.chunkHeader(2, MaxFrameBody) },
+			piece: 8 << 10,
+			limit: 20 * time.Second,
+		},
+		"partial header": {
+			send:  func(r *rawPeer) { _, _ = r.nc.Write(frame[:3]) },
+			limit: 10 * time.Second,
+		},
+		"half a frame": {
+			send:  func(r *rawPeer) { _, _ = r.nc.Write(frame[:100<<10]) },
+			limit: 10 * time.Second,
+		},
+		"a frame byte by byte": {
+			send:  func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) },
+			piece: 1,
+			limit: 10 * time.Second,
+		},
+		"a slow frame": {
+			send:  func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) },
+			piece: 2 << 10,
+			slow:  true,
+		},
+		"a slow body": {
+			send:  func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) },
+			piece: 2 << 10,
+			slow:  true,
+		},
 		"idle":                        {send: func(r *rawPeer) {}, slow: true},
 		"idle after a complete frame": {send: func(r *rawPeer) { _, _ = r.nc.Write(frame) }, slow: true},
 	} {

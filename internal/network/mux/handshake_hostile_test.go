@@ -167,7 +167,12 @@ func identifiableLocal(incarnation uint64, secret string) Local {
 // requireIdentityHidden checks that no part of id appears in sent.
 func requireIdentityHidden(t testing.TB, id Identity, sent []byte, name string) {
 	t.Helper()
-	for _, part := range [][]byte{[]byte(id.Cluster), []byte(id.Name), []byte(id.Addr), []byte("10.11.12.13"), wire.AppendUint64(nil, id.Incarnation), []byte(fmt.Sprintf("%016x", id.Incarnation))} {
+	identifying := [][]byte{
+		[]byte(id.Cluster), []byte(id.Name),
+		[]byte(id.Addr), []byte("10.11.12.13"),
+		wire.AppendUint64(nil, id.Incarnation), []byte(fmt.Sprintf("%016x", id.Incarnation)),
+	}
+	for _, part := range identifying {
 		require.False(t, bytes.Contains(sent, part), "%s: %q leaked in %q", name, part, sent)
 	}
 }

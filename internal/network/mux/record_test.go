@@ -102,10 +102,15 @@ func TestRecords(t *testing.T) {
 	older := local(1, func(l *Local) { l.Secret, l.AcceptSecrets = "older", []string{"newer"} })
 	newer := local(2, func(l *Local) { l.Secret, l.AcceptSecrets = "newer", []string{"older"} })
 	for name, sides := range map[string][2]Local{
-		"one secret": {local(1), local(2)}, "old secret dials new": {older, newer}, "new secret dials old": {newer, older},
+		"one secret": {local(1), local(2)}, "old secret dials new": {older, newer},
+		"new secret dials old": {newer, older},
 	} {
 		t.Run(name, func(t *testing.T) {
-			for _, size := range []int{0, 1, 100, minRawBuffer, recordPayloadSize - 1, recordPayloadSize, recordPayloadSize + 1, 8<<20 + 3} {
+			sizes := []int{
+				0, 1, 100, minRawBuffer,
+				recordPayloadSize - 1, recordPayloadSize, recordPayloadSize + 1, 8<<20 + 3,
+			}
+			for _, size := range sizes {
 				content := make([]byte, size)
 				rand.NewChaCha8([32]byte{byte(size)}).Read(content)
 				a, b, belowA, belowB := recordPair(t, sides[0], sides[1])
@@ -266,7 +271,8 @@ func TestChannelBinding(t *testing.T) {
 	for name, sides := range map[string][3]string{
 		"no TLS on the server": {"tls", "", "TLS is not end-to-end: peer uses TLS but this node does not"},
 		"no TLS on the client": {"", "tls", "TLS is not end-to-end: this node uses TLS but the peer does not"},
-		"man in the middle":    {"one", "another", "TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes"},
+		"man in the middle": {"one", "another",
+			"TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := runPipeHandshake(with(1, sides[0]), with(2, sides[1]), PurposeCalls, 0, nil)

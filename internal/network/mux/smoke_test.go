@@ -13,7 +13,9 @@ func TestSmoke(t *testing.T) {
 	s := New(
 		b,
 		Options{
-			Serve: func(_ context.Context, r Request, p func(Reply) bool) Reply { return Reply{Code: r.Op, Body: r.Body} },
+			Serve: func(_ context.Context, r Request, p func(Reply) bool) Reply {
+				return Reply{Code: r.Op, Body: r.Body}
+			},
 		},
 	)
 	defer s.Close()

@@ -23,21 +23,48 @@ func TestBestAddress(t *testing.T) {
 		accepted families
 		want     string
 	}{
-		"container bridge listed before a public address":  {[]hostAddress{up("172.17.0.1"), route("203.0.113.7")}, both, "203.0.113.7"},
-		"bridge listed before a carrier-grade NAT address": {[]hostAddress{up("172.17.0.1"), route("100.64.3.4")}, both, "100.64.3.4"},
-		"bridge listed before another private address":     {[]hostAddress{up("172.17.0.1"), route("10.1.2.3")}, both, "10.1.2.3"},
-		"bridge listed before an IPv6 address":             {[]hostAddress{up("172.17.0.1"), route("2001:db8:1::5")}, both, "2001:db8:1::5"},
-		"bridge down and no default route":                 {[]hostAddress{down("172.17.0.1"), up("203.0.113.7")}, both, "203.0.113.7"},
-		"interface down":                                   {[]hostAddress{down("10.0.0.1"), up("192.168.1.1")}, both, "192.168.1.1"},
-		"default routes for both families":                 {[]hostAddress{route("2001:db8:1::5"), route("10.1.2.3")}, both, "10.1.2.3"},
-		"IPv6 listener":                                    {[]hostAddress{route("10.1.2.3"), up("fe80::1"), route("2001:db8:1::5")}, v6, "2001:db8:1::5"},
-		"IPv6 listener without a route":                    {[]hostAddress{route("10.1.2.3"), up("fd00::1")}, v6, "fd00::1"},
-		"IPv4 listener":                                    {[]hostAddress{route("2001:db8:1::5"), up("192.168.1.1")}, v4, "192.168.1.1"},
-		"private before public without a route":            {[]hostAddress{up("203.0.113.7"), up("10.1.2.3")}, both, "10.1.2.3"},
-		"no network":                                       {nil, both, "127.0.0.1"},
-		"no network, IPv6":                                 {nil, v6, "::1"},
-		"only loopback is up":                              {[]hostAddress{down("10.1.2.3"), down("2001:db8:1::5")}, both, "127.0.0.1"},
-		"link-local addresses":                             {[]hostAddress{up("169.254.1.1"), up("fe80::1")}, both, "127.0.0.1"},
+		"container bridge listed before a public address": {
+			[]hostAddress{up("172.17.0.1"), route("203.0.113.7")}, both, "203.0.113.7",
+		},
+		"bridge listed before a carrier-grade NAT address": {
+			[]hostAddress{up("172.17.0.1"), route("100.64.3.4")}, both, "100.64.3.4",
+		},
+		"bridge listed before another private address": {
+			[]hostAddress{up("172.17.0.1"), route("10.1.2.3")}, both, "10.1.2.3",
+		},
+		"bridge listed before an IPv6 address": {
+			[]hostAddress{up("172.17.0.1"), route("2001:db8:1::5")}, both, "2001:db8:1::5",
+		},
+		"bridge down and no default route": {
+			[]hostAddress{down("172.17.0.1"), up("203.0.113.7")}, both, "203.0.113.7",
+		},
+		"interface down": {
+			[]hostAddress{down("10.0.0.1"), up("192.168.1.1")}, both, "192.168.1.1",
+		},
+		"default routes for both families": {
+			[]hostAddress{route("2001:db8:1::5"), route("10.1.2.3")}, both, "10.1.2.3",
+		},
+		"IPv6 listener": {
+			[]hostAddress{route("10.1.2.3"), up("fe80::1"), route("2001:db8:1::5")}, v6,
+			"2001:db8:1::5",
+		},
+		"IPv6 listener without a route": {
+			[]hostAddress{route("10.1.2.3"), up("fd00::1")}, v6, "fd00::1",
+		},
+		"IPv4 listener": {
+			[]hostAddress{route("2001:db8:1::5"), up("192.168.1.1")}, v4, "192.168.1.1",
+		},
+		"private before public without a route": {
+			[]hostAddress{up("203.0.113.7"), up("10.1.2.3")}, both, "10.1.2.3",
+		},
+		"no network":       {nil, both, "127.0.0.1"},
+		"no network, IPv6": {nil, v6, "::1"},
+		"only loopback is up": {
+			[]hostAddress{down("10.1.2.3"), down("2001:db8:1::5")}, both, "127.0.0.1",
+		},
+		"link-local addresses": {
+			[]hostAddress{up("169.254.1.1"), up("fe80::1")}, both, "127.0.0.1",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			require.Equal(t, c.want, bestAddress(append(loopback, c.addrs...), c.accepted).String())

@@ -44,6 +44,7 @@ func (p *Pool) callVia(
 	}
 	conn, err := link.get(ctx)
 	if err != nil {
+		//nolint:errorlint // the relay's error must not be mistaken for the destination's
 		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %v", errRelayFailed, via, err)}
 	}
 	p.SetRequestFields(ctx, &req)
@@ -53,7 +54,7 @@ func (p *Pool) callVia(
 	case errors.As(err, &remote): // the error is from the relay, not from r
 		return mux.Reply{}, &mux.CallError{
 			Sent: !remote.Refused(),
-			Err:  fmt.Errorf("%w: %s: %v", errRelayFailed, via, err),
+			Err:  fmt.Errorf("%w: %s: %v", errRelayFailed, via, err), //nolint:errorlint // hides the relay's error
 		}
 	case err != nil:
 		return reply, err

@@ -79,9 +79,12 @@ func TestUpgradeRejectsInvalidResponses(t *testing.T) {
 func FuzzUpgradeResponse(f *testing.F) {
 	const good = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n"
 	for _, response := range []string{
-		good, good + "more", "", "\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\nhello", "HTTP/1.0 404 Not Found\r\nContent-Length: 5\r\n\r\nhello",
-		"HTTP/1.1 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n", "\x15\x03\x01\x00\x02\x02\x46",
-		"HTTP/1.1 403 No\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n", "HTTP/1.1 101\r\nUpgrade: peercache/1\r\nContent-Length: 3\r\n\r\nabc",
+		good, good + "more", "", "\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\nhello",
+		"HTTP/1.0 404 Not Found\r\nContent-Length: 5\r\n\r\nhello",
+		"HTTP/1.1 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n",
+		"\x15\x03\x01\x00\x02\x02\x46",
+		"HTTP/1.1 403 No\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
+		"HTTP/1.1 101\r\nUpgrade: peercache/1\r\nContent-Length: 3\r\n\r\nabc",
 		"HTTP/1.1 100 Continue\r\n\r\n" + good, "HTTP/1.1 101 x\r\nUpgrade: websocket\r\n\r\n",
 	} {
 		f.Add([]byte(response))

@@ -59,7 +59,9 @@ func TestCollidingKeys(t *testing.T) {
 		"hashes, 3 each": func(i int) Key { return Key{Hash: mix(uint64(i / 3)), Name: fmt.Sprint("key ", i)} },
 		"one tag":        func(i int) Key { return Key{Hash: unmix(uint64(i)<<32 | 7), Name: fmt.Sprint("key ", i)} },
 		"one home":       func(i int) Key { return Key{Hash: unmix(uint64(i + 1)), Name: fmt.Sprint("key ", i)} },
-		"with one name":  func(i int) Key { return Key{Hash: 7, Namespace: uint32(i % 1000), Name: fmt.Sprint("key ", i/1000)} },
+		"with one name": func(i int) Key {
+			return Key{Hash: 7, Namespace: uint32(i % 1000), Name: fmt.Sprint("key ", i/1000)}
+		},
 	}
 	for name, key := range kinds {
 		t.Run(name, func(t *testing.T) {

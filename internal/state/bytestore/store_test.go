@@ -165,7 +165,11 @@ func TestSizes(t *testing.T) {
 	inline := s.layout.Load().inlineMax
 	block := s.layout.Load().blockBytes
 	for _, klen := range []int{0, 1, 3, 4, 5, 255, inline - 66, inline, block, MaxKeyBytes - 1, MaxKeyBytes} {
-		for _, vlen := range []int{0, 1, 3, 4, 5, inline - klen - 67, inline - klen - 66, inline - klen - 65, inline, block - 1, block, block + 1, 65535, 65536, 1 << 20, 2 << 20} {
+		valueSizes := []int{
+			0, 1, 3, 4, 5, inline - klen - 67, inline - klen - 66, inline - klen - 65,
+			inline, block - 1, block, block + 1, 65535, 65536, 1 << 20, 2 << 20,
+		}
+		for _, vlen := range valueSizes {
 			if vlen < 0 {
 				continue
 			}
@@ -443,7 +447,10 @@ func TestHeap(t *testing.T) {
 	require.Less(t, heapInUse()-before, int64(2<<20), "an empty store")
 	require.Zero(t, s.Bytes())
 
-	for _, size := range []struct{ value, name int }{{8, 0}, {100, 0}, {1000, 0}, {10_000, 0}, {100_000, 0}, {100, 40_000}, {0, 40_000}} {
+	sizes := []struct{ value, name int }{
+		{8, 0}, {100, 0}, {1000, 0}, {10_000, 0}, {100_000, 0}, {100, 40_000}, {0, 40_000},
+	}
+	for _, size := range sizes {
 		const bound = 32 << 20
 		long := strings.Repeat("k", size.name)
 		before := heapInUse()

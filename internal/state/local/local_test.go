@@ -26,7 +26,10 @@ func TestIncarnationsDiffer(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, incarnation, parsed)
 	}
-	for _, name := range []string{"", "1", "000000000000000g", "00000000000000001", "+000000000000001", "ABCDEF0000000000"} {
+	malformed := []string{
+		"", "1", "000000000000000g", "00000000000000001", "+000000000000001", "ABCDEF0000000000",
+	}
+	for _, name := range malformed {
 		_, err := ParseIncarnation(name)
 		require.Error(t, err, name)
 	}

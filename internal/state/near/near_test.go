@@ -320,7 +320,8 @@ func TestNearStress(t *testing.T) {
 						} else {
 							n.drop(hashes[k], names[k])
 						}
-						for f := invalidated[k].Load(); f < v && !invalidated[k].CompareAndSwap(f, v); f = invalidated[k].Load() {
+						for f := invalidated[k].Load(); f < v && !invalidated[k].CompareAndSwap(f, v); {
+							f = invalidated[k].Load()
 						}
 						if r.IntN(3) == 0 {
 							runtime.Gosched()

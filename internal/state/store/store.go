@@ -437,7 +437,8 @@ type source uint8
 const (
 	// FromRequest is the source of a new write or a newly loaded value.
 	FromRequest source = iota
-	FromPeer           // FromPeer is the source of an entry copied from another owner's store.
+	// FromPeer is the source of an entry copied from another owner's store.
+	FromPeer
 	// FromPeerAhead is like FromPeer, but the other owner has applied every
 	// write that this node has, so the GC watermark is not checked.
 	FromPeerAhead

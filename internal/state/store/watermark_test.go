@@ -29,7 +29,9 @@ func TestWatermarkOfDroppedWrite(t *testing.T) {
 		"a value that may be deleted on a peer": {later, dropOld, true},
 		"an expired value":                      {expired, dropOld, false},
 		"a tombstone":                           {deleted, dropOld, false},
-		"a newer value that is too large":       {later, func(s *Store, ns *Namespace) { s.Supersede(ns, "key", written(4)) }, false},
+		"a newer value that is too large": {later, func(s *Store, ns *Namespace) {
+			s.Supersede(ns, "key", written(4))
+		}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, _ := newTestStore()

@@ -32,8 +32,9 @@ func TestExportedNamesAreDocumented(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		if d.IsDir() &&
-			(d.Name() == "internal" || d.Name() == "examples" || d.Name() == "test" || d.Name() == "cmd" || strings.HasPrefix(d.Name(), ".") && d.Name() != "..") {
+		private := d.Name() == "internal" || d.Name() == "examples" || d.Name() == "test" || d.Name() == "cmd"
+		hidden := strings.HasPrefix(d.Name(), ".") && d.Name() != ".."
+		if d.IsDir() && (private || hidden) {
 			return filepath.SkipDir
 		}
 		if !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") || strings.HasSuffix(name, ".pb.go") {
@@ -56,10 +57,9 @@ func TestExportedNamesAreDocumented(t *testing.T) {
 					case *ast.TypeSpec:
 						if s.Name.IsExported() {
 							documented(s.Pos(), s.Name.Name, d.Doc, s.Doc, s.Comment)
-							eachField(
-								s,
-								func(f *ast.Field) { documented(f.Pos(), s.Name.Name+"."+f.Names[0].Name, f.Doc, f.Comment) },
-							)
+							eachField(s, func(f *ast.Field) {
+								documented(f.Pos(), s.Name.Name+"."+f.Names[0].Name, f.Doc, f.Comment)
+							})
 						}
 					case *ast.ValueSpec:
 						if s.Names[0].IsExported() {

@@ -239,7 +239,10 @@ func TestStepNodesAreInRange(t *testing.T) {
 // TestCheckLinearizable checks that a write with an unknown outcome may take
 // effect arbitrarily late, but only once.
 func TestCheckLinearizable(t *testing.T) {
-	for reads, legal := range map[string]bool{"aaaaa": true, "aaaaab": true, "aaaaa-b": true, "ba": false, "-b-": false, "c": false} {
+	sequences := map[string]bool{
+		"aaaaa": true, "aaaaab": true, "aaaaa-b": true, "ba": false, "-b-": false, "c": false,
+	}
+	for reads, legal := range sequences {
 		b := new(historyBuilder)
 		b.call(Set, "a")
 		b.call(Set, "b").Outcome = Unknown
@@ -266,12 +269,15 @@ func TestCheckLinearizableExpiryAndLoads(t *testing.T) {
 			b.call(Get, "a")
 			b.call(IfAbsent, "b")
 		}},
-		"lock expires too early, with a write of unknown outcome": {want: []string{"not linearizable"}, build: func(b *historyBuilder) {
-			write := b.call(IfVersion, "x")
-			write.Old, write.Outcome = "y", Unknown
-			b.call(IfAbsent, "a").TTL = time.Minute
-			b.call(IfAbsent, "b")
-		}},
+		"lock expires too early, with a write of unknown outcome": {
+			want: []string{"not linearizable"},
+			build: func(b *historyBuilder) {
+				write := b.call(IfVersion, "x")
+				write.Old, write.Outcome = "y", Unknown
+				b.call(IfAbsent, "a").TTL = time.Minute
+				b.call(IfAbsent, "b")
+			},
+		},
 		"lock expires too late": {want: []string{"expired value"}, build: func(b *historyBuilder) {
 			b.call(IfAbsent, "a").TTL = time.Millisecond
 			b.call(Get, "a")

@@ -447,7 +447,8 @@ var table = []mutation{
 			{
 				"internal/network/peer/pool.go",
 				"for _, incarnation := range v.Lost(before) {",
-				"for incarnation := range *p.known.Load() {\n\t\tif _, ok := v.Find(incarnation); ok {\n\t\t\tcontinue\n\t\t}",
+				"for incarnation := range *p.known.Load() {\n" +
+					"\t\tif _, ok := v.Find(incarnation); ok {\n\t\t\tcontinue\n\t\t}",
 			},
 		},
 	},
@@ -736,7 +737,10 @@ var table = []mutation{
 		name: "network: a handler detects that its caller is unreachable",
 		test: []string{
 			"./internal/network/mux",
-			"TestKeepaliveAfterPackets|TestKeepaliveAfterProcessPause|TestKeepaliveAfterProgressReply|TestKeepaliveDetectsOneWayPartition|TestKeepaliveDuringLargeTransfer|TestKeepaliveDuringLongCall|TestKeepaliveExcludesSchedulerLag|TestKeepaliveToleratesShortPartition|TestKeepaliveUnderContinuousSends",
+			"TestKeepaliveAfterPackets|TestKeepaliveAfterProcessPause|TestKeepaliveAfterProgressReply|" +
+				"TestKeepaliveDetectsOneWayPartition|TestKeepaliveDuringLargeTransfer|" +
+				"TestKeepaliveDuringLongCall|TestKeepaliveExcludesSchedulerLag|" +
+				"TestKeepaliveToleratesShortPartition|TestKeepaliveUnderContinuousSends",
 		},
 		edits: []edit{
 			{"internal/network/mux/serve.go", "c.requirePingLocked()", "_ = c.requirePingLocked"},
@@ -757,7 +761,8 @@ var table = []mutation{
 		name: "network: both endpoints prove that they know the secret",
 		test: []string{
 			"./internal/network/mux",
-			"FuzzClientHandshake|FuzzServerHandshake|TestHandshake|TestHandshakeErrorText|TestHandshakeNamesTooLong|TestHandshakeTable|TestReflection|TestReplay",
+			"FuzzClientHandshake|FuzzServerHandshake|TestHandshake|TestHandshakeErrorText|" +
+				"TestHandshakeNamesTooLong|TestHandshakeTable|TestReflection|TestReplay",
 		},
 		edits: []edit{
 			{"internal/network/mux/handshake.go", "secret != \"\" && hmac.Equal(", "secret != \"\" || hmac.Equal("},
@@ -767,7 +772,8 @@ var table = []mutation{
 		name: "network: a modified record is rejected",
 		test: []string{
 			"./internal/network/mux",
-			"TestForwardSecrecy|TestRecords|TestRecordsOverASlowLink|TestReflectedRecords|TestTamperedRecords|TestTruncatedRecords",
+			"TestForwardSecrecy|TestRecords|TestRecordsOverASlowLink|TestReflectedRecords|" +
+				"TestTamperedRecords|TestTruncatedRecords",
 		},
 		edits: []edit{
 			{
@@ -928,7 +934,8 @@ var table = []mutation{
 			{
 				"internal/engine/repair/snapshot.go",
 				"\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n",
-				"\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n\tif ns.Registration.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n",
+				"\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n" +
+					"\tif ns.Registration.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n",
 			},
 		},
 	},

@@ -17,7 +17,11 @@ import (
 // TestOnlyGossipIsDropped checks that the packet filter drops only writes on
 // gossip connections, and only after the handshake.
 func TestOnlyGossipIsDropped(t *testing.T) {
-	for purpose, want := range map[mux.Purpose]string{mux.PurposeGossip: "second third", mux.PurposeCalls: "first second third"} {
+	delivered := map[mux.Purpose]string{
+		mux.PurposeGossip: "second third",
+		mux.PurposeCalls:  "first second third",
+	}
+	for purpose, want := range delivered {
 		t.Run(purpose.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				nw := memnet.New()
