@@ -21,9 +21,6 @@ const (
 	// key and version) in one sync request, so that the request is much smaller
 	// than a page. The last shard in a request may take it over the limit.
 	maxRequestFingerprints = 1 << 15
-	// maxSyncRest is the maximum size of a sync reply in bytes, not counting
-	// two values.
-	maxSyncRest = 64 << 20
 )
 
 // recordReceived records in f that the source sent an entry.
