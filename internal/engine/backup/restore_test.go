@@ -67,8 +67,8 @@ func TestRestoreKeepsNewerWrites(t *testing.T) {
 func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 	long.Test(t)
 	// Tombstones have expired after 6 minutes.
-	for _, wg := range []time.Duration{0, 6 * time.Minute} {
-		t.Run(wg.String(), func(t *testing.T) {
+	for _, delay := range []time.Duration{0, 6 * time.Minute} {
+		t.Run(delay.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				a := clustertest.NewStores(t, c, "a")
@@ -79,7 +79,7 @@ func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 				for i := range 100 {
 					require.NoError(t, a[0].Delete(t.Context(), fmt.Sprint(i)))
 				}
-				time.Sleep(wg)
+				time.Sleep(delay)
 				newer, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 
 				d := peercachetest.NewCluster(t, 3)

@@ -34,13 +34,13 @@ func TestResponseFromBeforeElection(t *testing.T) {
 	l.View.Swap(cluster.Next(nil, nil, time.Now(), time.Second))
 	g := New(l, Config{})
 	g.generation, g.leader, g.term = 7, 5, 3
-	isLeader := &protocol.LeaseResponse{Generation: 7, Leader: 5, Term: 3}
+	lease := &protocol.LeaseResponse{Generation: 7, Leader: 5, Term: 3}
 	g.handleLease(&protocol.LeaseResponse{Generation: 7, Term: 2}, 5, 0)
-	g.handleLease(isLeader, 5, 0)
+	g.handleLease(lease, 5, 0)
 	require.EqualValues(t, 5, g.Stats().Leader)
 
 	g.handleLease(&protocol.LeaseResponse{Generation: 7, Term: 4}, 5, 0)
-	g.handleLease(isLeader, 6, 0)
+	g.handleLease(lease, 6, 0)
 	require.Zero(t, g.Stats().Leader, "a stale response must not restore a leader that stepped down")
 
 	g.leader = g.Incarnation

@@ -235,8 +235,8 @@ func runWithChurn(t *testing.T, size int64, writes int64) {
 
 // randomOp performs a random operation on one of the given number of keys, or
 // occasionally clears the cache.
-func randomOp(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand, includeKeys int) (err error) {
-	key := fmt.Sprint(r.IntN(includeKeys))
+func randomOp(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand, numKeys int) (err error) {
+	key := fmt.Sprint(r.IntN(numKeys))
 	switch r.IntN(20) {
 	case 0, 1, 2:
 		err = cache.Delete(ctx, key)

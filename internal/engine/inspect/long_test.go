@@ -55,9 +55,9 @@ func TestLongRun(t *testing.T) {
 		callers.Go(func() {
 			r := rand.New(rand.NewPCG(i, 1))
 			for done.Load() < *operations {
-				includeKeys, err := randomBatch(t.Context(), caches[i%3], r)
+				numKeys, err := randomBatch(t.Context(), caches[i%3], r)
 				// Calls may fail when the machine is overloaded.
-				if done.Add(includeKeys); err != nil {
+				if done.Add(numKeys); err != nil {
 					failed.Add(1)
 				}
 			}
@@ -74,7 +74,7 @@ func TestLongRun(t *testing.T) {
 
 // randomBatch reads, writes or deletes a batch of random keys and returns the
 // number of keys.
-func randomBatch(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand) (includeKeys int64, err error) {
+func randomBatch(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand) (numKeys int64, err error) {
 	const space = 1_000_000
 	values := make(map[string]string)
 	for range 200 {

@@ -275,18 +275,18 @@ func findViolation(ops []porcupine.Operation) string {
 		}
 		slices.SortFunc(part, func(a, b porcupine.Operation) int { return cmp.Compare(a.Return, b.Return) })
 		end, _ := slices.BinarySearchFunc(part, true, func(o porcupine.Operation, _ bool) int {
-			start := slices.DeleteFunc(
+			prefix := slices.DeleteFunc(
 				slices.Clone(part),
 				func(p porcupine.Operation) bool { return p.Call > o.Return },
 			)
 			// Operations that had not returned yet may have any outcome.
-			for i := range start {
-				if out := start[i].Output.(result); start[i].Return > o.Return {
+			for i := range prefix {
+				if out := prefix[i].Output.(result); prefix[i].Return > o.Return {
 					out.unknown = true
-					start[i].Output, start[i].Return = out, math.MaxInt64
+					prefix[i].Output, prefix[i].Return = out, math.MaxInt64
 				}
 			}
-			if porcupine.CheckOperationsTimeout(register, start, checkTimeout) == porcupine.Illegal {
+			if porcupine.CheckOperationsTimeout(register, prefix, checkTimeout) == porcupine.Illegal {
 				return 0
 			}
 			return -1

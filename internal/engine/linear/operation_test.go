@@ -30,7 +30,7 @@ func deliver(l *Caches, c protocol.LinearEntry) {
 // unless it was committed.
 func TestRetryAtTheNextPrimary(t *testing.T) {
 	for name, c := range map[string]struct {
-		arrange func(first, hedgeResp *protocol.LinearEntry)
+		arrange func(first, second *protocol.LinearEntry)
 		err     error
 		value   string
 	}{
@@ -38,26 +38,26 @@ func TestRetryAtTheNextPrimary(t *testing.T) {
 		"expired": {func(_, c *protocol.LinearEntry) {
 			c.OpID, c.Value, c.Flags = 0, nil, c.Flags|protocol.FlagTombstone
 		}, nil, ""},
-		"still pending": {func(first, hedgeResp *protocol.LinearEntry) {
-			*hedgeResp = *first
+		"still pending": {func(first, second *protocol.LinearEntry) {
+			*second = *first
 		}, nil, "first"},
 		"undone": {func(_, c *protocol.LinearEntry) {
 			c.OpID, c.Flags = 0, c.Flags|protocol.FlagRollback
 		}, errInDoubt, "second"},
 		"replaced by another primary": {func(c, _ *protocol.LinearEntry) { c.Stamp.Epoch-- }, errInDoubt, "second"},
-		"late": {func(first, hedgeResp *protocol.LinearEntry) {
-			*first, *hedgeResp = *hedgeResp, *first
+		"late": {func(first, second *protocol.LinearEntry) {
+			*first, *second = *second, *first
 		}, errInDoubt, "second"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withSingleMember(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
 				q := set("a", "first")
 				q.OpID = newID()
-				first, hedgeResp := pendingEntry(l, q), pendingEntry(l, set("a", "second"))
-				hedgeResp.OpID = newID()
-				c.arrange(&first, &hedgeResp)
+				first, second := pendingEntry(l, q), pendingEntry(l, set("a", "second"))
+				second.OpID = newID()
+				c.arrange(&first, &second)
 				deliver(l, first)
-				deliver(l, hedgeResp)
+				deliver(l, second)
 				v, err := l.Change(t.Context(), q)
 				require.ErrorIs(t, err, c.err)
 				if err == nil {

@@ -621,4 +621,4 @@ func clockDiff(a, b uint64) time.Duration {
 
 // meanOffset estimates the peer's clock offset by averaging one sample from
 // each direction, which cancels symmetric network delay.
-func meanOffset(remoteText, back time.Duration) time.Duration { return remoteText/2 + back/2 }
+func meanOffset(forward, back time.Duration) time.Duration { return forward/2 + back/2 }

@@ -187,11 +187,11 @@ func TestReflectedRecords(t *testing.T) {
 // TestForwardSecrecy checks that an eavesdropper who learns the secret later
 // cannot decrypt recorded traffic.
 func TestForwardSecrecy(t *testing.T) {
-	transcript := make(map[byte][]byte)
-	a, _, belowA, _ := tappedRecordPair(t, local(1), local(2), func(kind byte, body []byte) { transcript[kind] = body })
+	messages := make(map[byte][]byte)
+	a, _, belowA, _ := tappedRecordPair(t, local(1), local(2), func(kind byte, body []byte) { messages[kind] = body })
 	record := captureRecords(t, a, belowA, []byte("hello"))
-	s := handshake{local: local(3), clientAuth: transcript[msgProof]}
-	s.setTranscript(Version2, transcript[msgClientHello], transcript[msgServerHello])
+	s := handshake{local: local(3), clientAuth: messages[msgProof]}
+	s.setTranscript(Version2, messages[msgClientHello], messages[msgServerHello])
 	_, known, failed := s.openAuth(roleClient, transcript[msgProof])
 	require.Nil(t, failed)
 	require.True(t, known, "recorded authMessage must verify with the secret")
