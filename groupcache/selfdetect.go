@@ -172,6 +172,6 @@ func (p *HTTPPool) checkSelfURL() error {
 	if len(aliases) == 0 {
 		return nil
 	}
-	return fmt.Errorf("NewHTTPPool: self %q is not in the peer list, but %s leads to this process; "+
+	return fmt.Errorf("NewHTTPPool: self %q is not in the peer list, but %s is an address of this process; "+
 		"pass the same URL to NewHTTPPool and Set", p.self, strings.Join(aliases, " and "))
 }

@@ -74,7 +74,7 @@ func TestDetectsSelfUnderOtherURL(t *testing.T) {
 						p.pool.Err(),
 						fmt.Sprintf(
 							"groupcache: NewHTTPPool: self %q is not in the peer list, "+
-								"but http://10.0.0.1:8000 leads to this process; "+
+								"but http://10.0.0.1:8000 is an address of this process; "+
 								"pass the same URL to NewHTTPPool and Set",
 							self,
 						),
@@ -131,7 +131,7 @@ func TestMisnamedInACluster(t *testing.T) {
 		}
 		require.EqualValues(t, 20, loads(all...))
 		require.Positive(t, loads(all[0]))
-		require.ErrorContains(t, all[0].pool.Err(), "http://10.0.0.1:8000 leads to this process")
+		require.ErrorContains(t, all[0].pool.Err(), "http://10.0.0.1:8000 is an address of this process")
 		require.NoError(t, all[1].pool.Err())
 	})
 }

@@ -38,10 +38,10 @@ func (upper) Decode(data []byte) (string, error) { return strings.ToLower(string
 func TestReadsAndWritesEveryCodec(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		check(t, nil, user{"Ada"}, "JSON", `{"Name":"Ada"}`)
-		check(t, nil, "text", "a string", "text")
+		check(t, nil, "text", "string", "text")
 		check(t, nil, []byte("bytes"), "bytes", "bytes")
 		check(t, nil, time.Unix(5, 0).UTC(), "MarshalBinary (3)", "")
-		check(t, upper{}, "shout", "a custom Codec (", "SHOUT")
+		check(t, upper{}, "shout", "custom Codec (", "SHOUT")
 	})
 }
 

@@ -336,22 +336,45 @@ func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 }
 
 func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
-	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-		c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
-		cache := s.open(t, c, peercache.Options[string]{MaxLoads: 1,
-			Load: func(context.Context, string) (string, error) {
-				time.Sleep(5 * time.Second)
-				return "v", nil
+	for other, name := range []string{"same node", "other node"} {
+		t.Run(name, func(t *testing.T) {
+			eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+				c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
+				all := s.open(t, c, peercache.Options[string]{
+					MaxLoads: 1,
+					Load: func(context.Context, string) (string, error) {
+						time.Sleep(5 * time.Second)
+						return "v", nil
+					},
+				})
+				keys := clustertest.KeysOf(c, 2, 1, 0)
+				shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				go s.get(t.Context(), all[0], keys[0])
+				time.Sleep(100 * time.Millisecond)
+				go s.get(shortCtx, all[0], keys[1])
+				time.Sleep(100 * time.Millisecond)
+				_, err := s.get(t.Context(), all[other], keys[1])
+				require.NoError(t, err)
+			})
+		})
+	}
+}
+
+// A delegated load is limited by the LoadTimeout of the node that runs it.
+func TestLoadTimeoutOfAMemberWithoutLoaderDoesNotApply(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		members := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: time.Second})
+		client := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{
+			LoadTimeout: time.Minute,
+			Load: func(ctx context.Context, _ string) (string, error) {
+				task.Sleep(ctx, 10*time.Second)
+				return "v", ctx.Err()
 			},
-		})[0]
-		keys := clustertest.KeysOf(c, 2, 1, 0)
-		shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		go s.get(t.Context(), cache, keys[0])
-		time.Sleep(100 * time.Millisecond)
-		go s.get(shortCtx, cache, keys[1])
-		time.Sleep(100 * time.Millisecond)
-		_, err := s.get(t.Context(), cache, keys[1])
+		})
+		time.AfterFunc(5*time.Second, func() { assert.NoError(t, members[0].Delete(t.Context(), "k")) })
+		_, err := client.Get(t.Context(), "k")
 		require.NoError(t, err)
 	})
 }

@@ -89,13 +89,13 @@ func NameOf(id uint16) string {
 	case BytesID:
 		return "bytes"
 	case StringID:
-		return "a string"
+		return "string"
 	case BinaryID, BinaryPointerID:
 		return fmt.Sprintf("MarshalBinary (%d)", id)
 	case JSONID:
 		return "JSON"
 	}
-	return fmt.Sprintf("a custom Codec (%d)", id)
+	return fmt.Sprintf("custom Codec (%d)", id)
 }
 
 // customCodecID derives a codec ID from the fully qualified name of the codec's

@@ -32,8 +32,9 @@ func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
 	return !hasEnded(f)
 }
 
-// redelegate moves the load f to d, a new request from the member that f is
-// already delegated to. It returns false if f is not delegated to that member.
+// redelegate handles a repeated request from the member that is already running
+// the load f. It replaces the member's earlier request with d, and returns
+// false if f is not delegated to that member.
 //
 // A member has at most one request per key in flight. A new request therefore
 // means that the connection of the earlier request has broken, even if this

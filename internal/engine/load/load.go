@@ -505,6 +505,11 @@ func (l *Loader) wait(
 			}
 		}
 	}
+	if l.phaseOf(f) == delegated && errors.Is(f.result.Err, protocol.ErrLoadQueued) {
+		// Another peer shed the load because of its own queue and deadline.
+		// This request starts over, so that its own peer can run the load.
+		return Result{Err: errInvalidated}
+	}
 	if !claimed && f.mode == Owner && f.result.Err != errInvalidated {
 		f.ns.Count.Coalesced.Add(1)
 	}

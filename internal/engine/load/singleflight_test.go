@@ -79,7 +79,7 @@ func TestCancelledCallerDoesNotAffectOtherCallers(t *testing.T) {
 // value is stored.
 func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
 	for _, delegated := range []bool{false, true} {
-		t.Run(fmt.Sprint("lent ", delegated), func(t *testing.T) {
+		t.Run(fmt.Sprint("delegated ", delegated), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				src := &clustertest.Source{Delay: time.Minute}
 				c := peercachetest.NewCluster(t, 3)

@@ -62,7 +62,7 @@ type hedgedRead struct {
 func (q *hedgedRead) loadDelegated(ctx context.Context, t progressReply) {
 	r := wire.NewReader(t.reply.Body)
 	if flight := r.Uint64(); r.End() == nil {
-		q.cancelLoad = q.rd.loadDelegated(ctx, q.ns, q.key, flight, q.members[t.index])
+		q.cancelLoad = q.rd.loadDelegated(ctx, q.sent, q.ns, q.key, flight, q.members[t.index])
 	}
 }
 

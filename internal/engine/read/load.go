@@ -83,10 +83,12 @@ type delegation struct {
 // the primary. It does nothing if this process is already running the same
 // delegated load. The returned function cancels the load.
 //
-// request is the context of the Get that received the delegation. Once the
-// loader has been called, the load continues even if that context is cancelled.
+// request is the context of the Get that received the delegation, and sent is
+// the time at which that Get was sent. Once the loader has been called, the
+// load continues even if request is cancelled.
 func (rd *Reader) loadDelegated(
-	request context.Context, ns *store.Namespace, key string, flight uint64, owner ring.Member,
+	request context.Context, sent time.Time,
+	ns *store.Namespace, key string, flight uint64, owner ring.Member,
 ) context.CancelFunc {
 	ds, k := &rd.delegations, flightKey{ns, key}
 	ds.mu.Lock()
@@ -115,8 +117,11 @@ func (rd *Reader) loadDelegated(
 			})
 		})
 		defer keepalive.Stop()
-		outcome := rd.loader.Begin(ctx, ns, key)[0].Wait(ctx, request, time.Now())
-		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad)
+		outcome := rd.loader.Begin(ctx, ns, key)[0].Wait(ctx, request, sent)
+		// A load that never started has no outcome for other callers. Only this
+		// node's request, if it is still waiting, needs to learn that it was shed.
+		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad) ||
+			errors.Is(outcome.Err, protocol.ErrLoadQueued) && request.Err() != nil
 		if !dropped && ctx.Err() == nil {
 			rd.deliver(ctx, owner, &protocol.DelegatedResult{
 				Cache: ns.Name, Key: key, Flight: flight, Loaded: outcome,

@@ -33,8 +33,8 @@ type sourceShard struct {
 // A transferFailure records that a shard could not be copied from a source.
 type transferFailure struct {
 	until time.Duration // earliest time for a retry
-	// final is true if the request or reply was too large. The shard is then
-	// treated as if it had been synced from the source.
+	// final is true if retrying cannot help, because the request or reply was
+	// too large. The transfer then stops waiting for this source.
 	final bool
 }
 

@@ -160,8 +160,9 @@ func (wr *Writer) replicate(ctx context.Context, pending []localWrite) {
 			items[i] = pending[i].item
 		}
 		outcome := wr.replicator.Replicate(ctx, items)
-		// A newer write that a replica reports may still be in flight to this
-		// node over a slower link. Allow it time to arrive.
+		// A replica may report a newer write that has not reached this node
+		// yet, because the link from its origin is slower. Wait for that write
+		// to arrive.
 		until := wr.local.Clock.Elapsed() + max(wr.local.Timeouts.SilenceTimeout, minSupersedeWait)
 		var retry []localWrite
 		for i := range pending {

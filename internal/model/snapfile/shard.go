@@ -182,10 +182,9 @@ func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 	}
 }
 
-// A fileTime is a clock frozen at the time that a shard was written, in Unix
-// nanoseconds. An entry decoded with this clock expires at its recorded
-// wall-clock expiry, or at the frozen time plus its remaining TTL if that is
-// earlier.
+// A fileTime is the time at which a shard was written, in Unix nanoseconds. It
+// serves as the clock for decoding the shard's entries. Each entry records both
+// an expiry time and a remaining TTL, and expires at whichever comes first.
 type fileTime int64
 
 // Elapsed, Wall and WallOffset implement the clock of a protocol.EntryCodec.

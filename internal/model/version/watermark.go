@@ -85,7 +85,8 @@ func (f *Watermarks) Raise(to Watermark, capacity int) {
 // each.
 func (f *Watermarks) Merge(other Watermarks, capacity int) {
 	f.raiseAll(other.All)
-	// Add cache-wide watermarks first, because they can free capacity.
+	// Add the cache-wide watermarks first. Each may replace several per-key
+	// watermarks and so free capacity.
 	for _, wide := range []bool{true, false} {
 		for _, watermark := range other.Scoped {
 			if wide == (watermark.Key == 0) {

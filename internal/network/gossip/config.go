@@ -103,10 +103,9 @@ type Config struct {
 	// Now returns the wall-clock time that is used to measure clock offsets
 	// between members. The default is time.Now.
 	Now func() time.Time
-	// WaitRunning, if not nil, blocks while this process is paused, but no
-	// longer than until ctx is done. It returns true if there was no pause. It
-	// is called before anything is sent, so that tests can simulate a paused
-	// process even though the process's goroutines keep running.
+	// WaitRunning lets tests simulate a paused process. If it is not nil, it is
+	// called before any message is sent, and blocks until the simulated pause
+	// ends or ctx is done. It returns true if there was no pause.
 	WaitRunning func(ctx context.Context) bool
 	// OnClockOffset, if not nil, is called with the amount by which a live
 	// member's clock is ahead of the local clock, and with the round-trip time

@@ -192,10 +192,10 @@ func TestForwardSecrecy(t *testing.T) {
 	record := captureRecords(t, a, belowA, []byte("hello"))
 	s := handshake{local: local(3), clientAuth: messages[msgProof]}
 	s.setTranscript(Version2, messages[msgClientHello], messages[msgServerHello])
-	_, known, failed := s.openAuth(roleClient, transcript[msgProof])
+	_, known, failed := s.openAuth(roleClient, messages[msgProof])
 	require.Nil(t, failed)
 	require.True(t, known, "recorded authMessage must verify with the secret")
-	key, err := newRecordKey(s.local.Secret, nil, roleClient, s.fullTranscript(transcript[msgAccept]))
+	key, err := newRecordKey(s.local.Secret, nil, roleClient, s.fullTranscript(messages[msgAccept]))
 	require.NoError(t, err)
 	_, err = key.open(nil, record)
 	require.ErrorIs(t, err, ErrTampered)

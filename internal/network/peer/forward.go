@@ -138,8 +138,8 @@ func (p *Pool) ServeForward(
 	return reply
 }
 
-// forward relays another node's request to m, either directly or through a
-// further relay that the request has not yet visited.
+// forward relays another node's request to m. It uses the direct link if it
+// can, and otherwise another relay that the request has not passed through yet.
 func (p *Pool) forward(
 	ctx context.Context, m ring.Member, f protocol.Forward, body []byte, onProgress func(mux.Reply),
 ) (mux.Reply, error) {

@@ -322,7 +322,7 @@ func (s *Store) nextSegment() *segment {
 	return a
 }
 
-// fullest returns the segment that has the most bytes in blocks.
+// fullest returns the segment whose blocks use the most memory.
 func (s *Store) fullest() *segment {
 	best, bestBytes := &s.segments[0], int64(-1)
 	for i := range s.segments {

@@ -359,7 +359,7 @@ func (b *bucket) set(way int, e *Entry) {
 
 // installLocked stores e in its bucket and reports whether it succeeded. It
 // replaces an existing entry for the key if there is one. Otherwise it uses a
-// free way, or evicts an entry whose use count is zero.
+// free slot of the bucket, or evicts an entry whose use count is zero.
 func (n *Index) installLocked(s *stripe, t *table, mixed uint64, key string, e *Entry, now time.Duration) bool {
 	b := t.bucket(mixed)
 	free, victim, victimUses := -1, 0, uint32(maxUses+1)

@@ -93,9 +93,10 @@ func (s *Namespace) ReadsReplicas() bool {
 }
 
 // LoadTimeout returns how long callers in this process wait for a load. It
-// returns 0, meaning no timeout, if the cache is not open in this process.
+// returns 0, meaning no timeout, if the cache has no loader in this process. The
+// peer that runs the load then applies its own timeout.
 func (s *Namespace) LoadTimeout() time.Duration {
-	if reg := s.Registration.Load(); reg != nil {
+	if reg := s.Registration.Load(); reg != nil && reg.Load != nil {
 		return reg.Timeout
 	}
 	return 0
