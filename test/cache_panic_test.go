@@ -3,7 +3,6 @@ package test
 import (
 	"context"
 	"errors"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -193,6 +192,6 @@ func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 		err = cache.Set(t.Context(), "k", "v")
 		require.ErrorContains(t, err, `peercache: cache "things": key "k": encode string: panic: of the codec`)
 		require.ErrorAs(t, err, &p)
-		require.True(t, strings.Contains(string(p.Stack), "panicky.Append"))
+		require.Contains(t, string(p.Stack), "panickingCodec.Append")
 	})
 }
