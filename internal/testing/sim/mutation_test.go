@@ -1058,7 +1058,7 @@ var table = []mutation{
 		name: "linear: lease requests do not queue behind values",
 		test: []string{"./test", "TestLeasesSurviveSaturatedLinks"},
 		edits: []edit{
-			{"internal/network/peer/call.go", "return &r.group", "return &r.Callbacks"},
+			{"internal/network/peer/call.go", "return &r.group", "return &r.Calls"},
 		},
 	},
 	{
