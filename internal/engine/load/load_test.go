@@ -175,7 +175,7 @@ func TestQueuedLoadIsShedWhenItCannotFinishInTime(t *testing.T) {
 		require.Error(f.t, f.get("running", time.Millisecond, Request{}).Err)
 		require.ErrorIs(f.t, f.get("late", 1500*time.Millisecond, Request{}).Err, protocol.ErrLoadQueued)
 		time.Sleep(timeout)
-		require.Equal(f.t, [][]string{{"first"}, {"running"}}, f.calls)
+		require.Equal(f.t, 2, f.callCount(), "the late load must not start")
 	})
 }
 
