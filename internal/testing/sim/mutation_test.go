@@ -658,7 +658,9 @@ var table = []mutation{
 			{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
 		},
 	},
-	{name: "pause: a resumed node contacts the seeds again", plan: "stop", seeds: 250, edits: []edit{
+	{name: "pause: a resumed node contacts the seeds again", test: []string{
+		"./test", "TestPeersAreReplacedDuringPause", "-test.count=10",
+	}, edits: []edit{
 		{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
 		{
 			"internal/engine/repair/rejoin.go",
