@@ -1,4 +1,4 @@
 // Package clients tests package front against popular client libraries. It is a
-// separate module so that programs that import peercache do not depend on those
-// libraries.
+// separate module, which keeps the client libraries out of peercache's own
+// dependencies.
 package clients
