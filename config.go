@@ -75,7 +75,7 @@ type Config struct {
 	// its own and logs a warning. Use [Node.WaitMembers] to wait for peers.
 	Join []string
 
-	// Discover optionally returns more addresses like those in Join, for
+	// Discover optionally returns seed addresses in addition to Join, for
 	// example from a service registry. It is called at startup and then
 	// periodically, never concurrently, with a context that times out after 3
 	// seconds. If it fails, the node keeps the previous addresses and reports

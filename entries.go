@@ -87,8 +87,8 @@ func (c *Cache[V]) newEntry(stored *protocol.Entry) (e Entry[V], err error) {
 
 // Touch resets the expiry of key to ttl from now, and gives the value a new
 // version. If ttl is 0, the value no longer expires. Touch returns
-// [ErrNotFound] if the key has no value. Its other errors are those of
-// [Cache.Set].
+// [ErrNotFound] if the key has no value. Otherwise it fails for the same
+// reasons as [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
 	_, err := c.touch(ctx, key, ttl)
 	return err

@@ -58,11 +58,12 @@ type Events struct {
 // or by another owner if the primary has evicted the value. To observe all
 // events, set the same callbacks on all members.
 //
-// The callbacks run like those of [Events], but have their own goroutine and a
-// queue of 16,384 events. Writes never wait for them. If the queue overflows,
-// the oldest events are dropped and counted in [Stats].KeyEventsDropped. An
-// owner reports the events of a key in order, and a Get in a callback never
-// returns a value that is older than the event.
+// The callbacks run like the callbacks in [Events], but have their own
+// goroutine and a queue of 16,384 events. Writes never wait for them.
+//
+// If the queue overflows, the oldest events are dropped and counted in
+// [Stats].KeyEventsDropped. An owner reports the events of a key in order, and
+// a Get in a callback never returns a value that is older than the event.
 //
 // Delivery is best effort, so the events are not a reliable change log:
 //

@@ -3,6 +3,7 @@ package front_test
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"net"
@@ -19,6 +20,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/front"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -477,5 +479,38 @@ func TestPipelinedGetsAreBatched(t *testing.T) {
 		require.Equal(t, want.String(), string(got))
 		// Fetching the keys one at a time would take about 670 ms.
 		require.Less(t, time.Since(start), 300*time.Millisecond)
+	})
+}
+
+func TestConnectionLimitErrorIsSentOverTLS(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		ca := clustertest.NewAuthority(t)
+		startFronts(t, c, func(s *front.Server) { s.MaxConns, s.TLS = 1, ca.OneWay(t, c.Host(0)) })
+		dialTLS := func() *client {
+			nc := tls.Client(dial(t, c, 0).Conn, &tls.Config{RootCAs: ca.Pool(), ServerName: c.Host(0)})
+			return &client{nc, bufio.NewReader(nc)}
+		}
+		requireReply(t, dialTLS(), "END", "get k")
+		line, err := dialTLS().lines.ReadString('\n')
+		require.NoError(t, err)
+		require.Equal(t, "ERROR Too many open connections\r\n", line)
+	})
+}
+
+func TestGetAndTouchCountsAsAGet(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		startFronts(t, c)
+		conn := dial(t, c, 0)
+		requireReply(t, conn, "STORED", "set k 0 0 1\r\nv")
+		requireReply(t, conn, "VALUE k 0 1|v|END", "gat 10 k missing")
+		var stats []string
+		line, err := conn.roundTrip(1, "stats")
+		for ; err == nil && !strings.HasPrefix(line, "END"); line, err = conn.lines.ReadString('\n') {
+			stats = append(stats, strings.TrimSpace(line))
+		}
+		require.NoError(t, err)
+		require.Subset(t, stats, []string{"STAT cmd_get 2", "STAT get_hits 1", "STAT get_misses 1"})
 	})
 }

@@ -420,3 +420,47 @@ func TestSetCancelsALoadWithoutCallers(t *testing.T) {
 		require.True(t, cancelled.Load())
 	})
 }
+
+// A load must not be stored if its key was deleted or cleared through another
+// primary, even if the original primary owns the key again when the load ends.
+func TestLoadIsDiscardedAfterItsPrimaryMovesAwayAndBack(t *testing.T) {
+	for _, op := range []string{"Delete", "Clear"} {
+		t.Run(op, func(t *testing.T) {
+			eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+				cache := s.open(t, c, peercache.Options[string]{
+					LoadTimeout: time.Hour,
+					Load: func(context.Context, string) (string, error) {
+						time.Sleep(time.Minute) // ignores its context
+						return "old", nil
+					},
+				})[0]
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				keys := make([]string, 40)
+				for i := range keys {
+					keys[i] = fmt.Sprint(i)
+					go s.get(ctx, cache, keys[i])
+				}
+				<-ctx.Done()
+
+				c.Start(3)
+				c.WaitAgree()
+				time.Sleep(time.Second)
+				if op == "Clear" {
+					require.NoError(t, cache.Clear(t.Context()))
+				} else {
+					for _, key := range keys {
+						require.NoError(t, cache.Delete(t.Context(), key))
+					}
+				}
+				c.Kill(3)
+				time.Sleep(2 * time.Minute)
+
+				values, err := cache.LookupMany(t.Context(), keys)
+				require.NoError(t, err)
+				require.Empty(t, values)
+			})
+		})
+	}
+}

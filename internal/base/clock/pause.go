@@ -16,7 +16,7 @@ const PauseInterval = 50 * time.Millisecond
 
 var errPaused = errors.New("peercache: connection is stale because the process was paused")
 
-// PauseDetector detects process pauses, such as those caused by SIGSTOP or a suspended
+// PauseDetector detects process pauses, for example from SIGSTOP or a suspended
 // machine. A pause is detected by the first goroutine that calls Check
 // afterwards. Connections check after every read and before acting on the data,
 // because peers may have removed this node from their routing tables during the

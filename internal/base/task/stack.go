@@ -1,7 +1,7 @@
 package task
 
 // GrowStack grows the stack of a new goroutine to 16 KiB in one step, which is
-// about what a request handler needs. Otherwise the runtime would double the
+// about as much as a handler needs. Otherwise the runtime would double the
 // stack three times, copying more frames each time, which costs a fifth of the
 // CPU time of a small write.
 //

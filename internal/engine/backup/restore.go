@@ -316,7 +316,7 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 		if *until == 0 {
 			continue
 		}
-		// Limit the remaining TTL to what it was when the snapshot was written,
+		// Never exceed the TTL that remained when the snapshot was written,
 		// in case this node's clock is behind the writer's.
 		left := min(*until-time.Duration(r.startTime.UnixNano()), *until-time.Duration(s.Time.UnixNano()))
 		if left <= 0 {

@@ -61,6 +61,7 @@ var (
 	// which may have their own loader.
 	ErrNoLoader = fmt.Errorf("%w: cache has no loader in this process", protocol.ErrClosed)
 
+	// errInvalidated makes a request start over with a new flight.
 	errInvalidated = errors.New("peercache: load invalidated by a write")
 	errAbandoned   = errors.New("peercache: load abandoned by its callers")
 )
