@@ -2,6 +2,7 @@ package linear
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -11,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
 // keyRoles identifies the members of a test cluster by their role for one key.
@@ -202,5 +204,41 @@ func TestLoadAcrossEpochs(t *testing.T) {
 		cs.UpdateViews()
 		gets.Wait()
 		require.LessOrEqual(t, loads.Load(), int64(2))
+	})
+}
+
+// TestLoadStaysValidOnlyOnAnUnchangedPrimary checks that a new epoch invalidates
+// a load exactly when the key gets another primary.
+func TestLoadStaysValidOnlyOnAnUnchangedPrimary(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newTestCluster(t, 1)
+		l := cs.all()[0]
+		keys := make([]protocol.CacheKey, 40)
+		for i := range keys {
+			keys[i] = protocol.CacheKey{Cache: "c", Key: fmt.Sprint(i)}
+			get := &protocol.LinearGet{CacheKey: keys[i], Epoch: l.placement.Load().epochNumber(), LoadID: newID()}
+			require.Equal(t, protocol.ResponseLoad, l.serveRead(t.Context(), get).Kind)
+			sh := &l.shards[shardOf(keys[i])]
+			sh.mu.Lock()
+			sh.loadsByKey[keys[i]].deadline += time.Hour // so that the load does not expire
+			sh.mu.Unlock()
+		}
+		cs.Start(&grouptest.Member{})
+		cs.UpdateViews()
+		time.Sleep(20 * time.Second)
+
+		moved := 0
+		for _, key := range keys {
+			sh := &l.shards[shardOf(key)]
+			sh.mu.Lock()
+			valid := sh.loadsByKey[key] != nil
+			sh.mu.Unlock()
+			require.Equal(t, l.placement.Load().isPrimary(l.Incarnation, shardOf(key)), valid, key)
+			if !valid {
+				moved++
+			}
+		}
+		require.Positive(t, moved)
+		require.Less(t, moved, len(keys))
 	})
 }

@@ -658,6 +658,11 @@ var table = []mutation{
 			{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
 		},
 	},
+	{name: "linear: a load is invalidated when its primary changes", test: []string{
+		"./internal/engine/linear", "TestLoadStaysValidOnlyOnAnUnchangedPrimary",
+	}, edits: []edit{
+		{"internal/engine/linear/placement.go", "ReplicaIndex(l.Incarnation, shardID) == 0", "Current != nil"},
+	}},
 	{name: "pause: a resumed node contacts the seeds again", test: []string{
 		"./test", "TestPeersAreReplacedDuringPause", "-test.count=10",
 	}, edits: []edit{
