@@ -17,9 +17,10 @@ import (
 // A Result holds the measurements of one section. Figures maps each contender
 // to its results, with one element per round.
 type Result struct {
-	Section *Section
-	Figures map[string][]Figures
-	Failed  map[string]error // errors of failed contenders, by name
+	Section  *Section
+	Settings Settings
+	Figures  map[string][]Figures
+	Failed   map[string]error // errors of failed contenders, by name
 }
 
 // run measures every contender of section s once per round, rotating the order
@@ -31,7 +32,7 @@ func run(
 	if s.Rounds > 0 {
 		rounds = min(rounds, s.Rounds)
 	}
-	r := &Result{Section: s, Figures: map[string][]Figures{}, Failed: map[string]error{}}
+	r := &Result{Section: s, Settings: set, Figures: map[string][]Figures{}, Failed: map[string]error{}}
 	for round := range rounds {
 		for i := range s.Contenders {
 			c := s.Contenders[(i+round)%len(s.Contenders)]
@@ -39,7 +40,7 @@ func run(
 				continue
 			}
 			fmt.Fprintf(progress, "%s %d/%d: %s\n", s.Name, round+1, rounds, c)
-			f, err := measureInSubprocess(ctx, s.Name, c, set)
+			f, err := measureInSubprocess(ctx, s.Name, c, set, progress)
 			if ctx.Err() != nil {
 				return r, ctx.Err()
 			}
@@ -64,8 +65,10 @@ func containsAny(parts []string, name string) bool {
 }
 
 // measureInSubprocess runs one measurement in a child process and returns the
-// results.
-func measureInSubprocess(ctx context.Context, section, contender string, set Settings) (Figures, error) {
+// results. In verbose mode, it copies the child's standard error to progress.
+func measureInSubprocess(
+	ctx context.Context, section, contender string, set Settings, progress io.Writer,
+) (Figures, error) {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Minute)
 	defer cancel()
 	arg, err := json.Marshal(set)
@@ -76,6 +79,9 @@ func measureInSubprocess(ctx context.Context, section, contender string, set Set
 		"-measure", section, "-contender", contender, "-settings", string(arg))
 	var out, diag bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &diag
+	if set.Verbose {
+		cmd.Stderr = io.MultiWriter(&diag, progress)
+	}
 	if err := cmd.Run(); err != nil {
 		return nil, fmt.Errorf("%w: %s", err, bytes.TrimSpace(diag.Bytes()))
 	}

@@ -88,13 +88,20 @@ func localColumns() []Column {
 // exponent s. Ranks are assigned to keys at random, because hot keys would
 // otherwise be unrealistically close together in memory.
 func zipf(seed uint64, n, draws int, s float64) []uint32 {
+	out, _ := rankedZipf(seed, n, draws, s)
+	return out
+}
+
+// rankedZipf is like zipf, but also returns all key indexes in order of
+// decreasing popularity.
+func rankedZipf(seed uint64, n, draws int, s float64) ([]uint32, []int) {
 	r := rand.New(rand.NewPCG(seed, 1))
 	z, byRank := rand.NewZipf(r, s, 1, uint64(n-1)), r.Perm(n)
 	out := make([]uint32, draws)
 	for i := range out {
 		out[i] = uint32(byRank[z.Uint64()])
 	}
-	return out
+	return out, byRank
 }
 
 // newLoop creates the contender's cache, stores all keys in it and returns a

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -35,10 +36,14 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		"comma-separated `sections` to run (default all):\n"+strings.Join(names, ", "))
 	against := flags.String("against", "",
 		"run only competitors whose names contain one of these comma-separated `strings`")
-	rounds := flags.Int("rounds", 5, "number of times to measure each contender")
+	rounds := flags.Int("rounds", 0,
+		"number of times to measure each contender (default 5, or 3 in the service section)")
 	write := flags.String("write", "",
 		"update the measured sections in this Markdown `file` instead of printing them")
+	chart := flags.String("chart", "", "draw the results of the service section in this SVG `file`")
 	var set Settings
+	set.Service.register(flags)
+	flags.BoolVar(&set.Verbose, "v", false, "print details of each measurement, such as the share of local reads")
 	flags.DurationVar(&set.Time, "time", 500*time.Millisecond, "duration of each timed loop")
 	flags.StringVar(&set.Traces, "traces", "",
 		"`directory` of traces for the hit ratio section: *.trace (4-byte big-endian keys),\n"+
@@ -83,7 +88,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		if *against != "" {
 			parts = strings.Split(*against, ",")
 		}
-		r, err := run(ctx, s, *rounds, parts, set, diag)
+		r, err := run(ctx, s, cmp.Or(*rounds, s.DefaultRounds, 5), parts, set, diag)
 		if err != nil {
 			return err
 		}
@@ -96,6 +101,15 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		}
 		if err != nil {
 			return err
+		}
+		if *chart != "" && s.Chart != nil {
+			svg, err := s.Chart(r)
+			if err != nil {
+				return err
+			}
+			if err := os.WriteFile(*chart, svg, 0o666); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
@@ -133,7 +147,7 @@ func commandLine(flags *flag.FlagSet) string {
 		switch f.Name {
 		case "traces":
 			value = "DIR"
-		case "write":
+		case "write", "chart", "service-profile":
 			value = filepath.Base(value)
 		}
 		words = append(words, "-"+f.Name)

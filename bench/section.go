@@ -11,9 +11,12 @@ type Figures map[string]float64
 
 // Settings holds the command-line options that are passed to every measurement.
 type Settings struct {
-	Time   time.Duration // duration of one timed loop
-	Traces string        // directory of trace files, if any
-	Quick  bool          // whether to run only a small smoke test
+	Time    time.Duration // duration of one timed loop
+	Traces  string        // directory of trace files, if any
+	Quick   bool          // whether to run only a small smoke test
+	Verbose bool          // whether to print details to standard error
+
+	Service ServiceSettings
 }
 
 // A Section is one benchmark. It produces one table in the results.
@@ -27,6 +30,9 @@ type Section struct {
 	// Rounds caps the number of rounds for this section, even if the -rounds
 	// flag is higher. Zero means no limit.
 	Rounds int
+	// DefaultRounds, if not zero, is the number of rounds when the -rounds flag
+	// is not set.
+	DefaultRounds int
 	// Transposed prints one column per contender and one row per metric, sorted
 	// by metric name.
 	Transposed bool
@@ -34,6 +40,11 @@ type Section struct {
 	// competitor.
 	Paired bool
 	Means  []Mean
+	// Tables, if not nil, returns the tables to print instead of the default
+	// table. A table is a list of rows, the first of which holds the headings.
+	Tables func(r *Result) [][][]string
+	// Chart, if not nil, draws the results as an SVG image for the -chart flag.
+	Chart func(r *Result) ([]byte, error)
 
 	// Measure measures a contender once. It runs in a separate process.
 	Measure func(contender string, s Settings) (Figures, error)
@@ -70,6 +81,7 @@ func isPeercache(contender string) bool {
 // sections returns all sections in the order in which they are printed.
 func sections() []*Section {
 	return slices.Concat([]*Section{
+		serviceSection(),
 		duelSection(),
 		hitSection(),
 		mixedSection(),

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"errors"
 	"os"
 	"time"
 )
@@ -13,3 +14,9 @@ var stopSignal os.Signal
 
 // processTime reports that CPU time is unavailable on this platform.
 func processTime() (used time.Duration, known bool) { return 0, false }
+
+// canShareMemory reports whether mapShared works on this platform.
+const canShareMemory = false
+
+func mapShared(string, int) ([]byte, error) { return nil, errors.ErrUnsupported }
+func unmapShared([]byte) error              { return errors.ErrUnsupported }

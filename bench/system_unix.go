@@ -20,3 +20,23 @@ func processTime() (used time.Duration, known bool) {
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano()), true
 }
+
+// canShareMemory reports whether mapShared works on this platform.
+const canShareMemory = true
+
+// mapShared sets the size of an existing file and maps it into memory. Writes
+// are visible to all processes that map the file.
+func mapShared(name string, size int) ([]byte, error) {
+	f, err := os.OpenFile(name, os.O_RDWR, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	if err := f.Truncate(int64(size)); err != nil {
+		return nil, err
+	}
+	return syscall.Mmap(int(f.Fd()), 0, size, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_SHARED)
+}
+
+// unmapShared releases memory that mapShared returned.
+func unmapShared(memory []byte) error { return syscall.Munmap(memory) }

@@ -71,33 +71,46 @@ func (r *Result) cell(contender string, col Column) string {
 func (r *Result) print(w io.Writer) {
 	s := r.Section
 	fmt.Fprintf(w, "## %s\n\n%s\n\n", s.Title, wrap(s.Text))
-	var rows [][]string
-	if s.Transposed {
-		rows = r.transposedRows()
-	} else {
-		head := []string{""}
-		for _, col := range s.Columns {
-			head = append(head, col.Heading)
-		}
-		rows = append(rows, head)
-		for _, c := range s.Contenders {
-			if len(r.Figures[c]) == 0 {
-				continue
+	switch {
+	case s.Tables != nil:
+		for i, rows := range s.Tables(r) {
+			if i > 0 {
+				fmt.Fprintln(w)
 			}
-			row := []string{displayName(c)}
-			for _, col := range s.Columns {
-				row = append(row, r.cell(c, col))
-			}
-			rows = append(rows, row)
+			printRows(w, rows)
 		}
+	case s.Transposed:
+		printRows(w, r.transposedRows())
+	default:
+		printRows(w, r.contenderRows())
 	}
-	printRows(w, rows)
 	for _, c := range s.Contenders {
 		if err := r.Failed[c]; err != nil {
 			fmt.Fprintf(w, "\n%s could not be measured: %v\n", c, err)
 		}
 	}
 	fmt.Fprintln(w)
+}
+
+// contenderRows returns a table with one row for each measured contender.
+func (r *Result) contenderRows() [][]string {
+	s := r.Section
+	head := []string{""}
+	for _, col := range s.Columns {
+		head = append(head, col.Heading)
+	}
+	rows := [][]string{head}
+	for _, c := range s.Contenders {
+		if len(r.Figures[c]) == 0 {
+			continue
+		}
+		row := []string{displayName(c)}
+		for _, col := range s.Columns {
+			row = append(row, r.cell(c, col))
+		}
+		rows = append(rows, row)
+	}
+	return rows
 }
 
 // transposedRows returns a table with one row for each metric and one row for

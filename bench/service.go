@@ -1,0 +1,343 @@
+package main
+
+import (
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	serviceKeys      = 100_000
+	serviceCallers   = 16 // goroutines in each process
+	serviceProcesses = 5  // default cluster size
+	serviceTTL       = 5 * time.Minute
+
+	// fixedRateFactor multiplies the duration of fixed-rate workloads, which
+	// need more time to collect enough writes for a 99th percentile.
+	fixedRateFactor = 3
+)
+
+// ServiceSettings holds the command-line options of the service section.
+type ServiceSettings struct {
+	Rows    []serviceRow
+	Time    time.Duration // measured period of a flat-out workload
+	Warm    time.Duration // time limit for filling the local tiers
+	Profile string        // file for a CPU profile of one peercache process, if any
+}
+
+// register defines the section's flags and sets s to their defaults.
+func (s *ServiceSettings) register(flags *flag.FlagSet) {
+	s.Rows = []serviceRow{
+		{Processes: serviceProcesses},
+		{Processes: serviceProcesses, Writes: 1, Rate: 10_000},
+		{Processes: serviceProcesses, Writes: 1},
+		{Processes: serviceProcesses, Writes: 10},
+		{Processes: 10, Writes: 1},
+	}
+	flags.Var((*rowsFlag)(&s.Rows), "service-rows",
+		"comma-separated `workloads` of the service section, each WRITES[xPROCESSES][@RATE]:\n"+
+			"the percentage of writes, the cluster size, and the cluster's operations per second")
+	flags.DurationVar(&s.Time, "service-time", 1500*time.Millisecond,
+		fmt.Sprintf("measured period of each service workload (%d times as long at a fixed rate)", fixedRateFactor))
+	flags.DurationVar(&s.Warm, "service-warm", 12*time.Second,
+		"time limit for filling the local tiers in the service section")
+	flags.StringVar(&s.Profile, "service-profile", "",
+		"write a CPU profile of one peercache process in the last service workload to this `file`")
+}
+
+// A serviceRow is one workload of the service section.
+type serviceRow struct {
+	Writes    float64 // percentage of operations that are writes
+	Processes int
+	Rate      int // operations per second in the whole cluster, or 0 for flat out
+}
+
+// String returns the row in the syntax of the -service-rows flag.
+func (r serviceRow) String() string {
+	s := fmt.Sprint(r.Writes)
+	if r.Processes != serviceProcesses {
+		s += fmt.Sprint("x", r.Processes)
+	}
+	if r.Rate > 0 {
+		s += fmt.Sprint("@", r.Rate)
+	}
+	return s
+}
+
+// figure returns the key in Figures of one of the row's metrics.
+func (r serviceRow) figure(metric string) string { return r.String() + " " + metric }
+
+// rowsFlag implements [flag.Value] for a list of workloads.
+type rowsFlag []serviceRow
+
+func (f *rowsFlag) String() string {
+	var specs []string
+	for _, r := range *f {
+		specs = append(specs, r.String())
+	}
+	return strings.Join(specs, ",")
+}
+
+func (f *rowsFlag) Set(list string) error {
+	syntax := regexp.MustCompile(`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?$`)
+	*f = nil
+	for spec := range strings.SplitSeq(list, ",") {
+		m := syntax.FindStringSubmatch(spec)
+		if m == nil {
+			return fmt.Errorf("workload %q is not of the form WRITES[xPROCESSES][@RATE]", spec)
+		}
+		// The pattern admits only valid numbers.
+		r := serviceRow{Processes: serviceProcesses}
+		r.Writes, _ = strconv.ParseFloat(m[1], 64)
+		if m[2] != "" {
+			r.Processes, _ = strconv.Atoi(m[2])
+		}
+		if m[3] != "" {
+			r.Rate, _ = strconv.Atoi(m[3])
+		}
+		*f = append(*f, r)
+	}
+	return nil
+}
+
+// serviceSection measures the throughput, latency and stale reads of a service
+// whose processes all read and write the same keys.
+func serviceSection() *Section {
+	s := &Section{
+		Name:  "service",
+		Title: "Whole service",
+		Text: "Every process of a service runs 16 callers that read and write 100,000 keys, both " +
+			"with Zipf 1.01. A value is a struct of 12 fields, about 600 bytes as JSON, with a " +
+			"five-minute TTL. All processes and Redis share one machine. peercache uses its default " +
+			"options, and all Redis contenders use rueidis. groupcache has no writes, so it runs " +
+			"only the read-only workload.\n\n" +
+			"A read is stale if it returns an older version than a write that had completed, in any " +
+			"process, before the read began. Stale reads and failed operations are totals over all " +
+			"rounds, not medians.",
+		DefaultRounds: 3,
+		Measure:       measureService,
+		Serve:         serveService,
+		Tables:        serviceTables,
+		Chart:         serviceChart,
+	}
+	if !canShareMemory {
+		s.Text += " This section requires a Unix system."
+		return s
+	}
+	redis, _ := backendByName(redisBackend)
+	for _, c := range serviceContenders() {
+		if c.needsRedis && !redis.isInstalled() {
+			s.Text += fmt.Sprintf(" %s is omitted because %s is not installed.", c.name, redis.Requires)
+			continue
+		}
+		s.Contenders = append(s.Contenders, c.name)
+	}
+	return s
+}
+
+// measureService runs all workloads against one contender. Consecutive
+// workloads with the same cluster size share a cluster, because warming up
+// takes longer than measuring.
+func measureService(contender string, set Settings) (f Figures, err error) {
+	c, err := serviceContenderByName(contender)
+	if err != nil {
+		return nil, err
+	}
+	keys, draws := serviceKeys, 1<<23
+	if set.Quick {
+		keys, draws = 500, 1<<14
+		set.Service.Time = 50 * time.Millisecond
+	}
+	rows := slices.DeleteFunc(slices.Clone(set.Service.Rows), func(r serviceRow) bool {
+		return c.readOnly && r.Writes > 0
+	})
+	f = Figures{}
+	for len(rows) > 0 {
+		n := 1
+		for n < len(rows) && rows[n].Processes == rows[0].Processes {
+			n++
+		}
+		s := &serviceCluster{contender: c, settings: set.Service, log: io.Discard}
+		if set.Verbose {
+			s.log = os.Stderr
+		}
+		err := s.start(rows[0].Processes, keys, draws)
+		for i := 0; i < n && err == nil; i++ {
+			err = s.measure(rows[i], f)
+		}
+		if err := errors.Join(err, s.stop()); err != nil {
+			return nil, err
+		}
+		rows = rows[n:]
+	}
+	return f, nil
+}
+
+// A serviceCluster controls the child processes that run one contender.
+type serviceCluster struct {
+	contender serviceContender
+	settings  ServiceSettings
+	log       io.Writer // destination of verbose output
+
+	shared  *sharedState
+	redis   *server // nil if the contender does not use Redis
+	members []*server
+}
+
+// start starts the processes and warms up their caches. The caller must call
+// stop, even if start fails.
+func (s *serviceCluster) start(processes, keys, draws int) error {
+	start := time.Now()
+	file, err := os.CreateTemp("", "peercache-bench-")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(file.Name()) // the mappings outlive the file's name
+	if err := file.Close(); err != nil {
+		return err
+	}
+	config := memberConfig{File: file.Name(), Keys: keys, Draws: draws}
+	if s.shared, err = openSharedState(config); err != nil {
+		return err
+	}
+	sequence, byRank := rankedZipf(1, keys, draws, 1.01)
+	copy(s.shared.sequence, sequence)
+	for rank, k := range byRank {
+		s.shared.byRank[rank] = uint32(k)
+	}
+	if s.contender.needsRedis {
+		if s.redis, err = startServer("peer", redisBackend, nil); err != nil {
+			return err
+		}
+		config.Redis, _, _ = strings.Cut(s.redis.readyLine, " ")
+	}
+	if config.Addrs, err = freeAddrs(processes); err != nil {
+		return err
+	}
+	for config.Index = range processes {
+		arg, err := json.Marshal(config)
+		if err != nil {
+			return err
+		}
+		member, err := startServer("service", s.contender.name, nil, string(arg))
+		if err != nil {
+			return err
+		}
+		s.members = append(s.members, member)
+	}
+	for _, step := range []memberStep{stepJoin, stepLoad} {
+		if _, err := s.broadcast(memberRequest{Step: step}); err != nil {
+			return err
+		}
+		fmt.Fprintf(s.log, "  %d processes: %s took %.1f s\n", processes, step, time.Since(start).Seconds())
+		start = time.Now()
+	}
+	if s.contender.noLocalTier {
+		return nil
+	}
+	total, err := s.broadcast(memberRequest{Step: stepWarm, Limit: s.settings.Warm})
+	fmt.Fprintf(s.log, "  each process read every key %.2f times in %.1f s\n",
+		float64(total.Reads)/float64(keys*processes), time.Since(start).Seconds())
+	return err
+}
+
+// broadcast sends req to all processes at once and returns the sum of their
+// replies.
+func (s *serviceCluster) broadcast(req memberRequest) (total callCounts, err error) {
+	line, err := json.Marshal(req)
+	if err != nil {
+		return total, err
+	}
+	replies, errs := make([]callCounts, len(s.members)), make([]error, len(s.members))
+	var wg sync.WaitGroup
+	for i, member := range s.members {
+		wg.Go(func() {
+			reply, err := member.request(string(line))
+			if err == nil {
+				err = json.Unmarshal([]byte(reply), &replies[i])
+			}
+			if err != nil {
+				errs[i] = fmt.Errorf("process %d, step %q: %w", i, req.Step, err)
+			}
+		})
+	}
+	wg.Wait()
+	for _, r := range replies {
+		total.add(r)
+	}
+	return total, errors.Join(errs...)
+}
+
+// measure runs one workload and adds its results to f. The workload first runs
+// unmeasured for half of the configured time.
+func (s *serviceCluster) measure(row serviceRow, f Figures) error {
+	req, length := memberRequest{Step: stepRun, Row: row}, s.settings.Time
+	if isPeercache(s.contender.name) {
+		req.Profile = s.settings.Profile
+	}
+	if row.Rate > 0 {
+		length *= fixedRateFactor
+	}
+	var total callCounts
+	var err error
+	var wg sync.WaitGroup
+	s.shared.phase.Store(phaseWarm)
+	wg.Go(func() { total, err = s.broadcast(req) })
+	time.Sleep(s.settings.Time / 2)
+	s.shared.phase.Store(phaseMeasure)
+	start := time.Now()
+	time.Sleep(length)
+	s.shared.phase.Store(phaseStop)
+	seconds := time.Since(start).Seconds()
+	wg.Wait()
+	if err != nil {
+		return err
+	}
+
+	f[row.figure("throughput")] = float64(total.Reads) / seconds / 1e3
+	f[row.figure("local")] = max(0, 100-percent(total.Remote, total.Reads))
+	f[row.figure("reads")] = float64(total.Reads)
+	f[row.figure("stale")] = float64(total.Stale)
+	f[row.figure("failed")] = float64(total.Failed)
+	for name, times := range map[string][]time.Duration{"read": total.ReadTimes, "write": total.WriteTimes} {
+		if len(times) > 0 {
+			slices.Sort(times)
+			l := latencies{times: times}
+			f[row.figure(name+" p50")] = float64(l.quantile(0.5)) / 1e3
+			f[row.figure(name+" p99")] = float64(l.quantile(0.99)) / 1e3
+		}
+	}
+	fmt.Fprintf(s.log, "  %s: %.0f reads/s (%.2f%% local), %.0f writes/s (%.1f%% redrawn), %d stale, %d failed %s\n",
+		row, float64(total.Reads)/seconds, f[row.figure("local")],
+		float64(total.Writes)/seconds, percent(total.Redrawn, total.Writes), total.Stale, total.Failed, total.Error)
+	return nil
+}
+
+func percent(part, whole int64) float64 { return 100 * float64(part) / float64(max(whole, 1)) }
+
+// stop kills the members, because a graceful shutdown would spend time on
+// handing off data, and stops Redis.
+func (s *serviceCluster) stop() (err error) {
+	for _, member := range s.members {
+		member.kill()
+	}
+	for _, member := range s.members {
+		err = errors.Join(err, member.stop())
+	}
+	if s.redis != nil {
+		err = errors.Join(err, s.redis.stop())
+	}
+	if s.shared != nil {
+		err = errors.Join(err, s.shared.close())
+	}
+	return err
+}

@@ -1,0 +1,269 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync/atomic"
+
+	"github.com/golang/groupcache"
+	"github.com/maypok86/otter/v2"
+	"github.com/peercache/peercache"
+	"github.com/redis/rueidis"
+)
+
+// Names of the contenders that the service section reports ratios for.
+const (
+	servicePeercache = "peercache"
+	serviceTwoTier   = "otter + Redis pub/sub"
+	serviceRedis     = "plain Redis"
+)
+
+// redisBackend names the Backend whose server the service section uses.
+const redisBackend = "redis, rueidis"
+
+// A serviceCache is one process's handle on a cache of accounts. It must be
+// safe for concurrent use, and is released by exiting the process.
+type serviceCache interface {
+	// get returns the version of the decoded account, loading it on a miss.
+	get(ctx context.Context, key string) (version uint32, err error)
+	set(ctx context.Context, key string, value account) error
+	// waitMembers blocks until the cache is ready for use by n processes.
+	waitMembers(ctx context.Context, n int) error
+	// remoteReads returns the number of reads so far that were not served from
+	// the memory of this process.
+	remoteReads() int64
+}
+
+type accountLoader func(ctx context.Context, key string) (account, error)
+
+// A serviceContender is one way to cache the data of a service.
+type serviceContender struct {
+	name        string
+	open        func(memberConfig, accountLoader) (serviceCache, error)
+	needsRedis  bool
+	noLocalTier bool // whether every read leaves the process
+	readOnly    bool // whether the cache does not support writes
+}
+
+func serviceContenders() []serviceContender {
+	openRedis := func(clientSide bool) func(memberConfig, accountLoader) (serviceCache, error) {
+		return func(config memberConfig, load accountLoader) (serviceCache, error) {
+			return newRedisService(config, load, clientSide)
+		}
+	}
+	return []serviceContender{
+		{name: servicePeercache, open: openPeercacheService},
+		{name: serviceTwoTier, open: openTwoTierService, needsRedis: true},
+		{name: "Redis client-side caching", open: openRedis(true), needsRedis: true},
+		{name: serviceRedis, open: openRedis(false), needsRedis: true, noLocalTier: true},
+		{name: "groupcache", open: openGroupService, readOnly: true},
+	}
+}
+
+func serviceContenderByName(name string) (serviceContender, error) {
+	for _, c := range serviceContenders() {
+		if c.name == name {
+			return c, nil
+		}
+	}
+	return serviceContender{}, fmt.Errorf("unknown contender %q", name)
+}
+
+type peercacheService struct{ cache *peercache.Cache[account] }
+
+func openPeercacheService(config memberConfig, load accountLoader) (serviceCache, error) {
+	node, err := peercache.Start(context.Background(),
+		peercache.Config{Listen: config.Addrs[config.Index], Join: config.Addrs})
+	if err != nil {
+		return nil, err
+	}
+	cache, err := peercache.New(node, "accounts", peercache.Options[account]{Load: load, TTL: serviceTTL})
+	if err != nil {
+		return nil, errors.Join(err, node.Close())
+	}
+	return peercacheService{cache}, nil
+}
+
+func (s peercacheService) get(ctx context.Context, key string) (uint32, error) {
+	v, err := s.cache.Get(ctx, key)
+	return v.Version, err
+}
+
+func (s peercacheService) set(ctx context.Context, key string, value account) error {
+	return s.cache.Set(ctx, key, value)
+}
+
+func (s peercacheService) waitMembers(ctx context.Context, n int) error {
+	return waitPeercacheMembers(ctx, &peercacheGetter{node: s.cache.Node()}, n)
+}
+
+func (s peercacheService) remoteReads() int64 {
+	stats := s.cache.Stats()
+	return stats.Gets - stats.Hits - stats.NearHits
+}
+
+// A redisService uses Redis in the cache-aside pattern.
+type redisService struct {
+	client     rueidis.Client
+	load       accountLoader
+	clientSide bool // whether to use server-assisted client-side caching
+	remote     atomic.Int64
+}
+
+func newRedisService(config memberConfig, load accountLoader, clientSide bool) (*redisService, error) {
+	client, err := rueidis.NewClient(rueidis.ClientOption{
+		InitAddress:       []string{config.Redis},
+		DisableCache:      !clientSide,
+		ForceSingleClient: true,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &redisService{client: client, load: load, clientSide: clientSide}, nil
+}
+
+// fetch reads an account from Redis, or from the database on a miss.
+func (s *redisService) fetch(ctx context.Context, key string) (v account, err error) {
+	var reply rueidis.RedisResult
+	if s.clientSide {
+		reply = s.client.DoCache(ctx, s.client.B().Get().Key(key).Cache(), serviceTTL)
+	} else {
+		reply = s.client.Do(ctx, s.client.B().Get().Key(key).Build())
+	}
+	if !reply.IsCacheHit() {
+		s.remote.Add(1)
+	}
+	data, err := reply.AsBytes()
+	if err == nil {
+		err = json.Unmarshal(data, &v)
+	}
+	if !rueidis.IsRedisNil(err) {
+		return v, err
+	}
+	if v, err = s.load(ctx, key); err != nil {
+		return v, err
+	}
+	if data, err = json.Marshal(v); err != nil {
+		return v, err
+	}
+	// NX prevents the loaded value from overwriting a concurrent write.
+	fill := s.client.B().Set().Key(key).Value(rueidis.BinaryString(data)).Nx().Ex(serviceTTL).Build()
+	if err := s.client.Do(ctx, fill).Error(); err != nil && !rueidis.IsRedisNil(err) {
+		return v, err
+	}
+	return v, nil
+}
+
+// store writes an account to Redis, followed by the extra commands in the same
+// round trip.
+func (s *redisService) store(ctx context.Context, key string, value account, extra ...rueidis.Completed) error {
+	data, err := json.Marshal(value)
+	if err != nil {
+		return err
+	}
+	set := s.client.B().Set().Key(key).Value(rueidis.BinaryString(data)).Ex(serviceTTL).Build()
+	for _, reply := range s.client.DoMulti(ctx, append([]rueidis.Completed{set}, extra...)...) {
+		err = errors.Join(err, reply.Error())
+	}
+	return err
+}
+
+func (s *redisService) get(ctx context.Context, key string) (uint32, error) {
+	v, err := s.fetch(ctx, key)
+	return v.Version, err
+}
+
+func (s *redisService) set(ctx context.Context, key string, value account) error {
+	return s.store(ctx, key, value)
+}
+
+func (s *redisService) waitMembers(context.Context, int) error { return nil }
+func (s *redisService) remoteReads() int64                     { return s.remote.Load() }
+
+// invalidationChannel is the Redis channel of a twoTierService. Each message
+// holds the writer's address, a space and the key.
+const invalidationChannel = "invalidations"
+
+// A twoTierService keeps decoded accounts in otter, in front of Redis. A write
+// publishes its key, and the other processes drop their copies on receipt.
+type twoTierService struct {
+	*redisService
+	self   string
+	local  *otter.Cache[string, account]
+	loader otter.Loader[string, account]
+}
+
+func openTwoTierService(config memberConfig, load accountLoader) (serviceCache, error) {
+	redis, err := newRedisService(config, load, false)
+	if err != nil {
+		return nil, err
+	}
+	local, err := otter.New(&otter.Options[string, account]{
+		MaximumSize:      2 * config.Keys,
+		ExpiryCalculator: otter.ExpiryWriting[string, account](serviceTTL),
+	})
+	if err != nil {
+		return nil, err
+	}
+	s := &twoTierService{redis, config.Addrs[config.Index], local, otter.LoaderFunc[string, account](redis.fetch)}
+	subscriber, _ := redis.client.Dedicate()
+	subscriber.SetPubSubHooks(rueidis.PubSubHooks{OnMessage: func(m rueidis.PubSubMessage) {
+		if writer, key, _ := strings.Cut(m.Message, " "); writer != s.self {
+			local.Invalidate(key)
+		}
+	}})
+	subscribe := subscriber.B().Subscribe().Channel(invalidationChannel).Build()
+	return s, subscriber.Do(context.Background(), subscribe).Error()
+}
+
+func (s *twoTierService) get(ctx context.Context, key string) (uint32, error) {
+	v, err := s.local.Get(ctx, key, s.loader)
+	return v.Version, err
+}
+
+func (s *twoTierService) set(ctx context.Context, key string, value account) error {
+	publish := s.client.B().Publish().Channel(invalidationChannel).Message(s.self + " " + key).Build()
+	if err := s.store(ctx, key, value, publish); err != nil {
+		return err
+	}
+	s.local.Set(key, value)
+	return nil
+}
+
+type groupService struct{ group *groupcache.Group }
+
+func openGroupService(config memberConfig, load accountLoader) (serviceCache, error) {
+	// groupcache uses the default transport, which keeps too few idle
+	// connections for this many callers.
+	http.DefaultTransport = pooledTransport()
+	self := config.Addrs[config.Index]
+	g, err := joinGroup(self, config.Addrs, func(ctx context.Context, key string) ([]byte, error) {
+		v, err := load(ctx, key)
+		if err != nil {
+			return nil, err
+		}
+		return json.Marshal(v)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return groupService{g.(*groupGetter).g}, nil
+}
+
+func (s groupService) get(ctx context.Context, key string) (uint32, error) {
+	var data []byte
+	if err := s.group.Get(ctx, key, groupcache.AllocatingByteSliceSink(&data)); err != nil {
+		return 0, err
+	}
+	var v account
+	err := json.Unmarshal(data, &v)
+	return v.Version, err
+}
+
+func (s groupService) set(context.Context, string, account) error { return errors.ErrUnsupported }
+func (s groupService) waitMembers(context.Context, int) error     { return nil }
+func (s groupService) remoteReads() int64                         { return s.group.Stats.Loads.Get() }
