@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/near"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -268,7 +269,7 @@ func (c *Cache[V]) getSlow(
 	readStart := c.n.local.Clock.Elapsed()
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		r = c.engine.Find(ctx, c.ns, key, load, 0)
+		r = c.engine.Find(ctx, c.ns, key, read.Options{Load: load, Lease: true}, 0)
 	}
 	if c.endRead(c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
 		return v, SourceNone, c.wrapError(key, r.Err)
@@ -360,7 +361,7 @@ func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
 func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		r = c.engine.Find(ctx, c.ns, key, false, 0)
+		r = c.engine.Find(ctx, c.ns, key, read.Options{}, 0)
 	}
 	c.endRead(c.n.local.Pauses.Since(start), key, &r)
 	return r
@@ -368,10 +369,10 @@ func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 
 // findMany reads the encoded entries of keys, bypassing the near cache. The
 // results are in the order of keys.
-func (c *Cache[V]) findMany(ctx context.Context, keys []string, load bool) (results []read.Result) {
+func (c *Cache[V]) findMany(ctx context.Context, keys []string, o read.Options) (results []read.Result) {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		results = c.engine.FindMany(ctx, c.ns, keys, load)
+		results = c.engine.FindMany(ctx, c.ns, keys, o)
 	} else {
 		results = slices.Repeat([]read.Result{r}, len(keys))
 	}
@@ -394,11 +395,15 @@ func (c *Cache[V]) storeNear(
 		return
 	}
 	expires := c.near.CopyExpiry(e.Expires, e.Idle, readStart)
-	if !owned && !c.linear {
-		if c.opts.NearTTL == 0 {
+	if r.Lease != nil || !owned && !c.linear {
+		lifetime := c.opts.NearTTL
+		if r.Lease != nil {
+			lifetime = lease.CopyLifetime
+		}
+		if lifetime == 0 {
 			return
 		}
-		if until := readStart + c.opts.NearTTL; expires == 0 || until < expires {
+		if until := readStart + lifetime; expires == 0 || until < expires {
 			expires = until
 		}
 	}
@@ -411,7 +416,7 @@ func (c *Cache[V]) storeNear(
 		return
 	}
 	if expires == 0 || expires > readStart { // skip a value that has already expired
-		c.near.Put(hash, key, v, len(e.Value), expires, generation, e.Order.Load.Time)
+		c.near.PutLeased(hash, key, v, len(e.Value), expires, generation, e.Order.Load.Time, r.Lease)
 	}
 }
 
@@ -534,7 +539,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	start := c.n.local.Clock.Elapsed()
 	var spent time.Duration // time spent on loads; set only if a load timed out
 	var undecoded []undecodable
-	for i, r := range c.findMany(ctx, missedKeys, load) {
+	for i, r := range c.findMany(ctx, missedKeys, read.Options{Load: load, Lease: true}) {
 		key := missedKeys[i]
 		switch {
 		case r.Err != nil:

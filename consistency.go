@@ -130,13 +130,15 @@ func (c *Cache[V]) chooseEngine(reg *store.Registration, hits *read.HitOptions) 
 		reg.Linear, reg.LoadOnQuorumLoss = true, c.opts.OnQuorumLoss == QuorumLossLoad
 		reg.StorageStats = func() bytestore.NamespaceStats { return c.n.linear.LocalStats(c.ns.Name) }
 		hits.HasLease = c.n.linear.HasLeaseAt
+	} else if !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.cfg.Client {
+		reg.WantsLease = c.near.WantsLease
 	}
 }
 
 // An engine implements the reads and writes of one consistency model.
 type engine interface {
-	Find(ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration) read.Result
-	FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []read.Result
+	Find(ctx context.Context, ns *store.Namespace, key string, o read.Options, spent time.Duration) read.Result
+	FindMany(ctx context.Context, ns *store.Namespace, keys []string, o read.Options) []read.Result
 	Scan(
 		ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
 	) ([]read.ScanItem, protocol.Cursor, error)

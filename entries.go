@@ -50,7 +50,7 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 		}
 		valid = append(valid, key)
 	}
-	for i, r := range c.findMany(ctx, valid, false) {
+	for i, r := range c.findMany(ctx, valid, read.Options{}) {
 		if e, ok, err := c.entryFromResult(valid[i], &r); err != nil {
 			failed[valid[i]] = err
 		} else if ok {

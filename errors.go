@@ -67,12 +67,16 @@ var (
 // No other member stores the write on behalf of the missing owners. Until they
 // receive the write or are replaced as owners, the write may exist on only one
 // member, and the missing owners may return the older value.
+//
+// A missing member may also be one that has a near copy of the key and has not
+// confirmed its invalidation. That member may return the older value until its
+// lease runs out, at most 525 ms after the write was applied.
 type PartialWriteError struct {
-	Missing []Member // owners that did not acknowledge the write
+	Missing []Member // members that did not acknowledge the write
 	Err     error    // error that ended the wait for acknowledgements
 }
 
-// Error returns a message that names the missing owners.
+// Error returns a message that names the missing members.
 func (e *PartialWriteError) Error() string {
 	names := make([]string, len(e.Missing))
 	for i, m := range e.Missing {

@@ -88,6 +88,7 @@ func (n *Node) awaitRefresh(ctx context.Context) {
 // table.
 func (n *Node) onDeclaredDead() {
 	n.shards.DeclaredDead()
+	n.leases.Reset()
 	n.clearNearCaches()
 }
 
@@ -99,6 +100,7 @@ func (n *Node) onPause(d time.Duration) {
 	n.local.Log.Warn("process was paused", "duration", d)
 	n.inspector.RecordPause(d)
 	pause := n.shards.MarkStale()
+	n.leases.Reset()
 	n.clearNearCaches()
 	before := n.local.View.Load().RecentMembers(n.local.Clock.Now())
 	n.local.Go(func(ctx context.Context) {
@@ -136,6 +138,9 @@ func (n *Node) WaitReady(ctx context.Context) error { return n.WaitMembers(ctx, 
 func (n *Node) WaitMembers(ctx context.Context, members int) error {
 	if err := n.membership.AwaitReady(ctx, members); err != nil {
 		return err
+	}
+	if ctx.Err() == nil && !n.cfg.Client {
+		n.leases.Confirm(ctx)
 	}
 	return n.linear.AwaitReady(ctx)
 }

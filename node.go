@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/backup"
+	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/inspect"
 	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/engine/load"
@@ -47,6 +48,7 @@ type Node struct {
 	shards     *repair.Shards
 	replicator *replication.Replicator
 	loader     *load.Loader
+	leases     *coherence.Leases
 	reader     *read.Reader
 	writer     *replication.Writer
 	membership *membership.Membership
@@ -112,6 +114,9 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Callbacks, eventsFunc, n.reportPanic) })
 	n.local.Go(n.store.RunExpiry)
 	n.shards.Start()
+	if !n.cfg.Client {
+		n.leases.Start()
+	}
 	n.local.Go(n.limits.Run)
 	n.local.Go(n.auditor.Run)
 	n.restarter.Start()
@@ -184,6 +189,8 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		Now:      n.local.Clock.Elapsed,
 		Clock:    n.local.HLC,
 		OnWrite:  func(ns *store.Namespace, key string) { n.loader.Invalidate(ns, key) },
+		OnChange: func(ns *store.Namespace, key string) { n.leases.Invalidate(ns, key) },
+		OnClear:  func(ns *store.Namespace) { n.leases.InvalidateCache(ns) },
 		OnModify: func() { n.restarter.Modified() },
 		OnRead:   func(hash uint64) { n.shards.Accesses.Record(hash) },
 		OnRenew:  func(hash uint64) { n.shards.RecordRenewal(hash) },
@@ -244,8 +251,10 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.limits.Connect(n.store, n.peers)
 	n.replicator = replication.New(n.local, n.store, n.peers, n.shards)
 	n.loader = load.New(n.local, n.store, loaderCluster{n.shards, n.replicator}, cfg.MaxLoads, n.memory.CheckValue)
-	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.memory.MaxBody)
-	n.writer = replication.NewWriter(n.local, n.store, n.peers, n.shards, n.replicator, n.memory.CheckWrite)
+	n.leases = coherence.New(n.local, n.store, n.memory, n.peers, n.shards)
+	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.leases, n.memory.MaxBody)
+	n.writer = replication.NewWriter(
+		n.local, n.store, n.peers, n.shards, n.replicator, n.leases, n.memory.CheckWrite)
 	linearCfg := linear.EngineConfig{
 		Local:       n.local,
 		Store:       n.store,

@@ -99,10 +99,22 @@ type Options[V any] struct {
 	// NegativeTTL requires a loader.
 	NegativeTTL time.Duration
 
-	// NearTTL is how long this node may keep local copies of values that other
-	// members own. This saves a network round trip, but reads may be stale by
-	// up to NearTTL. A node always sees its own writes. If zero, the near cache
-	// holds only keys that this node owns, which are never stale.
+	// DisableNearLeases stops this node from keeping near copies, which are
+	// local copies of values that other members own. Reads of such keys then go
+	// to an owner, unless NearTTL is set.
+	//
+	// By default, the node keeps near copies under a lease, and a write returns
+	// only after all copies of its key have been invalidated. The copies are
+	// never stale, but a node that stops responding can delay writes of the keys
+	// that it has read, once, by up to 525 ms. Set DisableNearLeases in a
+	// process that is often suspended or is far from the other members. Clients
+	// and Linearizable caches never use leases. See docs/CONSISTENCY.md.
+	DisableNearLeases bool
+
+	// NearTTL makes this node keep its near copies for a fixed time instead of
+	// under a lease. Writes never wait for such copies, but reads may be stale
+	// by up to NearTTL. A node always sees its own writes. If zero, the near
+	// cache is never stale.
 	//
 	// NearTTL must not exceed a nonzero TTL unless TTLFor is set.
 	NearTTL time.Duration

@@ -64,7 +64,7 @@ func (n *Node) serve(
 	case protocol.OpDelegatedResult:
 		reply = n.reader.ServeDelegated(req)
 	case protocol.OpGetMany:
-		reply = n.reader.ServeGetMany(ctx, req, progress)
+		reply = n.reader.ServeGetMany(ctx, from.Incarnation, req, progress)
 	case protocol.OpScan:
 		reply = n.reader.ServeScan(ctx, req, progress)
 	case protocol.OpWrite:
@@ -77,6 +77,10 @@ func (n *Node) serve(
 		reply = n.writer.ServeClear(ctx, req)
 	case protocol.OpWatermark:
 		reply = n.writer.ServeWatermark(ctx, from, req)
+	case protocol.OpInvalidate:
+		reply = n.leases.ServeInvalidate(req)
+	case protocol.OpRenewLease:
+		reply = n.leases.ServeRenew(from.Incarnation, &req)
 	case protocol.OpAwaitHandoff:
 		reply = n.shards.ServeAwaitHandoff(ctx, from)
 	case protocol.OpSync:
@@ -132,11 +136,15 @@ func (n *Node) serveFast(from *mux.Identity, req *mux.Request) (reply mux.Reply,
 	n.local.HLC.ObserveReading(req.Fields.Clock)
 	switch req.Op {
 	case protocol.OpGet:
-		reply, ok = n.reader.GetFast(req)
+		reply, ok = n.reader.GetFast(from.Incarnation, req)
 	case protocol.OpPing:
 		reply, ok = n.servePing(), true
 	case protocol.OpApply:
 		reply, ok = n.writer.ApplyFast(from, req)
+	case protocol.OpInvalidate:
+		reply, ok = n.leases.InvalidateFast(req)
+	case protocol.OpRenewLease:
+		reply, ok = n.leases.ServeRenew(from.Incarnation, req), true
 	case protocol.OpLinearGet, protocol.OpReplicate, protocol.OpCommit:
 		reply, ok = n.linear.ServeFast(req)
 	}

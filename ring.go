@@ -154,6 +154,7 @@ func (n *Node) refresh() {
 // the shards that this node has gained.
 func (n *Node) installView(before, after *cluster.View) {
 	lost := n.shards.ApplyView(before, after)
+	n.leases.SetView(before, after)
 	n.local.View.Swap(after)
 	after.AdoptedBy(n.local.Incarnation, n.local.Clock.Now)
 	if lost {

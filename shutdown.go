@@ -84,6 +84,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 // leave hands off this node's shards, announces its departure, and drains the
 // requests in flight.
 func (n *Node) leave(ctx context.Context) error {
+	n.leases.StopHolding()
 	n.membership.SetState(ring.Leaving)
 	g := n.membership.Gossip()
 	if g == nil {
@@ -156,6 +157,7 @@ func (n *Node) Close() error {
 // close stops the node's goroutines and closes its connections. It does not
 // wait for user callbacks.
 func (n *Node) close() {
+	n.leases.StopHolding()
 	n.local.Tasks.Close()
 	if n.server != nil {
 		name := task.Func{Name: "the Listener's Close"}

@@ -204,6 +204,17 @@ type CacheStats struct {
 	Evictions      int64 // number of entries evicted from this node
 	Expirations    int64 // number of expired entries reclaimed on this node
 
+	// NearInvalidations is the number of invalidations of near copies that this
+	// node has received from other members. An invalidation of the whole cache
+	// counts once.
+	NearInvalidations int64
+	// LeaseRenewals is the number of lease renewals that reads of this cache
+	// have started. One lease covers the copies of all caches from one member.
+	LeaseRenewals int64
+	// LeaseWaits is the number of writes that this node, as an owner of the key,
+	// delayed until the lease of an unresponsive member had run out.
+	LeaseWaits int64
+
 	Entries     int64 // number of entries on this node, including tombstones
 	Bytes       int64 // memory used by the entries on this node
 	NearEntries int64 // number of values in the near cache
@@ -313,6 +324,10 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 		LoadTime:       stats.Read(&t.Loads),
 		AgeAtHit:       stats.Read(&t.AgeAtHit),
 		AgeAtEviction:  stats.Read(&t.AgeAtEviction),
+
+		NearInvalidations: c.NearInvalidations.Load(),
+		LeaseRenewals:     c.LeaseRenewals.Load(),
+		LeaseWaits:        c.LeaseWaits.Load(),
 	}
 	if reg := ns.Registration.Load(); reg != nil { // a closed cache has no near cache
 		s.NearEntries, s.NearBytes = reg.NearStats()

@@ -48,23 +48,23 @@ func forEachConcurrently(count int, f func(i int)) {
 // A loadFunc loads the value of a key.
 type loadFunc func(ctx context.Context, key string) protocol.Loaded
 
-// Find reads a key. If load is true and the key is missing, the key is loaded
+// Find reads a key. If o.Load is set and the key is missing, the key is loaded
 // by just one of the callers in the cluster that are requesting it.
 //
 // The last parameter, the time already spent waiting for loads, is unused
 // because only one load of a key runs at a time.
 func (s *Engine) Find(
-	ctx context.Context, ns *store.Namespace, key string, load bool, _ time.Duration,
+	ctx context.Context, ns *store.Namespace, key string, o read.Options, _ time.Duration,
 ) read.Result {
 	start := time.Now()
-	return s.find(ctx, ns, key, load, func(loading context.Context, key string) protocol.Loaded {
+	return s.find(ctx, ns, key, o.Load, func(loading context.Context, key string) protocol.Loaded {
 		return s.Loader.Begin(loading, ns, key)[0].Wait(loading, ctx, start)
 	})
 }
 
 // FindMany is like Find, but reads several keys. Missing keys are passed to the
 // loader in batches.
-func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []string, mayLoad bool) []read.Result {
+func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o read.Options) []read.Result {
 	start := time.Now()
 	results := make([]read.Result, len(keys))
 	b := &loadBatch{
@@ -77,7 +77,7 @@ func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []strin
 	forEachConcurrently(len(keys), func(i int) {
 		keyDone := sync.OnceFunc(b.keyDone)
 		defer keyDone()
-		results[i] = s.find(ctx, ns, keys[i], mayLoad, func(loading context.Context, key string) protocol.Loaded {
+		results[i] = s.find(ctx, ns, keys[i], o.Load, func(loading context.Context, key string) protocol.Loaded {
 			return b.add(key, keyDone).Wait(loading, ctx, start)
 		})
 	})

@@ -11,6 +11,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
@@ -23,7 +24,7 @@ import (
 // FindMany is like Find, but reads several keys and sends one request to each
 // owner. The results are in the same order as keys. Keys that a batch request
 // did not resolve are retried individually.
-func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []Result {
+func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
 	results := make([]Result, len(keys))
 	if rd.local.Ctx.Err() != nil {
 		for i := range results {
@@ -34,12 +35,13 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 	rd.local.Pauses.Check()
 	v := rd.local.View.Load()
 	var chain *peer.LoadChain
-	if load {
+	if o.Load {
 		chain = peer.ChainFromContext(ctx)
 		defer chain.Yield()()
 	}
 	var local, primaries, replicas, single []int
 	var picked []uint16 // owner chosen for each key in replicas
+	b := &batchRead{ns: ns, view: v, keys: keys, results: results, load: o.Load, leased: make([]bool, len(keys))}
 	for i, key := range keys {
 		shard := ring.ShardOf(ns.Keyspace, key)
 		replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
@@ -67,9 +69,10 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 		case len(owners) == 0:
 			single = append(single, i)
 		default:
-			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() {
-				if o := owners[rd.peers.Pick(v, owners)]; o != owners[0] {
-					replicas, picked = append(replicas, i), append(picked, o)
+			b.leased[i] = o.Lease && rd.wantsLease(v, ns, key, shard)
+			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() && !b.leased[i] {
+				if owner := owners[rd.peers.Pick(v, owners)]; owner != owners[0] {
+					replicas, picked = append(replicas, i), append(picked, owner)
 					continue
 				}
 			}
@@ -80,13 +83,13 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 	// share a single LoadTimeout.
 	var wg sync.WaitGroup
 	if len(local) > 0 {
-		wg.Go(func() { rd.findManyAsPrimary(ctx, ns, keys, local, load, results) })
+		wg.Go(func() { rd.findManyAsPrimary(ctx, ns, keys, local, o.Load, results) })
 	}
 	if len(single) > 0 {
-		wg.Go(func() { rd.findEach(ctx, ns, keys, single, load, results) })
+		wg.Go(func() { rd.findEach(ctx, ns, keys, single, o, results) })
 	}
 	primaryOf := func(i int) uint16 { return v.Current.Owners(ring.ShardOf(ns.Keyspace, keys[i]))[0] }
-	findIndividually := func(rest []int) { rd.findEach(ctx, ns, keys, rest, load, results) }
+	findIndividually := func(rest []int) { rd.findEach(ctx, ns, keys, rest, o, results) }
 	// Keys that a replica does not have are requested from the primary, which
 	// may have loaded them too recently for the replica to have a copy.
 	if len(replicas) > 0 {
@@ -95,15 +98,26 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 			for k, i := range replicas {
 				owners[i] = picked[k]
 			}
-			rd.fetchByOwner(ctx, ns, v, keys, replicas, load, results, func(i int) uint16 { return owners[i] },
-				func(rest []int) {
-					rd.fetchByOwner(ctx, ns, v, keys, rest, load, results, primaryOf, findIndividually)
-				})
+			rd.fetchByOwner(ctx, b, replicas, func(i int) uint16 { return owners[i] }, func(rest []int) {
+				rd.fetchByOwner(ctx, b, rest, primaryOf, findIndividually)
+			})
 		})
 	}
-	rd.fetchByOwner(ctx, ns, v, keys, primaries, load, results, primaryOf, findIndividually)
+	rd.fetchByOwner(ctx, b, primaries, primaryOf, findIndividually)
 	wg.Wait()
 	return results
+}
+
+// A batchRead is the state that the requests of one FindMany share.
+type batchRead struct {
+	ns   *store.Namespace
+	view *cluster.View
+	load bool
+	keys []string
+	// leased marks the keys for which to request a lease. These keys are sent
+	// only to their primaries.
+	leased  []bool
+	results []Result // in the order of keys
 }
 
 // fetchByOwner groups the keys at the given indexes by owner and fetches the
@@ -114,19 +128,11 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 // The indexes of unresolved keys are passed to fallback, which may be called
 // several times and concurrently.
 func (rd *Reader) fetchByOwner(
-	ctx context.Context,
-	ns *store.Namespace,
-	v *cluster.View,
-	keys []string,
-	indexes []int,
-	load bool,
-	results []Result,
-	ownerOf func(i int) uint16,
-	fallback func(indexes []int),
+	ctx context.Context, b *batchRead, indexes []int, ownerOf func(i int) uint16, fallback func(indexes []int),
 ) {
 	groups := cluster.Batches[memberIndex, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
 	for _, i := range indexes {
-		groups.Add(memberIndex(ownerOf(i)), i, len(keys[i])+5)
+		groups.Add(memberIndex(ownerOf(i)), i, len(b.keys[i])+5)
 	}
 	var wg sync.WaitGroup
 	var last func() // The last request runs on the calling goroutine.
@@ -138,13 +144,13 @@ func (rd *Reader) fetchByOwner(
 	}
 	var rest []int // indexes of keys whose owner is unreachable
 	for _, g := range groups.All {
-		owner, ok := v.Find(v.Current.Member(int(g.To)).Incarnation)
+		owner, ok := b.view.Find(b.view.Current.Member(int(g.To)).Incarnation)
 		if !ok || !rd.peers.Healthy(owner.Member) {
 			rest = append(rest, g.Items...)
 			continue
 		}
 		schedule(func() {
-			if left := rd.fetchBatch(ctx, ns, owner.Member, keys, g.Items, g.Size, load, results); len(left) > 0 {
+			if left := rd.fetchBatch(ctx, b, owner.Member, g.Items, g.Size); len(left) > 0 {
 				fallback(left)
 			}
 		})
@@ -170,11 +176,11 @@ func (rd *Reader) findEach(
 	ns *store.Namespace,
 	keys []string,
 	indexes []int,
-	mayLoad bool,
+	o Options,
 	results []Result,
 ) {
 	within := time.Duration(0)
-	if mayLoad {
+	if o.Load {
 		spent := time.Duration(0)
 		for _, i := range indexes {
 			spent = max(spent, results[i].Spent)
@@ -190,7 +196,7 @@ func (rd *Reader) findEach(
 		}
 		wg.Go(func() {
 			defer done()
-			results[i] = rd.Find(ctx, ns, keys[i], mayLoad, results[i].Spent+after)
+			results[i] = rd.Find(ctx, ns, keys[i], o, results[i].Spent+after)
 		})
 	}
 	wg.Wait()
@@ -209,7 +215,7 @@ func (rd *Reader) findManyAsPrimary(
 ) {
 	reg := ns.Loader()
 	if !mayLoad || reg == nil || reg.LoadMany == nil {
-		rd.findEach(ctx, ns, keys, indexes, mayLoad, results)
+		rd.findEach(ctx, ns, keys, indexes, Options{Load: mayLoad}, results)
 		return
 	}
 	missing := make([]string, len(indexes))
@@ -226,17 +232,10 @@ func (rd *Reader) findManyAsPrimary(
 // the keys that must be retried individually because the owner did not respond,
 // does not own them or cannot load them.
 func (rd *Reader) fetchBatch(
-	ctx context.Context,
-	ns *store.Namespace,
-	owner ring.Member,
-	keys []string,
-	indexes []int,
-	size int,
-	load bool,
-	results []Result,
+	ctx context.Context, b *batchRead, owner ring.Member, indexes []int, size int,
 ) (rest []int) {
 	for len(indexes) > 0 {
-		left, deferred := rd.fetchBatchOnce(ctx, ns, owner, keys, indexes, size, load, results)
+		left, deferred := rd.fetchBatchOnce(ctx, b, owner, indexes, size)
 		rest = append(rest, left...)
 		if len(deferred) == len(indexes) { // Stop if the request made no progress.
 			return append(rest, deferred...)
@@ -249,21 +248,18 @@ func (rd *Reader) fetchBatch(
 // fetchBatchOnce is like fetchBatch, but sends a single request. deferred holds
 // the indexes of the keys that did not fit in the reply.
 func (rd *Reader) fetchBatchOnce(
-	ctx context.Context,
-	ns *store.Namespace,
-	owner ring.Member,
-	keys []string,
-	indexes []int,
-	size int,
-	load bool,
-	results []Result,
+	ctx context.Context, b *batchRead, owner ring.Member, indexes []int, size int,
 ) (rest, deferred []int) {
-	b := make([]byte, 0, size+len(ns.Name)+16)
-	b = protocol.AppendGetMany(b, load, ns.Name, len(indexes), func(yield func(string) bool) {
-		for _, i := range indexes {
-			yield(keys[i])
-		}
-	})
+	ns, keys, load, results := b.ns, b.keys, b.load, b.results
+	get := protocol.GetMany{Load: load, Cache: ns.Name, Keys: make([]string, len(indexes))}
+	request := rd.leases.Request(b.view, owner.Incarnation)
+	if !request.IsZero() {
+		get.Leases = b.moveLeasedFirst(indexes)
+	}
+	for k, i := range indexes {
+		get.Keys[k] = keys[i]
+	}
+	body := get.Append(make([]byte, 0, size+len(ns.Name)+16))
 	ns.Count.PeerLoads.Add(int64(len(indexes)))
 	// The request has no fixed timeout. An owner that has to load keys sends a
 	// progress reply immediately, so the request is cancelled only if the owner
@@ -282,7 +278,7 @@ func (rd *Reader) fetchBatchOnce(
 		Key:   keys[indexes[0]],
 		Keys:  len(indexes),
 	})
-	reply, err := rd.peers.Call(ctx, owner, mux.Request{Op: protocol.OpGetMany, Body: b}, func(progress mux.Reply) {
+	reply, err := rd.peers.Call(ctx, owner, mux.Request{Op: protocol.OpGetMany, Body: body}, func(progress mux.Reply) {
 		monitor.Stop()
 		if load && progress.Code == protocol.ProgressLoading {
 			timer.loadStarted(0, rd.peers.LiveConn(owner), progress.Code)
@@ -315,10 +311,25 @@ func (rd *Reader) fetchBatchOnce(
 			rest = append(rest, i)
 		}
 	}
+	for _, i := range indexes[:get.Leases] {
+		results[i].Lease = rd.leases.Accept(request, protocol.ReadGrant(&r))
+	}
 	if r.End() != nil {
 		return indexes, nil
 	}
 	return rest, deferred
+}
+
+// moveLeasedFirst reorders indexes so that the keys that need a lease come
+// first, and returns the number of these keys.
+func (b *batchRead) moveLeasedFirst(indexes []int) (leased int) {
+	for k, i := range indexes {
+		if b.leased[i] {
+			indexes[leased], indexes[k] = i, indexes[leased]
+			leased++
+		}
+	}
+	return leased
 }
 
 // A batchRequest is the server-side state of an OpGetMany request. Entries
@@ -330,6 +341,35 @@ type batchRequest struct {
 	ends    []int  // end offset in body of each key's entry
 	states  []uint8
 	missing []int // indexes of the keys in state keyMissing
+	// leased has an element for each key for which a lease was requested. It is
+	// the order of the key's value in the reply, or zero if there is no value.
+	leased []version.Order
+}
+
+// appendEntry encodes a stored entry as the reply for key i.
+func (q *batchRequest) appendEntry(t *protocol.EntryCodec, i int, e *protocol.Entry) {
+	q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), e)
+	q.noteEntry(i, e)
+}
+
+// noteEntry records the entry that the reply contains for key i.
+func (q *batchRequest) noteEntry(i int, e *protocol.Entry) {
+	if i < len(q.leased) && e.IsValue() {
+		q.leased[i] = e.Order
+	}
+}
+
+// appendGrants appends a grant to a reply for each key for which a lease was
+// requested. from is the incarnation of the requester.
+func (rd *Reader) appendGrants(body []byte, from uint64, ns *store.Namespace, q *batchRequest) []byte {
+	for i, order := range q.leased {
+		var grant protocol.Grant
+		if order != (version.Order{}) {
+			grant = rd.leases.Grant(from, ns, q.keys[i], order)
+		}
+		body = grant.Append(body)
+	}
+	return body
 }
 
 // States of a key in a batchRequest.
@@ -340,16 +380,17 @@ const (
 	keyDeferred              // the entry does not fit in this reply
 )
 
-// ServeGetMany handles a peer's OpGetMany request.
+// ServeGetMany handles a peer's OpGetMany request. from is the peer's
+// incarnation.
 func (rd *Reader) ServeGetMany(
-	ctx context.Context, req mux.Request, progress func(mux.Reply) bool,
+	ctx context.Context, from uint64, req mux.Request, progress func(mux.Reply) bool,
 ) mux.Reply {
-	load, cache, keys, err := protocol.ReadGetMany(req.Body)
+	get, err := protocol.ReadGetMany(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	q := batchRequest{keys: keys}
-	ns, err := rd.store.NamespaceForRequest(cache)
+	q, load := batchRequest{keys: get.Keys, leased: make([]version.Order, get.Leases)}, get.Load
+	ns, err := rd.store.NamespaceForRequest(get.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -377,7 +418,7 @@ func (rd *Reader) ServeGetMany(
 		progress(mux.Reply{Code: protocol.ProgressWorking})
 	}
 	if q.allFound() {
-		return mux.Reply{Body: q.body}
+		return mux.Reply{Body: rd.appendGrants(q.body, from, ns, &q)}
 	}
 	results := make([]Result, len(q.keys))
 	size, first, bound := len(q.body), 0, protocol.MaxBatchBytes
@@ -394,7 +435,8 @@ func (rd *Reader) ServeGetMany(
 	if err := budget.grow(min(size, bound), first); err != nil {
 		return peer.ErrorReply(err)
 	}
-	return mux.Reply{Body: rd.encodeBatchReply(&q, results, budget.limit)}
+	body := rd.encodeBatchReply(&q, results, budget.limit)
+	return mux.Reply{Body: rd.appendGrants(body, from, ns, &q)}
 }
 
 // encodedSize returns the approximate number of bytes that r takes in a batch
@@ -472,7 +514,7 @@ func (rd *Reader) lookupBatch(
 				full = !fitsInBatch(len(q.body), len(value)) || grown && before+size > budget.limit
 				large = len(value) > maxFastValue
 				if !large && !full && !e.IsTombstone() && before+size <= budget.limit {
-					q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), &e)
+					q.appendEntry(&t, i, &e)
 				}
 			})
 			if full || grown || before+size <= budget.limit {
@@ -486,7 +528,7 @@ func (rd *Reader) lookupBatch(
 		}
 		if large && !full {
 			if e, ok := rd.store.LookupShared(ns, name); ok {
-				q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), &e)
+				q.appendEntry(&t, i, &e)
 			}
 		}
 		q.ends[i] = len(q.body)
@@ -545,8 +587,8 @@ func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int
 	var body []byte
 	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	from := 0
-	// Every key takes at least one status byte.
-	limit := rd.maxBody() - len(q.keys) - entryOverhead
+	// Every key takes at least one status byte, and possibly a grant.
+	limit := rd.maxBody() - len(q.keys) - len(q.leased)*protocol.MaxGrantBytes - entryOverhead
 	for i := range q.keys {
 		encoded := q.body[from:q.ends[i]]
 		from = q.ends[i]
@@ -571,6 +613,7 @@ func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int
 			body = wire.AppendByte(body, protocol.ReplyAbsent)
 		default:
 			body = t.AppendEntry(wire.AppendByte(body, r.replyCode()), &r.Entry)
+			q.noteEntry(i, &r.Entry)
 		}
 	}
 	return body

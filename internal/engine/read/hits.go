@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -35,6 +36,7 @@ type Hits struct {
 	local  *local.Member
 	lru    *bytestore.Store
 	shards *repair.Shards
+	leases *coherence.Leases
 
 	Burst clock.BurstDetector // Burst detects a high rate of near cache hits.
 }
@@ -52,7 +54,7 @@ type HitOptions struct {
 
 // NewHits returns the read fast path for the cache described by o.
 func (rd *Reader) NewHits(o HitOptions) *Hits {
-	return &Hits{HitOptions: o, local: rd.local, lru: rd.store.Entries, shards: rd.shards}
+	return &Hits{HitOptions: o, local: rd.local, lru: rd.store.Entries, shards: rd.shards, leases: rd.leases}
 }
 
 // Near looks up key in the near cache. It returns the entry, or nil on a miss,
@@ -84,8 +86,16 @@ func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
 		}
 	}
 	e, counted := h.Index.Find(hash, key)
-	if e == nil || e.Expires() && h.Index.Expired(e, pauses.CoarseNow()) {
+	if e == nil {
 		return nil, hash
+	}
+	if e.Expires() {
+		// Every hit on a leased copy reads the clock, because a pause that is too
+		// short for the pause detector can outlast the lease.
+		at := pauses.CoarseNow()
+		if h.Index.Expired(e, at) || e.Lease != nil && !h.leases.MayServe(e.Lease, h.Namespace, at) {
+			return nil, hash
+		}
 	}
 	// sum is the new hit count. It is greater than the expected count, hit, if
 	// another goroutine has incremented the same counter in the meantime.

@@ -36,9 +36,10 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 		return Result{Err: errBecameOwner}
 	}
 	ownerIndexes := v.Current.Owners(s.shard)
-	if len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && v.ReplicaIndex(rd.local.Incarnation, s.shard) < 0 {
+	request := rd.requestLease(v, &s)
+	if len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && request.IsZero() && !v.Owns(rd.local.Incarnation, s.shard) {
 		if index := rd.peers.Pick(v, ownerIndexes); index > 0 {
-			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored)
+			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored, false)
 			if r, final := first.result(); final && (r.Found || r.Err != nil) {
 				return r
 			} else if !first.pending.IsZero() {
@@ -51,12 +52,14 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 	}
 	var first firstAttempt
 	if len(ownerIndexes) > 0 {
-		first = rd.tryOwner(ctx, &s, v, ownerIndexes[0], s.mode())
-		if r, final := first.result(); final {
-			return r
-		}
+		first = rd.tryOwner(ctx, &s, v, ownerIndexes[0], s.mode(), !request.IsZero())
 	}
-	return rd.continueRead(ctx, new(s), v.Owners(s.shard), first)
+	r, final := first.result()
+	if !final {
+		r = rd.continueRead(ctx, new(s), v.Owners(s.shard), first)
+	}
+	r.Lease = rd.leases.Accept(request, r.grant)
+	return r
 }
 
 // fetchFromPendingOwners looks up a key on the pending owners of its shard. It
@@ -182,7 +185,7 @@ var requestBuffers = sync.Pool{New: func() any { return new([]byte) }}
 // table, and waits for up to the hedge delay. It sends nothing if the owner is
 // this node or is not connected.
 func (rd *Reader) tryOwner(
-	ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8,
+	ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8, lease bool,
 ) (o firstAttempt) {
 	m := v.Current.Member(int(owner))
 	if m.Incarnation == rd.local.Incarnation {
@@ -199,7 +202,9 @@ func (rd *Reader) tryOwner(
 		return o
 	}
 	o.peer = r
-	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && s.ns.CanLoad(), Cache: s.ns.Name, Key: s.key}
+	g := protocol.Get{
+		Mode: mode, CanLoad: mode == protocol.GetLoad && s.ns.CanLoad(), Lease: lease, Cache: s.ns.Name, Key: s.key,
+	}
 	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{
 		Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1,
 	})
@@ -209,7 +214,7 @@ func (rd *Reader) tryOwner(
 	// which carries large values. If the owner does not have the key, the
 	// regular request below loads it.
 	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) {
-		stored := protocol.Get{Mode: protocol.GetStored, Cache: g.Cache, Key: g.Key}
+		stored := protocol.Get{Mode: protocol.GetStored, Lease: lease, Cache: g.Cache, Key: g.Key}
 		o.reply, o.err = rd.fetchBulk(ctx, r, stored, nil)
 		rd.peers.CountResult(ctx, r, o.err)
 	}

@@ -5,7 +5,9 @@
 // the key from its primary (read.go, owners.go). Concurrent reads of a key
 // share requests, but never a request that was sent before the read began
 // (coalesce.go). A slow request is hedged with a request to a replica
-// (hedge.go). A key that no owner has is passed to package load.
+// (hedge.go). A key that no owner has is passed to package load. A request
+// to the primary may ask for a lease, which lets the caller keep a near copy
+// (lease.go).
 package read
 
 import (
@@ -15,6 +17,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -22,6 +25,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -34,6 +38,7 @@ type Reader struct {
 	peers   *peer.Pool
 	shards  *repair.Shards
 	loader  *load.Loader
+	leases  *coherence.Leases
 	maxBody func() int // returns the size limit for message bodies
 
 	coalescer   *coalescer
@@ -48,11 +53,23 @@ func New(
 	peers *peer.Pool,
 	shards *repair.Shards,
 	loader *load.Loader,
+	leases *coherence.Leases,
 	maxBody func() int,
 ) *Reader {
-	rd := &Reader{local: member, store: st, peers: peers, shards: shards, loader: loader, maxBody: maxBody}
+	rd := &Reader{
+		local: member, store: st, peers: peers, shards: shards, loader: loader, leases: leases, maxBody: maxBody,
+	}
 	rd.coalescer = newCoalescer(rd)
 	return rd
+}
+
+// Options controls a read.
+type Options struct {
+	// Load makes the primary load a key that no member has.
+	Load bool
+	// Lease allows the read to request a lease. It is set if the caller adds the
+	// value to the near cache.
+	Lease bool
 }
 
 // A Result is the outcome of reading one key.
@@ -65,6 +82,11 @@ type Result struct {
 	TTL     time.Duration // TTL from the loader; see [protocol.Loaded]
 	Err     error
 	Spent   time.Duration // time spent on unfinished loads; see loadTimer
+	// Lease is the subscription under which the caller may keep a near copy of
+	// the value, or nil if no lease was granted.
+	Lease *lease.Subscription
+
+	grant protocol.Grant // grant in the owner's reply, before it is accepted
 }
 
 // A flightKey identifies a key within a cache.
@@ -85,17 +107,17 @@ func (rd *Reader) lifetimeCtx(ns *store.Namespace, load bool) context.Context {
 	return rd.local.Ctx
 }
 
-// Find reads a key for a caller in this process. If load is set and no member
-// has the key, the primary loads it. spent is how long the call has already
-// waited for loads.
+// Find reads a key for a caller in this process. spent is how long the call has
+// already waited for loads.
 //
 // Find tries the local store, then the owners, then the pending owners. If no
 // owner is reachable, it loads the key in this process without storing it.
 // Without a loader, it retries until the failure detector has replaced the dead
 // owners.
 func (rd *Reader) Find(
-	ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration,
+	ctx context.Context, ns *store.Namespace, key string, o Options, spent time.Duration,
 ) Result {
+	load := o.Load
 	if load {
 		chain := peer.ChainFromContext(ctx)
 		if chain.Contains(ns.Keyspace, key) {
@@ -103,7 +125,7 @@ func (rd *Reader) Find(
 		}
 		defer chain.Yield()()
 	}
-	s := query{ns: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key), load: load, spent: spent}
+	s := query{ns: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key), load: load, lease: o.Lease, spent: spent}
 	for start := rd.local.Pauses.CoarseNow(); ; {
 		if r, done := rd.findLocal(ctx, &s); done {
 			return r
@@ -161,7 +183,7 @@ func (rd *Reader) RecordGet(ns *store.Namespace, d time.Duration, r *Result) {
 // loading, directly or through other loaders. Loading the key again would
 // deadlock, so a miss returns ErrLoadCycle.
 func (rd *Reader) findReentrant(ctx context.Context, ns *store.Namespace, key string) Result {
-	r := rd.Find(ctx, ns, key, false, 0)
+	r := rd.Find(ctx, ns, key, Options{}, 0)
 	if r.Err == nil && r.hasNoEntry() {
 		r.Err = protocol.ErrLoadCycle
 	}
@@ -237,7 +259,7 @@ func resultOf(e protocol.Entry) Result {
 // resultOfReply converts a peer's reply that contains an entry to a Result.
 func resultOfReply(g *peer.GetResult) Result {
 	r := resultOf(g.Entry)
-	r.Loaded = g.Loaded
+	r.Loaded, r.grant = g.Loaded, g.Grant
 	return r
 }
 
@@ -287,6 +309,7 @@ type query struct {
 	key         string
 	shard       int
 	load        bool          // whether to load the key on a miss
+	lease       bool          // whether the read may request a lease
 	checkedView *cluster.View // view at the time of the local lookup
 	spent       time.Duration // time spent on loads that never finished
 }
@@ -352,7 +375,7 @@ const replyHeaderSize = 128
 // GetFast is the non-blocking fast path of ServeGet. It serves small stored
 // values and misses that need no load, and returns false if the request must go
 // to ServeGet.
-func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
+func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	g, cache, name, err := protocol.ParseGet(req.Body)
 	if err != nil || g.LocalOnly() {
 		return mux.Reply{}, false
@@ -382,7 +405,11 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	}
 	ns.Count.ServerRequests.Add(1)
 	rd.store.OnRead(key.Hash)
-	return rd.entryReplyIn(head, &e), true
+	var grant protocol.Grant
+	if g.Lease {
+		grant = rd.grant(from, ns, key.Name, &e)
+	}
+	return rd.entryReplyIn(head, protocol.ReplyEntry, &e, grant), true
 }
 
 // ServeGet handles a peer's OpGet request. from is the peer's incarnation.
@@ -412,7 +439,7 @@ func (rd *Reader) ServeGet(
 			return peer.ErrorReply(err)
 		}
 		if e, ok := rd.store.Peek(ns, g.Key); ok {
-			return rd.entryReply(&e)
+			return rd.resultReply(resultOf(e))
 		}
 		return rd.missReply(ns, g.Key)
 	}
@@ -445,8 +472,8 @@ func (rd *Reader) ServeGet(
 	if err := peer.ReserveReply(ctx, &req, rd.store.SizeOf(ns, g.Key)+entryOverhead, progress); err != nil {
 		return peer.ErrorReply(err)
 	}
-	if reply, ok := rd.storedReply(ns, g.Key); ok {
-		return reply
+	if e, ok := rd.store.LookupShared(ns, g.Key); ok {
+		return rd.ownerReply(from, ns, &g, resultOf(e))
 	}
 	if g.Mode == protocol.GetStored {
 		if replicaIndex == 0 {
@@ -488,7 +515,7 @@ func (rd *Reader) ServeGet(
 		// Neither this node nor the caller has a loader.
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
-	return rd.resultReply(rd.loadAsOwner(ctx, ns, g.Key, delegate))
+	return rd.ownerReply(from, ns, &g, rd.loadAsOwner(ctx, ns, g.Key, delegate))
 }
 
 // missReply returns the reply for a key that is not in the local store. The
@@ -500,13 +527,6 @@ func (rd *Reader) missReply(ns *store.Namespace, key string) mux.Reply {
 		b = protocol.AppendVersion(b, cleared)
 	}
 	return mux.Reply{Code: protocol.ReplyAbsent, Body: b}
-}
-
-// storedReply returns a reply with the key's entry in the local store. It
-// returns false if there is no entry.
-func (rd *Reader) storedReply(ns *store.Namespace, key string) (reply mux.Reply, ok bool) {
-	e, ok := rd.store.LookupShared(ns, key)
-	return rd.entryReply(&e), ok
 }
 
 // precedingOwners returns the owners of a shard that rank before member, or all

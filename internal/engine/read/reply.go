@@ -5,21 +5,30 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
-// entryReply returns a reply that contains e. The reply references e.Value
-// without copying it.
-func (rd *Reader) entryReply(e *protocol.Entry) mux.Reply {
-	return rd.entryReplyIn(make([]byte, 0, 64), e)
-}
-
-// entryReplyIn is like entryReply, but appends the entry header to head instead
-// of allocating a buffer.
-func (rd *Reader) entryReplyIn(head []byte, e *protocol.Entry) mux.Reply {
+// entryReplyIn returns a reply with the given code that contains e and, unless
+// it is zero, a grant. It appends the entry header to head, and references
+// e.Value without copying it.
+func (rd *Reader) entryReplyIn(head []byte, code uint8, e *protocol.Entry, grant protocol.Grant) mux.Reply {
+	if grant.Subscription != 0 {
+		head, code = append(grant.Append(head), code), protocol.ReplyLeased
+	}
 	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
-	return mux.Reply{Code: protocol.ReplyEntry, Body: t.AppendEntryHead(head, e), Tail: e.Value}
+	return mux.Reply{Code: code, Body: t.AppendEntryHead(head, e), Tail: e.Value}
 }
 
+// ownerReply is like resultReply, but also grants a lease if g requests one.
+// from is the incarnation of the requester.
+func (rd *Reader) ownerReply(from uint64, ns *store.Namespace, g *protocol.Get, r Result) mux.Reply {
+	if g.Lease && r.Found {
+		r.grant = rd.grant(from, ns, g.Key, &r.Entry)
+	}
+	return rd.resultReply(r)
+}
+
+// resultReply returns the reply to an OpGet whose result is r.
 func (rd *Reader) resultReply(r Result) mux.Reply {
 	switch {
 	case r.Err == errCacheClosed:
@@ -30,9 +39,7 @@ func (rd *Reader) resultReply(r Result) mux.Reply {
 	case r.hasNoEntry():
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	default:
-		reply := rd.entryReply(&r.Entry)
-		reply.Code = r.replyCode()
-		return reply
+		return rd.entryReplyIn(make([]byte, 0, replyHeaderSize), r.replyCode(), &r.Entry, r.grant)
 	}
 }
 

@@ -274,7 +274,7 @@ func (s *Shards) copyFrom(
 }
 
 // ApplyClear applies a clear watermark to shards in the local store, and
-// invalidates the near cache and the affected loads. It returns the shards
+// invalidates the near caches and the affected loads. It returns the shards
 // whose watermark was raised.
 func (s *Shards) ApplyClear(ns *store.Namespace, watermark version.Version, shards []int) (changed []int) {
 	cleared := make(map[int]bool, len(shards))
@@ -287,9 +287,7 @@ func (s *Shards) ApplyClear(ns *store.Namespace, watermark version.Version, shar
 	if len(cleared) == 0 {
 		return nil
 	}
-	if f := ns.Registration.Load(); f != nil {
-		f.InvalidateAll()
-	}
+	s.store.InvalidateCache(ns)
 	s.Hooks.Cleared(ns, func(key string) bool { return cleared[ring.ShardOf(ns.Keyspace, key)] })
 	return changed
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
@@ -224,8 +225,7 @@ func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards 
 	if until != 0 && watermark.Time > until {
 		return fmt.Errorf("%w: clear rejected: %w", protocol.ErrUnavailable, protocol.ErrWriteExpired)
 	}
-	wr.shards.ApplyClear(ns, watermark, shards)
-	wr.store.OnModify()
+	wr.applyClear(ns, watermark, shards)
 	defer wr.store.DropExcessClears()
 	missing, cause := wr.replicator.ReplicateWatermark(ctx, ns, watermark, shards)
 	if errors.Is(cause, protocol.ErrClockSkew) && watermark.Time > wr.local.HLC.Read() {
@@ -233,10 +233,23 @@ func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards 
 		// watermark.
 		return wr.executeClear(ctx, ns, shards, until)
 	}
+	err := wr.awaitClearInvalidations(ctx, ns, shards)
 	if len(missing) > 0 {
 		return &protocol.PartialWriteError{Missing: missing, Err: cause}
 	}
-	return nil
+	return err
+}
+
+// applyClear applies the watermark of a new Clear to shards in the local store,
+// and returns the shards whose watermark was raised.
+func (wr *Writer) applyClear(ns *store.Namespace, watermark version.Version, shards []int) (changed []int) {
+	if changed = wr.shards.ApplyClear(ns, watermark, shards); len(changed) == 0 {
+		// A concurrent Clear has raised the watermarks, but may not have
+		// invalidated the near caches yet.
+		wr.store.InvalidateCache(ns)
+	}
+	wr.store.OnModify()
+	return changed
 }
 
 // ServeWatermark handles OpWatermark. It applies the watermark that another
@@ -255,11 +268,13 @@ func (wr *Writer) ServeWatermark(ctx context.Context, from mux.Identity, req mux
 	if !wr.local.HLC.ObserveTimestamp(watermark.Time) {
 		return peer.ErrorReply(wr.local.ClockSkewError(peer.MemberOf(from), watermark.Time))
 	}
-	changed := wr.shards.ApplyClear(ns, watermark, shards)
-	wr.store.OnModify()
+	changed := wr.applyClear(ns, watermark, shards)
 	defer wr.store.DropExcessClears()
 	if len(changed) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
 		wr.replicator.ForwardWatermark(ctx, ns, watermark, changed, from.Incarnation)
+	}
+	if err := wr.awaitAsReplica(ctx, ns, wr.leases.PendingInCache(ns)); err != nil {
+		return peer.ErrorReply(err)
 	}
 	return mux.Reply{Body: protocol.AppendRejections(nil, nil)}
 }

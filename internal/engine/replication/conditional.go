@@ -313,7 +313,8 @@ func (wr *Writer) tryCommit(
 	w.version = ver
 	seq := wr.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, w.Key))
 	items := []Item{{Namespace: ns, Key: w.Key, OpID: w.OpID, Seq: seq, Entry: e}}
-	return base, wr.replicator.Replicate(ctx, items).ErrorOf(0)
+	wr.recordOutcome(ns, w, wr.replicator.Replicate(ctx, items), 0)
+	return base, w.Err
 }
 
 // meetsCondition reports whether the key's current version equals w.Base. It

@@ -10,9 +10,10 @@
 //     replicas (primary.go, conditional.go, replicator.go).
 //   - A replica stores the write unless it holds a later version (replica.go).
 //
-// A write succeeds only after all live replicas have acknowledged it. All
-// attempts of a write share an operation ID, which makes retries idempotent
-// (operation.go, recovery.go).
+// A write succeeds only after all live replicas have acknowledged it, and the
+// near copies of its key have been invalidated (barrier.go). All attempts of a
+// write share an operation ID, which makes retries idempotent (operation.go,
+// recovery.go).
 //
 // A Delete is a write of a tombstone. A Clear sets a watermark in each shard
 // (clear.go). Loaded values are replicated in the background (fills.go).
@@ -29,6 +30,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/fence"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -64,6 +66,7 @@ type Writer struct {
 	peers      *peer.Pool
 	shards     *repair.Shards
 	replicator *Replicator
+	leases     *coherence.Leases
 	// checkSize returns an error if a value exceeds the size limit of any
 	// member.
 	checkSize func(value []byte) error
@@ -91,11 +94,13 @@ func NewWriter(
 	peers *peer.Pool,
 	shards *repair.Shards,
 	replicator *Replicator,
+	leases *coherence.Leases,
 	checkSize func(value []byte) error,
 ) *Writer {
 	now := member.Clock.Elapsed
 	return &Writer{
-		local: member, store: st, peers: peers, shards: shards, replicator: replicator, checkSize: checkSize,
+		local: member, store: st, peers: peers, shards: shards, replicator: replicator, leases: leases,
+		checkSize:  checkSize,
 		operations: newOperationLog(now), forwarded: newOperationLog(now), prepared: newPreparedTable(now),
 	}
 }
@@ -116,6 +121,11 @@ type Write struct {
 	// op is the write's record in the operation log while this node executes
 	// it.
 	op *operation
+	// ackedBy is the incarnation of the key's primary if that member is not this
+	// node and has acknowledged the write as a replica. Otherwise it is 0.
+	ackedBy uint64
+	// invalidations lists the invalidations that the write is waiting for.
+	invalidations coherence.Pending
 
 	version version.Version // version assigned by the primary
 	Err     error
@@ -504,12 +514,18 @@ func (wr *Writer) executionContext(ctx context.Context, size int) (context.Conte
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, time.Until(deadline))
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout-min(timeout/8, maxReplyMargin))
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), withoutReplyMargin(timeout))
 	stop := context.AfterFunc(wr.local.Ctx, cancel)
 	return ctx, func() {
 		stop()
 		cancel()
 	}
+}
+
+// withoutReplyMargin shortens a timeout by the time that a reply needs to reach
+// the coordinator.
+func withoutReplyMargin(timeout time.Duration) time.Duration {
+	return timeout - min(timeout/8, maxReplyMargin)
 }
 
 // remoteError converts a local context error to ErrUnavailable before it is

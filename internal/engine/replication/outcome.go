@@ -1,6 +1,8 @@
 package replication
 
 import (
+	"slices"
+
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
@@ -37,6 +39,17 @@ type Outcome struct {
 	ClockRejected map[int]bool
 	// cause is the reason for the missing acknowledgements.
 	cause error
+	// acked lists the deliveries that their replicas have acknowledged.
+	acked []*delivery
+}
+
+// isAcked reports whether the member with the given incarnation has
+// acknowledged item i.
+func (o *Outcome) isAcked(i int, member uint64) bool {
+	return slices.ContainsFunc(o.acked, func(d *delivery) bool {
+		_, found := slices.BinarySearch(d.indexes, i)
+		return found && d.to.Incarnation == member
+	})
 }
 
 // addRejection records that a replica holds a newer version than item.

@@ -43,6 +43,7 @@ func (wr *Writer) execute(ctx context.Context, ns *store.Namespace, writes []*Wr
 	} else {
 		wr.executeConcurrently(ctx, ns, others, func() { wr.executeUnconditional(ctx, ns, unconditional) })
 	}
+	wr.awaitInvalidations(ctx, ns, writes)
 	for _, w := range writes {
 		if w.op != nil {
 			wr.operations.end(w.op, w)
@@ -83,7 +84,7 @@ func (wr *Writer) finishReplication(ctx context.Context, ns *store.Namespace, w 
 		return
 	}
 	outcome := wr.replicator.Replicate(ctx, []Item{{Namespace: ns, Key: w.Key, OpID: w.OpID, Entry: e}})
-	w.Err = outcome.ErrorOf(0)
+	wr.recordOutcome(ns, w, outcome, 0)
 }
 
 // A localWrite is an unconditional write that this node executes as the
@@ -106,6 +107,7 @@ func (wr *Writer) tryExecuteLocal(ctx context.Context, ns *store.Namespace, w *W
 	if wr.assignVersion(ctx, &s) && !wr.local.View.Load().Alone(wr.local.Incarnation) {
 		wr.replicate(ctx, []localWrite{s})
 	}
+	wr.awaitInvalidations(ctx, ns, w.AsBatch())
 	return true
 }
 
@@ -167,7 +169,7 @@ func (wr *Writer) replicate(ctx context.Context, pending []localWrite) {
 		var retry []localWrite
 		for i := range pending {
 			s := &pending[i]
-			s.write.Err = outcome.ErrorOf(i)
+			wr.recordOutcome(s.item.Namespace, s.write, outcome, i)
 			timestamp := s.item.Entry.Order.Write.Time
 			if outcome.ClockRejected[i] && timestamp > wr.local.HLC.Read() && round < maxReassignments {
 				// The local clock was ahead and has been corrected.

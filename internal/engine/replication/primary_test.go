@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -63,7 +64,9 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 		peers,
 		repair.Hooks{Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}},
 	)
-	wr := NewWriter(member, held, peers, shards, New(member, held, peers, shards), func([]byte) error { return nil })
+	leases := coherence.New(member, held, store.NewMemory(member, 1<<20, 1<<10), peers, shards)
+	replicator := New(member, held, peers, shards)
+	wr := NewWriter(member, held, peers, shards, replicator, leases, func([]byte) error { return nil })
 
 	self := protocol.NodeMeta{Member: member.Self(), ReplicationFactor: 1, Algorithm: ring.Algorithm}
 	self.State, self.Weight = ring.Active, 1
@@ -72,6 +75,7 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 		members = append(members, self)
 	}
 	first := cluster.Next(nil, nil, time.Now(), time.Second)
+	leases.SetView(nil, first)
 	member.View.Swap(first)
 	if v := cluster.Next(members, first, time.Now(), time.Second); v != first {
 		shards.ApplyView(first, v)

@@ -25,7 +25,7 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
 	var rejected []protocol.Rejection
-	var changed []Item
+	var changed, invalidating []Item
 	for i := range got {
 		var it Item
 		rejection, log, err := wr.receiveItem(&it, &from, &got[i], previousOwner)
@@ -35,6 +35,9 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 		if log != nil && log.recordReplicated(it.OpID, it.Entry.Order.Write) {
 			changed = append(changed, it)
 		}
+		if wr.isInvalidating(&it) {
+			invalidating = append(invalidating, it)
+		}
 		if rejection != nil {
 			rejection.Item = i
 			rejected = append(rejected, *rejection)
@@ -42,6 +45,11 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 	}
 	if len(changed) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
 		wr.replicator.Forward(ctx, changed, from.Incarnation)
+	}
+	for _, it := range invalidating {
+		if err := wr.awaitAsReplica(ctx, it.Namespace, wr.leases.PendingFor(it.Namespace, it.Key)); err != nil {
+			return peer.ErrorReply(err)
+		}
 	}
 	return mux.Reply{Body: protocol.AppendRejections(nil, rejected)}
 }
@@ -73,6 +81,8 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 		return peer.ErrorReply(err), true
 	case req.Fields.Digest != wr.local.View.Load().Digest:
 		// The view has just changed, so ServeApply must forward the write.
+		return reply, false
+	case wr.isInvalidating(&it):
 		return reply, false
 	case log != nil:
 		log.recordReplicated(it.OpID, it.Entry.Order.Write)

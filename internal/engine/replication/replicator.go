@@ -143,7 +143,7 @@ type delivery struct {
 	// batch holds the items that the indexes field refers to. It is nil once
 	// the request has been re-encoded without values.
 	batch   []Item
-	indexes []int // positions in batch of the items to send
+	indexes []int // positions in batch of the items to send, ascending
 	// shards lists the shards of the items. It is set only for large requests.
 	shards []int
 	body   []byte
@@ -177,6 +177,9 @@ type delivery struct {
 	// err is nil if the member acknowledged the request or is known to be gone.
 	// It is valid once done is closed.
 	err error
+	// acked is true if the member acknowledged the request. It is valid once
+	// done is closed.
+	acked bool
 }
 
 func (d *delivery) request() mux.Request { return mux.Request{Op: d.op, Body: d.body, Tail: d.tail} }
@@ -244,6 +247,7 @@ func (it *Item) size() int { return 96 + len(it.Namespace.Name) + len(it.Key) + 
 func (r *Replicator) deliver(ctx context.Context, deliveries []*delivery, outcome *Outcome) {
 	for i, d := range deliveries {
 		if i == len(deliveries)-1 && r.tryInline(ctx, d) {
+			outcome.acked = append(outcome.acked, d)
 			deliveries = deliveries[:i]
 			break
 		}
@@ -261,6 +265,9 @@ func (r *Replicator) deliver(ctx context.Context, deliveries []*delivery, outcom
 		}
 		select {
 		case <-d.done:
+			if d.acked {
+				outcome.acked = append(outcome.acked, d)
+			}
 			for _, a := range d.rejections {
 				if a.clockErr == nil {
 					outcome.addRejection(d.indexes[a.item], a)
@@ -408,6 +415,7 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 		switch {
 		case err == nil && reply.Code == protocol.ReplyOK:
 			d.rejections, d.err = r.decodeApplyReply(nodeCtx, reply.Body, d)
+			d.acked = d.err == nil
 			return
 		case peer.IsGone(err):
 			return

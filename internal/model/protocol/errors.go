@@ -41,7 +41,7 @@ var (
 // A PartialWriteError reports that a write was applied, but was not
 // acknowledged by some owners that may still be alive.
 type PartialWriteError struct {
-	Missing []ring.Member // owners that did not acknowledge the write
+	Missing []ring.Member // owners and holders that did not acknowledge the write
 	Err     error         // reason why the wait for acknowledgements ended
 }
 

@@ -1,7 +1,6 @@
 package protocol
 
 import (
-	"slices"
 	"testing"
 	"time"
 
@@ -88,11 +87,9 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadLinearScanResponse, func(a LinearScanResponse) []byte { return a.Append(nil) })
 		checkRoundTrip(t, b, ReadLeaseResponse, func(a LeaseResponse) []byte { return a.Append(nil) })
 		checkRoundTrip(t, b, readAllWrites, func(writes []Write) []byte { return encodeWrites("users", 99, writes...) })
-		if load, cache, keys, err := ReadGetMany(b); err == nil {
-			_, _, decoded, err := ReadGetMany(AppendGetMany(nil, load, cache, len(keys), slices.Values(keys)))
-			require.NoError(t, err)
-			require.Equal(t, keys, decoded)
-		}
+		checkRoundTrip(t, b, ReadGetMany, func(g GetMany) []byte { return g.Append(nil) })
+		checkRoundTrip(t, b, ReadInvalidations, EncodeInvalidations)
+		checkRoundTrip(t, b, ReadRenewLease, EncodeRenewLease)
 
 		// The remaining decoders only have to return without panicking.
 		_, _ = ReadResponse(b)

@@ -34,8 +34,11 @@ type Get struct {
 	// requester queries the owners that rank higher in the owner list directly,
 	// so the receiver does not need to query them.
 	FromOwner bool
-	Cache     string
-	Key       string
+	// Lease is set if the requester wants to keep a near copy of the value. The
+	// reply is ReplyLeased if the receiver grants a lease.
+	Lease bool
+	Cache string
+	Key   string
 }
 
 // LocalOnly reports whether the request must be served from the receiver's
@@ -44,10 +47,11 @@ func (g *Get) LocalOnly() bool { return g.Mode != GetStored && g.Mode != GetLoad
 
 // Append appends the body of an OpGet.
 func (g *Get) Append(b []byte) []byte {
-	b = slices.Grow(b, 3+2*5+len(g.Cache)+len(g.Key))
+	b = slices.Grow(b, 4+2*5+len(g.Cache)+len(g.Key))
 	b = wire.AppendByte(b, g.Mode)
 	b = wire.AppendBool(b, g.CanLoad)
 	b = wire.AppendBool(b, g.FromOwner)
+	b = wire.AppendBool(b, g.Lease)
 	b = wire.AppendString(b, g.Cache)
 	return wire.AppendString(b, g.Key)
 }
@@ -63,7 +67,7 @@ func ReadGet(body []byte) (Get, error) {
 // empty and returns the cache name and key as slices of body.
 func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 	r := wire.NewReader(body)
-	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool()}
+	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool(), Lease: r.Bool()}
 	cache, key = r.Bytes(MaxCacheName), r.Bytes(MaxKeyBytes)
 	if g.Mode > GetBeforeLoad {
 		r.Fail("unknown get mode")
@@ -157,27 +161,43 @@ type Loaded struct {
 	Err     error
 }
 
-// AppendGetMany appends the body of an OpGetMany for count keys of a cache. If
-// load is true, the receiver loads the keys that are missing.
-func AppendGetMany(b []byte, load bool, cache string, count int, keys func(yield func(string) bool)) []byte {
-	b = wire.AppendBool(b, load)
-	b = wire.AppendString(b, cache)
-	b = wire.AppendUvarint(b, uint64(count))
-	for key := range keys {
+// A GetMany is the body of an OpGetMany. The reply has a reply code for each
+// key, followed by the key's entry or error if there is one. It ends with a
+// Grant for each key for which a lease was requested.
+type GetMany struct {
+	Load  bool // whether the receiver loads the keys that are missing
+	Cache string
+	Keys  []string
+	// Leases is the number of keys, at the start of Keys, of which the requester
+	// wants to keep near copies.
+	Leases int
+}
+
+// Append appends the body of an OpGetMany.
+func (g *GetMany) Append(b []byte) []byte {
+	b = wire.AppendBool(b, g.Load)
+	b = wire.AppendString(b, g.Cache)
+	b = wire.AppendUvarint(b, uint64(len(g.Keys)))
+	for _, key := range g.Keys {
 		b = wire.AppendString(b, key)
 	}
-	return b
+	return wire.AppendUvarint(b, uint64(g.Leases))
 }
 
 // ReadGetMany decodes the body of an OpGetMany.
-func ReadGetMany(body []byte) (load bool, cache string, keys []string, err error) {
+func ReadGetMany(body []byte) (GetMany, error) {
 	r := wire.NewReader(body)
-	load, cache = r.Bool(), r.String(MaxCacheName)
-	keys = make([]string, r.Count(MaxBatchItems, 1))
-	for i := range keys {
-		keys[i] = r.String(MaxKeyBytes)
+	g := GetMany{Load: r.Bool(), Cache: r.String(MaxCacheName)}
+	g.Keys = make([]string, r.Count(MaxBatchItems, 1))
+	for i := range g.Keys {
+		g.Keys[i] = r.String(MaxKeyBytes)
 	}
-	return load, cache, keys, r.End()
+	if leases := r.Uvarint(); leases <= uint64(len(g.Keys)) {
+		g.Leases = int(leases)
+	} else {
+		r.Fail("more leases than keys")
+	}
+	return g, r.End()
 }
 
 // EncodeOwners returns the body of a ReplyNotOwner, which lists the owners of

@@ -114,7 +114,11 @@ func goldenBodies() map[string][]byte {
 		Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), Idle: time.Minute},
 	}).Encode()
 	bodies["write idle"] = encodeWrites("users", 99, Write{Key: "42", OpID: 5, Value: []byte("v"), Idle: time.Minute})
-	bodies["get many"] = AppendGetMany(nil, true, "users", 2, slices.Values([]string{"42", "43"}))
+	bodies["get many"] = (&GetMany{Load: true, Cache: "users", Keys: []string{"42", "43"}, Leases: 1}).Append(nil)
+	bodies["get with a lease"] = (&Get{Mode: GetStored, Lease: true, Cache: "users", Key: "42"}).Append(nil)
+	bodies["grant"] = Grant{Subscription: 300, Duration: 500 * time.Millisecond}.Append(nil)
+	bodies["renew lease"] = EncodeRenewLease(300)
+	bodies["invalidate"] = EncodeInvalidations([]Invalidation{{Cache: "users", Key: "42"}, {Cache: "a", All: true}})
 	bodies["get many reply"] = t.AppendEntry(
 		wire.AppendByte(wire.AppendByte(wire.AppendByte(nil, ReplyAbsent), ReplyNotOwner), ReplyEntry),
 		&value,

@@ -55,8 +55,10 @@ const (
 	OpRenewals    = 38 // reports keys whose idle expiry was extended by a read
 	OpEvicted     = 39 // asks another owner to report events for evicted values
 	OpAbort       = 40 // prevents abandoned writes from executing later
+	OpInvalidate  = 41 // drops near copies on their holder
+	OpRenewLease  = 42 // renews the lease on a holder's near copies
 
-	NumOps = 41 // one more than the highest operation code
+	NumOps = 43 // one more than the highest operation code
 )
 
 // OpText returns a human-readable name for an operation code.
@@ -67,7 +69,8 @@ func OpText(op uint8) string {
 		"forward", "packet", "limits", "extend deadline", "attempts", "dial back", "scan",
 		"report", "snapshot", "restore", "lease", "raft", "epoch", "linear get", "linear write",
 		"replicate", "commit", "linear sync", "linear scan", "linear caches", "declare dead",
-		"linear snapshot", "consistency", "renewals", "evicted", "abort",
+		"linear snapshot", "consistency", "renewals", "evicted", "abort", "invalidate",
+		"renew lease",
 	}
 	if op >= NumOps {
 		op = 0
@@ -89,8 +92,9 @@ const (
 	ReplyUnreachable = 9  // OpForward: the relay could not reach the destination
 	ReplyNoSpace     = 10 // OpGetMany: the key's entry does not fit in this reply
 	ReplyLoaded      = 11 // the body is an entry that was loaded after a miss
+	ReplyLeased      = 12 // the body is a Grant, ReplyEntry or ReplyLoaded, and an entry
 
-	numReplyCodes = 12 // one more than the highest reply code
+	numReplyCodes = 13 // one more than the highest reply code
 )
 
 // Codes of progress replies, which may precede the final reply to a request.
@@ -130,6 +134,7 @@ func ReplyText(code uint8) string {
 		ReplyUnreachable: "member unreachable",
 		ReplyNoSpace:     "no space left in reply",
 		ReplyLoaded:      "loaded",
+		ReplyLeased:      "leased",
 	}
 	if IsReply(code) {
 		return names[code]

@@ -20,6 +20,8 @@ type GetResult struct {
 	Entry  protocol.Entry
 	Found  bool // whether Entry is set; it may be a tombstone
 	Loaded bool // whether the member had to load Entry
+	// Grant is the lease on Entry, if one was requested and granted.
+	Grant protocol.Grant
 	// Watermark is the member's GC watermark for the key. It is set only if the
 	// request asked for the stored entry and the member has no entry for the
 	// key.
@@ -69,10 +71,15 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 			g.ClearWatermark = protocol.ReadVersion(&r)
 		}
 		return g, r.End()
-	case protocol.ReplyEntry, protocol.ReplyLoaded:
+	case protocol.ReplyEntry, protocol.ReplyLoaded, protocol.ReplyLeased:
 		r, t := wire.NewReader(reply.Body), protocol.NewEntryCodec(&p.Skew, from)
-		e := t.ReadEntry(&r)
-		return GetResult{Entry: e, Found: true, Loaded: reply.Code == protocol.ReplyLoaded}, r.End()
+		g, code := GetResult{Found: true}, reply.Code
+		if code == protocol.ReplyLeased {
+			g.Grant = protocol.ReadGrant(&r)
+			code = r.Byte()
+		}
+		g.Entry, g.Loaded = t.ReadEntry(&r), code == protocol.ReplyLoaded
+		return g, r.End()
 	case protocol.ReplyNotOwner:
 		owners, err := protocol.ReadOwners(reply.Body)
 		return GetResult{NotOwner: owners}, err

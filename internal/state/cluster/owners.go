@@ -18,6 +18,15 @@ func (v *View) Owners(shard int) []ring.Member {
 	return v.AppendMembers(make([]ring.Member, 0, v.replicationFactor), v.Current, shard)
 }
 
+// Primary returns the incarnation of a shard's primary, or 0 if the shard has
+// no owner.
+func (v *View) Primary(shard int) uint64 {
+	if owners := v.Current.Owners(shard); len(owners) > 0 {
+		return v.Current.Members[owners[0]].Incarnation
+	}
+	return 0
+}
+
 // WriteReplicas returns the owners of a shard, followed by its pending owners.
 func (v *View) WriteReplicas(shard int) []ring.Member {
 	return v.writeReplicasInto(make([]ring.Member, 0, v.replicationFactor), shard)

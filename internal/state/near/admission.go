@@ -58,9 +58,15 @@ func (n *Index) admits(hash uint64, size int, sample uint64) bool {
 	case sample > math.MaxUint64/sampleInterval:
 		return false
 	}
+	return n.isFrequent(hash)
+}
+
+// isFrequent counts a read of a key, and reports whether the key is read often
+// enough to displace another entry.
+func (n *Index) isFrequent(hash uint64) bool {
 	v := n.frequencies.Load()
 	if v == nil {
-		v = newFrequencyTable(limit)
+		v = newFrequencyTable(n.maxBytes.Load())
 		if !n.frequencies.CompareAndSwap(nil, v) {
 			return false
 		}

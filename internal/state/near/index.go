@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/lease"
 )
 
 // Dimensions of the hash table. The numbers of stripes and generation counters
@@ -23,7 +24,7 @@ const (
 	maxBuckets = 1 << 20 // maximum buckets per stripe
 
 	bucketBytes = 64 + 8 // a bucket plus its ghost filter word
-	stripeBytes = 352    // approximate heap size of a stripe
+	stripeBytes = 384    // approximate heap size of a stripe
 	maxUses     = 3
 	maxShare    = 8 // maxShare limits a single entry to 1/maxShare of the capacity.
 	// probationShare limits the probation queues to 1/probationShare of the
@@ -110,6 +111,9 @@ type stripe struct {
 	lastTicket uint32 // most recently issued ticket
 	ghosts     ghostFilter
 	hand       int // position of the CLOCK hand in the table
+	// waste holds the scores that stop leases on frequently written keys; see
+	// wastedLeasePenalty.
+	waste [generationsPerStripe]int8
 }
 
 // A queuedTicket identifies an entry in the probation queue. It holds no
@@ -134,8 +138,7 @@ type bucket struct {
 }
 
 // An Entry holds the key and metadata of a cached value. It directly follows
-// the value in memory, and the fields needed for a hit come first. If the value
-// is a []byte, the value and those fields take 64 bytes, or one cache line.
+// the value in memory, and the fields needed for a hit come first.
 type Entry struct {
 	expires time.Duration // expiry time, or 0 for no expiry
 	uses    atomic.Uint32
@@ -143,8 +146,11 @@ type Entry struct {
 	// entry is promoted. It is guarded by the stripe's mutex.
 	ticket uint32
 	short  packedKey
-	long   string // the key, if longer than maxShortKey
-	hash   uint64 // result of Index.Hash
+	// Lease is the subscription that covers a copy of another member's value,
+	// or nil if the entry needs no lease. A leased entry always expires.
+	Lease *lease.Subscription
+	long  string // the key, if longer than maxShortKey
+	hash  uint64 // result of Index.Hash
 	// RingHash is the key's cluster-wide placement hash, which is used to
 	// report accesses to the owners.
 	RingHash uint64
@@ -159,9 +165,10 @@ const costUnit = 16
 
 func (e *Entry) cost() int64 { return int64(e.units) * costUnit }
 
-// liveUses returns the use count of the entry, or 0 if the entry has expired.
+// liveUses returns the use count of the entry, or 0 if the entry can never be
+// served again.
 func (e *Entry) liveUses(now time.Duration) uint32 {
-	if e.expires != 0 && now >= e.expires {
+	if e.expires != 0 && now >= e.expires || e.Lease != nil && e.Lease.Ended() {
 		return 0
 	}
 	return e.uses.Load()
@@ -243,8 +250,10 @@ func (n *Index) newStripe(i uint64) *stripe {
 }
 
 func (s *stripe) generation(mixed uint64) *atomic.Uint64 {
-	return &s.generations[mixed>>53%generationsPerStripe]
+	return &s.generations[generationIndex(mixed)]
 }
+
+func generationIndex(mixed uint64) uint64 { return mixed >> 53 % generationsPerStripe }
 
 // put implements [Cache.Put]. It calls newEntry only after it has reserved
 // memory for the entry.
@@ -489,6 +498,9 @@ func (n *Index) drop(hash uint64, key string) {
 		if e := b.ways[way].Load(); e != nil && e.hash == hash && e.hasKey(key, pack(key)) {
 			if e.uses.Load() < maxUses {
 				s.addChurnLocked(wastedPutPenalty)
+			}
+			if e.Lease != nil {
+				s.scoreLeaseLocked(mixed, e.uses.Load())
 			}
 			// Remember a hot key in the ghost filter, so that its next value
 			// skips probation.

@@ -2,7 +2,8 @@
 // for hot keys. A hit avoids the network, the local store and the codec.
 //
 // Each peercache.Cache owns a near cache. Package read fills it, and package
-// store invalidates a key when its entry changes. After an invalidation
+// store invalidates a key when its entry changes. Package coherence does the
+// same for the copies of keys that other members own. After an invalidation
 // returns, the near cache never serves a value that was read before the
 // invalidation.
 package near
@@ -11,6 +12,8 @@ import (
 	"hash/maphash"
 	"time"
 	"unsafe"
+
+	"github.com/peercache/peercache/internal/state/lease"
 )
 
 // A Cache holds the decoded values of the hot keys of one peercache.Cache. It
@@ -51,7 +54,16 @@ func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 // the cache's clock, or 0 for no expiry. The timestamp argument is the hybrid
 // logical clock time at which the value was created.
 func (n *Cache[V]) Put(hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64) bool {
-	return n.put(hash, key, func() *Entry { return &(&item[V]{value: v}).entry }, size, expires, gen, timestamp)
+	return n.PutLeased(hash, key, v, size, expires, gen, timestamp, nil)
+}
+
+// PutLeased is like Put, but for a copy that may be served only while the lease
+// of the given subscription is valid. If sub is not nil, expires must not be 0.
+func (n *Cache[V]) PutLeased(
+	hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64, sub *lease.Subscription,
+) bool {
+	newEntry := func() *Entry { return &(&item[V]{value: v, entry: Entry{Lease: sub}}).entry }
+	return n.put(hash, key, newEntry, size, expires, gen, timestamp)
 }
 
 // Value returns the value of e, which must have been returned by n.Find.

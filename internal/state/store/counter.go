@@ -17,6 +17,8 @@ type Counters struct {
 	Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors atomic.Int64
 	DecodeErrors, LoadsTooLarge, ServerRequests        atomic.Int64
 
+	NearInvalidations, LeaseRenewals, LeaseWaits atomic.Int64
+
 	LoadsQueued, LoadsWaiting atomic.Int64
 	Loading                   atomic.Int64 // number of keys being loaded
 }

@@ -52,7 +52,7 @@ func (s *Store) DropIf(shard int, match func(e *bytestore.Entry) bool) {
 	})
 	for _, k := range dropped {
 		if ns := s.NamespaceByID(k.Namespace); ns != nil {
-			ns.invalidateNear(k.Name)
+			s.invalidate(ns, k.Name)
 		}
 	}
 }

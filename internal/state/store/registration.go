@@ -27,6 +27,10 @@ type Registration struct {
 	InvalidateAll func()
 	ResizeNear    func(maxBytes int64) // sets the near cache's size limit
 	NearStats     func() (entries, bytes int64)
+	// WantsLease reports whether a read should request a lease on a key, in
+	// order to keep a near copy. If hotOnly is set, only a key that has been
+	// read before qualifies. WantsLease is nil if the cache uses no leases.
+	WantsLease func(key string, hotOnly bool) bool
 
 	ReadReplicas bool // copy of Options.ReadReplicas
 	Linear       bool // Linear reports whether the cache is Linearizable.
@@ -63,14 +67,25 @@ func (s *Store) StatsOf(ns *Namespace) bytestore.NamespaceStats {
 	return s.Entries.NamespaceStats(ns.ID)
 }
 
-// invalidateNear removes a key from the near cache before the key's entry
-// changes. The caller must hold the entry's lock, so that readers of the store
-// block until the change is complete. As a result, no reader can see the new
-// value in the store and then the old value in the near cache.
-func (s *Namespace) invalidateNear(key string) {
-	if reg := s.Registration.Load(); reg != nil {
+// invalidate removes a key from the near cache and starts invalidating its
+// copies on other members. It is called before the key's entry changes, with
+// the entry's lock held, so that readers of the store block until the change is
+// complete. As a result, no reader in this process can see the new value in the
+// store and then the old value in the near cache.
+func (s *Store) invalidate(ns *Namespace, key string) {
+	if reg := ns.Registration.Load(); reg != nil {
 		reg.Invalidate(key)
 	}
+	s.onChange(ns, key)
+}
+
+// InvalidateCache empties the near cache of a namespace and starts invalidating
+// its copies on other members. It must be called after [Store.Clear].
+func (s *Store) InvalidateCache(ns *Namespace) {
+	if reg := ns.Registration.Load(); reg != nil {
+		reg.InvalidateAll()
+	}
+	s.onClear(ns)
 }
 
 // Loader returns the namespace's registration if the cache is open in this

@@ -47,6 +47,8 @@ type Store struct {
 	now      func() time.Duration
 	clock    *version.Clock
 	onWrite  func(s *Namespace, key string) // see Options.OnWrite
+	onChange func(s *Namespace, key string) // see Options.OnChange
+	onClear  func(s *Namespace)             // see Options.OnClear
 	OnModify func()                         // see Options.OnModify
 	OnRead   func(hash uint64)              // see Options.OnRead
 	watch    *Watch                         // nil if no event callback is set
@@ -188,6 +190,9 @@ func (s *Store) apply(
 		}
 		if e.Order.CoveredBy(watermark) {
 			*current = KeyVersion{Order: version.OfWrite(watermark), IsGCWatermark: !e.Order.CoveredBy(cleared)}
+			// A near copy outlives the eviction of its value, so it may be older
+			// than the rejected entry.
+			s.onChange(ns, key)
 			return bytestore.Keep
 		}
 		if old.Exists {
@@ -202,7 +207,7 @@ func (s *Store) apply(
 		}
 		// Invalidate the key in the near cache before queuing the event,
 		// because the event callback may read the key immediately.
-		ns.invalidateNear(key)
+		s.invalidate(ns, key)
 		if s.watch != nil {
 			s.watch.onReplace(k, &old, e, from)
 		}
@@ -266,8 +271,9 @@ func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 	k := ns.Key(key)
 	s.RaiseKeyWatermark(&k, o.Write)
 	s.removeIf(ns, key, func(old *bytestore.Existing) bool { return OrderOf(old.Version).Compare(o) < 0 })
-	// Call the onWrite hook even if no entry was stored, because a load of
-	// the key may be in flight.
+	// Call the hooks even if no entry was stored, because another member may
+	// still have a near copy, and a load of the key may be in flight.
+	s.onChange(ns, key)
 	if o.IsWrite() {
 		s.onWrite(ns, key)
 	}
@@ -289,7 +295,7 @@ func (s *Store) removeIf(ns *Namespace, key string, match func(old *bytestore.Ex
 	k := ns.Key(key)
 	_, _ = s.Entries.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Existing) bytestore.Action {
 		if old.Exists && match(&old) {
-			ns.invalidateNear(key)
+			s.invalidate(ns, key)
 			return bytestore.Remove
 		}
 		return bytestore.Keep
@@ -385,6 +391,11 @@ type Options struct {
 	Clock    *version.Clock
 	// OnWrite is called after a write is applied and before it is acknowledged.
 	OnWrite func(s *Namespace, key string)
+	// OnChange is called when near copies of a key on other members become
+	// outdated. It may be called with a lock held, and must not retain key.
+	OnChange func(s *Namespace, key string)
+	// OnClear is like OnChange for all keys of a cache.
+	OnClear func(s *Namespace)
 	// OnModify is called before a new write or Clear is acknowledged. It may
 	// block briefly.
 	OnModify func()
@@ -411,11 +422,19 @@ func New(o Options) *Store {
 		now:      o.Now,
 		clock:    o.Clock,
 		onWrite:  o.OnWrite,
+		onChange: o.OnChange,
+		onClear:  o.OnClear,
 		OnRead:   o.OnRead,
 		OnModify: o.OnModify,
 	}
 	if s.OnModify == nil {
 		s.OnModify = func() {}
+	}
+	if s.onChange == nil {
+		s.onChange = func(*Namespace, string) {}
+	}
+	if s.onClear == nil {
+		s.onClear = func(*Namespace) {}
 	}
 	s.Vectors.self = o.Self
 	if o.Watch.enabled() {

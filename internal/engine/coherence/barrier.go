@@ -1,0 +1,128 @@
+package coherence
+
+import (
+	"context"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/lease"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// Pending lists the invalidations that a write must wait for before it is
+// acknowledged.
+type Pending []*lease.Batch
+
+// PendingFor returns the invalidations of a key that this node's holders have
+// not confirmed yet. A replica waits for them before it acknowledges a write,
+// because it may be or have been the key's grantor.
+func (l *Leases) PendingFor(ns *store.Namespace, key string) Pending {
+	return l.directory.Pending(ns.Name, key)
+}
+
+// PendingInCache is like PendingFor, but for a Clear.
+func (l *Leases) PendingInCache(ns *store.Namespace) Pending {
+	return l.directory.PendingInCache(ns.Name)
+}
+
+// A Barrier collects the invalidations for the writes that this node has
+// executed and replicated. Besides this node's own invalidations, these include
+// direct invalidations of the copies that a failed or replaced grantor may have
+// left behind.
+//
+// Call Write or Clear for each operation, then Send, and then [Leases.Await]
+// for each result. A Barrier is not safe for concurrent use.
+type Barrier struct {
+	leases *Leases
+	ns     *store.Namespace
+	// open holds each member's batch of direct invalidations, by incarnation.
+	open map[uint64]*lease.Batch
+}
+
+// NewBarrier returns a Barrier for writes to a cache.
+func (l *Leases) NewBarrier(ns *store.Namespace) Barrier { return Barrier{leases: l, ns: ns} }
+
+// Write returns the invalidations that a write of a key must wait for. ackedBy
+// is the incarnation of the primary that acknowledged the write, or 0 if no
+// primary did.
+func (b *Barrier) Write(key string, ackedBy uint64) Pending {
+	pending := b.leases.PendingFor(b.ns, key)
+	for _, m := range b.leases.agreement.Uncovered(ring.ShardOf(b.ns.Keyspace, key), ackedBy) {
+		pending = append(pending, b.add(m, protocol.Invalidation{Cache: b.ns.Name, Key: key}))
+	}
+	return pending
+}
+
+// Clear returns the invalidations that a Clear of the given shards must wait
+// for. If another member is the primary of a shard, Clear assumes that the
+// member has not acknowledged the Clear.
+func (b *Barrier) Clear(shards []int) Pending {
+	pending := b.leases.PendingInCache(b.ns)
+	for _, shard := range shards {
+		for _, m := range b.leases.agreement.Uncovered(shard, 0) {
+			if b.open[m.Incarnation] == nil {
+				pending = append(pending, b.add(m, protocol.Invalidation{Cache: b.ns.Name, All: true}))
+			}
+		}
+	}
+	return pending
+}
+
+// add adds a direct invalidation for a member, and returns its batch.
+func (b *Barrier) add(to ring.Member, inv protocol.Invalidation) *lease.Batch {
+	if b.open == nil {
+		b.open = make(map[uint64]*lease.Batch)
+	}
+	batch := b.open[to.Incarnation]
+	if batch == nil {
+		batch = lease.NewBatch(to, b.leases.local.Clock.Elapsed())
+		b.open[to.Incarnation] = batch
+	}
+	if batch.Add(inv); !batch.IsOpen() {
+		delete(b.open, to.Incarnation)
+		b.leases.sendDirect(batch)
+	}
+	return batch
+}
+
+// Send sends the direct invalidations in the background.
+func (b *Barrier) Send() {
+	for _, batch := range b.open {
+		b.leases.sendDirect(batch)
+	}
+}
+
+// Await blocks until every holder has confirmed its pending invalidation or
+// lost its lease, which takes at most [lease.Wait]. If ctx is done or the node
+// is closed first, Await returns a [protocol.PartialWriteError] that names the
+// remaining holders. The invalidations then continue in the background.
+func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending) error {
+	var missing []ring.Member
+	timedOut := false
+	for _, b := range pending {
+		select {
+		case <-b.Done():
+		case <-ctx.Done():
+		case <-l.local.Ctx.Done():
+		}
+		select {
+		case <-b.Done():
+			timedOut = timedOut || b.Outcome() == lease.TimedOut
+		default:
+			if !ring.Contains(missing, b.To.Incarnation) {
+				missing = append(missing, b.To)
+			}
+		}
+	}
+	if timedOut {
+		ns.Count.LeaseWaits.Add(1)
+	}
+	switch {
+	case len(missing) == 0:
+		return nil
+	case l.local.Ctx.Err() != nil:
+		return &protocol.PartialWriteError{Missing: missing, Err: protocol.ErrClosed}
+	default:
+		return &protocol.PartialWriteError{Missing: missing, Err: ctx.Err()}
+	}
+}

@@ -1,0 +1,229 @@
+// Package coherence keeps near copies coherent: a read that starts after a
+// write has been acknowledged does not find the older value in any near cache.
+//
+// The state machines of package lease decide what to do, and this package
+// performs their I/O:
+//
+//   - It requests, grants and renews leases for package read (this file).
+//   - It sends invalidations, and makes the writes of package replication wait
+//     for them (invalidate.go, barrier.go).
+//   - It asks the other members to confirm each routing table (confirm.go).
+//
+// Options differ between processes, so every member grants leases and handles
+// invalidations, whether or not it has opened the cache.
+package coherence
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/repair"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/lease"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+const (
+	// retryDelay is the delay after a failed invalidation or renewal.
+	retryDelay = 20 * time.Millisecond
+	// directoryShare limits the directory to 1/directoryShare of the node's
+	// memory.
+	directoryShare = 16
+	// sweepInterval is the time between sweeps of the directory, unless the
+	// directory grows quickly.
+	sweepInterval = 5 * time.Second
+)
+
+// Leases is a node's part in the lease protocol, as a grantor, a holder and a
+// writer. It is safe for concurrent use.
+type Leases struct {
+	local  *local.Member
+	store  *store.Store
+	memory *store.Memory
+	peers  *peer.Pool
+	shards *repair.Shards
+
+	directory *lease.Directory
+	holder    *lease.Holder
+	agreement *lease.Agreement
+
+	newRound task.Signal   // fired when a round of the agreement starts
+	charged  atomic.Int64  // directory size that has been reported to memory
+	grown    chan struct{} // signals runSweeps that the directory has grown
+}
+
+// New returns the Leases of the local member. SetView must be called before any
+// method other than Invalidate and InvalidateCache.
+func New(
+	member *local.Member, st *store.Store, memory *store.Memory, peers *peer.Pool, shards *repair.Shards,
+) *Leases {
+	l := &Leases{
+		local: member, store: st, memory: memory, peers: peers, shards: shards,
+		agreement: lease.NewAgreement(member.Incarnation),
+		grown:     make(chan struct{}, 1),
+	}
+	l.holder = lease.NewHolder(l.agreement)
+	l.directory = lease.NewDirectory(lease.DirectoryOptions{
+		Self:     member.Incarnation,
+		Now:      member.Clock.Elapsed,
+		MaxBytes: l.maxDirectoryBytes,
+		Send:     l.sendQueue,
+	})
+	return l
+}
+
+func (l *Leases) maxDirectoryBytes() int64 { return l.memory.Size() / directoryShare }
+
+// Start starts the background goroutines, which run until the node is closed. A
+// client neither grants nor holds leases, and does not call Start.
+func (l *Leases) Start() {
+	l.local.Go(l.runConfirmations)
+	l.local.Go(l.runSweeps)
+}
+
+// SetView applies a new view. It must be called before the view is published,
+// because a peer that sees the view's digest in a reply assumes that this node
+// has ended the affected subscriptions.
+func (l *Leases) SetView(before, after *cluster.View) {
+	change := lease.CompareViews(before, after)
+	l.agreement.SetView(change)
+	l.holder.SetView(change)
+	l.directory.SetView(change)
+	l.newRound.Fire()
+}
+
+// Reset ends all subscriptions of this node, as a grantor and as a holder. It
+// is called when the node has been paused or declared dead, after its shards
+// have been marked as syncing. It does not block.
+func (l *Leases) Reset() {
+	l.agreement.Restart()
+	l.holder.EndSubscriptions()
+	l.directory.EndSubscriptions()
+	l.newRound.Fire()
+}
+
+// StopHolding drops all near copies of this node for good. It must be called
+// before the node announces that it is leaving or stops accepting connections,
+// because its grantors take either event as a confirmation.
+func (l *Leases) StopHolding() { l.holder.Stop() }
+
+// Request prepares a lease request to a grantor, which must be the primary of
+// the key in view v. It returns the zero Request if this node may not request
+// leases at the moment.
+func (l *Leases) Request(v *cluster.View, grantor uint64) lease.Request {
+	return l.holder.Request(v, grantor, l.local.Pauses.CoarseNow())
+}
+
+// Accept handles the grant in the reply to req. It returns the subscription to
+// which the copy belongs, or nil if the copy must not be kept.
+func (l *Leases) Accept(req lease.Request, g protocol.Grant) *lease.Subscription {
+	return l.holder.Accept(req, g)
+}
+
+// Grant grants a member a lease on the entry that this node is about to send to
+// it. It returns the zero Grant if the member must not keep a copy. Grant does
+// not block.
+//
+// Grant registers the member and then verifies the entry. A change of the key
+// is therefore either detected here or followed by an invalidation. The check
+// also rejects a loaded value that was not stored.
+func (l *Leases) Grant(member uint64, ns *store.Namespace, key string, order version.Order) protocol.Grant {
+	shard := ring.ShardOf(ns.Keyspace, key)
+	l.local.Pauses.CoarseNow() // Detect a pause, which marks the shard as syncing.
+	grant := l.directory.Grant(member, ns.Name, key, shard)
+	if l.directory.Bytes()-l.charged.Load() > l.maxDirectoryBytes()/16 {
+		select {
+		case l.grown <- struct{}{}:
+		default:
+		}
+	}
+	if !l.shards.Synced(shard) || l.store.CurrentVersion(ns, key) != (store.KeyVersion{Order: order, HasEntry: true}) {
+		return protocol.Grant{}
+	}
+	return grant
+}
+
+// MayServe reports whether the lease of a near copy is valid, and renews the
+// lease in the background if it is about to run out. now is a reading of the
+// coarse clock that was taken after the read began.
+func (l *Leases) MayServe(s *lease.Subscription, ns *store.Namespace, now time.Duration) bool {
+	remaining := s.Remaining(now + clock.CoarseResolution)
+	if remaining <= 0 {
+		return false // The read goes to the grantor, whose grant renews the lease.
+	}
+	if s.StartRenewal(remaining) {
+		l.startRenewal(s, ns)
+	}
+	return true
+}
+
+// startRenewal renews a lease on a new goroutine, and counts the renewal for
+// the cache whose read caused it.
+func (l *Leases) startRenewal(s *lease.Subscription, ns *store.Namespace) {
+	ns.Count.LeaseRenewals.Add(1)
+	l.local.Go(func(ctx context.Context) {
+		defer s.EndRenewal()
+		if !l.renew(ctx, s) {
+			task.Sleep(ctx, retryDelay)
+		}
+	})
+}
+
+// renew makes one attempt to renew a lease, and reports whether the grantor
+// responded.
+func (l *Leases) renew(ctx context.Context, s *lease.Subscription) bool {
+	ctx, cancel := context.WithTimeout(ctx, lease.Duration)
+	defer cancel()
+	sent := l.local.Clock.Elapsed()
+	req := mux.Request{Op: protocol.OpRenewLease, Body: protocol.EncodeRenewLease(s.Number)}
+	reply, err := l.peers.Call(ctx, s.Grantor, req, nil)
+	if err != nil || reply.Code != protocol.ReplyOK {
+		return false
+	}
+	r := wire.NewReader(reply.Body)
+	grant := protocol.ReadGrant(&r)
+	if r.End() != nil {
+		return false
+	}
+	l.holder.Renewed(s, sent, grant)
+	return true
+}
+
+// ServeRenew handles OpRenewLease from the member with the given incarnation.
+// It does not block.
+func (l *Leases) ServeRenew(from uint64, req *mux.Request) mux.Reply {
+	subscription, err := protocol.ReadRenewLease(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	return mux.Reply{Body: l.directory.Renew(from, subscription).Append(req.Scratch)}
+}
+
+// runSweeps frees the expired rows of the directory and charges its size to the
+// node's memory limit, until ctx is done. The callers that change the directory
+// cannot do this, because they hold locks of the store or must not block.
+func (l *Leases) runSweeps(ctx context.Context) {
+	ticker := time.NewTicker(sweepInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C:
+		case <-l.grown:
+		case <-ctx.Done():
+			return
+		}
+		l.directory.Sweep()
+		size := l.directory.Bytes()
+		l.memory.AddOverhead(size - l.charged.Swap(size))
+	}
+}

@@ -1,0 +1,133 @@
+package coherence
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/lease"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// inlineTimeout is how long the first attempt of an invalidation waits before
+// it gets a context with a deadline; see [peer.Pool.Try].
+const inlineTimeout = 20 * time.Millisecond
+
+// Invalidate starts invalidating the near copies of a key that has changed in
+// the local store. It does not block, and may be called with a lock of the
+// store held.
+func (l *Leases) Invalidate(ns *store.Namespace, key string) { l.directory.Invalidate(ns.Name, key) }
+
+// InvalidateCache is like Invalidate for all keys of a cache.
+func (l *Leases) InvalidateCache(ns *store.Namespace) { l.directory.InvalidateCache(ns.Name) }
+
+// sendQueue starts a goroutine that sends the batches in a holder's queue,
+// beginning with b. Invalidations that are queued while a request is in flight
+// share the next request.
+func (l *Leases) sendQueue(b *lease.Batch) {
+	l.local.Go(func(ctx context.Context) {
+		task.GrowStack()
+		for b != nil {
+			outcome, err := l.send(ctx, b, l.directory.Take(b))
+			if err != nil {
+				return
+			}
+			b = l.directory.Finish(b, outcome)
+		}
+	})
+}
+
+// sendDirect starts a goroutine that sends a batch that is not in a queue.
+func (l *Leases) sendDirect(b *lease.Batch) {
+	l.local.Go(func(ctx context.Context) {
+		if outcome, err := l.send(ctx, b, b.Seal()); err == nil {
+			b.Finish(outcome)
+		}
+	})
+}
+
+// send sends the invalidations of a batch, and retries until the member has
+// confirmed them or the batch has timed out. It returns an error only if ctx is
+// done first.
+func (l *Leases) send(ctx context.Context, b *lease.Batch, list []protocol.Invalidation) (lease.Outcome, error) {
+	req := mux.Request{Op: protocol.OpInvalidate, Body: protocol.EncodeInvalidations(list)}
+	reply, response := l.peers.Try(ctx, b.To, req, inlineTimeout)
+	var err error
+	for {
+		if response != nil {
+			attempt, cancel := context.WithTimeout(ctx, b.Deadline-l.local.Clock.Elapsed())
+			reply, err = response(attempt, nil)
+			cancel()
+		}
+		// The node's clock decides when the lease has run out, not the timer of
+		// the attempt.
+		remaining := b.Deadline - l.local.Clock.Elapsed()
+		switch {
+		case err == nil && reply.Code == protocol.ReplyOK:
+			return lease.Confirmed, nil
+		case peer.IsGone(err):
+			return lease.Gone, nil
+		case ctx.Err() != nil:
+			return 0, ctx.Err()
+		case remaining <= 0:
+			l.local.Log.Debug("peer did not confirm an invalidation within its lease", "peer", b.To.String(), "err", err)
+			return lease.TimedOut, nil
+		}
+		task.Sleep(ctx, min(retryDelay, remaining))
+		response = l.peers.DeferredCall(b.To, req)
+	}
+}
+
+// maxFastBody is the size of the largest request that InvalidateFast handles. A
+// larger request would delay the requests behind it on the connection.
+const maxFastBody = 8 << 10
+
+// InvalidateFast is the non-blocking fast path of ServeInvalidate. It declines
+// large requests, and requests that empty a whole near cache.
+func (l *Leases) InvalidateFast(req *mux.Request) (reply mux.Reply, answered bool) {
+	if len(req.Body) > maxFastBody {
+		return reply, false
+	}
+	list, err := protocol.ReadInvalidations(req.Body)
+	if err != nil || slices.ContainsFunc(list, func(inv protocol.Invalidation) bool { return inv.All }) {
+		return reply, false
+	}
+	l.dropCopies(list)
+	return reply, true
+}
+
+// ServeInvalidate handles OpInvalidate. Its reply confirms that this node no
+// longer serves the listed copies.
+func (l *Leases) ServeInvalidate(req mux.Request) mux.Reply {
+	list, err := protocol.ReadInvalidations(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	l.dropCopies(list)
+	return mux.Reply{}
+}
+
+// dropCopies removes keys from the near caches. It also prevents reads that are
+// in flight from adding their results.
+func (l *Leases) dropCopies(list []protocol.Invalidation) {
+	for _, inv := range list {
+		ns := l.store.LookupNamespace([]byte(inv.Cache))
+		if ns == nil {
+			continue
+		}
+		reg := ns.Registration.Load()
+		if reg == nil {
+			continue
+		}
+		ns.Count.NearInvalidations.Add(1)
+		if inv.All {
+			reg.InvalidateAll()
+		} else {
+			reg.Invalidate(inv.Key)
+		}
+	}
+}

@@ -1,0 +1,81 @@
+package replication
+
+import (
+	"context"
+	"time"
+
+	"github.com/peercache/peercache/internal/engine/coherence"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A member acknowledges a write or a Clear, in any role, only when no near copy
+// that the member is responsible for can return the older value. That includes
+// a write that changed nothing on this member, such as a retry:
+//
+//  1. The first attempt changes the key and queues an invalidation.
+//  2. The connection breaks, and the write is sent again.
+//  3. The retry finds the entry already stored, while the invalidation is still
+//     on its way.
+
+// recordOutcome sets the result of a write from the outcome of its replication,
+// in which the write was item i.
+func (wr *Writer) recordOutcome(ns *store.Namespace, w *Write, outcome *Outcome, i int) {
+	w.Err, w.ackedBy = outcome.ErrorOf(i), 0
+	if primary := wr.local.View.Load().Primary(ring.ShardOf(ns.Keyspace, w.Key)); outcome.isAcked(i, primary) {
+		w.ackedBy = primary
+	}
+}
+
+// awaitInvalidations waits until the near copies of the written keys have been
+// invalidated. It is the last step of every write that this node executes. If
+// ctx ends first, the affected writes fail as partial writes.
+func (wr *Writer) awaitInvalidations(ctx context.Context, ns *store.Namespace, writes []*Write) {
+	barrier := wr.leases.NewBarrier(ns)
+	for _, w := range writes {
+		if !w.version.IsZero() { // A write without a version had no effect.
+			w.invalidations = barrier.Write(w.Key, w.ackedBy)
+		}
+	}
+	barrier.Send()
+	for _, w := range writes {
+		if err := wr.leases.Await(ctx, ns, w.invalidations); w.Err == nil {
+			w.Err = err
+		}
+	}
+}
+
+// awaitClearInvalidations is like awaitInvalidations, but for a Clear of the
+// given shards. It gives up early enough for its error, which names the
+// remaining holders, to reach the coordinator.
+func (wr *Writer) awaitClearInvalidations(ctx context.Context, ns *store.Namespace, shards []int) error {
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, withoutReplyMargin(time.Until(deadline)))
+		defer cancel()
+	}
+	barrier := wr.leases.NewBarrier(ns)
+	pending := barrier.Clear(shards)
+	barrier.Send()
+	return wr.leases.Await(ctx, ns, pending)
+}
+
+// isInvalidating reports whether a replicated item is a write whose key has
+// pending invalidations on this node.
+func (wr *Writer) isInvalidating(it *Item) bool {
+	return it.Entry.Order.IsWrite() && len(wr.leases.PendingFor(it.Namespace, it.Key)) > 0
+}
+
+// awaitAsReplica waits for this node's own invalidations before it acknowledges
+// a replicated write or Clear. ctx is the context of the request.
+//
+// It returns an error only after the request has ended. If this node is closed
+// during the wait, the sender thus sees a crash and invalidates the copies
+// itself, whereas an error reply would fail the write.
+func (wr *Writer) awaitAsReplica(ctx context.Context, ns *store.Namespace, pending coherence.Pending) error {
+	err := wr.leases.Await(ctx, ns, pending)
+	if err != nil {
+		<-ctx.Done()
+	}
+	return err
+}

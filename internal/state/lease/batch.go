@@ -1,0 +1,78 @@
+package lease
+
+import (
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+)
+
+// maxBatchBytes is the size at which a batch stops accepting invalidations. It
+// keeps a request below the size that needs the bulk connection, where it could
+// queue behind a shard transfer.
+const maxBatchBytes = 128 << 10
+
+// An Outcome is the way in which a batch stops being pending (rule 3).
+type Outcome uint8
+
+// The outcomes of a batch.
+const (
+	// Confirmed means that the holder has dropped its copies.
+	Confirmed Outcome = iota
+	// Gone means that the holder can no longer serve any copy, for example
+	// because its process has exited.
+	Gone
+	// TimedOut means that the holder has not responded, and its lease has run
+	// out.
+	TimedOut
+)
+
+// A Batch is a list of invalidations that are sent to one member in a single
+// request. Any goroutine may read the exported fields and call Done and
+// Outcome. The other methods are for the goroutine that created the batch.
+type Batch struct {
+	To ring.Member
+	// Deadline is the time at which the batch times out, on the node's
+	// monotonic clock.
+	Deadline time.Duration
+
+	items   []protocol.Invalidation
+	size    int  // encoded size of items in bytes
+	sealed  bool // whether the batch has been taken for sending
+	outcome Outcome
+	done    chan struct{}
+	holder  *holder // nil unless the batch is in a Directory's queue
+}
+
+// NewBatch returns an empty batch for a member. now is the current time.
+func NewBatch(to ring.Member, now time.Duration) *Batch {
+	return &Batch{To: to, Deadline: now + Wait, done: make(chan struct{})}
+}
+
+// IsOpen reports whether the batch accepts more invalidations.
+func (b *Batch) IsOpen() bool { return !b.sealed && b.size < maxBatchBytes }
+
+// Add appends an invalidation to an open batch.
+func (b *Batch) Add(inv protocol.Invalidation) {
+	b.items = append(b.items, inv)
+	b.size += inv.Size()
+}
+
+// Seal closes the batch to further invalidations and returns its contents.
+func (b *Batch) Seal() []protocol.Invalidation {
+	b.sealed = true
+	return b.items
+}
+
+// Finish sets the outcome of the batch and releases its waiters. It must be
+// called at most once.
+func (b *Batch) Finish(o Outcome) {
+	b.outcome = o
+	close(b.done)
+}
+
+// Done returns a channel that is closed when the batch is no longer pending.
+func (b *Batch) Done() <-chan struct{} { return b.done }
+
+// Outcome returns the outcome of a batch that is done.
+func (b *Batch) Outcome() Outcome { return b.outcome }

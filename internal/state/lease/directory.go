@@ -1,0 +1,440 @@
+package lease
+
+import (
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/cluster"
+)
+
+const (
+	// rowLifetime is how long a row is kept after its last grant. It exceeds
+	// CopyLifetime by 5% to allow for clock drift.
+	rowLifetime = CopyLifetime * 105 / 100
+	// rowBytes is the memory that a row and its map slot use, excluding the key
+	// and the list of holders.
+	rowBytes = 128
+
+	// A holder that times out delays writes. After its second timeout it gets
+	// no leases for minPenalty, and each further timeout doubles that time, up
+	// to maxPenalty. Its timeouts are forgotten after it has been eligible for
+	// penaltyMemory without another timeout.
+	minPenalty    = 5 * time.Second
+	maxPenalty    = 5 * time.Minute
+	penaltyMemory = time.Minute
+)
+
+// DirectoryOptions configures a Directory. Its functions are called with the
+// directory's lock held, so they must not block or call the directory.
+type DirectoryOptions struct {
+	Self     uint64               // incarnation of this node
+	Now      func() time.Duration // reads the node's monotonic clock
+	MaxBytes func() int64         // returns the memory limit for rows
+	// Send is called when a batch is queued for a holder that had no pending
+	// batch. It must arrange for calls of Take and Finish.
+	Send func(*Batch)
+}
+
+// A Directory is the grantor's side of the protocol. It has a row for each key
+// with near copies, which lists the holders of that key. When the key changes,
+// the holders move from the row to a queue of invalidations.
+//
+// Rows are keyed by the full key. If keys shared a row, a write of one key
+// would unregister the holders of the other keys. A row is independent of the
+// stored value and survives its eviction.
+//
+// A Directory is safe for concurrent use. Its lock may be acquired while a lock
+// of the store is held.
+type Directory struct {
+	opts DirectoryOptions
+	// inUse is false while there is no row and no pending invalidation. Writes
+	// then skip the lock.
+	inUse atomic.Bool
+	bytes atomic.Int64 // memory used by rows; written under mu
+
+	// mu guards the fields below, and the rows, holders and queued batches that
+	// they refer to. The clock is read while mu is held, so that the times of
+	// grants and invalidations reflect their order.
+	mu      sync.Mutex
+	view    *cluster.View
+	holders map[uint64]*holder    // by incarnation
+	caches  map[string]*cacheRows // by cache name
+	// byAge is the sentinel of a circular list of all rows, ordered by their
+	// last grant. byAge.next is the oldest row.
+	byAge row
+	// pending lists the batches that contain each unconfirmed invalidation.
+	pending          map[protocol.Invalidation][]*Batch
+	penalties        map[uint64]penalty // by incarnation
+	lastSubscription uint64             // most recently assigned number
+}
+
+// A holder is the grantor's record of a member that may have near copies.
+type holder struct {
+	member ring.Member
+	// subscription is the number of the current subscription, or 0 if the last
+	// subscription has ended.
+	subscription uint64
+	// leaseEnd is the time by which all leases granted so far have run out.
+	leaseEnd time.Duration
+	// queue holds the pending batches, oldest first. Only the first batch can
+	// be in flight.
+	queue []*Batch
+	// removed is set when the record is removed from the directory. Rows that
+	// still point to the record then ignore it.
+	removed bool
+}
+
+// cacheRows holds the rows of one cache.
+type cacheRows struct {
+	name string
+	rows map[string]*row // by key
+}
+
+// A row lists the holders of one key.
+type row struct {
+	cache      *cacheRows
+	key        string
+	holders    []*holder
+	expires    time.Duration // time by which all copies of the key are dead
+	prev, next *row
+}
+
+func (r *row) size() int64 { return int64(rowBytes + len(r.key) + 8*cap(r.holders)) }
+
+// A penalty records the recent timeouts of a holder.
+type penalty struct {
+	until time.Duration // time from which the holder gets leases again
+	next  time.Duration // length of the penalty for the next timeout
+}
+
+// NewDirectory returns an empty Directory. SetView must be called before Grant.
+func NewDirectory(opts DirectoryOptions) *Directory {
+	d := &Directory{
+		opts:      opts,
+		holders:   make(map[uint64]*holder),
+		caches:    make(map[string]*cacheRows),
+		pending:   make(map[protocol.Invalidation][]*Batch),
+		penalties: make(map[uint64]penalty),
+	}
+	d.byAge.prev, d.byAge.next = &d.byAge, &d.byAge
+	return d
+}
+
+// unlock updates inUse and releases mu.
+func (d *Directory) unlock() {
+	if inUse := len(d.caches) > 0 || len(d.pending) > 0; inUse != d.inUse.Load() {
+		d.inUse.Store(inUse)
+	}
+	d.mu.Unlock()
+}
+
+// Grant registers a member as a holder of a key in the given shard, and renews
+// the member's lease. It returns the zero Grant if this node is not the primary
+// of the shard or the member is not eligible.
+//
+// The caller may send the grant only if, after Grant has returned, the store
+// still holds the version that the member will receive (rule 1). Any later
+// change of the key then finds the member in the directory.
+func (d *Directory) Grant(member uint64, cache, key string, shard int) protocol.Grant {
+	d.mu.Lock()
+	defer d.unlock()
+	now, self := d.opts.Now(), d.opts.Self
+	if d.view.Primary(shard) != self || !isActive(d.view, self) || !isActive(d.view, member) ||
+		now < d.penalties[member].until {
+		return protocol.Grant{}
+	}
+	h := d.holders[member]
+	if h == nil {
+		m, _ := d.view.Find(member)
+		h = &holder{member: m.Member}
+		d.holders[member] = h
+	}
+	if h.subscription == 0 {
+		d.lastSubscription++
+		h.subscription = d.lastSubscription
+	}
+	grant := h.renew(now)
+	d.registerLocked(h, cache, key, now)
+	d.trimLocked(now)
+	return grant
+}
+
+// Renew extends the lease of a subscription. It returns the zero Grant if the
+// subscription has ended.
+func (d *Directory) Renew(member, subscription uint64) protocol.Grant {
+	d.mu.Lock()
+	defer d.unlock()
+	h := d.holders[member]
+	if h == nil || h.subscription == 0 || h.subscription != subscription {
+		return protocol.Grant{}
+	}
+	return h.renew(d.opts.Now())
+}
+
+// renew returns a new lease for the holder. The lease is shortened by the age
+// of the oldest pending invalidation (rule 4). A holder that can renew but does
+// not receive invalidations therefore loses its lease before they time out.
+func (h *holder) renew(now time.Duration) protocol.Grant {
+	var age time.Duration
+	if len(h.queue) > 0 {
+		age = now - (h.queue[0].Deadline - Wait)
+	}
+	h.leaseEnd = now + Wait
+	return protocol.Grant{Subscription: h.subscription, Duration: max(Duration-age, 0)}
+}
+
+// registerLocked adds h to the row of a key, and makes that row the newest.
+func (d *Directory) registerLocked(h *holder, cache, key string, now time.Duration) {
+	c := d.caches[cache]
+	if c == nil {
+		c = &cacheRows{name: cache, rows: make(map[string]*row)}
+		d.caches[cache] = c
+	}
+	var before int64
+	r := c.rows[key]
+	if r == nil {
+		r = &row{cache: c, key: strings.Clone(key)}
+		c.rows[r.key] = r
+	} else {
+		before = r.size()
+		r.prev.next, r.next.prev = r.next, r.prev
+	}
+	if !slices.Contains(r.holders, h) {
+		r.holders = append(slices.DeleteFunc(r.holders, func(h *holder) bool { return h.removed }), h)
+	}
+	r.expires = now + rowLifetime
+	r.prev, r.next = d.byAge.prev, &d.byAge
+	r.prev.next, r.next.prev = r, r
+	d.bytes.Add(r.size() - before)
+}
+
+// trimLocked removes the expired rows. If the directory still exceeds its
+// memory limit, trimLocked invalidates the oldest rows.
+func (d *Directory) trimLocked(now time.Duration) {
+	limit := d.opts.MaxBytes()
+	for r := d.byAge.next; r != &d.byAge && (now >= r.expires || d.bytes.Load() > limit); r = d.byAge.next {
+		d.invalidateLocked(r, protocol.Invalidation{Cache: r.cache.name, Key: r.key}, now)
+	}
+}
+
+// Invalidate moves the holders of a key to the queue of invalidations (rule 2).
+// It must be called for every change of the key in the store, before the write
+// is acknowledged. It does not retain key.
+func (d *Directory) Invalidate(cache, key string) {
+	if !d.inUse.Load() {
+		return
+	}
+	d.mu.Lock()
+	defer d.unlock()
+	if c := d.caches[cache]; c != nil {
+		if r := c.rows[key]; r != nil {
+			d.invalidateLocked(r, protocol.Invalidation{Cache: c.name, Key: r.key}, d.opts.Now())
+		}
+	}
+}
+
+// InvalidateCache is like Invalidate for all keys of a cache. Each holder
+// receives a single invalidation.
+func (d *Directory) InvalidateCache(cache string) {
+	d.mu.Lock()
+	defer d.unlock()
+	if c := d.caches[cache]; c != nil {
+		now := d.opts.Now()
+		for _, r := range c.rows {
+			d.invalidateLocked(r, protocol.Invalidation{Cache: c.name, All: true}, now)
+		}
+	}
+}
+
+// invalidateLocked removes a row, and queues inv for the row's holders unless
+// their copies have expired.
+func (d *Directory) invalidateLocked(r *row, inv protocol.Invalidation, now time.Duration) {
+	if now < r.expires {
+		for _, h := range r.holders {
+			d.enqueueLocked(h, inv, now)
+		}
+	}
+	r.prev.next, r.next.prev = r.next, r.prev
+	d.bytes.Add(-r.size())
+	if delete(r.cache.rows, r.key); len(r.cache.rows) == 0 {
+		delete(d.caches, r.cache.name)
+	}
+}
+
+// enqueueLocked queues an invalidation for a holder.
+func (d *Directory) enqueueLocked(h *holder, inv protocol.Invalidation, now time.Duration) {
+	if d.removeIfLapsedLocked(h, now); h.removed {
+		return
+	}
+	if len(h.queue) == 0 || !h.queue[len(h.queue)-1].IsOpen() {
+		b := NewBatch(h.member, now)
+		b.holder = h
+		if h.queue = append(h.queue, b); len(h.queue) == 1 {
+			d.opts.Send(b)
+		}
+	}
+	if b := h.queue[len(h.queue)-1]; !slices.Contains(d.pending[inv], b) {
+		b.Add(inv)
+		d.pending[inv] = append(d.pending[inv], b)
+	}
+}
+
+// removeIfLapsedLocked removes a holder whose subscription has ended and whose
+// last lease has run out. Neither condition is enough by itself: a lease
+// outlasts its subscription, and a renewal revives a lease that has run out.
+func (d *Directory) removeIfLapsedLocked(h *holder, now time.Duration) {
+	if h.subscription == 0 && now >= h.leaseEnd {
+		d.removeLocked(h, Gone)
+	}
+}
+
+// removeLocked ends the subscription of a holder that can no longer serve its
+// copies, and finishes the holder's pending batches with the given outcome.
+func (d *Directory) removeLocked(h *holder, o Outcome) {
+	if h.removed {
+		return
+	}
+	h.removed = true
+	delete(d.holders, h.member.Incarnation)
+	for _, b := range h.queue {
+		d.finishLocked(b, o)
+	}
+	h.queue = nil
+}
+
+// Take seals a batch that has reached the head of its queue, and returns the
+// invalidations to send.
+func (d *Directory) Take(b *Batch) []protocol.Invalidation {
+	d.mu.Lock()
+	defer d.unlock()
+	return b.Seal()
+}
+
+// Finish records the outcome of a batch that was taken (rule 3). It returns the
+// next batch to send to the same holder, or nil if there is none. The caller
+// must not report TimedOut before the batch's deadline.
+//
+// A confirmation leaves the rows alone, because the holder may have fetched a
+// key again since its invalidation was queued.
+func (d *Directory) Finish(b *Batch, o Outcome) (next *Batch) {
+	d.mu.Lock()
+	defer d.unlock()
+	h := b.holder
+	switch {
+	case h.removed:
+		return nil
+	case o == Confirmed:
+		d.finishLocked(b, o)
+		if h.queue = slices.Delete(h.queue, 0, 1); len(h.queue) > 0 {
+			return h.queue[0]
+		}
+		return nil
+	case o == TimedOut:
+		d.penalizeLocked(h.member.Incarnation)
+	}
+	d.removeLocked(h, o)
+	return nil
+}
+
+// finishLocked marks the invalidations of a batch as no longer pending.
+func (d *Directory) finishLocked(b *Batch, o Outcome) {
+	for _, inv := range b.items {
+		if rest := slices.DeleteFunc(d.pending[inv], func(p *Batch) bool { return p == b }); len(rest) > 0 {
+			d.pending[inv] = rest
+		} else {
+			delete(d.pending, inv)
+		}
+	}
+	b.Finish(o)
+}
+
+// penalizeLocked records a timeout of a holder.
+func (d *Directory) penalizeLocked(member uint64) {
+	now := d.opts.Now()
+	p := d.penalties[member]
+	if now >= p.until+penaltyMemory {
+		p.next = 0
+	}
+	d.penalties[member] = penalty{until: now + p.next, next: min(max(2*p.next, minPenalty), maxPenalty)}
+}
+
+// Pending returns the batches that must be done before a write of the key is
+// acknowledged (rule 2). They include the batches of earlier writes, whose
+// holders are no longer in the key's row but may still have a copy.
+func (d *Directory) Pending(cache, key string) []*Batch {
+	if !d.inUse.Load() {
+		return nil
+	}
+	d.mu.Lock()
+	defer d.unlock()
+	return slices.Concat(
+		d.pending[protocol.Invalidation{Cache: cache, Key: key}],
+		d.pending[protocol.Invalidation{Cache: cache, All: true}],
+	)
+}
+
+// PendingInCache is like Pending, but for a Clear of the cache.
+func (d *Directory) PendingInCache(cache string) (batches []*Batch) {
+	d.mu.Lock()
+	defer d.unlock()
+	for _, h := range d.holders {
+		for _, b := range h.queue {
+			if slices.ContainsFunc(b.items, func(inv protocol.Invalidation) bool { return inv.Cache == cache }) {
+				batches = append(batches, b)
+			}
+		}
+	}
+	return batches
+}
+
+// SetView ends the subscriptions that a new view affects (rule 5). Their rows
+// and queues stay, because the last lease may still be running.
+func (d *Directory) SetView(c *ViewChange) {
+	d.mu.Lock()
+	defer d.unlock()
+	d.view = c.view
+	for member, h := range d.holders {
+		if m, ok := c.view.Find(member); ok && m.State == ring.Leaving {
+			// A member stops serving its copies before it announces that it is
+			// leaving, so the announcement confirms all invalidations.
+			d.removeLocked(h, Gone)
+		} else if c.ends(d.opts.Self, member) {
+			h.subscription = 0
+		}
+	}
+}
+
+// EndSubscriptions ends all subscriptions, because this node may have missed
+// writes (rule 5). Like SetView, it keeps the rows and queues.
+func (d *Directory) EndSubscriptions() {
+	d.mu.Lock()
+	defer d.unlock()
+	for _, h := range d.holders {
+		h.subscription = 0
+	}
+}
+
+// Sweep frees the rows, holders and penalties that have expired, and applies
+// the current memory limit.
+func (d *Directory) Sweep() {
+	d.mu.Lock()
+	defer d.unlock()
+	now := d.opts.Now()
+	for _, h := range d.holders {
+		d.removeIfLapsedLocked(h, now)
+	}
+	d.trimLocked(now)
+	for member, p := range d.penalties {
+		if now >= p.until+penaltyMemory {
+			delete(d.penalties, member)
+		}
+	}
+}
+
+// Bytes returns the approximate memory that the rows use.
+func (d *Directory) Bytes() int64 { return d.bytes.Load() }

@@ -1,0 +1,92 @@
+// Package lease holds the state machines that keep near copies coherent. They
+// implement volume leases (Yin, Alvisi, Dahlin and Lin, "Volume Leases for
+// Consistency in Large-Scale Systems", 1999).
+//
+// A near copy is a value in the near cache of a member that does not own its
+// key. That member is the holder, and the key's primary is the grantor. Each
+// pair of grantor and holder has a numbered subscription, and one lease covers
+// all copies of the subscription. The holder serves a copy only while the lease
+// is valid. The grantor acknowledges a write only after each holder of the key
+// has confirmed an invalidation or lost its lease.
+//
+// Every member runs three state machines:
+//
+//   - A [Directory] lists the holders of the keys for which the member is the
+//     grantor, and queues their invalidations.
+//   - A [Holder] tracks the member's subscriptions with other grantors.
+//   - An [Agreement] tracks which peers have the member's routing table. It
+//     covers the time in which one grantor replaces another.
+//
+// The package does no I/O and starts no goroutines or timers. Package coherence
+// connects it to the network. Comments cite the rules by their numbers in the
+// section "Near copies" of docs/PROTOCOL.md, and testdata/scripts.txt shows the
+// behavior by example.
+package lease
+
+import (
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/cluster"
+)
+
+// These durations are constants of the protocol. They are not derived from the
+// heartbeat, which may differ between members.
+const (
+	// Duration is the length of a lease.
+	Duration = 500 * time.Millisecond
+	// Wait is how long a member waits for the lease of another member to run
+	// out. It exceeds Duration by 5% to allow for clock drift.
+	Wait = Duration * 105 / 100
+	// CopyLifetime is how long a holder may keep a copy, counted from before it
+	// requested the value. The limit lets the grantor forget old copies.
+	CopyLifetime = 5 * time.Minute
+)
+
+// A ViewChange describes how a new view affects leases.
+type ViewChange struct {
+	view    *cluster.View
+	moved   protocol.ShardSet // shards that have a different primary
+	demoted map[uint64]bool   // members that lost the primary role for a shard
+	// healed is set if a member first appears when it has already joined. Such
+	// a member may come from the other side of a network partition, which had
+	// its own grantors and writes.
+	healed bool
+}
+
+// CompareViews returns the change from one view to the next. before is nil for
+// the first view of a node.
+func CompareViews(before, after *cluster.View) *ViewChange {
+	c := &ViewChange{view: after, demoted: make(map[uint64]bool)}
+	if before == nil {
+		return c
+	}
+	for _, m := range after.Members {
+		if _, known := before.Find(m.Incarnation); !known && m.State != ring.Joining {
+			c.healed = true
+		}
+	}
+	if before.Current == after.Current {
+		return c
+	}
+	for shard := range ring.Shards {
+		if old := before.Primary(shard); old != after.Primary(shard) {
+			c.moved.Add(shard)
+			c.demoted[old] = true
+		}
+	}
+	return c
+}
+
+// ends reports whether the change ends the subscription between two members
+// (rule 5). The grantor and the holder apply the same test.
+func (c *ViewChange) ends(grantor, holder uint64) bool {
+	return c.healed || c.demoted[grantor] || !isActive(c.view, grantor) || !isActive(c.view, holder)
+}
+
+// isActive reports whether a member may grant or hold leases in view v.
+func isActive(v *cluster.View, incarnation uint64) bool {
+	m, ok := v.Find(incarnation)
+	return ok && m.State == ring.Active && !m.ClockSkewed
+}
