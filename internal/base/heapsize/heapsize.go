@@ -1,0 +1,295 @@
+// Package heapsize estimates the heap memory that a Go value keeps alive. The
+// root package uses it to charge decoded values to the near cache.
+//
+// The estimate includes unused slice capacity, the tables of maps and the
+// allocator's rounding. An object that is referenced twice within one value is
+// counted once, except for short strings and interface boxes. A string, slice
+// or pointer that refers to part of a larger object is charged only for that
+// part. Functions, channels, unsafe pointers and well-known shared objects such
+// as time zones are not counted.
+package heapsize
+
+import (
+	"reflect"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	// sampleSteps is the number of steps after which a measurement stops
+	// visiting every element of a collection, and extrapolates from the
+	// elements that it has visited.
+	sampleSteps = 1 << 14
+	// A measurement gives up after maxSteps steps, and skips objects that are
+	// nested more than maxDepth levels deep.
+	maxSteps = 2 * sampleSteps
+	maxDepth = 512
+	// minSharedString is the length of the shortest string that is checked for
+	// sharing. For shorter strings, the check is not worth its cost.
+	minSharedString = 128
+	// maxPooledObjects is the largest set of visited objects that is reused.
+	// Clearing a larger set would slow down the measurement of small values.
+	maxPooledObjects = 256
+)
+
+// A Sizer measures values of type V. It is safe for concurrent use.
+type Sizer[V any] struct {
+	root    *plan
+	plans   sync.Map  // maps the dynamic types of interface values to their *box
+	walkers sync.Pool // pool of *walker
+}
+
+// For returns a Sizer for values of type V.
+func For[V any]() *Sizer[V] {
+	return &Sizer[V]{root: compiler{}.compile(reflect.TypeFor[V]())}
+}
+
+// Of returns the number of heap bytes that v refers to, excluding the size of V
+// itself. No other goroutine may modify v or the objects that it refers to.
+//
+// A pointer to a struct that contains a lock or an atomic variable is assumed
+// to be shared with other goroutines, so Of counts the struct but does not read
+// it. If Of skips part of v for this reason, or because v is too deeply nested
+// or too large to sample, complete is false and the result is too low.
+func (s *Sizer[V]) Of(v V) (bytes int, complete bool) {
+	switch p := any(&v).(type) {
+	case *[]byte:
+		return Alloc(cap(*p), false), true
+	case *string:
+		return Alloc(len(*p), false), true
+	}
+	if s.root == nil {
+		return 0, true
+	}
+	return s.walk(v)
+}
+
+// walk is separate from Of because it moves v to the heap.
+func (s *Sizer[V]) walk(v V) (bytes int, complete bool) {
+	w, _ := s.walkers.Get().(*walker)
+	if w == nil {
+		w = &walker{plans: &s.plans, seen: make(map[object]struct{})}
+	}
+	w.steps, w.complete = 0, true
+	bytes = w.measure(s.root, reflect.ValueOf(&v).Elem(), 0)
+	complete = w.complete
+	if len(w.seen) <= maxPooledObjects {
+		clear(w.seen)
+		s.walkers.Put(w)
+	}
+	return bytes, complete
+}
+
+// A plan describes how to measure the values of one type. A nil plan means that
+// the values refer to no memory that is counted.
+type plan struct {
+	kind      reflect.Kind
+	key, elem *plan   // plans for map keys, and for elements or the pointer's target
+	fields    []field // struct fields that have a plan
+	layout    mapLayout
+
+	elemBytes    int  // size of a slice element or of the pointer's target
+	elemPointers bool // whether a slice element or the pointer's target contains pointers
+	guarded      bool // whether the pointer's target contains a lock or an atomic variable
+}
+
+type field struct {
+	index int
+	plan  *plan
+}
+
+// A box describes the values of one type when they are stored in an interface.
+type box struct {
+	bytes int // size of the interface's copy of the value
+	plan  *plan
+}
+
+// A compiler builds plans. It holds the plans of the types that it has reached,
+// including unfinished plans, so that recursive types terminate.
+type compiler map[reflect.Type]*plan
+
+func (c compiler) compile(t reflect.Type) *plan {
+	if p, ok := c[t]; ok {
+		return p
+	}
+	if !hasPointers(t) || t.Kind() == reflect.Pointer && isShared(t.Elem()) {
+		return nil
+	}
+	p := &plan{kind: t.Kind()}
+	c[t] = p
+	switch p.kind {
+	case reflect.String, reflect.Interface:
+	case reflect.Pointer, reflect.Slice, reflect.Array:
+		elem := t.Elem()
+		p.elem, p.elemBytes, p.elemPointers = c.compile(elem), int(elem.Size()), hasPointers(elem)
+		p.guarded = p.kind == reflect.Pointer && isGuarded(elem)
+	case reflect.Map:
+		p.key, p.elem, p.layout = c.compile(t.Key()), c.compile(t.Elem()), layoutOf(t)
+	case reflect.Struct:
+		if t.PkgPath() == "unique" { // a unique.Handle points to an interned value
+			break
+		}
+		for i := range t.NumField() {
+			if f := c.compile(t.Field(i).Type); f != nil {
+				p.fields = append(p.fields, field{i, f})
+			}
+		}
+	default:
+		c[t] = nil
+	}
+	return c[t]
+}
+
+// isShared reports whether objects of type t are shared by the whole program.
+// This applies to time zones, reflection types and protobuf descriptors.
+func isShared(t reflect.Type) bool {
+	return t == reflect.TypeFor[time.Location]() || t.PkgPath() == "reflect" || t.PkgPath() == "internal/abi" ||
+		strings.HasPrefix(t.PkgPath(), "google.golang.org/protobuf/internal/")
+}
+
+// isGuarded reports whether t directly contains a lock or an atomic variable.
+// Markers of size zero, like those in protobuf messages, do not count.
+func isGuarded(t reflect.Type) bool {
+	switch {
+	case t.Size() == 0:
+		return false
+	case t.PkgPath() == "sync" || t.PkgPath() == "sync/atomic":
+		return true
+	case t.Kind() == reflect.Array:
+		return isGuarded(t.Elem())
+	case t.Kind() == reflect.Struct:
+		for f := range t.Fields() {
+			if isGuarded(f.Type) || f.Type.Kind() == reflect.Pointer && f.Type.Elem().PkgPath() == "sync" {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// A walker holds the state of one measurement.
+type walker struct {
+	plans    *sync.Map // see Sizer.plans
+	seen     map[object]struct{}
+	steps    int
+	complete bool
+}
+
+// An object identifies a visited allocation. The size distinguishes a struct
+// from its first field.
+type object struct {
+	address uintptr
+	bytes   int
+}
+
+// firstVisit records the object that v points to, and reports whether the
+// object is new.
+func (w *walker) firstVisit(v reflect.Value, bytes int) bool {
+	before := len(w.seen)
+	w.seen[object{v.Pointer(), bytes}] = struct{}{}
+	return len(w.seen) > before
+}
+
+// measure returns the number of bytes that v refers to. p must be the plan for
+// the type of v.
+func (w *walker) measure(p *plan, v reflect.Value, depth int) (bytes int) {
+	if p == nil {
+		return 0
+	}
+	if w.steps++; w.steps > maxSteps || depth > maxDepth {
+		w.complete = false
+		return 0
+	}
+	depth++
+	switch p.kind {
+	case reflect.String:
+		if n := v.Len(); n < minSharedString || w.firstVisit(v, n) {
+			return Alloc(n, false)
+		}
+	case reflect.Struct:
+		for _, f := range p.fields {
+			bytes += w.measure(f.plan, v.Field(f.index), depth)
+		}
+	case reflect.Array:
+		return w.measureElements(p.elem, v, depth)
+	case reflect.Slice:
+		if n := v.Cap() * p.elemBytes; n > 0 && w.firstVisit(v, n) {
+			return Alloc(n, p.elemPointers) + w.measureElements(p.elem, v, depth)
+		}
+	case reflect.Pointer:
+		if v.IsNil() || !w.firstVisit(v, p.elemBytes) {
+			return 0
+		}
+		bytes = Alloc(p.elemBytes, p.elemPointers)
+		if p.guarded && p.elem != nil {
+			w.complete = false
+			return bytes
+		}
+		return bytes + w.measure(p.elem, v.Elem(), depth)
+	case reflect.Map:
+		if !v.IsNil() && w.firstVisit(v, mapHeaderBytes) {
+			return p.layout.bytes(v.Len()) + w.measureEntries(p, v, depth)
+		}
+	case reflect.Interface:
+		if !v.IsNil() {
+			b := w.boxOf(v.Elem().Type())
+			return b.bytes + w.measure(b.plan, v.Elem(), depth)
+		}
+	}
+	return bytes
+}
+
+// measureElements returns the number of bytes that the elements of the slice or
+// array v refer to.
+func (w *walker) measureElements(elem *plan, v reflect.Value, depth int) (bytes int) {
+	if elem == nil {
+		return 0
+	}
+	for i := range v.Len() {
+		if bytes += w.measure(elem, v.Index(i), depth); w.steps >= sampleSteps {
+			return extrapolate(bytes, i+1, v.Len())
+		}
+	}
+	return bytes
+}
+
+// measureEntries returns the number of bytes that the keys and elements of the
+// map v refer to.
+func (w *walker) measureEntries(p *plan, v reflect.Value, depth int) (bytes int) {
+	if p.key == nil && p.elem == nil {
+		return 0
+	}
+	for it, visited := v.MapRange(), 1; it.Next(); visited++ {
+		if p.key != nil {
+			bytes += w.measure(p.key, it.Key(), depth)
+		}
+		if p.elem != nil {
+			bytes += w.measure(p.elem, it.Value(), depth)
+		}
+		if w.steps >= sampleSteps {
+			return extrapolate(bytes, visited, v.Len())
+		}
+	}
+	return bytes
+}
+
+// extrapolate estimates the size of total elements from the size of the visited
+// elements. The result is capped, so that nested estimates cannot overflow.
+func extrapolate(bytes, visited, total int) int {
+	const maxEstimate = 1 << (4*wordBytes + 10) // 4 TiB, or 64 MiB on 32-bit platforms
+	return max(bytes, int(min(float64(bytes)/float64(visited)*float64(total), float64(maxEstimate))))
+}
+
+func (w *walker) boxOf(t reflect.Type) *box {
+	if b, ok := w.plans.Load(t); ok {
+		return b.(*box)
+	}
+	b := &box{plan: compiler{}.compile(t)}
+	// The runtime has static copies of all one-byte values.
+	if !isPointer(t.Kind()) && t.Size() > 1 {
+		b.bytes = Alloc(int(t.Size()), hasPointers(t))
+	}
+	w.plans.Store(t, b)
+	return b
+}
