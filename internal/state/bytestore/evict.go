@@ -104,14 +104,15 @@ func (g *segment) victimRing(s *Store) int {
 func (g *segment) reclaim(s *Store, want int64) (freed int64, progress bool) {
 	for step := 0; freed < want && step < reclaimSteps; step++ {
 		from, compact := g.needsCompaction()
+		mode := keepUnexpired
 		if !compact {
-			from = g.victimRing(s)
+			from, mode = g.victimRing(s), keepByPolicy
 		}
 		if from < 0 {
 			n := g.releaseTables(s)
 			return freed + n, progress || n > 0
 		}
-		freed += g.processTail(s, from, compact)
+		freed += g.processTail(s, from, mode)
 		progress = true
 	}
 	return freed + g.shrink(), progress
@@ -136,10 +137,40 @@ func (g *segment) needsCompaction() (ring int, compact bool) {
 // each byte it frees.
 const maxDeadPercent = 20
 
+// Compact frees the space of dead records in segments where they exceed
+// maxDeadPercent. Without it, that space is freed only once the Store is full.
+// Compact keeps all entries, even expired ones, unless the Store is full. It
+// examines a bounded number of records, so several calls may be needed.
+func (s *Store) Compact() {
+	for i := range s.segments {
+		g := &s.segments[i]
+		g.mu.Lock()
+		var freed int64
+		for range reclaimSteps {
+			from, compact := g.needsCompaction()
+			if !compact {
+				break
+			}
+			freed += g.processTail(s, from, keepAll)
+		}
+		s.used.Add(-freed)
+		g.mu.Unlock()
+	}
+	s.enforceLimit() // moving records may have allocated a block
+}
+
+// A tailMode selects the live records that processTail keeps.
+type tailMode uint8
+
+const (
+	keepByPolicy  tailMode = iota // unexpired records that the eviction policy retains
+	keepUnexpired                 // all unexpired records
+	keepAll                       // all records, including expired records
+)
+
 // processTail evicts, promotes or reinserts the record at the tail of a ring.
-// If compact is true, a live, unexpired record is always reinserted. It returns
-// the number of bytes freed.
-func (g *segment) processTail(s *Store, from int, compact bool) (freed int64) {
+// It returns the number of bytes freed.
+func (g *segment) processTail(s *Store, from int, mode tailMode) (freed int64) {
 	r := &g.rings[from]
 	rec := r.at(g.layout, r.tail)
 	units := rec.units()
@@ -154,9 +185,9 @@ func (g *segment) processTail(s *Store, from int, compact bool) (freed int64) {
 		ref := low | uint32(from)<<31
 		f := rec.freq()
 		switch {
-		case rec.expired(s.now):
+		case mode != keepAll && rec.expired(s.now):
 			freed += g.evict(s, rec, ref)
-		case compact:
+		case mode != keepByPolicy:
 			freed += g.move(s, rec, ref, from, f)
 		case from == small && (f > 0 || g.shouldPromoteUnread(s, rec)):
 			freed += g.move(s, rec, ref, main, max(f, 1)-1)

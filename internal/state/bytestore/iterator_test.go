@@ -140,7 +140,7 @@ func TestWalkWhileMoving(t *testing.T) {
 			}
 			g.mu.Lock()
 			for range 500 {
-				s.used.Add(-g.processTail(s, main, true))
+				s.used.Add(-g.processTail(s, main, keepUnexpired))
 			}
 			g.mu.Unlock()
 			runtime.Gosched()

@@ -49,7 +49,7 @@ func (g *segment) relayout(s *Store, lay *layout) (freed int64) {
 	if g.index.n == 0 {
 		for i := range g.rings {
 			for !g.rings[i].empty() {
-				freed += g.processTail(s, i, false) // only dead records remain
+				freed += g.processTail(s, i, keepByPolicy) // only dead records remain
 			}
 		}
 		freed += g.releaseTables(s)
