@@ -12,6 +12,7 @@ import (
 
 	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -37,6 +38,7 @@ type Cache[V any] struct {
 	defaultSet setOptions // options of a write without SetOptions; read-only
 	codec      codec.Codec[V]
 	codecID    uint16 // ID of codec, stored with each entry
+	sizer      *heapsize.Sizer[V]
 	near       *near.Cache[V]
 	hits       *read.Hits
 	hasLoader  bool // whether Options.Load or Options.LoadMany is set
@@ -88,6 +90,7 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		defaultSet: setOptions{ttl: opts.TTL},
 		codec:      valueCodec,
 		codecID:    codecID,
+		sizer:      heapsize.For[V](),
 		hasLoader:  opts.Load != nil || opts.LoadMany != nil,
 	}
 	c.near = near.New[V](0, n.local.Clock.Elapsed)
@@ -95,7 +98,7 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		return nil, err
 	}
 	n.limits.SetLocal(c.ns, opts.MaxBytes)
-	n.memory.Rebalance()
+	n.memory.LimitNear(c.ns.Registration.Load(), opts.MaxBytes)
 	if err := n.linear.Register(c.ns); err != nil {
 		c.Close()
 		return nil, protocol.Errorf("New %q: %w", name, err)
@@ -117,10 +120,11 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 		InvalidateAll: c.near.Clear,
 		ResizeNear:    c.near.SetMaxBytes,
 		NearStats:     c.near.Stats,
+		NearBytes:     c.near.Bytes,
 
 		ReadReplicas: c.opts.ReadReplicas, Cache: c, Options: c.opts, Codec: codec.NameOf(c.codecID),
 	}
-	c.near.Keyspace, c.near.AddOverhead = ns.Keyspace, reg.AddOverhead
+	c.near.Keyspace, c.near.AddOverhead, c.near.OnPut = ns.Keyspace, reg.AddOverhead, c.n.memory.NearGrew
 	if c.hasLoader {
 		reg.Load = c.load
 	}
@@ -309,7 +313,7 @@ func (c *Cache[V]) getFromStore(hash uint64, key string) (v V, shared, ok bool) 
 	}
 	if c.hits.Count(&hit, size) {
 		if generation, until, ok := c.hits.Generation(&hit); ok {
-			c.near.Put(hash, key, v, size, until, generation, hit.Timestamp())
+			c.near.Put(hash, key, v, c.heapSize(v, size), until, generation, hit.Timestamp())
 			return v, true, true
 		}
 	}
@@ -416,7 +420,9 @@ func (c *Cache[V]) storeNear(
 		return
 	}
 	if expires == 0 || expires > readStart { // skip a value that has already expired
-		c.near.PutLeased(hash, key, v, len(e.Value), expires, generation, e.Order.Load.Time, r.Lease)
+		if v, size, ok := c.nearValue(hash, generation, v, r); ok {
+			c.near.PutLeased(hash, key, v, size, expires, generation, e.Order.Load.Time, r.Lease)
+		}
 	}
 }
 

@@ -106,6 +106,11 @@ type Config struct {
 	// must be at least 64 KiB. If zero, it is 256 MiB. [Node.SetMaxBytes]
 	// changes the limit at run time.
 	//
+	// Stored entries may use up to 13/16 of the limit. The near caches, which
+	// hold decoded values, get an eighth plus whatever the stored entries leave
+	// unused, and shrink as the stored entries grow. A node that reads many
+	// keys may therefore use most of MaxBytes even if it stores few.
+	//
 	// The limit does not include garbage, which by default can grow as large as
 	// the live heap. See package lru for how to choose GOMEMLIMIT for a large
 	// cache.

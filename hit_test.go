@@ -45,8 +45,8 @@ func TestAllocations(t *testing.T) {
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 2)
 
-	bytes.near.SetMaxBytes(0)
-	texts.near.SetMaxBytes(0)
+	node.memory.LimitNear(bytes.ns.Registration.Load(), 1)
+	node.memory.LimitNear(texts.ns.Registration.Load(), 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getBytes)), 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getText)), 1)
 	v, from, err := bytes.GetFrom(ctx, "empty")
@@ -173,7 +173,7 @@ func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]
 	c, err := New(n, "bench", Options[[]byte]{})
 	require.NoError(b, err)
 	if !near {
-		c.near.SetMaxBytes(8 << 10)
+		n.memory.LimitNear(c.ns.Registration.Load(), 8<<10)
 	}
 	const limit, count = 100_000, 1 << 20
 	keys, draws, value := make([]string, limit), make([]uint32, count), make([]byte, 128)
@@ -242,7 +242,7 @@ func BenchmarkCollide(b *testing.B) {
 		}
 		run := func(op string, near int64, f func(key string)) {
 			b.Run(op+"/"+k.name, func(b *testing.B) {
-				c.near.SetMaxBytes(near)
+				c.n.memory.LimitNear(c.ns.Registration.Load(), max(near, 1))
 				for _, key := range k.keys {
 					f(key)
 				}

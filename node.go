@@ -113,6 +113,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	})
 	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Callbacks, eventsFunc, n.reportPanic) })
 	n.local.Go(n.store.RunExpiry)
+	n.local.Go(n.memory.Run)
 	n.shards.Start()
 	if !n.cfg.Client {
 		n.leases.Start()
@@ -371,6 +372,7 @@ func init() {
 		n := node.(*Node)
 		return parts.Parts{
 			Local:  n.local,
+			Memory: n.memory,
 			Store:  n.store,
 			Peers:  n.peers,
 			Shards: n.shards,

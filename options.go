@@ -127,10 +127,11 @@ type Options[V any] struct {
 	// an earlier read did. See docs/CONFIGURATION.md for details.
 	ReadReplicas bool
 
-	// MaxBytes limits the memory of this cache on each member, in bytes. It
-	// must not exceed [Config].MaxBytes, except on a client. If zero, only the
-	// node's limit applies. All members should use the same value;
-	// docs/CONFIGURATION.md describes what happens otherwise.
+	// MaxBytes limits the memory of this cache's stored entries on each member,
+	// in bytes. The cache's near cache on this node may use up to the same
+	// amount in addition. MaxBytes must not exceed [Config].MaxBytes, except on
+	// a client. If zero, only the node's limit applies. All members should use
+	// the same value; docs/CONFIGURATION.md describes what happens otherwise.
 	MaxBytes int64
 
 	// Codec converts values to bytes and back. If it is nil, []byte and string

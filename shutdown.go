@@ -164,9 +164,7 @@ func (n *Node) close() {
 		ended := task.Call(n.local.Callbacks, name, n.server.Close, n.reportPanic)
 		task.Await(n.local.Ctx, ended, task.CloseGrace)
 	}
-	for _, reg := range n.store.Namespaces.Registrations() {
-		reg.ResizeNear(0) // a closed node must not serve near cache hits
-	}
+	n.memory.Rebalance() // disables the near caches, which must not serve hits after Close
 	n.peers.Close()
 	n.peers.Inbound.Close()
 	if g := n.membership.Gossip(); g != nil {

@@ -218,7 +218,7 @@ type CacheStats struct {
 	Entries     int64 // number of entries on this node, including tombstones
 	Bytes       int64 // memory used by the entries on this node
 	NearEntries int64 // number of values in the near cache
-	NearBytes   int64 // estimated memory used by the near cache
+	NearBytes   int64 // estimated heap memory of the near cache, including its decoded values
 
 	// Requests breaks down gets, sets and deletes by result. Results that never
 	// occurred are omitted.

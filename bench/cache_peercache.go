@@ -2,19 +2,19 @@ package main
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/lru"
 )
 
 func peercacheFactories() []Factory {
 	return []Factory{
 		{Name: "peercache Cache", ByteBounded: true, New: func(s Size) (Cache, error) {
-			return newNode(s.Bytes, 1)
+			return newNode(s.Bytes, 0)
 		}},
 		{Name: "peercache Cache, tiny near cache", ByteBounded: true, New: func(s Size) (Cache, error) {
-			return newNode(s.Bytes, 4000)
+			return newNode(s.Bytes, 8<<10)
 		}},
 		{Name: "peercache lru", ByteBounded: true, New: func(s Size) (Cache, error) {
 			return lruStore{lru.New(lru.Options{MaxBytes: s.Bytes})}, nil
@@ -43,22 +43,20 @@ type singleNode struct {
 	ctx context.Context
 }
 
-// newNode starts a node, creates the given number of caches on it, and returns
-// the first cache. All caches share the near cache's memory budget, so creating
-// thousands of them makes most reads miss the near cache.
-func newNode(maxBytes int64, caches int) (Cache, error) {
+// newNode starts a node with one cache. If nearBytes is not zero, it limits the
+// size of the near cache.
+func newNode(maxBytes, nearBytes int64) (Cache, error) {
 	ctx := context.Background()
 	n, err := peercache.Start(ctx, peercache.Config{MaxBytes: maxBytes})
 	if err != nil {
 		return nil, err
 	}
 	c, err := peercache.New(n, "bench", peercache.Options[[]byte]{})
-	for i := 1; i < caches && err == nil; i++ {
-		_, err = peercache.New(n, fmt.Sprint("other", i), peercache.Options[[]byte]{})
-	}
 	if err != nil {
 		return nil, err
 	}
+	p := parts.Of(n)
+	p.Memory.LimitNear(p.Store.Namespaces.Registrations()[0], nearBytes)
 	return singleNode{n, c, ctx}, nil
 }
 

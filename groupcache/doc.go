@@ -114,9 +114,10 @@
 // this process, including replicas and per-entry overhead. It corresponds to
 // [peercache.Options].MaxBytes. The node's limit is the sum over all groups and
 // grows as groups are created. An eighth of that limit is reserved for decoded
-// values and a sixteenth for data in flight. A process also stores its share of
-// the keys of groups that only other processes have created. Those keys count
-// against the same node limit.
+// values and a sixteenth for data in flight. Decoded values also use memory that
+// the entries leave free, up to cacheBytes per group. A process also stores its
+// share of the keys of groups that only other processes have created. Those keys
+// count against the same node limit.
 //
 // # Old processes
 //

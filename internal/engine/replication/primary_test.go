@@ -79,6 +79,7 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 	member.View.Swap(first)
 	if v := cluster.Next(members, first, time.Now(), time.Second); v != first {
 		shards.ApplyView(first, v)
+		leases.SetView(first, v)
 		member.View.Swap(v)
 	}
 

@@ -124,11 +124,25 @@ const (
 )
 
 func newFrequencyTable(maxBytes int64) *frequencyTable {
+	return &frequencyTable{make([]atomic.Uint32, frequencySlots(maxBytes))}
+}
+
+// frequencySlots returns the size of a new frequencyTable for a cache with the
+// given capacity.
+func frequencySlots(maxBytes int64) int {
 	n := 64
 	for int64(n)*bytesPerSlot < maxBytes && n < 1<<26 {
 		n *= 2
 	}
-	return &frequencyTable{make([]atomic.Uint32, n)}
+	return n
+}
+
+// suits reports whether the table's size is within a factor of two of the right
+// size for the given capacity. The tolerance preserves the counts while the
+// capacity fluctuates.
+func (v *frequencyTable) suits(maxBytes int64) bool {
+	n := frequencySlots(maxBytes)
+	return n/2 <= len(v.slots) && len(v.slots) <= 2*n
 }
 
 // observe counts a read of a key and reports whether the key has reached

@@ -84,7 +84,11 @@ type Index struct {
 	stripes [stripeCount]atomic.Pointer[stripe]
 	// AddOverhead, if not nil, is called with the size of each newly allocated
 	// stripe. Stripes do not count toward maxBytes.
-	AddOverhead    func(bytes int64)
+	AddOverhead func(bytes int64)
+	// OnPut, if not nil, is called with an upper bound on the number of bytes
+	// that a put has added. It is called with no lock held, so it may call
+	// SetMaxBytes.
+	OnPut          func(bytes int64)
 	maxBytes       atomic.Int64
 	probationBytes atomic.Int64 // total size of the entries on probation
 	// bytes is the total size of the tables and entries, including reservations
@@ -281,6 +285,9 @@ func (n *Index) put(
 	growth := n.growthCost(s, seen, mixed)
 	if !n.reserve(cost+growth, now) {
 		return false
+	}
+	if n.OnPut != nil {
+		defer n.OnPut(cost + growth) // runs after the stripe is unlocked
 	}
 	e := newEntry()
 	e.setKey(hash, key)
@@ -582,31 +589,36 @@ func (n *Index) Stats() (entries, bytes int64) {
 	return entries, n.bytes.Load()
 }
 
+// Bytes returns the number of bytes used by the entries and tables. It is
+// cheaper than Stats.
+func (n *Index) Bytes() int64 { return n.bytes.Load() }
+
 // SetMaxBytes sets the capacity and evicts any excess entries before returning.
-// A capacity of zero or less empties and disables the cache.
+// A capacity of zero or less empties and disables the cache. The cost is
+// proportional to the excess, so the capacity may be adjusted frequently.
 func (n *Index) SetMaxBytes(maxBytes int64) {
 	n.maxBytes.Store(max(maxBytes, 0))
-	n.frequencies.Store(nil)
+	if v := n.frequencies.Load(); v != nil && !v.suits(maxBytes) {
+		n.frequencies.Store(nil)
+	}
 	if n.tryReserve(0) {
 		return
 	}
 	// A few passes of the CLOCK hand normally evict enough entries. If they do
 	// not, because readers keep using every entry, the whole cache is cleared.
-	// Hash tables never shrink, so the cache is also cleared if the tables take
-	// more than half of the new capacity.
 	buckets := int64(0)
 	for i := range n.tables {
 		if t := n.tables[i].Load(); t != nil {
 			buckets += int64(len(t.buckets))
 		}
 	}
-	for range 2*stripeCount + 5*buckets {
-		if n.tryReserve(0) {
+	now := n.now()
+	for visits := 8*stripeCount + 5*buckets; visits > 0 && maxBytes > 0; visits-- {
+		i := int(n.hand.Add(1) % stripeCount)
+		n.shrinkTable(i)
+		if n.evict(i, 0, now); n.tryReserve(0) {
 			return
-		} else if buckets*bucketBytes > n.maxBytes.Load()/2 {
-			break
 		}
-		n.evict(int(n.hand.Add(1)%stripeCount), 0, n.now())
 	}
 	n.Clear()
 }

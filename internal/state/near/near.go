@@ -13,6 +13,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/state/lease"
 )
 
@@ -35,11 +36,10 @@ type item[V any] struct {
 // zero or less disables the cache.
 //
 // In addition to maxBytes, the cache uses about 350 bytes per stripe in use
-// and, once it is full, 1/128 of maxBytes for admission. Entries are charged by
-// the encoded size of their values, because the size of a decoded value is
-// unknown.
+// and, once it is full, about 1/128 of maxBytes for admission.
 func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
-	n := &Cache[V]{Index{now: now, entryCost: roundUp(int64(unsafe.Sizeof(item[V]{}))), seed: maphash.MakeSeed()}}
+	entryCost := roundUp(int64(heapsize.Alloc(int(unsafe.Sizeof(item[V]{})), true)))
+	n := &Cache[V]{Index{now: now, entryCost: entryCost, seed: maphash.MakeSeed()}}
 	n.maxBytes.Store(max(maxBytes, 0))
 	return n
 }
@@ -50,9 +50,9 @@ func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 // Invalidating another key that shares the generation counter also changes the
 // generation.
 //
-// The size argument is the encoded size of v. The expires argument is a time on
-// the cache's clock, or 0 for no expiry. The timestamp argument is the hybrid
-// logical clock time at which the value was created.
+// The size argument is the number of heap bytes that v refers to. The expires
+// argument is a time on the cache's clock, or 0 for no expiry. The timestamp
+// argument is the hybrid logical clock time at which the value was created.
 func (n *Cache[V]) Put(hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64) bool {
 	return n.PutLeased(hash, key, v, size, expires, gen, timestamp, nil)
 }

@@ -436,8 +436,8 @@ func TestNearRejectsOversizedValues(t *testing.T) {
 	checkNear(t, n)
 }
 
-// Lowering the limit slightly evicts only some entries. Lowering it drastically
-// clears the cache.
+// Lowering the limit slightly evicts only some entries. The counters stay
+// consistent when it is lowered drastically.
 func TestNearSetMaxBytes(t *testing.T) {
 	n := New[[]byte](1<<20, stoppedClock)
 	for _, k := range testKeys(2000) {

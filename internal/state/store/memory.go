@@ -1,17 +1,28 @@
 package store
 
 import (
+	"context"
 	"sync"
 	"sync/atomic"
+	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/state/bytestore"
 	"github.com/peercache/peercache/internal/state/local"
 )
 
 // Memory divides a node's memory limit between the store and the near caches.
-// Overhead, which is the memory that caches use in addition to their entries,
-// is deducted from the near caches first because they are only an optimization.
-// Any remaining overhead is deducted from the store.
+//
+// The store may always grow to storeShare. The near caches get nearShare plus
+// the part of storeShare that the store does not use, and divide that memory
+// according to their recent reads (see divideNear). A write to the store or to
+// a near cache that takes the total over the limit shrinks the near caches
+// before it returns.
+//
+// Overhead, which is the memory that caches use outside the store and the near
+// caches, is deducted from the near caches first because they are only an
+// optimization. Overhead in excess of nearShare also lowers the store's limit.
+// The entries of linearizable caches count as overhead.
 type Memory struct {
 	member   *local.Member
 	store    *Store
@@ -20,7 +31,14 @@ type Memory struct {
 
 	overhead        atomic.Int64 // total overhead of all caches, in bytes
 	appliedOverhead atomic.Int64 // overhead at the last Rebalance; written under mu
-	mu              sync.Mutex   // serializes Rebalance
+	// storeCeiling is the size of the store above which the near caches may
+	// have to shrink. Rebalance sets it, and near cache puts lower it.
+	storeCeiling atomic.Int64
+
+	// mu serializes Rebalance. It guards storeLimit and the nearUsage of each
+	// Registration.
+	mu         sync.Mutex
+	storeLimit int64 // limit most recently applied to the store
 }
 
 // NewMemory returns a Memory with a limit of size bytes in total and maxValue
@@ -36,6 +54,7 @@ func NewMemory(member *local.Member, size int64, maxValue int) *Memory {
 func (m *Memory) NewStore(o Options) *Store {
 	o.MaxBytes, o.NodeMaxBytes, o.AddOverhead = storeShare(m.Size()), m.Size, m.AddOverhead
 	m.store = New(o)
+	m.store.onPut = m.checkCeiling
 	return m.store
 }
 
@@ -62,33 +81,148 @@ func (m *Memory) AddOverhead(bytes int64) {
 	}
 }
 
+// NearGrew records that a near cache has grown by at most the given number of
+// bytes, and shrinks the near caches if they no longer fit. The caller must not
+// hold any lock.
+func (m *Memory) NearGrew(bytes int64) {
+	m.storeCeiling.Add(-bytes)
+	m.checkCeiling()
+}
+
+// checkCeiling rebalances if the store and the near caches may have outgrown
+// their memory. Concurrent writers wait for the rebalance, so they cannot add
+// data faster than the near caches shrink.
+func (m *Memory) checkCeiling() {
+	if m.store.Bytes() <= m.storeCeiling.Load() {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.store.Bytes() > m.storeCeiling.Load() {
+		m.rebalanceLocked()
+	}
+}
+
+// LimitNear limits the near cache of reg to maxBytes even if more memory is
+// available, and redistributes the memory. Zero removes the limit.
+func (m *Memory) LimitNear(reg *Registration, maxBytes int64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	reg.near.maxBytes = maxBytes
+	m.rebalanceLocked()
+}
+
+// Run ages the read counts and rebalances every rebalanceInterval until ctx is
+// done. This moves memory from idle near caches to busy ones, and lets the near
+// caches use memory that the store has freed.
+func (m *Memory) Run(ctx context.Context) {
+	for task.Sleep(ctx, rebalanceInterval); ctx.Err() == nil; task.Sleep(ctx, rebalanceInterval) {
+		m.mu.Lock()
+		scarce := m.rebalanceLocked()
+		for _, reg := range m.store.Namespaces.Registrations() {
+			reg.near.recentReads /= 2
+		}
+		m.mu.Unlock()
+		if scarce {
+			// The store keeps the space of deleted and overwritten entries
+			// until it is full. Reclaim that space for the near caches.
+			m.store.Entries.Compact()
+		}
+	}
+}
+
 // Rebalance recomputes the size limits of the store and of each near cache.
+// Once the node is closed, it disables the near caches.
 func (m *Memory) Rebalance() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.rebalanceLocked()
+}
+
+// rebalanceLocked implements Rebalance. It reports whether the near caches use
+// more than half of the memory that is available to them.
+func (m *Memory) rebalanceLocked() (scarce bool) {
 	size, cost := m.Size(), m.overhead.Load()
 	m.appliedOverhead.Store(cost)
-	m.store.SetMaxBytes(max(storeShare(size)-max(cost-nearShare(size), 0), bytestore.MinMaxBytes))
-	regs := m.store.Namespaces.Registrations()
-	if len(regs) == 0 {
-		return
+	if limit := max(storeShare(size)-max(cost-nearShare(size), 0), bytestore.MinMaxBytes); limit != m.storeLimit {
+		m.storeLimit = limit
+		m.store.SetMaxBytes(limit)
 	}
-	near := max(nearShare(size)-cost, 0) / int64(len(regs))
-	if near < minNearBytes {
-		near = 0
+
+	// Read the ceiling before the sizes, and adjust it by a difference below,
+	// so that concurrent calls of NearGrew are not lost.
+	oldCeiling, stored := m.storeCeiling.Load(), m.store.Bytes()
+	available := max(nearShare(size)+max(storeShare(size)-stored, 0)-cost, 0)
+	if m.member.Ctx.Err() != nil {
+		available = 0
 	}
-	for _, reg := range regs {
-		reg.ResizeNear(near)
+	claims := m.nearClaimsLocked()
+	divideNear(claims, available)
+	free := available
+	for _, c := range claims {
+		if limit := c.reg.near.maxBytes; limit != 0 {
+			c.limit = min(c.limit, limit)
+		}
+		if c.limit < minNearBytes {
+			c.limit = 0
+		}
+		c.reg.ResizeNear(c.limit)
+		free -= min(c.bytes, c.limit)
 	}
+	m.storeCeiling.Add(stored + free + min(size/128, maxSlack) - oldCeiling)
+	return free < available/2
 }
+
+// nearUsage is the state that Memory keeps for one near cache.
+type nearUsage struct {
+	maxBytes    int64 // see Memory.LimitNear
+	totalReads  int64 // the cache's read count at the last rebalance
+	recentReads int64 // read count that is halved every rebalanceInterval
+}
+
+// nearClaimsLocked returns a claim for each open cache. One eighth of the total
+// weight is divided equally, so that an idle cache can admit values as soon as
+// it is read. The rest is proportional to the recent reads.
+func (m *Memory) nearClaimsLocked() []nearClaim {
+	namespaces := m.store.Namespaces.All()
+	claims := make([]nearClaim, 0, len(namespaces))
+	allReads := int64(1) // avoids a division by zero
+	for _, ns := range namespaces {
+		reg := ns.Registration.Load()
+		if reg == nil {
+			continue
+		}
+		reads := ns.Count.NearHits.Sum() + ns.Count.LocalHits.Sum() + ns.Count.Gets.Load()
+		reg.near.recentReads += max(reads-reg.near.totalReads, 0)
+		reg.near.totalReads = reads
+		allReads += reg.near.recentReads
+		claims = append(claims, nearClaim{reg: reg, bytes: reg.NearBytes()})
+	}
+	for i := range claims {
+		c := &claims[i]
+		c.weight = 1/float64(len(claims)) + 7*float64(c.reg.near.recentReads)/float64(allReads)
+	}
+	return claims
+}
+
+const (
+	// rebalanceInterval is the time between periodic rebalances, and the
+	// half-life of the read counts.
+	rebalanceInterval = time.Second
+	// maxSlack limits how far the store and the near caches may outgrow their
+	// memory before a rebalance, and therefore how much one write has to evict.
+	// The slack is also at most 1/128 of the memory limit, so it fits in the
+	// memory that storeShare and nearShare leave unused.
+	maxSlack = 1 << 20
+)
 
 // storeShare returns the part of maxBytes that is allotted to the store. The
 // memory left after storeShare and nearShare is for watermarks and in-flight
 // data.
 func storeShare(maxBytes int64) int64 { return maxBytes / 16 * 13 }
 
-// nearShare returns the part of maxBytes that is allotted to the near caches
-// and to overhead.
+// nearShare returns the part of maxBytes that remains for the near caches and
+// for overhead when the store is full.
 func nearShare(maxBytes int64) int64 { return maxBytes / 8 }
 
 // minNearBytes is the smallest useful size of a near cache. Smaller near caches
@@ -99,8 +233,7 @@ const minNearBytes = 1 << 10
 func (m *Memory) Used() (bytes, limit int64) {
 	bytes = m.store.Bytes() + m.overhead.Load()
 	for _, reg := range m.store.Namespaces.Registrations() {
-		_, near := reg.NearStats()
-		bytes += near
+		bytes += reg.NearBytes()
 	}
 	return bytes, m.Size()
 }

@@ -27,6 +27,8 @@ type Registration struct {
 	InvalidateAll func()
 	ResizeNear    func(maxBytes int64) // sets the near cache's size limit
 	NearStats     func() (entries, bytes int64)
+	NearBytes     func() int64 // like NearStats, but cheaper
+	near          nearUsage    // guarded by Memory.mu
 	// WantsLease reports whether a read should request a lease on a key, in
 	// order to keep a near copy. If hotOnly is set, only a key that has been
 	// read before qualifies. WantsLease is nil if the cache uses no leases.

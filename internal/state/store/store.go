@@ -51,6 +51,7 @@ type Store struct {
 	onClear  func(s *Namespace)             // see Options.OnClear
 	OnModify func()                         // see Options.OnModify
 	OnRead   func(hash uint64)              // see Options.OnRead
+	onPut    func()                         // called with no lock held after an entry is stored
 	watch    *Watch                         // nil if no event callback is set
 
 	clears clearTable
@@ -232,6 +233,7 @@ func (s *Store) apply(
 	if from == FromRequest && e.Order.IsWrite() {
 		s.OnModify()
 	}
+	s.onPut()
 	current.Order, current.HasEntry = e.Order, true
 	return true, nil
 }
@@ -426,6 +428,7 @@ func New(o Options) *Store {
 		onClear:  o.OnClear,
 		OnRead:   o.OnRead,
 		OnModify: o.OnModify,
+		onPut:    func() {},
 	}
 	if s.OnModify == nil {
 		s.OnModify = func() {}

@@ -14,6 +14,7 @@ import (
 // Parts holds the internal components of a node.
 type Parts struct {
 	Local  *local.Member
+	Memory *store.Memory
 	Store  *store.Store
 	Peers  *peer.Pool
 	Shards *repair.Shards

@@ -1,0 +1,52 @@
+package peercache
+
+import (
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/engine/read"
+)
+
+// The application may keep using a value that its loader returned, so the near
+// cache must neither measure nor retain that value.
+func TestNearValueCopiesLoadedValue(t *testing.T) {
+	type profile struct {
+		Name string
+		Memo map[int]int `json:"-"`
+	}
+	node, err := Start(t.Context(), Config{})
+	require.NoError(t, err)
+	defer node.Close()
+	c, err := New(node, "c", Options[profile]{})
+	require.NoError(t, err)
+
+	loaded := profile{"Ada", make(map[int]int)}
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { loaded.Memo[1] = 1 })
+	r := read.Result{Decoded: loaded}
+	r.Entry.Value, r.Entry.CodecID = []byte(`{"Name":"Ada"}`), c.codecID
+	v, size, ok := c.nearValue(1, c.near.Generation(1), loaded, &r)
+	require.True(t, ok)
+	require.Equal(t, profile{Name: "Ada"}, v)
+	require.Equal(t, 8, size)
+}
+
+// A []byte value that aliases a reply is charged for the whole reply buffer.
+func TestNearValueChargesReplyBuffer(t *testing.T) {
+	node, err := Start(t.Context(), Config{})
+	require.NoError(t, err)
+	defer node.Close()
+	c, err := New(node, "c", Options[[]byte]{})
+	require.NoError(t, err)
+
+	var r read.Result
+	r.Entry.Value, r.Entry.CodecID = make([]byte, minZeroCopyBytes, 4*minZeroCopyBytes), c.codecID
+	v, err := c.decodeOwned(&r.Entry)
+	require.NoError(t, err)
+	_, size, ok := c.nearValue(1, c.near.Generation(1), v, &r)
+	require.True(t, ok)
+	require.GreaterOrEqual(t, size, 4*minZeroCopyBytes)
+}
