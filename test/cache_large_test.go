@@ -80,7 +80,10 @@ func TestKnownLargeKeyTakesOneRoundTrip(t *testing.T) {
 		all := clustertest.NewCaches(
 			t,
 			c,
-			peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }},
+			peercache.Options[string]{
+				DisableNearLeases: true,
+				Load:              func(context.Context, string) (string, error) { return "loaded", nil },
+			},
 		)
 		key, large := clustertest.KeysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
 		// Wait until writes are no longer replicated to previous owners.

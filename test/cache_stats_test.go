@@ -35,7 +35,8 @@ func TestRequestsByResult(t *testing.T) {
 			t,
 			c,
 			peercache.Options[string]{
-				NegativeTTL: time.Hour,
+				NegativeTTL:       time.Hour,
+				DisableNearLeases: true,
 				Load: func(ctx context.Context, key string) (string, error) {
 					time.Sleep(100 * time.Millisecond)
 					switch {

@@ -79,7 +79,7 @@ func TestTracer(t *testing.T) {
 			}
 			return key, nil
 		}
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: load})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: load, DisableNearLeases: true})
 		var spans spanRecorder
 		for _, node := range c.Nodes {
 			node.SetTracer(spans.tracer())

@@ -10,7 +10,6 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/lease"
-	"github.com/peercache/peercache/internal/state/store"
 )
 
 // inlineTimeout is how long the first attempt of an invalidation waits before
@@ -20,10 +19,10 @@ const inlineTimeout = 20 * time.Millisecond
 // Invalidate starts invalidating the near copies of a key that has changed in
 // the local store. It does not block, and may be called with a lock of the
 // store held.
-func (l *Leases) Invalidate(ns *store.Namespace, key string) { l.directory.Invalidate(ns.Name, key) }
+func (l *Leases) Invalidate(cache, key string) { l.directory.Invalidate(cache, key) }
 
 // InvalidateCache is like Invalidate for all keys of a cache.
-func (l *Leases) InvalidateCache(ns *store.Namespace) { l.directory.InvalidateCache(ns.Name) }
+func (l *Leases) InvalidateCache(cache string) { l.directory.InvalidateCache(cache) }
 
 // sendQueue starts a goroutine that sends the batches in a holder's queue,
 // beginning with b. Invalidations that are queued while a request is in flight

@@ -35,7 +35,7 @@ func TestHedgeRateIsLimited(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{DisableNearLeases: true})
 		keys := clustertest.KeysOf(c, 100, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "value"))
@@ -68,7 +68,7 @@ func TestHedgeRateIsLimited(t *testing.T) {
 func TestManyReadsWithUnresponsivePrimary(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{DisableNearLeases: true})
 		keys := clustertest.KeysOf(c, 500, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "value"))
@@ -177,13 +177,13 @@ func TestReadsAvoidSlowPeer(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true, DisableNearLeases: true})
 		keys := make([]string, 300)
 		for i := range keys {
 			keys[i] = fmt.Sprint("key-", i)
 			require.NoError(t, all[i%4].Set(t.Context(), keys[i], "value"))
 		}
-		cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{ReadReplicas: true})
+		cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{ReadReplicas: true, DisableNearLeases: true})
 		c.Network.DelayAll(time.Millisecond)
 		p99Latency(t, cache, keys, 8, 100)
 		healthy := p99Latency(t, cache, keys, 8, 500)
@@ -250,7 +250,7 @@ func TestReadsPreferLocalZone(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		zones := []string{"a", "b", "a", "b"}
 		c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) { cfg.Zone = zones[i] })
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true, DisableNearLeases: true})
 		c.Network.DelayAll(time.Millisecond)
 		var keys []string
 		for i := 0; len(keys) < 100; i++ { // Collect keys that node 0 does not own.
@@ -320,8 +320,8 @@ func TestHotKey(t *testing.T) {
 		t.Log("requests served by the hottest of", nodes, "members:", hottest, "total:", all)
 		return hottest, all
 	}
-	plain, _ := run(peercache.Options[string]{})
-	spread, _ := run(peercache.Options[string]{ReadReplicas: true})
+	plain, _ := run(peercache.Options[string]{DisableNearLeases: true})
+	spread, _ := run(peercache.Options[string]{ReadReplicas: true, DisableNearLeases: true})
 	_, near := run(peercache.Options[string]{NearTTL: 200 * time.Millisecond})
 	require.LessOrEqual(t, spread, plain*2/3)
 	require.LessOrEqual(t, near, plain/4)

@@ -160,7 +160,8 @@ func TestGetManyReadsFromReplicas(t *testing.T) {
 			t,
 			c,
 			peercache.Options[string]{
-				ReadReplicas: true,
+				ReadReplicas:      true,
+				DisableNearLeases: true,
 				LoadMany: func(_ context.Context, keys []string) (map[string]string, error) {
 					mu.Lock()
 					defer mu.Unlock()

@@ -45,8 +45,7 @@ type DirectoryOptions struct {
 // the holders move from the row to a queue of invalidations.
 //
 // Rows are keyed by the full key. If keys shared a row, a write of one key
-// would unregister the holders of the other keys. A row is independent of the
-// stored value and survives its eviction.
+// would unregister the holders of the other keys.
 //
 // A Directory is safe for concurrent use. Its lock may be acquired while a lock
 // of the store is held.

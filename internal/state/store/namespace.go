@@ -86,9 +86,9 @@ type namespaceTable struct {
 	// registrations holds the registrations of the open caches, by namespace
 	// ID. The map is copied on write while mu is held.
 	registrations atomic.Pointer[map[uint32]*Registration]
-	// keyspaces maps each namespace ID to its keyspace, for callers that cannot
+	// identities maps each namespace ID to its *identity, for callers that cannot
 	// acquire mu.
-	keyspaces sync.Map
+	identities sync.Map
 
 	// mu guards the fields below.
 	mu              sync.RWMutex
@@ -252,7 +252,7 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 	}
 	s.lastID++
 	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name)}
-	s.keyspaces.Store(ns.ID, ns.Keyspace)
+	s.identities.Store(ns.ID, &identity{name, ns.Keyspace})
 	ns.report = s.addOverhead
 	ns.Count.NearHits.OnAlloc, ns.Count.LocalHits.OnAlloc = ns.AddOverhead, ns.AddOverhead
 	ref := &namespaceRef{strong: ns, id: ns.ID}
@@ -266,16 +266,24 @@ func (s *namespaceTable) deleteLocked(name string) {
 	ref := s.byName[name]
 	delete(s.byName, name)
 	delete(s.byID, ref.id)
-	s.keyspaces.Delete(ref.id)
+	s.identities.Delete(ref.id)
 	s.store.Entries.RemoveNamespace(ref.id)
 }
 
-// keyspace returns the keyspace of the namespace with the given ID, which must
+// An identity holds the name and keyspace of a namespace, without keeping the
+// namespace alive.
+type identity struct {
+	name     string
+	keyspace uint64
+}
+
+// identity returns the identity of the namespace with the given ID, which must
 // be in use. It takes no lock.
-func (s *namespaceTable) keyspace(id uint32) uint64 {
-	found, _ := s.keyspaces.Load(id)
-	keyspace, _ := found.(uint64)
-	return keyspace
+func (s *namespaceTable) identity(id uint32) identity {
+	if found, ok := s.identities.Load(id); ok {
+		return *found.(*identity)
+	}
+	return identity{}
 }
 
 // retain reactivates ns if a sweep has retired it, so that ns cannot be garbage

@@ -78,7 +78,7 @@ func (s *Store) invalidate(ns *Namespace, key string) {
 	if reg := ns.Registration.Load(); reg != nil {
 		reg.Invalidate(key)
 	}
-	s.onChange(ns, key)
+	s.onChange(ns.Name, key)
 }
 
 // InvalidateCache empties the near cache of a namespace and starts invalidating
@@ -87,7 +87,7 @@ func (s *Store) InvalidateCache(ns *Namespace) {
 	if reg := ns.Registration.Load(); reg != nil {
 		reg.InvalidateAll()
 	}
-	s.onClear(ns)
+	s.onClear(ns.Name)
 }
 
 // Loader returns the namespace's registration if the cache is open in this

@@ -47,8 +47,8 @@ type Store struct {
 	now      func() time.Duration
 	clock    *version.Clock
 	onWrite  func(s *Namespace, key string) // see Options.OnWrite
-	onChange func(s *Namespace, key string) // see Options.OnChange
-	onClear  func(s *Namespace)             // see Options.OnClear
+	onChange func(cache, key string)        // see Options.OnChange
+	onClear  func(cache string)             // see Options.OnClear
 	OnModify func()                         // see Options.OnModify
 	OnRead   func(hash uint64)              // see Options.OnRead
 	onPut    func()                         // called with no lock held after an entry is stored
@@ -191,9 +191,9 @@ func (s *Store) apply(
 		}
 		if e.Order.CoveredBy(watermark) {
 			*current = KeyVersion{Order: version.OfWrite(watermark), IsGCWatermark: !e.Order.CoveredBy(cleared)}
-			// A near copy outlives the eviction of its value, so it may be older
-			// than the rejected entry.
-			s.onChange(ns, key)
+			// The rejected write may still be acknowledged, before the Clear that
+			// raised the watermark has invalidated the near caches.
+			s.invalidate(ns, key)
 			return bytestore.Keep
 		}
 		if old.Exists {
@@ -273,9 +273,8 @@ func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 	k := ns.Key(key)
 	s.RaiseKeyWatermark(&k, o.Write)
 	s.removeIf(ns, key, func(old *bytestore.Existing) bool { return OrderOf(old.Version).Compare(o) < 0 })
-	// Call the hooks even if no entry was stored, because another member may
-	// still have a near copy, and a load of the key may be in flight.
-	s.onChange(ns, key)
+	// Call the onWrite hook even if no entry was stored, because a load of
+	// the key may be in flight.
 	if o.IsWrite() {
 		s.onWrite(ns, key)
 	}
@@ -336,11 +335,13 @@ func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
 		if t := (*s.Namespaces.timings.Load())[e.Namespace]; t != nil {
 			t.RecordEviction(s.clock.Age(o.Load.Time))
 		}
-		// Invalidate the key in the near cache. Otherwise the key would remain
+		// Invalidate the key in the near caches. Otherwise the key would remain
 		// readable although Keys no longer lists it.
+		key := unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes))
 		if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil {
-			reg.Invalidate(unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes)))
+			reg.Invalidate(key)
 		}
+		s.onChange(s.Namespaces.identity(e.Namespace).name, key)
 	}
 	if s.watch != nil && isValue(e.Flags) {
 		s.watch.onRemove(&e.Key, &e.Meta, change)
@@ -393,11 +394,12 @@ type Options struct {
 	Clock    *version.Clock
 	// OnWrite is called after a write is applied and before it is acknowledged.
 	OnWrite func(s *Namespace, key string)
-	// OnChange is called when near copies of a key on other members become
-	// outdated. It may be called with a lock held, and must not retain key.
-	OnChange func(s *Namespace, key string)
+	// OnChange is called when the entry of a key is replaced, removed or evicted,
+	// so that its near copies on other members can be invalidated. It may be
+	// called with a lock held, and must not retain key.
+	OnChange func(cache, key string)
 	// OnClear is like OnChange for all keys of a cache.
-	OnClear func(s *Namespace)
+	OnClear func(cache string)
 	// OnModify is called before a new write or Clear is acknowledged. It may
 	// block briefly.
 	OnModify func()
@@ -434,10 +436,10 @@ func New(o Options) *Store {
 		s.OnModify = func() {}
 	}
 	if s.onChange == nil {
-		s.onChange = func(*Namespace, string) {}
+		s.onChange = func(string, string) {}
 	}
 	if s.onClear == nil {
-		s.onClear = func(*Namespace) {}
+		s.onClear = func(string) {}
 	}
 	s.Vectors.self = o.Self
 	if o.Watch.enabled() {

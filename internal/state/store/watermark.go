@@ -27,7 +27,7 @@ type gcState struct {
 // Scope returns the scope that identifies k in the GC watermarks of its shard.
 // It takes no lock.
 func (s *Store) Scope(k *bytestore.Key) version.Scope {
-	return version.ScopeOf(s.Namespaces.keyspace(k.Namespace), k.Hash)
+	return version.ScopeOf(s.Namespaces.identity(k.Namespace).keyspace, k.Hash)
 }
 
 // RaiseKeyWatermark raises the GC watermark of k to the version of a write. It
