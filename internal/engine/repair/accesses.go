@@ -2,6 +2,7 @@ package repair
 
 import (
 	"context"
+	"math/rand/v2"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -20,6 +21,9 @@ const (
 	// It must be a power of two.
 	accessSlots       = 1 << 13
 	maxReportedHashes = 2 * accessSlots
+	// sampledHashes is the number of hashes per report that a member applies
+	// while its store is far from evicting entries.
+	sampledHashes = 512
 )
 
 // An AccessReporter periodically reports recently read keys to their replicas.
@@ -113,18 +117,19 @@ func (h *AccessReporter) takeReads(v *cluster.View) map[uint64][]byte {
 	}
 	s := h.shards
 	byOwner := make(map[uint64][]byte)
+	var owners []uint64
 	for _, slots := range []*[accessSlots]atomic.Uint64{&h.stored, &h.near} {
 		for i := range slots {
 			if slots[i].Load() == 0 {
 				continue
 			}
 			hash := slots[i].Swap(0)
-			if slots == &h.near {
-				s.store.TouchHash(hash)
-			}
-			for _, owner := range v.WriteReplicaIncarnations(ring.ShardOfHash(hash)) {
+			owners = v.AppendWriteReplicaIncarnations(owners[:0], ring.ShardOfHash(hash))
+			for _, owner := range owners {
 				if owner != s.local.Incarnation {
 					byOwner[owner] = wire.AppendUint64(byOwner[owner], hash)
+				} else if slots == &h.near {
+					s.store.TouchHash(hash)
 				}
 			}
 		}
@@ -134,9 +139,16 @@ func (h *AccessReporter) takeReads(v *cluster.View) map[uint64][]byte {
 
 // Serve handles OpHotKeys. It marks the keys that a peer has reported as
 // recently used in the local store.
+//
+// Each key costs a lookup, and a busy peer reports tens of thousands of keys per
+// second. While the store is far from full, Serve applies only a sample of a
+// large report, because no eviction depends on the result yet.
 func (h *AccessReporter) Serve(req mux.Request) mux.Reply {
-	r := wire.NewReader(req.Body)
-	for range min(r.Len()/8, maxReportedHashes) {
+	hashes := req.Body[:8*min(len(req.Body)/8, maxReportedHashes)]
+	if excess := len(hashes)/8 - sampledHashes; excess > 0 && h.shards.store.Entries.IsFarFromFull() {
+		hashes = hashes[8*rand.N(excess+1):][:8*sampledHashes]
+	}
+	for r := wire.NewReader(hashes); r.Len() > 0; {
 		h.shards.store.TouchHash(r.Uint64())
 	}
 	return mux.Reply{}

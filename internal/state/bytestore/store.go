@@ -289,6 +289,13 @@ func (s *Store) Bytes() int64 {
 	return s.used.Load()
 }
 
+// IsFarFromFull reports whether the Store uses less than half of its memory
+// limit, and no namespace has a limit of its own.
+func (s *Store) IsFarFromFull() bool {
+	limits := s.limits.Load()
+	return s.used.Load() < s.limit.Load()/2 && (limits == nil || len(*limits) == 0)
+}
+
 // Stats holds the statistics of a Store. The counters are summed segment by
 // segment, so they are not an atomic snapshot.
 type Stats struct {

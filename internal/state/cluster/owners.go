@@ -301,17 +301,19 @@ func (v *View) ReplicaIndex(incarnation uint64, shard int) int {
 // WriteReplicaIncarnations is like WriteReplicas, but returns only the
 // incarnations.
 func (v *View) WriteReplicaIncarnations(shard int) []uint64 {
-	return v.appendWriteReplicas(make([]uint64, 0, v.replicationFactor), shard)
+	return v.AppendWriteReplicaIncarnations(make([]uint64, 0, v.replicationFactor), shard)
 }
 
-func (v *View) appendWriteReplicas(list []uint64, shard int) []uint64 {
+// AppendWriteReplicaIncarnations is like WriteReplicaIncarnations, but appends
+// to list and skips duplicates.
+func (v *View) AppendWriteReplicaIncarnations(list []uint64, shard int) []uint64 {
 	return appendIncarnations(appendIncarnations(list, v.Current, shard), v.Target, shard)
 }
 
 // AppendPossibleReplicas appends the incarnations of the shard's write replicas
 // and previous owners to list, skipping duplicates.
 func (v *View) AppendPossibleReplicas(list []uint64, shard int) []uint64 {
-	list = v.appendWriteReplicas(list, shard)
+	list = v.AppendWriteReplicaIncarnations(list, shard)
 	for _, f := range v.Previous {
 		list = appendIncarnations(list, f.Table, shard)
 	}
