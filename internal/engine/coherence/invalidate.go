@@ -73,7 +73,7 @@ func (l *Leases) send(ctx context.Context, b *lease.Batch, list []protocol.Inval
 		case ctx.Err() != nil:
 			return 0, ctx.Err()
 		case remaining <= 0:
-			l.local.Log.Debug("peer did not confirm an invalidation within its lease", "peer", b.To.String(), "err", err)
+			l.local.Log.Debug("invalidation timed out", "peer", b.To.String(), "err", err)
 			return lease.TimedOut, nil
 		}
 		task.Sleep(ctx, min(retryDelay, remaining))

@@ -183,7 +183,7 @@ func TestReadsAvoidSlowPeer(t *testing.T) {
 			keys[i] = fmt.Sprint("key-", i)
 			require.NoError(t, all[i%4].Set(t.Context(), keys[i], "value"))
 		}
-		cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{ReadReplicas: true, DisableNearLeases: true})
+		cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{ReadReplicas: true})
 		c.Network.DelayAll(time.Millisecond)
 		p99Latency(t, cache, keys, 8, 100)
 		healthy := p99Latency(t, cache, keys, 8, 500)

@@ -1,11 +1,14 @@
 package near
 
+import "math/rand/v2"
+
 // A lease saves one request for each hit, and costs one invalidation when the
 // key is written. It does not pay for a key that is written about as often as
 // this process reads it. The cache detects such keys with waste scores, each of
 // which is shared by the keys of one generation counter:
 //
-//   - A leased copy that is invalidated without a hit adds wastedLeasePenalty.
+//   - A leased copy that is invalidated without a hit adds about
+//     wastedLeasePenalty.
 //   - Otherwise each of its first maxUses hits subtracts leaseHitReward.
 //   - Above wasteThreshold, a read requests no lease and subtracts one. A key
 //     that is written less often than before therefore gets a lease again.
@@ -56,7 +59,9 @@ func (s *stripe) wasteScore(mixed uint64) *int8 { return &s.waste[generationInde
 func (s *stripe) scoreLeaseLocked(mixed uint64, uses uint32) {
 	waste := s.wasteScore(mixed)
 	if uses == 0 {
-		*waste = min(*waste+wastedLeasePenalty, maxWaste)
+		// Vary the penalty. With a periodic workload, the next lease could
+		// otherwise always go to the last read before a write.
+		*waste = min(*waste+wastedLeasePenalty-1+rand.N[int8](3), maxWaste)
 	} else {
 		*waste = max(*waste-leaseHitReward*int8(uses), 0)
 	}
