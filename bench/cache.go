@@ -51,7 +51,7 @@ func factories() []Factory {
 }
 
 func factoryByName(name string) (Factory, error) {
-	for _, m := range factories() {
+	for _, m := range slices.Concat(factories(), leasedHitFactories()) {
 		if m.Name == name {
 			return m, nil
 		}

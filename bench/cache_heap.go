@@ -16,7 +16,7 @@ import (
 // of them are limited by entry count and copy neither keys nor values.
 func heapFactories() []Factory {
 	return []Factory{
-		{Name: "otter", New: newOtter},
+		{Name: "otter", New: func(s Size) (Cache, error) { return newOtter(s, nil) }},
 		{Name: "theine", New: newTheine},
 		{Name: "ristretto", New: newRistretto},
 		{Name: "golang-lru", New: newHashi},
@@ -29,8 +29,9 @@ func heapFactories() []Factory {
 
 type otterCache struct{ c *otter.Cache[string, []byte] }
 
-func newOtter(s Size) (Cache, error) {
-	o := &otter.Options[string, []byte]{MaximumSize: s.Entries}
+// newOtter returns an otter cache. If expiry is nil, entries do not expire.
+func newOtter(s Size, expiry otter.ExpiryCalculator[string, []byte]) (Cache, error) {
+	o := &otter.Options[string, []byte]{MaximumSize: s.Entries, ExpiryCalculator: expiry}
 	if s.Synchronous {
 		o.Executor = func(f func()) { f() }
 	}

@@ -2,6 +2,10 @@ package main
 
 import (
 	"context"
+	"errors"
+	"time"
+
+	"github.com/maypok86/otter/v2"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/parts"
@@ -21,6 +25,17 @@ func peercacheFactories() []Factory {
 		}},
 		{Name: "peercache lru, buffer", ByteBounded: true, New: func(s Size) (Cache, error) {
 			return lruStoreAppend{lruStore{lru.New(lru.Options{MaxBytes: s.Bytes})}}, nil
+		}},
+	}
+}
+
+// leasedHitFactories returns the two sides of the head-to-head comparison of
+// leased hits. They take part in no other section.
+func leasedHitFactories() []Factory {
+	return []Factory{
+		{Name: "peercache Cache, leased", New: newHolder},
+		{Name: "otter with expiry", New: func(s Size) (Cache, error) {
+			return newOtter(s, otter.ExpiryWriting[string, []byte](time.Hour))
 		}},
 	}
 }
@@ -67,3 +82,38 @@ func (c singleNode) Get(k *Key, _ []byte) ([]byte, bool) {
 func (c singleNode) Set(k *Key, value []byte) { _ = c.c.Set(c.ctx, k.Name, value) }
 func (c singleNode) Len() int                 { return int(c.c.Stats().Entries) }
 func (c singleNode) Close()                   { _ = c.n.Close() }
+
+// A holder is a member that owns practically no keys, so that its hits are on
+// leased copies. The keys belong to a second member in the same process.
+type holder struct {
+	singleNode
+	owner *peercache.Node
+}
+
+func newHolder(s Size) (Cache, error) {
+	ctx := context.Background()
+	config := peercache.Config{Listen: "127.0.0.1:0", MaxBytes: s.Bytes, ReplicationFactor: 1, Weight: 1 << 16}
+	owner, err := peercache.Start(ctx, config)
+	if err != nil {
+		return nil, err
+	}
+	config.Join, config.Weight = []string{owner.Addr()}, 1
+	n, err := peercache.Start(ctx, config)
+	if err != nil {
+		return nil, errors.Join(err, owner.Close())
+	}
+	h := holder{singleNode{n: n, ctx: ctx}, owner}
+	if err = n.WaitMembers(ctx, 2); err == nil {
+		h.c, err = peercache.New(n, "bench", peercache.Options[[]byte]{TTL: time.Hour})
+	}
+	if err != nil {
+		h.Close()
+		return nil, err
+	}
+	return h, nil
+}
+
+func (h holder) Close() {
+	h.singleNode.Close()
+	_ = h.owner.Close()
+}

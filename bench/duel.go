@@ -29,10 +29,12 @@ func (d pairing) name() string { return fmt.Sprintf("peercache vs. %s: %s", d.co
 // program is not installed.
 func pairings() []pairing {
 	const node, tinyNear = "peercache Cache", "peercache Cache, tiny near cache"
-	const memcached = "memcached, gomemcache"
+	const leased, memcached = "peercache Cache, leased", "memcached, gomemcache"
 	all := []pairing{
 		{"near cache hit, 1 goroutine", node, "otter", localWorkload(0, 1)},
 		{"near cache hit, 2 goroutines", node, "otter", localWorkload(0, 2)},
+		{"leased hit, 1 goroutine", leased, "otter with expiry", localWorkload(0, 1)},
+		{"leased hit, 2 goroutines", leased, "otter with expiry", localWorkload(0, 2)},
 		{"hit with tiny near cache, 4 goroutines", tinyNear, "freecache", localWorkload(0, 4)},
 		{"local Set, 1 goroutine", node, "otter", localWorkload(1, 1)},
 		{"75% reads, 25% writes, 4 goroutines", node, "otter", localWorkload(4, 4)},
