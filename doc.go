@@ -51,14 +51,17 @@
 // running loader. [Options].LoadTimeout limits the duration of a load.
 //
 // The near cache keeps frequently read values in this process in decoded form.
-// For keys that this node owns, it is updated together with the local store and
-// is never stale. Other keys are kept only if [Options].NearTTL is set.
+// That includes keys that other members own, so every member serves its hot keys
+// from its own memory. A write invalidates all copies of its key before it
+// returns, so the near cache is not stale. See [Options].DisableNearLeases for
+// the cost, and Options.NearTTL for an alternative that allows stale reads.
 //
 // # Writing
 //
 // [Cache.Set] and [Cache.Delete] return after every live owner of the key has
-// applied the change. [IfAbsent] and [IfVersion] make a Set conditional, and
-// [Cache.Update] is an atomic read-modify-write:
+// applied the change and no near cache has the old value. [IfAbsent] and
+// [IfVersion] make a Set conditional, and [Cache.Update] is an atomic
+// read-modify-write:
 //
 //	err := jobs.Set(ctx, "report", "anna", peercache.IfAbsent(), peercache.WithTTL(time.Minute))
 //	if errors.Is(err, peercache.ErrConflict) { ... } // another worker has claimed the job
@@ -120,7 +123,7 @@
 // crash within seconds of each other, the key is lost unless a snapshot contains
 // it. During a network partition both sides keep accepting writes, and the last
 // write wins when the partition heals. A Set or Delete may take up to 3 seconds
-// when an owner stops responding.
+// when an owner stops responding, and up to 525 ms when another member does.
 //
 // [Linearizable] caches give stronger guarantees, and return errors when they
 // cannot uphold them. docs/CONSISTENCY.md compares the two modes in full.
@@ -135,9 +138,10 @@
 //
 // The primary gives each write a [Version] from a hybrid logical clock and sends
 // the write to the replicas. Anti-entropy and read repair bring a lagging replica
-// up to date. Each node evicts entries with a variant of S3-FIFO, which keeps
-// frequently read entries and resists scans. Linearizable caches also use Raft, to
-// agree on the membership, and leases. docs/PROTOCOL.md describes the protocol.
+// up to date. Near caches are kept coherent with volume leases. Each node evicts
+// entries with a variant of S3-FIFO, which keeps frequently read entries and
+// resists scans. Linearizable caches also use Raft, to agree on the membership,
+// and leases of their own. docs/PROTOCOL.md describes the protocol.
 //
 // # Terminology
 //

@@ -21,11 +21,12 @@ import (
 // epoch decides the write; see package internal/engine/linear.
 
 // Set stores v under key. If it returns nil, every live owner of the key has
-// the value. The caller must not modify v until Set returns.
+// the value, and no leased near copy has the old value. The caller must not
+// modify v until Set returns.
 //
 // Set fails if an option is invalid or v cannot be encoded. Its other errors
 // are [ErrTooLarge], [ErrFull], [ErrConflict] (with [IfAbsent] or [IfVersion]),
-// a [*PartialWriteError] if an owner did not acknowledge the write in time,
+// a [*PartialWriteError] if a member did not acknowledge the write in time,
 // [ErrUnavailable], [ErrClosed], and the context's error.
 //
 // After ErrUnavailable, ErrClosed or a context error, the write may have taken

@@ -13,7 +13,8 @@ type Source uint8
 const (
 	// SourceNone means that no value was returned.
 	SourceNone Source = iota
-	// SourceNear is the near cache of decoded values in this process.
+	// SourceNear is the near cache of decoded values in this process, whether
+	// this node or another member owns the key.
 	SourceNear
 	// SourceStore is the local store of this node, which is an owner of the
 	// key.
