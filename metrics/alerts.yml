@@ -83,3 +83,12 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: an owner did not acknowledge writes in time"
           description: The writes were applied and will be replicated when the owner responds again. Until then, another member failure could lose them. Check for unresponsive members.
+
+      # A single pause or host failure causes one burst of waits, which leaves the window before the alert fires.
+      - alert: PeercacheWritesDelayed
+        expr: sum by (job) (increase(peercache_lease_waits_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: writes keep waiting for the lease of an unresponsive member"
+          description: A member that holds near copies repeatedly stops responding, which delays writes by up to 525 ms. The status page names the member. Check its CPU limit and network, or set Options.DisableNearLeases in that process.

@@ -19,6 +19,7 @@ tests:
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="3600"}', values: 0+600x60}
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="+Inf"}', values: 0+600x60}
       - {series: 'peercache_partial_writes_total{job="web"}', values: 3x60}
+      - {series: 'peercache_lease_waits_total{job="web", cache="users"}', values: 0x56 40x3}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 1h, exp_samples: []}
 
@@ -39,6 +40,7 @@ tests:
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="10"}', values: 0+600x1500}
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="+Inf"}', values: 0+600x1500}
       - {series: 'peercache_partial_writes_total{job="web"}', values: 0+1x1500}
+      - {series: 'peercache_lease_waits_total{job="web", cache="users"}', values: 0+1x1500}
       - {series: 'peercache_group_epoch{job="web", instance="a"}', values: 3x1500}
       - {series: 'peercache_group_lease{job="web", instance="a"}', values: 0x1500}
       - {series: 'peercache_group_epoch{job="idle", instance="a"}', values: 0x1500}
@@ -56,6 +58,7 @@ tests:
           - {labels: '{alertname="PeercacheTooSmall"}', value: 1}
           - {labels: '{alertname="PeercacheNoLease"}', value: 1}
           - {labels: '{alertname="PeercacheWritesPartial"}', value: 1}
+          - {labels: '{alertname="PeercacheWritesDelayed"}', value: 1}
     alert_rule_test:
       - alertname: PeercacheClockSkew
         eval_time: 1h

@@ -54,6 +54,18 @@ var observed = []struct {
 		"Expired entries whose memory was reclaimed",
 	},
 	{
+		"peercache.cache.near.invalidations", counter, "{invalidation}",
+		"Invalidations of near copies received from other members",
+	},
+	{
+		"peercache.cache.lease.renewals", counter, "{renewal}",
+		"Near-copy lease renewals started by reads of the cache",
+	},
+	{
+		"peercache.cache.lease.waits", counter, "{request}",
+		"Writes delayed until the near-copy lease of an unresponsive member expired",
+	},
+	{
 		"peercache.limit", upDownCounter, "By",
 		"Memory limit for all caches (Config.MaxBytes)",
 	},
@@ -233,6 +245,9 @@ func (s *collection) addCache(name string, c peercache.CacheStats) {
 	s.add("peercache.cache.size", c.NearBytes, "cache", name, "tier", "near")
 	s.add("peercache.cache.evictions", c.Evictions, "cache", name)
 	s.add("peercache.cache.expirations", c.Expirations, "cache", name)
+	s.add("peercache.cache.near.invalidations", c.NearInvalidations, "cache", name)
+	s.add("peercache.cache.lease.renewals", c.LeaseRenewals, "cache", name)
+	s.add("peercache.cache.lease.waits", c.LeaseWaits, "cache", name)
 	s.add("peercache.loads", c.LoadsOK, "cache", name, "outcome", "ok")
 	s.add("peercache.loads", c.LoadsAbsent, "cache", name, "outcome", "absent")
 	s.add("peercache.loads", c.LoadErrors, "cache", name, "outcome", "error")

@@ -91,8 +91,8 @@ func TestTraceCrossesPeers(t *testing.T) {
 		synctest.Wait()
 
 		a, b := w.spans[0].GetSpans(), w.spans[1].GetSpans()
-		require.Len(t, a, 3) // two requests to b, plus the application's span
-		require.Len(t, b, 1) // only one load, because the second request was a hit
+		require.Len(t, a, 2) // one request to b, plus the application's span
+		require.Len(t, b, 1) // only one load, because the second Get was a near hit
 		get, load := a[0], b[0]
 		require.Equal(t, "peercache.get", get.Name)
 		require.Equal(t, trace.SpanKindClient, get.SpanKind)

@@ -57,6 +57,15 @@ var (
 	expirations = describe("expirations_total",
 		"Expired entries whose memory was reclaimed.",
 		"cache")
+	nearInvalidations = describe("near_invalidations_total",
+		"Invalidations of near copies received from other members.",
+		"cache")
+	leaseRenewals = describe("lease_renewals_total",
+		"Near-copy lease renewals started by reads of the cache.",
+		"cache")
+	leaseWaits = describe("lease_waits_total",
+		"Writes delayed until the near-copy lease of an unresponsive member expired.",
+		"cache")
 	ageAtHit = describe("entry_age_at_hit_seconds",
 		"Time since an entry was written or loaded, at each hit. Sampled at 1 in 64.",
 		"cache")
@@ -112,6 +121,7 @@ var (
 	descriptions = []*prometheus.Desc{
 		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight,
 		entries, bytes, limit, evictions, expirations, ageAtHit, ageAtEviction,
+		nearInvalidations, leaseRenewals, leaseWaits,
 		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest,
 		partialWrites, pauses, clockOffset, repairBytes, auditChecked, auditMismatches,
 		groupEpoch, groupInfo, groupVoters, groupLease, groupLost,
@@ -186,6 +196,9 @@ func (s *scrape) addCache(name string, c peercache.CacheStats) {
 	s.gauge(bytes, float64(c.NearBytes), name, "near")
 	s.count(evictions, c.Evictions, name)
 	s.count(expirations, c.Expirations, name)
+	s.count(nearInvalidations, c.NearInvalidations, name)
+	s.count(leaseRenewals, c.LeaseRenewals, name)
+	s.count(leaseWaits, c.LeaseWaits, name)
 	s.histogram(ageAtHit, ages, c.AgeAtHit, name)
 	s.histogram(ageAtEviction, ages, c.AgeAtEviction, name)
 }
