@@ -298,6 +298,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		Secrets: cfg.secrets(),
 	}
 	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.notifySnapshotFailed)
+	n.leases.OnWait = n.inspector.RecordLeaseWait
 	n.auditor = inspect.NewAuditor(inspect.AuditConfig{
 		Local:       n.local,
 		Inspector:   n.inspector,

@@ -109,6 +109,9 @@ func (t *Total) add(c *Cache) {
 	t.Bytes += c.Bytes
 	t.NearEntries += c.NearEntries
 	t.NearBytes += c.NearBytes
+	t.NearInvalidations += c.NearInvalidations
+	t.LeaseRenewals += c.LeaseRenewals
+	t.LeaseWaits += c.LeaseWaits
 	t.Sets += c.Sets
 	t.Reads.add(&c.Reads)
 	t.Loads.add(&c.Loads)

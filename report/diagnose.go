@@ -19,6 +19,10 @@ const (
 	recentlySeen = time.Second // a member seen within this period is considered alive
 	// how long a replica mismatch is reported as a problem
 	mismatchWindow = 10 * time.Minute
+	// A member is reported if it has caused at least minDelays Delayed events
+	// within delayWindow. A single pause or failure causes fewer events.
+	minDelays   = 3
+	delayWindow = 10 * time.Minute
 )
 
 // Diagnose analyzes a cluster report and returns the problems it finds, most
@@ -33,6 +37,7 @@ func Diagnose(c *Cluster) []Problem {
 	dg.checkReplication()
 	dg.checkGroup()
 	dg.checkAudits()
+	dg.checkLeaseWaits()
 	dg.checkOptions()
 	dg.checkSeeds()
 	slices.SortStableFunc(dg.problems, func(a, b Problem) int { return a.Severity.rank() - b.Severity.rank() })
@@ -358,6 +363,24 @@ func (dg *diagnosis) checkAudits() {
 		"If all owners of the key stopped at about the same time, the write was lost. "+
 			"Otherwise, restart the member that is missing the write so that it resyncs, "+
 			"and report this as a peercache bug.")
+}
+
+// checkLeaseWaits reports members whose leases have repeatedly delayed writes.
+func (dg *diagnosis) checkLeaseWaits() {
+	delays := make(map[string]int) // number of recent events, keyed by Member.ID
+	for _, e := range dg.cluster.Events {
+		if e.Kind == Delayed && dg.cluster.Time.Sub(e.Time) <= delayWindow {
+			delays[e.Member]++
+		}
+	}
+	for _, m := range dg.cluster.Members {
+		if n := delays[m.ID]; n >= minDelays {
+			dg.add(Warning, m.ID,
+				fmt.Sprintf("%s delayed writes %d times in the last %.0f minutes", m.Name, n, delayWindow.Minutes()),
+				"While the member is unresponsive, writes wait up to 525 ms for its near copies to expire. "+
+					"Check its CPU limit and network, or set Options.DisableNearLeases in that process.")
+		}
+	}
 }
 
 // sharedOptions lists the cache options that should have the same value on

@@ -86,6 +86,16 @@ func TestDiagnose(t *testing.T) {
 				{Time: c.Time.Add(-time.Hour), Kind: Mismatch, Text: "0"},
 			}
 		},
+		"c-2 delayed writes 3 times in the last 10 minutes": func(c *Cluster) {
+			// c-3 has too few recent events, and member 4 has left.
+			for member, minutesAgo := range map[string][]int{"2": {0, 1, 9, 11}, "3": {0, 1, 11}, "4": {0, 1, 2}} {
+				for _, ago := range minutesAgo {
+					at := c.Time.Add(-time.Duration(ago) * time.Minute)
+					c.Events = append(c.Events, Event{Time: at, Kind: Delayed, Member: member})
+				}
+			}
+			require.Len(t, Diagnose(c), 1)
+		},
 		"cache users: Codec is JSON on c-1 and c-2, bytes on c-3": func(c *Cluster) {
 			for i, codec := range []string{"JSON", "JSON", "bytes"} {
 				c.Members[i].Node.Caches = []Cache{

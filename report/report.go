@@ -261,6 +261,16 @@ type Cache struct {
 	Loads Loads `json:"loads"` // loader calls
 	Sets  int64 `json:"sets"`  // number of keys written by this process
 	Gone  Gone  `json:"gone"`  // evicted and expired entries
+
+	// NearInvalidations is the number of invalidations of near copies that were
+	// received from other members.
+	NearInvalidations int64 `json:"near_invalidations"`
+	// LeaseRenewals is the number of lease renewals that reads have started.
+	LeaseRenewals int64 `json:"lease_renewals"`
+	// LeaseWaits is the number of writes that were delayed until the lease of
+	// an unresponsive member had expired.
+	LeaseWaits int64 `json:"lease_waits"`
+
 	// Hot lists the 20 most frequently read keys, hottest first. Reads are
 	// sampled only while reports are being requested.
 	Hot []Key `json:"hot"`
@@ -278,6 +288,16 @@ type Reads struct {
 	Absent   int64 `json:"absent"`   // misses for which there was no value to load
 	Failed   int64 `json:"failed"`   // reads that returned an error
 	Served   int64 `json:"served"`   // reads served for other members; not included in All
+}
+
+// LocalShare returns the fraction of all reads, from 0 to 1, that were served
+// from the near cache or the member's own store. It returns 0 if there were no
+// reads.
+func (r Reads) LocalShare() float64 {
+	if r.All == 0 {
+		return 0
+	}
+	return float64(r.Near+r.Own) / float64(r.All)
 }
 
 // Loads holds statistics about the calls to a cache's loader in one process.
@@ -339,6 +359,9 @@ const (
 
 	// an owner is still missing a write after repair had time to run
 	Mismatch Kind = "mismatch"
+	// Delayed means that writes waited for a member's lease to expire, because
+	// the member did not confirm the invalidation of its near copies.
+	Delayed Kind = "delayed"
 	// Replaced means that a member discarded its consensus group, along with
 	// that group's linearizable data, in favor of another group.
 	Replaced Kind = "replaced"

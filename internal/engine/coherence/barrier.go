@@ -107,7 +107,12 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 		}
 		select {
 		case <-b.Done():
-			timedOut = timedOut || b.Outcome() == lease.TimedOut
+			if b.Outcome() == lease.TimedOut {
+				timedOut = true
+				if l.OnWait != nil {
+					l.OnWait(b.To)
+				}
+			}
 		default:
 			if !ring.Contains(missing, b.To.Incarnation) {
 				missing = append(missing, b.To)

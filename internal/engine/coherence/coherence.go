@@ -47,6 +47,10 @@ const (
 // Leases is a node's part in the lease protocol, as a grantor, a holder and a
 // writer. It is safe for concurrent use.
 type Leases struct {
+	// OnWait, if not nil, is called with each holder whose lease a write has
+	// waited out. It must be set before the first write and must not block.
+	OnWait func(holder ring.Member)
+
 	local  *local.Member
 	store  *store.Store
 	memory *store.Memory

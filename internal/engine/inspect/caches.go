@@ -62,6 +62,10 @@ func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Ca
 		Reads: report.Reads{Served: ns.Count.ServerRequests.Load()},
 		Gone:  report.Gone{Evicted: int64(held.Evictions), Expired: int64(held.Expirations)},
 		Hot:   []report.Key{},
+
+		NearInvalidations: ns.Count.NearInvalidations.Load(),
+		LeaseRenewals:     ns.Count.LeaseRenewals.Load(),
+		LeaseWaits:        ns.Count.LeaseWaits.Load(),
 	}
 	reg, times := ns.Registration.Load(), ns.Timings.Load()
 	if reg == nil || times == nil {

@@ -29,6 +29,23 @@ type journal struct {
 func (j *journal) add(e report.Event) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+	j.addLocked(e)
+}
+
+// addUnlessRecent is like add, but drops e if an event of the same kind about
+// the same member was added within mergeWindow.
+func (j *journal) addUnlessRecent(e report.Event) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for i := range j.events {
+		if old := &j.events[i]; old.Kind == e.Kind && old.Member == e.Member && e.Time.Sub(old.Time) <= mergeWindow {
+			return
+		}
+	}
+	j.addLocked(e)
+}
+
+func (j *journal) addLocked(e report.Event) {
 	if len(j.events) < maxEvents {
 		j.events = append(j.events, e)
 	} else {
@@ -109,6 +126,16 @@ func (s *Inspector) RecordPause(d time.Duration) {
 	s.journal.add(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Paused, Member: idOf(self.Incarnation),
 		Text: fmt.Sprintf("%s was paused for %v", self, d.Round(time.Millisecond)),
+	})
+}
+
+// RecordLeaseWait records that a write waited for the lease of an unresponsive
+// holder to expire. The waits for one holder within mergeWindow are recorded as
+// a single event.
+func (s *Inspector) RecordLeaseWait(holder ring.Member) {
+	s.journal.addUnlessRecent(report.Event{
+		Time: s.Local.Clock.Now(), Kind: report.Delayed, Member: idOf(holder.Incarnation),
+		Text: fmt.Sprintf("%s did not respond, so writes waited for its lease to expire", holder),
 	})
 }
 
@@ -227,7 +254,7 @@ func pluralize(n int, singular, plural string) string {
 // than its effects.
 func rank(k report.Kind) int {
 	return slices.Index([]report.Kind{
-		report.Paused, report.Lost, report.Left, report.Joined, report.State,
+		report.Paused, report.Delayed, report.Lost, report.Left, report.Joined, report.State,
 		report.Promoted, report.Synced, report.Mismatch, report.Replaced, report.Unsaved,
 	}, k)
 }

@@ -20,6 +20,16 @@ func TestJournalKeepsLatestEvents(t *testing.T) {
 	}
 }
 
+func TestJournalDropsRecentDuplicates(t *testing.T) {
+	var j journal
+	for second := range int64(15) {
+		for _, member := range []string{"a", "b"} {
+			j.addUnlessRecent(report.Event{Time: time.Unix(second, 0), Kind: report.Delayed, Member: member})
+		}
+	}
+	require.Len(t, j.list(), 4)
+}
+
 func TestMergeEvents(t *testing.T) {
 	at := func(s float64, kind report.Kind, by string, shards int) report.Event {
 		return report.Event{Time: time.Unix(0, int64(s*1e9)), Kind: kind, By: []string{by}, Member: "c", Shards: shards}

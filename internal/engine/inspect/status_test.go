@@ -3,6 +3,7 @@ package inspect_test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -56,6 +57,55 @@ func TestReportAfterMemberFailure(t *testing.T) {
 		require.Equal(t, []report.Kind{report.Lost, report.Promoted, report.Synced}, kinds(r, killed))
 		require.Len(t, r.Events[0].By, 3)
 		require.Contains(t, r.Events[2].Text, "node-3")
+	})
+}
+
+// The report counts local reads and invalidations, and names a member whose
+// lease repeatedly delays writes.
+func TestReportNearCopies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		caches := make([]*peercache.Cache[string], 3)
+		for i, node := range c.Nodes {
+			var err error
+			caches[i], err = peercache.New(node, "users", peercache.Options[string]{DisableNearLeases: i == 1})
+			require.NoError(t, err)
+		}
+		writer, holder := caches[0], caches[2]
+		key := "k"
+		for slices.ContainsFunc(c.Nodes[0].Owners("users", key), func(m peercache.Member) bool {
+			return m.Name == c.Nodes[2].Self().Name
+		}) {
+			key += "k"
+		}
+		readTenTimes := func() {
+			time.Sleep(time.Minute)
+			for range 10 {
+				_, err := holder.Get(t.Context(), key)
+				require.NoError(t, err)
+			}
+		}
+		require.NoError(t, writer.Set(t.Context(), key, "v"))
+		readTenTimes()
+		require.NoError(t, writer.Set(t.Context(), key, "v"))
+		users := c.Nodes[0].Report(t.Context(), report.Options{}).Caches[0]
+		require.InDelta(t, 0.9, users.Reads.LocalShare(), 0.001)
+		require.EqualValues(t, 1, users.NearInvalidations)
+		require.Zero(t, users.LeaseWaits)
+		require.Equal(t, "true", users.Options["DisableNearLeases"])
+
+		for range 3 {
+			readTenTimes()
+			require.Empty(t, c.Nodes[0].Report(t.Context(), report.Options{}).Problems)
+			c.Pause(2)
+			require.NoError(t, writer.Set(t.Context(), key, "v"))
+			c.Resume(2)
+		}
+		time.Sleep(time.Minute)
+		r := c.Nodes[0].Report(t.Context(), report.Options{})
+		require.EqualValues(t, 3, r.Caches[0].LeaseWaits)
+		require.Len(t, r.Problems, 1)
+		require.Equal(t, "node-2 delayed writes 3 times in the last 10 minutes", r.Problems[0].What)
 	})
 }
 
