@@ -44,6 +44,39 @@ func TestSize(t *testing.T) {
 	require.Less(t, size, 60_000)
 }
 
+// The page shows the local share, lease waits, and the members that set
+// DisableNearLeases.
+func TestPageShowsNearCopies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
+		writer, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{DisableNearLeases: true})
+		require.NoError(t, err)
+		holder, err := peercache.New(c.Nodes[1], "users", peercache.Options[string]{})
+		require.NoError(t, err)
+		key := "k"
+		for c.Nodes[0].Owners("users", key)[0].Name != "node-0" {
+			key += "k"
+		}
+		require.NoError(t, writer.Set(t.Context(), key, "v"))
+		time.Sleep(time.Minute)
+		for range 10 {
+			_, err := holder.Get(t.Context(), key)
+			require.NoError(t, err)
+		}
+		c.Pause(1)
+		require.NoError(t, writer.Set(t.Context(), key, "v"))
+		c.Resume(1)
+		time.Sleep(10 * time.Second)
+
+		text := request(Handler(c.Nodes[0], Options{}), "GET", "/", "Accept", "text/html").Body.String()
+		for _, part := range []string{
+			`"Local share">90.0 %`, ">1 lease wait<", `<li class="delayed">`, "DisableNearLeases true on node-0",
+		} {
+			require.True(t, strings.Contains(text, part), part)
+		}
+	})
+}
+
 func TestPage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)

@@ -48,6 +48,7 @@ type member struct {
 type cache struct {
 	report.Total
 	Gets, LoadRate, SetRate, Evicted float64 // per-second rates
+	Invalidations                    float64 // invalidations of near copies per second
 	Failed                           int64
 	Sources                          []source
 	Spark                            spark
@@ -221,6 +222,7 @@ func (v *view) setCaches(l sample) {
 				row.Gets += v.perSecond(now.Reads.All, prev.Reads.All)
 				row.LoadRate += v.perSecond(now.Loads.Calls, prev.Loads.Calls)
 				row.SetRate += v.perSecond(now.Sets, prev.Sets)
+				row.Invalidations += v.perSecond(now.NearInvalidations, prev.NearInvalidations)
 				row.Evicted += v.perSecond(now.Gone.Evicted, prev.Gone.Evicted)
 			}
 		}
@@ -251,7 +253,7 @@ func sources(r report.Reads) (list []source) {
 		count       int64
 	}{
 		{"near", "near", r.Near},
-		{"own", "local", r.Own},
+		{"own", "store", r.Own},
 		{"peer", "peer", r.Peer},
 		{"negative", "negative", r.Negative},
 		{"load", "loaded", r.Load},
@@ -266,9 +268,42 @@ func sources(r report.Reads) (list []source) {
 	return list
 }
 
-// OptionList returns the cache's options as sorted "name value" strings.
-func (c cache) OptionList() (given []string) {
+// LocalShare returns the formatted percentage of the cache's reads that were
+// served from the reader's own memory.
+func (c cache) LocalShare() string {
+	if c.Reads.All == 0 {
+		return "–"
+	}
+	return percent(100 * c.Reads.LocalShare())
+}
+
+// LeaseWaitsText returns the formatted number of lease waits, or "" if there
+// were none.
+func (c cache) LeaseWaitsText() string {
+	if c.LeaseWaits == 0 {
+		return ""
+	}
+	return plural(int(c.LeaseWaits), "lease wait")
+}
+
+// OptionList returns a cache's options as sorted "name value" strings. If only
+// some members set an option, as is usual for DisableNearLeases, the string
+// names or counts those members.
+func (v *view) OptionList(c cache) (given []string) {
 	for option, value := range c.Options {
+		var setBy []string
+		for i := range v.Members {
+			if own := cacheOf(&v.Members[i].Member, c.Name); own != nil && own.Options[option] != "" {
+				setBy = append(setBy, v.Members[i].Name)
+			}
+		}
+		switch {
+		case len(setBy) == c.Members:
+		case len(setBy) <= 2:
+			value += " on " + strings.Join(setBy, ", ")
+		default:
+			value += " on " + plural(len(setBy), "member")
+		}
 		given = append(given, option+" "+value)
 	}
 	slices.Sort(given)
@@ -296,11 +331,13 @@ func (v *view) HealthySummary() string {
 
 // Sums returns the cluster-wide statistics for the summary tiles.
 func (v *view) Sums() []sum {
-	var gets, loads, evicted float64
-	var hitCount, all, entries, bytes, limit int64
+	var gets, loads, evicted, invalidations float64
+	var hitCount, localCount, all, entries, bytes, limit int64
 	for _, c := range v.Caches {
 		gets, loads, evicted = gets+c.Gets, loads+c.LoadRate, evicted+c.Evicted
 		hitCount += c.Reads.Near + c.Reads.Own + c.Reads.Peer + c.Reads.Negative
+		localCount += c.Reads.Near + c.Reads.Own
+		invalidations += c.Invalidations
 		all += c.Reads.All
 		entries += c.Entries
 	}
@@ -310,10 +347,12 @@ func (v *view) Sums() []sum {
 		}
 	}
 	hits := part(float64(hitCount), float64(all))
+	local := part(float64(localCount), float64(all))
 	memoryDetail := "of " + size(float64(limit)) + ", " + count(entries) + " entries"
 	return []sum{
 		{spark{"gets", gets}, "Gets", rate(gets) + "/s", ""},
 		{spark{"hits", hits}, "Hit ratio", percent(hits), "since startup"},
+		{spark{"local", local}, "Local share", percent(local), rate(invalidations) + " invalidations/s"},
 		{spark{"loads", loads}, "Loads", rate(loads) + "/s", ""},
 		{spark{"evicted", evicted}, "Evictions", rate(evicted) + "/s", ""},
 		{spark{"bytes", float64(bytes)}, "Memory", size(float64(bytes)), memoryDetail},

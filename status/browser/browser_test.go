@@ -189,6 +189,9 @@ func TestPageInABrowser(t *testing.T) {
 		`[...document.querySelectorAll('#caches tbody tr')]`+
 			`.filter(r => parseFloat(r.querySelector('[data-l="Gets/s"]').textContent) > 0).length == 2`,
 	)
+	await(t, ctx, "invalidations", `parseFloat(document.querySelector('[data-l="Invalidations/s"]').textContent) > 0`)
+	await(t, ctx, "a local share above the owners' third",
+		`parseFloat(document.querySelector('[data-l="Local share"]').textContent) > 40`)
 	await(t, ctx, "hot keys", `document.querySelector('#hot .key')?.textContent.startsWith('user:')`)
 	await(t, ctx, "sparkline data", `document.querySelector('#sums polyline')?.points.length > 3`)
 
@@ -213,8 +216,8 @@ func TestPageInABrowser(t *testing.T) {
 	if *shots != "" {
 		time.Sleep(time.Minute) // let the sparklines fill up for the screenshots
 	}
-	screenshot(t, ctx, "status.png", 1360, 1500, "light")
-	screenshot(t, ctx, "status-dark.png", 1360, 1500, "dark")
+	screenshot(t, ctx, "status.png", 1360, 1580, "light")
+	screenshot(t, ctx, "status-dark.png", 1360, 1580, "dark")
 	screenshot(t, ctx, "status-phone.png", 360, 1200, "light")
 	if wide := get(t, ctx, chromedp.Evaluate[int](`document.documentElement.scrollWidth`)); wide > 360 {
 		t.Errorf("page is %d px wide in a 360 px viewport", wide)

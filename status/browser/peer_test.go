@@ -58,7 +58,7 @@ func runPeer(args []string) error {
 			}
 			return strings.Repeat(id, 40), nil
 		},
-		TTL: 5 * time.Minute, NegativeTTL: 10 * time.Second, NearTTL: time.Second,
+		TTL: 5 * time.Minute, NegativeTTL: 10 * time.Second,
 	})
 	if err != nil {
 		return err
@@ -82,15 +82,14 @@ func runPeer(args []string) error {
 // generateLoad reads and writes keys with a Zipf distribution until ctx is
 // canceled.
 func generateLoad(ctx context.Context, users *peercache.Cache[string], sessions *peercache.Cache[[]byte]) {
-	zipf := rand.NewZipf(rand.New(rand.NewPCG(rand.Uint64(), 1)), 1.1, 8, 20_000)
+	zipf := rand.NewZipf(rand.New(rand.NewPCG(rand.Uint64(), 1)), 1.2, 4, 10_000)
 	for ctx.Err() == nil {
-		for range 8 {
+		for range 16 {
 			key := fmt.Sprint("user:", zipf.Uint64())
 			users.Get(ctx, key)
-			if rand.IntN(8) == 0 {
+			// Create missing sessions, and update a session after 2% of its reads.
+			if _, ok, _ := sessions.Lookup(ctx, key); !ok || rand.IntN(50) == 0 {
 				sessions.Set(ctx, key, make([]byte, 200+rand.IntN(1000)))
-			} else {
-				sessions.Lookup(ctx, key)
 			}
 		}
 		time.Sleep(10 * time.Millisecond)
