@@ -34,8 +34,8 @@ type command struct {
 func commands() []command {
 	return []command{
 		{"serve", "", "run a cluster member that serves memcached, Redis and HTTP clients", serve},
-		{"status", "", "show the status of cluster members", showMembers},
-		{"top", "", "show member status, refreshed periodically", top},
+		{"status", "", "show the status of members and caches", showMembers},
+		{"top", "", "show the status, refreshed periodically", top},
 		{"get", "KEY", "print the value of a key", get},
 		{"set", "KEY VALUE", "set a key; if VALUE is -, read it from standard input", set},
 		{"delete", "KEY...", "delete keys", remove},

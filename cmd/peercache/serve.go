@@ -38,6 +38,8 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		"directory for snapshots that are reloaded on restart; must not be shared between servers")
 	every := f.Duration("snapshot-every", 5*time.Minute,
 		"interval between snapshots; 0 writes a snapshot only on shutdown")
+	noLeases := f.Bool("disable-near-leases", false,
+		"keep no local copies of keys that other members own")
 	verbose := f.Bool("v", false, "enable debug logging")
 	if _, err := t.parse(f, args, 0, 0); err != nil {
 		return err
@@ -78,7 +80,10 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		return explainAddrInUse(asUsageError(err), "-listen", *listen)
 	}
 	defer node.Close()
-	cache, err := peercache.New(node, t.name, peercache.Options[front.Item]{Codec: front.Codec{}})
+	cache, err := peercache.New(node, t.name, peercache.Options[front.Item]{
+		Codec:             front.Codec{},
+		DisableNearLeases: *noLeases,
+	})
 	if err != nil {
 		ln.Close()
 		return usage("%v", err)

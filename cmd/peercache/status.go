@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"text/tabwriter"
 	"time"
 
@@ -77,6 +78,69 @@ func printMembers(w io.Writer, all []member, r *report.Cluster) {
 	}
 }
 
+// printCaches prints one row for each cache in the report now. Rates are
+// measured since the report before, and are omitted if before is nil. The
+// column of lease waits appears only if there were any.
+func printCaches(w io.Writer, now, before *report.Cluster) {
+	if len(now.Caches) == 0 {
+		return
+	}
+	hasWaits := slices.ContainsFunc(now.Caches, func(c report.Total) bool { return c.LeaseWaits > 0 })
+	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	fmt.Fprint(table, "\nCACHE\tENTRIES\tGETS/S\tLOCAL SHARE\tINVALIDATIONS/S")
+	if hasWaits {
+		fmt.Fprint(table, "\tLEASE WAITS")
+	}
+	for _, c := range now.Caches {
+		share := "-"
+		if c.Reads.All > 0 {
+			share = fmt.Sprintf("%.1f%%", 100*c.Reads.LocalShare())
+		}
+		gets := formatRate(now, before, c.Name, func(c *report.Cache) int64 { return c.Reads.All })
+		invalidations := formatRate(now, before, c.Name, func(c *report.Cache) int64 { return c.NearInvalidations })
+		fmt.Fprintf(table, "\n%s\t%d\t%s\t%s\t%s", c.Name, c.Entries, gets, share, invalidations)
+		if hasWaits {
+			fmt.Fprintf(table, "\t%d", c.LeaseWaits)
+		}
+	}
+	fmt.Fprintln(table)
+	table.Flush()
+}
+
+// formatRate formats the per-second growth of a cache's counter between two
+// reports, summed over the members that responded both times.
+func formatRate(now, before *report.Cluster, cache string, counter func(*report.Cache) int64) string {
+	if before == nil || !now.Time.After(before.Time) {
+		return "-"
+	}
+	byMember := func(r *report.Cluster) map[string]int64 {
+		counts := make(map[string]int64)
+		for _, m := range r.Members {
+			if m.Node == nil {
+				continue
+			}
+			if i := slices.IndexFunc(m.Node.Caches, func(c report.Cache) bool { return c.Name == cache }); i >= 0 {
+				counts[m.ID] = counter(&m.Node.Caches[i])
+			}
+		}
+		return counts
+	}
+	growth, previous := int64(0), byMember(before)
+	for id, count := range byMember(now) {
+		if old, ok := previous[id]; ok {
+			growth += max(count-old, 0)
+		}
+	}
+	return fmt.Sprintf("%.0f", float64(growth)/now.Time.Sub(before.Time).Seconds())
+}
+
+// printProblems prints each problem in a report with its recommended action.
+func printProblems(w io.Writer, r *report.Cluster) {
+	for _, p := range r.Problems {
+		fmt.Fprintf(w, "\n%s: %s\n  %s\n", p.Severity, p.What, p.Action)
+	}
+}
+
 // withNode calls f with a client node that is connected to the cluster.
 func (t *tool) withNode(ctx context.Context, f func(node *peercache.Node) error) error {
 	joining, cancel := context.WithTimeout(ctx, t.timeout)
@@ -110,18 +174,34 @@ func (t *tool) withMembers(ctx context.Context, f func(node *peercache.Node) err
 	return f(node)
 }
 
+// rateInterval is the time between the two reports from which the status
+// command computes rates.
+const rateInterval = 500 * time.Millisecond
+
 func showMembers(ctx context.Context, t *tool, args []string) error {
 	if _, err := t.parse(t.clientFlags(), args, 0, 0); err != nil {
 		return err
 	}
 	return t.withMembers(ctx, func(node *peercache.Node) error {
 		r := node.Report(ctx, report.Options{})
+		var before *report.Cluster
+		if t.format != "json" && len(r.Caches) > 0 {
+			select {
+			case <-time.After(rateInterval):
+				before, r = r, node.Report(ctx, report.Options{})
+			case <-ctx.Done():
+			}
+		}
 		all := members(node, r)
-		return t.show(all, func(w io.Writer) { printMembers(w, all, r) })
+		return t.show(all, func(w io.Writer) {
+			printMembers(w, all, r)
+			printCaches(w, r, before)
+			printProblems(w, r)
+		})
 	})
 }
 
-// top prints the member list periodically until ctx is canceled.
+// top prints the cluster status periodically until ctx is canceled.
 func top(ctx context.Context, t *tool, args []string) error {
 	f := t.clientFlags()
 	every := f.Duration("every", time.Second, "refresh interval")
@@ -132,6 +212,7 @@ func top(ctx context.Context, t *tool, args []string) error {
 		return usage("-every must be at least 100ms")
 	}
 	return t.withMembers(ctx, func(node *peercache.Node) error {
+		var before *report.Cluster
 		for {
 			r := node.Report(ctx, report.Options{})
 			all := members(node, r)
@@ -139,10 +220,13 @@ func top(ctx context.Context, t *tool, args []string) error {
 				const home = "\x1b[H\x1b[2J" // ANSI sequence that clears the screen
 				fmt.Fprintf(w, "%s%s  %d members\n\n", home, time.Now().Format(time.TimeOnly), len(all))
 				printMembers(w, all, r)
+				printCaches(w, r, before)
+				printProblems(w, r)
 			})
 			if err != nil {
 				return err
 			}
+			before = r
 			select {
 			case <-time.After(*every):
 			case <-ctx.Done():
