@@ -230,6 +230,8 @@ func (b *binding) options() peercache.Options[string] {
 		NearTTL:     o.NearTTL,
 		MaxBytes:    b.group.cacheBytes,
 		Errors:      o.Errors,
+
+		DisableNearLeases: o.DisableNearLeases,
 	}
 	if options.LoadTimeout == 0 {
 		options.LoadTimeout = defaultLoadTimeout

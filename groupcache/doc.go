@@ -87,9 +87,10 @@
 //   - Keys are assigned to owners by the cluster's routing table, not by a hash
 //     ring over URLs. [HTTPPoolOptions].Replicas and HashFn affect only
 //     [HTTPPool.PickPeer], which groups do not use.
-//   - The original keeps one in ten remote values in its hot cache. This
-//     package caches remote values only if [GroupOptions].NearTTL is set,
-//     because [Group.Remove] does not invalidate those copies.
+//   - The original keeps one in ten remote values in its hot cache. In this
+//     package, a member caches the remote values that it reads most often, and
+//     [Group.Set] and [Group.Remove] invalidate those copies before they
+//     return. A client caches values only if [GroupOptions].NearTTL is set.
 //   - Eviction favors frequently used entries over recently added ones, so a
 //     scan of keys that are read only once does not flush the cache.
 //   - A value larger than 16 MiB or a quarter of the node's memory is returned

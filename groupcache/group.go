@@ -124,11 +124,12 @@ func (g *Group) CacheStats(which CacheType) CacheStats {
 	}
 	b.updateStats()
 	s := b.cache.Stats()
+	holdsLeases := b.backend.pool != nil && !b.backend.client && !g.opts.DisableNearLeases
+	hasHotCache := holdsLeases || g.opts.NearTTL != 0
 	switch {
-	case which == MainCache && g.opts.NearTTL == 0:
-		// Without NearTTL, the near cache holds only decoded copies of values
-		// that are also in the main cache. Count the near cache as part of the
-		// main cache.
+	case which == MainCache && !hasHotCache:
+		// The near cache holds only decoded copies of values that are also in
+		// the main cache. Count the near cache as part of the main cache.
 		return CacheStats{
 			Bytes:     s.Bytes + s.NearBytes,
 			Items:     s.Entries,
@@ -144,7 +145,7 @@ func (g *Group) CacheStats(which CacheType) CacheStats {
 			Hits:      s.Hits,
 			Evictions: s.Evictions,
 		}
-	case which == HotCache && g.opts.NearTTL != 0:
+	case which == HotCache && hasHotCache:
 		return CacheStats{Bytes: s.NearBytes, Items: s.NearEntries, Gets: s.Gets, Hits: s.NearHits}
 	default:
 		return CacheStats{}

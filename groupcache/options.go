@@ -28,10 +28,17 @@ type GroupOptions struct {
 	// cached. If zero, the error is not cached.
 	NegativeTTL time.Duration
 
-	// NearTTL is how long this process may cache hot keys that other members
-	// own, like the hot cache of golang/groupcache. These copies may be stale
-	// by up to NearTTL. If zero, remote keys are not cached. NearTTL must not
-	// exceed TTL unless TTLFor is set.
+	// DisableNearLeases stops this process from caching hot keys that other
+	// members own, unless NearTTL is set. By default, a member caches such keys
+	// under a lease, and [Group.Set] and [Group.Remove] invalidate the copies
+	// before they return. See [peercache.Options].DisableNearLeases.
+	DisableNearLeases bool
+
+	// NearTTL makes this process cache hot keys that other members own for a
+	// fixed time instead of under a lease. Writes do not wait for these copies,
+	// so the copies may be stale by up to NearTTL. A client holds no leases and
+	// caches keys only if NearTTL is set. NearTTL must not exceed TTL unless
+	// TTLFor is set.
 	NearTTL time.Duration
 
 	// LoadTimeout limits the duration of one getter call. If zero, the limit is

@@ -238,24 +238,38 @@ func TestLargeRemoteValue(t *testing.T) {
 	})
 }
 
-// Keys owned by other members are cached locally only if NearTTL is set.
-func TestNearTTL(t *testing.T) {
+// Keys owned by other members are cached locally unless DisableNearLeases is
+// set. Remove invalidates the copies unless NearTTL is set.
+func TestHotCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, all := startCluster(t, 3)
-		groups := make([]*Group, 3)
-		for i, p := range all {
-			groups[i] = p.r.newGroup("near", 1<<20, p.origin, GroupOptions{NearTTL: time.Minute})
-		}
-		for i := range 60 {
-			for range 3 {
-				all[0].mustGet(fmt.Sprint(i))
-				getString(t, groups[0], fmt.Sprint(i))
+		// warm creates a group in every process and reads 60 keys three times
+		// in the first process.
+		warm := func(name string, opts GroupOptions) (groups []*Group) {
+			for _, p := range all {
+				groups = append(groups, p.r.newGroup(name, 1<<20, p.origin, opts))
 			}
+			for i := range 3 * 60 {
+				getString(t, groups[0], fmt.Sprint(i/3))
+			}
+			return groups
 		}
-		require.Zero(t, all[0].group.CacheStats(HotCache))
-		require.Positive(t, groups[0].CacheStats(HotCache).Items)
-		require.Positive(t, groups[0].CacheStats(HotCache).Hits)
-		require.Less(t, groups[0].Stats.PeerLoads.Get(), all[0].group.Stats.PeerLoads.Get())
+		disabled := warm("disabled", GroupOptions{DisableNearLeases: true})
+		require.Zero(t, disabled[0].CacheStats(HotCache))
+
+		leased := warm("leased", GroupOptions{})
+		for _, g := range []*Group{leased[0], warm("ttl", GroupOptions{NearTTL: time.Minute})[0]} {
+			require.Positive(t, g.CacheStats(HotCache).Items, g.Name())
+			require.Positive(t, g.CacheStats(HotCache).Hits, g.Name())
+			require.Less(t, g.Stats.PeerLoads.Get(), disabled[0].Stats.PeerLoads.Get(), g.Name())
+		}
+
+		hits := leased[0].Stats.CacheHits.Get()
+		for i := range 60 {
+			require.NoError(t, leased[1].Remove(t.Context(), fmt.Sprint(i)))
+			getString(t, leased[0], fmt.Sprint(i))
+		}
+		require.Equal(t, hits, leased[0].Stats.CacheHits.Get())
 	})
 }
 

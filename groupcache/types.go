@@ -60,8 +60,11 @@ const (
 	// replica.
 	MainCache CacheType = original.MainCache
 
-	// HotCache holds copies of keys that other members own. It is empty unless
-	// [GroupOptions].NearTTL is set.
+	// HotCache holds copies of frequently read keys. Unlike in the original, it
+	// includes keys that this process owns. It is reported as empty if the
+	// process caches no keys that other members own: that is, if
+	// [GroupOptions].NearTTL is zero and the process has no pool, is a client or
+	// sets DisableNearLeases.
 	HotCache CacheType = original.HotCache
 )
 
