@@ -3,6 +3,8 @@
 // cache is the go doc command. The program demonstrates and checks that:
 //
 //   - each page is loaded only once in the whole cluster;
+//   - every peer serves a page from its own memory, even if it does not own the
+//     page, and still reads the new text as soon as another peer has written it;
 //   - killing a peer with SIGKILL causes no failed Gets and no reloads;
 //   - a restarted peer gets its data from the other peers;
 //   - a deleted page disappears from all peers at once;
@@ -79,7 +81,7 @@ func runDemo(ctx context.Context) error {
 	c := &cluster{loads: make(map[string]int)}
 	defer c.stop()
 	steps := []func(context.Context, *cluster) error{
-		startPeers, cold, warm, kill, restart, remove, joinWrongAddress,
+		startPeers, cold, warm, write, kill, restart, remove, joinWrongAddress,
 	}
 	for _, step := range steps {
 		if err := step(ctx, c); err != nil {
@@ -95,7 +97,8 @@ func runDemo(ctx context.Context) error {
 func startPeers(ctx context.Context, c *cluster) error {
 	fmt.Printf("Three processes share a cache of %d documentation pages.\n", len(packages))
 	fmt.Println("A cache miss loads the page by running go doc, which is slow.")
-	fmt.Print("Keys are hashed into shards, and each shard is stored on two peers.\n\n")
+	fmt.Print("Keys are hashed into shards, and each shard is stored on two peers.\n")
+	fmt.Print("A local Get is served from the peer's own memory, without a network request.\n\n")
 	for _, name := range []string{"anna", "bert", "cora"} {
 		if _, err := c.start(ctx, name); err != nil {
 			return err
@@ -150,6 +153,46 @@ func warm(ctx context.Context, c *cluster) error {
 	printRow("warm cache", r, loads)
 	printNote("each peer read every page %d more times", warmPasses)
 	return errors.Join(r.check(all), expectLoads(loads))
+}
+
+// write is the step of the tour that overwrites a page while all peers serve it
+// from their own memory. Two peers own the page, and the third holds a near
+// copy. As soon as Set has returned, every peer must read the new text.
+func write(ctx context.Context, c *cluster) error {
+	page, writer := packages[1], c.peers[0]
+	readOnce := command{Op: opRead, Pages: []string{page}, Readers: 1, Passes: 1}
+	// On a busy machine, the lease on the near copy may have expired since the
+	// previous step. Reading the page renews the lease.
+	var before report
+	for attempt := 0; attempt < 10 && before.Local < len(c.peers); attempt++ {
+		var err error
+		if before, err = c.run(ctx, readOnce, c.peers...); err != nil {
+			return err
+		}
+	}
+	set, err := c.run(ctx, command{Op: opEdit, Pages: []string{page}}, writer)
+	if err != nil {
+		return err
+	}
+	after, err := c.run(ctx, readOnce, c.peers...)
+	if err != nil {
+		return err
+	}
+	loads := c.takeLoads()
+	printRow("read one page everywhere", before, nil)
+	printNote("%d of %d peers read %s from their own memory", before.Local, len(c.peers), page)
+	printRow("write it, read it again", after, loads)
+	printNote("after Set on %s, %d of %d peers read the new text", writer.name, after.Edited, len(c.peers))
+	if set.Failed > 0 {
+		return fmt.Errorf("write of %s failed: %s", page, set.Err)
+	}
+	return errors.Join(
+		before.check(3),
+		after.check(3),
+		expect("peers that read the page locally", before.Local, 3),
+		expect("peers that read the new text", after.Edited, 3),
+		expectLoads(loads),
+	)
 }
 
 // kill kills one peer while all peers are reading, and waits until the
@@ -238,7 +281,7 @@ func remove(ctx context.Context, c *cluster) error {
 		return err
 	}
 	loads := c.takeLoads()
-	printRow("delete a page, read it again", r, loads)
+	printRow("delete and reread a page", r, loads)
 	printNote("after Delete on %s, %d of %d peers still found the page",
 		c.peers[0].name, gone.Found, len(c.peers))
 	return errors.Join(

@@ -33,8 +33,12 @@ const (
 	opRead   = "read"
 	opStop   = "stop"
 	opLookup = "lookup"
+	opEdit   = "edit"
 	opDelete = "delete"
 )
+
+// editMark is the line that opEdit appends to a page.
+const editMark = "This page was edited.\n"
 
 // An event is a message from a peer to the parent, sent as one line of JSON.
 // Exactly one field is set.
@@ -161,6 +165,8 @@ func (p *peer) serve(ctx context.Context) {
 				stop()
 			case opLookup:
 				p.emit(event{Report: p.lookup(ctx, cmd.Pages)})
+			case opEdit:
+				p.emit(event{Report: newReport(p.edit(ctx, cmd.Pages[0]))})
 			case opDelete:
 				p.emit(event{Report: newReport(p.pages.Delete(ctx, cmd.Pages...))})
 			}
@@ -200,8 +206,8 @@ func (p *peer) read(ctx context.Context, cmd command) *report {
 				}
 				pkg := cmd.Pages[k%len(cmd.Pages)]
 				start := time.Now()
-				err := p.get(pkg)
-				reports[i].add(time.Since(start), err)
+				page, from, err := p.get(pkg)
+				reports[i].add(time.Since(start), page, from, err)
 			}
 		})
 	}
@@ -213,15 +219,26 @@ func (p *peer) read(ctx context.Context, cmd command) *report {
 	return &all
 }
 
-// get reads the page for pkg and checks that it describes that package.
-func (p *peer) get(pkg string) error {
+// get reads the page for pkg and checks that it describes that package. It
+// also returns where the page was found.
+func (p *peer) get(pkg string) (string, peercache.Source, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), getTimeout)
 	defer cancel()
-	page, err := p.pages.Get(ctx, pkg)
+	page, from, err := p.pages.GetFrom(ctx, pkg)
 	if err == nil && !strings.HasPrefix(page, "package "+path.Base(pkg)+" ") {
 		err = fmt.Errorf("wrong page for %s: starts with %.40q", pkg, page)
 	}
-	return err
+	return page, from, err
+}
+
+// edit appends editMark to the page for pkg. When Set returns, no peer serves
+// the old text any longer.
+func (p *peer) edit(ctx context.Context, pkg string) error {
+	page, err := p.pages.Get(ctx, pkg)
+	if err != nil {
+		return err
+	}
+	return p.pages.Set(ctx, pkg, page+editMark)
 }
 
 // lookup counts how many of the pages are cached, without loading the missing

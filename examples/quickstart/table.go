@@ -8,6 +8,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/peercache/peercache"
 )
 
 // A report is the result of a command.
@@ -16,6 +18,8 @@ type report struct {
 	Failed    int
 	Err       string // text of the first error
 	Found     int    // number of pages that opLookup found
+	Local     int    // number of Gets served from the peer's own memory
+	Edited    int    // number of Gets that returned an edited page
 }
 
 func newReport(err error) *report {
@@ -27,8 +31,14 @@ func newReport(err error) *report {
 }
 
 // add records the outcome of one Get.
-func (r *report) add(elapsed time.Duration, err error) {
+func (r *report) add(elapsed time.Duration, page string, from peercache.Source, err error) {
 	r.Latencies = append(r.Latencies, elapsed)
+	if from == peercache.SourceNear || from == peercache.SourceStore {
+		r.Local++
+	}
+	if strings.HasSuffix(page, editMark) {
+		r.Edited++
+	}
 	if err != nil {
 		*r = r.merge(*newReport(err))
 	}
@@ -39,6 +49,8 @@ func (r report) merge(other report) report {
 	r.Latencies = append(r.Latencies, other.Latencies...)
 	r.Failed += other.Failed
 	r.Found += other.Found
+	r.Local += other.Local
+	r.Edited += other.Edited
 	if r.Err == "" {
 		r.Err = other.Err
 	}
@@ -74,13 +86,14 @@ func percentile(sorted []time.Duration, p int) time.Duration {
 
 // printHeader prints the header of the results table, which fits in 80 columns.
 func printHeader() {
-	fmt.Printf("\n%-28s %7s %7s %6s %8s %8s %8s\n",
-		"step", "Gets", "failed", "loads", "p50", "p99", "max")
+	fmt.Printf("\n%-25s %6s %6s %5s %6s %8s %8s %8s\n",
+		"step", "Gets", "failed", "loads", "local", "p50", "p99", "max")
 }
 
 func printRow(name string, r report, loads map[string]int) {
 	sorted := slices.Sorted(slices.Values(r.Latencies))
-	fmt.Printf("%-28s %7d %7d %6d %8s %8s %8s\n", name, len(sorted), r.Failed, sum(loads),
+	fmt.Printf("%-25s %6d %6d %5d %5d%% %8s %8s %8s\n", name, len(sorted), r.Failed, sum(loads),
+		100*r.Local/max(len(sorted), 1),
 		formatDuration(percentile(sorted, 50)),
 		formatDuration(percentile(sorted, 99)),
 		formatDuration(percentile(sorted, 100)))
