@@ -34,6 +34,7 @@ import (
 type Cache[V any] struct {
 	n          *Node
 	ns         *store.Namespace
+	reg        *store.Registration
 	opts       Options[V]
 	defaultSet setOptions // options of a write without SetOptions; read-only
 	codec      codec.Codec[V]
@@ -98,7 +99,7 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		return nil, err
 	}
 	n.limits.SetLocal(c.ns, opts.MaxBytes)
-	n.memory.LimitNear(c.ns.Registration.Load(), opts.MaxBytes)
+	n.memory.LimitNear(c.reg, opts.MaxBytes)
 	if err := n.linear.Register(c.ns); err != nil {
 		c.Close()
 		return nil, protocol.Errorf("New %q: %w", name, err)
@@ -133,7 +134,7 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	}
 	hits := read.HitOptions{Namespace: ns, Index: &c.near.Index, CodecID: c.codecID, Ctx: c.ctx}
 	c.chooseEngine(reg, &hits)
-	c.hits = c.n.reader.NewHits(hits)
+	c.reg, c.hits = reg, c.n.reader.NewHits(hits)
 	return reg
 }
 
@@ -182,19 +183,18 @@ func (c *Cache[V]) Node() *Node { return c.n }
 func (c *Cache[V]) Close() error {
 	c.closeOnce.Do(func() {
 		c.cancel()
-		reg := c.ns.Registration.Load()
-		reg.Loads.Close()
-		if running := reg.Loads.Wait(time.After(task.CloseGrace)); running > 0 {
+		// Disable the near cache while it still receives invalidations. After
+		// Unregister, they are confirmed without dropping any copy.
+		c.n.memory.DisableNear(c.reg)
+		c.reg.Loads.Close()
+		if running := c.reg.Loads.Wait(time.After(task.CloseGrace)); running > 0 {
 			c.n.local.Log.Warn("cache closed with loader calls still running", "cache", c.ns.Name, "calls", running)
 		}
 		c.n.loader.CacheClosed(c.ns)
 		c.n.limits.RemoveLocal(c.ns)
 		c.n.store.Namespaces.Unregister(c.ns)
 		c.n.linear.Unregister()
-		// Rebalance before shrinking the near cache to zero. In the opposite
-		// order, the rebalance could grow the near cache again.
 		c.n.memory.Rebalance()
-		c.near.SetMaxBytes(0)
 	})
 	return nil
 }

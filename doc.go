@@ -53,8 +53,9 @@
 // The near cache keeps frequently read values in this process in decoded form.
 // That includes keys that other members own, so every member serves its hot keys
 // from its own memory. A write invalidates all copies of its key before it
-// returns, so the near cache is not stale. See [Options].DisableNearLeases for
-// the cost, and Options.NearTTL for an alternative that allows stale reads.
+// returns, so later reads do not find the old value there. See
+// [Options].DisableNearLeases for the cost, and Options.NearTTL for an
+// alternative that allows stale reads.
 //
 // # Writing
 //

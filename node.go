@@ -346,6 +346,7 @@ func (n *Node) SetMaxBytes(size int64) error {
 		return ErrClosed
 	}
 	n.memory.Resize(size)
+	n.leases.Sweep()
 	// The value size limit depends on MaxBytes. Gossip the new limit in the
 	// background so that the caller does not block.
 	n.local.Tasks.Go(func(context.Context) { n.membership.Reannounce() })

@@ -104,17 +104,18 @@ type Options[V any] struct {
 	// to an owner, unless NearTTL is set.
 	//
 	// By default, the node keeps near copies under a lease, and a write returns
-	// only after all copies of its key have been invalidated. The copies are
-	// never stale, but a node that stops responding can delay writes of the keys
-	// that it has read, once, by up to 525 ms. Set DisableNearLeases in a
-	// process that is often suspended or is far from the other members. Clients
-	// and Linearizable caches never use leases. See docs/CONSISTENCY.md.
+	// only after all copies of its key have been invalidated. In exchange, a
+	// node that stops responding delays the next write of a key that it has read
+	// by up to 525 ms. Set DisableNearLeases in a process that is often suspended
+	// or is far from the other members. Clients and Linearizable caches never
+	// use leases. docs/CONSISTENCY.md describes the delays, and the failures in
+	// which a copy can be stale.
 	DisableNearLeases bool
 
 	// NearTTL makes this node keep its near copies for a fixed time instead of
-	// under a lease. Writes never wait for such copies, but reads may be stale
-	// by up to NearTTL. A node always sees its own writes. If zero, the near
-	// cache is never stale.
+	// under a lease. Writes on other nodes do not have to invalidate such copies,
+	// so reads may be stale by up to NearTTL. A node always sees its own writes.
+	// If zero, near copies use leases.
 	//
 	// NearTTL must not exceed a nonzero TTL unless TTLFor is set.
 	NearTTL time.Duration

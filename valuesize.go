@@ -16,7 +16,9 @@ func (c *Cache[V]) heapSize(v V, encoded int) int {
 		// typically about twice as large as their encoding.
 		size += 2 * encoded
 	}
-	return size
+	// A codec may return substrings of one copy of the encoding, all of which
+	// then stays alive.
+	return max(size, encoded)
 }
 
 // replyOverhead is the approximate size in bytes of the fields that precede the

@@ -31,7 +31,7 @@ func TestNearValueCopiesLoadedValue(t *testing.T) {
 	v, size, ok := c.nearValue(1, c.near.Generation(1), loaded, &r)
 	require.True(t, ok)
 	require.Equal(t, profile{Name: "Ada"}, v)
-	require.Equal(t, 8, size)
+	require.Equal(t, len(r.Entry.Value), size)
 }
 
 // A []byte value that aliases a reply is charged for the whole reply buffer.

@@ -1,6 +1,7 @@
 package test
 
 import (
+	"context"
 	"fmt"
 	"sync"
 	"testing"
@@ -97,5 +98,32 @@ func TestNearCacheSkipsShardLostDuringDecode(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, "new", v, key)
 		}
+	})
+}
+
+// Close empties the near cache first. Its later steps stop the invalidations,
+// so a concurrent Get could otherwise find a stale copy.
+func TestCloseDropsNearCopiesFirst(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		c.WaitAgree()
+		release := make(chan struct{})
+		defer close(release)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{
+			Load: func(context.Context, string) (string, error) { <-release; return "", nil },
+		})
+		time.Sleep(2 * time.Second)
+		key := clustertest.KeyOf(c, 0, 1)
+		require.NoError(t, caches[0].Set(t.Context(), key, "old"))
+		for range 3 {
+			clustertest.RequireAll(t, key, "old", caches[2])
+		}
+		require.EqualValues(t, 1, caches[2].Stats().NearEntries)
+
+		go func() { _, _ = caches[2].Get(t.Context(), clustertest.KeyOf(c, 2, 0)) }()
+		synctest.Wait()
+		go caches[2].Close() // waits for the loader
+		synctest.Wait()
+		require.Zero(t, caches[2].Stats().NearEntries)
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/peercachetest"
 )
 
 // nearNodeBytes is the MaxBytes of the nodes in this file.
@@ -136,5 +137,35 @@ func TestCacheMaxBytesLimitsNearCache(t *testing.T) {
 		c := newExpandingCache(t, node, "c", nearNodeBytes/4)
 		readFor(t, 2, c)
 		require.InDelta(t, 0.225, nearFraction(c), 0.025)
+	})
+}
+
+// SetMaxBytes also shrinks the directory of leaseholders, and the holders of the
+// dropped rows are still invalidated.
+func TestSetMaxBytesShrinksLeaseDirectory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		c.WaitAgree()
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		time.Sleep(2 * time.Second)
+		keys, values := clustertest.KeysOf(c, 8000, 0, 1), map[string]string{}
+		for _, key := range keys {
+			values[key] = "old"
+		}
+		require.NoError(t, caches[0].SetMany(t.Context(), values))
+		for range 2 {
+			_, err := caches[2].GetMany(t.Context(), keys)
+			require.NoError(t, err)
+		}
+		require.Greater(t, caches[2].Stats().NearEntries, int64(len(keys)/2))
+		time.Sleep(6 * time.Second)
+
+		const limit = 256 << 10
+		require.NoError(t, c.Nodes[0].SetMaxBytes(limit))
+		require.LessOrEqual(t, c.Nodes[0].Stats().Bytes, int64(limit))
+		require.NoError(t, caches[1].Delete(t.Context(), keys...))
+		found, err := caches[2].GetMany(t.Context(), keys)
+		require.NoError(t, err)
+		require.Empty(t, found)
 	})
 }

@@ -17,13 +17,11 @@ import (
 )
 
 const (
-	// sampleSteps is the number of steps after which a measurement stops
-	// visiting every element of a collection, and extrapolates from the
-	// elements that it has visited.
-	sampleSteps = 1 << 14
 	// A measurement gives up after maxSteps steps, and skips objects that are
-	// nested more than maxDepth levels deep.
-	maxSteps = 2 * sampleSteps
+	// nested more than maxDepth levels deep. A step is cheaper than decoding the
+	// element that it visits, so the limit only has to stop a walk that has
+	// strayed into a large shared structure.
+	maxSteps = 1 << 22
 	maxDepth = 512
 	// minSharedString is the length of the shortest string that is checked for
 	// sharing. For shorter strings, the check is not worth its cost.
@@ -51,7 +49,7 @@ func For[V any]() *Sizer[V] {
 // A pointer to a struct that contains a lock or an atomic variable is assumed
 // to be shared with other goroutines, so Of counts the struct but does not read
 // it. If Of skips part of v for this reason, or because v is too deeply nested
-// or too large to sample, complete is false and the result is too low.
+// or too large, complete is false and the result is too low.
 func (s *Sizer[V]) Of(v V) (bytes int, complete bool) {
 	switch p := any(&v).(type) {
 	case *[]byte:
@@ -247,8 +245,8 @@ func (w *walker) measureElements(elem *plan, v reflect.Value, depth int) (bytes 
 		return 0
 	}
 	for i := range v.Len() {
-		if bytes += w.measure(elem, v.Index(i), depth); w.steps >= sampleSteps {
-			return extrapolate(bytes, i+1, v.Len())
+		if bytes += w.measure(elem, v.Index(i), depth); w.steps > maxSteps {
+			break
 		}
 	}
 	return bytes
@@ -260,25 +258,15 @@ func (w *walker) measureEntries(p *plan, v reflect.Value, depth int) (bytes int)
 	if p.key == nil && p.elem == nil {
 		return 0
 	}
-	for it, visited := v.MapRange(), 1; it.Next(); visited++ {
+	for it := v.MapRange(); w.steps <= maxSteps && it.Next(); {
 		if p.key != nil {
 			bytes += w.measure(p.key, it.Key(), depth)
 		}
 		if p.elem != nil {
 			bytes += w.measure(p.elem, it.Value(), depth)
 		}
-		if w.steps >= sampleSteps {
-			return extrapolate(bytes, visited, v.Len())
-		}
 	}
 	return bytes
-}
-
-// extrapolate estimates the size of total elements from the size of the visited
-// elements. The result is capped, so that nested estimates cannot overflow.
-func extrapolate(bytes, visited, total int) int {
-	const maxEstimate = 1 << (4*wordBytes + 10) // 4 TiB, or 64 MiB on 32-bit platforms
-	return max(bytes, int(min(float64(bytes)/float64(visited)*float64(total), float64(maxEstimate))))
 }
 
 func (w *walker) boxOf(t reflect.Type) *box {

@@ -79,7 +79,9 @@ func TestEstimateMatchesHeap(t *testing.T) {
 	checkAgainstHeap(t, "pointer", 2000, fromJSON[*user](userJSON()))
 	checkAgainstHeap(t, "map of any", 2000, fromJSON[map[string]any](userJSON()))
 	checkAgainstHeap(t, "nested slices", 500, fromJSON[[][]int]("["+strings.Repeat("[1,2,3,4,5],", 40)+"[]]"))
-	checkAgainstHeap(t, "sampled slice", 2, fromJSON[[]user]("["+strings.Repeat(userJSON()+",", 5000)+"{}]"))
+	checkAgainstHeap(t, "long slice", 2, fromJSON[[]user]("["+strings.Repeat(userJSON()+",", 5000)+"{}]"))
+	checkAgainstHeap(t, "slice of unequal elements", 2,
+		fromJSON[[]map[string]any]("["+strings.Repeat(`null,{"a":1.5},{"b":2.5},{"c":3.5},`, 2000)+"null]"))
 	for _, n := range []int{8, 9, 100, 5000, 40_000} {
 		checkAgainstHeap(t, fmt.Sprint("map of ", n), 1+40_000/n, func() map[int32]string {
 			m := make(map[int32]string)

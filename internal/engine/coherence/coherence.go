@@ -213,9 +213,9 @@ func (l *Leases) ServeRenew(from uint64, req *mux.Request) mux.Reply {
 	return mux.Reply{Body: l.directory.Renew(from, subscription).Append(req.Scratch)}
 }
 
-// runSweeps frees the expired rows of the directory and charges its size to the
-// node's memory limit, until ctx is done. The callers that change the directory
-// cannot do this, because they hold locks of the store or must not block.
+// runSweeps calls Sweep periodically, and whenever the directory has grown,
+// until ctx is done. The callers that change the directory cannot sweep it,
+// because they hold locks of the store or must not block.
 func (l *Leases) runSweeps(ctx context.Context) {
 	ticker := time.NewTicker(sweepInterval)
 	defer ticker.Stop()
@@ -226,8 +226,14 @@ func (l *Leases) runSweeps(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		l.directory.Sweep()
-		size := l.directory.Bytes()
-		l.memory.AddOverhead(size - l.charged.Swap(size))
+		l.Sweep()
 	}
+}
+
+// Sweep shrinks the directory to its share of the node's memory, frees its
+// expired rows, and charges its size to the memory limit.
+func (l *Leases) Sweep() {
+	l.directory.Sweep()
+	size := l.directory.Bytes()
+	l.memory.AddOverhead(size - l.charged.Swap(size))
 }

@@ -17,7 +17,8 @@ const (
 	// so a large cluster must not do this for each view in a burst of changes.
 	confirmDelayPerMember = 5 * time.Millisecond
 	// maxConfirmBackoff limits the delay between pings to a member that has a
-	// different routing table, unless the first delay is already longer.
+	// different routing table. In a large cluster, the initial delay is the limit
+	// if it is longer.
 	maxConfirmBackoff = 250 * time.Millisecond
 )
 

@@ -12,8 +12,8 @@ import (
 	"github.com/peercache/peercache/internal/state/lease"
 )
 
-// inlineTimeout is how long the first attempt of an invalidation waits before
-// it gets a context with a deadline; see [peer.Pool.Try].
+// inlineTimeout is how long send waits in [peer.Pool.Try] before it continues
+// to wait with the batch's deadline.
 const inlineTimeout = 20 * time.Millisecond
 
 // Invalidate starts invalidating the near copies of a key that has changed in

@@ -69,9 +69,10 @@ func (wr *Writer) isInvalidating(it *Item) bool {
 // awaitAsReplica waits for this node's own invalidations before it acknowledges
 // a replicated write or Clear. ctx is the context of the request.
 //
-// It returns an error only after the request has ended. If this node is closed
-// during the wait, the sender thus sees a crash and invalidates the copies
-// itself, whereas an error reply would fail the write.
+// If this node closes during the wait, awaitAsReplica blocks until the request
+// is cancelled, so that no reply is sent. The sender then treats this node as
+// crashed and invalidates the copies itself. An error reply would fail the
+// write.
 func (wr *Writer) awaitAsReplica(ctx context.Context, ns *store.Namespace, pending coherence.Pending) error {
 	err := wr.leases.Await(ctx, ns, pending)
 	if err != nil {

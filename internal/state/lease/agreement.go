@@ -105,8 +105,8 @@ func (a *Agreement) Confirm(r *Round, member, digest uint64) {
 	r.unconfirmed.Store(&rest)
 }
 
-// Uncovered returns the members that may have a copy of a written key from a
-// grantor that has not invalidated it. The owner that executed the write must
+// Uncovered returns the members whose copies of a written key might not be
+// invalidated by their grantor. The owner that executed the write must
 // invalidate the key on these members itself (rule 7).
 //
 // Uncovered must be called after the write has been replicated. ackedBy is the

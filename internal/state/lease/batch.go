@@ -29,7 +29,8 @@ const (
 
 // A Batch is a list of invalidations that are sent to one member in a single
 // request. Any goroutine may read the exported fields and call Done and
-// Outcome. The other methods are for the goroutine that created the batch.
+// Outcome. The other methods require the Directory's lock if the batch is in a
+// queue, and otherwise a single owner.
 type Batch struct {
 	To ring.Member
 	// Deadline is the time at which the batch times out, on the node's

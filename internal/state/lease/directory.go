@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/cluster"
@@ -103,7 +104,9 @@ type row struct {
 	prev, next *row
 }
 
-func (r *row) size() int64 { return int64(rowBytes + len(r.key) + 8*cap(r.holders)) }
+func (r *row) size() int64 {
+	return int64(rowBytes + heapsize.Alloc(len(r.key), false) + 8*cap(r.holders))
+}
 
 // A penalty records the recent timeouts of a holder.
 type penalty struct {
@@ -362,9 +365,9 @@ func (d *Directory) penalizeLocked(member uint64) {
 	d.penalties[member] = penalty{until: now + p.next, next: min(max(2*p.next, minPenalty), maxPenalty)}
 }
 
-// Pending returns the batches that must be done before a write of the key is
-// acknowledged (rule 2). They include the batches of earlier writes, whose
-// holders are no longer in the key's row but may still have a copy.
+// Pending returns the batches that a write of the key must wait for (rule 2).
+// They include the batches of earlier writes, whose holders are no longer in
+// the key's row but may still have a copy.
 func (d *Directory) Pending(cache, key string) []*Batch {
 	if !d.inUse.Load() {
 		return nil

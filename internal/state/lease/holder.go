@@ -61,9 +61,9 @@ type Holder struct {
 	stopped       bool
 }
 
-// NewHolder returns a Holder without subscriptions. Whenever the view changes,
-// the caller must start a new round of the agreement before it calls the
-// Holder. A grant that arrives in between is then rejected.
+// NewHolder returns a Holder without subscriptions. On a change of view, the
+// caller must call Agreement.SetView before Holder.SetView, so that Accept
+// rejects a grant that arrives between the two calls.
 func NewHolder(agreement *Agreement) *Holder {
 	return &Holder{agreement: agreement, subscriptions: make(map[uint64]*Subscription)}
 }

@@ -15,7 +15,7 @@
 //     grantor, and queues their invalidations.
 //   - A [Holder] tracks the member's subscriptions with other grantors.
 //   - An [Agreement] tracks which peers have the member's routing table. It
-//     covers the time in which one grantor replaces another.
+//     keeps copies coherent while a shard changes its primary.
 //
 // The package does no I/O and starts no goroutines or timers. Package coherence
 // connects it to the network. Comments cite the rules by their numbers in the
@@ -49,9 +49,9 @@ type ViewChange struct {
 	view    *cluster.View
 	moved   protocol.ShardSet // shards that have a different primary
 	demoted map[uint64]bool   // members that lost the primary role for a shard
-	// healed is set if a member first appears when it has already joined. Such
-	// a member may come from the other side of a network partition, which had
-	// its own grantors and writes.
+	// healed is set if the new view has a member that was not in the old view
+	// and is already past the Joining state. Such a member may come from the
+	// other side of a network partition, which had its own grantors and writes.
 	healed bool
 }
 

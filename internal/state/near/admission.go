@@ -64,12 +64,15 @@ func (n *Index) admits(hash uint64, size int, sample uint64) bool {
 // isFrequent counts a read of a key, and reports whether the key is read often
 // enough to displace another entry.
 func (n *Index) isFrequent(hash uint64) bool {
-	v := n.frequencies.Load()
-	if v == nil {
-		v = newFrequencyTable(n.maxBytes.Load())
-		if !n.frequencies.CompareAndSwap(nil, v) {
+	// The table is sized for the memory in use. The capacity may be far larger,
+	// because every near cache is offered the memory that the others leave free.
+	v, used := n.frequencies.Load(), n.bytes.Load()
+	if v == nil || 2*len(v.slots) < frequencySlots(used) {
+		larger := newFrequencyTable(used)
+		if !n.frequencies.CompareAndSwap(v, larger) {
 			return false
 		}
+		v = larger
 	}
 	return v.observe(mixHash(hash))
 }
@@ -135,14 +138,6 @@ func frequencySlots(maxBytes int64) int {
 		n *= 2
 	}
 	return n
-}
-
-// suits reports whether the table's size is within a factor of two of the right
-// size for the given capacity. The tolerance preserves the counts while the
-// capacity fluctuates.
-func (v *frequencyTable) suits(maxBytes int64) bool {
-	n := frequencySlots(maxBytes)
-	return n/2 <= len(v.slots) && len(v.slots) <= 2*n
 }
 
 // observe counts a read of a key and reports whether the key has reached

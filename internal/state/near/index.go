@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/lease"
 )
@@ -273,7 +274,7 @@ func (n *Index) put(
 	counter := s.generation(mixed)
 	cost := n.entryCost + roundUp(int64(size))
 	if len(key) > maxShortKey {
-		cost += roundUp(int64(len(key)))
+		cost += roundUp(int64(heapsize.Alloc(len(key), false)))
 	}
 	now := n.now()
 	stale := counter.Load()&^installingBit != gen-generationStep
@@ -598,7 +599,7 @@ func (n *Index) Bytes() int64 { return n.bytes.Load() }
 // proportional to the excess, so the capacity may be adjusted frequently.
 func (n *Index) SetMaxBytes(maxBytes int64) {
 	n.maxBytes.Store(max(maxBytes, 0))
-	if v := n.frequencies.Load(); v != nil && !v.suits(maxBytes) {
+	if v := n.frequencies.Load(); v != nil && (maxBytes <= 0 || len(v.slots) > 2*frequencySlots(maxBytes)) {
 		n.frequencies.Store(nil)
 	}
 	if n.tryReserve(0) {

@@ -7,7 +7,7 @@ import "math/rand/v2"
 // this process reads it. The cache detects such keys with waste scores, each of
 // which is shared by the keys of one generation counter:
 //
-//   - A leased copy that is invalidated without a hit adds about
+//   - A leased copy that is refused, or invalidated without a hit, adds about
 //     wastedLeasePenalty.
 //   - Otherwise each of its first maxUses hits subtracts leaseHitReward.
 //   - Above wasteThreshold, a read requests no lease and subtracts one. A key
@@ -42,7 +42,7 @@ func (n *Index) WantsLease(key string, hotOnly bool) bool {
 	switch {
 	case wasteful:
 		return false
-	case recent, n.containsHash(hash): // The key had a copy, or its lease has run out.
+	case recent, n.containsHash(hash): // cached recently, or under a lease that has run out
 		return true
 	case !hotOnly && n.hasSpareCapacity(n.entryCost):
 		return true
@@ -53,6 +53,17 @@ func (n *Index) WantsLease(key string, hotOnly bool) bool {
 
 // wasteScore returns the waste score of a key. The caller must hold s.mu.
 func (s *stripe) wasteScore(mixed uint64) *int8 { return &s.waste[generationIndex(mixed)] }
+
+// scoreUnusedLease updates the waste score for a lease whose value could not be
+// cached, for example because it is too large.
+func (n *Index) scoreUnusedLease(hash uint64) {
+	mixed := mixHash(hash)
+	if s := n.stripes[mixed>>58].Load(); s != nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.scoreLeaseLocked(mixed, 0)
+	}
+}
 
 // scoreLeaseLocked updates the waste score for a leased copy that has been
 // invalidated after the given number of hits.

@@ -78,3 +78,18 @@ func TestWantsLease(t *testing.T) {
 	n.SetMaxBytes(0)
 	require.False(t, n.WantsLease("k", false))
 }
+
+// A value that does not fit in the cache gets few leases, although no
+// invalidation ever finds a copy of it.
+func TestOversizedValueGetsFewLeases(t *testing.T) {
+	n := newLeasedCache(1 << 20)
+	hash, leases := n.Hash("k"), 0
+	for range 900 {
+		generation := n.Generation(hash)
+		if n.WantsLease("k", false) {
+			leases++
+			require.False(t, n.PutLeased(hash, "k", 1, 1<<19, time.Hour, generation, 0, new(lease.Subscription)))
+		}
+	}
+	require.Less(t, leases, 120)
+}

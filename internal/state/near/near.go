@@ -35,7 +35,7 @@ type item[V any] struct {
 // New returns an empty near cache with a capacity of maxBytes. A capacity of
 // zero or less disables the cache.
 //
-// In addition to maxBytes, the cache uses about 350 bytes per stripe in use
+// In addition to maxBytes, the cache uses about 400 bytes per stripe in use
 // and, once it is full, about 1/128 of maxBytes for admission.
 func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 	entryCost := roundUp(int64(heapsize.Alloc(int(unsafe.Sizeof(item[V]{})), true)))
@@ -63,7 +63,11 @@ func (n *Cache[V]) PutLeased(
 	hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64, sub *lease.Subscription,
 ) bool {
 	newEntry := func() *Entry { return &(&item[V]{value: v, entry: Entry{Lease: sub}}).entry }
-	return n.put(hash, key, newEntry, size, expires, gen, timestamp)
+	ok := n.put(hash, key, newEntry, size, expires, gen, timestamp)
+	if !ok && sub != nil {
+		n.scoreUnusedLease(hash)
+	}
+	return ok
 }
 
 // Value returns the value of e, which must have been returned by n.Find.

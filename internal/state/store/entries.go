@@ -17,8 +17,12 @@ func (s *Store) Limit(ns *Namespace) int64 { return s.Entries.NamespaceLimit(ns.
 func (s *Store) SetLimit(ns *Namespace, n int64) { s.Entries.SetNamespaceLimit(ns.ID, n) }
 
 // CanPutQuickly reports whether an entry of n bytes can be stored within
-// microseconds, that is, without evicting many other entries.
-func (s *Store) CanPutQuickly(ns *Namespace, n int) bool { return s.Entries.CanPutQuickly(ns.ID, n) }
+// microseconds, that is, without evicting many other entries or shrinking the
+// near caches.
+func (s *Store) CanPutQuickly(ns *Namespace, n int) bool {
+	shrinksNear := s.ceiling != nil && s.Bytes()+int64(n) > s.ceiling.Load()
+	return !shrinksNear && s.Entries.CanPutQuickly(ns.ID, n)
+}
 
 // Iterate returns an iterator over the entries of all caches in a shard.
 func (s *Store) Iterate(shard int) *bytestore.Iterator { return s.Entries.Iterate(uint16(shard)) }

@@ -54,7 +54,7 @@ func NewMemory(member *local.Member, size int64, maxValue int) *Memory {
 func (m *Memory) NewStore(o Options) *Store {
 	o.MaxBytes, o.NodeMaxBytes, o.AddOverhead = storeShare(m.Size()), m.Size, m.AddOverhead
 	m.store = New(o)
-	m.store.onPut = m.checkCeiling
+	m.store.onPut, m.store.ceiling = m.checkCeiling, &m.storeCeiling
 	return m.store
 }
 
@@ -112,6 +112,14 @@ func (m *Memory) LimitNear(reg *Registration, maxBytes int64) {
 	m.rebalanceLocked()
 }
 
+// DisableNear empties the near cache of reg and keeps it empty.
+func (m *Memory) DisableNear(reg *Registration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	reg.near.disabled = true
+	reg.ResizeNear(0)
+}
+
 // Run ages the read counts and rebalances every rebalanceInterval until ctx is
 // done. This moves memory from idle near caches to busy ones, and lets the near
 // caches use memory that the store has freed.
@@ -149,8 +157,8 @@ func (m *Memory) rebalanceLocked() (scarce bool) {
 		m.store.SetMaxBytes(limit)
 	}
 
-	// Read the ceiling before the sizes, and adjust it by a difference below,
-	// so that concurrent calls of NearGrew are not lost.
+	// Read the ceiling before the sizes, and update it with Add instead of
+	// Store, so that concurrent calls of NearGrew are not lost.
 	oldCeiling, stored := m.storeCeiling.Load(), m.store.Bytes()
 	available := max(nearShare(size)+max(storeShare(size)-stored, 0)-cost, 0)
 	if m.member.Ctx.Err() != nil {
@@ -163,7 +171,7 @@ func (m *Memory) rebalanceLocked() (scarce bool) {
 		if limit := c.reg.near.maxBytes; limit != 0 {
 			c.limit = min(c.limit, limit)
 		}
-		if c.limit < minNearBytes {
+		if c.limit < minNearBytes || c.reg.near.disabled {
 			c.limit = 0
 		}
 		c.reg.ResizeNear(c.limit)
@@ -176,6 +184,7 @@ func (m *Memory) rebalanceLocked() (scarce bool) {
 // nearUsage is the state that Memory keeps for one near cache.
 type nearUsage struct {
 	maxBytes    int64 // see Memory.LimitNear
+	disabled    bool  // see Memory.DisableNear
 	totalReads  int64 // the cache's read count at the last rebalance
 	recentReads int64 // read count that is halved every rebalanceInterval
 }

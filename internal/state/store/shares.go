@@ -27,9 +27,10 @@ func (c *nearClaim) level() float64 { return float64(c.bytes) / c.weight }
 // relative to their weights lose exactly the excess.
 func divideNear(claims []nearClaim, total int64) {
 	slices.SortFunc(claims, func(a, b nearClaim) int { return cmp.Compare(a.level(), b.level()) })
-	// If memory runs out at the level of claim k, the earlier claims keep their
-	// bytesBefore[k] bytes. The other claims, whose weights add up to
-	// weightFrom[k], divide the remainder.
+	// The claims are sorted by bytes per weight. If claim k is the first that
+	// exceeds its fair share, the earlier claims keep their bytesBefore[k] bytes.
+	// The other claims, whose weights add up to weightFrom[k], divide the
+	// remainder.
 	n := len(claims)
 	bytesBefore, weightFrom := make([]int64, n+1), make([]float64, n+1)
 	for k := range n {

@@ -54,6 +54,10 @@ type Store struct {
 	onPut    func()                         // called with no lock held after an entry is stored
 	watch    *Watch                         // nil if no event callback is set
 
+	// ceiling is the size above which a put shrinks the near caches. It is nil
+	// unless the store belongs to a Memory.
+	ceiling *atomic.Int64
+
 	clears clearTable
 	// gc holds the GC watermarks of each shard. An element is nil if the shard
 	// has none.
@@ -191,8 +195,9 @@ func (s *Store) apply(
 		}
 		if e.Order.CoveredBy(watermark) {
 			*current = KeyVersion{Order: version.OfWrite(watermark), IsGCWatermark: !e.Order.CoveredBy(cleared)}
-			// The rejected write may still be acknowledged, before the Clear that
-			// raised the watermark has invalidated the near caches.
+			// A concurrent Clear may have raised the watermark without having
+			// invalidated the near caches yet. This write can be acknowledged
+			// first, so invalidate the key here.
 			s.invalidate(ns, key)
 			return bytestore.Keep
 		}
