@@ -210,10 +210,13 @@ func (n *scriptNode) runHolder(command string, args []string) string {
 func (n *scriptNode) setView(args []string) {
 	var members []protocol.NodeMeta
 	for _, arg := range args {
-		name := strings.TrimRight(arg, "+-")
-		state := map[string]ring.State{"": ring.Active, "+": ring.Joining, "-": ring.Leaving}[arg[len(name):]]
+		name := strings.TrimRight(arg, "+-~")
+		states := map[string]ring.State{"": ring.Active, "+": ring.Joining, "-": ring.Leaving, "~": ring.Active}
+		state := states[arg[len(name):]]
 		m := ring.Member{Name: name, Addr: name, Weight: 1, State: state, Incarnation: n.number(name)}
-		members = append(members, protocol.NodeMeta{Member: m, ReplicationFactor: 1, Algorithm: ring.Algorithm})
+		members = append(members, protocol.NodeMeta{
+			Member: m, ReplicationFactor: 1, Algorithm: ring.Algorithm, ClockSkewed: strings.HasSuffix(arg, "~"),
+		})
 	}
 	before := n.view
 	n.view = cluster.Next(members, before, time.Time{}, time.Second)
