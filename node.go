@@ -374,6 +374,7 @@ func init() {
 		n := node.(*Node)
 		return parts.Parts{
 			Local:  n.local,
+			Leases: n.leases,
 			Memory: n.memory,
 			Store:  n.store,
 			Peers:  n.peers,

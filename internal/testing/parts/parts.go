@@ -3,6 +3,7 @@
 package parts
 
 import (
+	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/engine/replication"
@@ -18,6 +19,7 @@ type Parts struct {
 	Store  *store.Store
 	Peers  *peer.Pool
 	Shards *repair.Shards
+	Leases *coherence.Leases
 	Loader *load.Loader
 	Writer *replication.Writer
 }
