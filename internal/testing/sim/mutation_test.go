@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -41,7 +42,9 @@ type mutation struct {
 	test  []string // package, -run pattern and extra flags
 }
 
-var table = []mutation{
+var table = slices.Concat(mainMutations, leaseMutations)
+
+var mainMutations = []mutation{
 	{
 		name: "write: a write gets a version above any version held by a replica",
 		test: []string{"./internal/engine/replication", "TestWriteGetsVersionAboveReplicas"},

@@ -1,0 +1,518 @@
+package sim_test
+
+// coherenceTest returns the test field for a cluster test of near copies.
+func coherenceTest(name string) []string { return []string{"./internal/engine/coherence", name} }
+
+// leaseScripts is the test field for the scripts of the lease state machines.
+var leaseScripts = []string{"./internal/state/lease", "TestScripts"}
+
+// leaseMutations lists the rules that keep near copies coherent, in the order
+// of docs/PROTOCOL.md.
+var leaseMutations = []mutation{
+	{
+		name: "lease: a grant verifies the stored version",
+		test: coherenceTest("TestGrantConditions"),
+		edits: []edit{
+			{
+				"internal/engine/coherence/coherence.go",
+				"(store.KeyVersion{Order: order, HasEntry: true}) {",
+				"(store.KeyVersion{Order: order, HasEntry: true}) && false {",
+			},
+		},
+	},
+	{
+		name: "lease: a grant needs a synced shard",
+		test: coherenceTest("TestGrantConditions"),
+		edits: []edit{
+			{"internal/engine/coherence/coherence.go", "!l.shards.Synced(shard) || ", ""},
+		},
+	},
+	{
+		name: "lease: only the primary grants",
+		test: coherenceTest("TestGrantConditions"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "d.view.Primary(shard) != self || ", ""},
+		},
+	},
+	{
+		name: "lease: only a member in the view gets a grant",
+		test: coherenceTest("TestGrantConditions"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", " || !isActive(d.view, member) ||", " ||"},
+			{
+				"internal/state/lease/directory.go",
+				"m, _ := d.view.Find(member)\n\t\th = &holder{member: m.Member}",
+				"h = &holder{member: ring.Member{Incarnation: member}}",
+			},
+		},
+	},
+	{
+		name: "lease: an invalidation since the request discards the copy",
+		test: coherenceTest("TestInvalidationOvertakesGrant"),
+		edits: []edit{
+			{
+				"cache.go",
+				"\te := &r.Entry\n\tif c.linear && !r.Local {",
+				"\tgeneration = c.near.Generation(hash)\n\te := &r.Entry\n\tif c.linear && !r.Local {",
+			},
+		},
+	},
+	{
+		name: "lease: a table change since the request discards the copy",
+		test: coherenceTest("TestGrantFromEarlierTableIsRejected"),
+		edits: []edit{
+			{"internal/state/lease/holder.go", "h.stopped || req.round != h.agreement.Round()", "h.stopped"},
+		},
+	},
+	{
+		name: "lease: a miss gets no lease",
+		test: coherenceTest("TestReadsWithoutLeases"),
+		edits: []edit{
+			{"internal/engine/read/lease.go", "if !e.IsValue() {", "if false {"},
+		},
+	},
+	{
+		name: "lease: a change in the store invalidates the copies",
+		test: coherenceTest("TestRestoreInvalidatesCopies"),
+		edits: []edit{
+			{"internal/state/store/registration.go", "\ts.onChange(ns.Name, key)\n", ""},
+		},
+	},
+	{
+		name: "lease: an eviction invalidates the copies",
+		test: coherenceTest("TestEvictionInvalidatesCopies"),
+		edits: []edit{
+			{"internal/state/store/store.go", "s.onChange(s.Namespaces.identity(e.Namespace).name, key)", "_ = key"},
+		},
+	},
+	{
+		name: "lease: a Clear invalidates the copies",
+		test: coherenceTest("TestReplicaWaitsDuringClear"),
+		edits: []edit{
+			{"internal/state/store/registration.go", "\ts.onClear(ns.Name)\n", ""},
+		},
+	},
+	{
+		name: "lease: the primary waits for invalidations",
+		test: coherenceTest("TestWritesAreSeenAtOnce"),
+		edits: []edit{
+			{"internal/engine/replication/primary.go", "\twr.awaitInvalidations(ctx, ns, writes)\n", ""},
+		},
+	},
+	{
+		name: "lease: the primary's fast path waits for invalidations",
+		test: coherenceTest("TestWritesAreSeenAtOnce"),
+		edits: []edit{
+			{"internal/engine/replication/primary.go", "\twr.awaitInvalidations(ctx, ns, w.AsBatch())\n", ""},
+		},
+	},
+	{
+		name: "lease: a retry on the primary waits for invalidations",
+		test: coherenceTest("TestRetriedWriteWaits"),
+		edits: []edit{
+			{
+				"internal/engine/replication/primary.go",
+				"\twr.awaitInvalidations(ctx, ns, writes)\n",
+				"\tdefer wr.awaitInvalidations(ctx, ns, unconditional)\n",
+			},
+		},
+	},
+	{
+		name: "lease: a replica waits for invalidations",
+		test: coherenceTest("TestReplicaWaitsForInvalidations"),
+		edits: []edit{
+			{"internal/engine/replication/replica.go", "range invalidating {", "range invalidating[:0] {"},
+		},
+	},
+	{
+		name: "lease: ApplyFast declines a write with pending invalidations",
+		test: coherenceTest("TestReplicaWaitsForInvalidations"),
+		edits: []edit{
+			{"internal/engine/replication/replica.go", "case wr.isInvalidating(&it):", "case false:"},
+		},
+	},
+	{
+		name: "lease: a replica also waits if the write changed nothing",
+		test: coherenceTest("TestReplicaWaitsForInvalidations/retry"),
+		edits: []edit{
+			{
+				"internal/engine/replication/replica.go",
+				"\theld, applied := wr.applyReplicated(it)\n",
+				"\tif wr.store.CurrentVersion(it.Namespace, it.Key).Order == it.Entry.Order {\n" +
+					"\t\tdefer func() { it.Key = \"\" }()\n\t}\n\theld, applied := wr.applyReplicated(it)\n",
+			},
+		},
+	},
+	{
+		name: "lease: a write waits for the invalidations of earlier writes",
+		test: coherenceTest("TestWriteWaitsForEarlierInvalidation"),
+		edits: []edit{
+			{
+				"internal/state/lease/directory.go",
+				"\tif c := d.caches[cache]; c != nil {\n\t\tif r :=",
+				"\tdelete(d.pending, protocol.Invalidation{Cache: cache, Key: key})\n" +
+					"\tif c := d.caches[cache]; c != nil {\n\t\tif r :=",
+			},
+		},
+	},
+	{
+		name: "lease: a write waits for the invalidation of an earlier Clear",
+		test: coherenceTest("TestWriteWaitsForEarlierInvalidation"),
+		edits: []edit{
+			{
+				"internal/state/lease/directory.go",
+				"\t\td.pending[protocol.Invalidation{Cache: cache, All: true}],\n",
+				"",
+			},
+		},
+	},
+	{
+		name: "lease: a Clear waits for the invalidations of earlier writes",
+		test: coherenceTest("TestWriteWaitsForEarlierInvalidation"),
+		edits: []edit{
+			{
+				"internal/state/lease/directory.go",
+				"return inv.Cache == cache }",
+				"return inv.Cache == cache && inv.All }",
+			},
+		},
+	},
+	{
+		name: "lease: the primary waits during a Clear",
+		test: coherenceTest("TestWriteWaitsForEarlierInvalidation"),
+		edits: []edit{
+			{
+				"internal/engine/coherence/barrier.go",
+				"pending := b.leases.PendingInCache(b.ns)",
+				"var pending Pending",
+			},
+		},
+	},
+	{
+		name: "lease: a replica waits during a Clear",
+		test: coherenceTest("TestReplicaWaitsDuringClear"),
+		edits: []edit{
+			{"internal/engine/replication/clear.go", "wr.leases.PendingInCache(ns))", "nil)"},
+		},
+	},
+	{
+		name: "lease: a confirmation leaves the directory alone",
+		test: coherenceTest("TestLateConfirmationKeepsNewCopyRegistered"),
+		edits: []edit{
+			{
+				"internal/state/lease/directory.go",
+				"\tcase o == Confirmed:\n",
+				"\tcase o == Confirmed:\n\t\tfor r := d.byAge.next; r != &d.byAge; r = r.next {\n" +
+					"\t\t\tr.holders = nil\n\t\t}\n",
+			},
+		},
+	},
+	{
+		name: "lease: the wait allows for clock drift",
+		test: coherenceTest("TestWaitAllowsForClockDrift"),
+		edits: []edit{
+			{"internal/state/lease/lease.go", "Wait = Duration * 105 / 100", "Wait = Duration"},
+		},
+	},
+	{
+		name: "lease: a timeout ends the subscription",
+		test: coherenceTest("TestTimeoutEndsSubscription"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "case o == Confirmed:", "case o == Confirmed || o == TimedOut:"},
+		},
+	},
+	{
+		name: "lease: a refused connection is a confirmation",
+		test: coherenceTest("TestExitedMemberCausesNoWait"),
+		edits: []edit{
+			{"internal/engine/coherence/invalidate.go", "case peer.IsGone(err):", "case peer.IsGone(err) && false:"},
+		},
+	},
+	{
+		name: "lease: leaving the view is no confirmation",
+		test: coherenceTest("TestLeavingViewIsNoConfirmation"),
+		edits: []edit{
+			{
+				"internal/state/lease/directory.go",
+				"ok && m.State == ring.Leaving {",
+				"!ok || m.State == ring.Leaving {",
+			},
+		},
+	},
+	{
+		name: "lease: a lapsed lease is no confirmation",
+		test: coherenceTest("TestLapsedLeaseIsNoConfirmation"),
+		edits: []edit{
+			{
+				"internal/state/lease/directory.go",
+				"if d.removeIfLapsedLocked(h, now); h.removed {",
+				"if h.removed || now >= h.leaseEnd {",
+			},
+		},
+	},
+	{
+		name: "lease: a pending invalidation shortens a renewal",
+		test: coherenceTest("TestRenewalIsShortenedByPendingInvalidation"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "max(Duration-age, 0)", "max(Duration-age, Duration)"},
+		},
+	},
+	{
+		name: "lease: a grant counts from before the request",
+		test: coherenceTest("TestLeaseCountsFromRequest"),
+		edits: []edit{
+			{
+				"internal/engine/coherence/coherence.go",
+				"\treturn l.holder.Accept(req, g)\n",
+				"\ts := l.holder.Accept(req, g)\n\tif s != nil {\n" +
+					"\t\tl.holder.Renewed(s, l.local.Clock.Elapsed(), g)\n\t}\n\treturn s\n",
+			},
+		},
+	},
+	{
+		name: "lease: a renewal counts from before the request",
+		test: coherenceTest("TestLeaseCountsFromRequest"),
+		edits: []edit{
+			{
+				"internal/engine/coherence/coherence.go",
+				"Renewed(s, sent, grant)",
+				"Renewed(s, max(sent, l.local.Clock.Elapsed()), grant)",
+			},
+		},
+	},
+	{
+		name: "lease: every grant renews the lease",
+		test: coherenceTest("TestRenewals"),
+		edits: []edit{
+			{
+				"internal/state/lease/holder.go",
+				"\ts.extend(req.sent, g)\n",
+				"\tif s.until.Load() == 0 {\n\t\ts.extend(req.sent, g)\n\t}\n",
+			},
+		},
+	},
+	{
+		name: "lease: an ended subscription is never revived",
+		test: coherenceTest("TestTimeoutEndsSubscription"),
+		edits: []edit{
+			{"internal/state/lease/holder.go", "case s == nil || s.Number < g.Subscription:", "case s == nil:"},
+		},
+	},
+	{
+		name: "lease: a copy dies after five minutes",
+		test: coherenceTest("TestCopyLifetime"),
+		edits: []edit{
+			{"cache.go", "lifetime = lease.CopyLifetime", "lifetime = 2 * lease.CopyLifetime"},
+		},
+	},
+	{
+		name: "lease: a row outlives its copies",
+		test: coherenceTest("TestCopyLifetime"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "CopyLifetime * 105 / 100", "CopyLifetime * 95 / 100"},
+		},
+	},
+	{
+		name: "lease: a subscription ends when its grantor loses a shard",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"internal/state/lease/lease.go", "c.demoted[grantor] || ", ""},
+		},
+	},
+	{
+		name: "lease: a subscription ends when its holder leaves the view",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"internal/state/lease/lease.go", " || !isActive(c.view, holder)", ""},
+		},
+	},
+	{
+		name: "lease: a subscription ends when its grantor leaves",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"internal/state/lease/lease.go", " || !isActive(c.view, grantor)", ""},
+		},
+	},
+	{
+		name: "lease: a subscription ends when a partition heals",
+		test: leaseScripts,
+		edits: []edit{
+			{"internal/state/lease/lease.go", "return c.healed || ", "return "},
+		},
+	},
+	{
+		name: "lease: the holder ends subscriptions after a view change",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"internal/engine/coherence/coherence.go", "\tl.holder.SetView(change)\n", ""},
+		},
+	},
+	{
+		name: "lease: the grantor ends subscriptions after a view change",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "else if c.ends(d.opts.Self, member) {", "else if false {"},
+		},
+	},
+	{
+		name: "lease: the holder ends subscriptions after a reset",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"internal/engine/coherence/coherence.go", "\tl.holder.EndSubscriptions()\n", ""},
+		},
+	},
+	{
+		name: "lease: the grantor ends subscriptions after a reset",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"internal/engine/coherence/coherence.go", "\tl.directory.EndSubscriptions()\n", ""},
+		},
+	},
+	{
+		name: "lease: a pause ends all subscriptions",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"heartbeat.go", "MarkStale()\n\tn.leases.Reset()\n", "MarkStale()\n"},
+		},
+	},
+	{
+		name: "lease: being declared dead ends all subscriptions",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"heartbeat.go", "DeclaredDead()\n\tn.leases.Reset()\n", "DeclaredDead()\n"},
+		},
+	},
+	{
+		name: "lease: a member stops holding before it leaves",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"shutdown.go", "\tn.leases.StopHolding()\n\tn.membership", "\tn.membership"},
+			{"internal/state/lease/holder.go", "c.ends(grantor, h.agreement.self)", "c.ends(grantor, grantor)"},
+		},
+	},
+	{
+		name: "lease: a member stops holding before it closes",
+		test: coherenceTest("TestSubscriptionEnds"),
+		edits: []edit{
+			{"shutdown.go", "\tn.leases.StopHolding()\n\tn.local", "\tn.local"},
+		},
+	},
+	{
+		name: "lease: the grantor keeps its directory while the last lease runs",
+		test: coherenceTest("TestLastLeaseOutlivesSubscription"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "h.subscription == 0 && now >= h.leaseEnd", "h.subscription == 0"},
+		},
+	},
+	{
+		name: "lease: a lease needs a confirmed table",
+		test: coherenceTest("TestNoLeasesUnderUnconfirmedTable"),
+		edits: []edit{
+			{"internal/state/lease/holder.go", " || len(r.Unconfirmed()) > 0", ""},
+		},
+	},
+	{
+		name: "lease: a confirmation needs the same digest",
+		test: leaseScripts,
+		edits: []edit{
+			{"internal/state/lease/agreement.go", "if digest != r.View.Digest {", "if false {"},
+		},
+	},
+	{
+		name: "lease: the writer covers for a primary that did not acknowledge",
+		test: coherenceTest("TestWriterCoversForFailedGrantor/Set"),
+		edits: []edit{
+			{
+				"internal/state/lease/agreement.go",
+				"primary != a.self && primary != ackedBy {",
+				"primary != a.self && primary != ackedBy && false {",
+			},
+		},
+	},
+	{
+		name: "lease: a Clear covers for a primary that did not acknowledge",
+		test: coherenceTest("TestWriterCoversForFailedGrantor/Clear"),
+		edits: []edit{
+			{"internal/engine/coherence/barrier.go", "range shards {", "range shards[:0] {"},
+		},
+	},
+	{
+		name: "lease: a new primary covers for the old grantor",
+		test: coherenceTest("TestNewPrimaryCoversForOldGrantor"),
+		edits: []edit{
+			{"internal/state/lease/agreement.go", "if r.moved.Has(shard) {", "if false {"},
+		},
+	},
+	{
+		name: "lease: a shard counts as moved until a table is confirmed",
+		test: leaseScripts,
+		edits: []edit{
+			{"internal/state/lease/agreement.go", "case len(old.Unconfirmed()) > 0:", "case false:"},
+		},
+	},
+	{
+		name: "lease: every shard has moved for a new process",
+		test: leaseScripts,
+		edits: []edit{
+			{
+				"internal/state/lease/agreement.go",
+				"case old == nil || c.healed:",
+				"case old == nil:\n\tcase c.healed:",
+			},
+		},
+	},
+	{
+		name: "lease: every hit checks the lease against the clock",
+		test: coherenceTest("TestFrozenHolderDelaysWritesOnce"),
+		edits: []edit{
+			{
+				"internal/engine/read/hits.go",
+				"MayServe(e.Lease, h.Namespace, at)",
+				"MayServe(e.Lease, h.Namespace, 0)",
+			},
+		},
+	},
+	{
+		name: "lease: a full directory invalidates its oldest rows",
+		test: coherenceTest("TestFullDirectory"),
+		edits: []edit{
+			{
+				"internal/state/lease/directory.go",
+				"\t\td.invalidateLocked(r, protocol.Invalidation{Cache: r.cache.name,",
+				"\t\tr.holders = r.holders[:0]\n\t\td.invalidateLocked(r, protocol.Invalidation{Cache: r.cache.name,",
+			},
+		},
+	},
+	{
+		name: "lease: the directory has a memory limit",
+		test: coherenceTest("TestFullDirectory"),
+		edits: []edit{
+			{
+				"internal/engine/coherence/coherence.go",
+				"return l.memory.Size() / directoryShare",
+				"return l.memory.Size()",
+			},
+		},
+	},
+	{
+		name: "lease: repeated timeouts suspend the leases of a holder",
+		test: coherenceTest("TestRepeatedTimeoutsSuspendLeases"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "\t\td.penalizeLocked(h.member.Incarnation)\n", ""},
+		},
+	},
+	{
+		name: "lease: a frequently written key gets no leases",
+		test: coherenceTest("TestWriteHeavyKeyGetsFewLeases"),
+		edits: []edit{
+			{"internal/state/near/lease.go", "wasteful := *waste > wasteThreshold", "wasteful := false"},
+		},
+	},
+	{
+		name: "lease: the owners see the reads of near copies",
+		test: coherenceTest("TestNearReadsPreventEviction"),
+		edits: []edit{
+			{"internal/engine/read/hits.go", "\th.shards.Accesses.RecordNear(e.RingHash)\n", ""},
+		},
+	},
+}
