@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -76,7 +77,10 @@ func (r *caller) do(ctx context.Context, id string) {
 	key := r.call.Keys[0]
 	switch r.call.Kind {
 	case Get:
-		v, err := r.cache.Get(ctx, key)
+		v, source, err := r.cache.GetFrom(ctx, key)
+		if source == peercache.SourceNear && !r.owns(key) {
+			r.w.leasedHits.Add(1)
+		}
 		op := r.newOp(Get, key)
 		op.recordRead(v, err == nil, err)
 		r.finish(op)
@@ -123,6 +127,15 @@ func (r *caller) do(ctx context.Context, id string) {
 	case IfVersion:
 		r.ifVersion(ctx, key, id)
 	}
+}
+
+// owns reports whether the caller's node is an owner of key. On any other node,
+// a near cache hit comes from a leased copy.
+func (r *caller) owns(key string) bool {
+	node := r.cache.Node()
+	return slices.ContainsFunc(node.Owners(r.call.Cache, key), func(m peercache.Member) bool {
+		return m.Incarnation == node.Self().Incarnation
+	})
 }
 
 // pad extends value to the length required for the call's cache.

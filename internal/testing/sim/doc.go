@@ -61,6 +61,10 @@
 // owners may load the same key, calls may fail, and an unacknowledged write may
 // be visible on one member but not on another.
 //
+// Reads from near copies must satisfy the same properties as all other reads.
+// Each run counts them in [Result.LeasedHits], so that the tests can detect a
+// plan that no longer exercises leases.
+//
 // Linearizable caches are checked without domains. Regardless of faults, all
 // calls for a key must be consistent with a register whose value may expire or
 // be loaded. In a cache that evicts values, no read may return a value that an

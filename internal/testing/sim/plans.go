@@ -38,6 +38,13 @@ var plans = map[string]func(*generator){
 	"turnover":     (*generator).planTurnover,
 	"clocks":       (*generator).planClocks,
 	"large":        (*generator).planLarge,
+
+	"lease-nodes":   (*generator).planLeaseNodes,
+	"lease-links":   (*generator).planLeaseLinks,
+	"lease-retries": (*generator).planLeaseRetries,
+	"lease-churn":   (*generator).planLeaseChurn,
+	"lease-tiny":    (*generator).planLeaseTiny,
+	"lease-restore": (*generator).planLeaseRestore,
 }
 
 // knownFailing maps the plans that are known to fail to the reason. These plans

@@ -66,6 +66,10 @@ const (
 	// ResetGroup makes Node create a new Raft group if the current group has
 	// lost its quorum.
 	ResetGroup Action = "reset-group"
+	// Rank orders the nodes by their role for a hot key: first the primary, then
+	// the replicas, and then the other nodes. Later steps refer to nodes by
+	// their position in that order.
+	Rank Action = "rank"
 	// Wait has no effect other than the step's delay.
 	Wait Action = "wait"
 )
@@ -88,7 +92,7 @@ func (s Step) String() string {
 	switch s.Action {
 	case Join, Leave, Partition:
 		return fmt.Sprint(b, " ", s.Nodes)
-	case Heal, Isolate, AwaitVoters, Wait:
+	case Heal, Isolate, AwaitVoters, Rank, Wait:
 		return b
 	case Converge:
 		if s.Time > 0 {
@@ -145,6 +149,10 @@ type Script struct {
 	Large     bool
 	Unlisted  []int // nodes omitted from other nodes' Join lists
 	Cacheless []int // nodes that have no caches and no clients
+	Leaseless []int // nodes that set Options.DisableNearLeases
+	// ClockDrift is the fraction by which the first node's clock runs slow and
+	// the last node's clock runs fast. The other clocks lie in between.
+	ClockDrift float64
 	// SnapshotEvery is the interval at which each node writes the snapshot that
 	// it loads on restart. Zero disables these snapshots.
 	SnapshotEvery time.Duration
@@ -250,6 +258,12 @@ func (s *Script) String() string {
 	if len(s.Cacheless) > 0 {
 		fmt.Fprintf(&b, ", no caches on nodes %v", s.Cacheless)
 	}
+	if len(s.Leaseless) > 0 {
+		fmt.Fprintf(&b, ", no leases on nodes %v", s.Leaseless)
+	}
+	if s.ClockDrift > 0 {
+		fmt.Fprintf(&b, ", clocks drift by up to %v%%", 100*s.ClockDrift)
+	}
 	if s.SnapshotEvery > 0 {
 		fmt.Fprintf(&b, ", node snapshots every %v", s.SnapshotEvery)
 	}
@@ -309,6 +323,12 @@ func (g *generator) make(seed uint64, plan string) *Script {
 	if s.Clients == nil {
 		g.clients(max(s.length(), 500*time.Millisecond))
 	}
+	switch {
+	case s.linearizable():
+		s.ClockDrift = 0.02
+	case !strings.HasPrefix(plan, "lease-"):
+		g.addPollers()
+	}
 	return s
 }
 
@@ -322,8 +342,7 @@ func (s *Script) length() time.Duration {
 	return length
 }
 
-// linearizable reports whether the script uses Linearizable caches. In such
-// scripts, the nodes' clocks also drift by up to 2%.
+// linearizable reports whether the script uses Linearizable caches.
 func (s *Script) linearizable() bool { return s.Plan == linearPlan }
 
 // timeout returns the effective heartbeat timeout.

@@ -3,7 +3,10 @@ package sim_test
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"runtime/debug"
+	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -37,19 +40,54 @@ func script(seed uint64) *sim.Script {
 
 // run executes the script for seed in a synctest bubble and fails the test if
 // there are violations.
-func run(t *testing.T, seed uint64, allKeys bool) {
+func run(t *testing.T, seed uint64, allKeys bool) *sim.Result {
 	var result *sim.Result
 	s := script(seed)
 	synctest.Test(t, func(*testing.T) { result = sim.Run(s) })
 	violations := result.Check()
 	if len(violations) == 0 {
-		return
+		return result
 	}
 	rerun := fmt.Sprintf("go test ./internal/testing/sim -run TestSeeds -sim.seed=%d -sim.times=20", seed)
 	if *plan != "" {
 		rerun += " -sim.plan=" + *plan
 	}
 	t.Errorf("%s\nto reproduce: %s", result.Report(violations, allKeys), rerun)
+	return result
+}
+
+// A leaseTally counts the runs and leased hits of each plan.
+type leaseTally struct {
+	mu         sync.Mutex
+	runs, hits map[string]int64 // by plan
+}
+
+func (l *leaseTally) add(r *sim.Result) {
+	if r.Script.Plan == "linear" { // Linearizable caches have no near copies.
+		return
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.runs[r.Script.Plan]++
+	l.hits[r.Script.Plan] += r.LeasedHits
+}
+
+// check fails the test if no read was served from a leased copy, either in the
+// whole test or in a plan with enough runs to rule out chance.
+func (l *leaseTally) check(t *testing.T) {
+	const enoughRuns, enoughRunsOfPlan = 5, 10
+	var runs, hits int64
+	for _, plan := range slices.Sorted(maps.Keys(l.runs)) {
+		t.Logf("plan %s: %d leased hits in %d runs", plan, l.hits[plan], l.runs[plan])
+		// Most values of the plan "tiny" are too large for its near caches.
+		if l.runs[plan] >= enoughRunsOfPlan && l.hits[plan] == 0 && plan != "tiny" {
+			t.Errorf("plan %s served no read from a leased copy", plan)
+		}
+		runs, hits = runs+l.runs[plan], hits+l.hits[plan]
+	}
+	if runs >= enoughRuns && hits == 0 {
+		t.Error("no run served a read from a leased copy")
+	}
 }
 
 // TestSeeds runs the scripts for a range of seeds and checks their results.
@@ -70,6 +108,8 @@ func TestSeeds(t *testing.T) {
 			count = 200
 		}
 	}
+	tally := &leaseTally{runs: make(map[string]int64), hits: make(map[string]int64)}
+	t.Cleanup(func() { tally.check(t) })
 	var failed atomic.Bool
 	for i := range uint64(count) {
 		t.Run(fmt.Sprint(*first+i), func(t *testing.T) {
@@ -82,7 +122,7 @@ func TestSeeds(t *testing.T) {
 					failed.Store(true)
 				}
 			}()
-			run(t, *first+i, false)
+			tally.add(run(t, *first+i, false))
 		})
 	}
 }

@@ -12,6 +12,7 @@ import (
 // step executes one step of the script. Actions that do not apply in the
 // current state, such as killing a stopped node, are ignored.
 func (w *World) step(s Step) {
+	s = w.resolveRanks(s)
 	w.tracef("step %v", s)
 	one, other := w.members[s.Node], w.members[s.Other]
 	switch s.Action {
@@ -75,6 +76,8 @@ func (w *World) step(s Step) {
 		w.resetGroup(one)
 	case DropGossip:
 		w.packets.lossPercent.Store(uint64(s.Count))
+	case Rank:
+		w.rank()
 	case AwaitVoters:
 		w.awaitVoters()
 	case Converge:
@@ -87,6 +90,37 @@ func (w *World) step(s Step) {
 			w.violate("convergence", "cluster did not converge within %v:\n%s", limit, w.describe())
 		}
 	}
+}
+
+// rank orders the nodes by their role for the first hot key. The cluster must
+// have converged.
+func (w *World) rank() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.ranks = nil
+	for _, owner := range w.members[0].node.Owners(cacheStore, keyName(cacheStore, 0)) {
+		w.ranks = append(w.ranks, slices.IndexFunc(w.members, func(m *member) bool {
+			return addrOf(m.number) == owner.Addr
+		}))
+	}
+	for i := range w.members {
+		if !slices.Contains(w.ranks, i) {
+			w.ranks = append(w.ranks, i)
+		}
+	}
+}
+
+// resolveRanks replaces the ranks in a step with node indexes. It returns s
+// unchanged before the first Rank step.
+func (w *World) resolveRanks(s Step) Step {
+	if w.ranks == nil {
+		return s
+	}
+	s.Node, s.Other, s.Nodes = w.ranks[s.Node], w.ranks[s.Other], slices.Clone(s.Nodes)
+	for i, rank := range s.Nodes {
+		s.Nodes[i] = w.ranks[rank]
+	}
+	return s
 }
 
 // resetGroup calls ResetGroup on m's node in the background, as an operator
@@ -280,7 +314,7 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 		names = linearCacheNames
 	}
 	for _, name := range names {
-		var options peercache.Options[string]
+		options := peercache.Options[string]{DisableNearLeases: slices.Contains(w.script.Leaseless, m.number)}
 		if isLinearizable(name) {
 			options.Consistency, options.OnQuorumLoss = peercache.Linearizable, peercache.QuorumLossFail
 		}

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -48,6 +49,7 @@ type Result struct {
 	History    *History
 	Violations []Violation // violations detected during the run
 	Trace      []string    // log of node, link and membership events
+	LeasedHits int64       // number of Gets that were served from a leased copy
 	ancestors  map[int]map[int]bool
 	// disturbed holds the times at which the cluster was disturbed by a fault
 	// or membership change, or converged again.
@@ -101,6 +103,10 @@ type World struct {
 	packets   *packetFilter
 	startTime time.Time
 	history   *History
+	// ranks lists the nodes in the order of the last Rank step, or is nil before
+	// the first. Only the goroutine that executes the steps uses it.
+	ranks      []int
+	leasedHits atomic.Int64
 
 	background sync.WaitGroup // starts, shutdowns, backups and restores in flight
 
@@ -177,8 +183,8 @@ func Run(script *Script) *Result {
 	w.net.JitterAll(script.Jitter, script.Seed)
 	for i := range script.Nodes {
 		w.members = append(w.members, &member{number: i, host: w.net.Host(hostOf(i))})
-		if script.linearizable() {
-			w.members[i].host.SetRate(0.98 + 0.04*float64(i)/float64(script.Nodes-1))
+		if script.ClockDrift > 0 {
+			w.members[i].host.SetRate(1 + script.ClockDrift*(2*float64(i)/float64(script.Nodes-1)-1))
 		}
 	}
 	if script.SnapshotEvery > 0 {
@@ -196,6 +202,7 @@ func Run(script *Script) *Result {
 		History:    w.history,
 		Violations: w.findings.violations,
 		Trace:      w.findings.trace,
+		LeasedHits: w.leasedHits.Load(),
 		ancestors:  w.domains.ancestors,
 		disturbed:  w.faults.disturbed,
 		cut:        w.faults.cutAt,
