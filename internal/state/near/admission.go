@@ -66,7 +66,7 @@ func (n *Index) admits(hash uint64, size int, sample uint64) bool {
 func (n *Index) isFrequent(hash uint64) bool {
 	// The table is sized for the memory in use. The capacity may be far larger,
 	// because every near cache is offered the memory that the others leave free.
-	v, used := n.frequencies.Load(), n.bytes.Load()
+	v, used := n.frequencies.Load(), max(n.bytes.Load(), min(n.maxBytes.Load(), minTrackedBytes))
 	if v == nil || 2*len(v.slots) < frequencySlots(used) {
 		larger := newFrequencyTable(used)
 		if !n.frequencies.CompareAndSwap(v, larger) {
@@ -124,6 +124,10 @@ const (
 	countBits      = 4
 	admitThreshold = 3
 	sampleInterval = 4
+
+	// minTrackedBytes is the capacity for which the table of a nearly empty cache
+	// is sized.
+	minTrackedBytes = 1 << 20
 )
 
 func newFrequencyTable(maxBytes int64) *frequencyTable {
@@ -147,6 +151,9 @@ func (v *frequencyTable) observe(mixed uint64) bool {
 	tag := uint32(mixed>>40)<<countBits | 1<<countBits
 	switch s := slot.Load(); {
 	case s>>countBits != tag>>countBits:
+		if rand.Uint32()%8 == 0 {
+			break // Otherwise two keys that are read in turn would cancel out forever.
+		}
 		if s&(1<<countBits-1) > 1 {
 			slot.Store(s - 1)
 		} else {

@@ -93,3 +93,14 @@ func TestOversizedValueGetsFewLeases(t *testing.T) {
 	}
 	require.Less(t, leases, 120)
 }
+
+// Two keys that share a slot and are read in turn both become frequent.
+func TestAlternatingKeysBecomeFrequent(t *testing.T) {
+	table, frequent := newFrequencyTable(0), map[uint64]bool{}
+	for i := range uint64(10_000) {
+		if key := (1 + i%2) << 50; table.observe(key) {
+			frequent[key] = true
+		}
+	}
+	require.Len(t, frequent, 2)
+}
