@@ -2,6 +2,7 @@ package near
 
 import (
 	"math"
+	"math/rand/v2"
 	"sync/atomic"
 )
 
