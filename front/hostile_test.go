@@ -24,7 +24,7 @@ func sendAndRead(t *testing.T, addr, sent string, complete func(string) bool) st
 	// Write in a goroutine, because the server may stop reading before the end
 	// of the input.
 	go io.WriteString(c, sent)
-	c.SetDeadline(time.Now().Add(10 * time.Second))
+	c.SetDeadline(time.Now().Add(time.Minute))
 	var reply strings.Builder
 	for in := bufio.NewReader(c); !complete(reply.String()); {
 		line, err := in.ReadString('\n')

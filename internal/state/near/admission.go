@@ -152,7 +152,7 @@ func (v *frequencyTable) observe(mixed uint64) bool {
 	tag := uint32(mixed>>40)<<countBits | 1<<countBits
 	switch s := slot.Load(); {
 	case s>>countBits != tag>>countBits:
-		if rand.Uint32()%8 == 0 {
+		if s != 0 && rand.Uint32()%8 == 0 {
 			break // Otherwise two keys that are read in turn would cancel out forever.
 		}
 		if s&(1<<countBits-1) > 1 {
