@@ -219,10 +219,6 @@ func encodeGet(lookup bool, cache string, keys ...string) (op uint8, body []byte
 		}
 		return protocol.OpGet, g.Append(nil)
 	}
-	body = wire.AppendString(wire.AppendBool(nil, !lookup), cache)
-	body = wire.AppendUvarint(body, uint64(len(keys)))
-	for _, key := range keys {
-		body = wire.AppendString(body, key)
-	}
-	return protocol.OpGetMany, body
+	g := protocol.GetMany{Load: !lookup, Cache: cache, Keys: keys}
+	return protocol.OpGetMany, g.Append(nil)
 }
