@@ -187,6 +187,9 @@ func (rd *Reader) findEach(
 		}
 		within = max(ns.LoadTimeout()-spent, 0) / 2
 	}
+	// Keep the caller's order, so that concurrent callers with the same keys start
+	// the same loads first.
+	slices.Sort(indexes)
 	var wg sync.WaitGroup
 	pacer := load.NewPacer(len(indexes), load.Concurrency, within)
 	for _, i := range indexes {
