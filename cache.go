@@ -1,6 +1,7 @@
 package peercache
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -64,8 +65,10 @@ type Cache[V any] struct {
 //   - another member uses the cache with a different [Options].Consistency;
 //   - [Options].Codec is nil and the default codec would lose part of a V.
 //
-// For a [Linearizable] cache, New contacts the other members. It blocks for up
-// to a second if a member does not respond.
+// New contacts the other members if the cache is [Linearizable] or the node has
+// only just joined them. It blocks for up to three seconds if a member does not
+// respond. If a mismatch is detected only later, all calls of the Available
+// cache fail for as long as another member uses the cache as Linearizable.
 func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	if n == nil {
 		return nil, fmt.Errorf("peercache: New %q: node is nil", name)
@@ -132,7 +135,9 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	if c.opts.LoadMany != nil {
 		reg.LoadMany, reg.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
 	}
-	hits := read.HitOptions{Namespace: ns, Index: &c.near.Index, CodecID: c.codecID, Ctx: c.ctx}
+	hits := read.HitOptions{
+		Namespace: ns, Index: &c.near.Index, CodecID: c.codecID, Ctx: c.ctx, Mismatched: &reg.Mismatched,
+	}
 	c.chooseEngine(reg, &hits)
 	c.reg, c.hits = reg, c.n.reader.NewHits(hits)
 	return reg
@@ -179,7 +184,8 @@ func (c *Cache[V]) Node() *Node { return c.n }
 // Close cancels the contexts of running loaders and waits up to a second for
 // them. After that it logs a warning and discards their results, so a loader
 // may call Close. Close returns nil; concurrent calls wait for the first call
-// to finish.
+// to finish. Closing a [Linearizable] cache also waits up to a second to notify
+// the other members.
 func (c *Cache[V]) Close() error {
 	c.closeOnce.Do(func() {
 		c.cancel()
@@ -192,8 +198,8 @@ func (c *Cache[V]) Close() error {
 		}
 		c.n.loader.CacheClosed(c.ns)
 		c.n.limits.RemoveLocal(c.ns)
+		c.n.linear.Unregister(c.ns.Name)
 		c.n.store.Namespaces.Unregister(c.ns)
-		c.n.linear.Unregister()
 		c.n.memory.Rebalance()
 	})
 	return nil
@@ -339,13 +345,20 @@ func (c *Cache[V]) decodeLocal(hit *read.LocalHit, hash uint64, key string) (v V
 // decoded. Larger values are allocated separately.
 type readBuffer [4 << 10]byte
 
-// beginRead returns the start time of a read through the engine. It sets r.Err
-// if ctx is done or the cache is closed. Without this check, a fast request or
-// load could succeed for a caller that has already been canceled.
-func (c *Cache[V]) beginRead(ctx context.Context) (start clock.Instant, r read.Result) {
-	if r.Err = ctx.Err(); c.ctx.Err() != nil {
-		r.Err = ErrClosed
+// checkServing returns an error if the cache is closed, or has stopped because
+// of a consistency mismatch.
+func (c *Cache[V]) checkServing() error {
+	if c.ctx.Err() != nil {
+		return ErrClosed
 	}
+	return c.n.linear.CheckMismatch(c.ns)
+}
+
+// beginRead returns the start time of a read through the engine. It sets r.Err
+// if ctx is done or the cache cannot serve. Without this check, a fast request
+// or load could succeed for a caller that has already been canceled.
+func (c *Cache[V]) beginRead(ctx context.Context) (start clock.Instant, r read.Result) {
+	r.Err = cmp.Or(c.checkServing(), ctx.Err())
 	return c.n.local.Pauses.Instant(), r
 }
 
@@ -421,7 +434,7 @@ func (c *Cache[V]) storeNear(
 	}
 	if expires == 0 || expires > readStart { // skip a value that has already expired
 		if v, size, ok := c.nearValue(hash, generation, v, r); ok {
-			c.near.PutLeased(hash, key, v, size, expires, generation, e.Order.Load.Time, r.Lease)
+			c.near.PutLeased(hash, key, v, size, expires, generation, e.Order.Load.Timestamp(), r.Lease)
 		}
 	}
 }

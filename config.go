@@ -11,6 +11,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/peercache/peercache/internal/engine/group"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/peer"
 )
@@ -159,10 +160,11 @@ type Config struct {
 	// value, detection takes at most 3 seconds.
 	Heartbeat Heartbeat
 
-	// Consensus enables [Linearizable] caches. To use them, set it to
-	// consensus.New(consensus.Options{}) on all members. The algorithm does not
-	// run until a Linearizable cache is created. If nil, this node can neither
-	// create Linearizable caches nor store their data for other members.
+	// Consensus enables [Linearizable] caches. To use them, set it to the result
+	// of consensus.New on all members, with MinMembers set to a majority of the
+	// cluster. The algorithm does not run until a Linearizable cache is created.
+	// If nil, this node can neither create Linearizable caches nor store their
+	// data for other members.
 	Consensus Consensus
 
 	// AuditSampleEvery sets the sampling rate of the replica audit. One in
@@ -239,6 +241,22 @@ func (c *Config) listens() bool { return c.Listen != "" || c.Listener != nil }
 // and is not a client.
 func (c *Config) standalone() bool { return !c.listens() && c.Advertise == "" && !c.Client }
 
+// groupSettings returns the settings of c.Consensus, with defaults for the unset
+// fields.
+func (c *Config) groupSettings() (s group.Settings) {
+	if c.Consensus != nil {
+		s = c.Consensus.Settings()
+	}
+	if s.MinMembers == 0 {
+		s.MinMembers = 1
+		if len(c.Join) > 0 || c.Discover != nil {
+			s.MinMembers = 2
+		}
+	}
+	s.Lease = cmp.Or(s.Lease, group.DefaultLease)
+	return s
+}
+
 // withDefaults returns a copy of c with defaults for the unset fields. If the
 // result is invalid, it also returns a *ConfigError that lists every problem.
 func (c Config) withDefaults() (Config, error) {
@@ -288,6 +306,11 @@ func (c *Config) validate() (f problemList) {
 		f.Error("Advertise", peer.CheckDialable(c.Advertise))
 	}
 	f.Addrs("Join", c.Join)
+	s := c.groupSettings()
+	f.If(s.MinMembers < 1 || s.MinMembers > protocol.MaxGroupMembers,
+		"Consensus", "MinMembers %d is not between 0 and %d", s.MinMembers, protocol.MaxGroupMembers)
+	f.If(s.Lease < protocol.MinGroupLease || s.Lease > protocol.MaxGroupLease,
+		"Consensus", "Lease %v is not between %v and %v", s.Lease, protocol.MinGroupLease, protocol.MaxGroupLease)
 	seeds := len(c.Join) > 0 || c.Discover != nil
 	switch {
 	case c.Client && (c.listens() || c.Advertise != ""):

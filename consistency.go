@@ -27,14 +27,18 @@ const (
 	// keys. It requires [Config].Consensus on all members; see also
 	// [Node.Group].
 	//
-	// A member that cannot reach a quorum rejects writes, and handles reads
-	// according to [Options].OnQuorumLoss. A value is lost only if all owners
-	// of its key crash within seconds of each other. While they are alive but
-	// unreachable, calls fail with [ErrUnavailable]. A full cache that has no
-	// loader returns [ErrFull] instead of evicting entries.
+	// Set consensus.Options.MinMembers to a majority of the cluster. The caches
+	// serve requests only while that many members are present, and a cluster
+	// of fewer than 2*MinMembers processes never forms two active groups.
 	//
-	// Call [Node.WaitMembers] before [New], because a node that has not found
-	// its peers yet forms a cluster of its own.
+	// A member that cannot reach a quorum rejects writes, and handles reads
+	// according to [Options].OnQuorumLoss. While all owners of a key are
+	// unreachable but not proven dead, calls fail with [ErrUnavailable]. A full
+	// cache that has no loader returns [ErrFull] instead of evicting entries.
+	//
+	// Values are kept only in memory. A value is lost if all owners of its key
+	// die, and all values may be lost if most of the voters die.
+	// docs/CONSISTENCY.md lists the failures and their effects.
 	Linearizable
 )
 
@@ -66,40 +70,56 @@ type Consensus = group.Algorithm
 // caches, as seen by one node. It is zero until such a cache exists.
 type GroupStats struct {
 	// Generation identifies the group. It is 0 if the node has not found a
-	// group.
+	// group. It changes when the group recovers from the loss of its quorum,
+	// even if the data is kept.
 	Generation uint64 `json:",string"`
-	Epoch      uint64 // Epoch is incremented by each change of the group's membership.
+	Epoch      uint64 // Epoch increases with each change of the group's membership.
 	// Leader is the Raft leader, or the zero Member if the leader is unknown.
 	Leader Member
-	// Voters are the members that vote in Raft. A membership change needs a
-	// majority of them.
+	// Voters are the members that vote in Raft. Every member votes, up to
+	// seven, and the group needs a majority of the voters to serve requests.
+	// An unreachable voter stays in the list until it is replaced or is proven
+	// dead.
 	Voters []Member
 	// LeaseLeft is the remaining time of the lease that lets this node serve
-	// requests. It is 0 if the node has no quorum or is a client.
+	// requests. It is 0 if the node has no quorum or is a client, or if the
+	// group has fewer than MinMembers members.
 	LeaseLeft time.Duration
 	// ShardsLost is the number of shards that this node has reset to empty
-	// because all their owners failed at once.
+	// because all their owners died. If the whole group restarts empty because
+	// most of its voters died, one member counts all 4,096 shards.
 	ShardsLost int64
 }
 
-// Group returns the state of the consensus group as seen by this node.
+// Group returns the state of the consensus group as seen by this node. It does
+// not contact other members. If the group is unavailable, [Node.Report] gives
+// the reason and names the missing voters.
 func (n *Node) Group() GroupStats {
 	g := n.linear.Stats()
 	return GroupStats{g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.LeaseLeft, g.ShardsLost}
 }
 
-// ResetGroup marks every member that this node cannot reach as dead, so that
-// [Linearizable] caches become available again. An operator needs it in two
-// cases:
+// ResetGroup declares the unreachable members of the consensus group dead, so
+// that [Linearizable] caches become available again. It can be called on any
+// member or client. The command "peercache reset-group" calls it.
 //
-//   - A majority of [GroupStats].Voters has failed permanently within five
-//     seconds.
-//   - All owners of some keys are gone, and their failure cannot be confirmed.
+// The group recovers on its own if its dead members are restarted at the same
+// addresses, or have announced their exit at the end of [Node.Shutdown].
+// ResetGroup is for members that are gone without such proof, in two cases:
+//
+//   - Half or more of [GroupStats].Voters are gone. The reachable members form
+//     a new group and keep their data, which may lack the latest writes. The
+//     new group serves requests once it has MinMembers members.
+//   - All owners of some keys are gone. Those keys lose their values.
 //
 // The cluster cannot distinguish these cases from a network partition, so call
-// ResetGroup only if you know that the members are dead. A member that is still
-// alive discards its Linearizable data when it reconnects. ResetGroup returns
-// an error if the group has a quorum and all shards are available.
+// ResetGroup only if you know that the members are dead. If they are still
+// running, two groups may grant the same lock, and one of the groups discards
+// its data when they reconnect.
+//
+// ResetGroup returns an error if there is no group, or if the group has a
+// quorum and no unreachable member. It fails with [ErrUnavailable] if it has
+// not succeeded after 15 seconds or 15 leases, whichever is longer.
 func (n *Node) ResetGroup(ctx context.Context) error { return n.linear.Reset(ctx) }
 
 // checkConsistency adds a problem to f for each option that conflicts with the

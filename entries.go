@@ -142,8 +142,8 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 // entries. After the cache has started evicting, owners store different keys,
 // and Len takes as long as iterating with [Cache.Keys].
 func (c *Cache[V]) Len(ctx context.Context) (int, error) {
-	if c.ctx.Err() != nil {
-		return 0, ErrClosed
+	if err := c.checkServing(); err != nil {
+		return 0, c.scanError(err)
 	}
 	count, err := c.engine.Count(ctx, c.ns)
 	return count, c.scanError(err)
@@ -188,8 +188,8 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []s
 func (c *Cache[V]) scanPage(
 	ctx context.Context, from protocol.Cursor, limit int, values bool,
 ) ([]read.ScanItem, protocol.Cursor, error) {
-	if c.ctx.Err() != nil {
-		return nil, from, ErrClosed
+	if err := c.checkServing(); err != nil {
+		return nil, from, c.scanError(err)
 	}
 	found, next, err := c.engine.Scan(ctx, c.ns, from, max(limit, 1), values)
 	return found, next, c.scanError(err)

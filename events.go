@@ -43,10 +43,10 @@ type Events struct {
 	// error instead.
 	SnapshotFailed func(error)
 	// GroupLost is called when this node has discarded its [Linearizable] data
-	// in order to join another consensus group. The node switches when it finds
-	// an older group. It also switches to any group with a quorum if its
-	// current group has had no quorum for 5 seconds. generation identifies the
-	// abandoned group.
+	// in order to join another consensus group. That happens when two separate
+	// groups meet, and when a group restarts empty because most of its voters
+	// died. It is not called for a recovery that keeps the data. generation
+	// identifies the abandoned group.
 	GroupLost func(generation uint64)
 	// Key holds the callbacks for changes to individual keys of [Available]
 	// caches.

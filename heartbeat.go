@@ -65,7 +65,16 @@ func (n *Node) nodeMeta() *protocol.NodeMeta {
 		ClockSkewed:       n.local.Skew.Skewed(),
 		MaxValueBytes:     n.memory.ValueLimit(),
 		Rejoins:           n.local.Rejoins.Load(),
+		KnowsGroup:        n.linear != nil && n.linear.KnowsGroup(),
 	}
+}
+
+// maxNodeMetaBytes returns the encoded size of this node's metadata, including the
+// flag that it sets when it joins a consensus group.
+func (n *Node) maxNodeMetaBytes() int {
+	meta := n.nodeMeta()
+	meta.KnowsGroup = n.cfg.Consensus != nil
+	return len(meta.Encode())
 }
 
 // awaitRefresh signals loop to refresh the view, and waits until it has done so
@@ -115,7 +124,10 @@ func (n *Node) onPause(d time.Duration) {
 // are synced, and all known members have the same routing table. From then on,
 // no key is loaded twice because members disagree about its owners. A client is
 // ready when it has a view and the members agree. If there are [Linearizable]
-// caches, WaitReady also waits until the node can serve them.
+// caches, WaitReady also waits until the node can serve them and the consensus
+// group has finished reassigning votes and shards, so that the next member of a
+// rolling restart may stop. That wait has no time limit, and lasts while the
+// group has no quorum or fewer than consensus.Options.MinMembers members.
 //
 // WaitReady waits for a member that disagrees or does not respond for at most 5
 // seconds or twice Heartbeat.Timeout, whichever is longer. A node that reaches

@@ -119,6 +119,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		n.leases.Start()
 	}
 	n.local.Go(n.limits.Run)
+	n.local.Go(n.linear.ExchangeCacheLists)
 	n.local.Go(n.auditor.Run)
 	n.restarter.Start()
 	if listener != nil {
@@ -201,13 +202,13 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.closed = make(chan struct{})
 	n.abortCtx, n.abort = context.WithCancel(context.Background())
 
-	if len(n.nodeMeta().Encode()) > protocol.MaxNodeMetaBytes {
+	if n.maxNodeMetaBytes() > protocol.MaxNodeMetaBytes {
 		// The metadata is too large, so drop the placement token, which a
 		// restart carries over. Otherwise a Name that fit on the first start
 		// could be rejected after a restart.
 		n.local.Token = 0
 	}
-	if size := len(n.nodeMeta().Encode()); size > protocol.MaxNodeMetaBytes {
+	if size := n.maxNodeMetaBytes(); size > protocol.MaxNodeMetaBytes {
 		problem := fmt.Sprintf("Name, Zone, Advertise: combined length exceeds the limit by %d bytes",
 			size-protocol.MaxNodeMetaBytes)
 		return nil, &ConfigError{Faults: []string{problem}}
@@ -264,7 +265,11 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		Reader:      n.reader,
 		Loader:      n.loader,
 		Algorithm:   cfg.Consensus,
+		Settings:    cfg.groupSettings(),
 		OnGroupLost: n.notifyGroupLost,
+		OnGroupKnown: func() {
+			n.local.Go(func(context.Context) { n.membership.Reannounce() })
+		},
 	}
 	if !cfg.standalone() {
 		linearCfg.SettleTime = cfg.Heartbeat.Timeout

@@ -116,9 +116,10 @@ func (n *Node) serve(
 	case protocol.OpAttempts:
 		reply = n.writer.ServeAttempts(ctx, req)
 	case protocol.OpLease, protocol.OpRaft, protocol.OpEpoch,
+		protocol.OpGroupStatus, protocol.OpProposeGroup, protocol.OpResetGroup,
 		protocol.OpLinearGet, protocol.OpLinearWrite, protocol.OpReplicate, protocol.OpCommit,
 		protocol.OpLinearSync, protocol.OpLinearScan, protocol.OpLinearCaches,
-		protocol.OpDeclareDead, protocol.OpLinearSnapshot, protocol.OpConsistency:
+		protocol.OpLinearSnapshot, protocol.OpConsistency:
 		reply = n.linear.Serve(ctx, from, req)
 	default:
 		return mux.Reply{Code: protocol.ReplyUnsupported}

@@ -206,13 +206,13 @@ func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
 	}
 }
 
-// checkWritable returns an error if the cache is closed, ctx is done, or the
-// node does not accept writes yet.
+// checkWritable returns an error if the cache cannot serve, ctx is done, or the
+// node does not accept writes yet. On a member that has just found its peers,
+// it first waits for their lists of Linearizable caches. An Available cache
+// could otherwise grant a lock that is held in the Linearizable cache.
 func (c *Cache[V]) checkWritable(ctx context.Context) error {
-	if c.ctx.Err() != nil {
-		return ErrClosed
-	}
-	return cmp.Or(ctx.Err(), c.n.membership.CheckWritable())
+	waitErr := c.n.linear.AwaitCacheLists(ctx)
+	return cmp.Or(c.checkServing(), waitErr, ctx.Err(), c.n.membership.CheckWritable())
 }
 
 // setOptions applies opts to the cache's defaults. The caller must not modify

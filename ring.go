@@ -140,6 +140,7 @@ func (n *Node) refresh() {
 	}
 	n.peers.ViewChanged(before, after)
 	n.peers.Inbound.ViewChanged(before, after)
+	n.linear.ObserveView()
 	n.inspector.RecordViewChange(before, after)
 	n.notifyViewChange(before, after)
 	n.local.View.Notify()

@@ -117,6 +117,7 @@ func (n *Node) leave(ctx context.Context) error {
 	withTimeout(leaveTimeout, n.peers.Inbound.Drain)
 	withTimeout(leaveTimeout, n.replicator.Drain) // finish replicating loaded values
 	withTimeout(leaveTimeout, func(ctx context.Context) error { n.shards.FlushReads(ctx); return nil })
+	n.linear.Retire(leaveCtx)
 	switch {
 	case ctx.Err() != nil && (failed || handoffErr != nil):
 		return protocol.Errorf("shutdown: %w", ctx.Err())

@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"time"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
@@ -24,14 +25,45 @@ import (
 	"github.com/peercache/peercache/internal/engine/group"
 )
 
-// Options is reserved for future settings. The zero value is valid.
-type Options struct{}
+// Options configures the consensus group. The zero value is valid.
+//
+// All members should use the same Options. If they differ, as during a rolling
+// update, the group uses the largest value of each field. [peercache.Start]
+// reports values that are out of range.
+type Options struct {
+	// MinMembers is the number of members that it takes to found a group, and that
+	// the group must have in order to serve requests. With fewer members, calls to
+	// Linearizable caches fail with [peercache.ErrUnavailable].
+	//
+	// As long as the cluster has fewer than 2*MinMembers processes, no failure can
+	// produce two groups that both serve requests. Set MinMembers to a majority of
+	// the cluster's size: 2 for three members, 3 for five. A service that runs as a
+	// single replica but has Join or Discover set needs 1.
+	//
+	// If zero, it is 2 on a node with Join or Discover, and 1 otherwise. Set it
+	// explicitly on a seed node that has neither, or the seed founds a group of its
+	// own whenever it restarts.
+	MinMembers int
+
+	// Lease is how long a member may serve requests after it last reached a
+	// majority of the voters. When a member fails, writes to its keys stall for one
+	// Lease, and for up to two if it was the leader. A member that is descheduled
+	// for most of a Lease loses its keys to other members and has to copy them back.
+	// Raise Lease to 3 seconds or more under a tight CPU quota or long pauses.
+	//
+	// It must be between 200 ms and 30 seconds, and should be at least ten times the
+	// round-trip time between any two members. If zero, it is one second.
+	Lease time.Duration
+}
 
 // New returns the Raft algorithm for use as [peercache.Config].Consensus. The
 // result may be shared by several nodes.
-func New(Options) group.Algorithm { return algorithm{} }
+func New(o Options) group.Algorithm { return algorithm{group.Settings(o)} }
 
-type algorithm struct{}
+type algorithm struct{ settings group.Settings }
+
+// Settings implements group.Algorithm.
+func (a algorithm) Settings() group.Settings { return a.settings }
 
 const (
 	electionTicks  = 10

@@ -123,6 +123,9 @@ func timestampOf(v peercache.Version) uint64 {
 	var raw [16]byte
 	digits, _ := v.AppendText(text[:0]) // AppendText and hex.Decode cannot fail here.
 	hex.Decode(raw[:], digits)
+	if raw[0] >= 0x80 { // version of a Linearizable cache; see peercache.Version.String
+		return binary.BigEndian.Uint64(raw[8:])
+	}
 	return binary.BigEndian.Uint64(raw[:8])
 }
 

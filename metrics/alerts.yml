@@ -75,7 +75,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: a member has no lease and cannot serve linearizable caches"
-          description: The member cannot reach a majority of the voters, or the consensus group has lost quorum. The status page lists the voters.
+          description: The member cannot reach a majority of the voters, or the consensus group has fewer than MinMembers members. The status page gives the reason and names any missing voters.
 
       - alert: PeercacheWritesPartial
         expr: sum by (job) (increase(peercache_partial_writes_total[10m])) > 0

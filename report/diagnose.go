@@ -69,19 +69,30 @@ func (dg *diagnosis) add(s Severity, member, what, action string) {
 }
 
 // joinNames formats member IDs as a list of names, such as "a, b and c". Names
-// beyond maxNames are replaced by a count.
+// beyond maxNames, and members that are not in the report, are replaced by a
+// count.
 func (dg *diagnosis) joinNames(ids []string) string {
 	names := make([]string, 0, maxNames+1)
-	for _, id := range ids[:min(len(ids), maxNames)] {
-		names = append(names, dg.names[id])
+	for _, id := range ids {
+		if name := dg.names[id]; name != "" && len(names) < maxNames {
+			names = append(names, name)
+		}
 	}
-	if more := len(ids) - maxNames; more > 0 {
+	switch more := len(ids) - len(names); {
+	case more > 0 && len(names) > 0:
 		names = append(names, fmt.Sprintf("%d more", more))
+	case more > 0:
+		return fmt.Sprintf("%d unknown", more)
 	}
-	if last := len(names) - 1; last > 0 {
-		return strings.Join(names[:last], ", ") + " and " + names[last]
+	return joinList(names)
+}
+
+// joinList formats items as "a, b and c".
+func joinList(items []string) string {
+	if last := len(items) - 1; last > 0 {
+		return strings.Join(items[:last], ", ") + " and " + items[last]
 	}
-	return strings.Join(names, "")
+	return strings.Join(items, "")
 }
 
 // checkResponses reports members that did not respond to the status query.
@@ -302,7 +313,7 @@ func (dg *diagnosis) checkReplication() {
 // checkGroup reports lost shards, unavailable shards and missing leases in the
 // consensus group that manages linearizable caches.
 func (dg *diagnosis) checkGroup() {
-	var leased, unleased []string
+	var leased, unleased, missing []string
 	var last *Group
 	lost, unavailable := int64(0), 0
 	for _, m := range dg.cluster.Members {
@@ -311,6 +322,7 @@ func (dg *diagnosis) checkGroup() {
 		}
 		g := m.Node.Group
 		lost, unavailable = lost+g.ShardsLost, max(unavailable, g.ShardsUnavailable)
+		missing = append(missing, g.Missing...)
 		if g.LeaseMs > 0 {
 			leased = append(leased, m.ID)
 		} else if unleased = append(unleased, m.ID); last == nil || g.Epoch > last.Epoch {
@@ -318,13 +330,14 @@ func (dg *diagnosis) checkGroup() {
 		}
 	}
 	if lost > 0 {
-		dg.add(Notice, "", fmt.Sprintf("%d linearizable shards lost all their owners at once", lost),
-			"Their data is lost. Increase ReplicationFactor to tolerate more simultaneous failures.")
+		dg.add(Notice, "", fmt.Sprintf("%d linearizable shards restarted empty", lost),
+			"Their data is lost, because all their owners or most of the voters died. "+
+				"Increase ReplicationFactor or add members to tolerate more simultaneous failures.")
 	}
 	if unavailable > 0 {
 		dg.add(Alarm, "", fmt.Sprintf("at least %d linearizable shards have no reachable owner", unavailable),
-			"Restart or reconnect the owners. If they are permanently down, "+
-				"call Node.ResetGroup on one member, which discards the data in these shards.")
+			"Reconnect the owners, or restart them at the same addresses. If they are permanently down, "+
+				"run 'peercache reset-group', which discards the data in these shards.")
 	}
 	switch {
 	case len(unleased) == 0:
@@ -332,10 +345,38 @@ func (dg *diagnosis) checkGroup() {
 		dg.add(Alarm, "", dg.joinNames(unleased)+" cannot serve linearizable caches: no lease",
 			"Reachable members rejoin the consensus group within seconds. "+
 				"If the problem persists, check the network.")
-	case last.Epoch > 0:
-		dg.add(Alarm, "", "linearizable caches are unavailable: consensus group has lost quorum",
-			"The voters were "+dg.joinNames(last.Voters)+". Restart or reconnect them. "+
-				"If they are permanently down, call Node.ResetGroup on one member.")
+	default:
+		slices.Sort(missing)
+		dg.explainGroupOutage(last, len(unleased), slices.Compact(missing))
+	}
+}
+
+// explainGroupOutage reports why no member has a lease. g is the latest group
+// state, members is the number of members that reported a state, and missing
+// lists the voters that those members are waiting for.
+func (dg *diagnosis) explainGroupOutage(g *Group, members int, missing []string) {
+	const outage = "linearizable caches are unavailable: consensus group "
+	var reason string
+	if g.Problem != "" {
+		reason = " A member reports: " + g.Problem + "."
+	}
+	switch {
+	case len(missing) > 0:
+		dg.add(Alarm, "", outage+"has lost quorum",
+			"Missing voters: "+joinList(missing)+". Reconnect them, or restart them at the same addresses. "+
+				"If they are permanently down, run 'peercache reset-group'.")
+	case members < g.MinMembers:
+		dg.add(Alarm, "", outage+fmt.Sprintf("has %d of the %d members that it needs", members, g.MinMembers),
+			"Start more members, and check that Config.Consensus is set on all of them. "+
+				"A single replica must set consensus.Options.MinMembers to 1.")
+	case g.Epoch == 0:
+		dg.add(Alarm, "", outage+"has not formed",
+			"This is normal for a few seconds after startup. "+
+				"If the problem persists, check that all members can reach each other."+reason)
+	default:
+		dg.add(Alarm, "", outage+"grants no leases",
+			"An election or a recovery takes a few seconds. "+
+				"If the problem persists, check the network and the members' CPU usage."+reason)
 	}
 }
 

@@ -180,15 +180,48 @@ func TestGroup(t *testing.T) {
 	c.Members[2].Node.Group.LeaseMs = 0
 	require.Equal(t, "no lease", c.Members[2].PartInGroup())
 	require.Equal(t, "c-3 cannot serve linearizable caches: no lease", Diagnose(c)[0].What)
-	c.Members[0].Node.Group.LeaseMs, c.Members[1].Node.Group.LeaseMs = 0, 0
-	problems := Diagnose(c)
-	require.Len(t, problems, 1)
-	require.Contains(t, problems[0].What, "lost quorum")
-	require.Contains(t, problems[0].Action, "c-1, c-2 and c-3")
 
 	c = healthyCluster()
 	c.Members[0].Node.Group = &Group{Epoch: 1, LeaseMs: 900, ShardsUnavailable: 7, ShardsLost: 2}
-	problems = Diagnose(c)
+	problems := Diagnose(c)
 	require.Len(t, problems, 2)
 	require.Contains(t, problems[0].What, "at least 7 linearizable shards")
+}
+
+// TestGroupOutage checks the alarm for each reason why no member has a lease.
+func TestGroupOutage(t *testing.T) {
+	for _, tc := range []struct {
+		group        Group
+		what, action string
+	}{
+		{
+			Group{Epoch: 4, MinMembers: 4, Missing: []string{"g (g:1)", "d (d:1)", "e (e:1)", "f (f:1)"}},
+			"has lost quorum", "Missing voters: d (d:1), e (e:1), f (f:1) and g (g:1). ",
+		},
+		{Group{Epoch: 4, Missing: []string{"d (d:1)"}}, "has lost quorum", "peercache reset-group"},
+		{Group{Epoch: 4, MinMembers: 4}, "has 3 of the 4 members", "MinMembers"},
+		{Group{MinMembers: 4}, "has 3 of the 4 members", "MinMembers"},
+		{Group{MinMembers: 2, Problem: "the reason"}, "has not formed", "the reason"},
+		{Group{Epoch: 4, MinMembers: 2, Problem: "the reason"}, "grants no leases", "the reason"},
+	} {
+		c := healthyCluster()
+		for i := range c.Members {
+			c.Members[i].Node.Group = &tc.group
+		}
+		problems := Diagnose(c)
+		require.Len(t, problems, 1, tc.what)
+		require.Equal(t, Alarm, problems[0].Severity)
+		require.Contains(t, problems[0].What, tc.what)
+		require.Contains(t, problems[0].Action, tc.action)
+	}
+}
+
+// TestAboutGroupCountsUnknownVoters checks that voters that have left the
+// cluster are counted instead of being listed with empty names.
+func TestAboutGroupCountsUnknownVoters(t *testing.T) {
+	c := healthyCluster()
+	c.Members[0].Node.Group = &Group{Epoch: 4, Voters: []string{"8", "1", "9"}}
+	require.Contains(t, c.AboutGroup(), "voters: c-1 and 2 more.")
+	c.Members[0].Node.Group.Voters = []string{"8", "9"}
+	require.Contains(t, c.AboutGroup(), "voters: 2 unknown.")
 }

@@ -154,10 +154,17 @@ type Group struct {
 	// ID of the leader, or empty if unknown
 	Leader string   `json:"leader,omitempty"`
 	Voters []string `json:"voters"` // IDs of the voting members
+	// number of members that the group needs in order to serve requests
+	MinMembers int `json:"min_members"`
+	// why the member has no lease, or empty if it has one
+	Problem string `json:"problem,omitempty"`
+	// names and addresses of the voters that keep a group without a quorum from
+	// recovering, because they are neither reachable nor proven dead
+	Missing []string `json:"missing,omitempty"`
 	// remaining lease time, or 0 if the member has no lease
 	LeaseMs float64 `json:"lease_ms"`
-	// number of shards whose data was lost because all their owners failed at
-	// once
+	// number of shards that restarted empty because all their owners or most of
+	// the voters died
 	ShardsLost int64 `json:"shards_lost"`
 	// number of shards whose owners are all unreachable but may be alive
 	ShardsUnavailable int `json:"shards_unavailable"`

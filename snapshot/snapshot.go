@@ -109,7 +109,7 @@ func entryOf(rec *protocol.SyncRecord, linear bool) Entry {
 		Key:          rec.Key,
 		Value:        e.Value,
 		Version:      e.Version().String(),
-		Written:      snapfile.TimeOf(e.Order.Load.Time),
+		Written:      snapfile.TimeOf(e.Order.Load.Timestamp()),
 		Loaded:       !e.Order.IsWrite(),
 		Absent:       e.Flags&protocol.FlagNegative != 0,
 		Linearizable: linear,

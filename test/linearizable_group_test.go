@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -47,6 +48,11 @@ func TestLeasesSurviveSaturatedLinks(t *testing.T) {
 	})
 }
 
+// withSingleMemberGroups configures a node to found and run a group on its own.
+func withSingleMemberGroups(_ int, cfg *peercache.Config) {
+	cfg.Consensus = consensus.New(consensus.Options{MinMembers: 1})
+}
+
 // TestResetGroupAfterALostMajority checks that ResetGroup lets the last member
 // accept writes again, with its data intact, after the other voters have died.
 func TestResetGroupAfterALostMajority(t *testing.T) {
@@ -54,7 +60,7 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 		c := peercachetest.NewCluster(
 			t,
 			3,
-			clustertest.WithConsensus,
+			withSingleMemberGroups,
 			func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 },
 		)
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
@@ -73,27 +79,27 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 	})
 }
 
-// TestYoungerGroupGetsGroupLostEvent forms a Raft group on each side of a
-// partition. When the partition heals, the older group must win and the younger
+// TestSmallerGroupGetsGroupLostEvent forms a Raft group on each side of a
+// partition. When the partition heals, the larger group must win and the smaller
 // group's member must get a GroupLost event.
-func TestYoungerGroupGetsGroupLostEvent(t *testing.T) {
+func TestSmallerGroupGetsGroupLostEvent(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var lost [4]atomic.Uint64
-		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus, func(i int, cfg *peercache.Config) {
+		c := peercachetest.NewCluster(t, 4, withSingleMemberGroups, func(i int, cfg *peercache.Config) {
 			cfg.Events = &peercache.Events{GroupLost: lost[i].Store}
 		})
 		c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3))
 		time.Sleep(5 * time.Second)
-		older := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[:3]...)[0]
-		younger := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[3])[0]
+		larger := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[:3]...)[0]
+		smaller := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[3])[0]
 		generation := c.Nodes[3].Group().Generation
-		require.NoError(t, older.Set(t.Context(), "k", "older"))
-		require.NoError(t, younger.Set(t.Context(), "k", "younger"))
+		require.NoError(t, larger.Set(t.Context(), "k", "larger"))
+		require.NoError(t, smaller.Set(t.Context(), "k", "smaller"))
 		c.Network.HealAll()
 		time.Sleep(15 * time.Second)
 		require.Equal(t, generation, lost[3].Load())
 		require.Zero(t, lost[0].Load())
-		clustertest.RequireAll(t, "k", "older", older, younger)
+		clustertest.RequireAll(t, "k", "larger", larger, smaller)
 	})
 }
 
@@ -126,7 +132,7 @@ func TestLargeGroupSurvivesLeaderDeath(t *testing.T) {
 			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "before"))
 		}
 		group := c.Nodes[0].Group()
-		require.Len(t, group.Voters, 5)
+		require.Len(t, group.Voters, 7)
 		leader := slices.IndexFunc(
 			c.Nodes,
 			func(n *peercache.Node) bool { return n.Self().Incarnation == group.Leader.Incarnation },

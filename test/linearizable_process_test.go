@@ -225,7 +225,7 @@ func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer
 }
 
 // TestLinearizableProcesses checks that the reads and writes of real processes
-// are linearizable. While they run, it kills the leader and a non-voter
+// are linearizable. While they run, it kills the leader and another voter
 // together, pauses the leader, cuts links in one direction, performs a rolling
 // restart, and scales the cluster up to twelve members and back to three.
 func TestLinearizableProcesses(t *testing.T) {
@@ -258,13 +258,11 @@ func TestLinearizableProcesses(t *testing.T) {
 	time.Sleep(3 * time.Second)
 
 	_, _, voters := peers[0].status()
-	// Kill the leader and one non-voter, so that a majority of the voters
-	// survives.
+	// Kill the leader and one other voter, so that a majority survives.
 	another := false
 	for i, p := range peers {
-		name := fmt.Sprint(i)
-		if name == voters[0] || !another && !slices.Contains(voters, name) {
-			another = another || name != voters[0]
+		if isLeader := fmt.Sprint(i) == voters[0]; isLeader || !another {
+			another = another || !isLeader
 			require.NoError(t, p.cmd.Process.Kill())
 			p.cmd.Wait()
 			delete(peers, i)

@@ -34,14 +34,16 @@ func runWorker(ctx context.Context, name string) error {
 	}
 	node, err := peercache.Start(ctx, peercache.Config{
 		Name: name, Listener: listener, DialContext: network.dial, Join: addrs[1:],
-		Consensus: consensus.New(consensus.Options{}), Logger: slog.New(slog.DiscardHandler),
+		// With a majority of the five workers, a partition cannot produce two
+		// groups that both grant the lock.
+		Consensus: consensus.New(consensus.Options{MinMembers: 3}),
+		Logger:    slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		return err
 	}
 	defer node.Close()
-	// Wait for all the workers. Otherwise a worker that starts first would act
-	// as a single-node cluster until it discovers its peers.
+	// Wait for all the workers, so that they start to compete at the same time.
 	if err := node.WaitMembers(ctx, len(addrs)-1); err != nil {
 		return err
 	}

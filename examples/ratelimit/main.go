@@ -77,7 +77,7 @@ func run() error {
 		node, err := peercache.Start(ctx, peercache.Config{
 			Listen:    "127.0.0.1:0",
 			Join:      join,
-			Consensus: consensus.New(consensus.Options{}),
+			Consensus: consensus.New(consensus.Options{MinMembers: nodes/2 + 1}),
 		})
 		if err != nil {
 			return err

@@ -147,7 +147,7 @@ var observed = []struct {
 	},
 	{
 		"peercache.group.shards_lost", counter, "{shard}",
-		"Linearizable shards lost because all their owners failed at once",
+		"Linearizable shards lost because all their owners or most of the voters died",
 	},
 }
 

@@ -117,7 +117,7 @@ var (
 	groupLease = describe("group_lease",
 		"1 if this process holds a lease to serve linearizable caches, otherwise 0.")
 	groupLost = describe("group_shards_lost_total",
-		"Linearizable shards lost because all their owners failed at once.")
+		"Linearizable shards lost because all their owners or most of the voters died.")
 	descriptions = []*prometheus.Desc{
 		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight,
 		entries, bytes, limit, evictions, expirations, ageAtHit, ageAtEviction,

@@ -304,7 +304,7 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 		return ""
 	}
 	if !e.Order.IsWrite() {
-		validAt := snapfile.TimeOf(e.Order.Load.Time)
+		validAt := snapfile.TimeOf(e.Order.Load.Timestamp())
 		if validAt.Before(r.validUntil) {
 			validAt = r.validUntil
 		}

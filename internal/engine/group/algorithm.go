@@ -1,6 +1,17 @@
 package group
 
-import "log/slog"
+import (
+	"log/slog"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+)
+
+// Settings are the settings that the members of a group agree on.
+type Settings = protocol.GroupSettings
+
+// DefaultLease is the default of Settings.Lease.
+const DefaultLease = time.Second
 
 // An Algorithm is a consensus algorithm. It creates replicas of a command log,
 // in which a command is committed once a majority of the voters has accepted
@@ -8,6 +19,9 @@ import "log/slog"
 type Algorithm interface {
 	// Start creates a replica with the given options.
 	Start(Options) (Replica, error)
+	// Settings returns the group settings that the user has configured. A zero
+	// field selects the default.
+	Settings() Settings
 }
 
 // Options configures a new [Replica].

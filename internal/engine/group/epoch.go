@@ -2,6 +2,7 @@ package group
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -18,51 +19,63 @@ import (
 // or lost its lease. The safety of reads depends only on that rule, so members
 // can be added and removed at any time.
 
-const (
-	// LeaseTime is the duration of a lease. The holder measures it from just
-	// before sending the lease request.
-	LeaseTime = time.Second
-	// LeaseExpiry is how long after receiving a lease request the leader
-	// considers the lease expired. The margin over LeaseTime allows for 2%
-	// drift on each clock.
-	LeaseExpiry = LeaseTime * 105 / 100
-	// SilenceTimeout is how long a voter may be unresponsive before it is
-	// replaced.
-	SilenceTimeout = 5 * time.Second
-)
+// leaseExpiry returns how long after receiving a request the leader considers a
+// lease of the given duration expired. The holder measures the lease from just
+// before sending the request. The margin allows for 2% drift on each clock.
+func leaseExpiry(lease time.Duration) time.Duration { return lease * 105 / 100 }
+
+// silenceTimeout returns how long a voter may be unresponsive before a new member
+// takes its vote.
+func silenceTimeout(lease time.Duration) time.Duration { return max(5*time.Second, 2*lease) }
 
 // A Tracker holds the leader's record of each member's lease and sync progress.
 // It covers only the current term.
 type Tracker struct {
 	electedAt time.Duration // when this member became the leader
-	records   map[uint64]*memberRecord
+	// longestLease is the longest lease that an earlier leader may have granted.
+	longestLease time.Duration
+	// shortening is a proposed state with a shorter lease, or nil.
+	shortening *protocol.Group
+
+	records map[uint64]*memberRecord
+	dead    map[uint64]bool // dead processes that the state does not list as dead yet
 }
 
 // A memberRecord is the state that one member has reported to the leader.
 type memberRecord struct {
-	member        protocol.NodeMeta
-	epoch, synced uint64
-	gone          bool
-	lastRenewal   time.Duration // time of the member's latest lease request
-	leaseExpiry   time.Duration // when the member's lease expires, or 0 if none was granted
+	member                       protocol.NodeMeta
+	settings                     Settings
+	epoch, synced, syncAttempted uint64
+	gone, inUse                  bool
+
+	firstRenewal, lastRenewal time.Duration // times of the member's lease requests
+	leaseExpiry               time.Duration // when the member's lease expires, or 0 if none was granted
+	// grantedAt and granted are the start and duration of the member's latest lease.
+	grantedAt, granted time.Duration
 }
 
 // NewTracker returns a Tracker for a leader elected at time now. It assumes
 // that the previous leader may have granted leases up to that time.
 func NewTracker(now time.Duration) *Tracker {
-	return &Tracker{electedAt: now, records: make(map[uint64]*memberRecord)}
+	return &Tracker{electedAt: now, records: make(map[uint64]*memberRecord), dead: make(map[uint64]bool)}
 }
 
 // RecordRenewal records the state that a member reported in a lease request.
 func (l *Tracker) RecordRenewal(q *protocol.LeaseRequest, now time.Duration) {
 	r := l.records[q.Member.Incarnation]
 	if r == nil {
-		r = new(memberRecord)
+		r = &memberRecord{firstRenewal: now}
 		l.records[q.Member.Incarnation] = r
 	}
-	r.member, r.lastRenewal, r.gone = *q.Member, now, r.gone || q.Stopped
+	r.member, r.settings, r.lastRenewal = *q.Member, q.Settings, now
+	r.gone, r.inUse = r.gone || q.Stopped, r.inUse || q.InUse
 	r.epoch, r.synced = max(r.epoch, q.Epoch), max(r.synced, q.Synced)
+	r.syncAttempted = max(r.syncAttempted, q.SyncAttempted, q.Synced)
 }
+
+// RecordDeath records that a process has been proven or declared dead. Its lease
+// is still waited out.
+func (l *Tracker) RecordDeath(id uint64) { l.dead[id] = true }
 
 // RecordAdoption records that a member has adopted the given epoch. It reports
 // whether the member's recorded epoch advanced.
@@ -75,52 +88,173 @@ func (l *Tracker) RecordAdoption(id, epoch uint64) bool {
 	return true
 }
 
-// RecordGrant records that a lease was granted for a request received at the
-// given time.
-func (l *Tracker) RecordGrant(id uint64, received time.Duration) {
-	l.records[id].leaseExpiry = max(l.records[id].leaseExpiry, received+LeaseExpiry)
+// Grant records a lease for a request received at the given time, and returns
+// the lease's duration. It returns 0 if g does not allow the lease.
+func (l *Tracker) Grant(g *protocol.Group, id uint64, received time.Duration) time.Duration {
+	if !l.MayGrant(g, id, received) {
+		return 0
+	}
+	lease := min(g.Lease, l.wantedSettings(g).Lease)
+	if s := l.shortening; s != nil && s.Serial > g.Serial {
+		lease = min(lease, s.Lease) // The next leader may wait only this long.
+	}
+	r := l.records[id]
+	r.leaseExpiry = max(r.leaseExpiry, received+leaseExpiry(lease))
+	r.grantedAt, r.granted = received, lease
+	return lease
+}
+
+// Remainder returns the rest of a lease that the member was granted a moment ago,
+// or 0 if there is none. Granting the rest again needs no quorum, which keeps a
+// burst of requests from becoming a burst of Raft messages.
+func (l *Tracker) Remainder(id uint64, now time.Duration) time.Duration {
+	if r := l.records[id]; now-r.grantedAt < r.granted/5 {
+		return r.grantedAt + r.granted - now
+	}
+	return 0
+}
+
+// MayGrant reports whether g allows a lease for the given member.
+func (l *Tracker) MayGrant(g *protocol.Group, id uint64, now time.Duration) bool {
+	return g.Current().Find(id) != nil && l.hasMinMembers(g, now)
+}
+
+// hasMinMembers reports whether at least g.MinMembers members of the current
+// epoch have requested a lease recently.
+func (l *Tracker) hasMinMembers(g *protocol.Group, now time.Duration) bool {
+	members := 0
+	for _, m := range g.Current().Members {
+		if l.renewedWithin(m.Incarnation, g.Lease, now) {
+			members++
+		}
+	}
+	return members >= g.MinMembers
 }
 
 // mayHaveLease reports whether a member may hold a valid lease from this leader
 // or a previous leader.
 func (l *Tracker) mayHaveLease(id uint64, now time.Duration) bool {
 	r := l.records[id]
-	return now < l.electedAt+LeaseExpiry || r != nil && !r.gone && now < r.leaseExpiry
+	return now < l.electedAt+leaseExpiry(l.longestLease) || r != nil && !r.gone && now < r.leaseExpiry
 }
 
-// alive reports whether a member has requested a lease within the given
-// duration. A new leader has not seen earlier requests, so it assumes that
-// every member sent one at the time of the election.
-func (l *Tracker) alive(id uint64, within, now time.Duration) bool {
+// renewedWithin reports whether a member has requested a lease from this leader
+// within the given duration, and has not stopped since.
+func (l *Tracker) renewedWithin(id uint64, within, now time.Duration) bool {
 	r := l.records[id]
-	return now < l.electedAt+within || r != nil && now < r.lastRenewal+within
+	return r != nil && !r.gone && now < r.lastRenewal+within
+}
+
+// alive is like renewedWithin. A new leader has not seen earlier requests, so it
+// assumes that every member sent one at the time of the election.
+func (l *Tracker) alive(id uint64, within, now time.Duration) bool {
+	return l.records[id] == nil && now < l.electedAt+within || l.renewedWithin(id, within, now)
 }
 
 // Next returns the group state to propose after g, or nil if no change is
-// needed.
-func (l *Tracker) Next(g *protocol.Group, voters []uint64, now time.Duration) *protocol.Group {
-	allSynced := l.allSynced(g)
-	next := &protocol.Group{
-		Generation:       g.Generation,
-		Serial:           g.Serial + 1,
-		FirstLeasedEpoch: g.FirstLeasedEpoch,
-		Epochs:           l.retainedEpochs(g, allSynced, now),
+// needed. raft is the status of the leader's replica.
+func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *protocol.Group {
+	l.longestLease = max(l.longestLease, g.Lease)
+	maps.DeleteFunc(l.dead, func(id uint64, _ bool) bool { return !g.Lists(id) || slices.Contains(g.Dead, id) })
+
+	next := *g
+	next.GroupSettings = l.nextSettings(g, now)
+	next.Voters = l.nextVoters(g, raft, now)
+	next.Epochs = l.closeEpochs(g, now)
+	if l.allReached(g, func(r *memberRecord) uint64 { return r.synced }) {
+		next.Epochs = slices.DeleteFunc(next.Epochs, func(e protocol.Epoch) bool { return e.Closed })
+		next.Former = nil
 	}
-	next.Truncated = !allSynced && (g.Truncated || len(next.Epochs) < len(g.Epochs))
-	changed := !slices.EqualFunc(next.Epochs, g.Epochs, func(a, b protocol.Epoch) bool {
-		return a.Number == b.Number && a.Closed == b.Closed
-	})
-	members := l.nextMembers(g, voters, allSynced, now)
-	if members != nil && len(next.Epochs) < protocol.MaxEpochs {
-		next.Epochs = append(next.Epochs, protocol.Epoch{Number: g.Current().Number + 1, Members: members})
-		changed = true
+	if members := l.nextMembers(g, now); members != nil {
+		appendEpoch(&next, protocol.Epoch{Number: g.Current().Number + 1, Members: members})
 	}
-	if g.FirstLeasedEpoch == 0 && len(voters) == wantedVoters(len(l.candidates(g, now))) {
-		next.FirstLeasedEpoch = next.Current().Number
-		changed = true
+	next.Dead = listedDead(&next, slices.AppendSeq(slices.Clone(g.Dead), maps.Keys(l.dead)))
+	for _, r := range l.records {
+		next.InUse = next.InUse || r.inUse
 	}
-	if !changed {
+	if sameState(&next, g) {
 		return nil
+	}
+	next.Serial++
+	if next.Lease < g.Lease {
+		l.shortening = &next
+	}
+	return &next
+}
+
+// sameState reports whether two states of one group are equal.
+func sameState(a, b *protocol.Group) bool {
+	return a.GroupSettings == b.GroupSettings && a.InUse == b.InUse && slices.Equal(a.Voters, b.Voters) &&
+		slices.Equal(a.Former, b.Former) && slices.Equal(a.Dead, b.Dead) &&
+		slices.EqualFunc(a.Epochs, b.Epochs, func(a, b protocol.Epoch) bool {
+			return a.Number == b.Number && a.Closed == b.Closed
+		})
+}
+
+// listedDead returns the sorted subset of dead that g lists. It modifies dead.
+func listedDead(g *protocol.Group, dead []uint64) []uint64 {
+	slices.Sort(dead)
+	return slices.DeleteFunc(slices.Compact(dead), func(id uint64) bool { return !g.Lists(id) })
+}
+
+// appendEpoch appends e to g.Epochs, which must not be shared with another state.
+// If there are too many epochs, it first moves the members of the second oldest
+// to g.Former. It does nothing if that epoch is still open.
+func appendEpoch(g *protocol.Group, e protocol.Epoch) {
+	if len(g.Epochs) >= protocol.MaxEpochs {
+		if !g.Epochs[1].Closed {
+			return
+		}
+		for _, m := range g.Epochs[1].Members {
+			if !ring.Contains(g.Former, m.Incarnation) {
+				g.Former = append(slices.Clip(g.Former), process(m.Member))
+			}
+		}
+		g.Epochs = slices.Delete(g.Epochs, 1, 2)
+	}
+	g.Epochs = append(g.Epochs, e)
+}
+
+// process returns the fields of m that survive the encoding of a voter or former
+// member.
+func process(m ring.Member) ring.Member {
+	return ring.Member{Incarnation: m.Incarnation, Name: m.Name, Addr: m.Addr}
+}
+
+// wantedSettings returns the largest settings that the members have configured.
+// A member that has not reported its settings counts as wanting those of g.
+func (l *Tracker) wantedSettings(g *protocol.Group) (wanted Settings) {
+	for _, m := range g.Current().Members {
+		if r := l.records[m.Incarnation]; r == nil {
+			wanted = wanted.Max(g.GroupSettings)
+		} else if m.State != ring.Leaving {
+			wanted = wanted.Max(r.settings)
+		}
+	}
+	return cmp.Or(wanted, g.GroupSettings)
+}
+
+// nextSettings returns the settings of the next state. A setting is raised at
+// once, but lowered only when that is safe.
+func (l *Tracker) nextSettings(g *protocol.Group, now time.Duration) Settings {
+	wanted := l.wantedSettings(g)
+	next := wanted.Max(g.GroupSettings)
+	// Otherwise a partition could lower the minimum by cutting off the members
+	// that have configured it.
+	allVotersPresent := !slices.ContainsFunc(g.Voters, func(v protocol.Voter) bool {
+		return !l.renewedWithin(v.Incarnation, g.Lease, now)
+	})
+	if allVotersPresent || l.hasMinMembers(g, now) {
+		next.MinMembers = wanted.MinMembers
+	}
+	// A new leader waits out the lease of the state that it finds, so longer leases
+	// must have run down first.
+	lastExpiry := l.electedAt + leaseExpiry(l.longestLease)
+	for _, r := range l.records {
+		lastExpiry = max(lastExpiry, r.leaseExpiry)
+	}
+	if lastExpiry <= now+leaseExpiry(wanted.Lease) {
+		next.Lease = wanted.Lease
 	}
 	return next
 }
@@ -128,20 +262,19 @@ func (l *Tracker) Next(g *protocol.Group, voters []uint64, now time.Duration) *p
 // nextMembers returns the members of the next epoch, or nil if membership is
 // unchanged.
 //
-// Joining members become owners, and leaving members are removed, only when
-// allSynced is true. Otherwise a shard could move to new owners before any of
-// them had synced it. It would then be impossible to determine whether the last
-// synced copy has every write.
-func (l *Tracker) nextMembers(
-	g *protocol.Group, voters []uint64, allSynced bool, now time.Duration,
-) []protocol.GroupMember {
+// Joining members become owners, and leaving members are removed, only when all
+// members have synced their shards. Otherwise a shard could move to new owners
+// before any of them has it. Unavailable shards are not waited for, because they
+// would block all later membership changes.
+func (l *Tracker) nextMembers(g *protocol.Group, now time.Duration) []protocol.GroupMember {
+	allSynced := l.allReached(g, func(r *memberRecord) uint64 { return r.syncAttempted })
 	current := g.Current()
 	var members []protocol.GroupMember
 	changed := false
 	for _, m := range current.Members {
 		r := l.records[m.Incarnation]
-		left := m.State == ring.Leaving && allSynced && !slices.Contains(voters, m.Incarnation)
-		if left || !l.alive(m.Incarnation, LeaseExpiry, now) || r != nil && r.gone {
+		left := m.State == ring.Leaving && allSynced && !g.HasVoter(m.Incarnation)
+		if left || !l.alive(m.Incarnation, leaseExpiry(g.Lease), now) || slices.Contains(g.Dead, m.Incarnation) {
 			changed = true
 			continue
 		}
@@ -158,16 +291,13 @@ func (l *Tracker) nextMembers(
 		members = append(members, m)
 	}
 	for id, r := range l.records {
-		if r.gone || r.member.State == ring.Leaving || now >= r.lastRenewal+LeaseTime || current.Find(id) != nil {
+		if !l.renewedWithin(id, g.Lease, now) || r.member.State == ring.Leaving ||
+			current.Find(id) != nil || slices.Contains(g.Dead, id) {
 			continue
 		}
 		m := protocol.GroupMember{NodeMeta: r.member, Since: current.Number + 1}
 		// Wall clock skew does not affect linearizable caches.
 		m.State, m.ClockSkewed = ring.Joining, false
-		if g.FirstLeasedEpoch == 0 {
-			// No lease has been granted yet, so there is no data to sync.
-			m.State = ring.Active
-		}
 		members, changed = append(members, m), true
 	}
 	if !changed || len(members) == 0 {
@@ -179,9 +309,8 @@ func (l *Tracker) nextMembers(
 	return members
 }
 
-// retainedEpochs returns the epochs of g that are still needed, with their
-// Closed flags updated. Closed epochs are dropped once all members are synced.
-func (l *Tracker) retainedEpochs(g *protocol.Group, allSynced bool, now time.Duration) []protocol.Epoch {
+// closeEpochs returns a copy of g.Epochs with the Closed flags updated.
+func (l *Tracker) closeEpochs(g *protocol.Group, now time.Duration) []protocol.Epoch {
 	epochs := slices.Clone(g.Epochs)
 	for i := range epochs[:len(epochs)-1] {
 		e := &epochs[i]
@@ -190,26 +319,22 @@ func (l *Tracker) retainedEpochs(g *protocol.Group, allSynced bool, now time.Dur
 			return l.mayHaveLease(m.Incarnation, now) && (r == nil || r.epoch <= e.Number)
 		})
 	}
-	return slices.DeleteFunc(epochs, func(e protocol.Epoch) bool {
-		// If there are too many epochs, drop the second oldest. The oldest
-		// epoch is kept because its members may have the only copy of a shard.
-		return e.Closed && (allSynced || len(epochs) >= protocol.MaxEpochs && e.Number == epochs[1].Number)
-	})
+	return epochs
 }
 
-// allSynced reports whether every member, apart from leaving members, has
-// synced its shards in the current epoch. It returns false if all members are
-// leaving, because the members that will replace them have no data yet.
-func (l *Tracker) allSynced(g *protocol.Group) (allSynced bool) {
+// allReached reports whether progress returns the current epoch for every member,
+// apart from leaving members. It returns false if all members are leaving, because
+// the members that will replace them have no data yet.
+func (l *Tracker) allReached(g *protocol.Group, progress func(*memberRecord) uint64) (reached bool) {
 	current := g.Current()
 	for _, m := range current.Members {
 		if m.State == ring.Leaving {
 			continue
 		}
-		if r := l.records[m.Incarnation]; r == nil || r.synced != current.Number {
+		if r := l.records[m.Incarnation]; r == nil || progress(r) != current.Number {
 			return false
 		}
-		allSynced = true
+		reached = true
 	}
-	return allSynced
+	return reached
 }

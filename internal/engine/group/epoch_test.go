@@ -1,6 +1,8 @@
 package group
 
 import (
+	"cmp"
+	"slices"
 	"testing"
 	"time"
 
@@ -13,10 +15,13 @@ import (
 // A script drives a Tracker with scripted lease requests and a manual clock.
 type script struct {
 	*Tracker
-	group  *protocol.Group
-	voters []uint64
-	now    time.Duration
+	group    *protocol.Group
+	raft     Status
+	settings map[uint64]Settings // members that do not use the default settings
+	now      time.Duration
 }
+
+var defaults = Settings{MinMembers: 1, Lease: DefaultLease}
 
 func nodeMeta(id uint64, state ring.State) *protocol.NodeMeta {
 	return &protocol.NodeMeta{
@@ -26,27 +31,41 @@ func nodeMeta(id uint64, state ring.State) *protocol.NodeMeta {
 	}
 }
 
-// newScript returns a script for a new group with the given members. The first
-// member is the leader and only voter.
-func newScript(ids ...uint64) *script {
-	e := protocol.Epoch{Number: 1}
+// newState returns the first state of a group in which all members vote.
+func newState(ids ...uint64) *protocol.Group {
+	g := &protocol.Group{Generation: 1, Serial: 1, GroupSettings: defaults, Epochs: []protocol.Epoch{{Number: 1}}}
 	for _, id := range ids {
-		e.Members = append(e.Members, protocol.GroupMember{NodeMeta: *nodeMeta(id, ring.Active), Since: 1})
+		m := protocol.GroupMember{NodeMeta: *nodeMeta(id, ring.Active), Since: 1}
+		g.Epochs[0].Members = append(g.Epochs[0].Members, m)
+		g.Voters = append(g.Voters, protocol.Voter{Member: process(m.Member)})
 	}
+	return g
+}
+
+// newScript returns a script for a new group with the given members. All of
+// them vote, and the first is the leader.
+func newScript(ids ...uint64) *script {
 	return &script{
-		Tracker: NewTracker(0),
-		group:   &protocol.Group{Generation: 1, Serial: 1, Epochs: []protocol.Epoch{e}},
-		voters:  ids[:1],
+		Tracker: NewTracker(0), group: newState(ids...),
+		raft: Status{Leader: ids[0], Voters: ids}, settings: make(map[uint64]Settings),
 	}
 }
 
-// renew renews the leases of the given members, which report being synced in
-// the current epoch.
-func (s *script) renew(ids ...uint64) {
+// request records a lease request from a member that is synced in the current
+// epoch, and returns the duration of the lease that it is granted.
+func (s *script) request(id uint64, state ring.State) time.Duration {
 	number := s.group.Current().Number
+	s.RecordRenewal(&protocol.LeaseRequest{
+		Epoch: number, Synced: number, SyncAttempted: number,
+		Settings: cmp.Or(s.settings[id], defaults), Member: nodeMeta(id, state),
+	}, s.now)
+	return s.Grant(s.group, id, s.now)
+}
+
+// renew renews the leases of the given members.
+func (s *script) renew(ids ...uint64) {
 	for _, id := range ids {
-		s.RecordRenewal(&protocol.LeaseRequest{Epoch: number, Synced: number, Member: nodeMeta(id, ring.Active)}, s.now)
-		s.RecordGrant(id, s.now)
+		s.request(id, ring.Active)
 	}
 }
 
@@ -54,7 +73,7 @@ func (s *script) renew(ids ...uint64) {
 // It reports whether there was a proposal.
 func (s *script) advance(d time.Duration) bool {
 	s.now += d
-	next := s.Next(s.group, s.voters, s.now)
+	next := s.Next(s.group, s.raft, s.now)
 	if next != nil {
 		s.group = next
 	}
@@ -68,27 +87,15 @@ func (s *script) members() (ids []uint64) {
 	return ids
 }
 
-func TestOpen(t *testing.T) {
-	s := newScript(1, 2, 3)
-	s.renew(1, 2, 3)
-	require.False(t, s.advance(0), "no leases until there are three voters")
-	require.Equal(t, []uint64{1, 2, 3}, s.Voters(s.group, 1, s.voters, s.now))
-	s.voters = []uint64{1, 2, 3}
-	require.True(t, s.advance(0))
-	require.EqualValues(t, 1, s.group.FirstLeasedEpoch)
-	require.False(t, s.advance(0))
-}
-
 // TestDeadMemberIsRemovedAndEpochClosed checks that an unresponsive member is
 // removed, and that its epoch is closed once its lease has expired and the
 // other members have adopted the next epoch.
 func TestDeadMemberIsRemovedAndEpochClosed(t *testing.T) {
 	s := newScript(1, 2, 3)
-	s.voters = []uint64{1, 2, 3}
 	s.renew(1, 2, 3)
 	s.advance(0)
 	for range 4 {
-		s.now += LeaseTime / 3
+		s.now += DefaultLease / 3
 		s.renew(1, 2)
 	}
 	require.True(t, s.advance(0))
@@ -112,7 +119,6 @@ func TestDeadMemberIsRemovedAndEpochClosed(t *testing.T) {
 	s.renew(1, 3)
 	s.advance(0)
 	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "member 2 is not synced yet")
-	require.Len(t, s.Voters(s.group, 1, s.voters, s.now), 3, "a synced joiner may vote")
 	s.RecordRenewal(&protocol.LeaseRequest{Member: nodeMeta(3, ring.Leaving)}, s.now)
 	s.advance(0)
 	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "Leaving would also make the joiner an owner")
@@ -125,64 +131,37 @@ func TestDeadMemberIsRemovedAndEpochClosed(t *testing.T) {
 // until all leases granted by its predecessor have expired.
 func TestNewLeaderWaitsOutOldLeases(t *testing.T) {
 	s := newScript(1, 2, 3)
-	s.voters = []uint64{1, 2, 3}
 	s.renew(1, 2, 3)
 	s.advance(0)
 	s.Tracker = NewTracker(s.now)
-	s.now += LeaseTime
+	s.now += DefaultLease
 	s.renew(1, 2)
 	require.False(t, s.advance(0), "member 3 may still have a lease")
-	require.True(t, s.advance(LeaseExpiry-LeaseTime))
+	require.True(t, s.advance(leaseExpiry(DefaultLease)-DefaultLease))
 	require.Equal(t, []uint64{1, 2}, s.members())
 }
 
+// TestLeaving checks that a leaving member is removed only after it has lost its
+// vote and the other members are synced.
 func TestLeaving(t *testing.T) {
-	s := newScript(1, 2, 3, 4)
-	s.voters = []uint64{1, 2, 3}
-	s.renew(1, 2, 3, 4)
-	s.advance(0)
-	s.RecordRenewal(&protocol.LeaseRequest{Epoch: 1, Synced: 1, Member: nodeMeta(3, ring.Leaving)}, s.now)
-	require.True(t, s.advance(0))
-	require.Equal(t, ring.Leaving, s.group.Current().Find(3).State)
-	require.Equal(t, []uint64{1, 2, 4}, s.Voters(s.group, 1, s.voters, s.now))
-	stays := func(voters ...uint64) bool {
-		next := s.Next(s.group, voters, s.now)
-		return next == nil || next.Current().Find(3) != nil
-	}
-	require.True(t, stays(1, 2, 4), "the other members are not synced yet")
-	s.renew(1, 2, 4)
-	require.True(t, stays(1, 2, 3), "member 3 is still a voter")
-	s.voters = []uint64{1, 2, 4}
-	require.True(t, s.advance(0))
-	require.Equal(t, []uint64{1, 2, 4}, s.members())
-}
-
-func TestVoters(t *testing.T) {
-	for _, c := range []struct {
-		zones string // one zone letter per member, or a space for no zone
-		now   []uint64
-		want  []uint64
-	}{
-		{" ", []uint64{1}, []uint64{1}},
-		{"  ", []uint64{2}, []uint64{2}},
-		{"  ", []uint64{1, 2}, []uint64{2}}, // the last voter listed is the leader
-		{"   ", []uint64{2}, []uint64{1, 2, 3}},
-		{"      ", []uint64{4, 5, 6}, []uint64{4, 5, 6}},
-		{"       ", []uint64{4, 5, 6}, []uint64{1, 2, 4, 5, 6}},
-		{"aaabbc", []uint64{1, 2, 3}, []uint64{3, 4, 6}},
-		{"aabb", []uint64{2, 3, 4}, []uint64{2, 3, 4}},
-	} {
-		ids := make([]uint64, len(c.zones))
-		for i := range ids {
-			ids[i] = uint64(i + 1)
+	for _, syncFirst := range []bool{false, true} {
+		s := newScript(1, 2, 3, 4)
+		s.renew(1, 2, 3, 4)
+		s.request(3, ring.Leaving)
+		require.True(t, s.advance(0))
+		require.Equal(t, ring.Leaving, s.group.Current().Find(3).State)
+		require.Equal(t, []uint64{1, 2, 4}, targetVoters(s.group.Voters))
+		steps := []func(){func() { s.raft.Voters = []uint64{1, 2, 4} }, func() { s.renew(1, 2, 4) }}
+		if syncFirst {
+			slices.Reverse(steps)
 		}
-		s := newScript(ids...)
-		for i := range s.group.Epochs[0].Members {
-			if zone := c.zones[i : i+1]; zone != " " {
-				s.group.Epochs[0].Members[i].Zone = zone
-			}
+		for _, step := range steps {
+			require.Equal(t, []uint64{1, 2, 3, 4}, s.members())
+			step()
+			s.advance(0)
+			s.advance(0)
 		}
-		require.Equal(t, c.want, s.Voters(s.group, c.now[len(c.now)-1], c.now, 0), c.zones)
+		require.Equal(t, []uint64{1, 2, 4}, s.members())
 	}
 }
 

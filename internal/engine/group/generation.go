@@ -3,69 +3,52 @@ package group
 import (
 	"crypto/rand"
 	"encoding/binary"
-	"time"
 )
 
-// A generation is a 64-bit group ID. From the most significant bit, it consists
-// of:
+// A generation is the 64-bit ID of one Raft log. From the most significant bit,
+// it consists of:
 //
-//   - 39 bits of creation time, in units of 8 ms since the Unix epoch
-//   - 9 random bits
-//   - 6 bits that count the operator's resets of the group
-//   - 10 random bits, redrawn on each reset to distinguish concurrent resets
-//
-// The first two fields never change during the life of a group.
+//   - 32 random bits, the lineage. Generations of one lineage hold the same data.
+//   - 22 bits that count the recoveries of the lineage
+//   - 10 random bits that distinguish concurrent recoveries
 const (
-	resetBits      = 16
-	resetNonceBits = 10 // number of random bits below the reset counter
+	lineageShift = 32
+	nonceBits    = 10
 )
 
 func randomBits(bits int) uint64 {
-	var b [2]byte
+	var b [8]byte
 	rand.Read(b[:]) // crypto/rand.Read never fails
-	return uint64(binary.BigEndian.Uint16(b[:])) & (1<<bits - 1)
+	return binary.BigEndian.Uint64(b[:]) >> (64 - bits)
 }
 
-func newGeneration(now time.Time) uint64 {
-	return uint64(now.UnixMilli()/8)<<25 | randomBits(9)<<resetBits | randomBits(resetNonceBits)
+// newLineage returns the first generation of a new lineage. It is never zero.
+func newLineage() uint64 { return nextGeneration(randomBits(64-lineageShift) << lineageShift) }
+
+// nextGeneration returns a later generation of g's lineage.
+func nextGeneration(g uint64) uint64 { return (g>>nonceBits+1)<<nonceBits | randomBits(nonceBits) }
+
+// SameLineage reports whether two generations hold the same data.
+func SameLineage(a, b uint64) bool { return a>>lineageShift == b>>lineageShift }
+
+// FirstEpoch is the number of the first epoch of a lineage. No data precedes it.
+const FirstEpoch = 1
+
+// recoveryEpochBits determines how far epoch numbers jump in a recovery. They
+// continue at the next multiple of 1<<recoveryEpochBits, plus a random offset
+// that distinguishes concurrent recoveries. Dead members may have committed
+// further epochs, and the jump keeps those epochs from being mistaken for epochs
+// of the recovered group.
+const recoveryEpochBits = 16
+
+func recoveryEpoch(last, generation uint64) uint64 {
+	base := (last>>recoveryEpochBits + 1) << recoveryEpochBits
+	nonce := generation & (1<<nonceBits - 1)
+	return base | nonce<<(recoveryEpochBits-nonceBits)
 }
 
-// resetGeneration returns the generation that follows g after a reset, or 0 if
-// the reset counter would overflow.
-func resetGeneration(g uint64) uint64 {
-	next := (g>>resetNonceBits + 1) << resetNonceBits
-	if !sameGroup(g, next) {
-		return 0
-	}
-	return next | randomBits(resetNonceBits)
+// IsRecovery reports whether the group was recovered between two consecutive
+// epochs.
+func IsRecovery(before, after uint64) bool {
+	return before>>recoveryEpochBits != after>>recoveryEpochBits
 }
-
-// sameGroup reports whether two generations belong to the same group, ignoring
-// resets.
-func sameGroup(a, b uint64) bool { return a>>resetBits == b>>resetBits }
-
-// supersedes reports whether generation a takes precedence over generation b.
-// If they belong to different groups, the older group wins. If they belong to
-// the same group, the latest reset wins.
-func supersedes(a, b uint64) bool {
-	if sameGroup(a, b) {
-		return a > b
-	}
-	return a < b
-}
-
-// resetEpochBits determines how far epoch numbers jump when the group is reset.
-// They continue at the next multiple of 1<<resetEpochBits, plus a random offset
-// that distinguishes concurrent resets. Unreachable members may have committed
-// further epochs before the reset, and the jump keeps those epochs from being
-// mistaken for epochs of the reset group.
-const resetEpochBits = 16
-
-func resetEpoch(last, generation uint64) uint64 {
-	base := (last>>resetEpochBits + 1) << resetEpochBits
-	nonce := generation & (1<<resetNonceBits - 1)
-	return base | nonce<<(resetEpochBits-resetNonceBits)
-}
-
-// IsReset reports whether the group was reset between two consecutive epochs.
-func IsReset(before, after uint64) bool { return before>>resetEpochBits != after>>resetEpochBits }

@@ -1,18 +1,23 @@
 // Package group maintains this node's membership in the consensus group that
-// manages linearizable caches. It discovers or bootstraps the group, renews
+// manages linearizable caches. It finds, founds or recovers the group, renews
 // this member's lease, and acts as a voter or leader when required. Package
 // linear uses the resulting epochs and leases to route requests.
 //
 // The group replicates only its membership, as a sequence of epochs, and never
-// cache data. The main invariant is that no member with a valid lease uses a
-// closed epoch. epoch.go computes the leader's proposals, and an [Algorithm]
-// commits them.
+// cache data. There are two invariants:
+//
+//   - No member with a valid lease uses a closed epoch. epoch.go computes the
+//     leader's proposals, and an [Algorithm] commits them.
+//   - No process founds a group while another group that it has heard of may be
+//     alive. See recovery.go.
 package group
 
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,25 +29,13 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-const (
-	// tickInterval is short enough that a failed leader is replaced before the
-	// leases expire.
-	tickInterval  = 25 * time.Millisecond
-	renewInterval = LeaseTime / 3
-	retryInterval = LeaseTime / 20 // delay after a failed lease request
-
-	// quorumLossDelay is how long lease requests must keep failing after the
-	// lease has expired before QuorumLost returns true. The delay leaves time
-	// for a leader election.
-	quorumLossDelay = 500 * time.Millisecond
-)
-
 // Config holds the dependencies and settings of a [Group]. Its functions must
 // not call back into the Group.
 type Config struct {
 	Algorithm Algorithm
-	// Call sends a request to a member and returns its reply. It must apply a
-	// short timeout.
+	// Settings is this node's configuration, without zero fields.
+	Settings Settings
+	// Call sends a request to a member and returns its reply.
 	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
 	// NodeMeta returns this member's metadata. It is nil on a client, which
 	// follows the group without joining it.
@@ -50,18 +43,29 @@ type Config struct {
 	// CheckAddr validates a member address received from a peer.
 	CheckAddr func(string) error
 	// SettleTime is how long membership must be stable before the members
-	// bootstrap a group.
+	// found a group.
 	SettleTime time.Duration
 
 	// OnAdopt is called with each newly committed group state, before this
 	// member reports that it has adopted the state.
 	OnAdopt func(*protocol.Group)
-	// Synced returns the latest epoch in which all of this member's shards were
-	// synced, or 0 if there is none.
-	Synced func() uint64
-	// OnLost is called when this member's group is superseded by another group.
-	// All data stored under the given generation must be discarded.
-	OnLost func(generation uint64)
+	// Progress returns the state of this member's data.
+	Progress func() Progress
+	// OnDiscard is called when this member moves to a group with different data.
+	// All data stored under the given generation must be discarded. served
+	// reports whether this member has had a lease on that data.
+	OnDiscard func(generation uint64, served bool)
+	// OnDataLost is called on one member when a failed group is replaced by an
+	// empty group.
+	OnDataLost func()
+}
+
+// Progress describes the state of a member's data.
+type Progress struct {
+	// Synced is the latest epoch in which all of the member's shards were synced,
+	// or 0 if there is none. SyncAttempted ignores unavailable shards.
+	Synced, SyncAttempted uint64
+	InUse                 bool // whether the member knows of a write to any cache
 }
 
 // A Group is this node's participant in the consensus group. It is safe for
@@ -71,28 +75,35 @@ type Group struct {
 	Config
 
 	lease atomic.Pointer[Lease]
+	// groupLease is the lease duration of the latest state, or 0 if there is none.
+	groupLease atomic.Int64
 	// failingSince is the local time since which lease requests have been
 	// failing, or 0 if the last request succeeded.
 	failingSince atomic.Int64
-	// changed fires when a lease is acquired or dropped, or a new state is
-	// adopted.
+	// changed fires when a lease is acquired or dropped, a new state is adopted,
+	// or this member becomes settled.
 	changed task.Signal
 	wake    chan struct{} // wake triggers an immediate lease renewal.
 
 	// mu guards all fields below.
-	mu         sync.Mutex
-	generation uint64          // ID of the current group, or 0 if there is none
-	latest     *protocol.Group // latest committed state seen from any source, or nil
-	election                   // most recent known election
-	hadLease   bool            // whether this member has had a lease and may store data
-	// rival is the most recently observed other group that has a quorum.
-	rival    rivalGroup
-	released bool // whether the leader has allowed this member to leave
+	mu       sync.Mutex
+	latest   *protocol.Group // latest committed state of this node's group, or nil
+	election                 // most recent known election
 	logState
-	leaderState  *leaderState   // nil unless this member is the leader
-	dormant      dormantGroup   // group most recently abandoned as presumed dead
+	leaderState *leaderState // nil unless this member is the leader
+	// dormant holds the logs of the generations that this member has left. If it
+	// returns to one, it must continue with the same log, because Raft does not
+	// allow a voter to lose its log entries or its vote.
+	dormant map[uint64]logState
+
+	hadLease bool  // whether this member has had a lease on its present data
+	settled  bool  // whether the leader has reported LeaseResponse.Settled
+	released bool  // whether this member has left and follows the group as a client
+	broken   error // fatal error that removed this member from the group
+	warned   bool  // whether the warning about a large cluster has been logged
+
+	knowledge
 	confirmToken uint64         // token of the latest Replica.Confirm call
-	broken       error          // fatal error that removed this member from the group
 	inflight     map[uint64]int // number of Raft messages in flight, by recipient
 }
 
@@ -103,24 +114,12 @@ type logState struct {
 	committed  *protocol.Group // state produced by the local log, or nil
 }
 
-// A dormantGroup holds this member's state for a group that the member has
-// abandoned because the group appeared to be dead. If the group turns out to be
-// alive, the member rejoins with the same log, because Raft does not allow a
-// voter to lose its log entries or its vote.
-type dormantGroup struct {
-	generation uint64
-	log        logState
-	latest     *protocol.Group
-}
-
 // An election holds the latest known result of a leader election.
 type election struct {
 	leader uint64 // ID of the leader, or 0 if unknown
 	term   uint64 // leader's term; leaders of earlier terms are stale
-	// leaderSeenAt is when the group was last known to have a leader, or when
-	// this member joined it.
-	leaderSeenAt time.Duration
-	voters       []uint64 // last known set of voters
+	// quorumUntil is one lease after the group was last known to have a leader.
+	quorumUntil time.Duration
 }
 
 // A Lease allows this member to serve reads under a committed group state. It
@@ -132,8 +131,49 @@ type Lease struct {
 
 // New returns a Group for the local member. It is inactive until Run is called.
 func New(l *local.Member, c Config) *Group {
-	return &Group{Member: l, Config: c, wake: make(chan struct{}, 1), inflight: make(map[uint64]int)}
+	return &Group{
+		Member: l, Config: c, wake: make(chan struct{}, 1), knowledge: newKnowledge(),
+		dormant: make(map[uint64]logState), inflight: make(map[uint64]int),
+	}
 }
+
+// leaseTime returns the duration of a lease. All other intervals derive from it.
+func (g *Group) leaseTime() time.Duration {
+	if lease := g.groupLease.Load(); lease != 0 {
+		return time.Duration(lease)
+	}
+	return g.Settings.Lease
+}
+
+// tickInterval is short enough that a failed leader is replaced before the leases
+// expire.
+func (g *Group) tickInterval() time.Duration { return g.leaseTime() / 40 }
+
+// retryInterval is the delay after a failed lease request.
+func (g *Group) retryInterval() time.Duration { return min(g.leaseTime(), DefaultLease) / 20 }
+
+// call sends a request with a short timeout, and records any proof of the
+// member's death that the error contains. g.mu must not be held.
+func (g *Group) call(ctx context.Context, to ring.Member, op uint8, body []byte) (mux.Reply, error) {
+	ctx, cancel := context.WithTimeout(ctx, max(g.leaseTime(), DefaultLease)/4)
+	defer cancel()
+	reply, err := g.Call(ctx, to, mux.Request{Op: op, Body: body})
+	g.ObserveError(to, err)
+	return reply, err
+}
+
+// generation returns the ID of this node's group, or 0 if there is none. g.mu
+// must be held.
+func (g *Group) generation() uint64 {
+	if g.latest == nil {
+		return 0
+	}
+	return g.latest.Generation
+}
+
+// hasQuorum reports whether the group has had a leader within the last lease.
+// g.mu must be held.
+func (g *Group) hasQuorum() bool { return g.Clock.Elapsed() < g.quorumUntil }
 
 // Lease returns this member's lease, or nil if it has none. The returned lease
 // may have expired.
@@ -160,9 +200,9 @@ func (g *Group) QuorumLost() bool {
 	case failingSince == 0:
 		return false
 	case l == nil: // Allow more time for the first lease.
-		return g.Clock.Elapsed() > failingSince+SilenceTimeout
-	default:
-		return g.Clock.Elapsed() > max(l.Until, failingSince)+quorumLossDelay
+		return g.Clock.Elapsed() > failingSince+silenceTimeout(g.leaseTime())
+	default: // Allow time for a leader election.
+		return g.Clock.Elapsed() > max(l.Until, failingSince)+g.leaseTime()/2
 	}
 }
 
@@ -174,8 +214,17 @@ func (g *Group) Committed() *protocol.Group {
 	return g.latest
 }
 
+// Settled reports whether the group has finished integrating this member, so
+// that another member can safely stop. The result does not change back to false
+// during later membership changes.
+func (g *Group) Settled() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.settled
+}
+
 // Changed returns a channel that is closed when this member next acquires or
-// drops a lease, or adopts a new group state.
+// drops a lease, adopts a new group state, or becomes settled.
 func (g *Group) Changed() <-chan struct{} { return g.changed.Next() }
 
 // Renew triggers an immediate lease renewal, which also exchanges the latest
@@ -198,6 +247,7 @@ func (g *Group) NotifyChanged() {
 // done.
 func (g *Group) Run(ctx context.Context) {
 	g.Go(g.runTicker)
+	g.Go(g.runSurveys)
 	r := renewer{Group: g}
 	for ctx.Err() == nil && !g.isBroken() {
 		if !r.stopped && !g.isEligible() {
@@ -233,18 +283,22 @@ func (g *Group) isEligible() bool {
 	return g.broken == nil && !g.released
 }
 
+// participates reports whether this node may vote in a present or future group.
+// g.mu must be held.
+func (g *Group) participates() bool { return g.NodeMeta != nil && g.broken == nil && !g.released }
+
 // runTicker ticks the replica and drives the leader's proposals until ctx is
 // done. Ticks are jittered so that members do not campaign simultaneously and
 // split the vote.
 func (g *Group) runTicker(ctx context.Context) {
-	timer := time.NewTimer(task.Jitter(tickInterval))
+	timer := time.NewTimer(task.Jitter(g.tickInterval()))
 	defer timer.Stop()
 	for ctx.Err() == nil {
 		select {
 		case <-timer.C:
-			timer.Reset(task.Jitter(tickInterval))
+			timer.Reset(task.Jitter(g.tickInterval()))
 			g.withLock(func() {
-				if g.replica != nil {
+				if g.replica != nil && !g.isFrozen() {
 					g.replica.Tick()
 					g.processOutput()
 				}
@@ -272,7 +326,8 @@ func (g *Group) withLock(f func()) {
 			g.Error("consensus algorithm panicked; linearizable caches are disabled on this node",
 				task.NewPanicError(p).Attrs())
 			g.broken = ErrBroken
-			g.clearState()
+			g.stopLog()
+			g.latest = nil
 		}
 	}()
 	f()
@@ -288,7 +343,7 @@ func (g *Group) Leave(ctx context.Context) error {
 		if !g.isEligible() || !g.hasSuccessors(ctx) {
 			return nil
 		}
-		timer := time.NewTimer(renewInterval)
+		timer := time.NewTimer(DefaultLease / 3)
 		select {
 		case <-changed:
 		case <-viewChanged:
@@ -296,9 +351,28 @@ func (g *Group) Leave(ctx context.Context) error {
 		case <-ctx.Done():
 		}
 		if timer.Stop(); ctx.Err() != nil {
-			return ctx.Err()
+			return protocol.Errorf("shutdown: %w: linearizable caches: %s", ctx.Err(), g.leaveObstacle())
 		}
 	}
+}
+
+// leaveObstacle explains why the group has not released this member.
+func (g *Group) leaveObstacle() string {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	var unreachable []string
+	if g.latest != nil {
+		for _, m := range g.latest.Listed() {
+			name := m.String()
+			if !g.inView(m.Incarnation) && !g.isDead(m.Incarnation) && !slices.Contains(unreachable, name) {
+				unreachable = append(unreachable, name)
+			}
+		}
+	}
+	if len(unreachable) == 0 {
+		return "the other members have not taken over this member's shards and vote"
+	}
+	return "the consensus group cannot release this member without " + strings.Join(unreachable, ", ")
 }
 
 // hasSuccessors reports whether any other member can take over this member's
@@ -320,115 +394,100 @@ func (g *Group) hasSuccessors(ctx context.Context) bool {
 		others = append(others, m.Member)
 	}
 	g.mu.Lock()
-	leaderless := g.isLeaderless()
+	leaderless := g.Clock.Elapsed() > g.quorumUntil+silenceTimeout(g.leaseTime())
 	g.mu.Unlock()
 	if leaderless {
 		return false
 	}
-	willJoin := make(chan bool, len(others))
-	for _, m := range others {
-		if !g.Go(func(context.Context) {
-			a, err := g.sendRenewal(ctx, m, &protocol.LeaseRequest{Generation: latest.Generation})
-			// Assume that an unresponsive member may still join.
-			willJoin <- a.Participates || err != nil
-		}) {
-			return false
-		}
-	}
-	for range others {
-		if <-willJoin {
-			return true
-		}
-	}
-	return false
+	statuses := g.query(ctx, others, 0)
+	// Assume that an unresponsive member may still join.
+	return len(statuses) < len(others) ||
+		slices.ContainsFunc(statuses, func(s protocol.GroupStatus) bool { return s.Member != nil })
 }
 
-// clearState discards this member's replica, group state and lease. g.mu must
-// be held.
-func (g *Group) clearState() {
+// Retire ends this member's participation for good and tells the other members,
+// who accept the message as proof of its death. It must be the last step of a
+// graceful shutdown.
+func (g *Group) Retire(ctx context.Context) {
+	g.withLock(func() {
+		g.released = true
+		g.stopLog()
+	})
+	g.query(ctx, g.viewMembers(), g.Incarnation)
+}
+
+// stopLog detaches this member's replica and drops its lease. g.mu must be held.
+func (g *Group) stopLog() {
 	if g.leaderState != nil {
 		g.leaderState.stepDown()
 	}
-	g.leaderState, g.logState, g.latest, g.voters = nil, logState{}, nil, nil
-	g.leader, g.term = 0, 0
+	g.leaderState, g.logState, g.election = nil, logState{}, election{}
 	g.lease.Store(nil)
 	g.changed.Fire()
 }
 
-// maybeJoin switches this member to a newly discovered group, if appropriate.
-// hasQuorum reports whether the discovered group is known to have a quorum.
-// g.mu must be held.
-//
-// A member without a group joins any group. A member that already has a group
-// switches only if both of these conditions hold:
-//
-//   - The discovered group has a quorum. Without this check, a single survivor
-//     of a dead group would pull all other members into that group.
-//   - The discovered group supersedes the current group, or the current group
-//     has been leaderless for too long.
-func (g *Group) maybeJoin(generation uint64, hasQuorum bool) {
-	if generation == 0 || generation == g.generation {
-		return
-	}
-	if g.generation != 0 && (!hasQuorum || !supersedes(generation, g.generation) && !g.isLeaderless()) {
-		return
-	}
-	before, hadData := g.generation, g.latest != nil && g.latest.FirstLeasedEpoch != 0
-	reset := sameGroup(before, generation) && supersedes(generation, before)
-	if before != 0 && !reset && !g.rival.observe(generation, g.Clock.Elapsed()) {
-		return
-	}
-	g.hadLease = g.hadLease && reset
-	g.clearState()
-	g.generation, g.leaderSeenAt = generation, g.Clock.Elapsed()
-	if s := g.dormant; before == 0 && s.generation == generation && g.broken == nil {
-		g.logState, g.latest = s.log, s.latest
-	} else {
-		g.failingSince.Store(0)
-	}
-	g.Renew()
-	if before != 0 && !reset {
-		g.Warn("consensus group superseded by another group; discarding linearizable cache data",
-			"generation", generation)
-		if hadData {
-			g.OnLost(before)
+// join moves this node to the generation of the given state. g.mu must be held.
+func (g *Group) join(next *protocol.Group) {
+	before := g.latest
+	if before != nil {
+		// A group that still has a quorum may have diverged from its successor.
+		continues := SameLineage(before.Generation, next.Generation) && before.Generation < next.Generation
+		if !continues || g.hasQuorum() {
+			if g.hadLease {
+				g.Error("consensus group superseded by another group; discarding linearizable cache data",
+					"generation", next.Generation)
+			}
+			g.OnDiscard(before.Generation, g.hadLease)
+			g.hadLease, g.settled = false, false
 		}
+		g.dormant[before.Generation] = g.logState
 	}
-}
-
-// A rivalGroup tracks observations of another group that has a quorum.
-type rivalGroup struct {
-	generation uint64
-	// first and last are the local times at which a member of that group was
-	// first and last seen with a lease.
-	first, last time.Duration
-}
-
-// observe records a response from a member that has a lease in another group.
-// It returns true once such responses have been arriving for longer than one
-// lease duration, which proves that the group has a quorum. A single response
-// proves nothing, because the group may have lost its quorum after granting the
-// lease.
-func (m *rivalGroup) observe(generation uint64, now time.Duration) bool {
-	if m.generation != generation || now-m.last > SilenceTimeout {
-		*m = rivalGroup{generation: generation, first: now}
+	promise := g.promiseFor(next.Generation)
+	g.stopLog()
+	g.latest, g.logState = nil, g.dormant[next.Generation]
+	delete(g.dormant, next.Generation)
+	g.joined()
+	g.failingSince.Store(0)
+	if promise != nil && promise.Group.HasVoter(g.Incarnation) && g.participates() {
+		g.startReplica(promise.Group)
 	}
-	m.last = now
-	return now-m.first > LeaseExpiry
+	g.adopt(next)
+	g.Renew()
 }
 
-// isLeaderless reports whether the group has had no known leader for longer
-// than SilenceTimeout. g.mu must be held.
-func (g *Group) isLeaderless() bool { return g.Clock.Elapsed()-g.leaderSeenAt > SilenceTimeout }
+// startReplica starts this member's replica. If first is not nil, the member is an
+// initial voter of a log that begins with that state. Otherwise the replica starts
+// empty. g.mu must be held.
+func (g *Group) startReplica(first *protocol.Group) {
+	o := Options{Self: g.Incarnation, Log: g.Log}
+	if first != nil {
+		o.Voters, o.State = targetVoters(first.Voters), first.Append(nil)
+	}
+	replica, err := g.Algorithm.Start(o)
+	if err != nil {
+		panic(err)
+	}
+	g.replica, g.committed = replica, first
+}
 
-// adopt installs a committed group state if it belongs to the current group and
-// is newer than the latest known state. g.mu must be held.
+// adopt installs a committed state of this node's group if it is newer than the
+// latest known state. g.mu must be held.
 func (g *Group) adopt(next *protocol.Group) {
-	if next.Generation != g.generation || g.latest != nil && next.Serial <= g.latest.Serial {
+	if g.latest != nil && (next.Generation != g.latest.Generation || next.Serial <= g.latest.Serial) {
 		return
 	}
 	g.latest = next
+	g.groupLease.Store(int64(next.Lease))
 	g.OnAdopt(next)
+	if g.hasQuorum() {
+		maps.DeleteFunc(g.deaths, func(id uint64, _ death) bool { return !next.Lists(id) })
+	}
+	// Use this member's own minimum, with which it would found a group after a restart.
+	if members := len(next.Current().Members); members >= 2*g.Settings.MinMembers && g.participates() && !g.warned {
+		g.warned = true
+		g.Warn("cluster is large enough to form two consensus groups; raise MinMembers to a majority",
+			"members", members, "min_members", g.Settings.MinMembers)
+	}
 	if l := g.lease.Load(); l != nil {
 		g.lease.Store(&Lease{next, l.Until})
 	}
@@ -477,9 +536,11 @@ func (g *Group) updateLeadership(confirmed []uint64) bool {
 	if s.Leader != 0 && s.Term != g.leaderTerm {
 		g.leaderTerm = s.Term
 		g.observeLeader(s.Leader, s.Term)
+		g.Renew() // A new leader grants no lease until it has heard from enough members.
 	}
 	if isLeader {
-		g.voters = s.Voters
+		// A leader without a quorum steps down within an election timeout.
+		g.quorumUntil = g.Clock.Elapsed() + g.leaseTime()
 	}
 	switch {
 	case isLeader && (g.leaderState == nil || g.leaderState.term != s.Term):
@@ -487,7 +548,6 @@ func (g *Group) updateLeadership(confirmed []uint64) bool {
 			g.leaderState.stepDown()
 		}
 		g.leaderState = newLeaderState(s.Term, g.Clock.Elapsed())
-		g.Renew()
 	case !isLeader && g.leaderState != nil:
 		g.leaderState.stepDown()
 		g.leaderState = nil
@@ -500,14 +560,12 @@ func (g *Group) updateLeadership(confirmed []uint64) bool {
 }
 
 // observeLeader records that the given member was elected leader in the given
-// term. It returns false and records nothing if the member's ID is 0 or a later
-// term is already known. g.mu must be held.
-func (g *Group) observeLeader(leader, term uint64) bool {
-	if leader == 0 || term < g.term {
-		return false
+// term, unless the member's ID is 0 or a later term is already known. g.mu must
+// be held.
+func (g *Group) observeLeader(leader, term uint64) {
+	if leader != 0 && term >= g.term {
+		g.leader, g.term = leader, term
 	}
-	g.leader, g.term = leader, term
-	return true
 }
 
 // observeNotLeader records a response in which member id stated that it is not
@@ -550,10 +608,10 @@ func (g *Group) send(m Message) {
 		return
 	}
 	g.inflight[m.To]++
-	body := protocol.EncodeRaft(g.generation, m.Body)
+	body := protocol.EncodeRaft(g.generation(), m.Body)
 	started := g.Go(func(ctx context.Context) {
 		// Ignore errors, because Raft retransmits lost messages.
-		_, _ = g.Call(ctx, to, mux.Request{Op: protocol.OpRaft, Body: body})
+		_, _ = g.call(ctx, to, protocol.OpRaft, body)
 		g.mu.Lock()
 		defer g.mu.Unlock()
 		if g.inflight[m.To]--; g.inflight[m.To] == 0 {
@@ -566,7 +624,7 @@ func (g *Group) send(m Message) {
 }
 
 // Find looks up a member by incarnation, first in the current view and then in
-// the group's epochs.
+// the group state.
 func (g *Group) Find(id uint64) (ring.Member, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -579,9 +637,9 @@ func (g *Group) find(id uint64) (ring.Member, bool) {
 		return a.Member, true
 	}
 	if g.latest != nil {
-		for _, e := range slices.Backward(g.latest.Epochs) {
-			if m := e.Find(id); m != nil {
-				return m.Member, true
+		for _, m := range g.latest.Listed() {
+			if m.Incarnation == id {
+				return m, true
 			}
 		}
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/engine/group"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/grouptest"
@@ -26,14 +27,14 @@ func leaderOf(w *grouptest.Cluster) *grouptest.Member {
 }
 
 func TestBootstrap(t *testing.T) {
-	for _, members := range []int{1, 2, 3, 7} {
+	for _, members := range []int{1, 2, 3, 8} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := grouptest.New(t, members)
 				took := w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 				t.Log(took)
 				s := w.Members[0].Group.Stats()
-				require.Len(t, s.Voters, expectedVoters(members))
+				require.Len(t, s.Voters, min(members, 7))
 				for _, m := range w.Members {
 					require.Equal(t, s.Generation, m.Group.Stats().Generation)
 				}
@@ -49,16 +50,6 @@ func TestBootstrap(t *testing.T) {
 			})
 		})
 	}
-}
-
-func expectedVoters(members int) int {
-	switch {
-	case members >= 7:
-		return 5
-	case members >= 3:
-		return 3
-	}
-	return 1
 }
 
 // TestDeath checks that a dead member, leader or not, is removed once its lease
@@ -97,9 +88,13 @@ func TestDeath(t *testing.T) {
 				})
 				t.Log(took)
 				w.UpdateViews()
+				time.Sleep(10 * time.Second)
+				require.Contains(t, others[0].Group.Stats().Voters, victim.Incarnation,
+					"a refused connection does not prove a death")
+				w.Start(&grouptest.Member{})
 				w.Await(10*time.Second, "dead voter is replaced", func() bool {
 					return !slices.Contains(others[0].Group.Stats().Voters, victim.Incarnation) &&
-						len(others[0].Group.Stats().Voters) == 3
+						len(others[0].Group.Stats().Voters) == 5
 				})
 			})
 		})
@@ -138,27 +133,23 @@ func TestMajorityLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 5)
 		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
-		generation, voters := w.Members[0].Group.Stats().Generation, w.Members[0].Group.Stats().Voters
-		var left []*grouptest.Member
-		for _, m := range w.Members {
-			if slices.Contains(voters[1:], m.Incarnation) {
-				w.Kill(m)
-			} else {
-				left = append(left, m)
-			}
+		generation := w.Members[0].Group.Stats().Generation
+		for _, m := range w.Members[2:] {
+			w.Kill(m)
 		}
+		left := w.Alive()
 		w.UpdateViews()
-		require.ErrorContains(t, left[0].Group.Reset(t.Context()), "majority")
 		time.Sleep(time.Minute)
 		for _, m := range left {
 			require.False(t, m.Group.HasLease())
+			require.Len(t, m.Group.Stats().Missing, 3)
 		}
 		late := w.Start(&grouptest.Member{})
 		time.Sleep(10 * time.Second)
 		require.False(t, late.Group.HasLease(), "a new member must not bootstrap a second group")
 		require.NoError(t, left[1].Group.Reset(t.Context()))
 		w.Await(3*time.Second, "surviving members have leases", grouptest.HaveLeases(append(left, late)...))
-		require.True(t, generation>>16 == left[0].Group.Stats().Generation>>16)
+		require.True(t, group.SameLineage(generation, left[0].Group.Stats().Generation))
 		require.Empty(t, left[0].LostGenerations)
 		w.Await(3*time.Second, "group has three voters", func() bool { return len(left[0].Group.Stats().Voters) == 3 })
 	})
@@ -173,11 +164,11 @@ func TestLeave(t *testing.T) {
 		w.OnCreate = func(m *grouptest.Member) {
 			var latest atomic.Pointer[protocol.Group]
 			m.OnAdopt = latest.Store
-			m.Synced = func() uint64 {
+			m.Progress = func() (p group.Progress) {
 				if g := latest.Load(); g != nil && synced.Load() {
-					return g.Current().Number
+					p.Synced, p.SyncAttempted = g.Current().Number, g.Current().Number
 				}
-				return 0
+				return p
 			}
 		}
 		synced.Store(true)
@@ -212,7 +203,7 @@ func TestLeave(t *testing.T) {
 func TestZones(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
-		for _, zone := range []string{"a", "a", "a", "b", "b", "c"} {
+		for _, zone := range []string{"a", "a", "a", "a", "a", "b", "b", "b", "c"} {
 			w.Start(&grouptest.Member{Zone: zone})
 		}
 		w.Await(6*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
@@ -223,7 +214,7 @@ func TestZones(t *testing.T) {
 					zones = append(zones, m.Zone)
 				}
 			}
-			return slices.Equal(zones, []string{"a", "b", "c"})
+			return slices.Equal(zones, []string{"a", "a", "a", "b", "b", "b", "c"})
 		})
 	})
 }

@@ -6,19 +6,11 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/network/mux"
 )
 
-const (
-	leaseTime = LeaseTime
-
-	// reproposeInterval is how long the leader waits before it repeats an
-	// uncommitted proposal.
-	reproposeInterval = 5 * tickInterval
-	// probeInterval is how often the leader checks whether members outside the
-	// group belong to another group.
-	probeInterval = time.Second
-)
+// reproposeTicks is how many ticks the leader waits before it repeats an
+// uncommitted proposal.
+const reproposeTicks = 5
 
 // leaderState is the state that this member keeps while it is the leader. It is
 // guarded by Group.mu.
@@ -34,8 +26,7 @@ type leaderState struct {
 	proposedAt      time.Duration // time of the latest proposal, or 0 if there is none
 	proposedSerial  uint64        // serial number of the latest proposal
 	configuredAt    time.Duration // time of the latest voter change request
-	probedAt        time.Duration
-	broadcastSerial uint64 // serial number of the latest state broadcast
+	broadcastSerial uint64        // serial number of the latest state broadcast
 }
 
 // A leaseRequest is a lease request that is waiting for a quorum to confirm
@@ -43,18 +34,18 @@ type leaderState struct {
 type leaseRequest struct {
 	*protocol.LeaseRequest
 	received time.Duration
-	done     chan bool // receives whether the lease was granted; buffered
+	done     chan time.Duration // receives the duration of the lease, or 0 if it is denied; buffered
 }
 
 func newLeaderState(term uint64, now time.Duration) *leaderState {
-	return &leaderState{term: term, tracker: NewTracker(now), probedAt: now}
+	return &leaderState{term: term, tracker: NewTracker(now)}
 }
 
 // stepDown denies all outstanding lease requests when this member loses
 // leadership.
 func (l *leaderState) stepDown() {
 	for _, r := range slices.Concat(l.confirming, l.waiting) {
-		r.done <- false
+		r.done <- 0
 	}
 	l.confirming, l.waiting = nil, nil
 }
@@ -77,61 +68,62 @@ func (l *leaderState) startConfirm(g *Group) bool {
 func (l *leaderState) grantConfirmed(g *Group, tokens []uint64) bool {
 	if slices.Contains(tokens, g.confirmToken) {
 		for _, r := range l.confirming {
-			l.tracker.RecordGrant(r.Member.Incarnation, r.received)
-			r.done <- true
+			r.done <- l.tracker.Grant(g.committed, r.Member.Incarnation, r.received)
 		}
 		l.confirming = nil
 	}
 	return l.startConfirm(g)
 }
 
-// propose performs the leader's periodic work. It proposes the next group
-// state, adjusts the voters and probes for other groups.
+// propose performs the leader's periodic work. It proposes the next group state,
+// or else adjusts the Raft configuration to the committed state.
 func (l *leaderState) propose(g *Group) {
-	now := g.Clock.Elapsed()
-	s := g.replica.Status()
-	next := l.tracker.Next(g.committed, s.Voters, now)
-	if next != nil && (next.Serial != l.proposedSerial || now-l.proposedAt >= reproposeInterval) {
-		l.proposedSerial, l.proposedAt = next.Serial, now
-		// A failed proposal is retried on a later tick.
-		_ = g.replica.Propose(next.Append(nil))
+	now, interval := g.Clock.Elapsed(), reproposeTicks*g.tickInterval()
+	for id := range g.deaths {
+		l.tracker.RecordDeath(id)
 	}
-	if !s.Changing && now-l.configuredAt >= reproposeInterval {
-		l.reconfigureVoters(g, now)
+	s := g.replica.Status()
+	next := l.tracker.Next(g.committed, s, now)
+	if next != nil && (next.Serial != l.proposedSerial || now-l.proposedAt >= interval) {
+		l.proposedSerial, l.proposedAt = next.Serial, now
+		if g.replica.Propose(next.Append(nil)) != nil {
+			l.proposedSerial = 0 // The proposal is retried on the next tick.
+		}
+	}
+	// Do not reconfigure while a state is in flight. It may withdraw the voters that
+	// the configuration would add.
+	if l.proposedSerial <= g.committed.Serial && !s.Changing && now-l.configuredAt >= interval {
+		l.reconfigureVoters(g, s, now)
 	}
 	g.processOutput()
-	if g.leaderState == l && now-l.probedAt >= probeInterval {
-		l.probedAt = now
-		l.probe(g)
-	}
 }
 
-// reconfigureVoters moves the configuration one step toward the desired set of
-// voters. New voters are first added as learners and promoted once they have
-// caught up. A leader that should no longer vote transfers leadership before it
-// is removed.
-func (l *leaderState) reconfigureVoters(g *Group, now time.Duration) {
-	s := g.replica.Status()
-	want := l.tracker.Voters(g.committed, g.Incarnation, s.Voters, now)
+// reconfigureVoters moves the configuration one step toward the voters of the
+// committed state. New voters are first added as learners and promoted once they
+// have caught up. A leader that should no longer vote transfers leadership before
+// it is removed.
+func (l *leaderState) reconfigureVoters(g *Group, s Status, now time.Duration) {
+	want := targetVoters(g.committed.Voters)
 	missing := slices.DeleteFunc(slices.Clone(want), func(id uint64) bool { return slices.Contains(s.Voters, id) })
 	var err error
 	switch anyMissingFrom := func(of []uint64) bool {
 		return slices.ContainsFunc(missing, func(id uint64) bool { return !slices.Contains(of, id) })
 	}; {
-	case len(want) == 0 || slices.Equal(want, s.Voters) && len(s.Learners) == 0:
+	case slices.Equal(want, s.Voters) && len(s.Learners) == 0:
 		return
 	case anyMissingFrom(s.Learners):
 		err = g.replica.Configure(s.Voters, missing)
 	case anyMissingFrom(s.Current):
 		return // wait for the learners to catch up
-	case !slices.Contains(want, g.Incarnation):
-		if len(missing) > 0 {
-			err = g.replica.Configure(append(slices.Clone(want), g.Incarnation), nil)
-		} else {
-			g.replica.Transfer(want[0])
-		}
-	default:
+	case slices.Contains(want, g.Incarnation):
 		err = g.replica.Configure(want, nil)
+	case len(missing) > 0:
+		err = g.replica.Configure(append(want, g.Incarnation), nil)
+	default:
+		i := slices.IndexFunc(want, func(id uint64) bool { return l.tracker.renewedWithin(id, g.leaseTime()/2, now) })
+		if i >= 0 {
+			g.replica.Transfer(want[i])
+		}
 	}
 	if err == nil {
 		l.configuredAt = now
@@ -155,7 +147,7 @@ func (l *leaderState) broadcast(g *Group) {
 			}
 			notified = append(notified, m.Incarnation)
 			g.Go(func(ctx context.Context) {
-				reply, err := g.Call(ctx, m.Member, mux.Request{Op: protocol.OpEpoch, Body: body})
+				reply, err := g.call(ctx, m.Member, protocol.OpEpoch, body)
 				if err != nil || reply.Code != protocol.ReplyOK {
 					return // The member will receive the state with its next lease renewal.
 				}
@@ -168,21 +160,5 @@ func (l *leaderState) broadcast(g *Group) {
 				}
 			})
 		}
-	}
-}
-
-// probe queries the members that are in the view but not in the group, in order
-// to discover other groups.
-func (l *leaderState) probe(g *Group) {
-	q := &protocol.LeaseRequest{Generation: g.generation, Serial: g.committed.Serial}
-	for _, m := range g.View.Load().Members {
-		if m.Incarnation == g.Incarnation || g.committed.Current().Find(m.Incarnation) != nil {
-			continue
-		}
-		g.Go(func(ctx context.Context) {
-			if a, err := g.sendRenewal(ctx, m.Member, q); err == nil {
-				g.withLock(func() { g.maybeJoin(a.Generation, a.HasLease) })
-			}
-		})
 	}
 }

@@ -29,7 +29,8 @@ func startSeparateGroup(w *grouptest.Cluster, count int) []*grouptest.Member {
 }
 
 // TestTwoGroups checks that when two groups discover each other, the members of
-// the newer group join the older group and report their data as lost.
+// the smaller group join the larger group, although it is newer, and report their
+// data as lost.
 func TestTwoGroups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
@@ -43,7 +44,7 @@ func TestTwoGroups(t *testing.T) {
 				len(w.Members[0].Group.Stats().Members) == 7
 		})
 		for i, m := range w.Members {
-			require.Len(t, m.LostGenerations, min(i/3, 1), m.Name)
+			require.Len(t, m.LostGenerations, 1-min(i/3, 1), m.Name)
 		}
 	})
 }
@@ -74,14 +75,16 @@ func TestGroupWithoutAMajorityYields(t *testing.T) {
 	})
 }
 
-// TestJoinersBootstrapAfterGroupDies checks that members that were about to
-// join a group bootstrap a new group if its last member dies.
-func TestJoinersBootstrapAfterGroupDies(t *testing.T) {
+// TestJoinersWaitForProofOfDeath checks that members that were about to join a
+// group found no other group until its last member is proven dead.
+func TestJoinersWaitForProofOfDeath(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
 		// With this latency, both joiners discover the group well before either
 		// gets a lease.
-		w.Delay = func() time.Duration { return 100 * time.Millisecond }
+		var latency atomic.Int64
+		latency.Store(int64(100 * time.Millisecond))
+		w.Delay = func() time.Duration { return time.Duration(latency.Load()) }
 		w.Start(&grouptest.Member{})
 		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(w.Members...))
 		generation := w.Members[0].Group.Stats().Generation
@@ -95,7 +98,11 @@ func TestJoinersBootstrapAfterGroupDies(t *testing.T) {
 		require.False(t, joiners[0].Group.HasLease() || joiners[1].Group.HasLease())
 		w.Kill(w.Members[0])
 		w.UpdateViews()
-		w.Await(12*time.Second, "new members form a group", grouptest.HaveLeases(joiners...))
+		time.Sleep(20 * time.Second)
+		require.False(t, joiners[0].Group.HasLease() || joiners[1].Group.HasLease())
+		latency.Store(int64(time.Millisecond))
+		w.Start(&grouptest.Member{Replaces: w.Members[0]})
+		w.Await(5*time.Second, "new members form a group", grouptest.HaveLeases(joiners...))
 		require.NotEqual(t, generation, joiners[0].Group.Stats().Generation)
 	})
 }
@@ -189,7 +196,7 @@ func TestLeaderPanics(t *testing.T) {
 }
 
 // TestHealthyGroupIgnoresDyingGroup checks that a healthy group does not yield
-// to an older group that has just lost its quorum but still has a valid lease.
+// to a larger group that has just lost its quorum but still has a valid lease.
 func TestHealthyGroupIgnoresDyingGroup(t *testing.T) {
 	for try := range 2 {
 		synctest.Test(t, func(t *testing.T) {
@@ -206,20 +213,22 @@ func TestHealthyGroupIgnoresDyingGroup(t *testing.T) {
 	}
 }
 
-// TestFormerLeaderFindsAnotherGroup covers a leader that switches to an older
+// TestFormerLeaderFindsAnotherGroup covers a leader that switches to a larger
 // group, which then dies. It must be able to join a third group, even though
 // its former follower still reports it as the leader.
 func TestFormerLeaderFindsAnotherGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := grouptest.New(t, 1)
-		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(w.Members...))
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		newer := startSeparateGroup(w, 2)
 		time.Sleep(2 * time.Second)
 		w.Heal()
-		w.Await(5*time.Second, "newer group yields to the older group", func() bool {
+		w.Await(5*time.Second, "smaller group yields to the larger group", func() bool {
 			return newer[0].Group.Stats().Generation == w.Members[0].Group.Stats().Generation
 		})
-		w.Kill(w.Members[0])
+		for _, m := range w.Members[:3] {
+			w.Kill(m)
+		}
 		w.UpdateViews()
 		time.Sleep(20 * time.Second)
 		startSeparateGroup(w, 3)
@@ -262,24 +271,23 @@ func TestResetTooLate(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		require.False(t, one.Group.HasLease())
 		time.AfterFunc(200*time.Millisecond, w.Heal)
-		require.ErrorContains(t, one.Group.Reset(t.Context()), "majority")
+		require.ErrorContains(t, one.Group.Reset(t.Context()), "reset not needed")
 		require.Equal(t, generation, one.Group.Stats().Generation)
 	})
 }
 
 // TestNoBootstrapAfterInterruptedReset checks that members with data do not
-// bootstrap a new group if they are partitioned right after a reset.
+// found an empty group if they are partitioned right after a reset.
 func TestNoBootstrapAfterInterruptedReset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 5)
 		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
-		voters := w.Members[0].Group.Stats().Voters
-		for _, m := range w.Members {
-			if slices.Contains(voters[1:], m.Incarnation) {
-				w.Kill(m)
-			}
+		for _, m := range w.Members[3:] {
+			w.Kill(m)
 		}
+		w.Kill(w.Members[0])
+		w.Start(&grouptest.Member{})
 		w.UpdateViews()
 		time.Sleep(10 * time.Second)
 		left := w.Alive()
@@ -290,7 +298,11 @@ func TestNoBootstrapAfterInterruptedReset(t *testing.T) {
 		}
 		w.Partition(func(m *grouptest.Member) bool { return m == left[0] })
 		time.Sleep(20 * time.Second)
-		require.False(t, left[1].Group.HasLease() || left[2].Group.HasLease())
+		require.False(t, left[0].Group.HasLease())
+		for _, m := range left {
+			require.True(t, group.SameLineage(before, m.Group.Stats().Generation))
+			require.Empty(t, m.LostGenerations)
+		}
 	})
 }
 
@@ -303,7 +315,9 @@ func TestNoResetWhileAnotherMemberHasALease(t *testing.T) {
 		w.CutLinks(func(from, to *grouptest.Member) bool { return from == one && to == leader })
 		time.Sleep(3 * time.Second)
 		require.False(t, one.Group.HasLease())
-		require.ErrorContains(t, one.Group.Reset(t.Context()), "majority")
+		generation := leader.Group.Stats().Generation
+		require.Error(t, one.Group.Reset(t.Context()))
+		require.Equal(t, generation, one.Group.Stats().Generation)
 	})
 }
 
@@ -318,6 +332,7 @@ func TestJoinerDetectsQuorumLoss(t *testing.T) {
 		w.Kill(w.Members[1])
 		one := w.Start(&grouptest.Member{})
 		w.Await(6*time.Second, "joiner detects quorum loss", one.Group.QuorumLost)
+		w.UpdateViews()
 		require.NoError(t, w.Members[2].Group.Reset(t.Context()))
 		require.False(t, w.Members[2].Group.QuorumLost(), "requests wait for the first lease after a reset")
 		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(one))
@@ -332,7 +347,7 @@ func TestRemovedLeaverWaitsUntilAllAreSynced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
 		for range 3 {
-			w.Start(&grouptest.Member{Synced: func() uint64 { return 1 }})
+			w.Start(&grouptest.Member{Progress: func() group.Progress { return group.Progress{Synced: 1} }})
 		}
 		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		one := w.Members[2]

@@ -4,109 +4,154 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
-	"sync/atomic"
 
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// ErrNoGroup is returned by Reset if this node has not joined or discovered a
-// group.
+// ErrNoGroup is returned by Reset if this node has not heard of a group.
 var ErrNoGroup = errors.New("peercache: no consensus group: " +
-	"no linearizable cache exists, or the members have not discovered each other yet")
+	"it has not formed yet, no linearizable cache exists, or Config.Consensus is not set")
 
-var errHasQuorum = errors.New("peercache: reset not needed: a majority of the voters is reachable")
+var errResetNotNeeded = errors.New("peercache: reset not needed: " +
+	"the consensus group has a quorum and does not wait for an unreachable member")
 
-// Reset re-creates a group that has lost its quorum, using the members in this
-// node's view. By calling it, the operator asserts that all other members are
-// dead. Reset fails if the group still has a quorum.
+// resetLeases is the number of leases after which Reset gives up.
+const resetLeases = 15
+
+// Reset declares the unreachable processes of the group dead, at an operator's
+// request. A group without a quorum is recovered by the reachable members. In a group
+// with a quorum, the dead processes lose their votes, and shards that only they had restart
+// empty. Reset fails if the group has a quorum and no unreachable process.
 func (g *Group) Reset(ctx context.Context) error {
-	g.mu.Lock()
-	leased, before := g.HasLease(), g.generation
-	g.mu.Unlock()
-	switch {
-	case before == 0:
-		return ErrNoGroup
-	case leased:
-		return errHasQuorum
-	}
-	task.Sleep(ctx, LeaseExpiry) // wait for all existing leases to expire
-	if ctx.Err() != nil {
-		return protocol.Errorf("reset: %w", ctx.Err())
-	}
-	hasQuorum := g.fetchLatest(ctx, before)
-	err := ErrNoGroup
-	g.withLock(func() {
+	deadline := g.Clock.Elapsed() + resetLeases*max(g.leaseTime(), DefaultLease)
+	r := resetter{coordinator: coordinator{Group: g}}
+	for {
+		done, err := r.step(ctx)
 		switch {
-		case hasQuorum || g.HasLease():
-			err = errHasQuorum
-			return
-		case g.generation != before && g.generation != 0:
-			// The group was reset concurrently, or this member has joined
-			// another group.
-			err = nil
-			return
-		case g.latest == nil || g.NodeMeta == nil:
-			return
+		case done:
+			return err
+		case ctx.Err() != nil:
+			return protocol.Errorf("reset: %w", ctx.Err())
+		case g.Ctx.Err() != nil:
+			return protocol.ErrClosed
+		case g.Clock.Elapsed() > deadline:
+			return protocol.Errorf("reset: %w: %w", protocol.ErrUnavailable, err)
 		}
-		next := resetGeneration(before)
-		if next == 0 {
-			err = errors.New("peercache: consensus group has been reset too many times; restart its members")
-			return
-		}
-		last := g.latest
-		view := g.View.Load()
-		current := protocol.Epoch{Number: resetEpoch(last.Current().Number, next)}
-		for _, m := range last.Current().Members {
-			if _, visible := view.Find(m.Incarnation); visible && m.State != ring.Leaving {
-				current.Members = append(current.Members, m)
-			}
-		}
-		// Always keep the oldest epoch, since its members may have the only
-		// copy of a shard.
-		epochs := slices.Concat(last.Epochs[:1], last.Epochs[max(1, len(last.Epochs)-protocol.MaxEpochs/2):])
-		for i := range epochs {
-			epochs[i].Closed = true
-		}
-		g.clearState()
-		g.generation = next
-		g.startLog(&protocol.Group{
-			Generation:       next,
-			Serial:           1,
-			FirstLeasedEpoch: max(last.FirstLeasedEpoch, 1),
-			Epochs:           append(epochs, current),
-		})
-		err = nil
-	})
-	g.Renew()
-	return err
+		task.Sleep(ctx, task.Jitter(2*g.retryInterval()))
+	}
 }
 
-// fetchLatest fetches the latest committed group state from all members in the
-// view. It reports whether any of them has a lease in the given generation. A
-// reset that started from an outdated state would discard the writes made in
-// later epochs.
-func (g *Group) fetchLatest(ctx context.Context, generation uint64) bool {
-	var hasQuorum atomic.Bool
-	q := g.newRenewal()
-	q.Member = nil
-	var wg sync.WaitGroup
-	for _, m := range g.View.Load().Members {
-		if m.Incarnation == g.Incarnation {
-			continue
-		}
-		wg.Go(func() {
-			sentAt := g.Clock.Elapsed()
-			if a, err := g.sendRenewal(ctx, m.Member, q); err == nil {
-				g.handleLease(&a, m.Incarnation, sentAt)
-				if a.HasLease && a.Generation == generation {
-					hasQuorum.Store(true)
-				}
-			}
-		})
+// A resetter holds the progress of one call to Reset.
+type resetter struct {
+	coordinator
+	// wasLeaderless is set once the group has been seen without a quorum.
+	wasLeaderless bool
+	declared      []uint64 // processes that this member has declared dead as the leader
+}
+
+// step makes one attempt. If it is not done, err is the reason.
+func (r *resetter) step(ctx context.Context) (done bool, err error) {
+	statuses, _ := r.survey(ctx)
+	r.mu.Lock()
+	leader, leaderKnown := r.find(r.leader)
+	hasQuorum, participates, heard := r.hasQuorum(), r.participates(), len(r.required()) > 0
+	r.mu.Unlock()
+	switch {
+	case !heard:
+		return true, ErrNoGroup
+	case hasQuorum && leader.Incarnation == r.Incarnation:
+		return r.declareDead()
+	case hasQuorum && leaderKnown:
+		return r.forward(ctx, leader)
+	case hasQuorum:
+		return false, errHasLeader
+	case participates:
+		return r.recover(ctx, statuses)
 	}
-	wg.Wait()
-	return hasQuorum.Load()
+	for _, s := range statuses {
+		if s.Member != nil {
+			return r.forward(ctx, s.Member.Member)
+		}
+	}
+	return false, errors.New("no member is reachable")
+}
+
+// forward asks another member to perform the reset.
+func (r *resetter) forward(ctx context.Context, to ring.Member) (done bool, err error) {
+	// The leader may have just failed, so check it with a call that times out quickly.
+	if _, err := r.requestStatus(ctx, to, &protocol.GroupQuery{}); err != nil {
+		return false, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, (resetLeases+1)*max(r.leaseTime(), DefaultLease))
+	defer cancel()
+	reply, err := r.Call(ctx, to, mux.Request{Op: protocol.OpResetGroup})
+	if err != nil || reply.Code == protocol.ReplyOK {
+		return err == nil, err
+	}
+	return true, protocol.ErrorFromReply(reply.Code, reply.Body)
+}
+
+// declareDead declares the listed processes dead that have stopped renewing their
+// leases and have left the view. It is done once the declaration is committed.
+func (r *resetter) declareDead() (done bool, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	l, state, now := r.leaderState, r.committed, r.Clock.Elapsed()
+	if l == nil {
+		return false, errors.New("the leader has changed")
+	}
+	for _, m := range state.Listed() {
+		id := m.Incarnation
+		switch {
+		case slices.Contains(state.Dead, id), l.tracker.renewedWithin(id, state.Lease/2, now):
+		case l.tracker.alive(id, leaseExpiry(state.Lease), now) || r.inView(id):
+			err = missingError{m} // Wait for the failure detector's verdict.
+		default:
+			l.tracker.RecordDeath(id)
+			r.declared, err = append(r.declared, id), errors.New("the removal of unreachable members is not committed")
+		}
+	}
+	if err == nil && len(r.declared) == 0 && !r.wasLeaderless {
+		return true, errResetNotNeeded
+	}
+	return err == nil, err
+}
+
+func (g *Group) inView(id uint64) bool {
+	_, ok := g.View.Load().Find(id)
+	return ok
+}
+
+// recover starts a new group with the processes that answered a survey. It keeps
+// their data, even if the data is not known to be current.
+func (r *resetter) recover(ctx context.Context, statuses []protocol.GroupStatus) (done bool, err error) {
+	r.wasLeaderless = true
+	var generation uint64
+	if own := r.Committed(); own != nil {
+		generation = own.Generation
+	}
+	plan, err := planRecovery(statuses, generation, func(id uint64) bool { return !r.inView(id) })
+	if err != nil {
+		r.members = nil
+		return false, err
+	}
+	if !plan.includes(r.Incarnation) || r.stableFor(plan) < leaseExpiry(max(plan.settings.Lease, r.leaseTime())) {
+		return false, errors.New("the reachable members keep changing")
+	}
+	base := plan.members[0].Group
+	if base != nil {
+		for _, m := range base.Listed() {
+			if !plan.includes(m.Incarnation) && !r.inView(m.Incarnation) {
+				plan.dead = append(plan.dead, m.Incarnation)
+			}
+		}
+	}
+	if r.members = nil; !r.propose(ctx, plan, plan.firstState(base, r.Incarnation, r.Clock.Now())) {
+		return false, errors.New("a member rejected the new group")
+	}
+	r.Warn("consensus group reset by an operator", "members", len(plan.members))
+	return true, nil
 }

@@ -2,94 +2,104 @@ package group
 
 import (
 	"context"
-	"slices"
+	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Serve handles a lease request, Raft message or epoch broadcast from a peer.
+// Serves reports whether [Group.Serve] handles the given operation.
+func Serves(op uint8) bool {
+	switch op {
+	case protocol.OpLease, protocol.OpRaft, protocol.OpEpoch,
+		protocol.OpGroupStatus, protocol.OpProposeGroup, protocol.OpResetGroup:
+		return true
+	}
+	return false
+}
+
+// Serve handles a peer's request for one of the operations that [Serves] accepts.
 func (g *Group) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	switch req.Op {
 	case protocol.OpLease:
-		q, err := protocol.ReadLeaseRequest(req.Body, g.CheckAddr)
-		if err != nil {
-			return mux.Reply{Code: protocol.ReplyMalformed}
+		if q, err := protocol.ReadLeaseRequest(req.Body, g.CheckAddr); err == nil {
+			resp := g.serveRenewal(ctx, &q)
+			return mux.Reply{Body: resp.Append(nil)}
 		}
-		resp := g.serveRenewal(ctx, &q)
-		return mux.Reply{Body: resp.Append(nil)}
 	case protocol.OpRaft:
-		generation, message, err := protocol.ReadRaft(req.Body)
-		if err != nil {
-			return mux.Reply{Code: protocol.ReplyMalformed}
+		if generation, message, err := protocol.ReadRaft(req.Body); err == nil {
+			g.step(generation, message)
+			return mux.Reply{}
 		}
-		g.step(generation, message)
+	case protocol.OpEpoch:
+		if next, err := protocol.ReadGroup(req.Body, g.CheckAddr); err == nil {
+			return mux.Reply{Body: protocol.EncodeDigest(g.serveEpoch(next))}
+		}
+	case protocol.OpGroupStatus:
+		if q, err := protocol.ReadGroupQuery(req.Body); err == nil {
+			status := g.serveQuery(&q)
+			return mux.Reply{Body: status.Append(nil)}
+		}
+	case protocol.OpProposeGroup:
+		if p, err := protocol.ReadGroupProposal(req.Body, g.CheckAddr); err == nil {
+			return mux.Reply{Body: wire.AppendBool(nil, g.serveProposal(&p))}
+		}
+	case protocol.OpResetGroup:
+		if err := g.Reset(ctx); err != nil {
+			return mux.Reply{Code: protocol.ReplyError, Body: protocol.AppendError(nil, err)}
+		}
 		return mux.Reply{}
-	default:
-		next, err := protocol.ReadGroup(req.Body, g.CheckAddr)
-		if err != nil {
-			return mux.Reply{Code: protocol.ReplyMalformed}
-		}
-		return mux.Reply{Body: protocol.EncodeDigest(g.serveEpoch(next))}
 	}
+	return mux.Reply{Code: protocol.ReplyMalformed}
 }
 
 // serveRenewal handles a lease request. The leader grants a lease once a quorum
-// has confirmed its leadership. Every member, leader or not, responds with its
-// information about the group.
-func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) protocol.LeaseResponse {
+// has confirmed its leadership. Every member of the requester's group, leader or
+// not, responds with its information about the group.
+func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) (a protocol.LeaseResponse) {
 	var pending *leaseRequest
 	g.withLock(func() {
-		g.maybeJoin(q.Generation, false)
-		if g.leaderState == nil || q.Member == nil || q.Generation != g.generation {
+		l, now := g.leaderState, g.Clock.Elapsed()
+		if l == nil || q.Member == nil || q.Generation != g.generation() {
 			return
 		}
-		now := g.Clock.Elapsed()
-		g.leaderState.tracker.RecordRenewal(q, now)
-		if g.committed.FirstLeasedEpoch == 0 || q.Stopped ||
-			g.committed.Current().Find(q.Member.Incarnation) == nil {
+		l.tracker.RecordRenewal(q, now)
+		if q.Stopped || !l.tracker.MayGrant(g.committed, q.Member.Incarnation, now) {
 			return
 		}
-		pending = &leaseRequest{q, now, make(chan bool, 1)}
-		g.leaderState.waiting = append(g.leaderState.waiting, pending)
-		if g.leaderState.startConfirm(g) {
+		if a.Granted = l.tracker.Remainder(q.Member.Incarnation, now); a.Granted > 0 {
+			return
+		}
+		pending = &leaseRequest{q, now, make(chan time.Duration, 1)}
+		l.waiting = append(l.waiting, pending)
+		if l.startConfirm(g) {
 			g.processOutput()
 		}
 	})
-	granted := false
 	if pending != nil {
 		select {
-		case granted = <-pending.done:
+		case a.Granted = <-pending.done:
 		case <-ctx.Done():
 		}
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	a := protocol.LeaseResponse{
-		Generation:   g.generation,
-		HasLease:     g.HasLease(),
-		Participates: g.NodeMeta != nil && g.broken == nil,
-		ViewDigest:   g.View.Load().Digest,
-		Leader:       g.leader,
-		Term:         g.term,
-		Granted:      granted,
-		Voters:       g.voters,
+	if g.latest == nil || q.Generation != g.latest.Generation {
+		return protocol.LeaseResponse{}
 	}
-	if !g.hadLease && g.leader == 0 {
-		a.Generation = 0 // Do not advertise a group whose members may all be dead.
+	a.Generation, a.HasLease, a.Leader, a.Term = q.Generation, g.HasLease(), g.leader, g.term
+	if q.Serial < g.latest.Serial {
+		a.Group = g.latest
 	}
-	if g.latest != nil && (q.Serial < g.latest.Serial || q.Generation != g.generation) {
-		a.Group = g.latest.Append(nil)
-	}
-	if g.leaderState != nil && q.Member != nil && q.Member.State == ring.Leaving {
-		// Allow a leaving member to exit only when it is not listed in any
-		// epoch of the group state. Old epochs stay in the state until all
-		// members are synced. This protects a member that was removed as
-		// unresponsive but has the only copy of a shard from exiting too early.
-		a.Released = !slices.ContainsFunc(g.committed.Epochs, func(e protocol.Epoch) bool {
-			return e.Find(q.Member.Incarnation) != nil
-		})
+	if l := g.leaderState; l != nil && q.Member != nil {
+		// Allow a leaving member to exit only when the state no longer lists it.
+		// Old epochs stay in the state until all members are synced. This protects a
+		// member that was removed as unresponsive but has the only copy of a shard
+		// from exiting too early.
+		a.Released = q.Member.State == ring.Leaving && !g.committed.Lists(q.Member.Incarnation)
+		a.Settled = l.tracker.Settled(g.committed, q.Member.Incarnation, g.Incarnation, g.Clock.Elapsed())
 	}
 	return a
 }
@@ -98,26 +108,19 @@ func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) prot
 // first message.
 func (g *Group) step(generation uint64, message []byte) {
 	g.withLock(func() {
-		// Do not rejoin a dormant group, one that this member abandoned as
-		// dead, merely because of a Raft message. Otherwise the surviving
-		// voters of a group without a quorum would keep pulling each other back
-		// into it.
-		if generation != g.dormant.generation {
-			g.maybeJoin(generation, false)
+		// A Raft message shows that every member of the proposal has accepted it.
+		if p := g.promiseFor(generation); p != nil {
+			g.join(p.Group)
 		}
-		if generation != g.generation || g.broken != nil {
+		if g.latest == nil || generation != g.latest.Generation || g.isFrozen() || !g.participates() {
 			return
 		}
 		if g.replica == nil {
-			replica, err := g.Algorithm.Start(Options{Self: g.Incarnation, Log: g.Log})
-			if err != nil {
-				panic(err)
-			}
-			g.replica = replica
+			g.startReplica(nil)
 		}
 		_ = g.replica.Step(message) // Stale or invalid messages are dropped.
 		if g.replica.Status().Leader != 0 {
-			g.leaderSeenAt = g.Clock.Elapsed()
+			g.quorumUntil = g.Clock.Elapsed() + g.leaseTime()
 		}
 		g.processOutput()
 	})
@@ -127,9 +130,8 @@ func (g *Group) step(generation uint64, message []byte) {
 // this member's current epoch, or 0 if the member is in a different group.
 func (g *Group) serveEpoch(next *protocol.Group) (number uint64) {
 	g.withLock(func() {
-		g.maybeJoin(next.Generation, true)
-		g.adopt(next)
-		if g.latest != nil && g.generation == next.Generation {
+		g.observeGroup(next, true)
+		if g.generation() == next.Generation {
 			number = g.latest.Current().Number
 		}
 	})

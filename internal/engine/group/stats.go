@@ -1,32 +1,68 @@
 package group
 
 import (
-	"slices"
+	"errors"
+	"fmt"
 	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 )
 
 // Stats describes the group as seen by this member.
 type Stats struct {
 	Generation, Epoch uint64
+	Settings                 // the group's settings, or this node's if it has no group
 	Leader            uint64 // ID of the leader, or 0 if unknown
 	Voters            []uint64
 	Members           []uint64
 	LeaseLeft         time.Duration // remaining lease time, or 0 without a lease
+	// Missing lists the processes that keep a group without a quorum from
+	// recovering, because they are neither reachable nor proven dead.
+	Missing []ring.Member
 }
 
 // Stats returns a snapshot of this member's view of the group.
 func (g *Group) Stats() Stats {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	s := Stats{Generation: g.generation, Leader: g.leader, Voters: slices.Clone(g.voters)}
+	s := Stats{Settings: g.Settings, Leader: g.leader}
 	if g.latest != nil {
-		s.Epoch = g.latest.Current().Number
+		s.Generation, s.Epoch, s.Settings = g.latest.Generation, g.latest.Current().Number, g.latest.GroupSettings
+		// A member counts as a voter from the end of the change that adds it.
+		for _, v := range g.latest.Voters {
+			if v.Role != protocol.Incoming {
+				s.Voters = append(s.Voters, v.Incarnation)
+			}
+		}
 		for _, m := range g.latest.Current().Members {
 			s.Members = append(s.Members, m.Incarnation)
 		}
+	}
+	if missing, ok := errors.AsType[missingError](g.obstacle); ok && !g.hasQuorum() {
+		s.Missing = missing
 	}
 	if l := g.lease.Load(); l != nil {
 		s.LeaseLeft = max(0, l.Until-g.Clock.Elapsed())
 	}
 	return s
+}
+
+// Obstacle explains why this member has no lease, or why a client finds no member
+// that has one.
+func (g *Group) Obstacle() error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	switch {
+	case g.broken != nil:
+		return g.broken
+	case g.hasQuorum() && len(g.latest.Current().Members) < g.latest.MinMembers:
+		return tooFewError{len(g.latest.Current().Members), g.latest.MinMembers}
+	case !g.hasQuorum() && g.obstacle != nil:
+		return g.obstacle
+	case g.latest == nil:
+		return errNotFormed
+	default:
+		return fmt.Errorf("%s cannot reach a majority of the voters (see Node.Group)", g.Self())
+	}
 }

@@ -9,72 +9,211 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// wantedVoters returns the number of voters for a group with the given number
-// of members.
-func wantedVoters(members int) int {
-	switch {
-	case members >= 7:
-		return 5
-	case members >= 3:
-		return 3
-	default:
-		return 1 // With two voters, the failure of either would lose the quorum.
+// This file decides who votes. It does no I/O.
+//
+// Every member votes, up to maxVoters. The number of voters shrinks only when a
+// voter leaves gracefully or is dead. An unresponsive voter may be on the other
+// side of a partition, so it keeps its vote until a new member can take it.
+//
+// A change takes three steps: the leader commits the incoming and outgoing voters
+// to the group state, reconfigures Raft, and commits the result. Each voter thus
+// knows every process that could outvote it, which recovery.go relies on.
+
+const maxVoters = 7
+
+// targetVoters returns the sorted IDs of the processes that vote once the change
+// in progress, if any, is complete.
+func targetVoters(voters []protocol.Voter) (ids []uint64) {
+	for _, v := range voters {
+		if v.Role != protocol.Outgoing {
+			ids = append(ids, v.Incarnation)
+		}
 	}
+	return ids
 }
 
-// candidates returns the members that are eligible to vote. It excludes members
-// that are leaving, are unresponsive or have never been synced. A joining
-// member is eligible as soon as it is synced, although it becomes active only
-// when all members are synced. This keeps the set of voters from shrinking in
-// the meantime.
-func (l *Tracker) candidates(g *protocol.Group, now time.Duration) (candidates []protocol.GroupMember) {
+func isChanging(voters []protocol.Voter) bool {
+	return slices.ContainsFunc(voters, func(v protocol.Voter) bool { return v.Role != protocol.Voting })
+}
+
+func sortVoters(voters []protocol.Voter) {
+	slices.SortFunc(voters, func(a, b protocol.Voter) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
+}
+
+// nextVoters returns the voters of the state that follows g.
+func (l *Tracker) nextVoters(g *protocol.Group, raft Status, now time.Duration) []protocol.Voter {
+	voters, target := slices.Clone(g.Voters), targetVoters(g.Voters)
+	switch {
+	case raft.Changing:
+	case !isChanging(voters):
+		if planned := l.planVoters(g, raft.Leader, now); l.hasMajority(targetVoters(planned), g.Lease/2, now) {
+			return planned
+		}
+	case slices.Equal(target, raft.Voters): // The change is complete.
+		voters = slices.DeleteFunc(voters, func(v protocol.Voter) bool { return v.Role == protocol.Outgoing })
+		for i := range voters {
+			voters[i].Role = protocol.Voting
+		}
+	case l.isStuck(g, raft, now): // Make the present configuration the target.
+		for i, v := range voters {
+			if !slices.Contains(raft.Voters, v.Incarnation) {
+				voters[i].Role = protocol.Outgoing
+			} else if v.Role == protocol.Outgoing {
+				voters[i].Role = protocol.Incoming
+			}
+		}
+	}
+	return voters
+}
+
+// hasMajority reports whether most of the given processes have requested a lease
+// within the given duration.
+func (l *Tracker) hasMajority(ids []uint64, within, now time.Duration) bool {
+	responsive := 0
+	for _, id := range ids {
+		if l.renewedWithin(id, within, now) {
+			responsive++
+		}
+	}
+	return 2*responsive > len(ids)
+}
+
+// isStuck reports whether the change in progress should be abandoned, because a
+// new voter has failed or the new voters would have no quorum.
+func (l *Tracker) isStuck(g *protocol.Group, raft Status, now time.Duration) bool {
+	target := targetVoters(g.Voters)
+	return !l.hasMajority(target, g.Lease, now) || slices.ContainsFunc(target, func(id uint64) bool {
+		return !slices.Contains(raft.Voters, id) && g.Current().Find(id) == nil
+	})
+}
+
+// planVoters returns the voters of g, which must not be changing, with the next
+// change marked in their roles.
+func (l *Tracker) planVoters(g *protocol.Group, leader uint64, now time.Duration) []protocol.Voter {
+	p := voterPlan{epoch: g.Current(), voters: slices.Clone(g.Voters), candidates: l.candidates(g, now)}
+	for i, v := range g.Voters {
+		r := l.records[v.Incarnation]
+		switch {
+		case slices.Contains(g.Dead, v.Incarnation), r != nil && (r.gone || r.member.State == ring.Leaving):
+			p.replace(i)
+		case len(p.candidates) > 0 && !l.alive(v.Incarnation, silenceTimeout(g.Lease), now):
+			p.replace(i)
+		}
+	}
+	// Add further voters only if all present voters have been heard from since the
+	// candidate appeared. Otherwise the candidate may be the replacement of a voter
+	// that has just failed, and must take that voter's place instead.
+	p.candidates = slices.DeleteFunc(p.candidates, func(c ring.Member) bool {
+		return slices.ContainsFunc(p.voters, func(v protocol.Voter) bool {
+			r := l.records[v.Incarnation]
+			return v.Role == protocol.Voting && (r == nil || r.lastRenewal < l.records[c.Incarnation].firstRenewal)
+		})
+	})
+	for len(p.candidates) > 0 && len(targetVoters(p.voters)) < maxVoters {
+		p.promote()
+	}
+	if !isChanging(p.voters) {
+		p.spreadOverZones(leader)
+	}
+	sortVoters(p.voters)
+	return p.voters
+}
+
+// candidates returns the members that may become voters. There are none while an
+// earlier epoch is open, so every member with a lease knows all voters as members
+// of its epoch.
+func (l *Tracker) candidates(g *protocol.Group, now time.Duration) (candidates []ring.Member) {
+	if slices.ContainsFunc(g.Epochs[:len(g.Epochs)-1], func(e protocol.Epoch) bool { return !e.Closed }) {
+		return nil
+	}
 	for _, m := range g.Current().Members {
-		r := l.records[m.Incarnation]
-		syncedJoiner := m.State == ring.Joining && (r == nil || r.synced != 0 && r.member.State != ring.Leaving)
-		if (m.State == ring.Active || syncedJoiner) && l.alive(m.Incarnation, SilenceTimeout, now) {
-			candidates = append(candidates, m)
+		id := m.Incarnation
+		if !g.HasVoter(id) && l.renewedWithin(id, g.Lease, now) && l.records[id].member.State != ring.Leaving {
+			candidates = append(candidates, m.Member)
 		}
 	}
 	return candidates
 }
 
-// Voters returns the desired voters, given the leader and the current voters.
-// Its first priority is to spread the voters over distinct zones. After that it
-// prefers the leader, then current voters, and then older members. Keeping the
-// leader matters because a new leader must wait for the leases of its
-// predecessor to expire.
-func (l *Tracker) Voters(g *protocol.Group, leader uint64, voters []uint64, now time.Duration) []uint64 {
-	candidates := l.candidates(g, now)
-	zones := make(map[string]int)
-	var chosen []uint64
-	for range min(wantedVoters(len(candidates)), len(candidates)) {
-		best := slices.MinFunc(candidates, func(a, b protocol.GroupMember) int {
-			return cmp.Or(
-				cmp.Compare(zones[a.Zone], zones[b.Zone]),
-				-compareBool(a.Incarnation == leader, b.Incarnation == leader),
-				-compareBool(slices.Contains(voters, a.Incarnation), slices.Contains(voters, b.Incarnation)),
-				cmp.Compare(a.Incarnation, b.Incarnation),
-			)
-		})
-		if best.Zone != "" { // A member without a zone counts as a zone of its own.
-			zones[best.Zone]++
-		}
-		chosen = append(chosen, best.Incarnation)
-		candidates = slices.DeleteFunc(candidates, func(m protocol.GroupMember) bool {
-			return m.Incarnation == best.Incarnation
-		})
-	}
-	slices.Sort(chosen)
-	return chosen
+// A voterPlan is a change of voters under construction.
+type voterPlan struct {
+	epoch      *protocol.Epoch
+	voters     []protocol.Voter
+	candidates []ring.Member // sorted by incarnation
 }
 
-func compareBool(a, b bool) int {
-	switch {
-	case a == b:
+// votersInZone returns the number of planned voters in the zone of the given
+// member. It returns 0 if the member has no zone.
+func (p *voterPlan) votersInZone(id uint64) (count int) {
+	m := p.epoch.Find(id)
+	if m == nil || m.Zone == "" {
 		return 0
-	case a:
-		return 1
-	default:
-		return -1
 	}
+	for _, voter := range targetVoters(p.voters) {
+		if v := p.epoch.Find(voter); v != nil && v.Zone == m.Zone {
+			count++
+		}
+	}
+	return count
+}
+
+// bestCandidate returns the oldest of the candidates whose zones have the fewest
+// voters.
+func (p *voterPlan) bestCandidate() ring.Member {
+	return slices.MinFunc(p.candidates, func(a, b ring.Member) int {
+		return cmp.Compare(p.votersInZone(a.Incarnation), p.votersInZone(b.Incarnation))
+	})
+}
+
+// promote makes the best candidate an incoming voter.
+func (p *voterPlan) promote() {
+	best := p.bestCandidate()
+	p.candidates = slices.DeleteFunc(p.candidates, best.Same)
+	p.voters = append(p.voters, protocol.Voter{Member: process(best), Role: protocol.Incoming})
+}
+
+// replace marks the i-th voter as outgoing, and promotes a candidate if there is
+// one.
+func (p *voterPlan) replace(i int) {
+	if p.voters[i].Role = protocol.Outgoing; len(p.candidates) > 0 {
+		p.promote()
+	}
+}
+
+// spreadOverZones moves one vote to a zone with fewer voters, if possible. It
+// keeps the leader, because a new leader must wait for old leases to expire.
+func (p *voterPlan) spreadOverZones(leader uint64) {
+	if len(p.candidates) == 0 {
+		return
+	}
+	fewest := p.votersInZone(p.bestCandidate().Incarnation)
+	for i, v := range p.voters {
+		if v.Incarnation != leader && p.votersInZone(v.Incarnation) > fewest+1 {
+			p.replace(i)
+			return
+		}
+	}
+}
+
+// Settled reports whether the group has finished integrating the given member:
+// the member is a voter or live members hold all votes, and every member has synced
+// the shards that have a reachable source. Another member may then stop without endangering the
+// quorum or the data.
+func (l *Tracker) Settled(g *protocol.Group, id, leader uint64, now time.Duration) bool {
+	current := g.Current()
+	self := current.Find(id)
+	if self == nil || isChanging(g.Voters) || isChanging(l.planVoters(g, leader, now)) {
+		return false
+	}
+	// Until the member is active, the shards have yet to move to their final owners.
+	if self.State == ring.Joining {
+		return false
+	}
+	hasFailedVoter := slices.ContainsFunc(g.Voters, func(v protocol.Voter) bool {
+		return current.Find(v.Incarnation) == nil
+	})
+	if !g.HasVoter(id) && (len(g.Voters) < maxVoters || hasFailedVoter) {
+		return false
+	}
+	return l.allReached(g, func(r *memberRecord) uint64 { return r.syncAttempted })
 }

@@ -32,12 +32,13 @@ func (l *Caches) checkRetry(ctx context.Context, start time.Duration) error {
 	case l.Ctx.Err() != nil:
 		return protocol.ErrClosed
 	case l.Group.QuorumLost():
-		return fmt.Errorf("%w: %s cannot reach a majority of the cluster (see Node.Group)",
-			protocol.ErrUnavailable, l.Self())
-	case l.Clock.Elapsed()-start > l.Timeout:
-		return errTimeout
+		return fmt.Errorf("%w: %w", protocol.ErrUnavailable, l.Group.Obstacle())
+	case l.Clock.Elapsed()-start <= l.Timeout:
+		return nil
+	case l.Group.Committed() == nil || l.Group.NodeMeta != nil && !l.Group.HasLease():
+		return fmt.Errorf("%w: %w", protocol.ErrUnavailable, l.Group.Obstacle())
 	}
-	return nil
+	return errTimeout
 }
 
 var errTimeout = fmt.Errorf("%w: timed out waiting for an owner", protocol.ErrUnavailable)
@@ -162,17 +163,13 @@ func (l *Caches) submit(
 	ctx context.Context, q *protocol.LinearWrite,
 ) (v protocol.LinearVersion, state requestState, err error) {
 	var firstEpoch uint64 // epoch in which the write was first sent
+	var age requestAge
 	err = l.callOwners(ctx, shardOf(q.CacheKey), false, func(
 		p *placement, to ring.Member, _ bool,
 	) (protocol.Response, error) {
 		firstEpoch, state = cmp.Or(firstEpoch, p.epochNumber()), unanswered
 		q.Epoch, q.Retry = p.epochNumber(), firstEpoch != p.epochNumber()
-		if to.Incarnation == l.Incarnation {
-			// Pass a copy of the request, because the attempt may outlive this
-			// call.
-			return l.serveWrite(ctx, new(*q)), nil
-		}
-		return l.sendWrite(ctx, p, to, q)
+		return l.sendWrite(ctx, p, to, q, &age)
 	}, func(a *protocol.Response) error {
 		v, state = a.Entry.Stamp, answered
 		return a.Err

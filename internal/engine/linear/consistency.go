@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
@@ -13,9 +14,19 @@ import (
 // any that do not respond within a second. If members disagree, it returns
 // Linearizable.
 func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consistency {
+	found := s.localConsistency(cache)
+	for c := range s.queryPeers(ctx, cache) {
+		found = max(found, c)
+	}
+	return found
+}
+
+// queryPeers asks the healthy members for the consistency level of a cache. It
+// returns one of the members that reported each level.
+func (s *Engine) queryPeers(ctx context.Context, cache string) map[protocol.Consistency]ring.Member {
 	ctx, cancel := context.WithTimeout(ctx, consistencyCheckTimeout)
 	defer cancel()
-	found := s.localConsistency(cache)
+	found := make(map[protocol.Consistency]ring.Member)
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for _, m := range s.Peers.Members() {
@@ -29,7 +40,7 @@ func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consi
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			found = max(found, protocol.ReadConsistency(reply.Body))
+			found[protocol.ReadConsistency(reply.Body)] = m
 		})
 	}
 	wg.Wait()

@@ -1,9 +1,10 @@
 package linear
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,14 +21,9 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-const (
-	// groupCallTimeout is the timeout for Raft messages, lease renewals and
-	// other calls made by package group.
-	groupCallTimeout = 250 * time.Millisecond
-	// retryTimeout is how long a request is retried while members are
-	// unresponsive. It is long enough for a new group to form.
-	retryTimeout = 5 * time.Second
-)
+// retryTimeout is how long a request is retried while members are unresponsive.
+// With the default lease, it is long enough for a new group to form.
+const retryTimeout = 5 * time.Second
 
 // EngineConfig holds the dependencies of an [Engine].
 type EngineConfig struct {
@@ -41,11 +37,15 @@ type EngineConfig struct {
 	// Algorithm is the consensus algorithm. If it is nil, this node neither
 	// uses nor stores linearizable caches.
 	Algorithm group.Algorithm
+	// Settings is this node's group configuration, without zero fields.
+	Settings group.Settings
 	// NodeMeta returns this node's metadata. It is nil on a client.
 	NodeMeta func() *protocol.NodeMeta
 	// SettleTime is how long membership must be stable before the members
 	// create a group.
 	SettleTime time.Duration
+	// OnGroupKnown is called once, when KnowsGroup becomes true. It must not block.
+	OnGroupKnown func()
 	// OnGroupLost is called when this node's group has been superseded by
 	// another group and the node has discarded its linearizable data.
 	OnGroupLost func(generation uint64)
@@ -58,6 +58,8 @@ type Engine struct {
 	broadcast *peer.Broadcast
 	registry  registry
 
+	knowsGroup atomic.Bool
+
 	mu     sync.Mutex             // serializes calls to start
 	caches atomic.Pointer[Caches] // nil until a linearizable cache is first used
 }
@@ -67,8 +69,24 @@ type Engine struct {
 func NewEngine(p EngineConfig) *Engine {
 	s := &Engine{EngineConfig: p}
 	s.registry.lists, s.registry.mismatches = make(map[uint64]cacheList), make(map[string]ring.Member)
-	s.broadcast = p.Peers.NewBroadcast(protocol.OpLinearCaches, s.encodeCacheList, s.recordMismatches)
+	s.registry.claimed, s.registry.exchanged = make(map[string]bool), make(chan struct{})
+	s.broadcast = p.Peers.NewBroadcast(protocol.OpLinearCaches, s.encodeCacheList, s.handleListReply)
 	return s
+}
+
+// KnowsGroup reports whether this node has ever received the state of a group.
+func (s *Engine) KnowsGroup() bool { return s.knowsGroup.Load() }
+
+// ObserveView must be called after each change of the view. If a member has
+// announced a group, this node starts to look for that group and never founds
+// another while that group may be alive.
+func (s *Engine) ObserveView() {
+	if s.Algorithm == nil || s.NodeMeta == nil || s.KnowsGroup() {
+		return
+	}
+	if slices.ContainsFunc(s.Local.View.Load().Members, func(m protocol.NodeMeta) bool { return m.KnowsGroup }) {
+		s.start().Group.ObserveView()
+	}
 }
 
 // start returns the node's Caches. The first call creates them and starts the
@@ -92,6 +110,9 @@ func (s *Engine) start() *Caches {
 		Timeout:       retryTimeout,
 		Healthy:       s.Peers.Healthy,
 		HedgeDelay:    s.Peers.TimeUntilHedge,
+
+		AvailableBytes:     s.Store.Bytes,
+		AvailableEvictions: s.availableEvictions,
 		OnInvalidate: func(n protocol.CacheKey) {
 			if f := s.registrationOf(n.Cache); f != nil {
 				f.Invalidate(n.Key)
@@ -106,17 +127,25 @@ func (s *Engine) start() *Caches {
 		},
 	})
 	l.Group = group.New(s.Local, group.Config{
-		Algorithm: s.Algorithm, NodeMeta: s.NodeMeta, CheckAddr: s.checkAddr, SettleTime: s.SettleTime,
-		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
-			ctx, cancel := context.WithTimeout(ctx, groupCallTimeout)
-			defer cancel()
-			return s.Peers.Call(ctx, to, req, nil)
+		Algorithm:  s.Algorithm,
+		Settings:   s.Settings,
+		Call:       l.Call,
+		NodeMeta:   s.NodeMeta,
+		CheckAddr:  s.checkAddr,
+		SettleTime: s.SettleTime,
+		OnAdopt: func(g *protocol.Group) {
+			l.Adopt(g)
+			if !s.knowsGroup.Swap(true) {
+				s.OnGroupKnown()
+			}
 		},
-		OnAdopt: l.Adopt, Synced: l.Synced,
-		OnLost: func(generation uint64) {
-			l.DropAll()
-			s.OnGroupLost(generation)
+		Progress: l.Progress,
+		OnDiscard: func(generation uint64, served bool) {
+			if l.DropAll(); served {
+				s.OnGroupLost(generation)
+			}
 		},
+		OnDataLost: func() { l.lostShards.Add(ring.Shards) },
 	})
 	s.Local.Go(l.Group.Run)
 	s.Local.Go(l.Run)
@@ -151,6 +180,16 @@ func (s *Engine) limitOf(cache string) int64 {
 	return 0
 }
 
+// availableEvictions implements [Config].AvailableEvictions.
+func (s *Engine) availableEvictions() (count, size int64) {
+	stats := s.Store.Entries.Stats()
+	// A store that is far from full evicts only for the limits of single caches.
+	if stats.Bytes > stats.MaxBytes/4*3 {
+		size = stats.Bytes / max(stats.Entries, 1)
+	}
+	return int64(stats.Evictions), size
+}
+
 // Serve handles a peer's request concerning linearizable caches or the group.
 func (s *Engine) Serve(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	switch {
@@ -164,14 +203,10 @@ func (s *Engine) Serve(ctx context.Context, from mux.Identity, req mux.Request) 
 		return s.serveSnapshot(ctx, req)
 	}
 	l := s.start()
-	switch req.Op {
-	case protocol.OpDeclareDead:
-		return mux.Reply{Body: protocol.EncodeDigest(uint64(l.DeclareUnreachableDead()))}
-	case protocol.OpLease, protocol.OpRaft, protocol.OpEpoch:
+	if group.Serves(req.Op) {
 		return l.Group.Serve(ctx, req)
-	default:
-		return l.Serve(ctx, req)
 	}
+	return l.Serve(ctx, req)
 }
 
 // ServeFast is like Serve, but never blocks. It returns false if the request
@@ -190,6 +225,8 @@ type Stats struct {
 	Voters            []ring.Member
 	LeaseLeft         time.Duration // remaining lease time, or 0 without a lease
 	ShardsLost        int64         // number of shards that lost all owners at once
+	group.Settings
+	Missing []ring.Member // see group.Stats
 }
 
 // Stats returns the state of the group, or the zero value if no linearizable
@@ -201,6 +238,7 @@ func (s *Engine) Stats() (stats Stats) {
 	}
 	g := l.Group.Stats()
 	stats = Stats{Generation: g.Generation, Epoch: g.Epoch, LeaseLeft: g.LeaseLeft, ShardsLost: l.LostShards()}
+	stats.Settings, stats.Missing = g.Settings, g.Missing
 	stats.Leader, _ = l.Group.Find(g.Leader)
 	for _, id := range g.Voters {
 		if m, ok := l.Group.Find(id); ok {
@@ -220,10 +258,17 @@ func (s *Engine) Report() *report.Group {
 	out := &report.Group{
 		Generation:        fmt.Sprintf("%016x", g.Generation),
 		Epoch:             g.Epoch,
+		MinMembers:        g.MinMembers,
 		Voters:            make([]string, len(g.Voters)),
 		LeaseMs:           g.LeaseLeft.Seconds() * 1000,
 		ShardsLost:        g.ShardsLost,
 		ShardsUnavailable: s.caches.Load().UnavailableShards(),
+	}
+	if g.LeaseLeft == 0 {
+		out.Problem = s.caches.Load().Group.Obstacle().Error()
+	}
+	for _, m := range g.Missing {
+		out.Missing = append(out.Missing, m.String())
 	}
 	if g.Leader.Incarnation != 0 {
 		out.Leader = local.GossipName(g.Leader.Incarnation)
@@ -234,46 +279,18 @@ func (s *Engine) Report() *report.Group {
 	return out
 }
 
-// Reset recovers from the permanent loss of members. By calling it, the
-// operator asserts that all members missing from this node's view are dead. If
-// the group has lost its quorum, Reset re-creates it from the remaining
-// members. Otherwise, shards that were stored only on the dead members restart
-// empty.
+// Reset declares the unreachable members dead. See [group.Group.Reset].
 func (s *Engine) Reset(ctx context.Context) error {
-	l := s.caches.Load()
-	if l == nil {
+	if s.Algorithm == nil || s.caches.Load() == nil && s.NodeMeta != nil {
 		return group.ErrNoGroup
 	}
-	committed := l.Group.Committed()
-	if committed == nil || !l.Group.HasLease() {
-		return l.Group.Reset(ctx)
-	}
-	var unavailable atomic.Int64
-	var wg sync.WaitGroup
-	for _, m := range committed.Current().Members {
-		wg.Go(func() {
-			if m.Incarnation == s.Local.Incarnation {
-				unavailable.Add(int64(l.DeclareUnreachableDead()))
-				return
-			}
-			reply, err := s.Peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpDeclareDead}, nil)
-			if err == nil {
-				count, _ := protocol.ReadDigest(reply.Body)
-				unavailable.Add(int64(count))
-			}
-		})
-	}
-	if wg.Wait(); unavailable.Load() == 0 {
-		return errors.New("peercache: reset not needed: " +
-			"a majority of the voters is reachable and all shards are available")
-	}
-	return nil
+	return s.start().Group.Reset(ctx) // A client finds the group on demand.
 }
 
-// AwaitReady blocks until this member has a lease and has synced its shards,
-// except for shards that no reachable member can provide. On a client, it
-// blocks until the group is known. It returns immediately if no linearizable
-// cache has been used.
+// AwaitReady blocks until this member has a lease, has synced its shards, and is
+// settled in the group. Shards that no reachable member can provide are not waited
+// for. On a client, AwaitReady blocks until the group is known. It returns
+// immediately if no linearizable cache has been used.
 func (s *Engine) AwaitReady(ctx context.Context) error {
 	l := s.caches.Load()
 	if l == nil {
@@ -290,6 +307,7 @@ func (s *Engine) AwaitReady(ctx context.Context) error {
 		case <-s.Local.Ctx.Done():
 			return protocol.ErrClosed
 		case <-ctx.Done():
+			reason = cmp.Or(s.notReadyReason(l), reason) // The obstacle may have changed.
 			return protocol.Errorf("wait until ready: %w: linearizable caches: %s", ctx.Err(), reason)
 		}
 	}
@@ -308,14 +326,14 @@ func (s *Engine) checkAddr(addr string) error {
 // yet, or "" if it is ready.
 func (s *Engine) notReadyReason(l *Caches) string {
 	switch g := l.Group.Committed(); {
-	case g == nil || g.FirstLeasedEpoch == 0:
-		return "consensus group has not formed yet"
-	case s.NodeMeta == nil:
+	case g != nil && s.NodeMeta == nil:
 		return ""
-	case !l.Group.HasLease():
-		return "this member has no lease from a majority of the voters"
+	case g == nil || !l.Group.HasLease():
+		return l.Group.Obstacle().Error()
 	case l.SyncAttempted() != g.Current().Number:
 		return "shards are still syncing"
+	case !l.Group.Settled():
+		return "the consensus group is still reassigning votes or shards"
 	}
 	return ""
 }
@@ -327,4 +345,12 @@ func (s *Engine) Leave(ctx context.Context) error {
 		return l.Group.Leave(ctx)
 	}
 	return nil
+}
+
+// Retire tells the other members that this member is gone for good. It is the last
+// step of a graceful shutdown.
+func (s *Engine) Retire(ctx context.Context) {
+	if l := s.caches.Load(); l != nil && s.NodeMeta != nil {
+		l.Group.Retire(ctx)
+	}
 }

@@ -86,7 +86,7 @@ func (s *Engine) callAnyMember(
 			return reply, false, err
 		}
 		// Wait for the failure detector to remove unresponsive members.
-		task.Sleep(ctx, groupCallTimeout)
+		task.Sleep(ctx, callTimeout)
 	}
 }
 

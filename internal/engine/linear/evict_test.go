@@ -161,10 +161,10 @@ func TestNoEvictionWhileKeyIsLocked(t *testing.T) {
 		sh := &l.shards[shardOf(c.CacheKey)]
 		unlock, err := sh.lockKey(t.Context(), c.CacheKey)
 		require.NoError(t, err)
-		l.evictFor(c, l.Capacity())
+		l.evictFor(c.Cache, l.Capacity())
 		require.True(t, sh.hasEntry(c.CacheKey))
 		unlock()
-		l.evictFor(c, l.Capacity())
+		l.evictFor(c.Cache, l.Capacity())
 		require.False(t, sh.hasEntry(c.CacheKey))
 	})
 }

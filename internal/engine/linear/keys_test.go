@@ -74,7 +74,7 @@ func TestOwnersDie(t *testing.T) {
 }
 
 // TestAllOwnersDie checks that shards that lose all their owners restart empty
-// and are counted as lost.
+// and are counted as lost, once the owners are proven dead.
 func TestAllOwnersDie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 7)
@@ -83,9 +83,16 @@ func TestAllOwnersDie(t *testing.T) {
 			_, err := cs.all()[0].Change(t.Context(), set(fmt.Sprint(i), "1"))
 			require.NoError(t, err)
 		}
-		cs.Kill(cs.Alive()[5])
-		cs.Kill(cs.Alive()[5])
+		victims := cs.Alive()[5:]
+		cs.Kill(victims[0])
+		cs.Kill(victims[1])
 		cs.UpdateViews()
+		time.Sleep(5 * time.Second)
+		for _, l := range cs.all() {
+			require.Zero(t, l.LostShards(), "a refused connection does not prove a death")
+		}
+		cs.Start(&grouptest.Member{Replaces: victims[0]})
+		cs.Start(&grouptest.Member{Replaces: victims[1]})
 		cs.Await(10*time.Second, "all shards are synced", cs.allSynced)
 		lost, held := int64(0), 0
 		for _, l := range cs.all() {

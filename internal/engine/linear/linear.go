@@ -37,11 +37,11 @@ const (
 	// minBackoff and maxBackoff bound the exponential backoff between retries.
 	minBackoff = 5 * time.Millisecond
 	maxBackoff = 80 * time.Millisecond
-	// tombstoneTTL is how long tombstones are kept. It must exceed the time for
-	// which an older message about the same key can be in flight.
-	tombstoneTTL = time.Minute
+	// tombstoneTTL is how long tombstones are kept if memory permits.
+	tombstoneTTL = 20 * time.Second
 	// operationTTL is how long the outcome of an operation is kept for
-	// deduplication. It must exceed the time for which callers retry.
+	// deduplication if memory permits. It exceeds the time for which callers
+	// retry.
 	operationTTL = 15 * time.Second
 )
 
@@ -59,6 +59,13 @@ type Config struct {
 	// CacheLimit returns the byte limit for one cache, or 0 if only Capacity
 	// applies.
 	CacheLimit func(cache string) int64
+	// AvailableBytes returns the part of Capacity that is used by the entries
+	// of Available caches.
+	AvailableBytes func() int64
+	// AvailableEvictions returns the number of entries that Available caches
+	// have evicted so far. It also returns their average size in bytes, or 0
+	// if the node has memory to spare.
+	AvailableEvictions func() (count, size int64)
 	// OnUsageChange is called periodically with the change in memory usage,
 	// which may be negative.
 	OnUsageChange func(bytes int64)
@@ -83,10 +90,12 @@ type Caches struct {
 	placement atomic.Pointer[placement]
 	applied   atomic.Pointer[placement] // latest placement applied to every shard
 	shards    [ring.Shards]shard
-	bytes     atomic.Int64
+	bytes     atomic.Int64 // memory used by entries, excluding the history
+	history   history
 	nextSweep earliestDeadline // earliest sweep deadline of any shard
 
 	evictable atomic.Int64 // number of evictable entries
+	evictor   evictor
 
 	usage   sync.Map // maps cache names to *Usage
 	commits commitQueue
@@ -95,7 +104,6 @@ type Caches struct {
 
 	synced     atomic.Pointer[placement] // latest placement in which all shards were synced
 	attempted  atomic.Pointer[placement] // like synced, but ignoring unavailable shards
-	dead       sync.Map                  // set of incarnations known to be dead
 	lostShards atomic.Int64              // number of shards whose data was lost
 	syncNeeded chan struct{}             // wakes runTransfers
 }
@@ -105,7 +113,9 @@ func New(l *local.Member, c Config) *Caches {
 	caches := &Caches{Member: l, Config: c, syncNeeded: make(chan struct{}, 1)}
 	for i := range caches.shards {
 		caches.shards[i].nextSweep = &caches.nextSweep
+		caches.shards[i].history = &caches.history
 	}
+	caches.evictor.orders = make(map[string]*evictionOrder)
 	caches.commits.wake = make(chan struct{}, 1)
 	caches.commits.drain()
 	return caches
@@ -131,6 +141,11 @@ func (l *Caches) Synced() uint64 { return l.epochOf(l.synced.Load()) }
 // because the members that may have them are unresponsive.
 func (l *Caches) SyncAttempted() uint64 { return l.epochOf(l.attempted.Load()) }
 
+// Progress returns the state of this member's data, for the group's leader.
+func (l *Caches) Progress() group.Progress {
+	return group.Progress{Synced: l.Synced(), SyncAttempted: l.SyncAttempted(), InUse: len(l.cachesInUse()) > 0}
+}
+
 // epochOf returns the epoch number of p, or 0 if p is nil or does not belong to
 // the current group.
 func (l *Caches) epochOf(p *placement) uint64 {
@@ -155,6 +170,6 @@ func (l *Caches) UnavailableShards() (unavailable int) {
 }
 
 // Bytes returns the memory used by all linearizable caches on this member.
-func (l *Caches) Bytes() int64 { return l.bytes.Load() }
+func (l *Caches) Bytes() int64 { return l.bytes.Load() + l.history.bytes() }
 
 func shardOf(n protocol.CacheKey) int { return ring.ShardOf(ring.Keyspace(n.Cache), n.Key) }

@@ -82,16 +82,19 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 				}
 				return max(5*time.Millisecond-time.Since(asked), 0)
 			},
-			Capacity:        func() int64 { return 1 << 20 },
-			CacheLimit:      func(string) int64 { return 0 },
-			OnUsageChange:   func(int64) {},
-			Healthy:         func(ring.Member) bool { return true },
-			OnInvalidate:    func(protocol.CacheKey) {},
-			OnInvalidateAll: func() {},
-			Timeout:         5 * time.Second,
+			Capacity:           func() int64 { return 1 << 20 },
+			CacheLimit:         func(string) int64 { return 0 },
+			AvailableBytes:     func() int64 { return 0 },
+			AvailableEvictions: func() (count, size int64) { return 0, 0 },
+			OnUsageChange:      func(int64) {},
+			Healthy:            func(ring.Member) bool { return true },
+			OnInvalidate:       func(protocol.CacheKey) {},
+			OnInvalidateAll:    func() {},
+			Timeout:            5 * time.Second,
 		})
 		l.Group = m.Group
-		m.OnAdopt, m.Synced, m.Serve = l.Adopt, l.Synced, l.Serve
+		m.OnAdopt, m.OnDiscard, m.Serve = l.Adopt, l.DropAll, l.Serve
+		m.Progress = l.Progress
 		cs.mu.Lock()
 		cs.of[m] = l
 		cs.mu.Unlock()

@@ -273,6 +273,7 @@ func (l *Caches) readLocal(sh *shard, q *protocol.LinearGet) (*entry, bool) {
 	if e == nil || q.LoadID != 0 && e.Flags&protocol.FlagTombstone != 0 || e.pending() || e.expired(now) {
 		return nil, false
 	}
+	e.slot.markRead()
 	return e, true
 }
 

@@ -10,7 +10,6 @@ import (
 type Usage struct {
 	Entries, Bytes, Evictions atomic.Int64
 
-	evictable atomic.Int64 // number of evictable entries
 	// inUse reports whether the cache has been modified since the group was
 	// created. Restoring a snapshot does not count as a modification.
 	inUse atomic.Bool
@@ -26,24 +25,28 @@ func (l *Caches) Usage(cache string) *Usage {
 }
 
 // addUsage updates the usage counters for an entry that was added (delta 1) or
-// removed (delta -1).
+// removed (delta -1). Committed tombstones are charged to the history instead.
 func (l *Caches) addUsage(e *entry, delta int64) {
 	a := l.Usage(e.Cache)
 	if e.Flags&protocol.FlagRestored == 0 && !a.inUse.Load() {
 		a.inUse.Store(true)
 	}
+	if e.deleted() {
+		return
+	}
 	a.Entries.Add(delta)
 	a.Bytes.Add(delta * e.size())
 	l.bytes.Add(delta * e.size())
 	if e.evictable() {
-		a.evictable.Add(delta)
 		l.evictable.Add(delta)
 	}
 }
 
-// releaseUsage subtracts the given entries from the usage counters.
+// releaseUsage subtracts the given entries from the usage counters and removes
+// them from the eviction order.
 func (l *Caches) releaseUsage(entries map[protocol.CacheKey]*entry) {
 	for _, e := range entries {
+		l.evictor.remove(e.slot, false)
 		l.addUsage(e, -1)
 	}
 }
@@ -60,7 +63,7 @@ func (l *Caches) isFull(cache string, extra int64) (nodeFull, cacheFull bool) {
 // is no larger than the old one. The shard's mu must be held.
 func (l *Caches) fits(e, old *entry) bool {
 	size := e.size()
-	if old != nil {
+	if old != nil && !old.deleted() {
 		size -= old.size()
 	}
 	if size <= 0 || e.Flags&protocol.FlagTombstone != 0 {
@@ -68,32 +71,4 @@ func (l *Caches) fits(e, old *entry) bool {
 	}
 	nodeFull, cacheFull := l.isFull(e.Cache, size)
 	return !nodeFull && !cacheFull
-}
-
-// evictFor evicts reloadable entries until e's cache has room for the given
-// number of extra bytes, or until no such entries remain.
-//
-// It skips keys that are locked by a write. If that write is rolled back, the
-// previous value reappears, so the value must stay where Clear can find it.
-func (l *Caches) evictFor(e *entry, extra int64) {
-	first := shardOf(e.CacheKey) + 1
-	for shardID := range l.shards {
-		nodeFull, cacheFull := l.isFull(e.Cache, extra)
-		if !nodeFull && !cacheFull ||
-			l.evictable.Load() == 0 ||
-			!nodeFull && l.Usage(e.Cache).evictable.Load() == 0 {
-			return
-		}
-		sh := &l.shards[(first+shardID)%len(l.shards)]
-		sh.mu.Lock()
-		for _, victim := range sh.entries {
-			if victim.evictable() && !victim.pending() &&
-				sh.keyLocks[victim.CacheKey] == nil &&
-				(nodeFull || victim.Cache == e.Cache) {
-				l.evict(sh, victim)
-				l.Usage(victim.Cache).Evictions.Add(1)
-			}
-		}
-		sh.mu.Unlock()
-	}
 }

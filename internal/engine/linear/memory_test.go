@@ -23,14 +23,14 @@ func TestFullStoreIsNotSearched(t *testing.T) {
 		l.Capacity = func() int64 { return 0 }
 		c := &entry{LinearEntry: set("c", "1").LinearEntry}
 		require.EqualValues(t, 1, l.evictable.Load())
-		l.evictFor(c, c.size())
+		l.evictFor(c.Cache, c.size())
 		require.Zero(t, l.evictable.Load())
 		require.EqualValues(t, 1, l.Usage("c").Entries.Load())
 		for i := range l.shards {
 			l.shards[i].mu.Lock()
 			defer l.shards[i].mu.Unlock()
 		}
-		l.evictFor(c, c.size()) // deadlocks if it locks any shard
+		l.evictFor(c.Cache, c.size()) // deadlocks if it locks any shard
 	})
 }
 

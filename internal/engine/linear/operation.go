@@ -20,6 +20,48 @@ import (
 type operations struct {
 	attempts map[uint64]*attempt // running and failed attempts
 	records  map[uint64]opRecord
+	// forgottenAt is the local time of the newest record or failed attempt that
+	// has been removed, or 0 if none has. It is negative if a previous owner
+	// removed the record before this process started.
+	forgottenAt time.Duration
+}
+
+// mayHaveForgotten reports whether the outcome of an operation that was first
+// sent at the given local time may have been removed. Executing the operation
+// could then apply it twice. The shard's mu must be held.
+func (o *operations) mayHaveForgotten(sent time.Duration) bool {
+	return o.forgottenAt != 0 && sent <= o.forgottenAt
+}
+
+// markForgotten records the removal of an outcome that was stored at the given
+// local time. The shard's mu must be held.
+func (o *operations) markForgotten(at time.Duration) {
+	if !o.mayHaveForgotten(at) {
+		o.forgottenAt = cmp.Or(at, 1)
+	}
+}
+
+// forgetOp removes the record and the finished attempt of an operation. The
+// shard's mu must be held.
+func (o *operations) forgetOp(op uint64) {
+	if t, ok := o.records[op]; ok {
+		o.markForgotten(t.at)
+		if delete(o.records, op); len(o.records) == 0 {
+			o.records = nil // An empty map would keep its memory.
+		}
+	}
+	if a := o.attempts[op]; a != nil && !a.running() {
+		o.markForgotten(a.finishedAt)
+		o.removeAttempt(op)
+	}
+}
+
+// removeAttempt removes the attempt of an operation. The shard's mu must be
+// held.
+func (o *operations) removeAttempt(op uint64) {
+	if delete(o.attempts, op); len(o.attempts) == 0 {
+		o.attempts = nil
+	}
 }
 
 // An attempt is one execution of an operation on this member.
@@ -66,6 +108,11 @@ type opRecord struct {
 var errInDoubt = fmt.Errorf("%w: membership changed during the write; it may have been applied",
 	protocol.ErrUnavailable)
 
+// errForgotten is returned for a retried operation that is older than the
+// primary's history.
+var errForgotten = fmt.Errorf("%w: outcome of the write is no longer known; it may have been applied",
+	protocol.ErrUnavailable)
+
 // recordOp stores a record of an operation, unless the operation is already
 // recorded as committed. sh.mu must be held.
 func (sh *shard) recordOp(op uint64, t opRecord) {
@@ -75,17 +122,31 @@ func (sh *shard) recordOp(op uint64, t opRecord) {
 	if sh.records == nil {
 		sh.records = make(map[uint64]opRecord)
 	}
+	if _, ok := sh.records[op]; !ok {
+		sh.history.operations.push(historyItem{shard: sh, op: op, expires: t.at + operationTTL, bytes: recordBytes})
+	}
 	sh.records[op] = t
-	sh.scheduleSweep(t.at + operationTTL)
 }
 
-// lookupOp returns the record of an operation, if there is one.
-func (sh *shard) lookupOp(op uint64) (t opRecord, ok bool) {
+// lookupOp returns the record of q's operation if the operation has been
+// committed, or the zero value if it has not been executed. It returns an error
+// if neither is certain.
+func (sh *shard) lookupOp(q *protocol.LinearWrite) (opRecord, error) {
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	t, ok = sh.records[op]
-	return t, ok
+	t, seen := sh.records[q.OpID]
+	switch {
+	case seen && !t.committed:
+		return t, errInDoubt
+	case !seen && q.Age != 0 && !isRepeatable(q) && sh.mayHaveForgotten(q.Sent-q.Age):
+		return t, errForgotten
+	}
+	return t, nil
 }
+
+// isRepeatable reports whether executing q twice is harmless. An abort stores
+// nothing, and a loaded value is stored only while its load is in flight.
+func isRepeatable(q *protocol.LinearWrite) bool { return q.LoadID != 0 || q.LoadErr != nil }
 
 // impliesCommitOf reports whether the existence of e proves that the key's
 // preceding entry was committed. It does if both entries are from the same
@@ -95,30 +156,36 @@ func (e *entry) impliesCommitOf(before *entry) bool {
 	return e.Stamp.Epoch == before.Stamp.Epoch && e.Flags&protocol.FlagRollback == 0
 }
 
-// recentOps returns as many operation records as fit in a transfer page. It
-// prefers the newest, since those operations may still be retried. sh.mu must
-// be held.
-func (sh *shard) recentOps() (records []protocol.OpRecord) {
+// addHistory adds the shard's history to the last page of a transfer. It adds
+// as many operation records as fit, and prefers the newest, since those
+// operations may still be retried. sh.mu must be held.
+func (sh *shard) addHistory(page *protocol.ShardPage, now time.Duration) {
 	ops := slices.SortedFunc(maps.Keys(sh.records), func(a, b uint64) int {
 		return cmp.Compare(sh.records[b].at, sh.records[a].at)
 	})
-	for _, op := range ops[:min(len(ops), protocol.MaxBatchItems)] {
+	sent := operations{forgottenAt: sh.forgottenAt}
+	for i, op := range ops {
 		r := sh.records[op]
-		records = append(records, protocol.OpRecord{OpID: op, Version: r.v, Committed: r.committed})
+		if i == protocol.MaxBatchItems {
+			sent.markForgotten(r.at)
+			break
+		}
+		page.OpRecords = append(page.OpRecords, protocol.OpRecord{OpID: op, Version: r.v, Committed: r.committed})
 	}
-	return records
+	if sent.forgottenAt != 0 {
+		page.ForgottenAge = max(now-sent.forgottenAt, 1)
+	}
+	page.MaxTimestamp = sh.maxVersionTime
 }
 
-// sweepOperations removes the records and finished attempts that are older than
-// operationTTL. sh.mu must be held.
-func (sh *shard) sweepOperations(now time.Duration) {
-	expired := func(at time.Duration) bool {
-		if now >= at+operationTTL {
-			return true
-		}
-		sh.scheduleSweep(at + operationTTL)
-		return false
+// applyHistory stores the history that addHistory added to a page. sh.mu must
+// be held.
+func (sh *shard) applyHistory(page *protocol.ShardPage, now time.Duration) {
+	for _, t := range page.OpRecords {
+		sh.recordOp(t.OpID, opRecord{v: t.Version, committed: t.Committed, at: now})
 	}
-	maps.DeleteFunc(sh.records, func(_ uint64, t opRecord) bool { return expired(t.at) })
-	maps.DeleteFunc(sh.attempts, func(_ uint64, a *attempt) bool { return !a.running() && expired(a.finishedAt) })
+	if age := page.ForgottenAge; age != 0 {
+		sh.markForgotten(now - age + maxDrift(age))
+	}
+	sh.maxVersionTime = max(sh.maxVersionTime, page.MaxTimestamp)
 }

@@ -50,9 +50,9 @@ func TestBriefPartitionOfOwnersLosesNoData(t *testing.T) {
 			_, err := cs.all()[0].Change(t.Context(), set(fmt.Sprint(i), "1"))
 			require.NoError(t, err)
 		}
-		voters := cs.Alive()[0].Group.Stats().Voters
-		votes := func(m *grouptest.Member) bool { return slices.Contains(voters, m.Incarnation) }
-		cs.CutLinks(func(a, b *grouptest.Member) bool { return votes(a) != votes(b) })
+		majority := cs.Alive()[0].Group.Stats().Voters[:3]
+		inMajority := func(m *grouptest.Member) bool { return slices.Contains(majority, m.Incarnation) }
+		cs.CutLinks(func(a, b *grouptest.Member) bool { return inMajority(a) != inMajority(b) })
 		time.Sleep(3 * time.Second)
 		cs.Heal()
 		cs.Await(10*time.Second, "all shards are synced", cs.allSynced)
@@ -97,12 +97,12 @@ func TestAllOwnersUnreachable(t *testing.T) {
 					_, err := cs.all()[0].Change(t.Context(), set(fmt.Sprint(i), "1"))
 					require.NoError(t, err)
 				}
-				voters := cs.Alive()[0].Group.Stats().Voters
-				cs.Partition(func(m *grouptest.Member) bool { return slices.Contains(voters, m.Incarnation) })
+				majority := cs.Alive()[0].Group.Stats().Voters[:3]
+				cs.Partition(func(m *grouptest.Member) bool { return slices.Contains(majority, m.Incarnation) })
 				time.Sleep(5 * time.Second)
 				var others []*Caches
 				for _, m := range cs.Alive() {
-					if slices.Contains(voters, m.Incarnation) {
+					if slices.Contains(majority, m.Incarnation) {
 						others = append(others, cs.of[m])
 						require.Equal(t, m.Group.Committed().Current().Number, cs.of[m].SyncAttempted())
 					}
@@ -135,9 +135,10 @@ func TestAllOwnersUnreachable(t *testing.T) {
 				}
 				unavailable := 0
 				for _, l := range others {
-					unavailable += l.DeclareUnreachableDead()
+					unavailable += l.UnavailableShards()
 				}
 				require.Positive(t, unavailable)
+				require.NoError(t, others[0].Group.Reset(t.Context()))
 				time.Sleep(5 * time.Second)
 				require.Positive(t, countAbsent())
 				for _, l := range others {

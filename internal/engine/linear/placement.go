@@ -8,6 +8,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/group"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -61,8 +62,12 @@ func (p *placement) epochNumber() uint64 { return p.current().Number }
 
 // primary returns the shard's primary in the current epoch, or false if the
 // shard has no owners.
-func (p *placement) primary(shard int) (ring.Member, bool) {
-	t := p.current().view.Current
+func (p *placement) primary(shard int) (ring.Member, bool) { return p.current().primary(shard) }
+
+// primary returns the shard's primary in the epoch, or false if the shard has no
+// owners.
+func (e *epoch) primary(shard int) (ring.Member, bool) {
+	t := e.view.Current
 	owners := t.Owners(shard)
 	if len(owners) == 0 {
 		return ring.Member{}, false
@@ -75,14 +80,6 @@ func (p *placement) primary(shard int) (ring.Member, bool) {
 func (p *placement) isPrimary(id uint64, shard int) bool {
 	m, ok := p.primary(shard)
 	return ok && m.Incarnation == id
-}
-
-// isDead reports whether member id is presumed dead because an operator reset
-// the group without it.
-func (p *placement) isDead(id uint64) bool {
-	return p.current().Find(id) == nil && slices.ContainsFunc(p.epochs, func(e epoch) bool {
-		return e.Find(id) != nil && group.IsReset(e.Number, p.epochNumber())
-	})
 }
 
 // writeReplicas returns the members that a write to the shard must reach. These
@@ -139,13 +136,13 @@ func (l *Caches) Adopt(g *protocol.Group) {
 }
 
 // sameGroup reports whether two placements belong to the same group, ignoring
-// resets.
-func sameGroup(a, b *placement) bool { return a.Generation>>16 == b.Generation>>16 }
+// recoveries.
+func sameGroup(a, b *placement) bool { return group.SameLineage(a.Generation, b.Generation) }
 
 // hasAllEpochsAfter reports whether p contains every epoch that follows the
 // given one. Only then can p show whether this member has stored a shard
 // without interruption. Epochs can be missing if, for example, the group was
-// reset on a member that had not seen the given epoch.
+// recovered by members that had not seen the given epoch.
 func hasAllEpochsAfter(p *placement, last uint64) bool {
 	for i := len(p.epochs) - 1; i >= 0 && p.epochs[i].Number > last; i-- {
 		n := p.epochs[i].Number
@@ -155,7 +152,7 @@ func hasAllEpochsAfter(p *placement, last uint64) bool {
 		if i == 0 {
 			return false
 		}
-		if before := p.epochs[i-1].Number; before < last || n != before+1 && !group.IsReset(before, n) {
+		if before := p.epochs[i-1].Number; before < last || n != before+1 && !group.IsRecovery(before, n) {
 			return false
 		}
 	}
@@ -169,8 +166,8 @@ func hasAllEpochsAfter(p *placement, last uint64) bool {
 //
 // Every write must reach all write replicas, which has two consequences:
 //
-//   - A member that has stored the shard since before the first lease was
-//     granted cannot have missed a write, so it starts out synced.
+//   - A member that has stored the shard since the first epoch cannot have
+//     missed a write, so it starts out synced.
 //   - When a synced member loses the shard, its copy contains every write up to
 //     the epoch in which it lost the shard.
 func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prevEpoch uint64) {
@@ -191,8 +188,7 @@ func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prev
 		switch stores := e.view.IsWriteReplica(l.Incarnation, shardID); {
 		case stores && sh.since == 0:
 			noGap := prevEpoch == 0 || last != 0
-			beforeFirstWrite := p.FirstLeasedEpoch == 0 || e.Number <= p.FirstLeasedEpoch
-			sh.since, sh.synced = e.Number, noGap && beforeFirstWrite
+			sh.since, sh.synced = e.Number, noGap && e.Number == group.FirstEpoch
 		case !stores && sh.since != 0:
 			l.releaseShard(sh, e.Number)
 		}
@@ -204,7 +200,7 @@ func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prev
 	if sh.epochIn(p.Generation) != p.epochNumber() && !stayedPrimary {
 		sh.abandonLoads()
 	}
-	sh.epoch, sh.generation, sh.unavailable = p.epochNumber(), p.Generation, false
+	sh.epoch, sh.generation, sh.founded, sh.unavailable = p.epochNumber(), p.Generation, p.Founded, false
 	sh.owned = p.current().view.Owns(l.Incarnation, shardID)
 }
 
@@ -234,6 +230,8 @@ func (sh *shard) abandonLoads() {
 // superseded by another group.
 func (l *Caches) DropAll() {
 	l.placement.Store(nil)
+	l.synced.Store(nil)
+	l.attempted.Store(nil)
 	for i := range l.shards {
 		sh := &l.shards[i]
 		sh.mu.Lock()
@@ -243,6 +241,7 @@ func (l *Caches) DropAll() {
 		sh.entries, sh.orphaned, sh.records = nil, nil, nil
 		sh.epoch, sh.since, sh.orphanedAt, sh.synced = 0, 0, 0, false
 		sh.owned, sh.unavailable, sh.evictedWatermark = false, false, protocol.LinearVersion{}
+		sh.removedWatermark = version.Version{}
 		sh.mu.Unlock()
 	}
 	l.usage.Range(func(_, a any) bool { a.(*Usage).inUse.Store(false); return true })

@@ -47,6 +47,11 @@ func (l *Caches) serveWrite(ctx context.Context, q *protocol.LinearWrite) protoc
 		return p.writeResponse(t.v, nil)
 	}
 	a := sh.attempts[q.OpID]
+	if a == nil && !isRepeatable(q) && sh.mayHaveForgotten(q.Sent) {
+		// The request may be a delayed duplicate of a forgotten operation.
+		sh.mu.Unlock()
+		return protocol.Response{Kind: protocol.ResponseExpired, Clock: l.Clock.Elapsed()}
+	}
 	// An attempt that failed in another epoch is not final, because the
 	// operation may have succeeded on a different primary since.
 	if a == nil || !a.running() && a.epoch != q.Epoch {
@@ -128,9 +133,11 @@ func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v
 	// Retries are deduplicated by the operation record, so the attempt is no
 	// longer needed.
 	if err == nil || errors.Is(err, errNotPrimary) {
-		delete(sh.attempts, q.OpID)
+		sh.removeAttempt(q.OpID)
 	} else {
-		sh.scheduleSweep(a.finishedAt + operationTTL)
+		l.history.operations.push(historyItem{
+			shard: sh, op: q.OpID, expires: a.finishedAt + operationTTL, bytes: attemptBytes,
+		})
 	}
 	close(a.done)
 }
@@ -147,6 +154,7 @@ func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v
 func (l *Caches) execute(
 	ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite,
 ) (v version.Version, err error) {
+	l.trimHistory()
 	unlock, err := sh.lockKey(ctx, q.CacheKey)
 	if err != nil {
 		return v, protocol.ErrClosed
@@ -156,10 +164,10 @@ func (l *Caches) execute(
 	if err != nil {
 		return v, err
 	}
-	if t, seen := sh.lookupOp(q.OpID); t.committed {
+	if t, err := sh.lookupOp(q); err != nil {
+		return v, err
+	} else if t.committed {
 		return t.v, nil
-	} else if seen {
-		return v, errInDoubt
 	}
 	reject := func(cause error) error {
 		if q.Retry || errors.Is(cause, protocol.ErrConflict) && !sh.hasEntry(q.CacheKey) {
@@ -175,7 +183,7 @@ func (l *Caches) execute(
 		return v, err
 	}
 	if next.Flags&protocol.FlagTombstone == 0 {
-		l.evictFor(next, next.size())
+		l.evictFor(next.Cache, next.size())
 	}
 	if next.Flags&protocol.FlagTransient != 0 {
 		l.finishLoad(sh, q, next, nil)
@@ -237,11 +245,13 @@ func (l *Caches) rejectFull(sh *shard, q *protocol.LinearWrite, e *entry) error 
 
 // assignVersion gives e the shard's next version and marks it as pending. sh.mu
 // must be held.
+//
+// The version is greater than all earlier versions of the key, even if this
+// member has no record of them. Versions of earlier epochs are ordered first,
+// and this member has assigned all of the shard's versions in this epoch.
 func (l *Caches) assignVersion(sh *shard, e, before *entry) {
-	v := l.HLC.Next()
-	if v.Time <= sh.maxVersionTime {
-		v.Time = sh.maxVersionTime + 1
-	}
+	sh.maxVersionTime = max(sh.maxVersionTime+1, l.HLC.Next().Time)
+	v := version.InEpoch(sh.founded, sh.epoch, sh.maxVersionTime)
 	e.Stamp = protocol.LinearVersion{Epoch: sh.epoch, Version: v}
 	e.Flags |= protocol.FlagPending
 	e.decidedHere, e.previous = true, before

@@ -3,6 +3,7 @@ package linear
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -26,126 +28,245 @@ const (
 )
 
 // A registry tracks which caches are linearizable on which peers, in order to
-// detect mismatches. A cache must be linearizable on all nodes or on none.
+// detect mismatches. A cache must be linearizable on all nodes or on none. An
+// Available cache stops serving while a peer lists it as linearizable.
 type registry struct {
-	mu    sync.Mutex
-	lists map[uint64]cacheList // cache lists by peer incarnation; guarded by mu
+	// exchanged is closed once this member has exchanged cache lists with the
+	// first peers that it found.
+	exchanged chan struct{}
+
+	mu       sync.Mutex           // guards the fields below
+	claimed  map[string]bool      // names in this node's own cache list
+	sequence uint64               // sequence number of the last list sent
+	lists    map[uint64]cacheList // cache lists by peer incarnation
 	// mismatches maps each local linearizable cache to a peer on which it is
-	// not linearizable. It is guarded by mu.
+	// not linearizable.
 	mismatches map[string]ring.Member
 	warned     clock.Throttle
 }
 
 // A cacheList is the latest list of linearizable caches received from a peer.
 type cacheList struct {
-	names    []string
+	protocol.CacheList
+	from     ring.Member
 	received time.Duration
+}
+
+// ExchangeCacheLists waits until this member has found peers, and then exchanges
+// cache lists with them. Peers also send their lists to a new member, but the
+// member could not tell whether such a list is still to come.
+func (s *Engine) ExchangeCacheLists(ctx context.Context) {
+	defer close(s.registry.exchanged)
+	if s.NodeMeta != nil && s.Local.View.Await(ctx, func(*cluster.View) bool { return s.hasPeers() }) {
+		s.sendCacheList()
+	}
+}
+
+// AwaitCacheLists waits for ExchangeCacheLists, unless this node has no peers.
+// It returns an error only if ctx is done first.
+func (s *Engine) AwaitCacheLists(ctx context.Context) error {
+	select {
+	case <-s.registry.exchanged:
+		return nil
+	default:
+	}
+	if !s.hasPeers() {
+		return nil
+	}
+	select {
+	case <-s.registry.exchanged:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (s *Engine) hasPeers() bool { return len(s.Peers.Members()) > 0 }
+
+// sendCacheList exchanges cache lists with all peers. It ignores peers that do
+// not respond within consistencyCheckTimeout.
+func (s *Engine) sendCacheList() {
+	ctx, cancel := context.WithTimeout(s.Local.Ctx, consistencyCheckTimeout)
+	defer cancel()
+	s.broadcast.Send(ctx)
 }
 
 // encodeCacheList returns a request body that lists this node's linearizable
 // caches.
 func (s *Engine) encodeCacheList() []byte {
-	var list []string
-	for _, ns := range s.Store.Namespaces.All() {
-		if f := ns.Registration.Load(); f != nil && f.Linear {
-			list = append(list, ns.Name)
-		}
-	}
-	return protocol.EncodeNames(list)
+	s.registry.mu.Lock()
+	defer s.registry.mu.Unlock()
+	return s.ownListLocked().Append(nil)
 }
 
-// serveCacheList records a peer's list of linearizable caches. The reply names
-// any caches on that list that this node has opened as Available.
+func (s *Engine) ownListLocked() *protocol.CacheList {
+	s.registry.sequence++
+	return &protocol.CacheList{Sequence: s.registry.sequence, Linear: slices.Collect(maps.Keys(s.registry.claimed))}
+}
+
+// serveCacheList records a peer's list of linearizable caches, and replies with
+// this node's list.
 func (s *Engine) serveCacheList(from mux.Identity, req mux.Request) mux.Reply {
-	list, err := protocol.ReadNames(req.Body)
+	list, err := protocol.ReadCacheList(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
+	stopped := s.recordList(ring.Member{Incarnation: from.Incarnation, Name: from.Name, Addr: from.Addr}, list)
 	s.registry.mu.Lock()
 	defer s.registry.mu.Unlock()
-	s.registry.lists[from.Incarnation] = cacheList{list, s.Local.Clock.Elapsed()}
-	s.updateStoreLocked()
-	var other []string
-	for _, name := range list {
-		if ns := s.Store.LookupNamespace([]byte(name)); ns != nil {
-			if f := ns.Registration.Load(); f != nil && !f.Linear {
-				other = append(other, name)
+	reply := s.ownListLocked()
+	reply.Conflicts = stopped
+	return mux.Reply{Body: reply.Append(nil)}
+}
+
+// handleListReply handles a peer's reply to this node's cache list.
+func (s *Engine) handleListReply(m ring.Member, reply mux.Reply) {
+	list, err := protocol.ReadCacheList(reply.Body)
+	if err != nil || reply.Code != protocol.ReplyOK {
+		return
+	}
+	s.recordList(m, list)
+	s.registry.mu.Lock()
+	for _, name := range list.Conflicts {
+		s.registry.mismatches[name] = m
+	}
+	warn := len(list.Conflicts) > 0 && s.registry.warned.Allow(s.Local.Clock, warnInterval)
+	s.registry.mu.Unlock()
+	if warn {
+		s.Local.Warn("consistency mismatch: cache is Linearizable locally but not on peer; data is not shared",
+			"cache", list.Conflicts[0], "peer", m.String())
+	}
+}
+
+// recordList stores a peer's cache list, unless a newer list has arrived. It
+// stops the local Available caches that are on the list, and returns the names
+// of those that were serving until now.
+func (s *Engine) recordList(from ring.Member, list protocol.CacheList) (stopped []string) {
+	s.registry.mu.Lock()
+	if old := s.registry.lists[from.Incarnation]; list.Sequence > old.Sequence {
+		s.registry.lists[from.Incarnation] = cacheList{list, from, s.Local.Clock.Elapsed()}
+		s.updateStoreLocked()
+		for _, name := range list.Linear {
+			if ns := s.Store.LookupNamespace([]byte(name)); ns != nil {
+				if f := ns.Registration.Load(); f != nil && !f.Linear && !f.Mismatched.Swap(true) {
+					f.InvalidateAll()
+					stopped = append(stopped, name)
+				}
 			}
 		}
 	}
-	return mux.Reply{Body: protocol.EncodeNames(other)}
+	s.registry.mu.Unlock()
+	for _, name := range stopped {
+		s.Local.Warn("consistency mismatch: cache is Linearizable on peer; the local Available cache has stopped",
+			"cache", name, "peer", from.String())
+	}
+	return stopped
 }
 
-// updateStoreLocked passes the names of the peers' linearizable caches to the
-// store, which then rejects requests that treat them as Available.
-// s.registry.mu must be held.
+// updateStoreLocked removes the expired lists and passes the names of the peers'
+// linearizable caches to the store, which then rejects requests that treat them
+// as Available. s.registry.mu must be held.
+//
+// A list expires only if its sender has left the view while other peers remain.
+// A member that is alone may be partitioned from the peers that use the cache.
 func (s *Engine) updateStoreLocked() {
 	linear := make(map[string]time.Duration)
 	for id, t := range s.registry.lists {
-		if s.Local.Clock.Elapsed()-t.received > cacheListTTL {
+		_, isMember := s.Local.View.Load().Find(id)
+		if s.Local.Clock.Elapsed()-t.received > cacheListTTL && !isMember && s.hasPeers() {
 			delete(s.registry.lists, id)
 			continue
 		}
-		for _, name := range t.names {
+		for _, name := range t.Linear {
 			linear[name] = max(linear[name], t.received+cacheListTTL)
 		}
 	}
 	s.Store.PeerLinearCaches.Store(&linear)
 }
 
-// recordMismatches handles a peer's reply to the cache list broadcast. The
-// reply names the caches that are linearizable on this node but not on the
-// peer.
-func (s *Engine) recordMismatches(m ring.Member, reply mux.Reply) {
-	list, err := protocol.ReadNames(reply.Body)
-	if err != nil || reply.Code != protocol.ReplyOK || len(list) == 0 {
-		return
+// checkListsLocked returns an error if a peer lists the cache as linearizable.
+// s.registry.mu must be held.
+func (s *Engine) checkListsLocked(cache string) error {
+	for _, t := range s.registry.lists {
+		if slices.Contains(t.Linear, cache) {
+			return fmt.Errorf("consistency mismatch: cache is Linearizable on %s", t.from)
+		}
+	}
+	return nil
+}
+
+// CheckMismatch returns an error if the Available cache of ns has stopped
+// because it is linearizable on a peer. The cache resumes once no peer lists it
+// anymore.
+func (s *Engine) CheckMismatch(ns *store.Namespace) error {
+	f := ns.Registration.Load()
+	if f == nil || !f.Mismatched.Load() {
+		return nil
 	}
 	s.registry.mu.Lock()
 	defer s.registry.mu.Unlock()
-	for _, name := range list {
-		s.registry.mismatches[name] = m
-	}
-	if s.registry.warned.Allow(s.Local.Clock, warnInterval) {
-		s.Local.Warn("consistency mismatch: cache is Linearizable locally but not on peer; data is not shared",
-			"cache", list[0], "peer", m.String())
-	}
+	s.updateStoreLocked()
+	err := s.checkListsLocked(ns.Name)
+	f.Mismatched.Store(err != nil)
+	return err
 }
 
 // Register checks that the other nodes use a newly opened cache with the same
 // consistency level, and returns an error if a peer does not. If the cache is
 // linearizable, Register also broadcasts its name to the peers.
 func (s *Engine) Register(ns *store.Namespace) error {
+	if err := s.AwaitCacheLists(s.Local.Ctx); err != nil {
+		return protocol.ErrClosed
+	}
 	if ns.Registration.Load().Linear {
-		s.start()
-		s.registry.mu.Lock()
-		delete(s.registry.mismatches, ns.Name)
-		s.registry.mu.Unlock()
-		ctx, cancel := context.WithTimeout(s.Local.Ctx, consistencyCheckTimeout)
-		defer cancel()
-		s.broadcast.Send(ctx)
-		s.broadcast.Changed()
-		s.registry.mu.Lock()
-		defer s.registry.mu.Unlock()
-		if m, ok := s.registry.mismatches[ns.Name]; ok {
-			return fmt.Errorf("consistency mismatch: cache is not Linearizable on %s", m)
-		}
-		return nil
+		return s.claim(ns.Name)
 	}
 	s.registry.mu.Lock()
 	defer s.registry.mu.Unlock()
+	// Former members must not prevent a migration to Available.
 	for id, t := range s.registry.lists {
-		m, ok := s.Local.View.Load().Find(id)
-		switch {
-		case !ok || s.Local.Clock.Elapsed()-t.received > cacheListTTL:
-			delete(s.registry.lists, id)
-		case slices.Contains(t.names, ns.Name):
-			return fmt.Errorf("consistency mismatch: cache is Linearizable on %s", m.Member)
+		if _, isMember := s.Local.View.Load().Find(id); !isMember {
+			t.Linear = slices.DeleteFunc(slices.Clone(t.Linear), func(name string) bool { return name == ns.Name })
+			s.registry.lists[id] = t
 		}
+	}
+	s.updateStoreLocked()
+	return s.checkListsLocked(ns.Name)
+}
+
+// claim adds a cache to this node's list and sends the list to the peers. It
+// queries the peers first, because the list would stop their Available caches of
+// that name even if claim then fails.
+func (s *Engine) claim(cache string) error {
+	const mismatch = "consistency mismatch: cache is not Linearizable on %s"
+	s.start()
+	if m, ok := s.queryPeers(s.Local.Ctx, cache)[protocol.Available]; ok {
+		return fmt.Errorf(mismatch, m)
+	}
+	s.registry.mu.Lock()
+	s.registry.claimed[cache] = true
+	delete(s.registry.mismatches, cache)
+	s.registry.mu.Unlock()
+	s.sendCacheList()
+	s.broadcast.Changed()
+	s.registry.mu.Lock()
+	defer s.registry.mu.Unlock()
+	if m, ok := s.registry.mismatches[cache]; ok {
+		return fmt.Errorf(mismatch, m)
 	}
 	return nil
 }
 
-// Unregister must be called after a local cache is closed. It triggers a
-// broadcast of the updated cache list.
-func (s *Engine) Unregister() { s.broadcast.Changed() }
+// Unregister must be called when a local cache is closed. If the cache is
+// linearizable, Unregister sends the updated cache list to the peers and waits
+// up to consistencyCheckTimeout for their replies.
+func (s *Engine) Unregister(cache string) {
+	s.registry.mu.Lock()
+	claimed := s.registry.claimed[cache]
+	delete(s.registry.claimed, cache)
+	s.registry.mu.Unlock()
+	if claimed {
+		s.sendCacheList()
+		s.broadcast.Changed()
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
@@ -72,7 +73,7 @@ func (l *Caches) commit(sh *shard, p *placement, e *entry) bool {
 		sh.mu.Unlock()
 		return false
 	}
-	sh.markCommitted(e.CacheKey, e.Stamp)
+	l.markCommitted(sh, e.CacheKey, e.Stamp)
 	// Invalidate the load in flight, since its value would be older than this
 	// write.
 	if f := sh.loadsByKey[e.CacheKey]; f != nil && f.id != e.OpID {
@@ -83,12 +84,17 @@ func (l *Caches) commit(sh *shard, p *placement, e *entry) bool {
 	return true
 }
 
-// replicateRequest returns the request that sends e to a write replica.
+// replicateRequest returns the request that sends e to a write replica. The key
+// lock must be held, so that later entries of the key are above the horizon.
 func (l *Caches) replicateRequest(p *placement, e *entry) protocol.ReplicateRequest {
+	sh := &l.shards[shardOf(e.CacheKey)]
+	sh.mu.RLock()
+	defer sh.mu.RUnlock()
 	return protocol.ReplicateRequest{
 		Generation: p.Generation,
 		Epoch:      p.epochNumber(),
 		Final:      e.final,
+		Horizon:    version.InEpoch(p.Founded, p.epochNumber(), sh.maxVersionTime),
 		Entry:      e.toWire(l.Clock.Elapsed()),
 	}
 }
@@ -111,7 +117,7 @@ func (l *Caches) sendToReplicas(
 		mu.Lock()
 		defer mu.Unlock()
 		switch {
-		case err != nil || ack.Epoch != q.Epoch:
+		case err != nil || ack.Epoch != q.Epoch || ack.Stale:
 		case ack.Full:
 			full = true
 		default:

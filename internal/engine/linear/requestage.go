@@ -19,6 +19,11 @@ import (
 // time on that clock. If the estimate is so low that the request appears too
 // old, the primary replies with its current time, and a sender that is still
 // waiting retries immediately.
+//
+// A primary that is short of memory forgets operations sooner; see [history].
+// It then also rejects the requests that were sent before the newest forgotten
+// operation of the shard, and fails the retries of operations that began before
+// it.
 
 // maxRequestAge is the age at which a primary rejects a write request. It is
 // shorter than operationTTL to allow for the time a sender spends retrying.
@@ -36,23 +41,47 @@ func (l *Caches) isRequestExpired(q *protocol.LinearWrite) bool {
 	return l.Clock.Elapsed()-q.Sent > maxRequestAge+time.Duration(len(q.Value))*time.Microsecond
 }
 
-// sendWrite sends a write to a remote primary. If the primary rejects the
-// request as expired, sendWrite updates its estimate of the primary's clock
-// and retries once.
+// maxDrift returns how far two members' measurements of a duration may differ.
+// Each clock may drift by 2%.
+func maxDrift(d time.Duration) time.Duration { return d / 20 }
+
+// A requestAge records when an operation was first sent.
+type requestAge struct {
+	sent bool // whether a request may have been executed
+	at   time.Duration
+}
+
+// sendWrite sends a write to a primary, which may be this member. If the primary
+// rejects the request as expired, sendWrite updates its estimate of the
+// primary's clock and retries once.
 func (l *Caches) sendWrite(
-	ctx context.Context, p *placement, to ring.Member, q *protocol.LinearWrite,
-) (protocol.Response, error) {
+	ctx context.Context, p *placement, to ring.Member, q *protocol.LinearWrite, first *requestAge,
+) (a protocol.Response, err error) {
 	for range 2 {
-		q.Sent = 0
-		if known, ok := p.clocks.Load(to.Incarnation); ok {
-			reading := known.(clockReading)
-			since := l.Clock.Elapsed() - reading.local
-			q.Sent = reading.remote + since - since/20 // allow 2% drift on each clock
+		now := l.Clock.Elapsed()
+		q.Sent, q.Age = 0, 0
+		if first.sent {
+			q.Age = max(now-first.at+maxDrift(now-first.at), 1)
+		} else {
+			*first = requestAge{true, now}
 		}
-		a, err := l.callForResponse(ctx, to, protocol.OpLinearWrite, q.Append(nil))
+		if to.Incarnation == l.Incarnation {
+			// Pass a copy of the request, because the attempt may outlive this
+			// call.
+			q.Sent = now
+			a = l.serveWrite(ctx, new(*q))
+		} else {
+			if known, ok := p.clocks.Load(to.Incarnation); ok {
+				reading := known.(clockReading)
+				since := now - reading.local
+				q.Sent = reading.remote + since - maxDrift(max(since, -since))
+			}
+			a, err = l.callForResponse(ctx, to, protocol.OpLinearWrite, q.Append(nil))
+		}
 		if err != nil || a.Kind != protocol.ResponseExpired {
 			return a, err
 		}
+		first.sent = q.Age != 0 // A rejected first request was not executed.
 		p.clocks.Store(to.Incarnation, clockReading{a.Clock, l.Clock.Elapsed()})
 	}
 	return protocol.Response{}, errRequestExpired

@@ -14,9 +14,8 @@ import (
 )
 
 // TestReset resets the group on a partitioned member while the majority is
-// still alive and accepting writes. When the partition heals, the majority must
-// discard its data, and all members must return the values written after the
-// reset.
+// still alive and accepting writes. When the partition heals, the smaller group
+// must discard its data, although its versions are higher.
 func TestReset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
@@ -46,7 +45,7 @@ func TestReset(t *testing.T) {
 		cs.Await(20*time.Second, "all shards are synced", cs.allSynced)
 		for i := range 100 {
 			for _, l := range cs.all() {
-				require.Equal(t, "3", get(t, l, fmt.Sprint(i)))
+				require.Equal(t, "2", get(t, l, fmt.Sprint(i)))
 			}
 		}
 	})
@@ -61,7 +60,7 @@ func TestSyncStateResetsWithGroup(t *testing.T) {
 		l := cs.all()[0]
 		next := *l.Group.Committed()
 		require.Equal(t, next.Current().Number, l.SyncAttempted())
-		next.Generation += 1 << 16
+		next.Generation += 1 << 32
 		l.DropAll()
 		l.placement.Store(newPlacement(&next, nil))
 		require.Zero(t, l.SyncAttempted())

@@ -112,8 +112,13 @@ func TestPreviousOwnerTransfersEmptyShard(t *testing.T) {
 // incarnation's shards.
 func TestPreviousIncarnationIsDead(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
-		require.False(t, l.isDead(l.placement.Load(), 7, errUnresponsive))
-		require.True(t, l.isDead(l.placement.Load(), 7, &mux.HandshakeError{Code: mux.RefusedSelf}))
+		previous := ring.Member{Incarnation: 7}
+		l.Group.ObserveError(previous, errUnresponsive)
+		require.False(t, l.Group.IsDead(7))
+		l.Group.ObserveError(previous, &mux.HandshakeError{
+			Code: mux.RefusedSelf, Peer: mux.Identity{Incarnation: l.Incarnation},
+		})
+		require.True(t, l.Group.IsDead(7))
 	})
 }
 

@@ -100,7 +100,7 @@ func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 		if err != nil || p == nil || p.epochNumber() < q.Epoch {
 			return reply, false
 		}
-		nodeFull, cacheFull := l.isFull(q.Entry.Cache, int64(entryOverhead+len(req.Body)))
+		nodeFull, cacheFull := l.isFull(q.Entry.Cache, int64(entryOverhead+slotOverhead+len(req.Body)))
 		if nodeFull || cacheFull {
 			return reply, false
 		}
@@ -133,8 +133,9 @@ func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateReques
 	l.awaitEpoch(ctx, q.Epoch)
 	e := fromWire(q.Entry, l.Clock.Elapsed())
 	e.Value = slices.Clone(e.Value)
+	l.trimHistory()
 	if e.Flags&protocol.FlagTombstone == 0 {
-		l.evictFor(e, e.size())
+		l.evictFor(e.Cache, e.size())
 	}
 	sh := &l.shards[shardOf(e.CacheKey)]
 	sh.mu.Lock()
@@ -145,6 +146,8 @@ func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateReques
 	case sh.since == 0:
 		// This member does not store the shard in this epoch, so it
 		// acknowledges the entry without storing it.
+	case sh.entries[e.CacheKey] == nil && sh.mayHaveRemoved(q.Horizon):
+		a.Stale = true
 	case !q.Final && !l.fits(e, sh.entries[e.CacheKey]):
 		a.Full = true
 	default:
@@ -158,7 +161,7 @@ func (l *Caches) applyCommits(commits []protocol.Commit) {
 	for _, k := range commits {
 		sh := &l.shards[shardOf(k.CacheKey)]
 		sh.mu.Lock()
-		sh.markCommitted(k.CacheKey, k.Stamp)
+		l.markCommitted(sh, k.CacheKey, k.Stamp)
 		sh.mu.Unlock()
 	}
 }
@@ -206,7 +209,7 @@ func (l *Caches) buildPage(
 	case sh.orphanedAt != 0 && q.Since <= sh.orphanedAt:
 		entries = sh.orphaned
 	default:
-		page.Since = sh.since
+		page.Since, page.OrphanedAt = sh.since, sh.orphanedAt
 		return page, size
 	}
 	page.Complete = true
@@ -225,7 +228,7 @@ func (l *Caches) buildPage(
 		}
 		page.Entries = append(page.Entries, e.toWire(now))
 	}
-	page.OpRecords = sh.recentOps()
+	sh.addHistory(&page, now)
 	return page, size + pageOverhead*len(page.OpRecords)
 }
 

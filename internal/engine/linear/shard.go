@@ -6,18 +6,20 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
 )
 
 // A shard holds this member's entries and replication state for one partition
 // of the key space.
 type shard struct {
-	// mu guards all fields below. It is held only briefly, and no other lock is
-	// acquired while it is held.
+	// mu guards all fields below. It is held only briefly, and never
+	// together with another shard's mu.
 	mu sync.RWMutex
 
 	epoch      uint64 // latest epoch applied to this shard
 	generation uint64
-	owned      bool // whether this member is an owner in the applied epoch
+	founded    uint32 // see protocol.Group.Founded
+	owned      bool   // whether this member is an owner in the applied epoch
 
 	entries map[protocol.CacheKey]*entry
 	// incomplete is true if entries of the shard have been evicted, either by
@@ -26,6 +28,11 @@ type shard struct {
 	incomplete bool
 	// evictedWatermark is the highest version evicted from this shard.
 	evictedWatermark protocol.LinearVersion
+	// removedWatermark is the highest version that was removed from this shard
+	// without being replaced.
+	removedWatermark version.Version
+	// overdueTombstones are removed as soon as the shard is synced.
+	overdueTombstones []*entry
 	// since is the epoch in which this member began to store the shard, or 0 if
 	// it does not store the shard. The member has received all writes from that
 	// epoch on.
@@ -57,6 +64,7 @@ type shard struct {
 	keyLocks  map[protocol.CacheKey]*keyLock
 	sweepAt   time.Duration     // time of the next sweep, or 0 if none is scheduled
 	nextSweep *earliestDeadline // earliest sweep deadline, shared by all shards
+	history   *history          // shared by all shards
 }
 
 // An entry is the stored state of a key. It is immutable once stored.
@@ -64,6 +72,7 @@ type entry struct {
 	protocol.LinearEntry
 	expires  time.Duration // expiry time on the local clock, or 0 for no expiry
 	storedAt time.Duration // local time at which the entry was received
+	slot     *slot         // position in the eviction order, or nil if not evictable
 
 	// previous is the entry that this pending entry replaces, or nil if the key
 	// was absent. It is set only on the primary that created the pending entry.
@@ -80,13 +89,22 @@ func (e *entry) pending() bool { return e.Flags&protocol.FlagPending != 0 }
 
 func (e *entry) evictable() bool { return e.Flags&protocol.FlagEvictable != 0 }
 
+// deleted reports whether e is a committed tombstone.
+func (e *entry) deleted() bool { return !e.pending() && e.Flags&protocol.FlagTombstone != 0 }
+
 func (e *entry) expired(now time.Duration) bool { return e.expires != 0 && now >= e.expires }
 
 // entryOverhead is the approximate memory used by an entry in addition to its
 // key and value, in bytes.
 const entryOverhead = 250
 
-func (e *entry) size() int64 { return int64(entryOverhead + len(e.Key) + len(e.Value)) }
+func (e *entry) size() int64 {
+	size := int64(entryOverhead + len(e.Key) + len(e.Value))
+	if e.evictable() {
+		size += slotOverhead
+	}
+	return size
+}
 
 // epochIn returns the shard's epoch, or 0 if the shard belongs to a different
 // generation. sh.mu must be held.
@@ -113,29 +131,45 @@ func (l *Caches) put(sh *shard, e *entry) {
 	if sh.entries == nil {
 		sh.entries = make(map[protocol.CacheKey]*entry)
 	}
+	sh.maxVersionTime = max(sh.maxVersionTime, e.Stamp.Version.Timestamp())
+	l.replace(sh, old, e)
+	l.OnInvalidate(e.CacheKey)
+}
+
+// replace stores e in place of the key's old entry, which may be nil. It updates
+// the usage counters, the eviction order, the history and the sweep schedule.
+// sh.mu must be held.
+func (l *Caches) replace(sh *shard, old, e *entry) {
+	e.slot = nil
+	if old != nil {
+		e.slot = old.slot
+	}
+	if !e.evictable() {
+		l.evictor.remove(e.slot, false)
+		e.slot = nil
+	} else if e.slot == nil {
+		e.slot = l.evictor.add(e.CacheKey)
+	}
 	sh.entries[e.CacheKey] = e
-	sh.maxVersionTime = max(sh.maxVersionTime, e.Stamp.Version.Time)
 	l.addUsage(e, 1)
 	if old != nil {
 		l.addUsage(old, -1)
 	}
+	if e.deleted() {
+		l.history.tombstones.push(historyItem{
+			shard: sh, tombstone: e, expires: e.storedAt + tombstoneTTL, bytes: e.size(),
+		})
+	}
 	sh.scheduleEntry(e)
-	l.OnInvalidate(e.CacheKey)
 }
 
-// scheduleEntry schedules a sweep for the time when e needs attention: when it
-// expires, when it has been pending for too long, or when it is a tombstone
-// that can be removed.
+// scheduleEntry schedules a sweep for the time when e expires or has been
+// pending for too long.
 func (sh *shard) scheduleEntry(e *entry) {
-	due := e.expires
-	switch {
-	case e.pending():
-		due = e.storedAt + callTimeout
-	case !e.IsValue() && e.Flags&protocol.FlagNegative == 0:
-		due = e.storedAt + tombstoneTTL
-	}
-	if due != 0 {
-		sh.scheduleSweep(due)
+	if e.pending() {
+		sh.scheduleSweep(e.storedAt + callTimeout)
+	} else if e.expires != 0 {
+		sh.scheduleSweep(e.expires)
 	}
 }
 
@@ -173,13 +207,15 @@ func (l *Caches) evict(sh *shard, e *entry) {
 func (l *Caches) drop(sh *shard, e *entry) {
 	if sh.entries[e.CacheKey] == e {
 		delete(sh.entries, e.CacheKey)
+		sh.removedWatermark = version.Later(sh.removedWatermark, e.Stamp.Version)
+		l.evictor.remove(e.slot, false)
 		l.addUsage(e, -1)
 	}
 }
 
 // markCommitted marks the key's entry as committed if it is pending and has
 // version s. sh.mu must be held.
-func (sh *shard) markCommitted(n protocol.CacheKey, s protocol.LinearVersion) {
+func (l *Caches) markCommitted(sh *shard, n protocol.CacheKey, s protocol.LinearVersion) {
 	e := sh.entries[n]
 	if e == nil || e.Stamp != s || !e.pending() {
 		return
@@ -187,8 +223,7 @@ func (sh *shard) markCommitted(n protocol.CacheKey, s protocol.LinearVersion) {
 	committed := *e
 	committed.Flags &^= protocol.FlagPending
 	committed.previous, committed.decidedHere = nil, false
-	sh.entries[n] = &committed
-	sh.scheduleEntry(&committed)
+	l.replace(sh, e, &committed)
 	sh.recordOp(e.OpID, opRecord{v: s.Version, committed: true, at: e.storedAt})
 }
 

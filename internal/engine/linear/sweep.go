@@ -11,22 +11,32 @@ import (
 const sweepInterval = 100 * time.Millisecond
 
 // runSweeper performs periodic maintenance until ctx is done. It deletes
-// expired entries, removes old tombstones, resolves entries that have been
-// pending for too long, and reports memory usage.
+// expired entries, trims the history, resolves entries that have been pending
+// for too long, and shares memory with the Available caches.
 func (l *Caches) runSweeper(ctx context.Context) {
 	ticker := time.NewTicker(sweepInterval)
 	defer ticker.Stop()
 	reported := int64(0) // bytes reported to OnUsageChange so far
 	defer func() { l.OnUsageChange(-reported) }()
+	evictions, _ := l.AvailableEvictions()
 	for {
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():
 			return
 		}
-		if now := l.bytes.Load(); now != reported {
+		count, size := l.AvailableEvictions()
+		l.yieldMemory((count - evictions) * size)
+		evictions = count
+		l.evictFor("", 0) // Transfers and SetMaxBytes can exceed the capacity.
+		l.trimHistory()
+		if now := l.Bytes(); now != reported {
 			l.OnUsageChange(now - reported)
 			reported = now
+			// Skip the evictions that the report itself has caused. Otherwise
+			// linearizable caches could never take memory from idle Available
+			// caches.
+			evictions, _ = l.AvailableEvictions()
 		}
 		now := l.Clock.Elapsed()
 		if !l.nextSweep.resetIfDue(now) {
@@ -79,8 +89,8 @@ func (e *earliestDeadline) resetIfDue(now time.Duration) bool {
 	return true
 }
 
-// sweep removes a shard's old tombstones, operation records and loads, and
-// starts resolving its expired and long-pending entries.
+// sweep removes a shard's overdue tombstones and old loads, and starts resolving
+// its expired and long-pending entries.
 func (l *Caches) sweep(ctx context.Context, sh *shard, shardID int) {
 	now := l.Clock.Elapsed()
 	p := l.placement.Load()
@@ -88,16 +98,16 @@ func (l *Caches) sweep(ctx context.Context, sh *shard, shardID int) {
 	sh.mu.Lock()
 	sh.sweepAt = 0
 	for _, e := range sh.entries {
-		switch {
-		case e.pending() && now >= e.storedAt+callTimeout, !e.pending() && e.expired(now):
+		if e.pending() && now >= e.storedAt+callTimeout || !e.pending() && e.expired(now) {
 			unresolved = append(unresolved, e)
-		case !e.pending() && e.Flags&protocol.FlagTombstone != 0 && now >= e.storedAt+tombstoneTTL:
-			l.drop(sh, e)
-			continue
 		}
 		sh.scheduleEntry(e)
 	}
-	sh.sweepOperations(now)
+	overdue := sh.overdueTombstones
+	sh.overdueTombstones = nil
+	for _, e := range overdue {
+		l.removeTombstone(sh, e)
+	}
 	for id, f := range sh.loadsByID {
 		if now >= f.deadline {
 			f.abandon()
@@ -155,7 +165,7 @@ func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placeme
 		return
 	}
 	if a.Kind == protocol.ResponseEntry && a.Entry.Stamp == e.Stamp {
-		sh.markCommitted(e.CacheKey, e.Stamp)
+		l.markCommitted(sh, e.CacheKey, e.Stamp)
 		return
 	}
 	primaryEntry := fromWire(a.Entry, l.Clock.Elapsed())
@@ -163,6 +173,12 @@ func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placeme
 		l.evict(sh, e)
 	} else {
 		l.drop(sh, e)
+	}
+	if a.Kind == protocol.ResponseAbsent && !sh.synced {
+		// A transfer page may yet contain an older value of the key.
+		primaryEntry.CacheKey, primaryEntry.Stamp = e.CacheKey, e.Stamp
+		primaryEntry.Flags = e.Flags&protocol.FlagRestored | protocol.FlagTombstone
+		l.put(sh, primaryEntry)
 	}
 	// Do not store the primary's entry if it is evictable. Since the response
 	// was sent, the primary may have evicted the entry and a Clear may have

@@ -6,13 +6,11 @@ import (
 	"errors"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -81,9 +79,6 @@ func (l *Caches) syncAll(ctx context.Context) (syncing, unavailable int) {
 	if unavailable == 0 {
 		changed = changed || l.Synced() != p.epochNumber()
 		l.synced.Store(p)
-		// The operator's declaration that members are dead must not carry over
-		// to the next outage.
-		l.dead.Clear()
 	}
 	if changed {
 		// Report the sync progress to the leader and wake the callers of
@@ -110,6 +105,12 @@ type shardTransfer struct {
 	unavailable bool
 	// unresponsive holds the names of the former members that did not respond.
 	unresponsive []string
+
+	// orphan is the member with the most recent copy of the shard among the members
+	// tried so far, and orphanedAt is the epoch in which that member lost the shard.
+	// orphanedAt is 0 if no member has a copy.
+	orphan     ring.Member
+	orphanedAt uint64
 }
 
 // unsyncedShards returns a transfer for each shard that this member stores but
@@ -123,6 +124,8 @@ func (l *Caches) unsyncedShards(p *placement) (missing []*shardTransfer) {
 			missing = append(missing, &shardTransfer{
 				ShardRequest: protocol.ShardRequest{Shard: shardID, Since: sh.since},
 				lost:         true,
+				orphan:       l.Self(),
+				orphanedAt:   sh.orphanedAt,
 			})
 		}
 		sh.mu.RUnlock()
@@ -135,6 +138,7 @@ func (l *Caches) unsyncedShards(p *placement) (missing []*shardTransfer) {
 		for _, m := range p.current().Members {
 			s.addSources(l.Incarnation, m.Member)
 		}
+		s.addSources(l.Incarnation, p.Former...)
 	}
 	// Rank shards by this member's replica index. For a pending owner the index
 	// is -1, which sorts last when converted to uint.
@@ -158,13 +162,20 @@ func (l *Caches) syncRound(
 	ctx context.Context, p *placement, transfers []*shardTransfer, unresponsive map[uint64]bool,
 ) (rest []*shardTransfer) {
 	batches := cluster.Batches[ring.Member, *shardTransfer]{MaxItems: shardsPerTransfer}
+	lost := 0
 	for _, s := range transfers {
+		if len(s.sources) == 0 && !l.useOrphan(p, s) {
+			lost += l.handleNoSource(p, s)
+		}
 		if len(s.sources) == 0 {
-			l.handleNoSource(p, s)
 			continue
 		}
 		batches.Add(s.sources[0], s, 0)
 		s.sources = s.sources[1:]
+	}
+	if lost > 0 {
+		l.lostShards.Add(int64(lost))
+		l.Error("linearizable shards restarted empty because all members that had them are dead", "shards", lost)
 	}
 	errs := make([]error, len(batches.All))
 	// shards whose request failed, per batch
@@ -174,7 +185,7 @@ func (l *Caches) syncRound(
 	sem := make(chan struct{}, maxConcurrentTransfers)
 	var wg sync.WaitGroup
 	for i, g := range batches.All {
-		if unresponsive[g.To.Incarnation] {
+		if unresponsive[g.To.Incarnation] || l.Group.IsDead(g.To.Incarnation) {
 			errs[i], unanswered[i] = errUnresponsive, g.Items
 			continue
 		}
@@ -193,7 +204,8 @@ func (l *Caches) syncRound(
 		if errs[i] != nil && !isMember {
 			unresponsive[g.To.Incarnation] = true
 		}
-		dead := errs[i] != nil && !isMember && l.isDead(p, g.To.Incarnation, errs[i])
+		l.Group.ObserveError(g.To, errs[i])
+		dead := l.Group.IsDead(g.To.Incarnation)
 		for _, s := range unanswered[i] {
 			switch {
 			case isMember:
@@ -213,21 +225,60 @@ func (l *Caches) syncRound(
 	return rest
 }
 
-// handleNoSource handles a shard that no member could provide.
+// useOrphan handles a shard whose only copies are on members that lost it before
+// this member became an owner. That happens when the shard passes through owners that never receive
+// it. useOrphan reports whether the most recent copy is current. If so, it either
+// syncs the shard from this member's own copy, or makes the copy's holder the next
+// source.
 //
-// If every member that could have the shard is dead, and no primary of an
-// earlier epoch can still write to it, the shard's data is lost. The member
+// Only a synced primary accepts writes, and it keeps its copy when it loses the
+// shard. Every live member has responded, so a write that the most recent copy
+// lacks can only have been accepted by a primary that is now dead.
+func (l *Caches) useOrphan(p *placement, s *shardTransfer) bool {
+	if !s.lost || s.orphanedAt == 0 || l.hadDeadPrimary(p, s.Shard, s.orphanedAt) {
+		return false
+	}
+	// The shard is not lost, even if the transfer fails.
+	s.lost, s.retryable = false, true
+	if s.orphan.Incarnation != l.Incarnation {
+		s.Since, s.sources = s.orphanedAt, []ring.Member{s.orphan}
+		return true
+	}
+	sh := &l.shards[s.Shard]
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	if sh.since != 0 && sh.epochIn(p.Generation) == p.epochNumber() {
+		for _, e := range sh.orphaned {
+			l.put(sh, fromWire(e.toWire(e.storedAt), e.storedAt))
+		}
+		sh.synced, sh.unavailable = true, false
+	}
+	return true
+}
+
+// hadDeadPrimary reports whether a dead member may have been the shard's primary in
+// the given epoch or later.
+func (l *Caches) hadDeadPrimary(p *placement, shardID int, since uint64) bool {
+	isDead := func(m ring.Member) bool { return l.Group.IsDead(m.Incarnation) }
+	return slices.ContainsFunc(p.Former, isDead) || slices.ContainsFunc(p.epochs, func(e epoch) bool {
+		primary, ok := e.primary(shardID)
+		return ok && e.Number >= since && isDead(primary)
+	})
+}
+
+// handleNoSource handles a shard that no member could provide. It returns 1 if the
+// shard's data is lost, and 0 otherwise.
+//
+// If every member that could have the shard's latest state is dead, and no primary
+// of an earlier epoch can still write to it, the shard's data is lost. The member
 // that has stored the shard the longest then declares its copy synced, and the
 // other owners copy the shard from that member.
 //
 // An unresponsive member may still be alive and have the data. In that case the
 // shard is marked unavailable until the member returns.
-func (l *Caches) handleNoSource(p *placement, s *shardTransfer) {
-	if _, declared := l.dead.Load(uint64(0)); !declared && p.Truncated && s.lost {
-		s.lost, s.unavailable = false, true
-	}
+func (l *Caches) handleNoSource(p *placement, s *shardTransfer) (lost int) {
 	if s.lost && l.markSynced(p, s.Shard) {
-		l.lostShards.Add(1)
+		return 1
 	}
 	sh := &l.shards[s.Shard]
 	sh.mu.Lock()
@@ -235,49 +286,10 @@ func (l *Caches) handleNoSource(p *placement, s *shardTransfer) {
 	syncing := sh.epoch == p.epochNumber() && sh.since != 0 && !sh.synced
 	sh.unavailable = syncing && s.unavailable && !s.retryable
 	sh.unresponsive = s.unresponsive
+	return 0
 }
 
-var errUnresponsive = errors.New("peercache: member skipped because an earlier request to it failed")
-
-// isDead reports whether a former group member is known to be dead, given the
-// error from a failed call to the member. A member is dead if its address
-// refuses connections, if a different process now listens at that address, or
-// if the operator has declared it dead. The different process may be this node.
-func (l *Caches) isDead(p *placement, id uint64, err error) bool {
-	var refusal *mux.HandshakeError
-	if errors.Is(err, syscall.ECONNREFUSED) ||
-		errors.As(err, &refusal) &&
-			(refusal.Code == mux.RefusedIncarnation || refusal.Code == mux.RefusedSelf) {
-		l.dead.Store(id, true)
-	}
-	_, declared := l.dead.Load(id)
-	return declared || p.isDead(id)
-}
-
-// DeclareUnreachableDead marks all members missing from the current view as
-// dead, at the operator's request. It returns the number of shards that were
-// unavailable.
-func (l *Caches) DeclareUnreachableDead() int {
-	p := l.placement.Load()
-	if p == nil {
-		return 0
-	}
-	// Old epochs may have been dropped from the group state, so their members
-	// are unknown. The special ID 0 marks all of those members as dead.
-	l.dead.Store(uint64(0), true)
-	for _, e := range p.epochs {
-		for _, m := range e.Members {
-			if _, seen := l.View.Load().Find(m.Incarnation); !seen {
-				l.dead.Store(m.Incarnation, true)
-			}
-		}
-	}
-	select {
-	case l.syncNeeded <- struct{}{}:
-	default:
-	}
-	return l.UnavailableShards()
-}
+var errUnresponsive = errors.New("peercache: member skipped because it is dead or an earlier request to it failed")
 
 // pullShards transfers shards from one member, page by page. It returns the
 // shards that the member did not provide. If a call fails, it also returns the
@@ -327,6 +339,9 @@ func (l *Caches) pullShards(
 				storedLonger := s.Since < page.Since ||
 					s.Since == page.Since && l.Incarnation < from.Incarnation
 				s.lost = s.lost && (page.Since == 0 || storedLonger)
+				if page.OrphanedAt > s.orphanedAt {
+					s.orphan, s.orphanedAt = from, page.OrphanedAt
+				}
 				notFound = append(notFound, s)
 			}
 			transfers = transfers[1:]
@@ -359,9 +374,7 @@ func (l *Caches) applyPage(p *placement, sh *shard, page *protocol.ShardPage) {
 		e.Value = slices.Clone(e.Value)
 		l.put(sh, e)
 	}
-	for _, t := range page.OpRecords {
-		sh.recordOp(t.OpID, opRecord{v: t.Version, committed: t.Committed, at: now})
-	}
+	sh.applyHistory(page, now)
 }
 
 // markSynced marks a shard as synced and returns true, unless the shard has

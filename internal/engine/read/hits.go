@@ -47,6 +47,8 @@ type HitOptions struct {
 	Index     *near.Index
 	CodecID   uint16          // CodecID identifies the cache's codec.
 	Ctx       context.Context // Ctx is cancelled when the cache is closed.
+	// Mismatched is the Mismatched field of the cache's registration.
+	Mismatched *atomic.Bool
 	// HasLease reports whether this node holds a read lease at the given time.
 	// It is nil unless the cache is linearizable.
 	HasLease func(at time.Duration) bool
@@ -148,7 +150,7 @@ func (h *Hits) Local(o *LocalHit, nearHash uint64, key string, buf []byte) (valu
 	// Reading the time also checks whether the process has been paused. If so,
 	// the shards are marked as stale.
 	o.start = h.local.Pauses.Instant()
-	if h.HasLease != nil || h.Ctx.Err() != nil || !h.shards.OwnsSynced(shard) {
+	if h.HasLease != nil || h.Ctx.Err() != nil || h.Mismatched.Load() || !h.shards.OwnsSynced(shard) {
 		return nil, false
 	}
 	o.nearHash, o.counter = nearHash, h.Namespace.Count.LocalHits.Cell()
@@ -187,6 +189,9 @@ func (h *Hits) Generation(o *LocalHit) (token uint64, until time.Duration, ok bo
 	// then either visible to the checks below or invalidates the generation.
 	token = h.Index.Generation(o.nearHash)
 	now := h.local.Pauses.CoarseNow()
+	if h.Mismatched.Load() {
+		return 0, 0, false
+	}
 	if !h.shards.OwnsSynced(int(o.key.Shard)) {
 		return 0, 0, false
 	}

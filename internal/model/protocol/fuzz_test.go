@@ -85,7 +85,16 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadLinearScan, func(q LinearScan) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadLinearSnapshot, func(q LinearSnapshot) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadLinearScanResponse, func(a LinearScanResponse) []byte { return a.Append(nil) })
-		checkRoundTrip(t, b, ReadLeaseResponse, func(a LeaseResponse) []byte { return a.Append(nil) })
+		checkRoundTrip(t, b, ReadGroupQuery, func(q GroupQuery) []byte { return q.Append(nil) })
+		checkRoundTrip(t, b,
+			func(b []byte) (LeaseResponse, error) { return ReadLeaseResponse(b, checkAddr) },
+			func(a LeaseResponse) []byte { return a.Append(nil) })
+		checkRoundTrip(t, b,
+			func(b []byte) (GroupStatus, error) { return ReadGroupStatus(b, checkAddr) },
+			func(s GroupStatus) []byte { return s.Append(nil) })
+		checkRoundTrip(t, b,
+			func(b []byte) (GroupProposal, error) { return ReadGroupProposal(b, checkAddr) },
+			func(p GroupProposal) []byte { return p.Append(nil) })
 		checkRoundTrip(t, b, readAllWrites, func(writes []Write) []byte { return encodeWrites("users", 99, writes...) })
 		checkRoundTrip(t, b, ReadGetMany, func(g GetMany) []byte { return g.Append(nil) })
 		checkRoundTrip(t, b, ReadInvalidations, EncodeInvalidations)

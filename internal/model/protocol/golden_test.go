@@ -197,18 +197,34 @@ func goldenBodies() map[string][]byte {
 		ReplicationFactor: 2,
 		Algorithm:         1,
 	}
-	group := (&Group{
-		Generation: 5, Serial: 6, FirstLeasedEpoch: 1,
+	bound := member
+	bound.KnowsGroup = true
+	settings := GroupSettings{MinMembers: 2, Lease: time.Second}
+	former := ring.Member{Name: "b", Addr: "10.0.0.2:7600", Incarnation: 2}
+	group := &Group{
+		Generation: 5, Serial: 6, Founded: 1 << 30, GroupSettings: settings, InUse: true,
+		Voters: []Voter{{member.Member, Incoming}, {former, Outgoing}},
 		Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}},
-	}).Append(nil)
-	bodies["epoch"] = group
+		Former: []ring.Member{former}, Dead: []uint64{2},
+	}
+	bodies["epoch"] = group.Append(nil)
 	bodies["lease"] = (&LeaseRequest{
-		Generation: 5, Serial: 6, Epoch: 3, Synced: 2, Stopped: true, Member: &member,
+		Generation: 5, Serial: 6, Epoch: 4, Synced: 2, SyncAttempted: 3,
+		Stopped: true, InUse: true, Settings: settings, Member: &member,
 	}).Append(nil)
-	bodies["lease empty"] = (&LeaseRequest{}).Append(nil)
+	bodies["lease empty"] = (&LeaseRequest{Settings: settings}).Append(nil)
 	bodies["lease reply"] = (&LeaseResponse{
-		Generation: 5, Participates: true, ViewDigest: 7, Leader: 1, Term: 9,
-		Granted: true, Released: true, Voters: []uint64{1, 2}, Group: group,
+		Generation: 5, HasLease: true, Leader: 1, Term: 9,
+		Granted: time.Second, Released: true, Settled: true, Group: group,
+	}).Append(nil)
+	bodies["group query"] = (&GroupQuery{Generation: 5, Serial: 6, Retired: 2}).Append(nil)
+	bodies["group status"] = (&GroupStatus{
+		Member: &bound, Settings: settings, ViewDigest: 7, Generation: 5, Serial: 6, HasQuorum: true,
+		Required: []ring.Member{former}, Dead: []uint64{2, 3}, DeadUnderLease: []uint64{3}, Group: group,
+	}).Append(nil)
+	bodies["group status empty"] = (&GroupStatus{Settings: settings}).Append(nil)
+	bodies["group proposal"] = (&GroupProposal{
+		Abort: true, Generation: 4, Serial: 8, Members: []ring.Member{member.Member}, Dead: []uint64{2}, Group: group,
 	}).Append(nil)
 	entry := LinearEntry{
 		CacheKey: CacheKey{"locks", "42"},
@@ -233,13 +249,16 @@ func goldenBodies() map[string][]byte {
 	}).Append(nil)
 	bodies["linear sync reply"] = EncodeShardPages(
 		[]ShardPage{
-			{Epoch: 3, Since: 2},
+			{Epoch: 3, Since: 2, OrphanedAt: 1},
 			{
 				Epoch:     3,
 				Complete:  true,
 				Entries:   []LinearEntry{entry},
 				OpRecords: []OpRecord{{5, v(1), true}},
 				More:      true,
+
+				ForgottenAge: time.Second,
+				MaxTimestamp: 6,
 			},
 		},
 	)
@@ -250,6 +269,7 @@ func goldenBodies() map[string][]byte {
 	bodies["linear scan reply"] = (&LinearScanResponse{
 		Epoch: 3, Rejected: []int{7}, Used: true, Count: 1, Entries: []LinearEntry{entry}, Next: Cursor{9, "43"},
 	}).Append(nil)
+	bodies["cache list"] = (&CacheList{Sequence: 4, Linear: []string{"locks"}, Conflicts: []string{"c"}}).Append(nil)
 	bodies["raft"] = EncodeRaft(5, []byte("message"))
 
 	partial := &PartialWriteError{Missing: []ring.Member{a, b}, Err: context.Canceled}

@@ -136,20 +136,26 @@ type ReplicateRequest struct {
 	// Final is set if the entry cannot be rolled back. The replica must then
 	// accept the entry even if it is out of memory.
 	Final bool
-	Entry LinearEntry
+	// Horizon is the highest version that the primary had assigned in the
+	// entry's shard when it sent the request.
+	Horizon version.Version
+	Entry   LinearEntry
 }
 
 // Append appends the body of an OpReplicate.
 func (q *ReplicateRequest) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendUint64(b, q.Generation), q.Epoch)
-	return q.Entry.Append(wire.AppendBool(b, q.Final))
+	return q.Entry.Append(AppendVersion(wire.AppendBool(b, q.Final), q.Horizon))
 }
 
 // ReadReplicateRequest decodes the body of an OpReplicate. The entry's Value
 // aliases body.
 func ReadReplicateRequest(body []byte) (q ReplicateRequest, err error) {
 	r := wire.NewReader(body)
-	q = ReplicateRequest{Generation: r.Uint64(), Epoch: r.Uvarint(), Final: r.Bool(), Entry: readLinearEntry(&r)}
+	q = ReplicateRequest{
+		Generation: r.Uint64(), Epoch: r.Uvarint(), Final: r.Bool(),
+		Horizon: ReadVersion(&r), Entry: readLinearEntry(&r),
+	}
 	return q, r.End()
 }
 
@@ -157,17 +163,18 @@ func ReadReplicateRequest(body []byte) (q ReplicateRequest, err error) {
 type ReplicateResponse struct {
 	Epoch uint64 // responder's epoch, or 0 if the responder is in another group
 	Full  bool   // whether the responder lacked memory for the entry
+	Stale bool   // whether the request was too old to accept and must be resent
 }
 
 // Append appends the reply to an OpReplicate.
 func (a *ReplicateResponse) Append(b []byte) []byte {
-	return wire.AppendBool(wire.AppendUvarint(b, a.Epoch), a.Full)
+	return wire.AppendBool(wire.AppendBool(wire.AppendUvarint(b, a.Epoch), a.Full), a.Stale)
 }
 
 // ReadReplicateResponse decodes the reply to an OpReplicate.
 func ReadReplicateResponse(body []byte) (a ReplicateResponse, err error) {
 	r := wire.NewReader(body)
-	a = ReplicateResponse{r.Uvarint(), r.Bool()}
+	a = ReplicateResponse{r.Uvarint(), r.Bool(), r.Bool()}
 	return a, r.End()
 }
 
@@ -313,6 +320,9 @@ type LinearWrite struct {
 	// receiver's monotonic clock. It is a lower bound, so the actual time may
 	// be later.
 	Sent time.Duration
+	// Age is an upper bound on the time since the first request of this
+	// operation that may have been executed. It is 0 in that first request.
+	Age time.Duration
 }
 
 // Append appends the body of an OpLinearWrite.
@@ -323,7 +333,7 @@ func (q *LinearWrite) Append(b []byte) []byte {
 	b = AppendVersion(b, q.Base)
 	b = wire.AppendBool(b, q.KeepTTL)
 	b = AppendError(wire.AppendUint64(b, q.LoadID), q.LoadErr)
-	return wire.AppendDuration(b, q.Sent)
+	return wire.AppendDuration(wire.AppendDuration(b, q.Sent), q.Age)
 }
 
 // ReadLinearWrite decodes the body of an OpLinearWrite. The entry's Value
@@ -339,7 +349,7 @@ func ReadLinearWrite(body []byte) (q LinearWrite, err error) {
 		KeepTTL:     r.Bool(),
 		LoadID:      r.Uint64(),
 	}
-	q.LoadErr, q.Sent = ReadError(&r), r.Duration()
+	q.LoadErr, q.Sent, q.Age = ReadError(&r), r.Duration(), r.Duration()
 	return q, r.End()
 }
 
@@ -381,9 +391,20 @@ type ShardPage struct {
 	Complete bool
 	// Since is nonzero only if the responder's copy of the shard is incomplete.
 	// The responder then has all writes from this epoch onward.
-	Since     uint64
+	Since uint64
+	// OrphanedAt is nonzero only if Complete is false and the responder has a copy
+	// of the shard that is too old for the requester. The copy has all writes from
+	// before this epoch.
+	OrphanedAt uint64
+
 	Entries   []LinearEntry
 	OpRecords []OpRecord // set only in the last page of the shard
+	// ForgottenAge is the age of the newest operation that is missing from
+	// OpRecords, or 0 if none is missing. It is set only in the last page.
+	ForgottenAge time.Duration
+	// MaxTimestamp is the highest timestamp of any version in the shard,
+	// including removed entries. It is set only in the last page.
+	MaxTimestamp uint64
 
 	Evicted bool // whether the responder evicted entries that other members may have
 	More    bool // whether another page follows the last of Entries
@@ -396,11 +417,13 @@ type ShardPage struct {
 
 func (p *ShardPage) append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendBool(wire.AppendUvarint(b, p.Epoch), p.Complete), p.Since)
+	b = wire.AppendUvarint(b, p.OrphanedAt)
 	b = wire.AppendUvarint(b, uint64(len(p.Entries)))
 	for i := range p.Entries {
 		b = p.Entries[i].Append(b)
 	}
 	b = wire.AppendBool(wire.AppendBool(appendOpRecords(b, p.OpRecords), p.More), p.Evicted)
+	b = wire.AppendUvarint(wire.AppendDuration(b, p.ForgottenAge), p.MaxTimestamp)
 	b = wire.AppendUvarint(b, uint64(len(p.UsedCaches)))
 	for _, cache := range p.UsedCaches {
 		b = wire.AppendString(b, cache)
@@ -409,11 +432,12 @@ func (p *ShardPage) append(b []byte) []byte {
 }
 
 func readShardPage(r *wire.Reader) (p ShardPage) {
-	p.Epoch, p.Complete, p.Since = r.Uvarint(), r.Bool(), r.Uvarint()
+	p.Epoch, p.Complete, p.Since, p.OrphanedAt = r.Uvarint(), r.Bool(), r.Uvarint(), r.Uvarint()
 	for range r.Count(MaxBatchItems, minLinearEntryBytes) {
 		p.Entries = append(p.Entries, readLinearEntry(r))
 	}
 	p.OpRecords, p.More, p.Evicted = readOpRecords(r), r.Bool(), r.Bool()
+	p.ForgottenAge, p.MaxTimestamp = r.Duration(), r.Uvarint()
 	if p.More && len(p.Entries) == 0 {
 		r.Fail("non-final shard page has no entries")
 	}
@@ -423,7 +447,7 @@ func readShardPage(r *wire.Reader) (p ShardPage) {
 	return p
 }
 
-const minShardPageBytes = 7
+const minShardPageBytes = 8
 
 // EncodeShardPages returns the reply to an OpLinearSync. The reply has one page
 // per shard, in request order, and may cover only a prefix of the requested

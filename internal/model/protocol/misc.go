@@ -32,25 +32,43 @@ func ReadLimits(body []byte) (map[string]int64, error) {
 	return limits, r.End()
 }
 
-// EncodeNames encodes a list of cache names as the body of an OpLinearCaches or
-// of its reply. The request lists the sender's linearizable caches, and the
-// reply lists the subset that is not linearizable on the responder.
-func EncodeNames(names []string) []byte {
-	b := wire.AppendUvarint(nil, uint64(len(names)))
+// A CacheList is the body of an OpLinearCaches and of its reply. It lists the
+// sender's linearizable caches.
+type CacheList struct {
+	// Sequence orders the lists of one sender, which may arrive out of order.
+	Sequence uint64
+	Linear   []string
+	// Conflicts is set only in a reply. It lists the caches of the request that
+	// the responder has been serving as Available.
+	Conflicts []string
+}
+
+// Append appends the body of an OpLinearCaches or of its reply.
+func (l *CacheList) Append(b []byte) []byte {
+	return appendNames(appendNames(wire.AppendUvarint(b, l.Sequence), l.Linear), l.Conflicts)
+}
+
+// ReadCacheList decodes the body of an OpLinearCaches or of its reply.
+func ReadCacheList(body []byte) (CacheList, error) {
+	r := wire.NewReader(body)
+	l := CacheList{r.Uvarint(), readNames(&r), readNames(&r)}
+	return l, r.End()
+}
+
+func appendNames(b []byte, names []string) []byte {
+	b = wire.AppendUvarint(b, uint64(len(names)))
 	for _, name := range names {
 		b = wire.AppendString(b, name)
 	}
 	return b
 }
 
-// ReadNames decodes a list of cache names encoded by EncodeNames.
-func ReadNames(body []byte) ([]string, error) {
-	r := wire.NewReader(body)
+func readNames(r *wire.Reader) []string {
 	names := make([]string, r.Count(maxNamespaces, 1))
 	for i := range names {
 		names[i] = r.String(MaxCacheName)
 	}
-	return names, r.End()
+	return names
 }
 
 // EncodeExtendDeadline returns the body of an OpExtendDeadline, which extends

@@ -23,6 +23,9 @@ type NodeMeta struct {
 	// Rejoins is the number of times the member was paused for so long that its
 	// peers may have declared it dead.
 	Rejoins uint32
+	// KnowsGroup is set once the member has joined a consensus group. A process
+	// that sees the flag does not found a group of its own.
+	KnowsGroup bool
 }
 
 // Encode returns the wire encoding of the metadata. It does not include the
@@ -58,6 +61,9 @@ func (a *NodeMeta) Encode() []byte {
 	}
 	if a.Rejoins > 0 {
 		number(tagRejoins, uint64(a.Rejoins))
+	}
+	if a.KnowsGroup {
+		number(tagKnowsGroup, 1)
 	}
 	return b
 }
@@ -114,6 +120,9 @@ func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	case tagRejoins:
 		v, err = number(1, math.MaxUint32)
 		a.Rejoins = uint32(v)
+	case tagKnowsGroup:
+		v, err = number(0, 1)
+		a.KnowsGroup = v == 1
 	}
 	return err
 }
@@ -147,6 +156,7 @@ const (
 	tagMaxValue          = 10
 	tagToken             = 11
 	tagRejoins           = 12
+	tagKnowsGroup        = 13
 )
 
 var errBadNodeMeta = errors.New("peercache: malformed node metadata")

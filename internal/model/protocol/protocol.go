@@ -38,7 +38,7 @@ const (
 	OpReport          = 22 // fetches a status report for a node or a key
 	OpSnapshot        = 23 // reads the entries of a set of shards for a snapshot
 	OpRestore         = 24 // restores a shard from a snapshot
-	OpLease           = 25 // renews a lease or queries the Raft group
+	OpLease           = 25 // renews a lease from the Raft group
 	OpRaft            = 26 // carries a Raft message
 	OpEpoch           = 27 // broadcasts the committed state of the Raft group
 	OpLinearGet       = 28 // reads a key of a linearizable cache
@@ -49,7 +49,7 @@ const (
 	OpLinearScan      = 33 // lists or counts the keys of a linearizable cache
 	OpLinearCaches    = 34 // checks that peers agree on which caches are linearizable
 	OpLinearSnapshot  = 36 // reads or restores linearizable entries for a snapshot
-	OpDeclareDead     = 35 // declares unreachable members dead on an operator's request
+	OpResetGroup      = 35 // declares unreachable members dead on an operator's request
 
 	OpConsistency = 37 // queries the consistency mode of a cache
 	OpRenewals    = 38 // reports keys whose idle expiry was extended by a read
@@ -58,7 +58,10 @@ const (
 	OpInvalidate  = 41 // drops near copies on their holder
 	OpRenewLease  = 42 // renews the lease on a holder's near copies
 
-	NumOps = 43 // one more than the highest operation code
+	OpGroupStatus  = 43 // queries a process's knowledge of Raft groups
+	OpProposeGroup = 44 // proposes a new Raft group
+
+	NumOps = 45 // one more than the highest operation code
 )
 
 // OpText returns a human-readable name for an operation code.
@@ -68,9 +71,9 @@ func OpText(op uint8) string {
 		"prepare", "clear", "watermark", "sync", "await handoff", "compare", "hot keys",
 		"forward", "packet", "limits", "extend deadline", "attempts", "dial back", "scan",
 		"report", "snapshot", "restore", "lease", "raft", "epoch", "linear get", "linear write",
-		"replicate", "commit", "linear sync", "linear scan", "linear caches", "declare dead",
+		"replicate", "commit", "linear sync", "linear scan", "linear caches", "reset group",
 		"linear snapshot", "consistency", "renewals", "evicted", "abort", "invalidate",
-		"renew lease",
+		"renew lease", "group status", "propose group",
 	}
 	if op >= NumOps {
 		op = 0

@@ -49,7 +49,7 @@ type counts struct {
 }
 
 func (c *counts) add(rec *protocol.SyncRecord) {
-	at := rec.Entry.Order.Load.Time
+	at := rec.Entry.Order.Load.Timestamp()
 	if c.Newest = max(c.Newest, at); c.Oldest == 0 || at < c.Oldest {
 		c.Oldest = at
 	}

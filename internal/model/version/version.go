@@ -17,10 +17,42 @@ import (
 //
 // A version consists of a hybrid logical clock timestamp (Kulkarni et al.,
 // "Logical Physical Clocks", 2014) and the incarnation of the member that
-// issued it.
+// issued it. The versions of linearizable caches have a different layout; see
+// [InEpoch].
 type Version struct {
 	Time        uint64 // 48 bits of Unix milliseconds, then a 16-bit counter
 	Incarnation uint64
+}
+
+// linearBit is set in the Time field of the versions that InEpoch returns. No
+// timestamp before the year 6429 has this bit.
+const linearBit = 1 << 63
+
+// InEpoch returns a version for a linearizable cache. Such versions are ordered
+// by group, then by epoch, and only then by timestamp, so the clocks of
+// successive primaries do not affect the order. From the most significant bit,
+// the version consists of:
+//
+//   - 1 bit that is always set
+//   - 32 bits for the time at which the group was founded, in Unix seconds
+//   - 31 bits of epoch number, enough for 32,767 recoveries of the group
+//   - the 64-bit timestamp, in place of the incarnation
+//
+// No incarnation is needed, because a key has one primary in each epoch.
+func InEpoch(founded uint32, epoch, timestamp uint64) Version {
+	const epochBits = 31
+	return Version{linearBit | uint64(founded)<<epochBits | epoch&(1<<epochBits-1), timestamp}
+}
+
+// IsLinear reports whether v was created by InEpoch.
+func (v Version) IsLinear() bool { return v.Time&linearBit != 0 }
+
+// Timestamp returns the hybrid logical clock timestamp of v, in either layout.
+func (v Version) Timestamp() uint64 {
+	if v.IsLinear() {
+		return v.Incarnation
+	}
+	return v.Time
 }
 
 // IsZero reports whether v is the zero Version.

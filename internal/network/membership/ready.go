@@ -118,7 +118,7 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 	case len(others) > 0:
 		return fmt.Sprintf("members with a different routing table: %v", others)
 	case ms.local.Skew.Skewed():
-		return fmt.Sprintf("clock skew: this node's clock is ahead of the cluster's by %v",
+		return fmt.Sprintf("clock skew: this node's clock differs from the cluster's by %v",
 			ms.local.Skew.Offset().Round(time.Millisecond))
 	case !ms.cfg.Client && !ms.cfg.Standalone && !ms.IsAnnounced():
 		return "join delayed: node is unreachable at its advertised address"

@@ -94,8 +94,11 @@ func (l *Member) ShouldRetryTimestamp(timestamp, reading uint64, start time.Dura
 
 // OriginOf returns the member that assigned an entry's version. If that member
 // is not in the current view, OriginOf returns a placeholder with its
-// incarnation.
+// incarnation. Versions of linearizable caches do not identify a member.
 func (l *Member) OriginOf(o version.Order) ring.Member {
+	if o.Load.IsLinear() {
+		return ring.Member{Name: "an unknown member"}
+	}
 	if m, ok := l.View.Load().Find(o.Load.Incarnation); ok {
 		return m.Member
 	}

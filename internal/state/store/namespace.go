@@ -429,11 +429,11 @@ func (s *Store) NamespaceForRequest(name string) (*Namespace, error) {
 	return ns, err
 }
 
-// IsLinear reports whether a cache is Linearizable. If the cache is not open in
-// this process, the result is based on reports from other members.
+// IsLinear reports whether a cache is Linearizable. Reports from other members
+// take precedence over an Available cache in this process.
 func (s *Store) IsLinear(ns *Namespace) bool {
 	if reg := ns.Registration.Load(); reg != nil {
-		return reg.Linear
+		return reg.Linear || reg.Mismatched.Load() && s.isLinearOnPeer(ns.Name)
 	}
 	return s.isLinearOnPeer(ns.Name)
 }

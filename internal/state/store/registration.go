@@ -2,6 +2,7 @@ package store
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/stats"
@@ -36,6 +37,9 @@ type Registration struct {
 
 	ReadReplicas bool // copy of Options.ReadReplicas
 	Linear       bool // Linear reports whether the cache is Linearizable.
+	// Mismatched is set while an Available cache must not serve, because a peer
+	// uses it as Linearizable.
+	Mismatched atomic.Bool
 	// LoadOnQuorumLoss makes a Linearizable cache call the local loader when no
 	// quorum is reachable.
 	LoadOnQuorumLoss bool

@@ -42,8 +42,15 @@ const (
 	RejoinDetectionTime = MaxSeedInterval + 5*time.Second
 )
 
-// WithConsensus configures a node for Linearizable caches.
-func WithConsensus(_ int, c *peercache.Config) { c.Consensus = consensus.New(consensus.Options{}) }
+// WithConsensus configures a node for Linearizable caches. It uses the default
+// MinMembers, except in a cluster of one node.
+func WithConsensus(_ int, c *peercache.Config) {
+	var o consensus.Options
+	if len(c.Join) == 1 {
+		o.MinMembers = 1
+	}
+	c.Consensus = consensus.New(o)
+}
 
 // StartNode starts a node that is closed when the test ends.
 func StartNode(t testing.TB, cfg peercache.Config) *peercache.Node {

@@ -38,6 +38,9 @@ type Cluster struct {
 	Delay func() time.Duration
 	// ReplicationFactor is the number of owners per key. Zero means 2.
 	ReplicationFactor int
+	// Settings configures members that have no Settings of their own. Zero fields
+	// mean one member and the default lease.
+	Settings group.Settings
 	// Members lists all members, including dead ones. Only Start modifies it,
 	// with mu held.
 	Members []*Member
@@ -52,13 +55,17 @@ type Member struct {
 	Group     *group.Group
 	Zone      string
 	ClockRate float64 // relative speed of the member's clock; 0 means 1
+	Settings  group.Settings
+	// Replaces is the dead member whose address this member takes over, or nil.
+	Replaces *Member
 
 	// These optional hooks stand in for the rest of the node.
-	OnAdopt func(*protocol.Group)
-	Synced  func() uint64
-	Serve   func(ctx context.Context, req mux.Request) mux.Reply
+	OnAdopt   func(*protocol.Group)
+	OnDiscard func()
+	Progress  func() group.Progress
+	Serve     func(ctx context.Context, req mux.Request) mux.Reply
 
-	LostGenerations []uint64 // generations passed to Config.OnLost
+	LostGenerations []uint64 // generations whose data the member has served and discarded
 
 	latest            *protocol.Group
 	replicationFactor int
@@ -97,19 +104,24 @@ func (w *Cluster) Start(m *Member) *Member {
 	}
 	number := len(w.Members)
 	m.replicationFactor = cmp.Or(w.ReplicationFactor, 2)
+	m.Settings.MinMembers = cmp.Or(m.Settings.MinMembers, w.Settings.MinMembers, 1)
+	m.Settings.Lease = cmp.Or(m.Settings.Lease, w.Settings.Lease, group.DefaultLease)
+	addr := fmt.Sprintf("10.0.0.%d:1", number+1)
+	if m.Replaces != nil {
+		addr = m.Replaces.Addr
+	}
 	m.Member = local.New(local.Options{
-		Name: fmt.Sprint("m", number), Zone: m.Zone, Addr: fmt.Sprintf("10.0.0.%d:1", number+1), Weight: 1,
+		Name: fmt.Sprint("m", number), Zone: m.Zone, Addr: addr, Weight: 1,
 		Interval: 100 * time.Millisecond, Timeout: 2 * time.Second, Clock: clock{m.ClockRate},
 	})
 	m.State.Store(uint32(ring.Active))
 	m.Group = group.New(m.Member, group.Config{
 		Algorithm:  consensus.New(consensus.Options{}),
+		Settings:   m.Settings,
 		SettleTime: 2 * time.Second,
 		CheckAddr:  func(string) error { return nil },
 		NodeMeta:   func() *protocol.NodeMeta { a := m.nodeMeta(); return &a },
 		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
-			ctx, cancel := context.WithTimeout(ctx, 250*time.Millisecond)
-			defer cancel()
 			return w.Call(ctx, m, to, req)
 		},
 		OnAdopt: func(g *protocol.Group) {
@@ -118,13 +130,22 @@ func (w *Cluster) Start(m *Member) *Member {
 				m.OnAdopt(g)
 			}
 		},
-		Synced: func() uint64 {
-			if m.Synced != nil {
-				return m.Synced()
+		Progress: func() group.Progress {
+			if m.Progress != nil {
+				return m.Progress()
 			}
-			return m.latest.Current().Number
+			epoch := m.latest.Current().Number
+			return group.Progress{Synced: epoch, SyncAttempted: epoch}
 		},
-		OnLost: func(generation uint64) { m.LostGenerations = append(m.LostGenerations, generation) },
+		OnDiscard: func(generation uint64, served bool) {
+			if served {
+				m.LostGenerations = append(m.LostGenerations, generation)
+			}
+			if m.OnDiscard != nil {
+				m.OnDiscard()
+			}
+		},
+		OnDataLost: func() {},
 	})
 	if w.OnCreate != nil {
 		w.OnCreate(m)
@@ -175,7 +196,17 @@ func (w *Cluster) Call(
 	forwardOK := !w.cut[[2]uint64{from.Incarnation, to.Incarnation}]
 	returnOK := !w.cut[[2]uint64{to.Incarnation, from.Incarnation}]
 	dead, paused := m.dead, m.paused
+	for _, successor := range w.Members {
+		reachable := !successor.dead && !w.cut[[2]uint64{from.Incarnation, successor.Incarnation}]
+		if dead && reachable && successor.Addr == m.Addr {
+			peer := mux.Identity{Name: successor.Name, Incarnation: successor.Incarnation}
+			err = &mux.HandshakeError{Code: mux.RefusedIncarnation, Peer: peer}
+		}
+	}
 	w.mu.Unlock()
+	if err != nil {
+		return reply, err
+	}
 	if dead {
 		return reply, errRefused
 	}
@@ -190,10 +221,9 @@ func (w *Cluster) Call(
 			}
 		}
 		var resp mux.Reply
-		switch req.Op {
-		case protocol.OpLease, protocol.OpRaft, protocol.OpEpoch:
+		if group.Serves(req.Op) {
 			resp = m.Group.Serve(ctx, req)
-		default:
+		} else {
 			resp = m.Serve(ctx, req)
 		}
 		w.sleepLatency(0)

@@ -23,6 +23,9 @@ func (c *checker) checkLinearizable() {
 	if c.key[0] == cacheTight {
 		return // One owner may have evicted a value that another owner still returns.
 	}
+	if c.result.groups.violated {
+		return // The run has already failed, and the search could take minutes.
+	}
 	model := c.expiringRegister()
 	var result porcupine.CheckResult
 	for _, reads := range []int{0, 3, math.MaxInt} {
@@ -102,7 +105,8 @@ func (c *checker) likelyRejected(op *Op) bool {
 }
 
 // expiringRegister returns a model of a register whose value may expire once
-// its TTL has elapsed on the fastest clock. An expired value never reappears.
+// its TTL has elapsed on the fastest clock. The value may also be lost in a
+// permitted data loss. An expired or lost value never reappears.
 func (c *checker) expiringRegister() porcupine.Model {
 	expires := make(map[string]time.Duration) // earliest expiry time of each value
 	for _, op := range c.ops {
@@ -114,10 +118,14 @@ func (c *checker) expiringRegister() porcupine.Model {
 		held string
 		now  time.Duration // latest expiry so far; a lower bound on the current time
 	}
+	writers := c.writers()
 	return modelOf(func(s state, input any) (next []any) {
 		candidates := []state{s}
 		if at, hasTTL := expires[s.held]; hasTTL {
 			candidates = append(candidates, state{"", max(s.now, at)})
+		}
+		if op, ok := input.(*Op); ok && c.result.groups.mayBeLost(writers[s.held], op) {
+			candidates = append(candidates, state{"", s.now})
 		}
 		for _, before := range candidates {
 			if op, definite := input.(*Op); definite && op.Outcome != Unknown && op.Return.At < before.now {

@@ -27,7 +27,7 @@ func (w *World) inspect() {
 		}
 		defer p.close()
 		probes[m.node.Self().Incarnation] = p
-		if lost := m.node.Group().ShardsLost; lost > 0 {
+		if lost := m.node.Group().ShardsLost; lost > 0 && !w.script.Group.MayLose {
 			w.violate("shards lost", "n%d reset %d shards although each had a surviving owner", m.number, lost)
 		}
 		if s := m.node.Stats(); s.Bytes > s.MaxBytes {
@@ -41,6 +41,7 @@ func (w *World) inspect() {
 				"keys %s and %s of cache %s share a shard but have different owners", one, other, cache)
 		}
 	}
+	w.readStaticKeys(ctx)
 	for _, k := range w.script.keys() {
 		if !isLinearizable(k[0]) { // probes do not speak the Linearizable protocol
 			w.compareOwners(ctx, k, probes)

@@ -42,7 +42,7 @@ type mutation struct {
 	test  []string // package, -run pattern and extra flags
 }
 
-var table = slices.Concat(mainMutations, leaseMutations)
+var table = slices.Concat(mainMutations, leaseMutations, groupMutations)
 
 var mainMutations = []mutation{
 	{
@@ -1080,7 +1080,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "linear: ownership changes only when all members are synced",
-		test: []string{"./internal/engine/linear", "TestJoinsOutpaceShardTransfer", "-test.count=10"},
+		test: []string{"./internal/engine/group", "TestDeadMemberIsRemovedAndEpochClosed"},
 		edits: []edit{
 			{
 				"internal/engine/group/epoch.go",
@@ -1090,20 +1090,20 @@ var mainMutations = []mutation{
 		},
 	},
 	{name: "linear: a lease expires on its holder before it expires on the leader", test: leases, edits: []edit{
-		{"internal/engine/group/epoch.go", "LeaseTime * 105 / 100", "LeaseTime * 60 / 100"},
+		{"internal/engine/group/epoch.go", "lease * 105 / 100", "lease * 60 / 100"},
 	}},
 	{name: "linear: a new leader honors the leases granted by the previous leader", test: leases, edits: []edit{
 		{
 			"internal/engine/group/epoch.go",
-			"now < l.electedAt+LeaseExpiry || r != nil && !r.gone",
+			"now < l.electedAt+leaseExpiry(l.longestLease) || r != nil && !r.gone",
 			"r != nil && !r.gone",
 		},
 	}},
 	{name: "linear: a quorum confirms the leader before it grants a lease", test: leases, edits: []edit{
 		{
 			"internal/engine/group/serve.go",
-			"if g.leaderState.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}",
-			"pending.done <- true\n\t\tg.leaderState.waiting = nil",
+			"if l.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}",
+			"pending.done <- l.tracker.Grant(g.committed, q.Member.Incarnation, now)\n\t\tl.waiting = nil",
 		},
 	}},
 	{name: "linear: clocks drift by at most 2%", test: leases, edits: []edit{
@@ -1137,6 +1137,41 @@ var mainMutations = []mutation{
 		test: []string{"./internal/engine/linear", "TestRetryAt"},
 		edits: []edit{
 			{"internal/engine/linear/shard.go", "committed: !e.pending()", "committed: true"},
+		},
+	},
+	{
+		name: "linear: versions are ordered by epoch",
+		test: []string{"./test", "TestLinearizableVersionsIncreaseAfterShardLoss"},
+		edits: []edit{
+			{"internal/model/version/version.go", " | epoch&(1<<epochBits-1)", ""},
+		},
+	},
+	{
+		name: "linear: a forgotten operation is not executed again",
+		test: []string{"./internal/engine/linear", "TestForgottenOperation"},
+		edits: []edit{
+			{"internal/engine/linear/operation.go", "o.markForgotten(t.at)", "_ = t"},
+		},
+	},
+	{
+		name: "linear: a request that is older than a removed tombstone is rejected",
+		test: []string{"./internal/engine/linear", "TestDelayedEntryAfterTombstoneRemoval"},
+		edits: []edit{
+			{"internal/engine/linear/serve.go", "sh.mayHaveRemoved(q.Horizon)", "false"},
+		},
+	},
+	{
+		name: "linear: a syncing shard keeps its tombstones",
+		test: []string{"./internal/engine/linear", "TestSyncingShardKeepsTombstones"},
+		edits: []edit{
+			{"internal/engine/linear/history.go", "if sh.synced ||", "if true ||"},
+		},
+	},
+	{
+		name: "linear: a new member exchanges cache lists before it writes",
+		test: []string{"./test", "TestAvailableCacheStopsOnMismatch"},
+		edits: []edit{
+			{"replication.go", "c.n.linear.AwaitCacheLists(ctx)", "ctx.Err()"},
 		},
 	},
 	{name: "linear: a write that exceeds the memory limit is rolled back", plan: "linear", seeds: 40, edits: []edit{

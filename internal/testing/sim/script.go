@@ -38,7 +38,7 @@ const (
 	Partition Action = "partition"
 	// Isolate disconnects the Raft leader from all other nodes.
 	Isolate Action = "isolate"
-	// KillVoters kills a majority of the Raft voters, sparing Node.
+	// KillVoters kills two Raft voters, sparing Node.
 	KillVoters Action = "kill-voters"
 	// Resets makes the link between Node and Other respond with TCP resets
 	// until the next Heal.
@@ -56,8 +56,8 @@ const (
 	// Converge waits for the cluster to converge, for at most Time, or 30
 	// seconds if Time is zero.
 	Converge Action = "converge"
-	// AwaitVoters waits until the Raft group contains all members and has three
-	// running voters.
+	// AwaitVoters waits until the Raft group contains all members and every
+	// member, up to seven, is a voter.
 	AwaitVoters Action = "await-voters"
 	// Backup makes Node write a snapshot of the entire cluster.
 	Backup Action = "backup"
@@ -92,8 +92,10 @@ func (s Step) String() string {
 	switch s.Action {
 	case Join, Leave, Partition:
 		return fmt.Sprint(b, " ", s.Nodes)
-	case Heal, Isolate, AwaitVoters, Rank, Wait:
+	case Heal, Isolate, AwaitVoters, Rank, Wait, KillLeader, RankByRole:
 		return b
+	case AwaitLeases:
+		return fmt.Sprint(b, " within ", s.Time)
 	case Converge:
 		if s.Time > 0 {
 			return fmt.Sprint(b, " within ", s.Time)
@@ -156,6 +158,7 @@ type Script struct {
 	// SnapshotEvery is the interval at which each node writes the snapshot that
 	// it loads on restart. Zero disables these snapshots.
 	SnapshotEvery time.Duration
+	Group         GroupScript // settings of the plans in groupPlans
 	Steps         []Step
 	Clients       [][]Call // calls of each client; client i uses node i%Nodes
 }
@@ -190,7 +193,7 @@ const (
 	fullBytes  = 1500
 )
 
-var linearCacheNames = []string{cacheLinear, cacheLocks, cacheThrough, cacheTight, cacheFull}
+var linearCacheNames = []string{cacheLinear, cacheLocks, cacheThrough, cacheTight, cacheFull, cacheStatic}
 
 // hasLoader reports whether the named cache is created with a loader.
 func hasLoader(cache string) bool {
@@ -270,6 +273,7 @@ func (s *Script) String() string {
 	if s.MaxBytes > 0 {
 		fmt.Fprintf(&b, ", %d KiB per node, values of %d bytes", s.MaxBytes>>10, s.ValueSize)
 	}
+	b.WriteString(s.Group.describe())
 	for _, step := range s.Steps {
 		fmt.Fprintf(&b, "\n    %v", step)
 	}
@@ -319,6 +323,9 @@ func (g *generator) make(seed uint64, plan string) *Script {
 		s.Jitter = []time.Duration{300 * time.Microsecond, 2 * time.Millisecond, 10 * time.Millisecond}[g.IntN(3)]
 	}
 	s.MaxLoadTime = []time.Duration{0, 5, 50, 300}[g.IntN(4)] * time.Millisecond
+	if g.makeGroupPlan(plan) {
+		return s
+	}
 	plans[plan](g)
 	if s.Clients == nil {
 		g.clients(max(s.length(), 500*time.Millisecond))
@@ -343,7 +350,7 @@ func (s *Script) length() time.Duration {
 }
 
 // linearizable reports whether the script uses Linearizable caches.
-func (s *Script) linearizable() bool { return s.Plan == linearPlan }
+func (s *Script) linearizable() bool { return strings.HasPrefix(s.Plan, linearPlan) }
 
 // timeout returns the effective heartbeat timeout.
 func (s *Script) timeout() time.Duration {

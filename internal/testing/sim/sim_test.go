@@ -6,6 +6,7 @@ import (
 	"maps"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -63,7 +64,7 @@ type leaseTally struct {
 }
 
 func (l *leaseTally) add(r *sim.Result) {
-	if r.Script.Plan == "linear" { // Linearizable caches have no near copies.
+	if strings.HasPrefix(r.Script.Plan, "linear") { // Linearizable caches have no near copies.
 		return
 	}
 	l.mu.Lock()

@@ -12,7 +12,7 @@ import (
 // step executes one step of the script. Actions that do not apply in the
 // current state, such as killing a stopped node, are ignored.
 func (w *World) step(s Step) {
-	s = w.resolveRanks(s)
+	s = w.renumber(w.resolveRanks(s))
 	w.tracef("step %v", s)
 	one, other := w.members[s.Node], w.members[s.Other]
 	switch s.Action {
@@ -89,6 +89,8 @@ func (w *World) step(s Step) {
 		if !w.awaitConvergence(limit) {
 			w.violate("convergence", "cluster did not converge within %v:\n%s", limit, w.describe())
 		}
+	default:
+		w.groupStep(s)
 	}
 }
 
@@ -168,8 +170,11 @@ func (w *World) awaitVoters() {
 	}
 }
 
+// maxVoters is the number of members up to which every member votes.
+const maxVoters = 7
+
 // hasAllVoters reports whether all nodes have converged, are in the same epoch
-// and know a leader, and three of them are voters.
+// and know a leader, and all of them, up to maxVoters, are voters.
 func (w *World) hasAllVoters() bool {
 	var nodes []*peercache.Node
 	w.mu.Lock()
@@ -177,16 +182,16 @@ func (w *World) hasAllVoters() bool {
 		nodes = append(nodes, m.node)
 	}
 	w.mu.Unlock()
-	first := nodes[0].Group()
+	first, want := nodes[0].Group(), min(len(nodes), maxVoters)
 	differs := func(n *peercache.Node) bool {
 		g := n.Group()
 		return g.Generation != first.Generation || g.Epoch != first.Epoch ||
-			g.Leader.Name == "" || len(g.Voters) != 3
+			g.Leader.Name == "" || len(g.Voters) != want
 	}
-	return !slices.ContainsFunc(nodes, differs) && len(w.nodesInRole(voters)) == 3 && converged(nodes)
+	return !slices.ContainsFunc(nodes, differs) && len(w.nodesInRole(voters)) == want && converged(nodes)
 }
 
-// killVoters kills two of the three Raft voters, but never the spared member.
+// killVoters kills two Raft voters, but never the spared member.
 func (w *World) killVoters(spared *member) {
 	victims := slices.DeleteFunc(w.nodesInRole(voters), func(i int) bool { return i == spared.number })
 	for _, i := range victims[:min(2, len(victims))] {
@@ -225,12 +230,14 @@ func (w *World) recordKillLocked(m *member) {
 // kill terminates m's node. If silent is true, its peers are not notified that
 // its connections are gone.
 func (w *World) kill(m *member, silent bool) {
+	w.sampleGroups()
 	w.mu.Lock()
 	if !m.running {
 		w.mu.Unlock()
 		return
 	}
 	m.running, m.paused = false, false
+	w.groups.deaths++
 	w.recordKillLocked(m)
 	w.markOutLocked(m)
 	w.changedLocked()
@@ -305,9 +312,23 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 	if err != nil {
 		return nil, nil, err
 	}
+	w.mu.Lock()
+	deferred := m.deferCaches
+	m.deferCaches = false
+	w.mu.Unlock()
+	if deferred {
+		return node, nil, nil
+	}
+	caches, err := w.createCaches(m, node)
+	return node, caches, err
+}
+
+// createCaches creates the script's caches on m's node. It closes the node if
+// it fails.
+func (w *World) createCaches(m *member, node *peercache.Node) (map[string]*peercache.Cache[string], error) {
 	caches := make(map[string]*peercache.Cache[string])
 	if w.isCacheless(m.number) {
-		return node, caches, nil
+		return caches, nil
 	}
 	names := cacheNames
 	if w.script.linearizable() {
@@ -332,11 +353,11 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 		cache, err := peercache.New(node, name, options)
 		if err != nil {
 			node.Close()
-			return nil, nil, err
+			return nil, err
 		}
 		caches[name] = cache
 	}
-	return node, caches, nil
+	return caches, nil
 }
 
 // unresponsiveDelay is the link delay at or above which the far end appears
@@ -420,6 +441,7 @@ func (w *World) shutdown(m *member) {
 		return
 	}
 	m.leaving = true
+	w.groups.deaths++
 	w.disturbLocked()
 	w.checkRelayLossLocked()
 	// m may have been the last handoff target of another leaving member.

@@ -59,6 +59,7 @@ type Result struct {
 	// killed.
 	killed   map[[2]string][]time.Duration
 	restores []restoreRecord
+	groups   groupLog
 }
 
 // A Violation describes a guarantee that the cluster failed to uphold.
@@ -81,6 +82,7 @@ type member struct {
 	leaving           bool
 	lastDisturbed     time.Duration // time of the last start, pause, resume or clock change
 	restartAfterLeave bool          // start again once the shutdown completes
+	deferCaches       bool          // start the next node without caches
 	fresh             bool          // started, but not yet converged
 	paused            bool
 	skewed            bool            // excluded from the routing table for clock skew
@@ -123,6 +125,7 @@ type World struct {
 	loads    int
 	random   *rand.Rand
 	backups  backupState
+	groups   groupLog
 	stopped  bool // set when clients must stop making calls
 }
 
@@ -208,6 +211,7 @@ func Run(script *Script) *Result {
 		cut:        w.faults.cutAt,
 		killed:     w.faults.killedAt,
 		restores:   w.backups.restores,
+		groups:     w.groups,
 	}
 }
 
@@ -223,6 +227,8 @@ func (w *World) play() {
 		w.violate("convergence", "cluster did not converge after startup")
 		return
 	}
+	defer w.watchGroups()()
+	w.writeStaticKeys()
 	stop := make(chan struct{})
 	var watcher, clients sync.WaitGroup
 	watcher.Go(func() { w.watch(stop) })
@@ -278,6 +284,7 @@ func (w *World) heal() {
 		}
 		w.mu.Unlock()
 		w.start(m)
+		w.createDeferredCaches(m)
 	}
 	w.background.Wait()
 }
@@ -340,7 +347,7 @@ func (w *World) config(m *member) (peercache.Config, error) {
 		Logger:           slog.New(slog.DiscardHandler),
 	}
 	if w.script.linearizable() {
-		c.Consensus = consensus.New(consensus.Options{})
+		c.Consensus = consensus.New(w.script.Group.Options)
 	}
 	if w.backups.dirs != "" {
 		c.SnapshotDir, c.SnapshotEvery = filepath.Join(w.backups.dirs, c.Name), w.script.SnapshotEvery
@@ -424,7 +431,7 @@ func (w *World) beginCall(m *member) (caches map[string]*peercache.Cache[string]
 		case w.stopped:
 			w.mu.Unlock()
 			return nil, instant, false
-		case m.running && !m.paused:
+		case m.running && !m.paused && m.caches != nil:
 			caches, instant = m.caches, w.nowLocked(m)
 			w.mu.Unlock()
 			return caches, instant, true

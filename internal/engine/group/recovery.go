@@ -1,0 +1,391 @@
+package group
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+)
+
+// This file starts new Raft logs. Founding the first group, recovering from the
+// death of most voters, and an operator's reset are the same procedure:
+//
+//  1. A survey finds at least MinMembers processes without a quorum. Each of them
+//     lists the possible voters of the groups that it has heard of. Every listed
+//     process must have responded or be dead.
+//  2. The coordinator waits until all old leases have expired.
+//  3. It proposes the new group. Each process checks the condition of step 1
+//     against its own knowledge, and accepts by freezing its old replica.
+//  4. If all of them have accepted, the coordinator starts the log.
+//
+// An old group cannot regain its quorum afterwards, because all its voters are
+// frozen or dead. Two proposals that share a process cannot both succeed, because
+// that process requires the second to include the members of the first.
+
+// A missingError lists required processes that are neither reachable nor dead.
+type missingError []ring.Member
+
+func (e missingError) Error() string {
+	names := make([]string, len(e))
+	for i, m := range e {
+		names[i] = m.String()
+	}
+	return "cannot reach a majority of the voters; missing: " + strings.Join(names, ", ") + " (see Node.ResetGroup)"
+}
+
+// A tooFewError reports that a group lacks members.
+type tooFewError struct{ members, minMembers int }
+
+func (e tooFewError) Error() string {
+	hint := "see consensus.Options.MinMembers"
+	if e.members == 1 {
+		hint = "a single replica must set consensus.Options.MinMembers to 1"
+	}
+	return fmt.Sprintf("consensus group has %d of the %d members that it needs (%s)", e.members, e.minMembers, hint)
+}
+
+var (
+	errNotFormed = errors.New("consensus group has not formed yet")
+	errHasLeader = errors.New("another member still has a quorum")
+)
+
+// A recovery is a set of processes that could start a new group.
+type recovery struct {
+	// members are the statuses of the processes, the coordinator's first.
+	members  []protocol.GroupStatus
+	settings Settings
+	dead     []uint64
+	// heard reports whether any of the processes has heard of an earlier group.
+	heard bool
+}
+
+// planRecovery checks whether the processes that answered a survey may start a new
+// group. own is the surveyor's generation. If override is not nil, it reports
+// whether an operator has declared a process dead, and MinMembers is not enforced.
+func planRecovery(statuses []protocol.GroupStatus, own uint64, override func(id uint64) bool) (*recovery, error) {
+	r := new(recovery)
+	for _, s := range statuses {
+		r.dead = append(r.dead, s.Dead...)
+		switch {
+		case s.HasQuorum && (own == 0 || SameLineage(s.Generation, own)):
+			return nil, errHasLeader
+		case s.Member != nil && !s.HasQuorum:
+			r.members = append(r.members, s)
+		}
+	}
+	r.sortMembers()
+
+	var missing missingError
+	staying := 0
+	for _, s := range r.members {
+		if s.Member.State != ring.Leaving {
+			staying++
+		}
+		r.settings, r.heard = r.settings.Max(s.Settings), r.heard || len(s.Required) > 0
+		if s.Group != nil {
+			r.dead = append(r.dead, s.Group.Dead...)
+			if override == nil {
+				r.settings = r.settings.Max(s.Group.GroupSettings)
+			}
+		}
+	}
+	r.dead = slices.DeleteFunc(r.dead, r.includes)
+	for _, s := range r.members {
+		for _, m := range s.Required {
+			switch id := m.Incarnation; {
+			case r.includes(id), slices.Contains(r.dead, id), ring.Contains(missing, id):
+			case override != nil && override(id):
+				r.dead = append(r.dead, id)
+			default:
+				missing = append(missing, m)
+			}
+		}
+	}
+	switch {
+	case len(missing) > 0:
+		return nil, missing
+	case len(r.members) == 0:
+		return nil, errNotFormed
+	case staying < r.settings.MinMembers && override == nil:
+		return nil, tooFewError{staying, r.settings.MinMembers}
+	}
+	slices.Sort(r.dead)
+	r.dead = slices.Compact(r.dead)
+	return r, nil
+}
+
+// sortMembers puts the coordinator first. The processes are ordered by the size
+// of their lineage, then by newest state, then leaving processes last, then by age.
+func (r *recovery) sortMembers() {
+	support := make(map[uint64]int)
+	for _, s := range r.members {
+		if s.Generation != 0 {
+			support[s.Generation>>lineageShift]++
+		}
+	}
+	slices.SortFunc(r.members, func(a, b protocol.GroupStatus) int {
+		return cmp.Or(
+			-cmp.Compare(support[a.Generation>>lineageShift], support[b.Generation>>lineageShift]),
+			-cmp.Compare(a.Generation, b.Generation),
+			-cmp.Compare(a.Serial, b.Serial),
+			compareBool(a.Member.State == ring.Leaving, b.Member.State == ring.Leaving),
+			cmp.Compare(a.Member.Incarnation, b.Member.Incarnation),
+		)
+	})
+}
+
+func (r *recovery) includes(id uint64) bool {
+	return slices.ContainsFunc(r.members, func(s protocol.GroupStatus) bool { return s.Member.Incarnation == id })
+}
+
+// isCurrent reports whether base, the coordinator's state, is known to describe the
+// latest data. Otherwise the dead voters may have excluded the survivors and
+// accepted further writes.
+func (r *recovery) isCurrent(base *protocol.Group) bool {
+	remembers := func(id uint64) bool {
+		return slices.ContainsFunc(r.members, func(s protocol.GroupStatus) bool {
+			return s.Member.Incarnation == id && SameLineage(s.Generation, base.Generation)
+		})
+	}
+	var present int
+	var absent []uint64
+	for _, v := range base.Voters {
+		if !remembers(v.Incarnation) {
+			absent = append(absent, v.Incarnation)
+		} else if v.Role == protocol.Voting {
+			present++
+		}
+	}
+	if len(absent) <= present {
+		return true // Every majority included a survivor.
+	}
+	// A survivor with a lease was still in an open epoch. If all absent members were
+	// dead by then, they cannot have excluded it and accepted further writes.
+	for _, m := range base.Current().Members {
+		if !remembers(m.Incarnation) {
+			absent = append(absent, m.Incarnation)
+		}
+	}
+	return slices.ContainsFunc(r.members, func(s protocol.GroupStatus) bool {
+		return s.Generation == base.Generation &&
+			!slices.ContainsFunc(absent, func(id uint64) bool { return !slices.Contains(s.DeadUnderLease, id) })
+	})
+}
+
+// firstState returns the first state of the new group, which coordinator starts. It
+// continues base, or has no data if base is nil.
+func (r *recovery) firstState(base *protocol.Group, coordinator uint64, now time.Time) *protocol.Group {
+	g := &protocol.Group{Serial: 1, GroupSettings: r.settings}
+	epoch := protocol.Epoch{Number: FirstEpoch}
+	if base == nil {
+		g.Generation, g.Founded = newLineage(), uint32(now.Unix())
+		for _, s := range r.members {
+			if s.Group != nil { // Keep versions increasing, whatever the clock says.
+				g.Founded = max(g.Founded, s.Group.Founded+1)
+			}
+		}
+	} else {
+		g.Generation, g.Founded = nextGeneration(base.Generation), base.Founded
+		g.InUse, g.Former = base.InUse, base.Former
+		g.Epochs = slices.Clone(base.Epochs)
+		for i := range g.Epochs {
+			g.Epochs[i].Closed = true
+		}
+		epoch.Number = recoveryEpoch(base.Current().Number, g.Generation)
+	}
+	for _, s := range r.members {
+		m := protocol.GroupMember{NodeMeta: *s.Member, Since: epoch.Number}
+		if m.State == ring.Leaving && m.Incarnation != coordinator {
+			continue
+		}
+		if len(g.Voters) < maxVoters-1 || m.Incarnation == coordinator ||
+			len(g.Voters) < maxVoters && g.HasVoter(coordinator) {
+			g.Voters = append(g.Voters, protocol.Voter{Member: process(m.Member)})
+		}
+		m.State, m.ClockSkewed = ring.Active, false
+		if base != nil {
+			m.State = ring.Joining
+			if known := base.Current().Find(m.Incarnation); known != nil {
+				m = *known
+			}
+		}
+		epoch.Members = append(epoch.Members, m)
+	}
+	sortVoters(g.Voters)
+	slices.SortFunc(epoch.Members, func(a, b protocol.GroupMember) int {
+		return cmp.Compare(a.Incarnation, b.Incarnation)
+	})
+	appendEpoch(g, epoch)
+	g.Dead = listedDead(g, slices.Clone(r.dead))
+	return g
+}
+
+// A coordinator watches successive surveys, and starts a new group once they have
+// allowed the same recovery for long enough. It is used by a single goroutine.
+type coordinator struct {
+	*Group
+	members []uint64      // sorted members of the recovery that the last survey allowed
+	since   time.Duration // when the surveys began to allow that recovery
+}
+
+// stableFor records that a survey allows r, and returns for how long the surveys
+// have done so.
+func (c *coordinator) stableFor(r *recovery) time.Duration {
+	var members []uint64
+	for _, s := range r.members {
+		members = append(members, s.Member.Incarnation)
+	}
+	if slices.Sort(members); !slices.Equal(members, c.members) {
+		c.members, c.since = members, c.Clock.Elapsed()
+	}
+	return c.Clock.Elapsed() - c.since
+}
+
+// step processes a survey taken without a quorum.
+func (c *coordinator) step(ctx context.Context, statuses []protocol.GroupStatus) {
+	c.mu.Lock()
+	r, err := planRecovery(statuses, c.generation(), nil)
+	c.obstacle = err
+	c.mu.Unlock()
+	if err != nil || !r.heard && !c.viewsAgree(statuses) {
+		c.members = nil
+		return
+	}
+	first, stableFor := r.members[0], c.stableFor(r)
+	base, wait := first.Group, leaseExpiry(r.settings.Lease)
+	switch {
+	case !r.heard:
+		wait = c.SettleTime
+	case base != nil && majoritySatisfies(base.Voters, r.includes):
+		wait *= 3 // An ordinary election is likely to succeed.
+	}
+	if first.Member.Incarnation != c.Incarnation || first.Member.State == ring.Leaving || stableFor < wait {
+		return
+	}
+	lost := r.heard && (base == nil || !r.isCurrent(base))
+	if lost {
+		base = nil
+	}
+	switch c.members = nil; {
+	case !c.propose(ctx, r, r.firstState(base, c.Incarnation, c.Clock.Now())):
+	case lost && first.Group != nil:
+		c.Error("consensus group restarted empty because most voters died; all linearizable cache data is lost",
+			"members", len(r.members))
+		c.OnDataLost()
+	case base != nil:
+		c.Warn("consensus group recovered from the death of voters", "members", len(r.members))
+	}
+}
+
+// viewsAgree reports whether this member is active, and every member of its view
+// has responded and has the same view. An unreachable member may be in a group.
+func (c *coordinator) viewsAgree(statuses []protocol.GroupStatus) bool {
+	view := c.View.Load()
+	return c.State.Load() == uint32(ring.Active) && len(statuses) >= len(view.Members) &&
+		!slices.ContainsFunc(statuses, func(s protocol.GroupStatus) bool {
+			return s.Member != nil && s.ViewDigest != view.Digest
+		})
+}
+
+// propose asks the members of r to form a group with the given first state. If all
+// of them accept, it starts the log and returns true.
+func (g *Group) propose(ctx context.Context, r *recovery, first *protocol.Group) (started bool) {
+	p := protocol.GroupProposal{Dead: r.dead, Group: first}
+	for _, s := range r.members {
+		p.Members = append(p.Members, s.Member.Member)
+	}
+	sentAt := g.Clock.Elapsed()
+	if g.sendProposal(ctx, r, p) {
+		g.withLock(func() {
+			// A member stays frozen for at least two leases; see confirmQuorum. Within one
+			// lease, all members were therefore frozen at the same time.
+			if g.promiseFor(first.Generation) == nil || g.Clock.Elapsed()-sentAt > g.leaseTime() {
+				return
+			}
+			g.join(first)
+			started = true
+			for range maxElectionTicks { // Campaign at once.
+				g.replica.Tick()
+			}
+			g.processOutput()
+		})
+	}
+	if !started {
+		p.Abort = true
+		g.sendProposal(ctx, r, p)
+	}
+	return started
+}
+
+// maxElectionTicks is the longest election timeout of a [Replica].
+const maxElectionTicks = 20
+
+// sendProposal sends p to the members of r and reports whether all have accepted.
+func (g *Group) sendProposal(ctx context.Context, r *recovery, p protocol.GroupProposal) bool {
+	var accepted atomic.Int64
+	var wg sync.WaitGroup
+	for _, s := range r.members {
+		p := p
+		p.Generation, p.Serial = s.Generation, s.Serial
+		wg.Go(func() {
+			if s.Member.Incarnation == g.Incarnation {
+				if g.serveProposal(&p) {
+					accepted.Add(1)
+				}
+				return
+			}
+			reply, err := g.call(ctx, s.Member.Member, protocol.OpProposeGroup, p.Append(nil))
+			if err == nil && reply.Code == protocol.ReplyOK && slices.Equal(reply.Body, []byte{1}) {
+				accepted.Add(1)
+			}
+		})
+	}
+	wg.Wait()
+	return int(accepted.Load()) == len(r.members)
+}
+
+// serveProposal handles a proposal and reports whether this member accepts it.
+func (g *Group) serveProposal(p *protocol.GroupProposal) bool {
+	g.ObserveView()
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if p.Abort {
+		g.promises = slices.DeleteFunc(g.promises, func(promise *protocol.GroupProposal) bool {
+			return promise.Group.Generation == p.Group.Generation
+		})
+		return false
+	}
+	if !g.participates() || g.hasQuorum() || g.HasLease() || g.leaderState != nil ||
+		g.generation() != p.Generation || g.latest != nil && g.latest.Serial != p.Serial {
+		return false
+	}
+	for _, m := range g.required() {
+		if !ring.Contains(p.Members, m.Incarnation) && !slices.Contains(p.Dead, m.Incarnation) {
+			return false
+		}
+	}
+	g.promises = append(g.promises, p)
+	clear(g.sightings)
+	return true
+}
+
+// isFrozen reports whether this member has promised to join a new group, and may
+// therefore neither vote nor hold a lease in its old group. g.mu must be held.
+func (g *Group) isFrozen() bool { return len(g.promises) > 0 }
+
+// promiseFor returns this member's latest promise if it is for the given
+// generation, and nil otherwise. g.mu must be held.
+func (g *Group) promiseFor(generation uint64) *protocol.GroupProposal {
+	if n := len(g.promises); n > 0 && g.promises[n-1].Group.Generation == generation {
+		return g.promises[n-1]
+	}
+	return nil
+}
