@@ -179,3 +179,14 @@ func TestClearEndsARestoreFirst(t *testing.T) {
 		require.ErrorIs(t, l.restoreEntry(t.Context(), set("a", "1").LinearEntry, false), errInUse)
 	})
 }
+
+// A later Clear does not find an evicted key, so the eviction itself must
+// invalidate the near cache.
+func TestEvictionInvalidatesNearCache(t *testing.T) {
+	var invalidated []protocol.CacheKey
+	l := New(nil, Config{OnInvalidate: func(key protocol.CacheKey) { invalidated = append(invalidated, key) }})
+	key := protocol.CacheKey{Cache: "c", Key: "a"}
+	e := &entry{LinearEntry: protocol.LinearEntry{CacheKey: key, Flags: protocol.FlagEvictable}}
+	l.evict(&l.shards[shardOf(key)], e)
+	require.Equal(t, []protocol.CacheKey{key}, invalidated)
+}

@@ -102,6 +102,7 @@ var mainMutations = []mutation{
 		test: []string{"./internal/engine/replication", "TestVeryLateWrite"},
 		edits: []edit{
 			{"internal/engine/linear/serve.go", "if !l.isRequestExpired(&q) {", "if true {"},
+			{"internal/engine/linear/primary.go", "if a == nil && !isRepeatable(q) &&", "if false &&"},
 		},
 	},
 	{name: "write: retries are deduplicated by their idempotency key", plan: "links", seeds: 300, edits: []edit{
@@ -1058,9 +1059,13 @@ var mainMutations = []mutation{
 			{"internal/engine/linear/load.go", "id: newID(),", "id: q.LoadID,"},
 		},
 	},
-	{name: "linear: eviction invalidates the near cache", plan: "linear", seeds: 100, edits: []edit{
-		{"internal/engine/linear/shard.go", "\tl.OnInvalidate(e.CacheKey)\n}\n\n// drop ", "}\n\n// drop "},
-	}},
+	{
+		name: "linear: eviction invalidates the near cache",
+		test: []string{"./internal/engine/linear", "TestEvictionInvalidatesNearCache"},
+		edits: []edit{
+			{"internal/engine/linear/shard.go", "\tl.OnInvalidate(e.CacheKey)\n}\n\n// drop ", "}\n\n// drop "},
+		},
+	},
 	{name: "linear: an incarnation is never reused", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
 	}},
