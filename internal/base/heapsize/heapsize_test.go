@@ -60,7 +60,9 @@ func checkAgainstHeap[V any](t *testing.T, name string, count int, build func() 
 		runtime.KeepAlive(values)
 		runtime.KeepAlive(build)
 		t.Logf("estimate %d, actual %d", estimate, actual)
-		require.InEpsilon(t, actual, estimate, 0.12)
+		require.Greater(t, estimate, actual*88/100)
+		// Since Go 1.27, encoding/json shares short strings between decoded values.
+		require.Less(t, estimate, actual*130/100)
 	})
 }
 

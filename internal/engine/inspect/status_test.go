@@ -71,6 +71,8 @@ func TestReportNearCopies(t *testing.T) {
 			caches[i], err = peercache.New(node, "users", peercache.Options[string]{DisableNearLeases: i == 1})
 			require.NoError(t, err)
 		}
+		// Until the members have confirmed their views, writes invalidate all members.
+		time.Sleep(2 * time.Second)
 		writer, holder := caches[0], caches[2]
 		key := "k"
 		for slices.ContainsFunc(c.Nodes[0].Owners("users", key), func(m peercache.Member) bool {
