@@ -243,15 +243,18 @@ func TestLargeRemoteValue(t *testing.T) {
 func TestHotCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, all := startCluster(t, 3)
-		time.Sleep(2 * time.Second) // No lease is granted until the members have confirmed their views.
 		// warm creates a group in every process and reads 60 keys twenty times
 		// in the first process.
 		warm := func(name string, opts GroupOptions) (groups []*Group) {
 			for _, p := range all {
 				groups = append(groups, p.r.newGroup(name, 1<<20, p.origin, opts))
 			}
+			// A new group changes the members' metadata, and no lease is granted
+			// until they have confirmed the new view.
+			time.Sleep(time.Second)
 			for i := range 20 * 60 {
 				getString(t, groups[0], fmt.Sprint(i/20))
+				time.Sleep(time.Millisecond) // lets the loaded value reach the replica
 			}
 			return groups
 		}
