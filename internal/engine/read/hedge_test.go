@@ -69,9 +69,10 @@ func requireNoTimeout(t *testing.T, delay time.Duration, secure bool) {
 			cfg.TLS = ca.OneWay(t, clustertest.HostOf(t, cfg))
 		}
 	})
-	all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+	all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, DisableNearLeases: true})
 	key := clustertest.KeyOf(c, 0, 1)
 	require.NoError(t, all[0].Set(t.Context(), key, "stored"))
+	time.Sleep(200 * time.Millisecond) // Let the members confirm the view, so that the reads start the dials.
 	c.Network.DelayAll(delay)
 	for _, get := range []func() (string, error){
 		func() (string, error) { return all[2].Get(t.Context(), key) },
