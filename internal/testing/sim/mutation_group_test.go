@@ -23,7 +23,7 @@ var groupMutations = []mutation{
 	groupMutation("the largest settings apply", "TestLargestSettingsApply",
 		"group/epoch.go", "wanted = wanted.Max(r.settings)", "wanted = r.settings"),
 	groupMutation("a partition does not lower MinMembers", "TestPartitionDoesNotLowerMinMembers",
-		"group/epoch.go", "if allVotersPresent || l.hasMinMembers(g, now) {", "if true {"),
+		"group/epoch.go", "if allVotersPresent ||", "if allVotersPresent || true ||"),
 	groupMutation("long leases run down before the lease is shortened", "TestShorterLease",
 		"group/epoch.go", "lastExpiry = max(lastExpiry, r.leaseExpiry)", "_ = r"),
 	groupMutation("a proposed shorter lease limits new leases", "TestShorterLease",
