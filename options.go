@@ -132,7 +132,7 @@ type Options[V any] struct {
 	// in bytes. The cache's near cache on this node may use up to the same
 	// amount in addition. MaxBytes must not exceed [Config].MaxBytes, except on
 	// a client. If zero, only the node's limit applies. All members should use
-	// the same value; docs/CONFIGURATION.md describes what happens otherwise.
+	// the same value; docs/CONFIGURATION.md explains how differing limits apply.
 	MaxBytes int64
 
 	// Codec converts values to bytes and back. If it is nil, []byte and string

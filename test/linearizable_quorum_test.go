@@ -590,3 +590,20 @@ func TestUnavailableShardsDoNotBlockDeploys(t *testing.T) {
 		require.Equal(t, before, readable())
 	})
 }
+
+// A member warns once if its own MinMembers would allow a second group, even if
+// the group uses a larger value.
+func TestLowMinMembersIsLoggedOnce(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newQuorumCluster(t, 3, 2, func(node int) consensus.Options {
+			return consensus.Options{MinMembers: map[int]int{0: 1}[node]}
+		})
+		c.fill(0, 1, 2)
+		c.Restart(2)
+		c.open(2)
+		c.awaitReady(0, 1, 2)
+		warnings := c.log.Matching("level=WARN", "large enough to form two consensus groups")
+		require.Len(t, warnings, 1)
+		require.Contains(t, warnings[0], "min_members=1")
+	})
+}

@@ -11,8 +11,8 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// resetGroup shows what the consensus group is waiting for. With -yes, it then
-// declares the unreachable members dead.
+// resetGroup lists the missing voters and the unavailable shards. With -yes, it
+// then declares the unreachable members dead.
 func resetGroup(ctx context.Context, t *tool, args []string) error {
 	f := t.clusterFlags()
 	f.Lookup("join").Usage += " (default 127.0.0.1:7600)"

@@ -147,7 +147,7 @@ func isShared(t reflect.Type) bool {
 }
 
 // isGuarded reports whether t directly contains a lock or an atomic variable.
-// Markers of size zero, like those in protobuf messages, do not count.
+// Zero-size fields, such as the no-copy markers of protobuf messages, are ignored.
 func isGuarded(t reflect.Type) bool {
 	switch {
 	case t.Size() == 0:

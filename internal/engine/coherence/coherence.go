@@ -1,7 +1,7 @@
 // Package coherence keeps near copies coherent: a read that starts after a
 // write has been acknowledged does not find the older value in any near cache.
 //
-// The state machines of package lease decide what to do, and this package
+// Package lease implements the protocol's state machines, and this package
 // performs their I/O:
 //
 //   - It requests, grants and renews leases for package read (this file).

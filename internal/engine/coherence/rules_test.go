@@ -237,6 +237,7 @@ func TestTimeoutEndsSubscription(t *testing.T) {
 		f.Network.HealAll()
 		time.Sleep(10 * time.Second)
 		require.Zero(t, f.caches[holder].Stats().NearInvalidations)
+		f.read(holder, f.sibling, "old") // This read may have to reconnect, and then gets no lease.
 		f.hold("old", f.sibling)
 		f.read(holder, f.key, "new")
 	})

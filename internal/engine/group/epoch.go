@@ -222,7 +222,7 @@ func process(m ring.Member) ring.Member {
 }
 
 // wantedSettings returns the largest settings that the members have configured.
-// A member that has not reported its settings counts as wanting those of g.
+// For a member that has not reported yet, it uses the current settings of g.
 func (l *Tracker) wantedSettings(g *protocol.Group) (wanted Settings) {
 	for _, m := range g.Current().Members {
 		if r := l.records[m.Incarnation]; r == nil {

@@ -483,7 +483,7 @@ func (g *Group) adopt(next *protocol.Group) {
 		maps.DeleteFunc(g.deaths, func(id uint64, _ death) bool { return !next.Lists(id) })
 	}
 	// Use this member's own minimum, with which it would found a group after a restart.
-	if members := len(next.Current().Members); members >= 2*g.Settings.MinMembers && g.participates() && !g.warned {
+	if members := countAddrs(next.Current()); members >= 2*g.Settings.MinMembers && g.participates() && !g.warned {
 		g.warned = true
 		g.Warn("cluster is large enough to form two consensus groups; raise MinMembers to a majority",
 			"members", members, "min_members", g.Settings.MinMembers)
@@ -492,6 +492,16 @@ func (g *Group) adopt(next *protocol.Group) {
 		g.lease.Store(&Lease{next, l.Until})
 	}
 	g.changed.Fire()
+}
+
+// countAddrs returns the number of distinct addresses in an epoch. A restarted
+// process briefly shares an epoch with its dead predecessor.
+func countAddrs(e *protocol.Epoch) int {
+	addrs := make(map[string]bool)
+	for _, m := range e.Members {
+		addrs[m.Addr] = true
+	}
+	return len(addrs)
 }
 
 // processOutput applies the replica's committed commands, sends its messages

@@ -14,11 +14,11 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// This file collects what other processes know about groups and deaths, and
-// decides which group this node belongs to when it meets more than one.
+// This file queries other processes for their group states and proofs of death.
+// It also decides which group this node joins if it finds several groups.
 
-// knowledge is what this node has learned outside its group's log. It is guarded
-// by Group.mu.
+// knowledge holds the state for founding, recovering and merging groups. It is
+// not part of the Raft log, and is guarded by Group.mu.
 type knowledge struct {
 	// witnesses are the members whose metadata has KnowsGroup set. They are
 	// recorded only while this node has no group state.
@@ -178,9 +178,9 @@ func (g *Group) survey(ctx context.Context) (statuses []protocol.GroupStatus, ha
 	return g.query(ctx, targets, 0), hasQuorum
 }
 
-// query requests the status of each target concurrently, records what the
-// responses reveal, and returns them. retired is GroupQuery.Retired. This node's
-// own status is taken last, so that it reflects the other responses.
+// query requests the status of each target concurrently, records the reported
+// deaths and groups, and returns the statuses. retired is GroupQuery.Retired.
+// This node's own status is taken last, so that it reflects the other responses.
 func (g *Group) query(ctx context.Context, targets []ring.Member, retired uint64) (statuses []protocol.GroupStatus) {
 	q, own := protocol.GroupQuery{Retired: retired}, g.Committed()
 	if own != nil {

@@ -157,7 +157,7 @@ func (e *entry) impliesCommitOf(before *entry) bool {
 }
 
 // addHistory adds the shard's history to the last page of a transfer. It adds
-// as many operation records as fit, and prefers the newest, since those
+// as many operation records as fit, newest first, because recent
 // operations may still be retried. sh.mu must be held.
 func (sh *shard) addHistory(page *protocol.ShardPage, now time.Duration) {
 	ops := slices.SortedFunc(maps.Keys(sh.records), func(a, b uint64) int {

@@ -140,7 +140,7 @@ func (s *Engine) handleListReply(m ring.Member, reply mux.Reply) {
 
 // recordList stores a peer's cache list, unless a newer list has arrived. It
 // stops the local Available caches that are on the list, and returns the names
-// of those that were serving until now.
+// of the caches that it has newly stopped.
 func (s *Engine) recordList(from ring.Member, list protocol.CacheList) (stopped []string) {
 	s.registry.mu.Lock()
 	if old := s.registry.lists[from.Incarnation]; list.Sequence > old.Sequence {

@@ -66,7 +66,7 @@ func (n *Index) admits(hash uint64, size int, sample uint64) bool {
 // enough to displace another entry.
 func (n *Index) isFrequent(hash uint64) bool {
 	// The table is sized for the memory in use. The capacity may be far larger,
-	// because every near cache is offered the memory that the others leave free.
+	// because every near cache is offered all of the free memory.
 	v, used := n.frequencies.Load(), max(n.bytes.Load(), min(n.maxBytes.Load(), minTrackedBytes))
 	if v == nil || 2*len(v.slots) < frequencySlots(used) {
 		larger := newFrequencyTable(used)

@@ -21,7 +21,7 @@ func (c *nearClaim) level() float64 { return float64(c.bytes) / c.weight }
 // limit is the share of total that it would get under weighted max-min fairness
 // if it kept growing and all other claims kept their sizes.
 //
-// Memory that one near cache does not use is therefore offered to all others,
+// Unused memory is therefore offered to every near cache at the same time,
 // and the limits may add up to more than total. No limit is below its claim's
 // size unless the sizes exceed total. In that case, the claims that are largest
 // relative to their weights lose exactly the excess.
