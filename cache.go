@@ -33,17 +33,18 @@ import (
 // Returned values may be shared with other callers and must not be modified,
 // unless [Options].Clone is set.
 type Cache[V any] struct {
-	n          *Node
-	ns         *store.Namespace
-	reg        *store.Registration
-	opts       Options[V]
-	defaultSet setOptions // options of a write without SetOptions; read-only
-	codec      codec.Codec[V]
-	codecID    uint16 // ID of codec, stored with each entry
-	sizer      *heapsize.Sizer[V]
-	near       *near.Cache[V]
-	hits       *read.Hits
-	hasLoader  bool // whether Options.Load or Options.LoadMany is set
+	n           *Node
+	ns          *store.Namespace
+	reg         *store.Registration
+	opts        Options[V]
+	defaultSet  setOptions // options of a write without SetOptions; read-only
+	codec       codec.Codec[V]
+	codecID     uint16 // ID of codec, stored with each entry
+	sizer       *heapsize.Sizer[V]
+	near        *near.Cache[V]
+	hits        *read.Hits
+	substitutes *store.Substitutes // see reload.go
+	hasLoader   bool               // whether Options.Load or Options.LoadMany is set
 
 	engine engine
 	linear bool // whether the cache is Linearizable
@@ -120,6 +121,8 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 		Ctx:           c.ctx,
 		LoadSlots:     task.NewSemaphore(c.opts.MaxLoads),
 		Timeout:       c.opts.LoadTimeout,
+		StaleTimeout:  c.opts.StaleTimeout,
+		ErrorBackoff:  c.opts.ErrorBackoff,
 		Invalidate:    c.near.Invalidate,
 		InvalidateAll: c.near.Clear,
 		ResizeNear:    c.near.SetMaxBytes,
@@ -131,6 +134,7 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	c.near.Keyspace, c.near.AddOverhead, c.near.OnPut = ns.Keyspace, reg.AddOverhead, c.n.memory.NearGrew
 	if c.hasLoader {
 		reg.Load = c.load
+		c.substitutes = store.NewSubstitutes(c.n.memory.Size(), c.n.local.Clock.Elapsed, reg.AddOverhead)
 	}
 	if c.opts.LoadMany != nil {
 		reg.LoadMany, reg.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
@@ -223,6 +227,9 @@ func (c *Cache[V]) Close() error {
 // reachable, [ErrClosed] if the cache or node is closed, and the context's
 // error if ctx is done first. A value that is stored in this process may be
 // returned even if ctx is already done.
+//
+// With [Options].StaleIfError, Get may return a value that is past its TTL
+// instead of an error. [Cache.GetFrom] reports when it does.
 func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
 	e, hash := c.hits.Near(key)
 	switch {
@@ -236,7 +243,8 @@ func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
 }
 
 // Lookup returns the cached value of key and reports whether the key was found.
-// Unlike [Cache.Get], it never calls the loader, and a miss is not an error.
+// Unlike [Cache.Get], it never loads a missing key or returns a stale value, and
+// a miss is not an error.
 func (c *Cache[V]) Lookup(ctx context.Context, key string) (V, bool, error) {
 	v, from, err := c.get(ctx, key, false)
 	return v, from != SourceNone, err
@@ -290,7 +298,7 @@ func (c *Cache[V]) getSlow(
 	v, ok := r.Decoded.(V)
 	if !ok || r.Decoded == nil {
 		if v, err = c.decodeOwned(&r.Entry); err != nil {
-			if v, ok, err = c.reload(ctx, key, &r.Entry, load, r.Spent, err); ok {
+			if v, ok, err = c.reload(ctx, key, &r, load, err); ok {
 				from = SourceLoad
 			}
 			return v, from, err
@@ -318,8 +326,9 @@ func (c *Cache[V]) getFromStore(hash uint64, key string) (v V, shared, ok bool) 
 		return v, false, false
 	}
 	if c.hits.Count(&hit, size) {
-		if generation, until, ok := c.hits.Generation(&hit); ok {
-			c.near.Put(hash, key, v, c.heapSize(v, size), until, generation, hit.Timestamp())
+		if generation, cp, ok := c.hits.Generation(&hit); ok {
+			cp.Size = c.heapSize(v, size)
+			c.near.Put(hash, key, v, generation, cp)
 			return v, true, true
 		}
 	}
@@ -408,10 +417,10 @@ func (c *Cache[V]) storeNear(
 	owned bool, readStart time.Duration, generation uint64,
 ) {
 	e := &r.Entry
-	if c.linear && !r.Local {
+	if c.linear && !r.Local || r.LoadErr != nil {
 		return
 	}
-	expires := c.near.CopyExpiry(e.Expires, e.Idle, readStart)
+	expires := near.CopyExpiry(e, readStart)
 	if r.Lease != nil || !owned && !c.linear {
 		lifetime := c.opts.NearTTL
 		if r.Lease != nil {
@@ -434,7 +443,9 @@ func (c *Cache[V]) storeNear(
 	}
 	if expires == 0 || expires > readStart { // skip a value that has already expired
 		if v, size, ok := c.nearValue(hash, generation, v, r); ok {
-			c.near.PutLeased(hash, key, v, size, expires, generation, e.Order.Load.Timestamp(), r.Lease)
+			c.near.Put(hash, key, v, generation, near.Copy{
+				Size: size, Expires: expires, Timestamp: e.Version().Timestamp(), Lease: r.Lease, Tags: e.Tags(),
+			})
 		}
 	}
 }
@@ -574,7 +585,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		if !ok {
 			var err error
 			if value, err = c.decode(&r.Entry); err != nil {
-				undecoded = append(undecoded, undecodable{key, r.Entry, err})
+				undecoded = append(undecoded, undecodable{key, r, err})
 				continue
 			}
 		}
@@ -587,6 +598,51 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		delete(values, key) // a duplicate key may have both succeeded and failed
 	}
 	return values, keysError(failed)
+}
+
+// Refresh loads key again, replaces its entry, and returns the new value. It
+// always starts a new load, even if the key is cached, is being loaded, or is
+// within its [Options].ErrorBackoff. Other readers get the old value meanwhile.
+// If Refresh returns nil or [ErrNotFound], no live owner and no leased near copy
+// has the old value.
+//
+// If the load fails, Refresh returns a [*LoadError] and leaves the entry in
+// place. If the key is written during the load, the write wins and Refresh
+// returns its value. Refresh also returns the errors of [Cache.Get] and a
+// [*PartialWriteError]. It fails if the cache has no loader in this process or is
+// [Linearizable].
+func (c *Cache[V]) Refresh(ctx context.Context, key string) (v V, err error) {
+	switch {
+	case c.linear:
+		return v, protocol.Errorf("cache %q: Refresh is not supported by Linearizable caches", c.ns.Name)
+	case !c.hasLoader:
+		return v, protocol.Errorf("cache %q: Refresh requires Options.Load or Options.LoadMany", c.ns.Name)
+	}
+	if err := checkKey(key); err != nil {
+		return v, err
+	}
+	if err := c.checkWritable(ctx); err != nil {
+		return v, c.wrapError(key, err)
+	}
+	r := c.n.reader.Refresh(ctx, c.ns, key)
+	c.near.Invalidate(key)
+	switch {
+	case r.Err != nil:
+		return v, c.wrapError(key, r.Err)
+	case !r.Found:
+		return v, ErrNotFound
+	}
+	if v, ok := r.Decoded.(V); ok {
+		return c.cloneValue(v)
+	}
+	if v, err = c.decode(&r.Entry); err == nil {
+		return v, nil
+	}
+	v, found, err := c.reload(ctx, key, &r, true, err)
+	if err == nil && !found {
+		err = ErrNotFound
+	}
+	return v, err
 }
 
 // Stats returns this node's statistics for the cache.

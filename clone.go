@@ -11,7 +11,7 @@ func (c *Cache[V]) cloneValue(v V) (V, error) {
 	if c.opts.Clone == nil {
 		return v, nil
 	}
-	return callRecovering(c, "Clone", func() (V, error) { return c.opts.Clone(v), nil })
+	return callRecovering(c.ns.Name, "Clone", func() (V, error) { return c.opts.Clone(v), nil })
 }
 
 // cloneWithSource is like cloneValue, but also returns the value's source, or
@@ -25,11 +25,11 @@ func (c *Cache[V]) cloneWithSource(from Source, shared V) (V, Source, error) {
 }
 
 // callRecovering calls the user-supplied function f and converts a panic into
-// an error. name identifies f in the error message.
-func callRecovering[V any](c *Cache[V], name string, f func() (V, error)) (v V, err error) {
+// an error. The cache and name arguments identify f in the error message.
+func callRecovering[V any](cache, name string, f func() (V, error)) (v V, err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			err = protocol.Errorf("cache %q: %s: %w", c.ns.Name, name, task.NewPanicError(p))
+			err = protocol.Errorf("cache %q: %s: %w", cache, name, task.NewPanicError(p))
 		}
 	}()
 	return f()

@@ -22,11 +22,13 @@ type Entry[V any] struct {
 	// Expires is the expiry time on this node's wall clock, or zero if the
 	// value does not expire. With [Options].IdleTTL, a read can extend it.
 	Expires time.Time
+
+	tags protocol.Tags // see KeepTags
 }
 
 // LookupEntry returns the value of key with its version and expiry time, and
 // reports whether the key was found. It always reads from an owner of the key,
-// bypassing the near cache, and never calls the loader. For a missing key it
+// bypassing the near cache, and never loads a missing key. For such a key it
 // returns the zero Entry.
 func (c *Cache[V]) LookupEntry(ctx context.Context, key string) (Entry[V], bool, error) {
 	if err := checkKey(key); err != nil {
@@ -78,15 +80,15 @@ func (c *Cache[V]) newEntry(stored *protocol.Entry) (e Entry[V], err error) {
 	if e.Value, err = c.decode(stored); err != nil {
 		return Entry[V]{}, err
 	}
-	e.Version = Version{stored.Version()}
-	if stored.Expires != 0 {
-		e.Expires = c.n.local.Clock.Now().Add(stored.Expires - c.n.local.Clock.Elapsed())
+	e.Version, e.tags = Version{stored.Version()}, stored.Tags()
+	if until := stored.FreshUntil(); until != 0 {
+		e.Expires = c.n.local.Clock.Now().Add(until - c.n.local.Clock.Elapsed())
 	}
 	return e, nil
 }
 
 // Touch resets the expiry of key to ttl from now, and gives the value a new
-// version. If ttl is 0, the value no longer expires. Touch returns
+// version. The value keeps its tags. If ttl is 0, the value no longer expires. Touch returns
 // [ErrNotFound] if the key has no value. Otherwise it fails for the same
 // reasons as [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
@@ -125,7 +127,8 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 		e := &r.Entry
 		w := replication.NewWrite(protocol.Write{
 			Key: key, CodecID: e.CodecID, Value: e.Value,
-			TTL: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version(),
+			TTL: o.ttl, Idle: c.opts.IdleTTL, StaleIfError: c.opts.StaleIfError, Tags: e.Tags(),
+			Cond: true, Base: e.Version(),
 		})
 		c.write(ctx, w.AsBatch())
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {

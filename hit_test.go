@@ -18,6 +18,7 @@ import (
 	"github.com/peercache/peercache/internal/base/stats"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/near"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/internal/testing/collide"
 )
@@ -104,7 +105,7 @@ func TestNearHitsDetectPause(t *testing.T) {
 		c, err := New(node, "c", Options[string]{})
 		require.NoError(t, err)
 		hash := c.near.Hash("k")
-		require.True(t, c.near.Put(hash, "k", "v", 1, 0, c.near.Generation(hash), 0))
+		require.True(t, c.near.Put(hash, "k", "v", c.near.Generation(hash), near.Copy{Size: 1}))
 		c.hits.Burst.Count(node.local.Pauses.Ticks(), before)
 
 		const limit = time.Millisecond

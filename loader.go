@@ -3,7 +3,9 @@ package peercache
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
 	"slices"
+	"time"
 
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
@@ -48,7 +50,9 @@ func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]proto
 func (c *Cache[V]) loadResult(key string, v V, err error) protocol.Loaded {
 	if err != nil {
 		if errors.Is(err, ErrNotFound) {
-			return protocol.Loaded{Absent: true, TTL: c.opts.NegativeTTL}
+			l := protocol.Loaded{Absent: true, TTL: shorten(c.opts.NegativeTTL, c.opts.TTLJitter)}
+			l.SourceLag = c.opts.SourceLag
+			return l
 		}
 		for i, s := range c.opts.Errors {
 			if errors.Is(err, s) {
@@ -63,26 +67,59 @@ func (c *Cache[V]) loadResult(key string, v V, err error) protocol.Loaded {
 	if err != nil {
 		return c.loadFailure(key, err)
 	}
+	tags, err := c.tagsOf(key, v, "", nil)
+	if err != nil {
+		return c.loadFailure(key, err)
+	}
 	l := protocol.Loaded{
-		Value:   value,
-		CodecID: codec.IDOf(c.codec, c.codecID, v),
-		TTL:     c.opts.TTL,
-		Idle:    c.opts.IdleTTL,
-		Decoded: v,
+		Value:      value,
+		CodecID:    codec.IDOf(c.codec, c.codecID, v),
+		TTL:        c.opts.TTL,
+		Idle:       c.opts.IdleTTL,
+		Decoded:    v,
+		LoadPolicy: protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag, Tags: tags},
 	}
 	if c.opts.TTLFor != nil {
 		if d := c.opts.TTLFor(key, v); d != 0 {
 			l.TTL = d
 		}
 	}
+	l.TTL, l.RefreshAfter = c.jitterTimes(l.TTL)
 	return l
 }
 
-// loadFailure returns the result of a load whose loader or Codec failed with
-// err.
+// refreshJitter is the largest share by which a value's RefreshAfter is
+// shortened, so that keys that were loaded together drift apart.
+const refreshJitter = 0.1
+
+// jitterTimes returns the TTL and the time until the refresh for a loaded value
+// whose nominal TTL is given. refreshAfter is 0 if the value is not refreshed.
+func (c *Cache[V]) jitterTimes(nominal time.Duration) (ttl, refreshAfter time.Duration) {
+	ttl, refreshAfter = shorten(nominal, c.opts.TTLJitter), shorten(c.opts.RefreshAfter, refreshJitter)
+	switch lead := nominal - c.opts.RefreshAfter; {
+	case nominal == 0 || refreshAfter == 0:
+		return ttl, refreshAfter
+	case lead <= 0: // TTLFor has returned a short TTL.
+		return ttl, 0
+	default: // Leave time for the refresh before a shortened TTL ends.
+		return ttl, min(refreshAfter, ttl-min(lead, ttl/2))
+	}
+}
+
+// shorten reduces a positive duration by a random share of up to maxShare. The
+// result is positive. Any other duration is returned unchanged.
+func shorten(d time.Duration, maxShare float64) time.Duration {
+	if d <= 0 || maxShare == 0 {
+		return d
+	}
+	return max(d-time.Duration(float64(min(d, protocol.MaxTTL))*maxShare*rand.Float64()), 1)
+}
+
+// loadFailure returns the result of a load whose loader, Codec or TagsFor failed
+// with err.
 func (c *Cache[V]) loadFailure(key string, err error) protocol.Loaded {
 	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
-		// Log a Codec panic. A panic wrapped in ErrLoad came from a nested load
+		// Log a panic of the Codec or TagsFor. A panic wrapped in ErrLoad came from a nested load
 		// and has already been logged.
 		c.n.loader.LogPanic(c.ns, key, p)
 	}
@@ -94,4 +131,5 @@ func (c *Cache[V]) loadFailure(key string, err error) protocol.Loaded {
 type loaderCluster struct {
 	*repair.Shards
 	*replication.Replicator
+	*replication.Writer
 }

@@ -252,11 +252,11 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.membership.Connect(n.peers, n.shards)
 	n.limits.Connect(n.store, n.peers)
 	n.replicator = replication.New(n.local, n.store, n.peers, n.shards)
-	n.loader = load.New(n.local, n.store, loaderCluster{n.shards, n.replicator}, cfg.MaxLoads, n.memory.CheckValue)
 	n.leases = coherence.New(n.local, n.store, n.memory, n.peers, n.shards)
-	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.leases, n.memory.MaxBody)
 	n.writer = replication.NewWriter(
 		n.local, n.store, n.peers, n.shards, n.replicator, n.leases, n.memory.CheckWrite)
+	n.loader = load.New(n.local, n.store, loaderCluster{n.shards, n.replicator, n.writer}, cfg.MaxLoads, n.memory)
+	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.leases, n.memory.MaxBody)
 	linearCfg := linear.EngineConfig{
 		Local:       n.local,
 		Store:       n.store,
@@ -299,6 +299,8 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		Local:   n.local,
 		Shards:  n.shards,
 		Reader:  n.reader,
+		Writer:  n.writer,
+		Tags:    n.store.Tags,
 		Linear:  n.linear,
 		Secrets: cfg.secrets(),
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
 )
 
@@ -31,7 +32,8 @@ type Options[V any] struct {
 	// Load and LoadMany are nil, Get returns [ErrNotFound] for a missing key.
 	//
 	// Load should return ErrNotFound if the key does not exist. Other errors
-	// and panics are not cached, and reach the callers as a [*LoadError].
+	// and panics reach the callers as a [*LoadError]; see also StaleIfError and
+	// ErrorBackoff.
 	//
 	// ctx does not have the caller's deadline, and a running load continues
 	// after its callers have been canceled. ctx is canceled after LoadTimeout,
@@ -99,6 +101,65 @@ type Options[V any] struct {
 	// NegativeTTL requires a loader.
 	NegativeTTL time.Duration
 
+	// TTLJitter shortens each TTL by a random share of up to TTLJitter, so that
+	// values that were cached together do not expire together. It must be between
+	// 0 and 1, and 0.1 is typical. It applies to TTL, TTLFor and NegativeTTL, but
+	// not to [WithTTL] or [Cache.Touch]. If zero, TTLs are exact.
+	TTLJitter float64
+
+	// RefreshAfter keeps frequently read values fresh without making callers wait.
+	// A read of a loaded value that is older than RefreshAfter returns the value
+	// and has the key's primary reload it in the background, once for the whole
+	// cluster. Written values are not refreshed, because the source may not have
+	// them. Each value's RefreshAfter is shortened by up to 10% at random.
+	//
+	// Refreshes use LoadMany if it is set. They count against MaxLoads, and yield
+	// to loads that callers wait for. RefreshAfter requires a loader and must be
+	// less than a nonzero TTL. If zero, values are not refreshed.
+	RefreshAfter time.Duration
+
+	// StaleIfError is how long past its TTL a value is kept as a fallback, as in
+	// RFC 5861. A Get in that period loads the key as usual. If the load fails or
+	// the caller's deadline passes, Get returns the old value and a nil error, and
+	// [Cache.GetFrom] reports [SourceStale]. Once a load has failed, callers get
+	// the fallback at once, and the load is retried in the background.
+	//
+	// A deleted value is never a fallback, and neither is a value for which the
+	// loader has since returned [ErrNotFound] or that expired by IdleTTL. Only Get,
+	// GetFrom and GetMany return fallbacks, and not when a loader calls them with
+	// its context. StaleIfError requires a loader. If zero, a value is discarded at
+	// the end of its TTL.
+	StaleIfError time.Duration
+
+	// StaleTimeout is how long a load may run, counted from its start, before
+	// callers get the fallback. The load continues, and its result is cached.
+	// StaleTimeout requires StaleIfError. If zero, callers wait until their
+	// deadline or LoadTimeout.
+	StaleTimeout time.Duration
+
+	// ErrorBackoff is how long a key's primary does not call the loader for a key
+	// whose load has failed. Meanwhile callers get the fallback if there is one,
+	// and otherwise the same error. A write, Delete or Clear of the key ends the
+	// backoff, and a failover may end it. A canceled load is not a failure.
+	//
+	// ErrorBackoff requires a loader. If zero, the backoff is one second while the
+	// key has a value to serve, and there is none otherwise.
+	ErrorBackoff time.Duration
+
+	// SourceLag is how far the loader's data source may lag behind your writes, as
+	// a read replica does. A load that starts soon after a write, Delete, DeleteTag
+	// or Clear of its key may return the old data. Its result, even [ErrNotFound],
+	// is therefore cached only until SourceLag has passed since that call, plus
+	// 500 ms for clock skew, and leaves no fallback. Until then, reads may be stale.
+	// SourceLag requires a loader. If zero, the source is assumed to be current.
+	SourceLag time.Duration
+
+	// TagsFor optionally returns the tags of a loaded or written value, by which
+	// [Cache.DeleteTag] can remove it. A value can have up to 16 tags of up to 255
+	// bytes each. Exceeding a limit fails the write or the load. See also
+	// [WithTags].
+	TagsFor func(key string, v V) []string
+
 	// DisableNearLeases stops this node from keeping near copies, which are
 	// local copies of values that other members own. Reads of such keys then go
 	// to an owner, unless NearTTL is set.
@@ -147,10 +208,10 @@ type Options[V any] struct {
 	// and loads reject a value that would decode differently.
 	// docs/CONFIGURATION.md lists the exceptions.
 	//
-	// All members should use the same type and codec for a cache, although a
-	// struct may gain or lose fields between program versions. A value that
-	// cannot be decoded is reloaded if the cache has a loader, and is an error
-	// otherwise. See docs/CODECS.md.
+	// All members should use the same type and codec for a cache. To change
+	// either, even by adding a field, use a new cache name; docs/CODECS.md explains
+	// why. A value that cannot be decoded is reloaded if the cache has a loader,
+	// and is an error otherwise.
 	Codec Codec[V]
 
 	// Clone optionally returns a deep copy of a value. If it is set, every
@@ -190,6 +251,7 @@ func (o *Options[V]) validate(n *Node) error {
 	for i, err := range o.Errors {
 		f.If(err == nil, fmt.Sprintf("Errors[%d]", i), "nil")
 	}
+	o.checkFreshness(&f)
 	o.checkConsistency(n, &f)
 	o.LoadTimeout = cmp.Or(o.LoadTimeout, defaultLoadTimeout)
 	o.LoadManyMax = cmp.Or(o.LoadManyMax, defaultLoadManyMax)
@@ -199,14 +261,40 @@ func (o *Options[V]) validate(n *Node) error {
 	return nil
 }
 
+// checkFreshness adds a problem to f for each invalid use of the options that
+// control refreshes, stale values and tags.
+func (o *Options[V]) checkFreshness(f *problemList) {
+	const notLinearizable = "not supported if Consistency is Linearizable"
+	for _, field := range []struct {
+		name  string
+		value time.Duration
+	}{
+		{"RefreshAfter", o.RefreshAfter}, {"StaleIfError", o.StaleIfError}, {"StaleTimeout", o.StaleTimeout},
+		{"ErrorBackoff", o.ErrorBackoff}, {"SourceLag", o.SourceLag},
+	} {
+		f.NegativeDuration(field.name, field.value)
+		f.If(field.value > protocol.MaxTTL, field.name, "%v is more than 100 years", field.value)
+		f.If(field.value > 0 && o.Load == nil && o.LoadMany == nil,
+			field.name, "%v requires Load or LoadMany", field.value)
+		f.If(field.value > 0 && o.Consistency == Linearizable, field.name, notLinearizable)
+	}
+	f.If(o.TTL > 0 && o.RefreshAfter >= o.TTL, "RefreshAfter", "%v is not less than TTL (%v)", o.RefreshAfter, o.TTL)
+	f.If(o.StaleTimeout > 0 && o.StaleIfError == 0, "StaleTimeout", "%v requires StaleIfError", o.StaleTimeout)
+	f.If(!(o.TTLJitter >= 0 && o.TTLJitter <= 1), "TTLJitter", "%v is not between 0 and 1", o.TTLJitter)
+	f.If(o.TTLJitter > 0 && o.TTL == 0 && o.TTLFor == nil && o.NegativeTTL == 0,
+		"TTLJitter", "%v requires TTL, TTLFor or NegativeTTL", o.TTLJitter)
+	f.If(o.TTLJitter > 0 && o.Consistency == Linearizable, "TTLJitter", notLinearizable)
+	f.If(o.TagsFor != nil && o.Consistency == Linearizable, "TagsFor", notLinearizable)
+}
+
 // A Codec converts values to bytes and back. It must be safe for concurrent
 // use.
 //
 // All members that share a cache must be able to decode each other's values.
 // Each entry is tagged with an ID that is derived from the Go type of the
-// Codec: its package path, name and type arguments, but not its fields. If you
-// change the encoding incompatibly, rename the type. Old entries are then
-// treated as misses instead of being decoded incorrectly.
+// Codec: its package path, name and type arguments, but not its fields. An entry with
+// another ID is treated as a miss instead of being decoded incorrectly. To change
+// the encoding of a running cluster, use a new cache name; see docs/CODECS.md.
 type Codec[V any] interface {
 	// Append appends the encoding of v to dst and returns the extended slice.
 	// The result must not share memory with v. Append must not modify v or
@@ -229,7 +317,9 @@ type setOptions struct {
 	keepTTL    bool // whether to keep the existing expiry
 	cond       bool
 	base       version.Version
-	versionOut *Version // receives the new version, if not nil
+	tags       []string      // from WithTags
+	keptTags   protocol.Tags // tags of the value that is replaced
+	versionOut *Version      // receives the new version, if not nil
 }
 
 // reportVersion stores the version of w in o.versionOut if the caller requested

@@ -48,7 +48,7 @@ func (n *Node) serve(
 	ctx = n.local.ExtractTrace(peer.WithRemoteChain(ctx, req.Fields.Chain), req.Fields.Trace)
 	n.peers.Inbound.Serving.Add(1)
 	defer n.peers.Inbound.Serving.Add(-1)
-	if req.Op == protocol.OpWrite || req.Op == protocol.OpClear {
+	if req.Op == protocol.OpWrite || req.Op == protocol.OpClear || req.Op == protocol.OpDeleteTags {
 		if err := n.membership.CheckWritable(); err != nil {
 			return peer.ErrorReply(err)
 		}
@@ -77,6 +77,10 @@ func (n *Node) serve(
 		reply = n.writer.ServeClear(ctx, req)
 	case protocol.OpWatermark:
 		reply = n.writer.ServeWatermark(ctx, from, req)
+	case protocol.OpDeleteTags:
+		reply = n.writer.ServeDeleteTags(ctx, req)
+	case protocol.OpSyncTags:
+		reply = n.shards.ServeSyncTags(from, req)
 	case protocol.OpInvalidate:
 		reply = n.leases.ServeInvalidate(req)
 	case protocol.OpRenewLease:
@@ -125,6 +129,10 @@ func (n *Node) serve(
 		return mux.Reply{Code: protocol.ReplyUnsupported}
 	}
 	n.peers.Inbound.SetReplyFields(&reply)
+	if req.Op == protocol.OpGet || req.Op == protocol.OpCompare {
+		// A member that copies entries from this node also needs its deleted tags.
+		reply.Fields.TagSeq = n.store.Tags.Seq()
+	}
 	return reply
 }
 

@@ -6,68 +6,109 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
 )
 
-// reload handles a cached entry e that failed to decode. If the cache has no
-// loader, reload returns decodeErr. Otherwise the entry counts as a miss. If
-// mayLoad is true, reload then calls the loader and overwrites e with the
-// result, unless the key has changed in the meantime. The argument spent is how
-// long the caller has already waited for loads.
+// This file handles entries that this process cannot decode, usually because
+// another version of the program wrote them. Such an entry counts as a miss, so
+// the process runs its own loader and replaces the entry with the result.
+//
+// During a rollout, the two versions could replace each other's entries on every
+// read. A process therefore replaces a key at most once per replaceInterval. In
+// between, it keeps the loaded value privately, as a substitute for one version of
+// the entry.
+
+// replaceInterval is the minimum time between two replacements of a key by one
+// process, and the maximum lifetime of a substitute.
+const replaceInterval = time.Minute
+
+// reload handles a read whose entry failed to decode with decodeErr. If the cache
+// has no loader, reload returns decodeErr. Otherwise the entry counts as a miss,
+// and reload returns a loaded value if mayLoad is true. found.Spent is how long
+// the caller has already waited for loads.
 func (c *Cache[V]) reload(
-	ctx context.Context, key string, e *protocol.Entry,
-	mayLoad bool, spent time.Duration, decodeErr error,
+	ctx context.Context, key string, found *read.Result, mayLoad bool, decodeErr error,
 ) (v V, ok bool, err error) {
-	if !c.hasLoader {
+	switch {
+	case !c.hasLoader:
 		return v, false, decodeErr
-	}
-	if !mayLoad {
+	case !mayLoad:
 		return v, false, nil
+	case found.LoadErr != nil: // The entry is a fallback, so the load has just failed.
+		return v, false, c.wrapError(key, found.LoadErr)
 	}
-	r := c.n.reader.Reload(ctx, c.ns, key, spent)
-	if r.Err != nil || !r.Found {
+	e := &found.Entry
+	if s, ok := c.substitutes.Get(key, e.Version()); ok && !c.n.store.Tags.CoversEntry(&s) {
+		if !s.IsValue() {
+			return v, false, nil
+		} else if v, err = c.decode(&s); err == nil {
+			return v, true, nil
+		}
+	}
+	started := c.n.local.HLC.Next()
+	r := c.n.reader.Reload(ctx, c.ns, key, found.Spent)
+	if r.Err != nil {
 		return v, false, c.wrapError(key, r.Err)
 	}
-	if v, ok = r.Decoded.(V); !ok && c.ctx.Err() != nil {
+	if v, ok = r.Decoded.(V); r.Found && !ok && c.ctx.Err() != nil {
 		// This cache has been closed, and the value was loaded by a newer cache
 		// with the same name but a different value type.
 		return v, false, ErrClosed
-	} else if !ok {
+	} else if r.Found && !ok {
 		return v, false, fmt.Errorf("peercache: cache %q: key %q: reload returned no decoded value",
 			c.ns.Name, key)
 	}
-	if c.n.memory.CheckWrite(r.Entry.Value) != nil {
-		// The loaded value is too large to store, so the old entry stays.
-		return c.cloneFound(v)
+	if r.Fill.TTL > 0 || r.Fill.TTL == 0 && r.Found { // The result may be cached.
+		r.Entry.Order = version.OfWrite(started)
+		c.keepReloaded(ctx, key, e, &r)
 	}
-	w := replication.NewWrite(protocol.Write{
-		Key: key, CodecID: r.Entry.CodecID, Value: r.Entry.Value,
-		Idle: c.opts.IdleTTL, Cond: true, Base: e.Version(),
-	})
-	if r.TTL != 0 {
-		w.TTL = max(r.TTL, time.Millisecond)
+	if !r.Found {
+		return v, false, nil
 	}
-	// Ignore the result: a conflict means that another write has already
-	// replaced the entry.
-	c.engine.Write(ctx, c.ns, w.AsBatch())
-	return c.cloneFound(v)
+	v, err = c.cloneValue(v)
+	return v, err == nil, err
 }
 
-// cloneFound is like cloneValue, but returns its result in the form that reload
-// uses.
-func (c *Cache[V]) cloneFound(v V) (clone V, ok bool, err error) {
-	clone, err = c.cloneValue(v)
-	return clone, err == nil, err
+// keepReloaded caches the result r of a reload, either in place of the entry old
+// or as a substitute for it.
+func (c *Cache[V]) keepReloaded(ctx context.Context, key string, old *protocol.Entry, r *read.Result) {
+	fill := r.Fill
+	if r.Found && c.n.memory.CheckWrite(fill.Value) == nil && c.substitutes.MayReplace(key, replaceInterval) {
+		w := protocol.Write{Key: key, Cond: true, Base: old.Version()}
+		if fill.Tags != "" || fill.RefreshAfter != 0 || fill.SourceLag != 0 {
+			// These features need the entry to be stored as a load and not as a
+			// write. Delete the entry, so that the next read loads it normally.
+			w.Flags = protocol.FlagTombstone
+		} else {
+			w.CodecID, w.Value = fill.CodecID, fill.Value
+			w.TTL, w.Idle, w.StaleIfError = fill.TTL, fill.Idle, fill.StaleIfError
+			if w.TTL != 0 {
+				w.TTL = max(w.TTL, time.Millisecond)
+			}
+		}
+		// Ignore the result: a conflict means that another write has already
+		// replaced the entry.
+		c.engine.Write(ctx, c.ns, replication.NewWrite(w).AsBatch())
+		return
+	}
+	lifetime := protocol.Earlier(protocol.Earlier(fill.TTL, fill.RefreshAfter), replaceInterval)
+	if age := c.n.local.HLC.Age(old.Version().Timestamp()); fill.SourceLag != 0 && age < fill.SourceLag+clock.MaxSkew {
+		lifetime = min(lifetime, fill.SourceLag+clock.MaxSkew-age)
+	}
+	c.substitutes.Put(key, old.Version(), r.Entry, lifetime)
 }
 
-// An undecodable is an entry that could not be decoded as a V, with its key and
-// the decoding error.
+// An undecodable is the result of a read whose entry could not be decoded as a V,
+// with its key and the decoding error.
 type undecodable struct {
-	key   string
-	entry protocol.Entry
-	err   error
+	key    string
+	result read.Result
+	err    error
 }
 
 // reloadMany calls reload concurrently for the undecodable entries of a batch
@@ -86,7 +127,8 @@ func (c *Cache[V]) reloadMany(
 		delay, done := pacer.Next()
 		wg.Go(func() {
 			defer done()
-			v, ok, err := c.reload(ctx, o.key, &o.entry, mayLoad, spent+delay, o.err)
+			o.result.Spent = spent + delay
+			v, ok, err := c.reload(ctx, o.key, &o.result, mayLoad, o.err)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {

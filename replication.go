@@ -11,8 +11,8 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// This file has the write operations of a Cache. All except Clear go through
-// Cache.write, which passes them to the engine of the cache.
+// This file has the write operations of a Cache. All except Clear and DeleteTag
+// go through Cache.write, which passes them to the engine of the cache.
 //
 // In an Available cache, this node coordinates the write: it sends the write to
 // the key's primary, retries, and fails over to a replica. The primary assigns a
@@ -83,7 +83,8 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 // unchanged.
 //
 // Update never calls the loader. An existing key keeps its expiry time and a
-// new key gets [Options].TTL, unless [WithTTL] is given.
+// new key gets [Options].TTL, unless [WithTTL] is given. An existing key also
+// keeps its tags, in addition to any new ones.
 func (c *Cache[V]) Update(
 	ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption,
 ) error {
@@ -109,12 +110,12 @@ func (c *Cache[V]) UpdateAndGet(
 		if o.cond && old.Version.inner != o.base {
 			return zero, c.wrapError(key, ErrConflict)
 		}
-		v, err := callRecovering(c, "Update", func() (V, error) { return f(old.Value, ok) })
+		v, err := callRecovering(c.ns.Name, "Update", func() (V, error) { return f(old.Value, ok) })
 		if err != nil {
 			return zero, err
 		}
 		conditional := *o
-		conditional.cond, conditional.base = true, old.Version.inner
+		conditional.cond, conditional.base, conditional.keptTags = true, old.Version.inner, old.tags
 		w, err := c.newWrite(key, v, &conditional)
 		if err != nil {
 			return zero, err
@@ -243,13 +244,21 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 	if err == nil {
 		err = c.n.memory.CheckWrite(value)
 	}
+	var tags protocol.Tags
+	if err == nil {
+		tags, err = c.tagsOf(key, v, o.keptTags, o.tags)
+	}
 	if err != nil {
 		return nil, protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)
 	}
 	w := replication.NewWrite(protocol.Write{
 		Key: key, CodecID: codec.IDOf(c.codec, c.codecID, v), Value: value,
-		TTL: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keepTTL, Cond: o.cond, Base: o.base,
+		TTL: o.ttl, Idle: c.opts.IdleTTL, StaleIfError: c.opts.StaleIfError, Tags: tags,
+		KeepTTL: o.keepTTL, Cond: o.cond, Base: o.base,
 	})
+	if !o.hasTTL {
+		w.TTL = shorten(w.TTL, c.opts.TTLJitter)
+	}
 	w.Borrowed = borrowed
 	return w, nil
 }

@@ -24,9 +24,12 @@ const (
 	// SourceLoad is a loader call in this process, started by this read or by a
 	// concurrent read.
 	SourceLoad
+	// SourceStale is a value past its TTL, returned because its load failed or was
+	// too slow; see [Options].StaleIfError.
+	SourceStale
 )
 
-// String returns "none", "near", "store", "peer" or "load".
+// String returns "none", "near", "store", "peer", "load" or "stale".
 func (s Source) String() string { return read.SourceName(uint8(s)) }
 
 // MarshalText implements [encoding.TextMarshaler], using the names that String

@@ -51,6 +51,10 @@ type Stats struct {
 	// Hedges is the number of requests that were also sent to a second owner
 	// because the first owner was slow.
 	Hedges int64
+	// TagOverflows is the number of times that this node has forgotten the oldest
+	// deletions of [Cache.DeleteTag] to make room for new ones. Each overflow evicts
+	// all tagged entries that are older than the forgotten deletions.
+	TagOverflows int64
 
 	// Views is the number of views that this node has installed. Each change of
 	// members or routing tables creates a view.
@@ -137,6 +141,7 @@ func (n *Node) Stats() Stats {
 		PartialWrites:  n.replicator.PartialCount(),
 		PartitionHeals: repair.PartitionHeals,
 		Hedges:         n.peers.Hedges.Load(),
+		TagOverflows:   n.store.Tags.Overflows(),
 		Views:          v.Serial + 1,
 		LastViewChange: v.Since,
 		ClockSkewed:    n.local.Skew.Skewed(),
@@ -204,6 +209,15 @@ type CacheStats struct {
 	Evictions      int64 // number of entries evicted from this node
 	Expirations    int64 // number of expired entries reclaimed on this node
 
+	// StaleHits is the number of requested keys that were answered with a value past
+	// its TTL; see [Options].StaleIfError.
+	StaleHits int64
+	// Refreshes is the number of keys that the loader of this process has reloaded
+	// in the background or for [Cache.Refresh]. They are included in Loads.
+	Refreshes int64
+	// RefreshErrors is the number of Refreshes that failed.
+	RefreshErrors int64
+
 	// NearInvalidations is the number of invalidations of near copies that this
 	// node has received from other members. An invalidation of the whole cache
 	// counts once.
@@ -248,8 +262,8 @@ type RequestStats struct {
 	// Op is "get", "set" or "delete". An Update or Touch counts as a get and a
 	// set.
 	Op string
-	// Result is "near", "store", "peer", "negative", "load", "absent" or
-	// "error" for a get, and "ok", "conflict" or "error" for a set or delete.
+	// Result is "near", "store", "peer", "negative", "stale", "load", "absent"
+	// or "error" for a get, and "ok", "conflict" or "error" for a set or delete.
 	Result string
 	// Count is the exact number of requests, even where the durations in Time
 	// are sampled.
@@ -324,6 +338,10 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 		LoadTime:       stats.Read(&t.Loads),
 		AgeAtHit:       stats.Read(&t.AgeAtHit),
 		AgeAtEviction:  stats.Read(&t.AgeAtEviction),
+
+		StaleHits:     c.StaleHits.Load(),
+		Refreshes:     c.Refreshes.Load(),
+		RefreshErrors: c.RefreshErrors.Load(),
 
 		NearInvalidations: c.NearInvalidations.Load(),
 		LeaseRenewals:     c.LeaseRenewals.Load(),

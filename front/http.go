@@ -223,9 +223,7 @@ func (w *httpFront) getKey(rw http.ResponseWriter, r *http.Request, key string) 
 	s := w.owner
 	e, ok, err := s.Cache.LookupEntry(r.Context(), key)
 	if err == nil && !ok && s.ReadThrough {
-		if _, ok, err = s.get(r.Context(), key); ok {
-			e, ok, err = s.Cache.LookupEntry(r.Context(), key)
-		}
+		e, ok, err = s.loadEntry(r.Context(), key)
 	}
 	switch {
 	case err != nil:
@@ -238,7 +236,9 @@ func (w *httpFront) getKey(rw http.ResponseWriter, r *http.Request, key string) 
 	s.state.accesses.record(key, s.state.now.Load())
 	head := rw.Header()
 	head.Set("Content-Type", "application/octet-stream")
-	head.Set("ETag", etagOf(e.Version))
+	if e.Version != (peercache.Version{}) {
+		head.Set("ETag", etagOf(e.Version))
+	}
 	// The value can change at any time, so HTTP caches must revalidate it
 	// before each use.
 	control := "no-cache"

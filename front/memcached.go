@@ -269,8 +269,10 @@ func (c *conn) mcGet(keys [][]byte, unique bool) error {
 // version to compute the entry's compare-and-swap token.
 func (c *conn) mcGetEntries(keys []string) error {
 	s := c.server
+	var loaded map[string]Item
 	if s.ReadThrough { // Load missing keys first, because LookupEntries never loads.
-		if _, err := s.getMany(s.state.ctx, keys); err != nil {
+		var err error
+		if loaded, err = s.getMany(s.state.ctx, keys); err != nil {
 			return c.writeLine(errorReply(err))
 		}
 	}
@@ -280,6 +282,9 @@ func (c *conn) mcGetEntries(keys []string) error {
 	}
 	for _, key := range keys {
 		e, ok := entries[key]
+		if !ok { // The item may be a stale fallback, which has no version.
+			e.Value, ok = loaded[key]
+		}
 		if !ok {
 			continue
 		}

@@ -300,10 +300,7 @@ func (s *Server) getWithLease(m *metaRequest) (h keyState, unique uint64, res me
 		return keyState{}, 0, res, false, err
 	}
 	if !ok && s.ReadThrough && m.vivify == nil {
-		if _, ok, err = s.get(s.state.ctx, m.key); ok && err == nil {
-			e, ok, err = s.Cache.LookupEntry(s.state.ctx, m.key)
-		}
-		if err != nil {
+		if e, ok, err = s.loadEntry(s.state.ctx, m.key); err != nil {
 			return keyState{}, 0, res, false, err
 		}
 	}

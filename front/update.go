@@ -100,6 +100,7 @@ func (s *Server) update(
 			peercache.IfVersion(h.version),
 			peercache.ReportVersion(&newVersion),
 			peercache.WithTTL(v.life.remaining()),
+			e.KeepTags(),
 		}
 		switch {
 		case v.kind == mutNone || v.kind != mutSetKeepTTL && (v.kind == mutDelete || v.life.expired) && !ok:
@@ -193,6 +194,20 @@ func (s *Server) get(ctx context.Context, key string) (it Item, ok bool, err err
 		s.state.accesses.record(key, s.state.now.Load())
 	}
 	return it, ok, err
+}
+
+// loadEntry is like get, but returns the item with its version and expiry time.
+// Both are zero if the item is not cached as a fresh value, as for a stale
+// fallback.
+func (s *Server) loadEntry(ctx context.Context, key string) (e peercache.Entry[Item], ok bool, err error) {
+	it, ok, err := s.get(ctx, key)
+	if !ok {
+		return e, false, err
+	}
+	if e, ok, err = s.Cache.LookupEntry(ctx, key); !ok {
+		e.Value = it
+	}
+	return e, err == nil, err
 }
 
 // getMany is like get, but reads several keys with one request per owner.

@@ -114,8 +114,8 @@ func entryOf(rec *protocol.SyncRecord, linear bool) Entry {
 		Absent:       e.Flags&protocol.FlagNegative != 0,
 		Linearizable: linear,
 	}
-	if e.Expires != 0 {
-		entry.Expires = time.Unix(0, int64(e.Expires))
+	if until := e.FreshUntil(); until != 0 {
+		entry.Expires = time.Unix(0, int64(until))
 	}
 	return entry
 }

@@ -11,8 +11,8 @@ import (
 // A Semaphore limits the number of concurrent calls. It is safe for concurrent
 // use. A nil *Semaphore imposes no limit.
 //
-// Prioritized waiters are served first. The other waiters are served in
-// adaptive LIFO order (Maurer, "Fail at Scale", ACM Queue 2015), which is FIFO
+// Urgent waiters are served first, and background waiters last. Normal waiters
+// are served in adaptive LIFO order (Maurer, "Fail at Scale", ACM Queue 2015), which is FIFO
 // while the queue drains quickly and LIFO once it backs up. Under overload the
 // oldest waiters are close to their deadlines, so serving them would waste the
 // permit.
@@ -21,11 +21,19 @@ type Semaphore struct {
 	// free is the number of available permits, which is 0 whenever there is a
 	// waiter. It is guarded by mu.
 	free int
-	// priority is the queue of prioritized *waiter values. It is guarded by mu.
-	priority list.List
-	// normal is the queue of all other *waiter values. It is guarded by mu.
-	normal list.List
+	// queues holds the *waiter values of each priority. It is guarded by mu.
+	queues [Urgent + 1]list.List
 }
+
+// A Priority determines the order in which waiters get a permit.
+type Priority int32
+
+// The priorities, from lowest to highest.
+const (
+	Background Priority = iota // no caller is waiting for the result
+	Normal
+	Urgent // another call that needs a permit is waiting for the result
+)
 
 // NewSemaphore returns a Semaphore with size permits. If size is 0, it returns
 // nil, which means no limit.
@@ -58,20 +66,21 @@ func (p *Semaphore) release() {
 }
 
 func (p *Semaphore) releaseLocked() {
-	queue, next := &p.priority, p.priority.Front()
-	if next == nil {
-		queue, next = &p.normal, p.normal.Front()
-		if next != nil && time.Since(next.Value.(*waiter).since) > lifoAfter {
-			next = p.normal.Back()
+	for priority := Urgent; priority >= Background; priority-- {
+		queue := &p.queues[priority]
+		next := queue.Front()
+		if next == nil {
+			continue
 		}
-	}
-	if next == nil {
-		p.free++
+		if priority == Normal && time.Since(next.Value.(*waiter).since) > lifoAfter {
+			next = queue.Back()
+		}
+		c := queue.Remove(next).(*waiter)
+		c.elem = nil
+		close(c.granted)
 		return
 	}
-	c := queue.Remove(next).(*waiter)
-	c.elem = nil
-	close(c.granted)
+	p.free++
 }
 
 // lifoAfter is the queueing delay at which a Semaphore switches to LIFO order.
@@ -84,10 +93,10 @@ type waiter struct {
 	since    time.Time     // time at which the waiter was queued
 	granted  chan struct{} // closed when the permit is granted
 	elem     *list.Element // queue element, or nil if not queued; guarded by sem.mu
-	priority bool          // whether elem is in sem.priority; guarded by sem.mu
+	priority Priority      // queue that holds elem; guarded by sem.mu
 }
 
-func (c *waiter) acquire(ctx context.Context, urgent *atomic.Bool) error {
+func (c *waiter) acquire(ctx context.Context, priority *atomic.Int32) error {
 	p := c.sem
 	if p == nil {
 		return nil
@@ -99,11 +108,8 @@ func (c *waiter) acquire(ctx context.Context, urgent *atomic.Bool) error {
 		return nil
 	}
 	c.since, c.granted = time.Now(), make(chan struct{})
-	if c.priority = urgent.Load(); c.priority {
-		c.elem = p.priority.PushBack(c)
-	} else {
-		c.elem = p.normal.PushBack(c)
-	}
+	c.priority = Priority(priority.Load())
+	c.elem = p.queues[c.priority].PushBack(c)
 	p.mu.Unlock()
 	select {
 	case <-c.granted:
@@ -116,24 +122,22 @@ func (c *waiter) acquire(ctx context.Context, urgent *atomic.Bool) error {
 		p.releaseLocked()
 		return ctx.Err()
 	}
-	// Remove does nothing if the element belongs to the other list.
-	p.priority.Remove(c.elem)
-	p.normal.Remove(c.elem)
+	p.queues[c.priority].Remove(c.elem)
 	c.elem = nil
 	return ctx.Err()
 }
 
-// prioritize moves c to the priority queue if it is waiting in the normal
+// raise moves c to the queue of the given priority if it is waiting in a lower
 // queue.
-func (c *waiter) prioritize() {
+func (c *waiter) raise(to Priority) {
 	if c.sem == nil {
 		return
 	}
 	c.sem.mu.Lock()
 	defer c.sem.mu.Unlock()
-	if c.elem != nil && !c.priority {
-		c.sem.normal.Remove(c.elem)
-		c.elem, c.priority = c.sem.priority.PushBack(c), true
+	if c.elem != nil && c.priority < to {
+		c.sem.queues[c.priority].Remove(c.elem)
+		c.elem, c.priority = c.sem.queues[to].PushBack(c), to
 	}
 }
 
@@ -148,7 +152,7 @@ const yieldAfter = 10 * time.Millisecond
 type Slot struct {
 	ctx         context.Context // context of the call that owns the slot
 	cache, node waiter
-	urgent      atomic.Bool // set by Prioritize
+	priority    atomic.Int32 // holds a Priority; written under mu
 
 	mu sync.Mutex
 	// held reports whether the call holds both permits. It is guarded by mu.
@@ -164,7 +168,8 @@ type Slot struct {
 }
 
 // NewSlot returns a Slot, not yet acquired, for a call with the given context.
-// It returns nil if both semaphores are nil.
+// The slot has Background priority until it is raised. NewSlot returns nil if
+// both semaphores are nil.
 func NewSlot(ctx context.Context, cache, node *Semaphore) *Slot {
 	if cache == nil && node == nil {
 		return nil
@@ -191,23 +196,29 @@ func (p *Slot) TryAcquire() bool {
 	return true
 }
 
-// Prioritize moves the slot ahead of all normal waiters, even if the slot is
-// already queued. It is used when another call is blocked on the slot's owner.
-func (p *Slot) Prioritize() {
-	if p != nil && !p.urgent.Swap(true) {
-		p.cache.prioritize()
-		p.node.prioritize()
+// Raise raises the slot to the given priority, even if the slot is already
+// queued. It never lowers the priority.
+func (p *Slot) Raise(to Priority) {
+	if p == nil {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if to > Priority(p.priority.Load()) {
+		p.priority.Store(int32(to))
+		p.cache.raise(to)
+		p.node.raise(to)
 	}
 }
 
 // Acquire blocks until the slot is acquired or the call's context is done.
 func (p *Slot) Acquire() error {
-	if err := p.cache.acquire(p.ctx, &p.urgent); err != nil {
+	if err := p.cache.acquire(p.ctx, &p.priority); err != nil {
 		return err
 	}
 	// Acquire the node's permit last, so that a call never holds it while
 	// waiting for another permit.
-	if err := p.node.acquire(p.ctx, &p.urgent); err != nil {
+	if err := p.node.acquire(p.ctx, &p.priority); err != nil {
 		p.cache.sem.release()
 		return err
 	}
@@ -267,7 +278,7 @@ func (p *Slot) Yield() (resume func()) {
 }
 
 func (p *Slot) resume() {
-	p.Prioritize()
+	p.Raise(Urgent)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.yields--

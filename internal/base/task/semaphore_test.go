@@ -44,15 +44,16 @@ func TestSlotIsReleasedWhileYielded(t *testing.T) {
 	})
 }
 
-// TestSemaphoreGrantOrder checks that permits go to prioritized waiters first
+// TestSemaphoreGrantOrder checks that permits go to waiters by priority
 // and then in FIFO order, and that a cancelled waiter takes no permit.
 func TestSemaphoreGrantOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sem := NewSemaphore(1)
 		require.True(t, sem.tryAcquire())
 		var order []int
-		acquire := func(ctx context.Context, i int) *Slot {
+		acquire := func(ctx context.Context, i int, priority Priority) *Slot {
 			p := NewSlot(ctx, sem, nil)
+			p.Raise(priority)
 			go func() {
 				if p.Acquire() == nil {
 					order = append(order, i)
@@ -63,15 +64,18 @@ func TestSemaphoreGrantOrder(t *testing.T) {
 			return p
 		}
 		cancelled, cancel := context.WithCancel(t.Context())
-		acquire(t.Context(), 2)
-		acquire(cancelled, 0)
-		acquire(t.Context(), 3)
-		acquire(t.Context(), 1).Prioritize()
+		acquire(t.Context(), 5, Background)
+		promoted := acquire(t.Context(), 4, Background)
+		acquire(t.Context(), 2, Normal)
+		acquire(cancelled, 0, Normal)
+		acquire(t.Context(), 3, Normal).Raise(Background)
+		acquire(t.Context(), 1, Normal).Raise(Urgent)
+		promoted.Raise(Normal)
 		cancel()
 		synctest.Wait()
 		sem.release()
 		synctest.Wait()
-		require.Equal(t, []int{1, 2, 3}, order)
+		require.Equal(t, []int{1, 2, 3, 4, 5}, order)
 		require.True(t, sem.tryAcquire())
 	})
 }

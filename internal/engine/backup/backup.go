@@ -19,12 +19,14 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/repair"
+	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/snapfile"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/tagtable"
 	"github.com/peercache/peercache/snapshot"
 )
 
@@ -38,6 +40,8 @@ type Backup struct {
 	Local   *local.Member
 	Shards  *repair.Shards
 	Reader  *read.Reader
+	Writer  *replication.Writer
+	Tags    *tagtable.Table
 	Linear  Linear   // access to the linearizable caches
 	Secrets []string // decryption secrets; the first also encrypts new files
 
@@ -54,7 +58,8 @@ type writeJob struct {
 	*Backup
 	snapshot.Options
 	start      time.Duration
-	wantShards int // number of shards in a complete snapshot
+	wantShards int    // number of shards in a complete snapshot
+	tagSeq     uint64 // sequence number up to which the tag table has been written
 
 	fileSem chan struct{}     // held while a shard is written, which may be slow
 	file    *snapfile.Writer  // guarded by fileSem
@@ -82,12 +87,17 @@ func (b *Backup) Write(
 	if w.file, err = snapfile.NewWriter(to, h, secret); err != nil {
 		return info, protocol.Errorf("snapshot: %w", err)
 	}
-	if o.Scope == snapshot.Cluster {
+	// The tag table comes first, so that a truncated file has it too. It is
+	// followed by the deletions that were made while the shards were copied.
+	if err = w.writeTags(ctx); err == nil && o.Scope == snapshot.Cluster {
 		if err = w.writeCluster(ctx); err == nil {
 			err = w.writeWantedLinear(ctx)
 		}
-	} else {
+	} else if err == nil {
 		err = w.writeLocal(ctx, unthrottled)
+	}
+	if err == nil {
+		err = w.writeTags(ctx)
 	}
 	if err == nil && w.file.Totals.Shards != w.wantShards {
 		err = fmt.Errorf("%w: only %d of %d shards were written",

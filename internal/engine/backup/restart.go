@@ -164,6 +164,10 @@ func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, lo
 		}
 		return result, nil
 	}
+	restore.sendTags = func(_ context.Context, d protocol.TagDeletions) error {
+		r.backup.Shards.ApplyTagDeletions(d)
+		return nil
+	}
 	onProgress, _ := ctx.Value(progressKey{}).(func(done, total int64))
 	info, err := restore.run(ctx, func(s *snapfile.Shard) bool {
 		if onProgress != nil {

@@ -41,6 +41,7 @@ type restoreJob struct {
 	// value's age is then measured from the time it was loaded.
 	validUntil time.Time
 	send       func(ctx context.Context, shard int, parts []protocol.Restore) (protocol.RestoreResponse, error)
+	sendTags   func(context.Context, protocol.TagDeletions) error
 
 	mu      sync.Mutex
 	info    snapshot.RestoreInfo // guarded by mu
@@ -62,7 +63,7 @@ func (b *Backup) Read(
 	if err != nil {
 		return snapshot.RestoreInfo{}, err
 	}
-	r.send = r.sendToOwner
+	r.send, r.sendTags = r.sendToOwner, b.Writer.RecordTagDeletions
 	r.consistency = make(map[string]*consistencyLookup)
 	return r.run(ctx, func(*snapfile.Shard) bool {
 		if o.Progress != nil {
@@ -130,8 +131,8 @@ func (r *restoreJob) observe(timestamp uint64) error {
 		protocol.ErrClockSkew, r.Local.HLC.Ahead(timestamp).Round(time.Millisecond))
 }
 
-// run reads the snapshot file and restores its contents: the linearizable
-// entries, and the shards that the include function selects.
+// run reads the snapshot file and restores its contents: the tag table, the
+// linearizable entries, and the shards that the include function selects.
 func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
 	r.info.Dropped = make(map[string]int64)
 	ctx, cancel := context.WithCancel(ctx)
@@ -144,8 +145,8 @@ func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool
 		if s, err = r.file.Next(); err != nil {
 			break
 		}
-		if s.Linear {
-			if err := r.restoreLinear(ctx, s); err != nil {
+		if s.Linear || s.TagDeletions != nil {
+			if err := r.restorePage(ctx, s); err != nil {
 				r.fail(err)
 				cancel()
 			}
@@ -177,6 +178,14 @@ func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool
 	default:
 		return r.info, protocol.Errorf("restore: %w", ctx.Err())
 	}
+}
+
+// restorePage restores a page of linearizable entries or of the tag table.
+func (r *restoreJob) restorePage(ctx context.Context, s *snapfile.Shard) error {
+	if s.Linear {
+		return r.restoreLinear(ctx, s)
+	}
+	return r.restoreTags(ctx, *s.TagDeletions)
 }
 
 func (r *restoreJob) fail(err error) {
@@ -297,10 +306,21 @@ func (r *restoreJob) includes(cache string) bool {
 // should be restored. In the latter case it also converts the entry's expiry
 // times from wall-clock time to the node's monotonic clock.
 func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason string) {
+	// Never exceed the lifetime that remained when the snapshot was written, in
+	// case this node's clock is behind the writer's.
+	now := time.Duration(max(r.startTime.UnixNano(), s.Time.UnixNano()))
+	convert := func(at time.Duration) time.Duration {
+		if at == 0 {
+			return 0
+		}
+		return max(r.start+at-now, 1)
+	}
 	if e.IsTombstone() {
 		// Restart the tombstone's lifetime, because older values may still
 		// arrive from other snapshots or members.
-		e.Expires = r.start + store.TombstoneTime
+		if e.Expires != 0 {
+			e.Expires = max(convert(e.Expires), r.start+store.TombstoneTime)
+		}
 		return ""
 	}
 	if !e.Order.IsWrite() {
@@ -312,17 +332,12 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 			return snapshot.DroppedOld
 		}
 	}
-	for _, until := range []*time.Duration{&e.Expires, &e.MaxExpires} {
-		if *until == 0 {
-			continue
-		}
-		// Never exceed the TTL that remained when the snapshot was written,
-		// in case this node's clock is behind the writer's.
-		left := min(*until-time.Duration(r.startTime.UnixNano()), *until-time.Duration(s.Time.UnixNano()))
-		if left <= 0 {
-			return snapshot.DroppedExpired
-		}
-		*until = r.start + left
+	if end := protocol.Earlier(e.Expires, e.MaxExpires); end != 0 && end <= now {
+		return snapshot.DroppedExpired
+	}
+	e.Expires, e.MaxExpires = convert(e.Expires), convert(e.MaxExpires)
+	if m := e.Meta; m != nil {
+		e.Meta = &protocol.Metadata{StaleAt: convert(m.StaleAt), RefreshAt: convert(m.RefreshAt), Tags: m.Tags}
 	}
 	return ""
 }

@@ -2,7 +2,9 @@ package coherence
 
 import (
 	"context"
+	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/lease"
@@ -130,4 +132,17 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 	default:
 		return &protocol.PartialWriteError{Missing: missing, Err: ctx.Err()}
 	}
+}
+
+// AwaitLostHolders blocks until no member that has disappeared from the view can
+// still hold a lease from before its disappearance, which takes at most
+// [lease.Wait]. A DeleteTag needs this, because it reaches only the members in
+// the view.
+func (l *Leases) AwaitLostHolders(ctx context.Context) error {
+	for end := time.Duration(l.lostLeasesEnd.Load()); l.local.Clock.Elapsed() < end; {
+		if task.Sleep(ctx, end-l.local.Clock.Elapsed()); ctx.Err() != nil {
+			return ctx.Err()
+		}
+	}
+	return nil
 }

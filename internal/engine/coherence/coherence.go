@@ -61,6 +61,10 @@ type Leases struct {
 	holder    *lease.Holder
 	agreement *lease.Agreement
 
+	// lostLeasesEnd is the time by which the leases of all members that have
+	// disappeared from the view have run out.
+	lostLeasesEnd atomic.Int64
+
 	newRound task.Signal   // fired when a round of the agreement starts
 	charged  atomic.Int64  // directory size that has been reported to memory
 	grown    chan struct{} // signals runSweeps that the directory has grown
@@ -103,6 +107,9 @@ func (l *Leases) SetView(before, after *cluster.View) {
 	l.agreement.SetView(change)
 	l.holder.SetView(change)
 	l.directory.SetView(change)
+	if len(after.Lost(before)) > 0 {
+		l.lostLeasesEnd.Store(int64(l.local.Clock.Elapsed() + lease.Wait))
+	}
 	l.newRound.Fire()
 }
 

@@ -222,8 +222,8 @@ func (s *Inspector) localKeyState(cache, key string) *report.Holder {
 		return h
 	}
 	h.Version, h.Size = e.Version().String(), len(e.Value)
-	if e.Expires != 0 {
-		h.TTLMs = max(ms(e.Expires-s.Local.Clock.Elapsed()), 0.001)
+	if until := e.FreshUntil(); until != 0 {
+		h.TTLMs = max(ms(until-s.Local.Clock.Elapsed()), 0.001)
 	}
 	switch {
 	case e.IsTombstone():

@@ -28,7 +28,7 @@ func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	f.phase, f.delegate = delegated, d
+	f.phase, f.delegate, f.heardAt = delegated, d, l.local.Clock.Elapsed()
 	return !hasEnded(f)
 }
 
@@ -78,6 +78,7 @@ func (l *Loader) KeepAlive(id uint64) bool {
 	defer l.mu.Unlock()
 	f := l.byID[id]
 	if f != nil {
+		f.heardAt = l.local.Clock.Elapsed()
 		l.renewDelegationLocked(f)
 	}
 	return f != nil

@@ -13,6 +13,9 @@
 //   - A write, Delete or Clear of the key invalidates the flight. Its loader is
 //     cancelled, and its waiters start over.
 //
+// A refresh is a flight for a key that still has a value, and may have no waiter
+// at all. After a load has failed, the key's primary backs off (failures.go).
+//
 // All loads take the same code path, which treats a single key as a batch of
 // one. Loader.run prepares the flights, and Loader.call calls the loader.
 package load
@@ -63,7 +66,14 @@ var (
 
 	// errInvalidated makes a request start over with a new flight.
 	errInvalidated = errors.New("peercache: load invalidated by a write")
-	errAbandoned   = errors.New("peercache: load abandoned by its callers")
+	// errShed makes a request start over because the load was dropped from the
+	// queue of another peer.
+	errShed      = errors.New("peercache: delegated load was dropped")
+	errAbandoned = errors.New("peercache: load abandoned by its callers")
+
+	// ErrStaleTimeout is the cause of a LoadError for a caller that has a fallback
+	// and has stopped waiting for a load.
+	ErrStaleTimeout = errors.New("load is taking longer than Options.StaleTimeout")
 )
 
 // A Cluster gives a Loader access to the other owners of a key.
@@ -75,6 +85,19 @@ type Cluster interface {
 	// ReplicateFills sends newly loaded and stored values to the other owners.
 	// It may block briefly.
 	ReplicateFills(ns *store.Namespace, fills []Fill)
+	// ConfirmFill waits until the other owners of key have its stored entry, and
+	// no near copy has an older entry.
+	ConfirmFill(ctx context.Context, ns *store.Namespace, key string) error
+}
+
+// Memory gives a Loader access to the node's memory limits.
+type Memory interface {
+	// CheckValue returns an error if a value is too large to store.
+	CheckValue(value []byte) error
+	// Size returns the node's memory limit in bytes.
+	Size() int64
+	// AddOverhead charges bytes, which may be negative, to the memory limit.
+	AddOverhead(bytes int64)
 }
 
 // A Fill is a loaded value that has been stored.
@@ -82,25 +105,30 @@ type Fill struct {
 	Key   string
 	Seq   uint64 // sequence number within the key's shard
 	Entry protocol.Entry
+	// Removes is set if Entry is a tombstone or a negative entry that replaces a
+	// value.
+	Removes bool
 }
 
 // A Loader runs the loads of one node. It is safe for concurrent use.
 type Loader struct {
-	local      *local.Member
-	store      *store.Store
-	cluster    Cluster
-	checkValue func(value []byte) error // rejects values that are too large to store
-	slots      *task.Semaphore          // enforces Config.MaxLoads
-	calls      keyCalls
+	local   *local.Member
+	store   *store.Store
+	cluster Cluster
+	memory  Memory
+	slots   *task.Semaphore // enforces Config.MaxLoads
+	calls   keyCalls
 
-	// joinable is never less than len(flights). It lets Invalidate skip locking
-	// mu when there are no flights.
+	// joinable is never less than the number of elements in flights and
+	// failures. It lets Invalidate skip locking mu when both are empty.
 	joinable atomic.Int64
 
-	mu      sync.Mutex
-	flights map[flightKey]*flight // flights that new requests can join
-	byID    map[uint64]*flight    // all flights that have not ended
-	lastID  uint64
+	mu           sync.Mutex
+	flights      map[flightKey]*flight // flights that new requests can join
+	byID         map[uint64]*flight    // all flights that have not ended
+	lastID       uint64
+	failures     failureTable
+	chargedBytes int64 // size of failures that has been reported to memory
 }
 
 // New returns a Loader that runs at most maxLoads loader calls at a time. If
@@ -110,10 +138,10 @@ func New(
 	st *store.Store,
 	cluster Cluster,
 	maxLoads int,
-	checkValue func([]byte) error,
+	memory Memory,
 ) *Loader {
 	return &Loader{
-		local: member, store: st, cluster: cluster, checkValue: checkValue, slots: task.NewSemaphore(maxLoads),
+		local: member, store: st, cluster: cluster, memory: memory, slots: task.NewSemaphore(maxLoads),
 		calls:   keyCalls{now: member.Clock.Elapsed, byKey: make(map[cacheKey]*runningCalls)},
 		flights: make(map[flightKey]*flight), byID: make(map[uint64]*flight),
 	}
@@ -127,10 +155,10 @@ const (
 	// Owner loads a key on behalf of the cluster. The value is stored and
 	// replicated.
 	Owner Mode = iota
-	// Fallback loads a key for this process only, when no owner is reachable.
+	// LocalOnly loads a key for this process only, when no owner is reachable.
 	// The value is not stored.
-	Fallback
-	// Fresh is like Fallback, but never joins a load that began before the
+	LocalOnly
+	// Fresh is like LocalOnly, but never joins a load that began before the
 	// request. Writes do not invalidate local loads, so an earlier load could
 	// be stale.
 	Fresh
@@ -147,6 +175,8 @@ type Request struct {
 	// loader. If this process has no loader for the cache, the load is
 	// delegated to that peer.
 	Delegate *Delegate
+	// Policy is the policy of the read. It applies only in Owner mode.
+	Policy protocol.ReadPolicy
 }
 
 // A Delegate represents a requesting peer that can run a load on behalf of this
@@ -172,7 +202,15 @@ type Result struct {
 	// Local reports whether Entry was found in this node's store.
 	Local bool
 	Err   error
+
+	// lagEnd is the time from which Entry may be outdated because the data source
+	// lags, or 0; see Loader.lagEnd.
+	lagEnd time.Duration
 }
+
+// IsEmpty reports whether r has no entry, as for a refresh that Load does not
+// wait for.
+func (r *Result) IsEmpty() bool { return r.Loaded == nil && r.Entry.Order == version.Order{} }
 
 type cacheKey struct {
 	// ns is compared by pointer. Holding the pointer keeps the namespace's
@@ -191,6 +229,11 @@ type flight struct {
 	flightKey
 	id   uint64
 	mode Mode
+	// intent is the intent of the request that created the flight.
+	intent  protocol.Intent
+	created time.Time
+	// notBefore is the end of the backoff that the load must wait for, or 0.
+	notBefore time.Duration
 
 	// unclaimed holds a token while the load is neither running nor delegated.
 	// The waiter that receives the token must start or delegate the load.
@@ -206,13 +249,22 @@ type flight struct {
 	order     version.Order // version under which the value is stored
 	phase     phase
 	waiters   int
-	detached  bool        // whether a running load outlives its waiters
-	invalid   bool        // whether the key was written during the load
-	protected bool        // whether the load survives invalidation; see MaxRestarts
-	urgent    bool        // whether another load is waiting for this load
-	slot      *task.Slot  // MaxLoads slot, set if the flight was queued
-	delegate  *Delegate   // peer that the load is delegated to, or nil
-	expiry    *time.Timer // ends a delegated flight that has no waiters
+	detached  bool // whether a running load outlives its waiters
+	invalid   bool // whether the key was written during the load
+	protected bool // whether the load survives invalidation; see MaxRestarts
+	// unattended is set if the load must run even if it has no waiter.
+	unattended bool
+	// replacesValue is set if a request has seen a value for the key, or wants any
+	// value replaced.
+	replacesValue bool
+	// superseded is the previous flight of the key if a Refresh has started this
+	// flight before that one ended.
+	superseded *flight
+	priority   task.Priority
+	slot       *task.Slot    // MaxLoads slot, set if the flight was queued
+	delegate   *Delegate     // peer that the load is delegated to, or nil
+	heardAt    time.Duration // time of the delegation or of its last keepalive
+	expiry     *time.Timer   // ends a delegated flight that has no waiters
 }
 
 type phase uint8
@@ -226,7 +278,8 @@ const (
 )
 
 // Load loads keys, joining any flights that are already loading them. The
-// results are in the same order as keys.
+// results are in the same order as keys. With the intent RefreshIfDue, Load
+// returns empty results without waiting, unless it has to delegate the loads.
 func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, req Request) []Result {
 	if req.Mode == Fresh {
 		l.awaitEarlier(ctx, ns, keys)
@@ -236,7 +289,8 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 	for i := range pending {
 		pending[i] = i
 	}
-	start, caller := time.Now(), ctx
+	start, caller, confirm := time.Now(), ctx, req.Policy.Intent == protocol.RefreshNow
+	arrived := arrival{l.local.Clock.Elapsed(), l.store.Tags.Latest()}
 	for restarts := 0; len(pending) > 0; restarts++ {
 		// All attempts share one LoadTimeout.
 		if limit := ns.LoadTimeout(); restarts == 1 && limit > 0 {
@@ -244,25 +298,55 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 			ctx, cancel = context.WithDeadline(ctx, start.Add(limit))
 			defer cancel()
 		}
-		flights := make([]*flight, len(pending))
-		for i, k := range pending {
-			flights[i] = l.join(ctx, cacheKey{ns, keys[k]}, req.Mode, restarts >= MaxRestarts)
+		var flights []*flight
+		var joined, retry []int
+		for _, k := range pending {
+			f, err := l.join(ctx, cacheKey{ns, keys[k]}, req, restarts >= MaxRestarts)
+			if results[k] = (Result{Err: err}); f != nil {
+				flights, joined = append(flights, f), append(joined, k)
+			}
 		}
-		var retry []int
 		for i, r := range l.await(ctx, start, ns, flights, req) {
 			switch {
-			case r.Err == errInvalidated, r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil):
+			case r.Err == errInvalidated && req.Policy.Intent == protocol.RefreshNow:
+				// The key was written during the refresh. Another forced load would
+				// overwrite that write.
+				req.Policy.Intent, retry = protocol.WantFresh, append(retry, joined[i])
+			case r.Err == errInvalidated, r.Err == errShed, r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil),
+				restarts <= MaxRestarts && l.isOutdated(&r, arrived):
 				// Retry after an invalidation, or if the cache has been closed
 				// and created again.
-				retry = append(retry, pending[i])
+				retry = append(retry, joined[i])
 			case r.Err != nil && r.Err == ctx.Err() && caller.Err() == nil:
 				r.Err = l.loadError(r.Err)
 			}
-			results[pending[i]] = r
+			results[joined[i]] = r
 		}
 		pending = retry
 	}
+	for i := range results {
+		if confirm && results[i].Err == nil {
+			results[i].Err = l.cluster.ConfirmFill(caller, ns, keys[i])
+		}
+	}
 	return results
+}
+
+// An arrival is the state of the node when a request arrived.
+type arrival struct {
+	at           time.Duration
+	tagDeletedAt uint64 // timestamp of the latest deletion of any tag
+}
+
+// isOutdated reports whether the result of a shared load may have been outdated
+// before a request arrived. Unlike a write of the key, neither of the two causes
+// is known before the load ends:
+//
+//   - A tag of the value was deleted after the load started.
+//   - The load read from a lagging source, which has since caught up.
+func (l *Loader) isOutdated(r *Result, a arrival) bool {
+	return r.lagEnd != 0 && a.at >= r.lagEnd+roundingMargin ||
+		a.tagDeletedAt >= r.Entry.Version().Time && l.store.Tags.CoversEntry(&r.Entry)
 }
 
 // A Pending is a load in progress whose caller is responsible for storing the
@@ -276,11 +360,21 @@ type Pending struct {
 // context carries the values of ctx. The caller must call Wait on each returned
 // Pending.
 func (l *Loader) Begin(ctx context.Context, ns *store.Namespace, keys ...string) []Pending {
+	return l.BeginFor(ctx, ns, protocol.WantFresh, keys...)
+}
+
+// BeginFor is like Begin, but for the loads of a read with the given intent,
+// which determines their priority and how they are counted.
+func (l *Loader) BeginFor(ctx context.Context, ns *store.Namespace, intent protocol.Intent, keys ...string) []Pending {
 	flights, pending := make([]*flight, len(keys)), make([]Pending, len(keys))
+	l.mu.Lock()
 	for i, key := range keys {
-		flights[i] = l.join(ctx, cacheKey{ns, key}, private, false)
+		flights[i] = l.newFlightLocked(flightKey{cacheKey{ns, key}, true}, private, intent)
+		flights[i].detached = true
+		l.addWaiterLocked(ctx, flights[i], intent)
 		pending[i] = Pending{l, flights[i]}
 	}
+	l.mu.Unlock()
 	l.startUnclaimed(ctx, ns, flights, len(keys) > 1)
 	return pending
 }
@@ -298,48 +392,84 @@ func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol
 	if <-f.ctx.Done(); f.result.Err != errAbandoned {
 		r = f.result
 	}
-	if r.Err != nil {
+	if r.Loaded == nil {
 		return protocol.Loaded{Err: r.Err}
 	}
 	return *r.Loaded
 }
 
 // join returns the flight for key, creating it if necessary. The caller becomes
-// a waiter and must call leave.
-func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool) *flight {
-	k := flightKey{key, mode != Owner}
+// a waiter and must call leave. join returns no flight if the key is not to be
+// loaded: with the error of the last load during a backoff, and with a nil error
+// if a refresh is not due.
+func (l *Loader) join(ctx context.Context, key cacheKey, req Request, protect bool) (*flight, error) {
+	k, intent := flightKey{key, req.Mode != Owner}, req.Policy.Intent
+	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
+		return nil, nil
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	var notBefore time.Duration
+	if req.Mode == Owner {
+		var err error
+		if notBefore, err = l.checkBackoffLocked(key, intent); err != nil {
+			return nil, err
+		}
+	}
 	f := l.flights[k]
-	if f == nil || mode == private {
-		l.lastID++
-		f = &flight{
-			flightKey: k,
-			id:        l.lastID,
-			mode:      mode,
-			unclaimed: make(chan struct{}, 1),
-			queued:    make(chan struct{}),
-		}
-		f.ctx, f.cancel = context.WithCancel(context.Background())
-		f.unclaimed <- struct{}{}
-		l.byID[f.id] = f
-		if mode != private {
-			l.flights[k] = f
-			// Publish the number of flights before reading the store. A
-			// concurrent write is then either already visible in the store, or
-			// it finds a non-zero count and invalidates this flight.
-			l.joinable.Store(int64(len(l.flights)))
-		}
-		if mode == Owner {
+	if f == nil || intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) {
+		// A Refresh needs a loader call that starts after the request. If two loads
+		// overlap, the store keeps the value of the one that started last.
+		superseded := f
+		f = l.newFlightLocked(k, req.Mode, intent)
+		f.notBefore, f.superseded, l.flights[k] = notBefore, superseded, f
+		// Publish the number of flights before reading the store. A concurrent
+		// write is then either already visible in the store, or it finds a non-zero
+		// count and invalidates this flight.
+		l.publishJoinableLocked()
+		if req.Mode == Owner {
 			f.order = version.Order{Write: l.store.BaseVersion(key.ns, key.key), Load: l.local.HLC.Next()}
 		}
 	}
 	f.protected = f.protected || protect
 	// A detached load keeps running after its waiters have left. That is
 	// pointless in Fresh mode, where no later request could use the value.
-	f.detached = f.detached || mode != Fresh
-	l.addWaiterLocked(ctx, f)
+	f.detached = f.detached || req.Mode != Fresh
+	f.unattended = f.unattended || intent == protocol.RefreshIfDue
+	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
+	l.addWaiterLocked(ctx, f, intent)
+	return f, nil
+}
+
+// needsRefresh reports whether a key has a value that is stale or due for a
+// refresh. It also returns true if the key has no entry, because this node may
+// have evicted the value that the requester has read from a replica.
+func (l *Loader) needsRefresh(key cacheKey) bool {
+	e, ok := l.store.Head(key.ns, key.key)
+	now := l.local.Clock.Elapsed()
+	return !ok || l.isServable(&e) && (e.Meta.IsStale(now) || e.Meta.IsDue(now))
+}
+
+// newFlightLocked returns a new flight that has no waiter and cannot be joined.
+func (l *Loader) newFlightLocked(key flightKey, mode Mode, intent protocol.Intent) *flight {
+	l.lastID++
+	f := &flight{
+		flightKey: key,
+		id:        l.lastID,
+		mode:      mode,
+		intent:    intent,
+		created:   time.Now(),
+		unclaimed: make(chan struct{}, 1),
+		queued:    make(chan struct{}),
+	}
+	f.ctx, f.cancel = context.WithCancel(context.Background())
+	f.unclaimed <- struct{}{}
+	l.byID[f.id] = f
 	return f
+}
+
+func (l *Loader) publishJoinableLocked() {
+	l.joinable.Store(int64(len(l.flights) + len(l.failures.byKey)))
 }
 
 // find is like join, but returns nil if the key has no flight.
@@ -348,17 +478,19 @@ func (l *Loader) find(ctx context.Context, key flightKey) *flight {
 	defer l.mu.Unlock()
 	f := l.flights[key]
 	if f != nil {
-		l.addWaiterLocked(ctx, f)
+		l.addWaiterLocked(ctx, f, protocol.WantFresh)
 	}
 	return f
 }
 
-func (l *Loader) addWaiterLocked(ctx context.Context, f *flight) {
+func (l *Loader) addWaiterLocked(ctx context.Context, f *flight, intent protocol.Intent) {
 	f.waiters++
 	if peer.ChainFromContext(ctx) != nil { // the waiter is itself a loader
-		f.urgent = true
-		f.slot.Prioritize()
+		f.priority = task.Urgent
+	} else if intent != protocol.RefreshIfDue {
+		f.priority = max(f.priority, task.Normal)
 	}
+	f.slot.Raise(f.priority)
 }
 
 // leave removes one waiter from f. When the last waiter leaves, the flight is
@@ -373,6 +505,7 @@ func (l *Loader) leave(f *flight) {
 	case f.phase == running && f.detached && !f.invalid:
 	case f.phase == delegated && !f.invalid:
 		l.renewDelegationLocked(f)
+	case f.unattended && len(f.unclaimed) == 0 && !f.invalid:
 	default:
 		l.endLocked(f, Result{Err: errAbandoned})
 	}
@@ -399,12 +532,25 @@ func (l *Loader) endLocked(f *flight, r Result) {
 	f.cancel()
 }
 
-// unlistLocked prevents further requests from joining a flight.
+// unlistLocked prevents further requests from joining a flight. Any flights that
+// it has superseded stay within reach of Invalidate.
 func (l *Loader) unlistLocked(f *flight) {
-	if l.flights[f.flightKey] == f {
+	newer := l.flights[f.flightKey]
+	switch {
+	case newer == f && f.superseded == nil:
 		delete(l.flights, f.flightKey)
-		l.joinable.Store(int64(len(l.flights)))
+	case newer == f:
+		l.flights[f.flightKey] = f.superseded
+	default:
+		for newer != nil && newer.superseded != f {
+			newer = newer.superseded
+		}
+		if newer != nil {
+			newer.superseded = f.superseded
+		}
 	}
+	f.superseded = nil
+	l.publishJoinableLocked()
 }
 
 // startUnclaimed claims and starts the flights that have not been started yet,
@@ -443,7 +589,18 @@ func (l *Loader) await(
 	}
 	results := make([]Result, len(flights))
 	for i, f := range flights {
-		results[i] = l.wait(ctx, shed.Done(), f, req.Delegate, claimed[i])
+		switch limit := req.Policy.StaleTimeout; {
+		case req.Policy.Intent == protocol.RefreshIfDue && l.isUnderWay(f):
+		case limit > 0:
+			bounded, cancel := context.WithDeadline(ctx, f.created.Add(limit))
+			results[i] = l.wait(bounded, shed.Done(), f, req.Delegate, claimed[i])
+			if results[i].Err == context.DeadlineExceeded && ctx.Err() == nil {
+				results[i].Err = l.loadError(ErrStaleTimeout)
+			}
+			cancel()
+		default:
+			results[i] = l.wait(ctx, shed.Done(), f, req.Delegate, claimed[i])
+		}
 		l.leave(f)
 	}
 	return results
@@ -509,12 +666,23 @@ func (l *Loader) wait(
 	if l.phaseOf(f) == delegated && errors.Is(f.result.Err, protocol.ErrLoadQueued) {
 		// Another peer shed the load because of its own queue and deadline.
 		// This request starts over, so that its own peer can run the load.
-		return Result{Err: errInvalidated}
+		return Result{Err: errShed}
 	}
 	if !claimed && f.mode == Owner && f.result.Err != errInvalidated {
 		f.ns.Count.Coalesced.Add(1)
 	}
 	return f.result
+}
+
+// isUnderWay reports whether f will finish without a request that starts or
+// delegates it.
+func (l *Loader) isUnderWay(f *flight) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if f.phase == delegated {
+		return l.local.Clock.Elapsed()-f.heardAt < 2*KeepaliveInterval
+	}
+	return len(f.unclaimed) == 0
 }
 
 func (l *Loader) phaseOf(f *flight) phase {
@@ -523,7 +691,7 @@ func (l *Loader) phaseOf(f *flight) phase {
 	return f.phase
 }
 
-// awaitEarlier waits for any Fallback or Fresh flights that are already loading
+// awaitEarlier waits for any LocalOnly or Fresh flights that are already loading
 // keys.
 func (l *Loader) awaitEarlier(ctx context.Context, ns *store.Namespace, keys []string) {
 	for _, key := range keys {
@@ -539,16 +707,17 @@ func (l *Loader) awaitEarlier(ctx context.Context, ns *store.Namespace, keys []s
 
 // Invalidate must be called after a key is written or deleted. A load in flight
 // may have read its data source before the write, so Invalidate prevents the
-// loaded value from being stored.
+// loaded value from being stored. It also ends the key's backoff.
 func (l *Loader) Invalidate(ns *store.Namespace, key string) {
 	if l.joinable.Load() == 0 {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if f := l.flights[flightKey{cacheKey{ns, key}, false}]; f != nil {
-		l.invalidateLocked(f)
-	}
+	l.failures.remove(cacheKey{ns, key})
+	l.failures.dropExpired(l.local.Clock.Elapsed())
+	l.invalidateKeyLocked(flightKey{cacheKey{ns, key}, false})
+	l.publishJoinableLocked()
 }
 
 // InvalidateIf is like Invalidate, but applies to every key of the cache for
@@ -556,10 +725,19 @@ func (l *Loader) Invalidate(ns *store.Namespace, key string) {
 func (l *Loader) InvalidateIf(ns *store.Namespace, match func(key string) bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for k, f := range l.flights {
+	l.failures.removeIf(ns, match)
+	for k := range l.flights {
 		if k.ns == ns && !k.local && match(k.key) {
-			l.invalidateLocked(f)
+			l.invalidateKeyLocked(k)
 		}
+	}
+}
+
+// invalidateKeyLocked invalidates the newest flight of a key, and the flights
+// that it has superseded.
+func (l *Loader) invalidateKeyLocked(key flightKey) {
+	for l.flights[key] != nil {
+		l.invalidateLocked(l.flights[key])
 	}
 }
 
@@ -570,9 +748,14 @@ func (l *Loader) invalidateLocked(f *flight) {
 	}
 }
 
-// CacheClosed stops tracking the running loader calls of a closed cache, so
-// that they do not delay loads if the cache is created again.
-func (l *Loader) CacheClosed(ns *store.Namespace) { l.calls.forget(ns) }
+// CacheClosed forgets the running loader calls and the failures of a closed
+// cache, so that they do not delay loads if the cache is created again.
+func (l *Loader) CacheClosed(ns *store.Namespace) {
+	l.calls.forget(ns)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.failures.removeIf(ns, func(string) bool { return true })
+}
 
 // InFlight returns the number of loads that have not ended.
 func (l *Loader) InFlight() int {

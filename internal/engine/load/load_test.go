@@ -46,6 +46,11 @@ func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) {
 	}
 }
 
+func (*fixture) ConfirmFill(context.Context, *store.Namespace, string) error { return nil }
+func (*fixture) CheckValue([]byte) error                                     { return nil }
+func (*fixture) Size() int64                                                 { return 1 << 20 }
+func (*fixture) AddOverhead(int64)                                           {}
+
 // run runs test against a fixture whose loader calls work and then returns the
 // key as the value.
 func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixture)) {
@@ -59,7 +64,7 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 			OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, AddOverhead: func(int64) {},
 			NodeMaxBytes: func() int64 { return 1 << 20 }, HasLimit: func(*store.Namespace) bool { return false },
 		})
-		f.Loader = New(member, st, f, 0, func([]byte) error { return nil })
+		f.Loader = New(member, st, f, 0, f)
 		many := func(ctx context.Context, keys []string) map[string]protocol.Loaded {
 			f.mu.Lock()
 			f.calls = append(f.calls, keys)
@@ -142,7 +147,7 @@ func TestBatchSharesFlightsAndChecksEveryKey(t *testing.T) {
 
 func TestOnlyOwnerLoadsAreStored(t *testing.T) {
 	run(t, 0, sleepFor(time.Second), func(f *fixture) {
-		for _, mode := range []Mode{Owner, Fallback, Fresh} {
+		for _, mode := range []Mode{Owner, LocalOnly, Fresh} {
 			key := fmt.Sprint(mode)
 			require.NoError(f.t, f.get(key, timeout, Request{Mode: mode}).Err)
 			require.Equal(f.t, mode == Owner, f.isStored(key))
@@ -152,8 +157,8 @@ func TestOnlyOwnerLoadsAreStored(t *testing.T) {
 
 func TestFreshDoesNotShareAnEarlierLoad(t *testing.T) {
 	run(t, 0, sleepFor(time.Second), func(f *fixture) {
-		f.getAsync("k", Request{Mode: Fallback})
-		f.getAsync("k", Request{Mode: Fallback})
+		f.getAsync("k", Request{Mode: LocalOnly})
+		f.getAsync("k", Request{Mode: LocalOnly})
 		require.NoError(f.t, f.get("k", timeout, Request{Mode: Fresh}).Err)
 		require.Equal(f.t, 2, f.callCount())
 	})

@@ -3,7 +3,6 @@ package load
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"runtime/pprof"
 	"slices"
@@ -14,7 +13,6 @@ import (
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
@@ -31,10 +29,38 @@ func (l *Loader) start(
 	flights []*flight,
 	batch bool,
 ) {
+	// Start the loads that must wait for the end of a backoff separately, so that
+	// they do not delay the other loads.
+	var ready, deferred []*flight
+	var notBefore time.Duration
+	for _, f := range flights {
+		if f.notBefore == 0 {
+			ready = append(ready, f)
+		} else {
+			deferred, notBefore = append(deferred, f), max(notBefore, f.notBefore)
+		}
+	}
+	l.startAt(caller, reg, ns, ready, batch, 0)
+	l.startAt(caller, reg, ns, deferred, batch, notBefore)
+}
+
+// startAt is like start, but runs the loads together, no earlier than the given
+// time.
+func (l *Loader) startAt(
+	caller context.Context,
+	reg *store.Registration,
+	ns *store.Namespace,
+	flights []*flight,
+	batch bool,
+	notBefore time.Duration,
+) {
 	if len(flights) == 0 {
 		return
 	}
 	started := l.local.Go(func(context.Context) {
+		if notBefore != 0 {
+			task.Sleep(reg.Ctx, notBefore-l.local.Clock.Elapsed())
+		}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), reg.Timeout)
 		defer cancel()
 		defer context.AfterFunc(reg.Ctx, cancel)()
@@ -99,7 +125,7 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 	var next atomic.Int64
 	check := func() {
 		for i := next.Add(1) - 1; i < int64(len(flights)); i = next.Add(1) - 1 {
-			if f := flights[i]; f.mode == Owner {
+			if f := flights[i]; f.mode == Owner && f.intent != protocol.RefreshNow {
 				l.endIfFound(ctx, f)
 			}
 		}
@@ -128,15 +154,20 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 
 func (l *Loader) endIfFound(ctx context.Context, f *flight) {
 	// An earlier flight may have stored the value after the caller's miss.
-	if e, ok := l.store.Peek(f.ns, f.key); ok && !e.IsTombstone() {
+	if e, ok := l.store.Peek(f.ns, f.key); ok && l.satisfies(f, &e) {
 		l.end(f, Result{Entry: e, Local: true})
 		return
 	}
 	ctx, cancel := whileNeeded(ctx, f)
 	defer cancel()
-	if e, ok := l.cluster.FindBeforeLoad(ctx, f.ns, f.key); ok {
+	if e, ok := l.cluster.FindBeforeLoad(ctx, f.ns, f.key); ok && l.satisfies(f, &e) {
 		l.end(f, Result{Entry: e})
 	}
+}
+
+// satisfies reports whether the entry e makes the load f unnecessary.
+func (l *Loader) satisfies(f *flight, e *protocol.Entry) bool {
+	return l.store.IsHit(e, false) && !(f.intent == protocol.RefreshIfDue && e.Meta.IsDue(l.local.Clock.Elapsed()))
 }
 
 func hasEnded(f *flight) bool { return f.ctx.Err() != nil }
@@ -230,14 +261,29 @@ func (l *Loader) call(
 			if ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
 				loaded.Err = fmt.Errorf("load timed out after queuing at the MaxLoads limit: %w", loaded.Err)
 			}
-			loaded.Err = l.orClosed(reg, l.loadError(loaded.Err))
+			loaded.Err, loaded.ErrorBackoff = l.orClosed(reg, l.loadError(loaded.Err)), reg.ErrorBackoff
 		case loaded.Absent:
 			ns.Count.LoadsAbsent.Add(1)
 		default:
 			ns.Count.LoadsOK.Add(1)
 		}
+		l.countRefresh(flights[i], outcome.V[i].Err)
 	}
 	l.finish(ns, flights, outcome.V)
+}
+
+// countRefresh records the result of a loader call for f, if f is a refresh.
+func (l *Loader) countRefresh(f *flight, err error) {
+	if !f.intent.IsRefresh() {
+		return
+	}
+	f.ns.Count.Refreshes.Add(1)
+	if isSourceFailure(err) {
+		f.ns.Count.RefreshErrors.Add(1)
+		if f.intent == protocol.RefreshIfDue { // No caller receives the error.
+			l.WarnStale(f.ns, err)
+		}
+	}
 }
 
 // acquire blocks until MaxLoads allows another loader call. The returned slot
@@ -255,9 +301,8 @@ func (l *Loader) acquire(
 	l.mu.Lock()
 	for _, f := range flights {
 		close(f.queued)
-		if f.phase, f.slot = queued, slot; f.urgent {
-			slot.Prioritize()
-		}
+		f.phase, f.slot = queued, slot
+		slot.Raise(f.priority)
 	}
 	l.mu.Unlock()
 	return slot, slot.Acquire()
@@ -342,76 +387,4 @@ func (l *Loader) orClosed(reg *store.Registration, err error) error {
 // LogPanic logs a panic that occurred while loading key.
 func (l *Loader) LogPanic(ns *store.Namespace, key string, p *task.PanicError) {
 	l.local.Log.Error("panic in a loader", "cache", ns.Name, "key", codec.ClipKey(key), p.Attrs())
-}
-
-// finish stores and replicates the loaded values, and ends their flights.
-func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) {
-	results := make([]Result, len(flights))
-	var fills []Fill
-	for i, f := range flights {
-		loaded, r := &outcomes[i], &results[i]
-		if r.Err = loaded.Err; r.Err != nil {
-			continue
-		}
-		now := l.local.Clock.Elapsed()
-		r.Loaded = loaded
-		r.Entry = protocol.Entry{CodecID: loaded.CodecID, Value: loaded.Value}
-		if loaded.Absent {
-			r.Entry.Flags, r.Entry.Value = protocol.FlagNegative, nil
-		}
-		var expires time.Duration
-		if loaded.TTL > 0 {
-			expires = now + min(loaded.TTL, protocol.MaxTTL)
-		}
-		r.Entry.SetExpiry(now, expires, loaded.Idle)
-		l.mu.Lock()
-		r.Entry.Order = f.order
-		l.mu.Unlock()
-
-		cacheable := loaded.TTL > 0 || loaded.TTL == 0 && !loaded.Absent
-		if f.mode == Owner && cacheable && l.storeFill(f, &r.Entry) {
-			fills = append(fills, Fill{f.key, l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key)), r.Entry})
-		} else {
-			// Mark the entry as expired, so that no other member caches it.
-			r.Entry.Expires = max(now, 1)
-		}
-	}
-	if len(fills) > 0 {
-		l.cluster.ReplicateFills(ns, fills)
-	}
-	for i, f := range flights {
-		l.end(f, results[i])
-	}
-}
-
-// storeFill stores a loaded value and reports whether it succeeded. The value
-// is not stored if it is too large or its flight has been invalidated.
-// storeFill may increase e.Order.
-func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
-	for l.isValid(f) {
-		err := l.checkValue(e.Value)
-		var current store.KeyVersion
-		var stored bool
-		if err == nil {
-			current, stored, err = l.store.Apply(f.ns, f.key, *e, store.FromRequest)
-		}
-		if errors.Is(err, protocol.ErrTooLarge) {
-			f.ns.Count.LoadsTooLarge.Add(1)
-		}
-		if stored || err != nil || !current.IsGCWatermark || e.Order.Load.Compare(current.Order.Write) <= 0 {
-			return stored
-		}
-		// The store rejected the value because the shard's GC watermark rose
-		// during the load. Another key must have raised it, since a write of
-		// this key would have invalidated the load. It is therefore safe to
-		// retry with the watermark as the write version.
-		e.Order.Write = current.Order.Write
-	}
-	return false
-}
-
-func (l *Loader) isValid(f *flight) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return !f.invalid && !hasEnded(f)
 }

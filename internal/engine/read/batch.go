@@ -21,10 +21,9 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// FindMany is like Find, but reads several keys and sends one request to each
-// owner. The results are in the same order as keys. Keys that a batch request
-// did not resolve are retried individually.
-func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
+// findMany performs one step of FindMany, with the policy in o. Keys that a batch
+// request did not resolve are retried individually.
+func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
 	results := make([]Result, len(keys))
 	if rd.local.Ctx.Err() != nil {
 		for i := range results {
@@ -41,7 +40,9 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 	}
 	var local, primaries, replicas, single []int
 	var picked []uint16 // owner chosen for each key in replicas
-	b := &batchRead{ns: ns, view: v, keys: keys, results: results, load: o.Load, leased: make([]bool, len(keys))}
+	b := &batchRead{
+		ns: ns, view: v, keys: keys, results: results, load: o.Load, policy: o.policy, leased: make([]bool, len(keys)),
+	}
 	for i, key := range keys {
 		shard := ring.ShardOf(ns.Keyspace, key)
 		replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
@@ -51,9 +52,8 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 			continue
 		}
 		if replicaIndex >= 0 {
-			if e, ok := rd.store.Lookup(ns, key); ok {
-				ns.Count.Hits.Add(1)
-				results[i] = localResult(e)
+			if r, ok := rd.lookupLocal(ns, key, o.policy); ok {
+				results[i] = r
 				continue
 			}
 		}
@@ -70,7 +70,7 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 			single = append(single, i)
 		default:
 			b.leased[i] = o.Lease && rd.wantsLease(v, ns, key, shard)
-			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() && !b.leased[i] {
+			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() && !b.leased[i] && !needsPrimary(o.policy) {
 				if owner := owners[rd.peers.Pick(v, owners)]; owner != owners[0] {
 					replicas, picked = append(replicas, i), append(picked, owner)
 					continue
@@ -83,7 +83,7 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 	// share a single LoadTimeout.
 	var wg sync.WaitGroup
 	if len(local) > 0 {
-		wg.Go(func() { rd.findManyAsPrimary(ctx, ns, keys, local, o.Load, results) })
+		wg.Go(func() { rd.findManyAsPrimary(ctx, ns, keys, local, o.Load, o.policy, results) })
 	}
 	if len(single) > 0 {
 		wg.Go(func() { rd.findEach(ctx, ns, keys, single, o, results) })
@@ -110,10 +110,11 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 
 // A batchRead is the state that the requests of one FindMany share.
 type batchRead struct {
-	ns   *store.Namespace
-	view *cluster.View
-	load bool
-	keys []string
+	ns     *store.Namespace
+	view   *cluster.View
+	load   bool
+	policy protocol.ReadPolicy
+	keys   []string
 	// leased marks the keys for which to request a lease. These keys are sent
 	// only to their primaries.
 	leased  []bool
@@ -170,7 +171,7 @@ type memberIndex uint16
 // Same reports whether n and o identify the same member.
 func (n memberIndex) Same(o memberIndex) bool { return n == o }
 
-// findEach calls Find concurrently for each of the keys at the given indexes.
+// findEach calls find concurrently for each of the keys at the given indexes.
 func (rd *Reader) findEach(
 	ctx context.Context,
 	ns *store.Namespace,
@@ -199,7 +200,7 @@ func (rd *Reader) findEach(
 		}
 		wg.Go(func() {
 			defer done()
-			results[i] = rd.Find(ctx, ns, keys[i], o, results[i].Spent+after)
+			results[i] = rd.find(ctx, ns, keys[i], o, results[i].Spent+after)
 		})
 	}
 	wg.Wait()
@@ -214,18 +215,19 @@ func (rd *Reader) findManyAsPrimary(
 	keys []string,
 	indexes []int,
 	mayLoad bool,
+	policy protocol.ReadPolicy,
 	results []Result,
 ) {
 	reg := ns.Loader()
 	if !mayLoad || reg == nil || reg.LoadMany == nil {
-		rd.findEach(ctx, ns, keys, indexes, Options{Load: mayLoad}, results)
+		rd.findEach(ctx, ns, keys, indexes, Options{Load: mayLoad, policy: policy}, results)
 		return
 	}
 	missing := make([]string, len(indexes))
 	for k, i := range indexes {
 		missing[k] = keys[i]
 	}
-	for k, r := range rd.loader.Load(ctx, ns, missing, load.Request{Batch: true}) {
+	for k, r := range rd.loader.Load(ctx, ns, missing, load.Request{Batch: true, Policy: policy}) {
 		results[indexes[k]] = resultOfLoad(r)
 	}
 }
@@ -254,7 +256,7 @@ func (rd *Reader) fetchBatchOnce(
 	ctx context.Context, b *batchRead, owner ring.Member, indexes []int, size int,
 ) (rest, deferred []int) {
 	ns, keys, load, results := b.ns, b.keys, b.load, b.results
-	get := protocol.GetMany{Load: load, Cache: ns.Name, Keys: make([]string, len(indexes))}
+	get := protocol.GetMany{Load: load, Policy: b.policy, Cache: ns.Name, Keys: make([]string, len(indexes))}
 	request := rd.leases.Request(b.view, owner.Incarnation)
 	if !request.IsZero() {
 		get.Leases = b.moveLeasedFirst(indexes)
@@ -340,6 +342,7 @@ func (b *batchRead) moveLeasedFirst(indexes []int) (leased int) {
 // remaining keys are merged in later by encodeBatchReply.
 type batchRequest struct {
 	keys    []string
+	policy  protocol.ReadPolicy
 	body    []byte // encoded entries of the keys found in the store
 	ends    []int  // end offset in body of each key's entry
 	states  []uint8
@@ -392,7 +395,7 @@ func (rd *Reader) ServeGetMany(
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	q, load := batchRequest{keys: get.Keys, leased: make([]version.Order, get.Leases)}, get.Load
+	q, load := batchRequest{keys: get.Keys, policy: get.Policy, leased: make([]version.Order, get.Leases)}, get.Load
 	ns, err := rd.store.NamespaceForRequest(get.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
@@ -426,7 +429,7 @@ func (rd *Reader) ServeGetMany(
 	results := make([]Result, len(q.keys))
 	size, first, bound := len(q.body), 0, protocol.MaxBatchBytes
 	if len(q.missing) > 0 {
-		rd.findManyAsPrimary(ctx, ns, q.keys, q.missing, load, results)
+		rd.findManyAsPrimary(ctx, ns, q.keys, q.missing, load, q.policy, results)
 		first = results[q.missing[0]].encodedSize()
 		for _, i := range q.missing {
 			size += results[i].encodedSize()
@@ -448,7 +451,7 @@ func (r *Result) encodedSize() int {
 	if r.Err != nil {
 		return min(len(r.Err.Error()), protocol.MaxErrorText) + protocol.MaxNameBytes + entryOverhead
 	}
-	return len(r.Entry.Value) + entryOverhead
+	return r.Entry.PayloadSize() + entryOverhead
 }
 
 // A replyBudget tracks the memory reserved for a batch reply.
@@ -509,14 +512,14 @@ func (rd *Reader) lookupBatch(
 		replicaIndex := v.ReplicaIndex(rd.local.Incarnation, int(key.Shard))
 		serving := replicaIndex >= 0 && rd.shards.Synced(int(key.Shard))
 		before, large, full := len(q.body), false, false
-		for grown := false; serving; grown = true {
+		for grown := false; serving && !q.policy.Intent.IsRefresh(); grown = true {
 			size := 0
 			rd.store.Entries.View(key, func(value []byte, m bytestore.Meta) {
 				e := store.EntryOf(m, value)
-				size = len(value) + entryOverhead
-				full = !fitsInBatch(len(q.body), len(value)) || grown && before+size > budget.limit
+				size = e.PayloadSize() + entryOverhead
+				full = !fitsInBatch(len(q.body), e.PayloadSize()) || grown && before+size > budget.limit
 				large = len(value) > maxFastValue
-				if !large && !full && !e.IsTombstone() && before+size <= budget.limit {
+				if !large && !full && rd.store.IsHit(&e, q.policy.AcceptsStale()) && before+size <= budget.limit {
 					q.appendEntry(&t, i, &e)
 				}
 			})
@@ -530,7 +533,7 @@ func (rd *Reader) lookupBatch(
 			}
 		}
 		if large && !full {
-			if e, ok := rd.store.LookupShared(ns, name); ok {
+			if e, ok := rd.store.LookupShared(ns, name, q.policy.AcceptsStale()); ok {
 				q.appendEntry(&t, i, &e)
 			}
 		}
@@ -561,7 +564,7 @@ func (rd *Reader) lookupBatch(
 }
 
 // entryOverhead is an upper bound on the encoded size of an entry in a batch
-// reply, excluding its value.
+// reply, excluding its value and metadata.
 const entryOverhead = 64
 
 // fitsInBatch reports whether a value of the given length can be added to a
@@ -574,7 +577,8 @@ func fitsInBatch(size, value int) bool {
 // store. An uncached result must not be deferred to a later request, because
 // that request would run the loader again.
 func (rd *Reader) isCached(r *Result) bool {
-	return r.Err == nil && (r.Entry.Expires == 0 || r.Entry.Expires > rd.local.Clock.Elapsed())
+	until := r.Entry.FreshUntil()
+	return r.Err == nil && (until == 0 || until > rd.local.Clock.Elapsed())
 }
 
 // allFound reports whether every key was found in the store, in which case

@@ -46,7 +46,8 @@ type inFlight struct {
 
 type fetchKey struct {
 	flightKey
-	load bool
+	load   bool
+	intent protocol.Intent
 }
 
 // A sharedFetch is a request shared by the callers that arrived while the

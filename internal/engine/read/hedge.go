@@ -29,10 +29,11 @@ type response struct {
 // useful response wins (Dean and Barroso, "The Tail at Scale", 2013). It is not
 // safe for concurrent use.
 type hedgedRead struct {
-	rd   *Reader
-	ns   *store.Namespace
-	key  string
-	mode uint8
+	rd     *Reader
+	ns     *store.Namespace
+	key    string
+	mode   uint8
+	policy protocol.ReadPolicy
 	// forwarded is set if this node is an owner forwarding a peer's request.
 	// The receiving member does not forward the request again.
 	forwarded bool
@@ -62,7 +63,7 @@ type hedgedRead struct {
 func (q *hedgedRead) loadDelegated(ctx context.Context, t progressReply) {
 	r := wire.NewReader(t.reply.Body)
 	if flight := r.Uint64(); r.End() == nil {
-		q.cancelLoad = q.rd.loadDelegated(ctx, q.sent, q.ns, q.key, flight, q.members[t.index])
+		q.cancelLoad = q.rd.loadDelegated(ctx, q.sent, q.ns, q.key, q.policy.Intent, flight, q.members[t.index])
 	}
 }
 
@@ -80,7 +81,7 @@ func (q *hedgedRead) noteLoad(t progressReply, shard int) {
 	}
 	q.loadTimer.loadStarted(t.index, q.rd.peers.LiveConn(q.members[t.index]), t.reply.Code)
 	if !q.forwarded { // Forwarded requests do not go through the coalescer.
-		q.rd.coalescer.markLoading(shard, fetchKey{flightKey{q.ns, q.key}, true})
+		q.rd.coalescer.markLoading(shard, fetchKey{flightKey{q.ns, q.key}, true, q.policy.Intent})
 	}
 }
 
@@ -118,6 +119,7 @@ func (rd *Reader) readHedged(
 		ns:        ns,
 		key:       key,
 		mode:      s.mode(),
+		policy:    s.policy,
 		forwarded: forwarded,
 		responses: make(chan response, 4*protocol.MaxReplicationFactor),
 		progress:  make(chan progressReply, 4),
@@ -397,8 +399,14 @@ func (q *hedgedRead) retry(ctx context.Context, index int) {
 		if !first {
 			task.Sleep(ctx, peer.DialBackoff)
 		}
-		return q.rd.peers.CallGet(ctx, m, q.ns, q.key, q.mode, q.forwarded, onProgress)
+		return q.rd.peers.CallGet(ctx, m, q.ns, q.request(q.mode), onProgress)
 	})
+}
+
+// request returns the body of a request in the given mode. It reads only
+// immutable fields.
+func (q *hedgedRead) request(mode uint8) protocol.Get {
+	return protocol.Get{Mode: mode, FromOwner: q.forwarded, Policy: q.policy, Key: q.key}
 }
 
 // addMembers appends members to the list of candidates, placing members that
@@ -419,22 +427,24 @@ func (q *hedgedRead) sendNext(ctx context.Context) {
 	}
 }
 
+// sendHedge asks the next member for its stored entry. A refresh is never hedged,
+// because no stored entry can answer it.
 func (q *hedgedRead) sendHedge(ctx context.Context) {
-	if q.nextHedge < len(q.members) {
+	if q.nextHedge < len(q.members) && !q.policy.Intent.IsRefresh() {
 		q.send(ctx, q.nextHedge, protocol.GetLookup)
 		q.nextHedge++
 	}
 }
 
 func (q *hedgedRead) send(ctx context.Context, index int, mode uint8) {
-	m, forwarded := q.members[index], q.forwarded
+	m := q.members[index]
 	// The GetLookup mode is used only locally, to mark a request as a hedge. On
 	// the wire it is replaced by GetStored, because the response is returned to
 	// the caller and must therefore come from an owner.
 	wireMode := max(mode, protocol.GetStored)
 	q.spawn(ctx, index, mode, func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error) {
 		q.ns.Count.PeerLoads.Add(1)
-		return q.rd.peers.CallGet(ctx, m, q.ns, q.key, wireMode, forwarded, onProgress)
+		return q.rd.peers.CallGet(ctx, m, q.ns, q.request(wireMode), onProgress)
 	})
 }
 
@@ -564,12 +574,12 @@ func (q *hedgedRead) readLocal(ctx context.Context, owners []ring.Member) (r Res
 	shard := ring.ShardOf(q.ns.Keyspace, q.key)
 	if q.rd.local.View.Load().IsWriteReplica(q.rd.local.Incarnation, shard) &&
 		q.rd.shards.Synced(shard) {
-		if e, ok := q.rd.store.Lookup(q.ns, q.key); ok {
+		if e, ok := q.rd.store.Lookup(q.ns, q.key, q.policy.AcceptsStale()); ok && !q.policy.Intent.IsRefresh() {
 			return resultOf(e), true
 		}
 		if owners[0].Incarnation == q.rd.local.Incarnation {
 			return q.rd.withLoadTimeout(ctx, q.ns, q.loadTimer.spent, func(ctx context.Context) Result {
-				return q.rd.findAsPrimary(ctx, q.ns, q.key, q.mode == protocol.GetLoad && q.ns.CanLoad())
+				return q.rd.findAsPrimary(ctx, q.ns, q.key, q.mode == protocol.GetLoad && q.ns.CanLoad(), q.policy)
 			}), true
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/state/near"
 	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/state/tagtable"
 )
 
 // PauseCheckInterval controls how often near cache hits check whether the
@@ -35,6 +36,7 @@ type Hits struct {
 	HitOptions
 	local  *local.Member
 	lru    *bytestore.Store
+	tags   *tagtable.Table
 	shards *repair.Shards
 	leases *coherence.Leases
 
@@ -56,7 +58,9 @@ type HitOptions struct {
 
 // NewHits returns the read fast path for the cache described by o.
 func (rd *Reader) NewHits(o HitOptions) *Hits {
-	return &Hits{HitOptions: o, local: rd.local, lru: rd.store.Entries, shards: rd.shards, leases: rd.leases}
+	return &Hits{
+		HitOptions: o, local: rd.local, lru: rd.store.Entries, tags: rd.store.Tags, shards: rd.shards, leases: rd.leases,
+	}
 }
 
 // Near looks up key in the near cache. It returns the entry, or nil on a miss,
@@ -88,7 +92,7 @@ func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
 		}
 	}
 	e, counted := h.Index.Find(hash, key)
-	if e == nil {
+	if e == nil || e.NeedsTagCheck(h.tags) && e.TagDeleted(h.tags) {
 		return nil, hash
 	}
 	if e.Expires() {
@@ -158,7 +162,20 @@ func (h *Hits) Local(o *LocalHit, nearHash uint64, key string, buf []byte) (valu
 	o.key.Hash, o.key.Namespace, o.key.Shard, o.key.Name = hash, h.Namespace.ID, uint16(shard), key
 	value, ok = h.lru.ReadBrief(&o.key, &o.brief, buf)
 	const noValue = protocol.FlagTombstone | protocol.FlagNegative
-	return value, ok && o.brief.CodecID == h.CodecID && o.brief.Flags&noValue == 0
+	ok = ok && o.brief.CodecID == h.CodecID && o.brief.Flags&noValue == 0
+	if ok && store.HasMetadata(o.brief.Flags) {
+		return h.checkMetadata(o, value)
+	}
+	return value, ok
+}
+
+// checkMetadata returns the value of a stored entry that has metadata. It returns
+// false if the entry is stale, due for a refresh, or deleted by a tag.
+func (h *Hits) checkMetadata(o *LocalHit, stored []byte) (value []byte, ok bool) {
+	value, m := store.SplitValue(o.brief.Flags, stored)
+	// The coarse clock may be behind, so the slow path decides close calls.
+	soon := o.start.Coarse + 2*clock.CoarseResolution
+	return value, !m.IsStale(soon) && !m.IsDue(soon) && !h.tags.Covers(m.Tags, o.Timestamp())
 }
 
 // Count records a local hit after its value has been decoded, and reports
@@ -178,26 +195,30 @@ func (o *LocalHit) Timestamp() uint64 { return version.FromBytes(o.brief.Load).T
 
 // Generation returns the two values needed to add a local hit to the near
 // cache: the key's near cache generation, which detects concurrent
-// invalidations, and the expiry time. It returns false if the stored value has
-// changed or this node may no longer serve it.
+// invalidations, and the description of the copy without its size. It returns
+// false if the stored value has changed or this node may no longer serve it.
 //
 // Reading the generation costs a CPU cache miss, and most hits are never added
 // to the near cache. The generation is therefore read only after the value has
 // been admitted, so the shard and the store must be checked again.
-func (h *Hits) Generation(o *LocalHit) (token uint64, until time.Duration, ok bool) {
+func (h *Hits) Generation(o *LocalHit) (token uint64, c near.Copy, ok bool) {
 	// Read the generation first. A concurrent write or loss of the shard is
 	// then either visible to the checks below or invalidates the generation.
 	token = h.Index.Generation(o.nearHash)
 	now := h.local.Pauses.CoarseNow()
 	if h.Mismatched.Load() {
-		return 0, 0, false
+		return 0, c, false
 	}
 	if !h.shards.OwnsSynced(int(o.key.Shard)) {
-		return 0, 0, false
+		return 0, c, false
 	}
-	held := h.lru.Stat(o.key)
-	until = h.Index.CopyExpiry(held.Expires, time.Duration(held.Idle)*time.Millisecond, now)
-	// Every write and every load of a key has a distinct Load version, so
-	// comparing that field is enough.
-	return token, until, held.Exists && !held.Expired && held.Version.Load == o.brief.Load
+	h.lru.Inspect(o.key, func(held bytestore.Existing) {
+		// Every write and every load of a key has a distinct Load version, so
+		// comparing that field is enough.
+		if ok = held.Exists && !held.Expired && held.Version.Load == o.brief.Load; ok {
+			e := store.EntryOf(held.Meta, held.Value)
+			c = near.Copy{Expires: near.CopyExpiry(&e, now), Timestamp: o.Timestamp(), Tags: e.Tags()}
+		}
+	})
+	return token, c, ok
 }

@@ -33,10 +33,14 @@ func (rd *Reader) requestLease(v *cluster.View, s *query) lease.Request {
 }
 
 // grant grants a member a lease on an entry that this node is about to send to
-// it. It returns the zero Grant for an entry without a value.
+// it. It returns the zero Grant for a stale entry or one without a value.
 func (rd *Reader) grant(member uint64, ns *store.Namespace, key string, e *protocol.Entry) protocol.Grant {
-	if !e.IsValue() {
+	if !rd.isLeasable(e) {
 		return protocol.Grant{}
 	}
 	return rd.leases.Grant(member, ns, key, e.Order)
+}
+
+func (rd *Reader) isLeasable(e *protocol.Entry) bool {
+	return e.IsValue() && rd.store.FreshnessOf(e) == store.Fresh
 }

@@ -21,12 +21,12 @@ import (
 var errCacheClosed = load.ErrNoLoader
 
 func resultOfLoad(r load.Result) Result {
-	if r.Err != nil {
+	if r.Err != nil || r.IsEmpty() {
 		return Result{Err: r.Err}
 	}
 	result := resultOf(r.Entry)
 	if result.Local = r.Local; r.Loaded != nil {
-		result.Loaded, result.Decoded, result.TTL = true, r.Loaded.Decoded, r.Loaded.TTL
+		result.Loaded, result.Decoded, result.Fill = true, r.Loaded.Decoded, r.Loaded
 	}
 	return result
 }
@@ -34,15 +34,15 @@ func resultOfLoad(r load.Result) Result {
 // loadAsOwner loads a key, then stores and replicates the value. d is the
 // requesting peer if that peer has a loader, and nil otherwise.
 func (rd *Reader) loadAsOwner(
-	ctx context.Context, ns *store.Namespace, key string, d *load.Delegate,
+	ctx context.Context, ns *store.Namespace, key string, p protocol.ReadPolicy, d *load.Delegate,
 ) Result {
-	return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Delegate: d})[0])
+	return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Delegate: d, Policy: p})[0])
 }
 
 // loadFallback loads a key in this process without storing it. It is used when
 // no owner is reachable.
 func (rd *Reader) loadFallback(ctx context.Context, s *query) Result {
-	return rd.loadLocally(ctx, s.ns, s.key, s.spent, load.Fallback)
+	return rd.loadLocally(ctx, s.ns, s.key, s.spent, load.LocalOnly)
 }
 
 // Reload loads a key in this process without storing it. It is used when the
@@ -88,7 +88,7 @@ type delegation struct {
 // load continues even if request is cancelled.
 func (rd *Reader) loadDelegated(
 	request context.Context, sent time.Time,
-	ns *store.Namespace, key string, flight uint64, owner ring.Member,
+	ns *store.Namespace, key string, intent protocol.Intent, flight uint64, owner ring.Member,
 ) context.CancelFunc {
 	ds, k := &rd.delegations, flightKey{ns, key}
 	ds.mu.Lock()
@@ -117,7 +117,7 @@ func (rd *Reader) loadDelegated(
 			})
 		})
 		defer keepalive.Stop()
-		outcome := rd.loader.Begin(ctx, ns, key)[0].Wait(ctx, request, sent)
+		outcome := rd.loader.BeginFor(ctx, ns, intent, key)[0].Wait(ctx, request, sent)
 		// A load that never started has no outcome for other callers. Only this
 		// node's request, if it is still waiting, needs to learn that it was shed.
 		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad) ||

@@ -37,7 +37,8 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 	}
 	ownerIndexes := v.Current.Owners(s.shard)
 	request := rd.requestLease(v, &s)
-	if len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && request.IsZero() && !v.Owns(rd.local.Incarnation, s.shard) {
+	if len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && request.IsZero() &&
+		!v.Owns(rd.local.Incarnation, s.shard) && !needsPrimary(s.policy) {
 		if index := rd.peers.Pick(v, ownerIndexes); index > 0 {
 			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored, false)
 			if r, final := first.result(); final && (r.Found || r.Err != nil) {
@@ -78,7 +79,8 @@ func (rd *Reader) fetchFromPendingOwners(ctx context.Context, s *query, v *clust
 		return Result{Err: errNoOwner}
 	}
 	r, watermark, all := rd.lookupOnMembers(ctx, s, pendingOwners)
-	if !all || !r.Found || watermark.Compare(r.Entry.Order.Write) > 0 {
+	if !all || !r.Found || watermark.Compare(r.Entry.Order.Write) > 0 ||
+		!rd.store.IsHit(&r.Entry, s.policy.AcceptsStale()) {
 		return Result{Err: errNoOwner}
 	}
 	return r
@@ -86,7 +88,8 @@ func (rd *Reader) fetchFromPendingOwners(ctx context.Context, s *query, v *clust
 
 // lookupOnMembers looks up a key in the store of each member. It returns the
 // newest entry, the highest watermark among the members that have no entry, and
-// whether every member that is still running responded.
+// whether every member that is still running responded. It also merges the
+// members' tag tables, so the caller can check the entry's freshness.
 func (rd *Reader) lookupOnMembers(
 	ctx context.Context, s *query, members []ring.Member,
 ) (r Result, watermark version.Version, all bool) {
@@ -97,7 +100,10 @@ func (rd *Reader) lookupOnMembers(
 			wg.Go(func() {
 				ctx, onProgress, end := peer.WithResponseTimeout(ctx, rd.local.Timeouts.SilenceTimeout)
 				defer end()
-				replies[i], errs[i] = rd.peers.CallGet(ctx, m, s.ns, s.key, protocol.GetLookup, false, onProgress)
+				get := protocol.Get{Mode: protocol.GetLookup, Key: s.key}
+				if replies[i], errs[i] = rd.peers.CallGet(ctx, m, s.ns, get, onProgress); errs[i] == nil {
+					errs[i] = rd.shards.CatchUpTags(ctx, m, replies[i].TagSeq)
+				}
 			})
 		} else if replies[i].Entry, replies[i].Found = rd.store.Peek(s.ns, s.key); !replies[i].Found {
 			replies[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write
@@ -142,7 +148,7 @@ func (rd *Reader) continueRead(
 	}
 	if s.ns.CanLoad() {
 		return rd.withLoadTimeout(ctx, s.ns, r.Spent, func(ctx context.Context) Result {
-			return rd.loadAsOwner(ctx, s.ns, s.key, nil)
+			return rd.loadAsOwner(ctx, s.ns, s.key, s.policy, nil)
 		})
 	}
 	return r
@@ -203,7 +209,8 @@ func (rd *Reader) tryOwner(
 	}
 	o.peer = r
 	g := protocol.Get{
-		Mode: mode, CanLoad: mode == protocol.GetLoad && s.ns.CanLoad(), Lease: lease, Cache: s.ns.Name, Key: s.key,
+		Mode: mode, CanLoad: mode == protocol.GetLoad && s.ns.CanLoad(), Lease: lease,
+		Policy: s.policy, Cache: s.ns.Name, Key: s.key,
 	}
 	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{
 		Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1,
@@ -213,8 +220,8 @@ func (rd *Reader) tryOwner(
 	// If the value was large last time, go straight to the bulk connection,
 	// which carries large values. If the owner does not have the key, the
 	// regular request below loads it.
-	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) {
-		stored := protocol.Get{Mode: protocol.GetStored, Lease: lease, Cache: g.Cache, Key: g.Key}
+	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) && !needsPrimary(s.policy) {
+		stored := protocol.Get{Mode: protocol.GetStored, Lease: lease, Policy: s.policy, Cache: g.Cache, Key: g.Key}
 		o.reply, o.err = rd.fetchBulk(ctx, r, stored, nil)
 		rd.peers.CountResult(ctx, r, o.err)
 	}

@@ -20,11 +20,12 @@ func (rd *Reader) reconcileAfterPartition(ctx context.Context, s query, v *clust
 		owners = v.AppendMembers(owners, f.Table, s.shard)
 	}
 	found, watermark, _ := rd.lookupOnMembers(ctx, &s, owners)
+	usable := rd.store.IsHit(&found.Entry, s.policy.AcceptsStale())
 	if found.Entry.Order.Compare(r.Entry.Order) <= 0 {
-		found = r
+		found, usable = r, !r.Entry.IsTombstone() && !rd.store.Tags.CoversEntry(&r.Entry)
 	}
-	switch deleted := watermark.Compare(found.Entry.Order.Write) > 0 || found.Entry.IsTombstone(); {
-	case !deleted:
+	switch {
+	case usable && watermark.Compare(found.Entry.Order.Write) <= 0:
 		return found
 	case !r.Found:
 		return r

@@ -7,7 +7,8 @@
 // (coalesce.go). A slow request is hedged with a request to a replica
 // (hedge.go). A key that no owner has is passed to package load. A request
 // to the primary may ask for a lease, which lets the caller keep a near copy
-// (lease.go).
+// (lease.go). A value that is past its TTL or due for a refresh needs further
+// steps (stale.go).
 package read
 
 import (
@@ -42,6 +43,7 @@ type Reader struct {
 	maxBody func() int // returns the size limit for message bodies
 
 	coalescer   *coalescer
+	refresher   *refresher
 	delegations delegations
 }
 
@@ -59,7 +61,7 @@ func New(
 	rd := &Reader{
 		local: member, store: st, peers: peers, shards: shards, loader: loader, leases: leases, maxBody: maxBody,
 	}
-	rd.coalescer = newCoalescer(rd)
+	rd.coalescer, rd.refresher = newCoalescer(rd), newRefresher(rd)
 	return rd
 }
 
@@ -70,17 +72,23 @@ type Options struct {
 	// Lease allows the read to request a lease. It is set if the caller adds the
 	// value to the near cache.
 	Lease bool
+
+	policy protocol.ReadPolicy
 }
 
 // A Result is the outcome of reading one key.
 type Result struct {
 	Entry   protocol.Entry
-	Found   bool          // whether Entry holds a value
-	Local   bool          // whether Entry came from the local store
-	Loaded  bool          // whether Entry came from a loader
-	Decoded any           // decoded value, if loaded in this process
-	TTL     time.Duration // TTL from the loader; see [protocol.Loaded]
-	Err     error
+	Found   bool // whether Entry holds a value
+	Local   bool // whether Entry came from the local store
+	Loaded  bool // whether Entry came from a loader
+	Decoded any  // decoded value, if loaded in this process
+	// Fill is the loader's result, if the key was loaded in this process.
+	Fill *protocol.Loaded
+	Err  error
+	// LoadErr is set if Entry is a stale value. It is the error that the read would
+	// have returned without this fallback.
+	LoadErr error
 	Spent   time.Duration // time spent on unfinished loads; see loadTimer
 	// Lease is the subscription under which the caller may keep a near copy of
 	// the value, or nil if no lease was granted.
@@ -107,14 +115,13 @@ func (rd *Reader) lifetimeCtx(ns *store.Namespace, load bool) context.Context {
 	return rd.local.Ctx
 }
 
-// Find reads a key for a caller in this process. spent is how long the call has
-// already waited for loads.
+// find performs one step of Find, with the policy in o.
 //
-// Find tries the local store, then the owners, then the pending owners. If no
+// find tries the local store, then the owners, then the pending owners. If no
 // owner is reachable, it loads the key in this process without storing it.
 // Without a loader, it retries until the failure detector has replaced the dead
 // owners.
-func (rd *Reader) Find(
+func (rd *Reader) find(
 	ctx context.Context, ns *store.Namespace, key string, o Options, spent time.Duration,
 ) Result {
 	load := o.Load
@@ -125,7 +132,10 @@ func (rd *Reader) Find(
 		}
 		defer chain.Yield()()
 	}
-	s := query{ns: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key), load: load, lease: o.Lease, spent: spent}
+	s := query{
+		ns: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key),
+		load: load, lease: o.Lease, policy: o.policy, spent: spent,
+	}
 	for start := rd.local.Pauses.CoarseNow(); ; {
 		if r, done := rd.findLocal(ctx, &s); done {
 			return r
@@ -133,12 +143,12 @@ func (rd *Reader) Find(
 		v, pauses, rejoining := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsRejoining()
 		r := rd.fetch(ctx, s)
 		if errors.Is(r.Err, errNoOwner) &&
-			rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses && !rejoining {
+			rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses && !rejoining && !s.isRefresh() {
 			r = rd.fetchFromPendingOwners(ctx, new(s), v)
 		}
 		s.spent = max(s.spent, r.Spent)
 		r.Spent = s.spent
-		if now := rd.local.View.Load(); now.RecentlyHealed(s.shard, rd.local.Pauses.CoarseNow()) {
+		if now := rd.local.View.Load(); now.RecentlyHealed(s.shard, rd.local.Pauses.CoarseNow()) && !s.isRefresh() {
 			r = rd.reconcileAfterPartition(ctx, s, now, r)
 		}
 		switch {
@@ -163,7 +173,7 @@ func (rd *Reader) Find(
 			// of this request. Retry after rejoining the cluster.
 			rd.shards.WaitRejoined(ctx)
 			continue
-		case load && ns.CanLoad():
+		case load && ns.CanLoad() && !s.isRefresh():
 			return rd.loadFallback(ctx, new(s))
 		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover || len(v.Target.Members) == 0:
 			r.Err = rd.unreachableError(v.Owners(s.shard))
@@ -176,14 +186,17 @@ func (rd *Reader) Find(
 // RecordGet counts a completed read and records its latency d.
 func (rd *Reader) RecordGet(ns *store.Namespace, d time.Duration, r *Result) {
 	ns.Count.Gets.Add(1)
+	if r.LoadErr != nil {
+		ns.Count.StaleHits.Add(1)
+	}
 	ns.Timings.Load().RecordRequest(r.outcome(), d, 1)
 }
 
-// findReentrant is like Find, but for a loader that reads the key it is
+// findReentrant is like find, but for a loader that reads the key it is
 // loading, directly or through other loaders. Loading the key again would
 // deadlock, so a miss returns ErrLoadCycle.
 func (rd *Reader) findReentrant(ctx context.Context, ns *store.Namespace, key string) Result {
-	r := rd.Find(ctx, ns, key, Options{}, 0)
+	r := rd.find(ctx, ns, key, Options{}, 0)
 	if r.Err == nil && r.hasNoEntry() {
 		r.Err = protocol.ErrLoadCycle
 	}
@@ -202,7 +215,8 @@ func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool)
 	switch {
 	case rd.local.Ctx.Err() != nil:
 		return Result{Err: protocol.ErrClosed}, true
-	case load && !ns.CanLoad():
+	case load && !ns.CanLoad() && s.policy.Intent != protocol.RefreshIfDue:
+		// Even a process without a loader asks the primary to refresh what it reads.
 		return Result{Err: errCacheClosed}, true
 	}
 	v := rd.local.View.Load()
@@ -218,18 +232,30 @@ func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool)
 	}
 	replicaIndex := v.ReplicaIndex(rd.local.Incarnation, s.shard)
 	if replicaIndex >= 0 {
-		if e, ok := rd.store.Lookup(ns, key); ok {
-			ns.Count.Hits.Add(1)
-			return localResult(e), true
+		if r, ok := rd.lookupLocal(ns, key, s.policy); ok {
+			return r, true
 		}
 	}
 	if replicaIndex == 0 {
 		return rd.withLoadTimeout(ctx, ns, s.spent, func(ctx context.Context) Result {
-			return rd.findAsPrimary(ctx, ns, key, load)
+			return rd.findAsPrimary(ctx, ns, key, load, s.policy)
 		}), true
 	}
 	s.checkedView = v
 	return Result{}, false
+}
+
+// lookupLocal answers a read from the local store, if the store has an entry that
+// satisfies the policy.
+func (rd *Reader) lookupLocal(ns *store.Namespace, key string, p protocol.ReadPolicy) (Result, bool) {
+	if p.Intent.IsRefresh() {
+		return Result{}, false
+	}
+	e, ok := rd.store.Lookup(ns, key, p.AcceptsStale())
+	if ok && (!p.AcceptsStale() || e.Meta == nil || !e.Meta.IsStale(rd.local.Clock.Elapsed())) {
+		ns.Count.Hits.Add(1)
+	}
+	return localResult(e), ok
 }
 
 // readRepair calls [repair.Shards.ReadRepair] for a key that this node owns in
@@ -275,6 +301,8 @@ func (r *Result) outcome() store.Outcome {
 		return store.GotNegative
 	case !r.Found:
 		return store.GotAbsent
+	case r.LoadErr != nil:
+		return store.GotStale
 	case r.Local:
 		return store.GotLocalSlow
 	case r.Loaded:
@@ -293,9 +321,11 @@ func localResult(e protocol.Entry) Result {
 
 // findAsPrimary resolves a key for which this node is the primary and has no
 // stored entry.
-func (rd *Reader) findAsPrimary(ctx context.Context, ns *store.Namespace, key string, load bool) Result {
+func (rd *Reader) findAsPrimary(
+	ctx context.Context, ns *store.Namespace, key string, load bool, p protocol.ReadPolicy,
+) Result {
 	if load {
-		return rd.loadAsOwner(ctx, ns, key, nil)
+		return rd.loadAsOwner(ctx, ns, key, p, nil)
 	}
 	if e, ok := rd.shards.FetchIfSyncing(ctx, ns, key); ok {
 		return resultOf(e)
@@ -308,8 +338,9 @@ type query struct {
 	ns          *store.Namespace
 	key         string
 	shard       int
-	load        bool          // whether to load the key on a miss
-	lease       bool          // whether the read may request a lease
+	load        bool // whether to load the key on a miss
+	lease       bool // whether the read may request a lease
+	policy      protocol.ReadPolicy
 	checkedView *cluster.View // view at the time of the local lookup
 	spent       time.Duration // time spent on loads that never finished
 }
@@ -322,10 +353,26 @@ func (s *query) mode() uint8 {
 	return protocol.GetStored
 }
 
+// isRefresh reports whether the read must reach a loader even if the key has a
+// fresh value.
+func (s query) isRefresh() bool { return s.policy.Intent.IsRefresh() }
+
+// needsPrimary reports whether a read with the policy p is unlikely to be answered
+// from the store of a replica.
+func needsPrimary(p protocol.ReadPolicy) bool {
+	return p.Intent.IsRefresh() || p.Intent == protocol.HaveFallback
+}
+
+// fetchKey returns the key under which the read shares requests.
+func (s query) fetchKey() fetchKey { return fetchKey{flightKey{s.ns, s.key}, s.load, s.policy.Intent} }
+
 // fetch requests a key from its owners. Concurrent callers share requests; see
 // coalescer.
 func (rd *Reader) fetch(ctx context.Context, s query) Result {
-	k := fetchKey{flightKey{s.ns, s.key}, s.load}
+	if s.isRefresh() { // A refresh must not receive the error of an earlier load.
+		return rd.fetchFromOwners(ctx, s)
+	}
+	k := s.fetchKey()
 	if rd.coalescer.tryStart(s.shard, k) {
 		// This result is passed to finish if fetchFromOwners panics.
 		r := Result{Err: protocol.ErrUnavailable}
@@ -377,7 +424,7 @@ const replyHeaderSize = 128
 // to ServeGet.
 func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	g, cache, name, err := protocol.ParseGet(req.Body)
-	if err != nil || g.LocalOnly() {
+	if err != nil || g.LocalOnly() || g.Policy.Intent.IsRefresh() {
 		return mux.Reply{}, false
 	}
 	ns := rd.store.LookupNamespace(cache)
@@ -394,7 +441,7 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	head, buf := scratch[:0:replyHeaderSize], scratch[replyHeaderSize:replyHeaderSize]
 	value, meta, found := rd.store.Entries.ReadShared(key, buf)
 	e, size := store.EntryOf(meta, value), len(value)
-	switch found = found && !e.IsTombstone(); {
+	switch found = found && rd.store.IsHit(&e, g.Policy.AcceptsStale()); {
 	case size > mux.MaxFrameBody:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
 	case size > maxFastValue || !found && g.Mode == protocol.GetLoad:
@@ -472,8 +519,10 @@ func (rd *Reader) ServeGet(
 	if err := peer.ReserveReply(ctx, &req, rd.store.SizeOf(ns, g.Key)+entryOverhead, progress); err != nil {
 		return peer.ErrorReply(err)
 	}
-	if e, ok := rd.store.LookupShared(ns, g.Key); ok {
-		return rd.ownerReply(from, ns, &g, resultOf(e))
+	if !g.Policy.Intent.IsRefresh() {
+		if e, ok := rd.store.LookupShared(ns, g.Key, g.Policy.AcceptsStale()); ok {
+			return rd.ownerReply(from, ns, &g, resultOf(e))
+		}
 	}
 	if g.Mode == protocol.GetStored {
 		if replicaIndex == 0 {
@@ -488,7 +537,7 @@ func (rd *Reader) ServeGet(
 	}
 	progress(mux.Reply{Code: protocol.ProgressLoading})
 	if replicaIndex > 0 && !g.FromOwner {
-		s := query{ns: ns, key: g.Key, shard: shard, load: true}
+		s := query{ns: ns, key: g.Key, shard: shard, load: true, policy: g.Policy}
 		r := rd.forwardToPrecedingOwners(ctx, &s, precedingOwners(v, rd.local.Incarnation, shard))
 		switch {
 		case r.Err == nil && r.hasNoEntry() && g.CanLoad && !ns.CanLoad():
@@ -515,7 +564,7 @@ func (rd *Reader) ServeGet(
 		// Neither this node nor the caller has a loader.
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
-	return rd.ownerReply(from, ns, &g, rd.loadAsOwner(ctx, ns, g.Key, delegate))
+	return rd.ownerReply(from, ns, &g, rd.loadAsOwner(ctx, ns, g.Key, g.Policy, delegate))
 }
 
 // missReply returns the reply for a key that is not in the local store. The

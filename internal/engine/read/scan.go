@@ -382,7 +382,7 @@ func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.S
 			var e protocol.Entry
 			if q.Values {
 				found := false
-				if e, found = rd.store.Peek(ns, key); !found || !e.IsValue() {
+				if e, found = rd.store.PeekFresh(ns, key); !found || !e.IsValue() {
 					continue // removed since the keys were listed
 				}
 			}

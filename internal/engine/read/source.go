@@ -13,9 +13,10 @@ const (
 	sourceStore
 	sourcePeer
 	sourceLoad
+	sourceStale
 )
 
-var sourceNames = [...]string{"none", "near", "store", "peer", "load"}
+var sourceNames = [...]string{"none", "near", "store", "peer", "load", "stale"}
 
 // SourceName returns the human-readable name of a source.
 func SourceName(s uint8) string {
@@ -41,6 +42,8 @@ func (r *Result) Source() uint8 {
 	switch {
 	case !r.Found:
 		return sourceNone
+	case r.LoadErr != nil:
+		return sourceStale
 	case r.Local:
 		return sourceStore
 	case r.Decoded != nil:

@@ -175,7 +175,7 @@ func (c *antiEntropy) compare(ctx context.Context, k comparison, acked *[ring.Sh
 		for i := range part {
 			part[i].Cleared = c.shards.store.ClearDigest(part[i].Shard)
 		}
-		verdicts, err := c.shards.peers.CallCompare(ctx, k.To, true, part)
+		verdicts, _, err := c.shards.peers.CallCompare(ctx, k.To, true, part)
 		if err != nil {
 			return
 		}

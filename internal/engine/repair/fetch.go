@@ -129,8 +129,8 @@ func (s *Shards) compareWith(
 		for i, shard := range part {
 			vectors[i] = s.shardVector(shard)
 		}
-		verdicts, err := s.peers.CallCompare(ctx, m, false, vectors)
-		if err != nil {
+		verdicts, tagSeq, err := s.peers.CallCompare(ctx, m, false, vectors)
+		if err != nil || s.CatchUpTags(ctx, m, tagSeq) != nil {
 			break
 		}
 		for i, v := range verdicts {

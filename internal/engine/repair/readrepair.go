@@ -39,8 +39,8 @@ func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string
 }
 
 // FetchIfSyncing fetches key from the other owners, stores the newest entry and
-// returns it. ok is false if the key is absent or deleted, or if its shard is
-// already synced.
+// returns it. ok is false if the key is absent, deleted or stale, or if its shard
+// is already synced.
 func (s *Shards) FetchIfSyncing(
 	ctx context.Context, ns *store.Namespace, key string,
 ) (e protocol.Entry, ok bool) {
@@ -48,10 +48,7 @@ func (s *Shards) FetchIfSyncing(
 		return protocol.Entry{}, false
 	}
 	s.CopyFromCoOwners(ctx, ns, key, false)
-	if e, held := s.store.Peek(ns, key); held && !e.IsTombstone() {
-		return e, true
-	}
-	return protocol.Entry{}, false
+	return s.store.PeekFresh(ns, key)
 }
 
 // maxRecoverAttempts limits the attempts to recover a key from one owner. An
@@ -88,19 +85,19 @@ func (s *Shards) recoverKeyFrom(
 ) (held, retry bool) {
 	ctx, onProgress, end := peer.WithResponseTimeout(ctx, s.local.Timeouts.SilenceTimeout)
 	defer end()
-	before := s.store.CurrentVersion(ns, key).Order
+	before := s.store.CurrentVersion(ns, key)
 	vectors := []protocol.ShardVector{s.shardVector(ring.ShardOf(ns.Keyspace, key))}
-	verdicts, err := s.peers.CallCompare(ctx, m, false, vectors)
+	verdicts, _, err := s.peers.CallCompare(ctx, m, false, vectors)
 	const unusable = protocol.ResponderBehind | protocol.NotReplica | protocol.RequesterUnknown
 	if err != nil || verdicts[0].Flags&unusable != 0 {
 		return false, false
 	}
-	got, err := s.peers.CallGet(ctx, m, ns, key, protocol.GetLookup, false, onProgress)
+	got, err := s.peers.CallGet(ctx, m, ns, protocol.Get{Mode: protocol.GetLookup, Key: key}, onProgress)
 	if err != nil || !got.Found {
 		return false, false
 	}
 	now, applied, err := s.store.CompareAndApply(ns, key, got.Entry, store.FromPeerAhead, &before)
-	return applied || now.HasEntry, err == nil && s.store.CurrentVersion(ns, key).Order != before
+	return applied || now.HasEntry, err == nil && s.store.CurrentVersion(ns, key) != before
 }
 
 // FindBeforeLoad is like FetchIfSyncing, but for a key that this node is about
@@ -130,7 +127,7 @@ func (s *Shards) FindBeforeLoad(
 	}
 	copies := s.copyFromEach(ctx, sources, ns, key, protocol.GetBeforeLoad, false)
 	if e, ok = s.store.Peek(ns, key); ok {
-		return e, !e.IsTombstone()
+		return e, s.store.IsHit(&e, false)
 	}
 	for _, c := range copies {
 		if e := c.applied; e != nil && !e.IsTombstone() && e.Expires != 0 && e.Expires <= s.local.Clock.Elapsed() {
@@ -242,7 +239,10 @@ func (s *Shards) copyFrom(
 	var accepted *protocol.Entry
 	shard := ring.ShardOf(ns.Keyspace, key)
 	for ctx.Err() == nil {
-		got, err := s.peers.CallGet(ctx, m, ns, key, mode, false, onProgress)
+		got, err := s.peers.CallGet(ctx, m, ns, protocol.Get{Mode: mode, Key: key}, onProgress)
+		if err == nil {
+			err = s.CatchUpTags(ctx, m, got.TagSeq)
+		}
 		if err == nil && got.Found {
 			if _, applied, _ := s.store.Apply(ns, key, got.Entry, store.FromPeer); applied {
 				s.untracked.add(shard, m.Incarnation)

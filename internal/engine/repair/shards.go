@@ -3,6 +3,7 @@
 //
 //   - shard transfer to new owners (transfer.go, fetch.go, page.go)
 //   - anti-entropy and read repair (antientropy.go, readrepair.go)
+//   - merging the members' tables of deleted tags (tags.go)
 //   - handoff from leaving members and previous owners (handoff.go, orphans.go)
 //   - rejoining after a process pause (rejoin.go)
 //   - reading and restoring shards for snapshots (snapshot.go)
@@ -61,6 +62,7 @@ type Shards struct {
 	failures    transferFailures
 	pause       pauseState
 	traffic     traffic
+	tags        tagSync
 
 	transfers syncWorker // syncs shards that need a transfer
 	repairs   syncWorker // syncs shards that only missed writes
@@ -170,6 +172,7 @@ func (s *Shards) Start() {
 	s.local.Go(func(ctx context.Context) { s.run(ctx, &s.transfers) })
 	s.local.Go(func(ctx context.Context) { s.run(ctx, &s.repairs) })
 	s.local.Go(s.antiEntropy.run)
+	s.local.Go(s.runTagSync)
 	s.local.Go(s.Accesses.run)
 	s.local.Go(s.runEvictions)
 }

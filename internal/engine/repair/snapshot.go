@@ -220,6 +220,11 @@ func (s *Shards) restoreEntry(
 	for {
 		held := s.store.CurrentVersion(ns, key)
 		switch {
+		case s.store.Tags.CoversEntry(&e):
+			if !dry {
+				s.store.Supersede(ns, key, e.Order) // The entry still replaces any older value.
+			}
+			return protocol.RestoredCleared, nil
 		case held.HasEntry && held.Order == e.Order:
 			return protocol.RestoredPresent, nil
 		case held.HasEntry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):
@@ -235,7 +240,7 @@ func (s *Shards) restoreEntry(
 		case dry:
 			return protocol.RestoredNew, nil
 		}
-		_, applied, err := s.store.CompareAndApply(ns, key, e, from, &held.Order)
+		_, applied, err := s.store.CompareAndApply(ns, key, e, from, &held)
 		if err != nil {
 			s.store.Supersede(ns, key, e.Order) // treat the entry as evicted
 			return protocol.RestoredTooLarge, nil

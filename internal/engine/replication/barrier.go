@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/coherence"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -49,21 +50,45 @@ func (wr *Writer) awaitInvalidations(ctx context.Context, ns *store.Namespace, w
 // given shards. It gives up early enough for its error, which names the
 // remaining holders, to reach the coordinator.
 func (wr *Writer) awaitClearInvalidations(ctx context.Context, ns *store.Namespace, shards []int) error {
-	if deadline, ok := ctx.Deadline(); ok {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, withoutReplyMargin(time.Until(deadline)))
-		defer cancel()
-	}
+	ctx, cancel := withReplyMargin(ctx)
+	defer cancel()
 	barrier := wr.leases.NewBarrier(ns)
 	pending := barrier.Clear(shards)
 	barrier.Send()
 	return wr.leases.Await(ctx, ns, pending)
 }
 
-// isInvalidating reports whether a replicated item is a write whose key has
-// pending invalidations on this node.
+// withReplyMargin returns a child of ctx that ends early enough for a reply to
+// reach the caller before the deadline of ctx.
+func withReplyMargin(ctx context.Context) (context.Context, context.CancelFunc) {
+	if deadline, ok := ctx.Deadline(); ok {
+		return context.WithTimeout(ctx, withoutReplyMargin(time.Until(deadline)))
+	}
+	return ctx, func() {}
+}
+
+// ConfirmFill gives the stored entry of a key the guarantees of an acknowledged
+// write: every live owner has it, and no near copy has an older entry. It returns
+// a [protocol.PartialWriteError] if ctx ends first.
+func (wr *Writer) ConfirmFill(ctx context.Context, ns *store.Namespace, key string) error {
+	e, ok := wr.store.Peek(ns, key)
+	if !ok {
+		return nil
+	}
+	ctx, cancel := withReplyMargin(ctx)
+	defer cancel()
+	// With an operation ID, the replicas treat the entry like a write.
+	w := NewWrite(protocol.Write{Key: key})
+	w.version = e.Version()
+	wr.recordOutcome(ns, w, wr.replicator.Replicate(ctx, []Item{{Namespace: ns, Key: key, OpID: w.OpID, Entry: e}}), 0)
+	wr.awaitInvalidations(ctx, ns, w.AsBatch())
+	return w.Err
+}
+
+// isInvalidating reports whether a replicated item needs an acknowledgement
+// and its key has pending invalidations on this node.
 func (wr *Writer) isInvalidating(it *Item) bool {
-	return it.Entry.Order.IsWrite() && len(wr.leases.PendingFor(it.Namespace, it.Key)) > 0
+	return (it.OpID != 0 || it.Entry.Order.IsWrite()) && len(wr.leases.PendingFor(it.Namespace, it.Key)) > 0
 }
 
 // awaitAsReplica waits for this node's own invalidations before it acknowledges

@@ -252,7 +252,7 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 			repaired = true
 		case !stale:
 			return err
-		case wr.store.CurrentVersion(ns, w.Key).Order != base:
+		case wr.store.CurrentVersion(ns, w.Key).Order != base.Order:
 			// The other owner's newer version has arrived since, so evaluate
 			// the condition again.
 		case !repaired:
@@ -271,11 +271,11 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 // version of the local entry that the condition was evaluated against.
 func (wr *Writer) tryCommit(
 	ctx context.Context, ns *store.Namespace, w *Write, pauses uint64,
-) (base version.Order, err error) {
+) (base store.KeyVersion, err error) {
 	var e protocol.Entry
 	wr.initEntry(&e, w)
 	base, ok := wr.meetsCondition(ns, w, &e)
-	if !ok && w.Base.Compare(base.Load) > 0 {
+	if !ok && w.Base.Compare(base.Order.Load) > 0 {
 		return base, errStaleBase
 	}
 	if !ok {
@@ -284,10 +284,10 @@ func (wr *Writer) tryCommit(
 		}
 		return base, protocol.ErrConflict
 	}
-	wr.local.AwaitTimestamp(ctx, base.Latest())
+	wr.local.AwaitTimestamp(ctx, base.Order.Latest())
 	ver := wr.local.HLC.Next()
 	e.Order = version.OfWrite(ver)
-	if err := wr.prepare(ctx, ns, w, base, ver); err != nil {
+	if err := wr.prepare(ctx, ns, w, base.Order, ver); err != nil {
 		return base, err
 	}
 	if wr.local.Pauses.Check() != pauses {
@@ -298,14 +298,14 @@ func (wr *Writer) tryCommit(
 	if w.abandoned(wr.local.HLC.Read()) {
 		return base, errAborted
 	}
-	// Compare with base again, because an unconditional write may have arrived
-	// since the condition was evaluated.
+	// Compare with base again, because an unconditional write or a DeleteTag may
+	// have arrived since the condition was evaluated.
 	held, applied, err := wr.store.CompareAndApply(ns, w.Key, e, store.FromRequest, &base)
 	if err != nil {
 		return base, err
 	}
 	if !applied {
-		if !wr.local.HLC.ObserveTimestamp(held.Order.Latest()) && held.Order == base {
+		if !wr.local.HLC.ObserveTimestamp(held.Order.Latest()) && held.Order == base.Order {
 			return base, wr.local.ClockSkewError(wr.local.OriginOf(held.Order), held.Order.Latest())
 		}
 		return base, errConcurrentWrite
@@ -318,23 +318,23 @@ func (wr *Writer) tryCommit(
 }
 
 // meetsCondition reports whether the key's current version equals w.Base. It
-// also returns that version as a [version.Order]. If w.KeepTTL is set, it
+// also returns that version as the store reports it. If w.KeepTTL is set, it
 // copies the key's current expiry to the new entry e.
 func (wr *Writer) meetsCondition(
 	ns *store.Namespace, w *Write, e *protocol.Entry,
-) (base version.Order, ok bool) {
+) (base store.KeyVersion, ok bool) {
 	// Read the key's version before its entry. A write between the two reads is
 	// then either seen by the condition or detected by the version comparison
 	// at commit time.
-	base = wr.store.CurrentVersion(ns, w.Key).Order
-	old, held := wr.store.Peek(ns, w.Key)
+	base = wr.store.CurrentVersion(ns, w.Key)
+	old, held := wr.store.PeekFresh(ns, w.Key)
 	if held && old.IsValue() {
 		if w.KeepTTL {
-			e.SetExpiry(wr.local.Clock.Elapsed(), old.HardExpiry(), w.Idle)
+			w.setLifetime(e, wr.local.Clock.Elapsed(), old.EndOfTTL())
 		}
-		return old.Order, old.Version() == w.Base
+		return store.KeyVersion{Order: old.Order, HasEntry: true}, old.Version() == w.Base
 	}
-	// The key has no value: it was deleted, has expired, is cached as not
+	// The key has no value: it was deleted, is past its TTL, is cached as not
 	// found, or was never written.
 	return base, w.Base.IsZero()
 }
@@ -451,12 +451,22 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 	// another key may have raised the watermark. However, the new version must
 	// be above the watermark, or the store would reject the commit.
 	held, minVersion := wr.store.CurrentVersion(ns, key), wr.store.MinVersion(ns, key).Order.Write
+	if held.HasEntry && !held.Order.IsWrite() && !wr.hasFreshValue(ns, key) {
+		// The result of the load is not a value or is no longer visible, so it cannot
+		// affect the condition. The primary may never have had it.
+		held.Order = version.OfWrite(held.Order.Write)
+	}
 	hasNewer := held.HasEntry && held.Order.Compare(base) > 0
 	if hasNewer || minVersion.Compare(ver) >= 0 && wr.local.HLC.Accepts(minVersion.Time) {
 		wr.prepared.remove(preparedKey{ns, key}, op)
 		return peer.ErrorReply(protocol.ErrConflict)
 	}
 	return mux.Reply{}
+}
+
+func (wr *Writer) hasFreshValue(ns *store.Namespace, key string) bool {
+	e, ok := wr.store.Head(ns, key)
+	return ok && e.IsValue() && wr.store.IsHit(&e, false)
 }
 
 // Backoff sleeps before a conditional write is retried after a conflict. The

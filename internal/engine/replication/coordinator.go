@@ -16,7 +16,8 @@
 // recovery.go).
 //
 // A Delete is a write of a tombstone. A Clear sets a watermark in each shard
-// (clear.go). Loaded values are replicated in the background (fills.go).
+// (clear.go), and a DeleteTag records a timestamp on every member (tags.go).
+// Loaded values are replicated in the background (fills.go).
 package replication
 
 import (

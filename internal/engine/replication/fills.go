@@ -139,7 +139,7 @@ func (f *fillQueue) deliver(ctx context.Context, d *delivery) []Rejection {
 func (f *fillQueue) raiseAboveWatermark(items []Item, d *delivery, rejected []Rejection) (retry []Item) {
 	for _, r := range rejected {
 		it := items[d.indexes[r.item]]
-		before := it.Entry.Order
+		before := store.KeyVersion{Order: it.Entry.Order}
 		if r.clockErr != nil || it.Entry.Order.Load.Compare(r.By.Write) <= 0 {
 			continue
 		}

@@ -212,6 +212,11 @@ func (wr *Writer) assignVersion(ctx context.Context, s *localWrite) bool {
 // applied with a lower version and may have been read. If the entry no longer
 // fits in the store, it is treated as evicted and the write does not fail.
 func (wr *Writer) reassignVersion(ctx context.Context, s *localWrite) bool {
+	if e := &s.item.Entry; wr.store.Tags.CoversEntry(e) {
+		// A DeleteTag has removed the value, and a higher version would revive it.
+		// The write must still replace the older value that a replica holds.
+		*e = protocol.Entry{Flags: protocol.FlagTombstone, Expires: wr.local.Clock.Elapsed() + store.TombstoneTime}
+	}
 	before := s.write.Err
 	assigned := wr.assignVersion(ctx, s)
 	if errors.Is(s.write.Err, protocol.ErrTooLarge) {
@@ -301,13 +306,19 @@ func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 	switch {
 	case w.Flags&protocol.FlagTombstone != 0:
 		e.Expires = wr.local.Clock.Elapsed() + store.TombstoneTime
-	case w.TTL > 0 || w.Idle > 0:
+	case w.TTL > 0 || w.Idle > 0 || w.Tags != "":
 		now, end := wr.local.Clock.Elapsed(), time.Duration(0)
 		if w.TTL > 0 {
 			end = now + min(w.TTL, protocol.MaxTTL)
 		}
-		e.SetExpiry(now, end, w.Idle)
+		w.setLifetime(e, now, end)
 	}
+}
+
+// setLifetime sets the expiry and the metadata of the entry for w, whose TTL ends
+// at the given time.
+func (w *Write) setLifetime(e *protocol.Entry, now, end time.Duration) {
+	e.SetLifetime(now, end, w.Idle, w.StaleIfError, protocol.Metadata{Tags: w.Tags})
 }
 
 // applyLocal applies the write to the local store with a version that is higher

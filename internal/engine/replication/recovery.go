@@ -121,7 +121,7 @@ func (wr *Writer) reapply(ns *store.Namespace, w *Write, ver version.Version) bo
 		if !ok || base.Order.Load != w.Base {
 			return true
 		}
-		e.SetExpiry(wr.local.Clock.Elapsed(), base.HardExpiry(), w.Idle)
+		w.setLifetime(&e, wr.local.Clock.Elapsed(), base.EndOfTTL())
 	}
 	held, applied, err := wr.applyUnlessBlocked(ns, w.Key, w.OpID, e)
 	return err == nil && (applied || held.HasEntry || wr.store.ClearedSince(ns, w.Key, ver))

@@ -240,7 +240,7 @@ func (r *Replicator) newDelivery(
 }
 
 // size returns the approximate encoded size of the item in bytes.
-func (it *Item) size() int { return 96 + len(it.Namespace.Name) + len(it.Key) + len(it.Entry.Value) }
+func (it *Item) size() int { return 96 + len(it.Namespace.Name) + len(it.Key) + it.Entry.PayloadSize() }
 
 // deliver runs deliveries concurrently, waits for them, and records their
 // results in outcome.
@@ -513,14 +513,16 @@ func (r *Replicator) decodeApplyReply(
 // background. If another member became the primary during the load,
 // ReplicateFills waits briefly for the values to reach the owners. Later reads
 // go to the new primary, which would load the keys again if it did not have the
-// values yet.
+// values yet. It also waits for results that remove a value, so that a replica
+// does not keep serving that value.
 func (r *Replicator) ReplicateFills(ns *store.Namespace, fills []load.Fill) {
 	var urgent []Item
 	v := r.local.View.Load()
 	for _, fill := range fills {
 		it := Item{Namespace: ns, Key: fill.Key, Seq: fill.Seq, Entry: fill.Entry}
 		owners := v.Owners(ring.ShardOf(ns.Keyspace, fill.Key))
-		if len(owners) > 0 && owners[0].Incarnation != r.local.Incarnation && r.peers.Healthy(owners[0]) {
+		if fill.Removes ||
+			len(owners) > 0 && owners[0].Incarnation != r.local.Incarnation && r.peers.Healthy(owners[0]) {
 			urgent = append(urgent, it)
 		} else {
 			r.fills.add(it)

@@ -13,6 +13,7 @@ const (
 	FlagNegative  = 1 << 1 // the loader reported that the key does not exist
 	FlagOmitted   = 1 << 2 // wire only: the value exceeds the receiver's size limit
 	flagIdle      = 1 << 3 // wire only: Idle and MaxExpires follow Expires
+	flagMetadata  = 1 << 4 // wire only: Meta precedes the value
 )
 
 // Version returns the version that is exposed to callers. For a written value,
@@ -24,8 +25,9 @@ func (e *Entry) Version() version.Version { return e.Order.Load }
 // a cached "not found" result.
 type Entry struct {
 	Order version.Order
-	// Expires is the expiry time on the node's monotonic clock, or 0 if the
-	// entry never expires.
+	// Expires is the time on the node's monotonic clock at which the entry is
+	// discarded, or 0 if the entry never expires. The entry may become stale
+	// earlier; see FreshUntil.
 	Expires time.Duration
 	// Idle is the idle TTL. Each read sets Expires to the time of the read plus
 	// Idle. If Idle is 0, reads do not affect the expiry. See SetExpiry.
@@ -37,6 +39,7 @@ type Entry struct {
 	Frequency  uint8  // access frequency; see bytestore.Meta.Frequency
 	CodecID    uint16 // ID of the codec that encoded Value
 	Value      []byte
+	Meta       *Metadata // nil for most entries
 }
 
 // SetExpiry sets the entry's expiry. The entry expires at the time given by
@@ -232,12 +235,18 @@ func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	if e.Idle != 0 {
 		flags |= flagIdle
 	}
+	if e.Meta != nil {
+		flags |= flagMetadata
+	}
 	b = wire.AppendByte(b, flags)
 	b = wire.AppendUint16(b, e.CodecID)
 	b = appendOrder(b, e.Order)
 	b = t.appendExpiry(b, e.Expires)
 	if e.Idle != 0 {
 		b = t.appendExpiry(wire.AppendDuration(b, e.Idle), e.MaxExpires)
+	}
+	if e.Meta != nil {
+		b = t.appendMetadata(b, e.Meta)
 	}
 	return wire.AppendUvarint(b, uint64(len(e.Value)))
 }
@@ -253,6 +262,10 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 		if e.Idle == 0 {
 			e.MaxExpires = 0
 		}
+	}
+	if e.Flags&flagMetadata != 0 {
+		e.Flags &^= flagMetadata
+		e.Meta = t.readMetadata(r)
 	}
 	e.Value = r.Bytes(MaxValueBytes)
 	return e

@@ -27,6 +27,7 @@ const (
 	wireNotFound
 	wireLoadQueued // *LoadError wrapping ErrLoadQueued and DeadlineExceeded
 	wireDeadline   // the request's deadline has passed
+	wirePartial    // *PartialWriteError
 )
 
 // MaxErrorText is the maximum length in bytes of an error text on the wire.
@@ -37,6 +38,7 @@ const MaxErrorText = 4 << 10
 func AppendError(b []byte, err error) []byte {
 	var load *LoadError
 	var sentinel *SentinelError
+	var partial *PartialWriteError
 	kind, member := wireOther, ""
 	switch {
 	case err == nil:
@@ -56,6 +58,8 @@ func AppendError(b []byte, err error) []byte {
 			kind = wireLoadCanceled
 		}
 		err = load.Err
+	case errors.As(err, &partial):
+		return appendPartialWrite(wire.AppendByte(b, wirePartial), partial)
 	case errors.Is(err, ErrTooLarge):
 		kind = wireTooLarge
 	case errors.Is(err, ErrConflict):
@@ -90,8 +94,11 @@ func TruncateText(s string) string { return s[:min(len(s), MaxErrorText)] }
 // sentinel error as the original, except that ErrClosed becomes ErrUnavailable.
 func ReadError(r *wire.Reader) error {
 	kind := r.Byte()
-	if kind == wireNoError {
+	switch kind {
+	case wireNoError:
 		return nil
+	case wirePartial:
+		return readPartialWrite(r)
 	}
 	member, text := r.String(MaxErrorText), r.String(MaxErrorText)
 	switch kind {
@@ -145,7 +152,7 @@ func appendPartialWrite(b []byte, e *PartialWriteError) []byte {
 }
 
 func readPartialWrite(r *wire.Reader) *PartialWriteError {
-	e := &PartialWriteError{Missing: make([]ring.Member, r.Count(2*MaxReplicationFactor, 10))}
+	e := &PartialWriteError{Missing: make([]ring.Member, r.Count(maxMembers, 10))}
 	for i := range e.Missing {
 		e.Missing[i] = ring.Member{
 			Incarnation: r.Uint64(),

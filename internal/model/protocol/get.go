@@ -24,6 +24,60 @@ const (
 	GetBeforeLoad
 )
 
+// An Intent tells an owner which entries satisfy a read, and what to do if the
+// key has no such entry. The values are part of the wire format and must not
+// change.
+type Intent uint8
+
+const (
+	// WantFresh accepts only an entry that is within its TTL.
+	WantFresh Intent = iota
+	// AcceptStale also accepts a stale value, which the caller keeps as its
+	// fallback while it repeats the read with HaveFallback.
+	AcceptStale
+	// HaveFallback is like WantFresh, but for a caller that has a fallback. The
+	// read fails without waiting for a load if the last load of the key has failed.
+	HaveFallback
+	// RefreshIfDue starts a low-priority load if the value is stale or due for a
+	// refresh. The reply does not wait for the load, unless the load is delegated.
+	RefreshIfDue
+	// RefreshNow starts a new load regardless of the entry and of any backoff.
+	RefreshNow
+)
+
+// IsRefresh reports whether the read must reach the loader even if the key has
+// a fresh entry.
+func (i Intent) IsRefresh() bool { return i == RefreshIfDue || i == RefreshNow }
+
+// A ReadPolicy controls how a read treats stale values and slow loads. The zero
+// value is the policy of a plain read.
+type ReadPolicy struct {
+	Intent Intent
+	// StaleTimeout is how long after the start of a load the read stops waiting
+	// for it, or 0 for no limit. It is used only with HaveFallback.
+	StaleTimeout time.Duration
+}
+
+// AcceptsStale reports whether a stale value satisfies the read.
+func (p ReadPolicy) AcceptsStale() bool { return p.Intent == AcceptStale }
+
+func (p ReadPolicy) append(b []byte) []byte {
+	if b = wire.AppendByte(b, uint8(p.Intent)); p.Intent == HaveFallback {
+		b = wire.AppendDuration(b, p.StaleTimeout)
+	}
+	return b
+}
+
+func readPolicy(r *wire.Reader) (p ReadPolicy) {
+	switch p.Intent = Intent(r.Byte()); {
+	case p.Intent == HaveFallback:
+		p.StaleTimeout = readLifetime(r)
+	case p.Intent > RefreshNow:
+		r.Fail("unknown read intent")
+	}
+	return p
+}
+
 // A Get is the body of an OpGet.
 type Get struct {
 	Mode uint8
@@ -36,9 +90,10 @@ type Get struct {
 	FromOwner bool
 	// Lease is set if the requester wants to keep a near copy of the value. The
 	// reply is ReplyLeased if the receiver grants a lease.
-	Lease bool
-	Cache string
-	Key   string
+	Lease  bool
+	Policy ReadPolicy
+	Cache  string
+	Key    string
 }
 
 // LocalOnly reports whether the request must be served from the receiver's
@@ -47,11 +102,12 @@ func (g *Get) LocalOnly() bool { return g.Mode != GetStored && g.Mode != GetLoad
 
 // Append appends the body of an OpGet.
 func (g *Get) Append(b []byte) []byte {
-	b = slices.Grow(b, 4+2*5+len(g.Cache)+len(g.Key))
+	b = slices.Grow(b, 5+2*5+len(g.Cache)+len(g.Key))
 	b = wire.AppendByte(b, g.Mode)
 	b = wire.AppendBool(b, g.CanLoad)
 	b = wire.AppendBool(b, g.FromOwner)
 	b = wire.AppendBool(b, g.Lease)
+	b = g.Policy.append(b)
 	b = wire.AppendString(b, g.Cache)
 	return wire.AppendString(b, g.Key)
 }
@@ -67,7 +123,7 @@ func ReadGet(body []byte) (Get, error) {
 // empty and returns the cache name and key as slices of body.
 func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 	r := wire.NewReader(body)
-	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool(), Lease: r.Bool()}
+	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool(), Lease: r.Bool(), Policy: readPolicy(&r)}
 	cache, key = r.Bytes(MaxCacheName), r.Bytes(MaxKeyBytes)
 	if g.Mode > GetBeforeLoad {
 		r.Fail("unknown get mode")
@@ -97,6 +153,7 @@ const (
 	delegatedNoStore = 1 << iota
 	delegatedIdle
 	delegatedRunning
+	delegatedPolicy
 )
 
 // Encode returns the body of an OpDelegatedResult.
@@ -117,10 +174,16 @@ func (m *DelegatedResult) Encode() []byte {
 	if m.Running {
 		options |= delegatedRunning
 	}
+	if l.LoadPolicy != (LoadPolicy{}) {
+		options |= delegatedPolicy
+	}
 	b = wire.AppendByte(b, options)
 	b = wire.AppendDuration(b, max(l.TTL, 0))
 	if l.Idle != 0 {
 		b = wire.AppendDuration(b, l.Idle)
+	}
+	if options&delegatedPolicy != 0 {
+		b = l.LoadPolicy.append(b)
 	}
 	b = AppendError(b, l.Err)
 	return wire.AppendBytes(b, l.Value)
@@ -139,6 +202,9 @@ func ReadDelegatedResult(body []byte) (m DelegatedResult, err error) {
 	}
 	if options&delegatedIdle != 0 {
 		l.Idle = readIdle(&r)
+	}
+	if options&delegatedPolicy != 0 {
+		l.LoadPolicy = readLoadPolicy(&r)
 	}
 	l.Err = ReadError(&r)
 	l.Value = r.Bytes(MaxValueBytes)
@@ -159,15 +225,39 @@ type Loaded struct {
 	Absent  bool
 	Decoded any // value as returned by the loader, before encoding
 	Err     error
+	LoadPolicy
+}
+
+// A LoadPolicy tells the primary how to treat the result of a load. It comes
+// from the options of the process that ran the loader, which need not be the
+// primary. A zero duration disables the feature; see peercache.Options.
+type LoadPolicy struct {
+	RefreshAfter time.Duration // after jitter
+	StaleIfError time.Duration
+	SourceLag    time.Duration
+	ErrorBackoff time.Duration // set only if the load failed; 0 selects the default
+	Tags         Tags
+}
+
+func (p *LoadPolicy) append(b []byte) []byte {
+	for _, d := range []time.Duration{p.RefreshAfter, p.StaleIfError, p.SourceLag, p.ErrorBackoff} {
+		b = wire.AppendDuration(b, d)
+	}
+	return appendTags(b, p.Tags)
+}
+
+func readLoadPolicy(r *wire.Reader) LoadPolicy {
+	return LoadPolicy{readLifetime(r), readLifetime(r), readLifetime(r), readLifetime(r), readTags(r)}
 }
 
 // A GetMany is the body of an OpGetMany. The reply has a reply code for each
 // key, followed by the key's entry or error if there is one. It ends with a
 // Grant for each key for which a lease was requested.
 type GetMany struct {
-	Load  bool // whether the receiver loads the keys that are missing
-	Cache string
-	Keys  []string
+	Load   bool // whether the receiver loads the keys that are missing
+	Policy ReadPolicy
+	Cache  string
+	Keys   []string
 	// Leases is the number of keys, at the start of Keys, of which the requester
 	// wants to keep near copies.
 	Leases int
@@ -176,6 +266,7 @@ type GetMany struct {
 // Append appends the body of an OpGetMany.
 func (g *GetMany) Append(b []byte) []byte {
 	b = wire.AppendBool(b, g.Load)
+	b = g.Policy.append(b)
 	b = wire.AppendString(b, g.Cache)
 	b = wire.AppendUvarint(b, uint64(len(g.Keys)))
 	for _, key := range g.Keys {
@@ -187,7 +278,7 @@ func (g *GetMany) Append(b []byte) []byte {
 // ReadGetMany decodes the body of an OpGetMany.
 func ReadGetMany(body []byte) (GetMany, error) {
 	r := wire.NewReader(body)
-	g := GetMany{Load: r.Bool(), Cache: r.String(MaxCacheName)}
+	g := GetMany{Load: r.Bool(), Policy: readPolicy(&r), Cache: r.String(MaxCacheName)}
 	g.Keys = make([]string, r.Count(MaxBatchItems, 1))
 	for i := range g.Keys {
 		g.Keys[i] = r.String(MaxKeyBytes)

@@ -61,7 +61,10 @@ const (
 	OpGroupStatus  = 43 // queries a process's knowledge of Raft groups
 	OpProposeGroup = 44 // proposes a new Raft group
 
-	NumOps = 45 // one more than the highest operation code
+	OpDeleteTags = 45 // runs one round of a tag deletion
+	OpSyncTags   = 46 // fetches the changes of a tag table
+
+	NumOps = 47 // one more than the highest operation code
 )
 
 // OpText returns a human-readable name for an operation code.
@@ -73,7 +76,7 @@ func OpText(op uint8) string {
 		"report", "snapshot", "restore", "lease", "raft", "epoch", "linear get", "linear write",
 		"replicate", "commit", "linear sync", "linear scan", "linear caches", "reset group",
 		"linear snapshot", "consistency", "renewals", "evicted", "abort", "invalidate",
-		"renew lease", "group status", "propose group",
+		"renew lease", "group status", "propose group", "delete tags", "sync tags",
 	}
 	if op >= NumOps {
 		op = 0

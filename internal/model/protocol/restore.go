@@ -38,7 +38,7 @@ const (
 	RestoredNew            = iota // the entry was stored
 	RestoredPresent               // the entry was already present
 	RestoredNewer                 // a newer entry is present
-	RestoredCleared               // the cache was cleared after the entry was written
+	RestoredCleared               // a later Clear or DeleteTag has removed the entry
 	RestoredBelowWatermark        // the key may have been deleted since the snapshot
 	RestoredTooLarge
 	RestoredInUse // the cache is linearizable and has already been written to

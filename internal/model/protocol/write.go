@@ -19,10 +19,13 @@ type Write struct {
 	Value   []byte
 	TTL     time.Duration // time to live, or 0 for no expiry
 	Idle    time.Duration // idle TTL, or 0 if there is none
-	KeepTTL bool          // whether to keep the key's current expiry
-	Cond    bool          // whether to write only if the key's version equals Base
-	Base    version.Version
-	Retry   bool // whether another owner may have applied an earlier attempt
+	// StaleIfError is how long the value is kept as a fallback after its TTL.
+	StaleIfError time.Duration
+	Tags         Tags
+	KeepTTL      bool // whether to keep the key's current expiry
+	Cond         bool // whether to write only if the key's version equals Base
+	Base         version.Version
+	Retry        bool // whether another owner may have applied an earlier attempt
 }
 
 const (
@@ -30,6 +33,7 @@ const (
 	writeConditional
 	writeRetry
 	writeIdle
+	writeMetadata
 )
 
 // AppendWrites appends the header of an OpWrite body. The caller must then
@@ -59,6 +63,9 @@ func (w *Write) AppendHead(b []byte) []byte {
 	if w.Idle != 0 {
 		options |= writeIdle
 	}
+	if w.StaleIfError != 0 || w.Tags != "" {
+		options |= writeMetadata
+	}
 	b = wire.AppendByte(b, options)
 	b = wire.AppendUint64(b, w.OpID)
 	b = wire.AppendString(b, w.Key)
@@ -67,6 +74,9 @@ func (w *Write) AppendHead(b []byte) []byte {
 	b = wire.AppendDuration(b, w.TTL)
 	if w.Idle != 0 {
 		b = wire.AppendDuration(b, w.Idle)
+	}
+	if options&writeMetadata != 0 {
+		b = appendTags(wire.AppendDuration(b, w.StaleIfError), w.Tags)
 	}
 	if w.Cond {
 		b = AppendVersion(b, w.Base)
@@ -91,6 +101,9 @@ func (w *Write) Read(r *wire.Reader) {
 	w.Flags, w.CodecID, w.TTL = r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
 	if options&writeIdle != 0 {
 		w.Idle = readIdle(r)
+	}
+	if options&writeMetadata != 0 {
+		w.StaleIfError, w.Tags = readLifetime(r), readTags(r)
 	}
 	if w.Cond {
 		w.Base = ReadVersion(r)

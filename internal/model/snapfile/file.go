@@ -8,6 +8,7 @@ package snapfile
 
 import (
 	"bufio"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -122,6 +123,12 @@ func (w *Writer) WriteShard(s *Shard) error {
 	w.blocks.Write(s.append(nil))
 	w.blocks.Write(s.Records)
 	_, err := w.blocks.Write(s.appendEnd(nil))
+	return err
+}
+
+// WriteTags appends a page of the tag table to the file.
+func (w *Writer) WriteTags(d *protocol.TagDeletions) error {
+	_, err := w.blocks.Write(wire.AppendBytes([]byte{partTags}, d.Append(nil)))
 	return err
 }
 
@@ -258,6 +265,13 @@ func (r *Reader) next() (*Shard, error) {
 		r.positions = append(r.positions, pos)
 		r.Totals.add(s)
 		return s, nil
+	case kind == partTags:
+		page := wire.NewReader(in.bytes(in.uvarint()))
+		d := protocol.ReadTagDeletions(&page)
+		if err := cmp.Or(in.err, page.End()); err != nil {
+			return nil, err
+		}
+		return &Shard{TagDeletions: &d}, nil
 	case kind != partIndex:
 		return nil, fmt.Errorf("%w: unknown section type %d", errCorrupt, kind)
 	}

@@ -20,11 +20,15 @@ const (
 	partShard  uint8 = 1 // shard of the Available caches
 	partIndex  uint8 = 2 // last section: shard positions and cache totals
 	partLinear uint8 = 3 // page of linearizable entries, encoded as a shard
+	partTags   uint8 = 4 // page of the tag table
 )
 
-// A Shard is one replica's copy of a shard, or a page of entries from the
-// linearizable caches.
+// A Shard is one replica's copy of a shard, a page of entries from the
+// linearizable caches, or a page of the tag table.
 type Shard struct {
+	// TagDeletions is not nil for a page of the tag table. In that case all other
+	// fields are zero.
+	TagDeletions *protocol.TagDeletions
 	// Linear marks a page of linearizable entries. In that case Number,
 	// VersionVector and Watermarks are zero.
 	Linear bool

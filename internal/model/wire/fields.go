@@ -12,15 +12,16 @@ const MaxFields = 1024
 // Field tags. The high bit (tagCritical) marks a field that the receiver must
 // understand.
 const (
-	tagDeadline = 1 // uint64: remaining time in microseconds
-	tagDigest   = 2 // uint64: digest of the sender's routing table
-	tagClock    = 3 // uint64: the sender's clock
-	tagOpID     = 4 // uint64: idempotency key
-	tagEpoch    = 5 // reserved
-	tagTrace    = 6 // trace context, at most MaxTrace bytes
-	tagBodySize = 7 // uint64, critical: size of a chunked body
-	tagLoad     = 8 // uint64: the sender's in-flight requests plus one
-	tagChain    = 9 // 8-byte load IDs, at most MaxChain bytes
+	tagDeadline = 1  // uint64: remaining time in microseconds
+	tagDigest   = 2  // uint64: digest of the sender's routing table
+	tagClock    = 3  // uint64: the sender's clock
+	tagOpID     = 4  // uint64: idempotency key
+	tagEpoch    = 5  // reserved
+	tagTrace    = 6  // trace context, at most MaxTrace bytes
+	tagBodySize = 7  // uint64, critical: size of a chunked body
+	tagLoad     = 8  // uint64: the sender's in-flight requests plus one
+	tagChain    = 9  // 8-byte load IDs, at most MaxChain bytes
+	tagTagSeq   = 10 // uint64: sequence number of the sender's tag table
 
 	tagCritical = 0x80
 )
@@ -52,6 +53,9 @@ type Fields struct {
 	// Load is the number of requests that the sender is serving, plus one to
 	// distinguish an idle sender from an absent field.
 	Load uint64
+	// TagSeq is the sequence number of the last change of the sender's table of
+	// deleted cache tags.
+	TagSeq uint64
 	// Chain lists the 8-byte IDs of the loader calls that led to this request.
 	// It is truncated to MaxChain bytes when sent.
 	Chain string
@@ -99,6 +103,9 @@ func (f *Fields) size() int {
 	if f.Load != 0 {
 		n += fieldSize
 	}
+	if f.TagSeq != 0 {
+		n += fieldSize
+	}
 	if len(f.Chain) > 0 {
 		n += len(f.appendChain(nil))
 	}
@@ -128,6 +135,9 @@ func (f *Fields) append(dst []byte) []byte {
 	}
 	if f.Load != 0 {
 		dst = appendField(dst, tagLoad, f.Load)
+	}
+	if f.TagSeq != 0 {
+		dst = appendField(dst, tagTagSeq, f.TagSeq)
 	}
 	if len(f.Chain) > 0 {
 		dst = f.appendChain(dst)
@@ -172,7 +182,7 @@ func (f *Fields) parse(b []byte) error {
 
 		var v uint64
 		switch tag &^ tagCritical {
-		case tagDeadline, tagDigest, tagClock, tagOpID, tagBodySize, tagLoad:
+		case tagDeadline, tagDigest, tagClock, tagOpID, tagBodySize, tagLoad, tagTagSeq:
 			if len(value) != 8 {
 				return fmt.Errorf("%w: field %d has length %d, want 8", ErrMalformed, tag, len(value))
 			}
@@ -195,6 +205,8 @@ func (f *Fields) parse(b []byte) error {
 			f.BodySize = v
 		case tagLoad:
 			f.Load = v
+		case tagTagSeq:
+			f.TagSeq = v
 		case tagChain:
 			f.Chain = string(value)
 		case tagTrace:

@@ -28,33 +28,27 @@ type GetResult struct {
 	Watermark      version.Version
 	ClearWatermark version.Version // watermark of the last Clear; set with Watermark
 	NotOwner       []ring.Member   // key's owners, if the member is not an owner
+	// TagSeq is the sequence number of the member's tag table. It is set only if
+	// the request asked for the stored entry.
+	TagSeq uint64
 }
 
-// CallGet requests key from m. If onProgress is not nil, it is called for each
+// CallGet sends the request g for a key of ns to m. It sets the fields Cache and
+// CanLoad of the request. If onProgress is not nil, it is called for each
 // progress reply.
 func (p *Pool) CallGet(
-	ctx context.Context,
-	m ring.Member,
-	ns *store.Namespace,
-	key string,
-	mode uint8,
-	fromOwner bool,
-	onProgress func(mux.Reply),
+	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get, onProgress func(mux.Reply),
 ) (result GetResult, err error) {
-	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: key, Keys: 1})
+	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: g.Key, Keys: 1})
 	defer func() { end(err) }()
-	g := protocol.Get{
-		Mode:      mode,
-		CanLoad:   mode == protocol.GetLoad && ns.CanLoad(),
-		FromOwner: fromOwner,
-		Cache:     ns.Name,
-		Key:       key,
-	}
+	g.Cache, g.CanLoad = ns.Name, g.Mode == protocol.GetLoad && ns.CanLoad()
 	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, onProgress)
 	if err != nil {
 		return GetResult{}, err
 	}
-	return p.DecodeGetResult(m.Incarnation, &reply)
+	result, err = p.DecodeGetResult(m.Incarnation, &reply)
+	result.TagSeq = reply.Fields.TagSeq
+	return result, err
 }
 
 // DecodeGetResult decodes the reply to an OpGet request. from is the
@@ -101,21 +95,23 @@ func (p *Pool) CallDelegated(
 
 // CallCompare sends m this node's version vectors for the given shards, and
 // returns the result of m's comparison for each shard. If notify is true, m
-// also fetches the entries that it is missing.
+// also fetches the entries that it is missing. tagSeq is the sequence number of
+// m's tag table after the comparison.
 func (p *Pool) CallCompare(
 	ctx context.Context, m ring.Member, notify bool, shards []protocol.ShardVector,
-) ([]protocol.Verdict, error) {
+) (verdicts []protocol.Verdict, tagSeq uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
 	q := protocol.Compare{Rejoins: p.Rejoins.Load(), Notify: notify, Shards: shards}
 	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpCompare, Body: q.Append(nil)}, nil)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	if reply.Code != protocol.ReplyOK {
-		return nil, ReplyError(reply)
+		return nil, 0, ReplyError(reply)
 	}
-	return protocol.ReadVerdicts(reply.Body, len(shards))
+	verdicts, err = protocol.ReadVerdicts(reply.Body, len(shards))
+	return verdicts, reply.Fields.TagSeq, err
 }
 
 // ReplyError converts an unsuccessful reply to an error.

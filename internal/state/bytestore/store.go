@@ -160,13 +160,21 @@ func (s *Store) View(k Key, f func(value []byte, m Meta)) bool {
 // Stat returns the metadata of the entry stored under k, without counting as an
 // access. It also reports expired entries that have not been reclaimed. The
 // Value field of the result is nil.
-func (s *Store) Stat(k Key) Existing {
+func (s *Store) Stat(k Key) (e Existing) {
+	s.Inspect(k, func(old Existing) { e, e.Value = old, nil })
+	return e
+}
+
+// Inspect is like Stat, but passes the entry and its value to f. The rules for f
+// are the same as in View. If k is absent, f receives the zero Existing.
+func (s *Store) Inspect(k Key, f func(Existing)) {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()
 	if slot < 0 {
-		return Existing{}
+		f(Existing{})
+		return
 	}
-	return Existing{Meta: g.meta(r, g.ringOf(slot)), Exists: true, Expired: r.expired(s.now)}
+	f(Existing{Meta: g.meta(r, g.ringOf(slot)), Value: g.value(r), Exists: true, Expired: r.expired(s.now)})
 }
 
 // Put stores value under k, replacing any existing entry.

@@ -72,7 +72,7 @@ func TestChurn(t *testing.T) {
 		putsOf1000 := func(drop func()) (puts int) {
 			for range 1000 {
 				if reads++; n.sampleAndAdmit(hash, 5, reads) &&
-					n.Put(hash, "key", "value", 5, 0, n.Generation(hash), 0) {
+					n.Put(hash, "key", "value", n.Generation(hash), Copy{Size: 5}) {
 					puts++
 				}
 				drop()

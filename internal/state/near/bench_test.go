@@ -53,7 +53,7 @@ func benchNear(keys []testKey, expires time.Duration, now func() time.Duration) 
 	n := New[[]byte](256<<20, now)
 	for i := len(keys) - 1; i >= 0; i-- {
 		k := keys[i]
-		n.Put(k.hash, k.key, make([]byte, 128), 128, expires, n.Generation(k.hash), 0)
+		n.Put(k.hash, k.key, make([]byte, 128), n.Generation(k.hash), Copy{Size: 128, Expires: expires})
 	}
 	return n
 }
@@ -98,7 +98,7 @@ func BenchmarkNearPut(b *testing.B) {
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {
 				k := &keys[i%benchKeys]
-				n.Put(k.hash, k.key, value, 128, 0, n.Generation(k.hash), 0)
+				n.Put(k.hash, k.key, value, n.Generation(k.hash), Copy{Size: 128})
 			}
 		})
 	}

@@ -147,10 +147,10 @@ type bucket struct {
 type Entry struct {
 	expires time.Duration // expiry time, or 0 for no expiry
 	uses    atomic.Uint32
-	// ticket identifies the entry in the probation queue, or is 0 once the
-	// entry is promoted. It is guarded by the stripe's mutex.
-	ticket uint32
-	short  packedKey
+	// tagCheck is 0 if the entry has no tags. Otherwise it identifies the state of
+	// the tag table against which the tags were last checked; see TagDeleted.
+	tagCheck atomic.Uint32
+	short    packedKey
 	// Lease is the subscription that covers a copy of another member's value,
 	// or nil if the entry needs no lease. A leased entry always expires.
 	Lease *lease.Subscription
@@ -163,6 +163,9 @@ type Entry struct {
 	// created is the value's timestamp in ageUnits since the Unix epoch,
 	// truncated to 32 bits.
 	created uint32
+	// ticket identifies the entry in the probation queue, or is 0 once the
+	// entry is promoted. It is guarded by the stripe's mutex.
+	ticket uint32
 }
 
 // costUnit is the granularity of entry sizes, in bytes.

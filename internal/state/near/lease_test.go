@@ -19,7 +19,7 @@ func readRemote(n *Cache[int], key string) (hit, leased bool) {
 	}
 	generation := n.Generation(hash)
 	if leased = n.WantsLease(key, false); leased {
-		n.PutLeased(hash, key, 1, 100, time.Hour, generation, 0, new(lease.Subscription))
+		n.Put(hash, key, 1, generation, Copy{Size: 100, Expires: time.Hour, Lease: new(lease.Subscription)})
 	}
 	return false, leased
 }
@@ -88,7 +88,7 @@ func TestOversizedValueGetsFewLeases(t *testing.T) {
 		generation := n.Generation(hash)
 		if n.WantsLease("k", false) {
 			leases++
-			require.False(t, n.PutLeased(hash, "k", 1, 1<<19, time.Hour, generation, 0, new(lease.Subscription)))
+			require.False(t, n.Put(hash, "k", 1, generation, Copy{Size: 1 << 19, Expires: time.Hour, Lease: new(lease.Subscription)}))
 		}
 	}
 	require.Less(t, leases, 120)

@@ -14,6 +14,7 @@ import (
 	"unsafe"
 
 	"github.com/peercache/peercache/internal/base/heapsize"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/lease"
 )
 
@@ -26,7 +27,7 @@ import (
 type Cache[V any] struct{ Index }
 
 // An item is a value together with its Entry. Every Entry of a Cache[V] is a
-// field of an item[V].
+// field of an item[V] or of a taggedItem[V], which starts with the same layout.
 type item[V any] struct {
 	value V
 	entry Entry
@@ -44,27 +45,37 @@ func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 	return n
 }
 
+// A Copy describes a value that is added to the cache.
+type Copy struct {
+	Size    int           // number of heap bytes that the value refers to
+	Expires time.Duration // time on the cache's clock, or 0 for no expiry
+	// Timestamp is the hybrid logical clock time at which the value was created.
+	Timestamp uint64
+	// Lease, if not nil, is the subscription whose lease must be valid for the copy
+	// to be served. Expires must then not be 0.
+	Lease *lease.Subscription
+	Tags  protocol.Tags
+}
+
 // Put stores v under key and reports whether it succeeded. It fails if the
 // key's generation is no longer gen, if the value has already expired, or if
 // the value is too large or not hot enough to displace other entries.
 // Invalidating another key that shares the generation counter also changes the
 // generation.
-//
-// The size argument is the number of heap bytes that v refers to. The expires
-// argument is a time on the cache's clock, or 0 for no expiry. The timestamp
-// argument is the hybrid logical clock time at which the value was created.
-func (n *Cache[V]) Put(hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64) bool {
-	return n.PutLeased(hash, key, v, size, expires, gen, timestamp, nil)
-}
-
-// PutLeased is like Put, but for a copy that may be served only while the lease
-// of the given subscription is valid. If sub is not nil, expires must not be 0.
-func (n *Cache[V]) PutLeased(
-	hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64, sub *lease.Subscription,
-) bool {
-	newEntry := func() *Entry { return &(&item[V]{value: v, entry: Entry{Lease: sub}}).entry }
-	ok := n.put(hash, key, newEntry, size, expires, gen, timestamp)
-	if !ok && sub != nil {
+func (n *Cache[V]) Put(hash uint64, key string, v V, gen uint64, c Copy) bool {
+	newEntry := func() *Entry {
+		if c.Tags == "" {
+			return &(&item[V]{value: v, entry: Entry{Lease: c.Lease}}).entry
+		}
+		it := &taggedItem[V]{value: v, taggedEntry: taggedEntry{Entry{Lease: c.Lease}, c.Tags, c.Timestamp}}
+		it.tagCheck.Store(tagsUnchecked)
+		return &it.Entry
+	}
+	if c.Tags != "" {
+		c.Size += taggedOverhead + len(c.Tags)
+	}
+	ok := n.put(hash, key, newEntry, c.Size, c.Expires, gen, c.Timestamp)
+	if !ok && c.Lease != nil {
 		n.scoreUnusedLease(hash)
 	}
 	return ok

@@ -30,7 +30,7 @@ func (n *Cache[V]) read(hash uint64, key string) (V, bool) { return n.get(hash, 
 
 // add puts a value using the key's current generation.
 func (n *Cache[V]) add(hash uint64, key string, v V, size int) bool {
-	return n.Put(hash, key, v, size, 0, n.Generation(hash), 0)
+	return n.Put(hash, key, v, n.Generation(hash), Copy{Size: size})
 }
 
 // checkNear verifies that the counters of n match its contents. The cache must
@@ -97,7 +97,7 @@ func TestNearGenerations(t *testing.T) {
 				}
 				gen := n.Generation(h)
 				c.between(n)
-				require.Equal(t, c.installed, n.Put(h, key, "v", 1, 0, gen, 0))
+				require.Equal(t, c.installed, n.Put(h, key, "v", gen, Copy{Size: 1}))
 				v, _ := n.read(h, key)
 				require.Equal(t, c.installed, v == "v")
 				checkNear(t, n)
@@ -108,24 +108,24 @@ func TestNearGenerations(t *testing.T) {
 
 func TestNearPutWithoutGeneration(t *testing.T) {
 	n := New[string](1<<20, stoppedClock)
-	require.False(t, n.Put(1, "a", "v", 1, 0, 0, 0))
+	require.False(t, n.Put(1, "a", "v", 0, Copy{Size: 1}))
 	n.drop(1, "a")
 	n.Clear()
 	for i := range n.stripes {
 		require.Nil(t, n.stripes[i].Load(), "an unused cache is small")
 	}
 	n.Generation(1)
-	require.False(t, n.Put(1, "a", "v", 1, 0, 0, 0))
+	require.False(t, n.Put(1, "a", "v", 0, Copy{Size: 1}))
 }
 
 func TestNearDisabled(t *testing.T) {
 	for _, size := range []int64{0, -1} {
 		n := New[string](size, stoppedClock)
 		gen := n.Generation(1)
-		require.False(t, n.Put(1, "a", "v", 1, 0, gen, 0))
+		require.False(t, n.Put(1, "a", "v", gen, Copy{Size: 1}))
 		n.SetMaxBytes(1 << 20)
 		n.Generation(2)
-		require.False(t, n.Put(1, "a", "v", 1, 0, gen, 0), "generation obtained while the cache was disabled")
+		require.False(t, n.Put(1, "a", "v", gen, Copy{Size: 1}), "generation obtained while the cache was disabled")
 		require.True(t, n.add(1, "a", "v", 1))
 		n.SetMaxBytes(size)
 		_, ok := n.read(1, "a")
@@ -141,9 +141,9 @@ func TestNearExpiry(t *testing.T) {
 	var clock atomic.Int64
 	n := New[string](1<<20, func() time.Duration { return time.Duration(clock.Load()) })
 	clock.Store(100)
-	require.False(t, n.Put(1, "a", "v", 1, 100, n.Generation(1), 0), "expired already")
-	require.True(t, n.Put(1, "a", "v", 1, 101, n.Generation(1), 0))
-	require.True(t, n.Put(2, "b", "w", 1, 0, n.Generation(2), 0))
+	require.False(t, n.Put(1, "a", "v", n.Generation(1), Copy{Size: 1, Expires: 100}), "expired already")
+	require.True(t, n.Put(1, "a", "v", n.Generation(1), Copy{Size: 1, Expires: 101}))
+	require.True(t, n.Put(2, "b", "w", n.Generation(2), Copy{Size: 1}))
 	_, ok := n.read(1, "a")
 	require.True(t, ok)
 	clock.Store(101)
@@ -151,7 +151,7 @@ func TestNearExpiry(t *testing.T) {
 	require.False(t, ok)
 	_, ok = n.read(2, "b")
 	require.True(t, ok)
-	require.True(t, n.Put(1, "a", "again", 1, 200, n.Generation(1), 0))
+	require.True(t, n.Put(1, "a", "again", n.Generation(1), Copy{Size: 1, Expires: 200}))
 	v, ok := n.read(1, "a")
 	require.True(t, ok)
 	require.Equal(t, "again", v)
@@ -232,7 +232,7 @@ func TestNearModel(t *testing.T) {
 				i := r.IntN(len(open))
 				o := open[i]
 				open = append(open[:i], open[i+1:]...)
-				if n.Put(hash(o.key), strconv.Itoa(o.key), o.value, r.IntN(800), o.expires, o.token, 0) {
+				if n.Put(hash(o.key), strconv.Itoa(o.key), o.value, o.token, Copy{Size: r.IntN(800), Expires: o.expires}) {
 					require.False(t, o.expires != 0 && now >= o.expires)
 					require.GreaterOrEqual(t, o.key, 0, "put after a drop")
 					model[o.key] = held{o.value, o.expires}
@@ -248,7 +248,7 @@ func TestNearModel(t *testing.T) {
 				for _, o := range open {
 					if o.key != k {
 						kept = append(kept, o)
-					} else if n.Put(hash(k), key, o.value, 1, 0, o.token, 0) {
+					} else if n.Put(hash(k), key, o.value, o.token, Copy{Size: 1}) {
 						t.Fatalf("seed %d op %d: Put accepted a generation from before the drop", seed, op)
 					}
 				}
@@ -257,7 +257,7 @@ func TestNearModel(t *testing.T) {
 				n.Clear()
 				clear(model)
 				for _, o := range open {
-					require.False(t, n.Put(hash(o.key), strconv.Itoa(o.key), o.value, 1, 0, o.token, 0))
+					require.False(t, n.Put(hash(o.key), strconv.Itoa(o.key), o.value, o.token, Copy{Size: 1}))
 				}
 				open = nil
 			case p < 996:
@@ -346,7 +346,7 @@ func TestNearStress(t *testing.T) {
 						if r.IntN(4) == 0 {
 							runtime.Gosched()
 						}
-						if n.Put(hashes[k], names[k], v, 8, 0, gen, 0) {
+						if n.Put(hashes[k], names[k], v, gen, Copy{Size: 8}) {
 							puts.Add(1)
 						}
 					}
@@ -554,7 +554,7 @@ func TestNearAllocations(t *testing.T) {
 		"get, absent":  func() { n.read(2, key) },
 		"token":        func() { n.Generation(1) },
 		"drop, absent": func() { n.drop(2, key) },
-		"put, stale":   func() { n.Put(1, key, nil, 1, 0, 0, 0) },
+		"put, stale":   func() { n.Put(1, key, nil, 0, Copy{Size: 1}) },
 	} {
 		require.Zero(t, testing.AllocsPerRun(100, f), name)
 	}

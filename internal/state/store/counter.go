@@ -19,6 +19,8 @@ type Counters struct {
 
 	NearInvalidations, LeaseRenewals, LeaseWaits atomic.Int64
 
+	StaleHits, Refreshes, RefreshErrors atomic.Int64
+
 	LoadsQueued, LoadsWaiting atomic.Int64
 	Loading                   atomic.Int64 // number of keys being loaded
 }

@@ -1,12 +1,19 @@
 package store
 
 import (
+	"encoding/binary"
+	"strings"
 	"time"
+	"unsafe"
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
+
+// internalFlags are the flags of a stored entry that are not part of a
+// protocol.Entry.
+const internalFlags = flagReports | flagMetadata
 
 // OrderOf converts the version of a stored entry to a version.Order.
 func OrderOf(v bytestore.Version) version.Order {
@@ -24,19 +31,135 @@ func setMeta(m *bytestore.Meta, e *protocol.Entry) {
 	e.Order.Load.Put(m.Version.Load[:])
 	m.Expires, m.MaxExpires = e.Expires, e.MaxExpires
 	m.Idle = uint32(min(e.Idle, protocol.MaxIdle) / time.Millisecond)
-	m.CodecID, m.Flags, m.Frequency = e.CodecID, e.Flags&^flagReports, e.Frequency
+	m.CodecID, m.Flags, m.Frequency = e.CodecID, e.Flags&^internalFlags, e.Frequency
+	if e.Meta != nil {
+		m.Flags |= flagMetadata
+	}
 }
 
-// EntryOf builds a protocol.Entry from stored metadata and a value. It is the
-// inverse of MetaOf, except that the access frequency is not copied.
-func EntryOf(m bytestore.Meta, value []byte) protocol.Entry {
-	return protocol.Entry{
+// EntryOf builds a protocol.Entry from an entry in the bytestore's form. The
+// value aliases stored. The access frequency is not copied.
+func EntryOf(m bytestore.Meta, stored []byte) protocol.Entry {
+	e := protocol.Entry{
 		Order:      OrderOf(m.Version),
 		Expires:    m.Expires,
 		Idle:       time.Duration(m.Idle) * time.Millisecond,
 		MaxExpires: m.MaxExpires,
-		Flags:      m.Flags &^ flagReports,
+		Flags:      m.Flags &^ internalFlags,
 		CodecID:    m.CodecID,
-		Value:      value,
+		Value:      stored,
+	}
+	if HasMetadata(m.Flags) {
+		e.Meta = new(protocol.Metadata)
+		e.Value, *e.Meta = SplitValue(m.Flags, stored)
+		e.Meta.Tags = protocol.Tags(strings.Clone(string(e.Meta.Tags)))
+	}
+	return e
+}
+
+// The bytestore has no field for a protocol.Metadata. An entry that has metadata
+// is stored with flagMetadata set, and with this trailer after its value:
+//
+//	StaleAt    8 bytes
+//	RefreshAt  8 bytes
+//	Tags       8 bytes per tag
+//	size       1 byte, the size of the three fields above
+const (
+	flagMetadata = 1 << 6 // internal to this package; never sent to peers
+	timesBytes   = 16
+)
+
+// Assert at compile time that the size of a trailer fits in one byte.
+const _ = uint8(timesBytes + 8*protocol.MaxTags)
+
+// storedValue returns the bytes to store for e. It copies the value only if e
+// has metadata.
+func storedValue(e *protocol.Entry) []byte {
+	m := e.Meta
+	if m == nil {
+		return e.Value
+	}
+	size := timesBytes + len(m.Tags)
+	b := append(make([]byte, 0, len(e.Value)+size+1), e.Value...)
+	b = binary.LittleEndian.AppendUint64(b, uint64(m.StaleAt))
+	b = binary.LittleEndian.AppendUint64(b, uint64(m.RefreshAt))
+	return append(append(b, m.Tags...), byte(size))
+}
+
+// HasMetadata reports whether a stored entry with the given flags has a trailer.
+func HasMetadata(flags uint8) bool { return flags&flagMetadata != 0 }
+
+// SplitValue separates the stored bytes of an entry into its value and its
+// metadata, which is zero if the entry has none. It does not allocate, so the
+// tags are valid only as long as the stored bytes are unchanged.
+func SplitValue(flags uint8, stored []byte) (value []byte, m protocol.Metadata) {
+	if !HasMetadata(flags) {
+		return stored, m
+	}
+	last := len(stored) - 1
+	end := last - int(stored[last])
+	trailer := stored[end:last]
+	tags := trailer[timesBytes:]
+	return stored[:end:end], protocol.Metadata{
+		StaleAt:   time.Duration(binary.LittleEndian.Uint64(trailer)),
+		RefreshAt: time.Duration(binary.LittleEndian.Uint64(trailer[8:])),
+		Tags:      protocol.Tags(unsafe.String(unsafe.SliceData(tags), len(tags))),
+	}
+}
+
+// Freshness tells how an unexpired entry may be used.
+type Freshness uint8
+
+const (
+	// Fresh means that the entry is within its TTL.
+	Fresh Freshness = iota
+	// Stale means that the entry is past its TTL; see protocol.Metadata.StaleAt.
+	Stale
+	// TagDeleted means that one of the entry's tags has been deleted. Such an
+	// entry counts as expired: it is never served or copied, but its version still
+	// blocks older entries.
+	TagDeleted
+)
+
+// FreshnessOf returns the freshness of an entry from this node or a peer. It
+// does not check e.Expires.
+func (s *Store) FreshnessOf(e *protocol.Entry) Freshness {
+	if e.Meta == nil {
+		return Fresh
+	}
+	return s.freshness(e.Meta, e.Version().Time)
+}
+
+// storedFreshness is like FreshnessOf, but for an entry in the bytestore's form.
+func (s *Store) storedFreshness(meta *bytestore.Meta, stored []byte) Freshness {
+	if !HasMetadata(meta.Flags) {
+		return Fresh
+	}
+	_, m := SplitValue(meta.Flags, stored)
+	return s.freshness(&m, version.FromBytes(meta.Version.Load).Time)
+}
+
+func (s *Store) freshness(m *protocol.Metadata, timestamp uint64) Freshness {
+	switch {
+	case s.Tags.Covers(m.Tags, timestamp):
+		return TagDeleted
+	case m.IsStale(s.now()):
+		return Stale
+	default:
+		return Fresh
+	}
+}
+
+// IsHit reports whether a read may be answered with the unexpired entry e. That
+// is the case for a fresh value or negative entry, and also for a stale value if
+// acceptStale is set.
+func (s *Store) IsHit(e *protocol.Entry, acceptStale bool) bool {
+	switch s.FreshnessOf(e) {
+	case Fresh:
+		return !e.IsTombstone()
+	case Stale:
+		return acceptStale && e.IsValue()
+	default:
+		return false
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"unsafe"
 	"weak"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/bytestore"
@@ -38,6 +39,8 @@ type Namespace struct {
 	Keyspace uint64
 	Count    Counters
 	Hot      HotKeyTracker
+	// StaleWarning limits the rate of the warning about stale values.
+	StaleWarning clock.Throttle
 	// Registration is nil unless the cache is open in this process.
 	Registration atomic.Pointer[Registration]
 	// Timings is nil until the cache is first opened in this process.

@@ -22,6 +22,8 @@ type Registration struct {
 	LoadMany     func(ctx context.Context, keys []string) map[string]protocol.Loaded
 	MaxBatchKeys int // maximum keys per LoadMany call
 	Timeout      time.Duration
+	// StaleTimeout and ErrorBackoff are copies of the fields of Options.
+	StaleTimeout, ErrorBackoff time.Duration
 	// Invalidate removes a key from the near cache. It is called with locks
 	// held and must not retain key.
 	Invalidate    func(key string)

@@ -10,13 +10,14 @@ import (
 )
 
 // eachValue calls f for each entry of ns in a shard, skipping tombstones,
-// negative entries and expired entries. The function f runs with a lock held,
-// may be called more than once for an entry, and must not retain the entry's
-// key.
+// negative entries and entries that are not fresh. The function f runs with a
+// lock held, may be called more than once for an entry, and must not retain the
+// entry's key.
 func (s *Store) eachValue(ns *Namespace, shard int, f func(e *bytestore.Entry)) {
 	now := s.now()
 	s.Entries.Visit(uint16(shard), func(e bytestore.Entry) {
-		if e.Namespace == ns.ID && isValue(e.Flags) && (e.Expires == 0 || e.Expires > now) {
+		if e.Namespace == ns.ID && isValue(e.Flags) && (e.Expires == 0 || e.Expires > now) &&
+			s.storedFreshness(&e.Meta, e.Value) == Fresh {
 			f(&e)
 		}
 	})

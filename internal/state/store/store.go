@@ -21,6 +21,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/state/bytestore"
+	"github.com/peercache/peercache/internal/state/tagtable"
 )
 
 const (
@@ -43,6 +44,7 @@ func (s *Store) SizeOf(ns *Namespace, key string) (size int) {
 type Store struct {
 	Entries  *bytestore.Store
 	Vectors  Vectors
+	Tags     *tagtable.Table
 	seed     maphash.Seed // seed for KeyID
 	now      func() time.Duration
 	clock    *version.Clock
@@ -77,40 +79,61 @@ func (s *Store) KeyID(nsID uint32, key []byte) uint64 {
 	return ring.Mix(maphash.Bytes(s.seed, key) + ring.Mix(uint64(nsID)))
 }
 
-// Lookup returns the value or negative entry stored for key. Expired entries
-// and tombstones are misses. A hit counts as an access for the eviction policy.
-// The returned value is a copy.
-func (s *Store) Lookup(ns *Namespace, key string) (protocol.Entry, bool) {
+// Lookup returns the entry stored for key and reports whether it is a hit; see
+// [Store.IsHit]. It counts as an access for the eviction policy. The returned
+// value is a copy.
+func (s *Store) Lookup(ns *Namespace, key string, acceptStale bool) (protocol.Entry, bool) {
 	k := ns.Key(key)
 	value, meta, ok := s.Entries.Read(k, nil)
-	return s.finishLookup(k.Hash, value, meta, ok)
+	return s.finishLookup(k.Hash, value, meta, ok, acceptStale)
 }
 
 // LookupShared is like Lookup, but does not copy a large value. The caller must not
 // modify the value.
-func (s *Store) LookupShared(ns *Namespace, key string) (protocol.Entry, bool) {
+func (s *Store) LookupShared(ns *Namespace, key string, acceptStale bool) (protocol.Entry, bool) {
 	k := ns.Key(key)
 	value, meta, ok := s.Entries.ReadShared(k, []byte{})
-	return s.finishLookup(k.Hash, value, meta, ok)
+	return s.finishLookup(k.Hash, value, meta, ok, acceptStale)
 }
 
-func (s *Store) finishLookup(hash uint64, value []byte, meta bytestore.Meta, ok bool) (protocol.Entry, bool) {
+func (s *Store) finishLookup(
+	hash uint64, value []byte, meta bytestore.Meta, ok, acceptStale bool,
+) (protocol.Entry, bool) {
 	if !ok {
 		return protocol.Entry{}, false
 	}
 	s.OnRead(hash)
 	e := EntryOf(meta, value)
-	return e, !e.IsTombstone()
+	return e, s.IsHit(&e, acceptStale)
 }
 
-// Peek is like Lookup, but also returns tombstones and does not count as an
-// access.
+// Peek returns the entry of key as replicas see it: it includes tombstones and
+// stale entries, but not entries that have expired or whose tag was deleted. It
+// does not count as an access.
 func (s *Store) Peek(ns *Namespace, key string) (protocol.Entry, bool) {
 	value, meta, ok := s.Entries.Peek(ns.Key(key), nil)
-	if !ok {
+	if !ok || s.storedFreshness(&meta, value) == TagDeleted {
 		return protocol.Entry{}, false
 	}
 	return EntryOf(meta, value), true
+}
+
+// PeekFresh is like Peek, but returns only a fresh value or negative entry.
+func (s *Store) PeekFresh(ns *Namespace, key string) (protocol.Entry, bool) {
+	e, ok := s.Peek(ns, key)
+	return e, ok && s.IsHit(&e, false)
+}
+
+// Head returns the unexpired entry of key without its value, regardless of its
+// freshness. It does not count as an access.
+func (s *Store) Head(ns *Namespace, key string) (e protocol.Entry, ok bool) {
+	s.Entries.Inspect(ns.Key(key), func(old bytestore.Existing) {
+		if ok = old.Exists && !old.Expired; ok {
+			e = EntryOf(old.Meta, old.Value)
+			e.Value = nil
+		}
+	})
+	return e, ok
 }
 
 // BaseVersion returns the version of the last write to key, which a newly
@@ -131,9 +154,10 @@ func (s *Store) Apply(
 }
 
 // CompareAndApply is like Apply, but stores e only if the key's CurrentVersion
-// equals *base. A nil base disables the check.
+// has the same Order and TagDeleted fields as *base. A nil base disables the
+// check.
 func (s *Store) CompareAndApply(
-	ns *Namespace, key string, e protocol.Entry, from source, base *version.Order,
+	ns *Namespace, key string, e protocol.Entry, from source, base *KeyVersion,
 ) (current KeyVersion, applied bool, err error) {
 	k := ns.Key(key)
 	applied, err = s.apply(ns, &k, &e, from, base, &current)
@@ -161,7 +185,7 @@ func (s *Store) ApplyLocal(
 // version in *current, which must be zero on entry.
 func (s *Store) apply(
 	ns *Namespace, k *bytestore.Key, e *protocol.Entry,
-	from source, base *version.Order, current *KeyVersion,
+	from source, base *KeyVersion, current *KeyVersion,
 ) (applied bool, err error) {
 	if e.Flags&protocol.FlagOmitted != 0 {
 		return false, fmt.Errorf("%w: value exceeds this node's size limit", protocol.ErrTooLarge)
@@ -175,9 +199,9 @@ func (s *Store) apply(
 	var meta bytestore.Meta
 	setMeta(&meta, e)
 	key := k.Name
-	verdict, err := s.Entries.Apply(k, &meta, e.Value, func(old bytestore.Existing) bytestore.Action {
+	verdict, err := s.Entries.Apply(k, &meta, storedValue(e), func(old bytestore.Existing) bytestore.Action {
 		if base != nil {
-			if now := s.currentVersion(k, old); now.Order != *base {
+			if now := s.currentVersion(k, old); now.Order != base.Order || now.TagDeleted != base.TagDeleted {
 				*current = now
 				return bytestore.Keep
 			}
@@ -215,6 +239,7 @@ func (s *Store) apply(
 		// because the event callback may read the key immediately.
 		s.invalidate(ns, key)
 		if s.watch != nil {
+			old.Expired = old.Expired || s.storedFreshness(&old.Meta, old.Value) != Fresh
 			s.watch.onReplace(k, &old, e, from)
 		}
 		return bytestore.Put
@@ -308,17 +333,19 @@ func (s *Store) removeIf(ns *Namespace, key string, match func(old *bytestore.Ex
 	})
 }
 
-// Purge removes the expired entries of a shard and raises the GC watermarks to
-// cover them. If keep is not nil, Purge calls it for each entry that expired
-// only because of its idle timeout, and leaves the entry in place if keep
-// returns true. Another owner may have renewed such an entry.
+// Purge removes the entries of a shard that have expired or whose tag was
+// deleted, and raises the GC watermarks to cover them. If keep is not nil, Purge
+// calls it for each entry that expired only because of its idle timeout, and
+// leaves the entry in place if keep returns true. Another owner may have renewed
+// such an entry.
 func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 	now := s.now()
 	s.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
-		if e.Expires == 0 || e.Expires > now {
+		switch {
+		case s.storedFreshness(&e.Meta, e.Value) == TagDeleted:
+		case e.Expires == 0 || e.Expires > now:
 			return false
-		}
-		if keep != nil && e.Idle != 0 && (e.MaxExpires == 0 || e.MaxExpires > now) && keep(&e) {
+		case keep != nil && e.Idle != 0 && (e.MaxExpires == 0 || e.MaxExpires > now) && keep(&e):
 			return false
 		}
 		s.RaiseKeyWatermark(&e.Key, OrderOf(e.Version).Write)
@@ -378,14 +405,15 @@ func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 // entry has expired. If the entry is absent or cleared, it returns the key's
 // watermark. Unlike MinVersion, it ignores the GC watermark when an entry is
 // stored, so the result does not change when other keys are dropped.
-func (s *Store) CurrentVersion(ns *Namespace, key string) KeyVersion {
+func (s *Store) CurrentVersion(ns *Namespace, key string) (current KeyVersion) {
 	k := ns.Key(key)
-	return s.currentVersion(&k, s.Entries.Stat(k))
+	s.Entries.Inspect(k, func(old bytestore.Existing) { current = s.currentVersion(&k, old) })
+	return current
 }
 
 func (s *Store) currentVersion(k *bytestore.Key, old bytestore.Existing) KeyVersion {
 	if o := OrderOf(old.Version); old.Exists && !s.isCleared(k, o) {
-		return KeyVersion{Order: o, HasEntry: true}
+		return KeyVersion{Order: o, HasEntry: true, TagDeleted: s.storedFreshness(&old.Meta, old.Value) == TagDeleted}
 	}
 	return KeyVersion{Order: version.OfWrite(s.watermark(k))}
 }
@@ -447,6 +475,7 @@ func New(o Options) *Store {
 		s.onClear = func(string) {}
 	}
 	s.Vectors.self = o.Self
+	s.Tags = tagtable.New(o.NodeMaxBytes, o.AddOverhead)
 	if o.Watch.enabled() {
 		w := o.Watch
 		w.self, w.feed = o.Self, task.NewFeed[event](maxQueuedEvents)
@@ -482,6 +511,9 @@ const (
 type KeyVersion struct {
 	Order    version.Order
 	HasEntry bool // HasEntry reports whether Order belongs to a stored entry.
+	// TagDeleted reports whether a tag of the stored entry has been deleted. It is
+	// set only by CurrentVersion.
+	TagDeleted bool
 	// IsGCWatermark reports whether Apply rejected an entry only because of the
 	// GC watermark, and not because of the clear watermark.
 	IsGCWatermark bool

@@ -21,6 +21,7 @@ const (
 	GotLocalSlow         // local store hit on the slow path
 	GotPeer              // hit on another member
 	GotNegative          // hit on a negative entry
+	GotStale             // fallback for a failed or slow load
 	GotLoad              // loaded by this node or another member
 	GotAbsent            // not cached, and no value was loaded
 	GotError
@@ -112,6 +113,7 @@ var outcomeLabels = [...]struct {
 	{"get", "store", []Outcome{GotLocal, GotLocalSlow}},
 	{"get", "peer", []Outcome{GotPeer}},
 	{"get", "negative", []Outcome{GotNegative}},
+	{"get", "stale", []Outcome{GotStale}},
 	{"get", "load", []Outcome{GotLoad}},
 	{"get", "absent", []Outcome{GotAbsent}},
 	{"get", "error", []Outcome{GotError}},

@@ -83,14 +83,14 @@ func (w *Watch) onReplace(k *bytestore.Key, old *bytestore.Existing, e *protocol
 	// version. That owner cannot report a delete if it has already evicted the
 	// value. The delete is then reported by the owner that took over the
 	// value's events, whose copy has flagReports set.
-	own := from == FromRequest && e.Order.IsWrite() && e.Order.Write.Incarnation == w.self
+	own := from == FromRequest && e.Order.Load.Incarnation == w.self
 	switch {
 	case e.Flags&protocol.FlagTombstone == 0:
-		if own && w.Callbacks[Set] != nil {
+		if own && e.Order.IsWrite() && w.Callbacks[Set] != nil {
 			w.push(Set, k.Namespace, k.Name, e.Order.Write)
 		}
 	case had && !old.Expired && (own || old.Flags&flagReports != 0) && w.Callbacks[Deleted] != nil:
-		w.push(Deleted, k.Namespace, k.Name, e.Order.Write)
+		w.push(Deleted, k.Namespace, k.Name, e.Order.Load)
 	}
 }
 

@@ -52,8 +52,8 @@ var leaseMutations = []mutation{
 		edits: []edit{
 			{
 				"cache.go",
-				"\te := &r.Entry\n\tif c.linear && !r.Local {",
-				"\tgeneration = c.near.Generation(hash)\n\te := &r.Entry\n\tif c.linear && !r.Local {",
+				"\te := &r.Entry\n\tif c.linear && !r.Local ||",
+				"\tgeneration = c.near.Generation(hash)\n\te := &r.Entry\n\tif c.linear && !r.Local ||",
 			},
 		},
 	},
@@ -68,7 +68,7 @@ var leaseMutations = []mutation{
 		name: "lease: a miss gets no lease",
 		test: coherenceTest("TestReadsWithoutLeases"),
 		edits: []edit{
-			{"internal/engine/read/lease.go", "if !e.IsValue() {", "if false {"},
+			{"internal/engine/read/lease.go", "if !rd.isLeasable(e) {", "if false {"},
 		},
 	},
 	{

@@ -160,15 +160,15 @@ var mainMutations = []mutation{
 		seeds: 20,
 		edits: []edit{
 			{
-				"internal/engine/load/run.go",
-				"r.Entry.Order = f.order",
-				"r.Entry.Order = version.OfWrite(l.local.HLC.Next())",
+				"internal/engine/load/fill.go",
+				"e.Order = order",
+				"e.Order = version.OfWrite(l.local.HLC.Next())",
 			},
 			{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
 		},
 	},
 	{name: "load: concurrent loads of a key are coalesced", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/engine/load/load.go", "f == nil || mode == private", "true"},
+		{"internal/engine/load/load.go", "if f == nil || intent ==", "if true || intent =="},
 	}},
 	{
 		name: "load: a load keeps running for callers whose connection broke",
@@ -197,8 +197,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/load/delegate.go",
-				"if f != nil {\n\t\tl.renewDelegationLocked(f)",
-				"if false {\n\t\tl.renewDelegationLocked(f)",
+				"if f != nil {\n\t\tf.heardAt",
+				"if false {\n\t\tf.heardAt",
 			},
 		},
 	},
@@ -249,7 +249,7 @@ var mainMutations = []mutation{
 	{name: "write: the replicas must prepare a conditional write", plan: "rmw", seeds: 60, edits: []edit{
 		{
 			"internal/engine/replication/conditional.go",
-			"if err := wr.prepare(ctx, ns, w, base, ver); err != nil {",
+			"if err := wr.prepare(ctx, ns, w, base.Order, ver); err != nil {",
 			"if err := ctx.Err(); err != nil {",
 		},
 	}},
@@ -303,7 +303,7 @@ var mainMutations = []mutation{
 		test: []string{".", "TestWriteDuringLocalHitSkipsNearCache"},
 		edits: []edit{
 			{"internal/engine/read/hits.go", "token = h.Index.Generation(o.nearHash)", ""},
-			{"internal/engine/read/hits.go", "return token, until,", "return h.Index.Generation(o.nearHash), until,"},
+			{"internal/engine/read/hits.go", "return token, c,", "return h.Index.Generation(o.nearHash), c,"},
 		},
 	},
 	{
@@ -346,8 +346,8 @@ var mainMutations = []mutation{
 	{name: "write: a Delete leaves a tombstone", plan: "split-brain", seeds: 300, edits: []edit{
 		{
 			"internal/engine/replication/primary.go",
-			"wr.local.Clock.Elapsed() + store.TombstoneTime",
-			"wr.local.Clock.Elapsed() + 1",
+			"e.Expires = wr.local.Clock.Elapsed() + store.TombstoneTime",
+			"e.Expires = wr.local.Clock.Elapsed() + 1",
 		},
 		// The GC watermark would otherwise take over from the expired
 		// tombstone.
@@ -856,14 +856,14 @@ var mainMutations = []mutation{
 		name: "backup: entries that have expired since the snapshot are not restored",
 		test: []string{"./internal/engine/backup", "TestRestoreNeverExtendsTTL"},
 		edits: []edit{
-			{"internal/engine/backup/restore.go", "min(*until-time.Duration(r.startTime.UnixNano()), ", "min("},
+			{"internal/engine/backup/restore.go", "max(r.startTime.UnixNano(), ", "max("},
 		},
 	},
 	{
 		name: "backup: a restored TTL never exceeds the TTL at the time of the snapshot",
 		test: []string{"./internal/engine/backup", "TestRestoreWithLaggingClock"},
 		edits: []edit{
-			{"internal/engine/backup/restore.go", ", *until-time.Duration(s.Time.UnixNano()))", ")"},
+			{"internal/engine/backup/restore.go", ", s.Time.UnixNano()))", "))"},
 		},
 	},
 	{
@@ -877,7 +877,7 @@ var mainMutations = []mutation{
 			},
 			{
 				"internal/engine/repair/snapshot.go",
-				"s.store.CompareAndApply(ns, key, e, from, &held.Order)",
+				"s.store.CompareAndApply(ns, key, e, from, &held)",
 				"e.Order, from != 99, s.store.Entries.Put(ns.Key(key), store.MetaOf(&e), e.Value)",
 			},
 		},

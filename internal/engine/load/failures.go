@@ -1,0 +1,186 @@
+package load
+
+import (
+	"container/list"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+const (
+	// defaultBackoff is the backoff after a failed load if Options.ErrorBackoff is
+	// 0. It applies only while the key has a value to serve.
+	defaultBackoff = time.Second
+	// failureMemory is how long after its backoff a failure keeps sparing callers
+	// the wait for a retry. It is longer than the retries of a hung loader are
+	// apart; see maxCallDelay.
+	failureMemory = 2 * maxCallDelay
+	// failureShare limits the failure table to 1/failureShare of the node's memory.
+	failureShare = 32
+	// failureOverhead is the approximate memory of a failure, excluding its key and
+	// the text of its error.
+	failureOverhead = 320
+	// staleWarningInterval is the minimum time between two warnings about stale
+	// values in one cache.
+	staleWarningInterval = time.Minute
+)
+
+// A failure is the most recent failed load of a key, as recorded by the key's
+// primary.
+type failure struct {
+	cacheKey
+	err     error
+	at      time.Duration // end of the load
+	backoff time.Duration // Options.ErrorBackoff of the process that ran the loader
+	// entry is the version of the key's entry at the time of the failure, or zero
+	// if the key had no entry.
+	entry version.Order
+	size  int64 // approximate memory in bytes
+}
+
+// backoffEnd returns the time from which the loader may be called again.
+// hasValue tells whether the key has a fresh or stale value to serve meanwhile.
+func (f *failure) backoffEnd(hasValue bool) time.Duration {
+	if f.backoff == 0 && hasValue {
+		return f.at + defaultBackoff
+	}
+	return f.at + f.backoff
+}
+
+func (f *failure) isExpired(now time.Duration) bool { return now >= f.backoffEnd(true)+failureMemory }
+
+// A failureTable holds the recent failures of a node's loads. When it is full it
+// drops the oldest failure, which ends the backoff of that key. The zero value
+// is an empty table. It is not safe for concurrent use.
+type failureTable struct {
+	byKey map[cacheKey]*list.Element
+	order list.List // of *failure, oldest first
+	bytes int64
+}
+
+// get returns the failure of a key, or nil if there is none.
+func (t *failureTable) get(key cacheKey) *failure {
+	if e := t.byKey[key]; e != nil {
+		return e.Value.(*failure)
+	}
+	return nil
+}
+
+// put records a failure, and then drops old failures until the table uses at
+// most maxBytes.
+func (t *failureTable) put(f *failure, maxBytes int64) {
+	t.remove(f.cacheKey)
+	if t.byKey == nil {
+		t.byKey = make(map[cacheKey]*list.Element)
+	}
+	f.size = int64(failureOverhead + len(f.key) + len(f.err.Error()))
+	t.byKey[f.cacheKey] = t.order.PushBack(f)
+	for t.bytes += f.size; t.bytes > maxBytes && t.order.Len() > 1; {
+		t.remove(t.oldest().cacheKey)
+	}
+}
+
+func (t *failureTable) oldest() *failure { return t.order.Front().Value.(*failure) }
+
+func (t *failureTable) remove(key cacheKey) {
+	if e := t.byKey[key]; e != nil {
+		t.bytes -= t.order.Remove(e).(*failure).size
+		if delete(t.byKey, key); len(t.byKey) == 0 {
+			t.byKey = nil // A map never shrinks.
+		}
+	}
+}
+
+// removeIf removes the failures of a cache whose keys match.
+func (t *failureTable) removeIf(ns *store.Namespace, match func(key string) bool) {
+	for key := range t.byKey {
+		if key.ns == ns && match(key.key) {
+			t.remove(key)
+		}
+	}
+}
+
+// dropExpired removes expired failures, starting with the oldest. It stops at
+// the first failure that has not expired.
+func (t *failureTable) dropExpired(now time.Duration) {
+	for t.order.Len() > 0 && t.oldest().isExpired(now) {
+		t.remove(t.oldest().cacheKey)
+	}
+}
+
+// isSourceFailure reports whether err shows that the loader or its data source
+// is failing. A load that was canceled, dropped from the queue or part of a cycle
+// does not.
+func isSourceFailure(err error) bool {
+	return errors.Is(err, protocol.ErrLoad) && !errors.Is(err, context.Canceled) &&
+		!errors.Is(err, protocol.ErrLoadQueued) && !errors.Is(err, protocol.ErrLoadCycle)
+}
+
+// recordOutcomeLocked updates the failure table for a flight that is about to
+// end with the loader's result.
+func (l *Loader) recordOutcomeLocked(f *flight, loaded *protocol.Loaded) {
+	if f.mode != Owner || l.flights[f.flightKey] != f {
+		return // The flight has been invalidated, or superseded by a newer load.
+	}
+	if loaded.Err == nil {
+		l.failures.remove(f.cacheKey)
+		return
+	}
+	e, _ := l.store.Head(f.ns, f.key)
+	if isSourceFailure(loaded.Err) && (loaded.ErrorBackoff > 0 || f.replacesValue || l.isServable(&e)) {
+		l.failures.put(&failure{
+			cacheKey: f.cacheKey, err: loaded.Err, at: l.local.Clock.Elapsed(),
+			backoff: loaded.ErrorBackoff, entry: e.Order,
+		}, l.memory.Size()/failureShare)
+	}
+}
+
+// isServable reports whether e, a result of store.Head, is a fresh or stale
+// value.
+func (l *Loader) isServable(e *protocol.Entry) bool {
+	return e.Order != version.Order{} && e.IsValue() && l.store.IsHit(e, true)
+}
+
+// checkBackoffLocked decides whether a request may load a key whose last load
+// failed. It returns the error of that load if not. Otherwise it returns the
+// time before which the load must not start, or 0 if the load can start now.
+func (l *Loader) checkBackoffLocked(key cacheKey, intent protocol.Intent) (notBefore time.Duration, err error) {
+	last := l.failures.get(key)
+	if last == nil || intent == protocol.RefreshNow {
+		return 0, nil
+	}
+	now := l.local.Clock.Elapsed()
+	e, hasEntry := l.store.Head(key.ns, key.key)
+	if last.isExpired(now) || hasEntry && e.Order != last.entry {
+		// The failure is old, or another member has loaded the key since.
+		l.failures.remove(key)
+		return 0, nil
+	}
+	if intent == protocol.HaveFallback {
+		return 0, last.err // The caller serves its fallback, and requests a retry in the background.
+	}
+	end := last.backoffEnd(intent == protocol.RefreshIfDue || l.isServable(&e))
+	switch {
+	case now >= end:
+		return 0, nil
+	case intent == protocol.RefreshIfDue && end-now <= defaultBackoff &&
+		hasEntry && l.store.IsHit(&e, false) && key.ns.CanLoad():
+		// The value is served from near caches, so the next read may take another
+		// second to arrive. Retry as soon as the backoff ends.
+		return end, nil
+	default:
+		return 0, last.err
+	}
+}
+
+// WarnStale logs, at a limited rate, that a cache serves an old value because its
+// load failed with err.
+func (l *Loader) WarnStale(ns *store.Namespace, err error) {
+	if ns.StaleWarning.Allow(l.local.Clock, staleWarningInterval) {
+		l.local.Warn("load failed; serving stale values", "cache", ns.Name, "err", err)
+	}
+}

@@ -1,0 +1,191 @@
+package read
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// This file implements stale-if-error (RFC 5861) and refresh-ahead on top of the
+// plain reads in read.go and batch.go.
+//
+// A read of a value that is past its TTL takes two steps:
+//
+//  1. The read accepts a stale value from any owner, and keeps it as its
+//     fallback.
+//  2. The read asks the primary for a fresh value. If that fails for any reason,
+//     it returns the fallback.
+//
+// The fallback is thus always read from a store after the call began, and is
+// never part of a failure that several callers share. A call that starts after a
+// Delete cannot receive the deleted value.
+
+// Find reads a key for a caller in this process. spent is how long the call has
+// already waited for loads.
+func (rd *Reader) Find(
+	ctx context.Context, ns *store.Namespace, key string, o Options, spent time.Duration,
+) Result {
+	o.policy = firstPolicy(ctx, o)
+	r := rd.find(ctx, ns, key, o, spent)
+	if r.Entry.Meta == nil {
+		return r
+	}
+	switch now := rd.local.Clock.Elapsed(); {
+	case r.isStale(o, now):
+		waitCtx, cancel := withStaleTimeout(ctx, ns, &o, 0)
+		defer cancel()
+		return rd.orFallback(ctx, ns, key, rd.find(waitCtx, ns, key, o, spent), r)
+	case r.Entry.Meta.IsDue(now):
+		rd.refresher.add(ns, key)
+	}
+	return r
+}
+
+// FindMany is like Find, but reads several keys and sends one request to each
+// owner. The results are in the same order as keys.
+func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
+	o.policy = firstPolicy(ctx, o)
+	start := rd.local.Clock.Elapsed()
+	results := rd.findMany(ctx, ns, keys, o)
+	now := rd.local.Clock.Elapsed()
+	var stale []int
+	var staleKeys []string
+	for i := range results {
+		if r := &results[i]; r.isStale(o, now) {
+			stale, staleKeys = append(stale, i), append(staleKeys, keys[i])
+		} else if r.Entry.Meta.IsDue(now) {
+			rd.refresher.add(ns, keys[i])
+		}
+	}
+	if len(stale) == 0 {
+		return results
+	}
+	waitCtx, cancel := withStaleTimeout(ctx, ns, &o, now-start)
+	defer cancel()
+	for k, r := range rd.findMany(waitCtx, ns, staleKeys, o) {
+		results[stale[k]] = rd.orFallback(ctx, ns, staleKeys[k], r, results[stale[k]])
+	}
+	return results
+}
+
+// firstPolicy returns the policy for the first step of a read. A loader never
+// gets a fallback, because its own result would be cached as fresh.
+func firstPolicy(ctx context.Context, o Options) protocol.ReadPolicy {
+	if o.Load && peer.ChainFromContext(ctx) == nil {
+		return protocol.ReadPolicy{Intent: protocol.AcceptStale}
+	}
+	return protocol.ReadPolicy{}
+}
+
+// isStale reports whether r is a stale value that the first step of a read has
+// accepted.
+func (r *Result) isStale(o Options, now time.Duration) bool {
+	return o.policy.AcceptsStale() && r.Found && !r.Loaded && r.Entry.Meta.IsStale(now)
+}
+
+// withStaleTimeout prepares the second step of a read. It sets the policy in *o
+// and returns the context for the step. spent is the duration of the first step.
+//
+// The primary enforces StaleTimeout, because it knows when the load started. The
+// context only covers a primary that does not respond.
+func withStaleTimeout(
+	ctx context.Context, ns *store.Namespace, o *Options, spent time.Duration,
+) (context.Context, context.CancelFunc) {
+	reg := ns.Loader()
+	if reg == nil {
+		o.policy = protocol.ReadPolicy{Intent: protocol.HaveFallback}
+		return ctx, func() {} // The cache has been closed, so the read fails at once.
+	}
+	o.policy = protocol.ReadPolicy{Intent: protocol.HaveFallback, StaleTimeout: reg.StaleTimeout}
+	limit := protocol.Earlier(max(reg.Timeout-spent, 1), reg.StaleTimeout)
+	return context.WithTimeout(ctx, limit+loadGrace)
+}
+
+// orFallback returns the result of a read, given the result r of its second step
+// and the fallback from its first step. ctx is the caller's context.
+func (rd *Reader) orFallback(ctx context.Context, ns *store.Namespace, key string, r, fallback Result) Result {
+	if r.Err == nil || ctx.Err() == context.Canceled || errors.Is(r.Err, protocol.ErrClosed) {
+		return r
+	}
+	if r.Err == context.DeadlineExceeded && ctx.Err() == nil {
+		r.Err = &protocol.LoadError{Member: rd.local.Name, Err: load.ErrStaleTimeout}
+	}
+	rd.loader.WarnStale(ns, r.Err)
+	rd.refresher.add(ns, key)
+	return Result{Entry: fallback.Entry, Found: true, LoadErr: r.Err}
+}
+
+// Refresh makes the primary of a key start a new load. It returns the result
+// after the replicas and the holders of near copies have confirmed it.
+func (rd *Reader) Refresh(ctx context.Context, ns *store.Namespace, key string) Result {
+	if peer.ChainFromContext(ctx).Contains(ns.Keyspace, key) {
+		return Result{Err: protocol.ErrLoadCycle}
+	}
+	return rd.find(ctx, ns, key, Options{Load: true, policy: protocol.ReadPolicy{Intent: protocol.RefreshNow}}, 0)
+}
+
+const (
+	// refreshDelay is how long a refresher collects keys for one batch.
+	refreshDelay = 10 * time.Millisecond
+	// maxQueuedRefreshes limits the keys that are queued or in a request.
+	maxQueuedRefreshes = 1 << 14
+	// refreshRequestTimeout limits a refresh request. The load itself continues. A
+	// request waits for a load only if the primary delegates the load.
+	refreshRequestTimeout = time.Second
+)
+
+// A refresher asks primaries to reload the values that this node has read and
+// found stale or due for a refresh. A request that is lost or dropped needs no
+// retry, because the next read of the key queues it again. A refresher is safe
+// for concurrent use.
+type refresher struct {
+	rd *Reader
+
+	mu     sync.Mutex
+	queued map[*store.Namespace][]string // keys of each cache's next batch
+	active map[flightKey]bool            // keys that are queued or in a request
+}
+
+func newRefresher(rd *Reader) *refresher {
+	return &refresher{rd: rd, queued: make(map[*store.Namespace][]string), active: make(map[flightKey]bool)}
+}
+
+// add queues a key for a refresh. It does not block.
+func (f *refresher) add(ns *store.Namespace, key string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	k := flightKey{ns, key}
+	if f.active[k] || len(f.active) == maxQueuedRefreshes {
+		return
+	}
+	f.active[k] = true
+	if f.queued[ns] = append(f.queued[ns], key); len(f.queued[ns]) == 1 {
+		f.rd.local.Go(func(ctx context.Context) { f.send(ctx, ns) })
+	}
+}
+
+// send waits for more keys of a cache to be queued, and then sends the batch.
+func (f *refresher) send(ctx context.Context, ns *store.Namespace) {
+	task.Sleep(ctx, refreshDelay)
+	f.mu.Lock()
+	keys := f.queued[ns]
+	delete(f.queued, ns)
+	f.mu.Unlock()
+
+	ctx, cancel := context.WithTimeout(ctx, refreshRequestTimeout)
+	defer cancel()
+	f.rd.findMany(ctx, ns, keys, Options{Load: true, policy: protocol.ReadPolicy{Intent: protocol.RefreshIfDue}})
+
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, key := range keys {
+		delete(f.active, flightKey{ns, key})
+	}
+}

@@ -1,0 +1,287 @@
+package replication
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/lease"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A tag is deleted by recording a timestamp for it in the tag table of every
+// member; see package tagtable. The timestamp must be above the versions of all
+// earlier entries and below the versions of all later ones. Clocks differ, so
+// this takes two rounds:
+//
+//  1. Each member records a new timestamp from its own clock and returns it.
+//  2. Each member records the highest of those timestamps, and advances its clock
+//     past it.
+//
+// The first round does more than read the clocks. Otherwise an Update between
+// the rounds could copy a deleted value to a version above the final timestamp.
+
+// DeleteTags removes all entries of a cache that have one of the given tags. It
+// returns a [protocol.PartialWriteError] if a member did not acknowledge a round.
+func (wr *Writer) DeleteTags(ctx context.Context, ns *store.Namespace, tags []protocol.Tag) error {
+	if err := wr.abandoned.BeforeClear(ctx, ns.Name); err != nil {
+		return err
+	}
+	for part := range slices.Chunk(tags, protocol.MaxTagRows-1) {
+		d := protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: protocol.AnyTag(ns.Keyspace)}}}
+		for _, tag := range part {
+			d.Rows = append(d.Rows, protocol.TagRow{Tag: tag})
+		}
+		highest, err := wr.startRound(ctx, protocol.DeleteTags{OpID: newOperationID(), Deletions: d})
+		if err != nil {
+			return err
+		}
+		d.SetTime(highest)
+		if err := wr.RecordTagDeletions(ctx, d); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// RecordTagDeletions adds deletions to the tag tables of all members. It is the
+// second round of DeleteTags, and also restores the tag table of a snapshot.
+func (wr *Writer) RecordTagDeletions(ctx context.Context, d protocol.TagDeletions) error {
+	// A client records the deletions too, because they apply to its near copies.
+	wr.shards.ApplyTagDeletions(d)
+	_, err := wr.startRound(ctx, protocol.DeleteTags{Deletions: d})
+	return err
+}
+
+// startRound runs a round on all members and returns the highest timestamp that
+// they have recorded. A node that is not a member has a member run the round.
+func (wr *Writer) startRound(ctx context.Context, q protocol.DeleteTags) (highest uint64, err error) {
+	for start := wr.local.Clock.Elapsed(); ; {
+		wr.local.Pauses.Check()
+		wr.shards.WaitRejoined(ctx)
+		v := wr.local.View.Load()
+		if wr.local.Ctx.Err() != nil {
+			return 0, protocol.ErrClosed
+		}
+		if _, isMember := v.Find(wr.local.Incarnation); isMember {
+			return wr.runRound(ctx, q)
+		}
+		members := wr.peers.Members()
+		slices.SortStableFunc(members, func(a, b ring.Member) int {
+			return cmp.Compare(wr.peers.Rank(a), wr.peers.Rank(b))
+		})
+		for _, m := range members {
+			if ack := wr.sendRound(ctx, m, q); ack.acked || ack.err != nil {
+				return ack.timestamp, ack.err
+			}
+		}
+		if len(members) == 0 || wr.local.Clock.Elapsed()-start > wr.local.Timeouts.Failover {
+			return 0, fmt.Errorf("%w: no cluster member is reachable", protocol.ErrUnavailable)
+		}
+		wr.local.AwaitViewChange(ctx, v)
+	}
+}
+
+// runRound applies a round on this node, and sends it to the members of the view
+// that are not in q.Covered. Each of them does the same, so the round also reaches
+// members that are missing from this node's view.
+func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest uint64, err error) {
+	// Apply the round before loading the view. A member that joins later then
+	// copies the deletions when it syncs its shards from this node.
+	if highest, err = wr.applyRound(ctx, &q); err != nil {
+		return 0, err
+	}
+	reached := append(slices.Clone(q.Covered), wr.local.Incarnation)
+	for initial := len(reached); ; {
+		wr.local.Pauses.Check()
+		wr.shards.WaitRejoined(ctx)
+		targets := slices.DeleteFunc(wr.peers.Members(), func(m ring.Member) bool {
+			return slices.Contains(reached, m.Incarnation)
+		})
+		if len(targets) == 0 {
+			break
+		}
+		for _, m := range targets {
+			reached = append(reached, m.Incarnation)
+		}
+		q.Covered = reached
+		acks := make([]roundAck, len(targets))
+		var wg sync.WaitGroup
+		for i, m := range targets {
+			wg.Go(func() { acks[i] = wr.sendRound(ctx, m, q) })
+		}
+		wg.Wait()
+		if err := wr.roundError(targets, acks); err != nil {
+			return 0, err
+		}
+		for _, ack := range acks {
+			if highest = max(highest, ack.timestamp); ack.leftView {
+				// The member may still be in the views of the other members, which
+				// have not forwarded the round to it. Repeat the round without it.
+				reached = reached[:initial]
+			}
+		}
+	}
+	if q.OpID == 0 {
+		err = wr.leases.AwaitLostHolders(ctx)
+	}
+	return highest, err
+}
+
+// applyRound applies a round to the local tag table and returns the timestamp
+// that it has recorded.
+func (wr *Writer) applyRound(ctx context.Context, q *protocol.DeleteTags) (timestamp uint64, err error) {
+	wr.store.OnModify()
+	if q.OpID != 0 {
+		return wr.pickTimestamp(ctx, q)
+	}
+	switch timestamp = q.Deletions.Latest(); {
+	case wr.shards.ApplyTagDeletions(q.Deletions):
+	case wr.local.Skew.Skewed():
+		// This node owns no shards, so only its near copies are affected.
+		for _, reg := range wr.store.Namespaces.Registrations() {
+			reg.InvalidateAll()
+		}
+	default:
+		err = wr.local.ClockSkewError(ring.Member{Name: "another member"}, timestamp)
+	}
+	return timestamp, err
+}
+
+// pickTimestamp applies the first round. A request that arrives again or too late
+// must not record a new timestamp, because that would remove entries that were
+// written after the DeleteTag returned.
+func (wr *Writer) pickTimestamp(ctx context.Context, q *protocol.DeleteTags) (uint64, error) {
+	if wr.local.Skew.Skewed() {
+		// This node owns no shards, and its peers might reject its timestamp.
+		return 0, nil
+	}
+	op := wr.operations.begin(q.OpID)
+	if op == nil {
+		if earlier := wr.operations.versionOf(ctx, q.OpID); !earlier.IsZero() {
+			return earlier.Time, nil
+		}
+		return 0, protocol.ErrWriteExpired
+	}
+	w := Write{Write: protocol.Write{OpID: q.OpID}, version: wr.local.HLC.Next()}
+	defer wr.operations.end(op, &w)
+	if q.Until != 0 && w.version.Time > q.Until {
+		w.version, w.Err = version.Version{}, protocol.ErrWriteExpired
+		return 0, w.Err
+	}
+	d := q.Deletions
+	d.SetTime(w.version.Time)
+	wr.store.Tags.Merge(d)
+	return w.version.Time, nil
+}
+
+// A roundAck is the result of sending a round to one member. If all its fields
+// are zero, the member's process is gone.
+type roundAck struct {
+	timestamp uint64
+	acked     bool
+	leftView  bool // whether the member left the view without responding
+	err       error
+}
+
+// maxRoundDelay is the longest time that a first round may take to reach a member.
+const maxRoundDelay = 16 * lease.Duration
+
+// sendRound sends a round to m, and retries until m has acknowledged it, is gone
+// or has left the view.
+func (wr *Writer) sendRound(ctx context.Context, m ring.Member, q protocol.DeleteTags) roundAck {
+	// allowed is the time that the request may take to arrive. It starts small,
+	// because a member that never responds could apply the request until expires,
+	// and sendRound has to wait that long.
+	allowed, expires := lease.Duration, time.Duration(0)
+	for {
+		if _, inView := wr.local.View.Load().Find(m.Incarnation); !inView {
+			task.Sleep(ctx, expires-wr.local.Clock.Elapsed())
+			return roundAck{leftView: true, err: ctx.Err()}
+		}
+		if q.OpID != 0 {
+			q.Until, expires = wr.peers.DeadlineOn(m, allowed), wr.local.Clock.Elapsed()+allowed
+		}
+		req := mux.Request{Op: protocol.OpDeleteTags, Body: q.Encode()}
+		reply, err := wr.peers.CallWithIdleTimeout(ctx, wr.local.Timeouts.Delivery, m, req)
+		switch {
+		case err == nil && reply.Code == protocol.ReplyOK:
+			timestamp, err := protocol.ReadTimestamp(reply.Body)
+			return roundAck{timestamp: timestamp, acked: true, err: err}
+		case err == nil && reply.Code == protocol.ReplyUnchanged && allowed < maxRoundDelay:
+			allowed *= 2
+			continue
+		case err == nil && reply.Code == protocol.ReplyUnchanged:
+			return roundAck{err: fmt.Errorf("%w: %w", protocol.ErrUnavailable, protocol.ErrWriteExpired)}
+		case err == nil:
+			return roundAck{err: peer.ReplyError(reply)}
+		case peer.IsGone(err):
+			return roundAck{}
+		case wr.local.Ctx.Err() != nil:
+			return roundAck{err: protocol.ErrClosed}
+		case peer.IsPermanent(err) && ctx.Err() == nil:
+			return roundAck{err: peer.PermanentError(m, err)}
+		}
+		if task.Sleep(ctx, deliveryRetryDelay); ctx.Err() != nil {
+			return roundAck{err: ctx.Err()}
+		}
+	}
+}
+
+// roundError returns a PartialWriteError that lists the members that did not
+// acknowledge a round, or nil if there are none.
+func (wr *Writer) roundError(targets []ring.Member, acks []roundAck) error {
+	var all protocol.PartialWriteError
+	for i, ack := range acks {
+		if ack.err == nil {
+			continue
+		}
+		missing := &protocol.PartialWriteError{Missing: targets[i : i+1], Err: ack.err}
+		errors.As(ack.err, &missing) // The target may report members to which it forwarded the round.
+		for _, m := range missing.Missing {
+			if !ring.Contains(all.Missing, m.Incarnation) {
+				all.Missing, all.Err = append(all.Missing, m), missing.Err
+			}
+		}
+	}
+	switch {
+	case all.Err == nil:
+		return nil
+	case wr.local.Ctx.Err() != nil:
+		return protocol.ErrClosed
+	default:
+		return &all
+	}
+}
+
+// ServeDeleteTags handles OpDeleteTags. The reply is ReplyUnchanged if the first
+// round has arrived after its deadline.
+func (wr *Writer) ServeDeleteTags(ctx context.Context, req mux.Request) mux.Reply {
+	q, err := protocol.ReadDeleteTags(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	round, cancel := withReplyMargin(ctx)
+	defer cancel()
+	highest, err := wr.runRound(round, q)
+	switch {
+	case err == nil:
+		return mux.Reply{Body: protocol.EncodeTimestamp(highest)}
+	case err == protocol.ErrWriteExpired:
+		return mux.Reply{Code: protocol.ReplyUnchanged}
+	case wr.local.Ctx.Err() != nil:
+		// Send no reply, so that the sender treats this node as crashed.
+		<-ctx.Done()
+	}
+	return peer.ErrorReply(wr.remoteError(err))
+}

@@ -1,0 +1,87 @@
+package peercache
+
+import (
+	"context"
+	"errors"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+)
+
+// WithTags adds tags to the written value, so that [Cache.DeleteTag] can remove
+// it. A value can have up to 16 tags of up to 255 bytes each, including the tags
+// from [Options].TagsFor. A write that exceeds a limit fails with [ErrTooLarge]
+// and changes nothing. Linearizable caches do not support tags.
+func WithTags(tags ...string) SetOption {
+	return func(o *setOptions) { o.tags = append(o.tags, tags...) }
+}
+
+// KeepTags returns an option that adds the tags of e to a written value. Use it
+// with [IfVersion] to modify a value without losing its tags, as [Cache.Update]
+// does. e must come from the cache that is written to.
+func (e Entry[V]) KeepTags() SetOption {
+	return func(o *setOptions) { o.keptTags = e.tags }
+}
+
+// DeleteTag removes all entries that have at least one of the given tags, in the
+// whole cluster; see [WithTags] and [Options].TagsFor. It makes the same promise
+// as [Cache.Delete]: if it returns nil, no live owner and no leased near copy
+// serves those entries, not even as stale values, and loads that were in flight
+// cannot restore them. A value that is written while DeleteTag runs may or may not
+// be removed. Entries without the tags are not affected, and neither are cached
+// [ErrNotFound] results, which have no tags.
+//
+// The cost of DeleteTag does not depend on the number of entries. It takes two
+// round trips to every member, however, so a member that does not respond delays
+// it until the failure detector has removed that member.
+//
+// Each member remembers the last 65,536 deleted tags, or fewer if its
+// [Config].MaxBytes is below 192 MiB. When a member has to forget a deletion, all
+// tagged entries that are older than that deletion are evicted; see
+// [Stats].TagOverflows.
+//
+// DeleteTag returns the same errors as [Cache.Set], and an error for a
+// [Linearizable] cache. If a tag is longer than 255 bytes, it returns
+// [ErrTooLarge] and removes nothing. After another error it may have removed some
+// or all of the entries, or may still do so.
+func (c *Cache[V]) DeleteTag(ctx context.Context, tags ...string) error {
+	if err := c.deleteTags(ctx, tags); err != nil {
+		return protocol.Errorf("cache %q: delete tag: %w", c.ns.Name, publicError(err))
+	}
+	return nil
+}
+
+func (c *Cache[V]) deleteTags(ctx context.Context, names []string) (err error) {
+	if c.linear {
+		return errLinearTags
+	}
+	tags := make([]protocol.Tag, len(names))
+	for i, name := range names {
+		if tags[i], err = protocol.TagOf(c.ns.Keyspace, name); err != nil {
+			return err
+		}
+	}
+	if err := c.checkWritable(ctx); err != nil {
+		return err
+	}
+	return c.n.writer.DeleteTags(ctx, c.ns, tags)
+}
+
+var errLinearTags = errors.New("tags are not supported by Linearizable caches")
+
+// tagsOf returns the tags for a value: the kept tags, the named tags, and the
+// result of Options.TagsFor.
+func (c *Cache[V]) tagsOf(key string, v V, kept protocol.Tags, names []string) (protocol.Tags, error) {
+	if c.linear && len(names) > 0 {
+		return "", errLinearTags
+	}
+	tags, err := kept.With(c.ns.Keyspace, names...)
+	if err != nil || c.opts.TagsFor == nil {
+		return tags, err
+	}
+	if names, err = callRecovering(c.ns.Name, "TagsFor", func() ([]string, error) {
+		return c.opts.TagsFor(key, v), nil
+	}); err != nil {
+		return "", err
+	}
+	return tags.With(c.ns.Keyspace, names...)
+}
