@@ -166,7 +166,7 @@ func TestNearHitExpires(t *testing.T) {
 
 // benchmarkLocal runs op on Zipf-distributed keys of a standalone node. Unless
 // near is true, the near cache is too small to hold more than a few keys.
-func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]byte], key string)) {
+func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]byte], key string), opts ...SetOption) {
 	ctx := context.Background()
 	n, err := Start(ctx, Config{})
 	require.NoError(b, err)
@@ -180,7 +180,10 @@ func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]
 	keys, draws, value := make([]string, limit), make([]uint32, count), make([]byte, 128)
 	for i := range keys {
 		keys[i] = "user:" + strconv.Itoa(1_000_000+i)
-		require.NoError(b, c.Set(ctx, keys[i], value))
+		require.NoError(b, c.Set(ctx, keys[i], value, opts...))
+	}
+	if len(opts) > 0 {
+		require.NoError(b, c.DeleteTag(ctx, "unrelated"))
 	}
 	random := rand.New(rand.NewPCG(1, 1))
 	// Shuffle the ranks so that hot keys are scattered across memory.
@@ -217,6 +220,10 @@ func BenchmarkLocalHit(b *testing.B)  { benchmarkLocal(b, 1, false, getLocal) }
 func BenchmarkLocalHit4(b *testing.B) { benchmarkLocal(b, 4, false, getLocal) }
 func BenchmarkLocalSet(b *testing.B)  { benchmarkLocal(b, 1, false, setLocal) }
 func BenchmarkLocalSet4(b *testing.B) { benchmarkLocal(b, 4, false, setLocal) }
+
+func BenchmarkNearHitTagged(b *testing.B) { benchmarkLocal(b, 1, true, getLocal, WithTags("a", "b")) }
+
+func BenchmarkLocalHitTagged(b *testing.B) { benchmarkLocal(b, 1, false, getLocal, WithTags("a", "b")) }
 
 // BenchmarkCollide compares keys that all have the same hash with ordinary
 // keys, on a standalone node. "get near" reads from the near cache, and "get

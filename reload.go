@@ -11,7 +11,6 @@ import (
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/model/version"
 )
 
 // This file handles entries that this process cannot decode, usually because
@@ -50,7 +49,6 @@ func (c *Cache[V]) reload(
 			return v, true, nil
 		}
 	}
-	started := c.n.local.HLC.Next()
 	r := c.n.reader.Reload(ctx, c.ns, key, found.Spent)
 	if r.Err != nil {
 		return v, false, c.wrapError(key, r.Err)
@@ -64,7 +62,6 @@ func (c *Cache[V]) reload(
 			c.ns.Name, key)
 	}
 	if r.Fill.TTL > 0 || r.Fill.TTL == 0 && r.Found { // The result may be cached.
-		r.Entry.Order = version.OfWrite(started)
 		c.keepReloaded(ctx, key, e, &r)
 	}
 	if !r.Found {

@@ -1,8 +1,10 @@
 package test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -153,4 +155,36 @@ func BenchmarkMany(b *testing.B) {
 			}
 		}
 	})
+}
+
+// BenchmarkDeleteTag measures DeleteTag on five members with few and with many
+// tagged entries. Only the first call removes entries, so it is also reported alone.
+func BenchmarkDeleteTag(b *testing.B) {
+	for _, entries := range []int{10, 1_000_000} {
+		b.Run(fmt.Sprint(entries), func(b *testing.B) {
+			ctx := b.Context()
+			first := clustertest.StartNode(b, peercache.Config{Listen: "127.0.0.1:0"})
+			for range 4 {
+				clustertest.StartNode(b, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
+			}
+			require.NoError(b, first.WaitMembers(ctx, 5))
+			cache, err := peercache.New(first, "things", peercache.Options[string]{})
+			require.NoError(b, err)
+			for keys := range slices.Chunk(numberedKeys("key-", entries), 10_000) {
+				values := make(map[string]string)
+				for _, key := range keys {
+					values[key] = "value"
+				}
+				require.NoError(b, cache.SetMany(ctx, values, peercache.WithTags("tag")))
+			}
+			time.Sleep(2 * time.Second) // Let anti-entropy finish with the writes.
+			var firstCall time.Duration
+			for b.Loop() {
+				took := elapsed(func() { err = cache.DeleteTag(ctx, "tag") })
+				require.NoError(b, err)
+				firstCall = cmp.Or(firstCall, took)
+			}
+			b.ReportMetric(float64(firstCall.Nanoseconds()), "first-ns")
+		})
+	}
 }

@@ -126,11 +126,11 @@ func (l *Loader) lagEnd(
 		tags = protocol.TagsOf(protocol.AnyTag(ns.Keyspace))
 	}
 	changed := max(order.Write.Time, l.store.Tags.DeletedAt(tags), l.store.Tags.DeletedAt(oldTags))
-	caughtUp := version.After(changed, loaded.SourceLag+clock.MaxSkew)
-	if changed == 0 || order.Load.Time >= caughtUp {
+	caughtUp := version.After(changed, loaded.SourceLag+clock.MaxSkew-roundingMargin)
+	if changed == 0 || order.Load.Time>>version.CounterBits >= caughtUp>>version.CounterBits {
 		return 0
 	}
-	return max(now+l.local.HLC.Ahead(caughtUp)-roundingMargin, 1)
+	return max(now+l.local.HLC.Ahead(caughtUp), 1)
 }
 
 // retention returns the time until which some replica may keep the entry old, or

@@ -345,7 +345,7 @@ type arrival struct {
 //   - A tag of the value was deleted after the load started.
 //   - The load read from a lagging source, which has since caught up.
 func (l *Loader) isOutdated(r *Result, a arrival) bool {
-	return r.lagEnd != 0 && a.at >= r.lagEnd+roundingMargin ||
+	return r.lagEnd != 0 && a.at >= r.lagEnd ||
 		a.tagDeletedAt >= r.Entry.Version().Time && l.store.Tags.CoversEntry(&r.Entry)
 }
 
@@ -428,8 +428,9 @@ func (l *Loader) join(ctx context.Context, key cacheKey, req Request, protect bo
 		// count and invalidates this flight.
 		l.publishJoinableLocked()
 		if req.Mode == Owner {
-			f.order = version.Order{Write: l.store.BaseVersion(key.ns, key.key), Load: l.local.HLC.Next()}
+			f.order.Write = l.store.BaseVersion(key.ns, key.key)
 		}
+		f.order.Load = l.local.HLC.Next()
 	}
 	f.protected = f.protected || protect
 	// A detached load keeps running after its waiters have left. That is

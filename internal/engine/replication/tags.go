@@ -82,7 +82,7 @@ func (wr *Writer) startRound(ctx context.Context, q protocol.DeleteTags) (highes
 		})
 		for _, m := range members {
 			if ack := wr.sendRound(ctx, m, q); ack.acked || ack.err != nil {
-				return ack.timestamp, ack.err
+				return ack.timestamp, wr.roundError([]ring.Member{m}, []roundAck{ack})
 			}
 		}
 		if len(members) == 0 || wr.local.Clock.Elapsed()-start > wr.local.Timeouts.Failover {

@@ -1,0 +1,449 @@
+package test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+var tagOptions = peercache.Options[string]{TagsFor: tagByPrefix, NegativeTTL: time.Hour}
+
+// taggedKeys has keys with the tag "ada" on all members.
+var taggedKeys = slices.Clip(numberedKeys("ada/", 40))
+
+// setAll writes "old" to keys.
+func (c *databaseCluster) setAll(keys ...string) {
+	for _, key := range keys {
+		require.NoError(c.t, c.serving()[0].Set(c.t.Context(), key, "old"))
+	}
+}
+
+// requireGone fails the test if a node in service has a value for one of the keys.
+func (c *databaseCluster) requireGone(keys ...string) {
+	c.t.Helper()
+	var wg sync.WaitGroup
+	for i, cache := range c.serving() {
+		for _, key := range keys {
+			wg.Go(func() {
+				if v, found, err := cache.Lookup(c.t.Context(), key); found || err != nil {
+					c.t.Errorf("cache %d: Lookup(%q) = %q, %v", i, key, v, err)
+				}
+			})
+		}
+	}
+	wg.Wait()
+}
+
+func (c *databaseCluster) deleteTag(i int, tags ...string) {
+	c.t.Helper()
+	require.NoError(c.t, c.caches[i].DeleteTag(c.t.Context(), tags...))
+}
+
+// TestDeleteTag checks which entries and near copies a DeleteTag removes.
+func TestDeleteTag(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := newDatabaseCluster(t, tagOptions)
+		other := clustertest.NewStore(t, c.Nodes[0], "other")
+		require.NoError(t, other.Set(ctx, "k", "kept", peercache.WithTags("ada")))
+		require.NoError(t, c.caches[0].Set(ctx, "written", "v1", peercache.WithTags("x"), peercache.WithTags("ada")))
+		require.NoError(t, c.caches[0].SetMany(ctx, map[string]string{"batch": "v1"}, peercache.WithTags("eve")))
+		c.db.set("ada/missing", noRow)
+		c.requireAllFail("ada/missing", peercache.ErrNotFound)
+		for _, key := range []string{"ada/1", "written", "batch", "bob/1", "untagged"} {
+			c.warm(key, "v1")
+		}
+
+		c.deleteTag(3, "ada", "eve", "unused")
+		c.requireGone("ada/1", "written", "batch")
+		for i := range c.caches {
+			c.requireFrom(i, "bob/1", "v1", peercache.SourceNear)
+			c.requireFrom(i, "untagged", "v1", peercache.SourceNear)
+		}
+		c.requireAllFail("ada/missing", peercache.ErrNotFound)
+		require.Equal(t, 1, c.db.count("ada/missing"))
+		require.ElementsMatch(t, []string{"bob/1", "untagged"}, slices.Collect(c.caches[0].Keys(ctx)))
+		clustertest.RequireAll(t, "k", "kept", other)
+
+		require.NoError(t, c.caches[0].Set(ctx, "ada/1", "new", peercache.IfAbsent()))
+		c.warm("ada/1", "new")
+	})
+}
+
+// TestTagsAreKept checks that Touch, Update and KeepTags keep the tags of an entry,
+// and that Set replaces them.
+func TestTagsAreKept(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := newDatabaseCluster(t, peercache.Options[string]{})
+		cache := c.caches[0]
+		for _, key := range []string{"touched", "updated", "swapped", "replaced"} {
+			require.NoError(t, cache.Set(ctx, key, "old", peercache.WithTags("ada")))
+		}
+		require.NoError(t, cache.Touch(ctx, "touched", time.Hour))
+		require.NoError(t, cache.Update(ctx, "updated", func(string, bool) (string, error) { return "new", nil },
+			peercache.WithTags("bob")))
+		e, _, err := cache.LookupEntry(ctx, "swapped")
+		require.NoError(t, err)
+		require.NoError(t, cache.Set(ctx, "swapped", "new", peercache.IfVersion(e.Version), e.KeepTags()))
+		require.NoError(t, cache.Set(ctx, "replaced", "new"))
+		c.deleteTag(1, "ada")
+		c.requireGone("touched", "updated", "swapped")
+		c.requireAll("replaced", "new")
+	})
+}
+
+// TestTagLimits checks that a call with too many or too long tags changes nothing.
+func TestTagLimits(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := newDatabaseCluster(t, tagOptions)
+		cache, longest := c.caches[0], strings.Repeat("x", 255)
+		most := peercache.WithTags(append(numberedKeys("tag", 14), longest, longest, "ada")...)
+		require.NoError(t, cache.Set(ctx, "ada/1", "old", most))
+		update := func(string, bool) (string, error) { return "new", nil }
+		for _, err := range []error{
+			cache.Set(ctx, "ada/1", "new", peercache.WithTags(numberedKeys("tag", 16)...)),
+			cache.Set(ctx, "ada/1", "new", peercache.WithTags(longest+"x")),
+			cache.Update(ctx, "ada/1", update, peercache.WithTags("one more")),
+			cache.DeleteTag(ctx, "ada", longest+"x"),
+		} {
+			require.ErrorIs(t, err, peercache.ErrTooLarge)
+		}
+		c.requireAll("ada/1", "old")
+		_, err := cache.Get(ctx, longest+"x/1")
+		require.ErrorIs(t, err, peercache.ErrLoad)
+		require.ErrorContains(t, err, "tag is 256 bytes")
+
+		require.NoError(t, cache.DeleteTag(ctx))
+		require.NoError(t, cache.DeleteTag(ctx, append(numberedKeys("unused", 3000), longest)...))
+		c.requireGone("ada/1")
+	})
+}
+
+// TestDeleteTagDuringLoad checks that the result of a load in flight is not kept,
+// and is not returned to a caller that joined the load after the deletion.
+func TestDeleteTagDuringLoad(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		c.db.setDelay(time.Second)
+		for _, joiners := range []int{0, 5} {
+			key := fmt.Sprint("ada/", joiners)
+			var wg sync.WaitGroup
+			wg.Go(func() { clustertest.RequireAll(t, key, "v1", c.caches[0]) })
+			time.Sleep(100 * time.Millisecond)
+			c.db.set(key, "v2")
+			c.deleteTag(1, "ada")
+			clustertest.GetAll(t, joiners, key, "v2", c.caches...)
+			wg.Wait()
+			c.requireAll(key, "v2")
+			require.Equal(t, 2, c.db.count(key))
+		}
+	})
+}
+
+// TestReadsProgressUnderConstantDeleteTag checks that a tag that is deleted faster
+// than a key can be loaded does not starve the key's readers.
+func TestReadsProgressUnderConstantDeleteTag(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		c.db.setDelay(100 * time.Millisecond)
+		stop := c.readInBackground(7*time.Millisecond, "ada/1")
+		for range 100 {
+			c.deleteTag(0, "ada")
+			time.Sleep(20 * time.Millisecond)
+		}
+		for _, r := range stop() {
+			require.NoError(t, r.err)
+			require.Less(t, r.took, 450*time.Millisecond)
+		}
+	})
+}
+
+// TestDeleteTagWithSkewedClocks checks that a DeleteTag removes the earlier writes of
+// a member whose clock is ahead, and spares the later writes of one that is behind.
+func TestDeleteTagWithSkewedClocks(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		const skew = 300 * time.Millisecond
+		c := newDatabaseCluster(t, tagOptions)
+		clustertest.SetClock(c.Cluster, 1, skew)
+		clustertest.SetClock(c.Cluster, 2, -skew)
+		time.Sleep(5 * time.Second)
+		for i := range 20 {
+			// A replica of the write is the only other member that sees its version.
+			time.Sleep(time.Second)
+			key, tag := clustertest.KeyOf(c.Cluster, 1, 3), peercache.WithTags("ada")
+			require.NoError(t, c.caches[1].Set(t.Context(), key, "old", tag))
+			c.deleteTag(i%5, "ada")
+			later := clustertest.KeyOf(c.Cluster, 2, 4)
+			require.NoError(t, c.caches[2].Set(t.Context(), later, "new", tag))
+			c.requireGone(key)
+			c.requireAll(later, "new")
+		}
+	})
+}
+
+// TestAllMembersRecordTheSameDeletion checks the result of the second round. If the
+// members kept their own timestamps, they could disagree about an entry.
+func TestAllMembersRecordTheSameDeletion(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		clustertest.SetClock(c.Cluster, 1, 300*time.Millisecond)
+		c.deleteTag(0, "ada")
+		want := clustertest.InternalsOf(c.Nodes[1]).Store.Tags.Digest()
+		for _, n := range c.Nodes {
+			require.Equal(t, want, clustertest.InternalsOf(n).Store.Tags.Digest())
+		}
+	})
+}
+
+// TestDeleteTagDuringConditionalWrite checks that a compare-and-swap fails if its
+// entry is deleted between the evaluation of the condition and the commit.
+func TestDeleteTagDuringConditionalWrite(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, peercache.Options[string]{})
+		key := clustertest.KeyOf(c.Cluster, 0, 1)
+		var version peercache.Version
+		require.NoError(t, c.caches[0].Set(t.Context(), key, "old",
+			peercache.WithTags("ada"), peercache.ReportVersion(&version)))
+		c.Network.Delay(c.Host(0), c.Host(1), 50*time.Millisecond)
+		time.AfterFunc(10*time.Millisecond, func() { _ = c.caches[2].DeleteTag(t.Context(), "ada") })
+		require.ErrorIs(t, c.caches[0].Set(t.Context(), key, "new", peercache.IfVersion(version)), peercache.ErrConflict)
+	})
+}
+
+// TestIfAbsentIgnoresDeadLoadOnReplica checks that a loaded value that only a replica
+// still stores does not block IfAbsent once it has expired or been deleted.
+func TestIfAbsentIgnoresDeadLoadOnReplica(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, peercache.Options[string]{TagsFor: tagByPrefix, TTL: time.Minute})
+		for key, remove := range map[string]func(){
+			"ada/1":   func() { c.deleteTag(0, "ada") },
+			"expired": func() { time.Sleep(time.Minute) },
+		} {
+			c.requireAll(key, "v1")
+			time.Sleep(time.Second)
+			clustertest.InternalsOf(c.Nodes[clustertest.OwnersOf(c.Cluster, key)[0]]).Evict("things", key)
+			remove()
+			require.NoError(t, c.caches[0].Set(t.Context(), key, "new", peercache.IfAbsent()), key)
+		}
+	})
+}
+
+// TestDeleteTagSurvivesMembershipChanges replaces all members after a DeleteTag.
+func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		c.setAll(append(taggedKeys, "bob/1")...)
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+		c.stop(4, c.Kill)
+		c.deleteTag(0, "ada")
+		c.requireGone(taggedKeys...)
+		c.start(4)
+		c.start(5)
+		for i := range 4 {
+			c.stop(i, []func(int){c.Kill, c.Shutdown}[i%2])
+			c.start(i)
+			c.requireGone(taggedKeys...)
+		}
+		clustertest.Restore(t, c.Nodes[0], file, peercache.RestoreOptions{})
+		c.requireGone(taggedKeys...)
+		c.requireAll("bob/1", "old")
+	})
+}
+
+// TestDeleteTagWaitsForSilentMember checks the delay and the error that a member
+// without power causes.
+func TestDeleteTagWaitsForSilentMember(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		c.setAll(taggedKeys...)
+		silent := c.Nodes[4].Self()
+		client := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{})
+		c.stop(4, c.Vanish)
+		for _, cache := range []*peercache.Cache[string]{c.caches[0], client} {
+			ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+			var partial *peercache.PartialWriteError
+			require.ErrorAs(t, cache.DeleteTag(ctx, "ada"), &partial)
+			cancel()
+			require.Len(t, partial.Missing, 1)
+			require.Equal(t, silent.Incarnation, partial.Missing[0].Incarnation)
+		}
+		require.Less(t, elapsed(func() { c.deleteTag(0, "ada") }), clustertest.FailureDetectionTime+time.Second)
+		c.requireGone(taggedKeys...)
+	})
+}
+
+// TestDeleteTagOutlastsLeaseOfRemovedMember uses a failure detector that is faster
+// than a lease, and checks that a removed member's near copies have run out.
+func TestDeleteTagOutlastsLeaseOfRemovedMember(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions, func(_ int, cfg *peercache.Config) {
+			cfg.Heartbeat = peercache.Heartbeat{Interval: 10 * time.Millisecond, Timeout: 100 * time.Millisecond}
+		})
+		key := clustertest.KeyOf(c.Cluster, 0, 1)
+		require.NoError(t, c.caches[0].Set(t.Context(), key, "old", peercache.WithTags("ada")))
+		c.warm(key, "old")
+		start := time.Now()
+		c.Network.Partition(c.Hosts(4), c.Hosts(0, 1, 2, 3))
+		c.WaitAgreeAmong(c.Nodes[:4]...)
+		c.deleteTag(0, "ada")
+		require.Greater(t, time.Since(start), 500*time.Millisecond)
+	})
+}
+
+// TestReturningMemberLearnsDeletions checks that a member that missed a DeleteTag
+// does not serve its old entries, from the moment at which it is back.
+func TestReturningMemberLearnsDeletions(t *testing.T) {
+	for name, tc := range map[string]struct{ leave, comeBack func(c *databaseCluster) }{
+		"pause": {func(c *databaseCluster) { c.Pause(4) }, func(c *databaseCluster) { c.Resume(4) }},
+		"partition": {
+			func(c *databaseCluster) { c.Network.Partition(c.Hosts(4), c.Hosts(0, 1, 2, 3)) },
+			func(c *databaseCluster) {
+				c.Network.HealAll()
+				c.WaitAgree()
+			},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newDatabaseCluster(t, tagOptions)
+				c.setAll(append(taggedKeys, "bob/1")...)
+				for _, key := range taggedKeys {
+					c.warm(key, "old")
+				}
+				tc.leave(c)
+				c.deleteTag(0, "ada")
+				time.Sleep(10 * time.Second)
+				tc.comeBack(c)
+				c.requireGone(taggedKeys...)
+				c.WaitAgree()
+				c.requireGone(taggedKeys...)
+				c.requireAll("bob/1", "old")
+			})
+		})
+	}
+}
+
+// TestDeleteTagOnMinoritySide checks that a deletion spreads from the smaller side of
+// a partition as well.
+func TestDeleteTagOnMinoritySide(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		c.setAll(taggedKeys...)
+		time.Sleep(time.Millisecond) // Across a partition, only the clocks order the deletion after the writes.
+		c.Network.Partition(c.Hosts(4), c.Hosts(0, 1, 2, 3))
+		c.deleteTag(4, "ada")
+		time.Sleep(10 * time.Second)
+		c.Network.HealAll()
+		c.WaitAgree()
+		c.requireGone(taggedKeys...)
+	})
+}
+
+// TestAntiEntropySpreadsDeletion checks that a deletion that reached only one member,
+// as after a crash of the caller, reaches all members.
+func TestAntiEntropySpreadsDeletion(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		c.setAll(taggedKeys...)
+		time.Sleep(5 * time.Second)
+		n := clustertest.InternalsOf(c.Nodes[2])
+		tag, err := protocol.TagOf(n.Namespace("things").Keyspace, "ada")
+		require.NoError(t, err)
+		n.Store.Tags.Merge(protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: tag, DeletedAt: n.Local.HLC.Next().Time}}})
+		time.Sleep(3 * time.Second)
+		c.requireGone(taggedKeys...)
+	})
+}
+
+// TestDeleteTagIsForwarded checks that a client's deletion reaches all members and the
+// client's own near copies.
+func TestDeleteTagIsForwarded(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		client := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{NearTTL: time.Hour})
+		c.setAll(taggedKeys...)
+		for _, key := range taggedKeys {
+			clustertest.RequireAll(t, key, "old", client, client)
+		}
+		require.NotZero(t, client.Stats().NearHits)
+		require.NoError(t, client.DeleteTag(t.Context(), "ada"))
+		c.caches = append(c.caches, client)
+		c.requireGone(taggedKeys...)
+	})
+}
+
+// TestLateFirstRoundSparesLaterWrites checks that a request of a finished DeleteTag
+// that arrives again, or too late, records no new timestamp.
+func TestLateFirstRoundSparesLaterWrites(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, tagOptions)
+		n := clustertest.InternalsOf(c.Nodes[0])
+		tag, err := protocol.TagOf(n.Namespace("things").Keyspace, "ada")
+		require.NoError(t, err)
+		q := protocol.DeleteTags{OpID: 1, Deletions: protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: tag}}}}
+		n.Writer.ServeDeleteTags(t.Context(), mux.Request{Body: q.Encode()})
+		time.Sleep(time.Millisecond)
+		c.setAll(taggedKeys...)
+		n.Writer.ServeDeleteTags(t.Context(), mux.Request{Body: q.Encode()})
+		q.OpID, q.Until = 3, n.Local.HLC.Read()-1
+		n.Writer.ServeDeleteTags(t.Context(), mux.Request{Body: q.Encode()})
+		for _, key := range taggedKeys {
+			c.requireAll(key, "old")
+		}
+	})
+}
+
+// TestSnapshotKeepsDeletions restores a snapshot from after a DeleteTag, and then one
+// from before it, into a new cluster.
+func TestSnapshotKeepsDeletions(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c, restored := newDatabaseCluster(t, tagOptions), newDatabaseCluster(t, tagOptions)
+		c.setAll(append(taggedKeys, "bob/1", "eve/1")...)
+		o := peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"things"}}
+		before, _ := clustertest.Snapshot(t, c.Nodes[0], o)
+		c.deleteTag(0, "ada")
+		after, info := clustertest.Snapshot(t, c.StartClient(), o)
+		require.EqualValues(t, 2, info.Entries)
+
+		clustertest.Restore(t, restored.Nodes[0], after, peercache.RestoreOptions{})
+		clustertest.Restore(t, restored.Nodes[0], before, peercache.RestoreOptions{})
+		restored.deleteTag(0, "eve")
+		restored.requireGone(append(taggedKeys, "eve/1")...)
+		restored.requireAll("bob/1", "old")
+	})
+}
+
+// TestTagTableOverflow checks that an overflow evicts the older tagged entries, and
+// neither revives a deleted entry nor affects other entries.
+func TestTagTableOverflow(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
+		d := &databaseCluster{Cluster: c, t: t, caches: clustertest.NewCaches(t, c, peercache.Options[string]{
+			TagsFor: tagByPrefix,
+		})}
+		d.setAll("ada/1", "bob/1", "untagged")
+		d.deleteTag(0, "ada")
+		for _, tag := range numberedKeys("tag", 400) {
+			d.deleteTag(0, tag)
+		}
+		d.setAll("eve/1")
+		require.NotZero(t, c.Nodes[0].Stats().TagOverflows)
+		d.requireGone("ada/1", "bob/1")
+		d.requireAll("untagged", "old")
+		d.requireAll("eve/1", "old")
+	})
+}
