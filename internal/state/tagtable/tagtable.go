@@ -121,14 +121,15 @@ func (t *Table) Merge(d protocol.TagDeletions) {
 // keep removing new entries until that time.
 func (t *Table) Clamp(limit uint64) {
 	t.update(func() {
-		if t.watermark > limit {
-			t.watermark = 0
-			t.raiseWatermarkLocked(limit)
-		}
 		for tag, r := range t.rows {
 			if r.deletedAt > limit {
 				t.setLocked(tag, limit)
 			}
+		}
+		if t.watermark >= limit {
+			// Set the watermark anew, to remove the rows that it now covers.
+			t.watermark = 0
+			t.raiseWatermarkLocked(limit)
 		}
 		t.latest.Store(min(t.latest.Load(), limit))
 	})
