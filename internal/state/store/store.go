@@ -32,8 +32,8 @@ const (
 	TombstoneTime = 5 * time.Minute
 )
 
-// SizeOf returns the size in bytes of the value stored for key, or 0 if there
-// is none.
+// SizeOf returns the size in bytes of the value and metadata stored for key, or
+// 0 if there is no entry.
 func (s *Store) SizeOf(ns *Namespace, key string) (size int) {
 	s.Entries.View(ns.Key(key), func(value []byte, _ bytestore.Meta) { size = len(value) })
 	return size

@@ -53,6 +53,7 @@ func (s *Substitutes) Get(key string, of version.Version) (protocol.Entry, bool)
 // e is too large.
 func (s *Substitutes) Put(key string, of version.Version, e protocol.Entry, lifetime time.Duration) {
 	e.Order.Write, e.Expires = of, s.now()+lifetime
+	e.Idle, e.MaxExpires = 0, 0 // Reads must not extend the lifetime.
 	_ = s.entries().Put(s.key(substituteValues, key), MetaOf(&e), storedValue(&e))
 	s.charge()
 }
