@@ -40,8 +40,13 @@ func FuzzServe(f *testing.F) {
 		Flight: 7,
 		Loaded: protocol.Loaded{Value: []byte("lent")},
 	}
-	many := wire.AppendString(wire.AppendBool(nil, true), "c")
-	many = wire.AppendString(wire.AppendString(wire.AppendUvarint(many, 2), "here"), "absent")
+	many := protocol.GetMany{
+		Load: true, Policy: protocol.ReadPolicy{Intent: protocol.RefreshNow},
+		Cache: "c", Keys: []string{"here", "absent"},
+	}
+	deleteTags := protocol.DeleteTags{
+		OpID: 7, Until: 1 << 63, Deletions: protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: 1, DeletedAt: 2}}},
+	}
 	var shards protocol.ShardSet
 	shards.Add(ring.ShardOf(ns.Keyspace, "here"))
 	for op, body := range map[uint8][]byte{
@@ -49,7 +54,7 @@ func FuzzServe(f *testing.F) {
 		protocol.OpPing:            {},
 		protocol.OpGet:             get.Append(nil),
 		protocol.OpDelegatedResult: delegated.Encode(),
-		protocol.OpGetMany:         many,
+		protocol.OpGetMany:         many.Append(nil),
 		protocol.OpWrite:           w.Append(protocol.AppendWrites(nil, ns.Name, 1<<62, 1)),
 		protocol.OpApply:           {},
 		protocol.OpPrepare: protocol.EncodePrepare(protocol.Prepare{
@@ -84,6 +89,8 @@ func FuzzServe(f *testing.F) {
 		protocol.OpRenewals:       (&protocol.Renewals{Shard: 1, Seq: 2, Hashes: []uint64{3}}).Append(nil),
 		protocol.OpEvicted:        (&protocol.Evicted{Cache: "c", Key: "here"}).Append(nil),
 		protocol.OpConsistency:    []byte("c"),
+		protocol.OpDeleteTags:     deleteTags.Encode(),
+		protocol.OpSyncTags:       protocol.SyncTags{After: 1, Digest: 2}.Encode(),
 		protocol.OpReport:         {},
 		protocol.OpExtendDeadline: wire.AppendUint64(nil, 9),
 		protocol.OpLimits:         wire.AppendUvarint(wire.AppendString([]byte{1}, "other"), 1<<20),

@@ -99,6 +99,15 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadGetMany, func(g GetMany) []byte { return g.Append(nil) })
 		checkRoundTrip(t, b, ReadInvalidations, EncodeInvalidations)
 		checkRoundTrip(t, b, ReadRenewLease, EncodeRenewLease)
+		checkRoundTrip(t, b, ReadDeleteTags, func(q DeleteTags) []byte { return q.Encode() })
+		checkRoundTrip(t, b, ReadTimestamp, EncodeTimestamp)
+		checkRoundTrip(t, b, ReadSyncTags, SyncTags.Encode)
+		checkRoundTrip(t, b, ReadTagPage, func(p TagPage) []byte { return p.Encode() })
+		checkRoundTrip(t, b, readEntry, encodeEntry)
+		checkRoundTrip(t, b, func(b []byte) (LoadPolicy, error) {
+			m, err := ReadDelegatedResult(b)
+			return m.Loaded.LoadPolicy, err
+		}, func(p LoadPolicy) []byte { return (&DelegatedResult{Loaded: Loaded{LoadPolicy: p}}).Encode() })
 
 		// The remaining decoders only have to return without panicking.
 		_, _ = ReadResponse(b)
@@ -106,7 +115,6 @@ func FuzzBodies(f *testing.F) {
 		_, _ = ReadEvicted(b)
 		_ = ReadConsistency(b).String()
 		_, _ = ReadLinearWrite(b)
-		_, _ = ReadDelegatedResult(b)
 		_, _, _, _ = ReadWatermark(b)
 		_, _, _, _, _ = ReadClear(b)
 		_, _ = ReadClearResponse(b)

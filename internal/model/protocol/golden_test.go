@@ -272,6 +272,30 @@ func goldenBodies() map[string][]byte {
 	bodies["cache list"] = (&CacheList{Sequence: 4, Linear: []string{"locks"}, Conflicts: []string{"c"}}).Append(nil)
 	bodies["raft"] = EncodeRaft(5, []byte("message"))
 
+	tags := TagsOf(0x0102030405060708, 0x0102ffffffffffff)
+	tagged := value
+	tagged.Meta = &Metadata{StaleAt: 7 * time.Second, RefreshAt: 6 * time.Second, Tags: tags}
+	bodies["entry metadata"] = t.AppendEntry(nil, &tagged)
+	bodies["write metadata"] = encodeWrites("users", 99,
+		Write{Key: "42", OpID: 5, Value: []byte("v"), TTL: time.Minute, StaleIfError: time.Hour, Tags: tags})
+	bodies["delegated policy"] = (&DelegatedResult{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{
+		Value: []byte("v"), LoadPolicy: LoadPolicy{time.Minute, time.Hour, time.Second, 2 * time.Second, tags},
+	}}).Encode()
+	for name, policy := range map[string]ReadPolicy{
+		"accept stale":   {Intent: AcceptStale},
+		"have fallback":  {Intent: HaveFallback, StaleTimeout: time.Second},
+		"refresh if due": {Intent: RefreshIfDue},
+		"refresh now":    {Intent: RefreshNow},
+	} {
+		bodies["get "+name] = (&Get{Mode: GetLoad, Policy: policy, Cache: "users", Key: "42"}).Append(nil)
+		bodies["get many "+name] = (&GetMany{Policy: policy, Cache: "users", Keys: []string{"42"}}).Append(nil)
+	}
+	deletions := TagDeletions{Watermark: v(1).Time, Rows: []TagRow{{0x0102030405060708, v(2).Time}}}
+	bodies["delete tags"] = (&DeleteTags{OpID: 5, Until: 99, Deletions: deletions, Covered: []uint64{6, 7}}).Encode()
+	bodies["delete tags reply"] = EncodeTimestamp(v(2).Time)
+	bodies["sync tags"] = SyncTags{After: 300, Digest: 8}.Encode()
+	bodies["sync tags reply"] = (&TagPage{Deletions: deletions, Seq: 301, More: true}).Encode()
+
 	partial := &PartialWriteError{Missing: []ring.Member{a, b}, Err: context.Canceled}
 	bodies["write reply"] = EncodeOutcomes([]WriteOutcome{
 		{
@@ -292,6 +316,7 @@ func goldenBodies() map[string][]byte {
 		"canceled": &LoadError{Member: "a", Err: context.Canceled},
 		"cycle":    &LoadError{Member: "a", Err: ErrLoadCycle},
 		"sentinel": &LoadError{Member: "a", Err: &SentinelError{Index: 3, Name: "gone", Text: "user 42: gone"}},
+		"partial":  partial,
 		"conflict": ErrConflict, "closed": ErrClosed, "clock": ErrClockSkew, "unavailable": ErrUnavailable,
 	} {
 		bodies["error "+name] = AppendError(nil, err)

@@ -82,3 +82,66 @@ func TestEveryChangeAndTruncationIsDetected(t *testing.T) {
 		require.Error(t, err, "changed at %d", i)
 	}
 }
+
+// writeTagFile returns a file in which each page is followed by an empty shard.
+func writeTagFile(t *testing.T, secret string, pages ...protocol.TagDeletions) []byte {
+	var file bytes.Buffer
+	w, err := NewWriter(&file, Header{Node: "a", Time: time.Unix(1000, 0)}, secret)
+	require.NoError(t, err)
+	for i := range pages {
+		require.NoError(t, w.WriteTags(&pages[i]))
+		require.NoError(t, w.WriteShard(&Shard{Number: i, Time: time.Unix(1000, 0)}))
+	}
+	require.NoError(t, w.Close())
+	return file.Bytes()
+}
+
+// readTagFile returns the pages of the tag table in a file, up to the first error.
+func readTagFile(file []byte, secrets ...string) (pages []protocol.TagDeletions, err error) {
+	r, err := NewReader(bytes.NewReader(file), secrets...)
+	for err == nil {
+		var s *Shard
+		if s, err = r.Next(); err == nil && s.TagDeletions != nil {
+			pages = append(pages, *s.TagDeletions)
+		}
+	}
+	if err == io.EOF {
+		return pages, nil
+	}
+	return pages, err
+}
+
+func TestTagPagesRoundTrip(t *testing.T) {
+	// Write enough pages to cross a block boundary.
+	want := make([]protocol.TagDeletions, maxBlockSize/(16*protocol.MaxTagRows)+2)
+	random := rand.New(rand.NewPCG(1, 2))
+	for i := range want {
+		want[i].Watermark = uint64(i)
+		for range protocol.MaxTagRows {
+			row := protocol.TagRow{Tag: protocol.Tag(random.Uint64()), DeletedAt: random.Uint64()}
+			want[i].Rows = append(want[i].Rows, row)
+		}
+	}
+	for _, secret := range []string{"", testSecret} {
+		file := writeTagFile(t, secret, want...)
+		got, err := readTagFile(file, testSecret)
+		require.NoError(t, err)
+		require.Equal(t, want, got)
+
+		// A truncated file yields the pages of its intact blocks.
+		got, err = readTagFile(file[:len(file)-1000], testSecret)
+		require.ErrorIs(t, err, ErrTruncated)
+		require.NotEmpty(t, got)
+		require.Equal(t, want[:len(got)], got)
+	}
+}
+
+func TestDamagedTagPageIsDetected(t *testing.T) {
+	file := writeTagFile(t, "", protocol.TagDeletions{Watermark: 1, Rows: []protocol.TagRow{{Tag: 2, DeletedAt: 3}}})
+	for i := range file {
+		_, err := readTagFile(file[:i])
+		require.ErrorIs(t, err, ErrTruncated, "cut at %d", i)
+	}
+	_, err := readTagFile(writeTagFile(t, "", protocol.TagDeletions{Rows: make([]protocol.TagRow, protocol.MaxTagRows+1)}))
+	require.ErrorAs(t, err, new(*Damage))
+}

@@ -1,0 +1,191 @@
+package protocol
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/wire"
+)
+
+// fullTags returns a set of MaxTags tags.
+func fullTags() Tags { return Tags(strings.Repeat("tag hash", MaxTags)) }
+
+// requireRoundTrip checks that body decodes to want, and that the decoder rejects
+// every shorter and a longer body.
+func requireRoundTrip[T any](t *testing.T, want T, body []byte, read func([]byte) (T, error)) {
+	t.Helper()
+	got, err := read(body)
+	require.NoError(t, err)
+	require.Equal(t, want, got)
+	for i := range body {
+		_, err = read(body[:i])
+		require.Error(t, err, "cut at %d", i)
+	}
+	_, err = read(append(body, 0))
+	require.Error(t, err)
+}
+
+func readEntry(body []byte) (Entry, error) {
+	codec, r := NewEntryCodec(frozenClocks{}, 1), wire.NewReader(body)
+	e := codec.ReadEntry(&r)
+	return e, r.End()
+}
+
+func encodeEntry(e Entry) []byte {
+	codec := NewEntryCodec(frozenClocks{}, 0)
+	return codec.AppendEntry(nil, &e)
+}
+
+func TestEntryMetadataRoundTrip(t *testing.T) {
+	now := frozenClocks{}.Elapsed()
+	plain := Entry{Expires: now + MaxTTL, Idle: time.Minute, MaxExpires: now + MaxTTL, Value: []byte("v")}
+	for _, m := range []Metadata{
+		{StaleAt: now + time.Second},
+		{RefreshAt: now + time.Second},
+		{Tags: TagsOf(1)},
+		{StaleAt: now + MaxTTL, RefreshAt: now + MaxTTL, Tags: fullTags()},
+	} {
+		e := plain
+		e.Meta = &m
+		requireRoundTrip(t, e, encodeEntry(e), readEntry)
+		require.LessOrEqual(t, len(encodeEntry(e))-len(encodeEntry(plain)), MaxMetadataBytes)
+	}
+}
+
+func TestPastDeadlinesStayPast(t *testing.T) {
+	e, err := readEntry(encodeEntry(Entry{Meta: &Metadata{StaleAt: 1, RefreshAt: 1}}))
+	require.NoError(t, err)
+	require.True(t, e.Meta.IsStale(frozenClocks{}.Elapsed()))
+	require.True(t, e.Meta.IsDue(frozenClocks{}.Elapsed()))
+}
+
+func TestInvalidTagsAreRejected(t *testing.T) {
+	for _, tags := range []Tags{"partial", fullTags() + TagsOf(1)} {
+		_, err := readEntry(encodeEntry(Entry{Meta: &Metadata{Tags: tags}}))
+		require.Error(t, err)
+		_, err = readAllWrites(encodeWrites("c", 0, Write{Tags: tags}))
+		require.Error(t, err)
+		_, err = ReadDelegatedResult((&DelegatedResult{Loaded: Loaded{LoadPolicy: LoadPolicy{Tags: tags}}}).Encode())
+		require.Error(t, err)
+	}
+}
+
+func TestSetLifetime(t *testing.T) {
+	const now = 100
+	for name, c := range map[string]struct{ end, idle, staleIfError, expires, freshUntil, endOfTTL time.Duration }{
+		"no TTL":           {0, 0, 50, 0, 0, 0},
+		"no fallback":      {200, 0, 0, 200, 200, 200},
+		"fallback":         {200, 0, 50, 250, 200, 200},
+		"idle before TTL":  {200, 10, 50, 110, 110, 200},
+		"endless fallback": {200, 0, 1<<63 - 1, now + MaxTTL, 200, 200},
+	} {
+		var e Entry
+		e.SetLifetime(now, c.end, c.idle, c.staleIfError, Metadata{})
+		require.Equal(t, c.expires, e.Expires, name)
+		require.Equal(t, c.freshUntil, e.FreshUntil(), name)
+		require.Equal(t, c.endOfTTL, e.EndOfTTL(), name)
+		require.Equal(t, c.end != 0 && c.staleIfError != 0, e.Meta.IsStale(c.end), name)
+		require.False(t, e.Meta.IsStale(c.end-1), name)
+	}
+}
+
+func TestTagsWith(t *testing.T) {
+	ab, err := Tags("").With(7, "a", "b", "a")
+	require.NoError(t, err)
+	b, _ := Tags("").With(7, "b")
+	ba, _ := b.With(7, "a", "b")
+	require.Equal(t, ab, ba)
+	require.Len(t, slices.Collect(ab.All()), 2)
+	for tag := range ab.All() {
+		require.True(t, tag.MayBelongTo(7))
+		require.False(t, tag.MayBelongTo(8))
+		require.NotEqual(t, AnyTag(7), tag)
+	}
+
+	var full Tags
+	for i := range MaxTags {
+		full, err = full.With(7, fmt.Sprintf("%*d", MaxTagBytes, i))
+		require.NoError(t, err)
+	}
+	_, err = full.With(7, "one more")
+	require.ErrorIs(t, err, ErrTooLarge)
+	_, err = b.With(7, strings.Repeat("x", MaxTagBytes+1))
+	require.ErrorIs(t, err, ErrTooLarge)
+}
+
+func TestWriteMetadataRoundTrip(t *testing.T) {
+	v := []byte("v")
+	writes := []Write{
+		{Key: "a", Value: v, TTL: time.Second, Idle: time.Minute, StaleIfError: time.Hour, Tags: fullTags(), Cond: true},
+		{Key: "b", Value: v, StaleIfError: time.Hour},
+		{Key: "c", Value: v, Tags: TagsOf(1)},
+		{Key: "d", Value: v},
+	}
+	body := encodeWrites("users", 99, writes...)
+	requireRoundTrip(t, writes, body, readAllWrites)
+}
+
+func TestPolicyRoundTrip(t *testing.T) {
+	for _, p := range []ReadPolicy{
+		{}, {AcceptStale, 0}, {HaveFallback, 0}, {HaveFallback, time.Second}, {RefreshIfDue, 0}, {RefreshNow, 0},
+	} {
+		get := Get{Mode: GetLoad, Policy: p, Cache: "users", Key: "42"}
+		requireRoundTrip(t, get, get.Append(nil), ReadGet)
+		many := GetMany{Load: true, Policy: p, Cache: "users", Keys: []string{"42"}}
+		requireRoundTrip(t, many, many.Append(nil), ReadGetMany)
+	}
+	_, err := ReadGet((&Get{Policy: ReadPolicy{Intent: RefreshNow + 1}}).Append(nil))
+	require.Error(t, err)
+
+	m := DelegatedResult{Loaded: Loaded{Value: []byte("v"), Idle: time.Minute, LoadPolicy: LoadPolicy{
+		time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, fullTags(),
+	}}}
+	requireRoundTrip(t, m, m.Encode(), ReadDelegatedResult)
+	m.Loaded.LoadPolicy = LoadPolicy{RefreshAfter: -time.Second, StaleIfError: 1<<63 - 1}
+	m, err = ReadDelegatedResult(m.Encode())
+	require.NoError(t, err)
+	require.Equal(t, LoadPolicy{StaleIfError: MaxTTL}, m.Loaded.LoadPolicy)
+}
+
+func TestTagMessagesRoundTrip(t *testing.T) {
+	d := TagDeletions{Watermark: 3, Rows: []TagRow{{1, 9}, {1<<64 - 1, 4}}}
+	require.EqualValues(t, 9, d.Latest())
+	q := DeleteTags{OpID: 5, Until: 6, Deletions: d, Covered: []uint64{7, 8}}
+	requireRoundTrip(t, q, q.Encode(), ReadDeleteTags)
+	requireRoundTrip(t, 9, EncodeTimestamp(9), ReadTimestamp)
+	requireRoundTrip(t, SyncTags{300, 2}, SyncTags{300, 2}.Encode(), ReadSyncTags)
+	page := TagPage{Deletions: d, Seq: 300, More: true}
+	requireRoundTrip(t, page, page.Encode(), ReadTagPage)
+
+	page.Deletions.SetTime(20)
+	require.EqualValues(t, 20, page.Deletions.Rows[1].DeletedAt)
+	require.EqualValues(t, 4, d.Rows[1].DeletedAt, "rows are shared between messages")
+	for _, rows := range []int{MaxTagRows, MaxTagRows + 1} {
+		page.Deletions.Rows = make([]TagRow, rows)
+		_, err := ReadTagPage(page.Encode())
+		require.Equal(t, rows > MaxTagRows, err != nil)
+	}
+}
+
+// A DeleteTag waits for all members, so more members can be missing than a key
+// has owners.
+func TestPartialWriteErrorRoundTrip(t *testing.T) {
+	sent := &PartialWriteError{Err: context.DeadlineExceeded}
+	for i := range uint64(100) {
+		sent.Missing = append(sent.Missing, ring.Member{Incarnation: i, Name: "a", Addr: "b:1"})
+	}
+	r := wire.NewReader(AppendError(nil, fmt.Errorf("wrapped: %w", sent)))
+	got, ok := errors.AsType[*PartialWriteError](ReadError(&r))
+	require.NoError(t, r.End())
+	require.True(t, ok)
+	require.Equal(t, sent.Missing, got.Missing)
+	require.EqualError(t, got, sent.Error())
+}
