@@ -4,6 +4,8 @@ import (
 	"encoding/base64"
 	"strconv"
 	"time"
+
+	"github.com/peercache/peercache"
 )
 
 // This file and meta_write.go implement memcached's meta commands. A meta
@@ -306,7 +308,9 @@ func (s *Server) getWithLease(m *metaRequest) (h keyState, unique uint64, res me
 	}
 	h = newKeyState(e, ok)
 	res.idle, res.fetched = s.idleTime(m.key, &h)
-	if v := plan(&h); v.kind != mutNone {
+	// A stale fallback has no version, so it is returned without side effects.
+	isFallback := h.found && h.version == peercache.Version{}
+	if !isFallback && plan(&h).kind != mutNone {
 		if h, unique, err = s.update(s.state.ctx, m.key, plan); err != nil {
 			return keyState{}, 0, res, false, err
 		}

@@ -152,7 +152,9 @@ func (c *conn) metaDelete(words [][]byte) error {
 		code = "HD"
 		switch {
 		case !h.found:
-			code = "NF"
+			if code = "NF"; !m.hasCompareCAS {
+				return mutation{kind: mutDelete} // The key may have a stale fallback.
+			}
 		case m.hasCompareCAS && m.compareCAS != h.casUnique:
 			code = "EX"
 		case !m.invalidate && !m.removeValue:

@@ -103,9 +103,11 @@ func (s *Server) update(
 			e.KeepTags(),
 		}
 		switch {
-		case v.kind == mutNone || v.kind != mutSetKeepTTL && (v.kind == mutDelete || v.life.expired) && !ok:
+		case v.kind == mutNone:
 			return h, 0, nil
 		case v.kind == mutDelete || v.kind == mutSet && v.life.expired:
+			// Delete even if no item was found, because the key may have a stale
+			// fallback.
 			err = s.Cache.DeleteVersion(ctx, key, h.version)
 		case v.kind == mutSetKeepTTL:
 			options[2] = peercache.KeepTTL()
@@ -197,15 +199,15 @@ func (s *Server) get(ctx context.Context, key string) (it Item, ok bool, err err
 }
 
 // loadEntry is like get, but returns the item with its version and expiry time.
-// Both are zero if the item is not cached as a fresh value, as for a stale
-// fallback.
+// If the item is not cached as a fresh value, as for a stale fallback, it has the
+// zero version and expires at once.
 func (s *Server) loadEntry(ctx context.Context, key string) (e peercache.Entry[Item], ok bool, err error) {
 	it, ok, err := s.get(ctx, key)
 	if !ok {
 		return e, false, err
 	}
 	if e, ok, err = s.Cache.LookupEntry(ctx, key); !ok {
-		e.Value = it
+		e.Value, e.Expires = it, time.Now()
 	}
 	return e, err == nil, err
 }
