@@ -34,11 +34,19 @@ type Entry struct {
 	// Written is when the entry was written or loaded, by the clock of the
 	// member that created the entry.
 	Written time.Time
-	// Expires is the expiry time, by the clock of the node that took the
-	// snapshot. It is zero if the entry does not expire.
+	// Expires is the end of the entry's TTL, by the clock of the node that took
+	// the snapshot. It is zero if the entry does not expire.
 	Expires time.Time
-	Loaded  bool // whether the entry came from a loader
-	Absent  bool // whether the entry is a cached not-found result
+	// StaleUntil is the time until which a value is kept after Expires, as a
+	// fallback for failed loads; see peercache.Options.StaleIfError. It is zero if
+	// the value is not kept.
+	StaleUntil time.Time
+	// Stale reports whether the entry was already past its TTL when it was saved.
+	// Expires is then the time at which it was saved. Do not copy a stale entry
+	// to a place where it would count as current.
+	Stale  bool
+	Loaded bool // whether the entry came from a loader
+	Absent bool // whether the entry is a cached not-found result
 
 	Linearizable bool // whether the cache was Linearizable
 }
@@ -71,9 +79,10 @@ func (r *Reader) Time() time.Time { return r.file.Header.Time }
 func (r *Reader) Encrypted() bool { return r.file.Header.Encrypted }
 
 // Entries returns a single-use iterator over the entries of the snapshot, shard
-// by shard. It skips tombstones. If the file is truncated or corrupt, the
-// iterator yields all intact shards before the damage, and then a [*Damage]
-// error.
+// by shard. It skips tombstones and the records of deleted tags. An entry that
+// was deleted while the snapshot was being written may be included. If the file
+// is truncated or corrupt, the iterator yields all intact shards before the
+// damage, and then a [*Damage] error.
 func (r *Reader) Entries() iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		for {
@@ -93,7 +102,7 @@ func (r *Reader) Entries() iter.Seq2[Entry, error] {
 				if rec.Entry.IsTombstone() {
 					continue
 				}
-				if e := entryOf(rec, s.Linear); !yield(e, nil) {
+				if e := entryOf(rec, s); !yield(e, nil) {
 					return
 				}
 			}
@@ -101,8 +110,8 @@ func (r *Reader) Entries() iter.Seq2[Entry, error] {
 	}
 }
 
-// entryOf converts a record of the file to an Entry.
-func entryOf(rec *protocol.SyncRecord, linear bool) Entry {
+// entryOf converts a record of the shard s to an Entry.
+func entryOf(rec *protocol.SyncRecord, s *snapfile.Shard) Entry {
 	e := &rec.Entry
 	entry := Entry{
 		Cache:        rec.Cache,
@@ -112,10 +121,14 @@ func entryOf(rec *protocol.SyncRecord, linear bool) Entry {
 		Written:      snapfile.TimeOf(e.Order.Load.Timestamp()),
 		Loaded:       !e.Order.IsWrite(),
 		Absent:       e.Flags&protocol.FlagNegative != 0,
-		Linearizable: linear,
+		Stale:        e.Meta.IsStale(time.Duration(s.Time.UnixNano())),
+		Linearizable: s.Linear,
 	}
 	if until := e.FreshUntil(); until != 0 {
 		entry.Expires = time.Unix(0, int64(until))
+	}
+	if e.IsValue() && e.FreshUntil() < e.Expires {
+		entry.StaleUntil = time.Unix(0, int64(e.Expires))
 	}
 	return entry
 }

@@ -260,6 +260,10 @@ type savedEntry struct {
 	Expires *time.Time `json:"expires,omitempty"`
 	Loaded  bool       `json:"loaded"`
 	Absent  bool       `json:"absent"` // whether the entry is a cached "not found" result
+	// whether the entry was already past its TTL when the snapshot was taken
+	Stale bool `json:"stale,omitempty"`
+	// time until which the value is kept as a fallback after it expires
+	StaleUntil *time.Time `json:"stale_until,omitempty"`
 }
 
 // cat lists the entries in a snapshot file.
@@ -290,12 +294,16 @@ func cat(ctx context.Context, t *tool, args []string) error {
 				Written: e.Written,
 				Loaded:  e.Loaded,
 				Absent:  e.Absent,
+				Stale:   e.Stale,
 			}
 			if *values {
 				shown.Value = e.Value
 			}
 			if !e.Expires.IsZero() {
 				shown.Expires = &e.Expires
+			}
+			if !e.StaleUntil.IsZero() {
+				shown.StaleUntil = &e.StaleUntil
 			}
 			if err := t.showSaved(&shown, *values); err != nil {
 				return err
@@ -311,8 +319,13 @@ func (t *tool) showSaved(e *savedEntry, values bool) error {
 		return json.NewEncoder(t.out).Encode(e)
 	}
 	expires := "never expires"
-	if e.Expires != nil {
+	if e.Stale {
+		expires = "stale"
+	} else if e.Expires != nil {
 		expires = "expires " + e.Expires.Format(time.DateTime)
+	}
+	if e.StaleUntil != nil {
+		expires += ", kept as a fallback until " + e.StaleUntil.Format(time.DateTime)
 	}
 	line := fmt.Sprintf("%q\t%q\t%s\t%s", e.Cache, e.Key, sizeOf(int64(e.Size)), expires)
 	if values {
