@@ -46,12 +46,21 @@ groups:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of loads for cache {{ $labels.cache }} are failing"
           description: The loader's backend, such as a database, is down or too slow. Cached keys are still being served.
 
+      # A brief failure causes one burst of stale hits, which leaves the window before the alert fires.
+      - alert: PeercacheServingStale
+        expr: sum by (job, cache) (rate(peercache_stale_hits_total[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: cache {{ $labels.cache }} is serving {{ $value | humanize }} stale values per second"
+          description: Loads are failing or slow, so reads return values past their TTL. Reads will fail once the values are older than StaleIfError allows. Check the loader's backend, and the log for the loader's error.
+
       - alert: PeercacheHitRatioFell
         expr: >
-          sum by (job, cache) (rate(peercache_requests_total{op="get", result=~"load|absent|error"}[15m]))
+          sum by (job, cache) (rate(peercache_requests_total{op="get", result=~"stale|load|absent|error"}[15m]))
           / sum by (job, cache) (rate(peercache_requests_total{op="get"}[15m]))
           > 0.05 + 2 *
-          sum by (job, cache) (rate(peercache_requests_total{op="get", result=~"load|absent|error"}[15m] offset 1d))
+          sum by (job, cache) (rate(peercache_requests_total{op="get", result=~"stale|load|absent|error"}[15m] offset 1d))
           / sum by (job, cache) (rate(peercache_requests_total{op="get"}[15m] offset 1d))
         for: 15m
         labels: {severity: warning}
@@ -68,6 +77,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: cache {{ $labels.cache }} is evicting entries at a median age of {{ $value | humanizeDuration }}"
           description: The cache is too small for its working set. Increase MaxBytes or add members.
+
+      - alert: PeercacheTagOverflow
+        expr: sum by (job) (increase(peercache_tag_overflows_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the table of deleted tags overflowed"
+          description: Tagged entries that are older than the forgotten deletions were evicted, including written entries. No deleted value is served. If the hit ratio suffers, delete fewer distinct tags, or raise MaxBytes on members that have less than 192 MiB.
 
       - alert: PeercacheNoLease
         expr: min by (job) (peercache_group_lease unless peercache_group_epoch == 0) == 0

@@ -20,6 +20,8 @@ tests:
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="+Inf"}', values: 0+600x60}
       - {series: 'peercache_partial_writes_total{job="web"}', values: 3x60}
       - {series: 'peercache_lease_waits_total{job="web", cache="users"}', values: 0x56 40x3}
+      - {series: 'peercache_stale_hits_total{job="web", cache="users"}', values: 0x56 40x3}
+      - {series: 'peercache_tag_overflows_total{job="web"}', values: 0x20 1x39}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 1h, exp_samples: []}
 
@@ -41,6 +43,8 @@ tests:
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="+Inf"}', values: 0+600x1500}
       - {series: 'peercache_partial_writes_total{job="web"}', values: 0+1x1500}
       - {series: 'peercache_lease_waits_total{job="web", cache="users"}', values: 0+1x1500}
+      - {series: 'peercache_stale_hits_total{job="web", cache="users"}', values: 0+600x1500}
+      - {series: 'peercache_tag_overflows_total{job="web"}', values: 0x1490 1x9}
       - {series: 'peercache_group_epoch{job="web", instance="a"}', values: 3x1500}
       - {series: 'peercache_group_lease{job="web", instance="a"}', values: 0x1500}
       - {series: 'peercache_group_epoch{job="idle", instance="a"}', values: 0x1500}
@@ -54,6 +58,8 @@ tests:
           - {labels: '{alertname="PeercacheClockSkew"}', value: 1}
           - {labels: '{alertname="PeercacheMemberFails"}', value: 1}
           - {labels: '{alertname="PeercacheLoadsFail"}', value: 1}
+          - {labels: '{alertname="PeercacheServingStale"}', value: 1}
+          - {labels: '{alertname="PeercacheTagOverflow"}', value: 1}
           - {labels: '{alertname="PeercacheHitRatioFell"}', value: 1}
           - {labels: '{alertname="PeercacheTooSmall"}', value: 1}
           - {labels: '{alertname="PeercacheNoLease"}', value: 1}
@@ -67,3 +73,17 @@ tests:
             exp_annotations:
               summary: "web: clock on b differs from a peer's by 640ms"
               description: A member with a clock offset above 500 ms is excluded from the routing table. Check NTP.
+
+  - name: stale values during a ten-minute outage
+    interval: 1m
+    input_series:
+      - {series: 'peercache_stale_hits_total{job="web", cache="users"}', values: 0+600x10 6000x10}
+    alert_rule_test:
+      - alertname: PeercacheServingStale
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: web, cache: users, severity: warning}
+            exp_annotations:
+              summary: "web: cache users is serving 10 stale values per second"
+              description: Loads are failing or slow, so reads return values past their TTL. Reads will fail once the values are older than StaleIfError allows. Check the loader's backend, and the log for the loader's error.
+      - {alertname: PeercacheServingStale, eval_time: 13m, exp_alerts: []}

@@ -66,6 +66,22 @@ var observed = []struct {
 		"Writes delayed until the near-copy lease of an unresponsive member expired",
 	},
 	{
+		"peercache.cache.stale_hits", counter, "{key}",
+		"Reads that returned a value past its TTL because the load failed or was slow",
+	},
+	{
+		"peercache.refreshes", counter, "{key}",
+		"Keys reloaded by this process in the background or for Cache.Refresh",
+	},
+	{
+		"peercache.refresh.errors", counter, "{key}",
+		"Refreshes that failed",
+	},
+	{
+		"peercache.tag.overflows", counter, "{overflow}",
+		"Overflows of the table of deleted tags, each of which evicts older tagged entries",
+	},
+	{
 		"peercache.limit", upDownCounter, "By",
 		"Memory limit for all caches (Config.MaxBytes)",
 	},
@@ -253,12 +269,16 @@ func (s *collection) addCache(name string, c peercache.CacheStats) {
 	s.add("peercache.loads", c.LoadErrors, "cache", name, "outcome", "error")
 	s.add("peercache.load.coalesced", c.Coalesced, "cache", name)
 	s.add("peercache.load.active", c.LoadsInFlight, "cache", name)
+	s.add("peercache.cache.stale_hits", c.StaleHits, "cache", name)
+	s.add("peercache.refreshes", c.Refreshes, "cache", name)
+	s.add("peercache.refresh.errors", c.RefreshErrors, "cache", name)
 }
 
 func (s *collection) addNode(node *peercache.Node) {
 	n := node.Stats()
 	s.add("peercache.limit", n.MaxBytes)
 	s.add("peercache.peer.hedges", n.Hedges)
+	s.add("peercache.tag.overflows", n.TagOverflows)
 	s.add("peercache.table.info", 1, "digest", fmt.Sprintf("%016x", n.TableDigest))
 	s.add("peercache.table.changes", int64(n.Views))
 	s.add("peercache.partial_writes", n.PartialWrites)

@@ -43,6 +43,17 @@ var (
 	loadsInFlight = describe("loads_in_flight",
 		"Keys currently being loaded.",
 		"cache")
+	staleHits = describe("stale_hits_total",
+		"Reads that returned a value past its TTL because the load failed or was slow.",
+		"cache")
+	refreshes = describe("refreshes_total",
+		"Keys reloaded by this process in the background or for Cache.Refresh.",
+		"cache")
+	refreshErrors = describe("refresh_errors_total",
+		"Refreshes that failed.",
+		"cache")
+	tagOverflows = describe("tag_overflows_total",
+		"Overflows of the table of deleted tags, each of which evicts older tagged entries.")
 	entries = describe("entries",
 		"Number of entries in the store and in the near cache.",
 		"cache", "tier")
@@ -120,6 +131,7 @@ var (
 		"Linearizable shards lost because all their owners or most of the voters died.")
 	descriptions = []*prometheus.Desc{
 		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight,
+		staleHits, refreshes, refreshErrors, tagOverflows,
 		entries, bytes, limit, evictions, expirations, ageAtHit, ageAtEviction,
 		nearInvalidations, leaseRenewals, leaseWaits,
 		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest,
@@ -190,6 +202,9 @@ func (s *scrape) addCache(name string, c peercache.CacheStats) {
 	s.histogram(loadTime, durations, c.LoadTime, name)
 	s.count(loadsCoalesced, c.Coalesced, name)
 	s.gauge(loadsInFlight, float64(c.LoadsInFlight), name)
+	s.count(staleHits, c.StaleHits, name)
+	s.count(refreshes, c.Refreshes, name)
+	s.count(refreshErrors, c.RefreshErrors, name)
 	s.gauge(entries, float64(c.Entries), name, "store")
 	s.gauge(entries, float64(c.NearEntries), name, "near")
 	s.gauge(bytes, float64(c.Bytes), name, "store")
@@ -218,6 +233,7 @@ func (s *scrape) addGroup(g peercache.GroupStats) {
 func (s *scrape) addNode(n peercache.Stats) {
 	s.gauge(limit, float64(n.MaxBytes))
 	s.count(hedges, n.Hedges)
+	s.count(tagOverflows, n.TagOverflows)
 	replicas, replicasSynced := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
 	s.gauge(shards, float64(n.PrimaryShardsSynced), "primary", "synced")
 	s.gauge(shards, float64(n.ShardsPrimary-n.PrimaryShardsSynced), "primary", "syncing")

@@ -28,6 +28,10 @@ var labelsOf = map[string]string{
 	"peercache_load_duration_seconds":         "cache",
 	"peercache_loads_coalesced_total":         "cache",
 	"peercache_loads_in_flight":               "cache",
+	"peercache_stale_hits_total":              "cache",
+	"peercache_refreshes_total":               "cache",
+	"peercache_refresh_errors_total":          "cache",
+	"peercache_tag_overflows_total":           "",
 	"peercache_entries":                       "cache tier",
 	"peercache_bytes":                         "cache tier",
 	"peercache_limit_bytes":                   "",
@@ -161,6 +165,18 @@ peercache_shards{role="replica",state="syncing"} 0
 		require.Equal(t, 1., requests["set ok"])
 		require.Equal(t, 5., sum(maps.Values(requests)))
 	})
+}
+
+func TestOutageAndTagCounters(t *testing.T) {
+	s := newScrape()
+	s.addCache("users", peercache.CacheStats{StaleHits: 5, Refreshes: 4, RefreshErrors: 3})
+	s.addNode(peercache.Stats{TagOverflows: 2})
+	all := gather(t, prometheus.CollectorFunc(s.send))
+	for name, want := range map[string]float64{
+		"stale_hits": 5, "refreshes": 4, "refresh_errors": 3, "tag_overflows": 2,
+	} {
+		require.Equal(t, want, all["peercache_"+name+"_total"].Metric[0].Counter.GetValue(), name)
+	}
 }
 
 func sum(values func(func(float64) bool)) (n float64) {

@@ -16,7 +16,7 @@ import (
 // valuesOf lists the valid values of each label that has a fixed set of values.
 var valuesOf = map[string]string{
 	"op":        "get set delete",
-	"result":    "near store peer negative load absent error ok conflict",
+	"result":    "near store peer negative stale load absent error ok conflict",
 	"outcome":   "ok absent error",
 	"tier":      "store near",
 	"state":     "joining active leaving synced syncing",
@@ -98,7 +98,7 @@ func TestAlerts(t *testing.T) {
 	}
 	require.NoError(t, yaml.Unmarshal(text, &rules))
 	require.Len(t, rules.Groups, 1)
-	require.Len(t, rules.Groups[0].Rules, 10)
+	require.Len(t, rules.Groups[0].Rules, 12)
 	for _, rule := range rules.Groups[0].Rules {
 		require.NotEmpty(t, rule.Alert)
 		requireKnown(t, rule.Expr)
