@@ -188,7 +188,7 @@ func (n *Node) Stats() Stats {
 // continue if the cache is closed and created again.
 type CacheStats struct {
 	Gets           int64 // number of keys requested by this process
-	Misses         int64 // requested keys that were not cached: loaded, absent or failed
+	Misses         int64 // requested keys without a fresh entry: loaded, stale, absent or failed
 	Hits           int64 // requested keys served from this node's store
 	NearHits       int64 // requested keys served from the near cache
 	PeerLoads      int64 // number of key requests sent to other members
@@ -251,8 +251,8 @@ type CacheStats struct {
 
 // HitRatio returns (Gets - Misses) / Gets, the fraction of requested keys that
 // were cached anywhere in the cluster, or 0 if Gets is 0. A cached ErrNotFound
-// counts as a hit; see [Options].NegativeTTL. For a cluster-wide ratio, sum
-// Gets and Misses over all nodes first.
+// counts as a hit; see [Options].NegativeTTL. A stale value counts as a miss. For
+// a cluster-wide ratio, sum Gets and Misses over all nodes first.
 func (s CacheStats) HitRatio() float64 { return float64(s.Gets-s.Misses) / float64(max(s.Gets, 1)) }
 
 // RequestStats describes the requests of this process that had the same

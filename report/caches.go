@@ -11,8 +11,8 @@ const MaxHotKeys = 20
 
 // A Total aggregates one cache's statistics across the cluster. In the embedded
 // Cache, each counter is the sum over all members and each quantile is the
-// maximum over all members. Each option has the value that is most common among
-// the members.
+// maximum over all members. Each failure is the most recent one on any member.
+// Each option has the value that is most common among the members.
 type Total struct {
 	Cache
 	// number of members that created the cache with New
@@ -112,6 +112,8 @@ func (t *Total) add(c *Cache) {
 	t.NearInvalidations += c.NearInvalidations
 	t.LeaseRenewals += c.LeaseRenewals
 	t.LeaseWaits += c.LeaseWaits
+	t.LastStaleHit = moreRecent(t.LastStaleHit, c.LastStaleHit)
+	t.LastRefreshError = moreRecent(t.LastRefreshError, c.LastRefreshError)
 	t.Sets += c.Sets
 	t.Reads.add(&c.Reads)
 	t.Loads.add(&c.Loads)
@@ -127,12 +129,21 @@ func (t *Total) add(c *Cache) {
 	}
 }
 
+// moreRecent returns the more recent of two failures, either of which may be nil.
+func moreRecent(a, b *Failure) *Failure {
+	if a == nil || b != nil && b.AgeMs < a.AgeMs {
+		return b
+	}
+	return a
+}
+
 func (r *Reads) add(o *Reads) {
 	r.All += o.All
 	r.Near += o.Near
 	r.Own += o.Own
 	r.Peer += o.Peer
 	r.Negative += o.Negative
+	r.Stale += o.Stale
 	r.Load += o.Load
 	r.Absent += o.Absent
 	r.Failed += o.Failed
@@ -143,6 +154,8 @@ func (l *Loads) add(o *Loads) {
 	l.Calls += o.Calls
 	l.Coalesced += o.Coalesced
 	l.Failed += o.Failed
+	l.Refreshes += o.Refreshes
+	l.RefreshErrors += o.RefreshErrors
 	l.P50Ms = max(l.P50Ms, o.P50Ms)
 	l.P99Ms = max(l.P99Ms, o.P99Ms)
 }

@@ -23,6 +23,8 @@ const (
 	// within delayWindow. A single pause or failure causes fewer events.
 	minDelays   = 3
 	delayWindow = 10 * time.Minute
+	// how long a stale hit or a failed refresh is reported as a problem
+	failureWindow = 30 * time.Second
 )
 
 // Diagnose analyzes a cluster report and returns the problems it finds, most
@@ -38,6 +40,7 @@ func Diagnose(c *Cluster) []Problem {
 	dg.checkGroup()
 	dg.checkAudits()
 	dg.checkLeaseWaits()
+	dg.checkLoads()
 	dg.checkOptions()
 	dg.checkSeeds()
 	slices.SortStableFunc(dg.problems, func(a, b Problem) int { return a.Severity.rank() - b.Severity.rank() })
@@ -422,6 +425,35 @@ func (dg *diagnosis) checkLeaseWaits() {
 					"Check its CPU limit and network, or set Options.DisableNearLeases in that process.")
 		}
 	}
+}
+
+// checkLoads reports caches that have recently hidden a load failure from their
+// callers, by serving a stale value or because the load was a refresh.
+func (dg *diagnosis) checkLoads() {
+	for _, c := range dg.cluster.Caches {
+		switch {
+		case c.LastStaleHit.isRecent():
+			dg.addLoadFailure(c.LastStaleHit, fmt.Sprintf("cache %s is serving stale values", c.Name),
+				"Loads are failing or slow. Reads will fail once the values are older than StaleIfError allows.")
+		case c.LastRefreshError.isRecent():
+			dg.addLoadFailure(c.LastRefreshError, fmt.Sprintf("cache %s is failing to refresh values", c.Name),
+				"Reads return the old values until they expire.")
+		}
+	}
+}
+
+func (f *Failure) isRecent() bool { return f != nil && f.AgeMs < float64(failureWindow.Milliseconds()) }
+
+// addLoadFailure adds a warning about f that includes the loader's error, or
+// tells the operator where to find the error.
+func (dg *diagnosis) addLoadFailure(f *Failure, what, effect string) {
+	action := effect + " Check the loader's data source."
+	if f.Error != "" {
+		what += ": " + f.Error
+	} else {
+		action += " The members log the error as 'load failed; serving stale values'."
+	}
+	dg.add(Warning, "", what, action)
 }
 
 // sharedOptions lists the cache options that should have the same value on

@@ -96,6 +96,19 @@ func TestDiagnose(t *testing.T) {
 			}
 			require.Len(t, Diagnose(c), 1)
 		},
+		"cache users is serving stale values: newer": func(c *Cluster) {
+			c.Members[0].Node.Caches = []Cache{{Name: "users", LastStaleHit: &Failure{9000, "older"}}}
+			c.Members[1].Node.Caches = []Cache{{Name: "users", LastStaleHit: &Failure{5000, "newer"}}}
+			c.Members[2].Node.Caches = []Cache{{Name: "users", LastRefreshError: &Failure{0, "refresh"}}}
+			c.Caches = Sum(c.Members)
+			require.Len(t, Diagnose(c), 1)
+		},
+		"cache users is failing to refresh values": func(c *Cluster) {
+			c.Members[0].Node.Caches = []Cache{
+				{Name: "users", LastStaleHit: &Failure{AgeMs: 30_000}, LastRefreshError: &Failure{AgeMs: 29_000}},
+			}
+			c.Caches = Sum(c.Members)
+		},
 		"cache users: Codec is JSON on c-1 and c-2, bytes on c-3": func(c *Cluster) {
 			for i, codec := range []string{"JSON", "JSON", "bytes"} {
 				c.Members[i].Node.Caches = []Cache{

@@ -23,8 +23,8 @@ const Schema = 1
 
 // Options controls what a report includes.
 type Options struct {
-	// Keys includes the names of hot keys. By default, only their hashes are
-	// reported.
+	// Keys includes the names of hot keys, and the text of loader errors, which
+	// may contain keys. By default, only the hashes of hot keys are reported.
 	Keys bool
 }
 
@@ -182,6 +182,9 @@ type Clock struct {
 type Memory struct {
 	Bytes    int64 `json:"bytes"`     // current usage in bytes
 	MaxBytes int64 `json:"max_bytes"` // memory limit, from Config.MaxBytes
+	// TagOverflows is the number of times that the table of deleted tags was
+	// full, which evicts older tagged entries.
+	TagOverflows int64 `json:"tag_overflows"`
 }
 
 // Shards describes the shards that a member owns.
@@ -278,9 +281,23 @@ type Cache struct {
 	// an unresponsive member had expired.
 	LeaseWaits int64 `json:"lease_waits"`
 
+	// LastStaleHit is the load failure that most recently caused a read to return
+	// a stale value, or nil if there has been none.
+	LastStaleHit *Failure `json:"last_stale_hit,omitempty"`
+	// LastRefreshError is the most recent failure of a background refresh, or nil
+	// if there has been none.
+	LastRefreshError *Failure `json:"last_refresh_error,omitempty"`
+
 	// Hot lists the 20 most frequently read keys, hottest first. Reads are
 	// sampled only while reports are being requested.
 	Hot []Key `json:"hot"`
+}
+
+// A Failure describes a failed load whose error was not returned to a caller.
+type Failure struct {
+	AgeMs float64 `json:"age_ms"` // time since the failure was observed
+	// text of the error, or empty unless Options.Keys is set
+	Error string `json:"error,omitempty"`
 }
 
 // Reads counts the keys that a process has read from a cache, by the source of
@@ -291,6 +308,7 @@ type Reads struct {
 	Own      int64 `json:"own"`      // hits in the member's own store
 	Peer     int64 `json:"peer"`     // hits on another member
 	Negative int64 `json:"negative"` // hits on a cached "not found" result
+	Stale    int64 `json:"stale"`    // misses that returned a stale value because the load failed or was slow
 	Load     int64 `json:"load"`     // misses that were loaded, locally or by another member
 	Absent   int64 `json:"absent"`   // misses for which there was no value to load
 	Failed   int64 `json:"failed"`   // reads that returned an error
@@ -316,6 +334,9 @@ type Loads struct {
 	Failed int64   `json:"failed"`
 	P50Ms  float64 `json:"p50_ms"` // median load duration, or 0 if not measured
 	P99Ms  float64 `json:"p99_ms"` // 99th percentile load duration, or 0 if not measured
+	// number of Calls that reloaded a key in the background or for Cache.Refresh
+	Refreshes     int64 `json:"refreshes"`
+	RefreshErrors int64 `json:"refresh_errors"` // number of Refreshes that failed
 }
 
 // Gone counts the entries that a member has removed by eviction or expiry.
@@ -391,7 +412,8 @@ type Holder struct {
 	State  KeyState `json:"state"` // kind of entry stored for the key
 	// entry version, in peercache.Version text form
 	Version string `json:"version,omitempty"`
-	// remaining TTL, or 0 if the entry does not expire
+	// TTLMs is the remaining TTL, or 0 if the entry does not expire. For a Stale
+	// value, it is the time until the value is discarded.
 	TTLMs float64 `json:"ttl_ms,omitempty"`
 	Size  int     `json:"size"` // size of the stored value in bytes
 
@@ -413,6 +435,7 @@ const (
 	Unknown  KeyState = "unknown"  // the member did not respond
 	Nothing  KeyState = "nothing"  // the member has no entry for the key
 	Value    KeyState = "value"    // the member stores a value
+	Stale    KeyState = "stale"    // the member keeps a value past its TTL, as a fallback for a failed load
 	Deleted  KeyState = "deleted"  // the member stores a tombstone
 	Negative KeyState = "negative" // the member stores a "not found" result from the loader
 )

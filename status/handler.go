@@ -43,8 +43,9 @@ const (
 
 // Options configures the status page.
 type Options struct {
-	// Keys shows the names of hot keys. By default, only their hashes are
-	// shown, because keys may contain personal data.
+	// Keys shows the names of hot keys, and the text of loader errors, which
+	// may contain keys. By default, only the hashes of hot keys are shown,
+	// because keys may contain personal data.
 	Keys bool
 }
 

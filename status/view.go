@@ -257,6 +257,7 @@ func sources(r report.Reads) (list []source) {
 		{"peer", "peer", r.Peer},
 		{"negative", "negative", r.Negative},
 		{"load", "loaded", r.Load},
+		{"stale", "stale", r.Stale},
 		{"absent", "miss", r.Absent},
 	} {
 		if s.count > 0 {
@@ -284,6 +285,15 @@ func (c cache) LeaseWaitsText() string {
 		return ""
 	}
 	return plural(int(c.LeaseWaits), "lease wait")
+}
+
+// StaleHitsText returns the formatted number of stale hits, or "" if there were
+// none.
+func (c cache) StaleHitsText() string {
+	if c.Reads.Stale == 0 {
+		return ""
+	}
+	return count(c.Reads.Stale) + " stale"
 }
 
 // OptionList returns a cache's options as sorted "name value" strings. If only
@@ -400,9 +410,11 @@ func (f *keyLookup) latest() (latest string) {
 	return latest
 }
 
-// IsStale reports whether the member responded with a version other than the
+// IsOutdated reports whether the member responded with a version other than the
 // newest.
-func (f keyLookup) IsStale(h report.Holder) bool { return h.Absent == "" && h.Version != f.latest() }
+func (f keyLookup) IsOutdated(h report.Holder) bool {
+	return h.Absent == "" && h.Version != f.latest()
+}
 
 // Summary returns a sentence that states whether the key's replicas are
 // consistent.
@@ -410,7 +422,7 @@ func (f keyLookup) Summary() string {
 	latest := f.latest()
 	behind := 0
 	for _, h := range f.Holders {
-		if f.IsStale(h) {
+		if f.IsOutdated(h) {
 			behind++
 		}
 	}
@@ -418,7 +430,7 @@ func (f keyLookup) Summary() string {
 	case latest == "":
 		return "Key not found on any member."
 	case behind > 0:
-		return fmt.Sprintf("%s a stale version. Either a write is in flight, "+
+		return fmt.Sprintf("%s an older version. Either a write is in flight, "+
 			"or repair will update the key within seconds.",
 			plural(behind, "member has", "members have"))
 	}

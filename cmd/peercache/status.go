@@ -80,16 +80,27 @@ func printMembers(w io.Writer, all []member, r *report.Cluster) {
 
 // printCaches prints one row for each cache in the report now. Rates are
 // measured since the report before, and are omitted if before is nil. The
-// column of lease waits appears only if there were any.
+// columns of lease waits, stale hits and refreshes appear only if there were any.
 func printCaches(w io.Writer, now, before *report.Cluster) {
 	if len(now.Caches) == 0 {
 		return
 	}
-	hasWaits := slices.ContainsFunc(now.Caches, func(c report.Total) bool { return c.LeaseWaits > 0 })
+	type column struct {
+		name  string
+		count func(report.Total) int64
+	}
+	optional := slices.DeleteFunc([]column{
+		{"LEASE WAITS", func(c report.Total) int64 { return c.LeaseWaits }},
+		{"STALE HITS", func(c report.Total) int64 { return c.Reads.Stale }},
+		{"REFRESHES", func(c report.Total) int64 { return c.Loads.Refreshes }},
+		{"REFRESH ERRORS", func(c report.Total) int64 { return c.Loads.RefreshErrors }},
+	}, func(col column) bool {
+		return !slices.ContainsFunc(now.Caches, func(c report.Total) bool { return col.count(c) > 0 })
+	})
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprint(table, "\nCACHE\tENTRIES\tGETS/S\tLOCAL SHARE\tINVALIDATIONS/S")
-	if hasWaits {
-		fmt.Fprint(table, "\tLEASE WAITS")
+	for _, col := range optional {
+		fmt.Fprint(table, "\t", col.name)
 	}
 	for _, c := range now.Caches {
 		share := "-"
@@ -99,8 +110,8 @@ func printCaches(w io.Writer, now, before *report.Cluster) {
 		gets := formatRate(now, before, c.Name, func(c *report.Cache) int64 { return c.Reads.All })
 		invalidations := formatRate(now, before, c.Name, func(c *report.Cache) int64 { return c.NearInvalidations })
 		fmt.Fprintf(table, "\n%s\t%d\t%s\t%s\t%s", c.Name, c.Entries, gets, share, invalidations)
-		if hasWaits {
-			fmt.Fprintf(table, "\t%d", c.LeaseWaits)
+		for _, col := range optional {
+			fmt.Fprintf(table, "\t%d", col.count(c))
 		}
 	}
 	fmt.Fprintln(table)
@@ -174,6 +185,12 @@ func (t *tool) withMembers(ctx context.Context, f func(node *peercache.Node) err
 	return f(node)
 }
 
+// fullReport returns a report whose problems include the text of loader errors.
+// That text may contain keys, which a client is allowed to list anyway.
+func fullReport(ctx context.Context, node *peercache.Node) *report.Cluster {
+	return node.Report(ctx, report.Options{Keys: true})
+}
+
 // rateInterval is the time between the two reports from which the status
 // command computes rates.
 const rateInterval = 500 * time.Millisecond
@@ -183,12 +200,12 @@ func showMembers(ctx context.Context, t *tool, args []string) error {
 		return err
 	}
 	return t.withMembers(ctx, func(node *peercache.Node) error {
-		r := node.Report(ctx, report.Options{})
+		r := fullReport(ctx, node)
 		var before *report.Cluster
 		if t.format != "json" && len(r.Caches) > 0 {
 			select {
 			case <-time.After(rateInterval):
-				before, r = r, node.Report(ctx, report.Options{})
+				before, r = r, fullReport(ctx, node)
 			case <-ctx.Done():
 			}
 		}
@@ -214,7 +231,7 @@ func top(ctx context.Context, t *tool, args []string) error {
 	return t.withMembers(ctx, func(node *peercache.Node) error {
 		var before *report.Cluster
 		for {
-			r := node.Report(ctx, report.Options{})
+			r := fullReport(ctx, node)
 			all := members(node, r)
 			err := t.show(all, func(w io.Writer) {
 				const home = "\x1b[H\x1b[2J" // ANSI sequence that clears the screen

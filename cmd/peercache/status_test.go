@@ -32,11 +32,16 @@ func TestPrintCaches(t *testing.T) {
 	var out strings.Builder
 	printCaches(&out, before, nil)
 	printCaches(&out, now, before)
+	outage := report.Cache{Reads: report.Reads{All: 9, Stale: 9}, Loads: report.Loads{Refreshes: 4, RefreshErrors: 3}}
+	printCaches(&out, at(0, outage, outage), nil)
 	require.Equal(t, `
 CACHE  ENTRIES  GETS/S  LOCAL SHARE  INVALIDATIONS/S
 users  0        -       50.0%        -
 
 CACHE  ENTRIES  GETS/S  LOCAL SHARE  INVALIDATIONS/S  LEASE WAITS
 users  7        100     90.0%        10               2
+
+CACHE  ENTRIES  GETS/S  LOCAL SHARE  INVALIDATIONS/S  STALE HITS  REFRESHES  REFRESH ERRORS
+users  0        -       0.0%         -                18          8          6
 `, out.String())
 }

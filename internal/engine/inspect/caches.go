@@ -78,7 +78,10 @@ func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Ca
 	c.Loads = report.Loads{
 		Calls: ns.Count.Loads.Load(), Coalesced: ns.Count.Coalesced.Load(), Failed: ns.Count.LoadErrors.Load(),
 		P50Ms: ms(loads.Quantile(0.5)), P99Ms: ms(loads.Quantile(0.99)),
+		Refreshes: ns.Count.Refreshes.Load(), RefreshErrors: ns.Count.RefreshErrors.Load(),
 	}
+	c.LastStaleHit = s.failureReport(ns.Count.LastStaleHit.Load(), includeKeys)
+	c.LastRefreshError = s.failureReport(ns.Count.LastRefreshError.Load(), includeKeys)
 	for _, r := range ns.Requests() {
 		if r.Op != "get" {
 			continue
@@ -86,7 +89,7 @@ func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Ca
 		c.Reads.All += r.Count
 		*map[string]*int64{
 			"near": &c.Reads.Near, "store": &c.Reads.Own, "peer": &c.Reads.Peer, "negative": &c.Reads.Negative,
-			"load": &c.Reads.Load, "absent": &c.Reads.Absent, "error": &c.Reads.Failed,
+			"load": &c.Reads.Load, "absent": &c.Reads.Absent, "error": &c.Reads.Failed, "stale": &c.Reads.Stale,
 		}[r.Result] += r.Count
 	}
 	top, counted := ns.Hot.Top(report.MaxHotKeys, s.Local.Clock.Elapsed())
@@ -100,6 +103,19 @@ func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Ca
 	return c
 }
 
+// failureReport converts a load failure, which may be nil. A loader's error often
+// contains the key, so its text is included only if includeKeys is set.
+func (s *Inspector) failureReport(f *store.LoadFailure, includeKeys bool) *report.Failure {
+	if f == nil {
+		return nil
+	}
+	failure := &report.Failure{AgeMs: ms(s.Local.Clock.Elapsed() - f.At)}
+	if includeKeys {
+		failure.Error = errorText(f.Err)
+	}
+	return failure
+}
+
 // optionsOf returns a cache's non-zero options as strings, keyed by field name,
 // so that they can be compared across members. Options without a text form,
 // such as functions, are omitted.
@@ -109,7 +125,7 @@ func optionsOf(f *store.Registration) map[string]string {
 	for i := range optionsValue.NumField() {
 		name, text := optionsValue.Type().Field(i).Name, ""
 		switch field := optionsValue.Field(i); v := field.Interface().(type) {
-		case time.Duration, int, int64, bool:
+		case time.Duration, int, int64, float64, bool:
 			if !field.IsZero() {
 				text = fmt.Sprint(v)
 			}

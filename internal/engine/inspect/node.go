@@ -36,7 +36,7 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 			Off:      s.Local.Skew.Skewed(),
 			Pauses:   s.Local.Pauses.Check(),
 		},
-		Memory: report.Memory{Bytes: bytes, MaxBytes: limit},
+		Memory: report.Memory{Bytes: bytes, MaxBytes: limit, TagOverflows: s.Store.Tags.Overflows()},
 		Shards: report.Shards{
 			Owned:   owned,
 			Primary: primary,

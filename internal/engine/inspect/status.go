@@ -222,11 +222,18 @@ func (s *Inspector) localKeyState(cache, key string) *report.Holder {
 		return h
 	}
 	h.Version, h.Size = e.Version().String(), len(e.Value)
-	if until := e.FreshUntil(); until != 0 {
-		h.TTLMs = max(ms(until-s.Local.Clock.Elapsed()), 0.001)
+	now, until := s.Local.Clock.Elapsed(), e.FreshUntil()
+	isStale := e.Meta.IsStale(now)
+	if isStale {
+		until = e.Expires
+	}
+	if until != 0 {
+		h.TTLMs = max(ms(until-now), 0.001)
 	}
 	switch {
-	case e.IsTombstone():
+	case isStale && e.IsValue():
+		h.State = report.Stale
+	case isStale, e.IsTombstone(): // A stale negative entry acts as a tombstone.
 		h.State = report.Deleted
 	case e.Flags&protocol.FlagNegative != 0:
 		h.State = report.Negative

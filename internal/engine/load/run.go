@@ -281,6 +281,7 @@ func (l *Loader) countRefresh(f *flight, err error) {
 	if isSourceFailure(err) {
 		f.ns.Count.RefreshErrors.Add(1)
 		if f.intent == protocol.RefreshIfDue { // No caller receives the error.
+			f.ns.Count.LastRefreshError.Store(&store.LoadFailure{At: l.local.Clock.Elapsed(), Err: err})
 			l.WarnStale(f.ns, err)
 		}
 	}

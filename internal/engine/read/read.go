@@ -188,6 +188,7 @@ func (rd *Reader) RecordGet(ns *store.Namespace, d time.Duration, r *Result) {
 	ns.Count.Gets.Add(1)
 	if r.LoadErr != nil {
 		ns.Count.StaleHits.Add(1)
+		ns.Count.LastStaleHit.Store(&store.LoadFailure{At: rd.local.Clock.Elapsed(), Err: r.LoadErr})
 	}
 	ns.Timings.Load().RecordRequest(r.outcome(), d, 1)
 }

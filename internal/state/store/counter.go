@@ -2,6 +2,7 @@ package store
 
 import (
 	"sync/atomic"
+	"time"
 
 	"github.com/peercache/peercache/internal/base/stats"
 )
@@ -20,7 +21,17 @@ type Counters struct {
 	NearInvalidations, LeaseRenewals, LeaseWaits atomic.Int64
 
 	StaleHits, Refreshes, RefreshErrors atomic.Int64
+	// LastStaleHit is the failure behind the most recent stale hit, and
+	// LastRefreshError is the most recent failure of a background refresh. Each is
+	// nil if there has been none.
+	LastStaleHit, LastRefreshError atomic.Pointer[LoadFailure]
 
 	LoadsQueued, LoadsWaiting atomic.Int64
 	Loading                   atomic.Int64 // number of keys being loaded
+}
+
+// A LoadFailure is a failed load whose error no caller received.
+type LoadFailure struct {
+	At  time.Duration // time on the node's monotonic clock
+	Err error
 }

@@ -72,10 +72,11 @@ func (t *Timings) Add(r *stats.Recorder, d time.Duration, weight int64) {
 // locks held.
 func (t *Timings) RecordEviction(age time.Duration) { t.unreported.Add(t.AgeAtEviction.Add(age, 1)) }
 
-// Misses returns the number of reads that were not answered from any member's
-// cache.
+// Misses returns the number of reads that were not answered with a fresh entry
+// from any member's cache.
 func (t *Timings) Misses() int64 {
-	return stats.Read(&t.requests[GotLoad], &t.requests[GotAbsent], &t.requests[GotError]).Count
+	r := &t.requests
+	return stats.Read(&r[GotStale], &r[GotLoad], &r[GotAbsent], &r[GotError]).Count
 }
 
 // Sets returns the number of keys that this process has tried to set, including
