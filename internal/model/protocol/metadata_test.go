@@ -124,7 +124,7 @@ func TestTagsWith(t *testing.T) {
 func TestWriteMetadataRoundTrip(t *testing.T) {
 	v := []byte("v")
 	writes := []Write{
-		{Key: "a", Value: v, TTL: time.Second, Idle: time.Minute, StaleIfError: time.Hour, Tags: fullTags(), Cond: true},
+		{Key: "a", Value: v, Idle: time.Minute, StaleIfError: time.Hour, Tags: fullTags(), Cond: true},
 		{Key: "b", Value: v, StaleIfError: time.Hour},
 		{Key: "c", Value: v, Tags: TagsOf(1)},
 		{Key: "d", Value: v},

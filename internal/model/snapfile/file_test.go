@@ -142,6 +142,7 @@ func TestDamagedTagPageIsDetected(t *testing.T) {
 		_, err := readTagFile(file[:i])
 		require.ErrorIs(t, err, ErrTruncated, "cut at %d", i)
 	}
-	_, err := readTagFile(writeTagFile(t, "", protocol.TagDeletions{Rows: make([]protocol.TagRow, protocol.MaxTagRows+1)}))
+	tooLong := protocol.TagDeletions{Rows: make([]protocol.TagRow, protocol.MaxTagRows+1)}
+	_, err := readTagFile(writeTagFile(t, "", tooLong))
 	require.ErrorAs(t, err, new(*Damage))
 }

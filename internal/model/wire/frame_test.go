@@ -36,7 +36,10 @@ var goldenFrames = map[string]Frame{
 		Header{Kind: KindRequest, Code: 3, Call: 11, Fields: Fields{Clock: 0xc1, Trace: strings.Repeat("trace ", 9)}},
 		[]byte("body"),
 	},
-	"reply_tag_seq": {Header{Kind: KindReply, Code: 1, Call: 12, Fields: Fields{Clock: 0xc1, Load: 2, TagSeq: 300}}, nil},
+	"reply_tag_seq": {
+		Header{Kind: KindReply, Code: 1, Call: 12, Fields: Fields{Clock: 0xc1, Load: 2, TagSeq: 300}},
+		nil,
+	},
 	"request_bare":  {Header{Kind: KindRequest, Code: 1, Call: 1}, nil},
 	"request_large": {Header{Kind: KindRequest, Code: 2, Call: 2, Fields: Fields{BodySize: 1 << 24}}, nil},
 	"reply": {

@@ -88,7 +88,8 @@ func TestOversizedValueGetsFewLeases(t *testing.T) {
 		generation := n.Generation(hash)
 		if n.WantsLease("k", false) {
 			leases++
-			require.False(t, n.Put(hash, "k", 1, generation, Copy{Size: 1 << 19, Expires: time.Hour, Lease: new(lease.Subscription)}))
+			large := Copy{Size: 1 << 19, Expires: time.Hour, Lease: new(lease.Subscription)}
+			require.False(t, n.Put(hash, "k", 1, generation, large))
 		}
 	}
 	require.Less(t, leases, 120)

@@ -232,7 +232,8 @@ func TestNearModel(t *testing.T) {
 				i := r.IntN(len(open))
 				o := open[i]
 				open = append(open[:i], open[i+1:]...)
-				if n.Put(hash(o.key), strconv.Itoa(o.key), o.value, o.token, Copy{Size: r.IntN(800), Expires: o.expires}) {
+				c := Copy{Size: r.IntN(800), Expires: o.expires}
+				if n.Put(hash(o.key), strconv.Itoa(o.key), o.value, o.token, c) {
 					require.False(t, o.expires != 0 && now >= o.expires)
 					require.GreaterOrEqual(t, o.key, 0, "put after a drop")
 					model[o.key] = held{o.value, o.expires}

@@ -233,7 +233,8 @@ func (t *Table) Changes(q protocol.SyncTags) (page protocol.TagPage, same bool) 
 			page.Seq, page.More = c.seq-1, true
 			break
 		}
-		page.Deletions.Rows = append(page.Deletions.Rows, protocol.TagRow{Tag: c.tag, DeletedAt: t.rows[c.tag].deletedAt})
+		r := protocol.TagRow{Tag: c.tag, DeletedAt: t.rows[c.tag].deletedAt}
+		page.Deletions.Rows = append(page.Deletions.Rows, r)
 	}
 	return page, false
 }
