@@ -3,7 +3,9 @@ module github.com/peercache/peercache/examples/sql
 go 1.26.0
 
 require (
+	github.com/lib/pq v1.12.3
 	github.com/peercache/peercache v0.0.0
+	github.com/stretchr/testify v1.12.1
 	modernc.org/sqlite v1.64.0
 )
 
@@ -27,6 +29,7 @@ require (
 	github.com/ncruces/go-strftime v1.1.0 // indirect
 	github.com/remyoudompheng/bigfft v0.0.0-20230129092748-24d4a6f8daec // indirect
 	github.com/sean-/seed v0.0.0-20170313163322-e2103e2c3529 // indirect
+	go.yaml.in/yaml/v3 v3.0.5 // indirect
 	golang.org/x/net v0.65.0 // indirect
 	golang.org/x/sync v0.25.0 // indirect
 	golang.org/x/sys v0.51.0 // indirect

@@ -1,170 +1,213 @@
-// Sql puts a cache in front of a SQL database. Cache misses are loaded in
-// batches, and an update invalidates the cached row on every node.
+// Sql runs a service on three nodes in front of a SQL database, and stops the
+// database while the service is under load.
 //
 //	cd examples/sql && go run .
 //
-// The program creates a temporary SQLite database, starts two nodes in one
-// process, and counts the queries that they make.
+// The program first changes a customer's address and invalidates all of that
+// customer's orders with one tag. It then sends the same requests to two copies of
+// the service, with and without the options that shield the database, and prints
+// how many requests failed and how many queries the database received.
+//
+// The service is in orders.go, and docs/DATABASES.md explains its options. The
+// program uses a temporary SQLite database and takes about 12 seconds. To run it
+// against a temporary PostgreSQL server, install PostgreSQL and use:
+//
+//	PEERCACHE_TESTS=all go test -v -run PostgreSQL
 package main
 
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"log"
+	"log/slog"
 	"os"
 	"path/filepath"
-	"strings"
-	"sync/atomic"
+	"sync"
 	"time"
-
-	_ "modernc.org/sqlite"
 
 	"github.com/peercache/peercache"
 )
 
-// A Product is a row of the products table.
-type Product struct {
-	Name  string
-	Cents int
-}
-
-// Products provides cached access to the products table.
-type Products struct {
-	db      *sql.DB
-	queries *atomic.Int64
-	cache   *peercache.Cache[Product]
-}
-
-func newProducts(node *peercache.Node, db *sql.DB, queries *atomic.Int64) (*Products, error) {
-	p := &Products{db: db, queries: queries}
-	var err error
-	p.cache, err = peercache.New(node, "products", peercache.Options[Product]{
-		LoadMany:    p.load,
-		TTL:         time.Hour,
-		NegativeTTL: time.Minute, // also cache the absence of a product
-	})
-	return p, err
-}
-
-// load fetches a batch of uncached products with a single query. The cache
-// treats IDs that are missing from the result as not found.
-func (p *Products) load(ctx context.Context, ids []string) (map[string]Product, error) {
-	p.queries.Add(1)
-	args := make([]any, len(ids))
-	for i, id := range ids {
-		args[i] = id
-	}
-	placeholders := "?" + strings.Repeat(", ?", len(ids)-1)
-	query := "SELECT id, name, cents FROM products WHERE id IN (" + placeholders + ")"
-	rows, err := p.db.QueryContext(ctx, query, args...)
-	if err != nil {
-		return nil, err
-	}
-	defer rows.Close()
-	found := make(map[string]Product, len(ids))
-	for rows.Next() {
-		var id string
-		var product Product
-		if err := rows.Scan(&id, &product.Name, &product.Cents); err != nil {
-			return nil, err
-		}
-		found[id] = product
-	}
-	return found, rows.Err()
-}
-
-// SetPrice updates the database and then invalidates the cached product on all
-// nodes. If it returns an error, the cache may still hold the old price and the
-// caller should retry.
-func (p *Products) SetPrice(ctx context.Context, id string, cents int) error {
-	const update = "UPDATE products SET cents = ? WHERE id = ?"
-	if _, err := p.db.ExecContext(ctx, update, cents, id); err != nil {
-		return err
-	}
-	return p.cache.Delete(ctx, id)
-}
+const (
+	numNodes          = 3
+	requestsPerSecond = 500
+)
 
 func main() {
-	if err := run(); err != nil {
+	if err := runWithSQLite(); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func run() error {
-	ctx := context.Background()
+func runWithSQLite() error {
 	dir, err := os.MkdirTemp("", "peercache-sql-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	db, err := sql.Open("sqlite", filepath.Join(dir, "shop.db"))
+	db, err := openSQLite(filepath.Join(dir, "shop.db"))
 	if err != nil {
 		return err
 	}
 	defer db.Close()
-	if _, err := db.Exec("CREATE TABLE products (id TEXT PRIMARY KEY, name TEXT, cents INTEGER)"); err != nil {
-		return err
-	}
-	ids := make([]string, 100)
-	for i := range ids {
-		ids[i] = fmt.Sprint(i)
-		const insert = "INSERT INTO products VALUES (?, ?, ?)"
-		if _, err := db.Exec(insert, ids[i], "product "+ids[i], 100*i); err != nil {
-			return err
-		}
-	}
+	return run(context.Background(), db)
+}
 
-	first, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
-	if err != nil {
+func run(ctx context.Context, db database) error {
+	if err := createTables(db.DB()); err != nil {
 		return err
 	}
-	defer first.Close()
-	second, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
-	if err != nil {
-		return err
-	}
-	defer second.Close()
-	if err := second.WaitMembers(ctx, 2); err != nil {
-		return err
-	}
-	var queries atomic.Int64
-	products1, err := newProducts(first, db, &queries)
-	if err != nil {
-		return err
-	}
-	products2, err := newProducts(second, db, &queries)
-	if err != nil {
-		return err
-	}
-
-	for _, from := range []struct {
-		label string
-		*Products
-	}{
-		{"node 1 reads 100 products", products1},
-		{"node 2 reads the same products", products2},
-	} {
-		before := queries.Load()
-		all, err := from.cache.GetMany(ctx, ids)
+	// A real service has one node in each of its processes.
+	var nodes []*peercache.Node
+	var seeds []string
+	for range numNodes {
+		node, err := peercache.Start(ctx, peercache.Config{
+			Listen: "127.0.0.1:0",
+			Join:   seeds,
+			Logger: slog.New(slog.DiscardHandler), // omit the warnings about stale values
+		})
 		if err != nil {
 			return err
 		}
-		fmt.Printf("%-42s %d found, %d queries\n", from.label, len(all), queries.Load()-before)
+		defer node.Close()
+		nodes, seeds = append(nodes, node), append(seeds, node.Addr())
 	}
-	if n := queries.Load(); n > 4 {
-		return fmt.Errorf("made %d queries, want at most 4", n)
+	for _, node := range nodes {
+		if err := node.WaitMembers(ctx, numNodes); err != nil {
+			return err
+		}
 	}
-	if err := products1.SetPrice(ctx, "7", 999); err != nil {
+	if err := showTags(ctx, nodes, db.DB()); err != nil {
 		return err
 	}
-	product, err := products2.cache.Get(ctx, "7")
+	return showOutage(ctx, nodes, db)
+}
+
+// showTags changes one row on which several cached orders depend.
+func showTags(ctx context.Context, nodes []*peercache.Node, db *sql.DB) error {
+	service, err := deploy(nodes, db, "orders", peercache.Options[Order]{TTL: time.Hour})
 	if err != nil {
 		return err
 	}
-	fmt.Printf("%-42s node 2 reads %d cents\n", "node 1 sets a price to 999 cents", product.Cents)
-	if product.Cents != 999 {
-		return fmt.Errorf("node 2 read a stale price")
+	// readAll reads every order on every node, and checks the address of Ada's orders.
+	readAll := func(address string) error {
+		for _, instance := range service {
+			for i := range numOrders {
+				order, _, err := instance.Order(ctx, fmt.Sprint(i))
+				if err != nil {
+					return err
+				}
+				if order.Customer == "ada" && order.Address != address {
+					return fmt.Errorf("order %d has the address %q, want %q", i, order.Address, address)
+				}
+			}
+		}
+		fmt.Printf("%d nodes read all %d orders with %d queries. Ada's orders go to %s.\n",
+			numNodes, numOrders, service.takeQueries(), address)
+		return nil
+	}
+	if err := readAll("London"); err != nil {
+		return err
+	}
+	if err := service[0].SetAddress(ctx, "ada", "Paris"); err != nil {
+		return err
+	}
+	fmt.Printf("Ada moves. One DeleteTag invalidates her %d orders on all nodes.\n", numOrders/len(customers))
+	return readAll("Paris")
+}
+
+// showOutage stops and restarts the database while two copies of the service,
+// with different options, receive the same requests.
+func showOutage(ctx context.Context, nodes []*peercache.Node, db database) error {
+	plain, err := deploy(nodes, db.DB(), "plain-orders", plainOptions)
+	if err != nil {
+		return err
+	}
+	shielded, err := deploy(nodes, db.DB(), "shielded-orders", shieldedOptions)
+	if err != nil {
+		return err
+	}
+	const row = "%-10v %8v | %7v %8v | %7v %8v %6v\n"
+	fmt.Printf("\n%19s | %16s | %23s\n", "", "TTL only", "with the options")
+	fmt.Printf(row, "database", "requests", "failed", "queries", "failed", "queries", "stale")
+	// phase sends requests for some seconds and prints a row of the table.
+	phase := func(name string, seconds int) (without, with tally) {
+		requests := seconds * requestsPerSecond
+		var wg sync.WaitGroup
+		wg.Go(func() { without = plain.sendRequests(ctx, requests) })
+		wg.Go(func() { with = shielded.sendRequests(ctx, requests) })
+		wg.Wait()
+		fmt.Printf(row, name, requests, without.failed, without.queries, with.failed, with.queries, with.stale)
+		return without, with
+	}
+
+	_, before := phase("running", 3)
+	if err := db.Stop(); err != nil {
+		return err
+	}
+	unshielded, during := phase("stopped", 5)
+	if err := db.Start(); err != nil {
+		return err
+	}
+	_, after := phase("restarted", 3)
+
+	switch {
+	case unshielded.failed == 0:
+		return errors.New("stopping the database had no effect")
+	case before.failed+during.failed+after.failed > 0:
+		return errors.New("requests failed despite the options")
+	case during.queries >= unshielded.queries:
+		return errors.New("the options did not reduce the queries during the outage")
+	case after.fresh == 0:
+		return errors.New("the orders stayed stale after the restart")
 	}
 	return nil
+}
+
+// A deployment is the instances of a service, one on each node.
+type deployment []*OrderService
+
+func deploy(nodes []*peercache.Node, db *sql.DB, cacheName string, opts peercache.Options[Order]) (deployment, error) {
+	var d deployment
+	for _, node := range nodes {
+		instance, err := NewOrderService(node, db, cacheName, opts)
+		if err != nil {
+			return nil, err
+		}
+		d = append(d, instance)
+	}
+	return d, nil
+}
+
+// takeQueries returns the number of queries of all instances since the last call.
+func (d deployment) takeQueries() (n int64) {
+	for _, instance := range d {
+		n += instance.queries.Swap(0)
+	}
+	return n
+}
+
+// A tally counts the outcomes of requests, and the queries that they caused.
+type tally struct{ fresh, stale, failed, queries int64 }
+
+// sendRequests sends n requests at a steady rate, and spreads them over all
+// instances and all orders.
+func (d deployment) sendRequests(ctx context.Context, n int) (t tally) {
+	ticker := time.NewTicker(time.Second / requestsPerSecond)
+	defer ticker.Stop()
+	for i := range n {
+		<-ticker.C
+		switch _, stale, err := d[i%len(d)].Order(ctx, fmt.Sprint(i%numOrders)); {
+		case err != nil:
+			t.failed++
+		case stale:
+			t.stale++
+		default:
+			t.fresh++
+		}
+	}
+	t.queries = d.takeQueries()
+	return t
 }

@@ -2,8 +2,8 @@ package main
 
 import "testing"
 
-func TestRun(t *testing.T) {
-	if err := run(); err != nil {
+func TestSQLite(t *testing.T) {
+	if err := runWithSQLite(); err != nil {
 		t.Fatal(err)
 	}
 }
