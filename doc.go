@@ -71,6 +71,22 @@
 //		return old + 1, nil
 //	})
 //
+// # Caching a database
+//
+// After changing a row, commit the transaction and then call [Cache.Delete]. If
+// many values depend on the row, give them a tag with [Options].TagsFor and call
+// [Cache.DeleteTag]. Further options handle a data source that is slow, down or
+// lagging:
+//
+//	RefreshAfter  reloads values that are in use before they expire
+//	StaleIfError  serves an expired value if its load fails
+//	StaleTimeout  also serves that value if its load is slow
+//	ErrorBackoff  limits the retries of a failing key in the whole cluster
+//	TTLJitter     keeps values from expiring together
+//	SourceLag     limits how long an old row from a read replica is cached
+//
+// docs/DATABASES.md in the repository is a guide to these options.
+//
 // # Testing
 //
 // Package peercachetest runs a whole cluster in memory and in virtual time, and
@@ -108,11 +124,11 @@
 //     owner.
 //   - A member that joins or leaves does not cause reads to fail or keys to be
 //     loaded again.
-//   - A read that starts after a Set or Delete was acknowledged never returns the
-//     older value, provided that the reading node's view contains the owners that
-//     acknowledged the write. A load that was in flight cannot restore the older
-//     value. With NearTTL, a node other than the writer may return the older value
-//     for at most NearTTL.
+//   - A read that starts after a Set, Delete or DeleteTag was acknowledged never
+//     returns the older value, provided that the reading node's view contains the
+//     owners that acknowledged the write. A load that was in flight cannot restore
+//     the older value. With NearTTL, a node other than the writer may return the
+//     older value for at most NearTTL.
 //   - Memory use stays below [Config].MaxBytes. The numbers of connections and
 //     goroutines are bounded by the numbers of peers and requests in flight.
 //   - The library does not panic, exit the process or modify global state. A panic

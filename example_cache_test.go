@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -424,6 +426,42 @@ func ExampleCache_Delete() {
 	// true
 }
 
+// DeleteTag removes all values that depend on one row, without a list of their
+// keys.
+func ExampleCache_DeleteTag() {
+	ctx := context.Background()
+	node, err := peercache.Start(ctx, peercache.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer node.Close()
+
+	type Order struct{ Customer, Address string }
+	customerOf := map[string]string{"1": "ada", "2": "ada", "3": "alan"}
+	addressOf := map[string]string{"ada": "London", "alan": "Manchester"}
+	orders, err := peercache.New(node, "orders", peercache.Options[Order]{
+		Load: func(ctx context.Context, id string) (Order, error) {
+			return Order{customerOf[id], addressOf[customerOf[id]]}, nil
+		},
+		TagsFor: func(id string, o Order) []string { return []string{"customer:" + o.Customer} },
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(orders.GetMany(ctx, []string{"1", "2", "3"}))
+
+	addressOf["ada"] = "Paris" // Update the database first.
+	if err := orders.DeleteTag(ctx, "customer:ada"); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(orders.LookupMany(ctx, []string{"1", "2", "3"}))
+	fmt.Println(orders.Get(ctx, "1"))
+	// Output:
+	// map[1:{ada London} 2:{ada London} 3:{alan Manchester}] <nil>
+	// map[3:{alan Manchester}] <nil>
+	// {ada Paris} <nil>
+}
+
 func ExampleCache_Clear() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -570,5 +608,46 @@ func ExampleOptions() {
 	// Output:
 	// SELECT name FROM users WHERE id IN [42 43 44]
 	// map[42:Ada 43:Alan] <nil>
+	// true
+}
+
+// With StaleIfError, an expired value is served while its source is down. A
+// deleted value is not.
+func ExampleOptions_staleIfError() {
+	ctx := context.Background()
+	node, err := peercache.Start(ctx, peercache.Config{Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer node.Close()
+
+	var down atomic.Bool
+	users, err := peercache.New(node, "users", peercache.Options[string]{
+		Load: func(ctx context.Context, id string) (string, error) {
+			if down.Load() {
+				return "", errors.New("the database is down")
+			}
+			return "Ada", nil
+		},
+		TTL:          10 * time.Millisecond,
+		StaleIfError: time.Hour,
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(users.GetFrom(ctx, "42"))
+
+	down.Store(true)
+	time.Sleep(50 * time.Millisecond) // The value expires.
+	fmt.Println(users.GetFrom(ctx, "42"))
+
+	if err := users.Delete(ctx, "42"); err != nil {
+		log.Fatal(err)
+	}
+	_, err = users.Get(ctx, "42")
+	fmt.Println(errors.Is(err, peercache.ErrLoad))
+	// Output:
+	// Ada load <nil>
+	// Ada stale <nil>
 	// true
 }

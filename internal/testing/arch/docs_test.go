@@ -127,3 +127,33 @@ func TestReadmeProgramCompiles(t *testing.T) {
 	out, err := exec.Command("go", "vet", file).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 }
+
+// TestGuideCodeCompiles vets the Go code blocks of the guides that consist of
+// complete declarations. The blocks of each guide form one file.
+func TestGuideCodeCompiles(t *testing.T) {
+	imports := []string{
+		"context", "database/sql", "errors", "fmt", "net/http", "time",
+		"github.com/peercache/peercache", "github.com/peercache/peercache/raw",
+	}
+	for _, guide := range []string{"DATABASES.md", "CODECS.md"} {
+		t.Run(guide, func(t *testing.T) {
+			text, err := os.ReadFile(filepath.Join(root, "docs", guide))
+			require.NoError(t, err)
+			var code string
+			for _, block := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(text, -1) {
+				code += string(block[1])
+			}
+			require.NotEmpty(t, code)
+			header := "package guide\n"
+			for _, name := range imports {
+				if regexp.MustCompile(`\b` + filepath.Base(name) + `\.[A-Z]`).MatchString(code) {
+					header += `import "` + name + "\"\n"
+				}
+			}
+			file := filepath.Join(t.TempDir(), "guide.go")
+			require.NoError(t, os.WriteFile(file, []byte(header+code), 0o600))
+			out, err := exec.Command("go", "vet", file).CombinedOutput()
+			require.NoError(t, err, "%s", out)
+		})
+	}
+}
