@@ -195,10 +195,9 @@ type tally struct{ fresh, stale, failed, queries int64 }
 // sendRequests sends n requests at a steady rate, and spreads them over all
 // instances and all orders.
 func (d deployment) sendRequests(ctx context.Context, n int) (t tally) {
-	ticker := time.NewTicker(time.Second / requestsPerSecond)
-	defer ticker.Stop()
+	start := time.Now()
 	for i := range n {
-		<-ticker.C
+		time.Sleep(time.Until(start.Add(time.Duration(i) * time.Second / requestsPerSecond)))
 		switch _, stale, err := d[i%len(d)].Order(ctx, fmt.Sprint(i%numOrders)); {
 		case err != nil:
 			t.failed++
