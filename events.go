@@ -81,8 +81,8 @@ type KeyEvents struct {
 	// The replicas may not have acknowledged the write yet.
 	Set func(KeyEvent)
 	// Deleted is called when a key that had a value is deleted. That includes a
-	// refresh that removes the value because its result cannot be cached, such as
-	// [ErrNotFound] without [Options].NegativeTTL.
+	// refresh that removes the value, because the loader returned [ErrNotFound] or a
+	// result that cannot be cached.
 	Deleted func(KeyEvent)
 	// Expired is called about a second after a written or loaded value expires.
 	// The delay can be longer with many millions of entries.

@@ -319,6 +319,7 @@ type setOptions struct {
 	base       version.Version
 	tags       []string      // from WithTags
 	keptTags   protocol.Tags // tags of the value that is replaced
+	keptFrom   any           // if not nil, the value whose derived tags to remove from keptTags
 	versionOut *Version      // receives the new version, if not nil
 }
 

@@ -84,7 +84,8 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 //
 // Update never calls the loader. An existing key keeps its expiry time and a
 // new key gets [Options].TTL, unless [WithTTL] is given. An existing key also
-// keeps its tags, in addition to any new ones.
+// keeps the tags that it got from [WithTags]. [Options].TagsFor is called again for
+// the new value.
 func (c *Cache[V]) Update(
 	ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption,
 ) error {
@@ -110,12 +111,18 @@ func (c *Cache[V]) UpdateAndGet(
 		if o.cond && old.Version.inner != o.base {
 			return zero, c.wrapError(key, ErrConflict)
 		}
+		// Do this first, because f may modify the old value in place.
+		kept, err := c.keptTags(key, old.tags, old.Value)
+		if err != nil {
+			return zero, err
+		}
 		v, err := callRecovering(c.ns.Name, "Update", func() (V, error) { return f(old.Value, ok) })
 		if err != nil {
 			return zero, err
 		}
 		conditional := *o
-		conditional.cond, conditional.base, conditional.keptTags = true, old.Version.inner, old.tags
+		conditional.cond, conditional.base = true, old.Version.inner
+		conditional.keptTags, conditional.keptFrom = kept, nil
 		w, err := c.newWrite(key, v, &conditional)
 		if err != nil {
 			return zero, err
@@ -244,9 +251,12 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 	if err == nil {
 		err = c.n.memory.CheckWrite(value)
 	}
-	var tags protocol.Tags
+	tags := o.keptTags
+	if old, ok := o.keptFrom.(V); ok && err == nil {
+		tags, err = c.keptTags(key, tags, old)
+	}
 	if err == nil {
-		tags, err = c.tagsOf(key, v, o.keptTags, o.tags)
+		tags, err = c.tagsOf(key, v, tags, o.tags)
 	}
 	if err != nil {
 		return nil, protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)

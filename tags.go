@@ -17,9 +17,14 @@ func WithTags(tags ...string) SetOption {
 
 // KeepTags returns an option that adds the tags of e to a written value. Use it
 // with [IfVersion] to modify a value without losing its tags, as [Cache.Update]
-// does. e must come from the cache that is written to.
+// does. The tags that [Options].TagsFor returns for e.Value are not kept,
+// because TagsFor is called again for the new value. e must come from the cache
+// that is written to.
 func (e Entry[V]) KeepTags() SetOption {
-	return func(o *setOptions) { o.keptTags = e.tags }
+	if e.tags == "" {
+		return func(*setOptions) {}
+	}
+	return func(o *setOptions) { o.keptTags, o.keptFrom = e.tags, e.Value }
 }
 
 // DeleteTag removes all entries that have at least one of the given tags, in the
@@ -67,6 +72,17 @@ func (c *Cache[V]) deleteTags(ctx context.Context, names []string) (err error) {
 }
 
 var errLinearTags = errors.New("tags are not supported by Linearizable caches")
+
+// keptTags returns the tags that a write keeps when it replaces the value old,
+// which has the given tags. It leaves out the tags that Options.TagsFor derives
+// from old. They would otherwise pile up until the key could no longer be updated.
+func (c *Cache[V]) keptTags(key string, tags protocol.Tags, old V) (protocol.Tags, error) {
+	if tags == "" {
+		return "", nil
+	}
+	derived, err := c.tagsOf(key, old, "", nil)
+	return tags.Without(derived), err
+}
 
 // tagsOf returns the tags for a value: the kept tags, the named tags, and the
 // result of Options.TagsFor.

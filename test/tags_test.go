@@ -105,6 +105,33 @@ func TestTagsAreKept(t *testing.T) {
 	})
 }
 
+// TestDerivedTagsFollowTheValue checks that a modified value loses the tags that
+// TagsFor derived from its earlier values.
+func TestDerivedTagsFollowTheValue(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := newDatabaseCluster(t, peercache.Options[string]{
+			TagsFor: func(_, v string) []string { return []string{v} },
+		})
+		cache := c.caches[0]
+		for _, key := range []string{"updated", "swapped"} {
+			require.NoError(t, cache.Set(ctx, key, "first", peercache.WithTags("ada")))
+		}
+		for _, v := range numberedKeys("value", 40) {
+			require.NoError(t, cache.Update(ctx, "updated", func(string, bool) (string, error) { return v, nil }))
+			e, _, err := cache.LookupEntry(ctx, "swapped")
+			require.NoError(t, err)
+			require.NoError(t, cache.Set(ctx, "swapped", v, peercache.IfVersion(e.Version), e.KeepTags()))
+		}
+		c.deleteTag(1, "first")
+		count, err := cache.Len(ctx)
+		require.NoError(t, err)
+		require.Equal(t, 2, count)
+		c.deleteTag(1, "ada")
+		c.requireGone("updated", "swapped")
+	})
+}
+
 // TestTagLimits checks that a call with too many or too long tags changes nothing.
 func TestTagLimits(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {

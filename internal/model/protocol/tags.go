@@ -85,6 +85,14 @@ func (s Tags) With(keyspace uint64, names ...string) (Tags, error) {
 	return TagsOf(all...), nil
 }
 
+// Without returns the tags of s that are not in other.
+func (s Tags) Without(other Tags) Tags {
+	removed := slices.Collect(other.All())
+	return TagsOf(slices.DeleteFunc(slices.Collect(s.All()), func(t Tag) bool {
+		return slices.Contains(removed, t)
+	})...)
+}
+
 // TagsOf returns the set of the given distinct tags.
 func TagsOf(tags ...Tag) Tags {
 	b := make([]byte, 0, MaxTags*tagBytes)

@@ -85,7 +85,7 @@ func (w *Watch) onReplace(k *bytestore.Key, old *bytestore.Existing, e *protocol
 	// value's events, whose copy has flagReports set.
 	own := from == FromRequest && e.Order.Load.Incarnation == w.self
 	switch {
-	case e.Flags&protocol.FlagTombstone == 0:
+	case isValue(e.Flags):
 		if own && e.Order.IsWrite() && w.Callbacks[Set] != nil {
 			w.push(Set, k.Namespace, k.Name, e.Order.Write)
 		}
