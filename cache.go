@@ -529,7 +529,7 @@ func (c *Cache[V]) GetMany(ctx context.Context, keys []string) (map[string]V, er
 	return c.getMany(ctx, keys, c.hasLoader)
 }
 
-// LookupMany is like [Cache.GetMany], but never calls the loader.
+// LookupMany is like [Cache.GetMany], but does not load missing keys.
 func (c *Cache[V]) LookupMany(ctx context.Context, keys []string) (map[string]V, error) {
 	return c.getMany(ctx, keys, false)
 }

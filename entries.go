@@ -88,16 +88,17 @@ func (c *Cache[V]) newEntry(stored *protocol.Entry) (e Entry[V], err error) {
 }
 
 // Touch resets the expiry of key to ttl from now, and gives the value a new
-// version. The value keeps its tags. If ttl is 0, the value no longer expires. Touch returns
-// [ErrNotFound] if the key has no value. Otherwise it fails for the same
-// reasons as [Cache.Set].
+// version. If ttl is 0, the value no longer expires. The value keeps its tags, but
+// now counts as written, so [Options].RefreshAfter and SourceLag no longer apply to
+// it. Touch returns [ErrNotFound] if the key has no value. Otherwise it fails for
+// the same reasons as [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
 	_, err := c.touch(ctx, key, ttl)
 	return err
 }
 
-// GetAndTouch is like [Cache.Touch], but also returns the value. It never calls
-// the loader. The value is valid if the error is nil or [ErrPartialWrite].
+// GetAndTouch is like [Cache.Touch], but also returns the value. It does not load
+// a missing key. The value is valid if the error is nil or [ErrPartialWrite].
 func (c *Cache[V]) GetAndTouch(ctx context.Context, key string, ttl time.Duration) (v V, err error) {
 	e, touchErr := c.touch(ctx, key, ttl)
 	if touchErr == nil || errors.Is(touchErr, ErrPartialWrite) {

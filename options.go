@@ -22,10 +22,11 @@ const (
 // zero Options is valid and creates a key-value store without a loader or
 // expiry.
 //
-// Options apply only to this process. Other members may create the same cache
-// with different options. Every member stores its share of the cache's entries,
-// even if it never creates the cache. docs/CONFIGURATION.md describes the
-// corner cases of each field.
+// Other members may create the same cache with different options. The TTL, tags,
+// refresh time and fallback period of a value come from the process that loads or
+// writes it, so all processes should agree on these options. Every member stores
+// its share of the cache's entries, even if it never creates the cache.
+// docs/CONFIGURATION.md describes the corner cases of each field.
 type Options[V any] struct {
 	// Load returns the value of a key that is not cached. It runs once for all
 	// concurrent callers in the cluster, usually on the key's primary. If both
@@ -113,9 +114,10 @@ type Options[V any] struct {
 	// cluster. Written values are not refreshed, because the source may not have
 	// them. Each value's RefreshAfter is shortened by up to 10% at random.
 	//
-	// Refreshes use LoadMany if it is set. They count against MaxLoads, and yield
-	// to loads that callers wait for. RefreshAfter requires a loader and must be
-	// less than a nonzero TTL. If zero, values are not refreshed.
+	// Any read can trigger a refresh, including [Cache.Lookup]. Refreshes are
+	// batched with LoadMany if the primary has that loader. They count against
+	// MaxLoads, and yield to loads that callers wait for. RefreshAfter requires a
+	// loader and must be less than a nonzero TTL. If zero, values are not refreshed.
 	RefreshAfter time.Duration
 
 	// StaleIfError is how long past its TTL a value is kept as a fallback, as in

@@ -82,7 +82,7 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 // written. If f returns an error, Update returns that error and leaves the key
 // unchanged.
 //
-// Update never calls the loader. An existing key keeps its expiry time and a
+// Update does not load a missing key. An existing key keeps its expiry time and a
 // new key gets [Options].TTL, unless [WithTTL] is given. An existing key also
 // keeps the tags that it got from [WithTags]. [Options].TagsFor is called again for
 // the new value.

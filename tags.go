@@ -39,10 +39,11 @@ func (e Entry[V]) KeepTags() SetOption {
 // round trips to every member, however, so a member that does not respond delays
 // it until the failure detector has removed that member.
 //
-// Each member remembers the last 65,536 deleted tags, or fewer if its
-// [Config].MaxBytes is below 192 MiB. When a member has to forget a deletion, all
-// tagged entries that are older than that deletion are evicted; see
-// [Stats].TagOverflows.
+// Each member remembers at least the last 49,000 deleted tags of all caches, or
+// fewer if its [Config].MaxBytes is below 192 MiB. When any member has to forget a
+// deletion, the whole cluster evicts the tagged entries that are older than that
+// deletion; see [Stats].TagOverflows. Unlike Delete, DeleteTag does not end an
+// [Options].ErrorBackoff, because a failed load has no tags.
 //
 // DeleteTag returns the same errors as [Cache.Set], and an error for a
 // [Linearizable] cache. If a tag is longer than 255 bytes, it returns

@@ -15,6 +15,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/peercachetest"
 )
 
 // This file tests fallbacks, refreshes, SourceLag and tags in combination with
@@ -315,6 +316,144 @@ func TestClientDeleteTagWithNearTTL(t *testing.T) {
 				c.stop(victim, c.Vanish)
 				require.NoError(t, client.DeleteTag(t.Context(), "all"))
 				c.requireAll("k", "v2")
+			})
+		})
+	}
+}
+
+// TestDelegatedLoadReplacesLargeValue checks that a primary without a loader can
+// delegate the load of a key whose stored entry needs the bulk connection.
+func TestDelegatedLoadReplacesLargeValue(t *testing.T) {
+	for _, cause := range []string{"DeleteTag", "Refresh", "TTL"} {
+		t.Run(cause, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				ctx, c, db := t.Context(), peercachetest.NewCluster(t, 3), new(fakeDatabase)
+				cache := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{
+					Load: db.Load, TTL: time.Second, StaleIfError: time.Hour, TagsFor: tagAllValues,
+				})
+				key, get := clustertest.KeyOf(c, 0, 1), cache.Get
+				db.set(key, clustertest.LargeValue(300<<10, 1))
+				_, err := get(ctx, key)
+				require.NoError(t, err)
+				db.set(key, "v2")
+				switch cause {
+				case "DeleteTag":
+					require.NoError(t, cache.DeleteTag(ctx, "all"))
+				case "Refresh":
+					get = cache.Refresh
+				default:
+					time.Sleep(2 * time.Second)
+				}
+				ctx, cancel := context.WithTimeout(ctx, time.Second)
+				defer cancel()
+				v, err := get(ctx, key)
+				require.NoError(t, err)
+				require.Len(t, v, len("v2"))
+			})
+		})
+	}
+}
+
+// TestFailedRefreshLeavesDelegatedLoad checks that a failed Refresh does not affect
+// a Get on the same node whose delegated load is still running.
+func TestFailedRefreshLeavesDelegatedLoad(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c, db := peercachetest.NewCluster(t, 3), &fakeDatabase{delay: time.Second}
+		cache := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: db.Load})
+		key := clustertest.KeyOf(c, 0, 1)
+		refreshed := make(chan error, 1)
+		time.AfterFunc(100*time.Millisecond, func() {
+			db.setDelay(0)
+			db.setDown(true)
+			_, err := cache.Refresh(t.Context(), key)
+			refreshed <- err
+		})
+		clustertest.RequireAll(t, key, "v1", cache)
+		require.ErrorIs(t, <-refreshed, peercache.ErrLoad)
+	})
+}
+
+// TestGetManyKeepsFallbackAtDeadline checks that GetMany returns a fallback at its
+// deadline, even if the load of another key of the same primary hangs.
+func TestGetManyKeepsFallbackAtDeadline(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, peercache.Options[string]{TTL: time.Second, StaleIfError: time.Hour})
+		c.Network.DelayAll(time.Millisecond)
+		keys := clustertest.KeysOf(c.Cluster, 2, 0, 1)
+		c.requireAll(keys[0], "v1")
+		c.db.setDelay(time.Hour)
+		time.Sleep(2 * time.Second)
+		for i, cache := range c.caches {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			values, err := cache.GetMany(ctx, keys)
+			cancel()
+			require.Equal(t, map[string]string{keys[0]: "v1"}, values, "node %d: %v", i, err)
+		}
+	})
+}
+
+// TestUndecodableEntryRespectsBackoff checks that ErrorBackoff also limits the
+// reloads of an entry that a process cannot decode.
+func TestUndecodableEntryRespectsBackoff(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c, db := peercachetest.NewCluster(t, 3), &fakeDatabase{down: true}
+		key := clustertest.KeyOf(c, 1, 0)
+		require.NoError(t, clustertest.NewCache(t, c.Nodes[0], peercache.Options[int]{}).Set(t.Context(), key, 7))
+		for i, node := range c.Nodes[1:] {
+			cache := clustertest.NewCache(t, node, peercache.Options[string]{Load: db.Load, ErrorBackoff: time.Minute})
+			for range 100 {
+				_, err := cache.Get(t.Context(), key)
+				require.ErrorIs(t, err, peercache.ErrLoad)
+			}
+			require.Equal(t, i+1, db.count(key))
+		}
+	})
+}
+
+// TestResumedOwnerDropsReplacedValue checks that a key's only owner does not serve a
+// value that was overwritten while the owner was paused, even if the newer value is
+// gone as well.
+func TestResumedOwnerDropsReplacedValue(t *testing.T) {
+	for name, option := range map[string]peercache.SetOption{
+		"DeleteTag": peercache.WithTags("all"), "expiry": peercache.WithTTL(time.Second),
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newDatabaseCluster(t, peercache.Options[string]{}, withReplicas(1))
+				ctx, key := t.Context(), clustertest.KeyOf(c.Cluster, 4)
+				require.NoError(t, c.caches[0].Set(ctx, key, "old"))
+				c.Pause(4)
+				c.WaitAgreeAmong(c.Nodes[:4]...)
+				require.NoError(t, c.caches[0].Set(ctx, key, "new", option))
+				c.deleteTag(0, "all")
+				time.Sleep(2 * time.Second)
+				c.Resume(4)
+				for range 50 {
+					v, _, _ := c.caches[4].Lookup(ctx, key)
+					require.Empty(t, v)
+					time.Sleep(100 * time.Millisecond)
+				}
+			})
+		})
+	}
+}
+
+// TestRefreshReportsDeletedRow checks that a refresh that finds no row reports one
+// deletion, whether or not the absence is cached.
+func TestRefreshReportsDeletedRow(t *testing.T) {
+	for _, negativeTTL := range []time.Duration{0, time.Minute} {
+		t.Run(negativeTTL.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				var deleted atomic.Int64
+				events := peercache.Events{Key: peercache.KeyEvents{Deleted: func(peercache.KeyEvent) { deleted.Add(1) }}}
+				c := newDatabaseCluster(t, peercache.Options[string]{NegativeTTL: negativeTTL},
+					func(_ int, cfg *peercache.Config) { cfg.Events = &events })
+				c.requireAll("k", "v1")
+				c.db.set("k", noRow)
+				_, err := c.caches[0].Refresh(t.Context(), "k")
+				require.ErrorIs(t, err, peercache.ErrNotFound)
+				time.Sleep(5 * time.Second)
+				require.EqualValues(t, 1, deleted.Load())
 			})
 		})
 	}

@@ -81,7 +81,8 @@ func TestFailedRefreshIsRetried(t *testing.T) {
 		}
 		starts := c.db.queries["k"]
 		for i := 1; i < len(starts); i++ {
-			require.GreaterOrEqual(t, starts[i].Sub(starts[i-1]), time.Second)
+			// The backoff starts when the failed query ends.
+			require.GreaterOrEqual(t, starts[i].Sub(starts[i-1]), time.Second+50*time.Millisecond)
 		}
 	})
 }

@@ -29,8 +29,11 @@ const (
 	staleWarningInterval = time.Minute
 )
 
+// backsOff reports whether a failed load in mode m delays the key's next load.
+func (m Mode) backsOff() bool { return m == Owner || m == Fresh }
+
 // A failure is the most recent failed load of a key, as recorded by the key's
-// primary.
+// primary or by a process that cannot decode the key's entry.
 type failure struct {
 	cacheKey
 	err     error
@@ -123,7 +126,7 @@ func isSourceFailure(err error) bool {
 // recordOutcomeLocked updates the failure table for a flight that is about to
 // end with the loader's result.
 func (l *Loader) recordOutcomeLocked(f *flight, loaded *protocol.Loaded) {
-	if f.mode != Owner || l.flights[f.flightKey] != f {
+	if !f.mode.backsOff() || l.flights[f.flightKey] != f {
 		return // The flight has been invalidated, or superseded by a newer load.
 	}
 	if loaded.Err == nil {

@@ -410,7 +410,7 @@ func (l *Loader) join(ctx context.Context, key cacheKey, req Request, protect bo
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var notBefore time.Duration
-	if req.Mode == Owner {
+	if req.Mode.backsOff() {
 		var err error
 		if notBefore, err = l.checkBackoffLocked(key, intent); err != nil {
 			return nil, err

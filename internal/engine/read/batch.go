@@ -350,12 +350,18 @@ type batchRequest struct {
 	// leased has an element for each key for which a lease was requested. It is
 	// the order of the key's value in the reply, or zero if there is no value.
 	leased []version.Order
+	// staleAt is the earliest time at which an entry in body is stale, or 0.
+	staleAt time.Duration
 }
+
+func (q *batchRequest) hasStale(now time.Duration) bool { return q.staleAt != 0 && q.staleAt <= now }
 
 // appendEntry encodes a stored entry as the reply for key i.
 func (q *batchRequest) appendEntry(t *protocol.EntryCodec, i int, e *protocol.Entry) {
 	q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), e)
-	q.noteEntry(i, e)
+	if q.noteEntry(i, e); e.Meta != nil {
+		q.staleAt = protocol.Earlier(q.staleAt, e.Meta.StaleAt)
+	}
 }
 
 // noteEntry records the entry that the reply contains for key i.
@@ -383,7 +389,7 @@ const (
 	keyFound    uint8 = iota // the entry is encoded in body
 	keyMissing               // the key is absent or must be loaded
 	keySkipped               // the caller must request the key individually
-	keyDeferred              // the entry does not fit in this reply
+	keyDeferred              // the caller must request the key in another batch
 )
 
 // ServeGetMany handles a peer's OpGetMany request. from is the peer's
@@ -417,6 +423,14 @@ func (rd *Reader) ServeGetMany(
 	}
 	if err := rd.lookupBatch(ns, &q, !load || ns.CanLoad(), &budget); err != nil {
 		return peer.ErrorReply(err)
+	}
+	if q.hasStale(rd.local.Clock.Elapsed()) {
+		// The caller must get its fallbacks even if a load hangs, so let it request
+		// the missing keys again.
+		for _, i := range q.missing {
+			q.states[i] = keyDeferred
+		}
+		q.missing = nil
 	}
 	if len(q.missing) > 0 {
 		progress(mux.Reply{Code: protocol.ProgressLoading})

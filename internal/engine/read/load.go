@@ -71,7 +71,15 @@ func (rd *Reader) loadLocally(
 // that have no loader. The zero value is ready to use.
 type delegations struct {
 	mu    sync.Mutex
-	byKey map[flightKey]*delegation
+	byKey map[delegationKey]*delegation
+}
+
+// A delegationKey identifies the delegated loads that replace each other. The load
+// for a Refresh runs next to the key's earlier load, whose callers still need their
+// result if the Refresh fails.
+type delegationKey struct {
+	flightKey
+	forced bool // whether the load is for a Refresh
 }
 
 type delegation struct {
@@ -90,7 +98,7 @@ func (rd *Reader) loadDelegated(
 	request context.Context, sent time.Time,
 	ns *store.Namespace, key string, intent protocol.Intent, flight uint64, owner ring.Member,
 ) context.CancelFunc {
-	ds, k := &rd.delegations, flightKey{ns, key}
+	ds, k := &rd.delegations, delegationKey{flightKey{ns, key}, intent == protocol.RefreshNow}
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
 	if old := ds.byKey[k]; old != nil && old.owner == owner.Incarnation {
@@ -102,7 +110,7 @@ func (rd *Reader) loadDelegated(
 	ctx, cancel := context.WithCancel(context.WithoutCancel(request))
 	d := &delegation{owner.Incarnation, flight, cancel}
 	if ds.byKey == nil {
-		ds.byKey = make(map[flightKey]*delegation)
+		ds.byKey = make(map[delegationKey]*delegation)
 	}
 	ds.byKey[k] = d
 	rd.local.Go(func(nodeCtx context.Context) {

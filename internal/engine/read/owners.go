@@ -217,13 +217,17 @@ func (rd *Reader) tryOwner(
 	})
 	s.ns.Count.PeerLoads.Add(1)
 	r.Health.Reads.Add(1)
-	// If the value was large last time, go straight to the bulk connection,
-	// which carries large values. If the owner does not have the key, the
-	// regular request below loads it.
-	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) && !needsPrimary(s.policy) {
-		stored := protocol.Get{Mode: protocol.GetStored, Lease: lease, Policy: s.policy, Cache: g.Cache, Key: g.Key}
-		o.reply, o.err = rd.fetchBulk(ctx, r, stored, nil)
-		rd.peers.CountResult(ctx, r, o.err)
+	// Large values travel on the bulk connection. This function only looks them up
+	// there, because it cannot handle the progress replies of a load.
+	lookupLarge := func() {
+		if !needsPrimary(s.policy) {
+			stored := protocol.Get{Mode: protocol.GetStored, Lease: lease, Policy: s.policy, Cache: g.Cache, Key: g.Key}
+			o.reply, o.err = rd.fetchBulk(ctx, r, stored, nil)
+			rd.peers.CountResult(ctx, r, o.err)
+		}
+	}
+	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) {
+		lookupLarge() // On a miss, the regular request below loads the key.
 	}
 	if o.err == nil && !o.reply.Found {
 		buffer := requestBuffers.Get().(*[]byte)
@@ -235,7 +239,11 @@ func (rd *Reader) tryOwner(
 		rd.peers.CountResult(ctx, r, err)
 		if o.err = err; err == nil {
 			rd.peers.ObserveReply(r, protocol.OpGet, &reply)
-			o.reply, o.err = rd.readGetReply(ctx, r, g, &reply, nil)
+			if reply.Code != protocol.ReplyBulk {
+				o.reply, o.err = rd.peers.DecodeGetResult(r.Incarnation, &reply)
+			} else if lookupLarge(); o.err == nil && !o.reply.Found {
+				o = firstAttempt{} // The large entry is not usable, so start a hedged read.
+			}
 		}
 	}
 	rd.peers.Release(r)

@@ -152,13 +152,16 @@ func (s *Shards) CopyFromCoOwners(
 	shard := ring.ShardOf(ns.Keyspace, key)
 	v, sources := s.local.View.Load(), s.sources(shard)
 	copies := s.copyFromEach(ctx, sources, ns, key, protocol.GetLookup, afterPause)
-	all, held, watermark := true, false, version.Version{}
+	all, held := true, false
+	var watermark, ofPreviousOwners version.Version
 	for i, c := range copies {
 		all, held = all && c.responded, held || c.held
-		// Use only the watermarks of current replicas. A previous owner's
-		// watermark may have risen because it dropped the shard.
+		// Only the watermarks of current replicas justify dropping the entry. A
+		// previous owner's watermark may have risen because it dropped the shard.
 		if v.IsWriteReplica(sources[i].Incarnation, shard) {
 			watermark = version.Later(watermark, c.watermark)
+		} else {
+			ofPreviousOwners = version.Later(ofPreviousOwners, c.watermark)
 		}
 	}
 	if !held && (all || !afterPause) {
@@ -167,6 +170,11 @@ func (s *Shards) CopyFromCoOwners(
 		// all owners responded. An owner that did not respond may hold an even
 		// older value.
 		s.store.DropAtOrBelow(ns, key, watermark)
+	}
+	if afterPause && s.possiblyDeleted(ns, key, ofPreviousOwners) {
+		// A member that owned the key during the pause may have stored a newer
+		// value, which has since expired or been evicted.
+		return false
 	}
 	return all && !(afterPause && held && s.possiblyDeleted(ns, key, watermark))
 }
