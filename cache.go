@@ -603,14 +603,14 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 // Refresh loads key again, replaces its entry, and returns the new value. It
 // always starts a new load, even if the key is cached, is being loaded, or is
 // within its [Options].ErrorBackoff. Other readers get the old value meanwhile.
-// If Refresh returns nil or [ErrNotFound], no live owner and no leased near copy
-// has the old value.
+// If Refresh returns nil or [ErrNotFound], no live owner of the key has the old
+// value, and neither does any near cache, except with [Options].NearTTL.
 //
 // If the load fails, Refresh returns a [*LoadError] and leaves the entry in
 // place. If the key is written during the load, the write wins and Refresh
-// returns its value. Refresh also returns the errors of [Cache.Get] and a
-// [*PartialWriteError]. It fails if the cache has no loader in this process or is
-// [Linearizable].
+// returns its value. Refresh can also return a [*PartialWriteError] or any
+// error of [Cache.Get]. It fails if the cache has no loader in this process or
+// is [Linearizable].
 func (c *Cache[V]) Refresh(ctx context.Context, key string) (v V, err error) {
 	switch {
 	case c.linear:

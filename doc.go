@@ -74,9 +74,9 @@
 // # Caching a database
 //
 // After changing a row, commit the transaction and then call [Cache.Delete]. If
-// many values depend on the row, give them a tag with [Options].TagsFor and call
-// [Cache.DeleteTag]. Further options handle a data source that is slow, down or
-// lagging:
+// many values depend on the row, give those values a tag with [Options].TagsFor
+// and call [Cache.DeleteTag]. Further options handle a data source that is
+// slow, down or lagging:
 //
 //	RefreshAfter  reloads values that are in use before they expire
 //	StaleIfError  serves an expired value if its load fails

@@ -88,9 +88,10 @@ func (c *Cache[V]) newEntry(stored *protocol.Entry) (e Entry[V], err error) {
 }
 
 // Touch resets the expiry of key to ttl from now, and gives the value a new
-// version. If ttl is 0, the value no longer expires. The value keeps its tags, but
-// now counts as written, so [Options].RefreshAfter and SourceLag no longer apply to
-// it. Touch returns [ErrNotFound] if the key has no value. Otherwise it fails for
+// version. If ttl is 0, the value no longer expires. The value keeps its tags.
+// It now counts as a written value instead of a loaded one, so
+// [Options].RefreshAfter and SourceLag no longer apply to it. Touch returns
+// [ErrNotFound] if the key has no value. Otherwise it fails for
 // the same reasons as [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
 	_, err := c.touch(ctx, key, ttl)

@@ -80,17 +80,17 @@ type KeyEvents struct {
 	// Set is called for each write of a value, including by Update and Touch.
 	// The replicas may not have acknowledged the write yet.
 	Set func(KeyEvent)
-	// Deleted is called when a key that had a value is deleted. That includes a
-	// refresh that removes the value, because the loader returned [ErrNotFound] or a
-	// result that cannot be cached.
+	// Deleted is called when a key that had a value is deleted. It is also called
+	// when a refresh removes the value because the loader returned [ErrNotFound]
+	// or a result that cannot be cached.
 	Deleted func(KeyEvent)
 	// Expired is called about a second after a written or loaded value expires.
 	// The delay can be longer with many millions of entries.
 	// It is also called for each value that [Cache.DeleteTag] has removed.
 	//
-	// With [Options].StaleIfError, the call comes when the value stops being a
-	// fallback: at the end of that period, or when the key is loaded, written or
-	// deleted during it.
+	// With [Options].StaleIfError, Expired is called when the value stops being a
+	// fallback: at the end of the StaleIfError period, or when the key is loaded,
+	// written or deleted during that period.
 	Expired func(KeyEvent)
 	// Evicted is called when the last copy of a value, written or loaded, has
 	// been evicted to make room. With replicas, the call usually comes within half

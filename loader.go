@@ -88,7 +88,7 @@ func (c *Cache[V]) loadResult(key string, v V, err error) protocol.Loaded {
 	return l
 }
 
-// refreshJitter is the largest share by which a value's RefreshAfter is
+// refreshJitter is the largest fraction by which a value's RefreshAfter is
 // shortened, so that keys that were loaded together drift apart.
 const refreshJitter = 0.1
 
@@ -106,8 +106,8 @@ func (c *Cache[V]) jitterTimes(nominal time.Duration) (ttl, refreshAfter time.Du
 	}
 }
 
-// shorten reduces a positive duration by a random share of up to maxShare. The
-// result is positive. Any other duration is returned unchanged.
+// shorten reduces a positive duration by a random fraction of up to maxShare.
+// The result is positive. Any other duration is returned unchanged.
 func shorten(d time.Duration, maxShare float64) time.Duration {
 	if d <= 0 || maxShare == 0 {
 		return d
@@ -119,8 +119,8 @@ func shorten(d time.Duration, maxShare float64) time.Duration {
 // with err.
 func (c *Cache[V]) loadFailure(key string, err error) protocol.Loaded {
 	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
-		// Log a panic of the Codec or TagsFor. A panic wrapped in ErrLoad came from a nested load
-		// and has already been logged.
+		// Log a panic of the Codec or TagsFor. A panic wrapped in ErrLoad came from a
+		// nested load and has already been logged.
 		c.n.loader.LogPanic(c.ns, key, p)
 	}
 	return protocol.Loaded{Err: protocol.NormalizeLoadError(err)}

@@ -23,9 +23,9 @@ const (
 // expiry.
 //
 // Other members may create the same cache with different options. The TTL, tags,
-// refresh time and fallback period of a value come from the process that loads or
-// writes it, so all processes should agree on these options. Every member stores
-// its share of the cache's entries, even if it never creates the cache.
+// RefreshAfter and StaleIfError of a value come from the process that loads or
+// writes it, so all processes should agree on these options. Every member
+// stores its share of the cache's entries, even if it never creates the cache.
 // docs/CONFIGURATION.md describes the corner cases of each field.
 type Options[V any] struct {
 	// Load returns the value of a key that is not cached. It runs once for all
@@ -102,7 +102,7 @@ type Options[V any] struct {
 	// NegativeTTL requires a loader.
 	NegativeTTL time.Duration
 
-	// TTLJitter shortens each TTL by a random share of up to TTLJitter, so that
+	// TTLJitter shortens each TTL by a random fraction of up to TTLJitter, so that
 	// values that were cached together do not expire together. It must be between
 	// 0 and 1, and 0.1 is typical. It applies to TTL, TTLFor and NegativeTTL, but
 	// not to [WithTTL] or [Cache.Touch]. If zero, TTLs are exact.
@@ -114,10 +114,11 @@ type Options[V any] struct {
 	// cluster. Written values are not refreshed, because the source may not have
 	// them. Each value's RefreshAfter is shortened by up to 10% at random.
 	//
-	// Any read can trigger a refresh, including [Cache.Lookup]. Refreshes are
-	// batched with LoadMany if the primary has that loader. They count against
-	// MaxLoads, and yield to loads that callers wait for. RefreshAfter requires a
-	// loader and must be less than a nonzero TTL. If zero, values are not refreshed.
+	// Any read of the key can trigger a refresh, including [Cache.Lookup].
+	// Refreshes are batched with LoadMany if the primary has that loader. They
+	// count against MaxLoads, and yield to loads that callers wait for.
+	// RefreshAfter requires a loader and must be less than a nonzero TTL. If zero,
+	// values are not refreshed.
 	RefreshAfter time.Duration
 
 	// StaleIfError is how long past its TTL a value is kept as a fallback, as in
@@ -126,11 +127,11 @@ type Options[V any] struct {
 	// [Cache.GetFrom] reports [SourceStale]. Once a load has failed, callers get
 	// the fallback at once, and the load is retried in the background.
 	//
-	// A deleted value is never a fallback, and neither is a value for which the
-	// loader has since returned [ErrNotFound] or that expired by IdleTTL. Only Get,
-	// GetFrom and GetMany return fallbacks, and not when a loader calls them with
-	// its context. StaleIfError requires a loader. If zero, a value is discarded at
-	// the end of its TTL.
+	// A value is never a fallback if it was deleted, if it expired by IdleTTL, or
+	// if the loader has since returned [ErrNotFound] for its key. Only Get,
+	// GetFrom and GetMany return fallbacks. They do not return a fallback to a
+	// loader that calls them with the context that it received. StaleIfError
+	// requires a loader. If zero, a value is discarded at the end of its TTL.
 	StaleIfError time.Duration
 
 	// StaleTimeout is how long a load may run, counted from its start, before
@@ -139,21 +140,23 @@ type Options[V any] struct {
 	// deadline or LoadTimeout.
 	StaleTimeout time.Duration
 
-	// ErrorBackoff is how long a key's primary does not call the loader for a key
-	// whose load has failed. Meanwhile callers get the fallback if there is one,
-	// and otherwise the same error. A write, Delete or Clear of the key ends the
-	// backoff, and a failover may end it. A canceled load is not a failure.
+	// ErrorBackoff is how long a key's primary waits after a failed load before it
+	// calls the loader for that key again. Meanwhile callers get the fallback if
+	// there is one, and otherwise the error of the failed load. A write, Delete or
+	// Clear of the key ends the backoff, and a failover may end it. A canceled
+	// load is not a failure.
 	//
-	// ErrorBackoff requires a loader. If zero, the backoff is one second while the
-	// key has a value to serve, and there is none otherwise.
+	// ErrorBackoff requires a loader. If zero, the backoff is one second for a key
+	// that has a cached value or a fallback, and other keys have no backoff.
 	ErrorBackoff time.Duration
 
 	// SourceLag is how far the loader's data source may lag behind your writes, as
 	// a read replica does. A load that starts soon after a write, Delete, DeleteTag
-	// or Clear of its key may return the old data. Its result, even [ErrNotFound],
-	// is therefore cached only until SourceLag has passed since that call, plus
-	// 500 ms for clock skew, and leaves no fallback. Until then, reads may be stale.
-	// SourceLag requires a loader. If zero, the source is assumed to be current.
+	// or Clear of its key may return the old data. The result of such a load, even
+	// [ErrNotFound], therefore expires no later than SourceLag after the change,
+	// plus 500 ms for clock skew, and is not kept as a fallback. Until it expires,
+	// reads may return the old data. SourceLag requires a loader. If zero, the
+	// source is assumed to be current.
 	SourceLag time.Duration
 
 	// TagsFor optionally returns the tags of a loaded or written value, by which
@@ -294,9 +297,10 @@ func (o *Options[V]) checkFreshness(f *problemList) {
 //
 // All members that share a cache must be able to decode each other's values.
 // Each entry is tagged with an ID that is derived from the Go type of the
-// Codec: its package path, name and type arguments, but not its fields. An entry with
-// another ID is treated as a miss instead of being decoded incorrectly. To change
-// the encoding of a running cluster, use a new cache name; see docs/CODECS.md.
+// Codec: its package path, name and type arguments, but not its fields. An
+// entry with another ID is treated as a miss instead of being decoded
+// incorrectly. To change the encoding of a running cluster, use a new cache
+// name; see docs/CODECS.md.
 type Codec[V any] interface {
 	// Append appends the encoding of v to dst and returns the extended slice.
 	// The result must not share memory with v. Append must not modify v or
@@ -321,7 +325,7 @@ type setOptions struct {
 	base       version.Version
 	tags       []string      // from WithTags
 	keptTags   protocol.Tags // tags of the value that is replaced
-	keptFrom   any           // if not nil, the value whose derived tags to remove from keptTags
+	keptFrom   any           // if not nil, the old value; its TagsFor tags are removed from keptTags
 	versionOut *Version      // receives the new version, if not nil
 }
 

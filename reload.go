@@ -18,9 +18,9 @@ import (
 // the process runs its own loader and replaces the entry with the result.
 //
 // During a rollout, the two versions could replace each other's entries on every
-// read. A process therefore replaces a key at most once per replaceInterval. In
-// between, it keeps the loaded value privately, as a substitute for one version of
-// the entry.
+// read. A process therefore replaces a key at most once per replaceInterval.
+// Between replacements, the process keeps the loaded value in its own memory as
+// a substitute, which it serves only while the entry is unchanged.
 
 // replaceInterval is the minimum time between two replacements of a key by one
 // process, and the maximum lifetime of a substitute.
@@ -78,8 +78,8 @@ func (c *Cache[V]) keepReloaded(ctx context.Context, key string, old *protocol.E
 	if r.Found && c.n.memory.CheckWrite(fill.Value) == nil && c.substitutes.MayReplace(key, replaceInterval) {
 		w := protocol.Write{Key: key, Cond: true, Base: old.Version()}
 		if fill.Tags != "" || fill.RefreshAfter != 0 || fill.SourceLag != 0 {
-			// These features need the entry to be stored as a load and not as a
-			// write. Delete the entry, so that the next read loads it normally.
+			// Tags, RefreshAfter and SourceLag need the entry to be stored as a load and
+			// not as a write. Delete the entry, so that the next read loads it normally.
 			w.Flags = protocol.FlagTombstone
 		} else {
 			w.CodecID, w.Value = fill.CodecID, fill.Value

@@ -29,20 +29,22 @@ func (e Entry[V]) KeepTags() SetOption {
 
 // DeleteTag removes all entries that have at least one of the given tags, in the
 // whole cluster; see [WithTags] and [Options].TagsFor. It makes the same promise
-// as [Cache.Delete]: if it returns nil, no live owner and no leased near copy
-// serves those entries, not even as stale values, and loads that were in flight
-// cannot restore them. A value that is written while DeleteTag runs may or may not
-// be removed. Entries without the tags are not affected, and neither are cached
-// [ErrNotFound] results, which have no tags.
+// as [Cache.Delete]: if it returns nil, no live owner or near cache serves
+// those entries, not even as fallbacks, and loads that were in flight cannot
+// restore them. As with Delete, [Options].NearTTL is an exception. A value that
+// is written while DeleteTag runs may or may not be removed. Entries without
+// the tags are not affected, and neither are cached [ErrNotFound] results,
+// which have no tags.
 //
 // The cost of DeleteTag does not depend on the number of entries. It takes two
 // round trips to every member, however, so a member that does not respond delays
 // it until the failure detector has removed that member.
 //
-// Each member remembers at least the last 49,000 deleted tags of all caches, or
-// fewer if its [Config].MaxBytes is below 192 MiB. When any member has to forget a
-// deletion, the whole cluster evicts the tagged entries that are older than that
-// deletion; see [Stats].TagOverflows. Unlike Delete, DeleteTag does not end an
+// Each member remembers at least the last 49,000 deleted tags, for all caches
+// together. The number is lower if its [Config].MaxBytes is below 192 MiB. When
+// any member has to forget a deletion, the whole cluster evicts all tagged
+// entries that are older than that deletion, whatever their tags; see
+// [Stats].TagOverflows. Unlike Delete, DeleteTag does not end an
 // [Options].ErrorBackoff, because a failed load has no tags.
 //
 // DeleteTag returns the same errors as [Cache.Set], and an error for a
@@ -76,7 +78,8 @@ var errLinearTags = errors.New("tags are not supported by Linearizable caches")
 
 // keptTags returns the tags that a write keeps when it replaces the value old,
 // which has the given tags. It leaves out the tags that Options.TagsFor derives
-// from old. They would otherwise pile up until the key could no longer be updated.
+// from old. Those tags would otherwise accumulate until every update exceeded
+// the tag limit.
 func (c *Cache[V]) keptTags(key string, tags protocol.Tags, old V) (protocol.Tags, error) {
 	if tags == "" {
 		return "", nil

@@ -308,7 +308,8 @@ func (s *Server) getWithLease(m *metaRequest) (h keyState, unique uint64, res me
 	}
 	h = newKeyState(e, ok)
 	res.idle, res.fetched = s.idleTime(m.key, &h)
-	// A stale fallback has no version, so it is returned without side effects.
+	// A stale fallback has no version for a conditional write, so it is returned
+	// without applying the flags that would modify the item.
 	isFallback := h.found && h.version == peercache.Version{}
 	if !isFallback && plan(&h).kind != mutNone {
 		if h, unique, err = s.update(s.state.ctx, m.key, plan); err != nil {

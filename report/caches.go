@@ -11,8 +11,9 @@ const MaxHotKeys = 20
 
 // A Total aggregates one cache's statistics across the cluster. In the embedded
 // Cache, each counter is the sum over all members and each quantile is the
-// maximum over all members. Each failure is the most recent one on any member.
-// Each option has the value that is most common among the members.
+// maximum over all members. LastStaleHit and LastRefreshError are the most
+// recent failures on any member. Each option has the value that is most common
+// among the members.
 type Total struct {
 	Cache
 	// number of members that created the cache with New

@@ -42,8 +42,8 @@ type Entry struct {
 	// the value is not kept.
 	StaleUntil time.Time
 	// Stale reports whether the entry was already past its TTL when it was saved.
-	// Expires is then the time at which it was saved. Do not copy a stale entry
-	// to a place where it would count as current.
+	// Expires is then the time at which it was saved. A program that copies
+	// entries to another store should not treat a stale entry as current.
 	Stale  bool
 	Loaded bool // whether the entry came from a loader
 	Absent bool // whether the entry is a cached not-found result

@@ -186,7 +186,8 @@ func (t *tool) withMembers(ctx context.Context, f func(node *peercache.Node) err
 }
 
 // fullReport returns a report whose problems include the text of loader errors.
-// That text may contain keys, which a client is allowed to list anyway.
+// That text may contain keys. It reveals nothing new, because a client node can
+// list the keys anyway.
 func fullReport(ctx context.Context, node *peercache.Node) *report.Cluster {
 	return node.Report(ctx, report.Options{Keys: true})
 }

@@ -5,8 +5,8 @@
 //
 // The program first changes a customer's address and invalidates all of that
 // customer's orders with one tag. It then sends the same requests to two copies of
-// the service, with and without the options that shield the database, and prints
-// how many requests failed and how many queries the database received.
+// the service, with and without the options that protect against an outage, and
+// prints how many requests failed and how many queries the database received.
 //
 // The service is in orders.go, and docs/DATABASES.md explains its options. The
 // program uses a temporary SQLite database and takes about 12 seconds. To run it
@@ -166,7 +166,7 @@ func showOutage(ctx context.Context, nodes []*peercache.Node, db database) error
 	return nil
 }
 
-// A deployment is the instances of a service, one on each node.
+// A deployment is a set of instances of a service, one on each node.
 type deployment []*OrderService
 
 func deploy(nodes []*peercache.Node, db *sql.DB, cacheName string, opts peercache.Options[Order]) (deployment, error) {

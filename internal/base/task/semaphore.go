@@ -12,10 +12,10 @@ import (
 // use. A nil *Semaphore imposes no limit.
 //
 // Urgent waiters are served first, and background waiters last. Normal waiters
-// are served in adaptive LIFO order (Maurer, "Fail at Scale", ACM Queue 2015), which is FIFO
-// while the queue drains quickly and LIFO once it backs up. Under overload the
-// oldest waiters are close to their deadlines, so serving them would waste the
-// permit.
+// are served in adaptive LIFO order (Maurer, "Fail at Scale", ACM Queue 2015),
+// which is FIFO while the queue drains quickly and LIFO once it backs up. Under
+// overload the oldest waiters are close to their deadlines, so serving them
+// would waste the permit.
 type Semaphore struct {
 	mu sync.Mutex
 	// free is the number of available permits, which is 0 whenever there is a

@@ -87,8 +87,8 @@ func (b *Backup) Write(
 	if w.file, err = snapfile.NewWriter(to, h, secret); err != nil {
 		return info, protocol.Errorf("snapshot: %w", err)
 	}
-	// The tag table comes first, so that a truncated file has it too. It is
-	// followed by the deletions that were made while the shards were copied.
+	// The tag table comes first, so that a truncated file has it too. Deletions
+	// that are made while the shards are copied are written after the shards.
 	if err = w.writeTags(ctx); err == nil && o.Scope == snapshot.Cluster {
 		if err = w.writeCluster(ctx); err == nil {
 			err = w.writeWantedLinear(ctx)

@@ -11,8 +11,8 @@ import (
 )
 
 // writeTags writes the changes of the tag table since the previous call. A
-// snapshot omits the entries whose tags were deleted. It needs the table for the
-// case that it is merged with older data.
+// snapshot omits the entries whose tags were deleted. It still needs the table,
+// because a restore may merge it with older data that has those entries.
 func (w *writeJob) writeTags(ctx context.Context) error {
 	if err := w.fetchTags(ctx); err != nil {
 		return err
@@ -33,7 +33,7 @@ func (w *writeJob) writeTags(ctx context.Context) error {
 }
 
 // fetchTags copies the tag table of a member if this node is a client. A member
-// keeps its own table up to date.
+// needs no copy, because it keeps its own table up to date.
 func (w *writeJob) fetchTags(ctx context.Context) (err error) {
 	v := w.Local.View.Load()
 	if _, isMember := v.Find(w.Local.Incarnation); isMember || w.Scope != snapshot.Cluster {

@@ -136,7 +136,7 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 
 // AwaitLostHolders blocks until no member that has disappeared from the view can
 // still hold a lease from before its disappearance, which takes at most
-// [lease.Wait]. A DeleteTag needs this, because it reaches only the members in
+// [lease.Wait]. A DeleteTag needs this, because it contacts only the members in
 // the view.
 func (l *Leases) AwaitLostHolders(ctx context.Context) error {
 	for end := time.Duration(l.lostLeasesEnd.Load()); l.local.Clock.Elapsed() < end; {

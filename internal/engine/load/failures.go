@@ -15,9 +15,10 @@ const (
 	// defaultBackoff is the backoff after a failed load if Options.ErrorBackoff is
 	// 0. It applies only while the key has a value to serve.
 	defaultBackoff = time.Second
-	// failureMemory is how long after its backoff a failure keeps sparing callers
-	// the wait for a retry. It is longer than the retries of a hung loader are
-	// apart; see maxCallDelay.
+	// failureMemory is how long a failure is remembered after its backoff has
+	// ended. During that time, callers that have a fallback do not wait for a
+	// retry. It exceeds the interval between retries of a hung loader; see
+	// maxCallDelay.
 	failureMemory = 2 * maxCallDelay
 	// failureShare limits the failure table to 1/failureShare of the node's memory.
 	failureShare = 32
@@ -116,8 +117,8 @@ func (t *failureTable) dropExpired(now time.Duration) {
 }
 
 // isSourceFailure reports whether err shows that the loader or its data source
-// is failing. A load that was canceled, dropped from the queue or part of a cycle
-// does not.
+// is failing. It returns false for a load that was canceled, was dropped from
+// the queue, or was part of a cycle.
 func isSourceFailure(err error) bool {
 	return errors.Is(err, protocol.ErrLoad) && !errors.Is(err, context.Canceled) &&
 		!errors.Is(err, protocol.ErrLoadQueued) && !errors.Is(err, protocol.ErrLoadCycle)
@@ -149,8 +150,9 @@ func (l *Loader) isServable(e *protocol.Entry) bool {
 }
 
 // checkBackoffLocked decides whether a request may load a key whose last load
-// failed. It returns the error of that load if not. Otherwise it returns the
-// time before which the load must not start, or 0 if the load can start now.
+// failed. If the request may not, it returns the error of that load. Otherwise
+// it returns the time before which the load must not start, or 0 if the load
+// can start now.
 func (l *Loader) checkBackoffLocked(key cacheKey, intent protocol.Intent) (notBefore time.Duration, err error) {
 	last := l.failures.get(key)
 	if last == nil || intent == protocol.RefreshNow {

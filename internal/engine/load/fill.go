@@ -32,7 +32,8 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 	l.mu.Lock()
 	for i, f := range flights {
 		l.recordOutcomeLocked(f, &outcomes[i])
-		// Once a Refresh has its answer, the older loads of the key are outdated.
+		// Once the load of a Refresh has succeeded, the older loads of the key are
+		// outdated.
 		for outcomes[i].Err == nil && f.superseded != nil {
 			l.invalidateLocked(f.superseded)
 		}
@@ -133,10 +134,11 @@ func (l *Loader) lagEnd(
 	return max(now+l.local.HLC.Ahead(caughtUp), 1)
 }
 
-// retention returns the time until which some replica may keep the entry old, or
-// 0 if there is no such time. A result that replaces the entry must be kept as
-// long. Otherwise a replica that missed the result could bring the entry back,
-// because GC watermarks do not order the loads between two writes.
+// retention returns the time until which some replica may keep the replaced
+// entry old, or 0 if that entry never expires. The result that replaces it must
+// be kept until the same time. Otherwise a replica that missed the result could
+// bring the old entry back, because a GC watermark cannot distinguish two fills
+// with the same Write version.
 func retention(old *protocol.Entry, exists bool, now time.Duration) time.Duration {
 	switch {
 	case !exists:

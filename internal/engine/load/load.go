@@ -66,8 +66,8 @@ var (
 
 	// errInvalidated makes a request start over with a new flight.
 	errInvalidated = errors.New("peercache: load invalidated by a write")
-	// errShed makes a request start over because the load was dropped from the
-	// queue of another peer.
+	// errShed makes a request start over because its load was delegated to another
+	// peer, which dropped the load from its queue.
 	errShed      = errors.New("peercache: delegated load was dropped")
 	errAbandoned = errors.New("peercache: load abandoned by its callers")
 
@@ -208,8 +208,8 @@ type Result struct {
 	lagEnd time.Duration
 }
 
-// IsEmpty reports whether r has no entry, as for a refresh that Load does not
-// wait for.
+// IsEmpty reports whether r has no entry. That is the case for a refresh that
+// Load does not wait for.
 func (r *Result) IsEmpty() bool { return r.Loaded == nil && r.Entry.Order == version.Order{} }
 
 type cacheKey struct {
@@ -254,8 +254,8 @@ type flight struct {
 	protected bool // whether the load survives invalidation; see MaxRestarts
 	// unattended is set if the load must run even if it has no waiter.
 	unattended bool
-	// replacesValue is set if a request has seen a value for the key, or wants any
-	// value replaced.
+	// replacesValue is set if the load may replace a value, because a request has
+	// seen a value for the key or is a refresh.
 	replacesValue bool
 	// superseded is the previous flight of the key if a Refresh has started this
 	// flight before that one ended.
@@ -339,8 +339,8 @@ type arrival struct {
 }
 
 // isOutdated reports whether the result of a shared load may have been outdated
-// before a request arrived. Unlike a write of the key, neither of the two causes
-// is known before the load ends:
+// before a request arrived. There are two causes. Unlike a write of the key,
+// neither can be detected before the load ends:
 //
 //   - A tag of the value was deleted after the load started.
 //   - The load read from a lagging source, which has since caught up.
@@ -399,9 +399,9 @@ func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol
 }
 
 // join returns the flight for key, creating it if necessary. The caller becomes
-// a waiter and must call leave. join returns no flight if the key is not to be
-// loaded: with the error of the last load during a backoff, and with a nil error
-// if a refresh is not due.
+// a waiter and must call leave. During a backoff, join returns a nil flight and
+// the error of the last load. If a requested refresh is not due, it returns a
+// nil flight and a nil error.
 func (l *Loader) join(ctx context.Context, key cacheKey, req Request, protect bool) (*flight, error) {
 	k, intent := flightKey{key, req.Mode != Owner}, req.Policy.Intent
 	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
@@ -534,7 +534,8 @@ func (l *Loader) endLocked(f *flight, r Result) {
 }
 
 // unlistLocked prevents further requests from joining a flight. Any flights that
-// it has superseded stay within reach of Invalidate.
+// it has superseded remain reachable from l.flights, so that Invalidate still
+// finds them.
 func (l *Loader) unlistLocked(f *flight) {
 	newer := l.flights[f.flightKey]
 	switch {
@@ -675,8 +676,8 @@ func (l *Loader) wait(
 	return f.result
 }
 
-// isUnderWay reports whether f will finish without a request that starts or
-// delegates it.
+// isUnderWay reports whether f is already in progress, so that no request has
+// to start or delegate it.
 func (l *Loader) isUnderWay(f *flight) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -425,8 +425,8 @@ func (rd *Reader) ServeGetMany(
 		return peer.ErrorReply(err)
 	}
 	if q.hasStale(rd.local.Clock.Elapsed()) {
-		// The caller must get its fallbacks even if a load hangs, so let it request
-		// the missing keys again.
+		// The caller must get its fallbacks even if a load hangs, so reply now and
+		// let the caller request the missing keys in another batch.
 		for _, i := range q.missing {
 			q.states[i] = keyDeferred
 		}

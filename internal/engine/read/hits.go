@@ -173,7 +173,8 @@ func (h *Hits) Local(o *LocalHit, nearHash uint64, key string, buf []byte) (valu
 // false if the entry is stale, due for a refresh, or deleted by a tag.
 func (h *Hits) checkMetadata(o *LocalHit, stored []byte) (value []byte, ok bool) {
 	value, m := store.SplitValue(o.brief.Flags, stored)
-	// The coarse clock may be behind, so the slow path decides close calls.
+	// The coarse clock may be behind, so an entry that is about to become stale or
+	// due is left to the slow path.
 	soon := o.start.Coarse + 2*clock.CoarseResolution
 	return value, !m.IsStale(soon) && !m.IsDue(soon) && !h.tags.Covers(m.Tags, o.Timestamp())
 }

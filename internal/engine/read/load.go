@@ -74,8 +74,9 @@ type delegations struct {
 	byKey map[delegationKey]*delegation
 }
 
-// A delegationKey identifies the delegated loads that replace each other. The load
-// for a Refresh runs next to the key's earlier load, whose callers still need their
+// A delegationKey identifies a delegated load. A new load replaces an earlier
+// load with the same delegationKey. The load for a Refresh has a separate key
+// and runs concurrently with the earlier load, whose callers still need their
 // result if the Refresh fails.
 type delegationKey struct {
 	flightKey

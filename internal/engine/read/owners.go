@@ -217,8 +217,9 @@ func (rd *Reader) tryOwner(
 	})
 	s.ns.Count.PeerLoads.Add(1)
 	r.Health.Reads.Add(1)
-	// Large values travel on the bulk connection. This function only looks them up
-	// there, because it cannot handle the progress replies of a load.
+	// Large values travel on the bulk connection. This function requests only
+	// stored entries on that connection, because it cannot handle the progress
+	// replies of a load.
 	lookupLarge := func() {
 		if !needsPrimary(s.policy) {
 			stored := protocol.Get{Mode: protocol.GetStored, Lease: lease, Policy: s.policy, Cache: g.Cache, Key: g.Key}

@@ -93,8 +93,8 @@ func (r *Result) isStale(o Options, now time.Duration) bool {
 // withStaleTimeout prepares the second step of a read. It sets the policy in *o
 // and returns the context for the step. spent is the duration of the first step.
 //
-// The primary enforces StaleTimeout, because it knows when the load started. The
-// context only covers a primary that does not respond.
+// The primary enforces StaleTimeout, because it knows when the load started.
+// The context's deadline matters only if the primary does not respond.
 func withStaleTimeout(
 	ctx context.Context, ns *store.Namespace, o *Options, spent time.Duration,
 ) (context.Context, context.CancelFunc) {
@@ -136,8 +136,9 @@ const (
 	refreshDelay = 10 * time.Millisecond
 	// maxQueuedRefreshes limits the keys that are queued or in a request.
 	maxQueuedRefreshes = 1 << 14
-	// refreshRequestTimeout limits a refresh request. The load itself continues. A
-	// request waits for a load only if the primary delegates the load.
+	// refreshRequestTimeout limits the duration of a refresh request. The load
+	// continues after the timeout. A request waits for a load only if the primary
+	// delegates the load.
 	refreshRequestTimeout = time.Second
 )
 

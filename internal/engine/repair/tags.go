@@ -14,16 +14,16 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 )
 
-// A member misses a DeleteTag if it joins later, or if it is paused or
-// partitioned away at the time. It therefore merges the tag table of a peer:
+// A member misses a DeleteTag if it joins later, or if it is paused or cut off
+// by a partition at the time. It therefore merges the tag table of a peer:
 //
 //   - before it counts a shard as synced with that peer, or a key as repaired;
 //   - in the background, after its own table or its view has changed, and after
 //     the peer has reported a different table.
 //
-// A table numbers its changes, so each merge fetches only the changes since the
-// previous merge with that peer. A cluster that never deletes a tag sends no
-// requests.
+// Each change of a table has a sequence number, so each merge fetches only the
+// changes since the previous merge with that peer. A cluster that never deletes
+// a tag sends no requests.
 
 // tagSyncFanout is the number of peers whose tag tables are compared in each
 // round of anti-entropy.

@@ -452,8 +452,9 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 	// be above the watermark, or the store would reject the commit.
 	held, minVersion := wr.store.CurrentVersion(ns, key), wr.store.MinVersion(ns, key).Order.Write
 	if held.HasEntry && !held.Order.IsWrite() && !wr.hasFreshValue(ns, key) {
-		// The result of the load is not a value or is no longer visible, so it cannot
-		// affect the condition. The primary may never have had it.
+		// The local entry came from a load and is not a fresh value, so it cannot
+		// affect the condition. The primary may never have had this entry, so compare
+		// only its Write version.
 		held.Order = version.OfWrite(held.Order.Write)
 	}
 	hasNewer := held.HasEntry && held.Order.Compare(base) > 0

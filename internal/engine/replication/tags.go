@@ -28,8 +28,9 @@ import (
 //  2. Each member records the highest of those timestamps, and advances its clock
 //     past it.
 //
-// The first round does more than read the clocks. Otherwise an Update between
-// the rounds could copy a deleted value to a version above the final timestamp.
+// The first round records a timestamp instead of only reading the clocks.
+// Otherwise an Update between the rounds could copy a deleted value to a
+// version above the final timestamp.
 
 // DeleteTags removes all entries of a cache that have one of the given tags. It
 // returns a [protocol.PartialWriteError] if a member did not acknowledge a round.
@@ -64,7 +65,8 @@ func (wr *Writer) RecordTagDeletions(ctx context.Context, d protocol.TagDeletion
 }
 
 // startRound runs a round on all members and returns the highest timestamp that
-// they have recorded. A node that is not a member has a member run the round.
+// they have recorded. If this node is not a member, it asks a member to run the
+// round.
 func (wr *Writer) startRound(ctx context.Context, q protocol.DeleteTags) (highest uint64, err error) {
 	for start := wr.local.Clock.Elapsed(); ; {
 		wr.local.Pauses.Check()
@@ -127,7 +129,8 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 		for _, ack := range acks {
 			if highest = max(highest, ack.timestamp); ack.leftView {
 				// The member may still be in the views of the other members, which
-				// have not forwarded the round to it. Repeat the round without it.
+				// have not forwarded the round to it. Repeat the round without listing that
+				// member as covered, so that they forward it.
 				reached = reached[:initial]
 			}
 		}
@@ -201,8 +204,8 @@ const maxRoundDelay = 16 * lease.Duration
 // or has left the view.
 func (wr *Writer) sendRound(ctx context.Context, m ring.Member, q protocol.DeleteTags) roundAck {
 	// allowed is the time that the request may take to arrive. It starts small,
-	// because a member that never responds could apply the request until expires,
-	// and sendRound has to wait that long.
+	// because a member that never responds could apply the request at any time
+	// before the deadline in expires, and sendRound has to wait for that deadline.
 	allowed, expires := lease.Duration, time.Duration(0)
 	for {
 		if _, inView := wr.local.View.Load().Find(m.Incarnation); !inView {

@@ -45,8 +45,8 @@ func (m *Metadata) IsDue(now time.Duration) bool {
 }
 
 // SetLifetime is like SetExpiry, but also sets the entry's metadata to meta. If
-// staleIfError and end are not 0, the entry becomes stale at end and is kept for
-// staleIfError more.
+// staleIfError and end are not 0, the entry becomes stale at end and is kept
+// for a further staleIfError.
 func (e *Entry) SetLifetime(now, end, idle, staleIfError time.Duration, meta Metadata) {
 	if end != 0 && staleIfError != 0 {
 		meta.StaleAt, end = end, min(end+min(staleIfError, MaxTTL), now+MaxTTL)

@@ -26,7 +26,7 @@ const refreshInterval = time.Second
 
 // CopyExpiry returns the expiry time for the near cache's copy of an entry, or 0
 // if the copy does not expire. A hit in the near cache does not reach the key's
-// owners, so the copy expires whenever they need to see a read:
+// owners, so the copy expires early whenever the owners need to see a read:
 //
 //   - If the entry has an idle timeout, the copy expires after an eighth of it.
 //   - The copy expires when the entry is due for a refresh, and from then on

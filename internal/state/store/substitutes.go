@@ -13,7 +13,7 @@ import (
 // node's memory.
 const substituteShare = 32
 
-// The namespaces within a Substitutes.
+// The bytestore namespaces that a Substitutes uses.
 const (
 	substituteValues   = 0
 	substituteReplaced = 1
