@@ -89,7 +89,7 @@ var sourceMutations = []mutation{
 	sourceRule("tags: a local hit is checked", "TestDeleteTag",
 		"internal/engine/read/hits.go", " && !h.tags.Covers(m.Tags, o.Timestamp())", ""),
 	sourceRule("tags: Update keeps the tags", "TestTagsAreKept",
-		"replication.go", "old.Version.inner, old.tags", "old.Version.inner, \"\""),
+		"replication.go", "conditional.keptFrom = kept, nil", "conditional.keptFrom = kept[:0], nil"),
 	sourceRule("tags: Touch keeps the tags", "TestTagsAreKept", "entries.go", " Tags: e.Tags(),", ""),
 	sourceRule("tags: a caller that joins after the deletion gets a new load", "TestDeleteTagDuringLoad",
 		"internal/engine/load/load.go", "a.tagDeletedAt >= r.Entry.Version().Time", "false"),
