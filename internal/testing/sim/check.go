@@ -75,7 +75,9 @@ func (c *checker) violate(kind, format string, args ...any) {
 
 // evicts reports whether the key's entry may disappear through eviction or
 // expiry.
-func (c *checker) evicts() bool { return c.result.Script.MaxBytes > 0 || c.key[0] == cacheBrief }
+func (c *checker) evicts() bool {
+	return c.result.Script.MaxBytes > 0 || c.result.Script.expires(c.key[0])
+}
 
 // expirySlack is how long a value may outlive its TTL because of clock skew, in
 // nanoseconds.
@@ -91,8 +93,8 @@ func (c *checker) check() {
 		if limit := c.maxCallDuration(); op.Client >= 0 && limit > 0 && op.Return.At-op.Call.At > limit {
 			c.violate("slow call", "%v", op)
 		}
-		if hasLoader(c.key[0]) && (op.Kind == Get || op.Kind == GetMany) && op.Outcome == Done && op.Value == "" {
-			c.violate("not loaded", "%v", op)
+		if c.hasLoader(op) && (op.Kind == Get || op.Kind == GetMany) && op.Outcome == Done && op.Value == "" {
+			c.checkNotFound(op)
 		}
 		switch {
 		case op.conditional() && op.Outcome == Done:
@@ -103,13 +105,17 @@ func (c *checker) check() {
 				Cache: op.Cache, Key: op.Key, Value: op.Old,
 				Call: op.Call, Return: op.Return,
 			}, writers)
-		case op.reads() && op.Outcome == Done:
+		case (op.reads() || op.Kind == Refresh) && op.Outcome == Done:
 			c.checkRead(op, writers)
 		case op.domain() == 0 || op.Call.Weak || op.Return.Weak || op.Call.Slow:
+		case c.failedInOutage(op):
+			if p := c.fallbackFor(op); p != nil && op.reads() {
+				c.violate("no fallback", "%v\nvalue to serve: %v", op, p)
+			}
 		case op.reads():
 			c.violate("read failed", "%v", op)
 		case c.result.Script.WriteTimeout > 0: // the deadline may be too short for a write
-		case op.Outcome == Unknown && (op.Kind == Set || op.Kind == Delete || op.Kind == SetMany):
+		case op.Outcome == Unknown && slices.Contains([]Kind{Set, SetMany, Delete, DeleteTag}, op.Kind):
 			c.violate("write failed", "%v", op)
 		}
 	}
@@ -122,7 +128,7 @@ func (c *checker) check() {
 func (c *checker) writers() map[string]*Op {
 	writers := make(map[string]*Op)
 	for _, op := range c.ops {
-		if !op.reads() && op.Value != "" {
+		if !op.reads() && op.Kind != Refresh && op.Value != "" {
 			writers[op.Value] = op
 		}
 	}
@@ -167,7 +173,28 @@ func (c *checker) orderedBefore(a, b *Op) bool {
 // writes reports whether op may have modified the key.
 func (op *Op) writes() bool { return !op.reads() && op.Kind != Load && op.Outcome != NoEffect }
 
-func (op *Op) deletes() bool { return op.Kind == Delete || op.Kind == Clear }
+// deletes reports whether op may remove a value without writing another. That
+// includes Refresh, whose load is recorded separately.
+func (op *Op) deletes() bool {
+	return op.Kind == Delete || op.Kind == Clear || op.Kind == DeleteTag || op.Kind == Refresh
+}
+
+// affects reports whether the write op removes or replaces the given value. Only
+// DeleteTag spares any values.
+func (op *Op) affects(value string) bool {
+	return op.Kind != DeleteTag || strings.ContainsAny(tagsOf(value), op.Tags)
+}
+
+// hasGuarantees reports whether the read op must see earlier writes.
+func (op *Op) hasGuarantees() bool {
+	return (op.domain() != 0 || op.resumeDomain() != 0) && !op.Call.Weak && !op.Return.Weak
+}
+
+// precedes reports whether w is an acknowledged write that read r must not miss.
+func (c *checker) precedes(w, r *Op) bool {
+	return w.writes() && w.Outcome == Done && w.Return.Seq < r.Call.Seq &&
+		(c.inAncestorDomain(w, r) || c.restoredBefore(w, r) || w.domain() != 0 && w.domain() == r.resumeDomain())
+}
 
 // isFinalRead reports whether op is one of the reads made at the end of the
 // run, after all faults have healed.
@@ -187,19 +214,31 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 			return
 		}
 		c.checkExpiry(r, writer)
+		c.checkAge(r, writer)
 	}
-	if r.domain() == 0 && r.resumeDomain() == 0 || r.Call.Weak || r.Return.Weak {
+	if !r.hasGuarantees() {
 		return
 	}
+	if r.Stale {
+		c.checkRecovery(r)
+	}
+	if writer != nil {
+		if load := c.notFoundSince(writer, r); load != nil {
+			c.violate("value after not found", "%v\nwritten by %v\nsuperseded by %v", r, writer, load)
+		}
+		if r.Kind == Refresh && c.orderedBefore(writer, r) {
+			c.violate("not refreshed", "%v\nwritten by %v", r, writer)
+		}
+	}
 	for _, w := range c.ops {
-		if !w.writes() || w.Outcome != Done || w == writer || w.Return.Seq >= r.Call.Seq {
+		if w == writer || !c.precedes(w, r) {
 			continue
 		}
-		if !c.inAncestorDomain(w, r) && !c.restoredBefore(w, r) &&
-			(w.domain() == 0 || w.domain() != r.resumeDomain()) {
-			continue
+		if writer != nil && c.outlivesLag(writer, w, r) {
+			c.violate("lagging value", "%v\nwritten by %v\nsuperseded by %v", r, writer, w)
+			return
 		}
-		if writer != nil && c.orderedBefore(writer, w) {
+		if writer != nil && w.affects(writer.Value) && c.orderedBefore(writer, w) {
 			c.violate("stale value", "%v\nwritten by %v\nsuperseded by %v", r, writer, w)
 			return
 		}
@@ -228,11 +267,19 @@ func (c *checker) mustBeVisible(w, r *Op) bool {
 		return false // The key's owners may be on the other side of a partition.
 	}
 	for _, d := range c.ops {
-		if d.writes() && d.deletes() && d.Call.Seq < r.Return.Seq && !c.orderedBefore(d, w) {
+		if d.writes() && d.deletes() && d.Call.Seq < r.Return.Seq && !c.orderedBefore(d, w) && c.mayRemove(d, w, r) {
 			return false
 		}
 	}
 	return true
+}
+
+// mayRemove reports whether d affects the value of write w, or of another write
+// that may have replaced that value before read r.
+func (c *checker) mayRemove(d, w, r *Op) bool {
+	return c.find(func(o *Op) bool {
+		return o.writes() && d.affects(o.Value) && o.Call.Seq < r.Return.Seq && !c.orderedBefore(o, w)
+	}) != nil
 }
 
 // loadReplicationTime is a generous bound on the time to replicate a loaded
@@ -240,9 +287,10 @@ func (c *checker) mustBeVisible(w, r *Op) bool {
 const loadReplicationTime = 300e6
 
 // checkLoads checks that a key that is never written is loaded only once per
-// domain, unless a fault occurred during the load or shortly after it.
+// domain and TTL, refresh period or backoff, unless a fault occurred during the
+// load or shortly after it.
 func (c *checker) checkLoads() {
-	if c.key[0] != cacheLoads || c.evicts() {
+	if c.key[0] != cacheLoads || c.result.Script.MaxBytes > 0 {
 		return
 	}
 	var before *Op
@@ -250,7 +298,7 @@ func (c *checker) checkLoads() {
 		if op.Kind != Load {
 			continue
 		}
-		if before != nil && before.Outcome == Done &&
+		if before != nil && !c.isReloadDue(before, op) &&
 			op.Call.Domain != 0 && op.Call.Domain == before.Call.Domain &&
 			op.Call.Losses == before.Call.Losses && !op.Call.Weak && !op.Call.Slow &&
 			c.undisturbed(before) && !c.requestedDuringFault(op) && !c.cutBefore(op) {
@@ -288,10 +336,11 @@ func (c *checker) cutBefore(load *Op) bool {
 // undisturbed reports whether the cluster had no faults or membership changes
 // from the start of the given load until its value was replicated.
 func (c *checker) undisturbed(load *Op) bool {
-	for _, at := range c.result.disturbed {
-		if at >= load.Call.At && at <= load.Return.At+loadReplicationTime {
-			return false
-		}
-	}
-	return load.domain() != 0
+	return load.domain() != 0 && !c.disturbedBetween(load.Call.At, load.Return.At+loadReplicationTime)
+}
+
+// disturbedBetween reports whether a fault or a membership change began or ended
+// in the given period.
+func (c *checker) disturbedBetween(from, until time.Duration) bool {
+	return slices.ContainsFunc(c.result.disturbed, func(at time.Duration) bool { return from <= at && at <= until })
 }

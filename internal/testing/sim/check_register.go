@@ -63,9 +63,7 @@ func (c *checker) checkRegister() {
 			Output:   op,
 			Return:   end,
 		})
-		if op.Kind == Clear {
-			// Clear may retry on the owners, which can remove values written
-			// while it ran.
+		for range maxRepeats[op.Kind] {
 			more := porcupine.Operation{Input: maybeWrite{op}, Call: op.Call.Seq, Return: op.Return.Seq}
 			if op.Outcome == Unknown {
 				more.Return = end
@@ -95,6 +93,12 @@ func (c *checker) checkRegister() {
 	c.violate(kind, "%d calls in domain %d", len(history), domain)
 }
 
+// maxRepeats holds the number of additional times that a call may take effect,
+// and so remove values that were written while it ran. Clear and Refresh may
+// retry on another owner. DeleteTag has two rounds, which reach the owners at
+// different times.
+var maxRepeats = map[Kind]int{Clear: 1, Refresh: 1, DeleteTag: 2}
+
 // evaluatedAfterLoss reports whether op is a successful conditional write
 // during which data was lost, and whose condition may have been evaluated after
 // the loss.
@@ -119,7 +123,9 @@ func readOverlapsWrite(history []porcupine.Operation, r porcupine.Operation) boo
 	return read.reads() && slices.ContainsFunc(history, func(w porcupine.Operation) bool {
 		write := w.Input.(*Op)
 		return write.writes() && w.Call < r.Return &&
-			r.Call < inFlightUntil(history, write) && write.Value != read.Value
+			r.Call < inFlightUntil(history, write) &&
+			// Unlike other writes, a DeleteTag may reach a replica before the primary.
+			(write.Value != read.Value || write.Kind == DeleteTag)
 	})
 }
 
@@ -146,7 +152,8 @@ func inFlightUntil(history []porcupine.Operation, write *Op) int64 {
 	}
 	until := int64(math.MaxInt64)
 	for _, o := range history {
-		if next := o.Input.(*Op); next.writes() && next.Outcome == Done && next.Call.Seq > write.Return.Seq {
+		if next := o.Input.(*Op); next.writes() && next.Kind != DeleteTag && next.Outcome == Done &&
+			next.Call.Seq > write.Return.Seq {
 			until = min(until, next.Return.Seq)
 		}
 	}
@@ -194,7 +201,7 @@ func nextStates(current string, input any) []any {
 		if r.op.conditional() && r.op.Old != current {
 			return []any{current}
 		}
-		return []any{current, r.op.Value}
+		return []any{current, r.op.applyTo(current)}
 	}
 	op := input.(*Op)
 	if op.Outcome == NoEffect { // a conditional write whose condition was false
@@ -210,14 +217,26 @@ func nextStates(current string, input any) []any {
 		return []any{op.Value}
 	case op.reads():
 		return nil
-	case op.deletes():
-		return []any{""}
 	case op.conditional() && op.Outcome == Unknown && !matches(op.Old):
 		return []any{current} // The condition is false, so the write is not applied.
 	case op.conditional() && !matches(op.Old):
 		return nil
 	default:
-		return []any{op.Value}
+		return []any{op.applyTo(current)}
+	}
+}
+
+// applyTo returns the value of a register after the write op has taken effect.
+func (op *Op) applyTo(current string) string {
+	switch {
+	case !op.affects(current):
+		return current
+	case op.Kind == Refresh && op.Value != "" && !isLoad(op.Value):
+		return current // A concurrent write has won.
+	case op.deletes():
+		return ""
+	default:
+		return op.Value
 	}
 }
 

@@ -67,6 +67,35 @@ func TestCheck(t *testing.T) {
 			b.call(Load, "L1")
 			b.call(Get, "L1")
 		}},
+		"DeleteTag spares other values": {build: func(b *historyBuilder) {
+			b.call(Set, "x#b")
+			b.call(DeleteTag, "").Tags = "a"
+			b.call(Get, "x#b")
+			b.call(DeleteTag, "").Tags = "ab"
+			b.call(Get, "")
+		}},
+		"DeleteTag misses a tagged value": {want: []string{"not linearizable", "stale value"},
+			build: func(b *historyBuilder) {
+				b.call(Set, "x#ab")
+				b.call(DeleteTag, "").Tags = "a"
+				b.call(Get, "x#ab")
+			}},
+		"DeleteTag removes an untagged value": {want: []string{"lost write", "not linearizable"},
+			build: func(b *historyBuilder) {
+				b.call(Set, "x#a")
+				b.call(Set, "y")
+				b.call(DeleteTag, "").Tags = "a"
+				b.call(Get, "")
+			}},
+		"Refresh returns the old value": {want: []string{"not refreshed"}, build: func(b *historyBuilder) {
+			b.call(Set, "x")
+			b.call(Refresh, "x")
+		}},
+		"value reappears after ErrNotFound": {want: []string{"value after not found"}, build: func(b *historyBuilder) {
+			b.call(Load, "L1")
+			b.call(Load, "")
+			b.call(Get, "L1")
+		}},
 		"write with unknown outcome reaches the owners one by one": {build: func(b *historyBuilder) {
 			b.call(Set, "a")
 			write := b.call(Update, "b")
@@ -200,19 +229,20 @@ func TestOnlyFillMissing(t *testing.T) {
 	other := load
 	other.Load[0]++
 	deleted := replicaState{Found: true, Flags: flagTombstone, Write: [2]uint64{5, 1}, Load: [2]uint64{5, 1}}
-	require.True(t, onlyFillMissing([]replicaState{load, deleted}))
-	require.True(t, onlyFillMissing([]replicaState{{}, {Found: true, Load: [2]uint64{6, 1}}, {}}))
-	require.False(t, onlyFillMissing([]replicaState{load, other}))
+	require.True(t, onlyFillMissing([]replicaState{load, deleted}, false))
+	require.True(t, onlyFillMissing([]replicaState{{}, {Found: true, Load: [2]uint64{6, 1}}, {}}, false))
+	require.False(t, onlyFillMissing([]replicaState{load, other}, false))
 	rebased := load
 	rebased.Write = [2]uint64{5, 2}
 	require.True(
 		t,
-		onlyFillMissing([]replicaState{rebased, load, deleted}),
+		onlyFillMissing([]replicaState{rebased, load, deleted}, false),
 		"a load may be stored above another key's GC watermark",
 	)
-	require.False(t, onlyFillMissing([]replicaState{load, {}}), "an owner is missing the underlying delete")
-	require.False(t, onlyFillMissing([]replicaState{written, {}}))
-	require.False(t, onlyFillMissing([]replicaState{written, deleted}))
+	require.False(t, onlyFillMissing([]replicaState{load, {}}, false), "an owner is missing the underlying delete")
+	require.True(t, onlyFillMissing([]replicaState{load, {}}, true), "a DeleteTag leaves no tombstone")
+	require.False(t, onlyFillMissing([]replicaState{written, {}}, false))
+	require.False(t, onlyFillMissing([]replicaState{written, deleted}, false))
 }
 
 func TestScriptIsDeterministic(t *testing.T) {

@@ -13,8 +13,7 @@ import (
 
 // client executes one client's calls on the given node. It returns early when
 // the world stops its clients.
-func (w *World) client(number, node int, calls []Call) {
-	m := w.members[node]
+func (w *World) client(number int, m *member, calls []Call) {
 	for i, c := range calls {
 		time.Sleep(c.Think)
 		caches, instant, ok := w.beginCall(m)
@@ -74,7 +73,7 @@ func (r *caller) finish(ops ...*Op) {
 }
 
 func (r *caller) do(ctx context.Context, id string) {
-	key := r.call.Keys[0]
+	key, value := r.call.Keys[0], withTags(id, r.call.Tags)
 	switch r.call.Kind {
 	case Get:
 		v, source, err := r.cache.GetFrom(ctx, key)
@@ -83,6 +82,7 @@ func (r *caller) do(ctx context.Context, id string) {
 		}
 		op := r.newOp(Get, key)
 		op.recordRead(v, err == nil, err)
+		op.Stale = source == peercache.SourceStale
 		r.finish(op)
 	case Lookup:
 		v, ok, err := r.cache.Lookup(ctx, key)
@@ -93,8 +93,8 @@ func (r *caller) do(ctx context.Context, id string) {
 		r.getMany(ctx)
 	case Set:
 		op := r.newOp(Set, key)
-		op.Value, op.TTL = id, r.call.TTL
-		op.recordWrite(r.cache.Set(ctx, key, r.pad(id), r.options()...))
+		op.Value, op.TTL = value, r.call.TTL
+		op.recordWrite(r.cache.Set(ctx, key, r.pad(value), r.options()...))
 		r.finish(op)
 	case SetMany:
 		r.setMany(ctx, id)
@@ -103,30 +103,53 @@ func (r *caller) do(ctx context.Context, id string) {
 		op.recordWrite(r.cache.Delete(ctx, key))
 		r.finish(op)
 	case Clear:
-		err := r.cache.Clear(ctx)
-		var ops []*Op
-		for _, k := range r.call.Keys {
-			op := r.newOp(Clear, k)
-			op.recordWrite(err)
-			ops = append(ops, op)
-		}
-		r.finish(ops...)
+		r.finishForAllKeys(r.cache.Clear(ctx))
+	case DeleteTag:
+		r.finishForAllKeys(r.cache.DeleteTag(ctx, append(strings.Split(r.call.Tags, ""), r.call.UnusedTags...)...))
+	case Refresh:
+		r.refresh(ctx, key)
 	case Update:
 		op := r.newOp(Update, key)
 		op.Value = id
 		op.recordWrite(r.cache.Update(ctx, key, func(old string, _ bool) (string, error) {
 			op.Old = unpad(old)
-			return r.pad(id), nil
+			op.Value = withTags(id, tagsOf(op.Old)) // Update keeps the entry's tags.
+			return r.pad(op.Value), nil
 		}))
 		r.finish(op)
 	case IfAbsent:
 		op := r.newOp(IfAbsent, key)
-		op.Value, op.TTL = id, r.call.TTL
-		op.recordWrite(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfAbsent())...))
+		op.Value, op.TTL = value, r.call.TTL
+		op.recordWrite(r.cache.Set(ctx, key, r.pad(value), append(r.options(), peercache.IfAbsent())...))
 		r.finish(op)
 	case IfVersion:
-		r.ifVersion(ctx, key, id)
+		r.ifVersion(ctx, key, value)
 	}
+}
+
+// finishForAllKeys records the result of a Clear or DeleteTag.
+func (r *caller) finishForAllKeys(err error) {
+	var ops []*Op
+	for _, k := range r.call.Keys {
+		op := r.newOp(r.call.Kind, k)
+		op.Tags = r.call.Tags
+		op.recordWrite(err)
+		ops = append(ops, op)
+	}
+	r.finish(ops...)
+}
+
+// refresh calls Refresh, unless the caller's node has no loader.
+func (r *caller) refresh(ctx context.Context, key string) {
+	if slices.Contains(r.w.script.Loaderless, r.m.number) {
+		return
+	}
+	op := r.newOp(Refresh, key)
+	v, err := r.cache.Refresh(ctx, key)
+	if op.Value = unpad(v); !errors.Is(err, peercache.ErrNotFound) {
+		op.recordWrite(err)
+	}
+	r.finish(op)
 }
 
 // owns reports whether the caller's node is an owner of key. On any other node,
@@ -146,11 +169,14 @@ func (r *caller) pad(value string) string {
 	return r.w.pad(value)
 }
 
-func (r *caller) options() []peercache.SetOption {
-	if r.call.TTL == 0 {
-		return nil
+func (r *caller) options() (options []peercache.SetOption) {
+	if r.call.TTL != 0 {
+		options = append(options, peercache.WithTTL(r.call.TTL))
 	}
-	return []peercache.SetOption{peercache.WithTTL(r.call.TTL)}
+	if r.call.Tags != "" {
+		options = append(options, peercache.WithTags(strings.Split(r.call.Tags, "")...))
+	}
+	return options
 }
 
 func (r *caller) getMany(ctx context.Context) {
@@ -169,13 +195,13 @@ func (r *caller) getMany(ctx context.Context) {
 func (r *caller) setMany(ctx context.Context, id string) {
 	values := make(map[string]string)
 	for _, k := range r.call.Keys {
-		values[k] = r.pad(id + "." + k)
+		values[k] = r.pad(withTags(id+"."+k, r.call.Tags))
 	}
 	errs := errorsByKey(r.cache.SetMany(ctx, values, r.options()...), r.call.Keys)
 	var ops []*Op
 	for _, k := range r.call.Keys {
 		op := r.newOp(SetMany, k)
-		op.Value = id + "." + k
+		op.Value = unpad(values[k])
 		op.recordWrite(errs[k])
 		ops = append(ops, op)
 	}
@@ -184,7 +210,7 @@ func (r *caller) setMany(ctx context.Context, id string) {
 
 // ifVersion looks up key and then writes it on the condition that its version
 // has not changed.
-func (r *caller) ifVersion(ctx context.Context, key, id string) {
+func (r *caller) ifVersion(ctx context.Context, key, value string) {
 	e, ok, err := r.cache.LookupEntry(ctx, key)
 	look := r.newOp(Lookup, key)
 	look.recordRead(e.Value, ok, err)
@@ -193,8 +219,8 @@ func (r *caller) ifVersion(ctx context.Context, key, id string) {
 		return
 	}
 	op := r.newOp(IfVersion, key)
-	op.Value, op.Old, op.TTL = id, unpad(e.Value), r.call.TTL
-	op.recordWrite(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfVersion(e.Version))...))
+	op.Value, op.Old, op.TTL = value, unpad(e.Value), r.call.TTL
+	op.recordWrite(r.cache.Set(ctx, key, r.pad(value), append(r.options(), peercache.IfVersion(e.Version))...))
 	r.finish(op)
 }
 

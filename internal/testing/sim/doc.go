@@ -65,6 +65,21 @@
 // Each run counts them in [Result.LeasedHits], so that the tests can detect a
 // plan that no longer exercises leases.
 //
+// The plans in plans_source.go combine the faults of the other plans with tags,
+// source outages, refreshes and a lagging source. Some of their scripts have a
+// member without a loader, or a node with Config.Client. A value names its own
+// tags, so DeleteTag is checked like a Delete that spares all other values.
+// Refresh is checked like a Delete followed by a Get. In addition:
+//
+//   - A fallback is served only past its TTL and within StaleIfError.
+//   - A value does not reappear after a load has returned ErrNotFound.
+//   - A Get fails only in an outage, and only if no fallback has to exist.
+//   - After an outage and its backoff, a stale read causes a new load.
+//   - A key that is never written is loaded at most once per TTL, refresh period
+//     or backoff.
+//   - The result of a load from a lagging source is gone after SourceLag plus the
+//     maximum clock skew.
+//
 // Linearizable caches are checked without domains. Regardless of faults, all
 // calls for a key must be consistent with a register whose value may expire or
 // be loaded. In a cache that evicts values, no read may return a value that an

@@ -9,7 +9,8 @@ import (
 // A Kind identifies the cache method that a client called.
 type Kind string
 
-// Kinds of calls. GetMany, SetMany and Clear are recorded as one Op per key.
+// Kinds of calls. GetMany, SetMany, Clear and DeleteTag are recorded as one Op
+// per key.
 const (
 	Get       Kind = "Get"
 	Lookup    Kind = "Lookup"
@@ -18,6 +19,8 @@ const (
 	SetMany   Kind = "SetMany"
 	Delete    Kind = "Delete"
 	Clear     Kind = "Clear"
+	DeleteTag Kind = "DeleteTag"
+	Refresh   Kind = "Refresh"
 	Update    Kind = "Update"
 	IfAbsent  Kind = "IfAbsent"
 	IfVersion Kind = "IfVersion"
@@ -51,6 +54,7 @@ type Instant struct {
 	Weak         bool // whether replicas may return stale values
 	Slow         bool // whether a link is slow enough to appear dead
 	AnyPaused    bool // whether at least one node is paused
+	Unsettled    bool // whether the cluster has yet to converge after a fault
 }
 
 // An Op records one call for one key.
@@ -60,6 +64,8 @@ type Op struct {
 	Cache, Key   string
 	Value        string // value written or read, or "" for no value
 	Old          string // previous value seen by a conditional write
+	Tags         string // tags that a DeleteTag deletes, one letter each
+	Stale        bool   // whether a Get reported SourceStale
 	TTL          time.Duration
 	Outcome      Outcome
 	Err          error
@@ -102,6 +108,10 @@ func (op *Op) String() string {
 	switch {
 	case op.conditional():
 		s += fmt.Sprintf(" %q -> %q", op.Old, op.Value)
+	case op.Kind == DeleteTag:
+		s += " #" + op.Tags
+	case op.Stale:
+		s += fmt.Sprintf(" %q (stale)", op.Value)
 	case op.Kind != Delete && op.Kind != Clear:
 		s += fmt.Sprintf(" %q", op.Value)
 	}

@@ -56,11 +56,9 @@ func (w *World) inspect() {
 // order.
 func (s *Script) keys() [][2]string {
 	var keys [][2]string
-	for _, calls := range s.Clients {
-		for _, c := range calls {
-			for _, k := range c.Keys {
-				keys = append(keys, [2]string{c.Cache, k})
-			}
+	for _, c := range append(slices.Concat(s.Clients...), s.ClientNodeCalls...) {
+		for _, k := range c.Keys {
+			keys = append(keys, [2]string{c.Cache, k})
 		}
 	}
 	slices.SortFunc(keys, func(a, b [2]string) int { return strings.Compare(a[0]+"/"+a[1], b[0]+"/"+b[1]) })
@@ -89,6 +87,9 @@ func (w *World) compareOwners(ctx context.Context, k [2]string, probes map[uint6
 		op := &Op{Client: -2, Node: w.indexOf(owner), Kind: Lookup, Cache: k[0], Key: k[1]}
 		if h.hasValue() {
 			op.Value = h.Value
+			if w.script.Source.StaleIfError > 0 {
+				op.Kind = GetMany // Like GetMany, a probe returns fallbacks without saying so.
+			}
 		}
 		w.mu.Lock()
 		op.Call = w.nowLocked(w.members[op.Node])
@@ -98,7 +99,7 @@ func (w *World) compareOwners(ctx context.Context, k [2]string, probes map[uint6
 			w.history.add(op)
 		}
 	}
-	if differ && w.script.MaxBytes == 0 && k[0] != cacheBrief && !onlyFillMissing(held) {
+	if differ && w.script.MaxBytes == 0 && !w.script.expires(k[0]) && !onlyFillMissing(held, w.script.Source.Tagged) {
 		w.mu.Lock()
 		w.findings.violations = append(w.findings.violations,
 			Violation{Kind: "owners differ", Key: k, Text: strings.Join(all, "; ")})
@@ -113,7 +114,10 @@ func (w *World) compareOwners(ctx context.Context, k [2]string, probes map[uint6
 // The owners that have the value may store it with different write versions.
 // Each owner picks a write version above its local GC watermark, and that
 // watermark may have been raised by another key.
-func onlyFillMissing(held []replicaState) bool {
+//
+// If tagged is true, an owner that lacks the value may have no entry at all,
+// because a DeleteTag leaves no tombstone.
+func onlyFillMissing(held []replicaState, tagged bool) bool {
 	var load replicaState
 	// write versions on which the loaded value is based
 	baseWrites := make(map[[2]uint64]bool)
@@ -128,7 +132,7 @@ func onlyFillMissing(held []replicaState) bool {
 		baseWrites[h.Write] = true
 	}
 	for _, h := range held {
-		if !h.isLoaded() && !baseWrites[h.Write] {
+		if !h.isLoaded() && !baseWrites[h.Write] && (h.Found || !tagged) {
 			return false
 		}
 	}

@@ -42,7 +42,7 @@ type mutation struct {
 	test  []string // package, -run pattern and extra flags
 }
 
-var table = slices.Concat(mainMutations, leaseMutations, sourceMutations, groupMutations)
+var table = slices.Concat(mainMutations, leaseMutations, sourceMutations, freshnessMutations, groupMutations)
 
 var mainMutations = []mutation{
 	{
@@ -1348,7 +1348,7 @@ func TestMutations(t *testing.T) {
 // entire output if it finds none.
 func firstFailure(output string) string {
 	for line := range strings.Lines(output) {
-		for _, marker := range []string{"* ", "Error:", "panic: "} {
+		for _, marker := range []string{"* ", "\tError:", "panic: "} {
 			if _, text, ok := strings.Cut(line, marker); ok {
 				return strings.TrimSpace(text)
 			}

@@ -45,6 +45,15 @@ var plans = map[string]func(*generator){
 	"lease-churn":   (*generator).planLeaseChurn,
 	"lease-tiny":    (*generator).planLeaseTiny,
 	"lease-restore": (*generator).planLeaseRestore,
+
+	"tags-nodes":   combine((*generator).useTags, (*generator).nodeFaults),
+	"tags-links":   combine((*generator).useTags, (*generator).linkFaults),
+	"tags-clocks":  combine((*generator).useTags, (*generator).clockFaults),
+	"tags-storage": combine((*generator).useTags, (*generator).storageFaults),
+	"outage-nodes": combine((*generator).useOutages, (*generator).nodeFaults),
+	"outage-any":   combine((*generator).useOutages, (*generator).anyFaults),
+	"refresh":      combine((*generator).useRefresh, (*generator).anyFaults),
+	"source-lag":   combine((*generator).useLaggingSource, (*generator).anyFaults),
 }
 
 // knownFailing maps the plans that are known to fail to the reason. These plans

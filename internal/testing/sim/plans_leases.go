@@ -200,10 +200,15 @@ func (g *generator) hotClients(length time.Duration) {
 // hotCall generates a call of one of the given kinds for the hot keys. pace is
 // the mean think time.
 func (g *generator) hotCall(pace time.Duration, kinds []Kind) Call {
+	return g.hotCallOn([]string{cacheStore, cacheStore, cacheMixed}[g.IntN(3)], pace, kinds)
+}
+
+// hotCallOn is like hotCall, but for the given cache.
+func (g *generator) hotCallOn(cache string, pace time.Duration, kinds []Kind) Call {
 	c := Call{
 		Think: time.Duration(g.ExpFloat64() * float64(pace)).Round(10 * time.Microsecond),
 		Kind:  kinds[g.IntN(len(kinds))],
-		Cache: []string{cacheStore, cacheStore, cacheMixed}[g.IntN(3)],
+		Cache: cache,
 	}
 	for i := range hotKeys {
 		c.Keys = append(c.Keys, keyName(c.Cache, i))

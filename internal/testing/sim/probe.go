@@ -34,6 +34,9 @@ const (
 
 	flagTombstone = 1
 	flagNegative  = 2
+	flagMetadata  = 16
+
+	maxTagBytes = 16 * 8 // maximum size of the tags of an entry
 )
 
 // shardOf returns the shard that a key of the given cache belongs to.
@@ -54,6 +57,7 @@ type replicaState struct {
 	Flags       uint8
 	Write, Load [2]uint64 // versions of the last write and of the entry
 	Value       string
+	Tags        string // encoded tag hashes
 }
 
 // hasValue reports whether the entry exists and is neither a tombstone nor a
@@ -150,8 +154,16 @@ func decodeReplicaState(body []byte) (h replicaState, err error) {
 	if h.Load = h.Write; !write {
 		h.Load = [2]uint64{r.Uint64(), r.Uint64()}
 	}
-	if r.Uvarint() != 0 {
-		r.Uint64() // skip the expiry time
+	skipTime := func() {
+		if r.Uvarint() != 0 {
+			r.Uint64()
+		}
+	}
+	skipTime() // Expires
+	if h.Flags&flagMetadata != 0 {
+		skipTime() // StaleAt
+		skipTime() // RefreshAt
+		h.Tags = r.String(maxTagBytes)
 	}
 	h.Value = unpad(string(r.Bytes(len(body))))
 	return h, r.End()

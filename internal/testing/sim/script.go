@@ -70,6 +70,11 @@ const (
 	// the replicas, and then the other nodes. Later steps refer to nodes by
 	// their position in that order.
 	Rank Action = "rank"
+	// FailSource makes the loads that start within Time return an error.
+	FailSource Action = "fail-source"
+	// HangSource makes the loads that start within Time block until they are
+	// canceled.
+	HangSource Action = "hang-source"
 	// Wait has no effect other than the step's delay.
 	Wait Action = "wait"
 )
@@ -94,6 +99,8 @@ func (s Step) String() string {
 		return fmt.Sprint(b, " ", s.Nodes)
 	case Heal, Isolate, AwaitVoters, Rank, Wait, KillLeader, RankByRole:
 		return b
+	case FailSource, HangSource:
+		return fmt.Sprint(b, " for ", s.Time)
 	case AwaitLeases:
 		return fmt.Sprint(b, " within ", s.Time)
 	case Converge:
@@ -121,6 +128,10 @@ type Call struct {
 	Cache string
 	Keys  []string
 	TTL   time.Duration
+	// Tags are the tags that the call writes or deletes, one letter each.
+	Tags string
+	// UnusedTags are further tags for a DeleteTag, which no value has.
+	UnusedTags []string
 }
 
 // A Script describes one simulation run: the cluster configuration, the faults
@@ -148,10 +159,11 @@ type Script struct {
 	Rate int
 	// Large makes values vary in size up to ValueSize, and raises the nodes'
 	// limits to fit them.
-	Large     bool
-	Unlisted  []int // nodes omitted from other nodes' Join lists
-	Cacheless []int // nodes that have no caches and no clients
-	Leaseless []int // nodes that set Options.DisableNearLeases
+	Large      bool
+	Unlisted   []int // nodes omitted from other nodes' Join lists
+	Cacheless  []int // nodes that have no caches and no clients
+	Leaseless  []int // nodes that set Options.DisableNearLeases
+	Loaderless []int // nodes that create their caches without a loader
 	// ClockDrift is the fraction by which the first node's clock runs slow and
 	// the last node's clock runs fast. The other clocks lie in between.
 	ClockDrift float64
@@ -159,8 +171,11 @@ type Script struct {
 	// it loads on restart. Zero disables these snapshots.
 	SnapshotEvery time.Duration
 	Group         GroupScript // settings of the plans in groupPlans
+	Source        SourceScript
 	Steps         []Step
 	Clients       [][]Call // calls of each client; client i uses node i%Nodes
+	// ClientNodeCalls are the calls of an additional node with Config.Client.
+	ClientNodeCalls []Call
 }
 
 // Names of the Available caches. cacheMixed and cacheLoads have a loader, and
@@ -264,6 +279,15 @@ func (s *Script) String() string {
 	if len(s.Leaseless) > 0 {
 		fmt.Fprintf(&b, ", no leases on nodes %v", s.Leaseless)
 	}
+	if len(s.Loaderless) > 0 {
+		fmt.Fprintf(&b, ", no loader on nodes %v", s.Loaderless)
+	}
+	if s.ClientNodeCalls != nil {
+		fmt.Fprintf(&b, ", node %d is a client", s.Nodes)
+	}
+	if s.Source != (SourceScript{}) {
+		fmt.Fprintf(&b, ", source %+v", s.Source)
+	}
 	if s.ClockDrift > 0 {
 		fmt.Fprintf(&b, ", clocks drift by up to %v%%", 100*s.ClockDrift)
 	}
@@ -352,6 +376,16 @@ func (s *Script) length() time.Duration {
 // linearizable reports whether the script uses Linearizable caches.
 func (s *Script) linearizable() bool { return strings.HasPrefix(s.Plan, linearPlan) }
 
+// expires reports whether the values of the named Available cache have a TTL.
+func (s *Script) expires(cache string) bool {
+	return cache == cacheBrief || hasLoader(cache) && s.Source.TTL > 0
+}
+
+// skewsClocks reports whether any step of the script changes a clock.
+func (s *Script) skewsClocks() bool {
+	return slices.ContainsFunc(s.Steps, func(step Step) bool { return step.Action == Skew })
+}
+
 // timeout returns the effective heartbeat timeout.
 func (s *Script) timeout() time.Duration {
 	if s.Timeout > 0 {
@@ -393,10 +427,13 @@ func (g *generator) clientsWith(length time.Duration, calls int) {
 	}
 }
 
+// writtenKeys is the number of keys in cacheStore and cacheMixed.
+const writtenKeys = 4
+
 // call generates a random call to one of the Available caches.
 func (g *generator) call(think time.Duration) Call {
 	c := Call{Think: think, Cache: cacheStore}
-	keys := 4
+	keys := writtenKeys
 	switch g.IntN(12) {
 	case 0, 1, 2, 3:
 		c.Cache = cacheMixed

@@ -74,6 +74,8 @@ func (w *World) step(s Step) {
 		w.restore(one)
 	case ResetGroup:
 		w.resetGroup(one)
+	case FailSource, HangSource:
+		w.startOutage(s)
 	case DropGossip:
 		w.packets.lossPercent.Store(uint64(s.Count))
 	case Rank:
@@ -213,13 +215,7 @@ func (w *World) healLinks() {
 // recordKillLocked records the current time for each key that m owns, because
 // killing m removes one of the key's owners.
 func (w *World) recordKillLocked(m *member) {
-	keys := make(map[[2]string]bool)
-	for _, call := range slices.Concat(w.script.Clients...) {
-		for _, key := range call.Keys {
-			keys[[2]string{call.Cache, key}] = true
-		}
-	}
-	for k := range keys {
+	for _, k := range w.script.keys() {
 		isKilled := func(o peercache.Member) bool { return o.Addr == addrOf(m.number) }
 		if slices.ContainsFunc(m.node.Owners(k[0], k[1]), isKilled) {
 			w.faults.killedAt[k] = append(w.faults.killedAt[k], time.Since(w.startTime))
@@ -345,7 +341,12 @@ func (w *World) createCaches(m *member, node *peercache.Node) (map[string]*peerc
 		case cacheFull:
 			options.MaxBytes = fullBytes
 		}
-		if hasLoader(name) {
+		switch {
+		case !hasLoader(name):
+		case slices.Contains(w.script.Loaderless, m.number):
+			options.TTL = w.script.Source.TTL
+		default:
+			w.script.Source.apply(&options)
 			options.Load = func(ctx context.Context, key string) (string, error) {
 				return w.load(ctx, m, name, key)
 			}

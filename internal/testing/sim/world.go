@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"context"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
@@ -59,6 +58,7 @@ type Result struct {
 	// killed.
 	killed   map[[2]string][]time.Duration
 	restores []restoreRecord
+	outages  []outage
 	groups   groupLog
 }
 
@@ -71,8 +71,9 @@ type Violation struct {
 
 // A member is a simulated host, its current node and its fault state.
 type member struct {
-	number int
-	host   *memnet.Host
+	number   int
+	host     *memnet.Host
+	isClient bool // whether the node has Config.Client
 
 	// The following fields are guarded by World.mu.
 	node              *peercache.Node
@@ -151,6 +152,7 @@ type faultLog struct {
 	disturbed []time.Duration // times of faults and membership changes
 	killedAt  map[[2]string][]time.Duration
 	cutAt     []time.Duration
+	outages   []outage
 }
 
 // domains allocates domain numbers and records the ancestors of each domain.
@@ -211,6 +213,7 @@ func Run(script *Script) *Result {
 		cut:        w.faults.cutAt,
 		killed:     w.faults.killedAt,
 		restores:   w.backups.restores,
+		outages:    w.faults.outages,
 		groups:     w.groups,
 	}
 }
@@ -236,7 +239,13 @@ func (w *World) play() {
 		if w.isCacheless(i % w.script.Nodes) {
 			continue
 		}
-		clients.Go(func() { w.client(i, i%w.script.Nodes, calls) })
+		clients.Go(func() { w.client(i, w.members[i%w.script.Nodes], calls) })
+	}
+	if calls := w.script.ClientNodeCalls; calls != nil {
+		if m := w.startClientNode(); m != nil {
+			defer m.node.Close()
+			clients.Go(func() { w.client(len(w.script.Clients), m, calls) })
+		}
 	}
 	for _, s := range w.script.Steps {
 		time.Sleep(s.After)
@@ -408,6 +417,9 @@ func (w *World) changedLocked() {
 // nowLocked returns the current Instant on m, with a new sequence number.
 func (w *World) nowLocked(m *member) Instant {
 	w.seq++
+	if m.isClient {
+		w.updateClientDomainLocked(m)
+	}
 	anyPaused := slices.ContainsFunc(w.members, func(m *member) bool { return m.paused })
 	return Instant{
 		Seq:           w.seq,
@@ -419,6 +431,7 @@ func (w *World) nowLocked(m *member) Instant {
 		Weak:          w.faults.weak || m.leaving,
 		Slow:          w.links.slow,
 		AnyPaused:     anyPaused,
+		Unsettled:     w.faults.unsettled,
 	}
 }
 
@@ -474,44 +487,6 @@ func (w *World) stop() {
 	defer w.mu.Unlock()
 	w.stopped = true
 	w.changedLocked()
-}
-
-// load is the loader for all caches on m. It returns a unique value after a
-// random delay and records the load in the history.
-func (w *World) load(ctx context.Context, m *member, cache, key string) (string, error) {
-	w.mu.Lock()
-	op := &Op{
-		Client:  -1,
-		Node:    m.number,
-		Kind:    Load,
-		Cache:   cache,
-		Key:     key,
-		Call:    w.nowLocked(m),
-		Outcome: Unknown,
-	}
-	w.loads++
-	op.Value = fmt.Sprint("L", w.loads)
-	var duration time.Duration
-	if w.script.MaxLoadTime > 0 {
-		duration = time.Duration(w.random.Int64N(int64(w.script.MaxLoadTime)))
-	}
-	w.mu.Unlock()
-	timer := time.NewTimer(duration)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-	case <-ctx.Done():
-	}
-	w.awaitResumed(m, ctx.Done())
-	op.Err = ctx.Err()
-	w.mu.Lock()
-	if op.Err == nil {
-		op.Outcome = Done
-	}
-	op.Return = w.nowLocked(m)
-	w.mu.Unlock()
-	w.history.add(op)
-	return w.pad(op.Value), op.Err
 }
 
 // pad extends value to the script's ValueSize.
