@@ -291,6 +291,10 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 	}
 	start, caller, confirm := time.Now(), ctx, req.Policy.Intent == protocol.RefreshNow
 	arrived := arrival{l.local.Clock.Elapsed(), l.store.Tags.Latest()}
+	var refreshStart version.Version
+	if confirm {
+		refreshStart = l.local.HLC.Next()
+	}
 	for restarts := 0; len(pending) > 0; restarts++ {
 		// All attempts share one LoadTimeout.
 		if limit := ns.LoadTimeout(); restarts == 1 && limit > 0 {
@@ -308,9 +312,11 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 		}
 		for i, r := range l.await(ctx, start, ns, flights, req) {
 			switch {
-			case r.Err == errInvalidated && req.Policy.Intent == protocol.RefreshNow:
+			case r.Err == errInvalidated && req.Policy.Intent == protocol.RefreshNow &&
+				l.store.CurrentVersion(ns, keys[joined[i]]).Order.Write.Compare(refreshStart) > 0:
 				// The key was written during the refresh. Another forced load would
-				// overwrite that write.
+				// overwrite that write. An older write or Clear that arrives through
+				// repair also invalidates the load, but must not end the refresh.
 				req.Policy.Intent, retry = protocol.WantFresh, append(retry, joined[i])
 			case r.Err == errInvalidated, r.Err == errShed, r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil),
 				restarts <= MaxRestarts && l.isOutdated(&r, arrived):
@@ -430,6 +436,8 @@ func (l *Loader) join(ctx context.Context, key cacheKey, req Request, protect bo
 		if req.Mode == Owner {
 			f.order.Write = l.store.BaseVersion(key.ns, key.key)
 		}
+		// Even a value that is not stored needs a version, which tells whether its
+		// tags were deleted before or after the load started.
 		f.order.Load = l.local.HLC.Next()
 	}
 	f.protected = f.protected || protect

@@ -1,0 +1,61 @@
+package load
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+func TestRefreshYieldsOnlyToLaterWrites(t *testing.T) {
+	run(t, 0, sleepFor(time.Second), func(f *fixture) {
+		set := func(value string) {
+			e := protocol.Entry{Order: version.OfWrite(f.local.HLC.Next()), Value: []byte(value)}
+			_, applied, err := f.store.Apply(f.ns, "k", e, store.FromRequest)
+			require.NoError(f.t, err)
+			require.True(f.t, applied)
+		}
+		refresh := Request{Policy: protocol.ReadPolicy{Intent: protocol.RefreshNow}}
+
+		// Repair delivers a Clear that is older than the entry.
+		set("earlier")
+		result := f.getAsync("k", refresh)
+		f.InvalidateIf(f.ns, func(string) bool { return true })
+		require.Equal(f.t, "k", string((<-result).Entry.Value))
+
+		result = f.getAsync("k", refresh)
+		set("later")
+		f.Invalidate(f.ns, "k")
+		require.Equal(f.t, "later", string((<-result).Entry.Value))
+	})
+}
+
+func TestLocalLoadRestartsOnlyForLaterTagDeletions(t *testing.T) {
+	run(t, 0, sleepFor(time.Second), func(f *fixture) {
+		const tag = protocol.Tag(1)
+		load := f.reg.Load
+		f.reg.Load = func(ctx context.Context, key string) protocol.Loaded {
+			loaded := load(ctx, key)
+			loaded.Tags = protocol.TagsOf(tag)
+			return loaded
+		}
+		deleteTag := func() {
+			row := protocol.TagRow{Tag: tag, DeletedAt: f.local.HLC.Next().Time}
+			f.store.Tags.Merge(protocol.TagDeletions{Rows: []protocol.TagRow{row}})
+		}
+		request := Request{Mode: LocalOnly}
+
+		deleteTag()
+		first := f.getAsync("k", request)
+		deleteTag()
+		second := f.getAsync("k", request)
+		require.NoError(f.t, (<-first).Err)
+		require.NoError(f.t, (<-second).Err)
+		require.Equal(f.t, 2, f.callCount(), "only the second request needs another load")
+	})
+}
