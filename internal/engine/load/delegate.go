@@ -28,7 +28,7 @@ func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	f.phase, f.delegate, f.heardAt = delegated, d, l.local.Clock.Elapsed()
+	f.phase, f.delegate = delegated, d
 	return !hasEnded(f)
 }
 
@@ -53,6 +53,9 @@ func (l *Loader) redelegate(f *flight, d *Delegate) bool {
 func (l *Loader) waitForDelegate(ctx context.Context, f *flight, d *Delegate) Result {
 	err := fmt.Errorf("%w: cannot ask the requesting node to run its loader", protocol.ErrUnavailable)
 	if ctx.Err() == nil && d.Start(f.id) {
+		l.mu.Lock()
+		f.heardAt = l.local.Clock.Elapsed()
+		l.mu.Unlock()
 		select {
 		case <-f.ctx.Done():
 			return f.result

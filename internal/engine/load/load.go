@@ -263,7 +263,7 @@ type flight struct {
 	priority   task.Priority
 	slot       *task.Slot    // MaxLoads slot, set if the flight was queued
 	delegate   *Delegate     // peer that the load is delegated to, or nil
-	heardAt    time.Duration // time of the delegation or of its last keepalive
+	heardAt    time.Duration // when a peer was last asked to load or sent a keepalive, or 0
 	expiry     *time.Timer   // ends a delegated flight that has no waiters
 }
 
@@ -690,7 +690,7 @@ func (l *Loader) isUnderWay(f *flight) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if f.phase == delegated {
-		return l.local.Clock.Elapsed()-f.heardAt < 2*KeepaliveInterval
+		return f.heardAt != 0 && l.local.Clock.Elapsed()-f.heardAt < 2*KeepaliveInterval
 	}
 	return len(f.unclaimed) == 0
 }

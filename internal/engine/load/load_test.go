@@ -31,10 +31,12 @@ type fixture struct {
 	mu         sync.Mutex
 	calls      [][]string // the keys of each loader call
 	replicated []string
-	peerKey    string // key that another owner already has
+	peerKey    string        // key that another owner already has
+	findDelay  time.Duration // duration of FindBeforeLoad
 }
 
-func (f *fixture) FindBeforeLoad(_ context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
+func (f *fixture) FindBeforeLoad(ctx context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
+	task.Sleep(ctx, f.findDelay)
 	return protocol.Entry{Value: []byte("from a peer")}, key == f.peerKey
 }
 

@@ -59,3 +59,21 @@ func TestLocalLoadRestartsOnlyForLaterTagDeletions(t *testing.T) {
 		require.Equal(f.t, 2, f.callCount(), "only the second request needs another load")
 	})
 }
+
+// TestRefreshDelegatesAfterStaleTimeout covers a load whose StaleTimeout passes
+// before the primary has asked a peer to run it.
+func TestRefreshDelegatesAfterStaleTimeout(t *testing.T) {
+	run(t, 0, sleepFor(time.Second), func(f *fixture) {
+		time.Sleep(time.Second)
+		f.ns.Registration.Store(nil)
+		f.findDelay = time.Second
+		asked := 0
+		request := func(p protocol.ReadPolicy) Request {
+			return Request{Policy: p, Delegate: &Delegate{Start: func(uint64) bool { asked++; return true }}}
+		}
+		policy := protocol.ReadPolicy{Intent: protocol.HaveFallback, StaleTimeout: 100 * time.Millisecond}
+		require.ErrorIs(f.t, f.get("k", time.Hour, request(policy)).Err, ErrStaleTimeout)
+		f.get("k", time.Second, request(protocol.ReadPolicy{Intent: protocol.RefreshIfDue}))
+		require.Equal(f.t, 1, asked)
+	})
+}
