@@ -474,3 +474,23 @@ func TestTagTableOverflow(t *testing.T) {
 		d.requireAll("eve/1", "old")
 	})
 }
+
+// TestRefreshAcrossDeleteTag checks that Refresh replaces the old value on all
+// members even if the tag of the new value is deleted during the load.
+func TestRefreshAcrossDeleteTag(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, peercache.Options[string]{TagsFor: func(_, v string) []string { return []string{v} }})
+		c.warm("k", "v1")
+		c.db.set("k", "v2")
+		c.db.setDelay(100 * time.Millisecond)
+		var wg sync.WaitGroup
+		wg.Go(func() {
+			time.Sleep(50 * time.Millisecond)
+			c.deleteTag(1, "v2")
+		})
+		_, err := c.caches[0].Refresh(t.Context(), "k")
+		require.NoError(t, err)
+		c.requireGone("k")
+		wg.Wait()
+	})
+}

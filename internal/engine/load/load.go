@@ -86,8 +86,8 @@ type Cluster interface {
 	// It may block briefly.
 	ReplicateFills(ns *store.Namespace, fills []Fill)
 	// ConfirmFill waits until the other owners of key have its stored entry, and
-	// no near copy has an older entry.
-	ConfirmFill(ctx context.Context, ns *store.Namespace, key string) error
+	// no near copy has an older entry. loaded is the result of the load.
+	ConfirmFill(ctx context.Context, ns *store.Namespace, key string, loaded protocol.Entry) error
 }
 
 // Memory gives a Loader access to the node's memory limits.
@@ -332,7 +332,7 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 	}
 	for i := range results {
 		if confirm && results[i].Err == nil {
-			results[i].Err = l.cluster.ConfirmFill(caller, ns, keys[i])
+			results[i].Err = l.cluster.ConfirmFill(caller, ns, keys[i], results[i].Entry)
 		}
 	}
 	return results

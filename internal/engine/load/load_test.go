@@ -48,10 +48,13 @@ func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) {
 	}
 }
 
-func (*fixture) ConfirmFill(context.Context, *store.Namespace, string) error { return nil }
-func (*fixture) CheckValue([]byte) error                                     { return nil }
-func (*fixture) Size() int64                                                 { return 1 << 20 }
-func (*fixture) AddOverhead(int64)                                           {}
+func (*fixture) ConfirmFill(context.Context, *store.Namespace, string, protocol.Entry) error {
+	return nil
+}
+
+func (*fixture) CheckValue([]byte) error { return nil }
+func (*fixture) Size() int64             { return 1 << 20 }
+func (*fixture) AddOverhead(int64)       {}
 
 // run runs test against a fixture whose loader calls work and then returns the
 // key as the value.

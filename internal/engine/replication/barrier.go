@@ -70,10 +70,12 @@ func withReplyMargin(ctx context.Context) (context.Context, context.CancelFunc) 
 // ConfirmFill gives the stored entry of a key the guarantees of an acknowledged
 // write: every live owner has it, and no near copy has an older entry. It returns
 // a [protocol.PartialWriteError] if ctx ends first.
-func (wr *Writer) ConfirmFill(ctx context.Context, ns *store.Namespace, key string) error {
+func (wr *Writer) ConfirmFill(ctx context.Context, ns *store.Namespace, key string, loaded protocol.Entry) error {
 	e, ok := wr.store.Peek(ns, key)
 	if !ok {
-		return nil
+		// The loaded entry has already expired, been evicted or had a tag deleted.
+		// It must still displace the older entry on the replicas.
+		e = loaded
 	}
 	ctx, cancel := withReplyMargin(ctx)
 	defer cancel()
