@@ -10,11 +10,13 @@ import (
 	"net"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
@@ -450,5 +452,28 @@ func TestClientWithFailingSeeds(t *testing.T) {
 		waiting, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		require.ErrorIs(t, client.WaitReady(waiting), context.DeadlineExceeded)
+	})
+}
+
+// TestClientIgnoresStartingSeed checks that a client keeps its member list when
+// it contacts a seed that is still waiting for its own seeds.
+func TestClientIgnoresStartingSeed(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		client := c.StartClient()
+		c.Shutdown(2)
+		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2))
+		start := time.Now()
+		// Restart the seed until the client has run several discovery rounds.
+		for time.Since(start) < time.Minute {
+			var wg sync.WaitGroup
+			wg.Go(func() {
+				time.Sleep(500 * time.Millisecond)
+				assert.Len(t, client.Members(), 2)
+			})
+			c.Start(2)
+			c.Kill(2)
+			wg.Wait()
+		}
 	})
 }

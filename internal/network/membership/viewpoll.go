@@ -71,9 +71,18 @@ func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, known uint6
 	if err != nil {
 		return 0, err
 	}
-	ms.polled.Store(&members)
-	ms.hooks.Wake()
+	// A seed that is still starting lists only itself. That list must not replace
+	// the list of a running cluster.
+	if old := ms.polled.Load(); old == nil || hasJoinedMember(members) || !hasJoinedMember(*old) {
+		ms.polled.Store(&members)
+		ms.hooks.Wake()
+	}
 	return xxhash.Sum64(reply.Body), nil
+}
+
+// hasJoinedMember reports whether any of the members has finished joining.
+func hasJoinedMember(members []protocol.NodeMeta) bool {
+	return slices.ContainsFunc(members, func(m protocol.NodeMeta) bool { return m.State != ring.Joining })
 }
 
 // fetchViewFrom fetches the member list from the member at addr.
