@@ -494,3 +494,19 @@ func TestRefreshAcrossDeleteTag(t *testing.T) {
 		wg.Wait()
 	})
 }
+
+// TestClientDeleteTagAvoidsSkewedMember checks that a client does not have its
+// DeleteTag run by a member that is excluded for clock skew.
+func TestClientDeleteTagAvoidsSkewedMember(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		cache := clustertest.NewStore(t, c.StartClient(), "things")
+		for skewed := range c.Nodes {
+			clustertest.SetClock(c, skewed, -10*time.Minute)
+			time.Sleep(20 * time.Second)
+			require.NoError(t, cache.DeleteTag(t.Context(), "ada"))
+			clustertest.SetClock(c, skewed, 0)
+			time.Sleep(5 * time.Second)
+		}
+	})
+}

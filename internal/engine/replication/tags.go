@@ -78,7 +78,9 @@ func (wr *Writer) startRound(ctx context.Context, q protocol.DeleteTags) (highes
 		if _, isMember := v.Find(wr.local.Incarnation); isMember {
 			return wr.runRound(ctx, q)
 		}
-		members := wr.peers.Members()
+		// A member outside the routing table may be excluded for clock skew, and the
+		// other members would then reject its deadlines.
+		members := slices.Clone(v.Current.Members)
 		slices.SortStableFunc(members, func(a, b ring.Member) int {
 			return cmp.Compare(wr.peers.Rank(a), wr.peers.Rank(b))
 		})
