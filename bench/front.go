@@ -92,6 +92,12 @@ func serveFront(contender string, join []string) error {
 
 func frontKey(i int) string { return fmt.Sprintf("user:%011d", i%frontKeys) }
 
+// redisSet returns the SET command for the ith key.
+func redisSet(i int) string {
+	return fmt.Sprintf("*3\r\n$3\r\nSET\r\n$16\r\n%s\r\n$%d\r\n%s\r\n",
+		frontKey(i), frontValue, strings.Repeat("v", frontValue))
+}
+
 func measureFront(contender string, s Settings) (f Figures, err error) {
 	for name, program := range map[string]string{frontMemcached: "memcached", frontRedis: "redis-server"} {
 		if _, err := exec.LookPath(program); contender == name && err != nil {
@@ -117,9 +123,6 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 	redis := func(i int) string { return fmt.Sprintf("*2\r\n$3\r\nGET\r\n$16\r\n%s\r\n", frontKey(i)) }
 	memcachedSet := func(i int) string {
 		return fmt.Sprintf("set %s 0 0 %d\r\n%s\r\n", frontKey(i), frontValue, value)
-	}
-	redisSet := func(i int) string {
-		return fmt.Sprintf("*3\r\n$3\r\nSET\r\n$16\r\n%s\r\n$%d\r\n%s\r\n", frontKey(i), frontValue, value)
 	}
 	f = Figures{}
 	measure := func(name string, depth int, request func(int) string, reply string) {

@@ -67,34 +67,45 @@ func withMembers(
 		addr, _, _ := strings.Cut(srv.readyLine, " ")
 		join = append(join, addr)
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	node, err := peercache.Start(ctx, peercache.Config{Client: true, Join: join, Secret: peerSecret})
+	node, err := joinAsClient(peercache.Config{Join: join, Secret: peerSecret}, s)
 	if err != nil {
 		return nil, err
 	}
 	defer node.Close()
-	for len(activeMembers(node)) < members {
-		if ctx.Err() != nil {
-			return nil, ctx.Err()
-		}
-		time.Sleep(10 * time.Millisecond)
-	}
 	cache, err := peercache.New(node, "bench", peercache.Options[[]byte]{})
 	if err != nil {
 		return nil, err
 	}
 	d := newData(manyValue)
 	d.Keys = d.Keys[:manyKeys]
-	if err := cache.SetMany(ctx, d.values()); err != nil {
+	if err := cache.SetMany(context.Background(), d.values()); err != nil {
 		return nil, err
+	}
+	return measure(&peercacheGetter{node, cache}, d)
+}
+
+// joinAsClient starts a client node, and waits until every member in config.Join
+// is active and the cluster has settled.
+func joinAsClient(config peercache.Config, s Settings) (*peercache.Node, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	config.Client = true
+	node, err := peercache.Start(ctx, config)
+	if err != nil {
+		return nil, err
+	}
+	for len(activeMembers(node)) < len(config.Join) {
+		if ctx.Err() != nil {
+			return nil, errors.Join(ctx.Err(), node.Close())
+		}
+		time.Sleep(10 * time.Millisecond)
 	}
 	if !s.Quick {
 		// For one second after a member joins, writes also go to the previous
 		// owners of its shards. Wait for that period to pass before measuring.
 		time.Sleep(2 * time.Second)
 	}
-	return measure(&peercacheGetter{node, cache}, d)
+	return node, nil
 }
 
 func (d Data) values() map[string][]byte {

@@ -91,6 +91,8 @@ func sections() []*Section {
 	}, peerSections(), []*Section{
 		besideSection(),
 		manySection(),
+		batchSection(),
+		replicatedSection(),
 		turnsSection(),
 		stampedeSection(),
 		failoverSection(),
