@@ -552,7 +552,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		}
 	}
 	c.n.local.Pauses.CoarseNow()
-	for _, key := range keys {
+	for i, key := range keys {
 		e, hash := c.hits.Near(key)
 		if e != nil {
 			addValue(key, c.near.Value(e))
@@ -562,6 +562,9 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 			failed[key] = err
 			continue
 		}
+		if misses == nil {
+			missedKeys, misses = make([]string, 0, len(keys)-i), make([]missing, 0, len(keys)-i)
+		}
 		generation := c.near.Generation(hash)
 		missedKeys = append(missedKeys, key)
 		misses = append(misses, missing{hash, generation, c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))})
@@ -569,8 +572,11 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	start := c.n.local.Clock.Elapsed()
 	var spent time.Duration // time spent on loads; set only if a load timed out
 	var undecoded []undecodable
-	for i, r := range c.findMany(ctx, missedKeys, read.Options{Load: load, Lease: true}) {
-		key := missedKeys[i]
+	arena := c.n.reader.NewArena()
+	defer arena.Release()
+	results := c.findMany(ctx, missedKeys, read.Options{Load: load, Lease: true, Arena: arena})
+	for i := range results {
+		key, r := missedKeys[i], &results[i]
 		switch {
 		case r.Err != nil:
 			if errors.Is(r.Err, ErrLoad) && errors.Is(r.Err, context.DeadlineExceeded) {
@@ -585,12 +591,12 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		if !ok {
 			var err error
 			if value, err = c.decode(&r.Entry); err != nil {
-				undecoded = append(undecoded, undecodable{key, r, err})
+				undecoded = append(undecoded, undecodable{key, *r, err})
 				continue
 			}
 		}
 		m := &misses[i]
-		c.storeNear(m.near, key, value, &r, m.owned, start, m.token)
+		c.storeNear(m.near, key, value, r, m.owned, start, m.token)
 		addValue(key, value)
 	}
 	c.reloadMany(ctx, undecoded, load, spent, values, failed)

@@ -58,7 +58,7 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 		return err
 	}
 	failed := make(map[string]error)
-	var writes []*replication.Write
+	writes := make([]*replication.Write, 0, len(values))
 	for key, v := range values {
 		w, err := c.newWrite(key, v, o)
 		if err != nil {

@@ -482,6 +482,63 @@ func TestPipelinedGetsAreBatched(t *testing.T) {
 	})
 }
 
+// TestPipelinedSetsAreBatched checks that pipelined writes share round trips, and
+// that the replies and the results are those of sequential execution.
+func TestPipelinedSetsAreBatched(t *testing.T) {
+	// Each step is a request and its reply, in which # stands for a key.
+	for name, steps := range map[string][][2]string{
+		"Redis": {
+			{"SET #a 1", "+OK"}, {"SETEX #b 100 1", "+OK"}, {"SET #a 2 EX 50", "+OK"}, {"PSETEX #c 9000 1", "+OK"},
+			{"SET #d 1 EX 0", "-ERR invalid expire time in 'set' command"},
+			{"SET #d 1", "+OK"}, {"SET #d 2 NX", "$-1"}, {"SET #e 1", "+OK"}, {"SET #e 2 PXAT 1", "+OK"},
+			{"SET #f 1", "+OK"}, {"MGET #a #d #e #f", "*4|$1|2|$1|1|$-1|$1|1"}, {"TTL #a", ":50"}, {"TTL #b", ":100"},
+		},
+		"memcached": {
+			{"set #a 0 0 1|1", "STORED"}, {"set #b 7 100 1 noreply|1", ""}, {"set #a 0 0 1|2", "STORED"},
+			{"set #c x 0 1|1", "CLIENT_ERROR bad command line format"},
+			{"set #c 0 0 1|1", "STORED"}, {"add #c 0 0 1|2", "NOT_STORED"},
+			{"set #d 0 0 1|1", "STORED"}, {"set #d 0 -1 1|2", "STORED"}, {"set #e 0 0 1|1", "STORED"},
+			{"get #a #b #d #e", "VALUE #a 0 1|2|VALUE #b 7 1|1|VALUE #e 0 1|1|END"},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3)
+				startFronts(t, c)
+				c.Network.DelayAll(time.Millisecond)
+				conn := dial(t, c, 0)
+				run := func(steps [][2]string, count int) {
+					var text [2]strings.Builder
+					for i := range count {
+						expand := strings.NewReplacer("#", fmt.Sprint("key", i), "|", "\r\n")
+						for _, step := range steps {
+							for side, lines := range step {
+								if lines != "" {
+									text[side].WriteString(expand.Replace(lines + "|"))
+								}
+							}
+						}
+					}
+					_, err := fmt.Fprint(conn, text[0].String())
+					require.NoError(t, err)
+					got := make([]byte, text[1].Len())
+					_, err = io.ReadFull(conn.lines, got)
+					require.NoError(t, err)
+					require.Equal(t, text[1].String(), string(got))
+				}
+				if name == "Redis" {
+					requireReply(t, conn, "+PONG", "PING")
+				}
+				run(steps, 40)
+				start := time.Now()
+				run(steps[:1], 500)
+				// One write at a time would take more than a second.
+				require.Less(t, time.Since(start), 100*time.Millisecond)
+			})
+		})
+	}
+}
+
 func TestConnectionLimitErrorIsSentOverTLS(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)

@@ -49,6 +49,7 @@ type conn struct {
 	authenticated bool
 	resp3         bool // whether the client has switched to RESP3
 	pipeline      pipelineState
+	setQueue      setQueue
 	name          string
 	// words holds the command name and arguments of the current request. Like
 	// spans, it is reused between requests to avoid allocations.
@@ -136,11 +137,12 @@ func (c *conn) handshake() bool {
 // buffered returns the input that has been read but not yet consumed.
 func (c *conn) buffered() []byte { return c.in[c.from:c.to] }
 
-// fill flushes pending replies and then reads more input into the buffer,
-// growing the buffer if necessary. While the read blocks, the connection's
+// fill executes queued writes, flushes pending replies and then reads more input
+// into the buffer, growing the buffer if necessary. While the read blocks, the connection's
 // state is set to the state argument. Slices previously returned by c.buffered
 // become invalid.
 func (c *conn) fill(state connState) error {
+	c.runQueuedSets()
 	if err := c.flush(); err != nil {
 		return err
 	}

@@ -86,10 +86,14 @@ func (c *conn) serveMemcached() error {
 		}
 		line, err := c.memcachedLine()
 		if err != nil {
+			c.runQueuedSets()
 			return err
 		}
 		c.counters[requests].Add(1)
 		c.words = splitWords(c.words[:0], line)
+		if len(c.words) == 0 || string(c.words[0]) != "set" {
+			c.runQueuedSets()
+		}
 		if !c.authenticated {
 			err = c.mcAuth()
 		} else if run := c.memcachedCommand(); run == nil && isHTTPRequestLine(line) {
@@ -180,9 +184,10 @@ func (c *conn) copyWords() [][]byte {
 	return c.words
 }
 
-// writeLine appends line and a CRLF to the pending replies. It always returns
-// nil.
+// writeLine appends line and a CRLF to the pending replies, after the replies to
+// any queued writes. It always returns nil.
 func (c *conn) writeLine(line string) error {
+	c.runQueuedSets()
 	c.out = append(append(c.out, line...), '\r', '\n')
 	return nil
 }

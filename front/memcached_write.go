@@ -84,11 +84,17 @@ func (c *conn) mcStore(words [][]byte) error {
 		// The new value was too large to store, so delete the old value, which
 		// is now stale.
 		if command == storeSet && rejection == "" && int(size) > c.server.maxValue() {
+			c.runQueuedSets()
 			c.server.Cache.Delete(c.server.state.ctx, key)
 		}
 		return err
 	}
-	return c.writeLineUnless(noreply, c.store(command, key, Item{Value: value, Flags: uint32(flags)}, life, unique))
+	it := Item{Value: value, Flags: uint32(flags)}
+	reply := func(c *conn, err error) { c.writeLineUnless(noreply, resultReply(err, true, "STORED", "")) }
+	if command == storeSet && c.queueSet(key, it, life, reply) {
+		return nil
+	}
+	return c.writeLineUnless(noreply, c.store(command, key, it, life, unique))
 }
 
 // A storeMode identifies one of memcached's storage commands.

@@ -97,6 +97,10 @@ func (c *conn) runRedis(words [][]byte) error {
 	name := appendLower(buf[:0], words[0])
 	cmd := commands[string(name)]
 	isCommand := string(name) == "command"
+	if c.authenticated && c.queueRedisSet(name, words) {
+		return nil
+	}
+	c.runQueuedSets()
 	switch {
 	case string(name) == "post" || string(name) == "host:":
 		c.server.warnOnce(warnCrossProtocol,

@@ -120,6 +120,38 @@ func (c *conn) redisSet(words [][]byte) error {
 	return c.setWithFlags(string(words[1]), words[2], &f)
 }
 
+// queueRedisSet queues the request if it is a valid SET, SETEX or PSETEX command
+// with no option other than a TTL, and reports whether it did. name is the command
+// name in lower case.
+func (c *conn) queueRedisSet(name []byte, words [][]byte) bool {
+	var f setFlags
+	var value []byte
+	var reason string
+	switch {
+	case string(name) == "set" && len(words) >= 3:
+		value, reason = words[2], f.parse(words[3:], "set")
+	case (string(name) == "setex" || string(name) == "psetex") && len(words) == 4:
+		value = words[3]
+		f.life, reason = parseExpiry(words[2], unitOf(name), false, true, "")
+	default:
+		return false
+	}
+	if reason != "" || f.nx || f.xx || f.get || f.keepTTL ||
+		!c.queueSet(string(words[1]), Item{Value: value}, f.life, (*conn).replyToRedisSet) {
+		return false
+	}
+	c.counters[sets].Add(1)
+	return true
+}
+
+func (c *conn) replyToRedisSet(err error) {
+	if err != nil {
+		c.writeCacheError(err)
+	} else {
+		c.writeSimple("OK")
+	}
+}
+
 // setWithFlags executes a SET command with the options in f and writes the
 // reply.
 func (c *conn) setWithFlags(key string, value []byte, f *setFlags) error {

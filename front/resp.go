@@ -60,6 +60,7 @@ func (c *conn) serveRESP() error {
 // readRequest. It returns nil if the connection can continue with the next
 // request.
 func (c *conn) handleReadError(err error) error {
+	c.runQueuedSets()
 	var protoErr protocolError
 	switch {
 	case errors.Is(err, errBulkTooLarge):

@@ -15,7 +15,7 @@ import (
 type Group struct {
 	ctx    context.Context
 	cancel context.CancelFunc
-	tasks  sync.WaitGroup
+	tasks  Workers
 
 	mu     sync.Mutex
 	closed bool // whether Close has been called; guarded by mu
@@ -24,7 +24,7 @@ type Group struct {
 // Ctx returns the context that is passed to the group's goroutines.
 func (g *Group) Ctx() context.Context { return g.ctx }
 
-// Go runs f in a new goroutine. If the group is closed, it returns false
+// Go runs f concurrently. If the group is closed, it returns false
 // without calling f.
 func (g *Group) Go(f func(ctx context.Context)) bool {
 	g.mu.Lock()
@@ -38,14 +38,17 @@ func (g *Group) Go(f func(ctx context.Context)) bool {
 
 // Cancel cancels the group's context. Unlike Close, it still allows new
 // goroutines to start.
-func (g *Group) Cancel() { g.cancel() }
+func (g *Group) Cancel() {
+	g.cancel()
+	g.tasks.StopReuse()
+}
 
 // Close cancels the group's context and makes all later calls of Go fail.
 func (g *Group) Close() {
 	g.mu.Lock()
 	g.closed = true
 	g.mu.Unlock()
-	g.cancel()
+	g.Cancel()
 }
 
 // Wait blocks until all goroutines in the group have returned. It must be

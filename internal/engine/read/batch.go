@@ -24,7 +24,7 @@ import (
 // findMany performs one step of FindMany, with the policy in o. Keys that a batch
 // request did not resolve are retried individually.
 func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
-	results := make([]Result, len(keys))
+	results := o.Arena.newResults(len(keys))
 	if rd.local.Ctx.Err() != nil {
 		for i := range results {
 			results[i].Err = protocol.ErrClosed
@@ -41,7 +41,8 @@ func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []stri
 	var local, primaries, replicas, single []int
 	var picked []uint16 // owner chosen for each key in replicas
 	b := &batchRead{
-		ns: ns, view: v, keys: keys, results: results, load: o.Load, policy: o.policy, leased: make([]bool, len(keys)),
+		ns: ns, view: v, keys: keys, results: results, load: o.Load, policy: o.policy, arena: o.Arena,
+		leased: make([]bool, len(keys)),
 	}
 	for i, key := range keys {
 		shard := ring.ShardOf(ns.Keyspace, key)
@@ -76,7 +77,7 @@ func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []stri
 					continue
 				}
 			}
-			primaries = append(primaries, i)
+			primaries = append(slices.Grow(primaries, len(keys)-i), i)
 		}
 	}
 	// The groups of keys are read concurrently, because all of their loads
@@ -114,6 +115,7 @@ type batchRead struct {
 	view   *cluster.View
 	load   bool
 	policy protocol.ReadPolicy
+	arena  *Arena
 	keys   []string
 	// leased marks the keys for which to request a lease. These keys are sent
 	// only to their primaries.
@@ -131,7 +133,10 @@ type batchRead struct {
 func (rd *Reader) fetchByOwner(
 	ctx context.Context, b *batchRead, indexes []int, ownerOf func(i int) uint16, fallback func(indexes []int),
 ) {
-	groups := cluster.Batches[memberIndex, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
+	groups := cluster.Batches[memberIndex, int]{
+		MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes,
+		Expected: len(indexes) / max(len(b.view.Members), 1),
+	}
 	for _, i := range indexes {
 		groups.Add(memberIndex(ownerOf(i)), i, len(b.keys[i])+5)
 	}
@@ -283,7 +288,8 @@ func (rd *Reader) fetchBatchOnce(
 		Key:   keys[indexes[0]],
 		Keys:  len(indexes),
 	})
-	reply, err := rd.peers.Call(ctx, owner, mux.Request{Op: protocol.OpGetMany, Body: body}, func(progress mux.Reply) {
+	req := mux.Request{Op: protocol.OpGetMany, Body: body, Scratch: b.arena.takeBuffer()}
+	reply, err := rd.peers.Call(ctx, owner, req, func(progress mux.Reply) {
 		monitor.Stop()
 		if load && progress.Code == protocol.ProgressLoading {
 			timer.loadStarted(0, rd.peers.LiveConn(owner), progress.Code)
@@ -299,6 +305,7 @@ func (rd *Reader) fetchBatchOnce(
 		}
 		return indexes, nil
 	}
+	b.arena.adoptBuffer(reply.Body)
 	r := wire.NewReader(reply.Body)
 	t := protocol.NewEntryCodec(&rd.local.Skew, owner.Incarnation)
 	for _, i := range indexes {
@@ -421,6 +428,8 @@ func (rd *Reader) ServeGetMany(
 		}
 		budget.limit, budget.unreserved, budget.reserved = mux.SmallReply, 0, true
 	}
+	arena := rd.NewArena()
+	q.body = arena.takeBuffer()
 	if err := rd.lookupBatch(ns, &q, !load || ns.CanLoad(), &budget); err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -438,9 +447,13 @@ func (rd *Reader) ServeGetMany(
 		progress(mux.Reply{Code: protocol.ProgressWorking})
 	}
 	if q.allFound() {
-		return mux.Reply{Body: rd.appendGrants(q.body, from, ns, &q)}
+		body := rd.appendGrants(q.body, from, ns, &q)
+		arena.adoptBuffer(body)
+		return mux.Reply{Body: body, Free: arena.Release}
 	}
-	results := make([]Result, len(q.keys))
+	defer arena.Release()
+	arena.adoptBuffer(q.body)
+	results := arena.newResults(len(q.keys))
 	size, first, bound := len(q.body), 0, protocol.MaxBatchBytes
 	if len(q.missing) > 0 {
 		rd.findManyAsPrimary(ctx, ns, q.keys, q.missing, load, q.policy, results)
@@ -522,6 +535,9 @@ func (rd *Reader) lookupBatch(
 	q.ends, q.states = make([]int, len(q.keys)), make([]uint8, len(q.keys))
 	v, t := rd.local.View.Load(), protocol.NewEntryCodec(&rd.local.Skew, 0)
 	for i, name := range q.keys {
+		if next := i + prefetchDistance; next < len(q.keys) {
+			rd.store.Entries.Prefetch(ring.Hash(ns.Keyspace, q.keys[next]))
+		}
 		key := ns.Key(name)
 		replicaIndex := v.ReplicaIndex(rd.local.Incarnation, int(key.Shard))
 		serving := replicaIndex >= 0 && rd.shards.Synced(int(key.Shard))
@@ -576,6 +592,9 @@ func (rd *Reader) lookupBatch(
 	}
 	return nil
 }
+
+// prefetchDistance is how many keys ahead lookupBatch prefetches the store's index.
+const prefetchDistance = 4
 
 // entryOverhead is an upper bound on the encoded size of an entry in a batch
 // reply, excluding its value and metadata.

@@ -16,6 +16,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/coherence"
@@ -45,6 +46,7 @@ type Reader struct {
 	coalescer   *coalescer
 	refresher   *refresher
 	delegations delegations
+	arenas      sync.Pool // of *Arena
 }
 
 // New returns a Reader for the given node. maxBody returns the maximum size in
@@ -72,6 +74,8 @@ type Options struct {
 	// Lease allows the read to request a lease. It is set if the caller adds the
 	// value to the near cache.
 	Lease bool
+	// Arena, if not nil, provides the memory for the results of FindMany.
+	Arena *Arena
 
 	policy protocol.ReadPolicy
 }

@@ -5,7 +5,8 @@
 // A write passes through three roles, which may be on the same node:
 //
 //   - The coordinator is the caller's node. It picks the primary, sends the
-//     write, retries and fails over (coordinator.go, send.go, abort.go).
+//     write, retries and fails over (coordinator.go, send.go, abort.go). Concurrent
+//     writes to one primary share a request (groupcommit.go).
 //   - The primary assigns a version, stores the write and waits for the
 //     replicas (primary.go, conditional.go, replicator.go).
 //   - A replica stores the write unless it holds a later version (replica.go).
@@ -68,6 +69,7 @@ type Writer struct {
 	shards     *repair.Shards
 	replicator *Replicator
 	leases     *coherence.Leases
+	groups     *groupCommit
 	// checkSize returns an error if a value exceeds the size limit of any
 	// member.
 	checkSize func(value []byte) error
@@ -101,7 +103,7 @@ func NewWriter(
 	now := member.Clock.Elapsed
 	return &Writer{
 		local: member, store: st, peers: peers, shards: shards, replicator: replicator, leases: leases,
-		checkSize:  checkSize,
+		groups: newGroupCommit(member, peers), checkSize: checkSize,
 		operations: newOperationLog(now), forwarded: newOperationLog(now), prepared: newPreparedTable(now),
 	}
 }
@@ -260,7 +262,13 @@ func (wr *Writer) writeToEach(
 	var wg sync.WaitGroup
 	retries := make([][]*Write, len(groups.All))
 	for i, g := range groups.All {
-		wg.Go(func() { retries[i] = wr.writeTo(ctx, ns, g.To, g.Items) })
+		write := func(context.Context) {
+			defer wg.Done()
+			retries[i] = wr.writeTo(ctx, ns, g.To, g.Items)
+		}
+		if wg.Add(1); i == len(groups.All)-1 || !wr.local.Go(write) {
+			write(ctx)
+		}
 	}
 	wg.Wait()
 	return slices.Concat(retries...)
@@ -277,6 +285,7 @@ func (wr *Writer) groupByOwner(
 	ns *store.Namespace, v *cluster.View, writes []*Write,
 ) (groups writesByOwner, retry, lost []*Write) {
 	var buf [4]ring.Member
+	groups.Expected = len(writes) / max(len(v.Members), 1)
 	for _, w := range writes {
 		owners := v.AppendMembers(buf[:0], v.Current, ring.ShardOf(ns.Keyspace, w.Key))
 		if w.Cond {
@@ -454,15 +463,16 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	//
 	// A write that this node has already executed is recognized by its
 	// operation ID and gets its original result.
-	known := slices.ContainsFunc(writes, func(w *Write) bool { return wr.operations.contains(w.OpID) })
-	if wr.local.HLC.Read() > until && !peer.IsFromCallsConn(ctx) && !known && len(writes) > 0 {
+	known := func(w *Write) bool { return wr.operations.contains(w.OpID) }
+	if wr.local.HLC.Read() > until && !peer.IsFromCallsConn(ctx) &&
+		len(writes) > 0 && !slices.ContainsFunc(writes, known) {
 		until = max(until, wr.requestExtension(ctx, writes[0].OpID, progress))
 	}
 	late := wr.local.HLC.Read() > until
 	senderGone := func() bool { return ctx.Err() != nil }
 	defer scheduleProgress(progress)()
 	v := wr.local.View.Load()
-	var accepted []*Write
+	accepted := make([]*Write, 0, len(writes))
 	for _, w := range writes {
 		switch tooLarge := wr.checkSize(w.Value); {
 		case tooLarge != nil:
@@ -540,7 +550,7 @@ func (wr *Writer) remoteError(err error) error {
 }
 
 func (wr *Writer) writeReply(writes []*Write) mux.Reply {
-	outcomes := make([]protocol.WriteOutcome, 0, 1)
+	outcomes := make([]protocol.WriteOutcome, 0, len(writes))
 	for _, w := range writes {
 		outcomes = append(outcomes, protocol.WriteOutcome{
 			Kind:    protocol.OutcomeOf(w.Err),

@@ -3,7 +3,6 @@ package replication
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,7 +12,7 @@ import (
 )
 
 const (
-	// operationTTL is how long an operation is remembered. It exceeds the
+	// operationTTL is how long a finished operation is remembered. It exceeds the
 	// duration of any attempt.
 	operationTTL  = 30 * time.Second
 	maxOperations = 1 << 17
@@ -26,25 +25,13 @@ const (
 type operationLog struct {
 	now func() time.Duration
 
-	mu        sync.Mutex
-	byID      map[uint64]*operation         // guarded by mu
-	completed map[uint64]completedOperation // guarded by mu; disjoint from byID
-	queue     []operationStart              // guarded by mu; oldest first
-}
-
-// An operationStart records when an operation was added to the log.
-type operationStart struct {
-	id uint64
-	at time.Duration
-}
-
-// A completedOperation is the compact form of an operation that succeeded and
-// has not been looked up since, which is the common case. It contains no
-// pointers, so the garbage collector does not have to scan these records, of
-// which there can be up to maxOperations.
-type completedOperation struct {
-	version    version.Version
-	replicated bool
+	mu sync.Mutex
+	// finished has a record for each operation that has ended. For most operations,
+	// which succeed and are never retried, that is the only record.
+	finished history
+	// byID holds the operations that are running, have failed, or have been looked up
+	// since they ended. It takes precedence over finished.
+	byID map[uint64]*operation
 }
 
 // An operation is the state of one write in an operationLog.
@@ -69,27 +56,36 @@ type operation struct {
 }
 
 func newOperationLog(now func() time.Duration) *operationLog {
-	return &operationLog{
-		now:       now,
-		byID:      make(map[uint64]*operation),
-		completed: make(map[uint64]completedOperation),
-	}
+	return &operationLog{now: now, byID: make(map[uint64]*operation)}
 }
 
 // findLocked returns the operation with the given ID, or nil if it is unknown.
-// It converts a completedOperation back to a full operation.
 func (o *operationLog) findLocked(id uint64) *operation {
-	if s, ok := o.completed[id]; ok {
-		delete(o.completed, id)
-		o.byID[id] = &operation{replicated: s.replicated, ended: true, version: s.version}
+	op := o.byID[id]
+	if op != nil {
+		return op
 	}
-	return o.byID[id]
+	if r := o.finished.find(id); r != nil {
+		op = &operation{replicated: r.replicated, ended: true, version: r.version}
+		o.byID[id] = op
+	}
+	return op
 }
 
-// completeLocked replaces the operation with its compact form.
-func (o *operationLog) completeLocked(id uint64, s completedOperation) {
+// finishLocked records that an operation has ended, and removes it from byID. It
+// forgets the oldest operations if they have exceeded operationTTL or the log is
+// full.
+func (o *operationLog) finishLocked(id uint64, v version.Version, replicated bool) {
+	now := o.now()
+	for o.finished.len() == maxOperations || o.finished.len() > 0 && now-o.finished.oldest().at > operationTTL {
+		oldest := o.finished.oldest().id
+		o.finished.dropOldest()
+		if op := o.byID[oldest]; op != nil && op.ended {
+			delete(o.byID, oldest)
+		}
+	}
 	delete(o.byID, id)
-	o.completed[id] = s
+	o.finished.add(result{id: id, version: v, at: now, replicated: replicated})
 }
 
 // begin adds a new operation, for which the caller must later call end. It
@@ -102,7 +98,6 @@ func (o *operationLog) begin(id uint64) *operation {
 	}
 	op := new(operation)
 	o.byID[id] = op
-	o.enqueueLocked(id)
 	return op
 }
 
@@ -111,25 +106,6 @@ func (o *operationLog) contains(id uint64) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.findLocked(id) != nil
-}
-
-// enqueueLocked records the start time of a new operation. It evicts the oldest
-// operations if they have exceeded operationTTL or the log is full.
-func (o *operationLog) enqueueLocked(id uint64) {
-	now := o.now()
-	o.queue = append(o.queue, operationStart{id, now})
-	for len(o.queue) > maxOperations || now-o.queue[0].at > operationTTL {
-		oldest := o.queue[0]
-		o.queue = o.queue[1:]
-		if old := o.byID[oldest.id]; old != nil && !old.ended && len(o.queue) < maxOperations {
-			// Keep an operation that is still running, such as a large write or
-			// a write that is waiting for an unresponsive replica.
-			o.queue = append(o.queue, operationStart{oldest.id, now})
-			continue
-		}
-		delete(o.byID, oldest.id)
-		delete(o.completed, oldest.id)
-	}
 }
 
 // end records the result of the write w in op, which must have been returned by
@@ -142,33 +118,17 @@ func (o *operationLog) end(op *operation, w *Write) {
 	if op.done != nil {
 		close(op.done)
 	}
-	if o.byID[w.OpID] != op {
-		return
-	}
-	if w.Err == nil && op.replicatedVersion.IsZero() {
-		o.completeLocked(w.OpID, completedOperation{version: op.version})
-	}
-	if w.Err != protocol.ErrWriteExpired && w.Err != protocol.ErrNotOwner && w.Err != protocol.ErrViewMismatch {
-		return
-	}
-	if !op.replicatedVersion.IsZero() {
-		o.completeLocked(w.OpID, replicatedOperation(op.replicatedVersion))
-		return
-	}
-	// Search backwards, because the operation is recent.
-	for i := len(o.queue) - 1; i >= 0; i-- {
-		if o.queue[i].id == w.OpID {
-			o.queue = slices.Delete(o.queue, i, i+1)
-			delete(o.byID, w.OpID)
-			return
+	rejected := w.Err == protocol.ErrWriteExpired || w.Err == protocol.ErrNotOwner || w.Err == protocol.ErrViewMismatch
+	switch {
+	case !rejected:
+		if o.finishLocked(w.OpID, op.version, false); w.Err != nil || !op.replicatedVersion.IsZero() {
+			o.byID[w.OpID] = op // The record in finished cannot hold these details.
 		}
+	case op.replicatedVersion.IsZero():
+		delete(o.byID, w.OpID)
+	default:
+		o.finishLocked(w.OpID, op.replicatedVersion, true)
 	}
-}
-
-// replicatedOperation returns the record of a write that was received from its
-// primary with version v.
-func replicatedOperation(v version.Version) completedOperation {
-	return completedOperation{version: v, replicated: true}
 }
 
 // recordReplicated records that a write was received from its primary with
@@ -180,12 +140,11 @@ func (o *operationLog) recordReplicated(id uint64, v version.Version) bool {
 	op := o.findLocked(id)
 	switch {
 	case op == nil:
-		o.completeLocked(id, replicatedOperation(v))
-		o.enqueueLocked(id)
+		o.finishLocked(id, v, true)
 		return true
 	case op.replicated && op.version.Compare(v) < 0:
 		// The primary has reassigned the write a higher version.
-		o.completeLocked(id, replicatedOperation(v))
+		o.finishLocked(id, v, true)
 		return true
 	case !op.replicated && op.replicatedVersion.Compare(v) < 0:
 		// This node is also executing the write. Keep the replicated version in

@@ -32,7 +32,28 @@ func TestOperationLogRetention(t *testing.T) {
 	require.False(t, o.recordReplicated(replicated, v))
 
 	now += operationTTL + 1
-	require.NotNil(t, o.begin(later))
-	require.Len(t, o.byID, 1)
-	require.Empty(t, o.completed)
+	o.end(o.begin(later), &Write{Write: protocol.Write{OpID: later}, version: v})
+	require.Empty(t, o.byID)
+	require.Equal(t, 1, o.finished.len())
+}
+
+func TestOperationLogKeepsNewestOperations(t *testing.T) {
+	o := newOperationLog(func() time.Duration { return 0 })
+	running := newOperationID()
+	require.NotNil(t, o.begin(running))
+	ids := make([]uint64, 3*maxOperations)
+	for i := range ids {
+		ids[i] = newOperationID()
+		o.recordReplicated(ids[i], version.Version{Time: uint64(i + 1)})
+	}
+	for i, id := range ids {
+		var want version.Version
+		if i >= len(ids)-maxOperations {
+			want.Time = uint64(i + 1)
+		}
+		if got := o.versionOf(t.Context(), id); got != want {
+			t.Fatalf("operation %d has version %v, want %v", i, got, want)
+		}
+	}
+	require.True(t, o.contains(running))
 }

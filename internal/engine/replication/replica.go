@@ -58,39 +58,44 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 // larger request would delay the requests behind it on the connection.
 const maxFastBody = 8 << 10
 
-// ApplyFast is the fast path for an OpApply request with one small entry. It
-// runs on the goroutine that reads the connection and does not block. If
-// answered is false, the request must be passed to [Writer.ServeApply].
+// ApplyFast is the fast path for a small OpApply request. It runs on the goroutine
+// that reads the connection and does not block. If answered is false, the request
+// must be passed to [Writer.ServeApply].
 func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Reply, answered bool) {
 	if len(req.Body) > maxFastBody || req.Fields.Digest != wr.local.View.Load().Digest {
 		return reply, false
 	}
-	var buf [1]protocol.ApplyItem
+	var buf [8]protocol.ApplyItem
 	got, previousOwner, ok := wr.decodeApply(buf[:], from, req.Body)
-	if !ok || previousOwner || len(got) != 1 || !wr.local.HLC.Accepts(got[0].Entry.Order.Latest()) {
+	if !ok || previousOwner {
 		return reply, false
 	}
-	ns := wr.store.LookupNamespace([]byte(got[0].Cache))
-	if ns == nil || !wr.store.CanPutQuickly(ns, len(req.Body)) {
-		return reply, false
+	var rejections []protocol.Rejection
+	for i := range got {
+		ns := wr.store.LookupNamespace([]byte(got[i].Cache))
+		if ns == nil || !wr.store.CanPutQuickly(ns, len(req.Body)) ||
+			!wr.local.HLC.Accepts(got[i].Entry.Order.Latest()) {
+			return reply, false
+		}
+		var it Item
+		rejected, log, err := wr.receiveItem(&it, from, &got[i], previousOwner)
+		switch {
+		case err != nil:
+			return peer.ErrorReply(err), true
+		case req.Fields.Digest != wr.local.View.Load().Digest:
+			// The view has just changed, so ServeApply must forward the write.
+			return reply, false
+		case wr.isInvalidating(&it):
+			return reply, false
+		case log != nil:
+			log.recordReplicated(it.OpID, it.Entry.Order.Write)
+		}
+		if rejected != nil {
+			rejected.Item = i
+			rejections = append(rejections, *rejected)
+		}
 	}
-	var it Item
-	rejected, log, err := wr.receiveItem(&it, from, &got[0], previousOwner)
-	switch {
-	case err != nil:
-		return peer.ErrorReply(err), true
-	case req.Fields.Digest != wr.local.View.Load().Digest:
-		// The view has just changed, so ServeApply must forward the write.
-		return reply, false
-	case wr.isInvalidating(&it):
-		return reply, false
-	case log != nil:
-		log.recordReplicated(it.OpID, it.Entry.Order.Write)
-	}
-	if rejected != nil {
-		return mux.Reply{Body: protocol.AppendRejections(req.Scratch, []protocol.Rejection{*rejected})}, true
-	}
-	return mux.Reply{Body: protocol.AppendRejections(req.Scratch, nil)}, true
+	return mux.Reply{Body: protocol.AppendRejections(req.Scratch, rejections)}, true
 }
 
 // decodeApply decodes an OpApply request, using buf if it is large enough. The

@@ -76,18 +76,23 @@ type Item struct {
 // tables. It waits until each owner has acknowledged them, refused a connection
 // or left the view. If ctx ends first, replication continues in the background.
 func (r *Replicator) Replicate(ctx context.Context, items []Item) *Outcome {
-	outcome, sent := new(Outcome), make(sentSet)
-	for {
+	outcome := new(Outcome)
+	var sent sentSet
+	var deliveries []*delivery
+	for view := (*cluster.View)(nil); ; {
 		// After a pause, the local routing table is stale until this node has
 		// rejoined.
 		r.shards.WaitRejoined(ctx)
-		// Recompute the targets after each round. A member that became an owner
-		// in the meantime has not received the items from any node.
-		deliveries := r.deliveriesFor(items, sent)
-		if len(deliveries) == 0 {
+		// Recompute the targets if the view has changed since the last round. A
+		// member that became an owner has not received the items from any node.
+		last := view
+		if view = r.local.View.Load(); view == last {
 			return outcome
 		}
-		sent.addAll(deliveries)
+		sent = sent.with(deliveries)
+		if deliveries = r.deliveriesFor(items, sent); len(deliveries) == 0 {
+			return outcome
+		}
 		r.deliver(ctx, deliveries, outcome)
 		if ctx.Err() != nil {
 			r.partial.Add(int64(len(outcome.missing)))
@@ -119,12 +124,17 @@ type sentItem struct {
 
 func (s sentSet) add(incarnation uint64, item int, kept bool) { s[sentItem{incarnation, item}] = kept }
 
-func (s sentSet) addAll(deliveries []*delivery) {
+// with adds the items of deliveries to s, which may be nil, and returns the set.
+func (s sentSet) with(deliveries []*delivery) sentSet {
+	if s == nil && len(deliveries) > 0 {
+		s = make(sentSet)
+	}
 	for _, d := range deliveries {
 		for _, i := range d.indexes {
 			s.add(d.to.Incarnation, i, !d.to.PreviousOwner)
 		}
 	}
+	return s
 }
 
 // needs reports whether the item must still be sent to the target t. A member
@@ -192,6 +202,7 @@ func (r *Replicator) deliveriesFor(items []Item, sent sentSet) []*delivery {
 	groups := cluster.Batches[cluster.ReplicationTarget, int]{
 		MaxItems: protocol.MaxBatchItems,
 		MaxSize:  protocol.MaxBatchBytes,
+		Expected: min(len(items), 16),
 	}
 	var buf [4]cluster.ReplicationTarget
 	for i := range items {

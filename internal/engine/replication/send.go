@@ -34,6 +34,9 @@ type writeCall struct {
 	timeout time.Duration
 }
 
+// size returns the size of the request in bytes.
+func (s *writeCall) size() int { return len(s.req.Body) + len(s.req.Tail) }
+
 // attempt sends writes to one owner and waits until the owner responds, fails,
 // or can no longer execute them. It returns the writes that must be retried.
 func (wr *Writer) attempt(
@@ -66,7 +69,7 @@ func (wr *Writer) attempt(
 		Key:   writes[0].Key,
 		Keys:  len(writes),
 	})
-	reply, rest := wr.peers.Try(ctx, owner, s.req, min(s.timeout, InlineTimeout))
+	reply, rest := wr.groups.try(ctx, &s)
 	if rest == nil {
 		end(nil)
 		return wr.handleWriteReply(owner, writes, reply)

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -558,6 +559,7 @@ func TestInFlightWritesAreBounded(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range 2 * peer.MaxCallsPerPeer {
 			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v")) })
+			synctest.Wait() // Writes that start together would share a request.
 		}
 		time.Sleep(2 * replication.InlineTimeout)
 		require.EqualValues(

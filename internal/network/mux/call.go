@@ -45,6 +45,7 @@ type call struct {
 	out      *stream
 	in       *assembly
 	progress []Reply
+	scratch  []byte // Request.Scratch
 
 	reply Reply
 	err   error
@@ -263,7 +264,7 @@ func (c *Conn) startCall(ctx context.Context, req *Request, opts callOptions) (*
 	if cl == nil {
 		return nil, &CallError{Err: errTooManyCalls}
 	}
-	cl.wantsProgress, cl.start = opts.wantsProgress, now
+	cl.wantsProgress, cl.start, cl.scratch = opts.wantsProgress, now, req.Scratch
 	if opts.hedgeDelay > 0 {
 		cl.overdueAt = now + opts.hedgeDelay
 		c.scheduleOverdueLocked(now, cl.overdueAt)
@@ -454,7 +455,7 @@ func (c *Conn) onReply(f *wire.Frame, frameErr error) error {
 		if len(cl.progress) == maxProgress {
 			cl.progress = append(cl.progress[:0], cl.progress[1:]...)
 		}
-		cl.progress = append(cl.progress, makeReply(f))
+		cl.progress = append(cl.progress, makeReply(f, nil))
 		select {
 		case cl.notify <- struct{}{}:
 		default:
@@ -485,17 +486,21 @@ func (c *Conn) onReply(f *wire.Frame, frameErr error) error {
 	case f.Kind == wire.KindError:
 		cl.err = &RemoteError{Code: wire.ErrorCode(f.Code), Text: truncateText(string(f.Body))}
 	default:
-		cl.reply = makeReply(f)
+		cl.reply = makeReply(f, cl.scratch)
 		cl.reply.Latency, cl.reply.HadProgress = time.Duration(c.traffic.lastRead.Load())-cl.start, cl.hadProgress
 	}
 	cl.finish()
 	return nil
 }
 
-// makeReply converts f to a Reply, copying the body.
-func makeReply(f *wire.Frame) Reply {
+// makeReply converts f to a Reply. It copies the body, into scratch if it fits.
+func makeReply(f *wire.Frame, scratch []byte) Reply {
 	r := Reply{Code: f.Code, Fields: f.Fields}
-	if len(f.Body) > 0 {
+	switch {
+	case len(f.Body) == 0:
+	case len(f.Body) <= cap(scratch):
+		r.Body = append(scratch[:0], f.Body...)
+	default:
 		r.Body = slices.Clip(slices.Clone(f.Body)) // unlike make, Clone skips zeroing
 	}
 	return r

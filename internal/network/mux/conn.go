@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
@@ -22,9 +23,9 @@ type Conn struct {
 	cancel context.CancelCauseFunc
 	start  time.Time // base time for timestamps stored as durations
 
-	wake   chan struct{} // wakes the idle writer goroutine
-	broken chan struct{} // closed once err is set
-	wg     sync.WaitGroup
+	wake    chan struct{} // wakes the idle writer goroutine
+	broken  chan struct{} // closed once err is set
+	workers task.Workers
 
 	traffic  traffic
 	in       inbox // state of the reader goroutine
@@ -122,13 +123,7 @@ func New(nc net.Conn, opts Options) *Conn {
 }
 
 // spawn runs f in a goroutine that Close waits for.
-func (c *Conn) spawn(f func()) {
-	c.wg.Add(1)
-	go func() {
-		defer c.wg.Done()
-		f()
-	}()
-}
+func (c *Conn) spawn(f func()) { c.workers.Go(f) }
 
 // Abort closes the connection and fails all calls with err, or with [ErrClosed]
 // if err is nil. Unlike Close, it does not wait for goroutines to exit. Only
@@ -194,7 +189,7 @@ func (c *Conn) releaseBudgetsLocked(failed []*call) {
 // and always returns nil.
 func (c *Conn) Close() error {
 	c.Abort(ErrClosed)
-	c.wg.Wait()
+	c.workers.Wait()
 	return nil
 }
 

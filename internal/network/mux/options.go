@@ -166,7 +166,9 @@ type Request struct {
 	// Options.ChunkThreshold is written without copying and must never be
 	// modified. Tail is always empty in a received request.
 	Body, Tail []byte
-	// Scratch is an empty buffer in which Options.Fast may build its reply.
+	// Scratch is an optional empty buffer for the reply. In a received request,
+	// Options.Fast may build its reply in it. In an outgoing request, it may receive
+	// the reply's body.
 	Scratch []byte
 
 	conn    *Conn        // set for received requests

@@ -189,7 +189,7 @@ func (c *Conn) handlerContext(timeout time.Duration) (context.Context, context.C
 	return context.WithCancel(c.ctx)
 }
 
-// startHandler runs Options.Serve for s on a new goroutine. The handler takes
+// startHandler runs Options.Serve for s on a worker goroutine. The handler takes
 // ownership of body.
 func (c *Conn) startHandler(s *inboundCall, h *wire.Header, body []byte) {
 	req := Request{Op: h.Code, Fields: h.Fields, Body: body, conn: c, inbound: s}

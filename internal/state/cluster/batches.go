@@ -18,6 +18,8 @@ type Batches[M interface{ Same(M) bool }, T any] struct {
 	// destination. Zero means no limit.
 	MaxItems int
 	MaxSize  int
+	// Expected is the initial capacity of a batch.
+	Expected int
 	All      []Batch[M, T]
 }
 
@@ -35,5 +37,5 @@ func (bs *Batches[M, T]) Add(to M, item T, size int) {
 		g.Items, g.Size = append(g.Items, item), g.Size+size
 		return
 	}
-	bs.All = append(bs.All, Batch[M, T]{To: to, Items: []T{item}, Size: size})
+	bs.All = append(bs.All, Batch[M, T]{To: to, Items: append(make([]T, 0, max(bs.Expected, 1)), item), Size: size})
 }

@@ -1,0 +1,295 @@
+package replication
+
+import (
+	"context"
+	"runtime"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// This file implements group commit: concurrent write calls to one owner share a
+// request, and therefore also share the owner's requests to the replicas.
+//
+// A call never waits for a timer or for another request. If other calls to the
+// same owners are in flight, a new call opens a group and yields the processor
+// once. The calls that start in the meantime join the group. Groups thus form only
+// when callers are queueing for the CPU, which is when they pay off.
+//
+// Only the first request of a call is shared. Each call keeps its own timeouts,
+// retries and failover. If one caller stops waiting, the shared request is
+// cancelled, as that caller's own request would have been. To the other calls this
+// looks like a broken connection: they resend their writes individually, and the
+// owner deduplicates the writes by operation ID.
+
+const (
+	// maxSharedCall is the size in bytes of the largest call that may join a group.
+	maxSharedCall = 8 << 10
+	// maxGroupBytes limits the size of a shared request, so that it never needs the
+	// bulk connection.
+	maxGroupBytes = mux.MaxFrameBody / 8
+	// A shared request has the earliest deadline of its calls. A call loses at most
+	// 1/deadlineTolerance of its remaining time in this way.
+	deadlineTolerance = 16
+)
+
+// A laneKey identifies the calls that may share a request. The reply to a request
+// waits for the replicas of all its writes, so only calls with the same replicas
+// are combined. An unresponsive member then delays only the writes that need it.
+type laneKey struct {
+	ns    *store.Namespace
+	owner uint64 // incarnation of the member that executes the writes
+	// owners is a bit set of all owners of the keys. It is indexed by a member's
+	// position in the routing table, modulo 64.
+	owners uint64
+}
+
+// A lane is the state of the calls with one laneKey.
+type lane struct {
+	calls int         // calls that are inside groupCommit.try
+	open  *writeGroup // group that calls may join, or nil
+}
+
+// groupCommit sends the first requests of write calls. It is safe for concurrent
+// use.
+type groupCommit struct {
+	local *local.Member
+	peers *peer.Pool
+
+	mu    sync.Mutex
+	lanes map[laneKey]*lane // has an element only while the lane has calls
+}
+
+func newGroupCommit(member *local.Member, peers *peer.Pool) *groupCommit {
+	return &groupCommit{local: member, peers: peers, lanes: make(map[laneKey]*lane)}
+}
+
+// A writeGroup is a set of calls that share a request. The first call is the
+// leader, which sends the request.
+type writeGroup struct {
+	// The following fields are guarded by groupCommit.mu while the group is open,
+	// and are immutable afterwards.
+	calls            []*writeCall
+	size             int       // total size of the calls' requests
+	earliest, latest time.Time // range of the callers' deadlines; zero if they have none
+
+	ctx    context.Context // context of the shared request
+	cancel context.CancelFunc
+
+	tried    chan struct{} // closed when peer.Pool.Try has returned
+	progress chan struct{} // closed when the owner has sent a progress reply
+	done     chan struct{} // closed when the following fields are set
+
+	reply    mux.Reply
+	outcomes []protocol.WriteOutcome // nil unless reply has an outcome for each write
+	err      error
+}
+
+// try is like [peer.Pool.Try] for the request of s, but may combine that request
+// with the requests of concurrent calls.
+func (gc *groupCommit) try(ctx context.Context, s *writeCall) (mux.Reply, peer.Response) {
+	key, ok := gc.laneOf(ctx, s)
+	if !ok {
+		return gc.tryAlone(ctx, s)
+	}
+	g, offset := gc.enter(ctx, key, s)
+	defer gc.leave(key)
+	switch {
+	case g == nil:
+		return gc.tryAlone(ctx, s)
+	case offset == 0:
+		runtime.Gosched()
+		if gc.seal(key, g); len(g.calls) == 1 {
+			g.cancel()
+			return gc.tryAlone(ctx, s)
+		}
+		gc.send(g)
+	default:
+		select {
+		case <-g.tried:
+		case <-ctx.Done():
+		}
+	}
+	select {
+	case <-g.done:
+		if g.err == nil {
+			return g.replyFor(offset, len(s.writes)), nil
+		}
+	default:
+	}
+	return mux.Reply{}, func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) {
+		g.wait(ctx, onProgress)
+		return g.replyFor(offset, len(s.writes)), g.err
+	}
+}
+
+func (gc *groupCommit) tryAlone(ctx context.Context, s *writeCall) (mux.Reply, peer.Response) {
+	return gc.peers.Try(ctx, s.owner, s.req, min(s.timeout, InlineTimeout))
+}
+
+// laneOf returns the lane of a call, or false if the call needs its own request.
+// Conditional writes and retries take extra round trips, which would delay the
+// other writes. A loader's request is exempt from the in-flight limits, so it must
+// not depend on a request that is subject to them.
+func (gc *groupCommit) laneOf(ctx context.Context, s *writeCall) (key laneKey, ok bool) {
+	if s.size() > maxSharedCall || peer.ChainFromContext(ctx) != nil {
+		return key, false
+	}
+	key = laneKey{ns: s.ns, owner: s.owner.Incarnation}
+	table := gc.local.View.Load().Current
+	for _, w := range s.writes {
+		if w.Cond || w.Retry {
+			return key, false
+		}
+		for _, i := range table.Owners(ring.ShardOf(s.ns.Keyspace, w.Key)) {
+			key.owners |= 1 << (i % 64)
+		}
+	}
+	return key, true
+}
+
+// enter adds a call to its lane. It returns the group that the call has joined or
+// opened, and the position of the call's first write in that group. The group is
+// nil if the call is the only call in its lane. The caller must call leave.
+func (gc *groupCommit) enter(ctx context.Context, key laneKey, s *writeCall) (g *writeGroup, offset int) {
+	deadline, _ := ctx.Deadline()
+	gc.mu.Lock()
+	defer gc.mu.Unlock()
+	l := gc.lanes[key]
+	if l == nil {
+		gc.lanes[key] = &lane{calls: 1}
+		return nil, 0
+	}
+	l.calls++
+	if l.open == nil || !l.open.accepts(s, deadline) {
+		l.open = &writeGroup{
+			calls: make([]*writeCall, 0, min(l.calls, 16)), earliest: deadline, latest: deadline,
+			tried: make(chan struct{}), progress: make(chan struct{}), done: make(chan struct{}),
+		}
+		l.open.ctx, l.open.cancel = context.WithCancel(ctx)
+	}
+	g = l.open
+	for _, other := range g.calls {
+		offset += len(other.writes)
+	}
+	g.calls, g.size = append(g.calls, s), g.size+s.size()
+	g.earliest, g.latest = g.rangeWith(deadline)
+	return g, offset
+}
+
+func (gc *groupCommit) leave(key laneKey) {
+	gc.mu.Lock()
+	defer gc.mu.Unlock()
+	l := gc.lanes[key]
+	if l.calls--; l.calls == 0 {
+		delete(gc.lanes, key)
+	}
+}
+
+// seal prevents further calls from joining g.
+func (gc *groupCommit) seal(key laneKey, g *writeGroup) {
+	gc.mu.Lock()
+	defer gc.mu.Unlock()
+	if l := gc.lanes[key]; l.open == g {
+		l.open = nil
+	}
+}
+
+// accepts reports whether a call with the given deadline may join g. The deadline
+// is zero if the caller has none.
+func (g *writeGroup) accepts(s *writeCall, deadline time.Time) bool {
+	if g.size+s.size() > maxGroupBytes || deadline.IsZero() != g.earliest.IsZero() {
+		return false
+	}
+	earliest, latest := g.rangeWith(deadline)
+	return deadline.IsZero() || latest.Sub(earliest) <= earliest.Sub(s.start)/deadlineTolerance
+}
+
+// rangeWith returns the range of the group's deadlines, extended by deadline.
+func (g *writeGroup) rangeWith(deadline time.Time) (earliest, latest time.Time) {
+	switch {
+	case deadline.Before(g.earliest):
+		return deadline, g.latest
+	case deadline.After(g.latest):
+		return g.earliest, deadline
+	default:
+		return g.earliest, g.latest
+	}
+}
+
+// send sends the request of a sealed group. If the reply does not arrive within
+// InlineTimeout, a background goroutine keeps waiting for it.
+func (gc *groupCommit) send(g *writeGroup) {
+	defer close(g.tried)
+	ctx, stop := g.ctx, context.CancelFunc(func() {})
+	if own, _ := ctx.Deadline(); g.earliest.Before(own) {
+		ctx, stop = context.WithDeadline(ctx, g.earliest)
+	}
+	merger := protocol.NewWriteMerger(g.size)
+	for _, s := range g.calls {
+		merger.Add(s.req.Body, s.req.Tail)
+	}
+	finish := func(reply mux.Reply, err error) {
+		if g.reply, g.err = reply, err; err == nil {
+			if outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, merger.Count()); err == nil {
+				g.outcomes = outcomes
+			}
+		}
+		close(g.done)
+		stop()
+		g.cancel()
+	}
+	leader := g.calls[0]
+	req := mux.Request{Op: protocol.OpWrite, Body: merger.Body()}
+	reply, rest := gc.peers.Try(ctx, leader.owner, req, min(leader.timeout, InlineTimeout))
+	if rest == nil {
+		finish(reply, nil)
+		return
+	}
+	noteProgress := sync.OnceFunc(func() { close(g.progress) })
+	await := func(context.Context) {
+		finish(rest(ctx, func(r mux.Reply) {
+			if r.Code == protocol.ProgressLoading {
+				noteProgress()
+			}
+		}))
+	}
+	if !gc.local.Go(await) {
+		g.cancel()
+		await(ctx)
+	}
+}
+
+// wait blocks until the shared request has finished. It cancels the request if
+// ctx is done first.
+func (g *writeGroup) wait(ctx context.Context, onProgress func(mux.Reply)) {
+	for progress := g.progress; ; {
+		select {
+		case <-g.done:
+			return
+		case <-progress:
+			progress = nil
+			onProgress(mux.Reply{Code: protocol.ProgressLoading})
+		case <-ctx.Done():
+			g.cancel()
+			<-g.done
+			return
+		}
+	}
+}
+
+// replyFor returns the reply that count writes at the given position in the group
+// would have received in a request of their own.
+func (g *writeGroup) replyFor(offset, count int) mux.Reply {
+	reply := g.reply
+	if g.outcomes != nil {
+		reply.Body = protocol.EncodeOutcomes(g.outcomes[offset : offset+count])
+	}
+	return reply
+}

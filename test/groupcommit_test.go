@@ -1,0 +1,196 @@
+package test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// A groupCommitCluster has three members and a client that writes concurrently.
+type groupCommitCluster struct {
+	*peercachetest.Cluster
+	members []*peercache.Cache[string]
+	client  *peercache.Cache[string]
+}
+
+// newGroupCommitCluster returns a cluster whose messages take the given time.
+func newGroupCommitCluster(t *testing.T, latency time.Duration) *groupCommitCluster {
+	c := &groupCommitCluster{Cluster: peercachetest.NewCluster(t, 3)}
+	c.members = clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
+	c.client = clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{})
+	time.Sleep(5 * time.Second) // Let the writes to previous owners end.
+	for _, key := range numberedKeys("connect", 50) {
+		require.NoError(t, c.client.Set(t.Context(), key, "v"))
+	}
+	c.Network.DelayAll(latency)
+	return c
+}
+
+func (c *groupCommitCluster) requests() (n int64) {
+	for _, cache := range c.members {
+		n += cache.Stats().ServerRequests
+	}
+	return n
+}
+
+// isOwner reports whether member i stores key.
+func (c *groupCommitCluster) isOwner(i int, key string) bool {
+	return slices.ContainsFunc(c.Nodes[0].Owners(c.client.Name(), key), func(m peercache.Member) bool {
+		return m.Addr == c.Addr(i)
+	})
+}
+
+// runInBubble runs f in virtual time, as a subtest that is named after a parameter.
+func runInBubble(t *testing.T, parameter time.Duration, f func(t *testing.T)) {
+	t.Run(fmt.Sprint(parameter), func(t *testing.T) { clustertest.Bubble(t, f) })
+}
+
+// forEachAtOnce calls f concurrently for 1,000 keys, and waits for the calls.
+func forEachAtOnce(f func(i int, key string)) {
+	var wg sync.WaitGroup
+	start := make(chan struct{})
+	for i, key := range numberedKeys("key", 1000) {
+		wg.Go(func() {
+			<-start
+			f(i, key)
+		})
+	}
+	close(start)
+	wg.Wait()
+}
+
+// TestConcurrentWritesShareRequests checks that each caller of a shared request
+// gets its own result, and that sharing adds no round trip. The higher latency
+// exceeds the timeout of the fast path.
+func TestConcurrentWritesShareRequests(t *testing.T) {
+	for _, latency := range []time.Duration{time.Millisecond, 40 * time.Millisecond} {
+		runInBubble(t, latency, func(t *testing.T) {
+			ctx := t.Context()
+			c := newGroupCommitCluster(t, latency)
+			before, start := c.requests(), time.Now()
+			versions := make([]peercache.Version, 1000)
+			forEachAtOnce(func(i int, key string) {
+				assert.NoError(t, c.client.Set(ctx, key, "value of "+key, peercache.ReportVersion(&versions[i])))
+			})
+			require.Less(t, time.Since(start), 5*latency)
+			require.Less(t, c.requests()-before, int64(1000))
+			entries, err := c.client.LookupEntries(ctx, numberedKeys("key", 1000))
+			require.NoError(t, err)
+			for i, key := range numberedKeys("key", 1000) {
+				require.Equal(t, "value of "+key, entries[key].Value)
+				require.Equal(t, versions[i], entries[key].Version)
+			}
+		})
+	}
+}
+
+// TestCancelledWriteDoesNotAffectItsGroup cancels a third of the writes at various
+// times. The other writes must succeed, and a cancelled write must not overwrite
+// its caller's next write.
+func TestCancelledWriteDoesNotAffectItsGroup(t *testing.T) {
+	const ms = time.Millisecond
+	for _, after := range []time.Duration{0, 5 * ms, 15 * ms, 25 * ms, 35 * ms} {
+		runInBubble(t, after, func(t *testing.T) {
+			c := newGroupCommitCluster(t, 10*time.Millisecond)
+			forEachAtOnce(func(i int, key string) {
+				if i%3 == 0 {
+					ctx, cancel := context.WithCancel(t.Context())
+					time.AfterFunc(after, cancel)
+					start := time.Now()
+					assert.ErrorIs(t, c.client.Set(ctx, key, "cancelled"), context.Canceled)
+					assert.Equal(t, after, time.Since(start))
+				}
+				assert.NoError(t, c.client.Set(t.Context(), key, "kept"))
+			})
+			time.Sleep(5 * time.Second)
+			c.Network.DelayAll(0)
+			for _, key := range numberedKeys("key", 1000) {
+				clustertest.RequireAll(t, key, "kept", c.members...)
+			}
+		})
+	}
+}
+
+// TestGroupsKeepFailuresApart pauses a member. Only the writes that this member
+// stores may wait for it, and only the callers with a short deadline may fail.
+func TestGroupsKeepFailuresApart(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newGroupCommitCluster(t, time.Millisecond)
+		c.Pause(2)
+		time.AfterFunc(400*time.Millisecond, func() { c.Resume(2) })
+		forEachAtOnce(func(i int, key string) {
+			timeout := []time.Duration{200 * time.Millisecond, 10 * time.Second}[i%2]
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			defer cancel()
+			start := time.Now()
+			err := c.client.Set(ctx, key, "v")
+			switch {
+			case !c.isOwner(2, key):
+				assert.NoError(t, err)
+				assert.Less(t, time.Since(start), 10*time.Millisecond)
+			case timeout > time.Second:
+				assert.NoError(t, err)
+			default:
+				assert.True(t, errors.Is(err, context.DeadlineExceeded) || errors.Is(err, peercache.ErrPartialWrite), err)
+			}
+		})
+	})
+}
+
+// TestGroupsFailOver kills a member at each stage of the shared requests.
+func TestGroupsFailOver(t *testing.T) {
+	const ms = time.Millisecond
+	for _, after := range []time.Duration{5 * ms, 15 * ms, 25 * ms, 35 * ms} {
+		runInBubble(t, after, func(t *testing.T) {
+			c := newGroupCommitCluster(t, 10*time.Millisecond)
+			var killer sync.WaitGroup
+			killer.Go(func() {
+				time.Sleep(after)
+				c.Kill(2)
+			})
+			forEachAtOnce(func(_ int, key string) { assert.NoError(t, c.client.Set(t.Context(), key, key)) })
+			killer.Wait()
+			c.Network.DelayAll(0)
+			for _, key := range numberedKeys("key", 1000) {
+				clustertest.RequireAll(t, key, key, c.members[:2]...)
+			}
+		})
+	}
+}
+
+// TestGetManyValuesAreIndependent checks that the values returned by GetMany do not
+// share memory with the buffers that later calls reuse.
+func TestGetManyValuesAreIndependent(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 3)
+		cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[[]byte]{})
+		valueOf := func(key string) []byte { return slices.Repeat([]byte(key), 300) }
+		var results []map[string][]byte
+		for batch := range slices.Chunk(numberedKeys("key", 200), 20) {
+			for _, key := range batch {
+				require.NoError(t, cache.Set(ctx, key, valueOf(key), peercache.WithTags(key)))
+			}
+			values, err := cache.GetMany(ctx, batch)
+			require.NoError(t, err)
+			require.Len(t, values, len(batch))
+			results = append(results, values)
+		}
+		for _, values := range results {
+			for key, value := range values {
+				require.Equal(t, valueOf(key), value)
+			}
+		}
+	})
+}
