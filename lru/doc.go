@@ -19,8 +19,10 @@
 // Any entry may be evicted at any time. The eviction policy is a variant of
 // S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction",
 // 2023), which retains entries that are read repeatedly and quickly evicts
-// entries that are read only once. Writes do not count as reads. A Store uses
-// no goroutines or timers.
+// entries that are read only once. Writes do not count as reads. New keys that
+// are set without a preceding miss, as in a session store, gradually displace
+// entries that are no longer read. Keys that are set after a miss, as in a scan,
+// do not. A Store uses no goroutines or timers.
 //
 // # Garbage collection
 //

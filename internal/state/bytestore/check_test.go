@@ -20,6 +20,7 @@ func check(t testing.TB, s *Store) {
 		lay := g.layout
 		live := 0
 		var segInline, segExternal int64
+		var ringExternal [2]int64
 		type counts struct{ entries, bytes int64 }
 		spaces := map[uint32]counts{}
 		extents := 0
@@ -74,6 +75,7 @@ func check(t testing.TB, s *Store) {
 					extents++
 					cost := g.extents.cost(rec.extent())
 					segExternal += cost
+					ringExternal[ring] += cost
 					external[ring] += cost
 				}
 			}
@@ -90,6 +92,7 @@ func check(t testing.TB, s *Store) {
 		require.Equal(t, live, filled)
 		require.Equal(t, segInline, g.inline.Load())
 		require.Equal(t, segExternal, g.external.Load())
+		require.Equal(t, ringExternal, g.ringExternal)
 		require.Equal(t, len(g.extents.list), extents+len(g.extents.free))
 		for j := range g.namespaces.list {
 			c := &g.namespaces.list[j]

@@ -31,10 +31,13 @@
 //
 // The eviction policy is a variant of S3-FIFO, described in evict.go. It
 // retains entries that are read repeatedly and quickly evicts entries that are
-// read only once. Writes do not count as reads. Deleting an entry or
-// overwriting it with a value of a different size leaves a dead record. Its
-// space is reclaimed when eviction reaches it, or by compaction when dead
-// records take more than a fifth of a segment.
+// read only once. Writes do not count as reads. New keys that are written
+// without a preceding miss gradually displace entries that are no longer read,
+// as described in aging.go.
+//
+// Deleting an entry or overwriting it with a value of a different size leaves a
+// dead record. Its space is reclaimed when eviction reaches it, or by compaction
+// when dead records take more than a fifth of a segment.
 //
 // Expired entries are visible only to [Store.Stat], [Store.Apply] and
 // [Store.RemoveIf]. Their memory is reclaimed when eviction reaches them. A

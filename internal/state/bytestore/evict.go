@@ -8,7 +8,7 @@ package bytestore
 // again. An entry that reaches the tail of the main ring is reinserted if it
 // has been read.
 //
-// The implementation differs from the paper in four ways:
+// The implementation differs from the paper in five ways:
 //
 //  1. Reads shortly after insertion are treated as part of the same access and
 //     are not counted, as in 2Q (Johnson and Shasha, VLDB 1994).
@@ -20,6 +20,8 @@ package bytestore
 //     a hit. With it, part of the cycle stays cached and adapts when the cycle
 //     changes.
 //  4. The sizes of the two rings adapt to the workload. See split.
+//  5. Writes that do not follow a miss keep the main ring moving, so that they
+//     displace entries that are no longer read. See aging.go.
 const (
 	// youngFraction is the fraction of a segment's memory that holds the newest
 	// records of the small ring. Reads of these records do not increase their
@@ -34,16 +36,28 @@ const (
 	promoteInterval = 200
 )
 
-// recordInsert updates the ghost table and the target ring sizes when a new key
-// is inserted.
-func (g *segment) recordInsert(tag uint32) {
-	evictedFrom := -1
-	if g.ghost.remove(small, tag) {
-		evictedFrom = small
-	} else if g.ghost.remove(main, tag) {
-		evictedFrom = main
+// recordMiss records a read of an absent key, and adjusts the target ring sizes
+// if the key was only just evicted. Repeated misses of a key count once.
+func (g *segment) recordMiss(tag uint32) {
+	if g.recentMisses.add(tag) {
+		_, evictedFrom := g.ghost.find(tag)
+		g.split.adjust(evictedFrom, g.index.n)
 	}
-	g.split.recordInsert(evictedFrom, g.index.n)
+}
+
+// recordInsert updates the state of the eviction policy when r is inserted
+// under a new key.
+func (g *segment) recordInsert(s *Store, tag uint32, r record, counts *namespaceCounts) {
+	g.split.recordInsert(g.index.n)
+	afterMiss := g.recentMisses.remove(tag)
+	if evictedFrom := g.ghost.remove(tag); !afterMiss {
+		g.split.adjust(evictedFrom, g.index.n) // After a miss, recordMiss has done this.
+	}
+	// A loaded value is never a blind write, even on a replica that has not
+	// seen the miss.
+	if cost := g.cost(r); r.kind()&kindLoad == 0 && g.aging.recordWrite(s.relativeSize(cost), afterMiss) {
+		counts.blindBytes += cost
+	}
 }
 
 // largeShare defines a large entry as one that takes more than 1/largeShare of
@@ -74,9 +88,26 @@ func (g *segment) updateYoungWindow() {
 	g.youngUnits = uint32(min(uint64(youngFraction*units), (r.head-r.tail)*3/4))
 }
 
-// victimRing returns the ring to evict from, or -1 if both rings are empty. For
-// large values that are stored outside the rings, it uses the average total
-// size per segment, so that a single large value cannot skew the choice.
+// minExtentSample is the number of extents that a segment needs for their sizes
+// to be representative.
+const minExtentSample = 32
+
+// externalBytes returns the number of bytes in extents to attribute to each
+// ring. If the segment has only a few extents or far more than its share of
+// their bytes, it returns the average over all segments, so that a single large
+// value cannot skew the choice of a ring.
+func (g *segment) externalBytes(s *Store) [2]int64 {
+	n := int64(len(s.segments))
+	average := [2]int64{s.external[small].Load() / n, s.external[main].Load() / n}
+	if len(g.extents.list)-len(g.extents.free) < minExtentSample ||
+		g.external.Load() > 2*(average[small]+average[main]) {
+		return average
+	}
+	return g.ringExternal
+}
+
+// victimRing returns the ring that exceeds its target size, or -1 if both rings
+// are empty.
 func (g *segment) victimRing(s *Store) int {
 	smallEmpty, mainEmpty := g.rings[small].empty(), g.rings[main].empty()
 	switch {
@@ -88,9 +119,9 @@ func (g *segment) victimRing(s *Store) int {
 	case mainEmpty:
 		return small
 	}
-	n := int64(len(s.segments))
-	smallBytes := int64(g.rings[small].count)*g.layout.blockCost + s.external[small].Load()/n
-	mainBytes := int64(g.rings[main].count)*g.layout.blockCost + s.external[main].Load()/n
+	external := g.externalBytes(s)
+	smallBytes := int64(g.rings[small].count)*g.layout.blockCost + external[small]
+	mainBytes := int64(g.rings[main].count)*g.layout.blockCost + external[main]
 	if float64(smallBytes) > g.split.fraction*float64(smallBytes+mainBytes) {
 		return small
 	}
@@ -104,9 +135,15 @@ func (g *segment) victimRing(s *Store) int {
 func (g *segment) reclaim(s *Store, want int64) (freed int64, progress bool) {
 	for step := 0; freed < want && step < reclaimSteps; step++ {
 		from, compact := g.needsCompaction()
-		mode := keepUnexpired
-		if !compact {
-			from, mode = g.victimRing(s), keepByPolicy
+		mode := keepByPolicy
+		switch r := &g.rings[main]; {
+		case compact:
+			mode = keepUnexpired
+		case g.aging.overdue(r):
+			from = main
+			g.aging.recordSweep(s.relativeSize(int64(r.at(g.layout, r.tail).units()) * unit))
+		default:
+			from = g.victimRing(s)
 		}
 		if from < 0 {
 			n := g.releaseTables(s)
@@ -197,6 +234,9 @@ func (g *segment) processTail(s *Store, from int, mode tailMode) (freed int64) {
 			freed += g.evict(s, rec, ref)
 		}
 	}
+	if from == main && mode != keepByPolicy {
+		g.aging.recordCompaction(r, units)
+	}
 	g.dead[from] -= units
 	if block := r.pop(g.layout, units); block != nil {
 		g.updateYoungWindow()
@@ -224,6 +264,8 @@ func (g *segment) move(s *Store, rec record, ref uint32, to int, freq byte) (fre
 		cost := g.extents.cost(rec.extent())
 		s.external[from].Add(-cost)
 		s.external[to].Add(cost)
+		g.ringExternal[from] -= cost
+		g.ringExternal[to] += cost
 	}
 	rec[recKind] |= kindDead
 	g.dead[from] += units
@@ -291,7 +333,7 @@ func (g *segment) releaseTables(s *Store) (freed int64) {
 	for i := range g.rings {
 		g.rings[i].blocks = nil
 	}
-	g.hasEvicted, g.warmedUp, g.split = false, false, newSplit()
+	g.hasEvicted, g.warmedUp, g.split, g.aging = false, false, newSplit(), aging{}
 	return freed
 }
 
@@ -301,7 +343,8 @@ func (g *segment) releaseTables(s *Store) (freed int64) {
 //
 // Entries are evicted from g if g holds at least its fair share of blocks, and
 // from the fullest segment otherwise. Large reservations evict from all
-// segments in round-robin order.
+// segments in round-robin order. So do all reservations while extents take most
+// of the memory, because blocks then say little about the size of a segment.
 func (s *Store) acquire(g *segment, n int64) bool {
 	for idle := 0; idle < 2*len(s.segments)+2; {
 		used := s.used.Load()
@@ -315,8 +358,9 @@ func (s *Store) acquire(g *segment, n int64) bool {
 		}
 		victim := g
 		want := used + n - limit
-		switch fair := s.inline.Load() / int64(len(s.segments)); {
-		case idle > 0 || n > 2*lay.blockCost:
+		inline, external := s.inline.Load(), s.external[small].Load()+s.external[main].Load()
+		switch fair := inline / int64(len(s.segments)); {
+		case idle > 0 || n > 2*lay.blockCost || external > inline:
 			victim = s.nextSegment()
 			want = min(want, max(n/int64(len(s.segments)), lay.blockCost))
 		case g.inline.Load() < fair:

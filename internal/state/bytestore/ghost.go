@@ -18,13 +18,18 @@ const (
 	ghostTagBytes = 4
 )
 
+// setStart returns the index at which the set for a tag starts.
+func (g *ghost) setStart(tag uint32) int {
+	return int(uint64(tag)*uint64(len(g.tags)/ghostWays)>>32) * ghostWays
+}
+
 // queue returns the queue for a tag that was evicted from the given ring, or
 // nil if the table is empty.
 func (g *ghost) queue(ring int, tag uint32) []uint32 {
 	if len(g.tags) == 0 {
 		return nil
 	}
-	set := g.tags[int(uint64(tag)*uint64(len(g.tags)/ghostWays)>>32)*ghostWays:]
+	set := g.tags[g.setStart(tag):]
 	if ring == main {
 		return set[:shadowWays]
 	}
@@ -43,16 +48,33 @@ func (g *ghost) add(ring int, tag uint32) {
 // ring.
 func (g *ghost) has(ring int, tag uint32) bool { return slices.Contains(g.queue(ring, tag), tag) }
 
-// remove removes a tag from the queue of ring, and reports whether the tag was
-// among the shadowWays most recent evictions in that queue.
-func (g *ghost) remove(ring int, tag uint32) (recent bool) {
-	q := g.queue(ring, tag)
-	i := slices.Index(q, tag)
-	if i < 0 {
-		return false
+// find returns the index of a tag in the table, or -1 if it is absent. If the
+// tag is among the shadowWays most recent evictions in its queue, justEvictedFrom
+// is the ring of that queue. Otherwise it is -1.
+func (g *ghost) find(tag uint32) (index, justEvictedFrom int) {
+	if len(g.tags) == 0 {
+		return -1, -1
 	}
-	q[i] = 0 // Leave a hole, because the positions of the other tags indicate their age.
-	return i < shadowWays
+	start := g.setStart(tag)
+	switch i := slices.Index(g.tags[start:start+ghostWays], tag); {
+	case i < 0:
+		return -1, -1
+	case i < shadowWays:
+		return start + i, main
+	case i < 2*shadowWays:
+		return start + i, small
+	default:
+		return start + i, -1
+	}
+}
+
+// remove removes a tag from the table. The result is as for find.
+func (g *ghost) remove(tag uint32) (justEvictedFrom int) {
+	i, justEvictedFrom := g.find(tag)
+	if i >= 0 {
+		g.tags[i] = 0 // Leave a hole, because the positions of the other tags indicate their age.
+	}
+	return justEvictedFrom
 }
 
 // resize reallocates the table to hold about n tags. Of the existing tags, it

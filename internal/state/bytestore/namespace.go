@@ -17,6 +17,9 @@ type namespaceCounts struct {
 	// hand is the position in each ring at which evictNamespace resumes its
 	// scan.
 	hand [2]uint64
+	// blindBytes is the size of the blind writes since the hand last completed a
+	// lap of the main ring. See aging.go.
+	blindBytes int64
 }
 
 func (c *namespaceCounts) add(entries, bytes int64) {
@@ -292,10 +295,13 @@ func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, 
 	goal := c.bytes - want
 	for step := 0; step < namespaceEvictSteps && c.entries > 0 && c.bytes > goal; {
 		// As in ordinary eviction, scan the small ring while it exceeds its
-		// target size.
+		// target size, unless a lap of the main ring is overdue.
 		from := g.victimRing(s)
 		if from < 0 {
 			break
+		}
+		if float64(c.blindBytes) > maxLapAge*float64(c.bytes) {
+			from = main
 		}
 		moved := false
 		for range 2 {
@@ -319,6 +325,9 @@ func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, 
 			}
 			if r.empty() || pos >= r.head {
 				pos = 0 // wrap around to the tail
+				if from == main {
+					c.blindBytes = 0
+				}
 			}
 			c.hand[from] = pos
 			if moved {

@@ -53,6 +53,11 @@ type segment struct {
 	// unread counts the entries that reached the tail of the small ring without
 	// being read.
 	unread uint32
+	// ringExternal is the number of bytes in extents, by ring.
+	ringExternal [2]int64
+
+	aging        aging     // progress of the main ring
+	recentMisses missTable // distinguishes fills from blind writes
 
 	// The size counters are written under mu and may be read without it.
 	inline   atomic.Int64 // bytes in the blocks of both rings
@@ -60,7 +65,7 @@ type segment struct {
 
 	// Pad the segment to an odd number of cache lines. Otherwise the locks of
 	// all segments would map to only a few CPU cache sets.
-	_ [72]byte
+	_ [32]byte
 }
 
 // readCounts holds the counters that every read updates. The padding keeps the
@@ -116,6 +121,7 @@ func (s *Store) lookup(k *Key, countRead bool) (g *segment, i int, r record) {
 	if countRead {
 		if i < 0 {
 			g.misses++
+			g.recordMiss(tagOf(s.mix(k.Hash)))
 		} else {
 			g.hits++
 			g.recordRead(i, r)
@@ -390,7 +396,7 @@ func (g *segment) store(s *Store, d *pendingPut, data []byte, reserved *int64) {
 		g.index.set(d.slot, ref)
 	} else {
 		g.index.add(d.tag, ref)
-		g.recordInsert(d.tag)
+		g.recordInsert(s, d.tag, rec, counts)
 	}
 	counts.add(1, g.cost(rec))
 }
@@ -401,6 +407,7 @@ func (g *segment) chargeExtent(s *Store, extent uint32, ring int) int64 {
 	cost := g.extents.cost(extent)
 	s.external[ring].Add(cost)
 	g.external.Add(cost)
+	g.ringExternal[ring] += cost
 	return cost
 }
 
@@ -411,6 +418,7 @@ func (g *segment) markDead(s *Store, r record, ring int) (freed int64) {
 		freed = g.extents.remove(r.extent())
 		s.external[ring].Add(-freed)
 		g.external.Add(-freed)
+		g.ringExternal[ring] -= freed
 	}
 	r[recKind] |= kindDead
 	g.dead[ring] += r.units()

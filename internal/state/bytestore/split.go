@@ -1,11 +1,11 @@
 package bytestore
 
-// A split adaptively divides a segment's memory between its two rings. If an
-// inserted key was only just evicted from a ring, a slightly larger ring would
-// have produced a hit, so that ring grows at the expense of the other. This is
-// hill climbing with shadow queues (Cidon, Eisenman, Alizadeh and Katti,
-// "Cliffhanger", NSDI 2016). When the small ring is large, the policy behaves
-// like LRU, which suits a shifting working set.
+// A split adaptively divides a segment's memory between its two rings. If a key
+// is read or inserted just after it was evicted from a ring, a slightly larger
+// ring would have produced a hit, so that ring grows at the expense of the
+// other. This is hill climbing with shadow queues (Cidon, Eisenman, Alizadeh and
+// Katti, "Cliffhanger", NSDI 2016). When the small ring is large, the policy
+// behaves like LRU, which suits a shifting working set.
 //
 // Each adjustment is proportional to the size of the small ring, and the total
 // adjustment per period is bounded. One pass of a cyclic scan reinserts
@@ -40,13 +40,18 @@ func newSplit() split {
 	return split{fraction: initialSmallFraction, periodStart: initialSmallFraction}
 }
 
-// recordInsert adjusts the split after a new key is inserted into a segment
-// with the given number of entries. The evictedFrom argument is the ring that
-// just evicted the key, or -1 if neither ring did.
-func (s *split) recordInsert(evictedFrom, entries int) {
+// recordInsert counts a new key in a segment with the given number of entries,
+// and starts a new period if one is due.
+func (s *split) recordInsert(entries int) {
 	if s.keys++; s.keys > entries/periodDivisor {
 		s.periodStart, s.keys = s.fraction, 0
 	}
+}
+
+// adjust adjusts the split after an absent key is read or inserted in a segment
+// with the given number of entries. The evictedFrom argument is the ring that
+// just evicted the key, or -1 if neither ring did.
+func (s *split) adjust(evictedFrom, entries int) {
 	switch evictedFrom {
 	case small:
 		s.fraction = min(s.fraction*(1+growStep/float64(entries)), s.periodStart*periodFactor, maxSmallFraction)

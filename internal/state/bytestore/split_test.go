@@ -12,7 +12,8 @@ func TestSplit(t *testing.T) {
 	after := func(evictedFrom, keys int) float64 {
 		s := newSplit()
 		for range keys {
-			s.recordInsert(evictedFrom, entries)
+			s.recordInsert(entries)
+			s.adjust(evictedFrom, entries)
 		}
 		return s.fraction
 	}
