@@ -54,6 +54,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	}
 	defer close(n.closed)
 	defer n.restarter.Close()
+	defer n.store.Close() // after the final snapshot
 	n.restarter.BeginShutdown()
 	var shutdownErr error
 	if n.local.Ctx.Err() == nil {
@@ -132,10 +133,11 @@ func (n *Node) leave(ctx context.Context) error {
 // members treat this like a crash. Use [Node.Shutdown] to leave gracefully.
 //
 // Close cancels the contexts of loaders and other callbacks, closes all
-// connections, and waits for the node's goroutines to exit. It waits up to one
-// more second for running callbacks, and then logs a warning that names them.
-// Their results are discarded, and callers that were waiting for them get
-// [ErrClosed]. A loader or callback may therefore call Close.
+// connections, waits for the node's goroutines to exit, and frees the stored
+// entries. It waits up to one more second for running callbacks, and then logs a
+// warning that names them. Their results are discarded, and callers that were
+// waiting for them get [ErrClosed]. A loader or callback may therefore call
+// Close.
 //
 // Close always returns nil. Later calls wait for the first Shutdown or Close to
 // finish.
@@ -149,6 +151,7 @@ func (n *Node) Close() error {
 	defer close(n.closed)
 	defer n.restarter.Close()
 	n.close()
+	n.store.Close()
 	if pending := n.local.Callbacks.Wait(context.Background(), task.CloseGrace); pending != "" {
 		n.local.Log.Warn("node closed with callbacks still running", "pending", pending)
 	}

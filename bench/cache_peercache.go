@@ -45,7 +45,7 @@ type lruStore struct{ s *lru.Store }
 func (c lruStore) Get(k *Key, _ []byte) ([]byte, bool) { return c.s.Get(k.Name) }
 func (c lruStore) Set(k *Key, value []byte)            { _ = c.s.Set(k.Name, value) }
 func (c lruStore) Len() int                            { return c.s.Len() }
-func (c lruStore) Close()                              {}
+func (c lruStore) Close()                              { c.s.Close() }
 
 type lruStoreAppend struct{ lruStore }
 

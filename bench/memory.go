@@ -16,8 +16,8 @@ func memorySection() *Section {
 			"values, and holds the only references to them. Overhead is the growth of the " +
 			"process beyond the size of the keys and values. It is measured both on the Go " +
 			"heap and as resident memory after free pages are returned to the operating " +
-			"system. (fastcache allocates outside the Go heap.) The GC time is the fastest of " +
-			"five full collections.",
+			"system. (peercache and fastcache allocate outside the Go heap.) The GC time is the " +
+			"fastest of five full collections.",
 		Contenders: localContenders("peercache Cache, tiny near cache", "peercache lru, buffer",
 			"freecache, buffer", "groupcache Get"),
 		Rounds: 3,

@@ -25,3 +25,16 @@ func residentBytes() int64 {
 	}
 	return pages * int64(os.Getpagesize())
 }
+
+// peakResidentBytes returns the largest resident set size that this process has
+// had. It returns 0 if /proc is unavailable.
+func peakResidentBytes() int64 {
+	data, _ := os.ReadFile("/proc/self/status")
+	_, line, _ := strings.Cut(string(data), "VmHWM:")
+	fields := strings.Fields(line)
+	if len(fields) == 0 {
+		return 0
+	}
+	kib, _ := strconv.ParseInt(fields[0], 10, 64)
+	return kib << 10
+}

@@ -88,6 +88,7 @@ func sections() []*Section {
 		setSection(),
 		ratioSection(),
 		memorySection(),
+		peakSection(),
 	}, peerSections(), []*Section{
 		besideSection(),
 		manySection(),

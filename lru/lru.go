@@ -18,6 +18,9 @@ const (
 // larger than a third of the memory limit.
 var ErrTooLarge error = bytestore.ErrTooLarge
 
+// ErrClosed is returned by Set and SetTTL after Close.
+var ErrClosed error = bytestore.ErrClosed
+
 // Options configures a Store. The zero value selects the defaults.
 type Options struct {
 	// MaxBytes is the memory limit of the Store, including its overhead. If
@@ -35,7 +38,7 @@ func New(o Options) *Store {
 }
 
 // Set stores a copy of value under key. The entry does not expire, but may be
-// evicted. The only possible error is ErrTooLarge.
+// evicted. The only possible errors are ErrTooLarge and ErrClosed.
 func (s *Store) Set(key string, value []byte) error { return s.entries.Set(key, value) }
 
 // SetTTL is like Set, but the entry expires after ttl. If ttl is zero or
@@ -60,6 +63,15 @@ func (s *Store) Delete(key string) bool { return s.entries.Delete(key) }
 // Len returns the number of entries, including expired entries whose memory has
 // not been reclaimed yet.
 func (s *Store) Len() int { return s.entries.Len() }
+
+// Close removes all entries and returns their memory to the operating system. A
+// closed Store is empty, and writes to it fail with ErrClosed. Close is
+// idempotent and may be called concurrently with other methods.
+//
+// Calling Close is optional. The memory of an unreachable Store is freed after
+// the next garbage collection, which may be minutes away in a program that
+// allocates little.
+func (s *Store) Close() { s.entries.Close() }
 
 // Stats holds the statistics of a Store. The counters are cumulative since the
 // Store was created.

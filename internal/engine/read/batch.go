@@ -563,8 +563,9 @@ func (rd *Reader) lookupBatch(
 			}
 		}
 		if large && !full {
-			if e, ok := rd.store.LookupShared(ns, name, q.policy.AcceptsStale()); ok {
+			if e, pin, ok := rd.store.LookupPinned(ns, name, q.policy.AcceptsStale()); ok {
 				q.appendEntry(&t, i, &e)
+				pin.Release()
 			}
 		}
 		q.ends[i] = len(q.body)

@@ -26,6 +26,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/bytestore"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/local"
@@ -417,8 +418,9 @@ var errNoResponse = errors.New("no response")
 
 // maxFastValue is the size of the largest value that is served on a
 // connection's read goroutine. Larger values would delay the requests queued
-// behind them.
-const maxFastValue = 32 << 10
+// behind them. The store copies values of up to this size, so a fast reply needs
+// no Pin.
+const maxFastValue = bytestore.MaxUnpinnedBytes
 
 // replyHeaderSize is an upper bound on the number of bytes that precede the
 // value in a reply.
@@ -444,7 +446,8 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	}
 	scratch := slices.Grow(req.Scratch, replyHeaderSize)
 	head, buf := scratch[:0:replyHeaderSize], scratch[replyHeaderSize:replyHeaderSize]
-	value, meta, found := rd.store.Entries.ReadShared(key, buf)
+	value, meta, pin, found := rd.store.Entries.ReadPinned(key, buf)
+	defer pin.Release()
 	e, size := store.EntryOf(meta, value), len(value)
 	switch found = found && rd.store.IsHit(&e, g.Policy.AcceptsStale()); {
 	case size > mux.MaxFrameBody:
@@ -525,8 +528,12 @@ func (rd *Reader) ServeGet(
 		return peer.ErrorReply(err)
 	}
 	if !g.Policy.Intent.IsRefresh() {
-		if e, ok := rd.store.LookupShared(ns, g.Key, g.Policy.AcceptsStale()); ok {
-			return rd.ownerReply(from, ns, &g, resultOf(e))
+		if e, pin, ok := rd.store.LookupPinned(ns, g.Key, g.Policy.AcceptsStale()); ok {
+			reply := rd.ownerReply(from, ns, &g, resultOf(e))
+			if !pin.IsZero() {
+				reply.Free = pin.Release // the value is sent straight from the store
+			}
+			return reply
 		}
 	}
 	if g.Mode == protocol.GetStored {

@@ -313,7 +313,8 @@ func (rd *Reader) scanMember(
 	ctx context.Context, m ring.Member, ns *store.Namespace, q *protocol.Scan,
 ) (protocol.ScanResponse, error) {
 	if m.Incarnation == rd.local.Incarnation {
-		return rd.scanLocal(ns, q), nil
+		s := rd.scanLocal(ns, q)
+		return s, rd.store.CheckOpen()
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

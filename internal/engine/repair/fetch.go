@@ -352,7 +352,9 @@ func (s *Shards) isPristine(shard int) bool {
 		return false
 	}
 	s.store.Purge(shard, nil)
-	if entries := s.store.Iterate(shard); entries.Next() {
+	entries := s.store.Iterate(shard)
+	defer entries.Close()
+	if entries.Next() {
 		return false
 	}
 	// Check the GC watermarks last. If an entry is removed during the scan

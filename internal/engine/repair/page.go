@@ -52,7 +52,9 @@ func (s *Shards) appendShard(
 		b = protocol.AppendSyncAwaiting(b, requested.Shard, pending)
 	}
 	c := store.ShardPage{MaxBytes: store.MaxPageBytes - len(page), AllowOversize: len(page) == 0}
-	for it := s.store.Iterate(requested.Shard); it.Next(); {
+	it := s.store.Iterate(requested.Shard)
+	defer it.Close()
+	for it.Next() {
 		e := it.Entry()
 		f := store.Fingerprint(&e)
 		_, had := have[f]

@@ -313,6 +313,9 @@ func (s *Shards) CopyPage(
 	var body []byte
 	if m.Incarnation == s.local.Incarnation {
 		body = s.buildPage(&q, &m, includeAll)
+		if err := s.store.CheckOpen(); err != nil {
+			return p, false, err
+		}
 	} else {
 		req := mux.Request{Op: protocol.OpSnapshot, Body: q.Append(nil)}
 		reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, m, req)

@@ -275,6 +275,9 @@ func (wr *Writer) tryCommit(
 	var e protocol.Entry
 	wr.initEntry(&e, w)
 	base, ok := wr.meetsCondition(ns, w, &e)
+	if err := wr.store.CheckOpen(); err != nil {
+		return base, err
+	}
 	if !ok && w.Base.Compare(base.Order.Load) > 0 {
 		return base, errStaleBase
 	}

@@ -25,8 +25,9 @@ type inboundCall struct {
 
 }
 
-// scratchSize is the capacity of Request.Scratch.
-const scratchSize = 8 << 10
+// scratchSize is the capacity of Request.Scratch. It holds a 32 KiB value and its
+// header.
+const scratchSize = 33 << 10
 
 // onRequest handles a request frame. A non-nil frameErr means that the frame
 // has a field that is marked as critical but is unknown to this side.

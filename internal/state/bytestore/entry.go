@@ -106,7 +106,8 @@ type Meta struct {
 const MaxFrequency = 7
 
 // An Entry is a stored entry as presented to iterators and callbacks. The key
-// is in Key.Bytes, and Key.Name is empty.
+// is in Key.Bytes, and Key.Name is empty. The key and the value point into memory
+// that the Store reuses, so they must be copied to be retained.
 type Entry struct {
 	Key
 	Meta
@@ -152,3 +153,6 @@ func (e Error) Error() string { return string(e) }
 // exceeds its namespace's limit, or does not fit in the memory that remains
 // after the Store's overhead.
 const ErrTooLarge = Error("lru: entry too large")
+
+// ErrClosed is returned by writes to a closed Store.
+const ErrClosed = Error("lru: store is closed")

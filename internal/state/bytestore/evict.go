@@ -303,11 +303,11 @@ func (g *segment) shrink() (freed int64) {
 		for next/2 < g.index.n {
 			next *= 2
 		}
-		g.index.resize(next)
+		g.index.resize(g.arena, next)
 		freed += heapBytes(n*slotBytes) - heapBytes(next*slotBytes)
 	}
 	if n := len(g.ghost.tags); n > 4*max(g.index.n, ghostWays) {
-		g.ghost.resize(g.index.n)
+		g.ghost.resize(g.arena, g.index.n)
 		freed += heapBytes(n*ghostTagBytes) - heapBytes(len(g.ghost.tags)*ghostTagBytes)
 	}
 	return freed
@@ -325,10 +325,10 @@ func (g *segment) releaseTables(s *Store) (freed int64) {
 	if n := len(g.ghost.tags); n > 0 {
 		freed += heapBytes(n * ghostTagBytes)
 	}
-	g.ghost = ghost{}
+	g.ghost.free(g.arena)
 	freed += g.extents.tableBytes()
 	g.heads = [2][]uint32{}
-	g.index.reset(nil)
+	g.index.free(g.arena)
 	g.extents = extents{}
 	for i := range g.rings {
 		g.rings[i].blocks = nil
@@ -348,7 +348,7 @@ func (g *segment) releaseTables(s *Store) (freed int64) {
 func (s *Store) acquire(g *segment, n int64) bool {
 	for idle := 0; idle < 2*len(s.segments)+2; {
 		used := s.used.Load()
-		limit := s.limit.Load()
+		limit := s.usable()
 		lay := s.layout.Load()
 		if used+n <= limit {
 			if s.used.CompareAndSwap(used, used+n) {

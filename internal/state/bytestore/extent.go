@@ -1,8 +1,10 @@
 package bytestore
 
+import "github.com/peercache/peercache/internal/base/offheap"
+
 // extents holds the keys and values of external records, which are too large to
 // store in a block. Each extent is a separate, immutable allocation, so a
-// reader may keep using it after releasing the segment's lock.
+// reader that holds a Pin may keep using it after releasing the segment's lock.
 type extents struct {
 	list []extent
 	free []uint32 // indexes of unused elements of list
@@ -49,8 +51,9 @@ func (e *extents) add(data []byte, klen int) uint32 {
 // tableBytes returns the memory used by list and free.
 func (e *extents) tableBytes() int64 { return int64(cap(e.list)) * extentSlotBytes }
 
-func (e *extents) remove(id uint32) (freed int64) {
+func (e *extents) remove(arena *offheap.Arena, id uint32) (freed int64) {
 	freed = e.cost(id)
+	arena.Free(e.list[id].data)
 	e.list[id] = extent{}
 	e.free = append(e.free, id)
 	return freed
@@ -65,3 +68,42 @@ func (e *extents) value(id uint32) []byte {
 	x := &e.list[id]
 	return x.data[x.klen:len(x.data):len(x.data)]
 }
+
+// newExtent returns the data of an extent, which the caller must add to a
+// segment or free.
+func newExtent(arena *offheap.Arena, k *Key, value []byte) []byte {
+	data := arena.Alloc(k.len() + len(value))
+	copy(data[k.copyTo(data):], value)
+	return data
+}
+
+// MaxUnpinnedBytes is the size of the largest value that is copied with a lock
+// held. Larger values are pinned instead.
+const MaxUnpinnedBytes = 32 << 10
+
+// A Pin keeps a large value valid and unchanged without holding a lock, even if
+// its entry is removed or the Store is closed. The memory of a removed entry
+// does not count against MaxBytes, so a Pin should be short-lived. The zero Pin
+// holds nothing.
+type Pin struct {
+	arena *offheap.Arena
+	data  []byte
+}
+
+// pin pins the extent of an external record.
+func (g *segment) pin(r record) Pin {
+	data := g.extents.list[r.extent()].data
+	g.arena.Retain(data)
+	return Pin{g.arena, data}
+}
+
+// Release ends the use of the pinned value. It must be called exactly once for a
+// Pin and all its copies, and does nothing for the zero Pin.
+func (p Pin) Release() {
+	if p.arena != nil {
+		p.arena.Free(p.data)
+	}
+}
+
+// IsZero reports whether p is the zero Pin.
+func (p Pin) IsZero() bool { return p.arena == nil }

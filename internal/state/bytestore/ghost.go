@@ -1,6 +1,10 @@
 package bytestore
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/peercache/peercache/internal/base/offheap"
+)
 
 // A ghost table remembers the tags of recently evicted entries. It is
 // set-associative, and each set fills one cache line. A set has one FIFO queue
@@ -79,15 +83,22 @@ func (g *ghost) remove(tag uint32) (justEvictedFrom int) {
 
 // resize reallocates the table to hold about n tags. Of the existing tags, it
 // keeps as many as fit of those that were evicted from the small ring.
-func (g *ghost) resize(n int) {
+func (g *ghost) resize(arena *offheap.Arena, n int) {
 	old := g.tags
-	g.tags = make([]uint32, ghostLen(n))
+	g.tags = offheap.AllocTable[uint32](arena, ghostLen(n))
 	// Add the tags of each queue from oldest to newest.
 	for i, tag := range slices.Backward(old) {
 		if tag != 0 && i%ghostWays >= shadowWays {
 			g.add(small, tag)
 		}
 	}
+	offheap.FreeTable(arena, old)
+}
+
+// free empties the table and frees its memory.
+func (g *ghost) free(arena *offheap.Arena) {
+	offheap.FreeTable(arena, g.tags)
+	*g = ghost{}
 }
 
 // ghostLen returns the length of a ghost table that holds about n tags.

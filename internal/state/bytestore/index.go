@@ -1,5 +1,7 @@
 package bytestore
 
+import "github.com/peercache/peercache/internal/base/offheap"
+
 // An index is a linear-probing hash table that maps tags to records. Each slot
 // holds a tag in its upper 32 bits and a ref, which locates the record, in its
 // lower 32 bits. The home slot depends only on the tag, so resizing and
@@ -45,14 +47,21 @@ func (x *index) nextSize() int {
 
 // resize rehashes the index into a table of the given length, which must be
 // large enough.
-func (x *index) resize(length int) {
+func (x *index) resize(arena *offheap.Arena, length int) {
 	old := x.slots
-	x.reset(make([]uint64, length))
+	x.reset(offheap.AllocTable[uint64](arena, length))
 	for _, s := range old {
 		if s != 0 {
 			x.add(uint32(s>>32), uint32(s))
 		}
 	}
+	offheap.FreeTable(arena, old)
+}
+
+// free empties the index and frees its table.
+func (x *index) free(arena *offheap.Arena) {
+	offheap.FreeTable(arena, x.slots)
+	x.reset(nil)
 }
 
 func (x *index) add(tag, ref uint32) {

@@ -6,7 +6,8 @@ import (
 )
 
 // An Iterator iterates over the entries of one shard. It holds no lock between
-// calls and may be kept indefinitely. It is not safe for concurrent use.
+// calls and may be kept indefinitely. It must be closed unless Next has returned
+// false. It is not safe for concurrent use.
 //
 // An entry that is in the Store for the whole iteration is returned at least
 // once, with its value at that time. An entry that is added, removed or
@@ -28,7 +29,8 @@ type Iterator struct {
 	// entries returned so far.
 	duplicates int
 	entry      Entry
-	buf        []byte
+	buf        []byte // copy of the key and value of an inline entry
+	pin        Pin    // holds the key and value of an external entry
 }
 
 // A candidate is the location of a record at the time it was collected by
@@ -49,6 +51,7 @@ func (s *Store) Iterate(shard uint16) *Iterator {
 
 // Next advances to the next entry and reports whether there is one.
 func (it *Iterator) Next() bool {
+	it.Close()
 	for {
 		for it.next < len(it.found) {
 			loaded, more := it.load(it.found[it.next])
@@ -61,15 +64,20 @@ func (it *Iterator) Next() bool {
 			}
 		}
 		if !it.gather() {
-			it.entry = Entry{}
 			return false
 		}
 	}
 }
 
 // Entry returns the current entry. Its slices are valid until the next call to
-// Next.
+// Next or Close.
 func (it *Iterator) Entry() Entry { return it.entry }
+
+// Close releases the current entry. It is idempotent.
+func (it *Iterator) Close() {
+	it.pin.Release()
+	it.entry, it.pin = Entry{}, Pin{}
+}
 
 // gather collects the next batch of candidates and reports whether it found
 // any.
@@ -136,7 +144,8 @@ func (it *Iterator) setEntry(g *segment, r record, ref uint32) bool {
 	}
 	it.entry = g.entry(r, int(ref>>31))
 	if r.external() {
-		return true // extents are immutable and need no copy
+		it.pin = g.pin(r)
+		return true
 	}
 	it.buf = append(append(it.buf[:0], it.entry.Bytes...), it.entry.Value...)
 	n := len(it.entry.Bytes)

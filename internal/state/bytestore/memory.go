@@ -1,6 +1,15 @@
 package bytestore
 
-import "sync"
+import (
+	"sync"
+
+	"github.com/peercache/peercache/internal/base/offheap"
+)
+
+// Blocks, extents, indexes and ghost tables are allocated from the Store's
+// arena, outside the Go heap, and their memory is reused as soon as it is freed.
+// A slice of that memory is therefore valid only while its segment is locked or
+// a Pin is held. Both also keep the arena reachable, so its cleanup cannot run.
 
 // sizeClasses lists the size classes of the Go allocator, starting at 128
 // bytes.
@@ -13,7 +22,8 @@ var sizeClasses = [...]uint16{
 }
 
 // heapBytes returns the heap memory used by a pointer-free allocation of n
-// bytes.
+// bytes. Allocations outside the heap are charged the same. They are rounded up
+// less, and the difference offsets the arena's own tables.
 func heapBytes(n int) int64 {
 	if n > 32<<10 {
 		return (int64(n) + 8191) &^ 8191
@@ -29,10 +39,12 @@ func heapBytes(n int) int64 {
 	return int64(sizeClasses[lo])
 }
 
-// A pool keeps a few free blocks for reuse, so that a full Store generates no
-// garbage. Pooled blocks are not counted in Store.used, because layout.reserve
-// sets memory aside for them.
+// A pool keeps a few free blocks for reuse, so that a full Store on the heap
+// generates no garbage. Pooled blocks are not counted in Store.used, because
+// layout.reserve sets memory aside for them.
 type pool struct {
+	arena *offheap.Arena
+
 	mu     sync.Mutex
 	layout *layout  // layout of the pooled blocks; guarded by mu
 	free   [][]byte // guarded by mu
@@ -44,7 +56,7 @@ func (p *pool) get(lay *layout) []byte {
 	n := len(p.free)
 	if n == 0 || p.layout != lay {
 		p.mu.Unlock()
-		return make([]byte, lay.blockBytes)
+		return p.arena.Alloc(lay.blockBytes)
 	}
 	b := p.free[n-1]
 	p.free[n-1] = nil
@@ -53,18 +65,76 @@ func (p *pool) get(lay *layout) []byte {
 	return b
 }
 
-// put returns an unused block to the pool.
+// put returns an unused block to the pool, or frees it if the pool is full.
 func (p *pool) put(b []byte) {
 	p.mu.Lock()
+	defer p.mu.Unlock()
 	if len(p.free) < p.layout.poolMax && len(b) == p.layout.blockBytes {
 		p.free = append(p.free, b)
+	} else {
+		p.arena.Free(b)
 	}
-	p.mu.Unlock()
 }
 
-// reset discards all pooled blocks and switches the pool to a new layout.
+// reset frees all pooled blocks and switches the pool to a new layout.
 func (p *pool) reset(lay *layout) {
 	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, b := range p.free {
+		p.arena.Free(b)
+	}
 	p.layout, p.free = lay, nil
-	p.mu.Unlock()
+}
+
+// usable returns the limit for Store.used. Memory that the arena has lost to
+// fragmentation counts against the limit, so the resident size stays bounded
+// however the sizes of the values change.
+func (s *Store) usable() int64 { return s.limit.Load() - s.arena.Fragmentation() }
+
+// Close removes all entries, without calling OnEvict, and returns the Store's
+// memory to the operating system as soon as no Pin or Iterator uses it. Close
+// is idempotent and may be called concurrently with other methods. A closed
+// Store is empty, and writes to it fail with ErrClosed.
+//
+// The memory of an unreachable Store is freed without Close, but only after the
+// next garbage collection.
+func (s *Store) Close() {
+	s.resizeMu.Lock()
+	defer s.resizeMu.Unlock()
+	s.closed.Store(true)
+	s.arena.Close()
+	for i := range s.segments {
+		g := &s.segments[i]
+		g.mu.Lock()
+		s.used.Add(-g.discard(s))
+		g.mu.Unlock()
+	}
+	s.external[small].Store(0)
+	s.external[main].Store(0)
+	s.pool.reset(s.layout.Load())
+}
+
+// Closed reports whether Close has been called. If it returns false, no earlier
+// read has missed an entry because of Close.
+func (s *Store) Closed() bool { return s.closed.Load() }
+
+// discard frees all memory of the segment without visiting its records. It
+// returns the number of bytes freed.
+func (g *segment) discard(s *Store) (freed int64) {
+	for i := range g.rings {
+		for _, block := range g.rings[i].blocks {
+			g.arena.Free(block)
+		}
+	}
+	for _, x := range g.extents.list {
+		g.arena.Free(x.data)
+	}
+	for i := range g.namespaces.list {
+		c := &g.namespaces.list[i]
+		c.add(-c.entries, -c.bytes)
+	}
+	g.startRings(g.rings)
+	g.dead = [2]uint64{}
+	s.inline.Add(-g.inline.Load())
+	return g.inline.Swap(0) + g.external.Swap(0) + g.releaseTables(s)
 }

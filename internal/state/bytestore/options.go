@@ -182,3 +182,6 @@ const (
 	maxSegmentBytes = 6 << 30
 	maxDuration     = time.Duration(math.MaxInt64)
 )
+
+// Assert at compile time that a value that must be pinned is never inline.
+const _ = uint(MaxUnpinnedBytes - maxBlockBytes/8)

@@ -1,5 +1,7 @@
 package bytestore
 
+import "github.com/peercache/peercache/internal/base/offheap"
+
 // SetMaxBytes changes the memory limit, with the same semantics as
 // Options.MaxBytes. If the limit is lowered, excess entries are evicted before
 // SetMaxBytes returns.
@@ -66,7 +68,8 @@ func (g *segment) relayout(s *Store, lay *layout) (freed int64) {
 	// Start with an empty index, because refs into the old and new rings could
 	// collide.
 	slots := g.index.slots
-	g.index.reset(make([]uint64, len(slots)))
+	g.index.reset(offheap.AllocTable[uint64](g.arena, len(slots)))
+	offheap.FreeTable(g.arena, slots)
 	for i := range rings {
 		for r := &rings[i]; !r.empty(); {
 			rec := r.at(old, r.tail)
@@ -74,7 +77,8 @@ func (g *segment) relayout(s *Store, lay *layout) (freed int64) {
 			if !rec.dead() {
 				freed += g.migrate(s, rec, i)
 			}
-			if r.pop(old, units) != nil {
+			if block := r.pop(old, units); block != nil {
+				g.arena.Free(block)
 				g.inline.Add(-old.blockCost)
 				s.inline.Add(-old.blockCost)
 				freed += old.blockCost
@@ -105,7 +109,7 @@ func (g *segment) migrate(s *Store, rec record, to int) (freed int64) {
 		return freed
 	}
 	key, value := rec.inlineKey(), rec.inlineValue()
-	data := append(append(make([]byte, 0, len(key)+len(value)), key...), value...)
+	data := newExtent(g.arena, &Key{Bytes: key}, value)
 	body := rec.body()
 	counts := g.namespaces.getOrCreate(s, rec.namespace())
 	before := g.cost(rec)

@@ -3,6 +3,8 @@ package bytestore
 import (
 	"sync"
 	"sync/atomic"
+
+	"github.com/peercache/peercache/internal/base/offheap"
 )
 
 // Indexes of the two S3-FIFO rings of a segment.
@@ -33,6 +35,8 @@ type segment struct {
 	youngUnits uint32
 	index      index
 	rings      [2]ring
+
+	arena *offheap.Arena // same as Store.arena
 
 	id   int       // index in Store.segments
 	dead [2]uint64 // size of each ring's dead records, in units
@@ -65,7 +69,7 @@ type segment struct {
 
 	// Pad the segment to an odd number of cache lines. Otherwise the locks of
 	// all segments would map to only a few CPU cache sets.
-	_ [32]byte
+	_ [24]byte
 }
 
 // readCounts holds the counters that every read updates. The padding keeps the
@@ -166,15 +170,14 @@ func (g *segment) value(r record) []byte {
 // copyAndUnlock appends the value of r to dst and releases the segment's lock.
 // The result is never nil.
 func (g *segment) copyAndUnlock(r record, dst []byte) []byte {
-	if r.external() {
-		v := g.extents.value(r.extent())
-		g.mu.Unlock() // extents are immutable, so copy without the lock
-		if dst == nil {
-			dst = []byte{}
-		}
-		return append(dst, v...)
+	v := g.value(r)
+	if len(v) > MaxUnpinnedBytes {
+		pin := g.pin(r)
+		g.mu.Unlock()
+		dst = append(dst, v...)
+		pin.Release()
+		return dst
 	}
-	v := r.inlineValue()
 	if dst != nil {
 		dst = append(dst, v...)
 		g.mu.Unlock()
@@ -314,7 +317,7 @@ func (g *segment) prepare(s *Store, exists bool, reserved *int64) {
 	if !exists && g.index.full() {
 		old, next := len(g.index.slots), g.index.nextSize()
 		*reserved -= heapBytes(next * slotBytes)
-		g.index.resize(next)
+		g.index.resize(g.arena, next)
 		if old > 0 {
 			*reserved += heapBytes(old * slotBytes)
 		}
@@ -323,7 +326,7 @@ func (g *segment) prepare(s *Store, exists bool, reserved *int64) {
 		if n := heapBytes(ghostLen(want) * ghostTagBytes); n <= *reserved {
 			old := len(g.ghost.tags)
 			*reserved -= n
-			g.ghost.resize(want)
+			g.ghost.resize(g.arena, want)
 			if old > 0 {
 				*reserved += heapBytes(old * ghostTagBytes)
 			}
@@ -362,7 +365,7 @@ func (g *segment) push(s *Store, to int, units uint64, shard uint16, reserved *i
 }
 
 // store writes d to the location chosen by plan. If the record is external,
-// data holds its key and value.
+// data holds its key and value, and the segment takes ownership of it.
 func (g *segment) store(s *Store, d *pendingPut, data []byte, reserved *int64) {
 	kind, units := d.size()
 	k := d.key
@@ -415,7 +418,7 @@ func (g *segment) chargeExtent(s *Store, extent uint32, ring int) int64 {
 // number of bytes freed.
 func (g *segment) markDead(s *Store, r record, ring int) (freed int64) {
 	if r.external() {
-		freed = g.extents.remove(r.extent())
+		freed = g.extents.remove(g.arena, r.extent())
 		s.external[ring].Add(-freed)
 		g.external.Add(-freed)
 		g.ringExternal[ring] -= freed

@@ -14,7 +14,7 @@ func (s *Store) KeyOf(name string) Key {
 }
 
 // Set stores a copy of value under name. The entry does not expire, but may be
-// evicted. The only possible error is ErrTooLarge.
+// evicted. The only possible errors are ErrTooLarge and ErrClosed.
 func (s *Store) Set(name string, value []byte) error {
 	return s.Put(s.KeyOf(name), Meta{}, value)
 }

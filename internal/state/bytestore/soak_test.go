@@ -2,7 +2,6 @@ package bytestore
 
 import (
 	"flag"
-	"math"
 	"math/rand/v2"
 	"os"
 	"runtime"
@@ -13,6 +12,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/offheap"
 )
 
 var soak = flag.Duration("soak", 0, "duration of each phase of the soak tests; 0 skips them")
@@ -28,59 +29,50 @@ func residentBytes(t *testing.T) int64 {
 }
 
 // The resident memory of the process stays bounded while a full Store is
-// churned and the program generates garbage. The bound is the runtime's memory
-// limit if one is set, and follows from the collector's pacing otherwise.
+// churned and the program generates garbage.
 func TestResidentMemory(t *testing.T) {
 	if *soak == 0 {
 		t.Skip("needs -soak")
 	}
-	const bound, other = 512 << 20, 48 << 20
-	for _, c := range []struct {
-		name  string
-		limit int64 // runtime memory limit
-		peak  int64
-	}{
-		{"limit", bound + bound/8 + other, bound + bound/8 + other + 16<<20},
-		{"no limit", math.MaxInt64, 2*bound + 2*other},
-	} {
-		debug.FreeOSMemory()
-		debug.SetMemoryLimit(c.limit)
-		s := New(Options{MaxBytes: bound, Shards: 4096})
-		rng := rand.New(rand.NewPCG(1, 1))
-		value := make([]byte, 1<<20)
-		var before, after runtime.MemStats
-		runtime.ReadMemStats(&before)
-		var peak int64
-		var buf []byte
-		start := time.Now()
-		ops := 0
-		for ; time.Since(start) < *soak; ops++ {
-			k := numbered(rng.IntN(20_000_000))
-			k.Shard = uint16(k.Hash % 4096)
-			size := rng.IntN(400)
-			if rng.IntN(1000) == 0 {
-				size = rng.IntN(len(value))
-			}
-			var ok bool
-			if buf, _, ok = s.Read(k, buf[:0]); !ok {
-				require.NoError(
-					t,
-					s.Put(k, Meta{Expires: time.Since(start) + time.Duration(rng.IntN(20))*time.Second}, value[:size]),
-				)
-			}
-			if ops%100_000 == 0 {
-				peak = max(peak, residentBytes(t))
-			}
-		}
-		runtime.ReadMemStats(&after)
-		debug.SetMemoryLimit(math.MaxInt64)
-		cycles := after.NumGC - before.NumGC
-		t.Logf("%s: %d operations, %d MiB accounted, %d MiB peak resident, %d GC cycles, %.1f MiB/s allocated", c.name,
-			ops, s.Bytes()>>20, peak>>20, cycles, float64(after.TotalAlloc-before.TotalAlloc)/(1<<20)/soak.Seconds())
-		require.LessOrEqual(t, s.Bytes(), int64(bound))
-		require.LessOrEqual(t, peak, c.peak, c.name)
-		check(t, s)
+	if !offheap.Enabled {
+		t.Skip("the Store is on the heap")
 	}
+	const bound, other = 512 << 20, 32 << 20
+	debug.FreeOSMemory()
+	s := New(Options{MaxBytes: bound, Shards: 4096})
+	rng := rand.New(rand.NewPCG(1, 1))
+	value := make([]byte, 1<<20)
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	var peak int64
+	var buf []byte
+	start := time.Now()
+	ops := 0
+	for ; time.Since(start) < *soak; ops++ {
+		k := numbered(rng.IntN(20_000_000))
+		k.Shard = uint16(k.Hash % 4096)
+		size := rng.IntN(400)
+		if rng.IntN(1000) == 0 {
+			size = rng.IntN(len(value))
+		}
+		var ok bool
+		if buf, _, ok = s.Read(k, buf[:0]); !ok {
+			require.NoError(
+				t,
+				s.Put(k, Meta{Expires: time.Since(start) + time.Duration(rng.IntN(20))*time.Second}, value[:size]),
+			)
+		}
+		if ops%100_000 == 0 {
+			peak = max(peak, residentBytes(t))
+		}
+	}
+	runtime.ReadMemStats(&after)
+	cycles := after.NumGC - before.NumGC
+	t.Logf("%d operations, %d MiB accounted, %d MiB peak resident, %d GC cycles, %.1f MiB/s allocated",
+		ops, s.Bytes()>>20, peak>>20, cycles, float64(after.TotalAlloc-before.TotalAlloc)/(1<<20)/soak.Seconds())
+	require.LessOrEqual(t, s.Bytes(), int64(bound))
+	require.LessOrEqual(t, peak, int64(bound+bound/10+other))
+	check(t, s)
 }
 
 // TestWraparoundSoak cycles through the rings of a minimal Store for the

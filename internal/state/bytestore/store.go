@@ -1,10 +1,11 @@
 package bytestore
 
 import (
-	"bytes"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/peercache/peercache/internal/base/offheap"
 )
 
 // A Store is an in-memory cache of byte slices with a memory limit. It is safe
@@ -17,6 +18,8 @@ type Store struct {
 	onRenew     func(hash uint64)
 	segments    []segment
 	shardBitmap shardBitmap
+	arena       *offheap.Arena // see memory.go
+	closed      atomic.Bool
 
 	maxBytes  atomic.Int64
 	limit     atomic.Int64    // limit for used: maxBytes minus layout.reserve
@@ -33,8 +36,8 @@ type Store struct {
 	// limitMu serializes changes to limits. It must be acquired before a
 	// segment's lock.
 	limitMu sync.Mutex
-	// resizeMu serializes SetMaxBytes. It must be acquired before a segment's
-	// lock.
+	// resizeMu serializes SetMaxBytes and Close. It must be acquired before a
+	// segment's lock.
 	resizeMu sync.Mutex
 	pool     pool // The pool's lock must be acquired after a segment's lock.
 }
@@ -52,7 +55,9 @@ func New(o Options) *Store {
 		now:      o.Now,
 		onEvict:  o.OnEvict,
 		onRenew:  o.OnRenew,
+		arena:    new(offheap.Arena),
 	}
+	s.pool.arena = s.arena
 	if s.now == nil {
 		start := time.Now()
 		s.now = func() time.Duration { return time.Since(start) }
@@ -65,6 +70,7 @@ func New(o Options) *Store {
 	s.pool.reset(lay)
 	for i := range s.segments {
 		s.segments[i].id = i
+		s.segments[i].arena = s.arena
 		s.segments[i].layout = lay
 		s.segments[i].split = newSplit()
 	}
@@ -74,6 +80,7 @@ func New(o Options) *Store {
 func (s *Store) setLimit(n int64, lay *layout) {
 	s.layout.Store(lay)
 	s.maxBytes.Store(n)
+	s.arena.SetCapacity(n)
 	s.limit.Store(n - lay.reserve(s.geometry.segments))
 }
 
@@ -127,20 +134,21 @@ func (s *Store) ReadBrief(k *Key, b *BriefMeta, dst []byte) ([]byte, bool) {
 	return g.copyAndUnlock(r, dst), true
 }
 
-// ReadShared is like Read, but returns a large value without copying it. Small
-// values are copied into buf, which must be empty. The caller must not modify
-// the returned value.
-func (s *Store) ReadShared(k Key, buf []byte) ([]byte, Meta, bool) {
+// ReadPinned is like Read, but does not copy a value that is larger than
+// MaxUnpinnedBytes. Such a value must not be modified, and is valid only until
+// the caller releases the Pin. A smaller value is appended to buf, which must be
+// empty, and the Pin is zero.
+func (s *Store) ReadPinned(k Key, buf []byte) (value []byte, m Meta, pin Pin, ok bool) {
 	g, slot, r := s.lookup(&k, true)
 	defer g.mu.Unlock()
 	if slot < 0 {
-		return nil, Meta{}, false
+		return nil, m, pin, false
 	}
-	v := g.value(r)
-	if !r.external() {
-		v = append(buf, v...)
+	r.readMeta(&m, g.ringOf(slot))
+	if value = g.value(r); len(value) > MaxUnpinnedBytes {
+		return value, m, g.pin(r), true
 	}
-	return v, g.meta(r, g.ringOf(slot)), true
+	return append(buf, value...), m, pin, true
 }
 
 // View calls f with the value stored under k, and counts as an access. If k is
@@ -211,9 +219,17 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 	var reserved int64 // bytes reserved but not yet used
 	var g, other *segment
 	var res reservation
-	defer res.end()
+	defer func() {
+		s.arena.Free(data) // nil if it was stored
+		res.end()
+	}()
 	for {
 		g, other = d.lock(s)
+		if s.closed.Load() {
+			unlock(g, other)
+			s.used.Add(-reserved)
+			return Keep, ErrClosed
+		}
 		need := g.plan(s, d)
 		if need <= reserved && (data != nil || !d.external) {
 			break
@@ -228,6 +244,7 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 		if need > reserved {
 			if res.begin(&s.reserveMu); !s.acquire(g, need-reserved) {
 				s.used.Add(-reserved)
+				s.arena.Free(data)
 				reserved, data = 0, nil
 				if !res.upgrade() {
 					return Keep, ErrTooLarge
@@ -237,10 +254,7 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 			reserved = need
 		}
 		if d.external && data == nil {
-			name := make([]byte, d.klen)
-			k.copyTo(name)
-			// bytes.Join does not zero the memory before copying.
-			data = bytes.Join([][]byte{name, value}, nil)
+			data = newExtent(s.arena, k, value)
 		}
 	}
 	defer func() {
@@ -263,7 +277,9 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 	}
 	switch action {
 	case Put:
-		g.store(s, d, data, &reserved)
+		if g.store(s, d, data, &reserved); d.external {
+			data = nil
+		}
 	case Remove:
 		if d.slot >= 0 {
 			reserved += g.remove(s, d.slot, g.at(uint32(g.index.slots[d.slot])))
@@ -294,7 +310,11 @@ func (s *Store) Len() int {
 // Bytes returns the number of bytes that the Store uses, which never exceeds
 // MaxBytes.
 func (s *Store) Bytes() int64 {
-	return s.used.Load()
+	used := s.used.Load()
+	if lost := s.arena.Fragmentation(); lost > 0 {
+		return min(used+lost, s.maxBytes.Load())
+	}
+	return used
 }
 
 // IsFarFromFull reports whether the Store uses less than half of its memory
@@ -318,7 +338,7 @@ type Stats struct {
 
 // Stats returns the current statistics of the Store.
 func (s *Store) Stats() Stats {
-	st := Stats{Bytes: s.used.Load(), MaxBytes: s.maxBytes.Load()}
+	st := Stats{Bytes: s.Bytes(), MaxBytes: s.maxBytes.Load()}
 	for i := range s.segments {
 		g := &s.segments[i]
 		g.mu.Lock()

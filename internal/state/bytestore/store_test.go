@@ -54,25 +54,30 @@ func TestSimple(t *testing.T) {
 	check(t, s)
 }
 
-// A value returned by ReadShared does not change when its entry is overwritten.
-func TestReadShared(t *testing.T) {
+// A value returned by ReadPinned does not change until the Pin is released.
+func TestReadPinned(t *testing.T) {
 	s := New(Options{Now: func() time.Duration { return 0 }})
 	k := Key{Hash: 1, Name: "k"}
-	_, _, ok := s.ReadShared(k, nil)
+	_, _, _, ok := s.ReadPinned(k, nil)
 	require.False(t, ok)
-	for _, size := range []int{0, 10, 1 << 20} {
+	for _, size := range []int{0, MaxUnpinnedBytes, 1 << 20} {
 		value := bytes.Repeat([]byte("v"), size)
 		require.NoError(t, s.Put(k, Meta{Frequency: 2}, value))
-		one, m, ok := s.ReadShared(k, nil)
+		one, m, pin, ok := s.ReadPinned(k, nil)
 		require.True(t, ok)
 		require.Positive(t, m.Frequency)
-		other, _, _ := s.ReadShared(k, nil)
+		require.Equal(t, size <= MaxUnpinnedBytes, pin.IsZero())
+		other, _, otherPin, _ := s.ReadPinned(k, nil)
 		if size > 0 {
-			require.Equal(t, size > 1000, &one[0] == &other[0], "only large values are shared")
-			require.True(t, size < 1000 || cap(one) == size, "a shared value must have no spare capacity")
+			require.Equal(t, pin.IsZero(), &one[0] != &other[0], "only pinned values are shared")
+			require.True(t, pin.IsZero() || cap(one) == size, "a shared value must have no spare capacity")
 		}
-		require.NoError(t, s.Put(k, Meta{}, bytes.Repeat([]byte("w"), size)))
+		otherPin.Release()
+		for range 3 {
+			require.NoError(t, s.Put(k, Meta{}, bytes.Repeat([]byte("w"), size)))
+		}
 		require.True(t, bytes.Equal(value, one))
+		pin.Release()
 	}
 	require.Equal(t, uint64(6), s.Stats().Hits)
 	check(t, s)
@@ -436,7 +441,7 @@ func heapInUse() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// The memory limit holds for actual heap usage, and memory is allocated only on
+// The memory limit holds for actual memory usage, and memory is allocated only on
 // demand.
 func TestHeap(t *testing.T) {
 	if testing.Short() {
@@ -463,16 +468,16 @@ func TestHeap(t *testing.T) {
 				require.NoError(t, s.Put(k, Meta{}, make([]byte, size.value)))
 			}
 		}
-		held := heapInUse() - before
+		held := heapInUse() - before + s.arena.Resident()
 		t.Logf(
-			"values of %6d bytes: heap %8d, accounted %8d, limit %8d, entries %d",
+			"values of %6d bytes: held %8d, accounted %8d, limit %8d, entries %d",
 			size.value,
 			held,
 			s.Bytes(),
 			bound,
 			s.Len(),
 		)
-		require.Less(t, held, int64(bound+bound/100))
+		require.Less(t, held, int64(bound+bound/100+bound/16)) // the arena may keep 1/16 in free pages
 		require.Greater(t, s.Bytes(), int64(bound*90/100))
 		runtime.KeepAlive(s)
 	}

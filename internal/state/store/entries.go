@@ -1,6 +1,9 @@
 package store
 
-import "github.com/peercache/peercache/internal/state/bytestore"
+import (
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/bytestore"
+)
 
 // Bytes returns the number of bytes used by the entries of all caches.
 func (s *Store) Bytes() int64 { return s.Entries.Bytes() }
@@ -8,6 +11,21 @@ func (s *Store) Bytes() int64 { return s.Entries.Bytes() }
 // SetMaxBytes sets the memory limit for the entries of all caches, and evicts
 // entries until the limit is met.
 func (s *Store) SetMaxBytes(n int64) { s.Entries.SetMaxBytes(n) }
+
+// Close drops all entries and frees their memory. Later writes fail with
+// protocol.ErrClosed. The watermarks do not cover the dropped entries, so the
+// node must have stopped serving its peers.
+func (s *Store) Close() { s.Entries.Close() }
+
+// CheckOpen returns protocol.ErrClosed if the Store is closed. An operation that
+// may run concurrently with Close calls it after reading, so that it does not
+// report the dropped entries as absent.
+func (s *Store) CheckOpen() error {
+	if s.Entries.Closed() {
+		return protocol.ErrClosed
+	}
+	return nil
+}
 
 // Limit returns the memory limit of a cache in bytes, or 0 if it has none.
 func (s *Store) Limit(ns *Namespace) int64 { return s.Entries.NamespaceLimit(ns.ID) }
@@ -24,7 +42,8 @@ func (s *Store) CanPutQuickly(ns *Namespace, n int) bool {
 	return !shrinksNear && s.Entries.CanPutQuickly(ns.ID, n)
 }
 
-// Iterate returns an iterator over the entries of all caches in a shard.
+// Iterate returns an iterator over the entries of all caches in a shard. The
+// caller must close it.
 func (s *Store) Iterate(shard int) *bytestore.Iterator { return s.Entries.Iterate(uint16(shard)) }
 
 // TouchHash records an access to the entry with the given key hash, which makes

@@ -32,7 +32,9 @@ func Fingerprint(e *bytestore.Entry) uint64 {
 // Fingerprints returns the fingerprints of up to maxFingerprints entries stored
 // in a shard.
 func (s *Store) Fingerprints(shard int) (fingerprints []uint64) {
-	for it := s.Entries.Iterate(uint16(shard)); it.Next() && len(fingerprints) < maxFingerprints; {
+	it := s.Entries.Iterate(uint16(shard))
+	defer it.Close()
+	for it.Next() && len(fingerprints) < maxFingerprints {
 		e := it.Entry()
 		fingerprints = append(fingerprints, Fingerprint(&e))
 	}

@@ -10,6 +10,7 @@
 package store
 
 import (
+	"errors"
 	"fmt"
 	"hash/maphash"
 	"sync/atomic"
@@ -88,12 +89,18 @@ func (s *Store) Lookup(ns *Namespace, key string, acceptStale bool) (protocol.En
 	return s.finishLookup(k.Hash, value, meta, ok, acceptStale)
 }
 
-// LookupShared is like Lookup, but does not copy a large value. The caller must not
-// modify the value.
-func (s *Store) LookupShared(ns *Namespace, key string, acceptStale bool) (protocol.Entry, bool) {
+// LookupPinned is like Lookup, but does not copy a large value. The caller must
+// not modify the value, and must release the Pin when it has finished with the
+// value. The Pin is zero if there is no hit.
+func (s *Store) LookupPinned(ns *Namespace, key string, acceptStale bool) (protocol.Entry, bytestore.Pin, bool) {
 	k := ns.Key(key)
-	value, meta, ok := s.Entries.ReadShared(k, []byte{})
-	return s.finishLookup(k.Hash, value, meta, ok, acceptStale)
+	value, meta, pin, ok := s.Entries.ReadPinned(k, []byte{})
+	e, hit := s.finishLookup(k.Hash, value, meta, ok, acceptStale)
+	if !hit {
+		pin.Release()
+		return protocol.Entry{}, bytestore.Pin{}, false
+	}
+	return e, pin, true
 }
 
 func (s *Store) finishLookup(
@@ -244,6 +251,9 @@ func (s *Store) apply(
 		}
 		return bytestore.Put
 	})
+	if errors.Is(err, bytestore.ErrClosed) {
+		return false, protocol.ErrClosed
+	}
 	if err != nil {
 		return false, fmt.Errorf("%w: key and value total %d bytes", protocol.ErrTooLarge, len(key)+len(e.Value))
 	}
