@@ -112,9 +112,12 @@ type Config struct {
 	// unused, and shrink as the stored entries grow. A node that reads many
 	// keys may therefore use most of MaxBytes even if it stores few.
 	//
-	// The limit does not include garbage, which by default can grow as large as
-	// the live heap. See package lru for how to choose GOMEMLIMIT for a large
-	// cache.
+	// On 64-bit Linux, macOS and the BSDs, stored entries are outside the Go
+	// heap, where GOMEMLIMIT and heap profiles do not see them. A node whose
+	// store is full typically needs at most 1.25 times MaxBytes without any
+	// tuning. The near caches and the entries of linearizable caches are on the
+	// heap, where garbage can double their size. See "Memory" in
+	// docs/OPERATIONS.md for how to size a container.
 	MaxBytes int64
 
 	// MaxValueBytes limits the encoded size of one value, in bytes. It must be

@@ -24,19 +24,22 @@
 // entries that are no longer read. Keys that are set after a miss, as in a scan,
 // do not. A Store uses no goroutines or timers.
 //
-// # Garbage collection
+// # Garbage collection and resident memory
 //
-// Entries are stored in pointer-free blocks on the Go heap, so a Store adds
-// only about a millisecond to a garbage collection cycle regardless of its
-// size. The blocks do affect the collector's pacing, however. With the default
-// GOGC of 100, the heap grows to twice the live memory, and a full Store is
-// live memory. For example, a program with a 512 MiB Store and a high
-// allocation rate peaked at 1,044 MiB.
+// On 64-bit Linux, macOS and the BSDs, a Store of at least 4 MiB keeps its
+// entries and its index outside the Go heap. The garbage collector neither scans
+// that memory nor counts it when it decides how much garbage may accumulate, so
+// a Store needs no tuning. Its resident size is about MaxBytes when it is full,
+// and up to a tenth more while the sizes of the values change. Free memory beyond
+// that is returned to the operating system, although macOS and the BSDs reclaim
+// it only when they need it.
 //
-// To avoid this, use GOMEMLIMIT or debug.SetMemoryLimit to set a limit of 1.125
-// times MaxBytes plus the memory that the rest of the program needs. With a
-// limit of 624 MiB, the example program used 624 MiB, and the collector ran
-// twice per second instead of once every two seconds. A 10 GiB Store needs a
-// limit of 11.25 GiB plus the rest of the program, and may use 20 GiB without a
-// limit.
+// GOMEMLIMIT, runtime.MemStats and heap profiles do not see this memory. Use
+// [Store.Stats] to monitor it. If you set GOMEMLIMIT, subtract 1.1 times MaxBytes
+// from the memory that the process may use.
+//
+// On other platforms, such as Windows, and in builds with the race detector, the
+// entries are in pointer-free blocks on the Go heap. With the default GOGC, the
+// process may then grow to twice MaxBytes. To prevent that, set GOMEMLIMIT to
+// 1.125 times MaxBytes plus the memory that the rest of the program needs.
 package lru

@@ -54,3 +54,16 @@ func BenchmarkAppend(b *testing.B) {
 		buf, _ = s.Append(buf[:0], "user:42")
 	}
 }
+
+func TestClose(t *testing.T) {
+	s := lru.New(lru.Options{})
+	require.NoError(t, s.Set("k", []byte("v")))
+	value, _ := s.Get("k")
+	s.Close()
+	s.Close()
+	require.Equal(t, "v", string(value))
+	_, ok := s.Get("k")
+	require.False(t, ok)
+	require.ErrorIs(t, s.Set("k", nil), lru.ErrClosed)
+	require.Zero(t, s.Stats().Bytes)
+}

@@ -63,8 +63,10 @@ spec:
         - name: CACHE_SECRET
           valueFrom:
             secretKeyRef: {name: users-cache, key: secret}
-        - name: GOMEMLIMIT # Config.MaxBytes (256 MiB by default) plus headroom for the program
-          value: 450MiB
+        # GOMEMLIMIT covers the program and the near caches, but not the stored entries, which are
+        # outside the Go heap. Keep it Config.MaxBytes (256 MiB by default) below the memory limit.
+        - name: GOMEMLIMIT
+          value: 320MiB
         ports:
         - {name: http, containerPort: 8080}
         readinessProbe: # succeeds once the pod has synced its shards
@@ -75,8 +77,8 @@ spec:
           preStop:
             sleep: {seconds: 5} # wait for the service to stop routing requests to this pod
         resources:
-          requests: {cpu: 250m, memory: 512Mi}
-          limits: {memory: 512Mi}
+          requests: {cpu: 250m, memory: 576Mi}
+          limits: {memory: 576Mi}
 ---
 # Evict one pod at a time, because any two pods may hold the only copies of a key.
 apiVersion: policy/v1

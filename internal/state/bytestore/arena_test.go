@@ -66,7 +66,7 @@ func TestCloseWhileInUse(t *testing.T) {
 	check(t, s)
 	require.Zero(t, s.Len())
 	require.Zero(t, s.Bytes())
-	require.Zero(t, s.arena.Resident())
+	require.Zero(t, s.OffHeapBytes())
 	require.ErrorIs(t, s.Set("k", nil), ErrClosed)
 }
 
@@ -77,7 +77,7 @@ func TestPinOutlivesClose(t *testing.T) {
 	s.Close()
 	require.True(t, isUniform(value, 7))
 	pin.Release()
-	require.Zero(t, s.arena.Resident())
+	require.Zero(t, s.OffHeapBytes())
 }
 
 // The arena becomes unreachable with its Store, which runs its cleanup, but not
@@ -117,7 +117,7 @@ func TestFragmentationCountsAgainstLimit(t *testing.T) {
 	require.Greater(t, s.arena.Fragmentation(), int64(limit/4))
 	for i := range 1000 {
 		require.NoError(t, s.Put(numbered(n+i), Meta{}, value))
-		require.LessOrEqual(t, s.arena.Resident(), int64(limit+limit/16+limit/32))
+		require.LessOrEqual(t, s.OffHeapBytes(), int64(limit+limit/16+limit/32))
 		require.LessOrEqual(t, s.Bytes(), int64(limit))
 	}
 	check(t, s)

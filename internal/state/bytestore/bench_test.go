@@ -2,6 +2,7 @@ package bytestore
 
 import (
 	"encoding/binary"
+	"fmt"
 	"math/rand/v2"
 	"sync/atomic"
 	"testing"
@@ -117,6 +118,32 @@ func BenchmarkInsert(b *testing.B) {
 
 // BenchmarkMixed measures a read-through workload, in which each miss is
 // followed by a Put. A tenth of the keys fit in the Store.
+// BenchmarkLargeValues inserts into and reads from a full Store.
+func BenchmarkLargeValues(b *testing.B) {
+	for _, size := range []int{4 << 10, 100 << 10, 1 << 20} {
+		const limit = 64 << 20
+		s, value, next := New(Options{MaxBytes: limit}), make([]byte, size), 0
+		insert := func() {
+			next++
+			_ = s.Put(Key{Hash: uint64(next), Name: "key"}, Meta{}, value)
+		}
+		for range 2 * limit / size {
+			insert()
+		}
+		b.Run(fmt.Sprintf("Insert/%d", size), func(b *testing.B) {
+			for b.Loop() {
+				insert()
+			}
+		})
+		b.Run(fmt.Sprintf("Hit/%d", size), func(b *testing.B) {
+			insert()
+			for b.Loop() {
+				s.Read(Key{Hash: uint64(next), Name: "key"}, value[:0])
+			}
+		})
+	}
+}
+
 func BenchmarkMixed(b *testing.B) {
 	s := New(Options{MaxBytes: 16 << 20})
 	z := rand.NewZipf(rand.New(rand.NewPCG(1, 2)), 1.01, 1, 1_000_000)

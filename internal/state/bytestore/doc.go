@@ -43,8 +43,18 @@
 // [Store.RemoveIf]. Their memory is reclaimed when eviction reaches them. A
 // Store uses no goroutines or timers.
 //
-// Package lru documents the effect on the garbage collector and how to choose
-// GOMEMLIMIT. To measure the effect, run:
+// # Memory outside the Go heap
+//
+// Entries and tables are allocated with package offheap, and their memory is
+// reused as soon as they are removed. A key or value that the Store passes to a
+// callback is therefore valid only during the call, and one from an [Iterator] or
+// [Store.ReadPinned] only until it is released. All other methods return copies.
+// [Store.Close] frees the memory, and so does the garbage collector once the
+// Store is unreachable.
+//
+// The allocator keeps free memory of up to a tenth of MaxBytes resident in
+// addition to the limit. Package lru documents the consequences for GOMEMLIMIT.
+// To measure the resident size, run:
 //
 //	go test -run ResidentMemory -soak 1m ./internal/state/bytestore
 //

@@ -91,6 +91,10 @@ func (p *pool) reset(lay *layout) {
 // however the sizes of the values change.
 func (s *Store) usable() int64 { return s.limit.Load() - s.arena.Fragmentation() }
 
+// OffHeapBytes returns the size of the Store's resident memory outside the Go
+// heap, including free memory that is kept for reuse.
+func (s *Store) OffHeapBytes() int64 { return s.arena.Resident() }
+
 // Close removes all entries, without calling OnEvict, and returns the Store's
 // memory to the operating system as soon as no Pin or Iterator uses it. Close
 // is idempotent and may be called concurrently with other methods. A closed

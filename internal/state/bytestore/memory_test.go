@@ -35,7 +35,7 @@ func BenchmarkMemory(b *testing.B) {
 			binary.BigEndian.PutUint64(key[:], uint64(i))
 			_ = s.Put(Key{Hash: xxhash.Sum64(key[:]), Bytes: key[:]}, Meta{}, value)
 		}
-		after := heap() + uint64(s.arena.Resident())
+		after := heap() + uint64(s.OffHeapBytes())
 		best := time.Hour
 		for range 5 {
 			t := time.Now()

@@ -468,7 +468,7 @@ func TestHeap(t *testing.T) {
 				require.NoError(t, s.Put(k, Meta{}, make([]byte, size.value)))
 			}
 		}
-		held := heapInUse() - before + s.arena.Resident()
+		held := heapInUse() - before + s.OffHeapBytes()
 		t.Logf(
 			"values of %6d bytes: held %8d, accounted %8d, limit %8d, entries %d",
 			size.value,
