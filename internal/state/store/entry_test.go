@@ -39,13 +39,16 @@ func TestTrailerRoundTrip(t *testing.T) {
 			buffer := bytes.Repeat([]byte{0xff}, size+200)
 			ns, want := applyNew(t, s, "k", protocol.Entry{Value: buffer[:size], Meta: meta})
 			require.Equal(t, len(buffer), bytes.Count(buffer, []byte{0xff}), "the caller's buffer was modified")
-			for _, lookup := range []func(*Namespace, string, bool) (protocol.Entry, bool){s.Lookup, s.LookupShared} {
-				got, ok := lookup(ns, "k", false)
-				require.True(t, ok)
+			copied, ok := s.Lookup(ns, "k", false)
+			require.True(t, ok)
+			pinned, pin, ok := s.LookupPinned(ns, "k", false)
+			require.True(t, ok)
+			for _, got := range []protocol.Entry{copied, pinned} {
 				require.True(t, bytes.Equal(want.Value, got.Value))
 				require.Equal(t, meta, got.Meta)
 				require.Zero(t, got.Flags)
 			}
+			pin.Release()
 			head, _ := s.Head(ns, "k")
 			require.Equal(t, meta, head.Meta)
 		}
