@@ -138,7 +138,7 @@ func (g *segment) discard(s *Store) (freed int64) {
 		c.add(-c.entries, -c.bytes)
 	}
 	g.startRings(g.rings)
-	g.dead = [2]uint64{}
+	g.dead, g.ringExternal = [2]uint64{}, [2]int64{}
 	s.inline.Add(-g.inline.Load())
 	return g.inline.Swap(0) + g.external.Swap(0) + g.releaseTables(s)
 }
