@@ -83,7 +83,7 @@ func TestConcurrentWritesShareRequests(t *testing.T) {
 			forEachAtOnce(func(i int, key string) {
 				assert.NoError(t, c.client.Set(ctx, key, "value of "+key, peercache.ReportVersion(&versions[i])))
 			})
-			require.Less(t, time.Since(start), 5*latency)
+			require.LessOrEqual(t, time.Since(start), 4*latency+time.Millisecond)
 			require.Less(t, c.requests()-before, int64(1000))
 			entries, err := c.client.LookupEntries(ctx, numberedKeys("key", 1000))
 			require.NoError(t, err)
@@ -93,6 +93,24 @@ func TestConcurrentWritesShareRequests(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestFewWritesAreNotDelayed checks that a write does not wait for a group to fill
+// when only a few writes are in flight.
+func TestFewWritesAreNotDelayed(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newGroupCommitCluster(t, time.Millisecond)
+		var wg sync.WaitGroup
+		for range 4 {
+			wg.Go(func() {
+				start := time.Now()
+				assert.NoError(t, c.client.Set(t.Context(), "k", "v"))
+				assert.Equal(t, 4*time.Millisecond, time.Since(start))
+			})
+			time.Sleep(100 * time.Microsecond)
+		}
+		wg.Wait()
+	})
 }
 
 // TestCancelledWriteDoesNotAffectItsGroup cancels a third of the writes at various

@@ -92,8 +92,9 @@ func (wr *Writer) ServeAbort(ctx context.Context, req mux.Request) mux.Reply {
 // Otherwise it records the operation as failed, so that it cannot start later.
 func (o *operationLog) abort(ctx context.Context, id uint64) error {
 	for ctx.Err() == nil {
-		if op := o.begin(id); op != nil {
-			o.end(op, &Write{Write: protocol.Write{OpID: id}, Err: errAborted})
+		if w := o.beginOne(id); w != nil {
+			w.Err = errAborted
+			o.end(w.AsBatch())
 			return nil
 		}
 		op, done := o.waitFor(id)

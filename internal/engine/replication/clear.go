@@ -187,11 +187,11 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 			return peer.ErrorReply(err)
 		}
 	}
-	op := wr.operations.begin(id)
-	if op == nil {
+	w := wr.operations.beginOne(id)
+	if w == nil {
 		return peer.ErrorReply(errAborted)
 	}
-	defer wr.operations.end(op, &Write{Write: protocol.Write{OpID: id}})
+	defer wr.operations.end(w.AsBatch())
 	err = wr.executeClear(ctx, ns, shards, until)
 	var partial *protocol.PartialWriteError
 	switch {

@@ -285,13 +285,22 @@ func (wr *Writer) groupByOwner(
 	ns *store.Namespace, v *cluster.View, writes []*Write,
 ) (groups writesByOwner, retry, lost []*Write) {
 	var buf [4]ring.Member
+	healthy := make([]uint64, 0, 8) // incarnations of the owners that were found healthy
 	groups.Expected = len(writes) / max(len(v.Members), 1)
 	for _, w := range writes {
 		owners := v.AppendMembers(buf[:0], v.Current, ring.ShardOf(ns.Keyspace, w.Key))
 		if w.Cond {
 			owners = owners[:min(1, len(owners))]
 		}
-		i := wr.pickOwner(owners, w)
+		// A first attempt goes to a healthy primary, which needs no second check.
+		if len(owners) > 0 && w.failedOwners == nil && slices.Contains(healthy, owners[0].Incarnation) {
+			groups.Add(owners[0], w, 0)
+			continue
+		}
+		i, isHealthy := wr.pickOwner(owners, w)
+		if isHealthy && !slices.Contains(healthy, owners[i].Incarnation) {
+			healthy = append(healthy, owners[i].Incarnation)
+		}
 		if i < 0 && w.resetIfAllRedirected(owners) {
 			retry = append(retry, w)
 			continue
@@ -342,20 +351,20 @@ func (w *Write) resetIfAllRedirected(owners []ring.Member) bool {
 // pickOwner returns the index of the first owner that has not failed for w, or
 // -1 if there is none. It prefers healthy owners, because an unresponsive owner
 // could apply the request long after it was sent.
-func (wr *Writer) pickOwner(owners []ring.Member, w *Write) int {
+func (wr *Writer) pickOwner(owners []ring.Member, w *Write) (index int, healthy bool) {
 	first := -1
 	for i, m := range owners {
 		if w.failedOwners[m.Incarnation] != nil {
 			continue
 		}
 		if m.Incarnation == wr.local.Incarnation || wr.peers.Healthy(m) {
-			return i
+			return i, true
 		}
 		if first < 0 {
 			first = i
 		}
 	}
-	return first
+	return first, false
 }
 
 // unavailableError returns an ErrUnavailable that contains msg and the failure

@@ -17,10 +17,10 @@ import (
 // This file implements group commit: concurrent write calls to one owner share a
 // request, and therefore also share the owner's requests to the replicas.
 //
-// A call never waits for a timer or for another request. If other calls to the
-// same owners are in flight, a new call opens a group and yields the processor
-// once. The calls that start in the meantime join the group. Groups thus form only
-// when callers are queueing for the CPU, which is when they pay off.
+// A lone call is sent at once. If other calls to the same owners are in flight, a new
+// call opens a group and yields the processor, and the calls that start in the
+// meantime join the group. If many calls are in flight, the group also stays open
+// until one of their requests has finished, but for at most a millisecond.
 //
 // Only the first request of a call is shared. Each call keeps its own timeouts,
 // retries and failover. If one caller stops waiting, the shared request is
@@ -34,6 +34,10 @@ const (
 	// maxGroupBytes limits the size of a shared request, so that it never needs the
 	// bulk connection.
 	maxGroupBytes = mux.MaxFrameBody / 8
+	// If at least busyLaneCalls calls are in flight, a new group waits for one of
+	// their requests to finish, for up to maxGroupDelay.
+	busyLaneCalls = 4
+	maxGroupDelay = time.Millisecond
 	// A shared request has the earliest deadline of its calls. A call loses at most
 	// 1/deadlineTolerance of its remaining time in this way.
 	deadlineTolerance = 16
@@ -52,8 +56,9 @@ type laneKey struct {
 
 // A lane is the state of the calls with one laneKey.
 type lane struct {
-	calls int         // calls that are inside groupCommit.try
-	open  *writeGroup // group that calls may join, or nil
+	calls   int         // calls that are inside groupCommit.try
+	leaders int         // those of the calls that send a request
+	open    *writeGroup // group that calls may join, or nil
 }
 
 // groupCommit sends the first requests of write calls. It is safe for concurrent
@@ -82,6 +87,10 @@ type writeGroup struct {
 	ctx    context.Context // context of the shared request
 	cancel context.CancelFunc
 
+	// ready is signaled when another request of the lane has finished. It is nil if
+	// the group does not wait for that.
+	ready chan struct{}
+
 	tried    chan struct{} // closed when peer.Pool.Try has returned
 	progress chan struct{} // closed when the owner has sent a progress reply
 	done     chan struct{} // closed when the following fields are set
@@ -99,12 +108,12 @@ func (gc *groupCommit) try(ctx context.Context, s *writeCall) (mux.Reply, peer.R
 		return gc.tryAlone(ctx, s)
 	}
 	g, offset := gc.enter(ctx, key, s)
-	defer gc.leave(key)
+	defer gc.leave(key, offset == 0)
 	switch {
 	case g == nil:
 		return gc.tryAlone(ctx, s)
 	case offset == 0:
-		runtime.Gosched()
+		g.collect()
 		if gc.seal(key, g); len(g.calls) == 1 {
 			g.cancel()
 			return gc.tryAlone(ctx, s)
@@ -163,7 +172,7 @@ func (gc *groupCommit) enter(ctx context.Context, key laneKey, s *writeCall) (g 
 	defer gc.mu.Unlock()
 	l := gc.lanes[key]
 	if l == nil {
-		gc.lanes[key] = &lane{calls: 1}
+		gc.lanes[key] = &lane{calls: 1, leaders: 1}
 		return nil, 0
 	}
 	l.calls++
@@ -173,6 +182,10 @@ func (gc *groupCommit) enter(ctx context.Context, key laneKey, s *writeCall) (g 
 			tried: make(chan struct{}), progress: make(chan struct{}), done: make(chan struct{}),
 		}
 		l.open.ctx, l.open.cancel = context.WithCancel(ctx)
+		if l.leaders > 0 && l.calls > busyLaneCalls {
+			l.open.ready = make(chan struct{}, 1)
+		}
+		l.leaders++
 	}
 	g = l.open
 	for _, other := range g.calls {
@@ -183,13 +196,34 @@ func (gc *groupCommit) enter(ctx context.Context, key laneKey, s *writeCall) (g 
 	return g, offset
 }
 
-func (gc *groupCommit) leave(key laneKey) {
+// leave removes a call from its lane. leader reports whether the call sent a request.
+func (gc *groupCommit) leave(key laneKey, leader bool) {
 	gc.mu.Lock()
 	defer gc.mu.Unlock()
 	l := gc.lanes[key]
+	if leader {
+		l.leaders--
+		if g := l.open; g != nil && len(g.ready) < cap(g.ready) {
+			g.ready <- struct{}{}
+		}
+	}
 	if l.calls--; l.calls == 0 {
 		delete(gc.lanes, key)
 	}
+}
+
+// collect gives other calls the time to join g.
+func (g *writeGroup) collect() {
+	if g.ready != nil {
+		timer := time.NewTimer(maxGroupDelay)
+		defer timer.Stop()
+		select {
+		case <-g.ready:
+		case <-timer.C:
+		case <-g.ctx.Done():
+		}
+	}
+	runtime.Gosched()
 }
 
 // seal prevents further calls from joining g.

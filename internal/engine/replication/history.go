@@ -16,10 +16,22 @@ const minHistory = 64
 // collector to scan. The zero value is empty.
 type history struct {
 	records []result // indexed by sequence number modulo the length
-	buckets []uint64 // sequence number of the newest record in each bucket
+	buckets []bucket
 	// The stored records have the sequence numbers dropped+1 to added.
 	dropped, added uint64
 }
+
+// A bucket is an element of the hash index. Its high 48 bits are the sequence number
+// of the newest record. Its low 16 bits are a Bloom filter of the IDs in the chain,
+// which spares most lookups of a new ID a CPU cache miss.
+type bucket uint64
+
+const filterBits = 16
+
+func (b bucket) newest() uint64 { return uint64(b >> filterBits) }
+
+// filterOf returns the filter bit of an operation ID.
+func filterOf(id uint64) bucket { return 1 << (id >> 32 % filterBits) }
 
 // A result is the record of a finished operation.
 type result struct {
@@ -36,14 +48,14 @@ func (h *history) record(seq uint64) *result { return &h.records[seq&uint64(len(
 
 // bucket returns the bucket of an operation ID. IDs are random, except for their
 // lowest bit.
-func (h *history) bucket(id uint64) *uint64 { return &h.buckets[id>>1&uint64(len(h.buckets)-1)] }
+func (h *history) bucket(id uint64) *bucket { return &h.buckets[id>>1&uint64(len(h.buckets)-1)] }
 
 // find returns the newest record with the given ID, or nil if there is none.
 func (h *history) find(id uint64) *result {
-	if h.len() == 0 {
+	if h.len() == 0 || *h.bucket(id)&filterOf(id) == 0 {
 		return nil
 	}
-	for seq := *h.bucket(id); seq > h.dropped; {
+	for seq := h.bucket(id).newest(); seq > h.dropped; {
 		r := h.record(seq)
 		if r.id == id {
 			return r
@@ -60,18 +72,18 @@ func (h *history) find(id uint64) *result {
 func (h *history) add(r result) {
 	if h.len() == len(h.records) {
 		old, size := *h, max(2*len(h.records), minHistory)
-		*h = history{records: make([]result, size), buckets: make([]uint64, size)}
+		*h = history{records: make([]result, size), buckets: make([]bucket, size)}
 		for old.len() > 0 {
 			h.add(*old.oldest())
 			old.dropOldest()
 		}
 	}
 	h.added++
-	bucket := h.bucket(r.id)
-	if r.older = 0; *bucket > h.dropped {
-		r.older = uint32(h.added - *bucket)
+	b, filter := h.bucket(r.id), filterOf(r.id)
+	if r.older = 0; b.newest() > h.dropped {
+		r.older, filter = uint32(h.added-b.newest()), filter|*b&(1<<filterBits-1)
 	}
-	*bucket, *h.record(h.added) = h.added, r
+	*b, *h.record(h.added) = bucket(h.added<<filterBits)|filter, r
 }
 
 // oldest returns the oldest record. The history must not be empty.

@@ -75,30 +75,39 @@ func (o *operationLog) findLocked(id uint64) *operation {
 // finishLocked records that an operation has ended, and removes it from byID. It
 // forgets the oldest operations if they have exceeded operationTTL or the log is
 // full.
-func (o *operationLog) finishLocked(id uint64, v version.Version, replicated bool) {
-	now := o.now()
-	for o.finished.len() == maxOperations || o.finished.len() > 0 && now-o.finished.oldest().at > operationTTL {
+func (o *operationLog) finishLocked(r result) {
+	for o.finished.len() == maxOperations || o.finished.len() > 0 && r.at-o.finished.oldest().at > operationTTL {
 		oldest := o.finished.oldest().id
 		o.finished.dropOldest()
 		if op := o.byID[oldest]; op != nil && op.ended {
 			delete(o.byID, oldest)
 		}
 	}
-	delete(o.byID, id)
-	o.finished.add(result{id: id, version: v, at: now, replicated: replicated})
+	delete(o.byID, r.id)
+	o.finished.add(r)
 }
 
-// begin adds a new operation, for which the caller must later call end. It
-// returns nil if the ID is already in the log.
-func (o *operationLog) begin(id uint64) *operation {
+// begin adds a new operation for each write and sets the write's op field. The field
+// is nil if the write's ID is already in the log. The caller must later call end.
+func (o *operationLog) begin(writes []*Write) {
+	ops := make([]operation, len(writes))
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.findLocked(id) != nil {
+	for i, w := range writes {
+		if w.op = nil; o.findLocked(w.OpID) == nil {
+			w.op, o.byID[w.OpID] = &ops[i], &ops[i]
+		}
+	}
+}
+
+// beginOne is like begin for an operation that is not a write of a key. It returns
+// the Write that must be passed to end, or nil if the ID is already in the log.
+func (o *operationLog) beginOne(id uint64) *Write {
+	w := &Write{Write: protocol.Write{OpID: id}}
+	if o.begin(w.AsBatch()); w.op == nil {
 		return nil
 	}
-	op := new(operation)
-	o.byID[id] = op
-	return op
+	return w
 }
 
 // contains reports whether the operation ID is in the log.
@@ -108,12 +117,21 @@ func (o *operationLog) contains(id uint64) bool {
 	return o.findLocked(id) != nil
 }
 
-// end records the result of the write w in op, which must have been returned by
-// begin. If the write was rejected before it got a version, the operation is
-// removed from the log so that a retry can execute the write.
-func (o *operationLog) end(op *operation, w *Write) {
+// end records the results of the writes for which begin has added an operation. If
+// a write was rejected before it got a version, its operation is removed from the
+// log so that a retry can execute the write.
+func (o *operationLog) end(writes []*Write) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+	now := o.now()
+	for _, w := range writes {
+		if w.op != nil {
+			o.endLocked(w.op, w, now)
+		}
+	}
+}
+
+func (o *operationLog) endLocked(op *operation, w *Write, now time.Duration) {
 	op.version, op.err, op.ended = w.version, w.Err, true
 	if op.done != nil {
 		close(op.done)
@@ -121,13 +139,14 @@ func (o *operationLog) end(op *operation, w *Write) {
 	rejected := w.Err == protocol.ErrWriteExpired || w.Err == protocol.ErrNotOwner || w.Err == protocol.ErrViewMismatch
 	switch {
 	case !rejected:
-		if o.finishLocked(w.OpID, op.version, false); w.Err != nil || !op.replicatedVersion.IsZero() {
+		o.finishLocked(result{id: w.OpID, version: op.version, at: now})
+		if w.Err != nil || !op.replicatedVersion.IsZero() {
 			o.byID[w.OpID] = op // The record in finished cannot hold these details.
 		}
 	case op.replicatedVersion.IsZero():
 		delete(o.byID, w.OpID)
 	default:
-		o.finishLocked(w.OpID, op.replicatedVersion, true)
+		o.finishLocked(result{id: w.OpID, version: op.replicatedVersion, at: now, replicated: true})
 	}
 }
 
@@ -140,11 +159,11 @@ func (o *operationLog) recordReplicated(id uint64, v version.Version) bool {
 	op := o.findLocked(id)
 	switch {
 	case op == nil:
-		o.finishLocked(id, v, true)
+		o.finishLocked(result{id: id, version: v, at: o.now(), replicated: true})
 		return true
 	case op.replicated && op.version.Compare(v) < 0:
 		// The primary has reassigned the write a higher version.
-		o.finishLocked(id, v, true)
+		o.finishLocked(result{id: id, version: v, at: o.now(), replicated: true})
 		return true
 	case !op.replicated && op.replicatedVersion.Compare(v) < 0:
 		// This node is also executing the write. Keep the replicated version in

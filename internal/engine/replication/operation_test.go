@@ -15,14 +15,19 @@ func TestOperationLogRetention(t *testing.T) {
 	var now time.Duration
 	o := newOperationLog(func() time.Duration { return now })
 	v := version.Version{Time: 7}
-	o.end(o.begin(assigned), &Write{Write: protocol.Write{OpID: assigned}, version: v})
-	o.end(o.begin(failed), &Write{Write: protocol.Write{OpID: failed}, version: v, Err: protocol.ErrUnavailable})
+	execute := func(id uint64, err error) {
+		w := o.beginOne(id)
+		w.SetResult(v, err)
+		o.end(w.AsBatch())
+	}
+	execute(assigned, nil)
+	execute(failed, protocol.ErrUnavailable)
 	require.True(t, o.recordReplicated(replicated, v))
 	require.True(t, o.recordReplicated(unasked, v))
 	require.Len(t, o.byID, 1, "successful operations must be stored in compact form")
 
 	for id, err := range map[uint64]error{assigned: nil, replicated: nil, failed: protocol.ErrUnavailable} {
-		require.Nil(t, o.begin(id))
+		require.Nil(t, o.beginOne(id))
 		require.True(t, o.wasApplied(id))
 		retry := &Write{Write: protocol.Write{OpID: id}}
 		require.Equal(t, id == replicated, o.await(t.Context(), retry))
@@ -32,7 +37,7 @@ func TestOperationLogRetention(t *testing.T) {
 	require.False(t, o.recordReplicated(replicated, v))
 
 	now += operationTTL + 1
-	o.end(o.begin(later), &Write{Write: protocol.Write{OpID: later}, version: v})
+	execute(later, nil)
 	require.Empty(t, o.byID)
 	require.Equal(t, 1, o.finished.len())
 }
@@ -40,7 +45,7 @@ func TestOperationLogRetention(t *testing.T) {
 func TestOperationLogKeepsNewestOperations(t *testing.T) {
 	o := newOperationLog(func() time.Duration { return 0 })
 	running := newOperationID()
-	require.NotNil(t, o.begin(running))
+	require.NotNil(t, o.beginOne(running))
 	ids := make([]uint64, 3*maxOperations)
 	for i := range ids {
 		ids[i] = newOperationID()

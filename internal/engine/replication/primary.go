@@ -31,8 +31,9 @@ func (wr *Writer) execute(ctx context.Context, ns *store.Namespace, writes []*Wr
 	wr.recoverAttempts(ctx, ns, writes)
 	unconditional := make([]*Write, 0, len(writes))
 	var others []*Write
+	wr.operations.begin(writes)
 	for _, w := range writes {
-		if w.op = wr.operations.begin(w.OpID); w.op != nil && !w.Cond {
+		if w.op != nil && !w.Cond {
 			unconditional = append(unconditional, w)
 		} else {
 			others = append(others, w)
@@ -44,11 +45,7 @@ func (wr *Writer) execute(ctx context.Context, ns *store.Namespace, writes []*Wr
 		wr.executeConcurrently(ctx, ns, others, func() { wr.executeUnconditional(ctx, ns, unconditional) })
 	}
 	wr.awaitInvalidations(ctx, ns, writes)
-	for _, w := range writes {
-		if w.op != nil {
-			wr.operations.end(w.op, w)
-		}
-	}
+	wr.operations.end(writes)
 }
 
 // executeConcurrently starts one goroutine for each conditional write, to
@@ -126,10 +123,14 @@ func (wr *Writer) canExecuteLocal(v *cluster.View, s *localWrite) bool {
 func (wr *Writer) executeUnconditional(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	wr.readRepairKeys(ctx, ns, writes)
 	v := wr.local.View.Load()
-	pending := make([]localWrite, 0, len(writes))
-	for _, w := range writes {
-		var s localWrite
-		wr.initLocalWrite(&s, ns, w)
+	all := make([]localWrite, len(writes))
+	for i, w := range writes {
+		wr.initLocalWrite(&all[i], ns, w)
+		wr.store.Entries.Prefetch(all[i].key.Hash)
+	}
+	pending := all[:0]
+	for i, w := range writes {
+		s := &all[i]
 		// Read repair may have taken a while, so check the context, the
 		// ownership and the deadline again.
 		shard := int(s.key.Shard)
@@ -145,8 +146,8 @@ func (wr *Writer) executeUnconditional(ctx context.Context, ns *store.Namespace,
 			w.Err = protocol.ErrWriteExpired
 			continue
 		}
-		if wr.assignVersion(ctx, &s) {
-			pending = append(pending, s)
+		if wr.assignVersion(ctx, s) {
+			pending = append(pending, *s)
 		}
 	}
 	wr.replicate(ctx, pending)

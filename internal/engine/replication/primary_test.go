@@ -247,7 +247,7 @@ func TestOwnerTimeoutIsErrUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newWriterFixture(t, true)
 		w := protocol.Write{Key: "k", OpID: 1, Value: []byte("v")}
-		require.NotNil(t, a.operations.begin(w.OpID), "start an earlier attempt that never finishes")
+		require.NotNil(t, a.operations.beginOne(w.OpID), "start an earlier attempt that never finishes")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		body := w.Append(protocol.AppendWrites(nil, a.ns.Name, version.After(a.local.HLC.Read(), time.Hour), 1))

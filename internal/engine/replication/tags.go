@@ -171,15 +171,15 @@ func (wr *Writer) pickTimestamp(ctx context.Context, q *protocol.DeleteTags) (ui
 		// This node owns no shards, and its peers might reject its timestamp.
 		return 0, nil
 	}
-	op := wr.operations.begin(q.OpID)
-	if op == nil {
+	w := wr.operations.beginOne(q.OpID)
+	if w == nil {
 		if earlier := wr.operations.versionOf(ctx, q.OpID); !earlier.IsZero() {
 			return earlier.Time, nil
 		}
 		return 0, protocol.ErrWriteExpired
 	}
-	w := Write{Write: protocol.Write{OpID: q.OpID}, version: wr.local.HLC.Next()}
-	defer wr.operations.end(op, &w)
+	w.version = wr.local.HLC.Next()
+	defer wr.operations.end(w.AsBatch())
 	if q.Until != 0 && w.version.Time > q.Until {
 		w.version, w.Err = version.Version{}, protocol.ErrWriteExpired
 		return 0, w.Err

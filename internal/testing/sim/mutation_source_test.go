@@ -112,7 +112,7 @@ var sourceMutations = []mutation{
 	sourceRule("tags: a client records its own deletion", "TestDeleteTagIsForwarded",
 		"internal/engine/replication/tags.go", "\twr.shards.ApplyTagDeletions(d)\n", ""),
 	sourceRule("tags: a repeated first round picks no new timestamp", "TestLateFirstRoundSparesLaterWrites",
-		"internal/engine/replication/tags.go", "wr.operations.begin(q.OpID)", "wr.operations.begin(newOperationID())"),
+		"internal/engine/replication/tags.go", "beginOne(q.OpID)", "beginOne(newOperationID())"),
 	sourceRule("tags: a late first round picks no timestamp", "TestLateFirstRoundSparesLaterWrites",
 		"internal/engine/replication/tags.go", "q.Until != 0 && w.version.Time > q.Until", "false"),
 	sourceRule("tags: a snapshot has the table", "TestSnapshotKeepsDeletions",
