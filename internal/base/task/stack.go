@@ -1,6 +1,6 @@
 package task
 
-// GrowStack grows the stack of a new goroutine to 16 KiB in one step, which is
+// GrowStack grows the stack of a goroutine to 16 KiB in one step, which is
 // about as much as a handler needs. Otherwise the runtime would double the
 // stack three times, copying more frames each time, which costs a fifth of the
 // CPU time of a small write.

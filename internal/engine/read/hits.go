@@ -59,7 +59,8 @@ type HitOptions struct {
 // NewHits returns the read fast path for the cache described by o.
 func (rd *Reader) NewHits(o HitOptions) *Hits {
 	return &Hits{
-		HitOptions: o, local: rd.local, lru: rd.store.Entries, tags: rd.store.Tags, shards: rd.shards, leases: rd.leases,
+		HitOptions: o, local: rd.local, lru: rd.store.Entries, tags: rd.store.Tags,
+		shards: rd.shards, leases: rd.leases,
 	}
 }
 

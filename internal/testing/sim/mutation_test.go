@@ -42,7 +42,7 @@ type mutation struct {
 	test  []string // package, -run pattern and extra flags
 }
 
-var table = slices.Concat(mainMutations, leaseMutations, sourceMutations, freshnessMutations, groupMutations)
+var table = slices.Concat(mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations)
 
 var mainMutations = []mutation{
 	{

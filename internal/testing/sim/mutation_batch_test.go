@@ -1,0 +1,17 @@
+package sim_test
+
+const groupCommitFile = "internal/engine/replication/groupcommit.go"
+
+// batchMutations lists the rules for writes that share a request.
+var batchMutations = []mutation{
+	sourceRule("batch: a group has one set of owners", "TestGroupsKeepFailuresApart",
+		groupCommitFile, "key.owners |= 1 << (i % 64)", "_ = i"),
+	sourceRule("batch: a group has similar deadlines", "TestGroupsKeepFailuresApart",
+		groupCommitFile, "deadline.IsZero() || latest", "true || latest"),
+	sourceRule("batch: each call gets its own outcomes", "TestConcurrentWritesShareRequests",
+		groupCommitFile, "g.outcomes[offset : offset+count]", "g.outcomes[:count]"),
+	sourceRule("batch: a caller that leaves cancels the request", "TestCancelledWriteDoesNotAffectItsGroup",
+		groupCommitFile, "\t\t\tg.cancel()\n\t\t\t<-g.done", "\t\t\t<-g.done"),
+	sourceRule("batch: a few writes are not delayed", "TestFewWritesAreNotDelayed",
+		groupCommitFile, " && l.calls > busyLaneCalls", ""),
+}
