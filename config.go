@@ -116,8 +116,8 @@ type Config struct {
 	// heap, where GOMEMLIMIT and heap profiles do not see them. A node whose
 	// store is full typically needs at most 1.25 times MaxBytes without any
 	// tuning. The near caches and the entries of linearizable caches are on the
-	// heap, where garbage can double their size. See "Memory" in
-	// docs/OPERATIONS.md for how to size a container.
+	// heap, where uncollected garbage can double the memory that they need. See
+	// "Memory" in docs/OPERATIONS.md for how to size a container.
 	MaxBytes int64
 
 	// MaxValueBytes limits the encoded size of one value, in bytes. It must be

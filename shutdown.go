@@ -135,9 +135,9 @@ func (n *Node) leave(ctx context.Context) error {
 // Close cancels the contexts of loaders and other callbacks, closes all
 // connections, waits for the node's goroutines to exit, and frees the stored
 // entries. It waits up to one more second for running callbacks, and then logs a
-// warning that names them. Their results are discarded, and callers that were
-// waiting for them get [ErrClosed]. A loader or callback may therefore call
-// Close.
+// warning that names them. The callbacks' results are discarded, and callers
+// that were waiting for them get [ErrClosed]. A loader or callback may
+// therefore call Close.
 //
 // Close always returns nil. Later calls wait for the first Shutdown or Close to
 // finish.

@@ -10,7 +10,8 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A peakWorkload is a sequence of phases, each of which returns value sizes.
+// A peakWorkload is a sequence of phases. Each phase is a function that returns
+// the size of the next value.
 type peakWorkload struct {
 	name   string
 	phases []func() int

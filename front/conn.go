@@ -138,9 +138,9 @@ func (c *conn) handshake() bool {
 func (c *conn) buffered() []byte { return c.in[c.from:c.to] }
 
 // fill executes queued writes, flushes pending replies and then reads more input
-// into the buffer, growing the buffer if necessary. While the read blocks, the connection's
-// state is set to the state argument. Slices previously returned by c.buffered
-// become invalid.
+// into the buffer, growing the buffer if necessary. While the read blocks, the
+// connection's state is set to the state argument. Slices previously returned
+// by c.buffered become invalid.
 func (c *conn) fill(state connState) error {
 	c.runQueuedSets()
 	if err := c.flush(); err != nil {

@@ -32,12 +32,13 @@ type queuedSet struct {
 // A setQueue holds the queued writes of a connection.
 type setQueue struct {
 	sets []queuedSet
-	keys map[string]bool // keys of sets
+	keys map[string]bool // keys of the queued writes
 }
 
 // queueSet queues an unconditional write, and reports whether it did. It declines
-// if the write is not part of a pipeline or has an absolute expiry time. The caller
-// must then execute the write itself, and queueSet has emptied the queue.
+// if the write is not part of a pipeline, has already expired, or has an
+// absolute expiry time. In that case all earlier queued writes have been
+// executed, and the caller must execute this write itself.
 func (c *conn) queueSet(key string, it Item, life lifetime, reply func(c *conn, err error)) bool {
 	q := &c.setQueue
 	canQueue := !life.expired && life.deadline.IsZero()
@@ -82,8 +83,8 @@ func (c *conn) runQueuedSets() {
 	clear(sets)
 }
 
-// setAll executes writes of different keys with the same TTL, and sets their
-// errors.
+// setAll executes writes of different keys with the same TTL, and stores the
+// result of each write in its err field.
 func (s *Server) setAll(sets []*queuedSet) {
 	items := make(map[string]Item, len(sets))
 	for _, set := range sets {

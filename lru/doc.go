@@ -21,8 +21,8 @@
 // 2023), which retains entries that are read repeatedly and quickly evicts
 // entries that are read only once. Writes do not count as reads. New keys that
 // are set without a preceding miss, as in a session store, gradually displace
-// entries that are no longer read. Keys that are set after a miss, as in a scan,
-// do not. A Store uses no goroutines or timers.
+// entries that are no longer read. Keys that are set after a miss, as in a
+// scan, do not displace such entries. A Store uses no goroutines or timers.
 //
 // # Garbage collection and resident memory
 //
@@ -32,11 +32,11 @@
 // a Store needs no tuning. Its resident size is about MaxBytes when it is full,
 // and up to a tenth more while the sizes of the values change. Free memory beyond
 // that is returned to the operating system, although macOS and the BSDs reclaim
-// it only when they need it.
+// it only under memory pressure.
 //
-// GOMEMLIMIT, runtime.MemStats and heap profiles do not see this memory. Use
-// [Store.Stats] to monitor it. If you set GOMEMLIMIT, subtract 1.1 times MaxBytes
-// from the memory that the process may use.
+// GOMEMLIMIT, runtime.MemStats and heap profiles do not see memory outside the
+// Go heap. Use [Store.Stats] to monitor it. If you use GOMEMLIMIT, set it to
+// the memory that the process may use minus 1.1 times MaxBytes.
 //
 // On other platforms, such as Windows, and in builds with the race detector, the
 // entries are in pointer-free blocks on the Go heap. With the default GOGC, the

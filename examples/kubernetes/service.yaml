@@ -64,7 +64,8 @@ spec:
           valueFrom:
             secretKeyRef: {name: users-cache, key: secret}
         # GOMEMLIMIT covers the program and the near caches, but not the stored entries, which are
-        # outside the Go heap. Keep it Config.MaxBytes (256 MiB by default) below the memory limit.
+        # outside the Go heap. Set it to the container's memory limit minus Config.MaxBytes (256 MiB
+        # by default).
         - name: GOMEMLIMIT
           value: 320MiB
         ports:

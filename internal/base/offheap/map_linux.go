@@ -6,6 +6,7 @@ import "golang.org/x/sys/unix"
 const releaseAdvice = unix.MADV_DONTNEED
 
 // disableHugePages keeps the kernel from merging the pages of a region into
-// transparent huge pages, which would make released pages resident again. It
-// fails if the kernel has no such pages.
+// transparent huge pages, which would make released pages resident again. The
+// error is ignored, because the call fails if the kernel does not support
+// transparent huge pages.
 func disableHugePages(region []byte) { _ = unix.Madvise(region, unix.MADV_NOHUGEPAGE) }

@@ -30,8 +30,8 @@
 // # Heap fallback
 //
 // An Arena returns ordinary heap slices if its capacity is under 4 MiB, if mmap
-// fails, on 32-bit platforms, where address space is too scarce to keep, and on
-// systems other than Linux, macOS and the BSDs.
+// fails, on 32-bit platforms, where address space is too scarce to leave
+// regions mapped forever, and on systems other than Linux, macOS and the BSDs.
 package offheap
 
 import (
@@ -74,9 +74,9 @@ type Arena struct {
 	checker  checker // used only if raceEnabled
 }
 
-// SetCapacity sets the number of bytes that the owner expects to have allocated
-// at most. It is not a limit, but determines how much free memory the Arena
-// keeps resident. The capacity of the zero Arena is 0.
+// SetCapacity sets the maximum number of bytes that the caller expects to have
+// allocated at one time. The capacity is not a limit, but determines how much
+// free memory the Arena keeps resident. The capacity of the zero Arena is 0.
 func (a *Arena) SetCapacity(n int64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -170,7 +170,8 @@ func (a *Arena) trimLocked() {
 		t.recycle()
 		a.spans = nil
 	}
-	// Avoid the store if possible, because other cores read the value often.
+	// Avoid the atomic write if possible, because other cores read the value
+	// often.
 	if excess != a.fragmentation.Load() {
 		a.fragmentation.Store(excess)
 	}
@@ -178,7 +179,8 @@ func (a *Arena) trimLocked() {
 
 // Fragmentation returns the number of resident bytes that can be neither used
 // nor returned because they share pages with allocations, less an allowance of
-// 1/32 of the capacity. It is 0 for most workloads, and takes no lock.
+// 1/32 of the capacity. The result is 0 for most workloads. Fragmentation takes
+// no lock.
 func (a *Arena) Fragmentation() int64 { return a.fragmentation.Load() }
 
 // Resident returns the size of the mapped memory that the Arena has used and not

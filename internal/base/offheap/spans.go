@@ -19,7 +19,8 @@ type spanTable struct {
 	pageSize uint32
 	regions  []region
 	// failedSize is the smallest region size that the source failed to provide.
-	// It is not requested again, which would cost a system call per allocation.
+	// Regions of this size or larger are not requested again, because retrying
+	// would cost a system call per allocation.
 	failedSize int
 
 	spans  []span // indexed by spanID; element 0 is unused
@@ -172,7 +173,8 @@ func (t *spanTable) release(keep int64) {
 	}
 }
 
-// recycle gives up all regions. The table must not be used afterwards.
+// recycle returns all regions to the source. The table must not be used
+// afterwards.
 func (t *spanTable) recycle() {
 	for _, r := range t.regions {
 		t.source.put(r.memory)

@@ -13,9 +13,10 @@ const (
 )
 
 // Workers runs functions concurrently, and reuses the goroutines of functions
-// that have returned. A reused goroutine already has a large enough stack, which
-// saves more time than a small request takes. A function never waits for another
-// function to finish, and idle goroutines exit within 100 ms.
+// that have returned. A reused goroutine already has a large enough stack,
+// which saves the cost of growing a new stack for every small request. A
+// function never waits for another function to finish, and idle
+// goroutines exit within 100 ms.
 //
 // The zero value is ready to use. Workers is safe for concurrent use.
 type Workers struct {

@@ -292,7 +292,8 @@ func (wr *Writer) groupByOwner(
 		if w.Cond {
 			owners = owners[:min(1, len(owners))]
 		}
-		// A first attempt goes to a healthy primary, which needs no second check.
+		// A first attempt goes to the primary if it is healthy. Skip the health check
+		// if an earlier write in this batch has already done it.
 		if len(owners) > 0 && w.failedOwners == nil && slices.Contains(healthy, owners[0].Incarnation) {
 			groups.Add(owners[0], w, 0)
 			continue

@@ -38,14 +38,16 @@ const (
 	// their requests to finish, for up to maxGroupDelay.
 	busyLaneCalls = 4
 	maxGroupDelay = time.Millisecond
-	// A shared request has the earliest deadline of its calls. A call loses at most
-	// 1/deadlineTolerance of its remaining time in this way.
+	// A shared request has the earliest deadline of its calls. Calls share a
+	// request only if this shortens each call's remaining time by at most
+	// 1/deadlineTolerance.
 	deadlineTolerance = 16
 )
 
 // A laneKey identifies the calls that may share a request. The reply to a request
 // waits for the replicas of all its writes, so only calls with the same replicas
-// are combined. An unresponsive member then delays only the writes that need it.
+// are combined. An unresponsive replica then delays only the writes that it
+// stores.
 type laneKey struct {
 	ns    *store.Namespace
 	owner uint64 // incarnation of the member that executes the writes
@@ -57,7 +59,7 @@ type laneKey struct {
 // A lane is the state of the calls with one laneKey.
 type lane struct {
 	calls   int         // calls that are inside groupCommit.try
-	leaders int         // those of the calls that send a request
+	leaders int         // number of those calls that send a request
 	open    *writeGroup // group that calls may join, or nil
 }
 
@@ -87,8 +89,8 @@ type writeGroup struct {
 	ctx    context.Context // context of the shared request
 	cancel context.CancelFunc
 
-	// ready is signaled when another request of the lane has finished. It is nil if
-	// the group does not wait for that.
+	// ready is signaled when another request of the lane has finished. It is nil
+	// if the group does not wait for another request.
 	ready chan struct{}
 
 	tried    chan struct{} // closed when peer.Pool.Try has returned
@@ -144,8 +146,9 @@ func (gc *groupCommit) tryAlone(ctx context.Context, s *writeCall) (mux.Reply, p
 
 // laneOf returns the lane of a call, or false if the call needs its own request.
 // Conditional writes and retries take extra round trips, which would delay the
-// other writes. A loader's request is exempt from the in-flight limits, so it must
-// not depend on a request that is subject to them.
+// other writes. A request made by a loader is exempt from the limits on
+// requests in flight, so it must not depend on a shared request that is subject
+// to those limits.
 func (gc *groupCommit) laneOf(ctx context.Context, s *writeCall) (key laneKey, ok bool) {
 	if s.size() > maxSharedCall || peer.ChainFromContext(ctx) != nil {
 		return key, false
@@ -318,8 +321,9 @@ func (g *writeGroup) wait(ctx context.Context, onProgress func(mux.Reply)) {
 	}
 }
 
-// replyFor returns the reply that count writes at the given position in the group
-// would have received in a request of their own.
+// replyFor returns one call's part of the shared reply, as if the call had sent
+// its own request. The call has count writes, which start at offset in the
+// group.
 func (g *writeGroup) replyFor(offset, count int) mux.Reply {
 	reply := g.reply
 	if g.outcomes != nil {

@@ -23,7 +23,7 @@ type history struct {
 
 // A bucket is an element of the hash index. Its high 48 bits are the sequence number
 // of the newest record. Its low 16 bits are a Bloom filter of the IDs in the chain,
-// which spares most lookups of a new ID a CPU cache miss.
+// so most lookups of a new ID avoid the CPU cache miss of reading a record.
 type bucket uint64
 
 const filterBits = 16
@@ -38,7 +38,7 @@ type result struct {
 	id         uint64
 	version    version.Version
 	at         time.Duration // time at which the record was added
-	older      uint32        // distance to the next record in the bucket, or 0
+	older      uint32        // distance to the next older record in the bucket, or 0
 	replicated bool          // see operation.replicated
 }
 

@@ -167,8 +167,8 @@ type Request struct {
 	// modified. Tail is always empty in a received request.
 	Body, Tail []byte
 	// Scratch is an optional empty buffer for the reply. In a received request,
-	// Options.Fast may build its reply in it. In an outgoing request, it may receive
-	// the reply's body.
+	// Options.Fast may build its reply in the buffer. In an outgoing request, the
+	// reply's body may be copied into the buffer if it fits.
 	Scratch []byte
 
 	conn    *Conn        // set for received requests

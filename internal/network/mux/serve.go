@@ -25,8 +25,8 @@ type inboundCall struct {
 
 }
 
-// scratchSize is the capacity of Request.Scratch. It holds a 32 KiB value and its
-// header.
+// scratchSize is the capacity of Request.Scratch in a received request. It is
+// enough for a 32 KiB value and its header.
 const scratchSize = 33 << 10
 
 // onRequest handles a request frame. A non-nil frameErr means that the frame

@@ -7,11 +7,13 @@ package bytestore
 //
 // That is the right response to a scan, in which each new entry is a fill: it
 // follows a read that missed, so it has already served its reader. It is the
-// wrong response to blind writes, such as those of a session store, whose
-// readers are still to come. Blind writes therefore age the main ring. If the
-// ring has not completed a lap after maxLapAge cache sizes of blind writes,
-// eviction takes records from the main ring until the lap is complete, whatever
-// the target sizes of the rings. As in any lap, entries that have been read are
+// wrong response to blind writes, which insert a key without a preceding miss,
+// as in a session store, and whose readers are still to come. Blind writes
+// therefore age the main ring. A lap of the ring is one pass of eviction over
+// all its records. If a lap is still incomplete when the blind writes during it
+// add up to maxLapAge times the cache size, the lap is overdue, and eviction
+// takes records from the main ring until the lap is complete, whatever the
+// target sizes of the rings. As in any lap, entries that have been read are
 // reinserted and the others are evicted. The small ring takes over the freed
 // memory.
 //
@@ -20,11 +22,12 @@ package bytestore
 // does not age the main ring at all. A namespace with a limit of its own follows
 // the same rule, relative to its own size (see evictNamespace).
 const (
-	// maxLapAge is the amount of blind writes, in cache sizes, after which a lap
-	// of the main ring is overdue.
+	// maxLapAge is the total size of blind writes, as a multiple of the cache
+	// size, after which a lap of the main ring is overdue.
 	maxLapAge = 1.3
-	// sweepRate is the number of bytes of an overdue lap that are examined per
-	// byte of blind writes. It spreads the cost of the lap over many writes.
+	// sweepRate is the number of bytes of the main ring that eviction examines
+	// (sweeps) per byte of blind writes while a lap is overdue. It spreads the
+	// cost of the lap over many writes.
 	sweepRate = 8
 
 	// When an application writes a value after a miss, only one of the key's
@@ -32,8 +35,8 @@ const (
 	// therefore age the main ring only while the share that follows a miss is
 	// below maxFillShare. This recognizes scans with up to four owners per key.
 	maxFillShare = 0.2
-	// fillShareWindow is the amount of writes, in cache sizes, over which that
-	// share is averaged.
+	// fillShareWindow is the total size of the writes, as a fraction of the cache
+	// size, over which the share that follows a miss is averaged.
 	fillShareWindow = 0.125
 )
 
@@ -41,7 +44,7 @@ const (
 // fractions of the memory that the average segment uses (see relativeSize).
 type aging struct {
 	lapEnd    uint64  // position in the main ring at which the lap is complete
-	lapAge    float64 // blind writes during the lap, less the allowance used by sweeping
+	lapAge    float64 // size of the lap's blind writes, minus swept size / sweepRate
 	fillShare float64 // moving average of the share of writes that follow a miss
 }
 
@@ -77,7 +80,8 @@ func (a *aging) overdue(r *ring) bool {
 	return a.lapAge > maxLapAge
 }
 
-// recordSweep records that a record of an overdue lap is being examined.
+// recordSweep notes that eviction is examining a record of the given size
+// because the lap is overdue.
 func (a *aging) recordSweep(size float64) { a.lapAge -= size / sweepRate }
 
 // recordCompaction records that compaction has removed a record of the given

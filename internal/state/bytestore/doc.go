@@ -47,8 +47,9 @@
 //
 // Entries and tables are allocated with package offheap, and their memory is
 // reused as soon as they are removed. A key or value that the Store passes to a
-// callback is therefore valid only during the call, and one from an [Iterator] or
-// [Store.ReadPinned] only until it is released. All other methods return copies.
+// callback is therefore valid only during the call, and a key or value from an
+// [Iterator] or [Store.ReadPinned] is valid only until the Iterator advances or
+// is closed, or the Pin is released. All other methods return copies.
 // [Store.Close] frees the memory, and so does the garbage collector once the
 // Store is unreachable.
 //

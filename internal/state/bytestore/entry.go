@@ -10,10 +10,10 @@ import (
 type Timestamp [16]byte
 
 // A Version orders the entries of one key, first by Write and then by Load. If
-// the two differ, the eviction policy treats the entry as a loaded value rather
-// than a write. A Version is otherwise opaque to the Store. The zero Version
-// means that the entry is unversioned and takes no space. A Version takes 16
-// bytes if Write equals Load, and 32 bytes otherwise.
+// Write and Load differ, the eviction policy treats the entry as a loaded value
+// rather than a write. A Version is otherwise opaque to the Store. The zero
+// Version means that the entry is unversioned and takes no space. A Version
+// takes 16 bytes if Write equals Load, and 32 bytes otherwise.
 type Version struct {
 	Write, Load Timestamp
 }

@@ -93,9 +93,9 @@ func (g *segment) updateYoungWindow() {
 const minExtentSample = 32
 
 // externalBytes returns the number of bytes in extents to attribute to each
-// ring. If the segment has only a few extents or far more than its share of
-// their bytes, it returns the average over all segments, so that a single large
-// value cannot skew the choice of a ring.
+// ring. If the segment has only a few extents, or more than twice as many bytes
+// in extents as the average segment, externalBytes returns the average over all
+// segments, so that a single large value cannot skew the choice of a ring.
 func (g *segment) externalBytes(s *Store) [2]int64 {
 	n := int64(len(s.segments))
 	average := [2]int64{s.external[small].Load() / n, s.external[main].Load() / n}
@@ -343,8 +343,9 @@ func (g *segment) releaseTables(s *Store) (freed int64) {
 //
 // Entries are evicted from g if g holds at least its fair share of blocks, and
 // from the fullest segment otherwise. Large reservations evict from all
-// segments in round-robin order. So do all reservations while extents take most
-// of the memory, because blocks then say little about the size of a segment.
+// segments in round-robin order. Small reservations do the same while extents
+// take most of the memory, because the number of blocks is then a poor measure
+// of a segment's size.
 func (s *Store) acquire(g *segment, n int64) bool {
 	for idle := 0; idle < 2*len(s.segments)+2; {
 		used := s.used.Load()

@@ -82,9 +82,9 @@ func newExtent(arena *offheap.Arena, k *Key, value []byte) []byte {
 const MaxUnpinnedBytes = 32 << 10
 
 // A Pin keeps a large value valid and unchanged without holding a lock, even if
-// its entry is removed or the Store is closed. The memory of a removed entry
-// does not count against MaxBytes, so a Pin should be short-lived. The zero Pin
-// holds nothing.
+// its entry is removed or the Store is closed. The memory of a pinned entry
+// that has been removed does not count against MaxBytes, so a Pin should be
+// short-lived. The zero Pin holds nothing.
 type Pin struct {
 	arena *offheap.Arena
 	data  []byte
@@ -97,8 +97,8 @@ func (g *segment) pin(r record) Pin {
 	return Pin{g.arena, data}
 }
 
-// Release ends the use of the pinned value. It must be called exactly once for a
-// Pin and all its copies, and does nothing for the zero Pin.
+// Release ends the use of the pinned value. It must be called exactly once,
+// even if the Pin has been copied. It does nothing for the zero Pin.
 func (p Pin) Release() {
 	if p.arena != nil {
 		p.arena.Free(p.data)

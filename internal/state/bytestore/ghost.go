@@ -72,7 +72,8 @@ func (g *ghost) find(tag uint32) (index, justEvictedFrom int) {
 	}
 }
 
-// remove removes a tag from the table. The result is as for find.
+// remove removes a tag from the table. It returns the same justEvictedFrom
+// value as find.
 func (g *ghost) remove(tag uint32) (justEvictedFrom int) {
 	i, justEvictedFrom := g.find(tag)
 	if i >= 0 {

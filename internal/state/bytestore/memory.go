@@ -9,7 +9,8 @@ import (
 // Blocks, extents, indexes and ghost tables are allocated from the Store's
 // arena, outside the Go heap, and their memory is reused as soon as it is freed.
 // A slice of that memory is therefore valid only while its segment is locked or
-// a Pin is held. Both also keep the arena reachable, so its cleanup cannot run.
+// a Pin is held. The lock and the Pin also keep the arena reachable, so the
+// garbage collector cannot free its memory.
 
 // sizeClasses lists the size classes of the Go allocator, starting at 128
 // bytes.
@@ -22,8 +23,9 @@ var sizeClasses = [...]uint16{
 }
 
 // heapBytes returns the heap memory used by a pointer-free allocation of n
-// bytes. Allocations outside the heap are charged the same. They are rounded up
-// less, and the difference offsets the arena's own tables.
+// bytes. Allocations outside the heap are charged the same. The arena rounds
+// sizes up less than the Go allocator does, and the difference covers the
+// arena's own bookkeeping.
 func heapBytes(n int) int64 {
 	if n > 32<<10 {
 		return (int64(n) + 8191) &^ 8191
@@ -39,9 +41,9 @@ func heapBytes(n int) int64 {
 	return int64(sizeClasses[lo])
 }
 
-// A pool keeps a few free blocks for reuse, so that a full Store on the heap
-// generates no garbage. Pooled blocks are not counted in Store.used, because
-// layout.reserve sets memory aside for them.
+// A pool keeps a few free blocks for reuse, so that a full Store generates no
+// garbage even if its arena falls back to the Go heap. Pooled blocks are not
+// counted in Store.used, because layout.reserve sets memory aside for them.
 type pool struct {
 	arena *offheap.Arena
 

@@ -18,8 +18,8 @@ func (s *Store) SetMaxBytes(n int64) { s.Entries.SetMaxBytes(n) }
 func (s *Store) Close() { s.Entries.Close() }
 
 // CheckOpen returns protocol.ErrClosed if the Store is closed. An operation that
-// may run concurrently with Close calls it after reading, so that it does not
-// report the dropped entries as absent.
+// may run concurrently with Close calls CheckOpen after reading, so that the
+// operation does not report the dropped entries as absent.
 func (s *Store) CheckOpen() error {
 	if s.Entries.Closed() {
 		return protocol.ErrClosed
