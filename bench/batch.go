@@ -36,7 +36,7 @@ func batchSection() *Section {
 		Title: "Batch throughput",
 		Text: fmt.Sprintf("%d callers in a client process read or write %d values of %d bytes per call. "+
 			"One server process holds the only copy. Redis is called through go-redis, with MGET and "+
-			"with pipelined SETs. CPU is the server's share.", batchCallers, batchKeys, batchValue),
+			"with pipelined SETs. The CPU time is that of the server.", batchCallers, batchKeys, batchValue),
 		Contenders: []string{"peercache", "redis"},
 		Columns: []Column{
 			{Figure: "get", Heading: "GetMany, k keys/s", HigherIsBetter: true},

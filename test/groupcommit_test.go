@@ -160,7 +160,8 @@ func TestGroupsKeepFailuresApart(t *testing.T) {
 			case timeout > time.Second:
 				assert.NoError(t, err)
 			default:
-				assert.True(t, errors.Is(err, context.DeadlineExceeded) || errors.Is(err, peercache.ErrPartialWrite), err)
+				timedOut := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, peercache.ErrPartialWrite)
+				assert.True(t, timedOut, err)
 			}
 		})
 	})

@@ -445,7 +445,8 @@ func TestRefreshReportsDeletedRow(t *testing.T) {
 		t.Run(negativeTTL.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var deleted atomic.Int64
-				events := peercache.Events{Key: peercache.KeyEvents{Deleted: func(peercache.KeyEvent) { deleted.Add(1) }}}
+				var events peercache.Events
+				events.Key.Deleted = func(peercache.KeyEvent) { deleted.Add(1) }
 				c := newDatabaseCluster(t, peercache.Options[string]{NegativeTTL: negativeTTL},
 					func(_ int, cfg *peercache.Config) { cfg.Events = &events })
 				c.requireAll("k", "v1")

@@ -38,7 +38,8 @@ func TestHotKeyNeverWaits(t *testing.T) {
 				}
 				require.GreaterOrEqual(t, len(starts), 10)
 				time.Sleep(time.Second)
-				require.EqualValues(t, c.db.count("k")-1, c.total(func(s peercache.CacheStats) int64 { return s.Refreshes }))
+				refreshes := c.total(func(s peercache.CacheStats) int64 { return s.Refreshes })
+				require.EqualValues(t, c.db.count("k")-1, refreshes)
 			})
 		})
 	}
@@ -392,7 +393,9 @@ func TestFreshnessOptionErrors(t *testing.T) {
 				[]string{"RefreshAfter", "StaleIfError", "ErrorBackoff", "SourceLag", "Load"},
 			},
 			{
-				options{Load: load, RefreshAfter: -1, StaleIfError: -1, StaleTimeout: -1, ErrorBackoff: -1, SourceLag: -1},
+				options{
+					Load: load, RefreshAfter: -1, StaleIfError: -1, StaleTimeout: -1, ErrorBackoff: -1, SourceLag: -1,
+				},
 				[]string{"RefreshAfter", "StaleIfError", "StaleTimeout", "ErrorBackoff", "SourceLag"},
 			},
 			{options{TTL: second, TTLJitter: 1.5}, []string{"TTLJitter"}},

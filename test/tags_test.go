@@ -247,7 +247,8 @@ func TestDeleteTagDuringConditionalWrite(t *testing.T) {
 			peercache.WithTags("ada"), peercache.ReportVersion(&version)))
 		c.Network.Delay(c.Host(0), c.Host(1), 50*time.Millisecond)
 		time.AfterFunc(10*time.Millisecond, func() { _ = c.caches[2].DeleteTag(t.Context(), "ada") })
-		require.ErrorIs(t, c.caches[0].Set(t.Context(), key, "new", peercache.IfVersion(version)), peercache.ErrConflict)
+		require.ErrorIs(t,
+			c.caches[0].Set(t.Context(), key, "new", peercache.IfVersion(version)), peercache.ErrConflict)
 	})
 }
 
@@ -390,7 +391,9 @@ func TestAntiEntropySpreadsDeletion(t *testing.T) {
 		n := clustertest.InternalsOf(c.Nodes[2])
 		tag, err := protocol.TagOf(n.Namespace("things").Keyspace, "ada")
 		require.NoError(t, err)
-		n.Store.Tags.Merge(protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: tag, DeletedAt: n.Local.HLC.Next().Time}}})
+		n.Store.Tags.Merge(protocol.TagDeletions{
+			Rows: []protocol.TagRow{{Tag: tag, DeletedAt: n.Local.HLC.Next().Time}},
+		})
 		time.Sleep(3 * time.Second)
 		c.requireGone(taggedKeys...)
 	})
@@ -479,7 +482,9 @@ func TestTagTableOverflow(t *testing.T) {
 // members even if the tag of the new value is deleted during the load.
 func TestRefreshAcrossDeleteTag(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newDatabaseCluster(t, peercache.Options[string]{TagsFor: func(_, v string) []string { return []string{v} }})
+		c := newDatabaseCluster(t, peercache.Options[string]{
+			TagsFor: func(_, v string) []string { return []string{v} },
+		})
 		c.warm("k", "v1")
 		c.db.set("k", "v2")
 		c.db.setDelay(100 * time.Millisecond)

@@ -318,7 +318,8 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 				// overwrite that write. An older write or Clear that arrives through
 				// repair also invalidates the load, but must not end the refresh.
 				req.Policy.Intent, retry = protocol.WantFresh, append(retry, joined[i])
-			case r.Err == errInvalidated, r.Err == errShed, r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil),
+			case r.Err == errInvalidated, r.Err == errShed,
+				r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil),
 				restarts <= MaxRestarts && l.isOutdated(&r, arrived):
 				// Retry after an invalidation, or if the cache has been closed
 				// and created again.

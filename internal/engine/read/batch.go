@@ -431,6 +431,7 @@ func (rd *Reader) ServeGetMany(
 	arena := rd.NewArena()
 	q.body = arena.takeBuffer()
 	if err := rd.lookupBatch(ns, &q, !load || ns.CanLoad(), &budget); err != nil {
+		arena.Release()
 		return peer.ErrorReply(err)
 	}
 	if q.hasStale(rd.local.Clock.Elapsed()) {

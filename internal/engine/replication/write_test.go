@@ -7,7 +7,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -558,8 +557,8 @@ func TestInFlightWritesAreBounded(t *testing.T) {
 		c.Pause(0)
 		var wg sync.WaitGroup
 		for i := range 2 * peer.MaxCallsPerPeer {
-			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v")) })
-			synctest.Wait() // Writes that start together would share a request.
+			// Unlike plain writes, conditional writes never share a request.
+			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v", peercache.IfAbsent())) })
 		}
 		time.Sleep(2 * replication.InlineTimeout)
 		require.EqualValues(

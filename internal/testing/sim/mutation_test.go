@@ -42,7 +42,9 @@ type mutation struct {
 	test  []string // package, -run pattern and extra flags
 }
 
-var table = slices.Concat(mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations)
+var table = slices.Concat(
+	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
+)
 
 var mainMutations = []mutation{
 	{
@@ -71,8 +73,8 @@ var mainMutations = []mutation{
 			},
 			{
 				"internal/engine/replication/operation.go",
-				"if o.findLocked(id) != nil {\n\t\treturn nil\n\t}",
-				"if o.findLocked(id) != nil && !o.byID[id].replicated {\n\t\treturn nil\n\t}",
+				"o.findLocked(w.OpID) == nil",
+				"o.findLocked(w.OpID) == nil || o.byID[w.OpID].replicated",
 			},
 		},
 	},
@@ -108,8 +110,8 @@ var mainMutations = []mutation{
 	{name: "write: retries are deduplicated by their idempotency key", plan: "links", seeds: 300, edits: []edit{
 		{
 			"internal/engine/replication/operation.go",
-			"if o.findLocked(id) != nil {\n\t\treturn nil\n\t}",
-			"if false {\n\t\treturn nil\n\t}",
+			"o.findLocked(w.OpID) == nil",
+			"true",
 		},
 	}},
 	{
