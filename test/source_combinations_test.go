@@ -459,3 +459,20 @@ func TestRefreshReportsDeletedRow(t *testing.T) {
 		})
 	}
 }
+
+// TestSourceLagWithFastClock checks that a Delete whose timestamp comes from a fast
+// clock does not extend the lifetime of a value that was loaded from a lagging source.
+func TestSourceLagWithFastClock(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newDatabaseCluster(t, peercache.Options[string]{SourceLag: time.Second})
+		host := c.Network.Host(c.Host(0))
+		key := clustertest.KeyOf(c.Cluster, 0, 1)
+		c.db.setAfter(500*time.Millisecond, key, "v2")
+		host.SetSkew(2 * time.Second)
+		require.NoError(t, c.caches[0].Delete(t.Context(), key))
+		host.SetSkew(0)
+		c.requireAll(key, "v1")
+		time.Sleep(1500 * time.Millisecond)
+		c.requireAll(key, "v2")
+	})
+}

@@ -131,7 +131,9 @@ func (l *Loader) lagEnd(
 	if changed == 0 || order.Load.Time>>version.CounterBits >= caughtUp>>version.CounterBits {
 		return 0
 	}
-	return max(now+l.local.HLC.Ahead(caughtUp), 1)
+	// The change is in the past, even if a fast clock has given it a later timestamp.
+	remaining := min(l.local.HLC.Ahead(caughtUp), loaded.SourceLag+clock.MaxSkew-roundingMargin)
+	return max(now+remaining, 1)
 }
 
 // retention returns the time until which some replica may keep the replaced
