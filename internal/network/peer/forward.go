@@ -59,7 +59,6 @@ func (p *Pool) callVia(
 	case err != nil:
 		return reply, err
 	}
-	p.observeClock(relay, reply.Fields.Clock)
 	switch {
 	case reply.Code == protocol.ReplyUnreachable:
 		return mux.Reply{}, readUnreached(via, &reply)
@@ -70,6 +69,7 @@ func (p *Pool) callVia(
 			Err: fmt.Errorf("%w: %s: %s", errRelayFailed, via, protocol.ReplyText(reply.Code)),
 		}
 	}
+	p.observeClock(r, reply.Fields.Clock) // The reply is the destination's.
 	r.route.heard.Store(int64(p.Clock.Elapsed()))
 	return reply, nil
 }
