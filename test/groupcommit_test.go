@@ -114,8 +114,8 @@ func TestFewWritesAreNotDelayed(t *testing.T) {
 }
 
 // TestCancelledWriteDoesNotAffectItsGroup cancels a third of the writes at various
-// times. The other writes must succeed, and a cancelled write must not overwrite
-// its caller's next write.
+// times. The other writes must not be delayed, and a cancelled write must not
+// overwrite its caller's next write.
 func TestCancelledWriteDoesNotAffectItsGroup(t *testing.T) {
 	const ms = time.Millisecond
 	for _, after := range []time.Duration{0, 5 * ms, 15 * ms, 25 * ms, 35 * ms} {
@@ -129,7 +129,10 @@ func TestCancelledWriteDoesNotAffectItsGroup(t *testing.T) {
 					assert.ErrorIs(t, c.client.Set(ctx, key, "cancelled"), context.Canceled)
 					assert.Equal(t, after, time.Since(start))
 				}
-				assert.NoError(t, c.client.Set(t.Context(), key, "kept"))
+				start := time.Now()
+				if assert.NoError(t, c.client.Set(t.Context(), key, "kept")); i%3 != 0 {
+					assert.LessOrEqual(t, time.Since(start), 41*ms)
+				}
 			})
 			time.Sleep(5 * time.Second)
 			c.Network.DelayAll(0)
@@ -186,6 +189,27 @@ func TestGroupsFailOver(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestRelayedWritesFollowPrimaryClock checks that the deadline of a relayed write is
+// based on the clock of the primary, not on the clock of the relay.
+func TestRelayedWritesFollowPrimaryClock(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 4)
+		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[1]
+		c.Network.DelayAll(time.Millisecond)
+		time.Sleep(5 * time.Second)
+		key := clustertest.KeyOf(c, 0, 2)
+		c.Network.Cut(c.Host(1), c.Host(0))
+		for range 10 {
+			require.NoError(t, cache.Set(t.Context(), key, "before"))
+			time.Sleep(time.Second)
+		}
+		c.Network.Host(c.Host(0)).SetSkew(500 * time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		defer cancel()
+		require.NoError(t, cache.Set(ctx, key, "after"))
+	})
 }
 
 // TestGetManyValuesAreIndependent checks that the values returned by GetMany do not

@@ -4,6 +4,7 @@ import (
 	"context"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -23,10 +24,8 @@ import (
 // until one of their requests has finished, but for at most a millisecond.
 //
 // Only the first request of a call is shared. Each call keeps its own timeouts,
-// retries and failover. If one caller stops waiting, the shared request is
-// cancelled, as that caller's own request would have been. To the other calls this
-// looks like a broken connection: they resend their writes individually, and the
-// owner deduplicates the writes by operation ID.
+// retries and failover. A caller that stops waiting does not disturb the other
+// calls; see writeGroup.abandon.
 
 const (
 	// maxSharedCall is the size in bytes of the largest call that may join a group.
@@ -78,7 +77,7 @@ func newGroupCommit(member *local.Member, peers *peer.Pool) *groupCommit {
 }
 
 // A writeGroup is a set of calls that share a request. The first call is the
-// leader, which sends the request.
+// leader, which seals the group and starts the request.
 type writeGroup struct {
 	// The following fields are guarded by groupCommit.mu while the group is open,
 	// and are immutable afterwards.
@@ -86,8 +85,9 @@ type writeGroup struct {
 	size             int       // total size of the calls' requests
 	earliest, latest time.Time // range of the callers' deadlines; zero if they have none
 
-	ctx    context.Context // context of the shared request
-	cancel context.CancelFunc
+	ctx     context.Context // context of the shared request
+	cancel  context.CancelFunc
+	waiting atomic.Int64 // calls that have not abandoned the request
 
 	// ready is signaled when another request of the lane has finished. It is nil
 	// if the group does not wait for another request.
@@ -111,21 +111,23 @@ func (gc *groupCommit) try(ctx context.Context, s *writeCall) (mux.Reply, peer.R
 	}
 	g, offset := gc.enter(ctx, key, s)
 	defer gc.leave(key, offset == 0)
-	switch {
-	case g == nil:
+	if g == nil {
 		return gc.tryAlone(ctx, s)
-	case offset == 0:
-		g.collect()
+	}
+	if offset == 0 {
+		g.collect(ctx)
 		if gc.seal(key, g); len(g.calls) == 1 {
 			g.cancel()
 			return gc.tryAlone(ctx, s)
 		}
-		gc.send(g)
-	default:
-		select {
-		case <-g.tried:
-		case <-ctx.Done():
+		if !gc.local.Go(func(context.Context) { gc.send(g) }) {
+			g.cancel() // The node is closed, so send fails at once.
+			gc.send(g)
 		}
+	}
+	select {
+	case <-g.tried:
+	case <-ctx.Done():
 	}
 	select {
 	case <-g.done:
@@ -135,7 +137,10 @@ func (gc *groupCommit) try(ctx context.Context, s *writeCall) (mux.Reply, peer.R
 	default:
 	}
 	return mux.Reply{}, func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) {
-		g.wait(ctx, onProgress)
+		if !g.wait(ctx, onProgress) {
+			g.abandon(s)
+			return mux.Reply{}, &mux.CallError{Sent: true, Err: ctx.Err()}
+		}
 		return g.replyFor(offset, len(s.writes)), g.err
 	}
 }
@@ -151,6 +156,10 @@ func (gc *groupCommit) tryAlone(ctx context.Context, s *writeCall) (mux.Reply, p
 // to those limits.
 func (gc *groupCommit) laneOf(ctx context.Context, s *writeCall) (key laneKey, ok bool) {
 	if s.size() > maxSharedCall || peer.ChainFromContext(ctx) != nil {
+		return key, false
+	}
+	if _, conn := gc.peers.Connected(s.owner.Incarnation); conn == nil {
+		// A relayed request may need a deadline extension, which is granted per call.
 		return key, false
 	}
 	key = laneKey{ns: s.ns, owner: s.owner.Incarnation}
@@ -184,7 +193,7 @@ func (gc *groupCommit) enter(ctx context.Context, key laneKey, s *writeCall) (g 
 			calls: make([]*writeCall, 0, min(l.calls, 16)), earliest: deadline, latest: deadline,
 			tried: make(chan struct{}), progress: make(chan struct{}), done: make(chan struct{}),
 		}
-		l.open.ctx, l.open.cancel = context.WithCancel(ctx)
+		l.open.ctx, l.open.cancel = context.WithCancel(context.WithoutCancel(ctx))
 		if l.leaders > 0 && l.calls > busyLaneCalls {
 			l.open.ready = make(chan struct{}, 1)
 		}
@@ -194,6 +203,7 @@ func (gc *groupCommit) enter(ctx context.Context, key laneKey, s *writeCall) (g 
 	for _, other := range g.calls {
 		offset += len(other.writes)
 	}
+	g.waiting.Add(1)
 	g.calls, g.size = append(g.calls, s), g.size+s.size()
 	g.earliest, g.latest = g.rangeWith(deadline)
 	return g, offset
@@ -216,14 +226,14 @@ func (gc *groupCommit) leave(key laneKey, leader bool) {
 }
 
 // collect gives other calls the time to join g.
-func (g *writeGroup) collect() {
+func (g *writeGroup) collect(ctx context.Context) {
 	if g.ready != nil {
 		timer := time.NewTimer(maxGroupDelay)
 		defer timer.Stop()
 		select {
 		case <-g.ready:
 		case <-timer.C:
-		case <-g.ctx.Done():
+		case <-ctx.Done():
 		}
 	}
 	runtime.Gosched()
@@ -260,65 +270,71 @@ func (g *writeGroup) rangeWith(deadline time.Time) (earliest, latest time.Time) 
 	}
 }
 
-// send sends the request of a sealed group. If the reply does not arrive within
-// InlineTimeout, a background goroutine keeps waiting for it.
+// send sends the request of a sealed group and waits for the reply.
 func (gc *groupCommit) send(g *writeGroup) {
-	defer close(g.tried)
-	ctx, stop := g.ctx, context.CancelFunc(func() {})
-	if own, _ := ctx.Deadline(); g.earliest.Before(own) {
-		ctx, stop = context.WithDeadline(ctx, g.earliest)
+	defer g.cancel()
+	ctx := g.ctx
+	if !g.earliest.IsZero() {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, g.earliest)
+		defer cancel()
 	}
 	merger := protocol.NewWriteMerger(g.size)
 	for _, s := range g.calls {
 		merger.Add(s.req.Body, s.req.Tail)
 	}
-	finish := func(reply mux.Reply, err error) {
-		if g.reply, g.err = reply, err; err == nil {
-			if outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, merger.Count()); err == nil {
-				g.outcomes = outcomes
-			}
-		}
-		close(g.done)
-		stop()
-		g.cancel()
-	}
 	leader := g.calls[0]
 	req := mux.Request{Op: protocol.OpWrite, Body: merger.Body()}
-	reply, rest := gc.peers.Try(ctx, leader.owner, req, min(leader.timeout, InlineTimeout))
-	if rest == nil {
-		finish(reply, nil)
-		return
-	}
-	noteProgress := sync.OnceFunc(func() { close(g.progress) })
-	await := func(context.Context) {
-		finish(rest(ctx, func(r mux.Reply) {
+	var rest peer.Response
+	if g.reply, rest = gc.peers.Try(ctx, leader.owner, req, min(leader.timeout, InlineTimeout)); rest == nil {
+		defer close(g.tried)
+	} else {
+		close(g.tried)
+		defer context.AfterFunc(gc.local.Ctx, g.cancel)()
+		noteProgress := sync.OnceFunc(func() { close(g.progress) })
+		g.reply, g.err = rest(ctx, func(r mux.Reply) {
 			if r.Code == protocol.ProgressLoading {
 				noteProgress()
 			}
-		}))
+		})
 	}
-	if !gc.local.Go(await) {
-		g.cancel()
-		await(ctx)
+	if g.err == nil {
+		if outcomes, err := protocol.ReadOutcomes(g.reply.Code, g.reply.Body, merger.Count()); err == nil {
+			g.outcomes = outcomes
+		}
 	}
+	close(g.done)
 }
 
-// wait blocks until the shared request has finished. It cancels the request if
-// ctx is done first.
-func (g *writeGroup) wait(ctx context.Context, onProgress func(mux.Reply)) {
+// wait blocks until the shared request has finished. It returns false if ctx is
+// done first.
+func (g *writeGroup) wait(ctx context.Context, onProgress func(mux.Reply)) (finished bool) {
 	for progress := g.progress; ; {
 		select {
 		case <-g.done:
-			return
+			return true
 		case <-progress:
 			progress = nil
 			onProgress(mux.Reply{Code: protocol.ProgressLoading})
 		case <-ctx.Done():
-			g.cancel()
-			<-g.done
-			return
+			return false
 		}
 	}
+}
+
+// abandon records that the caller of s has stopped waiting. The request continues for
+// the other calls, but only until the deadline of the abandoned writes. From then
+// on, their coordinator may write the same keys through another owner, so the primary
+// must know that the writes were abandoned (see Write.abandoned). To any remaining
+// calls, the cancellation looks like a broken connection: they resend their writes,
+// and the primary deduplicates the writes by operation ID.
+func (g *writeGroup) abandon(s *writeCall) {
+	if remaining := s.timeout - time.Since(s.start); g.waiting.Add(-1) > 0 && remaining > 0 {
+		timer := time.AfterFunc(remaining, g.cancel)
+		context.AfterFunc(g.ctx, func() { timer.Stop() })
+		return
+	}
+	g.cancel()
 }
 
 // replyFor returns one call's part of the shared reply, as if the call had sent

@@ -10,8 +10,8 @@ var batchMutations = []mutation{
 		groupCommitFile, "deadline.IsZero() || latest", "true || latest"),
 	sourceRule("batch: each call gets its own outcomes", "TestConcurrentWritesShareRequests",
 		groupCommitFile, "g.outcomes[offset : offset+count]", "g.outcomes[:count]"),
-	sourceRule("batch: a caller that leaves cancels the request", "TestCancelledWriteDoesNotAffectItsGroup",
-		groupCommitFile, "\t\t\tg.cancel()\n\t\t\t<-g.done", "\t\t\t<-g.done"),
+	sourceRule("batch: the request outlives a caller that leaves", "TestCancelledWriteDoesNotAffectItsGroup",
+		groupCommitFile, "g.waiting.Add(-1) > 0 && remaining > 0", "false"),
 	sourceRule("batch: a few writes are not delayed", "TestFewWritesAreNotDelayed",
 		groupCommitFile, " && l.calls > busyLaneCalls", ""),
 }
