@@ -16,7 +16,9 @@ import (
 // inspect performs the final checks. It reads every key through every node and
 // compares the entries held by the key's owners.
 func (w *World) inspect() {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	// The reads are sequential, so on slow links they take over a minute of virtual
+	// time in total.
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 	defer cancel()
 	probes := make(map[uint64]*probe)
 	for _, m := range w.members {
