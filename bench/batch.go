@@ -18,7 +18,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/front"
 )
 
 const (
@@ -77,25 +76,8 @@ func serveBatchMember(contender string, join []string) error {
 	if !isPeercache(contender) {
 		return externalBackends()[0].Serve(Data{}, func(addr string, pid int) { fmt.Println(addr, pid, addr) })
 	}
-	node, err := peercache.Start(context.Background(), peercache.Config{Listen: "127.0.0.1:0", Join: join})
-	if err != nil {
-		return err
-	}
-	defer node.Close()
-	cache, err := peercache.New(node, "shared", peercache.Options[front.Item]{Codec: front.Codec{}})
-	if err != nil {
-		return err
-	}
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return err
-	}
-	server := &front.Server{Cache: cache}
-	defer server.Close()
-	go server.Serve(ln)
-	fmt.Println(node.Addr(), os.Getpid(), ln.Addr())
-	waitForEOF()
-	return nil
+	config := peercache.Config{Listen: "127.0.0.1:0", Join: join}
+	return runFront(config, func(nodeAddr string, frontAddr net.Addr) { fmt.Println(nodeAddr, os.Getpid(), frontAddr) })
 }
 
 // A batchTarget is a client of the servers under test.

@@ -69,6 +69,12 @@ func serveFront(contender string, join []string) error {
 	if len(join) > 0 {
 		config = peercache.Config{Client: true, Join: join}
 	}
+	return runFront(config, func(nodeAddr string, frontAddr net.Addr) { fmt.Println(frontAddr, nodeAddr) })
+}
+
+// runFront runs a node with a front server until standard input is closed. It
+// calls ready once both accept connections.
+func runFront(config peercache.Config, ready func(nodeAddr string, frontAddr net.Addr)) error {
 	node, err := peercache.Start(context.Background(), config)
 	if err != nil {
 		return err
@@ -85,7 +91,7 @@ func serveFront(contender string, join []string) error {
 	server := &front.Server{Cache: cache}
 	defer server.Close()
 	go server.Serve(ln)
-	fmt.Println(ln.Addr(), node.Addr())
+	ready(node.Addr(), ln.Addr())
 	waitForEOF()
 	return nil
 }

@@ -483,7 +483,7 @@ func TestPipelinedGetsAreBatched(t *testing.T) {
 }
 
 // TestPipelinedSetsAreBatched checks that pipelined writes share round trips, and
-// that the replies and the results are those of sequential execution.
+// that the replies and the stored values are the same as in sequential execution.
 func TestPipelinedSetsAreBatched(t *testing.T) {
 	// Each step is a request and its reply, in which # stands for a key.
 	for name, steps := range map[string][][2]string{

@@ -237,3 +237,76 @@ func TestGetManyValuesAreIndependent(t *testing.T) {
 		}
 	})
 }
+
+// TestGroupsSurviveTwoFailures cancels a third of the writes and kills a member at
+// the same moment. Every caller then deletes its key or writes it again, and no
+// abandoned write may take effect afterwards.
+func TestGroupsSurviveTwoFailures(t *testing.T) {
+	const ms = time.Millisecond
+	for _, after := range []time.Duration{5 * ms, 15 * ms, 25 * ms, 35 * ms} {
+		runInBubble(t, after, func(t *testing.T) {
+			c := newGroupCommitCluster(t, 10*ms)
+			cancelled, cancel := context.WithCancel(t.Context())
+			var killer sync.WaitGroup
+			killer.Go(func() {
+				time.Sleep(after)
+				cancel()
+				c.Kill(2)
+			})
+			forEachAtOnce(func(i int, key string) {
+				if i%3 == 0 {
+					assert.ErrorIs(t, c.client.Set(cancelled, key, "cancelled"), context.Canceled)
+				}
+				if i%2 == 0 {
+					assert.NoError(t, c.client.Set(t.Context(), key, "kept"))
+				} else {
+					assert.NoError(t, c.client.Delete(t.Context(), key))
+				}
+			})
+			killer.Wait()
+			time.Sleep(10 * time.Second)
+			want := make(map[string]string)
+			for i, key := range numberedKeys("key", 1000) {
+				if i%2 == 0 {
+					want[key] = "kept"
+				}
+			}
+			for _, cache := range c.members[:2] {
+				got, err := cache.LookupMany(t.Context(), numberedKeys("key", 1000))
+				require.NoError(t, err)
+				require.Equal(t, want, got)
+			}
+		})
+	}
+}
+
+// TestClearRemovesAbandonedGroupWrites checks that a cancelled write, whose shared
+// request keeps running for other callers, cannot outlast a later Clear.
+func TestClearRemovesAbandonedGroupWrites(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newGroupCommitCluster(t, 10*time.Millisecond)
+		cancelled, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(5*time.Millisecond, cancel)
+		var clearer sync.WaitGroup
+		clearer.Go(func() {
+			time.Sleep(6 * time.Millisecond)
+			assert.NoError(t, c.client.Clear(t.Context()))
+		})
+		forEachAtOnce(func(i int, key string) {
+			if i%2 == 0 {
+				assert.ErrorIs(t, c.client.Set(cancelled, key, "cancelled"), context.Canceled)
+			} else {
+				assert.NoError(t, c.client.Set(t.Context(), key, "concurrent"))
+			}
+		})
+		clearer.Wait()
+		time.Sleep(5 * time.Second)
+		for _, cache := range c.members {
+			got, err := cache.LookupMany(t.Context(), numberedKeys("key", 1000))
+			require.NoError(t, err)
+			for key, value := range got {
+				require.Equal(t, "concurrent", value, key)
+			}
+		}
+	})
+}

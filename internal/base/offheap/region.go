@@ -13,9 +13,9 @@ const minRegionBytes = 64 << 20
 // are powers of two, so that a recycled region fits many later requests.
 func regionSize(n int) int { return max(1<<bits.Len(uint(n-1)), minRegionBytes) }
 
-// A regionPool holds the regions that no Arena uses. Because regions are never
-// unmapped, the pool is what keeps a process that creates many short-lived
-// Arenas from running out of address space.
+// A regionPool holds the regions that no Arena uses. Regions are never unmapped,
+// so without the pool, a process that creates many short-lived Arenas would run
+// out of address space.
 type regionPool struct {
 	mu   sync.Mutex
 	free map[int][][]byte // by size; no page of these regions is resident

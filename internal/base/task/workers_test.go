@@ -27,7 +27,8 @@ func TestWorkersAreReusedAndRetired(t *testing.T) {
 		w.Go(runtime.Goexit)
 		require.Zero(t, w.idleCount())
 
-		// Every function waits for all the others, so none may be queued.
+		// Each function blocks until all functions have started, so Go must not
+		// queue any function.
 		var started sync.WaitGroup
 		started.Add(2 * maxIdleWorkers)
 		for range 2 * maxIdleWorkers {

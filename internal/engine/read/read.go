@@ -222,7 +222,8 @@ func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool)
 	case rd.local.Ctx.Err() != nil:
 		return Result{Err: protocol.ErrClosed}, true
 	case load && !ns.CanLoad() && s.policy.Intent != protocol.RefreshIfDue:
-		// Even a process without a loader asks the primary to refresh what it reads.
+		// Even a process without a loader asks the primary to refresh the keys
+		// that it reads.
 		return Result{Err: errCacheClosed}, true
 	}
 	v := rd.local.View.Load()

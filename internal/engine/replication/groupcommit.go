@@ -57,8 +57,8 @@ type laneKey struct {
 
 // A lane is the state of the calls with one laneKey.
 type lane struct {
-	calls   int         // calls that are inside groupCommit.try
-	leaders int         // number of those calls that send a request
+	calls   int         // number of calls inside groupCommit.try
+	leaders int         // number of calls that send a request, alone or for a group
 	open    *writeGroup // group that calls may join, or nil
 }
 

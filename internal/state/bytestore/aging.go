@@ -14,7 +14,7 @@ package bytestore
 // add up to maxLapAge times the cache size, the lap is overdue, and eviction
 // takes records from the main ring until the lap is complete, whatever the
 // target sizes of the rings. As in any lap, entries that have been read are
-// reinserted and the others are evicted. The small ring takes over the freed
+// reinserted and unread entries are evicted. The small ring takes over the freed
 // memory.
 //
 // An entry that is read once per lap survives, and an entry that is no longer
@@ -31,7 +31,7 @@ const (
 	sweepRate = 8
 
 	// When an application writes a value after a miss, only one of the key's
-	// owners has seen the miss, and the write looks blind to the others. Writes
+	// owners has seen the miss, and the other owners see a blind write. Writes
 	// therefore age the main ring only while the share that follows a miss is
 	// below maxFillShare. This recognizes scans with up to four owners per key.
 	maxFillShare = 0.2

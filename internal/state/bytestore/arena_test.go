@@ -98,8 +98,8 @@ func TestUnreachableStore(t *testing.T) {
 	}, time.Minute, time.Millisecond)
 }
 
-// Entries that are scattered over many pages count with those pages against the
-// limit when larger values arrive.
+// The free space in partly used pages counts against the limit if new values are
+// too large to reuse it.
 func TestFragmentationCountsAgainstLimit(t *testing.T) {
 	if !offheap.Enabled {
 		t.Skip("the Store is on the heap")

@@ -127,7 +127,8 @@ func (t *Table) Clamp(limit uint64) {
 			}
 		}
 		if t.watermark >= limit {
-			// Set the watermark anew, to remove the rows that it now covers.
+			// Reset the watermark first, so that raising it to limit also removes
+			// the rows at or below limit.
 			t.watermark = 0
 			t.raiseWatermarkLocked(limit)
 		}
