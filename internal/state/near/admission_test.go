@@ -44,6 +44,9 @@ func TestNearAdmission(t *testing.T) {
 		}
 	}
 	require.Zero(t, admitted)
+	// Forget the scanned keys. A key takes over an occupied slot only with a
+	// certain probability, which would make the exact counts below random.
+	n.frequencies.Store(nil)
 	for i := range 3 {
 		require.Equal(t, i == 2, n.sampleAndAdmit(7, 100, 0))
 	}
