@@ -97,6 +97,7 @@ func sections() []*Section {
 		turnsSection(),
 		stampedeSection(),
 		failoverSection(),
+		fleetSection(),
 		frontSection(),
 		snapshotSection(),
 		restartSection(),

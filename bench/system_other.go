@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// stopSignal is nil because this platform has no signal that suspends a
-// process.
-var stopSignal os.Signal
+// stopSignal and continueSignal are nil because this platform has no signals
+// that suspend and resume a process.
+var stopSignal, continueSignal os.Signal
 
 // processTime reports that CPU time is unavailable on this platform.
 func processTime() (used time.Duration, known bool) { return 0, false }

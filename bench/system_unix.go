@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// stopSignal is the signal that suspends a process.
-var stopSignal os.Signal = syscall.SIGSTOP
+// stopSignal suspends a process, and continueSignal resumes it.
+var stopSignal, continueSignal os.Signal = syscall.SIGSTOP, syscall.SIGCONT
 
 // processTime returns the CPU time used by this process. The second result is
 // false if the system call fails.
