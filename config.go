@@ -54,7 +54,8 @@ type Config struct {
 	// Advertise is the host:port that peers dial to reach this node. If empty,
 	// the listener's address is used, with a wildcard IP replaced by this
 	// host's address on the default route. Set it if the node is behind NAT or
-	// a port mapping.
+	// a port mapping. An IPv6 address must be in brackets, and any other host
+	// may be, so "[" + ip + "]:7600" works for both IP families.
 	//
 	// To share a port with your own HTTP server, set Advertise to that server's
 	// address, leave Listen and Listener unset, and mount the node at Path; see
@@ -279,6 +280,10 @@ func (c *Config) fillDefaults() {
 	if c.Name == "" {
 		c.Name, _ = os.Hostname()
 		c.Name = c.Name[:min(len(c.Name), protocol.MaxNameBytes)]
+	}
+	if host, port, err := net.SplitHostPort(c.Advertise); err == nil {
+		// Addresses are compared as strings, so drop unnecessary brackets.
+		c.Advertise = net.JoinHostPort(host, port)
 	}
 	c.Path = cmp.Or(c.Path, defaultPath)
 	c.Weight = cmp.Or(c.Weight, protocol.DefaultWeight)

@@ -273,6 +273,24 @@ func TestStartCopiesConfig(t *testing.T) {
 	})
 }
 
+// A template such as [$(POD_IP)]:7600 also puts IPv4 addresses in brackets.
+func TestAddressesInBrackets(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		nw := peercachetest.NewNetwork()
+		var nodes []*peercache.Node
+		for _, ip := range []string{"10.0.0.1", "10.0.0.2", "fd00::3"} {
+			addr := net.JoinHostPort(ip, "7600")
+			n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, addr, peercache.Config{
+				Advertise: "[" + ip + "]:7600",
+				Join:      []string{"[10.0.0.1]:7600"},
+			}))
+			require.Equal(t, addr, n.Addr())
+			nodes = append(nodes, n)
+		}
+		clustertest.WaitAgreed(t, nodes...)
+	})
+}
+
 func TestStandaloneNode(t *testing.T) {
 	checkLeaks := clustertest.GoroutineLeakCheck(t)
 	n, err := peercache.Start(context.Background(), peercache.Config{})
