@@ -111,8 +111,9 @@
 // [Node.WaitReady] waits for the transfer and is suitable for a readiness probe.
 // [Node.Shutdown] hands the member's shards off before it leaves. With
 // [Config].SnapshotDir a node keeps its data across restarts, and [Node.Snapshot]
-// can back up the whole cluster. See docs/OPERATIONS.md in the repository for
-// Kubernetes manifests and monitoring.
+// can back up the whole cluster. Package discovery/kubernetes finds the pods of a
+// Kubernetes Service. See docs/OPERATIONS.md in the repository for Kubernetes
+// manifests and monitoring.
 //
 // # Guarantees
 //
