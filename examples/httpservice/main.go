@@ -15,6 +15,9 @@
 // Any client that can reach the service's port can also reach the cache. To
 // authenticate peers, set CACHE_SECRET to the same random string on every
 // instance.
+//
+// In Kubernetes, use -kubernetes-service instead of -join, as
+// examples/kubernetes/service.yaml does.
 package main
 
 import (
@@ -34,6 +37,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/discovery/kubernetes"
 )
 
 // A User is the resource that the API serves.
@@ -41,37 +45,56 @@ type User struct {
 	Name string `json:"name"`
 }
 
+// options holds the command-line flags.
+type options struct {
+	listen, advertise, join string
+	kubernetes              kubernetes.Config
+}
+
 func main() {
-	listen := flag.String("listen", "localhost:8080", "address to serve on")
-	advertise := flag.String("advertise", "",
+	var opts options
+	flag.StringVar(&opts.listen, "listen", "localhost:8080", "address to serve on")
+	flag.StringVar(&opts.advertise, "advertise", "",
 		"host:port at which peers reach this instance; required if -listen has no host")
-	join := flag.String("join", "",
+	flag.StringVar(&opts.join, "join", "",
 		"address of another instance, or a DNS name that resolves to all instances")
+	flag.StringVar(&opts.kubernetes.Service, "kubernetes-service", "",
+		"name of a Kubernetes Service that selects all instances")
+	flag.StringVar(&opts.kubernetes.ServiceAccountDir, "kubernetes-credentials", "",
+		"directory of the pod's service account, if it is not mounted at the default path")
 	data := flag.String("data", filepath.Join(os.TempDir(), "httpservice"), "database directory")
 	flag.Parse()
 	// Catch the SIGTERM that a deploy sends. By default the signal would end
 	// the process without running deferred calls such as node.Shutdown.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	if err := run(ctx, *listen, *advertise, *join, database(*data)); err != nil {
+	if err := run(ctx, opts, database(*data)); err != nil {
 		log.Fatal(err)
 	}
 }
 
 // run serves the API until ctx is canceled, and then leaves the cluster
 // gracefully.
-func run(ctx context.Context, listen, advertise, join string, db database) error {
-	listener, err := net.Listen("tcp", listen)
+func run(ctx context.Context, opts options, db database) error {
+	listener, err := net.Listen("tcp", opts.listen)
 	if err != nil {
 		return err
 	}
 	cfg := peercache.Config{
 		// Peers connect to the service's own HTTP address.
-		Advertise: cmp.Or(advertise, listener.Addr().String()),
+		Advertise: cmp.Or(opts.advertise, listener.Addr().String()),
 		Secret:    os.Getenv("CACHE_SECRET"),
 	}
-	if join != "" {
-		cfg.Join = []string{join}
+	if opts.join != "" {
+		cfg.Join = []string{opts.join}
+	}
+	if opts.kubernetes.Service != "" {
+		pods, err := kubernetes.Watch(opts.kubernetes)
+		if err != nil {
+			return err
+		}
+		defer pods.Close()
+		cfg.Discover = pods.Discover
 	}
 	node, err := peercache.Start(ctx, cfg)
 	if err != nil {

@@ -21,7 +21,7 @@ func start(t *testing.T, join string, db database) (addr string, stop func()) {
 	require.NoError(t, l.Close())
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
-	go func() { done <- run(ctx, addr, "", join, db) }()
+	go func() { done <- run(ctx, options{listen: addr, join: join}, db) }()
 	require.Eventually(
 		t,
 		func() bool { _, status, _ := call("GET", addr, "nobody", ""); return status == http.StatusNotFound },

@@ -1,6 +1,6 @@
 # Kubernetes manifests that run examples/httpservice as three pods with a shared
-# cache. The pods discover each other through the headless service "users-peers"
-# and authenticate with a shared secret.
+# cache. The pods discover each other by watching the EndpointSlices of the
+# Service "users", and authenticate with a shared secret.
 #
 # Set "image" below to your own build of the program. The example stores its data
 # in a directory inside each pod, so connect it to a real database first. Then run:
@@ -8,15 +8,27 @@
 #   kubectl create secret generic users-cache --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl apply -f examples/kubernetes/service.yaml
 apiVersion: v1
-kind: Service
+kind: ServiceAccount
 metadata:
-  name: users-peers
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true # let pods discover each other before they are ready
-  selector: {app: users}
-  ports:
-  - {name: http, port: 8080}
+  name: users
+---
+# The only permission that package discovery/kubernetes needs.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: users-discovery
+rules:
+- apiGroups: [discovery.k8s.io]
+  resources: [endpointslices]
+  verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: users-discovery
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: users-discovery}
+subjects:
+- {kind: ServiceAccount, name: users}
 ---
 apiVersion: v1
 kind: Service
@@ -25,7 +37,7 @@ metadata:
 spec:
   selector: {app: users}
   ports:
-  - {name: http, port: 80, targetPort: 8080}
+  - {name: http, port: 80, targetPort: http}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -43,6 +55,7 @@ spec:
     metadata:
       labels: {app: users}
     spec:
+      serviceAccountName: users
       # Shutdown hands off the pod's data, which takes a few seconds per GB.
       terminationGracePeriodSeconds: 60
       topologySpreadConstraints:
@@ -54,7 +67,10 @@ spec:
       containers:
       - name: users
         image: example.com/users:1
-        args: ["-listen=:8080", "-advertise=$(POD_IP):8080", "-join=users-peers:8080"]
+        args:
+        - -listen=:8080
+        - -advertise=[$(POD_IP)]:8080 # the brackets work for both IPv4 and IPv6
+        - -kubernetes-service=users
         env:
         - name: POD_IP
           valueFrom:

@@ -11,6 +11,7 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 	policyv1 "k8s.io/api/policy/v1"
+	rbacv1 "k8s.io/api/rbac/v1"
 	"sigs.k8s.io/yaml"
 )
 
@@ -25,7 +26,8 @@ func TestManifests(t *testing.T) {
 		require.NoError(t, yaml.Unmarshal(part, &header))
 		object, known := map[string]any{
 			"Service": new(corev1.Service), "Deployment": new(appsv1.Deployment),
-			"PodDisruptionBudget": new(policyv1.PodDisruptionBudget),
+			"PodDisruptionBudget": new(policyv1.PodDisruptionBudget), "ServiceAccount": new(corev1.ServiceAccount),
+			"Role": new(rbacv1.Role), "RoleBinding": new(rbacv1.RoleBinding),
 		}[header.Kind]
 		require.True(t, known, header.Kind)
 		require.NoError(t, yaml.UnmarshalStrict(part, object), header.Kind)
@@ -34,5 +36,5 @@ func TestManifests(t *testing.T) {
 		}
 		count++
 	}
-	require.Equal(t, 4, count)
+	require.Equal(t, 6, count)
 }
