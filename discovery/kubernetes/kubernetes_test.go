@@ -230,6 +230,21 @@ func TestBackoff(t *testing.T) {
 	}
 }
 
+func TestBackoffIsResetByWorkingWatch(t *testing.T) {
+	withFakeAPI(t, func(t *testing.T, api *fakeAPI) {
+		w := api.watch(Config{})
+		for range 10 {
+			time.Sleep(maxBackoff)
+			synctest.Wait()
+			before := api.requestCount()
+			api.nw.Reset("pod", api.host)
+			time.Sleep(minBackoff * 3 / 2)
+			requireAddrs(t, w, "10.0.0.1:7600")
+			require.Equal(t, before+2, api.requestCount())
+		}
+	})
+}
+
 func TestUntrustedServerGetsNoRequest(t *testing.T) {
 	withFakeAPI(t, func(t *testing.T, api *fakeAPI) {
 		ca, err := os.ReadFile(filepath.Join(api.dir, "ca.crt"))
