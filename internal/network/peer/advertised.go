@@ -114,8 +114,12 @@ func sourceAddrFor(network, to string) netip.Addr {
 // bestAddress returns the address that peers are most likely to reach, or the
 // zero Addr if none is usable. It considers only addresses of running
 // interfaces in an accepted family. It prefers, in order, the source address of
-// the default route, private IPv4, other IPv4, IPv6 and loopback addresses.
-// Ties go to the earliest address in addrs.
+// the default route, private IPv4, other IPv4, IPv6, loopback and link-local
+// addresses. Ties go to the earliest address in addrs.
+//
+// A link-local address ranks last even if it has the default route. Hosts in
+// IPv6-only networks, such as pods on EKS, have such a route for outgoing IPv4
+// connections.
 func bestAddress(addrs []hostAddress, accepted families) (best netip.Addr) {
 	bestRank := 0
 	for _, a := range addrs {
@@ -133,6 +137,10 @@ func (a *hostAddress) rank(accepted families) int {
 	switch {
 	case !a.running || v4 && !accepted.v4 || !v4 && !accepted.v6:
 		return 0
+	case v4 && (a.ip.IsLinkLocalUnicast() || isTranslatorAddr(a.ip)):
+		return 1
+	case a.ip.IsLinkLocalUnicast():
+		return 0 // cannot be dialed without a zone, which differs between hosts
 	case a.defaultRoute && v4 && !a.ip.IsLoopback():
 		return 8
 	case a.defaultRoute && !a.ip.IsLoopback():
@@ -148,8 +156,15 @@ func (a *hostAddress) rank(accepted families) int {
 	case a.ip.IsLoopback():
 		return 2
 	default:
-		return 0 // link-local address
+		return 0
 	}
+}
+
+// isTranslatorAddr reports whether ip is in 192.0.0.0/29, which hosts in
+// IPv6-only networks use to translate outgoing IPv4 connections (464XLAT, RFC
+// 7335). Like a link-local address, it is not routed.
+func isTranslatorAddr(ip netip.Addr) bool {
+	return netip.PrefixFrom(netip.AddrFrom4([4]byte{192, 0, 0, 0}), 29).Contains(ip)
 }
 
 // Listen opens a TCP listener on addr, the configured listen address.

@@ -62,6 +62,24 @@ func TestBestAddress(t *testing.T) {
 		"only loopback is up": {
 			[]hostAddress{down("10.1.2.3"), down("2001:db8:1::5")}, both, "127.0.0.1",
 		},
+		"IPv6 pod with a link-local IPv4 default route": {
+			[]hostAddress{route("169.254.172.2"), up("fe80::1"), route("2001:db8:1::5")}, both, "2001:db8:1::5",
+		},
+		"link-local default route and no IPv6 route": {
+			[]hostAddress{route("169.254.172.2"), up("fd00::5")}, both, "fd00::5",
+		},
+		"link-local default route and a private address": {
+			[]hostAddress{route("169.254.172.2"), up("10.1.2.3")}, v4, "10.1.2.3",
+		},
+		"link-local IPv6 default route": {
+			[]hostAddress{route("fe80::1"), up("10.1.2.3")}, both, "10.1.2.3",
+		},
+		"only link-local default routes": {
+			[]hostAddress{route("169.254.172.2"), route("fe80::1")}, both, "127.0.0.1",
+		},
+		"464XLAT default route": {
+			[]hostAddress{route("192.0.0.2"), route("2001:db8:1::5")}, both, "2001:db8:1::5",
+		},
 		"link-local addresses": {
 			[]hostAddress{up("169.254.1.1"), up("fe80::1")}, both, "127.0.0.1",
 		},
@@ -70,7 +88,8 @@ func TestBestAddress(t *testing.T) {
 			require.Equal(t, c.want, bestAddress(append(loopback, c.addrs...), c.accepted).String())
 		})
 	}
-	require.False(t, bestAddress([]hostAddress{down("10.1.2.3"), up("fe80::1")}, both).IsValid())
+	require.False(t, bestAddress([]hostAddress{down("10.1.2.3"), route("fe80::1")}, both).IsValid())
+	require.Equal(t, "169.254.1.1", bestAddress([]hostAddress{up("fe80::1"), up("169.254.1.1")}, both).String())
 }
 
 // TestAdvertisedAddressIsDialable checks that the address chosen for a wildcard
