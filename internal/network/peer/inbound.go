@@ -157,8 +157,11 @@ func (in *Inbound) accept(c *inboundConn) {
 	if err != nil {
 		in.untrack(c)
 		c.raw.Close()
-		in.countRefused()
-		in.logRefused(c.remote, err)
+		// Discovery dials this node whenever a seed is an alias of its address.
+		if !IsSelf(err) {
+			in.countRefused()
+			in.logRefused(c.remote, err)
+		}
 	}
 }
 
