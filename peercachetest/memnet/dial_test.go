@@ -199,6 +199,25 @@ func TestNamesForSeveralHosts(t *testing.T) {
 	})
 }
 
+func TestLookupSRV(t *testing.T) {
+	nw, ctx := memnet.New(), t.Context()
+	record := net.SRV{Target: "node-1", Port: 7600}
+	nw.SetSRV("_cache._tcp.test", record)
+	_, records, err := nw.LookupSRV(ctx, "", "", "_cache._tcp.test")
+	require.NoError(t, err)
+	require.Equal(t, []*net.SRV{&record}, records)
+	records[0].Port++ // the caller owns the records
+	_, records, err = nw.Host("node-1").LookupSRV(ctx, "cache", "tcp", "test")
+	require.NoError(t, err)
+	require.Equal(t, []*net.SRV{&record}, records)
+
+	nw.SetSRV("_cache._tcp.test")
+	_, _, err = nw.LookupSRV(ctx, "cache", "tcp", "test")
+	var dns *net.DNSError
+	require.ErrorAs(t, err, &dns)
+	require.True(t, dns.IsNotFound)
+}
+
 func TestLookupHost(t *testing.T) {
 	nw := memnet.New()
 	ctx := context.Background()

@@ -29,7 +29,8 @@
 // "node-1". A host is created when a test first listens on it or passes its
 // name to [Network.Host]. Every method that takes a host name also accepts
 // host:port and ignores the port. [Network.SetName] registers a name that
-// resolves to several hosts, as in DNS.
+// resolves to several hosts, as in DNS, and [Network.SetSRV] registers SRV
+// records.
 //
 // # Limitations
 //

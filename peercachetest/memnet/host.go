@@ -225,6 +225,11 @@ func (h *Host) LookupHost(ctx context.Context, name string) ([]string, error) {
 	return h.nw.LookupHost(ctx, name)
 }
 
+// LookupSRV calls [Network.LookupSRV] on the host's network.
+func (h *Host) LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error) {
+	return h.nw.LookupSRV(ctx, service, proto, name)
+}
+
 // nextPortLocked returns the next ephemeral port, wrapping around at the end of
 // the range.
 func (h *Host) nextPortLocked() int {

@@ -44,6 +44,11 @@ func (l *listener) LookupHost(ctx context.Context, name string) ([]string, error
 	return l.host.nw.LookupHost(ctx, name)
 }
 
+// LookupSRV calls [Network.LookupSRV] on the listener's network.
+func (l *listener) LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error) {
+	return l.host.nw.LookupSRV(ctx, service, proto, name)
+}
+
 func (l *listener) Accept() (net.Conn, error) {
 	nw := l.host.nw
 	nw.mu.Lock()

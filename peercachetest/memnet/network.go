@@ -29,6 +29,7 @@ type Network struct {
 	hosts             map[string]*Host
 	links             map[linkKey]*link
 	names             map[string][]string
+	services          map[string][]net.SRV
 	delay             time.Duration // default delay for new links
 	jitter            time.Duration // default jitter for new links
 	rate              int           // default rate limit for new links
@@ -46,12 +47,13 @@ type Network struct {
 // synctest bubble that will use it.
 func New() *Network {
 	return &Network{
-		start:  time.Now(),
-		hosts:  make(map[string]*Host),
-		links:  make(map[linkKey]*link),
-		names:  make(map[string][]string),
-		buffer: defaultBuffer,
-		random: rand.New(rand.NewPCG(0, 0)),
+		start:    time.Now(),
+		hosts:    make(map[string]*Host),
+		links:    make(map[linkKey]*link),
+		names:    make(map[string][]string),
+		services: make(map[string][]net.SRV),
+		buffer:   defaultBuffer,
+		random:   rand.New(rand.NewPCG(0, 0)),
 	}
 }
 
@@ -122,6 +124,7 @@ func (nw *Network) hostLocked(name string) *Host {
 //	Elapsed() time.Duration
 //	Running(ctx context.Context) bool
 //	LookupHost(ctx context.Context, name string) ([]string, error)
+//	LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error)
 func (nw *Network) Listen(address string) (net.Listener, error) {
 	host, port, err := splitAddr(address)
 	if err == nil && unspecified(host) {
@@ -176,6 +179,39 @@ func (nw *Network) LookupHost(ctx context.Context, name string) ([]string, error
 		return nil, notFound(name)
 	}
 	return hosts, nil
+}
+
+// SetSRV registers the SRV records of name, replacing any previous records. If
+// no records are given, the name no longer has SRV records. A target must be
+// spelled exactly like the host or the name that it refers to.
+func (nw *Network) SetSRV(name string, records ...net.SRV) {
+	nw.mu.Lock()
+	defer nw.mu.Unlock()
+	nw.services[canonical(name)] = slices.Clone(records)
+}
+
+// LookupSRV returns the records registered with [Network.SetSRV], in the order
+// in which they were given. Its arguments and results are those of
+// [net.Resolver.LookupSRV]. If there are no records, it returns a *net.DNSError
+// with IsNotFound set. Faults do not affect lookups. The caller owns the
+// returned records.
+func (nw *Network) LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error) {
+	if err := ctx.Err(); err != nil {
+		return "", nil, err
+	}
+	if service != "" || proto != "" {
+		name = "_" + service + "._" + proto + "." + name
+	}
+	nw.mu.Lock()
+	defer nw.mu.Unlock()
+	var records []*net.SRV
+	for _, r := range nw.services[canonical(name)] {
+		records = append(records, &r)
+	}
+	if len(records) == 0 {
+		return "", nil, notFound(name)
+	}
+	return name, records, nil
 }
 
 // resolve returns the hosts to dial for name. A name that was not registered
