@@ -53,9 +53,10 @@ type Config struct {
 
 	// Advertise is the host:port that peers dial to reach this node. If empty,
 	// the listener's address is used, with a wildcard IP replaced by this
-	// host's address on the default route. Set it if the node is behind NAT or
-	// a port mapping. An IPv6 address must be in brackets, and any other host
-	// may be, so "[" + ip + "]:7600" works for both IP families.
+	// host's address on the default route, unless that address is link-local.
+	// Set it if the node is behind NAT or a port mapping. An IPv6 address must
+	// be in brackets, and any other host may be, so "[" + ip + "]:7600" works
+	// for both IP families.
 	//
 	// To share a port with your own HTTP server, set Advertise to that server's
 	// address, leave Listen and Listener unset, and mount the node at Path; see
@@ -68,13 +69,17 @@ type Config struct {
 	// If empty, "/_peercache/" is used.
 	Path string
 
-	// Join lists host:port addresses of cluster members to contact. A host name
-	// stands for all of its IP addresses and is resolved again periodically.
-	// The list may include this node.
+	// Join lists the addresses of cluster members to contact. An entry is a
+	// host:port or the name of SRV records, such as "_cache._tcp.example.com".
+	// An SRV name of any other form needs a prefix, as in
+	// "dnssrv+cache.service.consul". A name stands for all of its addresses and
+	// is resolved again periodically. The list should include this node.
 	//
 	// Unreachable addresses are not an error, because the first node of a
 	// cluster has no peers yet. A node that reaches no peer forms a cluster of
-	// its own and logs a warning. Use [Node.WaitMembers] to wait for peers.
+	// its own and logs a warning. While a name does not resolve or no name
+	// lists this node, [Node.WaitReady] waits for up to 45 seconds. Use
+	// [Node.WaitMembers] to wait for peers.
 	Join []string
 
 	// Discover optionally returns seed addresses in addition to Join, for
@@ -82,6 +87,9 @@ type Config struct {
 	// periodically, never concurrently, with a context that times out after 3
 	// seconds. If it fails, the node keeps the previous addresses and reports
 	// the error in [Stats].DiscoverErr.
+	//
+	// The addresses have the same syntax as in Join, and should include this
+	// node. Otherwise the first node of a cluster is not ready for 45 seconds.
 	Discover func(ctx context.Context) ([]string, error)
 
 	// Client makes the node use the cluster without becoming a member. A client
@@ -211,8 +219,8 @@ type Config struct {
 	Events *Events
 
 	// DialContext optionally specifies the function that opens TCP connections
-	// to peers. If it is set, host names in Join are passed to it unresolved.
-	// If nil, a [net.Dialer] is used.
+	// to peers. If it is set, host names in Join are passed to it unresolved,
+	// as are the targets of SRV records. If nil, a [net.Dialer] is used.
 	DialContext func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
@@ -313,7 +321,7 @@ func (c *Config) validate() (f problemList) {
 	if c.Advertise != "" {
 		f.Error("Advertise", peer.CheckDialable(c.Advertise))
 	}
-	f.Addrs("Join", c.Join)
+	f.Seeds("Join", c.Join)
 	s := c.groupSettings()
 	f.If(s.MinMembers < 1 || s.MinMembers > protocol.MaxGroupMembers,
 		"Consensus", "MinMembers %d is not between 0 and %d", s.MinMembers, protocol.MaxGroupMembers)

@@ -134,6 +134,12 @@ func (n *Node) onPause(d time.Duration) {
 // no peer becomes ready on its own and logs a warning, so that a new cluster
 // can start. Use [Node.WaitMembers] to require a minimum number of members.
 //
+// DNS and service registries may not list a new cluster yet. A starting node
+// that knows no peer is therefore not ready while a name in [Config].Join does
+// not resolve, Config.Discover fails, or neither of them lists this node. That
+// wait ends at most 45 seconds after Start. It does not apply to a node that has
+// only IP addresses or localhost in Join.
+//
 // WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
 // done, it reports the current state without blocking or contacting other
 // members. A later membership change can give a ready node more shards to sync.

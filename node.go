@@ -216,7 +216,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.membership = membership.New(n.local, membership.Config{
 		Join:              cfg.Join,
 		Discover:          cfg.Discover,
-		Resolve:           peer.Resolver(listener, cfg.DialContext != nil),
+		Resolver:          peer.NewResolver(listener, cfg.DialContext != nil),
 		Client:            cfg.Client,
 		Listens:           cfg.listens(),
 		Standalone:        cfg.standalone(),

@@ -5,7 +5,7 @@ import (
 	"net"
 	"time"
 
-	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/network/membership"
 )
 
 // A problemList collects validation messages for a ConfigError. Each message
@@ -82,10 +82,11 @@ func weakSecrets(secret string, accepted []string) (fields []string, safe int) {
 	return fields, safeSecretBytes
 }
 
-// Addrs records a problem for each address that is not a valid host:port.
-func (f *problemList) Addrs(field string, addrs []string) {
+// Seeds records a problem for each address that is neither a valid host:port nor
+// a valid SRV name.
+func (f *problemList) Seeds(field string, addrs []string) {
 	for i, addr := range addrs {
-		f.Error(fmt.Sprintf("%s[%d]", field, i), peer.CheckHostPort(addr))
+		f.Error(fmt.Sprintf("%s[%d]", field, i), membership.CheckSeed(addr))
 	}
 }
 

@@ -113,10 +113,10 @@ func (b *backend) runDiscovery(ctx context.Context) {
 
 // awaitConvergence waits up to convergeTimeout for the members of a newly
 // formed cluster to agree on the key owners. Until they agree, several members
-// may load the same key. A node that is joining an existing cluster does not
-// wait.
+// may load the same key. A node that is alone or is joining an existing cluster
+// does not wait.
 func (b *backend) awaitConvergence(parent context.Context) {
-	if b.node.Self().State == peercache.MemberJoining {
+	if len(b.node.Members()) <= 1 || b.node.Self().State == peercache.MemberJoining {
 		return
 	}
 	ctx, cancel := context.WithTimeout(parent, convergeTimeout)

@@ -9,6 +9,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -98,7 +99,15 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- server.Serve(ln) }()
-	log.Info("ready", "node", node.Self().Name, "addr", node.Addr(), "clients", ln.Addr(), "cache", t.name)
+	var waiting sync.WaitGroup
+	defer waiting.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	waiting.Go(func() {
+		if node.WaitReady(ctx) == nil {
+			log.Info("ready", "node", node.Self().Name, "addr", node.Addr(), "clients", ln.Addr(), "cache", t.name)
+		}
+	})
 	select {
 	case err := <-ended:
 		return err

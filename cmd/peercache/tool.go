@@ -45,7 +45,7 @@ func (t *tool) secretFlags() *flag.FlagSet {
 // clusterFlags is like secretFlags, but adds the flags that locate the cluster.
 func (t *tool) clusterFlags() *flag.FlagSet {
 	f := t.secretFlags()
-	f.StringVar(&t.join, "join", "", "comma-separated addresses of cluster members")
+	f.StringVar(&t.join, "join", "", "comma-separated addresses of cluster members: host:port, or dnssrv+name")
 	f.StringVar(&t.path, "path", "", "the members' Config.Path, if not the default")
 	return f
 }

@@ -3,7 +3,6 @@ package membership
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"net"
 	"regexp"
@@ -30,9 +29,9 @@ const (
 	seedMinBackoff = 100 * time.Millisecond
 	// seedAloneBackoff caps the time between discovery rounds while this node
 	// knows no peer. The cap applies only until the node has been alone for
-	// alonePeriod.
+	// alonePeriod, which covers the time that readiness waits for the seeds.
 	seedAloneBackoff = time.Second
-	alonePeriod      = 30 * time.Second
+	alonePeriod      = maxSeedWait
 	// seedTimeout bounds joining through one address. An address that does not
 	// respond at all fails sooner, after peer.DialTimeout.
 	seedTimeout = 4500 * time.Millisecond
@@ -162,43 +161,53 @@ func (p *roundSchedule) next(alone bool) time.Duration {
 	return task.Jitter(seedInterval)
 }
 
+// A seedResult is the outcome of contacting one seed.
+type seedResult struct {
+	Seed
+	dynamic   bool  // whether DNS or Config.Discover provided the seed's addresses
+	self      bool  // whether one of the seed's addresses is this node's
+	lookupErr error // why a name did not resolve, or nil
+}
+
 // round contacts every seed once and returns when all attempts have finished.
 func (d *discovery) round(ctx context.Context) {
-	addrs, joined := d.addrs(ctx), d.joined.Load()
-	results := make([]Seed, len(addrs))
+	found, discoverErr := d.discovered(ctx)
+	addrs := slices.Concat(d.ms.cfg.Join, found)
+	slices.Sort(addrs)
+	addrs = slices.Compact(addrs)
+	joined := d.joined.Load()
+	results, seeds := make([]seedResult, len(addrs)), make([]Seed, len(addrs))
 	var g errgroup.Group
 	g.SetLimit(seedConcurrency)
 	for i, addr := range addrs {
 		g.Go(func() error {
-			results[i] = Seed{Addr: addr, Err: d.joinSeed(ctx, addr)}
-			if results[i].Err == nil {
-				results[i].LastContact = d.ms.local.Clock.Now()
-			}
+			results[i] = d.joinSeed(ctx, addr, !isStatic(addr) || slices.Contains(found, addr))
+			seeds[i] = results[i].Seed
 			return nil
 		})
 	}
 	g.Wait()
 	if d.ms.local.Ctx.Err() == nil {
-		d.record(results)
+		d.record(seeds)
 		d.warnIfAlone(d.joined.Load() == joined && len(d.ms.peers.Members()) == 0)
+		d.ms.seedWait.observe(results, discoverErr)
 	}
 }
 
-// addrs returns the addresses from Config.Join and Config.Discover, sorted and
-// without duplicates.
-func (d *discovery) addrs(ctx context.Context) []string {
-	addrs := slices.Clone(d.ms.cfg.Join)
-	if d.ms.cfg.Discover != nil {
-		found, err := d.discover(ctx)
-		if ctx.Err() == nil {
-			d.recordFound(found, err)
-		}
-		d.mu.Lock()
-		addrs = append(addrs, d.found...)
-		d.mu.Unlock()
+// discovered returns the addresses from Config.Discover, if it is set. If the
+// call fails, discovered returns the previous addresses and the error. The
+// caller must not modify the slice.
+func (d *discovery) discovered(ctx context.Context) ([]string, error) {
+	if d.ms.cfg.Discover == nil {
+		return nil, nil
 	}
-	slices.Sort(addrs)
-	return slices.Compact(addrs)
+	found, err := d.discover(ctx)
+	if ctx.Err() == nil {
+		d.recordFound(found, err)
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.found, err
 }
 
 // A discoverCall holds the result of one call to Config.Discover.
@@ -348,73 +357,69 @@ func sameError(a, b error) bool {
 
 // joinSeed resolves seed and tries to join through each of its addresses. It
 // succeeds if at least one address responds.
-func (d *discovery) joinSeed(ctx context.Context, seed string) error {
-	if err := peer.CheckHostPort(seed); err != nil {
-		return protocol.Errorf("join: %w", err)
+func (d *discovery) joinSeed(ctx context.Context, seed string, dynamic bool) seedResult {
+	r := seedResult{Seed: Seed{Addr: seed}, dynamic: dynamic, self: seed == d.ms.local.Addr}
+	if err := CheckSeed(seed); err != nil {
+		r.Err = protocol.Errorf("join: %w", err)
+		return r
 	}
 	addrs, err := d.lookup(ctx, seed)
 	if err != nil {
-		return protocol.Errorf("join %s: %w", seed, err)
+		r.lookupErr = protocol.Errorf("join %s: %w", seed, err)
 	}
-	errs := make([]error, len(addrs))
+	dials := 1
+	if dynamic && d.ms.seedWait.pending() != nil {
+		dials = selfDials
+	}
+	self, errs := make([]bool, len(addrs)), make([]error, len(addrs))
 	var g errgroup.Group
 	for i, addr := range addrs {
 		g.Go(func() error {
-			errs[i] = d.joinAddr(ctx, addr)
+			self[i], errs[i] = d.joinAddr(ctx, addr, dials)
 			return nil
 		})
 	}
 	g.Wait()
+	r.self = r.self || slices.Contains(self, true)
 	if slices.Contains(errs, nil) {
-		return nil
+		r.LastContact = d.ms.local.Clock.Now()
+	} else {
+		r.Err = errors.Join(r.lookupErr, errors.Join(errs...))
 	}
-	return errors.Join(errs...)
-}
-
-// lookup resolves seed to a list of host:port addresses.
-func (d *discovery) lookup(ctx context.Context, seed string) ([]string, error) {
-	host, port, err := net.SplitHostPort(seed)
-	if err != nil {
-		return nil, err
+	for _, err := range errs {
+		// Config.DialContext resolves host names itself.
+		if dns := new(net.DNSError); r.lookupErr == nil && errors.As(err, &dns) {
+			r.lookupErr = err
+		}
 	}
-	if d.ms.cfg.Resolve == nil || net.ParseIP(host) != nil {
-		return []string{seed}, nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
-	defer cancel()
-	ips, err := d.ms.cfg.Resolve(ctx, host)
-	if err != nil {
-		return nil, err
-	}
-	if len(ips) == 0 {
-		return nil, fmt.Errorf("no IP addresses found for %s", host)
-	}
-	slices.Sort(ips) // keep error messages stable when DNS reorders its results
-	addrs := make([]string, len(ips))
-	for i, ip := range ips {
-		addrs[i] = net.JoinHostPort(ip, port)
-	}
-	return addrs, nil
+	return r
 }
 
 // joinAddr joins the cluster through the member at addr. It skips this node's
 // own address and the addresses of members that are already in the view. After
 // this process was paused, it contacts known addresses anyway, because a
 // different process may now listen there.
-func (d *discovery) joinAddr(ctx context.Context, addr string) error {
+//
+// self reports whether addr is the advertised address, or has led to this node
+// on the given number of consecutive dials.
+func (d *discovery) joinAddr(ctx context.Context, addr string, dials int) (self bool, err error) {
 	if addr == d.ms.local.Addr {
-		return d.ms.checkOwnAddress(ctx)
+		return true, d.ms.checkOwnAddress(ctx)
 	}
 	// While this node is still starting gossip, its view comes from polling
 	// another member. Gossip does not know the members of that view yet, so
 	// they must be joined even though their addresses are known.
 	announcing := d.ms.gossip.Load() != nil && !d.ms.announced.Load()
 	if d.ms.peers.KnowsAddr(addr) && !announcing && !d.ms.shards.IsRejoining() {
-		return nil
+		return false, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, seedTimeout)
 	defer cancel()
-	err := d.ms.join(ctx, addr)
+	for range dials {
+		if err = d.ms.join(ctx, addr); !peer.IsSelf(err) {
+			break
+		}
+	}
 	if dial := new(net.OpError); errors.As(err, &dial) && dial.Op == "dial" &&
 		dial.Addr != nil && dial.Addr.String() == addr {
 		err = dial.Err // the message below already includes the address
@@ -422,13 +427,13 @@ func (d *discovery) joinAddr(ctx context.Context, addr string) error {
 	switch {
 	case err == nil:
 		d.joined.Add(1)
-		return nil
+		return false, nil
 	case peer.IsSelf(err):
-		return nil
+		return true, nil
 	case task.IsTimeout(err): // report all kinds of timeout in the same way
-		return protocol.Errorf("join %s: no response: %w", addr, context.DeadlineExceeded)
+		return false, protocol.Errorf("join %s: no response: %w", addr, context.DeadlineExceeded)
 	default:
-		return protocol.Errorf("join %s: %w", addr, err)
+		return false, protocol.Errorf("join %s: %w", addr, err)
 	}
 }
 

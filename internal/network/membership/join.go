@@ -49,6 +49,7 @@ func (ms *Membership) Join(ctx context.Context) error {
 	} else {
 		ms.local.Go(ms.pollView)
 	}
+	ms.local.Go(ms.seedWait.run)
 	firstRound := make(chan struct{})
 	ms.local.Go(func(ctx context.Context) {
 		ms.joinOnce(ctx)

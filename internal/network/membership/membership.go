@@ -35,6 +35,7 @@ type Membership struct {
 	shards Shards
 
 	discovery *discovery
+	seedWait  *seedWait
 	// gossip is nil until the node is ready to announce itself to the cluster.
 	// It is always nil for a client.
 	gossip atomic.Pointer[gossip.Gossip]
@@ -55,13 +56,12 @@ type Membership struct {
 
 // Config holds the settings that control how a node joins the cluster.
 type Config struct {
-	// Join lists the static seed addresses.
+	// Join lists the configured seeds. See CheckSeed for their syntax.
 	Join []string
 	// Discover returns additional seed addresses. It may be nil.
 	Discover func(ctx context.Context) ([]string, error)
-	// Resolve resolves the host names of seeds. If it is nil, names are passed
-	// to the dialer unresolved.
-	Resolve func(ctx context.Context, host string) ([]string, error)
+	// Resolver resolves the names of seeds.
+	Resolver peer.Resolver
 	// Client is true if the node stores no data and never becomes a member.
 	Client bool
 	// Listens is true if the node has its own listener. Such a node can start
@@ -89,7 +89,7 @@ type Hooks struct {
 // New returns a Membership. The caller must call Connect before using it.
 func New(member *local.Member, cfg Config, hooks Hooks) *Membership {
 	ms := &Membership{local: member, cfg: cfg, hooks: hooks, dialBack: newDialBack()}
-	ms.discovery = newDiscovery(ms)
+	ms.discovery, ms.seedWait = newDiscovery(ms), newSeedWait(ms)
 	return ms
 }
 

@@ -24,7 +24,8 @@ const (
 // number of members are active, and all members have the same routing tables.
 // If members is 0, any cluster size is accepted. If the routing tables do not
 // converge within Timeouts.Convergence, AwaitReady logs a warning and returns
-// nil.
+// nil. A starting node that knows no peer also waits for its seeds; see
+// seedWait.
 func (ms *Membership) AwaitReady(ctx context.Context, members int) error {
 	noWait := ctx.Err() != nil
 	agreeCtx, stop := context.WithCancel(ctx)
@@ -33,12 +34,13 @@ func (ms *Membership) AwaitReady(ctx context.Context, members int) error {
 	var others []ring.Member // members whose routing tables differ
 	for {
 		changed := ms.local.View.Changed()
+		waiting := ms.seedWait.pending() // may end the wait, so it precedes loading the view
 		v := ms.local.View.Load()
 		if ms.local.Ctx.Err() != nil {
 			return protocol.ErrClosed
 		}
 		others = nil
-		if ms.ready() && v.Active() >= members {
+		if waiting == nil && ms.ready() && v.Active() >= members {
 			if noWait {
 				return nil
 			}
@@ -114,6 +116,7 @@ func (ms *Membership) awaitAgreement(
 // notReadyReason returns a human-readable explanation of why AwaitReady is
 // still waiting.
 func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring.Member) string {
+	waiting := ms.seedWait.pending()
 	switch left := ms.shards.TransferCount(); {
 	case len(others) > 0:
 		return fmt.Sprintf("members with a different routing table: %v", others)
@@ -122,6 +125,8 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 			ms.local.Skew.Offset().Round(time.Millisecond))
 	case !ms.cfg.Client && !ms.cfg.Standalone && !ms.IsAnnounced():
 		return "join delayed: node is unreachable at its advertised address"
+	case waiting != nil && members <= 1:
+		return "waiting until a peer responds or the seeds list this node: " + protocol.ErrorText(waiting.Error())
 	case ms.ready() || ms.cfg.Client:
 		active := fmt.Sprintf("%d of %d members are active", v.Active(), max(members, 1))
 		if failures := ms.SeedFailures(); failures != "" {

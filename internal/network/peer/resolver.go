@@ -5,22 +5,32 @@ import (
 	"net"
 )
 
-// A lookupFunc resolves a host name to its IP addresses.
-type lookupFunc = func(ctx context.Context, host string) (addrs []string, err error)
+// A Resolver looks up the DNS records of seeds. Its functions behave like the
+// methods of [net.Resolver] with the same names.
+type Resolver struct {
+	// LookupHost is nil if host names are passed to the dialer unresolved.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
+	LookupSRV  func(ctx context.Context, service, proto, name string) (string, []*net.SRV, error)
+}
 
-// Resolver returns the function that resolves host names. It uses the
-// listener's LookupHost method if there is one, as on an in-memory network.
-// Otherwise it uses the system resolver, unless customDialer is true. In that
-// case it returns nil, and names are passed to the application's dialer
-// unresolved.
-func Resolver(listener net.Listener, customDialer bool) lookupFunc {
-	if r, ok := listener.(interface {
+// NewResolver returns the resolver of a node. It uses the listener's LookupHost
+// and LookupSRV methods if they exist, as on an in-memory network, and the
+// system resolver otherwise. If customDialer is true, the system resolver looks
+// up only SRV records, and the application's dialer resolves host names.
+func NewResolver(listener net.Listener, customDialer bool) Resolver {
+	r := Resolver{LookupSRV: net.DefaultResolver.LookupSRV}
+	if !customDialer {
+		r.LookupHost = net.DefaultResolver.LookupHost
+	}
+	if l, ok := listener.(interface {
 		LookupHost(ctx context.Context, host string) ([]string, error)
 	}); ok {
-		return r.LookupHost
+		r.LookupHost = l.LookupHost
 	}
-	if customDialer {
-		return nil
+	if l, ok := listener.(interface {
+		LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error)
+	}); ok {
+		r.LookupSRV = l.LookupSRV
 	}
-	return net.DefaultResolver.LookupHost
+	return r
 }

@@ -734,6 +734,34 @@ var mainMutations = []mutation{
 			{"internal/network/membership/membership.go", "\tms.addrVerified.Store(false)\n", ""},
 		},
 	},
+	{
+		name: "membership: a starting node without peers waits for its seeds",
+		test: []string{"./internal/network/membership", "TestPodsAreNotReadyBeforeTheirNameResolves"},
+		edits: []edit{
+			{"internal/network/membership/ready.go", "if waiting == nil && ", "if (waiting == nil || true) && "},
+		},
+	},
+	{
+		name: "membership: seeds are trusted only if they list the node",
+		test: []string{"./internal/network/membership", "TestPartialAnswerLeadsToOneCluster"},
+		edits: []edit{
+			{"internal/network/membership/seedwait.go", "listed := false", "listed := true"},
+		},
+	},
+	{
+		name: "membership: the wait for the seeds does not resume",
+		test: []string{"./internal/network/membership", "TestSeedWaitEnds"},
+		edits: []edit{
+			{"internal/network/membership/seedwait.go", "len(w.ms.peers.Members()) > 0 {\n\t\tw.update(nil)", "len(w.ms.peers.Members()) > 0 {"},
+		},
+	},
+	{
+		name: "membership: one connection to itself does not prove a node's address",
+		test: []string{"./internal/network/membership", "TestLoadBalancerAsSeed"},
+		edits: []edit{
+			{"internal/network/membership/seedwait.go", "selfDials = 10", "selfDials = 1"},
+		},
+	},
 	{name: "network: a half-open connection is closed", plan: "dead-conns", seeds: 20, edits: []edit{
 		{
 			"internal/network/mux/keepalive.go",
