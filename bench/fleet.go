@@ -239,8 +239,8 @@ func (f fleet) measureIdle(figures Figures, d time.Duration) error {
 	return err
 }
 
-// throttle repeatedly suspends all members and resumes them for the duration
-// running, once in every period, as a CPU quota does. It returns after the
+// throttle simulates a CPU quota. In every period, it lets the members run for
+// the duration running and suspends them for the rest. It returns after the
 // given total time, with the members running.
 func (f fleet) throttle(total, period, running time.Duration) error {
 	signal := func(signal os.Signal) (err error) {

@@ -40,8 +40,9 @@ type port struct {
 // families, or a named target port whose number differs between pods. A pod
 // can be in two slices while it moves from one to the other.
 //
-// The addresses are all of one family. A node would otherwise contact each
-// member in every discovery round at the address that it does not advertise.
+// The addresses are all of one family. Otherwise a node would not recognize a
+// member's second address, and would contact that address in every discovery
+// round.
 func addresses(byName map[string]endpointSlice, cfg *Config) ([]string, error) {
 	if len(byName) == 0 {
 		return nil, errors.New("no EndpointSlices found; check that the Service exists and has a selector")

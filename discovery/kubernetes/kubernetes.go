@@ -54,7 +54,8 @@ const (
 
 var (
 	// ErrNotInCluster is returned by [Watch] if the program does not run in a
-	// Kubernetes pod. A program can test for it to fall back to Config.Join.
+	// Kubernetes pod. A program can test for it to fall back to peercache's
+	// Config.Join.
 	ErrNotInCluster = errors.New(
 		"kubernetes: not running in a pod: KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set")
 

@@ -216,7 +216,8 @@ func (s *session) get(query url.Values) (io.Reader, error) {
 	req.Header.Set("Authorization", "Bearer "+s.token)
 	req.Header.Set("User-Agent", "peercache")
 	// Unlike an http.Client, the transport follows no redirects and leaves the
-	// URL out of its errors. The URL varies, and a node logs each new error.
+	// URL out of its errors. The URL varies between requests, and a node logs
+	// an error again whenever its text changes.
 	resp, err := s.transport.RoundTrip(req)
 	if err != nil {
 		return nil, err

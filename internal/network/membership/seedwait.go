@@ -22,13 +22,15 @@ import (
 //
 // A starting node therefore trusts its seeds only once they include the node
 // itself. Such an answer also includes every member that was published earlier.
-// Of any two nodes that see themselves, the later one thus contacts the other.
+// If two nodes each find their own address among the seeds, the node that was
+// published later thus also finds the earlier node and contacts it.
 //
 // Only readiness waits. The node serves requests and accepts peers meanwhile.
 
 const (
 	// maxSeedWait bounds the wait, because some seeds never list this node. It
-	// exceeds the 30 seconds for which cluster DNS servers usually cache.
+	// exceeds the 30 seconds for which cluster DNS servers usually cache an
+	// answer.
 	maxSeedWait = 45 * time.Second
 	// selfDials is the number of consecutive connections to an address that
 	// must reach this node before the address counts as this node's own. One
@@ -126,7 +128,7 @@ func (w *seedWait) observe(results []seedResult, discoverErr error) {
 }
 
 // checkListed returns nil if all lookups of a round succeeded and at least one
-// of them returned this node. It does not require that of every lookup, because
+// of them returned this node. Not every lookup has to return this node, because
 // Join may have one host name for each member.
 func (w *seedWait) checkListed(results []seedResult, discoverErr error) error {
 	failures := []error{discoverErr}

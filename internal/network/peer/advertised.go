@@ -119,7 +119,7 @@ func sourceAddrFor(network, to string) netip.Addr {
 //
 // A link-local address ranks last even if it has the default route. Hosts in
 // IPv6-only networks, such as pods on EKS, have such a route for outgoing IPv4
-// connections.
+// connections. Only IPv4 link-local addresses are usable at all.
 func bestAddress(addrs []hostAddress, accepted families) (best netip.Addr) {
 	bestRank := 0
 	for _, a := range addrs {

@@ -752,7 +752,11 @@ var mainMutations = []mutation{
 		name: "membership: the wait for the seeds does not resume",
 		test: []string{"./internal/network/membership", "TestSeedWaitEnds"},
 		edits: []edit{
-			{"internal/network/membership/seedwait.go", "len(w.ms.peers.Members()) > 0 {\n\t\tw.update(nil)", "len(w.ms.peers.Members()) > 0 {"},
+			{
+				"internal/network/membership/seedwait.go",
+				"len(w.ms.peers.Members()) > 0 {\n\t\tw.update(nil)",
+				"len(w.ms.peers.Members()) > 0 {",
+			},
 		},
 	},
 	{
