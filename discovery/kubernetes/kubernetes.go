@@ -92,7 +92,7 @@ type Config struct {
 	// dual-stack Service. It should be the family of the addresses that the
 	// members advertise. If empty, the family of the API server's address is
 	// used, which is normally also the family of a pod's status.podIP. If the
-	// Service has addresses of only one family, those addresses are used.
+	// Service has only one IP family, IPFamily is ignored.
 	IPFamily IPFamily
 
 	// ServiceAccountDir is the directory that contains the files "token",

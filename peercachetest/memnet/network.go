@@ -191,7 +191,7 @@ func (nw *Network) SetSRV(name string, records ...net.SRV) {
 }
 
 // LookupSRV returns the records registered with [Network.SetSRV], in the order
-// in which they were given. Its arguments and results are those of
+// in which they were given. It has the same signature as
 // [net.Resolver.LookupSRV]. If there are no records, it returns a *net.DNSError
 // with IsNotFound set. Faults do not affect lookups. The caller owns the
 // returned records.
