@@ -12,6 +12,7 @@ import (
 	"math"
 	"math/bits"
 	"slices"
+	"sync"
 
 	"github.com/cespare/xxhash/v2"
 )
@@ -91,11 +92,23 @@ type Table struct {
 // placed in the dead member's zone, and with z zones it becomes the primary in
 // one of z cases. This is unavoidable, because the member list does not reveal
 // which owner is new to a shard and all zones are treated alike.
-func New(algorithm uint8, copies int, members []Member) *Table {
+//
+// The earlier tables only save time. If one of them equals the result, New
+// returns that table. If one differs only in the members' states, the result
+// shares its placement.
+func New(algorithm uint8, copies int, members []Member, earlier ...*Table) *Table {
 	t := &Table{}
 	t.Members, t.digest = canonical(algorithm, copies, members)
+	if i := slices.IndexFunc(earlier, func(e *Table) bool { return e.digest == t.digest }); i >= 0 {
+		return earlier[i]
+	}
 	t.Members = t.Members[:min(len(t.Members), maxRingMembers)]
-	if t.replicationFactor = min(max(copies, 1), len(t.Members)); t.replicationFactor > 0 {
+	t.replicationFactor = min(max(copies, 1), len(t.Members))
+	if i := slices.IndexFunc(earlier, t.hasSamePlacement); i >= 0 {
+		t.flat, t.counts = earlier[i].flat, earlier[i].counts
+		return t
+	}
+	if t.replicationFactor > 0 {
 		// Algorithm 1 is the only placement algorithm so far.
 		t.flat = placeShards(t.Members, t.replicationFactor)
 	}
@@ -109,11 +122,12 @@ func New(algorithm uint8, copies int, members []Member) *Table {
 	return t
 }
 
-// Matches reports whether New would return a table equal to t for these
-// arguments. It is much cheaper than building the table.
-func (t *Table) Matches(algorithm uint8, copies int, members []Member) bool {
-	_, sum := canonical(algorithm, copies, members)
-	return sum == t.digest
+// hasSamePlacement reports whether placeShards has the same inputs for t and o.
+func (t *Table) hasSamePlacement(o *Table) bool {
+	return t.replicationFactor == o.replicationFactor && slices.EqualFunc(t.Members, o.Members, func(a, b Member) bool {
+		a.State = b.State
+		return a == b
+	})
 }
 
 // canonical returns a copy of members, sorted by incarnation and with weights
@@ -248,6 +262,7 @@ const (
 // length copies. It requires len(members) >= copies.
 func placeShards(members []Member, copies int) []uint16 {
 	b := newPlacement(members, copies)
+	defer spareDraws.Put(new(b.draws))
 	b.pickOwners()
 
 	b.setShares()
@@ -298,11 +313,14 @@ type placement struct {
 	load   []int // number of copies or primaries currently assigned
 }
 
+// spareDraws pools the slices for placement.draws, which take 16 KiB per member.
+// A burst of membership changes builds many tables in a row.
+var spareDraws sync.Pool
+
 func newPlacement(members []Member, copies int) *placement {
 	n := len(members)
 	b := &placement{
 		copies:         copies,
-		draws:          make([][Shards]uint32, n),
 		weights:        make([]uint64, n),
 		inverseWeights: make([]uint64, n),
 		zones:          make([]int, n),
@@ -311,6 +329,10 @@ func newPlacement(members []Member, copies int) *placement {
 		hi:             make([]int, n),
 		load:           make([]int, n),
 	}
+	if spare, ok := spareDraws.Get().(*[][Shards]uint32); ok {
+		b.draws = *spare
+	}
+	b.draws = slices.Grow(b.draws[:0], n)[:n]
 	// The expected values of 4,096 sorted exponential draws are partial sums of
 	// reciprocals (Rényi 1953), so no logarithm is needed.
 	for j := range uint64(Shards) {
@@ -394,9 +416,18 @@ func (b *placement) pickOwners() {
 	}
 	const free = math.MaxUint64 // marks an empty slot; greater than any score
 	best := slices.Repeat([]candidate{{score: free}}, Shards*b.copies)
+	var worst [Shards]uint64 // score in the last slot of each shard
+	for s := range worst {
+		worst[s] = free
+	}
 	for i := range b.zones {
 		m := uint16(i)
+		draws, inverseWeight := &b.draws[m], b.inverseWeights[m]
 		for s := range Shards {
+			// Most members lose by a wide margin, which the rank alone shows.
+			if b.curve[draws[s]>>drawBits]*inverseWeight >= worst[s] {
+				continue
+			}
 			set, score := best[s*b.copies:(s+1)*b.copies], b.score(s, m)
 			if score >= set[b.copies-1].score {
 				continue
@@ -422,6 +453,7 @@ func (b *placement) pickOwners() {
 				set[at] = set[at-1]
 			}
 			set[at] = candidate{score, m}
+			worst[s] = set[b.copies-1].score
 		}
 	}
 	b.flat = make([]uint16, len(best))
@@ -545,7 +577,7 @@ type transfer struct {
 func (b *placement) balance(primaries bool) {
 	for i := range b.zones {
 		from := uint16(i)
-		b.moveAll(func() int { return b.load[i] - b.hi[i] }, func(s int) (move transfer, ok bool) {
+		b.moveAll(func() int { return b.load[i] - b.hi[i] }, func(s int, _ uint64) (move transfer, ok bool) {
 			if !slices.Contains(b.owners(s), from) {
 				return move, false
 			}
@@ -561,10 +593,14 @@ func (b *placement) balance(primaries bool) {
 	}
 	for i := range b.zones {
 		to := uint16(i)
-		b.moveAll(func() int { return b.lo[i] - b.load[i] }, func(s int) (transfer, bool) {
+		b.moveAll(func() int { return b.lo[i] - b.load[i] }, func(s int, limit uint64) (transfer, bool) {
+			score := b.score(s, to)
+			if score >= limit {
+				return transfer{}, false
+			}
 			for _, from := range slices.Backward(b.owners(s)) {
 				if b.load[from] > b.lo[from] && b.allowed(primaries, s, from, to) {
-					return transfer{b.score(s, to), s, from, to}, true
+					return transfer{score, s, from, to}, true
 				}
 			}
 			return transfer{}, false
@@ -574,13 +610,18 @@ func (b *placement) balance(primaries bool) {
 
 // moveAll moves shards in rounds until the missing function returns zero or no
 // move is possible. In each round, the best function proposes at most one move
-// per shard, and moveAll applies the proposals with the lowest keys.
-func (b *placement) moveAll(missing func() int, best func(shard int) (transfer, bool), primaries bool) {
+// per shard, and moveAll applies the proposals with the lowest keys. A proposal
+// is ignored unless its key is below the limit that is passed to best.
+func (b *placement) moveAll(missing func() int, best func(shard int, limit uint64) (transfer, bool), primaries bool) {
 	for n := missing(); n > 0; n = missing() {
 		var list []transfer // the n moves with the lowest keys, sorted
 		for s := range Shards {
-			move, ok := best(s)
-			if !ok || len(list) == n && move.key >= list[n-1].key {
+			limit := uint64(math.MaxUint64)
+			if len(list) == n {
+				limit = list[n-1].key
+			}
+			move, ok := best(s, limit)
+			if !ok || move.key >= limit {
 				continue
 			}
 			at, _ := slices.BinarySearchFunc(list, move.key, func(m transfer, key uint64) int {

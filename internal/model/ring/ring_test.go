@@ -444,7 +444,7 @@ func TestRingDigest(t *testing.T) {
 			edit(edited)
 		}
 		tb := New(1, copies, edited)
-		require.True(t, tb.Matches(1, copies, edited))
+		require.Same(t, tb, New(1, copies, edited, tb))
 		return tb.Digest()
 	}
 	seen := map[uint64]string{digest(2, nil): "unchanged"}
@@ -477,9 +477,19 @@ func TestRingDigest(t *testing.T) {
 	tb := New(1, 2, members)
 	slices.Reverse(members)
 	require.Equal(t, tb.Digest(), New(1, 2, members).Digest())
-	require.True(t, tb.Matches(1, 2, members))
-	require.False(t, tb.Matches(1, 3, members))
-	require.False(t, tb.Matches(1, 2, members[1:]))
+	require.Same(t, tb, New(1, 2, members, tb))
+	require.Equal(t, New(1, 3, members), New(1, 3, members, tb))
+	require.Equal(t, New(1, 2, members[1:]), New(1, 2, members[1:], tb))
+	for _, edit := range []func(*Member){
+		func(m *Member) { m.State = Leaving },
+		func(m *Member) { m.Weight += 5 },
+		func(m *Member) { m.Zone = "other" },
+		func(m *Member) { m.Token = 7 },
+	} {
+		edited := slices.Clone(members)
+		edit(&edited[0])
+		require.Equal(t, New(1, 2, edited), New(1, 2, edited, tb), "an earlier table must not affect the result")
+	}
 
 	leaving := slices.Clone(members)
 	leaving[0].State = Leaving

@@ -276,13 +276,16 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 		}
 	}
 	v.algorithm, v.replicationFactor = algorithm, copies
+	// Most changes affect only one of the two tables, or only a member's state.
+	var earlier []*ring.Table
 	if before != nil {
 		v.Serial = before.Serial + 1
+		earlier = []*ring.Table{before.Current, before.Target}
 	}
-	v.Current = reuseOrBuildTable(before, algorithm, copies, current)
+	v.Current = ring.New(algorithm, copies, current, earlier...)
 	v.Target = v.Current
 	if !slices.Equal(current, target) {
-		v.Target = reuseOrBuildTable(before, algorithm, copies, target)
+		v.Target = ring.New(algorithm, copies, target, earlier...)
 	}
 	v.Previous = previousTables(before, v.Current, now, grace)
 	v.newcomers = newMembers(before, v.Members, now, grace)
@@ -298,20 +301,6 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 		}
 	}
 	return v
-}
-
-// reuseOrBuildTable returns the routing table for the given members. It reuses
-// a table of the preceding view if one matches, which is common because most
-// membership changes affect only one of the Current and Target tables.
-func reuseOrBuildTable(before *View, algorithm uint8, copies int, members []ring.Member) *ring.Table {
-	if before != nil {
-		for _, t := range []*ring.Table{before.Current, before.Target} {
-			if t.Matches(algorithm, copies, members) {
-				return t
-			}
-		}
-	}
-	return ring.New(algorithm, copies, members)
 }
 
 // withoutReplaced sorts members by incarnation and removes duplicates, keeping
