@@ -18,7 +18,9 @@ import (
 // positive of the failure detector.
 
 // Heartbeat configures the SWIM failure detector. With the zero Heartbeat, a
-// dead member is removed from all routing tables within 3 seconds. All members
+// dead member is removed from all routing tables within 3 seconds. In a cluster
+// of four or more, a member that is short of CPU time waits longer before it
+// removes a peer that is silent but does not refuse connections. All members
 // should use the same values.
 type Heartbeat struct {
 	// Interval is the time between probes. Each probe goes to one other member.
@@ -34,16 +36,31 @@ type Heartbeat struct {
 
 // loop installs a new view whenever the membership changes. After Start, it is
 // the only goroutine that changes the view.
+//
+// A change takes effect at once, unless it closely follows the previous change.
+// Changes that arrive in a burst are coalesced, because every view costs a
+// routing table, shard comparisons and a round of confirmations.
 func (n *Node) loop(ctx context.Context) {
+	var resume <-chan time.Time // fires when wakeCh is read again; nil while it is
 	for {
+		wake, before := n.wakeCh, n.local.View.Load()
+		if resume != nil {
+			wake = nil
+		}
 		select {
 		case <-ctx.Done():
 			return
-		case <-n.wakeCh:
+		case <-resume:
+			resume = nil
+		case <-wake:
 			n.refresh()
 		case done := <-n.flushCh:
 			n.refresh()
 			close(done)
+		}
+		if v := n.local.View.Load(); v != before {
+			slowdown, hasData := n.local.Slowdown(), n.store.Entries.Len() > 0
+			resume = time.After(n.local.Timeouts.ViewSpacing(len(v.Members), slowdown, hasData))
 		}
 	}
 }

@@ -26,12 +26,24 @@ type LagClock struct {
 type LagMonitor struct {
 	tasks *task.Group
 	probe func() *pollProbe // returns the shared probe, creating it on first use
+
+	mu       sync.Mutex
+	timeouts map[*lagTimeout]struct{} // guarded by mu
+	running  bool                     // whether expireTimeouts is running; guarded by mu
+}
+
+// A lagTimeout is the state of a context from [LagMonitor.WithTimeout].
+type lagTimeout struct {
+	start  time.Time
+	left   time.Duration // guarded by LagMonitor.mu
+	cancel context.CancelCauseFunc
 }
 
 // NewLagMonitor returns a LagMonitor that runs its goroutines in tasks.
 // realTime must be false in tests that use virtual time.
 func NewLagMonitor(tasks *task.Group, realTime bool) *LagMonitor {
 	w := &LagMonitor{tasks: tasks, probe: func() *pollProbe { return nil }}
+	w.timeouts = make(map[*lagTimeout]struct{})
 	if realTime {
 		w.probe = sync.OnceValue(func() *pollProbe { return newPollProbe(tasks) })
 	}
@@ -86,16 +98,43 @@ const (
 // is [context.DeadlineExceeded].
 func (w *LagMonitor) WithTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	if !w.tasks.Go(func(context.Context) {
-		defer cancel(context.DeadlineExceeded)
-		a := w.Clock(LagInterval)
-		for left := d; left > 0 && ctx.Err() == nil; {
-			left -= a.Wait(ctx)
-		}
-	}) {
+	t := &lagTimeout{start: time.Now(), left: d, cancel: cancel}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.running = w.running || w.tasks.Go(w.expireTimeouts); w.running {
+		w.timeouts[t] = struct{}{}
+	} else {
 		cancel(nil)
 	}
-	return ctx, func() { cancel(nil) }
+	return ctx, func() {
+		cancel(nil)
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		delete(w.timeouts, t)
+	}
+}
+
+// expireTimeouts counts down all timeouts, and returns when none is left. They
+// share one LagClock, so that an overloaded process with many timeouts does not
+// also have many ticks. When ctx is done, all timeouts are canceled.
+func (w *LagMonitor) expireTimeouts(ctx context.Context) {
+	for a, running := w.Clock(LagInterval), true; running; {
+		passed := a.Wait(ctx)
+		w.mu.Lock()
+		for t := range w.timeouts {
+			if t.left -= min(passed, time.Since(t.start)); t.left <= 0 {
+				t.cancel(context.DeadlineExceeded)
+			} else if ctx.Err() != nil {
+				t.cancel(nil)
+			} else {
+				continue
+			}
+			delete(w.timeouts, t)
+		}
+		running = len(w.timeouts) > 0
+		w.running = running
+		w.mu.Unlock()
+	}
 }
 
 // lagRetention is how long a lagHistory keeps a period of scheduler lag.

@@ -6,8 +6,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/peercache/peercache/internal/base/task"
 )
 
 // PauseInterval is the interval at which [PauseDetector.Run] records that the process
@@ -25,6 +23,9 @@ var errPaused = errors.New("peercache: connection is stale because the process w
 // PauseDetector also serves as a cheap coarse clock. It is safe for concurrent use
 // after Init.
 type PauseDetector struct {
+	// Beat times the periodic checks, and the other periodic tasks of the node.
+	Beat Beat
+
 	clock Clock
 	limit time.Duration
 	// onPause is called with the length of each pause. It must not block.
@@ -67,7 +68,7 @@ func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(time.Dur
 func (p *PauseDetector) Run(ctx context.Context) {
 	for a := (LagClock{Interval: PauseInterval, lastTick: time.Now()}); ctx.Err() == nil; {
 		before, pauses := a.lastTick, p.count.Load()
-		task.Sleep(ctx, PauseInterval)
+		p.Beat.Sleep(ctx, PauseInterval)
 		p.ticks.Add(1)
 		p.Check()
 		counted := a.Tick()
@@ -86,6 +87,19 @@ func (p *PauseDetector) Ticks() uint64 { return p.ticks.Load() }
 // recent window. Only the last ten seconds are recorded.
 func (p *PauseDetector) LagWithin(window time.Duration) time.Duration {
 	return p.lags.within(window, PauseInterval)
+}
+
+// Slowdown returns a factor between 1 and 21 that grows with the recent
+// scheduler lag. An overloaded process multiplies the intervals and timeouts of
+// its background work by the factor, so that the work does not add to the
+// overload. The factor corresponds to the local health multiplier of Lifeguard
+// (Dadgar, Phillips and Currey 2018), but is based on a direct measurement.
+//
+// The work that a false alarm causes grows with the number of members in the
+// cluster, and so does the limit on the factor. It is always 1 for three members.
+func (p *PauseDetector) Slowdown(members int) int {
+	const window, lagPerStep, membersPerStep = 2 * time.Second, 100 * time.Millisecond, 4
+	return 1 + min(int(p.LagWithin(window)/lagPerStep), members/membersPerStep)
 }
 
 // Check reads the clock to detect a pause that has just ended, and returns the

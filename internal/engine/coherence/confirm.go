@@ -6,21 +6,14 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
-	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/lease"
 )
 
-const (
-	// confirmDelayPerMember, multiplied by the number of members, is the delay
-	// before the first pings of a round. Every member pings every other member,
-	// so a large cluster must not do this for each view in a burst of changes.
-	confirmDelayPerMember = 5 * time.Millisecond
-	// maxConfirmBackoff limits the delay between pings to a member that has a
-	// different routing table. In a large cluster, the initial delay is the limit
-	// if it is longer.
-	maxConfirmBackoff = 250 * time.Millisecond
-)
+// maxConfirmBackoff limits the delay between pings to a member that has a
+// different routing table. In a large cluster, the initial delay is the limit if
+// it is longer.
+const maxConfirmBackoff = 250 * time.Millisecond
 
 // runConfirmations asks the other members to confirm each new routing table,
 // until ctx is done.
@@ -43,7 +36,7 @@ func (l *Leases) runConfirmations(ctx context.Context) {
 // confirmRound pings the members with exponential backoff until all of them
 // have confirmed a round or ctx is done.
 func (l *Leases) confirmRound(ctx context.Context, round *lease.Round) {
-	first := time.Duration(len(round.View.Members)) * confirmDelayPerMember
+	first := l.peers.DigestPollDelay()
 	for delay := first; len(round.Unconfirmed()) > 0; delay = min(2*delay, max(first, maxConfirmBackoff)) {
 		if task.Sleep(ctx, delay); ctx.Err() != nil {
 			return
@@ -59,18 +52,14 @@ func (l *Leases) Confirm(ctx context.Context) {
 	l.pingUnconfirmed(ctx, l.agreement.Round(), l.local.Timeouts.SilenceTimeout)
 }
 
-// pingUnconfirmed pings each member that has not confirmed a round once, and
-// records the replies.
+// pingUnconfirmed pings the members that have not confirmed a round, and records
+// their confirmations.
 func (l *Leases) pingUnconfirmed(ctx context.Context, round *lease.Round, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var wg sync.WaitGroup
-	for _, m := range round.Unconfirmed() {
-		wg.Go(func() {
-			if reply, err := l.peers.Call(ctx, m, mux.Request{Op: protocol.OpPing}, nil); err == nil {
-				l.agreement.Confirm(round, m.Incarnation, reply.Fields.Digest)
-			}
-		})
-	}
-	wg.Wait()
+	l.peers.CompareDigests(ctx, round.Unconfirmed(), round.View.Digest, func(m ring.Member, same bool, _ error) {
+		if same {
+			l.agreement.Confirm(round, m.Incarnation, round.View.Digest)
+		}
+	})
 }

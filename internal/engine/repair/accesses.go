@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
@@ -65,7 +64,7 @@ func (h *AccessReporter) recordIn(slots *[accessSlots]atomic.Uint64, hash uint64
 // owners, until ctx ends.
 func (h *AccessReporter) run(ctx context.Context) {
 	for {
-		if task.Sleep(ctx, accessReportInterval); ctx.Err() != nil {
+		if h.shards.local.Pauses.Beat.Sleep(ctx, accessReportInterval); ctx.Err() != nil {
 			return
 		}
 		h.send(func(call func(context.Context)) { h.shards.local.Go(call) })

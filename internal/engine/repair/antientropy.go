@@ -63,7 +63,7 @@ func (c *antiEntropy) run(ctx context.Context) {
 		changed := c.shards.local.View.Changed()
 		c.round(ctx)
 		c.shards.dropOrphans()
-		timer := time.NewTimer(antiEntropyInterval)
+		timer := time.NewTimer(c.shards.local.Pauses.Beat.Until(antiEntropyInterval))
 		select {
 		case <-ctx.Done():
 		case <-changed:

@@ -3,13 +3,10 @@ package repair
 import (
 	"context"
 	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clock"
-	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
@@ -123,17 +120,21 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 		return false
 	}
 	discovering := discovered
+	var v *cluster.View
+	var agreeing map[uint64]bool // members that have reported the digest of v
 	for ctx.Err() == nil {
 		changed := s.local.View.Changed()
-		v := s.local.View.Load()
-		others, agreed := s.checkAgreement(ctx, v, discovering == nil)
+		if current := s.local.View.Load(); current != v {
+			v, agreeing = current, make(map[uint64]bool)
+		}
+		others, agreed := s.checkAgreement(ctx, v, agreeing, discovering == nil)
 		if others && agreed && s.local.View.Load() == v {
 			return true
 		}
 		if !others && discovering == nil && s.Hooks.Contacts() == contacts {
 			return false
 		}
-		timer := time.NewTimer(clock.PauseInterval)
+		timer := time.NewTimer(max(clock.PauseInterval, s.peers.DigestPollDelay()))
 		select {
 		case <-changed:
 		case <-discovering:
@@ -146,9 +147,10 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 	return false
 }
 
-// checkAgreement pings the other members of the view v. The first result
-// reports whether any of them may be alive, and the second whether they all
-// have the same routing table as v.
+// checkAgreement pings the other members of the view v, except for the members
+// in agreeing. It adds the members that have the same routing table as v to
+// agreeing. The first result reports whether any other member may be alive, and
+// the second whether they all agree.
 //
 // The searched parameter is true once the seeds have been contacted. Until
 // then, members that are gone count as disagreeing. This prevents the following
@@ -158,29 +160,28 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 //  2. All other members are replaced, one at a time.
 //  3. This process resumes. Every member in its view is gone or equally
 //     outdated, so they appear to agree before the new members are discovered.
-func (s *Shards) checkAgreement(ctx context.Context, v *cluster.View, searched bool) (others, agreed bool) {
-	ctx, cancel := context.WithTimeout(ctx, s.local.Timeouts.SilenceTimeout)
+func (s *Shards) checkAgreement(
+	ctx context.Context, v *cluster.View, agreeing map[uint64]bool, searched bool,
+) (others, agreed bool) {
+	ctx, cancel := s.local.Lag.WithTimeout(ctx, s.local.Timeouts.SilenceTimeout)
 	defer cancel()
-	var differ, alive atomic.Bool
-	var wg sync.WaitGroup
+	var unknown []ring.Member
 	for _, m := range v.Members {
-		if m.Incarnation == s.local.Incarnation {
-			continue
+		if m.Incarnation != s.local.Incarnation && !agreeing[m.Incarnation] {
+			unknown = append(unknown, m.Member)
 		}
-		wg.Go(func() {
-			reply, err := s.peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpPing}, nil)
-			if peer.IsGone(err) && searched {
-				return
-			}
-			alive.Store(true)
-			if err != nil || reply.Fields.Digest != v.Digest {
-				differ.Store(true)
-				cancel()
-			}
-		})
 	}
-	wg.Wait()
-	return alive.Load(), !differ.Load()
+	agreed = true
+	s.peers.CompareDigests(ctx, unknown, v.Digest, func(m ring.Member, same bool, err error) {
+		switch {
+		case same:
+			agreeing[m.Incarnation] = true
+		case !searched || !peer.IsGone(err):
+			agreed = false
+			cancel()
+		}
+	})
+	return !agreed || len(agreeing) > 0, agreed
 }
 
 // syncingAfterPause reports whether a shard is syncing because of a pause whose

@@ -40,9 +40,13 @@ const (
 	// maxSyncBackoff.
 	minSyncBackoff = 20 * time.Millisecond
 	maxSyncBackoff = 500 * time.Millisecond
-	// maxConcurrentSources limits how many members a syncWorker syncs from at a
-	// time.
+	// maxConcurrentSources limits how many members a syncWorker copies data from
+	// at a time.
 	maxConcurrentSources = 4
+	// maxConcurrentComparisons limits how many members a syncWorker compares shards
+	// with at a time. In a large cluster, nearly every member is a source, and most
+	// have no data that this node lacks.
+	maxConcurrentComparisons = 32
 )
 
 // Shards manages the shards of this node. It transfers newly owned shards from

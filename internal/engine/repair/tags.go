@@ -7,7 +7,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
@@ -165,7 +164,8 @@ func (s *Shards) ServeSyncTags(from mux.Identity, req mux.Request) mux.Reply {
 // runTagSync is the anti-entropy loop for the tag table. It returns when ctx
 // ends.
 func (s *Shards) runTagSync(ctx context.Context) {
-	for task.Sleep(ctx, antiEntropyInterval); ctx.Err() == nil; task.Sleep(ctx, antiEntropyInterval) {
+	beat := &s.local.Pauses.Beat
+	for beat.Sleep(ctx, antiEntropyInterval); ctx.Err() == nil; beat.Sleep(ctx, antiEntropyInterval) {
 		if !s.local.HLC.Accepts(s.store.Tags.Latest()) {
 			// The local clock was ahead and has been corrected.
 			s.store.Tags.Clamp(s.local.HLC.Next().Time)

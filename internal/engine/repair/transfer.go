@@ -77,13 +77,10 @@ func (s *Shards) syncOnce(ctx context.Context, r *syncWorker) bool {
 		return ok
 	}
 	var wg sync.WaitGroup
-	limit := make(chan struct{}, maxConcurrentSources)
+	comparing := make(chan struct{}, maxConcurrentComparisons)
+	fetching := make(chan struct{}, maxConcurrentSources)
 	for _, g := range sources {
-		wg.Go(func() {
-			limit <- struct{}{}
-			defer func() { <-limit }()
-			s.syncFrom(ctx, &g.member, g.shards)
-		})
+		wg.Go(func() { s.syncFrom(ctx, &g.member, g.shards, comparing, fetching) })
 	}
 	wg.Wait()
 	// Wake WaitReady even if some shards are still syncing. Otherwise it could
@@ -140,10 +137,16 @@ func (s *Shards) dueSources(r *syncWorker) (sources []sourceShards, ok bool) {
 }
 
 // syncFrom compares shards with m, and fetches the shards for which m has data
-// that this node lacks.
-func (s *Shards) syncFrom(ctx context.Context, m *protocol.NodeMeta, shards []int) {
+// that this node lacks. The two channels are the semaphores for these steps.
+func (s *Shards) syncFrom(ctx context.Context, m *protocol.NodeMeta, shards []int, comparing, fetching chan struct{}) {
+	comparing <- struct{}{}
 	req := s.newSyncRequest(m, shards)
 	ahead := s.compareWith(ctx, m.Member, shards, req)
+	if <-comparing; len(ahead) == 0 {
+		return
+	}
+	fetching <- struct{}{}
+	defer func() { <-fetching }()
 	s.fetchFrom(ctx, m.Member, ahead, func(shardNum int, f *shardFetch) {
 		if f != nil && f.rejected && s.shouldRefetch(shardNum) {
 			return

@@ -121,6 +121,19 @@ type Config struct {
 	// says how far back to look. A suspected member gets that much extra time
 	// to refute the suspicion.
 	SchedulerLag func(last time.Duration) time.Duration
+	// Slowdown, if not nil, returns a factor of at least 1 that grows with this
+	// process's recent overload. The argument is the number of live members.
+	// Intervals and timeouts are multiplied by the factor.
+	Slowdown func(members int) int
+	// IsGone, if not nil, reports whether a member's process appears to have
+	// exited, because its address refuses connections. Overload does not explain
+	// that, so the member gets no extra time to refute a suspicion.
+	IsGone func(name string) bool
+	// MayContact, if not nil, reports whether optional traffic may be sent to a
+	// member now. It lets the Link limit the rate at which gossip opens
+	// connections. If it returns false, a probe is skipped, and a broadcast goes to
+	// another member.
+	MayContact func(name string) bool
 	// OnSuspect, if not nil, is called when a live member has failed a probe
 	// from this member and may soon be declared dead. The call is repeated
 	// every Interval while the suspicion lasts.
@@ -161,6 +174,15 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.SchedulerLag == nil {
 		c.SchedulerLag = func(time.Duration) time.Duration { return 0 }
+	}
+	if c.Slowdown == nil {
+		c.Slowdown = func(int) int { return 1 }
+	}
+	if c.IsGone == nil {
+		c.IsGone = func(string) bool { return false }
+	}
+	if c.MayContact == nil {
+		c.MayContact = func(string) bool { return true }
 	}
 	if c.OnDeclaredDead == nil {
 		c.OnDeclaredDead = func() {}

@@ -232,6 +232,9 @@ func (g *Gossip) pushPull(ctx context.Context, to Peer) error {
 // included until it leaves.
 func (g *Gossip) Members() []Member { return g.table.live() }
 
+// HasAddr reports whether a live member has the given address.
+func (g *Gossip) HasAddr(addr string) bool { return g.table.hasAddr(addr) }
+
 // Update calls Config.Meta and broadcasts the new metadata, without waiting for
 // other members to receive it. If the metadata is invalid, Update keeps the old
 // metadata and returns ErrMeta. It does nothing after Leave and returns

@@ -10,9 +10,9 @@ import "time"
 //     refutations, in time.
 //  3. The suspicion timer fires on schedule.
 //
-// The member therefore gets a grace period equal to the scheduler lag, during
-// which it stays in the member list. Memberlist considers the member dead in
-// the meantime, and revives it as soon as a refutation arrives.
+// The member therefore gets a grace period that grows with the scheduler lag,
+// during which it stays in the member list. Memberlist considers the member dead
+// in the meantime, and revives it as soon as a refutation arrives.
 
 // schedulerLag returns how much time this process spent overloaded during the
 // given window, which ends now. It returns 0 after Close.
@@ -24,16 +24,46 @@ func (g *Gossip) schedulerLag(window time.Duration) time.Duration {
 	return g.cfg.SchedulerLag(window)
 }
 
-// markDownAfter removes a member from the member list when its grace period
-// ends. If the member proves before then that it is alive, e is replaced by a
-// new table entry and the member stays in the list.
-func (g *Gossip) markDownAfter(name string, e *entry, after time.Duration) {
-	time.AfterFunc(after, func() {
-		if g.lifecycle.ctx.Err() != nil || !g.table.stillInGrace(name, e) {
-			return
+// slowdown returns the result of Config.Slowdown, or 1 after Close.
+func (g *Gossip) slowdown() int {
+	if !g.callbacks.Enter() {
+		return 1
+	}
+	defer g.callbacks.Leave()
+	return g.cfg.Slowdown(g.table.liveCount())
+}
+
+// gracePeriod returns the length of the grace period for a member that memberlist
+// has just declared dead.
+func (g *Gossip) gracePeriod(name string) time.Duration {
+	if !g.callbacks.Enter() {
+		return 0
+	}
+	defer g.callbacks.Leave()
+	if g.cfg.IsGone(name) {
+		return 0
+	}
+	// A member that has responded to this node during the suspicion may have had
+	// no working connection for its refutation yet.
+	return max(g.cfg.SchedulerLag(g.timing.suspicion), g.timing.suspicion-g.cfg.SinceLastSeen(name))
+}
+
+// markDownAfter removes a member from the member list when the rest of its grace
+// period has passed. Time passes more slowly by the factor Config.Slowdown,
+// because overload also delays the refutation. If the member proves before then
+// that it is alive, e is replaced by a new table entry and the member stays in the
+// list.
+func (g *Gossip) markDownAfter(name string, e *entry, rest time.Duration) {
+	step := min(rest, g.timing.interval)
+	time.AfterFunc(step*time.Duration(g.slowdown()), func() {
+		switch {
+		case g.lifecycle.ctx.Err() != nil || !g.table.stillInGrace(name, e):
+		case rest > step:
+			g.markDownAfter(name, e, rest-step)
+		default:
+			g.table.markDown(name)
+			g.signalChange()
 		}
-		g.table.markDown(name)
-		g.signalChange()
 	})
 }
 

@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"context"
 	"io"
 	"log"
 	"log/slog"
@@ -35,6 +36,9 @@ var logCleaner = strings.NewReplacer(
 // warns about every undeliverable message, which is routine, and the node logs
 // membership changes itself.
 func (w logWriter) Write(line []byte) (int, error) {
+	if !w.to.Enabled(context.Background(), slog.LevelDebug) {
+		return len(line), nil
+	}
 	text := strings.TrimSpace(string(line))
 	if tag, rest, ok := strings.Cut(text, "] "); ok && strings.HasPrefix(tag, "[") {
 		text = rest

@@ -69,7 +69,7 @@ func (g *Gossip) reconnectLoop() {
 			// Add jitter so that a returning member is not contacted by all
 			// other members at once.
 			if _, ok := due[name]; !ok && len(due) < MaxStreams {
-				due[name] = time.Now().Add(g.timing.interval + rand.N(g.timing.interval))
+				due[name] = time.Now().Add((g.timing.interval + rand.N(g.timing.interval)) * time.Duration(g.slowdown()))
 			}
 		case <-dueTimer.C:
 			for name, at := range due {
@@ -101,7 +101,7 @@ func (g *Gossip) reconnectLoop() {
 // reconnectDelay returns the jittered delay before the next periodic reconnect
 // attempt.
 func (g *Gossip) reconnectDelay() time.Duration {
-	return g.timing.reconnect + rand.N(g.timing.reconnect)
+	return (g.timing.reconnect + rand.N(g.timing.reconnect)) * time.Duration(g.slowdown())
 }
 
 // reconnect performs a push/pull (a full state exchange) with a peer that is
@@ -111,7 +111,7 @@ func (g *Gossip) reconnect(name string) {
 	if g.left.Load() || !g.table.isLost(name) {
 		return
 	}
-	ctx, cancel := context.WithTimeout(g.lifecycle.ctx, g.cfg.Timeout)
+	ctx, cancel := context.WithTimeout(g.lifecycle.ctx, g.cfg.Timeout*time.Duration(g.slowdown()))
 	defer cancel()
 	if err := g.pushPull(ctx, Peer{Name: name, Addr: g.table.addr(name)}); errors.Is(err, ErrReplaced) {
 		g.table.markReplaced(name)

@@ -16,6 +16,11 @@ import (
 // Members that do not respond are pinged indirectly through relays. Members
 // that still do not respond are suspected, as if they had failed one of
 // memberlist's own probes.
+//
+// Slow members must not make the cluster busier. In a large cluster, a member
+// therefore pings each of the others at intervals that grow with the cluster size.
+// An overloaded process multiplies these intervals and its timeouts by
+// Config.Slowdown.
 
 // A sweeper tracks the pings of the sweep, which probes many members in
 // parallel to detect a mass failure sooner than memberlist would.
@@ -34,6 +39,10 @@ const sweepSeqBit = 1 << 31
 // member.
 const indirectProbes = 3
 
+// sweepPingsPerInterval limits the average rate at which a member sends pings in
+// order to find further failed members.
+const sweepPingsPerInterval = 8
+
 // sweepLoop checks for unresponsive members twice per Interval, until Close.
 func (g *Gossip) sweepLoop() {
 	every := g.timing.interval / 2
@@ -45,23 +54,29 @@ func (g *Gossip) sweepLoop() {
 			return
 		case <-tick.C:
 		}
-		if g.waitIfPaused() || time.Since(last) > 3*every {
+		slowdown := time.Duration(g.slowdown())
+		if g.waitIfPaused() || time.Since(last) > min(3*every*slowdown, g.cfg.Timeout/2) {
 			// This process was paused, so missing acks do not indicate failed
 			// members.
 			g.table.resetPings()
 		} else if len(g.inbox) == 0 {
 			// Sweep only if no packet is queued, because a queued packet may be
 			// an ack.
-			g.sweepOnce()
+			g.sweepOnce(slowdown * g.timing.interval)
 		}
 	}
 }
 
-func (g *Gossip) sweepOnce() {
-	now := time.Now()
-	plan := g.table.planSweep(now)
+// sweepOnce performs one round of the sweep. A ping is overdue once it has been
+// unanswered for the given timeout.
+func (g *Gossip) sweepOnce(timeout time.Duration) {
+	plan := g.table.planSweep(time.Now(), timeout)
 	for _, name := range plan.ping {
-		g.send(name, pingPacket(g.sweeper.nextSeq(""), name, g.cfg.Name))
+		if g.cfg.MayContact(name) {
+			g.send(name, pingPacket(g.sweeper.nextSeq(""), name, g.cfg.Name))
+		} else {
+			g.table.recordAck(name) // Forget the planned ping.
+		}
 	}
 	for _, name := range plan.pingIndirect {
 		for i, relay := range plan.relays {
@@ -72,7 +87,7 @@ func (g *Gossip) sweepOnce() {
 		}
 	}
 	for name, inc := range plan.suspect {
-		if g.cfg.SinceLastSeen(name) < 2*g.timing.interval {
+		if g.cfg.SinceLastSeen(name) < 2*timeout {
 			g.table.recordAck(name)
 			continue
 		}
@@ -132,32 +147,33 @@ type sweepPlan struct {
 }
 
 // planSweep returns the actions for one sweep round and records the planned
-// pings as sent. The plan is empty unless a ping has been unanswered for an
-// Interval.
-func (t *table) planSweep(now time.Time) (s sweepPlan) {
+// pings as sent. The plan is empty unless a ping has been unanswered for the
+// given timeout.
+func (t *table) planSweep(now time.Time, timeout time.Duration) (s sweepPlan) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	interval := t.timing.interval
 	anyOverdue := false
 	for _, e := range t.members {
-		anyOverdue = anyOverdue || e.live && !e.pingedAt.IsZero() && now.Sub(e.pingedAt) >= interval
+		anyOverdue = anyOverdue || e.live && !e.pingedAt.IsZero() && now.Sub(e.pingedAt) >= timeout
 	}
 	if !anyOverdue {
 		return s
 	}
+	// A member that has been seen within this period is not pinged again.
+	period := timeout * time.Duration(max(1, t.numLive/sweepPingsPerInterval))
 	for name, e := range t.members {
 		switch {
 		case !e.live || name == t.self:
-		case e.pingedAt.IsZero() && now.Sub(e.lastSeen) < interval:
+		case e.pingedAt.IsZero() && now.Sub(e.lastSeen) < period:
 			s.relays = append(s.relays, name)
 		case e.pingedAt.IsZero():
 			e.pingedAt, e.relayed = now, false
 			s.ping = append(s.ping, name)
-		case now.Sub(e.pingedAt) < interval:
+		case now.Sub(e.pingedAt) < timeout:
 		case !e.relayed:
 			e.relayed = true
 			s.pingIndirect = append(s.pingIndirect, name)
-		case now.Sub(e.pingedAt) >= 2*interval && !e.isSuspect(now, t.timing):
+		case now.Sub(e.pingedAt) >= 2*timeout && !e.isSuspect(now, t.timing):
 			if s.suspect == nil {
 				s.suspect = make(map[string]uint32)
 			}

@@ -68,10 +68,10 @@ func TestSweepAfterPause(t *testing.T) {
 		all := n.cluster(2)
 		table := all[0].table
 		table.recordPing(all[1].name, time.Now().Add(-time.Hour))
-		plan := table.planSweep(time.Now())
+		plan := table.planSweep(time.Now(), table.timing.interval)
 		require.Equal(t, []string{all[1].name}, plan.pingIndirect)
 		table.resetPings()
-		require.Equal(t, sweepPlan{}, table.planSweep(time.Now()))
+		require.Equal(t, sweepPlan{}, table.planSweep(time.Now(), table.timing.interval))
 	})
 }
 

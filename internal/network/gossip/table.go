@@ -35,6 +35,7 @@ type table struct {
 	timing  timing
 	mu      sync.Mutex
 	members map[string]*entry // guarded by mu
+	numLive int               // number of live members; guarded by mu
 	// pendingAlive holds the incarnation numbers from alive messages about
 	// members that memberlist has not added yet. It is guarded by mu.
 	pendingAlive map[string]uint64
@@ -82,7 +83,11 @@ func (t *table) markUp(name, addr string, meta []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	e := &entry{addr: addr, meta: bytes.Clone(meta), live: true, since: time.Now()}
-	if old := t.members[name]; old != nil {
+	old := t.members[name]
+	if old == nil || !old.live {
+		t.numLive++
+	}
+	if old != nil {
 		e.incarnation, e.lastSeen, e.pingedAt, e.relayed = old.incarnation, old.lastSeen, old.pingedAt, old.relayed
 	}
 	e.incarnation = max(e.incarnation, t.pendingAlive[name])
@@ -95,6 +100,9 @@ func (t *table) markDown(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.members[name]; e != nil {
+		if e.live {
+			t.numLive--
+		}
 		e.live, e.meta, e.since = false, nil, time.Now()
 	}
 }
@@ -214,6 +222,18 @@ func (t *table) addr(name string) string {
 	return ""
 }
 
+// hasAddr reports whether a live member has the given address.
+func (t *table) hasAddr(addr string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, e := range t.members {
+		if e.live && e.addr == addr {
+			return true
+		}
+	}
+	return false
+}
+
 // hasMeta reports whether the named member is live and its metadata equals
 // meta.
 func (t *table) hasMeta(name string, meta []byte) bool {
@@ -256,6 +276,26 @@ func (t *table) randomLost() (name string) {
 		}
 	}
 	return name
+}
+
+// shuffledPeers returns the names of the other live members in random order.
+func (t *table) shuffledPeers() (names []string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for name, e := range t.members {
+		if e.live && name != t.self {
+			names = append(names, name)
+		}
+	}
+	rand.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
+	return names
+}
+
+// liveCount returns the number of live members.
+func (t *table) liveCount() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.numLive
 }
 
 // countRecent returns the number of members that are live or changed state

@@ -95,7 +95,7 @@ func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Co
 		AwarenessMaxMultiplier:  maxAwareness,
 
 		GossipInterval:      p.gossip,
-		GossipNodes:         3,
+		GossipNodes:         gossipNodes,
 		RetransmitMult:      retransmitMult,
 		GossipToTheDeadTime: p.dead,
 		PushPullInterval:    p.pushPull,
@@ -126,3 +126,6 @@ func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Co
 // starts of a 30-member cluster left two members unaware of each other until
 // the next push/pull.
 const retransmitMult = 8
+
+// gossipNodes is the number of members that receive a packet in a gossip round.
+const gossipNodes = 3

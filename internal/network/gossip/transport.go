@@ -85,22 +85,26 @@ var errPaused = errors.New("peercache: gossip: process was paused")
 func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, error) {
 	paused := t.g.waitIfPaused()
 	now := time.Now()
-	t.recordOutgoing(b, a.Name, now)
+	kind := classifyPacket(b)
+	to, ok := t.chooseRecipient(kind, a.Name)
+	if !ok {
+		return now, errProbeSkipped
+	}
+	t.recordOutgoing(b, to, now)
 	if !t.g.callbacks.Enter() {
 		return now, ErrClosed
 	}
 	defer t.g.callbacks.Leave()
-	if !isValidName(a.Name) || a.Name == t.g.cfg.Name {
+	if !isValidName(to) || to == t.g.cfg.Name {
 		return now, nil // Drop replies to a node that supplied an invalid name.
 	}
-	to := Peer{Name: a.Name, Addr: t.g.table.addr(a.Name)}
-	if err := t.g.cfg.Link.Send(to, b); err != nil {
-		return now, &net.OpError{Op: "write", Net: "tcp", Addr: logAddr(to.Name), Err: err}
+	if err := t.g.cfg.Link.Send(Peer{Name: to, Addr: t.g.table.addr(to)}, b); err != nil {
+		return now, &net.OpError{Op: "write", Net: "tcp", Addr: logAddr(to), Err: err}
 	}
 	if paused {
 		return now, errPaused
 	}
-	return now, nil
+	return now, t.throttle(kind)
 }
 
 // recordOutgoing records the pings in an outgoing packet for Close, and the

@@ -2,6 +2,7 @@ package membership
 
 import (
 	"context"
+	"time"
 
 	"github.com/peercache/peercache/internal/network/mux"
 )
@@ -24,6 +25,11 @@ func (ms *Membership) CompareDigest(from mux.Identity, digest uint64) {
 	}
 	m, listed := v.Find(from.Incarnation)
 	if !listed || digest == 0 || !v.NoteMismatch(ms.local.Clock.Elapsed()) {
+		return
+	}
+	// An overloaded process is slow to converge, and syncs would slow it further.
+	if slowdown := ms.local.Slowdown(); slowdown > 1 &&
+		!ms.digestSyncs.Allow(ms.local.Clock, time.Duration(slowdown)*ms.local.Timeouts.Grace) {
 		return
 	}
 	ms.local.Go(func(ctx context.Context) {

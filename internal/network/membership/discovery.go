@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math/rand/v2"
 	"net"
 	"regexp"
 	"slices"
@@ -52,6 +53,7 @@ type Seed struct {
 // have forgotten each other.
 type discovery struct {
 	ms     *Membership
+	pacer  *joinPacer
 	wake   chan struct{} // signaled to start a round immediately
 	joined atomic.Int64  // number of successful joins
 	lost   chan struct{} // signaled when members are lost
@@ -69,6 +71,7 @@ type discovery struct {
 func newDiscovery(ms *Membership) *discovery {
 	d := &discovery{
 		ms:      ms,
+		pacer:   newJoinPacer(ms),
 		wake:    make(chan struct{}, 1),
 		lost:    make(chan struct{}, 1),
 		joining: make(map[string]struct{}),
@@ -179,7 +182,9 @@ func (d *discovery) round(ctx context.Context) {
 	results, seeds := make([]seedResult, len(addrs)), make([]Seed, len(addrs))
 	var g errgroup.Group
 	g.SetLimit(seedConcurrency)
-	for i, addr := range addrs {
+	// A random order spreads the load of many starting nodes over the seeds.
+	for _, i := range rand.Perm(len(addrs)) {
+		addr := addrs[i]
 		g.Go(func() error {
 			results[i] = d.joinSeed(ctx, addr, !isStatic(addr) || slices.Contains(found, addr))
 			seeds[i] = results[i].Seed
@@ -373,9 +378,9 @@ func (d *discovery) joinSeed(ctx context.Context, seed string, dynamic bool) see
 	}
 	self, errs := make([]bool, len(addrs)), make([]error, len(addrs))
 	var g errgroup.Group
-	for i, addr := range addrs {
+	for _, i := range rand.Perm(len(addrs)) {
 		g.Go(func() error {
-			self[i], errs[i] = d.joinAddr(ctx, addr, dials)
+			self[i], errs[i] = d.joinAddr(ctx, addrs[i], dials)
 			return nil
 		})
 	}
@@ -396,9 +401,7 @@ func (d *discovery) joinSeed(ctx context.Context, seed string, dynamic bool) see
 }
 
 // joinAddr joins the cluster through the member at addr. It skips this node's
-// own address and the addresses of members that are already in the view. After
-// this process was paused, it contacts known addresses anyway, because a
-// different process may now listen there.
+// own address and, as joinPacer decides, the addresses of known members.
 //
 // self reports whether addr is the advertised address, or has led to this node
 // on the given number of consecutive dials.
@@ -406,14 +409,12 @@ func (d *discovery) joinAddr(ctx context.Context, addr string, dials int) (self 
 	if addr == d.ms.local.Addr {
 		return true, d.ms.checkOwnAddress(ctx)
 	}
-	// While this node is still starting gossip, its view comes from polling
-	// another member. Gossip does not know the members of that view yet, so
-	// they must be joined even though their addresses are known.
-	announcing := d.ms.gossip.Load() != nil && !d.ms.announced.Load()
-	if d.ms.peers.KnowsAddr(addr) && !announcing && !d.ms.shards.IsRejoining() {
+	done, ok := d.pacer.admit(ctx, addr)
+	if !ok {
 		return false, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, seedTimeout)
+	defer done()
+	ctx, cancel := d.ms.local.Lag.WithTimeout(ctx, seedTimeout)
 	defer cancel()
 	for range dials {
 		if err = d.ms.join(ctx, addr); !peer.IsSelf(err) {
@@ -430,7 +431,8 @@ func (d *discovery) joinAddr(ctx context.Context, addr string, dials int) (self 
 		return false, nil
 	case peer.IsSelf(err):
 		return true, nil
-	case task.IsTimeout(err): // report all kinds of timeout in the same way
+	case task.IsTimeout(err) || task.IsTimeout(context.Cause(ctx)):
+		// Report all kinds of timeout in the same way.
 		return false, protocol.Errorf("join %s: no response: %w", addr, context.DeadlineExceeded)
 	default:
 		return false, protocol.Errorf("join %s: %w", addr, err)

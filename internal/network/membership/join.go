@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// firstRoundTimeout bounds the first discovery round, which Start waits
-	// for.
+	// firstRoundTimeout is how long Start waits for the first discovery round. It
+	// also bounds the round itself, not counting scheduler lag.
 	firstRoundTimeout = 5 * time.Second
 	// A node that is mounted in the application's HTTP server probes its own
 	// advertised address, with exponential backoff between these bounds.
@@ -74,7 +74,7 @@ func (ms *Membership) Join(ctx context.Context) error {
 // active immediately if no member responded, and otherwise once its shards are
 // synced.
 func (ms *Membership) joinOnce(ctx context.Context) {
-	round, cancel := context.WithTimeout(ctx, firstRoundTimeout)
+	round, cancel := ms.local.Lag.WithTimeout(ctx, firstRoundTimeout)
 	defer cancel()
 	ms.discovery.round(round)
 	ms.firstRoundDone.Store(true)
@@ -134,12 +134,16 @@ func (ms *Membership) announce() error {
 		OnSuspect:      ms.peers.Suspected,
 		SinceLastSeen:  ms.peers.SinceHeard,
 		SchedulerLag:   ms.local.Pauses.LagWithin,
+		Slowdown:       ms.local.Pauses.Slowdown,
+		IsGone:         ms.peers.HasExited,
+		MayContact:     ms.peers.MayContact,
 		BeforePushPull: ms.verifyAddresses,
 		Logger:         ms.local.Log,
 	})
 	if err != nil {
 		return protocol.Errorf("gossip: %w", err)
 	}
+	ms.local.Pauses.Beat.Align() // Gossip has just started its tickers.
 	ms.gossip.Store(g)
 	if ms.local.Ctx.Err() != nil {
 		g.Close()

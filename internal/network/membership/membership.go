@@ -17,6 +17,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/gossip"
@@ -51,7 +52,8 @@ type Membership struct {
 	// is accessed only by LiveMembers.
 	unreadable   map[uint64]bool
 	dialBack     dialBack
-	addrVerified atomic.Bool // whether a peer has verified the advertised address
+	digestSyncs  clock.Throttle // limits the syncs of CompareDigest under overload
+	addrVerified atomic.Bool    // whether a peer has verified the advertised address
 }
 
 // Config holds the settings that control how a node joins the cluster.

@@ -3,13 +3,13 @@ package membership
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -74,43 +74,34 @@ func (ms *Membership) awaitAgreement(
 	ctx context.Context, v *cluster.View, changed <-chan struct{},
 ) []ring.Member {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
 	defer context.AfterFunc(ms.local.Ctx, cancel)()
-	differ := make([]bool, len(v.Members))
 	var wg sync.WaitGroup
-	for i, m := range v.Members {
-		if m.Incarnation == ms.local.Incarnation {
-			continue
+	defer wg.Wait()
+	defer cancel()
+	wg.Go(func() {
+		select {
+		case <-changed:
+			cancel()
+		case <-ctx.Done():
 		}
-		wg.Go(func() {
-			for backoff := digestPollMinBackoff; ; backoff = min(2*backoff, digestPollMaxBackoff) {
-				reply, err := ms.peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpPing}, nil)
-				differ[i] = err != nil || reply.Fields.Digest != v.Digest
-				if !differ[i] || ctx.Err() != nil {
-					return
-				}
-				task.Sleep(ctx, backoff)
-			}
-		})
-	}
-	all := make(chan struct{})
-	go func() {
-		wg.Wait()
-		close(all)
-	}()
-	select {
-	case <-all:
-	case <-changed:
-		cancel()
-		<-all
-	}
+	})
 	var others []ring.Member
-	for i, m := range v.Members {
-		if differ[i] {
+	for _, m := range v.Members {
+		if m.Incarnation != ms.local.Incarnation {
 			others = append(others, m.Member)
 		}
 	}
-	return others
+	for backoff := digestPollMinBackoff; ; backoff = min(2*backoff, digestPollMaxBackoff) {
+		ms.peers.CompareDigests(ctx, others, v.Digest, func(m ring.Member, same bool, _ error) {
+			if same {
+				others = slices.DeleteFunc(others, m.Same)
+			}
+		})
+		if len(others) == 0 || ctx.Err() != nil {
+			return others
+		}
+		task.Sleep(ctx, max(backoff, ms.peers.DigestPollDelay()))
+	}
 }
 
 // notReadyReason returns a human-readable explanation of why AwaitReady is

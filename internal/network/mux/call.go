@@ -39,6 +39,7 @@ type call struct {
 
 	batch  uint64 // batch holding the request frame, or 0 if not queued yet
 	offset int    // offset of the request frame in the batch
+	size   int    // size of the request body
 	// sent reports whether the writer has picked up the batch. It is set when
 	// the call is removed from the table.
 	sent     bool
@@ -58,13 +59,14 @@ type callTable struct {
 	slots []*call
 	free  []uint32 // indexes of unused slots
 	used  int
+	bytes int // total size of the request bodies
 	count uint64
 	pool  []*call
 }
 
-// add adds a new call to the table and returns it, or returns nil if the table
-// is full.
-func (t *callTable) add() *call {
+// add adds a call whose request body has the given size and returns it, or
+// returns nil if the table is full.
+func (t *callTable) add(size int) *call {
 	var slot uint32
 	if n := len(t.free); n > 0 {
 		slot = t.free[n-1]
@@ -87,6 +89,8 @@ func (t *callTable) add() *call {
 	cl.id = (t.count<<slotBits | uint64(slot)) & wire.MaxCall
 	t.slots[slot] = cl
 	t.used++
+	cl.size = size
+	t.bytes += size
 	return cl
 }
 
@@ -109,6 +113,7 @@ func (t *callTable) remove(cl *call, o *outbox) {
 	t.slots[slot] = nil
 	t.free = append(t.free, slot)
 	t.used--
+	t.bytes -= cl.size
 	cl.sent = cl.batch != 0 && cl.batch < o.batch
 }
 
@@ -260,7 +265,7 @@ func (c *Conn) startCall(ctx context.Context, req *Request, opts callOptions) (*
 	if err != nil {
 		return nil, &CallError{Err: err}
 	}
-	cl := c.calls.add()
+	cl := c.calls.add(size)
 	if cl == nil {
 		return nil, &CallError{Err: errTooManyCalls}
 	}

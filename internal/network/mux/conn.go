@@ -25,7 +25,8 @@ type Conn struct {
 
 	wake    chan struct{} // wakes the idle writer goroutine
 	broken  chan struct{} // closed once err is set
-	workers task.Workers
+	workers task.Workers  // all goroutines except the reader
+	exited  chan struct{} // closed once all goroutines have finished
 
 	traffic  traffic
 	in       inbox // state of the reader goroutine
@@ -98,6 +99,7 @@ func New(nc net.Conn, opts Options) *Conn {
 		start:  time.Now(),
 		wake:   make(chan struct{}, 1),
 		broken: make(chan struct{}),
+		exited: make(chan struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
 	c.requests.calls, c.goaway.changed = make(map[uint64]*inboundCall), make(chan struct{}, 1)
@@ -118,8 +120,21 @@ func New(nc net.Conn, opts Options) *Conn {
 	}
 	c.in.frames = wire.NewFrameReader(c.source(), c.opts.MaxFrame)
 	c.spawn(c.writeLoop)
-	c.spawn(c.readLoop)
+	if c.opts.Tasks == nil {
+		go c.run()
+	} else if !c.opts.Tasks.Go(func(context.Context) { c.run() }) {
+		c.Abort(ErrClosed)
+		c.run()
+	}
 	return c
+}
+
+// run is the body of the reader goroutine. After the connection has closed, it
+// waits for the connection's other goroutines.
+func (c *Conn) run() {
+	defer close(c.exited)
+	defer c.workers.Wait()
+	c.readLoop()
 }
 
 // spawn runs f in a goroutine that Close waits for.
@@ -189,7 +204,7 @@ func (c *Conn) releaseBudgetsLocked(failed []*call) {
 // and always returns nil.
 func (c *Conn) Close() error {
 	c.Abort(ErrClosed)
-	c.workers.Wait()
+	<-c.exited
 	return nil
 }
 
@@ -306,10 +321,20 @@ func (c *Conn) Send(packet []byte) bool {
 	}
 	c.out.packets++
 	c.out.appendFrame(&h, packet, nil)
-	c.requirePingLocked()
-	c.wakeWriterLocked()
+	c.pingWithPacketLocked()
+	c.flushLocked(true)
 	c.mu.Unlock()
 	return true
+}
+
+// Backlog returns the approximate number of bytes that may have to reach the
+// peer before a packet that is sent now. It counts the write queue or, if they
+// are larger, the bodies of the unanswered requests, which may still be in the
+// socket's send buffer.
+func (c *Conn) Backlog() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return max(len(c.out.buf)+len(c.out.unwritten), c.calls.bytes)
 }
 
 // guard calls the user callback f and converts a panic or runtime.Goexit into

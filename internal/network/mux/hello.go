@@ -38,7 +38,7 @@ type Purpose uint8
 // change.
 const (
 	PurposeCalls  Purpose = 1 // requests and replies
-	PurposeGossip Purpose = 2 // gossip packets
+	PurposeGossip Purpose = 2 // gossip packets while the calls connection is congested
 	PurposeStream Purpose = 3 // unframed bytes for gossip state exchange
 	PurposeBulk   Purpose = 4 // shard transfers and large values
 	PurposeProbe  Purpose = 5 // identifies the node at an address, possibly this one

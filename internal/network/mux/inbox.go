@@ -18,13 +18,13 @@ type inbox struct {
 	frames             *wire.FrameReader
 	frame              wire.Frame
 	chunk              partialChunk
-	streaming          bool          // last frame was a non-final chunk
-	req                Request       // reused argument for Options.Fast
-	scratch            []byte        // backing array for req.Scratch
-	announced          int           // declared size of incoming replies; guarded by Conn.mu
-	lastChunkAck       time.Duration // time of the last chunk ack, since Conn.start
-	discardBuf         []byte        // read buffer for discarded bytes
-	bufferedAtProgress int           // bytes buffered at partialProgress
+	streaming          bool               // last frame was a non-final chunk
+	req                Request            // reused argument for Options.Fast
+	scratch            *[scratchSize]byte // backing array for req.Scratch; nil between reads
+	announced          int                // declared size of incoming replies; guarded by Conn.mu
+	lastChunkAck       time.Duration      // time of the last chunk ack, since Conn.start
+	discardBuf         []byte             // read buffer for discarded bytes
+	bufferedAtProgress int                // bytes buffered at partialProgress
 	// partialProgress is when the partially received frame last made progress,
 	// relative to Conn.start, or 0 if there is no such frame.
 	partialProgress atomic.Int64
@@ -82,7 +82,7 @@ func (c *Conn) source() io.Reader {
 	return c.socket()
 }
 
-// readLoop is the body of the reader goroutine.
+// readLoop handles incoming frames until the connection closes.
 func (c *Conn) readLoop() {
 	err := errGoexit
 	defer func() { // also runs if a callback calls runtime.Goexit
@@ -220,6 +220,10 @@ func (c *Conn) handleBuffered() error {
 		if err := c.handleFrame(&c.in.frame, frameErr); err != nil {
 			return err
 		}
+	}
+	if c.in.scratch != nil {
+		scratchBuffers.Put(c.in.scratch)
+		c.in.scratch, c.in.req.Scratch = nil, nil
 	}
 	c.traffic.framesIn.Add(frames)
 	partial := c.trackPartialFrame(frames)

@@ -28,9 +28,11 @@ const checksPerTimeout = 4
 type keepalive struct {
 	timer *time.Timer   // nil until the first check is scheduled
 	due   time.Duration // next check, since Conn.start, or 0 if none
-	// needsPing reports whether a packet or progress reply was sent since the
-	// last ping.
+	// needsPing reports whether a progress reply was sent since the last ping.
 	needsPing bool
+	// nextPacketPing is the earliest time, since Conn.start, at which a packet
+	// is accompanied by a ping.
+	nextPacketPing time.Duration
 	// waitingSince is when the outstanding ping was sent or, if later, when
 	// data last arrived. It is relative to Conn.start, and 0 if no ping is
 	// outstanding.
@@ -44,6 +46,34 @@ type keepalive struct {
 func (c *Conn) requirePingLocked() {
 	c.keepalive.needsPing = true
 	c.startKeepaliveLocked()
+}
+
+// pingWithPacketLocked queues a ping behind the packet that was just queued, at
+// most once per check interval. The two frames share a write, and the response
+// stops the checks, so an occasional packet causes no timer to fire.
+func (c *Conn) pingWithPacketLocked() {
+	s, now := &c.keepalive, time.Since(c.start)
+	if c.opts.SilenceTimeout <= 0 || now < s.nextPacketPing || c.awaitsPongLocked() {
+		return
+	}
+	s.nextPacketPing = now + c.opts.SilenceTimeout/checksPerTimeout
+	c.startKeepaliveLocked()
+	// Allow as much time for the response as if the first check had sent the ping.
+	c.out.appendFrame(c.startPingLocked(s.nextPacketPing), nil, nil)
+}
+
+// awaitsPongLocked reports whether the last ping is still unanswered.
+func (c *Conn) awaitsPongLocked() bool {
+	return c.keepalive.waitingSince != 0 && c.traffic.pongs.Load() == c.keepalive.pongs
+}
+
+// startPingLocked records that a ping is being sent, and returns its header. The
+// timeout for the response runs from the given time.
+func (c *Conn) startPingLocked(from time.Duration) *wire.Header {
+	s := &c.keepalive
+	s.needsPing, s.waitingSince = false, from
+	s.bytesIn, s.pongs = c.traffic.bytesIn.Load(), c.traffic.pongs.Load()
+	return &wire.Header{Kind: wire.KindVoid, Flags: wire.FlagPing}
 }
 
 // startKeepaliveLocked starts the periodic keepalive checks if they are enabled
@@ -88,16 +118,14 @@ func (c *Conn) checkKeepaliveLocked() error {
 	paused := now-s.due > interval
 	timeout := c.opts.SilenceTimeout - interval
 	switch {
-	case s.waitingSince != 0 && c.traffic.pongs.Load() == s.pongs:
+	case c.awaitsPongLocked():
 		if bytes := c.traffic.bytesIn.Load(); paused || bytes != s.bytesIn {
 			s.waitingSince, s.bytesIn = now, bytes
 		} else if elapsed := now - s.waitingSince; elapsed-c.opts.SchedulerLag(elapsed) >= timeout {
 			return ErrSilent
 		}
 	case s.needsPing || c.calls.used > 0 && now-time.Duration(c.traffic.lastRead.Load()) >= interval:
-		s.needsPing, s.waitingSince = false, now
-		s.bytesIn, s.pongs = c.traffic.bytesIn.Load(), c.traffic.pongs.Load()
-		if err := c.sendControlLocked(&wire.Header{Kind: wire.KindVoid, Flags: wire.FlagPing}, nil); err != nil {
+		if err := c.sendControlLocked(c.startPingLocked(now), nil); err != nil {
 			return err
 		}
 	case c.calls.used > 0:
@@ -114,11 +142,18 @@ func (c *Conn) checkKeepaliveLocked() error {
 // wire.FlagPing is set, the frame is a ping, and onVoid responds to it.
 // Otherwise the frame counts as a keepalive response.
 func (c *Conn) onVoid(f *wire.Frame) error {
-	if f.Flags&wire.FlagPing == 0 {
-		c.traffic.pongs.Add(1)
-		return nil
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if f.Flags&wire.FlagPing != 0 {
+		// The reader flushes the queue when it has handled the buffered frames.
+		return c.appendControlLocked(&wire.Header{Kind: wire.KindVoid}, nil)
 	}
-	return c.sendControl(&wire.Header{Kind: wire.KindVoid}, nil)
+	c.traffic.pongs.Add(1)
+	if s := &c.keepalive; s.due != 0 && !s.needsPing && c.calls.used == 0 {
+		s.waitingSince, s.due = 0, 0
+		s.timer.Stop()
+	}
+	return nil
 }
 
 // chunkAckInterval is the minimum interval between the keepalive responses sent

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
@@ -85,6 +86,10 @@ type Options struct {
 	// delayed, for example by CPU starvation. The argument says how far back to
 	// look. The delay does not count toward SilenceTimeout or StallTimeout.
 	SchedulerLag func(last time.Duration) time.Duration
+	// Tasks, if not nil, owns the connection's goroutines, so that Tasks.Wait
+	// waits until the connection has closed and its handlers have returned. If
+	// Tasks is already closed, New returns a closed connection.
+	Tasks *task.Group
 
 	// Serve handles a request on a new goroutine. Its ctx is canceled when the
 	// request's deadline passes, the caller abandons the call, or the

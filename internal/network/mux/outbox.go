@@ -255,12 +255,17 @@ func (c *Conn) sendControl(h *wire.Header, body []byte) error {
 }
 
 func (c *Conn) sendControlLocked(h *wire.Header, body []byte) error {
+	defer c.wakeWriterLocked()
+	return c.appendControlLocked(h, body)
+}
+
+// appendControlLocked is like sendControlLocked, but does not wake the writer.
+func (c *Conn) appendControlLocked(h *wire.Header, body []byte) error {
 	if len(c.out.buf) > c.opts.MaxQueue+MaxFrameBody {
 		return ErrSlow
 	}
 	if c.err == nil {
 		c.out.appendFrame(h, body, nil)
-		c.wakeWriterLocked()
 	}
 	return nil
 }

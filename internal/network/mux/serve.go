@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
@@ -28,6 +29,10 @@ type inboundCall struct {
 // scratchSize is the capacity of Request.Scratch in a received request. It is
 // enough for a 32 KiB value and its header.
 const scratchSize = 33 << 10
+
+// scratchBuffers pools the buffers for Request.Scratch, so that idle connections
+// do not hold one each.
+var scratchBuffers = sync.Pool{New: func() any { return new([scratchSize]byte) }}
 
 // onRequest handles a request frame. A non-nil frameErr means that the frame
 // has a field that is marked as critical but is unknown to this side.
@@ -104,9 +109,9 @@ func (c *Conn) admit(id uint64, size int, in *assembly) (*inboundCall, error) {
 // was handled.
 func (c *Conn) serveFast(f *wire.Frame) (handled bool, err error) {
 	if c.in.scratch == nil {
-		c.in.scratch = make([]byte, 0, scratchSize)
+		c.in.scratch = scratchBuffers.Get().(*[scratchSize]byte)
 	}
-	c.in.req = Request{Op: f.Code, Fields: f.Fields, Body: f.Body, Scratch: c.in.scratch, conn: c}
+	c.in.req = Request{Op: f.Code, Fields: f.Fields, Body: f.Body, Scratch: c.in.scratch[:0], conn: c}
 	reply, handled, err := c.callFast()
 	if err != nil {
 		return true, c.refuse(f.Call, wire.CodePanic, err.Error())

@@ -31,15 +31,21 @@ const (
 // on demand, redials after the connection breaks, and backs off exponentially
 // while dials fail. It is safe for concurrent use.
 type connector struct {
-	// dial opens a new connection. It must enforce its own timeout.
+	// dial opens a new connection. It must enforce its own timeout, and arrange
+	// for the connection to call reap when it closes.
 	dial  func(ctx context.Context) (*mux.Conn, error)
 	spawn func(func(ctx context.Context)) bool
 	// eager makes the connector redial as soon as the connection breaks. A
 	// refused redial quickly reveals that the peer's process has exited.
 	eager bool
+	// idleTimeout is how long the connection may be unused before it is closed.
+	// If it is zero, the connection stays open.
+	idleTimeout time.Duration
 
 	// Live is the current connection, or nil. Writes require mu.
 	Live atomic.Pointer[mux.Conn]
+	// dialed reports whether a dial has ever been started.
+	dialed atomic.Bool
 
 	// mu guards the fields below.
 	mu          sync.Mutex
@@ -52,6 +58,8 @@ type connector struct {
 	retryAt     time.Time    // end of the current backoff
 	queued      [][]byte     // packets to send when the dial completes
 	queuedBytes int
+	usedAt      time.Time   // time of the last acquire; set only with an idleTimeout
+	idleTimer   *time.Timer // runs closeIfIdle for the current connection, or nil
 	closed      bool
 }
 
@@ -75,7 +83,7 @@ var ErrDialAborted = errors.New("dial aborted")
 // the Live field alone, to prevent this race:
 //
 //  1. The connection breaks, and a call on it fails.
-//  2. The caller retries before the watch goroutine has cleared Live, and gets
+//  2. The caller retries before reap has cleared Live, and gets
 //     the same broken connection.
 func (c *connector) live() *mux.Conn {
 	if conn := c.Live.Load(); conn != nil && !conn.IsClosed() {
@@ -84,12 +92,24 @@ func (c *connector) live() *mux.Conn {
 	return nil
 }
 
+// acquire is like live, but is for callers that are about to use the
+// connection. It restarts the idle timeout, so that the connection is not
+// closed before they do.
+func (c *connector) acquire() *mux.Conn {
+	if c.idleTimeout > 0 {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.usedAt = time.Now()
+	}
+	return c.live()
+}
+
 // get returns the connection, dialing if necessary. Concurrent callers share a
 // single dial, which is not canceled by their contexts. During the backoff
 // after a failed dial, get immediately returns that dial's error.
 func (c *connector) get(ctx context.Context) (*mux.Conn, error) {
 	for {
-		if conn := c.live(); conn != nil {
+		if conn := c.acquire(); conn != nil {
 			return conn, nil
 		}
 		c.mu.Lock()
@@ -119,7 +139,7 @@ func (c *connector) get(ctx context.Context) (*mux.Conn, error) {
 // connectAsync reports whether the connector has a live connection. If not, it
 // starts a dial in the background.
 func (c *connector) connectAsync() bool {
-	if c.live() != nil {
+	if c.acquire() != nil {
 		return true
 	}
 	c.mu.Lock()
@@ -174,6 +194,7 @@ func (c *connector) startLocked() error {
 		return protocol.ErrClosed
 	}
 	c.dialing = d
+	c.dialed.Store(true)
 	return nil
 }
 
@@ -217,15 +238,17 @@ func (c *connector) attempt(ctx context.Context, d *dialAttempt) {
 		return
 	}
 	c.failures = 0
+	c.detachLocked() // The previous connection may not have been reaped yet.
 	c.Live.Store(conn)
 	d.conn = conn
+	if c.idleTimeout > 0 {
+		c.idleTimer = time.AfterFunc(c.idleTimeout, func() { c.closeIfIdle(conn) })
+	}
 	c.mu.Unlock()
 	for _, packet := range queued {
 		conn.Send(packet)
 	}
-	if !c.spawn(func(context.Context) { c.watch(conn) }) {
-		conn.Close()
-	}
+	c.reap() // The connection may have closed before it was stored in Live.
 }
 
 // connectorKey is the context key for the connector that started a dial.
@@ -259,18 +282,48 @@ func (c *connector) lastConnected() time.Time {
 	return c.connectedAt
 }
 
-// watch waits for conn to close and then clears Live. An eager connector
+// reap clears Live if the connection has closed. An eager connector then
 // redials immediately.
-func (c *connector) watch(conn *mux.Conn) {
-	<-conn.Done()
+func (c *connector) reap() {
 	c.mu.Lock()
-	if c.Live.CompareAndSwap(conn, nil) {
+	defer c.mu.Unlock()
+	if conn := c.Live.Load(); conn != nil && conn.IsClosed() {
+		c.detachLocked()
 		if c.eager {
 			c.startLocked()
 		}
 	}
+}
+
+// detachLocked clears Live and returns its previous value. c.mu must be held.
+func (c *connector) detachLocked() *mux.Conn {
+	if c.idleTimer != nil {
+		c.idleTimer.Stop()
+		c.idleTimer = nil
+	}
+	return c.Live.Swap(nil)
+}
+
+// closeIfIdle closes conn if it has no calls in flight and has been unused for
+// the idle timeout. Otherwise it schedules the next check.
+func (c *connector) closeIfIdle(conn *mux.Conn) {
+	c.mu.Lock()
+	if c.Live.Load() != conn {
+		c.mu.Unlock()
+		return
+	}
+	idle := min(time.Since(c.usedAt), conn.SinceLastRead())
+	if conn.Stats().Calls > 0 {
+		idle = 0
+	}
+	if idle < c.idleTimeout {
+		c.idleTimer.Reset(c.idleTimeout - idle)
+		c.mu.Unlock()
+		return
+	}
+	c.detachLocked()
 	c.mu.Unlock()
-	conn.Close()
+	conn.Abort(mux.ErrClosed)
 }
 
 // retryNow ends the backoff and restarts a stalled dial. It is called when
@@ -321,7 +374,7 @@ func (c *connector) resetBackoff(since time.Time) bool {
 // receive ErrDialAborted. The next call to get dials without a backoff.
 func (c *connector) drop() {
 	c.mu.Lock()
-	conn := c.Live.Swap(nil)
+	conn := c.detachLocked()
 	c.err = nil
 	c.queued, c.queuedBytes = nil, 0
 	if c.dialing != nil {

@@ -64,7 +64,7 @@ func TestAbortedDial(t *testing.T) {
 }
 
 // TestBrokenConnectionIsNotReturned checks that get returns a new connection
-// immediately after the previous one breaks, even if watch has not yet cleared
+// immediately after the previous one breaks, even if reap has not yet cleared
 // it.
 func TestBrokenConnectionIsNotReturned(t *testing.T) {
 	var tasks sync.WaitGroup

@@ -178,39 +178,42 @@ func explainRefusal(err error) error {
 }
 
 // DialCalls opens a multiplexed connection for requests to the node at addr.
-// The node must have the given incarnation, unless incarnation is 0.
+// The node must have the given incarnation, unless incarnation is 0. The caller
+// must close the connection.
 func (p *Pool) DialCalls(
 	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string,
 ) (*mux.Conn, *mux.Session, error) {
-	options := mux.Options{OnRead: p.Pauses.Guard()}
-	conn, session, err := p.dial(ctx, purpose, incarnation, addr)
-	if err != nil {
-		return nil, nil, err
-	}
-	return p.newConn(conn, options), session, nil
+	return p.dialConn(ctx, purpose, incarnation, addr, func() {})
 }
 
-// dialGossip opens a connection for sending gossip packets to a member. The
-// connection is one-way. The member dials a separate connection to send its
-// responses.
-func (p *Pool) dialGossip(ctx context.Context, incarnation uint64, addr string) (*mux.Conn, error) {
+// dialConn is like DialCalls, and calls onClose when the connection has closed.
+// Requests and gossip packets travel only from the dialing side. The peer sends
+// its own over a connection that it has dialed.
+func (p *Pool) dialConn(
+	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string, onClose func(),
+) (*mux.Conn, *mux.Session, error) {
 	options := mux.Options{
 		OnRead:       p.Pauses.Guard(),
 		PacketDigest: func() uint64 { return p.View.Load().Digest },
 	}
-	conn, _, err := p.dial(ctx, mux.PurposeGossip, incarnation, addr)
+	conn, session, err := p.dial(ctx, purpose, incarnation, addr)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	return p.newConn(conn, options), nil
+	return p.newConn(conn, options, onClose), session, nil
 }
 
-// newConn wraps conn, which has completed its handshake, in a mux.Conn.
-func (p *Pool) newConn(conn net.Conn, options mux.Options) *mux.Conn {
+// newConn wraps conn, which has completed its handshake, in a mux.Conn that
+// calls onClose when it has closed.
+func (p *Pool) newConn(conn net.Conn, options mux.Options, onClose func()) *mux.Conn {
 	options.OnPanic = func(value any, stack []byte) {
 		p.Error("panic while serving a peer", "panic", fmt.Sprint(value), "stack", string(stack))
 	}
-	options.OnClose = p.logTampered
+	options.OnClose = func(err error) {
+		onClose()
+		p.logTampered(err)
+	}
+	options.Tasks = p.Tasks
 	options.SilenceTimeout, options.SchedulerLag = p.Timeouts.Failure, p.Pauses.LagWithin
 	options.MaxBody, options.ReceiveBudget, options.ReplyBudget = p.hooks.MaxBody, p.received, p.replies
 	return mux.New(conn, options)

@@ -258,20 +258,10 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 		g.Stream(&streamConn{Conn: c.session, closed: sync.OnceFunc(func() { in.untrack(c) })})
 	default:
 		options := mux.Options{OnRead: in.Pauses.Guard()}
-		if c.purpose == mux.PurposeGossip {
-			g := in.Hooks.Gossip()
-			if g == nil {
-				return ErrNotAnnounced
-			}
-			from := gossip.Peer{Name: local.GossipName(c.peer.Incarnation), Addr: c.peer.Addr}
-			var age packetAge
-			options.OnPacket = func(stamped []byte, digest uint64) {
-				if packet, ok := age.fresh(in.Clock.Elapsed(), stamped); ok {
-					in.Hooks.ObserveDigest(c.peer, digest)
-					g.Packet(from, packet)
-				}
-			}
-		} else {
+		if c.purpose == mux.PurposeCalls || c.purpose == mux.PurposeGossip {
+			options.OnPacket = in.packetHandler(c.peer)
+		}
+		if c.purpose != mux.PurposeGossip {
 			if c.purpose == mux.PurposeCalls {
 				options.Fast = func(req *mux.Request) (mux.Reply, bool) { return in.Hooks.Fast(&c.peer, req) }
 			}
@@ -286,7 +276,7 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 			}
 		}
 		evict = in.enforcePeerLimit(c, MaxPerPeer)
-		conn := in.p.newConn(c.session, options)
+		conn := in.p.newConn(c.session, options, func() { in.untrack(c) })
 		in.mu.Lock()
 		c.conn = conn
 		closed := in.closed
@@ -294,19 +284,25 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 		if closed {
 			conn.Abort(protocol.ErrClosed)
 		}
-		if !in.Go(func(context.Context) {
-			<-conn.Done()
-			conn.Close()
-			in.untrack(c)
-		}) {
-			conn.Close()
-			in.untrack(c)
-		}
 	}
 	if evict != nil {
 		abortConn(evict.raw)
 	}
 	return nil
+}
+
+// packetHandler returns the handler for the gossip packets on one connection
+// from the given peer. It drops packets until this node has started gossip.
+func (in *Inbound) packetHandler(from mux.Identity) func(stamped []byte, digest uint64) {
+	sender := gossip.Peer{Name: local.GossipName(from.Incarnation), Addr: from.Addr}
+	var age packetAge
+	return func(stamped []byte, digest uint64) {
+		g := in.Hooks.Gossip()
+		if packet, ok := age.fresh(in.Clock.Elapsed(), stamped); ok && g != nil {
+			in.Hooks.ObserveDigest(from, digest)
+			g.Packet(sender, packet)
+		}
+	}
 }
 
 // enforcePeerLimit returns a connection that the caller must close to make room

@@ -1,12 +1,12 @@
 // Package peer manages the connections between this node and its peers.
 //
-// A [Pool] owns the outbound connections. It dials them on demand and keeps at
-// most one per peer for each of calls, bulk transfers, Raft traffic and gossip,
-// so that large values never delay small requests. It also limits in-flight
-// requests, tracks each peer's latency and liveness for load balancing and
-// hedged reads, and relays requests through other members while a direct link
-// is down. [Inbound] accepts, authenticates and limits the connections that
-// peers open to this node.
+// A [Pool] owns the outbound connections. It keeps one connection to each peer
+// for calls and gossip. It opens further connections on demand, so that large
+// values never delay small requests and a backlog of requests never delays Raft
+// traffic or gossip. It also limits in-flight requests, tracks each peer's
+// latency and liveness for load balancing and hedged reads, and relays requests
+// through other members while a direct link is down. [Inbound] accepts,
+// authenticates and limits the connections that peers open to this node.
 //
 // Peers are identified by incarnation, so a restarted process is a new peer
 // even if its address is unchanged. The engine packages and package membership
@@ -20,7 +20,6 @@ import (
 	"fmt"
 	"maps"
 	"math"
-	"math/rand/v2"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -43,6 +42,15 @@ import (
 // peerIdleTimeout is how long the pool keeps unused connections to a peer that
 // is not in the view, such as a dead member that gossip still tries to reach.
 const peerIdleTimeout = time.Minute
+
+// ExtraConnIdleTimeout is how long the pool keeps an unused connection for bulk
+// transfers or for gossip.
+const ExtraConnIdleTimeout = 10 * time.Second
+
+// maxGossipBacklog is the number of request bytes behind which a gossip packet
+// may queue on the calls connection. With a larger backlog, the delay on a slow
+// link could fail a probe, so packets use a connection of their own.
+const maxGossipBacklog = 8 << 10
 
 // DeadlineOn returns a deadline that is d from now, expressed as a reading of
 // m's hybrid logical clock. It uses this node's clock instead if m's clock is
@@ -76,9 +84,13 @@ type Pool struct {
 	replies  *mux.Budget // memory budget for outgoing replies
 	panics   panicLog
 	tampered clock.Throttle
+	// wideSearches limits the relay searches that contact many members.
+	wideSearches clock.Throttle
 
 	limiter callLimiter // limit on in-flight requests across all peers
 	Hedges  atomic.Int64
+
+	preconnect preconnector
 
 	searchDone task.Signal // fired when a relay search finishes
 
@@ -137,21 +149,20 @@ func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
 		largeWrites: semaphore.NewWeighted(maxLargeWriteBytes),
 	}
 	byPurpose := map[mux.Purpose]*connector{
-		mux.PurposeCalls: &r.Calls,
-		mux.PurposeBulk:  &r.Bulk,
-		mux.PurposeGroup: &r.group,
+		mux.PurposeCalls:  &r.Calls,
+		mux.PurposeBulk:   &r.Bulk,
+		mux.PurposeGroup:  &r.group,
+		mux.PurposeGossip: &r.gossip,
 	}
 	for purpose, c := range byPurpose {
 		c.spawn = p.Go
 		c.dial = func(ctx context.Context) (*mux.Conn, error) {
-			conn, _, err := p.DialCalls(ctx, purpose, incarnation, addr)
+			conn, _, err := p.dialConn(ctx, purpose, incarnation, addr, c.reap)
 			return conn, err
 		}
 	}
-	r.gossip.spawn, r.gossip.eager = p.Go, true
-	r.gossip.dial = func(ctx context.Context) (*mux.Conn, error) {
-		return p.dialGossip(ctx, incarnation, addr)
-	}
+	r.Calls.eager = p.Addr != "" // Only members take part in failure detection.
+	r.Bulk.idleTimeout, r.gossip.idleTimeout = ExtraConnIdleTimeout, ExtraConnIdleTimeout
 	return r
 }
 
@@ -187,37 +198,14 @@ func (p *Pool) Conn(ctx context.Context, m ring.Member) (*mux.Conn, error) {
 // Connections to a member that left gracefully stay open. That member finishes
 // its in-flight requests and then closes the connections itself.
 func (p *Pool) ViewChanged(before, v *cluster.View) {
-	for _, m := range v.Joined(before) {
-		if m.Incarnation != p.Incarnation {
-			p.preconnect(m.Member, len(v.Members))
-		}
+	if len(v.Joined(before)) > 0 {
+		p.startPreconnect()
 	}
 	for _, incarnation := range v.Lost(before) {
 		if r := p.Find(incarnation); r != nil {
 			r.drop()
 		}
 	}
-}
-
-// preconnectSpacing is the average interval between the connections that a
-// newly joined member receives from the rest of the cluster.
-const preconnectSpacing = 5 * time.Millisecond
-
-// preconnect connects to a newly joined member in the background. It waits for
-// a random delay first, because every other node connects to that member too.
-func (p *Pool) preconnect(m ring.Member, members int) {
-	r, err := p.get(m.Incarnation, m.Addr)
-	if err != nil {
-		return
-	}
-	p.Go(func(ctx context.Context) {
-		task.Sleep(ctx, rand.N(time.Duration(members)*preconnectSpacing))
-		// Clients can be numerous, so they open the bulk connection only on
-		// demand.
-		if _, err := r.Calls.get(ctx); err == nil && p.Addr != "" {
-			r.Bulk.connectAsync()
-		}
-	})
 }
 
 // Prune closes and removes the peers that are not in the view and have been
@@ -301,15 +289,20 @@ func (p *Pool) Send(to gossip.Peer, packet []byte) error {
 	if err != nil {
 		return err
 	}
+	conn := r.Calls.live()
 	if via := r.route.via.Load(); via != nil {
 		p.sendVia(r, via, packet)
-		if r.gossip.Live.Load() == nil {
+		if conn == nil {
 			return nil
 		}
 		// Also send the packet directly. The link may have recovered, and the
 		// relay could fail before the link check notices the recovery.
 	}
-	if err := r.gossip.send(timestampPacket(p.Clock.Elapsed(), packet)); IsGone(err) {
+	link := &r.Calls
+	if conn != nil && conn.Backlog() > maxGossipBacklog && r.gossip.connectAsync() {
+		link = &r.gossip
+	}
+	if err := link.send(timestampPacket(p.Clock.Elapsed(), packet)); IsGone(err) {
 		if !r.gone.Swap(true) {
 			p.hooks.OnPeerGone()
 		}
@@ -344,23 +337,44 @@ func (p *Pool) LiveConn(m ring.Member) *mux.Conn {
 	return nil
 }
 
-// SinceHeard returns the time since the member with the given gossip name last
-// responded to a call, directly or through a relay. It returns the maximum
-// Duration if that time is unknown.
-func (p *Pool) SinceHeard(name string) time.Duration {
-	if incarnation, err := local.ParseIncarnation(name); err == nil {
-		if r := p.Find(incarnation); r != nil {
-			since := time.Duration(math.MaxInt64)
-			if conn := r.Calls.Live.Load(); conn != nil {
-				since = conn.SinceLastRead()
-			}
-			if heard := r.route.heard.Load(); heard != 0 {
-				since = min(since, p.Clock.Elapsed()-time.Duration(heard))
-			}
-			return since
-		}
+// findByName is like Find, but takes a gossip name.
+func (p *Pool) findByName(name string) *Peer {
+	incarnation, err := local.ParseIncarnation(name)
+	if err != nil {
+		return nil
 	}
-	return math.MaxInt64
+	return p.Find(incarnation)
+}
+
+// HasExited reports whether the last dial to the member with the given gossip
+// name was refused or reached a different process, and no relay reaches it.
+func (p *Pool) HasExited(name string) bool {
+	r := p.findByName(name)
+	if r == nil {
+		return false
+	}
+	conn, err := r.Calls.state()
+	return conn == nil && IsGone(err) && r.route.via.Load() == nil
+}
+
+// SinceHeard returns the time since the member with the given gossip name last
+// responded to a call or a handshake, directly or through a relay. It returns the
+// maximum Duration if that time is unknown.
+func (p *Pool) SinceHeard(name string) time.Duration {
+	since := time.Duration(math.MaxInt64)
+	r := p.findByName(name)
+	if r == nil {
+		return since
+	}
+	if conn := r.Calls.Live.Load(); conn != nil {
+		since = conn.SinceLastRead()
+	} else if at := r.Calls.lastConnected(); !at.IsZero() {
+		since = time.Since(at)
+	}
+	if heard := r.route.heard.Load(); heard != 0 {
+		since = min(since, p.Clock.Elapsed()-time.Duration(heard))
+	}
+	return since
 }
 
 // A Peer holds the connections to one incarnation of another node, and its
@@ -368,10 +382,10 @@ func (p *Pool) SinceHeard(name string) time.Duration {
 type Peer struct {
 	Incarnation uint64
 	addr        string
-	Calls       connector
-	Bulk        connector // large bodies, which would delay other calls
-	group       connector // lease and Raft messages, which values must not delay
-	gossip      connector
+	Calls       connector                 // small requests and gossip packets
+	Bulk        connector                 // large bodies, which would delay other calls
+	group       connector                 // lease and Raft messages, which values must not delay
+	gossip      connector                 // gossip packets while Calls has a backlog
 	largeWrites *semaphore.Weighted       // limit on bytes of in-flight large writes
 	largeKeys   atomic.Pointer[largeKeys] // nil until the peer returns a large value
 	Health      health

@@ -21,8 +21,16 @@ import (
 )
 
 const (
-	// maxRelayCandidates limits the members that one relay search contacts.
+	// A relay search contacts all other members if there are at most
+	// allRelayCandidates. In a larger cluster, a node makes one search with up to
+	// maxRelayCandidates per wideSearchInterval. Its other searches contact
+	// minRelayCandidates random members, like an indirect probe in SWIM. Without
+	// this limit, the cost of a mass failure would grow with the cube of the
+	// cluster size.
+	minRelayCandidates = 3
+	allRelayCandidates = 8
 	maxRelayCandidates = 32
+	wideSearchInterval = 2 * time.Second
 	// maxRouteAttempts limits how many routes, direct or relayed, one request
 	// tries in order to reach a member.
 	maxRouteAttempts = 4
@@ -157,6 +165,49 @@ func (w *linkWatch) stop() {
 	w.timer = nil
 }
 
+// A relayCandidate is a member that may be able to reach another member.
+type relayCandidate struct {
+	member ring.Member
+	peer   *Peer
+}
+
+// relayCandidates returns the members that a search for a relay to m contacts.
+// complete is false if a responsive member had to be left out because this node
+// reaches it only through a relay.
+func (p *Pool) relayCandidates(m ring.Member) (candidates []relayCandidate, complete bool) {
+	complete = true
+	for _, o := range p.Members() {
+		switch other, err := p.get(o.Incarnation, o.Addr); {
+		case o.Same(m) || err != nil || other.Health.Unresponsive.Load():
+		case other.route.via.Load() != nil:
+			// Member o may be able to reach m, but the relay to o finds any
+			// two-hop route by itself.
+			complete = false
+		default:
+			candidates = append(candidates, relayCandidate{o, other})
+		}
+	}
+	if len(candidates) <= allRelayCandidates {
+		return candidates, complete
+	}
+	limit := minRelayCandidates
+	if p.Slowdown() == 1 && p.wideSearches.Allow(p.Clock, wideSearchInterval) {
+		limit = maxRelayCandidates
+	}
+	// Prefer connected members. During a mass failure, the others have probably
+	// failed too, and say nothing about m.
+	rand.Shuffle(len(candidates), func(i, j int) { candidates[i], candidates[j] = candidates[j], candidates[i] })
+	var connected, others []relayCandidate
+	for _, c := range candidates {
+		if c.peer.Calls.live() != nil {
+			connected = append(connected, c)
+		} else {
+			others = append(others, c)
+		}
+	}
+	return append(connected, others...)[:min(len(candidates), limit)], complete
+}
+
 // findRelay pings m through other members and returns the first member through
 // which m responds. It returns nil if all pings fail or Timeouts.Route passes.
 // In that case, gone reports whether the other members agree that m's process
@@ -164,27 +215,14 @@ func (w *linkWatch) stop() {
 func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring.Member, gone bool) {
 	ctx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
-	others := slices.DeleteFunc(p.Members(), func(o ring.Member) bool { return o.Incarnation == m.Incarnation })
-	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	others = others[:min(len(others), maxRelayCandidates)]
+	candidates, complete := p.relayCandidates(m)
 	f := p.newForward(&mux.Request{Op: protocol.OpPing})
-	results := make(chan error, len(others))
-	start, pending := time.Now(), 0
+	results := make(chan error, len(candidates))
+	start := time.Now()
 	var found atomic.Pointer[ring.Member]
-	gone = true
-	for _, o := range others {
-		other, err := p.get(o.Incarnation, o.Addr)
-		switch {
-		case err != nil || other.Health.Unresponsive.Load():
-			continue
-		case other.route.via.Load() != nil:
-			// Member o may be able to reach m, but this node reaches o only
-			// through a relay. Skip o, because that relay finds any two-hop
-			// route by itself.
-			gone = false
-			continue
-		}
-		pending++
+	gone = complete
+	for _, other := range candidates {
+		o := other.member
 		if !p.Go(func(context.Context) {
 			_, err := p.callVia(ctx, o, f, r, nil, nil)
 			if err == nil {
@@ -192,7 +230,7 @@ func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring
 			} else if context.Cause(ctx) == context.DeadlineExceeded && found.Load() == nil {
 				p.Suspect(o)
 			}
-			if err != nil && other.Calls.refusedSince(ctx, start) {
+			if err != nil && other.peer.Calls.refusedSince(ctx, start) {
 				err = errRelayRefused // the candidate relay has exited as well
 			}
 			results <- err
@@ -200,7 +238,7 @@ func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring
 			results <- protocol.ErrClosed
 		}
 	}
-	for range pending {
+	for range candidates {
 		err := <-results
 		if via := found.Load(); via != nil {
 			return via, false
@@ -360,13 +398,16 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 		r.route.via.Store(nil)
 		p.searchDone.Fire()
 	}()
-	for ctx.Err() == nil {
+	for round := 0; ctx.Err() == nil; round++ {
 		if _, ok := p.View.Load().Find(m.Incarnation); !ok {
 			return
 		}
 		sent := time.Now()
 		pingResult := make(chan error, 1)
-		ping, cancel := context.WithTimeout(ctx, pingTimeout)
+		// The link of an overloaded process is more likely slow than down, and a
+		// relay would add to the load.
+		slowdown := time.Duration(p.Slowdown())
+		ping, cancel := p.Lag.WithTimeout(ctx, pingTimeout*slowdown)
 		// The relay search is canceled as soon as the direct ping succeeds.
 		search, stopSearch := context.WithCancel(ctx)
 		if !p.Go(func(context.Context) {
@@ -380,24 +421,27 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 			stopSearch()
 			return
 		}
-		ended, err := p.waitError(ctx, pingResult, directPingGrace)
-		for waited := directPingGrace; ; waited += p.Timeouts.SilenceTimeout {
+		ended, err := p.waitError(ctx, pingResult, directPingGrace*slowdown)
+		gone := false
+		for waited := directPingGrace * slowdown; ; waited += p.Timeouts.SilenceTimeout {
 			if via := r.route.via.Load(); via != nil && !p.reachableVia(search, *via, r) {
 				r.route.dropRelay(via)
 			}
 			switch {
 			case ended && err == nil || r.route.via.Load() != nil:
 			case errors.Is(err, syscall.ECONNREFUSED):
-				p.diagnoseRefusal(ctx, m, r)
+				gone = p.diagnoseRefusal(ctx, m, r) == refusedGone
 			default:
 				if via, _ := p.searchRelay(search, m, r); via != nil {
 					// m responded through the relay. Before switching to the relay,
 					// wait for the earlier direct ping until its timeout expires.
 					if !ended {
-						ended, err = p.waitError(ctx, pingResult, p.linkTimeout(r)-waited)
+						ended, err = p.waitError(ctx, pingResult, p.linkTimeout(r)*slowdown-waited)
 					}
-					conn := r.Calls.Live.Load()
-					if err != nil || !ended && (conn == nil || r.sinceHeard() >= time.Since(sent)) {
+					// A single reset does not show that the link is down, because
+					// the redial may be succeeding.
+					broken := err != nil && context.Cause(ping) != context.DeadlineExceeded
+					if (!ended || err != nil) && p.isSilent(r, sent) || broken && (round > 0 || r.Calls.failing()) {
 						p.setRelay(m, r, via)
 					}
 				}
@@ -405,7 +449,7 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 			if ended || ctx.Err() != nil {
 				break
 			}
-			ended, err = p.waitError(ctx, pingResult, p.Timeouts.SilenceTimeout)
+			ended, err = p.waitError(ctx, pingResult, p.Timeouts.SilenceTimeout*slowdown)
 		}
 		cancel()
 		stopSearch()
@@ -416,7 +460,9 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 			return
 		}
 		relayLost, backoff := r.route.relayLost.Next(), p.Timeouts.Route
-		if r.route.via.Load() == nil {
+		if gone {
+			backoff = p.Timeouts.Failure // m will be removed from the view by then.
+		} else if r.route.via.Load() == nil {
 			backoff = p.Timeouts.SilenceTimeout
 		}
 		retry := time.NewTimer(task.Jitter(backoff))
@@ -427,6 +473,16 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 		}
 		retry.Stop()
 	}
+}
+
+// isSilent reports whether the direct link to r has shown no sign of life since a
+// ping was sent at the given time. A dial takes several round trips, so it counts
+// as a sign of life for as long as it makes progress.
+func (p *Pool) isSilent(r *Peer, sent time.Time) bool {
+	if r.Calls.Live.Load() == nil {
+		return r.Calls.sinceProgress() >= min(time.Since(sent), p.linkTimeout(r))
+	}
+	return r.sinceHeard() >= min(time.Since(sent), pingTimeout)
 }
 
 // linkTimeout returns how long a direct ping to r may take before the link is

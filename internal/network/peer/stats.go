@@ -42,9 +42,9 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	}
 	for _, c := range r.connectors() {
 		conn, err := c.state()
-		// Ignore the error of the connection for lease and Raft messages. That
-		// connection may never be redialed, so its error can be stale.
-		if err != nil && c != &r.group {
+		// The other connections may never be redialed, so their errors can be
+		// stale.
+		if c == &r.Calls {
 			s.Err = err
 		}
 		if conn != nil {

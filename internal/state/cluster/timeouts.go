@@ -57,3 +57,21 @@ func NewTimeouts(interval, timeout time.Duration) Timeouts {
 		RejoinExtra:    max(timeout/4, 250*time.Millisecond),
 	}
 }
+
+// ViewSpacing returns how long a node waits after installing a view with the
+// given number of members before it installs the next view. slowdown is the
+// result of [clock.PauseDetector.Slowdown], and hasData reports whether the node
+// stores any entries.
+//
+// Both the number of changes in a burst and the cost of a view grow with the
+// number of members. On a node that is not overloaded, the delay is 1 ms for 3
+// members and 250 ms for 50 or more. A node with data must adopt a view while it
+// still receives writes as a previous owner, or it could serve stale values. Its
+// delay is therefore at most half of the grace period, even under overload.
+func (t Timeouts) ViewSpacing(members, slowdown int, hasData bool) time.Duration {
+	spacing := min(time.Duration(members*members)*100*time.Microsecond, t.Grace/4) * time.Duration(slowdown)
+	if hasData {
+		return min(spacing, t.Grace/2)
+	}
+	return min(spacing, t.Failure)
+}

@@ -127,6 +127,10 @@ func ParseIncarnation(name string) (uint64, error) {
 	return incarnation, nil
 }
 
+// Slowdown returns the factor by which this node currently extends the intervals
+// and timeouts of its background work; see [clock.PauseDetector.Slowdown].
+func (l *Member) Slowdown() int { return l.Pauses.Slowdown(len(l.View.Load().Members)) }
+
 // AwaitViewChange blocks until the current view differs from v. It returns
 // early if SilenceTimeout elapses, ctx is done or the node is closed.
 func (l *Member) AwaitViewChange(ctx context.Context, v *cluster.View) {

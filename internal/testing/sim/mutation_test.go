@@ -183,7 +183,7 @@ var mainMutations = []mutation{
 		name: "membership: local scheduler lag delays declaring a peer dead",
 		test: []string{"./internal/network/gossip", "TestSchedulerLagExtendsSuspicion"},
 		edits: []edit{
-			{"internal/network/gossip/delegate.go", "lag >= d.g.timing.interval/2", "lag < 0"},
+			{"internal/network/gossip/delegate.go", "grace >= d.g.timing.interval/2", "grace < 0"},
 		},
 	},
 	{
@@ -661,7 +661,7 @@ var mainMutations = []mutation{
 		name: "pause: a resumed node looks for replacements of members that are gone",
 		test: []string{"./test", "TestPeersAreReplacedDuringPause", "-test.count=10"},
 		edits: []edit{
-			{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
+			{"internal/engine/repair/rejoin.go", "!searched || !peer.IsGone(err):", "!peer.IsGone(err):"},
 		},
 	},
 	{name: "linear: a load is invalidated when its primary changes", test: []string{
@@ -672,7 +672,7 @@ var mainMutations = []mutation{
 	{name: "pause: a resumed node contacts the seeds again", test: []string{
 		"./test", "TestPeersAreReplacedDuringPause", "-test.count=10",
 	}, edits: []edit{
-		{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
+		{"internal/engine/repair/rejoin.go", "!searched || !peer.IsGone(err):", "!peer.IsGone(err):"},
 		{
 			"internal/engine/repair/rejoin.go",
 			"if others && agreed ",
@@ -797,8 +797,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/network/mux/keepalive.go",
-				"c.pongs.Load() == s.pongs:",
-				"c.pongs.Load() == s.pongs && c.traffic.bytesIn.Load() == s.bytesIn:",
+				"c.traffic.pongs.Load() == c.keepalive.pongs",
+				"c.traffic.pongs.Load() == c.keepalive.pongs && c.traffic.bytesIn.Load() == c.keepalive.bytesIn",
 			},
 		},
 	},

@@ -5,18 +5,19 @@ import (
 	"encoding/binary"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 
+	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// A packetFilter simulates gossip packet loss by discarding writes on gossip
-// connections after their handshake. Each write contains only complete frames,
-// so framing stays intact. Other connections never lose data.
+// A packetFilter simulates gossip packet loss by removing packet frames from the
+// data that is written to a connection. Other data is never lost.
 type packetFilter struct {
-	lossPercent atomic.Uint64 // percentage of gossip writes to drop
-	frames      atomic.Int64  // number of writes on dialed non-gossip connections
+	lossPercent atomic.Uint64 // percentage of gossip packets to drop
+	frames      atomic.Int64  // number of writes on dialed connections, except gossip
 
 	mu     sync.Mutex
 	random *rand.Rand // guarded by mu
@@ -46,14 +47,14 @@ func (p *packetFilter) shouldDrop() bool {
 	return p.random.Uint64N(100) < percent
 }
 
-// A lossyConn is a dialed connection that drops writes if its handshake
-// identifies it as a gossip connection.
+// A lossyConn is a dialed connection that drops gossip packets.
 type lossyConn struct {
 	net.Conn
 	packets *packetFilter
 
-	writes int // number of handshake writes so far
-	gossip bool
+	writes  int         // number of handshake writes so far
+	purpose mux.Purpose // from the handshake
+	missing int         // bytes of the current frame that later writes contain
 }
 
 // handshakeWrites is the number of writes that the dialing side makes before
@@ -67,15 +68,40 @@ func (c *lossyConn) Write(b []byte) (int, error) {
 	switch {
 	case c.writes < handshakeWrites:
 		if c.writes == 1 {
-			c.gossip = purposeOf(b) == mux.PurposeGossip
+			c.purpose = purposeOf(b)
 		}
 		c.writes++
-	case !c.gossip:
+	case c.purpose != mux.PurposeCalls && c.purpose != mux.PurposeGossip:
 		c.packets.frames.Add(1)
-	case c.packets.shouldDrop():
-		return len(b), nil
+	default:
+		kept := c.filter(b)
+		n, err := c.Conn.Write(kept)
+		return n + len(b) - len(kept), err
 	}
 	return c.Conn.Write(b)
+}
+
+// filter returns b without the packets that are lost. It counts the write unless
+// b holds only packets and their keepalive pings. A write never ends within a
+// packet or a frame header.
+func (c *lossyConn) filter(b []byte) (kept []byte) {
+	n := min(c.missing, len(b))
+	kept, b, c.missing = slices.Clone(b[:n]), b[n:], c.missing-n
+	onlyGossip, afterPacket := n == 0, false
+	for len(b) > 0 {
+		size, kind := 4+int(binary.BigEndian.Uint32(b)), wire.Kind(b[4])
+		n := min(size, len(b))
+		if kind != wire.KindPacket || !c.packets.shouldDrop() {
+			kept = append(kept, b[:n]...)
+		}
+		b, c.missing = b[n:], size-n
+		onlyGossip = onlyGossip && (kind == wire.KindPacket || kind == wire.KindVoid && afterPacket)
+		afterPacket = kind == wire.KindPacket
+	}
+	if !onlyGossip {
+		c.packets.frames.Add(1)
+	}
+	return kept
 }
 
 // purposeOf returns the connection purpose from an encoded hello message, or 0

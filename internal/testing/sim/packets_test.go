@@ -10,16 +10,23 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// TestOnlyGossipIsDropped checks that the packet filter drops only writes on
-// gossip connections, and only after the handshake.
+// TestOnlyGossipIsDropped checks that the packet filter drops only packet frames,
+// also if they share a write with other frames.
 func TestOnlyGossipIsDropped(t *testing.T) {
+	frame := func(kind wire.Kind, body string) string {
+		return string(wire.AppendFrame(nil, &wire.Header{Kind: kind}, []byte(body), nil))
+	}
+	request, packet := frame(wire.KindRequest, "request"), frame(wire.KindPacket, "packet")
+	chunk := frame(wire.KindChunk, packet)
 	delivered := map[mux.Purpose]string{
-		mux.PurposeGossip: "second third",
-		mux.PurposeCalls:  "first second third",
+		mux.PurposeGossip: request + chunk + packet,
+		mux.PurposeCalls:  request + chunk + packet,
+		mux.PurposeStream: packet + request + chunk + packet + packet,
 	}
 	for purpose, want := range delivered {
 		t.Run(purpose.String(), func(t *testing.T) {
@@ -34,10 +41,10 @@ func TestOnlyGossipIsDropped(t *testing.T) {
 				require.NoError(t, err)
 
 				p.lossPercent.Store(100)
-				request := "GET / HTTP/1.1"
-				_, err = io.WriteString(conn, request)
+				upgrade := "GET / HTTP/1.1"
+				_, err = io.WriteString(conn, upgrade)
 				require.NoError(t, err)
-				_, err = io.ReadFull(accepted, make([]byte, len(request)))
+				_, err = io.ReadFull(accepted, make([]byte, len(upgrade)))
 				require.NoError(t, err)
 				serverErr := make(chan error, 1)
 				go func() {
@@ -59,11 +66,16 @@ func TestOnlyGossipIsDropped(t *testing.T) {
 				require.NoError(t, err)
 				require.NoError(t, <-serverErr)
 
-				for _, s := range []string{"first ", "second ", "third"} {
+				for _, s := range []string{
+					packet + request + chunk[:wire.HeaderSize],
+					chunk[wire.HeaderSize:] + packet,
+				} {
 					_, err = io.WriteString(conn, s)
 					require.NoError(t, err)
-					p.lossPercent.Store(0)
 				}
+				p.lossPercent.Store(0)
+				_, err = io.WriteString(conn, packet)
+				require.NoError(t, err)
 				conn.Close()
 				got, err := io.ReadAll(accepted)
 				require.NoError(t, err)
