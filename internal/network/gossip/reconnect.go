@@ -69,7 +69,8 @@ func (g *Gossip) reconnectLoop() {
 			// Add jitter so that a returning member is not contacted by all
 			// other members at once.
 			if _, ok := due[name]; !ok && len(due) < MaxStreams {
-				due[name] = time.Now().Add((g.timing.interval + rand.N(g.timing.interval)) * time.Duration(g.slowdown()))
+				delay := g.timing.interval * time.Duration(g.slowdown())
+				due[name] = time.Now().Add(delay + rand.N(delay))
 			}
 		case <-dueTimer.C:
 			for name, at := range due {
