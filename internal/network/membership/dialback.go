@@ -44,7 +44,7 @@ func newDialBack() dialBack { return dialBack{semaphore.NewWeighted(maxConcurren
 
 // verifyAddresses checks that this node and the member at addr can reach each
 // other at their advertised addresses. After one successful check, it does
-// nothing until MembersLost is called.
+// nothing until a member is suspected or lost.
 func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
 	if ms.addrVerified.Load() {
 		return nil
@@ -76,6 +76,13 @@ func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
 	}
 	ms.addrVerified.Store(true)
 	return nil
+}
+
+// suspected is called while this node suspects the member with the given gossip
+// name. The cause may be this node's own address, so it must be verified again.
+func (ms *Membership) suspected(name string) {
+	ms.addrVerified.Store(false)
+	ms.peers.Suspected(name)
 }
 
 // checkOwnAddress returns an error if a different node responds at this node's

@@ -51,6 +51,7 @@ type Conn struct {
 // relative to Conn.start.
 type traffic struct {
 	lastRead   atomic.Int64 // time of the last read
+	lastReply  atomic.Int64 // time of the last read that contained a reply
 	bytesIn    atomic.Int64
 	bytesOut   atomic.Int64
 	framesIn   atomic.Int64
@@ -273,6 +274,12 @@ func (c *Conn) wakeDrain() {
 // SinceLastRead returns the time elapsed since [Conn.LastRead].
 func (c *Conn) SinceLastRead() time.Duration {
 	return time.Since(c.start) - time.Duration(c.traffic.lastRead.Load())
+}
+
+// SinceLastReply is like [Conn.SinceLastRead], but considers only replies to calls
+// and ignores keepalive responses.
+func (c *Conn) SinceLastReply() time.Duration {
+	return time.Since(c.start) - time.Duration(c.traffic.lastReply.Load())
 }
 
 // LastRead returns the time at which data or a hangup was last received from

@@ -252,6 +252,7 @@ func (c *Conn) handleFrame(f *wire.Frame, frameErr error) error {
 	case wire.KindRequest:
 		return c.onRequest(f, frameErr)
 	case wire.KindReply, wire.KindError, wire.KindProgress:
+		c.traffic.lastReply.Store(c.traffic.lastRead.Load())
 		return c.onReply(f, frameErr)
 	}
 	if frameErr != nil {

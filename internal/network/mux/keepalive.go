@@ -33,6 +33,9 @@ type keepalive struct {
 	// nextPacketPing is the earliest time, since Conn.start, at which a packet
 	// is accompanied by a ping.
 	nextPacketPing time.Duration
+	// unconfirmedAt is when the last packet without a ping was sent, since
+	// Conn.start, or 0 if there was none.
+	unconfirmedAt time.Duration
 	// waitingSince is when the outstanding ping was sent or, if later, when
 	// data last arrived. It is relative to Conn.start, and 0 if no ping is
 	// outstanding.
@@ -54,12 +57,18 @@ func (c *Conn) requirePingLocked() {
 func (c *Conn) pingWithPacketLocked() {
 	s, now := &c.keepalive, time.Since(c.start)
 	if c.opts.SilenceTimeout <= 0 || now < s.nextPacketPing || c.awaitsPongLocked() {
+		s.unconfirmedAt = now
 		return
 	}
 	s.nextPacketPing = now + c.opts.SilenceTimeout/checksPerTimeout
 	c.startKeepaliveLocked()
-	// Allow as much time for the response as if the first check had sent the ping.
-	c.out.appendFrame(c.startPingLocked(s.nextPacketPing), nil, nil)
+	// The silence timeout includes one check interval before the ping. That interval
+	// has already passed if packets were being sent during it.
+	from := s.nextPacketPing
+	if s.unconfirmedAt != 0 && now-s.unconfirmedAt < c.opts.SilenceTimeout/checksPerTimeout {
+		from = now
+	}
+	c.out.appendFrame(c.startPingLocked(from), nil, nil)
 }
 
 // awaitsPongLocked reports whether the last ping is still unanswered.

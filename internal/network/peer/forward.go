@@ -41,6 +41,8 @@ func (p *Pool) callVia(
 		link = &relay.Calls
 	} else if isGroupOp(f.Op) && relay.group.connectAsync() {
 		link = &relay.group
+	} else if !hasBulkResponse(f.Op) && !IsBulk(len(body)) && !relay.Bulk.connectAsync() {
+		link = &relay.Calls // A small request does not wait for the dial.
 	}
 	conn, err := link.get(ctx)
 	if err != nil {

@@ -367,7 +367,12 @@ func (p *Pool) SinceHeard(name string) time.Duration {
 		return since
 	}
 	if conn := r.Calls.Live.Load(); conn != nil {
-		since = conn.SinceLastRead()
+		// A response to the keepalive ping of a gossip packet does not count. It does
+		// not show that the member can send gossip to this node.
+		since = conn.SinceLastReply()
+		if conn.Stats().Calls > 0 {
+			since = conn.SinceLastRead()
+		}
 	} else if at := r.Calls.lastConnected(); !at.IsZero() {
 		since = time.Since(at)
 	}
