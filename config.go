@@ -54,9 +54,9 @@ type Config struct {
 	// Advertise is the host:port that peers dial to reach this node. If empty,
 	// the listener's address is used, with a wildcard IP replaced by this
 	// host's address on the default route, unless that address is link-local.
-	// Set it if the node is behind NAT or a port mapping. An IPv6 address must
-	// be in brackets, and any other host may be, so "[" + ip + "]:7600" works
-	// for both IP families.
+	// Set it if the node is behind NAT or a port mapping. Brackets are required
+	// around an IPv6 address and allowed around any other host, so
+	// "[" + ip + "]:7600" works for both IP families.
 	//
 	// To share a port with your own HTTP server, set Advertise to that server's
 	// address, leave Listen and Listener unset, and mount the node at Path; see
@@ -77,9 +77,10 @@ type Config struct {
 	//
 	// Unreachable addresses are not an error, because the first node of a
 	// cluster has no peers yet. A node that reaches no peer forms a cluster of
-	// its own and logs a warning. While a name does not resolve or no name
-	// lists this node, [Node.WaitReady] waits for up to 45 seconds. Use
-	// [Node.WaitMembers] to wait for peers.
+	// its own and logs a warning. If such a node has names in Join,
+	// [Node.WaitReady] blocks until they all resolve and one of them lists the
+	// node, for at most 45 seconds after Start. Use [Node.WaitMembers] to wait
+	// for peers.
 	Join []string
 
 	// Discover optionally returns seed addresses in addition to Join, for

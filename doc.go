@@ -101,11 +101,12 @@
 //
 // # Running in production
 //
-// Nodes communicate over one TCP port. It is either the port of [Config].Listen or
-// that of the program's own HTTP server; see [Node.ServeHTTP]. Nodes find each
-// other through Config.Join or Config.Discover. A member that crashes or stops
-// responding is removed from every routing table within 3 seconds, and requests
-// fail over to another owner without waiting for that.
+// Nodes communicate over one TCP port. It is either the port of [Config].Listen
+// or that of the program's own HTTP server; see [Node.ServeHTTP]. Nodes find
+// each other through Config.Join or Config.Discover. A member that crashes or
+// stops responding is removed from every routing table within 3 seconds, unless
+// the other members are overloaded (see [Heartbeat]), and requests fail over to
+// another owner without waiting for that.
 //
 // A joining member copies its shards before it serves reads for them.
 // [Node.WaitReady] waits for the transfer and is suitable for a readiness probe.

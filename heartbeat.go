@@ -18,10 +18,10 @@ import (
 // positive of the failure detector.
 
 // Heartbeat configures the SWIM failure detector. With the zero Heartbeat, a
-// dead member is removed from all routing tables within 3 seconds. In a cluster
-// of four or more, a member that is short of CPU time waits longer before it
-// removes a peer that is silent but does not refuse connections. All members
-// should use the same values.
+// dead member is removed from all routing tables within 3 seconds. A member
+// that is short of CPU time waits longer, especially in a large cluster, before
+// it removes a silent peer. A peer that refuses connections gets no extra time.
+// All members should use the same values.
 type Heartbeat struct {
 	// Interval is the time between probes. Each probe goes to one other member.
 	// It must be between 10 ms and one minute. If zero, it is 200 ms.
@@ -41,7 +41,7 @@ type Heartbeat struct {
 // Changes that arrive in a burst are coalesced, because every view costs a
 // routing table, shard comparisons and a round of confirmations.
 func (n *Node) loop(ctx context.Context) {
-	var resume <-chan time.Time // fires when wakeCh is read again; nil while it is
+	var resume <-chan time.Time // while not nil, wakeCh is ignored until resume fires
 	for {
 		wake, before := n.wakeCh, n.local.View.Load()
 		if resume != nil {
@@ -153,9 +153,10 @@ func (n *Node) onPause(d time.Duration) {
 //
 // DNS and service registries may not list a new cluster yet. A starting node
 // that knows no peer is therefore not ready while a name in [Config].Join does
-// not resolve, Config.Discover fails, or neither of them lists this node. That
-// wait ends at most 45 seconds after Start. It does not apply to a node that has
-// only IP addresses or localhost in Join.
+// not resolve, Config.Discover fails, or neither Join nor Discover lists this
+// node. That wait ends at most 45 seconds after Start. It does not apply to a
+// node that has no Discover function and only IP addresses or localhost in
+// Join.
 //
 // WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
 // done, it reports the current state without blocking or contacting other

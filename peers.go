@@ -177,7 +177,9 @@ type PeerStats struct {
 	// Via names the member that relays requests to the peer while the direct
 	// link is down. It is empty if requests are sent directly.
 	Via string
-	// Err is the error of the last connection attempt, or nil if it succeeded.
+	// Err is the error of the last attempt to open the main connection to the
+	// peer, or nil if it succeeded. It does not cover connections that are
+	// opened on demand, such as those for large values.
 	Err error
 	// LastHeard is when data last arrived from the peer on any open connection,
 	// incoming or outgoing. It is zero if no connection is open.

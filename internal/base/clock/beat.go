@@ -9,8 +9,9 @@ import (
 )
 
 // A Beat aligns the periodic tasks of a node, so that they wake the process at
-// the same moments. Most of an idle node's CPU time goes into waking up, not into
-// the tasks. A Beat is safe for concurrent use. The zero value does not align.
+// the same moments. Most of an idle node's CPU time goes into waking up, not
+// into the tasks. A Beat is safe for concurrent use. Until Align is called,
+// every sleep lasts a full interval.
 type Beat struct {
 	origin atomic.Pointer[time.Time]
 }

@@ -23,7 +23,7 @@ var errPaused = errors.New("peercache: connection is stale because the process w
 // PauseDetector also serves as a cheap coarse clock. It is safe for concurrent use
 // after Init.
 type PauseDetector struct {
-	// Beat times the periodic checks, and the other periodic tasks of the node.
+	// Beat aligns the checks in Run with the node's other periodic tasks.
 	Beat Beat
 
 	clock Clock
@@ -95,8 +95,8 @@ func (p *PauseDetector) LagWithin(window time.Duration) time.Duration {
 // overload. The factor corresponds to the local health multiplier of Lifeguard
 // (Dadgar, Phillips and Currey 2018), but is based on a direct measurement.
 //
-// The work that a false alarm causes grows with the number of members in the
-// cluster, and so does the limit on the factor. It is always 1 for three members.
+// Wrongly suspecting a member causes more work in a larger cluster, so the
+// factor is limited to 1 + members/4. It is always 1 for up to three members.
 func (p *PauseDetector) Slowdown(members int) int {
 	const window, lagPerStep, membersPerStep = 2 * time.Second, 100 * time.Millisecond, 4
 	return 1 + min(int(p.LagWithin(window)/lagPerStep), members/membersPerStep)

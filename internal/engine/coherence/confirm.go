@@ -52,8 +52,9 @@ func (l *Leases) Confirm(ctx context.Context) {
 	l.pingUnconfirmed(ctx, l.agreement.Round(), l.local.Timeouts.SilenceTimeout)
 }
 
-// pingUnconfirmed pings the members that have not confirmed a round, and records
-// their confirmations.
+// pingUnconfirmed pings the members that have not confirmed a round, and
+// records their confirmations. It may skip the remaining members once a member
+// reports a different routing table.
 func (l *Leases) pingUnconfirmed(ctx context.Context, round *lease.Round, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

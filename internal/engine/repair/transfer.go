@@ -137,7 +137,8 @@ func (s *Shards) dueSources(r *syncWorker) (sources []sourceShards, ok bool) {
 }
 
 // syncFrom compares shards with m, and fetches the shards for which m has data
-// that this node lacks. The two channels are the semaphores for these steps.
+// that this node lacks. The semaphores comparing and fetching limit the
+// concurrency of these two steps.
 func (s *Shards) syncFrom(ctx context.Context, m *protocol.NodeMeta, shards []int, comparing, fetching chan struct{}) {
 	comparing <- struct{}{}
 	req := s.newSyncRequest(m, shards)

@@ -93,9 +93,9 @@ type Table struct {
 // one of z cases. This is unavoidable, because the member list does not reveal
 // which owner is new to a shard and all zones are treated alike.
 //
-// The earlier tables only save time. If one of them equals the result, New
-// returns that table. If one differs only in the members' states, the result
-// shares its placement.
+// The earlier tables are an optimization and do not affect the placement. If
+// one of them equals the result, New returns that table. If one differs only in
+// the members' states, the result shares its placement.
 func New(algorithm uint8, copies int, members []Member, earlier ...*Table) *Table {
 	t := &Table{}
 	t.Members, t.digest = canonical(algorithm, copies, members)
@@ -424,7 +424,8 @@ func (b *placement) pickOwners() {
 		m := uint16(i)
 		draws, inverseWeight := &b.draws[m], b.inverseWeights[m]
 		for s := range Shards {
-			// Most members lose by a wide margin, which the rank alone shows.
+			// The rank of the draw gives a lower bound on the score, which is
+			// enough to rule out most members.
 			if b.curve[draws[s]>>drawBits]*inverseWeight >= worst[s] {
 				continue
 			}

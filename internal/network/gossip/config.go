@@ -126,8 +126,9 @@ type Config struct {
 	// Intervals and timeouts are multiplied by the factor.
 	Slowdown func(members int) int
 	// IsGone, if not nil, reports whether a member's process appears to have
-	// exited, because its address refuses connections. Overload does not explain
-	// that, so the member gets no extra time to refute a suspicion.
+	// exited, because its address refuses connections. Overload cannot cause a
+	// refused connection, so the member gets no extra time to refute a
+	// suspicion.
 	IsGone func(name string) bool
 	// MayContact, if not nil, reports whether optional traffic may be sent to a
 	// member now. It lets the Link limit the rate at which gossip opens

@@ -11,8 +11,9 @@ import "time"
 //  3. The suspicion timer fires on schedule.
 //
 // The member therefore gets a grace period that grows with the scheduler lag,
-// during which it stays in the member list. Memberlist considers the member dead
-// in the meantime, and revives it as soon as a refutation arrives.
+// during which it stays in the member list (see gracePeriod). Memberlist
+// considers the member dead in the meantime, and revives it as soon as a
+// refutation arrives.
 
 // schedulerLag returns how much time this process spent overloaded during the
 // given window, which ends now. It returns 0 after Close.
@@ -43,16 +44,17 @@ func (g *Gossip) gracePeriod(name string) time.Duration {
 	if g.cfg.IsGone(name) {
 		return 0
 	}
-	// A member that has responded to this node during the suspicion may have had
-	// no working connection for its refutation yet.
+	// A member that has responded to this node during the suspicion is probably
+	// alive, but may not yet have a working connection on which to send its
+	// refutation. It gets a full suspicion timeout from its last response.
 	return max(g.cfg.SchedulerLag(g.timing.suspicion), g.timing.suspicion-g.cfg.SinceLastSeen(name))
 }
 
-// markDownAfter removes a member from the member list when the rest of its grace
-// period has passed. Time passes more slowly by the factor Config.Slowdown,
-// because overload also delays the refutation. If the member proves before then
-// that it is alive, e is replaced by a new table entry and the member stays in the
-// list.
+// markDownAfter removes a member from the member list when the rest of its
+// grace period has passed. It waits in steps of one Interval and multiplies
+// each step by the current Config.Slowdown, because overload also delays the
+// refutation. If the member proves in the meantime that it is alive, e is
+// replaced by a new table entry and the member stays in the list.
 func (g *Gossip) markDownAfter(name string, e *entry, rest time.Duration) {
 	step := min(rest, g.timing.interval)
 	time.AfterFunc(step*time.Duration(g.slowdown()), func() {

@@ -7,12 +7,13 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// When the members of a large cluster are short of CPU time, gossip can keep them
-// that way. Acks arrive late, and every failed probe causes indirect probes, a new
-// connection for a fallback ping, a suspicion and a refutation, which all members
-// have to process. This file makes an overloaded member do less instead.
-// Memberlist's intervals and timeouts cannot be changed while it runs, so the
-// transport applies the changes to the packets that memberlist sends.
+// When the members of a large cluster are short of CPU time, gossip can prolong
+// the overload. Acks arrive late, and every failed probe causes indirect
+// probes, a new connection for a fallback ping, a suspicion and a refutation,
+// which all members have to process. This file makes an overloaded member do
+// less instead. Memberlist's intervals and timeouts cannot be changed while it
+// runs, so the transport applies the changes to the packets that memberlist
+// sends.
 
 // A packetKind says why memberlist sends a packet. Every kind of packet may also
 // carry broadcasts.
@@ -43,9 +44,10 @@ var (
 )
 
 // chooseRecipient returns the member to which a packet is sent. That is the
-// member that memberlist has chosen, unless Config.MayContact refuses it. A probe
-// is then skipped, and ok is false. A gossip round may use any random member, so
-// its packet goes to a different member. A response is always sent.
+// member that memberlist has chosen, unless Config.MayContact returns false for
+// it. A probe is then skipped, and ok is false. A gossip round may use any
+// random member, so its packet goes to a member that may be contacted, if there
+// is one. A response is always sent.
 func (t *transport) chooseRecipient(kind packetKind, name string) (to string, ok bool) {
 	if kind == responsePacket || !t.g.callbacks.Enter() {
 		return name, true

@@ -18,8 +18,8 @@ import (
 // memberlist's own probes.
 //
 // Slow members must not make the cluster busier. In a large cluster, a member
-// therefore pings each of the others at intervals that grow with the cluster size.
-// An overloaded process multiplies these intervals and its timeouts by
+// therefore pings each peer at intervals that grow with the cluster size. An
+// overloaded process multiplies these intervals and its timeouts by
 // Config.Slowdown.
 
 // A sweeper tracks the pings of the sweep, which probes many members in

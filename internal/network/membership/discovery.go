@@ -403,8 +403,8 @@ func (d *discovery) joinSeed(ctx context.Context, seed string, dynamic bool) see
 // joinAddr joins the cluster through the member at addr. It skips this node's
 // own address and, as joinPacer decides, the addresses of known members.
 //
-// self reports whether addr is the advertised address, or has led to this node
-// on the given number of consecutive dials.
+// self reports whether addr belongs to this node: either it is the advertised
+// address, or the given number of consecutive dials all reached this node.
 func (d *discovery) joinAddr(ctx context.Context, addr string, dials int) (self bool, err error) {
 	if addr == d.ms.local.Addr {
 		return true, d.ms.checkOwnAddress(ctx)

@@ -17,9 +17,10 @@ const (
 	// maxActiveJoins is the number of seeds that a node contacts at once while
 	// seeds respond promptly.
 	maxActiveJoins = 3
-	// joinStagger is how long an attempt holds up the next attempt, not counting
-	// scheduler lag. Unreachable seeds thus overlap instead of timing out one
-	// after another, as in Happy Eyeballs (RFC 8305).
+	// joinStagger is the longest time for which an attempt counts toward
+	// maxActiveJoins, excluding scheduler lag. Attempts on unreachable seeds
+	// thus overlap instead of timing out one after another, as in Happy
+	// Eyeballs (RFC 8305).
 	joinStagger = 100 * time.Millisecond
 )
 
@@ -41,8 +42,8 @@ func newJoinPacer(ms *Membership) *joinPacer {
 
 // admit waits until this node may join through addr. It returns false if there
 // is no need to, because addr belongs to a known member. Otherwise the caller
-// must call done when its attempt has ended. If ctx is done, admit returns true
-// at once, and the attempt reports the error.
+// must call done when its attempt has ended. If ctx is done, admit stops
+// waiting and leaves it to the attempt to report the error.
 func (p *joinPacer) admit(ctx context.Context, addr string) (done func(), ok bool) {
 	known := p.ms.knowsAddr(addr)
 	if known && (!p.ms.shards.IsRejoining() || !p.needsResync(ctx, addr)) {
@@ -65,8 +66,9 @@ func (p *joinPacer) admit(ctx context.Context, addr string) (done func(), ok boo
 // needsResync reports whether a node that has just been paused must contact
 // addr, although the address belongs to a known member. The node exchanges its
 // member list with a few members in order to learn about changes during the
-// pause. It contacts any other address only if the known member cannot be reached
-// there, because a different process may have taken over the address.
+// pause. Beyond those members, it contacts an address only if the known member
+// cannot be reached there, because a different process may have taken over the
+// address.
 func (p *joinPacer) needsResync(ctx context.Context, addr string) bool {
 	for _, m := range p.ms.peers.Members() {
 		if m.Addr != addr {
@@ -90,7 +92,8 @@ func (p *joinPacer) needsResync(ctx context.Context, addr string) bool {
 //
 // Once gossip runs, knowsAddr consults gossip instead of the view. The view may
 // be slightly older. While the node is announcing itself, the view also lists
-// members that were polled from a seed, and which gossip has yet to join.
+// members that the node learned by polling a seed and that gossip does not know
+// yet.
 func (ms *Membership) knowsAddr(addr string) bool {
 	if g := ms.gossip.Load(); g != nil {
 		return g.HasAddr(addr)

@@ -335,9 +335,10 @@ func (c *Conn) Send(packet []byte) bool {
 }
 
 // Backlog returns the approximate number of bytes that may have to reach the
-// peer before a packet that is sent now. It counts the write queue or, if they
-// are larger, the bodies of the unanswered requests, which may still be in the
-// socket's send buffer.
+// peer before a packet that is sent now. It is the size of the write queue or
+// the total body size of the unanswered requests, whichever is larger.
+// Unanswered requests count because they may still be in the socket's send
+// buffer.
 func (c *Conn) Backlog() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -37,7 +37,7 @@ type Purpose uint8
 // Connection purposes. The values are part of the wire protocol and must not
 // change.
 const (
-	PurposeCalls  Purpose = 1 // requests and replies
+	PurposeCalls  Purpose = 1 // requests, replies and gossip packets
 	PurposeGossip Purpose = 2 // gossip packets while the calls connection is congested
 	PurposeStream Purpose = 3 // unframed bytes for gossip state exchange
 	PurposeBulk   Purpose = 4 // shard transfers and large values

@@ -238,7 +238,7 @@ func (c *Conn) handleBuffered() error {
 		c.in.frameCharge = size
 	}
 	if c.err == nil && !c.out.empty() {
-		c.flushLocked(true) // send the fast-path replies in one batch
+		c.flushLocked(true) // send the fast-path replies and ping responses in one batch
 	}
 	c.mu.Unlock()
 	return nil

@@ -52,8 +52,9 @@ func (c *Conn) requirePingLocked() {
 }
 
 // pingWithPacketLocked queues a ping behind the packet that was just queued, at
-// most once per check interval. The two frames share a write, and the response
-// stops the checks, so an occasional packet causes no timer to fire.
+// most once per check interval. The two frames share a write, and the ping
+// response stops the keepalive timer, so the timer never fires on a healthy
+// connection that carries only occasional packets.
 func (c *Conn) pingWithPacketLocked() {
 	s, now := &c.keepalive, time.Since(c.start)
 	if c.opts.SilenceTimeout <= 0 || now < s.nextPacketPing || c.awaitsPongLocked() {

@@ -94,7 +94,7 @@ func (c *connector) live() *mux.Conn {
 
 // acquire is like live, but is for callers that are about to use the
 // connection. It restarts the idle timeout, so that the connection is not
-// closed before they do.
+// closed as idle before the caller has used it.
 func (c *connector) acquire() *mux.Conn {
 	if c.idleTimeout > 0 {
 		c.mu.Lock()

@@ -188,7 +188,7 @@ func (p *Pool) DialCalls(
 
 // dialConn is like DialCalls, and calls onClose when the connection has closed.
 // Requests and gossip packets travel only from the dialing side. The peer sends
-// its own over a connection that it has dialed.
+// its own requests and packets over a connection that it has dialed.
 func (p *Pool) dialConn(
 	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string, onClose func(),
 ) (*mux.Conn, *mux.Session, error) {

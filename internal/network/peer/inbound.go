@@ -510,8 +510,8 @@ func newInbound(p *Pool) *Inbound {
 
 var errTooManyConns = errors.New("peercache: too many connections")
 
-// ErrNotAnnounced is the reason for rejecting a gossip connection before this
-// node has started gossip.
+// ErrNotAnnounced is the reason for rejecting a gossip stream before this node
+// has started gossip.
 var ErrNotAnnounced = errors.New("peercache: node has not joined the cluster yet")
 
 // streamConn is a gossip stream that calls closed when it is closed.

@@ -47,9 +47,10 @@ const peerIdleTimeout = time.Minute
 // transfers or for gossip.
 const ExtraConnIdleTimeout = 10 * time.Second
 
-// maxGossipBacklog is the number of request bytes behind which a gossip packet
-// may queue on the calls connection. With a larger backlog, the delay on a slow
-// link could fail a probe, so packets use a connection of their own.
+// maxGossipBacklog is the largest backlog of requests, in bytes, at which
+// gossip packets still use the calls connection. With a larger backlog, the
+// delay on a slow link could fail a probe, so packets use a connection of their
+// own.
 const maxGossipBacklog = 8 << 10
 
 // DeadlineOn returns a deadline that is d from now, expressed as a reading of

@@ -14,13 +14,14 @@ import (
 
 // Every node connects to every member, so that requests do not wait for a dial.
 // When many members start together, the handshakes can use up all CPU time and
-// delay the gossip that the members need in order to find each other. Connections
-// that no request is waiting for are therefore opened at a limited rate, and more
-// slowly while the process is overloaded.
+// delay the gossip that the members need in order to find each other. Optional
+// dials, which no request is waiting for, are therefore started at a limited
+// rate, and more slowly while the process is overloaded.
 
 const (
-	// unpacedPeers is the number of peers that a node dials without a rate limit.
-	// Broadcasts spread reliably over this many random connections per member.
+	// unpacedPeers is the number of peers in the pool at which the rate limit
+	// starts to apply. Broadcasts spread reliably over this many random
+	// connections per member.
 	unpacedPeers = 8
 	// preconnectSpacing is the time between optional dials.
 	preconnectSpacing = 20 * time.Millisecond
@@ -35,8 +36,9 @@ type preconnector struct {
 }
 
 // MayContact reports whether optional gossip traffic may be sent to the member
-// with the given gossip name. That is the case unless the traffic would cause
-// the first dial to the member, and the rate limit does not allow a dial now.
+// with the given gossip name. It returns true if the member has been dialed
+// before, or if the rate limit allows an optional dial now. In the second case,
+// the call counts toward the limit.
 func (p *Pool) MayContact(name string) bool {
 	return p.findByName(name).wasDialed() || p.mayPreconnect()
 }
@@ -87,7 +89,7 @@ func (p *Pool) runPreconnect(ctx context.Context) {
 }
 
 // nextPreconnect returns a random member that has not been dialed yet. If there
-// is none, it records that runPreconnect ends.
+// is none, it clears preconnect.running, and runPreconnect must return.
 func (p *Pool) nextPreconnect() (m ring.Member, ok bool) {
 	p.preconnect.mu.Lock()
 	defer p.preconnect.mu.Unlock()

@@ -21,12 +21,12 @@ import (
 )
 
 const (
-	// A relay search contacts all other members if there are at most
-	// allRelayCandidates. In a larger cluster, a node makes one search with up to
-	// maxRelayCandidates per wideSearchInterval. Its other searches contact
-	// minRelayCandidates random members, like an indirect probe in SWIM. Without
-	// this limit, the cost of a mass failure would grow with the cube of the
-	// cluster size.
+	// A relay search contacts all candidates if there are at most
+	// allRelayCandidates. Otherwise one search per wideSearchInterval contacts
+	// up to maxRelayCandidates, unless the node is overloaded. All other
+	// searches contact minRelayCandidates random members, like an indirect
+	// probe in SWIM. Without this limit, the cost of a mass failure would grow
+	// with the cube of the cluster size.
 	minRelayCandidates = 3
 	allRelayCandidates = 8
 	maxRelayCandidates = 32
@@ -194,8 +194,8 @@ func (p *Pool) relayCandidates(m ring.Member) (candidates []relayCandidate, comp
 	if p.Slowdown() == 1 && p.wideSearches.Allow(p.Clock, wideSearchInterval) {
 		limit = maxRelayCandidates
 	}
-	// Prefer connected members. During a mass failure, the others have probably
-	// failed too, and say nothing about m.
+	// Prefer connected members. During a mass failure, members without a
+	// connection have probably failed too, and cannot report on m.
 	rand.Shuffle(len(candidates), func(i, j int) { candidates[i], candidates[j] = candidates[j], candidates[i] })
 	var connected, others []relayCandidate
 	for _, c := range candidates {
@@ -210,8 +210,8 @@ func (p *Pool) relayCandidates(m ring.Member) (candidates []relayCandidate, comp
 
 // findRelay pings m through other members and returns the first member through
 // which m responds. It returns nil if all pings fail or Timeouts.Route passes.
-// In that case, gone reports whether the other members agree that m's process
-// has exited. Members that were already unresponsive are not consulted.
+// In that case, gone reports whether the contacted members agree that m's
+// process has exited. Members that were already unresponsive are not consulted.
 func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring.Member, gone bool) {
 	ctx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
@@ -250,9 +250,9 @@ func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring
 
 // diagnoseRefusal determines why m refuses connections and returns refusedGone,
 // refusedReachable or refusedMaybeAlive. The process is considered gone only if
-// it has no connection open to this node and no other member can reach it.
-// Concurrent callers share a single diagnosis, and its result is cached
-// briefly.
+// it has no connection open to this node and none of the members in a relay
+// search can reach it. Concurrent callers share a single diagnosis, and its
+// result is cached briefly.
 func (p *Pool) diagnoseRefusal(ctx context.Context, m ring.Member, r *Peer) int {
 	for {
 		r.route.mu.Lock()
@@ -475,9 +475,9 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 	}
 }
 
-// isSilent reports whether the direct link to r has shown no sign of life since a
-// ping was sent at the given time. A dial takes several round trips, so it counts
-// as a sign of life for as long as it makes progress.
+// isSilent reports whether the direct link to r has had no activity since a
+// ping was sent at the given time, or for a whole timeout if that is shorter. A
+// dial takes several round trips, so each step of a dial counts as activity.
 func (p *Pool) isSilent(r *Peer, sent time.Time) bool {
 	if r.Calls.Live.Load() == nil {
 		return r.Calls.sinceProgress() >= min(time.Since(sent), p.linkTimeout(r))

@@ -42,8 +42,8 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	}
 	for _, c := range r.connectors() {
 		conn, err := c.state()
-		// The other connections may never be redialed, so their errors can be
-		// stale.
+		// Report only the error of the calls connection. The other connections
+		// may never be redialed, so their errors can be stale.
 		if c == &r.Calls {
 			s.Err = err
 		}

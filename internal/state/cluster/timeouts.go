@@ -64,10 +64,11 @@ func NewTimeouts(interval, timeout time.Duration) Timeouts {
 // stores any entries.
 //
 // Both the number of changes in a burst and the cost of a view grow with the
-// number of members. On a node that is not overloaded, the delay is 1 ms for 3
-// members and 250 ms for 50 or more. A node with data must adopt a view while it
-// still receives writes as a previous owner, or it could serve stale values. Its
-// delay is therefore at most half of the grace period, even under overload.
+// number of members. With the default timeouts and no overload, the delay is
+// about 1 ms for 3 members and 250 ms for 50 or more. A node with data must
+// adopt a view while it still receives writes as a previous owner, or it could
+// serve stale values. Its delay is therefore at most half of the grace period,
+// even under overload.
 func (t Timeouts) ViewSpacing(members, slowdown int, hasData bool) time.Duration {
 	spacing := min(time.Duration(members*members)*100*time.Microsecond, t.Grace/4) * time.Duration(slowdown)
 	if hasData {
