@@ -41,6 +41,7 @@ type Heartbeat struct {
 // Changes that arrive in a burst are coalesced, because every view costs a
 // routing table, shard comparisons and a round of confirmations.
 func (n *Node) loop(ctx context.Context) {
+	var installed time.Time     // when the current view was installed
 	var resume <-chan time.Time // while not nil, wakeCh is ignored until resume fires
 	for {
 		wake, before := n.wakeCh, n.local.View.Load()
@@ -51,18 +52,30 @@ func (n *Node) loop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-resume:
-			resume = nil
+			resume = n.viewSpacingTimer(installed)
 		case <-wake:
 			n.refresh()
 		case done := <-n.flushCh:
 			n.refresh()
 			close(done)
 		}
-		if v := n.local.View.Load(); v != before {
-			slowdown, hasData := n.local.Slowdown(), n.store.Entries.Len() > 0
-			resume = time.After(n.local.Timeouts.ViewSpacing(len(v.Members), slowdown, hasData))
+		if n.local.View.Load() != before {
+			installed = time.Now()
+			resume = n.viewSpacingTimer(installed)
 		}
 	}
+}
+
+// viewSpacingTimer returns nil if the view that was installed at the given time may
+// be replaced. Otherwise it returns a channel that fires when loop must ask again.
+// That is soon enough to notice that an empty node has received data.
+func (n *Node) viewSpacingTimer(installed time.Time) <-chan time.Time {
+	timeouts, members := &n.local.Timeouts, len(n.local.View.Load().Members)
+	rest := timeouts.ViewSpacing(members, n.local.Slowdown(), n.store.Entries.Len() > 0) - time.Since(installed)
+	if rest <= 0 {
+		return nil
+	}
+	return time.After(min(rest, timeouts.Grace/4))
 }
 
 // wake signals loop to refresh the view. It never blocks.

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
 )
 
 // PauseInterval is the interval at which [PauseDetector.Run] records that the process
@@ -67,8 +69,12 @@ func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(time.Dur
 // appear to have been paused. It also records scheduler lag for LagWithin.
 func (p *PauseDetector) Run(ctx context.Context) {
 	for a := (LagClock{Interval: PauseInterval, lastTick: time.Now()}); ctx.Err() == nil; {
+		// An aligned sleep is shorter after a late tick. Measure the lag against the
+		// intended end of the sleep, so that a steady delay still counts.
+		sleep := p.Beat.Until(PauseInterval)
+		a.lastTick = time.Now().Add(sleep - PauseInterval)
 		before, pauses := a.lastTick, p.count.Load()
-		p.Beat.Sleep(ctx, PauseInterval)
+		task.Sleep(ctx, sleep)
 		p.ticks.Add(1)
 		p.Check()
 		counted := a.Tick()

@@ -171,17 +171,18 @@ func (s *Shards) checkAgreement(
 			unknown = append(unknown, m.Member)
 		}
 	}
-	agreed = true
+	unresolved := len(unknown) // members that have neither agreed nor gone
 	s.peers.CompareDigests(ctx, unknown, v.Digest, func(m ring.Member, same bool, err error) {
 		switch {
 		case same:
 			agreeing[m.Incarnation] = true
 		case !searched || !peer.IsGone(err):
-			agreed = false
 			cancel()
+			return
 		}
+		unresolved--
 	})
-	return !agreed || len(agreeing) > 0, agreed
+	return unresolved > 0 || len(agreeing) > 0, unresolved == 0
 }
 
 // syncingAfterPause reports whether a shard is syncing because of a pause whose

@@ -122,7 +122,8 @@ func New(algorithm uint8, copies int, members []Member, earlier ...*Table) *Tabl
 	return t
 }
 
-// hasSamePlacement reports whether placeShards has the same inputs for t and o.
+// hasSamePlacement reports whether placeShards has the same inputs for t and o. It
+// must also compare the algorithms once there is more than one.
 func (t *Table) hasSamePlacement(o *Table) bool {
 	return t.replicationFactor == o.replicationFactor && slices.EqualFunc(t.Members, o.Members, func(a, b Member) bool {
 		a.State = b.State

@@ -110,7 +110,7 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 	waiting := ms.seedWait.pending()
 	switch left := ms.shards.TransferCount(); {
 	case len(others) > 0:
-		return fmt.Sprintf("members with a different routing table: %v", others)
+		return fmt.Sprintf("members that have not confirmed the routing table: %v", others)
 	case ms.local.Skew.Skewed():
 		return fmt.Sprintf("clock skew: this node's clock differs from the cluster's by %v",
 			ms.local.Skew.Offset().Round(time.Millisecond))

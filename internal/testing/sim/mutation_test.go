@@ -678,7 +678,7 @@ var mainMutations = []mutation{
 			"if others && agreed ",
 			"if others = len(v.Members) > 1; others && agreed ",
 		},
-		{"internal/network/membership/discovery.go", " && !d.ms.shards.IsRejoining() {", " {"},
+		{"internal/network/membership/pace.go", " && (!p.ms.shards.IsRejoining() || !p.needsResync(ctx, addr))", ""},
 	}},
 	{
 		name: "pause: entries held only by paused owners are treated as possibly deleted",
