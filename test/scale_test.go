@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
@@ -220,5 +221,38 @@ func TestGossipBypassesRequestBacklog(t *testing.T) {
 		require.Equal(t, 3, connections(c))
 		time.Sleep(peer.ExtraConnIdleTimeout)
 		require.Equal(t, 2, connections(c))
+	})
+}
+
+// TestResetsInLargeClusterAreNotExits checks that writes reach all replicas while
+// a firewall resets the connections between two groups of members. One member
+// still reaches both groups, and a random sample of members would miss it.
+func TestResetsInLargeClusterAreNotExits(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		const members, half, keys = 14, 7, 100
+		c, m := startTogether(t, members)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{DisableNearLeases: true})
+		for k := range keys {
+			require.NoError(t, all[0].Set(t.Context(), strconv.Itoa(k), "before"))
+		}
+		time.Sleep(2 * time.Second)
+		for a := 1; a < half; a++ {
+			for b := half; b < members; b++ {
+				c.Network.Resets(c.Host(a), c.Host(b), true)
+			}
+		}
+		var wg sync.WaitGroup
+		for k := range keys {
+			key := strconv.Itoa(k)
+			owners := clustertest.OwnersOf(c, key)
+			wg.Go(func() {
+				assert.NoError(t, all[owners[0]].Set(t.Context(), key, "after"))
+				got, _, err := all[owners[1]].Lookup(t.Context(), key)
+				assert.NoError(t, err)
+				assert.Equal(t, "after", got, "key with owners %v", owners)
+			})
+		}
+		wg.Wait()
+		require.Zero(t, m.deaths.Load())
 	})
 }

@@ -98,9 +98,11 @@ func (p *Pool) checkReachability(ctx context.Context, m ring.Member, since time.
 // searchRelay calls findRelay, records the result and wakes the callers of
 // AwaitReachable. A search that is canceled by ctx is not recorded as a
 // failure.
-func (p *Pool) searchRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring.Member, gone bool) {
+func (p *Pool) searchRelay(
+	ctx context.Context, m ring.Member, r *Peer, scope searchScope,
+) (via *ring.Member, gone bool) {
 	start := max(p.Clock.Elapsed(), 1)
-	via, gone = p.findRelay(ctx, m, r)
+	via, gone = p.findRelay(ctx, m, r, scope)
 	r.route.mu.Lock()
 	if via != nil {
 		r.route.searchFailedAt = 0

@@ -26,7 +26,9 @@ const (
 	// up to maxRelayCandidates, unless the node is overloaded. All other
 	// searches contact minRelayCandidates random members, like an indirect
 	// probe in SWIM. Without this limit, the cost of a mass failure would grow
-	// with the cube of the cluster size.
+	// with the cube of the cluster size for as long as the failed members are
+	// in the view. The first diagnosis of a member that refuses connections is
+	// exempt; see diagnosisScope.
 	minRelayCandidates = 3
 	allRelayCandidates = 8
 	maxRelayCandidates = 32
@@ -171,10 +173,19 @@ type relayCandidate struct {
 	peer   *Peer
 }
 
+// A searchScope says how many members a relay search contacts in a large cluster.
+type searchScope int
+
+const (
+	searchLimited searchScope = iota // as many as the rate limit allows
+	searchRecheck                    // likewise, after a wide search has shown an exit
+	searchWide                       // up to maxRelayCandidates
+)
+
 // relayCandidates returns the members that a search for a relay to m contacts.
-// complete is false if a responsive member had to be left out because this node
-// reaches it only through a relay.
-func (p *Pool) relayCandidates(m ring.Member) (candidates []relayCandidate, complete bool) {
+// complete is false if a responsive member had to be left out because of the rate
+// limit, or because this node reaches it only through a relay.
+func (p *Pool) relayCandidates(m ring.Member, scope searchScope) (candidates []relayCandidate, complete bool) {
 	complete = true
 	for _, o := range p.Members() {
 		switch other, err := p.get(o.Incarnation, o.Addr); {
@@ -191,8 +202,10 @@ func (p *Pool) relayCandidates(m ring.Member) (candidates []relayCandidate, comp
 		return candidates, complete
 	}
 	limit := minRelayCandidates
-	if p.Slowdown() == 1 && p.wideSearches.Allow(p.Clock, wideSearchInterval) {
+	if scope == searchWide || p.Slowdown() == 1 && p.wideSearches.Allow(p.Clock, wideSearchInterval) {
 		limit = maxRelayCandidates
+	} else if scope != searchRecheck {
+		complete = false
 	}
 	// Prefer connected members. During a mass failure, members without a
 	// connection have probably failed too, and cannot report on m.
@@ -212,10 +225,12 @@ func (p *Pool) relayCandidates(m ring.Member) (candidates []relayCandidate, comp
 // which m responds. It returns nil if all pings fail or Timeouts.Route passes.
 // In that case, gone reports whether the contacted members agree that m's
 // process has exited. Members that were already unresponsive are not consulted.
-func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring.Member, gone bool) {
+func (p *Pool) findRelay(
+	ctx context.Context, m ring.Member, r *Peer, scope searchScope,
+) (via *ring.Member, gone bool) {
 	ctx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
-	candidates, complete := p.relayCandidates(m)
+	candidates, complete := p.relayCandidates(m, scope)
 	f := p.newForward(&mux.Request{Op: protocol.OpPing})
 	results := make(chan error, len(candidates))
 	start := time.Now()
@@ -282,13 +297,37 @@ func (p *Pool) diagnoseRefusal(ctx context.Context, m ring.Member, r *Peer) int 
 	}
 }
 
+// diagnosisScope returns the scope of the next refusal diagnosis for r. A few
+// random members cannot show that a process has exited:
+//
+//  1. A firewall resets all connections between two groups of members, and only
+//     one member still reaches both groups.
+//  2. A primary's search misses that member. The primary concludes that a replica
+//     in the other group has exited, and acknowledges a write without it.
+//  3. The replica serves the previous value.
+//
+// The first diagnosis after the last contact with r is therefore wide. A limited
+// search can only repeat its verdict or find a relay.
+func (r *Peer) diagnosisScope() searchScope {
+	r.route.mu.Lock()
+	defer r.route.mu.Unlock()
+	switch {
+	case r.route.verdictAt.IsZero() || r.route.verdictAt.Before(r.Calls.lastConnected()):
+		return searchWide
+	case r.route.verdict == refusedGone:
+		return searchRecheck
+	default:
+		return searchLimited
+	}
+}
+
 // runRefusalDiagnosis performs the diagnosis for diagnoseRefusal, stores the
 // result in r.route and closes done.
 func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, done chan struct{}) {
 	start := time.Now()
 	r.Calls.resetBackoff(start)
 	r.Calls.connectAsync() // redial concurrently with the relay search
-	via, gone := p.searchRelay(ctx, m, r)
+	via, gone := p.searchRelay(ctx, m, r, r.diagnosisScope())
 	verdict := refusedMaybeAlive
 	dialCtx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
@@ -312,6 +351,7 @@ func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, 
 func (p *Pool) setRelay(m ring.Member, r *Peer, via *ring.Member) {
 	r.route.mu.Lock()
 	first := r.route.via.Swap(via) == nil
+	r.route.verdictAt = time.Time{}
 	p.startLinkCheckLocked(m, r)
 	r.route.mu.Unlock()
 	p.searchDone.Fire()
@@ -432,7 +472,7 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 			case errors.Is(err, syscall.ECONNREFUSED):
 				gone = p.diagnoseRefusal(ctx, m, r) == refusedGone
 			default:
-				if via, _ := p.searchRelay(search, m, r); via != nil {
+				if via, _ := p.searchRelay(search, m, r, searchLimited); via != nil {
 					// m responded through the relay. Before switching to the relay,
 					// wait for the earlier direct ping until its timeout expires.
 					if !ended {

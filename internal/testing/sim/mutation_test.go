@@ -484,10 +484,17 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/network/peer/route.go",
-				"via, gone := p.searchRelay(ctx, m, r)\n\tverdict",
+				"via, gone := p.searchRelay(ctx, m, r, r.diagnosisScope())\n\tverdict",
 				"via, gone := (*ring.Member)(nil), true\n\tverdict",
 			},
 			{"internal/network/peer/route.go", " && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {", " {"},
+		},
+	},
+	{
+		name: "network: a sample of members does not prove an exit",
+		test: []string{"./test", "TestResetsInLargeClusterAreNotExits"},
+		edits: []edit{
+			{"internal/network/peer/route.go", "\t\treturn searchWide\n", "\t\treturn searchRecheck\n"},
 		},
 	},
 	{
