@@ -195,7 +195,11 @@ func (d *discovery) round(ctx context.Context) {
 	if d.ms.local.Ctx.Err() == nil {
 		d.record(seeds)
 		d.warnIfAlone(d.joined.Load() == joined && len(d.ms.peers.Members()) == 0)
-		d.ms.seedWait.observe(results, discoverErr)
+		roundErr := discoverErr
+		if ctx.Err() != nil {
+			roundErr = errors.Join(discoverErr, errRoundIncomplete)
+		}
+		d.ms.seedWait.observe(results, roundErr)
 	}
 }
 

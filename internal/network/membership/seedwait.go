@@ -39,7 +39,12 @@ const (
 	selfDials = 10
 )
 
-var errFirstRound = errors.New("the first lookup of the seeds has not finished")
+var (
+	errFirstRound = errors.New("the first lookup of the seeds has not finished")
+	// Unresponsive seeds can use up the time of the first round before the node
+	// has contacted a live member. Later rounds have no time limit.
+	errRoundIncomplete = errors.New("not all seeds have been contacted yet")
+)
 
 // A seedWait delays the readiness of a starting node until the node knows
 // another member, its seeds list it, or maxSeedWait has passed. The wait never
@@ -113,14 +118,15 @@ func (w *seedWait) run(ctx context.Context) {
 	w.update(nil)
 }
 
-// observe updates the wait with the outcome of a discovery round.
-func (w *seedWait) observe(results []seedResult, discoverErr error) {
+// observe updates the wait with the outcome of a discovery round. roundErr is not
+// nil if Config.Discover failed or the round was cut short.
+func (w *seedWait) observe(results []seedResult, roundErr error) {
 	// A node runs another round when it starts gossip, and is not ready before
 	// then. If it has joined a peer, the wait ends when the view has that peer.
 	if w.pending() == nil || w.ms.gossip.Load() == nil || w.hasGossipPeer() {
 		return
 	}
-	reason := w.checkListed(results, discoverErr)
+	reason := w.checkListed(results, roundErr)
 	if previous := w.update(reason); previous != nil && reason != nil && !sameError(previous, reason) {
 		w.ms.local.Warn("not ready: waiting until a peer responds or the seeds list this node",
 			"err", reason, "duration", maxSeedWait)
@@ -130,8 +136,8 @@ func (w *seedWait) observe(results []seedResult, discoverErr error) {
 // checkListed returns nil if all lookups of a round succeeded and at least one
 // of them returned this node. Not every lookup has to return this node, because
 // Join may have one host name for each member.
-func (w *seedWait) checkListed(results []seedResult, discoverErr error) error {
-	failures := []error{discoverErr}
+func (w *seedWait) checkListed(results []seedResult, roundErr error) error {
+	failures := []error{roundErr}
 	var sources []string
 	listed := false
 	for _, r := range results {

@@ -3,6 +3,7 @@ package membership_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"sync/atomic"
@@ -322,5 +323,32 @@ func TestClientIsReadyOnlyWithAMember(t *testing.T) {
 		require.Less(t, time.Since(start), time.Second)
 		require.NoError(t, early.WaitReady(t.Context()))
 		require.Empty(t, logs.Matching("the seeds"))
+	})
+}
+
+// TestReadinessWaitsUntilAllSeedsWereTried checks that a node does not become
+// ready alone when its first round ends before it has contacted the only live
+// member among many unresponsive addresses.
+func TestReadinessWaitsUntilAllSeedsWereTried(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
+			if i > 0 {
+				cfg.Join = []string{"peers.test:7600"}
+			}
+		})
+		hosts := c.Hosts(0, 1)
+		for i := range 600 {
+			host := fmt.Sprintf("10.9.%d.%d", i/200, i%200+1)
+			c.Network.Host(host).Vanish()
+			hosts = append(hosts, host)
+		}
+		c.Network.SetName("peers.test", hosts...)
+		// The addresses are contacted in random order, so try more than once.
+		for range 3 {
+			n := c.Start(1)
+			require.NoError(t, n.WaitReady(t.Context()))
+			require.Len(t, n.Members(), 2)
+			c.Shutdown(1)
+		}
 	})
 }

@@ -756,6 +756,13 @@ var mainMutations = []mutation{
 		},
 	},
 	{
+		name: "network: a node is not ready alone before it has tried all seeds",
+		test: []string{"./internal/network/membership", "TestReadinessWaitsUntilAllSeedsWereTried"},
+		edits: []edit{
+			{"internal/network/membership/discovery.go", "errors.Join(discoverErr, errRoundIncomplete)", "discoverErr"},
+		},
+	},
+	{
 		name: "membership: the wait for the seeds does not resume",
 		test: []string{"./internal/network/membership", "TestSeedWaitEnds"},
 		edits: []edit{
