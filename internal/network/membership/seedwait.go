@@ -57,12 +57,12 @@ type seedWait struct {
 }
 
 // newSeedWait returns the wait of a starting node. A node whose seeds are all
-// static does not wait. Neither does a client, which is never ready without a
-// member.
+// static does not wait, unless it has too many seeds to contact them all at once.
+// A client never waits, because it is not ready without a member.
 func newSeedWait(ms *Membership) *seedWait {
 	w := &seedWait{ms: ms}
 	hasName := slices.ContainsFunc(ms.cfg.Join, func(seed string) bool { return !isStatic(seed) })
-	if !ms.cfg.Client && (hasName || ms.cfg.Discover != nil) {
+	if !ms.cfg.Client && (hasName || ms.cfg.Discover != nil || len(ms.cfg.Join) > seedConcurrency) {
 		w.reason = errFirstRound
 	}
 	return w
@@ -135,7 +135,8 @@ func (w *seedWait) observe(results []seedResult, roundErr error) {
 
 // checkListed returns nil if all lookups of a round succeeded and at least one
 // of them returned this node. Not every lookup has to return this node, because
-// Join may have one host name for each member.
+// Join may have one host name for each member. If all seeds are static, it is
+// enough that the round was complete.
 func (w *seedWait) checkListed(results []seedResult, roundErr error) error {
 	failures := []error{roundErr}
 	var sources []string
@@ -147,11 +148,11 @@ func (w *seedWait) checkListed(results []seedResult, roundErr error) error {
 			sources = append(sources, r.Addr)
 		}
 	}
-	if err := errors.Join(failures...); err != nil || listed {
-		return err
-	}
 	if w.ms.cfg.Discover != nil {
 		sources = append(sources, "Discover")
+	}
+	if err := errors.Join(failures...); err != nil || listed || len(sources) == 0 {
+		return err
 	}
 	return fmt.Errorf("this node's address %s is not among the addresses from %s",
 		w.ms.local.Addr, strings.Join(sources, ", "))

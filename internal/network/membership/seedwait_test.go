@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -345,6 +346,34 @@ func TestReadinessWaitsUntilAllSeedsWereTried(t *testing.T) {
 		c.Network.SetName("peers.test", hosts...)
 		// The addresses are contacted in random order, so try more than once.
 		for range 3 {
+			n := c.Start(1)
+			require.NoError(t, n.WaitReady(t.Context()))
+			require.Len(t, n.Members(), 2)
+			c.Shutdown(1)
+		}
+	})
+}
+
+// TestReadinessWithManyStaticSeeds checks the same rule for a list of IP addresses,
+// and that a first member still becomes ready at once if all seeds refuse.
+func TestReadinessWithManyStaticSeeds(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		var seeds []string
+		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) { cfg.Join = seeds })
+		for i := range 100 {
+			seeds = append(seeds, fmt.Sprintf("10.9.0.%d:7600", i+1))
+			c.Network.Host(fmt.Sprintf("10.9.0.%d", i+1))
+		}
+		start := time.Now()
+		first := c.Start(0)
+		require.NoError(t, first.WaitReady(t.Context()))
+		require.Less(t, time.Since(start), time.Second)
+
+		for i := range seeds {
+			c.Network.Host(fmt.Sprintf("10.9.0.%d", i+1)).Vanish()
+		}
+		seeds = append(slices.Clone(seeds), first.Self().Addr)
+		for range 5 {
 			n := c.Start(1)
 			require.NoError(t, n.WaitReady(t.Context()))
 			require.Len(t, n.Members(), 2)

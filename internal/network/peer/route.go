@@ -179,7 +179,7 @@ type searchScope int
 const (
 	searchLimited searchScope = iota // as many as the rate limit allows
 	searchRecheck                    // likewise, after a wide search has shown an exit
-	searchWide                       // up to maxRelayCandidates
+	searchWide                       // all responsive members
 )
 
 // relayCandidates returns the members that a search for a relay to m contacts.
@@ -198,13 +198,14 @@ func (p *Pool) relayCandidates(m ring.Member, scope searchScope) (candidates []r
 			candidates = append(candidates, relayCandidate{o, other})
 		}
 	}
-	if len(candidates) <= allRelayCandidates {
+	if len(candidates) <= allRelayCandidates || scope == searchWide {
 		return candidates, complete
 	}
 	limit := minRelayCandidates
-	if scope == searchWide || p.Slowdown() == 1 && p.wideSearches.Allow(p.Clock, wideSearchInterval) {
+	if p.Slowdown() == 1 && p.wideSearches.Allow(p.Clock, wideSearchInterval) {
 		limit = maxRelayCandidates
-	} else if scope != searchRecheck {
+	}
+	if len(candidates) > limit && scope != searchRecheck {
 		complete = false
 	}
 	// Prefer connected members. During a mass failure, members without a
