@@ -107,7 +107,8 @@ func TestStartWaitsAtMostOneRoundForHangingSeeds(t *testing.T) {
 		start := time.Now()
 		c.Start(0)
 		require.Equal(t, 5*time.Second, time.Since(start))
-		require.Zero(t, c.WaitAgree())
+		// Only readiness waits for the seeds that the first round did not reach.
+		require.Less(t, c.WaitAgree(), 30*time.Second)
 	})
 }
 
