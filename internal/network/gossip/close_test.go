@@ -280,3 +280,21 @@ func encode(kind byte, fields ...any) []byte {
 	}
 	return b
 }
+
+// TestCloseAfterSkippedRelayPing is like TestCloseWhileProbing, but most members skip
+// the pings that they are asked to relay.
+func TestCloseAfterSkippedRelayPing(t *testing.T) {
+	for i := range 20 {
+		synctest.Test(t, func(t *testing.T) {
+			n := newNetwork(t)
+			all := n.cluster(2)
+			for range 9 {
+				p := n.add(func(c *Config) { c.MayContact = func(name string) bool { return name != all[0].name } })
+				require.NoError(t, p.Join(t.Context(), all[1].addr))
+			}
+			time.Sleep(time.Second)
+			n.isolate(all[0], true)
+			time.Sleep(time.Duration(i) * 47 * time.Millisecond)
+		})
+	}
+}

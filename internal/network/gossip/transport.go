@@ -87,10 +87,10 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	now := time.Now()
 	kind := classifyPacket(b)
 	to, ok := t.chooseRecipient(kind, a.Name)
+	t.recordOutgoing(b, to, now)
 	if !ok {
 		return now, errProbeSkipped
 	}
-	t.recordOutgoing(b, to, now)
 	if !t.g.callbacks.Enter() {
 		return now, ErrClosed
 	}
@@ -111,6 +111,9 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 // leave messages for Leave. It must run before the sender enters the callbacks
 // gate. That order guarantees that during Close, every ping is either recorded
 // in time for releaseAckWaiters or fails with ErrClosed.
+//
+// to is empty if the packet is skipped. Its pings are still recorded, because
+// memberlist waits for the ack of a relayed ping even if the ping was not sent.
 func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
 	_ = validatePacket(b, func(m message) {
 		t.g.table.observe(m)
@@ -121,7 +124,7 @@ func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
 			t.expireLocked(now)
 			t.pings = append(t.pings, pingSent{uint32(m.seq), now})
 			t.g.table.recordPing(to, now)
-		case m.left && string(m.node) == t.g.cfg.Name:
+		case m.left && to != "" && string(m.node) == t.g.cfg.Name:
 			t.leaveSent[to]++
 		}
 	})
