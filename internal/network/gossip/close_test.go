@@ -281,14 +281,14 @@ func encode(kind byte, fields ...any) []byte {
 	return b
 }
 
-// TestCloseAfterSkippedRelayPing is like TestCloseWhileProbing, but most members skip
+// TestCloseAfterSkippedRelayPing is like TestCloseWhileProbing, but half of the members skip
 // the pings that they are asked to relay.
 func TestCloseAfterSkippedRelayPing(t *testing.T) {
-	for i := range 20 {
+	for i := range 30 {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
-			all := n.cluster(2)
-			for range 9 {
+			all := n.cluster(6)
+			for range 6 {
 				p := n.add(func(c *Config) { c.MayContact = func(name string) bool { return name != all[0].name } })
 				require.NoError(t, p.Join(t.Context(), all[1].addr))
 			}
