@@ -131,13 +131,6 @@ func TestStampedeLoadsOnce(t *testing.T) {
 							keys = 5000
 						}
 						stampede(t, keys, keys, all[:nodes]...)
-						// A node that was paused must assume that it has been declared
-						// dead, and discards its loads in flight.
-						for _, cache := range all {
-							if loads.Load() > int64(keys) && cache.Node().Stats().Pauses > 0 {
-								t.Skip("the machine is so busy that the process was paused")
-							}
-						}
 						require.EqualValues(t, keys, loads.Load())
 					},
 				)
