@@ -228,8 +228,18 @@ func TestGossipBypassesRequestBacklog(t *testing.T) {
 // a firewall resets the connections between two groups of members. One member
 // still reaches both groups, and a random sample of members would miss it.
 func TestResetsInLargeClusterAreNotExits(t *testing.T) {
+	t.Run("14 members", func(t *testing.T) { testResetsAreNotExits(t, 14) })
+	// This cluster has more members than a rate-limited relay search ever contacts.
+	t.Run("44 members", func(t *testing.T) {
+		long.Test(t)
+		testResetsAreNotExits(t, 44)
+	})
+}
+
+func testResetsAreNotExits(t *testing.T, members int) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		const members, half, keys = 14, 7, 100
+		const keys = 100
+		half := members / 2
 		c, m := startTogether(t, members)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{DisableNearLeases: true})
 		for k := range keys {
