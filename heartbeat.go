@@ -167,9 +167,9 @@ func (n *Node) onPause(d time.Duration) {
 // DNS and service registries may not list a new cluster yet. A starting node
 // that knows no peer is therefore not ready while a name in [Config].Join does
 // not resolve, Config.Discover fails, or neither Join nor Discover lists this
-// node. That wait ends at most 45 seconds after Start. It does not apply to a
-// node that has no Discover function and only IP addresses or localhost in
-// Join.
+// node. That wait ends at most 45 seconds after Start. A node that has no
+// Discover function and only IP addresses or localhost in Join waits only if Join
+// has more than 16 entries, and only until it has tried each of them.
 //
 // WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
 // done, it reports the current state without blocking or contacting other

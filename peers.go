@@ -179,7 +179,7 @@ type PeerStats struct {
 	Via string
 	// Err is the error of the last attempt to open the main connection to the
 	// peer, or nil if it succeeded. It does not cover connections that are
-	// opened on demand, such as those for large values.
+	// opened on demand, such as the connection for large values.
 	Err error
 	// LastHeard is when data last arrived from the peer on any open connection,
 	// incoming or outgoing. It is zero if no connection is open.

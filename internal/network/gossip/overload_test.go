@@ -139,7 +139,7 @@ func (l recordingLink) Send(to Peer, packet []byte) error {
 
 // TestBroadcastsUseConnectedMembers checks that a member sends probes and
 // broadcasts only to the members that it may contact, without suspecting the
-// others, and that its broadcasts still reach all members.
+// remaining members, and that its broadcasts still reach all members.
 func TestBroadcastsUseConnectedMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)

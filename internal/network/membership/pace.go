@@ -66,9 +66,9 @@ func (p *joinPacer) admit(ctx context.Context, addr string) (done func(), ok boo
 // needsResync reports whether a node that has just been paused must contact
 // addr, although the address belongs to a known member. The node exchanges its
 // member list with a few members in order to learn about changes during the
-// pause. Beyond those members, it contacts an address only if the known member
-// cannot be reached there, because a different process may have taken over the
-// address.
+// pause. After maxActiveJoins such exchanges, it contacts an address only if the
+// known member cannot be reached there, because a different process may have taken
+// over the address.
 func (p *joinPacer) needsResync(ctx context.Context, addr string) bool {
 	for _, m := range p.ms.peers.Members() {
 		if m.Addr != addr {

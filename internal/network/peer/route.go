@@ -178,7 +178,7 @@ type searchScope int
 
 const (
 	searchLimited searchScope = iota // as many as the rate limit allows
-	searchRecheck                    // likewise, after a wide search has shown an exit
+	searchRecheck                    // the same limit, to recheck a known exit
 	searchWide                       // all responsive members
 )
 
