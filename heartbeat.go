@@ -67,8 +67,9 @@ func (n *Node) loop(ctx context.Context) {
 }
 
 // viewSpacingTimer returns nil if the view that was installed at the given time may
-// be replaced. Otherwise it returns a channel that fires when loop must ask again.
-// That is soon enough to notice that an empty node has received data.
+// be replaced. Otherwise it returns a channel that fires when loop must call it
+// again. The channel fires within a quarter of the grace period, because the
+// spacing can shrink when an empty node receives data.
 func (n *Node) viewSpacingTimer(installed time.Time) <-chan time.Time {
 	timeouts, members := &n.local.Timeouts, len(n.local.View.Load().Members)
 	rest := timeouts.ViewSpacing(members, n.local.Slowdown(), n.store.Entries.Len() > 0) - time.Since(installed)

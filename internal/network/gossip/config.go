@@ -133,7 +133,7 @@ type Config struct {
 	// MayContact, if not nil, reports whether optional traffic may be sent to a
 	// member now. It lets the Link limit the rate at which gossip opens
 	// connections. If it returns false, a probe is skipped, and a broadcast goes to
-	// another member.
+	// another member that may be contacted, if there is one.
 	MayContact func(name string) bool
 	// OnSuspect, if not nil, is called when a live member has failed a probe
 	// from this member and may soon be declared dead. The call is repeated

@@ -57,8 +57,8 @@ type seedWait struct {
 }
 
 // newSeedWait returns the wait of a starting node. A node whose seeds are all
-// static does not wait, unless it has too many seeds to contact them all at once.
-// A client never waits, because it is not ready without a member.
+// static does not wait, unless it has more than seedConcurrency seeds. A client
+// does not need this wait, because its readiness already requires a known member.
 func newSeedWait(ms *Membership) *seedWait {
 	w := &seedWait{ms: ms}
 	hasName := slices.ContainsFunc(ms.cfg.Join, func(seed string) bool { return !isStatic(seed) })

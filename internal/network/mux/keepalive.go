@@ -63,8 +63,10 @@ func (c *Conn) pingWithPacketLocked() {
 	}
 	s.nextPacketPing = now + c.opts.SilenceTimeout/checksPerTimeout
 	c.startKeepaliveLocked()
-	// The silence timeout includes one check interval before the ping. That interval
-	// has already passed if packets were being sent during it.
+	// A ping times out after SilenceTimeout minus one check interval, because it
+	// normally follows an interval of silence. This ping is sent at once, so start
+	// its timeout one interval later, unless a packet was sent without a ping during
+	// the last interval.
 	from := s.nextPacketPing
 	if s.unconfirmedAt != 0 && now-s.unconfirmedAt < c.opts.SilenceTimeout/checksPerTimeout {
 		from = now

@@ -85,7 +85,8 @@ type Pool struct {
 	replies  *mux.Budget // memory budget for outgoing replies
 	panics   panicLog
 	tampered clock.Throttle
-	// wideSearches limits the relay searches that contact many members.
+	// wideSearches limits how often a relay search may contact up to
+	// maxRelayCandidates members. It does not apply to searchWide.
 	wideSearches clock.Throttle
 
 	limiter callLimiter // limit on in-flight requests across all peers

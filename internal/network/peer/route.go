@@ -184,7 +184,8 @@ const (
 
 // relayCandidates returns the members that a search for a relay to m contacts.
 // complete is false if a responsive member had to be left out because of the rate
-// limit, or because this node reaches it only through a relay.
+// limit, or because this node reaches it only through a relay. With
+// searchRecheck, the rate limit does not affect complete.
 func (p *Pool) relayCandidates(m ring.Member, scope searchScope) (candidates []relayCandidate, complete bool) {
 	complete = true
 	for _, o := range p.Members() {
@@ -307,8 +308,9 @@ func (p *Pool) diagnoseRefusal(ctx context.Context, m ring.Member, r *Peer) int 
 //     in the other group has exited, and acknowledges a write without it.
 //  3. The replica serves the previous value.
 //
-// The first diagnosis after the last contact with r is therefore wide. A limited
-// search can only repeat its verdict or find a relay.
+// The first diagnosis after the last contact with r therefore contacts all
+// responsive members. A later search that leaves members out can confirm a known
+// exit, but cannot establish a new exit.
 func (r *Peer) diagnosisScope() searchScope {
 	r.route.mu.Lock()
 	defer r.route.mu.Unlock()
@@ -517,8 +519,9 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 }
 
 // isSilent reports whether the direct link to r has had no activity since a
-// ping was sent at the given time, or for a whole timeout if that is shorter. A
-// dial takes several round trips, so each step of a dial counts as activity.
+// ping was sent at the given time, or for at least pingTimeout (linkTimeout if
+// there is no connection). A dial takes several round trips, so each step of a
+// dial counts as activity.
 func (p *Pool) isSilent(r *Peer, sent time.Time) bool {
 	if r.Calls.Live.Load() == nil {
 		return r.Calls.sinceProgress() >= min(time.Since(sent), p.linkTimeout(r))
