@@ -53,6 +53,7 @@ type Cache[V any] struct {
 	cancel       context.CancelFunc
 	closeOnce    sync.Once
 	decodeWarned atomic.Bool // whether a decoding failure has been logged
+	given        Options[V]  // opts without the defaults applied
 }
 
 // New creates a cache with the given name on node n. The name must be 1 to 255
@@ -78,6 +79,8 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		return nil, fmt.Errorf("peercache: New: cache name must be 1 to %d bytes long, got %d",
 			protocol.MaxCacheName, len(name))
 	}
+	opts.Errors = slices.Clone(opts.Errors)
+	given := opts
 	if err := opts.validate(n); err != nil {
 		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
@@ -88,9 +91,9 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	if n.local.Ctx.Err() != nil {
 		return nil, ErrClosed
 	}
-	opts.Errors = slices.Clone(opts.Errors)
 	c := &Cache[V]{
 		n:          n,
+		given:      given,
 		opts:       opts,
 		defaultSet: setOptions{ttl: opts.TTL},
 		codec:      valueCodec,
@@ -173,6 +176,14 @@ func LookupCache[V any](n *Node, name string) (*Cache[V], error) {
 
 // Node returns the node that was passed to [New].
 func (c *Cache[V]) Node() *Node { return c.n }
+
+// Options returns the options that were passed to [New]. Changing the result does
+// not affect the cache.
+func (c *Cache[V]) Options() Options[V] {
+	opts := c.given
+	opts.Errors = slices.Clone(opts.Errors)
+	return opts
+}
 
 // Close closes the cache on this node, so that [New] can create a cache of the
 // same name with new options. Later calls return [ErrClosed], as do calls that

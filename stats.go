@@ -19,6 +19,8 @@ type Stats struct {
 	TableDigest uint64 `json:",string"`
 	Bytes       int64  // memory used by all caches, including overhead
 	MaxBytes    int64  // memory limit of the node
+	// MaxValueBytes is [Config].MaxValueBytes, or its default.
+	MaxValueBytes int
 
 	Shards        int // number of shards in the cluster; always 4,096
 	ShardsOwned   int // number of shards that this node owns; 0 while it is joining
@@ -167,6 +169,7 @@ func (n *Node) Stats() Stats {
 	s.DiscoverErr = protocol.AsTextError(discoverErr)
 	s.AnnounceErr = protocol.AsTextError(n.membership.AnnounceErr())
 	s.Bytes, s.MaxBytes = n.memory.Used()
+	s.MaxValueBytes = n.cfg.MaxValueBytes
 	for _, r := range n.auditor.Stats() {
 		s.Audits = append(s.Audits, AuditStats(r))
 	}

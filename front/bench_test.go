@@ -3,6 +3,7 @@ package front
 import (
 	"context"
 	"fmt"
+	"io"
 	"math"
 	"net"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/front/internal/clientconn"
 )
 
 // A replayConn is a fake client connection that sends the same request
@@ -20,12 +22,11 @@ type replayConn struct {
 	net.Conn
 	request   []byte
 	remaining int
-	end       func() error
 }
 
 func (l *replayConn) Read(b []byte) (int, error) {
 	if l.remaining == 0 {
-		return 0, l.end()
+		return 0, io.EOF
 	}
 	l.remaining--
 	return copy(b, l.request), nil
@@ -36,7 +37,7 @@ func (l *replayConn) SetReadDeadline(time.Time) error  { return nil }
 func (l *replayConn) SetWriteDeadline(time.Time) error { return nil }
 func (l *replayConn) Close() error                     { return nil }
 
-func newReplayConn(t testing.TB, request string) *conn {
+func newReplayConn(t testing.TB, request string) (*Server, *clientconn.Conn) {
 	node, err := peercache.Start(context.Background(), peercache.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { node.Close() })
@@ -44,13 +45,20 @@ func newReplayConn(t testing.TB, request string) *conn {
 	require.NoError(t, err)
 	require.NoError(t, cache.Set(t.Context(), "user:00000000001", Item{Value: make([]byte, 128)}))
 	s := &Server{Cache: cache}
-	s.initState()
-	t.Cleanup(func() { s.Close() })
-	return &conn{
-		net:           &replayConn{request: []byte(request), end: func() error { return errClosing }},
-		server:        s,
-		authenticated: true,
+	startServer(t, s)
+	c, _ := s.state.conns.Add(&replayConn{request: []byte(request)})
+	t.Cleanup(c.Close)
+	return s, c
+}
+
+// serveTimes serves a replayConn until it has sent its request the given number of
+// times.
+func serveTimes(s *Server, c *clientconn.Conn, times int) error {
+	client := c.Net.(*replayConn)
+	if client.remaining = times; client.request[0] == '*' {
+		return s.state.redis.Serve(c)
 	}
+	return s.state.memcached.Serve(c)
 }
 
 const (
@@ -65,19 +73,16 @@ func TestAllocations(t *testing.T) {
 	if raceEnabled {
 		t.Skip("sync.Pool drops items at random under the race detector")
 	}
-	servers := map[string]func(*conn) error{oneGet: (*conn).serveMemcached, oneGET: (*conn).serveRESP}
-	for request, serve := range servers {
-		c := newReplayConn(t, strings.Repeat(request, batchSize))
-		c.net.(*replayConn).remaining = 100
-		require.ErrorIs(t, serve(c), errClosing)
+	for _, request := range []string{oneGet, oneGET} {
+		s, c := newReplayConn(t, strings.Repeat(request, batchSize))
+		require.ErrorIs(t, serveTimes(s, c, 100), io.EOF)
 		const times = 1000 / batchSize
 		// Take the minimum over several runs, because background goroutines add
 		// allocations to some runs.
 		minAllocs := math.Inf(1)
 		for range 10 {
 			minAllocs = min(minAllocs, testing.AllocsPerRun(1, func() {
-				c.net.(*replayConn).remaining = times
-				serve(c)
+				serveTimes(s, c, times)
 			}))
 		}
 		require.Less(t, minAllocs/(times*batchSize), 1.1, request)
@@ -85,13 +90,12 @@ func TestAllocations(t *testing.T) {
 }
 
 func BenchmarkGet(b *testing.B) {
-	for name, serve := range map[string]func(*conn) error{oneGet: (*conn).serveMemcached, oneGET: (*conn).serveRESP} {
+	for _, name := range []string{oneGet, oneGET} {
 		b.Run(fmt.Sprintf("%.3q", strings.TrimLeft(name, "*2\r\n$")), func(b *testing.B) {
-			c := newReplayConn(b, strings.Repeat(name, batchSize))
-			c.net.(*replayConn).remaining = b.N/batchSize + 1
+			s, c := newReplayConn(b, strings.Repeat(name, batchSize))
 			b.ReportAllocs()
 			b.ResetTimer()
-			serve(c)
+			serveTimes(s, c, b.N/batchSize+1)
 		})
 	}
 }

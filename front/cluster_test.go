@@ -316,8 +316,8 @@ func TestIdleAndStalledConnections(t *testing.T) {
 		time.Sleep(5 * time.Minute)
 		require.False(t, isOpen(idle), "idle connection should be closed after IdleTimeout")
 
-		var all []*client
-		for range 4 {
+		all := []*client{dial(t, c, 0)} // this connection never makes a request
+		for range 3 {
 			conn := dial(t, c, 0)
 			requireReply(t, conn, "+PONG", "PING")
 			all = append(all, conn)
@@ -332,7 +332,7 @@ func TestIdleAndStalledConnections(t *testing.T) {
 		}
 		sixth := dial(t, c, 0)
 		requireReply(t, sixth, "+PONG", "PING")
-		require.False(t, isOpen(all[0]), "longest-idle connection should be evicted")
+		require.False(t, isOpen(all[0]), "unused connection should be evicted")
 		require.True(t, isOpen(all[1]))
 
 		for range 12 { // Send one request a byte at a time without ever finishing it.
@@ -346,6 +346,11 @@ func TestIdleAndStalledConnections(t *testing.T) {
 		requireReply(t, dial(t, c, 0), "+PONG", "PING")
 		require.False(t, isOpen(all[1]))
 		require.True(t, isOpen(all[3]))
+
+		time.Sleep(time.Minute)
+		line, err = dial(t, c, 0).lines.ReadString('\n')
+		require.NoError(t, err)
+		require.Equal(t, "ERROR Too many open connections\r\n", line, "idle clients must not be evicted")
 	})
 }
 

@@ -199,6 +199,7 @@ func startServer(t testing.TB, s *Server) (addr string) {
 	}
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
+	require.True(t, s.addListener(ln)) // start the server before returning
 	ended := make(chan error, 1)
 	go func() { ended <- s.Serve(ln) }()
 	t.Cleanup(func() {

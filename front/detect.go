@@ -4,6 +4,9 @@ import (
 	"bytes"
 	"errors"
 	"net/http"
+
+	"github.com/peercache/peercache/front/internal/clientconn"
+	"github.com/peercache/peercache/front/internal/memcached"
 )
 
 // maxFirstLine is the maximum number of bytes that protocol detection reads in
@@ -12,66 +15,65 @@ const maxFirstLine = 8 << 10
 
 // detect determines the client's protocol from the first bytes of the
 // connection. The bytes remain in the read buffer.
-func (c *conn) detect() (Protocol, error) {
-	protocols := c.server.protocols()
-	for c.from == c.to { // skip leading blank lines
-		if err := c.fill(stateIdle); err != nil {
+func (s *Server) detect(c *clientconn.Conn) (Protocol, error) {
+	protocols := s.protocols()
+	for len(c.Buffered()) == 0 { // skip leading blank lines
+		if err := c.Fill(clientconn.StateIdle); err != nil {
 			return 0, err
 		}
-		c.from = c.to - len(bytes.TrimLeft(c.buffered(), "\r\n"))
+		c.Consume(len(c.Buffered()) - len(bytes.TrimLeft(c.Buffered(), "\r\n")))
 	}
-	first := c.buffered()[0]
+	first := c.Buffered()[0]
 	switch {
 	case (first == '*' || first == '$' || first == 0) && protocols&RESP != 0:
 		// A request that starts with '$' or NUL is invalid, and the RESP
 		// handler reports the error.
 		return RESP, nil
 	case first >= 0x80 && first <= 0x82 && protocols&Memcached != 0:
-		c.server.warnOnce(warnBinaryProtocol,
-			"memcached binary protocol is not supported; switch the client to the text protocol", c)
-		return 0, errClosing
-	case first == 0x16 && c.server.TLS == nil:
-		c.server.warnOnce(warnUnexpectedTLS, "client attempted TLS, but Server.TLS is not set", c)
-		return 0, errClosing
+		memcached.RefuseBinary(c)
+		return 0, clientconn.ErrQuit
+	case first == 0x16 && s.TLS == nil:
+		c.WarnOnce("client attempted TLS, but Server.TLS is not set")
+		return 0, clientconn.ErrQuit
 	case protocols == RESP || protocols == Memcached && first >= 'a':
 		return protocols, nil
 	}
 	// The request is an inline Redis command, a memcached command or an HTTP
 	// request. Distinguish them by the first word and, if that is ambiguous, by
 	// the rest of the line.
-	word, complete := firstWord(c.buffered())
-	for !complete && len(c.buffered()) < maxFirstLine {
-		if err := c.fill(stateReading); err != nil {
+	word, complete := firstWord(c.Buffered())
+	for !complete && len(c.Buffered()) < maxFirstLine {
+		if err := c.Fill(clientconn.StateReading); err != nil {
 			return 0, err
 		}
-		word, complete = firstWord(c.buffered())
+		word, complete = firstWord(c.Buffered())
 	}
 	if isHTTPMethod(word) {
-		end, _, err := c.findLine(0, maxFirstLine, stateReading)
+		end, _, err := c.FindLine(0, maxFirstLine, clientconn.StateReading)
 		if err != nil {
 			return 0, err
 		}
-		if isHTTPRequestLine(c.buffered()[:end]) {
+		if clientconn.IsHTTPRequestLine(c.Buffered()[:end]) {
 			if protocols&HTTP == 0 {
 				// Close the connection, as memcached and Redis do. The request
 				// may be a cross-protocol attack from a web browser.
-				return 0, errClosing
+				return 0, clientconn.ErrQuit
 			}
 			return HTTP, nil
 		}
 	}
-	isRedis := protocols&RESP != 0 && commands[string(bytes.ToLower(word))] != nil
+	isRedis := protocols&RESP != 0 && s.state.redis.IsCommand(word)
 	if count := inlineWordCounts[string(word)]; count > 0 && isRedis && protocols&Memcached != 0 {
-		end, _, err := c.findLine(0, maxLineLen, stateReading)
-		if err != nil && !errors.Is(err, errLineTooLong) {
+		end, _, err := c.FindLine(0, memcached.MaxLineLen, clientconn.StateReading)
+		if err != nil && !errors.Is(err, clientconn.ErrLineTooLong) {
 			return 0, err
 		}
-		if err == nil && len(bytes.Fields(c.buffered()[:end])) == count {
+		if err == nil && len(bytes.Fields(c.Buffered()[:end])) == count {
 			return RESP, nil
 		}
 	}
 	switch {
-	case protocols&Memcached != 0 && (!isRedis || isMemcachedCommand(word)):
+	case protocols&Memcached != 0 && (!isRedis || memcached.IsCommand(word)):
 		return Memcached, nil
 	case protocols&RESP != 0:
 		return RESP, nil
@@ -104,11 +106,4 @@ func isHTTPMethod(word []byte) bool {
 	default:
 		return false
 	}
-}
-
-// isHTTPRequestLine reports whether line ends with an HTTP version, as the
-// first line of an HTTP request does.
-func isHTTPRequestLine(line []byte) bool {
-	i := bytes.LastIndexByte(line, ' ')
-	return i >= 0 && bytes.HasPrefix(line[i+1:], []byte("HTTP/"))
 }

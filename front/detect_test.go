@@ -35,14 +35,16 @@ func TestDetect(t *testing.T) {
 	}
 }
 
-// TestBinaryProtocol checks that memcached binary protocol clients are
-// disconnected without a reply and that only one warning is logged.
+// TestBinaryProtocol checks that memcached binary protocol clients receive an
+// error response and that only one warning is logged.
 func TestBinaryProtocol(t *testing.T) {
 	var log bytes.Buffer
 	s := &Server{Logger: slog.New(slog.NewTextHandler(&log, nil))}
 	addr := startServer(t, s)
 	for range 3 {
-		require.Equal(t, closedMark, sendAndRead(t, addr, "\x80\x0b\x00\x00", func(string) bool { return false }))
+		reply := sendAndRead(t, addr, "\x80\x0b"+strings.Repeat("\x00", 22), func(string) bool { return false })
+		require.Equal(t, "\x81\x0b\x00\x00\x00\x00\x00\x83", reply[:8])
+		require.Contains(t, reply, "switch the client to the text protocol")
 	}
 	// Close the server so that reading the log does not race with writes to it.
 	require.NoError(t, s.Close())

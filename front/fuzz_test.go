@@ -3,6 +3,7 @@ package front
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -20,6 +21,7 @@ type panicLog struct {
 }
 
 func (l panicLog) Enabled(context.Context, slog.Level) bool { return true }
+func (l panicLog) WithAttrs([]slog.Attr) slog.Handler       { return l }
 func (l panicLog) Handle(_ context.Context, r slog.Record) error {
 	if strings.Contains(r.Message, "panic") {
 		r.Attrs(func(a slog.Attr) bool {
@@ -44,7 +46,6 @@ func fuzzServer(f *testing.F, protocols Protocol, file string, more ...string) {
 	}
 	s := &Server{Protocols: protocols, MaxValueBytes: 1000, Logger: slog.New(panicLog{slog.DiscardHandler, f})}
 	startServer(f, s)
-	s.initState()
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		client, server := net.Pipe()
 		s.admit(server)
@@ -67,6 +68,7 @@ func FuzzMemcached(f *testing.F) {
 		f,
 		Memcached,
 		"testdata/memcached.txt",
+		"\x80"+strings.Repeat("\x00", 23),
 		"set a 0 0 2000\r\n",
 		"set a 0 0 4611686018427387904\r\n",
 		strings.Repeat("get ", 1000),
@@ -99,32 +101,31 @@ func FuzzHTTP(f *testing.F) {
 	)
 }
 
-// FuzzMatchGlob compares matchGlob with a simple recursive implementation.
-func FuzzMatchGlob(f *testing.F) {
-	seeds := [][2]string{
-		{"a*b?c", "axxbyc"}, {"[a-c]*", "b"}, {"[^a]", "b"}, {`\*`, "*"},
-		{"[a", "a"}, {"**a", "a"}, {"*[", "["},
+// FuzzTransaction checks that a list of commands has the same replies and effects
+// in a transaction as it has without a transaction. Each input byte selects a
+// command and its keys.
+func FuzzTransaction(f *testing.F) {
+	commands := []string{
+		"SET K 1", "SET K x NX", "SET K 2 XX GET", "SET K 3 EXAT 4000000000", "SET K 4 KEEPTTL", "SET K 5 PXAT 1",
+		"GET K", "GETDEL K", "GETEX K PERSIST", "INCR K", "APPEND K 7", "SETRANGE K 1 8", "TYPE K", "EXPIRETIME K",
+		"EXPIREAT K 4100000000", "EXPIRE K -1", "PERSIST K", "DEL K a", "EXISTS K a", "MGET K a", "MSET K 9 a 10",
+		"MSETNX K 11", "MSETNX K 12 a 13", "SELECT 0", "SELECT 1", "FLUSHDB", "DBSIZE",
+		`EVAL "return redis.pcall('incr', KEYS[1])" 1 K`,
 	}
-	for _, seed := range seeds {
-		f.Add(seed[0], seed[1])
-	}
-	f.Fuzz(func(t *testing.T, pattern, key string) {
-		if len(pattern) > 12 || len(key) > 12 {
-			return
+	f.Add([]byte("\x06\x12\x1a\x22\x08\x1a\x29\x27\x30\x36\x2d\x32\x34"))
+	addr := startServer(f, &Server{})
+	f.Fuzz(func(t *testing.T, choices []byte) {
+		const state = "MGET a b\nEXPIRETIME a\nEXPIRETIME b\nDEL a b\n"
+		run := func(requests string) string {
+			requests += "SELECT 0\n" + state + "SELECT 1\n" + state + "QUIT\n"
+			return sendAndRead(t, addr, requests, func(string) bool { return false })
 		}
-		require.Equal(t, matchGlobRecursive(pattern, key), matchGlob(pattern, key), "%q %q", pattern, key)
+		var block strings.Builder
+		for _, b := range choices {
+			key := []string{" a ", " b "}[b%2]
+			block.WriteString(strings.Replace(commands[int(b/2)%len(commands)]+" \n", " K ", key, 1))
+		}
+		header := fmt.Sprintf("+OK\r\n%s*%d\r\n", strings.Repeat("+QUEUED\r\n", len(choices)), len(choices))
+		require.Equal(t, header+run(block.String()), run("MULTI\n"+block.String()+"EXEC\n"), block.String())
 	})
-}
-
-func matchGlobRecursive(pattern, key string) bool {
-	switch {
-	case pattern == "":
-		return key == ""
-	case pattern[0] == '*':
-		return matchGlobRecursive(pattern[1:], key) || key != "" && matchGlobRecursive(pattern, key[1:])
-	case key == "":
-		return false
-	}
-	ok, size := matchByte(pattern, key[0])
-	return ok && matchGlobRecursive(pattern[size:], key[1:])
 }

@@ -43,7 +43,9 @@ func sendAndRead(t *testing.T, addr, sent string, complete func(string) bool) st
 // errors as in memcached and Redis. After the error, the server must either
 // parse the next request correctly or close the connection.
 func TestHostileInput(t *testing.T) {
-	addr := startServer(t, &Server{})
+	addr := startServer(t, &Server{MaxValueBytes: 1 << 20})
+	const tooLarge = "-ERR string exceeds maximum allowed size of 1048576 bytes " +
+		"(Server.MaxValueBytes; peercache serve -max-value)\r\n"
 	large, many := strings.Repeat("x", 1<<20+1), 1_000_000
 	if !long.All() {
 		many /= 20 // the full size is too slow under the race detector
@@ -64,10 +66,10 @@ func TestHostileInput(t *testing.T) {
 		{fmt.Sprintf("*%d\r\n$6\r\nEXISTS\r\n", many+1) + strings.Repeat("$1\r\na\r\n", many) + "*1\r\n$4\r\nPING\r\n",
 			":0\r\n+PONG\r\n"},
 		{fmt.Sprintf("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$%d\r\n%s\r\n*1\r\n$4\r\nPING\r\n", len(large), large),
-			"-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n+PONG\r\n"},
+			tooLarge + "+PONG\r\n"},
 		{fmt.Sprintf("*4\r\n$4\r\nMGET\r\n$%d\r\n%s\r\n$1\r\na\r\n$%d\r\n%s\r\n*1\r\n$4\r\nPING\r\n",
 			len(large), large, len(large), large),
-			"-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n+PONG\r\n"},
+			tooLarge + "+PONG\r\n"},
 		{"\x80\x0b\x00\x00", closedMark},
 		{"\x16\x03\x01\x02\x00", closedMark},
 	} {
@@ -107,7 +109,7 @@ func TestClientThatNeverReads(t *testing.T) {
 	require.Equal(t, "+PONG\r\n", sendAndRead(t, addr, "PING\r\n", func(r string) bool { return r != "" }))
 	runtime.GC()
 	runtime.ReadMemStats(&after)
-	require.Less(t, int64(after.HeapAlloc)-int64(before.HeapAlloc), bufferBudget(s.maxValue())+64<<20)
+	require.Less(t, int64(after.HeapAlloc)-int64(before.HeapAlloc), s.state.conns.BufferBudget()+64<<20)
 }
 
 func TestServeValidatesConfig(t *testing.T) {

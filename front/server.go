@@ -2,19 +2,23 @@ package front
 
 import (
 	"context"
-	"crypto/subtle"
 	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
+	"runtime/debug"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
-	"golang.org/x/sync/semaphore"
-
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/front/internal/backend"
+	"github.com/peercache/peercache/front/internal/clientconn"
+	"github.com/peercache/peercache/front/internal/httpapi"
+	"github.com/peercache/peercache/front/internal/memcached"
+	"github.com/peercache/peercache/front/internal/redis"
 	"github.com/peercache/peercache/status"
 )
 
@@ -31,21 +35,8 @@ const (
 
 // Default values for the fields of Server.
 const (
-	defaultMaxConns      = 4096
-	defaultIdleTimeout   = 10 * time.Minute
-	defaultMaxValueBytes = 1 << 20
-)
-
-const (
-	handshakeTimeout = 10 * time.Second
-	// stallTimeout is how long a client may go without making progress while it
-	// is sending a request or reading a reply.
-	stallTimeout = 30 * time.Second
-	// evictAfter is the minimum time that a connection must have spent idle, or
-	// in the middle of one request, before the server may close it to make room
-	// for a new connection.
-	evictAfter = 10 * time.Second
-	tick       = time.Second
+	defaultMaxConns            = 4096
+	defaultMemcachedValueBytes = 1 << 20
 )
 
 // A Server serves a cache to memcached, Redis and HTTP clients. Only the Cache
@@ -54,7 +45,13 @@ const (
 // Set the fields before calling any method, and do not modify or copy the
 // Server afterwards. The methods are safe for concurrent use.
 type Server struct {
-	// Cache is the cache to serve. It is required.
+	// Cache is the cache to serve. It is required. Redis clients see it as
+	// database 0.
+	//
+	// When Redis clients first use them, the server creates further caches on the
+	// same node: NAME/db1 to NAME/db15 for the other databases and NAME/scripts
+	// for Lua scripts, where NAME is the name of Cache. They stay open until the
+	// node closes. The databases have the same Consistency as Cache, but no loader.
 	Cache *peercache.Cache[Item]
 
 	// Protocols is the set of protocols to serve. If zero, all protocols are
@@ -69,22 +66,29 @@ type Server struct {
 	// MaxConns is the maximum number of client connections. If zero, the limit
 	// is 4,096.
 	//
-	// When a client connects at the limit, the server closes the connection
-	// that has spent the longest time idle or sending a single request,
-	// provided that this time is at least 10 seconds. If there is no such
-	// connection, the new client receives an error and is disconnected.
+	// When a client connects at the limit, the server closes a connection that
+	// has spent at least 10 seconds idle or sending a single request. It never
+	// closes an idle connection on which a memcached or Redis client has already
+	// made an authenticated request. If no connection qualifies, the new client
+	// receives an error and is disconnected.
 	MaxConns int
 
 	// IdleTimeout is how long a connection may go without a request before the
-	// server closes it. If zero, the timeout is 10 minutes. Regardless of
-	// IdleTimeout, a client that stalls in the middle of a request or stops
-	// reading replies is disconnected after 30 seconds.
+	// server closes it. If zero, there is no limit, as in memcached and Redis. With
+	// a limit, a client that does not wait for replies, such as pymemcache, can
+	// lose its first write after a pause without noticing.
+	//
+	// Regardless of IdleTimeout, a client that stalls in the middle of a request or
+	// stops reading replies is disconnected after 30 seconds.
 	IdleTimeout time.Duration
 
 	// MaxValueBytes is the maximum size of a value that a client may write. The
-	// server discards a larger value and replies with an error. If zero, the
-	// limit is 1 MiB, as in memcached. The node's Config.MaxValueBytes also
-	// applies.
+	// server discards a larger value and replies with an error. An unconditional
+	// memcached or Redis write then also deletes the key's old value.
+	//
+	// The node's Config.MaxValueBytes always applies. If MaxValueBytes is zero,
+	// that is the only limit for Redis and HTTP clients, and memcached clients are
+	// limited to 1 MiB, as in memcached.
 	MaxValueBytes int
 
 	// TLS, if not nil, requires clients to connect using TLS with this
@@ -115,31 +119,21 @@ type Server struct {
 	state serverState
 }
 
-// serverState is the runtime state of a Server. It is set up by
-// Server.initState.
+// serverState is the runtime state of a Server.
 type serverState struct {
-	initOnce       sync.Once
-	startTime      time.Time
-	ctx            context.Context // context for requests; canceled by Close
-	cancel         context.CancelFunc
-	tls            *tls.Config
-	budget         *semaphore.Weighted // bytes available for large requests and replies
-	now            atomic.Int64        // ticks since the server started
-	locks          keyLocks
-	accesses       *accessTable
-	flush          flushTimer
-	http           *httpFront
-	closedCounters counters // sum of the counters of closed connections
+	// The first call of Serve sets these fields while it holds mu. They do not
+	// change afterwards.
+	cancel    context.CancelFunc // cancels the requests in flight
+	conns     *clientconn.Group
+	memcached *memcached.Handler
+	redis     *redis.Handler
+	http      *httpapi.Handler
 
-	closing atomic.Bool                  // set once shutdown has begun
-	warned  [numWarningKinds]atomic.Bool // which warnings have been logged
+	wg sync.WaitGroup // tracks the server's goroutines
 
 	mu        sync.Mutex
-	listeners map[net.Listener]bool // guarded by mu
-	conns     map[*conn]bool        // guarded by mu
-	lastID    int64                 // guarded by mu
-	rejected  int64                 // connections rejected at MaxConns; guarded by mu
-	wg        sync.WaitGroup        // tracks the server's goroutines
+	closing   atomic.Bool // set once shutdown has begun; may be read without mu
+	listeners map[net.Listener]bool
 }
 
 // ErrServerClosed is returned by [Server.Serve] after a call to
@@ -162,7 +156,6 @@ func (s *Server) Serve(ln net.Listener) error {
 		return fmt.Errorf("front: %s is reachable from other hosts; set Server.Password, "+
 			"or Server.Open to allow unauthenticated clients", ln.Addr())
 	}
-	s.initState()
 	if !s.addListener(ln) {
 		return ErrServerClosed
 	}
@@ -190,30 +183,47 @@ func (s *Server) Serve(ln net.Listener) error {
 	}
 }
 
-// initState initializes the server's state and starts its background
-// goroutines. Only the first call has any effect.
-func (s *Server) initState() {
-	st := &s.state
-	st.initOnce.Do(func() {
-		st.startTime = time.Now()
-		st.ctx, st.cancel = context.WithCancel(context.Background())
-		st.budget = semaphore.NewWeighted(bufferBudget(s.maxValue()))
-		st.accesses = newAccessTable()
-		if s.TLS != nil {
-			st.tls = s.TLS.Clone()
-			st.tls.NextProtos = []string{"http/1.1"}
-		}
-		st.listeners, st.conns = make(map[net.Listener]bool), make(map[*conn]bool)
-		st.http = newHTTPFront(s)
-		st.wg.Go(s.timeoutLoop)
-	})
+// startLocked creates the protocol handlers and starts their background
+// goroutines. The caller must hold s.state.mu.
+func (s *Server) startLocked() {
+	st, node := &s.state, s.Cache.Node()
+	cfg := clientconn.Config{
+		MaxConns:      orDefault(s.MaxConns, defaultMaxConns),
+		IdleTimeout:   max(s.IdleTimeout, 0),
+		MaxValueBytes: node.Stats().MaxValueBytes - len(backend.AppendItem(nil, Item{})),
+		Password:      s.Password,
+		Log:           s.log(),
+	}
+	limitName := "Config.MaxValueBytes"
+	if s.MaxValueBytes > 0 && s.MaxValueBytes <= cfg.MaxValueBytes {
+		cfg.MaxValueBytes, limitName = s.MaxValueBytes, "Server.MaxValueBytes"
+	}
+	if s.TLS != nil {
+		cfg.TLS = s.TLS.Clone()
+		cfg.TLS.NextProtos = []string{"http/1.1"}
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	st.cancel, st.conns = cancel, clientconn.NewGroup(ctx, cfg)
+	db := backend.NewDB(s.Cache, s.ReadThrough, st.conns.Now)
+	memcachedLimit := min(orDefault(s.MaxValueBytes, defaultMemcachedValueBytes), cfg.MaxValueBytes)
+	st.memcached = memcached.NewHandler(db, memcachedLimit)
+	st.redis = redis.NewHandler(st.conns, db, limitName)
+	st.http = httpapi.NewHandler(st.conns, db, status.Handler(node, s.Status), s.Open)
+	st.listeners = make(map[net.Listener]bool)
+	st.wg.Go(st.conns.TimeoutLoop)
+	st.wg.Go(st.http.Run)
 }
 
+// addListener registers ln, and starts the server if this is its first listener.
+// It reports false if the server is closing.
 func (s *Server) addListener(ln net.Listener) bool {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 	if s.state.closing.Load() {
 		return false
+	}
+	if s.state.conns == nil {
+		s.startLocked()
 	}
 	s.state.listeners[ln] = true
 	return true
@@ -225,104 +235,61 @@ func (s *Server) removeListener(ln net.Listener) {
 	delete(s.state.listeners, ln)
 }
 
-// admit starts serving a new connection. If the server is at MaxConns, admit
-// evicts an inactive connection or, failing that, rejects the new connection.
+// admit starts serving a new connection, or rejects it if the server has too many.
 func (s *Server) admit(nc net.Conn) {
 	st := &s.state
-	c := &conn{net: nc, raw: nc, server: s, state: stateIdle}
-	if st.tls != nil {
-		c.net = tls.Server(nc, st.tls)
-	}
-	c.lastActive.Store(st.now.Load())
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	if st.closing.Load() {
 		nc.Close()
-		return
+	} else if c, admitted := st.conns.Add(nc); admitted {
+		st.wg.Go(func() { s.serveConn(c) })
+	} else {
+		st.wg.Go(func() { rejectConn(c, s.protocols()) })
 	}
-	if len(st.conns) >= s.maxConns() {
-		victim := st.evictionCandidateLocked()
-		if victim == nil {
-			st.rejected++
-			st.wg.Go(func() { rejectConn(c.net, s.protocols()) })
-			return
-		}
-		delete(st.conns, victim)
-		victim.raw.Close()
-	}
-	st.lastID++
-	c.id = st.lastID
-	st.conns[c] = true
-	st.wg.Go(c.serve)
 }
 
-// evictionCandidateLocked returns the connection that has spent the longest
-// time idle or reading a single request. It returns nil if no connection has
-// done so for at least evictAfter. The caller must hold st.mu.
-func (st *serverState) evictionCandidateLocked() (victim *conn) {
-	now := st.now.Load()
-	longest := int64(evictAfter/tick) - 1
-	for c := range st.conns {
-		since := c.lastActive.Load()
-		if c.state.is(stateReading) {
-			since = c.requestStart.Load()
-		} else if !c.state.is(stateIdle) {
-			continue
+// serveConn detects the client's protocol and handles requests until the client
+// disconnects or the server shuts down. HTTP connections are handed off to the
+// HTTP server.
+func (s *Server) serveConn(c *clientconn.Conn) {
+	handedOff := false
+	defer func() {
+		if p := recover(); p != nil {
+			s.log().Error("front: panic while serving request",
+				"client", c.Net.RemoteAddr(), "panic", p, "stack", string(debug.Stack()))
 		}
-		if now-since > longest {
-			victim, longest = c, now-since
+		if !handedOff {
+			c.Close()
 		}
+	}()
+	if !c.Handshake() {
+		return
 	}
-	return victim
+	protocol, err := s.detect(c)
+	switch protocol {
+	case HTTP:
+		handedOff = s.state.http.HandOff(c)
+	case RESP:
+		err = s.state.redis.Serve(c)
+	case Memcached:
+		err = s.state.memcached.Serve(c)
+	}
+	if errors.Is(err, clientconn.ErrQuit) {
+		c.Flush()
+	}
 }
 
 // rejectConn sends a "too many connections" error to the client and closes the
 // connection.
-func rejectConn(nc net.Conn, protocols Protocol) {
-	defer nc.Close()
-	nc.SetDeadline(time.Now().Add(time.Second))
+func rejectConn(c *clientconn.Conn, protocols Protocol) {
+	defer c.Close()
+	c.Net.SetDeadline(time.Now().Add(time.Second))
 	text := "ERROR Too many open connections\r\n"
 	if protocols == RESP {
 		text = "-ERR max number of clients reached\r\n"
 	}
-	nc.Write([]byte(text))
-}
-
-// removeConn unregisters a closed connection and adds its counters to the
-// server's totals.
-func (s *Server) removeConn(c *conn) {
-	s.state.closedCounters.add(&c.counters)
-	s.state.mu.Lock()
-	defer s.state.mu.Unlock()
-	delete(s.state.conns, c)
-}
-
-// timeoutLoop advances the server's coarse clock once per tick and closes
-// connections that have exceeded the idle or stall timeout. It runs until the
-// server is closed.
-func (s *Server) timeoutLoop() {
-	st := &s.state
-	clock := time.NewTicker(tick)
-	defer clock.Stop()
-	for {
-		select {
-		case <-clock.C:
-		case <-st.ctx.Done():
-			return
-		}
-		now := st.now.Add(1)
-		st.mu.Lock()
-		for c := range st.conns {
-			limit := stallTimeout
-			if c.state.is(stateIdle) {
-				limit = s.idleTimeout()
-			}
-			if !c.state.is(stateWorking) && time.Duration(now-c.lastActive.Load())*tick > limit {
-				c.raw.Close()
-			}
-		}
-		st.mu.Unlock()
-	}
+	c.Net.Write([]byte(text))
 }
 
 // Shutdown gracefully shuts down the server. It closes the listeners and idle
@@ -330,9 +297,11 @@ func (s *Server) timeoutLoop() {
 // server. If ctx is done first, Shutdown closes the remaining connections and
 // returns the context's error. It does not close the cache or its node.
 func (s *Server) Shutdown(ctx context.Context) error {
-	s.stopAccepting()
-	s.state.http.server.Shutdown(ctx)
-	for s.hasConns() && ctx.Err() == nil {
+	if started := s.stopAccepting(); !started {
+		return nil
+	}
+	s.state.http.Shutdown(ctx)
+	for len(s.state.conns.Conns()) > 0 && ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
 		case <-time.After(5 * time.Millisecond):
@@ -342,46 +311,36 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// hasConns reports whether any client connection is still open.
-func (s *Server) hasConns() bool {
-	s.state.mu.Lock()
-	defer s.state.mu.Unlock()
-	return len(s.state.conns) > 0
-}
-
-// stopAccepting closes the listeners and makes idle connections exit.
-func (s *Server) stopAccepting() {
-	s.initState()
+// stopAccepting closes the listeners and makes idle connections exit. It reports
+// whether the server has ever been started.
+func (s *Server) stopAccepting() (started bool) {
 	st := &s.state
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.closing.Store(true)
+	if st.conns == nil {
+		return false
+	}
 	for ln := range st.listeners {
 		ln.Close()
 	}
-	for c := range st.conns {
-		if c.state.is(stateIdle) {
-			// Interrupt the blocked read so that the connection's goroutine
-			// exits.
-			c.net.SetReadDeadline(time.Unix(1, 0))
-		}
-	}
+	st.conns.Drain()
+	return true
 }
 
 // Close immediately closes all listeners and connections and waits for the
 // server's goroutines to exit. It does not close the cache or its node, and it
 // always returns nil. For a graceful shutdown, use [Server.Shutdown].
 func (s *Server) Close() error {
-	s.stopAccepting()
+	if started := s.stopAccepting(); !started {
+		return nil
+	}
 	st := &s.state
 	st.cancel()
-	st.flush.stop()
-	st.http.server.Close()
-	st.mu.Lock()
-	for c := range st.conns {
-		c.raw.Close()
-	}
-	st.mu.Unlock()
+	st.http.Stop()
+	st.conns.Close()
+	st.memcached.Stop()
+	st.redis.Wait()
 	st.wg.Wait()
 	return nil
 }
@@ -393,11 +352,7 @@ func (s *Server) protocols() Protocol {
 	return s.Protocols
 }
 
-func (s *Server) maxConns() int              { return orDefault(s.MaxConns, defaultMaxConns) }
-func (s *Server) maxValue() int              { return orDefault(s.MaxValueBytes, defaultMaxValueBytes) }
-func (s *Server) idleTimeout() time.Duration { return orDefault(s.IdleTimeout, defaultIdleTimeout) }
-
-func orDefault[T int | time.Duration](v, otherwise T) T {
+func orDefault(v, otherwise int) int {
 	if v <= 0 {
 		return otherwise
 	}
@@ -409,31 +364,6 @@ func (s *Server) log() *slog.Logger {
 		return slog.New(slog.DiscardHandler)
 	}
 	return s.Logger.With("node", s.Cache.Node().Self().Name, "cache", s.Cache.Name())
-}
-
-// A warningKind identifies a kind of client misbehavior. Each kind is logged
-// only once per server.
-type warningKind int
-
-const (
-	warnBinaryProtocol warningKind = iota
-	warnUnexpectedTLS
-	warnCrossProtocol
-	numWarningKinds
-)
-
-// warnOnce logs text as a warning about c, unless a warning of this kind has
-// already been logged.
-func (s *Server) warnOnce(kind warningKind, text string, c *conn) {
-	if !s.state.warned[kind].Swap(true) {
-		s.log().Warn("front: "+text, "client", c.net.RemoteAddr())
-	}
-}
-
-// checkPassword reports whether the given password matches the server's
-// password. It uses a constant-time comparison to prevent timing attacks.
-func (s *Server) checkPassword(given []byte) bool {
-	return subtle.ConstantTimeCompare(given, []byte(s.Password)) == 1
 }
 
 // isLocal reports whether addr is a loopback address or a Unix socket, which
@@ -448,4 +378,11 @@ func isLocal(addr net.Addr) bool {
 	host, _, err := net.SplitHostPort(addr.String())
 	ip := net.ParseIP(host)
 	return err == nil && ip != nil && ip.IsLoopback()
+}
+
+// isResourceExhausted reports whether an Accept error means that the system has
+// run out of file descriptors or memory.
+func isResourceExhausted(err error) bool {
+	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) ||
+		errors.Is(err, syscall.ENOBUFS) || errors.Is(err, syscall.ENOMEM)
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/front"
 	saved "github.com/peercache/peercache/internal/engine/backup"
 	"github.com/peercache/peercache/status"
@@ -34,7 +35,13 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	open := f.Bool("open", false, "allow remote clients to connect without a password")
 	memory := f.String("memory", "256MiB", "memory limit for cached data")
 	copies := f.Int("copies", 0, "replication factor: number of members that store each key (default 2)")
-	value := f.String("max-value", "1MiB", "maximum size of a value that clients may write")
+	value := f.String("max-value", "",
+		"maximum size of a value that clients may write (default 16MiB, and 1MiB for memcached clients)")
+	idle := f.Duration("idle-timeout", 0, "close client connections that are idle for this long; 0 means never")
+	linear := f.Bool("linearizable", false,
+		"make the cache linearizable, as locks require; must be the same on all members")
+	minMembers := f.Int("min-members", 0,
+		"number of members that a linearizable cache needs; set it to a majority of the cluster")
 	dir := f.String("snapshots", "",
 		"directory for snapshots that are reloaded on restart; must not be shared between servers")
 	every := f.Duration("snapshot-every", 5*time.Minute,
@@ -59,12 +66,24 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	if cfg.MaxBytes, err = parseSize(*memory); err != nil {
 		return usage("-memory: %v", err)
 	}
-	maxValue, err := parseSize(*value)
-	if err != nil {
-		return usage("-max-value: %v", err)
+	var maxValue int64
+	if *value != "" {
+		if maxValue, err = parseSize(*value); err != nil {
+			return usage("-max-value: %v", err)
+		}
+		// allow for the item header stored with each value
+		cfg.MaxValueBytes = int(maxValue) + 64
 	}
-	// allow for the item header stored with each value
-	cfg.MaxValueBytes = int(maxValue) + 64
+	if *idle < 0 {
+		return usage("-idle-timeout: %v is negative", *idle)
+	}
+	options := peercache.Options[front.Item]{Codec: front.Codec{}, DisableNearLeases: *noLeases}
+	if *linear {
+		cfg.Consensus = consensus.New(consensus.Options{MinMembers: *minMembers})
+		options.Consistency = peercache.Linearizable
+	} else if *minMembers != 0 {
+		return usage("-min-members requires -linearizable")
+	}
 	ln, err := net.Listen("tcp", *clients)
 	if err != nil {
 		return explainAddrInUse(err, "-front", *clients)
@@ -81,10 +100,7 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		return explainAddrInUse(asUsageError(err), "-listen", *listen)
 	}
 	defer node.Close()
-	cache, err := peercache.New(node, t.name, peercache.Options[front.Item]{
-		Codec:             front.Codec{},
-		DisableNearLeases: *noLeases,
-	})
+	cache, err := peercache.New(node, t.name, options)
 	if err != nil {
 		ln.Close()
 		return usage("%v", err)
@@ -94,6 +110,7 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		Password:      *password,
 		Open:          *open,
 		MaxValueBytes: int(maxValue),
+		IdleTimeout:   *idle,
 		Logger:        log,
 		Status:        status.Options{Keys: true},
 	}

@@ -1,0 +1,168 @@
+package clientconn
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/front/internal/backend"
+)
+
+// This file batches pipelined requests. A write, or a read of a key on another
+// member, takes a round trip, so executing a pipeline one request at a time would
+// be slow.
+//
+// Consecutive reads, or consecutive unconditional writes of different keys, are
+// queued and then executed together. The queue is executed before any other
+// request, and before the connection waits for more input. A client therefore
+// receives its replies in order, and sees its own writes as if the requests had run
+// one at a time. The keys of one batch are read or written in no particular order.
+//
+// Keys in the local store or the near cache are faster to read one at a time. Each
+// connection times a sample of its reads to decide whether to queue them.
+
+const (
+	maxQueuedGets  = 64
+	maxQueuedSets  = 256
+	sampleInterval = 16 // number of unbatched reads per timed read
+
+	// If n reads take longer than minRemoteLatency + n*maxLocalReadTime, they are
+	// assumed to have used the network.
+	minRemoteLatency = 10 * time.Microsecond
+	maxLocalReadTime = time.Microsecond
+)
+
+// A GetReplier writes the reply for the result of a read.
+type GetReplier interface {
+	ReplyToGet(key string, it backend.Item, found bool, err error)
+}
+
+// A pipeline holds the queued reads or the queued writes of a connection, but
+// never both.
+type pipeline struct {
+	db *backend.DB
+
+	gets    []string
+	replier GetReplier
+	reads   int  // number of unbatched reads in pipelines
+	remote  bool // whether the last timed read seemed to use the network
+
+	sets    []queuedSet
+	setKeys map[string]bool
+}
+
+// A queuedSet is an unconditional write that has been parsed but not executed.
+type queuedSet struct {
+	key   string
+	item  backend.Item // its value points into the connection's read buffer
+	ttl   time.Duration
+	reply func(error)
+	err   error
+}
+
+// observe updates p.remote, given a number of reads and their start time.
+func (p *pipeline) observe(reads int, start time.Time) {
+	p.remote = time.Since(start) > minRemoteLatency+time.Duration(reads)*maxLocalReadTime
+}
+
+// Get reads key and passes the result to replier, either now or as part of a
+// batch. The caller must call RunQueued before it executes any request other than
+// through Get or Set, writes any other reply, or changes to another db.
+func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
+	p := &c.pipeline
+	if len(p.sets) > 0 || len(p.gets) == maxQueuedGets {
+		c.RunQueued()
+	}
+	pipelined := c.from < c.to
+	if len(p.gets) > 0 || pipelined && p.remote {
+		p.db, p.replier, p.gets = db, replier, append(p.gets, key)
+		return
+	}
+	var start time.Time
+	if pipelined {
+		if p.reads++; p.reads%sampleInterval == 1 {
+			start = time.Now()
+		}
+	}
+	it, found, err := db.Get(c.Group.Ctx, key)
+	if !start.IsZero() {
+		p.observe(1, start)
+	}
+	replier.ReplyToGet(key, it, found, err)
+}
+
+// Set is like Get, but writes an item unconditionally.
+func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lifetime, reply func(error)) {
+	p := &c.pipeline
+	canQueue := !life.Expired && life.Deadline.IsZero()
+	if !canQueue || len(p.gets) > 0 || p.setKeys[key] || len(p.sets) == maxQueuedSets {
+		c.RunQueued()
+	}
+	if !canQueue || len(p.sets) == 0 && c.from == c.to {
+		reply(db.Set(c.Group.Ctx, key, it, life))
+		return
+	}
+	if p.setKeys == nil {
+		p.setKeys = make(map[string]bool)
+	}
+	p.db, p.setKeys[key] = db, true
+	p.sets = append(p.sets, queuedSet{key: key, item: it, ttl: life.TTL, reply: reply})
+}
+
+// RunQueued executes the queued requests and appends their replies.
+func (c *Conn) RunQueued() {
+	if p := &c.pipeline; len(p.gets) > 0 {
+		p.runGets(c.Group.Ctx)
+	} else if len(p.sets) > 0 {
+		p.runSets(c.Group.Ctx)
+	}
+}
+
+func (p *pipeline) runGets(ctx context.Context) {
+	keys := p.gets
+	p.gets = keys[:0]
+	start := time.Now()
+	items, err := p.db.GetMany(ctx, keys)
+	p.observe(len(keys), start)
+	for _, key := range keys {
+		it, found := items[key]
+		p.replier.ReplyToGet(key, it, found, backend.KeyError(err, key))
+	}
+	clear(keys)
+}
+
+func (p *pipeline) runSets(ctx context.Context) {
+	sets := p.sets
+	p.sets = sets[:0]
+	clear(p.setKeys)
+	// SetMany takes one TTL, so writes with different TTLs need separate calls.
+	byTTL := make(map[time.Duration][]*queuedSet)
+	for i := range sets {
+		byTTL[sets[i].ttl] = append(byTTL[sets[i].ttl], &sets[i])
+	}
+	var wg sync.WaitGroup
+	for ttl, group := range byTTL {
+		if ttl != sets[0].ttl {
+			wg.Go(func() { p.setAll(ctx, group) })
+		}
+	}
+	p.setAll(ctx, byTTL[sets[0].ttl])
+	wg.Wait()
+	for i := range sets {
+		sets[i].reply(sets[i].err)
+	}
+	clear(sets)
+}
+
+// setAll executes writes of different keys with the same TTL, and stores the
+// result of each write in its err field.
+func (p *pipeline) setAll(ctx context.Context, sets []*queuedSet) {
+	items := make(map[string]backend.Item, len(sets))
+	for _, set := range sets {
+		items[set.key] = set.item
+	}
+	failed := p.db.SetMany(ctx, items, sets[0].ttl)
+	for _, set := range sets {
+		set.err = failed[set.key]
+	}
+}

@@ -1,0 +1,96 @@
+package redis
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/front/internal/backend"
+	"github.com/peercache/peercache/front/internal/resp"
+)
+
+// Error replies that are shared by several commands.
+const (
+	textSyntax     = "ERR syntax error"
+	textNotInteger = "ERR value is not an integer or out of range"
+)
+
+// A replyError is an error in a request, such as a syntax error. Its text is the
+// error reply. As in Redis, it does not affect the other commands of a
+// transaction, and a script can catch it. Any other error from a command means
+// that the cache has failed.
+type replyError string
+
+func (e replyError) Error() string { return string(e) }
+
+// fail returns the results of a command that fails with the given error reply.
+func fail(text string) (resp.Value, error) { return resp.Null(), replyError(text) }
+
+func okReply() resp.Value { return resp.Status("OK") }
+
+// inlineError converts a replyError to an error value. It returns other results
+// unchanged.
+func inlineError(v resp.Value, err error) (resp.Value, error) {
+	if text, ok := errors.AsType[replyError](err); ok {
+		return resp.Error(string(text)), nil
+	}
+	return v, err
+}
+
+// replyFor returns the reply for the results of a command.
+func replyFor(v resp.Value, err error) resp.Value {
+	switch v, err = inlineError(v, err); {
+	case err == nil:
+		return v
+	case errors.Is(err, peercache.ErrTooLarge):
+		return resp.Error("ERR " + backend.OneLine(err) + " (see Config.MaxValueBytes and Config.MaxBytes)")
+	default:
+		return resp.Error("ERR " + backend.OneLine(err))
+	}
+}
+
+func arityError(name string) string {
+	return "ERR wrong number of arguments for '" + name + "' command"
+}
+
+func unknownSubcommand(name string, word []byte) string {
+	return fmt.Sprintf("ERR unknown subcommand '%.128s'. Try %s HELP.", word, name)
+}
+
+// unknownCommand returns Redis's error reply for an unknown command, which
+// quotes the name and about 128 bytes of the arguments.
+func unknownCommand(words [][]byte) string {
+	const limit = 128
+	clip := func(b []byte, limit int) string { return string(b[:min(len(b), max(limit, 0))]) }
+	var args strings.Builder
+	for _, w := range words[1:] {
+		if args.Len() >= limit {
+			break
+		}
+		fmt.Fprintf(&args, "'%s' ", clip(w, limit-args.Len()))
+	}
+	return "ERR unknown command '" + clip(words[0], limit) + "', with args beginning with: " + args.String()
+}
+
+// unsupportedWarning returns the message to log for an unknown command. It names
+// the missing feature and the client settings that avoid it.
+func unsupportedWarning(name []byte) string {
+	isAny := func(names string) bool {
+		return slices.ContainsFunc(strings.Fields(names), func(n string) bool { return isOption(name, n) })
+	}
+	switch {
+	case isAny("publish subscribe psubscribe spublish ssubscribe pubsub"):
+		return "Redis pub/sub is not supported; point the client's broadcast or notification settings at Redis"
+	case isAny("cluster sentinel readonly"):
+		return "Redis Cluster and Sentinel are not supported; configure the client for a single server " +
+			"(rueidis: ForceSingleClient)"
+	case isAny("hset hmset hsetnx hget hmget hgetall hincrby hdel lpush rpush lpop rpop blpop brpop lrange " +
+		"lindex llen sadd srem smembers sscan zadd zrange zscore zscan zcard zremrangebyscore xadd xread"):
+		return "Redis hashes, lists, sets and streams are not supported; " +
+			"turn off the client's cache tags, use a fixed-window rate limiter, and keep queues on Redis"
+	default:
+		return "client sent an unsupported Redis command; see docs/FRONTS.md for the supported commands"
+	}
+}

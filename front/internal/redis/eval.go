@@ -1,0 +1,242 @@
+package redis
+
+import (
+	"context"
+	"crypto/sha1"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/golang/groupcache/lru"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/front/internal/backend"
+	"github.com/peercache/peercache/front/internal/resp"
+	"github.com/peercache/peercache/front/internal/script"
+)
+
+const (
+	// scriptTimeout limits one run of a script. It is the time after which Redis
+	// reports a script as busy.
+	scriptTimeout = 5 * time.Second
+	// maxRunningScripts limits concurrent scripts, and with that their total memory.
+	maxRunningScripts = 8
+	// maxCompiledScripts is the number of compiled scripts that a server keeps.
+	maxCompiledScripts = 128
+
+	textCrossSlot = "CROSSSLOT Keys in request don't hash to the same slot"
+)
+
+// cmdEval handles EVAL, EVALSHA and their read-only variants. conn.check has
+// verified that the request names at most one distinct key.
+func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
+	keys, args, err := scriptArguments(words)
+	if err != nil {
+		return resp.Null(), err
+	}
+	ctx, cmd := c.Group.Ctx, c.lookup(words[0])
+	var program *script.Script
+	if strings.HasPrefix(cmd.name, "evalsha") {
+		program, err = c.scripts.find(ctx, strings.ToLower(string(words[1])))
+	} else {
+		program, err = c.scripts.compileAndShare(ctx, words[1])
+	}
+	if err != nil {
+		return resp.Null(), err
+	}
+	run := func(d *draft) (err error) {
+		if err := c.scripts.running.Acquire(ctx, 1); err != nil {
+			return err
+		}
+		defer c.scripts.running.Release(1)
+		limits := script.Limits{Time: scriptTimeout, StringBytes: max(c.Group.MaxValueBytes, 1<<20)}
+		reply, err = program.Run(ctx, limits, keys, args, func(words [][]byte) (resp.Value, error) {
+			return c.callFromScript(d, cmd.has("readonly"), words)
+		})
+		if limitErr, ok := errors.AsType[*script.LimitError](err); ok {
+			return replyError(limitErr.Error())
+		}
+		return err
+	}
+	if len(keys) == 0 {
+		err = run(nil)
+	} else {
+		err = atomically(ctx, c.keys, string(keys[0]), run)
+	}
+	return reply, err
+}
+
+// scriptArguments returns the KEYS and ARGV lists of an EVAL request.
+func scriptArguments(words [][]byte) (keys, args [][]byte, err error) {
+	switch n, ok := resp.ParseInt(words[2]); {
+	case !ok:
+		return nil, nil, replyError(textNotInteger)
+	case n < 0:
+		return nil, nil, replyError("ERR Number of keys can't be negative")
+	case n > int64(len(words)-3):
+		return nil, nil, replyError("ERR Number of keys can't be greater than number of args")
+	default:
+		return words[3 : 3+n], words[3+n:], nil
+	}
+}
+
+func allEqual(keys []string) bool {
+	return !slices.ContainsFunc(keys, func(key string) bool { return key != keys[0] })
+}
+
+// callFromScript implements redis.call on the draft of the script's key, which is
+// nil for a script without keys. Errors that Redis would also report are returned
+// as values. A command that only this server refuses aborts the script, so that the
+// script cannot commit half of its work.
+func (c call) callFromScript(d *draft, readOnly bool, words [][]byte) (resp.Value, error) {
+	cmd := c.lookup(words[0])
+	switch {
+	case cmd == nil:
+		c.WarnOnce(unsupportedWarning(words[0]))
+		return fail(fmt.Sprintf("ERR Unknown Redis command called from script: '%.32s'", words[0]))
+	case !cmd.acceptsLength(len(words)):
+		return resp.Error("ERR Wrong number of args calling Redis command from script"), nil
+	case cmd.has("noscript"):
+		return resp.Error("ERR This Redis command is not allowed from script"), nil
+	case readOnly && cmd.has("write"):
+		return resp.Error("ERR Write commands are not allowed from read-only scripts."), nil
+	}
+	isOtherKey := func(key string) bool { return d == nil || key != d.key }
+	if cmd.scope == databaseScope || cmd.name == "select" || cmd.name == "info" ||
+		slices.ContainsFunc(cmd.keys(words), isOtherKey) {
+		c.WarnOnce("scripts may access only the key that is passed as KEYS[1]")
+		return fail("CROSSSLOT Script attempted to access keys other than KEYS[1] with '" + cmd.name + "'")
+	}
+	return inlineError(cmd.run(call{c.conn, c.db, d}, words))
+}
+
+func (c call) cmdScript(words [][]byte) (resp.Value, error) {
+	sources, err := c.scripts.open()
+	if err != nil {
+		return resp.Null(), err
+	}
+	switch ctx, sub, args := c.Group.Ctx, strings.ToLower(string(words[1])), words[2:]; {
+	case sub == "load" && len(args) == 1:
+		sha := digest(args[0])
+		if _, err := c.scripts.compile(sha, args[0]); err != nil {
+			return resp.Null(), err
+		}
+		return resp.String(sha), c.scripts.share(ctx, sha, args[0])
+	case sub == "exists" && len(args) > 0:
+		var replies []resp.Value
+		for _, sha := range args {
+			_, found, err := sources.Lookup(ctx, strings.ToLower(string(sha)))
+			if err != nil {
+				return resp.Null(), err
+			}
+			replies = append(replies, resp.Bool(found))
+		}
+		return resp.Array(replies...), nil
+	case sub == "load" || sub == "exists":
+		return fail(arityError("script|" + sub))
+	case sub == "flush" && isFlushMode(args):
+		return okReply(), backend.IgnorePartialWrite(sources.Clear(ctx))
+	case sub == "flush":
+		return fail("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+	case sub == "help":
+		return resp.Strings("SCRIPT LOAD <script>|EXISTS <sha1> [<sha1> ...]|FLUSH [ASYNC|SYNC]"), nil
+	default:
+		return fail(unknownSubcommand("SCRIPT", words[1]))
+	}
+}
+
+// A scriptStore holds Lua scripts by SHA-1 digest. The source code is kept in a
+// cache that all members share, because a client behind a load balancer may send
+// SCRIPT LOAD and EVALSHA to different members. If a script is evicted, the client
+// receives NOSCRIPT and sends the source again.
+type scriptStore struct {
+	parent  *peercache.Cache[backend.Item] // cache of database 0
+	sources atomic.Pointer[peercache.Cache[[]byte]]
+	running *semaphore.Weighted
+
+	mu       sync.Mutex
+	compiled *lru.Cache // values are *script.Script
+}
+
+func newScriptStore(parent *peercache.Cache[backend.Item]) *scriptStore {
+	return &scriptStore{
+		parent:   parent,
+		running:  semaphore.NewWeighted(maxRunningScripts),
+		compiled: lru.New(maxCompiledScripts),
+	}
+}
+
+func digest(source []byte) string {
+	sum := sha1.Sum(source)
+	return hex.EncodeToString(sum[:])
+}
+
+// open returns the cache of source code, and opens it if necessary.
+func (s *scriptStore) open() (*peercache.Cache[[]byte], error) {
+	if cache := s.sources.Load(); cache != nil {
+		return cache, nil
+	}
+	cache, err := openCache(s.parent.Node(), s.parent.Name()+"/scripts", peercache.Options[[]byte]{})
+	if err == nil {
+		s.sources.Store(cache)
+	}
+	return cache, err
+}
+
+// find returns the script with the given digest. If the source cannot be read for
+// any reason, the error is NOSCRIPT, from which clients recover.
+func (s *scriptStore) find(ctx context.Context, sha string) (*script.Script, error) {
+	if sources, err := s.open(); err == nil {
+		if source, found, _ := sources.Lookup(ctx, sha); found {
+			return s.compile(sha, source)
+		}
+	}
+	return nil, replyError("NOSCRIPT No matching script. Please use EVAL.")
+}
+
+// compile returns the compiled form of source, whose digest is sha.
+func (s *scriptStore) compile(sha string, source []byte) (*script.Script, error) {
+	s.mu.Lock()
+	cached, ok := s.compiled.Get(sha)
+	s.mu.Unlock()
+	if ok {
+		return cached.(*script.Script), nil
+	}
+	program, err := script.Compile(source)
+	if err != nil {
+		return nil, replyError(err.Error())
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.compiled.Add(sha, program)
+	return program, nil
+}
+
+// share makes a script available to EVALSHA on all members.
+func (s *scriptStore) share(ctx context.Context, sha string, source []byte) error {
+	sources, err := s.open()
+	if err != nil {
+		return err
+	}
+	if _, found, err := sources.Lookup(ctx, sha); found || err != nil {
+		return err
+	}
+	return backend.IgnorePartialWrite(sources.Set(ctx, sha, source))
+}
+
+// compileAndShare prepares a script for EVAL. The script can run even if it could
+// not be shared.
+func (s *scriptStore) compileAndShare(ctx context.Context, source []byte) (*script.Script, error) {
+	sha := digest(source)
+	program, err := s.compile(sha, source)
+	if err == nil {
+		s.share(ctx, sha, source)
+	}
+	return program, err
+}

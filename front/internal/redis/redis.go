@@ -1,0 +1,208 @@
+// Package redis implements the Redis commands for strings, keys, transactions and
+// scripts. Replies match those of Redis 7.0.
+//
+// Each command is implemented once, against the keyspace interface. An ordinary
+// request runs directly on a database. A transaction or script runs on a draft of
+// one key, which is then committed with compare-and-swap.
+package redis
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/peercache/peercache/front/internal/backend"
+	"github.com/peercache/peercache/front/internal/clientconn"
+	"github.com/peercache/peercache/front/internal/resp"
+)
+
+// A Handler serves the Redis connections of one server. It is safe for concurrent
+// use.
+type Handler struct {
+	commands    map[string]*command
+	databases   *databases
+	scripts     *scriptStore
+	keyCounts   keyCounter
+	errTooLarge replyError
+}
+
+// NewHandler returns a handler that serves db as database 0. limitName is the name
+// of the setting that determines group.MaxValueBytes, for error replies.
+func NewHandler(group *clientconn.Group, db *backend.DB, limitName string) *Handler {
+	return &Handler{
+		commands:  newCommands(),
+		databases: newDatabases(db, group.Now),
+		scripts:   newScriptStore(db.Cache),
+		errTooLarge: replyError(fmt.Sprintf(
+			"ERR string exceeds maximum allowed size of %d bytes (%s; peercache serve -max-value)",
+			group.MaxValueBytes, limitName)),
+	}
+}
+
+// IsCommand reports whether word is the name of a supported command.
+func (h *Handler) IsCommand(word []byte) bool { return h.lookup(word) != nil }
+
+// Wait waits for the handler's background work. All calls of Serve must have
+// returned.
+func (h *Handler) Wait() { h.keyCounts.wg.Wait() }
+
+// A conn is a connection from a Redis client.
+type conn struct {
+	resp.Conn
+	*Handler
+	settings
+	tx   transaction
+	quit bool // whether to close the connection after the current request
+}
+
+// settings holds the connection state that commands in a transaction can change.
+type settings struct {
+	selected int    // index of the database
+	name     string // set by CLIENT SETNAME
+}
+
+// A request is a command with its words, which start with the command name.
+type request struct {
+	cmd   *command
+	words [][]byte
+}
+
+// A call is the environment in which a command runs. db and keys are set only for
+// commands with keyScope or databaseScope.
+type call struct {
+	*conn
+	db *backend.DB
+	// keys is db for an ordinary request, and a draft in a transaction or script.
+	keys keyspace
+}
+
+// Serve handles requests until the connection ends, and returns the reason.
+func (h *Handler) Serve(client *clientconn.Conn) error {
+	c := &conn{Conn: resp.Conn{Conn: client}, Handler: h}
+	for !c.quit {
+		if err := c.ReadRequest(); err != nil {
+			return c.reportReadError(err)
+		}
+		if len(c.Words) > 0 {
+			c.Counters[clientconn.Requests].Add(1)
+			c.handle(c.Words)
+		}
+		if err := c.FinishRequest(); err != nil {
+			return err
+		}
+	}
+	return clientconn.ErrQuit
+}
+
+// reportReadError writes the error reply, if any, for an error of ReadRequest. It
+// returns the result for Serve.
+func (c *conn) reportReadError(err error) error {
+	c.RunQueued()
+	if protocolErr, ok := errors.AsType[resp.ProtocolError](err); ok {
+		c.Write(resp.Error(protocolErr.Error()))
+	} else if errors.Is(err, clientconn.ErrNoBufferSpace) {
+		c.Write(resp.Error("ERR not enough buffer space for the request"))
+	} else {
+		return err
+	}
+	return clientconn.ErrQuit
+}
+
+// handle executes or queues one request.
+func (c *conn) handle(words [][]byte) {
+	r := request{c.lookup(words[0]), words}
+	if r.cmd == nil && (isOption(words[0], "POST") || isOption(words[0], "Host:")) {
+		c.WarnOnce("HTTP request on a Redis connection; closing it as a possible cross-protocol attack")
+		c.RunQueued()
+		c.quit = true
+		return
+	}
+	err := c.check(r)
+	if err == nil && c.pipeline(r) {
+		return
+	}
+	c.RunQueued()
+	var reply resp.Value
+	switch {
+	case err != nil:
+		c.tx.rejected = c.tx.open
+	case c.tx.open && r.cmd.scope != controlScope:
+		reply, err = c.enqueue(r)
+	case c.touchesWatchedKey(r):
+		reply, err = c.runWatched(r)
+	default:
+		reply, err = c.run(c.selected, r)
+	}
+	c.Write(replyFor(reply, err))
+}
+
+// check returns an error if a request must be rejected without being executed. In
+// a transaction, such a request makes EXEC fail.
+func (c *conn) check(r request) error {
+	switch {
+	case !c.Authenticated && (r.cmd == nil || !r.cmd.has("no_auth")):
+		return replyError("NOAUTH Authentication required.")
+	case r.cmd == nil:
+		c.WarnOnce(unsupportedWarning(r.words[0]))
+		return replyError(unknownCommand(r.words))
+	case !r.cmd.acceptsLength(len(r.words)):
+		return replyError(arityError(r.cmd.name))
+	case r.cmd.name == "client" && (isOption(r.words[1], "TRACKING") || isOption(r.words[1], "CACHING")):
+		c.WarnOnce("CLIENT TRACKING is not supported; turn off client-side caching " +
+			"(rueidis: DisableCache; redis-py: no cache_config; node-redis: no clientSideCache)")
+		return replyError(unknownSubcommand("CLIENT", r.words[1]))
+	case r.cmd.isScript() && !allEqual(r.cmd.keys(r.words)):
+		c.WarnOnce("scripts with several keys are not supported; use one key per lock or rate limit")
+		return replyError(textCrossSlot)
+	}
+	for i, word := range r.words {
+		// A write with an oversized value still runs, to delete the old value.
+		if word == nil && !r.cmd.overwritesWith(i) {
+			return c.errTooLarge
+		}
+	}
+	return nil
+}
+
+// run executes a request on the database with the given index.
+func (c *conn) run(index int, r request) (resp.Value, error) {
+	if r.cmd.scope == connScope || r.cmd.scope == controlScope {
+		return r.cmd.run(call{conn: c}, r.words)
+	}
+	db, err := c.databases.open(index)
+	if err != nil {
+		return resp.Null(), err
+	}
+	return r.cmd.run(call{c, db, db}, r.words)
+}
+
+// pipeline passes a plain read or write to the connection, which may batch it with
+// the requests that follow. It reports false for any other request.
+func (c *conn) pipeline(r request) bool {
+	db := c.databases.opened(c.selected)
+	if db == nil || c.tx.open || len(c.tx.watches) > 0 {
+		return false
+	}
+	switch r.cmd.name {
+	case "get":
+		c.Counters[clientconn.Gets].Add(1)
+		c.Get(db, string(r.words[1]), c)
+		return true
+	case "set", "setex", "psetex":
+		value, f, reason := parseSet(r.cmd.name, r.words)
+		if reason != "" || !f.isBlind() || c.isTooLarge(value) {
+			return false
+		}
+		c.Counters[clientconn.Sets].Add(1)
+		c.Set(db, string(r.words[1]), backend.Item{Value: value}, f.life, func(err error) {
+			c.Write(replyFor(okReply(), err))
+		})
+		return true
+	default:
+		return false
+	}
+}
+
+// ReplyToGet implements clientconn.GetReplier.
+func (c *conn) ReplyToGet(_ string, it backend.Item, found bool, err error) {
+	c.Write(replyFor(c.itemReply(&it, found, err)))
+}
