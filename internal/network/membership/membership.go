@@ -41,7 +41,7 @@ type Membership struct {
 	// It is always nil for a client.
 	gossip atomic.Pointer[gossip.Gossip]
 	// polled is the member list most recently fetched from another member.
-	polled         atomic.Pointer[[]protocol.NodeMeta]
+	polled         atomic.Pointer[polledList]
 	announced      atomic.Bool           // whether the member list comes from gossip
 	left           atomic.Bool           // whether this node has handed off its shards
 	firstRoundDone atomic.Bool           // whether the first discovery round has finished
@@ -115,7 +115,7 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	}
 	if !ms.announced.Load() {
 		if polled := ms.polled.Load(); polled != nil {
-			members = append(members, *polled...)
+			members = append(members, polled.members...)
 		}
 		return members
 	}

@@ -477,3 +477,29 @@ func TestClientIgnoresStartingSeed(t *testing.T) {
 		}
 	})
 }
+
+// TestClientRecoversFromLateSeedResponse checks that a client does not keep an
+// outdated member list that a slow seed delivers after the current list.
+func TestClientRecoversFromLateSeedResponse(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		clientHost := c.Network.Host("192.168.0.1")
+		c.Network.Delay(c.Host(1), "192.168.0.1", 200*time.Millisecond)
+		// The clients start at intervals, so that the response of the slow seed is in
+		// flight to some of them when a member joins.
+		var wg sync.WaitGroup
+		for range 20 {
+			wg.Go(func() {
+				client := c.StartClient(func(cfg *peercache.Config) {
+					cfg.Join = []string{c.Addr(0), c.Addr(1)}
+					cfg.DialContext = clientHost.DialContext
+				})
+				time.Sleep(4 * time.Second)
+				assert.Len(t, client.Members(), 4)
+			})
+			time.Sleep(40 * time.Millisecond)
+		}
+		c.Start(3)
+		wg.Wait()
+	})
+}

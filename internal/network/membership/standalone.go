@@ -24,7 +24,7 @@ func (ms *Membership) isIsolated() bool {
 		return false
 	}
 	polled := ms.polled.Load()
-	return polled == nil || len(*polled) == 0
+	return polled == nil || len(polled.members) == 0
 }
 
 // selfInView returns the metadata that represents this node in its own view

@@ -52,32 +52,46 @@ func (ms *Membership) ServeView(ctx context.Context, req mux.Request) mux.Reply 
 	return mux.Reply{Body: body}
 }
 
-// fetchView polls for the member list on conn and stores the result. known is
-// the hash of the list that this node already has. fetchView returns the hash
-// of the latest list.
-func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, known uint64) (uint64, error) {
+// A polledList is a member list that was fetched from another member.
+//
+// Both the poll loop and discovery rounds store lists, so a late response from a
+// seed can replace a newer list. The next poll repairs this, because it sends the
+// hash that was stored with the outdated list.
+type polledList struct {
+	members []protocol.NodeMeta
+	hash    uint64 // hash of the latest response, even if its list was ignored
+}
+
+// fetchView polls for the member list on conn and stores the result. If wait is
+// true, the member delays its response while its list equals the stored list.
+func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, wait bool) error {
+	var known uint64
+	if polled := ms.polled.Load(); wait && polled != nil {
+		known = polled.hash
+	}
 	ctx, cancel := context.WithTimeout(ctx, viewPollTimeout)
 	defer cancel()
 	reply, err := conn.Call(ctx, mux.Request{Op: protocol.OpView, Body: protocol.EncodeDigest(known)}, nil)
 	switch {
 	case err != nil:
-		return 0, err
+		return err
 	case reply.Code == protocol.ReplyUnchanged:
-		return known, nil
+		return nil
 	case reply.Code != protocol.ReplyOK:
-		return 0, fmt.Errorf("peercache: fetch member list: %v", protocol.ReplyText(reply.Code))
+		return fmt.Errorf("peercache: fetch member list: %v", protocol.ReplyText(reply.Code))
 	}
 	members, err := protocol.DecodeMembers(reply.Body, peer.CheckDialable)
 	if err != nil {
-		return 0, err
+		return err
 	}
 	// A seed that is still starting lists only itself. That list must not replace
 	// the list of a running cluster.
-	if old := ms.polled.Load(); old == nil || hasJoinedMember(members) || !hasJoinedMember(*old) {
-		ms.polled.Store(&members)
-		ms.hooks.Wake()
+	if old := ms.polled.Load(); old != nil && hasJoinedMember(old.members) && !hasJoinedMember(members) {
+		members = old.members
 	}
-	return xxhash.Sum64(reply.Body), nil
+	ms.polled.Store(&polledList{members, xxhash.Sum64(reply.Body)})
+	ms.hooks.Wake()
+	return nil
 }
 
 // hasJoinedMember reports whether any of the members has finished joining.
@@ -92,8 +106,7 @@ func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 		return err
 	}
 	defer conn.Close()
-	_, err = ms.fetchView(ctx, conn, 0)
-	return err
+	return ms.fetchView(ctx, conn, false)
 }
 
 // pollView keeps the member list up to date by polling a random member, and
@@ -139,11 +152,10 @@ func (ms *Membership) pollView(ctx context.Context) {
 // starts getting the member list from gossip. It returns an error only if the
 // first poll fails.
 func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
-	var known uint64
 	for responses := 0; ; responses++ {
 		conn, err := ms.peers.Conn(ctx, m)
 		if err == nil {
-			known, err = ms.fetchView(ctx, conn, known)
+			err = ms.fetchView(ctx, conn, responses > 0)
 		}
 		if conn != nil && errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil &&
 			conn.SinceLastRead() >= viewPollTimeout {
