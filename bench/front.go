@@ -28,6 +28,7 @@ const (
 const (
 	frontLocal     = "peercache, local keys"
 	frontRemote    = "peercache, remote keys"
+	frontProxy     = "peercache, proxy"
 	frontMemcached = "memcached"
 	frontRedis     = "redis"
 )
@@ -41,10 +42,11 @@ func frontSection() *Section {
 		Text: fmt.Sprintf("The same load generator drives each server from a separate process over %d "+
 			"connections. Values are %d bytes. Each connection cycles through %d keys, "+
 			"sending one request at a time or pipelining %d. With \"remote keys\", the server "+
-			"stores no data and forwards every request to a third process. Throughput is in "+
+			"is a member, but a second member stores the only copy of 99 %% of the keys. A \"proxy\" is a "+
+			"client node, which has no near cache and forwards every request. Throughput is in "+
 			"thousands of requests per second.",
 			frontConns, frontValue, frontKeys, frontPipeline),
-		Contenders: []string{frontLocal, frontRemote, frontMemcached, frontRedis},
+		Contenders: []string{frontLocal, frontRemote, frontProxy, frontMemcached, frontRedis},
 		Columns: []Column{
 			{Figure: "get", Heading: "memcached get", Digits: 0, HigherIsBetter: true},
 			{Figure: "GET", Heading: "Redis GET", Digits: 0, HigherIsBetter: true},
@@ -65,9 +67,11 @@ func serveFront(contender string, join []string) error {
 	case frontRedis:
 		return externalBackends()[0].Serve(Data{}, ready)
 	}
-	config := peercache.Config{Listen: "127.0.0.1:0"}
-	if len(join) > 0 {
+	config := peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1, Weight: 99}
+	if len(join) > 0 && contender == frontProxy {
 		config = peercache.Config{Client: true, Join: join}
+	} else if len(join) > 0 {
+		config.Join, config.Weight = join, 1
 	}
 	return runFront(config, func(nodeAddr string, frontAddr net.Addr) { fmt.Println(frontAddr, nodeAddr) })
 }
@@ -116,7 +120,7 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 	}
 	defer func() { err = errors.Join(err, srv.stop()) }()
 	addr, members, _ := strings.Cut(srv.readyLine, " ")
-	if contender == frontRemote {
+	if contender == frontRemote || contender == frontProxy {
 		proxy, err2 := startServer("front", contender, nil, members)
 		if err2 != nil {
 			return nil, err2

@@ -432,6 +432,8 @@ func (c call) cmdSetRange(words [][]byte) (resp.Value, error) {
 		return fail(textNotInteger)
 	case at < 0:
 		return fail("ERR offset is out of range")
+	case len(words[3]) > 0 && at > int64(resp.MaxBulkLen-len(words[3])):
+		return fail("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
 	case len(words[3]) > 0 && at > int64(c.Group.MaxValueBytes-len(words[3])):
 		return resp.Null(), c.errTooLarge
 	}

@@ -17,10 +17,10 @@ const (
 	// maxBulkLenUnauthenticated is the maximum length in bytes of a bulk string
 	// from a client that has not authenticated.
 	maxBulkLenUnauthenticated = 16 << 10
-	// maxBulkLen is the maximum length of a bulk string in bytes. As in Redis,
+	// MaxBulkLen is the maximum length of a bulk string in bytes. As in Redis,
 	// a longer string is a protocol error. A string that is within this limit
 	// but exceeds Server.MaxValueBytes is read and discarded.
-	maxBulkLen   = 512 << 20
+	MaxBulkLen   = 512 << 20
 	maxInlineLen = 64 << 10
 	// wordOverhead is the memory used per word of a request, in bytes, in
 	// addition to the word's contents.
@@ -118,7 +118,7 @@ func (c *Conn) readBulk(at int) (place span, next int, err error) {
 	}
 	size, ok := ParseInt(head[1:])
 	switch {
-	case !ok || size < 0 || size > maxBulkLen:
+	case !ok || size < 0 || size > MaxBulkLen:
 		return span{}, 0, ProtocolError("invalid bulk length")
 	case !c.Authenticated && size > maxBulkLenUnauthenticated:
 		return span{}, 0, ProtocolError("unauthenticated bulk length")
