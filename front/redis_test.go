@@ -162,6 +162,11 @@ func TestRefusedRequestsWriteNothing(t *testing.T) {
 			requireErrorReply(t, conn, want, encode("EVAL", "redis.call('set', 'a', 1) "+statement, "1", "a"))
 		}
 		requireErrorReply(t, conn, "CROSSSLOT", `EVAL "redis.call('set', 'a', 1)" 0`)
+		requireReply(t, conn, "+OK|+QUEUED|+QUEUED", "MULTI\nSET a 1\nEVAL \"redis.call('hlen', 'a')\" 1 a")
+		requireErrorReply(t, conn, "UNSUPPORTED", "EXEC")
+		requireReply(t, conn, "+OK"+strings.Repeat("|+QUEUED", 101),
+			"MULTI\nSETRANGE a 1000000 x%s", strings.Repeat("\nGET a", 100))
+		requireErrorReply(t, conn, "too large", "EXEC")
 		requireReply(t, conn, ":0", "DBSIZE")
 		servers[0].Close()
 		for _, message := range []string{"WATCH is not", "hashes", "DisableCache", "several keys", "KEYS[1]"} {
@@ -238,5 +243,26 @@ func TestQueryIsPartOfHTTPKey(t *testing.T) {
 		for i, key := range keys {
 			requireReply(t, dial(t, c, 0), fmt.Sprint("$1|", i), "GET %s", key)
 		}
+	})
+}
+
+func TestTransactionResolvesScriptsInOrder(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
+		requireReply(t, dial(t, c, 0), "+OK|+QUEUED|+QUEUED|+QUEUED|*3|:1|:1|+OK",
+			"MULTI\nEVAL 'return 1' 1 a\nEVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 b\nSCRIPT FLUSH\nEXEC")
+	})
+}
+
+func TestDatabaseOfClientNodeInheritsMaxBytes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		node := c.StartClient(func(cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
+		cache, err := peercache.New(node, "c", peercache.Options[front.Item]{Codec: front.Codec{}, MaxBytes: 32 << 20})
+		require.NoError(t, err)
+		startFronts(t, c, func(s *front.Server) { s.Cache = cache })
+		requireReply(t, dial(t, c, 0), "+OK|+OK", "SELECT 1\nSET a 1")
+		db, err := peercache.LookupCache[front.Item](node, "c/db1")
+		require.NoError(t, err)
+		require.EqualValues(t, 32<<20, db.Options().MaxBytes)
 	})
 }

@@ -19,7 +19,7 @@ import (
 // use. Its methods treat a partial write as a success; see IgnorePartialWrite.
 type DB struct {
 	Cache       *peercache.Cache[Item]
-	ReadThrough bool // whether Get and GetMany load missing keys
+	ReadThrough bool // whether Get, GetMany and LoadEntry load missing keys
 
 	now      func() int64
 	locks    keyLocks
@@ -65,8 +65,8 @@ func (db *DB) GetMany(ctx context.Context, keys []string) (items map[string]Item
 }
 
 // LoadEntry is like Get, but returns the item with its version and expiry time.
-// If the item is not cached as a fresh value, as for a stale fallback, it has the
-// zero version and expires at once.
+// If Get returns an item that is not cached as a fresh value, such as a stale
+// fallback, the version is zero and the expiry time is the current time.
 func (db *DB) LoadEntry(ctx context.Context, key string) (e peercache.Entry[Item], ok bool, err error) {
 	it, ok, err := db.Get(ctx, key)
 	if !ok {
@@ -159,6 +159,14 @@ func (db *DB) Add(ctx context.Context, items map[string]Item, life Lifetime) (bo
 	return true, nil
 }
 
+// maxConflictTime limits the retries of Update. Compare-and-swap is not fair: while
+// clients near a key's primary modify the key continuously, a more distant client
+// can lose every attempt.
+const maxConflictTime = 10 * time.Second
+
+// ErrContended means that Update has given up after repeated conflicts.
+var ErrContended = errors.New("key is being modified by other clients; nothing was written")
+
 // Update performs a read-modify-write of key that is atomic across the cluster.
 // It reads the key, calls the decide function to choose a mutation, and applies
 // the mutation with compare-and-swap. On a version conflict it retries with
@@ -169,6 +177,7 @@ func (db *DB) Add(ctx context.Context, items map[string]Item, life Lifetime) (bo
 func (db *DB) Update(
 	ctx context.Context, key string, decide func(entry *Entry) Mutation,
 ) (last Entry, unique uint64, err error) {
+	start := time.Now()
 	unlock, err := db.locks.lock(ctx, key)
 	if err != nil {
 		return Entry{}, 0, err
@@ -208,6 +217,9 @@ func (db *DB) Update(
 		if ctx.Err() != nil {
 			return entry, 0, ctx.Err()
 		}
+		if attempt > 1 && time.Since(start) > maxConflictTime {
+			return entry, 0, ErrContended
+		}
 		backoff := time.NewTimer(rand.N(time.Millisecond << min(attempt, 5)))
 		select {
 		case <-backoff.C:
@@ -231,7 +243,8 @@ func (db *DB) Remove(ctx context.Context, keys []string) (deleted int, err error
 	return len(found), nil
 }
 
-// Now returns the current time, to which the expiry times of entries refer.
+// Now returns the current time, for comparison with Entry.Expires. It does not
+// use the coarse clock that was passed to NewDB.
 func (db *DB) Now() time.Time { return time.Now() }
 
 // Clear deletes all keys.

@@ -144,8 +144,8 @@ func (c *Conn) Fill(state State) error {
 	}
 	n, err := c.Net.Read(c.in[c.to:])
 	if n == 0 && state == StateReading && errors.Is(err, os.ErrDeadlineExceeded) {
-		// Shutdown set a read deadline because this connection was idle, but a
-		// request has started since then. Clear the deadline so that the
+		// Group.Drain set a read deadline because this connection was idle, but
+		// a request has started since then. Clear the deadline so that the
 		// request can finish.
 		c.Net.SetReadDeadline(time.Time{})
 		n, err = c.Net.Read(c.in[c.to:])
@@ -298,7 +298,8 @@ func (c *Conn) Close() {
 }
 
 // WarnOnce logs a warning about the client, unless the same message has been
-// logged for any connection of the group. The message must be a constant.
+// logged for any connection of the group. The group remembers every message, so
+// a message must not contain client input.
 func (c *Conn) WarnOnce(message string) {
 	if _, logged := c.Group.warned.LoadOrStore(message, true); !logged {
 		c.Group.Log.Warn("front: "+message, "client", c.Net.RemoteAddr())

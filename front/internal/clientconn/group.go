@@ -31,6 +31,8 @@ const (
 )
 
 // Config holds the settings of a Group. See front.Server for their meanings.
+// MaxConns and MaxValueBytes are the effective limits: zero does not select a
+// default.
 type Config struct {
 	MaxConns      int
 	IdleTimeout   time.Duration // 0 means no limit
@@ -67,7 +69,8 @@ func NewGroup(ctx context.Context, cfg Config) *Group {
 	return g
 }
 
-// Now returns the number of seconds since the group was created.
+// Now returns the number of seconds since the group was created. It is a coarse
+// clock that advances only while TimeoutLoop runs.
 func (g *Group) Now() int64 { return g.now.Load() }
 
 // Add adds a new connection to the group. At MaxConns, it evicts an inactive
@@ -101,9 +104,9 @@ func (g *Group) Add(nc net.Conn) (c *Conn, admitted bool) {
 // time idle or reading a single request. It returns nil if no connection has
 // done so for at least evictAfter. The caller must hold g.mu.
 //
-// An idle connection on which a memcached or Redis client has made requests is
-// never evicted. Some clients do not wait for the reply to a write, and would
-// lose their next write without noticing.
+// An idle connection on which a memcached or Redis client has made an
+// authenticated request is never evicted. Some clients do not wait for the
+// reply to a write, and would lose their next write without noticing.
 func (g *Group) evictionCandidateLocked() (victim *Conn) {
 	now := g.now.Load()
 	longest := int64(evictAfter/tick) - 1

@@ -91,7 +91,9 @@ func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
 	replier.ReplyToGet(key, it, found, err)
 }
 
-// Set is like Get, but writes an item unconditionally.
+// Set writes an item unconditionally and passes the result to reply, either now
+// or as part of a batch. The caller must call RunQueued as described for Get,
+// and must not modify the value until reply has been called.
 func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lifetime, reply func(error)) {
 	p := &c.pipeline
 	canQueue := !life.Expired && life.Deadline.IsZero()

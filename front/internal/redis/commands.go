@@ -140,7 +140,8 @@ func (cmd *command) keys(words [][]byte) []string {
 	}
 }
 
-// overwritesWith reports whether word i of a request replaces the value of a key.
+// overwritesWith reports whether word i of a request is a value that replaces
+// the value of a key. It ignores the NX and XX options of SET.
 func (cmd *command) overwritesWith(i int) bool {
 	switch cmd.name {
 	case "set", "getset":

@@ -39,8 +39,9 @@ func (c call) cmdReset([][]byte) (resp.Value, error) {
 	return resp.Status("RESET"), nil
 }
 
-// cmdSelect handles the SELECT command. The database is opened by the first command
-// that uses it, because some clients carry on in database 0 if SELECT fails.
+// cmdSelect handles the SELECT command. It does not open the database, because
+// that can fail and some clients continue in database 0 after a failed SELECT.
+// The first command that uses the database opens it.
 func (c call) cmdSelect(words [][]byte) (resp.Value, error) {
 	n, ok := resp.ParseInt(words[1])
 	switch {

@@ -41,15 +41,21 @@ func (d *databases) open(index int) (*backend.DB, error) {
 	first := d.opened(0)
 	base := first.Cache.Options()
 	name := fmt.Sprintf("%s/db%d", first.Cache.Name(), index)
-	cache, err := openCache(first.Cache.Node(), name, peercache.Options[backend.Item]{
+	opts := peercache.Options[backend.Item]{
 		Codec:             base.Codec,
 		Consistency:       base.Consistency,
-		MaxBytes:          min(base.MaxBytes, first.Cache.Node().Stats().MaxBytes),
+		MaxBytes:          base.MaxBytes,
 		IdleTTL:           base.IdleTTL,
 		NearTTL:           base.NearTTL,
 		DisableNearLeases: base.DisableNearLeases,
 		ReadReplicas:      base.ReadReplicas,
-	})
+	}
+	cache, err := openCache(first.Cache.Node(), name, opts)
+	if _, invalid := errors.AsType[*peercache.ConfigError](err); invalid {
+		// Node.SetMaxBytes has lowered the node's limit below the cache's limit.
+		opts.MaxBytes = 0
+		cache, err = openCache(first.Cache.Node(), name, opts)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -32,7 +32,9 @@ type decideFunc = func(*backend.Entry) backend.Mutation
 // draft. If f returns an error, nothing is written. This is optimistic concurrency
 // control (Kung and Robinson, 1981).
 //
-// keys may itself be a draft, as it is for a script in a transaction.
+// If the changes include an unconditional write and the result is too large to
+// store, the key is deleted. keys may itself be a draft, as it is for a script
+// in a transaction.
 func atomically(ctx context.Context, keys keyspace, key string, f func(*draft) error) error {
 	var d draft
 	var aborted error
@@ -53,7 +55,7 @@ func atomically(ctx context.Context, keys keyspace, key string, f func(*draft) e
 // must not be used with other keys.
 type draft struct {
 	key         string
-	now         time.Time        // as in Redis, time stands still during a transaction or script
+	now         time.Time        // fixed at creation, so that TTLs do not count down
 	entry       backend.Entry    // state of the key after the changes so far
 	change      backend.Mutation // all changes so far, combined
 	overwritten bool             // whether the changes include an unconditional write

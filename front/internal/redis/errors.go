@@ -19,11 +19,18 @@ const (
 
 // A replyError is an error in a request, such as a syntax error. Its text is the
 // error reply. As in Redis, it does not affect the other commands of a
-// transaction, and a script can catch it. Any other error from a command means
-// that the cache has failed.
+// transaction, and a script can catch it unless callFromScript itself returns
+// it.
 type replyError string
 
 func (e replyError) Error() string { return string(e) }
+
+// An abortError stops a request that Redis would have executed. Its text is the
+// error reply. Unlike a replyError, it discards the changes that the enclosing
+// script or transaction has made to the key.
+type abortError string
+
+func (e abortError) Error() string { return string(e) }
 
 // fail returns the results of a command that fails with the given error reply.
 func fail(text string) (resp.Value, error) { return resp.Null(), replyError(text) }
@@ -41,9 +48,14 @@ func inlineError(v resp.Value, err error) (resp.Value, error) {
 
 // replyFor returns the reply for the results of a command.
 func replyFor(v resp.Value, err error) resp.Value {
+	if text, ok := errors.AsType[abortError](err); ok {
+		return resp.Error(string(text))
+	}
 	switch v, err = inlineError(v, err); {
 	case err == nil:
 		return v
+	case errors.Is(err, backend.ErrContended):
+		return resp.Error("TRYAGAIN " + err.Error())
 	case errors.Is(err, peercache.ErrTooLarge):
 		return resp.Error("ERR " + backend.OneLine(err) + " (see Config.MaxValueBytes and Config.MaxBytes)")
 	default:
@@ -61,7 +73,7 @@ func unknownSubcommand(name string, word []byte) string {
 
 // unknownCommand returns Redis's error reply for an unknown command, which
 // quotes the name and about 128 bytes of the arguments.
-func unknownCommand(words [][]byte) string {
+func unknownCommand(code string, words [][]byte) string {
 	const limit = 128
 	clip := func(b []byte, limit int) string { return string(b[:min(len(b), max(limit, 0))]) }
 	var args strings.Builder
@@ -71,26 +83,31 @@ func unknownCommand(words [][]byte) string {
 		}
 		fmt.Fprintf(&args, "'%s' ", clip(w, limit-args.Len()))
 	}
-	return "ERR unknown command '" + clip(words[0], limit) + "', with args beginning with: " + args.String()
+	return code + " unknown command '" + clip(words[0], limit) + "', with args beginning with: " + args.String()
 }
 
-// unsupportedWarning returns the message to log for an unknown command. It names
-// the missing feature and the client settings that avoid it.
-func unsupportedWarning(name []byte) string {
+// classifyUnknown returns the error code and the log message for an unknown command.
+// The message names the missing feature and the client settings that avoid it.
+//
+// The common commands of other data types do not get the code ERR, because phpredis
+// turns such a reply into a false result, which frameworks ignore. It raises an
+// exception for codes that it does not know.
+func classifyUnknown(name []byte) (code, warning string) {
 	isAny := func(names string) bool {
 		return slices.ContainsFunc(strings.Fields(names), func(n string) bool { return isOption(name, n) })
 	}
 	switch {
 	case isAny("publish subscribe psubscribe spublish ssubscribe pubsub"):
-		return "Redis pub/sub is not supported; point the client's broadcast or notification settings at Redis"
+		return "UNSUPPORTED", "Redis pub/sub is not supported; " +
+			"point the client's broadcast or notification settings at Redis"
 	case isAny("cluster sentinel readonly"):
-		return "Redis Cluster and Sentinel are not supported; configure the client for a single server " +
+		return "ERR", "Redis Cluster and Sentinel are not supported; configure the client for a single server " +
 			"(rueidis: ForceSingleClient)"
 	case isAny("hset hmset hsetnx hget hmget hgetall hincrby hdel lpush rpush lpop rpop blpop brpop lrange " +
 		"lindex llen sadd srem smembers sscan zadd zrange zscore zscan zcard zremrangebyscore xadd xread"):
-		return "Redis hashes, lists, sets and streams are not supported; " +
+		return "UNSUPPORTED", "Redis hashes, lists, sets and streams are not supported; " +
 			"turn off the client's cache tags, use a fixed-window rate limiter, and keep queues on Redis"
 	default:
-		return "client sent an unsupported Redis command; see docs/FRONTS.md for the supported commands"
+		return "ERR", "client sent an unsupported Redis command; see docs/FRONTS.md for the supported commands"
 	}
 }

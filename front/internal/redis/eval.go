@@ -41,11 +41,9 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 		return resp.Null(), err
 	}
 	ctx, cmd := c.Group.Ctx, c.lookup(words[0])
-	var program *script.Script
-	if strings.HasPrefix(cmd.name, "evalsha") {
-		program, err = c.scripts.find(ctx, strings.ToLower(string(words[1])))
-	} else {
-		program, err = c.scripts.compileAndShare(ctx, words[1])
+	program := c.program
+	if program == nil {
+		program, err = c.scripts.resolve(ctx, request{cmd, words})
 	}
 	if err != nil {
 		return resp.Null(), err
@@ -60,7 +58,8 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 			return c.callFromScript(d, cmd.has("readonly"), words)
 		})
 		if limitErr, ok := errors.AsType[*script.LimitError](err); ok {
-			return replyError(limitErr.Error())
+			c.WarnOnce("script aborted; see docs/FRONTS.md for the limits and the supported Lua libraries")
+			return abortError(limitErr.Error())
 		}
 		return err
 	}
@@ -92,14 +91,16 @@ func allEqual(keys []string) bool {
 
 // callFromScript implements redis.call on the draft of the script's key, which is
 // nil for a script without keys. Errors that Redis would also report are returned
-// as values. A command that only this server refuses aborts the script, so that the
+// as values. An unknown command, or a command that Redis would allow but this
+// server refuses, returns a Go error. That aborts the script, so that the
 // script cannot commit half of its work.
 func (c call) callFromScript(d *draft, readOnly bool, words [][]byte) (resp.Value, error) {
 	cmd := c.lookup(words[0])
 	switch {
 	case cmd == nil:
-		c.WarnOnce(unsupportedWarning(words[0]))
-		return fail(fmt.Sprintf("ERR Unknown Redis command called from script: '%.32s'", words[0]))
+		_, warning := classifyUnknown(words[0])
+		c.WarnOnce(warning)
+		return resp.Null(), abortError(fmt.Sprintf("UNSUPPORTED Unknown Redis command called from script: '%.32s'", words[0]))
 	case !cmd.acceptsLength(len(words)):
 		return resp.Error("ERR Wrong number of args calling Redis command from script"), nil
 	case cmd.has("noscript"):
@@ -111,9 +112,9 @@ func (c call) callFromScript(d *draft, readOnly bool, words [][]byte) (resp.Valu
 	if cmd.scope == databaseScope || cmd.name == "select" || cmd.name == "info" ||
 		slices.ContainsFunc(cmd.keys(words), isOtherKey) {
 		c.WarnOnce("scripts may access only the key that is passed as KEYS[1]")
-		return fail("CROSSSLOT Script attempted to access keys other than KEYS[1] with '" + cmd.name + "'")
+		return resp.Null(), abortError("CROSSSLOT Script attempted to access keys other than KEYS[1]")
 	}
-	return inlineError(cmd.run(call{c.conn, c.db, d}, words))
+	return inlineError(cmd.run(call{conn: c.conn, db: c.db, keys: d}, words))
 }
 
 func (c call) cmdScript(words [][]byte) (resp.Value, error) {
@@ -230,13 +231,15 @@ func (s *scriptStore) share(ctx context.Context, sha string, source []byte) erro
 	return backend.IgnorePartialWrite(sources.Set(ctx, sha, source))
 }
 
-// compileAndShare prepares a script for EVAL. The script can run even if it could
-// not be shared.
-func (s *scriptStore) compileAndShare(ctx context.Context, source []byte) (*script.Script, error) {
-	sha := digest(source)
-	program, err := s.compile(sha, source)
+// resolve returns the script that an EVAL or EVALSHA request runs.
+func (s *scriptStore) resolve(ctx context.Context, r request) (*script.Script, error) {
+	if strings.HasPrefix(r.cmd.name, "evalsha") {
+		return s.find(ctx, strings.ToLower(string(r.words[1])))
+	}
+	sha := digest(r.words[1])
+	program, err := s.compile(sha, r.words[1])
 	if err == nil {
-		s.share(ctx, sha, source)
+		s.share(ctx, sha, r.words[1]) // The script can run even if this fails.
 	}
 	return program, err
 }

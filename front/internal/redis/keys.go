@@ -71,7 +71,7 @@ func (f *expireFlags) parse(words [][]byte) (reason string) {
 }
 
 // allow reports whether the NX, XX, GT and LT options permit giving the item in
-// h the new lifetime.
+// entry the new lifetime.
 func (f *expireFlags) allow(entry *backend.Entry, life backend.Lifetime) bool {
 	expires := !entry.Expires.IsZero()
 	return !(f.nx && expires || f.xx && !expires ||

@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache/front/internal/backend"
 	"github.com/peercache/peercache/front/internal/clientconn"
 	"github.com/peercache/peercache/front/internal/resp"
+	"github.com/peercache/peercache/front/internal/script"
 )
 
 // A Handler serves the Redis connections of one server. It is safe for concurrent
@@ -66,13 +67,15 @@ type request struct {
 	words [][]byte
 }
 
-// A call is the environment in which a command runs. db and keys are set only for
-// commands with keyScope or databaseScope.
+// A call is the environment in which a command runs. db and keys are valid only
+// for commands with keyScope or databaseScope.
 type call struct {
 	*conn
 	db *backend.DB
 	// keys is db for an ordinary request, and a draft in a transaction or script.
 	keys keyspace
+	// program is the script of an EVAL request, if it has been resolved in advance.
+	program *script.Script
 }
 
 // Serve handles requests until the connection ends, and returns the reason.
@@ -142,8 +145,9 @@ func (c *conn) check(r request) error {
 	case !c.Authenticated && (r.cmd == nil || !r.cmd.has("no_auth")):
 		return replyError("NOAUTH Authentication required.")
 	case r.cmd == nil:
-		c.WarnOnce(unsupportedWarning(r.words[0]))
-		return replyError(unknownCommand(r.words))
+		code, warning := classifyUnknown(r.words[0])
+		c.WarnOnce(warning)
+		return replyError(unknownCommand(code, r.words))
 	case !r.cmd.acceptsLength(len(r.words)):
 		return replyError(arityError(r.cmd.name))
 	case r.cmd.name == "client" && (isOption(r.words[1], "TRACKING") || isOption(r.words[1], "CACHING")):
@@ -172,7 +176,7 @@ func (c *conn) run(index int, r request) (resp.Value, error) {
 	if err != nil {
 		return resp.Null(), err
 	}
-	return r.cmd.run(call{c, db, db}, r.words)
+	return r.cmd.run(call{conn: c, db: db, keys: db}, r.words)
 }
 
 // pipeline passes a plain read or write to the connection, which may batch it with

@@ -176,6 +176,9 @@ func (c call) set(key string, it backend.Item, f setFlags) (old backend.Entry, w
 			}
 		})
 	}
+	if d, ok := c.keys.(*draft); ok && !f.nx && !f.xx {
+		d.overwritten = true
+	}
 	if !f.nx && !f.xx && (err == c.errTooLarge || errors.Is(err, peercache.ErrTooLarge)) {
 		err = c.keys.RejectTooLarge(ctx, key, err)
 	}

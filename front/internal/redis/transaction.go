@@ -12,6 +12,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/front/internal/resp"
+	"github.com/peercache/peercache/front/internal/script"
 )
 
 // This file implements MULTI, EXEC, DISCARD and WATCH.
@@ -168,7 +169,9 @@ func (c *conn) touchesWatchedKey(r request) bool {
 //  4. EXEC finds version 2 and writes a result that is based on version 1.
 func (c *conn) runWatched(r request) (resp.Value, error) {
 	p := plan{conn: c}
-	p.add(r)
+	if err := p.add(r); err != nil {
+		return resp.Null(), err
+	}
 	err := p.run()
 	c.tx.watchFailed = c.tx.watchFailed || p.sawChange.Load()
 	return p.replies()[0], err
@@ -200,7 +203,9 @@ func (c *conn) exec() ([]resp.Value, error) {
 	}
 	p := plan{conn: c, abortOnChange: true}
 	for _, r := range c.tx.queue {
-		p.add(r)
+		if err := p.add(r); err != nil {
+			return nil, err
+		}
 	}
 	writes := slices.ContainsFunc(slices.Concat(p.stages...), func(g *group) bool { return g.writes })
 	if writes && len(c.tx.watches) > 0 && !p.writesOnlyWatchedKey() {
@@ -213,7 +218,8 @@ func (c *conn) exec() ([]resp.Value, error) {
 	}
 	err := p.run()
 	if err == nil && !writes {
-		// The watched keys were unchanged during the reads if they still are now.
+		// If the watched keys still have their watched versions, they did not
+		// change during the reads.
 		err = c.checkWatches()
 	}
 	return p.replies(), err
@@ -226,6 +232,7 @@ type plan struct {
 	// version. Otherwise the group runs and sets sawChange.
 	abortOnChange bool
 	sawChange     atomic.Bool
+	replyBytes    atomic.Int64 // memory used by the replies of all steps
 
 	steps [][]*step // the steps of each request
 	// Stages run one after another, and the groups of a stage run concurrently. A
@@ -237,7 +244,8 @@ type plan struct {
 // A step is a request, or the part of a request that concerns one key.
 type step struct {
 	request
-	reply resp.Value
+	program *script.Script // for EVAL and its variants
+	reply   resp.Value
 }
 
 // A group is a list of steps on one key that run atomically, or a single step that
@@ -249,16 +257,24 @@ type group struct {
 	steps  []*step
 }
 
-// add adds a request to the plan. It runs a request without keys at once, because
-// SELECT and SCRIPT LOAD affect the requests that follow.
-func (p *plan) add(r request) {
+// add adds a request to the plan. A request that accesses neither keys nor a
+// whole database runs immediately, before any stage, because SELECT and SCRIPT
+// LOAD affect the requests that follow.
+// For the same reason, it resolves scripts in the order of the requests.
+func (p *plan) add(r request) (err error) {
 	keys, steps := r.cmd.keys(r.words), []*step{{request: r}}
+	if r.cmd.isScript() {
+		steps[0].program, err = p.scripts.resolve(p.Group.Ctx, r)
+	}
 	switch {
+	case err != nil:
+		err = p.setReply(steps[0], resp.Null(), err)
 	case r.cmd.scope == databaseScope || r.cmd.name == "msetnx" && len(keys) > 1:
 		g := &group{dbKey: dbKey{index: p.selected}, writes: r.cmd.has("write"), steps: steps}
 		p.stages, p.byKey = append(p.stages, []*group{g}), nil
 	case len(keys) == 0:
-		steps[0].reply = replyFor(p.conn.run(p.selected, r))
+		reply, runErr := p.conn.run(p.selected, r)
+		err = p.setReply(steps[0], reply, runErr)
 	case r.cmd.lastKey >= 0:
 		p.addStep(keys[0], steps[0])
 	default:
@@ -270,6 +286,29 @@ func (p *plan) add(r request) {
 		}
 	}
 	p.steps = append(p.steps, steps)
+	return err
+}
+
+// setReply stores the results of a step, replacing those of an earlier attempt. It
+// returns an error if the transaction cannot continue.
+func (p *plan) setReply(s *step, reply resp.Value, err error) error {
+	if reply, err = inlineError(reply, err); err != nil {
+		return err
+	}
+	if p.replyBytes.Add(sizeOf(reply)-sizeOf(s.reply)) > p.Group.BufferBudget()/4 {
+		return abortError("ERR the replies of the transaction are too large")
+	}
+	s.reply = reply
+	return nil
+}
+
+// sizeOf returns the approximate number of bytes to which v refers.
+func sizeOf(v resp.Value) int64 {
+	size := int64(len(v.Bytes))
+	for _, elem := range v.Elems {
+		size += retainedOverhead + sizeOf(elem)
+	}
+	return size
 }
 
 // addStep appends a step to the group of its key.
@@ -326,9 +365,10 @@ func (p *plan) runGroup(g *group) error {
 	if err != nil {
 		return err
 	}
-	runSteps := func(keys keyspace) (err error) {
+	runSteps := func(keys keyspace) error {
 		for _, s := range g.steps {
-			if s.reply, err = inlineError(s.cmd.run(call{p.conn, db, keys}, s.words)); err != nil {
+			reply, err := s.cmd.run(call{p.conn, db, keys, s.program}, s.words)
+			if err := p.setReply(s, reply, err); err != nil {
 				return err
 			}
 		}

@@ -19,7 +19,8 @@ const (
 	maxBulkLenUnauthenticated = 16 << 10
 	// MaxBulkLen is the maximum length of a bulk string in bytes. As in Redis,
 	// a longer string is a protocol error. A string that is within this limit
-	// but exceeds Server.MaxValueBytes is read and discarded.
+	// but exceeds both Group.MaxValueBytes and maxInlineLen is read and
+	// discarded.
 	MaxBulkLen   = 512 << 20
 	maxInlineLen = 64 << 10
 	// wordOverhead is the memory used per word of a request, in bytes, in
