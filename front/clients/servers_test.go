@@ -1,0 +1,150 @@
+package clients
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// hangTimeout limits every wait in the long tests. It only detects hangs, and
+// is far longer than a loaded machine needs.
+const hangTimeout = 2 * time.Minute
+
+// A process is a running server.
+type process struct {
+	cmd     *exec.Cmd
+	logFile string
+	exited  chan struct{}
+}
+
+// startProcess runs a server until the test ends, and prints the server's log
+// if the test fails.
+func startProcess(t *testing.T, program string, args ...string) *process {
+	dir := t.TempDir()
+	log, err := os.Create(filepath.Join(dir, "log"))
+	require.NoError(t, err)
+	defer log.Close()
+	p := &process{cmd: exec.Command(program, args...), logFile: log.Name(), exited: make(chan struct{})}
+	p.cmd.Dir, p.cmd.Stdout, p.cmd.Stderr = dir, log, log
+	p.cmd.Env = append(os.Environ(), "PEERCACHE_PASSWORD=")
+	require.NoError(t, p.cmd.Start())
+	go func() {
+		p.cmd.Wait()
+		close(p.exited)
+	}()
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("%s:\n%s", p.cmd, p.log())
+		}
+		p.kill()
+	})
+	return p
+}
+
+// kill stops the process without a graceful shutdown and waits for it to exit.
+func (p *process) kill() {
+	p.cmd.Process.Kill()
+	<-p.exited
+}
+
+func (p *process) log() string {
+	text, _ := os.ReadFile(p.logFile)
+	return string(text)
+}
+
+// await polls condition until it holds. The test fails if the process exits.
+func (p *process) await(t *testing.T, condition func() bool) {
+	t.Helper()
+	timeout := time.After(hangTimeout)
+	for !condition() {
+		select {
+		case <-p.exited:
+			t.Fatalf("%s: %s", p.cmd, p.cmd.ProcessState)
+		case <-timeout:
+			t.Fatalf("%s: not ready after %s", p.cmd, hangTimeout)
+		case <-time.After(10 * time.Millisecond):
+		}
+	}
+}
+
+func (p *process) awaitListening(t *testing.T, addr string) {
+	p.await(t, func() bool {
+		conn, err := net.Dial("tcp", addr)
+		if err == nil {
+			conn.Close()
+		}
+		return err == nil
+	})
+}
+
+// freeAddrs returns n unused loopback addresses. The ports are below the
+// ephemeral range, so that no outgoing connection takes one before the server
+// binds it.
+func freeAddrs(t *testing.T, n int) (addrs []string) {
+	for attempt := 0; len(addrs) < n; attempt++ {
+		require.Less(t, attempt, 1000, "no free port")
+		if ln, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 12000+rand.IntN(20000))); err == nil {
+			defer ln.Close()
+			addrs = append(addrs, ln.Addr().String())
+		}
+	}
+	return addrs
+}
+
+// buildPeercache builds the peercache command and returns its path.
+func buildPeercache(t *testing.T) string {
+	program := filepath.Join(t.TempDir(), "peercache")
+	build := exec.Command("go", "-C", "../..", "build", "-ldflags=-s", "-o", program, "./cmd/peercache")
+	output, err := build.CombinedOutput()
+	require.NoError(t, err, "%s", output)
+	return program
+}
+
+// startMembers starts a cluster of three "peercache serve" processes, and
+// returns the processes and their client addresses once all are ready.
+func startMembers(t *testing.T, program string, flags ...string) (members []*process, addrs []string) {
+	free := freeAddrs(t, 6)
+	addrs, peers := free[:3], free[3:]
+	for i, addr := range addrs {
+		args := []string{"serve", "-front", addr, "-listen", peers[i], "-join", strings.Join(peers[:i], ",")}
+		members = append(members, startProcess(t, program, append(args, flags...)...))
+		members[i].awaitListening(t, peers[i])
+		if i == 0 {
+			continue // a linearizable member is not ready on its own
+		}
+		for _, member := range members {
+			member.await(t, func() bool { return strings.Contains(member.log(), "msg=ready") })
+		}
+	}
+	return members, addrs
+}
+
+// The reference servers, by program name.
+const (
+	redisServer = "redis-server"
+	memcached   = "memcached"
+)
+
+// startReference starts a reference server, or skips the test if the server is
+// not installed. It returns the address three times, in place of a cluster's.
+func startReference(t *testing.T, program string) (addrs []string) {
+	if _, err := exec.LookPath(program); err != nil {
+		t.Skipf("%s is not installed", program)
+	}
+	addr := freeAddrs(t, 1)[0]
+	host, port, _ := net.SplitHostPort(addr)
+	args := []string{"--bind", host, "--port", port, "--save", ""}
+	if program == memcached {
+		args = []string{"-l", host, "-p", port, "-u", "nobody"}
+	}
+	startProcess(t, program, args...).awaitListening(t, addr)
+	return []string{addr, addr, addr}
+}
