@@ -30,7 +30,7 @@ func start(t *testing.T, password string) (addrs []string) {
 		require.NoError(t, node.WaitMembers(t.Context(), len(nodes)))
 		cache, err := peercache.New(node, "shared", peercache.Options[front.Item]{Codec: front.Codec{}})
 		require.NoError(t, err)
-		server := &front.Server{Cache: cache, Password: password}
+		server := &front.Server{Cache: cache, Password: password, MaxValueBytes: 1 << 20}
 		ln, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
 		go server.Serve(ln)
