@@ -147,7 +147,9 @@ func TestRefusedRequestsWriteNothing(t *testing.T) {
 			requireErrorReply(t, conn, "EXECABORT", "EXEC")
 		}
 		for request, want := range map[string]string{
-			"HSET h a 1": "unknown command", "CLIENT TRACKING on": "unknown subcommand", "EVAL return 2 a b": "CROSSSLOT",
+			"HSET h a 1":         "unknown command",
+			"CLIENT TRACKING on": "unknown subcommand",
+			"EVAL return 2 a b":  "CROSSSLOT",
 		} {
 			requireReply(t, conn, "+OK|+QUEUED", "MULTI\nSET a 1")
 			requireErrorReply(t, conn, want, request)

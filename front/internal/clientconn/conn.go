@@ -224,6 +224,9 @@ func (c *Conn) Discard(offset, n int) error {
 // FinishRequest is called after each request. It releases large buffers and
 // starts sending the pending replies if they exceed flushThreshold.
 func (c *Conn) FinishRequest() error {
+	if c.requestStart.Load() != 0 {
+		c.requestStart.Store(0)
+	}
 	if c.Authenticated && !c.established.Load() {
 		c.established.Store(true)
 	}

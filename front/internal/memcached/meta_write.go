@@ -102,7 +102,9 @@ func (m *metaRequest) life() backend.Lifetime {
 
 // planSet returns the mutation and the status code for an ms (meta set)
 // command, given the key's current state. limit is the maximum value size.
-func (m *metaRequest) planSet(entry *backend.Entry, mode storeMode, value []byte, limit int) (v backend.Mutation, code string) {
+func (m *metaRequest) planSet(
+	entry *backend.Entry, mode storeMode, value []byte, limit int,
+) (v backend.Mutation, code string) {
 	v = backend.ReplaceWith(backend.NewItem(value, m.clientFlags, m.newLease(0)), m.life())
 	appends := mode == storeAppend || mode == storePrepend
 	if !entry.Found {

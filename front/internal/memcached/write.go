@@ -193,7 +193,8 @@ func (c *conn) handleIncrDecr(words [][]byte) error {
 			return backend.Mutation{}
 		}
 		number = applyDelta(number, delta, up)
-		return backend.Mutation{Action: backend.ReplaceKeepTTL, Item: entry.WithValue(strconv.AppendUint(nil, number, 10))}
+		it := entry.WithValue(strconv.AppendUint(nil, number, 10))
+		return backend.Mutation{Action: backend.ReplaceKeepTTL, Item: it}
 	})
 	c.recordIncrDecr(up, err == nil && entry.Found)
 	if err == nil && entry.Found && !isNumber {

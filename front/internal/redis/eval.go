@@ -100,7 +100,8 @@ func (c call) callFromScript(d *draft, readOnly bool, words [][]byte) (resp.Valu
 	case cmd == nil:
 		_, warning := classifyUnknown(words[0])
 		c.WarnOnce(warning)
-		return resp.Null(), abortError(fmt.Sprintf("UNSUPPORTED Unknown Redis command called from script: '%.32s'", words[0]))
+		return resp.Null(), abortError(
+			fmt.Sprintf("UNSUPPORTED Unknown Redis command called from script: '%.32s'", words[0]))
 	case !cmd.acceptsLength(len(words)):
 		return resp.Error("ERR Wrong number of args calling Redis command from script"), nil
 	case cmd.has("noscript"):

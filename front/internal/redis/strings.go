@@ -80,7 +80,9 @@ func badExpiry(name string) string { return "ERR invalid expire time in '" + nam
 // or less normally means that the key has already expired, but is an error if
 // the positive argument is true. On failure, the second result is the error
 // reply for the named command.
-func parseExpiry(word []byte, unit time.Duration, date, positive bool, name string) (life backend.Lifetime, reason string) {
+func parseExpiry(
+	word []byte, unit time.Duration, date, positive bool, name string,
+) (life backend.Lifetime, reason string) {
 	n, ok := resp.ParseInt(word)
 	if !ok {
 		return life, textNotInteger

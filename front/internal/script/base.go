@@ -81,6 +81,7 @@ func (r *run) protect() lua.LValue {
 	if r.err != nil || !ok || failure.Type == lua.ApiErrorPanic {
 		panic(err) // not a Lua error; execute recovers it
 	}
+	r.checkOverflow(failure.Object)
 	r.step(100) // unwinding is slow
 	r.allocate(len(lua.LVAsString(failure.Object))+len(failure.StackTrace), 1)
 	return failure.Object
@@ -118,7 +119,18 @@ func (r *run) iterator(next builtin, start lua.LValue) int {
 }
 
 func (r *run) next() int {
-	if key, value := r.CheckTable(1).Next(r.Get(2)); key != lua.LNil {
+	t, previous := r.CheckTable(1), r.Get(2)
+	key, value := t.Next(previous)
+	if arrayIndex(previous) > 0 && arrayIndex(key) == 0 {
+		// If table.remove has shrunk the array below previous, gopher-lua skips
+		// the first hashed key. Continue from the current end of the array.
+		previous = lua.LNil
+		if length := t.Len(); length > 0 {
+			previous = lua.LNumber(length)
+		}
+		key, value = t.Next(previous)
+	}
+	if key != lua.LNil {
 		return r.results(key, value)
 	}
 	return r.results(lua.LNil)

@@ -28,6 +28,7 @@ const (
 // identifiers, so a script can neither use nor shadow them.
 const (
 	opConcat  = "(concat)"  // (a, b) returns a .. b
+	opModulo  = "(modulo)"  // (a, b) returns a % b
 	opSet     = "(set)"     // (t, k, v) performs t[k] = v
 	opNumber  = "(number)"  // converts an operand that is a numeric string
 	opTable   = "(table)"   // (t, bytes) accounts for a constructor and returns t
@@ -112,8 +113,9 @@ func (w *rewriter) block(stmts []ast.Stmt) (out []ast.Stmt) {
 		case *ast.LocalAssignStmt:
 			if len(s.Names) == 1 && len(s.Exprs) == 1 {
 				if f, ok := s.Exprs[0].(*ast.FunctionExpr); ok && s.LastLine() != 0 {
-					// Only "local function f" has a last line, unlike "local f =
-					// function". It must stay unwrapped to see its own name.
+					// The parser sets LastLine for "local function f", but not
+					// for "local f = function". The first form must not be
+					// wrapped in opClosure, or f could not call itself.
 					w.function(f)
 					out = append(out, s, callStmt(opClosure, ident(s, s.Names[0])))
 					continue
@@ -183,6 +185,9 @@ func (w *rewriter) expr(expr ast.Expr) ast.Expr {
 	case *ast.RelationalOpExpr:
 		e.Lhs, e.Rhs = w.expr(e.Lhs), w.expr(e.Rhs)
 	case *ast.ArithmeticOpExpr:
+		if e.Operator == "%" {
+			return callExpr(opModulo, w.expr(e.Lhs), w.expr(e.Rhs))
+		}
 		e.Lhs, e.Rhs = w.operand(e.Lhs), w.operand(e.Rhs)
 	case *ast.UnaryMinusOpExpr:
 		e.Expr = w.operand(e.Expr)
@@ -325,6 +330,7 @@ func at[T ast.PositionHolder](pos ast.PositionHolder, node T) T {
 func operators() library {
 	return library{
 		opConcat: (*run).concat,
+		opModulo: (*run).modulo,
 		opSet:    (*run).setIndex,
 		opNumber: func(r *run) int {
 			if r.Get(1).Type() == lua.LTString {

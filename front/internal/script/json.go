@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
@@ -12,8 +13,11 @@ import (
 
 func (r *run) openJSON() *lua.LTable {
 	t := r.newLibrary(library{"encode": (*run).jsonEncode, "decode": (*run).jsonDecode},
-		"new", "decode_invalid_numbers", "decode_max_depth", "encode_invalid_numbers", "encode_keep_buffer",
-		"encode_max_depth", "encode_number_precision", "encode_sparse_array")
+		"cjson.new", "cjson.decode_invalid_numbers", "cjson.decode_max_depth",
+		"cjson.encode_invalid_numbers", "cjson.encode_keep_buffer", "cjson.encode_max_depth",
+		"cjson.encode_number_precision", "cjson.encode_sparse_array")
+	t.RawSetString("_NAME", lua.LString("cjson"))
+	t.RawSetString("_VERSION", lua.LString("2.1.0"))
 	r.null = r.NewUserData()
 	t.RawSetString("null", r.null)
 	return t
@@ -49,7 +53,7 @@ func (r *run) encodeValue(b *strings.Builder, value lua.LValue, depth int) {
 
 func (r *run) encodeTable(b *strings.Builder, t *lua.LTable, depth int) {
 	if depth > maxValueDepth {
-		r.failf("Cannot serialise, excessive nesting (%d)", depth)
+		r.abort(exceeded("JSON depth"))
 	}
 	separator := ""
 	if length := r.jsonArrayLength(t); length > 0 {
@@ -106,12 +110,12 @@ func (r *run) jsonDecode() int {
 	text := r.stringArg(1)
 	r.allocate(len(text), 2) // the decoder's buffer and the decoded strings
 	if !utf8.ValidString(text) {
-		r.failf("Cannot decode JSON: invalid UTF-8")
+		r.rejectJSON("invalid UTF-8")
 	}
 	decoder := json.NewDecoder(strings.NewReader(text))
 	value := r.decodeValue(decoder, 0)
 	if _, err := decoder.Token(); err != io.EOF {
-		r.failf("Cannot decode JSON: data after the value")
+		r.rejectJSON("data after the value")
 	}
 	return r.results(value)
 }
@@ -126,7 +130,7 @@ func (r *run) decodeValue(decoder *json.Decoder, depth int) lua.LValue {
 		return lua.LString(token)
 	case json.Delim:
 		if depth == maxValueDepth {
-			r.failf("Found too many nested data structures (%d)", depth+1)
+			r.abort(exceeded("JSON depth"))
 		}
 		t := r.newList(0)
 		for i := 1; decoder.More(); i++ {
@@ -145,7 +149,29 @@ func (r *run) decodeValue(decoder *json.Decoder, depth int) lua.LValue {
 func (r *run) jsonToken(decoder *json.Decoder) json.Token {
 	token, err := decoder.Token()
 	if err != nil {
-		r.failf("Cannot decode JSON: %.200s", err)
+		r.rejectJSON(err.Error())
 	}
 	return token
+}
+
+// lenientScalar matches the strings and numbers that cjson accepts. Unlike JSON,
+// they include raw bytes and the number formats of C's strtod.
+var lenientScalar = regexp.MustCompile(`"(?:[^"\\]|\\["\\/bfnrt]|\\u[[:xdigit:]]{4})*"|` +
+	`(?i)[-+]?(?:nan|inf(?:inity)?|0x[\da-f.]+(?:p[-+]?\d+)?|(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?)`)
+
+// rejectJSON fails a call of cjson.decode. It aborts the run if Redis would have
+// accepted the argument, and raises a Lua error otherwise.
+func (r *run) rejectJSON(problem string) {
+	text := r.stringArg(1)
+	r.step(len(text))
+	strict := lenientScalar.ReplaceAllStringFunc(text, func(scalar string) string {
+		if scalar[0] == '"' {
+			return `""`
+		}
+		return " 0 "
+	})
+	if json.Valid(r.copyBytes(strict)) {
+		r.abort(unsupported("cjson.decode of non-standard strings or numbers"))
+	}
+	r.failf("Cannot decode JSON: %.200s", problem)
 }

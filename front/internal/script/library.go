@@ -58,6 +58,8 @@ func (r *run) newGlobal(name string) lua.LValue {
 		return r.openBit()
 	case "cjson":
 		return r.openJSON()
+	case "cmsgpack", "struct", "coroutine", "load", "loadstring", "collectgarbage", "gcinfo":
+		r.abort(unsupported(name))
 	case "_VERSION":
 		return lua.LString(lua.LuaVersion)
 	case "_G":
@@ -72,15 +74,19 @@ func (r *run) newGlobal(name string) lua.LValue {
 	return r.function(f)
 }
 
-// newLibrary returns a read-only table of the given functions. The unsupported
-// functions exist in Redis; here they raise an error when called.
-func (r *run) newLibrary(functions library, unsupported ...string) *lua.LTable {
-	t := r.CreateTable(0, len(functions)+len(unsupported))
+// newLibrary returns a read-only table of the given functions. The missing
+// functions, named as in "table.foreach", abort the run when called.
+func (r *run) newLibrary(functions library, missing ...string) *lua.LTable {
+	t := r.CreateTable(0, len(functions)+len(missing))
 	for name, f := range functions {
 		t.RawSetString(name, r.function(f))
 	}
-	for _, name := range unsupported {
-		t.RawSetString(name, r.function(func(r *run) int { return r.failf("function '%s' is not supported", name) }))
+	for _, name := range missing {
+		_, field, _ := strings.Cut(name, ".")
+		t.RawSetString(field, r.function(func(r *run) int {
+			r.abort(unsupported(name))
+			return 0
+		}))
 	}
 	r.tables[t] = tableInfo{readOnly: true}
 	return t
@@ -123,6 +129,7 @@ func (r *run) position(level int) string {
 // raise raises v as a Lua error. Like failf and argError it does not return;
 // the result type lets a builtin use it in a return statement.
 func (r *run) raise(v lua.LValue) int {
+	r.raised = v
 	r.Error(v, 0)
 	return 0
 }

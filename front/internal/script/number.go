@@ -69,14 +69,14 @@ func (r *run) openMath() *lua.LTable {
 	}
 	t := r.newLibrary(library{
 		"abs": unary(math.Abs), "ceil": unary(math.Ceil), "floor": unary(math.Floor), "sqrt": unary(math.Sqrt),
-		"exp": unary(math.Exp), "log": unary(math.Log), "log10": unary(math.Log10), "pow": binary(math.Pow),
+		"exp": unary(math.Exp), "log": unary(math.Log), "log10": unary(log10), "pow": binary(math.Pow),
 		"sin": unary(math.Sin), "asin": unary(math.Asin), "sinh": unary(math.Sinh),
 		"cos": unary(math.Cos), "acos": unary(math.Acos), "cosh": unary(math.Cosh),
 		"tan": unary(math.Tan), "atan": unary(math.Atan), "tanh": unary(math.Tanh), "atan2": binary(math.Atan2),
 		"fmod": binary(math.Mod), "mod": binary(math.Mod),
 
-		"max":   fold((*run).numberArg, math.Max),
-		"min":   fold((*run).numberArg, math.Min),
+		"max":   fold((*run).numberArg, larger),
+		"min":   fold((*run).numberArg, smaller),
 		"deg":   unary(func(n float64) float64 { return n / (math.Pi / 180) }),
 		"rad":   unary(func(n float64) float64 { return n * (math.Pi / 180) }),
 		"ldexp": func(r *run) int { return r.results(lua.LNumber(math.Ldexp(r.numberArg(1), r.intArg(2)))) },
@@ -98,6 +98,52 @@ func (r *run) openMath() *lua.LTable {
 	t.RawSetString("huge", lua.LNumber(math.Inf(1)))
 	r.random.Seed(rand.Uint64(), 0)
 	return t
+}
+
+// larger returns the maximum, or a if either number is NaN, as Lua does.
+func larger(a, b float64) float64 {
+	if b > a {
+		return b
+	}
+	return a
+}
+
+// smaller returns the minimum, or a if either number is NaN, as Lua does.
+func smaller(a, b float64) float64 {
+	if b < a {
+		return b
+	}
+	return a
+}
+
+// log10 is exact for powers of ten, like C's function and unlike math.Log10.
+func log10(n float64) float64 {
+	exponent := math.Round(math.Log10(n))
+	if !isFinite(exponent) {
+		return exponent
+	}
+	return exponent + math.Log(n/math.Pow10(int(exponent)))/math.Ln10
+}
+
+// modulo implements the % operator of Lua 5.1. gopher-lua uses math.Mod, which
+// rounds differently.
+func (r *run) modulo() int {
+	left, right := r.Get(1), r.Get(2)
+	a, leftOK := r.toNumber(left)
+	b, rightOK := r.toNumber(right)
+	if leftOK && rightOK {
+		// The conversion prevents a fused multiply-add.
+		return r.results(lua.LNumber(a - float64(math.Floor(a/b)*b)))
+	}
+	for _, v := range []lua.LValue{left, right} {
+		if method := r.GetMetaField(v, "__mod"); method != lua.LNil {
+			return r.results(r.apply(method, left, right))
+		}
+	}
+	if leftOK {
+		left = right
+	}
+	return r.failf("attempt to perform arithmetic on a %s value", left.Type())
 }
 
 // fold returns a function that combines one or more arguments.

@@ -171,7 +171,7 @@ func (m *matcher) search(from int) bool {
 // match matches p at offset i and returns the end of the match, or noMatch.
 func (m *matcher) match(i int, p string, depth int) int {
 	if depth > maxPatternDepth {
-		m.run.failf("pattern too complex")
+		m.run.abort(exceeded("pattern depth"))
 	}
 	for p != "" && i != noMatch {
 		m.run.step(1)

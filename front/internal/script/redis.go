@@ -20,7 +20,12 @@ func (r *run) openRedis() *lua.LTable {
 		"log":                (*run).redisLog,
 		"replicate_commands": func(r *run) int { return r.results(lua.LTrue) },
 		"setresp":            (*run).redisSetResp,
-	}, "set_repl", "acl_check_cmd", "breakpoint", "debug")
+		"set_repl":           func(*run) int { return 0 }, // every write is replicated
+	}, "redis.acl_check_cmd", "redis.breakpoint", "redis.debug")
+	for flags, name := range []string{"REPL_NONE", "REPL_AOF", "REPL_REPLICA", "REPL_ALL"} {
+		t.RawSetString(name, lua.LNumber(flags))
+	}
+	t.RawSetString("REPL_SLAVE", t.RawGetString("REPL_REPLICA"))
 	for level, name := range []string{"LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING"} {
 		t.RawSetString(name, lua.LNumber(level))
 	}
@@ -37,7 +42,7 @@ func (r *run) redisCall() int {
 	return r.results(r.fromReply(reply))
 }
 
-// command runs the command that the arguments spell.
+// command runs the Redis command whose name and arguments are on the Lua stack.
 func (r *run) command() resp.Value {
 	if r.GetTop() == 0 {
 		return resp.Error("ERR Please specify at least one argument for this redis lib call")
@@ -104,8 +109,10 @@ func (r *run) redisLog() int {
 }
 
 func (r *run) redisSetResp() int {
-	if r.intArg(1) != 2 {
-		r.raise(r.newRecord("err", "ERR Only RESP version 2 is supported in scripts."))
+	if version := r.intArg(1); version == 3 {
+		r.abort(unsupported("redis.setresp(3)"))
+	} else if version != 2 {
+		r.raise(r.newRecord("err", "ERR RESP version must be 2 or 3."))
 	}
 	return 0
 }
@@ -188,8 +195,12 @@ func (r *run) tableReply(t *lua.LTable, depth int) resp.Value {
 		return resp.String(formatNumber(float64(n), 17))
 	}
 	for _, field := range []string{"map", "set", "big_number", "verbatim_string"} {
-		if t.RawGetString(field) != lua.LNil {
-			return resp.Error("ERR The reply type '" + field + "' is not supported in scripts")
+		marker := lua.LTTable // Redis ignores a field of any other type
+		if field == "big_number" {
+			marker = lua.LTString
+		}
+		if t.RawGetString(field).Type() == marker {
+			r.abort(unsupported("reply type '" + field + "'"))
 		}
 	}
 	var elems []resp.Value

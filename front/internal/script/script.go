@@ -50,12 +50,13 @@ type Limits struct {
 
 	// StringBytes bounds the length of each string that the script builds. Zero
 	// means 1 MiB. In total, a run may allocate about 64 MiB plus eight times
-	// StringBytes, which includes its garbage and its reply.
+	// StringBytes, counting its reply and objects that it no longer uses.
 	StringBytes int
 }
 
-// A LimitError reports that a script was aborted for exceeding a bound, or
-// because of a recovered panic. Its text is a Redis error reply.
+// A LimitError reports that a script was aborted for exceeding a bound, for
+// using a feature of Redis that the sandbox lacks, or because of a recovered
+// panic. Its text is a Redis error reply.
 type LimitError struct {
 	reason string
 }
@@ -65,6 +66,11 @@ func (e *LimitError) Error() string {
 }
 
 func exceeded(resource string) error { return &LimitError{resource + " limit exceeded"} }
+
+// unsupported reports a feature that Redis has and the sandbox lacks. A Lua
+// error would not do: the caller would commit the writes made so far, although
+// Redis would have run the rest of the script too.
+func unsupported(feature string) error { return &LimitError{feature + " is not supported"} }
 
 // A CallFunc runs a command for redis.call and redis.pcall. There is at least
 // one word; the words are non-nil and owned by the callee. An ordinary command
@@ -109,6 +115,7 @@ type run struct {
 	stringMeta *lua.LTable
 	random     rand.PCG
 	null       lua.LValue // cjson.null
+	raised     lua.LValue // the error in flight, if a builtin raised it
 }
 
 func newRun(ctx, deadline context.Context, maxString int) *run {
@@ -136,11 +143,25 @@ func (r *run) execute(s *Script) (reply resp.Value, err error) {
 	}()
 	r.LState = r.newState()
 	r.Panic = func(*lua.LState) {
+		r.checkOverflow(r.Get(-1))
 		reply = r.uncaughtReply(s.sha)
 		panic(uncaught{})
 	}
 	r.openGlobals()
 	return r.toReply(r.apply(r.NewFunctionFromProto(s.proto)), 0), nil
+}
+
+// checkOverflow aborts the run if the Lua error failure is gopher-lua's report
+// of a full stack. The stacks of Redis are larger.
+func (r *run) checkOverflow(failure lua.LValue) {
+	switch text := lua.LVAsString(failure); {
+	case failure == r.raised: // a script may raise any text
+	case strings.HasSuffix(text, " stack overflow"):
+		r.abort(exceeded("call depth"))
+	case strings.HasSuffix(text, " registry overflow"):
+		r.abort(exceeded("stack size"))
+	}
+	r.raised = nil
 }
 
 // uncaughtReply formats the Lua error at the top of the stack.

@@ -111,27 +111,55 @@ func TestRateLimiter(t *testing.T) {
 
 func TestErrorReplies(t *testing.T) {
 	cases := map[string]string{
-		"local t\n\nt.x = 1":                               "on @user_script:3.",
-		"redis.setresp(3)":                                 "Only RESP version 2",
-		"string.dump(type)":                                "not supported",
-		"return {map={}}":                                  "not supported",
-		"return _G['(set)']":                               "nonexistent global",
-		"getmetatable('').__index = 1":                     "readonly",
-		"unpack({}, 1, 8001)":                              "too many results",
-		"string.match('', ('a?'):rep(201))":                "pattern too complex",
-		"cjson.decode(('['):rep(101))":                     "too many nested",
-		"local t for i=1,101 do t={t} end cjson.encode(t)": "excessive nesting",
-
-		"local function f(n) if n>0 then f(n-1) end end f(210)": "stack overflow",
+		"local t\n\nt.x = 1":           "on @user_script:3.",
+		"return _G['(set)']":           "nonexistent global",
+		"getmetatable('').__index = 1": "readonly",
+		"unpack({}, 1, 8001)":          "too many results",
 	}
-	for name := range strings.FieldsSeq(`os io debug package require module load loadstring loadfile dofile print
-		collectgarbage coroutine getfenv setfenv newproxy cmsgpack struct`) {
+	for name := range strings.FieldsSeq(`os io debug package require module loadfile dofile print
+		getfenv setfenv newproxy`) {
 		cases["return "+name] = "nonexistent global variable '" + name + "'"
 	}
 	for source, want := range cases {
 		got, err := eval(t, source)
 		assert.NoError(t, err, source)
 		assert.Contains(t, got, want, source)
+	}
+}
+
+// TestMissingFeaturesAbort covers scripts that Redis would run to the end. A Lua
+// error would make the caller commit only some of their writes.
+func TestMissingFeaturesAbort(t *testing.T) {
+	cases := map[string]string{
+		"redis.setresp(3)":                  "redis.setresp(3)",
+		"return {map={}}":                   "'map'",
+		"return {1,{set={}}}":               "'set'",
+		"return {big_number='1'}":           "'big_number'",
+		"string.match('', ('a?'):rep(201))": "pattern depth",
+		`cjson.decode('"\255"')`:            "cjson.decode",
+		`cjson.decode('{"a":"x\ny"}')`:      "cjson.decode",
+		"cjson.decode('[nan,0x10,+1,01]')":  "cjson.decode",
+
+		"return {verbatim_string={format='txt',string='a'}}":    "'verbatim_string'",
+		"cjson.decode(('['):rep(101)..(']'):rep(101))":          "JSON depth",
+		"local t for i=1,101 do t={t} end cjson.encode(t)":      "JSON depth",
+		"local function f(n) if n>0 then f(n-1) end end f(210)": "call depth",
+
+		"local function f(n,...) if n>0 then f(n-1,unpack({},1,3000)) end end f(6)": "stack size",
+	}
+	for name := range strings.FieldsSeq(`cmsgpack struct coroutine load loadstring collectgarbage
+		gcinfo table.foreach table.foreachi string.dump string.gfind redis.acl_check_cmd cjson.new
+		cjson.encode_max_depth cjson.encode_sparse_array`) {
+		cases[name+"()"] = name
+	}
+	for source, want := range cases {
+		for _, form := range []string{
+			"%s", "return {pcall(function() %s end)}", "return {xpcall(error,function() %s end)}",
+		} {
+			_, err := eval(t, fmt.Sprintf(form, source))
+			assert.IsType(t, &LimitError{}, err, form, source)
+			assert.ErrorContains(t, err, want, form, source)
+		}
 	}
 }
 

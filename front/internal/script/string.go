@@ -31,7 +31,7 @@ func (r *run) openString() *lua.LTable {
 		"sub": func(r *run) int {
 			return r.results(lua.LString(substring(r.stringArg(1), r.intArg(2), r.optionalInt(3, -1))))
 		},
-	}, "dump", "gfind")
+	}, "string.dump", "string.gfind")
 }
 
 // substring returns the bytes of s from first to last, inclusive. Positions

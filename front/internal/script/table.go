@@ -91,8 +91,9 @@ func (r *run) openTable() *lua.LTable {
 		"insert": (*run).tableInsert,
 		"maxn":   (*run).tableMaxN,
 		"remove": (*run).tableRemove,
+		"setn":   func(r *run) int { return r.failf("'setn' is obsolete") },
 		"sort":   (*run).tableSort,
-	}, "foreach", "foreachi", "setn")
+	}, "table.foreach", "table.foreachi")
 }
 
 func (r *run) tableConcat() int {

@@ -22,7 +22,7 @@ func BenchmarkRingLookup(b *testing.B) {
 }
 
 func BenchmarkRingTable(b *testing.B) {
-	for _, n := range []int{3, 30, 100, 1000} {
+	for _, n := range []int{3, 30, 100, 500, 1000} {
 		members := ringMembers(n, 1)
 		b.Run(strconv.Itoa(n), func(b *testing.B) {
 			b.ReportAllocs()
