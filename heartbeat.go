@@ -97,6 +97,7 @@ func (n *Node) nodeMeta() *protocol.NodeMeta {
 		MaxValueBytes:     n.memory.ValueLimit(),
 		Rejoins:           n.local.Rejoins.Load(),
 		KnowsGroup:        n.linear != nil && n.linear.KnowsGroup(),
+		Versions:          protocol.Supported(),
 	}
 }
 

@@ -202,15 +202,15 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.closed = make(chan struct{})
 	n.abortCtx, n.abort = context.WithCancel(context.Background())
 
-	if n.maxNodeMetaBytes() > protocol.MaxNodeMetaBytes {
+	if n.maxNodeMetaBytes() > protocol.MaxInitialNodeMetaBytes {
 		// The metadata is too large, so drop the placement token, which a
 		// restart carries over. Otherwise a Name that fit on the first start
 		// could be rejected after a restart.
 		n.local.Token = 0
 	}
-	if size := n.maxNodeMetaBytes(); size > protocol.MaxNodeMetaBytes {
+	if size := n.maxNodeMetaBytes(); size > protocol.MaxInitialNodeMetaBytes {
 		problem := fmt.Sprintf("Name, Zone, Advertise: combined length exceeds the limit by %d bytes",
-			size-protocol.MaxNodeMetaBytes)
+			size-protocol.MaxInitialNodeMetaBytes)
 		return nil, &ConfigError{Faults: []string{problem}}
 	}
 	n.membership = membership.New(n.local, membership.Config{

@@ -3,6 +3,7 @@ package peercache
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/cluster"
@@ -143,12 +144,29 @@ func (n *Node) refresh() {
 	n.linear.ObserveView()
 	n.inspector.RecordViewChange(before, after)
 	n.notifyViewChange(before, after)
+	n.logVersionChanges(before, after)
 	n.local.View.Notify()
 	left := func(incarnation uint64) bool { return before.Left(after, incarnation) }
 	if before != nil && n.local.Skew.Forget(left) {
 		n.membership.ClockChanged()
 	}
 	n.local.Log.Debug("view changed", "members", len(after.Members), "digest", fmt.Sprintf("%016x", after.Digest))
+}
+
+// logVersionChanges logs a change of the cluster's protocol version, and each
+// process that is newly excluded from the view for its versions. before may be nil.
+func (n *Node) logVersionChanges(before, after *cluster.View) {
+	if before == nil {
+		return
+	}
+	if from, to := before.Versions.Max, after.Versions.Max; from != to && from != 0 && to != 0 {
+		n.local.Log.Info("cluster protocol version changed", "protocol", to)
+	}
+	for _, description := range after.Incompatible {
+		if !slices.Contains(before.Incompatible, description) {
+			n.local.Error("peer has an incompatible protocol version", "err", description)
+		}
+	}
 }
 
 // installView replaces the current view with a new one, and starts transferring

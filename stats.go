@@ -22,6 +22,14 @@ type Stats struct {
 	// MaxValueBytes is [Config].MaxValueBytes, or its default.
 	MaxValueBytes int
 
+	// ProtocolVersion is the highest version of the peer protocol that all members
+	// support, or 0 on a client that knows no member.
+	ProtocolVersion int
+	// IncompatiblePeers describes the processes that could not join this node in
+	// the last minute because they have no protocol version in common with the
+	// cluster. Each description has the host and both version ranges.
+	IncompatiblePeers []string
+
 	Shards        int // number of shards in the cluster; always 4,096
 	ShardsOwned   int // number of shards that this node owns; 0 while it is joining
 	ShardsPrimary int // number of shards for which this node is the primary
@@ -153,6 +161,7 @@ func (n *Node) Stats() Stats {
 		ConnsRejected:  n.peers.Inbound.RefusedCount(),
 		EventsDropped:  n.events.Dropped(),
 	}
+	s.ProtocolVersion, s.IncompatiblePeers = int(v.Versions.Max), n.peers.Incompatible()
 	s.PrimaryShardsSynced = primaries
 	for _, shard := range missing {
 		if v.ReplicaIndex(n.local.Incarnation, shard) == 0 {

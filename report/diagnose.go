@@ -33,6 +33,7 @@ const (
 func Diagnose(c *Cluster) []Problem {
 	dg := newDiagnosis(c)
 	dg.checkResponses()
+	dg.checkProtocol()
 	dg.checkTables()
 	dg.checkLinks()
 	dg.checkClocks()
@@ -121,6 +122,31 @@ func (dg *diagnosis) checkResponses() {
 				"If the process has exited, other members take over within seconds. "+
 					"If it is still running, check its CPU usage and network.")
 		}
+	}
+}
+
+// checkProtocol reports processes with incompatible protocol versions, and upgrades
+// that have reached only some of the members.
+func (dg *diagnosis) checkProtocol() {
+	var incompatible, older []string
+	newest := 0
+	for _, m := range dg.cluster.Members {
+		if newest = max(newest, m.MaxProtocol); m.MaxProtocol == dg.cluster.Protocol {
+			older = append(older, m.ID)
+		}
+		if m.Node != nil {
+			incompatible = append(incompatible, m.Node.Incompatible...)
+		}
+	}
+	slices.Sort(incompatible)
+	incompatible = slices.Compact(incompatible)
+	for _, description := range incompatible[:min(len(incompatible), maxNames)] {
+		dg.add(Alarm, "", "incompatible process at "+description,
+			"The process does not share this cluster's data. Stop it, or deploy a compatible release.")
+	}
+	if newest > dg.cluster.Protocol {
+		dg.add(Notice, "", fmt.Sprintf("cluster uses protocol version %d, but some members support version %d",
+			dg.cluster.Protocol, newest), "To use the newer version, upgrade "+dg.joinNames(older)+".")
 	}
 }
 

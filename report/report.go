@@ -37,6 +37,8 @@ type Cluster struct {
 	// appear in Members.
 	By     string `json:"by"`
 	Digest string `json:"digest"` // digest of the reporting node's routing table
+	// highest version of the peer protocol that all members support
+	Protocol int `json:"protocol"`
 	// detected problems, most severe first; empty if healthy
 	Problems []Problem `json:"problems"`
 	Members  []Member  `json:"members"` // all members, ordered by start time, oldest first
@@ -86,13 +88,15 @@ const (
 
 // A Member describes one process that stores data in the cluster.
 type Member struct {
-	ID      string    `json:"id"`             // peercache.Member.Incarnation, as 16 hexadecimal digits
-	Name    string    `json:"name"`           // the member's Config.Name
-	Addr    string    `json:"addr"`           // address that peers use to connect to the member
-	Zone    string    `json:"zone,omitempty"` // the member's Config.Zone
-	Weight  int       `json:"weight"`         // the member's Config.Weight
-	State   string    `json:"state"`          // "joining", "active" or "leaving"
-	Started time.Time `json:"started"`        // start time on the member's own clock
+	ID          string    `json:"id"`             // peercache.Member.Incarnation, as 16 hexadecimal digits
+	Name        string    `json:"name"`           // the member's Config.Name
+	Addr        string    `json:"addr"`           // address that peers use to connect to the member
+	Zone        string    `json:"zone,omitempty"` // the member's Config.Zone
+	Weight      int       `json:"weight"`         // the member's Config.Weight
+	State       string    `json:"state"`          // "joining", "active" or "leaving"
+	Started     time.Time `json:"started"`        // start time on the member's own clock
+	MinProtocol int       `json:"min_protocol"`   // lowest supported version of the peer protocol
+	MaxProtocol int       `json:"max_protocol"`   // highest supported version of the peer protocol
 	// error from the status query, or empty on success
 	Absent string `json:"absent,omitempty"`
 	// the member's own status, or nil if it did not respond
@@ -135,6 +139,8 @@ type Node struct {
 	Traffic   Traffic `json:"traffic"` // peer request and connection counters
 	// consensus group state, or nil if no linearizable cache exists
 	Group *Group `json:"group,omitempty"`
+	// Incompatible is the member's peercache.Stats.IncompatiblePeers.
+	Incompatible []string `json:"incompatible,omitempty"`
 	// Faults lists errors that prevent this node from discovering its peers, or
 	// prevent the peers from discovering this node.
 	Faults []string `json:"faults,omitempty"`

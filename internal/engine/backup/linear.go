@@ -106,6 +106,7 @@ func (w *writeJob) writeLinear(ctx context.Context) error {
 				continue
 			}
 			e := protocol.Entry{Order: version.Order{Load: c.Version()}, CodecID: c.CodecID, Value: c.Value}
+			e.Meta = protocol.Metadata{Extensions: c.Extensions}.OrNil()
 			if c.Flags&protocol.FlagEvictable == 0 {
 				// Mark the entry as written rather than loaded, because a loader
 				// cannot recreate it.
@@ -166,9 +167,10 @@ func (r *restoreJob) restoreLinear(ctx context.Context, s *snapfile.Shard) error
 			continue
 		}
 		c := protocol.LinearEntry{
-			CacheKey: protocol.CacheKey{Cache: rec.Cache, Key: rec.Key},
-			CodecID:  e.CodecID,
-			Value:    e.Value,
+			CacheKey:   protocol.CacheKey{Cache: rec.Cache, Key: rec.Key},
+			CodecID:    e.CodecID,
+			Value:      e.Value,
+			Extensions: e.Extensions(),
 		}
 		if !e.Order.IsWrite() {
 			c.Flags = protocol.FlagEvictable

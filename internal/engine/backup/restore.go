@@ -337,7 +337,8 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 	}
 	e.Expires, e.MaxExpires = convert(e.Expires), convert(e.MaxExpires)
 	if m := e.Meta; m != nil {
-		e.Meta = &protocol.Metadata{StaleAt: convert(m.StaleAt), RefreshAt: convert(m.RefreshAt), Tags: m.Tags}
+		e.Meta = new(*m)
+		e.Meta.StaleAt, e.Meta.RefreshAt = convert(m.StaleAt), convert(m.RefreshAt)
 	}
 	return ""
 }

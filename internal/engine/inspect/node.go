@@ -56,10 +56,11 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 			ConnsRejected: s.Peers.Inbound.RefusedCount(),
 			Views:         v.Serial + 1,
 		},
-		Group:  s.Group(),
-		Faults: s.discoveryErrors(),
-		Caches: s.cacheReports(includeKeys),
-		Events: s.journal.list(),
+		Group:        s.Group(),
+		Faults:       s.discoveryErrors(),
+		Incompatible: s.Peers.Incompatible(),
+		Caches:       s.cacheReports(includeKeys),
+		Events:       s.journal.list(),
 	}
 	n.Peers = make([]report.Peer, 0, len(v.Members))
 	lastSeen := s.Peers.Inbound.LastHeard()

@@ -61,17 +61,20 @@ func New(p Config) *Inspector { return &Inspector{Config: p} }
 func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluster {
 	v := s.Local.View.Load()
 	c := &report.Cluster{
-		Schema:  report.Schema,
-		Time:    s.Local.Clock.Now(),
-		By:      idOf(s.Local.Incarnation),
-		Digest:  FormatDigest(v.Digest),
-		Members: make([]report.Member, len(v.Members)),
-		Shards:  make([][]int, ring.Shards),
+		Schema:   report.Schema,
+		Time:     s.Local.Clock.Now(),
+		By:       idOf(s.Local.Incarnation),
+		Digest:   FormatDigest(v.Digest),
+		Protocol: int(v.Versions.Max),
+		Members:  make([]report.Member, len(v.Members)),
+		Shards:   make([][]int, ring.Shards),
 	}
 	indexes := make(map[uint64]int, len(v.Members))
 	for i, m := range v.Members {
 		indexes[m.Incarnation] = i
 		c.Members[i] = memberOf(m.Member)
+		versions := m.SupportedVersions()
+		c.Members[i].MinProtocol, c.Members[i].MaxProtocol = int(versions.Min), int(versions.Max)
 	}
 	for shard := range c.Shards {
 		owners := v.Current.Owners(shard)

@@ -165,6 +165,7 @@ func (s *Engine) toCacheEntry(c *protocol.LinearEntry) protocol.Entry {
 		Order:   version.Order{Load: c.Version(), Write: c.Version()},
 		Flags:   c.Flags & protocol.FlagNegative,
 		CodecID: c.CodecID,
+		Meta:    protocol.Metadata{Extensions: c.Extensions}.OrNil(),
 		Value:   c.Value,
 	}
 	if c.TTL != 0 {
@@ -250,12 +251,13 @@ func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*repli
 			Base:    w.Base,
 			KeepTTL: w.KeepTTL,
 			LinearEntry: protocol.LinearEntry{
-				CacheKey: protocol.CacheKey{Cache: ns.Name, Key: w.Key},
-				OpID:     w.OpID,
-				Flags:    w.Flags,
-				CodecID:  w.CodecID,
-				Value:    w.Value,
-				TTL:      min(w.TTL, protocol.MaxTTL),
+				CacheKey:   protocol.CacheKey{Cache: ns.Name, Key: w.Key},
+				OpID:       w.OpID,
+				Flags:      w.Flags,
+				CodecID:    w.CodecID,
+				Value:      w.Value,
+				Extensions: w.Extensions,
+				TTL:        min(w.TTL, protocol.MaxTTL),
 			},
 		}
 		if w.Flags == 0 && ns.CanLoad() {

@@ -99,7 +99,7 @@ func (e *entry) expired(now time.Duration) bool { return e.expires != 0 && now >
 const entryOverhead = 250
 
 func (e *entry) size() int64 {
-	size := int64(entryOverhead + len(e.Key) + len(e.Value))
+	size := int64(entryOverhead + len(e.Key) + len(e.Value) + len(e.Extensions))
 	if e.evictable() {
 		size += slotOverhead
 	}

@@ -437,7 +437,7 @@ func chunks(writes []*Write) func(yield func([]*Write) bool) {
 }
 
 // size returns the approximate encoded size of w in bytes.
-func (w *Write) size() int { return 64 + len(w.Key) + len(w.Value) }
+func (w *Write) size() int { return 64 + len(w.Key) + len(w.Value) + len(w.Extensions) }
 
 // sizeOf returns the approximate total encoded size of writes in bytes.
 func sizeOf(writes []*Write) (size int) {

@@ -319,7 +319,7 @@ func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 // setLifetime sets the expiry and the metadata of the entry for w, whose TTL ends
 // at the given time.
 func (w *Write) setLifetime(e *protocol.Entry, now, end time.Duration) {
-	e.SetLifetime(now, end, w.Idle, w.StaleIfError, protocol.Metadata{Tags: w.Tags})
+	e.SetLifetime(now, end, w.Idle, w.StaleIfError, protocol.Metadata{Tags: w.Tags, Extensions: w.Extensions})
 }
 
 // applyLocal applies the write to the local store with a version that is higher

@@ -14,6 +14,7 @@ const (
 	FlagOmitted   = 1 << 2 // wire only: the value exceeds the receiver's size limit
 	flagIdle      = 1 << 3 // wire only: Idle and MaxExpires follow Expires
 	flagMetadata  = 1 << 4 // wire only: Meta precedes the value
+	flagExtended  = 1 << 5 // wire only: Meta.Extensions precedes the value
 )
 
 // Version returns the version that is exposed to callers. For a written value,
@@ -238,6 +239,9 @@ func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	if e.Meta != nil {
 		flags |= flagMetadata
 	}
+	if e.Extensions() != "" {
+		flags |= flagExtended
+	}
 	b = wire.AppendByte(b, flags)
 	b = wire.AppendUint16(b, e.CodecID)
 	b = appendOrder(b, e.Order)
@@ -247,6 +251,9 @@ func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	}
 	if e.Meta != nil {
 		b = t.appendMetadata(b, e.Meta)
+	}
+	if flags&flagExtended != 0 {
+		b = wire.AppendExtensions(b, e.Extensions())
 	}
 	return wire.AppendUvarint(b, uint64(len(e.Value)))
 }
@@ -263,10 +270,14 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 			e.MaxExpires = 0
 		}
 	}
+	var meta Metadata
 	if e.Flags&flagMetadata != 0 {
-		e.Flags &^= flagMetadata
-		e.Meta = t.readMetadata(r)
+		meta = t.readMetadata(r)
 	}
+	if e.Flags&flagExtended != 0 {
+		meta.Extensions = r.Extensions()
+	}
+	e.Flags, e.Meta = e.Flags&^(flagMetadata|flagExtended), meta.OrNil()
 	e.Value = r.Bytes(MaxValueBytes)
 	return e
 }

@@ -25,6 +25,9 @@ type Forward struct {
 	Op     uint8
 	Digest uint64 // digest of the original sender's view
 	Clock  uint64 // reading of the original sender's hybrid logical clock
+	// Extensions holds the unknown header fields of the relayed request. They travel
+	// in the frame header of each hop, and Append does not encode them.
+	Extensions wire.Extensions
 }
 
 // Append appends the header of an OpForward. The caller appends the body of the

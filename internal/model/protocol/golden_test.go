@@ -6,6 +6,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -20,9 +21,7 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-var updateGolden = flag.Bool("golden", false, "regenerate the golden file")
-
-const goldenFile = "testdata/bodies.txt"
+var updateGolden = flag.Bool("golden", false, "add missing samples to the golden file of MaxVersion")
 
 // goldenBodies returns sample encodings of all requests and replies, keyed by
 // name.
@@ -297,6 +296,28 @@ func goldenBodies() map[string][]byte {
 	bodies["sync tags reply"] = (&TagPage{Deletions: deletions, Seq: 301, More: true}).Encode()
 
 	partial := &PartialWriteError{Missing: []ring.Member{a, b}, Err: context.Canceled}
+	bodies["clear"] = EncodeClear(5, "users", 99, []int{0, 7})
+	bodies["clear reply"] = EncodeClearResponse(nil)
+	bodies["clear reply partial"] = EncodeClearResponse(partial)
+	bodies["unreachable rejected"] = EncodeUnreachable(Unreachable{UnreachableRejected, 2, "busy"})
+
+	const extensions = "\x40\x03new"
+	tagged.Meta = &Metadata{Extensions: extensions}
+	bodies["entry extended"] = t.AppendEntry(nil, &tagged)
+	bodies["write extended"] = encodeWrites("users", 99, Write{Key: "42", Extensions: extensions})
+	entry.Flags, entry.RollbackVersion, entry.Extensions = FlagRollback, v(2), extensions
+	bodies["linear entry extended"] = entry.Append(nil)
+	member.Rejoins, member.Versions, member.Unknown = 2, Versions{3, 4}, extensions
+	bodies["node metadata extended"] = member.Encode()
+	group.Extensions = extensions
+	bodies["epoch extended"] = group.Append(nil)
+	for op := uint8(1); op < NumOps; op++ {
+		bodies["code of operation "+OpText(op)] = []byte{op}
+	}
+	for code := range uint8(numReplyCodes) {
+		bodies["code of reply "+ReplyText(code)] = []byte{code}
+	}
+
 	bodies["write reply"] = EncodeOutcomes([]WriteOutcome{
 		{
 			Kind:    outcomeDone,
@@ -324,21 +345,33 @@ func goldenBodies() map[string][]byte {
 	return bodies
 }
 
-// TestGoldenBodies compares the encodings with the golden file to detect
-// changes to the wire format.
+// TestGoldenBodies checks that this build still produces the recorded bytes of every
+// protocol version that it supports. The -golden flag never changes a recorded
+// sample. A new encoding needs a new sample name and a new protocol version.
 func TestGoldenBodies(t *testing.T) {
-	var lines []string
-	for name, body := range goldenBodies() {
-		lines = append(lines, name+": "+hex.EncodeToString(body))
+	for v := MinVersion; v <= MaxVersion; v++ {
+		file := fmt.Sprintf("testdata/bodies-v%d.txt", v)
+		golden, err := os.ReadFile(file)
+		if !*updateGolden || v != MaxVersion {
+			require.NoError(t, err)
+		}
+		bodies := goldenBodies()
+		for line := range strings.Lines(string(golden)) {
+			name, want, _ := strings.Cut(strings.TrimRight(line, "\r\n"), ": ")
+			require.Equal(t, want, hex.EncodeToString(bodies[name]),
+				"the encoding of %q in version %d has changed; see docs/PROTOCOL.md", name, v)
+			delete(bodies, name)
+		}
+		if v < MaxVersion || len(bodies) == 0 {
+			continue
+		}
+		added := slices.Sorted(maps.Keys(bodies))
+		require.True(t, *updateGolden, "%s lacks the samples %q; run the test with -golden", file, added)
+		for _, name := range added {
+			golden = fmt.Appendf(golden, "%s: %x\n", name, bodies[name])
+		}
+		require.NoError(t, os.WriteFile(file, golden, 0o644))
 	}
-	slices.Sort(lines)
-	got := strings.Join(lines, "\n") + "\n"
-	if *updateGolden {
-		require.NoError(t, os.WriteFile(goldenFile, []byte(got), 0o644))
-	}
-	golden, err := os.ReadFile(goldenFile)
-	require.NoError(t, err)
-	require.Equal(t, string(golden), got)
 }
 
 func encodeWrites(cache string, until uint64, writes ...Write) []byte {

@@ -33,6 +33,8 @@ type Group struct {
 	// Dead lists the processes in the fields above that have been proven dead or
 	// declared dead by an operator.
 	Dead []uint64
+	// Extensions holds the fields that a newer build has added to the state.
+	Extensions wire.Extensions
 }
 
 // GroupSettings are the settings that all members of a group must agree on.
@@ -166,7 +168,7 @@ func (g *Group) Append(b []byte) []byte {
 			b = e.Members[i].append(b)
 		}
 	}
-	return b
+	return wire.AppendExtensions(b, g.Extensions)
 }
 
 func (m *GroupMember) append(b []byte) []byte {
@@ -274,6 +276,7 @@ func ReadGroup(body []byte, checkAddr func(string) error) (*Group, error) {
 		}
 		g.Epochs = append(g.Epochs, e)
 	}
+	g.Extensions = r.Extensions()
 	if g.Generation == 0 || len(g.Epochs) == 0 || len(g.Voters) == 0 {
 		r.Fail("group has no generation, epochs or voters")
 	}

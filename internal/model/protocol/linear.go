@@ -61,6 +61,7 @@ type LinearEntry struct {
 	// RollbackVersion is the original version of the restored value. It is set
 	// only if the entry has FlagRollback.
 	RollbackVersion version.Version
+	Extensions      wire.Extensions // see Metadata.Extensions
 }
 
 // Version returns the version that is exposed to callers.
@@ -86,11 +87,11 @@ func (c *LinearEntry) Append(b []byte) []byte {
 	if c.Flags&FlagRollback != 0 {
 		b = AppendVersion(b, c.RollbackVersion)
 	}
-	return b
+	return wire.AppendExtensions(b, c.Extensions)
 }
 
 // minLinearEntryBytes is the minimum size of an encoded LinearEntry.
-const minLinearEntryBytes = 32
+const minLinearEntryBytes = 33
 
 // readLinearEntry decodes a LinearEntry. The entry's Value aliases the buffer
 // of r.
@@ -103,6 +104,7 @@ func readLinearEntry(r *wire.Reader) LinearEntry {
 	if c.Flags&FlagRollback != 0 {
 		c.RollbackVersion = ReadVersion(r)
 	}
+	c.Extensions = r.Extensions()
 	return c
 }
 

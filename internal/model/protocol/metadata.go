@@ -21,10 +21,14 @@ type Metadata struct {
 	// 0 if the value is never refreshed.
 	RefreshAt time.Duration
 	Tags      Tags
+	// Extensions holds the fields that a newer build has added to the entry. They
+	// are stored, replicated and saved in snapshots with the entry.
+	Extensions wire.Extensions
 }
 
-// MaxMetadataBytes is an upper bound on the encoded size of a Metadata.
-const MaxMetadataBytes = 2*(10+8) + 2 + MaxTags*tagBytes
+// MaxMetadataBytes is an upper bound on the encoded size of a Metadata,
+// excluding the contents of its extensions.
+const MaxMetadataBytes = 2*(10+8) + 2 + MaxTags*tagBytes + 2
 
 // OrNil returns a pointer to a copy of m, or nil if m is zero.
 func (m Metadata) OrNil() *Metadata {
@@ -63,6 +67,14 @@ func (e *Entry) Tags() Tags {
 	return e.Meta.Tags
 }
 
+// Extensions returns the unknown fields of the entry.
+func (e *Entry) Extensions() wire.Extensions {
+	if e.Meta == nil {
+		return ""
+	}
+	return e.Meta.Extensions
+}
+
 // FreshUntil returns the time at which the entry expires or becomes stale, or 0
 // if it does neither.
 func (e *Entry) FreshUntil() time.Duration {
@@ -94,15 +106,15 @@ func (e *Entry) PayloadSize() int {
 	if e.Meta == nil {
 		return len(e.Value)
 	}
-	return len(e.Value) + MaxMetadataBytes
+	return len(e.Value) + MaxMetadataBytes + len(e.Meta.Extensions)
 }
 
 func (t *EntryCodec) appendMetadata(b []byte, m *Metadata) []byte {
 	return appendTags(t.appendExpiry(t.appendExpiry(b, m.StaleAt), m.RefreshAt), m.Tags)
 }
 
-func (t *EntryCodec) readMetadata(r *wire.Reader) *Metadata {
-	return Metadata{StaleAt: t.readExpiry(r), RefreshAt: t.readExpiry(r), Tags: readTags(r)}.OrNil()
+func (t *EntryCodec) readMetadata(r *wire.Reader) Metadata {
+	return Metadata{StaleAt: t.readExpiry(r), RefreshAt: t.readExpiry(r), Tags: readTags(r)}
 }
 
 // readLifetime decodes a duration and clamps it to [0, MaxTTL].

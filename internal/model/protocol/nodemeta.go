@@ -1,8 +1,10 @@
 package protocol
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"math"
 
 	"github.com/peercache/peercache/internal/model/ring"
@@ -26,6 +28,17 @@ type NodeMeta struct {
 	// KnowsGroup is set once the member has joined a consensus group. A process
 	// that sees the flag does not found a group of its own.
 	KnowsGroup bool
+	// Versions is the published range of protocol versions, which may be zero. Use
+	// SupportedVersions to read it.
+	Versions Versions
+	// Unknown holds the encoded fields that this build does not know, so that Encode
+	// can pass them on.
+	Unknown string
+}
+
+// SupportedVersions returns the protocol versions that the member supports.
+func (a *NodeMeta) SupportedVersions() Versions {
+	return cmp.Or(a.Versions, Versions{firstVersion, firstVersion})
 }
 
 // Encode returns the wire encoding of the metadata. It does not include the
@@ -65,11 +78,13 @@ func (a *NodeMeta) Encode() []byte {
 	if a.KnowsGroup {
 		number(tagKnowsGroup, 1)
 	}
-	return b
+	if a.Versions != (Versions{}) {
+		b = wire.AppendUint16(wire.AppendUint16(append(b, tagVersions, 4), a.Versions.Min), a.Versions.Max)
+	}
+	return append(b, a.Unknown...)
 }
 
-// decodeField validates one tagged field and stores it in a. It ignores unknown
-// tags.
+// decodeField validates one tagged field and stores it in a.
 func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	text := func(upper int) (string, error) {
 		if len(value) > upper {
@@ -123,6 +138,17 @@ func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	case tagKnowsGroup:
 		v, err = number(0, 1)
 		a.KnowsGroup = v == 1
+	case tagVersions:
+		r := wire.NewReader(value)
+		a.Versions = Versions{r.Uint16(), r.Uint16()}
+		if r.End() != nil || a.Versions.Min < firstVersion || a.Versions.Min > a.Versions.Max {
+			return errBadNodeMeta
+		}
+	default:
+		if wire.IsCritical(tag) {
+			return fmt.Errorf("%w: unknown critical field %d", errBadNodeMeta, tag)
+		}
+		a.Unknown += string([]byte{tag, byte(len(value))}) + string(value)
 	}
 	return err
 }
@@ -138,11 +164,14 @@ func (a *NodeMeta) ValueLimit() int {
 
 // Node metadata is encoded as a version byte followed by a list of fields, at
 // most MaxNodeMetaBytes in total. Each field consists of a tag byte, a length
-// byte and the value. Decoders skip unknown tags, so fields can be added
-// without changing the version.
+// byte and the value. Decoders keep unknown fields unless they are critical, so
+// fields can be added without changing the version.
 const (
 	nodeMetaVersion  = 1
-	MaxNodeMetaBytes = 410
+	MaxNodeMetaBytes = 512
+	// MaxInitialNodeMetaBytes limits the metadata of a starting node. The rest is
+	// reserved for fields that are set at run time or added by later releases.
+	MaxInitialNodeMetaBytes = 416
 
 	tagAddr              = 1
 	tagName              = 2
@@ -157,6 +186,7 @@ const (
 	tagToken             = 11
 	tagRejoins           = 12
 	tagKnowsGroup        = 13
+	tagVersions          = 14
 )
 
 var errBadNodeMeta = errors.New("peercache: malformed node metadata")

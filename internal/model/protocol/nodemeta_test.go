@@ -114,11 +114,13 @@ func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
 		require.ErrorIs(t, err, errBadNodeMeta, name)
 	}
 
-	a, err := DecodeNodeMeta(1, with(slices.Concat(long(99, 100), field(0), field(255, 1))...), checkAddr)
-	require.NoError(t, err, "unknown fields must be skipped")
+	unknown := slices.Concat(long(99, 100), field(0), field(127, 1))
+	a, err := DecodeNodeMeta(1, with(unknown...), checkAddr)
+	require.NoError(t, err, "unknown fields must be kept")
 	require.Equal(
 		t,
 		NodeMeta{
+			Unknown:           string(unknown),
 			Member:            ring.Member{Addr: "a:1", Weight: 1, State: ring.Active, Incarnation: 1},
 			ReplicationFactor: 1,
 			Algorithm:         1,

@@ -28,6 +28,8 @@ type Write struct {
 	Cond         bool // whether to write only if the key's version equals Base
 	Base         version.Version
 	Retry        bool // whether another owner may have applied an earlier attempt
+	// Extensions becomes the Metadata.Extensions of the written entry.
+	Extensions wire.Extensions
 }
 
 const (
@@ -36,6 +38,7 @@ const (
 	writeRetry
 	writeIdle
 	writeMetadata
+	writeExtended
 )
 
 // AppendWrites appends the header of an OpWrite body. The caller must then
@@ -68,6 +71,9 @@ func (w *Write) AppendHead(b []byte) []byte {
 	if w.StaleIfError != 0 || w.Tags != "" {
 		options |= writeMetadata
 	}
+	if w.Extensions != "" {
+		options |= writeExtended
+	}
 	b = wire.AppendByte(b, options)
 	b = wire.AppendUint64(b, w.OpID)
 	b = wire.AppendString(b, w.Key)
@@ -82,6 +88,9 @@ func (w *Write) AppendHead(b []byte) []byte {
 	}
 	if w.Cond {
 		b = AppendVersion(b, w.Base)
+	}
+	if w.Extensions != "" {
+		b = wire.AppendExtensions(b, w.Extensions)
 	}
 	return wire.AppendUvarint(b, uint64(len(w.Value)))
 }
@@ -109,6 +118,9 @@ func (w *Write) Read(r *wire.Reader) {
 	}
 	if w.Cond {
 		w.Base = ReadVersion(r)
+	}
+	if options&writeExtended != 0 {
+		w.Extensions = r.Extensions()
 	}
 	w.Value = r.Bytes(MaxValueBytes)
 }

@@ -16,9 +16,9 @@
 //	...     ...   body
 //
 // A tag with the high bit set is critical: a receiver that does not recognize
-// it rejects the frame with [ErrCritical]. Other unknown tags are skipped,
-// which allows the format to be extended compatibly. The golden files in
-// testdata pin the current encoding.
+// it rejects the frame with [ErrCritical]. Other unknown tags are kept as
+// [Extensions], which allows the format to be extended compatibly. The golden
+// files in testdata pin the current encoding.
 //
 // Every size is checked against a limit before memory is allocated for it.
 package wire

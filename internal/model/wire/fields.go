@@ -6,8 +6,10 @@ import (
 	"time"
 )
 
-// MaxFields is the maximum total size, in bytes, of a frame's fields.
-const MaxFields = 1024
+// MaxFields is the maximum total size, in bytes, of a frame's fields. The known
+// fields need less than 1,024 bytes, so a relay can always add them to the
+// extensions that it passes on.
+const MaxFields = 1024 + MaxFrameExtensions
 
 // Field tags. The high bit (tagCritical) marks a field that the receiver must
 // understand.
@@ -63,6 +65,8 @@ type Fields struct {
 	// tracer. A value longer than MaxTrace bytes is omitted by the sender and
 	// ignored by the receiver.
 	Trace string
+	// Extensions holds the unknown fields, at most MaxFrameExtensions bytes.
+	Extensions Extensions
 }
 
 // maxDeadline is the largest deadline, in microseconds, that fits in a
@@ -84,7 +88,7 @@ func micros(d time.Duration) uint64 {
 
 // size returns the encoded size of f in bytes.
 func (f *Fields) size() int {
-	n := 0
+	n := len(f.Extensions)
 	if f.Deadline != 0 {
 		n += fieldSize
 	}
@@ -145,7 +149,7 @@ func (f *Fields) append(dst []byte) []byte {
 	if f.hasTrace() {
 		dst = f.appendTrace(dst)
 	}
-	return dst
+	return append(dst, f.Extensions...)
 }
 
 func (f *Fields) appendChain(dst []byte) []byte {
@@ -173,12 +177,12 @@ func (f *Fields) parse(b []byte) error {
 		} else {
 			seen[tag>>6] |= bit
 		}
-		n, k := binary.Uvarint(b[1:])
-		if k <= 0 || n > uint64(len(b)-1-k) {
+		value, rest, ok := cutField(b)
+		if !ok {
 			return fmt.Errorf("%w: field %d is truncated", ErrMalformed, tag)
 		}
-		value := b[1+k : 1+k+int(n)]
-		b = b[1+k+int(n):]
+		field := b[:len(b)-len(rest)]
+		b = rest
 
 		var v uint64
 		switch tag &^ tagCritical {
@@ -214,8 +218,11 @@ func (f *Fields) parse(b []byte) error {
 				f.Trace = string(value)
 			}
 		default:
-			if tag&tagCritical != 0 {
+			if IsCritical(tag) {
 				return &CriticalError{Tag: tag}
+			}
+			if f.Extensions += Extensions(field); len(f.Extensions) > MaxFrameExtensions {
+				return fmt.Errorf("%w: unknown fields exceed %d bytes", ErrMalformed, MaxFrameExtensions)
 			}
 		}
 	}

@@ -13,12 +13,12 @@ import (
 // Limits on the resources that gossip uses.
 const (
 	// MaxMeta is the maximum size of a member's metadata, in bytes.
-	MaxMeta = 400
+	MaxMeta = 512
 	// MaxPacket is the maximum size of a packet, in bytes. Link.Send is never
 	// called with a larger packet, and Gossip.Packet drops larger packets.
 	MaxPacket = 16 << 10
 	// MaxStream is the maximum size, in bytes, of the single message that a
-	// stream carries in each direction. It is enough for 2,000 members with
+	// stream carries in each direction. It is enough for 1,700 members with
 	// MaxMeta bytes of metadata each.
 	MaxStream = 1 << 20
 	// MaxStreams is the maximum number of open streams, inbound and outbound

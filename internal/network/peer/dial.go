@@ -20,7 +20,10 @@ import (
 // on conn.
 func (p *Pool) handshakeConfig(conn net.Conn) (mux.Local, error) {
 	channel, err := p.link.channelBinding(conn)
+	versions := p.handshakeVersions()
 	return mux.Local{
+		MinVersion: versions.Min,
+		MaxVersion: versions.Max,
 		Self: mux.Identity{
 			Cluster:     p.link.Path,
 			Name:        p.Name,
@@ -66,6 +69,7 @@ func (p *Pool) dial(
 	case o.Panicked != nil:
 		return nil, nil, fmt.Errorf("%v: %w", hostDial, o.Panicked)
 	case d.err != nil && d.conn != nil:
+		p.noteIncompatible(addr, d.err)
 		p.hooks.Replaced(addr, d.err)
 		return nil, nil, explainRefusal(d.err)
 	case d.err != nil:

@@ -29,6 +29,7 @@ func (p *Pool) callVia(
 	}
 	f.To = r.Incarnation
 	req := mux.Request{Op: protocol.OpForward, Body: f.Append(make([]byte, 0, 128+len(body)))}
+	req.Fields.Extensions = f.Extensions
 	if len(body) <= mux.MaxFrameBody/2 {
 		req.Body = append(req.Body, body...)
 	} else {
@@ -78,7 +79,10 @@ func (p *Pool) callVia(
 
 // newForward returns the forwarding header for a request from this node.
 func (p *Pool) newForward(req *mux.Request) protocol.Forward {
-	return protocol.Forward{From: p.Self(), Op: req.Op, Digest: p.View.Load().Digest, Clock: p.HLC.Read()}
+	return protocol.Forward{
+		From: p.Self(), Op: req.Op, Digest: p.View.Load().Digest, Clock: p.HLC.Read(),
+		Extensions: req.Fields.Extensions,
+	}
 }
 
 // callRelayed sends req to r through its relay. ok is false if r has no relay
@@ -111,6 +115,7 @@ func (p *Pool) ServeForward(
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
+	f.Extensions = req.Fields.Extensions
 	inner := req // the copy shares req's reply reservation
 	inner.Op, inner.Body = f.Op, body
 	inner.Fields.Digest, inner.Fields.Clock = f.Digest, f.Clock
@@ -190,6 +195,7 @@ func (p *Pool) forwardDirect(
 	onProgress func(mux.Reply),
 ) (mux.Reply, error) {
 	req := mux.Request{Op: protocol.OpForward, Body: append(f.Append(make([]byte, 0, 128+len(body))), body...)}
+	req.Fields.Extensions = f.Extensions
 	link, timeout := r.connectorFor(&req), p.Timeouts.SilenceTimeout
 	switch {
 	case f.Op == protocol.OpPing:

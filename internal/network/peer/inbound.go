@@ -160,6 +160,7 @@ func (in *Inbound) accept(c *inboundConn) {
 		// Discovery dials this node whenever a seed is an alias of its address.
 		if !IsSelf(err) {
 			in.countRefused()
+			in.p.noteIncompatible(c.remote, err)
 			in.logRefused(c.remote, err)
 		}
 	}

@@ -92,7 +92,8 @@ type Pool struct {
 	limiter callLimiter // limit on in-flight requests across all peers
 	Hedges  atomic.Int64
 
-	preconnect preconnector
+	preconnect   preconnector
+	incompatible incompatibleSet
 
 	searchDone task.Signal // fired when a relay search finishes
 

@@ -9,6 +9,7 @@ package cluster
 import (
 	"cmp"
 	"encoding/binary"
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -41,6 +42,14 @@ type View struct {
 
 	algorithm         uint8 // placement algorithm of the tables
 	replicationFactor int   // number of copies of each shard
+
+	// Versions is the range of protocol versions that all members support. Its Max
+	// is the cluster's protocol version. It falls when an older build joins, so a
+	// feature must check it on every use. It is zero if there are no members.
+	Versions protocol.Versions
+	// Incompatible describes the live processes that were left out of Members
+	// because they support none of these versions.
+	Incompatible []string
 
 	// MinValueLimit and MaxValueLimit are the lowest and highest value size
 	// limits among the members.
@@ -253,11 +262,12 @@ func (v *View) ValueLimit(incarnation uint64) int {
 // nil. If the membership has not changed, Next returns the preceding view
 // itself.
 func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.Duration) *View {
-	members = withoutReplaced(members)
-	if before != nil && slices.Equal(members, before.Members) {
+	members, versions, incompatible := withoutIncompatible(withoutReplaced(members))
+	if before != nil && slices.Equal(members, before.Members) && slices.Equal(incompatible, before.Incompatible) {
 		return before
 	}
 	v := &View{grace: grace, Members: members, Since: now, MinValueLimit: protocol.MaxValueBytes}
+	v.Versions, v.Incompatible = versions, incompatible
 
 	algorithm, copies := uint8(ring.Algorithm), 1
 	var current, target []ring.Member
@@ -301,6 +311,30 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 		}
 	}
 	return v
+}
+
+// withoutIncompatible removes, in place, each member that has no protocol version in
+// common with the older members. members must be sorted by incarnation.
+//
+// The handshake normally refuses such a member. However, two processes that are
+// incompatible with each other can join through different members at the same time.
+// All nodes then make the same choice, and keep the process that started first.
+func withoutIncompatible(
+	members []protocol.NodeMeta,
+) (kept []protocol.NodeMeta, common protocol.Versions, incompatible []string) {
+	if len(members) > 0 {
+		common = members[0].SupportedVersions()
+	}
+	kept = members[:0]
+	for _, m := range members {
+		if narrowed, ok := common.Intersect(m.SupportedVersions()); ok {
+			kept, common = append(kept, m), narrowed
+		} else {
+			incompatible = append(incompatible, fmt.Sprintf("%s supports versions %v, the cluster supports %v",
+				m.Addr, m.SupportedVersions(), common))
+		}
+	}
+	return kept, common, incompatible
 }
 
 // withoutReplaced sorts members by incarnation and removes duplicates, keeping

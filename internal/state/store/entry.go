@@ -8,6 +8,7 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
@@ -53,6 +54,7 @@ func EntryOf(m bytestore.Meta, stored []byte) protocol.Entry {
 		e.Meta = new(protocol.Metadata)
 		e.Value, *e.Meta = SplitValue(m.Flags, stored)
 		e.Meta.Tags = protocol.Tags(strings.Clone(string(e.Meta.Tags)))
+		e.Meta.Extensions = wire.Extensions(strings.Clone(string(e.Meta.Extensions)))
 	}
 	return e
 }
@@ -60,17 +62,18 @@ func EntryOf(m bytestore.Meta, stored []byte) protocol.Entry {
 // The bytestore has no field for a protocol.Metadata. An entry that has metadata
 // is stored with flagMetadata set, and with this trailer after its value:
 //
-//	StaleAt    8 bytes
-//	RefreshAt  8 bytes
-//	Tags       8 bytes per tag
-//	size       1 byte, the size of the three fields above
+//	StaleAt     8 bytes
+//	RefreshAt   8 bytes
+//	Tags        8 bytes per tag
+//	Extensions  usually empty
+//	sizes       1 byte each for the sizes of Tags and Extensions
 const (
 	flagMetadata = 1 << 6 // internal to this package; never sent to peers
 	timesBytes   = 16
 )
 
-// Assert at compile time that the size of a trailer fits in one byte.
-const _ = uint8(timesBytes + 8*protocol.MaxTags)
+// Assert at compile time that each size fits in one byte.
+const _ = uint8(max(8*protocol.MaxTags, wire.MaxRecordExtensions))
 
 // storedValue returns the bytes to store for e. It copies the value only if e
 // has metadata.
@@ -79,11 +82,12 @@ func storedValue(e *protocol.Entry) []byte {
 	if m == nil {
 		return e.Value
 	}
-	size := timesBytes + len(m.Tags)
-	b := append(make([]byte, 0, len(e.Value)+size+1), e.Value...)
+	size := timesBytes + len(m.Tags) + len(m.Extensions) + 2
+	b := append(make([]byte, 0, len(e.Value)+size), e.Value...)
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.StaleAt))
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.RefreshAt))
-	return append(append(b, m.Tags...), byte(size))
+	b = append(append(b, m.Tags...), m.Extensions...)
+	return append(b, byte(len(m.Tags)), byte(len(m.Extensions)))
 }
 
 // HasMetadata reports whether a stored entry with the given flags has a trailer.
@@ -91,19 +95,21 @@ func HasMetadata(flags uint8) bool { return flags&flagMetadata != 0 }
 
 // SplitValue separates the stored bytes of an entry into its value and its
 // metadata, which is zero if the entry has none. It does not allocate, so the
-// tags are valid only as long as the stored bytes are unchanged.
+// tags and extensions are valid only while the stored bytes are unchanged.
 func SplitValue(flags uint8, stored []byte) (value []byte, m protocol.Metadata) {
 	if !HasMetadata(flags) {
 		return stored, m
 	}
-	last := len(stored) - 1
-	end := last - int(stored[last])
-	trailer := stored[end:last]
-	tags := trailer[timesBytes:]
+	last := len(stored) - 2
+	tagsSize, extensionsSize := int(stored[last]), int(stored[last+1])
+	end := last - timesBytes - tagsSize - extensionsSize
+	trailer := stored[end:]
+	lists := unsafe.String(&trailer[timesBytes], tagsSize+extensionsSize)
 	return stored[:end:end], protocol.Metadata{
-		StaleAt:   time.Duration(binary.LittleEndian.Uint64(trailer)),
-		RefreshAt: time.Duration(binary.LittleEndian.Uint64(trailer[8:])),
-		Tags:      protocol.Tags(unsafe.String(unsafe.SliceData(tags), len(tags))),
+		StaleAt:    time.Duration(binary.LittleEndian.Uint64(trailer)),
+		RefreshAt:  time.Duration(binary.LittleEndian.Uint64(trailer[8:])),
+		Tags:       protocol.Tags(lists[:tagsSize]),
+		Extensions: wire.Extensions(lists[tagsSize:]),
 	}
 }
 
