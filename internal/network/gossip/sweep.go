@@ -216,17 +216,26 @@ func (t *table) resetPings() {
 // The following functions encode messages in memberlist's wire format.
 
 func pingPacket(seq uint32, node, source string) []byte {
-	b := appendUintField([]byte{kindPing, 0x83}, "SeqNo", seq)
+	b := appendUintField([]byte{kindPing, 0x85}, "SeqNo", seq)
 	b = appendStringField(b, "Node", node)
-	return appendStringField(b, "SourceNode", source)
+	return appendSource(b, source)
 }
 
 func indirectPingPacket(seq uint32, node, source string) []byte {
-	b := appendUintField([]byte{kindIndirectPing, 0x85}, "SeqNo", seq)
+	b := appendUintField([]byte{kindIndirectPing, 0x87}, "SeqNo", seq)
 	b = appendStringField(b, "Target", string(dummyIP))
 	b = appendUintField(b, "Port", dummyPort)
 	b = appendStringField(b, "Node", node)
-	return appendStringField(b, "SourceNode", source)
+	return appendSource(b, source)
+}
+
+// appendSource appends the three fields that say where to send the ack. Without
+// an address, memberlist would parse the sender's logAddr instead, and would not
+// respond to a member that has an IPv6 address or no address.
+func appendSource(b []byte, name string) []byte {
+	b = appendStringField(b, "SourceAddr", string(dummyIP))
+	b = appendUintField(b, "SourcePort", dummyPort)
+	return appendStringField(b, "SourceNode", name)
 }
 
 func suspectPacket(inc uint32, node, from string) []byte {
