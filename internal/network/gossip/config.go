@@ -148,7 +148,8 @@ type Config struct {
 	// not know the local member, or may consider it dead. Returning an error
 	// cancels the push/pull. BeforePushPull may block until ctx is done.
 	BeforePushPull func(ctx context.Context, addr string) error
-	// Logger receives memberlist's log output. If nil, the output is discarded.
+	// Logger receives memberlist's log output and this package's warnings. If
+	// nil, the output is discarded.
 	Logger *slog.Logger
 }
 

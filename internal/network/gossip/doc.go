@@ -30,9 +30,8 @@
 //     unblocks each of them.
 //   - Memberlist trusts the sizes in the messages that it decodes, and decodes
 //     them in goroutines where a panic cannot be recovered. All input is
-//     therefore validated first (validate.go). Only flat maps of known types
-//     with consistent sizes are accepted, without compression, encryption or
-//     nesting.
+//     therefore validated first (validate.go). Only known message types with
+//     consistent sizes and limited nesting are accepted.
 //   - Memberlist rarely notifies a suspect of the suspicion, and never notifies
 //     a healthy member that has been declared dead. This package resends
 //     accusations to the accused member, and starts a push/pull with any sender
@@ -44,4 +43,28 @@
 // or labels. A stream carries one memberlist message in each direction,
 // prefixed with its length as a big-endian uint32. The payload of an ack is the
 // sender's wall-clock time in Unix microseconds, as a big-endian uint64.
+//
+// # Dependence on memberlist's private formats
+//
+// Memberlist does not export its message types. This package reads or builds
+// messages where the public API has no equivalent:
+//
+//   - validate.go parses all input, because no delegate runs before decoding.
+//   - table.go and refute.go read, resend and downgrade accusations. The API
+//     exposes neither suspicions nor incarnation numbers, cannot veto a death,
+//     and reports a graceful leave in the same way as a death.
+//   - sweep.go builds pings, indirect pings and suspect messages. The API has
+//     only Memberlist.Ping, which blocks a goroutine for each member. The
+//     transport could not distinguish its pings from memberlist's own probes,
+//     which it skips and throttles, and counts toward the limit on relaying.
+//   - overload.go classifies outgoing packets, because memberlist's intervals
+//     cannot be changed while it runs.
+//   - transport.go tracks pings and leave messages, and injects acks, because
+//     neither a probe nor Memberlist.Leave can be canceled.
+//
+// A build may select a newer memberlist than its peers use. The protocol version
+// is therefore pinned, unknown fields are passed to memberlist unchanged, and a
+// warning is logged if memberlist's own messages fail validation. testdata/v3
+// holds messages that every release must accept, and CI runs the tests against
+// the latest release too.
 package gossip

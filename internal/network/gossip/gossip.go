@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/base/task"
 )
 
@@ -29,6 +30,8 @@ type Gossip struct {
 	sweeper   sweeper
 	lifecycle lifecycle
 	drops     dropCounts
+	clock     clock.Clock
+	warnings  clock.Throttle // limits the rate of warnIncompatible
 	lastDeath deathRecord
 	inbox     chan packet
 	lost      chan string   // names of senders that are not in the member list
@@ -82,6 +85,7 @@ func Start(cfg Config) (*Gossip, error) {
 	}
 	g := &Gossip{
 		cfg:       cfg,
+		clock:     clock.NewSystem(),
 		timing:    newTiming(cfg.Interval, cfg.Timeout),
 		table:     newTable(cfg.Name, newTiming(cfg.Interval, cfg.Timeout)),
 		inbox:     make(chan packet, inboxSize),

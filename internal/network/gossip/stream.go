@@ -81,6 +81,9 @@ func (s *stream) Write(p []byte) (int, error) {
 	if len(p) > MaxStream {
 		return 0, fmt.Errorf("peercache: gossip: state of %d bytes is too large to send", len(p))
 	}
+	if err := validateStream(p, nil); err != nil {
+		s.g.warnIncompatible(err)
+	}
 	b := binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(p)), uint32(len(p)))
 	if s.inbound {
 		s.response = append(b, p...) // A stream carries only one response.

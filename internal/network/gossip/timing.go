@@ -78,12 +78,19 @@ func (p timing) suspicionMult(n int) int {
 // a new value, because memberlist modifies its configuration.
 func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Config {
 	return &memberlist.Config{
-		Name:            name,
-		BindAddr:        dummyHost,
-		BindPort:        dummyPort, // also memberlist's default for a missing port
-		AdvertiseAddr:   dummyHost,
-		AdvertisePort:   dummyPort,
-		ProtocolVersion: memberlist.ProtocolVersionMax,
+		Name:          name,
+		BindAddr:      dummyHost,
+		BindPort:      dummyPort, // also memberlist's default for a missing port
+		AdvertiseAddr: dummyHost,
+		AdvertisePort: dummyPort,
+
+		// These fields determine the wire format, which must not depend on the
+		// release of memberlist that a build selects.
+		ProtocolVersion:         5,
+		EnableCompression:       false,
+		Keyring:                 nil,
+		Label:                   "",
+		MsgpackUseNewTimeFormat: false,
 
 		ProbeInterval:  p.interval,
 		ProbeTimeout:   p.ack,
@@ -109,9 +116,7 @@ func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Co
 		// Limit the queue between memberlist's two packet goroutines; excess
 		// messages are dropped. Memberlist's only other buffer is the broadcast
 		// queue, which holds one message per member.
-		HandoffQueueDepth: 512,
-		// validatePacket rejects compressed messages.
-		EnableCompression:  false,
+		HandoffQueueDepth:  512,
 		RequireNodeNames:   true,
 		QueueCheckInterval: time.Minute, // zero would cause a busy loop
 		DNSConfigPath:      "/dev/null", // unused, because there are no DNS lookups

@@ -115,7 +115,7 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 // to is empty if the packet is skipped. Its pings are still recorded, because
 // memberlist waits for the ack of a relayed ping even if the ping was not sent.
 func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
-	_ = validatePacket(b, func(m message) {
+	err := validatePacket(b, func(m message) {
 		t.g.table.observe(m)
 		t.mu.Lock()
 		defer t.mu.Unlock()
@@ -128,6 +128,9 @@ func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
 			t.leaveSent[to]++
 		}
 	})
+	if err != nil {
+		t.g.warnIncompatible(err)
+	}
 }
 
 // expireLocked removes the pings whose ack timeout has passed. t.mu must be

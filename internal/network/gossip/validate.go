@@ -5,6 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"time"
+	"unicode/utf8"
+
+	"github.com/hashicorp/memberlist"
 )
 
 // Message types, as defined in memberlist's net.go. The types that are omitted
@@ -22,13 +26,6 @@ const (
 	kindNack         = 11
 	kindCRC          = 12
 	kindError        = 13
-)
-
-// Wire values of memberlist's NodeStateType.
-const (
-	stateAlive = 0
-	stateDead  = 2
-	stateLeft  = 3
 )
 
 // errMalformed is wrapped by every error that validatePacket and validateStream
@@ -52,7 +49,7 @@ type message struct {
 // validatePacket parses a packet as memberlist would and returns an error if
 // the packet is not safe to pass to memberlist. A valid packet is a single
 // message or one compound message, with consistent lengths and, optionally, a
-// correct checksum. Each message must be a flat map, of a type that is allowed
+// correct checksum. Each message must be a map, of a type that is allowed
 // in packets.
 //
 // If visit is not nil, it is called for each valid message, even if a later
@@ -175,9 +172,9 @@ func validateStream(b []byte, visit func(message)) error {
 			case "Incarnation":
 				m.incarnation = v.n
 			case "State":
-				m.alive = v.n == stateAlive
-				m.dead = v.n == stateDead
-				m.left = v.n == stateLeft
+				m.alive = v.n == uint64(memberlist.StateAlive)
+				m.dead = v.n == uint64(memberlist.StateDead)
+				m.left = v.n == uint64(memberlist.StateLeft)
 			}
 		})
 		if !r.failed && visit != nil {
@@ -190,8 +187,16 @@ func validateStream(b []byte, visit func(message)) error {
 	return nil
 }
 
+// warnIncompatible logs, at most once a minute, that a message from the local
+// memberlist has failed validation. Peers are likely to drop that message.
+func (g *Gossip) warnIncompatible(err error) {
+	if g.cfg.Logger != nil && g.warnings.Allow(g.clock, time.Minute) {
+		g.cfg.Logger.Warn("incompatible memberlist version", "err", err)
+	}
+}
+
 // A msgpackReader decodes the subset of MessagePack that memberlist's messages
-// use: maps from string keys to scalar values.
+// use: maps from string keys to scalar values. It skips unknown fields.
 type msgpackReader struct {
 	b      []byte // unread input
 	failed bool   // set on the first error; later reads return zero values
@@ -205,11 +210,27 @@ type scalar struct {
 	bytes []byte
 }
 
-// maxFields limits the number of fields in a map. Memberlist's messages have at
-// most 8.
-const maxFields = 16
+// These limits leave room for additions to memberlist's messages, which have at
+// most 8 fields and no nesting in v0.7.0.
+const (
+	maxFields = 64 // fields in a message
+	maxDepth  = 8  // levels of arrays and maps in an unknown field
+)
 
-// fields reads one map and calls f for each field.
+// isKnownField reports whether key names a field of a message in memberlist
+// v0.7.0. These fields must be scalars, because memberlist could convert another
+// type to a value that this package has not checked.
+func isKnownField(key []byte) bool {
+	switch string(key) {
+	case "Addr", "Error", "From", "Incarnation", "Join", "Meta", "Nack", "Name", "Node",
+		"Nodes", "Payload", "Port", "SeqNo", "SourceAddr", "SourceNode", "SourcePort",
+		"State", "Target", "UserStateLen", "Vsn":
+		return true
+	}
+	return false
+}
+
+// fields reads one map and calls f for each known field.
 func (r *msgpackReader) fields(f func(key []byte, v scalar)) {
 	n := 0
 	switch c := r.byte(); {
@@ -230,11 +251,44 @@ func (r *msgpackReader) fields(f func(key []byte, v scalar)) {
 			return
 		}
 		key := r.scalar(c).bytes
+		if !isKnownField(key) {
+			// Memberlist's decoder matches field names exactly only if they are
+			// valid UTF-8.
+			r.failed = r.failed || !utf8.Valid(key)
+			r.skip(maxDepth)
+			continue
+		}
 		v := r.scalar(r.byte())
 		if r.failed {
 			return
 		}
 		f(key, v)
+	}
+}
+
+// skip consumes one value with at most depth levels of arrays and maps. It
+// rejects extension types, which memberlist's encoder does not enable.
+func (r *msgpackReader) skip(depth int) {
+	var n uint64 // number of nested values
+	switch c := r.byte(); {
+	case c&0xf0 == 0x80: // fixmap
+		n = 2 * uint64(c&0x0f)
+	case c&0xf0 == 0x90: // fixarray
+		n = uint64(c & 0x0f)
+	case c == 0xca, c == 0xcb: // float 32, 64
+		r.next(4 << (c - 0xca))
+	case c == 0xdc, c == 0xdd: // array 16, 32
+		n = r.uint(2 << (c - 0xdc))
+	case c == 0xde, c == 0xdf: // map 16, 32
+		n = 2 * r.uint(2<<(c-0xde))
+	default:
+		r.scalar(c)
+	}
+	if n > 0 && depth == 0 {
+		r.failed = true
+	}
+	for ; n > 0 && !r.failed; n-- {
+		r.skip(depth - 1)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -66,9 +67,13 @@ func TestValidatePacket(t *testing.T) {
 		"compressed":                  {encode(9, "Algo", 0, "Buf", []byte("x")), nil},
 		"encrypted":                   {[]byte{10, 0, 0, 0, 1, 0}, nil},
 		"label":                       {[]byte{244, 1, 'x', kindPing, 0x80}, nil},
-		"nested array":                {[]byte{kindPing, 0x81, 0xa1, 'x', 0x91, 0x01}, nil},
-		"nested map":                  {[]byte{kindPing, 0x81, 0xa1, 'x', 0x81, 0xa1, 'y', 0x01}, nil},
-		"float":                       {[]byte{kindPing, 0x81, 0xa1, 'x', 0xca, 0, 0, 0, 0}, nil},
+		"nested array":                {[]byte{kindPing, 0x81, 0xa1, 'x', 0x91, 0x01}, []byte{kindPing}},
+		"nested map":                  {[]byte{kindPing, 0x81, 0xa1, 'x', 0x81, 0xa1, 'y', 0x01}, []byte{kindPing}},
+		"float":                       {[]byte{kindPing, 0x81, 0xa1, 'x', 0xca, 0, 0, 0, 0}, []byte{kindPing}},
+		"nested too deeply":           {[]byte("\x00\x81\xa1x" + strings.Repeat("\x91", maxDepth+1) + "\x01"), nil},
+		"truncated array":             {[]byte("\x00\x81\xa1x\x92\x01"), nil},
+		"array in a known field":      {[]byte("\x00\x81\xa4Node\x91\x01"), nil},
+		"key is not UTF-8":            {encode(kindPing, "\xff", 1), nil},
 		"extension":                   {[]byte{kindPing, 0x81, 0xa1, 'x', 0xd4, 1, 1}, nil},
 		"numeric key":                 {[]byte{kindPing, 0x81, 0x01, 0x01}, nil},
 		"no map":                      {[]byte{kindPing, 0x93, 1, 2, 3}, nil},
@@ -261,6 +266,7 @@ func FuzzPacket(f *testing.F) {
 		testName,
 	)
 	f.Add(ping)
+	f.Add(withAddedField(ping))
 	f.Add(withCRC(compound(ping, aliveMessage(testName, dummyIP, 1, "x:1|"))))
 	f.Add(encode(kindDead, "Incarnation", 9, "Node", testName, "From", testName))
 	f.Add(encode(kindSuspect, "Incarnation", 9, "Node", testName, "From", testName))
