@@ -145,9 +145,9 @@ type Config struct {
 	MaxLoads int
 
 	// Secret is a key shared by all nodes of the cluster. It authenticates
-	// peers and, unless TLS is set, encrypts their traffic. Use at least 16
-	// random bytes. Start logs a warning for a shorter secret and rejects a
-	// secret of fewer than 4 bytes.
+	// peers and, unless TLS is set, encrypts their traffic with TLS 1.3 and an
+	// ephemeral certificate. Use at least 16 random bytes. Start logs a warning
+	// for a shorter secret and rejects a secret of fewer than 4 bytes.
 	//
 	// If Secret is empty and TLS does not require client certificates, anyone
 	// who can reach the port can read and write all caches. See SECURITY.md.
@@ -166,7 +166,7 @@ type Config struct {
 	// TLS optionally enables TLS for both incoming and outgoing peer
 	// connections. If ServerName is empty, the dialed host name is used. For
 	// mutual TLS, set ClientAuth, ClientCAs and RootCAs. Start clones the
-	// configuration. If nil, connections use plain TCP.
+	// configuration. If nil, traffic is encrypted only if Secret is set.
 	TLS *tls.Config
 
 	// Heartbeat configures how quickly a failed peer is detected. With the zero

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"net"
+	"net/http"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -181,4 +182,63 @@ func TestTLSTerminatingProxyIsDetected(t *testing.T) {
 			})
 		})
 	}
+}
+
+// An opaqueListener hides the type of its connections, as cmux and
+// netutil.LimitListener do.
+type opaqueListener struct{ net.Listener }
+
+func (l opaqueListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return &struct{ net.Conn }{conn}, nil
+}
+
+// TestListenerThatHidesTLSState checks that mounted nodes form a cluster without
+// access to the TLS state, even with a round-trip time of 200 ms, and that a
+// proxy that terminates TLS in front of such nodes sees only ciphertext.
+func TestListenerThatHidesTLSState(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		const secret = "a secret of sixteen"
+		config := clustertest.NewAuthority(t).OneWay(t, "10.0.0.1", "10.0.0.2")
+		addrs := []string{"10.0.0.1:443", "10.0.0.2:443"}
+		nw := peercachetest.NewNetwork()
+		nw.DelayAll(100 * time.Millisecond)
+		var node *peercache.Node
+		for i, addr := range addrs {
+			node = clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr,
+				peercache.Config{Name: "private name", Secret: secret, TLS: config, Join: addrs[:i]}))
+			listener, err := nw.Host(addr).Listen(addr)
+			require.NoError(t, err)
+			server := &http.Server{Handler: node}
+			t.Cleanup(func() { server.Close() })
+			go server.Serve(opaqueListener{tls.NewListener(listener, config)})
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		require.NoError(t, node.WaitMembers(ctx, 2))
+		require.NoError(t, node.WaitReady(ctx))
+		require.NoError(t, clustertest.NewCache(t, node, peercache.Options[string]{}).Set(ctx, "private", "private"))
+
+		var mu sync.Mutex
+		var seen bytes.Buffer
+		m := &mitmProxy{dial: nw.Host("10.0.0.3").DialContext, nodeTLS: config, peerTLS: config}
+		m.tamper = func(p []byte) {
+			mu.Lock()
+			defer mu.Unlock()
+			seen.Write(p)
+		}
+		nw.DelayAll(0) // the proxy holds a mutex during its TLS handshake, which stops virtual time
+		client := clustertest.StartNode(t,
+			peercache.Config{Client: true, Secret: secret, TLS: config, Join: addrs, DialContext: m.DialContext})
+		got, err := clustertest.NewCache(t, client, peercache.Options[string]{}).Get(ctx, "private")
+		require.NoError(t, err)
+		require.Equal(t, "private", got)
+		mu.Lock()
+		defer mu.Unlock()
+		require.Contains(t, seen.String(), "Upgrade")
+		require.NotContains(t, seen.String(), "private")
+	})
 }

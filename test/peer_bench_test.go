@@ -18,13 +18,13 @@ import (
 
 // startFetch starts a member and a client that are connected over loopback TCP.
 // It returns the client's cache and keys that are stored on the member.
-func startFetch(b *testing.B, size int) (*peercache.Cache[[]byte], []string) {
+func startFetch(b *testing.B, size int, secret string) (*peercache.Cache[[]byte], []string) {
 	b.Helper()
 	ctx := b.Context()
-	owner, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
+	owner, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Secret: secret})
 	require.NoError(b, err)
 	b.Cleanup(func() { owner.Close() })
-	client, err := peercache.Start(ctx, peercache.Config{Client: true, Join: []string{owner.Addr()}})
+	client, err := peercache.Start(ctx, peercache.Config{Client: true, Join: []string{owner.Addr()}, Secret: secret})
 	require.NoError(b, err)
 	b.Cleanup(func() { client.Close() })
 	require.NoError(b, client.WaitReady(ctx))
@@ -36,7 +36,7 @@ func startFetch(b *testing.B, size int) (*peercache.Cache[[]byte], []string) {
 		if i*size < 64<<20 {
 			require.NoError(b, held.Set(ctx, keys[i], make([]byte, size)))
 		} else {
-			keys[i] = keys[0]
+			keys[i] = keys[i-64<<20/size] // repeat all keys, so that few Gets are coalesced
 		}
 	}
 	asked, err := peercache.New(client, "things", peercache.Options[[]byte]{})
@@ -46,8 +46,8 @@ func startFetch(b *testing.B, size int) (*peercache.Cache[[]byte], []string) {
 
 // benchmarkFetch measures remote Gets of values of the given size from the
 // given number of goroutines.
-func benchmarkFetch(b *testing.B, goroutines, size int, deadlines bool) {
-	cache, keys := startFetch(b, size)
+func benchmarkFetch(b *testing.B, goroutines, size int, deadlines bool, secret string) {
+	cache, keys := startFetch(b, size, secret)
 	get := func(key string) ([]byte, error) { return cache.Get(b.Context(), key) }
 	if deadlines {
 		get = func(key string) ([]byte, error) {
@@ -79,11 +79,16 @@ func benchmarkFetch(b *testing.B, goroutines, size int, deadlines bool) {
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "gets/s")
 }
 
-func BenchmarkFetch(b *testing.B) {
+func BenchmarkFetch(b *testing.B) { benchmarkFetchSizes(b, "") }
+
+// BenchmarkFetchSecret is like BenchmarkFetch, but encrypts the traffic.
+func BenchmarkFetchSecret(b *testing.B) { benchmarkFetchSizes(b, "a secret of sixteen") }
+
+func benchmarkFetchSizes(b *testing.B, secret string) {
 	for _, size := range []int{128, 4 << 10, 1 << 20} {
 		for _, goroutines := range []int{1, 64} {
 			b.Run(fmt.Sprintf("%d bytes, %d goroutines", size, goroutines), func(b *testing.B) {
-				benchmarkFetch(b, goroutines, size, false)
+				benchmarkFetch(b, goroutines, size, false, secret)
 			})
 		}
 	}
@@ -91,7 +96,7 @@ func BenchmarkFetch(b *testing.B) {
 
 // BenchmarkFetchDeadline is like BenchmarkFetch, but creates a context with a
 // deadline for each Get.
-func BenchmarkFetchDeadline(b *testing.B) { benchmarkFetch(b, 64, 128, true) }
+func BenchmarkFetchDeadline(b *testing.B) { benchmarkFetch(b, 64, 128, true, "") }
 
 // BenchmarkMany compares single-key calls with batch calls for 1,000 keys
 // stored on three members.

@@ -356,3 +356,29 @@ func TestSecretRotation(t *testing.T) {
 		require.ErrorContains(t, stale.Stats().Seeds[0].Err, "secret mismatch", "the old secret should be rejected")
 	})
 }
+
+// TestSecretOverHighLatencyLinks checks that the round trips of the handshake
+// fit in the timeouts for joining, for first requests and for the bulk
+// connections that are opened on demand.
+func TestSecretOverHighLatencyLinks(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		configure := func(cfg *peercache.Config) { cfg.Secret = "a secret of sixteen" }
+		c := newSlowCluster(t, 3, 10<<20, 100*time.Millisecond, func(_ int, cfg *peercache.Config) { configure(cfg) })
+		c.Kill(2)
+		c.WaitAgree()
+		c.Start(2)
+		c.WaitAgree()
+		client := c.StartClient(configure)
+		require.NoError(t, client.Stats().Seeds[0].Err)
+		for _, n := range []*peercache.Node{client, c.Nodes[2]} {
+			cache := clustertest.NewCache(t, n, peercache.Options[string]{})
+			for i, size := range []int{10, 10, 900 << 10, 900 << 10} {
+				key, value := fmt.Sprint(i), strings.Repeat("x", size)
+				require.NoError(t, cache.Set(t.Context(), key, value))
+				time.Sleep(15 * time.Second) // let idle connections close
+				requireLarge(t, cache, key, value)
+			}
+		}
+		require.Zero(t, c.WaitAgree())
+	})
+}

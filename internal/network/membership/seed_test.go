@@ -133,11 +133,11 @@ var foreignServers = []foreignServer{
 		io.Copy(io.Discard, conn)
 	}), []string{"handshake", "malformed"}},
 	{"newer protocol version", handshakesAs(mux.Local{
-		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 3, MaxVersion: 4,
-	}), []string{"no common version", "peer supports versions 3 to 4, this node supports 2 to 2"}},
+		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 8, MaxVersion: 9,
+	}), []string{"no common version", "peer supports versions 8 to 9, this node supports 3 to 3"}},
 	{"older protocol version", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 1, MaxVersion: 1,
-	}), []string{"no common version", "peer supports versions 1 to 1, this node supports 2 to 2"}},
+	}), []string{"no common version", "peer supports versions 1 to 1, this node supports 3 to 3"}},
 	{"another number of shards", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: 16},
 	}), []string{"shard count mismatch", fmt.Sprintf("peer has 16 shards, this node has %d", ring.Shards)}},

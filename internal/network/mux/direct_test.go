@@ -14,7 +14,7 @@ import (
 )
 
 // runOverSockets runs test on a TCP connection with small socket buffers, with
-// and without record encryption.
+// and without inner TLS.
 func runOverSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
 	for _, name := range []string{"plain", "records"} {
 		t.Run(name, func(t *testing.T) {
@@ -23,13 +23,9 @@ func runOverSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
 			require.NoError(t, cn.(*net.TCPConn).SetWriteBuffer(32<<10))
 			require.NoError(t, sn.(*net.TCPConn).SetReadBuffer(64<<10))
 			if name == "records" {
-				key := func(role string) *recordKey {
-					k, err := newRecordKey("secret", nil, role, digest{})
-					require.NoError(t, err)
-					return k
-				}
-				cn = &recordConn{Conn: cn, in: opener{key: key(roleServer)}, out: sealer{key: key(roleClient)}}
-				sn = &recordConn{Conn: sn, in: opener{key: key(roleClient)}, out: sealer{key: key(roleServer)}}
+				o := runHandshake(cn, sn, local(1), local(2), PurposeCalls, 0, nil)
+				require.NoError(t, o.clientErr)
+				cn, sn = o.client.Conn, o.server.Conn
 			}
 			test(t, cn, sn)
 		})

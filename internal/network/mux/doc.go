@@ -20,6 +20,6 @@
 //
 // Every size read from the network is checked against a limit before memory is
 // allocated for it. The package blocks only on channels and on the given
-// net.Conn, and never while holding a lock, so it works inside a
-// testing/synctest bubble.
+// net.Conn, and never while holding a lock that another goroutine needs, so it
+// works inside a testing/synctest bubble.
 package mux

@@ -151,7 +151,7 @@ func FuzzClientHandshake(f *testing.F) {
 
 // FuzzHello checks that any hello message that parses also round-trips.
 func FuzzHello(f *testing.F) {
-	h := hello{min: 1, max: 2, features: 3, purpose: PurposeCalls, hasSecret: true, clock: 5}
+	h := hello{min: 1, max: 2, purpose: PurposeCalls, hasSecret: true, clock: 5}
 	f.Add(h.append(nil))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		any := func(uint16, uint16) bool { return true }
@@ -171,7 +171,7 @@ func FuzzHello(f *testing.F) {
 func FuzzAuthPayloads(f *testing.F) {
 	w := clientPayload{id: local(1).Self, expect: 4, clock: 5}
 	f.Add(w.append(nil))
-	f.Add((&authMessage{mac: make([]byte, 32), payload: []byte("word")}).append(nil))
+	f.Add(wire.AppendBytes(nil, make([]byte, 32)))
 	f.Add(appendRefusal(nil, RefusedBusy, "text", &w.id))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		var w, again clientPayload
@@ -179,8 +179,7 @@ func FuzzAuthPayloads(f *testing.F) {
 			require.NoError(t, again.parse(w.append(nil)))
 			require.Equal(t, w, again)
 		}
-		var m authMessage
-		_ = m.parse(data)
+		_, _ = parseProof(data)
 		_, _ = parseIdentity(data)
 		_ = parseRefusal(data)
 	})

@@ -2,9 +2,8 @@ package mux
 
 import (
 	"bytes"
-	"crypto/ecdh"
 	"crypto/hmac"
-	"crypto/rand"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
@@ -13,20 +12,18 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Version2 is the only supported protocol version. Version 1 revealed a
-// member's identity to unauthenticated peers. Peers that support only version 1
-// are rejected even if they know the secret, which prevents downgrade attacks.
-const Version2 = 2
+// defaultVersion is the protocol version of a Local that sets no range. Earlier
+// versions have a different handshake, and share only the start of the hello
+// message and the refusal with this one.
+const defaultVersion = 3
 
 // Local is the local side's configuration for a handshake.
 type Local struct {
 	Self Identity
 	// MinVersion and MaxVersion are the range of supported protocol versions.
-	// Both default to Version2. The handshake selects the highest version that
+	// Both default to 3. The handshake selects the highest version that
 	// both sides support.
 	MinVersion, MaxVersion uint16
-	// Features is a bit set of the optional features that this side supports.
-	Features uint64
 	// Secret is the shared secret with which this side authenticates itself.
 	// The peer must authenticate with Secret or one of AcceptSecrets. If Secret
 	// is empty, authentication is disabled and AcceptSecrets is ignored. The
@@ -37,22 +34,28 @@ type Local struct {
 	// secure channel, such as the TLS exporter value (RFC 9266). If Secret is
 	// set, both sides must have the same binding; a mismatch indicates a man in
 	// the middle. An empty binding means that the channel is not secure. In
-	// that case, if Secret is set, this package encrypts and authenticates all
-	// traffic after the handshake.
+	// that case, if Secret is set, the handshake starts inner TLS, which
+	// protects all traffic after the hello messages.
 	ChannelBinding []byte
+	// BindingUnavailable means that the channel may use TLS, but this side
+	// cannot obtain its binding. If Secret is set, both sides then treat the
+	// channel as insecure and start inner TLS.
+	BindingUnavailable bool
+	// Certificate returns the accepting side's certificate for inner TLS. It
+	// defaults to [NewCertificate], which generates a key on every call.
+	Certificate func() (*tls.Certificate, error)
 	// Now returns the wall-clock time. It defaults to time.Now.
 	Now func() time.Time
-	// OnServerHello, if not nil, is called on the dialing side when the
-	// server's hello arrives.
-	OnServerHello func()
+	// OnProgress, if not nil, is called on the dialing side after each round
+	// trip except the last.
+	OnProgress func()
 }
 
 // Session is the result of a successful handshake.
 type Session struct {
-	Peer     Identity
-	Purpose  Purpose
-	Version  uint16
-	Features uint64 // features that both sides support
+	Peer    Identity
+	Purpose Purpose
+	Version uint16
 	// ClockOffset is the peer's wall clock minus the local one, estimated from
 	// four timestamps as in NTP. Its error is at most half of RTT.
 	ClockOffset time.Duration
@@ -70,10 +73,9 @@ type Session struct {
 // must close nc.
 //
 // The client authenticates first, so an unauthenticated peer never receives a
-// value derived from the server's secret. The server is authenticated before
-// ClientHandshake returns. Each side sends its identity in its authentication
-// message, encrypted if a secret is configured. A refusal that reveals the
-// sender's identity is also authenticated.
+// value derived from the server's secret. Neither side sends its identity until
+// the other side has authenticated. The handshake takes two round trips without
+// a secret, three with a channel binding, and four with inner TLS.
 func ClientHandshake(
 	nc net.Conn, deadline time.Time, local Local, purpose Purpose, expect uint64,
 ) (*Session, error) {
@@ -114,25 +116,27 @@ func ServerHandshake(
 
 // handshake is one side's state during a handshake.
 type handshake struct {
-	nc         net.Conn
+	nc         net.Conn // replaced when inner TLS starts
 	local      Local
-	peer       Identity         // set once the peer is authenticated
-	transcript digest           // digest of both hello messages
-	clientAuth []byte           // the client's encoded authMessage
-	peerSecret string           // the secret that the peer authenticated with
-	key        *ecdh.PrivateKey // ephemeral key, or nil without the record layer
-	sharedKey  []byte           // X25519 shared secret
-	// authenticated is set once the peer's authMessage has been accepted, even
-	// if no secret is configured.
+	peer       Identity // set once the peer is authenticated
+	transcript digest   // digest of both hello messages and the channel binding
+	// authenticated is set once the peer's proof has been accepted, or after the
+	// hello messages if no secret is configured.
 	authenticated bool
 }
 
 func newHandshake(nc net.Conn, deadline time.Time, local Local) (*handshake, *HandshakeError) {
 	if local.MaxVersion == 0 {
-		local.MinVersion, local.MaxVersion = Version2, Version2
+		local.MinVersion, local.MaxVersion = defaultVersion, defaultVersion
 	}
 	if local.Now == nil {
 		local.Now = time.Now
+	}
+	if local.Certificate == nil {
+		local.Certificate = NewCertificate
+	}
+	if local.OnProgress == nil {
+		local.OnProgress = func() {}
 	}
 	if id := &local.Self; max(len(id.Cluster), len(id.Name)) > maxIdentity || len(id.Addr) > maxAddr {
 		text := fmt.Sprintf("cluster and node names are limited to %d bytes and the address to %d",
@@ -167,134 +171,125 @@ func (s *handshake) fail(code HandshakeCode, text string) *HandshakeError {
 }
 
 // refuse sends the peer a refusal containing remoteText and returns a handshake
-// error containing localText. If the peer has authenticated, the refusal is
-// authenticated too and includes this side's identity.
+// error containing localText. If the peer has authenticated, the refusal
+// includes this side's identity.
 func (s *handshake) refuse(code HandshakeCode, localText, remoteText string) *HandshakeError {
-	if !s.authenticated {
-		_ = sendMessage(s.nc, msgRefusal, appendRefusal(nil, code, remoteText, new(Identity)))
-		return s.fail(code, localText)
+	var self Identity
+	if s.authenticated {
+		self = s.local.Self
 	}
-	refusal := appendRefusal(nil, code, remoteText, &s.local.Self)
-	if message, err := s.sealAuth(roleRefusal, refusal); err == nil {
-		_ = sendMessage(s.nc, msgAuthRefusal, message)
-	}
+	_ = sendMessage(s.nc, msgRefusal, appendRefusal(nil, code, remoteText, &self))
 	return s.fail(code, localText)
 }
 
-// setTranscript records the digest of the negotiated version and both hello
-// messages.
-func (s *handshake) setTranscript(version uint16, clientHello, serverHello []byte) {
-	s.transcript = newDigest([]byte(proofDomain), wire.AppendUint16(nil, version), clientHello, serverHello)
+// setTranscript records the digest that the proofs cover. The server's hello
+// contains the negotiated version.
+func (s *handshake) setTranscript(clientHello, serverHello, binding []byte) {
+	s.transcript = newDigest([]byte(proofDomain), clientHello, serverHello, binding)
 }
 
-// sealAuth returns an encoded authMessage that carries payload. The role says
-// whether the sender is the client or the server.
-func (s *handshake) sealAuth(role string, payload []byte) ([]byte, *HandshakeError) {
-	secret := s.local.Secret
-	if secret != "" {
-		gcm, nonce, err := payloadCipher(secret, role, s.transcript)
-		if err != nil {
-			return nil, s.fail(RefusedOther, err.Error())
-		}
-		payload = gcm.Seal(nil, nonce, payload, nil)
-	}
-	m := authMessage{mac: computeMAC(secret, role, s.transcript, payload), payload: payload}
-	return m.append(nil), nil
-}
-
-// openAuth verifies an encoded authMessage and returns its decrypted payload.
-// It returns ok == false if the message was not authenticated with an accepted
-// secret.
-func (s *handshake) openAuth(role string, message []byte) (payload []byte, ok bool, parseErr *HandshakeError) {
-	var m authMessage
-	if err := m.parse(message); err != nil {
-		return nil, false, s.fail(RefusedMalformed, err.Error())
-	}
+// authenticate exchanges proofs of the secret, if one is configured. It first
+// starts inner TLS unless both sides have a channel binding. The proofs cover
+// the binding, so they show that the TLS session ends at a holder of the secret,
+// and later messages need no protection other than TLS.
+func (s *handshake) authenticate(role string, remote *hello, clientHello, serverHello []byte) *HandshakeError {
 	if s.local.Secret == "" {
-		return m.payload, len(m.mac) == 0, nil
-	}
-	known := ""
-	for i := -1; i < len(s.local.AcceptSecrets); i++ {
-		secret := s.local.Secret
-		if i >= 0 {
-			secret = s.local.AcceptSecrets[i]
-		}
-		if secret != "" && hmac.Equal(m.mac, computeMAC(secret, role, s.transcript, m.payload)) {
-			known = secret
-		}
-	}
-	if known == "" {
-		return nil, false, nil
-	}
-	s.peerSecret = known
-	gcm, nonce, err := payloadCipher(known, role, s.transcript)
-	if err == nil {
-		payload, err = gcm.Open(nil, nonce, m.payload, nil)
-	}
-	if err != nil {
-		return nil, false, s.fail(RefusedMalformed, err.Error())
-	}
-	return payload, true, nil
-}
-
-// hello builds this side's hello message, generating an ephemeral key if one is
-// needed.
-func (s *handshake) hello() hello {
-	l := &s.local
-	h := hello{
-		min:       l.MinVersion,
-		max:       l.MaxVersion,
-		features:  l.Features,
-		hasSecret: l.Secret != "",
-		channel:   channelDigest(l.ChannelBinding),
-	}
-	_, _ = rand.Read(h.nonce[:]) // rand.Read never fails
-	if s.usesRecords() {
-		s.key, _ = ecdh.X25519().GenerateKey(rand.Reader) // cannot fail with rand.Reader
-		h.keyShare = s.key.PublicKey().Bytes()
-	}
-	return h
-}
-
-// usesRecords reports whether this package encrypts the traffic that follows
-// the handshake.
-func (s *handshake) usesRecords() bool {
-	return s.local.Secret != "" && len(s.local.ChannelBinding) == 0
-}
-
-// deriveSharedKey computes the X25519 shared secret from the key share in the
-// peer's hello.
-func (s *handshake) deriveSharedKey(h *hello) *HandshakeError {
-	if !s.usesRecords() {
+		s.authenticated = true
 		return nil
 	}
-	public, err := ecdh.X25519().NewPublicKey(h.keyShare)
-	if err == nil {
-		s.sharedKey, err = s.key.ECDH(public)
+	binding := s.local.ChannelBinding
+	if len(binding) == 0 || s.bindingUnavailable(remote) {
+		conn, err := startTLS(s.nc, role, s.local.Certificate)
+		if err == nil {
+			binding, err = ChannelBinding(conn.session.ConnectionState())
+		}
+		if err != nil {
+			return &HandshakeError{Code: Broken, Err: err}
+		}
+		s.nc = conn
+		if role == roleClient {
+			s.local.OnProgress()
+		}
 	}
+	s.setTranscript(clientHello, serverHello, binding)
+	if role == roleServer {
+		if err := s.readProof(roleClient); err != nil {
+			return err
+		}
+		return s.sendProof(roleServer)
+	}
+	if err := s.sendProof(roleClient); err != nil {
+		return err
+	}
+	if err := s.readProof(roleServer); err != nil {
+		return err
+	}
+	s.local.OnProgress()
+	return nil
+}
+
+// sendProof sends the proof of this side, which has the given role.
+func (s *handshake) sendProof(role string) *HandshakeError {
+	return sendMessage(s.nc, msgProof, wire.AppendBytes(nil, computeMAC(s.local.Secret, role, s.transcript)))
+}
+
+// readProof reads and verifies the proof of the peer, which has the given role.
+func (s *handshake) readProof(role string) *HandshakeError {
+	body, failed := s.read(msgProof)
+	if failed != nil {
+		return failed
+	}
+	mac, err := parseProof(body)
 	if err != nil {
 		return s.fail(RefusedMalformed, err.Error())
+	}
+	for _, secret := range append([]string{s.local.Secret}, s.local.AcceptSecrets...) {
+		if secret != "" && hmac.Equal(mac, computeMAC(secret, role, s.transcript)) {
+			s.authenticated = true
+		}
+	}
+	if !s.authenticated {
+		return s.refuse(RefusedSecret,
+			"peer did not authenticate with an accepted secret",
+			"peer does not accept this node's secret")
 	}
 	return nil
 }
 
-// read reads the next handshake message, which must be of one of the wanted
-// kinds.
+// hello builds this side's hello message.
+func (s *handshake) hello() hello {
+	l := &s.local
+	return hello{
+		min:                l.MinVersion,
+		max:                l.MaxVersion,
+		hasSecret:          l.Secret != "",
+		bindingUnavailable: l.BindingUnavailable,
+		channel:            channelDigest(l.ChannelBinding),
+	}
+}
+
+// bindingUnavailable reports whether either side cannot obtain the binding of
+// the underlying channel.
+func (s *handshake) bindingUnavailable(remote *hello) bool {
+	return s.local.BindingUnavailable || remote.bindingUnavailable
+}
+
+// read reads the next handshake message, which must be of the wanted kind.
 //
 // If a secret is configured and the peer sends an unauthenticated refusal, read
 // trusts the refusal only if its reason can occur before authentication.
 // Otherwise an attacker could forge a refusal claiming that a member has
 // restarted.
-func (s *handshake) read(want ...byte) (kind byte, body []byte, failed *HandshakeError) {
-	kind, body, failed = readMessage(s.nc, want...)
-	if failed == nil || !failed.Remote || s.local.Secret == "" {
-		return kind, body, s.withPeer(failed)
+func (s *handshake) read(want byte) (body []byte, failed *HandshakeError) {
+	body, failed = readMessage(s.nc, want)
+	if failed == nil || !failed.Remote || s.authenticated || s.local.Secret == "" {
+		return body, s.withPeer(failed)
 	}
 	switch failed.Peer = (Identity{}); failed.Code {
 	case RefusedSecret, RefusedVersion, RefusedMalformed, RefusedPurpose, RefusedChannel:
-		return 0, nil, failed
+		return nil, failed
 	default:
-		return 0, nil, s.fail(RefusedMalformed, "unauthenticated refusal: "+failed.Text)
+		return nil, s.fail(RefusedMalformed, "unauthenticated refusal: "+failed.Text)
 	}
 }
 
@@ -327,8 +322,8 @@ func (s *handshake) checkSecrets(h *hello) *HandshakeError {
 }
 
 // channelDigest hashes a channel binding for inclusion in the hello message,
-// where it becomes part of the authenticated transcript. It returns nil for an
-// empty binding.
+// so that a TLS-terminating proxy is not reported as a wrong secret. It returns
+// nil for an empty binding.
 func channelDigest(channel []byte) []byte {
 	if len(channel) == 0 {
 		return nil
@@ -348,6 +343,8 @@ func (s *handshake) checkChannel(h *hello) *HandshakeError {
 	switch {
 	case s.local.Secret == "" || bytes.Equal(own, h.channel):
 		return nil
+	case s.bindingUnavailable(h):
+		return nil // inner TLS does not rely on the channel
 	case len(own) == 0:
 		return s.refuse(RefusedChannel, onlyPeer, onlyLocal)
 	case len(h.channel) == 0:
@@ -396,8 +393,8 @@ func (s *handshake) checkIdentity(purpose Purpose, expected, remote uint64) *mis
 	return nil
 }
 
-// runClient sends the client's hello and authMessage and verifies the server's
-// responses.
+// runClient sends the client's hello, proof and identity, and verifies the
+// server's responses.
 func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *HandshakeError) {
 	own := s.hello()
 	own.purpose = purpose
@@ -408,14 +405,12 @@ func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *Handsh
 		return nil, err
 	}
 
-	_, serverHello, err := s.read(msgServerHello)
+	serverHello, err := s.read(msgServerHello)
 	if err != nil {
 		return nil, err
 	}
 	receivedAt := s.local.Now()
-	if s.local.OnServerHello != nil {
-		s.local.OnServerHello()
-	}
+	s.local.OnProgress()
 	var remote hello
 	known, parseErr := remote.parse(serverHello, func(low, high uint16) bool {
 		return low == high && s.commonVersion(low, high) != 0
@@ -435,74 +430,32 @@ func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *Handsh
 	if err := s.checkChannel(&remote); err != nil {
 		return nil, err
 	}
-	if err := s.deriveSharedKey(&remote); err != nil {
+	if err := s.authenticate(roleClient, &remote, clientHello, serverHello); err != nil {
 		return nil, err
 	}
-	s.setTranscript(remote.max, clientHello, serverHello)
 
 	payload := clientPayload{id: s.local.Self, expect: expect, clock: uint64(receivedAt.UnixMicro())}
-	proof, err := s.sealAuth(roleClient, payload.append(nil))
-	if err == nil {
-		err = sendMessage(s.nc, msgProof, proof)
+	if err := sendMessage(s.nc, msgIdentity, payload.append(nil)); err != nil {
+		return nil, err
 	}
+	accept, err := s.read(msgAccept)
 	if err != nil {
 		return nil, err
 	}
-	s.clientAuth = proof
-	accept, err := s.readAccept()
-	if err != nil {
-		return nil, err
+	if s.peer, parseErr = parseIdentity(accept); parseErr != nil {
+		return nil, s.fail(RefusedMalformed, parseErr.Error())
 	}
 	if m := s.checkIdentity(purpose, expect, 0); m != nil {
 		return nil, s.fail(m.code, m.localText) // the server did not detect the mismatch
 	}
-	conn, err := s.secureConn(true, s.fullTranscript(accept))
-	if err != nil {
-		return nil, err
-	}
 	offset := meanOffset(clockDiff(remote.clock, own.clock), clockDiff(remote.clock, payload.clock))
-	return s.session(conn, &own, &remote, remote.max, offset, receivedAt.Sub(sent)), nil
+	return s.session(own.purpose, remote.max, offset, receivedAt.Sub(sent)), nil
 }
 
-// fullTranscript returns the digest of the whole handshake, including the
-// server's accept message.
-func (s *handshake) fullTranscript(accept []byte) digest {
-	return newDigest([]byte(proofDomain), s.transcript[:], s.clientAuth, accept)
-}
-
-// readAccept reads and verifies the server's response to the client's
-// authMessage, and records the server's identity.
-func (s *handshake) readAccept() (message []byte, err *HandshakeError) {
-	kind, message, err := s.read(msgAccept, msgAuthRefusal)
-	if err != nil {
-		return nil, err
-	}
-	role := roleServer
-	if kind == msgAuthRefusal {
-		role = roleRefusal
-	}
-	payload, ok, err := s.openAuth(role, message)
-	if err != nil {
-		return nil, err
-	}
-	if !ok {
-		return nil, s.fail(RefusedSecret, "peer did not authenticate with an accepted secret")
-	}
-	s.authenticated = true
-	if kind == msgAuthRefusal {
-		return nil, parseRefusal(payload)
-	}
-	var parseErr error
-	if s.peer, parseErr = parseIdentity(payload); parseErr != nil {
-		return nil, s.fail(RefusedMalformed, parseErr.Error())
-	}
-	return message, nil
-}
-
-// runServer responds to the client's hello, verifies the client's authMessage,
+// runServer responds to the client's hello, verifies the client's proof,
 // and accepts or refuses the connection.
 func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *HandshakeError) {
-	_, clientHello, err := s.read(msgClientHello)
+	clientHello, err := s.read(msgClientHello)
 	if err != nil {
 		return nil, err
 	}
@@ -533,9 +486,6 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 	}
 
 	own := s.hello()
-	if err := s.deriveSharedKey(&remote); err != nil {
-		return nil, err
-	}
 	own.min, own.max = version, version
 	own.purpose = remote.purpose
 	own.clock = s.nowMicros()
@@ -543,20 +493,13 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 	if err := sendMessage(s.nc, msgServerHello, serverHello); err != nil {
 		return nil, err
 	}
-	s.setTranscript(version, clientHello, serverHello)
-	if _, s.clientAuth, err = s.read(msgProof); err != nil {
+	if err := s.authenticate(roleServer, &remote, clientHello, serverHello); err != nil {
 		return nil, err
 	}
-	payload, ok, err := s.openAuth(roleClient, s.clientAuth)
+	payload, err := s.read(msgIdentity)
 	if err != nil {
 		return nil, err
 	}
-	if !ok {
-		return nil, s.refuse(RefusedSecret,
-			"peer did not authenticate with an accepted secret",
-			"peer does not accept this node's secret")
-	}
-	s.authenticated = true
 	var client clientPayload
 	if err := client.parse(payload); err != nil {
 		return nil, s.fail(RefusedMalformed, err.Error())
@@ -576,30 +519,16 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 		}
 	}
 
-	accept, err := s.sealAuth(roleServer, s.local.Self.append(nil))
-	if err == nil {
-		err = sendMessage(s.nc, msgAccept, accept)
-	}
-	if err != nil {
+	if err := sendMessage(s.nc, msgAccept, s.local.Self.append(nil)); err != nil {
 		return nil, s.withPeer(err)
 	}
-	conn, err := s.secureConn(false, s.fullTranscript(accept))
-	if err != nil {
-		return nil, err
-	}
 	rtt := clockDiff(client.clock, remote.clock) - clockDiff(own.clock, receivedAt)
-	return s.session(conn, &own, &remote, version,
+	return s.session(own.purpose, version,
 		meanOffset(clockDiff(remote.clock, receivedAt), clockDiff(client.clock, own.clock)), max(rtt, 0)), nil
 }
 
-func (s *handshake) session(
-	conn net.Conn, own, remote *hello, version uint16, clockOffset, rtt time.Duration,
-) *Session {
-	return &Session{
-		Conn: conn,
-		Peer: s.peer, Purpose: own.purpose, Version: version, Features: own.features & remote.features,
-		ClockOffset: clockOffset, RTT: rtt,
-	}
+func (s *handshake) session(purpose Purpose, version uint16, clockOffset, rtt time.Duration) *Session {
+	return &Session{Conn: s.nc, Peer: s.peer, Purpose: purpose, Version: version, ClockOffset: clockOffset, RTT: rtt}
 }
 
 const versionMismatchFormat = "peer supports versions %d to %d, this node supports %d to %d"

@@ -8,7 +8,6 @@ import (
 	"net"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -19,16 +18,83 @@ import (
 // authentication.
 func TestReplay(t *testing.T) {
 	c := record(t, local(1), local(2))
-	got, err := runAgainstRecording(c.client, false, asServer(local(2)))
-	require.Equal(t, RefusedSecret, codeOf(err))
-	require.False(
-		t,
-		bytes.Contains(got, c.server[len(c.server)-43:]),
-		"server sent its authMessage to an unauthenticated client",
-	)
+	_, err := runAgainstRecording(c.client, false, asServer(local(2)))
+	require.ErrorIs(t, err, ErrTampered)
 	_, err = runAgainstRecording(c.server, false, asClient(local(1)))
-	require.Equal(t, RefusedSecret, codeOf(err))
+	require.ErrorContains(t, err, "tls: ")
 	require.False(t, err.(*HandshakeError).Remote)
+}
+
+// intercept runs a handshake through a man in the middle, who passes each hello
+// to modify and then forwards all bytes. If terminate is set, the attacker
+// terminates inner TLS and forwards the plaintext. The conversation holds the
+// bytes that the attacker has seen after the hellos.
+func intercept(
+	client, server Local, modify func(kind byte, body []byte) []byte, terminate bool,
+) (o outcome, seen conversation) {
+	cn, near := net.Pipe()
+	far, sn := net.Pipe()
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for _, ends := range [][2]net.Conn{{near, far}, {far, near}} {
+			if kind, body, err := readAnyMessage(ends[0]); err == nil {
+				_ = sendMessage(ends[1], kind, modify(kind, body))
+			}
+		}
+		if terminate {
+			near, _ = startTLS(near, roleServer, NewCertificate)
+			far, _ = startTLS(far, roleClient, nil)
+		}
+		wg.Go(func() { _, _ = io.Copy(recorder{far, &seen.client}, near); far.Close() })
+		_, _ = io.Copy(recorder{near, &seen.server}, far)
+		near.Close()
+	})
+	o = runHandshake(cn, sn, client, server, PurposeCalls, 2, nil)
+	cn.Close()
+	sn.Close()
+	wg.Wait()
+	return o, seen
+}
+
+func unmodified(_ byte, body []byte) []byte { return body }
+
+// TestInnerTLSTerminatedByAttacker checks that a proof is useless in another TLS
+// session, and that the attacker learns neither identity nor the server's proof.
+func TestInnerTLSTerminatedByAttacker(t *testing.T) {
+	for _, unavailable := range []bool{false, true} {
+		client, server := identifiableLocal(1, "secret"), identifiableLocal(2, "secret")
+		if server.BindingUnavailable = unavailable; unavailable {
+			withBinding(&client)
+		}
+		o, seen := intercept(client, server, unmodified, true)
+		require.Equal(t, RefusedSecret, o.clientCode())
+		require.Equal(t, RefusedSecret, o.serverCode())
+		require.Len(t, seen.client, len(golden(t, "v3", "client-proof")))
+		require.EqualValues(t, msgRefusal, seen.server[2])
+		requireIdentityHidden(t, server.Self, seen.server, "server")
+	}
+}
+
+// TestForcedInnerTLS checks that an attacker who terminates the outer TLS cannot
+// evade detection by claiming that the binding is unavailable.
+func TestForcedInnerTLS(t *testing.T) {
+	server := local(2, func(l *Local) { l.ChannelBinding = []byte("another") })
+	o, _ := intercept(local(1, withBinding), server, func(_ byte, body []byte) []byte {
+		var h hello
+		_, _ = h.parse(body, func(uint16, uint16) bool { return true })
+		h.bindingUnavailable = true
+		return h.append(nil)
+	}, false)
+	require.Equal(t, RefusedSecret, o.clientCode())
+	require.Equal(t, RefusedSecret, o.serverCode())
+}
+
+// TestOversizedTLSHandshake checks that the server stops reading a large TLS
+// handshake message instead of waiting for the rest.
+func TestOversizedTLSHandshake(t *testing.T) {
+	data := append(golden(t, "v3", "client-hello-secret"), 22, 3, 1, 0x40, 0, 1, 0, 0xff, 0xff)
+	_, err := runAgainstRecording(append(data, make([]byte, 0x4000-4)...), false, asServer(local(2)))
+	require.ErrorIs(t, err, io.ErrUnexpectedEOF)
 }
 
 // TestReflection checks that an attacker cannot authenticate by echoing the
@@ -39,13 +105,18 @@ func TestReflection(t *testing.T) {
 			a, b := net.Pipe()
 			var wg sync.WaitGroup
 			wg.Go(func() {
-				for {
-					kind, body, err := readAnyMessage(b)
+				for conn := b; ; {
+					kind, body, err := readAnyMessage(conn)
 					if err != nil {
 						return
 					}
-					if sendMessage(b, modify([]byte{kind})[0], body) != nil {
+					if sendMessage(conn, modify([]byte{kind})[0], body) != nil {
 						return
+					}
+					if kind == msgClientHello {
+						if conn, err = startTLS(b, roleServer, NewCertificate); err != nil {
+							return
+						}
 					}
 				}
 			})
@@ -61,57 +132,77 @@ func TestReflection(t *testing.T) {
 	plain := mirror(func(b []byte) []byte { return b })
 	fit := mirror(func(b []byte) []byte {
 		return []byte{
-			map[byte]byte{msgClientHello: msgServerHello, msgServerHello: msgProof, msgProof: msgAccept}[b[0]],
+			map[byte]byte{msgClientHello: msgServerHello, msgProof: msgProof, msgIdentity: msgAccept}[b[0]],
 		}
 	})
 	require.Equal(t, RefusedMalformed, codeOf(plain(asClient(local(1)))))
 	err := fit(asClient(local(1)))
-	require.Equal(t, RefusedSecret, codeOf(err), "client's authMessage was accepted as the server's")
+	require.Equal(t, RefusedSecret, codeOf(err), "client's proof was accepted as the server's")
 	require.False(t, err.(*HandshakeError).Remote)
 }
 
 // TestHandshakeRelayedToWrongServer checks that a man in the middle is detected
-// if it forwards the handshake to the wrong server or modifies any message.
+// if it forwards the handshake to the wrong server or modifies a hello.
 func TestHandshakeRelayedToWrongServer(t *testing.T) {
-	relayed := func(modify func(kind byte, body []byte)) (clientErr, serverErr error) {
-		ca, cb := net.Pipe()
-		sa, sb := net.Pipe()
-		var wg sync.WaitGroup
-		pass := func(to, from net.Conn) {
-			defer to.Close()
-			defer from.Close()
-			for {
-				kind, body, err := readAnyMessage(from)
-				if err != nil {
-					return
-				}
-				modify(kind, body)
-				if sendMessage(to, kind, body) != nil {
-					return
-				}
-			}
-		}
-		wg.Go(func() { pass(sa, cb) })
-		wg.Go(func() { pass(cb, sa) })
-		wg.Go(func() { serverErr = asServer(local(3))(sb); sb.Close() })
-		_, clientErr = ClientHandshake(ca, time.Now().Add(time.Second), local(1), PurposeCalls, 2)
-		ca.Close()
-		wg.Wait()
-		return clientErr, serverErr
-	}
-	clientErr, serverErr := relayed(func(byte, []byte) {})
-	require.Equal(t, RefusedIncarnation, codeOf(serverErr))
-	require.Equal(t, RefusedIncarnation, codeOf(clientErr))
-	require.Equal(t, uint64(3), clientErr.(*HandshakeError).Peer.Incarnation, "refusal must identify the actual server")
+	o, _ := intercept(local(1), local(3), unmodified, false)
+	require.Equal(t, RefusedIncarnation, o.serverCode())
+	require.Equal(t, RefusedIncarnation, o.clientCode())
+	require.Equal(t, uint64(3), o.clientErr.(*HandshakeError).Peer.Incarnation, "refusal must identify the server")
 
-	for _, kind := range []byte{msgClientHello, msgServerHello, msgProof, msgAuthRefusal} {
-		clientErr, _ = relayed(func(k byte, body []byte) {
+	for _, kind := range []byte{msgClientHello, msgServerHello} {
+		o, _ = intercept(local(1), local(3), func(k byte, body []byte) []byte {
 			if k == kind {
 				body[len(body)-1]++
 			}
-		})
-		require.Equal(t, RefusedSecret, codeOf(clientErr), "kind %d", kind)
+			return body
+		}, false)
+		require.Equal(t, RefusedSecret, o.clientCode(), "kind %d", kind)
 	}
+}
+
+// A corruptingConn modifies the last byte of one write.
+type corruptingConn struct {
+	net.Conn
+	skip int // number of writes before the modified one
+}
+
+func (c *corruptingConn) Write(b []byte) (int, error) {
+	if c.skip--; c.skip == -1 {
+		b = bytes.Clone(b)
+		b[len(b)-1]++
+	}
+	return c.Conn.Write(b)
+}
+
+// TestTamperedHandshake modifies each side's last three writes: the end of the
+// TLS handshake, the proof, and the identity or refusal.
+func TestTamperedHandshake(t *testing.T) {
+	for i := range 3 {
+		cn, sn := tcpPair(t)
+		o := runHandshake(&corruptingConn{cn, 2 + i}, sn, local(1), local(3), PurposeCalls, 2, nil)
+		require.ErrorIs(t, o.serverErr, ErrTampered)
+		cn, sn = tcpPair(t)
+		o = runHandshake(cn, &corruptingConn{sn, 1 + i}, local(1), local(3), PurposeCalls, 2, nil)
+		require.ErrorIs(t, o.clientErr, ErrTampered)
+	}
+}
+
+// TestForgedRefusalInsideTLS checks that completing the TLS handshake does not
+// make a server's refusal trustworthy.
+func TestForgedRefusalInsideTLS(t *testing.T) {
+	a, b := net.Pipe()
+	defer b.Close()
+	failed := make(chan error, 1)
+	go func() { failed <- asClient(local(1))(a) }()
+	_, hello, _ := readAnyMessage(b)
+	require.Nil(t, sendMessage(b, msgServerHello, hello))
+	conn, err := startTLS(b, roleServer, NewCertificate)
+	require.NoError(t, err)
+	_, _, _ = readAnyMessage(conn)
+	require.Nil(t, sendMessage(conn, msgRefusal, appendRefusal(nil, RefusedIncarnation, "", &Identity{Name: "b"})))
+	err = <-failed
+	require.Equal(t, RefusedMalformed, codeOf(err))
+	require.Zero(t, err.(*HandshakeError).Peer)
 }
 
 // TestForgedRefusals checks that an attacker without the secret cannot forge a
@@ -185,7 +276,7 @@ func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 		"no secret":         identifiableLocal(1, ""),
 		"another secret":    identifiableLocal(1, "other"),
 		"another version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 1, 1 }),
-		"a later version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 3, 9 }),
+		"a later version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 4, 9 }),
 		"another cluster":   local(1, func(l *Local) { l.Secret, l.Self.Cluster = "other", "prod" }),
 		"same incarnation":  identifiableLocal(2, "other"),
 		"wrong shard count": local(1, func(l *Local) { l.Secret, l.Self.Shards = "other", 1 }),
@@ -262,33 +353,30 @@ func readAnyMessage(nc net.Conn) (byte, []byte, error) {
 }
 
 // TestMACCoversTranscript checks that the MAC changes with the secret, the
-// role, the version, the payload and every byte of both hello messages.
+// role, the channel binding and every byte of both hello messages.
 func TestMACCoversTranscript(t *testing.T) {
 	h := hello{min: 2, max: 2, purpose: PurposeCalls}
 	a, b := h.append(nil), h.append(nil)
 	sums := map[string]bool{}
-	add := func(secret, role string, version uint16, clientHello, serverHello, payload []byte) {
+	add := func(secret, role string, clientHello, serverHello, binding []byte) {
 		var s handshake
-		s.setTranscript(version, clientHello, serverHello)
-		sum := computeMAC(secret, role, s.transcript, payload)
+		s.setTranscript(clientHello, serverHello, binding)
+		sum := computeMAC(secret, role, s.transcript)
 		require.Len(t, sum, 32)
 		require.False(t, sums[string(sum)])
 		sums[string(sum)] = true
 	}
-	add("s", roleClient, 2, a, b, nil)
-	add("t", roleClient, 2, a, b, nil)
-	add("s", roleServer, 2, a, b, nil)
-	add("s", roleRefusal, 2, a, b, nil)
-	add("s", roleClient, 3, a, b, nil)
-	add("s", roleClient, 2, a, b, []byte{0})
-	add("s", roleClient, 2, append(bytes.Clone(a), b[0]), b[1:], nil)
+	add("s", roleClient, a, b, nil)
+	add("t", roleClient, a, b, nil)
+	add("s", roleServer, a, b, nil)
+	add("s", roleClient, a, b, []byte{0})
+	add("s", roleClient, append(bytes.Clone(a), b[0]), b[1:], nil)
 	for i := range a {
 		a[i]++
-		add("s", roleClient, 2, a, b, nil)
-		add("s", roleClient, 2, b, a, nil)
+		add("s", roleClient, a, b, nil)
+		add("s", roleClient, b, a, nil)
 		a[i]--
 	}
-	require.Nil(t, computeMAC("", roleClient, digest{}, nil))
 }
 
 // TestMalformedHelloGetsNoResponse checks that the server sends no response to

@@ -2,6 +2,7 @@ package mux
 
 import (
 	"bytes"
+	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -25,7 +26,7 @@ func local(incarnation uint64, mutate ...func(*Local)) Local {
 		Incarnation: incarnation,
 		Addr:        "host:1",
 		Shards:      4096,
-	}, Secret: "secret", Features: 6}
+	}, Secret: "secret"}
 	for _, m := range mutate {
 		m(&l)
 	}
@@ -83,7 +84,6 @@ func TestHandshake(t *testing.T) {
 	defer cn.Close()
 	defer sn.Close()
 	client, server := local(1), local(2)
-	client.Features = 12
 	o := runHandshake(cn, sn, client, server, PurposeBulk, 2, func(id Identity, p Purpose) error {
 		require.Equal(t, client.Self, id)
 		require.Equal(t, PurposeBulk, p)
@@ -93,15 +93,14 @@ func TestHandshake(t *testing.T) {
 	require.NoError(t, o.serverErr)
 	for _, s := range []*Session{o.client, o.server} {
 		require.Equal(t, PurposeBulk, s.Purpose)
-		require.Equal(t, uint16(Version2), s.Version)
-		require.Equal(t, uint64(4), s.Features)
+		require.Equal(t, uint16(3), s.Version)
 		require.Less(t, s.ClockOffset.Abs(), time.Second)
 		require.GreaterOrEqual(t, s.RTT, time.Duration(0))
 	}
 	require.Equal(t, server.Self, o.client.Peer)
 	require.Equal(t, client.Self, o.server.Peer)
 	// The handshake must not have read extra bytes or left a deadline set.
-	c, s := New(cn, Options{}), New(sn, Options{Serve: echo})
+	c, s := New(o.client.Conn, Options{}), New(o.server.Conn, Options{Serve: echo})
 	defer c.Close()
 	defer s.Close()
 	_, err := c.Call(t.Context(), Request{}, nil)
@@ -213,9 +212,9 @@ func TestHandshakeTable(t *testing.T) {
 			}
 			require.NotContains(t, ce.Error(), "\x1b")
 			if c.fails.server == 255 {
-				if o.serverErr != nil { // the server may see the client hang up
-					require.Equal(t, Broken, o.serverCode())
-				}
+				// The client rejects the server's proof.
+				require.Equal(t, RefusedSecret, o.serverCode())
+				require.True(t, o.serverErr.(*HandshakeError).Remote)
 				return
 			}
 			require.Nil(t, o.server)
@@ -332,17 +331,36 @@ func asClient(l Local) func(net.Conn) error {
 	}
 }
 
+// A truncatingConn closes its connection instead of writing more than left bytes.
+type truncatingConn struct {
+	net.Conn
+	left int
+}
+
+func (c *truncatingConn) Write(b []byte) (int, error) {
+	n, err := c.Conn.Write(b[:min(len(b), c.left)])
+	if c.left -= n; n < len(b) {
+		c.Close()
+		return n, net.ErrClosed
+	}
+	return n, err
+}
+
 // TestTruncatedHandshake checks that a handshake cut off at any byte fails with
 // code Broken.
 func TestTruncatedHandshake(t *testing.T) {
-	c := record(t, local(1), local(2))
+	// Certificates vary in length, so use only one.
+	server := local(2, func(l *Local) { l.Certificate = sync.OnceValues(NewCertificate) })
+	c := record(t, local(1), server)
 	for i := range c.client {
-		_, err := runAgainstRecording(c.client[:i], true, asServer(local(2)))
+		cn, sn := net.Pipe()
+		err := runHandshake(&truncatingConn{cn, i}, sn, local(1), local(2), PurposeCalls, 0, nil).serverErr
 		require.Error(t, err)
 		require.Contains(t, []HandshakeCode{Broken}, codeOf(err), "%d: %v", i, err)
 	}
 	for i := range c.server {
-		_, err := runAgainstRecording(c.server[:i], true, asClient(local(1)))
+		cn, sn := net.Pipe()
+		err := runHandshake(cn, &truncatingConn{sn, i}, local(1), server, PurposeCalls, 0, nil).clientErr
 		require.Error(t, err)
 		require.Equal(t, Broken, codeOf(err), "%d: %v", i, err)
 	}
@@ -387,20 +405,43 @@ func TestFutureHello(t *testing.T) {
 	var wg sync.WaitGroup
 	var err error
 	wg.Go(func() { err = asServer(local(2))(b); b.Close() })
-	h := hello{min: 1, max: 3, purpose: PurposeCalls, hasSecret: true, keyShare: bytes.Repeat([]byte{9}, shareSize)}
+	h := hello{min: 1, max: 9, purpose: PurposeCalls, hasSecret: true}
 	own := wire.AppendString(h.append(nil), "and more")
 	require.Nil(t, sendMessage(a, msgClientHello, own))
 	_, remote, _ := readAnyMessage(a)
-	s := handshake{local: local(1)}
-	s.setTranscript(Version2, own, remote)
+	// An ordinary TLS client also shows that inner TLS is standard.
+	conn := tls.Client(a, &tls.Config{InsecureSkipVerify: true})
+	require.NoError(t, conn.Handshake())
+	state := conn.ConnectionState()
+	binding, exportErr := state.ExportKeyingMaterial("EXPORTER-Channel-Binding", nil, 32)
+	require.NoError(t, exportErr)
+	s := handshake{nc: conn, local: local(1)}
+	s.setTranscript(own, remote, binding)
+	proof := wire.AppendBytes(nil, computeMAC("secret", roleClient, s.transcript))
+	require.Nil(t, sendMessage(conn, msgProof, wire.AppendString(proof, "and more")))
+	require.Nil(t, s.readProof(roleServer))
 	payload := clientPayload{id: local(1).Self, clock: 5}
-	p, failed := s.sealAuth(roleClient, wire.AppendString(payload.append(nil), "and more"))
-	require.Nil(t, failed)
-	require.Nil(t, sendMessage(a, msgProof, wire.AppendString(p, "and more")))
-	kind, _, _ := readAnyMessage(a)
+	require.Nil(t, sendMessage(conn, msgIdentity, wire.AppendString(payload.append(nil), "and more")))
+	kind, _, _ := readAnyMessage(conn)
 	require.Equal(t, byte(msgAccept), kind)
 	wg.Wait()
 	require.NoError(t, err)
+}
+
+// TestFutureServerMessages checks that the client ignores trailing fields.
+func TestFutureServerMessages(t *testing.T) {
+	run := func(names ...string) error {
+		var data []byte
+		for _, name := range names {
+			message := append(golden(t, "v3", name), "more"...)
+			message[1] += 4
+			data = append(data, message...)
+		}
+		_, err := runAgainstRecording(data, false, asClient(local(1, withoutSecret)))
+		return err
+	}
+	require.NoError(t, run("server-hello", "accept"))
+	require.Equal(t, RefusedBusy, codeOf(run("server-hello", "refusal")))
 }
 
 // delayedConn is a net.Conn that delays every write.

@@ -7,28 +7,28 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"slices"
 
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
 // Each handshake message consists of a 2-byte length, a 1-byte type and a body.
 // Unknown trailing bytes in a body are ignored, but are still covered by
-// authentication.
+// authentication. The framing, the hello's magic and version range, and the
+// refusal must never change, so that any two builds can report a version
+// mismatch.
 const (
 	helloMagic   = "peercach"
 	maxHandshake = 4 << 10
 	maxIdentity  = 255 // maximum length of a cluster or node name
 	maxAddr      = 259 // a 253-byte host name plus a port
 	maxRefusal   = 512 // maximum length of a refusal's text
-	shareSize    = 32  // length of an X25519 public key
 
 	msgClientHello = 1
 	msgServerHello = 2
 	msgProof       = 3
 	msgAccept      = 4
-	msgRefusal     = 5 // refusal sent before authentication
-	msgAuthRefusal = 6 // authenticated refusal
+	msgRefusal     = 5
+	msgIdentity    = 6
 )
 
 // Purpose identifies the kind of traffic that a connection carries.
@@ -58,26 +58,22 @@ func (p Purpose) String() string {
 // hello is the first message that each side sends. It is sent before
 // authentication, so it does not include the sender's identity.
 type hello struct {
-	min, max  uint16 // version range; the server sets both to its choice
-	features  uint64
-	purpose   Purpose // echoed by the server
-	hasSecret bool    // whether the sender requires authentication
-	nonce     [32]byte
-	channel   []byte // digest of the channel binding, or empty if none
-	keyShare  []byte // X25519 public key; empty without the record layer
-	clock     uint64 // Unix time in microseconds
+	min, max           uint16  // version range; the server sets both to its choice
+	purpose            Purpose // echoed by the server
+	hasSecret          bool    // whether the sender requires authentication
+	bindingUnavailable bool    // see Local.BindingUnavailable
+	channel            []byte  // digest of the channel binding, or empty if none
+	clock              uint64  // Unix time in microseconds
 }
 
 func (h *hello) append(b []byte) []byte {
 	b = append(b, helloMagic...)
 	b = wire.AppendUint16(b, h.min)
 	b = wire.AppendUint16(b, h.max)
-	b = wire.AppendUint64(b, h.features)
 	b = wire.AppendByte(b, byte(h.purpose))
 	b = wire.AppendBool(b, h.hasSecret)
-	b = append(b, h.nonce[:]...)
+	b = wire.AppendBool(b, h.bindingUnavailable)
 	b = wire.AppendBytes(b, h.channel)
-	b = wire.AppendBytes(b, h.keyShare)
 	return wire.AppendUint64(b, h.clock)
 }
 
@@ -94,14 +90,10 @@ func (h *hello) parse(b []byte, common func(min, max uint16) bool) (bool, error)
 	if r.Err() == nil && !common(h.min, h.max) {
 		return false, nil
 	}
-	h.features = r.Uint64()
 	h.purpose = Purpose(r.Byte())
 	h.hasSecret = r.Bool()
-	for i := range h.nonce {
-		h.nonce[i] = r.Byte()
-	}
+	h.bindingUnavailable = r.Bool()
 	h.channel = r.Bytes(sha256.Size)
-	h.keyShare = r.Bytes(shareSize)
 	h.clock = r.Uint64()
 	return true, r.Err()
 }
@@ -141,31 +133,31 @@ func sendMessage(nc net.Conn, kind byte, body []byte) *HandshakeError {
 	return nil
 }
 
-// readMessage reads exactly one handshake message, which must be of one of the
-// wanted kinds. A refusal is returned as an error.
-func readMessage(nc net.Conn, want ...byte) (kind byte, body []byte, failed *HandshakeError) {
+// readMessage reads exactly one handshake message, which must be of the wanted
+// kind. A refusal is returned as an error.
+func readMessage(nc net.Conn, want byte) (body []byte, failed *HandshakeError) {
 	var head [2]byte
 	if _, err := io.ReadFull(nc, head[:]); err != nil {
-		return 0, nil, &HandshakeError{Code: Broken, Err: err}
+		return nil, &HandshakeError{Code: Broken, Err: err}
 	}
 	n := int(binary.BigEndian.Uint16(head[:]))
 	if n < 1 || n > maxHandshake {
 		text := fmt.Sprintf("invalid message length %d", n)
-		return 0, nil, &HandshakeError{Code: RefusedMalformed, Text: text}
+		return nil, &HandshakeError{Code: RefusedMalformed, Text: text}
 	}
 	b := make([]byte, n)
 	if _, err := io.ReadFull(nc, b); err != nil {
 		if err == io.EOF {
 			err = io.ErrUnexpectedEOF
 		}
-		return 0, nil, &HandshakeError{Code: Broken, Err: err}
+		return nil, &HandshakeError{Code: Broken, Err: err}
 	}
-	switch {
-	case slices.Contains(want, b[0]):
-		return b[0], b[1:], nil
-	case b[0] == msgRefusal:
-		return 0, nil, parseRefusal(b[1:])
+	switch b[0] {
+	case want:
+		return b[1:], nil
+	case msgRefusal:
+		return nil, parseRefusal(b[1:])
 	}
-	text := fmt.Sprintf("got message type %d, want %d", b[0], want[0])
-	return 0, nil, &HandshakeError{Code: RefusedMalformed, Text: text}
+	text := fmt.Sprintf("got message type %d, want %d", b[0], want)
+	return nil, &HandshakeError{Code: RefusedMalformed, Text: text}
 }

@@ -35,7 +35,7 @@ func (id *Identity) read(r *wire.Reader) {
 	id.Shards = r.Uint32()
 }
 
-// clientPayload is the payload of the client's authMessage.
+// clientPayload is the body of the client's identity message.
 type clientPayload struct {
 	id     Identity
 	expect uint64 // expected incarnation of the server, or 0 for any
@@ -55,38 +55,24 @@ func (w *clientPayload) parse(b []byte) error {
 	return r.Err()
 }
 
-// parseIdentity decodes the payload of the server's authMessage.
+// parseIdentity decodes the body of the server's accept message.
 func parseIdentity(b []byte) (id Identity, err error) {
 	r := wire.NewReader(b)
 	id.read(&r)
 	return id, r.Err()
 }
 
-// An authMessage proves knowledge of the secret and carries a payload that only
-// a holder of the secret can decrypt. The MAC covers the payload and every byte
-// of both hello messages, including the nonces, versions and purpose. It also
-// covers the sender's role, which prevents reflection attacks.
-type authMessage struct {
-	mac     []byte // empty if no secret is configured
-	payload []byte // encrypted if a secret is configured
-}
-
-func (m *authMessage) append(b []byte) []byte {
-	return wire.AppendBytes(wire.AppendBytes(b, m.mac), m.payload)
-}
-
-func (m *authMessage) parse(b []byte) error {
+// parseProof returns the MAC in the body of a proof message.
+func parseProof(b []byte) ([]byte, error) {
 	r := wire.NewReader(b)
-	m.mac = r.Bytes(sha256.Size)
-	m.payload = r.Bytes(maxHandshake)
-	return r.Err()
+	mac := r.Bytes(sha256.Size)
+	return mac, r.Err()
 }
 
 const (
-	proofDomain = "peercache handshake v2"
+	proofDomain = "peercache handshake v3"
 	roleClient  = "client"
 	roleServer  = "server"
-	roleRefusal = "refusal"
 )
 
 // A digest is a SHA-256 hash, typically of a handshake transcript.
@@ -110,13 +96,11 @@ func hashParts(h hash.Hash, parts ...[]byte) {
 	}
 }
 
-// computeMAC returns the HMAC that proves knowledge of secret, or nil if secret
-// is empty.
-func computeMAC(secret, role string, transcript digest, payload []byte) []byte {
-	if secret == "" {
-		return nil
-	}
+// computeMAC returns the HMAC that proves knowledge of secret. The channel
+// binding in the transcript prevents replay, and the sender's role prevents
+// reflection.
+func computeMAC(secret, role string, transcript digest) []byte {
 	mac := hmac.New(sha256.New, []byte(secret))
-	hashParts(mac, []byte(proofDomain), []byte(role), transcript[:], payload)
+	hashParts(mac, []byte(proofDomain), []byte(role), transcript[:])
 	return mac.Sum(nil)
 }

@@ -64,8 +64,8 @@ const (
 // long-running loader or the writer, and a raw call does not wake sysmon.
 func (c *Conn) useRawSyscalls() bool { return c.direct != nil && runtime.GOMAXPROCS(0) > 1 }
 
-// socket returns the underlying connection, bypassing the encrypting record
-// layer if there is one. The result must be used by only one goroutine.
+// socket returns the underlying connection, bypassing inner TLS if it is
+// in use. The result must be used by only one goroutine.
 func (c *Conn) socket() io.ReadWriter {
 	if c.useRawSyscalls() {
 		return c.direct.socket()
@@ -76,8 +76,9 @@ func (c *Conn) socket() io.ReadWriter {
 // source returns the reader from which frames are read, which decrypts records
 // if necessary.
 func (c *Conn) source() io.Reader {
-	if r, ok := c.nc.(*recordConn); ok {
-		return recordReader{&r.in, c.socket()}
+	if t, ok := c.nc.(*tlsConn); ok {
+		t.transport.source = c.socket()
+		return t
 	}
 	return c.socket()
 }

@@ -32,7 +32,7 @@ type outbox struct {
 	frames  int64           // total number of frames queued
 	idle    bool            // whether the writer is waiting on Conn.wake
 	// unwritten is the remainder of a partially written batch, already
-	// encrypted if the connection uses records.
+	// encrypted if the connection uses inner TLS.
 	unwritten         []byte
 	queuedReplyBytes  int // reply bytes in buf
 	writingReplyBytes int // reply bytes in the batch being written
@@ -488,16 +488,16 @@ func (c *Conn) flushLocked(complete bool) {
 }
 
 // tryWrite writes frames without blocking and returns the bytes that the socket
-// did not accept, already encrypted if the connection uses records.
+// did not accept, already encrypted if the connection uses inner TLS.
 func (c *Conn) tryWrite(frames []byte) (rest []byte) {
-	r, ok := c.nc.(*recordConn)
+	t, ok := c.nc.(*tlsConn)
 	if !ok {
 		return frames[c.direct.write(frames):]
 	}
 	records := sealBuffers.Get().(*[]byte)
 	defer sealBuffers.Put(records)
 	var err error
-	if *records, err = r.out.sealAll((*records)[:0], frames); err != nil {
+	if *records, err = t.seal((*records)[:0], frames); err != nil {
 		c.Abort(fmt.Errorf("peercache: write: %w", err))
 		return nil
 	}
@@ -507,8 +507,8 @@ func (c *Conn) tryWrite(frames []byte) (rest []byte) {
 // writeParts writes parts to the socket, using a single system call if
 // possible.
 func (c *Conn) writeParts(socket io.Writer, parts ...[]byte) (int, error) {
-	if r, ok := c.nc.(*recordConn); ok {
-		return r.out.write(socket, parts...)
+	if t, ok := c.nc.(*tlsConn); ok {
+		return t.writeParts(socket, parts...)
 	}
 	if len(parts) == 1 {
 		return socket.Write(parts[0])
@@ -539,7 +539,7 @@ const maxWrite = 128 << 10
 
 // writeLoop is the body of the writer goroutine.
 func (c *Conn) writeLoop() {
-	_, records := c.nc.(*recordConn) // tryWriteBatch cannot encrypt or resume records
+	_, records := c.nc.(*tlsConn) // tryWriteBatch cannot encrypt or resume records
 	socket := c.socket()
 	var b batch
 	var parts [1 + chunkParts][]byte

@@ -35,6 +35,9 @@ func (p *Pool) handshakeConfig(conn net.Conn) (mux.Local, error) {
 		AcceptSecrets:  p.link.AcceptSecrets,
 		ChannelBinding: channel,
 		Now:            p.Skew.Advertise,
+		Certificate:    p.certificate,
+		// A listener wrapper in the application's server can hide the TLS state.
+		BindingUnavailable: p.link.TLS != nil && channel == nil,
 	}, err
 }
 
@@ -110,7 +113,7 @@ func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uin
 		conn.Close()
 		return dialResult{err: err}
 	}
-	local.OnServerHello = func() { noteDialProgress(ctx) }
+	local.OnProgress = func() { noteDialProgress(ctx) }
 	deadline, _ := ctx.Deadline()
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
 	session, err := mux.ClientHandshake(conn, deadline, local, purpose, incarnation)

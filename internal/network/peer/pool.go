@@ -16,6 +16,7 @@ package peer
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"maps"
@@ -85,6 +86,8 @@ type Pool struct {
 	replies  *mux.Budget // memory budget for outgoing replies
 	panics   panicLog
 	tampered clock.Throttle
+	// certificate returns this node's ephemeral certificate for inner TLS.
+	certificate func() (*tls.Certificate, error)
 	// wideSearches limits how often a relay search may contact up to
 	// maxRelayCandidates members. It does not apply to searchWide.
 	wideSearches clock.Throttle
@@ -448,6 +451,7 @@ func New(l *local.Member, link Config, hooks Hooks) *Pool {
 	p := &Pool{
 		Member:        l,
 		link:          link,
+		certificate:   sync.OnceValues(mux.NewCertificate),
 		hooks:         hooks,
 		limiter:       callLimiter{limit: maxCallsPerNode},
 		byIncarnation: make(map[uint64]*Peer),

@@ -208,7 +208,7 @@ func (c *prefixedConn) NetConn() net.Conn {
 
 // channelBinding returns the TLS channel binding (RFC 9266) of conn, which ties
 // the proof of the secret to this TLS session. It returns nil if conn does not
-// use TLS or no secret is configured.
+// expose a TLS state or no secret is configured.
 func (c *Config) channelBinding(conn net.Conn) ([]byte, error) {
 	if p, ok := conn.(*prefixedConn); ok {
 		conn = p.Conn
@@ -217,8 +217,7 @@ func (c *Config) channelBinding(conn net.Conn) ([]byte, error) {
 	if !ok || c.Secret == "" {
 		return nil, nil
 	}
-	state := t.ConnectionState()
-	channel, err := state.ExportKeyingMaterial("EXPORTER-Channel-Binding", nil, 32)
+	channel, err := mux.ChannelBinding(t.ConnectionState())
 	if err != nil {
 		return nil, fmt.Errorf("TLS channel binding for Config.Secret failed "+
 			"(use TLS 1.3; set MinVersion in Config.TLS): %w", err)

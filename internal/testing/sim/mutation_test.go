@@ -828,36 +828,42 @@ var mainMutations = []mutation{
 		},
 	},
 	{
-		name: "network: a modified record is rejected",
-		test: []string{
-			"./internal/network/mux",
-			"TestForwardSecrecy|TestRecords|TestRecordsOverASlowLink|TestReflectedRecords|" +
-				"TestTamperedRecords|TestTruncatedRecords",
-		},
+		name: "network: a modified record is reported",
+		test: []string{"./internal/network/mux", "TestTamperedRecords"},
 		edits: []edit{
-			{
-				"internal/network/mux/record.go",
-				"if err != nil {\n\t\treturn nil, ErrTampered\n\t}",
-				"if err != nil {\n\t\treturn record[recordHeaderSize : len(record)-recordTagSize], nil\n\t}",
-			},
+			{"internal/network/mux/tls.go", "return n, markTampered(err)", "return n, err"},
 		},
 	},
 	{
-		name: "network: recorded traffic stays confidential if the secret leaks",
+		name: "network: inner TLS requires version 1.3",
 		test: []string{"./internal/network/mux", "TestForwardSecrecy"},
 		edits: []edit{
-			{"internal/network/mux/record.go", "string(shared)+secret", "secret"},
+			{"internal/network/mux/tls.go", "tls.VersionTLS13", "tls.VersionTLS12"},
 		},
 	},
 	{
-		name: "network: each direction has its own encryption key",
-		test: []string{"./internal/network/mux", "TestReflectedRecords"},
+		name: "network: a proof is bound to its TLS session",
+		test: []string{"./internal/network/mux", "TestInnerTLSTerminatedByAttacker"},
 		edits: []edit{
 			{
-				"internal/network/mux/record.go",
-				"own, remote := roleServer, roleClient",
-				"own, remote := roleClient, roleClient",
+				"internal/network/mux/handshake.go",
+				"Domain), clientHello, serverHello, binding",
+				"Domain), clientHello, serverHello",
 			},
+		},
+	},
+	{
+		name: "network: a proof covers the hellos",
+		test: []string{"./internal/network/mux", "TestForcedInnerTLS"},
+		edits: []edit{
+			{"internal/network/mux/handshake.go", "Domain), clientHello, serverHello,", "Domain),"},
+		},
+	},
+	{
+		name: "network: a proof cannot be reflected",
+		test: []string{"./internal/network/mux", "TestReflection"},
+		edits: []edit{
+			{"internal/network/mux/identity.go", "[]byte(role), ", ""},
 		},
 	},
 	{

@@ -58,8 +58,8 @@ type lossyConn struct {
 }
 
 // handshakeWrites is the number of writes that the dialing side makes before
-// its first frame: the HTTP request, the hello message and the authentication
-// proof.
+// its first frame: the HTTP request, the hello message and the identity
+// message.
 const handshakeWrites = 3
 
 // Write implements [net.Conn]. It needs no lock because only one goroutine at a
@@ -106,9 +106,9 @@ func (c *lossyConn) filter(b []byte) (kept []byte) {
 
 // purposeOf returns the connection purpose from an encoded hello message, or 0
 // if the message is malformed. The purpose follows the length, type, magic
-// number, version range and feature bits.
+// number and version range.
 func purposeOf(hello []byte) mux.Purpose {
-	const at = 2 + 1 + 8 + 2 + 2 + 8
+	const at = 2 + 1 + 8 + 2 + 2
 	if len(hello) <= at || int(binary.BigEndian.Uint16(hello)) != len(hello)-2 {
 		return 0
 	}

@@ -2,13 +2,12 @@ package mux
 
 import (
 	"bytes"
-	"encoding/binary"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -16,55 +15,28 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// Overhead of a TLS 1.3 record.
+const (
+	recordHeaderSize = 5
+	recordTagSize    = 1 + 16 // content type and authentication tag
+)
+
 // recordPair performs a handshake and returns the two encrypted connections, a
 // and b. They are not connected to each other: the test reads and injects their
 // raw records through belowA and belowB.
 func recordPair(t testing.TB, client, server Local) (a, b net.Conn, belowA, belowB net.Conn) {
-	return tappedRecordPair(t, client, server, func(byte, []byte) {})
-}
-
-// tappedRecordPair is like recordPair, but passes each handshake message to
-// onMessage.
-func tappedRecordPair(
-	t testing.TB,
-	client, server Local,
-	onMessage func(kind byte, body []byte),
-) (a, b net.Conn, belowA, belowB net.Conn) {
-	var mu sync.Mutex
-	ca, cb := net.Pipe()
-	sa, sb := net.Pipe()
+	var cn, sn struct{ net.Conn }
+	cn.Conn, sn.Conn = net.Pipe()
+	o := runHandshake(&cn, &sn, client, server, PurposeCalls, 0, nil)
+	require.NoError(t, o.clientErr)
+	require.NoError(t, o.serverErr)
+	cn.Conn, belowA = net.Pipe()
+	sn.Conn, belowB = net.Pipe()
 	t.Cleanup(func() {
-		for _, c := range []net.Conn{ca, cb, sa, sb} {
-			c.Close()
-		}
+		cn.Close()
+		sn.Close()
 	})
-	done := make(chan struct{})
-	var pass sync.WaitGroup
-	copyMessages := func(to, from net.Conn, count int) {
-		for range count {
-			kind, body, err := readAnyMessage(from)
-			mu.Lock()
-			onMessage(kind, bytes.Clone(body))
-			mu.Unlock()
-			if err != nil || sendMessage(to, kind, body) != nil {
-				return
-			}
-		}
-	}
-	pass.Go(func() { copyMessages(sa, cb, 2) })
-	pass.Go(func() { copyMessages(cb, sa, 2) })
-	var served *Session
-	var serverErr error
-	go func() {
-		defer close(done)
-		served, serverErr = ServerHandshake(sb, time.Now().Add(5*time.Second), server, nil)
-	}()
-	session, err := ClientHandshake(ca, time.Now().Add(5*time.Second), client, PurposeCalls, 0)
-	<-done
-	require.NoError(t, err)
-	require.NoError(t, serverErr)
-	pass.Wait()
-	return session.Conn, served.Conn, cb, sa
+	return o.client.Conn, o.server.Conn, belowA, belowB
 }
 
 // captureRecords writes content to from and returns the resulting raw records.
@@ -107,7 +79,7 @@ func TestRecords(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			sizes := []int{
-				0, 1, 100, minRawBuffer,
+				0, 1, 100, 4 << 10, sealBatchSize,
 				recordPayloadSize - 1, recordPayloadSize, recordPayloadSize + 1, 8<<20 + 3,
 			}
 			for _, size := range sizes {
@@ -149,8 +121,8 @@ func TestTamperedRecords(t *testing.T) {
 		"reordered":        {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[2], r[1]}, nil) }},
 		"other connection": {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], elsewhere}, nil) }},
 		"forged":           {1, func(r [][]byte) []byte { return append(bytes.Clone(r[0]), make([]byte, whole)...) }},
-		"length too small": {0, func(r [][]byte) []byte { return []byte{0, recordTagSize, 1, 2, 3} }},
-		"length too large": {0, func(r [][]byte) []byte { return append([]byte{0xff, 0xff}, make([]byte, 1<<16)...) }},
+		"length too small": {0, func(r [][]byte) []byte { return []byte{23, 3, 3, 0, 3, 1, 2, 3} }},
+		"length too large": {0, func(r [][]byte) []byte { return []byte{23, 3, 3, 0xff, 0xff} }},
 	}
 	for i := range whole {
 		cases[fmt.Sprint("bit of byte ", i)] = tamper{1, func(r [][]byte) []byte {
@@ -177,6 +149,26 @@ func TestTamperedRecords(t *testing.T) {
 	}
 }
 
+// TestBurstOfRecords checks that Read returns the complete records of a burst
+// without waiting for the last one, and reports that the last one is invalid.
+func TestBurstOfRecords(t *testing.T) {
+	for _, held := range []int{0, 1} {
+		synctest.Test(t, func(t *testing.T) {
+			a, b, belowA, belowB := recordPair(t, local(1), local(2))
+			content := pattern(6 * recordPayloadSize)
+			records := captureRecords(t, a, belowA, content)
+			records[len(records)-1]++
+			go belowB.Write(records[:len(records)-held])
+			got := make([]byte, len(content))
+			n, err := io.ReadAtLeast(b, got, 5*recordPayloadSize)
+			require.NoError(t, err)
+			requireBytes(t, content[:5*recordPayloadSize], got[:n])
+			_, err = deliverRecords(b, belowB, records[len(records)-held:])
+			require.ErrorIs(t, err, ErrTampered)
+		})
+	}
+}
+
 // TestReflectedRecords checks that a connection rejects its own records.
 func TestReflectedRecords(t *testing.T) {
 	a, _, belowA, _ := recordPair(t, local(1), local(2))
@@ -184,21 +176,24 @@ func TestReflectedRecords(t *testing.T) {
 	require.ErrorIs(t, err, ErrTampered)
 }
 
-// TestForwardSecrecy checks that an eavesdropper who learns the secret later
-// cannot decrypt recorded traffic.
+// TestForwardSecrecy checks that the server requires TLS 1.3, in which every key
+// exchange is ephemeral, and that it issues no session tickets.
 func TestForwardSecrecy(t *testing.T) {
-	messages := make(map[byte][]byte)
-	a, _, belowA, _ := tappedRecordPair(t, local(1), local(2), func(kind byte, body []byte) { messages[kind] = body })
-	record := captureRecords(t, a, belowA, []byte("hello"))
-	s := handshake{local: local(3), clientAuth: messages[msgProof]}
-	s.setTranscript(Version2, messages[msgClientHello], messages[msgServerHello])
-	_, known, failed := s.openAuth(roleClient, messages[msgProof])
-	require.Nil(t, failed)
-	require.True(t, known, "recorded authMessage must verify with the secret")
-	key, err := newRecordKey(s.local.Secret, nil, roleClient, s.fullTranscript(messages[msgAccept]))
-	require.NoError(t, err)
-	_, err = key.open(nil, record)
-	require.ErrorIs(t, err, ErrTampered)
+	for _, version := range []uint16{tls.VersionTLS12, tls.VersionTLS13} {
+		cn, sn := tcpPair(t)
+		go func() {
+			defer sn.Close()
+			_, _ = startTLS(sn, roleServer, NewCertificate)
+		}()
+		tickets := tls.NewLRUClientSessionCache(1)
+		_, err := io.ReadAll(tls.Client(cn, &tls.Config{
+			InsecureSkipVerify: true, ServerName: "peer", MaxVersion: version, ClientSessionCache: tickets,
+		}))
+		cn.Close()
+		require.Equal(t, version == tls.VersionTLS13, err == nil, "version %x: %v", version, err)
+		_, issued := tickets.Get("peer")
+		require.False(t, issued)
+	}
 }
 
 // TestTruncatedRecords checks that a connection closed in the middle of a
@@ -235,29 +230,39 @@ func TestDeadlineWithinARecord(t *testing.T) {
 	})
 }
 
-// TestRecordKeyRotation checks that both sides switch to the same new key after
-// recordsPerKey records.
-func TestRecordKeyRotation(t *testing.T) {
-	keys := make([]*recordKey, 2)
-	for i := range keys {
-		var err error
-		keys[i], err = newRecordKey("secret", nil, "client", digest{1})
-		require.NoError(t, err)
-		keys[i].used = recordsPerKey - 1
-	}
-	first := bytes.Clone(keys[0].key)
-	for i := range 3 {
-		record, err := keys[0].seal(nil, []byte{byte(i)})
-		require.NoError(t, err)
-		got, err := keys[1].open(nil, record)
-		require.NoError(t, err)
-		require.Equal(t, []byte{byte(i)}, got)
-	}
-	require.NotEqual(t, first, keys[0].key)
-	require.EqualValues(t, 2, keys[0].used)
+// TestPeerThatDoesNotRead checks that neither the alert for an invalid record
+// nor Close waits for the peer, with or without a blocked write.
+func TestPeerThatDoesNotRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		start := time.Now()
+		a, b, belowA, _ := recordPair(t, local(1), local(2))
+		go a.Write([]byte("blocked"))
+		synctest.Wait()
+		go belowA.Write(make([]byte, 100))
+		_, err := a.Read(make([]byte, 1))
+		require.ErrorIs(t, err, ErrTampered)
+		require.NoError(t, a.Close())
+		require.NoError(t, b.Close())
+		require.Zero(t, time.Since(start))
+	})
 }
 
-// TestChannelBinding checks that records are not used over a secure channel,
+// TestControlRecords checks that the records which crypto/tls writes while
+// reading are bounded, and precede the next batch.
+func TestControlRecords(t *testing.T) {
+	transport := tlsTransport{established: true}
+	control := pattern(maxControlBytes + 1)
+	_, err := transport.Write(control)
+	require.NoError(t, err)
+	_, err = transport.Write(control)
+	require.ErrorIs(t, err, ErrSlow)
+	transport.beginBatch([]byte("before"))
+	_, err = transport.Write([]byte("after"))
+	require.NoError(t, err)
+	require.Equal(t, "before"+string(control)+"after", string(transport.endBatch()))
+}
+
+// TestChannelBinding checks that inner TLS is not used over a secure channel,
 // and that both sides must have the same channel binding.
 func TestChannelBinding(t *testing.T) {
 	with := func(incarnation uint64, channel string) Local {
@@ -265,8 +270,8 @@ func TestChannelBinding(t *testing.T) {
 	}
 	o := runPipeHandshake(with(1, "tls"), with(2, "tls"), PurposeCalls, 0, nil)
 	require.NoError(t, o.clientErr)
-	require.False(t, usesRecords(o.client.Conn))
-	require.False(t, usesRecords(o.server.Conn))
+	require.False(t, usesInnerTLS(o.client.Conn))
+	require.False(t, usesInnerTLS(o.server.Conn))
 
 	for name, sides := range map[string][3]string{
 		"no TLS on the server": {"tls", "", "TLS is not end-to-end: peer uses TLS but this node does not"},
@@ -281,11 +286,18 @@ func TestChannelBinding(t *testing.T) {
 			require.ErrorContains(t, o.serverErr, sides[2])
 		})
 	}
+	t.Run("binding unavailable", func(t *testing.T) {
+		server := local(2, func(l *Local) { l.BindingUnavailable = true })
+		o := runPipeHandshake(with(1, "tls"), server, PurposeCalls, 0, nil)
+		require.NoError(t, o.clientErr)
+		require.True(t, usesInnerTLS(o.client.Conn))
+		require.True(t, usesInnerTLS(o.server.Conn))
+	})
 	t.Run("without a secret", func(t *testing.T) {
 		plain := func(l *Local) { l.Secret, l.ChannelBinding = "", []byte("one") }
 		o := runPipeHandshake(local(1, plain), local(2, func(l *Local) { l.Secret = "" }), PurposeCalls, 0, nil)
 		require.NoError(t, o.clientErr)
-		require.False(t, usesRecords(o.client.Conn))
+		require.False(t, usesInnerTLS(o.client.Conn))
 	})
 }
 
@@ -317,52 +329,19 @@ func TestRecordsOverASlowLink(t *testing.T) {
 	})
 }
 
-// FuzzRecords reads arbitrary bytes as records. Only authentic content may be
-// returned, and the buffer must stay within maxRawBuffer.
+// FuzzRecords appends arbitrary bytes to a valid record. Only authentic content
+// may be returned.
 func FuzzRecords(f *testing.F) {
-	key, err := newRecordKey("secret", nil, "client", digest{})
-	require.NoError(f, err)
-	record, err := key.seal(nil, []byte("hello"))
-	require.NoError(f, err)
-	f.Add(record, uint16(3))
-	f.Add(binary.BigEndian.AppendUint16(nil, maxRecord+recordTagSize), uint16(1))
-	f.Add([]byte{0, recordTagSize}, uint16(9))
-	f.Fuzz(func(t *testing.T, data []byte, step uint16) {
-		key, err := newRecordKey("secret", nil, "client", digest{})
-		require.NoError(t, err)
-		o := opener{key: key}
-		from := &stepReader{data, int(step%4096) + 1}
-		var got []byte
-		for p := make([]byte, int(step%100)+1); ; {
-			n, err := o.read(from, p)
-			got = append(got, p[:n]...)
-			if err != nil {
-				break
-			}
-		}
-		require.LessOrEqual(t, len(o.raw), maxRawBuffer)
-		if len(got) > 0 {
-			require.Equal(t, "hello", string(got))
-		}
+	f.Add([]byte{23, 3, 3, 0, 1, 0})
+	f.Add([]byte{21, 3, 3, 0, 2, 1, 0})
+	f.Fuzz(func(t *testing.T, data []byte) {
+		a, b, belowA, belowB := recordPair(t, local(1), local(2))
+		got, _ := deliverRecords(b, belowB, append(captureRecords(t, a, belowA, []byte("hello")), data...))
+		require.Equal(t, "hello", string(got))
 	})
 }
 
-// stepReader is an io.Reader that returns at most size bytes per read.
-type stepReader struct {
-	left []byte
-	size int
-}
-
-func (s *stepReader) Read(p []byte) (int, error) {
-	if len(s.left) == 0 {
-		return 0, io.EOF
-	}
-	n := copy(p, s.left[:min(s.size, len(s.left))])
-	s.left = s.left[n:]
-	return n, nil
-}
-
-func usesRecords(conn net.Conn) bool {
-	_, ok := conn.(*recordConn)
+func usesInnerTLS(conn net.Conn) bool {
+	_, ok := conn.(*tlsConn)
 	return ok
 }
