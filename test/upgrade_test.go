@@ -135,6 +135,26 @@ func TestEntryKeepsUnknownFields(t *testing.T) {
 	})
 }
 
+// TestPlainWritesKeepUnknownFields covers the writes that need no other metadata: a
+// value without a TTL or tags, and a deletion.
+func TestPlainWritesKeepUnknownFields(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		from := clustertest.InternalsOf(clustertest.NewStore(t, c.Nodes[0], "c").Node())
+		for _, flags := range []uint8{0, protocol.FlagTombstone} {
+			w := replication.NewWrite(protocol.Write{Key: "k", Flags: flags, Extensions: unknownField})
+			from.Writer.Write(t.Context(), from.Namespace("c"), w.AsBatch())
+			require.NoError(t, w.Err)
+			for _, n := range c.Nodes {
+				e, _ := clustertest.InternalsOf(n).Peek("c", "k")
+				require.Equal(t, flags, e.Flags&protocol.FlagTombstone)
+				require.Equal(t, unknownField, e.Extensions())
+				require.Empty(t, e.Value)
+			}
+		}
+	})
+}
+
 // TestRelaysKeepUnknownFields sends a request and its reply through two relays.
 func TestRelaysKeepUnknownFields(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {

@@ -307,7 +307,8 @@ func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 	switch {
 	case w.Flags&protocol.FlagTombstone != 0:
 		e.Expires = wr.local.Clock.Elapsed() + store.TombstoneTime
-	case w.TTL > 0 || w.Idle > 0 || w.Tags != "":
+		e.Meta = protocol.Metadata{Extensions: w.Extensions}.OrNil()
+	case w.TTL > 0 || w.Idle > 0 || w.Tags != "" || w.Extensions != "":
 		now, end := wr.local.Clock.Elapsed(), time.Duration(0)
 		if w.TTL > 0 {
 			end = now + min(w.TTL, protocol.MaxTTL)
