@@ -1,6 +1,7 @@
 package report
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -237,4 +238,22 @@ func TestAboutGroupCountsUnknownVoters(t *testing.T) {
 	require.Contains(t, c.AboutGroup(), "voters: c-1 and 2 more.")
 	c.Members[0].Node.Group.Voters = []string{"8", "9"}
 	require.Contains(t, c.AboutGroup(), "voters: 2 unknown.")
+}
+
+func TestDiagnosePartialUpgrade(t *testing.T) {
+	diagnose := func(versions ...int) []Problem {
+		c := healthyCluster()
+		c.Protocol = slices.Min(versions)
+		for i, version := range versions {
+			c.Members[i].MinProtocol, c.Members[i].MaxProtocol = 3, version
+		}
+		return Diagnose(c)
+	}
+	require.Empty(t, diagnose(3, 3, 3))
+	require.Empty(t, diagnose(4, 4, 4))
+	require.Equal(t, []Problem{{
+		Severity: Notice,
+		What:     "cluster uses protocol version 3, but some members support version 4",
+		Action:   "To use the newer version, upgrade c-1 and c-3.",
+	}}, diagnose(3, 4, 3))
 }
