@@ -42,6 +42,10 @@ type peerStatus struct {
 	Ready   bool
 	Pauses  uint64
 	Loads   int64 // number of loads run by the child's cache
+
+	// Only testdata/member reports the following fields.
+	RPC      string // address of the RPC service
+	Versions []int  // successive values of Stats.ProtocolVersion since the child became ready
 }
 
 // TestPeerProcess is not a real test. It runs a peer in a child process until
@@ -94,7 +98,7 @@ func TestPeerProcess(t *testing.T) {
 	}
 }
 
-// A process is a handle to a child process that runs TestPeerProcess.
+// A process is a handle to a child process that runs a peer.
 type process struct {
 	t     *testing.T
 	cmd   *exec.Cmd
@@ -113,11 +117,18 @@ func startProcess(t *testing.T, listen string, join ...string) *process {
 	t.Helper()
 	self, err := os.Executable()
 	require.NoError(t, err)
-	p := &process{t: t, cmd: exec.Command(self, "-test.run=^TestPeerProcess$"), ended: make(chan struct{})}
-	p.cmd.Env = append(os.Environ(), peerProcessEnv+"="+strings.Join(append([]string{listen}, join...), " "))
-	p.cmd.Stderr = os.Stderr
-	p.stdin, err = p.cmd.StdinPipe()
+	cmd := exec.Command(self, "-test.run=^TestPeerProcess$")
+	cmd.Env = append(os.Environ(), peerProcessEnv+"="+strings.Join(append([]string{listen}, join...), " "))
+	return startCommand(t, cmd)
+}
+
+// startCommand is like startProcess, but runs any program that prints its peerStatus.
+func startCommand(t *testing.T, cmd *exec.Cmd) *process {
+	t.Helper()
+	cmd.Stderr = os.Stderr
+	stdin, err := cmd.StdinPipe()
 	require.NoError(t, err)
+	p := &process{t: t, cmd: cmd, stdin: stdin, ended: make(chan struct{})}
 	stdout, err := p.cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, p.cmd.Start())

@@ -1,0 +1,166 @@
+// Member is the cluster member that TestRollingUpgrade builds and runs. It serves
+// cache calls over net/rpc, prints its status as lines of JSON, and shuts down when
+// its standard input is closed.
+//
+//	member LISTEN [SEED...]
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"expvar"
+	"io"
+	"log"
+	"net"
+	"net/rpc"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/model/snapfile"
+)
+
+const secret = "the secret of the rolling upgrade"
+
+// callTimeout only turns a call that hangs into an error.
+const callTimeout = time.Minute
+
+// Args holds the arguments of a call.
+type Args struct{ Cache, Key, Value string }
+
+// Member is the RPC service.
+type Member struct {
+	node   *peercache.Node
+	caches map[string]*peercache.Cache[string]
+	loads  *expvar.Int
+}
+
+// Get reads a key, and loads it if it is missing.
+func (m *Member) Get(a Args, value *string) (err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	*value, err = m.caches[a.Cache].Get(ctx, a.Key)
+	return err
+}
+
+// Set writes a key.
+func (m *Member) Set(a Args, _ *string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	return m.caches[a.Cache].Set(ctx, a.Key, a.Value)
+}
+
+// Extensions returns the extension fields of all entries in a snapshot of the
+// cluster whose keys have the prefix.
+func (m *Member) Extensions(prefix string, fields *map[string]string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	var b bytes.Buffer
+	_, err := m.node.Snapshot(ctx, &b, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+	check(err)
+	file, err := snapfile.NewReader(&b, secret)
+	check(err)
+	for {
+		shard, err := file.Next()
+		if err == io.EOF {
+			return nil
+		}
+		check(err)
+		for record, err := range shard.All() {
+			check(err)
+			if strings.HasPrefix(record.Key, prefix) {
+				(*fields)[record.Cache+"/"+record.Key] = string(record.Entry.Extensions())
+			}
+		}
+	}
+}
+
+// Counter returns an expvar counter, or 0 if this build does not have it.
+func (m *Member) Counter(name string, count *int64) error {
+	if v, ok := expvar.Get(name).(*expvar.Int); ok {
+		*count = v.Value()
+	}
+	return nil
+}
+
+func (m *Member) load(_ context.Context, key string) (string, error) {
+	m.loads.Add(1)
+	return key, nil
+}
+
+// status is a subset of the test's peerStatus.
+type status struct {
+	Self, Digest uint64
+	Addr, RPC    string
+	Members      []uint64
+	Ready        bool
+	Loads        int64
+	Versions     []int
+}
+
+// printStatus updates s and prints it.
+func (m *Member) printStatus(s *status) {
+	stats := m.node.Stats()
+	s.Digest, s.Loads, s.Members = stats.TableDigest, m.loads.Value(), nil
+	for _, member := range m.node.Members() {
+		s.Members = append(s.Members, member.Incarnation)
+	}
+	if s.Ready {
+		s.Versions = slices.Compact(append(s.Versions, stats.ProtocolVersion))
+	}
+	check(json.NewEncoder(os.Stdout).Encode(s))
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func main() {
+	ctx := context.Background()
+	node, err := peercache.Start(ctx, peercache.Config{
+		Listen:    os.Args[1],
+		Join:      os.Args[2:],
+		Secret:    secret,
+		Consensus: consensus.New(consensus.Options{MinMembers: 3, Lease: 3 * time.Second}),
+	})
+	check(err)
+	m := &Member{node: node, caches: make(map[string]*peercache.Cache[string]), loads: expvar.NewInt("loads")}
+	modes := map[string]peercache.Consistency{"available": peercache.Available, "linear": peercache.Linearizable}
+	for name, mode := range modes {
+		m.caches[name], err = peercache.New(node, name, peercache.Options[string]{Consistency: mode, Load: m.load})
+		check(err)
+	}
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	check(err)
+	check(rpc.Register(m))
+	go rpc.Accept(listener)
+
+	ready, ended := make(chan error), make(chan struct{})
+	go func() { ready <- node.WaitReady(ctx) }()
+	go func() {
+		defer close(ended)
+		io.Copy(io.Discard, os.Stdin)
+	}()
+	s := &status{Self: node.Self().Incarnation, Addr: node.Addr(), RPC: listener.Addr().String()}
+	for tick := time.Tick(50 * time.Millisecond); ; m.printStatus(s) {
+		select {
+		case <-tick:
+		case err := <-ready:
+			check(err)
+			s.Ready = true
+		case <-ended:
+			ctx, cancel := context.WithTimeout(ctx, callTimeout)
+			check(node.Shutdown(ctx))
+			cancel()
+			s.Ready = false
+			m.printStatus(s) // Include the loads during the shutdown.
+			return
+		}
+	}
+}
