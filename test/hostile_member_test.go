@@ -81,6 +81,7 @@ func TestMalformedNodeMetaIsRejected(t *testing.T) {
 		"no state":                  encodeMeta(addr),
 		"address with a line break": encodeMeta(metaField(1, []byte("a\r\nb:1")...), active),
 		"state 9":                   encodeMeta(addr, metaField(7, 9)),
+		"unknown critical field":    encodeMeta(addr, active, metaField(200)),
 		"weight 0":                  encodeMeta(addr, active, metaField(4, 0)),
 		"weight 2^62":               encodeMeta(addr, active, metaField(4, binary.AppendUvarint(nil, 1<<62)...)),
 		"replication factor 17":     encodeMeta(addr, active, metaField(5, 17)),
@@ -134,7 +135,7 @@ func TestUnusualNodeMetaIsAccepted(t *testing.T) {
 		"replication factor 16":      encodeMeta(addr, active, metaField(5, 16)),
 		"unknown algorithm":          encodeMeta(addr, active, metaField(6, 0xff, 0x01)),
 		"skewed clock":               encodeMeta(addr, active, metaField(8, 1)),
-		"unknown fields":             encodeMeta(addr, active, metaField(200, []byte("x")...), metaField(201)),
+		"unknown fields":             encodeMeta(addr, active, metaField(100, []byte("x")...), metaField(101)),
 		"unresolvable address":       encodeMeta(metaField(1, []byte("nobody.example:1")...), active),
 	} {
 		t.Run(name, func(t *testing.T) {
