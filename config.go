@@ -144,10 +144,11 @@ type Config struct {
 	// [Options].MaxLoads.
 	MaxLoads int
 
-	// Secret is a key shared by all nodes of the cluster. It authenticates
-	// peers and, unless TLS is set, encrypts their traffic with TLS 1.3 and an
-	// ephemeral certificate. Use at least 16 random bytes. Start logs a warning
-	// for a shorter secret and rejects a secret of fewer than 4 bytes.
+	// Secret is a key shared by all nodes of the cluster. It authenticates peers.
+	// If the TLS field is nil, setting Secret also encrypts peer traffic, using
+	// TLS 1.3 with an ephemeral certificate. Use at least 16 random bytes. Start
+	// logs a warning for a shorter secret and rejects a secret of fewer than 4
+	// bytes.
 	//
 	// If Secret is empty and TLS does not require client certificates, anyone
 	// who can reach the port can read and write all caches. See SECURITY.md.

@@ -154,7 +154,8 @@ func (n *Node) refresh() {
 }
 
 // logVersionChanges logs a change of the cluster's protocol version, and each
-// process that is newly excluded from the view for its versions. before may be nil.
+// process that is newly excluded from the view as incompatible. before may be
+// nil.
 func (n *Node) logVersionChanges(before, after *cluster.View) {
 	if before == nil {
 		return

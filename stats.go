@@ -25,9 +25,10 @@ type Stats struct {
 	// ProtocolVersion is the highest version of the peer protocol that all members
 	// support, or 0 on a client that knows no member.
 	ProtocolVersion int
-	// IncompatiblePeers describes the processes that could not join this node in
-	// the last minute because they have no protocol version in common with the
-	// cluster. Each description has the host and both version ranges.
+	// IncompatiblePeers describes the processes that have no protocol version in
+	// common with the cluster, and that either failed a handshake with this node
+	// in the last minute or are excluded from its member list. Each description
+	// has the host and both version ranges.
 	IncompatiblePeers []string
 
 	Shards        int // number of shards in the cluster; always 4,096

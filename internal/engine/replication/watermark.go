@@ -84,7 +84,7 @@ func (r *Replicator) deliverWatermark(
 }
 
 // SyncClock advances the local clock past the clocks of other replicas. It
-// contacts the replicas of those given shards that are still syncing. This
+// contacts the replicas of each given shard that is still syncing. This
 // prevents a Clear from missing an earlier write:
 //
 //  1. Another owner, whose clock is ahead, assigns a version to a write.

@@ -169,8 +169,9 @@ func (a *NodeMeta) ValueLimit() int {
 const (
 	nodeMetaVersion  = 1
 	MaxNodeMetaBytes = 512
-	// MaxInitialNodeMetaBytes limits the metadata of a starting node. The rest is
-	// reserved for fields that are set at run time or added by later releases.
+	// MaxInitialNodeMetaBytes limits the metadata of a starting node. The
+	// remainder of MaxNodeMetaBytes is reserved for fields that are set at run
+	// time or added by later releases.
 	MaxInitialNodeMetaBytes = 416
 
 	tagAddr              = 1

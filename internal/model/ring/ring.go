@@ -226,7 +226,7 @@ func (t *Table) Count(incarnation uint64) (copies, primaries int) {
 
 // Keyspace returns the hash seed for the keys of a cache, so that equal keys in
 // different caches map to independent shards. Keyspace and Hash are part of
-// protocol version 1 and must give the same results on every member.
+// the peer protocol and must give the same results on every member.
 func Keyspace(cache string) uint64 { return Mix(xxhash.Sum64String(cache)) }
 
 // Hash returns the 64-bit hash of a key in the cache with the given keyspace.

@@ -3,7 +3,7 @@
 // defines no messages itself, performs no I/O other than reading from an
 // io.Reader, and imports no other package of this module.
 //
-// A version 1 frame has the following layout. All integers are big-endian.
+// A frame has the following layout. All integers are big-endian.
 //
 //	offset  size  content
 //	0       4     length of the rest of the frame, at least 12

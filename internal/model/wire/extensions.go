@@ -6,8 +6,9 @@ import (
 )
 
 // Extensions is a list of encoded fields that this build does not know. A newer
-// build can add such fields to a frame or a record. Older builds keep them and pass
-// them on unchanged. The zero value is the empty list.
+// build can add such fields to a frame or to a record (an entry, a write or the
+// group state). Older builds keep them and pass them on unchanged. The zero
+// value is the empty list.
 //
 // Each field consists of a tag byte, a uvarint length and a value. The list never
 // has a critical field, because decoders reject unknown critical fields.

@@ -5,8 +5,7 @@ import "strconv"
 // Kind is the type of a frame. The zero value is invalid.
 type Kind uint8
 
-// Frame kinds of version 1. The values are part of the wire format and must not
-// change.
+// Frame kinds. The values are part of the wire format and must not change.
 const (
 	// KindRequest starts a call. Code is the operation.
 	KindRequest Kind = 1

@@ -54,17 +54,17 @@
 //     exposes neither suspicions nor incarnation numbers, cannot veto a death,
 //     and reports a graceful leave in the same way as a death.
 //   - sweep.go builds pings, indirect pings and suspect messages. The API has
-//     only Memberlist.Ping, which blocks a goroutine for each member. The
-//     transport could not distinguish its pings from memberlist's own probes,
-//     which it skips and throttles, and counts toward the limit on relaying.
+//     only Memberlist.Ping, which blocks a goroutine for each member. Such
+//     pings would also look like memberlist's own probes, which the transport
+//     skips, throttles and counts toward the limit on relaying.
 //   - overload.go classifies outgoing packets, because memberlist's intervals
 //     cannot be changed while it runs.
 //   - transport.go tracks pings and leave messages, and injects acks, because
 //     neither a probe nor Memberlist.Leave can be canceled.
 //
-// A build may select a newer memberlist than its peers use. The protocol version
-// is therefore pinned, unknown fields are passed to memberlist unchanged, and a
-// warning is logged if memberlist's own messages fail validation. testdata/v3
-// holds messages that every release must accept, and CI runs the tests against
-// the latest release too.
+// A build may select a newer memberlist than its peers use. Memberlist's
+// protocol version is therefore pinned, unknown fields are passed to memberlist
+// unchanged, and a warning is logged if memberlist's own messages fail
+// validation. testdata/v3 holds messages that every release must accept, and CI
+// runs the tests against the latest memberlist too.
 package gossip

@@ -183,8 +183,8 @@ func (c *tlsConn) writeParts(socket io.Writer, parts ...[]byte) (sent int, err e
 	return sent, c.writeErr
 }
 
-// seal appends the TLS records for plaintext to records without blocking. They
-// must be sent before any later records.
+// seal appends the TLS records for plaintext to records without blocking. The
+// result must be sent before any later records.
 func (c *tlsConn) seal(records, plaintext []byte) (_ []byte, err error) {
 	c.transport.beginBatch(records)
 	for len(plaintext) > 0 && err == nil {

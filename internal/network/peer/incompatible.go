@@ -16,8 +16,8 @@ const (
 	// incompatibleTTL is how long a refused process is reported. It spans several
 	// discovery rounds, so a running process stays in the report.
 	incompatibleTTL = time.Minute
-	// maxIncompatible limits the reported processes, because versions are compared
-	// before a peer has authenticated.
+	// maxIncompatible limits the number of reported processes, because versions
+	// are compared before a peer has authenticated.
 	maxIncompatible = 16
 )
 
@@ -45,7 +45,8 @@ func (s *incompatibleSet) pruneLocked(now time.Duration) {
 	maps.DeleteFunc(s.expires, func(_ string, expires time.Duration) bool { return expires <= now })
 }
 
-// add records a failure, and reports whether it has become a new element.
+// add records a failure, and reports whether it was newly added. If the set is
+// full, new failures are dropped.
 func (s *incompatibleSet) add(description string, now time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

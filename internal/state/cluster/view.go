@@ -44,8 +44,9 @@ type View struct {
 	replicationFactor int   // number of copies of each shard
 
 	// Versions is the range of protocol versions that all members support. Its Max
-	// is the cluster's protocol version. It falls when an older build joins, so a
-	// feature must check it on every use. It is zero if there are no members.
+	// is the cluster's protocol version. Max can decrease when an older build
+	// joins, so a feature must check it on every use. Versions is zero if there
+	// are no members.
 	Versions protocol.Versions
 	// Incompatible describes the live processes that were left out of Members
 	// because they support none of these versions.
@@ -314,7 +315,8 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 }
 
 // withoutIncompatible removes, in place, each member that has no protocol version in
-// common with the older members. members must be sorted by incarnation.
+// common with the members that started before it. The slice must be sorted by
+// incarnation.
 //
 // The handshake normally refuses such a member. However, two processes that are
 // incompatible with each other can join through different members at the same time.
