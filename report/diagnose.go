@@ -521,6 +521,6 @@ func (dg *diagnosis) checkSeeds() {
 	}
 	for _, f := range errs[:min(len(errs), maxNames)] {
 		dg.add(Notice, "", fmt.Sprintf("%s: %s", dg.joinNames(by[f]), f),
-			"Start a member at this address, or remove it from Config.Join and Config.Discover.")
+			"Start a compatible member at this address, or remove it from Config.Join and Config.Discover.")
 	}
 }

@@ -218,8 +218,9 @@ func TestListenerThatHidesTLSState(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		require.NoError(t, node.WaitMembers(ctx, 2))
 		require.NoError(t, node.WaitReady(ctx))
+		require.NoError(t, node.Stats().Seeds[0].Err, "the first attempt to join must succeed")
+		require.Len(t, node.Members(), 2)
 		require.NoError(t, clustertest.NewCache(t, node, peercache.Options[string]{}).Set(ctx, "private", "private"))
 
 		var mu sync.Mutex

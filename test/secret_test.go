@@ -382,3 +382,24 @@ func TestSecretOverHighLatencyLinks(t *testing.T) {
 		require.Zero(t, c.WaitAgree())
 	})
 }
+
+// TestSlowHandshakesRemoveNoMember resets all connections on links where a
+// handshake with a secret takes more than half of the heartbeat timeout.
+func TestSlowHandshakesRemoveNoMember(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		var m meter
+		c := peercachetest.NewCluster(t, 4, m.install, func(_ int, cfg *peercache.Config) {
+			cfg.Secret = "a secret of sixteen"
+		})
+		c.Network.DelayAll(100 * time.Millisecond)
+		for range 20 {
+			time.Sleep(7030 * time.Millisecond)
+			for i := range 4 {
+				for j := range i {
+					c.Network.Reset(c.Host(i), c.Host(j))
+				}
+			}
+		}
+		require.Zero(t, m.deaths.Load())
+	})
+}

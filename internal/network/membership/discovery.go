@@ -33,9 +33,11 @@ const (
 	// alonePeriod, which covers the time that readiness waits for the seeds.
 	seedAloneBackoff = time.Second
 	alonePeriod      = maxSeedWait
-	// seedTimeout bounds joining through one address. An address that does not
-	// respond at all fails sooner, after peer.DialTimeout.
-	seedTimeout = 4500 * time.Millisecond
+	// seedTimeout bounds joining through one address, which takes up to four dials
+	// in sequence: three to verify the addresses and one to exchange the member
+	// lists. An address that does not respond at all fails sooner, after
+	// peer.DialTimeout.
+	seedTimeout = 4 * peer.DialTimeout
 	// seedConcurrency limits the seeds that are contacted concurrently.
 	seedConcurrency = 16
 	lookupTimeout   = 3 * time.Second

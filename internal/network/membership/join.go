@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// firstRoundTimeout is how long Start waits for the first discovery round. It
-	// also bounds the round itself, not counting scheduler lag.
+	// firstRoundTimeout is how long Start waits for the first discovery round. The
+	// round itself may last until seedTimeout, not counting scheduler lag.
 	firstRoundTimeout = 5 * time.Second
 	// A node that is mounted in the application's HTTP server probes its own
 	// advertised address, with exponential backoff between these bounds.
@@ -74,7 +74,7 @@ func (ms *Membership) Join(ctx context.Context) error {
 // active immediately if no member responded, and otherwise once its shards are
 // synced.
 func (ms *Membership) joinOnce(ctx context.Context) {
-	round, cancel := ms.local.Lag.WithTimeout(ctx, firstRoundTimeout)
+	round, cancel := ms.local.Lag.WithTimeout(ctx, seedTimeout)
 	defer cancel()
 	ms.discovery.round(round)
 	ms.firstRoundDone.Store(true)

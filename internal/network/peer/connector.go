@@ -68,6 +68,9 @@ type connector struct {
 type dialAttempt struct {
 	start  time.Time          // immutable
 	cancel context.CancelFunc // immutable
+	// handshakeAt is when the peer last sent a handshake message, or zero. It is
+	// guarded by connector.mu.
+	handshakeAt time.Time
 
 	done chan struct{} // closed when the dial completes or is aborted
 	conn *mux.Conn     // new connection, set before done is closed
@@ -262,6 +265,29 @@ func noteDialProgress(ctx context.Context) {
 		c.progressAt = time.Now()
 		c.mu.Unlock()
 	}
+}
+
+// noteHandshakeProgress is like noteDialProgress, for a handshake message. Unlike
+// the earlier steps of a dial, such a message shows that a process is running.
+func noteHandshakeProgress(ctx context.Context) {
+	if c, ok := ctx.Value(connectorKey{}).(*connector); ok {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.progressAt = time.Now(); c.dialing != nil {
+			c.dialing.handshakeAt = c.progressAt
+		}
+	}
+}
+
+// lastHandshake returns when the peer last sent a message in a handshake that has
+// succeeded or is still in progress.
+func (c *connector) lastHandshake() time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.dialing != nil && !c.dialing.handshakeAt.IsZero() {
+		return c.dialing.handshakeAt
+	}
+	return c.connectedAt
 }
 
 // sinceProgress returns the time since the peer last responded during a dial.

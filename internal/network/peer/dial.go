@@ -113,7 +113,7 @@ func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uin
 		conn.Close()
 		return dialResult{err: err}
 	}
-	local.OnProgress = func() { noteDialProgress(ctx) }
+	local.OnProgress = func() { noteHandshakeProgress(ctx) }
 	deadline, _ := ctx.Deadline()
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
 	session, err := mux.ClientHandshake(conn, deadline, local, purpose, incarnation)

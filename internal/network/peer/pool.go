@@ -379,7 +379,7 @@ func (p *Pool) SinceHeard(name string) time.Duration {
 		if conn.Stats().Calls > 0 {
 			since = conn.SinceLastRead()
 		}
-	} else if at := r.Calls.lastConnected(); !at.IsZero() {
+	} else if at := r.Calls.lastHandshake(); !at.IsZero() {
 		since = time.Since(at)
 	}
 	if heard := r.route.heard.Load(); heard != 0 {
