@@ -61,6 +61,12 @@ func (c *Conn) pingWithPacketLocked() {
 		s.unconfirmedAt = now
 		return
 	}
+	if s.due != 0 {
+		// Leave the ping to the next check. A ping between two checks would time out
+		// one check later, and delay the failover of the calls in flight.
+		s.needsPing = true
+		return
+	}
 	s.nextPacketPing = now + c.opts.SilenceTimeout/checksPerTimeout
 	c.startKeepaliveLocked()
 	// A ping times out after SilenceTimeout minus one check interval, because it

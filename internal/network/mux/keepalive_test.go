@@ -292,3 +292,19 @@ func TestKeepaliveAfterProcessPause(t *testing.T) {
 		require.Greater(t, time.Since(start), testSilenceTimeout/2)
 	})
 }
+
+// TestPacketDoesNotDelayFailureOfCall checks that a call on a broken link fails
+// after the silence timeout, whenever a packet is sent during the call.
+func TestPacketDoesNotDelayFailureOfCall(t *testing.T) {
+	for delay := 50 * time.Millisecond; delay < testSilenceTimeout; delay += 200 * time.Millisecond {
+		synctest.Test(t, func(t *testing.T) {
+			nw, c, _ := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{})
+			nw.Cut("a", "b")
+			start := time.Now()
+			time.AfterFunc(delay, func() { c.Send([]byte("x")) })
+			_, err := c.Call(t.Context(), Request{Op: 1}, nil)
+			require.ErrorIs(t, err, ErrSilent)
+			require.Equal(t, testSilenceTimeout, time.Since(start), "packet after %v", delay)
+		})
+	}
+}
