@@ -490,9 +490,8 @@ func TestClientRecoversFromLateSeedResponse(t *testing.T) {
 		var wg sync.WaitGroup
 		for range 20 {
 			wg.Go(func() {
-				client := c.StartClient(func(cfg *peercache.Config) {
-					cfg.Join = []string{c.Addr(0), c.Addr(1)}
-					cfg.DialContext = clientHost.DialContext
+				client := clustertest.StartNode(t, peercache.Config{
+					Client: true, Join: []string{c.Addr(0), c.Addr(1)}, DialContext: clientHost.DialContext,
 				})
 				time.Sleep(4 * time.Second)
 				assert.Len(t, client.Members(), 4)

@@ -38,7 +38,7 @@ var sourceMutations = []mutation{
 	sourceRule("stale: callers do not wait for a retry", "TestRetriesRunInBackground",
 		"internal/engine/load/failures.go", "if intent == protocol.HaveFallback {", "if false {"),
 	sourceRule("stale: a snapshot keeps the end of the TTL", "TestFallbacksInSnapshots",
-		"internal/engine/backup/restore.go", "StaleAt: convert(m.StaleAt)", "StaleAt: m.StaleAt"),
+		"internal/engine/backup/restore.go", "convert(m.StaleAt)", "m.StaleAt"),
 
 	sourceRule("backoff: the default is one second", "TestOutage",
 		"internal/engine/load/failures.go", "f.backoff == 0 && hasValue", "false && hasValue"),
