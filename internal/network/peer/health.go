@@ -59,7 +59,7 @@ type health struct {
 
 // A breaker represents a circuit breaker that has tripped because a peer
 // stalled. It stays tripped (open) until conn receives data or is replaced by a
-// new connection.
+// new connection or a relay.
 type breaker struct {
 	conn  *mux.Conn
 	heard time.Time
@@ -130,7 +130,11 @@ func (r *Peer) IsStalled() bool {
 	if b == nil {
 		return false
 	}
-	if conn := r.Calls.Live.Load(); conn == b.conn && conn.LastRead().Equal(b.heard) {
+	// The keepalive eventually closes the connection to a stalled peer. That does
+	// not end the stall, or reads would wait for a dial that cannot succeed.
+	conn := r.Calls.Live.Load()
+	replaced := conn != b.conn && (conn != nil || r.route.via.Load() != nil)
+	if !replaced && b.conn.LastRead().Equal(b.heard) {
 		return true
 	}
 	r.Health.breaker.CompareAndSwap(b, nil)
