@@ -40,7 +40,7 @@ func TestScriptsLoseNoCount(t *testing.T) {
 			require.Zero(t, countThroughScript(t, addrs, []string{"hot"}, func() {}), "errors in a healthy cluster")
 
 			// With this many keys, the killed member is almost certainly the
-			// primary of some and a replica of others.
+			// primary of some keys and a replica of other keys.
 			var keys []string
 			for i := range 16 {
 				keys = append(keys, fmt.Sprint("counter-", i))

@@ -55,7 +55,7 @@ type Conn struct {
 	requestStart atomic.Int64 // start of the partly read request, in clock ticks
 }
 
-// A State describes what a connection is currently waiting for.
+// A State is the current activity of a connection.
 type State int32
 
 // The states of a connection.

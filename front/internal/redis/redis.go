@@ -1,5 +1,5 @@
 // Package redis implements the Redis commands for strings, keys, transactions and
-// scripts. Replies match those of Redis 7.0.
+// scripts. Replies are the same as in Redis 7.0.
 //
 // Each command is implemented once, against the keyspace interface. An ordinary
 // request runs directly on a database. A transaction or script runs on a draft of

@@ -289,8 +289,8 @@ func (p *plan) add(r request) (err error) {
 	return err
 }
 
-// setReply stores the results of a step, replacing those of an earlier attempt. It
-// returns an error if the transaction cannot continue.
+// setReply stores the results of a step, replacing the results of an earlier
+// attempt. It returns an error if the transaction cannot continue.
 func (p *plan) setReply(s *step, reply resp.Value, err error) error {
 	if reply, err = inlineError(reply, err); err != nil {
 		return err

@@ -1,7 +1,7 @@
 // Package resp implements versions 2 and 3 of the Redis serialization protocol,
 // which is specified at
 // https://redis.io/docs/latest/develop/reference/protocol-spec/. Error texts
-// match those of Redis 7.0.
+// are the same as in Redis 7.0.
 package resp
 
 // A Kind is the type of a Value.

@@ -48,12 +48,13 @@ func (r *run) baseError() int {
 	return r.raise(v)
 }
 
-// protect calls the first value on the stack with the others as arguments. On
-// success it replaces the stack with true and the results, and returns nil.
-// Otherwise it returns the Lua error.
+// protect calls the first value on the stack with the remaining values as
+// arguments. On success it replaces the stack with true and the results, and
+// returns nil. Otherwise it returns the Lua error.
 //
 // The call runs in a separate interpreter, because on an error gopher-lua
-// closes the upvalues of all active functions, even of those outside the pcall.
+// closes the upvalues of all active functions, including functions outside the
+// pcall.
 func (r *run) protect() lua.LValue {
 	if r.pcallDepth == maxPcallDepth {
 		r.abort(exceeded("pcall depth"))

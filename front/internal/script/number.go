@@ -52,7 +52,8 @@ func toString(v lua.LValue) string {
 	return v.String()
 }
 
-// toInt64 truncates n. Out of range, it returns what a C cast does on amd64.
+// toInt64 truncates n. Out of range, it returns the same result as a C cast on
+// amd64.
 func toInt64(n float64) int64 {
 	if math.Abs(n) < 1<<63 {
 		return int64(n)

@@ -1,9 +1,9 @@
 // Package script runs the Lua scripts of the Redis EVAL command in a sandbox,
 // with the semantics of Redis 7.0.
 //
-// The parser and the virtual machine are those of gopher-lua, which has no
-// resource accounting. This package adds it in three places: Compile rewrites
-// the operations that allocate into calls of metered functions, a hook counts
+// The parser and the virtual machine come from gopher-lua, which has no resource
+// accounting. This package adds it in three places: Compile rewrites the
+// operations that allocate into calls of metered functions, a hook counts
 // instructions, and metered libraries replace the standard ones. Every run has
 // its own interpreter, so runs share nothing but bytecode.
 package script
