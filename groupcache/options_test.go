@@ -59,7 +59,7 @@ func TestSetAndRemove(t *testing.T) {
 		require.NoError(t, all[0].group.Set(ctx, "brief", []byte("b"), peercache.WithTTL(time.Minute)))
 		require.ErrorIs(t, all[1].group.Set(ctx, "brief", []byte("c"), peercache.IfAbsent()), peercache.ErrConflict)
 		expect("brief", "b")
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute + time.Second) // expiry times are rounded up
 		expect("brief", "ECHO:brief")
 		require.NoError(t, all[0].group.Remove(ctx, "0", "1", "2"))
 	})
