@@ -141,7 +141,7 @@ func TestRefusedRequestsWriteNothing(t *testing.T) {
 		conn := dial(t, c, 0)
 		for _, block := range []string{
 			"WATCH a\nMULTI\nSET b 1", "WATCH a b\nMULTI\nSET a 1",
-			"WATCH a\nMULTI\nMSET a 1 b 1", "WATCH a\nMULTI\nFLUSHDB",
+			"WATCH a\nMULTI\nMSET a 1 b 1", "WATCH a\nMULTI\nFLUSHDB", "WATCH a\nMULTI\nSCRIPT FLUSH",
 		} {
 			requireReply(t, conn, "+OK|+OK|+QUEUED", "%s", block)
 			requireErrorReply(t, conn, "EXECABORT", "EXEC")

@@ -2,11 +2,13 @@ package clientconn
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"time"
 
 	"github.com/peercache/peercache/front/internal/backend"
 )
+
 
 // This file batches pipelined requests. A write, or a read of a key on another
 // member, takes a round trip, so executing a pipeline one request at a time would
@@ -159,6 +161,13 @@ func (p *pipeline) runSets(ctx context.Context) {
 // setAll executes writes of different keys with the same TTL, and stores the
 // result of each write in its err field.
 func (p *pipeline) setAll(ctx context.Context, sets []*queuedSet) {
+	defer func() {
+		if r := recover(); r != nil { // a panic must not end the host program
+			for _, set := range sets {
+				set.err = fmt.Errorf("panic in pipelined write: %v", r)
+			}
+		}
+	}()
 	items := make(map[string]backend.Item, len(sets))
 	for _, set := range sets {
 		items[set.key] = set.item

@@ -201,6 +201,10 @@ func (c *conn) exec() ([]resp.Value, error) {
 	if c.tx.watchFailed {
 		return nil, errWatchFailed
 	}
+	// SCRIPT FLUSH would run during planning, before the watches are checked.
+	if len(c.tx.watches) > 0 && slices.ContainsFunc(c.tx.queue, isScriptFlush) {
+		return nil, c.refuseWatched()
+	}
 	p := plan{conn: c, abortOnChange: true}
 	for _, r := range c.tx.queue {
 		if err := p.add(r); err != nil {
@@ -209,12 +213,7 @@ func (c *conn) exec() ([]resp.Value, error) {
 	}
 	writes := slices.ContainsFunc(slices.Concat(p.stages...), func(g *group) bool { return g.writes })
 	if writes && len(c.tx.watches) > 0 && !p.writesOnlyWatchedKey() {
-		if err := c.checkWatches(); err != nil {
-			return nil, err
-		}
-		c.WarnOnce("WATCH is not supported across keys; watch and write a single key")
-		return nil, replyError("EXECABORT Transaction discarded because it cannot be atomic: " +
-			"a transaction that writes after WATCH must watch one key and write only that key")
+		return nil, c.refuseWatched()
 	}
 	err := p.run()
 	if err == nil && !writes {
@@ -223,6 +222,20 @@ func (c *conn) exec() ([]resp.Value, error) {
 		err = c.checkWatches()
 	}
 	return p.replies(), err
+}
+
+func isScriptFlush(r request) bool { return r.cmd.name == "script" && isOption(r.words[1], "FLUSH") }
+
+// refuseWatched returns the error for a transaction whose writes cannot be atomic
+// with the check of its watches. If a watched key has already changed, the
+// transaction fails in the ordinary way instead.
+func (c *conn) refuseWatched() error {
+	if err := c.checkWatches(); err != nil {
+		return err
+	}
+	c.WarnOnce("WATCH is not supported across keys; watch and write a single key")
+	return replyError("EXECABORT Transaction discarded because it cannot be atomic: " +
+		"a transaction that writes after WATCH must watch one key and write only that key")
 }
 
 // A plan is a list of requests that have been arranged for execution.
