@@ -111,6 +111,7 @@ func (s *Engine) start() *Caches {
 		Healthy:       s.Peers.Healthy,
 		HedgeDelay:    s.Peers.TimeUntilHedge,
 
+		SilenceRemaining:   s.Peers.SilenceRemaining,
 		AvailableBytes:     s.Store.Bytes,
 		AvailableEvictions: s.availableEvictions,
 		OnInvalidate: func(n protocol.CacheKey) {

@@ -28,8 +28,8 @@ import (
 )
 
 const (
-	// callTimeout is how long to wait for a member's response before retrying
-	// or trying another member.
+	// callTimeout is how long to wait for a silent member before retrying or
+	// trying another member; see [Caches.call].
 	callTimeout = 250 * time.Millisecond
 	// progressInterval is how long a request handler blocks before it replies
 	// that the operation is still in progress.
@@ -54,6 +54,10 @@ type Config struct {
 	// HedgeDelay returns how much longer to wait before hedging a request that
 	// was sent to m at the given time. It returns 0 if the response is overdue.
 	HedgeDelay func(m ring.Member, asked time.Time) time.Duration
+	// SilenceRemaining is called before a request is sent to m. The returned
+	// function computes how much longer to wait for the response; see
+	// peer.Pool.SilenceRemaining.
+	SilenceRemaining func(m ring.Member, timeout time.Duration) func() time.Duration
 	// Capacity returns the byte limit for all caches together.
 	Capacity func() int64
 	// CacheLimit returns the byte limit for one cache, or 0 if only Capacity

@@ -3,6 +3,7 @@ package linear
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 var (
@@ -133,13 +135,31 @@ func (l *Caches) sendToReplicas(
 	return acked, full
 }
 
-// call sends a request to a member with a short timeout that grows with the
-// size of the body. Error replies are returned as errors.
+// call sends a request to a member. Error replies are returned as errors.
+//
+// After callTimeout, call keeps waiting only while the response may still be in
+// transit, and for at most Config.Timeout. On a slow link, a retry would take just
+// as long and time out again. A new placement or the loss of the quorum also ends
+// the wait, because the caller has to react to them. A large body extends both
+// timeouts.
 func (l *Caches) call(ctx context.Context, to ring.Member, op uint8, body []byte) (mux.Reply, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout+time.Duration(len(body))*time.Microsecond)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	p, sendTime := l.placement.Load(), time.Duration(len(body))*time.Microsecond
+	deadline, remaining := time.Now().Add(sendTime+l.Timeout), l.SilenceRemaining(to, callTimeout)
+	timer := peer.NewIdleTimer(sendTime+callTimeout, func() time.Duration {
+		if l.placement.Load() != p || l.Group.QuorumLost() {
+			return 0
+		}
+		return min(remaining(), time.Until(deadline))
+	}, func() { cancel(context.DeadlineExceeded) })
+	defer timer.Stop()
+
 	reply, err := l.Call(ctx, to, mux.Request{Op: op, Body: body})
-	if err == nil && reply.Code != protocol.ReplyOK {
+	switch {
+	case err != nil && context.Cause(ctx) == context.DeadlineExceeded:
+		err = fmt.Errorf("no response from %s: %w", to, context.DeadlineExceeded)
+	case err == nil && reply.Code != protocol.ReplyOK:
 		err = protocol.ErrorFromReply(reply.Code, reply.Body)
 	}
 	return reply, err

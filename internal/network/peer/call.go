@@ -138,7 +138,7 @@ func (p *Pool) CountResult(ctx context.Context, r *Peer, err error) {
 	switch {
 	case err == nil:
 		r.Health.responses.Add(1)
-	case ctx.Err() != context.Canceled:
+	case ctx.Err() != context.Canceled || context.Cause(ctx) == context.DeadlineExceeded:
 		r.Health.failures.Add(1)
 	}
 }

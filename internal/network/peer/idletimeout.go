@@ -178,6 +178,33 @@ func (p *Pool) IdleRemaining(incarnation uint64, large bool, timeout time.Durati
 	}
 }
 
+// SilenceRemaining is like IdleRemaining, for a request to m whose response can
+// have any size. The returned function allows m to send no data for timeout plus
+// its usual round-trip time. It returns 0 if the route to m has changed since the
+// call of SilenceRemaining, because the request may be stuck on the old route.
+//
+// A relay forwards only complete messages, so a relayed response shows no
+// progress. A member with a relay is therefore never considered silent. If that
+// member stops responding, runLinkCheck drops the relay.
+func (p *Pool) SilenceRemaining(m ring.Member, timeout time.Duration) func() time.Duration {
+	r := p.Find(m.Incarnation)
+	if r == nil { // This is the first request to m, so there is no activity to observe.
+		return func() time.Duration { return 0 }
+	}
+	start, via := time.Now(), r.route.via.Load()
+	return func() time.Duration {
+		if r.route.via.Load() != via {
+			return 0
+		}
+		if via != nil {
+			return timeout
+		}
+		silence := min(time.Since(start), r.sinceHeard(), r.Calls.sinceProgress(), r.Bulk.sinceProgress())
+		// The latency estimate can include a long pause of m, so it is capped.
+		return timeout + min(time.Duration(r.Health.latency.Load()), timeout) - silence
+	}
+}
+
 // CallWithIdleTimeout is like Call, but cancels the request after timeout. For
 // a large request or response, the timeout restarts whenever the bulk
 // connection receives data.
