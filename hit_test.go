@@ -158,7 +158,7 @@ func TestNearHitExpires(t *testing.T) {
 		_, err = c.Get(ctx, "k")
 		require.NoError(t, err)
 		require.EqualValues(t, 2, c.Stats().NearHits)
-		time.Sleep(time.Millisecond)
+		time.Sleep(2 * time.Millisecond) // expiry times are rounded up
 		_, err = c.Get(ctx, "k")
 		require.ErrorIs(t, err, protocol.ErrNotFound)
 	})

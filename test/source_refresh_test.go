@@ -371,7 +371,7 @@ func TestTTLJitter(t *testing.T) {
 			func(key string) error { _ = set(key); return cache.Touch(ctx, key, time.Minute) },
 		} {
 			shortest, longest := ttlRange(store)
-			require.Equal(t, [2]float64{60, 60}, [2]float64{shortest, longest})
+			require.InDeltaSlice(t, []float64{60, 60}, []float64{shortest, longest}, 0.001)
 		}
 	})
 }

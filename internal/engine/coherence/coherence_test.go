@@ -191,7 +191,7 @@ func TestCopyExpiresWithItsValue(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{TTL: 2 * time.Second})
 		require.Equal(t, 1, f.poll(1950*time.Millisecond))
-		time.Sleep(50 * time.Millisecond)
+		time.Sleep(52 * time.Millisecond) // expiry times are rounded up
 		_, err := f.caches[holder].Get(t.Context(), f.key)
 		require.ErrorIs(t, err, peercache.ErrNotFound)
 	})
