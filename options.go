@@ -82,8 +82,8 @@ type Options[V any] struct {
 	// TTL is how long a value stays in the cache after it was written or
 	// loaded. If zero, values do not expire, but can still be evicted.
 	//
-	// Owners store expiry times with a resolution of one millisecond and round
-	// them up, so a test should wait slightly longer than TTL.
+	// Available caches round expiry times up to the next millisecond, so a value can
+	// outlive TTL slightly.
 	TTL time.Duration
 
 	// IdleTTL expires values that are not being read. A read on any member

@@ -14,7 +14,6 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-
 // Linearizable calls succeed when a response takes longer than the timeout for
 // a silent member. A read that timed out would return the loader's value.
 func TestLinearizableOverSlowLinks(t *testing.T) {

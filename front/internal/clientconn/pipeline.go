@@ -9,7 +9,6 @@ import (
 	"github.com/peercache/peercache/front/internal/backend"
 )
 
-
 // This file batches pipelined requests. A write, or a read of a key on another
 // member, takes a round trip, so executing a pipeline one request at a time would
 // be slow.

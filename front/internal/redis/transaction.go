@@ -227,15 +227,15 @@ func (c *conn) exec() ([]resp.Value, error) {
 func isScriptFlush(r request) bool { return r.cmd.name == "script" && isOption(r.words[1], "FLUSH") }
 
 // refuseWatched returns the error for a transaction whose writes cannot be atomic
-// with the check of its watches. If a watched key has already changed, the
-// transaction fails in the ordinary way instead.
+// with the check of its watches. If a watched key has already changed, it returns
+// errWatchFailed instead.
 func (c *conn) refuseWatched() error {
 	if err := c.checkWatches(); err != nil {
 		return err
 	}
 	c.WarnOnce("WATCH is not supported across keys; watch and write a single key")
 	return replyError("EXECABORT Transaction discarded because it cannot be atomic: " +
-		"a transaction that writes after WATCH must watch one key and write only that key")
+		"a transaction that writes after WATCH must watch one key and write only that key, without any flush")
 }
 
 // A plan is a list of requests that have been arranged for execution.

@@ -206,7 +206,7 @@ func TestRestoreWithLaggingClock(t *testing.T) {
 		clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
 		time.Sleep(990 * time.Millisecond)
 		clustertest.RequireHeld(t, b, "brief", "v")
-		time.Sleep(12 * time.Millisecond) // both stores round the expiry time up
+		time.Sleep(12 * time.Millisecond) // Set and Restore each round the expiry time up
 		clustertest.RequireHeld(t, b, "brief", "")
 	})
 }

@@ -111,9 +111,9 @@ func (s *Engine) start() *Caches {
 		Healthy:       s.Peers.Healthy,
 		HedgeDelay:    s.Peers.TimeUntilHedge,
 
-		SilenceRemaining:   s.Peers.SilenceRemaining,
-		AvailableBytes:     s.Store.Bytes,
-		AvailableEvictions: s.availableEvictions,
+		ResponseTimeRemaining: s.Peers.ResponseTimeRemaining,
+		AvailableBytes:        s.Store.Bytes,
+		AvailableEvictions:    s.availableEvictions,
 		OnInvalidate: func(n protocol.CacheKey) {
 			if f := s.registrationOf(n.Cache); f != nil {
 				f.Invalidate(n.Key)

@@ -54,10 +54,10 @@ type Config struct {
 	// HedgeDelay returns how much longer to wait before hedging a request that
 	// was sent to m at the given time. It returns 0 if the response is overdue.
 	HedgeDelay func(m ring.Member, asked time.Time) time.Duration
-	// SilenceRemaining is called before a request is sent to m. The returned
+	// ResponseTimeRemaining is called before a request is sent to m. The returned
 	// function computes how much longer to wait for the response; see
-	// peer.Pool.SilenceRemaining.
-	SilenceRemaining func(m ring.Member, timeout time.Duration) func() time.Duration
+	// peer.Pool.ResponseTimeRemaining.
+	ResponseTimeRemaining func(m ring.Member, timeout time.Duration) func() time.Duration
 	// Capacity returns the byte limit for all caches together.
 	Capacity func() int64
 	// CacheLimit returns the byte limit for one cache, or 0 if only Capacity
@@ -81,6 +81,7 @@ type Config struct {
 	// makes all near cache entries stale. It must not call back into Caches.
 	OnInvalidateAll func()
 	// Timeout is how long a request is retried while members are unresponsive.
+	// It also limits the wait for a single response.
 	Timeout time.Duration
 }
 

@@ -82,7 +82,7 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 				}
 				return max(5*time.Millisecond-time.Since(asked), 0)
 			},
-			SilenceRemaining: func(ring.Member, time.Duration) func() time.Duration {
+			ResponseTimeRemaining: func(ring.Member, time.Duration) func() time.Duration {
 				return func() time.Duration { return 0 }
 			},
 			Capacity:           func() int64 { return 1 << 20 },

@@ -137,16 +137,16 @@ func (l *Caches) sendToReplicas(
 
 // call sends a request to a member. Error replies are returned as errors.
 //
-// After callTimeout, call keeps waiting only while the response may still be in
-// transit, and for at most Config.Timeout. On a slow link, a retry would take just
-// as long and time out again. A new placement or the loss of the quorum also ends
-// the wait, because the caller has to react to them. A large body extends both
-// timeouts.
+// call waits callTimeout for the response. It then keeps waiting while the member
+// is sending data or is reached through a relay, up to Config.Timeout in total,
+// because a retry on a slow link would be no faster. A new placement or the loss
+// of the quorum ends this extra wait. Both timeouts grow by one microsecond per
+// byte of body.
 func (l *Caches) call(ctx context.Context, to ring.Member, op uint8, body []byte) (mux.Reply, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	p, sendTime := l.placement.Load(), time.Duration(len(body))*time.Microsecond
-	deadline, remaining := time.Now().Add(sendTime+l.Timeout), l.SilenceRemaining(to, callTimeout)
+	deadline, remaining := time.Now().Add(sendTime+l.Timeout), l.ResponseTimeRemaining(to, callTimeout)
 	timer := peer.NewIdleTimer(sendTime+callTimeout, func() time.Duration {
 		if l.placement.Load() != p || l.Group.QuorumLost() {
 			return 0

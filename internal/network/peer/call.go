@@ -133,7 +133,8 @@ func (p *Pool) ObserveReply(r *Peer, op uint8, reply *mux.Reply) {
 }
 
 // CountResult records a request to r as a success or a failure. Canceled
-// requests, such as a hedged read that lost the race, count as neither.
+// requests, such as a hedged read that lost the race, count as neither, unless
+// the cause of the cancellation is context.DeadlineExceeded.
 func (p *Pool) CountResult(ctx context.Context, r *Peer, err error) {
 	switch {
 	case err == nil:

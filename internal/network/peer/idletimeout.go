@@ -178,15 +178,16 @@ func (p *Pool) IdleRemaining(incarnation uint64, large bool, timeout time.Durati
 	}
 }
 
-// SilenceRemaining is like IdleRemaining, for a request to m whose response can
-// have any size. The returned function allows m to send no data for timeout plus
-// its usual round-trip time. It returns 0 if the route to m has changed since the
-// call of SilenceRemaining, because the request may be stuck on the old route.
+// ResponseTimeRemaining returns a function, for use with NewIdleTimer, that
+// computes how much longer to wait for a response of any size from m. The wait
+// ends when m has sent no data for timeout plus its estimated latency, or twice
+// timeout at most. The function returns 0 if the route to m has changed, because
+// the request may be stuck on the old route.
 //
 // A relay forwards only complete messages, so a relayed response shows no
-// progress. A member with a relay is therefore never considered silent. If that
-// member stops responding, runLinkCheck drops the relay.
-func (p *Pool) SilenceRemaining(m ring.Member, timeout time.Duration) func() time.Duration {
+// progress. The wait then lasts until runLinkCheck drops the relay. In either
+// case, the caller also needs an overall deadline.
+func (p *Pool) ResponseTimeRemaining(m ring.Member, timeout time.Duration) func() time.Duration {
 	r := p.Find(m.Incarnation)
 	if r == nil { // This is the first request to m, so there is no activity to observe.
 		return func() time.Duration { return 0 }
