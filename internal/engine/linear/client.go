@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -71,11 +72,10 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 		p *placement, to ring.Member, primaryOnly bool,
 	) (protocol.Response, error) {
 		q.Generation, q.Epoch, q.PrimaryOnly = p.Generation, p.epochNumber(), primaryOnly
-		other, _ := l.pickOwner(p, shardID, primaryOnly, to.Incarnation)
-		if !primaryOnly && other.Incarnation != to.Incarnation {
-			return l.readHedged(ctx, to, other, &q)
+		if primaryOnly || to.Incarnation == l.Incarnation {
+			return l.readAt(ctx, to, &q)
 		}
-		return l.readAt(ctx, to, &q)
+		return l.readHedged(ctx, p, to, &q)
 	}, func(a *protocol.Response) error {
 		switch a.Kind {
 		case protocol.ResponseLoad:
@@ -256,7 +256,7 @@ var (
 //
 // This node picks itself only if it is the primary. As a replica it could not
 // serve the request, because the caller has already checked the local entries.
-func (l *Caches) pickOwner(p *placement, shardID int, primaryOnly bool, exclude uint64) (m ring.Member, ok bool) {
+func (l *Caches) pickOwner(p *placement, shardID int, primaryOnly bool, exclude ...uint64) (m ring.Member, ok bool) {
 	if p == nil {
 		return m, false
 	}
@@ -266,12 +266,12 @@ func (l *Caches) pickOwner(p *placement, shardID int, primaryOnly bool, exclude 
 		return m, false
 	}
 	primary := t.Member(int(owners[0]))
-	if primaryOnly || primary.Incarnation == l.Incarnation && exclude != l.Incarnation {
+	if primaryOnly || primary.Incarnation == l.Incarnation && !slices.Contains(exclude, l.Incarnation) {
 		return primary, true
 	}
 	for i, from := 0, rand.N(len(owners)); i < len(owners); i++ {
 		m = t.Member(int(owners[(from+i)%len(owners)]))
-		if m.Incarnation != l.Incarnation && m.Incarnation != exclude && l.Healthy(m) {
+		if m.Incarnation != l.Incarnation && !slices.Contains(exclude, m.Incarnation) && l.Healthy(m) {
 			return m, true
 		}
 	}
@@ -286,16 +286,15 @@ func (l *Caches) readAt(ctx context.Context, m ring.Member, q *protocol.LinearGe
 	return l.callForResponse(ctx, m, protocol.OpLinearGet, q.Append(nil))
 }
 
-// readHedged performs a hedged read. It sends q to m, and also to a second
-// member if m takes longer than usual. The first usable response wins. Either
-// response is linearizable, because each member checks its lease after it
+// readHedged performs a hedged read. It sends q to m, and also to a second owner
+// if m takes longer than usual. An owner behind a slow link can keep a request
+// alive for seconds, so the hedge is sent after callTimeout at the latest, and
+// further owners follow at the same interval. The first usable response wins.
+// Every response is linearizable, because each member checks its lease after it
 // receives the request.
 func (l *Caches) readHedged(
-	ctx context.Context, m, other ring.Member, q *protocol.LinearGet,
+	ctx context.Context, p *placement, m ring.Member, q *protocol.LinearGet,
 ) (protocol.Response, error) {
-	if m.Incarnation == l.Incarnation {
-		return l.readAt(ctx, m, q)
-	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var hedgeResp atomic.Pointer[protocol.Response]
@@ -305,15 +304,19 @@ func (l *Caches) readHedged(
 	// Clear LoadID so that the hedged request cannot be chosen to run the
 	// loader. Its response may be discarded, and the load would then not run.
 	hedgeReq.LoadID = 0
+	tried := []uint64{m.Incarnation}
 	var hedge func()
 	hedge = func() {
-		if ctx.Err() != nil {
+		other, _ := l.pickOwner(p, shardOf(hedgeReq.CacheKey), false, tried...)
+		if ctx.Err() != nil || slices.Contains(tried, other.Incarnation) {
 			return
 		}
-		if delay := l.HedgeDelay(m, sentAt); delay > 0 {
+		if delay := min(l.HedgeDelay(m, sentAt), callTimeout-time.Since(sentAt)); delay > 0 {
 			time.AfterFunc(delay, hedge)
 			return
 		}
+		tried = append(tried, other.Incarnation)
+		time.AfterFunc(callTimeout, hedge)
 		l.Go(func(context.Context) {
 			a, err := l.readAt(ctx, other, &hedgeReq)
 			if err == nil && l.acceptHedged(&a, m, &hedgeReq, hasLoader) {
@@ -322,7 +325,7 @@ func (l *Caches) readHedged(
 			}
 		})
 	}
-	timer := time.AfterFunc(l.HedgeDelay(m, sentAt), hedge)
+	timer := time.AfterFunc(min(l.HedgeDelay(m, sentAt), callTimeout), hedge)
 	defer timer.Stop()
 	a, err := l.readAt(ctx, m, q)
 	if resp := hedgeResp.Load(); err != nil && resp != nil {

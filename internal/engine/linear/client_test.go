@@ -176,6 +176,28 @@ func TestHedgeTimerStops(t *testing.T) {
 	})
 }
 
+// TestReadFindsTheFastOwner checks that a read reaches the only fast owner while
+// the other owners keep sending data and the hedge budget is exhausted.
+func TestReadFindsTheFastOwner(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ps := rolesOf(t, newTestCluster(t, 4, func(c *grouptest.Cluster) { c.ReplicationFactor = 3 }))
+		ps.responseTimeRemaining.Store(int64(callTimeout))
+		ps.hedgeDelay.Store(new(func(time.Time) time.Duration { return time.Hour }))
+		ps.delay.Store(new(func(_, to uint64, op uint8) time.Duration {
+			if op == protocol.OpLinearGet && to != ps.primary.Incarnation {
+				return time.Hour
+			}
+			return 0
+		}))
+		for range 20 { // The first owner is chosen at random.
+			start := time.Now()
+			_, err := ps.nonOwner.Get(t.Context(), ps.name, nil)
+			require.NoError(t, err)
+			require.Less(t, time.Since(start), 3*callTimeout)
+		}
+	})
+}
+
 // TestLoadAcrossEpochs checks that a long load restarts at most once when a
 // member dies, no matter how many epochs it takes to remove the member.
 func TestLoadAcrossEpochs(t *testing.T) {

@@ -43,6 +43,8 @@ type testCluster struct {
 	delay atomic.Pointer[func(from, to uint64, op uint8) time.Duration]
 	// hedgeDelay, if set, overrides the default hedge delay of 5 ms.
 	hedgeDelay atomic.Pointer[func(asked time.Time) time.Duration]
+	// responseTimeRemaining, if positive, simulates members that keep sending data.
+	responseTimeRemaining atomic.Int64
 }
 
 // random returns the Caches of a random live member.
@@ -83,7 +85,7 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 				return max(5*time.Millisecond-time.Since(asked), 0)
 			},
 			ResponseTimeRemaining: func(ring.Member, time.Duration) func() time.Duration {
-				return func() time.Duration { return 0 }
+				return func() time.Duration { return time.Duration(cs.responseTimeRemaining.Load()) }
 			},
 			Capacity:           func() int64 { return 1 << 20 },
 			CacheLimit:         func(string) int64 { return 0 },
