@@ -188,15 +188,22 @@ func (wr *Writer) awaitAttempt(
 			}
 			return retry, err
 		}
-		switch {
-		case !alive: // The owner has left the view. Wait only until the writes' deadline.
-			idleTimer.Reset(max(time.Duration(validUntil.Load())-wr.local.Clock.Elapsed(), 0))
-		case gotProgress.Swap(false):
+		if gotProgress.Swap(false) {
 			// The connection failed after a progress reply, so restart the idle
 			// timer.
 			idleTimer.Reset(timeout)
 		}
 		task.Sleep(callCtx, backoff)
+		// If the owner has left the view, wait only until the writes' deadline. Check
+		// this after the backoff: removing a member aborts the dials in progress, but
+		// a later dial can block for seconds.
+		if _, alive := wr.local.View.Load().Find(owner.Incarnation); !alive {
+			if rest := time.Duration(validUntil.Load()) - wr.local.Clock.Elapsed(); rest > 0 {
+				idleTimer.Reset(rest)
+			} else {
+				cancel()
+			}
+		}
 		response = wr.peers.DeferredCall(owner, s.req)
 	}
 }
