@@ -198,6 +198,26 @@ func TestReadFindsTheFastOwner(t *testing.T) {
 	})
 }
 
+// TestReadTimesOutWhileOwnersSendData checks that owners that keep sending data
+// without responding cannot extend a read indefinitely.
+func TestReadTimesOutWhileOwnersSendData(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ps := rolesOf(t, newTestCluster(t, 4))
+		ps.responseTimeRemaining.Store(int64(callTimeout))
+		ps.delay.Store(new(func(_, _ uint64, op uint8) time.Duration {
+			if op == protocol.OpLinearGet {
+				return time.Minute
+			}
+			return 0
+		}))
+		start := time.Now()
+		_, err := ps.nonOwner.Get(t.Context(), ps.name, nil)
+		require.ErrorIs(t, err, protocol.ErrUnavailable)
+		require.NotErrorIs(t, err, context.Canceled)
+		require.Less(t, time.Since(start), 2*ps.nonOwner.Timeout+callTimeout)
+	})
+}
+
 // TestLoadAcrossEpochs checks that a long load restarts at most once when a
 // member dies, no matter how many epochs it takes to remove the member.
 func TestLoadAcrossEpochs(t *testing.T) {

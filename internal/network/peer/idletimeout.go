@@ -185,8 +185,8 @@ func (p *Pool) IdleRemaining(incarnation uint64, large bool, timeout time.Durati
 // the request may be stuck on the old route.
 //
 // A relay forwards only complete messages, so a relayed response shows no
-// progress. The wait then lasts until runLinkCheck drops the relay. In either
-// case, the caller also needs an overall deadline.
+// progress. The wait then lasts until runLinkCheck drops the relay. With or
+// without a relay, the caller also needs an overall deadline.
 func (p *Pool) ResponseTimeRemaining(m ring.Member, timeout time.Duration) func() time.Duration {
 	r := p.Find(m.Incarnation)
 	if r == nil { // This is the first request to m, so there is no activity to observe.
