@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 // This file implements the coordinator side of reads, writes and loads.
@@ -68,7 +69,7 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 		}
 	}
 	restarts := 0
-	err = l.callOwners(ctx, shardID, true, func(
+	err = l.callOwners(ctx, shardID, true, 0, func(
 		p *placement, to ring.Member, primaryOnly bool,
 	) (protocol.Response, error) {
 		q.Generation, q.Epoch, q.PrimaryOnly = p.Generation, p.epochNumber(), primaryOnly
@@ -158,18 +159,29 @@ const (
 )
 
 // submit sends a write to the key's primary, retrying until a primary responds
-// with the outcome or the request times out.
+// with the outcome or the request times out. While a primary is executing the
+// write, submit polls it for the outcome without sending the value again.
 func (l *Caches) submit(
 	ctx context.Context, q *protocol.LinearWrite,
 ) (v protocol.LinearVersion, state requestState, err error) {
 	var firstEpoch uint64 // epoch in which the write was first sent
 	var age requestAge
-	err = l.callOwners(ctx, shardOf(q.CacheKey), false, func(
+	accepted := false // whether a primary has reported the write as in progress
+	err = l.callOwners(ctx, shardOf(q.CacheKey), false, peer.MaxTransferTime(len(q.Value)), func(
 		p *placement, to ring.Member, _ bool,
-	) (protocol.Response, error) {
+	) (a protocol.Response, err error) {
 		firstEpoch, state = cmp.Or(firstEpoch, p.epochNumber()), unanswered
 		q.Epoch, q.Retry = p.epochNumber(), firstEpoch != p.epochNumber()
-		return l.sendWrite(ctx, p, to, q, &age)
+		if accepted {
+			poll := *q
+			poll.Poll, poll.Value = true, nil
+			if a, err = l.sendWrite(ctx, p, to, &poll, &age); err != nil || a.Kind != protocol.ResponseAbsent {
+				return a, err
+			}
+		}
+		a, err = l.sendWrite(ctx, p, to, q, &age)
+		accepted = err == nil && a.Kind == protocol.ResponseRetry
+		return a, err
 	}, func(a *protocol.Response) error {
 		v, state = a.Entry.Stamp, answered
 		return a.Err
@@ -184,10 +196,15 @@ func (l *Caches) submit(
 // be tried until a replica redirects the request to the primary. If the
 // callback returns errRetry, the timeout restarts and the request is sent to
 // the primary.
+//
+// replicationTime is the time that the primary may need to send the request's
+// value to the replicas. It is added to the timeout once the primary reports
+// that the operation is in progress.
 func (l *Caches) callOwners(
 	ctx context.Context,
 	shardID int,
 	anyOwner bool,
+	replicationTime time.Duration,
 	send func(p *placement, m ring.Member, primaryOnly bool) (protocol.Response, error),
 	handle func(*protocol.Response) error,
 ) error {
@@ -229,6 +246,7 @@ func (l *Caches) callOwners(
 			// The primary continues with the operation even if the caller stops
 			// waiting.
 			lastErr = errInProgress
+			start, replicationTime = start+replicationTime, 0
 		default:
 			if err := handle(&a); err != errRetry {
 				return err

@@ -3,6 +3,7 @@ package linear
 import (
 	"context"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -12,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
@@ -282,5 +284,51 @@ func TestLoadStaysValidOnlyOnAnUnchangedPrimary(t *testing.T) {
 		}
 		require.Positive(t, moved)
 		require.Less(t, moved, len(keys))
+	})
+}
+
+// TestSlowReplicationOfALargeValue checks that a write whose replication takes
+// longer than Config.Timeout succeeds, and that its value is sent only once.
+func TestSlowReplicationOfALargeValue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ps := rolesOf(t, newTestCluster(t, 4))
+		value := strings.Repeat("v", 256<<10)
+		var uploads atomic.Int64
+		ps.responseTimeRemaining.Store(int64(callTimeout))
+		ps.onRequest.Store(new(func(req mux.Request) {
+			if req.Op == protocol.OpLinearWrite && len(req.Body) > len(value) {
+				uploads.Add(1)
+				time.Sleep(2 * time.Second)
+			}
+		}))
+		ps.delay.Store(new(func(_, _ uint64, op uint8) time.Duration {
+			if op == protocol.OpReplicate {
+				return 4 * time.Second
+			}
+			return 0
+		}))
+		_, err := ps.nonOwner.Change(t.Context(), set(ps.name.Key, value))
+		require.NoError(t, err)
+		require.EqualValues(t, 1, uploads.Load())
+	})
+}
+
+// TestPrimaryDiesWhileItIsPolled checks that the next primary does not execute
+// a poll, which has no value, and that the coordinator sends the value again.
+func TestPrimaryDiesWhileItIsPolled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ps := rolesOf(t, newTestCluster(t, 4))
+		ps.delay.Store(new(func(from, _ uint64, op uint8) time.Duration {
+			if op == protocol.OpReplicate && from == ps.primary.Incarnation {
+				return time.Minute
+			}
+			return 0
+		}))
+		time.AfterFunc(2*progressInterval, func() { ps.kill(ps.primary) })
+		_, err := ps.nonOwner.Change(t.Context(), set(ps.name.Key, "value"))
+		require.NoError(t, err)
+		got, err := ps.nonOwner.Get(t.Context(), ps.name, nil)
+		require.NoError(t, err)
+		require.Equal(t, "value", string(got.Value))
 	})
 }

@@ -41,6 +41,8 @@ type testCluster struct {
 
 	// delay, if set, returns the extra latency of each request.
 	delay atomic.Pointer[func(from, to uint64, op uint8) time.Duration]
+	// onRequest, if set, is called before each request is sent.
+	onRequest atomic.Pointer[func(mux.Request)]
 	// hedgeDelay, if set, overrides the default hedge delay of 5 ms.
 	hedgeDelay atomic.Pointer[func(asked time.Time) time.Duration]
 	// responseTimeRemaining, if positive, simulates members that keep sending data.
@@ -73,6 +75,9 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 	cs.OnCreate = func(m *grouptest.Member) {
 		l := New(m.Member, Config{
 			Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
+				if onRequest := cs.onRequest.Load(); onRequest != nil {
+					(*onRequest)(req)
+				}
 				if delay := cs.delay.Load(); delay != nil {
 					task.Sleep(ctx, (*delay)(m.Incarnation, to.Incarnation, req.Op))
 				}

@@ -55,6 +55,10 @@ func (l *Caches) serveWrite(ctx context.Context, q *protocol.LinearWrite) protoc
 	// An attempt that failed in another epoch is not final, because the
 	// operation may have succeeded on a different primary since.
 	if a == nil || !a.running() && a.epoch != q.Epoch {
+		if q.Poll {
+			sh.mu.Unlock()
+			return protocol.Response{Kind: protocol.ResponseAbsent, Epoch: q.Epoch}
+		}
 		a = sh.beginAttempt(q)
 		if !l.Go(func(ctx context.Context) {
 			task.GrowStack()

@@ -241,6 +241,9 @@ func goldenBodies() map[string][]byte {
 	bodies["linear write"] = (&LinearWrite{
 		Epoch: 3, LinearEntry: entry, Cond: true, Base: v(1), KeepTTL: true, LoadID: 7,
 	}).Append(nil)
+	bodies["linear write poll"] = (&LinearWrite{
+		Epoch: 3, LinearEntry: LinearEntry{CacheKey: entry.CacheKey, OpID: 5}, Age: time.Second, Poll: true,
+	}).Append(nil)
 	bodies["linear write reply"] = (&Response{Kind: ResponseFailed, Epoch: 3, Err: ErrConflict}).Append(nil)
 	bodies["commit"] = EncodeCommits([]Commit{{entry.CacheKey, entry.Stamp}})
 	bodies["linear sync"] = (&LinearSync{

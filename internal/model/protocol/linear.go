@@ -240,7 +240,8 @@ const (
 	ResponseNeedPrimary
 	// ResponseEntry means that Response.Entry is the key's entry.
 	ResponseEntry
-	// ResponseAbsent means that the key has no entry.
+	// ResponseAbsent means that the key has no entry, or that the operation of a
+	// LinearWrite with Poll is unknown.
 	ResponseAbsent
 	// ResponseLoad instructs the requester to load the value.
 	// Response.Entry.OpID is the ID of the load.
@@ -325,6 +326,10 @@ type LinearWrite struct {
 	// Age is an upper bound on the time since the first request of this
 	// operation that may have been executed. It is 0 in that first request.
 	Age time.Duration
+	// Poll marks a request that only asks for the outcome of the operation. It
+	// has no value and is never executed. If the primary does not know the
+	// operation, it responds with ResponseAbsent.
+	Poll bool
 }
 
 // Append appends the body of an OpLinearWrite.
@@ -335,7 +340,8 @@ func (q *LinearWrite) Append(b []byte) []byte {
 	b = AppendVersion(b, q.Base)
 	b = wire.AppendBool(b, q.KeepTTL)
 	b = AppendError(wire.AppendUint64(b, q.LoadID), q.LoadErr)
-	return wire.AppendDuration(wire.AppendDuration(b, q.Sent), q.Age)
+	b = wire.AppendDuration(wire.AppendDuration(b, q.Sent), q.Age)
+	return wire.AppendBool(b, q.Poll)
 }
 
 // ReadLinearWrite decodes the body of an OpLinearWrite. The entry's Value
@@ -351,7 +357,7 @@ func ReadLinearWrite(body []byte) (q LinearWrite, err error) {
 		KeepTTL:     r.Bool(),
 		LoadID:      r.Uint64(),
 	}
-	q.LoadErr, q.Sent, q.Age = ReadError(&r), r.Duration(), r.Duration()
+	q.LoadErr, q.Sent, q.Age, q.Poll = ReadError(&r), r.Duration(), r.Duration(), r.Bool()
 	return q, r.End()
 }
 

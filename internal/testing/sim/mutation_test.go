@@ -107,6 +107,16 @@ var mainMutations = []mutation{
 			{"internal/engine/linear/primary.go", "if a == nil && !isRepeatable(q) &&", "if false &&"},
 		},
 	},
+	{
+		name:  "linear: a poll is never executed",
+		test:  []string{"./internal/engine/linear", "TestPrimaryDiesWhileItIsPolled"},
+		edits: []edit{{"internal/engine/linear/primary.go", "if q.Poll {", "if false {"}},
+	},
+	{
+		name:  "linear: the timeout of a write allows for replicating its value",
+		test:  []string{"./internal/engine/linear", "TestSlowReplicationOfALargeValue"},
+		edits: []edit{{"internal/engine/linear/client.go", "= start+replicationTime, 0", "= start, 0"}},
+	},
 	{name: "write: retries are deduplicated by their idempotency key", plan: "links", seeds: 300, edits: []edit{
 		{
 			"internal/engine/replication/operation.go",
