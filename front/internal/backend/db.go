@@ -134,7 +134,8 @@ func (db *DB) SetMany(ctx context.Context, items map[string]Item, ttl time.Durat
 // Add is atomic only for a single key. It writes several keys one at a time, and
 // deletes them again if a later key fails.
 func (db *DB) Add(ctx context.Context, items map[string]Item, life Lifetime) (bool, error) {
-	// With a fixed order, one of two competing calls always succeeds.
+	// Write the keys in sorted order, so that two competing calls cannot each
+	// create one key and make the other call fail.
 	keys := slices.Sorted(maps.Keys(items))
 	if len(keys) > 1 {
 		if existing, err := db.Cache.LookupMany(ctx, keys); err != nil || len(existing) > 0 {

@@ -67,8 +67,8 @@ func (p *pipeline) observe(reads int, start time.Time) {
 }
 
 // Get reads key and passes the result to replier, either now or as part of a
-// batch. The caller must call RunQueued before it executes any request other than
-// through Get or Set, writes any other reply, or changes to another db.
+// batch. The caller must call RunQueued before it executes a request without
+// Get or Set, writes a reply directly, or switches to another db.
 func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
 	p := &c.pipeline
 	if len(p.sets) > 0 || len(p.gets) == maxQueuedGets {

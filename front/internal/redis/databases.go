@@ -52,7 +52,8 @@ func (d *databases) open(index int) (*backend.DB, error) {
 	}
 	cache, err := openCache(first.Cache.Node(), name, opts)
 	if _, invalid := errors.AsType[*peercache.ConfigError](err); invalid {
-		// Node.SetMaxBytes has lowered the node's limit below the cache's limit.
+		// Node.SetMaxBytes has lowered the node's limit below the inherited
+		// MaxBytes. Retry without a limit for this cache.
 		opts.MaxBytes = 0
 		cache, err = openCache(first.Cache.Node(), name, opts)
 	}

@@ -17,10 +17,9 @@ const (
 	textNotInteger = "ERR value is not an integer or out of range"
 )
 
-// A replyError is an error in a request, such as a syntax error. Its text is the
-// error reply. As in Redis, it does not affect the other commands of a
-// transaction, and a script can catch it unless callFromScript itself returns
-// it.
+// A replyError is an error in a request, such as a syntax error. Its text is
+// the error reply. As in Redis, it does not affect the other commands of a
+// transaction, and a script can catch it.
 type replyError string
 
 func (e replyError) Error() string { return string(e) }
@@ -37,8 +36,8 @@ func fail(text string) (resp.Value, error) { return resp.Null(), replyError(text
 
 func okReply() resp.Value { return resp.Status("OK") }
 
-// inlineError converts a replyError to an error value. It returns other results
-// unchanged.
+// inlineError converts a replyError to a resp.KindError value and a nil error.
+// It returns other results unchanged.
 func inlineError(v resp.Value, err error) (resp.Value, error) {
 	if text, ok := errors.AsType[replyError](err); ok {
 		return resp.Error(string(text)), nil

@@ -97,7 +97,8 @@ func (c call) cmdWatch(words [][]byte) (resp.Value, error) {
 	}
 	for _, key := range words[1:] {
 		if err := c.watch(dbKey{c.selected, string(key)}); err != nil {
-			// A client that has pipelined its transaction cannot react to this error.
+			// Make EXEC fail too, because a client that has pipelined its
+			// transaction cannot react to this error.
 			c.tx.watchFailed = true
 			return resp.Null(), err
 		}
@@ -272,8 +273,8 @@ type group struct {
 
 // add adds a request to the plan. A request that accesses neither keys nor a
 // whole database runs immediately, before any stage, because SELECT and SCRIPT
-// LOAD affect the requests that follow.
-// For the same reason, it resolves scripts in the order of the requests.
+// LOAD affect the requests that follow. For the same reason, add looks up the
+// script of an EVAL or EVALSHA request immediately.
 func (p *plan) add(r request) (err error) {
 	keys, steps := r.cmd.keys(r.words), []*step{{request: r}}
 	if r.cmd.isScript() {

@@ -232,7 +232,8 @@ func (w *rewriter) table(t *ast.TableExpr) ast.Expr {
 		f.Key, f.Value = w.expr(f.Key), w.expr(f.Value)
 		expands := i == len(t.Fields)-1 && isMultiValued(f.Value)
 		if items > 0 && items%lua.FieldsPerFlush == 0 && (expands || f.Key != nil) {
-			// gopher-lua would overwrite the preceding batch of items.
+			// gopher-lua stores list items in batches of 50, and would
+			// overwrite the preceding batch in this case.
 			panic("a keyed field or final call after a multiple of 50 list items is not supported")
 		}
 		if f.Key == nil {
@@ -249,7 +250,8 @@ func (w *rewriter) table(t *ast.TableExpr) ast.Expr {
 		if _, ok := f.Key.(*ast.StringExpr); !ok {
 			f.Key = callExpr(opKey, f.Key)
 		}
-		// A keyed field takes one value even in the last position.
+		// Truncate a call or "..." to one value. A keyed field never expands,
+		// even if it is the last field.
 		switch v := f.Value.(type) {
 		case *ast.FuncCallExpr:
 			v.AdjustRet = true

@@ -85,8 +85,8 @@ type Script struct {
 
 // Run runs the script on the calling goroutine and returns its reply. An
 // uncaught Lua error is a KindError reply. A non-nil error means that the
-// script was aborted, which pcall cannot prevent: it is the error of call, the
-// error of ctx, or a *LimitError.
+// script was aborted, which pcall cannot prevent: it is an error returned by
+// the call function, the error of ctx, or a *LimitError.
 func (s *Script) Run(ctx context.Context, limits Limits, keys, args [][]byte, call CallFunc) (resp.Value, error) {
 	deadline, cancel := context.WithTimeout(ctx, cmp.Or(limits.Time, 5*time.Second))
 	defer cancel()

@@ -69,8 +69,9 @@ func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(time.Dur
 // appear to have been paused. It also records scheduler lag for LagWithin.
 func (p *PauseDetector) Run(ctx context.Context) {
 	for a := (LagClock{Interval: PauseInterval, lastTick: time.Now()}); ctx.Err() == nil; {
-		// An aligned sleep is shorter after a late tick. Measure the lag against the
-		// intended end of the sleep, so that a steady delay still counts.
+		// The sleep ends on the next beat, so it is shorter after a late tick.
+		// Measure the lag from the intended end of the sleep. Otherwise ticks
+		// that are all equally late would show no lag.
 		sleep := p.Beat.Until(PauseInterval)
 		a.lastTick = time.Now().Add(sleep - PauseInterval)
 		before, pauses := a.lastTick, p.count.Load()

@@ -11,8 +11,9 @@ import (
 )
 
 // maxConfirmBackoff limits the delay between pings to a member that has a
-// different routing table. In a large cluster, the initial delay is the limit if
-// it is longer.
+// different routing table. In a large cluster, the initial delay
+// (DigestPollDelay) can exceed this limit, and the delay then stays at its
+// initial value.
 const maxConfirmBackoff = 250 * time.Millisecond
 
 // runConfirmations asks the other members to confirm each new routing table,

@@ -194,9 +194,10 @@ func (wr *Writer) awaitAttempt(
 			idleTimer.Reset(timeout)
 		}
 		task.Sleep(callCtx, backoff)
-		// If the owner has left the view, wait only until the writes' deadline. Check
-		// this after the backoff: removing a member aborts the dials in progress, but
-		// a later dial can block for seconds.
+		// If the owner has left the view, wait only until the writes' deadline.
+		// Check the view after the backoff, because the owner may be removed
+		// during it. The removal aborts only the dials in progress, and the
+		// next dial could block for seconds.
 		if _, alive := wr.local.View.Load().Find(owner.Incarnation); !alive {
 			if rest := time.Duration(validUntil.Load()) - wr.local.Clock.Elapsed(); rest > 0 {
 				idleTimer.Reset(rest)

@@ -43,7 +43,8 @@ func newJoinPacer(ms *Membership) *joinPacer {
 // admit waits until this node may join through addr. It returns false if there
 // is no need to, because addr belongs to a known member. Otherwise the caller
 // must call done when its attempt has ended. If ctx is done, admit stops
-// waiting and leaves it to the attempt to report the error.
+// waiting but reports no error; the caller's attempt then fails with the error
+// of ctx.
 func (p *joinPacer) admit(ctx context.Context, addr string) (done func(), ok bool) {
 	known := p.ms.knowsAddr(addr)
 	if known && (!p.ms.shards.IsRejoining() || !p.needsResync(ctx, addr)) {

@@ -28,7 +28,8 @@ const checksPerTimeout = 4
 type keepalive struct {
 	timer *time.Timer   // nil until the first check is scheduled
 	due   time.Duration // next check, since Conn.start, or 0 if none
-	// needsPing reports whether a progress reply was sent since the last ping.
+	// needsPing makes the next check send a ping. It is set after a progress
+	// reply, and after a packet whose ping was deferred to that check.
 	needsPing bool
 	// nextPacketPing is the earliest time, since Conn.start, at which a packet
 	// is accompanied by a ping.
@@ -62,8 +63,9 @@ func (c *Conn) pingWithPacketLocked() {
 		return
 	}
 	if s.due != 0 {
-		// Leave the ping to the next check. A ping between two checks would time out
-		// one check later, and delay the failover of the calls in flight.
+		// Checks are already running, so let the next check send the ping. The
+		// timeout of a ping sent between two checks would be detected one check
+		// later, which would delay the failover of the calls in flight.
 		s.needsPing = true
 		return
 	}

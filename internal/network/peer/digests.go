@@ -17,8 +17,8 @@ const initialDigestPings = 8
 
 // DigestPollDelay returns how long a node should wait before it calls
 // CompareDigests for a new view, which is also the minimum delay between two
-// calls. Every member polls every other member, so a large cluster must not do
-// so for each view in a burst of changes.
+// calls. Every member polls every other member, so the delay grows with the
+// cluster size to avoid polling for each view in a burst of changes.
 func (p *Pool) DigestPollDelay() time.Duration {
 	const perMember = 5 * time.Millisecond
 	return min(time.Duration(len(p.View.Load().Members)*p.Slowdown())*perMember, p.Timeouts.Failure)

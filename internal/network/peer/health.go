@@ -130,8 +130,9 @@ func (r *Peer) IsStalled() bool {
 	if b == nil {
 		return false
 	}
-	// The keepalive eventually closes the connection to a stalled peer. That does
-	// not end the stall, or reads would wait for a dial that cannot succeed.
+	// The keepalive eventually closes the connection to a stalled peer. The
+	// breaker must stay open after that. Otherwise reads would wait for a dial
+	// that cannot succeed.
 	conn := r.Calls.Live.Load()
 	replaced := conn != b.conn && (conn != nil || r.route.via.Load() != nil)
 	if !replaced && b.conn.LastRead().Equal(b.heard) {

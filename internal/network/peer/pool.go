@@ -373,8 +373,9 @@ func (p *Pool) SinceHeard(name string) time.Duration {
 		return since
 	}
 	if conn := r.Calls.Live.Load(); conn != nil {
-		// A response to the keepalive ping of a gossip packet does not count. It does
-		// not show that the member can send gossip to this node.
+		// Unless calls are in flight, count only replies. Other data may be the
+		// response to the keepalive ping that accompanies a gossip packet,
+		// which does not show that the member can send gossip to this node.
 		since = conn.SinceLastReply()
 		if conn.Stats().Calls > 0 {
 			since = conn.SinceLastRead()

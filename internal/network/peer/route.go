@@ -192,8 +192,8 @@ func (p *Pool) relayCandidates(m ring.Member, scope searchScope) (candidates []r
 		switch other, err := p.get(o.Incarnation, o.Addr); {
 		case o.Same(m) || err != nil || other.Health.Unresponsive.Load():
 		case other.route.via.Load() != nil:
-			// Member o may be able to reach m, but the relay to o finds any
-			// two-hop route by itself.
+			// Skip o, which this node reaches only through a relay. If o can
+			// reach m, that relay finds the route through o by itself.
 			complete = false
 		default:
 			candidates = append(candidates, relayCandidate{o, other})
