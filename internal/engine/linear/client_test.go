@@ -318,12 +318,10 @@ func TestSlowReplicationOfALargeValue(t *testing.T) {
 func TestPrimaryDiesWhileItIsPolled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
-		ps.delay.Store(new(func(from, _ uint64, op uint8) time.Duration {
-			if op == protocol.OpReplicate && from == ps.primary.Incarnation {
-				return time.Minute
-			}
-			return 0
-		}))
+		// The primary accepts the write, but no other owner receives it.
+		ps.CutLinks(func(from, to *grouptest.Member) bool {
+			return from.Incarnation == ps.primary.Incarnation && to.Incarnation != ps.nonOwner.Incarnation
+		})
 		time.AfterFunc(2*progressInterval, func() { ps.kill(ps.primary) })
 		_, err := ps.nonOwner.Change(t.Context(), set(ps.name.Key, "value"))
 		require.NoError(t, err)
