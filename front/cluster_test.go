@@ -126,7 +126,7 @@ func TestIncrIsAtomic(t *testing.T) {
 			wg.Go(func() {
 				for k := range steps {
 					request := []string{"incr n 1", "INCR n", "ma n"}[i%3]
-					if reply, err := conn.roundTrip(1, "%s", request); err != nil || strings.Contains(reply, "ERR") {
+					if reply, err := conn.roundTrip(1, "%s", request); err != nil || isErrorReply(reply) {
 						t.Errorf("step %d of client %d: %q %v", k, i, reply, err)
 						return
 					}
@@ -575,4 +575,9 @@ func TestGetAndTouchCountsAsAGet(t *testing.T) {
 		require.NoError(t, err)
 		require.Subset(t, stats, []string{"STAT cmd_get 2", "STAT get_hits 1", "STAT get_misses 1"})
 	})
+}
+
+// isErrorReply reports whether reply is an error in the Redis or memcached protocol.
+func isErrorReply(reply string) bool {
+	return strings.HasPrefix(reply, "-") || strings.Contains(reply, "ERR")
 }

@@ -1,6 +1,7 @@
 package redis
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -46,6 +47,9 @@ func inlineError(v resp.Value, err error) (resp.Value, error) {
 }
 
 // replyFor returns the reply for the results of a command.
+//
+// A full or unavailable cache does not get the code ERR, because phpredis turns such
+// a reply into a false result. A rate limiter would then silently stop limiting.
 func replyFor(v resp.Value, err error) resp.Value {
 	if text, ok := errors.AsType[abortError](err); ok {
 		return resp.Error(string(text))
@@ -57,6 +61,10 @@ func replyFor(v resp.Value, err error) resp.Value {
 		return resp.Error("TRYAGAIN " + err.Error())
 	case errors.Is(err, peercache.ErrTooLarge):
 		return resp.Error("ERR " + backend.OneLine(err) + " (see Config.MaxValueBytes and Config.MaxBytes)")
+	case errors.Is(err, peercache.ErrFull):
+		return resp.Error("OOM " + backend.OneLine(err))
+	case errors.Is(err, peercache.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
+		return resp.Error("UNAVAILABLE " + backend.OneLine(err))
 	default:
 		return resp.Error("ERR " + backend.OneLine(err))
 	}
