@@ -24,7 +24,14 @@ func loopbackCaches(t *testing.T, count int, opts peercache.Options[string]) (al
 	var nodes []*peercache.Node
 	var join []string
 	for range count {
-		n, err := peercache.Start(t.Context(), peercache.Config{Listen: "127.0.0.1:0", Join: join})
+		n, err := peercache.Start(t.Context(), peercache.Config{
+			Listen: "127.0.0.1:0",
+			Join:   join,
+			// A node that stalls for half of this timeout counts as paused and may
+			// repeat its loads. With the default, the result would depend on the speed
+			// of the machine. Requests still fail over after 250 ms of silence.
+			Heartbeat: peercache.Heartbeat{Timeout: 20 * time.Second},
+		})
 		require.NoError(t, err)
 		t.Cleanup(func() { n.Close() })
 		join = append(join, n.Addr())

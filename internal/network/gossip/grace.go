@@ -50,11 +50,35 @@ func (g *Gossip) gracePeriod(name string) time.Duration {
 	return max(g.cfg.SchedulerLag(g.timing.suspicion), g.timing.suspicion-g.cfg.SinceLastSeen(name))
 }
 
+// overloadExplainsSilence reports whether this process is overloaded and has received
+// a response from the member within one suspicion timeout, not counting scheduler
+// lag. Behind thousands of runnable goroutines, a response can go unread for longer
+// than any fixed grace period.
+//
+// Without overload, a missing refutation means that the member cannot send gossip to
+// this node, so responses alone do not keep it in the member list.
+func (g *Gossip) overloadExplainsSilence(name string) bool {
+	if !g.callbacks.Enter() {
+		return false
+	}
+	defer g.callbacks.Leave()
+	if g.cfg.SchedulerLag(g.timing.suspicion) < g.timing.minGrace() || g.cfg.IsGone(name) {
+		return false
+	}
+	silence := g.cfg.SinceLastSeen(name)
+	return silence-g.cfg.SchedulerLag(silence) < g.timing.suspicion
+}
+
+// minGrace returns the shortest grace period. Less scheduler lag than this does not
+// count as overload.
+func (p timing) minGrace() time.Duration { return p.interval / 2 }
+
 // markDownAfter removes a member from the member list when the rest of its
 // grace period has passed. It waits in steps of one Interval and multiplies
 // each step by the current Config.Slowdown, because overload also delays the
-// refutation. If the member proves in the meantime that it is alive, e is
-// replaced by a new table entry and the member stays in the list.
+// refutation. The grace period does not end while overloadExplainsSilence is true.
+// If the member refutes its death in the meantime, e is replaced by a new table
+// entry and the member stays in the list.
 func (g *Gossip) markDownAfter(name string, e *entry, rest time.Duration) {
 	step := min(rest, g.timing.interval)
 	time.AfterFunc(step*time.Duration(g.slowdown()), func() {
@@ -62,6 +86,8 @@ func (g *Gossip) markDownAfter(name string, e *entry, rest time.Duration) {
 		case g.lifecycle.ctx.Err() != nil || !g.table.stillInGrace(name, e):
 		case rest > step:
 			g.markDownAfter(name, e, rest-step)
+		case g.overloadExplainsSilence(name):
+			g.markDownAfter(name, e, g.timing.interval)
 		default:
 			g.table.markDown(name)
 			g.signalChange()

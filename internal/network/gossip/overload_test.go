@@ -126,6 +126,26 @@ func TestGracePeriod(t *testing.T) {
 	}
 }
 
+// TestGracePeriodLastsThroughOverload checks that an overloaded process keeps a member
+// whose silence is explained by scheduler lag, and removes it after the overload.
+func TestGracePeriodLastsThroughOverload(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const overload = 8 * time.Second
+		start := time.Now()
+		n := newNetwork(t)
+		all := n.cluster(2, func(c *Config) {
+			c.SinceLastSeen = func(string) time.Duration { return time.Since(start) }
+			c.SchedulerLag = func(window time.Duration) time.Duration {
+				elapsed := time.Since(start)
+				return max(0, min(elapsed, overload)-max(0, elapsed-window))
+			}
+		})
+		n.isolate(all[1], true)
+		n.waitConverged(2*overload, all[:1])
+		require.InDelta(t, overload+all[0].timing.suspicion, time.Since(start), float64(all[0].timing.interval))
+	})
+}
+
 // A recordingLink records the recipients of packets.
 type recordingLink struct {
 	Link

@@ -193,7 +193,14 @@ var mainMutations = []mutation{
 		name: "membership: local scheduler lag delays declaring a peer dead",
 		test: []string{"./internal/network/gossip", "TestSchedulerLagExtendsSuspicion"},
 		edits: []edit{
-			{"internal/network/gossip/delegate.go", "grace >= d.g.timing.interval/2", "grace < 0"},
+			{"internal/network/gossip/delegate.go", "grace >= d.g.timing.minGrace()", "grace < 0"},
+		},
+	},
+	{
+		name: "membership: scheduler lag does not count as a peer's silence",
+		test: []string{"./internal/network/gossip", "TestGracePeriodLastsThroughOverload"},
+		edits: []edit{
+			{"internal/network/gossip/grace.go", "silence-g.cfg.SchedulerLag(silence) <", "silence <"},
 		},
 	},
 	{
