@@ -93,12 +93,33 @@ func unknownCommand(code string, words [][]byte) string {
 	return code + " unknown command '" + clip(words[0], limit) + "', with args beginning with: " + args.String()
 }
 
+// The data commands of Redis 7.0 that the server does not support.
+const (
+	otherStringCommands = `bitcount bitfield bitfield_ro bitop bitpos getbit setbit lcs
+		pfadd pfcount pfmerge copy dump migrate move rename renamenx restore swapdb`
+
+	collectionCommands = `hdel hexists hget hgetall hincrby hincrbyfloat hkeys hlen hmget hmset
+		hrandfield hscan hset hsetnx hstrlen hvals
+		blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx
+		lrange lrem lset ltrim rpop rpoplpush rpush rpushx sort sort_ro
+		sadd scard sdiff sdiffstore sinter sintercard sinterstore sismember smembers smismember
+		smove spop srandmember srem sscan sunion sunionstore
+		bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard
+		zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex
+		zrangebyscore zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore
+		zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore
+		geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro
+		geosearch geosearchstore
+		xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup
+		xrevrange xsetid xtrim`
+)
+
 // classifyUnknown returns the error code and the log message for an unknown command.
 // The message names the missing feature and the client settings that avoid it.
 //
-// The common commands of other data types do not get the code ERR, because phpredis
-// turns such a reply into a false result, which frameworks ignore. It raises an
-// exception for codes that it does not know.
+// Commands that read or write data do not get the code ERR, because phpredis turns
+// such a reply into a false result, which frameworks ignore. It raises an exception
+// for codes that it does not know.
 func classifyUnknown(name []byte) (code, warning string) {
 	isAny := func(names string) bool {
 		return slices.ContainsFunc(strings.Fields(names), func(n string) bool { return isOption(name, n) })
@@ -110,8 +131,9 @@ func classifyUnknown(name []byte) (code, warning string) {
 	case isAny("cluster sentinel readonly"):
 		return "ERR", "Redis Cluster and Sentinel are not supported; configure the client for a single server " +
 			"(rueidis: ForceSingleClient)"
-	case isAny("hset hmset hsetnx hget hmget hgetall hincrby hdel lpush rpush lpop rpop blpop brpop lrange " +
-		"lindex llen sadd srem smembers sscan zadd zrange zscore zscan zcard zremrangebyscore xadd xread"):
+	case isAny(otherStringCommands):
+		return "UNSUPPORTED", "Redis bitmaps, HyperLogLog, and renaming or copying keys are not supported"
+	case isAny(collectionCommands):
 		return "UNSUPPORTED", "Redis hashes, lists, sets and streams are not supported; " +
 			"turn off the client's cache tags, use a fixed-window rate limiter, and keep queues on Redis"
 	default:

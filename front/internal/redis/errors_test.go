@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/front/internal/backend"
 	"github.com/peercache/peercache/front/internal/resp"
 )
 
@@ -22,4 +23,26 @@ func TestClusterErrorCodes(t *testing.T) {
 		err := fmt.Errorf("set: %w", cause)
 		require.Equal(t, resp.Error(code+" "+err.Error()), replyFor(resp.Null(), err))
 	}
+}
+
+// TestUnsupportedCommandCodes checks that unsupported data commands do not get the
+// code ERR, while a misspelled command gets the same code as in Redis.
+func TestUnsupportedCommandCodes(t *testing.T) {
+	for _, name := range []string{"RENAME", "setbit", "PFADD", "HEXISTS", "SISMEMBER", "ZINCRBY", "LTRIM"} {
+		code, _ := classifyUnknown([]byte(name))
+		require.Equal(t, "UNSUPPORTED", code, name)
+	}
+	code, _ := classifyUnknown([]byte("GTE"))
+	require.Equal(t, "ERR", code)
+}
+
+// TestContendedTransaction checks that a client is invited to retry a transaction
+// only if no part of it can have been written.
+func TestContendedTransaction(t *testing.T) {
+	reply := func(groups ...*group) string {
+		p := plan{stages: [][]*group{groups}}
+		return string(replyFor(resp.Null(), p.runError(backend.ErrContended)).Bytes)
+	}
+	require.Regexp(t, "^TRYAGAIN ", reply(&group{writes: true}))
+	require.Regexp(t, "^INCOMPLETE ", reply(&group{writes: true}, &group{writes: true}))
 }

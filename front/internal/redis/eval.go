@@ -112,7 +112,8 @@ func (c call) callFromScript(d *draft, readOnly bool, words [][]byte) (resp.Valu
 	isOtherKey := func(key string) bool { return d == nil || key != d.key }
 	if cmd.scope == databaseScope || cmd.name == "select" || cmd.name == "info" ||
 		slices.ContainsFunc(cmd.keys(words), isOtherKey) {
-		c.WarnOnce("scripts may access only the key that is passed as KEYS[1]")
+		c.WarnOnce("scripts may access only the key that is passed as KEYS[1], " +
+			"and may not call INFO, SELECT or commands on a whole database")
 		return resp.Null(), abortError("CROSSSLOT Script attempted to access keys other than KEYS[1]")
 	}
 	return inlineError(cmd.run(call{conn: c.conn, db: c.db, keys: d}, words))

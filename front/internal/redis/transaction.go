@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/front/internal/backend"
 	"github.com/peercache/peercache/front/internal/resp"
 	"github.com/peercache/peercache/front/internal/script"
 )
@@ -367,10 +368,23 @@ func (p *plan) run() error {
 			})
 		}
 		if err := cmp.Or(p.runGroup(stage[0]), tasks.Wait()); err != nil {
-			return err
+			return p.runError(err)
 		}
 	}
 	return nil
+}
+
+// runError returns the error of a plan in which a group has failed with err. Clients
+// repeat a request after TRYAGAIN, so that reply is allowed only if no other group
+// can have written.
+func (p *plan) runError(err error) error {
+	groups := slices.Concat(p.stages...)
+	writes := slices.ContainsFunc(groups, func(g *group) bool { return g.writes })
+	if errors.Is(err, backend.ErrContended) && writes && len(groups) > 1 {
+		return abortError("INCOMPLETE a key is being modified by other clients; " +
+			"the other keys of the transaction may have been written")
+	}
+	return err
 }
 
 // runGroup executes the steps of a group and stores their replies.

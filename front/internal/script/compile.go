@@ -234,7 +234,8 @@ func (w *rewriter) table(t *ast.TableExpr) ast.Expr {
 		if items > 0 && items%lua.FieldsPerFlush == 0 && (expands || f.Key != nil) {
 			// gopher-lua stores list items in batches of 50, and would
 			// overwrite the preceding batch in this case.
-			panic("a keyed field or final call after a multiple of 50 list items is not supported")
+			panic("a keyed field or final call after a multiple of 50 list items is not supported; " +
+				"assign it in a separate statement")
 		}
 		if f.Key == nil {
 			items++
