@@ -148,11 +148,11 @@ func prepareNode(ctx context.Context, cfg Config, listener *net.Listener) (*Node
 			return nil, err
 		}
 	}
-	return newNode(cfg, *listener)
+	return newNode(ctx, cfg, *listener)
 }
 
 // newNode creates the components of a node and connects them to each other.
-func newNode(cfg Config, listener net.Listener) (*Node, error) {
+func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, error) {
 	n := &Node{
 		cfg:     &cfg,
 		events:  task.NewFeed[func()](maxQueuedEvents),
@@ -169,6 +169,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		Timeout:  cfg.Heartbeat.Timeout,
 		Log:      cfg.Logger,
 		Clock:    clock.NewSystem(),
+		Seed:     local.SeedFrom(ctx),
 	}
 	if c, ok := listener.(clock.Clock); ok {
 		self.Clock = c

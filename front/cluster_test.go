@@ -358,7 +358,7 @@ func TestIdleAndStalledConnections(t *testing.T) {
 // and do not lock out active clients.
 func TestManyIdleConnections(t *testing.T) {
 	many := 10_000
-	if !long.All() {
+	if !long.FullScale() {
 		many = 2000 // the race detector supports at most 8,128 goroutines
 	}
 	synctest.Test(t, func(t *testing.T) {

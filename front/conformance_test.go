@@ -17,6 +17,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/external"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 var record = flag.Bool("front.record", false, "regenerate testdata from real memcached and Redis")
@@ -150,25 +152,21 @@ func TestConformance(t *testing.T) {
 	for name, start := range references {
 		file := "testdata/" + name + ".txt"
 		t.Run(name, func(t *testing.T) {
-			if _, err := exec.LookPath(name); err == nil {
+			t.Run("reference", func(t *testing.T) {
+				external.Require(t, name)
 				addr := startReferenceServer(t, start)
 				if *record {
 					recordExchanges(t, file, addr)
 				}
 				replay(t, addr, readExchanges(t, file), nil)
-			} else {
-				t.Logf("%s is not installed; comparing against the recorded replies only", name)
-			}
+			})
 			replay(t, startServer(t, &Server{}), readExchanges(t, file), nil)
 		})
 	}
 }
 
 func startReferenceServer(t *testing.T, start func(port string) *exec.Cmd) (addr string) {
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	addr = ln.Addr().String()
-	ln.Close()
+	addr = loopback.Addr(t)
 	_, port, err := net.SplitHostPort(addr)
 	require.NoError(t, err)
 	server := start(port)

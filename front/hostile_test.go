@@ -47,7 +47,7 @@ func TestHostileInput(t *testing.T) {
 	const tooLarge = "-ERR string exceeds maximum allowed size of 1048576 bytes " +
 		"(Server.MaxValueBytes; peercache serve -max-value)\r\n"
 	large, many := strings.Repeat("x", 1<<20+1), 1_000_000
-	if !long.All() {
+	if !long.FullScale() {
 		many /= 20 // the full size is too slow under the race detector
 	}
 	for _, c := range []struct{ sent, reply string }{

@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/testing/external"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
@@ -35,11 +36,8 @@ func TestTools(t *testing.T) {
 		{"curl", []string{"-sS", "http://" + addr + "/v1/keys/b"}, "d e"},
 	} {
 		t.Run(c.program, func(t *testing.T) {
-			program, err := exec.LookPath(c.program)
-			if err != nil {
-				t.Skip("not installed")
-			}
-			out, err := exec.CommandContext(t.Context(), program, c.args...).CombinedOutput()
+			external.Require(t, c.program)
+			out, err := exec.CommandContext(t.Context(), c.program, c.args...).CombinedOutput()
 			require.NoError(t, err, "%s", out)
 			require.Contains(t, string(out), c.out)
 		})

@@ -1,6 +1,7 @@
 package peercachetest
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -14,6 +15,8 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
@@ -66,6 +69,8 @@ type Cluster struct {
 	t       testing.TB
 	mutate  []func(i int, c *peercache.Config)
 	running []bool
+	seed    uint64      // placement seed
+	starts  map[int]int // number of times each node has been started, by index
 
 	mu sync.Mutex
 	// pendingHosts holds the hosts that were named in a fault injection call
@@ -76,7 +81,8 @@ type Cluster struct {
 
 // NewCluster starts n nodes one after another and waits until they agree on the
 // routing table. It must be called inside a [testing/synctest] bubble. The
-// nodes are closed when the test ends. If n is 0, the cluster starts empty.
+// nodes are closed when the test ends. If n is 0, the cluster starts empty. Keys
+// have the same owners in every run; see the package documentation.
 //
 // Before any node starts, including a node started later, each non-nil mutate
 // function is called with the node's index and configuration.
@@ -89,7 +95,10 @@ func NewCluster(t testing.TB, n int, mutate ...func(i int, c *peercache.Config))
 	if n < 0 {
 		t.Fatalf("peercachetest: NewCluster: invalid node count %d", n)
 	}
-	c := &Cluster{Network: NewNetwork(), t: t, mutate: mutate, pendingHosts: make(map[string]string)}
+	c := &Cluster{
+		Network: NewNetwork(), t: t, mutate: mutate, seed: placementSeed(t),
+		starts: make(map[int]int), pendingHosts: make(map[string]string),
+	}
 	c.Network.Strict(c.onUnknownHost)
 	t.Cleanup(c.close)
 	// Allocate all slots first so that every node's Join list includes the
@@ -199,7 +208,9 @@ func (c *Cluster) StartTogether(indexes ...int) {
 	errs := make([]error, len(indexes))
 	var wg sync.WaitGroup
 	for k, i := range indexes {
-		wg.Go(func() { c.Nodes[i], errs[k] = peercache.Start(context.Background(), configs[k]) })
+		ctx := local.WithSeed(context.Background(), c.seed, i, c.starts[i])
+		c.starts[i]++
+		wg.Go(func() { c.Nodes[i], errs[k] = peercache.Start(ctx, configs[k]) })
 	}
 	wg.Wait()
 	for k, i := range indexes {
@@ -355,8 +366,10 @@ func (c *Cluster) Resume(i int) {
 }
 
 // WaitAgree waits until all running nodes are ready, see exactly the running
-// nodes as members, and have the same routing table. It returns the time spent
-// waiting. It fails the test after one minute of virtual time.
+// nodes as members, and have confirmed to each other that they use the same
+// routing table. Near caches work from then on. WaitAgree returns the time spent
+// waiting. After one minute of virtual time, it fails the test and reports what
+// each node is waiting for.
 func (c *Cluster) WaitAgree() time.Duration {
 	c.t.Helper()
 	return c.WaitAgreeAmong(c.Running()...)
@@ -369,7 +382,8 @@ func (c *Cluster) WaitAgreeAmong(nodes ...*peercache.Node) time.Duration {
 	c.t.Helper()
 	elapsed, ok := poll(convergeTimeout, func() bool { return converged(nodes) })
 	if !ok {
-		c.t.Fatalf("peercachetest: nodes did not converge on one routing table:\n%s", describe(nodes))
+		c.t.Fatalf("peercachetest: timed out after %v waiting for the nodes to be ready and agree:\n%s",
+			convergeTimeout, describe(nodes))
 	}
 	return elapsed
 }
@@ -403,14 +417,12 @@ func poll(timeout time.Duration, cond func() bool) (elapsed time.Duration, ok bo
 	}
 }
 
-// converged reports whether the given nodes are all ready, have the same
-// routing table, and each list exactly those nodes as members.
+// converged reports whether the given nodes are all ready, have confirmed the
+// same routing table, and each list exactly those nodes as members.
 func converged(nodes []*peercache.Node) bool {
-	canceled, cancel := context.WithCancel(context.Background())
-	cancel()
 	var digest uint64
 	for i, n := range nodes {
-		if n.WaitReady(canceled) != nil || !hasMembers(n, nodes) {
+		if len(parts.Of(n).Leases.Unconfirmed()) > 0 || !hasMembers(n, nodes) || notReadyReason(n) != "" {
 			return false
 		}
 		stats := n.Stats()
@@ -421,6 +433,18 @@ func converged(nodes []*peercache.Node) bool {
 		}
 	}
 	return true
+}
+
+// notReadyReason returns the reason why n is not ready, or "" if n is ready.
+func notReadyReason(n *peercache.Node) string {
+	canceled, cancel := context.WithCancel(context.Background())
+	cancel() // WaitReady then reports the current state without blocking.
+	err := n.WaitReady(canceled)
+	if err == nil {
+		return ""
+	}
+	_, reason, _ := strings.Cut(err.Error(), canceled.Err().Error()+": ")
+	return cmp.Or(reason, err.Error())
 }
 
 // hasMembers reports whether n's member list consists of exactly the given
@@ -439,8 +463,8 @@ func hasMembers(n *peercache.Node, nodes []*peercache.Node) bool {
 	return true
 }
 
-// describe formats each node's state, routing table digest, members and seed
-// errors for a failure message.
+// describe formats each node's state, routing table digest, members, readiness
+// and join errors for a failure message.
 func describe(nodes []*peercache.Node) string {
 	var b strings.Builder
 	for _, n := range nodes {
@@ -448,6 +472,12 @@ func describe(nodes []*peercache.Node) string {
 		fmt.Fprintf(&b, "%s: %s, table %016x:", n.Self().Name, n.Self().State, stats.TableDigest)
 		for _, m := range n.Members() {
 			fmt.Fprintf(&b, " %s=%s", m.Name, m.State)
+		}
+		if reason := notReadyReason(n); reason != "" {
+			fmt.Fprintf(&b, "\n    not ready: %s", reason)
+		}
+		if members := parts.Of(n).Leases.Unconfirmed(); len(members) > 0 {
+			fmt.Fprintf(&b, "\n    routing table not confirmed by %v", members)
 		}
 		for _, s := range stats.Seeds {
 			if s.Err != nil {

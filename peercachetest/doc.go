@@ -21,6 +21,24 @@
 // or stall traffic, reset connections, and pause hosts together with their
 // clocks.
 //
+// # Repeatable placement
+//
+// A Cluster derives the placement of keys from a seed, so a test that starts and
+// stops the same nodes finds the same owners in every run. A restarted node gets
+// different keys, as it does in production, unless it has a SnapshotDir. The seed
+// is 1 by default. To check that tests do not depend on one placement, set the
+// environment variable PEERCACHE_TEST_SEED to another non-negative integer:
+//
+//	PEERCACHE_TEST_SEED=$RANDOM go test ./...
+//
+// A failed test logs its seed and the command that repeats the placement. The seed
+// does not control goroutine scheduling or random choices such as gossip targets,
+// so a failure that depends on them may need several runs (-count). The placement
+// for a seed may change between releases; use [peercache.Node.Owners] to find a
+// key's owners.
+//
+// # Race detector
+//
 // When using the race detector, run these tests with -cpu 1. In Go 1.26 and
 // earlier, the timers of a bubble share one race detector context, which
 // goroutines on different processors can corrupt. The process may then crash

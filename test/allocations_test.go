@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // TestRemoteGetAllocations checks that a remote Get allocates only the reply
@@ -40,6 +41,7 @@ func TestRemoteGetAllocations(t *testing.T) {
 // client to the primary and on to the replica. The count covers all three
 // nodes.
 func TestRemoteSetAllocations(t *testing.T) {
+	long.Medium(t)
 	ctx := t.Context()
 	drainSyncPools()
 	first := startOnLoopback(t, peercache.Config{})

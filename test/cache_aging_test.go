@@ -35,7 +35,6 @@ func newAgingCluster(t *testing.T, members, replicas int, withLoader bool) *agin
 		options.Load = func(context.Context, string) (string, error) { return a.value, nil }
 	}
 	a.caches = clustertest.NewCaches(t, c, options)
-	time.Sleep(time.Second) // Wait for near cache leases.
 	written := prefixedKeys("old", maxBytes/valueBytes*members/replicas)
 	for i, key := range written {
 		a.set(i, key)

@@ -28,7 +28,6 @@ func TestCacheCanBeRecreatedUnderLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		c.WaitAgree()
 		var other [3]*peercache.Cache[string]
 		for i, n := range c.Nodes {
 			var err error
@@ -141,7 +140,6 @@ func TestCacheCloseCancelsLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
-		c.WaitAgree()
 		slow, quick := &clustertest.Source{Delay: time.Minute}, &clustertest.Source{Delay: time.Millisecond}
 		first, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: slow.Load})
 		require.NoError(t, err)

@@ -84,7 +84,7 @@ func TestNearCacheOfOwnedShardsIsNeverStale(t *testing.T) {
 		}
 		require.Positive(t, all[0].Stats().NearHits)
 		require.Positive(t, all[1].Stats().NearHits)
-		require.Zero(t, all[2].Stats().NearHits, "a non-owner should not near-cache keys without NearTTL")
+		require.Positive(t, all[2].Stats().NearHits, "a non-owner should hold leased copies")
 		require.NoError(t, all[2].Clear(ctx))
 		for _, cache := range all {
 			_, err := cache.Get(ctx, key)
@@ -99,8 +99,7 @@ func TestNearTTL(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
-		// Wait until writes are no longer replicated to previous owners.
-		time.Sleep(2 * time.Second)
+		clustertest.WaitGracePeriod(c)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{NearTTL: time.Second})
 		key := clustertest.KeyOf(c, 0, 1)
 		require.NoError(t, all[0].Set(ctx, key, "one"))

@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -100,6 +101,7 @@ func TestReadsWhilePrimaryIsUnresponsive(t *testing.T) {
 // TestCallsSurviveDeathOfAllOwners checks that calls do not fail when all
 // owners of a key die. They wait until the key has new owners.
 func TestCallsSurviveDeathOfAllOwners(t *testing.T) {
+	long.Medium(t)
 	type call struct {
 		stores bool
 		run    func(ctx context.Context, cache *peercache.Cache[string], key string) error

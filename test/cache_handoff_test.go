@@ -79,6 +79,7 @@ func TestNoReloadsWhenNodesJoinAndDie(t *testing.T) {
 }
 
 func TestDeletedKeysStayDeletedAcrossHandoff(t *testing.T) {
+	long.Medium(t)
 	for _, how := range []string{"Delete", "Clear"} {
 		t.Run(how, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -245,6 +246,7 @@ func TestJoinerReadsMissedWriteFromPeer(t *testing.T) {
 //  3. The write is acknowledged. By then it must have reached every member that
 //     will own the key, including the joiner.
 func TestAcknowledgedWriteReachesPendingOwners(t *testing.T) {
+	long.Medium(t)
 	joined := 0
 	for delay := 300 * time.Millisecond; delay < 600*time.Millisecond; delay += 25 * time.Millisecond {
 		synctest.Test(t, func(t *testing.T) {
@@ -376,8 +378,7 @@ func TestClearReachesPreviousOwners(t *testing.T) {
 		const count = 100
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		// Wait until the routing tables from cluster startup have expired.
-		time.Sleep(2 * time.Second)
+		clustertest.WaitGracePeriod(c)
 		for i := range count {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), "old"))
 		}
@@ -455,6 +456,7 @@ func commonDigest(nodes []*peercache.Node) uint64 {
 // nodes read and write. No call may fail, no write may be lost, and no key may
 // be reloaded.
 func TestRollingRestartUnderLoad(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 200
 		src := new(clustertest.Source)
@@ -464,7 +466,7 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 		all := clustertest.NewCaches(t, c, opts)
 		fillKeys(t, count, all...)
 		restarts := 5
-		if !long.All() {
+		if !long.FullScale() {
 			restarts = 2
 		}
 		for i := range restarts {

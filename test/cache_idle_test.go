@@ -40,7 +40,6 @@ func TestIdleTTL(t *testing.T) {
 					clustertest.Bubble(t, func(t *testing.T) {
 						ctx := t.Context()
 						c := peercachetest.NewCluster(t, 3)
-						c.WaitAgree()
 						opts.IdleTTL = idle
 						all := clustertest.NewCaches(t, c, opts)
 						// Each of the three nodes reads one key. The fourth key is never
@@ -87,7 +86,6 @@ func TestIdleTTLDoesNotExtendTTL(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
-		c.WaitAgree()
 		source := &clustertest.Source{}
 		all := clustertest.NewCaches(
 			t,
@@ -131,7 +129,6 @@ func TestIdleTTLRenewsAllKeysOnReplicas(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
-		c.WaitAgree()
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
 		keys, values := clustertest.KeysOf(c, 20_000, 0), make(map[string]string)
 		for _, key := range keys {
@@ -159,7 +156,6 @@ func TestIdleTTLWhilePrimaryIsPaused(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		c.WaitAgree()
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: idle})
 		keys := clustertest.KeysOf(c, 10, 0, 1)
 		for _, key := range keys {

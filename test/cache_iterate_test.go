@@ -24,13 +24,12 @@ import (
 func TestAllDuringWritesAndJoin(t *testing.T) {
 	long.Test(t)
 	keys := 1_000_000
-	if !long.All() {
+	if !long.FullScale() {
 		keys = 20_000
 	}
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		c.WaitAgree()
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		values := make(map[string]int)
 		for i := range keys {

@@ -86,8 +86,7 @@ func TestKnownLargeKeyTakesOneRoundTrip(t *testing.T) {
 			},
 		)
 		key, large := clustertest.KeysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
-		// Wait until writes are no longer replicated to previous owners.
-		time.Sleep(2 * time.Second)
+		clustertest.WaitGracePeriod(c)
 		c.Network.Delay(c.Host(2), c.Host(0), delay)
 		read := func(want string) time.Duration {
 			start := time.Now()

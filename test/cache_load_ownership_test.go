@@ -17,6 +17,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -85,6 +86,7 @@ func (s loadSetup) get(ctx context.Context, cache *peercache.Cache[string], key 
 // TestGetDoesNotWaitForAnInvalidatedLoad checks that a write cancels a load in
 // flight, and that later Gets neither wait for that load nor see its result.
 func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
+	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		ctx := t.Context()
 		var slow, cancelled atomic.Bool
@@ -137,6 +139,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 // TestLoadOutlivesItsCallers checks that a load continues after its caller
 // times out, so that a retry can use the result.
 func TestLoadOutlivesItsCallers(t *testing.T) {
+	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
 		all := s.open(t, peercachetest.NewCluster(t, 3, clustertest.WithConsensus), peercache.Options[string]{
@@ -162,6 +165,7 @@ func TestLoadOutlivesItsCallers(t *testing.T) {
 // least 85% of its capacity, and that nearly all timeout errors mention
 // MaxLoads.
 func TestMaxLoadsUnderOverload(t *testing.T) {
+	long.Medium(t)
 	for _, c := range []struct {
 		name             string
 		interval, within time.Duration
@@ -224,6 +228,7 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 // MaxLoads gets an error that mentions MaxLoads, even if the load is queued on
 // another member.
 func TestQueuedLoadNamesTheLimit(t *testing.T) {
+	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
 		c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
@@ -297,6 +302,7 @@ func TestLinearizableGetManyLoadsKeysIndependently(t *testing.T) {
 // each key has several callers. After a queued load is shed, the key's other
 // callers must not restart it if they have too little time left.
 func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
+	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := s.open(
@@ -380,6 +386,7 @@ func TestLoadTimeoutOfAMemberWithoutLoaderDoesNotApply(t *testing.T) {
 }
 
 func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
+	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		cache := s.open(t, c, peercache.Options[string]{LoadTimeout: time.Hour,
@@ -424,6 +431,7 @@ func TestSetCancelsALoadWithoutCallers(t *testing.T) {
 // A load must not be stored if its key was deleted or cleared through another
 // primary, even if the original primary owns the key again when the load ends.
 func TestLoadIsDiscardedAfterItsPrimaryMovesAwayAndBack(t *testing.T) {
+	long.Medium(t)
 	for _, op := range []string{"Delete", "Clear"} {
 		t.Run(op, func(t *testing.T) {
 			eachLoadSetup(t, func(t *testing.T, s loadSetup) {

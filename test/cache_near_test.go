@@ -106,13 +106,11 @@ func TestNearCacheSkipsShardLostDuringDecode(t *testing.T) {
 func TestCloseDropsNearCopiesFirst(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		c.WaitAgree()
 		release := make(chan struct{})
 		defer close(release)
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Load: func(context.Context, string) (string, error) { <-release; return "", nil },
 		})
-		time.Sleep(2 * time.Second)
 		key := clustertest.KeyOf(c, 0, 1)
 		require.NoError(t, caches[0].Set(t.Context(), key, "old"))
 		for range 3 {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -73,6 +74,7 @@ func (o *overfullCluster) readable(t *testing.T) (keys []string) {
 // exactly the readable keys when owners have evicted different entries, and
 // that Evicted is reported only for keys that are gone from all owners.
 func TestListingAndEventsAfterEvictions(t *testing.T) {
+	long.Medium(t)
 	for _, size := range []struct{ members, copies int }{{2, 2}, {4, 3}} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

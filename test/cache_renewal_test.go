@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -52,6 +53,7 @@ var outages = []outage{
 // expire entries that were read on other members in the meantime. The owner
 // returns either before or after its own copies have expired.
 func TestIdleTTLSurvivesAnOutage(t *testing.T) {
+	long.Medium(t)
 	for _, o := range outages {
 		for _, back := range []time.Duration{41 * time.Second, 70 * time.Second} {
 			t.Run(fmt.Sprint(o.name, " until ", back), func(t *testing.T) {

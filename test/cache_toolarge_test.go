@@ -184,6 +184,7 @@ func TestUnstoredValuesShareOneReply(t *testing.T) {
 // is returned to the caller even if it exceeds the owner's or the caller's size
 // limit. A result that is too large to send is an error.
 func TestDelegatedLoadTooLargeToStore(t *testing.T) {
+	long.Medium(t)
 	for _, size := range []int{1001, 24<<20 - 1000, 25 << 20} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

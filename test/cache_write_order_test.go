@@ -218,8 +218,9 @@ func recordSetMany(
 // including conditional writes that fail, are linearizable as long as there are
 // no failures or membership changes.
 func TestWritesAreLinearizableInStableCluster(t *testing.T) {
+	long.Medium(t)
 	seeds := uint64(4)
-	if !long.All() {
+	if !long.FullScale() {
 		seeds = 1
 	}
 	for name, mix := range map[string]writeMix{

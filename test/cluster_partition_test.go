@@ -293,6 +293,7 @@ func TestWritesDuringGradualPartition(t *testing.T) {
 // Nodes 0 and 1 must still receive the writes that they missed. That includes a
 // Clear, which leaves nothing in a shard except a watermark.
 func TestWritesAreRepairedAfterAsymmetricPartition(t *testing.T) {
+	long.Medium(t)
 	for _, clears := range []bool{false, true} {
 		t.Run(fmt.Sprint("clears: ", clears), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -392,8 +393,7 @@ func TestMisroutedWriteIsNotServedLater(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		// Wait until writes are no longer replicated to previous owners.
-		time.Sleep(2 * time.Second)
+		clustertest.WaitGracePeriod(c)
 		keys := clustertest.KeysOf(c, 20, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "old"))

@@ -275,6 +275,7 @@ func replacePeersDuringPause(t *testing.T, paused int) {
 // from its own store until its peers have added it back, because it receives no
 // writes until then.
 func TestNoStaleReadsAfterPause(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)

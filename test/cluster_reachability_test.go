@@ -145,6 +145,7 @@ func TestReplicaCutOffFromPrimaryDoesNotLoad(t *testing.T) {
 // TestFallbackLoadWhenOwnersAreUnreachable checks that a node promptly loads a
 // key itself if no member can reach the key's owners.
 func TestFallbackLoadWhenOwnersAreUnreachable(t *testing.T) {
+	long.Medium(t)
 	kill := func(c *peercachetest.Cluster) { c.Kill(0); c.Kill(2) }
 	vanish := func(c *peercachetest.Cluster) { c.Vanish(0); c.Vanish(2) }
 	alone := func(c *peercachetest.Cluster) { c.Network.Partition([]string{c.Host(1)}) }

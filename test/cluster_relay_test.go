@@ -56,10 +56,11 @@ var topologies = map[string]topology{
 // TestCallsAreRelayedAroundCutLinks checks that in each topology every call
 // succeeds within rerouteTime and every read returns the latest write.
 func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
+	long.Medium(t)
 	for name, top := range topologies {
 		t.Run(name, func(t *testing.T) {
-			if !long.All() && top.nodes > 3 && name != "ring of 5" {
-				t.Skip("slow; run with PEERCACHE_TESTS=all")
+			if top.nodes > 3 && name != "ring of 5" {
+				long.Test(t)
 			}
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, top.nodes)
@@ -167,8 +168,9 @@ func timed(f func()) time.Duration {
 // not make a member appear dead while other members can reach it. Acknowledged
 // writes must reach all owners, and no read may be stale.
 func TestResettingLinkLosesNoWrites(t *testing.T) {
+	long.Medium(t)
 	for _, delay := range []time.Duration{30 * time.Millisecond, 0, 70 * time.Millisecond} {
-		if !long.All() && delay != 30*time.Millisecond {
+		if !long.FullScale() && delay != 30*time.Millisecond {
 			continue
 		}
 		t.Run(fmt.Sprint("delay ", delay), func(t *testing.T) {
@@ -233,6 +235,7 @@ func resetOneLink(t *testing.T, delay time.Duration) {
 // The member must not be treated as dead, and must receive all acknowledged
 // writes.
 func TestStaleRefusalsDoNotProveDeath(t *testing.T) {
+	long.Medium(t)
 	for delay := time.Duration(0); delay <= 200*time.Millisecond; delay += 20 * time.Millisecond {
 		t.Run(delay.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -349,7 +352,7 @@ func TestWritesContinueWhenOnlyLinkIsCut(t *testing.T) {
 // TestCutLinksRemoveNoMember checks that no member is declared dead as long as
 // gossip can reach it over some path.
 func TestCutLinksRemoveNoMember(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	const duration = 5 * time.Minute
 	for name, top := range map[string]topology{
 		"bridge of 13": cutAllBut(13, func(a, b int) bool { return a == 0 || (a < 6) == (b < 6) }),
@@ -484,6 +487,7 @@ func TestRelayDeathAfterPauseRemovesNoOtherMember(t *testing.T) {
 // just healed, so the node must read the key over that link instead of loading
 // it.
 func TestHealedLinkIsUsedWhenRelayFails(t *testing.T) {
+	long.Medium(t)
 	for healedFor := 100 * time.Millisecond; healedFor < time.Second; healedFor += 100 * time.Millisecond {
 		t.Run(fmt.Sprint("healed for ", healedFor), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -85,6 +85,7 @@ func TestMissedWritesAreRepaired(t *testing.T) {
 //  3. The transferred entries are older than the watermark, but must still be
 //     stored.
 func TestShardTransferSurvivesExpiringWrites(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) {
 			// With an Expired callback, entries are removed as soon as they

@@ -12,6 +12,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -24,6 +25,7 @@ import (
 //  3. The replica that receives the write has the new table. It must forward
 //     the write to the new owners before the write is acknowledged.
 func TestWriteIsForwardedToOwnersUnknownToPrimary(t *testing.T) {
+	long.Medium(t)
 	for i := range 5 { // Repeat, because the primary sometimes learns the new table first.
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			clustertest.Bubble(t, writeToUnknownOwners)

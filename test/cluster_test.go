@@ -117,7 +117,7 @@ func TestThreeNodesConverge(t *testing.T) {
 }
 
 func TestThirtyNodesConverge(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 30)
 		c.Kill(7)

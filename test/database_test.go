@@ -116,7 +116,7 @@ type databaseCluster struct {
 	caches []*peercache.Cache[string] // by node index; nil while a node is down
 }
 
-// newDatabaseCluster starts five members, and waits until they grant leases.
+// newDatabaseCluster starts five members, and waits until the grace period ends.
 // opts.Load is set to the database.
 func newDatabaseCluster(
 	t *testing.T, opts peercache.Options[string], mutate ...func(int, *peercache.Config),
@@ -126,7 +126,7 @@ func newDatabaseCluster(
 	mutate = append(mutate, func(_ int, cfg *peercache.Config) { cfg.Logger = c.logs.Logger() })
 	c.Cluster = peercachetest.NewCluster(t, 5, mutate...)
 	c.caches = clustertest.NewCaches(t, c.Cluster, c.opts)
-	time.Sleep(time.Second)
+	clustertest.WaitGracePeriod(c.Cluster)
 	return c
 }
 

@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -117,6 +118,7 @@ func TestFewWritesAreNotDelayed(t *testing.T) {
 // times. The other writes must not be delayed, and a cancelled write must not
 // overwrite its caller's next write.
 func TestCancelledWriteDoesNotAffectItsGroup(t *testing.T) {
+	long.Medium(t)
 	const ms = time.Millisecond
 	for _, after := range []time.Duration{0, 5 * ms, 15 * ms, 25 * ms, 35 * ms} {
 		runInBubble(t, after, func(t *testing.T) {
@@ -172,6 +174,7 @@ func TestGroupsKeepFailuresApart(t *testing.T) {
 
 // TestGroupsFailOver kills a member at each stage of the shared requests.
 func TestGroupsFailOver(t *testing.T) {
+	long.Medium(t)
 	const ms = time.Millisecond
 	for _, after := range []time.Duration{5 * ms, 15 * ms, 25 * ms, 35 * ms} {
 		runInBubble(t, after, func(t *testing.T) {
@@ -242,6 +245,7 @@ func TestGetManyValuesAreIndependent(t *testing.T) {
 // the same moment. Every caller then deletes its key or writes it again, and no
 // abandoned write may take effect afterwards.
 func TestGroupsSurviveTwoFailures(t *testing.T) {
+	long.Medium(t)
 	const ms = time.Millisecond
 	for _, after := range []time.Duration{5 * ms, 15 * ms, 25 * ms, 35 * ms} {
 		runInBubble(t, after, func(t *testing.T) {

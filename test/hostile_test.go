@@ -318,8 +318,9 @@ func (l *backgroundLoad) finish(t testing.TB) {
 // while the members call each other. No call may fail, no member may be
 // declared dead, and no attacker's connection may remain afterward.
 func TestAttacksOnThePort(t *testing.T) {
+	long.Medium(t)
 	times := 200
-	if !long.All() {
+	if !long.FullScale() {
 		times = 20
 	}
 	for _, a := range attacks {

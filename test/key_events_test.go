@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -67,11 +68,11 @@ func (g *keyEventLog) drain() []string {
 // TestKeyEvents checks that each change to a key produces exactly one event, on
 // the key's primary, regardless of which member made the change.
 func TestKeyEvents(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		var events keyEventLog
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = events.events(i) })
-		c.WaitAgree()
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			TTLFor: func(string, string) time.Duration { return time.Minute },
 			Load:   func(_ context.Context, key string) (string, error) { return key, nil },
@@ -117,11 +118,11 @@ func TestKeyEvents(t *testing.T) {
 // TestKeyEventsWhileMembersChange checks that shard transfers produce no key
 // events, and that a key's new primary reports its expiry.
 func TestKeyEventsWhileMembersChange(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		var events keyEventLog
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = events.events(i) })
-		c.WaitAgree()
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		const keys = 500
 		for i := range keys {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -17,6 +18,7 @@ import (
 // linearizable reads when an owner is killed or paused, well before the Raft
 // group removes the failed member.
 func TestLinearizableReadsFailOverQuickly(t *testing.T) {
+	long.Medium(t)
 	for name, fault := range map[string]func(c *peercachetest.Cluster){
 		"killed":  func(c *peercachetest.Cluster) { c.Kill(0) },
 		"stopped": func(c *peercachetest.Cluster) { c.Pause(0) },

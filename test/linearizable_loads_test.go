@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -20,6 +21,7 @@ import (
 // loaded before a Clear, even if the value was in a near cache and its owners
 // had already evicted it.
 func TestLinearizableClearOfAFullCache(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		var origin atomic.Int64

@@ -26,6 +26,7 @@ func startStandalone(t *testing.T, maxBytes int64) *peercache.Node {
 // TestLinearizableLocksDoNotFillTheCache acquires and releases distinct locks
 // for longer than tombstones and operations are remembered.
 func TestLinearizableLocksDoNotFillTheCache(t *testing.T) {
+	long.Medium(t)
 	for _, tc := range []struct {
 		name                  string
 		nodeBytes, cacheBytes int64
@@ -79,6 +80,7 @@ func TestLinearizableWritesWithoutEffectStayWithinMaxBytes(t *testing.T) {
 // TestEvictionKeepsHotKeysDuringScan reads 300 hot keys between the keys of a
 // scan that is many times larger than the cache.
 func TestEvictionKeepsHotKeysDuringScan(t *testing.T) {
+	long.Medium(t)
 	for _, members := range []int{1, 3} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			if members > 1 {
@@ -118,6 +120,7 @@ func TestEvictionKeepsHotKeysDuringScan(t *testing.T) {
 // displaces the unread entries of a Linearizable cache, but neither entries
 // that are in use nor entries that cannot be reloaded.
 func TestUnreadLinearizableEntriesYieldMemory(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := startStandalone(t, 16<<20)
 		var loads atomic.Int64

@@ -9,6 +9,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -27,6 +28,7 @@ func TestNewRightAfterStartDetectsMismatch(t *testing.T) {
 // TestAvailableCacheStopsOnMismatch opens a Linearizable cache as Available on
 // a member that has not found its peers yet.
 func TestAvailableCacheStopsOnMismatch(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)

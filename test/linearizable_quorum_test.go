@@ -95,15 +95,6 @@ func (c *quorumCluster) awaitOneGroup(limit time.Duration) uint64 {
 	return nodes[0].Group().Generation
 }
 
-// prefixedValues returns count keys and values that start with prefix.
-func prefixedValues(prefix string, count int) map[string]string {
-	values := make(map[string]string)
-	for i := range count {
-		values[fmt.Sprint(prefix, i)] = fmt.Sprint(prefix, " value ", i)
-	}
-	return values
-}
-
 // fill creates the cache on the given nodes, waits for the group to settle, and
 // writes 300 keys. It returns the keys and their values.
 func (c *quorumCluster) fill(nodes ...int) map[string]string {
@@ -111,7 +102,7 @@ func (c *quorumCluster) fill(nodes ...int) map[string]string {
 	c.open(nodes...)
 	c.awaitReady(nodes...)
 	time.Sleep(3 * time.Second)
-	values := prefixedValues("key", 300)
+	values := clustertest.PrefixedValues("key", 300)
 	require.NoError(c.t, c.caches[nodes[0]].SetMany(c.t.Context(), values))
 	return values
 }
@@ -220,6 +211,7 @@ func TestGroupWaitsForMinMembers(t *testing.T) {
 // restarts the other three. Only the three may grant locks, and their writes
 // must survive the heal.
 func TestRestartedMajorityIsTheOnlyGroup(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, 2, withMinMembers(3))
 		c.fill(0, 1, 2, 3, 4)
@@ -231,7 +223,7 @@ func TestRestartedMajorityIsTheOnlyGroup(t *testing.T) {
 		}
 		c.start(majority...)
 		c.awaitReady(majority...)
-		values := prefixedValues("new", 100)
+		values := clustertest.PrefixedValues("new", 100)
 		require.NoError(t, c.caches[majority[0]].SetMany(t.Context(), values))
 		for _, i := range minority {
 			require.Zero(t, c.Nodes[i].Group().LeaseLeft, "node %d is in a second active group", i)
@@ -252,6 +244,7 @@ func TestRestartedMajorityIsTheOnlyGroup(t *testing.T) {
 // TestEmptyGroupDoesNotReplaceWrittenGroup checks that five members keep their
 // keys when they meet a lone member whose group appears to be older.
 func TestEmptyGroupDoesNotReplaceWrittenGroup(t *testing.T) {
+	long.Medium(t)
 	for name, clockBehind := range map[string]bool{"founded earlier": false, "clock behind": true} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -295,6 +288,7 @@ func TestEmptyGroupDoesNotReplaceWrittenGroup(t *testing.T) {
 // others in turn. Shards pass through owners that cannot copy them, and must be
 // intact when all members have resumed.
 func TestPauseChainLosesNoData(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, 2, withMinMembers(0))
 		values := c.fill(0, 1, 2, 3, 4)
@@ -390,6 +384,7 @@ func TestRestartOfOneOfTwoKeepsData(t *testing.T) {
 // group keeps its quorum. The shards restart empty only after new processes
 // have appeared at the owners' addresses.
 func TestShardsWaitForProofOfDeath(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, 2, withMinMembers(3))
 		values := c.fill(0, 1, 2, 3, 4)
@@ -416,6 +411,7 @@ func TestShardsWaitForProofOfDeath(t *testing.T) {
 // TestQuorumLossWithoutProofNeedsReset checks that the alarm names the voters
 // that vanished, and that ResetGroup keeps the survivors' data.
 func TestQuorumLossWithoutProofNeedsReset(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, 4, withMinMembers(0))
 		values := c.fill(0, 1, 2, 3, 4)
@@ -447,6 +443,7 @@ func TestQuorumLossWithoutProofNeedsReset(t *testing.T) {
 // TestWaitReadyAllowsTheNextKill restarts every member with kill -9, and kills
 // the next member as soon as WaitReady returns on the new process.
 func TestWaitReadyAllowsTheNextKill(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, 2, withMinMembers(0))
 		values := c.fill(0, 1, 2)
@@ -527,6 +524,7 @@ func TestLeaseMustBeInRange(t *testing.T) {
 // A reset on the small side of a partition is an operator's mistake. It must not
 // cost the majority its data.
 func TestResetOfMinorityDoesNotReplaceMajority(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, 2, withMinMembers(0))
 		values := c.fill(0, 1, 2)

@@ -474,6 +474,7 @@ func TestLinearizableLoadsOversizedValues(t *testing.T) {
 // owners of some keys from the majority. The keys must not appear absent during
 // or after the partition.
 func TestLinearizablePartitionedOwnersLoseNoData(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5, clustertest.WithConsensus)
 		caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -35,6 +36,7 @@ func (f *fencingTokens) requireIncrease(t *testing.T, locks *peercache.Cache[str
 }
 
 func TestLinearizableVersionsIncreaseOnMemberWithSlowClock(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[0]

@@ -12,6 +12,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 func TestListen(t *testing.T) {
@@ -97,7 +98,7 @@ func TestAdvertise(t *testing.T) {
 }
 
 func TestPortIsFreeAfterClose(t *testing.T) {
-	addr := clustertest.FreeAddr(t)
+	addr := loopback.Addr(t)
 	var last uint64
 	for range 3 {
 		n, err := peercache.Start(context.Background(), peercache.Config{Listen: addr})

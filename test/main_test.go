@@ -1,7 +1,7 @@
-// Package test contains the cluster tests that combine several features or need
-// real processes. Most tests run on an in-memory network in a testing/synctest
-// bubble, so their sleeps and timeouts use virtual time. Tests that call
-// long.Test run only if PEERCACHE_TESTS=all is set.
+// Package test contains the cluster tests that combine several features. Most
+// tests run on an in-memory network in a testing/synctest bubble, so their sleeps
+// and timeouts use virtual time. Package internal/testing/long explains how to
+// run the slow tests, and test/process has the tests with real processes.
 package test
 
 import (

@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -60,6 +61,7 @@ func nearFraction(c *peercache.Cache[[]byte]) float64 {
 // The near cache borrows the store's memory, returns it as soon as the store
 // grows, and borrows it again when it is freed.
 func TestNearCacheBorrowsFromStore(t *testing.T) {
+	long.Medium(t)
 	for _, valueBytes := range []int{500, nearNodeBytes / 8} {
 		synctest.Test(t, func(t *testing.T) {
 			node := clustertest.StartNode(t, peercache.Config{MaxBytes: nearNodeBytes})
@@ -145,9 +147,7 @@ func TestCacheMaxBytesLimitsNearCache(t *testing.T) {
 func TestSetMaxBytesShrinksLeaseDirectory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		c.WaitAgree()
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		time.Sleep(2 * time.Second)
 		keys, values := clustertest.KeysOf(c, 8000, 0, 1), map[string]string{}
 		for _, key := range keys {
 			values[key] = "old"

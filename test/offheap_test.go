@@ -26,7 +26,6 @@ func TestCloseFreesStoredEntries(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		c.WaitAgree()
 		keys := make([]string, 6)
 		for i := range keys {
 			keys[i] = fmt.Sprint(i)

@@ -20,7 +20,6 @@ import (
 func TestProfilerLabels(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		c.WaitAgree()
 		release := make(chan struct{})
 		inLoader := make(map[string]string)
 		load := func(ctx context.Context, key string) (string, error) {

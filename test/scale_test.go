@@ -138,7 +138,7 @@ func timeTableBuild(size int) time.Duration {
 // TestCostOfManyMembers checks that the work of each member grows no faster than
 // the cluster, for a simultaneous start, a mass failure and a mass pause.
 func TestCostOfManyMembers(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const members, killed = 40, 12
 		c, m := startTogether(t, members)
@@ -178,7 +178,6 @@ func TestBulkConnectionsAreTemporary(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, m.install)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		key, value := clustertest.KeyOf(c, 0, 1), clustertest.LargeValue(512<<10, 1)
-		time.Sleep(time.Second)
 		for range 2 {
 			require.Equal(t, 2, connections(c))
 			// Each write arrives at the moment at which the connection would close.
@@ -202,7 +201,6 @@ func TestGossipBypassesRequestBacklog(t *testing.T) {
 		var m meter
 		c := peercachetest.NewCluster(t, 2, m.install)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		time.Sleep(time.Second)
 		c.Network.RateAll(1 << 20)
 		value, end := clustertest.LargeValue(60<<10, 1), time.Now().Add(8*time.Second)
 		var wg sync.WaitGroup
@@ -228,6 +226,7 @@ func TestGossipBypassesRequestBacklog(t *testing.T) {
 // a firewall resets the connections between two groups of members. One member
 // still reaches both groups, and a random sample of members would miss it.
 func TestResetsInLargeClusterAreNotExits(t *testing.T) {
+	long.Medium(t)
 	t.Run("14 members", func(t *testing.T) { testResetsAreNotExits(t, 14) })
 	// This cluster has more members than a rate-limited relay search ever contacts.
 	t.Run("44 members", func(t *testing.T) {

@@ -361,6 +361,7 @@ func TestSecretRotation(t *testing.T) {
 // fit in the timeouts for joining, for first requests and for the bulk
 // connections that are opened on demand.
 func TestSecretOverHighLatencyLinks(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		configure := func(cfg *peercache.Config) { cfg.Secret = "a secret of sixteen" }
 		c := newSlowCluster(t, 3, 10<<20, 100*time.Millisecond, func(_ int, cfg *peercache.Config) { configure(cfg) })
@@ -386,6 +387,7 @@ func TestSecretOverHighLatencyLinks(t *testing.T) {
 // TestSlowHandshakesRemoveNoMember resets all connections on links where a
 // handshake with a secret takes more than half of the heartbeat timeout.
 func TestSlowHandshakesRemoveNoMember(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var m meter
 		c := peercachetest.NewCluster(t, 4, m.install, func(_ int, cfg *peercache.Config) {

@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/engine/backup"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/snapshot"
 )
@@ -190,6 +191,7 @@ func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 // shutdown snapshot is unusable. Loading an older snapshot would resurrect
 // deleted keys.
 func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
+	long.Medium(t)
 	const newest = "snapshot-000002.pcs"
 	for name, spoil := range map[string]func(c *peercachetest.Cluster, file []byte) []byte{
 		"clock behind": func(c *peercachetest.Cluster, file []byte) []byte {

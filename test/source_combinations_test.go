@@ -15,6 +15,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -85,6 +86,7 @@ func TestSlowDelegatedRefresh(t *testing.T) {
 // its context counts as failing: later callers get the fallback at once, and the
 // loader is called at most once per second.
 func TestFallbackWithBrokenLoader(t *testing.T) {
+	long.Medium(t)
 	for name, fail := range map[string]func(release <-chan struct{}){
 		"panic":  func(<-chan struct{}) { panic("broken loader") },
 		"Goexit": func(<-chan struct{}) { runtime.Goexit() },
@@ -144,6 +146,7 @@ func TestReadsRenewFallback(t *testing.T) {
 // TestRefreshDuringFailover checks that Refresh returns the new value and leaves
 // no old copy if the primary or the replica fails during the load.
 func TestRefreshDuringFailover(t *testing.T) {
+	long.Medium(t)
 	for name, fail := range map[string]func(*databaseCluster){
 		"primary is killed":    func(c *databaseCluster) { c.stop(0, c.Kill) },
 		"primary vanishes":     func(c *databaseCluster) { c.stop(0, c.Vanish) },
@@ -210,6 +213,7 @@ func TestSourceLagAfterOwnerChange(t *testing.T) {
 // TestReturningMemberDropsFallback checks that a member does not bring back the
 // fallback of a row that the loader reported missing in the member's absence.
 func TestReturningMemberDropsFallback(t *testing.T) {
+	long.Medium(t)
 	for name, leave := range map[string]func(*databaseCluster) (rejoin func()){
 		"partition": func(c *databaseCluster) func() {
 			c.Network.Partition(c.Hosts(0), c.Hosts(1, 2, 3, 4))
@@ -303,6 +307,7 @@ func TestMetadataDoesNotCountAsValue(t *testing.T) {
 // TestClientDeleteTagWithNearTTL checks that a client's DeleteTag removes its own
 // unleased near copy, whichever member has stopped responding.
 func TestClientDeleteTagWithNearTTL(t *testing.T) {
+	long.Medium(t)
 	for victim := range 5 {
 		t.Run(fmt.Sprint(victim), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -20,6 +21,7 @@ var refreshOptions = peercache.Options[string]{TTL: 10 * time.Second, RefreshAft
 // TestHotKeyNeverWaits reads keys at several rates, and checks that each is loaded
 // once per period and that only the first read waits.
 func TestHotKeyNeverWaits(t *testing.T) {
+	long.Medium(t)
 	for _, interval := range []time.Duration{time.Second, 10 * time.Millisecond} {
 		t.Run(interval.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

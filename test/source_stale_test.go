@@ -15,6 +15,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -165,6 +166,7 @@ func TestDeletedIsNotStale(t *testing.T) {
 // TestNotFoundReplacesFallback checks that a result that is not cached still
 // removes the old value, and that neither failover nor repair brings it back.
 func TestNotFoundReplacesFallback(t *testing.T) {
+	long.Medium(t)
 	for name, tc := range map[string]struct {
 		row         string
 		negativeTTL time.Duration
@@ -423,6 +425,7 @@ func TestOutageWithDelegatedLoads(t *testing.T) {
 // TestFallbacksInSnapshots checks that a restored value is stale, and expires, at
 // the same times as the original.
 func TestFallbacksInSnapshots(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := peercache.Options[string]{TTL: 10 * time.Second, StaleIfError: time.Minute}
 		c, restored := newDatabaseCluster(t, opts), newDatabaseCluster(t, opts)

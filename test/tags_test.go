@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -272,6 +273,7 @@ func TestIfAbsentIgnoresDeadLoadOnReplica(t *testing.T) {
 
 // TestDeleteTagSurvivesMembershipChanges replaces all members after a DeleteTag.
 func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		c.setAll(append(taggedKeys, "bob/1")...)
@@ -335,6 +337,7 @@ func TestDeleteTagOutlastsLeaseOfRemovedMember(t *testing.T) {
 // TestReturningMemberLearnsDeletions checks that a member that missed a DeleteTag
 // does not serve its old entries, from the moment at which it is back.
 func TestReturningMemberLearnsDeletions(t *testing.T) {
+	long.Medium(t)
 	for name, tc := range map[string]struct{ leave, comeBack func(c *databaseCluster) }{
 		"pause": {func(c *databaseCluster) { c.Pause(4) }, func(c *databaseCluster) { c.Resume(4) }},
 		"partition": {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // runTool runs the program with the given standard input and arguments, and
@@ -162,10 +163,7 @@ func TestMisuse(t *testing.T) {
 }
 
 func TestServe(t *testing.T) {
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	addr := ln.Addr().String()
-	ln.Close()
+	addr := loopback.Addr(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	var errs bytes.Buffer
 	ended := make(chan int, 1)
@@ -179,6 +177,7 @@ func TestServe(t *testing.T) {
 		)
 	}()
 	var c net.Conn
+	var err error
 	require.Eventually(t, func() bool {
 		c, err = net.Dial("tcp", addr)
 		return err == nil

@@ -12,12 +12,14 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // TestResetGroup crashes two of three members and resets the group through the
 // survivor, which has a copy of every key. MinMembers is 1 so that the survivor
 // can serve requests alone.
 func TestResetGroup(t *testing.T) {
+	long.Medium(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	var nodes []*peercache.Node

@@ -26,8 +26,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/external"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 const (
@@ -39,7 +40,7 @@ const (
 // and EndpointSlice controller. The test plays the part of the kubelet. Each
 // step builds on the state that the previous step left.
 func TestControlPlane(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	cp := startControlPlane(t)
 	manifest := readManifest(t)
 	for kind, path := range map[string]string{
@@ -143,7 +144,7 @@ func testExampleProgram(t *testing.T, cp *controlPlane, spec podSpec) {
 		var urls []string
 		var stops []func()
 		for i := range 2 {
-			_, port, _ := net.SplitHostPort(clustertest.FreeAddr(t))
+			_, port, _ := net.SplitHostPort(loopback.Addr(t))
 			args := []string{"-kubernetes-credentials=" + cp.account, "-data=" + data}
 			for _, arg := range spec.Containers[0].Args {
 				args = append(args, strings.NewReplacer("$(POD_IP)", ip, "8080", port).Replace(arg))
@@ -268,16 +269,12 @@ type controlPlane struct {
 // startControlPlane starts the servers and sets the environment of a pod. It
 // skips the test if a server is not installed.
 func startControlPlane(t *testing.T) *controlPlane {
-	for _, program := range []string{"etcd", "kube-apiserver", "kube-controller-manager"} {
-		if _, err := exec.LookPath(program); err != nil {
-			t.Skipf("%s is not installed", program)
-		}
-	}
+	external.Require(t, "etcd", "kube-apiserver", "kube-controller-manager")
 	cp := &controlPlane{
 		t: t, dir: t.TempDir(), account: t.TempDir(), token: rand.Text(),
-		etcd: "http://" + clustertest.FreeAddr(t),
+		etcd: "http://" + loopback.Addr(t),
 	}
-	peerURL := "http://" + clustertest.FreeAddr(t)
+	peerURL := "http://" + loopback.Addr(t)
 	startProcess(t, "etcd", "--data-dir="+filepath.Join(cp.dir, "etcd"),
 		"--listen-client-urls="+cp.etcd, "--advertise-client-urls="+cp.etcd, "--listen-peer-urls="+peerURL,
 		"--initial-advertise-peer-urls="+peerURL, "--initial-cluster=default="+peerURL)
@@ -287,7 +284,7 @@ func startControlPlane(t *testing.T) *controlPlane {
 	writeFile(t, cp.dir, "accounts.key",
 		string(pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)})))
 	writeFile(t, cp.dir, "tokens.csv", cp.token+",admin,admin,system:masters\n")
-	cp.addr = clustertest.FreeAddr(t)
+	cp.addr = loopback.Addr(t)
 	cp.client = &http.Client{Timeout: time.Minute, Transport: &http.Transport{
 		// The server creates its certificate when it starts. Watchers verify it.
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true,

@@ -3,22 +3,20 @@ package main
 import (
 	"context"
 	"io"
-	"net"
 	"net/http"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // start runs an instance of the service in the test process. It returns the
 // instance's address and a function that shuts it down.
 func start(t *testing.T, join string, db database) (addr string, stop func()) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	addr = l.Addr().String()
-	require.NoError(t, l.Close())
+	addr = loopback.Addr(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- run(ctx, options{listen: addr, join: join}, db) }()

@@ -91,16 +91,3 @@ func (l listener) Accept() (net.Conn, error) {
 		}
 	}
 }
-
-// freeAddrs returns count local addresses whose ports are currently unused.
-func freeAddrs(count int) (addrs []string, err error) {
-	for range count {
-		ln, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer ln.Close()
-		addrs = append(addrs, ln.Addr().String())
-	}
-	return addrs, nil
-}

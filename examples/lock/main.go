@@ -30,6 +30,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/examples/internal/child"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 const (
@@ -168,10 +169,11 @@ func runDemo(ctx context.Context) error {
 	names := []string{"anna", "bert", "cora", "dora", "emil"}
 	fmt.Print("Five processes compete for a lock and receive the same orders.\n\n")
 	l := &ledger{start: time.Now(), ready: make(chan struct{}, len(names)), charged: make(map[string]string)}
-	join, err := freeAddrs(len(names))
+	join, release, err := loopback.Reserve(len(names))
 	if err != nil {
 		return err
 	}
+	defer release()
 	workers := make(map[string]*worker)
 	defer func() {
 		for _, w := range workers {

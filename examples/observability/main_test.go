@@ -17,6 +17,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/external"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 const timeout = 30 * time.Second // generous limit for conditions that the tests poll
@@ -85,10 +88,7 @@ func startPrometheus(t *testing.T, target string) (addr string) {
 		rules,
 		target,
 	), 0o644))
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	addr = ln.Addr().String()
-	ln.Close()
+	addr = loopback.Addr(t)
 	cmd := exec.Command(
 		"prometheus",
 		"--config.file="+config,
@@ -133,11 +133,7 @@ func dashboardQueries(t *testing.T) (all []string) {
 // TestPrometheus scrapes the program with a real Prometheus server. Every
 // dashboard query must return data and every alert rule must be healthy.
 func TestPrometheus(t *testing.T) {
-	for _, name := range []string{"prometheus", "promtool"} {
-		if _, err := exec.LookPath(name); err != nil {
-			t.Skip(name + " is not installed")
-		}
-	}
+	external.Require(t, "prometheus", "promtool")
 	promtool(t, "", "check", "rules", "../../metrics/alerts.yml")
 	promtool(t, "", "test", "rules", "../../metrics/alerts_test.yml")
 	program, _ := start(t)

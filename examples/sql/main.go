@@ -12,7 +12,7 @@
 // program uses a temporary SQLite database and takes about 12 seconds. To run it
 // against a temporary PostgreSQL server, install PostgreSQL and use:
 //
-//	PEERCACHE_TESTS=all go test -v -run PostgreSQL
+//	PEERCACHE_TESTS=process go test -v -run PostgreSQL
 package main
 
 import (

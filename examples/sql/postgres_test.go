@@ -18,13 +18,14 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/testing/external"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // TestPostgreSQL runs the example against a PostgreSQL server, which it shuts
 // down and restarts in mid-run.
 func TestPostgreSQL(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	require.NoError(t, run(t.Context(), startPostgres(t)))
 }
 
@@ -74,7 +75,7 @@ func findPostgres(t *testing.T) string {
 	paths, err := filepath.Glob("/usr/lib/postgresql/*/bin/initdb")
 	require.NoError(t, err)
 	if len(paths) == 0 {
-		t.Skip("PostgreSQL is not installed")
+		external.Missing(t, "PostgreSQL is not installed")
 	}
 	return filepath.Dir(paths[len(paths)-1])
 }

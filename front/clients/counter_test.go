@@ -25,7 +25,7 @@ return n`
 // TestScriptsLoseNoCount checks that every acknowledged increment counts exactly
 // once, and every failed one at most once.
 func TestScriptsLoseNoCount(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	program := buildPeercache(t)
 	t.Run(redisServer, func(t *testing.T) {
 		require.Zero(t, countThroughScript(t, startReference(t, redisServer), []string{"hot"}, func() {}))

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/testing/external"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
@@ -19,7 +20,7 @@ type suite func(t *testing.T, addrs []string)
 // against three peercache processes. Each suite also runs against Redis or
 // memcached, which shows that its expectations are right.
 func TestFrameworks(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	_, addrs := startMembers(t, buildPeercache(t))
 	for _, test := range []struct {
 		name, reference string
@@ -62,9 +63,7 @@ const exitSkip = 77
 // the environment variable SERVERS, separated by commas.
 func script(interpreter string, args ...string) suite {
 	return func(t *testing.T, addrs []string) {
-		if _, err := exec.LookPath(interpreter); err != nil {
-			t.Skipf("%s is not installed", interpreter)
-		}
+		external.Require(t, interpreter)
 		ctx, cancel := context.WithTimeout(t.Context(), hangTimeout)
 		defer cancel()
 		cmd := exec.CommandContext(ctx, interpreter, args...)
@@ -73,7 +72,7 @@ func script(interpreter string, args ...string) suite {
 		output, err := cmd.CombinedOutput()
 		t.Log(strings.TrimSpace(string(output)))
 		if cmd.ProcessState.ExitCode() == exitSkip {
-			t.Skip("a library is not installed; see testdata/debian-packages.txt")
+			external.Missing(t, "a library is not installed; see testdata/debian-packages.txt")
 		}
 		require.NoError(t, err)
 	}
@@ -92,7 +91,7 @@ func python(file string, args ...string) suite {
 func node(file string) suite {
 	return func(t *testing.T, addrs []string) {
 		if _, err := os.Stat("testdata/node/node_modules"); err != nil {
-			t.Skip("the npm packages are not installed; run npm ci in testdata/node")
+			external.Missing(t, "the npm packages are not installed; run npm ci in testdata/node")
 		}
 		script("node", "--test-reporter=spec", "node/"+file)(t, addrs)
 	}

@@ -1,8 +1,6 @@
 package clients
 
 import (
-	"fmt"
-	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
@@ -12,6 +10,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/external"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // hangTimeout limits every wait in the long tests. It only detects hangs, and
@@ -85,20 +86,6 @@ func (p *process) awaitListening(t *testing.T, addr string) {
 	})
 }
 
-// freeAddrs returns n unused loopback addresses. The ports are below the
-// ephemeral range, so that no outgoing connection takes one before the server
-// binds it.
-func freeAddrs(t *testing.T, n int) (addrs []string) {
-	for attempt := 0; len(addrs) < n; attempt++ {
-		require.Less(t, attempt, 1000, "no free port")
-		if ln, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 12000+rand.IntN(20000))); err == nil {
-			defer ln.Close()
-			addrs = append(addrs, ln.Addr().String())
-		}
-	}
-	return addrs
-}
-
 // buildPeercache builds the peercache command and returns its path.
 func buildPeercache(t *testing.T) string {
 	program := filepath.Join(t.TempDir(), "peercache")
@@ -111,7 +98,7 @@ func buildPeercache(t *testing.T) string {
 // startMembers starts a cluster of three "peercache serve" processes, and
 // returns the processes and their client addresses once all are ready.
 func startMembers(t *testing.T, program string, flags ...string) (members []*process, addrs []string) {
-	free := freeAddrs(t, 6)
+	free := loopback.Addrs(t, 6)
 	addrs, peers := free[:3], free[3:]
 	for i, addr := range addrs {
 		args := []string{"serve", "-front", addr, "-listen", peers[i], "-join", strings.Join(peers[:i], ",")}
@@ -136,10 +123,8 @@ const (
 // startReference starts a reference server, or skips the test if the server is
 // not installed. It returns the address three times, in place of a cluster's.
 func startReference(t *testing.T, program string) (addrs []string) {
-	if _, err := exec.LookPath(program); err != nil {
-		t.Skipf("%s is not installed", program)
-	}
-	addr := freeAddrs(t, 1)[0]
+	external.Require(t, program)
+	addr := loopback.Addr(t)
 	host, port, _ := net.SplitHostPort(addr)
 	args := []string{"--bind", host, "--port", port, "--save", ""}
 	if program == memcached {

@@ -23,6 +23,8 @@ import (
 	"github.com/chromedp/cdproto/input"
 	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
+
+	"github.com/peercache/peercache/internal/testing/external"
 )
 
 var shots = flag.String("shots", "", "directory in which to save screenshots; if empty, none are saved")
@@ -39,7 +41,7 @@ func browse(t *testing.T) context.Context {
 		}
 	}
 	if path == "" {
-		t.Skip("no browser is installed: apt-get install --no-install-recommends chromium")
+		external.Missing(t, "no browser is installed: apt-get install --no-install-recommends chromium")
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute)
 	t.Cleanup(cancel)

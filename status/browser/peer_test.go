@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/loopback"
 	"github.com/peercache/peercache/status"
 )
 
@@ -106,16 +107,7 @@ type peer struct {
 // caller must call start on each peer.
 func startPeers(t *testing.T, count int) (peers []*peer) {
 	t.Helper()
-	addrs := make([]string, 2*count)
-	for i := range addrs { // keep all listeners open so that the ports are distinct
-		ln, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer ln.Close()
-		addrs[i] = ln.Addr().String()
-	}
-	pages, members := addrs[:count], addrs[count:]
+	pages, members := loopback.Addrs(t, count), loopback.Addrs(t, count)
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)

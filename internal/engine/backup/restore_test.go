@@ -393,6 +393,7 @@ func TestMemberFailsDuringSnapshot(t *testing.T) {
 }
 
 func TestMemberFailsDuringRestore(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		a := clustertest.NewStores(t, c, "a")

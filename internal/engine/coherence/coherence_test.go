@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -21,6 +22,7 @@ import (
 
 // Every kind of read leaves a near copy on every member.
 func TestReadsBecomeLocal(t *testing.T) {
+	long.Medium(t)
 	type cache = *peercache.Cache[string]
 	get := func(ctx context.Context, c cache, key string) error {
 		_, err := c.Get(ctx, key)
@@ -88,7 +90,6 @@ func TestPrimaryWithoutCache(t *testing.T) {
 		for _, i := range []int{holder, bystander} {
 			f.caches[i] = clustertest.NewCache(t, c.Nodes[i], options{Load: clustertest.EchoKey})
 		}
-		time.Sleep(time.Second)
 		f.hold("value of "+f.key, f.key)
 		require.EqualValues(t, 1, f.caches[holder].Stats().Loads)
 		f.delay(grantor, holder, lag)
@@ -211,6 +212,7 @@ func TestCopyExtendsIdleTTL(t *testing.T) {
 
 // A copy lives for five minutes, and its grantor remembers it for that long.
 func TestCopyLifetime(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{})
 		keys := f.newKeys(3)
@@ -315,6 +317,7 @@ func TestDeadlineDuringClear(t *testing.T) {
 
 // Writes do not wait for a member whose process has exited.
 func TestExitedMemberCausesNoWait(t *testing.T) {
+	long.Medium(t)
 	for name, exit := range map[string]func(*fixture){
 		"holder is killed":  func(f *fixture) { f.Kill(holder) },
 		"holder restarts":   func(f *fixture) { f.Restart(holder) },
@@ -339,6 +342,7 @@ func TestExitedMemberCausesNoWait(t *testing.T) {
 // A reader without a lease receives no invalidations, so writes never wait for
 // it.
 func TestReadsWithoutLeases(t *testing.T) {
+	long.Medium(t)
 	check := func(f *fixture, reader *peercache.Cache[string], want peercache.Source) {
 		var source peercache.Source
 		for range 100 {
@@ -471,6 +475,7 @@ func TestFullDirectory(t *testing.T) {
 // A member with little traffic also benefits, although it reads most keys less
 // than once per lease.
 func TestSlowServiceReadsLocally(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const keys, perSecond = 2000, 200
 		c := peercachetest.NewCluster(t, 7)

@@ -53,6 +53,10 @@ func (l *Leases) Confirm(ctx context.Context) {
 	l.pingUnconfirmed(ctx, l.agreement.Round(), l.local.Timeouts.SilenceTimeout)
 }
 
+// Unconfirmed returns the members that have not confirmed the current routing
+// table. The caller must not modify the result.
+func (l *Leases) Unconfirmed() []ring.Member { return l.agreement.Round().Unconfirmed() }
+
 // pingUnconfirmed pings the members that have not confirmed a round, and
 // records their confirmations. It may skip the remaining members once a member
 // reports a different routing table.

@@ -46,7 +46,7 @@ func newFixture(t *testing.T, opts options, configs ...config) *fixture {
 	t.Helper()
 	c := peercachetest.NewCluster(t, 4, configs...)
 	f := &fixture{Cluster: c, t: t, caches: clustertest.NewCaches(t, c, opts)}
-	time.Sleep(time.Second) // Let the members confirm the routing table.
+	clustertest.WaitGracePeriod(c) // A holder must not also be a previous owner.
 	keys := f.newKeys(2)
 	f.key, f.sibling = keys[0], keys[1]
 	return f

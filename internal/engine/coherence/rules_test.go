@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // Each test in this file builds the race that one rule of the lease protocol
@@ -334,6 +335,7 @@ func TestLeaseCountsFromRequest(t *testing.T) {
 
 // Rule 5: each side ends the subscription by itself.
 func TestSubscriptionEnds(t *testing.T) {
+	long.Medium(t)
 	pause := func(i int) func(*fixture) {
 		return func(f *fixture) {
 			f.Pause(i)
@@ -431,7 +433,6 @@ func TestNoLeasesUnderUnconfirmedTable(t *testing.T) {
 		require.Equal(t, 20, f.poll(time.Second))
 		f.Resume(bystander)
 		f.WaitAgree()
-		time.Sleep(time.Second)
 		f.key = f.newKeys(1)[0]
 		f.hold("old", f.key)
 	})

@@ -27,6 +27,7 @@ func leaderOf(w *grouptest.Cluster) *grouptest.Member {
 }
 
 func TestBootstrap(t *testing.T) {
+	long.Medium(t)
 	for _, members := range []int{1, 2, 3, 8} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -222,9 +223,10 @@ func TestZones(t *testing.T) {
 // TestNoLeaseInClosedEpoch checks that no member with a lease uses a closed
 // epoch while members with drifting clocks are killed, partitioned and started.
 func TestNoLeaseInClosedEpoch(t *testing.T) {
+	long.Medium(t)
 	const drift = 0.02 // each clock runs 2% fast or 2% slow
 	seeds := uint64(30)
-	if !long.All() {
+	if !long.FullScale() {
 		seeds = 2
 	}
 	for seed := range seeds {

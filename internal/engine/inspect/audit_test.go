@@ -52,6 +52,7 @@ func (t *mismatchLog) everyWrite(_ int, c *peercache.Config) {
 }
 
 func TestAuditReportsLostWrite(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		var found mismatchLog
 		var log bytes.Buffer

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/report"
 )
@@ -63,6 +64,7 @@ func TestReportAfterMemberFailure(t *testing.T) {
 // The report counts local reads and invalidations, and names a member whose
 // lease repeatedly delays writes.
 func TestReportNearCopies(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := make([]*peercache.Cache[string], 3)
@@ -71,8 +73,6 @@ func TestReportNearCopies(t *testing.T) {
 			caches[i], err = peercache.New(node, "users", peercache.Options[string]{DisableNearLeases: i == 1})
 			require.NoError(t, err)
 		}
-		// Until the members have confirmed their views, writes invalidate all members.
-		time.Sleep(2 * time.Second)
 		writer, holder := caches[0], caches[2]
 		key := "k"
 		for slices.ContainsFunc(c.Nodes[0].Owners("users", key), func(m peercache.Member) bool {

@@ -51,6 +51,7 @@ func get(t *testing.T, l *Caches, key string) string {
 // TestOwnersDie replaces members one at a time and checks that no value is lost
 // as long as one owner of each key survives.
 func TestOwnersDie(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
 		for i := range 200 {
@@ -121,7 +122,7 @@ func TestExpiry(t *testing.T) {
 		}
 		cs.Await(10*time.Second, "all members have leases", grouptest.HaveLeases(cs.Members...))
 		all, rounds := cs.all(), 10
-		if !long.All() {
+		if !long.FullScale() {
 			rounds = 2
 		}
 		for i := range rounds {

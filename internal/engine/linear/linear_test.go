@@ -228,7 +228,7 @@ var register = (&porcupine.NondeterministicModel{
 // TestHistories runs concurrent clients while members are killed, partitioned
 // and started, and checks that the resulting history is linearizable.
 func TestHistories(t *testing.T) {
-	if !long.All() {
+	if !long.FullScale() {
 		*seeds = min(*seeds, 2)
 	}
 	for seed := *firstSeed; seed < *firstSeed+uint64(*seeds); seed++ {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -41,6 +42,7 @@ func byGetMany(ctx context.Context, c *peercache.Cache[string], key string) (str
 // A load cycle fails immediately, regardless of how many keys and members it
 // spans and which member starts it.
 func TestLoadCycle(t *testing.T) {
+	long.Medium(t)
 	getters := map[string]func(context.Context, *peercache.Cache[string], string) (string, error){
 		"Get":     byGet,
 		"GetMany": byGetMany,

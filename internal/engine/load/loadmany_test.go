@@ -78,6 +78,7 @@ func numberedKeys(n int) []string {
 // LoadMany receives at most LoadManyMax keys per call, and each key is loaded
 // once, regardless of which node requests it.
 func TestLoadManyMax(t *testing.T) {
+	long.Medium(t)
 	for _, tc := range []struct{ nodes, keys, max, want int }{
 		{1, 10_000, 0, 1000}, {1, 999, 0, 999}, {1, 1000, 0, 1000}, {1, 1001, 0, 1000},
 		{1, 100, 7, 7}, {1, 20, 1, 1}, {1, 3000, 1 << 30, 3000},
@@ -388,6 +389,7 @@ func TestGetManyAndGetShareLoads(t *testing.T) {
 // A LoadMany call keeps running until LoadTimeout after all of its callers have
 // been cancelled.
 func TestLoadManyOutlivesItsCallers(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var running, stopped atomic.Int64
 		c := peercachetest.NewCluster(t, 3)

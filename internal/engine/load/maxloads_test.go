@@ -42,7 +42,6 @@ func TestMaxLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = limit })
-		c.WaitAgree()
 		meters := make([]concurrencyMeter, 3)
 		orders := make([]*peercache.Cache[string], 3)
 		for i, n := range c.Nodes {

@@ -105,6 +105,7 @@ func TestManyReadsWithUnresponsivePrimary(t *testing.T) {
 // Requests beyond the limit for a slow peer are queued, and their timeout error
 // names the cause. Requests to other peers are not affected.
 func TestRequestsInFlightAreBounded(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		src := &clustertest.Source{Delay: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
@@ -247,6 +248,7 @@ func TestReplicaMissFallsBackToPrimary(t *testing.T) {
 // Reads go to the owner in the caller's zone, unless that owner becomes much
 // slower than the other owners.
 func TestReadsPreferLocalZone(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		zones := []string{"a", "b", "a", "b"}
 		c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) { cfg.Zone = zones[i] })

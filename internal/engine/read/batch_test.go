@@ -48,6 +48,7 @@ func TestBatchReportsErrorsPerKey(t *testing.T) {
 }
 
 func TestBatchWithUnresponsiveOrDeadOwner(t *testing.T) {
+	long.Medium(t)
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
 	} {
@@ -118,7 +119,7 @@ func TestCacheStats(t *testing.T) {
 		ctx := t.Context()
 		src := new(clustertest.Source)
 		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, DisableNearLeases: true})
 		key := clustertest.KeyOf(c, 0, 1)
 		for range 3 {
 			clustertest.RequireAll(t, key, "value of "+key, all[0])

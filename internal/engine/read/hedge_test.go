@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -53,6 +54,7 @@ func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 // the silence timeout. The owners must not be considered unresponsive during
 // that time.
 func TestDistantOwnersDoNotTimeOutWhileConnecting(t *testing.T) {
+	long.Medium(t)
 	for _, delay := range []time.Duration{20, 40, 60, 80} {
 		for _, secure := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%d ms away, TLS %v", delay, secure), func(t *testing.T) {
@@ -72,7 +74,6 @@ func requireNoTimeout(t *testing.T, delay time.Duration, secure bool) {
 	all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, DisableNearLeases: true})
 	key := clustertest.KeyOf(c, 0, 1)
 	require.NoError(t, all[0].Set(t.Context(), key, "stored"))
-	time.Sleep(200 * time.Millisecond) // Let the members confirm the view, so that the reads start the dials.
 	c.Network.DelayAll(delay)
 	for _, get := range []func() (string, error){
 		func() (string, error) { return all[2].Get(t.Context(), key) },

@@ -103,8 +103,9 @@ func TestRetryAfterPrimaryDiesIsIdempotent(t *testing.T) {
 //  3. The primary resumes, and its replicas report a newer version that it has
 //     not seen.
 func TestPausedPrimaryDoesNotRepeatWrite(t *testing.T) {
+	long.Medium(t)
 	rounds := 10
-	if !long.All() {
+	if !long.FullScale() {
 		rounds = 1
 	}
 	for round := range 2 * rounds {

@@ -267,6 +267,7 @@ func TestSetWithDeadOwner(t *testing.T) {
 }
 
 func TestPartialWrite(t *testing.T) {
+	long.Medium(t)
 	for _, from := range []int{0, 3} {
 		for _, timeout := range []time.Duration{100 * time.Millisecond, 210 * time.Millisecond, time.Second} {
 			t.Run(fmt.Sprint("from node ", from, " within ", timeout), func(t *testing.T) {

@@ -492,13 +492,13 @@ func runScript(t *testing.T, seed uint64, r rules) (w *world, violation string, 
 var scripts = flag.Uint64(
 	"scripts",
 	0,
-	"number of model scripts to run; default 1,000, or 10,000 with PEERCACHE_TESTS=all",
+	"number of model scripts to run; default 1,000, or 10,000 with PEERCACHE_TESTS=scale",
 )
 
 func TestModel(t *testing.T) {
 	count := *scripts
 	if count == 0 {
-		if count = 1000; long.All() {
+		if count = 1000; long.FullScale() {
 			count = 10_000
 		}
 	}

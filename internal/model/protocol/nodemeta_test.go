@@ -114,6 +114,17 @@ func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
 		require.ErrorIs(t, err, errBadNodeMeta, name)
 	}
 
+	// A repeated field is encoded again only once, so the check of the re-encoded size
+	// does not reject these inputs.
+	ofSize := func(size int) []byte {
+		b := with(slices.Repeat(long(tagName, 100), 4)...)
+		return append(b, long(tagName, size-len(b)-2)...)
+	}
+	_, err = DecodeNodeMeta(1, ofSize(MaxNodeMetaBytes), checkAddr)
+	require.NoError(t, err)
+	_, err = DecodeNodeMeta(1, ofSize(MaxNodeMetaBytes+1), checkAddr)
+	require.ErrorIs(t, err, errBadNodeMeta)
+
 	unknown := slices.Concat(long(99, 100), field(0), field(127, 1))
 	a, err := DecodeNodeMeta(1, with(unknown...), checkAddr)
 	require.NoError(t, err, "unknown fields must be kept")

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // These tests rely on synctest, which panics if a goroutine is still blocked
@@ -284,6 +286,7 @@ func encode(kind byte, fields ...any) []byte {
 // TestCloseAfterSkippedRelayPing is like TestCloseWhileProbing, but half of the members skip
 // the pings that they are asked to relay.
 func TestCloseAfterSkippedRelayPing(t *testing.T) {
+	long.Medium(t)
 	for i := range 30 {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)

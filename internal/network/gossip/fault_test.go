@@ -134,6 +134,7 @@ func TestUnknownSenderIsAdded(t *testing.T) {
 // TestShortPartitionHeals checks that periodic reconnects to dead members heal
 // a partition without a call to Join.
 func TestShortPartitionHeals(t *testing.T) {
+	long.Medium(t)
 	for _, duration := range []time.Duration{4 * time.Second, 20 * time.Second, 80 * time.Second, 8 * time.Minute} {
 		t.Run(duration.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // A slowLink delays every packet, as the scheduler of an overloaded machine does.
@@ -56,6 +58,7 @@ func (n *network) traffic() (packets, streams int) {
 // TestOverloadedMembersDoLess checks that late acks cause neither extra packets
 // nor extra streams if the members know that they are overloaded.
 func TestOverloadedMembersDoLess(t *testing.T) {
+	long.Medium(t)
 	const members, seconds = 12, 20
 	traffic := func(slowdown int) (packets, streams int) {
 		synctest.Test(t, func(t *testing.T) {

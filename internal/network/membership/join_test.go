@@ -331,6 +331,7 @@ func TestOwnAddressUnderAnotherName(t *testing.T) {
 }
 
 func TestRediscoverContactsSeedsImmediately(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, seeds(map[int][]string{1: {"10.0.0.1:7600"}}))
 		early := c.Start(1)

@@ -24,6 +24,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -264,7 +265,7 @@ func (l *countingListener) Accept() (net.Conn, error) {
 
 func TestSeedThatRefuses(t *testing.T) {
 	var logs clustertest.LogRecorder
-	addr := clustertest.FreeAddr(t)
+	addr := loopback.Addr(t)
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: logs.Logger()})
 	require.EqualError(t, n.Stats().Seeds[0].Err,
 		fmt.Sprintf("peercache: join %s: connect: connection refused", addr))

@@ -15,6 +15,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -55,6 +56,7 @@ func (l faultyDNS) LookupHost(ctx context.Context, _ string) ([]string, error) {
 // TestReadinessOfNodeWithoutPeers checks which seeds make a node wait before it
 // becomes ready alone, and that the log and WaitReady report the reason.
 func TestReadinessOfNodeWithoutPeers(t *testing.T) {
+	long.Medium(t)
 	const (
 		self, other = "10.0.0.1:7600", "10.0.0.2:7600"
 		notListed   = "this node's address 10.0.0.1:7600 is not among the addresses from "

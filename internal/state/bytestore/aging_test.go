@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // The first keys of the disjoint key ranges that the aging tests use.
@@ -177,6 +179,7 @@ func TestEntriesInUseSurviveWrites(t *testing.T) {
 // write the key again if the read misses. Unrelated hits, misses and fills go on
 // at the same time.
 func TestSessionStore(t *testing.T) {
+	long.Medium(t)
 	// The delays between a write and its read are in cache sizes of writes.
 	for _, delay := range []struct{ min, max float64 }{{0.3, 0.3}, {0.6, 0.6}, {0, 0.6}} {
 		t.Run(fmt.Sprint(delay), func(t *testing.T) {

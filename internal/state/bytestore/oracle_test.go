@@ -370,7 +370,7 @@ func TestModel(t *testing.T) {
 			m := newOracle(t, c.o, c.mask, c.names, c.maxSize)
 			rng := rand.New(rand.NewPCG(1, uint64(c.o.MaxBytes)))
 			steps := 100_000
-			if !long.All() {
+			if !long.FullScale() {
 				steps = 20_000
 			}
 			for i := range steps {

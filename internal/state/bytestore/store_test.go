@@ -444,6 +444,7 @@ func heapInUse() int64 {
 // The memory limit holds for actual memory usage, and memory is allocated only on
 // demand.
 func TestHeap(t *testing.T) {
+	long.Medium(t)
 	if testing.Short() {
 		t.Skip("slow and single-threaded")
 	}

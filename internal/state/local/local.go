@@ -5,6 +5,7 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -78,17 +79,20 @@ type Options struct {
 	Interval, Timeout time.Duration // heartbeat interval and failure detection timeout
 	Log               *slog.Logger  // if nil, only warnings and errors are logged
 	Clock             clock.Clock
+	// Seed, if not 0, replaces the random bits of the incarnation and is the default
+	// for Token. Only tests set it; see [WithSeed].
+	Seed uint64
 }
 
 // New returns a Member in the Joining state with a new incarnation.
 func New(o Options) *Member {
 	l := &Member{
-		Name: o.Name, Zone: o.Zone, Addr: o.Addr, weight: o.Weight, Token: o.Token,
+		Name: o.Name, Zone: o.Zone, Addr: o.Addr, weight: o.Weight, Token: cmp.Or(o.Token, o.Seed),
 		Tasks: task.NewGroup(), Callbacks: task.NewCallbacks(), Clock: o.Clock,
 		Timeouts: cluster.NewTimeouts(o.Interval, o.Timeout),
 	}
 	l.Ctx = l.Tasks.Ctx()
-	l.Incarnation = newIncarnation(l.Clock.Now())
+	l.Incarnation = newIncarnation(l.Clock.Now(), o.Seed)
 	l.State.Store(uint32(ring.Joining))
 	l.Skew.Init(l.Clock)
 	l.HLC = &version.Clock{Now: l.Clock.Now, Bound: l.Skew.UpperBound, Incarnation: l.Incarnation}
@@ -102,11 +106,11 @@ func New(o Options) *Member {
 
 // newIncarnation generates a unique incarnation that is greater than the
 // incarnations of earlier starts. The high 39 bits hold the Unix time in units
-// of 8 ms, and the low 25 bits are random.
-func newIncarnation(now time.Time) uint64 {
-	var b [4]byte
+// of 8 ms, and the low 25 bits are random, or taken from seed if it is not 0.
+func newIncarnation(now time.Time, seed uint64) uint64 {
+	var b [8]byte
 	rand.Read(b[:]) // never fails
-	random := uint64(binary.BigEndian.Uint32(b[:])) & (1<<25 - 1)
+	random := cmp.Or(seed, binary.BigEndian.Uint64(b[:])) & (1<<25 - 1)
 	return uint64(now.UnixMilli()/8)<<25 | random
 }
 

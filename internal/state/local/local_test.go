@@ -11,16 +11,16 @@ func TestIncarnationsDiffer(t *testing.T) {
 	now := time.Now()
 	seen := make(map[uint64]bool)
 	for range 3 { // with 100 samples, 1 in 7,000 runs would have a collision
-		seen[newIncarnation(now)] = true
+		seen[newIncarnation(now, 0)] = true
 	}
 	require.Len(t, seen, 3, "incarnations generated at the same time must differ")
 	require.Less(
 		t,
-		newIncarnation(now),
-		newIncarnation(now.Add(20*time.Millisecond)),
+		newIncarnation(now, 0),
+		newIncarnation(now.Add(20*time.Millisecond), 0),
 		"a later start must have a greater incarnation",
 	)
-	require.Greater(t, newIncarnation(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)), newIncarnation(now))
+	require.Greater(t, newIncarnation(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC), 0), newIncarnation(now, 0))
 	for incarnation := range seen {
 		parsed, err := ParseIncarnation(GossipName(incarnation))
 		require.NoError(t, err)

@@ -197,7 +197,7 @@ func TestNearModel(t *testing.T) {
 		expires time.Duration
 	}
 	seeds := uint64(36)
-	if !long.All() {
+	if !long.FullScale() {
 		seeds = 9
 	}
 	for seed := range seeds {
@@ -280,6 +280,7 @@ func TestNearModel(t *testing.T) {
 // the key. Readers must never see a value older than the last completed
 // invalidation.
 func TestNearStress(t *testing.T) {
+	long.Medium(t)
 	for _, c := range []struct {
 		name     string
 		keys     int
@@ -304,7 +305,7 @@ func TestNearStress(t *testing.T) {
 			stored := make([]atomic.Uint64, c.keys)      // current value of each key
 			invalidated := make([]atomic.Uint64, c.keys) // value at the last completed drop
 			deadline := time.Now().Add(700 * time.Millisecond)
-			if !long.All() {
+			if !long.FullScale() {
 				deadline = time.Now().Add(250 * time.Millisecond)
 			}
 			var stop atomic.Bool

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"os/exec"
 	"strings"
@@ -27,23 +26,6 @@ type process struct {
 	cmd    *exec.Cmd // running command, or nil if the peer is not running
 	stdin  io.Closer
 	paused bool
-}
-
-// newProcesses returns maxPeers unstarted processes, each with an unused local
-// address.
-func newProcesses(b *scoreboard) ([]*process, error) {
-	var all []*process
-	for i := range maxPeers {
-		// Keep every listener open until the function returns, so that the
-		// ports differ.
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer l.Close()
-		all = append(all, &process{number: i, addr: l.Addr().String(), stats: &b.peers[i]})
-	}
-	return all, nil
 }
 
 // start starts the child process for p without waiting for it to be ready.

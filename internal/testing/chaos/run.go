@@ -11,6 +11,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // Options configures [Run].
@@ -91,8 +93,13 @@ func Run(ctx context.Context, options Options) (*Report, error) {
 	if r.board, err = openScoreboard(r.path); err != nil {
 		return nil, err
 	}
-	if r.processes, err = newProcesses(r.board); err != nil {
+	addrs, release, err := loopback.Reserve(maxPeers)
+	if err != nil {
 		return nil, err
+	}
+	defer release()
+	for i, addr := range addrs {
+		r.processes = append(r.processes, &process{number: i, addr: addr, stats: &r.board.peers[i]})
 	}
 	defer func() {
 		for _, p := range r.processes {

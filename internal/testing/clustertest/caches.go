@@ -129,3 +129,12 @@ func LargeValue(size int, seed uint64) string {
 	rand.NewChaCha8([32]byte{byte(seed), byte(seed >> 8)}).Read(b)
 	return string(b)
 }
+
+// PrefixedValues returns count keys and values that start with prefix.
+func PrefixedValues(prefix string, count int) map[string]string {
+	values := make(map[string]string)
+	for i := range count {
+		values[fmt.Sprint(prefix, i)] = fmt.Sprint(prefix, " value ", i)
+	}
+	return values
+}

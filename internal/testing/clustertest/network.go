@@ -59,15 +59,6 @@ func ListenAt(t testing.TB, nw *peercachetest.Network, addr string, cfg peercach
 	return cfg
 }
 
-// FreeAddr returns a loopback address that is not in use now.
-func FreeAddr(t testing.TB) string {
-	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	defer listener.Close()
-	return listener.Addr().String()
-}
-
 // EachConn returns a server that runs f in a goroutine for each connection,
 // until its listener is closed.
 func EachConn(f func(conn net.Conn)) func(testing.TB, net.Listener) {

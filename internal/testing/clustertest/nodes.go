@@ -62,12 +62,12 @@ func StartNode(t testing.TB, cfg peercache.Config) *peercache.Node {
 }
 
 // Agreed reports whether all nodes are ready, have exactly len(nodes) members
-// and use the same routing table.
+// and have confirmed the same routing table.
 func Agreed(nodes ...*peercache.Node) bool {
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
 	for _, n := range nodes {
-		if len(n.Members()) != len(nodes) || n.WaitReady(ended) != nil {
+		if len(n.Members()) != len(nodes) || n.WaitReady(ended) != nil || len(InternalsOf(n).Leases.Unconfirmed()) > 0 {
 			return false
 		}
 	}
@@ -79,4 +79,13 @@ func Agreed(nodes ...*peercache.Node) bool {
 func WaitAgreed(t testing.TB, nodes ...*peercache.Node) {
 	t.Helper()
 	Eventually(t, "the nodes agree", func() bool { return Agreed(nodes...) })
+}
+
+// WaitGracePeriod waits until the grace period of the last membership change has
+// ended. Until then, previous owners also receive writes and loaded values.
+func WaitGracePeriod(c *peercachetest.Cluster) {
+	for _, n := range c.Running() {
+		l := InternalsOf(n).Local
+		time.Sleep(l.View.Load().Since.Add(l.Timeouts.Grace).Sub(l.Clock.Now()))
+	}
 }

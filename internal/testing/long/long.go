@@ -1,19 +1,66 @@
-// Package long marks slow tests, which are skipped by default.
+// Package long marks the tests that "go test" skips by default. The environment
+// variable PEERCACHE_TESTS adds them to the quick tests:
+//
+//	medium   the medium tests, which are still cheap enough for the race detector
+//	long     the medium and long tests
+//	scale    the medium, long and large-scale tests
+//	process  the tests that run real processes, which need an idle machine
+//	all      all of these; pass -p 1 if you test several packages
 package long
 
 import (
+	"fmt"
 	"os"
+	"slices"
 	"testing"
 )
 
-// Test marks the calling test as slow and skips it unless [All] returns true.
-func Test(t testing.TB) {
+// Medium marks a test that takes more than about half a second, and skips it
+// unless the medium tests are selected.
+func Medium(t testing.TB) {
 	t.Helper()
-	if !All() {
-		t.Skip("slow test; set PEERCACHE_TESTS=all to run it")
+	if !selected("medium", "long", "scale") {
+		t.Skip("medium test; set PEERCACHE_TESTS=medium to run it")
 	}
 }
 
-// All reports whether slow tests should run. They run if PEERCACHE_TESTS=all is
-// set, as it is in CI, and the -short flag is not.
-func All() bool { return !testing.Short() && os.Getenv("PEERCACHE_TESTS") == "all" }
+// Test marks a test that is too slow for the race detector, and skips it unless
+// the long tests are selected.
+func Test(t testing.TB) {
+	t.Helper()
+	if !selected("long", "scale") {
+		t.Skip("long test; set PEERCACHE_TESTS=long to run it")
+	}
+}
+
+// Scale marks the calling test as large-scale, and skips it unless [FullScale]
+// returns true.
+func Scale(t testing.TB) {
+	t.Helper()
+	if !FullScale() {
+		t.Skip("large-scale test; set PEERCACHE_TESTS=scale to run it")
+	}
+}
+
+// Process marks a test that runs real processes in real time, and skips it
+// unless such tests are selected.
+func Process(t testing.TB) {
+	t.Helper()
+	if !selected("process") {
+		t.Skip("process test; set PEERCACHE_TESTS=process to run it")
+	}
+}
+
+// FullScale reports whether the large-scale tests run. Other tests then use
+// their largest inputs and numbers of rounds.
+func FullScale() bool { return selected("scale") }
+
+// selected reports whether PEERCACHE_TESTS is one of kinds or "all". It panics if
+// the value is misspelled, so that the tests are not skipped unnoticed.
+func selected(kinds ...string) bool {
+	value := os.Getenv("PEERCACHE_TESTS")
+	if !slices.Contains([]string{"", "medium", "long", "scale", "process", "all"}, value) {
+		panic(fmt.Sprintf("PEERCACHE_TESTS is %q; want medium, long, scale, process or all", value))
+	}
+	return value == "all" || slices.Contains(kinds, value)
+}

@@ -14,8 +14,12 @@ import (
 // TestGroupPlans runs the first seeds of every plan in groupPlans.
 func TestGroupPlans(t *testing.T) {
 	long.Test(t)
+	seeds := uint64(1)
+	if long.FullScale() {
+		seeds = 3
+	}
 	for _, plan := range GroupPlans() {
-		for seed := uint64(1); seed <= 3; seed++ {
+		for seed := uint64(1); seed <= seeds; seed++ {
 			t.Run(fmt.Sprint(plan, "/", seed), func(t *testing.T) {
 				t.Parallel()
 				var result *Result

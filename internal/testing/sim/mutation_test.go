@@ -753,7 +753,7 @@ var mainMutations = []mutation{
 	}},
 	{
 		name: "membership: a node that lost members verifies its address again",
-		test: []string{"./test", "TestMemberRefusingInboundIsNotSkipped"},
+		test: []string{"./internal/network/membership", "TestAddressIsVerifiedAgainAfterLosingMembers"},
 		edits: []edit{
 			{"internal/network/membership/membership.go", "\tms.addrVerified.Store(false)\n", ""},
 		},
@@ -1138,7 +1138,7 @@ var mainMutations = []mutation{
 		},
 	},
 	{name: "linear: an incarnation is never reused", plan: "linear", seeds: 40, edits: []edit{
-		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
+		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now(), o.Seed)", "= ring.Keyspace(o.Name) >> 1"},
 	}},
 	{
 		name: "linear: lease requests do not queue behind values",

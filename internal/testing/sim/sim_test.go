@@ -19,7 +19,7 @@ import (
 )
 
 var (
-	seeds = flag.Int("sim.seeds", 0, "number of seeds to run (default 8, or 200 with PEERCACHE_TESTS=all)")
+	seeds = flag.Int("sim.seeds", 0, "number of seeds to run (default 8, or 200 with PEERCACHE_TESTS=scale)")
 	first = flag.Uint64("sim.first", 1, "first seed to run")
 	seed  = flag.Uint64("sim.seed", 0, "run only this seed and report failures in full")
 	times = flag.Int("sim.times", 1, "number of times to run the seed given by -sim.seed")
@@ -105,7 +105,7 @@ func TestSeeds(t *testing.T) {
 	count := *seeds
 	if count == 0 {
 		count = 8
-		if long.All() {
+		if long.FullScale() {
 			count = 200
 		}
 	}

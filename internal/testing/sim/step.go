@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/state/local"
 )
 
 // step executes one step of the script. Actions that do not apply in the
@@ -304,7 +305,11 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 	if err != nil {
 		return nil, nil, err
 	}
-	node, err := peercache.Start(context.Background(), config)
+	w.mu.Lock()
+	ctx := local.WithSeed(context.Background(), w.script.Seed, m.number, m.starts)
+	m.starts++
+	w.mu.Unlock()
+	node, err := peercache.Start(ctx, config)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -78,6 +78,7 @@ type member struct {
 	// The following fields are guarded by World.mu.
 	node              *peercache.Node
 	caches            map[string]*peercache.Cache[string]
+	starts            int // number of nodes started so far
 	running           bool
 	starting          bool
 	leaving           bool

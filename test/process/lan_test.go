@@ -1,6 +1,6 @@
 //go:build linux
 
-package test
+package process
 
 import (
 	"fmt"
@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/external"
 )
 
 // A lan is a set of virtual hosts, each in its own network namespace, connected
@@ -26,13 +28,15 @@ type lan struct {
 
 // newLAN creates a network that is removed when the test ends. It needs root
 // privileges and the ip command. Without them, the hosts use loopback addresses
-// and cut has no effect.
+// and cut has no effect, which is reported as a skipped subtest.
 func newLAN(t *testing.T, hosts int) *lan {
 	l := &lan{t: t, hosts: hosts}
 	// Use a unique name, because a killed test leaves its namespaces behind.
 	router := fmt.Sprintf("peercache-%d-%d", os.Getpid(), time.Now().UnixMilli())
 	if out, err := exec.Command("ip", "netns", "add", router).CombinedOutput(); err != nil {
-		t.Logf("no link will be cut: %v: %s", err, out)
+		t.Run("partitions", func(t *testing.T) {
+			external.Missing(t, fmt.Sprintf("cannot create a network namespace: %v: %s", err, out))
+		})
 		return l
 	}
 	l.router = router

@@ -1,6 +1,6 @@
 //go:build linux
 
-package test
+package process
 
 import (
 	"bufio"
@@ -24,6 +24,7 @@ import (
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // quorumProcessEnv is the environment variable that makes TestQuorumProcess run
@@ -181,11 +182,7 @@ type quorumProcesses struct {
 func startQuorumProcesses(t *testing.T, count, replicationFactor int) *quorumProcesses {
 	c := &quorumProcesses{t: t, peers: make([]*quorumPeer, count)}
 	c.config = quorumConfig{MinMembers: count/2 + 1, ReplicationFactor: replicationFactor}
-	for len(c.config.Addrs) < count {
-		if addr := clustertest.FreeAddr(t); !slices.Contains(c.config.Addrs, addr) {
-			c.config.Addrs = append(c.config.Addrs, addr)
-		}
-	}
+	c.config.Addrs = loopback.Addrs(t, count)
 	all := clustertest.UpTo(count)
 	c.start(all, nil)
 	c.awaitOneGroup(all)
@@ -315,9 +312,9 @@ func (c *quorumProcesses) shardsLost() (sum int64) {
 // TestProcessesRestartedInPartition is like
 // TestRestartedMajorityIsTheOnlyGroup, but uses real processes.
 func TestProcessesRestartedInPartition(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	c := startQuorumProcesses(t, 5, 2)
-	c.set(0, prefixedValues("old", 100))
+	c.set(0, clustertest.PrefixedValues("old", 100))
 	peers := c.byRole()
 	minority, majority := peers[:2], peers[2:]
 	c.block(minority, majority)
@@ -327,7 +324,7 @@ func TestProcessesRestartedInPartition(t *testing.T) {
 	}
 	c.start(majority, minority)
 	generation := c.awaitOneGroup(majority)
-	values := prefixedValues("new", 100)
+	values := clustertest.PrefixedValues("new", 100)
 	c.set(majority[0], values)
 	for range 20 {
 		for _, i := range minority {
@@ -344,9 +341,9 @@ func TestProcessesRestartedInPartition(t *testing.T) {
 // TestProcessesPausedInTurn is like TestPauseChainLosesNoData, but uses real
 // processes.
 func TestProcessesPausedInTurn(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	c := startQuorumProcesses(t, 5, 2)
-	values := prefixedValues("key", 300)
+	values := clustertest.PrefixedValues("key", 300)
 	c.set(0, values)
 	peers := c.byRole()
 	c.signal(syscall.SIGSTOP, peers[3:]...)
@@ -366,9 +363,9 @@ func TestProcessesPausedInTurn(t *testing.T) {
 // processes. The group must recover without ResetGroup. Whether it keeps its
 // data depends on how fast the processes start, but it must count any loss.
 func TestProcessesRecoverFromKilledMajority(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	c := startQuorumProcesses(t, 3, 3)
-	values := prefixedValues("key", 300)
+	values := clustertest.PrefixedValues("key", 300)
 	c.set(0, values)
 	peers := c.byRole()
 	old := c.awaitOneGroup(peers)
@@ -384,7 +381,7 @@ func TestProcessesRecoverFromKilledMajority(t *testing.T) {
 	} else {
 		c.requireValues(values)
 	}
-	values = prefixedValues("new", 100)
+	values = clustertest.PrefixedValues("new", 100)
 	c.set(peers[0], values)
 	c.requireValues(values)
 }

@@ -1,4 +1,4 @@
-package groupcache_test
+package process
 
 import (
 	"bufio"
@@ -19,12 +19,12 @@ import (
 	original "github.com/golang/groupcache"
 	pb "github.com/golang/groupcache/groupcachepb"
 	"github.com/stretchr/testify/require"
-	"go.uber.org/goleak"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/protoadapt"
 
 	"github.com/peercache/peercache/groupcache"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // Environment variables for child processes. childKind is "old" or "new".
@@ -34,25 +34,18 @@ const (
 	childAddrs = "GROUPCACHE_TEST_ADDRS"
 )
 
-func TestMain(m *testing.M) {
+// TestGroupcacheProcess is not a real test. It is the child process of the other
+// tests in this file.
+func TestGroupcacheProcess(t *testing.T) {
 	switch os.Getenv(childKind) {
 	case "old":
 		runOldChild()
 	case "new":
 		runNewChild()
 	default:
-		goleak.VerifyTestMain(cleanupMain{m})
+		t.Skip("runs only as a child process")
 	}
-}
-
-// cleanupMain runs the tests and then shuts down the default registry, which
-// the examples leave running.
-type cleanupMain struct{ *testing.M }
-
-// Run implements [goleak.TestingM].
-func (r cleanupMain) Run() int {
-	defer groupcache.ShutdownDefaultRegistry()
-	return r.M.Run()
+	os.Exit(0) // Skip the leak check, because the server is still running.
 }
 
 // maxExtraLoads is the number of duplicate loads tolerated in tests with real
@@ -102,7 +95,7 @@ func serveChild(self string, get func(ctx context.Context, key string) (string, 
 }
 
 // runOldChild is the main function of a child that uses golang/groupcache.
-// runNewChild is the same program using this package.
+// runNewChild is the same program using peercache/groupcache.
 func runOldChild() {
 	self, all := childURLs()
 	pool := original.NewHTTPPool(self)
@@ -161,24 +154,13 @@ type child struct {
 	ended chan struct{}
 }
 
-func freeAddrs(t *testing.T, n int) []string {
-	t.Helper()
-	var addrs []string
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		require.NoError(t, err)
-		defer l.Close() // keep the port reserved so the addresses are distinct
-		addrs = append(addrs, l.Addr().String())
-	}
-	return addrs
-}
-
 // startChild starts a child process and waits until it accepts connections.
 func startChild(t *testing.T, kind, addr string, all []string) *child {
 	t.Helper()
 	self, err := os.Executable()
 	require.NoError(t, err)
-	c := &child{t: t, addr: addr, cmd: exec.Command(self), loads: make(chan string, 10_000), ended: make(chan struct{})}
+	cmd := exec.Command(self, "-test.run=^TestGroupcacheProcess$")
+	c := &child{t: t, addr: addr, cmd: cmd, loads: make(chan string, 10_000), ended: make(chan struct{})}
 	c.cmd.Env = append(os.Environ(), childKind+"="+kind, childAddrs+"="+addr+" "+strings.Join(all, " "))
 	c.cmd.Stderr = os.Stderr
 	c.stdin, err = c.cmd.StdinPipe()
@@ -289,9 +271,9 @@ var mixedKeys = []string{
 // In a fleet of two old and two new processes, every process returns the right
 // value for each key that the legacy protocol can carry, and the new processes
 // load each key only once.
-func TestMixedFleet(t *testing.T) {
-	long.Test(t)
-	addrs := freeAddrs(t, 4)
+func TestGroupcacheMixedFleet(t *testing.T) {
+	long.Process(t)
+	addrs := loopback.Addrs(t, 4)
 	var all []*child
 	for i, kind := range []string{"old", "old", "new", "new"} {
 		all = append(all, startChild(t, kind, addrs[i], addrs))
@@ -307,7 +289,7 @@ func TestMixedFleet(t *testing.T) {
 				status, _, body := c.fetch("/get?key=" + url.QueryEscape(key))
 				require.Equal(t, http.StatusOK, status, "%q: %s", key, body)
 				// The golang/groupcache server decodes a space as a plus sign.
-				// See the package documentation.
+				// See the documentation of peercache/groupcache.
 				if strings.Contains(key, " ") && body == "ECHO:"+strings.ReplaceAll(key, " ", "+") {
 					continue
 				}
@@ -371,9 +353,9 @@ func TestMixedFleet(t *testing.T) {
 }
 
 // No key is reloaded after one of three real processes is killed.
-func TestKillOne(t *testing.T) {
-	long.Test(t)
-	addrs := freeAddrs(t, 3)
+func TestGroupcacheKillOne(t *testing.T) {
+	long.Process(t)
+	addrs := loopback.Addrs(t, 3)
 	var all []*child
 	for _, addr := range addrs {
 		all = append(all, startChild(t, "new", addr, addrs))
@@ -394,17 +376,17 @@ func TestKillOne(t *testing.T) {
 	require.LessOrEqual(t, loadCount(all...), keys+maxExtraLoads)
 }
 
-// TestHTTPPool mirrors the test of the same name in golang/groupcache. A
+// TestGroupcacheHTTPPool mirrors TestHTTPPool in golang/groupcache. A
 // process that is not in the peer list can call Get immediately, and only the
 // peers run the getter.
-func TestHTTPPool(t *testing.T) {
-	long.Test(t)
-	addrs := freeAddrs(t, 4)
+func TestGroupcacheHTTPPool(t *testing.T) {
+	long.Process(t)
+	addrs := loopback.Addrs(t, 4)
 	var all []*child
 	for _, addr := range addrs {
 		all = append(all, startChild(t, "new", addr, addrs))
 	}
-	client := startChild(t, "new", freeAddrs(t, 1)[0], addrs)
+	client := startChild(t, "new", loopback.Addr(t), addrs)
 	for i := range 100 {
 		client.mustGet(fmt.Sprint(i))
 	}

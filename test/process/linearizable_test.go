@@ -1,6 +1,6 @@
 //go:build linux
 
-package test
+package process
 
 import (
 	"bufio"
@@ -229,7 +229,7 @@ func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer
 // together, pauses the leader, cuts links in one direction, performs a rolling
 // restart, and scales the cluster up to twelve members and back to three.
 func TestLinearizableProcesses(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	dir, lan := t.TempDir(), newLAN(t, historyPeers)
 	peers := make(map[int]*historyPeer)
 	start := func(numbers ...int) {

@@ -1,6 +1,6 @@
 //go:build unix
 
-package test
+package process
 
 import (
 	"context"
@@ -20,6 +20,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 const (
@@ -34,12 +35,12 @@ var rollingCaches = [...]string{"available", "linear"}
 // a time and under load. No call may fail, no read may be stale, and no key may be
 // loaded twice.
 func TestRollingUpgrade(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	const low, high, last = protocol.MaxVersion, protocol.MaxVersion + 1, rollingMembers - 1
 	current, next := buildMember(t, nil), buildMember(t, nextRelease())
 	c := &rollingCluster{t: t}
 	for i := range rollingMembers {
-		c.start(i, current, "127.0.0.1:0")
+		c.start(i, current, loopback.Addr(t))
 	}
 	waitProcesses(t, c.processes...)
 	for i := range rollingMembers {

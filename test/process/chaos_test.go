@@ -1,6 +1,6 @@
 //go:build unix
 
-package test
+package process
 
 import (
 	"os/exec"
@@ -14,8 +14,8 @@ import (
 // TestProcessesUnderChaos runs examples/chaos with -short. It kills, stops,
 // restarts and adds peer processes while all of them read and write.
 func TestProcessesUnderChaos(t *testing.T) {
-	long.Test(t)
-	out, err := exec.CommandContext(t.Context(), "go", "run", "../examples/chaos", "-short").CombinedOutput()
+	long.Process(t)
+	out, err := exec.CommandContext(t.Context(), "go", "run", "../../examples/chaos", "-short").CombinedOutput()
 	t.Logf("%s", out)
 	require.NoError(t, err)
 	require.Contains(t, string(out), "All checks passed.")

@@ -1,4 +1,4 @@
-package test
+package process
 
 import (
 	"context"
@@ -106,7 +106,7 @@ func TestBusyProcess(t *testing.T) {
 // of concurrent callers starve the scheduler. The scheduling delay must not be
 // mistaken for unresponsive owners.
 func TestStampedeLoadsOnce(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	for _, procs := range []int{0, 1} {
 		for _, loops := range []int{0, 2} {
 			if procs == 1 && loops > 0 {

@@ -1,6 +1,6 @@
 //go:build unix
 
-package test
+package process
 
 import (
 	"cmp"
@@ -16,6 +16,9 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 )
+
+// unknownField is an optional field that only the next release defines.
+const unknownField = "\x7f\x03new"
 
 // A patch inserts text into a source file, after an anchor that must occur exactly
 // once. If the anchor is empty, the text is a new file.
@@ -84,7 +87,7 @@ func writeOverlay(t *testing.T, patches []patch) string {
 	t.Helper()
 	dir, copies := t.TempDir(), make(map[string]string)
 	for i, p := range patches {
-		path, err := filepath.Abs(filepath.Join("..", p.file))
+		path, err := filepath.Abs(filepath.Join("../..", p.file))
 		require.NoError(t, err)
 		text := p.text
 		if p.anchor != "" {

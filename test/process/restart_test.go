@@ -1,6 +1,6 @@
 //go:build unix
 
-package test
+package process
 
 import (
 	"bufio"
@@ -18,8 +18,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // restartedProcessEnv is the environment variable that makes
@@ -70,11 +70,8 @@ func TestRestartedProcess(t *testing.T) {
 // reboot, and starts them again. At most 1% of the keys may need to be
 // reloaded.
 func TestRestartOfAllProcesses(t *testing.T) {
-	long.Test(t)
-	addrs, dirs := make([]string, 3), []string{t.TempDir(), t.TempDir(), t.TempDir()}
-	for i := range addrs {
-		addrs[i] = clustertest.FreeAddr(t)
-	}
+	long.Process(t)
+	addrs, dirs := loopback.Addrs(t, 3), []string{t.TempDir(), t.TempDir(), t.TempDir()}
 	runCluster := func() (loaded int) {
 		type peer struct {
 			cmd *exec.Cmd

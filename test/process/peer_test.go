@@ -1,6 +1,6 @@
 //go:build unix
 
-package test
+package process
 
 import (
 	"bufio"
@@ -22,6 +22,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // peerProcessEnv is the environment variable that makes TestPeerProcess run a
@@ -187,11 +188,10 @@ func waitProcesses(t *testing.T, processes ...*process) {
 }
 
 func TestProcessesKillStopAndRestart(t *testing.T) {
-	long.Test(t)
-	const anywhere = "127.0.0.1:0"
-	a := startProcess(t, anywhere)
-	b := startProcess(t, anywhere, a.latest().Addr)
-	c := startProcess(t, anywhere, a.latest().Addr, b.latest().Addr)
+	long.Process(t)
+	a := startProcess(t, loopback.Addr(t))
+	b := startProcess(t, loopback.Addr(t), a.latest().Addr)
+	c := startProcess(t, loopback.Addr(t), a.latest().Addr, b.latest().Addr)
 	waitProcesses(t, a, b, c)
 
 	start := time.Now()

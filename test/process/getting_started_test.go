@@ -1,4 +1,4 @@
-package test
+package process
 
 import (
 	"io"
@@ -18,8 +18,8 @@ import (
 // TestGettingStarted builds the program in docs/GETTING_STARTED.md and follows
 // the steps in that guide.
 func TestGettingStarted(t *testing.T) {
-	long.Test(t)
-	text, err := os.ReadFile("../docs/GETTING_STARTED.md")
+	long.Process(t)
+	text, err := os.ReadFile("../../docs/GETTING_STARTED.md")
 	require.NoError(t, err)
 	program := regexp.MustCompile("(?s)```go\n(.*?)```").FindSubmatch(text)
 	require.NotNil(t, program)

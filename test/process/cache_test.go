@@ -1,6 +1,6 @@
 //go:build unix
 
-package test
+package process
 
 import (
 	"context"
@@ -17,6 +17,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // traffic generates continuous reads and writes from the node in the test
@@ -85,7 +86,7 @@ func (tr *traffic) check(t *testing.T) {
 // while the test's own node keeps reading and writing. No call may fail and no
 // key may be reloaded.
 func TestProcessesShareACache(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	ctx := t.Context()
 	n, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
 	require.NoError(t, err)
@@ -93,7 +94,7 @@ func TestProcessesShareACache(t *testing.T) {
 	things := clustertest.NewCache(t, n, peercache.Options[string]{Load: clustertest.EchoKey})
 	peers := make([]*process, 3)
 	for i := range peers {
-		peers[i] = startProcess(t, "127.0.0.1:0", n.Addr())
+		peers[i] = startProcess(t, loopback.Addr(t), n.Addr())
 	}
 	together := func(members int, peers ...*process) {
 		t.Helper()
@@ -159,7 +160,7 @@ func TestProcessesShareACache(t *testing.T) {
 // old routing tables, and the new values are on members that are about to lose
 // the shards again. No read may return an old value.
 func TestResumedProcessesServeNoStaleReads(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	for _, c := range []struct {
 		name    string
 		copies  int
@@ -178,7 +179,7 @@ func TestResumedProcessesServeNoStaleReads(t *testing.T) {
 			defer n.Close()
 			peers := make([]*process, 3)
 			for i := range peers {
-				peers[i] = startProcess(t, "127.0.0.1:0", n.Addr())
+				peers[i] = startProcess(t, loopback.Addr(t), n.Addr())
 			}
 			members := func(count int) func() bool {
 				return func() bool { return len(n.Members()) == count && n.WaitReady(ctx) == nil }

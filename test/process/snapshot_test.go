@@ -1,6 +1,6 @@
 //go:build unix
 
-package test
+package process
 
 import (
 	"bufio"
@@ -50,8 +50,10 @@ func TestSnapshotProcess(t *testing.T) {
 // newestSnapshot returns the sequence number of the newest snapshot in dir, or
 // 0 if there is none.
 func newestSnapshot(t *testing.T, dir string) (number int) {
-	for _, file := range savedFiles(t, dir) { // The files are sorted by name.
-		fmt.Sscanf(filepath.Base(file), "snapshot-%d.pcs", &number)
+	files, err := os.ReadDir(dir)
+	require.NoError(t, err)
+	for _, file := range files { // The files are sorted by name.
+		fmt.Sscanf(file.Name(), "snapshot-%d.pcs", &number)
 	}
 	return number
 }
@@ -59,7 +61,7 @@ func newestSnapshot(t *testing.T, dir string) (number int) {
 // TestKillWhileSnapshotIsWritten kills a node while its snapshot is half
 // written. After a restart, the node must load the previous snapshot.
 func TestKillWhileSnapshotIsWritten(t *testing.T) {
-	long.Test(t)
+	long.Process(t)
 	dir := t.TempDir()
 	for round := range 3 {
 		cmd := exec.Command(os.Args[0], "-test.run=^TestSnapshotProcess$")
