@@ -1,5 +1,5 @@
-# CI runs the same checks as a developer does locally. The script .ci/run
-# installs its own dependencies.
+# Runs every stage of ".ci/run full" as a job of its own. Each stage installs the
+# programs that it needs.
 name: CI
 on:
   push:
@@ -11,15 +11,37 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 jobs:
-  gate:
+  list:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    outputs:
+      stages: ${{ steps.list.outputs.stages }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "stages=$(.ci/run list | jq -cnR '[inputs]')" >> "$GITHUB_OUTPUT"
+  stage:
+    name: ${{ matrix.stage }} (Go ${{ matrix.go }})
+    needs: list
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    container:
+      image: node:22-bookworm # Debian 12 with gcc and npm
+      options: --init --privileged # The process tests create network namespaces.
     strategy:
+      fail-fast: false
       matrix:
+        stage: ${{ fromJSON(needs.list.outputs.stages) }}
         go: ['1.26.0', stable] # minimum version in go.mod, and latest release
+    env:
+      GOFLAGS: -buildvcs=false # The checkout belongs to another user than the container's.
+      PEERCACHE_TEST_STRICT: 1
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
           go-version: ${{ matrix.go }}
-      - run: .ci/run
+      - if: matrix.stage == 'kubernetes'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run ${{ matrix.stage }}

@@ -1,0 +1,16 @@
+# Copies the output of gotestsum, and groups its list of skipped tests by reason.
+
+/^=== Skipped/ { inList = 1; next }
+/^(=== (Failed|Errors)|DONE )/ { inList = 0 }
+!inList { if (NF) print; fflush(); next }
+
+/^=== SKIP: / { name[++tests] = $(NF - 1); next }
+NF { sub(/^ *[^ ]+\.go:[0-9]+: /, ""); reason[tests] = $0 }
+
+END {
+  maxNames = 8
+  for (i = 1; i <= tests; i++) {
+    if (++count[reason[i]] <= maxNames) names[reason[i]] = names[reason[i]] " " name[i]
+  }
+  for (r in count) printf "skipped %d (%s):%s%s\n", count[r], r, names[r], (count[r] > maxNames ? " ..." : "")
+}
