@@ -1,5 +1,7 @@
 # Copies the output of gotestsum, and groups its list of skipped tests by reason.
+# Fails if no test ran, as happens when a -run pattern is out of date.
 
+/^DONE 0 tests/ { empty = 1 }
 /^=== Skipped/ { inList = 1; next }
 /^(=== (Failed|Errors)|DONE )/ { inList = 0 }
 !inList { if (NF) print; fflush(); next }
@@ -13,4 +15,5 @@ END {
     if (++count[reason[i]] <= maxNames) names[reason[i]] = names[reason[i]] " " name[i]
   }
   for (r in count) printf "skipped %d (%s):%s%s\n", count[r], r, names[r], (count[r] > maxNames ? " ..." : "")
+  exit empty
 }

@@ -29,7 +29,7 @@ func abandonCaches(t *testing.T, n *peercache.Node, prefix string, count int) {
 // TestClearedCachesTakeBoundedMemory checks that the watermarks of cleared and
 // closed caches do not accumulate without limit.
 func TestClearedCachesTakeBoundedMemory(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	// This test measures the heap, so it must not run in parallel.
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 16 << 20 })
@@ -49,7 +49,7 @@ func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 // undo the Clear of a cache that is still open on its owners, and it must not
 // lose any entry, even one that is stored only on an offline member.
 func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	for _, o := range []outage{outages[1], outages[3]} {
 		t.Run(o.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

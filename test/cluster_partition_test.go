@@ -24,6 +24,9 @@ func TestPartitionHeals(t *testing.T) {
 	long.Test(t)
 	for _, duration := range []time.Duration{5 * time.Second, time.Minute, time.Hour} {
 		t.Run(duration.String(), func(t *testing.T) {
+			if duration == time.Hour {
+				long.Scale(t)
+			}
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5)
 				few, many := c.Nodes[:2], c.Nodes[2:]

@@ -206,7 +206,7 @@ func bytesReceived(n *peercache.Node) (bytes int64) {
 // TestLargeHandoffOverSlowLinks checks that shard transfers to a joining member
 // and from a leaving member do not time out as long as they make progress.
 func TestLargeHandoffOverSlowLinks(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		// With fewer keys, too little data might change owners.
 		const size, count = 10 << 20, 18

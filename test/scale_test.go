@@ -230,7 +230,7 @@ func TestResetsInLargeClusterAreNotExits(t *testing.T) {
 	t.Run("14 members", func(t *testing.T) { testResetsAreNotExits(t, 14) })
 	// This cluster has more members than a rate-limited relay search ever contacts.
 	t.Run("44 members", func(t *testing.T) {
-		long.Test(t)
+		long.Scale(t)
 		testResetsAreNotExits(t, 44)
 	})
 }

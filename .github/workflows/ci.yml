@@ -18,7 +18,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - id: list
-        run: echo "stages=$(.ci/run list | jq -cnR '[inputs]')" >> "$GITHUB_OUTPUT"
+        shell: bash
+        run: |
+          stages=$(.ci/run list | jq -cnR '[inputs]')
+          echo "stages=$stages" >> "$GITHUB_OUTPUT"
   stage:
     name: ${{ matrix.stage }} (Go ${{ matrix.go }})
     needs: list

@@ -51,8 +51,8 @@ func Process(t testing.TB) {
 	}
 }
 
-// FullScale reports whether the large-scale tests run. Other tests then use
-// their largest inputs and numbers of rounds.
+// FullScale reports whether the large-scale tests run. If they do, other tests
+// use their largest inputs and numbers of rounds.
 func FullScale() bool { return selected("scale") }
 
 // selected reports whether PEERCACHE_TESTS is one of kinds or "all". It panics if
