@@ -367,9 +367,13 @@ func (c *Cluster) Resume(i int) {
 
 // WaitAgree waits until all running nodes are ready, see exactly the running
 // nodes as members, and have confirmed to each other that they use the same
-// routing table. Near caches work from then on. WaitAgree returns the time spent
-// waiting. After one minute of virtual time, it fails the test and reports what
-// each node is waiting for.
+// routing table, which a node needs in order to keep near copies of remote keys.
+// It returns the time spent waiting. After one minute of virtual time, it fails
+// the test and reports what each node is waiting for.
+//
+// WaitAgree does not wait for background work, such as the repair that follows a
+// pause or a partition. For a second or two, that work can make a read miss the
+// near cache. Use [Cluster.WaitFor] to wait for a near cache hit.
 func (c *Cluster) WaitAgree() time.Duration {
 	c.t.Helper()
 	return c.WaitAgreeAmong(c.Running()...)

@@ -25,9 +25,10 @@
 //
 // A Cluster derives the placement of keys from a seed, so a test that starts and
 // stops the same nodes finds the same owners in every run. A restarted node gets
-// different keys, as it does in production, unless it has a SnapshotDir. The seed
-// is 1 by default. To check that tests do not depend on one placement, set the
-// environment variable PEERCACHE_TEST_SEED to another non-negative integer:
+// different keys, as it does in production, unless its SnapshotDir holds a
+// snapshot. The seed is 1 by default. To check that tests do not depend on one
+// placement, set the environment variable PEERCACHE_TEST_SEED to another
+// non-negative integer:
 //
 //	PEERCACHE_TEST_SEED=$RANDOM go test ./...
 //
