@@ -26,7 +26,7 @@ jobs:
     name: ${{ matrix.stage }} (Go ${{ matrix.go }})
     needs: list
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 60
     container:
       image: node:22-bookworm # Debian 12 with gcc and npm
       options: --init --privileged # The process tests create network namespaces.
