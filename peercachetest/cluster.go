@@ -369,7 +369,7 @@ func (c *Cluster) Resume(i int) {
 // nodes as members, and have confirmed to each other that they use the same
 // routing table, which a node needs in order to keep near copies of remote keys.
 // It returns the time spent waiting. After one minute of virtual time, it fails
-// the test and reports what each node is waiting for.
+// the test and reports each node's members and readiness error.
 //
 // WaitAgree does not wait for background work, such as the repair that follows a
 // pause or a partition. For a second or two, that work can make a read miss the
@@ -422,7 +422,7 @@ func poll(timeout time.Duration, cond func() bool) (elapsed time.Duration, ok bo
 }
 
 // converged reports whether the given nodes are all ready, have confirmed the
-// same routing table, and each list exactly those nodes as members.
+// same routing table, and have no members other than each other.
 func converged(nodes []*peercache.Node) bool {
 	var digest uint64
 	for i, n := range nodes {
