@@ -1,17 +1,22 @@
 package linear
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
 // This file implements operations on all keys of a cache. Each shard is read
-// from its primary.
+// from its primary, unless the primary has evicted entries of the shard. Replicas
+// may still serve those entries, so a second round of requests reads such a shard
+// from all of its owners and merges their keys.
 
 // CursorOf returns the position of a key in scan order.
 func CursorOf(n protocol.CacheKey) protocol.Cursor {
@@ -20,7 +25,7 @@ func CursorOf(n protocol.CacheKey) protocol.Cursor {
 
 // serveScan handles a scan, count or clear request for the shards in q. An empty
 // cache name selects all caches.
-func (l *Caches) serveScan(q *protocol.LinearScan) protocol.LinearScanResponse {
+func (l *Caches) serveScan(ctx context.Context, q *protocol.LinearScan) protocol.LinearScanResponse {
 	a := protocol.LinearScanResponse{Epoch: l.redirect().Epoch}
 	if q.ForClear {
 		// Mark the cache as in use, which stops any restore in progress.
@@ -31,43 +36,29 @@ func (l *Caches) serveScan(q *protocol.LinearScan) protocol.LinearScanResponse {
 		return a
 	}
 	now := l.Clock.Elapsed()
-	var found []*entry
+	var found, pending []*entry
 	size := 0
-	for shardID := range l.shards {
-		if !q.Shards.Has(shardID) {
-			continue
-		}
+	for shardID := range q.Shards.All() {
 		sh := &l.shards[shardID]
 		sh.mu.Lock()
-		if _, ok := l.canActAsPrimary(sh, shardID, q.Epoch); !ok {
-			sh.mu.Unlock()
+		_, isPrimary := l.canActAsPrimary(sh, shardID, q.Epoch)
+		switch {
+		case !isPrimary && (!q.AllOwners || !l.canActAsReplica(sh, shardID, q.Epoch)):
 			a.Rejected = append(a.Rejected, shardID)
-			continue
-		}
-		for n, e := range sh.entries {
-			if e.pending() && e.decidedHere && (!q.ForClear || e.previous != nil) {
-				e = e.previous // Use the previous entry until the new one is committed.
-			}
-			if e == nil || q.Cache != "" && n.Cache != q.Cache || CursorOf(n).Compare(q.From) < 0 {
-				continue
-			}
-			// Clear must delete every entry that a member could serve,
-			// including negative entries.
-			if e.IsValue() && !e.expired(now) ||
-				q.ForClear && (e.pending() || e.Flags&protocol.FlagTombstone == 0) {
+		case sh.incomplete && !q.AllOwners && !q.ForClear:
+			a.Incomplete = append(a.Incomplete, shardID)
+		default:
+			sh.scan(q, isPrimary, now, func(e *entry) {
+				if !isPrimary && e.pending() {
+					pending = append(pending, e)
+					return
+				}
 				found = append(found, e)
 				size += len(e.Key)
 				if q.Values {
 					size += len(e.Value)
 				}
-			}
-		}
-		if q.ForClear {
-			for n := range sh.loadsByKey {
-				if n.Cache == q.Cache {
-					delete(sh.loadsByKey, n)
-				}
-			}
+			})
 		}
 		sh.mu.Unlock()
 		if q.Limit > 0 && (len(found) >= q.Limit || size > pageBytes) && shardID < ring.Shards-1 {
@@ -77,12 +68,14 @@ func (l *Caches) serveScan(q *protocol.LinearScan) protocol.LinearScanResponse {
 			break
 		}
 	}
+	committed, undecided := l.awaitOutcomes(ctx, pending)
+	found, a.Rejected = append(found, committed...), append(a.Rejected, undecided...)
 	if a.Count = len(found); q.Limit == 0 {
 		a.Used = l.Usage(q.Cache).inUse.Load()
 		return a
 	}
 	slices.SortFunc(found, func(a, b *entry) int { return CursorOf(a.CacheKey).Compare(CursorOf(b.CacheKey)) })
-	size = 0
+	size, now = 0, l.Clock.Elapsed()
 	for _, e := range found {
 		sent := e.toWire(now)
 		if !q.Values {
@@ -98,9 +91,77 @@ func (l *Caches) serveScan(q *protocol.LinearScan) protocol.LinearScanResponse {
 	return a
 }
 
+// canActAsReplica reports whether this member may serve reads of the shard as a
+// replica in the given epoch. sh.mu must be held.
+func (l *Caches) canActAsReplica(sh *shard, shardID int, epoch uint64) bool {
+	p := l.placement.Load()
+	return p != nil && l.Group.HasLease() && sh.servesReads() &&
+		p.epochNumber() == epoch && sh.epoch == epoch &&
+		!p.isPrimary(l.Incarnation, shardID)
+}
+
+// scan calls visit for each entry that q selects. A replica skips the entries
+// that are not evictable, because the primary has all of them. If q is part of a
+// Clear, scan also invalidates the loads in flight. sh.mu must be held.
+func (sh *shard) scan(q *protocol.LinearScan, isPrimary bool, now time.Duration, visit func(*entry)) {
+	for n, e := range sh.entries {
+		if !isPrimary && !e.evictable() {
+			continue
+		}
+		if isPrimary && e.pending() && e.decidedHere && (!q.ForClear || e.previous != nil) {
+			e = e.previous // Use the previous entry until the new one is committed.
+		}
+		if e == nil || q.Cache != "" && n.Cache != q.Cache || CursorOf(n).Compare(q.From) < 0 {
+			continue
+		}
+		// Clear must delete every entry that a member could serve, including
+		// negative entries.
+		if e.IsValue() && !e.expired(now) ||
+			q.ForClear && (e.pending() || e.Flags&protocol.FlagTombstone == 0) {
+			visit(e)
+		}
+	}
+	if q.ForClear {
+		for n := range sh.loadsByKey {
+			if n.Cache == q.Cache {
+				delete(sh.loadsByKey, n)
+			}
+		}
+	}
+}
+
+// awaitOutcomes waits up to progressInterval for the outcomes of a replica's
+// pending entries, which must be ordered by shard. It returns the committed
+// values of their keys, and the shards in which an outcome is still unknown.
+//
+// A scan cannot list a pending entry, because the write may be rolled back. It
+// cannot skip the entry either, because the primary may have committed and
+// evicted the value while the commit notification is still in flight.
+func (l *Caches) awaitOutcomes(ctx context.Context, pending []*entry) (committed []*entry, undecided []int) {
+	deadline := l.Clock.Elapsed() + progressInterval
+	for len(pending) > 0 {
+		shardID := shardOf(pending[0].CacheKey)
+		sh := &l.shards[shardID]
+		sh.mu.RLock()
+		e, servesReads := sh.entries[pending[0].CacheKey], sh.servesReads()
+		sh.mu.RUnlock()
+		switch now := l.Clock.Elapsed(); {
+		case e == pending[0] && now < deadline && ctx.Err() == nil:
+			task.Sleep(ctx, commitBatchWindow)
+			continue
+		case e == pending[0] || !servesReads:
+			undecided = append(undecided, shardID)
+		case e != nil && !e.pending() && e.IsValue() && !e.expired(now):
+			committed = append(committed, e)
+		}
+		pending = pending[1:]
+	}
+	return committed, slices.Compact(undecided)
+}
+
 // Scan returns the page of the cache's keys that starts at the given cursor. It
 // also returns the cursor of the next page, or the zero Cursor after the last
-// page. Each member contributes at most limit keys to a page.
+// page. Each member contributes at most limit keys per round of requests.
 func (l *Caches) Scan(
 	ctx context.Context, cache string, from protocol.Cursor, limit int, values bool,
 ) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
@@ -112,24 +173,43 @@ func (l *Caches) Scan(
 	}})
 }
 
-func (l *Caches) scan(
-	ctx context.Context, q protocol.LinearScan,
+// scan returns one page of the entries that q selects.
+func (l *Caches) scan(ctx context.Context, q protocol.LinearScan) ([]protocol.LinearEntry, protocol.Cursor, error) {
+	return l.scanPage(ctx, q, allShards())
+}
+
+// allShards returns the IDs of all shards.
+func allShards() []int {
+	shards := make([]int, ring.Shards)
+	for i := range shards {
+		shards[i] = i
+	}
+	return shards
+}
+
+// scanPage is like scan, but reads only the given shards.
+func (l *Caches) scanPage(
+	ctx context.Context, q protocol.LinearScan, shards []int,
 ) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
-	var mu sync.Mutex
-	err = l.scanAllShards(ctx, q, func(a *protocol.LinearScanResponse) {
-		mu.Lock()
-		defer mu.Unlock()
-		found = append(found, a.Entries...)
+	var incomplete []int
+	collect := func(a *protocol.LinearScanResponse) {
+		found, incomplete = append(found, a.Entries...), append(incomplete, a.Incomplete...)
 		if a.Next != (protocol.Cursor{}) && (next == protocol.Cursor{} || a.Next.Compare(next) < 0) {
 			next = a.Next
 		}
-	})
+	}
+	if err = l.scanAllShards(ctx, q, shards, collect); err == nil {
+		q.AllOwners = true
+		err = l.scanAllShards(ctx, q, incomplete, collect)
+	}
 	if err != nil {
 		return nil, protocol.Cursor{}, err
 	}
+	// If several owners have listed a key, keep its latest version.
 	slices.SortFunc(found, func(a, b protocol.LinearEntry) int {
-		return CursorOf(a.CacheKey).Compare(CursorOf(b.CacheKey))
+		return cmp.Or(CursorOf(a.CacheKey).Compare(CursorOf(b.CacheKey)), b.Stamp.Compare(a.Stamp))
 	})
+	found = slices.CompactFunc(found, func(a, b protocol.LinearEntry) bool { return a.CacheKey == b.CacheKey })
 	if next != (protocol.Cursor{}) {
 		found = slices.DeleteFunc(found, func(e protocol.LinearEntry) bool {
 			return CursorOf(e.CacheKey).Compare(next) >= 0
@@ -138,28 +218,30 @@ func (l *Caches) scan(
 	return found, next, nil
 }
 
-// Count returns the number of keys in the cache that have a value.
+// Count returns the number of keys in the cache that have a value. It has to
+// list the keys of incomplete shards, because their owners store different keys.
 func (l *Caches) Count(ctx context.Context, cache string) (count int, err error) {
-	var mu sync.Mutex
+	var incomplete []int
 	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache}}
-	err = l.scanAllShards(ctx, q, func(a *protocol.LinearScanResponse) {
-		mu.Lock()
-		defer mu.Unlock()
-		count += a.Count
+	err = l.scanAllShards(ctx, q, allShards(), func(a *protocol.LinearScanResponse) {
+		count, incomplete = count+a.Count, append(incomplete, a.Incomplete...)
 	})
+	q.AllOwners, q.Limit = true, protocol.MaxScanKeys
+	for more := len(incomplete) > 0; more && err == nil; more = q.From != (protocol.Cursor{}) {
+		var found []protocol.LinearEntry
+		found, q.From, err = l.scanPage(ctx, q, incomplete)
+		count += len(found)
+	}
 	return count, err
 }
 
-// scanAllShards sends q to the primary of every shard, starting with the shard
-// of the cursor q.From, and retries until all these shards are covered. It
-// passes each response to the callback, possibly concurrently.
+// scanAllShards calls scanShards until all of the given shards are covered,
+// except for the shards that precede the cursor q.From.
 func (l *Caches) scanAllShards(
-	ctx context.Context, q protocol.LinearScan, handle func(*protocol.LinearScanResponse),
+	ctx context.Context, q protocol.LinearScan, shards []int, handle func(*protocol.LinearScanResponse),
 ) error {
-	var remaining []int
-	for shardID := ring.ShardOfHash(q.From.Hash); shardID < ring.Shards; shardID++ {
-		remaining = append(remaining, shardID)
-	}
+	first := ring.ShardOfHash(q.From.Hash)
+	remaining := slices.DeleteFunc(slices.Clone(shards), func(shardID int) bool { return shardID < first })
 	for start := l.Clock.Elapsed(); len(remaining) > 0; {
 		changed := l.Group.Changed()
 		if err := l.checkRetry(ctx, start); err == errTimeout {
@@ -178,8 +260,9 @@ func (l *Caches) scanAllShards(
 	return nil
 }
 
-// scanShards sends q to the primaries of the given shards. It returns the
-// shards for which the request failed or was rejected.
+// scanShards sends q to the primaries of the given shards, or to all owners if
+// q.AllOwners is set. It passes the responses to handle, one at a time, and
+// returns the shards for which any request failed or was rejected.
 func (l *Caches) scanShards(
 	ctx context.Context, q protocol.LinearScan, shards []int, handle func(*protocol.LinearScanResponse),
 ) (remaining []int) {
@@ -188,47 +271,51 @@ func (l *Caches) scanShards(
 		return shards
 	}
 	q.Epoch = p.epochNumber()
-	parts := make(map[uint64]*protocol.ShardSet)
-	members := make(map[uint64]ring.Member)
+	table := p.current().view.Current
+	parts := make(map[uint16]*protocol.ShardSet) // keyed by the member's index in table
+	var failed protocol.ShardSet
 	for _, shardID := range shards {
-		m, ok := p.primary(shardID)
-		if !ok {
-			remaining = append(remaining, shardID)
-			continue
+		owners := table.Owners(shardID)
+		if len(owners) == 0 {
+			failed.Add(shardID)
+		} else if !q.AllOwners {
+			owners = owners[:1]
 		}
-		if parts[m.Incarnation] == nil {
-			parts[m.Incarnation], members[m.Incarnation] = new(protocol.ShardSet), m
+		for _, owner := range owners {
+			if parts[owner] == nil {
+				parts[owner] = new(protocol.ShardSet)
+			}
+			parts[owner].Add(shardID)
 		}
-		parts[m.Incarnation].Add(shardID)
 	}
 	var mu sync.Mutex
 	var wg sync.WaitGroup
-	for id, part := range parts {
+	for owner, part := range parts {
 		wg.Go(func() {
 			req := q
 			req.Shards = *part
-			a, err := l.scanAt(ctx, members[id], &req)
+			a, err := l.scanAt(ctx, table.Member(int(owner)), &req)
+			mu.Lock()
+			defer mu.Unlock()
 			if err == nil {
 				handle(&a)
 			}
-			mu.Lock()
-			defer mu.Unlock()
-			for shardID := range ring.Shards {
-				if part.Has(shardID) && (err != nil || slices.Contains(a.Rejected, shardID)) {
-					remaining = append(remaining, shardID)
+			for shardID := range part.All() {
+				if err != nil || slices.Contains(a.Rejected, shardID) {
+					failed.Add(shardID)
 				}
 			}
 		})
 	}
 	wg.Wait()
-	return remaining
+	return slices.Collect(failed.All())
 }
 
 func (l *Caches) scanAt(
 	ctx context.Context, m ring.Member, q *protocol.LinearScan,
 ) (a protocol.LinearScanResponse, err error) {
 	if m.Incarnation == l.Incarnation {
-		return l.serveScan(q), nil
+		return l.serveScan(ctx, q), nil
 	}
 	reply, err := l.call(ctx, m, protocol.OpLinearScan, q.Append(nil))
 	if err != nil {

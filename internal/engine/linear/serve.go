@@ -40,7 +40,7 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	case protocol.OpLinearScan:
 		var q protocol.LinearScan
 		if q, err = protocol.ReadLinearScan(req.Body); err == nil {
-			a := l.serveScan(&q)
+			a := l.serveScan(ctx, &q)
 			body = a.Append(nil)
 		}
 	case protocol.OpCommit:

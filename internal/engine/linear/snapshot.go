@@ -117,7 +117,7 @@ func (l *Caches) cachesInUse() (names []string) {
 func (l *Caches) isInUse(ctx context.Context, cache string) (bool, error) {
 	var used atomic.Bool
 	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache}}
-	err := l.scanAllShards(ctx, q, func(a *protocol.LinearScanResponse) {
+	err := l.scanAllShards(ctx, q, allShards(), func(a *protocol.LinearScanResponse) {
 		if a.Used {
 			used.Store(true)
 		}

@@ -269,7 +269,8 @@ func goldenBodies() map[string][]byte {
 		From: Cursor{9, "43"}, Restore: true, Entries: []LinearEntry{entry},
 	}).Append(nil)
 	bodies["linear scan reply"] = (&LinearScanResponse{
-		Epoch: 3, Rejected: []int{7}, Used: true, Count: 1, Entries: []LinearEntry{entry}, Next: Cursor{9, "43"},
+		Epoch: 3, Rejected: []int{7}, Incomplete: []int{8}, Used: true, Count: 1,
+		Entries: []LinearEntry{entry}, Next: Cursor{9, "43"},
 	}).Append(nil)
 	bodies["cache list"] = (&CacheList{Sequence: 4, Linear: []string{"locks"}, Conflicts: []string{"c"}}).Append(nil)
 	bodies["raft"] = EncodeRaft(5, []byte("message"))

@@ -535,18 +535,21 @@ type LinearScan struct {
 	// invalidates the loads in flight, and also lists pending and negative
 	// entries.
 	ForClear bool
+	// AllOwners is set if the request goes to all owners of the shards, because
+	// their primaries have reported them as incomplete.
+	AllOwners bool
 }
 
 // Append appends the body of an OpLinearScan.
 func (q *LinearScan) Append(b []byte) []byte {
 	b = wire.AppendBool(wire.AppendUvarint(b, q.Epoch), q.ForClear)
-	return q.Scan.Append(b)
+	return q.Scan.Append(wire.AppendBool(b, q.AllOwners))
 }
 
 // ReadLinearScan decodes the body of an OpLinearScan.
 func ReadLinearScan(body []byte) (q LinearScan, err error) {
 	r := wire.NewReader(body)
-	q.Epoch, q.ForClear = r.Uvarint(), r.Bool()
+	q.Epoch, q.ForClear, q.AllOwners = r.Uvarint(), r.Bool(), r.Bool()
 	if r.Err() != nil {
 		return q, r.Err()
 	}
@@ -557,9 +560,12 @@ func ReadLinearScan(body []byte) (q LinearScan, err error) {
 // A LinearScanResponse is the reply to an OpLinearScan.
 type LinearScanResponse struct {
 	Epoch    uint64 // responder's epoch
-	Rejected []int  // shards for which the responder cannot act as primary
+	Rejected []int  // shards that the responder cannot serve
 	Used     bool   // whether the cache has had writes other than restores
 	Count    int    // number of keys, if the request was for a count
+	// Incomplete lists the shards that the primary has skipped, because replicas
+	// may store keys that the primary has evicted.
+	Incomplete []int
 	// Entries are in cursor order. They include values only if Scan.Values was
 	// set.
 	Entries []LinearEntry
@@ -568,9 +574,12 @@ type LinearScanResponse struct {
 
 // Append appends the reply to an OpLinearScan.
 func (a *LinearScanResponse) Append(b []byte) []byte {
-	b = wire.AppendUvarint(wire.AppendUvarint(b, a.Epoch), uint64(len(a.Rejected)))
-	for _, shard := range a.Rejected {
-		b = wire.AppendUint16(b, uint16(shard))
+	b = wire.AppendUvarint(b, a.Epoch)
+	for _, shards := range [][]int{a.Rejected, a.Incomplete} {
+		b = wire.AppendUvarint(b, uint64(len(shards)))
+		for _, shard := range shards {
+			b = wire.AppendUint16(b, uint16(shard))
+		}
 	}
 	b = wire.AppendUvarint(wire.AppendUvarint(wire.AppendBool(b, a.Used), uint64(a.Count)), uint64(len(a.Entries)))
 	for i := range a.Entries {
@@ -586,6 +595,9 @@ func ReadLinearScanResponse(body []byte) (a LinearScanResponse, err error) {
 	a.Epoch = r.Uvarint()
 	for range r.Count(ring.Shards, 2) {
 		a.Rejected = append(a.Rejected, readShard(&r))
+	}
+	for range r.Count(ring.Shards, 2) {
+		a.Incomplete = append(a.Incomplete, readShard(&r))
 	}
 	a.Used, a.Count = r.Bool(), int(min(r.Uvarint(), 1<<48))
 	for range r.Count(MaxScanKeys, minLinearEntryBytes) {
