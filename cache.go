@@ -7,11 +7,13 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/base/task"
@@ -29,6 +31,13 @@ import (
 //
 // A key may contain any bytes and be up to 64 KiB long. The empty string is a
 // valid key.
+//
+// No call uses the memory of a key, tag, name, value or slice argument after it
+// returns, even if it was canceled, and returned maps and errors hold copies of
+// the keys. Strings from a framework that reuses their bytes, such as Fiber, are
+// therefore safe to pass. A load can outlive its caller, however, and keeps the
+// values of the caller's context. A value that a loader returns belongs to the
+// cache.
 //
 // Returned values may be shared with other callers and must not be modified,
 // unless [Options].Clone is set.
@@ -102,7 +111,7 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		hasLoader:  opts.Load != nil || opts.LoadMany != nil,
 	}
 	c.near = near.New[V](0, n.local.Clock.Elapsed)
-	if err := n.store.Namespaces.Register(name, c.register); err != nil {
+	if err := n.store.Namespaces.Register(strings.Clone(name), c.register); err != nil {
 		return nil, err
 	}
 	n.limits.SetLocal(c.ns, opts.MaxBytes)
@@ -298,7 +307,7 @@ func (c *Cache[V]) getSlow(
 	readStart := c.n.local.Clock.Elapsed()
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		r = c.engine.Find(ctx, c.ns, key, read.Options{Load: load, Lease: true}, 0)
+		r = c.find(ctx, key, read.Options{Load: load, Lease: true})
 	}
 	if c.endRead(c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
 		return v, SourceNone, c.wrapError(key, r.Err)
@@ -393,19 +402,30 @@ func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
 	c.ns.RecordRead(key, 1)
 }
 
+// find reads a key through the engine, which gets a copy of the key. A local hit
+// in a Linearizable cache needs no copy.
+func (c *Cache[V]) find(ctx context.Context, key string, o read.Options) read.Result {
+	if c.linear {
+		if r := c.n.linear.FindLocal(c.ns, key); r.Found {
+			return r
+		}
+	}
+	return c.engine.Find(ctx, c.ns, strings.Clone(key), o, 0)
+}
+
 // findEntry reads the encoded entry of a key. It bypasses the near cache and
 // does not call the loader.
 func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		r = c.engine.Find(ctx, c.ns, key, read.Options{}, 0)
+		r = c.find(ctx, key, read.Options{})
 	}
 	c.endRead(c.n.local.Pauses.Since(start), key, &r)
 	return r
 }
 
 // findMany reads the encoded entries of keys, bypassing the near cache. The
-// results are in the order of keys.
+// results are in the order of keys. The engine may keep the keys.
 func (c *Cache[V]) findMany(ctx context.Context, keys []string, o read.Options) (results []read.Result) {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
@@ -547,12 +567,13 @@ func (c *Cache[V]) LookupMany(ctx context.Context, keys []string) (map[string]V,
 
 // getMany implements GetMany and LookupMany.
 func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[string]V, error) {
+	keys = clone.Packed(keys)
 	values := make(map[string]V, len(keys))
 	type missing struct {
 		near, token uint64
 		owned       bool
 	}
-	var missedKeys []string
+	missedKeys := keys[:0]
 	var misses []missing // parallel to missedKeys
 	failed := make(map[string]error)
 	addValue := func(key string, shared V) {
@@ -574,11 +595,14 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 			continue
 		}
 		if misses == nil {
-			missedKeys, misses = make([]string, 0, len(keys)-i), make([]missing, 0, len(keys)-i)
+			misses = make([]missing, 0, len(keys)-i)
 		}
 		generation := c.near.Generation(hash)
 		missedKeys = append(missedKeys, key)
 		misses = append(misses, missing{hash, generation, c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))})
+	}
+	if len(misses) == 0 && len(failed) == 0 {
+		return values, nil
 	}
 	start := c.n.local.Clock.Elapsed()
 	var spent time.Duration // time spent on loads; set only if a load timed out
@@ -641,7 +665,7 @@ func (c *Cache[V]) Refresh(ctx context.Context, key string) (v V, err error) {
 	if err := c.checkWritable(ctx); err != nil {
 		return v, c.wrapError(key, err)
 	}
-	r := c.n.reader.Refresh(ctx, c.ns, key)
+	r := c.n.reader.Refresh(ctx, c.ns, strings.Clone(key))
 	c.near.Invalidate(key)
 	switch {
 	case r.Err != nil:

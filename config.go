@@ -11,6 +11,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/engine/group"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/peer"
@@ -285,8 +286,9 @@ func (c Config) withDefaults() (Config, error) {
 // fillDefaults sets the unset fields of c to their defaults, and copies the
 // slices and TLS configuration that c shares with the caller.
 func (c *Config) fillDefaults() {
-	c.Join = append([]string(nil), c.Join...)
-	c.AcceptSecrets = append([]string(nil), c.AcceptSecrets...)
+	clone.InPlace(&c.Name, &c.Listen, &c.Advertise, &c.Path, &c.Zone, &c.Secret, &c.SnapshotDir)
+	c.Join = clone.Strings(c.Join)
+	c.AcceptSecrets = clone.Strings(c.AcceptSecrets)
 	if c.Name == "" {
 		c.Name, _ = os.Hostname()
 		c.Name = c.Name[:min(len(c.Name), protocol.MaxNameBytes)]

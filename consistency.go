@@ -156,6 +156,10 @@ func (c *Cache[V]) chooseEngine(reg *store.Registration, hits *read.HitOptions) 
 }
 
 // An engine implements the reads and writes of one consistency model.
+//
+// An engine may keep its arguments, except for the value of a Borrowed write, so
+// a Cache passes copies of its caller's keys. The keys of one FindMany share an
+// allocation; see clone.Packed.
 type engine interface {
 	Find(ctx context.Context, ns *store.Namespace, key string, o read.Options, spent time.Duration) read.Result
 	FindMany(ctx context.Context, ns *store.Namespace, keys []string, o read.Options) []read.Result

@@ -7,6 +7,7 @@ import (
 	"iter"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -44,7 +45,8 @@ func (c *Cache[V]) LookupEntry(ctx context.Context, key string) (Entry[V], bool,
 // a [*KeysError].
 func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string]Entry[V], error) {
 	entries, failed := make(map[string]Entry[V], len(keys)), make(map[string]error)
-	valid := make([]string, 0, len(keys))
+	keys = clone.Packed(keys)
+	valid := keys[:0]
 	for _, key := range keys {
 		if err := checkKey(key); err != nil {
 			failed[key] = err

@@ -182,7 +182,11 @@ func keysError(errs map[string]error) error {
 	if len(errs) == 0 {
 		return nil
 	}
-	return &KeysError{Errs: errs}
+	e := &KeysError{Errs: make(map[string]error, len(errs))}
+	for key, err := range errs {
+		e.Errs[strings.Clone(key)] = err // The caller may reuse the memory of its keys.
+	}
+	return e
 }
 
 // A ConfigError reports an invalid [Config] or [Options]. It lists all

@@ -24,7 +24,8 @@ import (
 )
 
 // A near cache hit must not allocate, a local store hit may allocate only the
-// value, and a Set may allocate only its write record and the encoded value.
+// value, and a Set may allocate only its write record, a copy of the key and the
+// encoded value.
 func TestAllocations(t *testing.T) {
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)
@@ -43,8 +44,8 @@ func TestAllocations(t *testing.T) {
 	require.Zero(t, int(testing.AllocsPerRun(1000, getText)))
 
 	value := make([]byte, 128)
-	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 1)
-	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 2)
+	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 2)
+	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 3)
 
 	node.memory.LimitNear(bytes.ns.Registration.Load(), 1)
 	node.memory.LimitNear(texts.ns.Registration.Load(), 1)

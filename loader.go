@@ -4,9 +4,10 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"slices"
+	"strings"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/repair"
@@ -16,20 +17,23 @@ import (
 
 // This file adapts the typed loaders in Options to package internal/engine/load,
 // which works with encoded values.
+//
+// A loader gets separate copies of its keys. A cached value that contains its key
+// would otherwise keep all keys of a GetMany in memory.
 
 // load calls the user's loader for one key and encodes the result.
 func (c *Cache[V]) load(ctx context.Context, key string) protocol.Loaded {
 	if c.opts.Load == nil {
 		return c.loadMany(ctx, []string{key})[key]
 	}
-	v, err := c.opts.Load(ctx, key)
+	v, err := c.opts.Load(ctx, strings.Clone(key))
 	return c.loadResult(key, v, err)
 }
 
 // loadMany calls Options.LoadMany and encodes the results. The returned map has
 // an element for every key.
 func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]protocol.Loaded {
-	values, err := c.opts.LoadMany(ctx, slices.Clone(keys))
+	values, err := c.opts.LoadMany(ctx, clone.Strings(keys))
 	outcomes := make(map[string]protocol.Loaded, len(keys))
 	for _, key := range keys {
 		v, ok := values[key]

@@ -3,6 +3,7 @@ package peercache
 import (
 	"context"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -41,6 +42,7 @@ func (c *Cache[V]) reload(
 	case found.LoadErr != nil: // The entry is a fallback, so the load has just failed.
 		return v, false, c.wrapError(key, found.LoadErr)
 	}
+	key = strings.Clone(key) // The load and the substitute keep the key.
 	e := &found.Entry
 	if s, ok := c.substitutes.Get(key, e.Version()); ok && !c.n.store.Tags.CoversEntry(&s) {
 		if !s.IsValue() {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/engine/replication"
@@ -207,6 +208,9 @@ func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
 			w.Err = err
 		}
 		return
+	}
+	for _, w := range writes {
+		w.Key = strings.Clone(w.Key) // The engine may keep the key.
 	}
 	c.engine.Write(ctx, c.ns, writes)
 	for _, w := range writes {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
@@ -12,6 +13,7 @@ import (
 // from [Options].TagsFor. A write that exceeds a limit fails with [ErrTooLarge]
 // and changes nothing. Linearizable caches do not support tags.
 func WithTags(tags ...string) SetOption {
+	tags = clone.Packed(tags)
 	return func(o *setOptions) { o.tags = append(o.tags, tags...) }
 }
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"runtime/debug"
+	"strings"
 	"time"
 
 	pb "github.com/golang/groupcache/groupcachepb"
@@ -228,6 +229,7 @@ func (b *binding) handleGetError(ctx context.Context, key string, err error) (st
 // for a key share one getter call. Callers wait at most LoadTimeout, even if
 // the getter ignores its context.
 func (b *binding) loadLocally(ctx context.Context, key string) (string, error) {
+	key = strings.Clone(key) // The load may outlive the caller.
 	limit := b.options().LoadTimeout
 	timeout := time.NewTimer(limit)
 	defer timeout.Stop()

@@ -10,7 +10,6 @@ import (
 	"net"
 	"net/http"
 	"path"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,6 +18,7 @@ import (
 	"github.com/golang/groupcache/consistenthash"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/clone"
 )
 
 const (
@@ -153,13 +153,14 @@ func (r *registry) newPool(self string, o *HTTPPoolOptions) *HTTPPool {
 	if o != nil {
 		p.opts = *o
 	}
+	clone.InPlace(&p.self, &p.opts.BasePath)
 	if p.opts.BasePath == "" {
 		p.opts.BasePath = defaultBasePath
 	}
 	if p.opts.Replicas == 0 {
 		p.opts.Replicas = defaultReplicas
 	}
-	p.urls.advertised, p.urls.known = parsePeer(self)
+	p.urls.advertised, p.urls.known = parsePeer(p.self)
 	p.prefix = p.urls.advertised.prefix
 	p.setPeersLocked(nil)
 	if err := checkBasePath(p.opts.BasePath); err != nil {
@@ -234,9 +235,10 @@ func (p *HTTPPool) Set(peers ...string) {
 // setPeersLocked records the peer list and rebuilds the hash ring, the getters
 // and the dial settings. p.mu must be held.
 func (p *HTTPPool) setPeersLocked(peers []string) {
+	peers = clone.Strings(peers)
 	if len(peers) > 0 {
 		// An empty list leaves the previous peers in place as seeds.
-		p.peers = slices.Clone(peers)
+		p.peers = peers
 	}
 	p.ring = consistenthash.New(p.opts.Replicas, p.opts.HashFn)
 	p.ring.Add(peers...)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -129,6 +130,7 @@ func (r *registry) newGroup(name string, cacheBytes int64, getter Getter, opts G
 	if exists {
 		panic("duplicate registration of group " + name)
 	}
+	name, opts.Errors = strings.Clone(name), slices.Clone(opts.Errors)
 	g := &Group{r: r, name: name, cacheBytes: cacheBytes, getter: getter, opts: opts}
 	if onGroup != nil {
 		onGroup(g)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/testing/borrow"
 	"github.com/peercache/peercache/lru"
 )
 
@@ -66,4 +67,18 @@ func TestClose(t *testing.T) {
 	require.False(t, ok)
 	require.ErrorIs(t, s.Set("k", nil), lru.ErrClosed)
 	require.Zero(t, s.Stats().Bytes)
+}
+
+func TestArgumentsAreNotKept(t *testing.T) {
+	var l borrow.Lender
+	s := lru.New(lru.Options{})
+	defer s.Close()
+	require.NoError(t, s.Set(l.String("a"), l.Bytes("1")))
+	require.NoError(t, s.SetTTL(l.String("b"), l.Bytes(strings.Repeat("2", 1<<20)), time.Hour))
+	s.Get(l.String("missing"))
+	s.Append(l.Bytes("prefix"), l.String("a"))
+	s.Delete(l.String("c"))
+	require.Empty(t, l.Kept())
+	value, _ := s.Get("a")
+	require.Equal(t, "1", string(value))
 }

@@ -96,7 +96,7 @@ func NewCluster(t testing.TB, n int, mutate ...func(i int, c *peercache.Config))
 		t.Fatalf("peercachetest: NewCluster: invalid node count %d", n)
 	}
 	c := &Cluster{
-		Network: NewNetwork(), t: t, mutate: mutate, seed: placementSeed(t),
+		Network: NewNetwork(), t: t, mutate: slices.Clone(mutate), seed: placementSeed(t),
 		starts: make(map[int]int), pendingHosts: make(map[string]string),
 	}
 	c.Network.Strict(c.onUnknownHost)

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/borrow"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/raw"
 )
@@ -88,4 +89,20 @@ func TestConstructedValueIsStoredAsBytes(t *testing.T) {
 		_, err = raw.Decode[any](got, nil)
 		require.ErrorContains(t, err, "need Options.Codec")
 	})
+}
+
+func TestArgumentsAreNotKept(t *testing.T) {
+	var l borrow.Lender
+	node, err := peercache.Start(t.Context(), peercache.Config{})
+	require.NoError(t, err)
+	defer node.Close()
+	cache, err := peercache.New(node, l.String("c"), peercache.Options[raw.Value]{Codec: raw.Codec{}})
+	require.NoError(t, err)
+	v, err := raw.Codec{}.Decode(l.Bytes("value"))
+	require.NoError(t, err)
+	require.NoError(t, cache.Set(t.Context(), l.String("k"), raw.Value{Data: l.Bytes("value")}))
+	require.Empty(t, l.Kept())
+	stored, err := cache.Get(t.Context(), "k")
+	require.NoError(t, err)
+	require.Equal(t, v, stored)
 }

@@ -15,8 +15,8 @@ import (
 )
 
 // TestRemoteGetAllocations checks that a remote Get allocates only the reply
-// buffer, plus a copy of the value if the value is small. The node that serves
-// the request must not allocate.
+// buffer and a copy of the key, plus a copy of the value if the value is small.
+// The node that serves the request must not allocate.
 func TestRemoteGetAllocations(t *testing.T) {
 	ctx := t.Context()
 	drainSyncPools()
@@ -25,7 +25,7 @@ func TestRemoteGetAllocations(t *testing.T) {
 	cache, err := peercache.New(client, "bytes", peercache.Options[[]byte]{})
 	require.NoError(t, err)
 
-	for size, limit := range map[int]float64{128: 2, 4 << 10: 1, 24 << 10: 1} {
+	for size, limit := range map[int]float64{128: 3, 4 << 10: 2, 24 << 10: 2} {
 		require.NoError(t, cache.Set(ctx, "some key", make([]byte, size)))
 		// Background goroutines allocate during some runs, so take the minimum.
 		fewest := math.Inf(1)
@@ -55,7 +55,7 @@ func TestRemoteSetAllocations(t *testing.T) {
 	// Retry, because writes allocate more just after a join, and background
 	// goroutines allocate during some runs.
 	require.Eventually(t, func() bool {
-		return testing.AllocsPerRun(1, func() { err = cache.Set(ctx, "some key", value) }) <= 50 && err == nil
+		return testing.AllocsPerRun(1, func() { err = cache.Set(ctx, "some key", value) }) <= 51 && err == nil
 	}, time.Minute, time.Millisecond)
 }
 

@@ -39,6 +39,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/base/task"
 )
 
@@ -171,6 +172,7 @@ func watch(cfg Config, dial dialFunc) (*Watcher, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
+	clone.InPlace(&cfg.Service, &cfg.Namespace, &cfg.Port, (*string)(&cfg.IPFamily), &cfg.ServiceAccountDir)
 	host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
 	if host == "" || port == "" {
 		return nil, ErrNotInCluster

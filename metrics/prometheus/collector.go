@@ -13,6 +13,7 @@ package peercacheprom
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -154,7 +155,7 @@ var (
 // The "peer" label holds a member's [peercache.Config].Name. Members with the
 // same name are combined into one series.
 func NewCollector(nodes ...*peercache.Node) prometheus.Collector {
-	return collector(nodes)
+	return collector(slices.Clone(nodes))
 }
 
 type collector []*peercache.Node

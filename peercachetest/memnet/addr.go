@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"os"
 	"strconv"
+	"strings"
 	"syscall"
 )
 
@@ -48,12 +49,12 @@ func hostName(s string) string {
 }
 
 // canonical returns the canonical form of host if it is an IP address. Other
-// names are returned unchanged.
+// names are copied, so that the network can keep the result.
 func canonical(host string) string {
 	if ip, err := netip.ParseAddr(host); err == nil {
 		return ip.Unmap().String()
 	}
-	return host
+	return strings.Clone(host)
 }
 
 func unspecified(host string) bool {

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -185,9 +186,13 @@ func (nw *Network) LookupHost(ctx context.Context, name string) ([]string, error
 // no records are given, the name no longer has SRV records. A target must be
 // spelled exactly like the host or the name that it refers to.
 func (nw *Network) SetSRV(name string, records ...net.SRV) {
+	records = slices.Clone(records)
+	for i := range records {
+		records[i].Target = strings.Clone(records[i].Target)
+	}
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
-	nw.services[canonical(name)] = slices.Clone(records)
+	nw.services[canonical(name)] = records
 }
 
 // LookupSRV returns the records registered with [Network.SetSRV], in the order

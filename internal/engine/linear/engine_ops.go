@@ -160,6 +160,26 @@ func (s *Engine) entryFromLoad(
 	return c, nil
 }
 
+// FindLocal is the fast path of Find. It returns the zero Result unless this
+// member can serve a value from its own memory. It does not keep key.
+func (s *Engine) FindLocal(ns *store.Namespace, key string) read.Result {
+	l := s.start()
+	p := l.placement.Load()
+	if p == nil {
+		return read.Result{}
+	}
+	q := protocol.LinearGet{CacheKey: protocol.CacheKey{Cache: ns.Name, Key: key}, Generation: p.Generation}
+	stored, ok := l.readLocal(&l.shards[shardOf(q.CacheKey)], &q)
+	if !ok || !stored.IsValue() {
+		return read.Result{}
+	}
+	e := stored.toWire(l.Clock.Elapsed())
+	if e.CodecID == codec.BytesID {
+		e.Value = bytes.Clone(e.Value) // The caller may modify the bytes.
+	}
+	return read.Result{Found: true, Local: true, Entry: s.toCacheEntry(&e)}
+}
+
 func (s *Engine) toCacheEntry(c *protocol.LinearEntry) protocol.Entry {
 	e := protocol.Entry{
 		Order:   version.Order{Load: c.Version(), Write: c.Version()},

@@ -282,6 +282,9 @@ func (l *Caches) evaluate(q *protocol.LinearWrite, current *entry) (*entry, erro
 	}
 	e := fromWire(q.LinearEntry, l.Clock.Elapsed())
 	e.Flags &^= protocol.FlagPending
+	if q.LoadID != 0 {
+		e.Key = strings.Clone(e.Key) // The key may share its memory with a whole batch.
+	}
 	if q.KeepTTL && exists {
 		e.expires = current.expires
 	}

@@ -4,6 +4,7 @@ import (
 	"container/list"
 	"context"
 	"errors"
+	"strings"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -81,6 +82,7 @@ func (t *failureTable) put(f *failure, maxBytes int64) {
 	if t.byKey == nil {
 		t.byKey = make(map[cacheKey]*list.Element)
 	}
+	f.key = strings.Clone(f.key) // The key may share its memory with a whole batch.
 	f.size = int64(failureOverhead + len(f.key) + len(f.err.Error()))
 	t.byKey[f.cacheKey] = t.order.PushBack(f)
 	for t.bytes += f.size; t.bytes > maxBytes && t.order.Len() > 1; {
