@@ -17,6 +17,7 @@ import (
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -251,7 +252,7 @@ func (c *Cache[V]) Close() error {
 // With [Options].StaleIfError, Get may return a value that is past its TTL
 // instead of an error. [Cache.GetFrom] reports when it does.
 func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
-	e, hash := c.hits.Near(key)
+	e, hash := c.hits.Near(ctx, key)
 	switch {
 	case e == nil:
 		v, from, err := c.getSlow(ctx, hash, key, c.hasLoader)
@@ -281,7 +282,7 @@ func orNotFound(from Source, err error) error {
 // get implements GetFrom and Lookup. For a missing key it returns SourceNone
 // and a nil error.
 func (c *Cache[V]) get(ctx context.Context, key string, load bool) (V, Source, error) {
-	e, hash := c.hits.Near(key)
+	e, hash := c.hits.Near(ctx, key)
 	if e != nil {
 		return c.cloneWithSource(SourceNear, c.near.Value(e))
 	}
@@ -292,7 +293,7 @@ func (c *Cache[V]) get(ctx context.Context, key string, load bool) (V, Source, e
 func (c *Cache[V]) getSlow(
 	ctx context.Context, hash uint64, key string, load bool,
 ) (v V, from Source, err error) {
-	if v, shared, ok := c.getFromStore(hash, key); shared {
+	if v, shared, ok := c.getFromStore(ctx, hash, key); shared {
 		return c.cloneWithSource(SourceStore, v)
 	} else if ok {
 		return v, SourceStore, nil
@@ -309,7 +310,7 @@ func (c *Cache[V]) getSlow(
 	if r.Err == nil {
 		r = c.find(ctx, key, read.Options{Load: load, Lease: true})
 	}
-	if c.endRead(c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
+	if c.endRead(ctx, c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
 		return v, SourceNone, c.wrapError(key, r.Err)
 	}
 	if !r.Found {
@@ -331,7 +332,10 @@ func (c *Cache[V]) getSlow(
 // getFromStore reads a key from the local store. ok is false if this node
 // cannot serve the read by itself. shared reports whether v was also added to
 // the near cache.
-func (c *Cache[V]) getFromStore(hash uint64, key string) (v V, shared, ok bool) {
+func (c *Cache[V]) getFromStore(ctx context.Context, hash uint64, key string) (v V, shared, ok bool) {
+	if c.hits.Declines(ctx) {
+		return v, false, false
+	}
 	var hit read.LocalHit
 	var size int
 	if p, raw := any(&v).(*[]byte); raw && c.codecID == codec.BytesID {
@@ -391,15 +395,17 @@ func (c *Cache[V]) beginRead(ctx context.Context) (start clock.Instant, r read.R
 	return c.n.local.Pauses.Instant(), r
 }
 
-// endRead records a finished read in the statistics. If the read found no value
-// and the cache has been closed, it sets r.Err to ErrClosed instead.
-func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
+// endRead records a finished read in the statistics, and for the loader that has
+// made the read, if any. If the read found no value and the cache has been closed,
+// it sets r.Err to ErrClosed instead.
+func (c *Cache[V]) endRead(ctx context.Context, took time.Duration, key string, r *read.Result) {
 	if !r.Found && c.ctx.Err() != nil {
 		r.Err = ErrClosed
 		return
 	}
 	c.n.reader.RecordGet(c.ns, took, r)
 	c.ns.RecordRead(key, 1)
+	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 }
 
 // find reads a key through the engine, which gets a copy of the key. A local hit
@@ -420,7 +426,7 @@ func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 	if r.Err == nil {
 		r = c.find(ctx, key, read.Options{})
 	}
-	c.endRead(c.n.local.Pauses.Since(start), key, &r)
+	c.endRead(ctx, c.n.local.Pauses.Since(start), key, &r)
 	return r
 }
 
@@ -435,7 +441,7 @@ func (c *Cache[V]) findMany(ctx context.Context, keys []string, o read.Options) 
 	}
 	took := c.n.local.Pauses.Since(start)
 	for i := range results {
-		c.endRead(took, keys[i], &results[i])
+		c.endRead(ctx, took, keys[i], &results[i])
 	}
 	return results
 }
@@ -475,7 +481,7 @@ func (c *Cache[V]) storeNear(
 	if expires == 0 || expires > readStart { // skip a value that has already expired
 		if v, size, ok := c.nearValue(hash, generation, v, r); ok {
 			c.near.Put(hash, key, v, generation, near.Copy{
-				Size: size, Expires: expires, Timestamp: e.Version().Timestamp(), Lease: r.Lease, Tags: e.Tags(),
+				Size: size, Expires: expires, Timestamp: e.AsOf(), Lease: r.Lease, Tags: e.Tags(), TagEpoch: r.TagEpoch,
 			})
 		}
 	}
@@ -550,6 +556,8 @@ func (c *Cache[V]) wrapError(key string, err error) error {
 // GetMany is like [Cache.Get] for several keys, and sends one request to each
 // owner. Keys that have no value are omitted from the result. If some keys
 // fail, GetMany returns the remaining values together with a [*KeysError].
+// Keys that must be loaded may take a second request, so that the cached values
+// are returned even if ctx ends during the loads.
 //
 // GetMany waits at most [Options].LoadTimeout for all loads together. Keys that
 // are not loaded by then fail with a load timeout. Each owner runs up to 4
@@ -585,7 +593,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	}
 	c.n.local.Pauses.CoarseNow()
 	for i, key := range keys {
-		e, hash := c.hits.Near(key)
+		e, hash := c.hits.Near(ctx, key)
 		if e != nil {
 			addValue(key, c.near.Value(e))
 			continue
@@ -649,9 +657,9 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 //
 // If the load fails, Refresh returns a [*LoadError] and leaves the entry in
 // place. If the key is written during the load, the write wins and Refresh
-// returns its value. Refresh can also return a [*PartialWriteError] or any
-// error of [Cache.Get]. It fails if the cache has no loader in this process or
-// is [Linearizable].
+// returns its value. A [Cache.Touch] does not count as such a write. Refresh can
+// also return a [*PartialWriteError] or any error of [Cache.Get]. It fails if the
+// cache has no loader in this process or is [Linearizable].
 func (c *Cache[V]) Refresh(ctx context.Context, key string) (v V, err error) {
 	switch {
 	case c.linear:
@@ -666,6 +674,7 @@ func (c *Cache[V]) Refresh(ctx context.Context, key string) (v V, err error) {
 		return v, c.wrapError(key, err)
 	}
 	r := c.n.reader.Refresh(ctx, c.ns, strings.Clone(key))
+	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 	c.near.Invalidate(key)
 	switch {
 	case r.Err != nil:

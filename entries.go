@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clone"
+	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -92,9 +93,9 @@ func (c *Cache[V]) newEntry(stored *protocol.Entry) (e Entry[V], err error) {
 // Touch resets the expiry of key to ttl from now, and gives the value a new
 // version. If ttl is 0, the value no longer expires. The value keeps its tags.
 // It now counts as a written value instead of a loaded one, so
-// [Options].RefreshAfter and SourceLag no longer apply to it. Touch returns
-// [ErrNotFound] if the key has no value. Otherwise it fails for
-// the same reasons as [Cache.Set].
+// [Options].RefreshAfter no longer applies to it. Touch does not extend a value
+// beyond a limit set by [Options].SourceLag. It returns [ErrNotFound] if the key
+// has no value. Otherwise it fails for the same reasons as [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
 	_, err := c.touch(ctx, key, ttl)
 	return err
@@ -130,7 +131,7 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 		}
 		e := &r.Entry
 		w := replication.NewWrite(protocol.Write{
-			Key: key, CodecID: e.CodecID, Value: e.Value,
+			Key: key, Flags: protocol.FlagTouched, CodecID: e.CodecID, Value: e.Value,
 			TTL: o.ttl, Idle: c.opts.IdleTTL, StaleIfError: c.opts.StaleIfError, Tags: e.Tags(),
 			Cond: true, Base: e.Version(),
 		})
@@ -199,6 +200,9 @@ func (c *Cache[V]) scanPage(
 		return nil, from, c.scanError(err)
 	}
 	found, next, err := c.engine.Scan(ctx, c.ns, from, max(limit, 1), values)
+	for i, reads := 0, load.ReadsFrom(ctx); reads != nil && i < len(found); i++ {
+		reads.Add(c.ns, &found[i].Entry)
+	}
 	return found, next, c.scanError(err)
 }
 

@@ -113,9 +113,9 @@ func TestNearHitsDetectPause(t *testing.T) {
 		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration) { c.near.Clear() })
 		time.Sleep(2 * limit) // the CPU cycle counter needs real time to pass
 		for range most - 1 {
-			c.hits.Near("k")
+			c.hits.Near(t.Context(), "k")
 		}
-		hit, _ := c.hits.Near("k")
+		hit, _ := c.hits.Near(t.Context(), "k")
 		require.Nil(t, hit)
 	}
 }

@@ -41,7 +41,8 @@ func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]proto
 		case ok:
 			outcomes[key] = c.loadResult(key, v, nil)
 		case err != nil:
-			outcomes[key] = c.loadResult(key, v, err)
+			// Even ErrNotFound is a failure, because it does not say which key is absent.
+			outcomes[key] = c.loaderFailure(key, err)
 		default:
 			outcomes[key] = c.loadResult(key, v, ErrNotFound)
 		}
@@ -52,20 +53,13 @@ func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]proto
 // loadResult converts a loader's return values to the form that is stored and
 // sent to peers.
 func (c *Cache[V]) loadResult(key string, v V, err error) protocol.Loaded {
-	if err != nil {
-		if errors.Is(err, ErrNotFound) {
-			l := protocol.Loaded{Absent: true, TTL: shorten(c.opts.NegativeTTL, c.opts.TTLJitter)}
-			l.SourceLag = c.opts.SourceLag
-			return l
-		}
-		for i, s := range c.opts.Errors {
-			if errors.Is(err, s) {
-				return protocol.Loaded{Err: &protocol.SentinelError{
-					Index: i, Name: s.Error(), Text: err.Error(), Local: protocol.AsLocalError(err),
-				}}
-			}
-		}
-		return c.loadFailure(key, err)
+	switch {
+	case errors.Is(err, ErrNotFound):
+		l := protocol.Loaded{Absent: true, TTL: shorten(c.opts.NegativeTTL, c.opts.TTLJitter)}
+		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
+		return l
+	case err != nil:
+		return c.loaderFailure(key, err)
 	}
 	value, err := codec.Encode(c.codec, nil, v)
 	if err != nil {
@@ -117,6 +111,18 @@ func shorten(d time.Duration, maxShare float64) time.Duration {
 		return d
 	}
 	return max(d-time.Duration(float64(min(d, protocol.MaxTTL))*maxShare*rand.Float64()), 1)
+}
+
+// loaderFailure is like loadFailure, but also recognizes Options.Errors.
+func (c *Cache[V]) loaderFailure(key string, err error) protocol.Loaded {
+	for i, s := range c.opts.Errors {
+		if errors.Is(err, s) && !errors.Is(s, ErrNotFound) {
+			return protocol.Loaded{Err: &protocol.SentinelError{
+				Index: i, Name: s.Error(), Text: err.Error(), Local: protocol.AsLocalError(err),
+			}}
+		}
+	}
+	return c.loadFailure(key, err)
 }
 
 // loadFailure returns the result of a load whose loader, Codec or TagsFor failed

@@ -301,7 +301,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 		Shards:  n.shards,
 		Reader:  n.reader,
 		Writer:  n.writer,
-		Tags:    n.store.Tags,
+		Client:  cfg.Client,
 		Linear:  n.linear,
 		Secrets: cfg.secrets(),
 	}

@@ -38,14 +38,18 @@ type Options[V any] struct {
 	//
 	// ctx does not have the caller's deadline, and a running load continues
 	// after its callers have been canceled. ctx is canceled after LoadTimeout,
-	// when the cache is closed, or when the key is written. A loader may read
-	// other keys from any cache, and should pass ctx so that cycles fail with
-	// [ErrLoadCycle]. See docs/CONFIGURATION.md for details.
+	// when the cache is closed, or 500 ms after the key is written.
+	//
+	// A loader may read other keys from any cache, and must pass ctx to these
+	// reads. Cycles then fail with [ErrLoadCycle], and the result does not outlive
+	// a Clear or the SourceLag of its inputs; see "Derived values" in
+	// docs/DATABASES.md.
 	Load func(ctx context.Context, key string) (V, error)
 
 	// LoadMany optionally loads several keys in one call. GetMany uses it, and
 	// so does Get if Load is nil. Keys that are missing from the returned map
-	// are treated as not found, or as failed if the error is not nil.
+	// are treated as not found, or as failed if the error is not nil. That
+	// includes ErrNotFound, so omit an absent key instead of returning that error.
 	LoadMany func(ctx context.Context, keys []string) (map[string]V, error)
 
 	// LoadManyMax is the maximum number of keys per call of LoadMany. If zero,
@@ -118,8 +122,10 @@ type Options[V any] struct {
 	// them. Each value's RefreshAfter is shortened by up to 10% at random.
 	//
 	// Any read of the key can trigger a refresh, including [Cache.Lookup].
-	// Refreshes are batched with LoadMany if the primary has that loader. They
-	// count against MaxLoads, and yield to loads that callers wait for.
+	// Refreshes are batched with LoadMany if it is set. A node runs at most 64
+	// loader calls for refreshes at a time. They also count against MaxLoads, and
+	// yield to loads that callers wait for.
+	//
 	// RefreshAfter requires a loader and must be less than a nonzero TTL. If zero,
 	// values are not refreshed.
 	RefreshAfter time.Duration

@@ -62,7 +62,7 @@ func (n *Node) serve(
 	case protocol.OpGet:
 		reply = n.reader.ServeGet(ctx, from.Incarnation, req, progress)
 	case protocol.OpDelegatedResult:
-		reply = n.reader.ServeDelegated(req)
+		reply = n.reader.ServeDelegated(from.Incarnation, req)
 	case protocol.OpGetMany:
 		reply = n.reader.ServeGetMany(ctx, from.Incarnation, req, progress)
 	case protocol.OpScan:
@@ -79,6 +79,8 @@ func (n *Node) serve(
 		reply = n.writer.ServeWatermark(ctx, from, req)
 	case protocol.OpDeleteTags:
 		reply = n.writer.ServeDeleteTags(ctx, req)
+	case protocol.OpPushTags:
+		reply = n.shards.ServePushTags(from, req)
 	case protocol.OpSyncTags:
 		reply = n.shards.ServeSyncTags(from, req)
 	case protocol.OpInvalidate:

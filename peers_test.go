@@ -34,12 +34,9 @@ func FuzzServe(f *testing.F) {
 	require.NoError(f, err)
 	w := &protocol.Write{Key: "here", OpID: 9, Value: []byte("later"), Cond: true, TTL: time.Minute}
 	get := protocol.Get{Mode: protocol.GetLoad, CanLoad: true, Cache: "c", Key: "here"}
-	delegated := protocol.DelegatedResult{
-		Cache:  "c",
-		Key:    "here",
-		Flight: 7,
-		Loaded: protocol.Loaded{Value: []byte("lent")},
-	}
+	delegated := protocol.DelegateReport{Cache: "c", Running: []uint64{6}, Results: []protocol.DelegatedResult{
+		{Key: "here", Flight: 7, Loaded: protocol.Loaded{Value: []byte("lent")}},
+	}}
 	many := protocol.GetMany{
 		Load: true, Policy: protocol.ReadPolicy{Intent: protocol.RefreshNow},
 		Cache: "c", Keys: []string{"here", "absent"},
@@ -90,6 +87,7 @@ func FuzzServe(f *testing.F) {
 		protocol.OpEvicted:        (&protocol.Evicted{Cache: "c", Key: "here"}).Append(nil),
 		protocol.OpConsistency:    []byte("c"),
 		protocol.OpDeleteTags:     deleteTags.Encode(),
+		protocol.OpPushTags:       (&protocol.TagPage{Seq: 1}).Encode(),
 		protocol.OpSyncTags:       protocol.SyncTags{After: 1, Digest: 2}.Encode(),
 		protocol.OpReport:         {},
 		protocol.OpExtendDeadline: wire.AppendUint64(nil, 9),

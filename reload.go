@@ -1,6 +1,7 @@
 package peercache
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -44,7 +45,7 @@ func (c *Cache[V]) reload(
 	}
 	key = strings.Clone(key) // The load and the substitute keep the key.
 	e := &found.Entry
-	if s, ok := c.substitutes.Get(key, e.Version()); ok && !c.n.store.Tags.CoversEntry(&s) {
+	if s, ok := c.substitutes.Get(key, e.Version()); ok && !c.n.store.Tags.MayCover(&s) {
 		if !s.IsValue() {
 			return v, false, nil
 		} else if v, err = c.decode(&s); err == nil {
@@ -79,7 +80,7 @@ func (c *Cache[V]) keepReloaded(ctx context.Context, key string, old *protocol.E
 	fill := r.Fill
 	if r.Found && c.n.memory.CheckWrite(fill.Value) == nil && c.substitutes.MayReplace(key, replaceInterval) {
 		w := protocol.Write{Key: key, Cond: true, Base: old.Version()}
-		if fill.Tags != "" || fill.RefreshAfter != 0 || fill.SourceLag != 0 {
+		if fill.Tags != "" || fill.RefreshAfter != 0 || fill.SourceLag != 0 || fill.Inputs.Lag != 0 {
 			// Tags, RefreshAfter and SourceLag need the entry to be stored as a load and
 			// not as a write. Delete the entry, so that the next read loads it normally.
 			w.Flags = protocol.FlagTombstone
@@ -99,7 +100,7 @@ func (c *Cache[V]) keepReloaded(ctx context.Context, key string, old *protocol.E
 	if age := c.n.local.HLC.Age(old.Version().Timestamp()); fill.SourceLag != 0 && age < fill.SourceLag+clock.MaxSkew {
 		lifetime = min(lifetime, fill.SourceLag+clock.MaxSkew-age)
 	}
-	c.substitutes.Put(key, old.Version(), r.Entry, lifetime)
+	c.substitutes.Put(key, old.Version(), r.Entry, min(lifetime, cmp.Or(fill.Inputs.Lag, lifetime)))
 }
 
 // An undecodable is the result of a read whose entry could not be decoded as a V,

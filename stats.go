@@ -62,9 +62,9 @@ type Stats struct {
 	// Hedges is the number of requests that were also sent to a second owner
 	// because the first owner was slow.
 	Hedges int64
-	// TagOverflows is the number of times that this node has forgotten the oldest
-	// deletions of [Cache.DeleteTag] to make room for new ones. Each overflow evicts
-	// all tagged entries that are older than the forgotten deletions.
+	// TagOverflows is the number of times that this node has discarded the older
+	// tagged entries of a cache, because it had missed calls of [Cache.DeleteTag]
+	// that other members no longer remembered.
 	TagOverflows int64
 
 	// Views is the number of views that this node has installed. Each change of
@@ -152,7 +152,7 @@ func (n *Node) Stats() Stats {
 		PartialWrites:  n.replicator.PartialCount(),
 		PartitionHeals: repair.PartitionHeals,
 		Hedges:         n.peers.Hedges.Load(),
-		TagOverflows:   n.store.Tags.Overflows(),
+		TagOverflows:   n.shards.TagOverflows(),
 		Views:          v.Serial + 1,
 		LastViewChange: v.Since,
 		ClockSkewed:    n.local.Skew.Skewed(),

@@ -42,10 +42,9 @@ func (e Entry[V]) KeepTags() SetOption {
 // round trips to every member, however, so a member that does not respond delays
 // it until the failure detector has removed that member.
 //
-// Each member remembers at least the last 49,000 deleted tags, for all caches
-// together. The number is lower if its [Config].MaxBytes is below 192 MiB. When
-// any member has to forget a deletion, the whole cluster evicts all tagged
-// entries that are older than that deletion, whatever their tags; see
+// The memory of the entries is freed in the background. Members remember only the
+// most recent deletions. A member that is cut off for longer therefore discards
+// its older tagged entries of the cache, whatever their tags; see
 // [Stats].TagOverflows. Unlike Delete, DeleteTag does not end an
 // [Options].ErrorBackoff, because a failed load has no tags.
 //
@@ -86,8 +85,8 @@ func (c *Cache[V]) keptTags(key string, tags protocol.Tags, old V) (protocol.Tag
 	if tags == "" {
 		return "", nil
 	}
-	derived, err := c.tagsOf(key, old, "", nil)
-	return tags.Without(derived), err
+	computed, err := c.tagsOf(key, old, "", nil)
+	return tags.Without(computed), err
 }
 
 // tagsOf returns the tags for a value: the kept tags, the named tags, and the

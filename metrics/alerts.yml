@@ -82,8 +82,8 @@ groups:
         expr: sum by (job) (increase(peercache_tag_overflows_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the table of deleted tags overflowed"
-          description: Tagged entries that are older than the forgotten deletions were evicted, including written entries. No deleted value is served. If the hit ratio suffers, delete fewer distinct tags, or raise MaxBytes on members that have less than 192 MiB.
+          summary: "{{ $labels.job }}: a member missed too many tag deletions"
+          description: After a pause, a partition or a restart, the member discarded its older tagged entries, including written entries. It copies them again from replicas that stayed connected. No deleted value is served.
 
       - alert: PeercacheNoLease
         expr: min by (job) (peercache_group_lease unless peercache_group_epoch == 0) == 0

@@ -188,8 +188,8 @@ type Clock struct {
 type Memory struct {
 	Bytes    int64 `json:"bytes"`     // current usage in bytes
 	MaxBytes int64 `json:"max_bytes"` // memory limit, from Config.MaxBytes
-	// TagOverflows is the number of times that the table of deleted tags was
-	// full, which evicts older tagged entries.
+	// TagOverflows is the number of times that the member has discarded older
+	// tagged entries because it had missed too many deletions of tags.
 	TagOverflows int64 `json:"tag_overflows"`
 }
 

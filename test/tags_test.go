@@ -394,9 +394,7 @@ func TestAntiEntropySpreadsDeletion(t *testing.T) {
 		n := clustertest.InternalsOf(c.Nodes[2])
 		tag, err := protocol.TagOf(n.Namespace("things").Keyspace, "ada")
 		require.NoError(t, err)
-		n.Store.Tags.Merge(protocol.TagDeletions{
-			Rows: []protocol.TagRow{{Tag: tag, DeletedAt: n.Local.HLC.Next().Time}},
-		})
+		n.Store.Tags.Merge([]protocol.TagRow{{Tag: tag, DeletedAt: n.Local.HLC.Next().Time}})
 		time.Sleep(3 * time.Second)
 		c.requireGone(taggedKeys...)
 	})
@@ -457,27 +455,6 @@ func TestSnapshotKeepsDeletions(t *testing.T) {
 		restored.deleteTag(0, "eve")
 		restored.requireGone(append(taggedKeys, "eve/1")...)
 		restored.requireAll("bob/1", "old")
-	})
-}
-
-// TestTagTableOverflow checks that an overflow evicts the older tagged entries, and
-// neither revives a deleted entry nor affects other entries.
-func TestTagTableOverflow(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
-		d := &databaseCluster{Cluster: c, t: t, caches: clustertest.NewCaches(t, c, peercache.Options[string]{
-			TagsFor: tagByPrefix,
-		})}
-		d.setAll("ada/1", "bob/1", "untagged")
-		d.deleteTag(0, "ada")
-		for _, tag := range numberedKeys("tag", 400) {
-			d.deleteTag(0, tag)
-		}
-		d.setAll("eve/1")
-		require.NotZero(t, c.Nodes[0].Stats().TagOverflows)
-		d.requireGone("ada/1", "bob/1")
-		d.requireAll("untagged", "old")
-		d.requireAll("eve/1", "old")
 	})
 }
 

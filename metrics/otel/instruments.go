@@ -79,7 +79,7 @@ var observed = []struct {
 	},
 	{
 		"peercache.tag.overflows", counter, "{overflow}",
-		"Overflows of the table of deleted tags, each of which evicts older tagged entries",
+		"Times that a member discarded older tagged entries because it had missed too many tag deletions",
 	},
 	{
 		"peercache.limit", upDownCounter, "By",

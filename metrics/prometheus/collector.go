@@ -54,7 +54,7 @@ var (
 		"Refreshes that failed.",
 		"cache")
 	tagOverflows = describe("tag_overflows_total",
-		"Overflows of the table of deleted tags, each of which evicts older tagged entries.")
+		"Times that a member discarded older tagged entries because it had missed too many tag deletions.")
 	entries = describe("entries",
 		"Number of entries in the store and in the near cache.",
 		"cache", "tier")

@@ -26,7 +26,6 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/state/local"
-	"github.com/peercache/peercache/internal/state/tagtable"
 	"github.com/peercache/peercache/snapshot"
 )
 
@@ -41,7 +40,7 @@ type Backup struct {
 	Shards  *repair.Shards
 	Reader  *read.Reader
 	Writer  *replication.Writer
-	Tags    *tagtable.Table
+	Client  bool     // whether this node is a client
 	Linear  Linear   // access to the linearizable caches
 	Secrets []string // decryption secrets; the first also encrypts new files
 
@@ -58,8 +57,10 @@ type writeJob struct {
 	*Backup
 	snapshot.Options
 	start      time.Duration
-	wantShards int    // number of shards in a complete snapshot
-	tagSeq     uint64 // sequence number up to which the tag table has been written
+	wantShards int // number of shards in a complete snapshot
+	// tagSeqs maps a member to the sequence number up to which its tag table has
+	// been written.
+	tagSeqs map[uint64]uint64
 
 	fileSem chan struct{}     // held while a shard is written, which may be slow
 	file    *snapfile.Writer  // guarded by fileSem
@@ -71,7 +72,10 @@ type writeJob struct {
 func (b *Backup) Write(
 	ctx context.Context, to io.Writer, o snapshot.Options, unthrottled bool,
 ) (info snapshot.Info, err error) {
-	w := &writeJob{Backup: b, Options: o, start: b.Local.Clock.Elapsed(), fileSem: make(chan struct{}, 1)}
+	w := &writeJob{
+		Backup: b, Options: o, start: b.Local.Clock.Elapsed(),
+		tagSeqs: make(map[uint64]uint64), fileSem: make(chan struct{}, 1),
+	}
 	h := snapfile.Header{
 		Node:        b.Local.Name,
 		Incarnation: b.Local.Incarnation,

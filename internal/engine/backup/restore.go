@@ -42,6 +42,7 @@ type restoreJob struct {
 	validUntil time.Time
 	send       func(ctx context.Context, shard int, parts []protocol.Restore) (protocol.RestoreResponse, error)
 	sendTags   func(context.Context, protocol.TagDeletions) error
+	tagDigest  uint64 // see protocol.Restore.TagDigest
 
 	mu      sync.Mutex
 	info    snapshot.RestoreInfo // guarded by mu
@@ -140,10 +141,15 @@ func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool
 	var wg sync.WaitGroup
 	limit := make(chan struct{}, restoreConcurrency)
 	var err error
-	for ctx.Err() == nil {
+	for first := true; ctx.Err() == nil; first = false {
 		var s *snapfile.Shard
 		if s, err = r.file.Next(); err != nil {
 			break
+		}
+		if first && s.TagDeletions != nil {
+			for _, w := range selectTags(*s.TagDeletions, r.Caches).Watermarks {
+				r.tagDigest += w.Hash()
+			}
 		}
 		if s.Linear || s.TagDeletions != nil {
 			if err := r.restorePage(ctx, s); err != nil {
@@ -284,7 +290,7 @@ func (r *restoreJob) buildRequests(
 	}
 	head := protocol.AppendSyncHead(nil, s.Number, s.VersionVector)
 	head = protocol.AppendSyncTail(head, s.Number, watermarks, nil)
-	q := protocol.Restore{ID: rand.Uint64(), Partial: len(r.Caches) > 0, DryRun: r.DryRun}
+	q := protocol.Restore{ID: rand.Uint64(), Partial: len(r.Caches) > 0, DryRun: r.DryRun, TagDigest: r.tagDigest}
 	var parts []protocol.Restore
 	for from := 0; from < len(records) || len(parts) == 0; q.Part++ {
 		to := from
@@ -338,7 +344,7 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 	e.Expires, e.MaxExpires = convert(e.Expires), convert(e.MaxExpires)
 	if m := e.Meta; m != nil {
 		e.Meta = new(*m)
-		e.Meta.StaleAt, e.Meta.RefreshAt = convert(m.StaleAt), convert(m.RefreshAt)
+		e.Meta.StaleAt, e.Meta.RefreshAt, e.Meta.LagEnd = convert(m.StaleAt), convert(m.RefreshAt), convert(m.LagEnd)
 	}
 	return ""
 }

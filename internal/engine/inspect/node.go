@@ -36,7 +36,7 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 			Off:      s.Local.Skew.Skewed(),
 			Pauses:   s.Local.Pauses.Check(),
 		},
-		Memory: report.Memory{Bytes: bytes, MaxBytes: limit, TagOverflows: s.Store.Tags.Overflows()},
+		Memory: report.Memory{Bytes: bytes, MaxBytes: limit, TagOverflows: s.Shards.TagOverflows()},
 		Shards: report.Shards{
 			Owned:   owned,
 			Primary: primary,

@@ -72,7 +72,6 @@ func TestReportDuringSourceOutage(t *testing.T) {
 	})
 }
 
-// A negative entry that has replaced a value outlives its TTL as a tombstone.
 func TestInspectExpiredNegativeEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), peercachetest.NewCluster(t, 1)
@@ -86,6 +85,6 @@ func TestInspectExpiredNegativeEntry(t *testing.T) {
 		require.ErrorIs(t, err, peercache.ErrNotFound)
 		require.Equal(t, report.Negative, c.Nodes[0].InspectKey(ctx, "users", "k")[0].State)
 		time.Sleep(2 * time.Second)
-		require.Equal(t, report.Deleted, c.Nodes[0].InspectKey(ctx, "users", "k")[0].State)
+		require.Equal(t, report.Nothing, c.Nodes[0].InspectKey(ctx, "users", "k")[0].State)
 	})
 }

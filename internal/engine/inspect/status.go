@@ -236,7 +236,7 @@ func (s *Inspector) localKeyState(cache, key string) *report.Holder {
 	switch {
 	case isStale && e.IsValue():
 		h.State = report.Stale
-	case isStale, e.IsTombstone(): // A stale negative entry acts as a tombstone.
+	case e.IsTombstone():
 		h.State = report.Deleted
 	case e.Flags&protocol.FlagNegative != 0:
 		h.State = report.Negative

@@ -2,8 +2,10 @@ package linear
 
 import (
 	"context"
+	"maps"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -13,6 +15,58 @@ import (
 // maxConcurrentWrites limits the number of concurrent writes issued by one
 // Clear or Restore call.
 const maxConcurrentWrites = 64
+
+// A clearTable tracks the Clears of one cache that are in progress. The zero value
+// is ready to use, and is safe for concurrent use.
+//
+// A Clear deletes one key after another. In the meantime, a loader could read a key
+// that is about to be deleted, and store a derived value under a key that has been
+// deleted already. A derived value whose load begins during a Clear is therefore
+// not stored, and serves only the calls that began before the load.
+type clearTable struct {
+	mu        sync.Mutex
+	deadlines map[uint64]time.Duration // by ID of the Clear
+}
+
+// clearTimeout is how long after its last request a Clear counts as failed.
+const clearTimeout = time.Minute
+
+func (t *clearTable) setDeadline(id uint64, deadline time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.deadlines == nil {
+		t.deadlines = make(map[uint64]time.Duration)
+	}
+	if t.deadlines[id] = deadline; deadline == 0 {
+		delete(t.deadlines, id)
+	}
+}
+
+func (t *clearTable) inProgress(now time.Duration) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	maps.DeleteFunc(t.deadlines, func(_ uint64, deadline time.Duration) bool { return deadline <= now })
+	return len(t.deadlines) > 0
+}
+
+// endClear tells the members that a Clear has ended. It waits for their replies
+// unless ctx is done.
+func (l *Caches) endClear(ctx context.Context, cache string, id uint64) {
+	p, done := l.placement.Load(), make(chan struct{})
+	if p != nil && l.Go(func(ctx context.Context) {
+		defer close(done)
+		var wg sync.WaitGroup
+		for _, m := range p.possibleReaders() {
+			wg.Go(func() { _, _ = l.scanAt(ctx, m, &protocol.LinearScan{Scan: protocol.Scan{Cache: cache}, ClearID: id}) })
+		}
+		wg.Wait()
+	}) {
+		select {
+		case <-done:
+		case <-ctx.Done():
+		}
+	}
+}
 
 // Clear deletes every key currently in the cache and invalidates the loads in
 // flight, so that their results are not stored.
@@ -28,9 +82,11 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 	if err := l.abandoned.BeforeClear(ctx, cache); err != nil {
 		return err
 	}
+	id := newID()
+	defer l.endClear(ctx, cache, id)
 	for retry := false; ; retry = true {
 		startPlacement := l.placement.Load()
-		if err := l.deleteAll(ctx, cache, retry); err != nil {
+		if err := l.deleteAll(ctx, cache, id, retry); err != nil {
 			return err
 		}
 		// Evict after deleting. By then, loads that started before Clear have
@@ -44,8 +100,8 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 
 // deleteAll scans the cache on the primaries and deletes each key once. If
 // onlyEvictable is set, it skips entries that are not evictable.
-func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool) error {
-	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache, Limit: protocol.MaxScanKeys}, ForClear: true}
+func (l *Caches) deleteAll(ctx context.Context, cache string, id uint64, onlyEvictable bool) error {
+	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache, Limit: protocol.MaxScanKeys}, ForClear: true, ClearID: id}
 	for {
 		found, next, err := l.scan(ctx, q)
 		if err != nil {

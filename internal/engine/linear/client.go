@@ -56,9 +56,14 @@ type GetResult struct {
 // Get reads a key. If the key is missing and loader is not nil, Get loads it,
 // or waits for a load that is already in flight. The returned value is shared
 // and must not be modified.
-func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (got GetResult, err error) {
+func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (GetResult, error) {
+	return l.get(ctx, n, loader, nil)
+}
+
+// get is like Get, but uses batchLoader if it is not nil and the primary allows it.
+func (l *Caches) get(ctx context.Context, n protocol.CacheKey, loader, batchLoader Loader) (got GetResult, err error) {
 	shardID := shardOf(n)
-	q := protocol.LinearGet{CacheKey: n}
+	q := protocol.LinearGet{CacheKey: n, Batched: batchLoader != nil}
 	if loader != nil {
 		q.LoadID = newID()
 	}
@@ -68,7 +73,10 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 			return GetResult{stored.toWire(l.Clock.Elapsed()), stored.IsValue(), true, false}, nil
 		}
 	}
-	restarts := 0
+	if chain := peer.ChainFromContext(ctx); chain != nil {
+		q.Nested, q.WaitLimit = true, load.BatchWaitLimit(chain, ring.Keyspace(n.Cache))
+	}
+	restarts, skipped := 0, false
 	err = l.callOwners(ctx, shardID, true, 0, func(
 		p *placement, to ring.Member, primaryOnly bool,
 	) (protocol.Response, error) {
@@ -79,8 +87,12 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 		return l.readHedged(ctx, p, to, &q)
 	}, func(a *protocol.Response) error {
 		switch a.Kind {
-		case protocol.ResponseLoad:
-			got.LinearEntry, err = l.runLoad(ctx, n, a.Entry.OpID, loader, restarts < load.MaxRestarts)
+		case protocol.ResponseLoad, protocol.ResponseLoadInBatch:
+			chosen := loader
+			if a.Kind == protocol.ResponseLoadInBatch && q.Batched {
+				chosen = batchLoader
+			}
+			got.LinearEntry, err = l.runLoad(ctx, n, a.Entry.OpID, chosen, restarts < load.MaxRestarts)
 			if err == errInvalidated {
 				restarts++
 				q.LoadID = newID()
@@ -89,6 +101,12 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 			got.Found, got.Loaded = err == nil && got.IsValue(), true
 			return err
 		case protocol.ResponseEntry:
+			if a.Entry.Flags&protocol.FlagDerived != 0 && !skipped {
+				// The load began during a Clear, and this call may have begun after the
+				// Clear. The next load begins after this call; see clearTable.
+				skipped, q.AwaitedLoad = true, 0
+				return errRetry
+			}
 			got.LinearEntry, got.Found = a.Entry, a.Entry.IsValue()
 		case protocol.ResponseLoading:
 			q.AwaitedLoad = a.Entry.OpID

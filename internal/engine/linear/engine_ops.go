@@ -26,27 +26,28 @@ import (
 // concurrently.
 const maxConcurrentKeys = 1024
 
-// forEachConcurrently calls f for each index in [0, count), at most
-// maxConcurrentKeys at a time, and waits for all calls to return.
-func forEachConcurrently(count int, f func(i int)) {
+// forEachConcurrently calls f for each index in [0, count), and waits for all
+// calls to return. It runs maxConcurrentKeys calls at a time, or more if that is
+// necessary to start all calls within the given time. Zero means no time limit.
+func forEachConcurrently(count int, within time.Duration, f func(i int)) {
 	if count == 1 {
 		f(0)
 		return
 	}
-	sem := make(chan struct{}, maxConcurrentKeys)
+	pacer := load.NewPacer(count, maxConcurrentKeys, within)
 	var wg sync.WaitGroup
 	for i := range count {
-		sem <- struct{}{}
+		_, done := pacer.Next()
 		wg.Go(func() {
-			defer func() { <-sem }()
+			defer done()
 			f(i)
 		})
 	}
 	wg.Wait()
 }
 
-// A loadFunc loads the value of a key.
-type loadFunc func(ctx context.Context, key string) protocol.Loaded
+// A beginFunc starts the load of a key.
+type beginFunc func(key string) load.Pending
 
 // Find reads a key. If o.Load is set and the key is missing, the key is loaded
 // by just one of the callers in the cluster that are requesting it.
@@ -56,10 +57,7 @@ type loadFunc func(ctx context.Context, key string) protocol.Loaded
 func (s *Engine) Find(
 	ctx context.Context, ns *store.Namespace, key string, o read.Options, _ time.Duration,
 ) read.Result {
-	start := time.Now()
-	return s.find(ctx, ns, key, o.Load, func(loading context.Context, key string) protocol.Loaded {
-		return s.Loader.Begin(loading, ns, key)[0].Wait(loading, ctx, start)
-	})
+	return s.find(ctx, ns, key, o.Load, time.Now(), nil)
 }
 
 // FindMany is like Find, but reads several keys. Missing keys are passed to the
@@ -67,6 +65,9 @@ func (s *Engine) Find(
 func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o read.Options) []read.Result {
 	start := time.Now()
 	results := make([]read.Result, len(keys))
+	// Calls of Load depend on each other too, if they exceed the concurrency limit.
+	reg := ns.Loader()
+	batches := reg != nil && reg.LoadMany != nil && len(keys) > 1 || len(keys) > load.Concurrency
 	b := &loadBatch{
 		unresolved: len(keys),
 		waiting:    make(map[string]chan load.Pending),
@@ -74,23 +75,27 @@ func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []strin
 			return s.Loader.Begin(ctx, ns, keys...)
 		},
 	}
-	forEachConcurrently(len(keys), func(i int) {
+	forEachConcurrently(len(keys), load.WithinDeadline(ctx, ns.LoadTimeout()/2), func(i int) {
 		keyDone := sync.OnceFunc(b.keyDone)
 		defer keyDone()
-		results[i] = s.find(ctx, ns, keys[i], o.Load, func(loading context.Context, key string) protocol.Loaded {
-			return b.add(key, keyDone).Wait(loading, ctx, start)
-		})
+		var beginInBatch beginFunc
+		if batches {
+			beginInBatch = func(key string) load.Pending { return b.add(key, keyDone) }
+		}
+		results[i] = s.find(ctx, ns, keys[i], o.Load, start, beginInBatch)
 	})
 	return results
 }
 
+// find reads one key for a call that began at start. beginInBatch is nil unless the
+// key can be loaded together with other keys.
 func (s *Engine) find(
-	ctx context.Context, ns *store.Namespace, key string, load bool, loadKey loadFunc,
+	ctx context.Context, ns *store.Namespace, key string, mayLoad bool, start time.Time, beginInBatch beginFunc,
 ) read.Result {
-	if load {
+	if mayLoad {
 		chain := peer.ChainFromContext(ctx)
 		if chain.Contains(ns.Keyspace, key) { // the loader is requesting its own key
-			r := s.find(ctx, ns, key, false, nil)
+			r := s.find(ctx, ns, key, false, start, nil)
 			if r.Err == nil && !r.Found {
 				r.Err = protocol.ErrLoadCycle
 			}
@@ -98,14 +103,16 @@ func (s *Engine) find(
 		}
 		defer chain.Yield()()
 	}
-	var loadEntry Loader
-	// loaded is the result of a local load. It is set by loadEntry before Get
+	// loaded is the result of a local load. It is set by the Loader before get
 	// returns the loaded value.
 	var loaded protocol.Loaded
-	if load {
-		loadEntry = func(ctx context.Context) (protocol.LinearEntry, error) {
+	loaderFor := func(begin beginFunc) Loader {
+		if !mayLoad || begin == nil {
+			return nil
+		}
+		return func(loading context.Context) (protocol.LinearEntry, error) {
 			reg := ns.Loader()
-			l := loadKey(ctx, key)
+			l := begin(key).Wait(loading, ctx, start)
 			if l.Err != nil && (reg == nil || reg.Ctx.Err() != nil) {
 				// The local cache is closed, but another node may be able to load
 				// the key.
@@ -115,10 +122,11 @@ func (s *Engine) find(
 			return s.entryFromLoad(ns, key, &l)
 		}
 	}
-	got, err := s.start().Get(ctx, protocol.CacheKey{Cache: ns.Name, Key: key}, loadEntry)
+	alone := loaderFor(func(key string) load.Pending { return s.Loader.Begin(ctx, ns, key)[0] })
+	got, err := s.start().get(ctx, protocol.CacheKey{Cache: ns.Name, Key: key}, alone, loaderFor(beginInBatch))
 	if err != nil {
 		reg := ns.Registration.Load() // nil if the cache has been closed
-		if load && reg != nil && reg.LoadOnQuorumLoss &&
+		if mayLoad && reg != nil && reg.LoadOnQuorumLoss &&
 			errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrLoad) {
 			return s.Reader.Reload(ctx, ns, key, 0)
 		}
@@ -156,6 +164,14 @@ func (s *Engine) entryFromLoad(
 		c.Flags, c.TTL = protocol.FlagTransient, 0
 	case l.TTL < 0:
 		c.Flags, c.TTL = protocol.FlagTransient, 0
+	}
+	if lag := l.Inputs.Lag; lag < 0 {
+		c.Flags, c.TTL = c.Flags|protocol.FlagTransient, 0
+	} else if c.Flags == 0 || c.TTL != 0 {
+		c.TTL = protocol.Earlier(c.TTL, lag)
+	}
+	if l.Tags != "" { // The only possible tag is protocol.DerivedTag.
+		c.Flags |= protocol.FlagDerived
 	}
 	return c, nil
 }
@@ -264,7 +280,7 @@ func (b *loadBatch) flush() {
 // write.
 func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write) {
 	start, l := s.Local.Clock.Elapsed(), s.start()
-	forEachConcurrently(len(writes), func(i int) {
+	forEachConcurrently(len(writes), 0, func(i int) {
 		w := writes[i]
 		q := &protocol.LinearWrite{
 			Cond:    w.Cond,
@@ -273,14 +289,14 @@ func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*repli
 			LinearEntry: protocol.LinearEntry{
 				CacheKey:   protocol.CacheKey{Cache: ns.Name, Key: w.Key},
 				OpID:       w.OpID,
-				Flags:      w.Flags,
+				Flags:      w.Flags & protocol.FlagTombstone,
 				CodecID:    w.CodecID,
 				Value:      w.Value,
 				Extensions: w.Extensions,
 				TTL:        min(w.TTL, protocol.MaxTTL),
 			},
 		}
-		if w.Flags == 0 && ns.CanLoad() {
+		if q.Flags == 0 && ns.CanLoad() {
 			q.Flags = protocol.FlagEvictable
 		}
 		v, err := l.Change(ctx, q)

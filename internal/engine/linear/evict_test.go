@@ -175,7 +175,7 @@ func TestNoEvictionWhileKeyIsLocked(t *testing.T) {
 func TestClearEndsARestoreFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newTestCluster(t, 3).all()[0]
-		require.NoError(t, l.deleteAll(t.Context(), "c", false))
+		require.NoError(t, l.deleteAll(t.Context(), "c", 0, false))
 		require.ErrorIs(t, l.restoreEntry(t.Context(), set("a", "1").LinearEntry, false), errInUse)
 	})
 }

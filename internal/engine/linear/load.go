@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
@@ -30,6 +31,48 @@ type loadCall struct {
 	done     chan struct{}     // closed once response is set
 	response protocol.Response // result, or ResponseRetry if the load was abandoned
 	finished bool              // whether done is closed; guarded by shard.mu
+
+	start       time.Duration
+	batched     bool // whether the key may share a loader call with other keys
+	duringClear bool // whether the load began during a Clear of its cache
+	// older is an earlier load of the key for which a loader could not wait. It
+	// remains valid for as long as this load does.
+	older *loadCall
+}
+
+// validLoad returns the load of a key with the given ID, or nil if the load has
+// been invalidated. sh.mu must be held.
+func (sh *shard) validLoad(n protocol.CacheKey, id uint64) *loadCall {
+	f := sh.loadsByKey[n]
+	for f != nil && f.id != id {
+		f = f.older
+	}
+	return f
+}
+
+// beginLoad registers a load for the sender of q. older is the key's current load
+// if it must remain valid. sh.mu must be held.
+func (l *Caches) beginLoad(sh *shard, q *protocol.LinearGet, older *loadCall) *loadCall {
+	overlaps := 0
+	for f := older; f != nil; f = f.older {
+		overlaps++
+	}
+	f := &loadCall{
+		requester: q.LoadID, id: newID(), done: make(chan struct{}), start: l.Clock.Elapsed(), older: older,
+		batched:     q.Batched && overlaps < load.MaxOverlappingBatches,
+		duringClear: l.Usage(q.Cache).clears.inProgress(l.Clock.Elapsed()),
+	}
+	if sh.loadsByKey == nil {
+		sh.loadsByKey, sh.loadsByID = make(map[protocol.CacheKey]*loadCall), make(map[uint64]*loadCall)
+	}
+	sh.loadsByKey[q.CacheKey], sh.loadsByID[f.id] = f, f
+	return f
+}
+
+// mustNotServe reports whether the sender of q needs a load of its own. Waiting for
+// a batch could deadlock; see load/nested.go.
+func (f *loadCall) mustNotServe(q *protocol.LinearGet, now time.Duration) bool {
+	return q.Nested && f.requester != q.LoadID && now-f.start >= q.WaitLimit && f.batched && !f.finished
 }
 
 // delegationTimeout is how long the primary waits for a keepalive from the
@@ -107,18 +150,16 @@ func (l *Caches) serveRead(ctx context.Context, q *protocol.LinearGet) protocol.
 		// Keep waiting for the same load even if the key has been written
 		// since, because the read started before that write.
 		f := sh.loadsByID[q.AwaitedLoad]
-		if f == nil || f.isStale(now) {
+		if f == nil || f.isStale(now) || f.mustNotServe(q, now) {
 			f = sh.loadsByKey[q.CacheKey]
 		}
 		if f == nil || f.isStale(now) {
 			if f != nil {
 				f.abandon()
 			}
-			f = &loadCall{requester: q.LoadID, id: newID(), done: make(chan struct{})}
-			if sh.loadsByKey == nil {
-				sh.loadsByKey, sh.loadsByID = make(map[protocol.CacheKey]*loadCall), make(map[uint64]*loadCall)
-			}
-			sh.loadsByKey[q.CacheKey], sh.loadsByID[f.id] = f, f
+			f = l.beginLoad(sh, q, nil)
+		} else if f.mustNotServe(q, now) {
+			f = l.beginLoad(sh, q, f)
 		}
 		// This requester is the caller chosen to run the load. If it was chosen
 		// on an earlier request, the response to that request was lost, so send
@@ -127,11 +168,11 @@ func (l *Caches) serveRead(ctx context.Context, q *protocol.LinearGet) protocol.
 			f.deadline = now + delegationTimeout
 			sh.scheduleSweep(f.deadline)
 			sh.mu.Unlock()
-			return protocol.Response{
-				Kind:  protocol.ResponseLoad,
-				Epoch: q.Epoch,
-				Entry: protocol.LinearEntry{OpID: f.id},
+			a := protocol.Response{Kind: protocol.ResponseLoad, Epoch: q.Epoch, Entry: protocol.LinearEntry{OpID: f.id}}
+			if f.batched {
+				a.Kind = protocol.ResponseLoadInBatch
 			}
+			return a
 		}
 		sh.mu.Unlock()
 		return awaitLoad(ctx, f, q.Epoch)
@@ -145,7 +186,7 @@ func (l *Caches) renewLoad(sh *shard, q *protocol.LinearGet) protocol.Response {
 	defer sh.mu.Unlock()
 	if f := sh.loadsByID[q.LoadID]; f != nil && !f.finished {
 		f.deadline = l.Clock.Elapsed() + delegationTimeout
-		if sh.loadsByKey[q.CacheKey] != f {
+		if sh.validLoad(q.CacheKey, f.id) == nil {
 			return protocol.Response{Kind: protocol.ResponseAbsent, Epoch: q.Epoch}
 		}
 	}
@@ -238,6 +279,8 @@ func (l *Caches) finishLoad(sh *shard, q *protocol.LinearWrite, e *entry, err er
 		// The primary has changed or the loading node cannot continue. Another
 		// caller may still be able to load the key.
 		f.abandon()
+	} else if f.duringClear && q.Flags&protocol.FlagDerived != 0 && q.LoadErr == nil {
+		f.finish(protocol.Response{Kind: protocol.ResponseEntry, Entry: q.LinearEntry}) // keeps FlagDerived
 	} else if err != nil {
 		f.finish(protocol.Response{Kind: protocol.ResponseFailed, Err: err})
 	} else {

@@ -12,7 +12,8 @@ type Usage struct {
 
 	// inUse reports whether the cache has been modified since the group was
 	// created. Restoring a snapshot does not count as a modification.
-	inUse atomic.Bool
+	inUse  atomic.Bool
+	clears clearTable
 }
 
 // Usage returns the usage counters of a cache, creating them if necessary.

@@ -198,9 +198,10 @@ func (l *Caches) execute(
 		sh.mu.Unlock()
 		return v, errNotPrimary
 	}
-	if q.LoadID != 0 && (sh.loadsByKey[q.CacheKey] == nil || sh.loadsByKey[q.CacheKey].id != q.LoadID) {
-		// The key was written after the load started, so return the value
-		// without storing it.
+	f := sh.validLoad(q.CacheKey, q.LoadID)
+	if q.LoadID != 0 && (f == nil || f.duringClear && q.Flags&protocol.FlagDerived != 0) {
+		// The key was written after the load started, or the value may be derived from
+		// a cleared value. Return the value without storing it.
 		sh.mu.Unlock()
 		l.finishLoad(sh, q, next, nil)
 		return v, nil
@@ -281,7 +282,7 @@ func (l *Caches) evaluate(q *protocol.LinearWrite, current *entry) (*entry, erro
 		return nil, protocol.ErrNotFound // A negative result without a TTL is not cached.
 	}
 	e := fromWire(q.LinearEntry, l.Clock.Elapsed())
-	e.Flags &^= protocol.FlagPending
+	e.Flags &^= protocol.FlagPending | protocol.FlagDerived
 	if q.LoadID != 0 {
 		e.Key = strings.Clone(e.Key) // The key may share its memory with a whole batch.
 	}

@@ -27,6 +27,12 @@ func CursorOf(n protocol.CacheKey) protocol.Cursor {
 // cache name selects all caches.
 func (l *Caches) serveScan(ctx context.Context, q *protocol.LinearScan) protocol.LinearScanResponse {
 	a := protocol.LinearScanResponse{Epoch: l.redirect().Epoch}
+	if q.ClearID != 0 && q.ForClear {
+		l.Usage(q.Cache).clears.setDeadline(q.ClearID, l.Clock.Elapsed()+clearTimeout)
+	} else if q.ClearID != 0 {
+		l.Usage(q.Cache).clears.setDeadline(q.ClearID, 0)
+		return a
+	}
 	if q.ForClear {
 		// Mark the cache as in use, which stops any restore in progress.
 		l.Usage(q.Cache).inUse.Store(true)

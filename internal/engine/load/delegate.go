@@ -17,74 +17,102 @@ import (
 // cancelled or the peer has died. The primary therefore delegates the load to
 // the next waiting peer as well. The first result to arrive wins.
 
-// delegate assigns the load f, which the caller must have claimed, to the peer
-// d. It returns false if the load has ended, for example because another owner
-// already has the value.
-func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
-	if l.phaseOf(f) == preparing {
-		ctx, cancel := context.WithTimeout(ctx, maxCallDelay)
-		defer cancel()
-		l.prepare(ctx, []*flight{f})
+// delegate asks the requester to run loads that w has claimed.
+func (w *waiter) delegate(claimed []*joined) {
+	var unprepared []*flight
+	for _, f := range claimed {
+		if w.phaseOf(f.flight) == preparing {
+			unprepared = append(unprepared, f.flight)
+		}
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	f.phase, f.delegate = delegated, d
-	return !hasEnded(f)
+	ctx, cancel := context.WithTimeout(w.ctx, maxCallDelay)
+	defer cancel()
+	w.prepare(ctx, unprepared)
+
+	var loads []protocol.Delegation
+	w.mu.Lock()
+	for _, f := range claimed {
+		// A flight may have ended, for example because another owner has the value.
+		if f.phase, f.delegate = delegated, w.req.Delegate; !hasEnded(f.flight) && w.ctx.Err() == nil {
+			f.heardAt = w.local.Clock.Elapsed()
+			f.batch.markNested() // This node cannot see the reads of the peer's loader.
+			loads = append(loads, protocol.Delegation{
+				Index: f.index, Flight: f.id, Batched: f.batch != nil, Overlaps: f.superseded != nil,
+			})
+		}
+	}
+	w.mu.Unlock()
+	if len(loads) > 0 && !w.req.Delegate.Start(loads) {
+		w.delegateErr = fmt.Errorf("%w: cannot ask the requesting node to run its loader", protocol.ErrUnavailable)
+	}
 }
 
-// redelegate handles a repeated request from the member that is already running
-// the load f. It replaces the member's earlier request with d, and returns
-// false if f is not delegated to that member.
-//
-// A member has at most one request per key in flight. A new request therefore
-// means that the connection of the earlier request has broken, even if this
-// node has not detected that yet.
-func (l *Loader) redelegate(f *flight, d *Delegate) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if hasEnded(f) || d == nil || d.Member == 0 || f.delegate == nil || f.delegate.Member != d.Member {
+// redelegateLocked takes f over from an earlier request of the same member, and
+// reports whether there was such a request. The connection of that request may
+// have broken before the delegation arrived. If the delegation did arrive, the
+// member ignores its repetition.
+func (w *waiter) redelegateLocked(f *flight) bool {
+	d := w.req.Delegate
+	if d.Member == 0 || f.delegate == nil || f.delegate == d || f.delegate.Member != d.Member || w.mayDeadlockWith(f) {
 		return false
 	}
 	f.delegate = d
 	return true
 }
 
-// waitForDelegate asks d to run the load and waits for the result.
-func (l *Loader) waitForDelegate(ctx context.Context, f *flight, d *Delegate) Result {
-	err := fmt.Errorf("%w: cannot ask the requesting node to run its loader", protocol.ErrUnavailable)
-	if ctx.Err() == nil && d.Start(f.id) {
-		l.mu.Lock()
-		f.heardAt = l.local.Clock.Elapsed()
-		l.mu.Unlock()
-		select {
-		case <-f.ctx.Done():
-			return f.result
-		case <-ctx.Done():
+// releaseDelegations lets other waiters claim the loads that are still delegated
+// to this request. It releases them all at once, so that they remain one batch.
+func (w *waiter) releaseDelegations() {
+	if w.req.Delegate == nil {
+		return
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, f := range w.flights {
+		if f.delegate == w.req.Delegate {
+			f.releaseLocked()
 		}
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if f.delegate == d {
-		f.delegate = nil
-		f.unclaimed <- struct{}{}
-	}
-	if ctx.Err() != nil {
-		err = ctx.Err()
-	}
-	return Result{Err: err}
 }
 
-// KeepAlive records that a peer is still running a delegated load. It returns false
-// if the flight has ended, and the peer should then cancel the load.
-func (l *Loader) KeepAlive(id uint64) bool {
+func (f *flight) releaseLocked() {
+	f.delegate = nil
+	f.returnToken()
+}
+
+// isDelegateAliveLocked reports whether a peer is known to be running f.
+func (l *Loader) isDelegateAliveLocked(f *flight) bool {
+	return f.heardAt != 0 && l.local.Clock.Elapsed()-f.heardAt < 2*KeepaliveInterval
+}
+
+// HandleReport processes the report of the peer with the given incarnation on the
+// loads that were delegated to it. It returns the running flights that have
+// ended, which the peer should cancel.
+func (l *Loader) HandleReport(ns *store.Namespace, from uint64, report *protocol.DelegateReport) (ended []uint64) {
+	var flights []*flight
+	var outcomes []protocol.Loaded
 	l.mu.Lock()
-	defer l.mu.Unlock()
-	f := l.byID[id]
-	if f != nil {
-		f.heardAt = l.local.Clock.Elapsed()
-		l.renewDelegationLocked(f)
+	for _, id := range report.Running {
+		if f := l.byID[id]; f != nil {
+			f.heardAt = l.local.Clock.Elapsed()
+			l.renewDelegationLocked(f)
+		} else {
+			ended = append(ended, id)
+		}
 	}
-	return f != nil
+	for _, id := range report.Dropped {
+		if f := l.byID[id]; f != nil && f.delegate != nil && f.delegate.Member == from {
+			f.releaseLocked()
+		}
+	}
+	for _, r := range report.Results {
+		if f := l.byID[r.Flight]; f != nil && f.flightKey == (flightKey{cacheKey{ns, r.Key}, false}) {
+			flights, outcomes = append(flights, f), append(outcomes, r.Loaded)
+		}
+	}
+	l.mu.Unlock()
+	l.finish(ns, flights, outcomes)
+	return ended
 }
 
 // renewDelegationLocked restarts the timer that abandons f after
@@ -103,19 +131,6 @@ func (l *Loader) renewDelegationLocked(f *flight) {
 	})
 }
 
-// Complete ends a delegated flight with the result delivered by the peer. It
-// returns false if the flight has already ended.
-func (l *Loader) Complete(ns *store.Namespace, key string, id uint64, outcome protocol.Loaded) bool {
-	l.mu.Lock()
-	f := l.byID[id]
-	l.mu.Unlock()
-	if f == nil || f.flightKey != (flightKey{cacheKey{ns, key}, false}) {
-		return false
-	}
-	l.finish(ns, []*flight{f}, []protocol.Loaded{outcome})
-	return true
-}
-
 // AwaitForPeer waits for this node's load of a key on behalf of a peer. The
 // peer also considers itself the primary and is about to load the same key. The
 // waiting callback is called before AwaitForPeer blocks. The result is false if
@@ -125,14 +140,14 @@ func (l *Loader) Complete(ns *store.Namespace, key string, id uint64, outcome pr
 // incarnation loads the key. This prevents two members from waiting for each
 // other.
 func (l *Loader) AwaitForPeer(
-	ctx context.Context, ns *store.Namespace, key string, peer uint64, waiting func(),
+	ctx context.Context, ns *store.Namespace, key string, from uint64, waiting func(),
 ) (Result, bool) {
 	f := l.find(ctx, flightKey{cacheKey{ns, key}, false})
 	if f == nil {
 		return Result{}, false
 	}
 	defer l.leave(f)
-	if l.phaseOf(f) == preparing && l.local.Incarnation < peer {
+	if l.phaseOf(f) == preparing && l.local.Incarnation < from || f.mayWaitFor(ctx) {
 		return Result{}, false
 	}
 	waiting()

@@ -2,6 +2,7 @@ package load
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clock"
@@ -34,7 +35,7 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 		l.recordOutcomeLocked(f, &outcomes[i])
 		// Once the load of a Refresh has succeeded, the older loads of the key are
 		// outdated.
-		for outcomes[i].Err == nil && f.superseded != nil {
+		for outcomes[i].Err == nil && f.intent == protocol.RefreshNow && f.superseded != nil {
 			l.invalidateLocked(f.superseded)
 		}
 		l.endLocked(f, results[i])
@@ -59,51 +60,60 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 	if e.CodecID, e.Value = loaded.CodecID, loaded.Value; loaded.Absent {
 		e.Flags, e.Value = protocol.FlagNegative, nil
 	}
+	meta := protocol.Metadata{Tags: loaded.Tags}
+	if loaded.Inputs.Lag != 0 {
+		meta.LagEnd = max(now+loaded.Inputs.Lag, 1)
+	}
+	// The version of a Refresh may rise after its load has started; see overtakeTouch.
+	if asOf := l.inheritedAge(f.asOf, loaded); meta.Tags != "" && (asOf < f.asOf || f.intent == protocol.RefreshNow) {
+		meta.AsOf = asOf
+	}
 	if f.mode == Owner {
 		old, hasOld := l.store.Head(f.ns, f.key)
-		// A primary without an entry may have evicted the value that the replicas
-		// still have.
-		displaces := hasOld && !old.IsTombstone() || !hasOld && replacesValue
-		r.lagEnd = l.lagEnd(f.ns, order, loaded, old.Tags(), now)
-		if setLifetime(e, loaded, r.lagEnd, now) {
-			if loaded.Absent && (displaces || hasOld && !old.Order.IsWrite()) {
-				outlast(e, retention(&old, hasOld, now))
-			}
-			if l.storeFill(f, e) {
-				return Fill{Entry: *e, Removes: loaded.Absent && displaces}, true
-			}
+		displaces := hasOld && !old.IsTombstone()
+		if !hasOld {
+			// This node may have evicted a value that the replicas still have. If the key
+			// is absent, that value must not become a fallback.
+			displaces = replacesValue || loaded.Absent && loaded.StaleIfError != 0 && l.store.StatsOf(f.ns).Evictions > 0
 		}
-		if displaces {
+		if displaces && old.Order.Load.Compare(order.Load) < 0 {
+			e.Order.Write = order.Write.Successor()
+		}
+		meta.LagEnd = protocol.Earlier(meta.LagEnd, l.lagEnd(f, order.Write, loaded, &old, now))
+		if setLifetime(e, loaded, meta, now) && !l.store.Tags.MayHaveDropped(meta.Tags, f.asOf, 0) && l.storeFill(f, e) {
+			return Fill{Entry: *e, Removes: loaded.Absent && displaces}, true
+		}
+		if displaces || f.intent == protocol.RefreshNow {
 			fill = Fill{Removes: true, Entry: protocol.Entry{
-				Order: order, Flags: protocol.FlagTombstone, Expires: retention(&old, hasOld, now),
+				Order: e.Order, Flags: protocol.FlagTombstone, Expires: now + store.TombstoneTime,
 			}}
 			stored = l.storeFill(f, &fill.Entry)
+			e.Order = fill.Entry.Order
 		}
 	}
 	// Mark the entry as expired, so that no other member caches it.
-	e.SetExpiry(now, max(now, 1), 0)
-	e.Meta = protocol.Metadata{Tags: loaded.Tags}.OrNil()
+	e.SetLifetime(now, max(now, 1), 0, 0, meta)
 	return fill, stored
 }
 
 // setLifetime sets the expiry and the metadata of a loaded entry, and reports
-// whether the entry may be cached. lagEnd is the result of Loader.lagEnd.
-func setLifetime(e *protocol.Entry, loaded *protocol.Loaded, lagEnd, now time.Duration) (cacheable bool) {
-	if loaded.TTL < 0 || loaded.TTL == 0 && loaded.Absent || lagEnd != 0 && lagEnd <= now {
+// whether the entry may be cached.
+func setLifetime(e *protocol.Entry, loaded *protocol.Loaded, meta protocol.Metadata, now time.Duration) bool {
+	if loaded.TTL < 0 || loaded.TTL == 0 && loaded.Absent || meta.LagEnd != 0 && meta.LagEnd <= now {
 		return false
 	}
-	var end time.Duration
+	end := meta.LagEnd
 	if loaded.TTL > 0 {
-		end = now + min(loaded.TTL, protocol.MaxTTL)
-	}
-	meta, staleIfError := protocol.Metadata{Tags: loaded.Tags}, loaded.StaleIfError
-	if lagEnd != 0 {
-		end, staleIfError = protocol.Earlier(end, lagEnd), 0
+		end = protocol.Earlier(end, now+min(loaded.TTL, protocol.MaxTTL))
 	}
 	if at := now + loaded.RefreshAfter; loaded.RefreshAfter > 0 && (end == 0 || at < end) {
 		meta.RefreshAt = at
 	}
-	e.SetLifetime(now, end, loaded.Idle, staleIfError, meta)
+	if loaded.Absent {
+		e.SetLifetime(now, end, 0, 0, meta)
+	} else {
+		e.SetLifetime(now, end, loaded.Idle, loaded.StaleIfError, meta)
+	}
 	return true
 }
 
@@ -111,12 +121,13 @@ func setLifetime(e *protocol.Entry, loaded *protocol.Loaded, lagEnd, now time.Du
 // stored expiry times.
 const roundingMargin = 2 * time.Millisecond
 
-// lagEnd handles Options.SourceLag. If the load with the given order started so
-// soon after a change of its key that the source may not have had the change yet,
-// lagEnd returns the time at which the source will have caught up. Otherwise it
-// returns 0. oldTags are the tags of the entry that the load replaces.
+// lagEnd handles Options.SourceLag. If the load f started so soon after a change
+// of its key that the source may not have had the change yet, lagEnd returns the
+// time at which the source will have caught up. Otherwise it returns 0. base is
+// the key's Write version before the load, and old is the entry that the load
+// replaces, if any.
 func (l *Loader) lagEnd(
-	ns *store.Namespace, order version.Order, loaded *protocol.Loaded, oldTags protocol.Tags, now time.Duration,
+	f *flight, base version.Version, loaded *protocol.Loaded, old *protocol.Entry, now time.Duration,
 ) time.Duration {
 	if loaded.SourceLag == 0 {
 		return 0
@@ -124,40 +135,24 @@ func (l *Loader) lagEnd(
 	tags := loaded.Tags
 	if loaded.Absent {
 		// The missing value could have any tag.
-		tags = protocol.TagsOf(protocol.AnyTag(ns.Keyspace))
+		tags = protocol.TagsOf(protocol.AnyTag(f.ns.Keyspace))
 	}
-	changed := max(order.Write.Time, l.store.Tags.DeletedAt(tags), l.store.Tags.DeletedAt(oldTags))
+	changed := max(l.store.Tags.DeletedAt(tags), l.store.Tags.DeletedAt(old.Tags()))
+	// A Refresh is not a change, but its version hides the change before it. The
+	// refreshed value records whether the source may still lack that change.
+	var inherited time.Duration
+	if !base.IsFromWrite() && old.Order.Write == base && !old.IsTombstone() {
+		inherited = old.LagEnd()
+	} else {
+		changed = max(changed, base.Time)
+	}
 	caughtUp := version.After(changed, loaded.SourceLag+clock.MaxSkew-roundingMargin)
-	if changed == 0 || order.Load.Time>>version.CounterBits >= caughtUp>>version.CounterBits {
-		return 0
+	if changed == 0 || f.asOf>>version.CounterBits >= caughtUp>>version.CounterBits {
+		return inherited
 	}
 	// The change is in the past, even if a fast clock has given it a later timestamp.
 	remaining := min(l.local.HLC.Ahead(caughtUp), loaded.SourceLag+clock.MaxSkew-roundingMargin)
-	return max(now+remaining, 1)
-}
-
-// retention returns the time until which some replica may keep the replaced
-// entry old, or 0 if that entry never expires. The result that replaces it must
-// be kept until the same time. Otherwise a replica that missed the result could
-// bring the old entry back, because a GC watermark cannot distinguish two fills
-// with the same Write version.
-func retention(old *protocol.Entry, exists bool, now time.Duration) time.Duration {
-	switch {
-	case !exists:
-		return now + store.TombstoneTime
-	case old.Idle != 0:
-		return protocol.Earlier(old.MaxExpires, now+old.Idle)
-	default:
-		return old.Expires
-	}
-}
-
-// outlast keeps the negative entry e in the store until the given time, or
-// forever if the time is 0. After its own TTL, e acts as a tombstone.
-func outlast(e *protocol.Entry, until time.Duration) {
-	if until == 0 || until > e.Expires {
-		e.Expires, e.Meta = until, &protocol.Metadata{StaleAt: e.Expires}
-	}
+	return max(now+remaining, inherited, 1)
 }
 
 // storeFill stores a loaded value and reports whether it succeeded. The value
@@ -168,7 +163,9 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 		err := l.memory.CheckValue(e.Value)
 		var current store.KeyVersion
 		var stored bool
-		if err == nil {
+		if err == nil && f.intent == protocol.RefreshNow {
+			stored, err = l.storeRefresh(f, e)
+		} else if err == nil {
 			current, stored, err = l.store.Apply(f.ns, f.key, *e, store.FromRequest)
 		}
 		if errors.Is(err, protocol.ErrTooLarge) {
@@ -184,6 +181,43 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 		e.Order.Write = current.Order.Write
 	}
 	return false
+}
+
+// storeRefresh stores the result of a Refresh, with the rank of a write.
+func (l *Loader) storeRefresh(f *flight, e *protocol.Entry) (stored bool, err error) {
+	for {
+		held := l.store.CurrentVersion(f.ns, f.key)
+		if e.Order = l.overtakeTouch(f, held); !l.isValid(f) {
+			return false, nil
+		}
+		_, stored, err = l.store.CompareAndApply(f.ns, f.key, *e, store.FromRequest, &held)
+		if stored || err != nil || l.store.CurrentVersion(f.ns, f.key) == held {
+			return stored, err
+		}
+	}
+}
+
+// overtakeTouch returns the order for the result of the Refresh f. held is the
+// key's current version. A Touch during the load has given the old value a higher
+// version, so f then takes a new version too. So do later refreshes of the key,
+// which must still outrank f. A GC watermark may stand for an evicted Touch.
+func (l *Loader) overtakeTouch(f *flight, held store.KeyVersion) version.Order {
+	touched := l.store.IsTouched(f.ns, f.key) || !held.HasEntry
+	cleared := l.store.ClearedSince(f.ns, f.key, version.Version{Time: f.asOf})
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if touched && !cleared && !f.invalid && !hasEnded(f) && held.Order.Write.Time >= f.order.Load.Time {
+		var newer []*flight
+		for other := l.flights[f.flightKey]; other != f; other = other.superseded {
+			newer = append(newer, other)
+		}
+		for _, other := range slices.Backward(append(newer, f)) {
+			if other.intent == protocol.RefreshNow {
+				other.order.Load = l.local.HLC.Next()
+			}
+		}
+	}
+	return version.OfRefresh(f.order.Load)
 }
 
 func (l *Loader) isValid(f *flight) bool {

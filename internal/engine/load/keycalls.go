@@ -33,8 +33,15 @@ type keyCalls struct {
 }
 
 type runningCalls struct {
-	starts   []time.Duration // start times, in increasing order
-	returned chan struct{}   // closed and replaced when a call returns
+	calls    []*runningCall // oldest first
+	returned chan struct{}  // closed and replaced when a call returns
+}
+
+type runningCall struct {
+	start time.Duration
+	// cancelIfUnneeded cancels the call if it is in its grace period, and reports
+	// whether it did.
+	cancelIfUnneeded func() bool
 }
 
 // delay returns how long the next call must wait, assuming that no running call
@@ -47,17 +54,17 @@ func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
 	if r == nil {
 		return 0
 	}
-	if untilOverdue := r.starts[0] + timeout - now; untilOverdue > 0 {
-		if len(r.starts) < maxCallsPerKey {
+	if untilOverdue := r.calls[0].start + timeout - now; untilOverdue > 0 {
+		if len(r.calls) < maxCallsPerKey {
 			return 0
 		}
 		return untilOverdue
 	}
 	backoff, limit := timeout, max(maxCallDelay, timeout)
-	for i := 1; i < len(r.starts) && backoff < limit; i++ {
+	for i := 1; i < len(r.calls) && backoff < limit; i++ {
 		backoff *= 2
 	}
-	return r.starts[len(r.starts)-1] + min(backoff, limit) - now
+	return r.calls[len(r.calls)-1].start + min(backoff, limit) - now
 }
 
 func (c *keyCalls) delay(key cacheKey, timeout time.Duration) time.Duration {
@@ -91,30 +98,42 @@ func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration
 
 // begin records the start of a loader call for keys. The caller must call the
 // returned function when the loader returns.
-func (c *keyCalls) begin(ns *store.Namespace, keys []string) (returned func()) {
-	now := c.now()
+func (c *keyCalls) begin(ns *store.Namespace, keys []string, cancelIfUnneeded func() bool) (returned func()) {
 	records := make([]*runningCalls, len(keys))
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	call := &runningCall{c.now(), cancelIfUnneeded}
 	for i, key := range keys {
-		calls := c.byKey[cacheKey{ns, key}]
-		if calls == nil {
-			calls = &runningCalls{returned: make(chan struct{})}
-			c.byKey[cacheKey{ns, key}] = calls
+		r := c.byKey[cacheKey{ns, key}]
+		if r == nil {
+			r = &runningCalls{returned: make(chan struct{})}
+			c.byKey[cacheKey{ns, key}] = r
 		}
-		at, _ := slices.BinarySearch(calls.starts, now)
-		calls.starts, records[i] = slices.Insert(calls.starts, at, now), calls
+		r.calls, records[i] = append(r.calls, call), r
 	}
 	return func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		for i, calls := range records {
-			at := slices.Index(calls.starts, now)
-			calls.starts = slices.Delete(calls.starts, at, at+1)
-			close(calls.returned)
-			calls.returned = make(chan struct{})
-			if key := (cacheKey{ns, keys[i]}); len(calls.starts) == 0 && c.byKey[key] == calls {
+		for i, r := range records {
+			r.calls = slices.DeleteFunc(r.calls, func(other *runningCall) bool { return other == call })
+			close(r.returned)
+			r.returned = make(chan struct{})
+			if key := (cacheKey{ns, keys[i]}); len(r.calls) == 0 && c.byKey[key] == r {
 				delete(c.byKey, key)
+			}
+		}
+	}
+}
+
+// preempt ends the grace period of the key's oldest superseded call. It is called
+// when a limit keeps the new load of the key from starting.
+func (c *keyCalls) preempt(key cacheKey) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if r := c.byKey[key]; r != nil {
+		for _, call := range r.calls {
+			if call.cancelIfUnneeded() {
+				return
 			}
 		}
 	}

@@ -10,11 +10,12 @@
 //     returns, LoadTimeout passes or the cache is closed, and its value is
 //     stored. A slow load therefore completes even if every caller's deadline
 //     is shorter.
-//   - A write, Delete or Clear of the key invalidates the flight. Its loader is
-//     cancelled, and its waiters start over.
+//   - A write, Delete or Clear of the key invalidates the flight. Its waiters
+//     start over, and its loader is cancelled after a grace period.
 //
 // A refresh is a flight for a key that still has a value, and may have no waiter
-// at all. After a load has failed, the key's primary backs off (failures.go).
+// at all (refresh.go). After a load has failed, the key's primary backs off
+// (failures.go). A loader may read other keys (nested.go).
 //
 // All loads take the same code path, which treats a single key as a batch of
 // one. Loader.run prepares the flights, and Loader.call calls the loader.
@@ -45,7 +46,7 @@ const (
 	MaxRestarts = 5
 
 	// KeepaliveInterval is the interval at which a peer reports that it is
-	// still running a delegated load. See [Loader.KeepAlive].
+	// still running a delegated load. See [Loader.HandleReport].
 	KeepaliveInterval = 500 * time.Millisecond
 
 	// delegationTimeout is how long a delegated flight without waiters is kept
@@ -66,9 +67,9 @@ var (
 
 	// errInvalidated makes a request start over with a new flight.
 	errInvalidated = errors.New("peercache: load invalidated by a write")
-	// errShed makes a request start over because its load was delegated to another
-	// peer, which dropped the load from its queue.
-	errShed      = errors.New("peercache: delegated load was dropped")
+	// errShed makes a request start over because the load that it has joined was
+	// dropped before the loader was called.
+	errShed      = errors.New("peercache: shared load was dropped")
 	errAbandoned = errors.New("peercache: load abandoned by its callers")
 
 	// ErrStaleTimeout is the cause of a LoadError for a caller that has a fallback
@@ -119,6 +120,10 @@ type Loader struct {
 	slots   *task.Semaphore // enforces Config.MaxLoads
 	calls   keyCalls
 
+	refreshSlots    *task.Semaphore // enforces maxRefreshes
+	queuedRefreshes atomic.Int64    // number of waiters for refreshSlots
+	calling         atomic.Int64    // number of running loader calls
+
 	// joinable is never less than the number of elements in flights and
 	// failures. It lets Invalidate skip locking mu when both are empty.
 	joinable atomic.Int64
@@ -142,8 +147,9 @@ func New(
 ) *Loader {
 	return &Loader{
 		local: member, store: st, cluster: cluster, memory: memory, slots: task.NewSemaphore(maxLoads),
-		calls:   keyCalls{now: member.Clock.Elapsed, byKey: make(map[cacheKey]*runningCalls)},
-		flights: make(map[flightKey]*flight), byID: make(map[uint64]*flight),
+		refreshSlots: task.NewSemaphore(maxRefreshes),
+		calls:        keyCalls{now: member.Clock.Elapsed, byKey: make(map[cacheKey]*runningCalls)},
+		flights:      make(map[flightKey]*flight), byID: make(map[uint64]*flight),
 	}
 }
 
@@ -185,10 +191,10 @@ type Delegate struct {
 	// Member is the peer's incarnation, or 0 if the peer is forwarding another
 	// node's request.
 	Member uint64
-	// Start asks the peer to load the key. The peer's result must be passed to
-	// [Loader.Complete] with the given flight ID. Start reports whether the
-	// message could be sent.
-	Start func(flight uint64) bool
+	// Start asks the peer to load keys. Each Index refers to the keys that were
+	// passed to Load. The peer's reports must be passed to [Loader.HandleReport].
+	// Start reports whether the message could be sent.
+	Start func([]protocol.Delegation) bool
 }
 
 // A Result is the outcome of a load.
@@ -203,9 +209,9 @@ type Result struct {
 	Local bool
 	Err   error
 
-	// lagEnd is the time from which Entry may be outdated because the data source
-	// lags, or 0; see Loader.lagEnd.
-	lagEnd time.Duration
+	// blockedBy is set if the request has stopped waiting for this flight, in order
+	// to avoid a deadlock.
+	blockedBy *flight
 }
 
 // IsEmpty reports whether r has no entry. That is the case for a refresh that
@@ -232,6 +238,10 @@ type flight struct {
 	// intent is the intent of the request that created the flight.
 	intent  protocol.Intent
 	created time.Time
+	// asOf is the timestamp from which the loader may have read its source.
+	asOf uint64
+	// batch is set if the key may share a loader call with other keys.
+	batch *batch
 	// notBefore is the end of the backoff that the load must wait for, or 0.
 	notBefore time.Duration
 
@@ -257,14 +267,15 @@ type flight struct {
 	// replacesValue is set if the load may replace a value, because a request has
 	// seen a value for the key or is a refresh.
 	replacesValue bool
-	// superseded is the previous flight of the key if a Refresh has started this
-	// flight before that one ended.
+	// superseded is the previous flight of the key if it is still in progress. Only
+	// a Refresh or a loader's read starts a second flight.
 	superseded *flight
 	priority   task.Priority
-	slot       *task.Slot    // MaxLoads slot, set if the flight was queued
-	delegate   *Delegate     // peer that the load is delegated to, or nil
-	heardAt    time.Duration // when a peer was last asked to load or sent a keepalive, or 0
-	expiry     *time.Timer   // ends a delegated flight that has no waiters
+	promote    context.CancelFunc // if not nil, takes the flight out of the queue of refreshes
+	slot       *task.Slot         // MaxLoads slot, set if the flight was queued
+	delegate   *Delegate          // peer that the load is delegated to, or nil
+	heardAt    time.Duration      // when a peer was last asked to load or sent a keepalive, or 0
+	expiry     *time.Timer        // ends a delegated flight that has no waiters
 }
 
 type phase uint8
@@ -302,32 +313,37 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 			ctx, cancel = context.WithDeadline(ctx, start.Add(limit))
 			defer cancel()
 		}
-		var flights []*flight
-		var joined, retry []int
+		w := &waiter{Loader: l, ctx: ctx, ns: ns, req: req, began: start}
+		if req.Batch && len(pending) > 1 {
+			w.batch = newBatch()
+		}
 		for _, k := range pending {
-			f, err := l.join(ctx, cacheKey{ns, keys[k]}, req, restarts >= MaxRestarts)
+			f, err := w.join(keys[k], results[k].blockedBy, restarts >= MaxRestarts)
 			if results[k] = (Result{Err: err}); f != nil {
-				flights, joined = append(flights, f), append(joined, k)
+				w.flights = append(w.flights, joined{flight: f, index: k})
 			}
 		}
-		for i, r := range l.await(ctx, start, ns, flights, req) {
+		var retry []int
+		for i, r := range w.await() {
+			k := w.flights[i].index
 			switch {
 			case r.Err == errInvalidated && req.Policy.Intent == protocol.RefreshNow &&
-				l.store.CurrentVersion(ns, keys[joined[i]]).Order.Write.Compare(refreshStart) > 0:
+				l.store.CurrentVersion(ns, keys[k]).Order.Write.Compare(refreshStart) > 0 &&
+				!l.store.IsTouched(ns, keys[k]):
 				// The key was written during the refresh. Another forced load would
 				// overwrite that write. An older write or Clear that arrives through
 				// repair also invalidates the load, but must not end the refresh.
-				req.Policy.Intent, retry = protocol.WantFresh, append(retry, joined[i])
-			case r.Err == errInvalidated, r.Err == errShed,
+				req.Policy.Intent, retry = protocol.WantFresh, append(retry, k)
+			case r.Err == errInvalidated, r.Err == errShed, r.blockedBy != nil,
 				r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil),
 				restarts <= MaxRestarts && l.isOutdated(&r, arrived):
 				// Retry after an invalidation, or if the cache has been closed
 				// and created again.
-				retry = append(retry, joined[i])
+				retry = append(retry, k)
 			case r.Err != nil && r.Err == ctx.Err() && caller.Err() == nil:
 				r.Err = l.loadError(r.Err)
 			}
-			results[joined[i]] = r
+			results[k] = r
 		}
 		pending = retry
 	}
@@ -352,8 +368,11 @@ type arrival struct {
 //   - A tag of the value was deleted after the load started.
 //   - The load read from a lagging source, which has since caught up.
 func (l *Loader) isOutdated(r *Result, a arrival) bool {
-	return r.lagEnd != 0 && a.at >= r.lagEnd ||
-		a.tagDeletedAt >= r.Entry.Version().Time && l.store.Tags.CoversEntry(&r.Entry)
+	e := &r.Entry
+	if r.Loaded == nil { // The entry comes from the store.
+		return a.tagDeletedAt >= e.AsOf() && l.store.FreshnessOf(e) == store.TagDeleted
+	}
+	return e.LagEnd() != 0 && a.at >= e.LagEnd() || a.tagDeletedAt >= e.AsOf() && l.store.Tags.MayCover(e)
 }
 
 // A Pending is a load in progress whose caller is responsible for storing the
@@ -378,13 +397,23 @@ func (l *Loader) BeginFor(ctx context.Context, ns *store.Namespace, intent proto
 	for i, key := range keys {
 		flights[i] = l.newFlightLocked(flightKey{cacheKey{ns, key}, true}, private, intent)
 		flights[i].detached = true
+		<-flights[i].unclaimed
 		l.addWaiterLocked(ctx, flights[i], intent)
 		pending[i] = Pending{l, flights[i]}
 	}
 	l.mu.Unlock()
-	l.startUnclaimed(ctx, ns, flights, len(keys) > 1)
+	if reg := ns.Loader(); reg != nil {
+		l.start(ctx, reg, ns, flights, len(keys) > 1)
+	} else {
+		for _, f := range flights {
+			l.end(f, Result{Err: ErrNoLoader})
+		}
+	}
 	return pending
 }
+
+// Cancel ends the load, whose result is no longer needed.
+func (p Pending) Cancel() { p.loader.end(p.flight, Result{Err: context.Canceled}) }
 
 // Wait blocks until the load ends and returns its result. If requestCtx is done
 // while the load is still queued, the load is dropped. Once the load has
@@ -393,7 +422,8 @@ func (l *Loader) BeginFor(ctx context.Context, ns *store.Namespace, intent proto
 func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol.Loaded {
 	l, f := p.loader, p.flight
 	defer context.AfterFunc(ctx, func() { l.end(f, Result{Err: ctx.Err()}) })()
-	r := l.await(requestCtx, start, f.ns, []*flight{f}, Request{})[0]
+	w := waiter{Loader: l, ctx: requestCtx, ns: f.ns, began: start, flights: []joined{{flight: f}}}
+	r := w.await()[0]
 	// A load that has started keeps running after await returns, so wait for
 	// its result.
 	if <-f.ctx.Done(); f.result.Err != errAbandoned {
@@ -403,52 +433,6 @@ func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol
 		return protocol.Loaded{Err: r.Err}
 	}
 	return *r.Loaded
-}
-
-// join returns the flight for key, creating it if necessary. The caller becomes
-// a waiter and must call leave. During a backoff, join returns a nil flight and
-// the error of the last load. If a requested refresh is not due, it returns a
-// nil flight and a nil error.
-func (l *Loader) join(ctx context.Context, key cacheKey, req Request, protect bool) (*flight, error) {
-	k, intent := flightKey{key, req.Mode != Owner}, req.Policy.Intent
-	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
-		return nil, nil
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	var notBefore time.Duration
-	if req.Mode.backsOff() {
-		var err error
-		if notBefore, err = l.checkBackoffLocked(key, intent); err != nil {
-			return nil, err
-		}
-	}
-	f := l.flights[k]
-	if f == nil || intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) {
-		// A Refresh needs a loader call that starts after the request. If two loads
-		// overlap, the store keeps the value of the one that started last.
-		superseded := f
-		f = l.newFlightLocked(k, req.Mode, intent)
-		f.notBefore, f.superseded, l.flights[k] = notBefore, superseded, f
-		// Publish the number of flights before reading the store. A concurrent
-		// write is then either already visible in the store, or it finds a non-zero
-		// count and invalidates this flight.
-		l.publishJoinableLocked()
-		if req.Mode == Owner {
-			f.order.Write = l.store.BaseVersion(key.ns, key.key)
-		}
-		// Even a value that is not stored needs a version, which tells whether its
-		// tags were deleted before or after the load started.
-		f.order.Load = l.local.HLC.Next()
-	}
-	f.protected = f.protected || protect
-	// A detached load keeps running after its waiters have left. That is
-	// pointless in Fresh mode, where no later request could use the value.
-	f.detached = f.detached || req.Mode != Fresh
-	f.unattended = f.unattended || intent == protocol.RefreshIfDue
-	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
-	l.addWaiterLocked(ctx, f, intent)
-	return f, nil
 }
 
 // needsRefresh reports whether a key has a value that is stale or due for a
@@ -500,7 +484,9 @@ func (l *Loader) addWaiterLocked(ctx context.Context, f *flight, intent protocol
 	} else if intent != protocol.RefreshIfDue {
 		f.priority = max(f.priority, task.Normal)
 	}
-	f.slot.Raise(f.priority)
+	if f.slot.Raise(f.priority); f.isWantedLocked() && f.promote != nil {
+		f.promote()
+	}
 }
 
 // leave removes one waiter from f. When the last waiter leaves, the flight is
@@ -562,138 +548,6 @@ func (l *Loader) unlistLocked(f *flight) {
 	}
 	f.superseded = nil
 	l.publishJoinableLocked()
-}
-
-// startUnclaimed claims and starts the flights that have not been started yet,
-// provided that this process has a loader. It reports for each flight whether
-// this call claimed it.
-func (l *Loader) startUnclaimed(
-	ctx context.Context, ns *store.Namespace, flights []*flight, useLoadMany bool,
-) []bool {
-	claimed := make([]bool, len(flights))
-	if reg := ns.Loader(); reg != nil {
-		var batch []*flight
-		for i, f := range flights {
-			select {
-			case <-f.unclaimed:
-				batch, claimed[i] = append(batch, f), true
-			default:
-			}
-		}
-		l.start(ctx, reg, ns, batch, useLoadMany)
-	}
-	return claimed
-}
-
-// await starts any flights that have not been started yet. It then waits for
-// each flight and unregisters the caller as a waiter.
-func (l *Loader) await(
-	ctx context.Context, start time.Time, ns *store.Namespace, flights []*flight, req Request,
-) []Result {
-	claimed := l.startUnclaimed(ctx, ns, flights, req.Batch)
-
-	shed := context.Background()
-	if deadline, ok := ctx.Deadline(); ok {
-		var cancel context.CancelFunc
-		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(ns, deadline.Sub(start))))
-		defer cancel()
-	}
-	results := make([]Result, len(flights))
-	for i, f := range flights {
-		switch limit := req.Policy.StaleTimeout; {
-		case req.Policy.Intent == protocol.RefreshIfDue && l.isUnderWay(f):
-		case limit > 0:
-			bounded, cancel := context.WithDeadline(ctx, f.created.Add(limit))
-			results[i] = l.wait(bounded, shed.Done(), f, req.Delegate, claimed[i])
-			if results[i].Err == context.DeadlineExceeded && ctx.Err() == nil {
-				results[i].Err = l.loadError(ErrStaleTimeout)
-			}
-			cancel()
-		default:
-			results[i] = l.wait(ctx, shed.Done(), f, req.Delegate, claimed[i])
-		}
-		l.leave(f)
-	}
-	return results
-}
-
-// shedMargin returns how long before its deadline a queued request is shed,
-// that is, dropped from the queue with an error. total is the time from the
-// start of the request to its deadline.
-//
-// A load that cannot finish in time would waste a slot, so the margin is the
-// duration of the fastest recent load. The margin also leaves time for the
-// error to reach a remote caller, which would otherwise see only a timeout.
-func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
-	margin := min(total/10, maxReplyMargin)
-	if reg := ns.Loader(); reg != nil {
-		// If even the fastest load exceeds the deadline, do not shed early. The
-		// loads are still useful, because their values are stored for later
-		// requests.
-		if fastest := reg.LoadTimes.Min(); fastest < total-margin {
-			margin = max(margin, fastest)
-		}
-	}
-	return margin
-}
-
-// wait waits for the flight f to end. If the load is neither running nor
-// delegated at some point, wait starts or delegates it.
-func (l *Loader) wait(
-	ctx context.Context, shed <-chan struct{}, f *flight, d *Delegate, claimed bool,
-) Result {
-	if l.redelegate(f, d) {
-		return l.waitForDelegate(ctx, f, d)
-	}
-	var shedIfQueued <-chan struct{}
-	for f.ctx.Err() == nil {
-		select {
-		case <-f.ctx.Done():
-		case <-shed:
-			shed, shedIfQueued = nil, f.queued
-		case <-shedIfQueued:
-			if shedIfQueued = nil; l.phaseOf(f) == queued {
-				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded)
-				return Result{Err: l.loadError(err)}
-			}
-		case <-ctx.Done():
-			if ctx.Err() == context.DeadlineExceeded && l.phaseOf(f) == queued {
-				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, ctx.Err())
-				return Result{Err: l.loadError(err)}
-			}
-			return Result{Err: ctx.Err()}
-		case <-f.unclaimed:
-			claimed = true
-			if reg := f.ns.Loader(); reg != nil {
-				l.start(ctx, reg, f.ns, []*flight{f}, false)
-			} else if d == nil {
-				f.unclaimed <- struct{}{}
-				return Result{Err: ErrNoLoader}
-			} else if l.delegate(ctx, f, d) {
-				return l.waitForDelegate(ctx, f, d)
-			}
-		}
-	}
-	if l.phaseOf(f) == delegated && errors.Is(f.result.Err, protocol.ErrLoadQueued) {
-		// Another peer shed the load because of its own queue and deadline.
-		// This request starts over, so that its own peer can run the load.
-		return Result{Err: errShed}
-	}
-	if !claimed && f.mode == Owner && f.result.Err != errInvalidated {
-		f.ns.Count.Coalesced.Add(1)
-	}
-	return f.result
-}
-
-// isUnderWay reports whether f is already in progress, so that no request has
-// to start or delegate it.
-func (l *Loader) isUnderWay(f *flight) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if f.phase == delegated {
-		return f.heardAt != 0 && l.local.Clock.Elapsed()-f.heardAt < 2*KeepaliveInterval
-	}
-	return len(f.unclaimed) == 0
 }
 
 func (l *Loader) phaseOf(f *flight) phase {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -237,17 +236,23 @@ func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 		f.reg.Load = nil
 		require.Equal(f.t, ErrNoLoader, f.get("k", time.Second, Request{}).Err)
 
-		var id atomic.Uint64
-		peer := Request{
-			Delegate: &Delegate{Member: 7, Start: func(flight uint64) bool { id.Store(flight); return true }},
+		var id uint64
+		peer := Request{Delegate: &Delegate{Member: 7, Start: func(loads []protocol.Delegation) bool {
+			id = loads[0].Flight
+			return true
+		}}}
+		deliver := func(key string) {
+			result := protocol.DelegatedResult{Key: key, Flight: id, Loaded: protocol.Loaded{Value: []byte("v")}}
+			f.HandleReport(f.ns, 7, &protocol.DelegateReport{Results: []protocol.DelegatedResult{result}})
 		}
 		require.ErrorIs(f.t, f.get("k", time.Second, peer).Err, context.DeadlineExceeded)
-		require.True(f.t, f.Complete(f.ns, "k", id.Load(), protocol.Loaded{Value: []byte("v")}))
+		deliver("k")
 		require.True(f.t, f.isStored("k"))
 
 		f.get("deleted", time.Second, peer)
 		f.Invalidate(f.ns, "deleted")
-		require.False(f.t, f.Complete(f.ns, "deleted", id.Load(), protocol.Loaded{Value: []byte("v")}))
+		deliver("deleted")
+		require.False(f.t, f.isStored("deleted"))
 
 		f.get("never delivered", time.Second, peer)
 	})

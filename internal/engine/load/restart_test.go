@@ -46,7 +46,7 @@ func TestLocalLoadRestartsOnlyForLaterTagDeletions(t *testing.T) {
 		}
 		deleteTag := func() {
 			row := protocol.TagRow{Tag: tag, DeletedAt: f.local.HLC.Next().Time}
-			f.store.Tags.Merge(protocol.TagDeletions{Rows: []protocol.TagRow{row}})
+			f.store.Tags.Merge([]protocol.TagRow{row})
 		}
 		request := Request{Mode: LocalOnly}
 
@@ -69,7 +69,7 @@ func TestRefreshDelegatesAfterStaleTimeout(t *testing.T) {
 		f.findDelay = time.Second
 		asked := 0
 		request := func(p protocol.ReadPolicy) Request {
-			return Request{Policy: p, Delegate: &Delegate{Start: func(uint64) bool { asked++; return true }}}
+			return Request{Policy: p, Delegate: &Delegate{Start: func([]protocol.Delegation) bool { asked++; return true }}}
 		}
 		policy := protocol.ReadPolicy{Intent: protocol.HaveFallback, StaleTimeout: 100 * time.Millisecond}
 		require.ErrorIs(f.t, f.get("k", time.Hour, request(policy)).Err, ErrStaleTimeout)

@@ -19,6 +19,11 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
+// cancelGrace is how long a loader may keep running once its result is no longer
+// needed. Database drivers such as pgx and lib/pq discard the connection of a
+// cancelled query, which costs more than letting a short query finish.
+const cancelGrace = 500 * time.Millisecond
+
 // start runs the given loads, which the caller has claimed, in the background.
 // The loader's context inherits the values of the caller's context, but not its
 // deadline or cancellation.
@@ -29,19 +34,31 @@ func (l *Loader) start(
 	flights []*flight,
 	batch bool,
 ) {
-	// Start the loads that must wait for the end of a backoff separately, so that
-	// they do not delay the other loads.
-	var ready, deferred []*flight
+	// Start the refreshes and the loads that must wait for the end of a backoff
+	// separately, so that they do not delay the other loads.
+	var ready, refreshes, deferred []*flight
 	var notBefore time.Duration
 	for _, f := range flights {
-		if f.notBefore == 0 {
-			ready = append(ready, f)
-		} else {
+		switch {
+		case f.notBefore != 0:
 			deferred, notBefore = append(deferred, f), max(notBefore, f.notBefore)
+		case isBackground(f):
+			refreshes = append(refreshes, f)
+		default:
+			ready = append(ready, f)
 		}
 	}
+	size := 1
+	if batch = batch && reg.LoadMany != nil; batch {
+		size = reg.MaxBatchKeys
+	}
 	l.startAt(caller, reg, ns, ready, batch, 0)
-	l.startAt(caller, reg, ns, deferred, batch, notBefore)
+	for part := range slices.Chunk(refreshes, size) {
+		l.startAt(caller, reg, ns, part, batch, 0)
+	}
+	for part := range slices.Chunk(deferred, size) {
+		l.startAt(caller, reg, ns, part, batch, notBefore)
+	}
 }
 
 // startAt is like start, but runs the loads together, no earlier than the given
@@ -61,13 +78,26 @@ func (l *Loader) startAt(
 		if notBefore != 0 {
 			task.Sleep(reg.Ctx, notBefore-l.local.Clock.Elapsed())
 		}
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), reg.Timeout)
+		if isBackground(flights[0]) {
+			defer l.admitRefresh(reg, flights).Release()
+		}
+		ctx, cancel := loadContext(caller, reg)
 		defer cancel()
-		defer context.AfterFunc(reg.Ctx, cancel)()
-		l.run(ctx, reg, ns, flights, batch && reg.LoadMany != nil)
+		l.run(ctx, reg, ns, flights, batch)
 	})
 	if !started {
 		l.fail(reg, flights, protocol.ErrClosed)
+	}
+}
+
+// loadContext returns a context with the values of caller, which ends after
+// LoadTimeout or when the cache is closed.
+func loadContext(caller context.Context, reg *store.Registration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), reg.Timeout)
+	stop := context.AfterFunc(reg.Ctx, cancel)
+	return ctx, func() {
+		stop()
+		cancel()
 	}
 }
 
@@ -99,22 +129,29 @@ func (l *Loader) run(
 			return false
 		}
 		calls.Go(func() {
-			ctx, cancel := whileNeeded(ctx, f)
+			needed, cancel := whileNeeded(ctx, f)
 			defer cancel()
-			if err := l.calls.wait(ctx, f.cacheKey, reg.Timeout); err != nil {
+			l.calls.preempt(f.cacheKey)
+			if err := l.calls.wait(needed, f.cacheKey, reg.Timeout); err != nil {
 				l.fail(reg, []*flight{f}, l.loadError(err))
 				return
 			}
-			l.call(ctx, reg, ns, []*flight{f}, batch)
+			called, outcomes := l.call(ctx, reg, ns, []*flight{f}, batch)
+			l.finishCall(ns, called, outcomes)
 		})
 		return true
 	})
+	if len(flights) > 1 && isBackground(flights[0]) {
+		(&splitter{Loader: l, caller: ctx, reg: reg, ns: ns, flights: flights}).run()
+		return
+	}
 	pacer := NewPacer((len(flights)+size-1)/size, concurrency, reg.Timeout/2)
 	for part := range slices.Chunk(flights, size) {
 		_, done := pacer.Next()
 		calls.Go(func() {
 			defer done()
-			l.call(ctx, reg, ns, part, batch)
+			called, outcomes := l.call(ctx, reg, ns, part, batch)
+			l.finishCall(ns, called, outcomes)
 		})
 	}
 }
@@ -203,39 +240,56 @@ func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, cont
 	}
 }
 
-// call invokes the cache's Load function once, or LoadMany if batch is set, and
-// ends the flights with the results.
+// call invokes the cache's Load function once, or LoadMany if batch is set. It
+// returns the flights that it has passed to the loader, and their outcomes. The
+// other flights have ended.
 func (l *Loader) call(
 	ctx context.Context,
 	reg *store.Registration,
 	ns *store.Namespace,
 	flights []*flight,
 	batch bool,
-) {
-	ctx, cancel := whileNeeded(ctx, flights...)
+) ([]*flight, []protocol.Loaded) {
+	needed, cancel := whileNeeded(ctx, flights...)
 	defer cancel()
-	slot, err := l.acquire(ctx, reg, ns, flights)
+	slot, err := l.acquire(needed, reg, ns, flights)
 	if err != nil {
 		ns.Count.LoadErrors.Add(int64(len(flights)))
 		l.fail(reg, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
-		return
+		return nil, nil
 	}
 	if err := ctx.Err(); err != nil {
 		l.fail(reg, flights, l.loadError(err))
 	}
 	if flights = l.advance(flights, running); len(flights) == 0 {
 		slot.Release()
-		return
+		return nil, nil
 	}
-	// Derive a context that depends only on the flights that are still active.
-	ctx, cancelCall := whileNeeded(ctx, flights...)
-	defer cancelCall()
 	keys := make([]string, len(flights))
 	for i, f := range flights {
 		keys[i] = f.key
 	}
+	if peer.ChainFromContext(ctx).Contains(ns.Keyspace, keys...) {
+		slot.Release()
+		l.fail(reg, flights, l.loadError(protocol.ErrLoadCycle))
+		return nil, nil
+	}
 	ns.Count.Loads.Add(int64(len(keys)))
-	returned := l.calls.begin(ns, keys)
+	ctx, cancelCall := withCancelGrace(ctx, flights)
+	defer cancelCall()
+	returned := l.calls.begin(ns, keys, func() bool {
+		unneeded := ctx.Err() == nil && !slices.ContainsFunc(flights, func(f *flight) bool { return !hasEnded(f) })
+		if unneeded {
+			cancelCall()
+		}
+		return unneeded
+	})
+	yield := func() (resume func()) {
+		for _, f := range flights {
+			f.batch.markNested()
+		}
+		return slot.Yield()
+	}
 
 	// Run the loader in its own goroutine, because it may panic, call
 	// runtime.Goexit or ignore its context.
@@ -243,7 +297,7 @@ func (l *Loader) call(
 	outcome, ok := task.Await(ctx, task.Call(l.local.Callbacks, name, func() []protocol.Loaded {
 		defer returned()
 		defer slot.Release()
-		return l.invoke(peer.WithLoad(ctx, slot, ns.Keyspace, keys...), reg, ns, keys, batch)
+		return l.invoke(peer.WithLoad(ctx, yield, ns.Keyspace, keys...), reg, ns, keys, batch)
 	}, func(p *task.PanicError) { l.LogPanic(ns, keys[0], p) }), task.ReturnGrace)
 	switch {
 	case !ok:
@@ -267,9 +321,29 @@ func (l *Loader) call(
 		default:
 			ns.Count.LoadsOK.Add(1)
 		}
-		l.countRefresh(flights[i], outcome.V[i].Err)
 	}
-	l.finish(ns, flights, outcome.V)
+	return flights, outcome.V
+}
+
+// withCancelGrace returns a child of ctx that is cancelled cancelGrace after all
+// of the flights have ended.
+func withCancelGrace(ctx context.Context, flights []*flight) (context.Context, context.CancelFunc) {
+	needed, release := whileNeeded(context.Background(), flights...)
+	ctx, cancel := context.WithCancel(ctx)
+	stop := context.AfterFunc(needed, func() { time.AfterFunc(cancelGrace, cancel) })
+	return ctx, func() {
+		stop()
+		release()
+		cancel()
+	}
+}
+
+// finishCall ends flights with the outcomes of a loader call on this node.
+func (l *Loader) finishCall(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) {
+	for i, f := range flights {
+		l.countRefresh(f, outcomes[i].Err)
+	}
+	l.finish(ns, flights, outcomes)
 }
 
 // countRefresh records the result of a loader call for f, if f is a refresh.
@@ -301,11 +375,16 @@ func (l *Loader) acquire(
 	defer ns.Count.LoadsWaiting.Add(-1)
 	l.mu.Lock()
 	for _, f := range flights {
-		close(f.queued)
+		if !wasQueued(f) {
+			close(f.queued)
+		}
 		f.phase, f.slot = queued, slot
 		slot.Raise(f.priority)
 	}
 	l.mu.Unlock()
+	for _, f := range flights {
+		l.calls.preempt(f.cacheKey)
+	}
 	return slot, slot.Acquire()
 }
 
@@ -330,6 +409,10 @@ func (l *Loader) invoke(
 		return failures(len(keys), ErrNoLoader)
 	}
 	defer reg.Loads.Leave()
+	l.calling.Add(1)
+	defer l.calling.Add(-1)
+	reads := &Reads{keyspace: ns.Keyspace}
+	ctx = context.WithValue(ctx, readsKey{}, reads)
 	count, start := int64(len(keys)), l.local.Clock.Elapsed()
 	ns.Count.Loading.Add(count)
 	ctx, endSpan := l.local.Trace(ctx, tracing.Span{Op: "load", Cache: ns.Name, Key: keys[0], Keys: len(keys)})
@@ -347,6 +430,7 @@ func (l *Loader) invoke(
 		times.Add(&times.Loads, took, count)
 		if err == nil {
 			reg.LoadTimes.Add(took)
+			reg.SourceDown.Store(false)
 		}
 	}()
 	pprof.Do(ctx, pprof.Labels("cache", ns.Name, "op", "load"), func(ctx context.Context) {
@@ -359,6 +443,9 @@ func (l *Loader) invoke(
 			outcomes = append(outcomes, byKey[key])
 		}
 	})
+	for i := range outcomes {
+		reads.apply(&outcomes[i], l.local.Clock.Elapsed())
+	}
 	return outcomes
 }
 

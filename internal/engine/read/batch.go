@@ -2,6 +2,7 @@ package read
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -155,11 +156,7 @@ func (rd *Reader) fetchByOwner(
 			rest = append(rest, g.Items...)
 			continue
 		}
-		schedule(func() {
-			if left := rd.fetchBatch(ctx, b, owner.Member, g.Items, g.Size); len(left) > 0 {
-				fallback(left)
-			}
-		})
+		schedule(func() { rd.fetchBatch(ctx, b, owner.Member, g.Items, g.Size, fallback) })
 	}
 	if len(rest) > 0 {
 		schedule(func() { fallback(rest) })
@@ -191,7 +188,9 @@ func (rd *Reader) findEach(
 		for _, i := range indexes {
 			spent = max(spent, results[i].Spent)
 		}
-		within = max(ns.LoadTimeout()-spent, 0) / 2
+		if within = max(ns.LoadTimeout()-spent, 0) / 2; !o.missing && !o.policy.Intent.IsRefresh() {
+			within = load.WithinDeadline(ctx, within)
+		}
 	}
 	// Keep the caller's order, so that concurrent callers with the same keys start
 	// the same loads first.
@@ -225,38 +224,64 @@ func (rd *Reader) findManyAsPrimary(
 ) {
 	reg := ns.Loader()
 	if !mayLoad || reg == nil || reg.LoadMany == nil {
-		rd.findEach(ctx, ns, keys, indexes, Options{Load: mayLoad, policy: policy}, results)
+		rd.findEach(ctx, ns, keys, indexes, Options{Load: mayLoad, policy: policy, missing: true}, results)
 		return
 	}
+	rd.loadBatch(ctx, ns, keys, indexes, load.Request{Batch: true, Policy: policy}, results)
+}
+
+// delegateBatch makes the requester load the missing keys of q, and waits for up
+// to the requester's LoadTimeout.
+func (rd *Reader) delegateBatch(
+	ctx context.Context, ns *store.Namespace, q *batchRequest, d *load.Delegate, limit time.Duration, results []Result,
+) {
+	bounded, cancel := context.WithTimeout(ctx, limit+loadGrace)
+	defer cancel()
+	rd.loadBatch(bounded, ns, q.keys, q.missing, load.Request{Batch: true, Delegate: d, Policy: q.policy}, results)
+	for _, i := range q.missing {
+		if results[i].Err == context.DeadlineExceeded && ctx.Err() == nil {
+			results[i] = loadTimedOut(rd.local.Name)
+		} else if err := results[i].Err; errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrLoad) {
+			q.states[i] = keySkipped // The delegation could not be sent.
+		}
+	}
+}
+
+// loadBatch loads the keys at the given indexes as their primary.
+func (rd *Reader) loadBatch(
+	ctx context.Context, ns *store.Namespace, keys []string, indexes []int, req load.Request, results []Result,
+) {
 	missing := make([]string, len(indexes))
 	for k, i := range indexes {
 		missing[k] = keys[i]
 	}
-	for k, r := range rd.loader.Load(ctx, ns, missing, load.Request{Batch: true, Policy: policy}) {
+	for k, r := range rd.loader.Load(ctx, ns, missing, req) {
 		results[indexes[k]] = resultOfLoad(r)
 	}
 }
 
 // fetchBatch requests the keys at the given indexes from one owner, repeating
-// the request for keys that did not fit in the reply. It returns the indexes of
-// the keys that must be retried individually because the owner did not respond,
-// does not own them or cannot load them.
+// the request for keys that the owner has deferred. It passes to fallback the
+// indexes of the keys that must be retried individually because the owner did not
+// respond, does not own them or cannot load them.
 func (rd *Reader) fetchBatch(
-	ctx context.Context, b *batchRead, owner ring.Member, indexes []int, size int,
-) (rest []int) {
+	ctx context.Context, b *batchRead, owner ring.Member, indexes []int, size int, fallback func(indexes []int),
+) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
 	for len(indexes) > 0 {
-		left, deferred := rd.fetchBatchOnce(ctx, b, owner, indexes, size)
-		rest = append(rest, left...)
+		rest, deferred := rd.fetchBatchOnce(ctx, b, owner, indexes, size)
 		if len(deferred) == len(indexes) { // Stop if the request made no progress.
-			return append(rest, deferred...)
+			rest, deferred = deferred, nil
 		}
-		indexes = deferred
+		if indexes = deferred; len(rest) > 0 {
+			wg.Go(func() { fallback(rest) })
+		}
 	}
-	return rest
 }
 
 // fetchBatchOnce is like fetchBatch, but sends a single request. deferred holds
-// the indexes of the keys that did not fit in the reply.
+// the indexes of the keys that must be requested again.
 func (rd *Reader) fetchBatchOnce(
 	ctx context.Context, b *batchRead, owner ring.Member, indexes []int, size int,
 ) (rest, deferred []int) {
@@ -268,6 +293,9 @@ func (rd *Reader) fetchBatchOnce(
 	}
 	for k, i := range indexes {
 		get.Keys[k] = keys[i]
+	}
+	if reg := ns.Loader(); load && reg != nil && reg.LoadMany != nil {
+		get.DelegateTimeout = reg.Timeout
 	}
 	body := get.Append(make([]byte, 0, size+len(ns.Name)+16))
 	ns.Count.PeerLoads.Add(int64(len(indexes)))
@@ -289,10 +317,13 @@ func (rd *Reader) fetchBatchOnce(
 		Keys:  len(indexes),
 	})
 	req := mux.Request{Op: protocol.OpGetMany, Body: body, Scratch: b.arena.takeBuffer()}
+	sent := time.Now()
 	reply, err := rd.peers.Call(ctx, owner, req, func(progress mux.Reply) {
 		monitor.Stop()
 		if load && progress.Code == protocol.ProgressLoading {
 			timer.loadStarted(0, rd.peers.LiveConn(owner), progress.Code)
+		} else if load && progress.Code == protocol.ProgressDelegate {
+			rd.loadDelegated(delegatedRequest{ctx, sent, owner, ns, get.Keys, b.policy.Intent}, progress.Body)
 		}
 	})
 	endSpan(err)
@@ -357,18 +388,21 @@ type batchRequest struct {
 	// leased has an element for each key for which a lease was requested. It is
 	// the order of the key's value in the reply, or zero if there is no value.
 	leased []version.Order
-	// staleAt is the earliest time at which an entry in body is stale, or 0.
-	staleAt time.Duration
 }
 
-func (q *batchRequest) hasStale(now time.Duration) bool { return q.staleAt != 0 && q.staleAt <= now }
+// deferMissing makes the caller request all but the first keep missing keys again.
+func (q *batchRequest) deferMissing(keep int) {
+	keep = min(keep, len(q.missing))
+	for _, i := range q.missing[keep:] {
+		q.states[i] = keyDeferred
+	}
+	q.missing = q.missing[:keep]
+}
 
 // appendEntry encodes a stored entry as the reply for key i.
 func (q *batchRequest) appendEntry(t *protocol.EntryCodec, i int, e *protocol.Entry) {
 	q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), e)
-	if q.noteEntry(i, e); e.Meta != nil {
-		q.staleAt = protocol.Earlier(q.staleAt, e.Meta.StaleAt)
-	}
+	q.noteEntry(i, e)
 }
 
 // noteEntry records the entry that the reply contains for key i.
@@ -430,17 +464,17 @@ func (rd *Reader) ServeGetMany(
 	}
 	arena := rd.NewArena()
 	q.body = arena.takeBuffer()
-	if err := rd.lookupBatch(ns, &q, !load || ns.CanLoad(), &budget); err != nil {
+	delegates := load && !ns.CanLoad() && get.DelegateTimeout > 0
+	if err := rd.lookupBatch(ns, &q, !load || ns.CanLoad() || delegates, &budget); err != nil {
 		arena.Release()
 		return peer.ErrorReply(err)
 	}
-	if q.hasStale(rd.local.Clock.Elapsed()) {
-		// The caller must get its fallbacks even if a load hangs, so reply now and
+	if load && len(q.missing) < len(q.keys) {
+		// The caller must get the cached values even if a load hangs, so reply now and
 		// let the caller request the missing keys in another batch.
-		for _, i := range q.missing {
-			q.states[i] = keyDeferred
-		}
-		q.missing = nil
+		q.deferMissing(0)
+	} else if delegates {
+		q.deferMissing(protocol.MaxDelegations)
 	}
 	if len(q.missing) > 0 {
 		progress(mux.Reply{Code: protocol.ProgressLoading})
@@ -457,7 +491,11 @@ func (rd *Reader) ServeGetMany(
 	results := arena.newResults(len(q.keys))
 	size, first, bound := len(q.body), 0, protocol.MaxBatchBytes
 	if len(q.missing) > 0 {
-		rd.findManyAsPrimary(ctx, ns, q.keys, q.missing, load, q.policy, results)
+		if delegates {
+			rd.delegateBatch(ctx, ns, &q, delegateTo(from, q.missing, progress), get.DelegateTimeout, results)
+		} else {
+			rd.findManyAsPrimary(ctx, ns, q.keys, q.missing, load, q.policy, results)
+		}
 		first = results[q.missing[0]].encodedSize()
 		for _, i := range q.missing {
 			size += results[i].encodedSize()

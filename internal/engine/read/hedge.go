@@ -10,7 +10,6 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
@@ -53,18 +52,14 @@ type hedgedRead struct {
 	sent      time.Time // time the first request was sent
 	calls     []memberCall
 	loadTimer loadTimer
-	// cancelLoad cancels the load that an owner has delegated to this process.
-	// It is nil if no load has been delegated.
-	cancelLoad context.CancelFunc
+	delegated []*delegation // loads that an owner has delegated to this read
 }
 
 // loadDelegated starts a load that an owner has delegated to this process in a
 // progress reply.
 func (q *hedgedRead) loadDelegated(ctx context.Context, t progressReply) {
-	r := wire.NewReader(t.reply.Body)
-	if flight := r.Uint64(); r.End() == nil {
-		q.cancelLoad = q.rd.loadDelegated(ctx, q.sent, q.ns, q.key, q.policy.Intent, flight, q.members[t.index])
-	}
+	request := delegatedRequest{ctx, q.sent, q.members[t.index], q.ns, []string{q.key}, q.policy.Intent}
+	q.delegated = append(q.delegated, q.rd.loadDelegated(request, t.reply.Body)...)
 }
 
 // noteLoad updates the load timer when a progress reply shows that a member has
@@ -128,10 +123,12 @@ func (rd *Reader) readHedged(
 	}
 	defer func() {
 		q.cancelCalls(ctx)
-		if r.Err == nil && q.cancelLoad != nil {
+		if r.Err == nil {
 			// The delegated load has been delivered, or a write has made it
 			// unnecessary.
-			q.cancelLoad()
+			for _, d := range q.delegated {
+				d.pending.Cancel()
+			}
 		}
 	}()
 	if s.load {

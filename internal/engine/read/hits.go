@@ -1,12 +1,14 @@
 package read
 
 import (
+	"cmp"
 	"context"
 	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/engine/coherence"
+	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -39,6 +41,7 @@ type Hits struct {
 	tags   *tagtable.Table
 	shards *repair.Shards
 	leases *coherence.Leases
+	loader *load.Loader
 
 	Burst clock.BurstDetector // Burst detects a high rate of near cache hits.
 }
@@ -60,8 +63,15 @@ type HitOptions struct {
 func (rd *Reader) NewHits(o HitOptions) *Hits {
 	return &Hits{
 		HitOptions: o, local: rd.local, lru: rd.store.Entries, tags: rd.store.Tags,
-		shards: rd.shards, leases: rd.leases,
+		shards: rd.shards, leases: rd.leases, loader: rd.loader,
 	}
+}
+
+// Declines reports whether a read must take the slow path because ctx belongs to
+// a loader. The loaded value inherits metadata that the fast path does not provide;
+// see [load.Reads].
+func (h *Hits) Declines(ctx context.Context) bool {
+	return h.loader.IsCalling() && load.ReadsFrom(ctx) != nil
 }
 
 // Near looks up key in the near cache. It returns the entry, or nil on a miss,
@@ -71,8 +81,11 @@ func (rd *Reader) NewHits(o HitOptions) *Hits {
 // The fewer instructions follow the lookup, the better the CPU can overlap that
 // wait with the caller's next cache miss, so as much work as possible is done
 // before the lookup.
-func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
+func (h *Hits) Near(ctx context.Context, key string) (_ *near.Entry, hash uint64) {
 	hash = h.Index.Hash(key)
+	if h.loader.IsCalling() && h.Declines(ctx) {
+		return nil, hash
+	}
 	var now clock.Instant
 	pauses := &h.local.Pauses
 	cell := h.Namespace.Count.NearHits.Cell()
@@ -177,7 +190,7 @@ func (h *Hits) checkMetadata(o *LocalHit, stored []byte) (value []byte, ok bool)
 	// The coarse clock may be behind, so an entry that is about to become stale or
 	// due is left to the slow path.
 	soon := o.start.Coarse + 2*clock.CoarseResolution
-	return value, !m.IsStale(soon) && !m.IsDue(soon) && !h.tags.Covers(m.Tags, o.Timestamp())
+	return value, !m.IsStale(soon) && !m.IsDue(soon) && !h.tags.Covers(m.Tags, cmp.Or(m.AsOf, o.Timestamp()))
 }
 
 // Count records a local hit after its value has been decoded, and reports
@@ -219,7 +232,7 @@ func (h *Hits) Generation(o *LocalHit) (token uint64, c near.Copy, ok bool) {
 		// comparing that field is enough.
 		if ok = held.Exists && !held.Expired && held.Version.Load == o.brief.Load; ok {
 			e := store.EntryOf(held.Meta, held.Value)
-			c = near.Copy{Expires: near.CopyExpiry(&e, now), Timestamp: o.Timestamp(), Tags: e.Tags()}
+			c = near.Copy{Expires: near.CopyExpiry(&e, now), Timestamp: e.AsOf(), Tags: e.Tags(), TagEpoch: h.tags.Epoch()}
 		}
 	})
 	return token, c, ok

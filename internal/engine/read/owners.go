@@ -101,9 +101,7 @@ func (rd *Reader) lookupOnMembers(
 				ctx, onProgress, end := peer.WithResponseTimeout(ctx, rd.local.Timeouts.SilenceTimeout)
 				defer end()
 				get := protocol.Get{Mode: protocol.GetLookup, Key: s.key}
-				if replies[i], errs[i] = rd.peers.CallGet(ctx, m, s.ns, get, onProgress); errs[i] == nil {
-					errs[i] = rd.shards.CatchUpTags(ctx, m, replies[i].TagSeq)
-				}
+				replies[i], errs[i] = rd.shards.FetchEntry(ctx, m, s.ns, get, onProgress)
 			})
 		} else if replies[i].Entry, replies[i].Found = rd.store.Peek(s.ns, s.key); !replies[i].Found {
 			replies[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // reconcileAfterPartition checks the result r of a read shortly after a network
@@ -21,8 +22,12 @@ func (rd *Reader) reconcileAfterPartition(ctx context.Context, s query, v *clust
 	}
 	found, watermark, _ := rd.lookupOnMembers(ctx, &s, owners)
 	usable := rd.store.IsHit(&found.Entry, s.policy.AcceptsStale())
-	if found.Entry.Order.Compare(r.Entry.Order) <= 0 {
-		found, usable = r, !r.Entry.IsTombstone() && !rd.store.Tags.CoversEntry(&r.Entry)
+	if order := found.Entry.Order.Compare(r.Entry.Order); order <= 0 {
+		// The owners have now applied all tag watermarks, so a dropped row cannot
+		// affect an entry that one of them still has.
+		deleted := rd.store.FreshnessOf(&r.Entry) == store.TagDeleted ||
+			order < 0 && rd.store.Tags.IsUnverifiable(&r.Entry)
+		found, usable = r, !r.Entry.IsTombstone() && !deleted
 	}
 	switch {
 	case usable && watermark.Compare(found.Entry.Order.Write) <= 0:

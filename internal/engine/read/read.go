@@ -78,7 +78,8 @@ type Options struct {
 	// Arena, if not nil, provides the memory for the results of FindMany.
 	Arena *Arena
 
-	policy protocol.ReadPolicy
+	policy  protocol.ReadPolicy
+	missing bool // whether the keys are known not to be cached
 }
 
 // A Result is the outcome of reading one key.
@@ -98,6 +99,8 @@ type Result struct {
 	// Lease is the subscription under which the caller may keep a near copy of
 	// the value, or nil if no lease was granted.
 	Lease *lease.Subscription
+	// TagEpoch is the epoch of the tag table before the read.
+	TagEpoch uint64
 
 	grant protocol.Grant // grant in the owner's reply, before it is accepted
 }
@@ -566,9 +569,7 @@ func (rd *Reader) ServeGet(
 	}
 	var delegate *load.Delegate
 	if g.CanLoad {
-		delegate = &load.Delegate{Start: func(id uint64) bool {
-			return progress(mux.Reply{Code: protocol.ProgressDelegate, Body: protocol.AppendDelegation(nil, id)})
-		}}
+		delegate = delegateTo(0, []int{0}, progress)
 		if !g.FromOwner {
 			delegate.Member = from
 		}

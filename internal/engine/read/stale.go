@@ -33,10 +33,12 @@ func (rd *Reader) Find(
 	ctx context.Context, ns *store.Namespace, key string, o Options, spent time.Duration,
 ) Result {
 	o.policy = firstPolicy(ctx, o)
+	tagEpoch := rd.store.Tags.Epoch()
 	r := rd.find(ctx, ns, key, o, spent)
 	if r.Entry.Meta == nil {
 		return r
 	}
+	r.TagEpoch = tagEpoch
 	switch now := rd.local.Clock.Elapsed(); {
 	case r.isStale(o, now):
 		waitCtx, cancel := withStaleTimeout(ctx, ns, &o, 0)
@@ -52,12 +54,13 @@ func (rd *Reader) Find(
 // owner. The results are in the same order as keys.
 func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
 	o.policy = firstPolicy(ctx, o)
-	start := rd.local.Clock.Elapsed()
+	start, tagEpoch := rd.local.Clock.Elapsed(), rd.store.Tags.Epoch()
 	results := rd.findMany(ctx, ns, keys, o)
 	now := rd.local.Clock.Elapsed()
 	var stale []int
 	var staleKeys []string
 	for i := range results {
+		results[i].TagEpoch = tagEpoch
 		if r := &results[i]; r.isStale(o, now) {
 			stale, staleKeys = append(stale, i), append(staleKeys, keys[i])
 		} else if r.Entry.Meta.IsDue(now) {

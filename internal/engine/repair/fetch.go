@@ -41,7 +41,7 @@ type shardFetch struct {
 	source uint64 // incarnation of the source
 	// applied is true if at least one entry was stored.
 	applied bool
-	// rejected is true if the local GC watermark rejected an entry.
+	// rejected is true if the local GC watermark or tag table rejected an entry.
 	rejected bool
 
 	// vector is the source's version vector before it sent any entries.
@@ -137,7 +137,7 @@ func (s *Shards) compareWith(
 			if v.Flags&protocol.RequesterUnknown != 0 {
 				continue
 			}
-			if v.Flags&protocol.RequesterBehind != 0 {
+			if v.Flags&protocol.RequesterBehind != 0 || s.tags.lostEntries[part[i]].Load() {
 				ahead = append(ahead, part[i])
 				continue
 			}
@@ -229,6 +229,7 @@ func (s *Shards) fetchPage(
 	}
 	q := protocol.Sync{Rejoins: s.local.Rejoins.Load(), Shards: requested, After: after, Hot: hot}
 	req := mux.Request{Op: protocol.OpSync, Body: q.Append(nil)}
+	tagEpoch := s.ShareTagWatermarks(ctx, source)
 	reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, source, req)
 	if err != nil {
 		return p, err
@@ -247,7 +248,7 @@ func (s *Shards) fetchPage(
 	if err != nil {
 		return p, err
 	}
-	p, err = s.applyPage(body, source.Incarnation, requested, fetches)
+	p, err = s.applyPage(body, source.Incarnation, tagEpoch, requested, fetches)
 	if err == nil && p.done == 0 && p.after <= after {
 		err = fmt.Errorf("%w: shard transfer made no progress", peer.ErrMalformedPage)
 	}
@@ -363,9 +364,9 @@ func (s *Shards) isPristine(shard int) bool {
 }
 
 // applyPage decodes a page from source, applies its records to the store, and
-// updates fetches.
+// updates fetches. tagEpoch is the result of ShareTagWatermarks before the request.
 func (s *Shards) applyPage(
-	body []byte, source uint64, requested []protocol.ShardInventory, fetches map[int]*shardFetch,
+	body []byte, source, tagEpoch uint64, requested []protocol.ShardInventory, fetches map[int]*shardFetch,
 ) (p syncPage, err error) {
 	r := wire.NewReader(body)
 	p.done, p.after = int(r.Uvarint()), r.Uint64()
@@ -396,6 +397,7 @@ func (s *Shards) applyPage(
 		case rec.Kind == protocol.SyncAwaiting:
 			current.pendingSources = append(current.pendingSources, rec.Awaiting...)
 		case rec.Kind == protocol.SyncEntry:
+			rec.Entry.SetTagEpoch(tagEpoch)
 			s.applyEntry(&rec, current)
 		case rec.Kind == protocol.SyncOmitted:
 			s.applyOmitted(&rec, current)
@@ -453,7 +455,7 @@ func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
 		// The entry exceeds the local size limit. Treat it as evicted.
 		s.store.Supersede(ns, key, e.Order)
 	}
-	f.rejected = f.rejected || !applied && held.IsGCWatermark
+	f.rejected = f.rejected || !applied && (held.IsGCWatermark || held.Unverifiable)
 	if applied && !f.applied {
 		f.applied = true
 		s.untracked.add(f.shard, f.source)

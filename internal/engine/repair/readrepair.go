@@ -92,7 +92,7 @@ func (s *Shards) recoverKeyFrom(
 	if err != nil || verdicts[0].Flags&unusable != 0 {
 		return false, false
 	}
-	got, err := s.peers.CallGet(ctx, m, ns, protocol.Get{Mode: protocol.GetLookup, Key: key}, onProgress)
+	got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: protocol.GetLookup, Key: key}, onProgress)
 	if err != nil || !got.Found {
 		return false, false
 	}
@@ -247,10 +247,7 @@ func (s *Shards) copyFrom(
 	var accepted *protocol.Entry
 	shard := ring.ShardOf(ns.Keyspace, key)
 	for ctx.Err() == nil {
-		got, err := s.peers.CallGet(ctx, m, ns, protocol.Get{Mode: mode, Key: key}, onProgress)
-		if err == nil {
-			err = s.CatchUpTags(ctx, m, got.TagSeq)
-		}
+		got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: mode, Key: key}, onProgress)
 		if err == nil && got.Found {
 			if _, applied, _ := s.store.Apply(ns, key, got.Entry, store.FromPeer); applied {
 				s.untracked.add(shard, m.Incarnation)
@@ -279,6 +276,26 @@ func (s *Shards) copyFrom(
 		task.Sleep(ctx, peer.MinBusyBackoff)
 	}
 	return copyResult{}
+}
+
+// FetchEntry reads an entry from the store of m, which need not be synced. Either
+// node may have missed deletions of tags, so FetchEntry also brings their tag
+// tables together.
+func (s *Shards) FetchEntry(
+	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get, onProgress func(mux.Reply),
+) (peer.GetResult, error) {
+	for {
+		before := s.store.Tags.Epoch()
+		shared := s.ShareTagWatermarks(ctx, m)
+		got, err := s.peers.CallGet(ctx, m, ns, g, onProgress)
+		if err == nil {
+			err = s.CatchUpTags(ctx, m, got.TagSeq)
+		}
+		got.Entry.SetTagEpoch(shared)
+		if err != nil || !s.store.Tags.IsUnverifiable(&got.Entry) || s.store.Tags.Epoch() == before {
+			return got, err
+		}
+	}
 }
 
 // ApplyClear applies a clear watermark to shards in the local store, and

@@ -3,7 +3,7 @@
 //
 //   - shard transfer to new owners (transfer.go, fetch.go, page.go)
 //   - anti-entropy and read repair (antientropy.go, readrepair.go)
-//   - merging the members' tables of deleted tags (tags.go)
+//   - merging and sweeping the tables of deleted tags (tags.go, tagsweep.go)
 //   - handoff from leaving members and previous owners (handoff.go, orphans.go)
 //   - rejoining after a process pause (rejoin.go)
 //   - reading and restoring shards for snapshots (snapshot.go)
@@ -162,6 +162,7 @@ func New(member *local.Member, st *store.Store, peers *peer.Pool, hooks Hooks) *
 		repairs:   syncWorker{repair: true, wake: make(chan struct{}, 1)},
 		machine:   shard.New(member.Incarnation, ring.Shards),
 		progress:  make(map[int]*syncProgress), orphans: make(map[int]orphan),
+		tags: tagSync{peers: make(map[uint64]*tagPeer), merged: make(map[uint64]uint64)},
 	}
 	s.machine.OnSynced = s.finishSyncLocked
 	s.Accesses.shards = s
@@ -177,6 +178,7 @@ func (s *Shards) Start() {
 	s.local.Go(func(ctx context.Context) { s.run(ctx, &s.repairs) })
 	s.local.Go(s.antiEntropy.run)
 	s.local.Go(s.runTagSync)
+	s.local.Go(s.runTagSweep)
 	s.local.Go(s.Accesses.run)
 	s.local.Go(s.runEvictions)
 }

@@ -142,6 +142,7 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.RestoreRespo
 		if r.Err() != nil || rec.Kind != protocol.SyncEntry {
 			return a, fmt.Errorf("%w: invalid entry in restore request", wire.ErrMessage)
 		}
+		rec.Entry.SetTagEpoch(s.store.Tags.EpochOf(q.TagDigest))
 		result, err := s.restoreEntry(&rec, f, q.DryRun)
 		if err != nil {
 			return a, err
@@ -220,7 +221,7 @@ func (s *Shards) restoreEntry(
 	for {
 		held := s.store.CurrentVersion(ns, key)
 		switch {
-		case s.store.Tags.CoversEntry(&e):
+		case s.store.Tags.MayCover(&e):
 			if !dry {
 				s.store.Supersede(ns, key, e.Order) // The entry still replaces any older value.
 			}

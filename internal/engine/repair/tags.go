@@ -3,9 +3,10 @@ package repair
 import (
 	"context"
 	"maps"
+	"math"
 	"math/rand/v2"
-	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -30,8 +31,18 @@ const tagSyncFanout = 3
 
 // tagSync tracks which changes of its peers' tag tables this node has merged.
 type tagSync struct {
+	// applying is held while watermarks are merged and applied to the store.
+	applying sync.Mutex
+	// lostEntries marks the shards from which a watermark has removed entries that
+	// other replicas may still have.
+	lostEntries [ring.Shards]atomic.Bool
+	overflows   atomic.Int64 // number of merges that have removed such entries
+
 	mu    sync.Mutex
 	peers map[uint64]*tagPeer // by incarnation
+	// merged maps a peer to its sequence number up to which this node has its
+	// changes. It includes former members, whose watermarks may still arrive.
+	merged map[uint64]uint64
 }
 
 // A tagPeer is the state of the merges with one peer.
@@ -39,9 +50,9 @@ type tagPeer struct {
 	// turn is a semaphore that is held during a merge, so that concurrent callers
 	// fetch the changes only once.
 	turn chan struct{}
-	// merged is the peer's sequence number up to which this node has its changes.
-	// It is guarded by tagSync.mu.
-	merged uint64
+	// sharedEpoch is the last epoch of this node's table whose watermarks the peer
+	// has applied.
+	sharedEpoch atomic.Uint64
 	// compared identifies the state of this node at the last comparison with the
 	// peer, or is zero if a comparison is due. It is guarded by tagSync.mu.
 	compared tagState
@@ -52,67 +63,73 @@ type tagState struct{ seq, view uint64 }
 
 // peerLocked returns the state for a peer, creating it if necessary.
 func (t *tagSync) peerLocked(incarnation uint64) *tagPeer {
-	if t.peers == nil {
-		t.peers = make(map[uint64]*tagPeer)
-	}
 	if t.peers[incarnation] == nil {
 		t.peers[incarnation] = &tagPeer{turn: make(chan struct{}, 1)}
 	}
 	return t.peers[incarnation]
 }
 
+func (t *tagSync) peer(incarnation uint64) *tagPeer {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.peerLocked(incarnation)
+}
+
+func (t *tagSync) mergedFrom(incarnation uint64) uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.merged[incarnation]
+}
+
 // CatchUpTags makes sure that this node has merged the tag table of m up to the
 // sequence number seq, which m has reported in a reply.
 func (s *Shards) CatchUpTags(ctx context.Context, m ring.Member, seq uint64) error {
-	if seq == 0 {
+	if seq <= s.tags.mergedFrom(m.Incarnation) {
 		return nil
 	}
-	return s.mergeTags(ctx, m, func(merged uint64) bool { return merged < seq })
-}
-
-// MergeTags merges the current tag table of m into this node's table.
-func (s *Shards) MergeTags(ctx context.Context, m ring.Member) error {
-	return s.mergeTags(ctx, m, func(uint64) bool { return true })
-}
-
-// mergeTags fetches and merges the changes of m's tag table, unless the function
-// needed returns false for the sequence number that has been merged so far.
-func (s *Shards) mergeTags(ctx context.Context, m ring.Member, needed func(merged uint64) bool) error {
-	s.tags.mu.Lock()
-	p := s.tags.peerLocked(m.Incarnation)
-	wanted := needed(p.merged)
-	s.tags.mu.Unlock()
-	if !wanted {
-		return nil
-	}
+	p := s.tags.peer(m.Incarnation)
 	select {
 	case p.turn <- struct{}{}:
 		defer func() { <-p.turn }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	s.tags.mu.Lock()
-	after := p.merged
-	s.tags.mu.Unlock()
-	for more, complete := needed(after), true; more; {
-		page, err := s.fetchTagPage(ctx, m, after)
+	after := s.tags.mergedFrom(m.Incarnation)
+	for more := after < seq; more; {
+		page, err := s.FetchTagPage(ctx, m, protocol.SyncTags{After: after, Digest: s.store.Tags.Digest()})
 		if err != nil {
 			return err
 		}
+		s.applyTagPage(m.Incarnation, &page)
 		after, more = page.Seq, page.More
-		// A page with skipped rows is fetched again by the next merge, when the
-		// clocks may have been corrected.
-		if complete = s.ApplyTagDeletions(page.Deletions) && complete; complete {
-			s.tags.mu.Lock()
-			p.merged = after
-			s.tags.mu.Unlock()
-		}
 	}
 	return nil
 }
 
-func (s *Shards) fetchTagPage(ctx context.Context, m ring.Member, after uint64) (protocol.TagPage, error) {
-	q := protocol.SyncTags{After: after, Digest: s.store.Tags.Digest()}
+// mergeTags merges the current tag table of m into this node's table.
+func (s *Shards) mergeTags(ctx context.Context, m ring.Member) error {
+	return s.CatchUpTags(ctx, m, math.MaxUint64)
+}
+
+// applyTagPage merges a page of a peer's table. It returns false if it has skipped
+// any deletion. Such a page is fetched again by the next merge, when the clocks
+// may have been corrected.
+func (s *Shards) applyTagPage(from uint64, page *protocol.TagPage) (complete bool) {
+	complete = s.ApplyTagDeletions(page.Deletions)
+	s.tags.mu.Lock()
+	defer s.tags.mu.Unlock()
+	if merged := s.tags.merged[from]; complete && page.After <= merged {
+		s.tags.merged[from] = max(merged, page.Seq)
+	}
+	return complete
+}
+
+// FetchTagPage returns a page of the tag table of m, which may be this node.
+func (s *Shards) FetchTagPage(ctx context.Context, m ring.Member, q protocol.SyncTags) (protocol.TagPage, error) {
+	if m.Incarnation == s.local.Incarnation {
+		page, _ := s.store.Tags.Changes(q)
+		return page, nil
+	}
 	req := mux.Request{Op: protocol.OpSyncTags, Body: q.Encode()}
 	reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Delivery, m, req)
 	switch {
@@ -122,7 +139,7 @@ func (s *Shards) fetchTagPage(ctx context.Context, m ring.Member, after uint64) 
 		return protocol.TagPage{}, peer.ReplyError(reply)
 	}
 	page, err := protocol.ReadTagPage(reply.Body)
-	if err == nil && page.More && page.Seq <= after {
+	if err == nil && page.More && page.Seq <= q.After {
 		err = peer.ErrMalformedPage
 	}
 	return page, err
@@ -133,14 +150,12 @@ func (s *Shards) fetchTagPage(ctx context.Context, m ring.Member, after uint64) 
 // are beyond the maximum clock offset, and returns false if there were any.
 func (s *Shards) ApplyTagDeletions(d protocol.TagDeletions) (complete bool) {
 	if complete = s.local.HLC.ObserveTimestamp(d.Latest()); !complete {
-		if !s.local.HLC.ObserveTimestamp(d.Watermark) {
-			d.Watermark = 0
-		}
-		d.Rows = slices.DeleteFunc(slices.Clone(d.Rows), func(row protocol.TagRow) bool {
-			return !s.local.HLC.ObserveTimestamp(row.DeletedAt)
-		})
+		d = d.Select(func(_ protocol.Tag, deletedAt uint64) bool { return s.local.HLC.ObserveTimestamp(deletedAt) })
 	}
-	s.store.Tags.Merge(d)
+	if len(d.Watermarks) > 0 {
+		s.applyTagWatermarks(d.Watermarks)
+	}
+	s.store.Tags.Merge(d.Rows)
 	return complete
 }
 
@@ -172,7 +187,7 @@ func (s *Shards) runTagSync(ctx context.Context) {
 		}
 		for _, m := range s.takeDueTagPeers() {
 			s.local.Go(func(ctx context.Context) {
-				if s.MergeTags(ctx, m) != nil {
+				if s.mergeTags(ctx, m) != nil {
 					s.tags.mu.Lock()
 					defer s.tags.mu.Unlock()
 					s.tags.peerLocked(m.Incarnation).compared = tagState{}
@@ -193,6 +208,9 @@ func (s *Shards) takeDueTagPeers() (due []ring.Member) {
 		_, isMember := v.Find(incarnation)
 		return !isMember
 	})
+	if len(s.tags.merged) > len(v.Members)+protocol.MaxTagWatermarks {
+		maps.DeleteFunc(s.tags.merged, func(incarnation, _ uint64) bool { return s.tags.peers[incarnation] == nil })
+	}
 	if now.seq == 0 && len(s.tags.peers) == 0 {
 		return nil
 	}

@@ -22,6 +22,10 @@ import (
 // A cache is cleared shard by shard. An owner of the shard takes a version from
 // its clock, called the clear watermark, and drops all entries at or below that
 // version. It then replicates the watermark to the other owners like a write.
+//
+// The shards are not cleared at the same instant. A loader can therefore read an
+// old value from one shard, and store a value derived from it in a shard that has
+// already been cleared. A Clear ends by deleting the tag of such values.
 
 // Clear removes all entries of a cache from all shards. The first reachable
 // owner of each shard picks that shard's clear watermark. Clear returns a
@@ -90,7 +94,7 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 	if partial != nil {
 		return partial
 	}
-	return nil
+	return wr.DeleteTags(ctx, ns, []protocol.Tag{protocol.DerivedTag(ns.Keyspace)})
 }
 
 // groupShardsByOwner assigns each pending shard to the first of its owners that

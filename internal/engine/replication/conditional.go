@@ -321,8 +321,8 @@ func (wr *Writer) tryCommit(
 }
 
 // meetsCondition reports whether the key's current version equals w.Base. It
-// also returns that version as the store reports it. If w.KeepTTL is set, it
-// copies the key's current expiry to the new entry e.
+// also returns that version as the store reports it, and calls inheritLifetime
+// for the new entry e.
 func (wr *Writer) meetsCondition(
 	ns *store.Namespace, w *Write, e *protocol.Entry,
 ) (base store.KeyVersion, ok bool) {
@@ -332,9 +332,7 @@ func (wr *Writer) meetsCondition(
 	base = wr.store.CurrentVersion(ns, w.Key)
 	old, held := wr.store.PeekFresh(ns, w.Key)
 	if held && old.IsValue() {
-		if w.KeepTTL {
-			w.setLifetime(e, wr.local.Clock.Elapsed(), old.EndOfTTL())
-		}
+		wr.inheritLifetime(e, w, &old)
 		return store.KeyVersion{Order: old.Order, HasEntry: true}, old.Version() == w.Base
 	}
 	// The key has no value: it was deleted, is past its TTL, is cached as not

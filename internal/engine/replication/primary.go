@@ -213,7 +213,8 @@ func (wr *Writer) assignVersion(ctx context.Context, s *localWrite) bool {
 // applied with a lower version and may have been read. If the entry no longer
 // fits in the store, it is treated as evicted and the write does not fail.
 func (wr *Writer) reassignVersion(ctx context.Context, s *localWrite) bool {
-	if e := &s.item.Entry; wr.store.Tags.CoversEntry(e) {
+	if e := &s.item.Entry; wr.store.Tags.MayCover(e) &&
+		wr.store.CurrentVersion(s.item.Namespace, s.item.Key) != (store.KeyVersion{Order: e.Order, HasEntry: true}) {
 		// A DeleteTag has removed the value, and a higher version would revive it.
 		// The write must still replace the older value that a replica holds.
 		*e = protocol.Entry{Flags: protocol.FlagTombstone, Expires: wr.local.Clock.Elapsed() + store.TombstoneTime}
@@ -313,14 +314,23 @@ func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 		if w.TTL > 0 {
 			end = now + min(w.TTL, protocol.MaxTTL)
 		}
-		w.setLifetime(e, now, end)
+		e.SetLifetime(now, end, w.Idle, w.StaleIfError, protocol.Metadata{Tags: w.Tags, Extensions: w.Extensions})
 	}
 }
 
-// setLifetime sets the expiry and the metadata of the entry for w, whose TTL ends
-// at the given time.
-func (w *Write) setLifetime(e *protocol.Entry, now, end time.Duration) {
-	e.SetLifetime(now, end, w.Idle, w.StaleIfError, protocol.Metadata{Tags: w.Tags, Extensions: w.Extensions})
+// inheritLifetime adjusts the entry e of a conditional write to the value old that
+// it replaces. The new value was computed from old, so it keeps the limit of a
+// value from a lagging source. With KeepTTL it also keeps the expiry time.
+func (wr *Writer) inheritLifetime(e *protocol.Entry, w *Write, old *protocol.Entry) {
+	if e.IsTombstone() {
+		return
+	}
+	end := e.EndOfTTL()
+	if w.KeepTTL {
+		end = old.EndOfTTL()
+	}
+	meta := protocol.Metadata{Tags: w.Tags, LagEnd: old.LagEnd(), Extensions: w.Extensions}
+	e.SetLifetime(wr.local.Clock.Elapsed(), end, w.Idle, w.StaleIfError, meta)
 }
 
 // applyLocal applies the write to the local store with a version that is higher

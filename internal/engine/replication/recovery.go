@@ -116,12 +116,10 @@ func (wr *Writer) reapply(ns *store.Namespace, w *Write, ver version.Version) bo
 	var e protocol.Entry
 	wr.initEntry(&e, w)
 	e.Order = version.OfWrite(ver)
-	if w.KeepTTL {
-		base, ok := wr.store.Peek(ns, w.Key)
-		if !ok || base.Order.Load != w.Base {
-			return true
-		}
-		w.setLifetime(&e, wr.local.Clock.Elapsed(), base.EndOfTTL())
+	if base, ok := wr.store.Head(ns, w.Key); ok && w.Cond && base.Order.Load == w.Base {
+		wr.inheritLifetime(&e, w, &base)
+	} else if w.KeepTTL {
+		return true
 	}
 	held, applied, err := wr.applyUnlessBlocked(ns, w.Key, w.OpID, e)
 	return err == nil && (applied || held.HasEntry || wr.store.ClearedSince(ns, w.Key, ver))

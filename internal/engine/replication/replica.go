@@ -156,6 +156,8 @@ func (wr *Writer) applyReplicated(it *Item) (held store.KeyVersion, applied bool
 		// size limit than the sender. Treat it as applied and evicted.
 		wr.store.Supersede(it.Namespace, it.Key, it.Entry.Order)
 		applied = true
+	} else if held.Unverifiable {
+		wr.store.Supersede(it.Namespace, it.Key, it.Entry.Order)
 	}
 	// Leave a gap in the version vector if a watermark or a prepared write
 	// rejected the entry. The primary normally resends it with a higher

@@ -138,6 +138,7 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 		}
 	}
 	if q.OpID == 0 {
+		wr.shards.AwaitTagRoom(ctx)
 		err = wr.leases.AwaitLostHolders(ctx)
 	}
 	return highest, err
@@ -186,7 +187,7 @@ func (wr *Writer) pickTimestamp(ctx context.Context, q *protocol.DeleteTags) (ui
 	}
 	d := q.Deletions
 	d.SetTime(w.version.Time)
-	wr.store.Tags.Merge(d)
+	wr.store.Tags.Merge(d.Rows)
 	return w.version.Time, nil
 }
 

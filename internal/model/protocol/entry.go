@@ -15,6 +15,8 @@ const (
 	flagIdle      = 1 << 3 // wire only: Idle and MaxExpires follow Expires
 	flagMetadata  = 1 << 4 // wire only: Meta precedes the value
 	flagExtended  = 1 << 5 // wire only: Meta.Extensions precedes the value
+	FlagTouched   = 1 << 6 // the last write was a Touch, which kept the value
+	flagLimits    = 1 << 7 // wire only: Meta.LagEnd and Meta.AsOf precede the value
 )
 
 // Version returns the version that is exposed to callers. For a written value,
@@ -239,6 +241,9 @@ func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	if e.Meta != nil {
 		flags |= flagMetadata
 	}
+	if e.Meta.HasLimits() {
+		flags |= flagLimits
+	}
 	if e.Extensions() != "" {
 		flags |= flagExtended
 	}
@@ -251,6 +256,9 @@ func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	}
 	if e.Meta != nil {
 		b = t.appendMetadata(b, e.Meta)
+	}
+	if flags&flagLimits != 0 {
+		b = wire.AppendUint64(t.appendExpiry(b, e.Meta.LagEnd), e.Meta.AsOf)
 	}
 	if flags&flagExtended != 0 {
 		b = wire.AppendExtensions(b, e.Extensions())
@@ -274,10 +282,13 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 	if e.Flags&flagMetadata != 0 {
 		meta = t.readMetadata(r)
 	}
+	if e.Flags&flagLimits != 0 {
+		meta.LagEnd, meta.AsOf = t.readExpiry(r), r.Uint64()
+	}
 	if e.Flags&flagExtended != 0 {
 		meta.Extensions = r.Extensions()
 	}
-	e.Flags, e.Meta = e.Flags&^(flagMetadata|flagExtended), meta.OrNil()
+	e.Flags, e.Meta = e.Flags&^(flagMetadata|flagLimits|flagExtended), meta.OrNil()
 	e.Value = r.Bytes(MaxValueBytes)
 	return e
 }

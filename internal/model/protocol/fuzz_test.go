@@ -104,10 +104,13 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadSyncTags, SyncTags.Encode)
 		checkRoundTrip(t, b, ReadTagPage, func(p TagPage) []byte { return p.Encode() })
 		checkRoundTrip(t, b, readEntry, encodeEntry)
-		checkRoundTrip(t, b, func(b []byte) (LoadPolicy, error) {
-			m, err := ReadDelegatedResult(b)
-			return m.Loaded.LoadPolicy, err
-		}, func(p LoadPolicy) []byte { return (&DelegatedResult{Loaded: Loaded{LoadPolicy: p}}).Encode() })
+		checkRoundTrip(t, b, func(b []byte) ([]Delegation, error) {
+			return ReadDelegations(b, MaxBatchItems)
+		}, EncodeDelegations)
+		checkRoundTrip(t, b, func(b []byte) (Loaded, error) {
+			l, err := readFirstResult(b)
+			return Loaded{TTL: l.TTL, LoadPolicy: l.LoadPolicy, Inputs: l.Inputs}, err
+		}, encodeResult)
 
 		// The remaining decoders only have to return without panicking.
 		_, _ = ReadResponse(b)

@@ -131,86 +131,6 @@ func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 	return g, cache, key, r.End()
 }
 
-// AppendDelegation appends the body of a ProgressDelegate reply, which asks the
-// requester to run the loader. The body is the ID of the singleflight call that
-// is waiting for the result.
-func AppendDelegation(b []byte, flight uint64) []byte { return wire.AppendUint64(b, flight) }
-
-// A DelegatedResult is the body of an OpDelegatedResult. When an owner has
-// asked a requester to run the loader on its behalf, the requester uses this
-// message to send the outcome back.
-type DelegatedResult struct {
-	Cache  string
-	Key    string
-	Flight uint64
-	Loaded Loaded
-	// Running is set if the message is only a keepalive for a load that has not
-	// finished. Loaded is then the zero value.
-	Running bool
-}
-
-const (
-	delegatedNoStore = 1 << iota
-	delegatedIdle
-	delegatedRunning
-	delegatedPolicy
-)
-
-// Encode returns the body of an OpDelegatedResult.
-func (m *DelegatedResult) Encode() []byte {
-	l := &m.Loaded
-	b := wire.AppendString(nil, m.Cache)
-	b = wire.AppendString(b, m.Key)
-	b = wire.AppendUint64(b, m.Flight)
-	b = wire.AppendBool(b, l.Absent)
-	b = wire.AppendUint16(b, l.CodecID)
-	var options uint8
-	if l.TTL < 0 {
-		options |= delegatedNoStore
-	}
-	if l.Idle != 0 {
-		options |= delegatedIdle
-	}
-	if m.Running {
-		options |= delegatedRunning
-	}
-	if l.LoadPolicy != (LoadPolicy{}) {
-		options |= delegatedPolicy
-	}
-	b = wire.AppendByte(b, options)
-	b = wire.AppendDuration(b, max(l.TTL, 0))
-	if l.Idle != 0 {
-		b = wire.AppendDuration(b, l.Idle)
-	}
-	if options&delegatedPolicy != 0 {
-		b = l.LoadPolicy.append(b)
-	}
-	b = AppendError(b, l.Err)
-	return wire.AppendBytes(b, l.Value)
-}
-
-// ReadDelegatedResult decodes the body of an OpDelegatedResult.
-func ReadDelegatedResult(body []byte) (m DelegatedResult, err error) {
-	r := wire.NewReader(body)
-	m = DelegatedResult{Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes), Flight: r.Uint64()}
-	l := &m.Loaded
-	l.Absent, l.CodecID = r.Bool(), r.Uint16()
-	options := r.Byte()
-	m.Running = options&delegatedRunning != 0
-	if l.TTL = r.Duration(); options&delegatedNoStore != 0 {
-		l.TTL = -1
-	}
-	if options&delegatedIdle != 0 {
-		l.Idle = readIdle(&r)
-	}
-	if options&delegatedPolicy != 0 {
-		l.LoadPolicy = readLoadPolicy(&r)
-	}
-	l.Err = ReadError(&r)
-	l.Value = r.Bytes(MaxValueBytes)
-	return m, r.End()
-}
-
 // Loaded is the result of running a loader for one key.
 type Loaded struct {
 	Value   []byte
@@ -226,6 +146,17 @@ type Loaded struct {
 	Decoded any // value as returned by the loader, before encoding
 	Err     error
 	LoadPolicy
+	Inputs Inputs
+}
+
+// Inputs summarizes the cached entries that a loader has read.
+type Inputs struct {
+	// Lag is the time until the earliest LagEnd of the entries. It is 0 if no entry
+	// has a LagEnd, and negative if that time has passed.
+	Lag time.Duration
+	// Tags has a row for each tag that the loaded value shares with an entry. The
+	// row holds the earliest deletion of the tag that would remove such an entry.
+	Tags []TagRow
 }
 
 // A LoadPolicy tells the primary how to treat the result of a load. It comes
@@ -261,6 +192,9 @@ type GetMany struct {
 	// Leases is the number of keys, at the start of Keys, of which the requester
 	// wants to keep near copies.
 	Leases int
+	// DelegateTimeout is the requester's LoadTimeout if it has a batch loader to
+	// which the receiver may delegate loads, and 0 otherwise.
+	DelegateTimeout time.Duration
 }
 
 // Append appends the body of an OpGetMany.
@@ -272,7 +206,7 @@ func (g *GetMany) Append(b []byte) []byte {
 	for _, key := range g.Keys {
 		b = wire.AppendString(b, key)
 	}
-	return wire.AppendUvarint(b, uint64(g.Leases))
+	return wire.AppendDuration(wire.AppendUvarint(b, uint64(g.Leases)), g.DelegateTimeout)
 }
 
 // ReadGetMany decodes the body of an OpGetMany.
@@ -288,6 +222,7 @@ func ReadGetMany(body []byte) (GetMany, error) {
 	} else {
 		r.Fail("more leases than keys")
 	}
+	g.DelegateTimeout = readLifetime(&r)
 	return g, r.End()
 }
 

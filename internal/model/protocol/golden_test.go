@@ -68,19 +68,15 @@ func goldenBodies() map[string][]byte {
 				},
 			},
 		),
-		"get":             (&Get{Mode: GetLoad, CanLoad: true, Cache: "users", Key: "42"}).Append(nil),
-		"get from owner":  (&Get{Mode: GetBeforeLoad, FromOwner: true, Cache: "users", Key: ""}).Append(nil),
-		"entry value":     t.AppendEntry(nil, &value),
-		"entry tombstone": t.AppendEntry(nil, &tombstone),
-		"entry absent":    t.AppendEntry(nil, &absent),
-		"delegation":      AppendDelegation(nil, 77),
-		"delegated value": (&DelegatedResult{
-			Cache: "users", Key: "42",
-			Flight: 77, Loaded: Loaded{Value: []byte("v"), CodecID: 5, TTL: time.Minute},
-		}).Encode(),
-		"delegated absent": (&DelegatedResult{
-			Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Absent: true, TTL: -1},
-		}).Encode(),
+		"get":               (&Get{Mode: GetLoad, CanLoad: true, Cache: "users", Key: "42"}).Append(nil),
+		"get from owner":    (&Get{Mode: GetBeforeLoad, FromOwner: true, Cache: "users", Key: ""}).Append(nil),
+		"entry value":       t.AppendEntry(nil, &value),
+		"entry tombstone":   t.AppendEntry(nil, &tombstone),
+		"entry absent":      t.AppendEntry(nil, &absent),
+		"delegation":        EncodeDelegations([]Delegation{{1, 77, true, false}, {2, 78, false, true}}),
+		"delegated running": (&DelegateReport{Cache: "users", Running: []uint64{77}, Dropped: []uint64{78}}).Encode(),
+		"delegated value":   encodeResult(Loaded{Value: []byte("v"), CodecID: 5, TTL: time.Minute}),
+		"delegated absent":  encodeResult(Loaded{Absent: true, TTL: -1}),
 		"write": encodeWrites("users", 99,
 			Write{Key: "42", OpID: 5, CodecID: 5, Value: []byte("v"), TTL: time.Minute},
 			Write{Key: "43", OpID: 6, Flags: FlagTombstone, Cond: true, Base: v(1), Retry: true, KeepTTL: true}),
@@ -109,9 +105,7 @@ func goldenBodies() map[string][]byte {
 	idle := value
 	idle.SetExpiry(5*time.Second, 3*time.Hour, time.Minute)
 	bodies["entry idle"] = t.AppendEntry(nil, &idle)
-	bodies["delegated idle"] = (&DelegatedResult{
-		Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), Idle: time.Minute},
-	}).Encode()
+	bodies["delegated idle"] = encodeResult(Loaded{Value: []byte("v"), Idle: time.Minute})
 	bodies["write idle"] = encodeWrites("users", 99, Write{Key: "42", OpID: 5, Value: []byte("v"), Idle: time.Minute})
 	bodies["get many"] = (&GetMany{Load: true, Cache: "users", Keys: []string{"42", "43"}, Leases: 1}).Append(nil)
 	bodies["get with a lease"] = (&Get{Mode: GetStored, Lease: true, Cache: "users", Key: "42"}).Append(nil)
@@ -279,11 +273,14 @@ func goldenBodies() map[string][]byte {
 	tagged := value
 	tagged.Meta = &Metadata{StaleAt: 7 * time.Second, RefreshAt: 6 * time.Second, Tags: tags}
 	bodies["entry metadata"] = t.AppendEntry(nil, &tagged)
+	tagged.Meta = &Metadata{LagEnd: 6 * time.Second, AsOf: v(1).Time}
+	bodies["entry limits"] = t.AppendEntry(nil, &tagged)
 	bodies["write metadata"] = encodeWrites("users", 99,
 		Write{Key: "42", OpID: 5, Value: []byte("v"), TTL: time.Minute, StaleIfError: time.Hour, Tags: tags})
-	bodies["delegated policy"] = (&DelegatedResult{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{
+	bodies["delegated policy"] = encodeResult(Loaded{
 		Value: []byte("v"), LoadPolicy: LoadPolicy{time.Minute, time.Hour, time.Second, 2 * time.Second, tags},
-	}}).Encode()
+		Inputs: Inputs{time.Second, []TagRow{{0x0102030405060708, v(1).Time}}},
+	})
 	for name, policy := range map[string]ReadPolicy{
 		"accept stale":   {Intent: AcceptStale},
 		"have fallback":  {Intent: HaveFallback, StaleTimeout: time.Second},
@@ -293,11 +290,11 @@ func goldenBodies() map[string][]byte {
 		bodies["get "+name] = (&Get{Mode: GetLoad, Policy: policy, Cache: "users", Key: "42"}).Append(nil)
 		bodies["get many "+name] = (&GetMany{Policy: policy, Cache: "users", Keys: []string{"42"}}).Append(nil)
 	}
-	deletions := TagDeletions{Watermark: v(1).Time, Rows: []TagRow{{0x0102030405060708, v(2).Time}}}
+	deletions := TagDeletions{[]TagWatermark{{AnyTag(1), 6, 200, v(1).Time}}, []TagRow{{0x0102030405060708, v(2).Time}}}
 	bodies["delete tags"] = (&DeleteTags{OpID: 5, Until: 99, Deletions: deletions, Covered: []uint64{6, 7}}).Encode()
 	bodies["delete tags reply"] = EncodeTimestamp(v(2).Time)
 	bodies["sync tags"] = SyncTags{After: 300, Digest: 8}.Encode()
-	bodies["sync tags reply"] = (&TagPage{Deletions: deletions, Seq: 301, More: true}).Encode()
+	bodies["sync tags reply"] = (&TagPage{Deletions: deletions, After: 300, Seq: 301, More: true}).Encode()
 
 	partial := &PartialWriteError{Missing: []ring.Member{a, b}, Err: context.Canceled}
 	bodies["clear"] = EncodeClear(5, "users", 99, []int{0, 7})

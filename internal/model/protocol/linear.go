@@ -40,6 +40,7 @@ type CacheKey struct{ Cache, Key string }
 // Flags that a LinearEntry can have in addition to the Entry flags. The values
 // are part of the wire format and must not change.
 const (
+	FlagDerived   = 1 << 2 // loaded from other keys of the cache; never stored
 	FlagRestored  = 1 << 3 // restored from a snapshot
 	FlagEvictable = 1 << 4 // can be reloaded, and therefore evicted
 	FlagPending   = 1 << 5 // not yet known to have reached all replicas
@@ -199,6 +200,12 @@ type LinearGet struct {
 	// Keepalive is set if the request only signals that the requester's load is
 	// still running.
 	Keepalive bool
+	// Batched is set if the requester would load the key together with other keys.
+	Batched bool
+	// Nested is set if the requester is a loader. It waits for another call's batch
+	// only until the batch has run for WaitLimit.
+	Nested    bool
+	WaitLimit time.Duration
 
 	// Stamp, if nonzero, turns the request into a check of whether the primary
 	// has the entry with this version.
@@ -211,6 +218,7 @@ func (q *LinearGet) Append(b []byte) []byte {
 	b = wire.AppendUvarint(b, q.Epoch)
 	b = wire.AppendUint64(wire.AppendBool(b, q.PrimaryOnly), q.LoadID)
 	b = wire.AppendBool(wire.AppendUint64(b, q.AwaitedLoad), q.Keepalive)
+	b = wire.AppendDuration(wire.AppendBool(wire.AppendBool(b, q.Batched), q.Nested), q.WaitLimit)
 	return wire.AppendUint64(appendLinearVersion(b, q.Stamp), q.Generation)
 }
 
@@ -224,6 +232,9 @@ func ReadLinearGet(body []byte) (q LinearGet, err error) {
 		LoadID:      r.Uint64(),
 		AwaitedLoad: r.Uint64(),
 		Keepalive:   r.Bool(),
+		Batched:     r.Bool(),
+		Nested:      r.Bool(),
+		WaitLimit:   r.Duration(),
 		Stamp:       readLinearVersion(&r),
 	}
 	q.Generation = r.Uint64()
@@ -260,6 +271,9 @@ const (
 	// ResponseExpired means that LinearWrite.Sent is too far in the past.
 	// Response.Clock is the responder's current time.
 	ResponseExpired
+	// ResponseLoadInBatch is like ResponseLoad, but allows the key to share a loader
+	// call with other keys.
+	ResponseLoadInBatch
 	numResponseKinds
 )
 
@@ -276,7 +290,7 @@ type Response struct {
 func (a *Response) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendByte(b, a.Kind), a.Epoch)
 	switch a.Kind {
-	case ResponseEntry, ResponseLoad, ResponseLoading, ResponseDone:
+	case ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading, ResponseDone:
 		b = a.Entry.Append(b)
 	case ResponseFailed:
 		b = AppendError(b, a.Err)
@@ -293,7 +307,7 @@ func ReadResponse(body []byte) (a Response, err error) {
 	switch {
 	case a.Kind >= numResponseKinds:
 		r.Fail("unknown response kind")
-	case slices.Contains([]uint8{ResponseEntry, ResponseLoad, ResponseLoading, ResponseDone}, a.Kind):
+	case slices.Contains([]uint8{ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading, ResponseDone}, a.Kind):
 		a.Entry = readLinearEntry(&r)
 	case a.Kind == ResponseExpired:
 		a.Clock = r.Duration()
@@ -538,18 +552,21 @@ type LinearScan struct {
 	// AllOwners is set if the request goes to all owners of the shards, because
 	// their primaries have reported them as incomplete.
 	AllOwners bool
+	// ClearID, if not 0, identifies a Clear. Without ForClear, the request only
+	// announces that this Clear has ended.
+	ClearID uint64
 }
 
 // Append appends the body of an OpLinearScan.
 func (q *LinearScan) Append(b []byte) []byte {
 	b = wire.AppendBool(wire.AppendUvarint(b, q.Epoch), q.ForClear)
-	return q.Scan.Append(wire.AppendBool(b, q.AllOwners))
+	return q.Scan.Append(wire.AppendUint64(wire.AppendBool(b, q.AllOwners), q.ClearID))
 }
 
 // ReadLinearScan decodes the body of an OpLinearScan.
 func ReadLinearScan(body []byte) (q LinearScan, err error) {
 	r := wire.NewReader(body)
-	q.Epoch, q.ForClear, q.AllOwners = r.Uvarint(), r.Bool(), r.Bool()
+	q.Epoch, q.ForClear, q.AllOwners, q.ClearID = r.Uvarint(), r.Bool(), r.Bool(), r.Uint64()
 	if r.Err() != nil {
 		return q, r.Err()
 	}

@@ -14,13 +14,22 @@ import (
 type Metadata struct {
 	// StaleAt is the end of the entry's TTL if the entry is kept beyond its TTL,
 	// and 0 otherwise. From then until Entry.Expires, the entry is stale. A stale
-	// value serves only as a fallback for a failed load, and a stale negative
-	// entry serves only as a tombstone.
+	// value serves only as a fallback for a failed load.
 	StaleAt time.Duration
 	// RefreshAt is the time from which a read causes the value to be reloaded, or
 	// 0 if the value is never refreshed.
 	RefreshAt time.Duration
-	Tags      Tags
+	// LagEnd is set if the entry may hold outdated data from a lagging source. It
+	// is the time at which the source has caught up. Neither the entry nor any
+	// value that is computed from it may outlive that time.
+	LagEnd time.Duration
+	Tags   Tags
+	// AsOf is set if the entry's data is older than its version. It is the
+	// timestamp with which deletions of the entry's tags are compared.
+	AsOf uint64
+	// TagEpoch is an epoch of the local tag table in which the entry was known to be
+	// valid, or 0; see tagtable.Table.Epoch. It is neither sent nor stored.
+	TagEpoch uint64
 	// Extensions holds the fields that a newer build has added to the entry. They
 	// are stored, replicated and saved in snapshots with the entry.
 	Extensions wire.Extensions
@@ -28,7 +37,7 @@ type Metadata struct {
 
 // MaxMetadataBytes is an upper bound on the encoded size of a Metadata,
 // excluding the contents of its extensions.
-const MaxMetadataBytes = 2*(10+8) + 2 + MaxTags*tagBytes + 2
+const MaxMetadataBytes = 3*(10+8) + 8 + 2 + MaxTagsBytes + 2
 
 // OrNil returns a pointer to a copy of m, or nil if m is zero.
 func (m Metadata) OrNil() *Metadata {
@@ -37,6 +46,9 @@ func (m Metadata) OrNil() *Metadata {
 	}
 	return new(m)
 }
+
+// HasLimits reports whether LagEnd or AsOf is set. m may be nil.
+func (m *Metadata) HasLimits() bool { return m != nil && (m.LagEnd != 0 || m.AsOf != 0) }
 
 // IsStale reports whether the TTL has ended at the given time. m may be nil.
 func (m *Metadata) IsStale(now time.Duration) bool {
@@ -50,9 +62,12 @@ func (m *Metadata) IsDue(now time.Duration) bool {
 
 // SetLifetime is like SetExpiry, but also sets the entry's metadata to meta. If
 // staleIfError and end are not 0, the entry becomes stale at end and is kept
-// for a further staleIfError.
+// for a further staleIfError. An entry with a LagEnd expires by that time, and
+// never becomes stale.
 func (e *Entry) SetLifetime(now, end, idle, staleIfError time.Duration, meta Metadata) {
-	if end != 0 && staleIfError != 0 {
+	if meta.LagEnd != 0 {
+		end = Earlier(end, meta.LagEnd)
+	} else if end != 0 && staleIfError != 0 {
 		meta.StaleAt, end = end, min(end+min(staleIfError, MaxTTL), now+MaxTTL)
 	}
 	e.SetExpiry(now, end, idle)
@@ -65,6 +80,29 @@ func (e *Entry) Tags() Tags {
 		return ""
 	}
 	return e.Meta.Tags
+}
+
+// LagEnd returns Meta.LagEnd, or 0 if the entry has no metadata.
+func (e *Entry) LagEnd() time.Duration {
+	if e.Meta == nil {
+		return 0
+	}
+	return e.Meta.LagEnd
+}
+
+// AsOf returns the timestamp with which deletions of the entry's tags are compared.
+func (e *Entry) AsOf() uint64 {
+	if e.Meta == nil || e.Meta.AsOf == 0 {
+		return e.Version().Timestamp()
+	}
+	return e.Meta.AsOf
+}
+
+// SetTagEpoch sets Meta.TagEpoch in an entry that has just been decoded.
+func (e *Entry) SetTagEpoch(epoch uint64) {
+	if e.Meta != nil {
+		e.Meta.TagEpoch = epoch
+	}
 }
 
 // Extensions returns the unknown fields of the entry.

@@ -44,6 +44,15 @@ func encodeEntry(e Entry) []byte {
 	return codec.AppendEntry(nil, &e)
 }
 
+func encodeResult(l Loaded) []byte {
+	return (&DelegateReport{Cache: "users", Results: []DelegatedResult{{"42", 77, l}}}).Encode()
+}
+
+func readFirstResult(body []byte) (Loaded, error) {
+	m, err := ReadDelegateReport(body)
+	return append(m.Results, DelegatedResult{})[0].Loaded, err
+}
+
 func TestEntryMetadataRoundTrip(t *testing.T) {
 	now := frozenClocks{}.Elapsed()
 	plain := Entry{Expires: now + MaxTTL, Idle: time.Minute, MaxExpires: now + MaxTTL, Value: []byte("v")}
@@ -51,7 +60,7 @@ func TestEntryMetadataRoundTrip(t *testing.T) {
 		{StaleAt: now + time.Second},
 		{RefreshAt: now + time.Second},
 		{Tags: TagsOf(1)},
-		{StaleAt: now + MaxTTL, RefreshAt: now + MaxTTL, Tags: fullTags()},
+		{StaleAt: now + MaxTTL, RefreshAt: now + MaxTTL, LagEnd: now + MaxTTL, AsOf: 1, Tags: fullTags() + TagsOf(1)},
 	} {
 		e := plain
 		e.Meta = &m
@@ -68,12 +77,12 @@ func TestPastDeadlinesStayPast(t *testing.T) {
 }
 
 func TestInvalidTagsAreRejected(t *testing.T) {
-	for _, tags := range []Tags{"partial", fullTags() + TagsOf(1)} {
+	for _, tags := range []Tags{"partial", fullTags() + TagsOf(1, 2)} {
 		_, err := readEntry(encodeEntry(Entry{Meta: &Metadata{Tags: tags}}))
 		require.Error(t, err)
 		_, err = readAllWrites(encodeWrites("c", 0, Write{Tags: tags}))
 		require.Error(t, err)
-		_, err = ReadDelegatedResult((&DelegatedResult{Loaded: Loaded{LoadPolicy: LoadPolicy{Tags: tags}}}).Encode())
+		_, err = readFirstResult(encodeResult(Loaded{LoadPolicy: LoadPolicy{Tags: tags}}))
 		require.Error(t, err)
 	}
 }
@@ -105,8 +114,7 @@ func TestTagsWith(t *testing.T) {
 	require.Equal(t, ab, ba)
 	require.Len(t, slices.Collect(ab.All()), 2)
 	for tag := range ab.All() {
-		require.True(t, tag.MayBelongTo(7))
-		require.False(t, tag.MayBelongTo(8))
+		require.Equal(t, AnyTag(7), tag.Cache())
 		require.NotEqual(t, AnyTag(7), tag)
 	}
 
@@ -145,18 +153,19 @@ func TestPolicyRoundTrip(t *testing.T) {
 	_, err := ReadGet((&Get{Policy: ReadPolicy{Intent: RefreshNow + 1}}).Append(nil))
 	require.Error(t, err)
 
-	m := DelegatedResult{Loaded: Loaded{Value: []byte("v"), Idle: time.Minute, LoadPolicy: LoadPolicy{
-		time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, fullTags(),
-	}}}
-	requireRoundTrip(t, m, m.Encode(), ReadDelegatedResult)
-	m.Loaded.LoadPolicy = LoadPolicy{RefreshAfter: -time.Second, StaleIfError: 1<<63 - 1}
-	m, err = ReadDelegatedResult(m.Encode())
+	l := Loaded{Value: []byte("v"), TTL: -1, Idle: time.Minute, Inputs: Inputs{-1, []TagRow{{1, 2}}}}
+	l.LoadPolicy = LoadPolicy{time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, fullTags()}
+	requireRoundTrip(t, l, encodeResult(l), readFirstResult)
+	l.LoadPolicy = LoadPolicy{RefreshAfter: -time.Second, StaleIfError: 1<<63 - 1}
+	l, err = readFirstResult(encodeResult(l))
 	require.NoError(t, err)
-	require.Equal(t, LoadPolicy{StaleIfError: MaxTTL}, m.Loaded.LoadPolicy)
+	require.Equal(t, LoadPolicy{StaleIfError: MaxTTL}, l.LoadPolicy)
+	_, err = ReadDelegations(EncodeDelegations([]Delegation{{Index: 3}}), 3)
+	require.Error(t, err)
 }
 
 func TestTagMessagesRoundTrip(t *testing.T) {
-	d := TagDeletions{Watermark: 3, Rows: []TagRow{{1, 9}, {1<<64 - 1, 4}}}
+	d := TagDeletions{Watermarks: []TagWatermark{{AnyTag(1), 2, 300, 3}}, Rows: []TagRow{{1, 9}, {1<<64 - 1, 4}}}
 	require.EqualValues(t, 9, d.Latest())
 	q := DeleteTags{OpID: 5, Until: 6, Deletions: d, Covered: []uint64{7, 8}}
 	requireRoundTrip(t, q, q.Encode(), ReadDeleteTags)

@@ -38,7 +38,7 @@ type NodeMeta struct {
 
 // SupportedVersions returns the protocol versions that the member supports.
 func (a *NodeMeta) SupportedVersions() Versions {
-	return cmp.Or(a.Versions, Versions{firstVersion, firstVersion})
+	return cmp.Or(a.Versions, Versions{MinVersion, MinVersion})
 }
 
 // Encode returns the wire encoding of the metadata. It does not include the
@@ -141,7 +141,7 @@ func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	case tagVersions:
 		r := wire.NewReader(value)
 		a.Versions = Versions{r.Uint16(), r.Uint16()}
-		if r.End() != nil || a.Versions.Min < firstVersion || a.Versions.Min > a.Versions.Max {
+		if r.End() != nil || a.Versions.Min == 0 || a.Versions.Min > a.Versions.Max {
 			return errBadNodeMeta
 		}
 	default:

@@ -17,7 +17,7 @@ const (
 	OpView            = 1  // fetches the member list once it differs from the requester's
 	OpPing            = 2  // checks that the peer responds
 	OpGet             = 3  // reads a key, loading it if necessary
-	OpDelegatedResult = 4  // returns the result of a delegated load
+	OpDelegatedResult = 4  // reports on delegated loads
 	OpGetMany         = 5  // reads several keys
 	OpWrite           = 6  // asks an owner to version and replicate writes
 	OpApply           = 7  // replicates entries to the other owners
@@ -63,8 +63,9 @@ const (
 
 	OpDeleteTags = 45 // runs one round of a tag deletion
 	OpSyncTags   = 46 // fetches the changes of a tag table
+	OpPushTags   = 47 // sends the changes of a tag table
 
-	NumOps = 47 // one more than the highest operation code
+	NumOps = 48 // one more than the highest operation code
 )
 
 // OpText returns a human-readable name for an operation code.
@@ -76,7 +77,7 @@ func OpText(op uint8) string {
 		"report", "snapshot", "restore", "lease", "raft", "epoch", "linear get", "linear write",
 		"replicate", "commit", "linear sync", "linear scan", "linear caches", "reset group",
 		"linear snapshot", "consistency", "renewals", "evicted", "abort", "invalidate",
-		"renew lease", "group status", "propose group", "delete tags", "sync tags",
+		"renew lease", "group status", "propose group", "delete tags", "sync tags", "push tags",
 	}
 	if op >= NumOps {
 		op = 0
@@ -107,8 +108,8 @@ const (
 const (
 	// ProgressLoading means that the key is being loaded.
 	ProgressLoading = 1
-	// ProgressDelegate asks the requester to load the key. The body is the ID
-	// of the singleflight call.
+	// ProgressDelegate asks the requester to load keys. The body is a list of
+	// Delegations.
 	ProgressDelegate = 2
 	// ProgressExpired means that a large write arrived after its deadline. A
 	// sender that is still waiting responds with an OpExtendDeadline.

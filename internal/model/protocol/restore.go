@@ -8,9 +8,12 @@ type Restore struct {
 	ID      uint64 // identifier shared by all parts of the shard
 	Part    int    // zero-based part number
 	Last    bool
-	Partial bool   // whether only a subset of the snapshot's caches is restored
-	DryRun  bool   // whether to only simulate the restore
-	Records []byte // records in the format of a sync page
+	Partial bool // whether only a subset of the snapshot's caches is restored
+	DryRun  bool // whether to only simulate the restore
+	// TagDigest is the sum of the hashes of the tag watermarks that existed when
+	// the snapshot began.
+	TagDigest uint64
+	Records   []byte // records in the format of a sync page
 }
 
 // Append appends the body of an OpRestore.
@@ -20,6 +23,7 @@ func (q *Restore) Append(b []byte) []byte {
 	b = wire.AppendBool(b, q.Last)
 	b = wire.AppendBool(b, q.Partial)
 	b = wire.AppendBool(b, q.DryRun)
+	b = wire.AppendUint64(b, q.TagDigest)
 	return append(b, q.Records...)
 }
 
@@ -28,7 +32,7 @@ func ReadRestore(body []byte) (q Restore, err error) {
 	r := wire.NewReader(body)
 	q.ID, q.Part = r.Uint64(), int(min(r.Uvarint(), 1<<32))
 	q.Last, q.Partial, q.DryRun = r.Bool(), r.Bool(), r.Bool()
-	q.Records = r.Rest()
+	q.TagDigest, q.Records = r.Uint64(), r.Rest()
 	return q, r.End()
 }
 

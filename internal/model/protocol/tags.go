@@ -14,8 +14,12 @@ import (
 const (
 	MaxTags     = 16  // tags of one entry
 	MaxTagBytes = 255 // length of one tag
+	// MaxTagsBytes is the maximum length of a Tags, including a DerivedTag.
+	MaxTagsBytes = (MaxTags + 1) * tagBytes
 	// MaxTagRows is the maximum number of rows in one message.
 	MaxTagRows = 1 << 10
+	// MaxTagWatermarks is the maximum number of watermarks in a tag table.
+	MaxTagWatermarks = 1 << 10
 )
 
 // A Tag identifies a tag within a cache. Its high 16 bits are a hash of the
@@ -34,7 +38,7 @@ func TagOf(keyspace uint64, name string) (Tag, error) {
 	if len(name) > MaxTagBytes {
 		return 0, fmt.Errorf("%w: tag is %d bytes, limit is %d", ErrTooLarge, len(name), MaxTagBytes)
 	}
-	return AnyTag(keyspace) | Tag(max(ring.Hash(keyspace, name)>>(64-tagHashBits), 1)), nil
+	return AnyTag(keyspace) | Tag(max(ring.Hash(keyspace, name)>>(64-tagHashBits), 2)), nil
 }
 
 // AnyTag returns a reserved Tag that is deleted together with every other tag
@@ -42,14 +46,16 @@ func TagOf(keyspace uint64, name string) (Tag, error) {
 // the cache's most recent DeleteTag.
 func AnyTag(keyspace uint64) Tag { return Tag(keyspace << tagHashBits) }
 
-// MayBelongTo reports whether t can be a tag of the cache with the given
-// keyspace. It can return false positives but no false negatives.
-func (t Tag) MayBelongTo(keyspace uint64) bool {
-	return t>>tagHashBits == AnyTag(keyspace)>>tagHashBits
-}
+// DerivedTag returns a reserved Tag for the values whose loaders have read other
+// keys of the same cache. Clear deletes this tag.
+func DerivedTag(keyspace uint64) Tag { return AnyTag(keyspace) | 1 }
 
-// Tags is an immutable set of at most MaxTags tags, in its encoded form. The
-// zero value is the empty set.
+// Cache returns the AnyTag of the cache to which t belongs. One pair of caches
+// in 65,536 has the same result.
+func (t Tag) Cache() Tag { return t >> tagHashBits << tagHashBits }
+
+// Tags is an immutable set of tags of one cache, in its encoded form. The zero
+// value is the empty set.
 type Tags string
 
 // All returns an iterator over the tags.
@@ -79,8 +85,13 @@ func (s Tags) With(keyspace uint64, names ...string) (Tags, error) {
 		all = append(all, tag)
 	}
 	slices.Sort(all)
-	if all = slices.Compact(all); len(all) > MaxTags {
-		return "", fmt.Errorf("%w: value has %d tags, limit is %d", ErrTooLarge, len(all), MaxTags)
+	all = slices.Compact(all)
+	count := len(all)
+	if all[0] == DerivedTag(keyspace) {
+		count--
+	}
+	if count > MaxTags {
+		return "", fmt.Errorf("%w: value has %d tags, limit is %d", ErrTooLarge, count, MaxTags)
 	}
 	return TagsOf(all...), nil
 }
@@ -105,7 +116,7 @@ func TagsOf(tags ...Tag) Tags {
 func appendTags(b []byte, s Tags) []byte { return wire.AppendString(b, string(s)) }
 
 func readTags(r *wire.Reader) Tags {
-	s := r.String(MaxTags * tagBytes)
+	s := r.String(MaxTagsBytes)
 	if len(s)%tagBytes != 0 {
 		r.Fail("truncated tag")
 	}
@@ -120,24 +131,63 @@ type TagRow struct {
 	DeletedAt uint64
 }
 
+func appendTagRows(b []byte, rows []TagRow) []byte {
+	b = wire.AppendUvarint(b, uint64(len(rows)))
+	for _, row := range rows {
+		b = wire.AppendUint64(wire.AppendUint64(b, uint64(row.Tag)), row.DeletedAt)
+	}
+	return b
+}
+
+func readTagRows(r *wire.Reader) (rows []TagRow) {
+	for range r.Count(MaxTagRows, 16) {
+		rows = append(rows, TagRow{Tag(r.Uint64()), r.Uint64()})
+	}
+	return rows
+}
+
+// A TagWatermark stands for the rows of one cache that one member has dropped
+// from its tag table. A node that has not merged those rows must assume that all
+// tags of the cache were deleted at DeletedAt.
+type TagWatermark struct {
+	Cache     Tag    // see Tag.Cache
+	Origin    uint64 // incarnation of the member
+	Seq       uint64 // highest sequence number of the rows in the member's table
+	DeletedAt uint64 // highest timestamp of the rows
+}
+
+// Hash returns the contribution of w to a digest.
+func (w TagWatermark) Hash() uint64 {
+	return ring.Mix(uint64(w.Cache) ^ ring.Mix(w.Origin^ring.Mix(w.Seq)))
+}
+
 // TagDeletions is a part of a tag table. Merging it into another table is
 // idempotent and commutative.
 type TagDeletions struct {
-	// Watermark is a timestamp at which all tags count as deleted, or 0.
-	Watermark uint64
-	Rows      []TagRow // at most MaxTagRows
+	Watermarks []TagWatermark // at most MaxTagWatermarks
+	Rows       []TagRow       // at most MaxTagRows
 }
 
 // IsZero reports whether d deletes nothing.
-func (d *TagDeletions) IsZero() bool { return d.Watermark == 0 && len(d.Rows) == 0 }
+func (d *TagDeletions) IsZero() bool { return len(d.Watermarks) == 0 && len(d.Rows) == 0 }
 
 // Latest returns the highest timestamp in d.
-func (d *TagDeletions) Latest() uint64 {
-	latest := d.Watermark
+func (d *TagDeletions) Latest() (latest uint64) {
+	for _, w := range d.Watermarks {
+		latest = max(latest, w.DeletedAt)
+	}
 	for _, row := range d.Rows {
 		latest = max(latest, row.DeletedAt)
 	}
 	return latest
+}
+
+// Select returns the rows and watermarks for which keep returns true.
+func (d *TagDeletions) Select(keep func(cache Tag, deletedAt uint64) bool) TagDeletions {
+	return TagDeletions{
+		slices.DeleteFunc(slices.Clone(d.Watermarks), func(w TagWatermark) bool { return !keep(w.Cache, w.DeletedAt) }),
+		slices.DeleteFunc(slices.Clone(d.Rows), func(r TagRow) bool { return !keep(r.Tag.Cache(), r.DeletedAt) }),
+	}
 }
 
 // SetTime sets the timestamp of all rows. It does not modify the rows in place.
@@ -150,19 +200,24 @@ func (d *TagDeletions) SetTime(timestamp uint64) {
 
 // Append appends the encoding of d.
 func (d *TagDeletions) Append(b []byte) []byte {
-	b = wire.AppendUvarint(wire.AppendUint64(b, d.Watermark), uint64(len(d.Rows)))
-	for _, row := range d.Rows {
-		b = wire.AppendUint64(wire.AppendUint64(b, uint64(row.Tag)), row.DeletedAt)
+	b = wire.AppendUint64(b, uint64(len(d.Watermarks)))
+	for _, w := range d.Watermarks {
+		b = wire.AppendUint64(wire.AppendUint64(b, uint64(w.Cache)), w.Origin)
+		b = wire.AppendUint64(wire.AppendUvarint(b, w.Seq), w.DeletedAt)
 	}
-	return b
+	return appendTagRows(b, d.Rows)
 }
 
 // ReadTagDeletions decodes a TagDeletions.
-func ReadTagDeletions(r *wire.Reader) TagDeletions {
-	d := TagDeletions{Watermark: r.Uint64()}
-	for range r.Count(MaxTagRows, 16) {
-		d.Rows = append(d.Rows, TagRow{Tag(r.Uint64()), r.Uint64()})
+func ReadTagDeletions(r *wire.Reader) (d TagDeletions) {
+	count := r.Uint64()
+	if count > MaxTagWatermarks {
+		r.Fail("too many tag watermarks")
 	}
+	for ; count > 0 && r.Err() == nil; count-- {
+		d.Watermarks = append(d.Watermarks, TagWatermark{Tag(r.Uint64()), r.Uint64(), r.Uvarint(), r.Uint64()})
+	}
+	d.Rows = readTagRows(r)
 	return d
 }
 
@@ -230,21 +285,25 @@ func ReadSyncTags(body []byte) (SyncTags, error) {
 	return q, r.End()
 }
 
-// A TagPage is the reply to an OpSyncTags.
+// A TagPage holds changes of the sender's tag table. It is the reply to an
+// OpSyncTags, and the body of an OpPushTags. The reply to an OpPushTags is the
+// SyncTags with which the receiver would request the next page.
 type TagPage struct {
 	Deletions TagDeletions
-	Seq       uint64 // sequence number up to which the page covers the changes
-	More      bool   // whether the table has changes after Seq
+	// The page covers the sequence numbers above After, up to and including Seq.
+	After, Seq uint64
+	More       bool // whether the table has changes after Seq
 }
 
-// Encode returns the reply to an OpSyncTags.
+// Encode returns the encoding of p.
 func (p *TagPage) Encode() []byte {
-	return wire.AppendBool(wire.AppendUvarint(p.Deletions.Append(nil), p.Seq), p.More)
+	b := wire.AppendUvarint(p.Deletions.Append(nil), p.After)
+	return wire.AppendBool(wire.AppendUvarint(b, p.Seq), p.More)
 }
 
-// ReadTagPage decodes the reply to an OpSyncTags.
+// ReadTagPage decodes a TagPage.
 func ReadTagPage(body []byte) (TagPage, error) {
 	r := wire.NewReader(body)
-	p := TagPage{Deletions: ReadTagDeletions(&r), Seq: r.Uvarint(), More: r.Bool()}
+	p := TagPage{Deletions: ReadTagDeletions(&r), After: r.Uvarint(), Seq: r.Uvarint(), More: r.Bool()}
 	return p, r.End()
 }

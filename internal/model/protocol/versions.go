@@ -5,12 +5,9 @@ import "fmt"
 // The range of protocol versions that this build supports. See "Changing the
 // protocol" in docs/PROTOCOL.md before you change an encoding or these constants.
 const (
-	MinVersion = 3
-	MaxVersion = 3
+	MinVersion = 4
+	MaxVersion = 4
 )
-
-// firstVersion is the first version in which members publish their range.
-const firstVersion = 3
 
 // Versions is an inclusive range of protocol versions.
 type Versions struct{ Min, Max uint16 }

@@ -16,7 +16,7 @@ import (
 type Write struct {
 	Key     string
 	OpID    uint64 // idempotency key, shared by all attempts
-	Flags   uint8  // FlagTombstone for a Delete
+	Flags   uint8  // FlagTombstone for a Delete, FlagTouched for a Touch
 	CodecID uint16
 	Value   []byte
 	TTL     time.Duration // time to live, or 0 for no expiry
@@ -109,7 +109,7 @@ func (w *Write) Read(r *wire.Reader) {
 	options := r.Byte()
 	w.KeepTTL, w.Cond, w.Retry = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeRetry != 0
 	w.OpID, w.Key = r.Uint64(), r.String(MaxKeyBytes)
-	w.Flags, w.CodecID, w.TTL = r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
+	w.Flags, w.CodecID, w.TTL = r.Byte()&(FlagTombstone|FlagTouched), r.Uint16(), r.Duration()
 	if options&writeIdle != 0 {
 		w.Idle = readIdle(r)
 	}

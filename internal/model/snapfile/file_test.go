@@ -116,7 +116,7 @@ func TestTagPagesRoundTrip(t *testing.T) {
 	want := make([]protocol.TagDeletions, maxBlockSize/(16*protocol.MaxTagRows)+2)
 	random := rand.New(rand.NewPCG(1, 2))
 	for i := range want {
-		want[i].Watermark = uint64(i)
+		want[i].Watermarks = []protocol.TagWatermark{{Seq: uint64(i)}}
 		for range protocol.MaxTagRows {
 			row := protocol.TagRow{Tag: protocol.Tag(random.Uint64()), DeletedAt: random.Uint64()}
 			want[i].Rows = append(want[i].Rows, row)
@@ -137,7 +137,7 @@ func TestTagPagesRoundTrip(t *testing.T) {
 }
 
 func TestDamagedTagPageIsDetected(t *testing.T) {
-	file := writeTagFile(t, "", protocol.TagDeletions{Watermark: 1, Rows: []protocol.TagRow{{Tag: 2, DeletedAt: 3}}})
+	file := writeTagFile(t, "", protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: 2, DeletedAt: 3}}})
 	for i := range file {
 		_, err := readTagFile(file[:i])
 		require.ErrorIs(t, err, ErrTruncated, "cut at %d", i)

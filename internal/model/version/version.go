@@ -130,7 +130,7 @@ func Later(a, b Version) Version {
 // An Order determines which of two entries for a key is newer. For a write,
 // both fields are the write's version. For a fill (a loaded value), Write is
 // the version of the last write before the load, and Load is the time at which
-// the load started.
+// the load started. [OfRefresh] and [Version.Successor] describe the exceptions.
 type Order struct{ Write, Load Version }
 
 // IsWrite reports whether o belongs to a written entry rather than a loaded
@@ -157,3 +157,21 @@ func (o Order) Latest() uint64 { return max(o.Write.Time, o.Load.Time) }
 
 // OfWrite returns the Order of a write with the given version.
 func OfWrite(timestamp Version) Order { return Order{timestamp, timestamp} }
+
+// OfRefresh returns the Order of a value that a Refresh began to load at the
+// given version. The value outranks all earlier writes, as a new write would.
+// Its Write field has no incarnation, which marks it as a loaded value.
+func OfRefresh(start Version) Order { return Order{Version{Time: start.Time}, start} }
+
+// IsRefresh reports whether o is a result of OfRefresh.
+func (o Order) IsRefresh() bool { return o == OfRefresh(o.Load) }
+
+// Successor returns the lowest version above v. A loaded value that replaces
+// another value takes the successor of that value's Write version. It thereby
+// leaves a GC watermark above the old value, but outranks no later write.
+func (v Version) Successor() Version { return Version{v.Time, v.Incarnation + 1} }
+
+// IsFromWrite reports whether the Write version v has the timestamp of a write
+// or a Clear, and not the timestamp of a Refresh. Real incarnations start with a
+// time, and are far above the successors of 0.
+func (v Version) IsFromWrite() bool { return v.Incarnation >= 1<<32 }

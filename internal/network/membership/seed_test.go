@@ -135,10 +135,10 @@ var foreignServers = []foreignServer{
 	}), []string{"handshake", "malformed"}},
 	{"newer protocol version", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 8, MaxVersion: 9,
-	}), []string{"no common version", "peer supports versions 8 to 9, this node supports 3 to 3"}},
+	}), []string{"no common version", "peer supports versions 8 to 9, this node supports 4 to 4"}},
 	{"older protocol version", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 1, MaxVersion: 1,
-	}), []string{"no common version", "peer supports versions 1 to 1, this node supports 3 to 3"}},
+	}), []string{"no common version", "peer supports versions 1 to 1, this node supports 4 to 4"}},
 	{"another number of shards", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: 16},
 	}), []string{"shard count mismatch", fmt.Sprintf("peer has 16 shards, this node has %d", ring.Shards)}},

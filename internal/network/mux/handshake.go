@@ -12,10 +12,10 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// defaultVersion is the protocol version of a Local that sets no range. Earlier
-// versions have a different handshake, and share only the start of the hello
+// defaultVersion is the protocol version of a Local that sets no range. Versions
+// 1 and 2 have a different handshake, and share only the start of the hello
 // message and the refusal with this one.
-const defaultVersion = 3
+const defaultVersion = 4
 
 // Local is the local side's configuration for a handshake.
 type Local struct {

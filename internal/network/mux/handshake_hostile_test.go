@@ -93,7 +93,7 @@ func TestForcedInnerTLS(t *testing.T) {
 // handshake message instead of waiting for the rest.
 func TestOversizedTLSHandshake(t *testing.T) {
 	data := append(golden(t, "v3", "client-hello-secret"), 22, 3, 1, 0x40, 0, 1, 0, 0xff, 0xff)
-	_, err := runAgainstRecording(append(data, make([]byte, 0x4000-4)...), false, asServer(local(2)))
+	_, err := runAgainstRecording(append(data, make([]byte, 0x4000-4)...), false, asServer(local(2, version3)))
 	require.ErrorIs(t, err, io.ErrUnexpectedEOF)
 }
 
@@ -276,7 +276,7 @@ func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 		"no secret":         identifiableLocal(1, ""),
 		"another secret":    identifiableLocal(1, "other"),
 		"another version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 1, 1 }),
-		"a later version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 4, 9 }),
+		"a later version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = defaultVersion+1, 9 }),
 		"another cluster":   local(1, func(l *Local) { l.Secret, l.Self.Cluster = "other", "prod" }),
 		"same incarnation":  identifiableLocal(2, "other"),
 		"wrong shard count": local(1, func(l *Local) { l.Secret, l.Self.Shards = "other", 1 }),

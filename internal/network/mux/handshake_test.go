@@ -93,7 +93,7 @@ func TestHandshake(t *testing.T) {
 	require.NoError(t, o.serverErr)
 	for _, s := range []*Session{o.client, o.server} {
 		require.Equal(t, PurposeBulk, s.Purpose)
-		require.Equal(t, uint16(3), s.Version)
+		require.Equal(t, uint16(defaultVersion), s.Version)
 		require.Less(t, s.ClockOffset.Abs(), time.Second)
 		require.GreaterOrEqual(t, s.RTT, time.Duration(0))
 	}
@@ -437,7 +437,7 @@ func TestFutureServerMessages(t *testing.T) {
 			message[1] += 4
 			data = append(data, message...)
 		}
-		_, err := runAgainstRecording(data, false, asClient(local(1, withoutSecret)))
+		_, err := runAgainstRecording(data, false, asClient(local(1, withoutSecret, version3)))
 		return err
 	}
 	require.NoError(t, run("server-hello", "accept"))

@@ -82,15 +82,22 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 	}
 }
 
-// CallDelegated reports back to the primary m on a load that m delegated to
-// this node. It sends either the load's result or a keepalive. It reports
-// whether the primary still needed the load.
+// CallDelegated reports to the primary m on loads that m has delegated to this
+// node. It returns the running flights that the primary no longer needs.
 func (p *Pool) CallDelegated(
-	ctx context.Context, m ring.Member, delegated *protocol.DelegatedResult,
-) (needed bool, err error) {
-	req := mux.Request{Op: protocol.OpDelegatedResult, Body: delegated.Encode()}
+	ctx context.Context, m ring.Member, report *protocol.DelegateReport,
+) (ended []uint64, err error) {
+	req := mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode()}
 	reply, err := p.CallWithIdleTimeout(ctx, delegatedTimeout, m, req)
-	return err == nil && reply.Code != protocol.ReplyAbsent, err
+	switch {
+	case err != nil:
+		return nil, err
+	case reply.Code != protocol.ReplyOK:
+		return nil, ReplyError(reply)
+	}
+	r := wire.NewReader(reply.Body)
+	ended = protocol.ReadFlights(&r)
+	return ended, r.End()
 }
 
 // CallCompare sends m this node's version vectors for the given shards, and

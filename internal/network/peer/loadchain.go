@@ -5,27 +5,28 @@ import (
 	"encoding/binary"
 	"slices"
 
-	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
 // A loader that requests the key it is loading would deadlock, even if the
 // request goes through other loaders or other nodes. To detect such cycles, a
-// loader's context records the keys of all enclosing loads, and requests to
-// peers carry that chain.
+// loader's context records all enclosing loader calls, and requests to peers
+// carry that chain.
+//
+// A call is identified by its whole set of keys. A batch loader may well read a
+// key of its own batch, because another key of the batch can depend on that key.
 
-// maxChainLen is the maximum number of key hashes that a request carries. The
+// maxChainLen is the maximum number of hashes that a request carries. The
 // innermost loads are kept.
 const maxChainLen = wire.MaxChain / 8
 
 // A LoadChain is the stack of loads that enclose a call, innermost first. A nil
 // *LoadChain is an empty chain.
 type LoadChain struct {
-	// Slot is the concurrency slot of the innermost load. It is nil if that
-	// load runs on another node or has no concurrency limit.
-	Slot   *task.Slot
-	hashes []uint64   // key hashes of one loader call or peer request
+	// yield implements Yield. It is nil if the innermost load runs on another node.
+	yield  func() (resume func())
+	hashes []uint64   // hashes of loader calls and of their caches
 	outer  *LoadChain // enclosing load, or nil
 }
 
@@ -38,33 +39,43 @@ func ChainFromContext(ctx context.Context) *LoadChain {
 	return c
 }
 
-// WithLoad returns the context for a loader call. It adds keys to the context's
-// load chain, which records the loads that enclose the call. The slot argument
-// is the loader's concurrency slot, or nil if loads are not limited.
-func WithLoad(ctx context.Context, slot *task.Slot, keyspace uint64, keys ...string) context.Context {
-	c := &LoadChain{Slot: slot, hashes: make([]uint64, len(keys)), outer: ChainFromContext(ctx)}
-	for i, key := range keys {
-		c.hashes[i] = ring.Hash(keyspace, key)
+// WithLoad returns the context for a loader call. It adds the call to the
+// context's load chain. yield implements [LoadChain.Yield] for the call.
+func WithLoad(ctx context.Context, yield func() (resume func()), keyspace uint64, keys ...string) context.Context {
+	c := &LoadChain{yield: yield, hashes: []uint64{hashCall(keyspace, keys)}, outer: ChainFromContext(ctx)}
+	if !c.outer.ContainsCache(keyspace) {
+		c.hashes = append(c.hashes, keyspace)
 	}
 	return context.WithValue(ctx, chainKey{}, c)
 }
 
-// Yield is called when a loader waits for another key. It releases the
-// concurrency slot of the innermost load, so that other loads can run. The
-// caller must call resume when the wait is over.
-func (c *LoadChain) Yield() (resume func()) {
-	if c == nil {
-		return func() {}
+// hashCall returns a hash of a set of keys that does not depend on their order.
+func hashCall(keyspace uint64, keys []string) (sum uint64) {
+	for _, key := range keys {
+		sum += ring.Mix(ring.Hash(keyspace, key))
 	}
-	return c.Slot.Yield()
+	return sum
 }
 
-// Contains reports whether a load in the chain is loading key.
-func (c *LoadChain) Contains(keyspace uint64, key string) bool {
-	if c == nil {
-		return false
+// Yield is called when a loader may have to wait for another load. It releases
+// the concurrency slot of the innermost load, so that other loads can run. The
+// caller must call resume when the wait is over.
+func (c *LoadChain) Yield() (resume func()) {
+	if c == nil || c.yield == nil {
+		return func() {}
 	}
-	hash := ring.Hash(keyspace, key)
+	return c.yield()
+}
+
+// Contains reports whether the chain has a loader call for exactly these keys.
+func (c *LoadChain) Contains(keyspace uint64, keys ...string) bool {
+	return c != nil && c.has(hashCall(keyspace, keys))
+}
+
+// ContainsCache reports whether the chain has any loader call of a cache.
+func (c *LoadChain) ContainsCache(keyspace uint64) bool { return c.has(keyspace) }
+
+func (c *LoadChain) has(hash uint64) bool {
 	for ; c != nil; c = c.outer {
 		if slices.Contains(c.hashes, hash) {
 			return true

@@ -55,6 +55,8 @@ type Copy struct {
 	// to be served. Expires must then not be 0.
 	Lease *lease.Subscription
 	Tags  protocol.Tags
+	// TagEpoch is the epoch of the tag table before the value was read.
+	TagEpoch uint64
 }
 
 // Put stores v under key and reports whether it succeeded. It fails if the
@@ -67,7 +69,7 @@ func (n *Cache[V]) Put(hash uint64, key string, v V, gen uint64, c Copy) bool {
 		if c.Tags == "" {
 			return &(&item[V]{value: v, entry: Entry{Lease: c.Lease}}).entry
 		}
-		it := &taggedItem[V]{value: v, taggedEntry: taggedEntry{Entry{Lease: c.Lease}, c.Tags, c.Timestamp}}
+		it := &taggedItem[V]{value: v, taggedEntry: taggedEntry{Entry{Lease: c.Lease}, c.Tags, c.Timestamp, c.TagEpoch}}
 		it.tagCheck.Store(tagsUnchecked)
 		return &it.Entry
 	}

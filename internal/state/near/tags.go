@@ -16,7 +16,8 @@ import (
 type taggedEntry struct {
 	Entry
 	tags      protocol.Tags
-	timestamp uint64 // version of the value
+	timestamp uint64 // see Copy.Timestamp
+	epoch     uint64 // see Copy.TagEpoch
 }
 
 // A taggedItem is like an item, but for a value with tags.
@@ -43,12 +44,12 @@ func (e *Entry) NeedsTagCheck(t *tagtable.Table) bool {
 	return checked != 0 && checked != tableState(t)
 }
 
-// TagDeleted reports whether a tag of e has been deleted. It must be called only
-// if NeedsTagCheck has returned true.
+// TagDeleted reports whether a tag of e may have been deleted. It must be called
+// only if NeedsTagCheck has returned true.
 func (e *Entry) TagDeleted(t *tagtable.Table) bool {
 	// Read the state first. A concurrent deletion then causes another check.
 	state, tagged := tableState(t), (*taggedEntry)(unsafe.Pointer(e))
-	if t.Covers(tagged.tags, tagged.timestamp) {
+	if t.Covers(tagged.tags, tagged.timestamp) || t.MayHaveDropped(tagged.tags, tagged.timestamp, tagged.epoch) {
 		return true
 	}
 	e.tagCheck.Store(state)

@@ -18,7 +18,7 @@ func newTagTable() *tagtable.Table {
 }
 
 func deleteTag(table *tagtable.Table, tag protocol.Tag, at uint64) {
-	table.Merge(protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: tag, DeletedAt: at}}})
+	table.Merge([]protocol.TagRow{{Tag: tag, DeletedAt: at}})
 }
 
 // checkTaggedCopy checks the life of a tagged and an untagged copy of v. The
@@ -72,7 +72,7 @@ func TestTaggedCopies(t *testing.T) {
 func TestCopyAddedAfterItsTagWasDeleted(t *testing.T) {
 	n, table := New[int](1<<20, stoppedClock), newTagTable()
 	gen := n.Generation(1)
-	table.Merge(protocol.TagDeletions{Watermark: 10})
+	table.MergeWatermarks([]protocol.TagWatermark{{Seq: 1, DeletedAt: 10}}, nil)
 	require.True(t, n.Put(1, "k", 1, gen, Copy{Timestamp: 10, Tags: protocol.TagsOf(7)}))
 	e, _ := n.Find(1, "k")
 	require.True(t, e.NeedsTagCheck(table))

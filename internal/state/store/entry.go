@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"encoding/binary"
 	"strings"
 	"time"
@@ -66,14 +67,17 @@ func EntryOf(m bytestore.Meta, stored []byte) protocol.Entry {
 //	RefreshAt   8 bytes
 //	Tags        8 bytes per tag
 //	Extensions  usually empty
-//	sizes       1 byte each for the sizes of Tags and Extensions
+//	limits      8 bytes each for LagEnd and AsOf, or empty if both are 0
+//	sizes       1 byte each for the sizes of Tags, Extensions and limits
 const (
-	flagMetadata = 1 << 6 // internal to this package; never sent to peers
+	flagMetadata = 1 << 4 // internal to this package; never set in a protocol.Entry
 	timesBytes   = 16
+	limitsBytes  = 16
+	sizesBytes   = 3
 )
 
 // Assert at compile time that each size fits in one byte.
-const _ = uint8(max(8*protocol.MaxTags, wire.MaxRecordExtensions))
+const _ = uint8(max(protocol.MaxTagsBytes, wire.MaxRecordExtensions))
 
 // storedValue returns the bytes to store for e. It copies the value only if e
 // has metadata.
@@ -82,12 +86,17 @@ func storedValue(e *protocol.Entry) []byte {
 	if m == nil {
 		return e.Value
 	}
-	size := timesBytes + len(m.Tags) + len(m.Extensions) + 2
+	size := timesBytes + len(m.Tags) + len(m.Extensions) + limitsBytes + sizesBytes
 	b := append(make([]byte, 0, len(e.Value)+size), e.Value...)
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.StaleAt))
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.RefreshAt))
 	b = append(append(b, m.Tags...), m.Extensions...)
-	return append(b, byte(len(m.Tags)), byte(len(m.Extensions)))
+	var limitsSize byte
+	if m.HasLimits() {
+		b = binary.LittleEndian.AppendUint64(b, uint64(m.LagEnd))
+		b, limitsSize = binary.LittleEndian.AppendUint64(b, m.AsOf), limitsBytes
+	}
+	return append(b, byte(len(m.Tags)), byte(len(m.Extensions)), limitsSize)
 }
 
 // HasMetadata reports whether a stored entry with the given flags has a trailer.
@@ -100,17 +109,18 @@ func SplitValue(flags uint8, stored []byte) (value []byte, m protocol.Metadata) 
 	if !HasMetadata(flags) {
 		return stored, m
 	}
-	last := len(stored) - 2
-	tagsSize, extensionsSize := int(stored[last]), int(stored[last+1])
-	end := last - timesBytes - tagsSize - extensionsSize
+	last := len(stored) - sizesBytes
+	tagsSize, extensionsSize, limitsSize := int(stored[last]), int(stored[last+1]), int(stored[last+2])
+	end := last - timesBytes - tagsSize - extensionsSize - limitsSize
 	trailer := stored[end:]
+	m.StaleAt = time.Duration(binary.LittleEndian.Uint64(trailer))
+	m.RefreshAt = time.Duration(binary.LittleEndian.Uint64(trailer[8:]))
 	lists := unsafe.String(&trailer[timesBytes], tagsSize+extensionsSize)
-	return stored[:end:end], protocol.Metadata{
-		StaleAt:    time.Duration(binary.LittleEndian.Uint64(trailer)),
-		RefreshAt:  time.Duration(binary.LittleEndian.Uint64(trailer[8:])),
-		Tags:       protocol.Tags(lists[:tagsSize]),
-		Extensions: wire.Extensions(lists[tagsSize:]),
+	m.Tags, m.Extensions = protocol.Tags(lists[:tagsSize]), wire.Extensions(lists[tagsSize:])
+	if limits := stored[last-limitsSize : last]; limitsSize != 0 {
+		m.LagEnd, m.AsOf = time.Duration(binary.LittleEndian.Uint64(limits)), binary.LittleEndian.Uint64(limits[8:])
 	}
+	return stored[:end:end], m
 }
 
 // Freshness tells how an unexpired entry may be used.
@@ -147,7 +157,7 @@ func (s *Store) storedFreshness(meta *bytestore.Meta, stored []byte) Freshness {
 
 func (s *Store) freshness(m *protocol.Metadata, timestamp uint64) Freshness {
 	switch {
-	case s.Tags.Covers(m.Tags, timestamp):
+	case s.Tags.Covers(m.Tags, cmp.Or(m.AsOf, timestamp)):
 		return TagDeleted
 	case m.IsStale(s.now()):
 		return Stale

@@ -102,7 +102,7 @@ func TestFreshness(t *testing.T) {
 		require.Equal(t, []string{"peek", "head"}, foundBy("absent"))
 		require.False(t, scanned())
 
-		s.Tags.Merge(protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: 7, DeletedAt: value.Version().Time}}})
+		s.Tags.Merge([]protocol.TagRow{{Tag: 7, DeletedAt: value.Version().Time}})
 		require.Equal(t, TagDeleted, s.FreshnessOf(&value))
 		require.Equal(t, []string{"head"}, foundBy("value"))
 

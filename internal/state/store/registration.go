@@ -57,6 +57,9 @@ type Registration struct {
 	// limit.
 	LoadSlots *task.Semaphore
 	LoadTimes stats.Window // durations of recent successful loads
+	// SourceDown is set when a batch of refreshes fails even for single keys, and
+	// is cleared by the next successful load.
+	SourceDown atomic.Bool
 
 	Ctx context.Context // Ctx is canceled when the cache or the node is closed.
 	// Loads tracks the running Load and LoadMany calls. It stops admitting

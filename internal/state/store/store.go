@@ -143,6 +143,13 @@ func (s *Store) Head(ns *Namespace, key string) (e protocol.Entry, ok bool) {
 	return e, ok
 }
 
+// IsTouched reports whether key has an entry, even an expired entry, that was
+// written by a Touch.
+func (s *Store) IsTouched(ns *Namespace, key string) bool {
+	old := s.Entries.Stat(ns.Key(key))
+	return old.Exists && old.Flags&protocol.FlagTouched != 0
+}
+
 // BaseVersion returns the version of the last write to key, which a newly
 // loaded value records in its Order.Write. If that write has been dropped,
 // BaseVersion returns the key's watermark instead.
@@ -242,6 +249,10 @@ func (s *Store) apply(
 				return bytestore.Keep
 			}
 		}
+		if s.Tags.IsUnverifiable(e) {
+			*current = KeyVersion{Order: version.OfWrite(e.Version()), Unverifiable: true}
+			return bytestore.Keep
+		}
 		// Invalidate the key in the near cache before queuing the event,
 		// because the event callback may read the key immediately.
 		s.invalidate(ns, key)
@@ -258,6 +269,9 @@ func (s *Store) apply(
 		return false, fmt.Errorf("%w: key and value total %d bytes", protocol.ErrTooLarge, len(key)+len(e.Value))
 	}
 	if verdict != bytestore.Put {
+		if current.Unverifiable && from != FromRequest {
+			s.Supersede(ns, key, e.Order)
+		}
 		if e.Idle != 0 && from != FromRequest {
 			// The peer that sent e may have served reads that extended the
 			// entry's idle timeout, so adopt the peer's expiry if it is later.
@@ -267,10 +281,12 @@ func (s *Store) apply(
 		return current.HasEntry && current.Order == e.Order, nil
 	}
 	s.Namespaces.retain(ns)
-	if e.Order.IsWrite() {
+	// A Touch does not change the value. A copy from a peer's store, however, also
+	// stands for the writes before the Touch.
+	if e.Order.IsWrite() && (e.Flags&protocol.FlagTouched == 0 || from != FromRequest) {
 		s.onWrite(ns, key)
 	}
-	if from == FromRequest && e.Order.IsWrite() {
+	if from == FromRequest && (e.Order.IsWrite() || e.Order.IsRefresh()) {
 		s.OnModify()
 	}
 	s.onPut()
@@ -306,7 +322,7 @@ func (s *Store) effectiveBound(bound version.Version, e *protocol.Entry, from so
 	return bound
 }
 
-// Supersede handles an entry with order o that is too large to store. It raises
+// Supersede handles an entry with order o that cannot be stored. It raises
 // the key's GC watermark and removes any older entry, as if the new entry had
 // been stored and then evicted.
 func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
@@ -358,12 +374,52 @@ func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 		case keep != nil && e.Idle != 0 && (e.MaxExpires == 0 || e.MaxExpires > now) && keep(&e):
 			return false
 		}
-		s.RaiseKeyWatermark(&e.Key, OrderOf(e.Version).Write)
-		if s.watch != nil && isValue(e.Flags) {
-			s.watch.onRemove(&e.Key, &e.Meta, Expired)
-		}
+		s.onExpire(&e)
 		return true
 	})
+}
+
+// SweepTags removes all entries whose tags have been deleted.
+func (s *Store) SweepTags() {
+	for shard := range ring.Shards {
+		s.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+			deleted := s.storedFreshness(&e.Meta, e.Value) == TagDeleted
+			if deleted {
+				s.onExpire(&e)
+			}
+			return deleted
+		})
+	}
+}
+
+// DropTagged removes the tagged entries of a shard that are at or below the
+// timestamp given for their cache. It reports whether there were any.
+func (s *Store) DropTagged(shard int, upTo map[protocol.Tag]uint64) (dropped bool) {
+	s.DropIf(shard, func(e *bytestore.Entry) bool {
+		_, m := SplitValue(e.Flags, e.Value)
+		for tag := range m.Tags.All() {
+			if OrderOf(e.Version).Load.Time <= upTo[tag.Cache()] {
+				s.onExpire(e)
+				dropped = true
+				return true
+			}
+		}
+		return false
+	})
+	return dropped
+}
+
+// onExpire must be called before an entry is removed because it has expired or
+// its tag was deleted.
+func (s *Store) onExpire(e *bytestore.Entry) {
+	s.RaiseKeyWatermark(&e.Key, OrderOf(e.Version).Write)
+	if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil && HasMetadata(e.Flags) {
+		// The near copy of a tagged entry does not expire with the entry.
+		reg.Invalidate(unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes)))
+	}
+	if s.watch != nil && isValue(e.Flags) {
+		s.watch.onRemove(&e.Key, &e.Meta, Expired)
+	}
 }
 
 // onEvict is called by the bytestore for each entry that it evicts or drops as
@@ -435,7 +491,8 @@ type Options struct {
 	MaxBytes int64  // memory limit for entries
 	Now      func() time.Duration
 	Clock    *version.Clock
-	// OnWrite is called after a write is applied and before it is acknowledged.
+	// OnWrite is called after a write is applied and before it is acknowledged,
+	// except for a Touch.
 	OnWrite func(s *Namespace, key string)
 	// OnChange is called when the entry of a key is replaced, removed or evicted,
 	// so that its near copies on other members can be invalidated. It may be
@@ -527,6 +584,9 @@ type KeyVersion struct {
 	// IsGCWatermark reports whether Apply rejected an entry only because of the
 	// GC watermark, and not because of the clear watermark.
 	IsGCWatermark bool
+	// Unverifiable reports whether Apply rejected an entry because the tag table
+	// can no longer tell whether one of the entry's tags was deleted.
+	Unverifiable bool
 }
 
 // Assert at compile time that the bytestore accepts the longest key that the

@@ -1,19 +1,20 @@
 // Package tagtable records when each tag was last deleted. An entry is deleted
 // if it carries a tag whose deletion is at or after the entry's version, so
-// deleting a tag does not have to visit any entry.
+// deleting a tag does not have to wait for a scan of the entries.
 //
 // Every node has one table for all of its caches. Tables merge by taking the
-// maximum of each row. Package replication sends new deletions to all members,
-// and package repair merges the tables of members that have missed some.
+// maximum of each row. Package replication sends new deletions to all members.
+// Package repair merges the tables of members that have missed some, removes the
+// deleted entries, and then drops old rows (watermarks.go).
 package tagtable
 
 import (
 	"cmp"
-	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 )
@@ -31,28 +32,30 @@ const (
 
 // A Table maps tags to the timestamps of their last deletions. It is safe for
 // concurrent use.
-//
-// The table has a fixed capacity. When it overflows, its oldest rows collapse
-// into a watermark, at which all tags count as deleted. An overflow therefore
-// removes more entries than necessary, but never revives a deleted entry.
 type Table struct {
 	maxBytes    func() int64
 	addOverhead func(bytes int64)
 
+	// Changed is fired after each change of the table.
+	Changed task.Signal
+
 	// seq counts the changes of the table, and latest is its highest timestamp.
-	// Both are written under mu.
-	seq, latest atomic.Uint64
-	overflows   atomic.Int64
+	// They and epoch are written under mu.
+	seq, latest, epoch atomic.Uint64
 
 	// mu may be acquired while a lock of the store is held. No other lock may be
 	// acquired while mu is held.
-	mu        sync.RWMutex
-	rows      map[protocol.Tag]row // all rows are above the watermark
-	watermark uint64
-	// log lists the changes in order. A record is obsolete if its tag has no row,
-	// or a row with another sequence number.
-	log       []change
-	rowDigest uint64 // sum of the hashes of all rows
+	mu   sync.RWMutex
+	rows map[protocol.Tag]row
+	// log lists the changes of rows in order. A record is obsolete if its tag has
+	// no row, or a row with another sequence number.
+	log []change
+	// watermarks holds the latest watermark of each member for each cache.
+	watermarks map[watermarkKey]watermark
+	// horizons maps a cache to the timestamp up to which this table may lack rows.
+	horizons                   map[protocol.Tag]uint64
+	rowDigest, watermarkDigest uint64 // sums of the hashes of all elements
+	charged                    int64  // bytes that have been passed to addOverhead
 }
 
 type row struct{ deletedAt, seq uint64 }
@@ -66,7 +69,10 @@ type change struct {
 // addOverhead receives the changes in the table's memory use, and is called with
 // no lock held.
 func New(maxBytes func() int64, addOverhead func(bytes int64)) *Table {
-	return &Table{maxBytes: maxBytes, addOverhead: addOverhead}
+	return &Table{
+		maxBytes: maxBytes, addOverhead: addOverhead, rows: make(map[protocol.Tag]row),
+		watermarks: make(map[watermarkKey]watermark), horizons: make(map[protocol.Tag]uint64),
+	}
 }
 
 // Seq returns the sequence number of the table's last change, or 0 if no tag has
@@ -77,41 +83,49 @@ func (t *Table) Seq() uint64 { return t.seq.Load() }
 // there is none. It takes no lock.
 func (t *Table) Latest() uint64 { return t.latest.Load() }
 
-// Overflows returns the number of times that the table has overflowed.
-func (t *Table) Overflows() int64 { return t.overflows.Load() }
-
-// Covers reports whether an entry with the given tags and version timestamp has
-// been deleted.
+// Covers reports whether a row deletes an entry with the given tags and
+// timestamp. This check is sufficient for the entries in the local store, to
+// which all dropped rows have been applied.
 func (t *Table) Covers(tags protocol.Tags, timestamp uint64) bool {
-	return tags != "" && timestamp <= t.latest.Load() && timestamp <= t.DeletedAt(tags)
+	if tags == "" || timestamp > t.latest.Load() {
+		return false
+	}
+	deletedAt, _ := t.lookup(tags)
+	return timestamp <= deletedAt
 }
 
-// CoversEntry reports whether e has been deleted.
-func (t *Table) CoversEntry(e *protocol.Entry) bool { return t.Covers(e.Tags(), e.Version().Time) }
+// MayCover reports whether a row, or possibly a dropped row, deletes an entry
+// from outside the local store.
+func (t *Table) MayCover(e *protocol.Entry) bool {
+	return t.Covers(e.Tags(), e.AsOf()) || t.IsUnverifiable(e)
+}
 
-// DeletedAt returns the timestamp of the most recent deletion of any of the
-// tags, or 0 if there is none.
-func (t *Table) DeletedAt(tags protocol.Tags) (timestamp uint64) {
+// DeletedAt returns an upper bound on the timestamp of the most recent deletion
+// of any of the tags, or 0 if there is none.
+func (t *Table) DeletedAt(tags protocol.Tags) uint64 {
+	deletedAt, horizon := t.lookup(tags)
+	return max(deletedAt, horizon)
+}
+
+// lookup returns the highest timestamp in the rows of tags, and the horizon of
+// their cache.
+func (t *Table) lookup(tags protocol.Tags) (deletedAt, horizon uint64) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for tag := range tags.All() {
-		timestamp = max(timestamp, t.watermark, t.rows[tag].deletedAt)
+		deletedAt, horizon = max(deletedAt, t.rows[tag].deletedAt), t.horizons[tag.Cache()]
 	}
-	return timestamp
+	return deletedAt, horizon
 }
 
-// Merge adds deletions to the table.
-func (t *Table) Merge(d protocol.TagDeletions) {
+// Merge adds rows to the table, even if the table is full.
+func (t *Table) Merge(rows []protocol.TagRow) {
 	t.update(func() {
-		t.latest.Store(max(t.latest.Load(), d.Latest()))
-		t.raiseWatermarkLocked(d.Watermark)
-		for _, r := range d.Rows {
-			if r.DeletedAt > max(t.watermark, t.rows[r.Tag].deletedAt) {
+		for _, r := range rows {
+			if r.DeletedAt > t.rows[r.Tag].deletedAt {
+				t.latest.Store(max(t.latest.Load(), r.DeletedAt))
 				t.setLocked(r.Tag, r.DeletedAt)
 			}
-		}
-		if capacity := t.capacity(); len(t.rows) > capacity {
-			t.collapseLocked(capacity * 3 / 4)
 		}
 	})
 }
@@ -126,30 +140,33 @@ func (t *Table) Clamp(limit uint64) {
 				t.setLocked(tag, limit)
 			}
 		}
-		if t.watermark >= limit {
-			// Reset the watermark first, so that raising it to limit also removes
-			// the rows at or below limit.
-			t.watermark = 0
-			t.raiseWatermarkLocked(limit)
+		for k, w := range t.watermarks {
+			w.DeletedAt = min(w.DeletedAt, limit)
+			t.watermarks[k] = w
+		}
+		for cache, horizon := range t.horizons {
+			t.horizons[cache] = min(horizon, limit)
 		}
 		t.latest.Store(min(t.latest.Load(), limit))
 	})
 }
 
 // update calls modify with the lock held. It then compacts the log if necessary
-// and reports the change in memory use.
+// and reports the change in memory use. Rows above the capacity are about to be
+// dropped, so they are not allowed to evict entries.
 func (t *Table) update(modify func()) {
 	t.mu.Lock()
-	before := len(t.rows)
 	modify()
 	if len(t.log) > 2*len(t.rows) {
 		t.log = slices.Clone(slices.DeleteFunc(t.log, t.isObsoleteLocked))
 	}
-	grown := len(t.rows) - before
+	grown := int64(min(len(t.rows), t.capacity())+len(t.watermarks))*rowBytes - t.charged
+	t.charged += grown
 	t.mu.Unlock()
 	if grown != 0 {
-		t.addOverhead(int64(grown) * rowBytes)
+		t.addOverhead(grown)
 	}
+	t.Changed.Fire()
 }
 
 func (t *Table) capacity() int {
@@ -159,9 +176,6 @@ func (t *Table) capacity() int {
 func (t *Table) isObsoleteLocked(c change) bool { return t.rows[c.tag].seq != c.seq }
 
 func (t *Table) setLocked(tag protocol.Tag, deletedAt uint64) {
-	if t.rows == nil {
-		t.rows = make(map[protocol.Tag]row)
-	}
 	t.rowDigest += hashRow(tag, deletedAt) - hashRow(tag, t.rows[tag].deletedAt)
 	seq := t.seq.Add(1)
 	t.rows[tag], t.log = row{deletedAt, seq}, append(t.log, change{tag, seq})
@@ -176,34 +190,6 @@ func hashRow(tag protocol.Tag, deletedAt uint64) uint64 {
 	return ring.Mix(uint64(tag) ^ ring.Mix(deletedAt))
 }
 
-// raiseWatermarkLocked raises the watermark and removes the rows that it covers.
-func (t *Table) raiseWatermarkLocked(watermark uint64) {
-	if watermark <= t.watermark {
-		return
-	}
-	t.watermark = watermark
-	t.seq.Add(1)
-	maps.DeleteFunc(t.rows, func(tag protocol.Tag, r row) bool {
-		if r.deletedAt > watermark {
-			return false
-		}
-		t.rowDigest -= hashRow(tag, r.deletedAt)
-		return true
-	})
-}
-
-// collapseLocked replaces the oldest rows with the watermark, so that at most
-// keep rows remain.
-func (t *Table) collapseLocked(keep int) {
-	times := make([]uint64, 0, len(t.rows))
-	for _, r := range t.rows {
-		times = append(times, r.deletedAt)
-	}
-	slices.Sort(times)
-	t.raiseWatermarkLocked(times[len(times)-keep-1])
-	t.overflows.Add(1)
-}
-
 // Digest returns a hash of the table's contents, which is 0 for an empty table.
 func (t *Table) Digest() uint64 {
 	t.mu.RLock()
@@ -211,18 +197,20 @@ func (t *Table) Digest() uint64 {
 	return t.digestLocked()
 }
 
-func (t *Table) digestLocked() uint64 { return t.rowDigest + hashRow(0, t.watermark) }
+func (t *Table) digestLocked() uint64 { return t.rowDigest + t.watermarkDigest }
 
 // Changes returns the next page of the changes that q asks for. same reports
 // whether the table has the digest given in q, in which case the page is empty.
 func (t *Table) Changes(q protocol.SyncTags) (page protocol.TagPage, same bool) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	page.Seq = t.seq.Load()
+	page.After, page.Seq = q.After, t.seq.Load()
 	if q.Digest == t.digestLocked() {
 		return page, true
 	}
-	page.Deletions.Watermark = t.watermark
+	// The receiver must get a watermark before it advances past the sequence numbers
+	// of the dropped rows, or it would believe that it has merged those rows.
+	page.Deletions.Watermarks = t.watermarksLocked(q.After)
 	first, _ := slices.BinarySearchFunc(t.log, q.After+1, func(c change, seq uint64) int {
 		return cmp.Compare(c.seq, seq)
 	})

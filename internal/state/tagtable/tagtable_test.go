@@ -1,6 +1,7 @@
 package tagtable
 
 import (
+	"maps"
 	"math"
 	"math/rand/v2"
 	"testing"
@@ -10,34 +11,53 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// A testTable is a Table that records the memory that it has reported.
+// A testTable is a Table together with a model of its node.
 type testTable struct {
 	*Table
+	id      uint64
 	charged int64
+	merged  map[uint64]uint64
+	entries map[protocol.Tag]uint64 // timestamp of one stored entry for each tag
 }
 
 func newTable(capacity int64) *testTable {
-	tt := new(testTable)
+	tt := &testTable{id: rand.Uint64(), merged: make(map[uint64]uint64), entries: make(map[protocol.Tag]uint64)}
 	tt.Table = New(func() int64 { return capacity * rowBytes * memoryShare }, func(n int64) { tt.charged += n })
 	return tt
 }
 
-func deletion(tag protocol.Tag, at uint64) protocol.TagDeletions {
-	return protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: tag, DeletedAt: at}}}
+func deletion(tag protocol.Tag, at uint64) []protocol.TagRow {
+	return []protocol.TagRow{{Tag: tag, DeletedAt: at}}
 }
 
 func (tt *testTable) at(tag protocol.Tag) uint64 { return tt.DeletedAt(protocol.TagsOf(tag)) }
 
-// pull merges the changes of src after the given sequence number. It returns the
-// sequence number for the next call.
-func (tt *testTable) pull(src *testTable, after uint64) uint64 {
-	for {
-		page, _ := src.Changes(protocol.SyncTags{After: after, Digest: tt.Digest()})
-		tt.Merge(page.Deletions)
-		if after = page.Seq; !page.More {
-			return after
-		}
+// pull merges the new changes of src, as package repair does.
+func (tt *testTable) pull(src *testTable) {
+	for more := true; more; {
+		page, _ := src.Changes(protocol.SyncTags{After: tt.merged[src.id], Digest: tt.Digest()})
+		missed := tt.MergeWatermarks(page.Deletions.Watermarks, tt.merged)
+		maps.DeleteFunc(tt.entries, func(tag protocol.Tag, at uint64) bool { return at <= missed[tag.Cache()] })
+		tt.Merge(page.Deletions.Rows)
+		tt.merged[src.id], more = page.Seq, page.More
 	}
+}
+
+// shrink drops rows after an exchange with the given peers.
+func (tt *testTable) shrink(peers ...*testTable) {
+	seq := tt.Seq()
+	for _, peer := range peers {
+		peer.pull(tt)
+		tt.pull(peer)
+	}
+	tt.Shrink(tt.id, seq, func() {
+		maps.DeleteFunc(tt.entries, func(tag protocol.Tag, _ uint64) bool { return !tt.serves(tag) })
+	})
+}
+
+func (tt *testTable) serves(tag protocol.Tag) bool {
+	at, ok := tt.entries[tag]
+	return ok && !tt.Covers(protocol.TagsOf(tag), at)
 }
 
 // check verifies the invariants of the table.
@@ -45,15 +65,14 @@ func (tt *testTable) check(t *testing.T) {
 	t.Helper()
 	var digest uint64
 	for tag, r := range tt.rows {
-		if r.deletedAt <= tt.watermark || r.deletedAt > tt.Latest() {
-			t.Fatalf("row at %d is outside (%d, %d]", r.deletedAt, tt.watermark, tt.Latest())
-		}
 		digest += hashRow(tag, r.deletedAt)
 	}
-	require.Equal(t, digest, tt.rowDigest)
-	require.LessOrEqual(t, len(tt.rows), tt.capacity())
+	for _, w := range tt.watermarks {
+		digest += w.Hash()
+	}
+	require.Equal(t, digest, tt.Digest())
 	require.LessOrEqual(t, len(tt.log), 2*len(tt.rows))
-	require.EqualValues(t, len(tt.rows)*rowBytes, tt.charged)
+	require.EqualValues(t, (min(len(tt.rows), tt.capacity())+len(tt.watermarks))*rowBytes, tt.charged)
 }
 
 func TestCovers(t *testing.T) {
@@ -65,20 +84,14 @@ func TestCovers(t *testing.T) {
 	require.True(t, tt.Covers(protocol.TagsOf(2, 1), 9))
 	require.False(t, tt.Covers(protocol.TagsOf(1), 11))
 	require.False(t, tt.Covers(protocol.TagsOf(2), 9))
-
-	tt.Merge(protocol.TagDeletions{Watermark: 20})
-	require.True(t, tt.Covers(protocol.TagsOf(2), 20))
-	require.False(t, tt.Covers(protocol.TagsOf(2), 21))
-	require.False(t, tt.Covers("", 1), "the watermark does not cover untagged entries")
-	require.Zero(t, tt.charged)
+	require.False(t, tt.Covers("", 1))
 }
 
 func TestMergeKeepsTheMaximum(t *testing.T) {
 	tt := newTable(minRows)
 	tt.Merge(deletion(1, 10))
-	tt.Merge(protocol.TagDeletions{Watermark: 5})
 	seq, digest := tt.Seq(), tt.Digest()
-	for _, old := range []protocol.TagDeletions{{}, {Watermark: 5}, deletion(1, 10), deletion(1, 9), deletion(2, 5)} {
+	for _, old := range [][]protocol.TagRow{nil, deletion(1, 10), deletion(1, 9)} {
 		tt.Merge(old)
 		require.Equal(t, seq, tt.Seq(), old)
 		require.Equal(t, digest, tt.Digest(), old)
@@ -91,17 +104,15 @@ func TestMergeKeepsTheMaximum(t *testing.T) {
 
 func TestMergeIsOrderIndependent(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
-	all := []protocol.TagDeletions{{Watermark: 300}, {Watermark: 600}}
+	var all []protocol.TagRow
 	for range 100 {
-		all = append(all, deletion(protocol.Tag(r.IntN(50)), r.Uint64N(1000)))
+		all = append(all, deletion(protocol.Tag(r.IntN(50)), r.Uint64N(1000))...)
 	}
 	digests := make(map[uint64]bool)
 	for range 50 {
 		r.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 		tt := newTable(minRows)
-		for _, d := range all {
-			tt.Merge(d)
-		}
+		tt.Merge(all)
 		tt.check(t)
 		digests[tt.Digest()] = true
 	}
@@ -110,10 +121,10 @@ func TestMergeIsOrderIndependent(t *testing.T) {
 
 func TestDigestDependsOnContents(t *testing.T) {
 	digests := map[uint64]bool{0: true}
-	for _, d := range []protocol.TagDeletions{
-		deletion(1, 2), deletion(2, 1), deletion(1, 1), {Watermark: 1}, {Watermark: 2},
-		{Rows: []protocol.TagRow{{Tag: 1, DeletedAt: 3}, {Tag: 2, DeletedAt: 4}}},
-		{Rows: []protocol.TagRow{{Tag: 1, DeletedAt: 4}, {Tag: 2, DeletedAt: 3}}},
+	for _, d := range [][]protocol.TagRow{
+		deletion(1, 2), deletion(2, 1), deletion(1, 1),
+		{{Tag: 1, DeletedAt: 3}, {Tag: 2, DeletedAt: 4}},
+		{{Tag: 1, DeletedAt: 4}, {Tag: 2, DeletedAt: 3}},
 	} {
 		tt := newTable(minRows)
 		tt.Merge(d)
@@ -122,18 +133,50 @@ func TestDigestDependsOnContents(t *testing.T) {
 	}
 }
 
-func TestOverflowCollapsesOldestRows(t *testing.T) {
-	tt := newTable(100)
-	for i := uint64(1); i <= 101; i++ {
-		require.Zero(t, tt.Overflows())
+func TestShrinkDropsOldestRowsOfBusiestCache(t *testing.T) {
+	tt, quiet := newTable(100), protocol.AnyTag(1)
+	tt.Merge(deletion(quiet|5, 1))
+	for i := uint64(1); i <= 75; i++ {
+		require.False(t, tt.IsCrowded())
 		tt.Merge(deletion(protocol.Tag(i), i))
 	}
-	require.EqualValues(t, 1, tt.Overflows())
-	require.EqualValues(t, 75*rowBytes, tt.charged)
-	for i := uint64(1); i <= 101; i++ {
-		require.Equal(t, max(i, 26), tt.at(protocol.Tag(i)))
+	require.True(t, tt.IsCrowded())
+	before := tt.Epoch()
+	tt.shrink()
+	tt.check(t)
+	require.Len(t, tt.rows, 50)
+	require.Zero(t, tt.at(quiet|6))
+
+	other := protocol.TagsOf(999)
+	require.False(t, tt.Covers(other, 26), "stored entries have been swept")
+	require.True(t, tt.MayHaveDropped(other, 26, before))
+	require.False(t, tt.MayHaveDropped(other, 27, before))
+	require.False(t, tt.MayHaveDropped(other, 26, tt.Epoch()))
+}
+
+func TestWatermarkPrecedesLaterRows(t *testing.T) {
+	src, dst := newTable(4*protocol.MaxTagRows), newTable(MaxRows)
+	dst.entries[1] = 1
+	for i := range uint64(4 * protocol.MaxTagRows) {
+		src.Merge(deletion(protocol.Tag(i), 10+i))
 	}
-	require.EqualValues(t, 26, tt.at(999))
+	src.shrink()
+	dst.pull(src)
+	require.False(t, dst.serves(1))
+}
+
+func TestWatermarksAreBounded(t *testing.T) {
+	tt, quiet := newTable(minRows), protocol.TagWatermark{Cache: protocol.AnyTag(1), Seq: 1, DeletedAt: 1}
+	all := []protocol.TagWatermark{quiet}
+	for i := range uint64(protocol.MaxTagWatermarks + 10) {
+		all = append(all, protocol.TagWatermark{Origin: i, Seq: 1, DeletedAt: 2 + i})
+	}
+	require.Len(t, tt.MergeWatermarks(all, nil), 2)
+	kept, _ := tt.Watermarks()
+	require.Len(t, kept, protocol.MaxTagWatermarks)
+	require.Contains(t, kept, quiet)
+	require.Empty(t, tt.MergeWatermarks(all, nil), "a discarded watermark must not count as missed")
+	tt.check(t)
 }
 
 func TestCapacityIsBounded(t *testing.T) {
@@ -150,11 +193,13 @@ func TestChangesArePaged(t *testing.T) {
 	require.False(t, same)
 	require.True(t, page.More)
 	require.Len(t, page.Deletions.Rows, protocol.MaxTagRows)
-	dst.Merge(page.Deletions)
+	dst.Merge(page.Deletions.Rows)
+	dst.merged[src.id] = page.Seq
 
 	// A row that changes after its page was sent appears again.
 	src.Merge(deletion(0, 9000))
-	after := dst.pull(src, page.Seq)
+	dst.pull(src)
+	after := dst.merged[src.id]
 	require.Equal(t, src.Digest(), dst.Digest())
 	page, same = src.Changes(protocol.SyncTags{Digest: dst.Digest()})
 	require.True(t, same)
@@ -163,7 +208,8 @@ func TestChangesArePaged(t *testing.T) {
 	src.Merge(deletion(1, 9001))
 	src.Merge(deletion(1, 9002))
 	page, _ = src.Changes(protocol.SyncTags{After: after})
-	require.Equal(t, protocol.TagPage{Deletions: deletion(1, 9002), Seq: after + 2}, page)
+	want := protocol.TagDeletions{Rows: deletion(1, 9002)}
+	require.Equal(t, protocol.TagPage{Deletions: want, After: after, Seq: after + 2}, page)
 	page, _ = src.Changes(protocol.SyncTags{After: math.MaxUint64})
 	require.LessOrEqual(t, page.Seq, src.Seq())
 }
@@ -171,7 +217,7 @@ func TestChangesArePaged(t *testing.T) {
 func TestClamp(t *testing.T) {
 	for _, watermark := range []uint64{0, 5, 50, 60} {
 		tt, peer := newTable(minRows), newTable(minRows)
-		tt.Merge(protocol.TagDeletions{Watermark: watermark})
+		tt.MergeWatermarks([]protocol.TagWatermark{{Seq: 1, DeletedAt: watermark}}, nil)
 		tt.Merge(deletion(1, 10))
 		tt.Merge(deletion(2, 100))
 		seq := tt.Seq()
@@ -180,7 +226,7 @@ func TestClamp(t *testing.T) {
 		require.EqualValues(t, 50, tt.at(2))
 		require.Equal(t, min(max(10, watermark), 50), tt.at(1))
 		require.Greater(t, tt.Seq(), seq)
-		peer.pull(tt, 0)
+		peer.pull(tt)
 		require.Equal(t, tt.Digest(), peer.Digest(), "tables must converge; watermark %d", watermark)
 		tt.check(t)
 	}
@@ -191,35 +237,44 @@ func TestClamp(t *testing.T) {
 func TestModel(t *testing.T) {
 	const tags = 300
 	for seed := range uint64(10) {
-		r := rand.New(rand.NewPCG(seed, 0))
+		r, connected := rand.New(rand.NewPCG(seed, 0)), seed%2 == 0
 		tables := []*testTable{newTable(minRows), newTable(100), newTable(tags)}
-		var models [3][tags]uint64
-		var cursors [3][3]uint64
-		for now := uint64(1); now < 1000; now++ {
-			i, j := r.IntN(3), r.IntN(3)
-			if r.IntN(10) > 0 {
-				tag, at := r.IntN(tags), now+r.Uint64N(20)
-				tables[i].Merge(deletion(protocol.Tag(tag), at))
-				models[i][tag] = max(models[i][tag], at)
-			} else {
-				cursors[i][j] = tables[i].pull(tables[j], cursors[i][j])
-				for tag, at := range models[j] {
-					models[i][tag] = max(models[i][tag], at)
-				}
+		var deleted [3][tags]bool
+		learn := func(i, j int) {
+			for tag := range tags {
+				deleted[i][tag] = deleted[i][tag] || deleted[j][tag]
 			}
-			tables[i].check(t)
-			for tag, at := range models[i] {
-				if got, want := tables[i].at(protocol.Tag(tag)), max(at, tables[i].watermark); got != want {
-					t.Fatalf("seed %d, step %d: tag %d was deleted at %d, want %d", seed, now, tag, got, want)
+		}
+		for i := range 3 * tags {
+			tables[i%3].entries[protocol.Tag(i/3)] = 1
+		}
+		for now := uint64(2); now < 500; now++ {
+			switch i, j, tag := r.IntN(3), r.IntN(3), r.IntN(tags); {
+			case tables[i].IsCrowded() && connected:
+				tables[i].shrink(tables...)
+				for j := range tables {
+					learn(j, i)
+					learn(i, j)
+				}
+			case tables[i].IsCrowded():
+				tables[i].shrink()
+			case r.IntN(10) > 0:
+				tables[i].Merge(deletion(protocol.Tag(tag), now+r.Uint64N(20)))
+				deleted[i][tag] = true
+			default:
+				tables[i].pull(tables[j])
+				learn(i, j)
+			}
+			for i, tt := range tables {
+				tt.check(t)
+				for tag, isDeleted := range deleted[i] {
+					// Only a table that is not connected may lose valid entries.
+					if serves := tt.serves(protocol.Tag(tag)); serves && isDeleted || connected && !serves && !isDeleted {
+						t.Fatalf("seed %d, step %d: tag %d: served %t, deleted %t", seed, now, tag, serves, isDeleted)
+					}
 				}
 			}
 		}
-		require.Positive(t, tables[0].Overflows())
-		for step := range 18 {
-			i, j := step/3%3, step%3
-			cursors[i][j] = tables[i].pull(tables[j], cursors[i][j])
-		}
-		require.Equal(t, tables[0].Digest(), tables[1].Digest())
-		require.Equal(t, tables[0].Digest(), tables[2].Digest())
+		require.Positive(t, tables[0].Epoch())
 	}
 }

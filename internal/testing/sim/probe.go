@@ -18,7 +18,7 @@ import (
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// Constants of version 1 of the wire protocol, as used by probes.
+// Constants of the wire protocol, as used by probes.
 const (
 	basePath     = "/_peercache/"
 	connectPath  = basePath + "v1/connect"
@@ -35,8 +35,9 @@ const (
 	flagTombstone = 1
 	flagNegative  = 2
 	flagMetadata  = 16
+	flagLimits    = 128
 
-	maxTagBytes = 16 * 8 // maximum size of the tags of an entry
+	maxTagBytes = 17 * 8 // maximum size of the tags of an entry
 )
 
 // shardOf returns the shard that a key of the given cache belongs to.
@@ -164,6 +165,10 @@ func decodeReplicaState(body []byte) (h replicaState, err error) {
 		skipTime() // StaleAt
 		skipTime() // RefreshAt
 		h.Tags = r.String(maxTagBytes)
+	}
+	if h.Flags&flagLimits != 0 {
+		skipTime() // LagEnd
+		r.Uint64() // AsOf
 	}
 	h.Value = unpad(string(r.Bytes(len(body))))
 	return h, r.End()

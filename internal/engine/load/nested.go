@@ -1,0 +1,157 @@
+package load
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// This file handles loaders that read other keys. Such reads raise two problems.
+//
+// First, a batch returns all of its keys at once, so its keys depend on each
+// other even if their data does not. If the loader of a child reads the parent,
+// and both keys are in one batch, the batch would wait for itself. Two batches
+// can likewise wait for each other. A loader therefore does not keep waiting for
+// another request's batch that has made reads of its own. It starts a second load
+// of the key instead.
+//
+// Second, a value that is computed from cached entries is only as fresh as these
+// entries. It inherits their limits; see Reads.
+
+// MaxOverlappingBatches is the number of batches that may load a key at the same
+// time. The next load of the key gets a loader call to itself, for which any
+// request may wait.
+const MaxOverlappingBatches = maxCallsPerKey - 1
+
+// BatchWaitLimit returns the age up to which a loader waits for another request's
+// batch in the cache with the given keyspace. A deadlock is likely if the loader is
+// nested in a load of the same cache. Otherwise a deadlock requires two caches that
+// read each other, which is rare enough to accept a delay.
+func BatchWaitLimit(chain *peer.LoadChain, keyspace uint64) time.Duration {
+	if chain.ContainsCache(keyspace) {
+		return 0
+	}
+	return time.Second
+}
+
+// A batch groups the flights that one request has created together.
+type batch struct {
+	once   sync.Once
+	nested chan struct{} // closed once a loader call may be waiting for another load
+}
+
+func newBatch() *batch { return &batch{nested: make(chan struct{})} }
+
+// markNested closes b.nested. b may be nil.
+func (b *batch) markNested() {
+	if b != nil {
+		b.once.Do(func() { close(b.nested) })
+	}
+}
+
+// mayWaitFor reports whether f may depend on the request with the context ctx
+// although no keys form a cycle.
+func (f *flight) mayWaitFor(ctx context.Context) bool {
+	return f.batch != nil && peer.ChainFromContext(ctx) != nil
+}
+
+func (w *waiter) mayDeadlockWith(f *flight) bool { return f.batch != w.batch && f.mayWaitFor(w.ctx) }
+
+// overlaps returns the number of older flights of the key. Loader.mu must be held.
+func (f *flight) overlaps() (count int) {
+	for ; f.superseded != nil; f = f.superseded {
+		count++
+	}
+	return count
+}
+
+// Reads collects the limits of the entries that one loader call reads through its
+// context. It is safe for concurrent use.
+type Reads struct {
+	keyspace uint64 // cache of the loader
+
+	mu     sync.Mutex
+	lagEnd time.Duration // earliest LagEnd of any entry, or 0
+	// oldest maps each tag in the loader's cache to the lowest timestamp of the
+	// entries with the tag. It is nil if the loader has not read its own cache.
+	oldest map[protocol.Tag]uint64
+}
+
+type readsKey struct{}
+
+// ReadsFrom returns the Reads of the loader call to which ctx belongs, or nil.
+func ReadsFrom(ctx context.Context) *Reads {
+	r, _ := ctx.Value(readsKey{}).(*Reads)
+	return r
+}
+
+// IsCalling reports whether any loader is running on this node. It is much
+// cheaper than ReadsFrom.
+func (l *Loader) IsCalling() bool { return l.calling.Load() != 0 }
+
+// Add records that the loader has read an entry of ns. r may be nil.
+func (r *Reads) Add(ns *store.Namespace, e *protocol.Entry) {
+	if r == nil {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.lagEnd = protocol.Earlier(r.lagEnd, e.LagEnd()); ns.Keyspace != r.keyspace {
+		return
+	}
+	if r.oldest == nil {
+		r.oldest = make(map[protocol.Tag]uint64)
+	}
+	for tag := range e.Tags().All() {
+		r.oldest[tag] = min(e.AsOf(), cmp.Or(r.oldest[tag], math.MaxUint64))
+	}
+}
+
+// apply adds the collected limits to a result of the loader.
+func (r *Reads) apply(loaded *protocol.Loaded, now time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.lagEnd != 0 {
+		loaded.Inputs.Lag = cmp.Or(r.lagEnd-now, -1)
+	}
+	if r.oldest == nil {
+		return
+	}
+	loaded.Tags += protocol.TagsOf(protocol.DerivedTag(r.keyspace))
+	for tag := range loaded.Tags.All() {
+		if timestamp, shared := r.oldest[tag]; shared {
+			loaded.Inputs.Tags = append(loaded.Inputs.Tags, protocol.TagRow{Tag: tag, DeletedAt: timestamp})
+		}
+	}
+}
+
+// inheritedAge returns the timestamp with which deletions of a loaded value's tags
+// are compared. start is the timestamp of the load. The result is the timestamp
+// of the oldest entry that shares a tag with the value, which prevents this race:
+//
+//  1. A DeleteTag picks its timestamp.
+//  2. A load starts, and reads an entry from a member that the deletion has not
+//     reached yet.
+//  3. The DeleteTag removes the entry, but not the newer, derived value.
+//
+// Known deletions that spare the entries must spare the value too. Otherwise the
+// value could never be cached again after a deletion of a tag that only it has.
+func (l *Loader) inheritedAge(start uint64, loaded *protocol.Loaded) uint64 {
+	oldest := start
+	for _, input := range loaded.Inputs.Tags {
+		oldest = min(oldest, input.DeletedAt)
+	}
+	spared := l.store.Tags.DeletedAt(loaded.Tags)
+	for _, input := range loaded.Inputs.Tags {
+		if l.store.Tags.Covers(protocol.TagsOf(input.Tag), input.DeletedAt) {
+			return oldest
+		}
+	}
+	return min(start, max(oldest, spared+1))
+}

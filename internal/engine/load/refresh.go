@@ -1,0 +1,160 @@
+package load
+
+import (
+	"context"
+	"math/bits"
+	"math/rand/v2"
+	"slices"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// This file runs background refreshes, for which no caller is waiting.
+
+const (
+	// maxRefreshes limits the concurrent loader calls for a node's background
+	// refreshes.
+	maxRefreshes = 64
+	// maxQueuedRefreshes limits the calls that wait because of maxRefreshes.
+	maxQueuedRefreshes = 1 << 12
+)
+
+// isWantedLocked reports whether a caller has asked for the result of f.
+func (f *flight) isWantedLocked() bool { return f.priority > task.Background }
+
+func isBackground(f *flight) bool { return f.intent == protocol.RefreshIfDue }
+
+// admitRefresh blocks until maxRefreshes allows a loader call for flights, or a
+// caller needs one of the keys. If the queue is too long, it ends the flights,
+// and the next read of each key requests the refresh again. The caller must
+// release the returned slot.
+func (l *Loader) admitRefresh(reg *store.Registration, flights []*flight) *task.Slot {
+	ctx, cancel := context.WithTimeout(reg.Ctx, reg.Timeout)
+	defer cancel()
+	if l.queuedRefreshes.Add(1) > maxQueuedRefreshes {
+		cancel()
+	}
+	defer l.queuedRefreshes.Add(-1)
+	l.mu.Lock()
+	for _, f := range flights {
+		if f.promote = cancel; f.isWantedLocked() {
+			cancel()
+		}
+	}
+	l.mu.Unlock()
+
+	slot := task.NewSlot(ctx, l.refreshSlots, nil)
+	if slot.Acquire() != nil {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if !slices.ContainsFunc(flights, (*flight).isWantedLocked) {
+			for _, f := range flights {
+				l.endLocked(f, Result{Err: errAbandoned})
+			}
+		}
+	}
+	return slot
+}
+
+// A splitter refreshes a batch of keys although some of them may make LoadMany
+// fail. It finds these keys by bisection. During an outage, bisection would call
+// the loader twice for every key, so it starts only after some key has loaded.
+type splitter struct {
+	*Loader
+	caller  context.Context
+	reg     *store.Registration
+	ns      *store.Namespace
+	flights []*flight
+
+	failed      map[*flight]protocol.Loaded // last result of each key that has failed
+	lastFailure protocol.Loaded
+	succeeded   bool // whether any key has been loaded
+	streak      int  // number of calls since a key was last loaded
+}
+
+// run loads the keys and ends their flights. During an outage, the first batch
+// takes three calls, and each later batch takes one call.
+func (s *splitter) run() {
+	s.failed = make(map[*flight]protocol.Loaded)
+	rest, probes := slices.Clone(s.flights), 1
+	if !s.reg.SourceDown.Load() {
+		rest, probes = s.try(rest), 2 // The first probe may pick the bad key.
+	}
+	rand.Shuffle(len(rest), func(i, j int) { rest[i], rest[j] = rest[j], rest[i] })
+	for ; !s.succeeded && probes > 0 && len(rest) > 0; rest = rest[1:] {
+		if len(s.try(rest[:1])) > 0 {
+			probes--
+			s.reg.SourceDown.Store(true)
+		}
+	}
+	if s.succeeded {
+		s.bisect(rest)
+	}
+	for _, f := range s.flights {
+		if !hasEnded(f) && !s.finishFailed(f) {
+			s.finishCall(s.ns, []*flight{f}, []protocol.Loaded{s.lastFailure})
+		}
+	}
+}
+
+// bisect loads each half of flights, and splits the halves that fail. It gives up
+// after more failures in a row than a few bad keys can explain.
+func (s *splitter) bisect(flights []*flight) {
+	for half := range slices.Chunk(flights, max((len(flights)+1)/2, 1)) {
+		if s.streak > 3*bits.Len(uint(len(s.flights))) {
+			return
+		}
+		if failed := s.try(half); len(half) > 1 {
+			s.bisect(failed)
+		}
+	}
+}
+
+// try calls the loader once, and returns the flights whose keys have failed. It
+// ends the other flights.
+func (s *splitter) try(flights []*flight) (failed []*flight) {
+	ctx, cancel := loadContext(s.caller, s.reg)
+	defer cancel()
+	called, outcomes := s.call(ctx, s.reg, s.ns, flights, true)
+	var loaded []*flight
+	var values []protocol.Loaded
+	s.streak++
+	for i, f := range called {
+		if outcomes[i].Err != nil {
+			failed, s.failed[f], s.lastFailure = append(failed, f), outcomes[i], outcomes[i]
+		} else {
+			loaded, values, s.succeeded, s.streak = append(loaded, f), append(values, outcomes[i]), true, 0
+		}
+	}
+	s.finishCall(s.ns, loaded, values)
+	if len(failed) > 0 {
+		s.releaseCallers()
+	}
+	return failed
+}
+
+// releaseCallers ends the flights that callers have joined, because further calls
+// could exceed the callers' LoadTimeout.
+func (s *splitter) releaseCallers() {
+	s.mu.Lock()
+	wanted := slices.DeleteFunc(slices.Clone(s.flights), func(f *flight) bool {
+		return hasEnded(f) || !f.isWantedLocked()
+	})
+	s.mu.Unlock()
+	for _, f := range wanted {
+		if !s.finishFailed(f) {
+			s.end(f, Result{Err: errShed})
+		}
+	}
+}
+
+// finishFailed ends f with its last failure, and reports whether it had any.
+func (s *splitter) finishFailed(f *flight) bool {
+	outcome, ok := s.failed[f]
+	if ok {
+		s.finishCall(s.ns, []*flight{f}, []protocol.Loaded{outcome})
+	}
+	return ok
+}

@@ -1,0 +1,252 @@
+package load
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A waiter is one attempt of a request to get the results of some flights. It is
+// not safe for concurrent use.
+type waiter struct {
+	*Loader
+	ctx   context.Context
+	ns    *store.Namespace
+	req   Request
+	began time.Time // start of the request
+	batch *batch    // batch of the flights that this waiter creates, or nil
+
+	flights []joined // flights in the order in which they are awaited
+	next    int      // index of the flight that is being awaited
+	// delegateErr is set if a delegation could not be sent to the requester.
+	delegateErr error
+}
+
+// A joined is a flight from the point of view of one waiter.
+type joined struct {
+	*flight
+	index   int  // position of the key in the request
+	claimed bool // whether this waiter has started or delegated the load
+}
+
+// join returns the flight for key, creating it if necessary. The caller becomes
+// a waiter and must call leave. During a backoff, join returns a nil flight and
+// the error of the last load. If a requested refresh is not due, it returns a
+// nil flight and a nil error. It never returns the flight avoid.
+func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error) {
+	l, ctx, key, req := w.Loader, w.ctx, cacheKey{w.ns, name}, &w.req
+	k, intent := flightKey{key, req.Mode != Owner}, req.Policy.Intent
+	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
+		return nil, nil
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	var notBefore time.Duration
+	if req.Mode.backsOff() {
+		var err error
+		if notBefore, err = l.checkBackoffLocked(key, intent); err != nil {
+			return nil, err
+		}
+	}
+	f := l.flights[k]
+	if f == nil || f == avoid || intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) {
+		// A Refresh needs a loader call that starts after the request. If two loads
+		// overlap, the store keeps the value of the one that started last.
+		superseded := f
+		f = l.newFlightLocked(k, req.Mode, intent)
+		f.notBefore, f.superseded, l.flights[k] = notBefore, superseded, f
+		if f.overlaps() < MaxOverlappingBatches {
+			f.batch = w.batch
+		}
+		// Publish the number of flights before reading the store. A concurrent
+		// write is then either already visible in the store, or it finds a non-zero
+		// count and invalidates this flight.
+		l.publishJoinableLocked()
+		if req.Mode == Owner {
+			f.order.Write = l.store.BaseVersion(key.ns, key.key)
+		}
+		// Even a value that is not stored needs a version, which tells whether its
+		// tags were deleted before or after the load started.
+		f.order.Load = l.local.HLC.Next()
+		f.asOf = f.order.Load.Time
+	}
+	f.protected = f.protected || protect
+	// A detached load keeps running after its waiters have left. That is
+	// pointless in Fresh mode, where no later request could use the value.
+	f.detached = f.detached || req.Mode != Fresh
+	f.unattended = f.unattended || intent == protocol.RefreshIfDue
+	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
+	l.addWaiterLocked(ctx, f, intent)
+	return f, nil
+}
+
+// await starts or delegates the loads that are not in progress. It then waits for
+// each flight and leaves it.
+func (w *waiter) await() []Result {
+	w.claim(nil)
+	defer w.releaseDelegations()
+
+	shed := context.Background()
+	if deadline, ok := w.ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(w.ns, deadline.Sub(w.began))))
+		defer cancel()
+	}
+	results := make([]Result, len(w.flights))
+	for ; w.next < len(w.flights); w.next++ {
+		f, r := &w.flights[w.next], &results[w.next]
+		switch limit := w.req.Policy.StaleTimeout; {
+		case w.req.Policy.Intent == protocol.RefreshIfDue && w.runsWithoutWaiter(f):
+		case limit > 0:
+			bounded, cancel := context.WithDeadline(w.ctx, f.created.Add(limit))
+			if *r = w.wait(bounded, shed.Done(), f); r.Err == context.DeadlineExceeded && w.ctx.Err() == nil {
+				r.Err = w.loadError(ErrStaleTimeout)
+			}
+			cancel()
+		default:
+			*r = w.wait(w.ctx, shed.Done(), f)
+		}
+		w.leave(f.flight)
+	}
+	return results
+}
+
+// runsWithoutWaiter reports whether a refresh can go on after this waiter has
+// left. A delegated load needs the request that carries the delegation.
+func (w *waiter) runsWithoutWaiter(f *joined) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if f.phase == delegated {
+		return !f.claimed && w.isDelegateAliveLocked(f.flight)
+	}
+	return len(f.unclaimed) == 0
+}
+
+// claim starts or delegates all remaining loads that no other waiter has claimed.
+// held is a flight whose token the caller has received, or nil in the first call.
+// claim returns false if neither this process nor the requester has a loader.
+func (w *waiter) claim(held *joined) bool {
+	reg := w.ns.Loader()
+	if reg == nil && w.req.Delegate == nil {
+		return false
+	}
+	var claimed []*joined
+	w.mu.Lock()
+	for i := w.next; i < len(w.flights); i++ {
+		f := &w.flights[i]
+		if hasEnded(f.flight) ||
+			f != held && w.req.Policy.Intent == protocol.RefreshIfDue && w.isDelegateAliveLocked(f.flight) {
+			continue
+		}
+		if f == held || f.takeToken() || reg == nil && held == nil && w.redelegateLocked(f.flight) {
+			f.claimed, claimed = true, append(claimed, f)
+		}
+	}
+	w.mu.Unlock()
+	if reg == nil {
+		w.delegate(claimed)
+		return true
+	}
+	var together []*flight
+	for _, f := range claimed {
+		if f.batch != nil {
+			together = append(together, f.flight)
+		} else {
+			w.start(w.ctx, reg, w.ns, []*flight{f.flight}, w.req.Batch)
+		}
+	}
+	w.start(w.ctx, reg, w.ns, together, w.req.Batch)
+	return true
+}
+
+func (f *flight) returnToken() {
+	select {
+	case f.unclaimed <- struct{}{}:
+	default:
+	}
+}
+
+func (f *flight) takeToken() bool {
+	select {
+	case <-f.unclaimed:
+		return true
+	default:
+		return false
+	}
+}
+
+// shedMargin returns how long before its deadline a queued request is shed,
+// that is, dropped from the queue with an error. total is the time from the
+// start of the request to its deadline.
+//
+// A load that cannot finish in time would waste a slot, so the margin is the
+// duration of the fastest recent load. The margin also leaves time for the
+// error to reach a remote caller, which would otherwise see only a timeout.
+func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
+	margin := min(total/10, maxReplyMargin)
+	if reg := ns.Loader(); reg != nil {
+		// If even the fastest load exceeds the deadline, do not shed early. The
+		// loads are still useful, because their values are stored for later
+		// requests.
+		if fastest := reg.LoadTimes.Min(); fastest < total-margin {
+			margin = max(margin, fastest)
+		}
+	}
+	return margin
+}
+
+// wait waits for the flight f to end. If the load is neither running nor
+// delegated at some point, wait starts or delegates it.
+func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Result {
+	var shedIfQueued, nested <-chan struct{}
+	var deadlocked <-chan time.Time
+	if w.mayDeadlockWith(f.flight) {
+		nested = f.batch.nested
+	}
+	for f.ctx.Err() == nil {
+		if w.delegateErr != nil {
+			return Result{Err: w.delegateErr}
+		}
+		select {
+		case <-f.ctx.Done():
+		case <-shed:
+			shed, shedIfQueued = nil, f.queued
+		case <-shedIfQueued:
+			if shedIfQueued = nil; w.phaseOf(f.flight) == queued {
+				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded)
+				return Result{Err: w.loadError(err)}
+			}
+		case <-ctx.Done():
+			if ctx.Err() == context.DeadlineExceeded && w.phaseOf(f.flight) == queued {
+				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, ctx.Err())
+				return Result{Err: w.loadError(err)}
+			}
+			return Result{Err: ctx.Err()}
+		case <-nested:
+			limit := BatchWaitLimit(peer.ChainFromContext(ctx), w.ns.Keyspace)
+			nested, deadlocked = nil, time.After(limit-time.Since(f.created))
+		case <-deadlocked:
+			return Result{blockedBy: f.flight}
+		case <-f.unclaimed:
+			if !w.claim(f) {
+				f.returnToken()
+				return Result{Err: ErrNoLoader}
+			}
+		}
+	}
+	switch {
+	case f.claimed:
+	case w.phaseOf(f.flight) == delegated && errors.Is(f.result.Err, protocol.ErrLoadQueued):
+		// Another peer shed the load because of its own queue and deadline.
+		// This request starts over, so that its own peer can run the load.
+		return Result{Err: errShed}
+	case f.mode == Owner && f.result.Err != errInvalidated:
+		f.ns.Count.Coalesced.Add(1)
+	}
+	return f.result
+}

@@ -1,0 +1,238 @@
+package read
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// This file runs loads on behalf of primaries that have no loader. The primary's
+// side is in load/delegate.go.
+
+// maxReportBytes limits the size of a report that has more than one result.
+const maxReportBytes = 256 << 10
+
+// delegations tracks the loads that have been delegated to this process. The zero
+// value is ready to use.
+type delegations struct {
+	mu    sync.Mutex
+	byKey map[delegationKey][]*delegation
+}
+
+type delegationKey struct {
+	flightKey
+	owner uint64 // incarnation of the primary
+}
+
+// A delegation is one delegated load.
+type delegation struct {
+	delegationKey
+	flight  uint64
+	pending load.Pending
+	outcome protocol.Loaded
+}
+
+func (ds *delegations) remove(ended ...*delegation) {
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	for _, d := range ended {
+		k := d.delegationKey
+		if ds.byKey[k] = slices.DeleteFunc(ds.byKey[k], func(o *delegation) bool { return o == d }); len(ds.byKey[k]) == 0 {
+			delete(ds.byKey, k)
+		}
+	}
+}
+
+// A delegatedRequest is a read whose loads the primary may delegate to this process.
+type delegatedRequest struct {
+	// ctx is the context of the request, and ends when the request does. Once the
+	// loader has been called, a load continues even if ctx ends.
+	ctx    context.Context
+	sent   time.Time
+	owner  ring.Member
+	ns     *store.Namespace
+	keys   []string
+	intent protocol.Intent
+}
+
+// loadDelegated handles the body of a ProgressDelegate reply. It starts the loads
+// that this process is not running yet, and returns them. Their results are sent
+// to the primary in the background.
+func (rd *Reader) loadDelegated(q delegatedRequest, body []byte) (started []*delegation) {
+	requested, err := protocol.ReadDelegations(body, len(q.keys))
+	if err != nil {
+		return nil
+	}
+	ds := &rd.delegations
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	if ds.byKey == nil {
+		ds.byKey = make(map[delegationKey][]*delegation)
+	}
+	var batch []*delegation
+	var batchKeys []string
+	for _, r := range requested {
+		k := delegationKey{flightKey{q.ns, q.keys[r.Index]}, q.owner.Incarnation}
+		if slices.ContainsFunc(ds.byKey[k], func(d *delegation) bool { return d.flight == r.Flight }) {
+			continue
+		}
+		for _, old := range ds.byKey[k] {
+			if old.flight < r.Flight && !r.Overlaps {
+				old.pending.Cancel() // The primary has invalidated the earlier load.
+			}
+		}
+		d := &delegation{delegationKey: k, flight: r.Flight}
+		if started = append(started, d); r.Batched {
+			batch, batchKeys = append(batch, d), append(batchKeys, k.key)
+		} else {
+			d.pending = rd.loader.BeginFor(q.ctx, q.ns, q.intent, k.key)[0]
+		}
+	}
+	for i, pending := range rd.loader.BeginFor(q.ctx, q.ns, q.intent, batchKeys...) {
+		batch[i].pending = pending
+	}
+	for _, d := range started {
+		ds.byKey[d.delegationKey] = append(ds.byKey[d.delegationKey], d)
+	}
+	rd.local.Go(func(ctx context.Context) { rd.reportDelegated(ctx, &q, started) })
+	return started
+}
+
+// reportDelegated sends the results of loads to their primary as they arrive, and
+// sends keepalives in the meantime. It returns when all loads have ended.
+func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, loads []*delegation) {
+	// Remember the loads a little longer, because the primary may have repeated a
+	// delegation just before it received the result.
+	defer time.AfterFunc(load.KeepaliveInterval, func() { rd.delegations.remove(loads...) })
+	running, ended := make(map[uint64]*delegation, len(loads)), make(chan *delegation, len(loads))
+	var waits sync.WaitGroup
+	defer waits.Wait()
+	for _, d := range loads {
+		running[d.flight] = d
+		waits.Go(func() {
+			if d.outcome = d.pending.Wait(ctx, q.ctx, q.sent); q.wasDropped(d) {
+				<-q.ctx.Done() // An earlier report would delegate the load to q again.
+			}
+			ended <- d
+		})
+	}
+	keepalive := time.NewTicker(load.KeepaliveInterval)
+	defer keepalive.Stop()
+	for len(running) > 0 {
+		select {
+		case <-keepalive.C:
+			report := &protocol.DelegateReport{Cache: q.ns.Name, Running: slices.Collect(maps.Keys(running))}
+			waits.Go(func() {
+				unneeded, _ := rd.peers.CallDelegated(ctx, q.owner, report)
+				for _, d := range loads {
+					if slices.Contains(unneeded, d.flight) {
+						d.pending.Cancel()
+					}
+				}
+			})
+		case first := <-ended:
+			ready := []*delegation{first}
+			for len(ended) > 0 {
+				ready = append(ready, <-ended)
+			}
+			for _, d := range ready {
+				delete(running, d.flight)
+			}
+			rd.deliverAll(ctx, q, ready)
+		}
+	}
+}
+
+// wasDropped reports whether a load has ended without an outcome for other
+// callers. Only q, if it is still waiting, needs to learn that a load was shed.
+func (q *delegatedRequest) wasDropped(d *delegation) bool {
+	err := d.outcome.Err
+	return err != nil && !errors.Is(err, protocol.ErrLoad) || errors.Is(err, protocol.ErrLoadQueued) && q.ctx.Err() != nil
+}
+
+// deliverAll reports loads that have ended. A large value gets a report to itself.
+func (rd *Reader) deliverAll(ctx context.Context, q *delegatedRequest, ended []*delegation) {
+	report, size := protocol.DelegateReport{Cache: q.ns.Name}, 0
+	for _, d := range ended {
+		if q.wasDropped(d) {
+			rd.delegations.remove(d)
+			report.Dropped = append(report.Dropped, d.flight)
+			continue
+		}
+		more := len(d.key) + len(d.outcome.Value) + (&Result{Err: d.outcome.Err}).encodedSize()
+		if size += more; size > maxReportBytes && len(report.Results) > 0 {
+			rd.deliver(ctx, q.owner, &report)
+			report, size = protocol.DelegateReport{Cache: q.ns.Name}, more
+		}
+		report.Results = append(report.Results, protocol.DelegatedResult{Key: d.key, Flight: d.flight, Loaded: d.outcome})
+	}
+	rd.deliver(ctx, q.owner, &report)
+}
+
+// deliver sends a report to the primary. It retries on connection errors, because
+// all requests for the keys are waiting for the results.
+func (rd *Reader) deliver(ctx context.Context, owner ring.Member, report *protocol.DelegateReport) {
+	for {
+		_, err := rd.peers.CallDelegated(ctx, owner, report)
+		_, isMember := rd.local.View.Load().Find(owner.Incarnation)
+		var call *mux.CallError
+		switch {
+		case err == nil:
+			return
+		case peer.IsTooLarge(err) && len(report.Results) == 1 && report.Results[0].Loaded.Err == nil:
+			// The value is too large to send, so send an error instead.
+			loaded := &report.Results[0].Loaded
+			err = fmt.Errorf("%w: cannot send loaded value of %d bytes: %w", protocol.ErrTooLarge, len(loaded.Value), err)
+			*loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
+		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
+			rd.local.Log.Debug("failed to send loader result to the key's primary", "peer", owner.String(), "err", err)
+			return
+		default:
+			task.Sleep(ctx, peer.DialBackoff)
+		}
+	}
+}
+
+// delegateTo returns the Delegate for a peer's request. positions maps the index
+// of each key that is passed to the Loader to the key's position in the request.
+func delegateTo(member uint64, positions []int, progress func(mux.Reply) bool) *load.Delegate {
+	return &load.Delegate{Member: member, Start: func(loads []protocol.Delegation) bool {
+		for i := range loads {
+			loads[i].Index = positions[loads[i].Index]
+		}
+		return progress(mux.Reply{Code: protocol.ProgressDelegate, Body: protocol.EncodeDelegations(loads)})
+	}}
+}
+
+// ServeDelegated handles a peer's report on loads that this node has delegated to
+// it. from is the peer's incarnation.
+func (rd *Reader) ServeDelegated(from uint64, req mux.Request) mux.Reply {
+	report, err := protocol.ReadDelegateReport(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	ns, err := rd.store.Namespace(report.Cache)
+	if err != nil {
+		return peer.ErrorReply(err)
+	}
+	for i := range report.Results {
+		// Copy the value, because the requests waiting for this load read the value
+		// after the request buffer has been released.
+		loaded := &report.Results[i].Loaded
+		loaded.Value = bytes.Clone(loaded.Value)
+	}
+	return mux.Reply{Body: protocol.AppendFlights(nil, rd.loader.HandleReport(ns, from, &report))}
+}

@@ -1,0 +1,122 @@
+package protocol
+
+import (
+	"time"
+
+	"github.com/peercache/peercache/internal/model/wire"
+)
+
+// MaxDelegations is the maximum number of loads that are delegated to one
+// request, so that their list fits in a progress reply.
+const MaxDelegations = 1 << 12
+
+// A Delegation asks a requester to load one key on behalf of the key's primary.
+type Delegation struct {
+	Index  int    // position of the key in the request
+	Flight uint64 // ID of the load on the primary
+	// Batched is set if the key may share a loader call with other keys.
+	Batched bool
+	// Overlaps is set if the primary still needs an earlier load of the key.
+	Overlaps bool
+}
+
+// EncodeDelegations returns the body of a ProgressDelegate reply.
+func EncodeDelegations(all []Delegation) []byte {
+	b := wire.AppendUvarint(nil, uint64(len(all)))
+	for _, d := range all {
+		b = wire.AppendUint64(wire.AppendUint16(b, uint16(d.Index)), d.Flight)
+		b = wire.AppendBool(wire.AppendBool(b, d.Batched), d.Overlaps)
+	}
+	return b
+}
+
+// ReadDelegations decodes the body of a ProgressDelegate reply to a request for
+// the given number of keys.
+func ReadDelegations(body []byte, keys int) ([]Delegation, error) {
+	r := wire.NewReader(body)
+	all := make([]Delegation, r.Count(MaxDelegations, 12))
+	for i := range all {
+		if all[i] = (Delegation{int(r.Uint16()), r.Uint64(), r.Bool(), r.Bool()}); all[i].Index >= keys {
+			r.Fail("delegation of an unknown key")
+		}
+	}
+	return all, r.End()
+}
+
+// A DelegateReport is the body of an OpDelegatedResult, in which a node tells a
+// primary the state of delegated loads. The reply lists the flights in Running
+// that the primary no longer needs.
+type DelegateReport struct {
+	Cache   string
+	Running []uint64 // flights that are still being loaded
+	Dropped []uint64 // flights that ended before the loader was called
+	Results []DelegatedResult
+}
+
+// A DelegatedResult is the outcome of one delegated load.
+type DelegatedResult struct {
+	Key    string
+	Flight uint64
+	Loaded Loaded
+}
+
+// Encode returns the body of an OpDelegatedResult.
+func (m *DelegateReport) Encode() []byte {
+	b := AppendFlights(AppendFlights(wire.AppendString(nil, m.Cache), m.Running), m.Dropped)
+	b = wire.AppendUvarint(b, uint64(len(m.Results)))
+	for i := range m.Results {
+		result := &m.Results[i]
+		b = result.Loaded.append(wire.AppendUint64(wire.AppendString(b, result.Key), result.Flight))
+	}
+	return b
+}
+
+// ReadDelegateReport decodes the body of an OpDelegatedResult. The values alias
+// body.
+func ReadDelegateReport(body []byte) (DelegateReport, error) {
+	r := wire.NewReader(body)
+	m := DelegateReport{Cache: r.String(MaxCacheName), Running: ReadFlights(&r), Dropped: ReadFlights(&r)}
+	for range r.Count(MaxDelegations, 20) {
+		m.Results = append(m.Results, DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), readLoaded(&r)})
+	}
+	return m, r.End()
+}
+
+// AppendFlights appends a list of flight IDs.
+func AppendFlights(b []byte, flights []uint64) []byte {
+	b = wire.AppendUvarint(b, uint64(len(flights)))
+	for _, id := range flights {
+		b = wire.AppendUint64(b, id)
+	}
+	return b
+}
+
+// ReadFlights decodes a list of flight IDs.
+func ReadFlights(r *wire.Reader) (flights []uint64) {
+	for range r.Count(MaxDelegations, 8) {
+		flights = append(flights, r.Uint64())
+	}
+	return flights
+}
+
+func (l *Loaded) append(b []byte) []byte {
+	b = wire.AppendUint16(wire.AppendBool(b, l.Absent), l.CodecID)
+	b = wire.AppendDuration(appendLimit(b, l.TTL), l.Idle)
+	b = appendTagRows(appendLimit(l.LoadPolicy.append(b), l.Inputs.Lag), l.Inputs.Tags)
+	return wire.AppendBytes(AppendError(b, l.Err), l.Value)
+}
+
+func readLoaded(r *wire.Reader) Loaded {
+	return Loaded{
+		Absent: r.Bool(), CodecID: r.Uint16(), TTL: readLimit(r), Idle: readIdle(r),
+		LoadPolicy: readLoadPolicy(r), Inputs: Inputs{readLimit(r), readTagRows(r)},
+		Err: ReadError(r), Value: r.Bytes(MaxValueBytes),
+	}
+}
+
+// appendLimit appends a duration. All negative durations decode as -1.
+func appendLimit(b []byte, d time.Duration) []byte {
+	return wire.AppendDuration(b, min(max(d, -1), MaxTTL-1)+1)
+}
+
+func readLimit(r *wire.Reader) time.Duration { return readLifetime(r) - 1 }
