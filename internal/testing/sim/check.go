@@ -13,10 +13,15 @@ import (
 // synctest bubble.
 func (r *Result) Check() []Violation {
 	violations := slices.Clone(r.Violations)
-	keys := r.History.byKey()
-	for k, ops := range keys {
+	checkers := make(map[[2]string]*checker)
+	for k, ops := range r.History.byKey() {
 		slices.SortFunc(ops, func(a, b *Op) int { return cmp.Compare(a.Call.Seq, b.Call.Seq) })
-		c := &checker{result: r, key: k, ops: ops}
+		checkers[k] = &checker{result: r, key: k, ops: ops}
+	}
+	for k, c := range checkers {
+		c.input = checkers[[2]string{k[0], inputKey(k[1])}]
+	}
+	for _, c := range checkers {
 		c.check()
 		violations = append(violations, c.violations...)
 	}
@@ -26,7 +31,7 @@ func (r *Result) Check() []Violation {
 
 // Report formats violations together with the script and the trace. It includes
 // the calls for the first affected key, or for every reported key if allKeys is
-// true.
+// true. A derived key is reported together with its inputs.
 func (r *Result) Report(violations []Violation, allKeys bool) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%v\n", r.Script)
@@ -43,12 +48,12 @@ func (r *Result) Report(violations []Violation, allKeys bool) string {
 			fmt.Fprintf(&b, " (%s/%s)", v.Key[0], v.Key[1])
 		}
 		fmt.Fprintf(&b, ": %s\n", v.Text)
-		if !allKeys && len(printed) == 1 {
+		if !allKeys && len(printed) > 0 {
 			continue
 		}
-		if v.Key[1] != "" && !printed[v.Key] {
-			printed[v.Key] = true
-			for _, op := range keys[v.Key] {
+		for k := v.Key; k[1] != "" && !printed[k]; k[1] = inputKey(k[1]) {
+			printed[k] = true
+			for _, op := range keys[k] {
 				lines = append(lines, op.String())
 			}
 		}
@@ -66,6 +71,7 @@ type checker struct {
 	result     *Result
 	key        [2]string
 	ops        []*Op
+	input      *checker // checker of the key from which this key is derived, or nil
 	violations []Violation
 }
 
@@ -84,6 +90,7 @@ func (c *checker) evicts() bool {
 const expirySlack = 500e6
 
 func (c *checker) check() {
+	c.checkDerived()
 	if isLinearizable(c.key[0]) {
 		c.checkLinearizable()
 		return
@@ -120,6 +127,7 @@ func (c *checker) check() {
 		}
 	}
 	c.checkLoads()
+	c.checkBatchRetries()
 	c.checkRegister()
 }
 

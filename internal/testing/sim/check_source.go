@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"time"
@@ -203,6 +204,39 @@ func (c *checker) checkRecovery(r *Op) {
 	})
 	if earlier != nil {
 		c.violate("no recovery", "%v\nearlier stale read: %v", r, earlier)
+	}
+}
+
+// maxBatchRetries is the number of retries within which a key must be reloaded
+// although it is batched with badKey. A retry may try only one random key.
+const maxBatchRetries = 8
+
+// checkBatchRetries checks that badKey does not keep the other keys of its batch
+// stale. A read of a stale value counts as a retry if the previous retry and its
+// backoff are over, and the cluster and the rest of the source are healthy.
+func (c *checker) checkBatchRetries() {
+	s := c.source()
+	if !s.Batched || s.StaleIfError == 0 || c.key[1] == badKey {
+		return
+	}
+	pace := cmp.Or(s.ErrorBackoff, defaultBackoff) + c.result.Script.MaxLoadTime + loadReplicationTime
+	writers, retries := c.writers(), make(map[string]int)
+	var next time.Duration
+	for _, r := range c.ops {
+		writer := writers[r.Value]
+		if !r.reads() || r.isFinalRead() || !c.hasLoader(r) || writer == nil ||
+			r.Call.At < max(next, writer.Return.At+s.TTL) ||
+			!r.hasGuarantees() || r.Call.Unsettled || r.Call.Slow ||
+			slices.ContainsFunc(c.result.outages, func(o outage) bool {
+				return !o.partial && o.from <= r.Return.At && r.Call.At < c.recoveryTime(o)
+			}) {
+			continue
+		}
+		next = r.Return.At + pace
+		if retries[r.Value]++; retries[r.Value] > maxBatchRetries {
+			c.violate("starved by a bad key", "%v\nwritten by %v", r, writer)
+			return
+		}
 	}
 }
 

@@ -327,6 +327,38 @@ func TestCheckLinearizableExpiryAndLoads(t *testing.T) {
 	}
 }
 
+// TestCheckDerived checks which invalidations forbid a page that is built from an
+// old row. The fragment and the page are loaded during the last invalidation.
+func TestCheckDerived(t *testing.T) {
+	for calls, want := range map[string][]string{
+		"row,fragment,page": {"stale input"}, // one call for all keys, like Clear
+		"row fragment page": {"stale input"},
+		"row fragment,page": {"stale input"},
+		"fragment row page": nil,
+		"row page":          nil,
+		"row fragment":      nil,
+	} {
+		b := &historyBuilder{domain: 1}
+		b.call(Load, "L1").Key = "row/0"
+		var last []*Op
+		for call := range strings.FieldsSeq(calls) {
+			last = nil
+			for layer := range strings.SplitSeq(call, ",") {
+				op := b.call(Delete, "")
+				last = append(last, op)
+				op.Key, op.Call = layer+"/0", last[0].Call
+			}
+		}
+		b.call(Load, "L2<L1").Key = "fragment/0"
+		b.call(Load, "L3<L2<L1").Key = "page/0"
+		for _, op := range last {
+			op.Return = b.now()
+		}
+		b.call(Get, "L3<L2<L1").Key = "page/0"
+		require.Equal(t, want, b.kinds(nil), calls)
+	}
+}
+
 // TestReadsLostAttempt checks that a read of an in-flight write is excused only
 // if an owner of the same key is killed before the write returns.
 func TestReadsLostAttempt(t *testing.T) {

@@ -79,6 +79,17 @@
 //     or backoff.
 //   - The result of a load from a lagging source is gone after SourceLag plus the
 //     maximum clock skew.
+//   - A failed call of LoadMany does not make its keys absent, and a key that
+//     always fails does not keep the other keys of its batch stale.
+//
+// In the plans of plans_derived.go, loaders read other keys of their own cache:
+// a page is built from a fragment, and a fragment from a row. A derived value
+// names the value that it was built from, which allows these checks:
+//
+//   - A derived value is gone once its input and its own key have been
+//     invalidated, either in that order or by one Clear or DeleteTag.
+//   - A derived value does not outlive the SourceLag limit of its inputs.
+//   - A nested read never fails with ErrLoadCycle.
 //
 // Linearizable caches are checked without domains. Regardless of faults, all
 // calls for a key must be consistent with a register whose value may expire or

@@ -54,6 +54,12 @@ var plans = map[string]func(*generator){
 	"outage-any":   combine((*generator).useOutages, (*generator).anyFaults),
 	"refresh":      combine((*generator).useRefresh, (*generator).anyFaults),
 	"source-lag":   combine((*generator).useLaggingSource, (*generator).anyFaults),
+
+	"refresh-evict":  (*generator).planRefreshEvict,
+	"batches":        combine((*generator).useFailingBatches, (*generator).anyFaults),
+	"derived":        combine((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
+	"derived-lag":    combine((*generator).useLaggingDerived, (*generator).smallSkewOrAnyFaults),
+	"linear-derived": (*generator).planLinearDerived,
 }
 
 // knownFailing maps the plans that are known to fail to the reason. These plans

@@ -187,3 +187,95 @@ func (g *generator) readThroughClients(writes []Kind) {
 		g.useTags()
 	}
 }
+
+// maybeDelegate leaves only two nodes with a loader in a quarter of the scripts,
+// so that the other primaries delegate their loads.
+func (g *generator) maybeDelegate() {
+	if g.IntN(4) == 0 {
+		g.script.Loaderless = g.pickNodes(g.script.Nodes - 2)
+	}
+}
+
+// numberedKeys returns count keys that start with prefix.
+func numberedKeys(prefix string, count int) (keys []string) {
+	for i := range count {
+		keys = append(keys, fmt.Sprint(prefix, i))
+	}
+	return keys
+}
+
+// useFailingBatches reads and reloads keys in batches, while badKey makes its
+// whole batch fail. That failure begins well before the other faults. In some
+// scripts the whole source fails for a while too.
+func (g *generator) useFailingBatches() {
+	s := g.script
+	s.Source = SourceScript{
+		Batched:       true,
+		WrapsNotFound: g.IntN(3) == 0,
+		TTL:           time.Second,
+		NegativeTTL:   time.Second,
+		RefreshAfter:  []time.Duration{0, 500 * time.Millisecond}[g.IntN(2)],
+		StaleIfError:  time.Minute,
+		ErrorBackoff:  200 * time.Millisecond,
+	}
+	s.MaxLoadTime = min(s.MaxLoadTime, 50*time.Millisecond)
+	g.maybeDelegate()
+	const headStart = 7 * time.Second
+	s.Steps = slices.Insert(s.Steps, 0,
+		Step{After: 500 * time.Millisecond, Action: FailKey, Time: headStart + g.between(0, s.length())},
+		Step{After: headStart, Action: Wait})
+	if g.IntN(3) == 0 {
+		s.Steps = slices.Insert(s.Steps, 1+g.IntN(len(s.Steps)),
+			Step{Action: FailSource, Time: g.between(time.Second, 2*time.Second)})
+	}
+	const calls = 60
+	keys := append(numberedKeys("good", 15), badKey)
+	s.Clients = make([][]Call, s.Nodes)
+	for i := range s.Clients {
+		for range calls {
+			c := Call{Think: g.between(0, 2*s.length()/calls), Kind: GetMany, Cache: cacheMixed, Keys: keys}
+			s.Clients[i] = append(s.Clients[i], c)
+		}
+		c := &s.Clients[i][g.IntN(calls)]
+		c.Kind, c.Keys = []Kind{Set, Delete, Refresh}[g.IntN(3)], []string{keys[g.IntN(len(keys))]}
+	}
+}
+
+// planRefreshEvict refreshes keys while an absent node or a snapshot holds their
+// old values. The new values are evicted or expire before the old values return.
+func (g *generator) planRefreshEvict() {
+	s := g.script
+	s.Nodes, s.ReplicationFactor, s.MaxLoadTime = 3, 2, min(s.MaxLoadTime, 5*time.Millisecond)
+	nodes := g.pickNodes(2)
+	actions := [][2]Action{{Pause, Resume}, {Partition, Heal}, {Backup, Restore}, {Kill, Start}}[g.IntN(4)]
+	if actions[0] == Kill {
+		s.SnapshotEvery = time.Second
+	}
+	g.step(Step{After: longWait, Action: actions[0], Node: nodes[0], Nodes: nodes[:1]})
+	g.step(Step{After: 8 * time.Second, Action: actions[1], Node: nodes[0]})
+	g.step(Step{Action: Converge})
+	g.step(Step{After: restoreSyncTime, Action: Wait})
+
+	keys := numberedKeys("old", 24)
+	calls := []Call{{Kind: GetMany, Cache: cacheMixed, Keys: keys}}
+	for key := range slices.Chunk(keys, 1) {
+		calls = append(calls, Call{Kind: Refresh, Cache: cacheMixed, Keys: key})
+	}
+	calls[1].Think = 5 * time.Second // By then, the other nodes have converged.
+	if g.IntN(4) == 0 {
+		// With this much jitter, some new values expire before the old values.
+		s.Source.TTL, s.Source.TTLJitter = 20*time.Second, 0.99
+	} else {
+		s.MaxBytes, s.ValueSize = 128<<10, 1000
+		for cold := range slices.Chunk(numberedKeys("cold", 200), 10) {
+			// Read the keys repeatedly, because the store resists a scan.
+			calls = append(calls, slices.Repeat([]Call{{Kind: GetMany, Cache: cacheMixed, Keys: cold}}, 3)...)
+		}
+	}
+	// A Get would hide the return of an old value by loading a newer value.
+	for key := range slices.Chunk(slices.Repeat(keys, 10), 1) {
+		calls = append(calls, Call{Think: 25 * time.Millisecond, Kind: Lookup, Cache: cacheMixed, Keys: key})
+	}
+	s.Clients = make([][]Call, s.Nodes)
+	s.Clients[nodes[1]] = calls
+}

@@ -75,6 +75,8 @@ const (
 	// HangSource makes the loads that start within Time block until they are
 	// canceled.
 	HangSource Action = "hang-source"
+	// FailKey is like FailSource, but only for the batches that include badKey.
+	FailKey Action = "fail-key"
 	// Wait has no effect other than the step's delay.
 	Wait Action = "wait"
 )
@@ -99,7 +101,7 @@ func (s Step) String() string {
 		return fmt.Sprint(b, " ", s.Nodes)
 	case Heal, Isolate, AwaitVoters, Rank, Wait, KillLeader, RankByRole:
 		return b
-	case FailSource, HangSource:
+	case FailSource, HangSource, FailKey:
 		return fmt.Sprint(b, " for ", s.Time)
 	case AwaitLeases:
 		return fmt.Sprint(b, " within ", s.Time)

@@ -23,6 +23,11 @@ type SourceScript struct {
 	// Lag after a write of its key has read the data from before the write. The
 	// caches use Lag as their Options.SourceLag.
 	Lag time.Duration
+	// Batched gives the caches a LoadMany instead of a Load.
+	Batched bool
+	// WrapsNotFound makes the error of an outage wrap ErrNotFound. It requires
+	// Batched.
+	WrapsNotFound bool
 
 	// The remaining fields are the options of the same names.
 	TTL, NegativeTTL, RefreshAfter           time.Duration
@@ -32,7 +37,12 @@ type SourceScript struct {
 }
 
 // apply sets the options of a cache that has a loader.
-func (s *SourceScript) apply(o *peercache.Options[string]) {
+func (s *SourceScript) apply(o *peercache.Options[string], l *loader) {
+	if s.Batched {
+		o.LoadMany = l.loadMany
+	} else {
+		o.Load = l.load
+	}
 	o.TTL, o.NegativeTTL, o.TTLJitter, o.RefreshAfter = s.TTL, s.NegativeTTL, s.TTLJitter, s.RefreshAfter
 	o.StaleIfError, o.StaleTimeout, o.ErrorBackoff = s.StaleIfError, s.StaleTimeout, s.ErrorBackoff
 	o.SourceLag, o.LoadTimeout = s.Lag, s.LoadTimeout
@@ -65,58 +75,156 @@ func tagsOf(value string) string {
 	return tags
 }
 
-// An outage is a period in which all loads fail. Times are relative to the start
-// of the run.
+// layers lists the key prefixes of a chain of derived values. The loader of
+// page/N reads fragment/N from the same cache, and its loader reads row/N.
+var layers = []string{"row", "fragment", "page"}
+
+// inputKey returns the key that the loader of key reads, or "" if there is none.
+func inputKey(key string) string {
+	layer, number, _ := strings.Cut(key, "/")
+	if i := slices.Index(layers, layer); i > 0 {
+		return layers[i-1] + "/" + number
+	}
+	return ""
+}
+
+// withInput returns a derived value that names the value from which it was built
+// and has the same tags, such as "L7<L5<L2#a".
+func withInput(value, input string) string {
+	value, _, _ = strings.Cut(value, "#")
+	return value + "<" + input
+}
+
+// inputOf returns the input that withInput has added to a value.
+func inputOf(value string) string {
+	_, input, _ := strings.Cut(value, "<")
+	return input
+}
+
+// badKey is the key that makes a whole batch fail after a FailKey step.
+const badKey = "bad"
+
+// An outage is a period in which loads fail. Times are relative to the start of
+// the run.
 type outage struct {
 	from, until time.Duration
 	hangs       bool // whether loads block until they are canceled
+	partial     bool // whether only the batches that include badKey fail
 }
 
 // errSourceDown is the loader's error during an outage.
 var errSourceDown = errors.New("source is down")
 
-// startOutage executes a FailSource or HangSource step.
+// startOutage executes a FailSource, HangSource or FailKey step.
 func (w *World) startOutage(s Step) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	now := time.Since(w.startTime)
-	w.faults.outages = append(w.faults.outages, outage{now, now + s.Time, s.Action == HangSource})
+	w.faults.outages = append(w.faults.outages, outage{now, now + s.Time, s.Action == HangSource, s.Action == FailKey})
 }
 
-// load is the loader for all caches on m. It returns a unique value or an error
-// after a random delay, and records the load in the history.
-func (w *World) load(ctx context.Context, m *member, cache, key string) (string, error) {
+// A loader loads the keys of one cache on one node.
+type loader struct {
+	w       *World
+	m       *member
+	name    string
+	created chan struct{} // closed once cache is set; a peer may request a load earlier
+	cache   *peercache.Cache[string]
+}
+
+// load implements Options.Load.
+func (l *loader) load(ctx context.Context, key string) (string, error) {
+	op := l.run(ctx, []string{key})[0]
+	return l.w.pad(op.Value), op.Err
+}
+
+// loadMany implements Options.LoadMany.
+func (l *loader) loadMany(ctx context.Context, keys []string) (map[string]string, error) {
+	values := make(map[string]string)
+	for _, op := range l.run(ctx, keys) {
+		if op.Outcome != Done {
+			return nil, op.Err
+		}
+		if !op.isNotFound() {
+			values[op.Key] = l.w.pad(op.Value)
+		}
+	}
+	return values, nil
+}
+
+// run produces a unique value or an error for each key after a random delay, and
+// records the loads in the history. If one key fails, all keys fail.
+func (l *loader) run(ctx context.Context, keys []string) (ops []*Op) {
+	w := l.w
+	var duration time.Duration
 	w.mu.Lock()
-	op := &Op{Client: -1, Node: m.number, Kind: Load, Cache: cache, Key: key, Call: w.nowLocked(m)}
-	duration := w.planLoadLocked(op)
+	for _, key := range keys {
+		op := &Op{Client: -1, Node: l.m.number, Kind: Load, Cache: l.name, Key: key, Call: w.nowLocked(l.m)}
+		ops, duration = append(ops, op), w.planLoadLocked(op, keys)
+	}
 	w.mu.Unlock()
+	inputs, inputErr := l.readInputs(ctx, keys)
+	if errors.Is(inputErr, peercache.ErrLoadCycle) {
+		w.violate("false load cycle", "n%d loading %v: %v", l.m.number, keys, inputErr)
+	}
 	timer := time.NewTimer(duration)
 	defer timer.Stop()
 	select {
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	w.awaitResumed(m, ctx.Done())
-	if err := ctx.Err(); err != nil {
-		op.Outcome, op.Err = Unknown, err
-	}
+	w.awaitResumed(l.m, ctx.Done())
+	canceled := ctx.Err()
 	w.mu.Lock()
-	op.Return = w.nowLocked(m)
+	for _, op := range ops {
+		switch input := inputKey(op.Key); {
+		case canceled != nil:
+			op.Outcome, op.Err = Unknown, canceled
+		case inputErr != nil:
+			op.Outcome, op.Err, op.Value = NoEffect, inputErr, ""
+		case input != "" && op.Value != "":
+			op.Value = withInput(op.Value, unpad(inputs[input]))
+		}
+		op.Return = w.nowLocked(l.m)
+	}
 	w.mu.Unlock()
-	w.history.add(op)
-	return w.pad(op.Value), op.Err
+	w.history.add(ops...)
+	return ops
+}
+
+// readInputs reads the values from which the given keys are derived, if any.
+func (l *loader) readInputs(ctx context.Context, keys []string) (map[string]string, error) {
+	var inputs []string
+	for _, key := range keys {
+		if input := inputKey(key); input != "" {
+			inputs = append(inputs, input)
+		}
+	}
+	if len(inputs) == 0 {
+		return nil, nil
+	}
+	<-l.created
+	if len(inputs) > 1 || l.m.number%2 == 1 { // Half of the nodes always use GetMany.
+		return l.cache.GetMany(ctx, inputs)
+	}
+	value, err := l.cache.Get(ctx, inputs[0])
+	return map[string]string{inputs[0]: value}, err
 }
 
 // planLoadLocked sets the result that the load op has unless it is canceled, and
-// returns its duration.
-func (w *World) planLoadLocked(op *Op) (duration time.Duration) {
+// returns its duration. batch holds all keys of the loader call.
+func (w *World) planLoadLocked(op *Op, batch []string) (duration time.Duration) {
 	if w.script.MaxLoadTime > 0 {
 		duration = time.Duration(w.random.Int64N(int64(w.script.MaxLoadTime)))
 	}
 	source := &w.script.Source
-	switch i := slices.IndexFunc(w.faults.outages, func(o outage) bool { return op.Call.At < o.until }); {
+	fails := func(o outage) bool { return op.Call.At < o.until && (!o.partial || slices.Contains(batch, badKey)) }
+	switch i := slices.IndexFunc(w.faults.outages, fails); {
 	case i >= 0:
 		op.Outcome, op.Err = NoEffect, errSourceDown
+		if source.WrapsNotFound {
+			op.Err = fmt.Errorf("%w: %w", errSourceDown, peercache.ErrNotFound)
+		}
 		if w.faults.outages[i].hangs {
 			return time.Hour
 		}

@@ -75,7 +75,7 @@ func (w *World) step(s Step) {
 		w.restore(one)
 	case ResetGroup:
 		w.resetGroup(one)
-	case FailSource, HangSource:
+	case FailSource, HangSource, FailKey:
 		w.startOutage(s)
 	case DropGossip:
 		w.packets.lossPercent.Store(uint64(s.Count))
@@ -346,22 +346,21 @@ func (w *World) createCaches(m *member, node *peercache.Node) (map[string]*peerc
 		case cacheFull:
 			options.MaxBytes = fullBytes
 		}
+		l := &loader{w: w, m: m, name: name, created: make(chan struct{})}
 		switch {
 		case !hasLoader(name):
 		case slices.Contains(w.script.Loaderless, m.number):
 			options.TTL = w.script.Source.TTL
 		default:
-			w.script.Source.apply(&options)
-			options.Load = func(ctx context.Context, key string) (string, error) {
-				return w.load(ctx, m, name, key)
-			}
+			w.script.Source.apply(&options, l)
 		}
 		cache, err := peercache.New(node, name, options)
 		if err != nil {
 			node.Close()
 			return nil, err
 		}
-		caches[name] = cache
+		caches[name], l.cache = cache, cache
+		close(l.created)
 	}
 	return caches, nil
 }
