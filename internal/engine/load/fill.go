@@ -137,7 +137,7 @@ func (l *Loader) lagEnd(
 		// The missing value could have any tag.
 		tags = protocol.TagsOf(protocol.AnyTag(f.ns.Keyspace))
 	}
-	changed := max(l.store.Tags.DeletedAt(tags), l.store.Tags.DeletedAt(old.Tags()))
+	changed := max(l.store.Tags.DeletedAt(tags), l.store.Tags.DeletedAt(old.Tags()), l.store.SweptAt(f.ns, f.key))
 	// A Refresh is not a change, but its version hides the change before it. The
 	// refreshed value records whether the source may still lack that change.
 	var inherited time.Duration

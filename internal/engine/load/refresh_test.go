@@ -94,8 +94,12 @@ func TestModifiedValueKeepsLagLimit(t *testing.T) {
 				return "old", nil
 			},
 		})[0]
-		keys := []string{"updated", "touched", "refreshed"}
-		require.NoError(t, cache.Delete(ctx, keys...))
+		keys := []string{"swept", "updated", "touched", "refreshed"}
+		require.NoError(t, cache.Set(ctx, "swept", "v", peercache.WithTags("tag")))
+		time.Sleep(time.Minute / 2)
+		require.NoError(t, cache.Delete(ctx, keys[1:]...))
+		require.NoError(t, cache.DeleteTag(ctx, "tag"))
+		time.Sleep(200 * time.Millisecond)
 		_, err := cache.GetMany(ctx, keys)
 		require.NoError(t, err)
 		require.NoError(t, cache.Update(ctx, "updated", func(v string, _ bool) (string, error) { return v + "!", nil }))

@@ -319,8 +319,8 @@ func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 }
 
 // inheritLifetime adjusts the entry e of a conditional write to the value old that
-// it replaces. The new value was computed from old, so it keeps the limit of a
-// value from a lagging source. With KeepTTL it also keeps the expiry time.
+// it replaces. The new value was computed from old, so it keeps the limits in
+// LagEnd and AsOf. With KeepTTL it also keeps the expiry time.
 func (wr *Writer) inheritLifetime(e *protocol.Entry, w *Write, old *protocol.Entry) {
 	if e.IsTombstone() {
 		return
@@ -330,6 +330,9 @@ func (wr *Writer) inheritLifetime(e *protocol.Entry, w *Write, old *protocol.Ent
 		end = old.EndOfTTL()
 	}
 	meta := protocol.Metadata{Tags: w.Tags, LagEnd: old.LagEnd(), Extensions: w.Extensions}
+	if old.Meta != nil && old.Meta.Tags == w.Tags {
+		meta.AsOf = old.Meta.AsOf
+	}
 	e.SetLifetime(wr.local.Clock.Elapsed(), end, w.Idle, w.StaleIfError, meta)
 }
 

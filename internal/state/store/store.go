@@ -412,6 +412,7 @@ func (s *Store) DropTagged(shard int, upTo map[protocol.Tag]uint64) (dropped boo
 // onExpire must be called before an entry is removed because it has expired or
 // its tag was deleted.
 func (s *Store) onExpire(e *bytestore.Entry) {
+	s.recordSwept(e)
 	s.RaiseKeyWatermark(&e.Key, OrderOf(e.Version).Write)
 	if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil && HasMetadata(e.Flags) {
 		// The near copy of a tagged entry does not expire with the entry.

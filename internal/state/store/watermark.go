@@ -22,6 +22,9 @@ type gcState struct {
 	// acquired while mu is held.
 	mu         sync.Mutex
 	watermarks version.Watermarks // guarded by mu
+	// sweptAt is the timestamp of the latest DeleteTag that has caused a written
+	// entry to be dropped. It is guarded by mu.
+	sweptAt uint64
 }
 
 // Scope returns the scope that identifies k in the GC watermarks of its shard.
@@ -42,6 +45,31 @@ func (s *Store) RaiseKeyWatermark(k *bytestore.Key, write version.Version) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.watermarks.Raise(watermark, s.maxWatermarks())
+}
+
+// recordSwept must be called before an entry is dropped. It updates sweptAt.
+func (s *Store) recordSwept(e *bytestore.Entry) {
+	if OrderOf(e.Version).IsWrite() && s.storedFreshness(&e.Meta, e.Value) == TagDeleted {
+		_, m := SplitValue(e.Flags, e.Value)
+		deletedAt, f := s.Tags.DeletedAt(m.Tags), s.gcStateOf(int(e.Shard))
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.sweptAt = max(f.sweptAt, deletedAt)
+	}
+}
+
+// SweptAt returns an upper bound on the timestamp of a DeleteTag that has removed a
+// written value of key from the store, or 0. Such a value may have had tags that a
+// loaded value of the key does not have.
+func (s *Store) SweptAt(ns *Namespace, key string) uint64 {
+	k := ns.Key(key)
+	if s.gcWatermark(&k).IsZero() {
+		return 0
+	}
+	f := s.gcStateOf(int(k.Shard))
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.sweptAt
 }
 
 // MergeGCWatermarks merges another owner's GC watermarks for a shard into the

@@ -44,6 +44,7 @@ type mutation struct {
 
 var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
+	nestedMutations,
 )
 
 var mainMutations = []mutation{
@@ -164,7 +165,7 @@ var mainMutations = []mutation{
 		},
 	},
 	{name: "load: a write detaches the key's in-flight loads", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
+		{"internal/state/store/store.go", "if e.Order.IsWrite() && (", "if false && ("},
 	}},
 	{
 		name:  "load: a loaded value is older than writes made since the load started",
@@ -176,11 +177,11 @@ var mainMutations = []mutation{
 				"e.Order = order",
 				"e.Order = version.OfWrite(l.local.HLC.Next())",
 			},
-			{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
+			{"internal/state/store/store.go", "if e.Order.IsWrite() && (", "if false && ("},
 		},
 	},
 	{name: "load: concurrent loads of a key are coalesced", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/engine/load/load.go", "if f == nil || intent ==", "if true || intent =="},
+		{"internal/engine/load/wait.go", "if f == nil || f == avoid", "if true || f == avoid"},
 	}},
 	{
 		name: "load: a load keeps running for callers whose connection broke",
@@ -207,7 +208,7 @@ var mainMutations = []mutation{
 		name: "load: a queued load is shed when it cannot finish in time",
 		test: []string{"./internal/engine/load", "TestQueuedLoadIsShed"},
 		edits: []edit{
-			{"internal/engine/load/load.go", "margin = max(margin, fastest)", "margin = min(margin, fastest)"},
+			{"internal/engine/load/wait.go", "margin = max(margin, fastest)", "margin = min(margin, fastest)"},
 		},
 	},
 	{
@@ -216,8 +217,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/load/delegate.go",
-				"if f != nil {\n\t\tf.heardAt",
-				"if false {\n\t\tf.heardAt",
+				"f != nil {\n\t\t\tf.heardAt",
+				"false {\n\t\t\tf.heardAt",
 			},
 		},
 	},
@@ -226,7 +227,7 @@ var mainMutations = []mutation{
 		plan:  "cacheless",
 		seeds: 400,
 		edits: []edit{
-			{"internal/engine/load/delegate.go", "d.Start(f.id)", "f.id == 0"},
+			{"internal/engine/load/delegate.go", "!w.req.Delegate.Start(loads)", "true"},
 		},
 	},
 	{
