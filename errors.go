@@ -53,10 +53,10 @@ var (
 	ErrLoad = protocol.ErrLoad
 
 	// ErrLoadCycle is returned when a loader makes a read that would deadlock.
-	// That happens if the loader requests the key that it is loading, or a key
-	// whose load is waiting for this loader. Cycles are detected across
-	// members. The message names the cache and the key. If the loader returns
-	// the error, [errors.Is] matches it on every node.
+	// That happens if the load of a key depends on that same key, directly or
+	// through other loaders. Cycles are detected across members. The message names
+	// the cache and the key. If the loader returns the error, [errors.Is] matches
+	// it on every node.
 	ErrLoadCycle = protocol.ErrLoadCycle
 )
 

@@ -41,15 +41,16 @@ type Options[V any] struct {
 	// when the cache is closed, or 500 ms after the key is written.
 	//
 	// A loader may read other keys from any cache, and must pass ctx to these
-	// reads. Cycles then fail with [ErrLoadCycle], and the result does not outlive
-	// a Clear or the SourceLag of its inputs; see "Derived values" in
-	// docs/DATABASES.md.
+	// reads. Cycles then fail with [ErrLoadCycle], and the result outlives neither
+	// a Clear of this cache nor the SourceLag period of a value that it was built
+	// from; see "Derived values" in docs/DATABASES.md.
 	Load func(ctx context.Context, key string) (V, error)
 
 	// LoadMany optionally loads several keys in one call. GetMany uses it, and
 	// so does Get if Load is nil. Keys that are missing from the returned map
-	// are treated as not found, or as failed if the error is not nil. That
-	// includes ErrNotFound, so omit an absent key instead of returning that error.
+	// are treated as not found, or as failed if the error is not nil. Even
+	// ErrNotFound makes these keys fail. To report an absent key, omit it and
+	// return a nil error.
 	LoadMany func(ctx context.Context, keys []string) (map[string]V, error)
 
 	// LoadManyMax is the maximum number of keys per call of LoadMany. If zero,

@@ -84,9 +84,10 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 // unchanged.
 //
 // Update does not load a missing key. An existing key keeps its expiry time and a
-// new key gets [Options].TTL, unless [WithTTL] is given. An existing key also
-// keeps the tags that it got from [WithTags]. [Options].TagsFor is called again for
-// the new value.
+// new key gets [Options].TTL, unless [WithTTL] is given. A value that was loaded
+// during an [Options].SourceLag period still expires at the end of that period. An
+// existing key also keeps the tags that it got from [WithTags]. [Options].TagsFor
+// is called again for the new value.
 func (c *Cache[V]) Update(
 	ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption,
 ) error {

@@ -43,8 +43,9 @@ func (e Entry[V]) KeepTags() SetOption {
 // it until the failure detector has removed that member.
 //
 // The memory of the entries is freed in the background. Members remember only the
-// most recent deletions. A member that is cut off for longer therefore discards
-// its older tagged entries of the cache, whatever their tags; see
+// most recent deletions. If a member has missed a deletion that another member has
+// since forgotten, it discards its older tagged entries of the cache, whatever
+// their tags, and copies the valid entries from other replicas; see
 // [Stats].TagOverflows. Unlike Delete, DeleteTag does not end an
 // [Options].ErrorBackoff, because a failed load has no tags.
 //

@@ -138,8 +138,8 @@ func (l *Loader) lagEnd(
 		tags = protocol.TagsOf(protocol.AnyTag(f.ns.Keyspace))
 	}
 	changed := max(l.store.Tags.DeletedAt(tags), l.store.Tags.DeletedAt(old.Tags()), l.store.SweptAt(f.ns, f.key))
-	// A Refresh is not a change, but its version hides the change before it. The
-	// refreshed value records whether the source may still lack that change.
+	// A Refresh starts no SourceLag period, but replaces the Write version that
+	// held the time of the last change. Use the refreshed entry's LagEnd instead.
 	var inherited time.Duration
 	if !base.IsFromWrite() && old.Order.Write == base && !old.IsTombstone() {
 		inherited = old.LagEnd()
@@ -198,9 +198,10 @@ func (l *Loader) storeRefresh(f *flight, e *protocol.Entry) (stored bool, err er
 }
 
 // overtakeTouch returns the order for the result of the Refresh f. held is the
-// key's current version. A Touch during the load has given the old value a higher
-// version, so f then takes a new version too. So do later refreshes of the key,
-// which must still outrank f. A GC watermark may stand for an evicted Touch.
+// key's current version. If a Touch gave the old value a higher version during the
+// load, f takes a new version. So do later refreshes of the key, which must still
+// outrank f. A key without an entry counts as touched, because a touched entry may
+// have been evicted.
 func (l *Loader) overtakeTouch(f *flight, held store.KeyVersion) version.Order {
 	touched := l.store.IsTouched(f.ns, f.key) || !held.HasEntry
 	cleared := l.store.ClearedSince(f.ns, f.key, version.Version{Time: f.asOf})

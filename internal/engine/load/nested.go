@@ -29,10 +29,11 @@ import (
 // request may wait.
 const MaxOverlappingBatches = maxCallsPerKey - 1
 
-// BatchWaitLimit returns the age up to which a loader waits for another request's
-// batch in the cache with the given keyspace. A deadlock is likely if the loader is
-// nested in a load of the same cache. Otherwise a deadlock requires two caches that
-// read each other, which is rare enough to accept a delay.
+// BatchWaitLimit returns how long another request's batch may run before a waiting
+// loader starts its own load of the key. keyspace identifies the batch's cache. A
+// deadlock is likely if the loader is nested in a load of the same cache.
+// Otherwise a deadlock requires two caches that read each other, which is rare
+// enough to accept a delay.
 func BatchWaitLimit(chain *peer.LoadChain, keyspace uint64) time.Duration {
 	if chain.ContainsCache(keyspace) {
 		return 0
@@ -140,8 +141,10 @@ func (r *Reads) apply(loaded *protocol.Loaded, now time.Duration) {
 //     reached yet.
 //  3. The DeleteTag removes the entry, but not the newer, derived value.
 //
-// Known deletions that spare the entries must spare the value too. Otherwise the
-// value could never be cached again after a deletion of a tag that only it has.
+// If no known deletion removes an input, the result is raised above the last
+// deletion of the value's tags, but not above start. Otherwise, deleting a tag
+// that the inputs lack would also remove every later value built from these
+// inputs.
 func (l *Loader) inheritedAge(start uint64, loaded *protocol.Loaded) uint64 {
 	oldest := start
 	for _, input := range loaded.Inputs.Tags {

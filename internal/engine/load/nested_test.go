@@ -15,8 +15,10 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
 )
 
 // parentOf returns the key that the loader of key reads: "a/b/c" reads "b/c".
@@ -202,5 +204,31 @@ func TestDerivedValueInheritsLagLimit(t *testing.T) {
 		source.Set("new")
 		time.Sleep(1500 * time.Millisecond)
 		clustertest.GetAll(t, 1, "k", "new", pages...)
+	})
+}
+
+// A DeleteTag may pick its timestamp before a load starts, and reach the members
+// only after the load has ended.
+func TestDerivedValueInheritsAge(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		var source clustertest.Source
+		all := make([]stringCache, 1)
+		all[0] = clustertest.NewCache(t, c.StartClient(), stringOptions{
+			Load: readParent(&all, 0, source.Load), TagsFor: func(string, string) []string { return []string{"tag"} },
+		})
+		source.Set("old")
+		clustertest.GetAll(t, 1, "k", "old", all...)
+		time.Sleep(time.Second)
+
+		n := clustertest.InternalsOf(c.Nodes[0])
+		tag, err := protocol.TagOf(n.Namespace("things").Keyspace, "tag")
+		require.NoError(t, err)
+		deletion := protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: tag, DeletedAt: n.Local.HLC.Next().Time}}}
+		source.Set("new")
+		time.Sleep(time.Second)
+		clustertest.GetAll(t, 1, "page/fragment/k", "old", all...)
+		require.NoError(t, n.Writer.RecordTagDeletions(t.Context(), deletion))
+		clustertest.GetAll(t, 1, "page/fragment/k", "new", all...)
 	})
 }

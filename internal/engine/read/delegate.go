@@ -124,7 +124,7 @@ func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, load
 		running[d.flight] = d
 		waits.Go(func() {
 			if d.outcome = d.pending.Wait(ctx, q.ctx, q.sent); q.wasDropped(d) {
-				<-q.ctx.Done() // An earlier report would delegate the load to q again.
+				<-q.ctx.Done() // Report the drop only now, or the primary would ask q again.
 			}
 			ended <- d
 		})
@@ -156,8 +156,9 @@ func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, load
 	}
 }
 
-// wasDropped reports whether a load has ended without an outcome for other
-// callers. Only q, if it is still waiting, needs to learn that a load was shed.
+// wasDropped reports whether a load has ended without a result to send, so that
+// the primary should delegate it to another caller. Only q, if it is still
+// waiting, needs to learn that a load was shed.
 func (q *delegatedRequest) wasDropped(d *delegation) bool {
 	err := d.outcome.Err
 	return err != nil && !errors.Is(err, protocol.ErrLoad) || errors.Is(err, protocol.ErrLoadQueued) && q.ctx.Err() != nil

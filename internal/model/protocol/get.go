@@ -154,8 +154,9 @@ type Inputs struct {
 	// Lag is the time until the earliest LagEnd of the entries. It is 0 if no entry
 	// has a LagEnd, and negative if that time has passed.
 	Lag time.Duration
-	// Tags has a row for each tag that the loaded value shares with an entry. The
-	// row holds the earliest deletion of the tag that would remove such an entry.
+	// Tags has a row for each tag that the loaded value shares with an entry. In
+	// place of a deletion, the row holds the lowest AsOf of the entries with the
+	// tag.
 	Tags []TagRow
 }
 

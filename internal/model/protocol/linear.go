@@ -40,7 +40,7 @@ type CacheKey struct{ Cache, Key string }
 // Flags that a LinearEntry can have in addition to the Entry flags. The values
 // are part of the wire format and must not change.
 const (
-	FlagDerived   = 1 << 2 // loaded from other keys of the cache; never stored
+	FlagDerived   = 1 << 2 // computed from other keys of the cache; cleared before storing
 	FlagRestored  = 1 << 3 // restored from a snapshot
 	FlagEvictable = 1 << 4 // can be reloaded, and therefore evicted
 	FlagPending   = 1 << 5 // not yet known to have reached all replicas

@@ -127,7 +127,7 @@ func readTags(r *wire.Reader) Tags {
 type TagRow struct {
 	Tag Tag
 	// DeletedAt is a hybrid logical clock timestamp. An entry with the tag is
-	// deleted if its version is at or below DeletedAt.
+	// deleted if its AsOf timestamp is at or below DeletedAt.
 	DeletedAt uint64
 }
 

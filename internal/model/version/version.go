@@ -172,6 +172,7 @@ func (o Order) IsRefresh() bool { return o == OfRefresh(o.Load) }
 func (v Version) Successor() Version { return Version{v.Time, v.Incarnation + 1} }
 
 // IsFromWrite reports whether the Write version v has the timestamp of a write
-// or a Clear, and not the timestamp of a Refresh. Real incarnations start with a
-// time, and are far above the successors of 0.
+// or a Clear, and not the timestamp of a Refresh. A Refresh uses incarnation 0,
+// and each Successor adds 1. A member's incarnation has a time in its high bits,
+// so it is at least 1<<32.
 func (v Version) IsFromWrite() bool { return v.Incarnation >= 1<<32 }

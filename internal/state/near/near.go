@@ -49,7 +49,8 @@ func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 type Copy struct {
 	Size    int           // number of heap bytes that the value refers to
 	Expires time.Duration // time on the cache's clock, or 0 for no expiry
-	// Timestamp is the hybrid logical clock time at which the value was created.
+	// Timestamp is the hybrid logical clock time of the value's data; see
+	// protocol.Entry.AsOf.
 	Timestamp uint64
 	// Lease, if not nil, is the subscription whose lease must be valid for the copy
 	// to be served. Expires must then not be 0.

@@ -10,6 +10,7 @@
 package store
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"hash/maphash"
@@ -398,7 +399,7 @@ func (s *Store) DropTagged(shard int, upTo map[protocol.Tag]uint64) (dropped boo
 	s.DropIf(shard, func(e *bytestore.Entry) bool {
 		_, m := SplitValue(e.Flags, e.Value)
 		for tag := range m.Tags.All() {
-			if OrderOf(e.Version).Load.Time <= upTo[tag.Cache()] {
+			if cmp.Or(m.AsOf, OrderOf(e.Version).Load.Time) <= upTo[tag.Cache()] {
 				s.onExpire(e)
 				dropped = true
 				return true
@@ -493,7 +494,7 @@ type Options struct {
 	Now      func() time.Duration
 	Clock    *version.Clock
 	// OnWrite is called after a write is applied and before it is acknowledged,
-	// except for a Touch.
+	// except for a Touch that arrives as a request.
 	OnWrite func(s *Namespace, key string)
 	// OnChange is called when the entry of a key is replaced, removed or evicted,
 	// so that its near copies on other members can be invalidated. It may be

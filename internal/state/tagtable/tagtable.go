@@ -1,5 +1,5 @@
 // Package tagtable records when each tag was last deleted. An entry is deleted
-// if it carries a tag whose deletion is at or after the entry's version, so
+// if it carries a tag whose deletion is at or after the entry's AsOf timestamp, so
 // deleting a tag does not have to wait for a scan of the entries.
 //
 // Every node has one table for all of its caches. Tables merge by taking the

@@ -18,7 +18,7 @@ var nestedMutations = []mutation{
 		"internal/engine/read/hits.go", "load.ReadsFrom(ctx) != nil", "false"),
 	engineRule("fill: Clear deletes the tag of derived values", "load", "TestDerivedValuesDoNotOutlive",
 		"internal/engine/replication/clear.go", "{protocol.DerivedTag(ns.Keyspace)}", "{}"),
-	engineRule("fill: a derived value inherits the age of its inputs", "load", "TestDerivedValuesDoNotOutlive",
+	engineRule("fill: a derived value inherits the age of its inputs", "load", "TestDerivedValueInheritsAge",
 		"internal/engine/load/fill.go", "meta.AsOf = asOf", "meta.AsOf = f.asOf"),
 	engineRule("fill: a derived value survives known deletions", "load", "TestDerivedValuesDoNotOutlive",
 		"internal/engine/load/nested.go", "spared+1", "spared*0"),
