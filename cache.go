@@ -133,6 +133,7 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	reg := &store.Registration{
 		Ctx:           c.ctx,
 		LoadSlots:     task.NewSemaphore(c.opts.MaxLoads),
+		RefreshSlots:  load.NewRefreshSlots(c.opts.MaxLoads),
 		Timeout:       c.opts.LoadTimeout,
 		StaleTimeout:  c.opts.StaleTimeout,
 		ErrorBackoff:  c.opts.ErrorBackoff,

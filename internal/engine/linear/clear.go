@@ -55,9 +55,10 @@ func (l *Caches) endClear(ctx context.Context, cache string, id uint64) {
 	p, done := l.placement.Load(), make(chan struct{})
 	if p != nil && l.Go(func(ctx context.Context) {
 		defer close(done)
+		q := &protocol.LinearScan{Scan: protocol.Scan{Cache: cache}, ClearID: id}
 		var wg sync.WaitGroup
 		for _, m := range p.possibleReaders() {
-			wg.Go(func() { _, _ = l.scanAt(ctx, m, &protocol.LinearScan{Scan: protocol.Scan{Cache: cache}, ClearID: id}) })
+			wg.Go(func() { _, _ = l.scanAt(ctx, m, q) })
 		}
 		wg.Wait()
 	}) {
@@ -101,7 +102,9 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 // deleteAll scans the cache on the primaries and deletes each key once. If
 // onlyEvictable is set, it skips entries that are not evictable.
 func (l *Caches) deleteAll(ctx context.Context, cache string, id uint64, onlyEvictable bool) error {
-	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache, Limit: protocol.MaxScanKeys}, ForClear: true, ClearID: id}
+	q := protocol.LinearScan{
+		Scan: protocol.Scan{Cache: cache, Limit: protocol.MaxScanKeys}, ForClear: true, ClearID: id,
+	}
 	for {
 		found, next, err := l.scan(ctx, q)
 		if err != nil {

@@ -74,13 +74,15 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 		if !hasOld {
 			// This node may have evicted a value that the replicas still have. If the key
 			// is absent, that value must not become a fallback.
-			displaces = replacesValue || loaded.Absent && loaded.StaleIfError != 0 && l.store.StatsOf(f.ns).Evictions > 0
+			displaces = replacesValue ||
+				loaded.Absent && loaded.StaleIfError != 0 && l.store.StatsOf(f.ns).Evictions > 0
 		}
 		if displaces && old.Order.Load.Compare(order.Load) < 0 {
 			e.Order.Write = order.Write.Successor()
 		}
 		meta.LagEnd = protocol.Earlier(meta.LagEnd, l.lagEnd(f, order.Write, loaded, &old, now))
-		if setLifetime(e, loaded, meta, now) && !l.store.Tags.MayHaveDropped(meta.Tags, f.asOf, 0) && l.storeFill(f, e) {
+		cacheable := setLifetime(e, loaded, meta, now) && !l.store.Tags.MayHaveDropped(meta.Tags, f.asOf, 0)
+		if cacheable && l.storeFill(f, e) {
 			return Fill{Entry: *e, Removes: loaded.Absent && displaces}, true
 		}
 		if displaces || f.intent == protocol.RefreshNow {

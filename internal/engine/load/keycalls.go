@@ -20,6 +20,9 @@ const (
 	// If LoadTimeout is longer than maxCallDelay, it is used as the maximum
 	// instead.
 	maxCallDelay = time.Minute
+	// minRunTime is how long a superseded call may run in total while it delays the
+	// new load of its key. Most queries finish in that time; see cancelGrace.
+	minRunTime = 100 * time.Millisecond
 )
 
 // keyCalls tracks the running loader calls for each key, including calls whose
@@ -38,10 +41,8 @@ type runningCalls struct {
 }
 
 type runningCall struct {
-	start time.Duration
-	// cancelIfUnneeded cancels the call if it is in its grace period, and reports
-	// whether it did.
-	cancelIfUnneeded func() bool
+	start            time.Duration
+	cancelIfUnneeded func() // cancels the call if all of its flights have ended
 }
 
 // delay returns how long the next call must wait, assuming that no running call
@@ -98,7 +99,7 @@ func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration
 
 // begin records the start of a loader call for keys. The caller must call the
 // returned function when the loader returns.
-func (c *keyCalls) begin(ns *store.Namespace, keys []string, cancelIfUnneeded func() bool) (returned func()) {
+func (c *keyCalls) begin(ns *store.Namespace, keys []string, cancelIfUnneeded func()) (returned func()) {
 	records := make([]*runningCalls, len(keys))
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -125,16 +126,14 @@ func (c *keyCalls) begin(ns *store.Namespace, keys []string, cancelIfUnneeded fu
 	}
 }
 
-// preempt ends the grace period of the key's oldest superseded call. It is called
-// when a limit keeps the new load of the key from starting.
+// preempt shortens the grace period of the key's superseded calls to minRunTime.
+// It is called when a limit keeps the new load of the key from starting.
 func (c *keyCalls) preempt(key cacheKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r := c.byKey[key]; r != nil {
 		for _, call := range r.calls {
-			if call.cancelIfUnneeded() {
-				return
-			}
+			time.AfterFunc(call.start+minRunTime-c.now(), call.cancelIfUnneeded)
 		}
 	}
 }

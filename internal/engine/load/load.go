@@ -120,9 +120,8 @@ type Loader struct {
 	slots   *task.Semaphore // enforces Config.MaxLoads
 	calls   keyCalls
 
-	refreshSlots    *task.Semaphore // enforces maxRefreshes
-	queuedRefreshes atomic.Int64    // number of waiters for refreshSlots
-	calling         atomic.Int64    // number of running loader calls
+	refreshSlots *task.Semaphore // enforces maxRefreshes
+	calling      atomic.Int64    // number of running loader calls
 
 	// joinable is never less than the number of elements in flights and
 	// failures. It lets Invalidate skip locking mu when both are empty.
@@ -396,7 +395,7 @@ func (l *Loader) BeginFor(ctx context.Context, ns *store.Namespace, intent proto
 	l.mu.Lock()
 	for i, key := range keys {
 		flights[i] = l.newFlightLocked(flightKey{cacheKey{ns, key}, true}, private, intent)
-		flights[i].detached = true
+		flights[i].detached, flights[i].unattended = true, intent == protocol.RefreshIfDue
 		<-flights[i].unclaimed
 		l.addWaiterLocked(ctx, flights[i], intent)
 		pending[i] = Pending{l, flights[i]}
@@ -412,13 +411,20 @@ func (l *Loader) BeginFor(ctx context.Context, ns *store.Namespace, intent proto
 	return pending
 }
 
+// Promote raises the priority of the load for another read that needs its result.
+func (p Pending) Promote(ctx context.Context, intent protocol.Intent) {
+	p.loader.mu.Lock()
+	defer p.loader.mu.Unlock()
+	p.flight.raisePriorityLocked(ctx, intent)
+}
+
 // Cancel ends the load, whose result is no longer needed.
 func (p Pending) Cancel() { p.loader.end(p.flight, Result{Err: context.Canceled}) }
 
 // Wait blocks until the load ends and returns its result. If requestCtx is done
-// while the load is still queued, the load is dropped. Once the load has
-// started, only ctx can cancel it. start is the time at which the request
-// began.
+// while the load is still queued, the load is dropped, unless it is a background
+// refresh. Once the load has started, only ctx can cancel it. start is the time at
+// which the request began.
 func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol.Loaded {
 	l, f := p.loader, p.flight
 	defer context.AfterFunc(ctx, func() { l.end(f, Result{Err: ctx.Err()}) })()
@@ -479,6 +485,10 @@ func (l *Loader) find(ctx context.Context, key flightKey) *flight {
 
 func (l *Loader) addWaiterLocked(ctx context.Context, f *flight, intent protocol.Intent) {
 	f.waiters++
+	f.raisePriorityLocked(ctx, intent)
+}
+
+func (f *flight) raisePriorityLocked(ctx context.Context, intent protocol.Intent) {
 	if peer.ChainFromContext(ctx) != nil { // the waiter is itself a loader
 		f.priority = task.Urgent
 	} else if intent != protocol.RefreshIfDue {

@@ -1,6 +1,7 @@
 package load
 
 import (
+	"cmp"
 	"context"
 	"math/bits"
 	"math/rand/v2"
@@ -17,9 +18,16 @@ const (
 	// maxRefreshes limits the concurrent loader calls for a node's background
 	// refreshes.
 	maxRefreshes = 64
-	// maxQueuedRefreshes limits the calls that wait because of maxRefreshes.
+	// maxQueuedRefreshes limits the calls of one cache that wait for their turn.
 	maxQueuedRefreshes = 1 << 12
 )
+
+// NewRefreshSlots returns the limit on the background refreshes of a cache with the
+// given MaxLoads. A cache whose source is slow thus leaves room for other caches.
+func NewRefreshSlots(maxLoads int) *task.Semaphore {
+	const share = maxRefreshes * 3 / 4
+	return task.NewSemaphore(min(cmp.Or(maxLoads, share), share))
+}
 
 // isWantedLocked reports whether a caller has asked for the result of f.
 func (f *flight) isWantedLocked() bool { return f.priority > task.Background }
@@ -31,12 +39,12 @@ func isBackground(f *flight) bool { return f.intent == protocol.RefreshIfDue }
 // and the next read of each key requests the refresh again. The caller must
 // release the returned slot.
 func (l *Loader) admitRefresh(reg *store.Registration, flights []*flight) *task.Slot {
-	ctx, cancel := context.WithTimeout(reg.Ctx, reg.Timeout)
+	ctx, cancel := context.WithCancel(reg.Ctx)
 	defer cancel()
-	if l.queuedRefreshes.Add(1) > maxQueuedRefreshes {
+	if reg.QueuedRefreshes.Add(1) > maxQueuedRefreshes {
 		cancel()
 	}
-	defer l.queuedRefreshes.Add(-1)
+	defer reg.QueuedRefreshes.Add(-1)
 	l.mu.Lock()
 	for _, f := range flights {
 		if f.promote = cancel; f.isWantedLocked() {
@@ -45,7 +53,7 @@ func (l *Loader) admitRefresh(reg *store.Registration, flights []*flight) *task.
 	}
 	l.mu.Unlock()
 
-	slot := task.NewSlot(ctx, l.refreshSlots, nil)
+	slot := task.NewSlot(ctx, reg.RefreshSlots, l.refreshSlots)
 	if slot.Acquire() != nil {
 		l.mu.Lock()
 		defer l.mu.Unlock()

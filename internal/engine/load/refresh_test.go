@@ -116,31 +116,39 @@ func TestModifiedValueKeepsLagLimit(t *testing.T) {
 }
 
 func TestBackgroundRefreshesAreBounded(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		source := &clustertest.Source{Delay: time.Second}
-		cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), stringOptions{
-			Load: source.Load, RefreshAfter: time.Minute,
-		})
-		keys := keysWithPrefix("k", 500)
-		_, err := cache.GetMany(t.Context(), keys)
-		require.NoError(t, err)
-		time.Sleep(time.Minute)
-		for _, key := range keys {
-			_, err := cache.Get(t.Context(), key)
-			require.NoError(t, err)
-			time.Sleep(time.Millisecond)
-		}
-		require.EqualValues(t, 64, source.Running.Load())
+	for _, delegated := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := peercachetest.NewCluster(t, 1)
+			d := &deployment{loaders: c.Nodes}
+			if delegated {
+				d.loaders = []*peercache.Node{c.StartClient()}
+			}
+			source := &clustertest.Source{Delay: time.Second}
+			options := func(int) stringOptions { return stringOptions{Load: source.Load, RefreshAfter: time.Minute} }
+			a, b, keys := d.open(t, "a", options)[0], d.open(t, "b", options)[0], keysWithPrefix("k", 300)
+			read := func(cache stringCache) {
+				_, err := cache.GetMany(t.Context(), keys)
+				require.NoError(t, err)
+				time.Sleep(100 * time.Millisecond)
+			}
+			read(a)
+			read(b)
+			time.Sleep(time.Minute)
+			read(a)
+			require.EqualValues(t, 48, source.Running.Load())
+			read(b)
+			require.EqualValues(t, 64, source.Running.Load())
 
-		// A caller does not wait behind the queued refreshes.
-		clustertest.InternalsOf(cache.Node()).Evict("things", keys[400])
-		ctx, cancel := context.WithTimeout(t.Context(), 2*source.Delay)
-		defer cancel()
-		_, err = cache.Get(ctx, keys[400])
-		require.NoError(t, err)
-		time.Sleep(10 * time.Second)
-		require.EqualValues(t, 2*len(keys), source.Calls.Load())
-	})
+			// A caller does not wait behind the queued refreshes.
+			clustertest.InternalsOf(c.Nodes[0]).Evict("b", keys[200])
+			ctx, cancel := context.WithTimeout(t.Context(), 2*source.Delay)
+			defer cancel()
+			_, err := b.Get(ctx, keys[200])
+			require.NoError(t, err)
+			time.Sleep(15 * time.Second)
+			require.EqualValues(t, 4*len(keys), source.Calls.Load())
+		})
+	}
 }
 
 func TestFailedRefreshBatchIsSplit(t *testing.T) {
@@ -186,16 +194,26 @@ func TestFailedRefreshBatchIsSplit(t *testing.T) {
 
 func TestSupersededLoadMayFinish(t *testing.T) {
 	inEachDeployment(t, func(t *testing.T, d *deployment) {
-		for delay, canceled := range map[time.Duration]int{400 * time.Millisecond: 0, 2 * time.Second: 1} {
-			source := &clustertest.Source{Delay: delay}
-			all := d.open(t, delay.String(), func(int) stringOptions { return stringOptions{Load: source.Load} })
+		for _, tt := range []struct {
+			delay              time.Duration
+			maxLoads, canceled int
+		}{
+			{400 * time.Millisecond, 0, 0}, {2 * time.Second, 0, 1},
+			{50 * time.Millisecond, 1, 0}, {400 * time.Millisecond, 1, 1},
+		} {
+			source := &clustertest.Source{Delay: tt.delay}
+			all := d.open(t, fmt.Sprint(tt), func(int) stringOptions {
+				return stringOptions{Load: source.Load, MaxLoads: tt.maxLoads}
+			})
 			source.Set("old")
 			time.AfterFunc(10*time.Millisecond, func() {
 				source.Set("new")
 				assert.NoError(t, all[1].Delete(t.Context(), "k"))
 			})
+			_, err := all[0].Get(t.Context(), "k")
+			require.NoError(t, err)
 			clustertest.GetAll(t, 1, "k", "new", all[0])
-			require.EqualValues(t, canceled, source.Canceled.Load())
+			require.EqualValues(t, tt.canceled, source.Canceled.Load())
 		}
 	})
 }

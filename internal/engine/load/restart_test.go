@@ -69,7 +69,8 @@ func TestRefreshDelegatesAfterStaleTimeout(t *testing.T) {
 		f.findDelay = time.Second
 		asked := 0
 		request := func(p protocol.ReadPolicy) Request {
-			return Request{Policy: p, Delegate: &Delegate{Start: func([]protocol.Delegation) bool { asked++; return true }}}
+			start := func([]protocol.Delegation) bool { asked++; return true }
+			return Request{Policy: p, Delegate: &Delegate{Start: start}}
 		}
 		policy := protocol.ReadPolicy{Intent: protocol.HaveFallback, StaleTimeout: 100 * time.Millisecond}
 		require.ErrorIs(f.t, f.get("k", time.Hour, request(policy)).Err, ErrStaleTimeout)

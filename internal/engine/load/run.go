@@ -277,12 +277,10 @@ func (l *Loader) call(
 	ns.Count.Loads.Add(int64(len(keys)))
 	ctx, cancelCall := withCancelGrace(ctx, flights)
 	defer cancelCall()
-	returned := l.calls.begin(ns, keys, func() bool {
-		unneeded := ctx.Err() == nil && !slices.ContainsFunc(flights, func(f *flight) bool { return !hasEnded(f) })
-		if unneeded {
+	returned := l.calls.begin(ns, keys, func() {
+		if !slices.ContainsFunc(flights, func(f *flight) bool { return !hasEnded(f) }) {
 			cancelCall()
 		}
-		return unneeded
 	})
 	yield := func() (resume func()) {
 		for _, f := range flights {

@@ -294,7 +294,7 @@ func (rd *Reader) fetchBatchOnce(
 	for k, i := range indexes {
 		get.Keys[k] = keys[i]
 	}
-	if reg := ns.Loader(); load && reg != nil && reg.LoadMany != nil {
+	if reg := ns.Loader(); load && reg != nil && (reg.LoadMany != nil || b.policy.Intent.IsRefresh()) {
 		get.DelegateTimeout = reg.Timeout
 	}
 	body := get.Append(make([]byte, 0, size+len(ns.Name)+16))

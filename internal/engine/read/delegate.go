@@ -50,7 +50,8 @@ func (ds *delegations) remove(ended ...*delegation) {
 	defer ds.mu.Unlock()
 	for _, d := range ended {
 		k := d.delegationKey
-		if ds.byKey[k] = slices.DeleteFunc(ds.byKey[k], func(o *delegation) bool { return o == d }); len(ds.byKey[k]) == 0 {
+		ds.byKey[k] = slices.DeleteFunc(ds.byKey[k], func(o *delegation) bool { return o == d })
+		if len(ds.byKey[k]) == 0 {
 			delete(ds.byKey, k)
 		}
 	}
@@ -86,7 +87,8 @@ func (rd *Reader) loadDelegated(q delegatedRequest, body []byte) (started []*del
 	var batchKeys []string
 	for _, r := range requested {
 		k := delegationKey{flightKey{q.ns, q.keys[r.Index]}, q.owner.Incarnation}
-		if slices.ContainsFunc(ds.byKey[k], func(d *delegation) bool { return d.flight == r.Flight }) {
+		if i := slices.IndexFunc(ds.byKey[k], func(d *delegation) bool { return d.flight == r.Flight }); i >= 0 {
+			ds.byKey[k][i].pending.Promote(q.ctx, q.intent)
 			continue
 		}
 		for _, old := range ds.byKey[k] {
@@ -161,7 +163,8 @@ func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, load
 // waiting, needs to learn that a load was shed.
 func (q *delegatedRequest) wasDropped(d *delegation) bool {
 	err := d.outcome.Err
-	return err != nil && !errors.Is(err, protocol.ErrLoad) || errors.Is(err, protocol.ErrLoadQueued) && q.ctx.Err() != nil
+	return err != nil && !errors.Is(err, protocol.ErrLoad) ||
+		errors.Is(err, protocol.ErrLoadQueued) && q.ctx.Err() != nil
 }
 
 // deliverAll reports loads that have ended. A large value gets a report to itself.
@@ -178,7 +181,8 @@ func (rd *Reader) deliverAll(ctx context.Context, q *delegatedRequest, ended []*
 			rd.deliver(ctx, q.owner, &report)
 			report, size = protocol.DelegateReport{Cache: q.ns.Name}, more
 		}
-		report.Results = append(report.Results, protocol.DelegatedResult{Key: d.key, Flight: d.flight, Loaded: d.outcome})
+		result := protocol.DelegatedResult{Key: d.key, Flight: d.flight, Loaded: d.outcome}
+		report.Results = append(report.Results, result)
 	}
 	rd.deliver(ctx, q.owner, &report)
 }
@@ -196,7 +200,8 @@ func (rd *Reader) deliver(ctx context.Context, owner ring.Member, report *protoc
 		case peer.IsTooLarge(err) && len(report.Results) == 1 && report.Results[0].Loaded.Err == nil:
 			// The value is too large to send, so send an error instead.
 			loaded := &report.Results[0].Loaded
-			err = fmt.Errorf("%w: cannot send loaded value of %d bytes: %w", protocol.ErrTooLarge, len(loaded.Value), err)
+			err = fmt.Errorf("%w: cannot send loaded value of %d bytes: %w",
+				protocol.ErrTooLarge, len(loaded.Value), err)
 			*loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
 		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
 			rd.local.Log.Debug("failed to send loader result to the key's primary", "peer", owner.String(), "err", err)

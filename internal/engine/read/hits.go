@@ -232,7 +232,9 @@ func (h *Hits) Generation(o *LocalHit) (token uint64, c near.Copy, ok bool) {
 		// comparing that field is enough.
 		if ok = held.Exists && !held.Expired && held.Version.Load == o.brief.Load; ok {
 			e := store.EntryOf(held.Meta, held.Value)
-			c = near.Copy{Expires: near.CopyExpiry(&e, now), Timestamp: e.AsOf(), Tags: e.Tags(), TagEpoch: h.tags.Epoch()}
+			c = near.Copy{
+				Expires: near.CopyExpiry(&e, now), Timestamp: e.AsOf(), Tags: e.Tags(), TagEpoch: h.tags.Epoch(),
+			}
 		}
 	})
 	return token, c, ok

@@ -37,6 +37,7 @@ type tagSync struct {
 	// other replicas may still have.
 	lostEntries [ring.Shards]atomic.Bool
 	overflows   atomic.Int64 // number of merges that have removed such entries
+	waiters     atomic.Int64 // number of calls in AwaitTagRoom
 
 	mu    sync.Mutex
 	peers map[uint64]*tagPeer // by incarnation

@@ -3,7 +3,9 @@ package repair
 import (
 	"context"
 	"maps"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
@@ -34,7 +36,7 @@ const (
 
 // runTagSweep sweeps the store after tags have been deleted, until ctx ends.
 func (s *Shards) runTagSweep(ctx context.Context) {
-	var swept uint64
+	var swept, failed uint64 // sequence numbers at the last sweep and failed exchange
 	var pause <-chan time.Time
 	sweep := func() {
 		start := s.local.Clock.Elapsed()
@@ -44,9 +46,17 @@ func (s *Shards) runTagSweep(ctx context.Context) {
 	}
 	for ctx.Err() == nil {
 		changed := s.store.Tags.Changed.Next()
-		if s.store.Tags.IsCrowded() {
-			s.shrinkTags(ctx, sweep)
-		} else if pause == nil && s.store.Tags.Seq() != swept {
+		if seq := s.store.Tags.Seq(); s.store.Tags.IsCrowded() && (seq != failed || s.tags.waiters.Load() > 0) {
+			if !s.exchangeTags(ctx, seq) && failed == 0 {
+				// This node may have been cut off, and its watermark would then cost the
+				// other members their entries. Go on only if more deletions arrive.
+				failed = s.store.Tags.Seq()
+			} else if failed = 0; ctx.Err() == nil {
+				s.dropTagRows(ctx, seq, sweep)
+			}
+			continue
+		}
+		if pause == nil && s.store.Tags.Seq() != swept {
 			sweep()
 		}
 		select {
@@ -58,73 +68,85 @@ func (s *Shards) runTagSweep(ctx context.Context) {
 	}
 }
 
-// shrinkTags drops old rows from the tag table.
-func (s *Shards) shrinkTags(ctx context.Context, sweep func()) {
+// exchangeTags makes all other members merge this node's table up to the given
+// sequence number. It returns false if a member has left the view instead, or if
+// the failover timeout has ended.
+func (s *Shards) exchangeTags(ctx context.Context, seq uint64) bool {
 	// A node that is starting or resuming does not know the members yet.
 	s.local.View.Await(ctx, func(v *cluster.View) bool { return len(v.Current.Members) > 0 })
 	s.WaitRejoined(ctx)
-	seq := s.store.Tags.Seq()
-	s.withEachMember(ctx, func(ctx context.Context, m ring.Member) bool {
-		// Also merge in the opposite direction. A later merge would otherwise bring
-		// the dropped rows back.
-		return s.pushTags(ctx, m, seq) == nil && s.mergeTags(ctx, m) == nil
-	})
-	if ctx.Err() != nil {
-		return
-	}
-	s.store.Tags.Shrink(s.local.Incarnation, seq, sweep)
-	s.withEachMember(ctx, func(ctx context.Context, m ring.Member) bool {
-		s.ShareTagWatermarks(ctx, m)
-		return true // Anti-entropy makes up for a failure.
-	})
-}
-
-// withEachMember calls try concurrently for the other members. It retries until
-// try succeeds, the member leaves the view, or the failover timeout ends. On a
-// client, whose tag table is private, it does nothing.
-func (s *Shards) withEachMember(ctx context.Context, try func(context.Context, ring.Member) bool) {
 	ctx, cancel := context.WithTimeout(ctx, s.local.Timeouts.Failover)
 	defer cancel()
-	var wg sync.WaitGroup
-	for _, m := range s.local.View.Load().Members {
-		if m.Incarnation != s.local.Incarnation && s.isMember(s.local.Incarnation) {
-			wg.Go(func() {
-				for ctx.Err() == nil && s.isMember(m.Incarnation) && !try(ctx, m.Member) {
-					task.Sleep(ctx, peer.DialBackoff)
-				}
+	first := s.local.View.Load()
+	for ; ctx.Err() == nil; task.Sleep(ctx, peer.DialBackoff) {
+		v := s.local.View.Load()
+		var failed atomic.Bool
+		s.forEachPeer(v, func(m ring.Member) {
+			// Merge in the opposite direction too, because a later merge would bring the
+			// dropped rows back.
+			if !s.pushTags(ctx, v, m, seq) || s.mergeTags(ctx, m) != nil {
+				failed.Store(true)
+			}
+		})
+		if !failed.Load() {
+			return !slices.ContainsFunc(first.Members, func(m protocol.NodeMeta) bool {
+				_, reached := v.Find(m.Incarnation)
+				return !reached
 			})
+		}
+	}
+	return false
+}
+
+// dropTagRows drops old rows up to the given sequence number, and announces their
+// watermarks. Anti-entropy makes up for a failed announcement.
+func (s *Shards) dropTagRows(ctx context.Context, seq uint64, sweep func()) {
+	s.store.Tags.Shrink(s.local.Incarnation, seq, sweep)
+	s.forEachPeer(s.local.View.Load(), func(m ring.Member) { s.ShareTagWatermarks(ctx, m) })
+}
+
+// forEachPeer calls f concurrently for the other members of v. On a client, whose
+// tag table is private, it does nothing.
+func (s *Shards) forEachPeer(v *cluster.View, f func(ring.Member)) {
+	var wg sync.WaitGroup
+	for _, m := range v.Members {
+		if m.Incarnation != s.local.Incarnation && s.isMember() {
+			wg.Go(func() { f(m.Member) })
 		}
 	}
 	wg.Wait()
 }
 
-func (s *Shards) isMember(incarnation uint64) bool {
-	_, ok := s.local.View.Load().Find(incarnation)
+func (s *Shards) isMember() bool {
+	_, ok := s.local.View.Load().Find(s.local.Incarnation)
 	return ok
 }
 
-// pushTags makes m merge this node's tag table up to the given sequence number.
-func (s *Shards) pushTags(ctx context.Context, m ring.Member, seq uint64) error {
+// pushTags makes m merge this node's tag table up to the given sequence number, and
+// reports whether it succeeded. It sends no rows unless m has the view v. While a
+// partition heals, either node could otherwise drop rows before it knows all members.
+func (s *Shards) pushTags(ctx context.Context, v *cluster.View, m ring.Member, seq uint64) bool {
 	var page protocol.TagPage // The first page is empty, and only asks where to start.
 	for {
-		next, err := s.pushTagPage(ctx, m, &page)
+		reply, err := s.pushTagPage(ctx, m, &page)
+		if err != nil || reply.Fields.Digest != v.Digest {
+			return false
+		}
+		next, err := protocol.ReadSyncTags(reply.Body)
 		if err != nil || next.After >= seq {
-			return err
+			return err == nil
 		}
 		page, _ = s.store.Tags.Changes(next)
 	}
 }
 
-func (s *Shards) pushTagPage(ctx context.Context, m ring.Member, page *protocol.TagPage) (protocol.SyncTags, error) {
+func (s *Shards) pushTagPage(ctx context.Context, m ring.Member, page *protocol.TagPage) (mux.Reply, error) {
 	req := mux.Request{Op: protocol.OpPushTags, Body: page.Encode()}
 	reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Delivery, m, req)
-	switch {
-	case err != nil:
-		return protocol.SyncTags{}, err
-	case reply.Code != protocol.ReplyOK:
-		return protocol.SyncTags{}, peer.ReplyError(reply)
+	if err == nil && reply.Code != protocol.ReplyOK {
+		err = peer.ReplyError(reply)
 	}
-	return protocol.ReadSyncTags(reply.Body)
+	return reply, err
 }
 
 // ServePushTags handles OpPushTags.
@@ -137,14 +159,16 @@ func (s *Shards) ServePushTags(from mux.Identity, req mux.Request) mux.Reply {
 		return peer.ErrorReply(protocol.ErrClockSkew)
 	}
 	next := protocol.SyncTags{After: s.tags.mergedFrom(from.Incarnation), Digest: s.store.Tags.Digest()}
-	return mux.Reply{Body: next.Encode()}
+	reply := mux.Reply{Body: next.Encode()}
+	reply.Fields.Digest = s.local.View.Load().Digest
+	return reply
 }
 
 // ShareTagWatermarks makes m apply the watermarks of this node's tag table. It
 // returns the epoch in which the entries that m sends from now on are valid. If m
 // does not respond, that is an earlier epoch.
 func (s *Shards) ShareTagWatermarks(ctx context.Context, m ring.Member) (epoch uint64) {
-	if s.store.Tags.Epoch() == 0 || !s.isMember(s.local.Incarnation) {
+	if s.store.Tags.Epoch() == 0 || !s.isMember() {
 		return 0
 	}
 	shared := &s.tags.peer(m.Incarnation).sharedEpoch
@@ -194,15 +218,23 @@ func (s *Shards) applyTagWatermarks(watermarks []protocol.TagWatermark) {
 func (s *Shards) TagOverflows() int64 { return s.tags.overflows.Load() }
 
 // AwaitTagRoom blocks while the tag table is full, so that tags are not deleted
-// faster than rows can be dropped. It returns early if ctx ends.
-func (s *Shards) AwaitTagRoom(ctx context.Context) {
-	for changed := s.store.Tags.Changed.Next(); s.store.Tags.IsFull(); changed = s.store.Tags.Changed.Next() {
+// faster than rows can be dropped.
+func (s *Shards) AwaitTagRoom(ctx context.Context) error {
+	tags := s.store.Tags
+	if !tags.IsFull() {
+		return nil
+	}
+	s.tags.waiters.Add(1)
+	defer s.tags.waiters.Add(-1)
+	tags.Changed.Fire() // wakes runTagSweep
+	for changed := tags.Changed.Next(); tags.IsFull(); changed = tags.Changed.Next() {
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return
+			return ctx.Err()
 		case <-s.local.Ctx.Done():
-			return
+			return protocol.ErrClosed
 		}
 	}
+	return nil
 }

@@ -1,16 +1,20 @@
 package repair_test
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -175,6 +179,44 @@ func TestSnapshotsAndDroppedRows(t *testing.T) {
 				target.requireCount("deleted", 0)
 				target.requireCount("kept", keysPerTag)
 			}
+		}
+	})
+}
+
+func TestDeletionsOutpaceSlowLinks(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newTagCluster(t)
+		c.fill("kept")
+		c.Network.DelayAll(40 * time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+		var wg sync.WaitGroup
+		for i := range 250 {
+			wg.Go(func() { assert.NoError(t, c.caches[0].DeleteTag(ctx, keysOfTag(fmt.Sprint(i, "/"))...)) })
+			time.Sleep(30 * time.Millisecond)
+		}
+		wg.Wait()
+		require.NoError(t, ctx.Err())
+		c.requireCount("kept", keysPerTag)
+	})
+}
+
+// A member that was cut off drops rows of its own while it catches up.
+func TestReturningMemberSparesConnectedMembers(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newTagCluster(t)
+		c.fill("kept")
+		c.Network.DelayAll(2 * time.Millisecond)
+		for range 4 {
+			time.AfterFunc(100*time.Millisecond, func() { c.Network.Partition(c.Hosts(0, 1), c.Hosts(2)) })
+			c.deleteAndForget(0, "other")
+			time.Sleep(5 * time.Second)
+			c.Network.HealAll()
+			c.WaitAgree()
+			time.Sleep(time.Second)
+			require.Zero(t, c.Nodes[0].Stats().TagOverflows+c.Nodes[1].Stats().TagOverflows)
+			c.requireCount("kept", keysPerTag)
 		}
 	})
 }

@@ -100,6 +100,13 @@ func (wr *Writer) startRound(ctx context.Context, q protocol.DeleteTags) (highes
 // that are not in q.Covered. Each of them does the same, so the round also reaches
 // members that are missing from this node's view.
 func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest uint64, err error) {
+	if q.OpID != 0 && len(q.Covered) == 0 {
+		// Only a new call waits. A round that waited after adding its rows would time
+		// out, and each retry would add the rows again.
+		if err := wr.shards.AwaitTagRoom(ctx); err != nil {
+			return 0, err
+		}
+	}
 	// Apply the round before loading the view. A member that joins later then
 	// copies the deletions when it syncs its shards from this node.
 	if highest, err = wr.applyRound(ctx, &q); err != nil {
@@ -138,7 +145,6 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 		}
 	}
 	if q.OpID == 0 {
-		wr.shards.AwaitTagRoom(ctx)
 		err = wr.leases.AwaitLostHolders(ctx)
 	}
 	return highest, err

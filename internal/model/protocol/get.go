@@ -193,8 +193,8 @@ type GetMany struct {
 	// Leases is the number of keys, at the start of Keys, of which the requester
 	// wants to keep near copies.
 	Leases int
-	// DelegateTimeout is the requester's LoadTimeout if it has a batch loader to
-	// which the receiver may delegate loads, and 0 otherwise.
+	// DelegateTimeout is the requester's LoadTimeout if the receiver may delegate
+	// the loads to it in one batch, and 0 otherwise.
 	DelegateTimeout time.Duration
 }
 

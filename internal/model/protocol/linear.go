@@ -2,7 +2,6 @@ package protocol
 
 import (
 	"cmp"
-	"slices"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/ring"
@@ -304,14 +303,15 @@ func (a *Response) Append(b []byte) []byte {
 func ReadResponse(body []byte) (a Response, err error) {
 	r := wire.NewReader(body)
 	a = Response{Kind: r.Byte(), Epoch: r.Uvarint()}
-	switch {
-	case a.Kind >= numResponseKinds:
+	if a.Kind >= numResponseKinds {
 		r.Fail("unknown response kind")
-	case slices.Contains([]uint8{ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading, ResponseDone}, a.Kind):
+	}
+	switch a.Kind {
+	case ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading, ResponseDone:
 		a.Entry = readLinearEntry(&r)
-	case a.Kind == ResponseExpired:
+	case ResponseExpired:
 		a.Clock = r.Duration()
-	case a.Kind == ResponseFailed:
+	case ResponseFailed:
 		if a.Err = ReadError(&r); a.Err == nil {
 			r.Fail("failure response has no error")
 		}

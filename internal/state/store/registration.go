@@ -57,6 +57,10 @@ type Registration struct {
 	// limit.
 	LoadSlots *task.Semaphore
 	LoadTimes stats.Window // durations of recent successful loads
+	// RefreshSlots limits the concurrent loader calls for background refreshes, and
+	// QueuedRefreshes counts the calls that are waiting.
+	RefreshSlots    *task.Semaphore
+	QueuedRefreshes atomic.Int64
 	// SourceDown is set when a batch of refreshes fails even for single keys, and
 	// is cleared by the next successful load.
 	SourceDown atomic.Bool

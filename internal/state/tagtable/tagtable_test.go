@@ -269,7 +269,8 @@ func TestModel(t *testing.T) {
 				tt.check(t)
 				for tag, isDeleted := range deleted[i] {
 					// Only a table that is not connected may lose valid entries.
-					if serves := tt.serves(protocol.Tag(tag)); serves && isDeleted || connected && !serves && !isDeleted {
+					serves := tt.serves(protocol.Tag(tag))
+					if serves && isDeleted || connected && !serves && !isDeleted {
 						t.Fatalf("seed %d, step %d: tag %d: served %t, deleted %t", seed, now, tag, serves, isDeleted)
 					}
 				}

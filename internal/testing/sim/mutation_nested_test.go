@@ -29,7 +29,7 @@ var nestedMutations = []mutation{
 	engineRule("fill: Refresh overtakes a Touch", "load", "TestTouchDoesNotUndoRefresh",
 		"internal/engine/load/fill.go", "if touched &&", "if false && touched &&"),
 	engineRule("sweep: members merge rows before they are dropped", "repair", "TestEntriesSurviveUnrelated",
-		"internal/engine/repair/tagsweep.go", "s.pushTags(ctx, m, seq) == nil && ", ""),
+		"internal/engine/repair/tagsweep.go", "s.pushTags(ctx, v, m, seq)", "s.pushTags(ctx, v, m, 0)"),
 	engineRule("sweep: a missed watermark removes entries", "repair", "TestBothSidesOfPartitionDropRows",
 		"internal/state/tagtable/watermarks.go", "merged[w.Origin] < w.Seq", "false"),
 	engineRule("sweep: valid entries are copied again", "repair", "TestPausedMemberMissesDroppedRows",
