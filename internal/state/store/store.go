@@ -169,8 +169,8 @@ func (s *Store) Apply(
 }
 
 // CompareAndApply is like Apply, but stores e only if the key's CurrentVersion
-// has the same Order and TagDeleted fields as *base. A nil base disables the
-// check.
+// has the same Order and TagDeleted fields as *base, and the entry of base is
+// still stored. A nil base disables the check.
 func (s *Store) CompareAndApply(
 	ns *Namespace, key string, e protocol.Entry, from source, base *KeyVersion,
 ) (current KeyVersion, applied bool, err error) {
@@ -216,7 +216,9 @@ func (s *Store) apply(
 	key := k.Name
 	verdict, err := s.Entries.Apply(k, &meta, storedValue(e), func(old bytestore.Existing) bytestore.Action {
 		if base != nil {
-			if now := s.currentVersion(k, old); now.Order != base.Order || now.TagDeleted != base.TagDeleted {
+			// An entry that a sweep has removed leaves a watermark with the same Order.
+			now := s.currentVersion(k, old)
+			if now.Order != base.Order || now.TagDeleted != base.TagDeleted || base.HasEntry && !now.HasEntry {
 				*current = now
 				return bytestore.Keep
 			}
