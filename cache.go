@@ -133,7 +133,6 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	reg := &store.Registration{
 		Ctx:           c.ctx,
 		LoadSlots:     task.NewSemaphore(c.opts.MaxLoads),
-		RefreshSlots:  load.NewRefreshSlots(c.opts.MaxLoads),
 		Timeout:       c.opts.LoadTimeout,
 		StaleTimeout:  c.opts.StaleTimeout,
 		ErrorBackoff:  c.opts.ErrorBackoff,
@@ -147,7 +146,7 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	}
 	c.near.Keyspace, c.near.AddOverhead, c.near.OnPut = ns.Keyspace, reg.AddOverhead, c.n.memory.NearGrew
 	if c.hasLoader {
-		reg.Load = c.load
+		reg.Load, reg.RefreshSlots = c.load, load.NewRefreshSlots(c.opts.MaxLoads)
 		c.substitutes = store.NewSubstitutes(c.n.memory.Size(), c.n.local.Clock.Elapsed, reg.AddOverhead)
 	}
 	if c.opts.LoadMany != nil {

@@ -1,6 +1,7 @@
 // Package consistenthash provides a consistent hash ring. It re-exports
 // github.com/golang/groupcache/consistenthash with type aliases, so that a
-// migrating program only has to replace one import prefix.
+// migrating program only has to replace one import prefix. A Map keeps the strings
+// that are added to it, so their memory must not be reused.
 //
 // Package groupcache does not use this ring to place keys. Its cluster has its
 // own routing table.

@@ -1,6 +1,7 @@
 // Package lru provides an LRU cache. It re-exports
 // github.com/golang/groupcache/lru with type aliases, so that a migrating
-// program only has to replace one import prefix.
+// program only has to replace one import prefix. Like a Go map, a Cache keeps the
+// keys and values that are added to it, so their memory must not be reused.
 //
 // For an LRU cache that is safe for concurrent use and limited by size in
 // bytes, see the separate package github.com/peercache/peercache/lru. Groups do

@@ -15,8 +15,8 @@ import (
 
 // This file implements operations on all keys of a cache. Each shard is read
 // from its primary, unless the primary has evicted entries of the shard. Replicas
-// may still serve those entries, so a second round of requests reads such a shard
-// from all of its owners and merges their keys.
+// may still serve the evicted entries, so a second round of requests reads such a
+// shard from all of its owners and merges their keys.
 
 // CursorOf returns the position of a key in scan order.
 func CursorOf(n protocol.CacheKey) protocol.Cursor {

@@ -147,8 +147,8 @@ func readTagRows(r *wire.Reader) (rows []TagRow) {
 }
 
 // A TagWatermark stands for the rows of one cache that one member has dropped
-// from its tag table. A node that has not merged those rows must assume that all
-// tags of the cache were deleted at DeletedAt.
+// from its tag table. A node that has not merged the dropped rows must assume that
+// all tags of the cache were deleted at DeletedAt.
 type TagWatermark struct {
 	Cache     Tag    // see Tag.Cache
 	Origin    uint64 // incarnation of the member

@@ -209,7 +209,7 @@ func (t *Table) Changes(q protocol.SyncTags) (page protocol.TagPage, same bool) 
 		return page, true
 	}
 	// The receiver must get a watermark before it advances past the sequence numbers
-	// of the dropped rows, or it would believe that it has merged those rows.
+	// of the dropped rows, or it would believe that it has merged the rows.
 	page.Deletions.Watermarks = t.watermarksLocked(q.After)
 	first, _ := slices.BinarySearchFunc(t.log, q.After+1, func(c change, seq uint64) int {
 		return cmp.Compare(c.seq, seq)
