@@ -135,18 +135,24 @@ func (n *Node) onDeclaredDead() {
 
 // onPause is called once after the process has been paused for d. The other
 // members may have removed this node from their routing tables in the meantime.
-// onPause therefore closes all connections, to discard buffered messages, and
-// rejoins the cluster.
-func (n *Node) onPause(d time.Duration) {
-	n.local.Log.Warn("process was paused", "duration", d)
-	n.inspector.RecordPause(d)
+// onPause therefore rejoins the cluster. Unless the process was only starved, it
+// also closes all connections, to discard buffered messages.
+func (n *Node) onPause(d time.Duration, starved bool) {
+	if starved {
+		n.local.Log.Warn("process is overloaded; goroutines were not scheduled in time", "duration", d)
+	} else {
+		n.local.Log.Warn("process was paused", "duration", d)
+		n.inspector.RecordPause(d)
+	}
 	pause := n.shards.MarkStale()
 	n.leases.Reset()
 	n.clearNearCaches()
 	before := n.local.View.Load().RecentMembers(n.local.Clock.Now())
 	n.local.Go(func(ctx context.Context) {
-		n.peers.Inbound.CloseAll()
-		n.peers.Disconnect()
+		if !starved {
+			n.peers.Inbound.CloseAll()
+			n.peers.Disconnect()
+		}
 		n.membership.Rejoin(ctx)
 		n.shards.Rejoin(ctx, pause, before)
 	})

@@ -110,7 +110,7 @@ func TestNearHitsDetectPause(t *testing.T) {
 		c.hits.Burst.Count(node.local.Pauses.Ticks(), before)
 
 		const limit = time.Millisecond
-		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration) { c.near.Clear() })
+		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration, bool) { c.near.Clear() })
 		time.Sleep(2 * limit) // the CPU cycle counter needs real time to pass
 		for range most - 1 {
 			c.hits.Near(t.Context(), "k")

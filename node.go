@@ -25,7 +25,6 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/state/store"
-	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/report"
 	"github.com/peercache/peercache/tracing"
 )
@@ -375,20 +374,3 @@ func (n *Node) clearNearCaches() {
 }
 
 var _ http.Handler = (*Node)(nil)
-
-// init gives the internal test helpers access to the components of a Node.
-func init() {
-	parts.Of = func(node any) parts.Parts {
-		n := node.(*Node)
-		return parts.Parts{
-			Local:  n.local,
-			Leases: n.leases,
-			Memory: n.memory,
-			Store:  n.store,
-			Peers:  n.peers,
-			Shards: n.shards,
-			Loader: n.loader,
-			Writer: n.writer,
-		}
-	}
-}

@@ -19,6 +19,7 @@ import (
 	"github.com/peercache/peercache/front/internal/httpapi"
 	"github.com/peercache/peercache/front/internal/memcached"
 	"github.com/peercache/peercache/front/internal/redis"
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/status"
 )
 
@@ -160,7 +161,7 @@ func (s *Server) Serve(ln net.Listener) error {
 		return ErrServerClosed
 	}
 	defer s.removeListener(ln)
-	for backoff := time.Duration(0); ; {
+	for backoff := (task.Backoff{Min: 5 * time.Millisecond, Max: time.Second}); ; {
 		c, err := ln.Accept()
 		if s.state.closing.Load() {
 			if err == nil {
@@ -170,15 +171,14 @@ func (s *Server) Serve(ln net.Listener) error {
 		}
 		var timeout net.Error
 		if errors.As(err, &timeout) && timeout.Timeout() || isResourceExhausted(err) {
-			backoff = min(max(2*backoff, 5*time.Millisecond), time.Second)
 			s.log().Warn("front: accept failed; retrying", "err", err)
-			time.Sleep(backoff)
+			time.Sleep(backoff.Next())
 			continue
 		}
 		if err != nil {
 			return fmt.Errorf("front: %w", err)
 		}
-		backoff = 0
+		backoff.Reset()
 		s.admit(c)
 	}
 }

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/peercache/peercache/internal/base/task"
 )
 
 // poolHeader is the HTTP header that carries the ID of the requesting pool. A
@@ -55,7 +57,7 @@ func (p *HTTPPool) unprobedPeers() (peers []string) {
 // responded once.
 func (p *HTTPPool) probeLoop() {
 	transport := &http.Transport{DialContext: p.dial, DisableKeepAlives: true}
-	for backoff := minProbeBackoff; ; backoff = min(2*backoff, maxProbeBackoff) {
+	for backoff := (task.Backoff{Min: minProbeBackoff, Max: maxProbeBackoff}); ; {
 		p.r.bindMu.Lock()
 		peers := p.unprobedPeers()
 		if len(peers) == 0 || p.r.ctx.Err() != nil {
@@ -73,12 +75,7 @@ func (p *HTTPPool) probeLoop() {
 			})
 		}
 		g.Wait()
-		timer := time.NewTimer(backoff)
-		select {
-		case <-timer.C:
-		case <-p.r.ctx.Done():
-			timer.Stop()
-		}
+		backoff.Sleep(p.r.ctx)
 	}
 }
 

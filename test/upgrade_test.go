@@ -20,6 +20,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/report"
@@ -176,7 +177,7 @@ func TestRelaysKeepUnknownFields(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		req := mux.Request{Op: opEcho, Fields: wire.Fields{Extensions: unknownField}}
-		reply, err := clustertest.InternalsOf(c.Nodes[3]).Peers.Call(t.Context(), to.Local.Self(), req, nil)
+		reply, err := clustertest.InternalsOf(c.Nodes[3]).Peers.Call(t.Context(), to.Local.Self(), req, peer.Wait{})
 		require.NoError(t, err)
 		require.Equal(t, unknownField, reply.Fields.Extensions)
 	})

@@ -249,16 +249,16 @@ func (w *Watcher) Close() error {
 func (w *Watcher) run(ctx context.Context) {
 	defer close(w.done)
 	defer w.publish(nil, ErrClosed)
-	for backoff := minBackoff; ctx.Err() == nil; backoff = min(2*backoff, maxBackoff) {
+	for backoff := (task.Backoff{Min: minBackoff, Max: maxBackoff}); ctx.Err() == nil; {
 		start := time.Now()
 		err := w.listAndWatch(ctx)
 		if err == nil && time.Since(start) >= maxBackoff {
-			backoff = minBackoff
+			backoff.Reset()
 		}
 		if err != nil && ctx.Err() == nil {
 			w.publish(nil, w.wrap(err))
 		}
-		task.Sleep(ctx, retryAfter(err)+task.Jitter(backoff))
+		task.Sleep(ctx, retryAfter(err)+task.Jitter(backoff.Next()))
 	}
 }
 

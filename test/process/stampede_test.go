@@ -3,6 +3,7 @@ package process
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"os"
 	"os/exec"
 	"runtime"
@@ -27,10 +28,7 @@ func loopbackCaches(t *testing.T, count int, opts peercache.Options[string]) (al
 		n, err := peercache.Start(t.Context(), peercache.Config{
 			Listen: "127.0.0.1:0",
 			Join:   join,
-			// A node that stalls for half of this timeout counts as paused and may
-			// repeat its loads. With the default, the result would depend on the speed
-			// of the machine. Requests still fail over after 250 ms of silence.
-			Heartbeat: peercache.Heartbeat{Timeout: 20 * time.Second},
+			Logger: slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn})),
 		})
 		require.NoError(t, err)
 		t.Cleanup(func() { n.Close() })
@@ -109,11 +107,6 @@ func TestStampedeLoadsOnce(t *testing.T) {
 	long.Process(t)
 	for _, procs := range []int{0, 1} {
 		for _, loops := range []int{0, 2} {
-			if procs == 1 && loops > 0 {
-				// With other tests running, this combination can stall the
-				// process for a second, which counts as a pause.
-				continue
-			}
 			for _, nodes := range []int{1, 3} {
 				t.Run(
 					fmt.Sprintf("procs %d, busy loops %d, calling nodes %d", procs, loops, nodes),
@@ -144,4 +137,36 @@ func TestStampedeLoadsOnce(t *testing.T) {
 			}
 		}
 	}
+}
+
+// TestStarvedProcessKeepsItsLoads checks that busy goroutines, which delay every other
+// goroutine for longer than the limit for pauses, do not make the nodes drop their
+// connections, repeat loads or remove members.
+func TestStarvedProcessKeepsItsLoads(t *testing.T) {
+	long.Process(t)
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	const keys = 30
+	var loads atomic.Int64
+	fed := make(chan struct{})
+	all := loopbackCaches(t, 3, peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+		loads.Add(1)
+		<-fed
+		return "value of " + key, ctx.Err()
+	}})
+	var callers, spinners sync.WaitGroup
+	callers.Go(func() { stampede(t, keys, keys, all[0]) })
+	clustertest.Eventually(t, "all loads have started", func() bool { return loads.Load() >= keys })
+	end := time.Now().Add(5 * time.Second)
+	for range 150 {
+		spinners.Go(func() {
+			for time.Now().Before(end) {
+			}
+		})
+	}
+	spinners.Wait()
+	close(fed)
+	callers.Wait()
+	stampede(t, keys, keys, all...)
+	require.EqualValues(t, keys, loads.Load())
+	require.Zero(t, all[0].Stats().PeerErrors)
 }

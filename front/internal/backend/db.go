@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/task"
 )
 
 // A DB is one key space, which is stored in a cache. It is safe for concurrent
@@ -184,6 +185,7 @@ func (db *DB) Update(
 		return Entry{}, 0, err
 	}
 	defer unlock()
+	backoff := task.Backoff{Min: time.Millisecond, Max: 32 * time.Millisecond}
 	for attempt := 0; ; attempt++ {
 		e, ok, err := db.Cache.LookupEntry(ctx, key)
 		if err != nil {
@@ -221,12 +223,7 @@ func (db *DB) Update(
 		if attempt > 1 && time.Since(start) > maxConflictTime {
 			return entry, 0, ErrContended
 		}
-		backoff := time.NewTimer(rand.N(time.Millisecond << min(attempt, 5)))
-		select {
-		case <-backoff.C:
-		case <-ctx.Done():
-		}
-		backoff.Stop()
+		task.Sleep(ctx, rand.N(backoff.Next()))
 	}
 }
 

@@ -3,6 +3,7 @@ package clock
 import (
 	"context"
 	"errors"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +23,11 @@ var errPaused = errors.New("peercache: connection is stale because the process w
 // because peers may have removed this node from their routing tables during the
 // pause.
 //
+// A process that used the CPU during the gap was not stopped but starved: other
+// goroutines kept this node's goroutines waiting. The node may have missed writes all
+// the same. However, the gap counts as scheduler lag and the connections stay usable,
+// because reconnecting and repeating all calls would add to the overload.
+//
 // PauseDetector also serves as a cheap coarse clock. It is safe for concurrent use
 // after Init.
 type PauseDetector struct {
@@ -31,7 +37,7 @@ type PauseDetector struct {
 	clock Clock
 	limit time.Duration
 	// onPause is called with the length of each pause. It must not block.
-	onPause func(time.Duration)
+	onPause func(d time.Duration, starved bool)
 	// CheckCycles is the number of CPU cycles for which a clock reading may be
 	// reused, or 0 if the cycle counter is unusable.
 	CheckCycles uint64
@@ -45,6 +51,8 @@ type PauseDetector struct {
 	lastCheckCycles atomic.Uint64 // cycle counter when Instant last called Check
 	ticks           atomic.Uint64 // number of iterations of Run
 	count           atomic.Uint64 // number of pauses detected so far
+	stops           atomic.Uint64 // like count, but without the gaps in which the process was starved
+	cpuAtTick       atomic.Int64  // process CPU time at the last iteration of Run, or 0
 
 	lags lagHistory // recent scheduler lag
 
@@ -53,7 +61,7 @@ type PauseDetector struct {
 
 // Init prepares p to detect pauses on c. onPause is called for each pause
 // longer than limit, and must not block.
-func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(time.Duration)) {
+func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(d time.Duration, starved bool)) {
 	p.clock, p.limit, p.onPause = c, limit, onPause
 	if _, ok := c.(*System); ok {
 		validity := min(CoarseResolution, limit/4)
@@ -74,14 +82,17 @@ func (p *PauseDetector) Run(ctx context.Context) {
 		// that are all equally late would show no lag.
 		sleep := p.Beat.Until(PauseInterval)
 		a.lastTick = time.Now().Add(sleep - PauseInterval)
-		before, pauses := a.lastTick, p.count.Load()
+		before, stops := a.lastTick, p.stops.Load()
+		if _, ok := p.clock.(*System); ok {
+			p.cpuAtTick.Store(int64(processCPUTime()))
+		}
 		task.Sleep(ctx, sleep)
 		p.ticks.Add(1)
 		p.Check()
 		counted := a.Tick()
 		lost := a.lastTick.Sub(before) - counted
-		if p.count.Load() != pauses {
-			lost = 0 // a pause does not count as scheduler lag
+		if p.Check(); p.stops.Load() != stops {
+			lost = 0 // A stopped process has no scheduler lag.
 		}
 		p.lags.record(a.lastTick, lost)
 	}
@@ -184,18 +195,24 @@ func (p *PauseDetector) recordPause(now int64) {
 	// Store lastCheck after the other updates, so that a goroutine that sees
 	// the new lastCheck also sees the new pause count and the effects of
 	// onPause.
+	before := time.Duration(p.cpuAtTick.Load())
+	starved := before != 0 && processCPUTime()-before > gap*time.Duration(runtime.GOMAXPROCS(0))/maxSlowdown
+	if !starved {
+		p.stops.Add(1)
+	}
 	p.count.Add(1)
-	p.onPause(gap)
+	p.onPause(gap, starved)
 	p.lastCheck.Store(now)
 }
 
-// Guard returns a check function, which fails if the process has been paused
-// since the call to Guard. The check is used to reject data from connections
-// that were opened before a pause.
+// Guard returns a check function, which fails if the process has been stopped
+// since the call to Guard. The check is used to reject data from connections that
+// were opened before a pause.
 func (p *PauseDetector) Guard() func() error {
-	initial := p.Check()
+	p.Check()
+	initial := p.stops.Load()
 	return func() error {
-		if p.Check() != initial {
+		if p.Check(); p.stops.Load() != initial {
 			return errPaused
 		}
 		return nil

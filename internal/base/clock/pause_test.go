@@ -29,7 +29,7 @@ func TestCoarseNowInVirtualTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var paused time.Duration
 		var p PauseDetector
-		p.Init(NewSystem(), time.Second, func(d time.Duration) { paused = d })
+		p.Init(NewSystem(), time.Second, func(d time.Duration, _ bool) { paused = d })
 		require.Zero(t, p.CheckCycles)
 		time.Sleep(time.Second)
 		p.CoarseNow()
@@ -46,7 +46,7 @@ func TestCoarseNowDetectsPause(t *testing.T) {
 	elapsed := time.Duration(0)
 	noticed := 0
 	var p PauseDetector
-	p.Init(fakeElapsed{&elapsed}, time.Second, func(time.Duration) {
+	p.Init(fakeElapsed{&elapsed}, time.Second, func(time.Duration, bool) {
 		noticed++
 		require.Zero(t, p.lastCheck.Load(), "lastCheck was updated before onPause returned")
 	})

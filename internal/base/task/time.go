@@ -9,14 +9,43 @@ import (
 )
 
 // Sleep blocks until d has elapsed or ctx is done.
-func Sleep(ctx context.Context, d time.Duration) {
+func Sleep(ctx context.Context, d time.Duration) { SleepOr(ctx, d, nil) }
+
+// SleepOr is like Sleep, but also returns when it receives from wake, and then
+// returns true.
+func SleepOr(ctx context.Context, d time.Duration, wake <-chan struct{}) (woken bool) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
+	case <-wake:
+		return true
 	case <-timer.C:
 	case <-ctx.Done():
 	}
+	return false
 }
+
+// A Backoff produces the delays between retries, which double from Min to Max. It
+// is not safe for concurrent use.
+type Backoff struct {
+	Min, Max time.Duration // Min must be positive, and takes precedence over Max
+	last     time.Duration
+}
+
+// Next returns the next delay.
+func (b *Backoff) Next() time.Duration {
+	b.last = max(min(2*b.last, b.Max), b.Min)
+	return b.last
+}
+
+// Sleep sleeps for the next delay. It returns false if ctx is done.
+func (b *Backoff) Sleep(ctx context.Context) bool {
+	Sleep(ctx, b.Next())
+	return ctx.Err() == nil
+}
+
+// Reset makes the next delay Min.
+func (b *Backoff) Reset() { b.last = 0 }
 
 // Jitter returns a random duration in the range [d/2, 3d/2). d must be
 // positive.

@@ -14,7 +14,6 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/snapfile"
-	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/snapshot"
 )
@@ -327,7 +326,7 @@ var diskCall = task.Func{Name: "writing into SnapshotDir"}
 // disk cannot block the node.
 func (r *Restarter) withDisk(ctx context.Context, f func(ctx context.Context, progress *atomic.Int64) error) error {
 	var progress atomic.Int64
-	moving, cancel := peer.WithProgressTimeout(ctx, stallTimeout, saveTimeout, progress.Load)
+	moving, cancel := task.WithProgressTimeout(ctx, stallTimeout, saveTimeout, progress.Load)
 	defer cancel()
 	outcome, ok := task.Await(moving, task.Call(r.backup.Local.Callbacks, diskCall, func() error {
 		select {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 // writeTags writes the changes of the tag table since the previous call. A
@@ -23,7 +24,8 @@ func (w *writeJob) writeTags(ctx context.Context) (err error) {
 	for len(sources) > 0 && ctx.Err() == nil {
 		var page protocol.TagPage
 		m := sources[0]
-		if page, err = w.Shards.FetchTagPage(ctx, m, protocol.SyncTags{After: w.tagSeqs[m.Incarnation]}); err != nil {
+		q := protocol.SyncTags{After: w.tagSeqs[m.Incarnation]}
+		if page, err = w.Shards.FetchTagPage(ctx, m, q, peer.Wait{Limit: w.Local.Timeouts.Delivery}); err != nil {
 			sources = sources[1:]
 			continue
 		}

@@ -193,11 +193,9 @@ func (l *Leases) startRenewal(s *lease.Subscription, ns *store.Namespace) {
 // renew makes one attempt to renew a lease, and reports whether the grantor
 // responded.
 func (l *Leases) renew(ctx context.Context, s *lease.Subscription) bool {
-	ctx, cancel := context.WithTimeout(ctx, lease.Duration)
-	defer cancel()
 	sent := l.local.Clock.Elapsed()
 	req := mux.Request{Op: protocol.OpRenewLease, Body: protocol.EncodeRenewLease(s.Number)}
-	reply, err := l.peers.Call(ctx, s.Grantor, req, nil)
+	reply, err := l.peers.Call(ctx, s.Grantor, req, peer.Wait{Limit: lease.Duration})
 	if err != nil || reply.Code != protocol.ReplyOK {
 		return false
 	}

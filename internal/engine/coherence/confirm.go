@@ -7,6 +7,7 @@ import (
 
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/lease"
 )
 
@@ -37,11 +38,8 @@ func (l *Leases) runConfirmations(ctx context.Context) {
 // confirmRound pings the members with exponential backoff until all of them
 // have confirmed a round or ctx is done.
 func (l *Leases) confirmRound(ctx context.Context, round *lease.Round) {
-	first := l.peers.DigestPollDelay()
-	for delay := first; len(round.Unconfirmed()) > 0; delay = min(2*delay, max(first, maxConfirmBackoff)) {
-		if task.Sleep(ctx, delay); ctx.Err() != nil {
-			return
-		}
+	backoff := task.Backoff{Min: l.peers.DigestPollDelay(), Max: maxConfirmBackoff}
+	for len(round.Unconfirmed()) > 0 && backoff.Sleep(ctx) {
 		l.pingUnconfirmed(ctx, round, l.local.Timeouts.Failure)
 	}
 }
@@ -61,9 +59,8 @@ func (l *Leases) Unconfirmed() []ring.Member { return l.agreement.Round().Unconf
 // records their confirmations. It may skip the remaining members once a member
 // reports a different routing table.
 func (l *Leases) pingUnconfirmed(ctx context.Context, round *lease.Round, timeout time.Duration) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	l.peers.CompareDigests(ctx, round.Unconfirmed(), round.View.Digest, func(m ring.Member, same bool, _ error) {
+	members, wait := round.Unconfirmed(), peer.Wait{Limit: timeout}
+	l.peers.CompareDigests(ctx, members, round.View.Digest, wait, func(m ring.Member, same bool, _ error) {
 		if same {
 			l.agreement.Confirm(round, m.Incarnation, round.View.Digest)
 		}

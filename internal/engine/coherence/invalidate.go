@@ -59,7 +59,7 @@ func (l *Leases) send(ctx context.Context, b *lease.Batch, list []protocol.Inval
 	for {
 		if response != nil {
 			attempt, cancel := context.WithTimeout(ctx, b.Deadline-l.local.Clock.Elapsed())
-			reply, err = response(attempt, nil)
+			reply, err = response(attempt, peer.Wait{})
 			cancel()
 		}
 		// The node's clock decides when the lease has run out, not the timer of

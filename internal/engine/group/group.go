@@ -26,6 +26,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/local"
 )
 
@@ -36,7 +37,7 @@ type Config struct {
 	// Settings is this node's configuration, without zero fields.
 	Settings Settings
 	// Call sends a request to a member and returns its reply.
-	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
+	Call func(ctx context.Context, to ring.Member, req mux.Request, wait peer.Wait) (mux.Reply, error)
 	// NodeMeta returns this member's metadata. It is nil on a client, which
 	// follows the group without joining it.
 	NodeMeta func() *protocol.NodeMeta
@@ -155,9 +156,8 @@ func (g *Group) retryInterval() time.Duration { return min(g.leaseTime(), Defaul
 // call sends a request with a short timeout, and records any proof of the
 // member's death that the error contains. g.mu must not be held.
 func (g *Group) call(ctx context.Context, to ring.Member, op uint8, body []byte) (mux.Reply, error) {
-	ctx, cancel := context.WithTimeout(ctx, max(g.leaseTime(), DefaultLease)/4)
-	defer cancel()
-	reply, err := g.Call(ctx, to, mux.Request{Op: op, Body: body})
+	wait := peer.Wait{Limit: max(g.leaseTime(), DefaultLease) / 4}
+	reply, err := g.Call(ctx, to, mux.Request{Op: op, Body: body}, wait)
 	g.ObserveError(to, err)
 	return reply, err
 }

@@ -18,15 +18,16 @@ type leaderState struct {
 	term    uint64
 	tracker *Tracker
 
-	// confirming holds the lease requests that will be granted if the
-	// leadership check in flight succeeds. Requests that arrived after that
-	// check started are queued in the waiting field.
+	// confirming holds the lease requests that will be granted if a leadership
+	// check in flight succeeds, oldest first. Requests that arrived after the
+	// latest check started are queued in the waiting field.
 	confirming, waiting []*leaseRequest
 
 	proposedAt      time.Duration // time of the latest proposal, or 0 if there is none
 	proposedSerial  uint64        // serial number of the latest proposal
 	configuredAt    time.Duration // time of the latest voter change request
 	broadcastSerial uint64        // serial number of the latest state broadcast
+	confirmStart    time.Duration // when the latest leadership check began
 }
 
 // A leaseRequest is a lease request that is waiting for a quorum to confirm
@@ -35,6 +36,7 @@ type leaseRequest struct {
 	*protocol.LeaseRequest
 	received time.Duration
 	done     chan time.Duration // receives the duration of the lease, or 0 if it is denied; buffered
+	token    uint64             // identifies the first leadership check after the request
 }
 
 func newLeaderState(term uint64, now time.Duration) *leaderState {
@@ -50,27 +52,30 @@ func (l *leaderState) stepDown() {
 	l.confirming, l.waiting = nil, nil
 }
 
-// startConfirm starts one leadership check for all waiting lease requests,
-// unless a check is already in flight. It reports whether it started a check.
+// startConfirm starts one leadership check for all waiting lease requests, unless a
+// check that began within the last tick is in flight. On a distant network, waiting
+// for that check to finish would let leases lapse. It reports whether it started a check.
 func (l *leaderState) startConfirm(g *Group) bool {
-	if len(l.confirming) > 0 || len(l.waiting) == 0 {
+	now := g.Clock.Elapsed()
+	if len(l.waiting) == 0 || len(l.confirming) > 0 && now-l.confirmStart < g.tickInterval() {
 		return false
 	}
-	l.confirming, l.waiting = l.waiting, nil
 	g.confirmToken++
+	for _, r := range l.waiting {
+		r.token = g.confirmToken
+	}
+	l.confirming, l.waiting, l.confirmStart = append(l.confirming, l.waiting...), nil, now
 	g.replica.Confirm(g.confirmToken)
 	return true
 }
 
-// grantConfirmed grants the requested leases if the leadership check in flight
-// has succeeded, that is, if its token is among the given tokens. It reports
-// whether it started another check.
+// grantConfirmed grants the leases that were requested before one of the leadership
+// checks with the given tokens began. It reports whether it started another check.
 func (l *leaderState) grantConfirmed(g *Group, tokens []uint64) bool {
-	if slices.Contains(tokens, g.confirmToken) {
-		for _, r := range l.confirming {
-			r.done <- l.tracker.Grant(g.committed, r.Member.Incarnation, r.received)
-		}
-		l.confirming = nil
+	for len(tokens) > 0 && len(l.confirming) > 0 && l.confirming[0].token <= slices.Max(tokens) {
+		r := l.confirming[0]
+		r.done <- l.tracker.Grant(g.committed, r.Member.Incarnation, r.received)
+		l.confirming = l.confirming[1:]
 	}
 	return l.startConfirm(g)
 }

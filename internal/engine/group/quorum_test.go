@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
@@ -106,8 +107,8 @@ func TestCoordinatorFailsAfterAcceptance(t *testing.T) {
 		w := grouptest.New(t, 0)
 		w.OnCreate = func(m *grouptest.Member) {
 			call := m.Group.Call
-			m.Group.Call = func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
-				reply, err := call(ctx, to, req)
+			m.Group.Call = func(ctx context.Context, to ring.Member, req mux.Request, wait peer.Wait) (mux.Reply, error) {
+				reply, err := call(ctx, to, req, wait)
 				if req.Op == protocol.OpProposeGroup && m.Name == "m0" {
 					w.CutLinks(func(a, b *grouptest.Member) bool { return a == m || b == m })
 				}

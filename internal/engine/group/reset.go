@@ -9,6 +9,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 // ErrNoGroup is returned by Reset if this node has not heard of a group.
@@ -85,9 +86,8 @@ func (r *resetter) forward(ctx context.Context, to ring.Member) (done bool, err 
 	if _, err := r.requestStatus(ctx, to, &protocol.GroupQuery{}); err != nil {
 		return false, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, (resetLeases+1)*max(r.leaseTime(), DefaultLease))
-	defer cancel()
-	reply, err := r.Call(ctx, to, mux.Request{Op: protocol.OpResetGroup})
+	wait := peer.Wait{Limit: (resetLeases + 1) * max(r.leaseTime(), DefaultLease)}
+	reply, err := r.Call(ctx, to, mux.Request{Op: protocol.OpResetGroup}, wait)
 	if err != nil || reply.Code == protocol.ReplyOK {
 		return err == nil, err
 	}

@@ -72,7 +72,7 @@ func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) (a p
 		if a.Granted = l.tracker.Remainder(q.Member.Incarnation, now); a.Granted > 0 {
 			return
 		}
-		pending = &leaseRequest{q, now, make(chan time.Duration, 1)}
+		pending = &leaseRequest{LeaseRequest: q, received: now, done: make(chan time.Duration, 1)}
 		l.waiting = append(l.waiting, pending)
 		if l.startConfirm(g) {
 			g.processOutput()

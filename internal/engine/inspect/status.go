@@ -130,11 +130,10 @@ func FormatDigest(digest uint64) string { return fmt.Sprintf("%016x", digest) }
 func query[T report.Node | report.Holder](
 	ctx context.Context, s *Inspector, m ring.Member, q *protocol.ReportRequest,
 ) (*T, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, queryTimeout, errQueryTimeout)
-	defer cancel()
-	reply, err := s.Peers.Call(ctx, m, mux.Request{Op: protocol.OpReport, Body: q.Append(nil)}, nil)
+	req := mux.Request{Op: protocol.OpReport, Body: q.Append(nil)}
+	reply, err := s.Peers.Call(ctx, m, req, peer.Wait{Limit: queryTimeout})
 	switch {
-	case err != nil && context.Cause(ctx) == errQueryTimeout:
+	case peer.GaveUp(err):
 		return nil, errQueryTimeout
 	case err != nil:
 		return nil, err

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
@@ -158,7 +159,7 @@ func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err 
 				return p.epochNumber(), nil
 			}
 		}
-		waitBackoff(ctx, changed, minBackoff)
+		task.SleepOr(ctx, task.Jitter(minBackoff), changed)
 	}
 }
 

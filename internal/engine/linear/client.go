@@ -185,15 +185,13 @@ func (l *Caches) submit(
 	var firstEpoch uint64 // epoch in which the write was first sent
 	var age requestAge
 	accepted := false // whether a primary has reported the write as in progress
-	err = l.callOwners(ctx, shardOf(q.CacheKey), false, peer.MaxTransferTime(len(q.Value)), func(
+	err = l.callOwners(ctx, shardOf(q.CacheKey), false, 2*peer.MaxTransferTime(len(q.Value)), func(
 		p *placement, to ring.Member, _ bool,
 	) (a protocol.Response, err error) {
 		firstEpoch, state = cmp.Or(firstEpoch, p.epochNumber()), unanswered
 		q.Epoch, q.Retry = p.epochNumber(), firstEpoch != p.epochNumber()
 		if accepted {
-			poll := *q
-			poll.Poll, poll.Value = true, nil
-			if a, err = l.sendWrite(ctx, p, to, &poll, &age); err != nil || a.Kind != protocol.ResponseAbsent {
+			if a, err = l.sendWrite(ctx, p, to, pollFor(q), &age); err != nil || a.Kind != protocol.ResponseAbsent {
 				return a, err
 			}
 		}
@@ -215,23 +213,22 @@ func (l *Caches) submit(
 // callback returns errRetry, the timeout restarts and the request is sent to
 // the primary.
 //
-// replicationTime is the time that the primary may need to send the request's
-// value to the replicas. It is added to the timeout once the primary reports
-// that the operation is in progress.
+// transferTime is the time that the request's value may need to reach the primary
+// and then the replicas. It is added to the timeout.
 func (l *Caches) callOwners(
 	ctx context.Context,
 	shardID int,
 	anyOwner bool,
-	replicationTime time.Duration,
+	transferTime time.Duration,
 	send func(p *placement, m ring.Member, primaryOnly bool) (protocol.Response, error),
 	handle func(*protocol.Response) error,
 ) error {
 	var lastErr error
 	var failed uint64 // incarnation of the owner that just failed, or 0
-	primaryOnly, backoff := !anyOwner, minBackoff
+	primaryOnly, backoff := !anyOwner, task.Backoff{Min: minBackoff, Max: maxBackoff}
 	for start := l.Clock.Elapsed(); ; {
 		changed := l.Group.Changed()
-		if err := l.checkRetry(ctx, start); err == errTimeout {
+		if err := l.checkRetry(ctx, start+transferTime); err == errTimeout {
 			return fmt.Errorf("%w: %w", err, lastErr)
 		} else if err != nil {
 			return err
@@ -240,7 +237,7 @@ func (l *Caches) callOwners(
 		m, ok := l.pickOwner(p, shardID, primaryOnly, failed)
 		if !ok {
 			lastErr = errNoOwner
-			waitBackoff(ctx, changed, callTimeout)
+			task.SleepOr(ctx, task.Jitter(callTimeout), changed)
 			continue
 		}
 		a, err := send(p, m, primaryOnly)
@@ -257,14 +254,13 @@ func (l *Caches) callOwners(
 				continue
 			}
 			failed, primaryOnly = 0, !anyOwner
-			backoff = waitBackoff(ctx, changed, backoff)
+			task.SleepOr(ctx, task.Jitter(backoff.Next()), changed)
 		case a.Kind == protocol.ResponseNeedPrimary:
 			primaryOnly = true
 		case a.Kind == protocol.ResponseRetry:
 			// The primary continues with the operation even if the caller stops
 			// waiting.
 			lastErr = errInProgress
-			start, replicationTime = start+replicationTime, 0
 		default:
 			if err := handle(&a); err != errRetry {
 				return err

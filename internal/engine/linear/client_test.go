@@ -183,7 +183,7 @@ func TestHedgeTimerStops(t *testing.T) {
 func TestReadFindsTheFastOwner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4, func(c *grouptest.Cluster) { c.ReplicationFactor = 3 }))
-		ps.responseTimeRemaining.Store(int64(callTimeout))
+		ps.neverSilent.Store(true)
 		ps.hedgeDelay.Store(new(func(time.Time) time.Duration { return time.Hour }))
 		ps.delay.Store(new(func(_, to uint64, op uint8) time.Duration {
 			if op == protocol.OpLinearGet && to != ps.primary.Incarnation {
@@ -205,7 +205,7 @@ func TestReadFindsTheFastOwner(t *testing.T) {
 func TestReadTimesOutWhileOwnersSendData(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
-		ps.responseTimeRemaining.Store(int64(callTimeout))
+		ps.neverSilent.Store(true)
 		ps.delay.Store(new(func(_, _ uint64, op uint8) time.Duration {
 			if op == protocol.OpLinearGet {
 				return time.Minute
@@ -294,7 +294,7 @@ func TestSlowReplicationOfALargeValue(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
 		value := strings.Repeat("v", 256<<10)
 		var uploads atomic.Int64
-		ps.responseTimeRemaining.Store(int64(callTimeout))
+		ps.neverSilent.Store(true)
 		ps.onRequest.Store(new(func(req mux.Request) {
 			if req.Op == protocol.OpLinearWrite && len(req.Body) > len(value) {
 				uploads.Add(1)

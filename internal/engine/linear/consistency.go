@@ -7,6 +7,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 // ConsistencyOf returns the consistency level with which the cluster uses a
@@ -24,8 +25,7 @@ func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consi
 // queryPeers asks the healthy members for the consistency level of a cache. It
 // returns one of the members that reported each level.
 func (s *Engine) queryPeers(ctx context.Context, cache string) map[protocol.Consistency]ring.Member {
-	ctx, cancel := context.WithTimeout(ctx, consistencyCheckTimeout)
-	defer cancel()
+	req := mux.Request{Op: protocol.OpConsistency, Body: []byte(cache)}
 	found := make(map[protocol.Consistency]ring.Member)
 	var mu sync.Mutex
 	var wg sync.WaitGroup
@@ -34,7 +34,7 @@ func (s *Engine) queryPeers(ctx context.Context, cache string) map[protocol.Cons
 			continue
 		}
 		wg.Go(func() {
-			reply, err := s.Peers.Call(ctx, m, mux.Request{Op: protocol.OpConsistency, Body: []byte(cache)}, nil)
+			reply, err := s.Peers.Call(ctx, m, req, peer.Wait{Limit: consistencyCheckTimeout})
 			if err != nil || reply.Code != protocol.ReplyOK {
 				return
 			}

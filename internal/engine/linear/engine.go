@@ -101,9 +101,7 @@ func (s *Engine) start() *Caches {
 		return l
 	}
 	l := New(s.Local, Config{
-		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
-			return s.Peers.Call(ctx, to, req, nil)
-		},
+		Call:          s.Peers.Call,
 		Capacity:      s.Memory.StoreBytes,
 		CacheLimit:    s.limitOf,
 		OnUsageChange: s.Memory.AddOverhead,
@@ -111,9 +109,8 @@ func (s *Engine) start() *Caches {
 		Healthy:       s.Peers.Healthy,
 		HedgeDelay:    s.Peers.TimeUntilHedge,
 
-		ResponseTimeRemaining: s.Peers.ResponseTimeRemaining,
-		AvailableBytes:        s.Store.Bytes,
-		AvailableEvictions:    s.availableEvictions,
+		AvailableBytes:     s.Store.Bytes,
+		AvailableEvictions: s.availableEvictions,
 		OnInvalidate: func(n protocol.CacheKey) {
 			if f := s.registrationOf(n.Cache); f != nil {
 				f.Invalidate(n.Key)

@@ -70,7 +70,7 @@ func (s *Engine) callAnyMember(
 				continue
 			}
 			req := mux.Request{Op: protocol.OpLinearSnapshot, Body: body}
-			reply, callErr := s.Peers.Call(ctx, m.Member, req, nil)
+			reply, callErr := s.Peers.Call(ctx, m.Member, req, peer.Wait{})
 			switch {
 			case peer.IsGone(callErr):
 				// A member that has exited has no data to contribute.

@@ -24,6 +24,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/local"
 )
 
@@ -48,16 +49,12 @@ const (
 // Config holds the dependencies and settings of [Caches].
 type Config struct {
 	// Call sends a request to a member and returns its reply.
-	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
+	Call func(ctx context.Context, to ring.Member, req mux.Request, wait peer.Wait) (mux.Reply, error)
 	// Healthy reports whether a member is believed to be responsive.
 	Healthy func(ring.Member) bool
 	// HedgeDelay returns how much longer to wait before hedging a request that
 	// was sent to m at the given time. It returns 0 if the response is overdue.
 	HedgeDelay func(m ring.Member, asked time.Time) time.Duration
-	// ResponseTimeRemaining is called before a request is sent to m. The returned
-	// function computes how much longer to wait for the response; see
-	// peer.Pool.ResponseTimeRemaining.
-	ResponseTimeRemaining func(m ring.Member, timeout time.Duration) func() time.Duration
 	// Capacity returns the byte limit for all caches together.
 	Capacity func() int64
 	// CacheLimit returns the byte limit for one cache, or 0 if only Capacity
@@ -105,7 +102,8 @@ type Caches struct {
 	usage   sync.Map // maps cache names to *Usage
 	commits commitQueue
 
-	abandoned fence.Table
+	abandoned     fence.Table
+	expiredValues sync.Map // maps operation IDs to values; see servePeerWrite
 
 	synced     atomic.Pointer[placement] // latest placement in which all shards were synced
 	attempted  atomic.Pointer[placement] // like synced, but ignoring unavailable shards

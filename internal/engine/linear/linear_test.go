@@ -24,6 +24,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/grouptest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
@@ -45,8 +46,8 @@ type testCluster struct {
 	onRequest atomic.Pointer[func(mux.Request)]
 	// hedgeDelay, if set, overrides the default hedge delay of 5 ms.
 	hedgeDelay atomic.Pointer[func(asked time.Time) time.Duration]
-	// responseTimeRemaining, if positive, simulates members that keep sending data.
-	responseTimeRemaining atomic.Int64
+	// neverSilent makes members keep sending data while they delay their responses.
+	neverSilent atomic.Bool
 }
 
 // random returns the Caches of a random live member.
@@ -74,7 +75,13 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 	}
 	cs.OnCreate = func(m *grouptest.Member) {
 		l := New(m.Member, Config{
-			Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
+			Call: func(ctx context.Context, to ring.Member, req mux.Request, wait peer.Wait) (mux.Reply, error) {
+				timeout := wait.Silence
+				if cs.neverSilent.Load() {
+					timeout = wait.Limit
+				}
+				ctx, cancel := context.WithTimeout(ctx, timeout)
+				defer cancel()
 				if onRequest := cs.onRequest.Load(); onRequest != nil {
 					(*onRequest)(req)
 				}
@@ -88,9 +95,6 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 					return (*overdue)(asked)
 				}
 				return max(5*time.Millisecond-time.Since(asked), 0)
-			},
-			ResponseTimeRemaining: func(ring.Member, time.Duration) func() time.Duration {
-				return func() time.Duration { return time.Duration(cs.responseTimeRemaining.Load()) }
 			},
 			Capacity:           func() int64 { return 1 << 20 },
 			CacheLimit:         func(string) int64 { return 0 },

@@ -31,7 +31,7 @@ var (
 // may be the primary from then on. The entry then stays pending until
 // [Caches.committedEntry] completes the write.
 func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry) error {
-	acked, backoff := make(map[uint64]bool), minBackoff
+	acked, backoff := make(map[uint64]bool), task.Backoff{Min: minBackoff, Max: maxBackoff}
 	for ctx.Err() == nil {
 		changed := l.Group.Changed()
 		p := l.placement.Load()
@@ -43,7 +43,7 @@ func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry
 		})
 		if len(missing) == 0 {
 			if !l.Group.HasLease() {
-				backoff = waitBackoff(ctx, changed, backoff)
+				task.SleepOr(ctx, task.Jitter(backoff.Next()), changed)
 				continue
 			}
 			if l.commit(sh, p, e) {
@@ -60,7 +60,7 @@ func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry
 		}
 		if len(newAcks) < len(missing) {
 			l.Group.Renew()
-			backoff = waitBackoff(ctx, changed, backoff)
+			task.SleepOr(ctx, task.Jitter(backoff.Next()), changed)
 		}
 	}
 	return ctx.Err()
@@ -135,29 +135,18 @@ func (l *Caches) sendToReplicas(
 	return acked, full
 }
 
-// call sends a request to a member. Error replies are returned as errors.
-//
-// call waits callTimeout for the response. It then keeps waiting while the member
-// is sending data or is reached through a relay, up to Config.Timeout in total,
-// because a retry on a slow link would be no faster. A new placement or the loss
-// of the quorum ends this extra wait. Both timeouts grow by one microsecond per
-// byte of body.
+// call sends a request to a member. Error replies are returned as errors. A member
+// that is slow but not silent gets up to Config.Timeout, because a retry would be no
+// faster, unless a new epoch begins or the quorum is lost.
 func (l *Caches) call(ctx context.Context, to ring.Member, op uint8, body []byte) (mux.Reply, error) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	p, sendTime := l.placement.Load(), time.Duration(len(body))*time.Microsecond
-	deadline, remaining := time.Now().Add(sendTime+l.Timeout), l.ResponseTimeRemaining(to, callTimeout)
-	timer := peer.NewIdleTimer(sendTime+callTimeout, func() time.Duration {
-		if l.placement.Load() != p || l.Group.QuorumLost() {
-			return 0
-		}
-		return min(remaining(), time.Until(deadline))
-	}, func() { cancel(context.DeadlineExceeded) })
-	defer timer.Stop()
-
-	reply, err := l.Call(ctx, to, mux.Request{Op: op, Body: body})
+	p := l.placement.Load()
+	reply, err := l.Call(ctx, to, mux.Request{Op: op, Body: body}, peer.Wait{
+		Silence:  callTimeout,
+		Limit:    l.Timeout,
+		Obsolete: func() bool { return l.epochOf(l.placement.Load()) != l.epochOf(p) || l.Group.QuorumLost() },
+	})
 	switch {
-	case err != nil && context.Cause(ctx) == context.DeadlineExceeded:
+	case peer.GaveUp(err):
 		err = fmt.Errorf("no response from %s: %w", to, context.DeadlineExceeded)
 	case err == nil && reply.Code != protocol.ReplyOK:
 		err = protocol.ErrorFromReply(reply.Code, reply.Body)
@@ -189,19 +178,4 @@ func fromWire(e protocol.LinearEntry, now time.Duration) *entry {
 		stored.expires = now + e.TTL
 	}
 	return stored
-}
-
-// waitBackoff sleeps for about the given duration and returns the next, longer
-// backoff. It returns early if the channel is closed or ctx is done. The
-// backoff grows because hundreds of writes may be retrying against a dead
-// member until the group removes that member.
-func waitBackoff(ctx context.Context, changed <-chan struct{}, limit time.Duration) (next time.Duration) {
-	timer := time.NewTimer(task.Jitter(limit))
-	defer timer.Stop()
-	select {
-	case <-changed:
-	case <-timer.C:
-	case <-ctx.Done():
-	}
-	return min(2*limit, max(limit, maxBackoff))
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 // A primary remembers an operation for operationTTL. If a duplicate request
@@ -35,10 +36,26 @@ var errRequestExpired = errors.New("write request expired before it reached the 
 // which that reading was received.
 type clockReading struct{ remote, local time.Duration }
 
-// isRequestExpired reports whether a write request from a peer is too old to
-// execute. Large values get the same extra transmission time as in Caches.call.
-func (l *Caches) isRequestExpired(q *protocol.LinearWrite) bool {
-	return l.Clock.Elapsed()-q.Sent > maxRequestAge+time.Duration(len(q.Value))*time.Microsecond
+// servePeerWrite serves a write request from a peer, unless the request is too old.
+//
+// A large request can expire in transit, and sending it again would take just as
+// long. The primary therefore keeps its value for a moment, and treats a poll from
+// the sender as a new request with that value.
+func (l *Caches) servePeerWrite(ctx context.Context, q *protocol.LinearWrite) protocol.Response {
+	if q.Poll {
+		if value, ok := l.expiredValues.LoadAndDelete(q.OpID); ok {
+			q.Poll, q.Value = false, value.([]byte)
+		}
+	}
+	a := protocol.Response{Kind: protocol.ResponseExpired, Clock: l.Clock.Elapsed()}
+	if a.Clock-q.Sent <= maxRequestAge {
+		a = l.serveWrite(ctx, q)
+	}
+	if op := q.OpID; a.Kind == protocol.ResponseExpired && peer.IsBulk(len(q.Value)) {
+		l.expiredValues.Store(op, q.Value)
+		time.AfterFunc(l.Timeouts.Attempt, func() { l.expiredValues.Delete(op) })
+	}
+	return a
 }
 
 // maxDrift returns how far two members' measurements of a duration may differ.
@@ -57,6 +74,7 @@ type requestAge struct {
 func (l *Caches) sendWrite(
 	ctx context.Context, p *placement, to ring.Member, q *protocol.LinearWrite, first *requestAge,
 ) (a protocol.Response, err error) {
+	original := q
 	for range 2 {
 		now := l.Clock.Elapsed()
 		q.Sent, q.Age = 0, 0
@@ -78,11 +96,24 @@ func (l *Caches) sendWrite(
 			}
 			a, err = l.callForResponse(ctx, to, protocol.OpLinearWrite, q.Append(nil))
 		}
+		if err == nil && a.Kind == protocol.ResponseAbsent && q != original {
+			break // The primary has already dropped the value.
+		}
 		if err != nil || a.Kind != protocol.ResponseExpired {
 			return a, err
 		}
 		first.sent = q.Age != 0 // A rejected first request was not executed.
 		p.clocks.Store(to.Incarnation, clockReading{a.Clock, l.Clock.Elapsed()})
+		if to.Incarnation != l.Incarnation && peer.IsBulk(len(q.Value)) {
+			q = pollFor(q)
+		}
 	}
 	return protocol.Response{}, errRequestExpired
+}
+
+// pollFor returns a request that asks for the outcome of q, without its value.
+func pollFor(q *protocol.LinearWrite) *protocol.LinearWrite {
+	poll := *q
+	poll.Poll, poll.Value = true, nil
+	return &poll
 }

@@ -258,7 +258,7 @@ func (l *Caches) scanAllShards(
 		before := len(remaining)
 		remaining = l.scanShards(ctx, q, remaining, handle)
 		if len(remaining) == before {
-			waitBackoff(ctx, changed, minBackoff)
+			task.SleepOr(ctx, task.Jitter(minBackoff), changed)
 		} else {
 			start = l.Clock.Elapsed()
 		}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/mux"
 )
@@ -25,10 +26,7 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 		var q protocol.LinearWrite
 		if q, err = protocol.ReadLinearWrite(req.Body); err == nil {
 			q.Value = slices.Clone(q.Value) // The value outlives the request buffer.
-			a := protocol.Response{Kind: protocol.ResponseExpired, Clock: l.Clock.Elapsed()}
-			if !l.isRequestExpired(&q) {
-				a = l.serveWrite(ctx, &q)
-			}
+			a := l.servePeerWrite(ctx, &q)
 			body = a.Append(nil)
 		}
 	case protocol.OpReplicate:
@@ -121,7 +119,7 @@ func (l *Caches) awaitEpoch(ctx context.Context, epoch uint64) {
 			return
 		}
 		l.Group.Renew()
-		waitBackoff(ctx, changed, progressInterval/2)
+		task.SleepOr(ctx, task.Jitter(progressInterval/2), changed)
 	}
 }
 

@@ -44,7 +44,7 @@ func (l *Caches) runTransfers(ctx context.Context) {
 			if syncing == 0 {
 				backoff = unavailableRetryInterval
 			}
-			waitBackoff(ctx, l.Group.Changed(), backoff)
+			task.SleepOr(ctx, task.Jitter(backoff), l.Group.Changed())
 		}
 	}
 }

@@ -22,6 +22,34 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
+// FindMany is like Find, but reads several keys and sends one request to each
+// owner. The results are in the same order as keys.
+func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
+	o.policy = firstPolicy(ctx, o)
+	start, tagEpoch := rd.local.Clock.Elapsed(), rd.store.Tags.Epoch()
+	results := rd.findMany(ctx, ns, keys, o)
+	now := rd.local.Clock.Elapsed()
+	var stale []int
+	var staleKeys []string
+	for i := range results {
+		results[i].TagEpoch = tagEpoch
+		if r := &results[i]; r.isStale(o, now) {
+			stale, staleKeys = append(stale, i), append(staleKeys, keys[i])
+		} else if r.Entry.Meta.IsDue(now) {
+			rd.refresher.add(ns, keys[i])
+		}
+	}
+	if len(stale) == 0 {
+		return results
+	}
+	waitCtx, cancel := withStaleTimeout(ctx, ns, &o, now-start)
+	defer cancel()
+	for k, r := range rd.findMany(waitCtx, ns, staleKeys, o) {
+		results[stale[k]] = rd.orFallback(ctx, ns, staleKeys[k], r, results[stale[k]])
+	}
+	return results
+}
+
 // findMany performs one step of FindMany, with the policy in o. Keys that a batch
 // request did not resolve are retried individually.
 func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
@@ -299,14 +327,9 @@ func (rd *Reader) fetchBatchOnce(
 	}
 	body := get.Append(make([]byte, 0, size+len(ns.Name)+16))
 	ns.Count.PeerLoads.Add(int64(len(indexes)))
-	// The request has no fixed timeout. An owner that has to load keys sends a
-	// progress reply immediately, so the request is cancelled only if the owner
-	// sends nothing.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(rd.lifetimeCtx(ns, load), cancel)()
-	monitor := rd.peers.Watch(owner, func(*peer.Watch) { cancel() })
-	defer monitor.Stop()
 	timer := loadTimer{limit: ns.LoadTimeout()}
 	defer timer.stop()
 	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{
@@ -317,17 +340,16 @@ func (rd *Reader) fetchBatchOnce(
 		Keys:  len(indexes),
 	})
 	req := mux.Request{Op: protocol.OpGetMany, Body: body, Scratch: b.arena.takeBuffer()}
-	sent := time.Now()
-	reply, err := rd.peers.Call(ctx, owner, req, func(progress mux.Reply) {
-		monitor.Stop()
+	sent, wait := time.Now(), rd.wait()
+	wait.OnProgress = func(progress mux.Reply) {
 		if load && progress.Code == protocol.ProgressLoading {
 			timer.loadStarted(0, rd.peers.LiveConn(owner), progress.Code)
 		} else if load && progress.Code == protocol.ProgressDelegate {
 			rd.loadDelegated(delegatedRequest{ctx, sent, owner, ns, get.Keys, b.policy.Intent}, progress.Body)
 		}
-	})
+	}
+	reply, err := rd.peers.Call(ctx, owner, req, wait)
 	endSpan(err)
-	monitor.Stop()
 	if err != nil || reply.Code != protocol.ReplyOK {
 		ns.Count.PeerErrors.Add(int64(len(indexes)))
 		timer.loadFailed(0)

@@ -23,6 +23,12 @@ type response struct {
 	index int
 }
 
+// wasHeldBack reports whether the request could not be sent, for a reason that is more
+// useful to the caller than the error of its context.
+func (a *response) wasHeldBack() bool {
+	return errors.Is(a.err, mux.ErrNotSent) && errors.Is(a.err, protocol.ErrUnavailable)
+}
+
 // A hedgedRead requests one key from a list of members. If a member takes
 // longer than usual, the request is also sent to the next member, and the first
 // useful response wins (Dean and Barroso, "The Tail at Scale", 2013). It is not
@@ -35,19 +41,16 @@ type hedgedRead struct {
 	policy protocol.ReadPolicy
 	// forwarded is set if this node is an owner forwarding a peer's request.
 	// The receiving member does not forward the request again.
-	forwarded bool
-	members   []ring.Member // candidates, in the order they are tried
-	responses chan response
-	progress  chan progressReply
-	// timedOut receives a member's liveness monitor when that member times out.
-	timedOut chan *peer.Watch
-	// monitor detects a timeout of the member that was tried last.
-	monitor     *peer.Watch
-	outstanding int  // number of requests awaiting a response
-	next        int  // index of the next member to fail over to
-	nextHedge   int  // index of the next member to send a hedge to
-	retries     int  // number of retries after connection errors
-	redirected  bool // whether a not-owner redirect was followed
+	forwarded   bool
+	members     []ring.Member // candidates, in the order they are tried
+	responses   chan response
+	progress    chan progressReply
+	stalled     chan int // receives the index of a member that has stalled
+	outstanding int      // number of requests awaiting a response
+	next        int      // index of the next member to fail over to
+	nextHedge   int      // index of the next member to send a hedge to
+	retries     int      // number of retries after connection errors
+	redirected  bool     // whether a not-owner redirect was followed
 
 	sent      time.Time // time the first request was sent
 	calls     []memberCall
@@ -99,9 +102,8 @@ type progressReply struct {
 //
 // When a member is slower than usual, readHedged sends a hedge to the next
 // member, subject to the hedge rate limit. A hedge only reads stored entries
-// and never starts a load. When the member is much slower than usual, the rate
-// limit is ignored. When the member times out, the read fails over to the next
-// member.
+// and never starts a load. When the member stalls, the rate limit is ignored. When
+// the member is silent, the read fails over to the next member.
 func (rd *Reader) readHedged(
 	ctx context.Context, s *query, forwarded bool, members []ring.Member, first *firstAttempt,
 ) (r Result) {
@@ -118,7 +120,7 @@ func (rd *Reader) readHedged(
 		forwarded: forwarded,
 		responses: make(chan response, 4*protocol.MaxReplicationFactor),
 		progress:  make(chan progressReply, 4),
-		timedOut:  make(chan *peer.Watch, 4*protocol.MaxReplicationFactor),
+		stalled:   make(chan int, 1),
 		sent:      time.Now(),
 	}
 	defer func() {
@@ -137,70 +139,39 @@ func (rd *Reader) readHedged(
 	}
 	q.addMembers(members)
 	q.start(ctx, first)
-	hedgeDelay, unresponsiveAfter := q.delays()
-	elapsed := time.Since(q.sent)
-	hedge := time.NewTimer(hedgeDelay - elapsed)
+	if q.outstanding == 0 {
+		return Result{Err: noOwnerError(ctx), Spent: q.loadTimer.spent}
+	}
+	hedge := time.NewTimer(rd.peers.HedgeDelay(q.members[0]) - time.Since(q.sent))
 	defer hedge.Stop()
-	unresponsive := time.NewTimer(unresponsiveAfter - elapsed)
-	defer unresponsive.Stop()
-	var recheck <-chan struct{}
-	q.monitorLatest()
-	defer func() { q.monitor.Stop() }()
 	for q.outstanding > 0 {
 		select {
 		case a := <-q.responses:
 			q.outstanding--
-			before := q.next
 			if a.err != nil && a.mode != protocol.GetLookup {
 				q.loadTimer.loadFailed(a.index)
 			}
 			if r, final := q.handleResponse(ctx, a); final {
 				return r
 			}
-			// Restart the liveness monitor only after a failover. Otherwise a
-			// slow load could time out:
-			//
-			//  1. A hedge is sent.
-			//  2. The first member reports that it is loading, which stops the
-			//     monitor.
-			//  3. The response to the hedge arrives and restarts the monitor.
-			if q.next > before {
-				q.monitorLatest()
-			}
 		case t := <-q.progress:
+			hedge.Stop() // A member is working on the request.
 			q.markProgress(t.index)
-			// A member is working on the request, so there is no need to hedge
-			// or time out.
-			hedge.Stop()
-			unresponsive.Stop()
-			recheck = nil
-			q.monitor.Stop()
 			q.noteLoad(t, s.shard)
 			if t.reply.Code == protocol.ProgressDelegate {
 				q.loadDelegated(ctx, t)
 			}
 		case <-hedge.C:
-			q.maybeHedge(ctx)
-		case <-unresponsive.C:
-			recheck = q.checkUnresponsive(ctx)
-		case <-recheck:
-			recheck = q.checkUnresponsive(ctx)
-		case w := <-q.timedOut:
-			if w != q.monitor {
-				// Ignore the timeout of a member that the read has already failed
-				// over from.
-				continue
+			if q.nextHedge < len(q.members) && rd.peers.MayHedge(q.members[0]) {
+				q.sendHedge(ctx)
 			}
-			if q.next == len(q.members) {
-				return Result{Err: noOwnerError(ctx), Spent: q.loadTimer.spent}
+		case index := <-q.stalled:
+			if q.nextHedge == q.next {
+				q.sendHedge(ctx)
 			}
-			for _, m := range q.members[q.next:] {
-				// Probe the remaining members now, to fail sooner if they are
-				// also unreachable.
-				rd.peers.CheckLink(m)
+			if q.mode == protocol.GetLoad {
+				rd.peers.CheckLink(q.members[index]) // A load may need a relay.
 			}
-			q.sendNext(ctx)
-			q.monitorLatest()
 		case <-q.loadTimer.expired():
 			return loadTimedOut(q.members[q.loadTimer.member].Name)
 		case <-ctx.Done():
@@ -223,18 +194,13 @@ func noOwnerError(ctx context.Context) error {
 // already sent to one of the members, start takes over that attempt instead.
 func (q *hedgedRead) start(ctx context.Context, first *firstAttempt) {
 	index := -1
-	if first != nil && first.peer != nil {
-		index = slices.IndexFunc(q.members, func(m ring.Member) bool {
-			return m.Incarnation == first.peer.Incarnation
-		})
+	if first != nil {
+		index = slices.IndexFunc(q.members, func(m ring.Member) bool { return m.Incarnation == first.owner })
 	}
 	if index < 0 {
-		first.abandon(q.rd)
-		q.sendNext(ctx)
-		if q.next > 0 {
-			if r := q.rd.peers.Find(q.members[0].Incarnation); r != nil && r.IsStalled() {
-				q.sendHedge(ctx)
-			}
+		first.abandon()
+		if q.sendNext(ctx); q.next > 0 && q.rd.peers.IsStalled(q.members[0]) {
+			q.sendHedge(ctx)
 		}
 		return
 	}
@@ -245,30 +211,25 @@ func (q *hedgedRead) start(ctx context.Context, first *firstAttempt) {
 	c := q.members[index]
 	q.members = slices.Insert(slices.Delete(q.members, index, index+1), 0, c)
 	q.next, q.nextHedge = 1, 1
-	if first.pending.IsZero() {
+	if first.rest == nil {
 		q.outstanding++
 		q.responses <- response{first.reply, first.err, q.mode, 0}
 		return
 	}
-	q.sent = first.pending.StartTime()
+	q.sent = first.sent
 	q.adopt(ctx, 0, q.mode, first)
 }
 
 // adopt waits in the background for the response to a first attempt that is
 // still in flight.
 func (q *hedgedRead) adopt(ctx context.Context, index int, mode uint8, first *firstAttempt) {
-	q.spawn(ctx, index, mode, func(
-		ctx context.Context, onProgress func(mux.Reply),
-	) (got peer.GetResult, err error) {
-		defer q.rd.peers.Release(first.peer)
-		defer func() { first.endSpan(err) }()
-		reply, err := first.pending.Wait(ctx, onProgress)
-		q.rd.peers.CountResult(ctx, first.peer, err)
-		if err != nil {
-			return peer.GetResult{}, err
+	q.spawn(ctx, index, mode, func(ctx context.Context, wait peer.Wait) (got peer.GetResult, err error) {
+		reply, err := first.rest(ctx, wait)
+		if err == nil {
+			got, err = q.rd.peers.DecodeGetResult(first.owner, &reply)
 		}
-		q.rd.peers.ObserveReply(first.peer, protocol.OpGet, &reply)
-		return q.rd.readGetReply(ctx, first.peer, first.get, &reply, onProgress)
+		first.endSpan(err)
+		return got, err
 	})
 }
 
@@ -277,13 +238,8 @@ func (q *hedgedRead) adopt(ctx context.Context, index int, mode uint8, first *fi
 // rate limit has been reached, this second request is delayed until the replica
 // either responds or is considered stalled.
 func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *firstAttempt) {
-	r := first.peer
-	_, unresponsiveAfter := r.Health.Timeouts()
-	remaining := unresponsiveAfter - time.Since(first.pending.StartTime())
 	q.adopt(ctx, index, protocol.GetLookup, first)
-	if r.Health.MayHedge() {
-		q.rd.peers.Hedges.Add(1)
-	} else {
+	if remaining := q.rd.peers.TimeUntilHedge(q.members[index], first.sent); remaining > 0 {
 		timer := time.NewTimer(remaining)
 		defer timer.Stop()
 		select {
@@ -293,7 +249,6 @@ func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *fir
 				return
 			}
 		case <-timer.C:
-			r.CheckStalled(first.pending.StartTime())
 		case <-ctx.Done():
 			return
 		}
@@ -301,66 +256,6 @@ func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *fir
 	q.sent = time.Now()
 	q.sendNext(ctx)
 	q.nextHedge = len(q.members)
-}
-
-// delays returns how long to wait for the first member before sending a hedge,
-// and before checking whether the member is unresponsive.
-func (q *hedgedRead) delays() (hedgeDelay, unresponsive time.Duration) {
-	if q.next == 0 {
-		return q.rd.local.Timeouts.SilenceTimeout, q.rd.local.Timeouts.SilenceTimeout
-	}
-	if r := q.rd.peers.Find(q.members[0].Incarnation); r != nil {
-		return r.Health.Timeouts()
-	}
-	return peer.DefaultHedgeDelay, peer.MinStallTimeout
-}
-
-// maybeHedge sends a hedge to the next member, if there is one and the hedge
-// rate limit allows it.
-func (q *hedgedRead) maybeHedge(ctx context.Context) {
-	r := q.rd.peers.Find(q.members[0].Incarnation)
-	if r == nil || q.nextHedge == len(q.members) {
-		return
-	}
-	if r.Health.MayHedge() {
-		q.rd.peers.Hedges.Add(1)
-		q.sendHedge(ctx)
-	}
-}
-
-// checkUnresponsive sends a hedge, regardless of the rate limit, if no data at
-// all has arrived from the first member since the request was sent. If it is
-// too early to decide, it returns a channel that is closed when the check
-// should be repeated.
-func (q *hedgedRead) checkUnresponsive(ctx context.Context) (recheck <-chan struct{}) {
-	r := q.rd.peers.Find(q.members[0].Incarnation)
-	if r == nil {
-		return nil
-	}
-	unresponsive, recheck := r.CheckStalled(q.sent)
-	if unresponsive && q.nextHedge == q.next {
-		q.sendHedge(ctx)
-	}
-	if unresponsive && q.mode == protocol.GetLoad {
-		// Find out early whether the member is reachable through a relay.
-		q.rd.peers.ForceCheckLink(q.members[0], r)
-	}
-	return recheck
-}
-
-// monitorLatest stops the current liveness monitor and starts a new monitor for
-// the member that was tried last.
-func (q *hedgedRead) monitorLatest() {
-	q.monitor.Stop()
-	if q.next == 0 {
-		return // no request has been sent
-	}
-	q.monitor = q.rd.peers.Watch(q.members[q.next-1], func(w *peer.Watch) {
-		select {
-		case q.timedOut <- w:
-		default: // The channel has capacity for one timeout per member.
-		}
-	})
 }
 
 // shouldRetry reports whether a failed load request should be sent to the same
@@ -378,7 +273,7 @@ func (q *hedgedRead) shouldRetry(ctx context.Context, a response) bool {
 		!errors.As(a.err, &call) ||
 		peer.IsGone(a.err) ||
 		errors.Is(a.err, peer.ErrRefusedButAlive) ||
-		q.rd.peers.IsUnresponsive(m) {
+		q.rd.peers.IsSilent(m) {
 		return false
 	}
 	_, isMember := q.rd.local.View.Load().Find(m.Incarnation)
@@ -392,11 +287,11 @@ const maxRetries = 8
 func (q *hedgedRead) retry(ctx context.Context, index int) {
 	q.retries++
 	m, first := q.members[index], q.retries == 1
-	q.spawn(ctx, index, q.mode, func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error) {
+	q.spawn(ctx, index, q.mode, func(ctx context.Context, wait peer.Wait) (peer.GetResult, error) {
 		if !first {
 			task.Sleep(ctx, peer.DialBackoff)
 		}
-		return q.rd.peers.CallGet(ctx, m, q.ns, q.request(q.mode), onProgress)
+		return q.rd.peers.CallGet(ctx, m, q.ns, q.request(q.mode), wait)
 	})
 }
 
@@ -439,9 +334,9 @@ func (q *hedgedRead) send(ctx context.Context, index int, mode uint8) {
 	// the wire it is replaced by GetStored, because the response is returned to
 	// the caller and must therefore come from an owner.
 	wireMode := max(mode, protocol.GetStored)
-	q.spawn(ctx, index, mode, func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error) {
+	q.spawn(ctx, index, mode, func(ctx context.Context, wait peer.Wait) (peer.GetResult, error) {
 		q.ns.Count.PeerLoads.Add(1)
-		return q.rd.peers.CallGet(ctx, m, q.ns, q.request(wireMode), onProgress)
+		return q.rd.peers.CallGet(ctx, m, q.ns, q.request(wireMode), wait)
 	})
 }
 
@@ -451,12 +346,15 @@ func (q *hedgedRead) spawn(
 	ctx context.Context,
 	index int,
 	mode uint8,
-	run func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error),
+	run func(ctx context.Context, wait peer.Wait) (peer.GetResult, error),
 ) {
 	request, cancel := task.Detached(ctx)
-	var onProgress func(mux.Reply)
+	wait := q.rd.wait()
+	if len(q.calls) == 0 {
+		wait.OnStall = func() { q.stalled <- index }
+	}
 	if mode != protocol.GetLookup {
-		onProgress = func(r mux.Reply) {
+		wait.OnProgress = func(r mux.Reply) {
 			select {
 			case q.progress <- progressReply{index, r}:
 			default:
@@ -467,7 +365,7 @@ func (q *hedgedRead) spawn(
 	q.calls = append(q.calls, memberCall{index: index, cancel: cancel})
 	if !q.rd.local.Go(func(context.Context) {
 		defer cancel()
-		got, err := run(request, onProgress)
+		got, err := run(request, wait)
 		if err != nil && ctx.Err() == nil {
 			q.ns.Count.PeerErrors.Add(1)
 		}
@@ -493,9 +391,7 @@ func (q *hedgedRead) markProgress(index int) {
 // finish.
 func (q *hedgedRead) cancelCalls(ctx context.Context) {
 	for _, a := range q.calls {
-		r := q.rd.peers.Find(q.members[a.index].Incarnation)
-		if ctx.Err() != nil || a.sawProgress || r == nil ||
-			r.IsStalled() && r.Limiter.InFlight() > peer.ReservedCallsPerPeer {
+		if ctx.Err() != nil || a.sawProgress || q.rd.peers.IsBacklogged(q.members[a.index]) {
 			a.cancel()
 		} else {
 			time.AfterFunc(lateResponseGrace, a.cancel)
@@ -507,10 +403,12 @@ func (q *hedgedRead) cancelCalls(ctx context.Context) {
 // returns the error for the caller. This is ctx.Err(), unless a request could
 // not be sent and has a more specific error.
 func (q *hedgedRead) cancellationError(ctx context.Context) error {
-	q.cancelCalls(ctx)
+	if !task.DeadlinePassed(ctx) { // Otherwise the requests end with the same deadline.
+		q.cancelCalls(ctx)
+	}
 	cause := ctx.Err()
 	for ; q.outstanding > 0; q.outstanding-- {
-		if a := <-q.responses; errors.Is(a.err, mux.ErrNotSent) && errors.Is(a.err, protocol.ErrUnavailable) {
+		if a := <-q.responses; a.wasHeldBack() {
 			cause = a.err
 		}
 	}
@@ -528,6 +426,8 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, 
 			return Result{Err: context.DeadlineExceeded}, true
 		}
 		return Result{Err: remoteErr}, true
+	case a.wasHeldBack() && task.DeadlinePassed(ctx):
+		return Result{Err: a.err}, true
 	case peer.IsTooLarge(a.err):
 		// Every other owner would return the same error.
 		return Result{Err: peer.PermanentError(q.members[a.index], a.err)}, true
@@ -539,6 +439,14 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, 
 		// Also retry this member, since no other member should load the key.
 		q.sendHedge(ctx)
 		q.send(ctx, a.index, a.mode)
+	case errors.Is(a.err, peer.ErrSilent) && a.mode != protocol.GetLookup && a.index == q.next-1:
+		if q.next == len(q.members) {
+			return Result{Err: noOwnerError(ctx), Spent: q.loadTimer.spent}, true
+		}
+		for _, m := range q.members[q.next:] {
+			q.rd.peers.CheckLink(m) // The read fails sooner if m is unreachable too.
+		}
+		q.sendNext(ctx)
 	case q.shouldRetry(ctx, a):
 		// The member may still be reachable through a relay.
 		q.rd.peers.CheckLink(q.members[a.index])

@@ -51,27 +51,31 @@ func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 }
 
 // Connecting takes several round trips, which on a high-latency link exceeds
-// the silence timeout. The owners must not be considered unresponsive during
-// that time.
+// the silence timeout. The owners must not be considered unresponsive during that
+// time, and a check of the link must not abort the dial.
 func TestDistantOwnersDoNotTimeOutWhileConnecting(t *testing.T) {
 	long.Medium(t)
-	for _, delay := range []time.Duration{20, 40, 60, 80} {
+	for _, delay := range []time.Duration{20, 40, 60, 80, 100} {
 		for _, secure := range []bool{false, true} {
-			t.Run(fmt.Sprintf("%d ms away, TLS %v", delay, secure), func(t *testing.T) {
-				clustertest.Bubble(t, func(t *testing.T) { requireNoTimeout(t, delay*time.Millisecond, secure) })
-			})
+			for _, checked := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%d ms away, TLS %v, link check %v", delay, secure, checked), func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
+						requireNoTimeout(t, delay*time.Millisecond, secure, checked)
+					})
+				})
+			}
 		}
 	}
 }
 
-func requireNoTimeout(t *testing.T, delay time.Duration, secure bool) {
+func requireNoTimeout(t *testing.T, delay time.Duration, secure, checked bool) {
 	src, ca := new(clustertest.Source), clustertest.NewAuthority(t)
 	c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 		if secure {
 			cfg.TLS = ca.OneWay(t, clustertest.HostOf(t, cfg))
 		}
 	})
-	all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, DisableNearLeases: true})
+	all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 	key := clustertest.KeyOf(c, 0, 1)
 	require.NoError(t, all[0].Set(t.Context(), key, "stored"))
 	c.Network.DelayAll(delay)
@@ -84,6 +88,9 @@ func requireNoTimeout(t *testing.T, delay time.Duration, secure bool) {
 	} {
 		for i := range 2 {
 			c.Network.Reset(c.Host(i), c.Host(2))
+			if checked { // Any call that is in flight during the reset can start a check.
+				clustertest.InternalsOf(c.Nodes[2]).Peers.CheckLink(clustertest.InternalsOf(c.Nodes[i]).Local.Self())
+			}
 		}
 		time.Sleep(delay)
 		v, err := get()

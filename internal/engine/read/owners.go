@@ -41,9 +41,9 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 		!v.Owns(rd.local.Incarnation, s.shard) && !needsPrimary(s.policy) {
 		if index := rd.peers.Pick(v, ownerIndexes); index > 0 {
 			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored, false)
-			if r, final := first.result(); final && (r.Found || r.Err != nil) {
+			if r, final := first.result(); final && r.Found {
 				return r
-			} else if !first.pending.IsZero() {
+			} else if first.rest != nil {
 				first.toReplica = true
 				return rd.continueRead(ctx, new(s), v.Owners(s.shard), first)
 			}
@@ -98,10 +98,8 @@ func (rd *Reader) lookupOnMembers(
 	for i, m := range members {
 		if m.Incarnation != rd.local.Incarnation {
 			wg.Go(func() {
-				ctx, onProgress, end := peer.WithResponseTimeout(ctx, rd.local.Timeouts.SilenceTimeout)
-				defer end()
 				get := protocol.Get{Mode: protocol.GetLookup, Key: s.key}
-				replies[i], errs[i] = rd.shards.FetchEntry(ctx, m, s.ns, get, onProgress)
+				replies[i], errs[i] = rd.shards.FetchEntry(ctx, m, s.ns, get)
 			})
 		} else if replies[i].Entry, replies[i].Found = rd.store.Peek(s.ns, s.key); !replies[i].Found {
 			replies[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write
@@ -171,149 +169,76 @@ func (rd *Reader) isKnownAbsent(s *query) bool {
 // Most reads need no other request. If it fails or is slow, a hedgedRead takes
 // over.
 type firstAttempt struct {
-	peer      *peer.Peer     // target of the request, or nil if none was sent
-	toReplica bool           // whether this is a lookup on a replica
-	pending   mux.Pending    // non-zero if the request is still in flight
-	get       protocol.Get   // body of the pending request
+	owner     uint64 // incarnation of the target, or 0 if no request was sent
+	toReplica bool   // whether this is a lookup on a replica
+	sent      time.Time
 	reply     peer.GetResult // response to a completed request
 	err       error          // error from a completed request
-	rejected  error          // error that prevented sending the request
-	endSpan   func(error)    // ends the trace span of a pending request
+	rest      peer.Response  // completes the request if it is still in flight
+	endSpan   func(error)    // ends the trace span of a request in flight
 }
 
-// requestBuffers pools the buffers for encoding requests. The connection copies
-// the request body, so a buffer can be reused as soon as Try returns.
+// requestBuffers pools the buffers for encoding requests.
 var requestBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
 // tryOwner sends a request to the owner with the given index in the routing
 // table, and waits for up to the hedge delay. It sends nothing if the owner is
-// this node or is not connected.
+// this node or is not ready.
 func (rd *Reader) tryOwner(
 	ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8, lease bool,
 ) (o firstAttempt) {
 	m := v.Current.Member(int(owner))
-	if m.Incarnation == rd.local.Incarnation {
+	if m.Incarnation == rd.local.Incarnation || !rd.peers.IsReady(m) {
 		return o
 	}
-	r, conn := rd.peers.Connected(m.Incarnation)
-	if conn == nil {
-		return o
-	}
-	if err := rd.peers.Acquire(ctx, r, protocol.OpGet); err != nil {
-		if err != peer.ErrQueueRejected {
-			o.rejected = err
-		}
-		return o
-	}
-	o.peer = r
 	g := protocol.Get{
 		Mode: mode, CanLoad: mode == protocol.GetLoad && s.ns.CanLoad(), Lease: lease,
 		Policy: s.policy, Cache: s.ns.Name, Key: s.key,
 	}
-	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{
-		Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1,
-	})
+	ctx, o.endSpan = rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1})
+	o.owner, o.sent = m.Incarnation, time.Now()
 	s.ns.Count.PeerLoads.Add(1)
-	r.Health.Reads.Add(1)
-	// Large values travel on the bulk connection. This function requests only
-	// stored entries on that connection, because it cannot handle the progress
-	// replies of a load.
-	lookupLarge := func() {
-		if !needsPrimary(s.policy) {
-			stored := protocol.Get{Mode: protocol.GetStored, Lease: lease, Policy: s.policy, Cache: g.Cache, Key: g.Key}
-			o.reply, o.err = rd.fetchBulk(ctx, r, stored, nil)
-			rd.peers.CountResult(ctx, r, o.err)
-		}
-	}
-	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) {
-		lookupLarge() // On a miss, the regular request below loads the key.
-	}
-	if o.err == nil && !o.reply.Found {
+	hash, reply := ring.Hash(s.ns.Keyspace, s.key), mux.Reply{Code: protocol.ReplyBulk}
+	if !rd.peers.ExpectsLarge(m, hash) {
 		buffer := requestBuffers.Get().(*[]byte)
-		reply, pending, err := conn.Try(ctx, rd.getRequest(ctx, buffer, &g, v.Digest), r.Health.HedgeDelay())
+		*buffer = g.Append((*buffer)[:0])
+		req := mux.Request{Op: protocol.OpGet, Body: *buffer}
+		if reply, o.rest = rd.peers.Try(ctx, m, req, rd.peers.HedgeDelay(m)); o.rest != nil {
+			return o // o.rest keeps the buffer.
+		}
 		requestBuffers.Put(buffer)
-		if !pending.IsZero() {
-			return firstAttempt{peer: r, pending: pending, get: g, endSpan: endSpan}
-		}
-		rd.peers.CountResult(ctx, r, err)
-		if o.err = err; err == nil {
-			rd.peers.ObserveReply(r, protocol.OpGet, &reply)
-			if reply.Code != protocol.ReplyBulk {
-				o.reply, o.err = rd.peers.DecodeGetResult(r.Incarnation, &reply)
-			} else if lookupLarge(); o.err == nil && !o.reply.Found {
-				o = firstAttempt{} // The large entry is not usable, so start a hedged read.
-			}
-		}
 	}
-	rd.peers.Release(r)
-	if o.err != nil && ctx.Err() == nil {
+	if reply.Code != protocol.ReplyBulk {
+		o.reply, o.err = rd.peers.DecodeGetResult(m.Incarnation, &reply)
+	} else if !needsPrimary(s.policy) {
+		// Ask only for the stored entry, because a load needs a hedgedRead.
+		g.Mode, g.CanLoad = protocol.GetStored, false
+		o.reply, o.err = rd.peers.GetLarge(ctx, m, g, hash)
+	}
+	if o.endSpan(o.err); o.err != nil && ctx.Err() == nil {
 		s.ns.Count.PeerErrors.Add(1)
 	}
-	endSpan(o.err)
+	if reply.Code == protocol.ReplyBulk && o.err == nil && !o.reply.Found {
+		return firstAttempt{}
+	}
 	return o
-}
-
-// getRequest encodes g into buffer and returns a request whose body aliases
-// buffer.
-func (rd *Reader) getRequest(
-	ctx context.Context, buffer *[]byte, g *protocol.Get, digest uint64,
-) mux.Request {
-	*buffer = g.Append((*buffer)[:0])
-	req := mux.Request{Op: protocol.OpGet, Body: *buffer}
-	req.Fields.Clock, req.Fields.Digest = rd.local.HLC.Read(), digest
-	req.Fields.Chain, req.Fields.Trace = peer.ChainFromContext(ctx).Encode(), rd.local.InjectTrace(ctx)
-	return req
-}
-
-// readGetReply decodes a reply to OpGet. If the value is too large for the
-// regular connection, it fetches the value over the bulk connection.
-// onProgress, if not nil, receives the progress replies of that transfer.
-func (rd *Reader) readGetReply(
-	ctx context.Context, r *peer.Peer, g protocol.Get, reply *mux.Reply, onProgress func(mux.Reply),
-) (peer.GetResult, error) {
-	if reply.Code != protocol.ReplyBulk {
-		return rd.peers.DecodeGetResult(r.Incarnation, reply)
-	}
-	return rd.fetchBulk(ctx, r, g, onProgress)
-}
-
-// fetchBulk requests a key over the peer's bulk connection, which is used for
-// large values.
-func (rd *Reader) fetchBulk(
-	ctx context.Context, r *peer.Peer, g protocol.Get, onProgress func(mux.Reply),
-) (got peer.GetResult, err error) {
-	defer func() { r.RecordSize(ring.Hash(ring.Keyspace(g.Cache), g.Key), len(got.Entry.Value)) }()
-	req := mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}
-	rd.peers.SetRequestFields(ctx, &req)
-	large, err := rd.peers.CallBulk(ctx, r, req, onProgress)
-	if err != nil {
-		return peer.GetResult{}, err
-	}
-	return rd.peers.DecodeGetResult(r.Incarnation, &large)
 }
 
 // result returns the result of the attempt. final is false if the read must
 // continue with further requests.
 func (o *firstAttempt) result() (r Result, final bool) {
-	switch {
-	case o.rejected != nil:
-		return Result{Err: o.rejected}, true
-	case o.peer == nil || !o.pending.IsZero() || o.err != nil || o.reply.NotOwner != nil:
+	if o.owner == 0 || o.rest != nil || o.err != nil || o.reply.NotOwner != nil {
 		return Result{}, false
-	case o.reply.Found:
-		return resultOfReply(&o.reply), true
-	default:
-		return Result{}, true
 	}
+	if o.reply.Found {
+		r = resultOfReply(&o.reply)
+	}
+	return r, true
 }
 
 // abandon cancels the request if it is still in flight. o may be nil.
-func (o *firstAttempt) abandon(rd *Reader) {
-	if o != nil && !o.pending.IsZero() {
-		ended, cancel := context.WithCancel(context.Background())
-		cancel()
-		_, err := o.pending.Wait(ended, nil)
-		o.endSpan(err)
-		rd.peers.Release(o.peer)
+func (o *firstAttempt) abandon() {
+	if o != nil && o.rest != nil {
+		o.endSpan(o.rest.Cancel())
 	}
 }

@@ -123,6 +123,33 @@ func (rd *Reader) lifetimeCtx(ns *store.Namespace, load bool) context.Context {
 	return rd.local.Ctx
 }
 
+// wait returns how long a read waits for an owner. The caller's context is the overall
+// limit. A read goes on without a silent owner, at the risk of a second load of the key.
+func (rd *Reader) wait() peer.Wait { return peer.Wait{Silence: rd.local.Timeouts.SilenceTimeout} }
+
+// Find reads a key for a caller in this process. spent is how long the call has
+// already waited for loads. A stale value takes a second step; see stale.go.
+func (rd *Reader) Find(
+	ctx context.Context, ns *store.Namespace, key string, o Options, spent time.Duration,
+) Result {
+	o.policy = firstPolicy(ctx, o)
+	tagEpoch := rd.store.Tags.Epoch()
+	r := rd.find(ctx, ns, key, o, spent)
+	if r.Entry.Meta == nil {
+		return r
+	}
+	r.TagEpoch = tagEpoch
+	switch now := rd.local.Clock.Elapsed(); {
+	case r.isStale(o, now):
+		waitCtx, cancel := withStaleTimeout(ctx, ns, &o, 0)
+		defer cancel()
+		return rd.orFallback(ctx, ns, key, rd.find(waitCtx, ns, key, o, spent), r)
+	case r.Entry.Meta.IsDue(now):
+		rd.refresher.add(ns, key)
+	}
+	return r
+}
+
 // find performs one step of Find, with the policy in o.
 //
 // find tries the local store, then the owners, then the pending owners. If no

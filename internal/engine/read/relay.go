@@ -51,7 +51,7 @@ func (rd *Reader) readWithRelay(
 func (rd *Reader) forwardToPrecedingOwners(ctx context.Context, s *query, preceding []ring.Member) Result {
 	since := rd.local.Clock.Elapsed() - rd.peers.UnreachableTTL()
 	preceding = slices.DeleteFunc(preceding, func(m ring.Member) bool {
-		return rd.peers.IsUnresponsive(m) &&
+		return rd.peers.IsSilent(m) &&
 			!rd.peers.AwaitReachable(ctx, []ring.Member{m}, since, rd.local.Timeouts.Failure)
 	})
 	return rd.readWithRelay(ctx, s, true, preceding, nil)

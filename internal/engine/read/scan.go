@@ -316,13 +316,9 @@ func (rd *Reader) scanMember(
 		s := rd.scanLocal(ns, q)
 		return s, rd.store.CheckOpen()
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	monitor := rd.peers.Watch(m, func(*peer.Watch) { cancel() })
-	defer monitor.Stop()
 	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "scan", Cache: ns.Name, Peer: m.Name})
 	req := mux.Request{Op: protocol.OpScan, Body: q.Append(nil)}
-	reply, err := rd.peers.Call(ctx, m, req, func(mux.Reply) { monitor.Stop() })
+	reply, err := rd.peers.Call(ctx, m, req, rd.wait())
 	endSpan(err)
 	switch {
 	case err == nil && reply.Code != protocol.ReplyOK:

@@ -27,57 +27,6 @@ import (
 // never part of a failure that several callers share. A call that starts after a
 // Delete cannot receive the deleted value.
 
-// Find reads a key for a caller in this process. spent is how long the call has
-// already waited for loads.
-func (rd *Reader) Find(
-	ctx context.Context, ns *store.Namespace, key string, o Options, spent time.Duration,
-) Result {
-	o.policy = firstPolicy(ctx, o)
-	tagEpoch := rd.store.Tags.Epoch()
-	r := rd.find(ctx, ns, key, o, spent)
-	if r.Entry.Meta == nil {
-		return r
-	}
-	r.TagEpoch = tagEpoch
-	switch now := rd.local.Clock.Elapsed(); {
-	case r.isStale(o, now):
-		waitCtx, cancel := withStaleTimeout(ctx, ns, &o, 0)
-		defer cancel()
-		return rd.orFallback(ctx, ns, key, rd.find(waitCtx, ns, key, o, spent), r)
-	case r.Entry.Meta.IsDue(now):
-		rd.refresher.add(ns, key)
-	}
-	return r
-}
-
-// FindMany is like Find, but reads several keys and sends one request to each
-// owner. The results are in the same order as keys.
-func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
-	o.policy = firstPolicy(ctx, o)
-	start, tagEpoch := rd.local.Clock.Elapsed(), rd.store.Tags.Epoch()
-	results := rd.findMany(ctx, ns, keys, o)
-	now := rd.local.Clock.Elapsed()
-	var stale []int
-	var staleKeys []string
-	for i := range results {
-		results[i].TagEpoch = tagEpoch
-		if r := &results[i]; r.isStale(o, now) {
-			stale, staleKeys = append(stale, i), append(staleKeys, keys[i])
-		} else if r.Entry.Meta.IsDue(now) {
-			rd.refresher.add(ns, keys[i])
-		}
-	}
-	if len(stale) == 0 {
-		return results
-	}
-	waitCtx, cancel := withStaleTimeout(ctx, ns, &o, now-start)
-	defer cancel()
-	for k, r := range rd.findMany(waitCtx, ns, staleKeys, o) {
-		results[stale[k]] = rd.orFallback(ctx, ns, staleKeys[k], r, results[stale[k]])
-	}
-	return results
-}
-
 // firstPolicy returns the policy for the first step of a read. A loader never
 // gets a fallback, because its own result would be cached as fresh.
 func firstPolicy(ctx context.Context, o Options) protocol.ReadPolicy {

@@ -11,6 +11,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -96,12 +97,13 @@ func (h *AccessReporter) send(start func(call func(context.Context))) {
 		start(func(ctx context.Context) {
 			if renewals != nil {
 				req := mux.Request{Op: protocol.OpRenewals, Body: renewals}
-				s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Attempt, m, req)
+				s.peers.Call(ctx, m, req, peer.Wait{Limit: s.local.Timeouts.Attempt})
 			}
-			ctx, cancel := context.WithTimeout(ctx, accessReportInterval)
-			defer cancel()
 			for part := range slices.Chunk(reads, 8*maxReportedHashes) {
-				s.peers.Call(ctx, m, mux.Request{Op: protocol.OpHotKeys, Body: part}, nil)
+				req := mux.Request{Op: protocol.OpHotKeys, Body: part}
+				if _, err := s.peers.Call(ctx, m, req, peer.Wait{Limit: accessReportInterval}); err != nil {
+					return
+				}
 			}
 		})
 	}

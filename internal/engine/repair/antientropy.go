@@ -11,6 +11,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -175,7 +176,8 @@ func (c *antiEntropy) compare(ctx context.Context, k comparison, acked *[ring.Sh
 		for i := range part {
 			part[i].Cleared = c.shards.store.ClearDigest(part[i].Shard)
 		}
-		verdicts, _, err := c.shards.peers.CallCompare(ctx, k.To, true, part)
+		wait := peer.Wait{Limit: c.shards.local.Timeouts.Failover}
+		verdicts, _, err := c.shards.peers.CallCompare(ctx, k.To, true, part, wait)
 		if err != nil {
 			return
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -132,7 +133,7 @@ func (s *Shards) offerEvictions(
 			break
 		}
 		req := mux.Request{Op: protocol.OpEvicted, Body: body}
-		reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Attempt, m, req)
+		reply, err := s.peers.Call(ctx, m, req, peer.Wait{Limit: s.local.Timeouts.Attempt})
 		if err != nil || reply.Code != protocol.ReplyOK || len(reply.Body) != len(offered) {
 			return slices.Concat(rest, offered, batch)
 		}

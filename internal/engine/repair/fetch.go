@@ -129,7 +129,7 @@ func (s *Shards) compareWith(
 		for i, shard := range part {
 			vectors[i] = s.shardVector(shard)
 		}
-		verdicts, tagSeq, err := s.peers.CallCompare(ctx, m, false, vectors)
+		verdicts, tagSeq, err := s.peers.CallCompare(ctx, m, false, vectors, peer.Wait{Limit: s.local.Timeouts.Failover})
 		if err != nil || s.CatchUpTags(ctx, m, tagSeq) != nil {
 			break
 		}
@@ -230,7 +230,7 @@ func (s *Shards) fetchPage(
 	q := protocol.Sync{Rejoins: s.local.Rejoins.Load(), Shards: requested, After: after, Hot: hot}
 	req := mux.Request{Op: protocol.OpSync, Body: q.Append(nil)}
 	tagEpoch := s.ShareTagWatermarks(ctx, source)
-	reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, source, req)
+	reply, err := s.peers.Call(ctx, source, req, peer.Wait{Limit: syncTimeout})
 	if err != nil {
 		return p, err
 	}

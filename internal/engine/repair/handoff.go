@@ -33,12 +33,12 @@ const handoffTimeout = 30 * time.Second
 //     neither has copied it.
 func (s *Shards) Handoff(ctx context.Context) error {
 	limit := handoffTimeout + peer.MaxTransferTime(int(s.store.Bytes()))
-	ctx, cancel := peer.WithProgressTimeout(ctx, handoffTimeout, limit, s.outgoingProgress)
+	ctx, cancel := task.WithProgressTimeout(ctx, handoffTimeout, limit, s.outgoingProgress)
 	defer cancel()
 	// takenOverAt is when all members first reported being synced, or 0 if they
 	// have not yet.
 	var takenOverAt time.Duration
-	for backoff := minSyncBackoff; ; backoff = min(2*backoff, maxSyncBackoff) {
+	for backoff := (task.Backoff{Min: minSyncBackoff, Max: maxSyncBackoff}); ; backoff.Sleep(ctx) {
 		v := s.local.View.Load()
 		members := s.peers.Members()
 		tables, errs := make([]uint64, len(members)), make([]error, len(members))
@@ -58,7 +58,6 @@ func (s *Shards) Handoff(ctx context.Context) error {
 		if same && s.local.View.Load().Digest == v.Digest || now-takenOverAt > s.local.Timeouts.Convergence {
 			return nil
 		}
-		task.Sleep(ctx, backoff)
 	}
 }
 
@@ -77,13 +76,7 @@ func (s *Shards) outgoingProgress() int64 {
 // IncomingProgress returns a counter that increases while this node is copying
 // shards from its peers.
 func (s *Shards) IncomingProgress() int64 {
-	moved := s.traffic.received.Load()
-	for _, r := range s.peers.All() {
-		if conn := r.Bulk.Live.Load(); conn != nil {
-			moved += conn.Stats().BytesIn
-		}
-	}
-	return moved
+	return s.traffic.received.Load() + s.peers.BulkReceived()
 }
 
 // awaitTakeover waits until m has synced all shards that it will own. It
@@ -93,9 +86,8 @@ func (s *Shards) awaitTakeover(ctx context.Context, m ring.Member) (table uint64
 		if _, alive := s.local.View.Load().Find(m.Incarnation); !alive {
 			return 0, nil
 		}
-		attempt, cancel := context.WithTimeout(ctx, syncTimeout)
-		reply, err := s.peers.Call(attempt, m, mux.Request{Op: protocol.OpAwaitHandoff}, nil)
-		cancel()
+		req := mux.Request{Op: protocol.OpAwaitHandoff}
+		reply, err := s.peers.Call(ctx, m, req, peer.Wait{Limit: syncTimeout})
 		switch {
 		case err == nil && reply.Code == protocol.ReplyOK:
 			table, err = protocol.ReadDigest(reply.Body)

@@ -8,7 +8,6 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
-	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -17,7 +16,8 @@ import (
 // syncing, by fetching the key from the other owners. Even an entry that has
 // already been transferred may be stale, because its source may not have been
 // forwarding writes to this node yet. ReadRepair reports whether the shard is
-// synced or all owners responded.
+// synced or all owners responded. If an owner is silent, the entry may be stale,
+// as in a partition.
 //
 // After a process pause, ReadRepair retries until each owner has responded or
 // left the view, or the rejoin timeout expires.
@@ -83,16 +83,14 @@ func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string
 func (s *Shards) recoverKeyFrom(
 	ctx context.Context, m ring.Member, ns *store.Namespace, key string,
 ) (held, retry bool) {
-	ctx, onProgress, end := peer.WithResponseTimeout(ctx, s.local.Timeouts.SilenceTimeout)
-	defer end()
 	before := s.store.CurrentVersion(ns, key)
 	vectors := []protocol.ShardVector{s.shardVector(ring.ShardOf(ns.Keyspace, key))}
-	verdicts, _, err := s.peers.CallCompare(ctx, m, false, vectors)
+	verdicts, _, err := s.peers.CallCompare(ctx, m, false, vectors, s.peers.Brief())
 	const unusable = protocol.ResponderBehind | protocol.NotReplica | protocol.RequesterUnknown
 	if err != nil || verdicts[0].Flags&unusable != 0 {
 		return false, false
 	}
-	got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: protocol.GetLookup, Key: key}, onProgress)
+	got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: protocol.GetLookup, Key: key})
 	if err != nil || !got.Found {
 		return false, false
 	}
@@ -103,6 +101,9 @@ func (s *Shards) recoverKeyFrom(
 // FindBeforeLoad is like FetchIfSyncing, but for a key that this node is about
 // to load. Even if the shard is synced, it also queries the members that were
 // recently the key's primary, and waits for any load that they have in flight.
+//
+// It goes on without a silent member. That weakens only the promise of one load per
+// key: the member may be loading the key too.
 func (s *Shards) FindBeforeLoad(
 	ctx context.Context, ns *store.Namespace, key string,
 ) (e protocol.Entry, ok bool) {
@@ -209,9 +210,7 @@ func (s *Shards) copyFromEach(
 	for i, m := range members {
 		if all || s.peers.Healthy(m) {
 			wg.Go(func() {
-				ctx, onProgress, end := peer.WithResponseTimeout(ctx, s.local.Timeouts.SilenceTimeout)
-				defer end()
-				copies[i] = s.copyFrom(ctx, m, ns, key, mode, onProgress)
+				copies[i] = s.copyFrom(ctx, m, ns, key, mode)
 			})
 		}
 	}
@@ -234,20 +233,12 @@ type copyResult struct {
 
 // copyFrom fetches key from m and stores the entry if it is newer than the
 // local one. It retries after connection errors, which are expected after a
-// process pause. onProgress receives the progress replies that precede a large
-// response.
-func (s *Shards) copyFrom(
-	ctx context.Context,
-	m ring.Member,
-	ns *store.Namespace,
-	key string,
-	mode uint8,
-	onProgress func(mux.Reply),
-) copyResult {
+// process pause.
+func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8) copyResult {
 	var accepted *protocol.Entry
 	shard := ring.ShardOf(ns.Keyspace, key)
-	for ctx.Err() == nil {
-		got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: mode, Key: key}, onProgress)
+	for start := s.local.Clock.Elapsed(); ctx.Err() == nil; {
+		got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: mode, Key: key})
 		if err == nil && got.Found {
 			if _, applied, _ := s.store.Apply(ns, key, got.Entry, store.FromPeer); applied {
 				s.untracked.add(shard, m.Incarnation)
@@ -264,14 +255,13 @@ func (s *Shards) copyFrom(
 		if err == nil || peer.IsGone(err) {
 			return copyResult{responded: true, held: got.Found, watermark: got.Watermark, applied: accepted}
 		}
-		if mode == protocol.GetBeforeLoad {
-			// Do not retry, because the request may already have waited a long
-			// time for a load.
-			return copyResult{}
-		}
 		if peer.IsPermanent(err) {
 			// An entry that is too large to fetch is treated as evicted.
 			return copyResult{responded: peer.IsTooLarge(err)}
+		}
+		// A request before a load is not retried, because it may already have waited long.
+		if mode == protocol.GetBeforeLoad || s.local.Clock.Elapsed()-start >= s.local.Timeouts.SilenceTimeout {
+			break
 		}
 		task.Sleep(ctx, peer.MinBusyBackoff)
 	}
@@ -282,12 +272,12 @@ func (s *Shards) copyFrom(
 // node may have missed deletions of tags, so FetchEntry also brings their tag
 // tables together.
 func (s *Shards) FetchEntry(
-	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get, onProgress func(mux.Reply),
+	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get,
 ) (peer.GetResult, error) {
 	for {
 		before := s.store.Tags.Epoch()
 		shared := s.ShareTagWatermarks(ctx, m)
-		got, err := s.peers.CallGet(ctx, m, ns, g, onProgress)
+		got, err := s.peers.CallGet(ctx, m, ns, g, s.peers.Brief())
 		if err == nil {
 			err = s.CatchUpTags(ctx, m, got.TagSeq)
 		}

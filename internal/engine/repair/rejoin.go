@@ -163,7 +163,7 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 func (s *Shards) checkAgreement(
 	ctx context.Context, v *cluster.View, agreeing map[uint64]bool, searched bool,
 ) (others, agreed bool) {
-	ctx, cancel := s.local.Lag.WithTimeout(ctx, s.local.Timeouts.SilenceTimeout)
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var unknown []ring.Member
 	for _, m := range v.Members {
@@ -172,7 +172,7 @@ func (s *Shards) checkAgreement(
 		}
 	}
 	unresolved := len(unknown) // members that have neither agreed nor gone
-	s.peers.CompareDigests(ctx, unknown, v.Digest, func(m ring.Member, same bool, err error) {
+	s.peers.CompareDigests(ctx, unknown, v.Digest, s.peers.Brief(), func(m ring.Member, same bool, err error) {
 		switch {
 		case same:
 			agreeing[m.Incarnation] = true

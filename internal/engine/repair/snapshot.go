@@ -84,7 +84,7 @@ func (s *Shards) SendRestore(
 		return s.Restore(q)
 	}
 	req := mux.Request{Op: protocol.OpRestore, Body: q.Append(nil)}
-	reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, m, req)
+	reply, err := s.peers.Call(ctx, m, req, peer.Wait{Limit: syncTimeout})
 	switch {
 	case err != nil:
 		return protocol.RestoreResponse{}, err
@@ -319,7 +319,7 @@ func (s *Shards) CopyPage(
 		}
 	} else {
 		req := mux.Request{Op: protocol.OpSnapshot, Body: q.Append(nil)}
-		reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, m, req)
+		reply, err := s.peers.Call(ctx, m, req, peer.Wait{Limit: syncTimeout})
 		switch {
 		case err != nil:
 			return p, false, err

@@ -97,7 +97,11 @@ func (s *Shards) CatchUpTags(ctx context.Context, m ring.Member, seq uint64) err
 	}
 	after := s.tags.mergedFrom(m.Incarnation)
 	for more := after < seq; more; {
-		page, err := s.FetchTagPage(ctx, m, protocol.SyncTags{After: after, Digest: s.store.Tags.Digest()})
+		if s.peers.IsSilent(m) {
+			return peer.ErrSilent // The callers that wait for their turn must not time out one by one.
+		}
+		q := protocol.SyncTags{After: after, Digest: s.store.Tags.Digest()}
+		page, err := s.FetchTagPage(ctx, m, q, s.peers.Brief())
 		if err != nil {
 			return err
 		}
@@ -126,13 +130,15 @@ func (s *Shards) applyTagPage(from uint64, page *protocol.TagPage) (complete boo
 }
 
 // FetchTagPage returns a page of the tag table of m, which may be this node.
-func (s *Shards) FetchTagPage(ctx context.Context, m ring.Member, q protocol.SyncTags) (protocol.TagPage, error) {
+func (s *Shards) FetchTagPage(
+	ctx context.Context, m ring.Member, q protocol.SyncTags, wait peer.Wait,
+) (protocol.TagPage, error) {
 	if m.Incarnation == s.local.Incarnation {
 		page, _ := s.store.Tags.Changes(q)
 		return page, nil
 	}
 	req := mux.Request{Op: protocol.OpSyncTags, Body: q.Encode()}
-	reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Delivery, m, req)
+	reply, err := s.peers.Call(ctx, m, req, wait)
 	switch {
 	case err != nil:
 		return protocol.TagPage{}, err

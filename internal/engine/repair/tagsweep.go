@@ -142,7 +142,7 @@ func (s *Shards) pushTags(ctx context.Context, v *cluster.View, m ring.Member, s
 
 func (s *Shards) pushTagPage(ctx context.Context, m ring.Member, page *protocol.TagPage) (mux.Reply, error) {
 	req := mux.Request{Op: protocol.OpPushTags, Body: page.Encode()}
-	reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Delivery, m, req)
+	reply, err := s.peers.Call(ctx, m, req, s.peers.Brief())
 	if err == nil && reply.Code != protocol.ReplyOK {
 		err = peer.ReplyError(reply)
 	}

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/shard"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -48,23 +49,13 @@ func (s *Shards) sources(shard int) (sources []ring.Member) {
 // run is the main loop of a sync worker. It retries incomplete passes with
 // exponential backoff, and returns when ctx ends.
 func (s *Shards) run(ctx context.Context, r *syncWorker) {
-	backoff := minSyncBackoff
-	for {
+	for backoff := (task.Backoff{Min: minSyncBackoff, Max: maxSyncBackoff}); ctx.Err() == nil; {
 		delay := time.Hour
-		if s.syncOnce(ctx, r) {
-			backoff = minSyncBackoff
-		} else {
-			delay, backoff = backoff, min(2*backoff, maxSyncBackoff)
+		if !s.syncOnce(ctx, r) {
+			delay = backoff.Next()
 		}
-		timer := time.NewTimer(delay)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
-			return
-		case <-r.wake:
-			timer.Stop()
-			backoff = minSyncBackoff
-		case <-timer.C:
+		if task.SleepOr(ctx, delay, r.wake) {
+			backoff.Reset()
 		}
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/fence"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -32,15 +31,14 @@ func (wr *Writer) abandon(
 	ttl = max(ttl, wr.local.Timeouts.SilenceTimeout)
 	req := mux.Request{Op: protocol.OpAbort, Body: protocol.EncodeAttempts(ops)}
 	a := &fence.Abandoned{Cache: ns.Name, Keys: keys, TTL: ttl, Abort: func(ctx context.Context) error {
-		for backoff := peer.MinBusyBackoff; ; backoff = min(2*backoff, peer.MaxBusyBackoff) {
-			reply, err := wr.peers.Call(ctx, owner, req, nil)
+		for backoff := peer.BusyBackoff(); ; {
+			reply, err := wr.peers.Call(ctx, owner, req, peer.Wait{})
 			switch {
 			case err == nil && reply.Code == protocol.ReplyOK, peer.IsGone(err):
 				return nil
 			case wr.local.Ctx.Err() != nil:
 				return protocol.ErrClosed
-			}
-			if task.Sleep(ctx, backoff); ctx.Err() != nil {
+			case !backoff.Sleep(ctx):
 				return ctx.Err()
 			}
 		}

@@ -159,7 +159,7 @@ func (wr *Writer) sendClear(
 	op, until := newOperationID(), wr.peers.DeadlineOn(owner, time.Until(deadline))
 	attempt, end := wr.local.Trace(attempt, tracing.Span{Op: "clear", Cache: ns.Name, Peer: owner.Name})
 	body := protocol.EncodeClear(op, ns.Name, until, shards)
-	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: body}, nil)
+	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: body}, peer.Wait{})
 	end(err)
 	var call *mux.CallError
 	if errors.As(err, &call) && call.Sent {

@@ -379,9 +379,8 @@ func (wr *Writer) prepareAt(ctx context.Context, m ring.Member, body []byte, ver
 		if _, alive := wr.local.View.Load().Find(m.Incarnation); !alive {
 			return nil
 		}
-		attempt, cancel := context.WithTimeout(ctx, prepareTimeout)
-		reply, err := wr.peers.Call(attempt, m, mux.Request{Op: protocol.OpPrepare, Body: body}, nil)
-		cancel()
+		req := mux.Request{Op: protocol.OpPrepare, Body: body}
+		reply, err := wr.peers.Call(ctx, m, req, peer.Wait{Limit: prepareTimeout})
 		switch {
 		case err == nil && reply.Code == protocol.ReplyOK:
 			return nil

@@ -8,6 +8,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 // The coordinator gives each write a deadline. After the deadline, the primary
@@ -72,7 +73,7 @@ func (wr *Writer) requestExtension(
 // op is the operation ID of the first write in the request.
 func (wr *Writer) extendDeadline(ctx context.Context, owner ring.Member, op, until uint64) {
 	req := mux.Request{Op: protocol.OpExtendDeadline, Body: protocol.EncodeExtendDeadline(op, until)}
-	wr.peers.Call(ctx, owner, req, nil)
+	wr.peers.Call(ctx, owner, req, peer.Wait{})
 }
 
 // ServeExtendDeadline handles OpExtendDeadline. It passes the new deadline to

@@ -8,6 +8,7 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -119,7 +120,7 @@ func (f *fillQueue) send(ctx context.Context, items []Item, d *delivery) {
 // deliver makes one attempt to send d, and returns the items that the owner
 // rejected. It returns nil if the request fails.
 func (f *fillQueue) deliver(ctx context.Context, d *delivery) []Rejection {
-	reply, err := f.r.sendOnce(ctx, d)
+	reply, err := f.r.sendOnce(ctx, d, peer.Wait{Limit: f.r.local.Timeouts.Delivery})
 	if err != nil || reply.Code != protocol.ReplyOK {
 		return nil
 	}

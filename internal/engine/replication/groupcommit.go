@@ -136,8 +136,8 @@ func (gc *groupCommit) try(ctx context.Context, s *writeCall) (mux.Reply, peer.R
 		}
 	default:
 	}
-	return mux.Reply{}, func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) {
-		if !g.wait(ctx, onProgress) {
+	return mux.Reply{}, func(ctx context.Context, wait peer.Wait) (mux.Reply, error) {
+		if !g.wait(ctx, wait.OnProgress) {
 			g.abandon(s)
 			return mux.Reply{}, &mux.CallError{Sent: true, Err: ctx.Err()}
 		}
@@ -158,7 +158,7 @@ func (gc *groupCommit) laneOf(ctx context.Context, s *writeCall) (key laneKey, o
 	if s.size() > maxSharedCall || peer.ChainFromContext(ctx) != nil {
 		return key, false
 	}
-	if _, conn := gc.peers.Connected(s.owner.Incarnation); conn == nil {
+	if !gc.peers.IsReady(s.owner) {
 		// A relayed request may need a deadline extension, which is granted per call.
 		return key, false
 	}
@@ -292,11 +292,11 @@ func (gc *groupCommit) send(g *writeGroup) {
 		close(g.tried)
 		defer context.AfterFunc(gc.local.Ctx, g.cancel)()
 		noteProgress := sync.OnceFunc(func() { close(g.progress) })
-		g.reply, g.err = rest(ctx, func(r mux.Reply) {
+		g.reply, g.err = rest(ctx, peer.Wait{OnProgress: func(r mux.Reply) {
 			if r.Code == protocol.ProgressLoading {
 				noteProgress()
 			}
-		})
+		}})
 	}
 	if g.err == nil {
 		if outcomes, err := protocol.ReadOutcomes(g.reply.Code, g.reply.Body, merger.Count()); err == nil {

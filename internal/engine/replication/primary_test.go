@@ -45,7 +45,7 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 			Clock:    clock.NewSystem(),
 		},
 	)
-	member.Pauses.Init(member.Clock, time.Hour, func(time.Duration) {})
+	member.Pauses.Init(member.Clock, time.Hour, func(time.Duration, bool) {})
 	held := store.New(store.Options{
 		Self:         member.Incarnation,
 		MaxBytes:     1 << 20,

@@ -68,8 +68,10 @@ func (wr *Writer) queryAttempts(ctx context.Context, ns *store.Namespace, unknow
 }
 
 // queryAttemptsFrom asks one replica for the versions that it has recorded for
-// writes, and adopts those versions. It uses a short timeout, because the
-// replica may be the unresponsive owner that caused the failover.
+// writes, and adopts those versions. It goes on without a silent replica, which is
+// usually the owner that caused the failover. That weakens the promise that a
+// write is applied once: if only this replica has applied the write, it gets a
+// second version.
 func (wr *Writer) queryAttemptsFrom(
 	ctx context.Context, from ring.Member, ns *store.Namespace, writes []*Write,
 ) {
@@ -78,7 +80,7 @@ func (wr *Writer) queryAttemptsFrom(
 		ids[i] = w.OpID
 	}
 	req := mux.Request{Op: protocol.OpAttempts, Body: protocol.EncodeAttempts(ids)}
-	reply, err := wr.peers.CallWithIdleTimeout(ctx, wr.local.Timeouts.SilenceTimeout, from, req)
+	reply, err := wr.peers.Call(ctx, from, req, wr.peers.Brief())
 	if err != nil || reply.Code != protocol.ReplyOK {
 		return
 	}

@@ -170,8 +170,10 @@ type delivery struct {
 	detached atomic.Bool
 	// grace is how long attempts continue after the caller has stopped waiting.
 	grace time.Duration
-	// stalled is true if the request has made no progress for SilenceTimeout.
-	stalled bool
+	// skipped is closed when the caller should stop waiting for a previous owner that is
+	// silent. Members with an old view may then read a stale value from that owner until
+	// a retry succeeds. It is nil for other targets, and is set by start.
+	skipped chan struct{}
 	// cancel stops the delivery. It is set by start.
 	cancel context.CancelFunc
 	// done is closed when the delivery has finished. It is set by start.
@@ -243,7 +245,7 @@ func (r *Replicator) newDelivery(
 	d.large = peer.IsBulk(len(d.body) + len(d.tail))
 	for _, i := range indexes {
 		d.maxTimestamp = max(d.maxTimestamp, items[i].Entry.Order.Latest())
-		if d.large {
+		if len(d.body)+len(d.tail) > mux.MaxUnpacedBody { // A comparison could overtake the request.
 			d.shards = append(d.shards, ring.ShardOf(items[i].Namespace.Keyspace, items[i].Key))
 		}
 	}
@@ -265,13 +267,11 @@ func (r *Replicator) deliver(ctx context.Context, deliveries []*delivery, outcom
 		r.start(d)
 		defer d.detach()
 	}
-	if len(deliveries) == 0 {
-		return
-	}
-	stallTimer := time.NewTimer(r.local.Timeouts.SilenceTimeout)
-	defer stallTimer.Stop()
 	for _, d := range deliveries {
-		if !r.await(ctx, d, stallTimer, func() time.Duration { return r.markStalled(deliveries) }) {
+		select {
+		case <-d.done:
+		case <-ctx.Done():
+		case <-d.skipped:
 			continue
 		}
 		select {
@@ -328,59 +328,13 @@ func (r *Replicator) tryInline(ctx context.Context, d *delivery) (applied bool) 
 	return false
 }
 
-// await waits until d finishes or ctx ends, and returns true. It returns false
-// early if d has stalled and its target is only a previous owner, whose
-// acknowledgement is not required. Whenever stallTimer fires, await calls
-// checkStalled and resets the timer to the returned duration.
-func (r *Replicator) await(
-	ctx context.Context, d *delivery, stallTimer *time.Timer, checkStalled func() time.Duration,
-) bool {
-	for {
-		select {
-		case <-d.done:
-			return true
-		default:
-		}
-		if d.stalled && d.to.PreviousOwner {
-			return false
-		}
-		select {
-		case <-d.done:
-			return true
-		case <-ctx.Done():
-			return true
-		case <-stallTimer.C:
-			stallTimer.Reset(checkStalled())
-		}
-	}
-}
-
-// markStalled marks the deliveries that have made no progress for
-// SilenceTimeout. It returns the time until the next delivery could stall.
-func (r *Replicator) markStalled(deliveries []*delivery) (next time.Duration) {
-	next = time.Hour
-	for _, d := range deliveries {
-		select {
-		case <-d.done:
-			continue
-		default:
-		}
-		if d.stalled {
-			continue
-		}
-		if rest := r.peers.IdleRemaining(d.to.Incarnation, d.large, r.local.Timeouts.SilenceTimeout)(); rest > 0 {
-			next = min(next, rest)
-			continue
-		}
-		d.stalled = true
-	}
-	return next
-}
-
 // start runs d on a new goroutine.
 func (r *Replicator) start(d *delivery) {
 	ctx, end := context.WithCancel(r.local.Ctx)
 	d.cancel, d.grace, d.done = end, r.local.Timeouts.Delivery, make(chan struct{})
+	if d.to.PreviousOwner {
+		d.skipped = make(chan struct{})
+	}
 	if !r.local.Go(func(context.Context) { r.runDelivery(ctx, d) }) {
 		d.err = protocol.ErrClosed
 		close(d.done)
@@ -410,11 +364,13 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 	defer close(d.done)
 	defer func() {
 		if d.inFlight != nil { // Cancel the inline attempt if it was never resumed.
-			ctx, cancel := context.WithCancel(nodeCtx)
-			cancel()
-			_, _ = d.inFlight(ctx, nil)
+			_ = d.inFlight.Cancel()
 		}
 	}()
+	wait := peer.Wait{Limit: r.local.Timeouts.Delivery}
+	if d.to.PreviousOwner {
+		wait = r.peers.Brief()
+	}
 	for start := r.local.Clock.Elapsed(); nodeCtx.Err() == nil && !d.detached.Load(); {
 		if m, alive := r.local.View.Load().Find(d.to.Incarnation); !alive || m.ClockSkewed {
 			d.err = nil
@@ -422,7 +378,7 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 			// not needed.
 			return
 		}
-		reply, err := r.sendOnce(nodeCtx, d)
+		reply, err := r.sendOnce(nodeCtx, d, wait)
 		switch {
 		case err == nil && reply.Code == protocol.ReplyOK:
 			d.rejections, d.err = r.decodeApplyReply(nodeCtx, reply.Body, d)
@@ -450,20 +406,24 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 			d.err = peer.PermanentError(d.to.Member, err)
 			return
 		}
+		if wait.Silence != 0 && r.local.Clock.Elapsed()-start >= wait.Silence {
+			close(d.skipped)
+			wait.Silence = 0
+		}
 		task.Sleep(nodeCtx, deliveryRetryDelay)
 	}
 	d.err = protocol.ErrClosed
 }
 
 // sendOnce makes one attempt to send d and returns the reply.
-func (r *Replicator) sendOnce(ctx context.Context, d *delivery) (mux.Reply, error) {
+func (r *Replicator) sendOnce(ctx context.Context, d *delivery, wait peer.Wait) (mux.Reply, error) {
 	r.shards.InFlight.Add(d.to.Incarnation, d.shards, 1)
 	defer r.shards.InFlight.Add(d.to.Incarnation, d.shards, -1)
 	if first := d.inFlight; first != nil {
 		d.inFlight = nil
-		return r.peers.AwaitWithIdleTimeout(ctx, r.local.Timeouts.Delivery, d.to.Incarnation, false, first)
+		return first(ctx, wait)
 	}
-	return r.peers.CallWithIdleTimeout(ctx, r.local.Timeouts.Delivery, d.to.Member, d.request())
+	return r.peers.Call(ctx, d.to.Member, d.request(), wait)
 }
 
 // encodeApply encodes the OpApply request of d. Values larger than limit bytes

@@ -107,7 +107,14 @@ func (wr *Writer) awaitAttempt(
 	callCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	remaining := timeout - time.Since(s.start)
-	idleTimer := peer.NewIdleTimer(remaining, wr.peers.IdleRemaining(owner.Incarnation, s.large, timeout), cancel)
+	// The owner may execute the writes until their deadline, so this wait runs in real
+	// time and never ends on silence. A large request extends it while it is in transit.
+	idleTimer := task.NewIdleTimer(remaining, func() time.Duration {
+		if !s.large {
+			return 0
+		}
+		return timeout - wr.peers.SinceBulkData(owner)
+	}, cancel)
 	defer idleTimer.Stop()
 	// validUntil is the elapsed clock time after which the owner will no longer
 	// execute the writes.
@@ -134,8 +141,8 @@ func (wr *Writer) awaitAttempt(
 			wr.abandonWrites(owner, s.ns, writes, time.Duration(validUntil.Load())-wr.local.Clock.Elapsed())
 		}
 	}()
-	for backoff := peer.MinBusyBackoff; ; backoff = min(2*backoff, peer.MaxBusyBackoff) {
-		reply, err := response(callCtx, onProgress)
+	for backoff := peer.BusyBackoff(); ; {
+		reply, err := response(callCtx, peer.Wait{OnProgress: onProgress})
 		var call *mux.CallError
 		var remote *mux.RemoteError
 		switch {
@@ -174,9 +181,6 @@ func (wr *Writer) awaitAttempt(
 			return retry, err
 		}
 		if callCtx.Err() != nil {
-			if ctx.Err() == nil {
-				wr.peers.Suspect(owner)
-			}
 			for _, w := range writes {
 				if w.Cond {
 					w.Err = fmt.Errorf("%w: primary %s is unresponsive", protocol.ErrUnavailable, owner)
@@ -193,7 +197,7 @@ func (wr *Writer) awaitAttempt(
 			// timer.
 			idleTimer.Reset(timeout)
 		}
-		task.Sleep(callCtx, backoff)
+		backoff.Sleep(callCtx)
 		// If the owner has left the view, wait only until the writes' deadline.
 		// Check the view after the backoff, because the owner may be removed
 		// during it. The removal aborts only the dials in progress, and the

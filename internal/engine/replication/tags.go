@@ -225,7 +225,7 @@ func (wr *Writer) sendRound(ctx context.Context, m ring.Member, q protocol.Delet
 			q.Until, expires = wr.peers.DeadlineOn(m, allowed), wr.local.Clock.Elapsed()+allowed
 		}
 		req := mux.Request{Op: protocol.OpDeleteTags, Body: q.Encode()}
-		reply, err := wr.peers.CallWithIdleTimeout(ctx, wr.local.Timeouts.Delivery, m, req)
+		reply, err := wr.peers.Call(ctx, m, req, peer.Wait{Limit: wr.local.Timeouts.Delivery})
 		switch {
 		case err == nil && reply.Code == protocol.ReplyOK:
 			timestamp, err := protocol.ReadTimestamp(reply.Body)

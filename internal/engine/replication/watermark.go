@@ -90,16 +90,18 @@ func (r *Replicator) deliverWatermark(
 //  1. Another owner, whose clock is ahead, assigns a version to a write.
 //  2. The write does not reach this node.
 //  3. This node picks a clear watermark that is below the write's version.
+//
+// SyncClock goes on without a silent replica. A write that only this replica has seen
+// is then ordered against the Clear by the wall clocks, as in a partition.
 func (r *Replicator) SyncClock(ctx context.Context, shards []int) {
 	syncing := slices.DeleteFunc(slices.Clone(shards), r.shards.Synced)
-	ctx, cancel := context.WithTimeout(ctx, r.local.Timeouts.SilenceTimeout)
-	defer cancel()
+	ping := mux.Request{Op: protocol.OpPing}
 	var wg sync.WaitGroup
 	for _, g := range r.groupShardsByTarget(syncing, make(sentSet)) {
 		wg.Go(func() {
 			// Every reply carries the peer's clock, which is at least as high
 			// as any version that the peer has seen.
-			if reply, err := r.peers.Call(ctx, g.To.Member, mux.Request{Op: protocol.OpPing}, nil); err == nil {
+			if reply, err := r.peers.Call(ctx, g.To.Member, ping, r.peers.Brief()); err == nil {
 				r.local.HLC.ObserveTimestamp(reply.Fields.Clock)
 			}
 		})

@@ -565,7 +565,8 @@ func TestInFlightWritesAreBounded(t *testing.T) {
 		require.EqualValues(
 			t,
 			peer.MaxCallsPerPeer,
-			clustertest.InternalsOf(client).Peers.Find(c.Nodes[0].Self().Incarnation).Limiter.InFlight(),
+			clustertest.InternalsOf(client).Peers.LiveConn(clustertest.InternalsOf(c.Nodes[0]).Local.Self()).Stats().Calls-1,
+			"calls besides the poll for the view",
 		)
 		c.Resume(0)
 		wg.Wait()

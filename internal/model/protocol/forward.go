@@ -1,6 +1,8 @@
 package protocol
 
 import (
+	"time"
+
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
 )
@@ -25,6 +27,8 @@ type Forward struct {
 	Op     uint8
 	Digest uint64 // digest of the original sender's view
 	Clock  uint64 // reading of the original sender's hybrid logical clock
+	// Silence and Limit say how long a relay waits for the next hop; see peer.Wait.
+	Silence, Limit time.Duration
 	// Extensions holds the unknown header fields of the relayed request. They travel
 	// in the frame header of each hop, and Append does not encode them.
 	Extensions wire.Extensions
@@ -43,7 +47,8 @@ func (f *Forward) Append(b []byte) []byte {
 	}
 	b = wire.AppendByte(b, f.Op)
 	b = wire.AppendUint64(b, f.Digest)
-	return wire.AppendUint64(b, f.Clock)
+	b = wire.AppendUint64(b, f.Clock)
+	return wire.AppendDuration(wire.AppendDuration(b, f.Silence), f.Limit)
 }
 
 // ReadForward decodes the body of an OpForward. It returns the header and the
@@ -57,6 +62,7 @@ func ReadForward(body []byte) (f Forward, inner []byte, err error) {
 		f.Via[i] = r.Uint64()
 	}
 	f.Op, f.Digest, f.Clock = r.Byte(), r.Uint64(), r.Uint64()
+	f.Silence, f.Limit = r.Duration(), r.Duration()
 	if f.Op == OpForward {
 		r.Fail("nested forward request")
 	}
@@ -74,6 +80,8 @@ const (
 	UnreachableGone                       // the destination process no longer exists
 	UnreachableRejected                   // the destination rejected the request
 	UnreachableAlive                      // the destination is alive but refuses connections
+	UnreachableSilent                     // the destination was silent for Forward.Silence
+	UnreachableNoReply                    // the destination did not reply within Forward.Limit
 )
 
 // An Unreachable is the body of a ReplyUnreachable. It describes why a

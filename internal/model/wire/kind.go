@@ -55,13 +55,15 @@ func (k Kind) String() string {
 type Flags uint8
 
 const (
-	// FlagReply marks a chunk as part of a reply rather than a request.
+	// FlagReply marks a chunk as part of a reply rather than a request. On a void
+	// frame with FlagAck, it marks the response to a chunk with FlagPing.
 	FlagReply Flags = 1 << 0
 	// FlagAck marks a goaway frame as the acknowledgement of a goaway frame
-	// that the peer sent earlier.
+	// that the peer sent earlier. On a void frame, it reports that chunks are
+	// arriving.
 	FlagAck Flags = 1 << 1
 	// FlagPing marks a void frame as a ping. The receiver responds with a void
-	// frame without the flag.
+	// frame without the flag. On a chunk, it asks for an acknowledgement.
 	FlagPing Flags = 1 << 2
 )
 

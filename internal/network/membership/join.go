@@ -93,7 +93,7 @@ func (ms *Membership) activate() {
 		return
 	}
 	ms.local.Go(func(ctx context.Context) {
-		ctx, cancel := peer.WithProgressTimeout(ctx, joinIdleTimeout, maxJoinTime, ms.shards.IncomingProgress)
+		ctx, cancel := task.WithProgressTimeout(ctx, joinIdleTimeout, maxJoinTime, ms.shards.IncomingProgress)
 		defer cancel()
 		ms.local.View.Await(ctx, func(*cluster.View) bool { return ms.shards.TransferCount() == 0 })
 		if ms.local.Ctx.Err() == nil {
@@ -177,7 +177,7 @@ func (ms *Membership) ClockChanged() {
 // and then starts gossip and joins the cluster.
 func (ms *Membership) announceWhenReachable(ctx context.Context) {
 	warnAt := time.Now().Add(selfCheckWarnAfter)
-	for backoff := selfCheckMinBackoff; ; backoff = min(2*backoff, selfCheckMaxBackoff) {
+	for backoff := (task.Backoff{Min: selfCheckMinBackoff, Max: selfCheckMaxBackoff}); ; {
 		err := ms.probeSelf(ctx)
 		if ctx.Err() != nil {
 			return
@@ -194,7 +194,7 @@ func (ms *Membership) announceWhenReachable(ctx context.Context) {
 			ms.local.Warn("cannot join the cluster: advertised address is unreachable (Config.Advertise)",
 				"err", err)
 		}
-		task.Sleep(ctx, task.Jitter(backoff))
+		task.Sleep(ctx, task.Jitter(backoff.Next()))
 	}
 	if err := ms.announce(); err != nil {
 		ms.announceErr.Store(&err)

@@ -10,6 +10,7 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -91,8 +92,8 @@ func (ms *Membership) awaitAgreement(
 			others = append(others, m.Member)
 		}
 	}
-	for backoff := digestPollMinBackoff; ; backoff = min(2*backoff, digestPollMaxBackoff) {
-		ms.peers.CompareDigests(ctx, others, v.Digest, func(m ring.Member, same bool, _ error) {
+	for backoff := (task.Backoff{Min: digestPollMinBackoff, Max: digestPollMaxBackoff}); ; {
+		ms.peers.CompareDigests(ctx, others, v.Digest, peer.Wait{}, func(m ring.Member, same bool, _ error) {
 			if same {
 				others = slices.DeleteFunc(others, m.Same)
 			}
@@ -100,7 +101,7 @@ func (ms *Membership) awaitAgreement(
 		if len(others) == 0 || ctx.Err() != nil {
 			return others
 		}
-		task.Sleep(ctx, max(backoff, ms.peers.DigestPollDelay()))
+		task.Sleep(ctx, max(backoff.Next(), ms.peers.DigestPollDelay()))
 	}
 }
 

@@ -522,13 +522,13 @@ func TestKeepalivesDuringLargeRequest(t *testing.T) {
 		for at := 0; at < size; at += chunk {
 			h := wire.Header{Kind: wire.KindChunk, Call: 1}
 			if at < size/2 {
-				time.Sleep(2 * chunkAckInterval)
+				time.Sleep(2 * partialAckInterval)
 				r.send(h, body[at:at+chunk]...)
 				continue
 			}
 			frame := wire.AppendFrame(nil, &h, body[at:at+chunk], nil)
 			for len(frame) > 0 {
-				time.Sleep(chunkAckInterval / 2)
+				time.Sleep(partialAckInterval / 2)
 				n := min(len(frame), 16<<10)
 				_, err := r.nc.Write(frame[:n])
 				require.NoError(t, err)
@@ -562,7 +562,7 @@ func TestActiveStreamBytesAreLimited(t *testing.T) {
 		if o.announce(maxActiveBytes(limit)); len(o.active) == 0 {
 			break
 		}
-		o.advance(new(batch), size/3)
+		o.advance(new(batch), size/3, 0)
 		sum := 0
 		for _, a := range o.active {
 			sum += a.size

@@ -152,22 +152,12 @@ func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (R
 // hedgeDelay passes without a reply. After an early return, pending is
 // non-zero, and the caller must call [Pending.Wait] exactly once. The request's
 // Body and Tail must not be modified until Wait returns.
+//
+// Try fails with [ErrFull] instead of blocking when the write queue is full.
 func (c *Conn) Try(
 	ctx context.Context, req Request, hedgeDelay time.Duration,
 ) (reply Reply, pending Pending, err error) {
-	return c.try(ctx, &req, callOptions{hedgeDelay: max(hedgeDelay, 1), wantsProgress: true, blocking: true})
-}
-
-// Offer is like [Conn.Try], but fails with [ErrFull] instead of blocking when
-// the write queue is full. It therefore always returns within hedgeDelay.
-func (c *Conn) Offer(
-	ctx context.Context, req Request, hedgeDelay time.Duration,
-) (reply Reply, pending Pending, err error) {
-	return c.try(ctx, &req, callOptions{hedgeDelay: max(hedgeDelay, 1), wantsProgress: true})
-}
-
-func (c *Conn) try(ctx context.Context, req *Request, opts callOptions) (reply Reply, pending Pending, err error) {
-	cl, err := c.startCall(ctx, req, opts)
+	cl, err := c.startCall(ctx, &req, callOptions{hedgeDelay: max(hedgeDelay, 1), wantsProgress: true})
 	if err != nil {
 		return Reply{}, Pending{}, err
 	}
@@ -190,9 +180,6 @@ type Pending struct {
 
 // IsZero reports whether p is the zero value.
 func (p Pending) IsZero() bool { return p.cl == nil }
-
-// StartTime returns the time at which the call started.
-func (p Pending) StartTime() time.Time { return p.c.start.Add(p.cl.start) }
 
 // Wait waits for the reply. Its arguments and results are as for [Conn.Call].
 func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error) {
@@ -219,7 +206,7 @@ func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error
 	}
 }
 
-// callOptions holds the settings that distinguish Call, Try and Offer.
+// callOptions holds the settings that distinguish Call and Try.
 type callOptions struct {
 	hedgeDelay    time.Duration // time until Try returns early, or 0 for never
 	wantsProgress bool          // whether to deliver progress replies
@@ -245,11 +232,11 @@ func (c *Conn) startCall(ctx context.Context, req *Request, opts callOptions) (*
 		}
 		h.Fields.Deadline = 1 // placeholder, patched just before the write
 	}
-	singleFrame := size <= c.opts.ChunkThreshold
 	now := time.Since(c.start)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	singleFrame := !c.needsChunksLocked(size)
 	queued := 0 // bytes needed in the write queue
 	if singleFrame {
 		queued = size
@@ -275,7 +262,9 @@ func (c *Conn) startCall(ctx context.Context, req *Request, opts callOptions) (*
 		c.scheduleOverdueLocked(now, cl.overdueAt)
 	}
 	if !singleFrame {
-		h.Fields.BodySize = uint64(size)
+		if h.Fields.BodySize = uint64(size); size <= c.opts.ChunkThreshold {
+			req.Body, req.Tail = slices.Concat(req.Body, req.Tail), nil // The caller may reuse them.
+		}
 	}
 	c.appendCallLocked(cl, &h, req, patch)
 	return cl, nil

@@ -404,9 +404,9 @@ func TestQueueIsBounded(t *testing.T) {
 		require.Equal(t, time.Second, time.Since(begin))
 		require.LessOrEqual(t, len(c.out.buf), 1000)
 
-		_, _, err = c.Offer(t.Context(), Request{Body: make([]byte, 900)}, time.Hour)
+		_, _, err = c.Try(t.Context(), Request{Body: make([]byte, 900)}, time.Hour)
 		requireSent(t, false, err, ErrFull)
-		require.Equal(t, time.Second, time.Since(begin), "Offer must not block")
+		require.Equal(t, time.Second, time.Since(begin), "Try must not block")
 
 		call(t.Context(), 900, &errs[2]) // queued once the writer picks up the second call
 		require.Len(t, r.next(wire.KindRequest).Body, 10)

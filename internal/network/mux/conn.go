@@ -3,6 +3,7 @@ package mux
 import (
 	"context"
 	"fmt"
+	"math"
 	"net"
 	"runtime/debug"
 	"sync"
@@ -52,6 +53,7 @@ type Conn struct {
 type traffic struct {
 	lastRead   atomic.Int64 // time of the last read
 	lastReply  atomic.Int64 // time of the last read that contained a reply
+	lastChunk  atomic.Int64 // time at which part of a chunked body last arrived on either side
 	bytesIn    atomic.Int64
 	bytesOut   atomic.Int64
 	framesIn   atomic.Int64
@@ -77,7 +79,7 @@ type requests struct {
 // overdueTimer is the timer that all calls share for their hedge delays. It is
 // guarded by Conn.mu.
 type overdueTimer struct {
-	timer *time.Timer   // nil until the first Try or Offer
+	timer *time.Timer   // nil until the first Try
 	at    time.Duration // expiry, since Conn.start, or 0 if not armed
 }
 
@@ -134,6 +136,9 @@ func New(nc net.Conn, opts Options) *Conn {
 // waits for the connection's other goroutines.
 func (c *Conn) run() {
 	defer close(c.exited)
+	if c.opts.OnExit != nil {
+		defer c.opts.OnExit()
+	}
 	defer c.workers.Wait()
 	c.readLoop()
 }
@@ -280,6 +285,15 @@ func (c *Conn) SinceLastRead() time.Duration {
 // and ignores keepalive responses.
 func (c *Conn) SinceLastReply() time.Duration {
 	return time.Since(c.start) - time.Duration(c.traffic.lastReply.Load())
+}
+
+// SinceLastChunk returns the time since a chunked body last made progress in either
+// direction, or the maximum Duration if there has been none.
+func (c *Conn) SinceLastChunk() time.Duration {
+	if at := c.traffic.lastChunk.Load(); at != 0 {
+		return time.Since(c.start) - time.Duration(at)
+	}
+	return math.MaxInt64
 }
 
 // LastRead returns the time at which data or a hangup was last received from

@@ -19,7 +19,7 @@ var (
 	ErrGoingAway = errors.New("peercache: peer is going away")
 	// ErrTooLarge indicates that a body exceeds Options.MaxBody.
 	ErrTooLarge = errors.New("peercache: body too large")
-	// ErrFull is returned by Conn.Offer when the write queue is full.
+	// ErrFull is returned by Conn.Try when the write queue is full.
 	ErrFull = errors.New("peercache: write queue is full")
 	// ErrProtocol indicates that the peer violated the protocol.
 	ErrProtocol = errors.New("peercache: protocol violation")

@@ -22,7 +22,7 @@ type inbox struct {
 	req                Request            // reused argument for Options.Fast
 	scratch            *[scratchSize]byte // backing array for req.Scratch; nil between reads
 	announced          int                // declared size of incoming replies; guarded by Conn.mu
-	lastChunkAck       time.Duration      // time of the last chunk ack, since Conn.start
+	lastPartialAck     time.Duration      // see ackPartialRead; since Conn.start
 	discardBuf         []byte             // read buffer for discarded bytes
 	bufferedAtProgress int                // bytes buffered at partialProgress
 	// partialProgress is when the partially received frame last made progress,
@@ -123,10 +123,11 @@ func (c *Conn) readFrames() error {
 				return reason
 			}
 		}
+		frames := c.traffic.framesIn.Load()
 		if err := c.handleBuffered(); err != nil {
 			return err
 		}
-		if err := c.ackChunks(); err != nil {
+		if err := c.ackPartialRead(c.traffic.framesIn.Load() > frames); err != nil {
 			return err
 		}
 	}
@@ -198,6 +199,9 @@ func (c *Conn) handleBuffered() error {
 			return c.Err()
 		default:
 		}
+		if err := c.ackChunk(&p.frame); err != nil {
+			return err
+		}
 		c.endPartialChunk()
 		frames++
 	}
@@ -261,6 +265,9 @@ func (c *Conn) handleFrame(f *wire.Frame, frameErr error) error {
 	}
 	switch f.Kind {
 	case wire.KindChunk:
+		if err := c.ackChunk(f); err != nil {
+			return err
+		}
 		return c.onChunk(f)
 	case wire.KindCancel:
 		c.onCancel(f)

@@ -168,6 +168,9 @@ func (c *Conn) onVoid(f *wire.Frame) error {
 		// The reader flushes the queue when it has handled the buffered frames.
 		return c.appendControlLocked(&wire.Header{Kind: wire.KindVoid}, nil)
 	}
+	if f.Flags&wire.FlagAck != 0 {
+		c.onChunkAckLocked(f)
+	}
 	c.traffic.pongs.Add(1)
 	if s := &c.keepalive; s.due != 0 && !s.needsPing && c.calls.used == 0 {
 		s.waitingSince, s.due = 0, 0
@@ -176,22 +179,26 @@ func (c *Conn) onVoid(f *wire.Frame) error {
 	return nil
 }
 
-// chunkAckInterval is the minimum interval between the keepalive responses sent
-// while a chunked body is arriving.
-const chunkAckInterval = 50 * time.Millisecond
+// partialAckInterval is the minimum interval between the keepalive responses sent
+// while a message is arriving.
+const partialAckInterval = 50 * time.Millisecond
 
-// ackChunks sends unsolicited keepalive responses while a chunked body is
-// arriving. Without them, the sender could time out: it gets no reply until it
-// has sent the last chunk, and its pings wait behind the chunks that it has
-// already written.
-func (c *Conn) ackChunks() error {
-	if c.in.chunk.assembly == nil && !c.in.streaming {
+// ackPartialRead sends unsolicited keepalive responses while a frame or a chunked
+// body is arriving. Without them, the sender could time out: it gets no reply until
+// it has sent the whole message, and its pings wait behind that message.
+func (c *Conn) ackPartialRead(completedFrame bool) error {
+	h, now := wire.Header{Kind: wire.KindVoid}, c.traffic.lastRead.Load()
+	if c.in.chunk.assembly != nil || c.in.streaming {
+		c.traffic.lastChunk.Store(now)
+		h.Flags = wire.FlagAck
+	} else if completedFrame || c.opts.SilenceTimeout <= 0 {
 		return nil
 	}
-	now := time.Since(c.start)
-	if now-c.in.lastChunkAck < chunkAckInterval {
+	if time.Duration(now)-c.in.lastPartialAck < partialAckInterval {
 		return nil
 	}
-	c.in.lastChunkAck = now
-	return c.sendControl(&wire.Header{Kind: wire.KindVoid}, nil)
+	if c.in.lastPartialAck = time.Duration(now); c.opts.OnPartialRead != nil {
+		c.opts.OnPartialRead()
+	}
+	return c.sendControl(&h, nil)
 }

@@ -49,6 +49,9 @@ type Options struct {
 	// time. The amount grows while writes complete quickly. The default is 64
 	// KiB and the maximum is MaxFrameBody.
 	ChunkSize int
+	// Paced limits the chunks in flight so that they do not fill the queue of a slow
+	// link; see sendWindow.
+	Paced bool
 	// MaxInFlight limits the number of inbound requests being received or
 	// served. Further requests are rejected with wire.CodeBusy. The default is 4096.
 	MaxInFlight int
@@ -122,6 +125,12 @@ type Options struct {
 	// OnClose is called once, with the reason, after the connection has closed
 	// and all calls have failed.
 	OnClose func(err error)
+	// OnExit is called once, after OnClose, when all handlers have returned.
+	OnExit func()
+	// OnPartialRead is called on the reader goroutine, at most every 50 ms, after a
+	// read that completes no frame or leaves a chunked body incomplete. It must not
+	// block.
+	OnPartialRead func()
 	// OnPanic is called with the value and stack trace of a panic in another
 	// callback.
 	OnPanic func(value any, stack []byte)

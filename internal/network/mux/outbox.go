@@ -42,6 +42,7 @@ type outbox struct {
 	// portion is the number of stream bytes to put in the next batch.
 	// Options.ChunkSize is used instead if it is larger.
 	portion     int
+	window      sendWindow
 	active      []*stream // streams being sent, in round-robin order
 	activeBytes int       // total body size of the active streams
 	nextStream  int       // index in active of the next stream to send
@@ -149,8 +150,9 @@ func (o *outbox) announce(limit int) {
 }
 
 // advance takes the next active stream and adds chunks of its body to b. It
-// adds at most portion bytes.
-func (o *outbox) advance(b *batch, portion int) {
+// adds at most portion bytes, and returns their number. The last chunk gets the flags
+// in last.
+func (o *outbox) advance(b *batch, portion int, last wire.Flags) (size int) {
 	o.nextStream %= len(o.active)
 	s := o.active[o.nextStream]
 	h := wire.Header{Kind: wire.KindChunk, Call: s.header.Call}
@@ -161,6 +163,9 @@ func (o *outbox) advance(b *batch, portion int) {
 	for ; portion > 0 && s.offset < s.size; portion -= MaxFrameBody {
 		body, tail := s.next(min(portion, MaxFrameBody))
 		head := len(b.headers)
+		if size += len(body) + len(tail); portion <= MaxFrameBody || s.offset == s.size {
+			h.Flags |= last
+		}
 		b.headers = wire.AppendHeader(b.headers, &h, len(body)+len(tail))
 		b.chunks = append(b.chunks, b.headers[head:], body, tail)
 		o.frames++
@@ -170,6 +175,7 @@ func (o *outbox) advance(b *batch, portion int) {
 	} else {
 		o.remove(s)
 	}
+	return size
 }
 
 // next consumes and returns up to n bytes of the stream.
@@ -297,7 +303,7 @@ const chunkParts = 3
 func (c *Conn) nextBatch(b *batch) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.err == nil && c.out.empty() {
+	for c.err == nil && !c.canWriteLocked() {
 		c.out.idle = true
 		// Do not yield with very many calls in flight, because the writer might
 		// not be scheduled again for a long time.
@@ -329,9 +335,8 @@ func (c *Conn) nextBatch(b *batch) bool {
 		b.hasReplies = o.writingReplyBytes > 0
 		return true
 	}
-	if o.announce(maxActiveBytes(c.opts.MaxBody())); len(o.active) > 0 {
-		o.advance(b, max(o.portion, c.opts.ChunkSize))
-		b.stream.writing, b.start = true, time.Since(c.start)
+	if o.announce(maxActiveBytes(c.opts.MaxBody())); len(o.active) > 0 && !o.window.isFull() {
+		c.addChunksLocked(b)
 	}
 	// Without a raw socket, one large write is cheaper than several small ones,
 	// so copy the chunks into the buffer.

@@ -136,7 +136,7 @@ func (c *Conn) serveFast(f *wire.Frame) (handled bool, err error) {
 // budget.
 func (c *Conn) tryAppendReplyLocked(call uint64, r *Reply) bool {
 	size := len(r.Body) + len(r.Tail)
-	if size > c.opts.ChunkThreshold || len(c.out.buf)+size > c.opts.MaxQueue || !c.chargeReplyLocked(size) {
+	if c.needsChunksLocked(size) || len(c.out.buf)+size > c.opts.MaxQueue || !c.chargeReplyLocked(size) {
 		return false
 	}
 	h := wire.Header{Kind: wire.KindReply, Code: r.Code, Call: call, Fields: r.Fields}
@@ -278,7 +278,7 @@ func (c *Conn) sendReply(ctx context.Context, s *inboundCall, r Reply, failure e
 		}
 	}()
 	s.ended = true
-	if waitErr == nil && size > c.opts.ChunkThreshold {
+	if waitErr == nil && c.needsChunksLocked(size) {
 		streamReserved := reserved
 		reserved = 0
 		r.Free = func() { // also release the reservation when the stream ends

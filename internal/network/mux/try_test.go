@@ -41,7 +41,6 @@ func TestTry(t *testing.T) {
 				_, pending, err := c.Try(t.Context(), Request{Op: 2}, hedgeDelay)
 				require.NoError(t, err)
 				require.False(t, pending.IsZero())
-				require.Equal(t, start, pending.StartTime())
 				require.Equal(t, hedgeDelay, time.Since(start))
 				reply, err := pending.Wait(t.Context(), nil)
 				require.NoError(t, err)

@@ -46,7 +46,7 @@ func (p *Pool) Pick(v *cluster.View, owners []uint16) int {
 				r, _ = p.get(known.Incarnation, known.Addr)
 			}
 		}
-		if r != nil && !r.Health.Unresponsive.Load() && !r.IsStalled() && r.Calls.connectAsync() {
+		if r.is(responsive) && r.Calls.connectAsync() {
 			candidates = append(candidates, replica)
 		}
 	}
@@ -77,11 +77,11 @@ func (p *Pool) cost(v *cluster.View, member uint16) float64 {
 	if r == nil {
 		return 0
 	}
-	latency := float64(r.Health.latency.Load())
+	latency := float64(r.stats.latency.Load())
 	if conn := r.Calls.Live.Load(); conn != nil {
 		latency /= 1 + float64(conn.SinceLastRead())/float64(latencyHalfLife)
 	}
-	cost := latency * (1 + float64(r.Limiter.InFlight()+r.Health.load.Load())/busyCalls)
+	cost := latency * (1 + float64(r.limiter.inFlight()+r.stats.load.Load())/busyCalls)
 	if m.Zone != p.Zone {
 		cost *= crossZonePenalty
 	}

@@ -15,9 +15,8 @@ const (
 	// member.
 	BroadcastInterval = 30 * time.Second
 
-	broadcastRetry       = time.Second     // delay before resending after a failure
-	broadcastTimeout     = 2 * time.Second // timeout of each request
-	broadcastConcurrency = 16              // maximum number of concurrent requests
+	broadcastRetry       = time.Second // delay before resending after a failure
+	broadcastConcurrency = 16          // maximum number of concurrent requests
 )
 
 // A Broadcast keeps all other members informed of a piece of this node's state.
@@ -107,9 +106,7 @@ func (b *Broadcast) sendDue(ctx context.Context, body []byte, sentAt map[uint64]
 		wg.Go(func() {
 			sem <- struct{}{}
 			defer func() { <-sem }()
-			ctx, cancel := context.WithTimeout(ctx, broadcastTimeout)
-			defer cancel()
-			reply, err := b.pool.Call(ctx, m, mux.Request{Op: b.op, Body: body}, nil)
+			reply, err := b.pool.Call(ctx, m, mux.Request{Op: b.op, Body: body}, Wait{Limit: b.pool.Timeouts.Delivery})
 			if err == nil && b.onReply != nil {
 				b.onReply(m, reply)
 			}

@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -15,9 +16,11 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// MaxBusyBackoff is the maximum delay before retrying a request that a busy
-// member rejected.
-const MaxBusyBackoff = 100 * time.Millisecond
+// BusyBackoff returns the delays between the retries of a request that a busy member
+// has rejected.
+func BusyBackoff() task.Backoff {
+	return task.Backoff{Min: MinBusyBackoff, Max: 100 * time.Millisecond}
+}
 
 // Limits on this node's in-flight requests. Requests made while serving a
 // peer's request are exempt. They are already bounded by the incoming request,
@@ -25,7 +28,7 @@ const MaxBusyBackoff = 100 * time.Millisecond
 const (
 	MaxCallsPerPeer      = 2048
 	maxCallsPerNode      = 8192
-	ReservedCallsPerPeer = 64 // calls per peer that are exempt from maxCallsPerNode
+	reservedCallsPerPeer = 64 // calls per peer that are exempt from maxCallsPerNode
 )
 
 // maxReportedLoad caps the load value accepted from a peer's reply.
@@ -58,9 +61,9 @@ func withNested(ctx context.Context, purpose mux.Purpose) context.Context {
 // carry large values.
 func IsFromCallsConn(ctx context.Context) bool { return ctx.Value(nestedKey{}) == mux.PurposeCalls }
 
-// Acquire blocks until the in-flight limits allow another request to r. If it
-// returns nil, the caller must call Release when the request finishes.
-func (p *Pool) Acquire(ctx context.Context, r *Peer, op uint8) error {
+// acquire blocks until the in-flight limits allow another request to r. If it
+// returns nil, the caller must call release when the request finishes.
+func (p *Pool) acquire(ctx context.Context, r *Peer, op uint8) error {
 	if p.tryAcquire(r) {
 		return nil
 	}
@@ -68,28 +71,28 @@ func (p *Pool) Acquire(ctx context.Context, r *Peer, op uint8) error {
 		p.forceAcquire(r)
 		return nil
 	}
-	if err := r.Limiter.acquire(ctx); err == ErrQueueRejected {
+	if err := r.limiter.acquire(ctx); err == ErrQueueRejected {
 		return err
 	} else if err != nil {
 		return fmt.Errorf("%w: limit of %d in-flight requests to %s reached: %w",
 			protocol.ErrUnavailable, MaxCallsPerPeer, r.addr, err)
 	}
-	if r.Limiter.InFlight() <= ReservedCallsPerPeer {
+	if r.limiter.inFlight() <= reservedCallsPerPeer {
 		p.limiter.forceAcquire()
 		return nil
 	}
 	if err := p.limiter.acquire(ctx); err != nil {
-		r.Limiter.release()
+		r.limiter.release()
 		return fmt.Errorf("%w: limit of %d in-flight requests to all peers reached: %w",
 			protocol.ErrUnavailable, maxCallsPerNode, err)
 	}
 	return nil
 }
 
-// tryAcquire is like Acquire, but returns false instead of blocking.
+// tryAcquire is like acquire, but returns false instead of blocking.
 func (p *Pool) tryAcquire(r *Peer) bool {
 	if p.limiter.waiters.Load() == 0 && p.limiter.tryAcquire() {
-		if r.Limiter.waiters.Load() == 0 && r.Limiter.tryAcquire() {
+		if r.limiter.waiters.Load() == 0 && r.limiter.tryAcquire() {
 			return true
 		}
 		p.limiter.release()
@@ -97,50 +100,57 @@ func (p *Pool) tryAcquire(r *Peer) bool {
 	return false
 }
 
-// forceAcquire is like Acquire, but ignores the in-flight limits.
+// forceAcquire is like acquire, but ignores the in-flight limits.
 func (p *Pool) forceAcquire(r *Peer) {
-	r.Limiter.forceAcquire()
+	r.limiter.forceAcquire()
 	p.limiter.forceAcquire()
 }
 
-// Release frees the in-flight slot that Acquire reserved for a request to r.
-func (p *Pool) Release(r *Peer) {
-	r.Limiter.release()
+// release frees the in-flight slot that acquire reserved for a request to r.
+func (p *Pool) release(r *Peer) {
+	r.limiter.release()
 	p.limiter.release()
 }
 
-// SetRequestFields sets the header fields that every request carries. The trace
+// IsBacklogged reports whether the requests to m, which is stalled, take up in-flight
+// slots that other members may need.
+func (p *Pool) IsBacklogged(m ring.Member) bool {
+	r := p.Find(m.Incarnation)
+	return r != nil && !r.is(responsive) && r.limiter.inFlight() > reservedCallsPerPeer
+}
+
+// setRequestFields sets the header fields that every request carries. The trace
 // context and the chain of enclosing loads come from ctx. The clock reading and
 // the view digest are this node's.
-func (p *Pool) SetRequestFields(ctx context.Context, req *mux.Request) {
+func (p *Pool) setRequestFields(ctx context.Context, req *mux.Request) {
 	req.Fields.Chain, req.Fields.Trace = ChainFromContext(ctx).Encode(), p.InjectTrace(ctx)
 	req.Fields.Clock = p.HLC.Read()
 	req.Fields.Digest = p.View.Load().Digest
 }
 
-// ObserveReply updates the latency, load and clock estimates for r from one of
+// observeReply updates the latency, load and clock estimates for r from one of
 // its replies.
-func (p *Pool) ObserveReply(r *Peer, op uint8, reply *mux.Reply) {
-	// A request that received progress replies may have waited for a loader, so
-	// its latency is not representative.
-	if op <= protocol.OpGet && !reply.HadProgress {
-		r.Health.observe(reply.Latency)
+func (p *Pool) observeReply(r *Peer, op uint8, reply *mux.Reply) {
+	// The latency of a large reply, or of a request that may have waited for a loader,
+	// is not representative.
+	if op <= protocol.OpGet && !reply.HadProgress && !IsBulk(len(reply.Body)) {
+		r.stats.observe(reply.Latency, op == protocol.OpPing)
 	}
 	if load := reply.Fields.Load; load > 0 {
-		r.Health.load.Store(int64(min(load-1, maxReportedLoad)))
+		r.stats.load.Store(int64(min(load-1, maxReportedLoad)))
 	}
 	p.observeClock(r, reply.Fields.Clock)
 }
 
-// CountResult records a request to r as a success or a failure. Canceled
+// countResult records a request to r as a success or a failure. Canceled
 // requests, such as a hedged read that lost the race, count as neither, unless
 // the cause of the cancellation is context.DeadlineExceeded.
-func (p *Pool) CountResult(ctx context.Context, r *Peer, err error) {
+func (p *Pool) countResult(ctx context.Context, r *Peer, err error) {
 	switch {
 	case err == nil:
-		r.Health.responses.Add(1)
+		r.stats.responses.Add(1)
 	case ctx.Err() != context.Canceled || context.Cause(ctx) == context.DeadlineExceeded:
-		r.Health.failures.Add(1)
+		r.stats.failures.Add(1)
 	}
 }
 
@@ -161,57 +171,66 @@ func (p *Pool) estimateClock(m ring.Member) (reading uint64, known bool) {
 	return uint64(max(lead+p.Clock.Elapsed().Milliseconds(), 0)) << version.CounterBits, lead != 0
 }
 
-// Call sends req to m, directly or through a relay, and waits for the reply. If
-// onProgress is not nil, it is called for each progress reply.
-func (p *Pool) Call(
-	ctx context.Context, m ring.Member, req mux.Request, onProgress func(mux.Reply),
-) (reply mux.Reply, err error) {
-	r := p.Find(m.Incarnation)
-	if r == nil {
-		if r, err = p.get(m.Incarnation, m.Addr); err != nil {
-			return mux.Reply{}, &mux.CallError{Err: err}
-		}
+// Brief returns the Wait for a request that a healthy peer answers at once, and whose
+// caller can do without the answer.
+func (p *Pool) Brief() Wait {
+	return Wait{Silence: p.Timeouts.SilenceTimeout, Limit: p.Timeouts.Delivery}
+}
+
+// Call sends req to m, directly or through a relay, and waits for the reply as long
+// as wait and ctx allow.
+func (p *Pool) Call(ctx context.Context, m ring.Member, req mux.Request, wait Wait) (reply mux.Reply, err error) {
+	r, err := p.peer(m)
+	if err == nil {
+		err = p.acquire(ctx, r, req.Op)
 	}
-	if err := p.Acquire(ctx, r, req.Op); err != nil {
+	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
-	defer p.Release(r)
-	defer func() { p.CountResult(ctx, r, err) }()
-	if needsLinkWatch(req.Op) {
-		defer p.watchLink(m, len(req.Body)+len(req.Tail))()
+	defer p.release(r)
+	defer func() { p.countResult(ctx, r, err) }()
+	if size := len(req.Body) + len(req.Tail); wait.Limit != 0 && !IsBulk(size) {
+		wait.Limit += MaxTransferTime(size).Truncate(clock.LagInterval)
 	}
 	for range maxRouteAttempts {
-		if reply, ok, err := p.callRelayed(ctx, r, &req, onProgress); ok {
-			return reply, err
+		via := r.relay.Load()
+		if via != nil {
+			reply, err = p.callRelayed(ctx, via, p.newForward(&req), r, fullBody(&req), wait)
+		} else {
+			reply, err = p.callDirect(ctx, m, r, req, wait)
 		}
-		reply, err := p.callDirect(ctx, r, req, onProgress)
-		if !errors.Is(err, syscall.ECONNREFUSED) {
-			return reply, err
-		}
-		verdict := p.diagnoseRefusal(ctx, m, r)
-		if verdict == refusedGone {
-			return reply, err
-		}
-		if verdict == refusedMaybeAlive {
+		// Send the request again only if it has not left, and the route has changed.
+		rerouted := r.relay.Load() != via || errors.Is(err, errReconnected)
+		if !rerouted || !errors.Is(err, mux.ErrNotSent) || GaveUp(err) || ctx.Err() != nil {
 			break
 		}
 	}
-	return mux.Reply{}, &mux.CallError{
-		Err: fmt.Errorf("%w: %s: %w", protocol.ErrUnavailable, m, ErrRefusedButAlive),
-	}
+	return reply, err
 }
 
-// needsLinkWatch reports whether a slow request of type op should trigger a
-// check of the link to the member. Reads do not, because they fail over to
-// another owner instead. Neither do pings or requests that are expected to
-// block.
-func needsLinkWatch(op uint8) bool {
-	switch op {
-	case protocol.OpView, protocol.OpPing, protocol.OpGet, protocol.OpGetMany, protocol.OpAwaitHandoff:
-		return false
-	default:
-		return true
+// GaveUp reports whether err means that a call was ended by its Wait.
+func GaveUp(err error) bool { return errors.Is(err, ErrSilent) || errors.Is(err, ErrNoReply) }
+
+// errReconnected means that a member refused a connection, but is reachable again.
+var errReconnected = fmt.Errorf("%w: %w", protocol.ErrUnavailable, ErrRefusedButAlive)
+
+// callDirect sends req over the direct link. It reports a refused connection as such
+// only if the member's process has exited.
+func (p *Pool) callDirect(
+	ctx context.Context, m ring.Member, r *Peer, req mux.Request, wait Wait,
+) (reply mux.Reply, err error) {
+	link := r.connectorFor(&req)
+	ctx, w := p.watch(ctx, r, link, wait)
+	defer func() { err = w.finish(err) }()
+	if reply, err = p.send(ctx, r, link, req, w.onProgress); errors.Is(err, syscall.ECONNREFUSED) {
+		switch p.diagnoseRefusal(ctx, m, r) {
+		case refusedReachable:
+			err = &mux.CallError{Err: errReconnected}
+		case refusedMaybeAlive:
+			err = &mux.CallError{Err: fmt.Errorf("%w: %s: %w", protocol.ErrUnavailable, m, ErrRefusedButAlive)}
+		}
 	}
+	return reply, err
 }
 
 // isGroupOp reports whether op is a lease or Raft log operation.
@@ -233,37 +252,32 @@ func (r *Peer) connectorFor(req *mux.Request) *connector {
 	}
 }
 
-// callDirect is like Call, but uses the direct link even if r has a relay, and
-// does not apply the in-flight limits.
-func (p *Pool) callDirect(
-	ctx context.Context, r *Peer, req mux.Request, onProgress func(mux.Reply),
-) (mux.Reply, error) {
-	return p.callWithConnector(ctx, r, r.connectorFor(&req), req, onProgress)
-}
-
-// callWithConnector sends req on the connection that link maintains, and waits
-// for the reply. It retries reads with exponential backoff while the peer is
-// busy.
-func (p *Pool) callWithConnector(
+// send sends req on the connection that link maintains, and waits for the reply. It
+// retries reads while the peer is busy.
+func (p *Pool) send(
 	ctx context.Context, r *Peer, link *connector, req mux.Request, onProgress func(mux.Reply),
 ) (mux.Reply, error) {
-	for backoff := MinBusyBackoff; ; backoff = min(2*backoff, MaxBusyBackoff) {
+	for backoff := BusyBackoff(); ; {
 		conn, err := link.get(ctx)
 		if err != nil {
 			return mux.Reply{}, &mux.CallError{Err: err}
 		}
-		reply, err := p.callOnConn(ctx, conn, r, req, onProgress)
-		if link == &r.group && errors.Is(err, context.DeadlineExceeded) &&
-			conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
+		p.setRequestFields(ctx, &req)
+		r.stats.countRequest(req.Op)
+		reply, err := conn.Call(ctx, req, onProgress)
+		if err == nil {
+			return p.accept(ctx, r, link, req, reply, onProgress)
+		}
+		if link == &r.group && GaveUp(context.Cause(ctx)) && conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
 			// The connection for lease and Raft messages may be half-open, so
 			// close it now. Link checks do not cover this connection, and a
 			// lease would expire before the keepalive detected the failure.
-			conn.Abort(err)
+			conn.Abort(mux.ErrSilent)
 		}
 		if !isBusy(err) || req.Op != protocol.OpGet && req.Op != protocol.OpGetMany {
 			return reply, err
 		}
-		if task.Sleep(ctx, backoff); ctx.Err() != nil {
+		if !backoff.Sleep(ctx) {
 			return mux.Reply{}, &mux.CallError{
 				Err: fmt.Errorf("%w: %s is overloaded: %w", protocol.ErrUnavailable, r.addr, ctx.Err()),
 			}
@@ -271,60 +285,16 @@ func (p *Pool) callWithConnector(
 	}
 }
 
-// callOnConn sends req on conn and waits for the reply. If the peer responds
-// that the value is too large for conn, the request is repeated on the bulk
-// connection.
-func (p *Pool) callOnConn(
-	ctx context.Context, conn *mux.Conn, r *Peer, req mux.Request, onProgress func(mux.Reply),
+// accept records a reply and returns it. If the reply says that the value is too large
+// for link, accept reports ProgressBulk and repeats the request on the bulk connection.
+func (p *Pool) accept(
+	ctx context.Context, r *Peer, link *connector, req mux.Request, reply mux.Reply, onProgress func(mux.Reply),
 ) (mux.Reply, error) {
-	p.SetRequestFields(ctx, &req)
-	if req.Op == protocol.OpGet || req.Op == protocol.OpLinearGet {
-		r.Health.Reads.Add(1)
+	if p.observeReply(r, req.Op, &reply); reply.Code != protocol.ReplyBulk || link == &r.Bulk || onProgress == nil {
+		return reply, nil
 	}
-	reply, err := conn.Call(ctx, req, onProgress)
-	if err == nil {
-		p.ObserveReply(r, req.Op, &reply)
-		if reply.Code == protocol.ReplyBulk {
-			return p.CallBulk(ctx, r, req, onProgress)
-		}
-	}
-	return reply, err
-}
-
-// CallBulk sends req on the bulk connection, for responses that are too large
-// for the calls connection. The call is canceled if the bulk connection is idle
-// for bulkIdleTimeout. If onProgress is not nil, it is called immediately with
-// ProgressBulk, and then for each progress reply.
-func (p *Pool) CallBulk(
-	ctx context.Context, r *Peer, req mux.Request, onProgress func(mux.Reply),
-) (mux.Reply, error) {
-	if onProgress != nil {
-		onProgress(mux.Reply{Code: protocol.ProgressBulk})
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	idle := NewIdleTimer(bulkIdleTimeout, p.IdleRemaining(r.Incarnation, true, bulkIdleTimeout), cancel)
-	defer idle.Stop()
-	conn, err := r.Bulk.get(ctx)
-	if err != nil {
-		return mux.Reply{}, &mux.CallError{Err: err}
-	}
-	reply, err := conn.Call(ctx, req, func(progress mux.Reply) {
-		// A progress reply means that the peer no longer has the value and is
-		// loading it again. The connection may be idle during the load, so stop
-		// the idle timer.
-		idle.Stop()
-		if onProgress != nil {
-			onProgress(progress)
-		}
-	})
-	if idle.hasFired() {
-		p.Suspect(ring.Member{Incarnation: r.Incarnation, Addr: r.addr})
-	}
-	if err == nil {
-		p.observeClock(r, reply.Fields.Clock)
-	}
-	return reply, err
+	onProgress(mux.Reply{Code: protocol.ProgressBulk})
+	return p.send(ctx, r, &r.Bulk, req, onProgress)
 }
 
 // isBusy reports whether err means that the peer rejected the request because

@@ -34,15 +34,14 @@ type GetResult struct {
 }
 
 // CallGet sends the request g for a key of ns to m. It sets the fields Cache and
-// CanLoad of the request. If onProgress is not nil, it is called for each
-// progress reply.
+// CanLoad of the request.
 func (p *Pool) CallGet(
-	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get, onProgress func(mux.Reply),
+	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get, wait Wait,
 ) (result GetResult, err error) {
 	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: g.Key, Keys: 1})
 	defer func() { end(err) }()
 	g.Cache, g.CanLoad = ns.Name, g.Mode == protocol.GetLoad && ns.CanLoad()
-	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, onProgress)
+	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, wait)
 	if err != nil {
 		return GetResult{}, err
 	}
@@ -88,7 +87,7 @@ func (p *Pool) CallDelegated(
 	ctx context.Context, m ring.Member, report *protocol.DelegateReport,
 ) (ended []uint64, err error) {
 	req := mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode()}
-	reply, err := p.CallWithIdleTimeout(ctx, delegatedTimeout, m, req)
+	reply, err := p.Call(ctx, m, req, Wait{Limit: p.Timeouts.Failover})
 	switch {
 	case err != nil:
 		return nil, err
@@ -105,12 +104,10 @@ func (p *Pool) CallDelegated(
 // also fetches the entries that it is missing. tagSeq is the sequence number of
 // m's tag table after the comparison.
 func (p *Pool) CallCompare(
-	ctx context.Context, m ring.Member, notify bool, shards []protocol.ShardVector,
+	ctx context.Context, m ring.Member, notify bool, shards []protocol.ShardVector, wait Wait,
 ) (verdicts []protocol.Verdict, tagSeq uint64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
-	defer cancel()
 	q := protocol.Compare{Rejoins: p.Rejoins.Load(), Notify: notify, Shards: shards}
-	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpCompare, Body: q.Append(nil)}, nil)
+	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpCompare, Body: q.Append(nil)}, wait)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -123,10 +120,6 @@ func (p *Pool) CallCompare(
 
 // ReplyError converts an unsuccessful reply to an error.
 func ReplyError(reply mux.Reply) error { return protocol.ErrorFromReply(reply.Code, reply.Body) }
-
-// delegatedTimeout is the idle timeout for sending a loaded value back to the
-// primary that delegated the load to this node.
-const delegatedTimeout = 5 * time.Second
 
 // ErrorReply returns a reply that carries err.
 func ErrorReply(err error) mux.Reply {
@@ -203,7 +196,3 @@ var (
 // MinBusyBackoff is the initial delay before retrying a request that a busy
 // member rejected.
 const MinBusyBackoff = 5 * time.Millisecond
-
-// compareTimeout bounds an OpCompare request to a live but overloaded member.
-// Calls to a failed member end as soon as it is removed from the view.
-const compareTimeout = 5 * time.Second

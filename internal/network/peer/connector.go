@@ -54,7 +54,7 @@ type connector struct {
 	err         error        // last dial's error; nil if it succeeded or was aborted
 	attemptedAt time.Time    // start time of the last completed dial
 	connectedAt time.Time    // time of the last successful dial
-	failures    int          // number of consecutive failed dials
+	backoff     task.Backoff // delays after consecutive failed dials
 	retryAt     time.Time    // end of the current backoff
 	queued      [][]byte     // packets to send when the dial completes
 	queuedBytes int
@@ -235,12 +235,12 @@ func (c *connector) attempt(ctx context.Context, d *dialAttempt) {
 	c.queued, c.queuedBytes = nil, 0
 	c.err, c.attemptedAt = err, d.start
 	if err != nil {
-		c.failures++
-		c.retryAt = time.Now().Add(task.Jitter(min(DialBackoff<<min(c.failures-1, 8), maxBackoff)))
+		c.backoff.Min, c.backoff.Max = DialBackoff, maxBackoff
+		c.retryAt = time.Now().Add(task.Jitter(c.backoff.Next()))
 		c.mu.Unlock()
 		return
 	}
-	c.failures = 0
+	c.backoff.Reset()
 	c.detachLocked() // The previous connection may not have been reaped yet.
 	c.Live.Store(conn)
 	d.conn = conn
@@ -290,12 +290,12 @@ func (c *connector) lastHandshake() time.Time {
 	return c.connectedAt
 }
 
-// sinceProgress returns the time since the peer last responded during a dial.
-func (c *connector) sinceProgress() time.Duration { return time.Since(c.lastProgress()) }
-
-// lastProgress returns when the peer last responded during a dial. A dial takes
-// several round trips, and each one counts as progress.
-func (c *connector) lastProgress() time.Time {
+// lastHeard returns when data last arrived on the connection. Without a connection,
+// it returns when the peer last responded to a step of a dial.
+func (c *connector) lastHeard() time.Time {
+	if conn := c.Live.Load(); conn != nil {
+		return conn.LastRead()
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.progressAt
@@ -361,7 +361,8 @@ func (c *connector) retryNow() {
 	switch {
 	case c.live() != nil:
 	case c.dialing == nil:
-		c.failures, c.retryAt = 0, time.Time{}
+		c.backoff.Reset()
+		c.retryAt = time.Time{}
 		if c.eager && c.err != nil {
 			c.startLocked()
 		}

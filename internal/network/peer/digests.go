@@ -33,7 +33,8 @@ func (p *Pool) DigestPollDelay() time.Duration {
 // member has a different digest, because the caller then has to poll again
 // anyway. Polling a large cluster that has not converged is therefore cheap.
 func (p *Pool) CompareDigests(
-	ctx context.Context, members []ring.Member, digest uint64, onResult func(m ring.Member, same bool, err error),
+	ctx context.Context, members []ring.Member, digest uint64, wait Wait,
+	onResult func(m ring.Member, same bool, err error),
 ) {
 	type result struct {
 		member ring.Member
@@ -51,7 +52,7 @@ func (p *Pool) CompareDigests(
 			waiting = waiting[1:]
 			inFlight++
 			go func() {
-				reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpPing}, nil)
+				reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpPing}, wait)
 				results <- result{m, err == nil && reply.Fields.Digest == digest, err}
 			}()
 		}
@@ -62,7 +63,7 @@ func (p *Pool) CompareDigests(
 		switch {
 		case r.same:
 			ping(2)
-		case r.err != nil && ctx.Err() == nil:
+		case r.err != nil && !GaveUp(r.err) && ctx.Err() == nil:
 			ping(1)
 		default:
 			waiting = nil

@@ -9,41 +9,40 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Connected returns the Peer with the given incarnation and its connection for
-// ordinary calls, without dialing. The connection is nil if the peer is not
-// connected, or is unresponsive or stalled.
-func (p *Pool) Connected(incarnation uint64) (*Peer, *mux.Conn) {
-	r := p.Find(incarnation)
-	if r == nil || r.Health.Unresponsive.Load() || r.IsStalled() {
-		return nil, nil
-	}
-	return r, r.Calls.live()
-}
+// IsReady reports whether m is responsive and has a direct connection, so that
+// [Pool.Try] can send a small request at once.
+func (p *Pool) IsReady(m ring.Member) bool { return p.Find(m.Incarnation).readyConn() != nil }
 
-// directConn is like Connected, but also returns nil if the peer is behind a
-// relay or a request of size bytes needs the bulk connection.
-func (p *Pool) directConn(incarnation uint64, size int) (*Peer, *mux.Conn) {
-	r, conn := p.Connected(incarnation)
-	if conn == nil || r.route.via.Load() != nil || IsBulk(size) {
-		return nil, nil
+// readyConn returns the calls connection if r is ready. r may be nil.
+func (r *Peer) readyConn() *mux.Conn {
+	if !r.is(responsive) || r.relay.Load() != nil {
+		return nil
 	}
-	return r, conn
+	return r.Calls.live()
 }
 
 // A Response completes a call that [Pool.Try] or a similar function prepared.
 // It blocks until the call finishes and returns the same results as
 // [Pool.Call]. It must be called exactly once.
-type Response func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error)
+type Response func(ctx context.Context, wait Wait) (mux.Reply, error)
+
+// Cancel completes the call without waiting, and returns its error.
+func (r Response) Cancel() error {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	_, err := r(ctx, Wait{})
+	return err
+}
 
 // Completed returns a Response that immediately returns reply and err.
 func Completed(reply mux.Reply, err error) Response {
-	return func(context.Context, func(mux.Reply)) (mux.Reply, error) { return reply, err }
+	return func(context.Context, Wait) (mux.Reply, error) { return reply, err }
 }
 
 // DeferredCall returns a Response that sends req to m when it is called.
 func (p *Pool) DeferredCall(m ring.Member, req mux.Request) Response {
-	return func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) {
-		return p.Call(ctx, m, req, onProgress)
+	return func(ctx context.Context, wait Wait) (mux.Reply, error) {
+		return p.Call(ctx, m, req, wait)
 	}
 }
 
@@ -51,44 +50,43 @@ func (p *Pool) DeferredCall(m ring.Member, req mux.Request) Response {
 // for the reply for at most timeout, without allocating a timer or a context.
 // Most requests finish within that time. If the call has not succeeded by then,
 // Try returns a non-nil function rest, which the caller must call to get the
-// result.
+// result. Only rest follows a ReplyBulk to the bulk connection.
 func (p *Pool) Try(
 	ctx context.Context, m ring.Member, req mux.Request, timeout time.Duration,
 ) (reply mux.Reply, rest Response) {
-	r, conn := p.directConn(m.Incarnation, len(req.Body)+len(req.Tail))
-	if conn == nil || !p.tryAcquire(r) {
+	r := p.Find(m.Incarnation)
+	conn := r.readyConn()
+	if conn == nil || IsBulk(len(req.Body)+len(req.Tail)) || !p.tryAcquire(r) {
 		return reply, p.DeferredCall(m, req)
 	}
-	p.SetRequestFields(ctx, &req)
-	reply, pending, err := conn.Offer(ctx, req, timeout)
+	p.setRequestFields(ctx, &req)
+	r.stats.countRequest(req.Op)
+	reply, pending, err := conn.Try(ctx, req, timeout)
 	if !pending.IsZero() {
-		return reply, p.pendingResponse(m, r, req.Op, pending)
+		return reply, p.pendingResponse(r, req, pending)
 	}
-	if p.Release(r); errors.Is(err, mux.ErrFull) {
+	if p.release(r); errors.Is(err, mux.ErrFull) {
 		return reply, p.DeferredCall(m, req)
 	}
-	if p.recordResult(ctx, r, req.Op, &reply, err); err != nil {
+	if p.countResult(ctx, r, err); err != nil {
 		return reply, Completed(reply, err)
 	}
+	p.observeReply(r, req.Op, &reply)
 	return reply, nil
 }
 
 // pendingResponse returns a Response that waits for a request that is still in
 // flight after the timeout of Try.
-func (p *Pool) pendingResponse(m ring.Member, r *Peer, op uint8, pending mux.Pending) Response {
-	return func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) {
-		defer p.Release(r)
-		stop := p.watchLinkAfter(m, p.Timeouts.SilenceTimeout, time.Since(pending.StartTime()))
-		defer stop()
-		reply, err := pending.Wait(ctx, onProgress)
-		p.recordResult(ctx, r, op, &reply, err)
+func (p *Pool) pendingResponse(r *Peer, req mux.Request, pending mux.Pending) Response {
+	return func(ctx context.Context, wait Wait) (mux.Reply, error) {
+		defer p.release(r)
+		watched, w := p.watch(ctx, r, &r.Calls, wait)
+		reply, err := pending.Wait(watched, w.onProgress)
+		if err == nil {
+			reply, err = p.accept(watched, r, &r.Calls, req, reply, w.onProgress)
+		}
+		err = w.finish(err)
+		p.countResult(ctx, r, err)
 		return reply, err
-	}
-}
-
-// recordResult updates r's statistics with the result of a finished request.
-func (p *Pool) recordResult(ctx context.Context, r *Peer, op uint8, reply *mux.Reply, err error) {
-	if p.CountResult(ctx, r, err); err == nil {
-		p.ObserveReply(r, op, reply)
 	}
 }

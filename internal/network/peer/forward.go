@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,19 +16,18 @@ import (
 
 // callVia sends a request to r through the given relay. Its errors never
 // satisfy IsGone, because a relay's failure does not prove that r has exited.
+//
+// A relay forwards only complete messages, so this node cannot observe r. It
+// therefore waits as long as the relay is not silent, and the relay applies wait
+// to r.
 func (p *Pool) callVia(
-	ctx context.Context,
-	via ring.Member,
-	f protocol.Forward,
-	r *Peer,
-	body []byte,
-	onProgress func(mux.Reply),
-) (mux.Reply, error) {
-	relay, err := p.get(via.Incarnation, via.Addr)
+	ctx context.Context, via ring.Member, f protocol.Forward, r *Peer, body []byte, wait Wait,
+) (_ mux.Reply, err error) {
+	relay, err := p.peer(via)
 	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
-	f.To = r.Incarnation
+	f.To, f.Silence, f.Limit = r.Incarnation, wait.Silence, wait.Limit
 	req := mux.Request{Op: protocol.OpForward, Body: f.Append(make([]byte, 0, 128+len(body)))}
 	req.Fields.Extensions = f.Extensions
 	if len(body) <= mux.MaxFrameBody/2 {
@@ -45,13 +45,19 @@ func (p *Pool) callVia(
 	} else if !hasBulkResponse(f.Op) && !IsBulk(len(body)) && !relay.Bulk.connectAsync() {
 		link = &relay.Calls // A small request does not wait for the dial.
 	}
+	wait.OnStall, wait.Silence, wait.Limit = nil, cmp.Or(f.Silence, f.Limit), 0
+	if link == &relay.group {
+		wait.Limit = 2 * f.Limit // Pings do not show whether this connection works.
+	}
+	ctx, w := p.watch(ctx, relay, link, wait)
+	defer func() { err = w.finish(err) }()
 	conn, err := link.get(ctx)
 	if err != nil {
 		//nolint:errorlint // the relay's error must not be mistaken for the destination's
 		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %v", errRelayFailed, via, err)}
 	}
-	p.SetRequestFields(ctx, &req)
-	reply, err := conn.Call(ctx, req, onProgress)
+	p.setRequestFields(ctx, &req)
+	reply, err := conn.Call(ctx, req, w.onProgress)
 	var remote *mux.RemoteError
 	switch {
 	case errors.As(err, &remote): // the error is from the relay, not from r
@@ -85,25 +91,20 @@ func (p *Pool) newForward(req *mux.Request) protocol.Forward {
 	}
 }
 
-// callRelayed sends req to r through its relay. ok is false if r has no relay
-// or the request could not be sent through it, in which case the caller should
-// use the direct link.
+// callRelayed is like callVia for the current relay of r, and stops using that relay
+// if it fails.
 func (p *Pool) callRelayed(
-	ctx context.Context, r *Peer, req *mux.Request, onProgress func(mux.Reply),
-) (reply mux.Reply, ok bool, err error) {
-	via := r.route.via.Load()
-	if via == nil {
-		return mux.Reply{}, false, nil
+	ctx context.Context, via *ring.Member, f protocol.Forward, r *Peer, body []byte, wait Wait,
+) (mux.Reply, error) {
+	reply, err := p.callVia(ctx, *via, f, r, body, wait)
+	if _, failed := errors.AsType[*mux.CallError](err); failed && ctx.Err() == nil && !errors.Is(err, ErrNoReply) {
+		p.update(r, func(l *liveness, _ *thresholds) {
+			if l.relayFailed(via); errors.Is(err, ErrSilent) {
+				l.mark(silent, probeLink)
+			}
+		})
 	}
-	reply, err = p.callVia(ctx, *via, p.newForward(req), r, fullBody(req), onProgress)
-	var call *mux.CallError
-	if errors.As(err, &call) && ctx.Err() == nil {
-		r.route.dropRelay(via)
-		if !call.Sent {
-			return mux.Reply{}, false, nil
-		}
-	}
-	return reply, true, err
+	return reply, err
 }
 
 // ServeForward handles an OpForward request. It serves the wrapped request if
@@ -120,11 +121,9 @@ func (p *Pool) ServeForward(
 	inner.Op, inner.Body = f.Op, body
 	inner.Fields.Digest, inner.Fields.Clock = f.Digest, f.Clock
 	if f.To == p.Incarnation {
-		if m, ok := p.View.Load().Find(f.From.Incarnation); ok {
-			// The sender could not reach this node directly, so the reverse
-			// direction is probably down as well.
-			p.CheckLink(m.Member)
-		}
+		// The sender could not reach this node directly, so the reverse direction is
+		// probably down as well.
+		p.checkQuietLink(f.From.Incarnation)
 		origin := mux.Identity{Incarnation: f.From.Incarnation, Name: f.From.Name, Addr: f.From.Addr}
 		return p.Inbound.Hooks.Serve(ctx, origin, inner, progress)
 	}
@@ -135,7 +134,8 @@ func (p *Pool) ServeForward(
 	if !ok {
 		return unreachedReply(&mux.CallError{Err: fmt.Errorf("unknown member %016x", f.To)})
 	}
-	reply, err := p.forward(ctx, m.Member, f, body, func(r mux.Reply) { progress(r) })
+	wait := Wait{Silence: f.Silence, Limit: f.Limit, OnProgress: func(r mux.Reply) { progress(r) }}
+	reply, err := p.forward(ctx, m.Member, f, body, wait)
 	if err == nil && !req.TryReserve(len(reply.Body)) {
 		err = &mux.RemoteError{Code: wire.CodeBusy, Text: "reply memory budget exhausted"}
 	}
@@ -148,20 +148,19 @@ func (p *Pool) ServeForward(
 // forward relays another node's request to m. It uses the direct link if it
 // can, and otherwise another relay that the request has not passed through yet.
 func (p *Pool) forward(
-	ctx context.Context, m ring.Member, f protocol.Forward, body []byte, onProgress func(mux.Reply),
+	ctx context.Context, m ring.Member, f protocol.Forward, body []byte, wait Wait,
 ) (mux.Reply, error) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
-	r.Limiter.forceAcquire()
-	p.limiter.forceAcquire()
-	defer p.Release(r)
+	p.forceAcquire(r)
+	defer p.release(r)
 	f.To, f.Via = m.Incarnation, append(f.Via, p.Incarnation)
-	via := r.route.via.Load()
+	via := r.relay.Load()
 	if via == nil {
-		reply, err := p.forwardDirect(ctx, m, r, f, body, onProgress)
-		if via = r.route.via.Load(); err == nil || via == nil || f.Op != protocol.OpPing {
+		reply, err := p.forwardDirect(ctx, m, r, f, body, wait)
+		if via = r.relay.Load(); err == nil || via == nil || f.Op != protocol.OpPing {
 			return reply, err
 		}
 	}
@@ -173,12 +172,7 @@ func (p *Pool) forward(
 				errRelayFailed, p.Self(), via),
 		}
 	}
-	reply, err := p.callVia(ctx, *via, f, r, body, onProgress)
-	var call *mux.CallError
-	if errors.As(err, &call) && ctx.Err() == nil {
-		r.route.dropRelay(via)
-	}
-	return reply, err
+	return p.callRelayed(ctx, via, f, r, body, wait)
 }
 
 // forwardDirect relays another node's request over the direct link to m.
@@ -187,36 +181,25 @@ func (p *Pool) forward(
 // search for relays. A ping starts a check of the link immediately, so that it
 // can continue through a second relay if the link is down.
 func (p *Pool) forwardDirect(
-	ctx context.Context,
-	m ring.Member,
-	r *Peer,
-	f protocol.Forward,
-	body []byte,
-	onProgress func(mux.Reply),
-) (mux.Reply, error) {
+	ctx context.Context, m ring.Member, r *Peer, f protocol.Forward, body []byte, wait Wait,
+) (_ mux.Reply, err error) {
 	req := mux.Request{Op: protocol.OpForward, Body: append(f.Append(make([]byte, 0, 128+len(body))), body...)}
 	req.Fields.Extensions = f.Extensions
-	link, timeout := r.connectorFor(&req), p.Timeouts.SilenceTimeout
-	switch {
-	case f.Op == protocol.OpPing:
-		timeout = directPingGrace
+	link := r.connectorFor(&req)
+	if f.Op == protocol.OpPing {
 		p.CheckLink(m)
-	case IsBulk(len(body)):
-		timeout = bulkLinkTimeout
-	case isGroupOp(f.Op) && r.group.connectAsync():
+	} else if isGroupOp(f.Op) && !IsBulk(len(body)) && r.group.connectAsync() {
 		link = &r.group
 	}
-	defer p.watchLinkAfter(m, timeout, 0)()
+	ctx, w := p.watch(ctx, r, link, wait)
+	defer func() { err = w.finish(err) }()
 	start := time.Now()
-	reply, err := p.callWithConnector(ctx, r, link, req, onProgress)
+	reply, err := p.send(ctx, r, link, req, w.onProgress)
 	if f.Op == protocol.OpPing && IsGone(err) && !r.Calls.refusedSince(ctx, start) {
-		reply, err = p.callWithConnector(ctx, r, link, req, onProgress)
+		reply, err = p.send(ctx, r, link, req, w.onProgress)
 	}
-	switch {
-	case IsGone(err) && p.Inbound.hasConnFrom(ctx, m.Incarnation):
+	if IsGone(err) && p.Inbound.hasConnFrom(ctx, m.Incarnation) {
 		err = &mux.CallError{Err: ErrRefusedButAlive}
-	case err != nil && ctx.Err() != nil:
-		p.CheckLink(m) // m did not respond in time
 	}
 	return reply, err
 }

@@ -86,13 +86,14 @@ func (in *Inbound) evictIfFull() error {
 	var evict []*inboundConn
 	if limit := int(in.MaxConns.Load()); len(in.conns) >= limit {
 		batch := max(limit/64, 1)
-		if evict = in.evictableLocked(func(*inboundConn) bool { return true }); len(evict) == 0 {
+		evict = in.evictableLocked(func(*inboundConn) bool { return true })
+		if len(evict) == 0 || len(in.conns) >= closingFactor*limit {
 			in.mu.Unlock()
 			return errTooManyConns
 		}
 		evict = evict[:min(len(evict), batch)]
 		for _, c := range evict {
-			delete(in.conns, c)
+			c.evicted = true
 		}
 	}
 	in.mu.Unlock()
@@ -109,7 +110,7 @@ func (in *Inbound) evictableLocked(pick func(*inboundConn) bool) []*inboundConn 
 	v := in.View.Load()
 	byAddress := make(map[string][]*inboundConn)
 	for c := range in.conns {
-		if _, member := v.Find(c.peer.Incarnation); c.authenticated && !member && !c.evicted && pick(c) {
+		if _, member := v.Find(c.peer.Incarnation); c.authenticated && !member && !c.isClosing() && pick(c) {
 			byAddress[c.admission.address] = append(byAddress[c.admission.address], c)
 		}
 	}
@@ -258,7 +259,12 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 		evict = in.enforcePeerLimit(c, maxStreamsPerPeer)
 		g.Stream(&streamConn{Conn: c.session, closed: sync.OnceFunc(func() { in.untrack(c) })})
 	default:
-		options := mux.Options{OnRead: in.Pauses.Guard()}
+		options := mux.Options{OnRead: in.Pauses.Guard(), OnExit: func() { in.untrack(c) }}
+		options.OnPartialRead = func() {
+			if r := in.p.Find(c.peer.Incarnation); r != nil {
+				r.slowRequestAt.Store(new(time.Now()))
+			}
+		}
 		if c.purpose == mux.PurposeCalls || c.purpose == mux.PurposeGossip {
 			options.OnPacket = in.packetHandler(c.peer)
 		}
@@ -276,8 +282,10 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 				return reply
 			}
 		}
-		evict = in.enforcePeerLimit(c, MaxPerPeer)
-		conn := in.p.newConn(c.session, options, func() { in.untrack(c) })
+		if evict = in.enforcePeerLimit(c, MaxPerPeer); evict == c {
+			return errTooManyConns
+		}
+		conn := in.p.newConn(c.session, options, func() {})
 		in.mu.Lock()
 		c.conn = conn
 		closed := in.closed
@@ -312,13 +320,20 @@ func (in *Inbound) packetHandler(from mux.Identity) func(stamped []byte, digest 
 // If c's peer has more than limit connections with the same purpose as c, the
 // result is the oldest of them, which is most likely dead. Otherwise, if c is a
 // gossip stream and more than maxStreams streams are open, the result is a
-// stream from a non-member.
+// stream from a non-member. The result is c itself if the peer has limit closed
+// connections whose handlers still run.
 func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	count, streams := 0, 0
+	count, closing, streams := 0, 0, 0
 	for other := range in.conns {
-		if other.purpose != c.purpose || other.evicted {
+		if other.purpose != c.purpose {
+			continue
+		}
+		if other.isClosing() {
+			if other.peer.Incarnation == c.peer.Incarnation && other.conn != nil {
+				closing++
+			}
 			continue
 		}
 		streams++
@@ -330,7 +345,9 @@ func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundCo
 			evict = other
 		}
 	}
-	if count <= limit {
+	if closing >= limit {
+		evict = c
+	} else if count <= limit {
 		evict = nil
 		if c.purpose == mux.PurposeStream && streams > maxStreams {
 			otherStream := func(o *inboundConn) bool { return o != c && o.purpose == mux.PurposeStream }
@@ -362,20 +379,6 @@ func (in *Inbound) Drain(ctx context.Context) error {
 	}
 	wg.Wait()
 	return ctx.Err()
-}
-
-// sinceBulk returns the time since data last arrived on an inbound bulk
-// connection from the given peer, or an hour if there is no such connection.
-func (in *Inbound) sinceBulk(incarnation uint64) time.Duration {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	since := time.Hour
-	for c := range in.conns {
-		if c.conn != nil && c.purpose == mux.PurposeBulk && c.peer.Incarnation == incarnation {
-			since = min(since, c.conn.SinceLastRead())
-		}
-	}
-	return since
 }
 
 // BulkSent returns the number of bytes sent on the inbound bulk connections
@@ -441,7 +444,7 @@ func (in *Inbound) hasConnFrom(ctx context.Context, incarnation uint64) bool {
 		open := false
 		in.mu.Lock()
 		for c := range in.conns {
-			open = open || c.conn != nil && c.peer.Incarnation == incarnation
+			open = open || c.conn != nil && !c.conn.IsClosed() && c.peer.Incarnation == incarnation
 		}
 		in.mu.Unlock()
 		if !open || ctx.Err() != nil || time.Now().After(until) {
@@ -497,6 +500,10 @@ type inboundConn struct {
 	evicted       bool // whether the connection is about to be closed
 }
 
+// isClosing reports whether c is closed or about to be closed. It counts toward the
+// limits until its handlers have returned. Inbound.mu must be held.
+func (c *inboundConn) isClosing() bool { return c.evicted || c.conn != nil && c.conn.IsClosed() }
+
 func newInbound(p *Pool) *Inbound {
 	in := &Inbound{
 		Member:    p.Member,
@@ -535,6 +542,9 @@ const (
 	MaxPerPeer        = 4
 	maxStreamsPerPeer = 16
 	maxInbound        = 1 << 14 // default for Inbound.MaxConns
+	// closingFactor times MaxConns is the number of connections at which evictions no
+	// longer make room, because the handlers of the evicted connections still run.
+	closingFactor = 2
 	// maxStreams is the number of open gossip streams above which the streams
 	// of non-members are evicted.
 	maxStreams = gossip.MaxStreams / 2

@@ -100,5 +100,5 @@ func (l *callLimiter) admitLocked() {
 	}
 }
 
-// InFlight returns the number of slots in use.
-func (l *callLimiter) InFlight() int64 { return l.used.Load() }
+// inFlight returns the number of slots in use.
+func (l *callLimiter) inFlight() int64 { return l.used.Load() }

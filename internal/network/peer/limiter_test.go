@@ -37,7 +37,7 @@ func TestCallLimiter(t *testing.T) {
 			synctest.Wait()
 		}
 		wg.Wait()
-		require.Zero(t, g.InFlight())
+		require.Zero(t, g.inFlight())
 		require.Zero(t, g.waiters.Load())
 		require.GreaterOrEqual(t, entered.Load(), int64(3*20))
 
@@ -60,9 +60,9 @@ func TestCallLimiter(t *testing.T) {
 		g.rejectWaiters()
 		wg.Wait()
 		require.Equal(t, []int{0, 1}, order)
-		require.EqualValues(t, 3, g.InFlight())
+		require.EqualValues(t, 3, g.inFlight())
 		g.forceAcquire()
-		require.EqualValues(t, 4, g.InFlight())
+		require.EqualValues(t, 4, g.inFlight())
 		g.release()
 		require.False(t, g.tryAcquire())
 		g.release()
@@ -73,51 +73,51 @@ func TestCallLimiter(t *testing.T) {
 // TestHedgeDelay checks that the hedge delay tracks the 98th percentile latency
 // and stays within its bounds.
 func TestHedgeDelay(t *testing.T) {
-	var h health
+	var h callStats
 	for i := range 50_000 {
 		d := 20 * time.Millisecond
 		if i%25 == 0 { // 4% of requests are slow
 			d = 200 * time.Millisecond
 		}
-		h.observe(d)
+		h.observe(d, false)
 	}
-	require.Greater(t, h.HedgeDelay(), 150*time.Millisecond)
+	require.Greater(t, h.hedgeDelay(), 150*time.Millisecond)
 	for i := range 50_000 {
 		d := 20 * time.Millisecond
 		if i%100 == 0 { // 1% of requests are slow
 			d = 200 * time.Millisecond
 		}
-		h.observe(d)
+		h.observe(d, false)
 	}
-	require.Less(t, h.HedgeDelay(), 30*time.Millisecond)
+	require.Less(t, h.hedgeDelay(), 30*time.Millisecond)
 	for range 50_000 {
-		h.observe(time.Microsecond)
+		h.observe(time.Microsecond, false)
 	}
-	require.Equal(t, minHedgeDelay, h.HedgeDelay())
+	require.Equal(t, minHedgeDelay, h.hedgeDelay())
 	for range 1000 {
-		h.observe(time.Hour)
+		h.observe(time.Hour, false)
 	}
-	require.Equal(t, maxHedgeDelay, h.HedgeDelay())
+	require.Equal(t, maxHedgeDelay, h.hedgeDelay())
 }
 
 // TestHedgeBudget checks that hedges are limited to their share of all reads,
 // and that at most hedgeBurst unused hedges accumulate.
 func TestHedgeBudget(t *testing.T) {
-	var h health
+	var h callStats
 	drain := func() (n int) {
-		for h.MayHedge() {
+		for h.spendHedge() {
 			n++
 		}
 		return n
 	}
 	require.LessOrEqual(t, drain(), 1)
-	h.Reads.Add(10 * requestsPerHedge)
+	h.reads.Add(10 * requestsPerHedge)
 	require.LessOrEqual(t, drain(), 11)
-	h.Reads.Add(1_000_000)
+	h.reads.Add(1_000_000)
 	require.LessOrEqual(t, drain(), hedgeBurst+1)
 	hedges := 0
 	for range 100_000 {
-		h.Reads.Add(1)
+		h.reads.Add(1)
 		hedges += drain()
 	}
 	require.LessOrEqual(t, hedges, 100_000/requestsPerHedge)

@@ -2,193 +2,280 @@ package peer
 
 import (
 	"context"
-	"sync"
-	"sync/atomic"
+	"errors"
+	"fmt"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/clock"
-	"github.com/peercache/peercache/internal/base/task"
-	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-const (
-	// silencePerCall is added to a peer's silence timeout for each outstanding
-	// request. maxExtraSilence caps the total added. Waiting longer is
-	// pointless, because the failure detector will have determined by then
-	// whether the peer is alive.
-	silencePerCall  = time.Millisecond
-	maxExtraSilence = 2 * time.Second
+// This file decides whether a peer is slow or silent. It does no I/O and reads no
+// clock; monitor.go reports events to it and carries out its decisions.
+//
+// Silence is time in which this process ran and nothing arrived from the peer. Any
+// reply, any part of a large message and any step of a dial ends the silence.
+// Scheduler lag does not count, because replies may then be waiting to be read.
+//
+// With the default heartbeat on a fast network, a peer that stops responding causes
+// the following steps. The section "Timeouts" of docs/PROTOCOL.md derives the times.
+//
+//	 20 ms  A waiting read marks the peer as stalled. Reads are hedged at once.
+//	 25 ms  A call that tolerates only 250 ms of silence has the peer pinged. A
+//	        peer that is merely slow answers the ping, and the call keeps waiting.
+//	250 ms  Such a call ends with ErrSilent and marks the peer as silent. Requests
+//	        then prefer other members. Any other call has the peer pinged now. In
+//	        both cases, a check of the link begins.
+//
+// The next steps are counted from the ping:
+//
+//	 50 ms  During a check, other members are asked whether they reach the peer.
+//	250 ms  If a member does, it becomes the peer's relay. The direct connections
+//	        are closed, so that their calls are retried through the relay.
+//	        Otherwise the peer is marked as silent.
+//
+// Pings and searches repeat until the peer answers a direct ping, which undoes all of
+// the above, or leaves the view. Silence never removes a member. Package gossip
+// does that, after about 2 s, and the calls that are still waiting then fail.
 
-	// minQuiet is how long the liveness monitor must observe silence before a
-	// peer can be considered stalled.
-	minQuiet = 2 * clock.LagInterval
+// A Wait says how long a call waits for its reply. With the zero Wait, the call ends
+// only with a reply, a broken connection or its context.
+//
+// Silence and Limit stop applying once the peer reports that it is loading a key,
+// because giving up would load the key twice.
+type Wait struct {
+	// Silence ends the call with ErrSilent after this much silence. A distant or
+	// busy peer gets more time. Zero tolerates any silence.
+	Silence time.Duration
+	// Limit ends the call with ErrNoReply even if the peer is alive, because its
+	// handler may be stuck. It excludes scheduler lag, network latency and the time
+	// in which a large message moves on the call's connection. Zero means no limit.
+	Limit time.Duration
+	// Obsolete, if not nil, is polled once the call has lasted as long as Silence. If
+	// it returns true, the call ends with ErrNoReply. It must not block.
+	Obsolete func() bool
+	// OnStall is set only for requests that a healthy peer answers at once. It is
+	// called if the call marks the peer as stalled, and must not block or use the Pool.
+	OnStall func()
+	// OnProgress, if not nil, is called for each progress reply.
+	OnProgress func(mux.Reply)
+}
+
+// The errors with which a Wait ends a call. Both mean that the outcome is unknown:
+// the peer may be alive, and may have executed the request.
+var (
+	ErrSilent  = errors.New("peer is silent")
+	ErrNoReply = fmt.Errorf("no reply: %w", context.DeadlineExceeded)
 )
 
-// A livenessMonitor detects that a peer has gone silent while callers are
-// waiting for its responses. It does not count this process's own scheduler lag
-// as silence, which prevents this false positive:
-//
-//  1. Thousands of callers send requests at once.
-//  2. The responses sit in the socket buffer, because the connection's reader
-//     goroutine is competing with the callers for CPU time.
-//  3. The callers' timers expire, although the peer responded promptly.
-//
-// Any frame from the peer counts as activity, not only the awaited response.
-// The monitor pings a peer that has been quiet for a while. The zero value is
-// ready to use.
-type livenessMonitor struct {
-	// quiet is how long the peer has been observed to be silent, in
-	// nanoseconds. It is 0 if no Watch is active or the peer has just sent
-	// data.
-	quiet atomic.Int64
-	// quietSignal fires on every tick of the monitor once the peer has been
-	// silent for minQuiet.
-	quietSignal task.Signal
+const (
+	// pingInterval is the delay after a failed ping, and the time that a ping may take
+	// beyond the usual latency before a check searches for a relay.
+	pingInterval = 50 * time.Millisecond
+	// silencePerCall is added to the tolerated silence for each outstanding call, up
+	// to maxExtraSilence, because a burst delays the first reply on both nodes.
+	silencePerCall  = time.Millisecond
+	maxExtraSilence = 2 * time.Second
+	// minStallTimeout is the shortest silence that marks a peer as stalled.
+	minStallTimeout = 20 * time.Millisecond
+)
 
-	mu      sync.Mutex
-	watches map[*Watch]struct{} // guarded by mu
-	running bool                // whether runMonitor is running; guarded by mu
+// thresholds holds the settings and measurements from which the timeouts for one
+// peer are derived.
+type thresholds struct {
+	silence, route      time.Duration // see cluster.Timeouts
+	latency, hedgeDelay time.Duration // average and 98th percentile round trip
+	calls               int64         // number of outstanding calls
+	slowdown            int           // see clock.PauseDetector.Slowdown
 }
 
-// A Watch is a caller's subscription to a peer's liveness monitor.
-type Watch struct {
-	monitor   *livenessMonitor
-	onTimeout func(*Watch) // called at most once, when the peer times out
+// roundTrip returns the peer's latency. The estimate can include a long pause of the
+// peer, so it is capped.
+func (t *thresholds) roundTrip() time.Duration { return min(t.latency, t.silence) }
+
+// stallAfter returns the silence after which a read marks a peer as stalled.
+func stallAfter(hedgeDelay time.Duration) time.Duration { return max(2*hedgeDelay, minStallTimeout) }
+
+// tolerated extends the given silence for a distant or busy peer.
+func (t *thresholds) tolerated(silence time.Duration) time.Duration {
+	otherCalls := time.Duration(max(t.calls-1, 0))
+	return max(silence, 2*t.roundTrip(), 3*t.hedgeDelay) + min(otherCalls*silencePerCall, maxExtraSilence)
 }
 
-// Watch calls onTimeout if m stays silent for longer than its silence timeout,
-// unless the watch is stopped first. onTimeout must not block.
-func (p *Pool) Watch(m ring.Member, onTimeout func(*Watch)) *Watch {
-	r, err := p.get(m.Incarnation, m.Addr)
-	if err != nil {
-		// The caller's request will fail with this same error, so there is
-		// nothing to monitor. Return a Watch that never fires.
-		return &Watch{monitor: new(livenessMonitor), onTimeout: onTimeout}
+// A tick describes the time since the previous tick.
+type tick struct {
+	ran          time.Duration // how long this process ran
+	quiet        time.Duration // the part of ran after the last data from the peer
+	heard        bool          // whether any data arrived from the peer
+	transferring bool          // whether a large message moved on the call's connection
+}
+
+// A waitState is the state of one call that waits for a peer.
+type waitState struct {
+	Wait
+	quiet  time.Duration // current silence
+	waited time.Duration // time that counts toward Limit
+}
+
+// advance applies a tick to the call, and reports its silence to l. It returns the
+// error that ends the call, or nil.
+func (w *waitState) advance(l *liveness, k tick, t *thresholds) error {
+	if k.heard {
+		w.quiet, w.OnStall = 0, nil
 	}
-	v := &r.monitor
-	w := &Watch{monitor: v, onTimeout: onTimeout}
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	if v.watches == nil {
-		v.watches = make(map[*Watch]struct{})
-	}
-	v.watches[w] = struct{}{}
-	if !v.running {
-		v.running = p.Go(func(ctx context.Context) { p.runMonitor(ctx, r) })
-	}
-	return w
-}
-
-// Stop cancels the watch. It does nothing if w is nil.
-func (w *Watch) Stop() {
-	if w == nil {
-		return
-	}
-	w.monitor.mu.Lock()
-	defer w.monitor.mu.Unlock()
-	delete(w.monitor.watches, w)
-}
-
-// activity is a snapshot of when data was last received from a peer. Any
-// difference between two snapshots shows that the peer is alive.
-type activity struct {
-	conn      *mux.Conn // calls connection, or nil if not connected
-	at        time.Time // last read or dial progress on the calls connection
-	bulkAt    time.Time // last read or dial progress on the bulk connection
-	relayedAt int64     // time of the last relayed reply (route.heard)
-}
-
-// lastActivity returns a snapshot of the peer's latest activity. Each round
-// trip of a dial counts as activity.
-func (r *Peer) lastActivity() activity {
-	s := activity{conn: r.Calls.Live.Load(), relayedAt: r.route.heard.Load()}
-	if s.conn != nil {
-		s.at = s.conn.LastRead()
+	if k.transferring {
+		w.waited = max(w.waited-k.ran, 0) // Progress makes up for earlier gaps.
 	} else {
-		s.at = r.Calls.lastProgress()
+		w.waited += k.ran
 	}
-	if bulk := r.Bulk.Live.Load(); bulk != nil {
-		s.bulkAt = bulk.LastRead()
-	} else {
-		s.bulkAt = r.Bulk.lastProgress()
+	w.quiet += k.quiet
+
+	if w.OnStall != nil && w.quiet >= stallAfter(t.hedgeDelay) {
+		l.mark(stalled, probePing)
+		w.OnStall()
+		w.OnStall = nil
 	}
-	return s
+	if w.quiet >= t.silence {
+		l.mark(responsive, probeLink)
+	} else if w.Silence != 0 && w.Silence < 2*t.silence && w.quiet >= t.silence/10 {
+		l.mark(responsive, probePing) // early enough for an answer after 200 ms
+	}
+	switch {
+	case w.Silence != 0 && w.quiet >= t.tolerated(w.Silence):
+		l.mark(silent, probeLink)
+		return ErrSilent
+	case w.Limit != 0 && w.waited >= w.Limit+2*t.roundTrip(),
+		w.Obsolete != nil && w.waited >= w.Silence && w.Obsolete():
+		l.mark(responsive, probePing) // The latency may have grown.
+		return ErrNoReply
+	}
+	return nil
 }
 
-// runMonitor runs the liveness monitor for r until no watches remain.
-func (p *Pool) runMonitor(ctx context.Context, r *Peer) {
-	v := &r.monitor
-	last, a := r.lastActivity(), p.Lag.Clock(clock.LagInterval)
-	pinged := false // whether a keepalive was sent during this silence
-	for {
-		quiet := time.Duration(v.quiet.Load()) + a.Wait(ctx)
-		if s := r.lastActivity(); s != last {
-			last, quiet, pinged = s, 0, false
-		}
-		timeout := p.silenceTimeout(r)
-		if !pinged && quiet >= timeout/3 {
-			pinged = true
-			p.sendKeepalive(r)
-		}
-		timedOut := quiet >= timeout
-		if timedOut {
-			p.Suspect(ring.Member{Incarnation: r.Incarnation, Addr: r.addr})
-			quiet, pinged = 0, false
-		}
-		v.quiet.Store(int64(quiet))
-		if !v.notify(timedOut, ctx.Err() != nil) {
-			return
-		}
+// A status says how requests treat a peer.
+type status uint32
+
+const (
+	responsive status = iota // the peer answers, directly or through its relay
+	stalled                  // reads are hedged at once, until any data arrives
+	silent                   // requests avoid the peer, until it answers a ping
+)
+
+// A probe is the effort that is made to reach a peer.
+type probe uint8
+
+const (
+	probeNone probe = iota
+	probePing       // ping the peer over the direct link
+	probeLink       // check the link: ping, and search for a relay
+)
+
+// liveness is the state of one peer. The zero value is a peer that answers directly.
+type liveness struct {
+	status    status
+	probe     probe
+	relay     *ring.Member // the member that carries requests, or nil for the direct link
+	candidate *ring.Member // the member that becomes the relay if the direct link is down
+
+	quiet        time.Duration // silence since the probe began
+	failedPings  int
+	broken       bool // whether the direct link is known to be down
+	ping, search job
+}
+
+// A job is background work of which at most one instance runs at a time.
+type job struct {
+	running bool
+	delay   time.Duration // time until the job may start again
+}
+
+// startIf marks the job as running and returns true if the job is wanted and due.
+func (j *job) startIf(wanted bool) bool {
+	start := wanted && !j.running && j.delay <= 0
+	j.running = j.running || start
+	return start
+}
+
+// mark raises the status and the probe to at least the given levels. The status of
+// a peer with a relay does not depend on the direct link.
+func (l *liveness) mark(s status, p probe) {
+	if l.probe = max(l.probe, p); l.relay == nil {
+		l.status = max(l.status, s)
 	}
 }
 
-// silenceTimeout returns how long r may stay silent before it is considered
-// unresponsive. The timeout grows with the number of outstanding requests,
-// because a burst delays the first response on both nodes.
-func (p *Pool) silenceTimeout(r *Peer) time.Duration {
-	_, stallTimeout := r.Health.Timeouts()
-	r.monitor.mu.Lock()
-	waiting := len(r.monitor.watches) // includes callers that have not yet sent a request
-	r.monitor.mu.Unlock()
-	outstanding := time.Duration(max(r.Limiter.InFlight()+r.Limiter.waiters.Load(), int64(waiting)))
-	return max(p.Timeouts.SilenceTimeout, stallTimeout) + min(outstanding*silencePerCall, maxExtraSilence)
-}
-
-// notify fires quietSignal if the peer has been quiet for minQuiet. If timedOut
-// is true, it also removes all watches and runs their callbacks. It reports
-// whether the monitor should keep running.
-func (v *livenessMonitor) notify(timedOut, closed bool) bool {
-	if v.quiet.Load() >= int64(minQuiet) {
-		v.quietSignal.Fire()
-	}
-	v.mu.Lock()
-	var expired []*Watch
-	if timedOut {
-		for w := range v.watches {
-			expired = append(expired, w)
+// advance applies a tick.
+func (l *liveness) advance(k tick) {
+	if k.heard {
+		l.quiet = 0
+		if l.status == stalled {
+			l.status = responsive
 		}
-		clear(v.watches)
 	}
-	v.running = len(v.watches) > 0 && !closed
-	running := v.running
-	if !running {
-		v.quiet.Store(0)
+	if l.probe != probeNone && l.relay == nil {
+		l.quiet += k.quiet
 	}
-	v.mu.Unlock()
-	for _, w := range expired {
-		w.onTimeout(w)
-	}
-	return running
+	l.ping.delay -= k.ran
+	l.search.delay -= k.ran
 }
 
-// sendKeepalive pings r in the background. A peer responds to pings
-// immediately, even when it is busy.
-func (p *Pool) sendKeepalive(r *Peer) {
-	p.Go(func(ctx context.Context) {
-		ctx, cancel := context.WithTimeout(ctx, pingTimeout)
-		defer cancel()
-		p.Call(ctx, ring.Member{Incarnation: r.Incarnation, Addr: r.addr}, mux.Request{Op: protocol.OpPing}, nil)
-	})
+// decide is called after every event. It applies the timeouts of the probe, and
+// returns the jobs that the caller must start. While the peer has a relay, the
+// search verifies that relay.
+func (l *liveness) decide(t *thresholds) (ping, search bool) {
+	// The links of an overloaded process are more likely slow than down, and a relay
+	// would add to the load.
+	quiet := l.quiet / time.Duration(t.slowdown)
+	timedOut := quiet >= t.tolerated(t.silence)
+	if l.candidate != nil && (timedOut || l.broken) {
+		l.useRelay(l.candidate)
+	} else if timedOut {
+		l.mark(silent, probeLink)
+	}
+	overdue := l.broken || quiet >= pingInterval+t.roundTrip()
+	return l.ping.startIf(l.probe != probeNone),
+		l.search.startIf(l.probe == probeLink && overdue && l.candidate == nil)
+}
+
+// reset ends the probe and returns to the direct link.
+func (l *liveness) reset() {
+	*l = liveness{ping: job{running: l.ping.running}, search: job{running: l.search.running}}
+}
+
+// pingAnswered records that the peer has answered over the direct link.
+func (l *liveness) pingAnswered() {
+	l.ping.running = false
+	l.reset()
+}
+
+// pingFailed records that the connection of a ping broke or could not be dialed. A
+// single reset does not show that the link is down, because the next dial may succeed.
+func (l *liveness) pingFailed(dialFailed bool, t *thresholds) {
+	l.mark(responsive, probeLink)
+	l.failedPings++
+	l.broken = l.broken || dialFailed || l.failedPings > 1
+	if l.ping = (job{delay: pingInterval}); l.relay != nil {
+		l.ping.delay = t.route
+	}
+}
+
+// searchEnded records the relay that a search has found, or nil, and the delay before
+// the next search.
+func (l *liveness) searchEnded(found *ring.Member, delay time.Duration) {
+	if l.search = (job{}); l.probe == probeLink {
+		l.candidate, l.search.delay = found, delay
+	}
+}
+
+// useRelay routes requests through a member until the direct link recovers.
+func (l *liveness) useRelay(relay *ring.Member) {
+	l.status, l.probe, l.broken = responsive, probeLink, true
+	l.relay, l.candidate, l.quiet = relay, nil, 0
+}
+
+// relayFailed stops using a relay, unless it has been replaced already.
+func (l *liveness) relayFailed(relay *ring.Member) {
+	if l.relay == relay {
+		l.relay, l.ping.delay, l.search.delay = nil, 0, 0
+	}
 }

@@ -7,6 +7,8 @@
 // latency and liveness for load balancing and hedged reads, and relays requests
 // through other members while a direct link is down. [Inbound] accepts,
 // authenticates and limits the connections that peers open to this node.
+// The Pool alone decides whether a peer is slow or silent. A caller passes a
+// [Wait] to say how much silence it tolerates; liveness.go has the rules.
 //
 // Peers are identified by incarnation, so a restarted process is a new peer
 // even if its address is unchanged. The engine packages and package membership
@@ -98,7 +100,8 @@ type Pool struct {
 	preconnect   preconnector
 	incompatible incompatibleSet
 
-	searchDone task.Signal // fired when a relay search finishes
+	monitor      monitor
+	routeChanged task.Signal // fired when a probe or a relay search ends, or a relay changes
 
 	// known is an immutable copy of byIncarnation for lock-free reads. It is
 	// replaced with mu held.
@@ -126,6 +129,14 @@ func (p *Pool) publishLocked() {
 	p.known.Store(&known)
 }
 
+// peer is like get, but takes no lock if the pool already has a Peer for m.
+func (p *Pool) peer(m ring.Member) (*Peer, error) {
+	if r := p.Find(m.Incarnation); r != nil {
+		return r, nil
+	}
+	return p.get(m.Incarnation, m.Addr)
+}
+
 // get returns the Peer with the given incarnation, creating it with addr if
 // necessary.
 func (p *Pool) get(incarnation uint64, addr string) (*Peer, error) {
@@ -151,7 +162,8 @@ func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
 	r := &Peer{
 		Incarnation: incarnation,
 		addr:        addr,
-		Limiter:     callLimiter{limit: MaxCallsPerPeer},
+		limiter:     callLimiter{limit: MaxCallsPerPeer},
+		monitored:   monitored{waiters: make(map[*waiter]struct{})},
 		largeWrites: semaphore.NewWeighted(maxLargeWriteBytes),
 	}
 	byPurpose := map[mux.Purpose]*connector{
@@ -296,7 +308,7 @@ func (p *Pool) Send(to gossip.Peer, packet []byte) error {
 		return err
 	}
 	conn := r.Calls.live()
-	if via := r.route.via.Load(); via != nil {
+	if via := r.relay.Load(); via != nil {
 		p.sendVia(r, via, packet)
 		if conn == nil {
 			return nil
@@ -360,7 +372,7 @@ func (p *Pool) HasExited(name string) bool {
 		return false
 	}
 	conn, err := r.Calls.state()
-	return conn == nil && IsGone(err) && r.route.via.Load() == nil
+	return conn == nil && IsGone(err) && r.relay.Load() == nil
 }
 
 // SinceHeard returns the time since the member with the given gossip name last
@@ -400,15 +412,21 @@ type Peer struct {
 	gossip      connector                 // gossip packets while Calls has a backlog
 	largeWrites *semaphore.Weighted       // limit on bytes of in-flight large writes
 	largeKeys   atomic.Pointer[largeKeys] // nil until the peer returns a large value
-	Health      health
+	stats       callStats
 	gone        atomic.Bool // whether the peer's process is known to have exited
 	route       route
-	monitor     livenessMonitor
-	Limiter     callLimiter // limit on in-flight requests to the peer
+	limiter     callLimiter // limit on in-flight requests to the peer
 	// clockLead is how far the peer's clock reading is ahead of this node's
 	// Clock.Elapsed, in milliseconds. It is 0 if unknown.
 	clockLead atomic.Int64
 	lastUsed  time.Duration // time of the last Pool.get; guarded by Pool.mu
+
+	monitored
+	// status and relay are copies of the fields of state, for lock-free reads.
+	status atomic.Uint32
+	relay  atomic.Pointer[ring.Member]
+	// slowRequestAt is when part of a request from the peer last arrived.
+	slowRequestAt atomic.Pointer[time.Time]
 }
 
 func (r *Peer) connectors() []*connector { return []*connector{&r.gossip, &r.Calls, &r.Bulk, &r.group} }
@@ -455,6 +473,7 @@ func New(l *local.Member, link Config, hooks Hooks) *Pool {
 		certificate:   sync.OnceValues(mux.NewCertificate),
 		hooks:         hooks,
 		limiter:       callLimiter{limit: maxCallsPerNode},
+		monitor:       monitor{active: make(map[*Peer]struct{})},
 		byIncarnation: make(map[uint64]*Peer),
 		received:      mux.NewBudget(hooks.MaxBytesInFlight),
 		replies:       mux.NewBudget(hooks.MaxBytesInFlight),
@@ -484,4 +503,11 @@ func IsSelf(err error) bool {
 // MemberOf returns the member that a handshake identifies, without its zone and weight.
 func MemberOf(from mux.Identity) ring.Member {
 	return ring.Member{Name: from.Name, Addr: from.Addr, Incarnation: from.Incarnation}
+}
+
+// IsConnected reports whether this node has a connection to m for ordinary
+// calls. It also works for a member that has already left the cluster.
+func (p *Pool) IsConnected(m ring.Member) bool {
+	r := p.Find(m.Incarnation)
+	return r != nil && r.Calls.Live.Load() != nil
 }

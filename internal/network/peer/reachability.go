@@ -24,10 +24,10 @@ const (
 // them are unreachable, the view changes, the timeout expires or ctx is done.
 // The since argument is a Clock.Elapsed value; older results are ignored.
 func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since, timeout time.Duration) bool {
-	deadline := time.NewTimer(timeout)
-	defer deadline.Stop()
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
 	for v := p.View.Load(); ; {
-		found, changed := p.searchDone.Next(), p.View.Changed()
+		found, changed := p.routeChanged.Next(), p.View.Changed()
 		if p.View.Load() != v {
 			return false // the caller should pick members from the new view
 		}
@@ -43,22 +43,12 @@ func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since,
 		if !undecided {
 			return false
 		}
-		// Wake up periodically too, because no signal fires when a member
-		// responds over its direct link.
-		retry := time.NewTimer(directPingGrace)
 		select {
 		case <-found:
 		case <-changed:
-		case <-retry.C:
-		case <-deadline.C:
-			timeout = 0
 		case <-ctx.Done():
-			timeout = 0
+			return false
 		case <-p.Ctx.Done():
-			timeout = 0
-		}
-		retry.Stop()
-		if timeout == 0 {
 			return false
 		}
 	}
@@ -74,7 +64,7 @@ func (p *Pool) checkReachability(ctx context.Context, m ring.Member, since time.
 	}
 	conn, failed := r.Calls.state()
 	switch {
-	case r.route.via.Load() != nil:
+	case r.relay.Load() != nil:
 		return reachYes
 	case conn != nil && conn.SinceLastRead() < min(p.Clock.Elapsed()-since, p.Timeouts.SilenceTimeout):
 		return reachYes
@@ -110,7 +100,7 @@ func (p *Pool) searchRelay(
 		r.route.searchFailedAt = start
 	}
 	r.route.mu.Unlock()
-	p.searchDone.Fire()
+	p.routeChanged.Fire()
 	return via, gone
 }
 

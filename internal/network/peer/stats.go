@@ -53,16 +53,16 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	}
 	conn, _ := r.Calls.state()
 	s.Connected = conn != nil
-	if via := r.route.via.Load(); via != nil {
+	if via := r.relay.Load(); via != nil {
 		s.Via = via.String()
 	}
-	s.Requests = int(r.Limiter.InFlight() + r.Limiter.waiters.Load())
-	s.Latency = time.Duration(r.Health.latency.Load())
-	s.HedgeDelay = r.Health.HedgeDelay()
-	s.Load = int(r.Health.load.Load())
-	s.Unresponsive = r.Health.Unresponsive.Load() || r.IsStalled()
-	s.UnresponsiveCount = r.Health.trips.Load()
-	s.Answers, s.Failures, s.Time = r.Health.responses.Load(), r.Health.failures.Load(), stats.Read(&r.Health.times)
+	s.Requests = int(r.limiter.inFlight() + r.limiter.waiters.Load())
+	s.Latency = time.Duration(r.stats.latency.Load())
+	s.HedgeDelay = r.stats.hedgeDelay()
+	s.Load = int(r.stats.load.Load())
+	s.Unresponsive = !r.is(responsive)
+	s.UnresponsiveCount = r.stats.stalls.Load()
+	s.Answers, s.Failures, s.Time = r.stats.responses.Load(), r.stats.failures.Load(), stats.Read(&r.stats.times)
 	return s
 }
 

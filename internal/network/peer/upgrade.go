@@ -161,15 +161,15 @@ func (c *Config) explainStatus(response *http.Response, text string) error {
 		return errPeerHasTLS
 	case response.StatusCode == http.StatusNotFound:
 		return fmt.Errorf("no peercache endpoint at %s%s (Config.Path): %s: %q",
-			c.Path, ConnectPath, status(response), text)
+			c.Path, ConnectPath, statusText(response), text)
 	default:
-		return fmt.Errorf("server did not upgrade to %s: %s: %q", UpgradeToken, status(response), text)
+		return fmt.Errorf("server did not upgrade to %s: %s: %q", UpgradeToken, statusText(response), text)
 	}
 }
 
 // status formats the response's status code with its standard text. It ignores
 // the status text sent by the server, which is untrusted.
-func status(response *http.Response) string {
+func statusText(response *http.Response) string {
 	return strings.TrimSpace(fmt.Sprint(response.StatusCode, " ", http.StatusText(response.StatusCode)))
 }
 

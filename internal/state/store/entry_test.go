@@ -110,3 +110,14 @@ func TestFreshness(t *testing.T) {
 		require.Empty(t, foundBy("value"))
 	})
 }
+
+func TestCompareAndApplyFailsAfterTagDeletion(t *testing.T) {
+	s, _ := newTestStore()
+	ns, e := applyNew(t, s, "key", protocol.Entry{Meta: &protocol.Metadata{Tags: protocol.TagsOf(7)}})
+	base := s.CurrentVersion(ns, "key")
+	s.Tags.Merge([]protocol.TagRow{{Tag: 7, DeletedAt: e.Version().Time}})
+	next := protocol.Entry{Order: version.OfWrite(s.clock.Next())}
+	_, applied, err := s.CompareAndApply(ns, "key", next, FromRequest, &base)
+	require.NoError(t, err)
+	require.False(t, applied)
+}

@@ -22,6 +22,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/local"
 )
@@ -121,7 +122,9 @@ func (w *Cluster) Start(m *Member) *Member {
 		SettleTime: 2 * time.Second,
 		CheckAddr:  func(string) error { return nil },
 		NodeMeta:   func() *protocol.NodeMeta { a := m.nodeMeta(); return &a },
-		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
+		Call: func(ctx context.Context, to ring.Member, req mux.Request, wait peer.Wait) (mux.Reply, error) {
+			ctx, cancel := context.WithTimeout(ctx, wait.Limit)
+			defer cancel()
 			return w.Call(ctx, m, to, req)
 		},
 		OnAdopt: func(g *protocol.Group) {

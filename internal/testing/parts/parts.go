@@ -1,8 +1,12 @@
 // Package parts exposes a node's internal components to tests outside package
-// peercache. Package peercache sets Of, and only tests call it.
+// peercache. It uses reflection, so that package peercache needs no hook for
+// tests.
 package parts
 
 import (
+	"reflect"
+	"strings"
+
 	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/repair"
@@ -24,6 +28,13 @@ type Parts struct {
 	Writer *replication.Writer
 }
 
-// Of returns the components of a *peercache.Node. It is set by package
-// peercache.
-var Of func(node any) Parts
+// Of returns the components of a *peercache.Node. Each field of Parts is copied from
+// the field of the node that has the same name in lower case.
+func Of(node any) (p Parts) {
+	from := reflect.ValueOf(node).Elem()
+	for field, value := range reflect.ValueOf(&p).Elem().Fields() {
+		component := from.FieldByName(strings.ToLower(field.Name))
+		value.Set(reflect.NewAt(component.Type().Elem(), component.UnsafePointer()))
+	}
+	return p
+}

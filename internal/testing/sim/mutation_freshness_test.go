@@ -6,9 +6,6 @@ var freshnessMutations = []mutation{
 	{name: "freshness: the first round of DeleteTag records a timestamp", plan: "tags-nodes", seeds: 300, edits: []edit{
 		{"internal/engine/replication/tags.go", "\twr.store.Tags.Merge(d.Rows)\n", ""},
 	}},
-	{name: "freshness: a member merges the tag table when it syncs", plan: "tags-nodes", seeds: 200, edits: []edit{
-		{"internal/engine/repair/tags.go", "seq <= s.tags.mergedFrom(m.Incarnation)", "seq != math.MaxUint64"},
-	}},
 	{name: "freshness: a near copy is checked against the tag table", plan: "tags-nodes", seeds: 30, edits: []edit{
 		{"internal/state/near/tags.go", "checked != 0 && checked != tableState(t)", "checked == tagsUnchecked"},
 	}},

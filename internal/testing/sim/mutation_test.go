@@ -104,7 +104,7 @@ var mainMutations = []mutation{
 		name: "linear: an expired request is rejected",
 		test: []string{"./internal/engine/replication", "TestVeryLateWrite"},
 		edits: []edit{
-			{"internal/engine/linear/serve.go", "if !l.isRequestExpired(&q) {", "if true {"},
+			{"internal/engine/linear/requestage.go", "if a.Clock-q.Sent <= maxRequestAge {", "if true {"},
 			{"internal/engine/linear/primary.go", "if a == nil && !isRepeatable(q) &&", "if false &&"},
 		},
 	},
@@ -116,7 +116,7 @@ var mainMutations = []mutation{
 	{
 		name:  "linear: the timeout of a write allows for replicating its value",
 		test:  []string{"./internal/engine/linear", "TestSlowReplicationOfALargeValue"},
-		edits: []edit{{"internal/engine/linear/client.go", "= start+replicationTime, 0", "= start, 0"}},
+		edits: []edit{{"internal/engine/linear/client.go", "start+transferTime", "start"}},
 	},
 	{name: "write: retries are deduplicated by their idempotency key", plan: "links", seeds: 300, edits: []edit{
 		{
@@ -336,8 +336,8 @@ var mainMutations = []mutation{
 	{name: "write: a write waits for all of its replicas", plan: "crash", seeds: 40, edits: []edit{
 		{
 			"internal/engine/replication/replicator.go",
-			"if d.stalled && d.to.PreviousOwner {",
-			"if d.stalled || !d.stalled {",
+			"case <-d.skipped:",
+			"default:",
 		},
 		{"internal/engine/replication/replicator.go", "&& r.tryInline(ctx, d) {", "&& d == nil {"},
 	}},
@@ -489,9 +489,9 @@ var mainMutations = []mutation{
 		seeds: 20,
 		edits: []edit{
 			{
-				"internal/network/peer/route.go",
-				"first := r.route.via.Swap(via) == nil",
-				"first := false && r.route.via.Swap(via) == nil",
+				"internal/network/peer/liveness.go",
+				"l.quiet = relay, nil, 0",
+				"l.quiet = nil, nil, 0",
 			},
 		},
 	},
@@ -507,6 +507,26 @@ var mainMutations = []mutation{
 			},
 			{"internal/network/peer/route.go", " && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {", " {"},
 		},
+	},
+	{
+		name:  "network: a slow peer is pinged in time",
+		test:  []string{"./test", "TestWaitTellsSlowFromSilent"},
+		edits: []edit{{"internal/network/peer/liveness.go", "t.silence/10", "t.silence/3"}},
+	},
+	{
+		name:  "network: a relay applies the wait of the caller",
+		test:  []string{"./test", "TestWaitTellsSlowFromSilent"},
+		edits: []edit{{"internal/network/peer/forward.go", "Silence: f.Silence, ", ""}},
+	},
+	{
+		name:  "network: large bodies are paced",
+		test:  []string{"./test", "TestLargeValuesDoNotBlockSmallWrites"},
+		edits: []edit{{"internal/network/peer/dial.go", "p.Tasks, true", "p.Tasks, false"}},
+	},
+	{
+		name:  "network: closed connections count while their handlers run",
+		test:  []string{"./test", "TestClosedConnectionsCountUntilHandlersReturn"},
+		edits: []edit{{"internal/network/peer/inbound.go", "closing >= limit", "closing < 0"}},
 	},
 	{
 		name: "network: a sample of members does not prove an exit",

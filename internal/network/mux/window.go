@@ -1,0 +1,127 @@
+package mux
+
+import (
+	"time"
+
+	"github.com/peercache/peercache/internal/model/wire"
+)
+
+const (
+	// targetQueueDelay is how long the chunks in flight may delay other traffic.
+	targetQueueDelay = 50 * time.Millisecond
+	// minWindow and maxWindow bound the size of a sendWindow in bytes.
+	minWindow = 4 << 10
+	maxWindow = 64 << 20
+	// MaxUnpacedBody is the size of the largest body that may exceed the window.
+	// Later messages can overtake a larger body.
+	MaxUnpacedBody = 48 << 10
+	// windowIdleTime is how long an unused sendWindow keeps its size.
+	windowIdleTime = time.Second
+)
+
+// A sendWindow limits the unacknowledged bytes of chunked bodies. TCP alone fills the
+// queue of a slow link, and the lease renewals and pings of all other connections
+// then wait for seconds. As in LEDBAT (RFC 6817), the window shrinks when
+// acknowledgements take longer than on the idle link. On a fast link, it stops being
+// a limit after a few round trips. Times are relative to Conn.start.
+type sendWindow struct {
+	size     int
+	inFlight int           // total size of sent
+	sent     []sentPortion // oldest first
+	baseRTT  time.Duration // round trip without a queue
+	ackedAt  time.Duration
+}
+
+// A sentPortion is the chunk data of one batch. An empty portion measures baseRTT.
+type sentPortion struct {
+	size int
+	at   time.Duration
+}
+
+func (w *sendWindow) sizeAt(now time.Duration) int {
+	if len(w.sent) == 0 && now-w.ackedAt > windowIdleTime {
+		return minWindow
+	}
+	return max(w.size, minWindow)
+}
+
+func (w *sendWindow) isFull() bool { return w.inFlight >= max(w.size, minWindow) }
+
+func (w *sendWindow) add(size int, now time.Duration) {
+	w.inFlight += size
+	w.sent = append(w.sent, sentPortion{size, now})
+}
+
+// ack records the acknowledgement of the oldest portion.
+func (w *sendWindow) ack(now time.Duration) {
+	p := w.sent[0]
+	w.sent, w.inFlight, w.ackedAt = w.sent[1:], w.inFlight-p.size, now
+	switch rtt := now - p.at; {
+	case p.size == 0:
+		w.baseRTT = rtt
+	case rtt > w.baseRTT+targetQueueDelay:
+		w.size = max(w.size-p.size/2, minWindow)
+	default:
+		// The window doubles in each round trip, or grows faster if the link has shown
+		// that it carries more within the target delay. A queue on the return path can
+		// inflate baseRTT, so the estimate that depends on baseRTT has a low limit.
+		const maxGrowth = 16
+		carries := func(took time.Duration, limit int) int {
+			return int(min(int64(p.size)*int64(targetQueueDelay)/int64(max(took, 1)), int64(limit)))
+		}
+		w.size = max(w.size+p.size, carries(rtt, maxGrowth*w.size), carries(rtt-w.baseRTT, MaxUnpacedBody))
+		w.size, w.baseRTT = min(w.size, maxWindow), min(w.baseRTT, rtt)
+	}
+}
+
+// needsChunksLocked reports whether a body of the given size must be sent in chunks.
+func (c *Conn) needsChunksLocked(size int) bool {
+	return size > c.opts.ChunkThreshold ||
+		c.opts.Paced && size > MaxUnpacedBody && size > c.out.window.sizeAt(time.Since(c.start))
+}
+
+// canWriteLocked reports whether the writer has anything to write. A wait for the
+// window counts as a blocked write, and is ended by the keepalive if the peer is gone.
+func (c *Conn) canWriteLocked() bool {
+	o := &c.out
+	if o.empty() || len(o.unwritten) > 0 || len(o.buf) > 0 || !o.window.isFull() {
+		c.traffic.writeStart.Store(0)
+		return !o.empty()
+	}
+	c.traffic.writeStart.Store(int64(max(o.window.sent[0].at, o.window.ackedAt, 1)))
+	c.requirePingLocked()
+	return false
+}
+
+// addChunksLocked adds the next portion of a chunked body to b.
+func (c *Conn) addChunksLocked(b *batch) {
+	o, w, now := &c.out, &c.out.window, time.Since(c.start)
+	if portion := max(o.portion, c.opts.ChunkSize); c.opts.Paced {
+		if w.size = w.sizeAt(now); len(w.sent) == 0 && w.size == minWindow {
+			w.add(0, now)
+			o.appendFrame(&wire.Header{Kind: wire.KindChunk, Flags: wire.FlagPing}, nil, nil)
+		}
+		w.add(o.advance(b, min(portion, max(w.size/4, minWindow)), wire.FlagPing), now)
+	} else {
+		o.advance(b, portion, 0)
+	}
+	b.stream.writing, b.start = true, now
+}
+
+// ackChunk acknowledges a chunk if its sender has asked for that.
+func (c *Conn) ackChunk(f *wire.Frame) error {
+	if f.Flags&wire.FlagPing == 0 {
+		return nil
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.appendControlLocked(&wire.Header{Kind: wire.KindVoid, Flags: wire.FlagAck | wire.FlagReply}, nil)
+}
+
+// onChunkAckLocked handles a frame from ackChunk or ackPartialRead.
+func (c *Conn) onChunkAckLocked(f *wire.Frame) {
+	now := c.traffic.lastRead.Load()
+	if c.traffic.lastChunk.Store(now); f.Flags&wire.FlagReply != 0 && len(c.out.window.sent) > 0 {
+		c.out.window.ack(time.Duration(now)) // The reader wakes the writer afterwards.
+	}
+}

@@ -1,0 +1,129 @@
+package peer
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+)
+
+// minBandwidth is the assumed minimum link speed in bytes per second. It is used for
+// transfers whose progress cannot be observed.
+const minBandwidth = 64 << 10
+
+// MaxTransferTime returns the time needed to send size bytes at minBandwidth.
+func MaxTransferTime(size int) time.Duration {
+	return time.Duration(size) * time.Second / minBandwidth
+}
+
+// IsBulk reports whether a body of size bytes must use the bulk connection.
+func IsBulk(size int) bool { return size > mux.MaxFrameBody }
+
+// hasBulkResponse reports whether the response to op is a page of entries,
+// which must use the bulk connection.
+func hasBulkResponse(op uint8) bool {
+	return op == protocol.OpSync || op == protocol.OpSnapshot || op == protocol.OpLinearSnapshot
+}
+
+// maxLargeWriteBytes limits the total size of the large writes that this node,
+// as their coordinator, has in flight to one member. A write that exceeds the
+// limit by itself is sent alone. The member's receive budget is twice this
+// size. That always leaves room for replication traffic, which must never queue
+// behind these writes.
+const maxLargeWriteBytes = 32 << 20
+
+// AcquireLargeWrite blocks until a large write of size bytes may be sent to m.
+// The caller must call release when the write finishes.
+func (p *Pool) AcquireLargeWrite(ctx context.Context, m ring.Member, size int) (release func(), err error) {
+	r, err := p.get(m.Incarnation, m.Addr)
+	if err != nil {
+		return nil, err
+	}
+	weight := int64(min(size, maxLargeWriteBytes))
+	if err := r.largeWrites.Acquire(ctx, weight); err != nil {
+		return nil, fmt.Errorf("%w: too many large writes in flight to %s: %w", protocol.ErrUnavailable, m, err)
+	}
+	return func() { r.largeWrites.Release(weight) }, nil
+}
+
+// SinceBulkData returns the time since data last arrived on the bulk connection to m
+// or to its relay. The direct connection counts even if m has a relay, because it
+// carries the requests that were sent before the switch.
+func (p *Pool) SinceBulkData(m ring.Member) time.Duration {
+	r := p.Find(m.Incarnation)
+	if r == nil {
+		return time.Hour
+	}
+	since := time.Since(r.Bulk.lastHeard())
+	if via := r.relay.Load(); via != nil {
+		if relay := p.Find(via.Incarnation); relay != nil {
+			since = min(since, time.Since(relay.Bulk.lastHeard()))
+		}
+	}
+	return since
+}
+
+// bulkActiveWindow limits when a read may go straight to the bulk connection:
+// the connection must have received data within this window. Such a read is not
+// hedged, so the peer must be known to be alive.
+const bulkActiveWindow = 10 * time.Millisecond
+
+// largeKeys is a direct-mapped table of the hashes of keys for which a peer
+// returned large values. A colliding key overwrites the earlier one.
+type largeKeys [1024]atomic.Uint32
+
+func (l *largeKeys) slot(hash uint64) (slot *atomic.Uint32, tag uint32) {
+	return &l[hash%uint64(len(l))], uint32(hash>>16) | 1
+}
+
+// GetLarge sends the request g over the direct bulk connection to m, for a value
+// that is probably large. hash is the hash of the key.
+func (p *Pool) GetLarge(ctx context.Context, m ring.Member, g protocol.Get, hash uint64) (got GetResult, err error) {
+	r, err := p.peer(m)
+	if err != nil {
+		return got, err
+	}
+	p.forceAcquire(r)
+	defer p.release(r)
+	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout})
+	reply, err := p.send(watched, r, &r.Bulk, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, w.onProgress)
+	err = w.finish(err)
+	if p.countResult(ctx, r, err); err == nil {
+		got, err = p.DecodeGetResult(m.Incarnation, &reply)
+	}
+	if r.largeKeys.Load() == nil {
+		r.largeKeys.CompareAndSwap(nil, new(largeKeys))
+	}
+	if slot, tag := r.largeKeys.Load().slot(hash); IsBulk(len(got.Entry.Value)) {
+		slot.Store(tag)
+	} else {
+		slot.CompareAndSwap(tag, 0)
+	}
+	return got, err
+}
+
+// ExpectsLarge reports whether the key with the given hash should be requested with
+// GetLarge, which saves a round trip if its value is still large.
+func (p *Pool) ExpectsLarge(m ring.Member, hash uint64) bool {
+	r := p.Find(m.Incarnation)
+	if r == nil || r.largeKeys.Load() == nil {
+		return false
+	}
+	slot, tag := r.largeKeys.Load().slot(hash)
+	return slot.Load() == tag && time.Since(r.Bulk.lastHeard()) < bulkActiveWindow
+}
+
+// BulkReceived returns the number of bytes received on the outbound bulk connections
+// that are currently open.
+func (p *Pool) BulkReceived() (received int64) {
+	for _, r := range p.All() {
+		if conn := r.Bulk.Live.Load(); conn != nil {
+			received += conn.Stats().BytesIn
+		}
+	}
+	return received
+}

@@ -1,0 +1,232 @@
+package test
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// A slowLink describes a network on which all members are alive, but respond late.
+type slowLink struct {
+	name      string
+	roundTrip time.Duration
+	rate      int  // bytes per second, or 0 for no limit
+	relayed   bool // whether the link between nodes 0 and 1 is cut
+	size      int  // size of a large value to write and read, or 0
+}
+
+func (l slowLink) apply(c *peercachetest.Cluster) {
+	c.Network.DelayAll(l.roundTrip / 2)
+	c.Network.RateAll(l.rate)
+	if l.relayed {
+		c.Network.Cut(c.Host(0), c.Host(1))
+	}
+}
+
+// forBothEngines runs a test on a cluster of three nodes for each consistency level.
+func forBothEngines(
+	t *testing.T, name string, configure func(int, *peercache.Config),
+	test func(*testing.T, *peercachetest.Cluster, []*peercache.Cache[string]),
+) {
+	for _, level := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
+		t.Run(fmt.Sprint(name, "/", level), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
+					if configure != nil {
+						configure(i, cfg)
+					}
+					if level == peercache.Linearizable {
+						clustertest.WithConsensus(i, cfg)
+					}
+				})
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{
+					Consistency: level, Load: clustertest.EchoKey, DisableNearLeases: level == peercache.Available,
+				})
+				c.WaitAgree()
+				test(t, c, all)
+			})
+		})
+	}
+}
+
+// TestOperationsOnSlowLinks checks that every operation succeeds as long as all
+// members are alive: on the primary, the replica and a non-owner of a key, after an
+// eviction, and during a join.
+func TestOperationsOnSlowLinks(t *testing.T) {
+	long.Test(t)
+	for _, link := range []slowLink{
+		{name: "no delay"},
+		{name: "130 ms", roundTrip: 130 * time.Millisecond},
+		{name: "200 ms", roundTrip: 200 * time.Millisecond, size: 1 << 20},
+		{name: "500 kB per second", rate: 500_000, size: 6 << 20},
+		{name: "relay", relayed: true, size: 1 << 20},
+		{name: "relay and 130 ms", relayed: true, roundTrip: 130 * time.Millisecond},
+		{name: "relay and 500 kB per second", relayed: true, rate: 500_000, size: 3 << 20},
+	} {
+		forBothEngines(t, link.name, nil, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
+			link.apply(c)
+			key, large := clustertest.KeyOf(c, 0, 1), clustertest.LargeValue(link.size, 1)
+			for _, cache := range all {
+				requireOperations(t, cache, key)
+			}
+			require.NoError(t, all[1].Set(t.Context(), key, large))
+			clustertest.RequireAll(t, key, large, all...)
+
+			var file bytes.Buffer
+			_, err := c.Nodes[1].Snapshot(t.Context(), &file, peercache.SnapshotOptions{})
+			require.NoError(t, err)
+
+			c.Start(3)
+			requireOperations(t, all[1], key)
+			c.WaitAgree()
+		})
+
+		smallPrimary := func(i int, cfg *peercache.Config) {
+			if i == 0 {
+				cfg.MaxBytes = 1 << 20
+			}
+		}
+		forBothEngines(t, link.name+", evicted", smallPrimary, func(
+			t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string],
+		) {
+			keys := clustertest.KeysOf(c, 3, 0, 1)
+			_, err := all[0].GetMany(t.Context(), keys)
+			require.NoError(t, err)
+			time.Sleep(time.Second)
+			evict(t, c, all[0], keys)
+			link.apply(c)
+			for i, key := range keys {
+				calls := 0
+				require.NoError(t, all[i].Update(t.Context(), key, func(string, bool) (string, error) {
+					calls++
+					require.LessOrEqual(t, calls, 2, "calls of the callback on node %d", i)
+					return "updated", nil
+				}))
+				clustertest.RequireAll(t, key, "updated", all...)
+			}
+		})
+	}
+}
+
+// evict makes node 0, which must be small, evict the given loaded keys.
+func evict(t *testing.T, c *peercachetest.Cluster, cache *peercache.Cache[string], keys []string) {
+	if cache.Options().Consistency == peercache.Available {
+		for _, key := range keys {
+			clustertest.InternalsOf(c.Nodes[0]).Evict("things", key)
+		}
+		return
+	}
+	for i := range 150 {
+		require.NoError(t, errOf(cache.Get(t.Context(), fmt.Sprint(i, strings.Repeat("k", 16<<10)))))
+		time.Sleep(10 * time.Millisecond) // A replica can evict an entry only after its commit.
+	}
+	require.Positive(t, cache.Stats().Evictions)
+}
+
+// requireOperations runs each operation on a key, and leaves the cache empty.
+func requireOperations(t *testing.T, cache *peercache.Cache[string], key string) {
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	available := cache.Options().Consistency == peercache.Available
+	require.NoError(t, cache.Delete(ctx, key))
+	require.NoError(t, cache.Set(ctx, key, "a", peercache.IfAbsent()))
+	require.NoError(t, cache.Update(ctx, key, func(old string, _ bool) (string, error) { return old + "b", nil }))
+	require.NoError(t, cache.Touch(ctx, key, time.Hour))
+	for method := range 4 {
+		assertRead(t, cache, method, key, "ab")
+	}
+	require.NoError(t, cache.SetMany(ctx, map[string]string{key: "c", "other": "d"}))
+	var err error
+	require.ElementsMatch(t, []string{key, "other"}, slices.Collect(cache.KeysErr(ctx, &err)))
+	require.NoError(t, err)
+	if available {
+		_, err = cache.Refresh(ctx, key)
+		require.NoError(t, err)
+		require.NoError(t, cache.Set(ctx, key, "tagged", peercache.WithTags("tag")))
+		require.NoError(t, cache.DeleteTag(ctx, "tag"))
+	} else {
+		require.NoError(t, cache.Delete(ctx, key))
+	}
+	assertRead(t, cache, 0, key, "value of "+key)
+	require.NoError(t, cache.Clear(ctx))
+	count, err := cache.Len(ctx)
+	require.NoError(t, err)
+	require.Zero(t, count)
+}
+
+// TestLargeValuesDoNotBlockSmallWrites checks that a value that takes seconds to
+// send delays neither lease renewals nor the writes of other keys for long.
+func TestLargeValuesDoNotBlockSmallWrites(t *testing.T) {
+	long.Test(t)
+	for _, size := range []int{250 << 10, 512 << 10, 2 << 20} {
+		forBothEngines(t, fmt.Sprint(size), nil, func(
+			t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string],
+		) {
+			c.Network.RateAll(128 << 10)
+			large := strings.Repeat("v", size)
+			for primary := range 3 { // Any of the nodes may be the leader of the group.
+				require.Len(t, c.Nodes[0].Members(), 3)
+				keys, caller := clustertest.KeysOf(c, 2, primary, (primary+1)%3), all[(primary+2)%3]
+				done := make(chan error, 1)
+				go func() {
+					err := caller.Set(t.Context(), keys[0], large)
+					assertRead(t, caller, 0, keys[0], large)
+					done <- err
+				}()
+				for ; len(done) == 0; time.Sleep(300 * time.Millisecond) {
+					took := timed(func() { require.NoError(t, all[primary].Set(t.Context(), keys[1], "small")) })
+					require.Less(t, took, 500*time.Millisecond)
+				}
+				require.NoError(t, <-done)
+			}
+		})
+	}
+}
+
+// TestFailoverTimes checks how long each operation takes, in virtual time, if the
+// primary of its key falls silent.
+func TestFailoverTimes(t *testing.T) {
+	long.Test(t)
+	type cache = *peercache.Cache[string]
+	ctx := context.Background()
+	for _, op := range []struct {
+		name                    string
+		stored                  bool
+		available, linearizable time.Duration // limits, in milliseconds
+		run                     func(c cache, key string) error
+	}{
+		{"Get", true, 10, 10, func(c cache, key string) error { return errOf(c.Get(ctx, key)) }},
+		{"Get with load", false, 630, 2000, func(c cache, key string) error { return errOf(c.Get(ctx, key)) }},
+		{"GetMany", true, 260, 10, func(c cache, key string) error { return errOf(c.GetMany(ctx, []string{key})) }},
+		{"Len", true, 260, 2000, func(c cache, _ string) error { return errOf(c.Len(ctx)) }},
+		{"Set", true, 2500, 2000, func(c cache, key string) error { return c.Set(ctx, key, "new") }},
+	} {
+		forBothEngines(t, op.name, nil, func(t *testing.T, c *peercachetest.Cluster, all []cache) {
+			key, limit := clustertest.KeyOf(c, 0, 1), op.available
+			if all[0].Options().Consistency == peercache.Linearizable {
+				limit = op.linearizable
+			}
+			if op.stored {
+				require.NoError(t, all[0].Set(ctx, key, "stored"))
+			}
+			time.Sleep(time.Second)
+			c.Vanish(0)
+			took := timed(func() { require.NoError(t, op.run(all[2], key)) })
+			t.Log(t.Name(), "took", took.Milliseconds())
+			require.LessOrEqual(t, took, limit*time.Millisecond)
+		})
+	}
+}
+
+func errOf[T any](_ T, err error) error { return err }
