@@ -233,6 +233,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 		AcceptSecrets: cfg.AcceptSecrets,
 		TLS:           cfg.TLS,
 		Dial:          cfg.DialContext,
+		Paced:         cfg.Consensus != nil,
 	}, peer.Hooks{
 		OnPeerGone:       func() { n.membership.MembersLost() },
 		Replaced:         func(addr string, err error) { n.membership.Replaced(addr, err) },

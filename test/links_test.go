@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
@@ -84,8 +85,9 @@ func TestOperationsOnSlowLinks(t *testing.T) {
 			clustertest.RequireAll(t, key, large, all...)
 
 			var file bytes.Buffer
-			_, err := c.Nodes[1].Snapshot(t.Context(), &file, peercache.SnapshotOptions{})
+			_, err := c.Nodes[1].Snapshot(t.Context(), &file, clustertest.WholeCluster)
 			require.NoError(t, err)
+			require.Greater(t, file.Len(), link.size/2)
 
 			c.Start(3)
 			requireOperations(t, all[1], key)
@@ -166,11 +168,12 @@ func requireOperations(t *testing.T, cache *peercache.Cache[string], key string)
 }
 
 // TestLargeValuesDoNotBlockSmallWrites checks that a value that takes seconds to
-// send delays neither lease renewals nor the writes of other keys for long.
+// send delays neither lease renewals nor the writes of other keys for long. Only
+// nodes with a consensus group promise this.
 func TestLargeValuesDoNotBlockSmallWrites(t *testing.T) {
 	long.Test(t)
 	for _, size := range []int{250 << 10, 512 << 10, 2 << 20} {
-		forBothEngines(t, fmt.Sprint(size), nil, func(
+		forBothEngines(t, fmt.Sprint(size), clustertest.WithConsensus, func(
 			t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string],
 		) {
 			c.Network.RateAll(128 << 10)
@@ -190,6 +193,24 @@ func TestLargeValuesDoNotBlockSmallWrites(t *testing.T) {
 				}
 				require.NoError(t, <-done)
 			}
+		})
+	}
+}
+
+// TestConcurrentWritesShareASlowLink checks that writes succeed although they take much
+// longer together than any of them would alone.
+func TestConcurrentWritesShareASlowLink(t *testing.T) {
+	long.Test(t)
+	for size, count := range map[int]int{40 << 10: 12, 200 << 10: 4} {
+		forBothEngines(t, fmt.Sprint(size), clustertest.WithConsensus, func(
+			t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string],
+		) {
+			c.Network.RateAll(128 << 10)
+			var writes errgroup.Group
+			for _, key := range clustertest.KeysOf(c, count, 0, 1) {
+				writes.Go(func() error { return all[2].Set(t.Context(), key, strings.Repeat("v", size)) })
+			}
+			require.NoError(t, writes.Wait())
 		})
 	}
 }

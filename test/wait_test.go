@@ -3,6 +3,8 @@ package test
 import (
 	"context"
 	"errors"
+	"net"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -102,4 +104,46 @@ func TestClosedConnectionsCountUntilHandlersReturn(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A deafConn discards incoming data once deaf is set, like a half-open connection.
+type deafConn struct {
+	net.Conn
+	deaf *atomic.Bool
+	read int
+}
+
+func (c *deafConn) Read(b []byte) (int, error) {
+	for {
+		n, err := c.Conn.Read(b)
+		// Only the bulk connection receives this much data.
+		if c.read += n; err != nil || !c.deaf.Load() || !peer.IsBulk(c.read) {
+			return n, err
+		}
+	}
+}
+
+// TestLargeReadLeavesHalfOpenConnection checks that answers to pings do not keep a read
+// waiting on a bulk connection that has failed.
+func TestLargeReadLeavesHalfOpenConnection(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		var deaf atomic.Bool
+		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
+			dial := cfg.DialContext
+			cfg.DialContext = func(ctx context.Context, network, addr string) (net.Conn, error) {
+				conn, err := dial(ctx, network, addr)
+				if err == nil && i == 2 && addr == "10.0.0.1:7600" {
+					conn = &deafConn{Conn: conn, deaf: &deaf}
+				}
+				return conn, err
+			}
+		})
+		all, value := clustertest.NewCaches(t, c, peercache.Options[string]{}), clustertest.LargeValue(1<<20, 1)
+		for _, key := range clustertest.KeysOf(c, 2, 0, 1) {
+			require.NoError(t, all[0].Set(t.Context(), key, value))
+			time.Sleep(time.Second)
+			require.Less(t, timed(func() { clustertest.RequireAll(t, key, value, all[2]) }), 600*time.Millisecond)
+			deaf.Store(true)
+		}
+	})
 }

@@ -240,6 +240,7 @@ func (l *Caches) callOwners(
 			task.SleepOr(ctx, task.Jitter(callTimeout), changed)
 			continue
 		}
+		sent := l.Clock.Elapsed()
 		a, err := send(p, m, primaryOnly)
 		switch {
 		case err != nil || a.Kind == protocol.ResponseNotOwner:
@@ -260,6 +261,9 @@ func (l *Caches) callOwners(
 		case a.Kind == protocol.ResponseRetry:
 			// The primary continues with the operation even if the caller stops
 			// waiting.
+			if lastErr == nil {
+				start += l.Clock.Elapsed() - sent // Other transfers may have shared the link.
+			}
 			lastErr = errInProgress
 		default:
 			if err := handle(&a); err != errRetry {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/network/mux"
 )
 
 // A primary remembers an operation for operationTTL. If a duplicate request
@@ -51,7 +51,7 @@ func (l *Caches) servePeerWrite(ctx context.Context, q *protocol.LinearWrite) pr
 	if a.Clock-q.Sent <= maxRequestAge {
 		a = l.serveWrite(ctx, q)
 	}
-	if op := q.OpID; a.Kind == protocol.ResponseExpired && peer.IsBulk(len(q.Value)) {
+	if op := q.OpID; a.Kind == protocol.ResponseExpired && len(q.Value) > mux.MaxUnpacedBody {
 		l.expiredValues.Store(op, q.Value)
 		time.AfterFunc(l.Timeouts.Attempt, func() { l.expiredValues.Delete(op) })
 	}
@@ -104,7 +104,7 @@ func (l *Caches) sendWrite(
 		}
 		first.sent = q.Age != 0 // A rejected first request was not executed.
 		p.clocks.Store(to.Incarnation, clockReading{a.Clock, l.Clock.Elapsed()})
-		if to.Incarnation != l.Incarnation && peer.IsBulk(len(q.Value)) {
+		if to.Incarnation != l.Incarnation && len(q.Value) > mux.MaxUnpacedBody {
 			q = pollFor(q)
 		}
 	}

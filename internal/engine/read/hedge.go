@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
@@ -351,7 +352,7 @@ func (q *hedgedRead) spawn(
 	request, cancel := task.Detached(ctx)
 	wait := q.rd.wait()
 	if len(q.calls) == 0 {
-		wait.OnStall = func() { q.stalled <- index }
+		wait.OnStall = sync.OnceFunc(func() { q.stalled <- index })
 	}
 	if mode != protocol.GetLookup {
 		wait.OnProgress = func(r mux.Reply) {

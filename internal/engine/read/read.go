@@ -204,8 +204,8 @@ func (rd *Reader) find(
 			// only because this process was paused.
 			continue
 		case rejoining, rd.shards.IsRejoining():
-			// A process pause closes all connections, including the connection
-			// of this request. Retry after rejoining the cluster.
+			// A process pause may have closed the connection of this request. Retry
+			// after rejoining the cluster.
 			rd.shards.WaitRejoined(ctx)
 			continue
 		case load && ns.CanLoad() && !s.isRefresh():

@@ -51,7 +51,9 @@ func (s *Shards) sources(shard int) (sources []ring.Member) {
 func (s *Shards) run(ctx context.Context, r *syncWorker) {
 	for backoff := (task.Backoff{Min: minSyncBackoff, Max: maxSyncBackoff}); ctx.Err() == nil; {
 		delay := time.Hour
-		if !s.syncOnce(ctx, r) {
+		if s.syncOnce(ctx, r) {
+			backoff.Reset()
+		} else {
 			delay = backoff.Next()
 		}
 		if task.SleepOr(ctx, delay, r.wake) {

@@ -474,7 +474,7 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	// A write that this node has already executed is recognized by its
 	// operation ID and gets its original result.
 	known := func(w *Write) bool { return wr.operations.contains(w.OpID) }
-	if wr.local.HLC.Read() > until && !peer.IsFromCallsConn(ctx) &&
+	if wr.local.HLC.Read() > until && (mayExtend(len(req.Body)) || !peer.IsFromCallsConn(ctx)) &&
 		len(writes) > 0 && !slices.ContainsFunc(writes, known) {
 		until = max(until, wr.requestExtension(ctx, writes[0].OpID, progress))
 	}

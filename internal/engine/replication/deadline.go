@@ -20,6 +20,10 @@ import (
 // buffer. The primary therefore requests an extension, which the coordinator
 // grants if it is still waiting.
 
+// mayExtend reports whether a request of the given size may outlast its deadline in
+// transit. A smaller request may be shared by several calls, which grant no extension.
+func mayExtend(size int) bool { return size > maxGroupBytes }
+
 // deadlineExtensions tracks the writes that arrived after their deadline and
 // are waiting for the coordinator to grant a new one.
 type deadlineExtensions struct {

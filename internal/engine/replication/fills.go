@@ -67,15 +67,15 @@ func (f *fillQueue) drain(ctx context.Context) error {
 }
 
 // sendNow sends items to the other owners without queueing them. It waits for
-// the healthy owners until ctx ends, and sends to the remaining owners in the
-// background.
+// the healthy owners and sends to the remaining owners in the background. An owner
+// that falls silent may load the keys again before anti-entropy reaches it.
 func (f *fillQueue) sendNow(ctx context.Context, items []Item) {
 	var wg sync.WaitGroup
 	for _, d := range f.r.deliveriesFor(items, nil) {
 		if f.r.peers.Healthy(d.to.Member) {
-			wg.Go(func() { f.send(ctx, items, d) })
+			wg.Go(func() { f.send(ctx, items, d, f.r.peers.Brief()) })
 		} else {
-			f.r.local.Go(func(nodeCtx context.Context) { f.send(nodeCtx, items, d) })
+			f.r.local.Go(func(nodeCtx context.Context) { f.send(nodeCtx, items, d, f.r.deliveryWait()) })
 		}
 	}
 	wg.Wait()
@@ -96,7 +96,7 @@ func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 		batch := items[:i]
 		items = items[i:]
 		for _, d := range f.r.deliveriesFor(batch, nil) {
-			sends = append(sends, func(ctx context.Context) { f.send(ctx, batch, d) })
+			sends = append(sends, func(ctx context.Context) { f.send(ctx, batch, d, f.r.deliveryWait()) })
 		}
 	}
 	return sends
@@ -105,8 +105,8 @@ func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 // send sends loaded values to one owner. If the owner rejects a value because
 // it is below the owner's GC watermark, the value gets a higher version and is
 // sent once more.
-func (f *fillQueue) send(ctx context.Context, items []Item, d *delivery) {
-	retry := f.raiseAboveWatermark(items, d, f.deliver(ctx, d))
+func (f *fillQueue) send(ctx context.Context, items []Item, d *delivery, wait peer.Wait) {
+	retry := f.raiseAboveWatermark(items, d, f.deliver(ctx, d, wait))
 	if len(retry) == 0 {
 		return
 	}
@@ -114,13 +114,13 @@ func (f *fillQueue) send(ctx context.Context, items []Item, d *delivery) {
 	for i := range all {
 		all[i] = i
 	}
-	f.deliver(ctx, f.r.newDelivery(f.r.local.View.Load(), d.to, retry, all))
+	f.deliver(ctx, f.r.newDelivery(f.r.local.View.Load(), d.to, retry, all), wait)
 }
 
 // deliver makes one attempt to send d, and returns the items that the owner
 // rejected. It returns nil if the request fails.
-func (f *fillQueue) deliver(ctx context.Context, d *delivery) []Rejection {
-	reply, err := f.r.sendOnce(ctx, d, peer.Wait{Limit: f.r.local.Timeouts.Delivery})
+func (f *fillQueue) deliver(ctx context.Context, d *delivery, wait peer.Wait) []Rejection {
+	reply, err := f.r.sendOnce(ctx, d, wait)
 	if err != nil || reply.Code != protocol.ReplyOK {
 		return nil
 	}

@@ -154,7 +154,8 @@ type delivery struct {
 	// the request has been re-encoded without values.
 	batch   []Item
 	indexes []int // positions in batch of the items to send, ascending
-	// shards lists the shards of the items. It is set only for large requests.
+	// shards lists the shards of the items. It is set only for requests above
+	// mux.MaxUnpacedBody.
 	shards []int
 	body   []byte
 	// tail is the last value in the request. It is kept separate from body so
@@ -367,7 +368,7 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 			_ = d.inFlight.Cancel()
 		}
 	}()
-	wait := peer.Wait{Limit: r.local.Timeouts.Delivery}
+	wait := r.deliveryWait()
 	if d.to.PreviousOwner {
 		wait = r.peers.Brief()
 	}
@@ -414,6 +415,9 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 	}
 	d.err = protocol.ErrClosed
 }
+
+// deliveryWait returns the Wait for one attempt of a delivery.
+func (r *Replicator) deliveryWait() peer.Wait { return peer.Wait{Limit: r.local.Timeouts.Delivery} }
 
 // sendOnce makes one attempt to send d and returns the reply.
 func (r *Replicator) sendOnce(ctx context.Context, d *delivery, wait peer.Wait) (mux.Reply, error) {
@@ -500,9 +504,7 @@ func (r *Replicator) ReplicateFills(ns *store.Namespace, fills []load.Fill) {
 		}
 	}
 	if len(urgent) > 0 {
-		ctx, cancel := context.WithTimeout(r.local.Ctx, r.local.Timeouts.SilenceTimeout)
-		defer cancel()
-		r.fills.sendNow(ctx, urgent)
+		r.fills.sendNow(r.local.Ctx, urgent)
 	}
 }
 

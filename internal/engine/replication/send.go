@@ -110,10 +110,10 @@ func (wr *Writer) awaitAttempt(
 	// The owner may execute the writes until their deadline, so this wait runs in real
 	// time and never ends on silence. A large request extends it while it is in transit.
 	idleTimer := task.NewIdleTimer(remaining, func() time.Duration {
-		if !s.large {
+		if !mayExtend(s.size()) {
 			return 0
 		}
-		return timeout - wr.peers.SinceBulkData(owner)
+		return timeout - wr.peers.SinceTransfer(owner)
 	}, cancel)
 	defer idleTimer.Stop()
 	// validUntil is the elapsed clock time after which the owner will no longer

@@ -44,8 +44,7 @@ func (r *Replicator) ForwardWatermark(
 
 // deliverWatermark sends the watermark of a Clear to each member in groups. It
 // returns the replicas that did not acknowledge the watermark, and the reason.
-// It waits at most SilenceTimeout for previous owners and ignores their
-// failures.
+// It ignores previous owners that fail or are silent.
 func (r *Replicator) deliverWatermark(
 	ctx context.Context, ns *store.Namespace, watermark version.Version, groups shardsByTarget,
 ) (missing []ring.Member, cause error) {
@@ -61,13 +60,12 @@ func (r *Replicator) deliverWatermark(
 		r.start(d)
 		defer d.detach()
 	}
-	briefCtx, cancel := context.WithTimeout(ctx, r.local.Timeouts.SilenceTimeout)
-	defer cancel()
 	for _, d := range deliveries {
 		if d.to.PreviousOwner {
 			select {
 			case <-d.done:
-			case <-briefCtx.Done():
+			case <-d.skipped:
+			case <-ctx.Done():
 			}
 			continue
 		}

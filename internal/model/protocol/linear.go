@@ -340,8 +340,9 @@ type LinearWrite struct {
 	// Age is an upper bound on the time since the first request of this
 	// operation that may have been executed. It is 0 in that first request.
 	Age time.Duration
-	// Poll marks a request that only asks for the outcome of the operation. It
-	// has no value and is never executed. If the primary does not know the
+	// Poll marks a request that only asks for the outcome of the operation. It has
+	// no value, and is executed only if the primary has kept the value of an
+	// expired request for the same operation. If the primary does not know the
 	// operation, it responds with ResponseAbsent.
 	Poll bool
 }

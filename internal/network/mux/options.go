@@ -42,8 +42,8 @@ type Options struct {
 	// the limit is above largeBody, they may add up to twice the limit plus
 	// twice largeBody. Memory is allocated only as data arrives.
 	MaxBody func() int
-	// ChunkThreshold is the size above which a body is sent in chunks. The
-	// default and maximum is MaxFrameBody.
+	// ChunkThreshold is the size above which a body is always sent in chunks; see
+	// also Paced. The default and maximum is MaxFrameBody.
 	ChunkThreshold int
 	// ChunkSize is the initial number of bytes of a large body to write at a
 	// time. The amount grows while writes complete quickly. The default is 64

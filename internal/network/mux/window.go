@@ -14,9 +14,9 @@ const (
 	maxWindow = 64 << 20
 	// MaxUnpacedBody is the size of the largest body that may exceed the window.
 	// Later messages can overtake a larger body.
-	MaxUnpacedBody = 48 << 10
+	MaxUnpacedBody = 16 << 10
 	// windowIdleTime is how long an unused sendWindow keeps its size.
-	windowIdleTime = time.Second
+	windowIdleTime = 10 * time.Second
 )
 
 // A sendWindow limits the unacknowledged bytes of chunked bodies. TCP alone fills the
@@ -59,7 +59,7 @@ func (w *sendWindow) ack(now time.Duration) {
 	switch rtt := now - p.at; {
 	case p.size == 0:
 		w.baseRTT = rtt
-	case rtt > w.baseRTT+targetQueueDelay:
+	case rtt > w.baseRTT*3/2+targetQueueDelay: // The round trips of a distant link vary more.
 		w.size = max(w.size-p.size/2, minWindow)
 	default:
 		// The window doubles in each round trip, or grows faster if the link has shown
@@ -69,15 +69,17 @@ func (w *sendWindow) ack(now time.Duration) {
 		carries := func(took time.Duration, limit int) int {
 			return int(min(int64(p.size)*int64(targetQueueDelay)/int64(max(took, 1)), int64(limit)))
 		}
-		w.size = max(w.size+p.size, carries(rtt, maxGrowth*w.size), carries(rtt-w.baseRTT, MaxUnpacedBody))
-		w.size, w.baseRTT = min(w.size, maxWindow), min(w.baseRTT, rtt)
+		w.size = max(w.size+p.size, carries(rtt, maxGrowth*w.size), carries(rtt-w.baseRTT, 3*MaxUnpacedBody))
+		w.size = min(w.size, maxWindow)
 	}
 }
 
-// needsChunksLocked reports whether a body of the given size must be sent in chunks.
+// needsChunksLocked reports whether a body of the given size must be sent in
+// chunks. Unanswered requests count toward the window, because they may still be
+// in transit.
 func (c *Conn) needsChunksLocked(size int) bool {
 	return size > c.opts.ChunkThreshold ||
-		c.opts.Paced && size > MaxUnpacedBody && size > c.out.window.sizeAt(time.Since(c.start))
+		c.opts.Paced && size > MaxUnpacedBody && c.calls.bytes+size > c.out.window.sizeAt(time.Since(c.start))
 }
 
 // canWriteLocked reports whether the writer has anything to write. A wait for the

@@ -143,13 +143,12 @@ func (p *Pool) observeReply(r *Peer, op uint8, reply *mux.Reply) {
 }
 
 // countResult records a request to r as a success or a failure. Canceled
-// requests, such as a hedged read that lost the race, count as neither, unless
-// the cause of the cancellation is context.DeadlineExceeded.
+// requests, such as a hedged read that lost the race, count as neither.
 func (p *Pool) countResult(ctx context.Context, r *Peer, err error) {
 	switch {
 	case err == nil:
 		r.stats.responses.Add(1)
-	case ctx.Err() != context.Canceled || context.Cause(ctx) == context.DeadlineExceeded:
+	case ctx.Err() != context.Canceled:
 		r.stats.failures.Add(1)
 	}
 }

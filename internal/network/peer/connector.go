@@ -301,6 +301,14 @@ func (c *connector) lastHeard() time.Time {
 	return c.progressAt
 }
 
+// sinceProgress returns the time since a chunked body or a dial last made progress.
+func (c *connector) sinceProgress() time.Duration {
+	if conn := c.Live.Load(); conn != nil {
+		return conn.SinceLastChunk()
+	}
+	return time.Since(c.lastHeard())
+}
+
 // lastConnected returns the time of the last successful dial.
 func (c *connector) lastConnected() time.Time {
 	c.mu.Lock()

@@ -220,7 +220,7 @@ func (p *Pool) newConn(conn net.Conn, options mux.Options, onClose func()) *mux.
 		onClose()
 		p.logTampered(err)
 	}
-	options.Tasks, options.Paced = p.Tasks, true
+	options.Tasks, options.Paced = p.Tasks, p.link.Paced
 	options.SilenceTimeout, options.SchedulerLag = p.Timeouts.Failure, p.Pauses.LagWithin
 	options.MaxBody, options.ReceiveBudget, options.ReplyBudget = p.hooks.MaxBody, p.received, p.replies
 	return mux.New(conn, options)

@@ -50,7 +50,8 @@ func (p *Pool) DeferredCall(m ring.Member, req mux.Request) Response {
 // for the reply for at most timeout, without allocating a timer or a context.
 // Most requests finish within that time. If the call has not succeeded by then,
 // Try returns a non-nil function rest, which the caller must call to get the
-// result. Only rest follows a ReplyBulk to the bulk connection.
+// result. Try returns a ReplyBulk unchanged, whereas rest repeats the request on
+// the bulk connection.
 func (p *Pool) Try(
 	ctx context.Context, m ring.Member, req mux.Request, timeout time.Duration,
 ) (reply mux.Reply, rest Response) {

@@ -57,7 +57,13 @@ func (p *Pool) callVia(
 		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %v", errRelayFailed, via, err)}
 	}
 	p.setRequestFields(ctx, &req)
-	reply, err := conn.Call(ctx, req, w.onProgress)
+	reply, err := conn.Call(ctx, req, func(progress mux.Reply) {
+		if progress.Code != protocol.ProgressBulk {
+			w.onProgress(progress)
+		} else if wait.OnProgress != nil { // Only the far hop has moved to a bulk connection.
+			wait.OnProgress(progress)
+		}
+	})
 	var remote *mux.RemoteError
 	switch {
 	case errors.As(err, &remote): // the error is from the relay, not from r
@@ -71,9 +77,7 @@ func (p *Pool) callVia(
 	switch {
 	case reply.Code == protocol.ReplyUnreachable:
 		return mux.Reply{}, readUnreached(via, &reply)
-	case reply.Code == protocol.ReplyUnsupported ||
-		reply.Code == protocol.ReplyMalformed ||
-		f.Op == protocol.OpPing && reply.Code != protocol.ReplyOK:
+	case f.Op == protocol.OpPing && reply.Code != protocol.ReplyOK:
 		return mux.Reply{}, &mux.CallError{
 			Err: fmt.Errorf("%w: %s: %s", errRelayFailed, via, protocol.ReplyText(reply.Code)),
 		}

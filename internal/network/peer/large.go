@@ -50,15 +50,17 @@ func (p *Pool) AcquireLargeWrite(ctx context.Context, m ring.Member, size int) (
 	return func() { r.largeWrites.Release(weight) }, nil
 }
 
-// SinceBulkData returns the time since data last arrived on the bulk connection to m
-// or to its relay. The direct connection counts even if m has a relay, because it
-// carries the requests that were sent before the switch.
-func (p *Pool) SinceBulkData(m ring.Member) time.Duration {
+// SinceTransfer returns the time since a transfer to m last showed progress: a chunk on
+// the calls connection, or any data on the bulk connection to m or to its relay.
+func (p *Pool) SinceTransfer(m ring.Member) time.Duration {
 	r := p.Find(m.Incarnation)
 	if r == nil {
 		return time.Hour
 	}
 	since := time.Since(r.Bulk.lastHeard())
+	if conn := r.Calls.Live.Load(); conn != nil {
+		since = min(since, conn.SinceLastChunk())
+	}
 	if via := r.relay.Load(); via != nil {
 		if relay := p.Find(via.Incarnation); relay != nil {
 			since = min(since, time.Since(relay.Bulk.lastHeard()))
@@ -66,6 +68,10 @@ func (p *Pool) SinceBulkData(m ring.Member) time.Duration {
 	}
 	return since
 }
+
+// bulkReplyLimit is the Limit of a request that fetches a stored value over the bulk
+// connection. Pings use another connection, and do not show that this one is half-open.
+const bulkReplyLimit = 500 * time.Millisecond
 
 // bulkActiveWindow limits when a read may go straight to the bulk connection:
 // the connection must have received data within this window. Such a read is not
@@ -89,7 +95,7 @@ func (p *Pool) GetLarge(ctx context.Context, m ring.Member, g protocol.Get, hash
 	}
 	p.forceAcquire(r)
 	defer p.release(r)
-	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout})
+	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout, Limit: bulkReplyLimit})
 	reply, err := p.send(watched, r, &r.Bulk, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, w.onProgress)
 	err = w.finish(err)
 	if p.countResult(ctx, r, err); err == nil {

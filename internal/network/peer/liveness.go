@@ -10,49 +10,56 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// This file decides whether a peer is slow or silent. It does no I/O and reads no
-// clock; monitor.go reports events to it and carries out its decisions.
+// This file decides whether a peer that has not replied yet is still responsive. It
+// does no I/O and reads no clock; monitor.go reports events and carries out decisions.
 //
-// Silence is time in which this process ran and nothing arrived from the peer. Any
-// reply, any part of a large message and any step of a dial ends the silence.
-// Scheduler lag does not count, because replies may then be waiting to be read.
+// Silence is time in which this process ran and no response arrived from the peer. Any
+// reply, any part of a large message and any step of a dial ends the silence. Time in
+// which this node's goroutines wait for a CPU (scheduler lag) does not count, because
+// replies may then be waiting to be read.
 //
-// With the default heartbeat on a fast network, a peer that stops responding causes
-// the following steps. The section "Timeouts" of docs/PROTOCOL.md derives the times.
+// The times below assume the default heartbeat and a fast network, and are derived in
+// the section "Timeouts" of docs/PROTOCOL.md. If a peer stops responding to a read:
 //
-//	 20 ms  A waiting read marks the peer as stalled. Reads are hedged at once.
-//	 25 ms  A call that tolerates only 250 ms of silence has the peer pinged. A
-//	        peer that is merely slow answers the ping, and the call keeps waiting.
-//	250 ms  Such a call ends with ErrSilent and marks the peer as silent. Requests
-//	        then prefer other members. Any other call has the peer pinged now. In
-//	        both cases, a check of the link begins.
-//
-// The next steps are counted from the ping:
-//
-//	 50 ms  During a check, other members are asked whether they reach the peer.
-//	250 ms  If a member does, it becomes the peer's relay. The direct connections
+//	 20 ms  The peer is marked as stalled, so reads also go to the next owner. The
+//	        peer is pinged. A peer that is merely slow answers, which ends the silence.
+//	 70 ms  If the read may load the key, other members are asked whether they reach
+//	        the peer. For other reads, this search for a relay starts at 250 ms.
+//	250 ms  The call ends with ErrSilent. The peer is marked as silent, so requests
+//	        prefer other members.
+//	270 ms  A member that reaches the peer becomes its relay. The direct connections
 //	        are closed, so that their calls are retried through the relay.
-//	        Otherwise the peer is marked as silent.
 //
-// Pings and searches repeat until the peer answers a direct ping, which undoes all of
-// the above, or leaves the view. Silence never removes a member. Package gossip
-// does that, after about 2 s, and the calls that are still waiting then fail.
+// Linearizable requests and repairs follow the same steps, without the stall. A write
+// to an Available cache never ends on silence, because the peer may still execute it:
+//
+//	250 ms  The peer is pinged.
+//	300 ms  The search for a relay starts.
+//	500 ms  A relay takes over, or else the peer is marked as silent.
+//	 2.5 s  The write's own deadline passes, and it fails over to the next owner.
+//
+// If no call is waiting, the ping and the search start when gossip suspects the peer.
+// They repeat until the peer answers a direct ping, which makes it responsive again,
+// or leaves the view. Silence never removes a member. Package gossip does that, after
+// about 2 s, and the requests that are still in flight then fail.
 
 // A Wait says how long a call waits for its reply. With the zero Wait, the call ends
 // only with a reply, a broken connection or its context.
 //
-// Silence and Limit stop applying once the peer reports that it is loading a key,
-// because giving up would load the key twice.
+// If Silence is set, the Wait stops applying once the peer reports that it is
+// working on the request, because giving up could load a key twice.
 type Wait struct {
 	// Silence ends the call with ErrSilent after this much silence. A distant or
 	// busy peer gets more time. Zero tolerates any silence.
 	Silence time.Duration
 	// Limit ends the call with ErrNoReply even if the peer is alive, because its
 	// handler may be stuck. It excludes scheduler lag, network latency and the time
-	// in which a large message moves on the call's connection. Zero means no limit.
+	// in which a dial or a large message advances on the call's connection. A
+	// smaller request gets its MaxTransferTime instead. Zero means no limit.
 	Limit time.Duration
-	// Obsolete, if not nil, is polled once the call has lasted as long as Silence. If
-	// it returns true, the call ends with ErrNoReply. It must not block.
+	// Obsolete, if not nil, is polled once the time that counts toward Limit
+	// reaches Silence. If it returns true, the call ends with ErrNoReply. It must
+	// not block.
 	Obsolete func() bool
 	// OnStall is set only for requests that a healthy peer answers at once. It is
 	// called if the call marks the peer as stalled, and must not block or use the Pool.
@@ -99,7 +106,7 @@ func stallAfter(hedgeDelay time.Duration) time.Duration { return max(2*hedgeDela
 // tolerated extends the given silence for a distant or busy peer.
 func (t *thresholds) tolerated(silence time.Duration) time.Duration {
 	otherCalls := time.Duration(max(t.calls-1, 0))
-	return max(silence, 2*t.roundTrip(), 3*t.hedgeDelay) + min(otherCalls*silencePerCall, maxExtraSilence)
+	return max(silence, min(t.latency*3/2, 2*t.silence), 3*t.hedgeDelay) + min(otherCalls*silencePerCall, maxExtraSilence)
 }
 
 // A tick describes the time since the previous tick.
@@ -107,7 +114,7 @@ type tick struct {
 	ran          time.Duration // how long this process ran
 	quiet        time.Duration // the part of ran after the last data from the peer
 	heard        bool          // whether any data arrived from the peer
-	transferring bool          // whether a large message moved on the call's connection
+	transferring bool          // whether a dial or a large message advanced on the call's connection
 }
 
 // A waitState is the state of one call that waits for a peer.
@@ -138,7 +145,7 @@ func (w *waitState) advance(l *liveness, k tick, t *thresholds) error {
 	if w.quiet >= t.silence {
 		l.mark(responsive, probeLink)
 	} else if w.Silence != 0 && w.Silence < 2*t.silence && w.quiet >= t.silence/10 {
-		l.mark(responsive, probePing) // early enough for an answer after 200 ms
+		l.mark(responsive, probePing) // Ping early, so that a peer 200 ms away can answer in time.
 	}
 	switch {
 	case w.Silence != 0 && w.quiet >= t.tolerated(w.Silence):

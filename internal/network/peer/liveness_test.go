@@ -116,7 +116,7 @@ func TestLagIsNoSilence(t *testing.T) {
 func TestDistantAndBusyPeersGetMoreTime(t *testing.T) {
 	for want, given := range map[time.Duration]thresholds{
 		250 * ms:  {latency: 100 * ms},
-		400 * ms:  {latency: 200 * ms},
+		300 * ms:  {latency: 200 * ms},
 		500 * ms:  {latency: time.Minute},
 		600 * ms:  {hedgeDelay: 200 * ms},
 		350 * ms:  {calls: 101},

@@ -18,7 +18,7 @@ import (
 )
 
 // A monitor drives the state machines of liveness.go. One goroutine ticks for all
-// peers, and only while a call is slow or a peer is being probed.
+// peers, and only while a call is waiting or a peer is being probed.
 type monitor struct {
 	// mu guards the fields below, and the monitored state of every Peer.
 	mu      sync.Mutex
@@ -55,7 +55,7 @@ func (p *Pool) watch(ctx context.Context, r *Peer, link *connector, wait Wait) (
 		ctx, w.cancel = context.WithCancelCause(ctx)
 	}
 	if link.live() == nil {
-		w.OnStall = nil // A dial is no stall.
+		w.OnStall = nil // Waiting for a dial does not count as a stall.
 	}
 	p.monitor.mu.Lock()
 	defer p.monitor.mu.Unlock()
@@ -66,10 +66,12 @@ func (p *Pool) watch(ctx context.Context, r *Peer, link *connector, wait Wait) (
 
 func (w *waiter) onProgress(progress mux.Reply) {
 	w.p.monitor.mu.Lock()
-	switch code := progress.Code; {
-	case code == protocol.ProgressBulk:
-		w.link = &w.r.Bulk
-	case (code == protocol.ProgressLoading || code == protocol.ProgressDelegate) && w.Silence != 0:
+	switch {
+	case progress.Code == protocol.ProgressBulk:
+		if w.link = &w.r.Bulk; w.Silence != 0 {
+			w.Limit, w.waited = bulkReplyLimit, 0
+		}
+	case w.Silence != 0:
 		delete(w.r.waiters, w) // If the peer falls silent, the keepalive ends the call.
 	}
 	w.OnStall = nil
@@ -123,7 +125,7 @@ func (p *Pool) runMonitor(ctx context.Context) {
 		if len(active) == 0 {
 			return
 		}
-		// However late this tick is, a ping needs several turns of the scheduler.
+		// Cap a late tick, so that a ping can be answered before a call times out.
 		ran = min(ran, 2*clock.LagInterval)
 		for _, r := range active {
 			p.update(r, func(_ *liveness, t *thresholds) { r.tickLocked(ran, t) })
@@ -139,12 +141,12 @@ func (r *Peer) tickLocked(ran time.Duration, t *thresholds) {
 	r.heardAt = heardAt
 	r.state.advance(tick{ran: ran, quiet: quiet, heard: heard})
 	for w := range r.waiters {
-		conn, age := w.link.Live.Load(), now.Sub(w.start)
+		age := now.Sub(w.start)
 		w.err = w.advance(&r.state, tick{
 			ran:          min(ran, age),
 			quiet:        min(quiet, age),
 			heard:        heard && heardAt.After(w.start),
-			transferring: conn != nil && conn.SinceLastChunk() < t.silence,
+			transferring: w.link.sinceProgress() < t.silence,
 		}, t)
 		if w.err != nil {
 			w.cancel(w.err)

@@ -323,7 +323,7 @@ func (r *Peer) switchToRelay(silence time.Duration) {
 // pingVia pings r through the given relay. The Route timeout leaves the relay time to
 // find a second relay.
 func (p *Pool) pingVia(ctx context.Context, via ring.Member, r *Peer) error {
-	wait := Wait{Limit: p.Timeouts.Route}
+	wait := Wait{Silence: p.Timeouts.Route, Limit: p.Timeouts.Route}
 	_, err := p.callVia(ctx, via, p.newForward(&mux.Request{Op: protocol.OpPing}), r, nil, wait)
 	return err
 }

@@ -44,6 +44,9 @@ type Config struct {
 	TLS *tls.Config
 	// Dial opens network connections. If it is nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
+	// Paced keeps large values from delaying other traffic on a slow link, at the cost of
+	// extra round trips; see mux.Options. The leases of a consensus group need it.
+	Paced bool
 }
 
 // dialUpgraded connects to addr, performs the TLS handshake if TLS is
@@ -167,7 +170,7 @@ func (c *Config) explainStatus(response *http.Response, text string) error {
 	}
 }
 
-// status formats the response's status code with its standard text. It ignores
+// statusText formats the response's status code with its standard text. It ignores
 // the status text sent by the server, which is untrusted.
 func statusText(response *http.Response) string {
 	return strings.TrimSpace(fmt.Sprint(response.StatusCode, " ", http.StatusText(response.StatusCode)))

@@ -342,9 +342,12 @@ func (c *checker) cutBefore(load *Op) bool {
 }
 
 // undisturbed reports whether the cluster had no faults or membership changes
-// from the start of the given load until its value was replicated.
+// from the start of the given load until its value was replicated. A delegated
+// load starts on the primary, one network delay before the loader is called, and
+// its result is lost if the primary dies in between.
 func (c *checker) undisturbed(load *Op) bool {
-	return load.domain() != 0 && !c.disturbedBetween(load.Call.At, load.Return.At+loadReplicationTime)
+	start := load.Call.At - c.result.Script.Delay - c.result.Script.Jitter
+	return load.domain() != 0 && !c.disturbedBetween(start, load.Return.At+loadReplicationTime)
 }
 
 // disturbedBetween reports whether a fault or a membership change began or ended

@@ -521,7 +521,7 @@ var mainMutations = []mutation{
 	{
 		name:  "network: large bodies are paced",
 		test:  []string{"./test", "TestLargeValuesDoNotBlockSmallWrites"},
-		edits: []edit{{"internal/network/peer/dial.go", "p.Tasks, true", "p.Tasks, false"}},
+		edits: []edit{{"internal/network/peer/dial.go", "p.Tasks, p.link.Paced", "p.Tasks, false"}},
 	},
 	{
 		name:  "network: closed connections count while their handlers run",
