@@ -1,6 +1,7 @@
 package mux
 
 import (
+	"math"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/wire"
@@ -32,7 +33,7 @@ type sendWindow struct {
 	ackedAt  time.Duration
 }
 
-// A sentPortion is the chunk data of one batch. An empty portion measures baseRTT.
+// A sentPortion is the chunk data of one batch.
 type sentPortion struct {
 	size int
 	at   time.Duration
@@ -56,22 +57,20 @@ func (w *sendWindow) add(size int, now time.Duration) {
 func (w *sendWindow) ack(now time.Duration) {
 	p := w.sent[0]
 	w.sent, w.inFlight, w.ackedAt = w.sent[1:], w.inFlight-p.size, now
-	switch rtt := now - p.at; {
-	case p.size == 0:
-		w.baseRTT = rtt
-	case rtt > w.baseRTT*3/2+targetQueueDelay: // The round trips of a distant link vary more.
-		w.size = max(w.size-p.size/2, minWindow)
+	rtt := now - p.at
+	w.baseRTT = min(w.baseRTT, rtt)
+	jitter := min(w.baseRTT/4, targetQueueDelay) // allowance for a distant link
+	switch queued := rtt - w.baseRTT; {
+	case queued > targetQueueDelay+jitter:
+		w.size -= p.size / 2
+	case queued > targetQueueDelay/16:
+		w.size += p.size // doubles the window in a round trip
+	case rtt > targetQueueDelay/16:
+		w.size += 3 * p.size // The link has no queue yet.
 	default:
-		// The window doubles in each round trip, or grows faster if the link has shown
-		// that it carries more within the target delay. A queue on the return path can
-		// inflate baseRTT, so the estimate that depends on baseRTT has a low limit.
-		const maxGrowth = 16
-		carries := func(took time.Duration, limit int) int {
-			return int(min(int64(p.size)*int64(targetQueueDelay)/int64(max(took, 1)), int64(limit)))
-		}
-		w.size = max(w.size+p.size, carries(rtt, maxGrowth*w.size), carries(rtt-w.baseRTT, 3*MaxUnpacedBody))
-		w.size = min(w.size, maxWindow)
+		w.size += 15 * p.size // The link carries 16 such portions within the target delay.
 	}
+	w.size = min(max(w.size, minWindow), maxWindow)
 }
 
 // needsChunksLocked reports whether a body of the given size must be sent in
@@ -100,8 +99,7 @@ func (c *Conn) addChunksLocked(b *batch) {
 	o, w, now := &c.out, &c.out.window, time.Since(c.start)
 	if portion := max(o.portion, c.opts.ChunkSize); c.opts.Paced {
 		if w.size = w.sizeAt(now); len(w.sent) == 0 && w.size == minWindow {
-			w.add(0, now)
-			o.appendFrame(&wire.Header{Kind: wire.KindChunk, Flags: wire.FlagPing}, nil, nil)
+			w.baseRTT = math.MaxInt64 // Measure it again, because the latency may have grown.
 		}
 		w.add(o.advance(b, min(portion, max(w.size/4, minWindow)), wire.FlagPing), now)
 	} else {

@@ -50,8 +50,9 @@ func (p *Pool) AcquireLargeWrite(ctx context.Context, m ring.Member, size int) (
 	return func() { r.largeWrites.Release(weight) }, nil
 }
 
-// SinceTransfer returns the time since a transfer to m last showed progress: a chunk on
-// the calls connection, or any data on the bulk connection to m or to its relay.
+// SinceTransfer returns the time since data last arrived on a connection that may
+// carry a large request to m: its calls or bulk connection, or the bulk connection
+// to its relay.
 func (p *Pool) SinceTransfer(m ring.Member) time.Duration {
 	r := p.Find(m.Incarnation)
 	if r == nil {
@@ -59,7 +60,7 @@ func (p *Pool) SinceTransfer(m ring.Member) time.Duration {
 	}
 	since := time.Since(r.Bulk.lastHeard())
 	if conn := r.Calls.Live.Load(); conn != nil {
-		since = min(since, conn.SinceLastChunk())
+		since = min(since, conn.SinceLastRead())
 	}
 	if via := r.relay.Load(); via != nil {
 		if relay := p.Find(via.Incarnation); relay != nil {
