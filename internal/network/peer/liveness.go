@@ -144,7 +144,7 @@ func (w *waitState) advance(l *liveness, k tick, t *thresholds) error {
 	}
 	if w.quiet >= t.silence {
 		l.mark(responsive, probeLink)
-	} else if w.Silence != 0 && w.Silence < 2*t.silence && w.quiet >= t.silence/10 {
+	} else if w.Silence != 0 && w.Silence < t.silence*3/2 && w.quiet >= t.silence/10 {
 		l.mark(responsive, probePing) // Ping early, so that a peer 200 ms away can answer in time.
 	}
 	switch {

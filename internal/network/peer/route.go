@@ -320,10 +320,13 @@ func (r *Peer) switchToRelay(silence time.Duration) {
 	}
 }
 
-// pingVia pings r through the given relay. The Route timeout leaves the relay time to
-// find a second relay.
+// pingVia pings r through the given relay. The Route timeout includes the round
+// trip to the relay, and leaves the relay time to find a second relay.
 func (p *Pool) pingVia(ctx context.Context, via ring.Member, r *Peer) error {
 	wait := Wait{Silence: p.Timeouts.Route, Limit: p.Timeouts.Route}
+	if relay := p.Find(via.Incarnation); relay != nil {
+		wait.Silence -= min(time.Duration(relay.stats.latency.Load()), wait.Silence/2)
+	}
 	_, err := p.callVia(ctx, via, p.newForward(&mux.Request{Op: protocol.OpPing}), r, nil, wait)
 	return err
 }
