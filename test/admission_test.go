@@ -106,7 +106,7 @@ func flood(nw *peercachetest.Network, k stalledClient, addr string, hosts, each 
 // TestConnectionFloodDoesNotBlockPeers checks that a flood of unauthenticated
 // connections does not delay a joining peer or disturb the existing members.
 func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	const secret = "of the cluster"
 	for _, k := range stalledClients {
 		for _, crowd := range []struct {

@@ -53,7 +53,7 @@ var outages = []outage{
 // expire entries that were read on other members in the meantime. The owner
 // returns either before or after its own copies have expired.
 func TestIdleTTLSurvivesAnOutage(t *testing.T) {
-	long.Medium(t)
+	long.Scale(t)
 	for _, o := range outages {
 		for _, back := range []time.Duration{41 * time.Second, 70 * time.Second} {
 			t.Run(fmt.Sprint(o.name, " until ", back), func(t *testing.T) {

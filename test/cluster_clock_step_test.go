@@ -210,7 +210,7 @@ func TestClockWithinMaxOffsetFailsNoWrites(t *testing.T) {
 // nodes are writing. Writes may fail with a clock error while the node is still
 // an owner, and must succeed again soon afterward.
 func TestClockStepUnderLoad(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	steps := []time.Duration{
 		-time.Hour, -61 * time.Second, -30 * time.Second, 30 * time.Second,
 		61 * time.Second, 2 * time.Minute, time.Hour,

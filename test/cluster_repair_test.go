@@ -207,7 +207,7 @@ func hitRatio(t *testing.T, caches []*peercache.Cache[[]byte], loads *int, rando
 // keys that are hot on their primaries. Soon after one of five nodes dies, the
 // hit ratio must match that of a cluster that always had four nodes.
 func TestReplicasKeepHotKeys(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	measure := func(t *testing.T, nodes int, dies bool) (ratio float64) {
 		synctest.Test(t, func(t *testing.T) {
 			c := peercachetest.NewCluster(t, nodes, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 512 << 10 })

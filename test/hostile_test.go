@@ -370,7 +370,7 @@ func TestAttacksOnThePort(t *testing.T) {
 // TestAttacksOnLoopback runs all attacks concurrently over real sockets. The
 // members must keep working, and no goroutines or memory may leak.
 func TestAttacksOnLoopback(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	first := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	second := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
 	clustertest.WaitAgreed(t, first, second)

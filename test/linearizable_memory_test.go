@@ -26,7 +26,7 @@ func startStandalone(t *testing.T, maxBytes int64) *peercache.Node {
 // TestLinearizableLocksDoNotFillTheCache acquires and releases distinct locks
 // for longer than tombstones and operations are remembered.
 func TestLinearizableLocksDoNotFillTheCache(t *testing.T) {
-	long.Medium(t)
+	long.Scale(t)
 	for _, tc := range []struct {
 		name                  string
 		nodeBytes, cacheBytes int64

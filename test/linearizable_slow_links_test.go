@@ -17,7 +17,7 @@ import (
 // Linearizable calls succeed when a response takes longer than the timeout for
 // a silent member. A read that timed out would return the loader's value.
 func TestLinearizableOverSlowLinks(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	for name, tc := range map[string]struct {
 		size    int
 		relayed bool

@@ -306,7 +306,7 @@ func TestUnwritableSnapshotDir(t *testing.T) {
 // a cluster whose other members are empty. They transfer its shards over slow
 // links that keep disconnecting. Every key must end up on exactly two members.
 func TestRestartHandsOffSnapshotToNewOwners(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	for _, breaks := range []bool{false, true} {
 		t.Run(fmt.Sprint("breaks ", breaks), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

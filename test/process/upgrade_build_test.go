@@ -58,8 +58,8 @@ func nextRelease() []patch {
 				_, inView := v.Find(to.Incarnation)
 				return v.Versions.Max >= protocol.MaxVersion && inView && op != protocol.OpForward
 			}`},
-		{call, "p.SetRequestFields(ctx, &req)", useFeature},
-		{"internal/network/peer/fastpath.go", "p.SetRequestFields(ctx, &req)", useFeature},
+		{call, "p.setRequestFields(ctx, &req)", useFeature},
+		{"internal/network/peer/fastpath.go", "p.setRequestFields(ctx, &req)", useFeature},
 
 		// Rule 4: a reply uses the feature only if the request did.
 		{"peers.go", "}\n\tn.peers.Inbound.SetReplyFields(&reply)", echo},

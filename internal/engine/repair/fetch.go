@@ -129,7 +129,8 @@ func (s *Shards) compareWith(
 		for i, shard := range part {
 			vectors[i] = s.shardVector(shard)
 		}
-		verdicts, tagSeq, err := s.peers.CallCompare(ctx, m, false, vectors, peer.Wait{Limit: s.local.Timeouts.Failover})
+		wait := peer.Wait{Limit: s.local.Timeouts.Failover}
+		verdicts, tagSeq, err := s.peers.CallCompare(ctx, m, false, vectors, wait)
 		if err != nil || s.CatchUpTags(ctx, m, tagSeq) != nil {
 			break
 		}

@@ -562,12 +562,8 @@ func TestInFlightWritesAreBounded(t *testing.T) {
 			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v", peercache.IfAbsent())) })
 		}
 		time.Sleep(2 * replication.InlineTimeout)
-		require.EqualValues(
-			t,
-			peer.MaxCallsPerPeer,
-			clustertest.InternalsOf(client).Peers.LiveConn(clustertest.InternalsOf(c.Nodes[0]).Local.Self()).Stats().Calls-1,
-			"calls besides the poll for the view",
-		)
+		conn := clustertest.InternalsOf(client).Peers.LiveConn(clustertest.InternalsOf(c.Nodes[0]).Local.Self())
+		require.Equal(t, peer.MaxCallsPerPeer, conn.Stats().Calls-1, "calls besides the poll for the view")
 		c.Resume(0)
 		wg.Wait()
 	})

@@ -106,7 +106,8 @@ func stallAfter(hedgeDelay time.Duration) time.Duration { return max(2*hedgeDela
 // tolerated extends the given silence for a distant or busy peer.
 func (t *thresholds) tolerated(silence time.Duration) time.Duration {
 	otherCalls := time.Duration(max(t.calls-1, 0))
-	return max(silence, min(t.latency*3/2, 2*t.silence), 3*t.hedgeDelay) + min(otherCalls*silencePerCall, maxExtraSilence)
+	distant := max(min(t.latency*3/2, 2*t.silence), 3*t.hedgeDelay)
+	return max(silence, distant) + min(otherCalls*silencePerCall, maxExtraSilence)
 }
 
 // A tick describes the time since the previous tick.
@@ -144,7 +145,7 @@ func (w *waitState) advance(l *liveness, k tick, t *thresholds) error {
 	}
 	if w.quiet >= t.silence {
 		l.mark(responsive, probeLink)
-	} else if w.Silence != 0 && w.Silence < t.silence*3/2 && w.quiet >= t.silence/10 {
+	} else if w.Silence != 0 && w.Silence < 2*t.silence && w.quiet >= t.silence/10 {
 		l.mark(responsive, probePing) // Ping early, so that a peer 200 ms away can answer in time.
 	}
 	switch {

@@ -181,13 +181,13 @@ func (p *Pool) relayCandidates(m ring.Member, scope searchScope) (candidates []r
 }
 
 // findRelay pings m through other members and returns the first member through
-// which m responds. It returns nil if all pings fail. In that case, gone reports
-// whether the contacted members agree that m's process has exited. Members that
-// were already unresponsive are not consulted.
+// which m responds. It returns nil if all pings fail or Timeouts.Route passes. In
+// that case, gone reports whether the contacted members agree that m's process has
+// exited. Members that were already unresponsive are not consulted.
 func (p *Pool) findRelay(
 	ctx context.Context, m ring.Member, r *Peer, scope searchScope,
 ) (via *ring.Member, gone bool) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
 	candidates, complete := p.relayCandidates(m, scope)
 	results := make(chan error, len(candidates))
@@ -200,7 +200,7 @@ func (p *Pool) findRelay(
 			err := p.pingVia(ctx, o, r)
 			if err == nil {
 				found.CompareAndSwap(nil, &o)
-			} else if !GaveUp(err) && p.refusedSince(ctx, other.peer, start) {
+			} else if other.peer.Calls.refusedSince(ctx, start) {
 				err = errRelayRefused // the candidate relay has exited as well
 			}
 			results <- err
@@ -216,13 +216,6 @@ func (p *Pool) findRelay(
 		gone = gone && errors.Is(err, errRelayRefused)
 	}
 	return nil, gone
-}
-
-// refusedSince reports whether r refuses a dial that started at or after the given time.
-func (p *Pool) refusedSince(ctx context.Context, r *Peer, since time.Time) bool {
-	ctx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
-	defer cancel()
-	return r.Calls.refusedSince(ctx, since)
 }
 
 // diagnoseRefusal determines why m refuses connections and returns refusedGone,
@@ -292,7 +285,9 @@ func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, 
 	r.Calls.connectAsync() // redial concurrently with the relay search
 	via, gone := p.searchRelay(ctx, m, r, r.diagnosisScope())
 	verdict := refusedMaybeAlive
-	if gone && p.refusedSince(ctx, r, start) && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {
+	dialCtx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
+	defer cancel()
+	if gone && r.Calls.refusedSince(dialCtx, start) && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {
 		verdict = refusedGone
 	}
 	if via != nil {
@@ -320,13 +315,10 @@ func (r *Peer) switchToRelay(silence time.Duration) {
 	}
 }
 
-// pingVia pings r through the given relay. The Route timeout includes the round
-// trip to the relay, and leaves the relay time to find a second relay.
+// pingVia pings r through the given relay. The Route timeout leaves the relay time to
+// find a second relay.
 func (p *Pool) pingVia(ctx context.Context, via ring.Member, r *Peer) error {
 	wait := Wait{Silence: p.Timeouts.Route, Limit: p.Timeouts.Route}
-	if relay := p.Find(via.Incarnation); relay != nil {
-		wait.Silence -= min(time.Duration(relay.stats.latency.Load()), wait.Silence/2)
-	}
 	_, err := p.callVia(ctx, via, p.newForward(&mux.Request{Op: protocol.OpPing}), r, nil, wait)
 	return err
 }
@@ -335,6 +327,7 @@ func (p *Pool) pingVia(ctx context.Context, via ring.Member, r *Peer) error {
 // asynchronous and best effort.
 func (p *Pool) sendVia(r *Peer, via *ring.Member, packet []byte) {
 	p.Go(func(ctx context.Context) {
-		p.callVia(ctx, *via, p.newForward(&mux.Request{Op: protocol.OpPacket}), r, packet, Wait{Limit: p.Timeouts.Route})
+		f := p.newForward(&mux.Request{Op: protocol.OpPacket})
+		p.callVia(ctx, *via, f, r, packet, Wait{Limit: p.Timeouts.Route})
 	})
 }
