@@ -107,8 +107,10 @@ func TestCoordinatorFailsAfterAcceptance(t *testing.T) {
 		w := grouptest.New(t, 0)
 		w.OnCreate = func(m *grouptest.Member) {
 			call := m.Group.Call
-			m.Group.Call = func(ctx context.Context, to ring.Member, req mux.Request, w peer.Wait) (mux.Reply, error) {
-				reply, err := call(ctx, to, req, w)
+			m.Group.Call = func(
+				ctx context.Context, to ring.Member, req mux.Request, wait peer.Wait,
+			) (mux.Reply, error) {
+				reply, err := call(ctx, to, req, wait)
 				if req.Op == protocol.OpProposeGroup && m.Name == "m0" {
 					w.CutLinks(func(a, b *grouptest.Member) bool { return a == m || b == m })
 				}
