@@ -140,7 +140,7 @@ func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 	long.Test(t)
 	const count = 20
 	written := func(i int) string { return fmt.Sprint("written ", i) }
-	for after := 100 * time.Millisecond; after < 2*time.Second; after += 190 * time.Millisecond {
+	for after := time.Duration(0); after < 2*time.Second; after += 190 * time.Millisecond {
 		t.Run(after.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()

@@ -175,6 +175,13 @@ func TestRepeatedPauses(t *testing.T) {
 // the old value.
 func TestDeleteSurvivesPauseOfTwoOfThreeOwners(t *testing.T) {
 	long.Test(t)
+	// In a cluster of five, other members take over the keys during the pause.
+	for _, size := range []int{3, 5} {
+		t.Run(fmt.Sprint(size, " members"), func(t *testing.T) { testDeleteDuringPauseOfTwo(t, size) })
+	}
+}
+
+func testDeleteDuringPauseOfTwo(t *testing.T, size int) {
 	ways := map[string]func(ctx context.Context, cache *peercache.Cache[string], keys []string) error{
 		"cleared": func(ctx context.Context, cache *peercache.Cache[string], _ []string) error {
 			return cache.Clear(ctx)
@@ -188,7 +195,7 @@ func TestDeleteSurvivesPauseOfTwoOfThreeOwners(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				c := peercachetest.NewCluster(t, 5, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
+				c := peercachetest.NewCluster(t, size, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				keys := append(clustertest.KeysOf(c, 10, 0, 1), clustertest.KeysOf(c, 10, 2, 0, 1)...)
 				for _, key := range keys {
@@ -213,7 +220,7 @@ func TestDeleteSurvivesPauseOfTwoOfThreeOwners(t *testing.T) {
 				}
 				c.WaitAgree()
 				for _, key := range keys {
-					require.NoError(t, all[3].Set(ctx, key, "after"))
+					require.NoError(t, all[size-1].Set(ctx, key, "after"))
 					v, _, err := all[0].Lookup(ctx, key)
 					require.NoError(t, err)
 					require.Equal(t, "after", v)

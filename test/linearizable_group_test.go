@@ -20,9 +20,16 @@ import (
 )
 
 // TestLeasesSurviveSaturatedLinks checks that no member loses its lease while
-// large writes saturate the links. Raft and lease messages must not queue
-// behind values.
+// writes saturate the links. Raft and lease messages must not queue behind values.
 func TestLeasesSurviveSaturatedLinks(t *testing.T) {
+	t.Run("paced values", func(t *testing.T) { testLeasesOnSaturatedLinks(t, 100_000) })
+	t.Run("small values", func(t *testing.T) {
+		long.Test(t)
+		testLeasesOnSaturatedLinks(t, 15_000)
+	})
+}
+
+func testLeasesOnSaturatedLinks(t *testing.T, valueSize int) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
@@ -32,8 +39,8 @@ func TestLeasesSurviveSaturatedLinks(t *testing.T) {
 		var writers sync.WaitGroup
 		defer writers.Wait()
 		defer cancel()
-		value := strings.Repeat("v", 100_000)
-		for i, cache := range slices.Repeat(newPlainCaches(t, c), 60) {
+		value := strings.Repeat("v", valueSize)
+		for i, cache := range slices.Repeat(newPlainCaches(t, c), 6_000_000/valueSize) {
 			writers.Go(func() {
 				for ctx.Err() == nil {
 					_ = cache.Set(ctx, fmt.Sprint(i), value)

@@ -57,8 +57,13 @@ func TestAvailableCacheStopsOnMismatch(t *testing.T) {
 			require.NotErrorIs(t, err, peercache.ErrUnavailable)
 		}
 		requireStopped := func() {
-			for i := range 200 {
-				mismatch(wrong.Set(ctx, fmt.Sprint("lock", i), "mine", peercache.IfAbsent()))
+			// The writes run concurrently, so that all start before any peer responds.
+			errs := make(chan error, 200)
+			for i := range cap(errs) {
+				go func() { errs <- wrong.Set(ctx, fmt.Sprint("lock", i), "mine", peercache.IfAbsent()) }()
+			}
+			for range cap(errs) {
+				mismatch(<-errs)
 			}
 			readAll(mismatch)
 			_, err := wrong.GetMany(ctx, []string{"1", "2"})

@@ -293,6 +293,7 @@ func TestSlowReplicationOfALargeValue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
 		value := strings.Repeat("v", 256<<10)
+		replicated := time.Now().Add(9 * time.Second)
 		var uploads atomic.Int64
 		ps.neverSilent.Store(true)
 		ps.onRequest.Store(new(func(req mux.Request) {
@@ -303,7 +304,7 @@ func TestSlowReplicationOfALargeValue(t *testing.T) {
 		}))
 		ps.delay.Store(new(func(_, _ uint64, op uint8) time.Duration {
 			if op == protocol.OpReplicate {
-				return 4 * time.Second
+				return max(time.Until(replicated), 0)
 			}
 			return 0
 		}))
