@@ -183,3 +183,20 @@ func TestResetThroughClient(t *testing.T) {
 		require.False(t, client.Group.HasLease())
 	})
 }
+
+// TestIsolatedLeaderGrantsNoLease checks that no lease outlasts the loss of all links
+// by more than its length, although the leader has not stepped down yet.
+func TestIsolatedLeaderGrantsNoLease(t *testing.T) {
+	for phase := range time.Duration(5) {
+		synctest.Test(t, func(t *testing.T) {
+			w := grouptest.New(t, 3)
+			w.Await(10*time.Second, "all members have leases", grouptest.HaveLeases(w.Alive()...))
+			time.Sleep(3*time.Second + phase*50*time.Millisecond)
+			w.CutLinks(func(a, b *grouptest.Member) bool { return a != b })
+			time.Sleep(group.DefaultLease)
+			for _, m := range w.Alive() {
+				require.False(t, m.Group.HasLease(), m.Name)
+			}
+		})
+	}
+}

@@ -201,8 +201,9 @@ func TestFrozenMember(t *testing.T) {
 // If the member forgot its promise, both groups could get a quorum.
 func TestPromiseSurvivesNewsOfAnEarlierRecovery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, earlier := newIdleGroup(t, newState(1)), newState(1)
-		earlier.Generation = nextGeneration(1)
+		g := newIdleGroup(t, newState(1))
+		earlier := newState(1, g.Incarnation)
+		earlier.Generation, earlier.Voters = nextGeneration(1), earlier.Voters[:1]
 		require.True(t, g.serveProposal(proposalTo(g, 1)))
 		g.observeGroup(earlier, false)
 		for range 3 {

@@ -1196,13 +1196,17 @@ var mainMutations = []mutation{
 			"r != nil && !r.gone",
 		},
 	}},
-	{name: "linear: a quorum confirms the leader before it grants a lease", test: leases, edits: []edit{
-		{
-			"internal/engine/group/serve.go",
-			"if l.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}",
-			"pending.done <- l.tracker.Grant(g.committed, q.Member.Incarnation, now)\n\t\tl.waiting = nil",
+	{
+		name: "linear: a quorum confirms the leader before it grants a lease",
+		test: []string{"./internal/engine/group", "TestIsolatedLeaderGrantsNoLease"},
+		edits: []edit{
+			{
+				"internal/engine/group/serve.go",
+				"if l.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}",
+				"pending.done <- l.tracker.Grant(g.committed, q.Member.Incarnation, now)\n\t\tl.waiting = nil",
+			},
 		},
-	}},
+	},
 	{name: "linear: clocks drift by at most 2%", test: leases, edits: []edit{
 		{"internal/engine/group/group_test.go", "drift = 0.02", "drift = 0.04"},
 	}},
