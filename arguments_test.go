@@ -46,20 +46,32 @@ func keyCalls(c *peercache.Cache[string], l *borrow.Lender) map[string]func(cont
 	}
 	type ctx = context.Context
 	return map[string]func(ctx, string) []any{
-		"Get":           func(x ctx, k string) []any { return all(c.Get(x, l.String(k))) },
-		"GetFrom":       func(x ctx, k string) []any { return all(c.GetFrom(x, l.String(k))) },
-		"GetMany":       func(x ctx, k string) []any { return all(c.GetMany(x, batch(k))) },
-		"Lookup":        func(x ctx, k string) []any { return all(c.Lookup(x, l.String(k))) },
-		"LookupMany":    func(x ctx, k string) []any { return all(c.LookupMany(x, batch(k))) },
-		"LookupEntry":   func(x ctx, k string) []any { return all(c.LookupEntry(x, l.String(k))) },
-		"LookupEntries": func(x ctx, k string) []any { return all(c.LookupEntries(x, batch(k))) },
-		"Refresh":       func(x ctx, k string) []any { return all(c.Refresh(x, l.String(k))) },
-		"Touch":         func(x ctx, k string) []any { return all(c.Touch(x, l.String(k), 0)) },
-		"GetAndTouch":   func(x ctx, k string) []any { return all(c.GetAndTouch(x, l.String(k), 0)) },
-		"Set":           func(x ctx, k string) []any { return all(c.Set(x, l.String(k), l.String(k))) },
-		"Update":        func(x ctx, k string) []any { return all(c.Update(x, l.String(k), update(k))) },
-		"Delete":        func(x ctx, k string) []any { return all(c.Delete(x, batch(k)...)) },
-		"DeleteTag":     func(x ctx, k string) []any { return all(c.DeleteTag(x, batch(k)...)) },
+		"Get":            func(x ctx, k string) []any { return all(c.Get(x, l.String(k))) },
+		"GetFrom":        func(x ctx, k string) []any { return all(c.GetFrom(x, l.String(k))) },
+		"GetMany":        func(x ctx, k string) []any { return all(c.GetMany(x, batch(k))) },
+		"Lookup":         func(x ctx, k string) []any { return all(c.Lookup(x, l.String(k))) },
+		"LookupMany":     func(x ctx, k string) []any { return all(c.LookupMany(x, batch(k))) },
+		"LookupEntry":    func(x ctx, k string) []any { return all(c.LookupEntry(x, l.String(k))) },
+		"LookupEntries":  func(x ctx, k string) []any { return all(c.LookupEntries(x, batch(k))) },
+		"Refresh":        func(x ctx, k string) []any { return all(c.Refresh(x, l.String(k))) },
+		"Touch":          func(x ctx, k string) []any { return all(c.Touch(x, l.String(k), 0)) },
+		"LookupAndTouch": func(x ctx, k string) []any { return all(c.LookupAndTouch(x, l.String(k), 0)) },
+		"Set":            func(x ctx, k string) []any { return all(c.Set(x, l.String(k), l.String(k))) },
+		"Update": func(x ctx, k string) []any {
+			return all(clustertest.Err(c.Update(x, l.String(k), update(k))))
+		},
+		"Delete":    func(x ctx, k string) []any { return all(c.Delete(x, batch(k)...)) },
+		"DeleteTag": func(x ctx, k string) []any { return all(c.DeleteTag(x, batch(k)...)) },
+		"GetOrLoad": func(x ctx, k string) []any {
+			_, err := c.GetOrLoad(x, l.String(k), func(ctx) (string, error) { return l.String(k), nil })
+			return all(err)
+		},
+		"GetManyOrLoad": func(x ctx, k string) []any {
+			return all(c.GetManyOrLoad(x, batch(k), func(ctx, []string) (map[string]string, error) {
+				return map[string]string{l.String(k): k}, nil
+			}))
+		},
+		"Keys": func(x ctx, k string) []any { return all(c.Keys(x, l.String(k)), c.All(x, l.String(k))) },
 		"DeleteVersion": func(x ctx, k string) []any {
 			return all(c.DeleteVersion(x, l.String(k), peercache.Version{}))
 		},
@@ -148,12 +160,10 @@ func TestArgumentsAreNotKept(t *testing.T) {
 		require.NotEmpty(t, results)
 
 		for _, cache := range caches[:2] {
-			var err error
-			for key, e := range cache.AllErr(t.Context(), &err) {
+			for key, e := range clustertest.Entries(t, cache) {
 				require.NotContains(t, key, "#")
 				require.Equal(t, key, e.Value)
 			}
-			require.NoError(t, err)
 		}
 	})
 }

@@ -36,25 +36,24 @@ import (
 // No call uses the memory of a key, tag, name, value or slice argument after it
 // returns, even if it was canceled, and returned maps and errors hold copies of
 // the keys. Strings from a framework that reuses their bytes, such as Fiber, are
-// therefore safe to pass. A load can outlive its caller, however, and keeps the
-// values of the caller's context. A value that a loader returns belongs to the
-// cache.
+// therefore safe to pass. A value that [Options].Load or LoadMany returns belongs
+// to the cache.
 //
 // Returned values may be shared with other callers and must not be modified,
 // unless [Options].Clone is set.
 type Cache[V any] struct {
-	n           *Node
-	ns          *store.Namespace
-	reg         *store.Registration
-	opts        Options[V]
-	defaultSet  setOptions // options of a write without SetOptions; read-only
-	codec       codec.Codec[V]
-	codecID     uint16 // ID of codec, stored with each entry
-	sizer       *heapsize.Sizer[V]
-	near        *near.Cache[V]
-	hits        *read.Hits
-	substitutes *store.Substitutes // see reload.go
-	hasLoader   bool               // whether Options.Load or Options.LoadMany is set
+	n               *Node
+	ns              *store.Namespace
+	reg             *store.Registration
+	opts            Options[V]
+	defaultSet      setOptions // options of a write without SetOptions; read-only
+	codec           codec.Codec[V]
+	codecID         uint16 // ID of codec, stored with each entry
+	sizer           *heapsize.Sizer[V]
+	near            *near.Cache[V]
+	hits            *read.Hits
+	lazySubstitutes atomic.Pointer[store.Substitutes] // see reload.go
+	hasLoader       bool                              // whether Options.Load or Options.LoadMany is set
 
 	engine engine
 	linear bool // whether the cache is Linearizable
@@ -115,7 +114,7 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	if err := n.store.Namespaces.Register(strings.Clone(name), c.register); err != nil {
 		return nil, err
 	}
-	n.limits.SetLocal(c.ns, opts.MaxBytes)
+	n.limits.SetLocal(c.ns, protocol.CacheLimits{MinBytes: opts.MinBytes, MaxBytes: opts.MaxBytes})
 	n.memory.LimitNear(c.reg, opts.MaxBytes)
 	if err := n.linear.Register(c.ns); err != nil {
 		c.Close()
@@ -147,7 +146,6 @@ func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	c.near.Keyspace, c.near.AddOverhead, c.near.OnPut = ns.Keyspace, reg.AddOverhead, c.n.memory.NearGrew
 	if c.hasLoader {
 		reg.Load, reg.RefreshSlots = c.load, load.NewRefreshSlots(c.opts.MaxLoads)
-		c.substitutes = store.NewSubstitutes(c.n.memory.Size(), c.n.local.Clock.Elapsed, reg.AddOverhead)
 	}
 	if c.opts.LoadMany != nil {
 		reg.LoadMany, reg.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
@@ -255,7 +253,7 @@ func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
 	e, hash := c.hits.Near(ctx, key)
 	switch {
 	case e == nil:
-		v, from, err := c.getSlow(ctx, hash, key, c.hasLoader)
+		v, from, err := c.getSlow(ctx, hash, key, c.hasLoader, nil, nil)
 		return v, orNotFound(from, err)
 	case c.opts.Clone == nil:
 		return c.near.Value(e), nil // fast path: avoids the cost of calling cloneValue
@@ -286,12 +284,13 @@ func (c *Cache[V]) get(ctx context.Context, key string, load bool) (V, Source, e
 	if e != nil {
 		return c.cloneWithSource(SourceNear, c.near.Value(e))
 	}
-	return c.getSlow(ctx, hash, key, load)
+	return c.getSlow(ctx, hash, key, load, nil, nil)
 }
 
-// getSlow reads a key that is not in the near cache.
+// getSlow reads a key that is not in the near cache. own and opts are the
+// arguments of GetOrLoad, or nil.
 func (c *Cache[V]) getSlow(
-	ctx context.Context, hash uint64, key string, load bool,
+	ctx context.Context, hash uint64, key string, load bool, own ownLoader, opts []SetOption,
 ) (v V, from Source, err error) {
 	if v, shared, ok := c.getFromStore(ctx, hash, key); shared {
 		return c.cloneWithSource(SourceStore, v)
@@ -308,7 +307,10 @@ func (c *Cache[V]) getSlow(
 	readStart := c.n.local.Clock.Elapsed()
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		r = c.find(ctx, key, read.Options{Load: load, Lease: true})
+		r = c.find(ctx, key, read.Options{Load: load, OwnLoader: own != nil, Lease: true})
+	}
+	if own != nil && c.n.reader.NeedsLoad(&r) {
+		r = c.loadMissing(ctx, []string{strings.Clone(key)}, []read.Result{r}, own, opts)[0]
 	}
 	if c.endRead(ctx, c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
 		return v, SourceNone, c.wrapError(key, r.Err)
@@ -317,9 +319,18 @@ func (c *Cache[V]) getSlow(
 		return v, SourceNone, nil
 	}
 	v, ok := r.Decoded.(V)
+	if r.Own {
+		return v, SourceLoad, nil
+	}
 	if !ok || r.Decoded == nil {
 		if v, err = c.decodeOwned(&r.Entry); err != nil {
-			if v, ok, err = c.reload(ctx, key, &r, load, err); ok {
+			if own == nil {
+				v, ok, err = c.reload(ctx, key, &r, load, err)
+			} else {
+				c.reloadOwn(ctx, []undecodable{{strings.Clone(key), r, err}}, own, opts,
+					func(_ string, loaded V, found bool, loadErr error) { v, ok, err = loaded, found, loadErr })
+			}
+			if ok {
 				from = SourceLoad
 			}
 			return v, from, err
@@ -432,12 +443,17 @@ func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 
 // findMany reads the encoded entries of keys, bypassing the near cache. The
 // results are in the order of keys. The engine may keep the keys.
-func (c *Cache[V]) findMany(ctx context.Context, keys []string, o read.Options) (results []read.Result) {
+func (c *Cache[V]) findMany(
+	ctx context.Context, keys []string, o read.Options, own ownLoader, opts []SetOption,
+) (results []read.Result) {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
 		results = c.engine.FindMany(ctx, c.ns, keys, o)
 	} else {
 		results = slices.Repeat([]read.Result{r}, len(keys))
+	}
+	if own != nil {
+		c.loadMissing(ctx, keys, results, own, opts)
 	}
 	took := c.n.local.Pauses.Since(start)
 	for i := range results {
@@ -565,16 +581,18 @@ func (c *Cache[V]) wrapError(key string, err error) error {
 // exceeds these limits if that is necessary to start all calls within half of
 // LoadTimeout.
 func (c *Cache[V]) GetMany(ctx context.Context, keys []string) (map[string]V, error) {
-	return c.getMany(ctx, keys, c.hasLoader)
+	return c.getMany(ctx, keys, c.hasLoader, nil, nil)
 }
 
 // LookupMany is like [Cache.GetMany], but does not load missing keys.
 func (c *Cache[V]) LookupMany(ctx context.Context, keys []string) (map[string]V, error) {
-	return c.getMany(ctx, keys, false)
+	return c.getMany(ctx, keys, false, nil, nil)
 }
 
-// getMany implements GetMany and LookupMany.
-func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[string]V, error) {
+// getMany implements GetMany, LookupMany and GetManyOrLoad.
+func (c *Cache[V]) getMany(
+	ctx context.Context, keys []string, load bool, own ownLoader, opts []SetOption,
+) (map[string]V, error) {
 	keys = clone.Packed(keys)
 	values := make(map[string]V, len(keys))
 	type missing struct {
@@ -617,7 +635,8 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	var undecoded []undecodable
 	arena := c.n.reader.NewArena()
 	defer arena.Release()
-	results := c.findMany(ctx, missedKeys, read.Options{Load: load, Lease: true, Arena: arena})
+	o := read.Options{Load: load, OwnLoader: own != nil, Lease: true, Arena: arena}
+	results := c.findMany(ctx, missedKeys, o, own, opts)
 	for i := range results {
 		key, r := missedKeys[i], &results[i]
 		switch {
@@ -631,6 +650,10 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 			continue
 		}
 		value, ok := r.Decoded.(V)
+		if r.Own {
+			values[key] = value
+			continue
+		}
 		if !ok {
 			var err error
 			if value, err = c.decode(&r.Entry); err != nil {
@@ -642,7 +665,17 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		c.storeNear(m.near, key, value, r, m.owned, start, m.token)
 		addValue(key, value)
 	}
-	c.reloadMany(ctx, undecoded, load, spent, values, failed)
+	if own == nil {
+		c.reloadMany(ctx, undecoded, load, spent, values, failed)
+	} else {
+		c.reloadOwn(ctx, undecoded, own, opts, func(key string, v V, found bool, err error) {
+			if err != nil {
+				failed[key] = err
+			} else if found {
+				values[key] = v
+			}
+		})
+	}
 	for key := range failed {
 		delete(values, key) // a duplicate key may have both succeeded and failed
 	}

@@ -278,7 +278,7 @@ func (c Config) withDefaults() (Config, error) {
 	c.fillDefaults()
 	problems := c.validate()
 	if len(problems) > 0 {
-		return c, &ConfigError{Faults: problems}
+		return c, &ConfigError{Problems: problems}
 	}
 	return c, nil
 }

@@ -35,7 +35,7 @@ func TestConfigErrorListsAllProblems(t *testing.T) {
 	var bad *peercache.ConfigError
 	require.ErrorAs(t, err, &bad)
 	var fields []string
-	for _, fault := range bad.Faults {
+	for _, fault := range bad.Problems {
 		field, _, ok := strings.Cut(fault, ": ")
 		require.True(t, ok, fault)
 		fields = append(fields, field)
@@ -189,11 +189,7 @@ func TestOptionsValidation(t *testing.T) {
 		{options{NearTTL: m}, ""}, // without a TTL, any NearTTL is valid
 		{options{TTL: s, NearTTL: m, Load: load, TTLFor: ttlFor}, ""},
 
-		{options{NegativeTTL: s}, "NegativeTTL: 1s requires Load or LoadMany"},
-		{options{NegativeTTL: s, Load: load}, ""},
-		{options{NegativeTTL: s, LoadMany: loadMany}, ""},
-		{options{TTLFor: ttlFor}, "TTLFor: requires Load or LoadMany"},
-		{options{TTLFor: ttlFor, LoadMany: loadMany}, ""},
+		{options{NegativeTTL: s, TTLFor: ttlFor}, ""}, // they apply to GetOrLoad
 		{options{LoadManyMax: 5}, "LoadManyMax: 5 requires LoadMany"},
 		{options{LoadManyMax: 5, Load: load}, "LoadManyMax: 5 requires LoadMany"},
 		{options{LoadManyMax: 5, LoadMany: loadMany}, ""},
@@ -202,6 +198,9 @@ func TestOptionsValidation(t *testing.T) {
 		{options{MaxBytes: 1<<20 + 1}, "MaxBytes: 1048577 exceeds Config.MaxBytes (1048576)"},
 		{options{MaxBytes: 1 << 20}, ""},
 		{options{MaxBytes: -1}, "MaxBytes: -1 is negative"},
+		{options{MinBytes: -1}, "MinBytes: -1 is negative"},
+		{options{MinBytes: 2 << 10, MaxBytes: 1 << 10}, "MinBytes: 2048 exceeds MaxBytes (1024)"},
+		{options{MinBytes: 2 << 20}, ""}, // the member scales it down
 	} {
 		_, err := peercache.New(node, fmt.Sprint("cache-", i), c.o)
 		if c.fault == "" {
@@ -211,7 +210,7 @@ func TestOptionsValidation(t *testing.T) {
 		require.EqualError(t, err, fmt.Sprintf(`peercache: New "cache-%d": invalid Options: %s`, i, c.fault))
 		var bad *peercache.ConfigError
 		require.ErrorAs(t, err, &bad)
-		require.Equal(t, []string{c.fault}, bad.Faults)
+		require.Equal(t, []string{c.fault}, bad.Problems)
 	}
 
 	_, err := peercache.New(client, "c", options{MaxBytes: 1 << 30})
@@ -224,11 +223,11 @@ func TestOptionsValidation(t *testing.T) {
 	_, err = peercache.New(
 		node,
 		"all",
-		options{TTL: -s, NegativeTTL: s, NearTTL: -s, LoadManyMax: 1, MaxBytes: 1 << 40, Errors: []error{nil}},
+		options{TTL: -s, NegativeTTL: -s, NearTTL: -s, LoadManyMax: 1, MaxBytes: 1 << 40, Errors: []error{nil}},
 	)
 	var bad *peercache.ConfigError
 	require.ErrorAs(t, err, &bad)
-	require.Len(t, bad.Faults, 6, "%q", bad.Faults)
+	require.Len(t, bad.Problems, 6, "%q", bad.Problems)
 }
 
 func TestStartCopiesConfig(t *testing.T) {
@@ -367,8 +366,8 @@ func TestListenerThatIsNotTCP(t *testing.T) {
 		}
 		var bad *peercache.ConfigError
 		require.True(t, errors.As(err, &bad), "%v", err)
-		require.Contains(t, bad.Faults[0], "Advertise: not set")
-		require.Contains(t, bad.Faults[0], c.name)
+		require.Contains(t, bad.Problems[0], "Advertise: not set")
+		require.Contains(t, bad.Problems[0], c.name)
 		require.ErrorIs(t, inner.Close(), net.ErrClosed)
 	}
 }

@@ -180,8 +180,8 @@ func TestConfigValidation(t *testing.T) {
 			}
 			var bad *ConfigError
 			require.ErrorAs(t, err, &bad)
-			require.Len(t, bad.Faults, 1, "%q", bad.Faults)
-			require.True(t, strings.HasPrefix(bad.Faults[0], tt.fault), "%s", bad.Faults[0])
+			require.Len(t, bad.Problems, 1, "%q", bad.Problems)
+			require.True(t, strings.HasPrefix(bad.Problems[0], tt.fault), "%s", bad.Problems[0])
 		})
 	}
 }

@@ -62,9 +62,14 @@ const (
 )
 
 // Consensus is the algorithm that members use to agree on the membership for
-// [Linearizable] caches. Package consensus provides an implementation based on
-// Raft.
-type Consensus = group.Algorithm
+// [Linearizable] caches. Get it from New in package consensus. Its methods are
+// called by the node, and applications cannot implement them.
+type Consensus interface {
+	// Settings returns the options that were passed to consensus.New.
+	Settings() group.Settings
+	// Start creates the node's replica of the consensus log.
+	Start(group.Options) (group.Replica, error)
+}
 
 // GroupStats describes the consensus group that serves the [Linearizable]
 // caches, as seen by one node. It is zero until such a cache exists.
@@ -81,6 +86,9 @@ type GroupStats struct {
 	// An unreachable voter stays in the list until it is replaced or is proven
 	// dead.
 	Voters []Member
+	// Lease is the duration of the members' leases; see consensus.Options. Until the node
+	// has found a group, it is the node's own setting.
+	Lease time.Duration
 	// LeaseLeft is the remaining time of the lease that lets this node serve
 	// requests. It is 0 if the node has no quorum or is a client, or if the
 	// group has fewer than MinMembers members.
@@ -96,7 +104,9 @@ type GroupStats struct {
 // the reason and names the missing voters.
 func (n *Node) Group() GroupStats {
 	g := n.linear.Stats()
-	return GroupStats{g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.LeaseLeft, g.ShardsLost}
+	return GroupStats{
+		g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.Lease, g.LeaseLeft, g.ShardsLost,
+	}
 }
 
 // ResetGroup declares the unreachable members of the consensus group dead, so
@@ -137,6 +147,7 @@ func (o *Options[V]) checkConsistency(n *Node, f *problemList) {
 		"Linearizable requires Config.Consensus; "+
 			"set it to consensus.New(consensus.Options{}) on all members")
 	f.If(o.IdleTTL != 0, "IdleTTL", "not supported by Linearizable caches")
+	f.If(o.MinBytes != 0, "MinBytes", "not supported by Linearizable caches, which evict only if they have a loader")
 	f.If(o.NearTTL != 0, "NearTTL", "not supported by Linearizable caches, which allow no stale reads")
 	f.If(o.ReadReplicas, "ReadReplicas", "not needed: all owners of a Linearizable cache serve reads")
 }
@@ -163,9 +174,7 @@ func (c *Cache[V]) chooseEngine(reg *store.Registration, hits *read.HitOptions) 
 type engine interface {
 	Find(ctx context.Context, ns *store.Namespace, key string, o read.Options, spent time.Duration) read.Result
 	FindMany(ctx context.Context, ns *store.Namespace, keys []string, o read.Options) []read.Result
-	Scan(
-		ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
-	) ([]read.ScanItem, protocol.Cursor, error)
+	Scan(ctx context.Context, ns *store.Namespace, q protocol.Scan) ([]read.ScanItem, protocol.Cursor, error)
 	Count(ctx context.Context, ns *store.Namespace) (int, error)
 	Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write)
 	Clear(ctx context.Context, ns *store.Namespace) error

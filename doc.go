@@ -40,15 +40,17 @@
 //	                            loader  cache
 //	Get, GetMany                yes     yes
 //	GetFrom                     yes     yes        also returns the value's source
+//	GetOrLoad, GetManyOrLoad    yes     yes        takes the loader as an argument
 //	Lookup, LookupMany          no      yes        a miss is not an error
 //	LookupEntry, LookupEntries  no      no         also returns version and expiry
-//	GetAndTouch                 no      no         also sets a new TTL
+//	LookupAndTouch              no      no         also sets a new TTL
 //	All, Keys, Scan, Len        no      no         covers the whole cache
 //
 // A loader returns [ErrNotFound] if the key does not exist. Callers that request
 // a key while it is being loaded share that load, on whichever node they run.
 // Canceling one caller's context does not affect the other callers or stop a
-// running loader. [Options].LoadTimeout limits the duration of a load.
+// running [Options].Load, whose duration is limited by [Options].LoadTimeout. A
+// function passed to [Cache.GetOrLoad] runs with its caller's context instead.
 //
 // The near cache keeps frequently read values in this process in decoded form.
 // That includes keys that other members own, so every member serves its hot keys
@@ -67,9 +69,12 @@
 //	err := jobs.Set(ctx, "report", "anna", peercache.IfAbsent(), peercache.WithTTL(time.Minute))
 //	if errors.Is(err, peercache.ErrConflict) { ... } // another worker has claimed the job
 //
-//	n, err := counts.UpdateAndGet(ctx, "visits", func(old int, ok bool) (int, error) {
-//		return old + 1, nil
+//	cart, err := carts.Update(ctx, "anna", func(old []string, ok bool) ([]string, error) {
+//		return append(old, "tea"), nil
 //	})
+//
+// [Increment] maintains counters, and package lock provides distributed locks.
+// [Options].MinBytes protects sessions from being evicted by other caches.
 //
 // # Caching a database
 //

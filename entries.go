@@ -5,17 +5,19 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"strings"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
-	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // An Entry is a cached value together with its version and expiry time.
 type Entry[V any] struct {
+	// Key is the key of the entry.
+	Key string
 	// Value is the decoded value, as [Cache.Get] would return it.
 	Value V
 	// Version is the version of the value. Pass it to [IfVersion] for a
@@ -55,7 +57,7 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 		}
 		valid = append(valid, key)
 	}
-	for i, r := range c.findMany(ctx, valid, read.Options{}) {
+	for i, r := range c.findMany(ctx, valid, read.Options{}, nil, nil) {
 		if e, ok, err := c.entryFromResult(valid[i], &r); err != nil {
 			failed[valid[i]] = err
 		} else if ok {
@@ -74,73 +76,26 @@ func (c *Cache[V]) entryFromResult(key string, r *read.Result) (Entry[V], bool, 
 	if r.Err != nil || !r.Found {
 		return Entry[V]{}, false, c.wrapError(key, r.Err)
 	}
-	e, err := c.newEntry(&r.Entry)
+	e, err := c.newEntry(strings.Clone(key), &r.Entry)
 	return e, err == nil, err
 }
 
 // newEntry decodes a stored entry and converts its expiry to wall clock time.
-func (c *Cache[V]) newEntry(stored *protocol.Entry) (e Entry[V], err error) {
+func (c *Cache[V]) newEntry(key string, stored *protocol.Entry) (e Entry[V], err error) {
 	if e.Value, err = c.decode(stored); err != nil {
 		return Entry[V]{}, err
 	}
-	e.Version, e.tags = Version{stored.Version()}, stored.Tags()
-	if until := stored.FreshUntil(); until != 0 {
-		e.Expires = c.n.local.Clock.Now().Add(until - c.n.local.Clock.Elapsed())
-	}
+	e.Key, e.Version, e.tags = key, Version{stored.Version()}, stored.Tags()
+	e.Expires = c.wallTime(stored.FreshUntil())
 	return e, nil
 }
 
-// Touch resets the expiry of key to ttl from now, and gives the value a new
-// version. If ttl is 0, the value no longer expires. The value keeps its tags.
-// It now counts as a written value instead of a loaded one, so
-// [Options].RefreshAfter no longer applies to it. Touch does not extend a value
-// beyond a limit set by [Options].SourceLag. It returns [ErrNotFound] if the key
-// has no value. Otherwise it fails for the same reasons as [Cache.Set].
-func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
-	_, err := c.touch(ctx, key, ttl)
-	return err
-}
-
-// GetAndTouch is like [Cache.Touch], but also returns the value. It does not load
-// a missing key. The value is valid if the error is nil or [ErrPartialWrite].
-func (c *Cache[V]) GetAndTouch(ctx context.Context, key string, ttl time.Duration) (v V, err error) {
-	e, touchErr := c.touch(ctx, key, ttl)
-	if touchErr == nil || errors.Is(touchErr, ErrPartialWrite) {
-		v, err = c.decode(e)
+// wallTime converts an expiry time on the node's monotonic clock. 0 becomes the zero Time.
+func (c *Cache[V]) wallTime(expires time.Duration) time.Time {
+	if expires == 0 {
+		return time.Time{}
 	}
-	return v, cmp.Or(err, touchErr)
-}
-
-// touch reads the entry of key and writes it back with a new TTL, retrying if
-// another write intervenes. It returns the entry that it read.
-func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*protocol.Entry, error) {
-	o, err := c.setOptions([]SetOption{WithTTL(ttl)})
-	if err != nil {
-		return nil, err
-	}
-	if err := checkKey(key); err != nil {
-		return nil, err
-	}
-	for attempt := 0; ; attempt++ {
-		r := c.findEntry(ctx, key)
-		if r.Err == nil && !r.Found {
-			r.Err = ErrNotFound
-		}
-		if r.Err != nil {
-			return nil, c.wrapError(key, r.Err)
-		}
-		e := &r.Entry
-		w := replication.NewWrite(protocol.Write{
-			Key: key, Flags: protocol.FlagTouched, CodecID: e.CodecID, Value: e.Value,
-			TTL: o.ttl, Idle: c.opts.IdleTTL, StaleIfError: c.opts.StaleIfError, Tags: e.Tags(),
-			Cond: true, Base: e.Version(),
-		})
-		c.write(ctx, w.AsBatch())
-		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
-			return e, c.wrapError(key, w.Err)
-		}
-		replication.Backoff(ctx, attempt)
-	}
+	return c.n.local.Clock.Now().Add(expires - c.n.local.Clock.Elapsed())
 }
 
 // Len returns the number of keys in the cache across the whole cluster. A key
@@ -175,7 +130,7 @@ func (c *Cache[V]) scanError(err error) error {
 // cursor never expires and is valid on any node.
 func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []string, next uint64, err error) {
 	for from := (protocol.Cursor{Hash: cursor}); ; {
-		page, after, err := c.scanPage(ctx, from, limit, false)
+		page, after, err := c.scanPage(ctx, protocol.Scan{From: from, Limit: limit})
 		if err != nil {
 			return nil, 0, err
 		}
@@ -191,71 +146,62 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []s
 	}
 }
 
-// scanPage returns the page of keys that starts at the given cursor, and the
-// cursor of the next page. The returned cursor is zero after the last page.
-func (c *Cache[V]) scanPage(
-	ctx context.Context, from protocol.Cursor, limit int, values bool,
-) ([]read.ScanItem, protocol.Cursor, error) {
-	if err := c.checkServing(); err != nil {
-		return nil, from, c.scanError(err)
+// scanPage returns the page of keys that q selects, and the cursor of the next
+// page. The returned cursor is zero after the last page.
+func (c *Cache[V]) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanItem, protocol.Cursor, error) {
+	if err := cmp.Or(c.checkServing(), checkKey(q.Prefix), ctx.Err()); err != nil {
+		return nil, q.From, c.scanError(err)
 	}
-	found, next, err := c.engine.Scan(ctx, c.ns, from, max(limit, 1), values)
+	q.Cache, q.Limit = c.ns.Name, min(max(q.Limit, 1), protocol.MaxScanKeys)
+	found, next, err := c.engine.Scan(ctx, c.ns, q)
 	for i, reads := 0, load.ReadsFrom(ctx); reads != nil && i < len(found); i++ {
 		reads.Add(c.ns, &found[i].Entry)
 	}
 	return found, next, c.scanError(err)
 }
 
-// All returns an iterator over the entries of the cache across the whole
-// cluster, in unspecified order. A key that has a value during the whole
-// iteration is yielded exactly once. This includes keys that only a replica
-// still stores, which a Get on another member may not find.
+// All returns an iterator over the entries whose keys start with prefix, across the
+// whole cluster and in unspecified order. A key that has a value during the whole
+// iteration is yielded exactly once. This includes loaded values that only a replica
+// still stores, which a Get on another member may not find. The owners filter the
+// keys, but have to examine every key of the cache to do so.
 //
-// The iteration stops early if ctx is done or an owner is unreachable. Use
-// [Cache.AllErr] to detect this.
+// If ctx is done or no owner of some keys is reachable, the iterator yields the zero
+// Entry with the error, and stops. If a value cannot be decoded, the iterator yields
+// an error with an Entry in which only Key is set, and continues.
 //
 // The iterator buffers about 100 KiB of values per member, or a single larger
 // value. Iterating does not count as a read in the statistics or for
 // [Options].IdleTTL.
-func (c *Cache[V]) All(ctx context.Context) iter.Seq2[string, Entry[V]] {
-	return c.AllErr(ctx, new(error))
-}
-
-// AllErr is like [Cache.All], but sets *err when the iteration ends: to nil, or
-// to the reason why entries are missing. A value that cannot be decoded is
-// skipped and reported in *err, and the iteration continues.
-func (c *Cache[V]) AllErr(ctx context.Context, err *error) iter.Seq2[string, Entry[V]] {
-	return func(yield func(string, Entry[V]) bool) {
-		var decodeErr error
-		*err = c.forEach(ctx, true, func(f *read.ScanItem) bool {
-			e, entryErr := c.newEntry(&f.Entry)
-			if entryErr != nil {
-				decodeErr = cmp.Or(decodeErr, entryErr)
-				return true
-			}
-			return yield(f.Key, e)
+func (c *Cache[V]) All(ctx context.Context, prefix string) iter.Seq2[Entry[V], error] {
+	q := protocol.Scan{Prefix: strings.Clone(prefix), Values: true}
+	return func(yield func(Entry[V], error) bool) {
+		err := c.forEach(ctx, q, func(f *read.ScanItem) bool {
+			e, err := c.newEntry(f.Key, &f.Entry)
+			e.Key = f.Key
+			return yield(e, err)
 		})
-		*err = cmp.Or(*err, decodeErr)
+		if err != nil {
+			yield(Entry[V]{}, err)
+		}
 	}
 }
 
 // Keys is like [Cache.All], but yields only the keys and does not transfer the
 // values.
-func (c *Cache[V]) Keys(ctx context.Context) iter.Seq[string] { return c.KeysErr(ctx, new(error)) }
-
-// KeysErr is like [Cache.Keys], but sets *err when the iteration ends: to nil,
-// or to the reason why keys are missing.
-func (c *Cache[V]) KeysErr(ctx context.Context, err *error) iter.Seq[string] {
-	return func(yield func(string) bool) {
-		*err = c.forEach(ctx, false, func(f *read.ScanItem) bool { return yield(f.Key) })
+func (c *Cache[V]) Keys(ctx context.Context, prefix string) iter.Seq2[string, error] {
+	q := protocol.Scan{Prefix: strings.Clone(prefix)}
+	return func(yield func(string, error) bool) {
+		if err := c.forEach(ctx, q, func(f *read.ScanItem) bool { return yield(f.Key, nil) }); err != nil {
+			yield("", err)
+		}
 	}
 }
 
-// forEach calls f for each key of the cache until f returns false. The items
-// include the values only if values is true.
-func (c *Cache[V]) forEach(ctx context.Context, values bool, f func(*read.ScanItem) bool) error {
-	for from := (protocol.Cursor{}); ; {
-		page, next, err := c.scanPage(ctx, from, 1000, values)
+// forEach calls f for each key that q selects, until f returns false.
+func (c *Cache[V]) forEach(ctx context.Context, q protocol.Scan, f func(*read.ScanItem) bool) error {
+	for q.Limit = 1000; ; {
+		page, next, err := c.scanPage(ctx, q)
 		if err != nil {
 			return err
 		}
@@ -267,7 +213,7 @@ func (c *Cache[V]) forEach(ctx context.Context, values bool, f func(*read.ScanIt
 				return nil
 			}
 		}
-		if from = next; next == (protocol.Cursor{}) {
+		if q.From = next; next == (protocol.Cursor{}) {
 			return nil
 		}
 	}

@@ -34,7 +34,7 @@ func TestKeysOfFullLinearizableCache(t *testing.T) {
 			time.Sleep(100 * time.Microsecond)
 		}
 		time.Sleep(time.Second)
-		listed := slices.Collect(caches[0].Keys(ctx))
+		listed := clustertest.Keys(t, caches[0])
 		count, err := caches[1].Len(ctx)
 		require.NoError(t, err)
 		var readable []string

@@ -98,7 +98,8 @@ func (e *PartialWriteError) Unwrap() []error { return []error{ErrPartialWrite, e
 // matches [context.DeadlineExceeded], [context.Canceled], [ErrLoadCycle] and
 // the errors in [Options].Errors. [errors.As] does not find the loader's own
 // error types. These rules also apply when the loader ran in the caller's
-// process, so error handling does not depend on which member owns the key.
+// process, so error handling does not depend on which member owns the key. The
+// exception is a caller of [Cache.GetOrLoad] whose own function has failed.
 type LoadError struct {
 	Member string // name of the member that ran the loader
 	Err    error  // the loader's error, reduced to the form that is sent between members
@@ -133,15 +134,20 @@ func publicError(err error) error {
 // to Update, Config.Discover or Config.DialContext. It also reports a call of
 // [runtime.Goexit] on a goroutine that the node started.
 //
-// Its field Value, of type any, is the argument of panic, or an error that
-// mentions runtime.Goexit. Its field Stack, of type []byte, is the goroutine's
-// stack trace in the format of [runtime/debug.Stack].
-//
 // [errors.As] finds a *PanicError only in the process that panicked; other
 // members receive just the message. The node logs every panic of a loader with
 // its stack trace. It logs a panic of DialContext or Discover unless it repeats
 // the previous panic.
-type PanicError = task.PanicError
+type PanicError struct {
+	Value any    // argument of panic, or an error that mentions runtime.Goexit
+	Stack []byte // the goroutine's stack trace, in the format of [runtime/debug.Stack]
+}
+
+// Error returns the panic value as text, without the stack trace.
+func (e *PanicError) Error() string { return (*task.PanicError)(e).Error() }
+
+// As lets [errors.As] convert e to an error type that has the same fields.
+func (e *PanicError) As(target any) bool { return task.ConvertError(e, target) }
 
 // A KeysError reports the keys that failed in a batch call such as
 // [Cache.GetMany]. The call succeeded for all other keys.
@@ -194,9 +200,9 @@ func keysError(errs map[string]error) error {
 type ConfigError struct {
 	typeName string // name of the invalid struct type, or "" for Config
 
-	// Faults has one message per problem. Each message starts with the name of
+	// Problems has one message per problem. Each message starts with the name of
 	// the field.
-	Faults []string
+	Problems []string
 }
 
 // Error returns all problems on one line.
@@ -205,7 +211,7 @@ func (e *ConfigError) Error() string {
 	if typeName == "" {
 		typeName = "Config"
 	}
-	return "peercache: invalid " + typeName + ": " + strings.Join(e.Faults, "; ")
+	return "peercache: invalid " + typeName + ": " + strings.Join(e.Problems, "; ")
 }
 
 // MarshalText returns the error message, so that e is encoded as a JSON string.

@@ -151,7 +151,6 @@ func (n *Node) keyWatch() (w store.Watch) {
 		n.local.Pauses.Check()
 		return n.shards.Synced(shard)
 	}
-	w.HandOff = func(e store.Eviction) bool { return n.shards.HandOffEviction(e) }
 	return w
 }
 

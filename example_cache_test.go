@@ -7,7 +7,6 @@ import (
 	"log"
 	"log/slog"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -131,8 +130,11 @@ func ExampleCache_Keys() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(ages.SetMany(ctx, map[string]int{"ada": 36, "alan": 41}))
-	for key := range ages.Keys(ctx) {
+	fmt.Println(ages.SetMany(ctx, map[string]int{"ada": 36, "alan": 41, "grace": 85}))
+	for key, err := range ages.Keys(ctx, "a") {
+		if err != nil {
+			log.Fatal(err)
+		}
 		fmt.Println(key)
 	}
 	// Unordered output:
@@ -289,36 +291,13 @@ func ExampleCache_Update() {
 	}
 	// Output:
 	// <nil>
-	// <nil>
-	// sold out
+	// 0 <nil>
+	// 0 sold out
 }
 
-func ExampleCache_UpdateAndGet() {
-	ctx := context.Background()
-	node, err := peercache.Start(ctx, peercache.Config{})
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer node.Close()
-	counts, err := peercache.New(node, "counts", peercache.Options[int]{})
-	if err != nil {
-		log.Fatal(err)
-	}
-	visit := func() (count int, err error) {
-		return counts.UpdateAndGet(ctx, "visits", func(old int, ok bool) (int, error) { return old + 1, nil })
-	}
-	var visitors sync.WaitGroup
-	for range 9 {
-		visitors.Go(func() { visit() })
-	}
-	visitors.Wait()
-	fmt.Println(visit())
-	// Output: 10 <nil>
-}
-
-// GetAndTouch implements a sliding session timeout: each use extends the
+// LookupAndTouch implements a sliding session timeout: each use extends the
 // session.
-func ExampleCache_GetAndTouch() {
+func ExampleCache_LookupAndTouch() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
@@ -330,12 +309,12 @@ func ExampleCache_GetAndTouch() {
 		log.Fatal(err)
 	}
 	fmt.Println(sessions.Set(ctx, "s1", "Ada"))
-	fmt.Println(sessions.GetAndTouch(ctx, "s1", time.Hour))
+	fmt.Println(sessions.LookupAndTouch(ctx, "s1", time.Hour))
 	entry, _, err := sessions.LookupEntry(ctx, "s1")
 	fmt.Println(time.Until(entry.Expires) > 59*time.Minute, err)
 	// Output:
 	// <nil>
-	// Ada <nil>
+	// Ada true <nil>
 	// true <nil>
 }
 
@@ -495,9 +474,12 @@ func ExampleCache_All() {
 		log.Fatal(err)
 	}
 	fmt.Println(ages.SetMany(ctx, map[string]int{"ada": 36, "alan": 41, "grace": 85}))
-	for name, entry := range ages.All(ctx) {
+	for entry, err := range ages.All(ctx, "") {
+		if err != nil {
+			log.Fatal(err)
+		}
 		if entry.Value > 40 {
-			fmt.Println(name, entry.Value)
+			fmt.Println(entry.Key, entry.Value)
 		}
 	}
 	// Unordered output:
@@ -650,4 +632,50 @@ func ExampleOptions_staleIfError() {
 	// Ada load <nil>
 	// Ada stale <nil>
 	// true
+}
+
+// GetOrLoad takes the loader as an argument, so the loader can use data of the request.
+func ExampleCache_GetOrLoad() {
+	ctx := context.Background()
+	node, err := peercache.Start(ctx, peercache.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer node.Close()
+	names, err := peercache.New(node, "names", peercache.Options[string]{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	for request := range 2 {
+		fmt.Println(names.GetOrLoad(ctx, "42", func(context.Context) (string, error) {
+			fmt.Println("request", request, "queries the database")
+			return "Ada", nil
+		}, peercache.WithTTL(time.Hour)))
+	}
+	// Output:
+	// request 0 queries the database
+	// Ada <nil>
+	// Ada <nil>
+}
+
+// Increment implements a rate limit with a fixed window.
+func ExampleIncrement() {
+	ctx := context.Background()
+	node, err := peercache.Start(ctx, peercache.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer node.Close()
+	requests, err := peercache.New(node, "requests", peercache.Options[int64]{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	for range 3 {
+		e, err := peercache.Increment(ctx, requests, "ada", 1, time.Minute)
+		fmt.Println("allowed:", err == nil && e.Value <= 2)
+	}
+	// Output:
+	// allowed: true
+	// allowed: true
+	// allowed: false
 }

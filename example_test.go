@@ -269,8 +269,8 @@ func ExampleConfigError() {
 	_, err := peercache.Start(context.Background(), peercache.Config{ReplicationFactor: -1, MaxBytes: -1})
 	var invalid *peercache.ConfigError
 	if errors.As(err, &invalid) {
-		for _, fault := range invalid.Faults {
-			fmt.Println(fault)
+		for _, problem := range invalid.Problems {
+			fmt.Println(problem)
 		}
 	}
 	// Output:

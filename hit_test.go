@@ -42,6 +42,11 @@ func TestAllocations(t *testing.T) {
 	getText := func() { _, _ = texts.Get(ctx, "k") }
 	require.Zero(t, int(testing.AllocsPerRun(1000, getBytes)))
 	require.Zero(t, int(testing.AllocsPerRun(1000, getText)))
+	loads := 0
+	require.Zero(t, int(testing.AllocsPerRun(1000, func() {
+		load := func(context.Context) (string, error) { loads++; return "", nil }
+		_, _ = texts.GetOrLoad(ctx, "k", load, WithTTL(time.Duration(loads)))
+	})))
 
 	value := make([]byte, 128)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 2)
@@ -62,7 +67,7 @@ func TestAllocations(t *testing.T) {
 	_, _, _ = bytes.Lookup(ctx, "k")
 	after := bytes.Stats()
 	require.Equal(t, before.Gets+2, after.Gets)
-	require.Equal(t, before.Hits+2, after.Hits)
+	require.Equal(t, before.StoreHits+2, after.StoreHits)
 }
 
 // The counter stripe that records a hit depends on the depth of the caller's
@@ -271,4 +276,24 @@ func BenchmarkCollide(b *testing.B) {
 		run("set", 32<<20, func(key string) { _ = c.Set(ctx, key, value) })
 		run("get many", 8<<10, func(key string) { _, _ = c.GetMany(ctx, []string{key, key[2:]}) })
 	}
+}
+
+func BenchmarkGetOrLoadHit(b *testing.B) {
+	ctx := b.Context()
+	node, err := Start(ctx, Config{})
+	require.NoError(b, err)
+	defer node.Close()
+	cache, err := New(node, "texts", Options[string]{})
+	require.NoError(b, err)
+	require.NoError(b, cache.Set(ctx, "k", "v"))
+	b.Run("Get", func(b *testing.B) {
+		for range b.N {
+			_, _ = cache.Get(ctx, "k")
+		}
+	})
+	b.Run("GetOrLoad", func(b *testing.B) {
+		for i := range b.N {
+			_, _ = cache.GetOrLoad(ctx, "k", func(context.Context) (string, error) { return strconv.Itoa(i), nil })
+		}
+	})
 }

@@ -27,7 +27,7 @@ func (c *Cache[V]) load(ctx context.Context, key string) protocol.Loaded {
 		return c.loadMany(ctx, []string{key})[key]
 	}
 	v, err := c.opts.Load(ctx, strings.Clone(key))
-	return c.loadResult(key, v, err)
+	return c.loadResult(key, v, err, &c.defaultSet)
 }
 
 // loadMany calls Options.LoadMany and encodes the results. The returned map has
@@ -36,27 +36,32 @@ func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]proto
 	values, err := c.opts.LoadMany(ctx, clone.Strings(keys))
 	outcomes := make(map[string]protocol.Loaded, len(keys))
 	for _, key := range keys {
-		v, ok := values[key]
-		switch {
-		case ok:
-			outcomes[key] = c.loadResult(key, v, nil)
-		case err != nil:
-			// Even ErrNotFound is a failure, because it does not say which key is absent.
-			outcomes[key] = c.loaderFailure(key, err)
-		default:
-			outcomes[key] = c.loadResult(key, v, ErrNotFound)
-		}
+		outcomes[key] = c.batchResult(key, values, err, &c.defaultSet)
 	}
 	return outcomes
 }
 
+// batchResult is like loadResult for one key of a batch.
+func (c *Cache[V]) batchResult(key string, values map[string]V, err error, o *setOptions) protocol.Loaded {
+	switch v, ok := values[key]; {
+	case ok:
+		return c.loadResult(key, v, nil, o)
+	case err != nil:
+		// Even ErrNotFound is a failure, because it does not say which key is absent.
+		return c.loaderFailure(key, err)
+	default:
+		return c.loadResult(key, v, ErrNotFound, o)
+	}
+}
+
 // loadResult converts a loader's return values to the form that is stored and
 // sent to peers.
-func (c *Cache[V]) loadResult(key string, v V, err error) protocol.Loaded {
+func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protocol.Loaded {
 	switch {
 	case errors.Is(err, ErrNotFound):
 		l := protocol.Loaded{Absent: true, TTL: shorten(c.opts.NegativeTTL, c.opts.TTLJitter)}
 		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
+		l.Tags, _ = l.Tags.With(c.ns.Keyspace, o.tags...) // The call has checked the tags.
 		return l
 	case err != nil:
 		return c.loaderFailure(key, err)
@@ -65,7 +70,7 @@ func (c *Cache[V]) loadResult(key string, v V, err error) protocol.Loaded {
 	if err != nil {
 		return c.loadFailure(key, err)
 	}
-	tags, err := c.tagsOf(key, v, "", nil)
+	tags, err := c.tagsOf(key, v, "", o.tags)
 	if err != nil {
 		return c.loadFailure(key, err)
 	}
@@ -77,12 +82,19 @@ func (c *Cache[V]) loadResult(key string, v V, err error) protocol.Loaded {
 		Decoded:    v,
 		LoadPolicy: protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag, Tags: tags},
 	}
+	// A refresh would replace the lifetime and the tags that the call has chosen.
+	if o.hasTTL {
+		l.TTL = o.lifetime(c.n.local.Clock)
+		return l
+	}
 	if c.opts.TTLFor != nil {
 		if d := c.opts.TTLFor(key, v); d != 0 {
 			l.TTL = d
 		}
 	}
-	l.TTL, l.RefreshAfter = c.jitterTimes(l.TTL)
+	if l.TTL, l.RefreshAfter = c.jitterTimes(l.TTL); len(o.tags) > 0 {
+		l.RefreshAfter = 0
+	}
 	return l
 }
 

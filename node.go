@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/backup"
 	"github.com/peercache/peercache/internal/engine/coherence"
+	"github.com/peercache/peercache/internal/engine/combine"
 	"github.com/peercache/peercache/internal/engine/inspect"
 	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/engine/load"
@@ -50,6 +51,7 @@ type Node struct {
 	leases     *coherence.Leases
 	reader     *read.Reader
 	writer     *replication.Writer
+	queues     *combine.Queues
 	membership *membership.Membership
 	limits     *membership.Limits
 	inspector  *inspect.Inspector
@@ -176,7 +178,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 	if listener != nil && self.Addr == "" {
 		addr, err := peer.AdvertiseAddr(listener)
 		if errors.Is(err, peer.ErrNotDialable) {
-			return nil, &ConfigError{Faults: []string{fmt.Sprintf("Advertise: not set, and %v", err)}}
+			return nil, &ConfigError{Problems: []string{fmt.Sprintf("Advertise: not set, and %v", err)}}
 		}
 		if err != nil {
 			return nil, err
@@ -196,6 +198,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 		OnModify: func() { n.restarter.Modified() },
 		OnRead:   func(hash uint64) { n.shards.Accesses.Record(hash) },
 		OnRenew:  func(hash uint64) { n.shards.RecordRenewal(hash) },
+		OnEvict:  func(e store.Eviction) bool { return n.shards.AnnounceEviction(e) },
 		HasLimit: n.limits.HasRemote,
 		Watch:    n.keyWatch(),
 	})
@@ -211,7 +214,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 	if size := n.maxNodeMetaBytes(); size > protocol.MaxInitialNodeMetaBytes {
 		problem := fmt.Sprintf("Name, Zone, Advertise: combined length exceeds the limit by %d bytes",
 			size-protocol.MaxInitialNodeMetaBytes)
-		return nil, &ConfigError{Faults: []string{problem}}
+		return nil, &ConfigError{Problems: []string{problem}}
 	}
 	n.membership = membership.New(n.local, membership.Config{
 		Join:              cfg.Join,
@@ -256,7 +259,9 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 	n.leases = coherence.New(n.local, n.store, n.memory, n.peers, n.shards)
 	n.writer = replication.NewWriter(
 		n.local, n.store, n.peers, n.shards, n.replicator, n.leases, n.memory.CheckWrite)
+	n.queues = combine.New(n.local)
 	n.loader = load.New(n.local, n.store, loaderCluster{n.shards, n.replicator, n.writer}, cfg.MaxLoads, n.memory)
+	n.loader.KeepValues = load.KeepsValues(ctx)
 	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.leases, n.memory.MaxBody)
 	linearCfg := linear.EngineConfig{
 		Local:       n.local,

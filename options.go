@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
@@ -36,9 +37,12 @@ type Options[V any] struct {
 	// and panics reach the callers as a [*LoadError]; see also StaleIfError and
 	// ErrorBackoff.
 	//
-	// ctx does not have the caller's deadline, and a running load continues
-	// after its callers have been canceled. ctx is canceled after LoadTimeout,
-	// when the cache is closed, or 500 ms after the key is written.
+	// ctx has neither the values nor the deadline of the caller's context, because
+	// the caller may be in another process. Only the trace context is passed on;
+	// see [Node.SetTracer]. If the loader needs request-scoped data, use
+	// [Cache.GetOrLoad]. A running load continues after its callers have been
+	// canceled. ctx is canceled after LoadTimeout, when the cache is closed, or 500
+	// ms after the key is written.
 	//
 	// A loader may read other keys from any cache, and must pass ctx to these
 	// reads. Cycles then fail with [ErrLoadCycle], and the result outlives neither
@@ -64,12 +68,15 @@ type Options[V any] struct {
 	// timeout, all waiting callers get an error and a late result is discarded.
 	// Set it to twice the longest expected load. If zero, it is 30 seconds.
 	//
-	// See docs/CONFIGURATION.md for failover and for loaders that hang.
+	// LoadTimeout does not cancel a function passed to [Cache.GetOrLoad]; a waiting
+	// caller runs its own function instead. See docs/CONFIGURATION.md for failover
+	// and for loaders that hang.
 	LoadTimeout time.Duration
 
-	// MaxLoads limits the number of concurrent calls of Load and LoadMany for
-	// this cache on this node, so that a cold cache does not overload the data
-	// source. If zero, only the node-wide [Config].MaxLoads applies.
+	// MaxLoads limits the number of concurrent loader calls for this cache on this
+	// node, including the calls of [Cache.GetOrLoad], so that a cold cache does not
+	// overload the data source. If zero, only the node-wide [Config].MaxLoads
+	// applies.
 	//
 	// Further loads wait in a queue, and the wait counts against their
 	// LoadTimeout. See docs/CONFIGURATION.md for the queueing policy.
@@ -101,13 +108,12 @@ type Options[V any] struct {
 	IdleTTL time.Duration
 
 	// TTLFor optionally returns the TTL of an individual loaded value. A result
-	// of zero selects Options.TTL, and a negative result prevents caching.
-	// TTLFor requires a loader. For written values, use [WithTTL].
+	// of zero selects Options.TTL, and a negative result prevents caching. For
+	// written values, use [WithTTL].
 	TTLFor func(key string, v V) time.Duration
 
 	// NegativeTTL is how long the cache remembers that the loader returned
 	// [ErrNotFound] for a key. If zero, such results are not cached.
-	// NegativeTTL requires a loader.
 	NegativeTTL time.Duration
 
 	// TTLJitter shortens each TTL by a random fraction of up to TTLJitter, so that
@@ -127,8 +133,8 @@ type Options[V any] struct {
 	// loader calls for refreshes at a time. They also count against MaxLoads, and
 	// yield to loads that callers wait for.
 	//
-	// RefreshAfter requires a loader and must be less than a nonzero TTL. If zero,
-	// values are not refreshed.
+	// RefreshAfter requires Load or LoadMany, and must be less than a nonzero TTL.
+	// If zero, values are not refreshed.
 	RefreshAfter time.Duration
 
 	// StaleIfError is how long past its TTL a value is kept as a fallback, as in
@@ -139,15 +145,15 @@ type Options[V any] struct {
 	//
 	// A value is never a fallback if it was deleted, if it expired by IdleTTL, or
 	// if the loader has since returned [ErrNotFound] for its key. Only Get,
-	// GetFrom and GetMany return fallbacks. They do not return a fallback to a
-	// loader that calls them with the context that it received. StaleIfError
-	// requires a loader. If zero, a value is discarded at the end of its TTL.
+	// GetFrom, GetMany, GetOrLoad and GetManyOrLoad return fallbacks. They do not
+	// return a fallback to a loader that calls them with the context that it
+	// received. If zero, a value is discarded at the end of its TTL.
 	StaleIfError time.Duration
 
 	// StaleTimeout is how long a load may run, counted from its start, before
 	// callers get the fallback. The load continues, and its result is cached.
-	// StaleTimeout requires StaleIfError. If zero, callers wait until their
-	// deadline or LoadTimeout.
+	// StaleTimeout requires StaleIfError, and Load or LoadMany. If zero, callers
+	// wait until their deadline or LoadTimeout.
 	StaleTimeout time.Duration
 
 	// ErrorBackoff is how long a key's primary waits after a failed load before it
@@ -156,8 +162,8 @@ type Options[V any] struct {
 	// Clear of the key ends the backoff, and a failover may end it. A canceled
 	// load is not a failure.
 	//
-	// ErrorBackoff requires a loader. If zero, the backoff is one second for a key
-	// that has a cached value or a fallback, and other keys have no backoff.
+	// If zero, the backoff is one second for a key that has a cached value or a
+	// fallback, and other keys have no backoff.
 	ErrorBackoff time.Duration
 
 	// SourceLag is how far the loader's data source may lag behind your writes, as
@@ -165,8 +171,7 @@ type Options[V any] struct {
 	// or Clear of its key may return the old data. The result of such a load, even
 	// [ErrNotFound], therefore expires no later than SourceLag after the change,
 	// plus 500 ms for clock skew, and is not kept as a fallback. Until it expires,
-	// reads may return the old data. SourceLag requires a loader. If zero, the
-	// source is assumed to be current.
+	// reads may return the old data. If zero, the source is assumed to be current.
 	SourceLag time.Duration
 
 	// TagsFor optionally returns the tags of a loaded or written value, by which
@@ -211,6 +216,20 @@ type Options[V any] struct {
 	// the same value; docs/CONFIGURATION.md explains how differing limits apply.
 	MaxBytes int64
 
+	// MinBytes protects this cache from the other caches of a member. While its stored
+	// entries use less than MinBytes there, that member does not evict them to make
+	// room. A written value is still removed if another owner evicts it. Set
+	// MinBytes for values that cannot be loaded again, such as sessions. Other
+	// Available caches may use the part of this reserve that the cache does not
+	// need. If zero, the reserve is an equal share of a quarter of
+	// [Config].MaxBytes.
+	//
+	// MinBytes reaches other members in the same way as MaxBytes, and must not exceed a
+	// nonzero MaxBytes. A member scales the reserves down if together they exceed about
+	// 64% of its Config.MaxBytes. Linearizable caches do not support MinBytes; without a
+	// loader, they never evict.
+	MinBytes int64
+
 	// Codec converts values to bytes and back. If it is nil, []byte and string
 	// values are stored as they are, types that implement
 	// encoding.BinaryMarshaler and encoding.BinaryUnmarshaler use these
@@ -251,11 +270,13 @@ func (o *Options[V]) validate(n *Node) error {
 	f.NegativeDuration("NegativeTTL", o.NegativeTTL)
 	f.NegativeDuration("NearTTL", o.NearTTL)
 	f.Negative("MaxBytes", o.MaxBytes)
+	f.Negative("MinBytes", o.MinBytes)
+	f.If(o.MaxBytes > 0 && o.MinBytes > o.MaxBytes, "MinBytes", "%d exceeds MaxBytes (%d)", o.MinBytes, o.MaxBytes)
 	f.If(o.IdleTTL != 0 && o.IdleTTL < time.Second, "IdleTTL", "%v is less than a second", o.IdleTTL)
 	f.Negative("MaxLoads", int64(o.MaxLoads))
 	f.Negative("LoadManyMax", int64(o.LoadManyMax))
 	f.If(o.LoadManyMax > 0 && o.LoadMany == nil, "LoadManyMax", "%d requires LoadMany", o.LoadManyMax)
-	if o.Load == nil && o.LoadMany == nil {
+	if o.Load == nil && o.LoadMany == nil && o.Consistency == Linearizable { // GetOrLoad is not supported.
 		f.If(o.NegativeTTL > 0, "NegativeTTL", "%v requires Load or LoadMany", o.NegativeTTL)
 		f.If(o.MaxLoads > 0, "MaxLoads", "%d requires Load or LoadMany", o.MaxLoads)
 		f.If(o.TTLFor != nil, "TTLFor", "requires Load or LoadMany")
@@ -271,7 +292,7 @@ func (o *Options[V]) validate(n *Node) error {
 	o.LoadTimeout = cmp.Or(o.LoadTimeout, defaultLoadTimeout)
 	o.LoadManyMax = cmp.Or(o.LoadManyMax, defaultLoadManyMax)
 	if len(f) > 0 {
-		return &ConfigError{typeName: "Options", Faults: f}
+		return &ConfigError{typeName: "Options", Problems: f}
 	}
 	return nil
 }
@@ -289,9 +310,11 @@ func (o *Options[V]) checkFreshness(f *problemList) {
 	} {
 		f.NegativeDuration(field.name, field.value)
 		f.If(field.value > protocol.MaxTTL, field.name, "%v is more than 100 years", field.value)
-		f.If(field.value > 0 && o.Load == nil && o.LoadMany == nil,
-			field.name, "%v requires Load or LoadMany", field.value)
 		f.If(field.value > 0 && o.Consistency == Linearizable, field.name, notLinearizable)
+	}
+	if o.Load == nil && o.LoadMany == nil {
+		f.If(o.RefreshAfter > 0, "RefreshAfter", "%v requires Load or LoadMany", o.RefreshAfter)
+		f.If(o.StaleTimeout > 0, "StaleTimeout", "%v requires Load or LoadMany", o.StaleTimeout)
 	}
 	f.If(o.TTL > 0 && o.RefreshAfter >= o.TTL, "RefreshAfter", "%v is not less than TTL (%v)", o.RefreshAfter, o.TTL)
 	f.If(o.StaleTimeout > 0 && o.StaleIfError == 0, "StaleTimeout", "%v requires StaleIfError", o.StaleTimeout)
@@ -322,13 +345,25 @@ type Codec[V any] interface {
 	Decode(data []byte) (V, error)
 }
 
-// A SetOption configures a call of [Cache.Set], [Cache.SetMany] or
-// [Cache.Update].
-type SetOption func(*setOptions)
+// A SetOption configures a call that stores a value: [Cache.Set], [Cache.SetMany],
+// [Cache.Update], [Cache.GetOrLoad] or [Cache.GetManyOrLoad]. It may be reused, also
+// concurrently. The zero SetOption has no effect.
+type SetOption struct {
+	apply func(*setOptions)
+	// notForLoads lets a hit of GetOrLoad check its options without applying them.
+	notForLoads bool
+}
+
+var errLoadOption = errors.New(
+	"peercache: the options of a load are limited to WithTags, WithExpiry and a non-negative WithTTL")
+
+// writeOption returns an option that is not valid for a load.
+func writeOption(apply func(*setOptions)) SetOption { return SetOption{apply, true} }
 
 // setOptions is the combined effect of the SetOptions of one call.
 type setOptions struct {
 	ttl        time.Duration
+	expiry     time.Time // if not zero, takes precedence over ttl
 	hasTTL     bool
 	keepTTL    bool // whether to keep the existing expiry
 	cond       bool
@@ -343,21 +378,43 @@ type setOptions struct {
 // it and the write was applied.
 func (o *setOptions) reportVersion(w *replication.Write) {
 	if o.versionOut != nil && (w.Err == nil || errors.Is(w.Err, ErrPartialWrite)) {
-		*o.versionOut = Version{w.Version()}
+		if *o.versionOut = (Version{}); w.Flags&protocol.FlagTombstone == 0 {
+			*o.versionOut = Version{w.Version()}
+		}
 	}
 }
 
+// lifetime returns the TTL of a value that is stored now. It is 0 for no expiry, and
+// negative if the expiry time has passed.
+func (o *setOptions) lifetime(c clock.Clock) time.Duration {
+	if o.expiry.IsZero() {
+		return o.ttl
+	}
+	return cmp.Or(o.expiry.Sub(c.Now()), -1)
+}
+
 // WithTTL makes the value expire after d instead of [Options].TTL. If d is 0,
-// the value does not expire. If d is negative, the write fails.
+// the value does not expire. If d is negative, the call fails. For an absolute time,
+// use [WithExpiry].
 func WithTTL(d time.Duration) SetOption {
-	return func(o *setOptions) { o.ttl, o.hasTTL, o.keepTTL = d, true, false }
+	return SetOption{
+		apply:       func(o *setOptions) { o.ttl, o.expiry, o.hasTTL, o.keepTTL = d, time.Time{}, true, false },
+		notForLoads: d < 0,
+	}
+}
+
+// WithExpiry makes the value expire at t, by this node's clock, instead of after
+// [Options].TTL. If t is zero, the value does not expire. If t is not in the future,
+// a write removes the key, and a loaded value is not cached.
+func WithExpiry(t time.Time) SetOption {
+	return SetOption{apply: func(o *setOptions) { o.ttl, o.expiry, o.hasTTL, o.keepTTL = 0, t, true, false }}
 }
 
 // KeepTTL gives the new value the expiry time of the value that it replaces, as
 // [Cache.Update] does by default. A Set with KeepTTL fails unless it also has
 // [IfVersion].
 func KeepTTL() SetOption {
-	return func(o *setOptions) { o.hasTTL, o.keepTTL = false, true }
+	return writeOption(func(o *setOptions) { o.expiry, o.hasTTL, o.keepTTL = time.Time{}, false, true })
 }
 
 // IfAbsent makes the write conditional on the key having no value. If the key
@@ -368,12 +425,12 @@ func IfAbsent() SetOption { return IfVersion(Version{}) }
 // unless the key's current version is v. Get v from [Cache.LookupEntry] or
 // [ReportVersion]. The zero Version matches a key that has no value.
 func IfVersion(v Version) SetOption {
-	return func(o *setOptions) { o.cond, o.base = true, v.inner }
+	return writeOption(func(o *setOptions) { o.cond, o.base = true, v.inner })
 }
 
 // ReportVersion makes [Cache.Set] or [Cache.Update] store the version of the
 // written value in *v, for use with [IfVersion]. If the write fails with an
 // error other than [ErrPartialWrite], *v is unchanged.
 func ReportVersion(v *Version) SetOption {
-	return func(o *setOptions) { o.versionOut = v }
+	return writeOption(func(o *setOptions) { o.versionOut = v })
 }

@@ -72,7 +72,7 @@ func (n *Node) serve(
 	case protocol.OpApply:
 		reply = n.writer.ServeApply(ctx, from, req)
 	case protocol.OpPrepare:
-		reply = n.writer.ServePrepare(ctx, from, req)
+		reply = n.writer.ServePrepare(from, req)
 	case protocol.OpClear:
 		reply = n.writer.ServeClear(ctx, req)
 	case protocol.OpWatermark:
@@ -152,6 +152,10 @@ func (n *Node) serveFast(from *mux.Identity, req *mux.Request) (reply mux.Reply,
 		reply, ok = n.servePing(), true
 	case protocol.OpApply:
 		reply, ok = n.writer.ApplyFast(from, req)
+	case protocol.OpPrepare:
+		if ok = req.Fields.Digest == n.local.View.Load().Digest; ok {
+			reply = n.writer.ServePrepare(*from, *req)
+		}
 	case protocol.OpInvalidate:
 		reply, ok = n.leases.InvalidateFast(req)
 	case protocol.OpRenewLease:
@@ -254,6 +258,6 @@ func newPeerStats(m ring.Member, l peer.Stats) PeerStats {
 		UnresponsiveCount: l.UnresponsiveCount,
 		Answers:           l.Answers,
 		Failures:          l.Failures,
-		Time:              l.Time,
+		Time:              Histogram(l.Time),
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // This file handles entries that this process cannot decode, usually because
@@ -45,12 +46,8 @@ func (c *Cache[V]) reload(
 	}
 	key = strings.Clone(key) // The load and the substitute keep the key.
 	e := &found.Entry
-	if s, ok := c.substitutes.Get(key, e.Version()); ok && !c.n.store.Tags.MayCover(&s) {
-		if !s.IsValue() {
-			return v, false, nil
-		} else if v, err = c.decode(&s); err == nil {
-			return v, true, nil
-		}
+	if v, found, ok := c.substitute(key, e); ok {
+		return v, found, nil
 	}
 	r := c.n.reader.Reload(ctx, c.ns, key, found.Spent)
 	if r.Err != nil {
@@ -64,9 +61,7 @@ func (c *Cache[V]) reload(
 		return v, false, fmt.Errorf("peercache: cache %q: key %q: reload returned no decoded value",
 			c.ns.Name, key)
 	}
-	if r.Fill.TTL > 0 || r.Fill.TTL == 0 && r.Found { // The result may be cached.
-		c.keepReloaded(ctx, key, e, &r)
-	}
+	c.keepReloaded(ctx, key, e, &r)
 	if !r.Found {
 		return v, false, nil
 	}
@@ -74,11 +69,56 @@ func (c *Cache[V]) reload(
 	return v, err == nil, err
 }
 
+// substitute returns the substitute for the entry e. ok is false if there is none, and
+// found is false if the loader has reported the key as absent.
+func (c *Cache[V]) substitute(key string, e *protocol.Entry) (v V, found, ok bool) {
+	s, ok := c.substitutes().Get(key, e.Version())
+	if ok = ok && !c.n.store.Tags.MayCover(&s); !ok || !s.IsValue() {
+		return v, false, ok
+	}
+	v, err := c.decode(&s)
+	return v, err == nil, err == nil
+}
+
+// reloadOwn is like reload, but makes one call of the caller's own loader for all
+// entries. It passes the result for each key to yield.
+func (c *Cache[V]) reloadOwn(
+	ctx context.Context, entries []undecodable, own ownLoader, opts []SetOption,
+	yield func(key string, v V, found bool, err error),
+) {
+	var keys []string
+	old := make(map[string]protocol.Entry)
+	for _, u := range entries {
+		if v, found, ok := c.substitute(u.key, &u.result.Entry); ok {
+			yield(u.key, v, found, nil)
+		} else if err := u.result.LoadErr; err != nil {
+			yield(u.key, v, false, c.wrapError(u.key, err))
+		} else if _, duplicate := old[u.key]; !duplicate {
+			keys, old[u.key] = append(keys, u.key), u.result.Entry
+		}
+	}
+	if len(keys) == 0 {
+		return
+	}
+	o := c.applyOptions(opts)
+	loader := func(ctx context.Context, keys []string) []protocol.Loaded { return own(ctx, keys, o) }
+	for i, r := range c.n.reader.ReloadOwn(ctx, c.ns, c.reg, keys, loader) {
+		if r.Err == nil {
+			c.keepReloaded(ctx, keys[i], new(old[keys[i]]), &r)
+		}
+		v, _ := r.Decoded.(V)
+		yield(keys[i], v, r.Found, c.wrapError(keys[i], r.Err))
+	}
+}
+
 // keepReloaded caches the result r of a reload, either in place of the entry old
 // or as a substitute for it.
 func (c *Cache[V]) keepReloaded(ctx context.Context, key string, old *protocol.Entry, r *read.Result) {
 	fill := r.Fill
-	if r.Found && c.n.memory.CheckWrite(fill.Value) == nil && c.substitutes.MayReplace(key, replaceInterval) {
+	if fill.TTL < 0 || fill.TTL == 0 && !r.Found {
+		return // The result must not be cached.
+	}
+	if r.Found && c.n.memory.CheckWrite(fill.Value) == nil && c.substitutes().MayReplace(key, replaceInterval) {
 		w := protocol.Write{Key: key, Cond: true, Base: old.Version()}
 		if fill.Tags != "" || fill.RefreshAfter != 0 || fill.SourceLag != 0 || fill.Inputs.Lag != 0 {
 			// Tags, RefreshAfter and SourceLag need the entry to be stored as a load and
@@ -100,7 +140,7 @@ func (c *Cache[V]) keepReloaded(ctx context.Context, key string, old *protocol.E
 	if age := c.n.local.HLC.Age(old.Version().Timestamp()); fill.SourceLag != 0 && age < fill.SourceLag+clock.MaxSkew {
 		lifetime = min(lifetime, fill.SourceLag+clock.MaxSkew-age)
 	}
-	c.substitutes.Put(key, old.Version(), r.Entry, min(lifetime, cmp.Or(fill.Inputs.Lag, lifetime)))
+	c.substitutes().Put(key, old.Version(), r.Entry, min(lifetime, cmp.Or(fill.Inputs.Lag, lifetime)))
 }
 
 // An undecodable is the result of a read whose entry could not be decoded as a V,
@@ -139,4 +179,13 @@ func (c *Cache[V]) reloadMany(
 		})
 	}
 	wg.Wait()
+}
+
+// substitutes returns the cache's substitutes, which most caches never need.
+func (c *Cache[V]) substitutes() *store.Substitutes {
+	if c.lazySubstitutes.Load() == nil {
+		created := store.NewSubstitutes(c.n.memory.Size(), c.n.local.Clock.Elapsed, c.reg.AddOverhead)
+		c.lazySubstitutes.CompareAndSwap(nil, created)
+	}
+	return c.lazySubstitutes.Load()
 }

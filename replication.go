@@ -12,8 +12,9 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// This file has the write operations of a Cache. All except Clear and DeleteTag
-// go through Cache.write, which passes them to the engine of the cache.
+// This file has the write operations of a Cache, except for the read-modify-writes
+// in update.go. All writes of keys go through Cache.send, which passes them to the
+// engine of the cache.
 //
 // In an Available cache, this node coordinates the write: it sends the write to
 // the key's primary, retries, and fails over to a replica. The primary assigns a
@@ -77,71 +78,6 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 	return keysError(failed)
 }
 
-// Update atomically replaces the value of key with the result of f. f receives
-// the current value and whether the key exists. If another write intervenes,
-// Update calls f again, so f may run several times; only its last result is
-// written. If f returns an error, Update returns that error and leaves the key
-// unchanged.
-//
-// Update does not load a missing key. An existing key keeps its expiry time and a
-// new key gets [Options].TTL, unless [WithTTL] is given. A value that was loaded
-// during an [Options].SourceLag period still expires at the end of that period. An
-// existing key also keeps the tags that it got from [WithTags]. [Options].TagsFor
-// is called again for the new value.
-func (c *Cache[V]) Update(
-	ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption,
-) error {
-	_, err := c.UpdateAndGet(ctx, key, f, opts...)
-	return err
-}
-
-// UpdateAndGet is like [Cache.Update], but also returns the value that it
-// wrote. The value is valid if the error is nil or [ErrPartialWrite].
-func (c *Cache[V]) UpdateAndGet(
-	ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption,
-) (V, error) {
-	var zero V
-	o, err := c.setOptions(opts)
-	if err != nil {
-		return zero, err
-	}
-	for attempt := 0; ; attempt++ {
-		old, ok, err := c.LookupEntry(ctx, key)
-		if err != nil {
-			return zero, err
-		}
-		if o.cond && old.Version.inner != o.base {
-			return zero, c.wrapError(key, ErrConflict)
-		}
-		// Do this first, because f may modify the old value in place.
-		kept, err := c.keptTags(key, old.tags, old.Value)
-		if err != nil {
-			return zero, err
-		}
-		v, err := callRecovering(c.ns.Name, "Update", func() (V, error) { return f(old.Value, ok) })
-		if err != nil {
-			return zero, err
-		}
-		conditional := *o
-		conditional.cond, conditional.base = true, old.Version.inner
-		conditional.keptTags, conditional.keptFrom = kept, nil
-		w, err := c.newWrite(key, v, &conditional)
-		if err != nil {
-			return zero, err
-		}
-		w.KeepTTL = ok && !o.hasTTL
-		c.write(ctx, w.AsBatch())
-		if w.Err == nil || errors.Is(w.Err, ErrPartialWrite) {
-			o.reportVersion(w)
-			return v, c.wrapError(key, w.Err)
-		}
-		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
-			return zero, c.wrapError(key, w.Err)
-		}
-		replication.Backoff(ctx, attempt)
-	}
-}
-
 // Delete removes the given keys. If it returns nil, no live owner has them, and
 // loads that were in flight cannot restore them. Deleting a missing key is not
 // an error.
@@ -188,7 +124,7 @@ func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) err
 // Clear returns the same errors as [Cache.Set]. A Clear that has failed may have
 // removed some or all keys, or may still do so; see docs/CONSISTENCY.md.
 func (c *Cache[V]) Clear(ctx context.Context) error {
-	err := c.checkWritable(ctx)
+	err := cmp.Or(c.checkWritable(ctx), c.n.queues.Abandoned.BeforeClear(ctx, c.ns.Name))
 	if err == nil {
 		c.near.Clear()
 		err = c.engine.Clear(ctx, c.ns)
@@ -200,18 +136,31 @@ func (c *Cache[V]) Clear(ctx context.Context) error {
 	return nil
 }
 
-// write executes the given writes and stores each result in the write's Err
-// field. It then removes the keys from the near cache. This also removes any
-// values that concurrent reads cached while the writes were in flight.
+// write executes the given writes and stores each result in the write's Err field.
 func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
-	if err := c.checkWritable(ctx); err != nil {
-		for _, w := range writes {
-			w.Err = err
-		}
-		return
-	}
+	var err error
 	for _, w := range writes {
 		w.Key = strings.Clone(w.Key) // The engine may keep the key.
+		if err == nil {
+			err = c.n.queues.Abandoned.BeforeWrite(ctx, c.ns.Name, w.Key)
+		}
+	}
+	if err != nil {
+		replication.Fail(writes, err)
+		return
+	}
+	c.send(ctx, writes)
+}
+
+// send passes writes to the engine. It then removes the keys from the near cache. This
+// also removes any values that concurrent reads cached while the writes were in flight.
+func (c *Cache[V]) send(ctx context.Context, writes []*replication.Write) {
+	if err := c.checkWritable(ctx); err != nil {
+		replication.Fail(writes, err)
+		return
+	}
+	if len(writes) == 1 && writes[0].Cond {
+		writes[0].Turn = c.turnFor(ctx, writes[0].Key)
 	}
 	c.engine.Write(ctx, c.ns, writes)
 	for _, w := range writes {
@@ -228,16 +177,24 @@ func (c *Cache[V]) checkWritable(ctx context.Context) error {
 	return cmp.Or(c.checkServing(), waitErr, ctx.Err(), c.n.membership.CheckWritable())
 }
 
-// setOptions applies opts to the cache's defaults. The caller must not modify
+// applyOptions applies opts to the cache's defaults. The caller must not modify
 // the result.
-func (c *Cache[V]) setOptions(opts []SetOption) (*setOptions, error) {
+func (c *Cache[V]) applyOptions(opts []SetOption) *setOptions {
 	if len(opts) == 0 {
-		return &c.defaultSet, nil
+		return &c.defaultSet
 	}
 	o := new(c.defaultSet)
 	for _, opt := range opts {
-		opt(o)
+		if opt.apply != nil {
+			opt.apply(o)
+		}
 	}
+	return o
+}
+
+// setOptions is like applyOptions, but also validates the options of a write.
+func (c *Cache[V]) setOptions(opts []SetOption) (*setOptions, error) {
+	o := c.applyOptions(opts)
 	if o.ttl < 0 {
 		return o, fmt.Errorf("peercache: WithTTL: %v is negative", o.ttl)
 	}
@@ -251,6 +208,11 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 	}
 	if o.keepTTL && !o.cond {
 		return nil, errors.New("peercache: KeepTTL requires IfVersion")
+	}
+	ttl := o.lifetime(c.n.local.Clock)
+	if ttl < 0 {
+		removal := protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: o.cond, Base: o.base}
+		return replication.NewWrite(removal), nil
 	}
 	value, borrowed, err := c.encode(v, o)
 	if err == nil {
@@ -268,11 +230,13 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 	}
 	w := replication.NewWrite(protocol.Write{
 		Key: key, CodecID: codec.IDOf(c.codec, c.codecID, v), Value: value,
-		TTL: o.ttl, Idle: c.opts.IdleTTL, StaleIfError: c.opts.StaleIfError, Tags: tags,
+		TTL: ttl, Idle: c.opts.IdleTTL, StaleIfError: c.opts.StaleIfError, Tags: tags,
 		KeepTTL: o.keepTTL, Cond: o.cond, Base: o.base,
 	})
 	if !o.hasTTL {
 		w.TTL = shorten(w.TTL, c.opts.TTLJitter)
+	} else if !o.expiry.IsZero() && !o.keepTTL {
+		w.Expiry = c.n.local.Clock.Elapsed() + min(ttl, protocol.MaxTTL)
 	}
 	w.Borrowed = borrowed
 	return w, nil

@@ -202,9 +202,9 @@ func (n *Node) Stats() Stats {
 type CacheStats struct {
 	Gets           int64 // number of keys requested by this process
 	Misses         int64 // requested keys without a fresh entry: loaded, stale, absent or failed
-	Hits           int64 // requested keys served from this node's store
+	StoreHits      int64 // requested keys served from this node's store
 	NearHits       int64 // requested keys served from the near cache
-	PeerLoads      int64 // number of key requests sent to other members
+	PeerGets       int64 // number of key requests sent to other members
 	PeerErrors     int64 // number of key requests to other members that failed
 	Loads          int64 // number of keys passed to the loader in this process
 	LoadsInFlight  int64 // number of keys that the loader is currently loading
@@ -222,6 +222,10 @@ type CacheStats struct {
 	Evictions      int64 // number of entries evicted from this node
 	Expirations    int64 // number of expired entries reclaimed on this node
 
+	// EarlyEvictions is the number of written values that this node evicted with more
+	// than half of their TTL or IdleTTL left; see [Options].MinBytes. Values that
+	// never expire are not counted.
+	EarlyEvictions int64
 	// StaleHits is the number of requested keys that were answered with a value past
 	// its TTL; see [Options].StaleIfError.
 	StaleHits int64
@@ -272,8 +276,8 @@ func (s CacheStats) HitRatio() float64 { return float64(s.Gets-s.Misses) / float
 // operation and result. A batch call counts as one request per key, and each of
 // these requests is recorded with the duration of the whole call.
 type RequestStats struct {
-	// Op is "get", "set" or "delete". An Update or Touch counts as a get and a
-	// set.
+	// Op is "get", "set" or "delete". An Update counts as a get and a set. A Touch
+	// or Increment counts as a set.
 	Op string
 	// Result is "near", "store", "peer", "negative", "stale", "load", "absent"
 	// or "error" for a get, and "ok", "conflict" or "error" for a set or delete.
@@ -286,17 +290,24 @@ type RequestStats struct {
 	Time Histogram
 }
 
-// A Histogram is a distribution of durations. It has these fields:
-//
-//   - Count, an int64, is the number of samples.
-//   - Sum, a [time.Duration], is the total of all samples.
-//   - Buckets lists the non-empty buckets in ascending order. Each bucket has
-//     the Count of samples in the range [From, Below), where Below exceeds From
-//     by at most an eighth.
-//
-// Its method Quantile(q float64) returns the q-quantile, for q between 0 and 1,
-// as a time.Duration.
-type Histogram = stats.Histogram
+// A Histogram is a distribution of durations. The zero value has no samples.
+type Histogram struct {
+	Count   int64         // number of samples
+	Sum     time.Duration // total of all samples
+	Buckets []Bucket      // non-empty buckets in ascending order
+}
+
+// A Bucket counts the samples of a [Histogram] in the range [From, Below). Below
+// exceeds From by at most an eighth.
+type Bucket = struct {
+	From  time.Duration // inclusive lower bound
+	Below time.Duration // exclusive upper bound
+	Count int64         // number of samples
+}
+
+// Quantile returns the q-quantile of the samples, for q between 0 and 1. It
+// interpolates linearly within a bucket, and returns 0 if there are no samples.
+func (h Histogram) Quantile(q float64) time.Duration { return stats.Histogram(h).Quantile(q) }
 
 // Caches returns the sorted names of the open caches on this node.
 func (n *Node) Caches() []string {
@@ -327,9 +338,9 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 	s := CacheStats{
 		Gets:           near + localHits + c.Gets.Load(),
 		Misses:         t.Misses(),
-		Hits:           localHits + c.Hits.Load(),
+		StoreHits:      localHits + c.Hits.Load(),
 		NearHits:       near,
-		PeerLoads:      c.PeerLoads.Load(),
+		PeerGets:       c.PeerGets.Load(),
 		PeerErrors:     c.PeerErrors.Load(),
 		Loads:          c.Loads.Load(),
 		LoadsInFlight:  c.Loading.Load(),
@@ -348,13 +359,14 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 		Expirations:    int64(stored.Expirations),
 		Entries:        stored.Entries,
 		Bytes:          stored.Bytes,
-		LoadTime:       stats.Read(&t.Loads),
-		AgeAtHit:       stats.Read(&t.AgeAtHit),
-		AgeAtEviction:  stats.Read(&t.AgeAtEviction),
+		LoadTime:       Histogram(stats.Read(&t.Loads)),
+		AgeAtHit:       Histogram(stats.Read(&t.AgeAtHit)),
+		AgeAtEviction:  Histogram(stats.Read(&t.AgeAtEviction)),
 
-		StaleHits:     c.StaleHits.Load(),
-		Refreshes:     c.Refreshes.Load(),
-		RefreshErrors: c.RefreshErrors.Load(),
+		EarlyEvictions: ns.EarlyEvictions.Count.Load(),
+		StaleHits:      c.StaleHits.Load(),
+		Refreshes:      c.Refreshes.Load(),
+		RefreshErrors:  c.RefreshErrors.Load(),
 
 		NearInvalidations: c.NearInvalidations.Load(),
 		LeaseRenewals:     c.LeaseRenewals.Load(),
@@ -364,7 +376,7 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 		s.NearEntries, s.NearBytes = reg.NearStats()
 	}
 	for _, r := range ns.Requests() {
-		s.Requests = append(s.Requests, RequestStats(r))
+		s.Requests = append(s.Requests, RequestStats{r.Op, r.Result, r.Count, Histogram(r.Time)})
 	}
 	return s
 }

@@ -14,7 +14,7 @@ import (
 // and changes nothing. Linearizable caches do not support tags.
 func WithTags(tags ...string) SetOption {
 	tags = clone.Packed(tags)
-	return func(o *setOptions) { o.tags = append(o.tags, tags...) }
+	return SetOption{apply: func(o *setOptions) { o.tags = append(o.tags, tags...) }}
 }
 
 // KeepTags returns an option that adds the tags of e to a written value. Use it
@@ -24,9 +24,9 @@ func WithTags(tags ...string) SetOption {
 // that is written to.
 func (e Entry[V]) KeepTags() SetOption {
 	if e.tags == "" {
-		return func(*setOptions) {}
+		return writeOption(func(*setOptions) {})
 	}
-	return func(o *setOptions) { o.keptTags, o.keptFrom = e.tags, e.Value }
+	return writeOption(func(o *setOptions) { o.keptTags, o.keptFrom = e.tags, e.Value })
 }
 
 // DeleteTag removes all entries that have at least one of the given tags, in the

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"flag"
@@ -42,10 +43,13 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 		{Processes: serviceProcesses, Writes: 1},
 		{Processes: serviceProcesses, Writes: 10},
 		{Processes: 10, Writes: 1},
+		{Processes: serviceProcesses, Counters: 5000},
+		{Processes: serviceProcesses, Counters: 1},
 	}
 	flags.Var((*rowsFlag)(&s.Rows), "service-rows",
 		"comma-separated `workloads` of the service section, each WRITES[xPROCESSES][@RATE]:\n"+
-			"the percentage of writes, the cluster size, and the cluster's operations per second")
+			"the percentage of writes, the cluster size, and the cluster's operations per second;\n"+
+			"or incrKEYS, which only increments that number of counters")
 	flags.DurationVar(&s.Time, "service-time", 1500*time.Millisecond,
 		fmt.Sprintf("measured period of each service workload (%d times as long at a fixed rate)", fixedRateFactor))
 	flags.DurationVar(&s.Warm, "service-warm", 12*time.Second,
@@ -59,10 +63,14 @@ type serviceRow struct {
 	Writes    float64 // percentage of operations that are writes
 	Processes int
 	Rate      int // operations per second in the whole cluster, or 0 for flat out
+	Counters  int // if not 0, every operation increments one of this many counters
 }
 
 // String returns the row in the syntax of the -service-rows flag.
 func (r serviceRow) String() string {
+	if r.Counters > 0 {
+		return fmt.Sprint("incr", r.Counters)
+	}
 	s := fmt.Sprint(r.Writes)
 	if r.Processes != serviceProcesses {
 		s += fmt.Sprint("x", r.Processes)
@@ -91,9 +99,15 @@ func (f *rowsFlag) Set(list string) error {
 	syntax := regexp.MustCompile(`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?$`)
 	*f = nil
 	for spec := range strings.SplitSeq(list, ",") {
+		if n, ok := strings.CutPrefix(spec, "incr"); ok {
+			if counters, _ := strconv.Atoi(n); counters > 0 {
+				*f = append(*f, serviceRow{Processes: serviceProcesses, Counters: counters})
+				continue
+			}
+		}
 		m := syntax.FindStringSubmatch(spec)
 		if m == nil {
-			return fmt.Errorf("workload %q is not of the form WRITES[xPROCESSES][@RATE]", spec)
+			return fmt.Errorf("workload %q is not of the form WRITES[xPROCESSES][@RATE] or incrKEYS", spec)
 		}
 		// The pattern admits only valid numbers.
 		r := serviceRow{Processes: serviceProcesses}
@@ -122,7 +136,8 @@ func serviceSection() *Section {
 			"only the read-only workload.\n\n" +
 			"A read is stale if it returns an older version than a write that had completed, in any " +
 			"process, before the read began. Stale reads and failed operations are totals over all " +
-			"rounds, not medians.",
+			"rounds, not medians. The CPU time of an increment covers all processes, including Redis. " +
+			"peercache stores two copies of a counter, and Redis stores one.",
 		DefaultRounds: 3,
 		Measure:       measureService,
 		Serve:         serveService,
@@ -158,19 +173,19 @@ func measureService(contender string, set Settings) (f Figures, err error) {
 		set.Service.Time = 50 * time.Millisecond
 	}
 	rows := slices.DeleteFunc(slices.Clone(set.Service.Rows), func(r serviceRow) bool {
-		return c.readOnly && r.Writes > 0
+		return c.readOnly && r.Writes > 0 || r.Counters > 0 && c.name != servicePeercache && c.name != serviceRedis
 	})
 	f = Figures{}
 	for len(rows) > 0 {
 		n := 1
-		for n < len(rows) && rows[n].Processes == rows[0].Processes {
+		for n < len(rows) && rows[n].Processes == rows[0].Processes && rows[n].Counters == rows[0].Counters {
 			n++
 		}
 		s := &serviceCluster{contender: c, settings: set.Service, log: io.Discard}
 		if set.Verbose {
 			s.log = os.Stderr
 		}
-		err := s.start(rows[0].Processes, keys, draws)
+		err := s.start(rows[0].Processes, cmp.Or(rows[0].Counters, keys), draws)
 		for i := 0; i < n && err == nil; i++ {
 			err = s.measure(rows[i], f)
 		}
@@ -191,6 +206,7 @@ type serviceCluster struct {
 	shared  *sharedState
 	redis   *server // nil if the contender does not use Redis
 	members []*server
+	pids    []int // process IDs of the members and Redis
 }
 
 // start starts the processes and warms up their caches. The caller must call
@@ -218,7 +234,10 @@ func (s *serviceCluster) start(processes, keys, draws int) error {
 		if s.redis, err = startServer("peer", redisBackend, nil); err != nil {
 			return err
 		}
-		config.Redis, _, _ = strings.Cut(s.redis.readyLine, " ")
+		s.pids = make([]int, 1)
+		if _, err := fmt.Sscan(s.redis.readyLine, &config.Redis, &s.pids[0]); err != nil {
+			return err
+		}
 	}
 	if config.Addrs, err = freeAddrs(processes); err != nil {
 		return err
@@ -232,7 +251,7 @@ func (s *serviceCluster) start(processes, keys, draws int) error {
 		if err != nil {
 			return err
 		}
-		s.members = append(s.members, member)
+		s.members, s.pids = append(s.members, member), append(s.pids, member.cmd.Process.Pid)
 	}
 	for _, step := range []memberStep{stepJoin, stepLoad} {
 		if _, err := s.broadcast(memberRequest{Step: step}); err != nil {
@@ -295,7 +314,9 @@ func (s *serviceCluster) measure(row serviceRow, f Figures) error {
 	time.Sleep(s.settings.Time / 2)
 	s.shared.phase.Store(phaseMeasure)
 	start := time.Now()
+	before, hasCPU := cpuTime(s.pids...)
 	time.Sleep(length)
+	after, _ := cpuTime(s.pids...)
 	s.shared.phase.Store(phaseStop)
 	seconds := time.Since(start).Seconds()
 	wg.Wait()
@@ -303,6 +324,10 @@ func (s *serviceCluster) measure(row serviceRow, f Figures) error {
 		return err
 	}
 
+	if row.Counters > 0 && hasCPU {
+		f[row.figure("cpu")] = float64((after - before).Microseconds()) / float64(max(total.Writes, 1))
+	}
+	f[row.figure("writes")] = float64(total.Writes) / seconds / 1e3
 	f[row.figure("throughput")] = float64(total.Reads) / seconds / 1e3
 	f[row.figure("local")] = max(0, 100-percent(total.Remote, total.Reads))
 	f[row.figure("reads")] = float64(total.Reads)

@@ -11,8 +11,9 @@ import (
 
 	"github.com/golang/groupcache"
 	"github.com/maypok86/otter/v2"
-	"github.com/peercache/peercache"
 	"github.com/redis/rueidis"
+
+	"github.com/peercache/peercache"
 )
 
 // Names of the contenders that the service section reports ratios for.
@@ -31,6 +32,7 @@ type serviceCache interface {
 	// get returns the version of the decoded account, loading it on a miss.
 	get(ctx context.Context, key string) (version uint32, err error)
 	set(ctx context.Context, key string, value account) error
+	increment(ctx context.Context, key string) error
 	// waitMembers blocks until the cache is ready for use by n processes.
 	waitMembers(ctx context.Context, n int) error
 	// remoteReads returns the number of reads so far that were not served from
@@ -73,7 +75,10 @@ func serviceContenderByName(name string) (serviceContender, error) {
 	return serviceContender{}, fmt.Errorf("unknown contender %q", name)
 }
 
-type peercacheService struct{ cache *peercache.Cache[account] }
+type peercacheService struct {
+	cache    *peercache.Cache[account]
+	counters *peercache.Cache[int64]
+}
 
 func openPeercacheService(config memberConfig, load accountLoader) (serviceCache, error) {
 	node, err := peercache.Start(context.Background(),
@@ -85,7 +90,13 @@ func openPeercacheService(config memberConfig, load accountLoader) (serviceCache
 	if err != nil {
 		return nil, errors.Join(err, node.Close())
 	}
-	return peercacheService{cache}, nil
+	counters, err := peercache.New(node, "counters", peercache.Options[int64]{})
+	return peercacheService{cache, counters}, err
+}
+
+func (s peercacheService) increment(ctx context.Context, key string) error {
+	_, err := peercache.Increment(ctx, s.counters, key, 1, 0)
+	return err
 }
 
 func (s peercacheService) get(ctx context.Context, key string) (uint32, error) {
@@ -103,7 +114,7 @@ func (s peercacheService) waitMembers(ctx context.Context, n int) error {
 
 func (s peercacheService) remoteReads() int64 {
 	stats := s.cache.Stats()
-	return stats.Gets - stats.Hits - stats.NearHits
+	return stats.Gets - stats.StoreHits - stats.NearHits
 }
 
 // A redisService uses Redis in the cache-aside pattern.
@@ -179,6 +190,10 @@ func (s *redisService) get(ctx context.Context, key string) (uint32, error) {
 
 func (s *redisService) set(ctx context.Context, key string, value account) error {
 	return s.store(ctx, key, value)
+}
+
+func (s *redisService) increment(ctx context.Context, key string) error {
+	return s.client.Do(ctx, s.client.B().Incr().Key("n"+key).Build()).Error()
 }
 
 func (s *redisService) waitMembers(context.Context, int) error { return nil }
@@ -267,3 +282,4 @@ func (s groupService) get(ctx context.Context, key string) (uint32, error) {
 func (s groupService) set(context.Context, string, account) error { return errors.ErrUnsupported }
 func (s groupService) waitMembers(context.Context, int) error     { return nil }
 func (s groupService) remoteReads() int64                         { return s.group.Stats.Loads.Get() }
+func (s groupService) increment(context.Context, string) error    { return errors.ErrUnsupported }

@@ -243,6 +243,7 @@ type caller struct {
 	writeBelow uint64        // random numbers below this threshold select a write
 	interval   time.Duration // time between operations, or 0 for flat out
 	due        time.Time     // scheduled start of the next operation at a fixed rate
+	counting   bool          // whether all operations are increments
 	counts     callCounts
 
 	_ [64]byte // prevents false sharing with the next caller
@@ -250,6 +251,7 @@ type caller struct {
 
 func (m *serviceMember) newCaller(i int, row serviceRow) *caller {
 	c := &caller{serviceMember: m, position: m.positions[i], writeBelow: uint64(row.Writes / 100 * (1 << 64))}
+	c.counting = row.Counters > 0
 	c.random.Seed(uint64(m.callerID(i)), uint64(c.position))
 	if row.Rate > 0 {
 		gap := time.Second / time.Duration(row.Rate)
@@ -267,9 +269,12 @@ func (c *caller) runPhase(phase uint32) {
 			time.Sleep(time.Until(c.due))
 			c.due = c.due.Add(c.interval)
 		}
-		if c.random.Uint64() < c.writeBelow {
+		switch {
+		case c.counting:
+			c.increment(ctx)
+		case c.random.Uint64() < c.writeBelow:
 			c.write(ctx)
-		} else {
+		default:
 			c.read(ctx)
 		}
 	}
@@ -330,5 +335,13 @@ func (c *caller) write(ctx context.Context) {
 		return
 	}
 	c.shared.acknowledged[k].Store(value.Version)
+	c.counts.Writes++
+}
+
+func (c *caller) increment(ctx context.Context) {
+	if err := c.cache.increment(ctx, c.keys[c.nextKey()]); err != nil {
+		c.counts.fail(err)
+		return
+	}
 	c.counts.Writes++
 }

@@ -40,18 +40,29 @@ func (r *Result) staleShare(contender string, row serviceRow) string {
 }
 
 // serviceTables returns a table of the flat-out workloads, followed by one
-// table for each fixed-rate workload.
+// table for each fixed-rate workload, and a table of the increments.
 func serviceTables(r *Result) (tables [][][]string) {
 	flatOut := [][]string{{
 		"flat out", "", "thousand reads/s", "local, %", "stale reads", "failed",
 		"× " + serviceTwoTier, "× " + serviceRedis,
 	}}
+	counting := [][]string{{"increments", "", "thousand/s", "CPU, µs each", "failed", "× " + serviceRedis + ", by CPU"}}
 	for _, row := range r.Settings.Service.Rows {
 		title := fmt.Sprintf("%v%% writes, %d processes", row.Writes, row.Processes)
 		cell := func(contender, metric string, digits int) string {
 			return r.cell(contender, Column{Figure: row.figure(metric), Digits: digits, NoRatio: true})
 		}
 		failed := func(contender string) string { return withCommas(r.total(contender, row.figure("failed"))) }
+		if row.Counters > 0 {
+			for _, c := range r.measuredIn(row) {
+				ratio := r.summary(serviceRedis, row.figure("cpu")).median / r.summary(c, row.figure("cpu")).median
+				counting = append(counting, []string{
+					"keys: " + withCommas(float64(row.Counters)), displayName(c),
+					cell(c, "writes", 0), cell(c, "cpu", 1), failed(c), ratioCell(c, ratio),
+				})
+			}
+			continue
+		}
 		if row.Rate > 0 {
 			table := [][]string{{
 				fmt.Sprintf("%s ops/s, %s", withCommas(float64(row.Rate)), title),
@@ -73,11 +84,7 @@ func serviceTables(r *Result) (tables [][][]string) {
 			figure := row.figure("throughput")
 			for _, other := range []string{serviceTwoTier, serviceRedis} {
 				ratio := r.summary(c, figure).median / r.summary(other, figure).median
-				if isPeercache(c) && !math.IsNaN(ratio) {
-					line = append(line, fmt.Sprintf("**%.2f**", ratio))
-				} else {
-					line = append(line, "")
-				}
+				line = append(line, ratioCell(c, ratio))
 			}
 			flatOut, title = append(flatOut, line), ""
 		}
@@ -85,7 +92,18 @@ func serviceTables(r *Result) (tables [][][]string) {
 	if len(flatOut) > 1 {
 		tables = slices.Insert(tables, 0, flatOut)
 	}
+	if len(counting) > 1 {
+		tables = append(tables, counting)
+	}
 	return tables
+}
+
+// ratioCell formats a ratio, which is shown only for peercache.
+func ratioCell(contender string, ratio float64) string {
+	if !isPeercache(contender) || math.IsNaN(ratio) {
+		return ""
+	}
+	return fmt.Sprintf("**%.2f**", ratio)
 }
 
 // withCommas rounds a non-negative number and adds thousands separators.
@@ -138,7 +156,7 @@ func serviceChart(r *Result) ([]byte, error) {
 	y, empty := 66, true
 	for _, row := range r.Settings.Service.Rows {
 		contenders := r.measuredIn(row)
-		if row.Rate > 0 || row.Processes != serviceProcesses || len(contenders) == 0 {
+		if row.Rate > 0 || row.Counters > 0 || row.Processes != serviceProcesses || len(contenders) == 0 {
 			continue
 		}
 		empty = false

@@ -58,12 +58,13 @@ type Options struct {
 
 // New returns the Raft algorithm for use as [peercache.Config].Consensus. The
 // result may be shared by several nodes.
-func New(o Options) group.Algorithm { return algorithm{group.Settings(o)} }
+func New(o Options) Raft { return Raft{group.Settings(o)} }
 
-type algorithm struct{ settings group.Settings }
+// Raft implements [peercache.Consensus]. The zero value uses the default [Options].
+type Raft struct{ settings group.Settings }
 
-// Settings implements group.Algorithm.
-func (a algorithm) Settings() group.Settings { return a.settings }
+// Settings implements [peercache.Consensus].
+func (a Raft) Settings() group.Settings { return a.settings }
 
 const (
 	electionTicks  = 10
@@ -78,8 +79,8 @@ const (
 	maxInflight     = 64 // maximum unacknowledged append messages per replica
 )
 
-// Start implements group.Algorithm.
-func (algorithm) Start(o group.Options) (group.Replica, error) {
+// Start implements [peercache.Consensus].
+func (Raft) Start(o group.Options) (group.Replica, error) {
 	r := &replica{storage: raft.NewMemoryStorage()}
 	if len(o.Voters) > 0 {
 		initial := &raftpb.Snapshot{Data: o.State, Metadata: &raftpb.SnapshotMetadata{

@@ -6,15 +6,19 @@ import (
 )
 
 // An Item is the value type of a cache that is served by a [Server]. Go code
-// can read and write the same items directly through the cache. An Item is a
-// struct with two exported fields:
-//
-//	Value []byte // the data stored by the client
-//	Flags uint32 // memcached's opaque client flags
-//
-// Flags is 0 for items written through the Redis protocol or HTTP. It can be
-// left zero unless the application's memcached clients use it.
-type Item = backend.Item
+// can read and write the same items directly through the cache.
+type Item = struct {
+	// Value is the data that the client has stored.
+	Value []byte
+	// Flags holds memcached's opaque client flags. It is 0 for items written
+	// through the Redis protocol or HTTP.
+	Flags uint32
+	// Lease is the state of memcached's meta commands. Leave it zero in a new item.
+	Lease struct {
+		State     uint8  // whether the item is stale or is being recomputed
+		CASUnique uint64 // explicit CAS unique, or 0 to derive it from the version
+	}
+}
 
 // Codec is the [peercache.Codec] for [Item] values. An encoded item consists of
 // a header byte, the flags, an explicit memcached CAS unique, and the value.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/engine/load"
 )
 
 const (
@@ -74,7 +75,7 @@ func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*back
 			return discover(c)
 		}
 	}
-	node, err := peercache.Start(ctx, cfg)
+	node, err := peercache.Start(load.KeepingValues(ctx), cfg)
 	if err != nil {
 		return nil, err
 	}

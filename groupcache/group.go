@@ -134,7 +134,7 @@ func (g *Group) CacheStats(which CacheType) CacheStats {
 			Bytes:     s.Bytes + s.NearBytes,
 			Items:     s.Entries,
 			Gets:      s.Gets,
-			Hits:      s.Hits + s.NearHits,
+			Hits:      s.StoreHits + s.NearHits,
 			Evictions: s.Evictions,
 		}
 	case which == MainCache:
@@ -142,7 +142,7 @@ func (g *Group) CacheStats(which CacheType) CacheStats {
 			Bytes:     s.Bytes,
 			Items:     s.Entries,
 			Gets:      s.Gets - s.NearHits,
-			Hits:      s.Hits,
+			Hits:      s.StoreHits,
 			Evictions: s.Evictions,
 		}
 	case which == HotCache && hasHotCache:

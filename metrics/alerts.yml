@@ -78,6 +78,13 @@ groups:
           summary: "{{ $labels.job }}: cache {{ $labels.cache }} is evicting entries at a median age of {{ $value | humanizeDuration }}"
           description: The cache is too small for its working set. Increase MaxBytes or add members.
 
+      - alert: PeercacheEarlyEvictions
+        expr: sum by (job, cache) (increase(peercache_early_evictions_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: cache {{ $labels.cache }} is evicting written values early in their TTL"
+          description: Sessions and counters are lost when they are evicted. Raise the cache's MinBytes or MaxBytes, or add memory.
+
       - alert: PeercacheTagOverflow
         expr: sum by (job) (increase(peercache_tag_overflows_total[15m])) > 0
         labels: {severity: warning}

@@ -39,6 +39,7 @@ tests:
       - {series: 'peercache_requests_total{job="web", cache="users", op="get", result="near"}', values: 0+90x1440 129600+50x60}
       - {series: 'peercache_requests_total{job="web", cache="users", op="get", result="load"}', values: 0+10x1440 14400+50x60}
       - {series: 'peercache_evictions_total{job="web", cache="users"}', values: 0+600x1500}
+      - {series: 'peercache_early_evictions_total{job="web", cache="users"}', values: 0+600x1500}
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="10"}', values: 0+600x1500}
       - {series: 'peercache_entry_age_at_eviction_seconds_bucket{job="web", cache="users", le="+Inf"}', values: 0+600x1500}
       - {series: 'peercache_partial_writes_total{job="web"}', values: 0+1x1500}
@@ -62,6 +63,7 @@ tests:
           - {labels: '{alertname="PeercacheTagOverflow"}', value: 1}
           - {labels: '{alertname="PeercacheHitRatioFell"}', value: 1}
           - {labels: '{alertname="PeercacheTooSmall"}', value: 1}
+          - {labels: '{alertname="PeercacheEarlyEvictions"}', value: 1}
           - {labels: '{alertname="PeercacheNoLease"}', value: 1}
           - {labels: '{alertname="PeercacheWritesPartial"}', value: 1}
           - {labels: '{alertname="PeercacheWritesDelayed"}', value: 1}

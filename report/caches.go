@@ -119,6 +119,8 @@ func (t *Total) add(c *Cache) {
 	t.Reads.add(&c.Reads)
 	t.Loads.add(&c.Loads)
 	t.Gone.Evicted += c.Gone.Evicted
+	t.Gone.EvictedEarly += c.Gone.EvictedEarly
+	t.Gone.EvictingEarly = t.Gone.EvictingEarly || c.Gone.EvictingEarly
 	t.Gone.Expired += c.Gone.Expired
 	t.Gone.EvictedAgeMs = max(t.Gone.EvictedAgeMs, c.Gone.EvictedAgeMs)
 	for _, k := range c.Hot {

@@ -42,6 +42,7 @@ func Diagnose(c *Cluster) []Problem {
 	dg.checkAudits()
 	dg.checkLeaseWaits()
 	dg.checkLoads()
+	dg.checkEvictions()
 	dg.checkOptions()
 	dg.checkSeeds()
 	slices.SortStableFunc(dg.problems, func(a, b Problem) int { return a.Severity.rank() - b.Severity.rank() })
@@ -449,6 +450,17 @@ func (dg *diagnosis) checkLeaseWaits() {
 				fmt.Sprintf("%s delayed writes %d times in the last %.0f minutes", m.Name, n, delayWindow.Minutes()),
 				"While the member is unresponsive, writes wait up to 525 ms for its near copies to expire. "+
 					"Check its CPU limit and network, or set Options.DisableNearLeases in that process.")
+		}
+	}
+}
+
+// checkEvictions reports caches that lose written values, such as sessions, long before
+// the values expire.
+func (dg *diagnosis) checkEvictions() {
+	for _, c := range dg.cluster.Caches {
+		if c.Gone.EvictingEarly {
+			dg.add(Warning, "", fmt.Sprintf("cache %s is evicting written values early in their TTL", c.Name),
+				"If the values cannot be loaded again, raise the cache's MinBytes or MaxBytes, or add memory.")
 		}
 	}
 }

@@ -351,6 +351,12 @@ type Gone struct {
 	// number of expired entries whose memory was reclaimed
 	Expired      int64   `json:"expired"`
 	EvictedAgeMs float64 `json:"evicted_age_ms"` // median age of entries at eviction
+
+	// EvictedEarly is the number of written values that were evicted with more than half
+	// of their TTL left.
+	EvictedEarly int64 `json:"evicted_early"`
+	// EvictingEarly reports whether that has happened in the last ten minutes.
+	EvictingEarly bool `json:"evicting_early"`
 }
 
 // A Key is a frequently read key and its read rate.

@@ -51,9 +51,20 @@ type Entry struct {
 	Linearizable bool // whether the cache was Linearizable
 }
 
-// Damage is the error for a truncated or corrupt snapshot. Its message gives
-// the offset of the damage and the number of intact shards before it.
-type Damage = snapfile.Damage
+// Damage is the error for a truncated or corrupt snapshot. Test for it with
+// [errors.As].
+type Damage struct {
+	Offset  int64 // offset of the first unusable byte
+	Shards  int   // number of intact shards before Offset
+	Err     error // description of the damage
+	Entries int64 // number of entries in the intact shards
+}
+
+// Error implements error.
+func (d *Damage) Error() string { return (*snapfile.Damage)(d).Error() }
+
+// Unwrap returns d.Err.
+func (d *Damage) Unwrap() error { return d.Err }
 
 // A Reader reads one snapshot. It is not safe for concurrent use.
 type Reader struct{ file *snapfile.Reader }

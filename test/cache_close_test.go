@@ -231,7 +231,7 @@ func TestClosedCacheRejectsAllCalls(t *testing.T) {
 		record(err)
 		record(things.Set(ctx, "a", "2"))
 		record(things.SetMany(ctx, map[string]string{"a": "2"}))
-		record(things.Update(ctx, "a", func(string, bool) (string, error) { return "2", nil }))
+		record(clustertest.Err(things.Update(ctx, "a", func(string, bool) (string, error) { return "2", nil })))
 		record(things.Touch(ctx, "a", time.Second))
 		record(things.Delete(ctx, "a"))
 		record(things.DeleteVersion(ctx, "a", peercache.Version{}))

@@ -66,18 +66,16 @@ func TestScanReturnsEachKeyOnce(t *testing.T) {
 			require.Equal(t, len(values), count)
 		}
 		got := make(map[string]string)
-		for key, e := range all[2].AllErr(ctx, &err) {
+		for key, e := range clustertest.Entries(t, all[2]) {
 			require.NotContains(t, got, key)
 			got[key] = e.Value
 		}
-		require.NoError(t, err)
 		require.Equal(t, values, got)
-		for range all[2].All(ctx) {
+		for range all[2].All(ctx, "") {
 			break
 		}
-		require.Equal(t, want, slices.Sorted(all[3].KeysErr(ctx, &err)))
-		require.NoError(t, err)
-		for range all[3].Keys(ctx) {
+		require.Equal(t, want, clustertest.Keys(t, all[3]))
+		for range all[3].Keys(ctx, "") {
 			break
 		}
 	})
@@ -124,7 +122,7 @@ func TestScanWhileMembersChange(t *testing.T) {
 	})
 }
 
-// TestTouch checks that Touch and GetAndTouch change a key's TTL on all nodes,
+// TestTouch checks that Touch and LookupAndTouch change a key's TTL on all nodes,
 // and return ErrNotFound for a missing key.
 func TestTouch(t *testing.T) {
 	long.Test(t)
@@ -139,12 +137,14 @@ func TestTouch(t *testing.T) {
 		require.NoError(t, all[2].Touch(ctx, "forever", 0))
 		require.Error(t, all[2].Touch(ctx, "k", -1))
 		gets := all[0].Stats().Gets
-		v, err := all[0].GetAndTouch(ctx, "k", time.Hour)
+		v, ok, err := all[0].LookupAndTouch(ctx, "k", time.Hour)
 		require.NoError(t, err)
+		require.True(t, ok)
 		require.Equal(t, "v", v)
 		require.Equal(t, gets+1, all[0].Stats().Gets)
-		_, err = all[0].GetAndTouch(ctx, "absent", time.Hour)
-		require.ErrorIs(t, err, peercache.ErrNotFound)
+		_, ok, err = all[0].LookupAndTouch(ctx, "absent", time.Hour)
+		require.NoError(t, err)
+		require.False(t, ok)
 		time.Sleep(59 * time.Minute)
 		for _, cache := range all {
 			e, ok, err := cache.LookupEntry(ctx, "k")
@@ -175,15 +175,9 @@ func TestWriteVersions(t *testing.T) {
 			require.NoError(t, err)
 			require.Len(t, entries, 1)
 			require.Equal(t, made, entries[key].Version)
-			require.NoError(
-				t,
-				all[i%3].Update(
-					ctx,
-					key,
-					func(old string, _ bool) (string, error) { return old + "2", nil },
-					peercache.ReportVersion(&changed),
-				),
-			)
+			_, err = all[i%3].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil },
+				peercache.ReportVersion(&changed))
+			require.NoError(t, err)
 			require.Positive(t, changed.Compare(made))
 			before := made
 			require.ErrorIs(

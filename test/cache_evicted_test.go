@@ -51,7 +51,9 @@ func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 			case 0:
 				require.NoError(
 					t,
-					all[1].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil }),
+					clustertest.Err(all[1].Update(ctx, key, func(old string, _ bool) (string, error) {
+						return old + "2", nil
+					})),
 				)
 			case 1:
 				e, ok, err := all[1].LookupEntry(ctx, key)
@@ -65,7 +67,9 @@ func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 				require.NoError(t, all[1].Touch(ctx, key, time.Hour))
 				require.NoError(
 					t,
-					all[1].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil }),
+					clustertest.Err(all[1].Update(ctx, key, func(old string, _ bool) (string, error) {
+						return old + "2", nil
+					})),
 				)
 			}
 			cancel()

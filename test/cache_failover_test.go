@@ -137,7 +137,7 @@ func TestCallsSurviveDeathOfAllOwners(t *testing.T) {
 			return cache.Set(ctx, key, "after", peercache.IfAbsent())
 		}},
 		"Update": {true, func(ctx context.Context, cache *peercache.Cache[string], key string) error {
-			return cache.Update(ctx, key, func(string, bool) (string, error) { return "after", nil })
+			return clustertest.Err(cache.Update(ctx, key, func(string, bool) (string, error) { return "after", nil }))
 		}},
 	}
 	dies := func(die func(c *peercachetest.Cluster, i int), calls map[string]call) func(*testing.T) {
@@ -220,7 +220,7 @@ func TestCallsFailAfterNodeIsClosed(t *testing.T) {
 					require.ErrorIs(t, cache.SetMany(ctx, map[string]string{key: "v"}), peercache.ErrClosed)
 					require.ErrorIs(t, cache.Delete(ctx, key), peercache.ErrClosed)
 					require.ErrorIs(t, cache.Clear(ctx), peercache.ErrClosed)
-					err = cache.Update(ctx, key, func(string, bool) (string, error) { return "", nil })
+					_, err = cache.Update(ctx, key, func(string, bool) (string, error) { return "", nil })
 					require.ErrorIs(t, err, peercache.ErrClosed)
 				}
 				_, err := peercache.New(c.Nodes[0], "more", peercache.Options[string]{})

@@ -112,7 +112,9 @@ func TestIdleTTLDoesNotExtendTTL(t *testing.T) {
 		e, _, err := all[1].LookupEntry(ctx, key)
 		require.NoError(t, err)
 		require.WithinDuration(t, time.Now().Add(4*time.Second), e.Expires, 10*time.Millisecond)
-		require.NoError(t, all[1].Update(ctx, key, func(old string, ok bool) (string, error) { return old + "w", nil }))
+		require.NoError(t, clustertest.Err(all[1].Update(ctx, key, func(old string, ok bool) (string, error) {
+			return old + "w", nil
+		})))
 		for range 30 {
 			time.Sleep(time.Second)
 			v, err := all[1].Get(ctx, key)
@@ -173,12 +175,12 @@ func TestIdleTTLWhilePrimaryIsPaused(t *testing.T) {
 			if i%2 == 0 {
 				c.WaitAgree()
 			}
-			require.NoError(t, all[1].Update(ctx, key, func(old string, ok bool) (string, error) {
+			require.NoError(t, clustertest.Err(all[1].Update(ctx, key, func(old string, ok bool) (string, error) {
 				if !ok {
 					return "", peercache.ErrNotFound
 				}
 				return old + "!", nil
-			}))
+			})))
 			clustertest.RequireAll(t, key, "v!", all...)
 		}
 	})

@@ -66,8 +66,7 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 		count, yielded, peakHeap := 0, 0, uint64(0)
 		before := liveHeap()
 		joined := make(chan struct{})
-		var err error
-		for key, e := range all[1].AllErr(ctx, &err) {
+		for key, e := range clustertest.Entries(t, all[1]) {
 			number, stable := strings.CutPrefix(key, "stays-")
 			if !stable {
 				continue
@@ -94,7 +93,6 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 				peakHeap = max(peakHeap, liveHeap())
 			}
 		}
-		require.NoError(t, err)
 		require.Equal(t, keys, count)
 		select {
 		case <-joined:
@@ -134,12 +132,16 @@ func TestAllStopsOnContextCancel(t *testing.T) {
 			}
 			var err error
 			if values {
-				for range all[0].AllErr(ctx, &err) {
-					next()
+				for _, err = range all[0].All(ctx, "") {
+					if err == nil {
+						next()
+					}
 				}
 			} else {
-				for range all[0].KeysErr(ctx, &err) {
-					next()
+				for _, err = range all[0].Keys(ctx, "") {
+					if err == nil {
+						next()
+					}
 				}
 			}
 			require.ErrorIs(t, err, context.Canceled)
@@ -160,14 +162,12 @@ func TestAllUsesBoundedMemory(t *testing.T) {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), make([]byte, size)))
 		}
 		before, peakHeap, count := liveHeap(), uint64(0), 0
-		var err error
-		for _, e := range all[0].AllErr(t.Context(), &err) {
+		for _, e := range clustertest.Entries(t, all[0]) {
 			require.Len(t, e.Value, size)
 			if count++; count%10 == 1 {
 				peakHeap = max(peakHeap, liveHeap())
 			}
 		}
-		require.NoError(t, err)
 		require.Equal(t, keys, count)
 		require.Less(t, peakHeap, before+20*size)
 	})
@@ -204,7 +204,7 @@ func TestAllDoesNotCountAsAccess(t *testing.T) {
 		for range 5 {
 			time.Sleep(10 * time.Second)
 			count := 0
-			for key, e := range all[0].All(ctx) {
+			for key, e := range clustertest.Entries(t, all[0]) {
 				require.Equal(t, key, e.Value)
 				count++
 			}

@@ -42,7 +42,7 @@ func TestWritesWithCanceledContextHaveNoEffect(t *testing.T) {
 	require.ErrorIs(t, cache.Set(ended, "k", "after"), context.Canceled)
 	require.ErrorIs(
 		t,
-		cache.Update(ended, "k", func(string, bool) (string, error) { return "after", nil }),
+		clustertest.Err(cache.Update(ended, "k", func(string, bool) (string, error) { return "after", nil })),
 		context.Canceled,
 	)
 	require.ErrorIs(t, cache.Delete(ended, "k"), context.Canceled)

@@ -80,10 +80,10 @@ func TestListingAndEventsAfterEvictions(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				o := newOverfullCluster(t, size.members, size.copies)
-				listed := slices.Sorted(o.caches[0].Keys(ctx))
+				listed := clustertest.Keys(t, o.caches[0])
 				require.Less(t, len(listed), len(o.written))
 				require.Equal(t, o.readable(t), listed)
-				require.Equal(t, listed, slices.Sorted(maps.Keys(maps.Collect(o.caches[1].All(ctx)))))
+				require.Equal(t, listed, slices.Sorted(maps.Keys(maps.Collect(clustertest.Entries(t, o.caches[1])))))
 				require.Equal(t, listed, slices.Sorted(slices.Values(scanAll(t, o.caches, 100))))
 				count, err := o.caches[1].Len(ctx)
 				require.NoError(t, err)

@@ -74,7 +74,7 @@ func TestRequestsByResult(t *testing.T) {
 		s := all[0].Stats()
 		require.Equal(t, map[string]int64{
 			"get near":     s.NearHits,
-			"get store":    s.Hits,
+			"get store":    s.StoreHits,
 			"get peer":     4,
 			"get load":     4,
 			"get negative": 2,
@@ -84,7 +84,7 @@ func TestRequestsByResult(t *testing.T) {
 			"set conflict": 1,
 			"delete ok":    1,
 		}, requestCounts(s))
-		require.EqualValues(t, 4, s.NearHits+s.Hits)
+		require.EqualValues(t, 4, s.NearHits+s.StoreHits)
 		require.EqualValues(t, 18, s.Gets)
 		require.EqualValues(t, 8, s.Misses)
 		require.InDelta(t, 10./18, s.HitRatio(), 1e-9)
@@ -108,7 +108,7 @@ func TestRequestsByResult(t *testing.T) {
 
 		n := c.Nodes[0].Stats()
 		require.Equal(t, n.ShardsPrimary, n.PrimaryShardsSynced)
-		require.GreaterOrEqual(t, n.Peers[0].Answers, s.PeerLoads)
+		require.GreaterOrEqual(t, n.Peers[0].Answers, s.PeerGets)
 		require.Zero(t, n.Peers[0].Failures)
 		require.Positive(t, n.Peers[0].Time.Count)
 	})
@@ -276,7 +276,8 @@ func TestStatsJSONRoundTrip(t *testing.T) {
 
 		_, err = all[0].GetMany(ctx, []string{"other"})
 		for _, err := range []error{
-			err, err.(*peercache.KeysError).Errs["other"], &peercache.ConfigError{Faults: []string{"Weight: too much"}},
+			err, err.(*peercache.KeysError).Errs["other"],
+			&peercache.ConfigError{Problems: []string{"Weight: too much"}},
 			&peercache.PartialWriteError{Missing: c.Nodes[0].Members(), Err: errors.New("silent")},
 		} {
 			text, failed := json.Marshal(err)

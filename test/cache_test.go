@@ -193,7 +193,7 @@ func TestConcurrentUpdatesAreAtomic(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range 30 {
 			wg.Go(func() {
-				err := all[i%3].Update(
+				_, err := all[i%3].Update(
 					t.Context(),
 					"counter",
 					func(old int, ok bool) (int, error) { return old + 1, nil },

@@ -163,10 +163,10 @@ func runWriteClient(
 		case 5:
 			var op writeOp
 			err = h.record(client, &op, one, func() error {
-				return cache.Update(ctx, key, func(old string, _ bool) (string, error) {
+				return clustertest.Err(cache.Update(ctx, key, func(old string, _ bool) (string, error) {
 					op = writeOp{value: value, conditional: true, expected: old}
 					return value, nil
-				})
+				}))
 			})
 		case 6:
 			err = recordSetMany(t, h, cache, client, value, keys)

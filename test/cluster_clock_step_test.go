@@ -41,7 +41,7 @@ func writeCalls() []writeCall {
 			func(ctx ctx, c cache, key string) error { return c.Set(ctx, key+"-new", "v", peercache.IfAbsent()) },
 		},
 		{"Update", func(ctx ctx, c cache, key string) error {
-			return c.Update(ctx, key, func(string, bool) (string, error) { return "v", nil })
+			return clustertest.Err(c.Update(ctx, key, func(string, bool) (string, error) { return "v", nil }))
 		}},
 		{"Delete", func(ctx ctx, c cache, key string) error { return c.Delete(ctx, key) }},
 		{"Clear", func(ctx ctx, c cache, _ string) error { return c.Clear(ctx) }},

@@ -96,14 +96,10 @@ func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
 									if k%2 == 0 {
 										assert.NoError(t, cache.Set(ctx, key, value))
 									} else {
-										assert.NoError(
-											t,
-											cache.Update(
-												ctx,
-												key,
-												func(string, bool) (string, error) { return value, nil },
-											),
-										)
+										_, err := cache.Update(ctx, key, func(string, bool) (string, error) {
+											return value, nil
+										})
+										assert.NoError(t, err)
 									}
 								})
 								assert.LessOrEqual(t, took, rerouteTime, "write of %s", key)
@@ -328,14 +324,10 @@ func TestWritesContinueWhenOnlyLinkIsCut(t *testing.T) {
 							took := timed(func() { assert.NoError(t, cache.Set(context.Background(), key, "v")) })
 							assert.LessOrEqual(t, took, rerouteTime)
 							took = timed(func() {
-								assert.NoError(
-									t,
-									cache.Update(
-										context.Background(),
-										key,
-										func(string, bool) (string, error) { return "w", nil },
-									),
-								)
+								_, err := cache.Update(context.Background(), key, func(string, bool) (string, error) {
+									return "w", nil
+								})
+								assert.NoError(t, err)
 							})
 							assert.LessOrEqual(t, took, rerouteTime)
 							took = timed(func() { assert.NoError(t, cache.Set(context.Background(), key, "x")) })

@@ -190,7 +190,7 @@ func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 		"Update": {run: func(t *testing.T) {
 			cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{})
 			require.NoError(t, err)
-			err = cache.Update(t.Context(), "k", func(string, bool) (string, error) { shut(); return "v", nil })
+			_, err = cache.Update(t.Context(), "k", func(string, bool) (string, error) { shut(); return "v", nil })
 			require.ErrorIs(t, err, peercache.ErrClosed)
 		}},
 		"Events": {

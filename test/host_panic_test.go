@@ -192,7 +192,7 @@ func TestCloneAndUpdatePanicsBecomeErrors(t *testing.T) {
 			_, err = cache.GetMany(t.Context(), []string{"k"})
 			require.ErrorAs(t, err, &p)
 		}
-		err = cache.Update(
+		_, err = cache.Update(
 			t.Context(),
 			"k",
 			func(string, bool) (string, error) { panicWith("changed"); return "", nil },

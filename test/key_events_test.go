@@ -87,7 +87,7 @@ func TestKeyEvents(t *testing.T) {
 				{func(c *peercache.Cache[string]) error { return c.Set(ctx, key, "1") }, "set"},
 				{func(c *peercache.Cache[string]) error { return c.Touch(ctx, key, time.Hour) }, "set"},
 				{func(c *peercache.Cache[string]) error {
-					return c.Update(ctx, key, func(string, bool) (string, error) { return "2", nil })
+					return clustertest.Err(c.Update(ctx, key, func(string, bool) (string, error) { return "2", nil }))
 				}, "set"},
 				{func(c *peercache.Cache[string]) error { return c.Delete(ctx, key) }, "deleted"},
 				{func(c *peercache.Cache[string]) error { return c.Delete(ctx, key) }, ""},

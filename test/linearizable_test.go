@@ -70,7 +70,9 @@ func TestLinearizableCalls(t *testing.T) {
 				require.Equal(t, 1, made.Compare(e.Version))
 				require.NoError(
 					t,
-					last.Update(ctx, "a", func(old string, ok bool) (string, error) { return old + "3", nil }),
+					clustertest.Err(last.Update(ctx, "a", func(old string, ok bool) (string, error) {
+						return old + "3", nil
+					})),
 				)
 				require.NoError(t, last.Touch(ctx, "a", time.Minute))
 				v, err = first.Get(ctx, "a")
@@ -92,7 +94,7 @@ func TestLinearizableCalls(t *testing.T) {
 				require.NoError(t, err)
 				require.Equal(t, 300, count)
 				seen := make(map[string]string)
-				for key, e := range first.All(ctx) {
+				for key, e := range clustertest.Entries(t, first) {
 					seen[key] = e.Value
 				}
 				require.Equal(t, values, seen)

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -110,11 +109,11 @@ func TestOperationsOnSlowLinks(t *testing.T) {
 			link.apply(c)
 			for i, key := range keys {
 				calls := 0
-				require.NoError(t, all[i].Update(t.Context(), key, func(string, bool) (string, error) {
+				require.NoError(t, clustertest.Err(all[i].Update(t.Context(), key, func(string, bool) (string, error) {
 					calls++
 					require.LessOrEqual(t, calls, 2, "calls of the callback on node %d", i)
 					return "updated", nil
-				}))
+				})))
 				clustertest.RequireAll(t, key, "updated", all...)
 			}
 		})
@@ -143,15 +142,16 @@ func requireOperations(t *testing.T, cache *peercache.Cache[string], key string)
 	available := cache.Options().Consistency == peercache.Available
 	require.NoError(t, cache.Delete(ctx, key))
 	require.NoError(t, cache.Set(ctx, key, "a", peercache.IfAbsent()))
-	require.NoError(t, cache.Update(ctx, key, func(old string, _ bool) (string, error) { return old + "b", nil }))
+	require.NoError(t, clustertest.Err(cache.Update(ctx, key, func(old string, _ bool) (string, error) {
+		return old + "b", nil
+	})))
 	require.NoError(t, cache.Touch(ctx, key, time.Hour))
 	for method := range 4 {
 		assertRead(t, cache, method, key, "ab")
 	}
 	require.NoError(t, cache.SetMany(ctx, map[string]string{key: "c", "other": "d"}))
 	var err error
-	require.ElementsMatch(t, []string{key, "other"}, slices.Collect(cache.KeysErr(ctx, &err)))
-	require.NoError(t, err)
+	require.ElementsMatch(t, []string{key, "other"}, clustertest.Keys(t, cache))
 	if available {
 		_, err = cache.Refresh(ctx, key)
 		require.NoError(t, err)

@@ -391,8 +391,8 @@ func TestFreshnessOptionErrors(t *testing.T) {
 			{options{Load: load, TTL: second, RefreshAfter: second}, []string{"RefreshAfter", "TTL"}},
 			{options{Load: load, StaleTimeout: second}, []string{"StaleTimeout", "StaleIfError"}},
 			{
-				options{RefreshAfter: second, StaleIfError: second, ErrorBackoff: second, SourceLag: second},
-				[]string{"RefreshAfter", "StaleIfError", "ErrorBackoff", "SourceLag", "Load"},
+				options{RefreshAfter: second, StaleIfError: second, StaleTimeout: second},
+				[]string{"RefreshAfter", "StaleTimeout", "Load"},
 			},
 			{
 				options{

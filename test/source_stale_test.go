@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -241,8 +240,8 @@ func TestStaleDataDoesNotSpread(t *testing.T) {
 			count, err := cache.Len(ctx)
 			require.NoError(t, err)
 			require.Zero(t, count)
-			require.Empty(t, slices.Collect(cache.Keys(ctx)))
-			require.Empty(t, maps.Collect(cache.All(ctx)))
+			require.Empty(t, clustertest.Keys(t, cache))
+			require.Empty(t, maps.Collect(clustertest.Entries(t, cache)))
 			require.ErrorIs(t, cache.Touch(ctx, "k", time.Hour), peercache.ErrNotFound)
 			require.ErrorIs(t, cache.Set(ctx, "k", "x", peercache.IfVersion(entry.Version)), peercache.ErrConflict)
 		}
@@ -268,9 +267,10 @@ func TestExpiryWithoutFallback(t *testing.T) {
 		c.requireAll("updated", "v1")
 		c.db.setDown(true)
 		time.Sleep(6 * time.Second)
-		require.NoError(t, c.caches[0].Update(t.Context(), "updated", func(string, bool) (string, error) {
+		_, updateErr := c.caches[0].Update(t.Context(), "updated", func(string, bool) (string, error) {
 			return "v2", nil
-		}))
+		})
+		require.NoError(t, updateErr)
 		time.Sleep(5 * time.Second)
 		c.requireAllFail("missing", peercache.ErrLoad)
 		c.requireAllFail("idle", peercache.ErrLoad)

@@ -54,7 +54,7 @@ func TestStandaloneNodeCachesLoadedValues(t *testing.T) {
 		ctx := t.Context()
 		for _, err := range []error{
 			things.Set(ctx, "w", "x"), things.Delete(ctx, "k"), things.Clear(ctx),
-			things.Update(ctx, "w", func(string, bool) (string, error) { return "x", nil }),
+			clustertest.Err(things.Update(ctx, "w", func(string, bool) (string, error) { return "x", nil })),
 		} {
 			require.ErrorIs(t, err, peercache.ErrUnavailable)
 			require.ErrorContains(t, err, "node has not joined the cluster")

@@ -75,7 +75,7 @@ func TestDeleteTag(t *testing.T) {
 		}
 		c.requireAllFail("ada/missing", peercache.ErrNotFound)
 		require.Equal(t, 1, c.db.count("ada/missing"))
-		require.ElementsMatch(t, []string{"bob/1", "untagged"}, slices.Collect(c.caches[0].Keys(ctx)))
+		require.ElementsMatch(t, []string{"bob/1", "untagged"}, clustertest.Keys(t, c.caches[0]))
 		clustertest.RequireAll(t, "k", "kept", other)
 
 		require.NoError(t, c.caches[0].Set(ctx, "ada/1", "new", peercache.IfAbsent()))
@@ -94,8 +94,10 @@ func TestTagsAreKept(t *testing.T) {
 			require.NoError(t, cache.Set(ctx, key, "old", peercache.WithTags("ada")))
 		}
 		require.NoError(t, cache.Touch(ctx, "touched", time.Hour))
-		require.NoError(t, cache.Update(ctx, "updated", func(string, bool) (string, error) { return "new", nil },
-			peercache.WithTags("bob")))
+		require.NoError(t, clustertest.Err(cache.Update(ctx, "updated", func(string, bool) (string, error) {
+			return "new", nil
+		},
+			peercache.WithTags("bob"))))
 		e, _, err := cache.LookupEntry(ctx, "swapped")
 		require.NoError(t, err)
 		require.NoError(t, cache.Set(ctx, "swapped", "new", peercache.IfVersion(e.Version), e.KeepTags()))
@@ -119,7 +121,9 @@ func TestDerivedTagsFollowTheValue(t *testing.T) {
 			require.NoError(t, cache.Set(ctx, key, "first", peercache.WithTags("ada")))
 		}
 		for _, v := range numberedKeys("value", 40) {
-			require.NoError(t, cache.Update(ctx, "updated", func(string, bool) (string, error) { return v, nil }))
+			require.NoError(t, clustertest.Err(cache.Update(ctx, "updated", func(string, bool) (string, error) {
+				return v, nil
+			})))
 			e, _, err := cache.LookupEntry(ctx, "swapped")
 			require.NoError(t, err)
 			require.NoError(t, cache.Set(ctx, "swapped", v, peercache.IfVersion(e.Version), e.KeepTags()))
@@ -145,7 +149,7 @@ func TestTagLimits(t *testing.T) {
 		for _, err := range []error{
 			cache.Set(ctx, "ada/1", "new", peercache.WithTags(numberedKeys("tag", 16)...)),
 			cache.Set(ctx, "ada/1", "new", peercache.WithTags(longest+"x")),
-			cache.Update(ctx, "ada/1", update, peercache.WithTags("one more")),
+			clustertest.Err(cache.Update(ctx, "ada/1", update, peercache.WithTags("one more"))),
 			cache.DeleteTag(ctx, "ada", longest+"x"),
 		} {
 			require.ErrorIs(t, err, peercache.ErrTooLarge)

@@ -81,7 +81,7 @@ func TestGoldenSnapshots(t *testing.T) {
 				require.NoError(t, err)
 				requireKeys := func(c *peercache.Cache[string], want ...string) {
 					var keys []string
-					for key, e := range c.All(ctx) {
+					for key, e := range clustertest.Entries(t, c) {
 						require.Equal(t, "value", e.Value)
 						keys = append(keys, key)
 					}

@@ -184,7 +184,7 @@ func noMembersError(seeds []peercache.SeedStats) error {
 func asUsageError(err error) error {
 	var bad *peercache.ConfigError
 	if errors.As(err, &bad) {
-		return usage("%s", strings.Join(bad.Faults, "; "))
+		return usage("%s", strings.Join(bad.Problems, "; "))
 	}
 	return err
 }

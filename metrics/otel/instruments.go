@@ -50,6 +50,10 @@ var observed = []struct {
 		"Entries evicted to free memory",
 	},
 	{
+		"peercache.cache.early_evictions", counter, "{entry}",
+		"Written values evicted with more than half of their TTL left",
+	},
+	{
 		"peercache.cache.expirations", counter, "{entry}",
 		"Expired entries whose memory was reclaimed",
 	},
@@ -260,6 +264,7 @@ func (s *collection) addCache(name string, c peercache.CacheStats) {
 	s.add("peercache.cache.size", c.Bytes, "cache", name, "tier", "store")
 	s.add("peercache.cache.size", c.NearBytes, "cache", name, "tier", "near")
 	s.add("peercache.cache.evictions", c.Evictions, "cache", name)
+	s.add("peercache.cache.early_evictions", c.EarlyEvictions, "cache", name)
 	s.add("peercache.cache.expirations", c.Expirations, "cache", name)
 	s.add("peercache.cache.near.invalidations", c.NearInvalidations, "cache", name)
 	s.add("peercache.cache.lease.renewals", c.LeaseRenewals, "cache", name)

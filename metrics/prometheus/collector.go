@@ -63,6 +63,9 @@ var (
 		"cache", "tier")
 	limit = describe("limit_bytes",
 		"Memory limit for all caches (Config.MaxBytes).")
+	earlyEvictions = describe("early_evictions_total",
+		"Written values evicted with more than half of their TTL left.",
+		"cache")
 	evictions = describe("evictions_total",
 		"Entries evicted to free memory.",
 		"cache")
@@ -133,7 +136,7 @@ var (
 	descriptions = []*prometheus.Desc{
 		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight,
 		staleHits, refreshes, refreshErrors, tagOverflows,
-		entries, bytes, limit, evictions, expirations, ageAtHit, ageAtEviction,
+		entries, bytes, limit, evictions, earlyEvictions, expirations, ageAtHit, ageAtEviction,
 		nearInvalidations, leaseRenewals, leaseWaits,
 		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest,
 		partialWrites, pauses, clockOffset, repairBytes, auditChecked, auditMismatches,
@@ -211,6 +214,7 @@ func (s *scrape) addCache(name string, c peercache.CacheStats) {
 	s.gauge(bytes, float64(c.Bytes), name, "store")
 	s.gauge(bytes, float64(c.NearBytes), name, "near")
 	s.count(evictions, c.Evictions, name)
+	s.count(earlyEvictions, c.EarlyEvictions, name)
 	s.count(expirations, c.Expirations, name)
 	s.count(nearInvalidations, c.NearInvalidations, name)
 	s.count(leaseRenewals, c.LeaseRenewals, name)

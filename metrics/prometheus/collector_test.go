@@ -35,6 +35,7 @@ var labelsOf = map[string]string{
 	"peercache_entries":                       "cache tier",
 	"peercache_bytes":                         "cache tier",
 	"peercache_limit_bytes":                   "",
+	"peercache_early_evictions_total":         "cache",
 	"peercache_evictions_total":               "cache",
 	"peercache_expirations_total":             "cache",
 	"peercache_near_invalidations_total":      "cache",
@@ -210,7 +211,7 @@ func TestHistogram(t *testing.T) {
 func TestUpTo(t *testing.T) {
 	var r stats.Recorder
 	r.Add(time.Nanosecond<<30, 16) // this bucket's upper bound is 12.5% higher
-	h := histogram{Histogram: stats.Read(&r)}
+	h := histogram{Histogram: peercache.Histogram(stats.Read(&r))}
 	second := float64(1<<30) / 1e9
 	for part, n := range map[float64]uint64{0.5: 0, 1: 0, 1.0625: 8, 1.125: 16, 2: 16} {
 		require.Equal(t, n, h.upTo(part*second), part)

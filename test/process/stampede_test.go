@@ -69,6 +69,30 @@ func stampede(t *testing.T, callers, keys int, caches ...*peercache.Cache[string
 	wg.Wait()
 }
 
+// TestGetOrLoadStampedeLoadsOnce runs 999 cold callers on three members over TCP.
+func TestGetOrLoadStampedeLoadsOnce(t *testing.T) {
+	long.Process(t)
+	all := loopbackCaches(t, 3, peercache.Options[string]{})
+	for round := range int64(20) {
+		var loads atomic.Int64
+		var wg sync.WaitGroup
+		for i := range 999 {
+			wg.Go(func() {
+				v, err := all[i%3].GetOrLoad(t.Context(), fmt.Sprint(round), func(context.Context) (string, error) {
+					loads.Add(1)
+					time.Sleep(time.Duration(round) * time.Millisecond)
+					return "row", nil
+				})
+				if v != "row" || err != nil {
+					t.Errorf("GetOrLoad: %q, %v", v, err)
+				}
+			})
+		}
+		wg.Wait()
+		require.EqualValues(t, 1, loads.Load())
+	}
+}
+
 // busyProcessEnv is the environment variable that makes TestBusyProcess spin in
 // a child process.
 const busyProcessEnv = "PEERCACHE_TEST_BUSY"

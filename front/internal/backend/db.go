@@ -7,13 +7,12 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/turn"
 )
 
 // A DB is one key space, which is stored in a cache. It is safe for concurrent
@@ -161,9 +160,8 @@ func (db *DB) Add(ctx context.Context, items map[string]Item, life Lifetime) (bo
 	return true, nil
 }
 
-// maxConflictTime limits the retries of Update. Compare-and-swap is not fair: while
-// clients near a key's primary modify the key continuously, a more distant client
-// can lose every attempt.
+// maxConflictTime limits the retries of Update. Unconditional writes do not wait for a
+// turn, so a continuous stream of them can make every attempt fail.
 const maxConflictTime = 10 * time.Second
 
 // ErrContended means that Update has given up after repeated conflicts.
@@ -171,8 +169,8 @@ var ErrContended = errors.New("key is being modified by other clients; nothing w
 
 // Update performs a read-modify-write of key that is atomic across the cluster.
 // It reads the key, calls the decide function to choose a mutation, and applies
-// the mutation with compare-and-swap. On a version conflict it retries with
-// randomized backoff, so decide may be called several times.
+// the mutation with compare-and-swap. On a version conflict it retries when the
+// primary gives it a turn, so decide may be called several times.
 //
 // Update returns the state that was passed to the last call of decide, and the
 // CAS unique of the item that was written.
@@ -185,14 +183,16 @@ func (db *DB) Update(
 		return Entry{}, 0, err
 	}
 	defer unlock()
-	backoff := task.Backoff{Min: time.Millisecond, Max: 32 * time.Millisecond}
+	var loop turn.Loop
 	for attempt := 0; ; attempt++ {
+		began := time.Now()
 		e, ok, err := db.Cache.LookupEntry(ctx, key)
 		if err != nil {
 			return Entry{}, 0, err
 		}
-		entry := NewEntry(e, ok)
+		entry, read := NewEntry(e, ok), time.Since(began)
 		change := decide(&entry)
+		ctx := loop.Attempt(ctx, read, time.Since(began)-read)
 		var newVersion peercache.Version
 		options := []peercache.SetOption{
 			peercache.IfVersion(entry.Version),
@@ -223,7 +223,6 @@ func (db *DB) Update(
 		if attempt > 1 && time.Since(start) > maxConflictTime {
 			return entry, 0, ErrContended
 		}
-		task.Sleep(ctx, rand.N(backoff.Next()))
 	}
 }
 

@@ -78,7 +78,7 @@ const (
 // flags of the item in entry. The LeaseStale and LeaseWon bits and any explicit CAS
 // unique are not carried over.
 func (entry *Entry) WithValue(value []byte) Item {
-	return Item{Value: value, Flags: entry.Flags, lease: Lease{State: entry.lease.State & LeaseBinary}}
+	return Item{Value: value, Flags: entry.Flags, Lease: Lease{State: entry.Lease.State & LeaseBinary}}
 }
 
 // MaxTTL is the upper limit to which TTLs from Redis and HTTP clients are

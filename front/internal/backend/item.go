@@ -9,25 +9,20 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// An Item is a cached value. Package front exports and documents this type.
-type Item struct {
+// An Item is a cached value. Package front declares and documents an identical type.
+type Item = struct {
 	Value []byte // data stored by the client
 	Flags uint32 // memcached's opaque client flags
-
-	lease Lease
+	Lease Lease
 }
 
 // NewItem returns an item that has a lease.
 func NewItem(value []byte, flags uint32, lease Lease) Item { return Item{value, flags, lease} }
 
-// LeaseOf returns the lease of an item. It is a function so that the lease does
-// not become part of the public API of front.Item.
-func LeaseOf(it *Item) *Lease { return &it.lease }
-
 // A Lease is the per-item state with which memcached's meta commands choose one
 // client to recompute a stale or missing item. It is stored with the value, so
 // it is shared by the whole cluster.
-type Lease struct {
+type Lease = struct {
 	State     uint8  // bit set of LeaseStale, LeaseWon and LeaseBinary
 	CASUnique uint64 // explicit CAS unique, or 0 to derive it from the version
 }
@@ -49,11 +44,11 @@ const (
 
 // AppendItem appends the encoded item to dst and returns the extended slice.
 func AppendItem(dst []byte, it Item) []byte {
-	head := it.lease.State
+	head := it.Lease.State & headerLeaseMask
 	if it.Flags != 0 {
 		head |= headerHasFlags
 	}
-	if it.lease.CASUnique != 0 {
+	if it.Lease.CASUnique != 0 {
 		head |= headerHasCAS
 	}
 	if dst == nil {
@@ -63,8 +58,8 @@ func AppendItem(dst []byte, it Item) []byte {
 	if it.Flags != 0 {
 		dst = binary.BigEndian.AppendUint32(dst, it.Flags)
 	}
-	if it.lease.CASUnique != 0 {
-		dst = binary.BigEndian.AppendUint64(dst, it.lease.CASUnique)
+	if it.Lease.CASUnique != 0 {
+		dst = binary.BigEndian.AppendUint64(dst, it.Lease.CASUnique)
 	}
 	return append(dst, it.Value...)
 }
@@ -78,7 +73,7 @@ func DecodeItem(data []byte) (it Item, err error) {
 		return it, errMalformedItem
 	}
 	head := data[0]
-	it.lease.State = head & headerLeaseMask
+	it.Lease.State = head & headerLeaseMask
 	data = data[1:]
 	if head&headerHasFlags != 0 {
 		if len(data) < 4 {
@@ -90,7 +85,7 @@ func DecodeItem(data []byte) (it Item, err error) {
 		if len(data) < 8 {
 			return Item{}, errMalformedItem
 		}
-		it.lease.CASUnique, data = binary.BigEndian.Uint64(data), data[8:]
+		it.Lease.CASUnique, data = binary.BigEndian.Uint64(data), data[8:]
 	}
 	if head&^(headerLeaseMask|headerHasFlags|headerHasCAS) != 0 {
 		return Item{}, errMalformedItem
@@ -105,8 +100,8 @@ func DecodeItem(data []byte) (it Item, err error) {
 // is returned. Otherwise the result is the version's timestamp, which increases
 // with every write.
 func CASUniqueOf(it *Item, v peercache.Version) uint64 {
-	if it.lease.CASUnique != 0 {
-		return it.lease.CASUnique
+	if it.Lease.CASUnique != 0 {
+		return it.Lease.CASUnique
 	}
 	return timestampOf(v)
 }

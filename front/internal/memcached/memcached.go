@@ -352,7 +352,7 @@ func (c *conn) touch(key string, life backend.Lifetime) (backend.Entry, error) {
 	c.Counters[clientconn.Touches].Add(1)
 	entry, _, err := c.db.Update(c.Group.Ctx, key, func(entry *backend.Entry) backend.Mutation {
 		it := entry.Item
-		backend.LeaseOf(&it).CASUnique = entry.CASUnique
+		it.Lease.CASUnique = entry.CASUnique
 		if !entry.Found {
 			return backend.Mutation{}
 		}

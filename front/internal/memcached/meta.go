@@ -249,7 +249,7 @@ func (c *conn) metaGet(words [][]byte) error {
 		if !ok {
 			return c.metaMiss(&m)
 		}
-		if backend.LeaseOf(&it).State&(backend.LeaseStale|backend.LeaseWon) != backend.LeaseStale {
+		if it.Lease.State&(backend.LeaseStale|backend.LeaseWon) != backend.LeaseStale {
 			return c.metaHit(&m, &it, metaResult{}, false)
 		}
 	}
@@ -282,16 +282,16 @@ func (c *conn) getWithLease(m *metaRequest) (entry backend.Entry, unique uint64,
 			res.created, won = true, true
 			return backend.ReplaceWith(backend.NewItem([]byte{}, 0, m.newLease(backend.LeaseWon)), *m.vivify)
 		}
-		state := backend.LeaseOf(&entry.Item).State
+		state := entry.Lease.State
 		expiresSoon := m.recache != nil && !entry.Expires.IsZero() && entry.RemainingTTL() < m.recache.TTL
 		won = state&backend.LeaseWon == 0 && (state&backend.LeaseStale != 0 || expiresSoon)
 		if !won && m.ttl == nil {
 			return backend.Mutation{}
 		}
 		v := backend.Mutation{Action: backend.ReplaceKeepTTL, Item: entry.Item}
-		backend.LeaseOf(&v.Item).CASUnique = entry.CASUnique
+		v.Item.Lease.CASUnique = entry.CASUnique
 		if won {
-			backend.LeaseOf(&v.Item).State |= backend.LeaseWon
+			v.Item.Lease.State |= backend.LeaseWon
 		}
 		if m.ttl != nil {
 			v.Action, v.Life = backend.Replace, *m.ttl
@@ -345,12 +345,12 @@ func (c *conn) metaHit(m *metaRequest, it *backend.Item, res metaResult, won boo
 	} else {
 		c.Out = append(c.Out, "HD"...)
 	}
-	res.size, res.clientFlags, res.binary = len(it.Value), it.Flags, backend.LeaseOf(it).State&backend.LeaseBinary != 0
+	res.size, res.clientFlags, res.binary = len(it.Value), it.Flags, it.Lease.State&backend.LeaseBinary != 0
 	c.writeMetaFlags(m, res, false)
-	if backend.LeaseOf(it).State&backend.LeaseWon != 0 {
+	if it.Lease.State&backend.LeaseWon != 0 {
 		c.Out = append(c.Out, " Z"...)
 	}
-	if backend.LeaseOf(it).State&backend.LeaseStale != 0 {
+	if it.Lease.State&backend.LeaseStale != 0 {
 		c.Out = append(c.Out, " X"...)
 	}
 	if won {

@@ -129,14 +129,14 @@ func (m *metaRequest) planSet(
 		// still replaces the item. The new item is marked as stale so that a
 		// client recomputes it.
 		v.Action = backend.ReplaceKeepTTL
-		backend.LeaseOf(&v.Item).State |= backend.LeaseStale | backend.LeaseOf(&entry.Item).State&backend.LeaseWon
+		v.Item.Lease.State |= backend.LeaseStale | entry.Lease.State&backend.LeaseWon
 	case mismatch:
 		return backend.Mutation{}, "EX"
 	case appends && len(entry.Value)+len(value) > limit:
 		return backend.Mutation{}, "NS"
 	case appends:
 		v.Action, v.Item = backend.ReplaceKeepTTL, concat(entry, value, mode == storePrepend)
-		backend.LeaseOf(&v.Item).CASUnique = m.newCAS
+		v.Item.Lease.CASUnique = m.newCAS
 	}
 	return v, "HD"
 }
@@ -183,15 +183,15 @@ func (c *conn) metaDelete(words [][]byte) error {
 // empties its value.
 func (m *metaRequest) planInvalidate(entry *backend.Entry) backend.Mutation {
 	v := backend.Mutation{Action: backend.ReplaceKeepTTL, Item: entry.Item}
-	backend.LeaseOf(&v.Item).CASUnique = m.newCAS
+	v.Item.Lease.CASUnique = m.newCAS
 	if m.removeValue {
 		v = backend.ReplaceWith(backend.NewItem([]byte{}, m.clientFlags, m.newLease(0)), m.life())
 		if !m.hasNewCAS && !m.invalidate {
-			backend.LeaseOf(&v.Item).CASUnique = entry.CASUnique
+			v.Item.Lease.CASUnique = entry.CASUnique
 		}
 	}
 	if m.invalidate {
-		backend.LeaseOf(&v.Item).State = backend.LeaseOf(&v.Item).State&^backend.LeaseWon | backend.LeaseStale
+		v.Item.Lease.State = v.Item.Lease.State&^backend.LeaseWon | backend.LeaseStale
 		if m.ttl != nil {
 			v.Action, v.Life = backend.Replace, *m.ttl
 		}
@@ -266,7 +266,7 @@ func (m *metaRequest) planArithmetic(entry *backend.Entry, up bool) (v backend.M
 	default:
 		number = applyDelta(number, m.delta, up)
 		v = backend.Mutation{Action: backend.ReplaceKeepTTL, Item: entry.Item}
-		v.Item.Value, backend.LeaseOf(&v.Item).CASUnique = strconv.AppendUint(nil, number, 10), m.newCAS
+		v.Item.Value, v.Item.Lease.CASUnique = strconv.AppendUint(nil, number, 10), m.newCAS
 		if m.ttl != nil {
 			v.Action, v.Life = backend.Replace, *m.ttl
 		}

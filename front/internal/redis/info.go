@@ -171,7 +171,10 @@ func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n key
 		return n, err
 	}
 	var sampled, size, expiring, totalTTL int64
-	for _, entry := range cache.AllErr(ctx, &err) { // in hash order, so the sample is unbiased
+	for entry, err := range cache.All(ctx, "") { // in hash order, so the sample is unbiased
+		if err != nil {
+			return n, err
+		}
 		sampled, size = sampled+1, size+int64(len(entry.Value.Value))
 		if !entry.Expires.IsZero() {
 			expiring, totalTTL = expiring+1, totalTTL+max(time.Until(entry.Expires).Milliseconds(), 0)

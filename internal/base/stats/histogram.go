@@ -94,8 +94,9 @@ type Histogram struct {
 	Buckets []Bucket
 }
 
-// A Bucket holds the number of durations in the range [From, Below).
-type Bucket struct {
+// A Bucket holds the number of durations in the range [From, Below). It is an alias
+// so that a Histogram can be converted to the public type.
+type Bucket = struct {
 	From, Below time.Duration
 	Count       int64
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"reflect"
 	"runtime/debug"
 )
 
@@ -23,6 +24,21 @@ type PanicError struct {
 
 // Error returns the panic value as text, without the stack trace.
 func (e *PanicError) Error() string { return fmt.Sprintf("panic: %v", e.Value) }
+
+// As lets [errors.As] find e as a *peercache.PanicError.
+func (e *PanicError) As(target any) bool { return ConvertError(e, target) }
+
+// ConvertError implements the As method of an internal error type that has a public
+// counterpart with the same fields. It stores err in *target if Go's conversion rules
+// allow that.
+func ConvertError(err error, target any) bool {
+	from, to := reflect.ValueOf(err), reflect.ValueOf(target).Elem()
+	if !from.CanConvert(to.Type()) {
+		return false
+	}
+	to.Set(from.Convert(to.Type()))
+	return true
+}
 
 // Attrs returns the panic value and stack trace as log attributes.
 func (e *PanicError) Attrs() slog.Attr {

@@ -298,6 +298,7 @@ func TestRestoredEntryIsReplicated(t *testing.T) {
 		for i := range 500 {
 			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(10_000, 1)))
 		}
+		time.Sleep(time.Second) // An eviction is complete when the owners have told each other.
 		clustertest.RequireHeld(t, a, "k", "")
 		require.EqualValues(t, 1, clustertest.Restore(t, c.Nodes[0], file, peercache.RestoreOptions{}).Entries)
 		time.Sleep(2 * time.Second)

@@ -113,7 +113,7 @@ func TestWritesAreSeenAtOnce(t *testing.T) {
 			return c.SetMany(ctx, map[string]string{"a": "a", key: "new", "b": "b"})
 		}, "new"},
 		"Update": {func(ctx context.Context, c cache, key string) error {
-			return c.Update(ctx, key, func(string, bool) (string, error) { return "new", nil })
+			return clustertest.Err(c.Update(ctx, key, func(string, bool) (string, error) { return "new", nil }))
 		}, "new"},
 		"Touch": {func(ctx context.Context, c cache, key string) error {
 			defer time.Sleep(20 * time.Millisecond)

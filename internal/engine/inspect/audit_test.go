@@ -244,7 +244,7 @@ func randomOp(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand,
 	case 3, 4:
 		err = cache.Set(ctx, key, "brief", peercache.WithTTL(time.Duration(r.IntN(5000))*time.Millisecond))
 	case 5:
-		err = cache.Update(ctx, key, func(string, bool) (string, error) { return "updated", nil })
+		_, err = cache.Update(ctx, key, func(string, bool) (string, error) { return "updated", nil })
 	case 6:
 		err = cache.Set(ctx, key, "new", peercache.IfAbsent())
 	case 7, 8, 9:

@@ -15,6 +15,8 @@ import (
 
 const (
 	maxCaches = 100
+	// earlyEvictionWindow is how long an early eviction counts as recent.
+	earlyEvictionWindow = 10 * time.Minute
 	// hotKeyIdleTimeout is how long hot-key tracking continues after the last
 	// status query.
 	hotKeyIdleTimeout = 10 * time.Second
@@ -66,6 +68,10 @@ func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Ca
 		NearInvalidations: ns.Count.NearInvalidations.Load(),
 		LeaseRenewals:     ns.Count.LeaseRenewals.Load(),
 		LeaseWaits:        ns.Count.LeaseWaits.Load(),
+	}
+	if c.Gone.EvictedEarly = ns.EarlyEvictions.Count.Load(); c.Gone.EvictedEarly > 0 {
+		since := s.Local.Clock.Elapsed() - time.Duration(ns.EarlyEvictions.LastAt.Load())
+		c.Gone.EvictingEarly = since < earlyEvictionWindow
 	}
 	reg, times := ns.Registration.Load(), ns.Timings.Load()
 	if reg == nil || times == nil {

@@ -122,10 +122,16 @@ func (l *Caches) get(ctx context.Context, n protocol.CacheKey, loader, batchLoad
 	return got, err
 }
 
+// A WriteResult is the result of [Caches.Change].
+type WriteResult struct {
+	protocol.LinearVersion
+	Counter protocol.Counter // result of an increment
+}
+
 // Change sends a write to the key's primary and returns the key's new version.
 // Even if the outcome of the write remains unknown, the write never takes
 // effect after a later write from this node; see package fence.
-func (l *Caches) Change(ctx context.Context, q *protocol.LinearWrite) (v protocol.LinearVersion, err error) {
+func (l *Caches) Change(ctx context.Context, q *protocol.LinearWrite) (v WriteResult, err error) {
 	if q.OpID == 0 {
 		q.OpID = newID()
 	}
@@ -181,7 +187,7 @@ const (
 // write, submit polls it for the outcome without sending the value again.
 func (l *Caches) submit(
 	ctx context.Context, q *protocol.LinearWrite,
-) (v protocol.LinearVersion, state requestState, err error) {
+) (v WriteResult, state requestState, err error) {
 	var firstEpoch uint64 // epoch in which the write was first sent
 	var age requestAge
 	accepted := false // whether a primary has reported the write as in progress
@@ -199,7 +205,7 @@ func (l *Caches) submit(
 		accepted = err == nil && a.Kind == protocol.ResponseRetry
 		return a, err
 	}, func(a *protocol.Response) error {
-		v, state = a.Entry.Stamp, answered
+		v, state = WriteResult{a.Entry.Stamp, a.Counter}, answered
 		return a.Err
 	})
 	return v, state, err
@@ -459,7 +465,7 @@ func (l *Caches) runLoad(
 			q.Value, q.LoadErr = nil, errValueTooLarge
 		}
 		if v, err := l.Change(ctx, q); err == nil {
-			loaded.Stamp = v
+			loaded.Stamp = v.LinearVersion
 		}
 	}) {
 		return e, protocol.ErrClosed

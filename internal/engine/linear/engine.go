@@ -102,7 +102,7 @@ func (s *Engine) start() *Caches {
 	}
 	l := New(s.Local, Config{
 		Call:          s.Peers.Call,
-		Capacity:      s.Memory.StoreBytes,
+		Capacity:      s.Memory.LinearBytes,
 		CacheLimit:    s.limitOf,
 		OnUsageChange: s.Memory.AddOverhead,
 		Timeout:       retryTimeout,

@@ -283,9 +283,11 @@ func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*repli
 	forEachConcurrently(len(writes), 0, func(i int) {
 		w := writes[i]
 		q := &protocol.LinearWrite{
-			Cond:    w.Cond,
-			Base:    w.Base,
-			KeepTTL: w.KeepTTL,
+			Cond:     w.Cond,
+			Base:     w.Base,
+			KeepTTL:  w.KeepTTL,
+			Modifier: w.Modifier,
+			Expiry:   w.Expiry,
 			LinearEntry: protocol.LinearEntry{
 				CacheKey:   protocol.CacheKey{Cache: ns.Name, Key: w.Key},
 				OpID:       w.OpID,
@@ -301,6 +303,7 @@ func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*repli
 		}
 		v, err := l.Change(ctx, q)
 		w.SetResult(v.Version, err)
+		w.Count = replication.CountOf(v.Counter, s.Local.Clock.Elapsed())
 	})
 	replication.RecordStats(ns, s.Local.Clock.Elapsed()-start, writes)
 }
@@ -315,17 +318,16 @@ func (s *Engine) Count(ctx context.Context, ns *store.Namespace) (int, error) {
 	return s.start().Count(ctx, ns.Name)
 }
 
-// Scan returns the page of the cache's keys that starts at the given cursor. It
-// also returns the cursor of the next page, or the zero Cursor after the last
-// page.
+// Scan returns the page of the cache's keys that q selects. It also returns the
+// cursor of the next page, or the zero Cursor after the last page.
 func (s *Engine) Scan(
-	ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
+	ctx context.Context, ns *store.Namespace, q protocol.Scan,
 ) ([]read.ScanItem, protocol.Cursor, error) {
-	entries, next, err := s.start().Scan(ctx, ns.Name, from, limit, values)
+	entries, next, err := s.start().scan(ctx, protocol.LinearScan{Scan: q})
 	found := make([]read.ScanItem, len(entries))
 	for i := range entries {
 		found[i].Cursor = protocol.Cursor{Hash: ring.Hash(ns.Keyspace, entries[i].Key), Key: entries[i].Key}
-		if values {
+		if q.Values {
 			found[i].Entry = s.toCacheEntry(&entries[i])
 		}
 	}

@@ -11,7 +11,7 @@ import (
 // Approximate memory used by one operation record and by one failed attempt, in
 // bytes.
 const (
-	recordBytes  = 128
+	recordBytes  = 144
 	attemptBytes = 320
 )
 

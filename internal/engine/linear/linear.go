@@ -21,6 +21,7 @@ import (
 
 	"github.com/peercache/peercache/internal/engine/fence"
 	"github.com/peercache/peercache/internal/engine/group"
+	"github.com/peercache/peercache/internal/engine/turn"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
@@ -102,6 +103,7 @@ type Caches struct {
 	usage   sync.Map // maps cache names to *Usage
 	commits commitQueue
 
+	turns         turn.Table
 	abandoned     fence.Table
 	expiredValues sync.Map // maps operation IDs to values; see servePeerWrite
 

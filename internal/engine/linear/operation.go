@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
 )
@@ -64,11 +65,27 @@ func (o *operations) removeAttempt(op uint64) {
 	}
 }
 
+// An outcome is the result of a successful write.
+type outcome struct {
+	version version.Version
+	count   replication.Count // set if the written value is an integer
+}
+
+// outcome returns the result of the write that created e. It depends only on the entry,
+// so a replica can answer the retry of an increment after a failover.
+func (e *entry) outcome() outcome {
+	o := outcome{version: e.Stamp.Version}
+	if n, ok := protocol.ParseCounter(e.CodecID, e.Value); ok {
+		o.count = replication.Count{Value: n, Expires: e.expires}
+	}
+	return o
+}
+
 // An attempt is one execution of an operation on this member.
 type attempt struct {
 	epoch      uint64
 	done       chan struct{} // closed once the outcome is set
-	v          version.Version
+	v          outcome
 	err        error
 	finishedAt time.Duration
 }
@@ -97,7 +114,7 @@ func (sh *shard) beginAttempt(q *protocol.LinearWrite) *attempt {
 // operation. This alone does not prove that the operation took effect, because
 // the next primary may have continued without the entry.
 type opRecord struct {
-	v         version.Version
+	v         outcome
 	committed bool // whether the entry reached all write replicas
 	at        time.Duration
 }
@@ -170,7 +187,9 @@ func (sh *shard) addHistory(page *protocol.ShardPage, now time.Duration) {
 			sent.markForgotten(r.at)
 			break
 		}
-		page.OpRecords = append(page.OpRecords, protocol.OpRecord{OpID: op, Version: r.v, Committed: r.committed})
+		page.OpRecords = append(page.OpRecords, protocol.OpRecord{
+			OpID: op, Version: r.v.version, Committed: r.committed, Counter: r.v.count.ToWire(now),
+		})
 	}
 	if sent.forgottenAt != 0 {
 		page.ForgottenAge = max(now-sent.forgottenAt, 1)
@@ -182,7 +201,8 @@ func (sh *shard) addHistory(page *protocol.ShardPage, now time.Duration) {
 // be held.
 func (sh *shard) applyHistory(page *protocol.ShardPage, now time.Duration) {
 	for _, t := range page.OpRecords {
-		sh.recordOp(t.OpID, opRecord{v: t.Version, committed: t.Committed, at: now})
+		v := outcome{t.Version, replication.CountOf(t.Counter, now)}
+		sh.recordOp(t.OpID, opRecord{v: v, committed: t.Committed, at: now})
 	}
 	if age := page.ForgottenAge; age != 0 {
 		sh.markForgotten(now - age + maxDrift(age))

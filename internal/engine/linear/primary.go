@@ -44,7 +44,7 @@ func (l *Caches) serveWrite(ctx context.Context, q *protocol.LinearWrite) protoc
 	}
 	if t := sh.records[q.OpID]; t.committed {
 		sh.mu.Unlock()
-		return p.writeResponse(t.v, nil)
+		return l.writeResponse(p, t.v, nil)
 	}
 	a := sh.attempts[q.OpID]
 	if a == nil && !isRepeatable(q) && sh.mayHaveForgotten(q.Sent) {
@@ -62,7 +62,7 @@ func (l *Caches) serveWrite(ctx context.Context, q *protocol.LinearWrite) protoc
 		a = sh.beginAttempt(q)
 		if !l.Go(func(ctx context.Context) {
 			task.GrowStack()
-			v, err := l.execute(ctx, sh, shardID, q)
+			v, err := l.executeInTurn(ctx, sh, shardID, q)
 			l.finishAttempt(sh, q, a, v, err)
 		}) {
 			a.err = errNotPrimary
@@ -75,7 +75,7 @@ func (l *Caches) serveWrite(ctx context.Context, q *protocol.LinearWrite) protoc
 	select {
 	case <-a.done:
 		if a.epoch == q.Epoch {
-			return p.writeResponse(a.v, a.err)
+			return l.writeResponse(p, a.v, a.err)
 		}
 	case <-timer.C:
 	case <-ctx.Done():
@@ -108,7 +108,7 @@ func (l *Caches) redirect() protocol.Response {
 	return a
 }
 
-func (p *placement) writeResponse(v version.Version, err error) protocol.Response {
+func (l *Caches) writeResponse(p *placement, v outcome, err error) protocol.Response {
 	switch {
 	case errors.Is(err, errNotPrimary):
 		return protocol.Response{Kind: protocol.ResponseNotOwner, Epoch: p.epochNumber()}
@@ -116,16 +116,17 @@ func (p *placement) writeResponse(v version.Version, err error) protocol.Respons
 		return protocol.Response{Kind: protocol.ResponseFailed, Epoch: p.epochNumber(), Err: err}
 	default:
 		return protocol.Response{
-			Kind:  protocol.ResponseDone,
-			Epoch: p.epochNumber(),
-			Entry: protocol.LinearEntry{Stamp: protocol.LinearVersion{Version: v}},
+			Kind:    protocol.ResponseDone,
+			Epoch:   p.epochNumber(),
+			Entry:   protocol.LinearEntry{Stamp: protocol.LinearVersion{Version: v.version}},
+			Counter: v.count.ToWire(l.Clock.Elapsed()),
 		}
 	}
 }
 
 // finishAttempt records the outcome of an attempt and wakes the requests
 // waiting for it.
-func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v version.Version, err error) {
+func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v outcome, err error) {
 	if l.Ctx.Err() != nil && (errors.Is(err, context.Canceled) || errors.Is(err, protocol.ErrClosed)) {
 		// This node is shutting down, so the caller should retry at the next
 		// primary.
@@ -146,6 +147,20 @@ func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v
 	close(a.done)
 }
 
+// executeInTurn is like execute, but first waits for the turn of a read-modify-write.
+func (l *Caches) executeInTurn(
+	ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite,
+) (v outcome, err error) {
+	if !q.Cond && !q.DerivesValue() {
+		return l.execute(ctx, sh, shardID, q)
+	}
+	err = l.turns.Do(ctx, q.CacheKey, q.Turn, func() (err error) {
+		v, err = l.execute(ctx, sh, shardID, q)
+		return err
+	})
+	return v, err
+}
+
 // execute evaluates a write and replicates the resulting entry. The write runs
 // only in the epoch in which it was sent, which prevents it from being applied
 // twice in this race:
@@ -157,7 +172,7 @@ func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v
 //     original operation acquires the lock.
 func (l *Caches) execute(
 	ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite,
-) (v version.Version, err error) {
+) (v outcome, err error) {
 	l.trimHistory()
 	unlock, err := sh.lockKey(ctx, q.CacheKey)
 	if err != nil {
@@ -174,13 +189,14 @@ func (l *Caches) execute(
 		return t.v, nil
 	}
 	reject := func(cause error) error {
-		if q.Retry || errors.Is(cause, protocol.ErrConflict) && !sh.hasEntry(q.CacheKey) {
+		if q.Retry || errors.Is(cause, protocol.ErrConflict) && !sh.hasEntry(q.CacheKey) ||
+			q.Touch && sh.mayHaveEvicted(q.CacheKey) {
 			return cmp.Or(l.undo(ctx, sh, shardID, q, current), cause)
 		}
 		return cause
 	}
 	next, err := l.evaluate(q, current)
-	if errors.Is(err, protocol.ErrConflict) {
+	if errors.Is(err, protocol.ErrConflict) || err != nil && q.DerivesValue() {
 		return v, reject(err)
 	} else if err != nil {
 		l.finishLoad(sh, q, nil, err)
@@ -214,6 +230,9 @@ func (l *Caches) execute(
 		sh.mu.Unlock()
 		return v, reject(l.rejectFull(sh, q, next))
 	}
+	if q.Increment {
+		sh.maxVersionTime += protocol.MaxCombined // See version.Version.Before.
+	}
 	l.assignVersion(sh, next, current)
 	l.put(sh, next)
 	sh.mu.Unlock()
@@ -224,17 +243,17 @@ func (l *Caches) execute(
 // it back if a replica is full. The key lock must be held.
 func (l *Caches) commitOrUndo(
 	ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite, e, before *entry,
-) (version.Version, error) {
+) (outcome, error) {
 	err := l.replicate(ctx, sh, shardID, e)
 	if errors.Is(err, errReplicaFull) {
 		// Report ErrFull only if the rollback succeeded. Otherwise the next
 		// primary may still commit the entry.
 		if err = l.undo(ctx, sh, shardID, q, before); err == nil {
-			return version.Version{}, l.rejectFull(sh, q, e)
+			return outcome{}, l.rejectFull(sh, q, e)
 		}
 	}
 	l.finishLoad(sh, q, e, err)
-	return e.Stamp.Version, err
+	return e.outcome(), err
 }
 
 // rejectFull finishes an operation whose entry does not fit in memory. A write
@@ -289,7 +308,15 @@ func (l *Caches) evaluate(q *protocol.LinearWrite, current *entry) (*entry, erro
 	if q.KeepTTL && exists {
 		e.expires = current.expires
 	}
-	return e, nil
+	if !q.DerivesValue() {
+		return e, nil
+	}
+	var err error
+	if e.touched = q.Touch; exists {
+		e.CodecID, e.Value = current.CodecID, current.Value
+	}
+	e.CodecID, e.Value, err = q.Apply(exists, e.CodecID, e.Value)
+	return e, err
 }
 
 // committedEntry returns the key's committed entry, or nil if the key is absent

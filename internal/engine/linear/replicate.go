@@ -32,7 +32,7 @@ var (
 // [Caches.committedEntry] completes the write.
 func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry) error {
 	acked, backoff := make(map[uint64]bool), task.Backoff{Min: minBackoff, Max: maxBackoff}
-	for ctx.Err() == nil {
+	for first := true; ctx.Err() == nil; first = false {
 		changed := l.Group.Changed()
 		p := l.placement.Load()
 		if p == nil || p.epochNumber() != e.Stamp.Epoch || !p.isPrimary(l.Incarnation, shardID) {
@@ -51,7 +51,7 @@ func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry
 			}
 			continue // The placement has changed, so recompute the write replicas.
 		}
-		newAcks, full := l.sendToReplicas(ctx, p, missing, e)
+		newAcks, full := l.sendToReplicas(ctx, p, missing, e, first)
 		for _, m := range newAcks {
 			acked[m.Incarnation] = true
 		}
@@ -103,11 +103,14 @@ func (l *Caches) replicateRequest(p *placement, e *entry) protocol.ReplicateRequ
 
 // sendToReplicas sends e to the given members in parallel. It returns the
 // members that acknowledged it, and reports whether any member rejected it for
-// lack of memory.
+// lack of memory. The first attempt of a Touch omits the value.
 func (l *Caches) sendToReplicas(
-	ctx context.Context, p *placement, to []ring.Member, e *entry,
+	ctx context.Context, p *placement, to []ring.Member, e *entry, first bool,
 ) (acked []ring.Member, full bool) {
 	q := l.replicateRequest(p, e)
+	if first && e.touched && e.previous != nil {
+		q.Base, q.Entry.Value = e.previous.Stamp.Version, nil
+	}
 	body := q.Append(nil)
 	var mu sync.Mutex
 	sendTo := func(m ring.Member) {

@@ -77,6 +77,11 @@ func (l *Caches) sendWrite(
 	original := q
 	for range 2 {
 		now := l.Clock.Elapsed()
+		if q.Expiry != 0 {
+			if q.TTL = max(q.Expiry-now, 0); q.TTL == 0 {
+				q.Flags, q.Value = protocol.FlagTombstone, nil
+			}
+		}
 		q.Sent, q.Age = 0, 0
 		if first.sent {
 			q.Age = max(now-first.at+maxDrift(now-first.at), 1)

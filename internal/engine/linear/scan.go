@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -111,6 +112,9 @@ func (l *Caches) canActAsReplica(sh *shard, shardID int, epoch uint64) bool {
 // Clear, scan also invalidates the loads in flight. sh.mu must be held.
 func (sh *shard) scan(q *protocol.LinearScan, isPrimary bool, now time.Duration, visit func(*entry)) {
 	for n, e := range sh.entries {
+		if !strings.HasPrefix(n.Key, q.Prefix) {
+			continue
+		}
 		if !isPrimary && !e.evictable() {
 			continue
 		}

@@ -139,12 +139,18 @@ func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateReques
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	a.Epoch = sh.epochIn(q.Generation)
+	lacksValue := !q.Base.IsZero()
+	if old := sh.entries[e.CacheKey]; lacksValue && old != nil && old.Stamp.Version == q.Base {
+		e.Value, lacksValue = old.Value, false
+	}
 	switch {
 	case a.Epoch != q.Epoch:
 	case sh.since == 0:
 		// This member does not store the shard in this epoch, so it
 		// acknowledges the entry without storing it.
 	case sh.entries[e.CacheKey] == nil && sh.mayHaveRemoved(q.Horizon):
+		a.Stale = true
+	case lacksValue:
 		a.Stale = true
 	case !q.Final && !l.fits(e, sh.entries[e.CacheKey]):
 		a.Full = true

@@ -83,6 +83,7 @@ type entry struct {
 	// primary.
 	decidedHere bool
 	final       bool // whether the entry can no longer be rolled back
+	touched     bool // whether a pending entry has the value of previous
 }
 
 func (e *entry) pending() bool { return e.Flags&protocol.FlagPending != 0 }
@@ -119,14 +120,14 @@ func (sh *shard) epochIn(generation uint64) uint64 {
 // discards an evictable e if a newer version of the key may have been evicted,
 // as if e had been evicted too. sh.mu must be held.
 func (l *Caches) put(sh *shard, e *entry) {
-	sh.recordOp(e.OpID, opRecord{v: e.Stamp.Version, committed: !e.pending(), at: e.storedAt})
+	sh.recordOp(e.OpID, opRecord{v: e.outcome(), committed: !e.pending(), at: e.storedAt})
 	old := sh.entries[e.CacheKey]
 	if old != nil && e.Stamp.Compare(old.Stamp) <= 0 ||
 		old == nil && e.evictable() && e.Stamp.Compare(sh.evictedWatermark) <= 0 {
 		return
 	}
 	if old != nil && old.pending() && e.impliesCommitOf(old) {
-		sh.recordOp(old.OpID, opRecord{v: old.Stamp.Version, committed: true, at: e.storedAt})
+		sh.recordOp(old.OpID, opRecord{v: old.outcome(), committed: true, at: e.storedAt})
 	}
 	if sh.entries == nil {
 		sh.entries = make(map[protocol.CacheKey]*entry)
@@ -190,6 +191,13 @@ func (sh *shard) hasEntry(n protocol.CacheKey) bool {
 	return sh.entries[n] != nil
 }
 
+// mayHaveEvicted reports whether replicas may store a value that this member lacks.
+func (sh *shard) mayHaveEvicted(n protocol.CacheKey) bool {
+	sh.mu.RLock()
+	defer sh.mu.RUnlock()
+	return sh.incomplete && sh.entries[n] == nil
+}
+
 // evict removes an entry that other replicas may still store. sh.mu must be
 // held.
 func (l *Caches) evict(sh *shard, e *entry) {
@@ -224,7 +232,7 @@ func (l *Caches) markCommitted(sh *shard, n protocol.CacheKey, s protocol.Linear
 	committed.Flags &^= protocol.FlagPending
 	committed.previous, committed.decidedHere = nil, false
 	l.replace(sh, e, &committed)
-	sh.recordOp(e.OpID, opRecord{v: s.Version, committed: true, at: e.storedAt})
+	sh.recordOp(e.OpID, opRecord{v: e.outcome(), committed: true, at: e.storedAt})
 }
 
 // A keyLock serializes the writes to one key on its primary.

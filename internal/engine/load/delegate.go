@@ -17,10 +17,10 @@ import (
 // cancelled or the peer has died. The primary therefore delegates the load to
 // the next waiting peer as well. The first result to arrive wins.
 
-// delegate asks the requester to run loads that w has claimed.
-func (w *waiter) delegate(claimed []*joined) {
+// delegate asks the requester to run loads that w has taken.
+func (w *waiter) delegate(taken []*joined) {
 	var unprepared []*flight
-	for _, f := range claimed {
+	for _, f := range taken {
 		if w.phaseOf(f.flight) == preparing {
 			unprepared = append(unprepared, f.flight)
 		}
@@ -31,7 +31,7 @@ func (w *waiter) delegate(claimed []*joined) {
 
 	var loads []protocol.Delegation
 	w.mu.Lock()
-	for _, f := range claimed {
+	for _, f := range taken {
 		// A flight may have ended, for example because another owner has the value.
 		if f.phase, f.delegate = delegated, w.req.Delegate; !hasEnded(f.flight) && w.ctx.Err() == nil {
 			f.heardAt = w.local.Clock.Elapsed()
@@ -60,7 +60,7 @@ func (w *waiter) redelegateLocked(f *flight) bool {
 	return true
 }
 
-// releaseDelegations lets other waiters claim the loads that are still delegated
+// releaseDelegations lets other waiters take the loads that are still delegated
 // to this request. It releases them all at once, so that they remain one batch.
 func (w *waiter) releaseDelegations() {
 	if w.req.Delegate == nil {
@@ -86,33 +86,44 @@ func (l *Loader) isDelegateAliveLocked(f *flight) bool {
 }
 
 // HandleReport processes the report of the peer with the given incarnation on the
-// loads that were delegated to it. It returns the running flights that have
-// ended, which the peer should cancel.
-func (l *Loader) HandleReport(ns *store.Namespace, from uint64, report *protocol.DelegateReport) (ended []uint64) {
+// loads that were delegated to it.
+func (l *Loader) HandleReport(
+	ns *store.Namespace, from uint64, report *protocol.DelegateReport,
+) (reply protocol.DelegateReply) {
 	var flights []*flight
 	var outcomes []protocol.Loaded
 	l.mu.Lock()
 	for _, id := range report.Running {
 		if f := l.byID[id]; f != nil {
-			f.heardAt = l.local.Clock.Elapsed()
+			if f.heardAt = l.local.Clock.Elapsed(); f.claim != nil {
+				f.claim.missed = 0
+			}
 			l.renewDelegationLocked(f)
 		} else {
-			ended = append(ended, id)
+			reply.Ended = append(reply.Ended, id)
 		}
 	}
 	for _, id := range report.Dropped {
-		if f := l.byID[id]; f != nil && f.delegate != nil && f.delegate.Member == from {
+		if f := l.byID[id]; f != nil && f.claim != nil {
+			l.endLocked(f, Result{Err: errShed})
+		} else if f != nil && f.delegate != nil && f.delegate.Member == from {
 			f.releaseLocked()
 		}
 	}
 	for _, r := range report.Results {
-		if f := l.byID[r.Flight]; f != nil && f.flightKey == (flightKey{cacheKey{ns, r.Key}, false}) {
+		if f := l.byID[r.Flight]; f != nil && f.cacheKey == (cacheKey{ns, r.Key}) && (!f.local || f.claim != nil) {
 			flights, outcomes = append(flights, f), append(outcomes, r.Loaded)
 		}
 	}
 	l.mu.Unlock()
 	l.finish(ns, flights, outcomes)
-	return ended
+	for _, f := range flights {
+		if e := f.result.Entry; f.claimant != nil && f.result.Err == nil {
+			e.Value = nil
+			reply.Fills = append(reply.Fills, protocol.ClaimedFill{Flight: f.id, Entry: e})
+		}
+	}
+	return reply
 }
 
 // renewDelegationLocked restarts the timer that abandons f after
@@ -153,7 +164,7 @@ func (l *Loader) AwaitForPeer(
 	waiting()
 	poll := time.NewTicker(l.local.Timeouts.SilenceTimeout)
 	defer poll.Stop()
-	for len(f.unclaimed) == 0 {
+	for len(f.token) == 0 {
 		select {
 		case <-f.ctx.Done():
 			return f.result, f.result.Err == nil

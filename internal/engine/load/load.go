@@ -15,7 +15,8 @@
 //
 // A refresh is a flight for a key that still has a value, and may have no waiter
 // at all (refresh.go). After a load has failed, the key's primary backs off
-// (failures.go). A loader may read other keys (nested.go).
+// (failures.go). A loader may read other keys (nested.go). A load may also run on
+// a peer (delegate.go), or in a caller that brings its own loader (claim.go).
 //
 // All loads take the same code path, which treats a single key as a batch of
 // one. Loader.run prepares the flights, and Loader.call calls the loader.
@@ -68,7 +69,7 @@ var (
 	// errInvalidated makes a request start over with a new flight.
 	errInvalidated = errors.New("peercache: load invalidated by a write")
 	// errShed makes a request start over because the load that it has joined was
-	// dropped before the loader was called.
+	// dropped without a result.
 	errShed      = errors.New("peercache: shared load was dropped")
 	errAbandoned = errors.New("peercache: load abandoned by its callers")
 
@@ -113,6 +114,10 @@ type Fill struct {
 
 // A Loader runs the loads of one node. It is safe for concurrent use.
 type Loader struct {
+	// KeepValues gives a loader the context values of a local caller, as in
+	// golang/groupcache. It must be set before the first load.
+	KeepValues bool
+
 	local   *local.Member
 	store   *store.Store
 	cluster Cluster
@@ -180,7 +185,8 @@ type Request struct {
 	// loader. If this process has no loader for the cache, the load is
 	// delegated to that peer.
 	Delegate *Delegate
-	// Policy is the policy of the read. It applies only in Owner mode.
+	// Policy is the policy of the read. Except for its Claim, it applies only in
+	// Owner mode.
 	Policy protocol.ReadPolicy
 }
 
@@ -241,12 +247,14 @@ type flight struct {
 	asOf uint64
 	// batch is set if the key may share a loader call with other keys.
 	batch *batch
+	// claimant is the request that has created the flight in order to claim it, or nil.
+	claimant *waiter
 	// notBefore is the end of the backoff that the load must wait for, or 0.
 	notBefore time.Duration
 
-	// unclaimed holds a token while the load is neither running nor delegated.
+	// token holds a value while the load is neither running nor delegated.
 	// The waiter that receives the token must start or delegate the load.
-	unclaimed chan struct{}
+	token chan struct{}
 	// queued is closed if the flight has to wait for a MaxLoads slot.
 	queued chan struct{}
 	// ctx is cancelled when the flight ends. After that, result is read-only.
@@ -273,6 +281,7 @@ type flight struct {
 	promote    context.CancelFunc // if not nil, takes the flight out of the queue of refreshes
 	slot       *task.Slot         // MaxLoads slot, set if the flight was queued
 	delegate   *Delegate          // peer that the load is delegated to, or nil
+	claim      *claim             // set once the claim has been granted
 	heardAt    time.Duration      // when a peer was last asked to load or sent a keepalive, or 0
 	expiry     *time.Timer        // ends a delegated flight that has no waiters
 }
@@ -307,13 +316,16 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 	}
 	for restarts := 0; len(pending) > 0; restarts++ {
 		// All attempts share one LoadTimeout.
-		if limit := ns.LoadTimeout(); restarts == 1 && limit > 0 {
+		if limit := ns.LoadTimeout(); restarts == 1 && limit > 0 && req.Policy.Claim == nil {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithDeadline(ctx, start.Add(limit))
 			defer cancel()
 		}
 		w := &waiter{Loader: l, ctx: ctx, ns: ns, req: req, began: start}
-		if req.Batch && len(pending) > 1 {
+		if req.Policy.ClaimMode() == protocol.ClaimOnly {
+			w.batch = newBatch()
+			w.batch.markNested() // This node cannot see the reads of the caller's loader.
+		} else if req.Batch && len(pending) > 1 {
 			w.batch = newBatch()
 		}
 		for _, k := range pending {
@@ -381,9 +393,8 @@ type Pending struct {
 	flight *flight
 }
 
-// Begin starts loading keys with as few loader calls as possible. The loader's
-// context carries the values of ctx. The caller must call Wait on each returned
-// Pending.
+// Begin starts loading keys with as few loader calls as possible. The caller must
+// call Wait on each returned Pending.
 func (l *Loader) Begin(ctx context.Context, ns *store.Namespace, keys ...string) []Pending {
 	return l.BeginFor(ctx, ns, protocol.WantFresh, keys...)
 }
@@ -396,7 +407,7 @@ func (l *Loader) BeginFor(ctx context.Context, ns *store.Namespace, intent proto
 	for i, key := range keys {
 		flights[i] = l.newFlightLocked(flightKey{cacheKey{ns, key}, true}, private, intent)
 		flights[i].detached, flights[i].unattended = true, intent == protocol.RefreshIfDue
-		<-flights[i].unclaimed
+		<-flights[i].token
 		l.addWaiterLocked(ctx, flights[i], intent)
 		pending[i] = Pending{l, flights[i]}
 	}
@@ -459,11 +470,11 @@ func (l *Loader) newFlightLocked(key flightKey, mode Mode, intent protocol.Inten
 		mode:      mode,
 		intent:    intent,
 		created:   time.Now(),
-		unclaimed: make(chan struct{}, 1),
+		token:     make(chan struct{}, 1),
 		queued:    make(chan struct{}),
 	}
 	f.ctx, f.cancel = context.WithCancel(context.Background())
-	f.unclaimed <- struct{}{}
+	f.token <- struct{}{}
 	l.byID[f.id] = f
 	return f
 }
@@ -511,7 +522,7 @@ func (l *Loader) leave(f *flight) {
 	case f.phase == running && f.detached && !f.invalid:
 	case f.phase == delegated && !f.invalid:
 		l.renewDelegationLocked(f)
-	case f.unattended && len(f.unclaimed) == 0 && !f.invalid:
+	case f.unattended && len(f.token) == 0 && !f.invalid:
 	default:
 		l.endLocked(f, Result{Err: errAbandoned})
 	}
@@ -533,6 +544,9 @@ func (l *Loader) endLocked(f *flight, r Result) {
 	delete(l.byID, f.id)
 	if f.expiry != nil {
 		f.expiry.Stop()
+	}
+	if f.claim != nil {
+		f.claim.timer.Stop()
 	}
 	f.result = r
 	f.cancel()

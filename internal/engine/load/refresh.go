@@ -123,7 +123,7 @@ func (s *splitter) bisect(flights []*flight) {
 // try calls the loader once, and returns the flights whose keys have failed. It
 // ends the other flights.
 func (s *splitter) try(flights []*flight) (failed []*flight) {
-	ctx, cancel := loadContext(s.caller, s.reg)
+	ctx, cancel := s.loadContext(s.caller, s.reg)
 	defer cancel()
 	called, outcomes := s.call(ctx, s.reg, s.ns, flights, true)
 	var loaded []*flight

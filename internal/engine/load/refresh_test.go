@@ -102,7 +102,9 @@ func TestModifiedValueKeepsLagLimit(t *testing.T) {
 		time.Sleep(200 * time.Millisecond)
 		_, err := cache.GetMany(ctx, keys)
 		require.NoError(t, err)
-		require.NoError(t, cache.Update(ctx, "updated", func(v string, _ bool) (string, error) { return v + "!", nil }))
+		require.NoError(t, clustertest.Err(cache.Update(ctx, "updated", func(v string, _ bool) (string, error) {
+			return v + "!", nil
+		})))
 		require.NoError(t, cache.Touch(ctx, "touched", time.Hour))
 		for _, key := range []string{"refreshed", "refreshed", "unchanged", "unchanged"} {
 			_, err = cache.Refresh(ctx, key)

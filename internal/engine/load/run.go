@@ -24,9 +24,7 @@ import (
 // cancelled query, which costs more than letting a short query finish.
 const cancelGrace = 500 * time.Millisecond
 
-// start runs the given loads, which the caller has claimed, in the background.
-// The loader's context inherits the values of the caller's context, but not its
-// deadline or cancellation.
+// start runs the given loads, which the caller has taken, in the background.
 func (l *Loader) start(
 	caller context.Context,
 	reg *store.Registration,
@@ -81,7 +79,7 @@ func (l *Loader) startAt(
 		if isBackground(flights[0]) {
 			defer l.admitRefresh(reg, flights).Release()
 		}
-		ctx, cancel := loadContext(caller, reg)
+		ctx, cancel := l.loadContext(caller, reg)
 		defer cancel()
 		l.run(ctx, reg, ns, flights, batch)
 	})
@@ -90,10 +88,30 @@ func (l *Loader) startAt(
 	}
 }
 
-// loadContext returns a context with the values of caller, which ends after
-// LoadTimeout or when the cache is closed.
-func loadContext(caller context.Context, reg *store.Registration) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), reg.Timeout)
+type keepValuesKey struct{}
+
+// KeepingValues returns a context for peercache.Start that sets Loader.KeepValues.
+func KeepingValues(ctx context.Context) context.Context {
+	return context.WithValue(ctx, keepValuesKey{}, true)
+}
+
+// KeepsValues reports whether ctx comes from KeepingValues.
+func KeepsValues(ctx context.Context) bool { return ctx.Value(keepValuesKey{}) != nil }
+
+// loadContext returns a context that ends after LoadTimeout or when the cache is
+// closed. Apart from profiler labels, it has only the values of caller that a
+// request to a peer would carry, so a loader behaves the same on every member.
+func (l *Loader) loadContext(caller context.Context, reg *store.Registration) (context.Context, context.CancelFunc) {
+	values := context.WithoutCancel(caller)
+	if !l.KeepValues {
+		values = peer.WithChain(context.Background(), peer.ChainFromContext(caller))
+		values = l.local.ExtractTrace(values, l.local.InjectTrace(caller))
+		pprof.ForLabels(caller, func(name, value string) bool {
+			values = pprof.WithLabels(values, pprof.Labels(name, value))
+			return true
+		})
+	}
+	ctx, cancel := context.WithTimeout(values, reg.Timeout)
 	stop := context.AfterFunc(reg.Ctx, cancel)
 	return ctx, func() {
 		stop()
@@ -252,8 +270,8 @@ func (l *Loader) call(
 ) ([]*flight, []protocol.Loaded) {
 	needed, cancel := whileNeeded(ctx, flights...)
 	defer cancel()
-	slot, err := l.acquire(needed, reg, ns, flights)
-	if err != nil {
+	slot := task.NewSlot(needed, reg.LoadSlots, l.slots)
+	if err := l.acquire(slot, ns, flights); err != nil {
 		ns.Count.LoadErrors.Add(int64(len(flights)))
 		l.fail(reg, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
 		return nil, nil
@@ -295,7 +313,7 @@ func (l *Loader) call(
 	outcome, ok := task.Await(ctx, task.Call(l.local.Callbacks, name, func() []protocol.Loaded {
 		defer returned()
 		defer slot.Release()
-		return l.invoke(peer.WithLoad(ctx, yield, ns.Keyspace, keys...), reg, ns, keys, batch)
+		return l.invoke(peer.WithLoad(ctx, yield, ns.Keyspace, keys...), reg, ns, keys, registeredLoader(reg, batch))
 	}, func(p *task.PanicError) { l.LogPanic(ns, keys[0], p) }), task.ReturnGrace)
 	switch {
 	case !ok:
@@ -307,20 +325,40 @@ func (l *Loader) call(
 		outcome.V = failures(len(keys), outcome.Panicked)
 	}
 	for i := range outcome.V {
-		switch loaded := &outcome.V[i]; {
-		case loaded.Err != nil:
-			ns.Count.LoadErrors.Add(1)
-			if ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
-				loaded.Err = fmt.Errorf("load timed out after queuing at the MaxLoads limit: %w", loaded.Err)
-			}
-			loaded.Err, loaded.ErrorBackoff = l.orClosed(reg, l.loadError(loaded.Err)), reg.ErrorBackoff
-		case loaded.Absent:
-			ns.Count.LoadsAbsent.Add(1)
-		default:
-			ns.Count.LoadsOK.Add(1)
+		loaded := &outcome.V[i]
+		if loaded.Err != nil && ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
+			loaded.Err = fmt.Errorf("load timed out after queuing at the MaxLoads limit: %w", loaded.Err)
 		}
+		l.countOutcome(reg, ns, loaded)
 	}
 	return flights, outcome.V
+}
+
+// countOutcome counts a result of the loader, and wraps its error in a LoadError.
+func (l *Loader) countOutcome(reg *store.Registration, ns *store.Namespace, loaded *protocol.Loaded) {
+	switch {
+	case loaded.Err != nil:
+		ns.Count.LoadErrors.Add(1)
+		loaded.Err, loaded.ErrorBackoff = l.orClosed(reg, l.loadError(loaded.Err)), reg.ErrorBackoff
+	case loaded.Absent:
+		ns.Count.LoadsAbsent.Add(1)
+	default:
+		ns.Count.LoadsOK.Add(1)
+	}
+}
+
+// registeredLoader returns the cache's Load function, or LoadMany if batch is set.
+func registeredLoader(reg *store.Registration, batch bool) Func {
+	return func(ctx context.Context, keys []string) (outcomes []protocol.Loaded) {
+		if !batch {
+			return []protocol.Loaded{reg.Load(ctx, keys[0])}
+		}
+		byKey := reg.LoadMany(ctx, keys)
+		for _, key := range keys {
+			outcomes = append(outcomes, byKey[key])
+		}
+		return outcomes
+	}
 }
 
 // withCancelGrace returns a child of ctx that is cancelled cancelGrace after all
@@ -359,14 +397,11 @@ func (l *Loader) countRefresh(f *flight, err error) {
 	}
 }
 
-// acquire blocks until MaxLoads allows another loader call. The returned slot
-// is nil if there is no limit.
-func (l *Loader) acquire(
-	ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight,
-) (*task.Slot, error) {
-	slot := task.NewSlot(ctx, reg.LoadSlots, l.slots)
+// acquire blocks until MaxLoads allows another loader call. slot is nil if there is no
+// limit.
+func (l *Loader) acquire(slot *task.Slot, ns *store.Namespace, flights []*flight) error {
 	if slot.TryAcquire() {
-		return slot, nil
+		return nil
 	}
 	ns.Count.LoadsQueued.Add(1)
 	ns.Count.LoadsWaiting.Add(1)
@@ -383,7 +418,7 @@ func (l *Loader) acquire(
 	for _, f := range flights {
 		l.calls.preempt(f.cacheKey)
 	}
-	return slot, slot.Acquire()
+	return slot.Acquire()
 }
 
 // advance moves the flights that have not ended to the given phase and returns
@@ -401,7 +436,7 @@ func (l *Loader) advance(flights []*flight, to phase) []*flight {
 // invoke calls the user's loader, adding metrics, a trace span and profiler
 // labels.
 func (l *Loader) invoke(
-	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool,
+	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, loader Func,
 ) (outcomes []protocol.Loaded) {
 	if !reg.Loads.Enter() {
 		return failures(len(keys), ErrNoLoader)
@@ -432,14 +467,7 @@ func (l *Loader) invoke(
 		}
 	}()
 	pprof.Do(ctx, pprof.Labels("cache", ns.Name, "op", "load"), func(ctx context.Context) {
-		if !batch {
-			outcomes = []protocol.Loaded{reg.Load(ctx, keys[0])}
-			return
-		}
-		byKey := reg.LoadMany(ctx, keys)
-		for _, key := range keys {
-			outcomes = append(outcomes, byKey[key])
-		}
+		outcomes = loader(ctx, keys)
 	})
 	for i := range outcomes {
 		reads.apply(&outcomes[i], l.local.Clock.Elapsed())

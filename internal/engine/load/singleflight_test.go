@@ -207,7 +207,7 @@ func TestLoaderPanicsOrCallsGoexit(t *testing.T) {
 	}
 }
 
-func TestLoadContextHasValuesOfFirstCaller(t *testing.T) {
+func TestLoadContextHasDeadlineButNoValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		type contextKey struct{}
 		var seen atomic.Value
@@ -225,7 +225,7 @@ func TestLoadContextHasValuesOfFirstCaller(t *testing.T) {
 		ctx := context.WithValue(t.Context(), contextKey{}, "first")
 		_, err := all[0].Get(ctx, clustertest.KeyOf(c, 0))
 		require.NoError(t, err)
-		require.Equal(t, "first", seen.Load())
+		require.Nil(t, seen.Load())
 	})
 }
 

@@ -30,8 +30,8 @@ type waiter struct {
 // A joined is a flight from the point of view of one waiter.
 type joined struct {
 	*flight
-	index   int  // position of the key in the request
-	claimed bool // whether this waiter has started or delegated the load
+	index int  // position of the key in the request
+	taken bool // whether this waiter has started or delegated the load
 }
 
 // join returns the flight for key, creating it if necessary. The caller becomes
@@ -44,8 +44,18 @@ func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error)
 	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
 		return nil, nil
 	}
+	mode := req.Policy.ClaimMode()
+	if mode != protocol.NoClaim && ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	f := l.flights[k]
+	if mode != protocol.NoClaim && (f == nil || w.holdsLocked(f)) {
+		// No background load retries after a failure, so this caller must, even if it
+		// has a fallback.
+		intent = protocol.WantFresh
+	}
 	var notBefore time.Duration
 	if req.Mode.backsOff() {
 		var err error
@@ -53,8 +63,11 @@ func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error)
 			return nil, err
 		}
 	}
-	f := l.flights[k]
-	if f == nil || f == avoid || intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) {
+	if f == nil || f == avoid || intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) ||
+		w.mustOverlapLocked(f) {
+		if mode == protocol.WaitOnly {
+			return nil, protocol.ErrUnclaimed
+		}
 		// A Refresh needs a loader call that starts after the request. If two loads
 		// overlap, the store keeps the value of the one that started last.
 		superseded := f
@@ -62,6 +75,10 @@ func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error)
 		f.notBefore, f.superseded, l.flights[k] = notBefore, superseded, f
 		if f.overlaps() < MaxOverlappingBatches {
 			f.batch = w.batch
+		}
+		if mode != protocol.NoClaim {
+			f.claimant, f.batch = w, w.batch
+			f.takeToken()
 		}
 		// Publish the number of flights before reading the store. A concurrent
 		// write is then either already visible in the store, or it finds a non-zero
@@ -80,7 +97,7 @@ func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error)
 	// pointless in Fresh mode, where no later request could use the value.
 	f.detached = f.detached || req.Mode != Fresh
 	f.unattended = f.unattended || intent == protocol.RefreshIfDue
-	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
+	f.replacesValue = f.replacesValue || intent.IsRefresh() || req.Policy.Intent == protocol.HaveFallback
 	l.addWaiterLocked(ctx, f, intent)
 	return f, nil
 }
@@ -88,7 +105,11 @@ func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error)
 // await starts or delegates the loads that are not in progress. It then waits for
 // each flight and leaves it.
 func (w *waiter) await() []Result {
-	w.claim(nil)
+	if w.req.Policy.Claim != nil {
+		w.grant()
+	} else {
+		w.take(nil)
+	}
 	defer w.releaseDelegations()
 
 	shed := context.Background()
@@ -100,7 +121,9 @@ func (w *waiter) await() []Result {
 	results := make([]Result, len(w.flights))
 	for ; w.next < len(w.flights); w.next++ {
 		f, r := &w.flights[w.next], &results[w.next]
+		r.Err = w.claimAnswer(f.flight)
 		switch limit := w.req.Policy.StaleTimeout; {
+		case r.Err != nil:
 		case w.req.Policy.Intent == protocol.RefreshIfDue && w.runsWithoutWaiter(f):
 		case limit > 0:
 			bounded, cancel := context.WithDeadline(w.ctx, f.created.Add(limit))
@@ -122,20 +145,20 @@ func (w *waiter) runsWithoutWaiter(f *joined) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if f.phase == delegated {
-		return !f.claimed && w.isDelegateAliveLocked(f.flight)
+		return !f.taken && w.isDelegateAliveLocked(f.flight)
 	}
-	return len(f.unclaimed) == 0
+	return len(f.token) == 0
 }
 
-// claim starts or delegates all remaining loads that no other waiter has claimed.
+// take starts or delegates all remaining loads that no other waiter has taken.
 // held is a flight whose token the caller has received, or nil in the first call.
-// claim returns false if neither this process nor the requester has a loader.
-func (w *waiter) claim(held *joined) bool {
+// take returns false if neither this process nor the requester has a loader.
+func (w *waiter) take(held *joined) bool {
 	reg := w.ns.Loader()
 	if reg == nil && w.req.Delegate == nil {
 		return false
 	}
-	var claimed []*joined
+	var taken []*joined
 	w.mu.Lock()
 	for i := w.next; i < len(w.flights); i++ {
 		f := &w.flights[i]
@@ -144,16 +167,16 @@ func (w *waiter) claim(held *joined) bool {
 			continue
 		}
 		if f == held || f.takeToken() || reg == nil && held == nil && w.redelegateLocked(f.flight) {
-			f.claimed, claimed = true, append(claimed, f)
+			f.taken, taken = true, append(taken, f)
 		}
 	}
 	w.mu.Unlock()
 	if reg == nil {
-		w.delegate(claimed)
+		w.delegate(taken)
 		return true
 	}
 	var together []*flight
-	for _, f := range claimed {
+	for _, f := range taken {
 		if f.batch != nil {
 			together = append(together, f.flight)
 		} else {
@@ -166,14 +189,14 @@ func (w *waiter) claim(held *joined) bool {
 
 func (f *flight) returnToken() {
 	select {
-	case f.unclaimed <- struct{}{}:
+	case f.token <- struct{}{}:
 	default:
 	}
 }
 
 func (f *flight) takeToken() bool {
 	select {
-	case <-f.unclaimed:
+	case <-f.token:
 		return true
 	default:
 		return false
@@ -232,20 +255,22 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 			nested, deadlocked = nil, time.After(limit-time.Since(f.created))
 		case <-deadlocked:
 			return Result{blockedBy: f.flight}
-		case <-f.unclaimed:
-			if !w.claim(f) {
+		case <-f.token:
+			if w.req.Policy.Claim != nil {
+				w.end(f.flight, Result{Err: errShed}) // A claim needs a new flight.
+			} else if !w.take(f) {
 				f.returnToken()
 				return Result{Err: ErrNoLoader}
 			}
 		}
 	}
 	switch {
-	case f.claimed:
+	case f.taken:
 	case w.phaseOf(f.flight) == delegated && errors.Is(f.result.Err, protocol.ErrLoadQueued):
 		// Another peer shed the load because of its own queue and deadline.
 		// This request starts over, so that its own peer can run the load.
 		return Result{Err: errShed}
-	case f.mode == Owner && f.result.Err != errInvalidated:
+	case f.mode == Owner && f.result.Err != errInvalidated && f.result.Err != errShed:
 		f.ns.Count.Coalesced.Add(1)
 	}
 	return f.result

@@ -39,7 +39,7 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 			rd.refresher.add(ns, keys[i])
 		}
 	}
-	if len(stale) == 0 {
+	if len(stale) == 0 || o.OwnLoader {
 		return results
 	}
 	waitCtx, cancel := withStaleTimeout(ctx, ns, &o, now-start)
@@ -216,7 +216,7 @@ func (rd *Reader) findEach(
 		for _, i := range indexes {
 			spent = max(spent, results[i].Spent)
 		}
-		if within = max(ns.LoadTimeout()-spent, 0) / 2; !o.missing && !o.policy.Intent.IsRefresh() {
+		if within = max(loadLimit(ns, o.policy)-spent, 0) / 2; !o.missing && !o.policy.Intent.IsRefresh() {
 			within = load.WithinDeadline(ctx, within)
 		}
 	}
@@ -251,7 +251,7 @@ func (rd *Reader) findManyAsPrimary(
 	results []Result,
 ) {
 	reg := ns.Loader()
-	if !mayLoad || reg == nil || reg.LoadMany == nil {
+	if !mayLoad || policy.Claim == nil && (reg == nil || reg.LoadMany == nil) {
 		rd.findEach(ctx, ns, keys, indexes, Options{Load: mayLoad, policy: policy, missing: true}, results)
 		return
 	}
@@ -326,11 +326,11 @@ func (rd *Reader) fetchBatchOnce(
 		get.DelegateTimeout = reg.Timeout
 	}
 	body := get.Append(make([]byte, 0, size+len(ns.Name)+16))
-	ns.Count.PeerLoads.Add(int64(len(indexes)))
+	ns.Count.PeerGets.Add(int64(len(indexes)))
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(rd.lifetimeCtx(ns, load), cancel)()
-	timer := loadTimer{limit: ns.LoadTimeout()}
+	timer := loadTimer{limit: loadLimit(ns, b.policy)}
 	defer timer.stop()
 	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{
 		Op:    "get",
@@ -486,8 +486,8 @@ func (rd *Reader) ServeGetMany(
 	}
 	arena := rd.NewArena()
 	q.body = arena.takeBuffer()
-	delegates := load && !ns.CanLoad() && get.DelegateTimeout > 0
-	if err := rd.lookupBatch(ns, &q, !load || ns.CanLoad() || delegates, &budget); err != nil {
+	delegates := load && !canLoad(ns, q.policy) && get.DelegateTimeout > 0
+	if err := rd.lookupBatch(ns, &q, !load || canLoad(ns, q.policy) || delegates, &budget); err != nil {
 		arena.Release()
 		return peer.ErrorReply(err)
 	}

@@ -48,6 +48,13 @@ type fetchKey struct {
 	flightKey
 	load   bool
 	intent protocol.Intent
+	mode   protocol.ClaimMode
+	// nested is set for the reads of loaders. They must not queue behind a request that
+	// waits for their own batch.
+	nested bool
+	// tagDeletedAt keeps a claim from queuing behind a request that waits for a load from
+	// before a DeleteTag.
+	tagDeletedAt uint64
 }
 
 // A sharedFetch is a request shared by the callers that arrived while the

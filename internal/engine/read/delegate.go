@@ -138,9 +138,9 @@ func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, load
 		case <-keepalive.C:
 			report := &protocol.DelegateReport{Cache: q.ns.Name, Running: slices.Collect(maps.Keys(running))}
 			waits.Go(func() {
-				unneeded, _ := rd.peers.CallDelegated(ctx, q.owner, report)
+				reply, _ := rd.report(ctx, q.owner, report)
 				for _, d := range loads {
-					if slices.Contains(unneeded, d.flight) {
+					if slices.Contains(reply.Ended, d.flight) {
 						d.pending.Cancel()
 					}
 				}
@@ -153,7 +153,7 @@ func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, load
 			for _, d := range ready {
 				delete(running, d.flight)
 			}
-			rd.deliverAll(ctx, q, ready)
+			rd.deliverEnded(ctx, q, ready)
 		}
 	}
 }
@@ -167,36 +167,63 @@ func (q *delegatedRequest) wasDropped(d *delegation) bool {
 		errors.Is(err, protocol.ErrLoadQueued) && q.ctx.Err() != nil
 }
 
-// deliverAll reports loads that have ended. A large value gets a report to itself.
-func (rd *Reader) deliverAll(ctx context.Context, q *delegatedRequest, ended []*delegation) {
-	report, size := protocol.DelegateReport{Cache: q.ns.Name}, 0
+// deliverEnded reports loads that have ended.
+func (rd *Reader) deliverEnded(ctx context.Context, q *delegatedRequest, ended []*delegation) {
+	report := protocol.DelegateReport{Cache: q.ns.Name}
 	for _, d := range ended {
 		if q.wasDropped(d) {
 			rd.delegations.remove(d)
 			report.Dropped = append(report.Dropped, d.flight)
 			continue
 		}
-		more := len(d.key) + len(d.outcome.Value) + (&Result{Err: d.outcome.Err}).encodedSize()
-		if size += more; size > maxReportBytes && len(report.Results) > 0 {
-			rd.deliver(ctx, q.owner, &report)
-			report, size = protocol.DelegateReport{Cache: q.ns.Name}, more
-		}
 		result := protocol.DelegatedResult{Key: d.key, Flight: d.flight, Loaded: d.outcome}
 		report.Results = append(report.Results, result)
 	}
-	rd.deliver(ctx, q.owner, &report)
+	rd.deliverAll(ctx, q.owner, report)
+}
+
+// deliverAll is like deliver, but splits a large report.
+func (rd *Reader) deliverAll(
+	ctx context.Context, owner ring.Member, all protocol.DelegateReport,
+) (fills []protocol.ClaimedFill) {
+	report, size := protocol.DelegateReport{Cache: all.Cache, Dropped: all.Dropped}, 0
+	for _, r := range all.Results {
+		more := len(r.Key) + len(r.Loaded.Value) + (&Result{Err: r.Loaded.Err}).encodedSize()
+		if size += more; size > maxReportBytes && len(report.Results) > 0 {
+			fills = append(fills, rd.deliver(ctx, owner, &report)...)
+			report, size = protocol.DelegateReport{Cache: all.Cache}, more
+		}
+		report.Results = append(report.Results, r)
+	}
+	return append(fills, rd.deliver(ctx, owner, &report)...)
+}
+
+// report makes one attempt to send a report to owner, which may be this node.
+func (rd *Reader) report(
+	ctx context.Context, owner ring.Member, report *protocol.DelegateReport,
+) (protocol.DelegateReply, error) {
+	if owner.Incarnation != rd.local.Incarnation {
+		return rd.peers.CallDelegated(ctx, owner, report)
+	}
+	ns, err := rd.store.Namespace(report.Cache)
+	if err != nil {
+		return protocol.DelegateReply{}, err
+	}
+	return rd.loader.HandleReport(ns, owner.Incarnation, report), nil
 }
 
 // deliver sends a report to the primary. It retries on connection errors, because
 // all requests for the keys are waiting for the results.
-func (rd *Reader) deliver(ctx context.Context, owner ring.Member, report *protocol.DelegateReport) {
+func (rd *Reader) deliver(
+	ctx context.Context, owner ring.Member, report *protocol.DelegateReport,
+) []protocol.ClaimedFill {
 	for {
-		_, err := rd.peers.CallDelegated(ctx, owner, report)
+		reply, err := rd.report(ctx, owner, report)
 		_, isMember := rd.local.View.Load().Find(owner.Incarnation)
 		var call *mux.CallError
 		switch {
 		case err == nil:
-			return
+			return reply.Fills
 		case peer.IsTooLarge(err) && len(report.Results) == 1 && report.Results[0].Loaded.Err == nil:
 			// The value is too large to send, so send an error instead.
 			loaded := &report.Results[0].Loaded
@@ -205,7 +232,7 @@ func (rd *Reader) deliver(ctx context.Context, owner ring.Member, report *protoc
 			*loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
 		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
 			rd.local.Log.Debug("failed to send loader result to the key's primary", "peer", owner.String(), "err", err)
-			return
+			return nil
 		default:
 			task.Sleep(ctx, peer.DialBackoff)
 		}
@@ -240,5 +267,6 @@ func (rd *Reader) ServeDelegated(from uint64, req mux.Request) mux.Reply {
 		loaded := &report.Results[i].Loaded
 		loaded.Value = bytes.Clone(loaded.Value)
 	}
-	return mux.Reply{Body: protocol.AppendFlights(nil, rd.loader.HandleReport(ns, from, &report))}
+	reply := rd.loader.HandleReport(ns, from, &report)
+	return mux.Reply{Body: reply.Encode(new(protocol.NewEntryCodec(&rd.local.Skew, 0)))}
 }

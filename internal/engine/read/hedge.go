@@ -68,7 +68,7 @@ func (q *hedgedRead) loadDelegated(ctx context.Context, t progressReply) {
 
 // noteLoad updates the load timer when a progress reply shows that a member has
 // started a load, or has finished it and is sending a large value.
-func (q *hedgedRead) noteLoad(t progressReply, shard int) {
+func (q *hedgedRead) noteLoad(ctx context.Context, t progressReply, s *query) {
 	switch {
 	case q.loadTimer.limit == 0:
 		return
@@ -80,7 +80,7 @@ func (q *hedgedRead) noteLoad(t progressReply, shard int) {
 	}
 	q.loadTimer.loadStarted(t.index, q.rd.peers.LiveConn(q.members[t.index]), t.reply.Code)
 	if !q.forwarded { // Forwarded requests do not go through the coalescer.
-		q.rd.coalescer.markLoading(shard, fetchKey{flightKey{q.ns, q.key}, true, q.policy.Intent})
+		q.rd.coalescer.markLoading(s.shard, q.rd.fetchKey(ctx, s))
 	}
 }
 
@@ -135,7 +135,7 @@ func (rd *Reader) readHedged(
 		}
 	}()
 	if s.load {
-		q.loadTimer.limit, q.loadTimer.spent = ns.LoadTimeout(), s.spent
+		q.loadTimer.limit, q.loadTimer.spent = loadLimit(ns, s.policy), s.spent
 		defer q.loadTimer.stop()
 	}
 	q.addMembers(members)
@@ -158,7 +158,7 @@ func (rd *Reader) readHedged(
 		case t := <-q.progress:
 			hedge.Stop() // A member is working on the request.
 			q.markProgress(t.index)
-			q.noteLoad(t, s.shard)
+			q.noteLoad(ctx, t, s)
 			if t.reply.Code == protocol.ProgressDelegate {
 				q.loadDelegated(ctx, t)
 			}
@@ -229,7 +229,7 @@ func (q *hedgedRead) adopt(ctx context.Context, index int, mode uint8, first *fi
 		if err == nil {
 			got, err = q.rd.peers.DecodeGetResult(first.owner, &reply)
 		}
-		first.endSpan(err)
+		first.endSpan(protocol.UnlessClaim(err))
 		return got, err
 	})
 }
@@ -336,7 +336,7 @@ func (q *hedgedRead) send(ctx context.Context, index int, mode uint8) {
 	// the caller and must therefore come from an owner.
 	wireMode := max(mode, protocol.GetStored)
 	q.spawn(ctx, index, mode, func(ctx context.Context, wait peer.Wait) (peer.GetResult, error) {
-		q.ns.Count.PeerLoads.Add(1)
+		q.ns.Count.PeerGets.Add(1)
 		return q.rd.peers.CallGet(ctx, m, q.ns, q.request(wireMode), wait)
 	})
 }
@@ -367,7 +367,7 @@ func (q *hedgedRead) spawn(
 	if !q.rd.local.Go(func(context.Context) {
 		defer cancel()
 		got, err := run(request, wait)
-		if err != nil && ctx.Err() == nil {
+		if protocol.UnlessClaim(err) != nil && ctx.Err() == nil {
 			q.ns.Count.PeerErrors.Add(1)
 		}
 		q.responses <- response{got, err, mode, index}
@@ -485,7 +485,8 @@ func (q *hedgedRead) readLocal(ctx context.Context, owners []ring.Member) (r Res
 		}
 		if owners[0].Incarnation == q.rd.local.Incarnation {
 			return q.rd.withLoadTimeout(ctx, q.ns, q.loadTimer.spent, func(ctx context.Context) Result {
-				return q.rd.findAsPrimary(ctx, q.ns, q.key, q.mode == protocol.GetLoad && q.ns.CanLoad(), q.policy)
+				load := q.mode == protocol.GetLoad && canLoad(q.ns, q.policy)
+				return q.rd.findAsPrimary(ctx, q.ns, q.key, load, q.policy)
 			}), true
 		}
 	}

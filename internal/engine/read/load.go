@@ -13,6 +13,18 @@ import (
 // errCacheClosed is returned when the cache has been closed in this process.
 var errCacheClosed = load.ErrNoLoader
 
+// canLoad reports whether this process or the caller has a loader for a read.
+func canLoad(ns *store.Namespace, p protocol.ReadPolicy) bool { return p.Claim != nil || ns.CanLoad() }
+
+// loadLimit returns how long a read may wait for loads, or 0 if there is no limit.
+// LoadMissing applies its own limit to claims.
+func loadLimit(ns *store.Namespace, p protocol.ReadPolicy) time.Duration {
+	if p.Claim != nil {
+		return 0
+	}
+	return ns.LoadTimeout()
+}
+
 func resultOfLoad(r load.Result) Result {
 	if r.Err != nil || r.IsEmpty() {
 		return Result{Err: r.Err}
@@ -35,6 +47,10 @@ func (rd *Reader) loadAsOwner(
 // loadFallback loads a key in this process without storing it. It is used when
 // no owner is reachable.
 func (rd *Reader) loadFallback(ctx context.Context, s *query) Result {
+	if claim := s.policy.Claim; claim != nil {
+		req := load.Request{Mode: load.LocalOnly, Policy: protocol.ReadPolicy{Claim: claim}}
+		return resultOfLoad(rd.loader.Load(ctx, s.ns, []string{s.key}, req)[0])
+	}
 	return rd.loadLocally(ctx, s.ns, s.key, s.spent, load.LocalOnly)
 }
 

@@ -142,7 +142,7 @@ func (rd *Reader) continueRead(
 	if !s.load {
 		return Result{}
 	}
-	if s.ns.CanLoad() {
+	if canLoad(s.ns, s.policy) {
 		return rd.withLoadTimeout(ctx, s.ns, r.Spent, func(ctx context.Context) Result {
 			return rd.loadAsOwner(ctx, s.ns, s.key, s.policy, nil)
 		})
@@ -197,7 +197,7 @@ func (rd *Reader) tryOwner(
 	}
 	ctx, o.endSpan = rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1})
 	o.owner, o.sent = m.Incarnation, time.Now()
-	s.ns.Count.PeerLoads.Add(1)
+	s.ns.Count.PeerGets.Add(1)
 	hash, reply := ring.Hash(s.ns.Keyspace, s.key), mux.Reply{Code: protocol.ReplyBulk}
 	if !rd.peers.ExpectsLarge(m, hash) {
 		buffer := requestBuffers.Get().(*[]byte)
@@ -215,7 +215,8 @@ func (rd *Reader) tryOwner(
 		g.Mode, g.CanLoad = protocol.GetStored, false
 		o.reply, o.err = rd.peers.GetLarge(ctx, m, g, hash)
 	}
-	if o.endSpan(o.err); o.err != nil && ctx.Err() == nil {
+	failure := protocol.UnlessClaim(o.err)
+	if o.endSpan(failure); failure != nil && ctx.Err() == nil {
 		s.ns.Count.PeerErrors.Add(1)
 	}
 	if reply.Code == protocol.ReplyBulk && o.err == nil && !o.reply.Found {

@@ -34,7 +34,7 @@ func (rd *Reader) reconcileAfterPartition(ctx context.Context, s query, v *clust
 		return found
 	case !r.Found:
 		return r
-	case s.load && s.ns.CanLoad():
+	case s.load && canLoad(s.ns, s.policy):
 		return rd.loadFallback(ctx, &s)
 	default:
 		return Result{}

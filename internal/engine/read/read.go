@@ -8,7 +8,7 @@
 // (hedge.go). A key that no owner has is passed to package load. A request
 // to the primary may ask for a lease, which lets the caller keep a near copy
 // (lease.go). A value that is past its TTL or due for a refresh needs further
-// steps (stale.go).
+// steps (stale.go), and so does a caller that brings its own loader (claim.go).
 package read
 
 import (
@@ -75,6 +75,9 @@ type Options struct {
 	// Lease allows the read to request a lease. It is set if the caller adds the
 	// value to the near cache.
 	Lease bool
+	// OwnLoader is set instead of Load if the caller passes the results to LoadMissing.
+	// The read may then return a stale value, and does not wait for a failover.
+	OwnLoader bool
 	// Arena, if not nil, provides the memory for the results of FindMany.
 	Arena *Arena
 
@@ -88,6 +91,7 @@ type Result struct {
 	Found   bool // whether Entry holds a value
 	Local   bool // whether Entry came from the local store
 	Loaded  bool // whether Entry came from a loader
+	Own     bool // whether the caller's own loader has returned Decoded, which is not shared
 	Decoded any  // decoded value, if loaded in this process
 	// Fill is the loader's result, if the key was loaded in this process.
 	Fill *protocol.Loaded
@@ -102,7 +106,8 @@ type Result struct {
 	// TagEpoch is the epoch of the tag table before the read.
 	TagEpoch uint64
 
-	grant protocol.Grant // grant in the owner's reply, before it is accepted
+	grant  protocol.Grant // grant in the owner's reply, before it is accepted
+	shared *sharedClaim   // set if Err is a Claim that several callers may have received
 }
 
 // A flightKey identifies a key within a cache.
@@ -140,6 +145,7 @@ func (rd *Reader) Find(
 	}
 	r.TagEpoch = tagEpoch
 	switch now := rd.local.Clock.Elapsed(); {
+	case r.isStale(o, now) && o.OwnLoader:
 	case r.isStale(o, now):
 		waitCtx, cancel := withStaleTimeout(ctx, ns, &o, 0)
 		defer cancel()
@@ -189,7 +195,7 @@ func (rd *Reader) find(
 		switch {
 		case r.Err != nil && rd.local.Ctx.Err() != nil:
 			return Result{Err: protocol.ErrClosed}
-		case load && !r.Found && !ns.CanLoad():
+		case load && !r.Found && !canLoad(ns, s.policy):
 			// The cache was closed during the read, so the owner could not
 			// delegate the load to this process.
 			return Result{Err: errCacheClosed}
@@ -208,9 +214,9 @@ func (rd *Reader) find(
 			// after rejoining the cluster.
 			rd.shards.WaitRejoined(ctx)
 			continue
-		case load && ns.CanLoad() && !s.isRefresh():
+		case load && canLoad(ns, s.policy) && !s.isRefresh():
 			return rd.loadFallback(ctx, new(s))
-		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover || len(v.Target.Members) == 0:
+		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover || len(v.Target.Members) == 0 || o.OwnLoader:
 			r.Err = rd.unreachableError(v.Owners(s.shard))
 			return r
 		}
@@ -251,7 +257,7 @@ func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool)
 	switch {
 	case rd.local.Ctx.Err() != nil:
 		return Result{Err: protocol.ErrClosed}, true
-	case load && !ns.CanLoad() && s.policy.Intent != protocol.RefreshIfDue:
+	case load && !canLoad(ns, s.policy) && s.policy.Intent != protocol.RefreshIfDue:
 		// Even a process without a loader asks the primary to refresh the keys
 		// that it reads.
 		return Result{Err: errCacheClosed}, true
@@ -397,11 +403,17 @@ func (s query) isRefresh() bool { return s.policy.Intent.IsRefresh() }
 // needsPrimary reports whether a read with the policy p is unlikely to be answered
 // from the store of a replica.
 func needsPrimary(p protocol.ReadPolicy) bool {
-	return p.Intent.IsRefresh() || p.Intent == protocol.HaveFallback
+	return p.Intent.IsRefresh() || p.Intent == protocol.HaveFallback || p.Claim != nil
 }
 
-// fetchKey returns the key under which the read shares requests.
-func (s query) fetchKey() fetchKey { return fetchKey{flightKey{s.ns, s.key}, s.load, s.policy.Intent} }
+// fetchKey returns the key under which a read shares requests.
+func (rd *Reader) fetchKey(ctx context.Context, s *query) fetchKey {
+	k := fetchKey{flightKey: flightKey{s.ns, s.key}, load: s.load, intent: s.policy.Intent, mode: s.policy.ClaimMode()}
+	if k.nested = s.load && peer.ChainFromContext(ctx) != nil; k.mode != protocol.NoClaim {
+		k.tagDeletedAt = rd.store.Tags.Latest()
+	}
+	return k
+}
 
 // fetch requests a key from its owners. Concurrent callers share requests; see
 // coalescer.
@@ -409,7 +421,10 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 	if s.isRefresh() { // A refresh must not receive the error of an earlier load.
 		return rd.fetchFromOwners(ctx, s)
 	}
-	k := s.fetchKey()
+	if s.policy.ClaimMode() == protocol.ClaimOnly { // The claim becomes part of this caller's batch.
+		return rd.fetchFromOwners(ctx, s)
+	}
+	k := rd.fetchKey(ctx, &s)
 	if rd.coalescer.tryStart(s.shard, k) {
 		// This result is passed to finish if fetchFromOwners panics.
 		r := Result{Err: protocol.ErrUnavailable}
@@ -419,10 +434,11 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 	}
 	limit := time.Duration(0)
 	if s.load {
-		limit = s.ns.LoadTimeout()
+		limit = loadLimit(s.ns, s.policy)
 	}
+	shared := new(s) // Capturing s would move it to the heap for every read.
 	return rd.coalescer.joinNext(ctx, s.shard, k, limit, func(ctx context.Context) Result {
-		return rd.fetchFromOwners(ctx, s)
+		return withSharedClaim(rd.fetchFromOwners(ctx, *shared))
 	})
 }
 
@@ -601,7 +617,7 @@ func (rd *Reader) ServeGet(
 			delegate.Member = from
 		}
 	}
-	if !ns.CanLoad() && delegate == nil {
+	if !canLoad(ns, g.Policy) && delegate == nil {
 		// Neither this node nor the caller has a loader.
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}

@@ -18,8 +18,8 @@ import (
 )
 
 // A scan returns keys in hash order, which is also shard order and is the same
-// on all members. The owners of a shard evict independently, so a scan queries
-// all of them and merges their responses.
+// on all members. The owners of a shard evict loaded values independently, so a
+// scan queries all of them and merges their responses.
 
 const (
 	// maxScanTime is how long a member scans before it returns a partial page.
@@ -40,48 +40,38 @@ type ScanItem struct {
 	Entry protocol.Entry // zero unless values were requested
 }
 
-// Scan returns one page of the keys that have a value, in hash order, starting
-// at the given cursor. It also returns the cursor of the next page, which is
-// zero at the end of the cache. A page has roughly limit keys, or fewer if a
-// reply is full. If values is true, the entries are returned too. Returning an
-// entry does not count as an access to it.
-func (rd *Reader) Scan(
-	ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
-) (found []ScanItem, next protocol.Cursor, err error) {
-	return rd.scanShards(ctx, ns, shardsFrom(from), from, limit, values)
+// Scan returns one page of the keys that q selects, in hash order. It ignores
+// q.Shards. It also returns the cursor of the next page, which is zero at the end
+// of the cache. A page has roughly q.Limit keys, or fewer if a reply is full.
+// Returning an entry does not count as an access to it.
+func (rd *Reader) Scan(ctx context.Context, ns *store.Namespace, q protocol.Scan) ([]ScanItem, protocol.Cursor, error) {
+	q.Shards = shardsFrom(q.From)
+	return rd.scanShards(ctx, ns, q)
 }
 
-// scanShards is like Scan, but covers only the shards in shardSet. None of
-// these shards may lie before the starting cursor.
+// scanShards is like Scan, but covers only q.Shards. None of these shards may lie
+// before the starting cursor.
 func (rd *Reader) scanShards(
-	ctx context.Context,
-	ns *store.Namespace,
-	shardSet protocol.ShardSet,
-	from protocol.Cursor,
-	limit int,
-	values bool,
+	ctx context.Context, ns *store.Namespace, q protocol.Scan,
 ) (found []ScanItem, next protocol.Cursor, err error) {
 	var mu sync.Mutex
-	all := shardSet.Len()
-	limit = min(limit, protocol.MaxScanKeys)
-	err = rd.eachOwner(ctx, shardSet, func(
+	err = rd.eachOwner(ctx, q.Shards, func(
 		ctx context.Context, m ring.Member, shards *protocol.ShardSet,
 	) ([]int, error) {
-		share := limit*shards.Len()/all + scanExtraKeys
-		s, err := rd.scanMember(ctx, m, ns, &protocol.Scan{
-			Cache: ns.Name, From: from, Limit: share, Shards: *shards, Values: values,
-		})
+		part := q
+		part.Limit, part.Shards = q.Limit*shards.Len()/q.Shards.Len()+scanExtraKeys, *shards
+		s, err := rd.scanMember(ctx, m, ns, &part)
 		if err != nil {
 			return nil, err
 		}
-		if values && len(s.Entries) != len(s.Keys) {
+		if q.Values && len(s.Entries) != len(s.Keys) {
 			return nil, fmt.Errorf("%w: scan response from %s is missing values", protocol.ErrUnavailable, m)
 		}
 		mu.Lock()
 		defer mu.Unlock()
 		for i, key := range s.Keys {
 			f := ScanItem{Cursor: protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}}
-			if values {
+			if q.Values {
 				f.Entry = s.Entries[i]
 			}
 			found = append(found, f)
@@ -156,7 +146,8 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 		}
 	}
 	for from := (protocol.Cursor{}); differing.Len() > 0; {
-		found, next, err := rd.scanShards(ctx, ns, differing, from, protocol.MaxScanKeys, false)
+		q := protocol.Scan{Cache: ns.Name, From: from, Limit: protocol.MaxScanKeys, Shards: differing}
+		found, next, err := rd.scanShards(ctx, ns, q)
 		if err != nil {
 			return 0, err
 		}
@@ -374,7 +365,7 @@ func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.S
 			}
 			continue
 		}
-		keys, next := rd.store.Keys(ns, shard, q.From, q.Limit-len(s.Keys))
+		keys, next := rd.store.Keys(ns, shard, q.Prefix, q.From, q.Limit-len(s.Keys))
 		for _, key := range keys {
 			var e protocol.Entry
 			if q.Values {

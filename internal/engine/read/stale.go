@@ -30,7 +30,7 @@ import (
 // firstPolicy returns the policy for the first step of a read. A loader never
 // gets a fallback, because its own result would be cached as fresh.
 func firstPolicy(ctx context.Context, o Options) protocol.ReadPolicy {
-	if o.Load && peer.ChainFromContext(ctx) == nil {
+	if (o.Load || o.OwnLoader) && peer.ChainFromContext(ctx) == nil {
 		return protocol.ReadPolicy{Intent: protocol.AcceptStale}
 	}
 	return protocol.ReadPolicy{}
@@ -63,6 +63,14 @@ func withStaleTimeout(
 // orFallback returns the result of a read, given the result r of its second step
 // and the fallback from its first step. ctx is the caller's context.
 func (rd *Reader) orFallback(ctx context.Context, ns *store.Namespace, key string, r, fallback Result) Result {
+	if r = rd.chooseFallback(ctx, ns, r, fallback); r.LoadErr != nil {
+		rd.refresher.add(ns, key)
+	}
+	return r
+}
+
+// chooseFallback is like orFallback, but does not retry the load in the background.
+func (rd *Reader) chooseFallback(ctx context.Context, ns *store.Namespace, r, fallback Result) Result {
 	if r.Err == nil || ctx.Err() == context.Canceled || errors.Is(r.Err, protocol.ErrClosed) {
 		return r
 	}
@@ -70,7 +78,6 @@ func (rd *Reader) orFallback(ctx context.Context, ns *store.Namespace, key strin
 		r.Err = &protocol.LoadError{Member: rd.local.Name, Err: load.ErrStaleTimeout}
 	}
 	rd.loader.WarnStale(ns, r.Err)
-	rd.refresher.add(ns, key)
 	return Result{Entry: fallback.Entry, Found: true, LoadErr: r.Err}
 }
 

@@ -3,9 +3,12 @@ package repair
 import (
 	"context"
 	"slices"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
@@ -13,12 +16,14 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// Each owner evicts independently, so a value that its primary has evicted may
-// still be in the cache. Exactly one owner, initially the primary, is
-// responsible for the event that reports the removal of a value. When that
-// owner evicts the value, it hands the responsibility off to another owner that
-// still holds the value. It reports the eviction only if there is no such
-// owner.
+// An owner that evicts a written value makes the other owners evict the same version.
+// A session would otherwise exist or not depending on the member that is asked.
+//
+// Loaded values are evicted independently, so a value that its primary has evicted
+// may still be in the cache. Exactly one owner, initially the primary, is
+// responsible for the event that reports the removal of a value. When that owner
+// evicts the value, it hands the responsibility off to another owner that still
+// holds the value. It reports the eviction only if there is no such owner.
 
 const (
 	// evictionDelay is how long an eviction is queued before it is offered to
@@ -26,17 +31,19 @@ const (
 	// them. It ends early once evictionBatch newer evictions are queued.
 	evictionDelay = 200 * time.Millisecond
 	evictionBatch = 4096
-	// maxEvictions limits the length of the queue. The events for further
-	// evictions are dropped.
-	maxEvictions = 1 << 16
+	// maxEvictions limits the length of the queue. Further evictions are not
+	// announced, and their events are dropped.
+	maxEvictions = 1 << 18
 	// evictionRequestBytes is the approximate maximum size of an OpEvicted
 	// request.
 	evictionRequestBytes = 64 << 10
 )
 
-// evictions is the queue of evictions that are waiting to be handed off to
-// another owner.
+// evictions is the queue of evictions that are waiting to be sent to the other
+// owners.
 type evictions struct {
+	pending atomic.Int64 // number of evictions that are queued or being sent
+
 	mu    sync.Mutex
 	queue []store.Eviction
 
@@ -44,28 +51,37 @@ type evictions struct {
 	full     chan struct{} // signaled when a batch is full
 }
 
-// HandOffEviction queues an eviction that this node would have to report, so
-// that another owner that still holds the value can take over the reporting. It
-// returns false if the shard has no other owner. It is called with the entry's
-// lock held.
-func (s *Shards) HandOffEviction(e store.Eviction) bool {
-	isOther := func(id uint64) bool { return id != s.local.Incarnation }
-	if !slices.ContainsFunc(s.local.View.Load().WriteReplicaIncarnations(e.Shard), isOther) {
+// AnnounceEviction implements [store.Options].OnEvict.
+func (s *Shards) AnnounceEviction(e store.Eviction) bool {
+	v := s.local.View.Load()
+	if v == nil || v.Alone(s.local.Incarnation) || !e.Reports && !v.IsWriteReplica(s.local.Incarnation, e.Shard) {
 		return false
 	}
+	isOther := func(id uint64) bool { return id != s.local.Incarnation }
+	if !slices.ContainsFunc(v.WriteReplicaIncarnations(e.Shard), isOther) {
+		return false
+	}
+	e.Key = strings.Clone(e.Key)
+	s.queueEviction(e)
+	return true
+}
+
+func (s *Shards) queueEviction(e store.Eviction) {
 	q := &s.evictions
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if len(q.queue) == maxEvictions {
-		s.store.DropEvent()
-		return true
+	if q.pending.Load() >= maxEvictions {
+		if e.Reports {
+			s.store.DropEvent()
+		}
+		return
 	}
+	q.pending.Add(1)
 	q.queue = append(q.queue, e)
 	signal(q.nonEmpty)
 	if len(q.queue) >= evictionBatch {
 		signal(q.full)
 	}
-	return true
 }
 
 // signal sends on c without blocking.
@@ -76,7 +92,7 @@ func signal(c chan struct{}) {
 	}
 }
 
-// runEvictions hands off or reports the queued evictions until ctx ends.
+// runEvictions sends the queued evictions until ctx ends.
 func (s *Shards) runEvictions(ctx context.Context) {
 	q := &s.evictions
 	for {
@@ -99,25 +115,67 @@ func (s *Shards) runEvictions(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		v := s.local.View.Load()
-		for _, m := range s.peers.Members() {
-			if s.peers.Healthy(m) {
-				holds := func(shard int) bool { return v.IsWriteReplica(m.Incarnation, shard) }
-				batch = s.offerEvictions(ctx, m, batch, holds)
-			}
+		s.local.Go(func(ctx context.Context) { s.sendEvictions(ctx, batch) })
+	}
+}
+
+// sendEvictions sends a batch to the other owners, and reports the events that remain
+// with this node.
+func (s *Shards) sendEvictions(ctx context.Context, batch []store.Eviction) {
+	var written, loaded []store.Eviction
+	for _, e := range batch {
+		if e.Order.IsWrite() {
+			written = append(written, e)
+		} else {
+			loaded = append(loaded, e)
 		}
-		for _, e := range batch {
+	}
+	var wg sync.WaitGroup
+	members := s.peers.Members()
+	for _, m := range members {
+		wg.Go(func() { s.evictOn(ctx, m, written) })
+	}
+	for _, m := range members {
+		if s.peers.Healthy(m) {
+			loaded, _ = s.offerEvictions(ctx, m, loaded)
+		}
+	}
+	wg.Wait()
+	for _, e := range slices.Concat(written, loaded) {
+		if ns := s.store.NamespaceByID(e.Namespace); ns != nil && e.Order.IsWrite() {
+			s.store.EvictVersion(ns, e.Key, e.Order, e.Reports) // A repair may have copied the value back.
+		}
+		if e.Reports {
 			s.store.ReportEviction(e)
+		}
+	}
+	s.evictions.pending.Add(-int64(len(batch)))
+}
+
+// evictOn makes m evict written values. It retries until m has left the view or the
+// failure detector should have removed it.
+func (s *Shards) evictOn(ctx context.Context, m ring.Member, batch []store.Eviction) {
+	v := s.local.View.Load()
+	var held []store.Eviction
+	for _, e := range batch {
+		if v.IsWriteReplica(m.Incarnation, e.Shard) {
+			held = append(held, e)
+		}
+	}
+	for start := s.local.Clock.Elapsed(); ctx.Err() == nil; task.Sleep(ctx, evictionDelay) {
+		if _, ok := s.offerEvictions(ctx, m, held); ok || s.local.Clock.Elapsed()-start > s.local.Timeouts.Failover {
+			return
 		}
 	}
 }
 
-// offerEvictions asks the member m to take over the reporting of the evictions
-// in the shards that it holds. It returns the evictions that m did not take
-// over.
+// offerEvictions sends m the evictions in the shards that it holds. It returns the
+// evictions whose events m did not take over, and reports whether all requests succeeded.
 func (s *Shards) offerEvictions(
-	ctx context.Context, m ring.Member, batch []store.Eviction, holds func(shard int) bool,
-) (rest []store.Eviction) {
+	ctx context.Context, m ring.Member, batch []store.Eviction,
+) (rest []store.Eviction, ok bool) {
+	v := s.local.View.Load()
+	holds := func(shard int) bool { return v.IsWriteReplica(m.Incarnation, shard) }
 	for len(batch) > 0 {
 		var body []byte
 		var offered []store.Eviction
@@ -135,7 +193,7 @@ func (s *Shards) offerEvictions(
 		req := mux.Request{Op: protocol.OpEvicted, Body: body}
 		reply, err := s.peers.Call(ctx, m, req, peer.Wait{Limit: s.local.Timeouts.Attempt})
 		if err != nil || reply.Code != protocol.ReplyOK || len(reply.Body) != len(offered) {
-			return slices.Concat(rest, offered, batch)
+			return slices.Concat(rest, offered, batch), false
 		}
 		for i, accepted := range reply.Body {
 			if accepted == 0 {
@@ -143,13 +201,13 @@ func (s *Shards) offerEvictions(
 			}
 		}
 	}
-	return rest
+	return rest, true
 }
 
 // ServeEvicted handles OpEvicted, which lists values that a peer has evicted.
-// If this node still holds one of the values, it becomes responsible for
-// reporting that value's eventual removal. The reply has one byte per value,
-// which is 1 if this node took over the responsibility.
+// This node evicts the written values too. If it still holds a loaded value, it
+// becomes responsible for reporting that value's eventual removal. The reply has
+// one byte per value, which is 1 if this node took over the responsibility.
 func (s *Shards) ServeEvicted(req mux.Request) mux.Reply {
 	offered, err := protocol.ReadEvicted(req.Body)
 	if err != nil {
@@ -157,7 +215,11 @@ func (s *Shards) ServeEvicted(req mux.Request) mux.Reply {
 	}
 	accepted := make([]byte, len(offered))
 	for i, e := range offered {
-		if ns := s.store.LookupNamespace([]byte(e.Cache)); ns != nil && s.store.TakeOverEvents(ns, e.Key, e.Order) {
+		switch ns := s.store.LookupNamespace([]byte(e.Cache)); {
+		case ns == nil:
+		case e.Order.IsWrite():
+			s.store.EvictVersion(ns, e.Key, e.Order, false)
+		case s.store.TakeOverEvents(ns, e.Key, e.Order):
 			accepted[i] = 1
 		}
 	}

@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,7 +25,9 @@ import (
 // version newer than the one that the write is based on. The replica then
 // records the write as prepared, which forces a concurrent write from another
 // owner to take a higher version. Once all replicas have accepted, the primary
-// commits and replicates the write like an unconditional one.
+// commits and replicates the write like an unconditional one. An increment or a
+// touch is a conditional write whose value and base the primary takes from its own
+// entry.
 
 const (
 	preparedTTL       = 10 * time.Second // lifetime of an uncommitted prepared write
@@ -33,17 +36,13 @@ const (
 	prepareRetryDelay = 20 * time.Millisecond // delay between prepare attempts
 )
 
-// A preparedTable holds the state of conditional writes in progress: the writes
-// that this node has prepared as a replica, and the per-key locks that it takes
-// as a primary.
+// A preparedTable holds the conditional writes that this node has prepared as a
+// replica.
 type preparedTable struct {
 	now func() time.Duration
 
 	mu     sync.Mutex
 	writes map[preparedKey]preparedWrite // guarded by mu
-	// keyLocks has a channel for each locked key, which is closed on unlock. It
-	// is guarded by mu.
-	keyLocks map[preparedKey]chan struct{}
 }
 
 // A preparedKey identifies a key in a namespace. It points to the namespace so
@@ -62,37 +61,7 @@ type preparedWrite struct {
 }
 
 func newPreparedTable(now func() time.Duration) *preparedTable {
-	return &preparedTable{
-		now:      now,
-		writes:   make(map[preparedKey]preparedWrite),
-		keyLocks: make(map[preparedKey]chan struct{}),
-	}
-}
-
-// lockKey waits until no other conditional write of key is in progress on this
-// node, and locks the key. The caller must call unlock unless err is non-nil.
-func (s *preparedTable) lockKey(ctx context.Context, key preparedKey) (unlock func(), err error) {
-	for {
-		s.mu.Lock()
-		other := s.keyLocks[key]
-		if other == nil {
-			released := make(chan struct{})
-			s.keyLocks[key] = released
-			s.mu.Unlock()
-			return func() {
-				s.mu.Lock()
-				delete(s.keyLocks, key)
-				s.mu.Unlock()
-				close(released)
-			}, nil
-		}
-		s.mu.Unlock()
-		select {
-		case <-other:
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
-	}
+	return &preparedTable{now: now, writes: make(map[preparedKey]preparedWrite)}
 }
 
 // put records a prepared write. Any earlier prepared write of the key is
@@ -187,27 +156,26 @@ func (wr *Writer) applyUnlessBlocked(
 // executeConditional executes a conditional write on the primary, replicates
 // it, and sets its result.
 func (wr *Writer) executeConditional(ctx context.Context, ns *store.Namespace, w *Write) {
-	shard := ring.ShardOf(ns.Keyspace, w.Key)
 	pauses := wr.local.Pauses.Check()
-	key := preparedKey{ns, w.Key}
-	unlock, err := wr.prepared.lockKey(ctx, key)
-	if err != nil {
-		w.Err = err
-		return
-	}
-	defer unlock()
+	w.Err = wr.turns.Do(ctx, protocol.CacheKey{Cache: ns.Name, Key: w.Key}, w.Turn, func() error {
+		return wr.executeInTurn(ctx, ns, w, pauses)
+	})
+}
+
+// executeInTurn executes w while no other conditional write of its key is in progress on
+// this node.
+func (wr *Writer) executeInTurn(ctx context.Context, ns *store.Namespace, w *Write, pauses uint64) error {
+	shard, key := ring.ShardOf(ns.Keyspace, w.Key), preparedKey{ns, w.Key}
 	if !wr.shards.ReadRepair(ctx, ns, w.Key, shard) && ctx.Err() != nil {
-		w.Err = ctx.Err()
-		return
+		return ctx.Err()
 	}
 	if wr.local.View.Load().ReplicaIndex(wr.local.Incarnation, shard) != 0 {
-		w.Err = protocol.ErrNotOwner
-		return
+		return protocol.ErrNotOwner
 	}
 	for wr.prepared.hasPending(key, w.OpID) && ctx.Err() == nil {
 		task.Sleep(ctx, peer.MinBusyBackoff)
 	}
-	w.Err = wr.evaluateAndCommit(ctx, ns, w, pauses)
+	return wr.evaluateAndCommit(ctx, ns, w, pauses)
 }
 
 var (
@@ -250,6 +218,8 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 		case err == errConcurrentWrite:
 		case err == errKeyMissing && !repaired && wr.shards.RecoverKey(ctx, ns, w.Key):
 			repaired = true
+		case err == errKeyMissing && !w.Cond:
+			return protocol.ErrNotFound
 		case !stale:
 			return err
 		case wr.store.CurrentVersion(ns, w.Key).Order != base.Order:
@@ -261,6 +231,8 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 			// retry.
 			wr.shards.CopyFromCoOwners(ctx, ns, w.Key, true)
 			repaired = true
+		case !w.Cond:
+			return protocol.ErrViewMismatch // The coordinator retries after a delay.
 		default:
 			return err
 		}
@@ -272,25 +244,19 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 func (wr *Writer) tryCommit(
 	ctx context.Context, ns *store.Namespace, w *Write, pauses uint64,
 ) (base store.KeyVersion, err error) {
-	var e protocol.Entry
-	wr.initEntry(&e, w)
-	base, ok := wr.meetsCondition(ns, w, &e)
-	if err := wr.store.CheckOpen(); err != nil {
+	base, old := wr.currentValue(ns, w.Key)
+	if err := cmp.Or(wr.store.CheckOpen(), wr.checkCondition(ns, w, base, &old)); err != nil {
 		return base, err
 	}
-	if !ok && w.Base.Compare(base.Order.Load) > 0 {
-		return base, errStaleBase
-	}
-	if !ok {
-		if _, found := wr.store.Peek(ns, w.Key); !found {
-			return base, errKeyMissing
-		}
-		return base, protocol.ErrConflict
+	e, err := wr.successor(w, &old)
+	if err != nil {
+		return base, err
 	}
 	wr.local.AwaitTimestamp(ctx, base.Order.Latest())
 	ver := wr.local.HLC.Next()
 	e.Order = version.OfWrite(ver)
-	if err := wr.prepare(ctx, ns, w, base.Order, ver); err != nil {
+	holders, err := wr.prepare(ctx, ns, w, base.Order, ver)
+	if err != nil {
 		return base, err
 	}
 	if wr.local.Pauses.Check() != pauses {
@@ -316,43 +282,75 @@ func (wr *Writer) tryCommit(
 	w.version = ver
 	seq := wr.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, w.Key))
 	items := []Item{{Namespace: ns, Key: w.Key, OpID: w.OpID, Seq: seq, Entry: e}}
+	if w.Touch {
+		items[0].unchanged = &unchangedValue{old.Version(), holders}
+	} else if w.Increment {
+		w.Count.Value, _ = protocol.ParseCounter(e.CodecID, e.Value)
+		w.Count.Expires = e.FreshUntil()
+	}
 	wr.recordOutcome(ns, w, wr.replicator.Replicate(ctx, items), 0)
 	return base, w.Err
 }
 
-// meetsCondition reports whether the key's current version equals w.Base. It
-// also returns that version as the store reports it, and calls inheritLifetime
-// for the new entry e.
-func (wr *Writer) meetsCondition(
-	ns *store.Namespace, w *Write, e *protocol.Entry,
-) (base store.KeyVersion, ok bool) {
+// currentValue returns the version of a key as the store reports it, and its entry. The
+// entry is zero if the key has no value: it was deleted, is past its TTL, is cached as
+// not found, or was never written.
+func (wr *Writer) currentValue(ns *store.Namespace, key string) (store.KeyVersion, protocol.Entry) {
 	// Read the key's version before its entry. A write between the two reads is
 	// then either seen by the condition or detected by the version comparison
 	// at commit time.
-	base = wr.store.CurrentVersion(ns, w.Key)
-	old, held := wr.store.PeekFresh(ns, w.Key)
-	if held && old.IsValue() {
-		wr.inheritLifetime(e, w, &old)
-		return store.KeyVersion{Order: old.Order, HasEntry: true}, old.Version() == w.Base
+	base := wr.store.CurrentVersion(ns, key)
+	if old, held := wr.store.PeekFresh(ns, key); held && old.IsValue() {
+		return store.KeyVersion{Order: old.Order, HasEntry: true}, old
 	}
-	// The key has no value: it was deleted, is past its TTL, is cached as not
-	// found, or was never written.
-	return base, w.Base.IsZero()
+	return base, protocol.Entry{}
 }
 
-// prepare asks all other replicas to accept a conditional write. It returns
-// ErrConflict if a replica holds a version newer than base, ErrViewMismatch if
-// a replica sees a different primary, and ErrUnavailable if a replica that may
-// be alive does not respond.
+// checkCondition checks w against the results of currentValue.
+func (wr *Writer) checkCondition(ns *store.Namespace, w *Write, base store.KeyVersion, old *protocol.Entry) error {
+	switch {
+	case w.Touch && !base.HasEntry && wr.store.StatsOf(ns).Evictions > 0:
+		return errKeyMissing
+	case !w.Cond || old.Version() == w.Base:
+		return nil
+	case w.Base.Compare(base.Order.Load) > 0:
+		return errStaleBase
+	}
+	if _, found := wr.store.Peek(ns, w.Key); !found {
+		return errKeyMissing
+	}
+	return protocol.ErrConflict
+}
+
+// successor returns the entry with which w replaces old, without an Order.
+func (wr *Writer) successor(w *Write, old *protocol.Entry) (e protocol.Entry, err error) {
+	exists, resolved := !old.Version().IsZero(), Write{Write: w.Write}
+	if w.DerivesValue() {
+		resolved.CodecID, resolved.Value, err = w.Apply(exists, old.CodecID, old.Value)
+		if resolved.Tags = old.Tags(); w.Touch {
+			resolved.Flags = protocol.FlagTouched
+		}
+	}
+	if wr.initEntry(&e, &resolved); exists {
+		wr.inheritLifetime(&e, &resolved, old)
+	}
+	return e, err
+}
+
+// prepare asks all other replicas to accept a conditional write, and returns the
+// incarnations of the replicas that have the entry base. It returns ErrConflict if
+// a replica holds a version newer than base, ErrViewMismatch if a replica sees a
+// different primary, and ErrUnavailable if a replica that may be alive does not
+// respond.
 func (wr *Writer) prepare(
 	ctx context.Context, ns *store.Namespace, w *Write, base version.Order, ver version.Version,
-) error {
+) (holders []uint64, err error) {
 	var wg sync.WaitGroup
 	replicas := wr.local.View.Load().WriteReplicas(ring.ShardOf(ns.Keyspace, w.Key))
 	replicas = slices.DeleteFunc(replicas, func(m ring.Member) bool {
 		return m.Incarnation == wr.local.Incarnation
 	})
-	errs := make([]error, len(replicas))
+	errs, holders := make([]error, len(replicas)), make([]uint64, len(replicas))
 	body := protocol.EncodePrepare(protocol.Prepare{
 		Cache:   ns.Name,
 		Key:     w.Key,
@@ -361,28 +359,36 @@ func (wr *Writer) prepare(
 		Version: ver,
 	})
 	for i, m := range replicas {
-		wg.Go(func() { errs[i] = wr.prepareAt(ctx, m, body, ver) })
-	}
-	wg.Wait()
-	for _, err := range errs {
-		if err != nil {
-			return err
+		if i < len(replicas)-1 {
+			wg.Go(func() { errs[i] = wr.prepareAt(ctx, m, body, ver, &holders[i]) })
+		} else {
+			errs[i] = wr.prepareAt(ctx, m, body, ver, &holders[i])
 		}
 	}
-	return nil
+	wg.Wait()
+	return holders, cmp.Or(errs...)
 }
 
 // prepareAt sends a prepare request to m, and retries until m responds or ctx
-// ends. It returns nil if m accepts the write or is no longer a member.
-func (wr *Writer) prepareAt(ctx context.Context, m ring.Member, body []byte, ver version.Version) error {
+// ends. It returns nil if m accepts the write or is no longer a member. If m has the
+// base of the write, prepareAt stores the incarnation of m in *holder.
+func (wr *Writer) prepareAt(
+	ctx context.Context, m ring.Member, body []byte, ver version.Version, holder *uint64,
+) error {
 	for start := wr.local.Clock.Elapsed(); ; {
 		if _, alive := wr.local.View.Load().Find(m.Incarnation); !alive {
 			return nil
 		}
-		req := mux.Request{Op: protocol.OpPrepare, Body: body}
-		reply, err := wr.peers.Call(ctx, m, req, peer.Wait{Limit: prepareTimeout})
+		var err error
+		reply, rest := wr.peers.Try(ctx, m, mux.Request{Op: protocol.OpPrepare, Body: body}, InlineTimeout)
+		if rest != nil {
+			reply, err = rest(ctx, peer.Wait{Limit: prepareTimeout})
+		}
 		switch {
 		case err == nil && reply.Code == protocol.ReplyOK:
+			*holder = m.Incarnation
+			return nil
+		case err == nil && reply.Code == protocol.ReplyAbsent:
 			return nil
 		case err == nil && reply.Code == protocol.ReplyNotOwner:
 			return protocol.ErrViewMismatch
@@ -413,8 +419,9 @@ func (wr *Writer) prepareAt(ctx context.Context, m ring.Member, body []byte, ver
 }
 
 // ServePrepare handles OpPrepare. It records a conditional write as prepared if
-// the sender is the key's primary and this node holds no conflicting version.
-func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Request) mux.Reply {
+// the sender is the key's primary and this node holds no conflicting version. It
+// does not block.
+func (wr *Writer) ServePrepare(from mux.Identity, req mux.Request) mux.Reply {
 	p, err := protocol.ReadPrepare(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
@@ -462,16 +469,13 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 		wr.prepared.remove(preparedKey{ns, key}, op)
 		return peer.ErrorReply(protocol.ErrConflict)
 	}
+	if !held.HasEntry || held.Order != base {
+		return mux.Reply{Code: protocol.ReplyAbsent}
+	}
 	return mux.Reply{}
 }
 
 func (wr *Writer) hasFreshValue(ns *store.Namespace, key string) bool {
 	e, ok := wr.store.Head(ns, key)
 	return ok && e.IsValue() && wr.store.IsHit(&e, false)
-}
-
-// Backoff sleeps before a conditional write is retried after a conflict. The
-// jittered delay grows exponentially with round, which starts at 0.
-func Backoff(ctx context.Context, round int) {
-	task.Sleep(ctx, task.Jitter(min(time.Millisecond<<min(round, 6), 50*time.Millisecond)))
 }

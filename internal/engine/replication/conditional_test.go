@@ -90,11 +90,13 @@ func TestConflictChangesNothing(t *testing.T) {
 		for _, cache := range all {
 			for _, opt := range []peercache.SetOption{peercache.IfAbsent(), peercache.IfVersion(one.Version)} {
 				require.ErrorIs(t, cache.Set(ctx, key, "never", opt), peercache.ErrConflict)
-				err := cache.Update(ctx, key, func(string, bool) (string, error) { return "never", nil }, opt)
+				_, err := cache.Update(ctx, key, func(string, bool) (string, error) { return "never", nil }, opt)
 				require.ErrorIs(t, err, peercache.ErrConflict)
 			}
 			mine := errors.New("mine")
-			require.Equal(t, mine, cache.Update(ctx, key, func(string, bool) (string, error) { return "", mine }))
+			require.Equal(t, mine, clustertest.Err(cache.Update(ctx, key, func(string, bool) (string, error) {
+				return "", mine
+			})))
 		}
 		for i := range 2 {
 			require.Equal(t, before, clustertest.InternalsOf(c.Nodes[i]).Describe("things", key))
@@ -116,11 +118,11 @@ func TestExpiredBaseCountsAsAbsent(t *testing.T) {
 			require.NoError(t, err)
 			time.Sleep(1100 * time.Millisecond)
 			require.ErrorIs(t, cache.Set(ctx, key, "never", peercache.IfVersion(old.Version)), peercache.ErrConflict)
-			require.NoError(t, cache.Update(ctx, key, func(old string, ok bool) (string, error) {
+			require.NoError(t, clustertest.Err(cache.Update(ctx, key, func(old string, ok bool) (string, error) {
 				require.False(t, ok)
 				require.Empty(t, old)
 				return "new", nil
-			}))
+			})))
 			clustertest.RequireAll(t, key, "new", all...)
 			_, limited := clustertest.InternalsOf(c.Nodes[0]).ExpiresIn("things", key)
 			require.True(t, limited)
@@ -142,19 +144,19 @@ func TestUpdateKeepsTheExpiry(t *testing.T) {
 			require.InDelta(t, a, b, float64(10*time.Millisecond))
 			return a.Round(10 * time.Millisecond)
 		}
-		require.NoError(t, all[2].Update(ctx, key, increment))
+		require.NoError(t, clustertest.Err(all[2].Update(ctx, key, increment)))
 		require.Equal(t, time.Hour, expires(), "a new key gets Options.TTL")
 		require.NoError(t, all[2].Set(ctx, key, 1, peercache.WithTTL(10*time.Second)))
 		time.Sleep(4 * time.Second)
 		for _, cache := range all {
-			require.NoError(t, cache.Update(ctx, key, increment))
+			require.NoError(t, clustertest.Err(cache.Update(ctx, key, increment)))
 			require.Equal(t, 6*time.Second, expires())
 		}
-		require.NoError(t, all[2].Update(ctx, key, increment, peercache.WithTTL(time.Minute)))
+		require.NoError(t, clustertest.Err(all[2].Update(ctx, key, increment, peercache.WithTTL(time.Minute))))
 		require.Equal(t, time.Minute, expires())
-		require.NoError(t, all[2].Update(ctx, key, increment, peercache.WithTTL(0)))
+		require.NoError(t, clustertest.Err(all[2].Update(ctx, key, increment, peercache.WithTTL(0))))
 		require.Zero(t, expires())
-		require.NoError(t, all[1].Update(ctx, key, increment))
+		require.NoError(t, clustertest.Err(all[1].Update(ctx, key, increment)))
 		require.Zero(t, expires())
 	})
 }
@@ -165,12 +167,12 @@ func TestUpdateWithLostReply(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		key := clustertest.KeyOf(c, 0, 1)
-		require.NoError(t, all[2].Update(t.Context(), key, increment))
+		require.NoError(t, clustertest.Err(all[2].Update(t.Context(), key, increment)))
 		c.Network.DelayAll(4 * time.Millisecond)
 		want := 1
 		for d := time.Duration(0); d < 40*time.Millisecond; d += time.Millisecond {
 			done := make(chan error, 1)
-			go func() { done <- all[2].Update(t.Context(), key, increment) }()
+			go func() { done <- clustertest.Err(all[2].Update(t.Context(), key, increment)) }()
 			time.Sleep(d)
 			c.Network.Reset(c.Host(2), c.Host(0))
 			require.NoError(t, <-done)
@@ -201,7 +203,7 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 				wg.Go(func() {
 					for !stop.Load() {
 						ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-						err := cache.Update(ctx, fmt.Sprint("counter-", k), increment)
+						_, err := cache.Update(ctx, fmt.Sprint("counter-", k), increment)
 						cancel()
 						switch {
 						case err == nil:
@@ -293,7 +295,7 @@ func TestUpdateWhenReplicaIsAhead(t *testing.T) {
 					clustertest.InternalsOf(c.Nodes[1]).InjectEntry("things", key, template, write, 0)
 					ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 					defer cancel()
-					require.NoError(t, all[from].Update(ctx, key, increment))
+					require.NoError(t, clustertest.Err(all[from].Update(ctx, key, increment)))
 					for _, cache := range all {
 						v, err := cache.Get(ctx, key)
 						require.NoError(t, err)
@@ -336,10 +338,10 @@ func TestConditionalWritesAroundGCWatermark(t *testing.T) {
 			require.True(t, ok)
 			require.ErrorIs(t, all[2].Set(ctx, key, "never", peercache.IfAbsent()), peercache.ErrConflict)
 			require.NoError(t, all[2].Set(ctx, key, "new", peercache.IfVersion(e.Version)))
-			require.NoError(t, all[1].Update(ctx, key, func(old string, ok bool) (string, error) {
+			require.NoError(t, clustertest.Err(all[1].Update(ctx, key, func(old string, ok bool) (string, error) {
 				require.Equal(t, "new", old)
 				return "newer", nil
-			}))
+			})))
 			clustertest.RequireAll(t, key, "newer", all...)
 		}
 		require.NoError(t, all[2].Set(ctx, expired, "new", peercache.IfAbsent()))

@@ -35,6 +35,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/fence"
 	"github.com/peercache/peercache/internal/engine/repair"
+	"github.com/peercache/peercache/internal/engine/turn"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
@@ -80,6 +81,7 @@ type Writer struct {
 	// forwarded at most once.
 	forwarded  *operationLog
 	prepared   *preparedTable
+	turns      turn.Table
 	extensions deadlineExtensions
 	abandoned  fence.Table
 
@@ -115,6 +117,8 @@ type Write struct {
 	// Borrowed is true if the caller may modify Value after the write has
 	// finished. Otherwise Value is immutable.
 	Borrowed bool
+	// Shared is the number of further calls that the write stands for in the statistics.
+	Shared int
 
 	// deadline is the hybrid logical clock time after which the primary must
 	// not execute the write. It is 0 if this node is the coordinator.
@@ -131,6 +135,7 @@ type Write struct {
 	invalidations coherence.Pending
 
 	version version.Version // version assigned by the primary
+	Count   Count           // result of an increment
 	Err     error
 	// needsBackoff is true if the next attempt must be delayed, usually because
 	// the owner has a different view.
@@ -142,6 +147,28 @@ type Write struct {
 	// its error.
 	failedOwners map[uint64]error
 	single       [1]*Write
+}
+
+// A Count is the value of a counter after an increment.
+type Count struct {
+	Value   int64
+	Expires time.Duration // expiry time on the local clock, or 0 for no expiry
+}
+
+// ToWire replaces the expiry time of c with its remaining TTL.
+func (c Count) ToWire(now time.Duration) protocol.Counter {
+	if c.Expires == 0 {
+		return protocol.Counter{Value: c.Value}
+	}
+	return protocol.Counter{Value: c.Value, TTL: max(c.Expires-now, 1)}
+}
+
+// CountOf is the inverse of ToWire.
+func CountOf(c protocol.Counter, now time.Duration) Count {
+	if c.TTL == 0 {
+		return Count{Value: c.Value}
+	}
+	return Count{c.Value, now + c.TTL}
 }
 
 // NewWrite returns a Write for req with a new operation ID.
@@ -174,7 +201,7 @@ func newOperationID() uint64 { return rand.Uint64() | 1 }
 // write.
 func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	if wr.local.Ctx.Err() != nil {
-		fail(writes, protocol.ErrClosed)
+		Fail(writes, protocol.ErrClosed)
 		return
 	}
 	if len(writes) == 0 {
@@ -184,7 +211,7 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 	defer func() { wr.recordResults(ns, start, writes) }()
 	defer wr.failClosed(writes)
 	if err := wr.abortAbandoned(ctx, ns, writes); err != nil {
-		fail(writes, err)
+		Fail(writes, err)
 		return
 	}
 	if len(writes) == 1 && wr.tryExecuteLocal(ctx, ns, writes[0]) {
@@ -195,7 +222,10 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 	// usable owner, or -1 if every write has one.
 	ownersLost := time.Duration(-1)
 	for pending := writes; ; {
-		v := wr.local.View.Load()
+		v, now := wr.local.View.Load(), wr.local.Clock.Elapsed()
+		for _, w := range pending {
+			w.ApplyExpiry(now)
+		}
 		groups, early, lost := wr.groupByOwner(ns, v, pending)
 		pending = append(wr.writeToEach(ctx, ns, groups), early...)
 		if len(lost) == 0 {
@@ -218,17 +248,18 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 			task.Sleep(ctx, viewRetryDelay)
 		}
 		if err := ctx.Err(); err != nil {
-			fail(pending, err)
+			Fail(pending, err)
 			return
 		}
 		if wr.local.Clock.Elapsed()-start.Coarse > limit {
-			fail(pending, fmt.Errorf("%w: members disagree on the key's owner", protocol.ErrUnavailable))
+			Fail(pending, fmt.Errorf("%w: members disagree on the key's owner", protocol.ErrUnavailable))
 			return
 		}
 	}
 }
 
-func fail(writes []*Write, err error) {
+// Fail sets the error of all writes.
+func Fail(writes []*Write, err error) {
 	for _, w := range writes {
 		w.Err = err
 	}
@@ -289,7 +320,7 @@ func (wr *Writer) groupByOwner(
 	groups.Expected = len(writes) / max(len(v.Members), 1)
 	for _, w := range writes {
 		owners := v.AppendMembers(buf[:0], v.Current, ring.ShardOf(ns.Keyspace, w.Key))
-		if w.Cond {
+		if w.NeedsPrimary() {
 			owners = owners[:min(1, len(owners))]
 		}
 		// A first attempt goes to the primary if it is healthy. Skip the health check
@@ -489,11 +520,14 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 			// The coordinator checks the size too, but its view may not include
 			// the member with the lowest size limit.
 			w.Err = tooLarge
+		case w.Increment && w.Retry && wr.operations.mayHaveForgotten(w.OpID):
+			w.Err = errOutcomeUnknown
 		case late && !wr.operations.contains(w.OpID):
 			w.Err = protocol.ErrWriteExpired
-		case !v.Owns(wr.local.Incarnation, ring.ShardOf(ns.Keyspace, w.Key)):
+		case !v.Owns(wr.local.Incarnation, ring.ShardOf(ns.Keyspace, w.Key)) && !(w.NeedsPrimary() && known(w)):
+			// A conditional write that has been executed must not move on to the next primary.
 			w.Err = protocol.ErrNotOwner
-		case w.Cond && req.Fields.Digest != v.Digest && !wr.operations.contains(w.OpID):
+		case w.NeedsPrimary() && req.Fields.Digest != v.Digest && !wr.operations.contains(w.OpID):
 			// A conditional write requires that the coordinator and the primary
 			// have the same view. This prevents two primaries from evaluating
 			// conditions:
@@ -560,11 +594,12 @@ func (wr *Writer) remoteError(err error) error {
 }
 
 func (wr *Writer) writeReply(writes []*Write) mux.Reply {
-	outcomes := make([]protocol.WriteOutcome, 0, len(writes))
+	outcomes, now := make([]protocol.WriteOutcome, 0, len(writes)), wr.local.Clock.Elapsed()
 	for _, w := range writes {
 		outcomes = append(outcomes, protocol.WriteOutcome{
 			Kind:    protocol.OutcomeOf(w.Err),
 			Version: w.version,
+			Counter: w.Count.ToWire(now),
 			Err:     wr.remoteError(w.Err),
 		})
 	}

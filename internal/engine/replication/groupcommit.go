@@ -53,6 +53,8 @@ type laneKey struct {
 	// owners is a bit set of all owners of the keys. It is indexed by a member's
 	// position in the routing table, modulo 64.
 	owners uint64
+	// derived is set for increments and touches, which take longer than other writes.
+	derived bool
 }
 
 // A lane is the state of the calls with one laneKey.
@@ -162,7 +164,7 @@ func (gc *groupCommit) laneOf(ctx context.Context, s *writeCall) (key laneKey, o
 		// A relayed request may need a deadline extension, which is granted per call.
 		return key, false
 	}
-	key = laneKey{ns: s.ns, owner: s.owner.Incarnation}
+	key = laneKey{ns: s.ns, owner: s.owner.Incarnation, derived: s.writes[0].DerivesValue()}
 	table := gc.local.View.Load().Current
 	for _, w := range s.writes {
 		if w.Cond || w.Retry {

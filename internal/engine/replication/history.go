@@ -37,6 +37,7 @@ func filterOf(id uint64) bucket { return 1 << (id >> 32 % filterBits) }
 type result struct {
 	id         uint64
 	version    version.Version
+	count      Count
 	at         time.Duration // time at which the record was added
 	older      uint32        // distance to the next older record in the bucket, or 0
 	replicated bool          // see operation.replicated

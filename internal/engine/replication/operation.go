@@ -50,7 +50,8 @@ type operation struct {
 	done chan struct{}
 	// ended is true once the result is set. It is guarded by operationLog.mu.
 	ended bool
-	// version and err are the result. They are immutable once ended is true.
+	// The remaining fields are the result. They are immutable once ended is true.
+	count   Count
 	version version.Version
 	err     error
 }
@@ -66,7 +67,7 @@ func (o *operationLog) findLocked(id uint64) *operation {
 		return op
 	}
 	if r := o.finished.find(id); r != nil {
-		op = &operation{replicated: r.replicated, ended: true, version: r.version}
+		op = &operation{replicated: r.replicated, ended: true, version: r.version, count: r.count}
 		o.byID[id] = op
 	}
 	return op
@@ -117,6 +118,17 @@ func (o *operationLog) contains(id uint64) bool {
 	return o.findLocked(id) != nil
 }
 
+var errOutcomeUnknown = fmt.Errorf("%w: cannot determine whether the write was already applied",
+	protocol.ErrUnavailable)
+
+// mayHaveForgotten reports whether an operation is unknown, but may have been dropped
+// from the full log.
+func (o *operationLog) mayHaveForgotten(id uint64) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.finished.len() == maxOperations && o.findLocked(id) == nil
+}
+
 // end records the results of the writes for which begin has added an operation. If
 // a write was rejected before it got a version, its operation is removed from the
 // log so that a retry can execute the write.
@@ -132,14 +144,14 @@ func (o *operationLog) end(writes []*Write) {
 }
 
 func (o *operationLog) endLocked(op *operation, w *Write, now time.Duration) {
-	op.version, op.err, op.ended = w.version, w.Err, true
+	op.version, op.count, op.err, op.ended = w.version, w.Count, w.Err, true
 	if op.done != nil {
 		close(op.done)
 	}
 	rejected := w.Err == protocol.ErrWriteExpired || w.Err == protocol.ErrNotOwner || w.Err == protocol.ErrViewMismatch
 	switch {
 	case !rejected:
-		o.finishLocked(result{id: w.OpID, version: op.version, at: now})
+		o.finishLocked(result{id: w.OpID, version: op.version, count: op.count, at: now})
 		if w.Err != nil || !op.replicatedVersion.IsZero() {
 			o.byID[w.OpID] = op // The record in finished cannot hold these details.
 		}
@@ -202,7 +214,7 @@ func (o *operationLog) waitFor(id uint64) (*operation, <-chan struct{}) {
 func (o *operationLog) await(ctx context.Context, w *Write) (replicated bool) {
 	op, done := o.waitFor(w.OpID)
 	if op == nil {
-		w.Err = fmt.Errorf("%w: cannot determine whether the write was already applied", protocol.ErrUnavailable)
+		w.Err = errOutcomeUnknown
 		return false
 	}
 	defer op.waiters.Add(-1)
@@ -214,6 +226,10 @@ func (o *operationLog) await(ctx context.Context, w *Write) (replicated bool) {
 			return false
 		}
 	}
-	w.version, w.Err = op.version, op.err
+	if w.Increment && op.replicated { // Only the primary has recorded the count.
+		w.Err = errOutcomeUnknown
+		return false
+	}
+	w.version, w.Count, w.Err = op.version, op.count, op.err
 	return op.replicated
 }

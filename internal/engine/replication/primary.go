@@ -33,40 +33,49 @@ func (wr *Writer) execute(ctx context.Context, ns *store.Namespace, writes []*Wr
 	var others []*Write
 	wr.operations.begin(writes)
 	for _, w := range writes {
-		if w.op != nil && !w.Cond {
+		if w.op != nil && !w.NeedsPrimary() {
 			unconditional = append(unconditional, w)
 		} else {
 			others = append(others, w)
 		}
 	}
-	if len(others) == 0 {
+	switch {
+	case len(others) == 0:
 		wr.executeUnconditional(ctx, ns, unconditional)
-	} else {
-		wr.executeConcurrently(ctx, ns, others, func() { wr.executeUnconditional(ctx, ns, unconditional) })
+	case len(writes) == 1:
+		wr.executeOther(ctx, ns, others[0])
+	default:
+		wr.executeConcurrently(ctx, ns, unconditional, others)
 	}
 	wr.awaitInvalidations(ctx, ns, writes)
 	wr.operations.end(writes)
 }
 
-// executeConcurrently starts one goroutine for each conditional write, to
-// execute it, and one for each retried write, to wait for its earlier attempt.
-// Meanwhile it calls the function plain, which executes the unconditional
-// writes.
-func (wr *Writer) executeConcurrently(
-	ctx context.Context, ns *store.Namespace, writes []*Write, runUnconditional func(),
-) {
+// executeConcurrently executes the unconditional writes together, and meanwhile each of
+// the other writes on its own goroutine.
+func (wr *Writer) executeConcurrently(ctx context.Context, ns *store.Namespace, unconditional, others []*Write) {
 	var wg sync.WaitGroup
-	for _, w := range writes {
-		wg.Go(func() {
-			if w.op != nil {
-				wr.executeConditional(ctx, ns, w)
-			} else if wr.operations.await(ctx, w) {
-				wr.finishReplication(ctx, ns, w)
-			}
-		})
+	for _, w := range others {
+		run := func(context.Context) {
+			defer wg.Done()
+			wr.executeOther(ctx, ns, w)
+		}
+		if wg.Add(1); !wr.local.Go(run) {
+			run(ctx)
+		}
 	}
-	runUnconditional()
+	wr.executeUnconditional(ctx, ns, unconditional)
 	wg.Wait()
+}
+
+// executeOther executes a conditional write, or waits for the earlier attempt of a
+// retried write.
+func (wr *Writer) executeOther(ctx context.Context, ns *store.Namespace, w *Write) {
+	if w.op != nil {
+		wr.executeConditional(ctx, ns, w)
+	} else if wr.operations.await(ctx, w) {
+		wr.finishReplication(ctx, ns, w)
+	}
 }
 
 // finishReplication sends a write to the other replicas after this node has
@@ -113,7 +122,7 @@ func (wr *Writer) tryExecuteLocal(ctx context.Context, ns *store.Namespace, w *W
 // this node must be the primary, and the shard must be synced.
 func (wr *Writer) canExecuteLocal(v *cluster.View, s *localWrite) bool {
 	shard := int(s.key.Shard)
-	return !s.write.Cond && !s.write.Retry &&
+	return !s.write.NeedsPrimary() && !s.write.Retry &&
 		v.ReplicaIndex(wr.local.Incarnation, shard) == 0 &&
 		wr.shards.Synced(shard)
 }

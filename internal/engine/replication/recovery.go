@@ -113,8 +113,11 @@ func (wr *Writer) adoptAttempt(ns *store.Namespace, w *Write, ver version.Versio
 //
 // A KeepTTL write takes its expiry from the entry that it replaces. If that
 // entry is missing, reapply treats the write as evicted and returns true
-// without storing it.
+// without storing it. So it does for a write that carries no value.
 func (wr *Writer) reapply(ns *store.Namespace, w *Write, ver version.Version) bool {
+	if w.DerivesValue() {
+		return true
+	}
 	var e protocol.Entry
 	wr.initEntry(&e, w)
 	e.Order = version.OfWrite(ver)

@@ -7,8 +7,10 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/bytestore"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -73,7 +75,7 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 	var rejections []protocol.Rejection
 	for i := range got {
 		ns := wr.store.LookupNamespace([]byte(got[i].Cache))
-		if ns == nil || !wr.store.CanPutQuickly(ns, len(req.Body)) ||
+		if ns == nil || got[i].IsBareTouch() || !wr.store.CanPutQuickly(ns, len(req.Body)) ||
 			!wr.local.HLC.Accepts(got[i].Entry.Order.Latest()) {
 			return reply, false
 		}
@@ -128,6 +130,9 @@ func (wr *Writer) receiveItem(
 	if !wr.local.HLC.ObserveTimestamp(it.Entry.Order.Latest()) {
 		return nil, nil, wr.local.ClockSkewError(peer.MemberOf(*from), it.Entry.Order.Latest())
 	}
+	if got.IsBareTouch() {
+		wr.restoreValue(it, got.Base)
+	}
 	opLog := wr.operations
 	if shard := ring.ShardOf(it.Namespace.Keyspace, it.Key); !wr.shards.RetainOrphan(shard, previousOwner) {
 		// This node is only a previous owner, so the write must not be recorded
@@ -143,6 +148,19 @@ func (wr *Writer) receiveItem(
 		log = opLog
 	}
 	return rejected, log, nil
+}
+
+// restoreValue completes a Touch with the stored value of version base, even if that
+// value has just expired. If the value is gone, the Touch counts as applied and evicted.
+func (wr *Writer) restoreValue(it *Item, base version.Version) {
+	wr.store.Entries.Inspect(it.Namespace.Key(it.Key), func(old bytestore.Existing) {
+		if !old.Exists {
+			return
+		}
+		if e := store.EntryOf(old.Meta, old.Value); e.Version() == base || e.Order == it.Entry.Order {
+			it.Entry.Flags, it.Entry.Value = it.Entry.Flags&^protocol.FlagOmitted, slices.Clone(e.Value)
+		}
+	})
 }
 
 // applyReplicated stores an entry received from the member that wrote or loaded

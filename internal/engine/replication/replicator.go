@@ -12,6 +12,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
@@ -69,7 +70,15 @@ type Item struct {
 
 	// Borrowed is true if the caller may modify the value after the write has
 	// returned. Otherwise the value is immutable.
-	Borrowed bool
+	Borrowed  bool
+	unchanged *unchangedValue // nil unless the item is a Touch
+}
+
+// An unchangedValue identifies the value that a Touch keeps, and the replicas that do
+// not need to receive it.
+type unchangedValue struct {
+	base    version.Version
+	holders []uint64 // incarnations
 }
 
 // Replicate sends items to the other owners in the current and target routing
@@ -453,6 +462,9 @@ func (r *Replicator) encodeApply(d *delivery, limit int) {
 			OpID:  it.OpID,
 			Seq:   it.Seq,
 			Entry: protocol.OmitLargeValue(it.Entry, limit),
+		}
+		if u := it.unchanged; u != nil && slices.Contains(u.holders, d.to.Incarnation) {
+			sent.Entry, sent.Base = protocol.OmitLargeValue(it.Entry, 0), u.base
 		}
 		b, value = t.AppendItemHead(append(b, value...), &sent), sent.Entry.Value
 	}

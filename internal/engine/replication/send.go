@@ -53,7 +53,7 @@ func (wr *Writer) attempt(
 	if s.large {
 		done, err := wr.peers.AcquireLargeWrite(ctx, owner, size)
 		if err != nil {
-			fail(writes, err)
+			Fail(writes, err)
 			return nil
 		}
 		defer done()
@@ -149,10 +149,10 @@ func (wr *Writer) awaitAttempt(
 		case err == nil:
 			return wr.handleWriteReply(owner, writes, reply), nil
 		case wr.local.Ctx.Err() != nil:
-			fail(writes, protocol.ErrClosed)
+			Fail(writes, protocol.ErrClosed)
 			return nil, err
 		case errors.As(err, &remote) && !remote.Refused() || peer.IsTooLarge(err):
-			fail(writes, peer.PermanentError(owner, err))
+			Fail(writes, peer.PermanentError(owner, err))
 			return nil, err
 		case errors.As(err, &call) && call.Sent:
 			// The owner may have executed the request. Resend it to the same
@@ -162,14 +162,14 @@ func (wr *Writer) awaitAttempt(
 		_, alive := wr.local.View.Load().Find(owner.Incarnation)
 		// An owner that is gone may have replicated the write to another owner
 		// before it failed.
-		gone := peer.IsGone(err) || peer.IsPermanent(err) || writes[0].Cond && !alive
+		gone := peer.IsGone(err) || peer.IsPermanent(err) || writes[0].NeedsPrimary() && !alive
 		// Fail over if the owner is gone or the request was never sent. A
 		// conditional write can go only to the primary, so it reconnects
 		// instead while the primary is alive.
-		canFailOver := gone || !maybeSent && remote == nil && !writes[0].Cond
+		canFailOver := gone || !maybeSent && remote == nil && !writes[0].NeedsPrimary()
 		if canFailOver && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
 			for _, w := range writes {
-				if w.Cond && maybeSent {
+				if w.NeedsPrimary() && maybeSent {
 					w.Err = fmt.Errorf("%w: primary %s died during the write; the outcome is unknown",
 						protocol.ErrUnavailable, owner)
 					continue
@@ -182,7 +182,7 @@ func (wr *Writer) awaitAttempt(
 		}
 		if callCtx.Err() != nil {
 			for _, w := range writes {
-				if w.Cond {
+				if w.NeedsPrimary() {
 					w.Err = fmt.Errorf("%w: primary %s is unresponsive", protocol.ErrUnavailable, owner)
 					continue
 				}
@@ -209,8 +209,20 @@ func (wr *Writer) awaitAttempt(
 				cancel()
 			}
 		}
-		response = wr.peers.DeferredCall(owner, s.req)
+		response = wr.peers.DeferredCall(owner, s.repeatedRequest(maybeSent))
 	}
+}
+
+// repeatedRequest returns the request for another attempt on the same owner. It marks an
+// increment that may have been executed, because a primary that has forgotten the
+// operation would otherwise count it twice.
+func (s *writeCall) repeatedRequest(maybeSent bool) mux.Request {
+	if w := s.writes[0]; w.Increment && maybeSent { // An increment is never part of a batch.
+		w.Retry = true
+		_, _, until, _ := protocol.ReadWrites(s.req.Body)
+		return newWriteRequest(s.ns, s.writes, until)
+	}
+	return s.req
 }
 
 func hasFailed(w *Write) bool { return w.Err != nil }
@@ -220,7 +232,7 @@ func hasFailed(w *Write) bool { return w.Err != nil }
 func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux.Reply) (retry []*Write) {
 	outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, len(writes))
 	if err != nil {
-		fail(writes, peer.PermanentError(owner, err))
+		Fail(writes, peer.PermanentError(owner, err))
 		return nil
 	}
 	for i, w := range writes {
@@ -228,6 +240,9 @@ func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux
 		lateCount := w.lateCount
 		w.lateCount = 0
 		w.version, w.Err = outcomes[i].Version, outcomes[i].Err
+		if w.Increment {
+			w.Count = CountOf(outcomes[i].Counter, wr.local.Clock.Elapsed())
+		}
 		switch outcomes[i].Kind {
 		case protocol.OutcomeNotOwner:
 			w.markFailed(owner, protocol.ErrNotOwner)

@@ -40,11 +40,11 @@ func RecordStats(ns *store.Namespace, elapsed time.Duration, writes []*Write) {
 		}
 		switch {
 		case w.Err == nil:
-		case errors.Is(w.Err, protocol.ErrConflict):
+		case errors.Is(w.Err, protocol.ErrConflict), errors.Is(w.Err, protocol.ErrNotFound):
 			o += store.SetConflict - store.SetOK
 		default:
 			o += store.SetError - store.SetOK
 		}
-		t.RecordRequest(o, elapsed, 1)
+		t.RecordRequest(o, elapsed, int64(1+w.Shared))
 	}
 }

@@ -349,7 +349,7 @@ func TestWriteDuringLoad(t *testing.T) {
 		"Delete": func(ctx context.Context, c *cache, key string) error { return c.Delete(ctx, key) },
 		"Clear":  func(ctx context.Context, c *cache, key string) error { return c.Clear(ctx) },
 		"Update": func(ctx context.Context, c *cache, key string) error {
-			return c.Update(ctx, key, func(string, bool) (string, error) { return "new", nil })
+			return clustertest.Err(c.Update(ctx, key, func(string, bool) (string, error) { return "new", nil }))
 		},
 	}
 	for name, write := range writes {
@@ -497,7 +497,9 @@ func TestUnusualKeys(t *testing.T) {
 			}
 			require.NoError(
 				t,
-				all[1].Update(ctx, key, func(old string, ok bool) (string, error) { return old + "!", nil }),
+				clustertest.Err(all[1].Update(ctx, key, func(old string, ok bool) (string, error) {
+					return old + "!", nil
+				})),
 			)
 			clustertest.RequireAll(t, key, "value!", all...)
 			require.NoError(t, all[2].Delete(ctx, key))

@@ -14,6 +14,14 @@ type ApplyItem struct {
 	// consecutively within each shard.
 	Seq   uint64
 	Entry Entry
+	// Base is the version of the entry that has the omitted value of a Touch. It is sent
+	// only if IsBareTouch is true.
+	Base version.Version
+}
+
+// IsBareTouch reports whether the item is a Touch that is sent without its value.
+func (it *ApplyItem) IsBareTouch() bool {
+	return it.Entry.Flags&(FlagTouched|FlagOmitted) == FlagTouched|FlagOmitted
 }
 
 // AppendApply appends the header of an OpApply body. The caller must then

@@ -44,12 +44,11 @@ func ReadDelegations(body []byte, keys int) ([]Delegation, error) {
 }
 
 // A DelegateReport is the body of an OpDelegatedResult, in which a node tells a
-// primary the state of delegated loads. The reply lists the flights in Running
-// that the primary no longer needs.
+// primary the state of delegated loads. The reply is a DelegateReply.
 type DelegateReport struct {
 	Cache   string
 	Running []uint64 // flights that are still being loaded
-	Dropped []uint64 // flights that ended before the loader was called
+	Dropped []uint64 // flights that ended without a result
 	Results []DelegatedResult
 }
 
@@ -62,7 +61,7 @@ type DelegatedResult struct {
 
 // Encode returns the body of an OpDelegatedResult.
 func (m *DelegateReport) Encode() []byte {
-	b := AppendFlights(AppendFlights(wire.AppendString(nil, m.Cache), m.Running), m.Dropped)
+	b := appendFlights(appendFlights(wire.AppendString(nil, m.Cache), m.Running), m.Dropped)
 	b = wire.AppendUvarint(b, uint64(len(m.Results)))
 	for i := range m.Results {
 		result := &m.Results[i]
@@ -75,15 +74,46 @@ func (m *DelegateReport) Encode() []byte {
 // body.
 func ReadDelegateReport(body []byte) (DelegateReport, error) {
 	r := wire.NewReader(body)
-	m := DelegateReport{Cache: r.String(MaxCacheName), Running: ReadFlights(&r), Dropped: ReadFlights(&r)}
+	m := DelegateReport{Cache: r.String(MaxCacheName), Running: readFlights(&r), Dropped: readFlights(&r)}
 	for range r.Count(MaxDelegations, 20) {
 		m.Results = append(m.Results, DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), readLoaded(&r)})
 	}
 	return m, r.End()
 }
 
-// AppendFlights appends a list of flight IDs.
-func AppendFlights(b []byte, flights []uint64) []byte {
+// A DelegateReply is the reply to an OpDelegatedResult.
+type DelegateReply struct {
+	Ended []uint64 // running flights that the primary no longer needs
+	Fills []ClaimedFill
+}
+
+// A ClaimedFill is the entry that a primary has made from the result of a claimed load.
+type ClaimedFill struct {
+	Flight uint64
+	Entry  Entry // has no value
+}
+
+// Encode returns the reply to an OpDelegatedResult.
+func (m *DelegateReply) Encode(t *EntryCodec) []byte {
+	b := wire.AppendUvarint(appendFlights(nil, m.Ended), uint64(len(m.Fills)))
+	for i := range m.Fills {
+		b = t.AppendEntry(wire.AppendUint64(b, m.Fills[i].Flight), &m.Fills[i].Entry)
+	}
+	return b
+}
+
+// ReadDelegateReply decodes the reply to an OpDelegatedResult.
+func ReadDelegateReply(body []byte, t *EntryCodec) (DelegateReply, error) {
+	r := wire.NewReader(body)
+	m := DelegateReply{Ended: readFlights(&r)}
+	for range r.Count(MaxDelegations, 28) {
+		m.Fills = append(m.Fills, ClaimedFill{r.Uint64(), t.ReadEntry(&r)})
+	}
+	return m, r.End()
+}
+
+// appendFlights appends a list of flight IDs.
+func appendFlights(b []byte, flights []uint64) []byte {
 	b = wire.AppendUvarint(b, uint64(len(flights)))
 	for _, id := range flights {
 		b = wire.AppendUint64(b, id)
@@ -91,8 +121,8 @@ func AppendFlights(b []byte, flights []uint64) []byte {
 	return b
 }
 
-// ReadFlights decodes a list of flight IDs.
-func ReadFlights(r *wire.Reader) (flights []uint64) {
+// readFlights decodes a list of flight IDs.
+func readFlights(r *wire.Reader) (flights []uint64) {
 	for range r.Count(MaxDelegations, 8) {
 		flights = append(flights, r.Uint64())
 	}

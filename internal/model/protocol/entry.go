@@ -11,7 +11,7 @@ import (
 const (
 	FlagTombstone = 1 << 0 // the key was deleted
 	FlagNegative  = 1 << 1 // the loader reported that the key does not exist
-	FlagOmitted   = 1 << 2 // wire only: the value exceeds the receiver's size limit
+	FlagOmitted   = 1 << 2 // wire only: the value is too large for the receiver, or is unchanged
 	flagIdle      = 1 << 3 // wire only: Idle and MaxExpires follow Expires
 	flagMetadata  = 1 << 4 // wire only: Meta precedes the value
 	flagExtended  = 1 << 5 // wire only: Meta.Extensions precedes the value
@@ -153,12 +153,19 @@ func (t *EntryCodec) AppendItemHead(b []byte, it *ApplyItem) []byte {
 	b = wire.AppendString(b, it.Key)
 	b = wire.AppendUint64(b, it.OpID)
 	b = wire.AppendUvarint(b, it.Seq)
-	return t.AppendEntryHead(b, &it.Entry)
+	if b = t.AppendEntryHead(b, &it.Entry); it.IsBareTouch() {
+		b = AppendVersion(b, it.Base)
+	}
+	return b
 }
 
 // ReadItem decodes one item of an OpApply.
 func (t *EntryCodec) ReadItem(r *wire.Reader) ApplyItem {
-	return ApplyItem{r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64(), r.Uvarint(), t.ReadEntry(r)}
+	it := ApplyItem{Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes), OpID: r.Uint64(), Seq: r.Uvarint()}
+	if it.Entry = t.ReadEntry(r); it.IsBareTouch() {
+		it.Base = ReadVersion(r)
+	}
+	return it
 }
 
 // An EntryCodec encodes and decodes entries, converting their expiry times

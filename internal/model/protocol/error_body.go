@@ -28,6 +28,9 @@ const (
 	wireLoadQueued // *LoadError wrapping ErrLoadQueued and DeadlineExceeded
 	wireDeadline   // the request's deadline has passed
 	wirePartial    // *PartialWriteError
+	wireClaim      // *Claim
+	wireUnclaimed
+	wireOverflow
 )
 
 // MaxErrorText is the maximum length in bytes of an error text on the wire.
@@ -39,6 +42,7 @@ func AppendError(b []byte, err error) []byte {
 	var load *LoadError
 	var sentinel *SentinelError
 	var partial *PartialWriteError
+	var claim *Claim
 	kind, member := wireOther, ""
 	switch {
 	case err == nil:
@@ -60,6 +64,13 @@ func AppendError(b []byte, err error) []byte {
 		err = load.Err
 	case errors.As(err, &partial):
 		return appendPartialWrite(wire.AppendByte(b, wirePartial), partial)
+	case errors.As(err, &claim):
+		b = wire.AppendUint64(wire.AppendByte(b, wireClaim), claim.Owner.Incarnation)
+		return wire.AppendUint64(wire.AppendString(b, claim.Owner.Addr), claim.Flight)
+	case errors.Is(err, ErrUnclaimed):
+		return wire.AppendByte(b, wireUnclaimed)
+	case errors.Is(err, ErrOverflow):
+		return wire.AppendByte(b, wireOverflow)
 	case errors.Is(err, ErrTooLarge):
 		kind = wireTooLarge
 	case errors.Is(err, ErrConflict):
@@ -99,6 +110,12 @@ func ReadError(r *wire.Reader) error {
 		return nil
 	case wirePartial:
 		return readPartialWrite(r)
+	case wireClaim:
+		return &Claim{ring.Member{Incarnation: r.Uint64(), Addr: r.String(MaxAddrBytes)}, r.Uint64()}
+	case wireUnclaimed:
+		return ErrUnclaimed
+	case wireOverflow:
+		return ErrOverflow
 	}
 	member, text := r.String(MaxErrorText), r.String(MaxErrorText)
 	switch kind {

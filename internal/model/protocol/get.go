@@ -56,6 +56,16 @@ type ReadPolicy struct {
 	// StaleTimeout is how long after the start of a load the read stops waiting
 	// for it, or 0 for no limit. It is used only with HaveFallback.
 	StaleTimeout time.Duration
+	// Claim is nil unless the caller runs its own loader.
+	Claim *ClaimRequest
+}
+
+// ClaimMode returns the mode of p.Claim.
+func (p ReadPolicy) ClaimMode() ClaimMode {
+	if p.Claim == nil {
+		return NoClaim
+	}
+	return p.Claim.Mode
 }
 
 // AcceptsStale reports whether a stale value satisfies the read.
@@ -65,7 +75,7 @@ func (p ReadPolicy) append(b []byte) []byte {
 	if b = wire.AppendByte(b, uint8(p.Intent)); p.Intent == HaveFallback {
 		b = wire.AppendDuration(b, p.StaleTimeout)
 	}
-	return b
+	return p.Claim.append(b)
 }
 
 func readPolicy(r *wire.Reader) (p ReadPolicy) {
@@ -75,6 +85,7 @@ func readPolicy(r *wire.Reader) (p ReadPolicy) {
 	case p.Intent > RefreshNow:
 		r.Fail("unknown read intent")
 	}
+	p.Claim = readClaimRequest(r)
 	return p
 }
 
@@ -145,6 +156,7 @@ type Loaded struct {
 	Absent  bool
 	Decoded any // value as returned by the loader, before encoding
 	Err     error
+	Cause   error // Err as the loader returned it; set only for a caller's own loader
 	LoadPolicy
 	Inputs Inputs
 }

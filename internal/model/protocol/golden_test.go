@@ -85,12 +85,15 @@ func goldenBodies() map[string][]byte {
 		"apply": appendItem(
 			&t,
 			AppendApply(nil, true, 1),
-			&ApplyItem{"users", "42", 5, 3, Entry{Order: fill, CodecID: 1, Value: []byte("v")}},
+			&ApplyItem{"users", "42", 5, 3, Entry{Order: fill, CodecID: 1, Value: []byte("v")}, version.Version{}},
 		),
 		"apply omitted": appendItem(
 			&t,
 			AppendApply(nil, false, 1),
-			&ApplyItem{"users", "42", 5, 3, OmitLargeValue(Entry{Order: fill, CodecID: 1, Value: []byte("v")}, 0)},
+			&ApplyItem{
+				"users", "42", 5, 3, OmitLargeValue(Entry{Order: fill, CodecID: 1, Value: []byte("v")}, 0),
+				version.Version{},
+			},
 		),
 		"sync": (&Sync{
 			3, []ShardInventory{{7, []uint64{1, 2}, map[string]version.Version{"users": v(8)}}, {8, nil, nil}}, 5, true,
@@ -133,7 +136,16 @@ func goldenBodies() map[string][]byte {
 	bodies["verdicts"] = EncodeVerdicts(
 		[]Verdict{{ResponderBehind | RequesterUnknown, nil}, {RequesterBehind, []uint64{9, 10}}},
 	)
-	bodies["limits"] = EncodeLimits(map[string]int64{"users": 1 << 20})
+	bodies["limits"] = EncodeLimits(map[string]CacheLimits{"users": {1 << 10, 1 << 20, true}})
+	claim := &ClaimRequest{ClaimOnly, 9, time.Second, TagsOf(7), true}
+	bodies["get-claim"] = (&Get{Mode: GetLoad, Policy: ReadPolicy{Claim: claim}, Cache: "users", Key: "42"}).Append(nil)
+	bodies["claim"] = AppendError(nil, &Claim{ring.Member{Incarnation: 7, Addr: "a:1"}, 9})
+	bodies["delegate-reply"] = (&DelegateReply{[]uint64{8}, []ClaimedFill{{9, Entry{Order: fill}}}}).Encode(nil)
+	modifier := Modifier{false, true, -2, Turn{9, time.Second}}
+	bodies["write-modifier"] = (&Write{Key: "42", Modifier: modifier}).Append(nil)
+	bodies["bare-touch"] = new(EntryCodec).AppendItemHead(nil, &ApplyItem{
+		Cache: "users", Key: "42", Entry: Entry{Order: fill, Flags: FlagTouched | FlagOmitted}, Base: fill.Write,
+	})
 	bodies["extend deadline"] = EncodeExtendDeadline(5, 99)
 	bodies["attempts"] = EncodeAttempts([]uint64{5})
 	bodies["attempts reply"] = EncodeVersions([]version.Version{v(9)})
@@ -250,7 +262,7 @@ func goldenBodies() map[string][]byte {
 				Epoch:     3,
 				Complete:  true,
 				Entries:   []LinearEntry{entry},
-				OpRecords: []OpRecord{{5, v(1), true}},
+				OpRecords: []OpRecord{{5, v(1), true, Counter{7, time.Second}}},
 				More:      true,
 
 				ForgottenAge: time.Second,
@@ -324,7 +336,7 @@ func goldenBodies() map[string][]byte {
 			Kind:    outcomeDone,
 			Version: v(10),
 		},
-		{outcomePartial, v(11), partial},
+		{outcomePartial, v(11), Counter{7, time.Second}, partial},
 		{Kind: OutcomeExpired},
 		{Kind: OutcomeViewMismatch},
 		{Kind: OutcomeNotOwner},

@@ -114,19 +114,21 @@ type OpRecord struct {
 	OpID      uint64
 	Version   version.Version // version of the written entry
 	Committed bool            // whether the entry is known to have reached all replicas
+	Counter   Counter         // value of the entry, if it is an integer
 }
 
 func appendOpRecords(b []byte, records []OpRecord) []byte {
 	b = wire.AppendUvarint(b, uint64(len(records)))
 	for _, t := range records {
 		b = wire.AppendBool(AppendVersion(wire.AppendUint64(b, t.OpID), t.Version), t.Committed)
+		b = t.Counter.append(b)
 	}
 	return b
 }
 
 func readOpRecords(r *wire.Reader) (records []OpRecord) {
 	for range r.Count(MaxBatchItems, 25) {
-		records = append(records, OpRecord{r.Uint64(), ReadVersion(r), r.Bool()})
+		records = append(records, OpRecord{r.Uint64(), ReadVersion(r), r.Bool(), readCounter(r)})
 	}
 	return records
 }
@@ -141,13 +143,16 @@ type ReplicateRequest struct {
 	// Horizon is the highest version that the primary had assigned in the
 	// entry's shard when it sent the request.
 	Horizon version.Version
-	Entry   LinearEntry
+	// Base is set if Entry has no value, because a Touch keeps the value of the entry with
+	// this version.
+	Base  version.Version
+	Entry LinearEntry
 }
 
 // Append appends the body of an OpReplicate.
 func (q *ReplicateRequest) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendUint64(b, q.Generation), q.Epoch)
-	return q.Entry.Append(AppendVersion(wire.AppendBool(b, q.Final), q.Horizon))
+	return q.Entry.Append(AppendVersion(AppendVersion(wire.AppendBool(b, q.Final), q.Horizon), q.Base))
 }
 
 // ReadReplicateRequest decodes the body of an OpReplicate. The entry's Value
@@ -156,7 +161,7 @@ func ReadReplicateRequest(body []byte) (q ReplicateRequest, err error) {
 	r := wire.NewReader(body)
 	q = ReplicateRequest{
 		Generation: r.Uint64(), Epoch: r.Uvarint(), Final: r.Bool(),
-		Horizon: ReadVersion(&r), Entry: readLinearEntry(&r),
+		Horizon: ReadVersion(&r), Base: ReadVersion(&r), Entry: readLinearEntry(&r),
 	}
 	return q, r.End()
 }
@@ -165,7 +170,7 @@ func ReadReplicateRequest(body []byte) (q ReplicateRequest, err error) {
 type ReplicateResponse struct {
 	Epoch uint64 // responder's epoch, or 0 if the responder is in another group
 	Full  bool   // whether the responder lacked memory for the entry
-	Stale bool   // whether the request was too old to accept and must be resent
+	Stale bool   // whether the request must be resent, because it is too old or its Base is missing
 }
 
 // Append appends the reply to an OpReplicate.
@@ -278,19 +283,22 @@ const (
 
 // A Response is the reply to an OpLinearGet or OpLinearWrite.
 type Response struct {
-	Kind  uint8
-	Epoch uint64
-	Entry LinearEntry
-	Err   error
-	Clock time.Duration // responder's monotonic clock; only for ResponseExpired
+	Kind    uint8
+	Epoch   uint64
+	Entry   LinearEntry
+	Err     error
+	Counter Counter       // result of an increment; only for ResponseDone
+	Clock   time.Duration // responder's monotonic clock; only for ResponseExpired
 }
 
 // Append appends the reply to an OpLinearGet or OpLinearWrite.
 func (a *Response) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendByte(b, a.Kind), a.Epoch)
 	switch a.Kind {
-	case ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading, ResponseDone:
+	case ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading:
 		b = a.Entry.Append(b)
+	case ResponseDone:
+		b = a.Counter.append(a.Entry.Append(b))
 	case ResponseFailed:
 		b = AppendError(b, a.Err)
 	case ResponseExpired:
@@ -307,8 +315,10 @@ func ReadResponse(body []byte) (a Response, err error) {
 		r.Fail("unknown response kind")
 	}
 	switch a.Kind {
-	case ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading, ResponseDone:
+	case ResponseEntry, ResponseLoad, ResponseLoadInBatch, ResponseLoading:
 		a.Entry = readLinearEntry(&r)
+	case ResponseDone:
+		a.Entry, a.Counter = readLinearEntry(&r), readCounter(&r)
 	case ResponseExpired:
 		a.Clock = r.Duration()
 	case ResponseFailed:
@@ -333,6 +343,7 @@ type LinearWrite struct {
 	KeepTTL bool            // whether to keep the expiry of the previous value
 	LoadID  uint64          // ID of the load that produced the value, or 0
 	LoadErr error           // error of the load, if it produced no value
+	Expiry  time.Duration   // see Write.Expiry
 	// Sent is the time at which the request was sent, expressed on the
 	// receiver's monotonic clock. It is a lower bound, so the actual time may
 	// be later.
@@ -345,6 +356,7 @@ type LinearWrite struct {
 	// expired request for the same operation. If the primary does not know the
 	// operation, it responds with ResponseAbsent.
 	Poll bool
+	Modifier
 }
 
 // Append appends the body of an OpLinearWrite.
@@ -356,7 +368,7 @@ func (q *LinearWrite) Append(b []byte) []byte {
 	b = wire.AppendBool(b, q.KeepTTL)
 	b = AppendError(wire.AppendUint64(b, q.LoadID), q.LoadErr)
 	b = wire.AppendDuration(wire.AppendDuration(b, q.Sent), q.Age)
-	return wire.AppendBool(b, q.Poll)
+	return appendModifier(wire.AppendBool(b, q.Poll), &q.Modifier)
 }
 
 // ReadLinearWrite decodes the body of an OpLinearWrite. The entry's Value
@@ -373,6 +385,7 @@ func ReadLinearWrite(body []byte) (q LinearWrite, err error) {
 		LoadID:      r.Uint64(),
 	}
 	q.LoadErr, q.Sent, q.Age, q.Poll = ReadError(&r), r.Duration(), r.Duration(), r.Bool()
+	q.Modifier = readModifier(&r)
 	return q, r.End()
 }
 

@@ -143,7 +143,8 @@ func TestWriteMetadataRoundTrip(t *testing.T) {
 
 func TestPolicyRoundTrip(t *testing.T) {
 	for _, p := range []ReadPolicy{
-		{}, {AcceptStale, 0}, {HaveFallback, 0}, {HaveFallback, time.Second}, {RefreshIfDue, 0}, {RefreshNow, 0},
+		{}, {Intent: AcceptStale}, {Intent: HaveFallback}, {Intent: RefreshIfDue}, {Intent: RefreshNow},
+		{HaveFallback, time.Second, &ClaimRequest{WaitOnly, 9, time.Minute, TagsOf(7), true}},
 	} {
 		get := Get{Mode: GetLoad, Policy: p, Cache: "users", Key: "42"}
 		requireRoundTrip(t, get, get.Append(nil), ReadGet)

@@ -5,29 +5,34 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// EncodeLimits returns the body of an OpLimits. limits maps cache names to size
-// limits in bytes.
-func EncodeLimits(limits map[string]int64) []byte {
+// CacheLimits holds the fields of peercache.Options that apply on every member.
+type CacheLimits struct {
+	MinBytes, MaxBytes int64
+	Relayed            bool // whether the sender has received the limits from another node
+}
+
+// EncodeLimits returns the body of an OpLimits. limits is keyed by cache name.
+func EncodeLimits(limits map[string]CacheLimits) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(limits)))
-	for name, bytes := range limits {
+	for name, l := range limits {
 		b = wire.AppendString(b, name)
-		b = wire.AppendUvarint(b, uint64(bytes))
+		b = wire.AppendUvarint(wire.AppendUvarint(b, uint64(l.MinBytes)), uint64(l.MaxBytes))
+		b = wire.AppendBool(b, l.Relayed)
 	}
 	return b
 }
 
-// ReadLimits decodes the body of an OpLimits into a map from cache names to
-// size limits in bytes.
-func ReadLimits(body []byte) (map[string]int64, error) {
+// ReadLimits decodes the body of an OpLimits.
+func ReadLimits(body []byte) (map[string]CacheLimits, error) {
 	r := wire.NewReader(body)
-	count := r.Count(maxNamespaces, 2)
-	limits := make(map[string]int64, count)
+	count := r.Count(maxNamespaces, 3)
+	limits := make(map[string]CacheLimits, count)
 	for range count {
-		name, bytes := r.String(MaxCacheName), int64(r.Uvarint())
-		if bytes <= 0 || name == "" {
+		name, l := r.String(MaxCacheName), CacheLimits{int64(r.Uvarint()), int64(r.Uvarint()), r.Bool()}
+		if l.MinBytes < 0 || l.MaxBytes < 0 || name == "" {
 			r.Fail("invalid cache name or size limit")
 		}
-		limits[name] = bytes
+		limits[name] = l
 	}
 	return limits, r.End()
 }

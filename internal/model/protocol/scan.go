@@ -62,6 +62,7 @@ func (s *ShardSet) Len() (count int) {
 // A Scan is the body of an OpScan.
 type Scan struct {
 	Cache  string
+	Prefix string   // selects the keys that start with it; ignored by a count
 	From   Cursor   // position at which to start, inclusive
 	Limit  int      // maximum number of keys, or 0 to count the keys of whole shards
 	Shards ShardSet // shards to scan
@@ -70,7 +71,7 @@ type Scan struct {
 
 // Append appends the body of an OpScan.
 func (s *Scan) Append(b []byte) []byte {
-	b = wire.AppendString(b, s.Cache)
+	b = wire.AppendString(wire.AppendString(b, s.Cache), s.Prefix)
 	b = appendCursor(b, s.From)
 	b = wire.AppendUvarint(b, uint64(s.Limit))
 	b = append(b, s.Shards[:]...)
@@ -83,7 +84,7 @@ func (s *Scan) Append(b []byte) []byte {
 // ReadScan decodes the body of an OpScan.
 func ReadScan(body []byte) (s Scan, err error) {
 	r := wire.NewReader(body)
-	s.Cache, s.From = r.String(MaxCacheName), readCursor(&r)
+	s.Cache, s.Prefix, s.From = r.String(MaxCacheName), r.String(MaxKeyBytes), readCursor(&r)
 	s.Limit = int(min(r.Uvarint(), MaxScanKeys))
 	for i := range s.Shards {
 		s.Shards[i] = r.Byte()

@@ -16,11 +16,13 @@ import (
 type Write struct {
 	Key     string
 	OpID    uint64 // idempotency key, shared by all attempts
-	Flags   uint8  // FlagTombstone for a Delete, FlagTouched for a Touch
+	Flags   uint8  // FlagTombstone for a Delete
 	CodecID uint16
 	Value   []byte
 	TTL     time.Duration // time to live, or 0 for no expiry
 	Idle    time.Duration // idle TTL, or 0 if there is none
+	// Expiry, if not 0, is the local time at which TTL must end. It is not encoded.
+	Expiry time.Duration
 	// StaleIfError is how long the value is kept as a fallback after its TTL.
 	StaleIfError time.Duration
 	Tags         Tags
@@ -30,7 +32,23 @@ type Write struct {
 	Retry        bool // whether another owner may have applied an earlier attempt
 	// Extensions becomes the Metadata.Extensions of the written entry.
 	Extensions wire.Extensions
+	Modifier
 }
+
+// ApplyExpiry updates TTL for an attempt at the given local time. If Expiry has passed,
+// the write becomes a deletion.
+func (w *Write) ApplyExpiry(now time.Duration) {
+	if w.Expiry == 0 {
+		return
+	}
+	if w.TTL = max(w.Expiry-now, 0); w.TTL == 0 {
+		w.Flags, w.Value = FlagTombstone, nil
+	}
+}
+
+// NeedsPrimary reports whether the write depends on the key's current entry, so that
+// only the primary may execute it.
+func (w *Write) NeedsPrimary() bool { return w.Cond || w.DerivesValue() }
 
 const (
 	writeKeepTTL = 1 << iota
@@ -39,6 +57,7 @@ const (
 	writeIdle
 	writeMetadata
 	writeExtended
+	writeModifier
 )
 
 // AppendWrites appends the header of an OpWrite body. The caller must then
@@ -74,6 +93,9 @@ func (w *Write) AppendHead(b []byte) []byte {
 	if w.Extensions != "" {
 		options |= writeExtended
 	}
+	if w.Modifier != (Modifier{}) {
+		options |= writeModifier
+	}
 	b = wire.AppendByte(b, options)
 	b = wire.AppendUint64(b, w.OpID)
 	b = wire.AppendString(b, w.Key)
@@ -92,6 +114,9 @@ func (w *Write) AppendHead(b []byte) []byte {
 	if w.Extensions != "" {
 		b = wire.AppendExtensions(b, w.Extensions)
 	}
+	if options&writeModifier != 0 {
+		b = appendModifier(b, &w.Modifier)
+	}
 	return wire.AppendUvarint(b, uint64(len(w.Value)))
 }
 
@@ -109,7 +134,7 @@ func (w *Write) Read(r *wire.Reader) {
 	options := r.Byte()
 	w.KeepTTL, w.Cond, w.Retry = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeRetry != 0
 	w.OpID, w.Key = r.Uint64(), r.String(MaxKeyBytes)
-	w.Flags, w.CodecID, w.TTL = r.Byte()&(FlagTombstone|FlagTouched), r.Uint16(), r.Duration()
+	w.Flags, w.CodecID, w.TTL = r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
 	if options&writeIdle != 0 {
 		w.Idle = readIdle(r)
 	}
@@ -121,6 +146,9 @@ func (w *Write) Read(r *wire.Reader) {
 	}
 	if options&writeExtended != 0 {
 		w.Extensions = r.Extensions()
+	}
+	if options&writeModifier != 0 {
+		w.Modifier = readModifier(r)
 	}
 	w.Value = r.Bytes(MaxValueBytes)
 }
@@ -164,8 +192,8 @@ func (m *WriteMerger) Body() []byte {
 // Outcomes of a write in the reply to an OpWrite. The values are part of the
 // wire format and must not change.
 const (
-	outcomeDone     uint8 = iota + 1 // applied; the version follows
-	outcomePartial                   // applied; the version and the missing owners follow
+	outcomeDone     uint8 = iota + 1 // applied; the version and the counter follow
+	outcomePartial                   // applied; the version, the counter and the missing owners follow
 	OutcomeNotOwner                  // not applied: the responder does not own the key
 	outcomeError                     // failed; an error follows
 	OutcomeExpired                   // not applied: the deadline passed on the responder's clock
@@ -179,6 +207,7 @@ const (
 type WriteOutcome struct {
 	Kind    uint8 // one of the outcome constants
 	Version version.Version
+	Counter Counter // zero unless the write is an increment
 	Err     error
 }
 
@@ -208,11 +237,11 @@ func EncodeOutcomes(outcomes []WriteOutcome) []byte {
 		b = wire.AppendByte(b, o.Kind)
 		switch o.Kind {
 		case outcomeDone:
-			b = AppendVersion(b, o.Version)
+			b = o.Counter.append(AppendVersion(b, o.Version))
 		case outcomePartial:
 			var partial *PartialWriteError
 			errors.As(o.Err, &partial)
-			b = appendPartialWrite(AppendVersion(b, o.Version), partial)
+			b = appendPartialWrite(o.Counter.append(AppendVersion(b, o.Version)), partial)
 		case outcomeError:
 			b = AppendError(b, o.Err)
 		}
@@ -231,9 +260,9 @@ func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 		o := &outcomes[i]
 		switch o.Kind = r.Byte(); o.Kind {
 		case outcomeDone:
-			o.Version = ReadVersion(&r)
+			o.Version, o.Counter = ReadVersion(&r), readCounter(&r)
 		case outcomePartial:
-			o.Version = ReadVersion(&r)
+			o.Version, o.Counter = ReadVersion(&r), readCounter(&r)
 			o.Err = readPartialWrite(&r)
 		case outcomeError:
 			if o.Err = ReadError(&r); o.Err == nil {
@@ -251,7 +280,8 @@ func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 }
 
 // A Prepare is the body of an OpPrepare, which asks a replica whether a
-// conditional write may be committed.
+// conditional write may be committed. The replica accepts the write with ReplyOK
+// if it has the entry Base, and with ReplyAbsent if it has no newer entry.
 type Prepare struct {
 	Cache, Key string
 	OpID       uint64

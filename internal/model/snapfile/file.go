@@ -17,6 +17,7 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
@@ -165,6 +166,9 @@ func (d *Damage) Error() string {
 
 // Unwrap returns the underlying error.
 func (d *Damage) Unwrap() error { return d.Err }
+
+// As lets [errors.As] find d as a *snapshot.Damage.
+func (d *Damage) As(target any) bool { return task.ConvertError(d, target) }
 
 // A Reader reads a snapshot file one shard at a time. It is not safe for
 // concurrent use.

@@ -9,6 +9,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"errors"
+	"math/bits"
 )
 
 // A Version identifies one state of a key. Each write has a greater version
@@ -42,6 +43,14 @@ const linearBit = 1 << 63
 func InEpoch(founded uint32, epoch, timestamp uint64) Version {
 	const epochBits = 31
 	return Version{linearBit | uint64(founded)<<epochBits | epoch&(1<<epochBits-1), timestamp}
+}
+
+// Before returns the version that precedes v by n steps. It identifies an intermediate
+// result of a combined write. No entry has this version: for a small n, it lies between
+// v and the previous version of the key.
+func (v Version) Before(n int) Version {
+	low, borrow := bits.Sub64(v.Incarnation, uint64(n), 0)
+	return Version{v.Time - borrow, low}
 }
 
 // IsLinear reports whether v was created by InEpoch.

@@ -1,7 +1,9 @@
 package membership
 
 import (
+	"cmp"
 	"context"
+	"maps"
 	"sync"
 	"time"
 
@@ -17,10 +19,13 @@ import (
 // limit is received.
 const limitTTL = 3*peer.BroadcastInterval + 10*time.Second
 
-// Limits distributes the size limits of caches across the cluster. A node on
-// which the application created a cache uses the limit configured there, and
-// broadcasts that limit. Other members may store entries of the cache without
+// Limits distributes the size limits and reserves of caches across the cluster. A
+// node on which the application created a cache uses the limit configured there,
+// and broadcasts that limit. Other members may store entries of the cache without
 // having created it. They use the largest limit that they have received.
+//
+// Members relay the reserves that they have received, once. A client may notice a new
+// member only after that member has copied the entries and begun to evict them.
 type Limits struct {
 	local     *local.Member
 	store     *store.Store
@@ -29,21 +34,24 @@ type Limits struct {
 	// mu guards the fields below. It is acquired before the limits lock of
 	// bytestore.Store.
 	mu     sync.Mutex
-	own    map[string]int64                  // limits of local caches, by name
+	own    map[string]protocol.CacheLimits   // limits of local caches, by name
 	remote map[uint32]map[uint64]remoteLimit // by namespace ID and peer incarnation
 }
 
 // A remoteLimit is a cache size limit received from a peer, with its arrival
 // time.
 type remoteLimit struct {
-	bytes int64
+	protocol.CacheLimits
+	cache string
 	at    time.Duration
 }
 
 // NewLimits returns an empty Limits for member.
 func NewLimits(member *local.Member) *Limits {
 	return &Limits{
-		local: member, own: make(map[string]int64), remote: make(map[uint32]map[uint64]remoteLimit),
+		local:  member,
+		own:    make(map[string]protocol.CacheLimits),
+		remote: make(map[uint32]map[uint64]remoteLimit),
 	}
 }
 
@@ -54,16 +62,16 @@ func (l *Limits) Connect(st *store.Store, peers *peer.Pool) {
 }
 
 // SetLocal sets the size limit of a cache created on this node and broadcasts
-// it. A limit of 0 means unlimited.
-func (l *Limits) SetLocal(ns *store.Namespace, bytes int64) {
+// it.
+func (l *Limits) SetLocal(ns *store.Namespace, limit protocol.CacheLimits) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.store.SetLimit(ns, bytes)
+	l.store.SetLimits(ns, limit)
 	delete(l.remote, ns.ID)
-	if bytes == 0 {
+	if limit == (protocol.CacheLimits{}) {
 		return
 	}
-	l.own[ns.Name] = bytes
+	l.own[ns.Name] = limit
 	l.broadcast.Changed()
 }
 
@@ -77,7 +85,7 @@ func (l *Limits) RemoveLocal(ns *store.Namespace) {
 
 // setRemote records a peer's size limit for ns and applies the largest
 // unexpired limit. The from argument is the peer's incarnation.
-func (l *Limits) setRemote(from uint64, ns *store.Namespace, bytes int64) {
+func (l *Limits) setRemote(from uint64, ns *store.Namespace, limit protocol.CacheLimits) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if ns.Registration.Load() != nil {
@@ -92,18 +100,24 @@ func (l *Limits) setRemote(from uint64, ns *store.Namespace, bytes int64) {
 		limits = make(map[uint64]remoteLimit)
 		l.remote[ns.ID] = limits
 	}
-	limits[from] = remoteLimit{bytes, now}
-	greatest := int64(0)
+	if !limit.Relayed && limit.MinBytes != limits[from].MinBytes {
+		l.broadcast.Changed()
+	}
+	limits[from] = remoteLimit{limit, ns.Name, now}
+	l.store.SetLimits(ns, cmp.Or(greatest(limits, false, now), greatest(limits, true, now)))
+}
+
+// greatest returns the largest of either the relayed or the direct limits. It deletes the
+// expired limits.
+func greatest(limits map[uint64]remoteLimit, relayed bool, now time.Duration) (g protocol.CacheLimits) {
 	for member, t := range limits {
 		if now-t.at > limitTTL {
 			delete(limits, member)
-			continue
+		} else if t.Relayed == relayed {
+			g.MinBytes, g.MaxBytes = max(g.MinBytes, t.MinBytes), max(g.MaxBytes, t.MaxBytes)
 		}
-		greatest = max(greatest, t.bytes)
 	}
-	if l.store.Limit(ns) != greatest {
-		l.store.SetLimit(ns, greatest)
-	}
+	return g
 }
 
 // HasRemote reports whether a peer has sent a limit for ns within limitTTL. If
@@ -121,15 +135,24 @@ func (l *Limits) HasRemote(ns *store.Namespace) bool {
 	return false
 }
 
-// encode returns the broadcast body that lists the local limits, or nil if
-// there are none.
+// encode returns the broadcast body that lists the local limits and the relayed
+// reserves, or nil if there are none.
 func (l *Limits) encode() []byte {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if len(l.own) == 0 {
+	all, now := maps.Clone(l.own), l.local.Clock.Elapsed()
+	for _, limits := range l.remote {
+		for _, t := range limits {
+			if !t.Relayed && now-t.at <= limitTTL && t.MinBytes > all[t.cache].MinBytes {
+				t.Relayed = true
+				all[t.cache] = t.CacheLimits
+			}
+		}
+	}
+	if len(all) == 0 {
 		return nil
 	}
-	return protocol.EncodeLimits(l.own)
+	return protocol.EncodeLimits(all)
 }
 
 // Serve handles an OpLimits request, which lists the limits of a peer's caches.
@@ -138,9 +161,9 @@ func (l *Limits) Serve(from mux.Identity, req mux.Request) mux.Reply {
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	for name, bytes := range limits {
+	for name, limit := range limits {
 		if ns, err := l.store.Namespace(name); err == nil {
-			l.setRemote(from.Incarnation, ns, bytes)
+			l.setRemote(from.Incarnation, ns, limit)
 		}
 	}
 	return mux.Reply{}

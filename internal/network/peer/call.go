@@ -22,9 +22,9 @@ func BusyBackoff() task.Backoff {
 	return task.Backoff{Min: MinBusyBackoff, Max: 100 * time.Millisecond}
 }
 
-// Limits on this node's in-flight requests. Requests made while serving a
-// peer's request are exempt. They are already bounded by the incoming request,
-// and queueing them could deadlock two nodes.
+// Limits on this node's in-flight requests. Requests made by a loader or while
+// serving a peer's request are exempt. They are already bounded by the requests
+// that wait for them, and queueing them could deadlock two nodes.
 const (
 	MaxCallsPerPeer      = 2048
 	maxCallsPerNode      = 8192
@@ -67,7 +67,7 @@ func (p *Pool) acquire(ctx context.Context, r *Peer, op uint8) error {
 	if p.tryAcquire(r) {
 		return nil
 	}
-	if !mayQueue(op) || ctx.Value(nestedKey{}) != nil {
+	if !mayQueue(op) || ctx.Value(nestedKey{}) != nil || ChainFromContext(ctx) != nil {
 		p.forceAcquire(r)
 		return nil
 	}

@@ -39,7 +39,7 @@ func (p *Pool) CallGet(
 	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get, wait Wait,
 ) (result GetResult, err error) {
 	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: g.Key, Keys: 1})
-	defer func() { end(err) }()
+	defer func() { end(protocol.UnlessClaim(err)) }()
 	g.Cache, g.CanLoad = ns.Name, g.Mode == protocol.GetLoad && ns.CanLoad()
 	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, wait)
 	if err != nil {
@@ -81,22 +81,19 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 	}
 }
 
-// CallDelegated reports to the primary m on loads that m has delegated to this
-// node. It returns the running flights that the primary no longer needs.
+// CallDelegated reports to the primary m on loads that m has delegated to this node.
 func (p *Pool) CallDelegated(
 	ctx context.Context, m ring.Member, report *protocol.DelegateReport,
-) (ended []uint64, err error) {
+) (protocol.DelegateReply, error) {
 	req := mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode()}
 	reply, err := p.Call(ctx, m, req, Wait{Limit: p.Timeouts.Failover})
 	switch {
 	case err != nil:
-		return nil, err
+		return protocol.DelegateReply{}, err
 	case reply.Code != protocol.ReplyOK:
-		return nil, ReplyError(reply)
+		return protocol.DelegateReply{}, ReplyError(reply)
 	}
-	r := wire.NewReader(reply.Body)
-	ended = protocol.ReadFlights(&r)
-	return ended, r.End()
+	return protocol.ReadDelegateReply(reply.Body, new(protocol.NewEntryCodec(&p.Skew, m.Incarnation)))
 }
 
 // CallCompare sends m this node's version vectors for the given shards, and

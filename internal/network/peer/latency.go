@@ -149,3 +149,12 @@ func (p *Pool) TimeUntilHedge(m ring.Member, sent time.Time) time.Duration {
 		return 0
 	}
 }
+
+// Latency returns the smoothed round-trip time to the member with the given incarnation,
+// or 0 if it is unknown.
+func (p *Pool) Latency(incarnation uint64) time.Duration {
+	if r := p.Find(incarnation); r != nil {
+		return time.Duration(r.stats.latency.Load())
+	}
+	return 0
+}

@@ -114,3 +114,11 @@ func WithRemoteChain(ctx context.Context, encoded string) context.Context {
 	}
 	return context.WithValue(ctx, chainKey{}, c)
 }
+
+// WithChain returns a context that holds the load chain c, which may be nil.
+func WithChain(ctx context.Context, c *LoadChain) context.Context {
+	if c == nil {
+		return ctx
+	}
+	return context.WithValue(ctx, chainKey{}, c)
+}

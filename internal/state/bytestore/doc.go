@@ -10,10 +10,10 @@
 // # Terminology
 //
 // An entry consists of a key, a value and a Meta. A namespace is one of several
-// caches that share a Store, and has its own statistics and an optional memory
-// limit. A shard is a subset of the keys that can be iterated over or dropped
-// in time proportional to its size. A segment is an independently locked
-// partition of the Store, selected by key hash.
+// caches that share a Store, and has its own statistics, and optionally a memory
+// limit and a reserve (see reserve.go). A shard is a subset of the keys that can
+// be iterated over or dropped in time proportional to its size. A segment is an
+// independently locked partition of the Store, selected by key hash.
 //
 // # Memory limit and eviction
 //

@@ -107,8 +107,9 @@ func (g *segment) externalBytes(s *Store) [2]int64 {
 }
 
 // victimRing returns the ring that exceeds its target size, or -1 if both rings
-// are empty.
-func (g *segment) victimRing(s *Store) int {
+// are empty. The given number of protected bytes does not count toward the main
+// ring.
+func (g *segment) victimRing(s *Store, protected int64) int {
 	smallEmpty, mainEmpty := g.rings[small].empty(), g.rings[main].empty()
 	switch {
 	case smallEmpty && mainEmpty:
@@ -121,7 +122,7 @@ func (g *segment) victimRing(s *Store) int {
 	}
 	external := g.externalBytes(s)
 	smallBytes := int64(g.rings[small].count)*g.layout.blockCost + external[small]
-	mainBytes := int64(g.rings[main].count)*g.layout.blockCost + external[main]
+	mainBytes := int64(g.rings[main].count)*g.layout.blockCost + external[main] - protected
 	if float64(smallBytes) > g.split.fraction*float64(smallBytes+mainBytes) {
 		return small
 	}
@@ -131,26 +132,41 @@ func (g *segment) victimRing(s *Store) int {
 
 // reclaim evicts records until it has freed the requested number of bytes,
 // emptied the segment or examined reclaimSteps records. It returns the number
-// of bytes freed, which may be negative, and reports whether it made progress.
-func (g *segment) reclaim(s *Store, want int64) (freed int64, progress bool) {
+// of bytes freed, which may be negative, and reports whether it made progress. If
+// protect is set, it honors the reserves.
+func (g *segment) reclaim(s *Store, want int64, protect bool) (freed int64, progress bool) {
+	var protected int64
+	if protect {
+		protected = g.protectedBytes(s)
+	}
 	for step := 0; freed < want && step < reclaimSteps; step++ {
 		from, compact := g.needsCompaction()
 		mode := keepByPolicy
 		switch r := &g.rings[main]; {
 		case compact:
 			mode = keepUnexpired
+		case protect && g.skipped > g.index.n && !g.rings[small].empty():
+			from = small // The whole main ring is protected.
+		case protect && g.skipped > 2*g.index.n:
+			g.skipped = 0
+			return freed, false
 		case g.aging.overdue(r):
 			from = main
 			g.aging.recordSweep(s.relativeSize(int64(r.at(g.layout, r.tail).units()) * unit))
 		default:
-			from = g.victimRing(s)
+			from = g.victimRing(s, protected)
 		}
 		if from < 0 {
 			n := g.releaseTables(s)
 			return freed + n, progress || n > 0
 		}
+		if protect && mode == keepByPolicy && g.isTailProtected(s, from) {
+			mode = keepInMain
+			g.skipped++
+		} else {
+			g.skipped, progress = 0, true
+		}
 		freed += g.processTail(s, from, mode)
-		progress = true
 	}
 	return freed + g.shrink(), progress
 }
@@ -202,6 +218,7 @@ type tailMode uint8
 const (
 	keepByPolicy  tailMode = iota // unexpired records that the eviction policy retains
 	keepUnexpired                 // all unexpired records
+	keepInMain                    // like keepUnexpired, but promotes records to the main ring
 	keepAll                       // all records, including expired records
 )
 
@@ -224,6 +241,8 @@ func (g *segment) processTail(s *Store, from int, mode tailMode) (freed int64) {
 		switch {
 		case mode != keepAll && rec.expired(s.now):
 			freed += g.evict(s, rec, ref)
+		case mode == keepInMain:
+			freed += g.move(s, rec, ref, main, f)
 		case mode != keepByPolicy:
 			freed += g.move(s, rec, ref, from, f)
 		case from == small && (f > 0 || g.shouldPromoteUnread(s, rec)):
@@ -234,7 +253,7 @@ func (g *segment) processTail(s *Store, from int, mode tailMode) (freed int64) {
 			freed += g.evict(s, rec, ref)
 		}
 	}
-	if from == main && mode != keepByPolicy {
+	if from == main && (mode == keepUnexpired || mode == keepAll) {
 		g.aging.recordCompaction(r, units)
 	}
 	g.dead[from] -= units
@@ -347,6 +366,14 @@ func (g *segment) releaseTables(s *Store) (freed int64) {
 // take most of the memory, because the number of blocks is then a poor measure
 // of a segment's size.
 func (s *Store) acquire(g *segment, n int64) bool {
+	// The tables of a tiny Store can take all memory outside the reserves. Small entries
+	// must still fit then, whereas a large entry must not displace protected entries.
+	protect := s.reserves.nonEmpty.Load() > 0
+	return s.acquireFrom(g, n, protect) || protect && n <= s.limit.Load()/8 && s.acquireFrom(g, n, false)
+}
+
+// acquireFrom implements acquire. If protect is set, it honors the reserves.
+func (s *Store) acquireFrom(g *segment, n int64, protect bool) bool {
 	for idle := 0; idle < 2*len(s.segments)+2; {
 		used := s.used.Load()
 		limit := s.usable()
@@ -367,7 +394,10 @@ func (s *Store) acquire(g *segment, n int64) bool {
 		case g.inline.Load() < fair:
 			victim = s.fullest()
 		}
-		progress := victim.lockAndReclaim(s, want)
+		if idle > len(s.segments) { // Try every segment, because the fuller ones may be protected.
+			victim = &s.segments[idle%len(s.segments)]
+		}
+		progress := victim.lockAndReclaim(s, want, protect)
 		if progress {
 			idle = 0
 		} else {
@@ -378,12 +408,19 @@ func (s *Store) acquire(g *segment, n int64) bool {
 }
 
 // lockAndReclaim locks the segment and tries to free the requested number of
-// bytes. It reports whether it made progress.
-func (g *segment) lockAndReclaim(s *Store, want int64) bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	freed, progress := g.reclaim(s, want)
-	s.used.Add(-freed)
+// bytes. It reports whether it made progress. It releases the lock from time to time
+// while it passes a long run of protected records.
+func (g *segment) lockAndReclaim(s *Store, want int64, protect bool) (progress bool) {
+	for skipping := true; skipping && !progress; {
+		func() {
+			g.mu.Lock()
+			defer g.mu.Unlock()
+			var freed int64
+			freed, progress = g.reclaim(s, want, protect)
+			s.used.Add(-freed)
+			skipping = protect && g.skipped > 0
+		}()
+	}
 	return progress
 }
 

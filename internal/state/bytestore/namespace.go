@@ -13,7 +13,7 @@ type namespaceCounts struct {
 	bytes       int64
 	evictions   uint64
 	expirations uint64
-	limit       *namespaceLimit // nil if the namespace has no limit
+	limit       *namespaceLimit // nil if the namespace has neither a limit nor a reserve
 	// hand is the position in each ring at which evictNamespace resumes its
 	// scan.
 	hand [2]uint64
@@ -26,15 +26,26 @@ func (c *namespaceCounts) add(entries, bytes int64) {
 	c.entries += entries
 	c.bytes += bytes
 	if c.limit != nil {
-		c.limit.bytes.Add(bytes)
+		c.limit.add(bytes)
 	}
 }
 
 // A namespaceLimit holds the memory limit and memory use of one namespace
 // across the whole Store.
 type namespaceLimit struct {
-	max   atomic.Int64
-	bytes atomic.Int64 // memory used in all segments
+	max      atomic.Int64
+	bytes    atomic.Int64 // memory used in all segments
+	min      atomic.Int64 // explicit reserve, or 0
+	reserves *reserves
+}
+
+func (l *namespaceLimit) add(bytes int64) {
+	switch sum := l.bytes.Add(bytes); {
+	case bytes > 0 && sum == bytes:
+		l.reserves.nonEmpty.Add(1)
+	case bytes < 0 && sum == 0:
+		l.reserves.nonEmpty.Add(-1)
+	}
 }
 
 // A namespaceTable holds the statistics of every namespace that has been used
@@ -43,6 +54,10 @@ type namespaceTable struct {
 	list      []namespaceCounts
 	indexByID map[uint32]int
 	last      int
+
+	// See segment.protectedBytes.
+	protectedBytes int64
+	protectedAge   int
 
 	// removedEvictions and removedExpirations accumulate the counts of
 	// namespaces that were removed from the table.
@@ -101,7 +116,9 @@ func (t *namespaceTable) remove(id uint32) {
 func (s *Store) RemoveNamespace(ns uint32) {
 	s.limitMu.Lock()
 	defer s.limitMu.Unlock()
-	if s.limitOf(ns) != nil {
+	if l := s.limitOf(ns); l != nil {
+		s.reserves.explicit.Add(-l.min.Swap(0))
+		s.setMax(l, 0)
 		limits := maps.Clone(*s.limits.Load())
 		delete(limits, ns)
 		s.limits.Store(&limits)
@@ -163,35 +180,39 @@ func (s *Store) NamespaceLimit(ns uint32) int64 {
 // a few microseconds for a share of 1%. Concurrent Puts may exceed the limit by
 // the size of their entries until they return.
 func (s *Store) SetNamespaceLimit(ns uint32, maxBytes int64) {
+	if maxBytes > 0 || s.limitOf(ns) != nil {
+		l := s.track(ns)
+		s.setMax(l, max(maxBytes, 0))
+		s.trimNamespace(ns, l, nil, 0)
+	}
+}
+
+func (s *Store) setMax(l *namespaceLimit, n int64) { s.limited.Add(min(n, 1) - min(l.max.Swap(n), 1)) }
+
+// track returns the namespaceLimit of a namespace, creating it if necessary.
+func (s *Store) track(ns uint32) *namespaceLimit {
 	s.limitMu.Lock()
 	defer s.limitMu.Unlock()
-	l := s.limitOf(ns)
-	if l == nil {
-		if maxBytes <= 0 {
-			return
-		}
-		l = &namespaceLimit{}
-		limits := make(map[uint32]*namespaceLimit)
-		if old := s.limits.Load(); old != nil {
-			for id, v := range *old {
-				limits[id] = v
-			}
-		}
-		limits[ns] = l
-		l.max.Store(maxBytes)
-		s.limits.Store(&limits)
-		for i := range s.segments {
-			g := &s.segments[i]
-			g.mu.Lock()
-			if c := g.namespaces.lookup(ns); c != nil && c.limit == nil {
-				c.limit = l
-				l.bytes.Add(c.bytes)
-			}
-			g.mu.Unlock()
-		}
+	if l := s.limitOf(ns); l != nil {
+		return l
 	}
-	l.max.Store(max(maxBytes, 0))
-	s.trimNamespace(ns, l, nil, 0)
+	l := &namespaceLimit{reserves: &s.reserves}
+	limits := map[uint32]*namespaceLimit{}
+	if old := s.limits.Load(); old != nil {
+		limits = maps.Clone(*old)
+	}
+	limits[ns] = l
+	s.limits.Store(&limits)
+	for i := range s.segments {
+		g := &s.segments[i]
+		g.mu.Lock()
+		if c := g.namespaces.lookup(ns); c != nil && c.limit == nil {
+			c.limit = l
+			l.add(c.bytes)
+		}
+		g.mu.Unlock()
+	}
+	return l
 }
 
 // CanPutQuickly reports whether an entry of n bytes can be stored in a
@@ -204,7 +225,7 @@ func (s *Store) CanPutQuickly(ns uint32, n int) bool {
 		(l == nil || l.max.Load() == 0 || l.bytes.Load()+int64(n) <= l.max.Load())
 }
 
-// limitOf returns the limit of a namespace, or nil if no limit was ever set.
+// limitOf returns the limit of a namespace, or nil if track has not created it.
 func (s *Store) limitOf(ns uint32) *namespaceLimit {
 	m := s.limits.Load()
 	if m == nil {
@@ -296,7 +317,7 @@ func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, 
 	for step := 0; step < namespaceEvictSteps && c.entries > 0 && c.bytes > goal; {
 		// As in ordinary eviction, scan the small ring while it exceeds its
 		// target size, unless a lap of the main ring is overdue.
-		from := g.victimRing(s)
+		from := g.victimRing(s, 0)
 		if from < 0 {
 			break
 		}

@@ -29,7 +29,7 @@ func (s *Store) SetMaxBytes(n int64) {
 		g := &s.segments[i]
 		for {
 			over := g.inline.Load() + g.external.Load() - share
-			if over <= 0 || !g.lockAndReclaim(s, over) {
+			if over <= 0 || !g.lockAndReclaim(s, over, true) {
 				break
 			}
 		}

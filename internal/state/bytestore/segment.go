@@ -14,7 +14,9 @@ const (
 )
 
 // A segment is an independently locked partition of a Store. Keys are assigned
-// to segments by hash, so segments fill evenly.
+// to segments by hash, so segments fill evenly. The struct takes an odd number of
+// cache lines. Otherwise the locks of all segments would map to only a few CPU
+// cache sets.
 //
 // Each record is in one of the two rings. A record is live if the index refers
 // to it, and is marked with kindDead otherwise. Within a ring, all records of a
@@ -67,9 +69,9 @@ type segment struct {
 	inline   atomic.Int64 // bytes in the blocks of both rings
 	external atomic.Int64 // bytes in extents
 
-	// Pad the segment to an odd number of cache lines. Otherwise the locks of
-	// all segments would map to only a few CPU cache sets.
-	_ [24]byte
+	// skipped counts the protected records that eviction has passed since it last
+	// examined another record.
+	skipped int
 }
 
 // readCounts holds the counters that every read updates. The padding keeps the

@@ -31,7 +31,9 @@ type Store struct {
 	reserveMu sync.RWMutex // see reservation
 	// limits maps namespace IDs to their limits. The map is copied on write
 	// while limitMu is held.
-	limits atomic.Pointer[map[uint32]*namespaceLimit]
+	limits   atomic.Pointer[map[uint32]*namespaceLimit]
+	limited  atomic.Int64 // number of namespaces that have a memory limit
+	reserves reserves
 
 	// limitMu serializes changes to limits. It must be acquired before a
 	// segment's lock.
@@ -210,7 +212,9 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 	if d.klen > MaxKeyBytes || int64(len(value)) > s.maxBytes.Load()/3 {
 		return Keep, ErrTooLarge
 	}
-	if l := s.limitOf(k.Namespace); l != nil {
+	if l := s.limitOf(k.Namespace); l == nil && s.reserves.shared.Load() != 0 {
+		s.track(k.Namespace)
+	} else if l != nil && l.max.Load() != 0 {
 		if err := s.makeRoom(k.Namespace, l, s.segment(s.mix(k.Hash)), entryCost(d.klen+len(value))); err != nil {
 			return Keep, err
 		}
@@ -301,6 +305,16 @@ func (s *Store) Remove(k Key) bool {
 	return live
 }
 
+// DeleteIf deletes the entry stored under k, even an expired entry, if match returns true.
+// The rules for match are the same as in View. Unlike Apply, it never evicts other entries.
+func (s *Store) DeleteIf(k Key, match func(*Existing) bool) {
+	g, slot, r := s.locate(&k)
+	defer g.mu.Unlock()
+	if slot >= 0 && match(&Existing{Meta: g.meta(r, g.ringOf(slot)), Exists: true, Expired: r.expired(s.now)}) {
+		s.used.Add(-g.remove(s, slot, r))
+	}
+}
+
 // Len returns the number of entries, including expired entries that have not
 // been reclaimed.
 func (s *Store) Len() int {
@@ -320,8 +334,7 @@ func (s *Store) Bytes() int64 {
 // IsFarFromFull reports whether the Store uses less than half of its memory
 // limit, and no namespace has a limit of its own.
 func (s *Store) IsFarFromFull() bool {
-	limits := s.limits.Load()
-	return s.used.Load() < s.limit.Load()/2 && (limits == nil || len(*limits) == 0)
+	return s.used.Load() < s.limit.Load()/2 && s.limited.Load() == 0
 }
 
 // Stats holds the statistics of a Store. The counters are summed segment by

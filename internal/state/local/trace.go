@@ -28,7 +28,7 @@ func (l *Member) Trace(ctx context.Context, s tracing.Span) (spanCtx context.Con
 // InjectTrace serializes the span context of ctx for propagation to a peer. It
 // returns "" if no tracer is set.
 func (l *Member) InjectTrace(ctx context.Context) (carrier string) {
-	if t := l.Tracer.Load(); t != nil {
+	if t := l.Tracer.Load(); t != nil && t.Inject != nil {
 		l.callTracer(t, func() { carrier = t.Inject(ctx) })
 	}
 	return carrier

@@ -14,7 +14,7 @@ type Counters struct {
 	// Gets counts the reads that are not counted in NearHits or LocalHits.
 	Gets atomic.Int64
 
-	Hits, PeerLoads, PeerErrors                        atomic.Int64
+	Hits, PeerGets, PeerErrors                         atomic.Int64
 	Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors atomic.Int64
 	DecodeErrors, LoadsTooLarge, ServerRequests        atomic.Int64
 
@@ -34,4 +34,11 @@ type Counters struct {
 type LoadFailure struct {
 	At  time.Duration // time on the node's monotonic clock
 	Err error
+}
+
+// EarlyEvictions counts the written values that were evicted in the first half of their
+// lifetime.
+type EarlyEvictions struct {
+	Count  atomic.Int64
+	LastAt atomic.Int64 // time of the latest eviction on the node's monotonic clock
 }

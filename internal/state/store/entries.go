@@ -30,9 +30,11 @@ func (s *Store) CheckOpen() error {
 // Limit returns the memory limit of a cache in bytes, or 0 if it has none.
 func (s *Store) Limit(ns *Namespace) int64 { return s.Entries.NamespaceLimit(ns.ID) }
 
-// SetLimit sets the memory limit of a cache to n bytes, or removes the limit if
-// n is 0.
-func (s *Store) SetLimit(ns *Namespace, n int64) { s.Entries.SetNamespaceLimit(ns.ID, n) }
+// SetLimits sets the memory limit and the reserve of a cache.
+func (s *Store) SetLimits(ns *Namespace, l protocol.CacheLimits) {
+	s.Entries.SetNamespaceReserve(ns.ID, l.MinBytes)
+	s.Entries.SetNamespaceLimit(ns.ID, l.MaxBytes)
+}
 
 // CanPutQuickly reports whether an entry of n bytes can be stored within
 // microseconds, that is, without evicting many other entries or shrinking the

@@ -31,6 +31,7 @@ type Memory struct {
 
 	overhead        atomic.Int64 // total overhead of all caches, in bytes
 	appliedOverhead atomic.Int64 // overhead at the last Rebalance; written under mu
+	protected       atomic.Int64 // memory that the reserves needed at the last Rebalance
 	// storeCeiling is the size of the store above which the near caches may
 	// have to shrink. Rebalance sets it, and near cache puts lower it.
 	storeCeiling atomic.Int64
@@ -54,6 +55,7 @@ func NewMemory(member *local.Member, size int64, maxValue int) *Memory {
 func (m *Memory) NewStore(o Options) *Store {
 	o.MaxBytes, o.NodeMaxBytes, o.AddOverhead = storeShare(m.Size()), m.Size, m.AddOverhead
 	m.store = New(o)
+	m.updateReserves()
 	m.store.onPut, m.store.ceiling = m.checkCeiling, &m.storeCeiling
 	return m.store
 }
@@ -61,8 +63,14 @@ func (m *Memory) NewStore(o Options) *Store {
 // Size returns the memory limit for all caches combined, in bytes.
 func (m *Memory) Size() int64 { return m.size.Load() }
 
-// StoreBytes returns the part of Size that is available to stored entries.
-func (m *Memory) StoreBytes() int64 { return storeShare(m.Size()) }
+// LinearBytes returns the part of Size that is available to the entries of linearizable
+// caches. They may displace other entries, but not entries within their reserves.
+// They get no part of an explicit reserve, because they cannot give memory back on
+// demand.
+func (m *Memory) LinearBytes() int64 {
+	share := storeShare(m.Size())
+	return max(share-m.protected.Load(), share/8)
+}
 
 // Resize sets the memory limit for all caches combined, and redistributes the
 // memory.
@@ -152,6 +160,7 @@ func (m *Memory) Rebalance() {
 func (m *Memory) rebalanceLocked() (scarce bool) {
 	size, cost := m.Size(), m.overhead.Load()
 	m.appliedOverhead.Store(cost)
+	m.updateReserves()
 	if limit := max(storeShare(size)-max(cost-nearShare(size), 0), bytestore.MinMaxBytes); limit != m.storeLimit {
 		m.storeLimit = limit
 		m.store.SetMaxBytes(limit)
@@ -229,6 +238,19 @@ const (
 // memory left after storeShare and nearShare is for watermarks and in-flight
 // data.
 func storeShare(maxBytes int64) int64 { return maxBytes / 16 * 13 }
+
+// updateReserves gives the caches without Options.MinBytes equal shares of a quarter of
+// the memory limit as their reserves.
+func (m *Memory) updateReserves() {
+	var linear int64
+	for _, reg := range m.store.Namespaces.Registrations() {
+		if reg.Linear {
+			linear++
+		}
+	}
+	m.store.Entries.SetSharedReserve(m.Size()/4, linear)
+	m.protected.Store(m.store.Entries.ProtectedBytes())
+}
 
 // nearShare returns the part of maxBytes that remains for the near caches and
 // for overhead when the store is full.

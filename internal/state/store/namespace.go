@@ -39,6 +39,8 @@ type Namespace struct {
 	Keyspace uint64
 	Count    Counters
 	Hot      HotKeyTracker
+	// EarlyEvictions is a pointer, so that eviction can reach it without a lock.
+	EarlyEvictions *EarlyEvictions
 	// StaleWarning limits the rate of the warning about stale values.
 	StaleWarning clock.Throttle
 	// Registration is nil unless the cache is open in this process.
@@ -254,8 +256,8 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 		s.deleteLocked(name)
 	}
 	s.lastID++
-	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name)}
-	s.identities.Store(ns.ID, &identity{name, ns.Keyspace})
+	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name), EarlyEvictions: new(EarlyEvictions)}
+	s.identities.Store(ns.ID, &identity{name, ns.Keyspace, ns.EarlyEvictions})
 	ns.report = s.addOverhead
 	ns.Count.NearHits.OnAlloc, ns.Count.LocalHits.OnAlloc = ns.AddOverhead, ns.AddOverhead
 	ref := &namespaceRef{strong: ns, id: ns.ID}
@@ -278,6 +280,7 @@ func (s *namespaceTable) deleteLocked(name string) {
 type identity struct {
 	name     string
 	keyspace uint64
+	early    *EarlyEvictions
 }
 
 // identity returns the identity of the namespace with the given ID, which must

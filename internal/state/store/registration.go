@@ -16,8 +16,7 @@ import (
 // peercache.New.
 type Registration struct {
 	// Load runs the cache's loader for one key. It is nil if the cache has no
-	// loader. The context carries the values of the call that started the load,
-	// but not that call's deadline or cancellation.
+	// loader.
 	Load         func(ctx context.Context, key string) protocol.Loaded
 	LoadMany     func(ctx context.Context, keys []string) map[string]protocol.Loaded
 	MaxBatchKeys int // maximum keys per LoadMany call

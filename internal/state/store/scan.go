@@ -1,6 +1,7 @@
 package store
 
 import (
+	"bytes"
 	"hash/crc32"
 	"slices"
 
@@ -41,12 +42,12 @@ func (s *Store) Count(ns *Namespace, shard int) protocol.ShardCount {
 	return count
 }
 
-// Keys lists the keys of a cache that have a value in the given shard. It
-// returns at most limit keys in cursor order, starting at the given cursor. It
-// also returns the cursor of the next key, or the zero Cursor if there are no
-// more keys.
+// Keys lists the keys of a cache that start with prefix and have a value in the
+// given shard. It returns at most limit keys in cursor order, starting at the
+// given cursor. It also returns the cursor of the next key, or the zero Cursor if
+// there are no more keys.
 func (s *Store) Keys(
-	ns *Namespace, shard int, from protocol.Cursor, limit int,
+	ns *Namespace, shard int, prefix string, from protocol.Cursor, limit int,
 ) (keys []string, next protocol.Cursor) {
 	var found []protocol.Cursor
 	trim := func() {
@@ -55,6 +56,9 @@ func (s *Store) Keys(
 		found = found[:min(len(found), limit+1)]
 	}
 	s.eachValue(ns, shard, func(e *bytestore.Entry) {
+		if !bytes.HasPrefix(e.Bytes, []byte(prefix)) {
+			return
+		}
 		if p := (protocol.Cursor{Hash: e.Hash, Key: string(e.Bytes)}); p.Compare(from) >= 0 {
 			found = append(found, p)
 		}

@@ -55,6 +55,8 @@ type Store struct {
 	onClear  func(cache string)             // see Options.OnClear
 	OnModify func()                         // see Options.OnModify
 	OnRead   func(hash uint64)              // see Options.OnRead
+	announce func(Eviction) bool            // see Options.OnEvict
+	synced   func(shard int) bool           // see Watch.Synced
 	onPut    func()                         // called with no lock held after an entry is stored
 	watch    *Watch                         // nil if no event callback is set
 
@@ -352,13 +354,12 @@ func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Versi
 }
 
 func (s *Store) removeIf(ns *Namespace, key string, match func(old *bytestore.Existing) bool) {
-	k := ns.Key(key)
-	_, _ = s.Entries.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Existing) bytestore.Action {
-		if old.Exists && match(&old) {
-			s.invalidate(ns, key)
-			return bytestore.Remove
+	s.Entries.DeleteIf(ns.Key(key), func(old *bytestore.Existing) bool {
+		if !match(old) {
+			return false
 		}
-		return bytestore.Keep
+		s.invalidate(ns, key)
+		return true
 	})
 }
 
@@ -429,25 +430,61 @@ func (s *Store) onExpire(e *bytestore.Entry) {
 // onEvict is called by the bytestore for each entry that it evicts or drops as
 // expired.
 func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
-	o := OrderOf(e.Version)
-	s.RaiseKeyWatermark(&e.Key, o.Write)
-	change := Expired
-	if reason == bytestore.Evicted && e.Flags&protocol.FlagTombstone == 0 {
-		change = Evicted
-		if t := (*s.Namespaces.timings.Load())[e.Namespace]; t != nil {
-			t.RecordEviction(s.clock.Age(o.Load.Time))
+	order := OrderOf(e.Version)
+	s.RaiseKeyWatermark(&e.Key, order.Write)
+	if reason != bytestore.Evicted || e.Flags&protocol.FlagTombstone != 0 {
+		if s.watch != nil && isValue(e.Flags) {
+			s.watch.onRemove(&e.Key, &e.Meta, Expired)
 		}
-		// Invalidate the key in the near caches. Otherwise the key would remain
-		// readable although Keys no longer lists it.
-		key := unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes))
-		if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil {
-			reg.Invalidate(key)
+		return
+	}
+	age, ns := s.clock.Age(order.Load.Time), s.Namespaces.identity(e.Namespace)
+	if t := (*s.Namespaces.timings.Load())[e.Namespace]; t != nil {
+		t.RecordEviction(age)
+	}
+	if order.IsWrite() && e.Expires != 0 && s.isEarly(&e, age) {
+		ns.early.Count.Add(1)
+		ns.early.LastAt.Store(int64(s.now()))
+	}
+	// Invalidate the key in the near caches. Otherwise the key would remain
+	// readable although Keys no longer lists it.
+	key := unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes))
+	if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil {
+		reg.Invalidate(key)
+	}
+	s.onChange(ns.name, key)
+	reports := s.watch != nil && s.watch.reports(&e.Key, &e.Meta)
+	if isValue(e.Flags) && (reports || order.IsWrite()) &&
+		!s.announce(Eviction{e.Namespace, int(e.Shard), key, order, reports}) && reports {
+		s.watch.onRemove(&e.Key, &e.Meta, Evicted)
+	}
+}
+
+// isEarly reports whether an entry of the given age has more than half of its TTL or
+// idle TTL left.
+func (s *Store) isEarly(stored *bytestore.Entry, age time.Duration) bool {
+	e := EntryOf(stored.Meta, stored.Value)
+	if e.Idle != 0 {
+		age = min(age, e.Idle/2)
+	}
+	return e.FreshUntil()-s.now() > age && s.FreshnessOf(&e) == Fresh
+}
+
+// EvictVersion evicts the value of key if it has exactly the order o, because another
+// owner has evicted that value. It reports the eviction if this node is responsible for
+// the event, unless reported is set.
+func (s *Store) EvictVersion(ns *Namespace, key string, o version.Order, reported bool) {
+	k := ns.Key(key)
+	s.Entries.DeleteIf(k, func(old *bytestore.Existing) bool {
+		if old.Expired || OrderOf(old.Version) != o {
+			return false
 		}
-		s.onChange(s.Namespaces.identity(e.Namespace).name, key)
-	}
-	if s.watch != nil && isValue(e.Flags) {
-		s.watch.onRemove(&e.Key, &e.Meta, change)
-	}
+		s.RaiseKeyWatermark(&k, o.Write)
+		if s.invalidate(ns, key); s.watch != nil && !reported {
+			s.watch.onRemove(&k, &old.Meta, Evicted)
+		}
+		return true
+	})
 }
 
 // Drop removes all entries and watermarks of a shard that this node no longer
@@ -507,6 +544,12 @@ type Options struct {
 	// OnModify is called before a new write or Clear is acknowledged. It may
 	// block briefly.
 	OnModify func()
+	// OnEvict is called, with locks held, when this node evicts a written value or a value
+	// whose event it must report. It must not retain the key, and returns false if it will
+	// not contact other owners. If it returns true and Reports is set, it must eventually
+	// transfer the event to another owner (TakeOverEvents), report the event
+	// (ReportEviction) or count it as lost (DropEvent).
+	OnEvict func(Eviction) bool
 	// OnRead is called with the key hash when a lookup finds an entry.
 	OnRead func(hash uint64)
 	// OnRenew is called with the key hash when a read extends an entry's idle
@@ -535,6 +578,11 @@ func New(o Options) *Store {
 		OnRead:   o.OnRead,
 		OnModify: o.OnModify,
 		onPut:    func() {},
+		announce: o.OnEvict,
+		synced:   o.Watch.Synced,
+	}
+	if s.announce == nil {
+		s.announce = func(Eviction) bool { return false }
 	}
 	if s.OnModify == nil {
 		s.OnModify = func() {}

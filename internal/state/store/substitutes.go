@@ -21,12 +21,11 @@ const (
 
 // Substitutes holds the values that this process has loaded in place of entries
 // that it cannot decode. A substitute applies to one version of an entry, so any
-// change of the key invalidates it. Substitutes allocates no memory until it is
-// used, and is safe for concurrent use.
+// change of the key invalidates it. Substitutes is safe for concurrent use.
 type Substitutes struct {
 	now         func() time.Duration
 	addOverhead func(bytes int64)
-	entries     func() *bytestore.Store
+	entries     *bytestore.Store
 
 	mu      sync.Mutex
 	charged int64 // size that has been passed to addOverhead
@@ -35,14 +34,13 @@ type Substitutes struct {
 // NewSubstitutes returns an empty Substitutes for a cache on a node with the
 // given memory limit. addOverhead receives the changes in its memory use.
 func NewSubstitutes(nodeMaxBytes int64, now func() time.Duration, addOverhead func(bytes int64)) *Substitutes {
-	return &Substitutes{now: now, addOverhead: addOverhead, entries: sync.OnceValue(func() *bytestore.Store {
-		return bytestore.New(bytestore.Options{MaxBytes: nodeMaxBytes / substituteShare, Now: now})
-	})}
+	entries := bytestore.New(bytestore.Options{MaxBytes: nodeMaxBytes / substituteShare, Now: now})
+	return &Substitutes{now: now, addOverhead: addOverhead, entries: entries}
 }
 
 // Get returns the substitute for the given version of key.
 func (s *Substitutes) Get(key string, of version.Version) (protocol.Entry, bool) {
-	value, meta, ok := s.entries().Read(s.key(substituteValues, key), nil)
+	value, meta, ok := s.entries.Read(s.key(substituteValues, key), nil)
 	if !ok || version.FromBytes(meta.Version.Write) != of {
 		return protocol.Entry{}, false
 	}
@@ -54,7 +52,7 @@ func (s *Substitutes) Get(key string, of version.Version) (protocol.Entry, bool)
 func (s *Substitutes) Put(key string, of version.Version, e protocol.Entry, lifetime time.Duration) {
 	e.Order.Write, e.Expires = of, s.now()+lifetime
 	e.Idle, e.MaxExpires = 0, 0 // Reads must not extend the lifetime.
-	_ = s.entries().Put(s.key(substituteValues, key), MetaOf(&e), storedValue(&e))
+	_ = s.entries.Put(s.key(substituteValues, key), MetaOf(&e), storedValue(&e))
 	s.charge()
 }
 
@@ -62,7 +60,7 @@ func (s *Substitutes) Put(key string, of version.Version, e protocol.Entry, life
 // returns true at most once per interval for each key.
 func (s *Substitutes) MayReplace(key string, interval time.Duration) bool {
 	k, meta := s.key(substituteReplaced, key), bytestore.Meta{Expires: s.now() + interval}
-	action, _ := s.entries().Apply(&k, &meta, nil, func(old bytestore.Existing) bytestore.Action {
+	action, _ := s.entries.Apply(&k, &meta, nil, func(old bytestore.Existing) bytestore.Action {
 		if old.Exists && !old.Expired {
 			return bytestore.Keep
 		}
@@ -73,14 +71,14 @@ func (s *Substitutes) MayReplace(key string, interval time.Duration) bool {
 }
 
 func (s *Substitutes) key(namespace uint32, name string) bytestore.Key {
-	k := s.entries().KeyOf(name)
+	k := s.entries.KeyOf(name)
 	k.Namespace = namespace
 	return k
 }
 
 func (s *Substitutes) charge() {
 	s.mu.Lock()
-	grown := s.entries().Bytes() - s.charged
+	grown := s.entries.Bytes() - s.charged
 	s.charged += grown
 	s.mu.Unlock()
 	s.addOverhead(grown)

@@ -43,13 +43,6 @@ type Watch struct {
 	IsPrimary func(shard int) bool
 	// Synced reports whether this node's copy of a shard is up to date.
 	Synced func(shard int) bool
-	// HandOff is called, with locks held, when this node evicts a value that
-	// another owner may still store. It returns false if the shard has no other
-	// owner. If it returns true, the Store does not report the eviction, and
-	// HandOff must eventually transfer the event to another owner
-	// (TakeOverEvents), report the event (ReportEviction) or count it as lost
-	// (DropEvent).
-	HandOff func(Eviction) bool
 
 	self uint64 // incarnation of this node
 	feed *task.Feed[event]
@@ -106,6 +99,7 @@ type Eviction struct {
 	Shard     int
 	Key       string
 	Order     version.Order
+	Reports   bool // whether this node is responsible for the event
 }
 
 // watchesRemovals reports whether a callback is set for Evicted, Expired or
@@ -117,16 +111,14 @@ func (w *Watch) watchesRemovals() bool {
 // onRemove queues an Expired or Evicted event for a value, if this node is
 // responsible for reporting it.
 func (w *Watch) onRemove(k *bytestore.Key, m *bytestore.Meta, c Change) {
-	if !w.watchesRemovals() || m.Flags&flagReports == 0 && !w.IsPrimary(int(k.Shard)) {
-		return
+	if w.Callbacks[c] != nil && w.reports(k, m) {
+		w.push(c, k.Namespace, k.String(), OrderOf(m.Version).Load)
 	}
-	order := OrderOf(m.Version)
-	if c == Evicted && w.HandOff(Eviction{k.Namespace, int(k.Shard), k.String(), order}) {
-		return
-	}
-	if w.Callbacks[c] != nil {
-		w.push(c, k.Namespace, k.String(), order.Load)
-	}
+}
+
+// reports reports whether this node is responsible for the event of a value's removal.
+func (w *Watch) reports(k *bytestore.Key, m *bytestore.Meta) bool {
+	return w.watchesRemovals() && (m.Flags&flagReports != 0 || w.IsPrimary(int(k.Shard)))
 }
 
 // TakeOverEvents makes this node responsible for reporting the removal of a
@@ -191,8 +183,7 @@ func (s *Store) dispatch(e event) {
 
 const (
 	// expireInterval is the approximate time in which RunExpiry scans all
-	// entries. Without an Expired callback there is no scan, and expired
-	// entries remain until their memory is needed.
+	// entries.
 	expireInterval = time.Second
 	expireParts    = 16
 	// expireSleepFactor is the minimum ratio of sleep time to scan time in
@@ -200,20 +191,22 @@ const (
 	expireSleepFactor = 50
 )
 
-// RunExpiry periodically removes expired entries until ctx is done, so that
-// Expired events are reported promptly. It returns immediately if there is no
-// Expired callback.
+// RunExpiry periodically removes expired entries until ctx is done. It does so only if
+// Expired events must be reported promptly, or if expired entries could use up the
+// reserve of their cache. Otherwise they remain until their memory is needed.
 func (s *Store) RunExpiry(ctx context.Context) {
-	if s.watch == nil || s.watch.Callbacks[Expired] == nil {
-		return
-	}
+	watched := s.watch != nil && s.watch.Callbacks[Expired] != nil
 	for part := 0; ctx.Err() == nil; part = (part + 1) % expireParts {
+		if !watched && !s.Entries.IsContended() {
+			task.Sleep(ctx, expireInterval)
+			continue
+		}
 		start := s.now()
 		for shard := part; shard < ring.Shards; shard += expireParts {
 			// Skip a shard that is still syncing. Its entries may only appear
 			// to be expired, because this node may have missed renewals of
 			// their idle timeouts.
-			if s.watch.Synced(shard) {
+			if s.synced(shard) {
 				s.Purge(shard, nil)
 			}
 		}

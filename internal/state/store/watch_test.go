@@ -57,7 +57,6 @@ func TestWatch(t *testing.T) {
 					Expired: callback("expired"),
 				},
 				Synced:    func(int) bool { return true },
-				HandOff:   func(Eviction) bool { return false },
 				IsPrimary: func(int) bool { return true },
 			},
 		})

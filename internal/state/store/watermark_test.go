@@ -111,3 +111,14 @@ func TestSupersedeCallsOnWrite(t *testing.T) {
 	s.Supersede(ns, "key", version.OfWrite(s.clock.Next()))
 	require.Equal(t, []string{"key"}, calls)
 }
+
+func TestClearRejectsOlderEntries(t *testing.T) {
+	s, _ := newTestStore()
+	ns, err := s.Namespace("things")
+	require.NoError(t, err)
+	older := protocol.Entry{Order: version.OfWrite(s.clock.Next()), Value: []byte("older")}
+	s.Clear(ns, int(ns.Key("key").Shard), s.clock.Next())
+	_, applied, err := s.Apply(ns, "key", older, FromRequest)
+	require.NoError(t, err)
+	require.False(t, applied)
+}

@@ -74,6 +74,10 @@ func (r *caller) finish(ops ...*Op) {
 
 func (r *caller) do(ctx context.Context, id string) {
 	key, value := r.call.Keys[0], withTags(id, r.call.Tags)
+	if r.w.script.Source.PerCall && hasLoader(r.call.Cache) && (r.call.Kind == Get || r.call.Kind == GetMany) {
+		r.getOrLoad(ctx)
+		return
+	}
 	switch r.call.Kind {
 	case Get:
 		v, source, err := r.cache.GetFrom(ctx, key)
@@ -90,7 +94,7 @@ func (r *caller) do(ctx context.Context, id string) {
 		op.recordRead(v, ok, err)
 		r.finish(op)
 	case GetMany:
-		r.getMany(ctx)
+		r.finishGetMany(r.cache.GetMany(ctx, r.call.Keys))
 	case Set:
 		op := r.newOp(Set, key)
 		op.Value, op.TTL = value, r.call.TTL
@@ -111,11 +115,12 @@ func (r *caller) do(ctx context.Context, id string) {
 	case Update:
 		op := r.newOp(Update, key)
 		op.Value = id
-		op.recordWrite(r.cache.Update(ctx, key, func(old string, _ bool) (string, error) {
+		_, err := r.cache.Update(ctx, key, func(old string, _ bool) (string, error) {
 			op.Old = unpad(old)
 			op.Value = withTags(id, tagsOf(op.Old)) // Update keeps the entry's tags.
 			return r.pad(op.Value), nil
-		}))
+		})
+		op.recordWrite(err)
 		r.finish(op)
 	case IfAbsent:
 		op := r.newOp(IfAbsent, key)
@@ -141,7 +146,7 @@ func (r *caller) finishForAllKeys(err error) {
 
 // refresh calls Refresh, unless the caller's node has no loader.
 func (r *caller) refresh(ctx context.Context, key string) {
-	if slices.Contains(r.w.script.Loaderless, r.m.number) {
+	if slices.Contains(r.w.script.Loaderless, r.m.number) || r.w.script.Source.PerCall {
 		return
 	}
 	op := r.newOp(Refresh, key)
@@ -179,8 +184,7 @@ func (r *caller) options() (options []peercache.SetOption) {
 	return options
 }
 
-func (r *caller) getMany(ctx context.Context) {
-	values, err := r.cache.GetMany(ctx, r.call.Keys)
+func (r *caller) finishGetMany(values map[string]string, err error) {
 	errs := errorsByKey(err, r.call.Keys)
 	var ops []*Op
 	for _, k := range r.call.Keys {

@@ -82,7 +82,7 @@ var leaseMutations = []mutation{
 		name: "lease: an eviction invalidates the copies",
 		test: coherenceTest("TestEvictionInvalidatesCopies"),
 		edits: []edit{
-			{"internal/state/store/store.go", "s.onChange(s.Namespaces.identity(e.Namespace).name, key)", "_ = key"},
+			{"internal/state/store/store.go", "s.onChange(ns.name, key)", "_ = key"},
 		},
 	},
 	{

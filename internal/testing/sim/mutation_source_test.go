@@ -10,13 +10,13 @@ func sourceRule(name, test, file, old, replacement string) mutation {
 // tags that directed tests check.
 var sourceMutations = []mutation{
 	sourceRule("stale: a loader gets no fallback", "TestStaleDataDoesNotSpread",
-		"internal/engine/read/stale.go", "o.Load && peer.ChainFromContext(ctx) == nil", "o.Load"),
+		"internal/engine/read/stale.go", "o.OwnLoader) && peer.ChainFromContext(ctx) == nil", "o.OwnLoader)"),
 	sourceRule("stale: a lookup gets no fallback", "TestStaleDataDoesNotSpread",
 		"internal/state/store/entry.go", "return acceptStale && e.IsValue()", "return e.IsValue()"),
 	sourceRule("stale: a scan skips stale values", "TestStaleDataDoesNotSpread",
 		"internal/state/store/scan.go", "e.Value) == Fresh", "e.Value) != TagDeleted"),
 	sourceRule("stale: a condition treats a stale value as absent", "TestStaleDataDoesNotSpread",
-		"internal/engine/replication/conditional.go", "wr.store.PeekFresh(ns, w.Key)", "wr.store.Peek(ns, w.Key)"),
+		"internal/engine/replication/conditional.go", "wr.store.PeekFresh(ns, key)", "wr.store.Peek(ns, key)"),
 	sourceRule("stale: a near copy expires with the TTL", "TestStaleValuesAreVisible",
 		"internal/state/near/age.go", "expires := e.FreshUntil()", "expires := e.Expires"),
 	sourceRule("stale: the warning is rate-limited", "TestStaleValuesAreVisible",
@@ -84,8 +84,9 @@ var sourceMutations = []mutation{
 	sourceRule("tags: a local hit is checked", "TestDeleteTag",
 		"internal/engine/read/hits.go", "h.tags.Covers(m.Tags,", `h.tags.Covers("",`),
 	sourceRule("tags: Update keeps the tags", "TestTagsAreKept",
-		"replication.go", "conditional.keptFrom = kept, nil", "conditional.keptFrom = kept[:0], nil"),
-	sourceRule("tags: Touch keeps the tags", "TestTagsAreKept", "entries.go", " Tags: e.Tags(),", ""),
+		"update.go", "if conditional.keptTags, err =", "if _, err ="),
+	sourceRule("tags: Touch keeps the tags", "TestTagsAreKept",
+		"internal/engine/replication/conditional.go", "resolved.Tags = old.Tags(); ", ""),
 	sourceRule("tags: a caller that joins after the deletion gets a new load", "TestDeleteTagDuringLoad",
 		"internal/engine/load/load.go", "|| a.tagDeletedAt >= e.AsOf()", "|| false"),
 	sourceRule("tags: a caller that joined before the deletion does not", "TestReadsProgressUnderConstantDeleteTag",
@@ -119,5 +120,5 @@ var sourceMutations = []mutation{
 		"internal/engine/backup/tags.go", "return r.sendTags(ctx, d)", "return nil"),
 
 	sourceRule("reload: a process replaces a key once per interval", "TestMixedCodecsDoNotReloadForever",
-		"reload.go", " && c.substitutes.MayReplace(key, replaceInterval)", ""),
+		"reload.go", " && c.substitutes().MayReplace(key, replaceInterval)", ""),
 }

@@ -217,8 +217,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/load/delegate.go",
-				"f != nil {\n\t\t\tf.heardAt",
-				"false {\n\t\t\tf.heardAt",
+				"f != nil {\n\t\t\tif f.heardAt",
+				"false {\n\t\t\tif f.heardAt",
 			},
 		},
 	},
@@ -269,8 +269,8 @@ var mainMutations = []mutation{
 	{name: "write: the replicas must prepare a conditional write", plan: "rmw", seeds: 60, edits: []edit{
 		{
 			"internal/engine/replication/conditional.go",
-			"if err := wr.prepare(ctx, ns, w, base.Order, ver); err != nil {",
-			"if err := ctx.Err(); err != nil {",
+			":= wr.prepare(ctx, ns, w, base.Order, ver)",
+			":= []uint64(nil), ctx.Err()",
 		},
 	}},
 	{
@@ -278,7 +278,7 @@ var mainMutations = []mutation{
 		plan:  "calm",
 		seeds: 60,
 		edits: []edit{
-			{"internal/engine/replication/conditional.go", "if other == nil {", "if other == nil || s != nil {"},
+			{"internal/engine/turn/turn.go", "if !busy || id", "if true || id"},
 			{"internal/engine/replication/conditional.go", "store.FromRequest, &base)", "store.FromRequest, nil)"},
 		},
 	},
@@ -299,7 +299,7 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/replication/coordinator.go",
-				"case w.Cond && req.Fields.Digest != v.Digest",
+				"case w.NeedsPrimary() && req.Fields.Digest != v.Digest",
 				"case w.Cond && v == nil",
 			},
 		},
@@ -373,9 +373,13 @@ var mainMutations = []mutation{
 		// tombstone.
 		{"internal/state/store/watermark.go", "if write.IsZero() || ", "if k != nil || "},
 	}},
-	{name: "write: a Clear leaves a watermark", plan: "split-brain", seeds: 200, edits: []edit{
-		{"internal/state/store/clear.go", "cost = s.clears.setLocked(ns, shard, watermark)", "cost = 0"},
-	}},
+	{
+		name: "write: a Clear leaves a watermark",
+		test: []string{"./internal/state/store", "TestClearRejectsOlderEntries"},
+		edits: []edit{
+			{"internal/state/store/clear.go", "cost = s.clears.setLocked(ns, shard, watermark)", "cost = 0"},
+		},
+	},
 	{
 		name: "write: a Clear is replicated to previous owners",
 		test: []string{"./test", "TestClearReachesPreviousOwners"},
@@ -388,7 +392,7 @@ var mainMutations = []mutation{
 		},
 	},
 	{name: "write: an evicted write raises the GC watermark", plan: "tiny", seeds: 60, edits: []edit{
-		{"internal/state/store/store.go", "\ts.RaiseKeyWatermark(&e.Key, o.Write)\n", ""},
+		{"internal/state/store/store.go", "\ts.RaiseKeyWatermark(&e.Key, order.Write)\n", ""},
 	}},
 	{
 		name: "write: a GC watermark is scoped to its key",

@@ -60,6 +60,11 @@ var plans = map[string]func(*generator){
 	"derived":        combine((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
 	"derived-lag":    combine((*generator).useLaggingDerived, (*generator).smallSkewOrAnyFaults),
 	"linear-derived": (*generator).planLinearDerived,
+
+	"own-nodes":   perCall((*generator).useTags, (*generator).nodeFaults),
+	"own-any":     perCall((*generator).useTags, (*generator).anyFaults),
+	"own-lag":     perCall((*generator).useLaggingSource, (*generator).anyFaults),
+	"own-derived": perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
 }
 
 // knownFailing maps the plans that are known to fail to the reason. These plans

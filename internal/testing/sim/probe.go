@@ -128,6 +128,7 @@ func (p *probe) get(ctx context.Context, cache, key string) (replicaState, error
 	b = wire.AppendBool(b, true)
 	b = wire.AppendBool(b, false)
 	b = wire.AppendByte(b, 0) // read intent
+	b = wire.AppendByte(b, 0) // claim mode
 	b = wire.AppendString(b, cache)
 	b = wire.AppendString(b, key)
 	reply, err := p.conn.Call(ctx, mux.Request{Op: opGet, Body: b}, nil)

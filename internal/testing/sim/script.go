@@ -134,6 +134,8 @@ type Call struct {
 	Tags string
 	// UnusedTags are further tags for a DeleteTag, which no value has.
 	UnusedTags []string
+	// Fault makes the load function of a GetOrLoad misbehave.
+	Fault LoadFault
 }
 
 // A Script describes one simulation run: the cluster configuration, the faults

@@ -25,6 +25,8 @@ type SourceScript struct {
 	Lag time.Duration
 	// Batched gives the caches a LoadMany instead of a Load.
 	Batched bool
+	// PerCall gives the caches no loader. Clients call GetOrLoad and GetManyOrLoad.
+	PerCall bool
 	// WrapsNotFound makes the error of an outage wrap ErrNotFound. It requires
 	// Batched.
 	WrapsNotFound bool
@@ -38,9 +40,11 @@ type SourceScript struct {
 
 // apply sets the options of a cache that has a loader.
 func (s *SourceScript) apply(o *peercache.Options[string], l *loader) {
-	if s.Batched {
+	switch {
+	case s.PerCall:
+	case s.Batched:
 		o.LoadMany = l.loadMany
-	} else {
+	default:
 		o.Load = l.load
 	}
 	o.TTL, o.NegativeTTL, o.TTLJitter, o.RefreshAfter = s.TTL, s.NegativeTTL, s.TTLJitter, s.RefreshAfter
@@ -202,6 +206,9 @@ func (l *loader) readInputs(ctx context.Context, keys []string) (map[string]stri
 	}
 	if len(inputs) == 0 {
 		return nil, nil
+	}
+	if l.w.script.Source.PerCall {
+		return l.cache.GetManyOrLoad(ctx, inputs, l.loadMany)
 	}
 	<-l.created
 	if len(inputs) > 1 || l.m.number%2 == 1 { // Half of the nodes always use GetMany.

@@ -1,0 +1,178 @@
+package main
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/http/cookiejar"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/peercache/peercache/internal/testing/loopback"
+)
+
+const (
+	processes = 3
+	customers = 10
+)
+
+// A demo runs the processes of the shop.
+type demo struct {
+	file       string
+	web, peers []string
+	running    [processes]*exec.Cmd
+	deployed   atomic.Bool  // set after the last restart
+	failed     atomic.Int64 // number of responses with a server error
+}
+
+// runDemo returns an error if any check fails.
+func runDemo(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
+	defer cancel()
+	dir, err := os.MkdirTemp("", "shop")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	addrs, release, err := loopback.Reserve(2 * processes)
+	if err != nil {
+		return err
+	}
+	defer release()
+	d := &demo{file: filepath.Join(dir, "shop.db"), web: addrs[:processes], peers: addrs[processes:]}
+	db, err := openDatabase(ctx, d.file)
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+
+	fmt.Printf("Starting %d processes.\n", processes)
+	var starts errgroup.Group
+	for i := range processes {
+		defer func() { _ = d.stop(i, os.Kill) }()
+		starts.Go(func() error { return d.start(ctx, i) })
+	}
+	if err := starts.Wait(); err != nil {
+		return err
+	}
+	group, groupCtx := errgroup.WithContext(ctx)
+	for i := range customers {
+		group.Go(func() error { return d.customer(groupCtx, i) })
+	}
+	group.Go(func() error { return d.disrupt(groupCtx) })
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	return d.check(ctx, db)
+}
+
+// start starts process i and waits until it serves requests.
+func (d *demo) start(ctx context.Context, i int) error {
+	cmd := exec.Command(os.Args[0],
+		"-http", d.web[i], "-listen", d.peers[i], "-join", strings.Join(d.peers, " "), "-db", d.file)
+	cmd.Stderr = os.Stderr
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	d.running[i] = cmd
+	for sleep(ctx, 50*time.Millisecond) == nil {
+		if status(ctx, http.DefaultClient, http.MethodGet, d.web[i]+"/products/tea") == http.StatusOK {
+			return nil
+		}
+	}
+	return fmt.Errorf("process %d did not start: %w", i, ctx.Err())
+}
+
+// stop sends a signal to process i and waits for it to exit.
+func (d *demo) stop(i int, signal os.Signal) error {
+	if d.running[i] == nil {
+		return nil
+	}
+	if err := d.running[i].Process.Signal(signal); err != nil {
+		return err
+	}
+	return d.running[i].Wait()
+}
+
+// disrupt kills a process, and then restarts all processes in turn.
+func (d *demo) disrupt(ctx context.Context) error {
+	defer d.deployed.Store(true)
+	_ = sleep(ctx, 2*time.Second)
+	fmt.Println("Killing process 1.")
+	_ = d.stop(1, os.Kill) // The exit status is an error.
+	_ = sleep(ctx, 2*time.Second)
+	err := d.start(ctx, 1)
+	for i := 0; i < processes && err == nil; i++ {
+		fmt.Printf("Restarting process %d.\n", i)
+		err = errors.Join(d.stop(i, syscall.SIGTERM), d.start(ctx, i), sleep(ctx, time.Second))
+	}
+	return err
+}
+
+// customer logs in once, and orders from random processes until the deploy has ended and
+// the limit is reached.
+func (d *demo) customer(ctx context.Context, i int) error {
+	jar, _ := cookiejar.New(nil) // New never fails.
+	browser := &http.Client{Jar: jar}
+	status(ctx, browser, http.MethodPost, fmt.Sprint(d.web[i%processes], "/login/customer-", i))
+	for sleep(ctx, time.Duration(i+1)*15*time.Millisecond) == nil {
+		switch code := status(ctx, browser, http.MethodPost, d.web[rand.N(processes)]+"/orders/cup"); {
+		case code == http.StatusUnauthorized:
+			return fmt.Errorf("customer %d was logged out", i)
+		case code == http.StatusTooManyRequests && d.deployed.Load():
+			return nil
+		case code >= http.StatusInternalServerError:
+			d.failed.Add(1)
+		}
+	}
+	return ctx.Err()
+}
+
+// status makes a request and returns its status code, or 0 if the process is down.
+func status(ctx context.Context, client *http.Client, method, target string) int {
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+target, nil)
+	if err != nil {
+		return 0
+	}
+	req.Close = true // An unused connection would delay the shutdown of the server.
+	resp, err := client.Do(req)
+	if err != nil {
+		return 0
+	}
+	resp.Body.Close()
+	return resp.StatusCode
+}
+
+// check verifies the orders and the jobs. A job that overlaps with a later job is fenced
+// off and stays unfinished. Only two jobs may be unfinished: the newest job, and
+// the job of the killed process.
+func (d *demo) check(ctx context.Context, db *sql.DB) error {
+	var most, jobs, unfinished, overlaps int
+	err := db.QueryRowContext(ctx, `SELECT
+		(SELECT count(*) FROM orders GROUP BY customer ORDER BY 1 DESC LIMIT 1),
+		(SELECT count(ended) FROM reports),
+		(SELECT count(*) FROM reports WHERE ended IS NULL AND token < (SELECT max(token) FROM reports)),
+		(SELECT count(*) FROM reports a JOIN reports b ON a.token < b.token AND b.started < a.ended)`,
+	).Scan(&most, &jobs, &unfinished, &overlaps)
+	if err != nil {
+		return err
+	}
+	fmt.Printf("All %d customers are still logged in, and %d requests got a server error.\n",
+		customers, d.failed.Load())
+	fmt.Printf("The busiest customer placed %d orders; the limit is %d.\n", most, ordersPerHour)
+	fmt.Printf("The job ran %d times, with %d overlaps and %d interruptions.\n", jobs, overlaps, unfinished)
+	if most != ordersPerHour || jobs == 0 || overlaps > 0 || unfinished > 1 {
+		return errors.New("a check has failed")
+	}
+	return nil
+}

@@ -1,0 +1,94 @@
+package bytestore
+
+import (
+	"cmp"
+	"sync/atomic"
+)
+
+// A namespace that uses less memory than its reserve is protected: eviction moves its
+// entries to the head of the main ring instead of removing them. A reserve sets no memory
+// aside, so other namespaces can use the part that the namespace does not need.
+
+// maxReservedShare is the fraction of the Store that reserves may protect. The rest keeps
+// eviction cheap, and leaves room for the entries of other namespaces.
+const maxReservedShare = 0.8
+
+// reserves holds the totals from which the reserve of each namespace follows.
+type reserves struct {
+	explicit atomic.Int64 // sum of the arguments of SetNamespaceReserve
+	shared   atomic.Int64 // arguments of SetSharedReserve
+	others   atomic.Int64
+	nonEmpty atomic.Int64 // number of namespaceLimits that count any bytes
+}
+
+// SetSharedReserve gives each namespace without a reserve of its own an equal share of n
+// bytes. Only namespaces that have entries take a share. others is the number of
+// additional shares, for caches that keep their entries outside the Store.
+func (s *Store) SetSharedReserve(n, others int64) {
+	s.reserves.shared.Store(n)
+	s.reserves.others.Store(others)
+}
+
+// SetNamespaceReserve sets the reserve of a namespace in bytes. Zero selects a part of the
+// shared reserve. If the reserves do not fit into the Store, the shared reserve shrinks
+// first, and then the other reserves shrink in proportion.
+func (s *Store) SetNamespaceReserve(ns uint32, n int64) {
+	if n != 0 || s.limitOf(ns) != nil {
+		n = min(n, MaxSegments*maxSegmentBytes) // The sum must not overflow.
+		s.reserves.explicit.Add(n - s.track(ns).min.Swap(n))
+	}
+}
+
+// ProtectedBytes returns the size that the Store needs in order to keep the
+// entries that are within their reserves. Explicit reserves count in full, even if
+// they are unused.
+func (s *Store) ProtectedBytes() (n int64) {
+	if limits := s.limits.Load(); limits != nil {
+		for _, l := range *limits {
+			n += cmp.Or(l.min.Load(), min(l.bytes.Load(), s.reserveOf(l)))
+		}
+	}
+	return int64(float64(n) / maxReservedShare)
+}
+
+// IsContended reports whether several namespaces share a Store that is nearly full.
+func (s *Store) IsContended() bool {
+	return s.reserves.nonEmpty.Load() > 1 && s.used.Load() > s.limit.Load()/4*3
+}
+
+// reserveOf returns the effective reserve of a namespace.
+func (s *Store) reserveOf(l *namespaceLimit) int64 {
+	room, explicit := maxReservedShare*float64(s.limit.Load()), s.reserves.explicit.Load()
+	if own := l.min.Load(); own != 0 {
+		return int64(float64(own) * min(room/float64(explicit), 1))
+	}
+	shares := max(s.reserves.nonEmpty.Load(), 1) + s.reserves.others.Load()
+	return max(min(s.reserves.shared.Load(), int64(room)-explicit), 0) / shares
+}
+
+// isProtected reports whether a namespace is within its reserve.
+func (s *Store) isProtected(c *namespaceCounts) bool {
+	return c.limit != nil && c.limit.bytes.Load() <= s.reserveOf(c.limit)
+}
+
+// protectedBytes returns the approximate size of the segment's protected entries. It
+// updates the size so rarely that the cost per call is constant.
+func (g *segment) protectedBytes(s *Store) int64 {
+	t := &g.namespaces
+	if t.protectedAge++; t.protectedAge >= len(t.list) {
+		t.protectedBytes, t.protectedAge = 0, 0
+		for i := range t.list {
+			if s.isProtected(&t.list[i]) {
+				t.protectedBytes += t.list[i].bytes
+			}
+		}
+	}
+	return t.protectedBytes
+}
+
+// isTailProtected reports whether the record at the tail of a ring must not be evicted.
+func (g *segment) isTailProtected(s *Store, from int) bool {
+	r := &g.rings[from]
+	rec := r.at(g.layout, r.tail)
+	return !rec.dead() && s.isProtected(g.namespaces.lookup(rec.namespace()))
+}
