@@ -709,7 +709,7 @@ func (c *Cache[V]) Refresh(ctx context.Context, key string) (v V, err error) {
 	r := c.n.reader.Refresh(ctx, c.ns, strings.Clone(key))
 	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 	c.near.Invalidate(key)
-	switch {
+	switch r.Err = c.acknowledge(r.Err); {
 	case r.Err != nil:
 		return v, c.wrapError(key, r.Err)
 	case !r.Found:

@@ -140,6 +140,16 @@ type Config struct {
 	// cached, up to a further limit that docs/CONFIGURATION.md describes.
 	MaxValueBytes int
 
+	// MinClusterSize protects [Available] caches against split brain. While this node
+	// sees fewer members, counting itself unless it is a client, its writes fail with
+	// [ErrUnavailable] so that callers can retry elsewhere. A refused Delete, DeleteTag
+	// or Clear still applies to the reachable members. Reads and loads continue.
+	// [Node.WaitReady] waits for this size only until the node has first reached it.
+	//
+	// Set it to a majority of the cluster. If zero, there is no minimum. For
+	// [Linearizable] caches, see consensus.Options.MinMembers instead.
+	MinClusterSize int
+
 	// MaxLoads limits the number of concurrent loader calls on this node,
 	// across all caches. If zero, there is no limit. See also
 	// [Options].MaxLoads.
@@ -268,7 +278,7 @@ func (c *Config) groupSettings() (s group.Settings) {
 			s.MinMembers = 2
 		}
 	}
-	s.Lease = cmp.Or(s.Lease, group.DefaultLease)
+	s.Lease, s.DeadAfter = cmp.Or(s.Lease, group.DefaultLease), cmp.Or(s.DeadAfter, group.DefaultDeadAfter)
 	return s
 }
 
@@ -331,6 +341,7 @@ func (c *Config) validate() (f problemList) {
 		"Consensus", "MinMembers %d is not between 0 and %d", s.MinMembers, protocol.MaxGroupMembers)
 	f.If(s.Lease < protocol.MinGroupLease || s.Lease > protocol.MaxGroupLease,
 		"Consensus", "Lease %v is not between %v and %v", s.Lease, protocol.MinGroupLease, protocol.MaxGroupLease)
+	f.If(s.DeadAfter > 0 && s.DeadAfter < s.Lease, "Consensus", "DeadAfter %v is less than Lease %v", s.DeadAfter, s.Lease)
 	seeds := len(c.Join) > 0 || c.Discover != nil
 	switch {
 	case c.Client && (c.listens() || c.Advertise != ""):
@@ -353,6 +364,8 @@ func (c *Config) validate() (f problemList) {
 	f.Between("Weight", int64(c.Weight), 1, protocol.MaxWeight)
 	f.Between("ReplicationFactor", int64(c.ReplicationFactor), 1, protocol.MaxReplicationFactor)
 	f.If(c.MaxBytes < minMaxBytes, "MaxBytes", "%d is less than %d", c.MaxBytes, minMaxBytes)
+	f.Negative("MinClusterSize", int64(c.MinClusterSize))
+	f.If(c.MinClusterSize > 1 && c.standalone(), "MinClusterSize", "a standalone node never has more than one member")
 	f.Negative("MaxLoads", int64(c.MaxLoads))
 	f.Between("MaxValueBytes", int64(c.MaxValueBytes), 1, protocol.MaxValueBytes)
 	f.Snapshots(c.SnapshotDir, c.SnapshotEvery, c.Client)

@@ -37,7 +37,8 @@ const (
 	// cache that has no loader returns [ErrFull] instead of evicting entries.
 	//
 	// Values are kept only in memory. A value is lost if all owners of its key
-	// die, and all values may be lost if most of the voters die.
+	// die or are unreachable for consensus.Options.DeadAfter, and all values may be
+	// lost if most of the voters die.
 	// docs/CONSISTENCY.md lists the failures and their effects.
 	Linearizable
 )
@@ -83,19 +84,22 @@ type GroupStats struct {
 	Leader Member
 	// Voters are the members that vote in Raft. Every member votes, up to
 	// seven, and the group needs a majority of the voters to serve requests.
-	// An unreachable voter stays in the list until it is replaced or is proven
-	// dead.
+	// An unreachable voter stays in the list until it is replaced, is proven
+	// dead, or is removed after DeadAfter.
 	Voters []Member
 	// Lease is the duration of the members' leases; see consensus.Options. Until the node
 	// has found a group, it is the node's own setting.
 	Lease time.Duration
+	// DeadAfter is like Lease, for consensus.Options.DeadAfter. Negative means never.
+	DeadAfter time.Duration
 	// LeaseLeft is the remaining time of the lease that lets this node serve
 	// requests. It is 0 if the node has no quorum or is a client, or if the
 	// group has fewer than MinMembers members.
 	LeaseLeft time.Duration
 	// ShardsLost is the number of shards that this node has reset to empty
-	// because all their owners died. If the whole group restarts empty because
-	// most of its voters died, one member counts all 4,096 shards.
+	// because all their owners died or were unreachable for DeadAfter. If the whole
+	// group restarts empty because most of its voters died, one member counts all
+	// 4,096 shards.
 	ShardsLost int64
 }
 
@@ -105,7 +109,8 @@ type GroupStats struct {
 func (n *Node) Group() GroupStats {
 	g := n.linear.Stats()
 	return GroupStats{
-		g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.Lease, g.LeaseLeft, g.ShardsLost,
+		g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.Lease, g.DeadAfter,
+		g.LeaseLeft, g.ShardsLost,
 	}
 }
 
@@ -120,7 +125,8 @@ func (n *Node) Group() GroupStats {
 //   - Half or more of [GroupStats].Voters are gone. The reachable members form
 //     a new group and keep their data, which may lack the latest writes. The
 //     new group serves requests once it has MinMembers members.
-//   - All owners of some keys are gone. Those keys lose their values.
+//   - All owners of some keys are gone. Those keys lose their values. After
+//     consensus.Options.DeadAfter, this happens without a reset.
 //
 // The cluster cannot distinguish these cases from a network partition, so call
 // ResetGroup only if you know that the members are dead. If they are still

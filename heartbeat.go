@@ -174,10 +174,15 @@ func (n *Node) onPause(d time.Duration, starved bool) {
 //
 // DNS and service registries may not list a new cluster yet. A starting node
 // that knows no peer is therefore not ready while a name in [Config].Join does
-// not resolve, Config.Discover fails, or neither Join nor Discover lists this
-// node. That wait ends at most 45 seconds after Start. A node that has no
-// Discover function and only IP addresses or localhost in Join waits only if Join
-// has more than 16 entries, and only until it has tried each of them.
+// not resolve, Config.Discover fails, neither Join nor Discover lists this node,
+// or they list other members that do not answer. That wait ends at most 45 seconds
+// after Start. A node that has no Discover function and only IP addresses or
+// localhost in Join waits only until it has tried each of them.
+//
+// Two further waits have no time limit, and never make a ready node unready. A node
+// that has joined no member is not ready while a seed rejects it because of its
+// secret, TLS configuration, protocol version or advertised address. A node is also
+// not ready until it has seen Config.MinClusterSize members.
 //
 // WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
 // done, it reports the current state without blocking or contacting other

@@ -224,6 +224,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 		Listens:           cfg.listens(),
 		Standalone:        cfg.standalone(),
 		HeartbeatInterval: cfg.Heartbeat.Interval,
+		MinClusterSize:    cfg.MinClusterSize,
 	}, membership.Hooks{
 		NodeMeta:     n.nodeMeta,
 		Wake:         n.wake,

@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/engine/combine"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
@@ -127,7 +129,7 @@ func (c *Cache[V]) Clear(ctx context.Context) error {
 	err := cmp.Or(c.checkWritable(ctx), c.n.queues.Abandoned.BeforeClear(ctx, c.ns.Name))
 	if err == nil {
 		c.near.Clear()
-		err = c.engine.Clear(ctx, c.ns)
+		err = c.acknowledge(c.engine.Clear(ctx, c.ns))
 		c.near.Clear()
 	}
 	if err != nil {
@@ -155,7 +157,14 @@ func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
 // send passes writes to the engine. It then removes the keys from the near cache. This
 // also removes any values that concurrent reads cached while the writes were in flight.
 func (c *Cache[V]) send(ctx context.Context, writes []*replication.Write) {
-	if err := c.checkWritable(ctx); err != nil {
+	err := c.checkWritable(ctx)
+	// A Delete proceeds in too small a cluster, so that this side stops serving the value.
+	if err == nil && !c.linear && slices.ContainsFunc(writes, func(w *replication.Write) bool {
+		return w.Cond || w.Flags&protocol.FlagTombstone == 0
+	}) {
+		err = c.n.membership.CheckSize()
+	}
+	if err != nil {
 		replication.Fail(writes, err)
 		return
 	}
@@ -165,7 +174,17 @@ func (c *Cache[V]) send(ctx context.Context, writes []*replication.Write) {
 	c.engine.Write(ctx, c.ns, writes)
 	for _, w := range writes {
 		c.near.Invalidate(w.Key)
+		w.Err = c.acknowledge(w.Err)
 	}
+}
+
+// acknowledge returns the result of a write for which the engine has returned err. The
+// write may have succeeded only because its unreachable owners have left the view.
+func (c *Cache[V]) acknowledge(err error) error {
+	if c.linear || !combine.TookEffect(err) {
+		return err
+	}
+	return cmp.Or(c.n.membership.Acknowledge(), err)
 }
 
 // checkWritable returns an error if the cache cannot serve, ctx is done, or the

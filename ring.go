@@ -135,10 +135,8 @@ func (n *Node) refresh() {
 	if after == before {
 		return
 	}
+	n.membership.ViewChanged(before, after)
 	n.installView(before, after)
-	if len(after.Lost(before)) > 0 {
-		n.membership.MembersLost()
-	}
 	n.peers.ViewChanged(before, after)
 	n.peers.Inbound.ViewChanged(before, after)
 	n.linear.ObserveView()

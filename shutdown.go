@@ -30,6 +30,12 @@ const leaveTimeout = time.Second
 // error. A concurrent Close has the same effect and makes Shutdown return
 // [ErrClosed].
 //
+// Shutdown works even if the node no longer accepts connections, as after
+// [net/http.Server.Shutdown] or behind a draining proxy. It returns [ErrUnavailable]
+// if the node has lost contact with at least half of the cluster and has acknowledged
+// writes since. Unless the missing members have really died, they keep serving the
+// older values; see Config.MinClusterSize.
+//
 // Closing the node cancels the contexts of loaders and other callbacks.
 // Shutdown waits for them to return until ctx is done, for at most 30 seconds,
 // and names the callbacks that are still running in its error. A callback that
@@ -106,7 +112,7 @@ func (n *Node) leave(ctx context.Context) error {
 	wg.Go(func() { linearErr = withTimeout(task.ShutdownGrace, n.linear.Leave) })
 	handoffErr := n.shards.Handoff(leaveCtx)
 	wg.Wait()
-	handoffErr = cmp.Or(handoffErr, linearErr)
+	handoffErr = errors.Join(cmp.Or(handoffErr, linearErr), n.membership.AwaitDelivery(leaveCtx))
 	// From now on, other members may write without replicating to this node, so
 	// its data may become stale. The node therefore first removes itself from
 	// its own routing table. Like a client, it then sends its remaining

@@ -1,6 +1,7 @@
 package peercache
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -67,8 +68,9 @@ func (n *Node) Restore(ctx context.Context, r io.Reader, o RestoreOptions) (Rest
 	if n.local.Ctx.Err() != nil {
 		return RestoreInfo{}, ErrClosed
 	}
-	if err := n.membership.CheckWritable(); err != nil {
+	if err := cmp.Or(n.membership.CheckWritable(), n.membership.CheckSize()); err != nil {
 		return RestoreInfo{}, err
 	}
-	return n.backup.Read(ctx, r, o)
+	info, err := n.backup.Read(ctx, r, o)
+	return info, cmp.Or(err, n.membership.CheckSize())
 }

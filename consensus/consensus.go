@@ -54,6 +54,18 @@ type Options struct {
 	// It must be between 200 ms and 30 seconds, and should be at least ten times the
 	// round-trip time between any two members. If zero, it is one second.
 	Lease time.Duration
+
+	// DeadAfter is how long a member may be without a lease before the group gives up on
+	// it, so that pods that never return need no operator. The member loses its vote,
+	// unless fewer than three or MinMembers voters would remain. Keys that only such
+	// members had lose their values, which is logged and counted in
+	// [peercache.GroupStats].ShardsLost. If the member was only partitioned, it discards
+	// its data and rejoins.
+	//
+	// The time counts only while the group has a quorum, and starts again under a new
+	// leader. A positive value must be at least Lease. If zero, it is 5 minutes. A negative
+	// value means never, and counts as the largest value.
+	DeadAfter time.Duration
 }
 
 // New returns the Raft algorithm for use as [peercache.Config].Consensus. The

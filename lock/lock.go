@@ -87,7 +87,9 @@ func queueKey(key string) string  { return "queue/" + key }
 //
 // New fails if n has no Config.Consensus, if n already has a cache with this name, or if
 // ttl is too short for a lease to survive a failover. With the default
-// consensus.Options.Lease, the minimum is 3 seconds.
+// consensus.Options.Lease, the minimum is 3 seconds. ttl must also be at most half of
+// consensus.Options.DeadAfter (150 seconds by default), so that a lock has expired before
+// the group gives up on the members that store it.
 func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 	cache, err := peercache.New(n, name, peercache.Options[string]{Consistency: peercache.Linearizable, TTL: queueTTL})
 	if err != nil {
@@ -98,6 +100,11 @@ func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 		cache.Close()
 		return nil, fmt.Errorf("lock: ttl %v is too short to survive a failover; "+
 			"set it to at least %v, or lower consensus.Options.Lease (%v)", ttl, least, l.groupLease)
+	}
+	if deadAfter := n.Group().DeadAfter; deadAfter > 0 && ttl > deadAfter/2 {
+		cache.Close()
+		return nil, fmt.Errorf("lock: ttl %v is too long, because a partition could grant the lock twice; "+
+			"set it to at most %v, or raise consensus.Options.DeadAfter (%v)", ttl, deadAfter/2, deadAfter)
 	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	return l, nil

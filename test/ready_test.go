@@ -220,9 +220,6 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 				n, err := peercache.Start(t.Context(), cfg)
 				require.NoError(t, err)
 				defer n.Close()
-				if !cfg.Client {
-					require.NoError(t, n.WaitReady(t.Context()))
-				}
 				records := logs.Matching(append(c.text, "level=WARN", "no member reachable")...)
 				require.Len(t, records, 1, logs.Text())
 

@@ -38,14 +38,17 @@ type quorumConfig struct {
 	Blocked           []string // addresses that the child cannot dial at first
 	MinMembers        int
 	ReplicationFactor int
+	Backends          []string // listen addresses, if Addrs belong to proxies
+	Available         bool     // whether the cache is Available instead of Linearizable
 }
 
 // A quorumRequest is a command for a child process. The zero value only
 // requests the child's status.
 type quorumRequest struct {
-	Block  *[]string         // new set of addresses that the child cannot dial
-	Set    map[string]string // values to write
-	Lookup []string          // keys to read
+	Block    *[]string         // new set of addresses that the child cannot dial
+	Set      map[string]string // values to write
+	Lookup   []string          // keys to read
+	Shutdown bool
 }
 
 // A quorumResponse holds the result of a quorumRequest and the child's status.
@@ -54,6 +57,7 @@ type quorumResponse struct {
 	Found      map[string]string
 	Ready      bool
 	Leased     bool
+	Members    int
 	Generation uint64
 	ShardsLost int64
 	Voters     []string // addresses of the leader and the voters, in this order
@@ -116,14 +120,22 @@ func TestQuorumProcess(t *testing.T) {
 		t.Skip("runs only as a child process")
 	}
 	dialer := &blockingDialer{blocked: config.Blocked, conns: make(map[string][]net.Conn)}
+	listen, model := config.Addrs, peercache.Linearizable
+	if config.Backends != nil {
+		listen = config.Backends
+	}
+	if config.Available {
+		model = peercache.Available
+	}
 	n := clustertest.StartNode(t, peercache.Config{
-		Listen:            config.Addrs[config.Index],
+		Listen:            listen[config.Index],
+		Advertise:         config.Addrs[config.Index],
 		Join:              config.Addrs,
 		DialContext:       dialer.dial,
 		ReplicationFactor: config.ReplicationFactor,
 		Consensus:         consensus.New(consensus.Options{MinMembers: config.MinMembers}),
 	})
-	cache, err := peercache.New(n, "locks", peercache.Options[string]{Consistency: peercache.Linearizable})
+	cache, err := peercache.New(n, "locks", peercache.Options[string]{Consistency: model})
 	require.NoError(t, err)
 	done, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -138,6 +150,8 @@ func TestQuorumProcess(t *testing.T) {
 		switch {
 		case req.Block != nil:
 			dialer.block(*req.Block)
+		case req.Shutdown:
+			err = n.Shutdown(ctx)
 		case req.Set != nil:
 			err = cache.SetMany(ctx, req.Set)
 		case req.Lookup != nil:
@@ -149,7 +163,7 @@ func TestQuorumProcess(t *testing.T) {
 		}
 		g := n.Group()
 		resp.Ready, resp.Leased = n.WaitReady(done) == nil, g.LeaseLeft > 0
-		resp.Generation, resp.ShardsLost = g.Generation, g.ShardsLost
+		resp.Generation, resp.ShardsLost, resp.Members = g.Generation, g.ShardsLost, len(n.Members())
 		for _, m := range append([]peercache.Member{g.Leader}, g.Voters...) {
 			resp.Voters = append(resp.Voters, m.Addr)
 		}

@@ -10,8 +10,11 @@ import (
 // Settings are the settings that the members of a group agree on.
 type Settings = protocol.GroupSettings
 
-// DefaultLease is the default of Settings.Lease.
-const DefaultLease = time.Second
+// The defaults of Settings.
+const (
+	DefaultLease     = time.Second
+	DefaultDeadAfter = 5 * time.Minute
+)
 
 // An Algorithm is a consensus algorithm. It creates replicas of a command log,
 // in which a command is committed once a majority of the voters has accepted

@@ -31,7 +31,8 @@ func silenceTimeout(lease time.Duration) time.Duration { return max(5*time.Secon
 // A Tracker holds the leader's record of each member's lease and sync progress.
 // It covers only the current term.
 type Tracker struct {
-	electedAt time.Duration // when this member became the leader
+	electedAt           time.Duration // when this member became the leader
+	lastTick, resumedAt time.Duration // see recordTick
 	// longestLease is the longest lease that an earlier leader may have granted.
 	longestLease time.Duration
 	// shortening is a proposed state with a shorter lease, or nil.
@@ -154,6 +155,7 @@ func (l *Tracker) alive(id uint64, within, now time.Duration) bool {
 // Next returns the group state to propose after g, or nil if no change is
 // needed. raft is the status of the leader's replica.
 func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *protocol.Group {
+	l.recordTick(g, now)
 	l.longestLease = max(l.longestLease, g.Lease)
 	maps.DeleteFunc(l.dead, func(id uint64, _ bool) bool { return !g.Lists(id) || slices.Contains(g.Dead, id) })
 
@@ -164,9 +166,14 @@ func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *proto
 	if l.allReached(g, func(r *memberRecord) uint64 { return r.synced }) {
 		next.Epochs = slices.DeleteFunc(next.Epochs, func(e protocol.Epoch) bool { return e.Closed })
 		next.Former = nil
+		next.Expired = slices.DeleteFunc(slices.Clone(g.Expired), func(e protocol.Expiry) bool {
+			return e.Epoch <= next.Epochs[0].Number
+		})
 	}
 	if members := l.nextMembers(g, now); members != nil {
 		appendEpoch(&next, protocol.Epoch{Number: g.Current().Number + 1, Members: members})
+	} else {
+		l.expireData(&next, now)
 	}
 	next.Dead = listedDead(&next, slices.AppendSeq(slices.Clone(g.Dead), maps.Keys(l.dead)))
 	for _, r := range l.records {
@@ -185,7 +192,7 @@ func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *proto
 // sameState reports whether two states of one group are equal.
 func sameState(a, b *protocol.Group) bool {
 	return a.GroupSettings == b.GroupSettings && a.InUse == b.InUse && slices.Equal(a.Voters, b.Voters) &&
-		slices.Equal(a.Former, b.Former) && slices.Equal(a.Dead, b.Dead) &&
+		slices.Equal(a.Former, b.Former) && slices.Equal(a.Dead, b.Dead) && slices.Equal(a.Expired, b.Expired) &&
 		slices.EqualFunc(a.Epochs, b.Epochs, func(a, b protocol.Epoch) bool {
 			return a.Number == b.Number && a.Closed == b.Closed
 		})
@@ -199,11 +206,11 @@ func listedDead(g *protocol.Group, dead []uint64) []uint64 {
 
 // appendEpoch appends e to g.Epochs, which must not be shared with another state.
 // If there are too many epochs, it first moves the members of the second oldest
-// to g.Former. It does nothing if that epoch is still open.
-func appendEpoch(g *protocol.Group, e protocol.Epoch) {
+// to g.Former. If that epoch is still open, it does nothing and returns false.
+func appendEpoch(g *protocol.Group, e protocol.Epoch) bool {
 	if len(g.Epochs) >= protocol.MaxEpochs {
 		if !g.Epochs[1].Closed {
-			return
+			return false
 		}
 		for _, m := range g.Epochs[1].Members {
 			if !ring.Contains(g.Former, m.Incarnation) {
@@ -212,7 +219,11 @@ func appendEpoch(g *protocol.Group, e protocol.Epoch) {
 		}
 		g.Epochs = slices.Delete(g.Epochs, 1, 2)
 	}
-	g.Epochs = append(g.Epochs, e)
+	g.Epochs, g.Expired = append(g.Epochs, e), slices.Clone(g.Expired)
+	for i, expiry := range g.Expired {
+		g.Expired[i].Returned = expiry.Returned || e.Find(expiry.Incarnation) != nil
+	}
+	return true
 }
 
 // process returns the fields of m that survive the encoding of a voter or former
@@ -246,6 +257,10 @@ func (l *Tracker) nextSettings(g *protocol.Group, now time.Duration) Settings {
 	})
 	if allVotersPresent || l.hasMinMembers(g, now) {
 		next.MinMembers = wanted.MinMembers
+	}
+	// An absent member may rely on its own setting, for example for the locks it holds.
+	if allVotersPresent && len(g.Epochs) == 1 {
+		next.DeadAfter = wanted.DeadAfter
 	}
 	// A new leader waits out the lease of the state that it finds, so longer leases
 	// must have run down first.
@@ -300,13 +315,25 @@ func (l *Tracker) nextMembers(g *protocol.Group, now time.Duration) []protocol.G
 		m.State, m.ClockSkewed = ring.Joining, false
 		members, changed = append(members, m), true
 	}
-	if !changed || len(members) == 0 {
+	if !changed || len(members) == 0 || len(members) == 1 && l.dropsLiveVoter(g, members[0].Incarnation) {
 		return nil
 	}
 	slices.SortFunc(members, func(a, b protocol.GroupMember) int {
 		return cmp.Compare(a.Incarnation, b.Incarnation)
 	})
 	return members
+}
+
+// dropsLiveVoter reports whether an epoch with only the given member would remove a
+// voter that has merely missed its lease. Such an epoch must not start, because the
+// other members would discard their copies, and one death would then lose all data.
+// The leader has a quorum, so a second voter is running and will renew its lease.
+func (l *Tracker) dropsLiveVoter(g *protocol.Group, remaining uint64) bool {
+	return slices.ContainsFunc(g.Voters, func(v protocol.Voter) bool {
+		id := v.Incarnation
+		return id != remaining && v.Role == protocol.Voting && g.Current().Find(id) != nil &&
+			!slices.Contains(g.Dead, id) && (l.records[id] == nil || !l.records[id].gone)
+	})
 }
 
 // closeEpochs returns a copy of g.Epochs with the Closed flags updated.

@@ -476,6 +476,7 @@ func (g *Group) adopt(next *protocol.Group) {
 	if g.latest != nil && (next.Generation != g.latest.Generation || next.Serial <= g.latest.Serial) {
 		return
 	}
+	g.logExpiries(next)
 	g.latest = next
 	g.groupLease.Store(int64(next.Lease))
 	g.OnAdopt(next)

@@ -194,7 +194,7 @@ func (r *recovery) firstState(base *protocol.Group, coordinator uint64, now time
 		}
 	} else {
 		g.Generation, g.Founded = nextGeneration(base.Generation), base.Founded
-		g.InUse, g.Former = base.InUse, base.Former
+		g.InUse, g.Former, g.Expired = base.InUse, base.Former, base.Expired
 		g.Epochs = slices.Clone(base.Epochs)
 		for i := range g.Epochs {
 			g.Epochs[i].Closed = true

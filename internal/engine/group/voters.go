@@ -12,8 +12,9 @@ import (
 // This file decides who votes. It does no I/O.
 //
 // Every member votes, up to maxVoters. The number of voters shrinks only when a
-// voter leaves gracefully or is dead. An unresponsive voter may be on the other
-// side of a partition, so it keeps its vote until a new member can take it.
+// voter leaves gracefully, is dead or has expired. An unresponsive voter may be on
+// the other side of a partition, so it keeps its vote until a new member can take it
+// or Settings.DeadAfter has passed.
 //
 // A change takes three steps: the leader commits the incoming and outgoing voters
 // to the group state, reconfigures Raft, and commits the result. Each voter thus
@@ -98,6 +99,11 @@ func (l *Tracker) planVoters(g *protocol.Group, leader uint64, now time.Duration
 			p.replace(i)
 		case len(p.candidates) > 0 && !l.alive(v.Incarnation, silenceTimeout(g.Lease), now):
 			p.replace(i)
+		}
+	}
+	for i, v := range p.voters {
+		if l.hasExpired(g, v.Incarnation, now) && len(targetVoters(p.voters)) > max(minVoters, g.MinMembers) {
+			p.voters[i].Role = protocol.Outgoing
 		}
 	}
 	// Add further voters only if all present voters have been heard from since the

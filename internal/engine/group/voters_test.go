@@ -146,6 +146,6 @@ func TestFormerMembersAreRemembered(t *testing.T) {
 	}
 	require.Len(t, s.group.Epochs, protocol.MaxEpochs)
 	require.True(t, ring.Contains(s.group.Former, 2))
-	s.run(3*time.Second, 1)
+	s.run(3*time.Second, s.members()...)
 	require.Empty(t, s.group.Former)
 }

@@ -1,6 +1,7 @@
 package linear
 
 import (
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -193,28 +194,12 @@ func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prev
 			l.releaseShard(sh, e.Number)
 		}
 	}
-	if sh.orphanedAt != 0 && p.epochs[0].Number >= sh.orphanedAt {
-		l.releaseUsage(sh.orphaned)
-		sh.orphaned, sh.orphanedAt = nil, 0
-	}
+	l.discardCopies(sh, max(p.epochs[0].Number, p.ExpiryOf(l.Incarnation).Epoch))
 	if sh.epochIn(p.Generation) != p.epochNumber() && !stayedPrimary {
 		sh.abandonLoads()
 	}
 	sh.epoch, sh.generation, sh.founded, sh.unavailable = p.epochNumber(), p.Generation, p.Founded, false
 	sh.owned = p.current().view.Owns(l.Incarnation, shardID)
-}
-
-// releaseShard records that this member no longer stores the shard as of the
-// given epoch. If the shard was synced, its entries are kept so that the new
-// owners can copy them. sh.mu must be held.
-func (l *Caches) releaseShard(sh *shard, epoch uint64) {
-	if sh.synced {
-		l.releaseUsage(sh.orphaned)
-		sh.orphaned, sh.orphanedAt = sh.entries, epoch
-	} else {
-		l.releaseUsage(sh.entries)
-	}
-	sh.entries, sh.since, sh.synced = nil, 0, false
 }
 
 // abandonLoads abandons all of the shard's loads, because the primary may have
@@ -236,10 +221,10 @@ func (l *Caches) DropAll() {
 		sh := &l.shards[i]
 		sh.mu.Lock()
 		l.releaseUsage(sh.entries)
-		l.releaseUsage(sh.orphaned)
+		l.discardCopies(sh, math.MaxUint64)
 		sh.abandonLoads()
-		sh.entries, sh.orphaned, sh.records = nil, nil, nil
-		sh.epoch, sh.since, sh.orphanedAt, sh.synced = 0, 0, 0, false
+		sh.entries, sh.records = nil, nil
+		sh.epoch, sh.since, sh.synced = 0, 0, false
 		sh.owned, sh.unavailable, sh.evictedWatermark = false, false, protocol.LinearVersion{}
 		sh.removedWatermark = version.Version{}
 		sh.mu.Unlock()

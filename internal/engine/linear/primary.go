@@ -93,7 +93,8 @@ func (l *Caches) redirectOrFail(sh *shard, shardID int, epoch uint64) protocol.R
 		if len(sh.unresponsive) > 0 {
 			names = strings.Join(sh.unresponsive, " and ")
 		}
-		err := fmt.Errorf("%w: no response from %s; if the failure is permanent, call Node.ResetGroup",
+		err := fmt.Errorf("%w: no response from %s; if the failure is permanent, "+
+			"call Node.ResetGroup or wait for consensus.Options.DeadAfter",
 			protocol.ErrUnavailable, names)
 		return protocol.Response{Kind: protocol.ResponseFailed, Epoch: epoch, Err: err}
 	}

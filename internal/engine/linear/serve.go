@@ -209,17 +209,19 @@ func (l *Caches) buildPage(
 	switch {
 	case page.Epoch < req.Epoch:
 		return page, size
+	case q.Fragment:
+		entries = sh.fragment
 	case sh.synced:
 	case sh.orphanedAt != 0 && q.Since <= sh.orphanedAt:
 		entries = sh.orphaned
 	default:
-		page.Since, page.OrphanedAt = sh.since, sh.orphanedAt
+		page.Since, page.OrphanedAt, page.FragmentEpoch = sh.since, sh.orphanedAt, sh.fragmentEpoch()
 		return page, size
 	}
 	page.Complete = true
 	var rest []*entry
 	for n, e := range entries {
-		if compareNames(n, q.After) > 0 {
+		if compareNames(n, q.After) > 0 && (!q.Fragment || e.Stamp.Epoch >= q.Since) {
 			rest = append(rest, e)
 		}
 	}

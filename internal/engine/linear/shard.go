@@ -53,6 +53,10 @@ type shard struct {
 	// orphanedAt is the epoch in which this member lost the shard, or 0 if no
 	// orphaned copy is kept. It is set even if the shard was empty.
 	orphanedAt uint64
+	// fragment holds the entries that this member had when it lost the shard before it was
+	// synced, and fragmentAt is the last epoch in which that happened. See orphan.go.
+	fragment   map[protocol.CacheKey]*entry
+	fragmentAt uint64
 
 	maxVersionTime uint64 // highest version timestamp seen in this shard
 	operations

@@ -111,6 +111,10 @@ type shardTransfer struct {
 	// orphanedAt is 0 if no member has a copy.
 	orphan     ring.Member
 	orphanedAt uint64
+	// fragments lists the members tried so far that have a fragment of the shard.
+	fragments []fragmentHolder
+	// evicted is true if a member tried so far has evicted entries of the shard.
+	evicted bool
 }
 
 // unsyncedShards returns a transfer for each shard that this member stores but
@@ -126,6 +130,8 @@ func (l *Caches) unsyncedShards(p *placement) (missing []*shardTransfer) {
 				lost:         true,
 				orphan:       l.Self(),
 				orphanedAt:   sh.orphanedAt,
+				fragments:    []fragmentHolder{{l.Self(), sh.fragmentEpoch()}},
+				evicted:      sh.incomplete,
 			})
 		}
 		sh.mu.RUnlock()
@@ -164,7 +170,7 @@ func (l *Caches) syncRound(
 	batches := cluster.Batches[ring.Member, *shardTransfer]{MaxItems: shardsPerTransfer}
 	lost := 0
 	for _, s := range transfers {
-		if len(s.sources) == 0 && !l.useOrphan(p, s) {
+		if len(s.sources) == 0 && !l.useOrphan(ctx, p, s) {
 			lost += l.handleNoSource(p, s)
 		}
 		if len(s.sources) == 0 {
@@ -175,7 +181,7 @@ func (l *Caches) syncRound(
 	}
 	if lost > 0 {
 		l.lostShards.Add(int64(lost))
-		l.Error("linearizable shards restarted empty because all members that had them are dead", "shards", lost)
+		l.Error("linearizable shards restarted empty because all members that had them are gone", "shards", lost)
 	}
 	errs := make([]error, len(batches.All))
 	// shards whose request failed, per batch
@@ -185,7 +191,7 @@ func (l *Caches) syncRound(
 	sem := make(chan struct{}, maxConcurrentTransfers)
 	var wg sync.WaitGroup
 	for i, g := range batches.All {
-		if unresponsive[g.To.Incarnation] || l.Group.IsDead(g.To.Incarnation) {
+		if unresponsive[g.To.Incarnation] || l.isGone(p, g.To) {
 			errs[i], unanswered[i] = errUnresponsive, g.Items
 			continue
 		}
@@ -205,7 +211,7 @@ func (l *Caches) syncRound(
 			unresponsive[g.To.Incarnation] = true
 		}
 		l.Group.ObserveError(g.To, errs[i])
-		dead := l.Group.IsDead(g.To.Incarnation)
+		dead := l.isGone(p, g.To)
 		for _, s := range unanswered[i] {
 			switch {
 			case isMember:
@@ -225,47 +231,6 @@ func (l *Caches) syncRound(
 	return rest
 }
 
-// useOrphan handles a shard whose only copies are on members that lost it before
-// this member became an owner. That happens when the shard passes through owners that never receive
-// it. useOrphan reports whether the most recent copy is current. If so, it either
-// syncs the shard from this member's own copy, or makes the copy's holder the next
-// source.
-//
-// Only a synced primary accepts writes, and it keeps its copy when it loses the
-// shard. Every live member has responded, so a write that the most recent copy
-// lacks can only have been accepted by a primary that is now dead.
-func (l *Caches) useOrphan(p *placement, s *shardTransfer) bool {
-	if !s.lost || s.orphanedAt == 0 || l.hadDeadPrimary(p, s.Shard, s.orphanedAt) {
-		return false
-	}
-	// The shard is not lost, even if the transfer fails.
-	s.lost, s.retryable = false, true
-	if s.orphan.Incarnation != l.Incarnation {
-		s.Since, s.sources = s.orphanedAt, []ring.Member{s.orphan}
-		return true
-	}
-	sh := &l.shards[s.Shard]
-	sh.mu.Lock()
-	defer sh.mu.Unlock()
-	if sh.since != 0 && sh.epochIn(p.Generation) == p.epochNumber() {
-		for _, e := range sh.orphaned {
-			l.put(sh, fromWire(e.toWire(e.storedAt), e.storedAt))
-		}
-		sh.synced, sh.unavailable = true, false
-	}
-	return true
-}
-
-// hadDeadPrimary reports whether a dead member may have been the shard's primary in
-// the given epoch or later.
-func (l *Caches) hadDeadPrimary(p *placement, shardID int, since uint64) bool {
-	isDead := func(m ring.Member) bool { return l.Group.IsDead(m.Incarnation) }
-	return slices.ContainsFunc(p.Former, isDead) || slices.ContainsFunc(p.epochs, func(e epoch) bool {
-		primary, ok := e.primary(shardID)
-		return ok && e.Number >= since && isDead(primary)
-	})
-}
-
 // handleNoSource handles a shard that no member could provide. It returns 1 if the
 // shard's data is lost, and 0 otherwise.
 //
@@ -275,7 +240,7 @@ func (l *Caches) hadDeadPrimary(p *placement, shardID int, since uint64) bool {
 // other owners copy the shard from that member.
 //
 // An unresponsive member may still be alive and have the data. In that case the
-// shard is marked unavailable until the member returns.
+// shard is marked unavailable until the member returns or expires.
 func (l *Caches) handleNoSource(p *placement, s *shardTransfer) (lost int) {
 	if s.lost && l.markSynced(p, s.Shard) {
 		return 1
@@ -287,6 +252,11 @@ func (l *Caches) handleNoSource(p *placement, s *shardTransfer) (lost int) {
 	sh.unavailable = syncing && s.unavailable && !s.retryable
 	sh.unresponsive = s.unresponsive
 	return 0
+}
+
+// isGone reports whether m is dead or the group has given up on it.
+func (l *Caches) isGone(p *placement, m ring.Member) bool {
+	return p.HasGivenUp(m.Incarnation) || l.Group.IsDead(m.Incarnation)
 }
 
 var errUnresponsive = errors.New("peercache: member skipped because it is dead or an earlier request to it failed")
@@ -342,6 +312,9 @@ func (l *Caches) pullShards(
 				if page.OrphanedAt > s.orphanedAt {
 					s.orphan, s.orphanedAt = from, page.OrphanedAt
 				}
+				if s.evicted = s.evicted || page.Evicted; page.FragmentEpoch != 0 {
+					s.fragments = append(s.fragments, fragmentHolder{from, page.FragmentEpoch})
+				}
 				notFound = append(notFound, s)
 			}
 			transfers = transfers[1:]
@@ -359,12 +332,16 @@ func (l *Caches) pullShards(
 //  3. The response arrives. Its entries may have been deleted since, and no
 //     member has their tombstones anymore.
 func (l *Caches) applyPage(p *placement, sh *shard, page *protocol.ShardPage) {
-	now := l.Clock.Elapsed()
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	if sh.since == 0 || sh.epochIn(p.Generation) != page.Epoch {
-		return
+	if sh.since != 0 && sh.epochIn(p.Generation) == page.Epoch {
+		l.storePage(sh, page)
 	}
+}
+
+// storePage is like applyPage, but does not check the epoch. sh.mu must be held.
+func (l *Caches) storePage(sh *shard, page *protocol.ShardPage) {
+	now := l.Clock.Elapsed()
 	sh.incomplete = sh.incomplete || page.Evicted
 	for _, cache := range page.UsedCaches {
 		l.Usage(cache).inUse.Store(true)

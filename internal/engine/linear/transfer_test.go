@@ -1,6 +1,7 @@
 package linear
 
 import (
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -44,23 +45,82 @@ func TestOrphanedCopy(t *testing.T) {
 	}
 }
 
-// TestOrphanOlderThanDeadPrimary checks that an orphaned copy is not used if a
-// dead member may have accepted later writes.
+// An orphan is usable unless all write replicas of a later epoch have lost their data.
 func TestOrphanOlderThanDeadPrimary(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
-		other := newMember(g)
-		later := withNextEpoch(withNextEpoch(g, other), g.Current().Members[0])
+		self, other := g.Current().Members[0], newMember(g)
+		other.Name, other.Addr = "other", "other:1"
+		later := withNextEpoch(withNextEpoch(withNextEpoch(g, other), self, other), self)
 		usable := func(orphanedAt uint64) bool {
-			return l.useOrphan(newPlacement(later, nil), &shardTransfer{
+			return l.useOrphan(t.Context(), newPlacement(later, nil), &shardTransfer{
 				lost: true, orphan: ring.Member{Incarnation: 7}, orphanedAt: orphanedAt,
 			})
 		}
 		require.True(t, usable(other.Since))
+		later.Expired = []protocol.Expiry{{Incarnation: other.Incarnation, Epoch: other.Since + 1, Returned: true}}
+		require.False(t, usable(other.Since), "the only owner has discarded its data")
+		later.Expired = nil
 		l.Group.ObserveError(other.Member, &mux.HandshakeError{Code: mux.RefusedIncarnation})
 		require.False(t, usable(other.Since))
-		require.True(t, usable(other.Since+1), "the copy is newer than the dead primary")
+		require.True(t, usable(other.Since+1), "one of two owners has survived")
 		later.Former = []ring.Member{other.Member}
-		require.False(t, usable(other.Since+1), "the epochs of a former member are unknown")
+		require.False(t, usable(other.Since+1), "a former member may have been the only owner")
+	})
+}
+
+// A write that only an unsynced replica of a dead primary has is merged into the orphan.
+func TestFragmentCompletesOrphan(t *testing.T) {
+	for name, tc := range map[string]struct {
+		epoch uint64 // epoch of the write in the fragment; the orphan ends before epoch 13
+		flags uint8
+		want  string
+	}{
+		"newer value":                  {13, 0, "fragment"},
+		"newer tombstone":              {13, protocol.FlagTombstone, ""},
+		"value from before the orphan": {12, 0, "orphan"},
+	} {
+		for holder := range 2 {
+			t.Run(fmt.Sprint(name, " on member ", holder), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					cs := newTestCluster(t, 2)
+					cs.Await(5*time.Second, "all shards are synced", cs.allSynced)
+					primary, replica := cs.owners("k")
+					q := set("k", "orphan")
+					_, err := primary.Change(t.Context(), q)
+					require.NoError(t, err)
+					time.Sleep(time.Second)
+					for i, l := range []*Caches{primary, replica} {
+						sh := &l.shards[shardOf(q.CacheKey)]
+						sh.mu.Lock()
+						l.releaseShard(sh, 13)
+						if i == holder {
+							e := set("k", "fragment").LinearEntry
+							e.Stamp.Epoch, e.Flags = tc.epoch, tc.flags
+							l.put(sh, fromWire(e, l.Clock.Elapsed()))
+							l.releaseShard(sh, 14)
+						}
+						sh.since = uint64(15 + i)
+						sh.mu.Unlock()
+					}
+					primary.syncAll(t.Context())
+					require.Equal(t, tc.want, get(t, primary, "k"))
+				})
+			})
+		}
+	}
+}
+
+// A member discards the data that the group has given up, even if the state still has
+// the epoch of that data.
+func TestExpiredMemberDiscardsOrphans(t *testing.T) {
+	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
+		removed := withNextEpoch(g, newMember(g))
+		l.Adopt(removed)
+		require.NotZero(t, l.bytes.Load())
+		expired := withNextEpoch(removed, newMember(g))
+		expired.Expired = []protocol.Expiry{{Incarnation: l.Incarnation, Epoch: expired.Current().Number}}
+		l.Adopt(expired)
+		require.Zero(t, l.bytes.Load())
 	})
 }
 

@@ -56,24 +56,25 @@ func (s *Shards) FetchIfSyncing(
 const maxRecoverAttempts = 8
 
 // RecoverKey copies a key from another owner after this node has lost the key
-// to an eviction or a restart. It reports whether the key is present again.
-// Without this recovery, every conditional write based on the other owner's
-// value would fail.
+// to an eviction or a restart. Otherwise every conditional write based on the other
+// owner's value would fail. It returns an error only if this node cannot store that
+// value.
 //
 // Only owners whose version vector covers the local one are used. Any other
 // owner could have missed a Delete of the key whose tombstone this node has
 // since discarded.
-func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string) bool {
+func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string) error {
 	for _, m := range s.local.View.Load().WriteReplicas(ring.ShardOf(ns.Keyspace, key)) {
 		retry := m.Incarnation != s.local.Incarnation && s.peers.Healthy(m)
 		for round := 0; retry && round < maxRecoverAttempts; round++ {
-			var held bool
-			if held, retry = s.recoverKeyFrom(ctx, m, ns, key); held {
-				return true
+			held, changed, err := s.recoverKeyFrom(ctx, m, ns, key)
+			if held || err != nil {
+				return err
 			}
+			retry = changed
 		}
 	}
-	return false
+	return nil
 }
 
 // recoverKeyFrom makes one attempt to recover key from m. retry is true if the
@@ -82,20 +83,20 @@ func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string
 // key or another key.
 func (s *Shards) recoverKeyFrom(
 	ctx context.Context, m ring.Member, ns *store.Namespace, key string,
-) (held, retry bool) {
+) (held, retry bool, err error) {
 	before := s.store.CurrentVersion(ns, key)
 	vectors := []protocol.ShardVector{s.shardVector(ring.ShardOf(ns.Keyspace, key))}
 	verdicts, _, err := s.peers.CallCompare(ctx, m, false, vectors, s.peers.Brief())
 	const unusable = protocol.ResponderBehind | protocol.NotReplica | protocol.RequesterUnknown
 	if err != nil || verdicts[0].Flags&unusable != 0 {
-		return false, false
+		return false, false, nil
 	}
 	got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: protocol.GetLookup, Key: key})
 	if err != nil || !got.Found {
-		return false, false
+		return false, false, nil
 	}
 	now, applied, err := s.store.CompareAndApply(ns, key, got.Entry, store.FromPeerAhead, &before)
-	return applied || now.HasEntry, err == nil && s.store.CurrentVersion(ns, key) != before
+	return applied || now.HasEntry, err == nil && s.store.CurrentVersion(ns, key) != before, err
 }
 
 // FindBeforeLoad is like FetchIfSyncing, but for a key that this node is about

@@ -216,7 +216,12 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 		case ctx.Err() != nil && (stale || err == errConcurrentWrite):
 			return ctx.Err()
 		case err == errConcurrentWrite:
-		case err == errKeyMissing && !repaired && wr.shards.RecoverKey(ctx, ns, w.Key):
+		case err == errKeyMissing && !repaired:
+			// If this node cannot store the other owner's value, a conflict would make an
+			// Update retry forever.
+			if err := wr.shards.RecoverKey(ctx, ns, w.Key); err != nil {
+				return err
+			}
 			repaired = true
 		case err == errKeyMissing && !w.Cond:
 			return protocol.ErrNotFound

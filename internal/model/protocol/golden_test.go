@@ -204,13 +204,13 @@ func goldenBodies() map[string][]byte {
 	}
 	bound := member
 	bound.KnowsGroup = true
-	settings := GroupSettings{MinMembers: 2, Lease: time.Second}
+	settings := GroupSettings{MinMembers: 2, Lease: time.Second, DeadAfter: time.Minute}
 	former := ring.Member{Name: "b", Addr: "10.0.0.2:7600", Incarnation: 2}
 	group := &Group{
 		Generation: 5, Serial: 6, Founded: 1 << 30, GroupSettings: settings, InUse: true,
 		Voters: []Voter{{member.Member, Incoming}, {former, Outgoing}},
 		Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}},
-		Former: []ring.Member{former}, Dead: []uint64{2},
+		Former: []ring.Member{former}, Dead: []uint64{2}, Expired: []Expiry{{1, 2, true}},
 	}
 	bodies["epoch"] = group.Append(nil)
 	bodies["lease"] = (&LeaseRequest{
@@ -253,11 +253,11 @@ func goldenBodies() map[string][]byte {
 	bodies["linear write reply"] = (&Response{Kind: ResponseFailed, Epoch: 3, Err: ErrConflict}).Append(nil)
 	bodies["commit"] = EncodeCommits([]Commit{{entry.CacheKey, entry.Stamp}})
 	bodies["linear sync"] = (&LinearSync{
-		Generation: 9, Epoch: 3, Shards: []ShardRequest{{7, 2, entry.CacheKey}, {8, 3, CacheKey{}}},
+		Generation: 9, Epoch: 3, Shards: []ShardRequest{{7, 2, entry.CacheKey, true}, {8, 3, CacheKey{}, false}},
 	}).Append(nil)
 	bodies["linear sync reply"] = EncodeShardPages(
 		[]ShardPage{
-			{Epoch: 3, Since: 2, OrphanedAt: 1},
+			{Epoch: 3, Since: 2, OrphanedAt: 1, FragmentEpoch: 2},
 			{
 				Epoch:     3,
 				Complete:  true,

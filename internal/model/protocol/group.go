@@ -33,14 +33,41 @@ type Group struct {
 	// Dead lists the processes in the fields above that have been proven dead or
 	// declared dead by an operator.
 	Dead []uint64
+	// Expired lists the members of earlier epochs whose data the group has given up.
+	Expired []Expiry
 	// Extensions holds the fields that a newer build has added to the state.
 	Extensions wire.Extensions
+}
+
+// An Expiry records that a member has had no lease for GroupSettings.DeadAfter. It does
+// not prove that the member is dead.
+type Expiry struct {
+	Incarnation uint64
+	Epoch       uint64 // the member's data from before this epoch is void
+	Returned    bool   // whether the member has rejoined since, and may have newer data
+}
+
+// ExpiryOf returns the Expiry of a process, or the zero Expiry if it has none.
+func (g *Group) ExpiryOf(id uint64) Expiry {
+	for _, e := range g.Expired {
+		if e.Incarnation == id {
+			return e
+		}
+	}
+	return Expiry{}
+}
+
+// HasGivenUp reports whether a process has expired and has not returned.
+func (g *Group) HasGivenUp(id uint64) bool {
+	e := g.ExpiryOf(id)
+	return e.Epoch != 0 && !e.Returned
 }
 
 // GroupSettings are the settings that all members of a group must agree on.
 type GroupSettings struct {
 	MinMembers int           // number of members that the group needs to grant leases
 	Lease      time.Duration // duration of a lease
+	DeadAfter  time.Duration // time without a lease until a member expires; negative means never
 }
 
 // The limits of GroupSettings.
@@ -52,11 +79,16 @@ const (
 
 // Max returns the larger value of each setting.
 func (s GroupSettings) Max(o GroupSettings) GroupSettings {
-	return GroupSettings{max(s.MinMembers, o.MinMembers), max(s.Lease, o.Lease)}
+	deadAfter := max(s.DeadAfter, o.DeadAfter)
+	if s.DeadAfter < 0 || o.DeadAfter < 0 {
+		deadAfter = -1
+	}
+	return GroupSettings{max(s.MinMembers, o.MinMembers), max(s.Lease, o.Lease), deadAfter}
 }
 
 func (s GroupSettings) append(b []byte) []byte {
-	return wire.AppendUvarint(wire.AppendUvarint(b, uint64(s.MinMembers)), uint64(s.Lease))
+	b = wire.AppendUvarint(wire.AppendUvarint(b, uint64(s.MinMembers)), uint64(s.Lease))
+	return wire.AppendUvarint(b, uint64(s.DeadAfter))
 }
 
 func readGroupSettings(r *wire.Reader) GroupSettings {
@@ -64,7 +96,7 @@ func readGroupSettings(r *wire.Reader) GroupSettings {
 	if members < 1 || members > MaxGroupMembers || lease < uint64(MinGroupLease) || lease > uint64(MaxGroupLease) {
 		r.Fail("group settings out of range")
 	}
-	return GroupSettings{int(members), time.Duration(lease)}
+	return GroupSettings{int(members), time.Duration(lease), time.Duration(r.Uvarint())}
 }
 
 // A Voter is a process that votes in Raft, or is gaining or losing its vote. Only
@@ -160,6 +192,10 @@ func (g *Group) Append(b []byte) []byte {
 		b = append(appendProcess(b, v.Member), byte(v.Role))
 	}
 	b = appendIncarnations(appendProcesses(b, g.Former), g.Dead)
+	b = wire.AppendUvarint(b, uint64(len(g.Expired)))
+	for _, e := range g.Expired {
+		b = wire.AppendBool(wire.AppendUvarint(wire.AppendUint64(b, e.Incarnation), e.Epoch), e.Returned)
+	}
 	b = wire.AppendUvarint(b, uint64(len(g.Epochs)))
 	for _, e := range g.Epochs {
 		b = wire.AppendBool(wire.AppendUvarint(b, e.Number), e.Closed)
@@ -259,6 +295,9 @@ func ReadGroup(body []byte, checkAddr func(string) error) (*Group, error) {
 		g.Voters = append(g.Voters, v)
 	}
 	g.Former, g.Dead = readProcesses(&r, checkAddr), readIncarnations(&r)
+	for range r.Count(maxMembers, 10) {
+		g.Expired = append(g.Expired, Expiry{r.Uint64(), r.Uvarint(), r.Bool()})
+	}
 	for range r.Count(MaxEpochs, 3) {
 		e := Epoch{Number: r.Uvarint(), Closed: r.Bool()}
 		for range r.Count(MaxGroupMembers, 10) {

@@ -432,6 +432,9 @@ type ShardPage struct {
 	// of the shard that is too old for the requester. The copy has all writes from
 	// before this epoch.
 	OrphanedAt uint64
+	// FragmentEpoch is set only if Complete is false. It is the epoch of the newest entry in
+	// the responder's fragment of the shard, or 0 if there is none.
+	FragmentEpoch uint64
 
 	Entries   []LinearEntry
 	OpRecords []OpRecord // set only in the last page of the shard
@@ -453,7 +456,7 @@ type ShardPage struct {
 
 func (p *ShardPage) append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendBool(wire.AppendUvarint(b, p.Epoch), p.Complete), p.Since)
-	b = wire.AppendUvarint(b, p.OrphanedAt)
+	b = wire.AppendUvarint(wire.AppendUvarint(b, p.OrphanedAt), p.FragmentEpoch)
 	b = wire.AppendUvarint(b, uint64(len(p.Entries)))
 	for i := range p.Entries {
 		b = p.Entries[i].Append(b)
@@ -469,6 +472,7 @@ func (p *ShardPage) append(b []byte) []byte {
 
 func readShardPage(r *wire.Reader) (p ShardPage) {
 	p.Epoch, p.Complete, p.Since, p.OrphanedAt = r.Uvarint(), r.Bool(), r.Uvarint(), r.Uvarint()
+	p.FragmentEpoch = r.Uvarint()
 	for range r.Count(MaxBatchItems, minLinearEntryBytes) {
 		p.Entries = append(p.Entries, readLinearEntry(r))
 	}
@@ -527,6 +531,9 @@ type ShardRequest struct {
 	Shard int
 	Since uint64
 	After CacheKey // key to resume after, or zero to start at the beginning
+	// Fragment requests only the writes that the responder received as an unsynced owner,
+	// from the epoch Since onward.
+	Fragment bool
 }
 
 // Append appends the body of an OpLinearSync.
@@ -536,6 +543,7 @@ func (q *LinearSync) Append(b []byte) []byte {
 	for _, w := range q.Shards {
 		b = wire.AppendUvarint(wire.AppendUint16(b, uint16(w.Shard)), w.Since)
 		b = wire.AppendString(wire.AppendString(b, w.After.Cache), w.After.Key)
+		b = wire.AppendBool(b, w.Fragment)
 	}
 	return b
 }
@@ -546,9 +554,10 @@ func ReadLinearSync(body []byte) (q LinearSync, err error) {
 	q.Generation, q.Epoch = r.Uint64(), r.Uvarint()
 	for range r.Count(MaxLinearSyncShards, 5) {
 		q.Shards = append(q.Shards, ShardRequest{
-			Shard: readShard(&r),
-			Since: r.Uvarint(),
-			After: CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
+			Shard:    readShard(&r),
+			Since:    r.Uvarint(),
+			After:    CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
+			Fragment: r.Bool(),
 		})
 	}
 	return q, r.End()

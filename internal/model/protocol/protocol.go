@@ -65,7 +65,9 @@ const (
 	OpSyncTags   = 46 // fetches the changes of a tag table
 	OpPushTags   = 47 // sends the changes of a tag table
 
-	NumOps = 48 // one more than the highest operation code
+	OpReverse = 48 // asks the dialing side of a connection to open another connection
+
+	NumOps = 49 // one more than the highest operation code
 )
 
 // OpText returns a human-readable name for an operation code.
@@ -78,6 +80,7 @@ func OpText(op uint8) string {
 		"replicate", "commit", "linear sync", "linear scan", "linear caches", "reset group",
 		"linear snapshot", "consistency", "renewals", "evicted", "abort", "invalidate",
 		"renew lease", "group status", "propose group", "delete tags", "sync tags", "push tags",
+		"reverse",
 	}
 	if op >= NumOps {
 		op = 0

@@ -21,18 +21,17 @@ import (
 // successful dial-back is enough, because the rest of the cluster can then use
 // that member as a relay to reach the node.
 //
-// The check is repeated after members have been lost, to prevent this loop:
-//
-//  1. A member's address starts refusing connections, but its outbound
-//     connections still work.
-//  2. The other members cannot reach it and remove it from their routing
-//     tables. It receives no responses from them and declares them dead.
-//  3. It contacts them over new outbound connections and refutes its own death.
-//  4. They add it back, but still cannot reach it.
+// The check is not repeated. If the address of a member stops working later, its
+// peers reach it by connection reversal; see package peer.
 
 // errBadAdvertise means that dialing an advertised address did not reach the
 // node that advertises it.
 var errBadAdvertise = errors.New("is unreachable or belongs to another node (check Config.Advertise)")
+
+// An ownAddressError means that this node's advertised address does not lead to it.
+type ownAddressError struct{ error }
+
+func (e ownAddressError) Unwrap() error { return e.error }
 
 const maxConcurrentDialBacks = 16 // further dial-back requests wait
 
@@ -43,8 +42,8 @@ type dialBack struct{ sem *semaphore.Weighted }
 func newDialBack() dialBack { return dialBack{semaphore.NewWeighted(maxConcurrentDialBacks)} }
 
 // verifyAddresses checks that this node and the member at addr can reach each
-// other at their advertised addresses. After one successful check, it does
-// nothing until a member is suspected or lost.
+// other at their advertised addresses. It does nothing once a check has
+// succeeded or this node has joined a member.
 func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
 	if ms.addrVerified.Load() {
 		return nil
@@ -69,20 +68,13 @@ func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
 			session.Peer.Addr, errBadAdvertise, problem)
 	case reply.Code == protocol.ReplyError:
 		r := wire.NewReader(reply.Body)
-		return fmt.Errorf("local address %s %w: %s reported: %w",
-			ms.local.Addr, errBadAdvertise, session.Peer.Name, protocol.ReadError(&r))
+		return ownAddressError{fmt.Errorf("local address %s %w: %s reported: %w",
+			ms.local.Addr, errBadAdvertise, session.Peer.Name, protocol.ReadError(&r))}
 	case reply.Code != protocol.ReplyOK:
 		return peer.ReplyError(reply)
 	}
 	ms.addrVerified.Store(true)
 	return nil
-}
-
-// suspected is called while this node suspects the member with the given gossip
-// name. The cause may be this node's own address, so it must be verified again.
-func (ms *Membership) suspected(name string) {
-	ms.addrVerified.Store(false)
-	ms.peers.Suspected(name)
 }
 
 // checkOwnAddress returns an error if a different node responds at this node's
@@ -95,7 +87,7 @@ func (ms *Membership) checkOwnAddress(ctx context.Context) error {
 	var refusal *mux.HandshakeError
 	err := ms.peers.Probe(ctx, ms.local.Incarnation, ms.local.Addr)
 	if errors.As(err, &refusal) && refusal.Code == mux.RefusedIncarnation {
-		return protocol.Errorf("local address %s %w: %w", ms.local.Addr, errBadAdvertise, err)
+		return ownAddressError{protocol.Errorf("local address %s %w: %w", ms.local.Addr, errBadAdvertise, err)}
 	}
 	return nil
 }

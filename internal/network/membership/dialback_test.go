@@ -41,7 +41,13 @@ func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
 				first := cl.Start(0)
 				require.NoError(t, first.WaitReady(t.Context()))
 				second := cl.Start(1)
-				require.NoError(t, second.WaitReady(t.Context()))
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				if err := second.WaitReady(ctx); c.wrong == 1 {
+					require.ErrorContains(t, err, "Config.Advertise")
+				} else {
+					require.NoError(t, err)
+				}
 				time.Sleep(30 * time.Second)
 				require.Len(t, first.Members(), 1)
 				require.Len(t, second.Members(), 1)
@@ -109,27 +115,4 @@ func forward(t *testing.T, c *peercachetest.Cluster, from, to string) {
 			}
 		}
 	}()
-}
-
-// TestAddressIsVerifiedAgainAfterLosingMembers covers a node that notices the exit
-// of its peer without ever suspecting the peer. The node can no longer be dialed,
-// and must not join the peer's replacement.
-func TestAddressIsVerifiedAgainAfterLosingMembers(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
-			cfg.Heartbeat.Interval = time.Minute                  // No probe fails during the test.
-			cfg.Join = []string{"10.0.0.1:7600", "10.0.0.3:7600"} // nodes 0 and 2
-		})
-		c.Network.Refuse(c.Host(1), true)
-		old := c.Nodes[0].Self()
-		c.Kill(0)
-		c.WaitFor("node 1 notices the exit", 10*time.Second, func() bool {
-			return clustertest.InternalsOf(c.Nodes[1]).SendPacket(old) != nil
-		})
-		replacement := c.Start(2)
-		c.Nodes[1].Rediscover()
-		time.Sleep(clustertest.MaxSeedInterval)
-		require.Len(t, replacement.Members(), 1)
-		require.ErrorContains(t, c.Nodes[1].Stats().Seeds[1].Err, "Config.Advertise")
-	})
 }

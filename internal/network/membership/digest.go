@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
@@ -38,6 +39,10 @@ func (ms *Membership) CompareDigest(from mux.Identity, digest uint64) {
 		if err := ms.join(ctx, m.Addr); err != nil {
 			ms.local.Log.Debug("failed to sync membership after routing table mismatch",
 				"peer", m.String(), "err", err)
+			// Two members whose listeners are both draining can only exchange packets.
+			if ring.State(ms.local.State.Load()) == ring.Leaving {
+				ms.Reannounce()
+			}
 		}
 	})
 }

@@ -169,9 +169,10 @@ func (p *roundSchedule) next(alone bool) time.Duration {
 // A seedResult is the outcome of contacting one seed.
 type seedResult struct {
 	Seed
-	dynamic   bool  // whether DNS or Config.Discover provided the seed's addresses
-	self      bool  // whether one of the seed's addresses is this node's
-	lookupErr error // why a name did not resolve, or nil
+	dynamic   bool    // whether DNS or Config.Discover provided the seed's addresses
+	self      bool    // whether one of the seed's addresses is this node's
+	lookupErr error   // why a name did not resolve, or nil
+	joinErrs  []error // result of joining through each of the addresses
 }
 
 // round contacts every seed once and returns when all attempts have finished.
@@ -391,7 +392,7 @@ func (d *discovery) joinSeed(ctx context.Context, seed string, dynamic bool) see
 		})
 	}
 	g.Wait()
-	r.self = r.self || slices.Contains(self, true)
+	r.self, r.joinErrs = r.self || slices.Contains(self, true), errs
 	if slices.Contains(errs, nil) {
 		r.LastContact = d.ms.local.Clock.Now()
 	} else {

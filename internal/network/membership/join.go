@@ -131,7 +131,7 @@ func (ms *Membership) announce() error {
 			}
 		},
 		OnDeclaredDead: ms.hooks.DeclaredDead,
-		OnSuspect:      ms.suspected,
+		OnSuspect:      ms.peers.Suspected,
 		SinceLastSeen:  ms.peers.SinceHeard,
 		SchedulerLag:   ms.local.Pauses.LagWithin,
 		Slowdown:       ms.local.Pauses.Slowdown,

@@ -23,6 +23,7 @@ import (
 	"github.com/peercache/peercache/internal/network/gossip"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/local"
 )
 
@@ -37,6 +38,7 @@ type Membership struct {
 
 	discovery *discovery
 	seedWait  *seedWait
+	census    census
 	// gossip is nil until the node is ready to announce itself to the cluster.
 	// It is always nil for a client.
 	gossip atomic.Pointer[gossip.Gossip]
@@ -74,6 +76,8 @@ type Config struct {
 	Standalone bool
 	// HeartbeatInterval is the time between gossip heartbeats.
 	HeartbeatInterval time.Duration
+	// MinClusterSize is the number of members that writes and the first readiness need.
+	MinClusterSize int
 }
 
 // Hooks are the callbacks from a Membership to the node. They may be called
@@ -92,6 +96,7 @@ type Hooks struct {
 func New(member *local.Member, cfg Config, hooks Hooks) *Membership {
 	ms := &Membership{local: member, cfg: cfg, hooks: hooks, dialBack: newDialBack()}
 	ms.discovery, ms.seedWait = newDiscovery(ms), newSeedWait(ms)
+	ms.census.settleTime = member.Timeouts.Convergence
 	return ms
 }
 
@@ -193,12 +198,20 @@ func (ms *Membership) AnnounceErr() error {
 // Rediscover triggers a discovery round without waiting for it.
 func (ms *Membership) Rediscover() { ms.discovery.wakeUp() }
 
-// MembersLost is called when members have failed. It requires the advertised
-// address to be verified again and makes discovery rounds more frequent,
-// because replacement nodes may be reachable only through the seeds.
-func (ms *Membership) MembersLost() {
-	ms.addrVerified.Store(false)
-	ms.discovery.membersLost()
+// MembersLost is called when members have failed. It makes discovery rounds more
+// frequent, because replacement nodes may be reachable only through the seeds.
+func (ms *Membership) MembersLost() { ms.discovery.membersLost() }
+
+// ViewChanged must be called before the view after replaces the view before, which
+// may be nil.
+func (ms *Membership) ViewChanged(before, after *cluster.View) {
+	ms.census.observe(before, after, ms.local.Clock.Elapsed())
+	if len(after.Members) > 1 && ms.announced.Load() {
+		ms.addrVerified.Store(true)
+	}
+	if len(after.Lost(before)) > 0 {
+		ms.MembersLost()
+	}
 }
 
 // Replaced is called when a handshake with addr fails. If err shows that an

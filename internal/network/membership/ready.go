@@ -2,6 +2,7 @@ package membership
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -41,7 +42,7 @@ func (ms *Membership) AwaitReady(ctx context.Context, members int) error {
 			return protocol.ErrClosed
 		}
 		others = nil
-		if waiting == nil && ms.ready() && v.Active() >= members {
+		if waiting == nil && ms.ready() && v.Active() >= members && ms.hasReachedMinSize() {
 			if noWait {
 				return nil
 			}
@@ -117,6 +118,10 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 			ms.local.Skew.Offset().Round(time.Millisecond))
 	case !ms.cfg.Client && !ms.cfg.Standalone && !ms.IsAnnounced():
 		return "join delayed: node is unreachable at its advertised address"
+	case errors.Is(waiting, errRejected):
+		return protocol.ErrorText(waiting.Error())
+	case !ms.hasReachedMinSize():
+		return fmt.Sprintf("this node sees %d of %d members (Config.MinClusterSize)", len(v.Members), ms.cfg.MinClusterSize)
 	case waiting != nil && members <= 1:
 		return "waiting until a peer responds or the seeds list this node: " + protocol.ErrorText(waiting.Error())
 	case ms.ready() || ms.cfg.Client:
@@ -141,4 +146,9 @@ func (ms *Membership) ready() bool {
 	}
 	_, owns := v.Current.Index(ms.local.Incarnation)
 	return owns && ring.State(ms.local.State.Load()) == ring.Active && ms.shards.TransferCount() == 0
+}
+
+// hasReachedMinSize reports whether this node has ever seen Config.MinClusterSize members.
+func (ms *Membership) hasReachedMinSize() bool {
+	return ms.census.maxSize.Load() >= int64(ms.cfg.MinClusterSize)
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/loopback"
@@ -172,8 +173,8 @@ func TestForeignServerAtSeedAddress(t *testing.T) {
 						peercache.Config{Join: []string{addr}, Logger: logs.Logger()},
 					),
 				)
-				require.NoError(t, n.WaitReady(t.Context()), "the node should be active on its own")
 				seed := n.Stats().Seeds[0]
+				require.Equal(t, peer.IsRejection(seed.Err), readyNow(n) != nil, "only a rejection delays readiness")
 				require.Equal(t, addr, seed.Addr)
 				require.Zero(t, seed.LastContact)
 				for _, text := range append(s.texts, "peercache: join "+addr+": ") {

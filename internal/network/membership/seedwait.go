@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -25,6 +27,9 @@ import (
 // If two nodes each find their own address among the seeds, the node that was
 // published later thus also finds the earlier node and contacts it.
 //
+// A node that a seed has rejected knows that it is not the first member. It waits
+// without a time limit, for as long as that seed is listed and rejects it.
+//
 // Only readiness waits. The node serves requests and accepts peers meanwhile.
 
 const (
@@ -40,6 +45,7 @@ const (
 )
 
 var (
+	errRejected   = errors.New("rejected by a seed")
 	errFirstRound = errors.New("the first lookup of the seeds has not finished")
 	// Unresponsive seeds can use up the time of the first round before the node
 	// has contacted a live member. Later rounds have no time limit.
@@ -52,17 +58,16 @@ var (
 type seedWait struct {
 	ms *Membership
 
-	mu     sync.Mutex
-	reason error // why the node is waiting, or nil if the wait is over
+	mu      sync.Mutex
+	reason  error // why the node is waiting, or nil if the wait is over
+	expired bool  // whether maxSeedWait has passed
 }
 
-// newSeedWait returns the wait of a starting node. A node whose seeds are all
-// static does not wait, unless it has more than seedConcurrency seeds. A client
-// does not need this wait, because its readiness already requires a known member.
+// newSeedWait returns the wait of a starting node. A client does not need this
+// wait, because its readiness already requires a known member.
 func newSeedWait(ms *Membership) *seedWait {
 	w := &seedWait{ms: ms}
-	hasName := slices.ContainsFunc(ms.cfg.Join, func(seed string) bool { return !isStatic(seed) })
-	if !ms.cfg.Client && (hasName || ms.cfg.Discover != nil || len(ms.cfg.Join) > seedConcurrency) {
+	if !ms.cfg.Client && (len(ms.cfg.Join) > 0 || ms.cfg.Discover != nil) {
 		w.reason = errFirstRound
 	}
 	return w
@@ -102,19 +107,31 @@ func (w *seedWait) update(reason error) (previous error) {
 	return previous
 }
 
-// run ends the wait after maxSeedWait. It returns when the wait is over or ctx
-// is done.
+// run enforces maxSeedWait. It returns after that time, or earlier if the wait is
+// over or ctx is done.
 func (w *seedWait) run(ctx context.Context) {
 	limited, cancel := context.WithTimeout(ctx, maxSeedWait)
 	defer cancel()
 	if w.ms.local.View.Await(limited, func(*cluster.View) bool { return w.pending() == nil }) || ctx.Err() != nil {
 		return
 	}
-	// A node that has not started gossip logs its own reason for being unready.
-	if reason := w.pending(); reason != nil && w.ms.gossip.Load() != nil {
-		w.ms.local.Warn("gave up waiting for the seeds; ready as a single-node cluster",
-			"err", reason, "duration", maxSeedWait)
+	w.mu.Lock()
+	w.expired = true
+	w.mu.Unlock()
+	w.giveUpIfExpired()
+}
+
+// giveUpIfExpired ends the wait if maxSeedWait has passed, unless a seed rejects this
+// node or the node has not started gossip and may yet be rejected.
+func (w *seedWait) giveUpIfExpired() {
+	w.mu.Lock()
+	reason, expired := w.reason, w.expired
+	w.mu.Unlock()
+	if !expired || reason == nil || errors.Is(reason, errRejected) || w.ms.gossip.Load() == nil {
+		return
 	}
+	w.ms.local.Warn("gave up waiting for the seeds; ready as a single-node cluster",
+		"err", reason, "duration", maxSeedWait)
 	w.update(nil)
 }
 
@@ -126,24 +143,43 @@ func (w *seedWait) observe(results []seedResult, roundErr error) {
 	if w.pending() == nil || w.ms.gossip.Load() == nil || w.hasGossipPeer() {
 		return
 	}
-	reason := w.checkListed(results, roundErr)
-	if previous := w.update(reason); previous != nil && reason != nil && !sameError(previous, reason) {
+	reason := cmp.Or(checkRejected(results), w.checkListed(results, roundErr))
+	switch previous := w.update(reason); {
+	case previous == nil || reason == nil || sameError(previous, reason):
+	case errors.Is(reason, errRejected):
+		w.ms.local.Error("not ready: the cluster rejects this node", "err", reason)
+	default:
 		w.ms.local.Warn("not ready: waiting until a peer responds or the seeds list this node",
 			"err", reason, "duration", maxSeedWait)
 	}
+	w.giveUpIfExpired()
 }
 
-// checkListed returns nil if all lookups of a round succeeded and at least one
-// of them returned this node. Not every lookup has to return this node, because
-// Join may have one host name for each member. If all seeds are static, it is
-// enough that the round was complete.
+// checkRejected returns an error that wraps errRejected if a seed has rejected this node.
+func checkRejected(results []seedResult) error {
+	for _, r := range results {
+		for _, err := range r.joinErrs {
+			if peer.IsRejection(err) || errors.As(err, new(ownAddressError)) {
+				return fmt.Errorf("%w: %w", errRejected, err)
+			}
+		}
+	}
+	return nil
+}
+
+// checkListed returns nil if all lookups of a round succeeded, and returned
+// this node but no unresponsive member. If all seeds are static, it is enough that
+// the round was complete.
 func (w *seedWait) checkListed(results []seedResult, roundErr error) error {
 	failures := []error{roundErr}
 	var sources []string
 	listed := false
+	var unanswered []error
 	for _, r := range results {
 		failures = append(failures, r.lookupErr)
-		listed = listed || r.dynamic && r.self
+		if r.dynamic {
+			listed, unanswered = listed || r.self, append(unanswered, r.joinErrs...)
+		}
 		if !isStatic(r.Addr) && slices.Contains(w.ms.cfg.Join, r.Addr) {
 			sources = append(sources, r.Addr)
 		}
@@ -152,7 +188,7 @@ func (w *seedWait) checkListed(results []seedResult, roundErr error) error {
 		sources = append(sources, "Discover")
 	}
 	if err := errors.Join(failures...); err != nil || listed || len(sources) == 0 {
-		return err
+		return cmp.Or(err, errors.Join(unanswered...))
 	}
 	return fmt.Errorf("this node's address %s is not among the addresses from %s",
 		w.ms.local.Addr, strings.Join(sources, ", "))

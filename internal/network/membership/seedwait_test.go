@@ -78,21 +78,22 @@ func TestReadinessOfNodeWithoutPeers(t *testing.T) {
 		option option
 		reason string // empty if the node is ready at once
 	}{
-		"no seeds":                 {},
-		"static seeds that refuse": {join: []string{other, "[fd00::2]:7600", "[fe80::2%eth0]:7600"}},
-		"localhost":                {join: []string{"localhost:7601"}},
-		"name lists only the node": {join: []string{"self.test:7600"}},
-		"name lists the node":      {join: []string{"both.test:7600"}},
-		"one name for each member": {join: []string{"self.test:7600", "other.test:7600"}},
-		"SRV name lists the node":  {join: []string{"_both._tcp.test"}},
+		"no seeds":                      {},
+		"static seeds that refuse":      {join: []string{other, "[fd00::2]:7600", "[fe80::2%eth0]:7600"}},
+		"localhost":                     {join: []string{"localhost:7601"}},
+		"name lists only the node":      {join: []string{"self.test:7600"}},
+		"name lists another member":     {join: []string{"both.test:7600"}, reason: other},
+		"one name for each member":      {join: []string{"self.test:7600", "other.test:7600"}, reason: other},
+		"SRV name lists another member": {join: []string{"_both._tcp.test"}, reason: other},
 		"advertised host name": {
-			join: []string{"both.test:7600"}, option: func(c *peercache.Config) { c.Advertise = "self.test:7600" },
+			join: []string{"self.test:7600"}, option: func(c *peercache.Config) { c.Advertise = "self.test:7600" },
 		},
 		"another IPv6 spelling": {
 			listen: "[fd00::1]:7600", join: []string{"six.test:7600"},
 			option: func(c *peercache.Config) { c.Advertise = "[FD00:0:0::0001]:7600" },
 		},
-		"Discover lists the node":        {option: discover(nil, other, self)},
+		"Discover lists the node":        {option: discover(nil, self)},
+		"Discover lists another member":  {option: discover(nil, other, self), reason: other},
 		"Discover lists it IPv4-mapped":  {option: discover(nil, "[::ffff:10.0.0.1]:7600")},
 		"dialer resolves it to the node": {join: []string{"self.test:7600"}, option: dialerResolves},
 
@@ -128,7 +129,7 @@ func TestReadinessOfNodeWithoutPeers(t *testing.T) {
 				nw.SetName("self.test", self)
 				nw.SetName("other.test", other)
 				nw.SetName("both.test", self, other)
-				nw.SetName("six.test", "fd00::1", "fd00::2")
+				nw.SetName("six.test", "fd00::1")
 				target := func(host string) net.SRV { return net.SRV{Target: host, Port: 7600} }
 				nw.SetSRV("_both._tcp.test", target("self.test"), target("other.test"))
 				nw.SetSRV("_broken._tcp.test", target("self.test"), target("none.test"))

@@ -258,6 +258,13 @@ func (p *Pool) send(
 ) (mux.Reply, error) {
 	for backoff := BusyBackoff(); ; {
 		conn, err := link.get(ctx)
+		if err != nil && link == &r.Bulk && req.Op != protocol.OpGet && ctx.Err() == nil {
+			// Two members whose listeners are both draining cannot open another connection,
+			// but must still hand off their shards. A Get can go to another owner.
+			if calls := r.Calls.live(); calls != nil {
+				conn, err = calls, nil
+			}
+		}
 		if err != nil {
 			return mux.Reply{}, &mux.CallError{Err: err}
 		}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -47,30 +48,8 @@ func (p *Pool) handshakeConfig(conn net.Conn) (mux.Local, error) {
 func (p *Pool) dial(
 	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string,
 ) (net.Conn, *mux.Session, error) {
-	ctx, cancel := p.Lag.WithTimeout(ctx, DialTimeout)
-	defer cancel()
-	// Both this function and the dialing goroutine try to set claimed. If this
-	// function sets it first, it has stopped waiting, and the goroutine must
-	// close the new connection.
-	var claimed atomic.Bool
-	done := task.Call(p.Callbacks, hostDial, func() dialResult {
-		d := p.connect(ctx, purpose, incarnation, addr)
-		if !claimed.CompareAndSwap(false, true) && d.err == nil {
-			d.conn.Close()
-		}
-		return d
-	}, p.panics.report)
-	o, ok := task.Await(ctx, done, task.ReturnGrace)
-	if !ok {
-		if claimed.CompareAndSwap(false, true) {
-			return nil, nil, fmt.Errorf("call to %v did not return in time: %w", hostDial, context.Cause(ctx))
-		}
-		o = <-done
-	}
-	d := o.V
+	d := p.guardDial(ctx, func(ctx context.Context) dialResult { return p.connect(ctx, purpose, incarnation, addr) })
 	switch {
-	case o.Panicked != nil:
-		return nil, nil, fmt.Errorf("%v: %w", hostDial, o.Panicked)
 	case d.err != nil && d.conn != nil:
 		p.noteIncompatible(addr, d.err)
 		p.hooks.Replaced(addr, d.err)
@@ -83,6 +62,35 @@ func (p *Pool) dial(
 		p.hooks.CompareClock(d.session.Peer.Incarnation, d.session.ClockOffset, d.session.RTT)
 	}
 	return d.conn, d.session, nil
+}
+
+// guardDial calls connect, which runs application code. It enforces DialTimeout even
+// if that code hangs, and turns a panic into an error.
+func (p *Pool) guardDial(ctx context.Context, connect func(context.Context) dialResult) dialResult {
+	ctx, cancel := p.Lag.WithTimeout(ctx, DialTimeout)
+	defer cancel()
+	// Both this function and the dialing goroutine try to set claimed. If this
+	// function sets it first, it has stopped waiting, and the goroutine must
+	// close the new connection.
+	var claimed atomic.Bool
+	done := task.Call(p.Callbacks, hostDial, func() dialResult {
+		d := connect(ctx)
+		if !claimed.CompareAndSwap(false, true) && d.err == nil {
+			d.conn.Close()
+		}
+		return d
+	}, p.panics.report)
+	o, ok := task.Await(ctx, done, task.ReturnGrace)
+	if !ok {
+		if claimed.CompareAndSwap(false, true) {
+			return dialResult{err: fmt.Errorf("call to %v did not return in time: %w", hostDial, context.Cause(ctx))}
+		}
+		o = <-done
+	}
+	if o.Panicked != nil {
+		return dialResult{err: fmt.Errorf("%v: %w", hostDial, o.Panicked)}
+	}
+	return o.V
 }
 
 // hostDial names the application code that runs during a dial: the dialer, the
@@ -99,7 +107,13 @@ type dialResult struct {
 
 // connect dials addr, upgrades the connection and performs the handshake.
 func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string) dialResult {
-	conn, err := p.link.dialUpgraded(ctx, addr, p.Timeouts.Failure)
+	var conn net.Conn
+	var err error
+	if purpose == mux.PurposeProbe { // A probe tests the address itself.
+		conn, err = p.link.dialUpgraded(ctx, addr, "", p.Timeouts.Failure)
+	} else {
+		conn, err = p.dialOrReverse(ctx, incarnation, addr)
+	}
 	if errors.Is(err, context.Canceled) && errors.Is(context.Cause(ctx), context.DeadlineExceeded) {
 		// LagMonitor.WithTimeout signals a timeout by canceling ctx.
 		err = fmt.Errorf("dial %s: %w", addr, context.DeadlineExceeded)
@@ -184,6 +198,21 @@ func explainRefusal(err error) error {
 	}
 }
 
+// IsRejection reports whether err, the error of a dial, shows that the peer is running
+// with credentials, a protocol version or settings that exclude this node.
+func IsRejection(err error) bool {
+	if refusal, ok := errors.AsType[*mux.HandshakeError](err); ok {
+		return slices.Contains([]mux.HandshakeCode{
+			mux.RefusedSecret, mux.RefusedVersion, mux.RefusedCluster, mux.RefusedShards, mux.RefusedChannel,
+		}, refusal.Code)
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
+		return true // The peer has sent a TLS alert.
+	}
+	return errors.Is(err, errPeerHasTLS) || errors.As(err, new(tls.RecordHeaderError)) ||
+		errors.As(err, new(*tls.CertificateVerificationError))
+}
+
 // DialCalls opens a multiplexed connection for requests to the node at addr.
 // The node must have the given incarnation, unless incarnation is 0. The caller
 // must close the connection.
@@ -194,14 +223,21 @@ func (p *Pool) DialCalls(
 }
 
 // dialConn is like DialCalls, and calls onClose when the connection has closed.
-// Requests and gossip packets travel only from the dialing side. The peer sends
-// its own requests and packets over a connection that it has dialed.
+// Except for OpReverse, requests and gossip packets travel only from the dialing side.
 func (p *Pool) dialConn(
 	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string, onClose func(),
 ) (*mux.Conn, *mux.Session, error) {
 	options := mux.Options{
 		OnRead:       p.Pauses.Guard(),
 		PacketDigest: func() uint64 { return p.View.Load().Digest },
+	}
+	// Without an incarnation the peer is only a seed. A reversal would let it admit a node
+	// whose advertised address has never worked.
+	if purpose == mux.PurposeCalls && incarnation != 0 {
+		options.MaxInFlight = maxReversals
+		options.Serve = func(ctx context.Context, req mux.Request, _ func(mux.Reply) bool) mux.Reply {
+			return p.serveReverse(ctx, addr, req)
+		}
 	}
 	conn, session, err := p.dial(ctx, purpose, incarnation, addr)
 	if err != nil {

@@ -49,9 +49,19 @@ func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, ownListener b
 		return
 	}
 	c := &inboundConn{raw: withPrefix(conn, early), remote: r.RemoteAddr, admission: s}
-	if !in.Go(func(context.Context) { in.accept(c) }) {
+	if token := r.Header.Get(reverseHeader); token != "" {
 		in.admission.remove(s)
-		conn.Close()
+		in.acceptReversed(token, c.raw)
+		return
+	}
+	in.startAccept(c)
+}
+
+// startAccept runs accept in the background.
+func (in *Inbound) startAccept(c *inboundConn) {
+	if !in.Go(func(context.Context) { in.accept(c) }) {
+		in.admission.remove(c.admission)
+		c.raw.Close()
 	}
 }
 
@@ -71,6 +81,9 @@ type Inbound struct {
 	refused uint64
 	logged  map[string]struct{} // rejections already logged, by host and reason
 	closed  bool
+	// reversals maps the token of each reversal in progress to its connection, or to nil
+	// until the peer has connected.
+	reversals map[string]net.Conn
 }
 
 // evictIfFull makes room for a new connection if MaxConns has been reached. It
@@ -147,7 +160,10 @@ func (in *Inbound) accept(c *inboundConn) {
 	in.conns[c] = struct{}{}
 	in.mu.Unlock()
 
-	err := confirmUpgrade(c.raw)
+	var err error
+	if !c.reversed {
+		err = confirmUpgrade(c.raw)
+	}
 	if err == nil {
 		err = in.handshake(c)
 	}
@@ -495,6 +511,7 @@ type inboundConn struct {
 	conn          *mux.Conn   // nil during the handshake and for gossip streams
 	peer          mux.Identity
 	purpose       mux.Purpose
+	reversed      bool // whether this node has dialed at the request of the peer
 	authenticated bool // whether the handshake has completed
 	member        bool // whether the peer was a member at handshake time
 	evicted       bool // whether the connection is about to be closed
@@ -510,6 +527,7 @@ func newInbound(p *Pool) *Inbound {
 		p:         p,
 		admission: newAdmissionLimiter(),
 		conns:     make(map[*inboundConn]struct{}),
+		reversals: make(map[string]net.Conn),
 		logged:    make(map[string]struct{}),
 	}
 	in.MaxConns.Store(maxInbound)

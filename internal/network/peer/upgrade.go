@@ -51,8 +51,9 @@ type Config struct {
 
 // dialUpgraded connects to addr, performs the TLS handshake if TLS is
 // configured, and upgrades the HTTP connection. ctx bounds all of these steps.
-// timeout is the heartbeat timeout.
-func (c *Config) dialUpgraded(ctx context.Context, addr string, timeout time.Duration) (net.Conn, error) {
+// token is empty unless the peer has requested a reversal. timeout is the heartbeat
+// timeout.
+func (c *Config) dialUpgraded(ctx context.Context, addr, token string, timeout time.Duration) (net.Conn, error) {
 	dial := c.Dial
 	if dial == nil {
 		dial = new(net.Dialer).DialContext
@@ -71,7 +72,7 @@ func (c *Config) dialUpgraded(ctx context.Context, addr string, timeout time.Dur
 	}
 	// Interrupt any blocked read or write when ctx is done.
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
-	upgraded, err := c.upgrade(ctx, conn, addr)
+	upgraded, err := c.upgrade(ctx, conn, addr, token)
 	if !stop() && err == nil {
 		err = context.Cause(ctx)
 	}
@@ -95,7 +96,7 @@ func (c *Config) clientTLS(addr string) *tls.Config {
 	return t
 }
 
-func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.Conn, error) {
+func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr, token string) (net.Conn, error) {
 	if t, ok := conn.(*tls.Conn); ok {
 		if err := t.Handshake(); err != nil {
 			return nil, explainNoResponse(err)
@@ -103,10 +104,13 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.C
 		noteDialProgress(ctx)
 	}
 	request := "GET " + c.Path + ConnectPath + " HTTP/1.1\r\nHost: " + addr +
-		"\r\nConnection: Upgrade\r\nUpgrade: " + UpgradeToken + "\r\n\r\n"
+		"\r\nConnection: Upgrade\r\nUpgrade: " + UpgradeToken + "\r\n"
+	if token != "" {
+		request += reverseHeader + ": " + token + "\r\n"
+	}
 	// Ignore write errors. A peer that rejects the request may close the
 	// connection before reading it, and its response explains the reason.
-	_, _ = io.WriteString(conn, request)
+	_, _ = io.WriteString(conn, request+"\r\n")
 	limited := &io.LimitedReader{R: conn, N: maxResponseHeader}
 	br := bufio.NewReader(limited)
 	if first, _ := br.Peek(1); len(first) == 1 && first[0] == tlsAlert && c.TLS == nil {

@@ -30,7 +30,7 @@ func TestUpgradeKeepsBufferedBytes(t *testing.T) {
 			[]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: PeerCache/1\r\n\r\nhello"),
 		),
 	}
-	upgraded, err := c.upgrade(t.Context(), conn, "a:1")
+	upgraded, err := c.upgrade(t.Context(), conn, "a:1", "")
 	require.NoError(t, err)
 	rest, err := io.ReadAll(upgraded)
 	require.NoError(t, err)
@@ -48,7 +48,7 @@ func TestUpgradeLimitsHeaderSize(t *testing.T) {
 		response: bytes.NewReader([]byte("HTTP/1.1 101 x\r\n" + strings.Repeat("A: b\r\n", maxResponseHeader))),
 	}
 	size := conn.response.Len()
-	_, err := c.upgrade(t.Context(), conn, "a:1")
+	_, err := c.upgrade(t.Context(), conn, "a:1", "")
 	require.ErrorContains(t, err, "header is longer than 8192 bytes")
 	require.LessOrEqual(t, size-conn.response.Len(), maxResponseHeader)
 }
@@ -67,7 +67,7 @@ func TestUpgradeRejectsInvalidResponses(t *testing.T) {
 		"HTTP/1.1 101 x\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\nUpgrade: x\r\n\r\n": false,
 		"HTTP/1.1 200 x\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n":               false,
 	} {
-		_, err := c.upgrade(t.Context(), &scriptedConn{response: bytes.NewReader([]byte(response))}, "a:1")
+		_, err := c.upgrade(t.Context(), &scriptedConn{response: bytes.NewReader([]byte(response))}, "a:1", "")
 		if good {
 			require.NoError(t, err, "%q", response)
 		} else {
@@ -92,7 +92,7 @@ func FuzzUpgradeResponse(f *testing.F) {
 	c := Config{Path: "/_peercache/"}
 	f.Fuzz(func(t *testing.T, response []byte) {
 		conn := &scriptedConn{response: bytes.NewReader(response)}
-		upgraded, err := c.upgrade(t.Context(), conn, "a:1")
+		upgraded, err := c.upgrade(t.Context(), conn, "a:1", "")
 		require.LessOrEqual(
 			t,
 			len(response)-conn.response.Len(),

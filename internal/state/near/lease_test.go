@@ -65,7 +65,7 @@ func TestFullCacheLeasesOnlyFrequentKeys(t *testing.T) {
 	for !n.WantsLease("hot", false) {
 		reads++
 	}
-	require.LessOrEqual(t, reads, admitThreshold+1)
+	require.LessOrEqual(t, reads, admitThreshold+10, "a read of an occupied slot is ignored one time in eight")
 }
 
 func TestWantsLease(t *testing.T) {

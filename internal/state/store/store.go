@@ -347,8 +347,12 @@ func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Version) {
 	if !watermark.IsZero() {
 		s.removeIf(ns, key, func(old *bytestore.Existing) bool {
-			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 &&
-				OrderOf(old.Version).Write.Compare(watermark) <= 0
+			write := OrderOf(old.Version).Write
+			drop := !old.Expired && old.Flags&protocol.FlagTombstone == 0 && write.Compare(watermark) <= 0
+			if drop { // Another owner may still have an older value, which must not return.
+				s.RaiseKeyWatermark(new(ns.Key(key)), write)
+			}
+			return drop
 		})
 	}
 }

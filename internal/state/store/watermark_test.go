@@ -22,16 +22,13 @@ func TestWatermarkOfDroppedWrite(t *testing.T) {
 	for name, c := range map[string]struct {
 		held protocol.Entry
 		drop func(*Store, *Namespace)
-		// before reports whether the older write is accepted. This is possible
-		// only until a shard transfer raises the watermark.
-		before bool
 	}{
-		"a value that may be deleted on a peer": {later, dropOld, true},
-		"an expired value":                      {expired, dropOld, false},
-		"a tombstone":                           {deleted, dropOld, false},
+		"a value that may be deleted on a peer": {later, dropOld},
+		"an expired value":                      {expired, dropOld},
+		"a tombstone":                           {deleted, dropOld},
 		"a newer value that is too large": {later, func(s *Store, ns *Namespace) {
 			s.Supersede(ns, "key", written(4))
-		}, false},
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, _ := newTestStore()
@@ -59,7 +56,7 @@ func TestWatermarkOfDroppedWrite(t *testing.T) {
 			}
 			_, applied, err = s.Apply(ns, "key", before, FromPeer)
 			require.NoError(t, err)
-			require.Equal(t, c.before, applied)
+			require.False(t, applied)
 		})
 	}
 }

@@ -20,7 +20,7 @@ func (w *World) startClientNode() *member {
 		Logger:      slog.New(slog.DiscardHandler),
 	}
 	for i := range w.script.Nodes {
-		config.Join = append(config.Join, addrOf(i))
+		config.Join = append(config.Join, w.members[i].addr())
 	}
 	var err error
 	if m.node, err = peercache.Start(context.Background(), config); err == nil {

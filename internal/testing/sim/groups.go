@@ -84,7 +84,7 @@ func (w *World) watchGroups() (stop func()) {
 
 // sampleGroups reads the group state of all running nodes at one instant of
 // virtual time. It checks that at most one group is active, and that no shard
-// was lost without a death.
+// was lost without a death or an expiry.
 func (w *World) sampleGroups() {
 	if !w.script.linearizable() {
 		return
@@ -134,7 +134,7 @@ func (w *World) recordSampleLocked(p *process, s peercache.GroupStats) {
 	if lost := s.ShardsLost - p.stats.ShardsLost; lost > 0 {
 		w.tracefLocked("n%d lost %d shards", p.number, lost)
 		log.shardsLost += lost
-		if w.script.Group.MayLose && log.deaths > 0 {
+		if w.script.Group.MayLose && (log.deaths > 0 || w.script.Group.Options.DeadAfter > 0) {
 			log.losses = append(log.losses, now)
 		} else {
 			w.violateGroupLocked("shards lost", "n%d reset %d shards at %v, after %d deaths",

@@ -44,7 +44,7 @@ type mutation struct {
 
 var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
-	nestedMutations,
+	nestedMutations, podMutations,
 )
 
 var mainMutations = []mutation{
@@ -776,13 +776,6 @@ var mainMutations = []mutation{
 			"refusal.Code != 0 ||",
 		},
 	}},
-	{
-		name: "membership: a node that lost members verifies its address again",
-		test: []string{"./internal/network/membership", "TestAddressIsVerifiedAgainAfterLosingMembers"},
-		edits: []edit{
-			{"internal/network/membership/membership.go", "\tms.addrVerified.Store(false)\n", ""},
-		},
-	},
 	{
 		name: "membership: a starting node without peers waits for its seeds",
 		test: []string{"./internal/network/membership", "TestPodsAreNotReadyBeforeTheirNameResolves"},

@@ -32,6 +32,7 @@ var plans = map[string]func(*generator){
 	"dead-conns":   (*generator).planDeadConns,
 	"link-relay":   (*generator).planLinkRelay,
 	"resets":       (*generator).planResets,
+	"sidecars":     (*generator).planSidecars,
 	"reboot":       (*generator).planReboot,
 	"long-timeout": (*generator).planLongTimeout,
 	"fast-timeout": (*generator).planFastTimeout,

@@ -72,6 +72,10 @@ var groupPlans = map[string]func(*generator){
 	"linear-drain":    (*generator).planDrainThenKill,
 	"linear-rolling":  (*generator).planRollingKill,
 	"linear-pair":     (*generator).planPair,
+	"linear-sidecars": (*generator).planLinearSidecars,
+	"linear-starved":  (*generator).planStarved,
+	"linear-pods":     (*generator).planLostPods,
+	"linear-expiry":   (*generator).planExpiry,
 
 	"linear-fixed-split":  (*generator).fixedRestartInPartition,
 	"linear-fixed-pauses": (*generator).fixedPauseChain,

@@ -8,6 +8,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/testing/sidecar"
 )
 
 // step executes one step of the script. Actions that do not apply in the
@@ -64,6 +65,13 @@ func (w *World) step(s Step) {
 		// second load.
 		w.disturb()
 		w.net.Reset(one.host.Name(), other.host.Name())
+	case KillProxy:
+		w.disturb()
+		w.proxies.Set(one.addr(), sidecar.Dead)
+	case DrainProxy:
+		w.proxies.Set(one.addr(), sidecar.Draining)
+	case Move:
+		one.moves.Add(1)
 	case Slow:
 		w.setSlow(s)
 		w.net.Delay(one.host.Name(), other.host.Name(), s.Time)
@@ -105,7 +113,7 @@ func (w *World) rank() {
 	w.ranks = nil
 	for _, owner := range w.members[0].node.Owners(cacheStore, keyName(cacheStore, 0)) {
 		w.ranks = append(w.ranks, slices.IndexFunc(w.members, func(m *member) bool {
-			return addrOf(m.number) == owner.Addr
+			return m.addr() == owner.Addr
 		}))
 	}
 	for i := range w.members {
@@ -206,6 +214,7 @@ func (w *World) killVoters(spared *member) {
 func (w *World) healLinks() {
 	w.updateCuts(func(cuts map[[2]int]bool) { clear(cuts) })
 	w.net.HealAll()
+	w.proxies.Heal()
 	for _, one := range w.members {
 		for _, other := range w.members[:one.number] {
 			w.net.Resets(one.host.Name(), other.host.Name(), false)
@@ -217,7 +226,7 @@ func (w *World) healLinks() {
 // killing m removes one of the key's owners.
 func (w *World) recordKillLocked(m *member) {
 	for _, k := range w.script.keys() {
-		isKilled := func(o peercache.Member) bool { return o.Addr == addrOf(m.number) }
+		isKilled := func(o peercache.Member) bool { return o.Addr == m.addr() }
 		if slices.ContainsFunc(m.node.Owners(k[0], k[1]), isKilled) {
 			w.faults.killedAt[k] = append(w.faults.killedAt[k], time.Since(w.startTime))
 		}

@@ -14,12 +14,13 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/testing/sidecar"
 	"github.com/peercache/peercache/peercachetest/memnet"
 	"github.com/peercache/peercache/report"
 )
 
 const (
-	port             = "7600"
+	port             = 7600
 	probeHost        = "10.9.9.9"
 	watchInterval    = 25 * time.Millisecond
 	startTimeout     = time.Minute      // time allowed for the initial convergence
@@ -73,7 +74,8 @@ type Violation struct {
 type member struct {
 	number   int
 	host     *memnet.Host
-	isClient bool // whether the node has Config.Client
+	isClient bool         // whether the node has Config.Client
+	moves    atomic.Int64 // number of Move steps so far
 
 	// The following fields are guarded by World.mu.
 	node              *peercache.Node
@@ -104,6 +106,7 @@ type member struct {
 type World struct {
 	script    *Script
 	net       *memnet.Network
+	proxies   sidecar.Mesh
 	packets   *packetFilter
 	startTime time.Time
 	history   *History
@@ -319,7 +322,7 @@ func (w *World) isCacheless(node int) bool { return slices.Contains(w.script.Cac
 
 func hostOf(i int) string { return fmt.Sprintf("10.0.0.%d", i+1) }
 
-func addrOf(i int) string { return hostOf(i) + ":" + port }
+func (m *member) addr() string { return fmt.Sprint(hostOf(m.number), ":", port+m.moves.Load()) }
 
 // config restarts m's host, opens a listener on it, and returns the
 // configuration for a new node.
@@ -328,7 +331,7 @@ func (w *World) config(m *member) (peercache.Config, error) {
 	m.sees = make(map[uint64]bool)
 	w.mu.Unlock()
 	m.host.Restart()
-	listener, err := m.host.Listen(addrOf(m.number))
+	listener, err := m.host.Listen(m.addr())
 	if err != nil {
 		return peercache.Config{}, err
 	}
@@ -337,7 +340,7 @@ func (w *World) config(m *member) (peercache.Config, error) {
 		Listener:          listener,
 		ReplicationFactor: w.script.ReplicationFactor,
 		MaxBytes:          w.script.MaxBytes,
-		DialContext:       w.packets.dialer(m.host.DialContext),
+		DialContext:       w.packets.dialer(w.proxies.Dialer(m.host.DialContext)),
 		Events: &peercache.Events{
 			MemberJoined: func(p peercache.Member) {
 				w.tracef("n%d sees %s, %s", m.number, p.Name, p.State)
@@ -367,7 +370,7 @@ func (w *World) config(m *member) (peercache.Config, error) {
 	}
 	for i := range w.script.Nodes {
 		if i == m.number || !slices.Contains(w.script.Unlisted, i) {
-			c.Join = append(c.Join, addrOf(i))
+			c.Join = append(c.Join, w.members[i].addr())
 		}
 	}
 	return c, nil
