@@ -43,12 +43,16 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 		{Processes: serviceProcesses, Writes: 1},
 		{Processes: serviceProcesses, Writes: 10},
 		{Processes: 10, Writes: 1},
+		{Processes: serviceProcesses, Shape: shapeAbsent},
+		{Processes: serviceProcesses, Writes: 1, Shape: shapeDelete},
+		{Processes: serviceProcesses, Writes: 1, Shape: shapeLarge},
 		{Processes: serviceProcesses, Counters: 5000},
 		{Processes: serviceProcesses, Counters: 1},
 	}
 	flags.Var((*rowsFlag)(&s.Rows), "service-rows",
-		"comma-separated `workloads` of the service section, each WRITES[xPROCESSES][@RATE]:\n"+
-			"the percentage of writes, the cluster size, and the cluster's operations per second;\n"+
+		"comma-separated `workloads` of the service section, each WRITES[xPROCESSES][@RATE][/SHAPE]:\n"+
+			"the percentage of writes, the cluster size, the cluster's operations per second,\n"+
+			"and the shape absent, delete, large or small;\n"+
 			"or incrKEYS, which only increments that number of counters")
 	flags.DurationVar(&s.Time, "service-time", 1500*time.Millisecond,
 		fmt.Sprintf("measured period of each service workload (%d times as long at a fixed rate)", fixedRateFactor))
@@ -62,8 +66,32 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 type serviceRow struct {
 	Writes    float64 // percentage of operations that are writes
 	Processes int
-	Rate      int // operations per second in the whole cluster, or 0 for flat out
-	Counters  int // if not 0, every operation increments one of this many counters
+	Rate      int    // operations per second in the whole cluster, or 0 for flat out
+	Counters  int    // if not 0, every operation increments one of this many counters
+	Shape     string // key of serviceShapes, or empty for the default data
+}
+
+// The variations of the service workload.
+const (
+	shapeAbsent = "absent"
+	shapeDelete = "delete"
+	shapeLarge  = "large"
+	shapeSmall  = "small"
+)
+
+var serviceShapes = map[string]struct {
+	keys  int
+	title string
+}{
+	shapeAbsent: {5000, "5,000 keys, 20% absent"},
+	shapeDelete: {5000, "5,000 keys, Delete and reload"},
+	shapeLarge:  {200, "200 values of 100 KB"},
+	shapeSmall:  {5000, "5,000 keys"},
+}
+
+// sharesCluster reports whether two workloads can run on the same cluster.
+func (r serviceRow) sharesCluster(o serviceRow) bool {
+	return r.Processes == o.Processes && r.Counters == o.Counters && r.Shape == o.Shape
 }
 
 // String returns the row in the syntax of the -service-rows flag.
@@ -77,6 +105,9 @@ func (r serviceRow) String() string {
 	}
 	if r.Rate > 0 {
 		s += fmt.Sprint("@", r.Rate)
+	}
+	if r.Shape != "" {
+		s += "/" + r.Shape
 	}
 	return s
 }
@@ -96,7 +127,7 @@ func (f *rowsFlag) String() string {
 }
 
 func (f *rowsFlag) Set(list string) error {
-	syntax := regexp.MustCompile(`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?$`)
+	syntax := regexp.MustCompile(`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|delete|large|small))?$`)
 	*f = nil
 	for spec := range strings.SplitSeq(list, ",") {
 		if n, ok := strings.CutPrefix(spec, "incr"); ok {
@@ -107,10 +138,10 @@ func (f *rowsFlag) Set(list string) error {
 		}
 		m := syntax.FindStringSubmatch(spec)
 		if m == nil {
-			return fmt.Errorf("workload %q is not of the form WRITES[xPROCESSES][@RATE] or incrKEYS", spec)
+			return fmt.Errorf("workload %q is not of the form WRITES[xPROCESSES][@RATE][/SHAPE] or incrKEYS", spec)
 		}
 		// The pattern admits only valid numbers.
-		r := serviceRow{Processes: serviceProcesses}
+		r := serviceRow{Processes: serviceProcesses, Shape: m[4]}
 		r.Writes, _ = strconv.ParseFloat(m[1], 64)
 		if m[2] != "" {
 			r.Processes, _ = strconv.Atoi(m[2])
@@ -173,19 +204,20 @@ func measureService(contender string, set Settings) (f Figures, err error) {
 		set.Service.Time = 50 * time.Millisecond
 	}
 	rows := slices.DeleteFunc(slices.Clone(set.Service.Rows), func(r serviceRow) bool {
-		return c.readOnly && r.Writes > 0 || r.Counters > 0 && c.name != servicePeercache && c.name != serviceRedis
+		return c.readOnly && r.Writes > 0 ||
+			c.name != servicePeercache && (r.Counters > 0 && c.name != serviceRedis || r.Shape != "" && c.name != serviceTwoTier)
 	})
 	f = Figures{}
 	for len(rows) > 0 {
 		n := 1
-		for n < len(rows) && rows[n].Processes == rows[0].Processes && rows[n].Counters == rows[0].Counters {
+		for n < len(rows) && rows[n].sharesCluster(rows[0]) {
 			n++
 		}
 		s := &serviceCluster{contender: c, settings: set.Service, log: io.Discard}
 		if set.Verbose {
 			s.log = os.Stderr
 		}
-		err := s.start(rows[0].Processes, cmp.Or(rows[0].Counters, keys), draws)
+		err := s.start(rows[0], cmp.Or(rows[0].Counters, min(serviceShapes[rows[0].Shape].keys, keys), keys), draws)
 		for i := 0; i < n && err == nil; i++ {
 			err = s.measure(rows[i], f)
 		}
@@ -203,16 +235,17 @@ type serviceCluster struct {
 	settings  ServiceSettings
 	log       io.Writer // destination of verbose output
 
-	shared  *sharedState
-	redis   *server // nil if the contender does not use Redis
-	members []*server
-	pids    []int // process IDs of the members and Redis
+	shared    *sharedState
+	redis     *server // nil if the contender does not use Redis
+	members   []*server
+	pids      []int // process IDs of the members and Redis
+	loadBytes int64 // memory that the members allocated for each cold load
 }
 
 // start starts the processes and warms up their caches. The caller must call
 // stop, even if start fails.
-func (s *serviceCluster) start(processes, keys, draws int) error {
-	start := time.Now()
+func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
+	start, processes := time.Now(), row.Processes
 	file, err := os.CreateTemp("", "peercache-bench-")
 	if err != nil {
 		return err
@@ -221,7 +254,7 @@ func (s *serviceCluster) start(processes, keys, draws int) error {
 	if err := file.Close(); err != nil {
 		return err
 	}
-	config := memberConfig{File: file.Name(), Keys: keys, Draws: draws}
+	config := memberConfig{File: file.Name(), Keys: keys, Draws: draws, Shape: row.Shape}
 	if s.shared, err = openSharedState(config); err != nil {
 		return err
 	}
@@ -253,10 +286,16 @@ func (s *serviceCluster) start(processes, keys, draws int) error {
 		}
 		s.members, s.pids = append(s.members, member), append(s.pids, member.cmd.Process.Pid)
 	}
+	var allocated int64
 	for _, step := range []memberStep{stepJoin, stepLoad} {
 		if _, err := s.broadcast(memberRequest{Step: step}); err != nil {
 			return err
 		}
+		total, err := s.broadcast(memberRequest{Step: stepCount})
+		if err != nil {
+			return err
+		}
+		s.loadBytes, allocated = (total.Work.Bytes-allocated)/int64(keys), total.Work.Bytes
 		fmt.Fprintf(s.log, "  %d processes: %s took %.1f s\n", processes, step, time.Since(start).Seconds())
 		start = time.Now()
 	}
@@ -324,9 +363,15 @@ func (s *serviceCluster) measure(row serviceRow, f Figures) error {
 		return err
 	}
 
-	if row.Counters > 0 && hasCPU {
-		f[row.figure("cpu")] = float64((after - before).Microseconds()) / float64(max(total.Writes, 1))
+	if hasCPU {
+		f[row.figure("cpu")] = float64((after - before).Microseconds()) / float64(max(total.Reads+total.Writes, 1))
 	}
+	if writes := float64(total.Writes); writes > 0 {
+		f[row.figure("requests")] = float64(total.Work.Requests) / writes
+		f[row.figure("decodes")] = float64(total.Work.Decodes) / writes
+		f[row.figure("allocated")] = float64(total.Work.Bytes) / writes / 1e3
+	}
+	f[row.figure("load")] = float64(s.loadBytes) / 1e3
 	f[row.figure("writes")] = float64(total.Writes) / seconds / 1e3
 	f[row.figure("throughput")] = float64(total.Reads) / seconds / 1e3
 	f[row.figure("local")] = max(0, 100-percent(total.Remote, total.Reads))

@@ -29,10 +29,14 @@ const redisBackend = "redis, rueidis"
 // A serviceCache is one process's handle on a cache of accounts. It must be
 // safe for concurrent use, and is released by exiting the process.
 type serviceCache interface {
-	// get returns the version of the decoded account, loading it on a miss.
+	// get returns the version of the decoded account, loading it on a miss. An
+	// absent account has version 0.
 	get(ctx context.Context, key string) (version uint32, err error)
 	set(ctx context.Context, key string, value account) error
+	delete(ctx context.Context, key string) error
 	increment(ctx context.Context, key string) error
+	// requests returns the number of round trips that this process has made.
+	requests() int64
 	// waitMembers blocks until the cache is ready for use by n processes.
 	waitMembers(ctx context.Context, n int) error
 	// remoteReads returns the number of reads so far that were not served from
@@ -86,7 +90,9 @@ func openPeercacheService(config memberConfig, load accountLoader) (serviceCache
 	if err != nil {
 		return nil, err
 	}
-	cache, err := peercache.New(node, "accounts", peercache.Options[account]{Load: load, TTL: serviceTTL})
+	cache, err := peercache.New(node, "accounts", peercache.Options[account]{
+		Load: load, TTL: serviceTTL, NegativeTTL: serviceTTL,
+	})
 	if err != nil {
 		return nil, errors.Join(err, node.Close())
 	}
@@ -101,7 +107,21 @@ func (s peercacheService) increment(ctx context.Context, key string) error {
 
 func (s peercacheService) get(ctx context.Context, key string) (uint32, error) {
 	v, err := s.cache.Get(ctx, key)
+	if err != nil && errors.Is(err, peercache.ErrNotFound) {
+		return 0, nil
+	}
 	return v.Version, err
+}
+
+func (s peercacheService) delete(ctx context.Context, key string) error {
+	return s.cache.Delete(ctx, key)
+}
+
+func (s peercacheService) requests() (n int64) {
+	for _, p := range s.cache.Node().Stats().Peers {
+		n += p.Answers
+	}
+	return n
 }
 
 func (s peercacheService) set(ctx context.Context, key string, value account) error {
@@ -121,8 +141,9 @@ func (s peercacheService) remoteReads() int64 {
 type redisService struct {
 	client     rueidis.Client
 	load       accountLoader
-	clientSide bool // whether to use server-assisted client-side caching
-	remote     atomic.Int64
+	clientSide bool         // whether to use server-assisted client-side caching
+	remote     atomic.Int64 // reads sent to Redis
+	writes     atomic.Int64 // other round trips
 }
 
 func newRedisService(config memberConfig, load accountLoader, clientSide bool) (*redisService, error) {
@@ -155,12 +176,14 @@ func (s *redisService) fetch(ctx context.Context, key string) (v account, err er
 	if !rueidis.IsRedisNil(err) {
 		return v, err
 	}
-	if v, err = s.load(ctx, key); err != nil {
+	// An absent account is cached as the zero account.
+	if v, err = s.load(ctx, key); err != nil && !errors.Is(err, peercache.ErrNotFound) {
 		return v, err
 	}
 	if data, err = json.Marshal(v); err != nil {
 		return v, err
 	}
+	s.writes.Add(1)
 	// NX prevents the loaded value from overwriting a concurrent write.
 	fill := s.client.B().Set().Key(key).Value(rueidis.BinaryString(data)).Nx().Ex(serviceTTL).Build()
 	if err := s.client.Do(ctx, fill).Error(); err != nil && !rueidis.IsRedisNil(err) {
@@ -177,7 +200,17 @@ func (s *redisService) store(ctx context.Context, key string, value account, ext
 		return err
 	}
 	set := s.client.B().Set().Key(key).Value(rueidis.BinaryString(data)).Ex(serviceTTL).Build()
-	for _, reply := range s.client.DoMulti(ctx, append([]rueidis.Completed{set}, extra...)...) {
+	return s.pipeline(ctx, append([]rueidis.Completed{set}, extra...)...)
+}
+
+func (s *redisService) delete(ctx context.Context, key string) error {
+	return s.pipeline(ctx, s.client.B().Del().Key(key).Build())
+}
+
+// pipeline sends writes in one round trip.
+func (s *redisService) pipeline(ctx context.Context, commands ...rueidis.Completed) (err error) {
+	s.writes.Add(1)
+	for _, reply := range s.client.DoMulti(ctx, commands...) {
 		err = errors.Join(err, reply.Error())
 	}
 	return err
@@ -197,6 +230,7 @@ func (s *redisService) increment(ctx context.Context, key string) error {
 }
 
 func (s *redisService) waitMembers(context.Context, int) error { return nil }
+func (s *redisService) requests() int64                        { return s.remote.Load() + s.writes.Load() }
 func (s *redisService) remoteReads() int64                     { return s.remote.Load() }
 
 // invalidationChannel is the Redis channel of a twoTierService. Each message
@@ -240,9 +274,17 @@ func (s *twoTierService) get(ctx context.Context, key string) (uint32, error) {
 	return v.Version, err
 }
 
+func (s *twoTierService) publish(key string) rueidis.Completed {
+	return s.client.B().Publish().Channel(invalidationChannel).Message(s.self + " " + key).Build()
+}
+
+func (s *twoTierService) delete(ctx context.Context, key string) error {
+	defer s.local.Invalidate(key)
+	return s.pipeline(ctx, s.client.B().Del().Key(key).Build(), s.publish(key))
+}
+
 func (s *twoTierService) set(ctx context.Context, key string, value account) error {
-	publish := s.client.B().Publish().Channel(invalidationChannel).Message(s.self + " " + key).Build()
-	if err := s.store(ctx, key, value, publish); err != nil {
+	if err := s.store(ctx, key, value, s.publish(key)); err != nil {
 		return err
 	}
 	s.local.Set(key, value)
@@ -283,3 +325,5 @@ func (s groupService) set(context.Context, string, account) error { return error
 func (s groupService) waitMembers(context.Context, int) error     { return nil }
 func (s groupService) remoteReads() int64                         { return s.group.Stats.Loads.Get() }
 func (s groupService) increment(context.Context, string) error    { return errors.ErrUnsupported }
+func (s groupService) delete(context.Context, string) error       { return errors.ErrUnsupported }
+func (s groupService) requests() int64                            { return s.group.Stats.PeerLoads.Get() }

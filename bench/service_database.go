@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 	"unsafe"
+
+	"github.com/peercache/peercache"
 )
 
 // The phases of a workload, which the measuring process announces in
@@ -21,6 +23,7 @@ const (
 // sharedState is the memory that all processes of the service section share. It
 // holds the fake database and the data needed to detect stale reads.
 type sharedState struct {
+	shape  string
 	memory []byte
 	phase  *atomic.Uint32
 
@@ -46,6 +49,7 @@ func openSharedState(config memberConfig) (*sharedState, error) {
 	words := unsafe.Slice((*atomic.Uint32)(unsafe.Pointer(&memory[0])), counters)
 	indexes := unsafe.Slice((*uint32)(unsafe.Pointer(&memory[4*counters])), n+config.Draws)
 	return &sharedState{
+		shape:        config.Shape,
 		memory:       memory,
 		phase:        &words[0],
 		versions:     words[header:][:n],
@@ -65,7 +69,33 @@ func (s *sharedState) load(_ context.Context, key string) (account, error) {
 	if err != nil || id < 0 || id >= len(s.versions) {
 		return account{}, fmt.Errorf("key %q is not in the database", key)
 	}
-	return newAccount(id, s.versions[id].Load()), nil
+	if s.shape == shapeAbsent && id%5 == 0 {
+		return account{}, peercache.ErrNotFound
+	}
+	return s.account(id, s.versions[id].Load()), nil
+}
+
+// account returns a version of an account, in the size that the workload uses.
+func (s *sharedState) account(id int, version uint32) account {
+	v := newAccount(id, version)
+	if s.shape == shapeLarge {
+		v.Bio = strings.Repeat(v.Bio, 100_000/len(v.Bio))
+	}
+	return v
+}
+
+// decodes counts the accounts that this process has decoded.
+var decodes atomic.Int64
+
+// A locale is a string that counts how often it is decoded.
+type locale string
+
+func (l locale) MarshalText() ([]byte, error) { return []byte(l), nil }
+
+func (l *locale) UnmarshalText(text []byte) error {
+	decodes.Add(1)
+	*l = locale(text)
+	return nil
 }
 
 // An account is the value that the service caches. It is about 600 bytes long
@@ -78,7 +108,7 @@ type account struct {
 	Address   string    `json:"address"`
 	AvatarURL string    `json:"avatar_url"`
 	Bio       string    `json:"bio"`
-	Locale    string    `json:"locale"`
+	Locale    locale    `json:"locale"`
 	Roles     []string  `json:"roles"`
 	Balance   float64   `json:"balance"`
 	Verified  bool      `json:"verified"`

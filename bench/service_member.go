@@ -10,6 +10,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"os"
+	"runtime/metrics"
 	"runtime/pprof"
 	"sync"
 	"sync/atomic"
@@ -29,16 +30,18 @@ type memberConfig struct {
 	File  string   // file that backs the shared memory
 	Keys  int      // number of keys
 	Draws int      // length of the Zipf sequence
+	Shape string   // see serviceRow
 }
 
 // A memberStep is an action that the measuring process requests of a member.
 type memberStep string
 
 const (
-	stepJoin memberStep = "join" // wait until the cluster is complete
-	stepLoad memberStep = "load" // load this process's share of the keys
-	stepWarm memberStep = "warm" // read all keys to fill the local tier
-	stepRun  memberStep = "run"  // run a workload until phaseStop
+	stepJoin  memberStep = "join"  // wait until the cluster is complete
+	stepLoad  memberStep = "load"  // load this process's share of the keys
+	stepWarm  memberStep = "warm"  // read all keys to fill the local tier
+	stepRun   memberStep = "run"   // run a workload until phaseStop
+	stepCount memberStep = "count" // report the work since the start of the process
 )
 
 // A memberRequest is one line of a member's standard input. The member replies
@@ -58,11 +61,32 @@ type callCounts struct {
 	Redrawn       int64  // writes that moved to another key because of a concurrent write
 	Failed        int64  // operations that returned an error
 	Error         string // message of one of the errors
+	Work          work
 
 	ReadTimes, WriteTimes []time.Duration // latencies, recorded only at a fixed rate
 }
 
+// work holds counts that repeat better than times do.
+type work struct {
+	Requests int64 // requests to peers or to Redis
+	Decodes  int64
+	Bytes    int64 // memory allocated
+}
+
+// plus returns w + factor*o.
+func (w work) plus(o work, factor int64) work {
+	return work{w.Requests + factor*o.Requests, w.Decodes + factor*o.Decodes, w.Bytes + factor*o.Bytes}
+}
+
+// work returns the work of this process so far.
+func (m *serviceMember) work() work {
+	allocated := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}}
+	metrics.Read(allocated)
+	return work{m.cache.requests(), decodes.Load(), int64(allocated[0].Value.Uint64())}
+}
+
 func (c *callCounts) add(other callCounts) {
+	c.Work = c.Work.plus(other.Work, 1)
 	c.Reads += other.Reads
 	c.Writes += other.Writes
 	c.Stale += other.Stale
@@ -162,6 +186,8 @@ func (m *serviceMember) handle(req memberRequest) (callCounts, error) {
 		return m.scan(n*i/processes, n*(i+1)/processes, math.MaxInt64)
 	case stepWarm:
 		return m.scan(0, warmPasses*len(m.keys), req.Limit)
+	case stepCount:
+		return callCounts{Work: m.work()}, nil
 	case stepRun:
 		return m.run(req)
 	}
@@ -204,10 +230,10 @@ func (m *serviceMember) run(req memberRequest) (total callCounts, err error) {
 		}()
 	}
 	var measuring atomic.Bool
-	remoteBefore := m.cache.remoteReads()
+	remoteBefore, workBefore := m.cache.remoteReads(), m.work()
 	onMeasure := func() {
 		if measuring.CompareAndSwap(false, true) {
-			remoteBefore = m.cache.remoteReads()
+			remoteBefore, workBefore = m.cache.remoteReads(), m.work()
 			if profile != nil {
 				err = pprof.StartCPUProfile(profile)
 			}
@@ -229,7 +255,7 @@ func (m *serviceMember) run(req memberRequest) (total callCounts, err error) {
 	for _, r := range results {
 		total.add(r)
 	}
-	total.Remote = m.cache.remoteReads() - remoteBefore
+	total.Remote, total.Work = m.cache.remoteReads()-remoteBefore, m.work().plus(workBefore, -1)
 	return total, err
 }
 
@@ -324,9 +350,14 @@ func (c *caller) write(ctx context.Context) {
 		}
 	}
 	defer c.shared.locked[k].Store(0)
-	value := newAccount(int(k), c.shared.versions[k].Add(1))
+	value := c.shared.account(int(k), c.shared.versions[k].Add(1))
 	start := time.Now()
-	err := c.cache.set(ctx, c.keys[k], value)
+	var err error
+	if c.config.Shape == shapeDelete {
+		err = c.cache.delete(ctx, c.keys[k])
+	} else {
+		err = c.cache.set(ctx, c.keys[k], value)
+	}
 	if c.interval > 0 {
 		c.counts.WriteTimes = append(c.counts.WriteTimes, time.Since(start))
 	}

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"html"
@@ -39,7 +40,7 @@ func (r *Result) staleShare(contender string, row serviceRow) string {
 	}
 }
 
-// serviceTables returns a table of the flat-out workloads, followed by one
+// serviceTables returns two tables of the flat-out workloads, followed by one
 // table for each fixed-rate workload, and a table of the increments.
 func serviceTables(r *Result) (tables [][][]string) {
 	flatOut := [][]string{{
@@ -47,8 +48,13 @@ func serviceTables(r *Result) (tables [][][]string) {
 		"× " + serviceTwoTier, "× " + serviceRedis,
 	}}
 	counting := [][]string{{"increments", "", "thousand/s", "CPU, µs each", "failed", "× " + serviceRedis + ", by CPU"}}
+	costs := [][]string{{
+		"costs", "", "requests per write", "decodes per write", "KB allocated per write", "KB per cold load",
+		"× " + serviceTwoTier + ", by CPU",
+	}}
 	for _, row := range r.Settings.Service.Rows {
-		title := fmt.Sprintf("%v%% writes, %d processes", row.Writes, row.Processes)
+		title := fmt.Sprintf("%v%% writes, %s", row.Writes,
+			cmp.Or(serviceShapes[row.Shape].title, fmt.Sprint(row.Processes, " processes")))
 		cell := func(contender, metric string, digits int) string {
 			return r.cell(contender, Column{Figure: row.figure(metric), Digits: digits, NoRatio: true})
 		}
@@ -86,11 +92,18 @@ func serviceTables(r *Result) (tables [][][]string) {
 				ratio := r.summary(c, figure).median / r.summary(other, figure).median
 				line = append(line, ratioCell(c, ratio))
 			}
+			if c == servicePeercache || c == serviceTwoTier {
+				ratio := r.summary(serviceTwoTier, row.figure("cpu")).median / r.summary(c, row.figure("cpu")).median
+				costs = append(costs, []string{
+					title, displayName(c), cell(c, "requests", 1), cell(c, "decodes", 1), cell(c, "allocated", 0),
+					cell(c, "load", 1), ratioCell(c, ratio),
+				})
+			}
 			flatOut, title = append(flatOut, line), ""
 		}
 	}
 	if len(flatOut) > 1 {
-		tables = slices.Insert(tables, 0, flatOut)
+		tables = slices.Insert(tables, 0, flatOut, costs)
 	}
 	if len(counting) > 1 {
 		tables = append(tables, counting)
@@ -156,7 +169,7 @@ func serviceChart(r *Result) ([]byte, error) {
 	y, empty := 66, true
 	for _, row := range r.Settings.Service.Rows {
 		contenders := r.measuredIn(row)
-		if row.Rate > 0 || row.Counters > 0 || row.Processes != serviceProcesses || len(contenders) == 0 {
+		if row.Rate > 0 || !row.sharesCluster(serviceRow{Processes: serviceProcesses}) || len(contenders) == 0 {
 			continue
 		}
 		empty = false
