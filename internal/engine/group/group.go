@@ -104,8 +104,8 @@ type Group struct {
 	warned   bool  // whether the warning about a large cluster has been logged
 
 	knowledge
-	confirmToken uint64         // token of the latest Replica.Confirm call
-	inflight     map[uint64]int // number of Raft messages in flight, by recipient
+	confirmToken uint64             // token of the latest Replica.Confirm call
+	inflight     map[uint64]backlog // by recipient
 }
 
 // logState is this member's state of the replicated log.
@@ -134,7 +134,7 @@ type Lease struct {
 func New(l *local.Member, c Config) *Group {
 	return &Group{
 		Member: l, Config: c, wake: make(chan struct{}, 1), knowledge: newKnowledge(),
-		dormant: make(map[uint64]logState), inflight: make(map[uint64]int),
+		dormant: make(map[uint64]logState), inflight: make(map[uint64]backlog),
 	}
 }
 
@@ -153,11 +153,13 @@ func (g *Group) tickInterval() time.Duration { return g.leaseTime() / 40 }
 // retryInterval is the delay after a failed lease request.
 func (g *Group) retryInterval() time.Duration { return min(g.leaseTime(), DefaultLease) / 20 }
 
+// wait returns how long the group waits for a reply.
+func (g *Group) wait() peer.Wait { return peer.Wait{Limit: max(g.leaseTime(), DefaultLease) / 4} }
+
 // call sends a request with a short timeout, and records any proof of the
 // member's death that the error contains. g.mu must not be held.
 func (g *Group) call(ctx context.Context, to ring.Member, op uint8, body []byte) (mux.Reply, error) {
-	wait := peer.Wait{Limit: max(g.leaseTime(), DefaultLease) / 4}
-	reply, err := g.Call(ctx, to, mux.Request{Op: op, Body: body}, wait)
+	reply, err := g.Call(ctx, to, mux.Request{Op: op, Body: body}, g.wait())
 	g.ObserveError(to, err)
 	return reply, err
 }
@@ -607,30 +609,44 @@ func (g *Group) decodeState(state []byte) *protocol.Group {
 	return next
 }
 
-// maxInflight limits the Raft messages in flight to one member. Further
-// messages are dropped.
-const maxInflight = 32
+// Limits on the Raft messages in flight to one member. Further messages are dropped.
+// Raft repeats unacknowledged entries with every heartbeat, which would otherwise keep a
+// slow link so congested that no leader lasts.
+const (
+	maxInflight = 32
+	// maxInflightBytes does not apply to heartbeats, votes and other small messages.
+	maxInflightBytes  = 4 << 10
+	smallMessageBytes = 128
+)
+
+// A backlog counts the Raft messages in flight to one member.
+type backlog struct{ messages, bytes int }
 
 // send sends a Raft message to another replica asynchronously. g.mu must be
 // held.
 func (g *Group) send(m Message) {
 	to, ok := g.find(m.To)
-	if !ok || g.inflight[m.To] >= maxInflight {
+	b, size := g.inflight[m.To], len(m.Body)
+	if !ok || b.messages >= maxInflight || b.bytes >= maxInflightBytes && size > smallMessageBytes {
 		return
 	}
-	g.inflight[m.To]++
-	body := protocol.EncodeRaft(g.generation(), m.Body)
-	started := g.Go(func(ctx context.Context) {
-		// Ignore errors, because Raft retransmits lost messages.
-		_, _ = g.call(ctx, to, protocol.OpRaft, body)
+	req := mux.Request{Op: protocol.OpRaft, Body: protocol.EncodeRaft(g.generation(), m.Body)}
+	wait := g.wait()
+	if size > smallMessageBytes { // The message must count for as long as it occupies the link.
+		wait = peer.Wait{Silence: wait.Limit, Limit: silenceTimeout(g.leaseTime())}
+	}
+	if g.Go(func(ctx context.Context) {
+		_, err := g.Call(ctx, to, req, wait)
+		g.ObserveError(to, err) // Raft retransmits lost messages.
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		if g.inflight[m.To]--; g.inflight[m.To] == 0 {
+		if b := g.inflight[m.To]; b.messages > 1 {
+			g.inflight[m.To] = backlog{b.messages - 1, b.bytes - size}
+		} else {
 			delete(g.inflight, m.To)
 		}
-	})
-	if !started {
-		delete(g.inflight, m.To)
+	}) {
+		g.inflight[m.To] = backlog{b.messages + 1, b.bytes + size}
 	}
 }
 
