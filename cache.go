@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/singleflight"
+
 	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/base/codec"
@@ -20,8 +22,6 @@ import (
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/near"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -52,6 +52,7 @@ type Cache[V any] struct {
 	sizer           *heapsize.Sizer[V]
 	near            *near.Cache[V]
 	hits            *read.Hits
+	decodes         singleflight.Group                // see decodeShared
 	lazySubstitutes atomic.Pointer[store.Substitutes] // see reload.go
 	hasLoader       bool                              // whether Options.Load or Options.LoadMany is set
 
@@ -250,11 +251,13 @@ func (c *Cache[V]) Close() error {
 // With [Options].StaleIfError, Get may return a value that is past its TTL
 // instead of an error. [Cache.GetFrom] reports when it does.
 func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
-	e, hash := c.hits.Near(ctx, key)
+	e, hash := c.hits.Near(ctx, key, c.hasLoader)
 	switch {
 	case e == nil:
 		v, from, err := c.getSlow(ctx, hash, key, c.hasLoader, nil, nil)
 		return v, orNotFound(from, err)
+	case e.Absence != 0:
+		return c.near.Value(e), ErrNotFound
 	case c.opts.Clone == nil:
 		return c.near.Value(e), nil // fast path: avoids the cost of calling cloneValue
 	}
@@ -280,34 +283,48 @@ func orNotFound(from Source, err error) error {
 // get implements GetFrom and Lookup. For a missing key it returns SourceNone
 // and a nil error.
 func (c *Cache[V]) get(ctx context.Context, key string, load bool) (V, Source, error) {
-	e, hash := c.hits.Near(ctx, key)
+	e, hash := c.hits.Near(ctx, key, load)
 	if e != nil {
-		return c.cloneWithSource(SourceNear, c.near.Value(e))
+		return c.nearResult(e)
 	}
 	return c.getSlow(ctx, hash, key, load, nil, nil)
 }
+
+// maxSharedMisses limits how often one call waits for another call to fill the near cache.
+// Constant writes could otherwise starve it.
+const maxSharedMisses = 3
 
 // getSlow reads a key that is not in the near cache. own and opts are the
 // arguments of GetOrLoad, or nil.
 func (c *Cache[V]) getSlow(
 	ctx context.Context, hash uint64, key string, load bool, own ownLoader, opts []SetOption,
 ) (v V, from Source, err error) {
-	if v, shared, ok := c.getFromStore(ctx, hash, key); shared {
-		return c.cloneWithSource(SourceStore, v)
-	} else if ok {
-		return v, SourceStore, nil
-	}
-	if err := checkKey(key); err != nil {
-		return v, SourceNone, err
-	}
-	// Read the near cache generation before the value. If the key is written in
-	// between, the generation changes and the stale value is not cached.
-	generation := c.near.Generation(hash)
-	owned := c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))
-	readStart := c.n.local.Clock.Elapsed()
-	start, r := c.beginRead(ctx)
-	if r.Err == nil {
-		r = c.find(ctx, key, read.Options{Load: load, OwnLoader: own != nil, Lease: true})
+	var ticket read.Ticket
+	var start clock.Instant
+	var r read.Result
+	for attempt := 0; ; attempt++ {
+		if v, shared, ok := c.getFromStore(ctx, hash, key); shared {
+			return c.cloneWithSource(SourceStore, v)
+		} else if ok {
+			return v, SourceStore, nil
+		}
+		if err := checkKey(key); err != nil {
+			return v, SourceNone, err
+		}
+		o := read.Options{Load: load, OwnLoader: own != nil, Lease: true}
+		if attempt < maxSharedMisses && !c.hits.Declines(ctx) {
+			o.Near = nearCache[V]{c}
+		}
+		ticket = c.ticket(hash, key, c.n.local.Clock.Elapsed())
+		if start, r = c.beginRead(ctx); r.Err == nil {
+			r = c.find(ctx, key, o)
+		}
+		if r.Err != read.ErrLookAgain {
+			break
+		}
+		if e, _ := c.hits.Near(ctx, key, load || own != nil); e != nil {
+			return c.nearResult(e)
+		}
 	}
 	if own != nil && c.n.reader.NeedsLoad(&r) {
 		r = c.loadMissing(ctx, []string{strings.Clone(key)}, []read.Result{r}, own, opts)[0]
@@ -316,6 +333,7 @@ func (c *Cache[V]) getSlow(
 		return v, SourceNone, c.wrapError(key, r.Err)
 	}
 	if !r.Found {
+		c.storeAbsence(key, &r, ticket)
 		return v, SourceNone, nil
 	}
 	v, ok := r.Decoded.(V)
@@ -324,7 +342,7 @@ func (c *Cache[V]) getSlow(
 	}
 	if !ok || r.Decoded == nil {
 		if v, err = c.decodeOwned(&r.Entry); err != nil {
-			if own == nil {
+			if err = c.decodeFailed(&r.Entry, err); own == nil {
 				v, ok, err = c.reload(ctx, key, &r, load, err)
 			} else {
 				c.reloadOwn(ctx, []undecodable{{strings.Clone(key), r, err}}, own, opts,
@@ -336,53 +354,71 @@ func (c *Cache[V]) getSlow(
 			return v, from, err
 		}
 	}
-	c.storeNear(hash, key, v, &r, owned, readStart, generation)
+	c.storeNear(key, v, &r, ticket)
 	return c.cloneWithSource(Source(r.Source()), v)
 }
 
 // getFromStore reads a key from the local store. ok is false if this node
-// cannot serve the read by itself. shared reports whether v was also added to
-// the near cache.
+// cannot serve the read by itself. shared reports whether other callers may also
+// receive v.
 func (c *Cache[V]) getFromStore(ctx context.Context, hash uint64, key string) (v V, shared, ok bool) {
 	if c.hits.Declines(ctx) {
 		return v, false, false
 	}
 	var hit read.LocalHit
-	var size int
 	if p, raw := any(&v).(*[]byte); raw && c.codecID == codec.BytesID {
 		// The store returns a copy, so the bytes need no decoding.
 		*p, ok = c.hits.Local(&hit, hash, key, nil)
 		*p = slices.Clip(*p) // callers may share the slice, so append must reallocate
-		size = len(*p)
-	} else {
-		v, size, ok = c.decodeLocal(&hit, hash, key)
+		return v, ok && c.countLocal(&hit, hash, key, v, len(*p)), ok
 	}
-	if !ok {
-		return v, false, false
-	}
-	if c.hits.Count(&hit, size) {
-		if generation, cp, ok := c.hits.Generation(&hit); ok {
-			cp.Size = c.heapSize(v, size)
-			c.near.Put(hash, key, v, generation, cp)
-			return v, true, true
-		}
-	}
-	return v, false, true
-}
-
-// decodeLocal reads the value of a key from the local store and decodes it.
-func (c *Cache[V]) decodeLocal(hit *read.LocalHit, hash uint64, key string) (v V, size int, ok bool) {
 	buf, _ := c.n.buffers.Get().(*readBuffer)
 	if buf == nil {
 		buf = new(readBuffer)
 	}
 	defer c.n.buffers.Put(buf)
-	data, ok := c.hits.Local(hit, hash, key, buf[:0])
+	data, ok := c.hits.Local(&hit, hash, key, buf[:0])
 	if !ok {
-		return v, 0, false
+		return v, false, false
+	}
+	if len(data) > len(buf) && !c.near.Raw {
+		v, ok = c.decodeShared(hit, hash, key, data)
+		return v, ok, ok
 	}
 	v, err := codec.Decode(c.codec, data)
-	return v, len(data), err == nil
+	return v, err == nil && c.countLocal(&hit, hash, key, v, len(data)), err == nil
+}
+
+// decodeShared decodes and counts a large value from the local store. Concurrent callers
+// that have read the same version share the work and the result.
+func (c *Cache[V]) decodeShared(hit read.LocalHit, hash uint64, key string, data []byte) (v V, ok bool) {
+	first := false
+	decoded, err, _ := c.decodes.Do(hit.ID(), func() (any, error) {
+		v, err := codec.Decode(c.codec, data)
+		if first = true; err == nil {
+			c.countLocal(&hit, hash, key, v, len(data))
+		}
+		return v, err
+	})
+	if err == nil && !first {
+		c.hits.Count(&hit, len(data))
+	}
+	v, _ = decoded.(V)
+	return v, err == nil
+}
+
+// countLocal counts a hit in the local store, and reports whether it has added v to the
+// near cache. size is the length of the encoded value.
+func (c *Cache[V]) countLocal(hit *read.LocalHit, hash uint64, key string, v V, size int) bool {
+	if !c.hits.Count(hit, size) {
+		return false
+	}
+	generation, cp, ok := c.hits.Generation(hit)
+	if ok {
+		cp.Size = c.heapSize(v, size)
+		c.near.Put(hash, key, v, generation, cp)
+	}
+	return ok
 }
 
 // A readBuffer is pooled scratch space for an encoded value that is being
@@ -462,61 +498,25 @@ func (c *Cache[V]) findMany(
 	return results
 }
 
-// storeNear adds a value to the near cache, unless the cache's options or
-// consistency model forbid that. The caller must have captured the arguments
-// owned, readStart and generation before the read that produced r.
-func (c *Cache[V]) storeNear(
-	hash uint64, key string, v V, r *read.Result,
-	owned bool, readStart time.Duration, generation uint64,
-) {
-	e := &r.Entry
-	if c.linear && !r.Local || r.LoadErr != nil {
-		return
+// decode decodes the value of an entry.
+func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
+	if v, err = codec.DecodeOf(c.codec, c.codecID, e.CodecID, e.Value); err != nil {
+		err = c.decodeFailed(e, err)
 	}
-	expires := near.CopyExpiry(e, readStart)
-	if r.Lease != nil || !owned && !c.linear {
-		lifetime := c.opts.NearTTL
-		if r.Lease != nil {
-			lifetime = lease.CopyLifetime
-		}
-		if lifetime == 0 {
-			return
-		}
-		if until := readStart + lifetime; expires == 0 || until < expires {
-			expires = until
-		}
-	}
-	want := store.KeyVersion{Order: e.Order, HasEntry: true}
-	if owned && !r.Local && c.n.store.CurrentVersion(c.ns, key) != want {
-		// On an owner, the near cache must match the local store. If the store
-		// has a newer value, the invalidation has already happened and a stale
-		// copy would stay cached. If the store has evicted the value, the copy
-		// would outlive the stored entry.
-		return
-	}
-	if expires == 0 || expires > readStart { // skip a value that has already expired
-		if v, size, ok := c.nearValue(hash, generation, v, r); ok {
-			c.near.Put(hash, key, v, generation, near.Copy{
-				Size: size, Expires: expires, Timestamp: e.AsOf(), Lease: r.Lease, Tags: e.Tags(), TagEpoch: r.TagEpoch,
-			})
-		}
-	}
+	return v, err
 }
 
-// decode decodes the value of an entry. It counts all failures and logs the
-// first one. Failures could otherwise go unnoticed, because a cache with a
-// loader treats them as misses.
-func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
-	if v, err = codec.DecodeOf(c.codec, c.codecID, e.CodecID, e.Value); err == nil {
-		return v, nil
-	}
+// decodeFailed counts a decoding error, logs it if it is the first, and returns it for the
+// caller. Failures could otherwise go unnoticed, because a cache with a loader treats them
+// as misses.
+func (c *Cache[V]) decodeFailed(e *protocol.Entry, err error) error {
 	c.ns.Count.DecodeErrors.Add(1)
 	if !c.decodeWarned.Swap(true) {
 		c.n.local.Warn("cached value cannot be decoded",
 			"cache", c.ns.Name, "type", reflect.TypeFor[V]().String(),
 			"peer", c.n.local.OriginOf(e.Order).String(), "err", err)
 	}
-	return v, protocol.Errorf("cache %q: %w", c.ns.Name, err)
+	return protocol.Errorf("cache %q: %w", c.ns.Name, err)
 }
 
 // minZeroCopyBytes is the minimum size of a []byte value that is returned
@@ -524,15 +524,15 @@ func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
 // the header, which would be wasteful for small values.
 const minZeroCopyBytes = 1 << 10
 
-// decodeOwned is like decode, but for an entry whose buffer will not be reused.
-// It returns large []byte values without copying them.
+// decodeOwned is like decode, but for an entry whose buffer will not be reused, and
+// without counting a failure. It returns large []byte values without copying them.
 func (c *Cache[V]) decodeOwned(e *protocol.Entry) (v V, err error) {
 	isBytes := e.CodecID == c.codecID && c.codecID == codec.BytesID
 	if p, raw := any(&v).(*[]byte); raw && isBytes && len(e.Value) >= minZeroCopyBytes {
 		*p = slices.Clip(e.Value) // callers may share the slice, so append must reallocate
 		return v, nil
 	}
-	return c.decode(e)
+	return codec.DecodeOf(c.codec, c.codecID, e.CodecID, e.Value)
 }
 
 // checkKey returns an error that wraps ErrTooLarge if key is too long.
@@ -595,12 +595,8 @@ func (c *Cache[V]) getMany(
 ) (map[string]V, error) {
 	keys = clone.Packed(keys)
 	values := make(map[string]V, len(keys))
-	type missing struct {
-		near, token uint64
-		owned       bool
-	}
 	missedKeys := keys[:0]
-	var misses []missing // parallel to missedKeys
+	var misses []read.Ticket // parallel to missedKeys
 	failed := make(map[string]error)
 	addValue := func(key string, shared V) {
 		if v, err := c.cloneValue(shared); err != nil {
@@ -610,10 +606,13 @@ func (c *Cache[V]) getMany(
 		}
 	}
 	c.n.local.Pauses.CoarseNow()
+	start := c.n.local.Clock.Elapsed()
 	for i, key := range keys {
-		e, hash := c.hits.Near(ctx, key)
+		e, hash := c.hits.Near(ctx, key, load || own != nil)
 		if e != nil {
-			addValue(key, c.near.Value(e))
+			if e.Absence == 0 {
+				addValue(key, c.near.Value(e))
+			}
 			continue
 		}
 		if err := checkKey(key); err != nil {
@@ -621,16 +620,14 @@ func (c *Cache[V]) getMany(
 			continue
 		}
 		if misses == nil {
-			misses = make([]missing, 0, len(keys)-i)
+			misses = make([]read.Ticket, 0, len(keys)-i)
 		}
-		generation := c.near.Generation(hash)
 		missedKeys = append(missedKeys, key)
-		misses = append(misses, missing{hash, generation, c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))})
+		misses = append(misses, c.ticket(hash, key, start))
 	}
 	if len(misses) == 0 && len(failed) == 0 {
 		return values, nil
 	}
-	start := c.n.local.Clock.Elapsed()
 	var spent time.Duration // time spent on loads; set only if a load timed out
 	var undecoded []undecodable
 	arena := c.n.reader.NewArena()
@@ -647,6 +644,7 @@ func (c *Cache[V]) getMany(
 			failed[key] = c.wrapError(key, r.Err)
 			continue
 		case !r.Found:
+			c.storeAbsence(key, r, misses[i])
 			continue
 		}
 		value, ok := r.Decoded.(V)
@@ -661,8 +659,7 @@ func (c *Cache[V]) getMany(
 				continue
 			}
 		}
-		m := &misses[i]
-		c.storeNear(m.near, key, value, r, m.owned, start, m.token)
+		c.storeNear(key, value, r, misses[i])
 		addValue(key, value)
 	}
 	if own == nil {

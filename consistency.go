@@ -168,7 +168,7 @@ func (c *Cache[V]) chooseEngine(reg *store.Registration, hits *read.HitOptions) 
 		reg.StorageStats = func() bytestore.NamespaceStats { return c.n.linear.LocalStats(c.ns.Name) }
 		hits.HasLease = c.n.linear.HasLeaseAt
 	} else if !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.cfg.Client {
-		reg.WantsLease = c.near.WantsLease
+		reg.WantsLease, reg.WantsAbsence = c.near.WantsLease, c.near.WantsAbsence
 	}
 }
 

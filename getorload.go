@@ -41,10 +41,12 @@ func (c *Cache[V]) GetOrLoad(
 	if err := checkOwnLoad(load == nil, c.linear, opts); err != nil {
 		return v, err
 	}
-	e, hash := c.hits.Near(ctx, key)
+	e, hash := c.hits.Near(ctx, key, true)
 	switch {
 	case e == nil:
 		return c.getOrLoadSlow(ctx, hash, key, load, opts)
+	case e.Absence != 0:
+		return c.near.Value(e), ErrNotFound
 	case c.opts.Clone == nil:
 		return c.near.Value(e), nil
 	}

@@ -118,9 +118,9 @@ func TestNearHitsDetectPause(t *testing.T) {
 		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration, bool) { c.near.Clear() })
 		time.Sleep(2 * limit) // the CPU cycle counter needs real time to pass
 		for range most - 1 {
-			c.hits.Near(t.Context(), "k")
+			c.hits.Near(t.Context(), "k", false)
 		}
-		hit, _ := c.hits.Near(t.Context(), "k")
+		hit, _ := c.hits.Near(t.Context(), "k", false)
 		require.Nil(t, hit)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -154,4 +155,5 @@ type loaderCluster struct {
 	*repair.Shards
 	*replication.Replicator
 	*replication.Writer
+	*coherence.Leases
 }

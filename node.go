@@ -261,7 +261,8 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 	n.writer = replication.NewWriter(
 		n.local, n.store, n.peers, n.shards, n.replicator, n.leases, n.memory.CheckWrite)
 	n.queues = combine.New(n.local)
-	n.loader = load.New(n.local, n.store, loaderCluster{n.shards, n.replicator, n.writer}, cfg.MaxLoads, n.memory)
+	n.loader = load.New(
+		n.local, n.store, loaderCluster{n.shards, n.replicator, n.writer, n.leases}, cfg.MaxLoads, n.memory)
 	n.loader.KeepValues = load.KeepsValues(ctx)
 	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.leases, n.memory.MaxBody)
 	linearCfg := linear.EngineConfig{
@@ -312,7 +313,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 		Secrets: cfg.secrets(),
 	}
 	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.notifySnapshotFailed)
-	n.leases.OnWait = n.inspector.RecordLeaseWait
+	n.leases.OnWait, n.leases.OnSlow = n.inspector.RecordLeaseWait, n.inspector.RecordSlowHolder
 	n.auditor = inspect.NewAuditor(inspect.AuditConfig{
 		Local:       n.local,
 		Inspector:   n.inspector,

@@ -117,6 +117,7 @@ func (n *Node) serve(
 		reply = n.shards.ServeSnapshot(ctx, req, progress)
 	case protocol.OpRestore:
 		reply = n.shards.ServeRestore(req)
+		n.leases.Flush(ctx)
 	case protocol.OpAbort:
 		reply = n.writer.ServeAbort(ctx, req)
 	case protocol.OpAttempts:

@@ -203,7 +203,7 @@ type CacheStats struct {
 	Gets           int64 // number of keys requested by this process
 	Misses         int64 // requested keys without a fresh entry: loaded, stale, absent or failed
 	StoreHits      int64 // requested keys served from this node's store
-	NearHits       int64 // requested keys served from the near cache
+	NearHits       int64 // requested keys served from the near cache, including absent keys
 	PeerGets       int64 // number of key requests sent to other members
 	PeerErrors     int64 // number of key requests to other members that failed
 	Loads          int64 // number of keys passed to the loader in this process
@@ -334,10 +334,10 @@ func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
 // cacheStats converts the counters of a namespace to a CacheStats.
 func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 	c, t, stored := &ns.Count, ns.Timings.Load(), n.store.StatsOf(ns)
-	near, localHits := c.NearHits.Sum(), c.LocalHits.Sum()
+	near, localHits := ns.NearReads(), c.LocalHits.Sum()
 	s := CacheStats{
 		Gets:           near + localHits + c.Gets.Load(),
-		Misses:         t.Misses(),
+		Misses:         ns.Misses(),
 		StoreHits:      localHits + c.Hits.Load(),
 		NearHits:       near,
 		PeerGets:       c.PeerGets.Load(),

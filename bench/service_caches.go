@@ -14,6 +14,7 @@ import (
 	"github.com/redis/rueidis"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/codec"
 )
 
 // Names of the contenders that the service section reports ratios for.
@@ -84,14 +85,26 @@ type peercacheService struct {
 	counters *peercache.Cache[int64]
 }
 
+// A countingCodec counts the calls of Decode.
+type countingCodec struct{ codec.Codec[account] }
+
+func (c countingCodec) Decode(data []byte) (account, error) {
+	decodes.Add(1)
+	return c.Codec.Decode(data)
+}
+
 func openPeercacheService(config memberConfig, load accountLoader) (serviceCache, error) {
 	node, err := peercache.Start(context.Background(),
 		peercache.Config{Listen: config.Addrs[config.Index], Join: config.Addrs})
 	if err != nil {
 		return nil, err
 	}
+	defaultCodec, _, err := codec.For[account](nil)
+	if err != nil {
+		return nil, errors.Join(err, node.Close())
+	}
 	cache, err := peercache.New(node, "accounts", peercache.Options[account]{
-		Load: load, TTL: serviceTTL, NegativeTTL: serviceTTL,
+		Load: load, TTL: serviceTTL, NegativeTTL: serviceTTL, Codec: countingCodec{defaultCodec},
 	})
 	if err != nil {
 		return nil, errors.Join(err, node.Close())
@@ -171,6 +184,7 @@ func (s *redisService) fetch(ctx context.Context, key string) (v account, err er
 	}
 	data, err := reply.AsBytes()
 	if err == nil {
+		decodes.Add(1)
 		err = json.Unmarshal(data, &v)
 	}
 	if !rueidis.IsRedisNil(err) {

@@ -87,17 +87,6 @@ func (s *sharedState) account(id int, version uint32) account {
 // decodes counts the accounts that this process has decoded.
 var decodes atomic.Int64
 
-// A locale is a string that counts how often it is decoded.
-type locale string
-
-func (l locale) MarshalText() ([]byte, error) { return []byte(l), nil }
-
-func (l *locale) UnmarshalText(text []byte) error {
-	decodes.Add(1)
-	*l = locale(text)
-	return nil
-}
-
 // An account is the value that the service caches. It is about 600 bytes long
 // as JSON.
 type account struct {
@@ -108,7 +97,7 @@ type account struct {
 	Address   string    `json:"address"`
 	AvatarURL string    `json:"avatar_url"`
 	Bio       string    `json:"bio"`
-	Locale    locale    `json:"locale"`
+	Locale    string    `json:"locale"`
 	Roles     []string  `json:"roles"`
 	Balance   float64   `json:"balance"`
 	Verified  bool      `json:"verified"`

@@ -451,6 +451,13 @@ func (dg *diagnosis) checkLeaseWaits() {
 				"While the member is unresponsive, writes wait up to 525 ms for its near copies to expire. "+
 					"Check its CPU limit and network, or set Options.DisableNearLeases in that process.")
 		}
+		if slices.ContainsFunc(dg.cluster.Events, func(e Event) bool {
+			return e.Kind == Slow && e.Member == m.ID && dg.cluster.Time.Sub(e.Time) <= delayWindow
+		}) {
+			dg.add(Warning, m.ID, m.Name+" has recently lost its leases because it was slow",
+				"The member keeps stalling, which would delay the writes of all members. "+
+					"Without leases, more of its reads go to other members. Check its CPU limit.")
+		}
 	}
 }
 

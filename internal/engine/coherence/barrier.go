@@ -134,6 +134,25 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 	}
 }
 
+// AwaitLoaded blocks until no holder takes a key that has just been loaded to have no
+// entry. A Lookup that follows the Get then finds the value.
+func (l *Leases) AwaitLoaded(ns *store.Namespace, key string) {
+	// The wait fails only if the node is closed.
+	_ = l.Await(l.local.Ctx, ns, l.directory.PendingMisses(ns.Name, key))
+}
+
+// Flush blocks until the invalidations that are pending now have finished, ctx is done
+// or the node is closed.
+func (l *Leases) Flush(ctx context.Context) {
+	for _, b := range l.directory.AllPending() {
+		select {
+		case <-b.Done():
+		case <-ctx.Done():
+		case <-l.local.Ctx.Done():
+		}
+	}
+}
+
 // AwaitLostHolders blocks until no member that has disappeared from the view can
 // still hold a lease from before its disappearance, which takes at most
 // [lease.Wait]. A DeleteTag needs this, because it contacts only the members in

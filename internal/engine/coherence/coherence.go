@@ -50,6 +50,9 @@ type Leases struct {
 	// OnWait, if not nil, is called with each holder whose lease a write has
 	// waited out. It must be set before the first write and must not block.
 	OnWait func(holder ring.Member)
+	// OnSlow is called with each holder that loses its leases because it confirms slowly.
+	// It must be set before the first write and must not block.
+	OnSlow func(holder ring.Member)
 
 	local  *local.Member
 	store  *store.Store
@@ -60,6 +63,7 @@ type Leases struct {
 	directory *lease.Directory
 	holder    *lease.Holder
 	agreement *lease.Agreement
+	stalls    lease.StallDetector
 
 	// lostLeasesEnd is the time by which the leases of all members that have
 	// disappeared from the view have run out.
@@ -142,8 +146,8 @@ func (l *Leases) Accept(req lease.Request, g protocol.Grant) *lease.Subscription
 }
 
 // Grant grants a member a lease on the entry that this node is about to send to
-// it. It returns the zero Grant if the member must not keep a copy. Grant does
-// not block.
+// it. It returns the zero Grant if the member must not keep a copy. A zero order
+// stands for a key without an entry. Grant does not block.
 //
 // Grant registers the member and then verifies the entry. A change of the key
 // is therefore either detected here or followed by an invalidation. The check
@@ -151,14 +155,22 @@ func (l *Leases) Accept(req lease.Request, g protocol.Grant) *lease.Subscription
 func (l *Leases) Grant(member uint64, ns *store.Namespace, key string, order version.Order) protocol.Grant {
 	shard := ring.ShardOf(ns.Keyspace, key)
 	l.local.Pauses.CoarseNow() // Detect a pause, which marks the shard as syncing.
-	grant := l.directory.Grant(member, ns.Name, key, shard)
+	var grant protocol.Grant
+	var current bool
+	if order == (version.Order{}) {
+		grant = l.directory.GrantMissing(member, ns.Name, key, shard)
+		current = l.store.IsMissing(ns, key)
+	} else {
+		grant = l.directory.Grant(member, ns.Name, key, shard)
+		current = l.store.CurrentVersion(ns, key) == store.KeyVersion{Order: order, HasEntry: true}
+	}
 	if l.directory.Bytes()-l.charged.Load() > l.maxDirectoryBytes()/16 {
 		select {
 		case l.grown <- struct{}{}:
 		default:
 		}
 	}
-	if !l.shards.Synced(shard) || l.store.CurrentVersion(ns, key) != (store.KeyVersion{Order: order, HasEntry: true}) {
+	if !l.shards.Synced(shard) || !current {
 		return protocol.Grant{}
 	}
 	return grant
@@ -239,6 +251,7 @@ func (l *Leases) runSweeps(ctx context.Context) {
 // expired rows, and charges its size to the memory limit.
 func (l *Leases) Sweep() {
 	l.directory.Sweep()
+	l.stalls.Sweep(l.local.Clock.Elapsed())
 	size := l.directory.Bytes()
 	l.memory.AddOverhead(size - l.charged.Swap(size))
 }

@@ -133,7 +133,8 @@ func TestWritesAreSeenAtOnce(t *testing.T) {
 					clustertest.RequireAll(t, f.key, "old", f.caches...)
 					f.delay(grantor, holder, lag/2)
 					require.NoError(t, tc.write(t.Context(), writer, f.key))
-					for _, reader := range []int{holder, bystander, replica, grantor} {
+					// The holder reads twice, because leases that get no hit are soon given up.
+					for _, reader := range []int{holder, holder, bystander, replica, grantor} {
 						v, _, err := f.caches[reader].Lookup(t.Context(), f.key)
 						require.NoError(t, err)
 						require.Equal(t, tc.want, v, "writer %d, reader %d", i, reader)
@@ -368,17 +369,6 @@ func TestReadsWithoutLeases(t *testing.T) {
 		"linearizable": func(t *testing.T) {
 			f := newFixture(t, options{Consistency: peercache.Linearizable}, clustertest.WithConsensus)
 			check(f, f.caches[holder], peercache.SourcePeer)
-		},
-		"cached miss": func(t *testing.T) {
-			notFound := func(context.Context, string) (string, error) { return "", peercache.ErrNotFound }
-			f := newFixture(t, options{Load: notFound, NegativeTTL: time.Minute})
-			require.NoError(t, f.caches[grantor].Delete(t.Context(), f.key))
-			check(f, f.caches[holder], peercache.SourceNone)
-		},
-		"miss": func(t *testing.T) {
-			f := newFixture(t, options{})
-			require.NoError(t, f.caches[grantor].Delete(t.Context(), f.key))
-			check(f, f.caches[holder], peercache.SourceNone)
 		},
 	} {
 		t.Run(name, func(t *testing.T) { clustertest.Bubble(t, test) })

@@ -7,6 +7,7 @@ import (
 
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/lease"
@@ -31,11 +32,39 @@ func (l *Leases) sendQueue(b *lease.Batch) {
 	l.local.Go(func(ctx context.Context) {
 		task.GrowStack()
 		for b != nil {
+			sent := l.local.Clock.Elapsed()
 			outcome, err := l.send(ctx, b, l.directory.Take(b))
 			if err != nil {
 				return
 			}
+			if outcome == lease.Confirmed {
+				l.checkDelay(b.To, sent)
+			}
 			b = l.directory.Finish(b, outcome)
+		}
+	})
+}
+
+// checkDelay records that a holder has just confirmed a request that was sent at the
+// given time, and suspends the holder if it keeps stalling. It does not block.
+func (l *Leases) checkDelay(holder ring.Member, sent time.Duration) {
+	id, confirmed := holder.Incarnation, l.local.Clock.Elapsed()
+	usualDelay := func() (slowest time.Duration) {
+		for _, m := range l.peers.Members() {
+			if m.Incarnation != id {
+				slowest = max(slowest, l.peers.Latency(m.Incarnation))
+			}
+		}
+		return slowest
+	}
+	if !l.stalls.Confirmed(id, confirmed-sent, confirmed, usualDelay) {
+		return
+	}
+	l.local.Go(func(ctx context.Context) {
+		_, err := l.peers.Call(ctx, holder, mux.Request{Op: protocol.OpPing}, peer.Wait{Limit: lease.Duration})
+		now := l.local.Clock.Elapsed()
+		if err == nil && l.stalls.Probed(id, confirmed-sent, now-confirmed, now) && l.directory.Suspend(id) {
+			l.OnSlow(holder)
 		}
 	})
 }

@@ -129,6 +129,14 @@ func (s *Inspector) RecordPause(d time.Duration) {
 	})
 }
 
+// RecordSlowHolder records that this node has stopped granting leases to a slow holder.
+func (s *Inspector) RecordSlowHolder(holder ring.Member) {
+	s.journal.addUnlessRecent(report.Event{
+		Time: s.Local.Clock.Now(), Kind: report.Slow, Member: idOf(holder.Incarnation),
+		Text: fmt.Sprintf("%s confirmed invalidations slowly, so its leases were suspended", holder),
+	})
+}
+
 // RecordLeaseWait records that a write waited for the lease of an unresponsive
 // holder to expire. The waits for one holder within mergeWindow are recorded as
 // a single event.
@@ -254,7 +262,7 @@ func pluralize(n int, singular, plural string) string {
 // than its effects.
 func rank(k report.Kind) int {
 	return slices.Index([]report.Kind{
-		report.Paused, report.Delayed, report.Lost, report.Left, report.Joined, report.State,
+		report.Paused, report.Delayed, report.Slow, report.Lost, report.Left, report.Joined, report.State,
 		report.Promoted, report.Synced, report.Mismatch, report.Replaced, report.Unsaved,
 	}, k)
 }

@@ -30,6 +30,9 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 	if len(fills) > 0 {
 		l.cluster.ReplicateFills(ns, fills)
 	}
+	for i := range fills {
+		l.cluster.AwaitLoaded(ns, fills[i].Key)
+	}
 	l.mu.Lock()
 	for i, f := range flights {
 		l.recordOutcomeLocked(f, &outcomes[i])

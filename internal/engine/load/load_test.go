@@ -257,3 +257,5 @@ func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 		f.get("never delivered", time.Second, peer)
 	})
 }
+
+func (f *fixture) AwaitLoaded(*store.Namespace, string) {}

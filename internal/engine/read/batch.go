@@ -71,7 +71,7 @@ func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []stri
 	var picked []uint16 // owner chosen for each key in replicas
 	b := &batchRead{
 		ns: ns, view: v, keys: keys, results: results, load: o.Load, policy: o.policy, arena: o.Arena,
-		leased: make([]bool, len(keys)),
+		leased: make([]protocol.LeaseScope, len(keys)),
 	}
 	for i, key := range keys {
 		shard := ring.ShardOf(ns.Keyspace, key)
@@ -99,8 +99,11 @@ func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []stri
 		case len(owners) == 0:
 			single = append(single, i)
 		default:
-			b.leased[i] = o.Lease && rd.wantsLease(v, ns, key, shard)
-			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() && !b.leased[i] && !needsPrimary(o.policy) {
+			b.leased[i] = rd.leaseScope(v, &query{
+				ns: ns, key: key, shard: shard, load: o.Load, lease: o.Lease, policy: o.policy,
+			})
+			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() &&
+				b.leased[i] == protocol.NoLease && !needsPrimary(o.policy) {
 				if owner := owners[rd.peers.Pick(v, owners)]; owner != owners[0] {
 					replicas, picked = append(replicas, i), append(picked, owner)
 					continue
@@ -148,7 +151,7 @@ type batchRead struct {
 	keys   []string
 	// leased marks the keys for which to request a lease. These keys are sent
 	// only to their primaries.
-	leased  []bool
+	leased  []protocol.LeaseScope
 	results []Result // in the order of keys
 }
 
@@ -376,25 +379,28 @@ func (rd *Reader) fetchBatchOnce(
 			rest = append(rest, i)
 		}
 	}
-	for _, i := range indexes[:get.Leases] {
+	for _, i := range indexes[:len(get.Leases)] {
 		results[i].Lease = rd.leases.Accept(request, protocol.ReadGrant(&r))
 	}
 	if r.End() != nil {
 		return indexes, nil
 	}
+	for _, i := range indexes {
+		rd.storeFill(b.view, ns, keys[i], &results[i].Entry)
+	}
 	return rest, deferred
 }
 
 // moveLeasedFirst reorders indexes so that the keys that need a lease come
-// first, and returns the number of these keys.
-func (b *batchRead) moveLeasedFirst(indexes []int) (leased int) {
+// first, and returns the scopes of these keys.
+func (b *batchRead) moveLeasedFirst(indexes []int) (scopes []protocol.LeaseScope) {
 	for k, i := range indexes {
-		if b.leased[i] {
-			indexes[leased], indexes[k] = i, indexes[leased]
-			leased++
+		if b.leased[i] != protocol.NoLease {
+			indexes[len(scopes)], indexes[k] = i, indexes[len(scopes)]
+			scopes = append(slices.Grow(scopes, len(indexes)-k), b.leased[i])
 		}
 	}
-	return leased
+	return scopes
 }
 
 // A batchRequest is the server-side state of an OpGetMany request. Entries
@@ -407,9 +413,15 @@ type batchRequest struct {
 	ends    []int  // end offset in body of each key's entry
 	states  []uint8
 	missing []int // indexes of the keys in state keyMissing
-	// leased has an element for each key for which a lease was requested. It is
-	// the order of the key's value in the reply, or zero if there is no value.
-	leased []version.Order
+	// scopes and leased have an element for each key for which a lease was requested.
+	scopes []protocol.LeaseScope
+	leased []leasedEntry
+}
+
+// A leasedEntry describes the entry that a batch reply contains for a key.
+type leasedEntry struct {
+	order   version.Order // zero for a miss
+	inScope bool
 }
 
 // deferMissing makes the caller request all but the first keep missing keys again.
@@ -429,18 +441,18 @@ func (q *batchRequest) appendEntry(t *protocol.EntryCodec, i int, e *protocol.En
 
 // noteEntry records the entry that the reply contains for key i.
 func (q *batchRequest) noteEntry(i int, e *protocol.Entry) {
-	if i < len(q.leased) && e.IsValue() {
-		q.leased[i] = e.Order
+	if i < len(q.leased) {
+		q.leased[i] = leasedEntry{e.Order, isInScope(e, q.scopes[i])}
 	}
 }
 
 // appendGrants appends a grant to a reply for each key for which a lease was
 // requested. from is the incarnation of the requester.
 func (rd *Reader) appendGrants(body []byte, from uint64, ns *store.Namespace, q *batchRequest) []byte {
-	for i, order := range q.leased {
+	for i, e := range q.leased {
 		var grant protocol.Grant
-		if order != (version.Order{}) {
-			grant = rd.leases.Grant(from, ns, q.keys[i], order)
+		if e.inScope {
+			grant = rd.leases.Grant(from, ns, q.keys[i], e.order)
 		}
 		body = grant.Append(body)
 	}
@@ -464,7 +476,8 @@ func (rd *Reader) ServeGetMany(
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	q, load := batchRequest{keys: get.Keys, policy: get.Policy, leased: make([]version.Order, get.Leases)}, get.Load
+	q, load := batchRequest{keys: get.Keys, policy: get.Policy, scopes: get.Leases}, get.Load
+	q.leased = make([]leasedEntry, len(q.scopes))
 	ns, err := rd.store.NamespaceForRequest(get.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
@@ -713,6 +726,7 @@ func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int
 			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), r.Err)
 		case r.hasNoEntry():
 			body = wire.AppendByte(body, protocol.ReplyAbsent)
+			q.noteEntry(i, &protocol.Entry{})
 		default:
 			body = t.AppendEntry(wire.AppendByte(body, r.replyCode()), &r.Entry)
 			q.noteEntry(i, &r.Entry)

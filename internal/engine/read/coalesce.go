@@ -52,6 +52,7 @@ type fetchKey struct {
 	// nested is set for the reads of loaders. They must not queue behind a request that
 	// waits for their own batch.
 	nested bool
+	near   bool // whether the callers can handle ErrLookAgain
 	// tagDeletedAt keeps a claim from queuing behind a request that waits for a load from
 	// before a DeleteTag.
 	tagDeletedAt uint64
@@ -116,13 +117,17 @@ func (fs *coalescer) tryStart(shard int, key fetchKey) bool {
 // receive that error. This is safe because they arrived while the load ran, and
 // a write cannot make an error stale. ErrLoadQueued is an exception and is not
 // shared, because it means that the load was dropped to meet another caller's
-// deadline.
+// deadline. If r has been kept in this process, the callers get ErrLookAgain.
 func (fs *coalescer) finish(shard int, key fetchKey, r Result) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f := s.byKey[key].next
-	if f != nil && errors.Is(r.Err, protocol.ErrLoad) && !errors.Is(r.Err, protocol.ErrLoadQueued) {
+	if key.near && r.Kept {
+		r = Result{Err: ErrLookAgain}
+	}
+	if f != nil && (r.Err == ErrLookAgain ||
+		errors.Is(r.Err, protocol.ErrLoad) && !errors.Is(r.Err, protocol.ErrLoadQueued)) {
 		delete(s.byKey, key)
 		f.result = r
 		close(f.done)

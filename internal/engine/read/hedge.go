@@ -44,7 +44,7 @@ type hedgedRead struct {
 	// The receiving member does not forward the request again.
 	forwarded   bool
 	members     []ring.Member // candidates, in the order they are tried
-	responses   chan response
+	responses   chan *response
 	progress    chan progressReply
 	stalled     chan int // receives the index of a member that has stalled
 	outstanding int      // number of requests awaiting a response
@@ -63,7 +63,7 @@ type hedgedRead struct {
 // progress reply.
 func (q *hedgedRead) loadDelegated(ctx context.Context, t progressReply) {
 	request := delegatedRequest{ctx, q.sent, q.members[t.index], q.ns, []string{q.key}, q.policy.Intent}
-	q.delegated = append(q.delegated, q.rd.loadDelegated(request, t.reply.Body)...)
+	q.delegated = append(q.delegated, q.rd.loadDelegated(request, t.body)...)
 }
 
 // noteLoad updates the load timer when a progress reply shows that a member has
@@ -72,13 +72,13 @@ func (q *hedgedRead) noteLoad(ctx context.Context, t progressReply, s *query) {
 	switch {
 	case q.loadTimer.limit == 0:
 		return
-	case t.reply.Code == protocol.ProgressBulk:
+	case t.code == protocol.ProgressBulk:
 		q.loadTimer.loadFinished(t.index)
 		return
-	case t.reply.Code != protocol.ProgressLoading && t.reply.Code != protocol.ProgressDelegate:
+	case t.code != protocol.ProgressLoading && t.code != protocol.ProgressDelegate:
 		return
 	}
-	q.loadTimer.loadStarted(t.index, q.rd.peers.LiveConn(q.members[t.index]), t.reply.Code)
+	q.loadTimer.loadStarted(t.index, q.rd.peers.LiveConn(q.members[t.index]), t.code)
 	if !q.forwarded { // Forwarded requests do not go through the coalescer.
 		q.rd.coalescer.markLoading(s.shard, q.rd.fetchKey(ctx, s))
 	}
@@ -94,7 +94,8 @@ type memberCall struct {
 // A progressReply is an interim reply from the member at the given index.
 type progressReply struct {
 	index int
-	reply mux.Reply
+	code  uint8
+	body  []byte
 }
 
 // readHedged requests a key from members, starting with the first reachable
@@ -119,7 +120,7 @@ func (rd *Reader) readHedged(
 		mode:      s.mode(),
 		policy:    s.policy,
 		forwarded: forwarded,
-		responses: make(chan response, 4*protocol.MaxReplicationFactor),
+		responses: make(chan *response, 4*protocol.MaxReplicationFactor),
 		progress:  make(chan progressReply, 4),
 		stalled:   make(chan int, 1),
 		sent:      time.Now(),
@@ -159,7 +160,7 @@ func (rd *Reader) readHedged(
 			hedge.Stop() // A member is working on the request.
 			q.markProgress(t.index)
 			q.noteLoad(ctx, t, s)
-			if t.reply.Code == protocol.ProgressDelegate {
+			if t.code == protocol.ProgressDelegate {
 				q.loadDelegated(ctx, t)
 			}
 		case <-hedge.C:
@@ -214,7 +215,7 @@ func (q *hedgedRead) start(ctx context.Context, first *firstAttempt) {
 	q.next, q.nextHedge = 1, 1
 	if first.rest == nil {
 		q.outstanding++
-		q.responses <- response{first.reply, first.err, q.mode, 0}
+		q.responses <- &response{first.reply, first.err, q.mode, 0}
 		return
 	}
 	q.sent = first.sent
@@ -264,7 +265,7 @@ func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *fir
 // the member is dead, and if the member is already loading the key, failing
 // over would load it twice. A dead member will refuse the next connection or
 // time out.
-func (q *hedgedRead) shouldRetry(ctx context.Context, a response) bool {
+func (q *hedgedRead) shouldRetry(ctx context.Context, a *response) bool {
 	var call *mux.CallError
 	m := q.members[a.index]
 	if a.mode != protocol.GetLoad || a.index != q.next-1 || q.retries == maxRetries {
@@ -357,7 +358,7 @@ func (q *hedgedRead) spawn(
 	if mode != protocol.GetLookup {
 		wait.OnProgress = func(r mux.Reply) {
 			select {
-			case q.progress <- progressReply{index, r}:
+			case q.progress <- progressReply{index, r.Code, r.Body}:
 			default:
 			}
 		}
@@ -370,10 +371,10 @@ func (q *hedgedRead) spawn(
 		if protocol.UnlessClaim(err) != nil && ctx.Err() == nil {
 			q.ns.Count.PeerErrors.Add(1)
 		}
-		q.responses <- response{got, err, mode, index}
+		q.responses <- &response{got, err, mode, index}
 	}) {
 		cancel()
-		q.responses <- response{err: protocol.ErrClosed, mode: mode, index: index}
+		q.responses <- &response{err: protocol.ErrClosed, mode: mode, index: index}
 	}
 }
 
@@ -418,7 +419,7 @@ func (q *hedgedRead) cancellationError(ctx context.Context) error {
 
 // handleResponse processes the response of one member, sending further requests
 // if necessary. final reports whether r is the result of the read.
-func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, final bool) {
+func (q *hedgedRead) handleResponse(ctx context.Context, a *response) (r Result, final bool) {
 	remoteErr := protocol.DefinitiveError(a.err)
 	switch {
 	case remoteErr != nil && a.mode != protocol.GetLookup:
@@ -467,7 +468,7 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, 
 	case a.reply.NotOwner != nil:
 		q.followRedirect(ctx, a.reply.NotOwner)
 	default:
-		return Result{Entry: a.reply.Entry, Loaded: a.reply.Loaded}, true
+		return resultOfReply(&a.reply), true
 	}
 	return Result{}, false
 }

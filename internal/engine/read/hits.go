@@ -75,13 +75,14 @@ func (h *Hits) Declines(ctx context.Context) bool {
 }
 
 // Near looks up key in the near cache. It returns the entry, or nil on a miss,
-// and the key's near cache hash.
+// and the key's near cache hash. The entry may be an absence. mayLoad reports whether
+// the read loads a key that is not cached.
 //
 // A hit spends most of its time waiting for the entry to arrive from memory.
 // The fewer instructions follow the lookup, the better the CPU can overlap that
 // wait with the caller's next cache miss, so as much work as possible is done
 // before the lookup.
-func (h *Hits) Near(ctx context.Context, key string) (_ *near.Entry, hash uint64) {
+func (h *Hits) Near(ctx context.Context, key string, mayLoad bool) (_ *near.Entry, hash uint64) {
 	hash = h.Index.Hash(key)
 	if h.loader.IsCalling() && h.Declines(ctx) {
 		return nil, hash
@@ -116,6 +117,9 @@ func (h *Hits) Near(ctx context.Context, key string) (_ *near.Entry, hash uint64
 		if h.Index.Expired(e, at) || e.Lease != nil && !h.leases.MayServe(e.Lease, h.Namespace, at) {
 			return nil, hash
 		}
+		if e.Absence != 0 {
+			return h.absent(e, key, mayLoad, checkPause || counted), hash
+		}
 	}
 	// sum is the new hit count. It is greater than the expected count, hit, if
 	// another goroutine has incremented the same counter in the meantime.
@@ -133,6 +137,28 @@ func (h *Hits) Near(ctx context.Context, key string) (_ *near.Entry, hash uint64
 	}
 	h.shards.Accesses.RecordNear(e.RingHash)
 	return e, hash
+}
+
+// absent counts a hit on an absence and returns e, or returns nil if the read must load
+// the key. report says whether to report the access to the owners.
+func (h *Hits) absent(e *near.Entry, key string, mayLoad, report bool) *near.Entry {
+	counter, outcome := &h.Namespace.Count.NearNegative, store.GotNearNegative
+	if e.Absence == near.Missing {
+		if mayLoad {
+			return nil
+		}
+		counter, outcome = &h.Namespace.Count.NearMissing, store.GotNearMissing
+	}
+	h.Index.RecordAbsenceHit(e)
+	hits := counter.Cell().Add(1)
+	if report && e.Absence == near.Negative {
+		h.shards.Accesses.RecordNear(e.RingHash)
+	}
+	if hits%store.HitSampleInterval == 0 {
+		h.Namespace.Timings.Load().RecordRequest(outcome, 0, store.HitSampleInterval)
+		h.Namespace.RecordRead(key, store.HitSampleInterval)
+	}
+	return e
 }
 
 // sample records the key, latency and entry age of a sampled hit, weighted by
@@ -203,6 +229,9 @@ func (h *Hits) Count(o *LocalHit, size int) (admitted bool) {
 	h.shards.Accesses.Record(o.key.Hash)
 	return h.Index.Admits(o.nearHash, size, o.admission)
 }
+
+// ID identifies the key and the version of the value.
+func (o *LocalHit) ID() string { return string(o.brief.Load[:]) + o.key.Name }
 
 // Timestamp returns the hybrid logical clock time at which the value was
 // written or loaded.

@@ -2,6 +2,7 @@ package read
 
 import (
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/store"
@@ -11,36 +12,58 @@ import (
 // goes to the primary in this node's routing table. Hedges, redirects and
 // failovers never request one, so a grant always comes from that primary.
 
-// wantsLease reports whether this node wants a near copy of a key in the given
-// shard. An owner does not, because its store provides the value.
+// leaseScope returns the results of the read s that this node wants to keep in its near
+// cache. A replica needs a lease only if the key has no entry, because its store provides
+// the other results.
 //
 // With Options.ReadReplicas, reads are spread over the owners, but only the
 // primary grants leases. A key is then requested from the primary only after it
 // has been read repeatedly.
-func (rd *Reader) wantsLease(v *cluster.View, ns *store.Namespace, key string, shard int) bool {
-	reg := ns.Registration.Load()
-	return reg != nil && reg.WantsLease != nil && !v.Owns(rd.local.Incarnation, shard) &&
-		reg.WantsLease(key, reg.ReadReplicas)
-}
-
-// requestLease prepares the lease request for a read. It returns the zero
-// Request if the read should not request a lease.
-func (rd *Reader) requestLease(v *cluster.View, s *query) lease.Request {
-	if !s.lease || !rd.wantsLease(v, s.ns, s.key, s.shard) {
-		return lease.Request{}
+func (rd *Reader) leaseScope(v *cluster.View, s *query) protocol.LeaseScope {
+	reg := s.ns.Registration.Load()
+	if !s.lease || reg == nil || reg.WantsLease == nil {
+		return protocol.NoLease
 	}
-	return rd.leases.Request(v, v.Primary(s.shard))
+	scope := protocol.LeaseMissing
+	if !reg.WantsAbsence(s.key) {
+		scope = protocol.LeaseValue
+	} else if s.load || s.policy.AcceptsStale() { // A missing key is about to be loaded.
+		scope = protocol.LeaseNegative
+	}
+	if scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, s.shard) || !reg.WantsLease(s.key, reg.ReadReplicas) {
+		return protocol.NoLease
+	}
+	return scope
 }
 
-// grant grants a member a lease on an entry that this node is about to send to
-// it. It returns the zero Grant for a stale entry or one without a value.
-func (rd *Reader) grant(member uint64, ns *store.Namespace, key string, e *protocol.Entry) protocol.Grant {
-	if !rd.isLeasable(e) {
+// requestLease prepares the lease request for a read. It returns zero values if the read
+// should not request a lease.
+func (rd *Reader) requestLease(v *cluster.View, s *query) (lease.Request, protocol.LeaseScope) {
+	if scope := rd.leaseScope(v, s); scope != protocol.NoLease {
+		if request := rd.leases.Request(v, v.Primary(s.shard)); !request.IsZero() {
+			return request, scope
+		}
+	}
+	return lease.Request{}, protocol.NoLease
+}
+
+// grant grants a member a lease on an entry that this node is about to send to it, if
+// the entry is within scope. The zero entry stands for a miss.
+func (rd *Reader) grant(
+	member uint64, scope protocol.LeaseScope, ns *store.Namespace, key string, e *protocol.Entry,
+) protocol.Grant {
+	if !isInScope(e, scope) || e.Meta != nil && rd.store.FreshnessOf(e) != store.Fresh {
 		return protocol.Grant{}
 	}
 	return rd.leases.Grant(member, ns, key, e.Order)
 }
 
-func (rd *Reader) isLeasable(e *protocol.Entry) bool {
-	return e.IsValue() && rd.store.FreshnessOf(e) == store.Fresh
+func isInScope(e *protocol.Entry, scope protocol.LeaseScope) bool {
+	switch {
+	case e.Order == version.Order{}:
+		return scope >= protocol.LeaseMissing
+	case e.IsValue():
+		return scope >= protocol.LeaseValue
+	}
+	return scope >= protocol.LeaseNegative && !e.IsTombstone()
 }

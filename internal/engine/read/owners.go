@@ -36,11 +36,11 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 		return Result{Err: errBecameOwner}
 	}
 	ownerIndexes := v.Current.Owners(s.shard)
-	request := rd.requestLease(v, &s)
+	request, scope := rd.requestLease(v, &s)
 	if len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && request.IsZero() &&
 		!v.Owns(rd.local.Incarnation, s.shard) && !needsPrimary(s.policy) {
 		if index := rd.peers.Pick(v, ownerIndexes); index > 0 {
-			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored, false)
+			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored, protocol.NoLease)
 			if r, final := first.result(); final && r.Found {
 				return r
 			} else if first.rest != nil {
@@ -53,7 +53,7 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 	}
 	var first firstAttempt
 	if len(ownerIndexes) > 0 {
-		first = rd.tryOwner(ctx, &s, v, ownerIndexes[0], s.mode(), !request.IsZero())
+		first = rd.tryOwner(ctx, &s, v, ownerIndexes[0], s.mode(), scope)
 	}
 	r, final := first.result()
 	if !final {
@@ -185,7 +185,7 @@ var requestBuffers = sync.Pool{New: func() any { return new([]byte) }}
 // table, and waits for up to the hedge delay. It sends nothing if the owner is
 // this node or is not ready.
 func (rd *Reader) tryOwner(
-	ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8, lease bool,
+	ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8, lease protocol.LeaseScope,
 ) (o firstAttempt) {
 	m := v.Current.Member(int(owner))
 	if m.Incarnation == rd.local.Incarnation || !rd.peers.IsReady(m) {
@@ -231,10 +231,7 @@ func (o *firstAttempt) result() (r Result, final bool) {
 	if o.owner == 0 || o.rest != nil || o.err != nil || o.reply.NotOwner != nil {
 		return Result{}, false
 	}
-	if o.reply.Found {
-		r = resultOfReply(&o.reply)
-	}
-	return r, true
+	return resultOfReply(&o.reply), true
 }
 
 // abandon cancels the request if it is still in flight. o may be nil.

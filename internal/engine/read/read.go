@@ -78,6 +78,9 @@ type Options struct {
 	// OwnLoader is set instead of Load if the caller passes the results to LoadMissing.
 	// The read may then return a stale value, and does not wait for a failover.
 	OwnLoader bool
+	// Near, if not nil, lets concurrent calls of Find share a near copy. Find may then
+	// return ErrLookAgain.
+	Near NearCache
 	// Arena, if not nil, provides the memory for the results of FindMany.
 	Arena *Arena
 
@@ -92,7 +95,9 @@ type Result struct {
 	Local   bool // whether Entry came from the local store
 	Loaded  bool // whether Entry came from a loader
 	Own     bool // whether the caller's own loader has returned Decoded, which is not shared
-	Decoded any  // decoded value, if loaded in this process
+	Decoded any  // decoded value, if loaded in this process or Offered
+	Offered bool // whether the result has been passed to NearCache.Offer
+	Kept    bool // whether this process can now answer the read from its own memory
 	// Fill is the loader's result, if the key was loaded in this process.
 	Fill *protocol.Loaded
 	Err  error
@@ -147,6 +152,7 @@ func (rd *Reader) Find(
 	switch now := rd.local.Clock.Elapsed(); {
 	case r.isStale(o, now) && o.OwnLoader:
 	case r.isStale(o, now):
+		o.Near = nil
 		waitCtx, cancel := withStaleTimeout(ctx, ns, &o, 0)
 		defer cancel()
 		return rd.orFallback(ctx, ns, key, rd.find(waitCtx, ns, key, o, spent), r)
@@ -175,7 +181,7 @@ func (rd *Reader) find(
 	}
 	s := query{
 		ns: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key),
-		load: load, lease: o.Lease, policy: o.policy, spent: spent,
+		load: load, lease: o.Lease, near: o.Near, policy: o.policy, spent: spent,
 	}
 	for start := rd.local.Pauses.CoarseNow(); ; {
 		if r, done := rd.findLocal(ctx, &s); done {
@@ -183,6 +189,9 @@ func (rd *Reader) find(
 		}
 		v, pauses, rejoining := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsRejoining()
 		r := rd.fetch(ctx, s)
+		if r.Err == ErrLookAgain {
+			return r
+		}
 		if errors.Is(r.Err, errNoOwner) &&
 			rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses && !rejoining && !s.isRefresh() {
 			r = rd.fetchFromPendingOwners(ctx, new(s), v)
@@ -325,11 +334,9 @@ func resultOf(e protocol.Entry) Result {
 	return Result{Entry: e, Found: true}
 }
 
-// resultOfReply converts a peer's reply that contains an entry to a Result.
+// resultOfReply converts an owner's reply to a Result.
 func resultOfReply(g *peer.GetResult) Result {
-	r := resultOf(g.Entry)
-	r.Loaded, r.grant = g.Loaded, g.Grant
-	return r
+	return Result{Entry: g.Entry, Found: g.Found && g.Entry.IsValue(), Loaded: g.Loaded, grant: g.Grant}
 }
 
 // hasNoEntry reports whether r has no value, negative entry or tombstone.
@@ -383,6 +390,7 @@ type query struct {
 	shard       int
 	load        bool // whether to load the key on a miss
 	lease       bool // whether the read may request a lease
+	near        NearCache
 	policy      protocol.ReadPolicy
 	checkedView *cluster.View // view at the time of the local lookup
 	spent       time.Duration // time spent on loads that never finished
@@ -409,6 +417,7 @@ func needsPrimary(p protocol.ReadPolicy) bool {
 // fetchKey returns the key under which a read shares requests.
 func (rd *Reader) fetchKey(ctx context.Context, s *query) fetchKey {
 	k := fetchKey{flightKey: flightKey{s.ns, s.key}, load: s.load, intent: s.policy.Intent, mode: s.policy.ClaimMode()}
+	k.near = s.near != nil
 	if k.nested = s.load && peer.ChainFromContext(ctx) != nil; k.mode != protocol.NoClaim {
 		k.tagDeletedAt = rd.store.Tags.Latest()
 	}
@@ -429,7 +438,7 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 		// This result is passed to finish if fetchFromOwners panics.
 		r := Result{Err: protocol.ErrUnavailable}
 		defer func() { rd.coalescer.finish(s.shard, k, r) }()
-		r = rd.fetchFromOwners(ctx, s)
+		r = rd.fetchAndKeep(ctx, s, false)
 		return r
 	}
 	limit := time.Duration(0)
@@ -438,7 +447,7 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 	}
 	shared := new(s) // Capturing s would move it to the heap for every read.
 	return rd.coalescer.joinNext(ctx, s.shard, k, limit, func(ctx context.Context) Result {
-		return withSharedClaim(rd.fetchFromOwners(ctx, *shared))
+		return withSharedClaim(rd.fetchAndKeep(ctx, *shared, true))
 	})
 }
 
@@ -503,14 +512,11 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 		return mux.Reply{}, false
 	case !found:
 		ns.Count.ServerRequests.Add(1)
-		return mux.Reply{Code: protocol.ReplyAbsent}, true
+		return rd.resultReply(Result{grant: rd.grant(from, g.Lease, ns, key.Name, &protocol.Entry{})}), true
 	}
 	ns.Count.ServerRequests.Add(1)
 	rd.store.OnRead(key.Hash)
-	var grant protocol.Grant
-	if g.Lease {
-		grant = rd.grant(from, ns, key.Name, &e)
-	}
+	grant := rd.grant(from, g.Lease, ns, key.Name, &e)
 	return rd.entryReplyIn(head, protocol.ReplyEntry, &e, grant), true
 }
 
@@ -592,7 +598,7 @@ func (rd *Reader) ServeGet(
 		if !repaired {
 			return peer.ErrorReply(fmt.Errorf("%w: shard is still syncing", protocol.ErrUnavailable))
 		}
-		return mux.Reply{Code: protocol.ReplyAbsent}
+		return rd.ownerReply(from, ns, &g, Result{})
 	}
 	progress(mux.Reply{Code: protocol.ProgressLoading})
 	if replicaIndex > 0 && !g.FromOwner {

@@ -22,8 +22,8 @@ func (rd *Reader) entryReplyIn(head []byte, code uint8, e *protocol.Entry, grant
 // ownerReply is like resultReply, but also grants a lease if g requests one.
 // from is the incarnation of the requester.
 func (rd *Reader) ownerReply(from uint64, ns *store.Namespace, g *protocol.Get, r Result) mux.Reply {
-	if g.Lease && r.Found {
-		r.grant = rd.grant(from, ns, g.Key, &r.Entry)
+	if r.Err == nil {
+		r.grant = rd.grant(from, g.Lease, ns, g.Key, &r.Entry)
 	}
 	return rd.resultReply(r)
 }
@@ -36,6 +36,8 @@ func (rd *Reader) resultReply(r Result) mux.Reply {
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	case r.Err != nil:
 		return peer.ErrorReply(r.Err)
+	case r.hasNoEntry() && r.grant.Subscription != 0:
+		return mux.Reply{Code: protocol.ReplyLeased, Body: append(r.grant.Append(nil), protocol.ReplyAbsent)}
 	case r.hasNoEntry():
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	default:

@@ -46,7 +46,7 @@ func (r *Result) Source() uint8 {
 		return sourceStale
 	case r.Local:
 		return sourceStore
-	case r.Decoded != nil:
+	case r.Decoded != nil && (!r.Offered || r.Fill != nil):
 		return sourceLoad
 	default:
 		return sourcePeer

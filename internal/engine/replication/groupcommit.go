@@ -18,10 +18,9 @@ import (
 // This file implements group commit: concurrent write calls to one owner share a
 // request, and therefore also share the owner's requests to the replicas.
 //
-// A lone call is sent at once. If other calls to the same owners are in flight, a new
-// call opens a group and yields the processor, and the calls that start in the
-// meantime join the group. If many calls are in flight, the group also stays open
-// until one of their requests has finished, but for at most a millisecond.
+// While few calls to the same owners are in flight, each is sent at once. Otherwise a new
+// call opens a group, which later calls join until one of the earlier requests has
+// finished, but for at most a millisecond. See BenchmarkRemoteSet for the gain.
 //
 // Only the first request of a call is shared. Each call keeps its own timeouts,
 // retries and failover. A caller that stops waiting does not disturb the other
@@ -179,24 +178,27 @@ func (gc *groupCommit) laneOf(ctx context.Context, s *writeCall) (key laneKey, o
 
 // enter adds a call to its lane. It returns the group that the call has joined or
 // opened, and the position of the call's first write in that group. The group is
-// nil if the call is the only call in its lane. The caller must call leave.
+// nil if the call must be sent alone. The caller must call leave.
 func (gc *groupCommit) enter(ctx context.Context, key laneKey, s *writeCall) (g *writeGroup, offset int) {
 	deadline, _ := ctx.Deadline()
 	gc.mu.Lock()
 	defer gc.mu.Unlock()
 	l := gc.lanes[key]
 	if l == nil {
-		gc.lanes[key] = &lane{calls: 1, leaders: 1}
+		l = new(lane)
+		gc.lanes[key] = l
+	}
+	if l.calls++; l.open == nil && l.calls <= busyLaneCalls {
+		l.leaders++
 		return nil, 0
 	}
-	l.calls++
 	if l.open == nil || !l.open.accepts(s, deadline) {
 		l.open = &writeGroup{
 			calls: make([]*writeCall, 0, min(l.calls, 16)), earliest: deadline, latest: deadline,
 			tried: make(chan struct{}), progress: make(chan struct{}), done: make(chan struct{}),
 		}
 		l.open.ctx, l.open.cancel = context.WithCancel(context.WithoutCancel(ctx))
-		if l.leaders > 0 && l.calls > busyLaneCalls {
+		if l.leaders > 0 {
 			l.open.ready = make(chan struct{}, 1)
 		}
 		l.leaders++

@@ -507,9 +507,8 @@ func (r *Replicator) ReplicateFills(ns *store.Namespace, fills []load.Fill) {
 	v := r.local.View.Load()
 	for _, fill := range fills {
 		it := Item{Namespace: ns, Key: fill.Key, Seq: fill.Seq, Entry: fill.Entry}
-		owners := v.Owners(ring.ShardOf(ns.Keyspace, fill.Key))
-		if fill.Removes ||
-			len(owners) > 0 && owners[0].Incarnation != r.local.Incarnation && r.peers.Healthy(owners[0]) {
+		primary, ok := v.Find(v.Primary(ring.ShardOf(ns.Keyspace, fill.Key)))
+		if fill.Removes || ok && primary.Incarnation != r.local.Incarnation && r.peers.Healthy(primary.Member) {
 			urgent = append(urgent, it)
 		} else {
 			r.fills.add(it)

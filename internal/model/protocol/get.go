@@ -89,6 +89,26 @@ func readPolicy(r *wire.Reader) (p ReadPolicy) {
 	return p
 }
 
+// A LeaseScope says which results of a read the requester wants to keep in its near
+// cache. The values are part of the wire format.
+type LeaseScope uint8
+
+// The lease scopes. Each includes the previous scope.
+const (
+	NoLease LeaseScope = iota
+	LeaseValue
+	LeaseNegative // also a cached ErrNotFound
+	LeaseMissing  // also the lack of an entry
+)
+
+func readLeaseScope(r *wire.Reader) LeaseScope {
+	scope := LeaseScope(r.Byte())
+	if scope > LeaseMissing {
+		r.Fail("unknown lease scope")
+	}
+	return scope
+}
+
 // A Get is the body of an OpGet.
 type Get struct {
 	Mode uint8
@@ -99,9 +119,8 @@ type Get struct {
 	// requester queries the owners that rank higher in the owner list directly,
 	// so the receiver does not need to query them.
 	FromOwner bool
-	// Lease is set if the requester wants to keep a near copy of the value. The
-	// reply is ReplyLeased if the receiver grants a lease.
-	Lease  bool
+	// Lease requests a lease. The reply is ReplyLeased if the receiver grants it.
+	Lease  LeaseScope
 	Policy ReadPolicy
 	Cache  string
 	Key    string
@@ -117,7 +136,7 @@ func (g *Get) Append(b []byte) []byte {
 	b = wire.AppendByte(b, g.Mode)
 	b = wire.AppendBool(b, g.CanLoad)
 	b = wire.AppendBool(b, g.FromOwner)
-	b = wire.AppendBool(b, g.Lease)
+	b = wire.AppendByte(b, byte(g.Lease))
 	b = g.Policy.append(b)
 	b = wire.AppendString(b, g.Cache)
 	return wire.AppendString(b, g.Key)
@@ -134,7 +153,7 @@ func ReadGet(body []byte) (Get, error) {
 // empty and returns the cache name and key as slices of body.
 func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 	r := wire.NewReader(body)
-	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool(), Lease: r.Bool(), Policy: readPolicy(&r)}
+	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool(), Lease: readLeaseScope(&r), Policy: readPolicy(&r)}
 	cache, key = r.Bytes(MaxCacheName), r.Bytes(MaxKeyBytes)
 	if g.Mode > GetBeforeLoad {
 		r.Fail("unknown get mode")
@@ -202,9 +221,9 @@ type GetMany struct {
 	Policy ReadPolicy
 	Cache  string
 	Keys   []string
-	// Leases is the number of keys, at the start of Keys, of which the requester
-	// wants to keep near copies.
-	Leases int
+	// Leases has an element for each key for which a lease is requested. These keys come
+	// first in Keys.
+	Leases []LeaseScope
 	// DelegateTimeout is the requester's LoadTimeout if the receiver may delegate
 	// the loads to it in one batch, and 0 otherwise.
 	DelegateTimeout time.Duration
@@ -219,7 +238,11 @@ func (g *GetMany) Append(b []byte) []byte {
 	for _, key := range g.Keys {
 		b = wire.AppendString(b, key)
 	}
-	return wire.AppendDuration(wire.AppendUvarint(b, uint64(g.Leases)), g.DelegateTimeout)
+	b = wire.AppendUvarint(b, uint64(len(g.Leases)))
+	for _, scope := range g.Leases {
+		b = wire.AppendByte(b, byte(scope))
+	}
+	return wire.AppendDuration(b, g.DelegateTimeout)
 }
 
 // ReadGetMany decodes the body of an OpGetMany.
@@ -230,10 +253,8 @@ func ReadGetMany(body []byte) (GetMany, error) {
 	for i := range g.Keys {
 		g.Keys[i] = r.String(MaxKeyBytes)
 	}
-	if leases := r.Uvarint(); leases <= uint64(len(g.Keys)) {
-		g.Leases = int(leases)
-	} else {
-		r.Fail("more leases than keys")
+	for range r.Count(len(g.Keys), 1) {
+		g.Leases = append(g.Leases, readLeaseScope(&r))
 	}
 	g.DelegateTimeout = readLifetime(&r)
 	return g, r.End()

@@ -110,8 +110,10 @@ func goldenBodies() map[string][]byte {
 	bodies["entry idle"] = t.AppendEntry(nil, &idle)
 	bodies["delegated idle"] = encodeResult(Loaded{Value: []byte("v"), Idle: time.Minute})
 	bodies["write idle"] = encodeWrites("users", 99, Write{Key: "42", OpID: 5, Value: []byte("v"), Idle: time.Minute})
-	bodies["get many"] = (&GetMany{Load: true, Cache: "users", Keys: []string{"42", "43"}, Leases: 1}).Append(nil)
-	bodies["get with a lease"] = (&Get{Mode: GetStored, Lease: true, Cache: "users", Key: "42"}).Append(nil)
+	bodies["get many"] = (&GetMany{
+		Load: true, Cache: "users", Keys: []string{"42", "43"}, Leases: []LeaseScope{LeaseMissing},
+	}).Append(nil)
+	bodies["get with a lease"] = (&Get{Mode: GetStored, Lease: LeaseValue, Cache: "users", Key: "42"}).Append(nil)
 	bodies["grant"] = Grant{Subscription: 300, Duration: 500 * time.Millisecond}.Append(nil)
 	bodies["renew lease"] = EncodeRenewLease(300)
 	bodies["invalidate"] = EncodeInvalidations([]Invalidation{{Cache: "users", Key: "42"}, {Cache: "a", All: true}})

@@ -102,7 +102,7 @@ const (
 	ReplyUnreachable = 9  // OpForward: the relay could not reach the destination
 	ReplyNoSpace     = 10 // OpGetMany: the key's entry does not fit in this reply
 	ReplyLoaded      = 11 // the body is an entry that was loaded after a miss
-	ReplyLeased      = 12 // the body is a Grant, a code (ReplyEntry or ReplyLoaded) and an entry
+	ReplyLeased      = 12 // the body is a Grant, a reply code, and an entry unless that is ReplyAbsent
 
 	numReplyCodes = 13 // one more than the highest reply code
 )

@@ -20,7 +20,7 @@ type GetResult struct {
 	Entry  protocol.Entry
 	Found  bool // whether Entry is set; it may be a tombstone
 	Loaded bool // whether the member had to load Entry
-	// Grant is the lease on Entry, if one was requested and granted.
+	// Grant is the lease on Entry or on its absence, if one was requested and granted.
 	Grant protocol.Grant
 	// Watermark is the member's GC watermark for the key. It is set only if the
 	// request asked for the stored entry and the member has no entry for the
@@ -69,7 +69,9 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 		g, code := GetResult{Found: true}, reply.Code
 		if code == protocol.ReplyLeased {
 			g.Grant = protocol.ReadGrant(&r)
-			code = r.Byte()
+			if code = r.Byte(); code == protocol.ReplyAbsent {
+				return GetResult{Grant: g.Grant}, r.End()
+			}
 		}
 		g.Entry, g.Loaded = t.ReadEntry(&r), code == protocol.ReplyLoaded
 		return g, r.End()

@@ -40,6 +40,7 @@ type Batch struct {
 	items   []protocol.Invalidation
 	size    int  // encoded size of items in bytes
 	sealed  bool // whether the batch has been taken for sending
+	missing bool // whether an item stems from Directory.GrantMissing
 	outcome Outcome
 	done    chan struct{}
 	holder  *holder // nil unless the batch is in a Directory's queue

@@ -28,6 +28,8 @@ const (
 	minPenalty    = 5 * time.Second
 	maxPenalty    = 5 * time.Minute
 	penaltyMemory = time.Minute
+	// minSuspension is the shortest penalty of a holder that confirms slowly.
+	minSuspension = 15 * time.Second
 )
 
 // DirectoryOptions configures a Directory. Its functions are called with the
@@ -102,6 +104,7 @@ type row struct {
 	holders    []*holder
 	expires    time.Duration // time by which all copies of the key are dead
 	prev, next *row
+	missing    bool // whether a holder may take the key to have no entry
 }
 
 func (r *row) size() int64 {
@@ -143,6 +146,15 @@ func (d *Directory) unlock() {
 // still holds the version that the member will receive (rule 1). Any later
 // change of the key then finds the member in the directory.
 func (d *Directory) Grant(member uint64, cache, key string, shard int) protocol.Grant {
+	return d.grant(member, cache, key, shard, false)
+}
+
+// GrantMissing is like Grant for a key that has no entry.
+func (d *Directory) GrantMissing(member uint64, cache, key string, shard int) protocol.Grant {
+	return d.grant(member, cache, key, shard, true)
+}
+
+func (d *Directory) grant(member uint64, cache, key string, shard int, missing bool) protocol.Grant {
 	d.mu.Lock()
 	defer d.unlock()
 	now, self := d.opts.Now(), d.opts.Self
@@ -161,7 +173,8 @@ func (d *Directory) Grant(member uint64, cache, key string, shard int) protocol.
 		h.subscription = d.lastSubscription
 	}
 	grant := h.renew(now)
-	d.registerLocked(h, cache, key, now)
+	r := d.registerLocked(h, cache, key, now)
+	r.missing = r.missing || missing
 	d.trimLocked(now)
 	return grant
 }
@@ -191,7 +204,7 @@ func (h *holder) renew(now time.Duration) protocol.Grant {
 }
 
 // registerLocked adds h to the row of a key, and makes that row the newest.
-func (d *Directory) registerLocked(h *holder, cache, key string, now time.Duration) {
+func (d *Directory) registerLocked(h *holder, cache, key string, now time.Duration) *row {
 	c := d.caches[cache]
 	if c == nil {
 		c = &cacheRows{name: cache, rows: make(map[string]*row)}
@@ -213,6 +226,7 @@ func (d *Directory) registerLocked(h *holder, cache, key string, now time.Durati
 	r.prev, r.next = d.byAge.prev, &d.byAge
 	r.prev.next, r.next.prev = r, r
 	d.bytes.Add(r.size() - before)
+	return r
 }
 
 // trimLocked removes the expired rows. If the directory still exceeds its
@@ -258,7 +272,9 @@ func (d *Directory) InvalidateCache(cache string) {
 func (d *Directory) invalidateLocked(r *row, inv protocol.Invalidation, now time.Duration) {
 	if now < r.expires {
 		for _, h := range r.holders {
-			d.enqueueLocked(h, inv, now)
+			if d.enqueueLocked(h, inv, now); r.missing && !h.removed {
+				h.queue[len(h.queue)-1].missing = true
+			}
 		}
 	}
 	r.prev.next, r.next.prev = r.next, r.prev
@@ -337,7 +353,7 @@ func (d *Directory) Finish(b *Batch, o Outcome) (next *Batch) {
 		}
 		return nil
 	case o == TimedOut:
-		d.penalizeLocked(h.member.Incarnation)
+		d.penalizeLocked(h.member.Incarnation, 0)
 	}
 	d.removeLocked(h, o)
 	return nil
@@ -355,13 +371,29 @@ func (d *Directory) finishLocked(b *Batch, o Outcome) {
 	b.Finish(o)
 }
 
-// penalizeLocked records a timeout of a holder.
-func (d *Directory) penalizeLocked(member uint64) {
+// Suspend ends the subscription of a slow holder, and denies it leases for a while
+// (rule 9). Its rows stay, because its last lease may still be running. Suspend reports
+// whether the holder had a subscription.
+func (d *Directory) Suspend(member uint64) bool {
+	d.mu.Lock()
+	defer d.unlock()
+	h := d.holders[member]
+	if h == nil || h.subscription == 0 {
+		return false
+	}
+	h.subscription = 0
+	d.penalizeLocked(member, minSuspension)
+	return true
+}
+
+// penalizeLocked denies a holder leases for its next penalty, or for least if that is longer.
+func (d *Directory) penalizeLocked(member uint64, least time.Duration) {
 	now := d.opts.Now()
 	p := d.penalties[member]
 	if now >= p.until+penaltyMemory {
 		p.next = 0
 	}
+	p.next = max(p.next, least)
 	d.penalties[member] = penalty{until: now + p.next, next: min(max(2*p.next, minPenalty), maxPenalty)}
 }
 
@@ -378,6 +410,28 @@ func (d *Directory) Pending(cache, key string) []*Batch {
 		d.pending[protocol.Invalidation{Cache: cache, Key: key}],
 		d.pending[protocol.Invalidation{Cache: cache, All: true}],
 	)
+}
+
+// PendingMisses returns the batches whose holders may still take the key to have no
+// entry (rule 8).
+func (d *Directory) PendingMisses(cache, key string) []*Batch {
+	batches := d.Pending(cache, key)
+	if len(batches) == 0 {
+		return nil
+	}
+	d.mu.Lock()
+	defer d.unlock()
+	return slices.DeleteFunc(batches, func(b *Batch) bool { return !b.missing })
+}
+
+// AllPending returns every batch that is pending.
+func (d *Directory) AllPending() (batches []*Batch) {
+	d.mu.Lock()
+	defer d.unlock()
+	for _, h := range d.holders {
+		batches = append(batches, h.queue...)
+	}
+	return batches
 }
 
 // PendingInCache is like Pending, but for a Clear of the cache.

@@ -98,6 +98,9 @@ type Index struct {
 	bytes       atomic.Int64
 	hand        atomic.Uint64 // selects the next stripe to evict from
 	frequencies atomic.Pointer[frequencyTable]
+	// These fields control the admission of absences; see absence.go.
+	unreadAbsences atomic.Int64
+	doorkeeper     atomic.Pointer[doorkeeper]
 }
 
 // A stripe holds the write-side state for one partition of an Index.
@@ -153,13 +156,14 @@ type Entry struct {
 	short    packedKey
 	// Lease is the subscription that covers a copy of another member's value,
 	// or nil if the entry needs no lease. A leased entry always expires.
-	Lease *lease.Subscription
-	long  string // the key, if longer than maxShortKey
-	hash  uint64 // result of Index.Hash
+	Lease   *lease.Subscription
+	Absence Absence
+	units   uint32 // size in multiples of costUnit
+	long    string // the key, if longer than maxShortKey
+	hash    uint64 // result of Index.Hash
 	// RingHash is the key's cluster-wide placement hash, which is used to
 	// report accesses to the owners.
 	RingHash uint64
-	units    uint32 // size in multiples of costUnit
 	// created is the value's timestamp in ageUnits since the Unix epoch,
 	// truncated to 32 bits.
 	created uint32

@@ -58,6 +58,8 @@ type Copy struct {
 	Tags  protocol.Tags
 	// TagEpoch is the epoch of the tag table before the value was read.
 	TagEpoch uint64
+	// Absence is set if the key has no value. Tags must then be empty, and Expires not 0.
+	Absence Absence
 }
 
 // Put stores v under key and reports whether it succeeded. It fails if the
@@ -68,7 +70,7 @@ type Copy struct {
 func (n *Cache[V]) Put(hash uint64, key string, v V, gen uint64, c Copy) bool {
 	newEntry := func() *Entry {
 		if c.Tags == "" {
-			return &(&item[V]{value: v, entry: Entry{Lease: c.Lease}}).entry
+			return &(&item[V]{value: v, entry: Entry{Lease: c.Lease, Absence: c.Absence}}).entry
 		}
 		it := &taggedItem[V]{value: v, taggedEntry: taggedEntry{Entry{Lease: c.Lease}, c.Tags, c.Timestamp, c.TagEpoch}}
 		it.tagCheck.Store(tagsUnchecked)
@@ -80,6 +82,9 @@ func (n *Cache[V]) Put(hash uint64, key string, v V, gen uint64, c Copy) bool {
 	ok := n.put(hash, key, newEntry, c.Size, c.Expires, gen, c.Timestamp)
 	if !ok && c.Lease != nil {
 		n.scoreUnusedLease(hash)
+	}
+	if c.Absence != 0 && n.admitsUnreadAbsence() {
+		n.unreadAbsences.Add(1)
 	}
 	return ok
 }

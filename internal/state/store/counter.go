@@ -11,6 +11,9 @@ import (
 // source of the counters in peercache.CacheStats.
 type Counters struct {
 	NearHits, LocalHits stats.Counter
+	// NearNegative and NearMissing count the reads that found an absence in the near
+	// cache. They are not included in NearHits or Gets.
+	NearNegative, NearMissing stats.Counter
 	// Gets counts the reads that are not counted in NearHits or LocalHits.
 	Gets atomic.Int64
 

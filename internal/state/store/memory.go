@@ -14,7 +14,7 @@ import (
 // Memory divides a node's memory limit between the store and the near caches.
 //
 // The store may always grow to storeShare. The near caches get nearShare plus
-// the part of storeShare that the store does not use, and divide that memory
+// the heapShare of the memory that the store does not use, and divide that memory
 // according to their recent reads (see divideNear). A write to the store or to
 // a near cache that takes the total over the limit shrinks the near caches
 // before it returns.
@@ -169,7 +169,8 @@ func (m *Memory) rebalanceLocked() (scarce bool) {
 	// Read the ceiling before the sizes, and update it with Add instead of
 	// Store, so that concurrent calls of NearGrew are not lost.
 	oldCeiling, stored := m.storeCeiling.Load(), m.store.Bytes()
-	available := max(nearShare(size)+max(storeShare(size)-stored, 0)-cost, 0)
+	unused := nearShare(size) + max(storeShare(size)-stored, 0) - cost
+	available := max(min(unused, nearShare(size))+heapShare(max(unused-nearShare(size), 0)), 0)
 	if m.member.Ctx.Err() != nil {
 		available = 0
 	}
@@ -210,7 +211,7 @@ func (m *Memory) nearClaimsLocked() []nearClaim {
 		if reg == nil {
 			continue
 		}
-		reads := ns.Count.NearHits.Sum() + ns.Count.LocalHits.Sum() + ns.Count.Gets.Load()
+		reads := ns.NearReads() + ns.Count.LocalHits.Sum() + ns.Count.Gets.Load()
 		reg.near.recentReads += max(reads-reg.near.totalReads, 0)
 		reg.near.totalReads = reads
 		allReads += reg.near.recentReads
@@ -255,6 +256,11 @@ func (m *Memory) updateReserves() {
 // nearShare returns the part of maxBytes that remains for the near caches and
 // for overhead when the store is full.
 func nearShare(maxBytes int64) int64 { return maxBytes / 8 }
+
+// heapShare returns how much the near caches may keep in the given number of bytes that
+// the store does not use. Unlike the store, they are on the Go heap, which by default grows
+// to twice the live data between collections.
+func heapShare(unused int64) int64 { return unused / 8 * 5 }
 
 // minNearBytes is the smallest useful size of a near cache. Smaller near caches
 // are disabled.

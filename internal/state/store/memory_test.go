@@ -39,10 +39,10 @@ func TestOverheadReducesStoreLimit(t *testing.T) {
 	}
 	require.Equal(t, before-(m.appliedOverhead.Load()-nearShare(4<<20)), s.Entries.Stats().MaxBytes)
 	require.Less(t, m.overhead.Load()-m.appliedOverhead.Load(), int64(4<<20)/128+1)
-	require.Equal(t, storeShare(4<<20)+nearShare(4<<20)-m.appliedOverhead.Load(), near)
+	require.Equal(t, nearShare(4<<20)+heapShare(storeShare(4<<20)-m.appliedOverhead.Load()), near)
 	m.Resize(64 << 20)
 	require.Equal(t, storeShare(64<<20), s.Entries.Stats().MaxBytes)
-	require.Equal(t, storeShare(64<<20)+nearShare(64<<20)-m.overhead.Load(), near)
+	require.Equal(t, nearShare(64<<20)+heapShare(storeShare(64<<20)-m.overhead.Load()), near)
 }
 
 func TestDivideNear(t *testing.T) {

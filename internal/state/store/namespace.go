@@ -233,6 +233,8 @@ func (s *namespaceTable) Unregister(ns *Namespace) {
 	s.mu.Unlock()
 	s.addOverhead(-reg.close())
 	ns.Count.NearHits.Fold()
+	ns.Count.NearNegative.Fold()
+	ns.Count.NearMissing.Fold()
 	ns.Count.LocalHits.Fold()
 }
 
@@ -259,6 +261,7 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name), EarlyEvictions: new(EarlyEvictions)}
 	s.identities.Store(ns.ID, &identity{name, ns.Keyspace, ns.EarlyEvictions})
 	ns.report = s.addOverhead
+	ns.Count.NearNegative.OnAlloc, ns.Count.NearMissing.OnAlloc = ns.AddOverhead, ns.AddOverhead
 	ns.Count.NearHits.OnAlloc, ns.Count.LocalHits.OnAlloc = ns.AddOverhead, ns.AddOverhead
 	ref := &namespaceRef{strong: ns, id: ns.ID}
 	s.byName[name], s.byID[ns.ID] = ref, ref

@@ -35,6 +35,9 @@ type Registration struct {
 	// order to keep a near copy. If hotOnly is set, only a key that has been
 	// read before qualifies. WantsLease is nil if the cache uses no leases.
 	WantsLease func(key string, hotOnly bool) bool
+	// WantsAbsence reports whether the lease should also cover the absence of the key. It
+	// is set together with WantsLease.
+	WantsAbsence func(key string) bool
 
 	ReadReplicas bool // copy of Options.ReadReplicas
 	Linear       bool // Linear reports whether the cache is Linearizable.

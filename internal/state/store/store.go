@@ -146,6 +146,17 @@ func (s *Store) Head(ns *Namespace, key string) (e protocol.Entry, ok bool) {
 	return e, ok
 }
 
+// IsMissing reports whether key has no fresh entry, and cannot get one without an
+// invalidation. That excludes an entry that has expired only because it was idle, since a
+// read on another owner may have renewed it.
+func (s *Store) IsMissing(ns *Namespace, key string) (missing bool) {
+	s.Entries.Inspect(ns.Key(key), func(old bytestore.Existing) {
+		missing = !old.Exists || old.Flags&protocol.FlagTombstone != 0 ||
+			old.Idle == 0 && (old.Expired || s.storedFreshness(&old.Meta, old.Value) != Fresh)
+	})
+	return missing
+}
+
 // IsTouched reports whether key has an entry, even an expired entry, that was
 // written by a Touch.
 func (s *Store) IsTouched(ns *Namespace, key string) bool {
@@ -334,8 +345,8 @@ func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 	k := ns.Key(key)
 	s.RaiseKeyWatermark(&k, o.Write)
 	s.removeIf(ns, key, func(old *bytestore.Existing) bool { return OrderOf(old.Version).Compare(o) < 0 })
-	// Call the onWrite hook even if no entry was stored, because a load of
-	// the key may be in flight.
+	// Even if the key had no entry, its absence may be leased or a load may be in flight.
+	s.invalidate(ns, key)
 	if o.IsWrite() {
 		s.onWrite(ns, key)
 	}

@@ -14,16 +14,18 @@ const HitSampleInterval = 64
 // An Outcome is the result of a single-key request made by this process.
 type Outcome uint8
 
-// Request outcomes. The latencies of GotNear and GotLocal are sampled.
+// Request outcomes. The latencies of GotLocal and of near cache hits are sampled.
 const (
-	GotNear      Outcome = iota
-	GotLocal             // local store hit on the fast path
-	GotLocalSlow         // local store hit on the slow path
-	GotPeer              // hit on another member
-	GotNegative          // hit on a negative entry
-	GotStale             // fallback for a failed or slow load
-	GotLoad              // loaded by this node or another member
-	GotAbsent            // not cached, and no value was loaded
+	GotNear         Outcome = iota
+	GotLocal                // local store hit on the fast path
+	GotLocalSlow            // local store hit on the slow path
+	GotPeer                 // hit on another member
+	GotNearNegative         // like GotNegative, but from the near cache
+	GotNearMissing          // like GotAbsent, but from the near cache
+	GotNegative             // hit on a negative entry
+	GotStale                // fallback for a failed or slow load
+	GotLoad                 // loaded by this node or another member
+	GotAbsent               // not cached, and no value was loaded
 	GotError
 	SetOK
 	SetConflict // the write's condition was not met
@@ -74,9 +76,14 @@ func (t *Timings) RecordEviction(age time.Duration) { t.unreported.Add(t.AgeAtEv
 
 // Misses returns the number of reads that were not answered with a fresh entry
 // from any member's cache.
-func (t *Timings) Misses() int64 {
-	r := &t.requests
-	return stats.Read(&r[GotStale], &r[GotLoad], &r[GotAbsent], &r[GotError]).Count
+func (s *Namespace) Misses() int64 {
+	return s.countOutcomes(GotStale, GotLoad, GotAbsent, GotError) + s.Count.NearMissing.Sum()
+}
+
+// NearReads returns the number of reads that the near cache has answered, with or
+// without a value.
+func (s *Namespace) NearReads() int64 {
+	return s.Count.NearHits.Sum() + s.Count.NearNegative.Sum() + s.Count.NearMissing.Sum()
 }
 
 // Sets returns the number of keys that this process has tried to set, including
@@ -113,10 +120,10 @@ var outcomeLabels = [...]struct {
 	{"get", "near", []Outcome{GotNear}},
 	{"get", "store", []Outcome{GotLocal, GotLocalSlow}},
 	{"get", "peer", []Outcome{GotPeer}},
-	{"get", "negative", []Outcome{GotNegative}},
+	{"get", "negative", []Outcome{GotNegative, GotNearNegative}},
 	{"get", "stale", []Outcome{GotStale}},
 	{"get", "load", []Outcome{GotLoad}},
-	{"get", "absent", []Outcome{GotAbsent}},
+	{"get", "absent", []Outcome{GotAbsent, GotNearMissing}},
 	{"get", "error", []Outcome{GotError}},
 	{"set", "ok", []Outcome{SetOK}},
 	{"set", "conflict", []Outcome{SetConflict}},
@@ -142,6 +149,10 @@ func (s *Namespace) Requests() (all []RequestStats) {
 			switch o {
 			case GotNear:
 				r.Count += s.Count.NearHits.Sum()
+			case GotNearNegative:
+				r.Count += s.Count.NearNegative.Sum()
+			case GotNearMissing:
+				r.Count += s.Count.NearMissing.Sum()
 			case GotLocal:
 				r.Count += s.Count.LocalHits.Sum()
 			default:

@@ -13,5 +13,5 @@ var batchMutations = []mutation{
 	sourceRule("batch: the request outlives a caller that leaves", "TestCancelledWriteDoesNotAffectItsGroup",
 		groupCommitFile, "g.waiting.Add(-1) > 0 && remaining > 0", "false"),
 	sourceRule("batch: a few writes are not delayed", "TestFewWritesAreNotDelayed",
-		groupCommitFile, " && l.calls > busyLaneCalls", ""),
+		groupCommitFile, "l.calls <= busyLaneCalls", "l.calls <= 1"),
 }

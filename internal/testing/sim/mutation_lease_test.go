@@ -15,8 +15,8 @@ var leaseMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/coherence/coherence.go",
-				"(store.KeyVersion{Order: order, HasEntry: true}) {",
-				"(store.KeyVersion{Order: order, HasEntry: true}) && false {",
+				"HasEntry: true}",
+				"HasEntry: true} || true",
 			},
 		},
 	},
@@ -51,9 +51,9 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestInvalidationOvertakesGrant"),
 		edits: []edit{
 			{
-				"cache.go",
+				"near.go",
 				"\te := &r.Entry\n\tif c.linear && !r.Local ||",
-				"\tgeneration = c.near.Generation(hash)\n\te := &r.Entry\n\tif c.linear && !r.Local ||",
+				"\tt.Generation = c.near.Generation(t.Hash)\n\te := &r.Entry\n\tif c.linear && !r.Local ||",
 			},
 		},
 	},
@@ -62,13 +62,6 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestGrantFromEarlierTableIsRejected"),
 		edits: []edit{
 			{"internal/state/lease/holder.go", "h.stopped || req.round != h.agreement.Round()", "h.stopped"},
-		},
-	},
-	{
-		name: "lease: a miss gets no lease",
-		test: coherenceTest("TestReadsWithoutLeases"),
-		edits: []edit{
-			{"internal/engine/read/lease.go", "if !rd.isLeasable(e) {", "if false {"},
 		},
 	},
 	{
@@ -302,7 +295,7 @@ var leaseMutations = []mutation{
 		name: "lease: a copy dies after five minutes",
 		test: coherenceTest("TestCopyLifetime"),
 		edits: []edit{
-			{"cache.go", "lifetime = lease.CopyLifetime", "lifetime = 2 * lease.CopyLifetime"},
+			{"near.go", "lease.CopyLifetime", "2*lease.CopyLifetime"},
 		},
 	},
 	{
@@ -498,7 +491,7 @@ var leaseMutations = []mutation{
 		name: "lease: repeated timeouts suspend the leases of a holder",
 		test: coherenceTest("TestRepeatedTimeoutsSuspendLeases"),
 		edits: []edit{
-			{"internal/state/lease/directory.go", "\t\td.penalizeLocked(h.member.Incarnation)\n", ""},
+			{"internal/state/lease/directory.go", "\t\td.penalizeLocked(h.member.Incarnation, 0)\n", ""},
 		},
 	},
 	{
@@ -512,7 +505,7 @@ var leaseMutations = []mutation{
 		name: "lease: the owners see the reads of near copies",
 		test: coherenceTest("TestNearReadsPreventEviction"),
 		edits: []edit{
-			{"internal/engine/read/hits.go", "\th.shards.Accesses.RecordNear(e.RingHash)\n", ""},
+			{"internal/engine/read/hits.go", "\n\th.shards.Accesses.RecordNear(e.RingHash)", ""},
 		},
 	},
 }

@@ -44,7 +44,7 @@ type mutation struct {
 
 var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
-	nestedMutations, podMutations,
+	nestedMutations, podMutations, trafficMutations,
 )
 
 var mainMutations = []mutation{
@@ -308,7 +308,7 @@ var mainMutations = []mutation{
 		name: "read: an owner's near cache is never older than its store",
 		test: []string{"./test", "TestReplicaDoesNotNearCacheDeletedValue"},
 		edits: []edit{
-			{"cache.go", "if owned && !r.Local && ", "if false && "},
+			{"near.go", "case !r.Local && ", "case false && "},
 		},
 	},
 	{

@@ -106,6 +106,34 @@ func (g *generator) planLeaseLinks() {
 	})
 }
 
+// planLeaseAbsent runs another lease plan with keys that are absent half of the time.
+// Each node has two readers, whose misses coincide.
+func (g *generator) planLeaseAbsent() {
+	g.oneOf(g.planLeaseNodes, g.planLeaseLinks, g.planLeaseRetries, g.planLeaseChurn)
+	s := g.script
+	for _, calls := range s.Clients {
+		for i, c := range calls {
+			if other, ok := map[Kind]Kind{Set: Delete, Get: Lookup}[c.Kind]; ok && g.IntN(2) == 0 {
+				calls[i].Kind = other
+			}
+		}
+	}
+	s.Clients = append(s.Clients, s.Clients[:s.Nodes]...)
+}
+
+// planLeaseThrottle stops a holder for 80 ms in every 100 ms, until it loses its leases.
+func (g *generator) planLeaseThrottle() {
+	g.leaseCluster()
+	s, i := g.script, g.holderRank()
+	s.Delay, s.Jitter = min(s.Delay, time.Millisecond), 0
+	g.step(Step{Action: Rank})
+	for range 30 {
+		g.step(Step{After: 20 * time.Millisecond, Action: Pause, Node: i})
+		g.step(Step{After: 80 * time.Millisecond, Action: Resume, Node: i})
+	}
+	g.hotClients(s.length())
+}
+
 // planLeaseRetries resets the connections of a grantor again and again, while a
 // slow link keeps its invalidations pending. Writes are thus retried while the
 // invalidations of their first attempts are in flight.

@@ -1,0 +1,83 @@
+package near
+
+import (
+	"math/rand/v2"
+	"sync/atomic"
+)
+
+// An Absence says why an entry has no value. It is zero for an entry with a value.
+type Absence uint8
+
+const (
+	// Negative is a cached ErrNotFound, which answers every read.
+	Negative Absence = 1 + iota
+	// Missing means that the key is not cached. It answers only reads that do not load.
+	Missing
+)
+
+// There is no limit to the number of absent keys, so spare capacity is no reason to admit
+// an absence. The cache admits absences on their first read only while few of them are
+// waiting for their first hit. Beyond that, a key must have been found absent before, as
+// with the doorkeeper of TinyLFU (Einziger, Friedman and Manes, 2017).
+const (
+	maxUnreadAbsences     = 1024
+	bytesPerUnreadAbsence = 32 << 10 // bytes of capacity for each unread absence
+	maxDoorkeeperSets     = 1 << 13
+	bytesPerDoorkeeperSet = 2 << 10 // bytes of capacity for each set of the doorkeeper
+)
+
+// A doorkeeper is a four-way set-associative table of the keys that were recently found
+// absent. It stores 32 bits of each hash. Lost updates are harmless.
+type doorkeeper [][4]atomic.Uint32
+
+func (d doorkeeper) locate(hash uint64) (set *[4]atomic.Uint32, tag uint32) {
+	mixed := mixHash(hash)
+	return &d[mixed>>32%uint64(len(d))], uint32(mixed) | 1
+}
+
+func (n *Index) admitsUnreadAbsence() bool {
+	return n.unreadAbsences.Load() < min(n.maxBytes.Load()/bytesPerUnreadAbsence, maxUnreadAbsences)
+}
+
+// WantsAbsence reports whether the cache would admit the absence of key.
+func (n *Index) WantsAbsence(key string) bool {
+	hash := n.Hash(key)
+	if n.admitsUnreadAbsence() || n.containsHash(hash) {
+		return true
+	}
+	if d := n.doorkeeper.Load(); d != nil {
+		set, tag := d.locate(hash)
+		for i := range set {
+			if set[i].Load() == tag {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// RecordAbsence records that a read has found key absent without adding it to the cache.
+// The caller must not hold any lock.
+func (n *Index) RecordAbsence(key string) {
+	sets := min(n.maxBytes.Load()/bytesPerDoorkeeperSet, maxDoorkeeperSets)
+	if sets == 0 || n.WantsAbsence(key) {
+		return
+	}
+	if n.doorkeeper.Load() == nil && n.doorkeeper.CompareAndSwap(nil, new(make(doorkeeper, sets))) && n.AddOverhead != nil {
+		n.AddOverhead(16 * sets)
+	}
+	set, tag := n.doorkeeper.Load().locate(n.Hash(key))
+	for i := range set {
+		if set[i].CompareAndSwap(0, tag) {
+			return
+		}
+	}
+	set[rand.N(len(set))].Store(tag)
+}
+
+// RecordAbsenceHit records a hit on e, which must be an absence.
+func (n *Index) RecordAbsenceHit(e *Entry) {
+	if e.uses.Load() == 1 && n.unreadAbsences.Load() > 0 {
+		n.unreadAbsences.Add(-1)
+	}
+}

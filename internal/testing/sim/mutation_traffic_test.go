@@ -1,0 +1,83 @@
+package sim_test
+
+var trafficMutations = []mutation{
+	{
+		name: "traffic: an absence is verified after the holder is registered",
+		test: []string{"./internal/engine/coherence", "TestAbsenceIsVerified"},
+		edits: []edit{{
+			"internal/engine/coherence/coherence.go",
+			"l.store.IsMissing(ns, key)", "true",
+		}},
+	},
+	{
+		name: "traffic: an absence does not stop a load",
+		test: []string{"./internal/engine/coherence", "TestLoadEndsAbsence"},
+		edits: []edit{{
+			"internal/engine/read/hits.go",
+			"if mayLoad {", "if false {",
+		}},
+	},
+	{
+		name: "traffic: a load waits for the holders of the absence",
+		test: []string{"./internal/engine/coherence", "TestLoadEndsAbsence"},
+		edits: []edit{{
+			"internal/state/lease/directory.go",
+			"return !b.missing", "return true",
+		}},
+	},
+	{
+		name: "traffic: a restore waits for invalidations",
+		test: []string{"./internal/engine/coherence", "TestRestoreEndsAbsence"},
+		edits: []edit{{
+			"peers.go",
+			"n.leases.Flush(ctx)", "",
+		}},
+	},
+	{
+		name: "traffic: a write that is not stored invalidates",
+		test: []string{"./internal/engine/coherence", "TestWriteThatIsNotStoredEndsAbsence"},
+		edits: []edit{{
+			"internal/state/store/store.go",
+			"in flight.\n\ts.invalidate(ns, key)", "in flight.",
+		}},
+	},
+	{
+		name: "traffic: a scan of absent keys gets few leases",
+		test: []string{"./internal/engine/coherence", "TestScanOfAbsentKeys"},
+		edits: []edit{{
+			"internal/engine/read/lease.go",
+			"!reg.WantsAbsence(s.key)", "false",
+		}},
+	},
+	{
+		name: "traffic: a waiter gets an earlier result only through a hit",
+		test: []string{"./internal/engine/coherence", "TestSharedMissIsNotStale"},
+		edits: []edit{{
+			"internal/engine/read/coalesce.go",
+			"r.Err == ErrLookAgain ||", "r.Offered ||",
+		}},
+	},
+	{
+		name: "traffic: a stalling holder is suspended",
+		test: []string{"./internal/engine/coherence", "TestOnlyStallingHolderIsSuspended"},
+		edits: []edit{{
+			"internal/state/lease/directory.go",
+			"d.penalizeLocked(member, minSuspension)", "",
+		}},
+	},
+	{
+		name: "traffic: a distant holder is not suspended",
+		test: []string{"./internal/engine/coherence", "TestOnlyStallingHolderIsSuspended"},
+		edits: []edit{{
+			"internal/state/lease/stalls.go",
+			"delay <= stallFactor*roundTrip", "false",
+		}},
+	},
+	{name: "traffic: a write invalidates an absence", plan: "lease-absent", seeds: 20, edits: []edit{{
+		"internal/engine/coherence/coherence.go", "GrantMissing(member, ns.Name, key,", `GrantMissing(member, ns.Name, "",`,
+	}}},
+	{name: "traffic: a suspended holder is still invalidated", plan: "lease-throttle", seeds: 60, edits: []edit{{
+		"internal/state/lease/directory.go", "d.penalizeLocked(member, minSuspension)",
+		"d.penalizeLocked(member, minSuspension)\nd.removeLocked(h, Gone)",
+	}}},
+}
