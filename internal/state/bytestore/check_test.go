@@ -43,7 +43,7 @@ func check(t testing.TB, s *Store) {
 					}
 				}
 			}
-			blocks, dead := 0, uint64(0)
+			blocks, dead, tombstones := 0, uint64(0), int32(0)
 			if !r.empty() {
 				require.NotEqual(t, r.tail, r.head)
 				blocks = int((r.head-1)>>lay.blockShift - r.tail>>lay.blockShift + 1)
@@ -58,6 +58,7 @@ func check(t testing.TB, s *Store) {
 					continue
 				}
 				live++
+				tombstones += s.tombstoneUnits(rec, ring)
 				require.Equal(
 					t,
 					i,
@@ -80,6 +81,9 @@ func check(t testing.TB, s *Store) {
 				}
 			}
 			require.Equal(t, dead, g.dead[ring])
+			if ring == small {
+				require.Equal(t, tombstones, g.tombstones)
+			}
 			require.Empty(t, chained, "chains refer to nonexistent records")
 		}
 		require.Equal(t, live, g.index.n)

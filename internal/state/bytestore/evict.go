@@ -8,7 +8,7 @@ package bytestore
 // again. An entry that reaches the tail of the main ring is reinserted if it
 // has been read.
 //
-// The implementation differs from the paper in five ways:
+// The implementation differs from the paper in six ways:
 //
 //  1. Reads shortly after insertion are treated as part of the same access and
 //     are not counted, as in 2Q (Johnson and Shasha, VLDB 1994).
@@ -22,6 +22,8 @@ package bytestore
 //  4. The sizes of the two rings adapt to the workload. See split.
 //  5. Writes that do not follow a miss keep the main ring moving, so that they
 //     displace entries that are no longer read. See aging.go.
+//  6. Unread tombstones are evicted before other entries once they exceed a
+//     small share of the memory. See hasExcessTombstones.
 const (
 	// youngFraction is the fraction of a segment's memory that holds the newest
 	// records of the small ring. Reads of these records do not increase their
@@ -48,6 +50,9 @@ func (g *segment) recordMiss(tag uint32) {
 // recordInsert updates the state of the eviction policy when r is inserted
 // under a new key.
 func (g *segment) recordInsert(s *Store, tag uint32, r record, counts *namespaceCounts) {
+	if s.isTombstone(r) {
+		return
+	}
 	g.split.recordInsert(g.index.n)
 	afterMiss := g.recentMisses.remove(tag)
 	if evictedFrom := g.ghost.remove(tag); !afterMiss {
@@ -60,6 +65,33 @@ func (g *segment) recordInsert(s *Store, tag uint32, r record, counts *namespace
 	}
 }
 
+func (s *Store) isTombstone(r record) bool { return r[recFlags]&s.tombstone != 0 }
+
+// tombstoneUnits returns the amount that r adds to segment.tombstones while it
+// is in the given ring.
+func (s *Store) tombstoneUnits(r record, ring int) int32 {
+	if ring != small || !s.isTombstone(r) {
+		return 0
+	}
+	return int32(r.units())
+}
+
+// Unread tombstones may always take 1/tombstoneShare of a segment. They may also take
+// 1/tombstoneRingShare of the small ring, which limits the number of other records
+// that have to be moved to reach a tombstone.
+const (
+	tombstoneShare     = 50
+	tombstoneRingShare = 8
+)
+
+// hasExcessTombstones reports whether the tombstones in the small ring should
+// be evicted before any other entry.
+func (g *segment) hasExcessTombstones() bool {
+	r := &g.rings[small]
+	return int64(g.tombstones)*unit*tombstoneShare > g.inline.Load()+g.external.Load() &&
+		uint64(g.tombstones)*tombstoneRingShare > r.head-r.tail
+}
+
 // largeShare defines a large entry as one that takes more than 1/largeShare of
 // its segment's memory.
 const largeShare = 64
@@ -68,7 +100,8 @@ const largeShare = 64
 // even though it has not been read. Large unread records are never promoted,
 // because each would displace many other entries.
 func (g *segment) shouldPromoteUnread(s *Store, r record) bool {
-	if r.external() && g.extents.cost(r.extent())*largeShare*int64(len(s.segments)) > s.limit.Load() {
+	if s.isTombstone(r) ||
+		r.external() && g.extents.cost(r.extent())*largeShare*int64(len(s.segments)) > s.limit.Load() {
 		return false
 	}
 	g.unread++
@@ -145,9 +178,13 @@ func (g *segment) reclaim(s *Store, want int64, protect bool) (freed int64, prog
 		switch r := &g.rings[main]; {
 		case compact:
 			mode = keepUnexpired
-		case protect && g.skipped > g.index.n && !g.rings[small].empty():
+		case g.hasExcessTombstones():
+			if from = small; !s.isTombstone(g.rings[small].at(g.layout, g.rings[small].tail)) {
+				mode = keepUnexpired
+			}
+		case protect && int(g.skipped) > g.index.n && !g.rings[small].empty():
 			from = small // The whole main ring is protected.
-		case protect && g.skipped > 2*g.index.n:
+		case protect && int(g.skipped) > 2*g.index.n:
 			g.skipped = 0
 			return freed, false
 		case g.aging.overdue(r):
@@ -288,6 +325,7 @@ func (g *segment) move(s *Store, rec record, ref uint32, to int, freq byte) (fre
 	}
 	rec[recKind] |= kindDead
 	g.dead[from] += units
+	g.tombstones += s.tombstoneUnits(rec, to) - s.tombstoneUnits(rec, from)
 	return freed
 }
 
@@ -306,7 +344,9 @@ func (g *segment) evict(s *Store, rec record, ref uint32) (freed int64) {
 	} else {
 		counts.evictions++
 		g.hasEvicted = true
-		g.ghost.add(from, tag)
+		if !s.isTombstone(rec) {
+			g.ghost.add(from, tag)
+		}
 	}
 	if s.onEvict != nil {
 		s.onEvict(g.entry(rec, from), reason)
@@ -317,15 +357,15 @@ func (g *segment) evict(s *Store, rec record, ref uint32) (freed int64) {
 // shrink shrinks the index and the ghost table if they are mostly unused. It
 // returns the number of bytes freed.
 func (g *segment) shrink() (freed int64) {
-	if n := len(g.index.slots); n > minSlots && g.index.n < n/4 {
+	if n := len(g.index.slots); n > minSlots && g.index.n < n*2/5 {
 		next := minSlots
-		for next/2 < g.index.n {
-			next *= 2
+		for next*2/3 < g.index.n {
+			next = nextIndexSize(next)
 		}
 		g.index.resize(g.arena, next)
 		freed += heapBytes(n*slotBytes) - heapBytes(next*slotBytes)
 	}
-	if n := len(g.ghost.tags); n > 4*max(g.index.n, ghostWays) {
+	if n := len(g.ghost.tags); n > 2*max(g.index.n, 2*ghostWays) {
 		g.ghost.resize(g.arena, g.index.n)
 		freed += heapBytes(n*ghostTagBytes) - heapBytes(len(g.ghost.tags)*ghostTagBytes)
 	}

@@ -30,11 +30,13 @@ func (x *index) reset(slots []uint64) {
 // full reports whether the table must grow before the next add.
 func (x *index) full() bool { return x.n >= len(x.slots)-len(x.slots)/5 }
 
-// nextSize returns the next larger table length. Lengths follow the sequence 2,
+// nextSize returns the length of the table after it has grown.
+func (x *index) nextSize() int { return nextIndexSize(len(x.slots)) }
+
+// nextIndexSize returns the table length after n. Lengths follow the sequence 2,
 // 3, 4, 6, 8, 12, ... times minSlots/2, which matches the allocator's size
 // classes.
-func (x *index) nextSize() int {
-	n := len(x.slots)
+func nextIndexSize(n int) int {
 	switch {
 	case n == 0:
 		return minSlots

@@ -55,6 +55,11 @@ type Options struct {
 	// the Store. The entry's key and value are valid only during the call.
 	OnEvict func(e Entry, reason Reason)
 
+	// TombstoneFlag is the bit of Meta.Flags that marks the record of a deletion, or 0.
+	// Unless it is read, such an entry is evicted from the small ring and has no effect on
+	// the eviction policy, so that deletions of absent keys do not displace hot entries.
+	TombstoneFlag uint8
+
 	// OnRenew is called with an entry's Key.Hash when a read extends the
 	// entry's expiry (see Meta.Idle). The expiry moves in steps of at least an
 	// eighth of Idle, so most reads do not trigger a call. Like OnEvict, it

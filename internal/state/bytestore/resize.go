@@ -125,5 +125,6 @@ func (g *segment) migrate(s *Store, rec record, to int) (freed int64) {
 	le.PutUint32(next[body:], extent)
 	g.index.add(tag, ref)
 	counts.add(0, g.cost(next)-before)
+	g.tombstones += s.tombstoneUnits(next, to) - s.tombstoneUnits(rec, to)
 	return freed
 }

@@ -71,7 +71,9 @@ type segment struct {
 
 	// skipped counts the protected records that eviction has passed since it last
 	// examined another record.
-	skipped int
+	skipped int32
+	// tombstones is the size of the live tombstones in the small ring, in units.
+	tombstones int32
 }
 
 // readCounts holds the counters that every read updates. The padding keeps the
@@ -378,7 +380,9 @@ func (g *segment) store(s *Store, d *pendingPut, data []byte, reserved *int64) {
 	}
 	if exists && !d.external && !old.external() && old.shard() == k.Shard &&
 		units <= old.units() && old.units()-units <= old.units()/8 {
+		g.tombstones -= s.tombstoneUnits(old, d.ring)
 		old.write(k, d.meta, kind|old.freq(), old.units(), d.value, 0)
+		g.tombstones += s.tombstoneUnits(old, d.ring)
 		return
 	}
 	g.prepare(s, exists, reserved)
@@ -397,6 +401,7 @@ func (g *segment) store(s *Store, d *pendingPut, data []byte, reserved *int64) {
 	}
 	rec, ref := g.push(s, d.ring, units, k.Shard, reserved)
 	rec.write(k, d.meta, kind|freq, units, d.value, extent)
+	g.tombstones += s.tombstoneUnits(rec, d.ring)
 	if exists {
 		g.index.set(d.slot, ref)
 	} else {
@@ -427,6 +432,7 @@ func (g *segment) markDead(s *Store, r record, ring int) (freed int64) {
 	}
 	r[recKind] |= kindDead
 	g.dead[ring] += r.units()
+	g.tombstones -= s.tombstoneUnits(r, ring)
 	return freed
 }
 

@@ -15,6 +15,7 @@ type Store struct {
 	seeds
 	now         func() time.Duration
 	onEvict     func(Entry, Reason)
+	tombstone   uint8 // Options.TombstoneFlag
 	onRenew     func(hash uint64)
 	segments    []segment
 	shardBitmap shardBitmap
@@ -52,12 +53,13 @@ func New(o Options) *Store {
 	}
 	o.MaxBytes = max(o.MaxBytes, MinMaxBytes)
 	s := &Store{
-		geometry: newGeometry(o),
-		seeds:    newSeeds(),
-		now:      o.Now,
-		onEvict:  o.OnEvict,
-		onRenew:  o.OnRenew,
-		arena:    new(offheap.Arena),
+		geometry:  newGeometry(o),
+		seeds:     newSeeds(),
+		now:       o.Now,
+		onEvict:   o.OnEvict,
+		tombstone: o.TombstoneFlag,
+		onRenew:   o.OnRenew,
+		arena:     new(offheap.Arena),
 	}
 	s.pool.arena = s.arena
 	if s.now == nil {
