@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+	"weak"
 
 	"golang.org/x/sync/singleflight"
 
@@ -52,9 +53,10 @@ type Cache[V any] struct {
 	sizer           *heapsize.Sizer[V]
 	near            *near.Cache[V]
 	hits            *read.Hits
-	decodes         singleflight.Group                // see decodeShared
-	lazySubstitutes atomic.Pointer[store.Substitutes] // see reload.go
-	hasLoader       bool                              // whether Options.Load or Options.LoadMany is set
+	decodes         singleflight.Group                         // see decodeShared
+	awaited         atomic.Pointer[weak.Pointer[awaitedValue]] // see decodeAwaited
+	lazySubstitutes atomic.Pointer[store.Substitutes]          // see reload.go
+	hasLoader       bool                                       // whether Options.Load or Options.LoadMany is set
 
 	engine engine
 	linear bool // whether the cache is Linearizable
@@ -328,6 +330,7 @@ func (c *Cache[V]) getSlow(
 	}
 	if own != nil && c.n.reader.NeedsLoad(&r) {
 		r = c.loadMissing(ctx, []string{strings.Clone(key)}, []read.Result{r}, own, opts)[0]
+		c.decodeAwaited(key, &r)
 	}
 	if c.endRead(ctx, c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
 		return v, SourceNone, c.wrapError(key, r.Err)

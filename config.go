@@ -119,7 +119,7 @@ type Config struct {
 	// changes the limit at run time.
 	//
 	// Stored entries may use up to 13/16 of the limit. The near caches, which
-	// hold decoded values, get an eighth plus whatever the stored entries leave
+	// hold decoded values, get an eighth plus most of what the stored entries leave
 	// unused, and shrink as the stored entries grow. A node that reads many
 	// keys may therefore use most of MaxBytes even if it stores few.
 	//
@@ -142,8 +142,10 @@ type Config struct {
 
 	// MinClusterSize protects [Available] caches against split brain. While this node
 	// sees fewer members, counting itself unless it is a client, its writes fail with
-	// [ErrUnavailable] so that callers can retry elsewhere. A refused Delete, DeleteTag
-	// or Clear still applies to the reachable members. Reads and loads continue.
+	// [ErrUnavailable] so that callers can retry elsewhere. DeleteTag, Clear,
+	// Refresh and an unconditional Delete return the error but still apply to the
+	// reachable members. So may any write that is in flight when members are
+	// lost. Reads and loads continue.
 	// [Node.WaitReady] waits for this size only until the node has first reached it.
 	//
 	// Set it to a majority of the cluster. If zero, there is no minimum. For

@@ -90,7 +90,9 @@ type GroupStats struct {
 	// Lease is the duration of the members' leases; see consensus.Options. Until the node
 	// has found a group, it is the node's own setting.
 	Lease time.Duration
-	// DeadAfter is like Lease, for consensus.Options.DeadAfter. Negative means never.
+	// DeadAfter is how long the group waits before it gives up on a member; see
+	// consensus.Options. A negative value means never. Until the node has found a
+	// group, it is the node's own setting.
 	DeadAfter time.Duration
 	// LeaseLeft is the remaining time of the lease that lets this node serve
 	// requests. It is 0 if the node has no quorum or is a client, or if the

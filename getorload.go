@@ -3,6 +3,7 @@ package peercache
 import (
 	"context"
 	"errors"
+	"weak"
 
 	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/engine/read"
@@ -141,4 +142,32 @@ func (c *Cache[V]) loadMissing(
 	c.n.reader.LoadMissing(ctx, c.ns, c.reg, keys, results, request,
 		func(ctx context.Context, keys []string) []protocol.Loaded { return own(ctx, keys, o) })
 	return results
+}
+
+// An awaitedValue is the latest result of decodeAwaited.
+type awaitedValue struct {
+	id      string
+	decoded any
+}
+
+// decodeAwaited sets r.Decoded for a caller that has waited for another caller's load.
+// The waiters wake together with the same entry, and share one decoding.
+func (c *Cache[V]) decodeAwaited(key string, r *read.Result) {
+	if !r.Found || r.Own || r.Decoded != nil || c.near.Raw || r.Entry.Version().IsZero() {
+		return
+	}
+	id := string(protocol.AppendVersion([]byte("awaited"), r.Entry.Version())) + key
+	r.Decoded, _, _ = c.decodes.Do(id, func() (any, error) {
+		if latest := c.awaited.Load(); latest != nil {
+			if a := latest.Value(); a != nil && a.id == id {
+				return a.decoded, nil
+			}
+		}
+		v, err := c.decodeOwned(&r.Entry)
+		if err != nil {
+			return nil, err // The caller decodes again, and handles the error.
+		}
+		c.awaited.Store(new(weak.Make(&awaitedValue{id, v})))
+		return v, nil
+	})
 }

@@ -30,7 +30,9 @@ func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) boo
 	if c.linear && !r.Local || r.LoadErr != nil || r.Offered {
 		return false
 	}
-	cp := near.Copy{Expires: near.CopyExpiry(e, t.Start), Timestamp: e.AsOf(), Lease: r.Lease, TagEpoch: r.TagEpoch}
+	cp := near.Copy{
+		Expires: near.CopyExpiry(e, t.Start), Timestamp: e.AsOf(), Lease: r.Lease, Tags: e.Tags(), TagEpoch: r.TagEpoch,
+	}
 	switch {
 	case r.Lease != nil:
 		cp.Expires = protocol.Earlier(cp.Expires, t.Start+lease.CopyLifetime)
@@ -39,7 +41,9 @@ func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) boo
 			return false
 		}
 		cp.Expires = protocol.Earlier(cp.Expires, t.Start+c.opts.NearTTL)
-	case !r.Local && c.n.store.CurrentVersion(c.ns, key) != store.KeyVersion{Order: e.Order, HasEntry: true}:
+	}
+	stored := store.KeyVersion{Order: e.Order, HasEntry: true}
+	if r.Found && t.Owned && !r.Local && c.n.store.CurrentVersion(c.ns, key) != stored {
 		// On an owner, the near cache must match the local store. If the store
 		// has a newer value, the invalidation has already happened and a stale
 		// copy would stay cached. If the store has evicted the value, the copy
@@ -53,7 +57,6 @@ func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) boo
 	case !r.Found:
 		cp.Absence = near.Missing
 	case ok:
-		cp.Tags = e.Tags()
 		v, cp.Size, ok = c.nearValue(t.Hash, t.Generation, v, r)
 	}
 	return ok && c.near.Put(t.Hash, key, v, t.Generation, cp)
@@ -63,7 +66,7 @@ func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) boo
 // under a lease, or as a copy of an entry in the local store.
 func (c *Cache[V]) storeAbsence(key string, r *read.Result, t read.Ticket) bool {
 	stored := t.Owned && r.Local && r.Entry.Flags&protocol.FlagNegative != 0 && r.Entry.Expires != 0
-	if c.linear || r.Lease == nil && !(stored && c.near.WantsAbsence(key)) {
+	if c.linear || r.Lease == nil && (!stored || !c.near.WantsAbsence(key, 0)) {
 		c.near.RecordAbsence(key)
 		return false
 	}

@@ -117,7 +117,9 @@ func (n *Node) serve(
 		reply = n.shards.ServeSnapshot(ctx, req, progress)
 	case protocol.OpRestore:
 		reply = n.shards.ServeRestore(req)
-		n.leases.Flush(ctx)
+		if err := n.leases.Flush(ctx); err != nil {
+			reply = peer.ErrorReply(err)
+		}
 	case protocol.OpAbort:
 		reply = n.writer.ServeAbort(ctx, req)
 	case protocol.OpAttempts:

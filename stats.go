@@ -203,7 +203,7 @@ type CacheStats struct {
 	Gets           int64 // number of keys requested by this process
 	Misses         int64 // requested keys without a fresh entry: loaded, stale, absent or failed
 	StoreHits      int64 // requested keys served from this node's store
-	NearHits       int64 // requested keys served from the near cache, including absent keys
+	NearHits       int64 // requested keys served from the near cache; absent keys may also count as Misses
 	PeerGets       int64 // number of key requests sent to other members
 	PeerErrors     int64 // number of key requests to other members that failed
 	Loads          int64 // number of keys passed to the loader in this process

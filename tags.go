@@ -35,8 +35,8 @@ func (e Entry[V]) KeepTags() SetOption {
 // those entries, not even as fallbacks, and loads that were in flight cannot
 // restore them. As with Delete, [Options].NearTTL is an exception. A value that
 // is written while DeleteTag runs may or may not be removed. Entries without
-// the tags are not affected, and neither are cached [ErrNotFound] results,
-// which have no tags.
+// the tags are not affected. A cached [ErrNotFound] has only the tags that were
+// passed to [Cache.GetOrLoad].
 //
 // The cost of DeleteTag does not depend on the number of entries. It takes two
 // round trips to every member, however, so a member that does not respond delays

@@ -64,7 +64,7 @@ type Options struct {
 	//
 	// The time counts only while the group has a quorum, and starts again under a new
 	// leader. A positive value must be at least Lease. If zero, it is 5 minutes. A negative
-	// value means never, and counts as the largest value.
+	// value means never, and takes precedence over the settings of other members.
 	DeadAfter time.Duration
 }
 

@@ -88,8 +88,9 @@ func queueKey(key string) string  { return "queue/" + key }
 // New fails if n has no Config.Consensus, if n already has a cache with this name, or if
 // ttl is too short for a lease to survive a failover. With the default
 // consensus.Options.Lease, the minimum is 3 seconds. ttl must also be at most half of
-// consensus.Options.DeadAfter (150 seconds by default), so that a lock has expired before
-// the group gives up on the members that store it.
+// consensus.Options.DeadAfter if that is positive, so that a lock expires before
+// the group gives up on the members that store it. With the default DeadAfter,
+// the maximum is 150 seconds.
 func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 	cache, err := peercache.New(n, name, peercache.Options[string]{Consistency: peercache.Linearizable, TTL: queueTTL})
 	if err != nil {

@@ -82,7 +82,7 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 					)
 					for _, cache := range all {
 						require.Zero(t, cache.Stats().Entries)
-						require.Zero(t, cache.Stats().NearEntries)
+						require.Less(t, cache.Stats().NearBytes, int64(len(value)), "only the absence may be kept")
 					}
 
 					// Concurrent callers still share a load.

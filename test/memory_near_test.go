@@ -67,7 +67,7 @@ func TestNearCacheBorrowsFromStore(t *testing.T) {
 			node := clustertest.StartNode(t, peercache.Config{MaxBytes: nearNodeBytes})
 			hot := newExpandingCache(t, node, "hot", 0)
 			readFor(t, 2, hot)
-			require.Greater(t, nearFraction(hot), 0.75)
+			require.Greater(t, nearFraction(hot), 0.5)
 			require.Greater(t, hot.Stats().NearBytes/hot.Stats().NearEntries, int64(4<<10), "decoded size")
 
 			bulk, err := peercache.New(node, "bulk", peercache.Options[[]byte]{TTL: time.Second})
@@ -85,7 +85,7 @@ func TestNearCacheBorrowsFromStore(t *testing.T) {
 
 			require.NoError(t, bulk.Clear(t.Context()))
 			readFor(t, 8, hot)
-			require.Greater(t, nearFraction(hot), 0.6)
+			require.Greater(t, nearFraction(hot), 0.4)
 		})
 	}
 }
@@ -102,7 +102,7 @@ func TestNearCacheYieldsToLinearizableEntries(t *testing.T) {
 			require.NoError(t, locks.Set(t.Context(), strconv.Itoa(i), make([]byte, nearNodeBytes/128)))
 		}
 		time.Sleep(200 * time.Millisecond)
-		require.InDelta(t, 0.38, nearFraction(hot), 0.06)
+		require.InDelta(t, 0.28, nearFraction(hot), 0.06)
 	})
 }
 
@@ -115,7 +115,7 @@ func TestNearMemoryFollowsReads(t *testing.T) {
 		}
 		a, b := caches[0], caches[1]
 		readFor(t, 3, a)
-		require.Greater(t, nearFraction(a), 0.75, "one busy cache")
+		require.Greater(t, nearFraction(a), 0.5, "one busy cache")
 
 		for _, want := range []peercache.Source{peercache.SourceLoad, peercache.SourceStore, peercache.SourceNear} {
 			_, from, err := b.GetFrom(t.Context(), "first")
@@ -124,12 +124,12 @@ func TestNearMemoryFollowsReads(t *testing.T) {
 		}
 
 		readFor(t, 6, a, b)
-		require.InDelta(t, 0.42, nearFraction(a), 0.08, "two busy caches")
-		require.InDelta(t, 0.42, nearFraction(b), 0.08, "two busy caches")
+		require.InDelta(t, 0.28, nearFraction(a), 0.08, "two busy caches")
+		require.InDelta(t, 0.28, nearFraction(b), 0.08, "two busy caches")
 
 		readFor(t, 10, b)
 		require.Less(t, nearFraction(a), 0.15, "a cache that has become idle")
-		require.Greater(t, nearFraction(b), 0.7)
+		require.Greater(t, nearFraction(b), 0.45)
 	})
 }
 

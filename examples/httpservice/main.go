@@ -127,11 +127,10 @@ func run(ctx context.Context, opts options, db database) error {
 		return errors.Join(err, node.Close())
 	case <-ctx.Done():
 	}
-	// Shut down the node before the HTTP server. The node needs the server in
-	// order to hand off its data to the remaining peers.
+	// Drain the HTTP server first, because its handlers use the cache.
 	shutdownCtx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	return errors.Join(node.Shutdown(shutdownCtx), server.Shutdown(shutdownCtx))
+	return errors.Join(server.Shutdown(shutdownCtx), node.Shutdown(shutdownCtx))
 }
 
 // A service implements the HTTP handlers of the API.

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/lease"
@@ -134,23 +135,38 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 	}
 }
 
-// AwaitLoaded blocks until no holder takes a key that has just been loaded to have no
-// entry. A Lookup that follows the Get then finds the value.
-func (l *Leases) AwaitLoaded(ns *store.Namespace, key string) {
-	// The wait fails only if the node is closed.
-	_ = l.Await(l.local.Ctx, ns, l.directory.PendingMisses(ns.Name, key))
+// maxLoadWait limits AwaitLoaded. A load is not a write, and an unresponsive holder must
+// not make it time out.
+const maxLoadWait = 50 * time.Millisecond
+
+// AwaitLoaded waits until the holders have dropped the near copies that record
+// the newly loaded keys as missing, so that a later Lookup finds the values. It
+// gives up after maxLoadWait.
+func (l *Leases) AwaitLoaded(ns *store.Namespace, fills []load.Fill) {
+	var pending Pending
+	for i := range fills {
+		pending = append(pending, l.directory.PendingMisses(ns.Name, fills[i].Key)...)
+	}
+	if len(pending) > 0 {
+		ctx, cancel := context.WithTimeout(l.local.Ctx, maxLoadWait)
+		defer cancel()
+		_ = l.Await(ctx, ns, pending)
+	}
 }
 
-// Flush blocks until the invalidations that are pending now have finished, ctx is done
-// or the node is closed.
-func (l *Leases) Flush(ctx context.Context) {
+// Flush blocks until the invalidations that are pending now have finished. It
+// fails if ctx is done or the node is closed first.
+func (l *Leases) Flush(ctx context.Context) error {
 	for _, b := range l.directory.AllPending() {
 		select {
 		case <-b.Done():
 		case <-ctx.Done():
+			return ctx.Err()
 		case <-l.local.Ctx.Done():
+			return protocol.ErrClosed
 		}
 	}
+	return nil
 }
 
 // AwaitLostHolders blocks until no member that has disappeared from the view can

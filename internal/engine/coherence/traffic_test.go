@@ -3,6 +3,7 @@ package coherence_test
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -82,9 +83,12 @@ func TestLoadEndsAbsence(t *testing.T) {
 		f.holdAbsence()
 		f.read(holder, f.key, "value of "+f.key)
 		f.holdAbsence()
-		f.delay(grantor, holder, lag)
+		f.delay(grantor, holder, 20*time.Millisecond)
 		f.read(bystander, f.key, "value of "+f.key)
 		require.True(t, f.finds(holder))
+		f.holdAbsence()
+		f.Vanish(holder)
+		require.NoError(t, clustertest.Err(f.caches[bystander].Get(f.within(100*time.Millisecond), f.key)))
 	})
 }
 
@@ -128,7 +132,9 @@ func TestScanOfAbsentKeys(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{}, func(_ int, c *peercache.Config) { c.MaxBytes = 1 << 20 })
 		f.hold("old", f.key)
-		for i := range 5000 {
+		batch := slices.Collect(maps.Keys(clustertest.PrefixedValues("batch", 3000)))
+		require.NoError(t, clustertest.Err(f.caches[holder].GetMany(t.Context(), batch)))
+		for i := range 3000 {
 			require.ErrorIs(t, clustertest.Err(f.caches[holder].Get(t.Context(), fmt.Sprint("scan", i))), peercache.ErrNotFound)
 		}
 		require.Less(t, f.caches[holder].Stats().NearEntries, int64(40))
@@ -236,4 +242,18 @@ func TestOnlyStallingHolderIsSuspended(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestDeleteTagEndsAbsence(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		f := newFixture(t, options{NegativeTTL: time.Hour})
+		require.NoError(t, f.caches[grantor].Delete(t.Context(), f.key))
+		for _, want := range []error{peercache.ErrNotFound, nil} {
+			load := func(context.Context) (string, error) { return "v", want }
+			for _, c := range slices.Repeat(f.caches[holder:], 3) {
+				require.ErrorIs(t, clustertest.Err(c.GetOrLoad(t.Context(), f.key, load, peercache.WithTags("t"))), want)
+			}
+			require.NoError(t, f.caches[holder].DeleteTag(t.Context(), "t"))
+		}
+	})
 }

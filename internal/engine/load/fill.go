@@ -29,9 +29,7 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 	}
 	if len(fills) > 0 {
 		l.cluster.ReplicateFills(ns, fills)
-	}
-	for i := range fills {
-		l.cluster.AwaitLoaded(ns, fills[i].Key)
+		l.cluster.AwaitLoaded(ns, fills)
 	}
 	l.mu.Lock()
 	for i, f := range flights {

@@ -87,8 +87,8 @@ type Cluster interface {
 	// ReplicateFills sends newly loaded and stored values to the other owners.
 	// It may block briefly.
 	ReplicateFills(ns *store.Namespace, fills []Fill)
-	// AwaitLoaded waits until no near cache takes a loaded key to have no entry.
-	AwaitLoaded(ns *store.Namespace, key string)
+	// AwaitLoaded waits briefly until no near cache takes a loaded key to have no entry.
+	AwaitLoaded(ns *store.Namespace, fills []Fill)
 	// ConfirmFill waits until the other owners of key have its stored entry, and
 	// no near copy has an older entry. loaded is the result of the load.
 	ConfirmFill(ctx context.Context, ns *store.Namespace, key string, loaded protocol.Entry) error

@@ -258,4 +258,4 @@ func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 	})
 }
 
-func (f *fixture) AwaitLoaded(*store.Namespace, string) {}
+func (f *fixture) AwaitLoaded(*store.Namespace, []Fill) {}

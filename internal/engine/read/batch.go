@@ -101,7 +101,7 @@ func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []stri
 		default:
 			b.leased[i] = rd.leaseScope(v, &query{
 				ns: ns, key: key, shard: shard, load: o.Load, lease: o.Lease, policy: o.policy,
-			})
+			}, len(primaries))
 			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() &&
 				b.leased[i] == protocol.NoLease && !needsPrimary(o.policy) {
 				if owner := owners[rd.peers.Pick(v, owners)]; owner != owners[0] {

@@ -18,14 +18,14 @@ import (
 //
 // With Options.ReadReplicas, reads are spread over the owners, but only the
 // primary grants leases. A key is then requested from the primary only after it
-// has been read repeatedly.
-func (rd *Reader) leaseScope(v *cluster.View, s *query) protocol.LeaseScope {
+// has been read repeatedly. position is the number of earlier remote keys in the same batch.
+func (rd *Reader) leaseScope(v *cluster.View, s *query, position int) protocol.LeaseScope {
 	reg := s.ns.Registration.Load()
 	if !s.lease || reg == nil || reg.WantsLease == nil {
 		return protocol.NoLease
 	}
 	scope := protocol.LeaseMissing
-	if !reg.WantsAbsence(s.key) {
+	if !reg.WantsAbsence(s.key, position) {
 		scope = protocol.LeaseValue
 	} else if s.load || s.policy.AcceptsStale() { // A missing key is about to be loaded.
 		scope = protocol.LeaseNegative
@@ -39,7 +39,7 @@ func (rd *Reader) leaseScope(v *cluster.View, s *query) protocol.LeaseScope {
 // requestLease prepares the lease request for a read. It returns zero values if the read
 // should not request a lease.
 func (rd *Reader) requestLease(v *cluster.View, s *query) (lease.Request, protocol.LeaseScope) {
-	if scope := rd.leaseScope(v, s); scope != protocol.NoLease {
+	if scope := rd.leaseScope(v, s, 0); scope != protocol.NoLease {
 		if request := rd.leases.Request(v, v.Primary(s.shard)); !request.IsZero() {
 			return request, scope
 		}

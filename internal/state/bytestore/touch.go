@@ -74,20 +74,22 @@ func (s *Store) eachWithHash(hash uint64, f func(record)) {
 // Extend postpones the expiry of the entry stored under k until the given time.
 // It does so only if the entry has version v and has an idle timeout. It never
 // moves the expiry past Meta.MaxExpires. It can revive an expired entry that
-// has not been reclaimed.
-func (s *Store) Extend(k Key, v Version, expires time.Duration) {
+// has not been reclaimed, and reports whether it has extended such an entry.
+func (s *Store) Extend(k Key, v Version, expires time.Duration) (revived bool) {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()
 	if slot < 0 || r.kind()&kindExpiry == 0 || !r.hasIdle() || g.meta(r, g.ringOf(slot)).Version != v {
-		return
+		return false
 	}
 	until := millis(expires)
 	if _, maxExpires := r.idle(); maxExpires != 0 {
 		until = min(until, maxExpires)
 	}
 	if until > r.expires() {
+		revived = r.expired(s.now)
 		putMillis(r[recHeader:], until|idleBit)
 	}
+	return revived
 }
 
 // AddFlags sets bits in the Meta.Flags of the entry stored under k, if the

@@ -29,7 +29,7 @@ const (
 	maxPenalty    = 5 * time.Minute
 	penaltyMemory = time.Minute
 	// minSuspension is the shortest penalty of a holder that confirms slowly.
-	minSuspension = 15 * time.Second
+	minSuspension = time.Minute
 )
 
 // DirectoryOptions configures a Directory. Its functions are called with the

@@ -11,13 +11,15 @@ import (
 const (
 	// minStall is the shortest delay of a confirmation that can count as a stall.
 	minStall = 10 * time.Millisecond
-	// stallFactor is how many times slower a holder must be than the other holders, and
-	// than its own round trip.
+	// stallFactor is how many times slower a holder must be than three quarters of the other
+	// holders, and than its own round trip.
 	stallFactor = 4
 	// maxStalls is the number of stalls at which a holder is slow, if they are at most
 	// stallMemory apart.
-	maxStalls   = 5
-	stallMemory = 10 * time.Second
+	maxStalls   = 4
+	stallMemory = time.Minute
+	// delayMemory is the time over which the delays of a holder are averaged.
+	delayMemory = 10 * time.Second
 	// probeInterval is the time between the probes of a holder that is merely distant.
 	probeInterval = time.Second
 )
@@ -34,7 +36,7 @@ type StallDetector struct {
 
 // confirmations summarizes the recent delays of one holder.
 type confirmations struct {
-	sum, sumOfSquares  float64 // of the delays, decaying over stallMemory
+	sum, sumOfSquares  float64 // of the delays, decaying over delayMemory
 	stalls             int
 	updated, stalledAt time.Duration
 	nextProbe          time.Duration
@@ -58,7 +60,7 @@ func (s *StallDetector) Confirmed(member uint64, delay, now time.Duration, usual
 		c = new(confirmations)
 		s.holders[member] = c
 	}
-	decay, d := math.Exp(min(float64(c.updated-now), 0)/float64(stallMemory)), float64(delay)
+	decay, d := math.Exp(min(float64(c.updated-now), 0)/float64(delayMemory)), float64(delay)
 	c.sum, c.sumOfSquares, c.updated = c.sum*decay+d, c.sumOfSquares*decay+d*d, now
 	if delay < minStall || c.delay() < minStall || now < c.nextProbe {
 		return false
@@ -72,7 +74,7 @@ func (s *StallDetector) Confirmed(member uint64, delay, now time.Duration, usual
 	if slices.Sort(others); len(others) == 0 {
 		others = append(others, usualDelay())
 	}
-	if min(delay, c.delay()) <= stallFactor*others[(len(others)-1)/2] {
+	if min(delay, c.delay()) <= stallFactor*others[len(others)*3/4] {
 		return false
 	}
 	c.nextProbe = now + probeInterval

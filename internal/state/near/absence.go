@@ -35,14 +35,15 @@ func (d doorkeeper) locate(hash uint64) (set *[4]atomic.Uint32, tag uint32) {
 	return &d[mixed>>32%uint64(len(d))], uint32(mixed) | 1
 }
 
-func (n *Index) admitsUnreadAbsence() bool {
-	return n.unreadAbsences.Load() < min(n.maxBytes.Load()/bytesPerUnreadAbsence, maxUnreadAbsences)
+func (n *Index) admitsUnreadAbsence(pending int) bool {
+	return n.unreadAbsences.Load()+int64(pending) < min(n.maxBytes.Load()/bytesPerUnreadAbsence, maxUnreadAbsences)
 }
 
-// WantsAbsence reports whether the cache would admit the absence of key.
-func (n *Index) WantsAbsence(key string) bool {
+// WantsAbsence reports whether the cache would admit the absence of key, after the given
+// number of other absences from the same batch.
+func (n *Index) WantsAbsence(key string, pending int) bool {
 	hash := n.Hash(key)
-	if n.admitsUnreadAbsence() || n.containsHash(hash) {
+	if n.admitsUnreadAbsence(pending) || n.containsHash(hash) {
 		return true
 	}
 	if d := n.doorkeeper.Load(); d != nil {
@@ -60,7 +61,7 @@ func (n *Index) WantsAbsence(key string) bool {
 // The caller must not hold any lock.
 func (n *Index) RecordAbsence(key string) {
 	sets := min(n.maxBytes.Load()/bytesPerDoorkeeperSet, maxDoorkeeperSets)
-	if sets == 0 || n.WantsAbsence(key) {
+	if sets == 0 || n.WantsAbsence(key, 0) {
 		return
 	}
 	if n.doorkeeper.Load() == nil && n.doorkeeper.CompareAndSwap(nil, new(make(doorkeeper, sets))) && n.AddOverhead != nil {

@@ -58,7 +58,7 @@ type Copy struct {
 	Tags  protocol.Tags
 	// TagEpoch is the epoch of the tag table before the value was read.
 	TagEpoch uint64
-	// Absence is set if the key has no value. Tags must then be empty, and Expires not 0.
+	// Absence is set if the key has no value. Expires must then not be 0.
 	Absence Absence
 }
 
@@ -73,6 +73,7 @@ func (n *Cache[V]) Put(hash uint64, key string, v V, gen uint64, c Copy) bool {
 			return &(&item[V]{value: v, entry: Entry{Lease: c.Lease, Absence: c.Absence}}).entry
 		}
 		it := &taggedItem[V]{value: v, taggedEntry: taggedEntry{Entry{Lease: c.Lease}, c.Tags, c.Timestamp, c.TagEpoch}}
+		it.Absence = c.Absence
 		it.tagCheck.Store(tagsUnchecked)
 		return &it.Entry
 	}
@@ -83,7 +84,7 @@ func (n *Cache[V]) Put(hash uint64, key string, v V, gen uint64, c Copy) bool {
 	if !ok && c.Lease != nil {
 		n.scoreUnusedLease(hash)
 	}
-	if c.Absence != 0 && n.admitsUnreadAbsence() {
+	if c.Absence != 0 && n.admitsUnreadAbsence(0) {
 		n.unreadAbsences.Add(1)
 	}
 	return ok

@@ -257,9 +257,9 @@ func (m *Memory) updateReserves() {
 // for overhead when the store is full.
 func nearShare(maxBytes int64) int64 { return maxBytes / 8 }
 
-// heapShare returns how much the near caches may keep in the given number of bytes that
-// the store does not use. Unlike the store, they are on the Go heap, which by default grows
-// to twice the live data between collections.
+// heapShare returns how many of the store's unused bytes the near caches may
+// borrow. They get only a part because they are on the Go heap, which by default
+// grows to twice the live data between collections.
 func heapShare(unused int64) int64 { return unused / 8 * 5 }
 
 // minNearBytes is the smallest useful size of a near cache. Smaller near caches

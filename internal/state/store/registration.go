@@ -37,7 +37,7 @@ type Registration struct {
 	WantsLease func(key string, hotOnly bool) bool
 	// WantsAbsence reports whether the lease should also cover the absence of the key. It
 	// is set together with WantsLease.
-	WantsAbsence func(key string) bool
+	WantsAbsence func(key string, pending int) bool
 
 	ReadReplicas bool // copy of Options.ReadReplicas
 	Linear       bool // Linear reports whether the cache is Linearizable.

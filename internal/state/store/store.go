@@ -146,15 +146,10 @@ func (s *Store) Head(ns *Namespace, key string) (e protocol.Entry, ok bool) {
 	return e, ok
 }
 
-// IsMissing reports whether key has no fresh entry, and cannot get one without an
-// invalidation. That excludes an entry that has expired only because it was idle, since a
-// read on another owner may have renewed it.
-func (s *Store) IsMissing(ns *Namespace, key string) (missing bool) {
-	s.Entries.Inspect(ns.Key(key), func(old bytestore.Existing) {
-		missing = !old.Exists || old.Flags&protocol.FlagTombstone != 0 ||
-			old.Idle == 0 && (old.Expired || s.storedFreshness(&old.Meta, old.Value) != Fresh)
-	})
-	return missing
+// IsMissing reports whether key has no fresh value or negative entry.
+func (s *Store) IsMissing(ns *Namespace, key string) bool {
+	e, ok := s.Head(ns, key)
+	return !ok || !s.IsHit(&e, false)
 }
 
 // IsTouched reports whether key has an entry, even an expired entry, that was
@@ -314,7 +309,9 @@ func (s *Store) apply(
 // owner's copy of the same entry. It affects only entries that have an idle
 // TTL.
 func (s *Store) Extend(ns *Namespace, key string, e *protocol.Entry) {
-	s.Entries.Extend(ns.Key(key), MetaOf(e).Version, e.Expires)
+	if s.Entries.Extend(ns.Key(key), MetaOf(e).Version, e.Expires) {
+		s.invalidate(ns, key) // The absence of the key may be leased.
+	}
 }
 
 // effectiveBound returns the version that e must exceed to be stored. This is
@@ -622,6 +619,8 @@ func New(o Options) *Store {
 		Now:      o.Now,
 		OnEvict:  s.onEvict,
 		OnRenew:  o.OnRenew,
+
+		TombstoneFlag: protocol.FlagTombstone,
 	})
 	return s
 }

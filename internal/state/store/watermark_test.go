@@ -2,6 +2,7 @@ package store
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -118,4 +119,29 @@ func TestClearRejectsOlderEntries(t *testing.T) {
 	_, applied, err := s.Apply(ns, "key", older, FromRequest)
 	require.NoError(t, err)
 	require.False(t, applied)
+}
+
+// Another owner's reads can revive an idle entry whose absence this node has leased.
+func TestExtendInvalidatesRevivedEntry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := newTestStore()
+		ns, err := s.Namespace("things")
+		require.NoError(t, err)
+		e := protocol.Entry{Order: version.OfWrite(s.clock.Next()), Expires: time.Minute, Idle: time.Minute}
+		_, _, err = s.Apply(ns, "key", e, FromRequest)
+		require.NoError(t, err)
+		var invalidated []string
+		ns.Registration.Store(&Registration{Invalidate: func(key string) { invalidated = append(invalidated, key) }})
+
+		e.Expires += time.Second
+		s.Extend(ns, "key", &e)
+		require.Empty(t, invalidated)
+
+		time.Sleep(time.Hour)
+		require.True(t, s.IsMissing(ns, "key"))
+		e.Expires += time.Hour
+		s.Extend(ns, "key", &e)
+		require.False(t, s.IsMissing(ns, "key"))
+		require.Equal(t, []string{"key"}, invalidated)
+	})
 }

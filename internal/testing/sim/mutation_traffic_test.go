@@ -30,7 +30,7 @@ var trafficMutations = []mutation{
 		test: []string{"./internal/engine/coherence", "TestRestoreEndsAbsence"},
 		edits: []edit{{
 			"peers.go",
-			"n.leases.Flush(ctx)", "",
+			"n.leases.Flush(ctx)", "ctx.Err()",
 		}},
 	},
 	{
@@ -46,7 +46,7 @@ var trafficMutations = []mutation{
 		test: []string{"./internal/engine/coherence", "TestScanOfAbsentKeys"},
 		edits: []edit{{
 			"internal/engine/read/lease.go",
-			"!reg.WantsAbsence(s.key)", "false",
+			"!reg.WantsAbsence(s.key, position)", "false",
 		}},
 	},
 	{
