@@ -39,6 +39,7 @@ type oracleEntry struct {
 func newOracle(t testing.TB, o Options, mask uint64, names, maxSize int) *oracle {
 	m := &oracle{t: t, mask: mask, names: names, maxSize: maxSize, entries: map[string]*oracleEntry{}, now: time.Hour}
 	o.Now = func() time.Duration { return m.now }
+	o.TombstoneFlag = 1
 	o.OnEvict = func(e Entry, reason Reason) {
 		m.evicted++
 		h := m.entries[id(e.Key)]

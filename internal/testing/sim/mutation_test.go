@@ -308,7 +308,7 @@ var mainMutations = []mutation{
 		name: "read: an owner's near cache is never older than its store",
 		test: []string{"./test", "TestReplicaDoesNotNearCacheDeletedValue"},
 		edits: []edit{
-			{"near.go", "case !r.Local && ", "case false && "},
+			{"near.go", "if r.Found && t.Owned && ", "if false && "},
 		},
 	},
 	{
