@@ -90,7 +90,8 @@
 //	TTLJitter     keeps values from expiring together
 //	SourceLag     limits how long an old row from a read replica is cached
 //
-// docs/DATABASES.md in the repository is a guide to these options.
+// docs/DATABASES.md in the repository is a guide to these options. It also covers
+// the module postgres, which invalidates entries when rows change in PostgreSQL.
 //
 // # Testing
 //

@@ -43,7 +43,7 @@ jobs:
       - uses: actions/setup-go@v5
         with:
           go-version: ${{ matrix.go }}
-      - if: matrix.stage == 'kubernetes'
+      - if: matrix.stage == 'kubernetes' || matrix.stage == 'postgres'
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

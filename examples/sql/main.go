@@ -9,8 +9,18 @@
 // prints how many requests failed and how many queries the database received.
 //
 // The service is in orders.go, and docs/DATABASES.md explains its options. The
-// program uses a temporary SQLite database and takes about 12 seconds. To run it
-// against a temporary PostgreSQL server, install PostgreSQL and use:
+// program uses a temporary SQLite database and takes about 12 seconds.
+//
+// Given the address of a PostgreSQL server, the program instead shows how the cache
+// follows the database, so that an UPDATE needs no Delete (see postgres.go):
+//
+//	go run . -postgres postgres://postgres@localhost/postgres
+//
+// The server needs wal_level = logical, and the role needs the REPLICATION attribute
+// and the CREATE privilege on the database. The program creates a schema, a
+// publication and a replication slot, all named peercache_example, and drops them
+// at the end. To run both demonstrations against temporary servers, install
+// PostgreSQL and use:
 //
 //	PEERCACHE_TESTS=process go test -v -run PostgreSQL
 package main
@@ -19,12 +29,15 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"flag"
 	"fmt"
 	"log"
 	"log/slog"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -36,7 +49,18 @@ const (
 )
 
 func main() {
-	if err := runWithSQLite(); err != nil {
+	connString := flag.String("postgres", "", "follow the PostgreSQL database at this `address`")
+	flag.Parse()
+	var err error
+	if *connString == "" {
+		err = runWithSQLite()
+	} else {
+		// Drop the replication slot even if the program is interrupted.
+		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+		err = runWithPostgres(ctx, *connString)
+		stop()
+	}
+	if err != nil {
 		log.Fatal(err)
 	}
 }
@@ -59,7 +83,17 @@ func run(ctx context.Context, db database) error {
 	if err := createTables(db.DB()); err != nil {
 		return err
 	}
-	// A real service has one node in each of its processes.
+	return withCluster(ctx, func(nodes []*peercache.Node) error {
+		if err := showTags(ctx, nodes, db.DB()); err != nil {
+			return err
+		}
+		return showOutage(ctx, nodes, db)
+	})
+}
+
+// withCluster starts the nodes, calls show, and closes the nodes. A real service
+// has one node in each of its processes.
+func withCluster(ctx context.Context, show func([]*peercache.Node) error) error {
 	var nodes []*peercache.Node
 	var seeds []string
 	for range numNodes {
@@ -79,10 +113,7 @@ func run(ctx context.Context, db database) error {
 			return err
 		}
 	}
-	if err := showTags(ctx, nodes, db.DB()); err != nil {
-		return err
-	}
-	return showOutage(ctx, nodes, db)
+	return show(nodes)
 }
 
 // showTags changes one row on which several cached orders depend.
@@ -91,31 +122,14 @@ func showTags(ctx context.Context, nodes []*peercache.Node, db *sql.DB) error {
 	if err != nil {
 		return err
 	}
-	// readAll reads every order on every node, and checks the address of Ada's orders.
-	readAll := func(address string) error {
-		for _, instance := range service {
-			for i := range numOrders {
-				order, _, err := instance.Order(ctx, fmt.Sprint(i))
-				if err != nil {
-					return err
-				}
-				if order.Customer == "ada" && order.Address != address {
-					return fmt.Errorf("order %d has the address %q, want %q", i, order.Address, address)
-				}
-			}
-		}
-		fmt.Printf("%d nodes read all %d orders with %d queries. Ada's orders go to %s.\n",
-			numNodes, numOrders, service.takeQueries(), address)
-		return nil
-	}
-	if err := readAll("London"); err != nil {
+	if err := service.readAll(ctx, "London"); err != nil {
 		return err
 	}
 	if err := service[0].SetAddress(ctx, "ada", "Paris"); err != nil {
 		return err
 	}
 	fmt.Printf("Ada moves. One DeleteTag invalidates her %d orders on all nodes.\n", numOrders/len(customers))
-	return readAll("Paris")
+	return service.readAll(ctx, "Paris")
 }
 
 // showOutage stops and restarts the database while two copies of the service,
@@ -179,6 +193,24 @@ func deploy(nodes []*peercache.Node, db *sql.DB, cacheName string, opts peercach
 		d = append(d, instance)
 	}
 	return d, nil
+}
+
+// readAll reads every order on every node, and checks the address of Ada's orders.
+func (d deployment) readAll(ctx context.Context, address string) error {
+	for _, instance := range d {
+		for i := range numOrders {
+			order, _, err := instance.Order(ctx, fmt.Sprint(i))
+			if err != nil {
+				return err
+			}
+			if order.Customer == "ada" && order.Address != address {
+				return fmt.Errorf("order %d has the address %q, want %q", i, order.Address, address)
+			}
+		}
+	}
+	fmt.Printf("%d nodes read all %d orders with %d queries. Ada's orders go to %s.\n",
+		numNodes, numOrders, d.takeQueries(), address)
+	return nil
 }
 
 // takeQueries returns the number of queries of all instances since the last call.

@@ -134,6 +134,7 @@ func TestGuideCodeCompiles(t *testing.T) {
 	imports := []string{
 		"context", "database/sql", "errors", "fmt", "net/http", "time",
 		"github.com/peercache/peercache", "github.com/peercache/peercache/raw",
+		"github.com/peercache/peercache/postgres",
 	}
 	for _, guide := range []string{"DATABASES.md", "CODECS.md"} {
 		t.Run(guide, func(t *testing.T) {
@@ -152,7 +153,9 @@ func TestGuideCodeCompiles(t *testing.T) {
 			}
 			file := filepath.Join(t.TempDir(), "guide.go")
 			require.NoError(t, os.WriteFile(file, []byte(header+code), 0o600))
-			out, err := exec.Command("go", "vet", file).CombinedOutput()
+			vet := exec.Command("go", "vet", file)
+			vet.Dir = filepath.Join(root, "postgres") // This module can import all of the packages.
+			out, err := vet.CombinedOutput()
 			require.NoError(t, err, "%s", out)
 		})
 	}

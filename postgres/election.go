@@ -1,0 +1,136 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/peercache/peercache"
+)
+
+// senderTimeout is how long the server waits before it disconnects a silent leader.
+const senderTimeout = "10s"
+
+// runElections leads whenever the slot is free, until ctx is done. The slot acts as a lock,
+// because the server lets only one connection read it. A former leader that still deletes
+// keys does no harm.
+func (f *Follower) runElections(ctx context.Context) {
+	// A node that has not joined its cluster would not find the checkpoint, and would clear
+	// the caches.
+	_ = f.node.WaitReady(ctx)
+	for delay := time.Duration(0); sleep(ctx, delay); {
+		began := time.Now()
+		led, err := f.campaign(ctx)
+		switch delay = pollInterval; {
+		case ctx.Err() != nil:
+			return
+		case errors.Is(err, peercache.ErrClosed):
+			f.report(began, err)
+			return
+		case errors.Is(err, errCatalogChanged):
+			delay, err = 0, nil
+		case hasCode(err, codeObjectInUse): // Another member was faster.
+			err = nil
+		case err != nil:
+			f.db.Reset() // After a failover, the connections may lead to the wrong server.
+			if led {     // Let the other members go first.
+				delay += pollInterval / 2
+			}
+		}
+		f.report(began, err)
+	}
+}
+
+// campaign takes the slot if it is free, and then leads until an error occurs.
+func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
+	const query = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active " +
+		"AND database = current_database())"
+	var taken bool
+	if f.queryRow(ctx, query, []any{f.name}, &taken) == nil && taken {
+		return false, nil
+	}
+	l := &leader{Follower: f}
+	if l.catalog, err = f.checkSetup(ctx); err != nil {
+		return false, err
+	}
+	if err := f.createSlot(ctx); err != nil {
+		return false, fmt.Errorf("postgres: create slot: %w", err)
+	}
+	// Never reuse a connection. After a refused START_REPLICATION, pglogrepl returns each
+	// reply one command late.
+	if l.conn, err = f.connectReplication(ctx); err != nil {
+		return false, err
+	}
+	defer func() { l.release(err) }()
+	if err := l.acquire(ctx); err != nil {
+		return false, fmt.Errorf("postgres: start replication: %w", err)
+	}
+	f.log.Info("following the database as the leader")
+	f.update(func(s *Stats) { s.Leader, s.Err = true, nil })
+	defer f.update(func(s *Stats) { s.Leader = false })
+	return true, l.run(ctx)
+}
+
+// createSlot creates the slot if it is missing or has lost its write-ahead log. It waits for
+// the open write transactions of all databases. A new slot starts beyond the checkpoint,
+// which makes the next leader clear the caches.
+func (f *Follower) createSlot(ctx context.Context) error {
+	_, err := f.db.Exec(ctx, dropSlotSQL+"wal_status = 'lost'", f.name)
+	if err == nil {
+		_, err = f.db.Exec(ctx, `SELECT pg_create_logical_replication_slot($1, 'pgoutput')
+			WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1)`, f.name)
+	}
+	if hasCode(err, codeDuplicateObject) {
+		return nil
+	}
+	return err
+}
+
+// dropSlotSQL drops the slot $1 under the condition that is appended to it.
+const dropSlotSQL = `SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+	WHERE slot_name = $1 AND database = current_database() AND NOT active AND `
+
+func (f *Follower) connectReplication(ctx context.Context) (*pgconn.PgConn, error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	config := &f.db.Config().ConnConfig.Config // a copy
+	config.RuntimeParams["replication"], config.RuntimeParams["wal_sender_timeout"] = "database", senderTimeout
+	return pgconn.ConnectConfig(ctx, config)
+}
+
+// acquire starts the stream at the slot's confirmed position.
+func (l *leader) acquire(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	system, err := pglogrepl.IdentifySystem(ctx, l.conn)
+	if err != nil {
+		return err
+	}
+	l.state.History = history{system.SystemID, system.Timeline}
+	return pglogrepl.StartReplication(ctx, l.conn, quote(l.name), 0, pglogrepl.StartReplicationOptions{
+		PluginArgs: []string{"proto_version '1'", "publication_names '" + l.name + "'", "messages 'true'"},
+	})
+}
+
+// release closes the stream, which has ended with cause, and waits briefly until the server
+// has released the slot.
+func (l *leader) release(cause error) {
+	ctx, cancel := context.WithTimeout(context.Background(), pollInterval)
+	defer cancel()
+	l.conn.Close(ctx)
+	const query = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = $1)"
+	for held, start := true, time.Now(); held && sleep(ctx, pollDelay(start)); {
+		if l.queryRow(ctx, query, []any{l.conn.PID()}, &held) != nil {
+			return
+		}
+	}
+	// PostgreSQL 15 can never decode a change that was made while the publication was
+	// missing, even after it is back. If the drop fails, the next leader gets the same error.
+	if hasCode(cause, codeUndefinedObject) {
+		_, _ = l.db.Exec(ctx, dropSlotSQL+"confirmed_flush_lsn <= $2::text::pg_lsn", l.name, l.state.LSN.String())
+	}
+}

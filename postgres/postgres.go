@@ -1,0 +1,277 @@
+// Package postgres invalidates cache entries when rows change in PostgreSQL, whoever
+// changes them. It follows logical replication, and needs PostgreSQL 15 or later.
+//
+// Call [Follow] on every member, with rules that map rows to keys and tags:
+//
+//	f, err := postgres.Follow(ctx, node, postgres.Config{ConnString: dsn},
+//		postgres.Keys(orders, "orders", "{id}"),
+//		postgres.Tags(orders, "customers", "customer:{id}"))
+//
+// Every committed change then invalidates the entries that its rules name, normally within
+// milliseconds. [Follower.Sync] waits for that. Loaders must read from the primary database,
+// and not in a transaction that began before the load. With a read replica, only the
+// promise of [peercache.Options].SourceLag holds.
+//
+// One member, the leader, reads the replication slot. If it fails, another member
+// continues where it stopped. Whenever changes may have been missed, the leader clears
+// the affected caches. docs/DATABASES.md covers set-up, monitoring and limits.
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/peercache/peercache"
+)
+
+const (
+	// pollInterval is the time between checks of the slot and of the catalog.
+	pollInterval = time.Second
+	// queryTimeout bounds a query, including its connection attempt.
+	queryTimeout = 5 * time.Second
+)
+
+// Config configures a [Follower]. All members of a cluster must use the same database and
+// the same Name.
+type Config struct {
+	// ConnString is a URL or a keyword/value string as in libpq. It must lead to the primary,
+	// without a connection pooler, and its role needs the REPLICATION attribute. A member
+	// opens up to three connections, and the leader one more.
+	ConnString string
+
+	// Name is the name of the replication slot and of the publication. It consists of up to
+	// 63 of the characters a-z, 0-9 and _. Each cluster needs its own Name. If empty, it is
+	// "peercache".
+	Name string
+
+	// MaxLag limits staleness while the stream is down or behind. While [Stats].Lag exceeds
+	// MaxLag and the database answers queries, one member clears the caches once per MaxLag.
+	// Nothing is cleared while the database is down. If zero, entries are served until they
+	// expire or the stream catches up.
+	MaxLag time.Duration
+
+	// Logger receives changes of leadership, errors and the reason for each Clear. If nil,
+	// it is [slog.Default].
+	Logger *slog.Logger
+}
+
+// Stats describes the state of one member's [Follower].
+type Stats struct {
+	// Leader reports whether this member reads the slot.
+	Leader bool
+	// Lag is the time since the start of the last successful Sync, or since Follow if there
+	// was none. The Follower calls Sync every 5 seconds, or three times per MaxLag if that is
+	// more often, so a Lag of up to that interval is normal.
+	Lag time.Duration
+	// RetainedWAL is the number of bytes of write-ahead log that the server keeps for the slot.
+	RetainedWAL int64
+	// Keys, Tags and Clears count the keys and tags that this member has invalidated, and
+	// its calls of Clear.
+	Keys, Tags, Clears int64
+	// Err is the current problem, or nil. It may be a [*SetupError] or [ErrNotFollowed].
+	Err error
+}
+
+// A Follower keeps caches consistent with a database. It is safe for concurrent use.
+type Follower struct {
+	node        *peercache.Node
+	name        string
+	maxLag      time.Duration
+	rules       []Rule
+	log         *slog.Logger
+	db          *pgxpool.Pool
+	checkpoints *peercache.Cache[checkpoint]
+	markers     chan chan<- marker // requests to runMarkers
+
+	ctx   context.Context // canceled by Close
+	close func()
+
+	mu        sync.Mutex
+	stats     Stats     // without Lag
+	checkedAt time.Time // when the attempt began whose result is stats.Err
+	syncedAt  time.Time // when the last successful Sync began
+	syncErr   error     // set if the last Sync has failed with ErrNotFollowed
+}
+
+var validName = regexp.MustCompile(`^[a-z0-9_]{1,63}$`)
+
+// Follow checks the database's set-up, creates the replication slot if necessary, and
+// starts following in the background. ctx covers only the set-up. The caches of the rules
+// must belong to node. Rules are applied in order, so list a cache before the caches whose
+// loaders read it. The first leader of a cluster clears the caches.
+//
+// If the database or a rule is not set up correctly, Follow changes nothing and returns a
+// [*SetupError]. An unreachable database is not an error: the Follower keeps trying, and
+// [Follower.Stats] and [Follower.Sync] report later problems. Follow creates a cache named
+// "postgres/" + Name on node, and fails if that cache exists.
+func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule) (*Follower, error) {
+	f := &Follower{
+		node: node, name: cmp.Or(cfg.Name, "peercache"), maxLag: cfg.MaxLag, rules: slices.Clone(rules),
+		markers: make(chan chan<- marker, maxSharedSyncs), syncedAt: time.Now(),
+	}
+	f.log = cmp.Or(cfg.Logger, slog.Default()).With("slot", f.name)
+	if err := f.open(cfg.ConnString); err != nil {
+		return nil, err
+	}
+	if err := f.setUp(ctx); err != nil {
+		f.db.Close()
+		return nil, err
+	}
+	var cancel context.CancelFunc
+	f.ctx, cancel = context.WithCancel(context.Background())
+	var wg sync.WaitGroup
+	for _, run := range []func(context.Context){f.runElections, f.runMarkers, f.runSyncs, f.runWatchdog} {
+		wg.Go(func() { run(f.ctx) })
+	}
+	f.close = sync.OnceFunc(func() {
+		cancel()
+		wg.Wait()
+		f.db.Close()
+		f.checkpoints.Close()
+	})
+	return f, nil
+}
+
+// open validates the arguments of Follow, and creates the pool without connecting.
+func (f *Follower) open(connString string) error {
+	var problems SetupError
+	if f.node == nil {
+		problems.add("node is nil")
+	}
+	if len(f.rules) == 0 {
+		problems.add("there are no rules")
+	}
+	if !validName.MatchString(f.name) {
+		problems.add("Config.Name must consist of up to 63 of the characters a-z, 0-9 and _")
+	}
+	if f.maxLag < 0 {
+		problems.add("Config.MaxLag is negative")
+	}
+	config, err := pgxpool.ParseConfig(connString)
+	if err != nil { // The parser's error quotes the string, which may contain the password.
+		problems.add("Config.ConnString is not a valid connection string, or names a file that cannot be read")
+	} else if hasMisplacedPassword(&config.ConnConfig.Config) {
+		problems.add("Config.ConnString seems to have an empty value without quotes, or a password that is not escaped")
+	}
+	if problems.Problems != nil {
+		f.checkRules(&problems)
+		return &problems
+	}
+	config.MaxConns, config.MinConns = 3, 0
+	// Leave time for the next host if there are several.
+	config.ConnConfig.ConnectTimeout = cmp.Or(config.ConnConfig.ConnectTimeout, 2*time.Second)
+	params := config.ConnConfig.RuntimeParams
+	maps.DeleteFunc(params, func(name, _ string) bool { return name == "replication" || strings.EqualFold(name, "DateStyle") })
+	maps.Copy(params, map[string]string{
+		"application_name":   cmp.Or(params["application_name"], f.name),
+		"client_encoding":    "UTF8",
+		"DateStyle":          "ISO",
+		"synchronous_commit": "local", // A marker must be flushed, but need not wait for a standby.
+		"statement_timeout":  "0",
+		"jit":                "off",
+		"plan_cache_mode":    "force_generic_plan",
+	})
+	f.db, err = pgxpool.NewWithConfig(context.Background(), config)
+	return err
+}
+
+// hasMisplacedPassword reports whether a password may have been parsed as a field that
+// connection errors quote, as in "user= password=secret" or "postgres://user:se@cret@host".
+func hasMisplacedPassword(c *pgconn.Config) bool {
+	return strings.Contains(c.Host+c.User+c.Database+fmt.Sprint(c.RuntimeParams), "password=") ||
+		strings.LastIndex(c.Host, "@") > 0 && c.Host[0] != '/' ||
+		strings.Contains(c.Database, "@") && strings.ContainsAny(c.Database, ":/")
+}
+
+// setUp performs the steps of Follow that can block.
+func (f *Follower) setUp(ctx context.Context) (err error) {
+	_, checkErr := f.checkSetup(ctx)
+	if errors.As(checkErr, new(*SetupError)) {
+		return checkErr
+	} else if ctx.Err() != nil {
+		return fmt.Errorf("postgres: follow: %w", ctx.Err())
+	}
+	f.checkpoints, err = peercache.New(f.node, "postgres/"+f.name, peercache.Options[checkpoint]{
+		MinBytes: checkpointReserve, DisableNearLeases: true,
+	})
+	if err != nil {
+		return fmt.Errorf("postgres: follow: %w", err)
+	}
+	if f.report(time.Now(), checkErr); checkErr == nil {
+		f.warnIfWALIsUnlimited(ctx)
+		// Creating a slot waits for open transactions. If that takes long, the first leader
+		// tries again.
+		ctx, cancel := context.WithTimeout(ctx, pollInterval)
+		defer cancel()
+		_ = f.createSlot(ctx)
+	}
+	return nil
+}
+
+// Stats returns the current state. It does not contact the database.
+func (f *Follower) Stats() Stats {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	s := f.stats
+	s.Lag, s.Err = time.Since(f.syncedAt), cmp.Or(s.Err, f.syncErr)
+	return s
+}
+
+// Close stops following, and releases the slot so that another member can take over. Call
+// it before shutting down the node. It does not drop the slot, for which the server keeps
+// its write-ahead log. Close is idempotent and returns nil.
+func (f *Follower) Close() error {
+	f.close()
+	return nil
+}
+
+// update calls change with f.mu held.
+func (f *Follower) update(change func(*Stats)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	change(&f.stats)
+}
+
+// report records the result of an attempt that began at the given time, and logs an error
+// unless it repeats the previous error.
+func (f *Follower) report(began time.Time, err error) {
+	var previous error
+	f.update(func(s *Stats) { previous, s.Err, f.checkedAt = s.Err, err, began })
+	if err != nil && (previous == nil || previous.Error() != err.Error()) {
+		f.log.Warn("cannot follow the database", "err", err)
+	}
+}
+
+// queryRow runs a query with queryTimeout, and scans its only row into dest.
+func (f *Follower) queryRow(ctx context.Context, query string, args []any, dest ...any) error {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	return f.db.QueryRow(ctx, query, args...).Scan(dest...)
+}
+
+// sleep waits for d, and returns false if ctx is done first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+// pollDelay returns the delay before the next check of a condition. The delay grows with
+// the time since the wait began.
+func pollDelay(since time.Time) time.Duration {
+	return min(max(time.Since(since)/4, 200*time.Microsecond), 100*time.Millisecond)
+}
