@@ -343,7 +343,8 @@ func (c *Config) validate() (f problemList) {
 		"Consensus", "MinMembers %d is not between 0 and %d", s.MinMembers, protocol.MaxGroupMembers)
 	f.If(s.Lease < protocol.MinGroupLease || s.Lease > protocol.MaxGroupLease,
 		"Consensus", "Lease %v is not between %v and %v", s.Lease, protocol.MinGroupLease, protocol.MaxGroupLease)
-	f.If(s.DeadAfter > 0 && s.DeadAfter < s.Lease, "Consensus", "DeadAfter %v is less than Lease %v", s.DeadAfter, s.Lease)
+	f.If(s.DeadAfter > 0 && s.DeadAfter < s.Lease, "Consensus",
+		"DeadAfter %v is less than Lease %v", s.DeadAfter, s.Lease)
 	seeds := len(c.Join) > 0 || c.Discover != nil
 	switch {
 	case c.Client && (c.listens() || c.Advertise != ""):

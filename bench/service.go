@@ -127,7 +127,8 @@ func (f *rowsFlag) String() string {
 }
 
 func (f *rowsFlag) Set(list string) error {
-	syntax := regexp.MustCompile(`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|delete|large|small))?$`)
+	syntax := regexp.MustCompile(
+		`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|delete|large|small))?$`)
 	*f = nil
 	for spec := range strings.SplitSeq(list, ",") {
 		if n, ok := strings.CutPrefix(spec, "incr"); ok {
@@ -205,7 +206,8 @@ func measureService(contender string, set Settings) (f Figures, err error) {
 	}
 	rows := slices.DeleteFunc(slices.Clone(set.Service.Rows), func(r serviceRow) bool {
 		return c.readOnly && r.Writes > 0 ||
-			c.name != servicePeercache && (r.Counters > 0 && c.name != serviceRedis || r.Shape != "" && c.name != serviceTwoTier)
+			c.name != servicePeercache &&
+				(r.Counters > 0 && c.name != serviceRedis || r.Shape != "" && c.name != serviceTwoTier)
 	})
 	f = Figures{}
 	for len(rows) > 0 {

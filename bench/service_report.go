@@ -47,7 +47,8 @@ func serviceTables(r *Result) (tables [][][]string) {
 		"flat out", "", "thousand reads/s", "local, %", "stale reads", "failed",
 		"× " + serviceTwoTier, "× " + serviceRedis,
 	}}
-	counting := [][]string{{"increments", "", "thousand/s", "CPU, µs each", "failed", "× " + serviceRedis + ", by CPU"}}
+	counting := [][]string{{"increments", "", "thousand/s", "CPU, µs each", "failed",
+		"× " + serviceRedis + ", by CPU"}}
 	costs := [][]string{{
 		"costs", "", "requests per write", "decodes per write", "KB allocated per write", "KB per cold load",
 		"× " + serviceTwoTier + ", by CPU",

@@ -104,7 +104,8 @@ func (l *leader) receive(ctx context.Context, start pglogrepl.LSN, batches queue
 				return err
 			}
 			b = d.decode(message)
-		case kind == pglogrepl.PrimaryKeepaliveMessageByteID && d.current == nil && time.Since(keepaliveAt) >= pollInterval:
+		case kind == pglogrepl.PrimaryKeepaliveMessageByteID &&
+			d.current == nil && time.Since(keepaliveAt) >= pollInterval:
 			// The server keeps the log of other tables and databases until it is confirmed too.
 			keepalive, err := pglogrepl.ParsePrimaryKeepaliveMessage(body)
 			if err != nil {
@@ -201,7 +202,8 @@ func (l *leader) awaitVisible(ctx context.Context, xids []uint32) error {
 		var holdsSlot bool
 		var server settings
 		var tables string
-		err := l.queryRow(ctx, query, args, &s.xmax, &s.running, &holdsSlot, &server.StandbyNames, &server.Application, &tables)
+		err := l.queryRow(ctx, query, args,
+			&s.xmax, &s.running, &holdsSlot, &server.StandbyNames, &server.Application, &tables)
 		var problems SetupError
 		switch checkStandbyNames(&problems, &server); {
 		case err != nil:

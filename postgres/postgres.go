@@ -173,7 +173,9 @@ func (f *Follower) open(connString string) error {
 	// Leave time for the next host if there are several.
 	config.ConnConfig.ConnectTimeout = cmp.Or(config.ConnConfig.ConnectTimeout, 2*time.Second)
 	params := config.ConnConfig.RuntimeParams
-	maps.DeleteFunc(params, func(name, _ string) bool { return name == "replication" || strings.EqualFold(name, "DateStyle") })
+	maps.DeleteFunc(params, func(name, _ string) bool {
+		return name == "replication" || strings.EqualFold(name, "DateStyle")
+	})
 	maps.Copy(params, map[string]string{
 		"application_name":   cmp.Or(params["application_name"], f.name),
 		"client_encoding":    "UTF8",

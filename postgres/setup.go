@@ -124,9 +124,11 @@ type settings struct {
 	Version, MaxSenders, MaxSlots, Slots      int
 	Role, Application, WALLevel, StandbyNames string
 	InRecovery, MayReplicate                  bool
-	SlotFits                                  *bool // whether the slot has the right database and plugin; nil if it does not exist
-	Standbys                                  []string
-	Publication                               *struct {
+	// SlotFits reports whether the slot has the right database and plugin. It is nil if
+	// the slot does not exist.
+	SlotFits    *bool
+	Standbys    []string
+	Publication *struct {
 		PubInsert, PubUpdate, PubDelete, PubTruncate, PubViaRoot bool
 		PubGenCols                                               string
 	}
@@ -281,10 +283,12 @@ func checkIdentity(problems *SetupError, s *settings, r *relation, needed []colu
 	outside := slices.DeleteFunc(slices.Clone(needed), func(c column) bool { return slices.Contains(r.Key, c.Number) })
 	hasGenerated := slices.ContainsFunc(r.Columns, func(c column) bool { return c.Generated })
 	switch {
-	case r.Identity == "f" && (!hasGenerated || s.Version < 18 || s.Publication != nil && s.Publication.PubGenCols == "s"):
+	case r.Identity == "f" &&
+		(!hasGenerated || s.Version < 18 || s.Publication != nil && s.Publication.PubGenCols == "s"):
 		return true
 	case r.Identity == "f":
-		problems.add("table %s has generated columns in its replica identity, so publishing it makes updates fail", r.sqlName())
+		problems.add("table %s has generated columns in its replica identity, so publishing it makes updates fail",
+			r.sqlName())
 	case r.Identity == "n" || len(r.Key) == 0:
 		problems.add("table %s has no replica identity, such as a primary key that is not deferrable", r.sqlName())
 	case len(outside) > 0:
@@ -299,12 +303,14 @@ func checkIdentity(problems *SetupError, s *settings, r *relation, needed []colu
 	case len(r.Key) == 0:
 		return false
 	case len(nullable) > 0:
-		problems.add("table %s has generated columns, so %s must first be made NOT NULL", r.sqlName(), columnList(nullable))
+		problems.add("table %s has generated columns, so %s must first be made NOT NULL",
+			r.sqlName(), columnList(nullable))
 		return false
 	case len(outside) == 0:
 		problems.fix("ALTER TABLE %s REPLICA IDENTITY DEFAULT", r.sqlName())
 	default:
-		key := slices.DeleteFunc(slices.Clone(r.Columns), func(c column) bool { return !slices.Contains(r.Key, c.Number) })
+		key := slices.DeleteFunc(slices.Clone(r.Columns),
+			func(c column) bool { return !slices.Contains(r.Key, c.Number) })
 		columns := columnList(append(key, outside...))
 		index := quote(fmt.Sprintf("%.40s_identity_%.6s", r.Name, hash(r.Name+columns)))
 		problems.fix("CREATE UNIQUE INDEX IF NOT EXISTS %s ON %s (%s)", index, r.sqlName(), columns)

@@ -21,7 +21,8 @@ func BenchmarkColdLoad(b *testing.B) {
 	var cache *peercache.Cache[string]
 	load := func(context.Context, string) (string, error) { return strings.Repeat("v", 600), nil }
 	for _, addr := range addrs {
-		n := clustertest.StartNode(b, peercache.Config{Listen: addr, Join: addrs, Logger: slog.New(slog.DiscardHandler)})
+		cfg := peercache.Config{Listen: addr, Join: addrs, Logger: slog.New(slog.DiscardHandler)}
+		n := clustertest.StartNode(b, cfg)
 		var err error
 		cache, err = peercache.New(n, "cold", peercache.Options[string]{Load: load})
 		require.NoError(b, err)

@@ -135,7 +135,8 @@ func TestScanOfAbsentKeys(t *testing.T) {
 		batch := slices.Collect(maps.Keys(clustertest.PrefixedValues("batch", 3000)))
 		require.NoError(t, clustertest.Err(f.caches[holder].GetMany(t.Context(), batch)))
 		for i := range 3000 {
-			require.ErrorIs(t, clustertest.Err(f.caches[holder].Get(t.Context(), fmt.Sprint("scan", i))), peercache.ErrNotFound)
+			_, err := f.caches[holder].Get(t.Context(), fmt.Sprint("scan", i))
+			require.ErrorIs(t, err, peercache.ErrNotFound)
 		}
 		require.Less(t, f.caches[holder].Stats().NearEntries, int64(40))
 		require.Equal(t, peercache.SourceNear, f.read(holder, f.key, "old"))
@@ -251,7 +252,8 @@ func TestDeleteTagEndsAbsence(t *testing.T) {
 		for _, want := range []error{peercache.ErrNotFound, nil} {
 			load := func(context.Context) (string, error) { return "v", want }
 			for _, c := range slices.Repeat(f.caches[holder:], 3) {
-				require.ErrorIs(t, clustertest.Err(c.GetOrLoad(t.Context(), f.key, load, peercache.WithTags("t"))), want)
+				_, err := c.GetOrLoad(t.Context(), f.key, load, peercache.WithTags("t"))
+				require.ErrorIs(t, err, want)
 			}
 			require.NoError(t, f.caches[holder].DeleteTag(t.Context(), "t"))
 		}

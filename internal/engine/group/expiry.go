@@ -51,7 +51,8 @@ func (l *Tracker) expireData(g *protocol.Group, now time.Duration) {
 		if g.Current().Number != next.Number && !appendEpoch(g, next) {
 			return
 		}
-		others := slices.DeleteFunc(slices.Clone(g.Expired), func(e protocol.Expiry) bool { return e.Incarnation == id })
+		others := slices.DeleteFunc(slices.Clone(g.Expired),
+			func(e protocol.Expiry) bool { return e.Incarnation == id })
 		g.Expired = append(others, protocol.Expiry{Incarnation: id, Epoch: next.Number})
 	}
 }

@@ -117,7 +117,8 @@ func (l *Caches) mayHaveLostWrites(p *placement, s *shardTransfer) bool {
 	return slices.ContainsFunc(p.epochs, func(e epoch) bool {
 		_, hasPrimary := e.primary(s.Shard)
 		return hasPrimary && e.Number >= s.orphanedAt &&
-			!slices.ContainsFunc(e.view.WriteReplicas(s.Shard), func(m ring.Member) bool { return hasData(m, e.Number) })
+			!slices.ContainsFunc(e.view.WriteReplicas(s.Shard),
+				func(m ring.Member) bool { return hasData(m, e.Number) })
 	})
 }
 

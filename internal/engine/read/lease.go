@@ -30,7 +30,8 @@ func (rd *Reader) leaseScope(v *cluster.View, s *query, position int) protocol.L
 	} else if s.load || s.policy.AcceptsStale() { // A missing key is about to be loaded.
 		scope = protocol.LeaseNegative
 	}
-	if scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, s.shard) || !reg.WantsLease(s.key, reg.ReadReplicas) {
+	if scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, s.shard) ||
+		!reg.WantsLease(s.key, reg.ReadReplicas) {
 		return protocol.NoLease
 	}
 	return scope

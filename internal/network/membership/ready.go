@@ -121,7 +121,8 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 	case errors.Is(waiting, errRejected):
 		return protocol.ErrorText(waiting.Error())
 	case !ms.hasReachedMinSize():
-		return fmt.Sprintf("this node sees %d of %d members (Config.MinClusterSize)", len(v.Members), ms.cfg.MinClusterSize)
+		return fmt.Sprintf("this node sees %d of %d members (Config.MinClusterSize)",
+			len(v.Members), ms.cfg.MinClusterSize)
 	case waiting != nil && members <= 1:
 		return "waiting until a peer responds or the seeds list this node: " + protocol.ErrorText(waiting.Error())
 	case ms.ready() || ms.cfg.Client:

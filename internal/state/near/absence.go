@@ -64,7 +64,8 @@ func (n *Index) RecordAbsence(key string) {
 	if sets == 0 || n.WantsAbsence(key, 0) {
 		return
 	}
-	if n.doorkeeper.Load() == nil && n.doorkeeper.CompareAndSwap(nil, new(make(doorkeeper, sets))) && n.AddOverhead != nil {
+	if n.doorkeeper.Load() == nil && n.doorkeeper.CompareAndSwap(nil, new(make(doorkeeper, sets))) &&
+		n.AddOverhead != nil {
 		n.AddOverhead(16 * sets)
 	}
 	set, tag := n.doorkeeper.Load().locate(n.Hash(key))

@@ -74,7 +74,8 @@ var trafficMutations = []mutation{
 		}},
 	},
 	{name: "traffic: a write invalidates an absence", plan: "lease-absent", seeds: 20, edits: []edit{{
-		"internal/engine/coherence/coherence.go", "GrantMissing(member, ns.Name, key,", `GrantMissing(member, ns.Name, "",`,
+		"internal/engine/coherence/coherence.go",
+		"GrantMissing(member, ns.Name, key,", `GrantMissing(member, ns.Name, "",`,
 	}}},
 	{name: "traffic: a suspended holder is still invalidated", plan: "lease-throttle", seeds: 60, edits: []edit{{
 		"internal/state/lease/directory.go", "d.penalizeLocked(member, minSuspension)",
