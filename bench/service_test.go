@@ -69,9 +69,9 @@ func TestCallerCountsStaleReads(t *testing.T) {
 }
 
 func TestServiceRowsFlag(t *testing.T) {
-	const list = "0,0.5x10,1@10000,incr7"
+	const list = "0/absent,0.5x10,1@10000,incr7"
 	var rows rowsFlag
-	want := rowsFlag{{0, 5, 0, 0}, {0.5, 10, 0, 0}, {1, 5, 10_000, 0}, {0, 5, 0, 7}}
+	want := rowsFlag{{0, 5, 0, 0, "absent"}, {0.5, 10, 0, 0, ""}, {1, 5, 10_000, 0, ""}, {0, 5, 0, 7, ""}}
 	if err := rows.Set(list); err != nil || !slices.Equal(rows, want) || rows.String() != list {
 		t.Fatal(rows, err)
 	}
