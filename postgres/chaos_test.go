@@ -354,7 +354,10 @@ func (c *chaosCluster) check(ctx context.Context, i int) {
 		reader = i
 	}
 	var cached chaosVersions
-	if c.members[reader].Load().call(ctx, "Read", true, &cached) != nil {
+	// The reader may be frozen during the call, which must not stop the checks of member i.
+	readCtx, cancelRead := context.WithTimeout(ctx, chaosTimeout/4)
+	defer cancelRead()
+	if c.members[reader].Load().call(readCtx, "Read", true, &cached) != nil {
 		return
 	}
 	after, err := chaosReadTables(ctx, conn)

@@ -68,7 +68,7 @@ func (c *quorumProcesses) requireFound(values map[string]string, peers ...int) {
 // HAProxy 2.6 refuses new connections and keeps established connections open. Each key
 // has a single owner, so that a failed handoff loses data.
 func TestBehindHAProxy(t *testing.T) {
-	long.Process(t)
+	long.Scale(t)
 	external.Require(t, "haproxy")
 	for name, available := range map[string]bool{"Available": true, "Linearizable": false} {
 		t.Run(name, func(t *testing.T) {
@@ -109,7 +109,7 @@ func TestBehindHAProxy(t *testing.T) {
 
 // Members run in short bursts, as under a tight CPU quota, and one of them is restarted.
 func TestRestartOfStarvedMember(t *testing.T) {
-	long.Process(t)
+	long.Scale(t)
 	c, values := startQuorumProcesses(t, 3, 2), clustertest.PrefixedValues("k", 200)
 	require.Empty(t, c.call(0, quorumRequest{Set: values}).Err)
 	peers := c.byRole()
