@@ -35,7 +35,7 @@ var rollingCaches = [...]string{"available", "linear"}
 // a time and under load. No call may fail, no read may be stale, and no key may be
 // loaded twice.
 func TestRollingUpgrade(t *testing.T) {
-	long.Process(t)
+	long.Scale(t)
 	const low, high, last = protocol.MaxVersion, protocol.MaxVersion + 1, rollingMembers - 1
 	current, next := buildMember(t, nil), buildMember(t, nextRelease())
 	c := &rollingCluster{t: t}
