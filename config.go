@@ -119,8 +119,8 @@ type Config struct {
 	// changes the limit at run time.
 	//
 	// Stored entries may use up to 13/16 of the limit. The near caches, which
-	// hold decoded values, get an eighth plus most of what the stored entries leave
-	// unused, and shrink as the stored entries grow. A node that reads many
+	// hold decoded values, get an eighth plus 5/8 of the store's unused
+	// memory, and shrink as the stored entries grow. A node that reads many
 	// keys may therefore use most of MaxBytes even if it stores few.
 	//
 	// On 64-bit Linux, macOS and the BSDs, stored entries are outside the Go

@@ -38,7 +38,7 @@ import (
 // Each test in this file runs three member processes, which keep reading and
 // updating rows and never call Delete. Entries have no TTL. Throughout a fault,
 // the test reads the tables, calls Sync on one member, and compares the tables
-// with what another member serves. At the end, the writers stop, and all entries
+// with another member's entries. At the end, the writers stop, and all entries
 // must become current without a Sync from the test.
 
 func TestChaosKilledLeader(t *testing.T) {

@@ -7,7 +7,7 @@ import "context"
 //
 //  1. The leader is cut off from the other members, and deletes keys on its side.
 //  2. The partition heals. The checkpoint crosses before some of the deletions.
-//  3. The leader dies, and with it the only copy of those deletions.
+//  3. The leader dies, and the only copy of the remaining deletions is lost.
 //
 // The caches are therefore cleared after the heal, by that leader or the next one.
 // Members that merely join have no old entries, and cause no Clear.

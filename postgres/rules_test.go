@@ -129,7 +129,7 @@ func TestSkipsNamesThatCannotExist(t *testing.T) {
 	x.deletes(f, "INSERT INTO orders VALUES (repeat('x', 65537))")
 }
 
-// 15.18 and 18.6 never resend what any reader has confirmed. The other cluster
+// 15.18 and 18.6 never resend a confirmed transaction. The other cluster
 // stands for a leader that is cut off from its peers and then dies.
 func TestClearsIfSlotIsAheadOfCheckpoint(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
@@ -259,7 +259,7 @@ func TestErrNotFollowedDuringRollout(t *testing.T) {
 }
 
 // On 15.18 and 18.6, pg_current_wal_lsn() is behind an asynchronous commit, which
-// is not streamed until something flushes it.
+// is not streamed until the server flushes its log.
 func TestSyncCoversAsynchronousCommits(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL, "synchronous_commit=off", "wal_writer_delay=10s")
 	f := x.follow(x.byID())
@@ -327,7 +327,7 @@ func TestFollowsLeafPartitions(t *testing.T) {
 }
 
 // 15.18 and 18.6 stream nothing for these statements, although most of them change
-// what a query returns.
+// the results of queries.
 func TestCatalogChangesClear(t *testing.T) {
 	x := newFixture(t, partitionsSQL+`CREATE TABLE next (id int PRIMARY KEY, a text, b text);
 		CREATE PUBLICATION peercache FOR TABLE orders, next`)
@@ -360,7 +360,8 @@ func TestCatalogChangesClear(t *testing.T) {
 	x.deletes(f, "INSERT INTO orders VALUES (1)", "1")
 }
 
-// A schema change can come and go while nobody leads, and leave entries behind.
+// A schema change that is made and undone while there is no leader can leave
+// stale entries.
 func TestUndoneCatalogChangesClear(t *testing.T) {
 	x := newFixture(t, partitionsSQL+publishSQL)
 	x.follow(x.byID()).Close()
@@ -376,8 +377,8 @@ func TestUndoneCatalogChangesClear(t *testing.T) {
 	}
 }
 
-// The catalog keeps no trace of a partition that came and went while nobody led,
-// but 15.18 and 18.6 still stream its rows.
+// The catalog keeps no trace of a partition that was created and dropped while
+// there was no leader, but 15.18 and 18.6 still stream its rows.
 func TestShortLivedPartition(t *testing.T) {
 	x := newFixture(t, partitionsSQL+publishSQL)
 	x.follow(x.byID()).Close()

@@ -165,7 +165,7 @@ func (o *ownLoad) fail(indexes []int, err error) {
 }
 
 // A sharedClaim is a claim that several callers in this process have received from one
-// request. The first caller loads the key, and the others wait for its result.
+// request. The first caller loads the key, and the other callers wait for its result.
 type sharedClaim struct {
 	taken  atomic.Bool
 	done   chan struct{}
@@ -195,7 +195,8 @@ type heldClaim struct {
 // ctx ends first, the keys stay pending.
 //
 // The request runs in the background and outlives ctx for a moment. A claim that is
-// already on its way is then dropped at once, instead of blocking others until it lapses.
+// already in flight is then released at once, instead of blocking other callers until it
+// expires.
 func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMode) (await func() []*heldClaim) {
 	none := func() []*heldClaim { return nil }
 	if len(indexes) == 0 || ctx.Err() != nil {

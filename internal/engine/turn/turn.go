@@ -55,7 +55,8 @@ func (t *Table) Do(ctx context.Context, key protocol.CacheKey, turn protocol.Tur
 	err = write()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	// A turn is kept only once, or a caller that keeps failing would starve the others.
+	// A turn is kept only once, or a caller that keeps failing would starve the other
+	// callers.
 	if turn.ID == 0 || resumed || !errors.Is(err, protocol.ErrConflict) {
 		t.passLocked(key)
 		return err
