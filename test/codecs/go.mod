@@ -1,4 +1,4 @@
-module github.com/peercache/peercache/codec/libraries
+module github.com/peercache/peercache/test/codecs
 
 go 1.26.0
 

@@ -1,4 +1,4 @@
-package libraries
+package codecs
 
 import (
 	"fmt"
