@@ -1381,7 +1381,7 @@ func overlay(t *testing.T, files map[string][]byte) string {
 func (m *mutation) detect(t *testing.T, overlay string) (found bool, output string) {
 	t.Helper()
 	pkg := "./internal/testing/sim"
-	args := []string{"-test.timeout=10m"}
+	args := []string{"-test.timeout=10m", "-test.failfast"}
 	if m.test != nil {
 		pkg = m.test[0]
 		args = append(append(args, "-test.run="+m.test[1]), m.test[2:]...)
@@ -1389,7 +1389,8 @@ func (m *mutation) detect(t *testing.T, overlay string) (found bool, output stri
 		args = append(args, "-test.run=TestSeeds", "-sim.stop", "-sim.plan="+m.plan, fmt.Sprint("-sim.seeds=", m.seeds))
 	}
 	binary := filepath.Join(t.TempDir(), "mutant.test")
-	build := []string{"test", "-c", "-o", binary}
+	// Building takes most of the time, so omit vet and the debug information.
+	build := []string{"test", "-c", "-vet=off", "-gcflags=./...=-dwarf=false", "-ldflags=-s", "-o", binary}
 	if overlay != "" {
 		build = append(build, "-overlay", overlay)
 	}
