@@ -1,7 +1,7 @@
 // Package chaos tests a cluster of real processes under faults. It runs peers
 // as child processes that read and write continuously, while the parent kills,
 // pauses, restarts and adds peers and counts the failures that an application
-// would see. It is used by examples/chaos.
+// would see. It is used by examples/tour.
 //
 // The counters live in a memory-mapped file shared by all the processes, so
 // they survive SIGKILL. The file also records the last acknowledged write of
