@@ -3,9 +3,9 @@ module github.com/peercache/peercache/examples/observability
 go 1.26.0
 
 require (
-	github.com/peercache/peercache v0.0.0
-	github.com/peercache/peercache/metrics/otel v0.0.0
-	github.com/peercache/peercache/metrics/prometheus v0.0.0
+	github.com/peercache/peercache v0.1.0
+	github.com/peercache/peercache/metrics/otel v0.1.0
+	github.com/peercache/peercache/metrics/prometheus v0.1.0
 	github.com/prometheus/client_golang v1.25.0
 	github.com/stretchr/testify v1.12.1
 	go.opentelemetry.io/otel v1.48.0

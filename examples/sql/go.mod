@@ -4,8 +4,8 @@ go 1.26.0
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/peercache/peercache v0.0.0
-	github.com/peercache/peercache/postgres v0.0.0
+	github.com/peercache/peercache v0.1.0
+	github.com/peercache/peercache/postgres v0.1.0
 	github.com/stretchr/testify v1.12.1
 	modernc.org/sqlite v1.64.0
 )

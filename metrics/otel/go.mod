@@ -3,7 +3,7 @@ module github.com/peercache/peercache/metrics/otel
 go 1.26.0
 
 require (
-	github.com/peercache/peercache v0.0.0
+	github.com/peercache/peercache v0.1.0
 	github.com/stretchr/testify v1.12.1
 	go.opentelemetry.io/otel v1.48.0
 	go.opentelemetry.io/otel/metric v1.48.0

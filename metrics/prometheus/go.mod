@@ -3,7 +3,7 @@ module github.com/peercache/peercache/metrics/prometheus
 go 1.26.0
 
 require (
-	github.com/peercache/peercache v0.0.0
+	github.com/peercache/peercache v0.1.0
 	github.com/prometheus/client_golang v1.25.0
 	github.com/prometheus/client_model v0.6.3
 	github.com/stretchr/testify v1.12.1

@@ -5,7 +5,7 @@ go 1.26.0
 require (
 	github.com/chromedp/cdproto v0.161.4
 	github.com/chromedp/chromedp v0.24.8
-	github.com/peercache/peercache v0.0.0
+	github.com/peercache/peercache v0.1.0
 )
 
 require (
