@@ -6,8 +6,10 @@
 // and have keys that end in _ms. Counters start at zero when a member starts
 // and never decrease.
 //
-// [peercache.Node.Report]:
-// https://pkg.go.dev/github.com/peercache/peercache#Node.Report
+// This package may change in any release; see the [compatibility promise].
+//
+// [compatibility promise]: https://github.com/peercache/peercache#compatibility
+// [peercache.Node.Report]: https://pkg.go.dev/github.com/peercache/peercache#Node.Report
 package report
 
 import (

@@ -1,5 +1,7 @@
 // Package memnet provides an in-memory network with fault injection, for
-// testing programs that use TCP.
+// testing programs that use TCP. Apart from the methods that package
+// peercachetest lists, it may change in any release; see the
+// [compatibility promise].
 //
 // A [Network] consists of hosts that can listen and dial. The resulting
 // [net.Listener] and [net.Conn] values behave like real TCP sockets. They have
@@ -52,4 +54,6 @@
 // resetting it. Only the outcome and round-trip time of the handshake are
 // modeled, not its retransmissions. A dial over a cut link therefore continues
 // as soon as the link heals. UDP is not supported.
+//
+// [compatibility promise]: https://github.com/peercache/peercache#compatibility
 package memnet
