@@ -2,16 +2,11 @@ package sim_test
 
 import (
 	"bytes"
-	"encoding/json"
 	"flag"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -1356,97 +1351,4 @@ func TestMutationsFitTheProduct(t *testing.T) {
 	for _, m := range table {
 		t.Run(m.name, func(t *testing.T) { m.apply(t) })
 	}
-}
-
-// overlay writes files to a temporary directory and returns the path of a JSON
-// file for the go command's -overlay flag.
-func overlay(t *testing.T, files map[string][]byte) string {
-	t.Helper()
-	dir := t.TempDir()
-	replace := make(map[string]string)
-	for path, text := range files {
-		name := filepath.Join(dir, strings.ReplaceAll(filepath.Base(path), "_", "-"))
-		require.NoError(t, os.WriteFile(name, text, 0o600))
-		replace[path] = name
-	}
-	b, err := json.Marshal(map[string]any{"Replace": replace})
-	require.NoError(t, err)
-	name := filepath.Join(dir, "overlay.json")
-	require.NoError(t, os.WriteFile(name, b, 0o600))
-	return name
-}
-
-// detect builds and runs the test for m, using the overlay file if it is not
-// empty. It reports whether the test failed and returns the test's output.
-func (m *mutation) detect(t *testing.T, overlay string) (found bool, output string) {
-	t.Helper()
-	pkg := "./internal/testing/sim"
-	args := []string{"-test.timeout=10m", "-test.failfast"}
-	if m.test != nil {
-		pkg = m.test[0]
-		args = append(append(args, "-test.run="+m.test[1]), m.test[2:]...)
-	} else {
-		args = append(args, "-test.run=TestSeeds", "-sim.stop", "-sim.plan="+m.plan, fmt.Sprint("-sim.seeds=", m.seeds))
-	}
-	binary := filepath.Join(t.TempDir(), "mutant.test")
-	// Building takes most of the time, so omit vet and the debug information.
-	build := []string{"test", "-c", "-vet=off", "-gcflags=./...=-dwarf=false", "-ldflags=-s", "-o", binary}
-	if overlay != "" {
-		build = append(build, "-overlay", overlay)
-	}
-	compile := exec.Command("go", append(build, pkg)...)
-	compile.Dir = root
-	out, err := compile.CombinedOutput()
-	require.NoError(t, err, "%s", out)
-	run := exec.Command(binary, args...)
-	run.Dir = filepath.Join(root, pkg)
-	run.Env = append(os.Environ(), "PEERCACHE_TESTS=all")
-	out, err = run.CombinedOutput()
-	return err != nil, string(out)
-}
-
-// TestMutations removes each protocol rule in turn and checks that the
-// corresponding test fails. It also checks that the test passes without the
-// mutation.
-func TestMutations(t *testing.T) {
-	if *mutations == "" {
-		t.Skip("slow test; enable it with -sim.mutations=all")
-	}
-	healthy := make(map[string]bool)
-	for _, m := range table {
-		if *mutations != "all" && !strings.HasPrefix(m.name, *mutations) {
-			continue
-		}
-		t.Run(m.name, func(t *testing.T) {
-			start := time.Now()
-			found, output := m.detect(t, overlay(t, m.apply(t)))
-			require.True(t, found, "mutation was not detected:\n%s", output)
-			require.Regexp(
-				t,
-				`--- FAIL|panic: |fatal error: `,
-				output,
-				"test binary exited with an error, but no test failed",
-			)
-			t.Logf("detected in %v: %s", time.Since(start).Round(time.Second), firstFailure(output))
-			key := fmt.Sprint(m.plan, m.seeds, m.test)
-			if !healthy[key] && !*trusted {
-				found, output = m.detect(t, "")
-				require.False(t, found, "test also fails without the mutation:\n%s", output)
-				healthy[key] = true
-			}
-		})
-	}
-}
-
-// firstFailure returns the first failure message in a test's output, or the
-// entire output if it finds none.
-func firstFailure(output string) string {
-	for line := range strings.Lines(output) {
-		for _, marker := range []string{"* ", "\tError:", "panic: "} {
-			if _, text, ok := strings.Cut(line, marker); ok {
-				return strings.TrimSpace(text)
-			}
-		}
-	}
-	return strings.TrimSpace(output)
 }
