@@ -124,7 +124,8 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 		return fmt.Sprintf("this node sees %d of %d members (Config.MinClusterSize)",
 			len(v.Members), ms.cfg.MinClusterSize)
 	case waiting != nil && members <= 1:
-		return "waiting until a peer responds or the seeds list this node: " + protocol.ErrorText(waiting.Error())
+		return "waiting until a peer responds or the seeds list only this node: " +
+			protocol.ErrorText(waiting.Error())
 	case ms.ready() || ms.cfg.Client:
 		active := fmt.Sprintf("%d of %d members are active", v.Active(), max(members, 1))
 		if failures := ms.SeedFailures(); failures != "" {

@@ -149,7 +149,7 @@ func (w *seedWait) observe(results []seedResult, roundErr error) {
 	case errors.Is(reason, errRejected):
 		w.ms.local.Error("not ready: the cluster rejects this node", "err", reason)
 	default:
-		w.ms.local.Warn("not ready: waiting until a peer responds or the seeds list this node",
+		w.ms.local.Warn("not ready: waiting until a peer responds or the seeds list only this node",
 			"err", reason, "duration", maxSeedWait)
 	}
 	w.giveUpIfExpired()

@@ -25,7 +25,7 @@ const (
 	// node that knows no peer.
 	aloneRound = 1500 * time.Millisecond
 
-	waitingLog = "not ready: waiting until a peer responds or the seeds list this node"
+	waitingLog = "not ready: waiting until a peer responds or the seeds list only this node"
 	gaveUpLog  = "gave up waiting for the seeds"
 )
 
