@@ -35,7 +35,7 @@ const (
 // zero Config is valid and starts a standalone node that uses no network.
 //
 // [Start] copies the Config, so later changes have no effect.
-// docs/CONFIGURATION.md describes the corner cases of each field.
+// docs/CONFIGURATION.md lists the fields by task.
 type Config struct {
 	// Name identifies the node in logs and statistics. It may be up to 128
 	// bytes long and need not be unique; [Member].Incarnation distinguishes
@@ -52,12 +52,13 @@ type Config struct {
 	// if Start fails.
 	Listener net.Listener
 
-	// Advertise is the host:port that peers dial to reach this node. If empty,
-	// the listener's address is used, with a wildcard IP replaced by this
-	// host's address on the default route, unless that address is link-local.
-	// Set it if the node is behind NAT or a port mapping. Brackets are required
-	// around an IPv6 address and allowed around any other host, so
-	// "[" + ip + "]:7600" works for both IP families.
+	// Advertise is the host:port that peers dial to reach this node. If empty, the
+	// listener's address is used, with a wildcard IP replaced by this host's
+	// address on the default route, unless that address is link-local. Set it if
+	// the node is behind NAT or a port mapping. Brackets are required around an
+	// IPv6 address and allowed around any other host, so "[" + ip + "]:7600" works
+	// for both IP families. The host may be 253 bytes long, or less if Name and
+	// Zone are close to their limits.
 	//
 	// To share a port with your own HTTP server, set Advertise to that server's
 	// address, leave Listen and Listener unset, and mount the node at Path; see
@@ -118,10 +119,10 @@ type Config struct {
 	// must be at least 64 KiB. If zero, it is 256 MiB. [Node.SetMaxBytes]
 	// changes the limit at run time.
 	//
-	// Stored entries may use up to 13/16 of the limit. The near caches, which
-	// hold decoded values, get an eighth plus 5/8 of the store's unused
-	// memory, and shrink as the stored entries grow. A node that reads many
-	// keys may therefore use most of MaxBytes even if it stores few.
+	// The near caches, which hold decoded values, borrow memory that the stored
+	// entries do not need. A node that reads many keys may therefore use most of
+	// MaxBytes even if it stores few. docs/CONFIGURATION.md describes how the
+	// memory is divided and which entries are evicted.
 	//
 	// On 64-bit Linux, macOS and the BSDs, stored entries are outside the Go
 	// heap, where GOMEMLIMIT and heap profiles do not see them. A node whose
@@ -136,8 +137,10 @@ type Config struct {
 	// quarter of MaxBytes.
 	//
 	// A write that exceeds the smallest limit of any member fails with
-	// [ErrTooLarge]. A loaded value that is too large is returned but not
-	// cached, up to a further limit that docs/CONFIGURATION.md describes.
+	// [ErrTooLarge]. A loaded value that is too large is returned but not cached.
+	// A caller on another node gets ErrTooLarge instead if that value exceeds both
+	// 24 MiB and the largest limit of any member plus 8 MiB. A member that joins
+	// with a smaller limit treats larger values as evicted.
 	MaxValueBytes int
 
 	// MinClusterSize protects [Available] caches against split brain. While this node
@@ -167,8 +170,9 @@ type Config struct {
 	// who can reach the port can read and write all caches. See SECURITY.md.
 	//
 	// Printing or logging a Config or Node does not reveal the secret, but
-	// printing a struct with a Config in an unexported field does; see
-	// docs/CONFIGURATION.md.
+	// printing a struct with a Config in an unexported field does, because package
+	// fmt cannot call the methods of such a field. Give that struct its own Format
+	// method.
 	Secret string
 
 	// AcceptSecrets lists further secrets that are accepted from peers. The
@@ -177,10 +181,11 @@ type Config struct {
 	// swap it with Secret, and remove the old secret.
 	AcceptSecrets []string
 
-	// TLS optionally enables TLS for both incoming and outgoing peer
-	// connections. If ServerName is empty, the dialed host name is used. For
-	// mutual TLS, set ClientAuth, ClientCAs and RootCAs. Start clones the
-	// configuration. If nil, traffic is encrypted only if Secret is set.
+	// TLS optionally enables TLS for both incoming and outgoing peer connections.
+	// If ServerName is empty, the dialed host name is used. For mutual TLS, set
+	// ClientAuth, ClientCAs and RootCAs. Start clones the configuration. If nil,
+	// traffic is encrypted only if Secret is set. If both are set, a proxy between
+	// the nodes must not terminate TLS.
 	TLS *tls.Config
 
 	// Heartbeat configures how quickly a failed peer is detected. With the zero
@@ -207,9 +212,11 @@ type Config struct {
 	// Close, the node starts empty unless SnapshotEvery is set. If SnapshotDir
 	// is empty, no snapshots are written.
 	//
-	// The directory is created if necessary, and must not be shared with
-	// another node. Snapshots are encrypted if Secret is set. See
-	// docs/CONFIGURATION.md for how failures are handled.
+	// The directory is created if necessary, and must not be shared with another
+	// node. Snapshots are encrypted if Secret is set. Start fails if the directory
+	// is in use. Other failures, such as a full disk, are logged and passed to
+	// [Events].SnapshotFailed, and the node keeps running. See "Backups" in
+	// docs/OPERATIONS.md.
 	SnapshotDir string
 
 	// SnapshotEvery is the interval between snapshots while the node runs. It

@@ -23,19 +23,24 @@ const (
 // zero Options is valid and creates a key-value store without a loader or
 // expiry.
 //
-// Other members may create the same cache with different options. The TTL, tags,
-// RefreshAfter and StaleIfError of a value come from the process that loads or
-// writes it, so all processes should agree on these options. Every member
-// stores its share of the cache's entries, even if it never creates the cache.
-// docs/CONFIGURATION.md describes the corner cases of each field.
+// Other members may create the same cache with different options. The TTL,
+// tags, RefreshAfter and StaleIfError of a value come from the process that
+// loads or writes it, so all processes should agree on these options. Every
+// member stores its share of the cache's entries, even if it never creates the
+// cache.
+//
+// The options for loads also apply to the functions passed to
+// [Cache.GetOrLoad] and [Cache.GetManyOrLoad]. [Linearizable] caches reject
+// TTLJitter, RefreshAfter, StaleIfError, StaleTimeout, ErrorBackoff, SourceLag
+// and TagsFor. docs/CONFIGURATION.md lists the fields by task.
 type Options[V any] struct {
 	// Load returns the value of a key that is not cached. It runs once for all
 	// concurrent callers in the cluster, usually on the key's primary. If both
 	// Load and LoadMany are nil, Get returns [ErrNotFound] for a missing key.
 	//
-	// Load should return ErrNotFound if the key does not exist. Other errors
-	// and panics reach the callers as a [*LoadError]; see also StaleIfError and
-	// ErrorBackoff.
+	// Load should return ErrNotFound if the key does not exist; a nil pointer with
+	// a nil error is cached like any other value. Other errors and panics reach
+	// the callers as a [*LoadError]; see also StaleIfError and ErrorBackoff.
 	//
 	// ctx has neither the values nor the deadline of the caller's context, because
 	// the caller may be in another process. Only the trace context is passed on;
@@ -47,7 +52,8 @@ type Options[V any] struct {
 	// A loader may read other keys from any cache, and must pass ctx to these
 	// reads. Cycles then fail with [ErrLoadCycle], and the result outlives neither
 	// a Clear of this cache nor the SourceLag period of a value that it was built
-	// from; see "Derived values" in docs/DATABASES.md.
+	// from; see "Derived values" in docs/DATABASES.md. A cycle of loads that
+	// started independently may end only by LoadTimeout.
 	Load func(ctx context.Context, key string) (V, error)
 
 	// LoadMany optionally loads several keys in one call. GetMany uses it, and
@@ -104,7 +110,8 @@ type Options[V any] struct {
 	// affect expiry.
 	//
 	// Idle expiry is approximate: a value normally expires after 75% to 100% of
-	// IdleTTL without a read. See docs/CONFIGURATION.md.
+	// IdleTTL without a read. After an owner has died, or if the value is read
+	// through a near copy on another member, the lower bound is 50%.
 	IdleTTL time.Duration
 
 	// TTLFor optionally returns the TTL of an individual loaded value. A result
@@ -119,19 +126,19 @@ type Options[V any] struct {
 	// TTLJitter shortens each TTL by a random fraction of up to TTLJitter, so that
 	// values that were cached together do not expire together. It must be between
 	// 0 and 1, and 0.1 is typical. It applies to TTL, TTLFor and NegativeTTL, but
-	// not to [WithTTL] or [Cache.Touch]. If zero, TTLs are exact.
+	// not to IdleTTL, [WithTTL] or [Cache.Touch]. If zero, TTLs are exact.
 	TTLJitter float64
 
 	// RefreshAfter keeps frequently read values fresh without making callers wait.
 	// A read of a loaded value that is older than RefreshAfter returns the value
 	// and has the key's primary reload it in the background, once for the whole
-	// cluster. Written values are not refreshed, because the source may not have
-	// them. Each value's RefreshAfter is shortened by up to 10% at random.
+	// cluster. Written and touched values are not refreshed, because the source
+	// may not have them, and neither is a cached [ErrNotFound]. Each value's
+	// RefreshAfter is shortened by up to 10% at random.
 	//
 	// Any read of the key can trigger a refresh, including [Cache.Lookup].
-	// Refreshes are batched with LoadMany if it is set. A node runs at most 64
-	// loader calls for refreshes at a time. They also count against MaxLoads, and
-	// yield to loads that callers wait for.
+	// Refreshes are batched with LoadMany if it is set. They count against
+	// MaxLoads, and yield to loads that callers wait for.
 	//
 	// RefreshAfter requires Load or LoadMany, and must be less than a nonzero TTL.
 	// If zero, values are not refreshed.
@@ -178,6 +185,11 @@ type Options[V any] struct {
 	// [Cache.DeleteTag] can remove it. A value can have up to 16 tags of up to 255
 	// bytes each. Exceeding a limit fails the write or the load. See also
 	// [WithTags].
+	//
+	// Set replaces the tags of a key, and Touch keeps them. Update keeps the tags
+	// from WithTags and calls TagsFor again. Tags cannot be read back, because
+	// only their 48-bit hashes are stored. If two hashes collide, deleting either
+	// tag removes the values of both.
 	TagsFor func(key string, v V) []string
 
 	// DisableNearLeases stops this node from keeping near copies, which are
@@ -205,23 +217,26 @@ type Options[V any] struct {
 	// the primary, which spreads the load of hot keys. The node prefers fast
 	// owners and owners in its own [Config].Zone.
 	//
-	// While a write is in flight, a later read may return an older value than
-	// an earlier read did. See docs/CONFIGURATION.md for details.
+	// While a write is in flight, a later read may return an older value than an
+	// earlier read did. Once the write has returned nil, no owner returns the
+	// older value.
 	ReadReplicas bool
 
-	// MaxBytes limits the memory of this cache's stored entries on each member,
-	// in bytes. The cache's near cache on this node may use up to the same
-	// amount in addition. MaxBytes must not exceed [Config].MaxBytes, except on
-	// a client. If zero, only the node's limit applies. All members should use
-	// the same value; docs/CONFIGURATION.md explains how differing limits apply.
+	// MaxBytes limits the memory of this cache's stored entries on each member, in
+	// bytes. The cache's near cache on this node may use up to the same amount in
+	// addition. MaxBytes must not exceed [Config].MaxBytes, except on a client. If
+	// zero, only the node's limit applies. All members should use the same value.
+	// A member that has not created the cache applies the largest limit of the
+	// other members.
 	MaxBytes int64
 
-	// MinBytes protects this cache from the other caches of a member. While its stored
-	// entries use less than MinBytes there, that member does not evict them to make
-	// room. A written value is still removed if another owner evicts it. Set
-	// MinBytes for values that cannot be loaded again, such as sessions. Other
-	// Available caches may use the part of this reserve that the cache does not
-	// need. If zero, the reserve is an equal share of a quarter of
+	// MinBytes protects this cache from the other caches of a member. While its
+	// stored entries use less than MinBytes there, that member does not evict them
+	// to make room. A written value is still removed if another owner evicts it.
+	// Set MinBytes for values that cannot be loaded again, such as sessions. Allow
+	// for the replicas, for the loss of a member, and for about 80 bytes per
+	// entry. Other Available caches may use the part of this reserve that the
+	// cache does not need. If zero, the reserve is an equal share of a quarter of
 	// [Config].MaxBytes.
 	//
 	// MinBytes reaches other members in the same way as MaxBytes, and must not exceed a
@@ -237,10 +252,10 @@ type Options[V any] struct {
 	// codec/protocodec and codec/cborcodec provide codecs for protobuf and
 	// CBOR.
 	//
-	// These codecs do not lose data silently. New rejects a type that JSON
-	// cannot preserve, such as a struct with an unexported field, and writes
-	// and loads reject a value that would decode differently.
-	// docs/CONFIGURATION.md lists the exceptions.
+	// These codecs do not lose data silently. New rejects a type that JSON cannot
+	// preserve, such as a struct with an unexported field, and writes and loads
+	// reject a value that would decode differently. docs/CODECS.md lists the
+	// exceptions.
 	//
 	// All members should use the same type and codec for a cache. To change
 	// either, even by adding a field, use a new cache name; docs/CODECS.md explains

@@ -46,10 +46,12 @@ type Options struct {
 	MinMembers int
 
 	// Lease is how long a member may serve requests after it last reached a
-	// majority of the voters. When a member fails, writes to its keys stall for one
-	// Lease, and for up to two if it was the leader. A member that is descheduled
-	// for most of a Lease loses its keys to other members and has to copy them back.
-	// Raise Lease to 3 seconds or more under a tight CPU quota or long pauses.
+	// majority of the voters. When a member fails, writes to its keys stall for
+	// one Lease, and for up to two if it was the leader. A member that is
+	// descheduled for most of a Lease loses its keys to other members and has to
+	// copy them back. Raise Lease to 3 seconds or more under a tight CPU quota or
+	// long pauses. Calls are retried for about 5 seconds, so with a Lease above 2
+	// seconds, writes may fail during a failover.
 	//
 	// It must be between 200 ms and 30 seconds, and should be at least ten times the
 	// round-trip time between any two members. If zero, it is one second.

@@ -32,7 +32,7 @@ type Codec[V any] struct{}
 
 // Append appends the CBOR encoding of v to dst. It verifies the encoding by
 // decoding it, and returns an error that names the field if the decoded value
-// differs from v. docs/CONFIGURATION.md lists the differences that are
+// differs from v. docs/CODECS.md lists the differences that are
 // tolerated.
 func (Codec[V]) Append(dst []byte, v V) ([]byte, error) {
 	f, err := format()
