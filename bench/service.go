@@ -43,6 +43,9 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 		{Processes: serviceProcesses, Writes: 1},
 		{Processes: serviceProcesses, Writes: 10},
 		{Processes: 10, Writes: 1},
+		{Processes: serviceProcesses, Shape: shapeBytes},
+		{Processes: serviceProcesses, Writes: 1, Shape: shapeBytes},
+		{Processes: serviceProcesses, Writes: 10, Shape: shapeBytes},
 		{Processes: serviceProcesses, Shape: shapeAbsent},
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeDelete},
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeLarge},
@@ -52,7 +55,7 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 	flags.Var((*rowsFlag)(&s.Rows), "service-rows",
 		"comma-separated `workloads` of the service section, each WRITES[xPROCESSES][@RATE][/SHAPE]:\n"+
 			"the percentage of writes, the cluster size, the cluster's operations per second,\n"+
-			"and the shape absent, delete, large or small;\n"+
+			"and the shape absent, bytes, delete, large or small;\n"+
 			"or incrKEYS, which only increments that number of counters")
 	flags.DurationVar(&s.Time, "service-time", 1500*time.Millisecond,
 		fmt.Sprintf("measured period of each service workload (%d times as long at a fixed rate)", fixedRateFactor))
@@ -74,6 +77,7 @@ type serviceRow struct {
 // The variations of the service workload.
 const (
 	shapeAbsent = "absent"
+	shapeBytes  = "bytes"
 	shapeDelete = "delete"
 	shapeLarge  = "large"
 	shapeSmall  = "small"
@@ -84,6 +88,7 @@ var serviceShapes = map[string]struct {
 	title string
 }{
 	shapeAbsent: {5000, "5,000 keys, 20% absent"},
+	shapeBytes:  {serviceKeys, "bytes"},
 	shapeDelete: {5000, "5,000 keys, Delete and reload"},
 	shapeLarge:  {200, "200 values of 100 KB"},
 	shapeSmall:  {5000, "5,000 keys"},
@@ -128,7 +133,7 @@ func (f *rowsFlag) String() string {
 
 func (f *rowsFlag) Set(list string) error {
 	syntax := regexp.MustCompile(
-		`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|delete|large|small))?$`)
+		`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|bytes|delete|large|small))?$`)
 	*f = nil
 	for spec := range strings.SplitSeq(list, ",") {
 		if n, ok := strings.CutPrefix(spec, "incr"); ok {
@@ -166,6 +171,9 @@ func serviceSection() *Section {
 			"five-minute TTL. All processes and Redis share one machine. peercache uses its default " +
 			"options, and all Redis contenders use rueidis. groupcache has no writes, so it runs " +
 			"only the read-only workload.\n\n" +
+			"peercache and otter keep decoded structs, while the other contenders decode the JSON on " +
+			"every read. In the rows marked \"bytes\", a value is a slice of 600 bytes that no " +
+			"contender decodes.\n\n" +
 			"A read is stale if it returns an older version than a write that had completed, in any " +
 			"process, before the read began. Stale reads and failed operations are totals over all " +
 			"rounds, not medians. The CPU time of an increment covers all processes, including Redis. " +
@@ -204,11 +212,7 @@ func measureService(contender string, set Settings) (f Figures, err error) {
 		keys, draws = 500, 1<<14
 		set.Service.Time = 50 * time.Millisecond
 	}
-	rows := slices.DeleteFunc(slices.Clone(set.Service.Rows), func(r serviceRow) bool {
-		return c.readOnly && r.Writes > 0 ||
-			c.name != servicePeercache &&
-				(r.Counters > 0 && c.name != serviceRedis || r.Shape != "" && c.name != serviceTwoTier)
-	})
+	rows := slices.DeleteFunc(slices.Clone(set.Service.Rows), func(r serviceRow) bool { return !c.runs(r) })
 	f = Figures{}
 	for len(rows) > 0 {
 		n := 1

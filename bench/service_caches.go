@@ -71,6 +71,21 @@ func serviceContenders() []serviceContender {
 	}
 }
 
+// runs reports whether the contender is measured in a workload.
+func (c serviceContender) runs(r serviceRow) bool {
+	switch {
+	case c.name == servicePeercache:
+		return true
+	case r.Counters > 0:
+		return c.name == serviceRedis
+	case r.Shape == shapeBytes:
+		return c.needsRedis
+	case r.Shape != "":
+		return c.name == serviceTwoTier
+	}
+	return !c.readOnly || r.Writes == 0
+}
+
 func serviceContenderByName(name string) (serviceContender, error) {
 	for _, c := range serviceContenders() {
 		if c.name == name {
@@ -80,10 +95,17 @@ func serviceContenderByName(name string) (serviceContender, error) {
 	return serviceContender{}, fmt.Errorf("unknown contender %q", name)
 }
 
-type peercacheService struct {
-	cache    *peercache.Cache[account]
+// A peercacheService has the methods that do not depend on the value type.
+type peercacheService[V any] struct {
+	cache    *peercache.Cache[V]
 	counters *peercache.Cache[int64]
 }
+
+// A structService stores accounts in peercache as structs.
+type structService struct{ peercacheService[account] }
+
+// A bytesService stores accounts in peercache as raw bytes.
+type bytesService struct{ peercacheService[[]byte] }
 
 // A countingCodec counts the calls of Decode.
 type countingCodec struct{ codec.Codec[account] }
@@ -99,6 +121,16 @@ func openPeercacheService(config memberConfig, load accountLoader) (serviceCache
 	if err != nil {
 		return nil, err
 	}
+	if config.Shape == shapeBytes {
+		cache, err := peercache.New(node, "accounts", peercache.Options[[]byte]{
+			TTL: serviceTTL,
+			Load: func(ctx context.Context, key string) ([]byte, error) {
+				v, err := load(ctx, key)
+				return v.raw(), err
+			},
+		})
+		return bytesService{peercacheService[[]byte]{cache: cache}}, err
+	}
 	defaultCodec, _, err := codec.For[account](nil)
 	if err != nil {
 		return nil, errors.Join(err, node.Close())
@@ -110,15 +142,15 @@ func openPeercacheService(config memberConfig, load accountLoader) (serviceCache
 		return nil, errors.Join(err, node.Close())
 	}
 	counters, err := peercache.New(node, "counters", peercache.Options[int64]{})
-	return peercacheService{cache, counters}, err
+	return structService{peercacheService[account]{cache, counters}}, err
 }
 
-func (s peercacheService) increment(ctx context.Context, key string) error {
+func (s peercacheService[V]) increment(ctx context.Context, key string) error {
 	_, err := peercache.Increment(ctx, s.counters, key, 1, 0)
 	return err
 }
 
-func (s peercacheService) get(ctx context.Context, key string) (uint32, error) {
+func (s structService) get(ctx context.Context, key string) (uint32, error) {
 	v, err := s.cache.Get(ctx, key)
 	if err != nil && errors.Is(err, peercache.ErrNotFound) {
 		return 0, nil
@@ -126,28 +158,40 @@ func (s peercacheService) get(ctx context.Context, key string) (uint32, error) {
 	return v.Version, err
 }
 
-func (s peercacheService) delete(ctx context.Context, key string) error {
+func (s peercacheService[V]) delete(ctx context.Context, key string) error {
 	return s.cache.Delete(ctx, key)
 }
 
-func (s peercacheService) requests() (n int64) {
+func (s peercacheService[V]) requests() (n int64) {
 	for _, p := range s.cache.Node().Stats().Peers {
 		n += p.Answers
 	}
 	return n
 }
 
-func (s peercacheService) set(ctx context.Context, key string, value account) error {
+func (s structService) set(ctx context.Context, key string, value account) error {
 	return s.cache.Set(ctx, key, value)
 }
 
-func (s peercacheService) waitMembers(ctx context.Context, n int) error {
+func (s peercacheService[V]) waitMembers(ctx context.Context, n int) error {
 	return waitPeercacheMembers(ctx, &peercacheGetter{node: s.cache.Node()}, n)
 }
 
-func (s peercacheService) remoteReads() int64 {
+func (s peercacheService[V]) remoteReads() int64 {
 	stats := s.cache.Stats()
 	return stats.Gets - stats.StoreHits - stats.NearHits
+}
+
+func (s bytesService) get(ctx context.Context, key string) (uint32, error) {
+	data, err := s.cache.Get(ctx, key)
+	if err != nil {
+		return 0, err
+	}
+	return rawVersion(data), nil
+}
+
+func (s bytesService) set(ctx context.Context, key string, value account) error {
+	return s.cache.Set(ctx, key, value.raw())
 }
 
 // A redisService uses Redis in the cache-aside pattern.
@@ -155,6 +199,7 @@ type redisService struct {
 	client     rueidis.Client
 	load       accountLoader
 	clientSide bool         // whether to use server-assisted client-side caching
+	raw        bool         // whether values are raw bytes instead of JSON
 	remote     atomic.Int64 // reads sent to Redis
 	writes     atomic.Int64 // other round trips
 }
@@ -168,7 +213,25 @@ func newRedisService(config memberConfig, load accountLoader, clientSide bool) (
 	if err != nil {
 		return nil, err
 	}
-	return &redisService{client: client, load: load, clientSide: clientSide}, nil
+	return &redisService{client: client, load: load, clientSide: clientSide, raw: config.Shape == shapeBytes}, nil
+}
+
+func (s *redisService) encode(v account) ([]byte, error) {
+	if s.raw {
+		return v.raw(), nil
+	}
+	return json.Marshal(v)
+}
+
+func (s *redisService) decode(data []byte) (account, error) {
+	if s.raw {
+		// Bio refers to the bytes without copying them, so that otter retains them.
+		return account{Version: rawVersion(data), Bio: rueidis.BinaryString(data)}, nil
+	}
+	decodes.Add(1)
+	var v account
+	err := json.Unmarshal(data, &v)
+	return v, err
 }
 
 // fetch reads an account from Redis, or from the database on a miss.
@@ -184,8 +247,7 @@ func (s *redisService) fetch(ctx context.Context, key string) (v account, err er
 	}
 	data, err := reply.AsBytes()
 	if err == nil {
-		decodes.Add(1)
-		err = json.Unmarshal(data, &v)
+		return s.decode(data)
 	}
 	if !rueidis.IsRedisNil(err) {
 		return v, err
@@ -194,7 +256,7 @@ func (s *redisService) fetch(ctx context.Context, key string) (v account, err er
 	if v, err = s.load(ctx, key); err != nil && !errors.Is(err, peercache.ErrNotFound) {
 		return v, err
 	}
-	if data, err = json.Marshal(v); err != nil {
+	if data, err = s.encode(v); err != nil {
 		return v, err
 	}
 	s.writes.Add(1)
@@ -209,7 +271,7 @@ func (s *redisService) fetch(ctx context.Context, key string) (v account, err er
 // store writes an account to Redis, followed by the extra commands in the same
 // round trip.
 func (s *redisService) store(ctx context.Context, key string, value account, extra ...rueidis.Completed) error {
-	data, err := json.Marshal(value)
+	data, err := s.encode(value)
 	if err != nil {
 		return err
 	}

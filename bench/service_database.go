@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/binary"
 	"fmt"
 	"strconv"
 	"strings"
@@ -103,6 +104,16 @@ type account struct {
 	Verified  bool      `json:"verified"`
 	CreatedAt time.Time `json:"created_at"`
 }
+
+// raw returns the value that stands for a in the shape "bytes": its version,
+// padded to 600 bytes.
+func (a account) raw() []byte {
+	data := make([]byte, 600)
+	binary.BigEndian.PutUint32(data, a.Version)
+	return data
+}
+
+func rawVersion(data []byte) uint32 { return binary.BigEndian.Uint32(data) }
 
 func newAccount(id int, version uint32) account {
 	number := strconv.Itoa(id)
