@@ -44,7 +44,7 @@ func sendAndRead(t *testing.T, addr, sent string, complete func(string) bool) st
 // parse the next request correctly or close the connection.
 func TestHostileInput(t *testing.T) {
 	addr := startServer(t, &Server{MaxValueBytes: 1 << 20})
-	const tooLarge = "-ERR string exceeds maximum allowed size of 1048576 bytes " +
+	const tooLarge = "-TOOLARGE string exceeds maximum allowed size of 1048576 bytes " +
 		"(Server.MaxValueBytes; peercache serve -max-value)\r\n"
 	large, many := strings.Repeat("x", 1<<20+1), 1_000_000
 	if !long.FullScale() {

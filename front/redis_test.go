@@ -147,9 +147,9 @@ func TestRefusedRequestsWriteNothing(t *testing.T) {
 			requireErrorReply(t, conn, "EXECABORT", "EXEC")
 		}
 		for request, want := range map[string]string{
-			"HSET h a 1":         "unknown command",
-			"CLIENT TRACKING on": "unknown subcommand",
-			"EVAL return 2 a b":  "CROSSSLOT",
+			"HSET h a 1":              "unknown command",
+			"CLIENT TRACKING on":      "unknown subcommand",
+			"EVAL return 2 {u}a {u}b": "UNSUPPORTED Scripts take one key",
 		} {
 			requireReply(t, conn, "+OK|+QUEUED", "MULTI\nSET a 1")
 			requireErrorReply(t, conn, want, request)
@@ -157,18 +157,18 @@ func TestRefusedRequestsWriteNothing(t *testing.T) {
 		}
 		for statement, want := range map[string]string{
 			"redis.pcall('hset', 'a', 1, 1)": "Unknown Redis command",
-			"redis.pcall('set', 'b', 1)":     "CROSSSLOT",
-			"redis.pcall('flushdb')":         "CROSSSLOT",
-			"string.rep('x', 2e7)":           "limit exceeded",
+			"redis.pcall('set', 'b', 1)":     "UNSUPPORTED Scripts take one key",
+			"redis.pcall('flushdb')":         "UNSUPPORTED Scripts take one key",
+			"string.rep('x', 2e7)":           "ABORTED .*limit exceeded",
 		} {
 			requireErrorReply(t, conn, want, encode("EVAL", "redis.call('set', 'a', 1) "+statement, "1", "a"))
 		}
-		requireErrorReply(t, conn, "CROSSSLOT", `EVAL "redis.call('set', 'a', 1)" 0`)
+		requireErrorReply(t, conn, "UNSUPPORTED Scripts take one key", `EVAL "redis.call('set', 'a', 1)" 0`)
 		requireReply(t, conn, "+OK|+QUEUED|+QUEUED", "MULTI\nSET a 1\nEVAL \"redis.call('hlen', 'a')\" 1 a")
 		requireErrorReply(t, conn, "UNSUPPORTED", "EXEC")
 		requireReply(t, conn, "+OK"+strings.Repeat("|+QUEUED", 101),
 			"MULTI\nSETRANGE a 1000000 x%s", strings.Repeat("\nGET a", 100))
-		requireErrorReply(t, conn, "too large", "EXEC")
+		requireErrorReply(t, conn, "TOOLARGE", "EXEC")
 		requireReply(t, conn, ":0", "DBSIZE")
 		servers[0].Close()
 		for _, message := range []string{"WATCH is not", "hashes", "DisableCache", "several keys", "KEYS[1]"} {
@@ -198,7 +198,7 @@ func TestOversizedValues(t *testing.T) {
 			} {
 				for _, words := range requests {
 					requireReply(t, conn, "+OK", "SET k old")
-					requireErrorReply(t, conn, "Config.MaxValueBytes", encode(words...))
+					requireErrorReply(t, conn, "TOOLARGE .*Config.MaxValueBytes", encode(words...))
 					requireReply(t, conn, length, "STRLEN k")
 				}
 			}
@@ -207,6 +207,20 @@ func TestOversizedValues(t *testing.T) {
 			_, err := block.roundTrip(3, "%s\r\nEXPIRE k 10\nEXEC", encode("SET", "k", v))
 			require.NoError(t, err)
 			requireReply(t, conn, ":0", "STRLEN k")
+		}
+	})
+}
+
+func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
+		c.Network.DelayAll(1300 * time.Microsecond)
+		at := time.Now().Unix() + 100
+		for i := range 3 {
+			conn := dial(t, c, i)
+			requireReply(t, conn, "+OK|:0|:0", "SET k 1 EXAT %d\nEXPIREAT k %[1]d GT\nEXPIREAT k %[1]d LT", at)
+			requireReply(t, conn, ":0", "PEXPIREAT k %d000 GT", at)
+			requireReply(t, conn, ":1|:1", "EXPIREAT k %d GT\nEXPIREAT k %d LT", at+1, at)
+			requireReply(t, conn, ":0|:1|:0", "EXPIREAT k 1 GT\nEXPIREAT k 1 LT\nEXISTS k")
 		}
 	})
 }

@@ -48,8 +48,9 @@ func inlineError(v resp.Value, err error) (resp.Value, error) {
 
 // replyFor returns the reply for the results of a command.
 //
-// A full or unavailable cache does not get the code ERR, because phpredis turns such
-// a reply into a false result. A rate limiter would then silently stop limiting.
+// A request that Redis would have executed must not fail with a code that starts
+// with ERR, because phpredis turns such a reply into a false result. A rate
+// limiter would then silently stop limiting.
 func replyFor(v resp.Value, err error) resp.Value {
 	if text, ok := errors.AsType[abortError](err); ok {
 		return resp.Error(string(text))
@@ -60,13 +61,13 @@ func replyFor(v resp.Value, err error) resp.Value {
 	case errors.Is(err, backend.ErrContended):
 		return resp.Error("TRYAGAIN " + err.Error())
 	case errors.Is(err, peercache.ErrTooLarge):
-		return resp.Error("ERR " + backend.OneLine(err) + " (see Config.MaxValueBytes and Config.MaxBytes)")
+		return resp.Error("TOOLARGE " + backend.OneLine(err) + " (see Config.MaxValueBytes and Config.MaxBytes)")
 	case errors.Is(err, peercache.ErrFull):
 		return resp.Error("OOM " + backend.OneLine(err))
 	case errors.Is(err, peercache.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
 		return resp.Error("UNAVAILABLE " + backend.OneLine(err))
 	default:
-		return resp.Error("ERR " + backend.OneLine(err))
+		return resp.Error("FAILED " + backend.OneLine(err))
 	}
 }
 
@@ -131,6 +132,8 @@ func classifyUnknown(name []byte) (code, warning string) {
 	case isAny("cluster sentinel readonly"):
 		return "ERR", "Redis Cluster and Sentinel are not supported; configure the client for a single server " +
 			"(rueidis: ForceSingleClient)"
+	case isAny("fcall fcall_ro function"):
+		return "UNSUPPORTED", "Redis functions are not supported; use EVAL"
 	case isAny(otherStringCommands):
 		return "UNSUPPORTED", "Redis bitmaps, HyperLogLog, and renaming or copying keys are not supported"
 	case isAny(collectionCommands):

@@ -16,6 +16,7 @@ import (
 // for which phpredis raises no exception.
 func TestClusterErrorCodes(t *testing.T) {
 	for cause, code := range map[error]string{
+		context.Canceled:         "FAILED",
 		peercache.ErrFull:        "OOM",
 		peercache.ErrUnavailable: "UNAVAILABLE",
 		context.DeadlineExceeded: "UNAVAILABLE",
@@ -28,7 +29,7 @@ func TestClusterErrorCodes(t *testing.T) {
 // TestUnsupportedCommandCodes checks that unsupported data commands do not get the
 // code ERR, while a misspelled command gets the same code as in Redis.
 func TestUnsupportedCommandCodes(t *testing.T) {
-	for _, name := range []string{"RENAME", "setbit", "PFADD", "HEXISTS", "SISMEMBER", "ZINCRBY", "LTRIM"} {
+	for _, name := range []string{"RENAME", "setbit", "PFADD", "HEXISTS", "SISMEMBER", "ZINCRBY", "LTRIM", "FCALL"} {
 		code, _ := classifyUnknown([]byte(name))
 		require.Equal(t, "UNSUPPORTED", code, name)
 	}

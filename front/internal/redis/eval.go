@@ -30,7 +30,7 @@ const (
 	// maxCompiledScripts is the number of compiled scripts that a server keeps.
 	maxCompiledScripts = 128
 
-	textCrossSlot = "CROSSSLOT Keys in request don't hash to the same slot"
+	textSeveralKeys = "UNSUPPORTED Scripts take one key, even if several keys have the same hash tag"
 )
 
 // cmdEval handles EVAL, EVALSHA and their read-only variants. conn.check has
@@ -48,6 +48,9 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 	if err != nil {
 		return resp.Null(), err
 	}
+	if cmd.has("readonly") && program.Access() == script.ReadWrite {
+		return fail("ERR Can not execute a script with write flag using *_ro command.")
+	}
 	run := func(d *draft) (err error) {
 		if err := c.scripts.running.Acquire(ctx, 1); err != nil {
 			return err
@@ -55,7 +58,7 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 		defer c.scripts.running.Release(1)
 		limits := script.Limits{Time: scriptTimeout, StringBytes: max(c.Group.MaxValueBytes, 1<<20)}
 		reply, err = program.Run(ctx, limits, keys, args, func(words [][]byte) (resp.Value, error) {
-			return c.callFromScript(d, cmd.has("readonly"), words)
+			return c.callFromScript(d, !mayWrite(cmd, program), words)
 		})
 		if limitErr, ok := errors.AsType[*script.LimitError](err); ok {
 			c.WarnOnce("script aborted; see docs/FRONTS.md for the limits and the supported Lua libraries")
@@ -69,6 +72,11 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 		err = atomically(ctx, c.keys, string(keys[0]), run)
 	}
 	return reply, err
+}
+
+// mayWrite reports whether a command may write. program is its script, or nil.
+func mayWrite(cmd *command, program *script.Script) bool {
+	return cmd.has("write") && (program == nil || program.Access() != script.ReadOnly)
 }
 
 // scriptArguments returns the KEYS and ARGV lists of an EVAL request.
@@ -114,7 +122,7 @@ func (c call) callFromScript(d *draft, readOnly bool, words [][]byte) (resp.Valu
 		slices.ContainsFunc(cmd.keys(words), isOtherKey) {
 		c.WarnOnce("scripts may access only the key that is passed as KEYS[1], " +
 			"and may not call INFO, SELECT or commands on a whole database")
-		return resp.Null(), abortError("CROSSSLOT Script attempted to access keys other than KEYS[1]")
+		return resp.Null(), abortError("UNSUPPORTED Scripts take one key, and may access only KEYS[1]")
 	}
 	return inlineError(cmd.run(call{conn: c.conn, db: c.db, keys: d}, words))
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache/front/internal/backend"
 	"github.com/peercache/peercache/front/internal/clientconn"
 	"github.com/peercache/peercache/front/internal/resp"
+	"github.com/peercache/peercache/internal/base/glob"
 )
 
 // evictionPolicy is the Redis policy that is closest to the behavior of the cache.
@@ -91,7 +92,7 @@ func (c call) cmdConfig(words [][]byte) (resp.Value, error) {
 	}
 	var pairs []resp.Value
 	for _, name := range slices.Sorted(maps.Keys(parameters)) {
-		if slices.ContainsFunc(words[2:], func(w []byte) bool { return matchGlob(strings.ToLower(string(w)), name) }) {
+		if slices.ContainsFunc(words[2:], func(w []byte) bool { return glob.Match(strings.ToLower(string(w)), name) }) {
 			pairs = append(pairs, resp.String(name), resp.String(fmt.Sprint(parameters[name])))
 		}
 	}

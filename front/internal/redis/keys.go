@@ -9,6 +9,7 @@ import (
 	"github.com/peercache/peercache/front/internal/backend"
 	"github.com/peercache/peercache/front/internal/clientconn"
 	"github.com/peercache/peercache/front/internal/resp"
+	"github.com/peercache/peercache/internal/base/glob"
 )
 
 // cmdDel handles the DEL and UNLINK commands.
@@ -70,13 +71,19 @@ func (f *expireFlags) parse(words [][]byte) (reason string) {
 	}
 }
 
-// allow reports whether the NX, XX, GT and LT options permit giving the item in
-// entry the new lifetime.
-func (f *expireFlags) allow(entry *backend.Entry, life backend.Lifetime) bool {
-	expires := !entry.Expires.IsZero()
-	return !(f.nx && expires || f.xx && !expires ||
-		f.gt && (!expires || life.TTL <= entry.RemainingTTL()) ||
-		f.lt && expires && life.TTL >= entry.RemainingTTL())
+// expirySlack is the difference up to which EXPIREAT considers two expiry times
+// equal. A write carries a TTL, so its latency shifts the stored expiry time.
+const expirySlack = 20 * time.Millisecond
+
+// allow reports whether the NX, XX, GT and LT options permit changing an expiry
+// time from old, which is zero for no expiry, to next. It compares whole
+// milliseconds, and ignores differences up to slack.
+func (f *expireFlags) allow(old, next time.Time, slack time.Duration) bool {
+	if old.IsZero() {
+		return !f.xx && !f.gt
+	}
+	change := next.Truncate(time.Millisecond).Sub(old.Truncate(time.Millisecond))
+	return !(f.nx || f.gt && change <= slack || f.lt && change >= -slack)
 }
 
 // cmdExpire handles the EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT commands.
@@ -91,7 +98,15 @@ func (c call) cmdExpire(words [][]byte) (resp.Value, error) {
 		return fail(reason)
 	}
 	return c.expire(words[1], func(entry *backend.Entry) backend.Mutation {
-		if !f.allow(entry, life) {
+		next, slack := life.Deadline, time.Duration(0)
+		switch {
+		case life.Expired: // the zero time precedes every expiry time
+		case next.IsZero():
+			next = c.keys.Now().Add(life.TTL)
+		case name == "expireat":
+			slack = expirySlack
+		}
+		if !f.allow(entry.Expires, next, slack) {
 			return backend.Mutation{}
 		}
 		return backend.ReplaceWith(entry.Item, life)
@@ -165,7 +180,7 @@ func (c call) cmdKeys(words [][]byte) (resp.Value, error) {
 			return resp.Null(), err
 		}
 		for _, key := range keys {
-			if matchGlob(pattern, key) {
+			if glob.Match(pattern, key) {
 				found = append(found, key)
 			}
 		}
@@ -215,7 +230,7 @@ func (c call) cmdScan(words [][]byte) (resp.Value, error) {
 	}
 	found := keys[:0]
 	for _, key := range keys {
-		if kind == "string" && matchGlob(pattern, key) {
+		if kind == "string" && glob.Match(pattern, key) {
 			found = append(found, key)
 		}
 	}

@@ -34,7 +34,7 @@ func NewHandler(group *clientconn.Group, db *backend.DB, limitName string) *Hand
 		databases: newDatabases(db, group.Now),
 		scripts:   newScriptStore(db.Cache),
 		errTooLarge: replyError(fmt.Sprintf(
-			"ERR string exceeds maximum allowed size of %d bytes (%s; peercache serve -max-value)",
+			"TOOLARGE string exceeds maximum allowed size of %d bytes (%s; peercache serve -max-value)",
 			group.MaxValueBytes, limitName)),
 	}
 }
@@ -103,7 +103,7 @@ func (c *conn) reportReadError(err error) error {
 	if protocolErr, ok := errors.AsType[resp.ProtocolError](err); ok {
 		c.Write(resp.Error(protocolErr.Error()))
 	} else if errors.Is(err, clientconn.ErrNoBufferSpace) {
-		c.Write(resp.Error("ERR not enough buffer space for the request"))
+		c.Write(resp.Error("OOM not enough buffer space for the request"))
 	} else {
 		return err
 	}
@@ -156,7 +156,7 @@ func (c *conn) check(r request) error {
 		return replyError(unknownSubcommand("CLIENT", r.words[1]))
 	case r.cmd.isScript() && !allEqual(r.cmd.keys(r.words)):
 		c.WarnOnce("scripts with several keys are not supported; use one key per lock or rate limit")
-		return replyError(textCrossSlot)
+		return replyError(textSeveralKeys)
 	}
 	for i, word := range r.words {
 		// A write with an oversized value still runs, to delete the old value.

@@ -211,7 +211,7 @@ func (c call) cmdGetEX(words [][]byte) (resp.Value, error) {
 	}
 	c.Counters[clientconn.Gets].Add(1)
 	entry, _, err := c.keys.Update(c.Group.Ctx, string(words[1]), func(entry *backend.Entry) backend.Mutation {
-		if !entry.Found {
+		if !entry.Found || entry.Expires.IsZero() && isOption(f.ttlOption, "PERSIST") {
 			return backend.Mutation{}
 		}
 		return backend.ReplaceWith(entry.Item, f.life)

@@ -33,7 +33,7 @@ const (
 	// watched key needs in addition to its contents.
 	retainedOverhead = 96
 
-	textTransactionTooLarge = "ERR transaction is too large"
+	textTransactionTooLarge = "TOOLARGE transaction is too large"
 )
 
 // errWatchFailed means that a watched key has changed.
@@ -284,13 +284,13 @@ func (p *plan) add(r request) (err error) {
 	switch {
 	case err != nil:
 		err = p.setReply(steps[0], resp.Null(), err)
-	case r.cmd.scope == databaseScope || r.cmd.name == "msetnx" && len(keys) > 1:
+	case r.cmd.scope == databaseScope || r.cmd.name == "msetnx" && !allEqual(keys):
 		g := &group{dbKey: dbKey{index: p.selected}, writes: r.cmd.has("write"), steps: steps}
 		p.stages, p.byKey = append(p.stages, []*group{g}), nil
 	case len(keys) == 0:
 		reply, runErr := p.conn.run(p.selected, r)
 		err = p.setReply(steps[0], reply, runErr)
-	case r.cmd.lastKey >= 0:
+	case r.cmd.lastKey >= 0 || allEqual(keys):
 		p.addStep(keys[0], steps[0])
 	default:
 		steps = nil
@@ -311,7 +311,7 @@ func (p *plan) setReply(s *step, reply resp.Value, err error) error {
 		return err
 	}
 	if p.replyBytes.Add(sizeOf(reply)-sizeOf(s.reply)) > p.Group.BufferBudget()/4 {
-		return abortError("ERR the replies of the transaction are too large")
+		return abortError("TOOLARGE the replies of the transaction are too large")
 	}
 	s.reply = reply
 	return nil
@@ -337,7 +337,7 @@ func (p *plan) addStep(key string, s *step) {
 		g = &group{dbKey: k, hasKey: true}
 		p.byKey[k], p.stages[last] = g, append(p.stages[last], g)
 	}
-	g.steps, g.writes = append(g.steps, s), g.writes || s.cmd.has("write")
+	g.steps, g.writes = append(g.steps, s), g.writes || mayWrite(s.cmd, s.program)
 }
 
 // writesOnlyWatchedKey reports whether a single compare-and-swap can check all

@@ -146,7 +146,7 @@ func (c *Conn) readInline() error {
 	if err != nil {
 		return lineError(err, "too big inline request")
 	}
-	words, ok := splitQuoted(c.Buffered()[:end])
+	words, ok := SplitQuoted(c.Buffered()[:end])
 	c.Consume(next)
 	if !ok {
 		return ProtocolError("unbalanced quotes in request")
@@ -155,11 +155,11 @@ func (c *Conn) readInline() error {
 	return nil
 }
 
-// splitQuoted splits an inline command into words and reports whether its
+// SplitQuoted splits an inline command into words and reports whether its
 // quoting is valid. Inside double quotes, \n, \r, \t, \b, \a and \xHH have the
 // same meaning as in C. Inside single quotes, the only escape is \'. A closing
 // quote must be followed by white space or the end of the line.
-func splitQuoted(line []byte) (words [][]byte, ok bool) {
+func SplitQuoted(line []byte) (words [][]byte, ok bool) {
 	for {
 		line = bytes.TrimLeft(line, " \t\r\n\v\f\x00")
 		if len(line) == 0 {

@@ -40,9 +40,22 @@ const (
 // Compile compiles a script of at most 64 KiB. It does not retain source. The
 // text of an error is a Redis error reply.
 func Compile(source []byte) (*Script, error) {
-	proto, err := compile(source)
+	if len(source) > maxSourceBytes {
+		return nil, &LimitError{fmt.Sprintf("script is longer than %d bytes", maxSourceBytes)}
+	}
+	code, access, err := parseShebang(source)
+	if err != nil {
+		return nil, err
+	}
+	proto, err := compile(code)
 	if err == nil {
-		return &Script{proto: proto, sha: sha1Hex(source)}, nil
+		return &Script{proto: proto, sha: sha1Hex(source), access: access}, nil
+	}
+	if _, ok := errors.AsType[*LimitError](err); ok {
+		return nil, err
+	}
+	if e, ok := errors.AsType[*lua.CompileError](err); ok && strings.HasPrefix(e.Message, "register overflow") {
+		return nil, exceeded("local variable") // rewritten code needs more than the original
 	}
 	text := " " + err.Error()
 	if e, ok := errors.AsType[*parse.Error](err); ok {
@@ -56,16 +69,14 @@ func Compile(source []byte) (*Script, error) {
 
 func compile(source []byte) (proto *lua.FunctionProto, err error) {
 	defer func() {
-		if p := recover(); p != nil {
+		switch p := recover().(type) {
+		case nil:
+		case error:
+			err = p
+		default:
 			err = fmt.Errorf("%v", p)
 		}
 	}()
-	if len(source) > maxSourceBytes {
-		return nil, fmt.Errorf("script is longer than %d bytes", maxSourceBytes)
-	}
-	if bytes.HasPrefix(source, []byte("#!")) {
-		return nil, errors.New("shebang lines are not supported")
-	}
 	chunk, err := parse.Parse(bytes.NewReader(source), chunkName)
 	if err != nil {
 		return nil, err
@@ -90,14 +101,15 @@ func trim(proto *lua.FunctionProto) {
 }
 
 // A rewriter inserts calls of the op functions into a syntax tree. It rejects a
-// script by panicking with a message.
+// script by panicking with a message, or with a *LimitError if the script may
+// be valid in Redis.
 type rewriter struct {
 	depth, functions int
 }
 
 func (w *rewriter) enter() {
 	if w.depth++; w.depth > maxSyntaxDepth {
-		panic("chunk has too many syntax levels")
+		panic(&LimitError{"chunk has too many syntax levels"})
 	}
 }
 
@@ -134,20 +146,19 @@ func (w *rewriter) block(stmts []ast.Stmt) (out []ast.Stmt) {
 		case *ast.DoBlockStmt:
 			s.Stmts = w.block(s.Stmts)
 		case *ast.WhileStmt:
-			s.Condition, s.Stmts = w.expr(s.Condition), w.block(s.Stmts)
+			// The condition must not start with a jump either; see loopBody.
+			// Any op function serves as a true value that is not a constant.
+			s.Condition = at(s, &ast.LogicalOpExpr{Operator: "and", Lhs: ident(s, opSet), Rhs: w.expr(s.Condition)})
+			s.Stmts = w.loopBody(s, s.Stmts)
 		case *ast.RepeatStmt:
-			s.Condition, s.Stmts = w.expr(s.Condition), w.block(s.Stmts)
+			s.Condition, s.Stmts = w.expr(s.Condition), w.loopBody(s, s.Stmts)
 		case *ast.IfStmt:
 			s.Condition, s.Then, s.Else = w.expr(s.Condition), w.block(s.Then), w.block(s.Else)
 		case *ast.NumberForStmt:
 			s.Init, s.Limit, s.Step = w.operand(s.Init), w.operand(s.Limit), w.operand(s.Step)
-			s.Stmts = w.block(s.Stmts)
+			s.Stmts = w.loopBody(s, s.Stmts)
 		case *ast.GenericForStmt:
-			// gopher-lua leaves omitted iterator arguments uninitialized.
-			for len(s.Exprs) < 3 && !isMultiValued(s.Exprs[len(s.Exprs)-1]) {
-				s.Exprs = append(s.Exprs, at(s, &ast.NilExpr{}))
-			}
-			s.Exprs, s.Stmts = w.exprs(s.Exprs), w.block(s.Stmts)
+			stmt = w.genericFor(s)
 		case *ast.ReturnStmt:
 			w.exprs(s.Exprs)
 		case *ast.GotoStmt, *ast.LabelStmt:
@@ -156,6 +167,38 @@ func (w *rewriter) block(stmts []ast.Stmt) (out []ast.Stmt) {
 		out = append(out, stmt)
 	}
 	return out
+}
+
+// loopBody rewrites the body of a loop, and avoids two bugs in gopher-lua's
+// compiler:
+//
+//  1. A backward jump to another jump gets a wrong target. A constant condition
+//     and break compile to jumps, so the body starts with a declaration.
+//  2. break closes the upvalues of nested blocks only if a closure captures a
+//     variable of the body itself. An unreachable closure ensures that.
+func (w *rewriter) loopBody(loop ast.Stmt, body []ast.Stmt) []ast.Stmt {
+	const name = "(loop)"
+	prefix := []ast.Stmt{at(loop, &ast.LocalAssignStmt{Names: []string{name}})}
+	before := w.functions
+	body = w.block(body)
+	if w.functions > before {
+		returns := func(e ast.Expr) []ast.Stmt { return []ast.Stmt{at(loop, &ast.ReturnStmt{Exprs: []ast.Expr{e}})} }
+		closure := at(loop, &ast.FunctionExpr{ParList: &ast.ParList{}, Stmts: returns(ident(loop, name))})
+		w.function(closure)
+		prefix = append(prefix, at(loop, &ast.IfStmt{Condition: at(loop, &ast.FalseExpr{}), Then: returns(closure)}))
+	}
+	return append(prefix, body...)
+}
+
+// genericFor evaluates the expressions of a for-in loop into three temporary
+// variables. gopher-lua would adjust them to the number of loop variables.
+func (w *rewriter) genericFor(s *ast.GenericForStmt) ast.Stmt {
+	locals := at(s, &ast.LocalAssignStmt{Names: []string{"(next)", "(state)", "(start)"}, Exprs: w.exprs(s.Exprs)})
+	s.Exprs, s.Stmts = nil, w.loopBody(s, s.Stmts)
+	for _, name := range locals.Names {
+		s.Exprs = append(s.Exprs, ident(s, name))
+	}
+	return at(s, &ast.DoBlockStmt{Stmts: []ast.Stmt{locals, s}})
 }
 
 // exprs rewrites a list in place and returns it.
@@ -218,14 +261,14 @@ func (w *rewriter) operand(e ast.Expr) ast.Expr {
 
 func (w *rewriter) function(f *ast.FunctionExpr) {
 	if w.functions++; w.functions > maxFunctions {
-		panic("script has too many functions")
+		panic(&LimitError{"script has too many functions"})
 	}
 	f.Stmts = w.block(f.Stmts)
 }
 
 func (w *rewriter) table(t *ast.TableExpr) ast.Expr {
 	if len(t.Fields) > maxFields {
-		panic("table constructor has too many fields")
+		panic(&LimitError{"table constructor has too many fields"})
 	}
 	size, items := objectBytes, 0
 	for i, f := range t.Fields {
@@ -234,8 +277,8 @@ func (w *rewriter) table(t *ast.TableExpr) ast.Expr {
 		if items > 0 && items%lua.FieldsPerFlush == 0 && (expands || f.Key != nil) {
 			// gopher-lua stores list items in batches of 50, and would
 			// overwrite the preceding batch in this case.
-			panic("a keyed field or final call after a multiple of 50 list items is not supported; " +
-				"assign it in a separate statement")
+			panic(&LimitError{"a keyed field or final call after a multiple of 50 list items is not supported; " +
+				"assign it in a separate statement"})
 		}
 		if f.Key == nil {
 			items++

@@ -62,7 +62,7 @@ type LimitError struct {
 }
 
 func (e *LimitError) Error() string {
-	return "ERR Script aborted: " + e.reason
+	return "ABORTED Script aborted: " + e.reason
 }
 
 func exceeded(resource string) error { return &LimitError{resource + " limit exceeded"} }
@@ -79,9 +79,13 @@ type CallFunc func(words [][]byte) (resp.Value, error)
 
 // A Script is a compiled script. It is immutable and safe for concurrent use.
 type Script struct {
-	proto *lua.FunctionProto
-	sha   string
+	proto  *lua.FunctionProto
+	sha    string
+	access Access
 }
+
+// Access returns the access that the script declares. Run does not enforce it.
+func (s *Script) Access() Access { return s.access }
 
 // Run runs the script on the calling goroutine and returns its reply. An
 // uncaught Lua error is a KindError reply. A non-nil error means that the

@@ -168,15 +168,25 @@ func TestCompileErrors(t *testing.T) {
 		{"return +", "1: syntax error near '+'"},
 		{"\nif", "2: syntax error near '<eof>'"},
 		{"break", "no loop"},
-		{"#!lua\n", "shebang"},
+		{"#!lua\nif", "2: syntax error"},
 		{"::a::", "goto"},
+	} {
+		_, err := Compile([]byte(c.source))
+		assert.ErrorContains(t, err, "ERR Error compiling script (new function): user_script:")
+		assert.ErrorContains(t, err, c.want)
+	}
+}
+
+func TestCompileLimits(t *testing.T) {
+	for _, c := range []struct{ source, want string }{
+		{strings.Repeat("local a ", 199) + "a = a .. a", "local variable"},
 		{strings.Repeat(" ", maxSourceBytes+1), "longer"},
 		{"return " + strings.Repeat("not ", maxSyntaxDepth) + "1", "syntax levels"},
 		{strings.Repeat("f=function() end ", maxFunctions+1), "too many functions"},
 		{"return {" + strings.Repeat("1,", 50) + "f()}", "multiple of 50"},
 	} {
 		_, err := Compile([]byte(c.source))
-		assert.ErrorContains(t, err, "ERR Error compiling script (new function): user_script:")
+		assert.Regexp(t, "^ABORTED ", err)
 		assert.ErrorContains(t, err, c.want)
 	}
 }
@@ -273,7 +283,7 @@ func FuzzScript(f *testing.F) {
 	f.Fuzz(func(t *testing.T, source string) {
 		s, err := Compile([]byte(source))
 		if err != nil {
-			require.Regexp(t, "^ERR Error compiling script[^\r\n]*$", err.Error())
+			require.Regexp(t, "^(ERR|ABORTED) [^\r\n]*$", err.Error())
 			return
 		}
 		limits := Limits{Time: 20 * time.Millisecond, StringBytes: 1000}
