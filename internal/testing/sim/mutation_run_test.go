@@ -121,7 +121,8 @@ func insertBranches(t *testing.T, branches []branch) map[string][]byte {
 			files[b.path] = original
 		}
 		files[b.path] = slices.Insert(files[b.path], b.offset, []byte(b.text)...)
-		files[filepath.Join(filepath.Dir(b.path), "selectedmutation.go")] = fmt.Appendf(nil,
+		// For an external test package, the name of this file ends in "_test.go".
+		files[filepath.Join(filepath.Dir(b.path), "selected_"+b.pkg+".go")] = fmt.Appendf(nil,
 			`package %s; import "os"; var selectedMutation = os.Getenv("PEERCACHE_MUTATION")`, b.pkg)
 	}
 	return files
