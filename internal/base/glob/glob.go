@@ -1,0 +1,74 @@
+// Package glob matches keys against the patterns of the Redis KEYS command.
+package glob
+
+// Match reports whether key matches a Redis glob pattern. In a pattern, *
+// matches any sequence of bytes, ? matches any single byte, [ab], [a-c] and
+// [^a] are character classes, and \ escapes the next byte.
+func Match(pattern, key string) bool {
+	// For backtracking, star is the pattern offset after the most recent '*',
+	// and at is the key offset at which the rest of the pattern was last tried.
+	star, at := -1, 0
+	p, k := 0, 0
+	for {
+		if p < len(pattern) && pattern[p] == '*' {
+			p++
+			star, at = p, k
+			continue
+		}
+		if k == len(key) {
+			return p == len(pattern)
+		}
+		if p < len(pattern) {
+			if ok, size := matchByte(pattern[p:], key[k]); ok {
+				p, k = p+size, k+1
+				continue
+			}
+		}
+		if star < 0 {
+			return false
+		}
+		at++
+		p, k = star, at
+	}
+}
+
+// matchByte reports whether b matches the first element of pattern, and returns
+// the length of that element.
+func matchByte(pattern string, b byte) (ok bool, size int) {
+	switch pattern[0] {
+	case '?':
+		return true, 1
+	case '[':
+		return matchClass(pattern, b)
+	case '\\':
+		if len(pattern) > 1 {
+			return pattern[1] == b, 2
+		}
+	}
+	return pattern[0] == b, 1
+}
+
+// matchClass reports whether b is in the character class at the start of
+// pattern, and returns the length of the class. An unterminated class extends
+// to the end of the pattern.
+func matchClass(pattern string, b byte) (ok bool, size int) {
+	i := 1
+	not := i < len(pattern) && pattern[i] == '^'
+	if not {
+		i++
+	}
+	for ; i < len(pattern) && pattern[i] != ']'; i++ {
+		switch {
+		case pattern[i] == '\\' && i+1 < len(pattern):
+			i++
+			ok = ok || pattern[i] == b
+		case i+2 < len(pattern) && pattern[i+1] == '-':
+			low, high := min(pattern[i], pattern[i+2]), max(pattern[i], pattern[i+2])
+			ok = ok || low <= b && b <= high
+			i += 2
+		default:
+			ok = ok || pattern[i] == b
+		}
+	}
+	return ok != not, min(i+1, len(pattern))
+}
