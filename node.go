@@ -294,7 +294,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*Node, err
 		Replicator: n.replicator,
 		Membership: n.membership,
 		Memory:     n.memory.Used,
-		Group:      n.linear.Report,
+		Linear:     n.linear,
 	})
 	n.peers.Inbound.Hooks = peer.InboundHooks{
 		CheckPurpose:  n.membership.CheckPurpose,

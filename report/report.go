@@ -91,7 +91,7 @@ const (
 // A Member describes one process that stores data in the cluster.
 type Member struct {
 	ID          string    `json:"id"`             // peercache.Member.Incarnation, as 16 hexadecimal digits
-	Name        string    `json:"name"`           // the member's Config.Name
+	Name        string    `json:"name"`           // Config.Name, plus the port or address if others share it
 	Addr        string    `json:"addr"`           // address that peers use to connect to the member
 	Zone        string    `json:"zone,omitempty"` // the member's Config.Zone
 	Weight      int       `json:"weight"`         // the member's Config.Weight
@@ -269,6 +269,9 @@ type Cache struct {
 	// cache but has not called New for it.
 	Options map[string]string `json:"options"`
 
+	// Keys is the number of keys with a fresh value on their primary. Each member
+	// counts its primary shards, or samples them if they hold over 20,000 entries.
+	Keys int64 `json:"keys"`
 	// number of stored entries, including replicas and tombstones
 	Entries     int64 `json:"entries"`
 	Bytes       int64 `json:"bytes"`        // memory used by stored entries

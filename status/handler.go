@@ -80,7 +80,8 @@ type page struct {
 	mu          sync.Mutex // held for the duration of a status query
 	sampledAt   time.Time  // time of the latest report; guarded by mu
 	now, before *report.Cluster
-	colours     map[string]int // colour index by Member.ID; guarded by mu
+	responses   map[string]responses // by Member.ID; guarded by mu; replaced, never modified
+	colours     map[string]int       // colour index by Member.ID; guarded by mu
 
 	closingMu sync.Mutex
 	// closing holds one channel per HTTP server, which is closed when that
@@ -180,7 +181,8 @@ func (p *page) servePage(w http.ResponseWriter, r *http.Request, query url.Value
 // computed.
 type sample struct {
 	now, before *report.Cluster
-	colours     []int // colour index for each of now.Members
+	responses   map[string]responses // by Member.ID
+	colours     []int                // colour index for each of now.Members
 }
 
 // sample returns the two most recent reports. If the latest report is due for a
@@ -193,18 +195,45 @@ func (p *page) sample(ctx context.Context) sample {
 		// not cancel the query.
 		ctx = context.WithoutCancel(ctx)
 		if p.now == nil || age > maxSampleAge {
-			p.now = p.node.Report(ctx, report.Options{Keys: p.options.Keys})
+			p.query(ctx)
 			time.Sleep(warmupInterval)
 		}
-		p.before, p.now = p.now, p.node.Report(ctx, report.Options{Keys: p.options.Keys})
+		p.query(ctx)
 		p.sampledAt = time.Now()
 		p.assignColours()
 	}
-	l := sample{now: p.now, before: p.before, colours: make([]int, len(p.now.Members))}
+	l := sample{now: p.now, before: p.before, responses: p.responses, colours: make([]int, len(p.now.Members))}
 	for i, m := range p.now.Members {
 		l.colours[i] = p.colours[m.ID]
 	}
 	return l
+}
+
+// A response is a member's status, and the time of the report that contained it.
+type response struct {
+	node *report.Node // nil if there was no response
+	at   time.Time
+}
+
+// responses holds a member's last two responses. They outlive a missed query, so
+// that the member's rates and its part of the totals do not drop to zero.
+type responses struct{ now, before response }
+
+// query collects a new report. p.mu must be held.
+func (p *page) query(ctx context.Context) {
+	p.before, p.now = p.now, p.node.Report(ctx, report.Options{Keys: p.options.Keys})
+	all := make(map[string]responses, len(p.now.Members))
+	for _, m := range p.now.Members {
+		r := p.responses[m.ID]
+		if p.now.Time.Sub(r.now.at) > maxSampleAge {
+			r = responses{}
+		}
+		if m.Node != nil {
+			r = responses{now: response{m.Node, p.now.Time}, before: r.now}
+		}
+		all[m.ID] = r
+	}
+	p.responses = all
 }
 
 // assignColours gives each new member the lowest unused colour index. A member

@@ -41,7 +41,11 @@ function draw() {
     if (!path) svg.append(path = document.createElementNS(svg.namespaceURI, 'polyline'));
     path.setAttribute('points', line.map((v, i) => (from + i * step).toFixed(1) + ',' + (15 - 14 * v / top).toFixed(1)).join(' '));
   }
-  for (const name of lines.keys()) if (!seen.has(name)) lines.delete(name);
+  // A member that misses a few queries keeps its line.
+  for (const [name, line] of lines) {
+    line.missed = seen.has(name) ? 0 : line.missed + 1;
+    if (line.missed > 10) lines.delete(name);
+  }
 }
 
 let state = 'live';

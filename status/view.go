@@ -22,8 +22,6 @@ type view struct {
 	Caches   []cache
 	Ring     shards
 	Found    keyLookup
-
-	seconds float64 // time between the two reports used for rates
 }
 
 // colours and shapes are the number of colours and the number of marker shapes
@@ -42,6 +40,7 @@ type member struct {
 	In, Out       float64
 	Spark         spark
 	now           time.Time
+	last          responses
 }
 
 // A cache is a row of the Caches table.
@@ -79,9 +78,9 @@ type sum struct {
 
 func (p *page) view(ctx context.Context, query url.Values) *view {
 	l := p.sample(ctx)
-	v := &view{Now: l.now, NodeName: p.node.Self().Name, seconds: l.now.Time.Sub(l.before.Time).Seconds()}
+	v := &view{Now: l.now, NodeName: p.node.Self().Name}
 	v.setMembers(l)
-	v.setCaches(l)
+	v.setCaches()
 	v.Ring = v.shards()
 	v.Found = keyLookup{Cache: query.Get("cache"), Key: query.Get("key"), Requested: query.Has("key")}
 	if v.Found.Requested {
@@ -98,13 +97,20 @@ func (v *view) Rows() []member {
 	})
 }
 
-// perSecond returns the rate at which a counter grew between the two reports,
-// or 0 if the counter was reset.
-func (v *view) perSecond(now, before int64) float64 {
-	if v.seconds <= 0 || now < before {
+// perSecond returns the rate at which a counter grew, or 0 if it was reset.
+func perSecond(now, before int64, elapsed time.Duration) float64 {
+	if elapsed <= 0 || now < before {
 		return 0
 	}
-	return float64(now-before) / v.seconds
+	return float64(now-before) / elapsed.Seconds()
+}
+
+// HasRates reports whether the member has responded twice, as rates require.
+func (m member) HasRates() bool { return m.last.before.node != nil }
+
+// rate returns the growth per second of a counter in the two responses.
+func (r responses) rate(now, before int64) float64 {
+	return perSecond(now, before, r.now.at.Sub(r.before.at))
 }
 
 func (v *view) setMembers(l sample) {
@@ -116,16 +122,19 @@ func (v *view) setMembers(l sample) {
 			Shape:  l.colours[i] / colours % shapes,
 			Up:     l.now.Time.Sub(m.Started),
 			now:    l.now.Time,
+			last:   l.responses[m.ID],
 		}
-		if prev := memberBefore(l.before, m.ID); prev != nil {
-			if m.Seen != nil && prev.Seen != nil {
-				row.In = v.perSecond(m.Seen.BytesIn, prev.Seen.BytesIn)
-				row.Out = v.perSecond(m.Seen.BytesOut, prev.Seen.BytesOut)
-			}
-			if m.Node != nil && prev.Node != nil {
-				now, before := readsOf(m.Node), readsOf(prev.Node)
-				row.Gets, row.Served = v.perSecond(now.All, before.All), v.perSecond(now.Served, before.Served)
-			}
+		if row.Self {
+			v.NodeName = m.Name
+		}
+		if prev := memberBefore(l.before, m.ID); prev != nil && m.Seen != nil && prev.Seen != nil {
+			elapsed := l.now.Time.Sub(l.before.Time)
+			row.In = perSecond(m.Seen.BytesIn, prev.Seen.BytesIn, elapsed)
+			row.Out = perSecond(m.Seen.BytesOut, prev.Seen.BytesOut, elapsed)
+		}
+		if row.HasRates() {
+			now, before := readsOf(row.last.now.node), readsOf(row.last.before.node)
+			row.Gets, row.Served = row.last.rate(now.All, before.All), row.last.rate(now.Served, before.Served)
 		}
 		row.Spark = spark{"m" + m.ID, row.Gets}
 		v.Members = append(v.Members, row)
@@ -210,20 +219,21 @@ func (m member) LastSeen() string {
 	return fmt.Sprintf("%.1f s ago", max(m.now.Sub(m.Seen.LastHeard), 0).Seconds())
 }
 
-func (v *view) setCaches(l sample) {
-	for _, t := range l.now.Caches {
+func (v *view) setCaches() {
+	latest := make([]report.Member, len(v.Members))
+	for i, m := range v.Members {
+		latest[i] = report.Member{ID: m.ID, Node: m.last.now.node}
+	}
+	for _, t := range report.Sum(latest) {
 		row := cache{Total: t, Failed: t.Reads.Failed + t.Loads.Failed}
-		// Compute the rates for each member separately, because a member may
-		// appear in only one of the two reports.
-		for i := range v.Members {
-			now := cacheOf(&v.Members[i].Member, t.Name)
-			prev := cacheOf(memberBefore(l.before, v.Members[i].ID), t.Name)
+		for _, m := range v.Members {
+			now, prev := cacheOf(m.last.now.node, t.Name), cacheOf(m.last.before.node, t.Name)
 			if now != nil && prev != nil {
-				row.Gets += v.perSecond(now.Reads.All, prev.Reads.All)
-				row.LoadRate += v.perSecond(now.Loads.Calls, prev.Loads.Calls)
-				row.SetRate += v.perSecond(now.Sets, prev.Sets)
-				row.Invalidations += v.perSecond(now.NearInvalidations, prev.NearInvalidations)
-				row.Evicted += v.perSecond(now.Gone.Evicted, prev.Gone.Evicted)
+				row.Gets += m.last.rate(now.Reads.All, prev.Reads.All)
+				row.LoadRate += m.last.rate(now.Loads.Calls, prev.Loads.Calls)
+				row.SetRate += m.last.rate(now.Sets, prev.Sets)
+				row.Invalidations += m.last.rate(now.NearInvalidations, prev.NearInvalidations)
+				row.Evicted += m.last.rate(now.Gone.Evicted, prev.Gone.Evicted)
 			}
 		}
 		row.Sources = sources(t.Reads)
@@ -232,13 +242,13 @@ func (v *view) setCaches(l sample) {
 	}
 }
 
-// cacheOf returns m's statistics for the named cache, or nil if there are none.
-func cacheOf(m *report.Member, name string) *report.Cache {
-	if m == nil || m.Node == nil {
+// cacheOf returns n's statistics for the named cache, or nil if there are none.
+func cacheOf(n *report.Node, name string) *report.Cache {
+	if n == nil {
 		return nil
 	}
-	if i := slices.IndexFunc(m.Node.Caches, func(c report.Cache) bool { return c.Name == name }); i >= 0 {
-		return &m.Node.Caches[i]
+	if i := slices.IndexFunc(n.Caches, func(c report.Cache) bool { return c.Name == name }); i >= 0 {
+		return &n.Caches[i]
 	}
 	return nil
 }
@@ -303,7 +313,7 @@ func (v *view) OptionList(c cache) (given []string) {
 	for option, value := range c.Options {
 		var setBy []string
 		for i := range v.Members {
-			if own := cacheOf(&v.Members[i].Member, c.Name); own != nil && own.Options[option] != "" {
+			if own := cacheOf(v.Members[i].last.now.node, c.Name); own != nil && own.Options[option] != "" {
 				setBy = append(setBy, v.Members[i].Name)
 			}
 		}
@@ -342,23 +352,23 @@ func (v *view) HealthySummary() string {
 // Sums returns the cluster-wide statistics for the summary tiles.
 func (v *view) Sums() []sum {
 	var gets, loads, evicted, invalidations float64
-	var hitCount, localCount, all, entries, bytes, limit int64
+	var hitCount, localCount, all, keys, bytes, limit int64
 	for _, c := range v.Caches {
 		gets, loads, evicted = gets+c.Gets, loads+c.LoadRate, evicted+c.Evicted
 		hitCount += c.Reads.Near + c.Reads.Own + c.Reads.Peer + c.Reads.Negative
 		localCount += c.Reads.Near + c.Reads.Own
 		invalidations += c.Invalidations
 		all += c.Reads.All
-		entries += c.Entries
+		keys += c.Keys
 	}
 	for _, m := range v.Members {
-		if m.Node != nil {
-			bytes, limit = bytes+m.Node.Memory.Bytes, limit+m.Node.Memory.MaxBytes
+		if n := m.last.now.node; n != nil {
+			bytes, limit = bytes+n.Memory.Bytes, limit+n.Memory.MaxBytes
 		}
 	}
 	hits := part(float64(hitCount), float64(all))
 	local := part(float64(localCount), float64(all))
-	memoryDetail := "of " + size(float64(limit)) + ", " + count(entries) + " entries"
+	memoryDetail := "of " + size(float64(limit)) + ", " + count(keys) + " keys"
 	return []sum{
 		{spark{"gets", gets}, "Gets", rate(gets) + "/s", ""},
 		{spark{"hits", hits}, "Hit ratio", percent(hits), "since startup"},
@@ -484,7 +494,7 @@ func (v *view) shards() (s shards) {
 			continue
 		}
 		primaryCounts, all = append(primaryCounts, primaries[i]), append(all, copies[i])
-		if m.Node != nil {
+		if m.HasRates() {
 			served = append(served, m.Served)
 		}
 		if copies[i] == slices.Max(copies) {

@@ -27,9 +27,10 @@ const (
 // included.
 func (s *Inspector) cacheReports(includeKeys bool) []report.Cache {
 	s.extendHotKeyTracking()
-	caches := []report.Cache{}
+	caches, census := []report.Cache{}, s.takeCensus()
 	for _, ns := range s.Store.Namespaces.All() {
 		if c := s.cacheReport(ns, includeKeys); c.Options != nil || c.Entries > 0 {
+			c.Keys = census.keys(ns, c.Entries)
 			caches = append(caches, c)
 		}
 	}

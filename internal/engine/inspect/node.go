@@ -56,7 +56,7 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 			ConnsRejected: s.Peers.Inbound.RefusedCount(),
 			Views:         v.Serial + 1,
 		},
-		Group:        s.Group(),
+		Group:        s.Linear.Report(),
 		Faults:       s.discoveryErrors(),
 		Incompatible: s.Peers.Incompatible(),
 		Caches:       s.cacheReports(includeKeys),

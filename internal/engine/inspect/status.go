@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -19,6 +20,7 @@ import (
 	"github.com/peercache/peercache/internal/network/membership"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/report"
@@ -48,9 +50,15 @@ type Config struct {
 	// Memory returns the memory used by the node's caches and its limit, in
 	// bytes.
 	Memory func() (bytes, limit int64)
-	// Group returns the status of the Raft group for linearizable caches, or
-	// nil if there is none.
-	Group func() *report.Group
+	Linear Linear
+}
+
+// Linear is the engine of the linearizable caches.
+type Linear interface {
+	// Report returns the status of the Raft group, or nil if there is none.
+	Report() *report.Group
+	// Survey visits the entries of a shard if this member is its primary.
+	Survey(shard int, visit func(cache string, live bool))
 }
 
 // New returns an Inspector for a node.
@@ -72,7 +80,7 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 	indexes := make(map[uint64]int, len(v.Members))
 	for i, m := range v.Members {
 		indexes[m.Incarnation] = i
-		c.Members[i] = memberOf(m.Member)
+		c.Members[i] = memberOf(v, m.Member)
 		versions := m.SupportedVersions()
 		c.Members[i].MinProtocol, c.Members[i].MaxProtocol = int(versions.Min), int(versions.Max)
 	}
@@ -112,11 +120,26 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 	return c
 }
 
-func memberOf(m ring.Member) report.Member {
+func memberOf(v *cluster.View, m ring.Member) report.Member {
 	return report.Member{
-		ID: idOf(m.Incarnation), Name: m.Name, Addr: m.Addr, Zone: m.Zone, Weight: m.Weight,
+		ID: idOf(m.Incarnation), Name: distinctName(v, m), Addr: m.Addr, Zone: m.Zone, Weight: m.Weight,
 		State: m.State.String(), Started: local.StartTime(m.Incarnation),
 	}
+}
+
+// distinctName returns a name that tells m apart from the other members. Names
+// default to the host name, so members on one host need their port as well.
+func distinctName(v *cluster.View, m ring.Member) string {
+	name, port := m.Name, m.Addr[max(strings.LastIndexByte(m.Addr, ':'), 0):]
+	for i := range v.Members {
+		if other := &v.Members[i]; other.Name == m.Name && other.Addr != m.Addr {
+			if strings.HasSuffix(other.Addr, port) {
+				return m.Name + "@" + m.Addr
+			}
+			name = m.Name + port
+		}
+	}
+	return name
 }
 
 func idOf(incarnation uint64) string { return local.GossipName(incarnation) }
@@ -197,7 +220,8 @@ func (s *Inspector) InspectKey(ctx context.Context, cache, key string) []report.
 			if err != nil {
 				h = &report.Holder{State: report.Unknown, Absent: errorText(err)}
 			}
-			h.Member, h.Name, h.Owner = idOf(m.Incarnation), m.Name, v.ReplicaIndex(m.Incarnation, shard)+1
+			h.Member, h.Name = idOf(m.Incarnation), distinctName(v, m)
+			h.Owner = v.ReplicaIndex(m.Incarnation, shard) + 1
 			replicas[i] = *h
 		})
 	}

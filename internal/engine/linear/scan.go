@@ -333,3 +333,24 @@ func (l *Caches) scanAt(
 	}
 	return protocol.ReadLinearScanResponse(reply.Body)
 }
+
+// Survey calls visit for each entry in a shard that [Usage] counts, if this
+// member is the shard's primary. It passes the name of the cache and whether the
+// entry is an unexpired value. The function visit runs with a lock held.
+func (s *Engine) Survey(shardID int, visit func(cache string, live bool)) {
+	l := s.caches.Load()
+	if l == nil {
+		return
+	}
+	if p := l.placement.Load(); p == nil || !p.isPrimary(l.Incarnation, shardID) {
+		return
+	}
+	sh, now := &l.shards[shardID], l.Clock.Elapsed()
+	sh.mu.RLock()
+	defer sh.mu.RUnlock()
+	for n, e := range sh.entries {
+		if !e.deleted() {
+			visit(n.Cache, e.IsValue() && !e.expired(now))
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"hash/crc32"
 	"slices"
+	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -17,11 +18,22 @@ import (
 func (s *Store) eachValue(ns *Namespace, shard int, f func(e *bytestore.Entry)) {
 	now := s.now()
 	s.Entries.Visit(uint16(shard), func(e bytestore.Entry) {
-		if e.Namespace == ns.ID && isValue(e.Flags) && (e.Expires == 0 || e.Expires > now) &&
-			s.storedFreshness(&e.Meta, e.Value) == Fresh {
+		if e.Namespace == ns.ID && s.isFreshValue(&e, now) {
 			f(&e)
 		}
 	})
+}
+
+func (s *Store) isFreshValue(e *bytestore.Entry, now time.Duration) bool {
+	return isValue(e.Flags) && (e.Expires == 0 || e.Expires > now) && s.storedFreshness(&e.Meta, e.Value) == Fresh
+}
+
+// Survey calls visit for each entry in a shard, with the ID of its namespace and
+// whether it is a fresh value. The function visit runs with a lock held, and may
+// be called more than once for an entry.
+func (s *Store) Survey(shard int, visit func(namespace uint32, live bool)) {
+	now := s.now()
+	s.Entries.Visit(uint16(shard), func(e bytestore.Entry) { visit(e.Namespace, s.isFreshValue(&e, now)) })
 }
 
 // Count returns the number of keys of a cache that have a value in a shard, and

@@ -1,0 +1,69 @@
+package inspect
+
+import (
+	"math"
+
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// censusEntries is the number of entries after which a census starts no further
+// shard. It keeps a status query cheap, however much the member stores.
+const censusEntries = 20_000
+
+// A census counts the keys for which this member is the primary, so that the sum
+// over all members includes each key once.
+type census struct {
+	available    map[uint32]tally // by namespace ID
+	linear       map[string]tally // by cache name
+	partial      bool             // whether only a sample of the shards was visited
+	primaryShare float64          // fraction of the owned shards that the member owns as primary
+}
+
+// A tally counts a cache's visited entries, and the live values among them.
+type tally struct{ entries, live int64 }
+
+func (s *Inspector) takeCensus() *census {
+	v := s.Local.View.Load()
+	owned, primary := v.Current.Count(s.Local.Incarnation)
+	c := &census{
+		available:    make(map[uint32]tally),
+		linear:       make(map[string]tally),
+		primaryShare: float64(primary) / float64(max(owned, 1)),
+	}
+	visited := 0
+	add := func(t tally, live bool) tally {
+		visited++
+		return tally{t.entries + 1, t.live + int64(boolToInt(live))}
+	}
+	addAvailable := func(id uint32, live bool) { c.available[id] = add(c.available[id], live) }
+	addLinear := func(cache string, live bool) { c.linear[cache] = add(c.linear[cache], live) }
+	for shard := range ring.Shards {
+		if c.partial = visited >= censusEntries; c.partial {
+			break
+		}
+		if v.Primary(shard) == s.Local.Incarnation {
+			s.Store.Survey(shard, addAvailable)
+		}
+		s.Linear.Survey(shard, addLinear)
+	}
+	return c
+}
+
+// keys returns the number of keys of a cache that has the given number of entries
+// on this member. A partial census supplies only the fraction of live entries.
+// Scaling up its count instead would be far off for a small cache beside a large one.
+func (c *census) keys(ns *store.Namespace, entries int64) int64 {
+	t := c.available[ns.ID]
+	if reg := ns.Registration.Load(); reg != nil && reg.Linear {
+		t = c.linear[ns.Name]
+	}
+	if !c.partial {
+		return t.live
+	}
+	estimate := float64(entries) * c.primaryShare
+	if t.entries > 0 {
+		estimate *= float64(t.live) / float64(t.entries)
+	}
+	return int64(math.Round(estimate))
+}
