@@ -22,6 +22,7 @@ import (
 	"iter"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/snapfile"
 )
@@ -30,6 +31,7 @@ import (
 type Entry struct {
 	Cache, Key string // name of the cache, and key within the cache
 	Value      []byte // value as encoded by the cache's codec
+	Codec      string // description of that codec, as in raw.Value; empty if Absent is set
 	Version    string // version in the format of peercache.Version.String
 	// Written is when the entry was written or loaded, by the clock of the
 	// member that created the entry.
@@ -134,6 +136,9 @@ func entryOf(rec *protocol.SyncRecord, s *snapfile.Shard) Entry {
 		Absent:       e.Flags&protocol.FlagNegative != 0,
 		Stale:        e.Meta.IsStale(time.Duration(s.Time.UnixNano())),
 		Linearizable: s.Linear,
+	}
+	if e.IsValue() {
+		entry.Codec = codec.NameOf(e.CodecID)
 	}
 	if until := e.FreshUntil(); until != 0 {
 		entry.Expires = time.Unix(0, int64(until))

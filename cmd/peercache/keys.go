@@ -5,12 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"path"
 	"time"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/front"
-	"github.com/peercache/peercache/raw"
+	"github.com/peercache/peercache/internal/base/glob"
 )
 
 // An entry is the JSON output of the get command.
@@ -31,7 +29,7 @@ func get(ctx context.Context, t *tool, args []string) error {
 	if err != nil {
 		return err
 	}
-	return withCacheOf(ctx, t, raw.Codec{}, func(ctx context.Context, cache *peercache.Cache[raw.Value]) error {
+	return t.withCache(ctx, func(ctx context.Context, cache target) error {
 		e, ok, err := cache.LookupEntry(ctx, args[0])
 		if err != nil {
 			return err
@@ -40,7 +38,7 @@ func get(ctx context.Context, t *tool, args []string) error {
 			return errNoValue
 		}
 		shown := entry{Key: args[0], Version: e.Version.String()}
-		if item, err := raw.Decode(e.Value, front.Codec{}); err == nil {
+		if item, ok := decodeItem(e.Value.Codec, e.Value.Data); ok {
 			shown.Value, shown.Flags = item.Value, item.Flags
 		} else {
 			shown.Value, shown.Codec = e.Value.Data, e.Value.Codec
@@ -68,8 +66,12 @@ func set(ctx context.Context, t *tool, args []string) error {
 			return err
 		}
 	}
-	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
-		return cache.Set(ctx, args[0], front.Item{Value: value}, peercache.WithTTL(*ttl))
+	return t.withCache(ctx, func(ctx context.Context, cache target) error {
+		encoded, err := cache.encode(ctx, value)
+		if err != nil {
+			return err
+		}
+		return cache.Set(ctx, args[0], encoded, peercache.WithTTL(*ttl))
 	})
 }
 
@@ -78,7 +80,7 @@ func remove(ctx context.Context, t *tool, args []string) error {
 	if err != nil {
 		return err
 	}
-	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
+	return t.withCache(ctx, func(ctx context.Context, cache target) error {
 		return cache.Delete(ctx, args...)
 	})
 }
@@ -92,7 +94,7 @@ func touch(ctx context.Context, t *tool, args []string) error {
 	if err != nil || ttl < 0 {
 		return usage("invalid TTL %q; use a duration such as 90s", args[1])
 	}
-	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
+	return t.withCache(ctx, func(ctx context.Context, cache target) error {
 		err := cache.Touch(ctx, args[0], ttl)
 		if errors.Is(err, peercache.ErrNotFound) {
 			return errNoValue
@@ -106,14 +108,11 @@ func keys(ctx context.Context, t *tool, args []string) error {
 	if err != nil {
 		return err
 	}
-	pattern := ""
+	pattern := "*"
 	if len(args) == 1 {
 		pattern = args[0]
 	}
-	if _, err := path.Match(pattern, ""); err != nil {
-		return usage("invalid pattern %q; use a glob such as user:*", pattern)
-	}
-	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
+	return t.withCache(ctx, func(ctx context.Context, cache target) error {
 		found := []string{}
 		for cursor := uint64(0); ; {
 			page, next, err := cache.Scan(ctx, cursor, 1000)
@@ -121,7 +120,7 @@ func keys(ctx context.Context, t *tool, args []string) error {
 				return err
 			}
 			for _, key := range page {
-				if ok, _ := path.Match(pattern, key); pattern == "" || ok {
+				if glob.Match(pattern, key) {
 					found = append(found, key)
 				}
 			}
@@ -141,7 +140,7 @@ func flush(ctx context.Context, t *tool, args []string) error {
 	if _, err := t.parse(t.cacheFlags(), args, 0, 0); err != nil {
 		return err
 	}
-	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
+	return t.withCache(ctx, func(ctx context.Context, cache target) error {
 		return cache.Clear(ctx)
 	})
 }

@@ -18,8 +18,12 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"runtime"
+	"runtime/debug"
 	"strings"
 	"syscall"
+
+	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // A command is a subcommand of the peercache program.
@@ -41,13 +45,14 @@ func commands() []command {
 		{"delete", "KEY...", "delete keys", remove},
 		{"touch", "KEY TTL", "set a key's TTL, such as 90s; 0 means no expiry", touch},
 		{"owners", "KEY", "list the members that own a key", owners},
-		{"keys", "[PATTERN]", "list the keys in a cache", keys},
+		{"keys", "[PATTERN]", "list the keys in a cache; PATTERN is a glob as in Redis", keys},
 		{"flush", "", "delete all keys in a cache", flush},
 		{"backup", "", "write a snapshot of the cluster to a file", backup},
 		{"restore", "FILE", "restore a snapshot, keeping newer data; - reads standard input", restore},
 		{"verify", "FILE", "check a snapshot's integrity and print a summary", verify},
 		{"cat", "FILE", "list the keys in a snapshot with their sizes and expiry times", cat},
 		{"reset-group", "", "declare unreachable members dead, so that linearizable caches recover", resetGroup},
+		{"version", "", "print the version of this program and of its peer protocol", version},
 	}
 }
 
@@ -110,4 +115,17 @@ func help(w io.Writer) {
 		fmt.Fprintf(w, "  %-11s %-10s %s\n", c.name, c.args, c.about)
 	}
 	fmt.Fprint(w, "\nRun 'peercache help COMMAND' to list a command's flags.\n")
+}
+
+func version(_ context.Context, t *tool, args []string) error {
+	if _, err := t.parse(t.newFlags(), args, 0, 0); err != nil {
+		return err
+	}
+	release := "(devel)"
+	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" {
+		release = info.Main.Version
+	}
+	_, err := fmt.Fprintf(t.out, "peercache %s, protocol %d (oldest supported: %d), %s\n",
+		release, protocol.MaxVersion, protocol.MinVersion, runtime.Version())
+	return err
 }

@@ -26,6 +26,7 @@ func runTool(t *testing.T, in string, args ...string) (code int, out, errs strin
 }
 
 func TestCommands(t *testing.T) {
+	t.Parallel()
 	node, err := peercache.Start(
 		t.Context(),
 		peercache.Config{
@@ -37,6 +38,7 @@ func TestCommands(t *testing.T) {
 	)
 	require.NoError(t, err)
 	defer node.Close()
+	newItemCache(t, node, "shared")
 	locks, err := peercache.New(node, "locks", peercache.Options[string]{Consistency: peercache.Linearizable})
 	require.NoError(t, err)
 	require.NoError(t, locks.Set(t.Context(), "door", "mine"))
@@ -57,13 +59,15 @@ func TestCommands(t *testing.T) {
 		{args: "get -- user:1", out: "ada\n"},
 		{args: "get user:2", out: "from standard input\n"},
 		{args: "get -cache users 1", out: `{"Name":"Ada"}` + "\n"},
-		{args: "get -cache locks door", code: 1,
-			errs: "cache is Linearizable on the owner and Available on the caller"},
+		{args: "get -cache locks door", out: "mine\n"},
 		{args: "get -cache locks -linearizable door", out: "mine\n"},
 		{args: "get none", code: 1, errs: "key not found"},
 		{args: "keys user:*1", out: "user:1\n"},
 		{args: "keys -o json user:1", out: `["user:1"]` + "\n"},
 		{args: "keys -o json none*", out: "[]\n"},
+		{args: "set page:/a/b x"},
+		{args: "keys page:*", out: "page:/a/b\n"},
+		{args: "keys page:?[^b]?b", out: "page:/a/b\n"},
 		{args: "touch user:1 90s", out: ""},
 		{args: "touch none 90s", code: 1, errs: "key not found"},
 		{args: "owners user:1", out: "primary  one  " + node.Addr() + "\n"},
@@ -79,7 +83,6 @@ func TestCommands(t *testing.T) {
 		{args: "status -o xml", code: 2, errs: `-o must be text or json, not "xml"`},
 		{args: "touch a 5x", code: 2, errs: `invalid TTL "5x"; use a duration such as 90s`},
 		{args: "set a 1 -ttl -5s", code: 2, errs: "-5s is negative"},
-		{args: "keys [", code: 2, errs: "invalid pattern"},
 		{args: "get -secret a-secret-that-is-wrong a", code: 1, errs: "this node has a secret but the peer does not"},
 	} {
 		args := strings.Fields(c.args)
@@ -103,6 +106,7 @@ func TestJSON(t *testing.T) {
 	)
 	require.NoError(t, err)
 	defer node.Close()
+	newItemCache(t, node, "shared")
 	code, _, errs := runTool(t, "", "set", "-join", node.Addr(), "-ttl", "1h", "a", "1")
 	require.Zero(t, code, errs)
 	names := func(args ...string) (names []string) {
@@ -154,6 +158,13 @@ func TestMisuse(t *testing.T) {
 		{"serve -front :0 -listen 127.0.0.1:0", 2, "is not a loopback address; set -password, or -open"},
 		{"serve -memory much", 2, `-memory: invalid size "much"; use a value such as 512MiB`},
 		{"serve -memory 1k", 2, "MaxBytes"},
+		{"serve -accept-secret another", 2, "-accept-secret requires -secret"},
+		{"serve -tls-mutual", 2, "-tls-mutual requires -tls-ca"},
+		{"serve -tls-server-name a", 2, "requires -tls-cert and -tls-key"},
+		{"status -tls-cert a", 2, "must be set together"},
+		{"status -tls-cert none -tls-key none", 2, "-tls-key: open none"},
+		{"status -tls-ca none", 2, "-tls-ca: open none"},
+		{"status -tls-ca main.go", 2, "contains no PEM certificate"},
 		{"serve more", 2, "usage: peercache serve [FLAGS]"},
 	} {
 		code, out, errs := runTool(t, "", strings.Fields(c.args)...)
@@ -203,4 +214,8 @@ func TestSizes(t *testing.T) {
 		require.Equal(t, want, size, text)
 		require.Equal(t, want == 0, err != nil, text)
 	}
+}
+
+func TestVersion(t *testing.T) {
+	require.Regexp(t, `^peercache \S+, protocol \d+ `, succeed(t, "version"))
 }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"os"
 	"strconv"
 	"strings"
 	"sync"
@@ -30,8 +29,9 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	listen := f.String("listen", "127.0.0.1:7600", "address to listen on for peer connections")
 	advertise := f.String("advertise", "", "address that peers connect to, if different from -listen")
 	clients := f.String("front", "127.0.0.1:11211", "address to listen on for client connections")
-	password := f.String("password", os.Getenv("PEERCACHE_PASSWORD"),
-		"password that clients must provide (default $PEERCACHE_PASSWORD)")
+	f.BoolVar(&t.tls.mutual, "tls-mutual", false, "require peers to present a certificate signed by -tls-ca")
+	password := new(string)
+	secretVar(f, password, "password", "PEERCACHE_PASSWORD", "password that clients must provide")
 	open := f.Bool("open", false, "allow remote clients to connect without a password")
 	memory := f.String("memory", "256MiB", "memory limit for cached data")
 	copies := f.Int("copies", 0, "replication factor: number of members that store each key (default 2)")
@@ -57,12 +57,17 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		level = slog.LevelDebug
 	}
 	log := slog.New(slog.NewTextHandler(t.errs, &slog.HandlerOptions{Level: level}))
-	cfg := t.config()
+	cfg, err := t.config()
+	if err != nil {
+		return err
+	}
+	if cfg.TLS != nil && t.tls.cert == "" {
+		return usage("a member that uses TLS requires -tls-cert and -tls-key")
+	}
 	cfg.Listen, cfg.Advertise, cfg.ReplicationFactor, cfg.Logger = *listen, *advertise, *copies, log
 	if cfg.SnapshotDir = *dir; *dir != "" {
 		cfg.SnapshotEvery = *every
 	}
-	var err error
 	if cfg.MaxBytes, err = parseSize(*memory); err != nil {
 		return usage("-memory: %v", err)
 	}

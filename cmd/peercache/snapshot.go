@@ -48,6 +48,9 @@ func backup(ctx context.Context, t *tool, args []string) (err error) {
 		}
 	}
 	return t.withNode(ctx, func(node *peercache.Node) error {
+		if err := checkCaches(ctx, node, o); err != nil {
+			return err
+		}
 		b := t.newBar("written:")
 		defer b.end()
 		o.Progress = b.show
@@ -61,6 +64,29 @@ func backup(ctx context.Context, t *tool, args []string) (err error) {
 		}
 		return err
 	})
+}
+
+// checkCaches returns an error if o names a cache that does not exist.
+func checkCaches(ctx context.Context, node *peercache.Node, o peercache.SnapshotOptions) error {
+	for _, name := range o.Caches {
+		r, err := reportOn(ctx, node, name)
+		if err != nil {
+			return err
+		}
+		if _, listed := findCache(r, name); listed {
+			continue
+		}
+		// A report can omit a cache. A trial snapshot finds the cache's entries
+		// whatever its consistency model.
+		trial := o
+		trial.Caches = []string{name}
+		if info, err := node.Snapshot(ctx, io.Discard, trial); err != nil {
+			return err
+		} else if info.Entries == 0 {
+			return noCacheError(r, name)
+		}
+	}
+	return nil
 }
 
 // writeFile writes the named file atomically, by syncing and renaming a
@@ -185,13 +211,9 @@ func (w *progressReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// secrets returns the value of the -secret flag as a list, or nil if it is
-// empty.
+// secrets returns the secrets that may decrypt a snapshot.
 func (t *tool) secrets() []string {
-	if t.secret == "" {
-		return nil
-	}
-	return []string{t.secret}
+	return slices.DeleteFunc([]string{t.secret, t.acceptSecret}, func(s string) bool { return s == "" })
 }
 
 func contents(info *snapshot.Info) string {
@@ -298,6 +320,9 @@ func cat(ctx context.Context, t *tool, args []string) error {
 			}
 			if *values {
 				shown.Value = e.Value
+				if item, ok := decodeItem(e.Codec, e.Value); ok {
+					shown.Value = item.Value
+				}
 			}
 			if !e.Expires.IsZero() {
 				shown.Expires = &e.Expires

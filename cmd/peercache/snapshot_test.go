@@ -24,6 +24,8 @@ func TestBackup(t *testing.T) {
 	)
 	require.NoError(t, err)
 	defer node.Close()
+	newItemCache(t, node, "shared")
+	newItemCache(t, node, "other")
 	file, shards := filepath.Join(t.TempDir(), "cache.pcs"), strconv.Itoa(ring.Shards)
 	for _, c := range []struct {
 		args string // "@" stands for the snapshot file; -join and -secret are appended
@@ -42,7 +44,7 @@ func TestBackup(t *testing.T) {
 		{args: "cat @",
 			out: "\"shared\"\t\"user:1\"\t4 B\tnever expires\n|\"shared\"\t\"user:2\"\t5 B\texpires 2|" +
 				"\"other\"\t\"user:3\"\t"},
-		{args: "cat -values @", out: "bert"},
+		{args: "cat -values @", out: `"bert"`},
 		{args: "cat -o json @", out: `"key":"user:1","size":4,"version":"`},
 		{args: "restore @", out: "0 entries restored (0 B) in |3 skipped: held\n"},
 		{args: "delete user:1"},

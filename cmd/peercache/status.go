@@ -98,7 +98,7 @@ func printCaches(w io.Writer, now, before *report.Cluster) {
 		return !slices.ContainsFunc(now.Caches, func(c report.Total) bool { return col.count(c) > 0 })
 	})
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprint(table, "\nCACHE\tENTRIES\tGETS/S\tLOCAL SHARE\tINVALIDATIONS/S")
+	fmt.Fprint(table, "\nCACHE\tKEYS\tGETS/S\tLOCAL SHARE\tINVALIDATIONS/S")
 	for _, col := range optional {
 		fmt.Fprint(table, "\t", col.name)
 	}
@@ -109,7 +109,7 @@ func printCaches(w io.Writer, now, before *report.Cluster) {
 		}
 		gets := formatRate(now, before, c.Name, func(c *report.Cache) int64 { return c.Reads.All })
 		invalidations := formatRate(now, before, c.Name, func(c *report.Cache) int64 { return c.NearInvalidations })
-		fmt.Fprintf(table, "\n%s\t%d\t%s\t%s\t%s", c.Name, c.Entries, gets, share, invalidations)
+		fmt.Fprintf(table, "\n%s\t%d\t%s\t%s\t%s", c.Name, c.Keys, gets, share, invalidations)
 		for _, col := range optional {
 			fmt.Fprintf(table, "\t%d", col.count(c))
 		}
@@ -136,11 +136,14 @@ func formatRate(now, before *report.Cluster, cache string, counter func(*report.
 		}
 		return counts
 	}
-	growth, previous := int64(0), byMember(before)
+	growth, known, previous := int64(0), false, byMember(before)
 	for id, count := range byMember(now) {
 		if old, ok := previous[id]; ok {
-			growth += max(count-old, 0)
+			growth, known = growth+max(count-old, 0), true
 		}
+	}
+	if !known {
+		return "-"
 	}
 	return fmt.Sprintf("%.0f", float64(growth)/now.Time.Sub(before.Time).Seconds())
 }
@@ -255,12 +258,12 @@ func top(ctx context.Context, t *tool, args []string) error {
 }
 
 func owners(ctx context.Context, t *tool, args []string) error {
-	args, err := t.parse(t.clientFlags(), args, 1, 1)
+	args, err := t.parse(t.cacheFlags(), args, 1, 1)
 	if err != nil {
 		return err
 	}
-	return t.withNode(ctx, func(node *peercache.Node) error {
-		keyOwners := node.Owners(t.name, args[0])
+	return t.withCache(ctx, func(_ context.Context, cache target) error {
+		keyOwners := cache.Node().Owners(t.name, args[0])
 		type owner struct {
 			Name string `json:"name"`
 			Addr string `json:"addr"`

@@ -26,7 +26,7 @@ func TestPrintCaches(t *testing.T) {
 	// The second member is missing from the first report, so its counters do
 	// not affect the rates.
 	now := at(2,
-		report.Cache{Entries: 7, Reads: report.Reads{All: 300, Near: 200, Own: 60}, NearInvalidations: 30},
+		report.Cache{Keys: 7, Entries: 20, Reads: report.Reads{All: 300, Near: 200, Own: 60}, NearInvalidations: 30},
 		report.Cache{Reads: report.Reads{All: 100, Own: 100}, NearInvalidations: 1000, LeaseWaits: 2})
 
 	var out strings.Builder
@@ -35,13 +35,13 @@ func TestPrintCaches(t *testing.T) {
 	outage := report.Cache{Reads: report.Reads{All: 9, Stale: 9}, Loads: report.Loads{Refreshes: 4, RefreshErrors: 3}}
 	printCaches(&out, at(0, outage, outage), nil)
 	require.Equal(t, `
-CACHE  ENTRIES  GETS/S  LOCAL SHARE  INVALIDATIONS/S
-users  0        -       50.0%        -
+CACHE  KEYS  GETS/S  LOCAL SHARE  INVALIDATIONS/S
+users  0     -       50.0%        -
 
-CACHE  ENTRIES  GETS/S  LOCAL SHARE  INVALIDATIONS/S  LEASE WAITS
-users  7        100     90.0%        10               2
+CACHE  KEYS  GETS/S  LOCAL SHARE  INVALIDATIONS/S  LEASE WAITS
+users  7     100     90.0%        10               2
 
-CACHE  ENTRIES  GETS/S  LOCAL SHARE  INVALIDATIONS/S  STALE HITS  REFRESHES  REFRESH ERRORS
-users  0        -       0.0%         -                18          8          6
+CACHE  KEYS  GETS/S  LOCAL SHARE  INVALIDATIONS/S  STALE HITS  REFRESHES  REFRESH ERRORS
+users  0     -       0.0%         -                18          8          6
 `, out.String())
 }

@@ -15,7 +15,6 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
-	"github.com/peercache/peercache/front"
 )
 
 // A tool holds the I/O streams and flag values for one invocation of the
@@ -29,16 +28,31 @@ type tool struct {
 	join, name, secret, path, format string
 	timeout                          time.Duration
 	linear                           bool
+	acceptSecret                     string
+	tls                              tlsFlags
 }
 
-// secretFlags returns a new flag set for the current command, with the -secret
-// flag defined.
-func (t *tool) secretFlags() *flag.FlagSet {
+// newFlags returns an empty flag set for the current command.
+func (t *tool) newFlags() *flag.FlagSet {
 	f := flag.NewFlagSet(t.command.name, flag.ContinueOnError)
 	f.SetOutput(io.Discard)
 	f.Usage = func() {}
-	f.StringVar(&t.secret, "secret", os.Getenv("PEERCACHE_SECRET"),
-		"cluster secret (default $PEERCACHE_SECRET)")
+	return f
+}
+
+// secretVar defines a flag that defaults to an environment variable. The help
+// text does not show the variable's value.
+func secretVar(f *flag.FlagSet, value *string, name, variable, about string) {
+	f.StringVar(value, name, "", about+" (default $"+variable+")")
+	*value = os.Getenv(variable)
+}
+
+// secretFlags is like newFlags, but adds the flags for the cluster's secrets.
+func (t *tool) secretFlags() *flag.FlagSet {
+	f := t.newFlags()
+	secretVar(f, &t.secret, "secret", "PEERCACHE_SECRET", "cluster secret")
+	secretVar(f, &t.acceptSecret, "accept-secret", "PEERCACHE_ACCEPT_SECRET",
+		"second secret to accept from peers and in snapshots, during a rotation")
 	return f
 }
 
@@ -47,6 +61,7 @@ func (t *tool) clusterFlags() *flag.FlagSet {
 	f := t.secretFlags()
 	f.StringVar(&t.join, "join", "", "comma-separated addresses of cluster members: host:port, or dnssrv+name")
 	f.StringVar(&t.path, "path", "", "the members' Config.Path, if not the default")
+	t.tls.define(f)
 	return f
 }
 
@@ -75,7 +90,7 @@ func (t *tool) clientFlags() *flag.FlagSet {
 func (t *tool) cacheFlags() *flag.FlagSet {
 	f := t.clientFlags()
 	f.BoolVar(&t.linear, "linearizable", false,
-		"access a cache that was created with Consistency: peercache.Linearizable")
+		"the cache is Linearizable; needed only if the status command does not list the cache")
 	return f
 }
 
@@ -111,14 +126,21 @@ func (t *tool) parse(f *flag.FlagSet, args []string, minArgs, maxArgs int) (rest
 }
 
 // config returns the node configuration specified by the flags.
-func (t *tool) config() peercache.Config {
-	cfg := peercache.Config{Secret: t.secret, Path: t.path}
+func (t *tool) config() (cfg peercache.Config, err error) {
+	cfg = peercache.Config{Secret: t.secret, Path: t.path}
+	if t.acceptSecret != "" {
+		if t.secret == "" {
+			return cfg, usage("-accept-secret requires -secret or $PEERCACHE_SECRET")
+		}
+		cfg.AcceptSecrets = []string{t.acceptSecret}
+	}
 	for _, addr := range strings.Split(t.join, ",") {
 		if addr = strings.TrimSpace(addr); addr != "" {
 			cfg.Join = append(cfg.Join, addr)
 		}
 	}
-	return cfg
+	cfg.TLS, err = t.tls.config()
+	return cfg, err
 }
 
 // client connects to the cluster as a client node and waits until the members
@@ -141,7 +163,10 @@ func (t *tool) connect(ctx context.Context) (*peercache.Node, error) {
 	if t.join == "" {
 		t.join = "127.0.0.1:7600"
 	}
-	cfg := t.config()
+	cfg, err := t.config()
+	if err != nil {
+		return nil, err
+	}
 	cfg.Client, cfg.Consensus = true, consensus.New(consensus.Options{})
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	node, err := peercache.Start(ctx, cfg)
@@ -164,7 +189,8 @@ func noMembersError(seeds []peercache.SeedStats) error {
 		if s.Err != nil {
 			why = strings.TrimPrefix(s.Err.Error(), "peercache: join "+s.Addr+": ")
 			why = strings.NewReplacer(
-				"Config.Secret, AcceptSecrets", "-secret, $PEERCACHE_SECRET",
+				"Config.Secret, AcceptSecrets", "-secret, -accept-secret",
+				"Config.TLS", "-tls-ca, -tls-cert, -tls-key",
 				"Config.Path", "-path",
 			).Replace(why)
 		}
@@ -187,37 +213,6 @@ func asUsageError(err error) error {
 		return usage("%s", strings.Join(bad.Problems, "; "))
 	}
 	return err
-}
-
-// withCache connects to the cluster and calls f with the cache named by the
-// -cache flag.
-func (t *tool) withCache(
-	ctx context.Context,
-	f func(ctx context.Context, cache *peercache.Cache[front.Item]) error,
-) error {
-	return withCacheOf(ctx, t, front.Codec{}, f)
-}
-
-func withCacheOf[V any](
-	ctx context.Context, t *tool, codec peercache.Codec[V],
-	f func(ctx context.Context, cache *peercache.Cache[V]) error,
-) error {
-	ctx, cancel := context.WithTimeout(ctx, t.timeout)
-	defer cancel()
-	node, err := t.client(ctx)
-	if err != nil {
-		return err
-	}
-	defer node.Close()
-	options := peercache.Options[V]{Codec: codec}
-	if t.linear {
-		options.Consistency = peercache.Linearizable
-	}
-	cache, err := peercache.New(node, t.name, options)
-	if err != nil {
-		return usage("%v", err)
-	}
-	return f(ctx, cache)
 }
 
 // show prints v as JSON if the flag "-o json" was given. Otherwise it calls the

@@ -48,6 +48,9 @@ func validCertificate(name string) *x509.Certificate {
 	}
 }
 
+// DER returns the authority's encoded certificate.
+func (a *Authority) DER() []byte { return a.cert.Raw }
+
 // Pool returns a pool with the authority's certificate.
 func (a *Authority) Pool() *x509.CertPool {
 	pool := x509.NewCertPool()
