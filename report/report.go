@@ -91,7 +91,7 @@ const (
 // A Member describes one process that stores data in the cluster.
 type Member struct {
 	ID          string    `json:"id"`             // peercache.Member.Incarnation, as 16 hexadecimal digits
-	Name        string    `json:"name"`           // Config.Name, plus the port or address if others share it
+	Name        string    `json:"name"`           // Config.Name, plus the port or address if the name is not unique
 	Addr        string    `json:"addr"`           // address that peers use to connect to the member
 	Zone        string    `json:"zone,omitempty"` // the member's Config.Zone
 	Weight      int       `json:"weight"`         // the member's Config.Weight

@@ -56,7 +56,7 @@ func (t *tool) withCache(ctx context.Context, f func(ctx context.Context, cache 
 	})
 }
 
-// reportAttempts is how often reportOn queries members that respond too late.
+// reportAttempts limits reportOn's queries when members respond too late.
 const reportAttempts = 5
 
 // reportOn returns a report that describes the named cache, if a member that
@@ -113,7 +113,7 @@ func (c target) codecName(ctx context.Context) (string, error) {
 }
 
 // encode returns data as a value that the cache's readers can decode. It refuses
-// all codecs for which that depends on the Go type. Even valid JSON may not fit.
+// codecs such as JSON, because even valid data may not fit the readers' Go type.
 func (c target) encode(ctx context.Context, data []byte) (raw.Value, error) {
 	name, err := c.codecName(ctx)
 	if err != nil {
