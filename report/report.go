@@ -271,6 +271,7 @@ type Cache struct {
 
 	// Keys is the number of keys with a fresh value on their primary. Each member
 	// counts its primary shards, or samples them if they hold over 20,000 entries.
+	// Only the members that have created a Linearizable cache count its keys.
 	Keys int64 `json:"keys"`
 	// number of stored entries, including replicas and tombstones
 	Entries     int64 `json:"entries"`

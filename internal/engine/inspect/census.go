@@ -11,6 +11,10 @@ import (
 // shard. It keeps a status query cheap, however much the member stores.
 const censusEntries = 20_000
 
+// largeSample is the number of visited entries from which a cache's count can be
+// scaled up with an error of about 3 %.
+const largeSample = 1000
+
 // A census counts the keys for which this member is the primary, so that the sum
 // over all members includes each key once.
 type census struct {
@@ -18,6 +22,7 @@ type census struct {
 	linear       map[string]tally // by cache name
 	partial      bool             // whether only a sample of the shards was visited
 	primaryShare float64          // fraction of the owned shards that the member owns as primary
+	scale        float64          // number of primary shards per visited one
 }
 
 // A tally counts a cache's visited entries, and the live values among them.
@@ -31,7 +36,7 @@ func (s *Inspector) takeCensus() *census {
 		linear:       make(map[string]tally),
 		primaryShare: float64(primary) / float64(max(owned, 1)),
 	}
-	visited := 0
+	visited, shards := 0, 0
 	add := func(t tally, live bool) tally {
 		visited++
 		return tally{t.entries + 1, t.live + int64(boolToInt(live))}
@@ -44,19 +49,24 @@ func (s *Inspector) takeCensus() *census {
 		}
 		if v.Primary(shard) == s.Local.Incarnation {
 			s.Store.Survey(shard, addAvailable)
+			shards++
 		}
 		s.Linear.Survey(shard, addLinear)
 	}
+	c.scale = float64(primary) / float64(max(shards, 1))
 	return c
 }
 
 // keys returns the number of keys of a cache that has the given number of entries
-// on this member. A partial census supplies only the fraction of live entries.
-// Scaling up its count instead would be far off for a small cache beside a large one.
+// on this member. A partial census scales up a large sample. A small sample supplies
+// only the fraction of live entries, which overestimates while the member still
+// stores shards that it has handed off.
 func (c *census) keys(ns *store.Namespace, entries int64) int64 {
 	t := c.available[ns.ID]
 	if reg := ns.Registration.Load(); reg != nil && reg.Linear {
 		t = c.linear[ns.Name]
+	} else if c.partial && t.entries >= largeSample {
+		return int64(math.Round(float64(t.live) * c.scale))
 	}
 	if !c.partial {
 		return t.live
