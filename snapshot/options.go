@@ -91,6 +91,7 @@ type RestoreInfo struct {
 	Entries int64            // number of restored entries, excluding tombstones
 	Bytes   int64            // total size of the restored keys and values
 	Dropped map[string]int64 // number of skipped entries by reason, such as DroppedExpired
+	Missing []string         // names in RestoreOptions.Caches of which no record was read
 	Took    time.Duration    // duration of the restore
 }
 

@@ -32,7 +32,13 @@ func (t *tool) withCache(ctx context.Context, f func(ctx context.Context, cache 
 		}
 		status, listed := findCache(r, t.name)
 		options := peercache.Options[raw.Value]{Codec: raw.Codec{}}
+		// The writer decides when a value expires. An absent option parses as zero.
+		options.TTL, _ = time.ParseDuration(status.Options["TTL"])
+		options.IdleTTL, _ = time.ParseDuration(status.Options["IdleTTL"])
 		if t.linear || status.Options["Consistency"] == peercache.Linearizable.String() {
+			if listed && status.Members == 0 { // The members report such a cache only if it is Available.
+				return fmt.Errorf("cache %q is not Linearizable; omit -linearizable", t.name)
+			}
 			if !listed && r.AboutGroup() == "" {
 				return noCacheError(r, t.name) // Opening it would start a consensus group.
 			}

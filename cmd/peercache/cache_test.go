@@ -83,6 +83,25 @@ func TestSetWritesReadableValuesOrRefuses(t *testing.T) {
 		require.Equal(t, "hello", setAndGet(t, join+flag, cache))
 		succeed(t, "backup -o - -caches "+cache.Name()+join)
 	}
+	fail(t, "flush -cache remote -linearizable"+join, "is not Linearizable")
+}
+
+func TestSetDefaultsToTheLifetimeOfTheCache(t *testing.T) {
+	t.Parallel()
+	node := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
+	expiry := func(cache *peercache.Cache[string], flags string) time.Time {
+		succeed(t, "set k v -cache "+cache.Name()+" -join "+node.Addr()+flags)
+		e, ok, err := cache.LookupEntry(t.Context(), "k")
+		require.NoError(t, err)
+		require.True(t, ok)
+		return e.Expires
+	}
+	fixed := newCache(t, node, "fixed", peercache.Options[string]{TTL: time.Hour})
+	idle := newCache(t, node, "idle", peercache.Options[string]{IdleTTL: time.Hour})
+	require.WithinDuration(t, time.Now().Add(time.Hour), expiry(fixed, ""), 30*time.Minute)
+	require.WithinDuration(t, time.Now().Add(time.Hour), expiry(idle, ""), 30*time.Minute)
+	require.WithinDuration(t, time.Now().Add(9*time.Hour), expiry(fixed, " -ttl 9h"), time.Minute)
+	require.Zero(t, expiry(fixed, " -ttl 0"))
 }
 
 func TestUnknownCache(t *testing.T) {

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"time"
@@ -52,7 +53,7 @@ func get(ctx context.Context, t *tool, args []string) error {
 
 func set(ctx context.Context, t *tool, args []string) error {
 	f := t.cacheFlags()
-	ttl := f.Duration("ttl", 0, "time to live; 0 means no expiry")
+	ttl := f.Duration("ttl", 0, "time to live; 0 means no expiry (default the cache's TTL on the members)")
 	args, err := t.parse(f, args, 2, 2)
 	if err != nil {
 		return err
@@ -60,6 +61,12 @@ func set(ctx context.Context, t *tool, args []string) error {
 	if *ttl < 0 {
 		return usage("-ttl: %v is negative", *ttl)
 	}
+	var options []peercache.SetOption
+	f.Visit(func(given *flag.Flag) {
+		if given.Name == "ttl" {
+			options = append(options, peercache.WithTTL(*ttl))
+		}
+	})
 	value := []byte(args[1])
 	if args[1] == "-" {
 		if value, err = io.ReadAll(t.in); err != nil {
@@ -71,7 +78,7 @@ func set(ctx context.Context, t *tool, args []string) error {
 		if err != nil {
 			return err
 		}
-		return cache.Set(ctx, args[0], encoded, peercache.WithTTL(*ttl))
+		return cache.Set(ctx, args[0], encoded, options...)
 	})
 }
 

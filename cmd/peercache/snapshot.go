@@ -144,6 +144,9 @@ func restore(ctx context.Context, t *tool, args []string) error {
 				shown := restoredInfo{Entries: info.Entries, Bytes: info.Bytes, Dropped: info.Dropped, DryRun: *dry}
 				err = cmp.Or(err, t.show(shown, func(w io.Writer) { fmt.Fprint(w, restored(&info, *dry)) }))
 			}
+			if err == nil && len(info.Missing) > 0 {
+				return fmt.Errorf("-caches: the snapshot has no entries of %q", info.Missing)
+			}
 			return err
 		})
 	})

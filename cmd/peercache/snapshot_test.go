@@ -47,6 +47,7 @@ func TestBackup(t *testing.T) {
 		{args: "cat -values @", out: `"bert"`},
 		{args: "cat -o json @", out: `"key":"user:1","size":4,"version":"`},
 		{args: "restore @", out: "0 entries restored (0 B) in |3 skipped: held\n"},
+		{args: "restore -caches other @", out: "1 skipped: held"},
 		{args: "delete user:1"},
 		{args: "restore -dry-run @", out: "0 entries would be restored|2 skipped: held\n1 skipped: newer\n"},
 		{args: "restore -o json -dry-run @",
@@ -58,6 +59,7 @@ func TestBackup(t *testing.T) {
 		{args: "backup -o @/none", code: 1, errs: "@/none.part: not a directory"},
 		{args: "restore", code: 2, errs: "usage: peercache restore [FLAGS] FILE"},
 		{args: "restore -loaded some @", code: 2, errs: `-loaded must be fresh, all or none, not "some"`},
+		{args: "restore -caches other,shraed @", code: 1, out: "1 skipped: held", errs: `no entries of ["shraed"]`},
 		{args: "restore none.pcs", code: 1, errs: "none.pcs: no such file"},
 	} {
 		args := strings.Fields(strings.ReplaceAll(c.args, "@", file))

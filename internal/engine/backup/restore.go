@@ -135,7 +135,7 @@ func (r *restoreJob) observe(timestamp uint64) error {
 // run reads the snapshot file and restores its contents: the tag table, the
 // linearizable entries, and the shards that the include function selects.
 func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
-	r.info.Dropped = make(map[string]int64)
+	r.info.Dropped, r.info.Missing = make(map[string]int64), slices.Clone(r.Caches)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var wg sync.WaitGroup
@@ -304,8 +304,16 @@ func (r *restoreJob) buildRequests(
 	return parts, nil
 }
 
+// includes reports whether the options select a cache that occurs in the file,
+// and records that the cache is not missing.
 func (r *restoreJob) includes(cache string) bool {
-	return len(r.Caches) == 0 || slices.Contains(r.Caches, cache)
+	if !slices.Contains(r.Caches, cache) {
+		return len(r.Caches) == 0
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.info.Missing = slices.DeleteFunc(r.info.Missing, func(name string) bool { return name == cache })
+	return true
 }
 
 // dropReason returns the reason for not restoring an entry, or "" if the entry
