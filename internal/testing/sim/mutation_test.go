@@ -780,14 +780,14 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "membership: seeds are trusted only if they list the node",
-		test: []string{"./internal/network/membership", "TestPartialAnswerLeadsToOneCluster"},
+		test: []string{"./internal/network/membership", "TestReadinessOfNodeWithoutPeers"},
 		edits: []edit{
 			{"internal/network/membership/seedwait.go", "listed := false", "listed := true"},
 		},
 	},
 	{
 		name: "network: a node is not ready alone before it has tried all seeds",
-		test: []string{"./internal/network/membership", "TestReadinessWaitsUntilAllSeedsWereTried"},
+		test: []string{"./internal/network/membership", "TestReadinessWithManyStaticSeeds"},
 		edits: []edit{
 			{"internal/network/membership/discovery.go", "errors.Join(discoverErr, errRoundIncomplete)", "discoverErr"},
 		},
