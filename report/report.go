@@ -268,10 +268,11 @@ type Cache struct {
 	// text and keyed by field name. It is nil if the member stores data for the
 	// cache but has not called New for it.
 	Options map[string]string `json:"options"`
+	// Linearizable reports whether the cache is linearizable, even if Options is nil.
+	Linearizable bool `json:"linearizable,omitempty"`
 
 	// Keys is the number of keys with a fresh value on their primary. Each member
 	// counts its primary shards, or samples them if they hold over 20,000 entries.
-	// Only the members that have created a Linearizable cache count its keys.
 	Keys int64 `json:"keys"`
 	// number of stored entries, including replicas and tombstones
 	Entries     int64 `json:"entries"`

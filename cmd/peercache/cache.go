@@ -35,8 +35,8 @@ func (t *tool) withCache(ctx context.Context, f func(ctx context.Context, cache 
 		// The writer decides when a value expires. An absent option parses as zero.
 		options.TTL, _ = time.ParseDuration(status.Options["TTL"])
 		options.IdleTTL, _ = time.ParseDuration(status.Options["IdleTTL"])
-		if t.linear || status.Options["Consistency"] == peercache.Linearizable.String() {
-			if listed && status.Members == 0 { // The members report such a cache only if it is Available.
+		if t.linear || status.Linearizable {
+			if listed && !status.Linearizable {
 				return fmt.Errorf("cache %q is not Linearizable; omit -linearizable", t.name)
 			}
 			if !listed && r.AboutGroup() == "" {
@@ -49,8 +49,7 @@ func (t *tool) withCache(ctx context.Context, f func(ctx context.Context, cache 
 			return asUsageError(err)
 		}
 		defer cache.Close()
-		// A report omits the smallest of many caches, and linearizable caches that
-		// only clients have created.
+		// A report omits the smallest of many caches.
 		if !listed {
 			if count, err := cache.Len(ctx); err != nil {
 				return err

@@ -83,6 +83,9 @@ func TestSetWritesReadableValuesOrRefuses(t *testing.T) {
 		require.Equal(t, "hello", setAndGet(t, join+flag, cache))
 		succeed(t, "backup -o - -caches "+cache.Name()+join)
 	}
+	stored, _ := findCache(node.Report(t.Context(), report.Options{}), "remote-linear")
+	require.True(t, stored.Linearizable)
+	require.Positive(t, stored.Keys, "a member should count the keys of a cache that it has not created")
 	fail(t, "flush -cache remote -linearizable"+join, "is not Linearizable")
 }
 

@@ -27,12 +27,24 @@ const (
 // included.
 func (s *Inspector) cacheReports(includeKeys bool) []report.Cache {
 	s.extendHotKeyTracking()
-	caches, census := []report.Cache{}, s.takeCensus()
+	caches, census, unreported := []report.Cache{}, s.takeCensus(), s.Linear.Stored()
 	for _, ns := range s.Store.Namespaces.All() {
 		if c := s.cacheReport(ns, includeKeys); c.Options != nil || c.Entries > 0 {
-			c.Keys = census.keys(ns, c.Entries)
+			if c.Linearizable {
+				c.Keys = census.linearKeys(ns.Name, c.Entries)
+			} else {
+				c.Keys = census.availableKeys(ns.ID, c.Entries)
+			}
 			caches = append(caches, c)
+			delete(unreported, ns.Name)
 		}
+	}
+	for name, usage := range unreported { // linearizable caches that this process has not created
+		entries := usage.Entries.Load()
+		caches = append(caches, report.Cache{
+			Name: name, Linearizable: true, Keys: census.linearKeys(name, entries), Entries: entries,
+			Bytes: usage.Bytes.Load(), Gone: report.Gone{Evicted: usage.Evictions.Load()}, Hot: []report.Key{},
+		})
 	}
 	if len(caches) > maxCaches {
 		slices.SortFunc(caches, func(a, b report.Cache) int { return cmp.Compare(b.Bytes, a.Bytes) })
@@ -78,7 +90,7 @@ func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Ca
 	if reg == nil || times == nil {
 		return c
 	}
-	c.Options = optionsOf(reg)
+	c.Options, c.Linearizable = optionsOf(reg), reg.Linear
 	c.NearEntries, c.NearBytes = reg.NearStats()
 	c.Gone.EvictedAgeMs = ms(stats.Read(&times.AgeAtEviction).Quantile(0.5))
 	loads := stats.Read(&times.Loads)

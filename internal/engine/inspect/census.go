@@ -4,7 +4,6 @@ import (
 	"math"
 
 	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/state/store"
 )
 
 // censusEntries is the number of entries after which a census starts no further
@@ -57,17 +56,26 @@ func (s *Inspector) takeCensus() *census {
 	return c
 }
 
-// keys returns the number of keys of a cache that has the given number of entries
-// on this member. A partial census scales up a large sample. A small sample supplies
-// only the fraction of live entries, which overestimates while the member still
-// stores shards that it has handed off.
-func (c *census) keys(ns *store.Namespace, entries int64) int64 {
-	t := c.available[ns.ID]
-	if reg := ns.Registration.Load(); reg != nil && reg.Linear {
-		t = c.linear[ns.Name]
-	} else if c.partial && t.entries >= largeSample {
+// availableKeys returns the number of keys of an Available cache that has the given
+// number of entries on this member. A partial census scales up a large sample.
+func (c *census) availableKeys(namespace uint32, entries int64) int64 {
+	t := c.available[namespace]
+	if c.partial && t.entries >= largeSample {
 		return int64(math.Round(float64(t.live) * c.scale))
 	}
+	return c.keys(t, entries)
+}
+
+// linearKeys returns the number of keys of a Linearizable cache that has the given
+// number of entries on this member.
+func (c *census) linearKeys(cache string, entries int64) int64 {
+	return c.keys(c.linear[cache], entries)
+}
+
+// keys returns the number of live values in t. In a partial census, t supplies only
+// the fraction of live entries, so the result is too high while the member still
+// stores shards that it has handed off.
+func (c *census) keys(t tally, entries int64) int64 {
 	if !c.partial {
 		return t.live
 	}

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -55,6 +56,8 @@ type Config struct {
 
 // Linear is the engine of the linearizable caches.
 type Linear interface {
+	// Stored returns the usage of each cache that has entries on this member.
+	Stored() map[string]*linear.Usage
 	// Report returns the status of the Raft group, or nil if there is none.
 	Report() *report.Group
 	// Survey visits the entries of a shard if this member is its primary.

@@ -16,6 +16,20 @@ type Usage struct {
 	clears clearTable
 }
 
+// Stored returns the usage of each cache that has entries on this member, by name.
+// It includes the caches that this process has not created.
+func (s *Engine) Stored() map[string]*Usage {
+	stored := make(map[string]*Usage)
+	if l := s.caches.Load(); l != nil {
+		for name, value := range l.usage.Range {
+			if usage := value.(*Usage); usage.Entries.Load() > 0 {
+				stored[name.(string)] = usage
+			}
+		}
+	}
+	return stored
+}
+
 // Usage returns the usage counters of a cache, creating them if necessary.
 func (l *Caches) Usage(cache string) *Usage {
 	if a, ok := l.usage.Load(cache); ok {
