@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -468,6 +469,60 @@ func TestLoadIsDiscardedAfterItsPrimaryMovesAwayAndBack(t *testing.T) {
 				values, err := cache.LookupMany(t.Context(), keys)
 				require.NoError(t, err)
 				require.Empty(t, values)
+			})
+		})
+	}
+}
+
+// Successive primaries of a key all wait for the load on its first primary. When that
+// load fails, only one of them may try again.
+func TestSuccessivePrimariesRetryLoadOnce(t *testing.T) {
+	long.Medium(t)
+	for _, background := range []bool{false, true} {
+		t.Run(fmt.Sprint("background=", background), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				const keys = 60
+				var retries [keys]atomic.Int32
+				firstLoad, failFirstLoad := context.WithCancel(t.Context())
+				defer failFirstLoad()
+				options := peercache.Options[string]{
+					TTL: time.Minute, StaleIfError: time.Hour, StaleTimeout: 10 * time.Millisecond,
+					Load: func(_ context.Context, key string) (string, error) {
+						isRetry := firstLoad.Err() != nil
+						if <-firstLoad.Done(); isRetry {
+							k, _ := strconv.Atoi(key)
+							retries[k].Add(1)
+							time.Sleep(100 * time.Millisecond)
+						}
+						if isRetry && !background {
+							return "new", nil
+						}
+						return "", errors.New("source is down")
+					},
+				}
+				c := peercachetest.NewCluster(t, 0)
+				var gets sync.WaitGroup
+				for i := range 5 {
+					cache, err := peercache.New(c.Start(i), "rows", options)
+					require.NoError(t, err)
+					c.WaitAgree()
+					if i == 0 && background { // Callers with a fallback leave the load to a refresh.
+						for k := range keys {
+							require.NoError(t, cache.Set(t.Context(), strconv.Itoa(k), "old"))
+						}
+						time.Sleep(options.TTL + time.Second)
+					}
+					for k := range keys {
+						gets.Go(func() { cache.Get(t.Context(), strconv.Itoa(k)) })
+					}
+					time.Sleep(100 * time.Millisecond)
+				}
+				failFirstLoad()
+				gets.Wait()
+				time.Sleep(time.Second)
+				for k := range keys {
+					require.LessOrEqual(t, retries[k].Load(), int32(1), "key %d", k)
+				}
 			})
 		})
 	}

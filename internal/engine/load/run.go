@@ -13,8 +13,10 @@ import (
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/tracing"
 )
@@ -177,6 +179,7 @@ func (l *Loader) run(
 // prepare ends the flights whose value is already available on this node or
 // another owner. It marks the remaining flights as committed and returns them.
 func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
+	before := l.local.View.Load()
 	var next atomic.Int64
 	check := func() {
 		for i := next.Add(1) - 1; i < int64(len(flights)); i = next.Add(1) - 1 {
@@ -197,6 +200,13 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 	// for a peer could deadlock.
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	for _, f := range flights {
+		// The new primary decides when to refresh the key, and keeps its backoff. Any
+		// callers that have joined the refresh start over.
+		if f.mode == Owner && f.unattended && l.hasLostPrimary(before, f) {
+			l.endLocked(f, Result{Err: errShed})
+		}
+	}
 	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
 	for _, f := range flights {
 		f.phase = committed
@@ -205,6 +215,13 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 		}
 	}
 	return flights
+}
+
+// hasLostPrimary reports whether this node was the primary of the key of f in the view
+// before, but no longer is.
+func (l *Loader) hasLostPrimary(before *cluster.View, f *flight) bool {
+	now, shard := l.local.View.Load(), ring.ShardOf(f.ns.Keyspace, f.key)
+	return now != before && before.Primary(shard) == l.local.Incarnation && now.Primary(shard) != l.local.Incarnation
 }
 
 func (l *Loader) endIfFound(ctx context.Context, f *flight) {

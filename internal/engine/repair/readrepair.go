@@ -9,6 +9,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -109,11 +110,25 @@ func (s *Shards) FindBeforeLoad(
 	ctx context.Context, ns *store.Namespace, key string,
 ) (e protocol.Entry, ok bool) {
 	shard := ring.ShardOf(ns.Keyspace, key)
+	for {
+		v := s.local.View.Load()
+		e, ok = s.queryLoaders(ctx, v, ns, key, shard)
+		// A member that has become the primary during the wait may have started a load
+		// that does not wait for this node.
+		if ok || ctx.Err() != nil || s.local.View.Load().Primary(shard) == v.Primary(shard) {
+			return e, ok
+		}
+	}
+}
+
+// queryLoaders runs one round of FindBeforeLoad, with the members of v.
+func (s *Shards) queryLoaders(
+	ctx context.Context, v *cluster.View, ns *store.Namespace, key string, shard int,
+) (e protocol.Entry, ok bool) {
 	var sources []ring.Member
 	if !s.Synced(shard) {
 		sources = s.sources(shard)
 	}
-	v := s.local.View.Load()
 	for _, m := range v.PossibleLoaders(shard, s.local.Clock.Now()) {
 		if m.Incarnation == s.local.Incarnation || ring.Contains(sources, m.Incarnation) {
 			continue

@@ -44,6 +44,16 @@ var table = slices.Concat(
 
 var mainMutations = []mutation{
 	{
+		name:  "handoff: the query before a load is repeated for a new primary",
+		test:  []string{"./test", "TestSuccessivePrimariesRetryLoadOnce", "-test.count=5"},
+		edits: []edit{{"internal/engine/repair/readrepair.go", "if ok || ctx.Err() != nil ||", "if true ||"}},
+	},
+	{
+		name:  "handoff: a former primary drops its background refresh",
+		test:  []string{"./test", "TestSuccessivePrimariesRetryLoadOnce"},
+		edits: []edit{{"internal/engine/load/run.go", "return now != before &&", "return false &&"}},
+	},
+	{
 		name: "write: a write gets a version above any version held by a replica",
 		test: []string{"./internal/engine/replication", "TestWriteGetsVersionAboveReplicas"},
 		edits: []edit{
