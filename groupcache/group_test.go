@@ -109,7 +109,7 @@ func TestCaching(t *testing.T) {
 
 // A group that is flooded with keys evicts entries to stay within cacheBytes.
 func TestEviction(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	withRegistry(t, func(t *testing.T, r *registry) {
 		const size = 1 << 20
 		origin := new(echo)
@@ -131,7 +131,7 @@ func TestEviction(t *testing.T) {
 // The node's memory limit is the sum of its groups' limits, and each group
 // stays within its own limit.
 func TestMemoryGrowsWithGroups(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	withRegistry(t, func(t *testing.T, r *registry) {
 		small := r.newGroup("small", 1<<20, new(echo), GroupOptions{})
 		getString(t, small, "k")

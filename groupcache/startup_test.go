@@ -18,7 +18,7 @@ import (
 // Concurrent Gets of an uncached key in one process cause exactly one load, no
 // matter when they begin during cluster startup.
 func TestColdKeyDuringClusterStartup(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	sizes := []int{2, 3}
 	for _, size := range sizes {
 		for _, stagger := range []time.Duration{0, 7 * time.Millisecond, 40 * time.Millisecond} {

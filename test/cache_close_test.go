@@ -257,7 +257,7 @@ func TestClosedCacheRejectsAllCalls(t *testing.T) {
 // close any number of differently named caches without reaching the node's
 // limit on caches.
 func TestClosedCachesReleaseTheirNamespaces(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	n, err := peercache.Start(t.Context(), peercache.Config{MaxBytes: 4 << 20})
 	require.NoError(t, err)
 	defer n.Close()

@@ -137,7 +137,7 @@ func TestHalfOpenConnectionsAreReplaced(t *testing.T) {
 // TestRepeatedPartitionsKeepEachSideIntact checks that members on the same side
 // of a partition never remove each other, over a series of partitions.
 func TestRepeatedPartitionsKeepEachSideIntact(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, cut, heal := newHalfOpenCluster(t, 5, 2)
 		for _, duration := range []time.Duration{5, 60, 5, 30, 5, 120, 10} {

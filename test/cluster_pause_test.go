@@ -174,7 +174,7 @@ func TestRepeatedPauses(t *testing.T) {
 // The key must stay deleted after the owners resume, although both still have
 // the old value.
 func TestDeleteSurvivesPauseOfTwoOfThreeOwners(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	// In a cluster of five, other members take over the keys during the pause.
 	for _, size := range []int{3, 5} {
 		t.Run(fmt.Sprint(size, " members"), func(t *testing.T) { testDeleteDuringPauseOfTwo(t, size) })

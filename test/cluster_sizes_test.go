@@ -28,7 +28,7 @@ func allowLargeValues(i int, cfg *peercache.Config) {
 // MaxValueBytes can be written, read, replicated, loaded, transferred to a
 // joining node and handed off if the limit is raised.
 func TestLargeValuesWithRaisedLimit(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const size, count = 18 << 20, 4
 		c := peercachetest.NewCluster(t, 2, allowLargeValues)

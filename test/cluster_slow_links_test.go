@@ -111,7 +111,7 @@ func bytesSent(c *peercachetest.Cluster) (bytes int64) {
 // TestConcurrentLargeSetsDoNotTimeOut checks that large writes that are queued
 // behind each other on one link do not time out and get resent.
 func TestConcurrentLargeSetsDoNotTimeOut(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 30 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})

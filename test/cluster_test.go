@@ -130,7 +130,7 @@ func TestThirtyNodesConverge(t *testing.T) {
 }
 
 func TestThirtyNodesStartAtOnce(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		c.StartTogether(clustertest.UpTo(30)...)

@@ -32,7 +32,7 @@ func requireReady(t *testing.T, n *peercache.Node) {
 // same hash. The keys span many transfer pages, and two of the values are each
 // larger than a page.
 func TestCollidingKeysAreTransferred(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const small, others = 12_000, 3000
 		c := peercachetest.NewCluster(t, 1)

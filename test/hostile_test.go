@@ -467,7 +467,7 @@ func TestDeclaredSizesAreNotPreallocated(t *testing.T) {
 // never completed. They must not exceed the node's receive budget or block
 // other requests, and must eventually be dropped.
 func TestUnfinishedBodiesStayWithinBudget(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := make([]*peercache.Cache[[]byte], 3)

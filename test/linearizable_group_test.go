@@ -131,7 +131,7 @@ func TestFullLinearizableCacheLosesNoData(t *testing.T) {
 }
 
 func TestLargeGroupSurvivesLeaderDeath(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 20, clustertest.WithConsensus)
 		all := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)

@@ -563,7 +563,7 @@ func TestMinMembersFallsWhenItsMemberLeaves(t *testing.T) {
 // Shards whose owners have all vanished do not keep new members from taking over
 // the other shards.
 func TestUnavailableShardsDoNotBlockDeploys(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, 2, withMinMembers(3))
 		values := c.fill(0, 1, 2, 3, 4)

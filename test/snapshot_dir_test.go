@@ -211,7 +211,7 @@ func TestSnapshotOmitsOrphanedShards(t *testing.T) {
 // Keys that were deleted or cleared in the meantime must not return, even
 // though their tombstones have expired.
 func TestLateRestartResurrectsNoKeys(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		_, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 3, dirs)

@@ -115,7 +115,7 @@ func files(seed uint64, n, minSize, maxSize, count int) (tr []uint64) {
 // With the same number of entries, the Store's hit ratio must be about as high
 // as that of LRU and plain S3-FIFO, or higher.
 func TestHitRatio(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	if raceEnabled {
 		t.Skip("slow and single-threaded, so skipped under the race detector")
 	}

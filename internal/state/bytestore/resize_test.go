@@ -10,7 +10,7 @@ import (
 )
 
 func TestSetMaxBytes(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	s := New(Options{MaxBytes: 64 << 20, Shards: 4096})
 	fill := func() {
 		for i := range 20_000 {

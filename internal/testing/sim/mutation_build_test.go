@@ -23,7 +23,7 @@ import (
 // is applied. It catches replacement text that refers to renamed or removed
 // identifiers.
 func TestMutationsBuild(t *testing.T) {
-	long.Test(t)
+	long.Scale(t)
 	packages := listPackages(t)
 	for _, m := range table {
 		t.Run(m.name, func(t *testing.T) {
