@@ -736,7 +736,7 @@ var mainMutations = []mutation{
 	}},
 	{
 		name: "pause: entries held only by paused owners are treated as possibly deleted",
-		test: []string{"./test", "TestDeleteSurvivesPauseOfTwoOfThreeOwners"},
+		test: []string{"./test", "TestDeleteSurvivesPauseOfTwoOfThreeOwners", "-test.count=10"},
 		edits: []edit{
 			{
 				"internal/engine/repair/readrepair.go",
