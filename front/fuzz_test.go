@@ -110,7 +110,7 @@ func FuzzTransaction(f *testing.F) {
 		"GET K", "GETDEL K", "GETEX K PERSIST", "INCR K", "APPEND K 7", "SETRANGE K 1 8", "TYPE K", "EXPIRETIME K",
 		"EXPIREAT K 4100000000", "EXPIRE K -1", "PERSIST K", "DEL K a", "EXISTS K a", "MGET K a", "MSET K 9 a 10",
 		"MSETNX K 11", "MSETNX K 12 a 13", "SELECT 0", "SELECT 1", "FLUSHDB", "DBSIZE",
-		`EVAL "return redis.pcall('incr', KEYS[1])" 1 K`,
+		`EVAL "return redis.pcall('incr', KEYS[1])" 1 K`, "MSET K 14 a", "MSETNX K 15 a",
 	}
 	f.Add([]byte("\x06\x12\x1a\x22\x08\x1a\x29\x27\x30\x36\x2d\x32\x34"))
 	addr := startServer(f, &Server{})

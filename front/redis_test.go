@@ -213,14 +213,42 @@ func TestOversizedValues(t *testing.T) {
 
 func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
-		c.Network.DelayAll(1300 * time.Microsecond)
-		at := time.Now().Unix() + 100
-		for i := range 3 {
-			conn := dial(t, c, i)
-			requireReply(t, conn, "+OK|:0|:0", "SET k 1 EXAT %d\nEXPIREAT k %[1]d GT\nEXPIREAT k %[1]d LT", at)
-			requireReply(t, conn, ":0", "PEXPIREAT k %d000 GT", at)
-			requireReply(t, conn, ":1|:1", "EXPIREAT k %d GT\nEXPIREAT k %d LT", at+1, at)
-			requireReply(t, conn, ":0|:1|:0", "EXPIREAT k 1 GT\nEXPIREAT k 1 LT\nEXISTS k")
+		conns := []*client{dial(t, c, 0), dial(t, c, 1), dial(t, c, 2)}
+		at := time.Now().Unix() + 1000
+		writes := []struct{ requests, replies string }{
+			{"SET k 1 EXAT %d", "+OK"},
+			{"SET k 1\nEXPIREAT k %d", "+OK|:1"},
+			{"SET k 1\nGETEX k PXAT %d000", "+OK|$1|1"},
+			{"DEL k\nSET k 1 NX EXAT %d", ":1|+OK"},
+			{"SET k 1 EXAT %d\nINCR k\nSET k 3 KEEPTTL", "+OK|:2|+OK"},
+			{"MULTI\nSET k 1 EXAT %d\nAPPEND k 2\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|:2"},
+		}
+		for _, delay := range []time.Duration{1300 * time.Microsecond, 40 * time.Millisecond} {
+			c.Network.DelayAll(delay)
+			for i, conn := range conns {
+				other := conns[(i+1)%len(conns)]
+				for _, write := range writes {
+					requireReply(t, conn, write.replies, write.requests, at)
+					requireReply(t, other, ":0|:0", "EXPIREAT k %d GT\nEXPIREAT k %[1]d LT", at)
+					requireReply(t, other, ":0|:0", "PEXPIREAT k %d000 GT\nPEXPIREAT k %[1]d000 LT", at)
+					requireReply(t, other, fmt.Sprintf(":%d000", at), "PEXPIRETIME k")
+				}
+				requireReply(t, conn, ":1|:1", "PEXPIREAT k %d001 GT\nEXPIREAT k %[1]d LT", at)
+				requireReply(t, conn, ":1|:-1", "PERSIST k\nPEXPIRETIME k")
+				requireReply(t, conn, ":1|:0|:1|:0", "EXPIRE k 10\nEXPIREAT k 1 GT\nEXPIREAT k 1 LT\nEXISTS k")
+			}
+		}
+	})
+}
+
+func TestMissingValueDoesNotDiscardTransaction(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
+		conn := dial(t, c, 0)
+		for _, name := range []string{"mset", "msetnx"} {
+			failure := "-ERR wrong number of arguments for '" + name + "' command"
+			requireReply(t, conn, failure, "%s a 1 b", name)
+			requireReply(t, conn, "+OK|+QUEUED|+QUEUED|*2|"+failure+"|+OK", "MULTI\n%s a 1 b\nSET c 1\nEXEC", name)
+			requireReply(t, conn, ":0|:1", "EXISTS a b\nDEL c")
 		}
 	})
 }

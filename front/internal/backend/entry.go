@@ -25,6 +25,23 @@ func NewEntry(e peercache.Entry[Item], ok bool) Entry {
 	return entry
 }
 
+// maxExpiryShift is the amount by which network latency and the offsets between the
+// members' clocks can move a stored expiry time.
+const maxExpiryShift = time.Second
+
+// WallExpiry returns the expiry time as clients of all members must see it, or the
+// zero Time if the item never expires.
+//
+// A write carries a TTL, so Expires only approximates an absolute time that a client
+// gave. The item's Deadline is exact, unless Go code or an idle TTL has since changed
+// the expiry.
+func (entry *Entry) WallExpiry() time.Time {
+	if deadline := time.UnixMilli(entry.Deadline); entry.Expires.Sub(deadline).Abs() <= maxExpiryShift {
+		return deadline
+	}
+	return entry.Expires
+}
+
 // RemainingTTL returns the time until the item expires, or 0 if it never
 // expires.
 func (entry *Entry) RemainingTTL() time.Duration {
@@ -50,6 +67,14 @@ func (l *Lifetime) Remaining() time.Duration {
 		return l.TTL
 	}
 	return max(time.Until(l.Deadline), 1)
+}
+
+// UnixDeadline returns the value of Item.Deadline for an item with this lifetime.
+func (l *Lifetime) UnixDeadline() int64 {
+	if l.Deadline.IsZero() {
+		return 0
+	}
+	return l.Deadline.UnixMilli()
 }
 
 // A Mutation is the change that DB.Update applies to a key. The zero value

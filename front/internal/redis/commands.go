@@ -122,16 +122,20 @@ func (cmd *command) acceptsLength(n int) bool {
 	if cmd.arity > 0 {
 		return n == cmd.arity
 	}
-	return n >= -cmd.arity && (cmd.keyStep != 2 || n%2 == 1)
+	return n >= -cmd.arity
 }
 
-// keys returns the keys that a request names.
+// lacksValue reports whether a request for MSET or MSETNX ends with a key. Redis
+// detects this error when it runs the command, so a transaction is not discarded.
+func lacksValue(words [][]byte) bool { return len(words)%2 == 0 }
+
+// keys returns the keys that a request accesses.
 func (cmd *command) keys(words [][]byte) []string {
 	switch {
 	case cmd.isScript():
 		keys, _, _ := scriptArguments(words)
 		return keysOf(keys, 1)
-	case cmd.firstKey == 0 || cmd.firstKey >= len(words):
+	case cmd.firstKey == 0 || cmd.firstKey >= len(words) || cmd.keyStep == 2 && lacksValue(words):
 		return nil
 	case cmd.lastKey < 0:
 		return keysOf(words[cmd.firstKey:], cmd.keyStep)

@@ -71,19 +71,15 @@ func (f *expireFlags) parse(words [][]byte) (reason string) {
 	}
 }
 
-// expirySlack is the difference up to which EXPIREAT considers two expiry times
-// equal. A write carries a TTL, so its latency shifts the stored expiry time.
-const expirySlack = 20 * time.Millisecond
-
 // allow reports whether the NX, XX, GT and LT options permit changing an expiry
 // time from old, which is zero for no expiry, to next. It compares whole
-// milliseconds, and ignores differences up to slack.
-func (f *expireFlags) allow(old, next time.Time, slack time.Duration) bool {
+// milliseconds.
+func (f *expireFlags) allow(old, next time.Time) bool {
 	if old.IsZero() {
 		return !f.xx && !f.gt
 	}
-	change := next.Truncate(time.Millisecond).Sub(old.Truncate(time.Millisecond))
-	return !(f.nx || f.gt && change <= slack || f.lt && change >= -slack)
+	order := next.Truncate(time.Millisecond).Compare(old.Truncate(time.Millisecond))
+	return !(f.nx || f.gt && order <= 0 || f.lt && order >= 0)
 }
 
 // cmdExpire handles the EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT commands.
@@ -98,15 +94,12 @@ func (c call) cmdExpire(words [][]byte) (resp.Value, error) {
 		return fail(reason)
 	}
 	return c.expire(words[1], func(entry *backend.Entry) backend.Mutation {
-		next, slack := life.Deadline, time.Duration(0)
-		switch {
-		case life.Expired: // the zero time precedes every expiry time
-		case next.IsZero():
-			next = c.keys.Now().Add(life.TTL)
-		case name == "expireat":
-			slack = expirySlack
+		// For a time in the past, next is zero and precedes every expiry time.
+		old, next := entry.WallExpiry(), life.Deadline
+		if next.IsZero() && !life.Expired {
+			old, next = entry.Expires, c.keys.Now().Add(life.TTL)
 		}
-		if !f.allow(entry.Expires, next, slack) {
+		if !f.allow(old, next) {
 			return backend.Mutation{}
 		}
 		return backend.ReplaceWith(entry.Item, life)
@@ -145,7 +138,7 @@ func (c call) cmdTTL(words [][]byte) (resp.Value, error) {
 	case entry.Expires.IsZero():
 		return resp.Int(-1), nil
 	}
-	ms := entry.Expires.UnixMilli() // The store rounds expiry times up, so round down here.
+	ms := entry.WallExpiry().UnixMilli() // The store rounds expiry times up, so round down here.
 	if len(words[0]) <= len("pttl") {
 		ms = max(entry.Expires.Sub(c.keys.Now()).Milliseconds(), 0)
 	}

@@ -253,6 +253,9 @@ func itemsOf(words [][]byte) map[string]backend.Item {
 // cmdMSet handles the MSET command. If a key fails, the other keys are still
 // written.
 func (c call) cmdMSet(words [][]byte) (_ resp.Value, err error) {
+	if lacksValue(words) {
+		return fail(arityError("mset"))
+	}
 	items := itemsOf(words[1:])
 	c.Counters[clientconn.Sets].Add(int64(len(items)))
 	for key, it := range items {
@@ -270,6 +273,9 @@ func (c call) cmdMSet(words [][]byte) (_ resp.Value, err error) {
 // cmdMSetNX handles the MSETNX command, which sets several keys only if none of
 // them exists. Unlike in Redis, the command is not atomic; see backend.DB.Add.
 func (c call) cmdMSetNX(words [][]byte) (resp.Value, error) {
+	if lacksValue(words) {
+		return fail(arityError("msetnx"))
+	}
 	items := itemsOf(words[1:])
 	c.Counters[clientconn.Sets].Add(int64(len(items)))
 	for _, it := range items {
