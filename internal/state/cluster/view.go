@@ -98,12 +98,14 @@ func (v *View) Lost(before *View) []uint64 {
 }
 
 // NoteMismatch records that a peer has different routing tables. It reports
-// whether the mismatch has lasted a full grace period, by which time gossip
-// should have resolved it. It returns true at most once per grace period.
+// whether the mismatch has lasted half of the grace period, by which time gossip
+// should have resolved it. The other half lets a member that has missed a
+// broadcast catch up while it still receives writes as a previous owner.
+// NoteMismatch returns true at most twice per grace period.
 func (v *View) NoteMismatch(now time.Duration) bool {
 	since := v.mismatchSince.Load()
 	elapsed := now - time.Duration(since)
-	if since != 0 && elapsed < v.grace {
+	if since != 0 && elapsed < v.grace/2 {
 		return false
 	}
 	// After a gap of more than two grace periods, assume that the earlier

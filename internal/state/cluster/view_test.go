@@ -65,9 +65,9 @@ func TestNoteMismatch(t *testing.T) {
 	const grace = time.Second
 	v := Next([]protocol.NodeMeta{member(1, "a:1", "a")}, nil, time.Now(), grace)
 	require.False(t, v.NoteMismatch(grace), "a new mismatch may still be resolved by gossip")
-	require.False(t, v.NoteMismatch(2*grace-1))
-	require.True(t, v.NoteMismatch(2*grace))
-	require.False(t, v.NoteMismatch(2*grace+1), "a mismatch must be reported only once per grace period")
+	require.False(t, v.NoteMismatch(3*grace/2-1))
+	require.True(t, v.NoteMismatch(3*grace/2), "a missed broadcast must be repaired within the grace period")
+	require.False(t, v.NoteMismatch(2*grace-1), "a mismatch must be reported only twice per grace period")
 	require.True(t, v.NoteMismatch(3*grace))
 	require.False(t, v.NoteMismatch(10*grace), "a mismatch after a long gap must count as new")
 	require.True(t, v.NoteMismatch(11*grace))

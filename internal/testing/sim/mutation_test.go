@@ -493,6 +493,11 @@ var mainMutations = []mutation{
 		},
 	},
 	{
+		name:  "membership: a missed broadcast is repaired within the grace period",
+		test:  []string{"./internal/state/cluster", "TestNoteMismatch"},
+		edits: []edit{{"internal/state/cluster/view.go", "elapsed < v.grace/2 {", "elapsed < v.grace {"}},
+	},
+	{
 		name:  "network: a member behind a cut link is reached through a relay",
 		plan:  "link-relay",
 		seeds: 20,
