@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -47,8 +48,9 @@ func main() {
 	anna := startPeer(ctx, "anna")
 	bert := startPeer(ctx, "bert", anna.node.Addr())
 	cora := startPeer(ctx, "cora", anna.node.Addr())
-	for _, p := range []peer{anna, bert, cora} {
-		defer p.node.Close()
+	peers := []peer{anna, bert, cora}
+	for _, p := range peers {
+		defer p.node.Close() // a real service calls Shutdown, as shown below
 		check(p.node.WaitMembers(ctx, 3))
 	}
 
@@ -59,9 +61,11 @@ func main() {
 	check(anna.users.Delete(ctx, "42"))
 	read(ctx, cora, bert, anna)
 
-	fmt.Println("After bert stops, the value is still cached:")
-	check(bert.node.Shutdown(ctx)) // hands bert's data off to the other peers
-	read(ctx, anna, cora)
+	primary := anna.node.Owners("users", "42")[0].Name
+	i := slices.IndexFunc(peers, func(p peer) bool { return p.node.Self().Name == primary })
+	fmt.Printf("After %s, the key's primary, stops, the value is still cached:\n", primary)
+	check(peers[i].node.Shutdown(ctx)) // hands its data off to the other peers
+	read(ctx, slices.Delete(peers, i, i+1)...)
 
 	if n := queries.Load(); n != 2 {
 		log.Fatalf("the database got %d queries, want 2", n)

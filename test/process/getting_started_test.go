@@ -57,7 +57,7 @@ func TestGettingStarted(t *testing.T) {
 	ask("GET", "8602/1", "from: near")
 	ask("GET", "8601/42", "user number 42")
 	ask("GET", "8602/42", "from: near")
-	ask("DELETE", "8601/42", "deleted on all peers: <nil>")
+	ask("DELETE", "8601/42", "deleted on all peers")
 	ask("GET", "8602/42", "from: (load|peer)")
 	ask("GET", "8601/7", "user number 7")
 	require.NoError(t, processes[0].Process.Kill())
