@@ -147,6 +147,10 @@ func restore(ctx context.Context, t *tool, args []string) error {
 			if err == nil && len(info.Missing) > 0 {
 				return fmt.Errorf("-caches: the snapshot has no entries of %q", info.Missing)
 			}
+			if skipped := info.Dropped[snapshot.DroppedInUse]; err == nil && skipped > 0 {
+				return fmt.Errorf("%d entries were skipped because their linearizable cache has been "+
+					"written since the members started; restore it before clients connect", skipped)
+			}
 			return err
 		})
 	})

@@ -89,6 +89,15 @@ func TestBackup(t *testing.T) {
 	require.Equal(t, []string{file}, left, "no partial files may remain")
 }
 
+func TestRestoreIntoWrittenLinearizableCacheFails(t *testing.T) {
+	node := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
+	locks := newCache(t, node, "locks", peercache.Options[string]{Consistency: peercache.Linearizable})
+	require.NoError(t, locks.Set(t.Context(), "k", "v"))
+	t.Chdir(t.TempDir())
+	succeed(t, "backup -o locks.pcs -join "+node.Addr())
+	fail(t, "restore locks.pcs -join "+node.Addr(), "restore it before clients connect")
+}
+
 func TestBar(t *testing.T) {
 	var drawn bytes.Buffer
 	b := &bar{out: &drawn, label: "read:", start: time.Now().Add(-2 * time.Second)}
