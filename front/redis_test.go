@@ -241,6 +241,19 @@ func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
 	})
 }
 
+func TestExpiryBeyondMaxTTL(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
+		conn, other := dial(t, c, 0), dial(t, c, 1)
+		for _, at := range []int64{6e9, 9999999999, 9e15} {
+			requireReply(t, conn, fmt.Sprint("+OK|+QUEUED|+QUEUED|*2|+OK|:", at),
+				"MULTI\nSET k 1 EXAT %d\nEXPIRETIME k\nEXEC", at)
+			time.Sleep(5 * time.Second)
+			requireReply(t, other, fmt.Sprint(":0|:0|:", at), "EXPIREAT k %d GT\nEXPIREAT k %[1]d LT\nEXPIRETIME k", at)
+			requireReply(t, other, ":1|:1", "EXPIREAT k %d LT\nEXPIREAT k %d GT", at-1, at)
+		}
+	})
+}
+
 func TestMissingValueDoesNotDiscardTransaction(t *testing.T) {
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		conn := dial(t, c, 0)

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // An Entry is the result of looking up a key in the cache: the item, if there
@@ -32,11 +33,14 @@ const maxExpiryShift = time.Second
 // WallExpiry returns the expiry time as clients of all members must see it, or the
 // zero Time if the item never expires.
 //
-// A write carries a TTL, so Expires only approximates an absolute time that a client
-// gave. The item's Deadline is exact, unless Go code or an idle TTL has since changed
-// the expiry.
+// A write carries a TTL of at most MaxTTL, so Expires only approximates an absolute
+// time that a client gave. The item's Deadline is exact, unless Go code or an idle TTL
+// has since changed the expiry.
 func (entry *Entry) WallExpiry() time.Time {
-	if deadline := time.UnixMilli(entry.Deadline); entry.Expires.Sub(deadline).Abs() <= maxExpiryShift {
+	deadline := time.UnixMilli(entry.Deadline)
+	// A clamped expiry stays decades away, however old the item is.
+	clamped := deadline.After(entry.Expires) && time.Until(entry.Expires) > MaxTTL/2
+	if clamped || entry.Expires.Sub(deadline).Abs() <= maxExpiryShift {
 		return deadline
 	}
 	return entry.Expires
@@ -66,7 +70,7 @@ func (l *Lifetime) Remaining() time.Duration {
 	if l.Deadline.IsZero() {
 		return l.TTL
 	}
-	return max(time.Until(l.Deadline), 1)
+	return min(max(time.Until(l.Deadline), 1), MaxTTL)
 }
 
 // UnixDeadline returns the value of Item.Deadline for an item with this lifetime.
@@ -108,4 +112,4 @@ func (entry *Entry) WithValue(value []byte) Item {
 
 // MaxTTL is the upper limit to which TTLs from Redis and HTTP clients are
 // clamped.
-const MaxTTL = 200 * 365 * 24 * time.Hour
+const MaxTTL = protocol.MaxTTL

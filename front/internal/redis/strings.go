@@ -94,10 +94,7 @@ func parseExpiry(
 		return life, badExpiry(name)
 	}
 	if n *= msPerUnit; n > 0 && date {
-		if n > now && n-now < int64(backend.MaxTTL/time.Millisecond) {
-			life.Deadline = time.UnixMilli(n)
-		}
-		n -= now
+		life.Deadline, n = time.UnixMilli(n), n-now
 	}
 	if n <= 0 {
 		return backend.Lifetime{Expired: true}, ""
