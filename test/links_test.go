@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -106,6 +107,8 @@ func TestOperationsOnSlowLinks(t *testing.T) {
 			require.NoError(t, err)
 			time.Sleep(time.Second)
 			evict(t, c, all[0], keys)
+			// A cut link can move more shards to node 0, which would then evict the updates.
+			require.NoError(t, c.Nodes[0].SetMaxBytes(64<<20))
 			link.apply(c)
 			for i, key := range keys {
 				calls := 0
@@ -117,6 +120,36 @@ func TestOperationsOnSlowLinks(t *testing.T) {
 				clustertest.RequireAll(t, key, "updated", all...)
 			}
 		})
+	}
+}
+
+// TestCutLinkToDistantLeader covers a member that loses its lease and is removed from
+// the group before it has found a relay to the leader. It still reaches a quorum, so
+// its calls must wait for the readmission instead of failing.
+func TestCutLinkToDistantLeader(t *testing.T) {
+	long.Test(t)
+	for _, roundTrip := range []time.Duration{130 * time.Millisecond, 200 * time.Millisecond} {
+		// The outcome depends on when the member has last renewed its lease.
+		for _, phase := range []time.Duration{0, 110 * time.Millisecond, 220 * time.Millisecond} {
+			t.Run(fmt.Sprint(roundTrip, " after ", phase), func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
+					c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{Consistency: peercache.Linearizable})
+					c.WaitAgree()
+					time.Sleep(time.Second + phase)
+					leader := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
+						return n.Self().Incarnation == n.Group().Leader.Incarnation
+					})
+					member := (leader + 1) % 3
+					key := clustertest.KeyOf(c, leader, member)
+					c.Network.DelayAll(roundTrip / 2)
+					c.Network.Cut(c.Host(leader), c.Host(member))
+					for end := time.Now().Add(5 * time.Second); time.Now().Before(end); {
+						require.NoError(t, all[member].Set(t.Context(), key, "value"))
+					}
+				})
+			})
+		}
 	}
 }
 

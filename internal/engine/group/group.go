@@ -79,7 +79,7 @@ type Group struct {
 	// groupLease is the lease duration of the latest state, or 0 if there is none.
 	groupLease atomic.Int64
 	// failingSince is the local time since which lease requests have been
-	// failing, or 0 if the last request succeeded.
+	// failing, or 0 if the last request showed that the group has a quorum.
 	failingSince atomic.Int64
 	// changed fires when a lease is acquired or dropped, a new state is adopted,
 	// or this member becomes settled.
@@ -193,9 +193,9 @@ func (g *Group) HasLeaseAt(at time.Duration) bool {
 
 // QuorumLost reports whether this member's lease requests have been failing for
 // a while, which means that it is partitioned from the majority or that the
-// majority is down. An expired lease alone, for example after a process pause,
-// is not enough. On a client, QuorumLost reports whether no member with a lease
-// is reachable.
+// majority is down. An expired lease is not enough while the member reaches another
+// member that has a lease, for example during the search for a relay to the leader.
+// On a client, QuorumLost reports whether no member with a lease is reachable.
 func (g *Group) QuorumLost() bool {
 	l, failingSince := g.lease.Load(), time.Duration(g.failingSince.Load())
 	switch {

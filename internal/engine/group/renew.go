@@ -28,10 +28,12 @@ func (r *renewer) step(ctx context.Context) time.Duration {
 	}
 	resp, err := r.sendRenewal(ctx, to, r.newRenewal())
 	client := r.NodeMeta == nil || r.stopped
-	if err == nil && resp.HasLease && (client || r.State.Load() == uint32(ring.Leaving)) {
-		// A client or leaving member forwards its requests and needs no lease.
-		// The member that responded has a lease, so count the attempt as a
-		// success.
+	forwards := client || r.State.Load() == uint32(ring.Leaving)
+	if err == nil && resp.HasLease && (forwards || r.Lease() != nil) {
+		// The member that responded has a lease, so the group has a quorum. A node
+		// that forwards its requests needs no lease. A member whose lease is expiring
+		// gets another lease once it reaches the leader and has been readmitted.
+		// QuorumLost has a separate allowance for the first lease.
 		r.failingSince.Store(0)
 	} else {
 		r.failingSince.CompareAndSwap(0, int64(sentAt))

@@ -58,6 +58,8 @@ func (g *Group) Obstacle() error {
 		return g.broken
 	case g.hasQuorum() && len(g.latest.Current().Members) < g.latest.MinMembers:
 		return tooFewError{len(g.latest.Current().Members), g.latest.MinMembers}
+	case g.hasQuorum() && g.failingSince.Load() == 0:
+		return fmt.Errorf("%s is waiting for a lease from the group's leader (see Node.Group)", g.Self())
 	case !g.hasQuorum() && g.obstacle != nil:
 		return g.obstacle
 	case g.latest == nil:

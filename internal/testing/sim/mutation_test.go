@@ -493,6 +493,11 @@ var mainMutations = []mutation{
 		},
 	},
 	{
+		name:  "group: a member that reaches a lease holder has not lost the quorum",
+		test:  []string{"./test", "TestCutLinkToDistantLeader", "-test.count=3"},
+		edits: []edit{{"internal/engine/group/renew.go", "(forwards || r.Lease() != nil)", "forwards"}},
+	},
+	{
 		name:  "membership: a missed broadcast is repaired within the grace period",
 		test:  []string{"./internal/state/cluster", "TestNoteMismatch"},
 		edits: []edit{{"internal/state/cluster/view.go", "elapsed < v.grace/2 {", "elapsed < v.grace {"}},
