@@ -620,7 +620,8 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "shard: a node that was declared dead resyncs from the other replicas",
-		test: []string{"./test", "TestNodeDeclaredDeadResyncsWithoutViewChange", "-test.count=5"},
+		// Only about one run in six depends on this rule.
+		test: []string{"./test", "TestNodeDeclaredDeadResyncsWithoutViewChange", "-test.count=80"},
 		edits: []edit{
 			{"heartbeat.go", "\tn.shards.DeclaredDead()\n", ""},
 		},
