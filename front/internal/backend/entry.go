@@ -38,7 +38,8 @@ const maxExpiryShift = time.Second
 // has since changed the expiry.
 func (entry *Entry) WallExpiry() time.Time {
 	deadline := time.UnixMilli(entry.Deadline)
-	// A clamped expiry stays decades away, however old the item is.
+	// A deadline beyond MaxTTL was stored as a TTL of MaxTTL. Part of that TTL has
+	// elapsed since, but decades of it remain.
 	clamped := deadline.After(entry.Expires) && time.Until(entry.Expires) > MaxTTL/2
 	if clamped || entry.Expires.Sub(deadline).Abs() <= maxExpiryShift {
 		return deadline

@@ -76,6 +76,7 @@ func (d *draft) apply(m backend.Mutation) {
 		m.Item.Deadline = m.Life.UnixDeadline()
 		d.change = m
 		d.entry.Item, d.entry.Found, d.entry.Expires = m.Item, true, m.Life.Deadline
+		// A deadline beyond MaxTTL is clamped, as it will be in the cache.
 		if m.Life.Deadline.IsZero() && m.Life.TTL > 0 || m.Life.TTL == backend.MaxTTL {
 			d.entry.Expires = d.now.Add(m.Life.TTL)
 		}

@@ -33,7 +33,8 @@ func (r *renewer) step(ctx context.Context) time.Duration {
 		// The member that responded has a lease, so the group has a quorum. A node
 		// that forwards its requests needs no lease. A member whose lease is expiring
 		// gets another lease once it reaches the leader and has been readmitted.
-		// QuorumLost has a separate allowance for the first lease.
+		// A member that has no lease yet is excluded, because QuorumLost already
+		// gives it more time.
 		r.failingSince.Store(0)
 	} else {
 		r.failingSince.CompareAndSwap(0, int64(sentAt))
