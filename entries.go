@@ -23,8 +23,14 @@ type Entry[V any] struct {
 	// Version is the version of the value. Pass it to [IfVersion] for a
 	// compare-and-swap.
 	Version Version
-	// Expires is the expiry time on this node's wall clock, or zero if the
-	// value does not expire. With [Options].IdleTTL, a read can extend it.
+	// Expires is the expiry time, or zero if the value does not expire. With
+	// [Options].IdleTTL, a read can extend it.
+	//
+	// If the value was written with [WithExpiry], Expires is exactly the given time
+	// on all nodes. Otherwise Expires is computed from the remaining TTL and this
+	// node's wall clock, and varies slightly between reads. The computed time is also
+	// used if IdleTTL or SourceLag ends the value earlier, or if a wrong clock or a
+	// slow write has moved the expiry by more than a second.
 	Expires time.Time
 
 	tags protocol.Tags // see KeepTags
@@ -86,8 +92,31 @@ func (c *Cache[V]) newEntry(key string, stored *protocol.Entry) (e Entry[V], err
 		return Entry[V]{}, err
 	}
 	e.Key, e.Version, e.tags = key, Version{stored.Version()}, stored.Tags()
-	e.Expires = c.wallTime(stored.FreshUntil())
+	e.Expires = c.expiryOf(stored)
 	return e, nil
+}
+
+// maxExpiryShift is the largest expected difference between the time that was passed to
+// WithExpiry and the time at which the entry expires. It covers the clock offset that
+// members tolerate, and the latency of a write.
+const maxExpiryShift = time.Second
+
+// expiryOf returns the value of Entry.Expires for a stored entry. It returns the time
+// that was passed to WithExpiry, unless that time differs from the computed expiry by
+// more than maxExpiryShift, for example because a clock is wrong.
+func (c *Cache[V]) expiryOf(stored *protocol.Entry) time.Time {
+	computed := c.wallTime(stored.FreshUntil())
+	given, ok := stored.WallExpiry()
+	if !ok {
+		return computed
+	}
+	// If more than half of MaxTTL remains, the TTL may have been clamped to MaxTTL, so
+	// the two times cannot be compared.
+	clamped := stored.FreshUntil()-c.n.local.Clock.Elapsed() > protocol.MaxTTL/2
+	if clamped || given.Sub(computed).Abs() <= maxExpiryShift {
+		return given
+	}
+	return computed
 }
 
 // wallTime converts an expiry time on the node's monotonic clock. 0 becomes the zero Time.

@@ -420,7 +420,8 @@ func WithTTL(d time.Duration) SetOption {
 
 // WithExpiry makes the value expire at t, by this node's clock, instead of after
 // [Options].TTL. If t is zero, the value does not expire. If t is not in the future,
-// a write removes the key, and a loaded value is not cached.
+// a write removes the key, and a loaded value is not cached. The value can outlive t by
+// the time that it takes to reach its primary.
 func WithExpiry(t time.Time) SetOption {
 	return SetOption{apply: func(o *setOptions) { o.ttl, o.expiry, o.hasTTL, o.keepTTL = 0, t, true, false }}
 }

@@ -256,6 +256,7 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 		w.TTL = shorten(w.TTL, c.opts.TTLJitter)
 	} else if !o.expiry.IsZero() && !o.keepTTL {
 		w.Expiry = c.n.local.Clock.Elapsed() + min(ttl, protocol.MaxTTL)
+		w.Extensions = protocol.WallExpiryField(o.expiry)
 	}
 	w.Borrowed = borrowed
 	return w, nil

@@ -107,7 +107,8 @@ func (c *Cache[V]) update(ctx context.Context, key string, alone bool, step comb
 //
 // A key without a value counts as 0, and is created with the given ttl, or with
 // [Options].TTL if ttl is 0. An existing key keeps its expiry time and its tags. The
-// returned Entry does not list these tags for [Entry.KeepTags].
+// returned Entry does not list these tags for [Entry.KeepTags], and its Expires is always
+// computed from the remaining TTL.
 //
 // Increment fails without effect if ttl is negative, if the result would overflow, if the
 // stored value is not an int64, or if the cache has Load, LoadMany, Codec or TagsFor set.

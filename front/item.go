@@ -18,16 +18,12 @@ type Item = struct {
 		State     uint8  // whether the item is stale or is being recomputed
 		CASUnique uint64 // explicit CAS unique, or 0 to derive it from the version
 	}
-	// Deadline is the absolute expiry time that a client gave, in Unix milliseconds,
-	// or 0. It lets every member report exactly that time, and does not affect when
-	// the item expires. Leave it zero in a new item.
-	Deadline int64
 }
 
 // Codec is the [peercache.Codec] for [Item] values. An encoded item consists of
-// a header byte, the flags, an explicit memcached CAS unique, the deadline and
-// the value. The flags, the CAS unique and the deadline are omitted when they
-// are zero. The zero Codec is ready to use.
+// a header byte, the flags, an explicit memcached CAS unique, and the value.
+// The flags and the CAS unique are omitted when they are zero. The zero Codec
+// is ready to use.
 type Codec struct{}
 
 var _ peercache.Codec[Item] = Codec{}

@@ -241,6 +241,28 @@ func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
 	})
 }
 
+func TestGoCodeReplacesAbsoluteExpiry(t *testing.T) {
+	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
+		conn, other := dial(t, c, 0), dial(t, c, 1)
+		cache, err := peercache.LookupCache[front.Item](c.Nodes[2], "custom")
+		require.NoError(t, err)
+		const ttl = time.Minute + 300*time.Millisecond
+		keep := func(it front.Item, _ bool) (front.Item, error) { return it, nil }
+		for _, extend := range []func() error{
+			func() error { return cache.Touch(t.Context(), "k", ttl) },
+			func() error {
+				_, err := cache.Update(t.Context(), "k", keep, peercache.WithTTL(ttl))
+				return err
+			},
+		} {
+			at := time.Now().Add(time.Minute).UnixMilli()
+			requireReply(t, conn, "+OK", "SET k 1 PXAT %d", at)
+			require.NoError(t, extend())
+			requireReply(t, other, ":0|:1", "PEXPIREAT k %d GT\nPEXPIREAT k %[1]d LT", at+100)
+		}
+	})
+}
+
 func TestExpiryBeyondMaxTTL(t *testing.T) {
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		conn, other := dial(t, c, 0), dial(t, c, 1)
@@ -250,7 +272,13 @@ func TestExpiryBeyondMaxTTL(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			requireReply(t, other, fmt.Sprint(":0|:0|:", at), "EXPIREAT k %d GT\nEXPIREAT k %[1]d LT\nEXPIRETIME k", at)
 			requireReply(t, other, ":1|:1", "EXPIREAT k %d LT\nEXPIREAT k %d GT", at-1, at)
+			requireReply(t, other, fmt.Sprint(":", 100*365*24*60*60), "TTL k")
 		}
+
+		cache, err := peercache.LookupCache[front.Item](c.Nodes[2], "custom")
+		require.NoError(t, err)
+		require.NoError(t, cache.Set(t.Context(), "k", front.Item{}, peercache.WithExpiry(time.Unix(1<<62, 0))))
+		requireReply(t, conn, ":9223372036854775807|:9223372036854776", "PEXPIRETIME k\nEXPIRETIME k")
 	})
 }
 

@@ -44,7 +44,8 @@ func get(ctx context.Context, t *tool, args []string) error {
 		} else {
 			shown.Value, shown.Codec = e.Value.Data, e.Value.Codec
 		}
-		if !e.Expires.IsZero() {
+		// JSON has no years beyond 9999, so show a later time as no expiry.
+		if !e.Expires.IsZero() && e.Expires.Year() <= 9999 {
 			shown.Expires = &e.Expires
 		}
 		return t.show(shown, func(w io.Writer) { fmt.Fprintf(w, "%s\n", shown.Value) })

@@ -21,28 +21,15 @@ type DB struct {
 	Cache       *peercache.Cache[Item]
 	ReadThrough bool // whether Get, GetMany and LoadEntry load missing keys
 
-	now           func() int64
-	maxValueBytes int // the node's limit on the size of an encoded item
-	locks         keyLocks
-	accesses      *accessTable
+	now      func() int64
+	locks    keyLocks
+	accesses *accessTable
 }
 
 // NewDB returns a DB that is stored in cache. The now function is a cheap clock
 // that counts seconds.
 func NewDB(cache *peercache.Cache[Item], readThrough bool, now func() int64) *DB {
-	return &DB{
-		Cache: cache, ReadThrough: readThrough, now: now,
-		maxValueBytes: cache.Node().Stats().MaxValueBytes, accesses: newAccessTable(),
-	}
-}
-
-// withDeadline returns an item with its Deadline replaced. A value of nearly the
-// maximum size gets no Deadline, because the larger header would make the write fail.
-func (db *DB) withDeadline(it Item, deadline int64) Item {
-	if it.Deadline = deadline; maxHeaderBytes+len(it.Value) > db.maxValueBytes {
-		it.Deadline = 0
-	}
-	return it
+	return &DB{Cache: cache, ReadThrough: readThrough, now: now, accesses: newAccessTable()}
 }
 
 // Get returns the item for key without its version or expiry time, and records
@@ -122,8 +109,7 @@ func (db *DB) RejectTooLarge(ctx context.Context, key string, reason error) erro
 // ended. Unlike Set, it never deletes the key.
 func (db *DB) SetWith(ctx context.Context, key string, it Item, life Lifetime, options ...peercache.SetOption) error {
 	defer db.accesses.forget(key)
-	it = db.withDeadline(it, life.UnixDeadline())
-	return IgnorePartialWrite(db.Cache.Set(ctx, key, it, append(options, peercache.WithTTL(life.Remaining()))...))
+	return IgnorePartialWrite(db.Cache.Set(ctx, key, it, append(options, life.option())...))
 }
 
 // SetMany is like Set for several keys with the same TTL. It returns the errors of
@@ -211,7 +197,7 @@ func (db *DB) Update(
 		options := []peercache.SetOption{
 			peercache.IfVersion(entry.Version),
 			peercache.ReportVersion(&newVersion),
-			peercache.WithTTL(change.Life.Remaining()),
+			change.Life.option(),
 			e.KeepTags(),
 		}
 		switch {
@@ -223,9 +209,9 @@ func (db *DB) Update(
 			err = db.Cache.DeleteVersion(ctx, key, entry.Version)
 		case change.Action == ReplaceKeepTTL:
 			options[2] = peercache.KeepTTL()
-			err = db.Cache.Set(ctx, key, db.withDeadline(change.Item, entry.Deadline), options...)
+			fallthrough
 		default:
-			err = db.Cache.Set(ctx, key, db.withDeadline(change.Item, change.Life.UnixDeadline()), options...)
+			err = db.Cache.Set(ctx, key, change.Item, options...)
 		}
 		if !errors.Is(err, peercache.ErrConflict) {
 			db.accesses.forget(key)

@@ -1,6 +1,7 @@
 package backend
 
 import (
+	"math"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -20,31 +21,13 @@ type Entry struct {
 // NewEntry converts the result of Cache.LookupEntry to an Entry.
 func NewEntry(e peercache.Entry[Item], ok bool) Entry {
 	entry := Entry{Item: e.Value, Found: ok, Version: e.Version, Expires: e.Expires}
+	if latest := time.UnixMilli(math.MaxInt64); e.Expires.After(latest) {
+		entry.Expires = latest // Go code can set a time that Redis cannot represent.
+	}
 	if ok {
 		entry.CASUnique = CASUniqueOf(&entry.Item, e.Version)
 	}
 	return entry
-}
-
-// maxExpiryShift is the amount by which network latency and the offsets between the
-// members' clocks can move a stored expiry time.
-const maxExpiryShift = time.Second
-
-// WallExpiry returns the expiry time as clients of all members must see it, or the
-// zero Time if the item never expires.
-//
-// A write carries a TTL of at most MaxTTL, so Expires only approximates an absolute
-// time that a client gave. The item's Deadline is exact, unless Go code or an idle TTL
-// has since changed the expiry.
-func (entry *Entry) WallExpiry() time.Time {
-	deadline := time.UnixMilli(entry.Deadline)
-	// A deadline beyond MaxTTL was stored as a TTL of MaxTTL. Part of that TTL has
-	// elapsed since, but decades of it remain.
-	clamped := deadline.After(entry.Expires) && time.Until(entry.Expires) > MaxTTL/2
-	if clamped || entry.Expires.Sub(deadline).Abs() <= maxExpiryShift {
-		return deadline
-	}
-	return entry.Expires
 }
 
 // RemainingTTL returns the time until the item expires, or 0 if it never
@@ -53,7 +36,7 @@ func (entry *Entry) RemainingTTL() time.Duration {
 	if entry.Expires.IsZero() {
 		return 0
 	}
-	return max(time.Until(entry.Expires), 1)
+	return min(max(time.Until(entry.Expires), 1), MaxTTL)
 }
 
 // A Lifetime specifies when an item expires. The zero value means that the item
@@ -64,22 +47,12 @@ type Lifetime struct {
 	Deadline time.Time     // absolute expiry time, if the client gave one
 }
 
-// Remaining returns the TTL to use for a write that starts now, or 0 for no
-// expiry. If the client gave an absolute expiry time, the TTL is recomputed so
-// that time spent on the request does not postpone the expiry.
-func (l *Lifetime) Remaining() time.Duration {
+// option returns the option that gives a written item this lifetime.
+func (l *Lifetime) option() peercache.SetOption {
 	if l.Deadline.IsZero() {
-		return l.TTL
+		return peercache.WithTTL(l.TTL)
 	}
-	return min(max(time.Until(l.Deadline), 1), MaxTTL)
-}
-
-// UnixDeadline returns the value of Item.Deadline for an item with this lifetime.
-func (l *Lifetime) UnixDeadline() int64 {
-	if l.Deadline.IsZero() {
-		return 0
-	}
-	return l.Deadline.UnixMilli()
+	return peercache.WithExpiry(l.Deadline)
 }
 
 // A Mutation is the change that DB.Update applies to a key. The zero value

@@ -11,16 +11,13 @@ import (
 
 // An Item is a cached value. Package front declares and documents an identical type.
 type Item = struct {
-	Value    []byte // data stored by the client
-	Flags    uint32 // memcached's opaque client flags
-	Lease    Lease
-	Deadline int64 // expiry time that the client gave, in Unix milliseconds, or 0
+	Value []byte // data stored by the client
+	Flags uint32 // memcached's opaque client flags
+	Lease Lease
 }
 
 // NewItem returns an item that has a lease.
-func NewItem(value []byte, flags uint32, lease Lease) Item {
-	return Item{Value: value, Flags: flags, Lease: lease}
-}
+func NewItem(value []byte, flags uint32, lease Lease) Item { return Item{value, flags, lease} }
 
 // A Lease is the per-item state with which memcached's meta commands choose one
 // client to recompute a stale or missing item. It is stored with the value, so
@@ -40,14 +37,10 @@ const (
 // Bits of the header byte of an encoded item. These bits indicate which
 // optional fields follow. The low bits of the header hold the lease state.
 const (
-	headerHasDeadline = 1 << 5
-	headerHasFlags    = 1 << 6
-	headerHasCAS      = 1 << 7
-	headerLeaseMask   = LeaseStale | LeaseWon | LeaseBinary
+	headerHasFlags  = 1 << 6
+	headerHasCAS    = 1 << 7
+	headerLeaseMask = LeaseStale | LeaseWon | LeaseBinary
 )
-
-// maxHeaderBytes is the size of the header byte and all optional fields.
-const maxHeaderBytes = 1 + 4 + 8 + 8
 
 // AppendItem appends the encoded item to dst and returns the extended slice.
 func AppendItem(dst []byte, it Item) []byte {
@@ -58,11 +51,8 @@ func AppendItem(dst []byte, it Item) []byte {
 	if it.Lease.CASUnique != 0 {
 		head |= headerHasCAS
 	}
-	if it.Deadline != 0 {
-		head |= headerHasDeadline
-	}
 	if dst == nil {
-		dst = make([]byte, 0, maxHeaderBytes+len(it.Value))
+		dst = make([]byte, 0, 1+4+8+len(it.Value))
 	}
 	dst = append(dst, head)
 	if it.Flags != 0 {
@@ -70,9 +60,6 @@ func AppendItem(dst []byte, it Item) []byte {
 	}
 	if it.Lease.CASUnique != 0 {
 		dst = binary.BigEndian.AppendUint64(dst, it.Lease.CASUnique)
-	}
-	if it.Deadline != 0 {
-		dst = binary.BigEndian.AppendUint64(dst, uint64(it.Deadline))
 	}
 	return append(dst, it.Value...)
 }
@@ -100,13 +87,7 @@ func DecodeItem(data []byte) (it Item, err error) {
 		}
 		it.Lease.CASUnique, data = binary.BigEndian.Uint64(data), data[8:]
 	}
-	if head&headerHasDeadline != 0 {
-		if len(data) < 8 {
-			return Item{}, errMalformedItem
-		}
-		it.Deadline, data = int64(binary.BigEndian.Uint64(data)), data[8:]
-	}
-	if head&^(headerLeaseMask|headerHasFlags|headerHasCAS|headerHasDeadline) != 0 {
+	if head&^(headerLeaseMask|headerHasFlags|headerHasCAS) != 0 {
 		return Item{}, errMalformedItem
 	}
 	it.Value = make([]byte, len(data))

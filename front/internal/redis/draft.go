@@ -70,14 +70,11 @@ func (d *draft) apply(m backend.Mutation) {
 	case m.Action == backend.ReplaceKeepTTL:
 		// If an earlier mutation has set a TTL, that TTL still has to be written.
 		d.change.Action = cmp.Or(d.change.Action, backend.ReplaceKeepTTL)
-		m.Item.Deadline = d.entry.Deadline
 		d.entry.Item, d.change.Item = m.Item, m.Item
 	default:
-		m.Item.Deadline = m.Life.UnixDeadline()
 		d.change = m
 		d.entry.Item, d.entry.Found, d.entry.Expires = m.Item, true, m.Life.Deadline
-		// A deadline beyond MaxTTL is clamped, as it will be in the cache.
-		if m.Life.Deadline.IsZero() && m.Life.TTL > 0 || m.Life.TTL == backend.MaxTTL {
+		if m.Life.Deadline.IsZero() && m.Life.TTL > 0 {
 			d.entry.Expires = d.now.Add(m.Life.TTL)
 		}
 	}

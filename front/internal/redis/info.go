@@ -178,7 +178,8 @@ func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n key
 		}
 		sampled, size = sampled+1, size+int64(len(entry.Value.Value))
 		if !entry.Expires.IsZero() {
-			expiring, totalTTL = expiring+1, totalTTL+max(time.Until(entry.Expires).Milliseconds(), 0)
+			ttl := min(max(time.Until(entry.Expires), 0), backend.MaxTTL)
+			expiring, totalTTL = expiring+1, totalTTL+ttl.Milliseconds()
 		}
 		if sampled > maxSampleKeys || size > maxSampleBytes {
 			n.reuseUntil = time.Now().Add(countReuse)

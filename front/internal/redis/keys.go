@@ -95,11 +95,11 @@ func (c call) cmdExpire(words [][]byte) (resp.Value, error) {
 	}
 	return c.expire(words[1], func(entry *backend.Entry) backend.Mutation {
 		// For a time in the past, next is zero and precedes every expiry time.
-		old, next := entry.WallExpiry(), life.Deadline
+		next := life.Deadline
 		if next.IsZero() && !life.Expired {
-			old, next = entry.Expires, c.keys.Now().Add(life.TTL)
+			next = c.keys.Now().Add(life.TTL)
 		}
-		if !f.allow(old, next) {
+		if !f.allow(entry.Expires, next) {
 			return backend.Mutation{}
 		}
 		return backend.ReplaceWith(entry.Item, life)
@@ -138,12 +138,12 @@ func (c call) cmdTTL(words [][]byte) (resp.Value, error) {
 	case entry.Expires.IsZero():
 		return resp.Int(-1), nil
 	}
-	ms := entry.WallExpiry().UnixMilli() // The store rounds expiry times up, so round down here.
+	ms := entry.Expires.UnixMilli() // The store rounds expiry times up, so round down here.
 	if len(words[0]) <= len("pttl") {
-		ms = max(entry.Expires.Sub(c.keys.Now()).Milliseconds(), 0)
+		ms = min(max(entry.Expires.Sub(c.keys.Now()), 0), backend.MaxTTL).Milliseconds()
 	}
 	if unitOf(words[0]) == time.Second {
-		ms = (ms + 500) / 1000
+		ms = int64((uint64(ms) + 500) / 1000)
 	}
 	return resp.Int(ms), nil
 }

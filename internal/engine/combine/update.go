@@ -170,6 +170,7 @@ func (q *Queues) runSteps(r *round, old read.Result) (merged protocol.Write, err
 		if !current.committed {
 			if w.Touch = w.Touch && merged.Touch; w.KeepTTL {
 				w.TTL, w.Expiry, w.KeepTTL = merged.TTL, merged.Expiry, merged.KeepTTL
+				w.Extensions = protocol.InheritWallExpiry(w.Extensions, merged.Extensions)
 			}
 		}
 		merged, current = w, input{}

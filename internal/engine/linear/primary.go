@@ -307,7 +307,7 @@ func (l *Caches) evaluate(q *protocol.LinearWrite, current *entry) (*entry, erro
 		e.Key = strings.Clone(e.Key) // The key may share its memory with a whole batch.
 	}
 	if q.KeepTTL && exists {
-		e.expires = current.expires
+		e.expires, e.Extensions = current.expires, protocol.InheritWallExpiry(e.Extensions, current.Extensions)
 	}
 	if !q.DerivesValue() {
 		return e, nil

@@ -335,10 +335,10 @@ func (wr *Writer) inheritLifetime(e *protocol.Entry, w *Write, old *protocol.Ent
 		return
 	}
 	end := e.EndOfTTL()
-	if w.KeepTTL {
-		end = old.EndOfTTL()
-	}
 	meta := protocol.Metadata{Tags: w.Tags, LagEnd: old.LagEnd(), Extensions: w.Extensions}
+	if w.KeepTTL {
+		end, meta.Extensions = old.EndOfTTL(), protocol.InheritWallExpiry(w.Extensions, old.Extensions())
+	}
 	if old.Meta != nil && old.Meta.Tags == w.Tags {
 		meta.AsOf = old.Meta.AsOf
 	}

@@ -148,6 +148,7 @@ func goldenBodies() map[string][]byte {
 	bodies["bare-touch"] = new(EntryCodec).AppendItemHead(nil, &ApplyItem{
 		Cache: "users", Key: "42", Entry: Entry{Order: fill, Flags: FlagTouched | FlagOmitted}, Base: fill.Write,
 	})
+	bodies["wall expiry"] = []byte(WallExpiryField(time.Unix(1_700_000_000, 5)))
 	bodies["extend deadline"] = EncodeExtendDeadline(5, 99)
 	bodies["attempts"] = EncodeAttempts([]uint64{5})
 	bodies["attempts reply"] = EncodeVersions([]version.Version{v(9)})

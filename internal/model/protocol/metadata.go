@@ -30,8 +30,9 @@ type Metadata struct {
 	// TagEpoch is an epoch of the local tag table in which the entry was known to be
 	// valid, or 0; see tagtable.Table.Epoch. It is neither sent nor stored.
 	TagEpoch uint64
-	// Extensions holds the fields that a newer build has added to the entry. They
-	// are stored, replicated and saved in snapshots with the entry.
+	// Extensions holds the wall expiry (see Entry.WallExpiry) and the fields that a
+	// newer build has added. They are stored, replicated and saved in snapshots with
+	// the entry.
 	Extensions wire.Extensions
 }
 
@@ -66,6 +67,9 @@ func (m *Metadata) IsDue(now time.Duration) bool {
 // never becomes stale.
 func (e *Entry) SetLifetime(now, end, idle, staleIfError time.Duration, meta Metadata) {
 	if meta.LagEnd != 0 {
+		if meta.LagEnd < end { // The time that the writer gave no longer applies.
+			meta.Extensions = meta.Extensions.With(fieldWallExpiry, nil)
+		}
 		end = Earlier(end, meta.LagEnd)
 	} else if end != 0 && staleIfError != 0 {
 		meta.StaleAt, end = end, min(end+min(staleIfError, MaxTTL), now+MaxTTL)
@@ -105,7 +109,7 @@ func (e *Entry) SetTagEpoch(epoch uint64) {
 	}
 }
 
-// Extensions returns the unknown fields of the entry.
+// Extensions returns the extension fields of the entry.
 func (e *Entry) Extensions() wire.Extensions {
 	if e.Meta == nil {
 		return ""

@@ -5,9 +5,9 @@ import (
 	"fmt"
 )
 
-// Extensions is a list of encoded fields that this build does not know. A newer
-// build can add such fields to a frame or to a record (an entry, a write or the
-// group state). Older builds keep them and pass them on unchanged. The zero
+// Extensions is a list of optional, encoded fields of a frame or a record (an
+// entry, a write or the group state). A build keeps the fields that it does not
+// know and passes them on unchanged, so a newer build can add fields. The zero
 // value is the empty list.
 //
 // Each field consists of a tag byte, a uvarint length and a value. The list never
@@ -31,6 +31,33 @@ func cutField(b []byte) (value, rest []byte, ok bool) {
 		return nil, nil, false
 	}
 	return b[1+k : 1+k+int(n)], b[1+k+int(n):], true
+}
+
+// Cut returns the value of the field with the given tag, and the list of the other
+// fields. If there is no such field, it returns nil and x.
+func (x Extensions) Cut(tag byte) (value []byte, others Extensions) {
+	for b := []byte(x); len(b) > 0; {
+		value, rest, _ := cutField(b)
+		if b[0] == tag {
+			return value, x[:len(x)-len(b)] + x[len(x)-len(rest):]
+		}
+		b = rest
+	}
+	return nil, x
+}
+
+// With returns a copy of a record's extensions in which the field with the given
+// tag has the given value. The field is omitted if the value is empty, or if the
+// list would exceed MaxRecordExtensions.
+func (x Extensions) With(tag byte, value []byte) Extensions {
+	if _, x = x.Cut(tag); len(value) == 0 {
+		return x
+	}
+	field := AppendBytes([]byte{tag}, value)
+	if len(x)+len(field) > MaxRecordExtensions {
+		return x
+	}
+	return x + Extensions(field)
 }
 
 // AppendExtensions appends the extensions of a record, prefixed with their size.
