@@ -78,7 +78,10 @@ type Group struct {
 	lease atomic.Pointer[Lease]
 	// groupLease is the lease duration of the latest state, or 0 if there is none.
 	groupLease atomic.Int64
-	// failingSince is the local time since which lease requests have been
+	// runningTime is a clock that stands still while this process is paused. It has the
+	// resolution of the ticks of runTicker.
+	runningTime atomic.Int64
+	// failingSince is the runningTime since which lease requests have been
 	// failing, or 0 if the last request showed that the group has a quorum.
 	failingSince atomic.Int64
 	// changed fires when a lease is acquired or dropped, a new state is adopted,
@@ -195,16 +198,19 @@ func (g *Group) HasLeaseAt(at time.Duration) bool {
 // a while, which means that it is partitioned from the majority or that the
 // majority is down. An expired lease is not enough while the member reaches another
 // member that has a lease, for example during the search for a relay to the leader.
-// On a client, QuorumLost reports whether no member with a lease is reachable.
+// A pause of this process does not count, because it makes a request fail although the
+// quorum is intact. On a client, QuorumLost reports whether no member with a lease is
+// reachable.
 func (g *Group) QuorumLost() bool {
-	l, failingSince := g.lease.Load(), time.Duration(g.failingSince.Load())
+	l, failingSince := g.lease.Load(), g.failingSince.Load()
+	failingFor := time.Duration(g.runningTime.Load() - failingSince)
 	switch {
 	case failingSince == 0:
 		return false
 	case l == nil: // Allow more time for the first lease.
-		return g.Clock.Elapsed() > failingSince+silenceTimeout(g.leaseTime())
+		return failingFor > silenceTimeout(g.leaseTime())
 	default: // Allow time for a leader election.
-		return g.Clock.Elapsed() > max(l.Until, failingSince)+g.leaseTime()/2
+		return min(failingFor, g.Clock.Elapsed()-l.Until) > g.leaseTime()/2
 	}
 }
 
@@ -295,9 +301,12 @@ func (g *Group) participates() bool { return g.NodeMeta != nil && g.broken == ni
 func (g *Group) runTicker(ctx context.Context) {
 	timer := time.NewTimer(task.Jitter(g.tickInterval()))
 	defer timer.Stop()
-	for ctx.Err() == nil {
+	for lastTick := g.Clock.Elapsed(); ctx.Err() == nil; {
 		select {
 		case <-timer.C:
+			now := g.Clock.Elapsed()
+			g.runningTime.Add(int64(min(now-lastTick, 2*g.tickInterval()))) // A longer gap is a pause.
+			lastTick = now
 			timer.Reset(task.Jitter(g.tickInterval()))
 			g.withLock(func() {
 				if g.replica != nil && !g.isFrozen() {

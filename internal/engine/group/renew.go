@@ -20,10 +20,10 @@ type renewer struct {
 // step makes one attempt to renew the lease, and returns the delay until the next
 // attempt.
 func (r *renewer) step(ctx context.Context) time.Duration {
-	sentAt := r.Clock.Elapsed()
+	sentAt, runningTime := r.Clock.Elapsed(), max(r.runningTime.Load(), 1) // 0 means "not failing"
 	to, ok := r.target()
 	if !ok {
-		r.failingSince.CompareAndSwap(0, int64(sentAt))
+		r.failingSince.CompareAndSwap(0, runningTime)
 		return task.Jitter(2 * r.retryInterval())
 	}
 	resp, err := r.sendRenewal(ctx, to, r.newRenewal())
@@ -37,7 +37,7 @@ func (r *renewer) step(ctx context.Context) time.Duration {
 		// gives it more time.
 		r.failingSince.Store(0)
 	} else {
-		r.failingSince.CompareAndSwap(0, int64(sentAt))
+		r.failingSince.CompareAndSwap(0, runningTime)
 	}
 	if err != nil {
 		r.failures++

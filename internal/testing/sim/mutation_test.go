@@ -498,6 +498,11 @@ var mainMutations = []mutation{
 		edits: []edit{{"internal/engine/group/renew.go", "(forwards || r.Lease() != nil)", "forwards"}},
 	},
 	{
+		name:  "group: a pause does not count as time without a quorum",
+		test:  []string{"./test", "TestResumedMemberReportsNoLostQuorum"},
+		edits: []edit{{"internal/engine/group/group.go", "2*g.tickInterval()", "time.Hour"}},
+	},
+	{
 		name:  "membership: a missed broadcast is repaired within the grace period",
 		test:  []string{"./internal/state/cluster", "TestNoteMismatch"},
 		edits: []edit{{"internal/state/cluster/view.go", "elapsed < v.grace/2 {", "elapsed < v.grace {"}},
