@@ -21,6 +21,7 @@ const leaveTimeout = 30 * time.Second
 type process struct {
 	number int
 	addr   string
+	board  *scoreboard
 	stats  *peerStats
 
 	cmd    *exec.Cmd // running command, or nil if the peer is not running
@@ -66,6 +67,7 @@ func (p *process) kill() {
 		return
 	}
 	_ = p.cmd.Process.Kill()
+	p.board.recordFault()
 	_ = p.cmd.Wait()
 	p.cmd, p.paused = nil, false
 	p.stats.members.Store(0)
@@ -95,6 +97,7 @@ func (p *process) leave() error {
 func (p *process) pause() error {
 	p.stats.stops.Add(1)
 	p.paused = true
+	defer p.board.recordFault()
 	return p.cmd.Process.Signal(syscall.SIGSTOP)
 }
 

@@ -99,7 +99,7 @@ func Run(ctx context.Context, options Options) (*Report, error) {
 	}
 	defer release()
 	for i, addr := range addrs {
-		r.processes = append(r.processes, &process{number: i, addr: addr, stats: &r.board.peers[i]})
+		r.processes = append(r.processes, &process{number: i, addr: addr, board: r.board, stats: &r.board.peers[i]})
 	}
 	defer func() {
 		for _, p := range r.processes {
