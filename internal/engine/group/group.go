@@ -78,8 +78,8 @@ type Group struct {
 	lease atomic.Pointer[Lease]
 	// groupLease is the lease duration of the latest state, or 0 if there is none.
 	groupLease atomic.Int64
-	// runningTime is a clock that stands still while this process is paused. It has the
-	// resolution of the ticks of runTicker.
+	// runningTime is a clock that stands still while this process is paused. It counts
+	// nanoseconds, and runTicker advances it on each tick.
 	runningTime atomic.Int64
 	// failingSince is the runningTime since which lease requests have been
 	// failing, or 0 if the last request showed that the group has a quorum.
@@ -198,9 +198,9 @@ func (g *Group) HasLeaseAt(at time.Duration) bool {
 // a while, which means that it is partitioned from the majority or that the
 // majority is down. An expired lease is not enough while the member reaches another
 // member that has a lease, for example during the search for a relay to the leader.
-// A pause of this process does not count, because it makes a request fail although the
-// quorum is intact. On a client, QuorumLost reports whether no member with a lease is
-// reachable.
+// The time for which this process was paused does not count, because a pause makes a
+// request fail even if the quorum is intact. On a client, QuorumLost reports whether no
+// member with a lease is reachable.
 func (g *Group) QuorumLost() bool {
 	l, failingSince := g.lease.Load(), g.failingSince.Load()
 	failingFor := time.Duration(g.runningTime.Load() - failingSince)
