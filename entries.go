@@ -26,11 +26,11 @@ type Entry[V any] struct {
 	// Expires is the expiry time, or zero if the value does not expire. With
 	// [Options].IdleTTL, a read can extend it.
 	//
-	// If the value was written with [WithExpiry], Expires is exactly the given time
-	// on all nodes. Otherwise Expires is computed from the remaining TTL and this
-	// node's wall clock, and varies slightly between reads. The computed time is also
-	// used if IdleTTL or SourceLag ends the value earlier, or if a wrong clock or a
-	// slow write has moved the expiry by more than a second.
+	// If Set, SetMany or Update wrote the value with [WithExpiry], Expires is exactly
+	// the given time on all nodes. Otherwise Expires is computed from the remaining TTL
+	// and this node's wall clock, and varies slightly between reads. The computed time
+	// is also used if IdleTTL or SourceLag makes the value expire earlier, or if a wrong
+	// clock or a slow write has moved the expiry by more than a second.
 	Expires time.Time
 
 	tags protocol.Tags // see KeepTags
@@ -112,7 +112,7 @@ func (c *Cache[V]) expiryOf(stored *protocol.Entry) time.Time {
 	}
 	// If more than half of MaxTTL remains, the TTL may have been clamped to MaxTTL, so
 	// the two times cannot be compared.
-	clamped := stored.FreshUntil()-c.n.local.Clock.Elapsed() > protocol.MaxTTL/2
+	clamped := given.After(computed) && stored.FreshUntil()-c.n.local.Clock.Elapsed() > protocol.MaxTTL/2
 	if clamped || given.Sub(computed).Abs() <= maxExpiryShift {
 		return given
 	}

@@ -106,7 +106,7 @@ func (db *DB) RejectTooLarge(ctx context.Context, key string, reason error) erro
 }
 
 // SetWith writes an item with the given options. The lifetime must not have
-// ended. Unlike Set, it never deletes the key.
+// ended. Unlike Set, it does not delete the key if the item is too large.
 func (db *DB) SetWith(ctx context.Context, key string, it Item, life Lifetime, options ...peercache.SetOption) error {
 	defer db.accesses.forget(key)
 	return IgnorePartialWrite(db.Cache.Set(ctx, key, it, append(options, life.option())...))

@@ -198,9 +198,9 @@ func (g *Group) HasLeaseAt(at time.Duration) bool {
 // a while, which means that it is partitioned from the majority or that the
 // majority is down. An expired lease is not enough while the member reaches another
 // member that has a lease, for example during the search for a relay to the leader.
-// The time for which this process was paused does not count, because a pause makes a
-// request fail even if the quorum is intact. On a client, QuorumLost reports whether no
-// member with a lease is reachable.
+// A pause of this process does not count as time in which requests have been failing,
+// because a pause makes a request fail even if the quorum is intact. On a client,
+// QuorumLost reports whether no member with a lease is reachable.
 func (g *Group) QuorumLost() bool {
 	l, failingSince := g.lease.Load(), g.failingSince.Load()
 	failingFor := time.Duration(g.runningTime.Load() - failingSince)

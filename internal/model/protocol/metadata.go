@@ -67,7 +67,7 @@ func (m *Metadata) IsDue(now time.Duration) bool {
 // never becomes stale.
 func (e *Entry) SetLifetime(now, end, idle, staleIfError time.Duration, meta Metadata) {
 	if meta.LagEnd != 0 {
-		if meta.LagEnd < end { // The time that the writer gave no longer applies.
+		if meta.LagEnd < end { // LagEnd shortens the TTL, so drop the wall expiry.
 			meta.Extensions = meta.Extensions.With(fieldWallExpiry, nil)
 		}
 		end = Earlier(end, meta.LagEnd)

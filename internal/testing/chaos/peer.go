@@ -47,7 +47,7 @@ const (
 
 // failoverTimeout is the timeout for reads of written keys. A read that takes longer than
 // getTimeout still counts as failed, unless the cache is Linearizable and a write of that
-// key was interrupted.
+// key may have been interrupted.
 const failoverTimeout = 2500 * time.Millisecond
 
 // IsPeer reports whether Run started this process as a peer. If so, main should

@@ -101,9 +101,9 @@ func (b *scoreboard) recordFault() {
 	}
 }
 
-// wasInterrupted reports whether a kill or pause has interrupted a write of key i within
-// the last failoverTimeout. Only then may a linearizable read of the key wait for a
-// failover; see rules 4 and 6 in docs/CONSISTENCY.md.
+// wasInterrupted reports whether a kill or pause may have interrupted a write of key i
+// within the last failoverTimeout. Only then may a linearizable read of the key wait for
+// a failover; see rules 4 and 6 in docs/CONSISTENCY.md.
 func (b *scoreboard) wasInterrupted(i int) bool {
 	return time.Since(time.Unix(0, b.interruptedAt[i].Load())) < failoverTimeout
 }
