@@ -19,6 +19,7 @@ import (
 	"github.com/golang/groupcache"
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // A ClusterType is a distributed cache that can be run as a three-process
@@ -168,10 +169,11 @@ func startCluster(section string, t ClusterType, delay time.Duration) (s *cluste
 	if s.origin, err = startOrigin(delay); err != nil {
 		return s, err
 	}
-	addrs, err := freeAddrs(3)
+	addrs, release, err := loopback.Reserve(3)
 	if err != nil {
 		return s, err
 	}
+	defer release() // The members are listening when this function returns.
 	for _, self := range addrs[1:] {
 		srv, err := startServer(section, t.Name, nil, slices.Concat([]string{s.origin.addr, self}, addrs)...)
 		if err != nil {
@@ -229,19 +231,6 @@ func getConcurrently(g Getter, key string, callers int) (took time.Duration, fai
 	}
 	wg.Wait()
 	return time.Since(start), bad.Load()
-}
-
-// freeAddrs returns count unused loopback addresses.
-func freeAddrs(count int) (addrs []string, err error) {
-	for range count {
-		ln, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer ln.Close() // keep the port open so that it is not picked twice
-		addrs = append(addrs, ln.Addr().String())
-	}
-	return addrs, nil
 }
 
 func (s *cluster) stop() (err error) {

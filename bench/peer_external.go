@@ -6,12 +6,13 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"strconv"
 	"time"
 
 	"github.com/bradfitz/gomemcache/memcache"
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/rueidis"
+
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // externalBackends returns Redis and memcached, paired with their common Go
@@ -53,13 +54,14 @@ func externalBackends() []Backend {
 // a free port.
 func serveProgram(name string, args func(port string) []string) func(Data, func(string, int)) error {
 	return func(_ Data, ready func(string, int)) (err error) {
-		ln, err := net.Listen("tcp", "127.0.0.1:0")
+		addrs, release, err := loopback.Reserve(1)
 		if err != nil {
 			return err
 		}
-		addr := ln.Addr().(*net.TCPAddr)
-		ln.Close()
-		cmd := exec.Command(name, args(strconv.Itoa(addr.Port))...)
+		defer release()
+		addr := addrs[0]
+		_, port, _ := net.SplitHostPort(addr)
+		cmd := exec.Command(name, args(port)...)
 		cmd.Dir = os.TempDir()
 		if err := cmd.Start(); err != nil {
 			return err
@@ -69,10 +71,10 @@ func serveProgram(name string, args func(port string) []string) func(Data, func(
 			_ = cmd.Wait()
 		}()
 		for range 100 {
-			conn, err := net.Dial("tcp", addr.String())
+			conn, err := net.Dial("tcp", addr)
 			if err == nil {
 				conn.Close()
-				ready(addr.String(), cmd.Process.Pid)
+				ready(addr, cmd.Process.Pid)
 				waitForEOF()
 				return nil
 			}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 const (
@@ -105,10 +106,11 @@ func (r *restartCluster) close() {
 func measureRestart(contender string, s Settings) (Figures, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
-	addrs, err := freeAddrs(3)
+	addrs, release, err := loopback.Reserve(3)
 	if err != nil {
 		return nil, err
 	}
+	defer release()
 	r := &restartCluster{addrs: addrs}
 	defer r.close()
 	if contender == "peercache with SnapshotDir" {

@@ -14,6 +14,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 const (
@@ -278,9 +280,11 @@ func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
 			return err
 		}
 	}
-	if config.Addrs, err = freeAddrs(processes); err != nil {
+	var release func()
+	if config.Addrs, release, err = loopback.Reserve(processes); err != nil {
 		return err
 	}
+	defer release() // The members are listening when this function returns.
 	for config.Index = range processes {
 		arg, err := json.Marshal(config)
 		if err != nil {

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/loopback"
 	"github.com/redis/go-redis/v9"
 )
 
@@ -288,14 +289,16 @@ type redisSnapshotter struct {
 	port string
 	cmd  *exec.Cmd
 	c    *redis.Client
+
+	release func() // ends the reservation of the port
 }
 
 func openRedisSnapshotter(ctx context.Context, dir string) (snapshotter, error) {
-	addrs, err := freeAddrs(1)
+	addrs, release, err := loopback.Reserve(1)
 	if err != nil {
 		return nil, err
 	}
-	v := &redisSnapshotter{dir: dir, port: addrs[0][strings.LastIndex(addrs[0], ":")+1:]}
+	v := &redisSnapshotter{dir: dir, port: addrs[0][strings.LastIndex(addrs[0], ":")+1:], release: release}
 	return v, v.open(ctx)
 }
 
@@ -319,6 +322,12 @@ func (v *redisSnapshotter) open(ctx context.Context) error {
 func (v *redisSnapshotter) addr() string { return "127.0.0.1:" + v.port }
 
 func (v *redisSnapshotter) close() {
+	v.stop()
+	v.release()
+}
+
+// stop kills redis-server.
+func (v *redisSnapshotter) stop() {
 	v.c.Close()
 	_ = v.cmd.Process.Kill()
 	_ = v.cmd.Wait()
@@ -348,6 +357,6 @@ func (v *redisSnapshotter) save(ctx context.Context) error {
 }
 
 func (v *redisSnapshotter) load(ctx context.Context) error {
-	v.close()
+	v.stop()
 	return v.open(ctx)
 }

@@ -19,7 +19,6 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"net"
 	"net/http"
 	"os"
 	"slices"
@@ -29,6 +28,7 @@ import (
 
 	"github.com/peercache/peercache/examples/internal/child"
 	"github.com/peercache/peercache/groupcache"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // peerEnv names the environment variable that makes this program run as a peer.
@@ -99,9 +99,14 @@ func runPeer(urls []string) {
 
 // runDemo runs the demonstration in the parent process.
 func runDemo() error {
-	urls, err := freeURLs(3)
+	addrs, release, err := loopback.Reserve(3)
 	if err != nil {
 		return err
+	}
+	defer release()
+	var urls []string
+	for _, addr := range addrs {
+		urls = append(urls, "http://"+addr)
 	}
 	var peers []*peer
 	defer func() {
@@ -144,19 +149,6 @@ func runDemo() error {
 		return fmt.Errorf("want %d loads before the kill and none after it", len(colors))
 	}
 	return nil
-}
-
-// freeURLs returns n base URLs on unused local ports.
-func freeURLs(n int) (urls []string, err error) {
-	for range n {
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer listener.Close() // keep the port reserved so that all ports differ
-		urls = append(urls, "http://"+listener.Addr().String())
-	}
-	return urls, nil
 }
 
 // A peer is the parent's handle on a child process that runs runPeer.
