@@ -76,6 +76,7 @@ func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(d time.D
 // Run calls Check periodically until ctx is done, so that an idle node does not
 // appear to have been paused. It also records scheduler lag for LagWithin.
 func (p *PauseDetector) Run(ctx context.Context) {
+	p.checkAndSampleCPU()
 	for a := (LagClock{Interval: PauseInterval, lastTick: time.Now()}); ctx.Err() == nil; {
 		// The sleep ends on the next beat, so it is shorter after a late tick.
 		// Measure the lag from the intended end of the sleep. Otherwise ticks
@@ -83,12 +84,9 @@ func (p *PauseDetector) Run(ctx context.Context) {
 		sleep := p.Beat.Until(PauseInterval)
 		a.lastTick = time.Now().Add(sleep - PauseInterval)
 		before, stops := a.lastTick, p.stops.Load()
-		if _, ok := p.clock.(*System); ok {
-			p.cpuAtTick.Store(int64(processCPUTime()))
-		}
 		task.Sleep(ctx, sleep)
 		p.ticks.Add(1)
-		p.Check()
+		p.checkAndSampleCPU()
 		counted := a.Tick()
 		lost := a.lastTick.Sub(before) - counted
 		if p.Check(); p.stops.Load() != stops {
@@ -96,6 +94,21 @@ func (p *PauseDetector) Run(ctx context.Context) {
 		}
 		p.lags.record(a.lastTick, lost)
 	}
+}
+
+// checkAndSampleCPU calls Check and updates cpuAtTick. It reads the CPU time before the
+// check, because a later reading would allow this race:
+//
+//  1. Run calls Check, and is then descheduled while other goroutines use the CPU.
+//  2. Run continues and stores the current CPU time.
+//  3. The next Check finds a gap without CPU use, and mistakes starvation for a stop.
+func (p *PauseDetector) checkAndSampleCPU() {
+	var cpu time.Duration
+	if _, ok := p.clock.(*System); ok {
+		cpu = processCPUTime()
+	}
+	p.Check()
+	p.cpuAtTick.Store(int64(cpu))
 }
 
 // Ticks returns a counter that Run increments once per [PauseInterval].
