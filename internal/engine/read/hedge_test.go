@@ -96,6 +96,9 @@ func requireNoTimeout(t *testing.T, delay time.Duration, secure, checked bool) {
 		v, err := get()
 		require.NoError(t, err)
 		require.Equal(t, "stored", v)
+		// Let node 2 refute any suspicion. Two resets in a row would cut it off for longer
+		// than the failure timeout, and the owners would rightly declare it dead.
+		time.Sleep(clustertest.FailureDetectionTime)
 	}
 	require.Zero(t, src.Calls.Load())
 	require.Zero(t, all[2].Stats().PeerErrors, "no request to an owner should have failed")
