@@ -442,7 +442,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "write: a replica with a different view forwards the write",
-		test: []string{"./test", "TestWriteIsForwardedToOwnersUnknownToPrimary"},
+		test: []string{"./test", "TestWriteIsForwardedToOwnersUnknownToPrimary", "-test.count=20"},
 		edits: []edit{
 			{
 				"internal/engine/replication/replica.go",
