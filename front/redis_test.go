@@ -221,6 +221,7 @@ func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
 			{"SET k 1\nGETEX k PXAT %d000", "+OK|$1|1"},
 			{"DEL k\nSET k 1 NX EXAT %d", ":1|+OK"},
 			{"SET k 1 EXAT %d\nINCR k\nSET k 3 KEEPTTL", "+OK|:2|+OK"},
+			{`EVAL "return redis.call('set', KEYS[1], 1, 'EXAT', %d)" 1 k`, "+OK"},
 			{"MULTI\nSET k 1 EXAT %d\nAPPEND k 2\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|:2"},
 		}
 		for _, delay := range []time.Duration{1300 * time.Microsecond, 40 * time.Millisecond} {

@@ -38,6 +38,8 @@ func TestExactExpiryIsKeptWithTheTTL(t *testing.T) {
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
 		ctx, key := t.Context(), clustertest.KeyOf(c, 0, 1)
 		for _, at := range []time.Time{time.Unix(1<<50, 1), time.Now().Add(time.Hour + 1)} {
+			require.NoError(t, all[2].SetMany(ctx, map[string]int64{"a": 1, "b": 1}, peercache.WithExpiry(at)))
+			requireExpiry(t, "b", at, 0, all...)
 			require.NoError(t, all[2].Set(ctx, key, 1, peercache.WithExpiry(at)))
 			requireExpiry(t, key, at, 0, all...)
 			require.NoError(t, clustertest.Err(all[2].Update(ctx, key, addOne)))

@@ -36,8 +36,12 @@ func (entry *Entry) RemainingTTL() time.Duration {
 	if entry.Expires.IsZero() {
 		return 0
 	}
-	return min(max(time.Until(entry.Expires), 1), MaxTTL)
+	return max(TimeLeft(time.Now(), entry.Expires), 1)
 }
+
+// TimeLeft returns the TTL to report at the time now for an item that expires at the
+// given time. The result is between 0 and MaxTTL.
+func TimeLeft(now, expires time.Time) time.Duration { return min(max(expires.Sub(now), 0), MaxTTL) }
 
 // A Lifetime specifies when an item expires. The zero value means that the item
 // never expires.

@@ -258,7 +258,7 @@ func (h *Handler) getKey(w http.ResponseWriter, r *http.Request, key string) {
 	// before each use.
 	control := "no-cache"
 	if !e.Expires.IsZero() {
-		control += fmt.Sprintf(", max-age=%d", min(max(time.Until(e.Expires), 0), backend.MaxTTL)/time.Second)
+		control += fmt.Sprintf(", max-age=%d", backend.TimeLeft(time.Now(), e.Expires)/time.Second)
 	}
 	head.Set("Cache-Control", control)
 	http.NewResponseController(w).SetWriteDeadline(deadlineFor(len(e.Value.Value)))

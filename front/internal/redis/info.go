@@ -178,7 +178,7 @@ func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n key
 		}
 		sampled, size = sampled+1, size+int64(len(entry.Value.Value))
 		if !entry.Expires.IsZero() {
-			ttl := min(max(time.Until(entry.Expires), 0), backend.MaxTTL)
+			ttl := backend.TimeLeft(time.Now(), entry.Expires)
 			expiring, totalTTL = expiring+1, totalTTL+ttl.Milliseconds()
 		}
 		if sampled > maxSampleKeys || size > maxSampleBytes {

@@ -140,10 +140,10 @@ func (c call) cmdTTL(words [][]byte) (resp.Value, error) {
 	}
 	ms := entry.Expires.UnixMilli() // The store rounds expiry times up, so round down here.
 	if len(words[0]) <= len("pttl") {
-		ms = min(max(entry.Expires.Sub(c.keys.Now()), 0), backend.MaxTTL).Milliseconds()
+		ms = backend.TimeLeft(c.keys.Now(), entry.Expires).Milliseconds()
 	}
 	if unitOf(words[0]) == time.Second {
-		ms = int64((uint64(ms) + 500) / 1000)
+		ms = int64((uint64(ms) + 500) / 1000) // The sum can exceed math.MaxInt64.
 	}
 	return resp.Int(ms), nil
 }

@@ -20,7 +20,8 @@ type renewer struct {
 // step makes one attempt to renew the lease, and returns the delay until the next
 // attempt.
 func (r *renewer) step(ctx context.Context) time.Duration {
-	sentAt, runningTime := r.Clock.Elapsed(), max(r.runningTime.Load(), 1) // 0 means "not failing"
+	sentAt := r.Clock.Elapsed()
+	runningTime := max(r.runningTime.Load(), 1) // In failingSince, 0 would mean no failure.
 	to, ok := r.target()
 	if !ok {
 		r.failingSince.CompareAndSwap(0, runningTime)
