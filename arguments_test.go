@@ -118,7 +118,7 @@ func TestArgumentsAreNotKept(t *testing.T) {
 			})
 			for _, o := range []peercache.Options[string]{
 				{Load: load, RefreshAfter: time.Millisecond, ErrorBackoff: time.Minute},
-				{Load: load, Consistency: peercache.Linearizable},
+				{Consistency: peercache.Linearizable},
 			} {
 				cache, err := peercache.New(n, l.String(o.Consistency.String()), o)
 				require.NoError(t, err)
@@ -137,6 +137,9 @@ func TestArgumentsAreNotKept(t *testing.T) {
 				for method, call := range keyCalls(cache, &l) {
 					key := fmt.Sprint(state, " key on cache ", i, " for ", method)
 					if state == "cached" {
+						if cache.Options().Load == nil {
+							require.NoError(t, cache.Set(t.Context(), key, key))
+						}
 						clustertest.RequireAll(t, key, key, cache, cache)
 						time.Sleep(2 * time.Millisecond) // makes the key due for a refresh
 					}

@@ -140,7 +140,8 @@ type Config struct {
 	// [ErrTooLarge]. A loaded value that is too large is returned but not cached.
 	// A caller on another node gets ErrTooLarge instead if that value exceeds both
 	// 24 MiB and the largest limit of any member plus 8 MiB. A member that joins
-	// with a smaller limit treats larger values as evicted.
+	// with a smaller limit treats larger values as evicted. Values of [Linearizable]
+	// caches are also limited to 64 KiB.
 	MaxValueBytes int
 
 	// MinClusterSize protects [Available] caches against split brain. While this node

@@ -165,8 +165,8 @@
 // the write to the replicas. Anti-entropy and read repair bring a lagging replica
 // up to date. Near caches are kept coherent with volume leases. Each node evicts
 // entries with a variant of S3-FIFO, which keeps frequently read entries and
-// resists scans. Linearizable caches also use Raft, to agree on the membership,
-// and leases of their own. docs/PROTOCOL.md describes the protocol.
+// resists scans. Linearizable caches are not sharded: Raft replicates them to up
+// to seven voters. docs/PROTOCOL.md describes the protocol.
 //
 // # Terminology
 //

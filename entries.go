@@ -132,7 +132,8 @@ func (c *Cache[V]) wallTime(expires time.Duration) time.Time {
 //
 // Each member counts its own keys, which takes about a second for 20 million
 // entries. After the cache has started evicting, owners store different keys,
-// and Len takes as long as iterating with [Cache.Keys].
+// and Len takes as long as iterating with [Cache.Keys]. In a [Linearizable]
+// cache, Len is one request to the Raft leader.
 func (c *Cache[V]) Len(ctx context.Context) (int, error) {
 	if err := c.checkServing(); err != nil {
 		return 0, c.scanError(err)

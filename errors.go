@@ -30,12 +30,12 @@ var (
 	ErrClosed = protocol.ErrClosed
 
 	// ErrTooLarge is returned when a key or value exceeds the size limit of
-	// this node or another member. The call had no effect, and retrying does
-	// not help.
+	// this node or another member. Values of [Linearizable] caches are also limited
+	// to 64 KiB. The call had no effect, and retrying does not help.
 	ErrTooLarge = protocol.ErrTooLarge
 
-	// ErrFull is returned when a [Linearizable] cache has no space for a value
-	// and no reloadable entries to evict. The write had no effect.
+	// ErrFull is returned when a [Linearizable] cache has no space for a value;
+	// see [Options].MaxBytes. The write had no effect.
 	ErrFull = protocol.ErrFull
 
 	// ErrUnavailable is returned when no member that could serve the request

@@ -98,7 +98,7 @@ type ownLoader func(ctx context.Context, keys []string, o *setOptions) []protoco
 var (
 	errNilLoad    = errors.New("peercache: load function is nil")
 	errLinearLoad = errors.New(
-		"peercache: GetOrLoad and GetManyOrLoad are not supported by Linearizable caches; set Options.Load")
+		"peercache: GetOrLoad and GetManyOrLoad are not supported by Linearizable caches; use an Available cache")
 )
 
 // checkOwnLoad checks the arguments of GetOrLoad or GetManyOrLoad.

@@ -161,11 +161,7 @@ func (n *Node) onPause(d time.Duration, starved bool) {
 // WaitReady blocks until this node is ready to serve: it is active, its shards
 // are synced, and all known members have the same routing table. From then on,
 // no key is loaded twice because members disagree about its owners. A client is
-// ready when it has a view and the members agree. If there are [Linearizable]
-// caches, WaitReady also waits until the node can serve them and the consensus
-// group has finished reassigning votes and shards, so that the next member of a
-// rolling restart may stop. That wait has no time limit, and lasts while the
-// group has no quorum or fewer than consensus.Options.MinMembers members.
+// ready when it has a view and the members agree.
 //
 // WaitReady waits for a member that disagrees or does not respond for at most 5
 // seconds or twice Heartbeat.Timeout, whichever is longer. A node that reaches
@@ -183,6 +179,13 @@ func (n *Node) onPause(d time.Duration, starved bool) {
 // that has joined no member is not ready while a seed rejects it because of its
 // secret, TLS configuration, protocol version or advertised address. A node is also
 // not ready until it has seen Config.MinClusterSize members.
+//
+// With [Linearizable] caches, a new member also waits until it has joined their
+// consensus group and copied its data, so that the next member of a rolling restart
+// may stop. If no reachable member reports a working group, that wait ends after 30
+// seconds, and Linearizable calls fail until the group works. The group never makes
+// a ready node unready: once WaitReady has returned nil, it ignores the group. To
+// require a working group, also check [GroupStats].LeaseLeft.
 //
 // WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
 // done, it reports the current state without blocking or contacting other

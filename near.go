@@ -27,7 +27,7 @@ func (c *Cache[V]) ticket(hash uint64, key string, now time.Duration) read.Ticke
 // options or consistency model forbid that. It reports whether it has added the result.
 func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) bool {
 	e := &r.Entry
-	if c.linear && !r.Local || r.LoadErr != nil || r.Offered {
+	if c.linear || r.LoadErr != nil || r.Offered {
 		return false
 	}
 	cp := near.Copy{
@@ -36,7 +36,7 @@ func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) boo
 	switch {
 	case r.Lease != nil:
 		cp.Expires = protocol.Earlier(cp.Expires, t.Start+lease.CopyLifetime)
-	case !t.Owned && !c.linear:
+	case !t.Owned:
 		if c.opts.NearTTL == 0 {
 			return false
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/engine/combine"
+	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
@@ -21,12 +22,13 @@ import (
 // In an Available cache, this node coordinates the write: it sends the write to
 // the key's primary, retries, and fails over to a replica. The primary assigns a
 // version and replies when every live replica has stored the write. See package
-// internal/engine/replication. In a Linearizable cache, the primary of the current
-// epoch decides the write; see package internal/engine/linear.
+// internal/engine/replication. In a Linearizable cache, a write is an entry of
+// the Raft log; see package internal/engine/linear.
 
 // Set stores v under key. If it returns nil, every live owner of the key has
-// the value, and no leased near copy has the old value. The caller must not
-// modify v until Set returns.
+// the value, and no leased near copy has the old value. In a [Linearizable]
+// cache, a majority of the voters has the value. The caller must not modify v
+// until Set returns.
 //
 // Set fails if an option is invalid or v cannot be encoded. Its other errors
 // are [ErrTooLarge], [ErrFull], [ErrConflict] (with [IfAbsent] or [IfVersion]),
@@ -234,6 +236,9 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 		return replication.NewWrite(removal), nil
 	}
 	value, borrowed, err := c.encode(v, o)
+	if err == nil && c.linear {
+		err = linear.CheckValue(value)
+	}
 	if err == nil {
 		err = c.n.memory.CheckWrite(value)
 	}

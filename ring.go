@@ -106,14 +106,16 @@ func (n *Node) Members() []Member {
 
 // Owners returns the members that currently own key in the named cache,
 // starting with the primary. The result is empty only if this node's view has
-// no active member.
+// no active member. It does not apply to [Linearizable] caches, whose keys have
+// no owners.
 func (n *Node) Owners(cache, key string) []Member {
 	return newMembers(n.local.View.Load().Owners(ring.ShardOf(ring.Keyspace(cache), key)))
 }
 
 // InspectKey queries the current and pending owners of key in the named cache,
 // and returns the version, expiry and size that each of them stores. It is
-// meant for debugging, and waits at most 100 ms for each member.
+// meant for debugging, and waits at most 100 ms for each member. It does not
+// apply to [Linearizable] caches, whose keys have no owners.
 func (n *Node) InspectKey(ctx context.Context, cache, key string) []report.Holder {
 	return n.inspector.InspectKey(ctx, cache, key)
 }

@@ -23,10 +23,9 @@ const leaveTimeout = time.Second
 // a final snapshot if [Config].SnapshotDir is set.
 //
 // The handoff continues as long as it makes progress, and times out after 30
-// seconds without progress. For [Linearizable] caches it is limited to 30
-// seconds in total. The error names the members that did not take over in time.
-// The snapshot likewise continues as long as the disk accepts data. If ctx is
-// done first, Shutdown closes the node immediately and returns the context's
+// seconds without progress. The error names the members that did not take over in
+// time. The snapshot likewise continues as long as the disk accepts data. If ctx
+// is done first, Shutdown closes the node immediately and returns the context's
 // error. A concurrent Close has the same effect and makes Shutdown return
 // [ErrClosed].
 //
@@ -109,7 +108,7 @@ func (n *Node) leave(ctx context.Context) error {
 	n.awaitRefresh(leaveCtx)
 	var linearErr error
 	var wg sync.WaitGroup
-	wg.Go(func() { linearErr = withTimeout(task.ShutdownGrace, n.linear.Leave) })
+	wg.Go(func() { linearErr = n.linear.Leave(leaveCtx) })
 	handoffErr := n.shards.Handoff(leaveCtx)
 	wg.Wait()
 	handoffErr = errors.Join(cmp.Or(handoffErr, linearErr), n.membership.AwaitDelivery(leaveCtx))

@@ -200,7 +200,9 @@ func (c *Cache[V]) derivedWrite(key string, ttl time.Duration, m protocol.Modifi
 // the next read and the next write take up to three round trips, and one more is spare.
 func (c *Cache[V]) turnFor(ctx context.Context, key string) protocol.Turn {
 	t := turn.FromContext(ctx)
-	if t.ID != 0 {
+	if t.ID != 0 && c.linear {
+		t.Limit += 4 * c.n.linear.Latency()
+	} else if t.ID != 0 {
 		t.Limit += 4 * c.n.peers.Latency(c.n.local.View.Load().Primary(ring.ShardOf(c.ns.Keyspace, key)))
 	}
 	return t

@@ -11,9 +11,9 @@ import "github.com/peercache/peercache/internal/model/version"
 // assigned it.
 //
 // In a [Linearizable] cache, a Version consists of the consensus group, the
-// group's epoch and the timestamp, and is ordered by them in that order. The
-// versions of a key therefore increase for the life of the group, whatever the
-// members' clocks show, and can be used as fencing tokens.
+// number of its recoveries and the timestamp, and is ordered by them in that
+// order. The versions of a key therefore increase for the life of the group,
+// whatever the members' clocks show, and can be used as fencing tokens.
 type Version struct{ inner version.Version }
 
 // IsZero reports whether v is the zero Version.
@@ -25,9 +25,9 @@ func (v Version) Compare(w Version) int { return v.inner.Compare(w.inner) }
 
 // String returns the version as 32 hexadecimal digits: 12 for the Unix time in
 // milliseconds, 4 for the logical counter, and 16 for the member's incarnation.
-// In a Linearizable cache, the first 16 digits identify the group and the epoch
-// and start with a digit of 8 or more, and the time and the counter follow.
-// The strings sort in the same order as the versions.
+// In a Linearizable cache, the first 16 digits identify the group and its
+// recoveries and start with a digit of 8 or more, and the time and the counter
+// follow. The strings sort in the same order as the versions.
 func (v Version) String() string { return v.inner.String() }
 
 // MarshalText implements [encoding.TextMarshaler]. The text equals the result

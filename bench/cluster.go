@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/golang/groupcache"
+
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/loopback"
@@ -36,10 +37,13 @@ type ClusterType struct {
 
 type loader func(ctx context.Context, key string) ([]byte, error)
 
+// linearizableType names the only ClusterType that has no loader.
+const linearizableType = "peercache linearizable"
+
 func clusterTypes() []ClusterType {
 	return []ClusterType{
 		{"peercache", joinPeercache(peercache.Available), waitPeercacheMembers},
-		{"peercache linearizable", joinPeercache(peercache.Linearizable), waitPeercacheMembers},
+		{linearizableType, joinPeercache(peercache.Linearizable), waitPeercacheMembers},
 		{"groupcache", joinGroup, func(context.Context, Getter, int) error { return nil }},
 	}
 }
@@ -58,6 +62,7 @@ func joinPeercache(c peercache.Consistency) func(self string, all []string, load
 		config := peercache.Config{Listen: self, Join: all, Secret: peerSecret}
 		if c == peercache.Linearizable {
 			config.Consensus = consensus.New(consensus.Options{})
+			load = nil // See warm.
 		}
 		node, err := peercache.Start(context.Background(), config)
 		if err != nil {

@@ -68,7 +68,7 @@ func measureFailover(contender string, set Settings) (f Figures, err error) {
 	if set.Quick {
 		keys, before, after = 500, 200*time.Millisecond, 500*time.Millisecond
 	}
-	if err := warm(s.local, keys); err != nil {
+	if err := warm(s.local, keys, name != linearizableType); err != nil {
 		return nil, err
 	}
 	time.Sleep(time.Second) // wait for the last keys to be replicated
@@ -89,8 +89,9 @@ func measureFailover(contender string, set Settings) (f Figures, err error) {
 	return f, nil
 }
 
-// warm populates the cache by reading each key once.
-func warm(g Getter, keys int) error {
+// warm populates the cache by reading each key once, or by writing it if the
+// cache has no loader.
+func warm(g Getter, keys int, hasLoader bool) error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	var next atomic.Int64
@@ -99,7 +100,11 @@ func warm(g Getter, keys int) error {
 	for i := range errs {
 		wg.Go(func() {
 			for k := next.Add(1); k <= int64(keys) && errs[i] == nil; k = next.Add(1) {
-				_, errs[i] = g.Get(ctx, numberedKey(int(k)-1).Name)
+				if key := numberedKey(int(k) - 1).Name; hasLoader {
+					_, errs[i] = g.Get(ctx, key)
+				} else {
+					errs[i] = g.(Setter).Set(ctx, key)
+				}
 			}
 		})
 	}

@@ -33,7 +33,9 @@ func stampedeSection() *Section {
 		Serve:   serveMember,
 	}
 	for _, t := range clusterTypes() {
-		s.Contenders = append(s.Contenders, t.Name)
+		if t.Name != linearizableType {
+			s.Contenders = append(s.Contenders, t.Name)
+		}
 	}
 	return s
 }

@@ -20,9 +20,16 @@ type network struct {
 	t        *testing.T
 	rand     *rand.Rand
 	replicas map[uint64]*member
-	inflight []group.Message
+	inflight []packet
 	loss     float64
 	cut      map[uint64]bool
+}
+
+// A packet is a message, together with the state of a snapshot.
+type packet struct {
+	group.Message
+	from  uint64
+	state string
 }
 
 // A member is a replica with a state machine that concatenates the committed
@@ -38,13 +45,10 @@ func newNetwork(t *testing.T, seed uint64) *network {
 }
 
 func (n *network) start(id uint64, voters ...uint64) *member {
-	o := group.Options{Self: id, Voters: voters, Log: slog.New(slog.DiscardHandler)}
-	if len(voters) > 0 {
-		o.State = []byte("begin")
-	}
+	o := group.Options{Self: id, Voters: voters, Index: 1, Log: slog.New(slog.DiscardHandler)}
 	r, err := New(Options{}).Start(o)
 	require.NoError(n.t, err)
-	m := &member{Replica: r, state: string(o.State)}
+	m := &member{Replica: r, state: "begin"}
 	n.replicas[id] = m
 	return m
 }
@@ -55,18 +59,24 @@ func (n *network) run(ticks int) {
 	for range ticks {
 		for _, id := range n.ids() {
 			n.replicas[id].Tick()
-			n.processOutput(id)
+			n.processOutput(id, packet{})
 		}
+		var snapshots []packet
 		for len(n.inflight) > 0 {
 			i := n.rand.IntN(len(n.inflight))
 			m := n.inflight[i]
 			n.inflight = slices.Delete(n.inflight, i, i+1)
 			to := n.replicas[m.To]
-			if to == nil || n.cut[m.To] || n.rand.Float64() < n.loss {
-				continue
+			if to != nil && !n.cut[m.To] && !n.cut[m.from] && n.rand.Float64() >= n.loss {
+				_ = to.Step(m.Body) // Step returns an error for messages from removed replicas.
+				n.processOutput(m.To, m)
 			}
-			_ = to.Step(m.Body) // Step returns an error for messages from removed replicas.
-			n.processOutput(m.To)
+			if m.state != "" {
+				snapshots = append(snapshots, m)
+			}
+		}
+		for _, m := range snapshots {
+			n.replicas[m.from].Probe(m.To)
 		}
 	}
 }
@@ -81,22 +91,40 @@ func (n *network) ids() (ids []uint64) {
 
 // processOutput applies a replica's committed commands and queues its outgoing
 // messages.
-func (n *network) processOutput(id uint64) {
+func (n *network) processOutput(id uint64, received packet) {
 	m := n.replicas[id]
 	out := m.Output()
-	if out.State != nil {
-		m.state = string(out.State)
+	if out.Restored {
+		m.state = received.state
 	}
-	for _, c := range out.Commands {
-		m.state += " " + string(c)
+	for _, e := range out.Committed {
+		m.state += " " + string(e.Data)
 	}
 	m.confirmed = append(m.confirmed, out.Confirmed...)
-	if out.Applied {
-		m.Keep([]byte(m.state))
+	m.Compact(keepBytes, limitBytes)
+	if out.Response != nil {
+		out.Messages = append(out.Messages, group.Message{To: received.from, Body: out.Response})
 	}
-	if !n.cut[id] {
-		n.inflight = append(n.inflight, out.Messages...)
+	for _, message := range out.Messages {
+		n.inflight = append(n.inflight, packet{Message: message, from: id})
 	}
+	for _, to := range out.Lagging {
+		body, isSnapshot := m.NextAppend(to, 1+n.rand.IntN(100))
+		p := packet{Message: group.Message{To: to, Body: body}, from: id}
+		if isSnapshot {
+			p.state = m.state
+		}
+		if body != nil {
+			n.inflight = append(n.inflight, p)
+		}
+	}
+}
+
+const keepBytes, limitBytes = 10 * entryOverhead, 50 * entryOverhead
+
+func (m *member) term() uint64 {
+	_, term := m.Leader()
+	return term
 }
 
 // leader returns the current leader, running the network until one is elected.
@@ -104,8 +132,8 @@ func (n *network) leader() (uint64, *member) {
 	for range 200 {
 		best, term := uint64(0), uint64(0)
 		for _, id := range n.ids() {
-			if s := n.replicas[id].Status(); s.Leader == id && !n.cut[id] && s.Term > term {
-				best, term = id, s.Term
+			if leader, its := n.replicas[id].Leader(); leader == id && !n.cut[id] && its > term {
+				best, term = id, its
 			}
 		}
 		if best != 0 {
@@ -141,13 +169,13 @@ func TestConfirmWhileVotersChange(t *testing.T) {
 		n.run(20)
 		n.loss = 0.4
 		require.NoError(t, leader.Configure([]uint64{1}, nil))
-		tokens, term := []uint64{}, leader.Status().Term
+		tokens, term := []uint64{}, leader.term()
 		for i := range uint64(30) {
 			leader.Confirm(i)
 			tokens = append(tokens, i)
 			n.run(1)
 		}
-		if s := leader.Status(); s.Leader == 1 && s.Term == term {
+		if s := leader.Status(); s.Leader == 1 && leader.term() == term {
 			require.ElementsMatch(t, tokens, leader.confirmed, "seed %d", seed)
 		}
 	}
@@ -159,7 +187,7 @@ func TestGrowAndReplace(t *testing.T) {
 	n := newNetwork(t, 2)
 	n.start(1, 1)
 	_, leader := n.leader()
-	for i := range 200 { // exceed retainedEntries to force a snapshot
+	for i := range 200 {
 		require.NoError(t, leader.Propose(fmt.Append(nil, i)))
 		n.run(1)
 	}
@@ -173,7 +201,7 @@ func TestGrowAndReplace(t *testing.T) {
 	require.Equal(t, leader.state, n.replicas[3].state)
 	require.NoError(t, leader.Configure([]uint64{1, 2, 3}, nil))
 	n.run(10)
-	require.Equal(t, group.Status{Term: s.Term, Leader: 1, Voters: []uint64{1, 2, 3}}, leader.Status())
+	require.Equal(t, group.Status{Leader: 1, Voters: []uint64{1, 2, 3}}, leader.Status())
 
 	n.cut[1] = true
 	n.run(30)
@@ -252,7 +280,9 @@ func TestReplicasAgree(t *testing.T) {
 					_ = m.Configure(voters[:3], voters[3:])
 				}
 			default:
-				_ = m.Propose(fmt.Append(nil, step))
+				if leader, _ := m.Leader(); leader != 0 {
+					_ = n.replicas[leader].Propose(fmt.Append(nil, step, "a"), fmt.Append(nil, step, "b"))
+				}
 			}
 			n.run(1 + n.rand.IntN(8))
 		}
@@ -295,4 +325,27 @@ func TestBadMessages(t *testing.T) {
 	require.NoError(t, m.Propose([]byte("a")))
 	n.run(1)
 	require.Equal(t, "begin a", m.state)
+}
+
+// The leader keeps the entries that a follower has missed, but only up to the limit.
+func TestLogIsBounded(t *testing.T) {
+	n := newNetwork(t, 5)
+	for id := range uint64(3) {
+		n.start(id+1, 1, 2, 3)
+	}
+	id, leader := n.leader()
+	n.run(5)
+	follower := id%3 + 1
+	n.cut[follower] = true
+	var largest int64
+	for i := range 200 {
+		require.NoError(t, leader.Propose(fmt.Append(nil, i)))
+		n.run(1)
+		largest = max(largest, leader.Bytes())
+	}
+	require.InDelta(t, limitBytes, largest, keepBytes)
+	require.LessOrEqual(t, leader.Bytes(), int64(keepBytes))
+	clear(n.cut)
+	n.run(10)
+	require.Equal(t, leader.state, n.replicas[follower].state)
 }

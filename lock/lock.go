@@ -22,8 +22,8 @@
 //
 //   - The holder is paused for longer than its lease, and acts before it notices. The same
 //     applies to a request that is delayed on its way to a database.
-//   - The lock's data is lost, because all owners of its key or most of the voters have
-//     died. The holder notices this at its next renewal.
+//   - The lock's data is lost, because most of the voters have died or were replaced
+//     while they had no quorum. The holder notices this at its next renewal.
 //
 // The later holder has the greater [Lease.Token] even then. If an overlap would do
 // damage, send the token with every write, and make the receiver reject a token that is
@@ -52,9 +52,10 @@ var (
 )
 
 const (
-	// A lease ends earlier than its entry, by maxSkew and by 1/driftDivisor of the TTL.
-	// This covers the clock offset that a cluster tolerates, and a drift of 2% per clock.
-	maxSkew      = 500 * time.Millisecond
+	// A lease ends earlier than its entry, by margin and by 1/driftDivisor of the TTL.
+	// The margin gives the holder time to stop, and the fraction covers a drift of
+	// 2% per clock.
+	margin       = 500 * time.Millisecond
 	driftDivisor = 20
 	// minPoll and maxPoll bound the delay between two checks of a held lock.
 	minPoll = time.Millisecond
@@ -87,10 +88,7 @@ func queueKey(key string) string  { return "queue/" + key }
 //
 // New fails if n has no Config.Consensus, if n already has a cache with this name, or if
 // ttl is too short for a lease to survive a failover. With the default
-// consensus.Options.Lease, the minimum is 3 seconds. ttl must also be at most half of
-// consensus.Options.DeadAfter if that is positive, so that a lock expires before
-// the group gives up on the members that store it. With the default DeadAfter,
-// the maximum is 150 seconds.
+// consensus.Options.Lease, the minimum is 3 seconds.
 func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 	cache, err := peercache.New(n, name, peercache.Options[string]{Consistency: peercache.Linearizable, TTL: queueTTL})
 	if err != nil {
@@ -102,23 +100,18 @@ func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 		return nil, fmt.Errorf("lock: ttl %v is too short to survive a failover; "+
 			"set it to at least %v, or lower consensus.Options.Lease (%v)", ttl, least, l.groupLease)
 	}
-	if deadAfter := n.Group().DeadAfter; deadAfter > 0 && ttl > deadAfter/2 {
-		cache.Close()
-		return nil, fmt.Errorf("lock: ttl %v is too long, because a partition could grant the lock twice; "+
-			"set it to at most %v, or raise consensus.Options.DeadAfter (%v)", ttl, deadAfter/2, deadAfter)
-	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	return l, nil
 }
 
 // validity returns how long a lease lasts after the start of a successful write.
-func (l *Locker) validity() time.Duration { return l.ttl - l.ttl/driftDivisor - maxSkew }
+func (l *Locker) validity() time.Duration { return l.ttl - l.ttl/driftDivisor - margin }
 
 // failover returns how long writes may stall when the leader dies.
 func (l *Locker) failover() time.Duration { return 2 * l.groupLease }
 
 // minTTL returns the shortest TTL that leaves time for a renewal before a failover.
-func (l *Locker) minTTL() time.Duration { return l.failover() + l.groupLease/2 + maxSkew }
+func (l *Locker) minTTL() time.Duration { return l.failover() + l.groupLease/2 + margin }
 
 // Lock waits until it has acquired the lock for key. ctx covers only the wait: the lease
 // continues after ctx has ended. The caller must call [Lease.Unlock].

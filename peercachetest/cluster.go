@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/peercachetest/memnet"
@@ -443,7 +444,7 @@ func converged(nodes []*peercache.Node) bool {
 func notReadyReason(n *peercache.Node) string {
 	canceled, cancel := context.WithCancel(context.Background())
 	cancel() // WaitReady then reports the current state without blocking.
-	err := n.WaitReady(canceled)
+	err := n.WaitReady(linear.AsObserver(canceled))
 	if err == nil {
 		return ""
 	}

@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -93,12 +92,12 @@ func TestNearCacheWorksRightAfterWaitAgree(t *testing.T) {
 
 func TestWaitAgreeReportsWhyNodesAreNotReady(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(fatalRecorder{t}, 1, func(_ int, c *peercache.Config) {
-			c.Consensus = consensus.New(consensus.Options{})
+		c := peercachetest.NewCluster(fatalRecorder{t}, 1, func(i int, c *peercache.Config) {
+			c.MinClusterSize = 3 * i
 		})
-		clustertest.NewCaches(t, c, peercache.Options[string]{Consistency: peercache.Linearizable})
+		c.Start(1)
 		message := fatalMessage(func() { c.WaitAgree() })
-		require.Regexp(t, `node-0: .*\n +not ready: linearizable caches: .*MinMembers`, message)
+		require.Regexp(t, `node-1: .*\n +not ready: .*MinClusterSize`, message)
 		require.NotContains(t, message, "context canceled")
 	})
 }

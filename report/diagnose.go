@@ -340,18 +340,18 @@ func (dg *diagnosis) checkReplication() {
 	}
 }
 
-// checkGroup reports lost shards, unavailable shards and missing leases in the
+// checkGroup reports lost data and missing leases in the
 // consensus group that manages linearizable caches.
 func (dg *diagnosis) checkGroup() {
 	var leased, unleased, missing []string
 	var last *Group
-	lost, unavailable := int64(0), 0
+	var lost int64
 	for _, m := range dg.cluster.Members {
 		if m.Node == nil || m.Node.Group == nil {
 			continue
 		}
 		g := m.Node.Group
-		lost, unavailable = lost+g.ShardsLost, max(unavailable, g.ShardsUnavailable)
+		lost += g.GroupsLost
 		missing = append(missing, g.Missing...)
 		if g.LeaseMs > 0 {
 			leased = append(leased, m.ID)
@@ -360,14 +360,9 @@ func (dg *diagnosis) checkGroup() {
 		}
 	}
 	if lost > 0 {
-		dg.add(Notice, "", fmt.Sprintf("%d linearizable shards restarted empty", lost),
-			"Their data is lost, because all their owners or most of the voters died. "+
-				"Increase ReplicationFactor or add members to tolerate more simultaneous failures.")
-	}
-	if unavailable > 0 {
-		dg.add(Alarm, "", fmt.Sprintf("at least %d linearizable shards have no reachable owner", unavailable),
-			"Reconnect the owners, or restart them at the same addresses. If they are permanently down, "+
-				"run 'peercache reset-group', which discards the data in these shards.")
+		dg.add(Notice, "", "linearizable caches restarted empty",
+			"Their data is lost, because most of the voters died. "+
+				"Five members tolerate two simultaneous failures, and seven tolerate three.")
 	}
 	switch {
 	case len(unleased) == 0:

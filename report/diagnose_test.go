@@ -173,7 +173,7 @@ func TestSum(t *testing.T) {
 }
 
 // TestGroup checks the reported consensus group roles, and the problems that
-// are diagnosed when members lose their leases or shards.
+// are diagnosed when members lose their leases or data.
 func TestGroup(t *testing.T) {
 	c := healthyCluster()
 	require.Empty(t, c.AboutGroup())
@@ -196,10 +196,10 @@ func TestGroup(t *testing.T) {
 	require.Equal(t, "c-3 cannot serve linearizable caches: no lease", Diagnose(c)[0].What)
 
 	c = healthyCluster()
-	c.Members[0].Node.Group = &Group{Epoch: 1, LeaseMs: 900, ShardsUnavailable: 7, ShardsLost: 2}
+	c.Members[0].Node.Group = &Group{Epoch: 1, LeaseMs: 900, GroupsLost: 2}
 	problems := Diagnose(c)
-	require.Len(t, problems, 2)
-	require.Contains(t, problems[0].What, "at least 7 linearizable shards")
+	require.Len(t, problems, 1)
+	require.Equal(t, "linearizable caches restarted empty", problems[0].What)
 }
 
 // TestGroupOutage checks the alarm for each reason why no member has a lease.

@@ -153,8 +153,8 @@ type Node struct {
 	Events []Event `json:"events,omitempty"`
 }
 
-// A Group is one member's view of the consensus group that grants the leases
-// required to serve linearizable caches.
+// A Group is one member's view of the consensus group that serves the
+// linearizable caches.
 type Group struct {
 	// group identifier, the same on all members of a group
 	Generation string `json:"generation"`
@@ -171,11 +171,9 @@ type Group struct {
 	Missing []string `json:"missing,omitempty"`
 	// remaining lease time, or 0 if the member has no lease
 	LeaseMs float64 `json:"lease_ms"`
-	// number of shards that restarted empty because all their owners or most of
-	// the voters died
-	ShardsLost int64 `json:"shards_lost"`
-	// number of shards whose owners are all unreachable but may be alive
-	ShardsUnavailable int `json:"shards_unavailable"`
+	// number of times that this member has restarted the group empty, because most
+	// of the voters died
+	GroupsLost int64 `json:"groups_lost"`
 }
 
 // A Clock describes a member's wall clock relative to the rest of the cluster.

@@ -44,35 +44,29 @@ func TestCanceledContextStartsNoLoad(t *testing.T) {
 }
 
 // TestCanceledContextStartsNoLoadInCluster is like
-// TestCanceledContextStartsNoLoad, but covers keys owned by other members, in
-// both consistency modes.
+// TestCanceledContextStartsNoLoad, but covers keys owned by other members.
 func TestCanceledContextStartsNoLoadInCluster(t *testing.T) {
-	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
-		t.Run(fmt.Sprint(consistency), func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) {
-				var loads atomic.Int64
-				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-				all := clustertest.NewCaches(t, c, peercache.Options[string]{
-					Consistency: consistency,
-					Load: func(context.Context, string) (string, error) {
-						loads.Add(1)
-						return "v", nil
-					},
-				})
-				for i := range 20 { // Open the connections to all peers first.
-					require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("set", i), "v"))
-				}
-				ended, cancel := context.WithCancel(t.Context())
-				cancel()
-				for i := range 1000 {
-					_, err := all[0].Get(ended, fmt.Sprint(i))
-					require.ErrorIs(t, err, context.Canceled)
-					_, err = all[0].GetMany(ended, []string{fmt.Sprint("a", i), fmt.Sprint("b", i)})
-					require.ErrorIs(t, err, context.Canceled)
-				}
-				time.Sleep(time.Second)
-				require.Zero(t, loads.Load())
-			})
+	clustertest.Bubble(t, func(t *testing.T) {
+		var loads atomic.Int64
+		c := peercachetest.NewCluster(t, 3)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
+			Load: func(context.Context, string) (string, error) {
+				loads.Add(1)
+				return "v", nil
+			},
 		})
-	}
+		for i := range 20 { // Open the connections to all peers first.
+			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("set", i), "v"))
+		}
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		for i := range 1000 {
+			_, err := all[0].Get(ended, fmt.Sprint(i))
+			require.ErrorIs(t, err, context.Canceled)
+			_, err = all[0].GetMany(ended, []string{fmt.Sprint("a", i), fmt.Sprint("b", i)})
+			require.ErrorIs(t, err, context.Canceled)
+		}
+		time.Sleep(time.Second)
+		require.Zero(t, loads.Load())
+	})
 }

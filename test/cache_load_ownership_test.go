@@ -24,9 +24,8 @@ import (
 
 // A loadSetup describes one of the code paths that can start a load.
 type loadSetup struct {
-	name   string
-	linear bool
-	batch  bool // use LoadMany and GetMany instead of Load and Get
+	name  string
+	batch bool // use LoadMany and GetMany instead of Load and Get
 	// If fromClients is set, only clients have a loader, so members must
 	// delegate loads to them.
 	fromClients bool
@@ -36,8 +35,6 @@ var loadSetups = []loadSetup{
 	{name: "Get"},
 	{name: "GetMany", batch: true},
 	{name: "delegated", fromClients: true},
-	{name: "linearizable Get", linear: true},
-	{name: "linearizable GetMany", linear: true, batch: true},
 }
 
 func eachLoadSetup(t *testing.T, test func(*testing.T, loadSetup)) {
@@ -63,10 +60,7 @@ func (s loadSetup) open(
 			return map[string]string{keys[0]: v}, nil
 		}
 	}
-	switch {
-	case s.linear:
-		return newLinear(t, "things", o, c.Nodes...)
-	case s.fromClients:
+	if s.fromClients {
 		var all []*peercache.Cache[string]
 		for range c.Nodes {
 			all = append(all, clustertest.NewCache(t, c.StartClient(client...), o))
@@ -91,7 +85,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		ctx := t.Context()
 		var slow, cancelled atomic.Bool
-		all := s.open(t, peercachetest.NewCluster(t, 3, clustertest.WithConsensus), peercache.Options[string]{
+		all := s.open(t, peercachetest.NewCluster(t, 3), peercache.Options[string]{
 			Load: func(ctx context.Context, _ string) (string, error) {
 				if !slow.Swap(false) {
 					return "new", nil
@@ -124,11 +118,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 				require.NoError(t, err, key)
 				require.Equal(t, "new", v)
 				time.Sleep(time.Second)
-				// A linearizable batch load is not canceled, because it may be
-				// loading other keys too.
-				if !s.linear || !s.batch {
-					require.True(t, cancelled.Load(), key)
-				}
+				require.True(t, cancelled.Load(), key)
 				first.Wait()
 				time.Sleep(10 * time.Second)
 				clustertest.RequireAll(t, key, "new", all...)
@@ -143,7 +133,7 @@ func TestLoadOutlivesItsCallers(t *testing.T) {
 	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
-		all := s.open(t, peercachetest.NewCluster(t, 3, clustertest.WithConsensus), peercache.Options[string]{
+		all := s.open(t, peercachetest.NewCluster(t, 3), peercache.Options[string]{
 			Load: func(ctx context.Context, _ string) (string, error) {
 				loads.Add(1)
 				task.Sleep(ctx, 1500*time.Millisecond)
@@ -195,7 +185,7 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 						cfg.MaxLoads = 4
 					}
 				}
-				cluster := peercachetest.NewCluster(t, 1, clustertest.WithConsensus, limit)
+				cluster := peercachetest.NewCluster(t, 1, limit)
 				cache := s.open(t, cluster, o, func(cfg *peercache.Config) { limit(0, cfg) })[0]
 				const gets = 1000
 				var served, unexplained atomic.Int64
@@ -232,7 +222,7 @@ func TestQueuedLoadNamesTheLimit(t *testing.T) {
 	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
-		c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
+		c := peercachetest.NewCluster(t, 2)
 		all := s.open(t, c, peercache.Options[string]{MaxLoads: 1, Load: func(context.Context, string) (string, error) {
 			loads.Add(1)
 			time.Sleep(5 * time.Second)
@@ -271,41 +261,13 @@ func TestGetManyListsADuplicateKeyOnce(t *testing.T) {
 	})
 }
 
-// TestLinearizableGetManyLoadsKeysIndependently checks that each key of a
-// linearizable GetMany succeeds, fails or is canceled independently of the
-// other keys.
-func TestLinearizableGetManyLoadsKeysIndependently(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		var cancelled atomic.Int64
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-		cache := newLinear(t, "things", peercache.Options[string]{
-			Load: func(ctx context.Context, key string) (string, error) {
-				if key == "slow" {
-					<-ctx.Done()
-					cancelled.Add(1)
-				}
-				return "value", ctx.Err()
-			},
-		}, c.Nodes...)[0]
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		values, err := cache.GetMany(ctx, []string{"slow", "a", "b"})
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Equal(t, map[string]string{"a": "value", "b": "value"}, values)
-
-		require.NoError(t, cache.Delete(t.Context(), "slow"))
-		time.Sleep(time.Second)
-		require.EqualValues(t, 1, cancelled.Load())
-	})
-}
-
 // TestMaxLoadsWithSeveralCallersPerKey checks throughput under overload when
 // each key has several callers. After a queued load is shed, the key's other
 // callers must not restart it if they have too little time left.
 func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+		c := peercachetest.NewCluster(t, 3)
 		all := s.open(
 			t,
 			c,
@@ -346,7 +308,7 @@ func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
 	for other, name := range []string{"same node", "other node"} {
 		t.Run(name, func(t *testing.T) {
 			eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-				c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
+				c := peercachetest.NewCluster(t, 2)
 				all := s.open(t, c, peercache.Options[string]{
 					MaxLoads: 1,
 					Load: func(context.Context, string) (string, error) {
@@ -389,7 +351,7 @@ func TestLoadTimeoutOfAMemberWithoutLoaderDoesNotApply(t *testing.T) {
 func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
 	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+		c := peercachetest.NewCluster(t, 3)
 		cache := s.open(t, c, peercache.Options[string]{LoadTimeout: time.Hour,
 			Load: func(ctx context.Context, _ string) (string, error) {
 				task.Sleep(ctx, 90*time.Second)
@@ -412,7 +374,7 @@ func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
 func TestSetCancelsALoadWithoutCallers(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var cancelled atomic.Bool
-		cache := s.open(t, peercachetest.NewCluster(t, 3, clustertest.WithConsensus), peercache.Options[string]{
+		cache := s.open(t, peercachetest.NewCluster(t, 3), peercache.Options[string]{
 			Load: func(ctx context.Context, _ string) (string, error) {
 				<-ctx.Done()
 				cancelled.Store(true)
@@ -436,7 +398,7 @@ func TestLoadIsDiscardedAfterItsPrimaryMovesAwayAndBack(t *testing.T) {
 	for _, op := range []string{"Delete", "Clear"} {
 		t.Run(op, func(t *testing.T) {
 			eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+				c := peercachetest.NewCluster(t, 3)
 				cache := s.open(t, c, peercache.Options[string]{
 					LoadTimeout: time.Hour,
 					Load: func(context.Context, string) (string, error) {

@@ -15,7 +15,8 @@ import (
 )
 
 // BenchmarkConsistency compares Available and Linearizable caches over loopback
-// TCP. It measures Get on an owner, Get on a non-owner, and Set.
+// TCP. It measures Get on an owner, Get on a non-owner, and Set. Linearizable
+// caches have no owners, so both of their Gets take the same path.
 func BenchmarkConsistency(b *testing.B) {
 	var nodes []*peercache.Node
 	var join []string
@@ -103,9 +104,7 @@ func BenchmarkRemoteSet(b *testing.B) {
 			cache, err = peercache.New(node, consistency.String(), peercache.Options[[]byte]{Consistency: consistency})
 			require.NoError(b, err)
 		}
-		for _, node := range nodes {
-			require.NoError(b, node.WaitReady(b.Context()))
-		}
+		require.NoError(b, cache.Set(b.Context(), keys[0], nil)) // waits for the group
 		for _, callers := range []int{1, 64} {
 			b.Run(fmt.Sprintf("%v/%d callers", consistency, callers), func(b *testing.B) {
 				b.ReportAllocs()

@@ -1,6 +1,7 @@
 package test
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"sync"
@@ -16,93 +17,71 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestLinearizableReadsFailOverQuickly checks that another owner serves
-// linearizable reads when an owner is killed or paused, well before the Raft
-// group removes the failed member.
-func TestLinearizableReadsFailOverQuickly(t *testing.T) {
-	long.Medium(t)
-	for name, fault := range map[string]func(c *peercachetest.Cluster){
-		"killed":  func(c *peercachetest.Cluster) { c.Kill(0) },
-		"stopped": func(c *peercachetest.Cluster) { c.Pause(0) },
-	} {
+// keepCalling calls f at the given interval, and expects each call to succeed. stop returns
+// the duration of the slowest call.
+func keepCalling(t *testing.T, interval time.Duration, f func(i int) error) (stop func() time.Duration) {
+	ctx, cancel := context.WithCancel(t.Context())
+	var caller sync.WaitGroup
+	var slowest time.Duration
+	caller.Go(func() {
+		for i := 0; ctx.Err() == nil && !t.Failed(); i++ {
+			slowest = max(slowest, elapsed(func() { assert.NoError(t, f(i)) }))
+			time.Sleep(interval)
+		}
+	})
+	t.Cleanup(caller.Wait)
+	return func() time.Duration {
+		cancel()
+		caller.Wait()
+		return slowest
+	}
+}
+
+// A follower's failure delays no call, and the leader's failure delays calls until the
+// election. Every increment is applied exactly once.
+func TestLinearizableFailover(t *testing.T) {
+	for name, tc := range map[string]struct {
+		victim int
+		limit  time.Duration
+	}{"leader": {0, 2 * time.Second}, "follower": {1, 5 * time.Millisecond}} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus)
-				caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
-				values := make(map[string]string)
-				for i := range 1000 {
-					values[fmt.Sprint(i)] = "v"
-				}
-				require.NoError(t, caches[3].SetMany(t.Context(), values))
-				time.Sleep(time.Second)
-
-				var reads sync.WaitGroup
-				var mu sync.Mutex
-				var slowest time.Duration
-				for i := range 2000 {
-					if i == 100 {
-						fault(c)
+				c := newQuorumCluster(t, 3, withMinMembers(0))
+				caches := newLinear(t, "c", peercache.Options[int64]{}, c.Nodes...)
+				nodes := c.byRole()
+				c.Network.DelayAll(time.Millisecond / 2)
+				stop := keepCalling(t, 20*time.Millisecond, func(i int) error {
+					if i == 3 { // The followers have the entry, and the caller has no response yet.
+						time.AfterFunc(1200*time.Microsecond, func() { c.Vanish(nodes[tc.victim]) })
 					}
-					reads.Go(func() {
-						start := time.Now()
-						v, err := caches[3].Get(t.Context(), fmt.Sprint(i%1000))
-						if v != "v" || err != nil {
-							t.Errorf("%d: %q, %v", i, v, err)
-						}
-						mu.Lock()
-						defer mu.Unlock()
-						slowest = max(slowest, time.Since(start))
-					})
-					time.Sleep(time.Millisecond)
-				}
-				reads.Wait()
-				require.LessOrEqual(t, slowest, 100*time.Millisecond)
+					e, err := peercache.Increment(t.Context(), caches[nodes[2]], "k", 1, 0)
+					assert.EqualValues(t, i+1, e.Value)
+					return err
+				})
+				time.Sleep(3 * time.Second)
+				require.Less(t, stop(), tc.limit)
 			})
 		})
 	}
 }
 
-// TestOnlyReadsOfInterruptedWritesWaitForFailover pauses a primary at each stage of a
-// write. While the replicas have the pending value, they cannot tell whether the primary
-// has acknowledged it, so reads of that key must wait for the next primary. Reads of
-// the primary's other keys must not wait.
-func TestOnlyReadsOfInterruptedWritesWaitForFailover(t *testing.T) {
-	long.Medium(t)
-	const hop = 10 * time.Millisecond
-	for _, stage := range []struct {
-		name    string
-		pauseAt time.Duration // since the start of the write
-		want    string
-		waits   bool
-	}{
-		{"before the primary has the write", hop / 2, "old", false},
-		{"while the primary replicates", 2 * hop, "new", true},
-		{"after the acknowledgement, before the commit notification", 3*hop + time.Millisecond/2, "new", true},
-		{"after the commit notification", 4 * hop, "new", false},
-	} {
-		t.Run(stage.name, func(t *testing.T) {
+// The log's time keeps running while the group has no leader, and through a recovery.
+func TestLinearizableExpiryAcrossFailures(t *testing.T) {
+	for name, members := range map[string]int{"election": 3, "recovery": 2} {
+		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-				caches := newLinear(t, "things", peercache.Options[string]{}, c.Nodes...)
-				primary := followerOf(c)
-				replica, writer := (primary+1)%3, (primary+2)%3
-				keys := clustertest.KeysOf(c, 2, primary, replica)
-				written, other := keys[0], keys[1]
-				require.NoError(t, caches[writer].SetMany(t.Context(), map[string]string{written: "old", other: "old"}))
-				c.Network.DelayAll(hop)
-				time.Sleep(time.Second)
-
-				var write sync.WaitGroup
-				write.Go(func() { assert.NoError(t, caches[writer].Set(t.Context(), written, "new")) })
-				time.Sleep(stage.pauseAt)
-				c.Pause(primary)
-				time.Sleep(2 * hop) // Let the messages in flight arrive.
-
-				require.Zero(t, elapsed(func() { clustertest.RequireAll(t, other, "old", caches[replica]) }))
-				wait := elapsed(func() { clustertest.RequireAll(t, written, stage.want, caches[replica]) })
-				require.Equal(t, stage.waits, wait > 0)
-				require.Less(t, wait, 2*time.Second)
-				write.Wait()
+				c := newQuorumCluster(t, members, withMinMembers(0))
+				c.fill(clustertest.UpTo(members)...)
+				leader, expiry := c.byRole()[0], time.Now().Add(15*time.Second)
+				require.NoError(t, c.caches[leader].Set(t.Context(), "k", "v", peercache.WithTTL(time.Until(expiry))))
+				c.Kill(leader) // No follower knows that the write is committed.
+				time.Sleep(4 * time.Second)
+				c.start(leader)
+				c.awaitReady(leader)
+				time.Sleep(time.Until(expiry) - time.Millisecond)
+				clustertest.RequireAll(t, "k", "v", c.caches[leader])
+				time.Sleep(2 * time.Millisecond)
+				require.ErrorIs(t, errOf(c.caches[leader].Get(t.Context(), "k")), peercache.ErrNotFound)
 			})
 		})
 	}

@@ -64,12 +64,7 @@ func withSingleMemberGroups(_ int, cfg *peercache.Config) {
 // accept writes again, with its data intact, after the other voters have died.
 func TestResetGroupAfterALostMajority(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(
-			t,
-			3,
-			withSingleMemberGroups,
-			func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 },
-		)
+		c := peercachetest.NewCluster(t, 3, withSingleMemberGroups)
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
 		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "ResetGroup should fail while the group has a quorum")
@@ -122,7 +117,7 @@ func TestFullLinearizableCacheLosesNoData(t *testing.T) {
 				break
 			}
 		}
-		c.Kill(2) // The remaining members must take over more data than MaxBytes allows.
+		c.Kill(2)
 		time.Sleep(5 * time.Second)
 		for i := range taken {
 			clustertest.RequireAll(t, fmt.Sprint(i), value, all[:2]...)

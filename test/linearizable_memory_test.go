@@ -1,10 +1,9 @@
 package test
 
 import (
-	"context"
 	"fmt"
+	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -13,6 +12,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/lock"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -24,7 +24,7 @@ func startStandalone(t *testing.T, maxBytes int64) *peercache.Node {
 }
 
 // TestLinearizableLocksDoNotFillTheCache acquires and releases distinct locks
-// for longer than tombstones and operations are remembered.
+// for longer than the outcomes of writes are remembered.
 func TestLinearizableLocksDoNotFillTheCache(t *testing.T) {
 	long.Scale(t)
 	for _, tc := range []struct {
@@ -77,86 +77,102 @@ func TestLinearizableWritesWithoutEffectStayWithinMaxBytes(t *testing.T) {
 	})
 }
 
-// TestEvictionKeepsHotKeysDuringScan reads 300 hot keys between the keys of a
-// scan that is many times larger than the cache.
-func TestEvictionKeepsHotKeysDuringScan(t *testing.T) {
-	long.Medium(t)
-	for _, members := range []int{1, 3} {
-		t.Run(fmt.Sprint(members), func(t *testing.T) {
-			if members > 1 {
-				long.Test(t)
-			}
-			clustertest.Bubble(t, func(t *testing.T) {
-				var hotLoads atomic.Int64
-				nodes := []*peercache.Node{startStandalone(t, 64<<20)}
-				if members > 1 {
-					nodes = peercachetest.NewCluster(t, members, clustertest.WithConsensus).Nodes
-				}
-				cache := newLinear(t, "c", peercache.Options[string]{
-					MaxBytes: 1 << 20,
-					Load: func(_ context.Context, key string) (string, error) {
-						if strings.HasPrefix(key, "hot") {
-							hotLoads.Add(1)
-						}
-						return strings.Repeat("v", 1000), nil
-					},
-				}, nodes...)[0]
-				for i := range 15_000 {
-					for _, key := range []string{fmt.Sprint("hot", i%300), fmt.Sprint("scan", i)} {
-						_, err := cache.Get(t.Context(), key)
-						require.NoError(t, err)
-					}
-					time.Sleep(time.Millisecond)
-				}
-				t.Log("loads of hot keys:", hotLoads.Load())
-				require.Positive(t, cache.Stats().NearHits)
-				require.Less(t, hotLoads.Load(), int64(330))
-			})
-		})
+// fillUp writes values of the given size until the cache is full, and returns their number.
+func fillUp(t *testing.T, cache *peercache.Cache[string], size int) (count int) {
+	for value := strings.Repeat("v", size); ; count++ {
+		if err := cache.Set(t.Context(), fmt.Sprint("fill", count), value); err != nil {
+			require.ErrorIs(t, err, peercache.ErrFull)
+			return count
+		}
 	}
 }
 
-// TestUnreadLinearizableEntriesYieldMemory checks that a busy Available cache
-// displaces the unread entries of a Linearizable cache, but neither entries
-// that are in use nor entries that cannot be reloaded.
-func TestUnreadLinearizableEntriesYieldMemory(t *testing.T) {
-	long.Medium(t)
+func TestFullLinearizableCacheHurtsOnlyItself(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		n := startStandalone(t, 16<<20)
-		var loads atomic.Int64
-		o := peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-			loads.Add(1)
-			return strings.Repeat("v", 8000), nil
-		}}
-		read := func(cache *peercache.Cache[string], keys int) (loaded int64) {
-			before := loads.Load()
-			for i := range keys {
-				_, err := cache.Get(t.Context(), fmt.Sprint(i))
-				require.NoError(t, err)
-				time.Sleep(time.Millisecond)
-			}
-			return loads.Load() - before
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus,
+			func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 8 << 20 })
+		sessions := clustertest.NewCaches(t, c, peercache.Options[string]{MinBytes: 1 << 20})
+		for i := range 300 {
+			require.NoError(t, sessions[0].Set(ctx, fmt.Sprint(i), strings.Repeat("s", 2000)))
 		}
-		locks := newLinear(t, "locks", peercache.Options[string]{}, n)[0]
-		require.NoError(t, locks.Set(t.Context(), "k", "held"))
-		used, unread := newLinear(t, "used", o, n)[0], newLinear(t, "unread", o, n)[0]
-		read(used, 50)
-		read(used, 50)
-		read(unread, 2000)
-		require.Greater(t, unread.Stats().Bytes, int64(12<<20))
+		counters := newLinear(t, "counters", peercache.Options[int64]{}, c.Nodes...)[0]
+		var err error
+		for i := 0; err == nil; i++ {
+			_, err = peercache.Increment(ctx, counters, fmt.Sprintf("%60000d", i), 1, 0)
+		}
+		require.ErrorIs(t, err, peercache.ErrFull)
+		require.Positive(t, fillUp(t, newLinear(t, "claims", peercache.Options[string]{}, c.Nodes...)[0], 5000))
 
-		hot := clustertest.NewCache(t, n, o)
-		for range 5 {
-			t.Log("loads:", read(hot, 1200), "unread bytes:", unread.Stats().Bytes)
-			require.Zero(t, read(used, 50))
-		}
-		require.Less(t, read(hot, 1200), int64(12))
-		clustertest.RequireAll(t, "k", "held", locks)
+		locks, err := lock.New(c.Nodes[0], "locks", 3*time.Second)
+		require.NoError(t, err)
+		defer locks.Close()
+		lease, err := locks.TryLock(ctx, "job")
+		require.NoError(t, err)
+		c.Shutdown(2)
+		require.Len(t, clustertest.Keys(t, sessions[0]), 300)
 
-		// The memory moves back when the Linearizable cache is the busy one.
-		for range 3 {
-			read(unread, 1200)
-		}
-		require.Less(t, read(unread, 1200), int64(12))
+		// Now the caches exceed the capacity.
+		require.NoError(t, c.Nodes[1].SetMaxBytes(2<<20))
+		time.Sleep(5 * time.Second)
+		require.NoError(t, lease.Unlock(ctx))
+		require.NoError(t, errOf(locks.TryLock(ctx, "job")))
+		require.Len(t, clustertest.Keys(t, sessions[0]), 300)
 	})
+}
+
+func TestSmallestLinearizableLimitApplies(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+		newLinear(t, "other", peercache.Options[string]{}, c.Nodes...)
+		small := followerOf(c)
+		cache := newLinear(t, "c", peercache.Options[string]{MaxBytes: 1 << 20},
+			c.Nodes[(small+1)%3], c.Nodes[(small+2)%3])[0]
+		newLinear(t, "c", peercache.Options[string]{MaxBytes: 100_000}, c.Nodes[small])
+		require.Equal(t, 9, fillUp(t, cache, 10_000))
+		c.Shutdown(small)
+		c.WaitAgree()
+		require.Equal(t, 102, fillUp(t, cache, 10_000))
+	})
+}
+
+// A restarted voter copies a full cache while writes continue at a rate that overflows the
+// retained log. The copy must not cause an election or delay a write for long.
+func TestRestartedVoterCatchesUpWithFullCache(t *testing.T) {
+	for name, tc := range map[string]struct {
+		maxBytes int64
+		rate     int
+		tier     func(testing.TB)
+	}{
+		"slow link":    {16 << 20, 1e6, long.Medium},
+		"default size": {0, 20e6, long.Scale},
+	} {
+		t.Run(name, func(t *testing.T) {
+			tc.tier(t)
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus,
+					func(_ int, cfg *peercache.Config) { cfg.MaxBytes = tc.maxBytes })
+				caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
+				const size = 4000
+				count, victim := fillUp(t, caches[0], size), followerOf(c)
+				cache := caches[(victim+1)%3]
+				leader := cache.Node().Group().Leader
+				c.WaitFor("all voters have the entries", time.Second, func() bool {
+					return !slices.ContainsFunc(caches, func(c *peercache.Cache[string]) bool {
+						return c.Stats().Entries < int64(count)
+					})
+				})
+				c.Network.RateAll(tc.rate)
+				stop := keepCalling(t, time.Duration(size*4e9/tc.rate), func(i int) error {
+					return cache.Set(t.Context(), fmt.Sprint("fill", i%count), strings.Repeat("w", size))
+				})
+				restarted, err := peercache.New(c.Restart(victim), "c", cache.Options())
+				require.NoError(t, err)
+				c.WaitFor("the voter is ready", 20*time.Second, func() bool { return probe(restarted.Node()) == nil })
+				require.Less(t, stop(), 250*time.Millisecond)
+				require.EqualValues(t, count, restarted.Stats().Entries)
+				require.Equal(t, leader, restarted.Node().Group().Leader)
+			})
+		})
+	}
 }

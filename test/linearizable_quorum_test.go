@@ -14,7 +14,6 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
-	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -32,16 +31,14 @@ type quorumCluster struct {
 	t         *testing.T
 	caches    map[int]*peercache.Cache[string] // cache of each node, by index
 	log       clustertest.LogRecorder
-	groupLost [8]atomic.Uint64 // generation in each node's latest GroupLost event
+	groupLost [10]atomic.Uint64 // generation in each node's latest GroupLost event
 }
 
 // newQuorumCluster starts a cluster whose nodes have no cache yet.
-func newQuorumCluster(
-	t *testing.T, nodes, replicationFactor int, options func(node int) consensus.Options,
-) *quorumCluster {
+func newQuorumCluster(t *testing.T, nodes int, options func(node int) consensus.Options) *quorumCluster {
 	c := &quorumCluster{t: t, caches: make(map[int]*peercache.Cache[string])}
 	c.Cluster = peercachetest.NewCluster(t, nodes, func(i int, cfg *peercache.Config) {
-		cfg.Consensus, cfg.ReplicationFactor = consensus.New(options(i)), replicationFactor
+		cfg.Consensus = consensus.New(options(i))
 		cfg.Logger, cfg.Events = c.log.Logger(), &peercache.Events{GroupLost: c.groupLost[i].Store}
 	})
 	return c
@@ -132,13 +129,13 @@ func (c *quorumCluster) requireValues(values map[string]string) {
 func (c *quorumCluster) requireNoLoss(values map[string]string) {
 	c.t.Helper()
 	c.requireValues(values)
-	require.Zero(c.t, c.shardsLost())
+	require.Zero(c.t, c.groupsLost())
 }
 
-// shardsLost returns the sum of ShardsLost over the running nodes.
-func (c *quorumCluster) shardsLost() (sum int64) {
+// groupsLost returns the sum of GroupsLost over the running nodes.
+func (c *quorumCluster) groupsLost() (sum int64) {
 	for _, n := range c.Running() {
-		sum += n.Group().ShardsLost
+		sum += n.Group().GroupsLost
 	}
 	return sum
 }
@@ -168,7 +165,7 @@ func (c *quorumCluster) byRole() []int {
 // WaitMembers and New does not found a group of its own.
 func TestCutOffJoinerGrantsNoLock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 2, withMinMembers(0))
+		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
 		require.NoError(t, c.lock(0, "lock"))
 		require.NoError(t, c.Start(3).WaitMembers(t.Context(), 3))
@@ -192,7 +189,7 @@ func TestCutOffJoinerGrantsNoLock(t *testing.T) {
 // MinMembers members, and that the errors name the option.
 func TestGroupWaitsForMinMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 2, 2, withMinMembers(3))
+		c := newQuorumCluster(t, 2, withMinMembers(3))
 		c.open(0, 1)
 		time.Sleep(10 * time.Second)
 		require.ErrorContains(t, c.lock(0, "lock"), "MinMembers")
@@ -213,7 +210,7 @@ func TestGroupWaitsForMinMembers(t *testing.T) {
 func TestRestartedMajorityIsTheOnlyGroup(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 5, 2, withMinMembers(3))
+		c := newQuorumCluster(t, 5, withMinMembers(3))
 		c.fill(0, 1, 2, 3, 4)
 		old, nodes := c.Nodes[0].Group().Generation, c.byRole()
 		minority, majority := nodes[:2], nodes[2:]
@@ -249,7 +246,7 @@ func TestEmptyGroupDoesNotReplaceWrittenGroup(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				const lone = 5
-				c := newQuorumCluster(t, 6, 2, func(i int) consensus.Options {
+				c := newQuorumCluster(t, 6, func(i int) consensus.Options {
 					if i == lone {
 						return consensus.Options{MinMembers: 1}
 					}
@@ -285,12 +282,11 @@ func TestEmptyGroupDoesNotReplaceWrittenGroup(t *testing.T) {
 }
 
 // TestPauseChainLosesNoData stops two of five members and then pauses two
-// others in turn. Shards pass through owners that cannot copy them, and must be
-// intact when all members have resumed.
+// others in turn. The data must be intact when all members have resumed.
 func TestPauseChainLosesNoData(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 5, 2, withMinMembers(0))
+		c := newQuorumCluster(t, 5, withMinMembers(0))
 		values := c.fill(0, 1, 2, 3, 4)
 		generation, nodes := c.Nodes[0].Group().Generation, c.byRole()
 		c.Pause(nodes[3])
@@ -310,30 +306,12 @@ func TestPauseChainLosesNoData(t *testing.T) {
 	})
 }
 
-// TestImmediateRestartOfMajorityKeepsData restarts two of three members while
-// the survivor's lease is still valid, which proves that its data is current.
-func TestImmediateRestartOfMajorityKeepsData(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 3, withMinMembers(0))
-		values := c.fill(0, 1, 2)
-		old, nodes := c.Nodes[0].Group().Generation, c.byRole()
-		c.Kill(nodes[0])
-		c.Kill(nodes[1])
-		c.start(nodes[:2]...)
-		require.NotEqual(t, old, c.awaitOneGroup(recoveryLimit))
-		c.awaitReady(nodes...)
-		c.requireNoLoss(values)
-		require.Zero(t, c.groupLost[nodes[2]].Load())
-		require.NoError(t, c.lock(nodes[0], "lock"))
-	})
-}
-
 // TestLateRestartOfMajorityCountsLoss restarts two of three members long after
 // the survivor's lease has expired. The two could have accepted writes without
 // the survivor, so the group must restart empty and report the loss.
 func TestLateRestartOfMajorityCountsLoss(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 3, withMinMembers(0))
+		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
 		old := c.Nodes[2].Group().Generation
 		c.Kill(0)
@@ -346,7 +324,7 @@ func TestLateRestartOfMajorityCountsLoss(t *testing.T) {
 		require.NotEqual(t, old, c.awaitOneGroup(recoveryLimit))
 		c.awaitReady(0, 1, 2)
 		require.Empty(t, c.lookup(2, values))
-		require.EqualValues(t, ring.Shards, c.shardsLost())
+		require.EqualValues(t, 1, c.groupsLost())
 		require.Equal(t, old, c.groupLost[2].Load())
 		require.Greater(t, len(c.log.Matching("level=ERROR")), logged)
 		require.NoError(t, c.lock(0, "key0"))
@@ -359,7 +337,7 @@ func TestRestartOfOneOfTwoKeepsData(t *testing.T) {
 	for name, size := range map[string]int{"two members": 2, "one of three drained": 3} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := newQuorumCluster(t, size, 2, withMinMembers(0))
+				c := newQuorumCluster(t, size, withMinMembers(0))
 				values := c.fill(clustertest.UpTo(size)...)
 				if size == 3 {
 					c.Shutdown(2)
@@ -380,31 +358,20 @@ func TestRestartOfOneOfTwoKeepsData(t *testing.T) {
 	}
 }
 
-// TestShardsWaitForProofOfDeath kills both owners of some shards while the
-// group keeps its quorum. The shards restart empty only after new processes
-// have appeared at the owners' addresses.
-func TestShardsWaitForProofOfDeath(t *testing.T) {
-	long.Medium(t)
+// Any minority of the voters can die at once, including the leader.
+func TestDeathOfMinorityLosesNoKey(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 5, 2, withMinMembers(3))
+		c := newQuorumCluster(t, 5, withMinMembers(3))
 		values := c.fill(0, 1, 2, 3, 4)
 		nodes := c.byRole()
-		c.Kill(nodes[3])
-		c.Kill(nodes[4])
-		time.Sleep(15 * time.Second)
-		_, err := c.caches[nodes[0]].LookupMany(t.Context(), slices.Sorted(maps.Keys(values)))
-		require.ErrorIs(t, err, peercache.ErrUnavailable)
-		require.Zero(t, c.shardsLost())
-
-		logged := len(c.log.Matching("level=ERROR"))
-		c.start(nodes[3:]...)
+		c.Kill(nodes[0])
+		c.Vanish(nodes[1])
+		c.requireNoLoss(values)
+		c.start(nodes[:2]...)
 		c.awaitReady(nodes...)
-		found := c.lookup(nodes[0], values)
-		require.Subset(t, values, found)
-		require.Less(t, len(found), len(values))
-		require.Greater(t, len(found), len(values)/2)
-		require.Positive(t, c.shardsLost())
-		require.Greater(t, len(c.log.Matching("level=ERROR")), logged)
+		for key := range values {
+			require.ErrorIs(t, c.lock(nodes[0], key), peercache.ErrConflict)
+		}
 	})
 }
 
@@ -413,7 +380,7 @@ func TestShardsWaitForProofOfDeath(t *testing.T) {
 func TestQuorumLossWithoutProofNeedsReset(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 5, 4, withMinMembers(0))
+		c := newQuorumCluster(t, 5, withMinMembers(0))
 		values := c.fill(0, 1, 2, 3, 4)
 		nodes := c.byRole()
 		for _, i := range nodes[:3] {
@@ -445,7 +412,7 @@ func TestQuorumLossWithoutProofNeedsReset(t *testing.T) {
 func TestWaitReadyAllowsTheNextKill(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 2, withMinMembers(0))
+		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
 		generation := c.Nodes[0].Group().Generation
 		for i := range c.Nodes {
@@ -470,7 +437,7 @@ func TestWaitReadyAllowsTheNextKill(t *testing.T) {
 // its members, and that writes then survive stalls like those of a CPU quota.
 func TestLongLeaseOutlastsStalls(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 2, func(i int) consensus.Options {
+		c := newQuorumCluster(t, 3, func(i int) consensus.Options {
 			return consensus.Options{Lease: []time.Duration{0, 5 * time.Second, 0}[i]}
 		})
 		values := c.fill(0, 1, 2)
@@ -526,7 +493,7 @@ func TestLeaseMustBeInRange(t *testing.T) {
 func TestResetOfMinorityDoesNotReplaceMajority(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 2, withMinMembers(0))
+		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
 		generation := c.Nodes[0].Group().Generation
 		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2))
@@ -547,7 +514,7 @@ func TestResetOfMinorityDoesNotReplaceMajority(t *testing.T) {
 // A MinMembers that is too high stops the group only until its member has left.
 func TestMinMembersFallsWhenItsMemberLeaves(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 2, func(node int) consensus.Options {
+		c := newQuorumCluster(t, 3, func(node int) consensus.Options {
 			return consensus.Options{MinMembers: map[int]int{3: 5}[node]}
 		})
 		values := c.fill(0, 1, 2)
@@ -560,46 +527,19 @@ func TestMinMembersFallsWhenItsMemberLeaves(t *testing.T) {
 	})
 }
 
-// Shards whose owners have all vanished do not keep new members from taking over
-// the other shards.
-func TestUnavailableShardsDoNotBlockDeploys(t *testing.T) {
-	long.Scale(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 5, 2, withMinMembers(3))
-		values := c.fill(0, 1, 2, 3, 4)
-		c.Vanish(3)
-		c.Vanish(4)
-		c.start(5, 6)
-		c.awaitReady(5, 6)
-		readable := func() map[string]string {
-			found, _ := c.caches[5].LookupMany(t.Context(), slices.Sorted(maps.Keys(values)))
-			return found
-		}
-		before := readable()
-		require.Greater(t, len(before), len(values)/2)
-
-		for i := range 3 {
-			// The group cannot release the member while shards are unavailable.
-			require.ErrorContains(t, c.Nodes[i].Shutdown(t.Context()), "node-3")
-			c.Kill(i)
-			c.start(i)
-			c.awaitReady(i)
-		}
-		require.Equal(t, before, readable())
-	})
-}
-
 // A member warns once if its own MinMembers would allow a second group, even if
 // the group uses a larger value.
 func TestLowMinMembersIsLoggedOnce(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newQuorumCluster(t, 3, 2, func(node int) consensus.Options {
+		c := newQuorumCluster(t, 3, func(node int) consensus.Options {
 			return consensus.Options{MinMembers: map[int]int{0: 1}[node]}
 		})
 		c.fill(0, 1, 2)
 		c.Restart(2)
 		c.open(2)
 		c.awaitReady(0, 1, 2)
+		time.Sleep(4 * time.Minute)
 		warnings := c.log.Matching("level=WARN", "large enough to form two consensus groups")
 		require.Len(t, warnings, 1)
 		require.Contains(t, warnings[0], "min_members=1")

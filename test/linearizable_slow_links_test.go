@@ -15,7 +15,7 @@ import (
 )
 
 // Linearizable calls succeed when a response takes longer than the timeout for
-// a silent member. A read that timed out would return the loader's value.
+// a silent member.
 func TestLinearizableOverSlowLinks(t *testing.T) {
 	long.Scale(t)
 	for name, tc := range map[string]struct {
@@ -24,15 +24,15 @@ func TestLinearizableOverSlowLinks(t *testing.T) {
 	}{
 		"direct":              {size: 100},
 		"relayed":             {size: 100, relayed: true},
-		"large value":         {size: 2 << 20},
-		"relayed large value": {size: 512 << 10, relayed: true},
+		"large value":         {size: 64 << 10},
+		"relayed large value": {size: 64 << 10, relayed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) {
 					cfg.Consensus = consensus.New(consensus.Options{MinMembers: 3, Lease: 4 * time.Second})
 				})
-				opts := peercache.Options[string]{Consistency: peercache.Linearizable, Load: clustertest.EchoKey}
+				opts := peercache.Options[string]{Consistency: peercache.Linearizable}
 				caches := clustertest.NewCaches(t, c, opts)
 				time.Sleep(10 * time.Second)
 				c.Network.DelayAll(100 * time.Millisecond)
@@ -57,7 +57,7 @@ func TestLinearizableOverSlowLinks(t *testing.T) {
 					requireValues(cache)
 				}
 
-				// Shard transfers use the same timeout.
+				// Snapshots use the same timeout.
 				c.Network.HealAll()
 				joined := clustertest.NewCache(t, c.Start(4), opts)
 				time.Sleep(30 * time.Second)

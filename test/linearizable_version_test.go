@@ -3,6 +3,7 @@ package test
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -42,7 +43,6 @@ func TestLinearizableVersionsIncreaseOnMemberWithSlowClock(t *testing.T) {
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[0]
 		var tokens fencingTokens
 		tokens.requireIncrease(t, locks)
-		time.Sleep(70 * time.Second) // The tombstones are removed.
 		clustertest.SetClock(c, 3, -10*time.Minute)
 		_, err := peercache.New(c.Start(3), "locks", peercache.Options[string]{Consistency: peercache.Linearizable})
 		require.NoError(t, err)
@@ -51,31 +51,34 @@ func TestLinearizableVersionsIncreaseOnMemberWithSlowClock(t *testing.T) {
 	})
 }
 
-// TestLinearizableVersionsIncreaseAfterShardLoss kills the only owner of some
-// shards and replaces it with a member whose clock is slow.
-func TestLinearizableVersionsIncreaseAfterShardLoss(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) {
-			cfg.ReplicationFactor = 1
+// A survivor with a slow clock has missed the latest writes. Its versions must still
+// exceed theirs, whether the group is reset or restarts empty.
+func TestLinearizableVersionsIncreaseAfterDataLoss(t *testing.T) {
+	long.Medium(t)
+	for _, reset := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newQuorumCluster(t, 3, withMinMembers(0))
+			c.fill(0, 1, 2)
+			c.Network.Partition(c.Hosts(0, 1), c.Hosts(2))
+			clustertest.SetClock(c.Cluster, 2, -10*time.Minute)
+			time.Sleep(5 * time.Second)
+			var tokens fencingTokens
+			tokens.requireIncrease(t, c.caches[0])
+			for i := range 2 {
+				c.Kill(i)
+				clustertest.SetClock(c.Cluster, i, -10*time.Minute)
+			}
+			if c.Network.HealAll(); reset {
+				require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
+			}
+			c.start(0, 1)
+			c.awaitOneGroup(time.Minute)
+			tokens.requireIncrease(t, c.caches[2])
 		})
-		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[0]
-		var tokens fencingTokens
-		tokens.requireIncrease(t, locks)
-		c.Kill(3)
-		clustertest.SetClock(c, 3, -10*time.Minute)
-		c.Start(3) // The new process at the address proves that the owner is dead.
-		time.Sleep(10 * time.Second)
-		lost := int64(0)
-		for _, n := range c.Nodes {
-			lost += n.Group().ShardsLost
-		}
-		require.Positive(t, lost)
-		tokens.requireIncrease(t, locks)
-	})
+	}
 }
 
-// TestLinearizableVersionsIncreaseInANewGroup restarts the whole cluster. The
-// new group counts its epochs from the start.
+// TestLinearizableVersionsIncreaseInANewGroup restarts the whole cluster.
 func TestLinearizableVersionsIncreaseInANewGroup(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus)

@@ -96,13 +96,15 @@ func TestNearCacheYieldsToLinearizableEntries(t *testing.T) {
 		node := clustertest.StartNode(t, cfg)
 		hot := newExpandingCache(t, node, "hot", 0)
 		readFor(t, 2, hot)
-		locks, err := peercache.New(node, "locks", peercache.Options[[]byte]{Consistency: peercache.Linearizable})
+		locks, err := peercache.New(node, "locks", peercache.Options[[]byte]{
+			Consistency: peercache.Linearizable, MaxBytes: nearNodeBytes,
+		})
 		require.NoError(t, err)
-		for i := range 64 {
+		for i := range 38 {
 			require.NoError(t, locks.Set(t.Context(), strconv.Itoa(i), make([]byte, nearNodeBytes/128)))
 		}
 		time.Sleep(200 * time.Millisecond)
-		require.InDelta(t, 0.28, nearFraction(hot), 0.06)
+		require.InDelta(t, 0.41, nearFraction(hot), 0.06)
 	})
 }
 

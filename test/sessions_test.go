@@ -20,12 +20,11 @@ import (
 )
 
 // fillWithPages loads 24 MB of pages, and reads each page twice.
-func fillWithPages(t *testing.T, c *peercachetest.Cluster, model peercache.Consistency) {
+func fillWithPages(t *testing.T, c *peercachetest.Cluster) {
 	var pages []*peercache.Cache[string]
 	for _, n := range c.Nodes {
 		cache, err := peercache.New(n, "pages", peercache.Options[string]{
-			Consistency: model,
-			Load:        func(context.Context, string) (string, error) { return strings.Repeat("p", 20_000), nil },
+			Load: func(context.Context, string) (string, error) { return strings.Repeat("p", 20_000), nil },
 		})
 		require.NoError(t, err)
 		defer cache.Close()
@@ -39,7 +38,7 @@ func fillWithPages(t *testing.T, c *peercachetest.Cluster, model peercache.Consi
 }
 
 func newSmallCluster(t *testing.T) *peercachetest.Cluster {
-	return peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) {
+	return peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 		cfg.MaxBytes = 8 << 20
 	})
 }
@@ -57,23 +56,21 @@ func TestSessionsSurviveABusyCache(t *testing.T) {
 	for name, tc := range map[string]struct {
 		count, expired int
 		minBytes       int64
-		pages          peercache.Consistency
 	}{
 		"default reserve":        {count: 100},
 		"after expired sessions": {count: 100, expired: 3000},
 		"MinBytes of a client":   {count: 5000, minBytes: 4 << 20},
 		"oversized MinBytes":     {count: 5000, minBytes: math.MaxInt64},
-		"linearizable pages":     {count: 3000, minBytes: 4 << 20, pages: peercache.Linearizable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx, c := t.Context(), newSmallCluster(t)
 				cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{MinBytes: tc.minBytes})
 				require.NoError(t, cache.SetMany(ctx, sessionsOf("old", tc.expired), peercache.WithTTL(5*time.Second)))
-				fillWithPages(t, c, tc.pages)
+				fillWithPages(t, c)
 				time.Sleep(5 * time.Second)
 				require.NoError(t, cache.SetMany(ctx, sessionsOf("new", tc.count), peercache.WithTTL(time.Hour)))
-				fillWithPages(t, c, tc.pages)
+				fillWithPages(t, c)
 				require.Equal(t, tc.count, len(clustertest.Keys(t, cache)))
 			})
 		})

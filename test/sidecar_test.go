@@ -19,7 +19,6 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/sidecar"
-	"github.com/peercache/peercache/lock"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -120,7 +119,7 @@ func TestMemberCannotBeDialed(t *testing.T) {
 			check := func(round int) {
 				time.Sleep(10 * time.Second)
 				for i, key := range c.keys()[:30] {
-					value := clustertest.LargeValue(10+i/24*(300<<10), uint64(round))
+					value := clustertest.LargeValue(fitted(c.caches[0], 10+i/24*(300<<10)), uint64(round))
 					require.NoError(t, c.caches[i%3].Set(t.Context(), key, value))
 					clustertest.RequireAll(t, key, value, c.caches...)
 				}
@@ -228,24 +227,20 @@ func TestPodsVanishOneAtATime(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		require.Equal(t, c.values, c.read(3))
 		require.Len(t, c.Nodes[3].Group().Voters, 3)
-		require.ErrorContains(t, clustertest.Err(lock.New(c.Nodes[3], "locks", 6*time.Second)), "DeadAfter")
 	})
 }
 
-func TestGroupGivesUpOnBothOwners(t *testing.T) {
+func TestDeadAfterRemovesOnlyVotes(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newPodCluster(t, 5, peercache.Linearizable, nil)
 		c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3, 4))
-		time.Sleep(5 * time.Second)
-		require.ErrorIs(t, clustertest.Err(c.caches[0].LookupMany(t.Context(), c.keys())), peercache.ErrUnavailable)
-		time.Sleep(10 * time.Second)
-		left := c.read(0)
-		require.InDelta(t, 270, len(left), 25)
-		require.Positive(t, c.Nodes[0].Group().ShardsLost+c.Nodes[1].Group().ShardsLost+c.Nodes[2].Group().ShardsLost)
+		time.Sleep(15 * time.Second)
+		require.Equal(t, c.values, c.read(0))
+		require.Len(t, c.Nodes[0].Group().Voters, 3)
 		require.Len(t, c.Nodes[4].Group().Voters, 5, "nothing is automatic without a quorum")
 		c.Network.HealAll()
 		c.WaitFor("all members vote", time.Minute, func() bool { return len(c.Nodes[0].Group().Voters) == 5 })
-		require.Equal(t, left, c.read(4))
+		require.Equal(t, c.values, c.read(4))
 	})
 }

@@ -422,7 +422,7 @@ func TestFreshnessOptionErrors(t *testing.T) {
 			}
 		}
 
-		linear := clustertest.NewCache(t, n, options{Consistency: peercache.Linearizable, Load: load})
+		linear := clustertest.NewCache(t, n, options{Consistency: peercache.Linearizable})
 		_, err := linear.Refresh(t.Context(), "k")
 		require.ErrorContains(t, err, "Linearizable")
 		require.ErrorContains(t, linear.DeleteTag(t.Context(), "tag"), "Linearizable")

@@ -274,9 +274,9 @@ func TestTouchMovesNoValue(t *testing.T) {
 			require.NoError(t, err)
 			caches = append(caches, cache)
 		}
-		value := clustertest.LargeValue(1<<20, 1)
+		value := clustertest.LargeValue(60<<10, 1)
 		require.NoError(t, caches[0].Set(t.Context(), "k", value, peercache.WithTTL(2*time.Second)))
-		c.Network.RateAll(1 << 20)
+		c.Network.RateAll(256 << 10)
 		start := time.Now()
 		for _, cache := range caches {
 			require.NoError(t, cache.Touch(t.Context(), "k", time.Hour))

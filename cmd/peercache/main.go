@@ -44,7 +44,7 @@ func commands() []command {
 		{"set", "KEY VALUE", "set a key; if VALUE is -, read it from standard input", set},
 		{"delete", "KEY...", "delete keys", remove},
 		{"touch", "KEY TTL", "set a key's TTL, such as 90s; 0 means no expiry", touch},
-		{"owners", "KEY", "list the members that own a key", owners},
+		{"owners", "KEY", "list the members that own a key of an Available cache", owners},
 		{"keys", "[PATTERN]", "list the keys in a cache; PATTERN is a glob as in Redis", keys},
 		{"flush", "", "delete all keys in a cache", flush},
 		{"backup", "", "write a snapshot of the cluster to a file", backup},

@@ -11,7 +11,7 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// resetGroup lists the missing voters and the unavailable shards. With -yes, it
+// resetGroup lists the missing voters. With -yes, it
 // then declares the unreachable members dead.
 func resetGroup(ctx context.Context, t *tool, args []string) error {
 	f := t.clusterFlags()
@@ -47,22 +47,17 @@ func resetGroup(ctx context.Context, t *tool, args []string) error {
 }
 
 // printGroup prints the members of the consensus group that responded, and the
-// voters and shards that they are waiting for.
+// voters that they are waiting for.
 func printGroup(w io.Writer, r *report.Cluster) {
 	var missing []string
-	unavailable := 0
 	for _, m := range r.Members {
 		if role := m.PartInGroup(); role != "" {
 			fmt.Fprintf(w, "Reachable: %s (%s), %s\n", m.Name, m.Addr, role)
 			missing = append(missing, m.Node.Group.Missing...)
-			unavailable = max(unavailable, m.Node.Group.ShardsUnavailable)
 		}
 	}
 	slices.Sort(missing)
 	for _, voter := range slices.Compact(missing) {
 		fmt.Fprintf(w, "Missing voter: %s\n", voter)
-	}
-	if unavailable > 0 {
-		fmt.Fprintf(w, "At least %d shards have no reachable owner. A reset discards their data.\n", unavailable)
 	}
 }

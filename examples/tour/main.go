@@ -15,8 +15,7 @@
 // loaded twice, no acknowledged write was lost, and no read was stale.
 //
 // The -part flag runs only one part. The chaos part takes about 90 seconds, and
-// -short reduces it. With -linearizable it takes four minutes, because the Raft
-// group needs time to replace a dead voter before the next failure.
+// -short reduces it. With -linearizable, its writes go to a Linearizable cache.
 package main
 
 import (

@@ -166,8 +166,8 @@ var observed = []struct {
 		"1 if this process holds a lease to serve linearizable caches, otherwise 0",
 	},
 	{
-		"peercache.group.shards_lost", counter, "{shard}",
-		"Linearizable shards lost because all their owners or most of the voters died",
+		"peercache.group.losses", counter, "{group}",
+		"Times that the linearizable caches restarted empty because most of the voters died",
 	},
 }
 
@@ -317,7 +317,7 @@ func (s *collection) addNode(node *peercache.Node) {
 	s.add("peercache.group.info", 1, "generation", fmt.Sprintf("%016x", g.Generation), "leader", g.Leader.Name)
 	s.add("peercache.group.voters", int64(len(g.Voters)))
 	s.add("peercache.group.lease", lease)
-	s.add("peercache.group.shards_lost", g.ShardsLost)
+	s.add("peercache.group.losses", g.GroupsLost)
 	for _, p := range n.Peers {
 		s.add("peercache.peer.requests", p.Answers, "peer", p.Name, "outcome", "ok")
 		s.add("peercache.peer.requests", p.Failures, "peer", p.Name, "outcome", "error")

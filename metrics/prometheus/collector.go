@@ -131,8 +131,8 @@ var (
 		"Number of voters in the consensus group, of which a majority must be available.")
 	groupLease = describe("group_lease",
 		"1 if this process holds a lease to serve linearizable caches, otherwise 0.")
-	groupLost = describe("group_shards_lost_total",
-		"Linearizable shards lost because all their owners or most of the voters died.")
+	groupLost = describe("group_losses_total",
+		"Times that the linearizable caches restarted empty because most of the voters died.")
 	descriptions = []*prometheus.Desc{
 		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight,
 		staleHits, refreshes, refreshErrors, tagOverflows,
@@ -232,7 +232,7 @@ func (s *scrape) addGroup(g peercache.GroupStats) {
 	s.info(groupInfo, digestText(g.Generation), g.Leader.Name)
 	s.gauge(groupVoters, float64(len(g.Voters)))
 	s.gauge(groupLease, lease)
-	s.count(groupLost, g.ShardsLost)
+	s.count(groupLost, g.GroupsLost)
 }
 
 func (s *scrape) addNode(n peercache.Stats) {

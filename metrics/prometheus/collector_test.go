@@ -60,7 +60,7 @@ var labelsOf = map[string]string{
 	"peercache_group_info":                    "generation leader",
 	"peercache_group_voters":                  "",
 	"peercache_group_lease":                   "",
-	"peercache_group_shards_lost_total":       "",
+	"peercache_group_losses_total":            "",
 }
 
 // runWorkload starts a three-node cluster and performs a load, a hit, a

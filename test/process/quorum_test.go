@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -13,6 +14,7 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -48,6 +50,7 @@ type quorumRequest struct {
 	Block    *[]string         // new set of addresses that the child cannot dial
 	Set      map[string]string // values to write
 	Lookup   []string          // keys to read
+	Fill     bool              // whether to write until the cache is full
 	Shutdown bool
 }
 
@@ -58,8 +61,9 @@ type quorumResponse struct {
 	Ready      bool
 	Leased     bool
 	Members    int
+	Entries    int64
 	Generation uint64
-	ShardsLost int64
+	GroupsLost int64
 	Voters     []string // addresses of the leader and the voters, in this order
 }
 
@@ -152,6 +156,10 @@ func TestQuorumProcess(t *testing.T) {
 			dialer.block(*req.Block)
 		case req.Shutdown:
 			err = n.Shutdown(ctx)
+		case req.Fill:
+			for i := 0; !errors.Is(err, peercache.ErrFull); i++ {
+				err = cache.SetMany(t.Context(), fillValues(i, "a"))
+			}
 		case req.Set != nil:
 			err = cache.SetMany(ctx, req.Set)
 		case req.Lookup != nil:
@@ -162,8 +170,9 @@ func TestQuorumProcess(t *testing.T) {
 			resp.Err = fmt.Sprintf("%.500s", err)
 		}
 		g := n.Group()
+		resp.Entries = cache.Stats().Entries
 		resp.Ready, resp.Leased = n.WaitReady(done) == nil, g.LeaseLeft > 0
-		resp.Generation, resp.ShardsLost, resp.Members = g.Generation, g.ShardsLost, len(n.Members())
+		resp.Generation, resp.GroupsLost, resp.Members = g.Generation, g.GroupsLost, len(n.Members())
 		for _, m := range append([]peercache.Member{g.Leader}, g.Voters...) {
 			resp.Voters = append(resp.Voters, m.Addr)
 		}
@@ -193,9 +202,9 @@ type quorumProcesses struct {
 
 // startQuorumProcesses starts a cluster and waits until it has formed a group.
 // MinMembers is a majority of the processes.
-func startQuorumProcesses(t *testing.T, count, replicationFactor int) *quorumProcesses {
+func startQuorumProcesses(t *testing.T, count int) *quorumProcesses {
 	c := &quorumProcesses{t: t, peers: make([]*quorumPeer, count)}
-	c.config = quorumConfig{MinMembers: count/2 + 1, ReplicationFactor: replicationFactor}
+	c.config = quorumConfig{MinMembers: count/2 + 1}
 	c.config.Addrs = loopback.Addrs(t, count)
 	all := clustertest.UpTo(count)
 	c.start(all, nil)
@@ -315,10 +324,10 @@ func (c *quorumProcesses) requireValues(values map[string]string) {
 	}
 }
 
-// shardsLost returns the sum of ShardsLost over all peers.
-func (c *quorumProcesses) shardsLost() (sum int64) {
+// groupsLost returns the sum of GroupsLost over all peers.
+func (c *quorumProcesses) groupsLost() (sum int64) {
 	for i := range c.peers {
-		sum += c.call(i, quorumRequest{}).ShardsLost
+		sum += c.call(i, quorumRequest{}).GroupsLost
 	}
 	return sum
 }
@@ -327,7 +336,7 @@ func (c *quorumProcesses) shardsLost() (sum int64) {
 // TestRestartedMajorityIsTheOnlyGroup, but uses real processes.
 func TestProcessesRestartedInPartition(t *testing.T) {
 	long.Process(t)
-	c := startQuorumProcesses(t, 5, 2)
+	c := startQuorumProcesses(t, 5)
 	c.set(0, clustertest.PrefixedValues("old", 100))
 	peers := c.byRole()
 	minority, majority := peers[:2], peers[2:]
@@ -356,7 +365,7 @@ func TestProcessesRestartedInPartition(t *testing.T) {
 // processes.
 func TestProcessesPausedInTurn(t *testing.T) {
 	long.Process(t)
-	c := startQuorumProcesses(t, 5, 2)
+	c := startQuorumProcesses(t, 5)
 	values := clustertest.PrefixedValues("key", 300)
 	c.set(0, values)
 	peers := c.byRole()
@@ -370,15 +379,15 @@ func TestProcessesPausedInTurn(t *testing.T) {
 	c.signal(syscall.SIGCONT, peers[3:]...)
 	c.awaitOneGroup(peers)
 	c.requireValues(values)
-	require.Zero(t, c.shardsLost())
+	require.Zero(t, c.groupsLost())
 }
 
 // TestProcessesRecoverFromKilledMajority kills and restarts two of three
-// processes. The group must recover without ResetGroup. Whether it keeps its
-// data depends on how fast the processes start, but it must count any loss.
+// processes. The group must recover without ResetGroup. It restarts empty,
+// and counts the loss.
 func TestProcessesRecoverFromKilledMajority(t *testing.T) {
 	long.Process(t)
-	c := startQuorumProcesses(t, 3, 3)
+	c := startQuorumProcesses(t, 3)
 	values := clustertest.PrefixedValues("key", 300)
 	c.set(0, values)
 	peers := c.byRole()
@@ -390,12 +399,37 @@ func TestProcessesRecoverFromKilledMajority(t *testing.T) {
 	c.start(peers[:2], nil)
 	require.NotEqual(t, old, c.awaitOneGroup(peers))
 
-	if found := c.lookup(peers[2], values); c.shardsLost() > 0 {
-		require.Empty(t, found)
-	} else {
-		c.requireValues(values)
-	}
+	require.Empty(t, c.lookup(peers[2], values))
+	require.EqualValues(t, 1, c.groupsLost())
 	values = clustertest.PrefixedValues("new", 100)
 	c.set(peers[0], values)
 	c.requireValues(values)
+}
+
+// fillValues returns one batch of the values with which quorumRequest.Fill fills the cache.
+func fillValues(batch int, letter string) map[string]string {
+	values := make(map[string]string)
+	for i := range 500 {
+		values[fmt.Sprint(batch, "/", i)] = strings.Repeat(letter, 1000)
+	}
+	return values
+}
+
+// TestRestartedProcessCatchesUp restarts a voter while a full cache of the default size is
+// being overwritten. The group must then survive the death of its leader.
+func TestRestartedProcessCatchesUp(t *testing.T) {
+	long.Process(t)
+	c := startQuorumProcesses(t, 3)
+	entries := c.call(c.byRole()[0], quorumRequest{Fill: true}).Entries
+	require.Greater(t, entries, int64(33_000))
+	peers := c.byRole()
+	c.peers[peers[1]].kill()
+	c.start(peers[1:2], nil)
+	clustertest.Eventually(t, "the new process is ready", func() bool {
+		c.set(peers[2], fillValues(0, "b"))
+		return c.call(peers[1], quorumRequest{}).Ready
+	})
+	require.GreaterOrEqual(t, c.call(peers[1], quorumRequest{}).Entries, entries)
+	c.peers[peers[0]].kill()
+	require.Equal(t, fillValues(0, "b"), c.lookup(peers[1], fillValues(0, "b")))
 }

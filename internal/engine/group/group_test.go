@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/engine/group"
-	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/grouptest"
 	"github.com/peercache/peercache/internal/testing/long"
@@ -22,7 +20,7 @@ import (
 // leaderOf returns the leader according to the first live member.
 func leaderOf(w *grouptest.Cluster) *grouptest.Member {
 	living := w.Alive()
-	id := living[0].Group.Stats().Leader
+	id := living[0].Group.Stats().Leader.Incarnation
 	return living[slices.IndexFunc(living, func(m *grouptest.Member) bool { return m.Incarnation == id })]
 }
 
@@ -39,11 +37,6 @@ func TestBootstrap(t *testing.T) {
 				for _, m := range w.Members {
 					require.Equal(t, s.Generation, m.Group.Stats().Generation)
 				}
-				w.Await(
-					5*time.Second,
-					"one epoch is left",
-					func() bool { return len(w.Members[0].Group.Committed().Epochs) == 1 },
-				)
 				time.Sleep(time.Minute)
 				w.Check()
 				require.True(t, grouptest.HaveLeases(w.Members...)())
@@ -67,34 +60,22 @@ func TestDeath(t *testing.T) {
 					i := slices.IndexFunc(w.Members, func(m *grouptest.Member) bool { return m != victim })
 					victim = w.Members[i]
 				}
-				left := victim.Group.Lease().Until - victim.Clock.Elapsed()
 				w.Kill(victim)
 				others := slices.DeleteFunc(
 					slices.Clone(w.Members),
 					func(m *grouptest.Member) bool { return m == victim },
 				)
-				took := w.Await(3*time.Second, "dead member is removed", func() bool {
+				w.Await(3*time.Second, "dead member is removed", func() bool {
 					require.True(t, grouptest.HaveLeases(others...)(), "the other members keep their leases")
-					return !slices.Contains(others[0].Group.Stats().Members, victim.Incarnation)
+					return !others[0].Group.Committed().HasMember(victim.Incarnation)
 				})
-				t.Log(took, left)
-				took += w.Await(time.Second, "old epoch is closed", func() bool {
-					return !slices.ContainsFunc(others, func(m *grouptest.Member) bool {
-						epochs := m.Group.Committed().Epochs
-						return slices.ContainsFunc(
-							epochs[:len(epochs)-1],
-							func(e protocol.Epoch) bool { return !e.Closed },
-						)
-					})
-				})
-				t.Log(took)
 				w.UpdateViews()
 				time.Sleep(10 * time.Second)
-				require.Contains(t, others[0].Group.Stats().Voters, victim.Incarnation,
+				require.True(t, others[0].Group.Committed().HasVoter(victim.Incarnation),
 					"a refused connection does not prove a death")
 				w.Start(&grouptest.Member{})
 				w.Await(10*time.Second, "dead voter is replaced", func() bool {
-					return !slices.Contains(others[0].Group.Stats().Voters, victim.Incarnation) &&
+					return !ring.Contains(others[0].Group.Stats().Voters, victim.Incarnation) &&
 						len(others[0].Group.Stats().Voters) == 5
 				})
 			})
@@ -110,7 +91,7 @@ func TestMinority(t *testing.T) {
 		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		voters := w.Members[0].Group.Stats().Voters
-		lone := func(m *grouptest.Member) bool { return slices.Contains(voters[:1], m.Incarnation) }
+		lone := func(m *grouptest.Member) bool { return ring.Contains(voters[:1], m.Incarnation) }
 		w.Partition(lone)
 		w.Await(3*time.Second, "only the majority side has leases", func() bool {
 			return !slices.ContainsFunc(
@@ -157,42 +138,22 @@ func TestMajorityLost(t *testing.T) {
 }
 
 // TestLeave checks that a leaving member is released once it is no longer a
-// voter and the other members have synced its shards.
+// voter.
 func TestLeave(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := grouptest.New(t, 0)
-		var synced atomic.Bool
-		w.OnCreate = func(m *grouptest.Member) {
-			var latest atomic.Pointer[protocol.Group]
-			m.OnAdopt = latest.Store
-			m.Progress = func() (p group.Progress) {
-				if g := latest.Load(); g != nil && synced.Load() {
-					p.Synced, p.SyncAttempted = g.Current().Number, g.Current().Number
-				}
-				return p
-			}
-		}
-		synced.Store(true)
-		for range 4 {
-			w.Start(&grouptest.Member{})
-		}
+		w := grouptest.New(t, 4)
 		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		for range 3 {
 			leaver := leaderOf(w)
-			synced.Store(false)
 			others := slices.DeleteFunc(w.Alive(), func(m *grouptest.Member) bool { return m == leaver })
 			leaver.State.Store(uint32(ring.Leaving))
-			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-			require.ErrorIs(t, leaver.Group.Leave(ctx), context.DeadlineExceeded)
-			cancel()
-			synced.Store(true)
 			start := time.Now()
 			require.NoError(t, leaver.Group.Leave(t.Context()))
 			t.Log(time.Since(start))
 			w.Await(time.Second, "leaving member is removed", func() bool {
 				require.True(t, grouptest.HaveLeases(others...)())
-				return !slices.Contains(others[0].Group.Stats().Members, leaver.Incarnation)
+				return !others[0].Group.Committed().HasMember(leaver.Incarnation)
 			})
 			w.Kill(leaver)
 			w.UpdateViews()
@@ -211,7 +172,7 @@ func TestZones(t *testing.T) {
 		w.Await(3*time.Second, "each zone has a voter", func() bool {
 			var zones []string
 			for _, m := range w.Members {
-				if slices.Contains(w.Members[0].Group.Stats().Voters, m.Incarnation) {
+				if ring.Contains(w.Members[0].Group.Stats().Voters, m.Incarnation) {
 					zones = append(zones, m.Zone)
 				}
 			}
@@ -220,9 +181,9 @@ func TestZones(t *testing.T) {
 	})
 }
 
-// TestNoLeaseInClosedEpoch checks that no member with a lease uses a closed
-// epoch while members with drifting clocks are killed, partitioned and started.
-func TestNoLeaseInClosedEpoch(t *testing.T) {
+// TestLogsAgree checks that all members apply the same commands
+// while members with drifting clocks are killed, partitioned and started.
+func TestLogsAgree(t *testing.T) {
 	long.Medium(t)
 	const drift = 0.02 // each clock runs 2% fast or 2% slow
 	seeds := uint64(30)
@@ -243,10 +204,10 @@ func TestNoLeaseInClosedEpoch(t *testing.T) {
 				m := alive[r.IntN(len(alive))]
 				switch r.IntN(6) {
 				case 0:
-					votersAlive := !slices.ContainsFunc(alive[0].Group.Stats().Voters, func(id uint64) bool {
+					votersAlive := !slices.ContainsFunc(alive[0].Group.Stats().Voters, func(v ring.Member) bool {
 						return !slices.ContainsFunc(
 							alive,
-							func(m *grouptest.Member) bool { return m.Incarnation == id },
+							func(m *grouptest.Member) bool { return m.Incarnation == v.Incarnation },
 						)
 					})
 					if len(alive) > 3 && w.FullyConnected() && votersAlive && grouptest.HaveLeases(alive...)() {
@@ -265,6 +226,8 @@ func TestNoLeaseInClosedEpoch(t *testing.T) {
 					w.Heal()
 				}
 				for end := time.Now().Add(time.Duration(r.IntN(3000)) * time.Millisecond); time.Now().Before(end); {
+					writer, command := alive[r.IntN(len(alive))], fmt.Sprint(r.IntN(10))
+					writer.Go(func(context.Context) { _ = writer.Execute(command) })
 					time.Sleep(7 * time.Millisecond)
 					w.Check()
 				}

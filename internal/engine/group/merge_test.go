@@ -41,7 +41,7 @@ func TestTwoGroups(t *testing.T) {
 		w.Await(10*time.Second, "groups have merged", func() bool {
 			return grouptest.HaveLeases(w.Members...)() &&
 				w.Members[0].Group.Stats().Generation == w.Members[5].Group.Stats().Generation &&
-				len(w.Members[0].Group.Stats().Members) == 7
+				len(w.Members[0].Group.Committed().Members) == 7
 		})
 		for i, m := range w.Members {
 			require.Len(t, m.LostGenerations, 1-min(i/3, 1), m.Name)
@@ -337,27 +337,5 @@ func TestJoinerDetectsQuorumLoss(t *testing.T) {
 		require.False(t, w.Members[2].Group.QuorumLost(), "requests wait for the first lease after a reset")
 		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(one))
 		require.False(t, one.Group.QuorumLost())
-	})
-}
-
-// TestRemovedLeaverWaitsUntilAllAreSynced checks that a leaving member that was
-// removed as unresponsive is not released early, since it may have the only
-// copy of a shard.
-func TestRemovedLeaverWaitsUntilAllAreSynced(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		w := grouptest.New(t, 0)
-		for range 3 {
-			w.Start(&grouptest.Member{Progress: func() group.Progress { return group.Progress{Synced: 1} }})
-		}
-		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
-		one := w.Members[2]
-		one.State.Store(uint32(ring.Leaving))
-		w.Partition(func(m *grouptest.Member) bool { return m == one })
-		time.Sleep(3 * time.Second)
-		w.Heal()
-		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-		defer cancel()
-		require.ErrorIs(t, one.Group.Leave(ctx), context.DeadlineExceeded)
-		require.False(t, one.Group.QuorumLost(), "a leaving member still serves its callers")
 	})
 }

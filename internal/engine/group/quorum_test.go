@@ -159,7 +159,7 @@ func TestResetWithQuorum(t *testing.T) {
 		w.Kill(followers[1])
 		time.Sleep(2 * time.Second)
 		require.Error(t, leader.Group.Reset(t.Context()), "the member is still in the view")
-		require.False(t, leader.Group.IsDead(followers[1].Incarnation))
+		require.Len(t, leader.Group.Stats().Voters, 3)
 		w.UpdateViews()
 		require.NoError(t, followers[0].Group.Reset(t.Context()))
 		w.Await(2*time.Second, "two voters are left", func() bool { return len(leader.Group.Stats().Voters) == 2 })

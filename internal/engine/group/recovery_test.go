@@ -69,33 +69,40 @@ func TestPlanRecovery(t *testing.T) {
 	r, err = planRecovery(survey{statusOf(1, old, 3), statusOf(2, &later), statusOf(4, nil)}, 1, nil)
 	require.NoError(t, err)
 	require.Same(t, &later, r.members[0].Group, "the member with the latest state coordinates")
+
+	longer, newer := statusOf(1, &later, 3), statusOf(2, old)
+	longer.LogEnd, newer.LogEnd = protocol.LogEnd{Term: 1, Index: 9}, protocol.LogEnd{Term: 2, Index: 5}
+	r, err = planRecovery(survey{longer, newer}, 1, nil)
+	require.NoError(t, err)
+	require.Equal(t, newer, r.members[0], "the log with the later term takes precedence")
 }
 
 func TestIsCurrent(t *testing.T) {
-	changing, nonVoter := newState(1, 2), newState(1, 2, 3, 4)
-	changing.Voters[0].Role, nonVoter.Voters = protocol.Incoming, nonVoter.Voters[:3]
+	changing := newState(1, 2)
+	changing.Voters[0].Role = protocol.Incoming
 	for name, c := range map[string]struct {
-		base           *protocol.Group
-		deadUnderLease []uint64
-		want           bool
+		base *protocol.Group
+		want bool
 	}{
-		"one of two":              {newState(1, 2), nil, true},
-		"one of three":            {newState(1, 2, 3), nil, false},
-		"survivor may not vote":   {changing, nil, false},
-		"both died under a lease": {newState(1, 2, 3), []uint64{2, 3}, true},
-		"one died under a lease":  {newState(1, 2, 3), []uint64{2}, false},
-		"member may have voted":   {nonVoter, []uint64{2, 3}, false},
+		"one of two":            {newState(1, 2), true},
+		"one of three":          {newState(1, 2, 3), false},
+		"survivor may not vote": {changing, false},
 	} {
 		survivor := statusOf(1, c.base)
-		survivor.DeadUnderLease = c.deadUnderLease
 		r := recovery{members: []protocol.GroupStatus{survivor, statusOf(9, nil)}}
-		require.Equal(t, c.want, r.isCurrent(c.base), name)
+		require.Equal(t, c.want, r.isCurrent(c.base, Status{}), name)
 	}
 
 	base, other := newState(1, 2, 3), newState(2)
 	other.Generation = 1 << lineageShift
 	r := recovery{members: []protocol.GroupStatus{statusOf(1, base), statusOf(2, other)}}
-	require.False(t, r.isCurrent(base), "a voter that has moved to another group is no survivor")
+	require.False(t, r.isCurrent(base, Status{}), "a voter that has moved to another group is no survivor")
+
+	// The survivor is handing its vote to member 3.
+	base.Voters[0].Role, base.Voters[2].Role = protocol.Outgoing, protocol.Incoming
+	require.True(t, r.isCurrent(base, Status{Voters: []uint64{1, 2}}))
+	require.False(t, r.isCurrent(base, Status{Voters: []uint64{1, 2}, Changing: true}))
+	require.False(t, r.isCurrent(base, Status{Voters: []uint64{1, 2, 3}}))
 }
 
 // replacedBy returns the error of a call that reached the given process instead
@@ -107,13 +114,11 @@ func replacedBy(id uint64) error {
 func TestProofOfDeath(t *testing.T) {
 	g := newIdleGroup(t, newState(1, 2))
 	g.ObserveError(ring.Member{Incarnation: 1}, fmt.Errorf("dial: %w", syscall.ECONNREFUSED))
-	require.False(t, g.IsDead(1), "a firewall may refuse connections to a live process")
+	require.False(t, g.isDead(1), "a firewall may refuse connections to a live process")
 	g.ObserveError(ring.Member{Incarnation: 1}, replacedBy(7))
-	require.True(t, g.IsDead(1))
-	g.lease.Store(&Lease{g.latest, g.Clock.Elapsed() + time.Hour})
+	require.True(t, g.isDead(1))
 	s := g.serveQuery(&protocol.GroupQuery{Retired: 2})
 	require.ElementsMatch(t, []uint64{1, 2}, s.Dead)
-	require.Equal(t, []uint64{2}, s.DeadUnderLease)
 }
 
 // proposalTo returns a proposal to g for a group of the given members. The first
@@ -159,11 +164,29 @@ func TestProposalMustIncludeRequiredProcesses(t *testing.T) {
 	})
 }
 
+// An idleReplica reports the end of its log. Any other use of it panics.
+type idleReplica struct {
+	Replica
+	end protocol.LogEnd
+}
+
+func (r idleReplica) Tail() (protocol.LogEnd, []Entry) { return r.end, nil }
+
+func TestVoterRejectsProposalWithoutItsData(t *testing.T) {
+	g := newIdleGroup(t, nil)
+	p := proposalTo(g, g.Incarnation)
+	p.Snapshot, g.incoming = 1, &snapshot{id: 2}
+	require.False(t, g.serveProposal(p))
+	p.Snapshot = 2
+	require.True(t, g.serveProposal(p))
+}
+
 func TestOutdatedProposalIsRejected(t *testing.T) {
 	for name, change := range map[string]func(*Group){
 		"quorum":      func(g *Group) { g.quorumUntil = g.Clock.Elapsed() + time.Hour },
-		"lease":       func(g *Group) { g.lease.Store(&Lease{g.latest, g.Clock.Elapsed() + time.Hour}) },
+		"lease":       func(g *Group) { g.leaseUntil.Store(int64(g.Clock.Elapsed() + time.Hour)) },
 		"later state": func(g *Group) { g.latest.Serial++ },
+		"longer log":  func(g *Group) { g.replica = idleReplica{end: protocol.LogEnd{Term: 1, Index: 2}} },
 		"other group": func(g *Group) { g.latest.Generation++ },
 	} {
 		g := newIdleGroup(t, newState(1))
@@ -178,20 +201,20 @@ func TestOutdatedProposalIsRejected(t *testing.T) {
 func TestFrozenMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newIdleGroup(t, newState(1))
-		g.replica = new(struct{ Replica }) // Any use of the replica panics.
+		g.replica = idleReplica{}
 		require.True(t, g.serveProposal(proposalTo(g, 1)))
 		g.Go(g.runTicker)
-		g.step(1, nil)
+		g.step(protocol.RaftMessage{Generation: 1})
 		granted, _ := g.handleLease(&protocol.LeaseResponse{Generation: 1, Granted: time.Second}, 1, 0)
 		require.False(t, granted)
 		for range 3 {
-			g.serveEpoch(newState(1))
+			g.withLock(func() { g.observeGroup(newState(1), true) })
 			time.Sleep(DefaultLease * 9 / 10)
 		}
 		require.False(t, g.isBroken())
 		g.withLock(func() { g.replica = nil })
 		require.True(t, g.isFrozen())
-		g.serveEpoch(newState(1))
+		g.withLock(func() { g.observeGroup(newState(1), true) })
 		require.False(t, g.isFrozen())
 	})
 }

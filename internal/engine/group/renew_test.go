@@ -22,15 +22,16 @@ func newIdleGroup(t *testing.T, state *protocol.Group) *Group {
 	g := New(l, Config{
 		Settings:  defaults,
 		NodeMeta:  func() *protocol.NodeMeta { return nodeMeta(l.Incarnation, ring.Active) },
-		OnAdopt:   func(*protocol.Group) {},
-		OnDiscard: func(uint64, bool) {},
+		OnJoin:    func() {},
+		Capacity:  func() int64 { return 0 },
+		OnDiscard: func(uint64) {},
 	})
 	g.latest = state
 	return g
 }
 
 // TestLeaderWithUnknownAddress checks that a leader missing from the view and
-// from all epochs counts as unknown. Otherwise the renewer would retry in a
+// from the group state counts as unknown. Otherwise the renewer would retry in a
 // tight loop.
 func TestLeaderWithUnknownAddress(t *testing.T) {
 	g := newIdleGroup(t, newState(5))
@@ -47,15 +48,15 @@ func TestResponseFromBeforeElection(t *testing.T) {
 	lease := &protocol.LeaseResponse{Generation: 1, Leader: 5, Term: 3}
 	g.handleLease(&protocol.LeaseResponse{Generation: 1, Term: 2}, 5, 0)
 	g.handleLease(lease, 5, 0)
-	require.EqualValues(t, 5, g.Stats().Leader)
+	require.EqualValues(t, 5, g.leader)
 
 	g.handleLease(&protocol.LeaseResponse{Generation: 1, Term: 4}, 5, 0)
 	g.handleLease(lease, 6, 0)
-	require.Zero(t, g.Stats().Leader, "a stale response must not restore a leader that stepped down")
+	require.Zero(t, g.leader, "a stale response must not restore a leader that stepped down")
 
 	g.leader = g.Incarnation
 	g.handleLease(&protocol.LeaseResponse{Generation: 1, Term: 4}, g.Incarnation, 0)
-	require.Equal(t, g.Incarnation, g.Stats().Leader, "a member's own response must not depose it")
+	require.Equal(t, g.Incarnation, g.leader, "a member's own response must not depose it")
 }
 
 // TestLeaseRequestsSkipDeadVoters checks that a member without a known leader
@@ -78,8 +79,23 @@ func TestDormantGroupKeepsItsLog(t *testing.T) {
 	g, replica := newIdleGroup(t, first), new(struct{ Replica })
 	g.replica = replica
 	g.join(other)
-	g.step(first.Generation, nil)
+	g.step(protocol.RaftMessage{Generation: first.Generation})
 	require.Nil(t, g.replica, "a Raft message must not revive a dormant group")
 	g.join(first)
 	require.Same(t, replica, g.replica)
+	require.True(t, g.participates())
+
+	g.join(other)
+	g.dropUnusedLogs(g.Clock.Elapsed() + 2*dormantTime)
+	g.join(first)
+	require.False(t, g.participates(), "a voter must not return without its log")
+}
+
+func TestDelayedEntryDoesNotSetTheClockBack(t *testing.T) {
+	var c logClock
+	c.observe(1, time.Minute, 0)
+	c.observe(1, time.Minute, 2*time.Second)
+	require.Equal(t, time.Minute-100*time.Millisecond, c.offset)
+	c.observe(2, time.Minute, 3*time.Second)
+	require.Equal(t, 57*time.Second, c.offset, "the clock of another leader may really be behind")
 }

@@ -12,10 +12,10 @@ import (
 // Stats describes the group as seen by this member.
 type Stats struct {
 	Generation, Epoch uint64
-	Settings                 // the group's settings, or this node's if it has no group
-	Leader            uint64 // ID of the leader, or 0 if unknown
-	Voters            []uint64
-	Members           []uint64
+	Settings                      // the group's settings, or this node's if it has no group
+	Leader            ring.Member // zero if unknown
+	Voters            []ring.Member
+	GroupsLost        int64         // number of failed groups that this member has replaced with empty groups
 	LeaseLeft         time.Duration // remaining lease time, or 0 without a lease
 	// Missing lists the processes that keep a group without a quorum from
 	// recovering, because they are neither reachable nor proven dead.
@@ -26,24 +26,20 @@ type Stats struct {
 func (g *Group) Stats() Stats {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	s := Stats{Settings: g.Settings, Leader: g.leader}
+	s := Stats{Settings: g.Settings, LeaseLeft: max(g.leaseLeft(), 0), GroupsLost: g.lostGroups.Load()}
+	s.Leader, _ = g.find(g.leader)
 	if g.latest != nil {
-		s.Generation, s.Epoch, s.Settings = g.latest.Generation, g.latest.Current().Number, g.latest.GroupSettings
+		s.Generation, s.Epoch, s.Settings = g.latest.Generation, g.latest.Epoch, g.latest.GroupSettings
 		// A member counts as a voter from the end of the change that adds it.
 		for _, v := range g.latest.Voters {
 			if v.Role != protocol.Incoming {
-				s.Voters = append(s.Voters, v.Incarnation)
+				m, _ := g.find(v.Incarnation)
+				s.Voters = append(s.Voters, m)
 			}
-		}
-		for _, m := range g.latest.Current().Members {
-			s.Members = append(s.Members, m.Incarnation)
 		}
 	}
 	if missing, ok := errors.AsType[missingError](g.obstacle); ok && !g.hasQuorum() {
 		s.Missing = missing
-	}
-	if l := g.lease.Load(); l != nil {
-		s.LeaseLeft = max(0, l.Until-g.Clock.Elapsed())
 	}
 	return s
 }
@@ -56,8 +52,8 @@ func (g *Group) Obstacle() error {
 	switch {
 	case g.broken != nil:
 		return g.broken
-	case g.hasQuorum() && len(g.latest.Current().Members) < g.latest.MinMembers:
-		return tooFewError{len(g.latest.Current().Members), g.latest.MinMembers}
+	case g.hasQuorum() && len(g.latest.Members) < g.latest.MinMembers:
+		return tooFewError{len(g.latest.Members), g.latest.MinMembers}
 	case g.hasQuorum() && g.failingSince.Load() == 0:
 		return fmt.Errorf("%s is waiting for a lease from the group's leader (see Node.Group)", g.Self())
 	case !g.hasQuorum() && g.obstacle != nil:

@@ -7,7 +7,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
@@ -57,21 +56,6 @@ func TestNewMemberTakesSilentVotersPlace(t *testing.T) {
 	require.Equal(t, []uint64{1, 2, 4}, s.voters())
 }
 
-func TestNoNewVoterWhileAnEarlierEpochIsOpen(t *testing.T) {
-	s := newScript(1, 2)
-	s.run(2*time.Second, 1, 2)
-	s.renew(3)
-	s.advance(0)
-	for range 3 { // Member 2 renews its lease without adopting the second epoch.
-		s.renew(1, 3)
-		s.RecordRenewal(&protocol.LeaseRequest{Epoch: 1, Settings: defaults, Member: nodeMeta(2, ring.Active)}, s.now)
-		s.advance(0)
-	}
-	require.Equal(t, []uint64{1, 2}, s.voters())
-	s.run(time.Second, 1, 2, 3)
-	require.Equal(t, []uint64{1, 2, 3}, s.voters())
-}
-
 func TestVotersDoNotShrinkIntoQuorumLoss(t *testing.T) {
 	s := newScript(1, 2, 3)
 	s.run(2*time.Second, 1, 2)
@@ -101,10 +85,10 @@ func TestVotersSpreadOverZones(t *testing.T) {
 	} {
 		ids := []uint64{1, 2, 3, 4, 5, 6, 7, 8, 9}[:len(zones)]
 		s := newScript(ids...)
-		s.limitVoters(maxVoters)
 		for i := range ids {
-			s.group.Epochs[0].Members[i].Zone = zones[i : i+1]
+			s.group.Members[i].Zone, s.group.Voters[i].Zone = zones[i:i+1], zones[i:i+1]
 		}
+		s.limitVoters(maxVoters)
 		s.run(2*time.Second, ids...)
 		require.Equal(t, want, s.voters(), zones)
 	}
@@ -113,8 +97,6 @@ func TestVotersSpreadOverZones(t *testing.T) {
 func TestSettled(t *testing.T) {
 	s := newScript(1, 2, 3)
 	settled := func(id uint64) bool { return s.Settled(s.group, id, 1, s.now) }
-	s.renew(1, 2)
-	require.False(t, settled(1), "member 3 has not copied its shards")
 	s.run(time.Second, 1, 2, 3)
 	require.True(t, settled(1))
 	for !slices.Contains(s.voters(), 4) {
@@ -126,26 +108,4 @@ func TestSettled(t *testing.T) {
 	require.False(t, settled(4), "Raft has not been reconfigured")
 	s.run(time.Second, 1, 2, 4)
 	require.True(t, settled(4))
-}
-
-// TestFormerMembersAreRemembered checks that the members of an epoch that
-// exceeds the limit stay listed until all shards are synced.
-func TestFormerMembersAreRemembered(t *testing.T) {
-	s := newScript(1)
-	for id := uint64(2); id < protocol.MaxEpochs+5; id++ {
-		s.now += 2 * DefaultLease
-		for range 2 {
-			q := protocol.LeaseRequest{Epoch: s.group.Current().Number, Settings: defaults}
-			for _, member := range []uint64{1, id} {
-				q.Member = nodeMeta(member, ring.Active)
-				s.RecordRenewal(&q, s.now)
-			}
-			s.group.Voters = s.group.Voters[:1]
-			s.advance(0)
-		}
-	}
-	require.Len(t, s.group.Epochs, protocol.MaxEpochs)
-	require.True(t, ring.Contains(s.group.Former, 2))
-	s.run(3*time.Second, s.members()...)
-	require.Empty(t, s.group.Former)
 }

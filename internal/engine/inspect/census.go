@@ -18,7 +18,6 @@ const largeSample = 1000
 // over all members includes each key once.
 type census struct {
 	available    map[uint32]tally // by namespace ID
-	linear       map[string]tally // by cache name
 	partial      bool             // whether only a sample of the shards was visited
 	primaryShare float64          // fraction of the owned shards that the member owns as primary
 	scale        float64          // number of primary shards per visited one
@@ -32,25 +31,22 @@ func (s *Inspector) takeCensus() *census {
 	owned, primary := v.Current.Count(s.Local.Incarnation)
 	c := &census{
 		available:    make(map[uint32]tally),
-		linear:       make(map[string]tally),
 		primaryShare: float64(primary) / float64(max(owned, 1)),
 	}
 	visited, shards := 0, 0
-	add := func(t tally, live bool) tally {
+	add := func(id uint32, live bool) {
 		visited++
-		return tally{t.entries + 1, t.live + int64(boolToInt(live))}
+		t := c.available[id]
+		c.available[id] = tally{t.entries + 1, t.live + int64(boolToInt(live))}
 	}
-	addAvailable := func(id uint32, live bool) { c.available[id] = add(c.available[id], live) }
-	addLinear := func(cache string, live bool) { c.linear[cache] = add(c.linear[cache], live) }
 	for shard := range ring.Shards {
 		if c.partial = visited >= censusEntries; c.partial {
 			break
 		}
 		if v.Primary(shard) == s.Local.Incarnation {
-			s.Store.Survey(shard, addAvailable)
+			s.Store.Survey(shard, add)
 			shards++
 		}
-		s.Linear.Survey(shard, addLinear)
 	}
 	c.scale = float64(primary) / float64(max(shards, 1))
 	return c
@@ -60,25 +56,14 @@ func (s *Inspector) takeCensus() *census {
 // number of entries on this member. A partial census scales up a large sample.
 func (c *census) availableKeys(namespace uint32, entries int64) int64 {
 	t := c.available[namespace]
-	if c.partial && t.entries >= largeSample {
-		return int64(math.Round(float64(t.live) * c.scale))
-	}
-	return c.keys(t, entries)
-}
-
-// linearKeys returns the number of keys of a Linearizable cache that has the given
-// number of entries on this member.
-func (c *census) linearKeys(cache string, entries int64) int64 {
-	return c.keys(c.linear[cache], entries)
-}
-
-// keys returns the number of live values in t. In a partial census, t supplies only
-// the fraction of live entries, so the result is too high while the member still
-// stores shards that it has handed off.
-func (c *census) keys(t tally, entries int64) int64 {
 	if !c.partial {
 		return t.live
 	}
+	if t.entries >= largeSample {
+		return int64(math.Round(float64(t.live) * c.scale))
+	}
+	// A small sample supplies only the fraction of live entries, so the result is too
+	// high while the member still stores shards that it has handed off.
 	estimate := float64(entries) * c.primaryShare
 	if t.entries > 0 {
 		estimate *= float64(t.live) / float64(t.entries)

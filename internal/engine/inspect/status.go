@@ -57,11 +57,9 @@ type Config struct {
 // Linear is the engine of the linearizable caches.
 type Linear interface {
 	// Stored returns the usage of each cache that has entries on this member.
-	Stored() map[string]*linear.Usage
+	Stored() map[string]linear.Usage
 	// Report returns the status of the Raft group, or nil if there is none.
 	Report() *report.Group
-	// Survey visits the entries of a shard if this member is its primary.
-	Survey(shard int, visit func(cache string, live bool))
 }
 
 // New returns an Inspector for a node.

@@ -1,10 +1,10 @@
 package linear
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
-	"slices"
 	"sync"
 	"time"
 
@@ -36,7 +36,8 @@ type registry struct {
 	exchanged chan struct{}
 
 	mu       sync.Mutex           // guards the fields below
-	claimed  map[string]bool      // names in this node's own cache list
+	claimed  map[string]int64     // this node's own cache list
+	limits   map[string]int64     // smallest nonzero MaxBytes of each cache on any member
 	sequence uint64               // sequence number of the last list sent
 	lists    map[uint64]cacheList // cache lists by peer incarnation
 	// mismatches maps each local linearizable cache to a peer on which it is
@@ -101,7 +102,7 @@ func (s *Engine) encodeCacheList() []byte {
 
 func (s *Engine) ownListLocked() *protocol.CacheList {
 	s.registry.sequence++
-	return &protocol.CacheList{Sequence: s.registry.sequence, Linear: slices.Collect(maps.Keys(s.registry.claimed))}
+	return &protocol.CacheList{Sequence: s.registry.sequence, Linear: maps.Clone(s.registry.claimed)}
 }
 
 // serveCacheList records a peer's list of linearizable caches, and replies with
@@ -146,7 +147,7 @@ func (s *Engine) recordList(from ring.Member, list protocol.CacheList) (stopped 
 	if old := s.registry.lists[from.Incarnation]; list.Sequence > old.Sequence {
 		s.registry.lists[from.Incarnation] = cacheList{list, from, s.Local.Clock.Elapsed()}
 		s.updateStoreLocked()
-		for _, name := range list.Linear {
+		for name := range list.Linear {
 			if ns := s.Store.LookupNamespace([]byte(name)); ns != nil {
 				if f := ns.Registration.Load(); f != nil && !f.Linear && !f.Mismatched.Swap(true) {
 					f.InvalidateAll()
@@ -165,30 +166,46 @@ func (s *Engine) recordList(from ring.Member, list protocol.CacheList) (stopped 
 
 // updateStoreLocked removes the expired lists and passes the names of the peers'
 // linearizable caches to the store, which then rejects requests that treat them
-// as Available. s.registry.mu must be held.
+// as Available. It also recomputes the limits. s.registry.mu must be held.
 //
 // A list expires only if its sender has left the view while other peers remain.
 // A member that is alone may be partitioned from the peers that use the cache.
 func (s *Engine) updateStoreLocked() {
-	linear := make(map[string]time.Duration)
+	linear, limits := make(map[string]time.Duration), maps.Clone(s.registry.claimed)
 	for id, t := range s.registry.lists {
 		_, isMember := s.Local.View.Load().Find(id)
 		if s.Local.Clock.Elapsed()-t.received > cacheListTTL && !isMember && s.hasPeers() {
 			delete(s.registry.lists, id)
 			continue
 		}
-		for _, name := range t.Linear {
+		for name, limit := range t.Linear {
+			if isMember && limit != 0 {
+				limits[name] = min(cmp.Or(limits[name], limit), limit)
+			}
 			linear[name] = max(linear[name], t.received+cacheListTTL)
 		}
 	}
 	s.Store.PeerLinearCaches.Store(&linear)
+	s.registry.limits = limits
+}
+
+// limitOf returns the smallest MaxBytes with which a member has created a cache. If there
+// is none, it returns the limit of a client, or 0.
+func (s *Engine) limitOf(cache string) int64 {
+	s.registry.mu.Lock()
+	limit := s.registry.limits[cache]
+	s.registry.mu.Unlock()
+	if ns := s.Store.LookupNamespace([]byte(cache)); limit == 0 && ns != nil {
+		return s.Store.Limit(ns)
+	}
+	return limit
 }
 
 // checkListsLocked returns an error if a peer lists the cache as linearizable.
 // s.registry.mu must be held.
 func (s *Engine) checkListsLocked(cache string) error {
 	for _, t := range s.registry.lists {
-		if slices.Contains(t.Linear, cache) {
+		if _, ok := t.Linear[cache]; ok {
 			return fmt.Errorf("consistency mismatch: cache is Linearizable on %s", t.from)
 		}
 	}
@@ -219,15 +236,14 @@ func (s *Engine) Register(ns *store.Namespace) error {
 		return protocol.ErrClosed
 	}
 	if ns.Registration.Load().Linear {
-		return s.claim(ns.Name)
+		return s.claim(ns.Name, s.Store.Limit(ns))
 	}
 	s.registry.mu.Lock()
 	defer s.registry.mu.Unlock()
 	// Former members must not prevent a migration to Available.
 	for id, t := range s.registry.lists {
 		if _, isMember := s.Local.View.Load().Find(id); !isMember {
-			t.Linear = slices.DeleteFunc(slices.Clone(t.Linear), func(name string) bool { return name == ns.Name })
-			s.registry.lists[id] = t
+			delete(t.Linear, ns.Name)
 		}
 	}
 	s.updateStoreLocked()
@@ -237,14 +253,15 @@ func (s *Engine) Register(ns *store.Namespace) error {
 // claim adds a cache to this node's list and sends the list to the peers. It
 // queries the peers first, because the list would stop their Available caches of
 // that name even if claim then fails.
-func (s *Engine) claim(cache string) error {
+func (s *Engine) claim(cache string, maxBytes int64) error {
 	const mismatch = "consistency mismatch: cache is not Linearizable on %s"
 	s.start()
 	if m, ok := s.queryPeers(s.Local.Ctx, cache)[protocol.Available]; ok {
 		return fmt.Errorf(mismatch, m)
 	}
 	s.registry.mu.Lock()
-	s.registry.claimed[cache] = true
+	s.registry.claimed[cache] = maxBytes
+	s.updateStoreLocked()
 	delete(s.registry.mismatches, cache)
 	s.registry.mu.Unlock()
 	s.sendCacheList()
@@ -262,8 +279,9 @@ func (s *Engine) claim(cache string) error {
 // up to consistencyCheckTimeout for their replies.
 func (s *Engine) Unregister(cache string) {
 	s.registry.mu.Lock()
-	claimed := s.registry.claimed[cache]
+	_, claimed := s.registry.claimed[cache]
 	delete(s.registry.claimed, cache)
+	s.updateStoreLocked()
 	s.registry.mu.Unlock()
 	if claimed {
 		s.sendCacheList()

@@ -46,8 +46,7 @@ func inBatches(calls *atomic.Int64, load loadFunc) func(context.Context, []strin
 // A deployment is a cluster of three members, and the nodes that run its loaders.
 type deployment struct {
 	*peercachetest.Cluster
-	loaders     []*peercache.Node
-	consistency peercache.Consistency
+	loaders []*peercache.Node
 }
 
 // open creates a cache on each node that runs loaders. options receives the index
@@ -55,7 +54,6 @@ type deployment struct {
 func (d *deployment) open(t *testing.T, name string, options func(i int) stringOptions) (all []stringCache) {
 	for i, n := range d.loaders {
 		o := options(i)
-		o.Consistency = d.consistency
 		cache, err := peercache.New(n, name, o)
 		require.NoError(t, err)
 		all = append(all, cache)
@@ -65,18 +63,13 @@ func (d *deployment) open(t *testing.T, name string, options func(i int) stringO
 
 // inEachDeployment runs a test for each way in which loaders are called.
 func inEachDeployment(t *testing.T, test func(*testing.T, *deployment)) {
-	for _, name := range []string{"on primaries", "delegated", "linearizable"} {
+	for _, name := range []string{"on primaries", "delegated"} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+				c := peercachetest.NewCluster(t, 3)
 				d := &deployment{Cluster: c, loaders: c.Nodes}
-				switch name {
-				case "delegated":
+				if name == "delegated" {
 					d.loaders = []*peercache.Node{c.StartClient(), c.StartClient()}
-				case "linearizable":
-					d.consistency = peercache.Linearizable
-					first := d.open(t, "first", func(int) stringOptions { return stringOptions{} })
-					require.NoError(t, first[0].Set(t.Context(), "k", "v"))
 				}
 				clustertest.WaitGracePeriod(c)
 				test(t, d)

@@ -110,7 +110,7 @@ func (w *waiter) mustOverlapLocked(f *flight) bool {
 		}
 	}
 	return w.req.Policy.ClaimMode() == protocol.ClaimOnly && w.mayDeadlockWith(f) &&
-		time.Since(f.created) >= BatchWaitLimit(peer.ChainFromContext(w.ctx), w.ns.Keyspace)
+		time.Since(f.created) >= batchWaitLimit(peer.ChainFromContext(w.ctx), w.ns.Keyspace)
 }
 
 // A Func calls a loader, and returns the results in the order of keys.

@@ -198,7 +198,7 @@ func TestFrequentInvalidationsDoNotStarveAWaiter(t *testing.T) {
 		require.Len(f.t, result, 1)
 		require.Equal(f.t, "k", string((<-result).Entry.Value))
 		require.False(f.t, f.isStored("k"))
-		require.Equal(f.t, MaxRestarts+1, f.callCount())
+		require.Equal(f.t, maxRestarts+1, f.callCount())
 	})
 }
 

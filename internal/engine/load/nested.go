@@ -29,12 +29,12 @@ import (
 // request may wait.
 const MaxOverlappingBatches = maxCallsPerKey - 1
 
-// BatchWaitLimit returns how long another request's batch may run before a waiting
+// batchWaitLimit returns how long another request's batch may run before a waiting
 // loader starts its own load of the key. keyspace identifies the batch's cache. A
 // deadlock is likely if the loader is nested in a load of the same cache.
 // Otherwise a deadlock requires two caches that read each other, which is rare
 // enough to accept a delay.
-func BatchWaitLimit(chain *peer.LoadChain, keyspace uint64) time.Duration {
+func batchWaitLimit(chain *peer.LoadChain, keyspace uint64) time.Duration {
 	if chain.ContainsCache(keyspace) {
 		return 0
 	}

@@ -155,9 +155,7 @@ func TestDerivedValuesDoNotOutliveInvalidation(t *testing.T) {
 		var all []stringCache
 		all = d.open(t, "pages", func(i int) stringOptions {
 			o := stringOptions{Load: readParent(&all, i, source.Load)}
-			if d.consistency == peercache.Available {
-				o.TagsFor = func(key, _ string) []string { return []string{"all", key} }
-			}
+			o.TagsFor = func(key, _ string) []string { return []string{"all", key} }
 			return o
 		})
 		// The invalidations of node 0 reach node 2 late.
@@ -168,7 +166,7 @@ func TestDerivedValuesDoNotOutliveInvalidation(t *testing.T) {
 			want := fmt.Sprint(round)
 			source.Set(want)
 			whileReading(t, all, keys, func() {
-				if round%2 == 1 && d.consistency == peercache.Available {
+				if round%2 == 1 {
 					require.NoError(t, all[0].DeleteTag(t.Context(), "all"))
 				} else {
 					require.NoError(t, all[0].Clear(t.Context()))
@@ -178,9 +176,8 @@ func TestDerivedValuesDoNotOutliveInvalidation(t *testing.T) {
 				clustertest.GetAll(t, 1, key, want, all...)
 			}
 		}
-		if d.consistency == peercache.Available { // Delete a tag that the parent lacks.
-			require.NoError(t, all[0].DeleteTag(t.Context(), "child/0"))
-		}
+		// Delete a tag that the parent lacks.
+		require.NoError(t, all[0].DeleteTag(t.Context(), "child/0"))
 		clustertest.GetAll(t, 1, "child/0", "5", all[0])
 		_, cached, err := all[0].Lookup(t.Context(), "child/0")
 		require.NoError(t, err)

@@ -251,7 +251,7 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 			}
 			return Result{Err: ctx.Err()}
 		case <-nested:
-			limit := BatchWaitLimit(peer.ChainFromContext(ctx), w.ns.Keyspace)
+			limit := batchWaitLimit(peer.ChainFromContext(ctx), w.ns.Keyspace)
 			nested, deadlocked = nil, time.After(limit-time.Since(f.created))
 		case <-deadlocked:
 			return Result{blockedBy: f.flight}

@@ -48,8 +48,9 @@ func startSlowClient(t *testing.T, consistency peercache.Consistency) (*slowClie
 	})
 	s.cache = clustertest.NewCache(t, node, opts)
 	require.NoError(t, node.WaitReady(t.Context()))
+	large := map[peercache.Consistency]int{peercache.Available: 300 << 10, peercache.Linearizable: 64 << 10}
 	for i := range 30 { // Write small and large values, to open all connections.
-		require.NoError(t, s.cache.Set(t.Context(), fmt.Sprint(i), strings.Repeat("x", i%2*300<<10)))
+		require.NoError(t, s.cache.Set(t.Context(), fmt.Sprint(i), strings.Repeat("x", i%2*large[consistency])))
 	}
 	return s, members
 }
@@ -99,7 +100,7 @@ func TestAbandonedWriteDoesNotOvertake(t *testing.T) {
 		want          string // empty if the key must be absent
 	}{
 		"Set, Delete":       {set("first"), remove, ""},
-		"large Set, Delete": {set(strings.Repeat("x", 100<<10)), remove, ""},
+		"large Set, Delete": {set(strings.Repeat("x", 64<<10)), remove, ""},
 		"IfAbsent, Delete":  {set("first", peercache.IfAbsent()), remove, ""},
 		"SetMany, Set":      {setMany, set("second"), "second"},
 		"Set, Clear":        {set("first"), clearAll, ""},

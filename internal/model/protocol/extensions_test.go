@@ -36,7 +36,7 @@ func TestUnknownFields(t *testing.T) {
 		},
 		"linearizable entry": func(x wire.Extensions) (wire.Extensions, error) {
 			r := wire.NewReader((&LinearEntry{Extensions: x}).Append(nil))
-			e := readLinearEntry(&r)
+			e := ReadLinearEntry(&r)
 			return e.Extensions, r.End()
 		},
 		"node metadata": func(x wire.Extensions) (wire.Extensions, error) {
@@ -47,7 +47,7 @@ func TestUnknownFields(t *testing.T) {
 		"group": func(x wire.Extensions) (wire.Extensions, error) {
 			g := &Group{
 				Generation: 1, GroupSettings: GroupSettings{MinMembers: 1, Lease: time.Second},
-				Voters: []Voter{{Member: member}}, Epochs: []Epoch{{Number: 1}}, Extensions: x,
+				Voters: []Voter{{Member: member}}, Extensions: x,
 			}
 			g, err := ReadGroup(g.Append(nil), anyAddr)
 			return g.Extensions, err

@@ -71,20 +71,14 @@ func FuzzBodies(f *testing.F) {
 			func(b []byte) (LeaseRequest, error) { return ReadLeaseRequest(b, checkAddr) },
 			func(q LeaseRequest) []byte { return q.Append(nil) },
 		)
-		checkRoundTrip(t, b, ReadReplicateRequest, func(q ReplicateRequest) []byte { return q.Append(nil) })
-		checkRoundTrip(t, b, ReadReplicateResponse, func(a ReplicateResponse) []byte { return a.Append(nil) })
-		checkRoundTrip(t, b, ReadLinearGet, func(q LinearGet) []byte { return q.Append(nil) })
-		checkRoundTrip(t, b, ReadCommits, EncodeCommits)
-		checkRoundTrip(t, b, ReadLinearSync, func(q LinearSync) []byte { return q.Append(nil) })
-		checkRoundTrip(
-			t,
-			b,
-			func(b []byte) ([]ShardPage, error) { return ReadShardPages(b, MaxLinearSyncShards) },
-			EncodeShardPages,
-		)
+		checkRoundTrip(t, b, ReadRaftMessage, func(m RaftMessage) []byte { return m.Append(nil) })
+		checkRoundTrip(t, b, ReadRaftSnapshotPage, func(m RaftSnapshotPage) []byte { return m.Append(nil) })
+		checkRoundTrip(t, b, ReadLogEntry, func(m LogEntry) []byte { return m.Append(nil) })
+		checkRoundTrip(t, b, ReadLinearGet, func(m CacheKey) []byte { return m.Append(nil) })
+		checkRoundTrip(t, b, ReadLinearWrite, func(m LinearWrite) []byte { return m.Append(nil) })
+		checkRoundTrip(t, b, ReadLinearCommand, func(m LinearCommand) []byte { return m.Append(nil) })
 		checkRoundTrip(t, b, ReadLinearScan, func(q LinearScan) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadLinearSnapshot, func(q LinearSnapshot) []byte { return q.Append(nil) })
-		checkRoundTrip(t, b, ReadLinearScanResponse, func(a LinearScanResponse) []byte { return a.Append(nil) })
 		checkRoundTrip(t, b, ReadGroupQuery, func(q GroupQuery) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b,
 			func(b []byte) (LeaseResponse, error) { return ReadLeaseResponse(b, checkAddr) },
@@ -113,11 +107,10 @@ func FuzzBodies(f *testing.F) {
 		}, encodeResult)
 
 		// The remaining decoders only have to return without panicking.
-		_, _ = ReadResponse(b)
+		_, _ = ReadLinearResponse(b)
 		_, _ = ReadRenewals(b)
 		_, _ = ReadEvicted(b)
 		_ = ReadConsistency(b).String()
-		_, _ = ReadLinearWrite(b)
 		_, _, _, _ = ReadWatermark(b)
 		_, _, _, _, _ = ReadClear(b)
 		_, _ = ReadClearResponse(b)

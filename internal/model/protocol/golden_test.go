@@ -212,77 +212,50 @@ func goldenBodies() map[string][]byte {
 	group := &Group{
 		Generation: 5, Serial: 6, Founded: 1 << 30, GroupSettings: settings, InUse: true,
 		Voters: []Voter{{member.Member, Incoming}, {former, Outgoing}},
-		Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}},
-		Former: []ring.Member{former}, Dead: []uint64{2}, Expired: []Expiry{{1, 2, true}},
+		Epoch:  3, Capacity: 1 << 20, Members: []ring.Member{member.Member}, Dead: []uint64{2},
 	}
-	bodies["epoch"] = group.Append(nil)
+	position := LogPosition{5, 9, 300, time.Minute}
+	bodies["group"] = group.Append(nil)
 	bodies["lease"] = (&LeaseRequest{
-		Generation: 5, Serial: 6, Epoch: 4, Synced: 2, SyncAttempted: 3,
-		Stopped: true, InUse: true, Settings: settings, Member: &member,
+		Generation: 5, Serial: 6, Capacity: 1 << 20, Settings: settings, Member: &member,
 	}).Append(nil)
 	bodies["lease empty"] = (&LeaseRequest{Settings: settings}).Append(nil)
 	bodies["lease reply"] = (&LeaseResponse{
-		Generation: 5, HasLease: true, Leader: 1, Term: 9,
-		Granted: time.Second, Released: true, Settled: true, Group: group,
+		Generation: 5, Working: true, Leader: 1, Term: 9,
+		Granted: time.Second, Released: true, Settled: true, Position: position, Copied: 7, Group: group,
 	}).Append(nil)
 	bodies["group query"] = (&GroupQuery{Generation: 5, Serial: 6, Retired: 2}).Append(nil)
 	bodies["group status"] = (&GroupStatus{
 		Member: &bound, Settings: settings, ViewDigest: 7, Generation: 5, Serial: 6, HasQuorum: true,
-		Required: []ring.Member{former}, Dead: []uint64{2, 3}, DeadUnderLease: []uint64{3}, Group: group,
+		Required: []ring.Member{former}, Dead: []uint64{2, 3}, LogEnd: LogEnd{9, 300}, Capacity: 1 << 20, Group: group,
 	}).Append(nil)
 	bodies["group status empty"] = (&GroupStatus{Settings: settings}).Append(nil)
 	bodies["group proposal"] = (&GroupProposal{
-		Abort: true, Generation: 4, Serial: 8, Members: []ring.Member{member.Member}, Dead: []uint64{2}, Group: group,
+		Abort: true, Reset: true, Generation: 4, Serial: 8, LogEnd: LogEnd{9, 300}, Snapshot: 7,
+		Members: []ring.Member{member.Member}, Dead: []uint64{2}, Group: group,
 	}).Append(nil)
 	entry := LinearEntry{
 		CacheKey: CacheKey{"locks", "42"},
-		Stamp:    LinearVersion{3, v(1)},
-		OpID:     5,
-		Flags:    FlagPending,
+		Version:  v(1),
 		CodecID:  5,
 		TTL:      time.Minute,
 		Value:    []byte("v"),
 	}
-	bodies["replicate"] = (&ReplicateRequest{Generation: 9, Epoch: 3, Entry: entry}).Append(nil)
-	bodies["replicate reply"] = (&ReplicateResponse{Epoch: 3, Full: true}).Append(nil)
-	bodies["linear get"] = (&LinearGet{CacheKey: entry.CacheKey, Epoch: 3, PrimaryOnly: true, LoadID: 7}).Append(nil)
-	bodies["linear get reply"] = (&Response{Kind: ResponseEntry, Epoch: 3, Entry: entry}).Append(nil)
-	bodies["linear write"] = (&LinearWrite{
-		Epoch: 3, LinearEntry: entry, Cond: true, Base: v(1), KeepTTL: true, LoadID: 7,
+	cursor := LinearCursor{"locks", Cursor{9, "43"}}
+	linearWrite := LinearWrite{Action: LinearRestore, OpID: 5, After: position, LinearEntry: entry, Cond: true}
+	bodies["linear get"] = entry.CacheKey.Append(nil)
+	bodies["linear write"] = linearWrite.Append(nil)
+	bodies["linear command"] = (&LinearCommand{linearWrite, v(2).Time, 1 << 20}).Append(nil)
+	bodies["linear scan"] = (&LinearScan{From: cursor, Prefix: "4", Limit: 10, Values: true}).Append(nil)
+	bodies["linear snapshot"] = (&LinearSnapshot{cursor, true, false, []LinearEntry{entry}}).Append(nil)
+	bodies["linear reply"] = (&LinearResponse{
+		Status: LinearInDoubt, Position: position, Err: ErrConflict, Version: v(2), Counter: Counter{7, time.Second},
+		Entries: []LinearEntry{entry}, Next: cursor, Count: 2, InUse: true,
 	}).Append(nil)
-	bodies["linear write poll"] = (&LinearWrite{
-		Epoch: 3, LinearEntry: LinearEntry{CacheKey: entry.CacheKey, OpID: 5}, Age: time.Second, Poll: true,
-	}).Append(nil)
-	bodies["linear write reply"] = (&Response{Kind: ResponseFailed, Epoch: 3, Err: ErrConflict}).Append(nil)
-	bodies["commit"] = EncodeCommits([]Commit{{entry.CacheKey, entry.Stamp}})
-	bodies["linear sync"] = (&LinearSync{
-		Generation: 9, Epoch: 3, Shards: []ShardRequest{{7, 2, entry.CacheKey, true}, {8, 3, CacheKey{}, false}},
-	}).Append(nil)
-	bodies["linear sync reply"] = EncodeShardPages(
-		[]ShardPage{
-			{Epoch: 3, Since: 2, OrphanedAt: 1, FragmentEpoch: 2},
-			{
-				Epoch:     3,
-				Complete:  true,
-				Entries:   []LinearEntry{entry},
-				OpRecords: []OpRecord{{5, v(1), true, Counter{7, time.Second}}},
-				More:      true,
-
-				ForgottenAge: time.Second,
-				MaxTimestamp: 6,
-			},
-		},
-	)
-	bodies["linear scan"] = (&LinearScan{Epoch: 3, Scan: scan, ForClear: true}).Append(nil)
-	bodies["linear snapshot"] = (&LinearSnapshot{
-		From: Cursor{9, "43"}, Restore: true, Entries: []LinearEntry{entry},
-	}).Append(nil)
-	bodies["linear scan reply"] = (&LinearScanResponse{
-		Epoch: 3, Rejected: []int{7}, Incomplete: []int{8}, Used: true, Count: 1,
-		Entries: []LinearEntry{entry}, Next: Cursor{9, "43"},
-	}).Append(nil)
-	bodies["cache list"] = (&CacheList{Sequence: 4, Linear: []string{"locks"}, Conflicts: []string{"c"}}).Append(nil)
-	bodies["raft"] = EncodeRaft(5, []byte("message"))
+	bodies["cache list"] = (&CacheList{4, map[string]int64{"locks": 1 << 20}, []string{"c"}}).Append(nil)
+	bodies["raft"] = (&RaftMessage{5, 7, []byte("message")}).Append(nil)
+	bodies["raft snapshot"] = (&RaftSnapshotPage{7, 1, time.Minute, []byte("records")}).Append(nil)
+	bodies["raft entry"] = (&LogEntry{time.Minute, true, []byte("state")}).Append(nil)
 
 	tags := TagsOf(0x0102030405060708, 0x0102ffffffffffff)
 	tagged := value
@@ -321,12 +294,12 @@ func goldenBodies() map[string][]byte {
 	tagged.Meta = &Metadata{Extensions: extensions}
 	bodies["entry extended"] = t.AppendEntry(nil, &tagged)
 	bodies["write extended"] = encodeWrites("users", 99, Write{Key: "42", Extensions: extensions})
-	entry.Flags, entry.RollbackVersion, entry.Extensions = FlagRollback, v(2), extensions
+	entry.Extensions = extensions
 	bodies["linear entry extended"] = entry.Append(nil)
 	member.Rejoins, member.Versions, member.Unknown = 2, Versions{3, 4}, extensions
 	bodies["node metadata extended"] = member.Encode()
 	group.Extensions = extensions
-	bodies["epoch extended"] = group.Append(nil)
+	bodies["group extended"] = group.Append(nil)
 	for op := uint8(1); op < NumOps; op++ {
 		bodies["code of operation "+OpText(op)] = []byte{op}
 	}

@@ -1,6 +1,9 @@
 package protocol
 
 import (
+	"maps"
+	"slices"
+
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 )
@@ -42,7 +45,8 @@ func ReadLimits(body []byte) (map[string]CacheLimits, error) {
 type CacheList struct {
 	// Sequence orders the lists of one sender, which may arrive out of order.
 	Sequence uint64
-	Linear   []string
+	// Linear maps the name of each cache to its Options.MaxBytes on the sender.
+	Linear map[string]int64
 	// Conflicts is set only in a reply. It lists the caches of the request that
 	// the responder has been serving as Available.
 	Conflicts []string
@@ -50,13 +54,22 @@ type CacheList struct {
 
 // Append appends the body of an OpLinearCaches or of its reply.
 func (l *CacheList) Append(b []byte) []byte {
-	return appendNames(appendNames(wire.AppendUvarint(b, l.Sequence), l.Linear), l.Conflicts)
+	names := slices.Sorted(maps.Keys(l.Linear))
+	b = appendNames(wire.AppendUvarint(b, l.Sequence), names)
+	for _, name := range names {
+		b = wire.AppendUvarint(b, uint64(l.Linear[name]))
+	}
+	return appendNames(b, l.Conflicts)
 }
 
 // ReadCacheList decodes the body of an OpLinearCaches or of its reply.
 func ReadCacheList(body []byte) (CacheList, error) {
 	r := wire.NewReader(body)
-	l := CacheList{r.Uvarint(), readNames(&r), readNames(&r)}
+	l := CacheList{Sequence: r.Uvarint(), Linear: make(map[string]int64)}
+	for _, name := range readNames(&r) {
+		l.Linear[name] = readSize(&r)
+	}
+	l.Conflicts = readNames(&r)
 	return l, r.End()
 }
 

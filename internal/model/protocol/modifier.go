@@ -83,8 +83,10 @@ func readModifier(r *wire.Reader) Modifier {
 	return Modifier{r.Bool(), r.Bool(), int64(r.Uvarint()), Turn{r.Uvarint(), readLifetime(r)}}
 }
 
-func (c Counter) append(b []byte) []byte {
+// Append appends the wire encoding of c.
+func (c Counter) Append(b []byte) []byte {
 	return wire.AppendDuration(wire.AppendUvarint(b, uint64(c.Value)), c.TTL)
 }
 
-func readCounter(r *wire.Reader) Counter { return Counter{int64(r.Uvarint()), readLifetime(r)} }
+// ReadCounter decodes a Counter.
+func ReadCounter(r *wire.Reader) Counter { return Counter{int64(r.Uvarint()), readLifetime(r)} }

@@ -237,11 +237,11 @@ func EncodeOutcomes(outcomes []WriteOutcome) []byte {
 		b = wire.AppendByte(b, o.Kind)
 		switch o.Kind {
 		case outcomeDone:
-			b = o.Counter.append(AppendVersion(b, o.Version))
+			b = o.Counter.Append(AppendVersion(b, o.Version))
 		case outcomePartial:
 			var partial *PartialWriteError
 			errors.As(o.Err, &partial)
-			b = appendPartialWrite(o.Counter.append(AppendVersion(b, o.Version)), partial)
+			b = appendPartialWrite(o.Counter.Append(AppendVersion(b, o.Version)), partial)
 		case outcomeError:
 			b = AppendError(b, o.Err)
 		}
@@ -260,9 +260,9 @@ func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 		o := &outcomes[i]
 		switch o.Kind = r.Byte(); o.Kind {
 		case outcomeDone:
-			o.Version, o.Counter = ReadVersion(&r), readCounter(&r)
+			o.Version, o.Counter = ReadVersion(&r), ReadCounter(&r)
 		case outcomePartial:
-			o.Version, o.Counter = ReadVersion(&r), readCounter(&r)
+			o.Version, o.Counter = ReadVersion(&r), ReadCounter(&r)
 			o.Err = readPartialWrite(&r)
 		case outcomeError:
 			if o.Err = ReadError(&r); o.Err == nil {

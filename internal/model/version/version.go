@@ -19,30 +19,30 @@ import (
 // A version consists of a hybrid logical clock timestamp (Kulkarni et al.,
 // "Logical Physical Clocks", 2014) and the incarnation of the member that
 // issued it. The versions of linearizable caches have a different layout; see
-// [InEpoch].
+// [InGroup].
 type Version struct {
 	Time        uint64 // 48 bits of Unix milliseconds, then a 16-bit counter
 	Incarnation uint64
 }
 
-// linearBit is set in the Time field of the versions that InEpoch returns. No
+// linearBit is set in the Time field of the versions that InGroup returns. No
 // timestamp before the year 6429 has this bit.
 const linearBit = 1 << 63
 
-// InEpoch returns a version for a linearizable cache. Such versions are ordered
-// by group, then by epoch, and only then by timestamp, so the clocks of
-// successive primaries do not affect the order. From the most significant bit,
-// the version consists of:
+// InGroup returns a version for a linearizable cache. Such versions are ordered
+// by group, then by recovery, and only then by timestamp. They therefore increase
+// even if a reset loses the latest timestamps. From the most significant bit, the
+// version consists of:
 //
 //   - 1 bit that is always set
 //   - 32 bits for the time at which the group was founded, in Unix seconds
-//   - 31 bits of epoch number, enough for 32,767 recoveries of the group
+//   - 31 bits that count the group's Raft logs, one for each recovery
 //   - the 64-bit timestamp, in place of the incarnation
 //
-// No incarnation is needed, because a key has one primary in each epoch.
-func InEpoch(founded uint32, epoch, timestamp uint64) Version {
-	const epochBits = 31
-	return Version{linearBit | uint64(founded)<<epochBits | epoch&(1<<epochBits-1), timestamp}
+// No incarnation is needed, because the timestamps in one log always increase.
+func InGroup(founded uint32, log, timestamp uint64) Version {
+	const logBits = 31
+	return Version{linearBit | uint64(founded)<<logBits | log&(1<<logBits-1), timestamp}
 }
 
 // Before returns the version that precedes v by n steps. It identifies an intermediate
@@ -53,7 +53,7 @@ func (v Version) Before(n int) Version {
 	return Version{v.Time - borrow, low}
 }
 
-// IsLinear reports whether v was created by InEpoch.
+// IsLinear reports whether v was created by InGroup.
 func (v Version) IsLinear() bool { return v.Time&linearBit != 0 }
 
 // Timestamp returns the hybrid logical clock timestamp of v, in either layout.

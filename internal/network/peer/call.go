@@ -234,7 +234,7 @@ func (p *Pool) callDirect(
 
 // isGroupOp reports whether op is a lease or Raft log operation.
 func isGroupOp(op uint8) bool {
-	return op == protocol.OpLease || op == protocol.OpRaft || op == protocol.OpEpoch
+	return op == protocol.OpLease || op == protocol.OpRaft
 }
 
 // connectorFor returns the connector that should carry req.

@@ -47,7 +47,7 @@ type callStats struct {
 
 // countRequest adds a read to the hedge budget, and ignores other requests.
 func (h *callStats) countRequest(op uint8) {
-	if op == protocol.OpGet || op == protocol.OpLinearGet {
+	if op == protocol.OpGet {
 		h.reads.Add(1)
 	}
 }

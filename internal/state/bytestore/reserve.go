@@ -1,7 +1,6 @@
 package bytestore
 
 import (
-	"cmp"
 	"sync/atomic"
 )
 
@@ -16,18 +15,13 @@ const maxReservedShare = 0.8
 // reserves holds the totals from which the reserve of each namespace follows.
 type reserves struct {
 	explicit atomic.Int64 // sum of the arguments of SetNamespaceReserve
-	shared   atomic.Int64 // arguments of SetSharedReserve
-	others   atomic.Int64
+	shared   atomic.Int64 // argument of SetSharedReserve
 	nonEmpty atomic.Int64 // number of namespaceLimits that count any bytes
 }
 
 // SetSharedReserve gives each namespace without a reserve of its own an equal share of n
-// bytes. Only namespaces that have entries take a share. others is the number of
-// additional shares, for caches that keep their entries outside the Store.
-func (s *Store) SetSharedReserve(n, others int64) {
-	s.reserves.shared.Store(n)
-	s.reserves.others.Store(others)
-}
+// bytes. Only namespaces that have entries take a share.
+func (s *Store) SetSharedReserve(n int64) { s.reserves.shared.Store(n) }
 
 // SetNamespaceReserve sets the reserve of a namespace in bytes. Zero selects a part of the
 // shared reserve. If the reserves do not fit into the Store, the shared reserve shrinks
@@ -39,16 +33,10 @@ func (s *Store) SetNamespaceReserve(ns uint32, n int64) {
 	}
 }
 
-// ProtectedBytes returns the size that the Store needs in order to keep the
-// entries that are within their reserves. Explicit reserves count in full, even if
-// they are unused.
-func (s *Store) ProtectedBytes() (n int64) {
-	if limits := s.limits.Load(); limits != nil {
-		for _, l := range *limits {
-			n += cmp.Or(l.min.Load(), min(l.bytes.Load(), s.reserveOf(l)))
-		}
-	}
-	return int64(float64(n) / maxReservedShare)
+// ReservedBytes returns the size that the Store needs in order to honor all reserves,
+// whether or not they are used.
+func (s *Store) ReservedBytes() int64 {
+	return int64(float64(s.reserves.explicit.Load()+s.reserves.shared.Load()) / maxReservedShare)
 }
 
 // IsContended reports whether several namespaces share a Store that is nearly full.
@@ -62,7 +50,7 @@ func (s *Store) reserveOf(l *namespaceLimit) int64 {
 	if own := l.min.Load(); own != 0 {
 		return int64(float64(own) * min(room/float64(explicit), 1))
 	}
-	shares := max(s.reserves.nonEmpty.Load(), 1) + s.reserves.others.Load()
+	shares := max(s.reserves.nonEmpty.Load(), 1)
 	return max(min(s.reserves.shared.Load(), int64(room)-explicit), 0) / shares
 }
 

@@ -22,7 +22,8 @@ import (
 // Overhead, which is the memory that caches use outside the store and the near
 // caches, is deducted from the near caches first because they are only an
 // optimization. Overhead in excess of nearShare also lowers the store's limit.
-// The entries of linearizable caches count as overhead.
+// The log and the entries of linearizable caches count as overhead, but never lower
+// the limit below the reserves of the other caches.
 type Memory struct {
 	member   *local.Member
 	store    *Store
@@ -31,7 +32,7 @@ type Memory struct {
 
 	overhead        atomic.Int64 // total overhead of all caches, in bytes
 	appliedOverhead atomic.Int64 // overhead at the last Rebalance; written under mu
-	protected       atomic.Int64 // memory that the reserves needed at the last Rebalance
+	linear          atomic.Int64 // part of overhead that belongs to linearizable caches
 	// storeCeiling is the size of the store above which the near caches may
 	// have to shrink. Rebalance sets it, and near cache puts lower it.
 	storeCeiling atomic.Int64
@@ -63,14 +64,17 @@ func (m *Memory) NewStore(o Options) *Store {
 // Size returns the memory limit for all caches combined, in bytes.
 func (m *Memory) Size() int64 { return m.size.Load() }
 
-// LinearBytes returns the part of Size that is available to the entries of linearizable
-// caches. They may displace other entries, but not entries within their reserves.
-// They get no part of an explicit reserve, because they cannot give memory back on
-// demand.
-func (m *Memory) LinearBytes() int64 {
+// LinearCapacity returns the part of Size that is available to the entries of linearizable
+// caches. They get no part of the reserves, even if the reserves are unused, because they
+// cannot give memory back on demand. The minimum fits in nearShare.
+func (m *Memory) LinearCapacity() int64 {
 	share := storeShare(m.Size())
-	return max(share-m.protected.Load(), share/8)
+	return max(share-m.store.Entries.ReservedBytes(), share/8)
 }
+
+// SetLinearUsage sets the memory that linearizable caches use. The caller must not hold
+// any lock.
+func (m *Memory) SetLinearUsage(bytes int64) { m.AddOverhead(bytes - m.linear.Swap(bytes)) }
 
 // Resize sets the memory limit for all caches combined, and redistributes the
 // memory.
@@ -161,7 +165,9 @@ func (m *Memory) rebalanceLocked() (scarce bool) {
 	size, cost := m.Size(), m.overhead.Load()
 	m.appliedOverhead.Store(cost)
 	m.updateReserves()
-	if limit := max(storeShare(size)-max(cost-nearShare(size), 0), bytestore.MinMaxBytes); limit != m.storeLimit {
+	limitWith := func(cost int64) int64 { return storeShare(size) - max(cost-nearShare(size), 0) }
+	reserved := min(m.store.Entries.ReservedBytes(), limitWith(cost-m.linear.Load()))
+	if limit := max(limitWith(cost), reserved, bytestore.MinMaxBytes); limit != m.storeLimit {
 		m.storeLimit = limit
 		m.store.SetMaxBytes(limit)
 	}
@@ -242,16 +248,7 @@ func storeShare(maxBytes int64) int64 { return maxBytes / 16 * 13 }
 
 // updateReserves gives the caches without Options.MinBytes equal shares of a quarter of
 // the memory limit as their reserves.
-func (m *Memory) updateReserves() {
-	var linear int64
-	for _, reg := range m.store.Namespaces.Registrations() {
-		if reg.Linear {
-			linear++
-		}
-	}
-	m.store.Entries.SetSharedReserve(m.Size()/4, linear)
-	m.protected.Store(m.store.Entries.ProtectedBytes())
-}
+func (m *Memory) updateReserves() { m.store.Entries.SetSharedReserve(m.Size() / 4) }
 
 // nearShare returns the part of maxBytes that remains for the near caches and
 // for overhead when the store is full.

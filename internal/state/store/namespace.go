@@ -428,8 +428,8 @@ var errConsistencyMismatch = errors.New("peercache: consistency mismatch: " +
 
 // NamespaceForRequest is like Namespace, but is used to serve a peer's read or
 // write of an Available cache. It returns an error if the cache is
-// Linearizable, because the request would bypass the cache's Raft groups and
-// access different data.
+// Linearizable, because the request would bypass the Raft log and access
+// different data.
 func (s *Store) NamespaceForRequest(name string) (*Namespace, error) {
 	ns, err := s.Namespace(name)
 	if err == nil && s.IsLinear(ns) {

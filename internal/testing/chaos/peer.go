@@ -45,11 +45,6 @@ const (
 	publishInterval   = 10 * time.Millisecond
 )
 
-// failoverTimeout is the timeout for reads of written keys. A read that takes longer than
-// getTimeout still counts as failed, unless the cache is Linearizable and a write of that
-// key may have been interrupted.
-const failoverTimeout = 2500 * time.Millisecond
-
 // IsPeer reports whether Run started this process as a peer. If so, main should
 // call RunPeer.
 func IsPeer() bool { return os.Getenv(peerEnv) != "" }
@@ -57,7 +52,7 @@ func IsPeer() bool { return os.Getenv(peerEnv) != "" }
 // A peer is the node and workload of one child process.
 type peer struct {
 	number int
-	linear bool // whether the caches are Linearizable
+	linear bool // whether the cache of written keys is Linearizable
 	board  *scoreboard
 	stats  *peerStats
 	node   *peercache.Node
@@ -97,14 +92,8 @@ func RunPeer() error {
 	consistency := peercache.Available
 	if p.linear {
 		consistency = peercache.Linearizable
-		if err := p.node.WaitReady(ctx); err != nil {
-			return err
-		}
 	}
-	p.loads, err = peercache.New(p.node, "loads", peercache.Options[string]{
-		Load:        p.load,
-		Consistency: consistency,
-	})
+	p.loads, err = peercache.New(p.node, "loads", peercache.Options[string]{Load: p.load})
 	if err != nil {
 		return err
 	}
@@ -227,19 +216,12 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 	acked := p.board.acked[i].Load()
 	var v string
 	key := fmt.Sprint("written-", i)
-	elapsed, err, valid := p.timed(ctx, failoverTimeout, func(ctx context.Context) (err error) {
+	elapsed, err, valid := p.timed(ctx, getTimeout, func(ctx context.Context) (err error) {
 		v, err = p.writes.Get(ctx, key)
 		return err
 	})
 	if valid {
 		p.stats.recordGet(elapsed)
-	}
-	if valid && elapsed > getTimeout && (err == nil || errors.Is(err, peercache.ErrNotFound)) {
-		if p.linear && p.board.wasInterrupted(i) {
-			p.logf("Get %s waited %v for a failover, because a write was interrupted", key, elapsed)
-		} else {
-			p.recordFailure(&p.stats.failedGets, "Get", key, fmt.Errorf("took %v", elapsed))
-		}
 	}
 	attempted := p.board.attempted[i].Load()
 	switch {
@@ -280,7 +262,6 @@ func (p *peer) write(ctx context.Context) {
 			return p.writes.Set(ctx, key, strconv.FormatUint(seq, 10))
 		})
 		if err == nil {
-			p.board.ackedAt[i].Store(time.Now().UnixNano())
 			storeMax(&p.board.acked[i], seq)
 		}
 		if !valid {

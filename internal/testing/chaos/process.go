@@ -67,7 +67,6 @@ func (p *process) kill() {
 		return
 	}
 	_ = p.cmd.Process.Kill()
-	p.board.recordFault()
 	_ = p.cmd.Wait()
 	p.cmd, p.paused = nil, false
 	p.stats.members.Store(0)
@@ -97,7 +96,6 @@ func (p *process) leave() error {
 func (p *process) pause() error {
 	p.stats.stops.Add(1)
 	p.paused = true
-	defer p.board.recordFault()
 	return p.cmd.Process.Signal(syscall.SIGSTOP)
 }
 

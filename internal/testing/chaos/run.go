@@ -22,8 +22,8 @@ type Options struct {
 	Errors io.Writer // destination of the peers' standard error
 	Short  bool      // whether to run a reduced scenario of a few seconds
 
-	// Linearizable selects Linearizable caches. The scenario then never kills
-	// two Raft voters at once, because the group would lose its quorum.
+	// Linearizable makes the cache of written keys Linearizable. When the scenario kills
+	// two peers at once, one of them is then the Raft leader.
 	Linearizable bool
 }
 
@@ -135,9 +135,6 @@ func (r *run) runScenario(ctx context.Context) error {
 		stops = []time.Duration{200 * time.Millisecond, 3 * time.Second}
 		leavers = all[:2]
 	}
-	if r.options.Linearizable {
-		steady = voterReplaceTime
-	}
 	two := []*process{all[0], all[3]}
 	type step struct {
 		name string
@@ -163,7 +160,7 @@ func (r *run) runScenario(ctx context.Context) error {
 	steps = append(steps,
 		step{"kill -9 two peers", func() error {
 			if r.options.Linearizable {
-				two = r.leaderAndNonVoter()
+				two = r.leaderAndFollower()
 			}
 			two[0].kill()
 			two[1].kill()
@@ -191,13 +188,9 @@ func (r *run) runScenario(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// voterReplaceTime is the time that the Raft group needs to replace a dead
-// voter.
-const voterReplaceTime = 6 * time.Second
-
-// leaderAndNonVoter returns the Raft leader and a peer that is not a voter.
+// leaderAndFollower returns the Raft leader and another peer.
 // During an election, it returns a voter in place of the leader.
-func (r *run) leaderAndNonVoter() []*process {
+func (r *run) leaderAndFollower() []*process {
 	byRole := slices.Clone(r.processes[:basePeers])
 	for _, role := range []uint64{roleVoter, roleLeader} {
 		var match, rest []*process

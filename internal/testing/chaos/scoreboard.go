@@ -28,11 +28,7 @@ type scoreboard struct {
 	attempted [writeKeys]atomic.Uint64
 	// sequence number of the last acknowledged write, per key
 	acked [writeKeys]atomic.Uint64
-	// time of the last acknowledgement, per key, in Unix nanoseconds
-	ackedAt [writeKeys]atomic.Int64
-	// time of the last kill or pause during a write, per key, in Unix nanoseconds
-	interruptedAt [writeKeys]atomic.Int64
-	idle          atomic.Bool // whether the peers should suspend their reads and writes
+	idle  atomic.Bool // whether the peers should suspend their reads and writes
 }
 
 // peerStats is one peer's section of the scoreboard.
@@ -84,28 +80,6 @@ func (p *peerStats) recordGet(elapsed time.Duration) {
 // resumeGrace ago.
 func (p *peerStats) recentlyResumed() bool {
 	return time.Since(time.Unix(0, p.resumedAt.Load())) < resumeGrace
-}
-
-// commitDelay is the time that a busy primary may need after an acknowledgement to
-// notify the replicas that the write is no longer pending.
-const commitDelay = 20 * time.Millisecond
-
-// recordFault sets interruptedAt for each key whose last write may still be pending on a
-// replica. Call it just after killing or pausing a peer.
-func (b *scoreboard) recordFault() {
-	now := time.Now().UnixNano()
-	for i := range writeKeys {
-		if b.acked[i].Load() < b.attempted[i].Load() || now-b.ackedAt[i].Load() < int64(commitDelay) {
-			b.interruptedAt[i].Store(now)
-		}
-	}
-}
-
-// wasInterrupted reports whether a kill or pause may have interrupted a write of key i
-// within the last failoverTimeout. Only then may a linearizable read of the key wait for
-// a failover; see rules 4 and 6 in docs/CONSISTENCY.md.
-func (b *scoreboard) wasInterrupted(i int) bool {
-	return time.Since(time.Unix(0, b.interruptedAt[i].Load())) < failoverTimeout
 }
 
 // storeMax atomically sets a to v if v is greater than the current value.

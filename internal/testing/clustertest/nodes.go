@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -67,7 +68,8 @@ func Agreed(nodes ...*peercache.Node) bool {
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
 	for _, n := range nodes {
-		if len(n.Members()) != len(nodes) || n.WaitReady(ended) != nil || len(InternalsOf(n).Leases.Unconfirmed()) > 0 {
+		if len(n.Members()) != len(nodes) || n.WaitReady(linear.AsObserver(ended)) != nil ||
+			len(InternalsOf(n).Leases.Unconfirmed()) > 0 {
 			return false
 		}
 	}

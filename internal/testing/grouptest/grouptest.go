@@ -1,5 +1,5 @@
 // Package grouptest simulates the members of a consensus group for the tests of
-// packages group and linear. Each member has its own clock and network links.
+// package group. Each member has its own clock and network links.
 // Failure detection and connections are not simulated: tests set the membership
 // views directly.
 package grouptest
@@ -8,7 +8,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"iter"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -37,8 +39,6 @@ type Cluster struct {
 	// Delay returns the latency of each request and each response. If it is
 	// nil, requests take a millisecond and responses are instant.
 	Delay func() time.Duration
-	// ReplicationFactor is the number of owners per key. Zero means 2.
-	ReplicationFactor int
 	// Settings configures members that have no Settings of their own. Zero fields
 	// mean one member and the default lease.
 	Settings group.Settings
@@ -60,20 +60,9 @@ type Member struct {
 	// Replaces is the dead member whose address this member takes over, or nil.
 	Replaces *Member
 
-	// These optional hooks stand in for the rest of the node.
-	OnAdopt   func(*protocol.Group)
-	OnDiscard func()
-	Progress  func() group.Progress
-	Serve     func(ctx context.Context, req mux.Request) mux.Reply
-
 	LostGenerations []uint64 // generations whose data the member has served and discarded
 
-	latest            *protocol.Group
-	replicationFactor int
-	dead              bool // guarded by Cluster.mu
-	// paused is closed when a paused process resumes, and is nil for a running
-	// process. It is guarded by Cluster.mu.
-	paused chan struct{}
+	dead bool // guarded by Cluster.mu
 }
 
 // A clock is a member's clock, whose elapsed time runs at the given rate.
@@ -104,7 +93,6 @@ func (w *Cluster) Start(m *Member) *Member {
 		m.ClockRate = 1
 	}
 	number := len(w.Members)
-	m.replicationFactor = cmp.Or(w.ReplicationFactor, 2)
 	m.Settings.MinMembers = cmp.Or(m.Settings.MinMembers, w.Settings.MinMembers, 1)
 	m.Settings.Lease = cmp.Or(m.Settings.Lease, w.Settings.Lease, group.DefaultLease)
 	addr := fmt.Sprintf("10.0.0.%d:1", number+1)
@@ -127,28 +115,10 @@ func (w *Cluster) Start(m *Member) *Member {
 			defer cancel()
 			return w.Call(ctx, m, to, req)
 		},
-		OnAdopt: func(g *protocol.Group) {
-			m.latest = g
-			if m.OnAdopt != nil {
-				m.OnAdopt(g)
-			}
-		},
-		Progress: func() group.Progress {
-			if m.Progress != nil {
-				return m.Progress()
-			}
-			epoch := m.latest.Current().Number
-			return group.Progress{Synced: epoch, SyncAttempted: epoch}
-		},
-		OnDiscard: func(generation uint64, served bool) {
-			if served {
-				m.LostGenerations = append(m.LostGenerations, generation)
-			}
-			if m.OnDiscard != nil {
-				m.OnDiscard()
-			}
-		},
-		OnDataLost: func() {},
+		NewMachine: func() group.Machine { return new(Journal) },
+		Capacity:   func() int64 { return Capacity },
+		OnJoin:     func() {},
+		OnDiscard:  func(generation uint64) { m.LostGenerations = append(m.LostGenerations, generation) },
 	})
 	if w.OnCreate != nil {
 		w.OnCreate(m)
@@ -163,7 +133,7 @@ func (w *Cluster) Start(m *Member) *Member {
 }
 
 func (m *Member) nodeMeta() protocol.NodeMeta {
-	return protocol.NodeMeta{Member: m.Self(), ReplicationFactor: m.replicationFactor, Algorithm: ring.Algorithm}
+	return protocol.NodeMeta{Member: m.Self(), ReplicationFactor: 2, Algorithm: ring.Algorithm}
 }
 
 // UpdateViews sets every member's view to the set of all live members.
@@ -198,7 +168,7 @@ func (w *Cluster) Call(
 	m := w.Members[slices.IndexFunc(w.Members, func(m *Member) bool { return m.Incarnation == to.Incarnation })]
 	forwardOK := !w.cut[[2]uint64{from.Incarnation, to.Incarnation}]
 	returnOK := !w.cut[[2]uint64{to.Incarnation, from.Incarnation}]
-	dead, paused := m.dead, m.paused
+	dead := m.dead
 	for _, successor := range w.Members {
 		reachable := !successor.dead && !w.cut[[2]uint64{from.Incarnation, successor.Incarnation}]
 		if dead && reachable && successor.Addr == m.Addr {
@@ -216,19 +186,7 @@ func (w *Cluster) Call(
 	replies := make(chan mux.Reply, 1)
 	// The handler keeps running even if the caller has returned.
 	if forwardOK && !m.Go(func(ctx context.Context) {
-		if paused != nil {
-			select {
-			case <-paused:
-			case <-ctx.Done():
-				return
-			}
-		}
-		var resp mux.Reply
-		if group.Serves(req.Op) {
-			resp = m.Group.Serve(ctx, req)
-		} else {
-			resp = m.Serve(ctx, req)
-		}
+		resp := m.Group.Serve(ctx, req)
 		w.sleepLatency(0)
 		replies <- resp
 	}) {
@@ -326,26 +284,64 @@ func HaveLeases(members ...*Member) func() bool {
 	}
 }
 
-// Check verifies the group's safety invariant: no member with a valid lease
-// uses a closed epoch.
+// Check verifies the group's safety invariant: of any two journals in one generation, one
+// is a prefix of the other.
 func (w *Cluster) Check() {
-	// Wait until all goroutines are blocked, so that no member adopts an epoch
-	// between the two loops below.
 	synctest.Wait()
-	latest := make(map[uint64]*protocol.Group)
-	for _, m := range w.Members {
-		g := m.Group.Committed()
-		if g != nil && (latest[g.Generation] == nil || g.Serial > latest[g.Generation].Serial) {
-			latest[g.Generation] = g
-		}
-	}
+	longest := make(map[uint64]string)
 	for _, m := range w.Alive() {
-		l := m.Group.Lease()
-		if l == nil || !m.Group.HasLease() {
-			continue
-		}
-		number, epochs := l.Group.Current().Number, latest[l.Group.Generation].Epochs
-		i := slices.IndexFunc(epochs, func(e protocol.Epoch) bool { return e.Number == number })
-		require.True(w.T, i >= 0 && !epochs[i].Closed, "%s has a lease in closed epoch %d", m.Name, number)
+		generation := m.Group.Stats().Generation
+		a, b := longest[generation], m.Applied()
+		require.True(w.T, strings.HasPrefix(a, b) || strings.HasPrefix(b, a), "the log of %s has diverged", m.Name)
+		longest[generation] = max(a, b)
 	}
+}
+
+// Applied returns the concatenated commands that the member has applied.
+func (m *Member) Applied() (text string) {
+	m.Group.Inspect(func(machine group.Machine, _ bool) { text = machine.(*Journal).Text })
+	return text
+}
+
+// Execute commits a command. The member must be the leader.
+func (m *Member) Execute(command string) error {
+	_, err := m.Group.Execute(m.Ctx, m.Group.LeaderPosition(), []byte(command))
+	return err
+}
+
+// Capacity is the group.Config.Capacity of every member.
+const Capacity = 1 << 20
+
+// A Journal is a [group.Machine] that concatenates its commands.
+type Journal struct{ Text string }
+
+// Apply implements [group.Machine].
+func (j *Journal) Apply(_ *protocol.Group, _ uint64, _ time.Duration, command []byte) any {
+	return j.Load(command)
+}
+
+// NextExpiry implements [group.Machine]. The distant time keeps the log's clock current.
+func (j *Journal) NextExpiry() time.Duration {
+	if j.InUse() {
+		return protocol.MaxTTL
+	}
+	return 0
+}
+
+// InUse implements [group.Machine].
+func (j *Journal) InUse() bool { return j.Text != "" }
+
+// Bytes implements [group.Machine].
+func (j *Journal) Bytes() int64 { return int64(len(j.Text)) }
+
+// Clone implements [group.Machine].
+func (j *Journal) Clone() group.Machine { return new(*j) }
+
+// Records implements [group.Machine].
+func (j *Journal) Records() iter.Seq[[]byte] { return slices.Chunk([]byte(j.Text), 100) }
+
+// Load implements [group.Machine].
+func (j *Journal) Load(records []byte) error {
+	j.Text += string(records)
+	return nil
 }

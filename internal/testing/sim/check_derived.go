@@ -55,7 +55,7 @@ func (c *checker) invalidations(load *Op) (writes []*Op) {
 		if !w.writes() || w.Outcome != Done || !w.affects(load.Value) {
 			continue
 		}
-		direct := c.orderedBefore(load, w) || isLinearizable(c.key[0]) && w.replaces(load)
+		direct := c.orderedBefore(load, w)
 		if direct || slices.ContainsFunc(ofInput, func(first *Op) bool {
 			return c.reaches(first, load) && (first.Call.Seq == w.Call.Seq || c.sees(w, first) && c.reaches(w, load))
 		}) {
@@ -83,17 +83,13 @@ func (c *checker) missedByInput(load, r *Op) *Op {
 	return w
 }
 
-// sees reports whether w is an acknowledged write that op must not miss, in a
-// cache of either consistency.
+// sees reports whether w is an acknowledged write that op must not miss.
 func (c *checker) sees(op, w *Op) bool {
-	if isLinearizable(c.key[0]) {
-		return w.writes() && w.Outcome == Done && w.Return.Seq < op.Call.Seq
-	}
 	return op.hasGuarantees() && c.precedes(w, op)
 }
 
 // reaches reports whether the guarantees of write w apply to the nested reads of
 // a load.
 func (c *checker) reaches(w, load *Op) bool {
-	return isLinearizable(c.key[0]) || load.hasGuarantees() && c.inAncestorDomain(w, load)
+	return load.hasGuarantees() && c.inAncestorDomain(w, load)
 }

@@ -20,9 +20,6 @@ import (
 // found under a restriction is also valid without it.
 func (c *checker) checkLinearizable() {
 	c.checkLinearizableReads()
-	if c.key[0] == cacheTight {
-		return // One owner may have evicted a value that another owner still returns.
-	}
 	if c.result.groups.violated {
 		return // The run has already failed, and the search could take minutes.
 	}
@@ -58,7 +55,7 @@ func (c *checker) linearizableHistory(reads int) (history []porcupine.Operation)
 			Return:   op.Return.Seq,
 		}
 		switch {
-		case op.Kind == Load, op.Outcome == NoEffect && op.reads(), errors.Is(op.Err, peercache.ErrFull):
+		case op.Outcome == NoEffect && op.reads(), errors.Is(op.Err, peercache.ErrFull):
 			continue
 		case op.Outcome != Unknown:
 		case c.wasObserved(op) || reads == math.MaxInt:
@@ -140,7 +137,7 @@ func (c *checker) expiringRegister() porcupine.Model {
 }
 
 // checkLinearizableReads checks the properties that the register model does not
-// enforce: values must expire, missing keys must be loaded, and a read that
+// enforce: values must expire, and a read that
 // starts after a write has returned must not see the replaced value.
 func (c *checker) checkLinearizableReads() {
 	writers := c.writers()
@@ -148,9 +145,6 @@ func (c *checker) checkLinearizableReads() {
 		switch writer := writers[r.Value]; {
 		case !r.reads() || r.Outcome != Done:
 		case r.Value == "":
-			if r.Kind == Get && hasLoader(c.key[0]) {
-				c.violate("not loaded", "%v", r)
-			}
 		case writer == nil:
 			c.violate("unknown value", "%v", r)
 		case slices.ContainsFunc(c.ops, func(w *Op) bool {
@@ -164,14 +158,11 @@ func (c *checker) checkLinearizableReads() {
 }
 
 // replaces reports whether op is an acknowledged write that supersedes the
-// given earlier call. An earlier load is superseded if it started before op. An
-// earlier write is superseded if it was acknowledged before op started.
+// given earlier call. A write is superseded if it was
+// acknowledged before op started.
 func (op *Op) replaces(earlier *Op) bool {
 	if !op.writes() || op.Outcome != Done {
 		return false
-	}
-	if earlier.Kind == Load {
-		return earlier.Call.Seq < op.Call.Seq
 	}
 	return earlier.Outcome == Done && earlier.Return.Seq < op.Call.Seq
 }

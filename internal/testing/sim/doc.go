@@ -92,14 +92,13 @@
 //   - A nested read never fails with ErrLoadCycle.
 //
 // Linearizable caches are checked without domains. Regardless of faults, all
-// calls for a key must be consistent with a register whose value may expire or
-// be loaded. In a cache that evicts values, no read may return a value that an
-// acknowledged write has replaced.
+// calls for a key must be consistent with a register whose value may expire. No
+// read may return a value that an acknowledged write has replaced.
 //
 // All running nodes that hold a lease must belong to the same consensus group,
 // unless MinMembers new processes founded a group without having reached the
 // existing group. A value may be lost only if processes died, the plan permits
-// a loss, and the nodes either counted the loss in ShardsLost or founded a new
+// a loss, and the nodes either counted the loss in GroupsLost or founded a new
 // group in that way. A lost key is absent and never has an overwritten value.
 // The plans that combine faults to test these rules run only by name. The flag
 // -sim.plan=linear-any lets each seed select one of them.

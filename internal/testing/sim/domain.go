@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/engine/linear"
 )
 
 // setDomainLocked assigns m to a domain. Domain 0 means no domain.
@@ -424,7 +425,10 @@ func converged(nodes []*peercache.Node) bool {
 			}
 		}
 		stats := n.Stats()
-		if i > 0 && stats.TableDigest != digest || n.WaitReady(canceled) != nil {
+		if i > 0 && stats.TableDigest != digest || n.WaitReady(linear.AsObserver(canceled)) != nil {
+			return false
+		}
+		if g := n.Group(); g.Lease != 0 && g.LeaseLeft == 0 { // A ready node ignores its group.
 			return false
 		}
 		digest = stats.TableDigest

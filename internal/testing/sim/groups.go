@@ -18,8 +18,8 @@ const (
 	// foundingTime is the longest time from the decision to found a group until
 	// a node reports the group's generation.
 	foundingTime = 5 * time.Second
-	// countingTime is the longest time from the first read of an emptied shard
-	// until the loss appears in ShardsLost.
+	// countingTime is the longest time from the first read of an emptied cache
+	// until the loss appears in GroupsLost.
 	countingTime = time.Second
 )
 
@@ -30,7 +30,7 @@ type groupLog struct {
 	generations map[uint64]*generation
 	ranking     []int           // node numbers in the order set by RankByRole, or nil
 	deaths      int             // number of processes killed or shut down
-	shardsLost  int64           // sum of ShardsLost over all processes
+	groupsLost  int64           // sum of GroupsLost over all processes
 	losses      []time.Duration // times at which permitted losses were observed
 	// mayFoundUntil is the time until which a new group counts as legitimately
 	// founded.
@@ -83,8 +83,8 @@ func (w *World) watchGroups() (stop func()) {
 }
 
 // sampleGroups reads the group state of all running nodes at one instant of
-// virtual time. It checks that at most one group is active, and that no shard
-// was lost without a death or an expiry.
+// virtual time. It checks that at most one group is active, and that no data
+// was lost without a death.
 func (w *World) sampleGroups() {
 	if !w.script.linearizable() {
 		return
@@ -131,20 +131,20 @@ func (w *World) activeNodes() (nodes []*peercache.Node) {
 // group or data loss that s reveals.
 func (w *World) recordSampleLocked(p *process, s peercache.GroupStats) {
 	log, now := &w.groups, time.Since(w.startTime)
-	if lost := s.ShardsLost - p.stats.ShardsLost; lost > 0 {
-		w.tracefLocked("n%d lost %d shards", p.number, lost)
-		log.shardsLost += lost
-		if w.script.Group.MayLose && (log.deaths > 0 || w.script.Group.Options.DeadAfter > 0) {
+	if lost := s.GroupsLost - p.stats.GroupsLost; lost > 0 {
+		w.tracefLocked("n%d lost %d groups", p.number, lost)
+		log.groupsLost += lost
+		if w.script.Group.MayLose && log.deaths > 0 {
 			log.losses = append(log.losses, now)
 		} else {
-			w.violateGroupLocked("shards lost", "n%d reset %d shards at %v, after %d deaths",
+			w.violateGroupLocked("group lost", "n%d lost %d groups at %v, after %d deaths",
 				p.number, lost, now, log.deaths)
 		}
 	}
 	if s.Generation != p.stats.Generation || (s.LeaseLeft > 0) != (p.stats.LeaseLeft > 0) {
 		w.tracefLocked("n%d is in group %x, epoch %d, lease %v", p.number, s.Generation, s.Epoch, s.LeaseLeft)
 	}
-	s.ShardsLost = max(s.ShardsLost, p.stats.ShardsLost)
+	s.GroupsLost = max(s.GroupsLost, p.stats.GroupsLost)
 	p.stats = s
 	if s.Generation == 0 {
 		return
@@ -249,8 +249,8 @@ func (w *World) writeStaticKeys() {
 }
 
 // readStaticKeys reads cacheStatic through every node after all faults have
-// healed. Unless a new group was legitimately founded, the missing keys must
-// not span more shards than the nodes have counted as lost.
+// healed. Unless a new group was legitimately founded, or the nodes have
+// counted a permitted loss, no key may be missing. A loss removes all keys.
 func (w *World) readStaticKeys(ctx context.Context) {
 	if w.script.Group.StaticKeys == 0 {
 		return
@@ -262,21 +262,18 @@ func (w *World) readStaticKeys(ctx context.Context) {
 			w.violate("read failed", "static keys on n%d: %v", m.number, err)
 			return
 		}
-		missing := make(map[uint64]bool)
 		for _, key := range keys {
-			if value, ok := found[key]; !ok {
-				missing[shardOf(cacheStatic, key)] = true
-			} else if value != key {
+			if value, ok := found[key]; ok && value != key {
 				w.violate("unknown value", "static key %s is %q on n%d", key, value, m.number)
 			}
 		}
 		w.sampleGroups()
 		w.mu.Lock()
 		log := &w.groups
-		permitted := len(log.losses) > 0 && (log.refounded || int64(len(missing)) <= log.shardsLost)
-		if len(missing) > 0 && !permitted {
-			w.violateGroupLocked("values lost", "n%d lacks %d static keys in %d shards; %d deaths, ShardsLost %d",
-				m.number, len(keys)-len(found), len(missing), log.deaths, log.shardsLost)
+		permitted := len(log.losses) > 0 && len(found) == 0
+		if len(found) < len(keys) && !permitted {
+			w.violateGroupLocked("values lost", "n%d lacks %d static keys; %d deaths, GroupsLost %d",
+				m.number, len(keys)-len(found), log.deaths, log.groupsLost)
 		}
 		w.mu.Unlock()
 	}

@@ -96,9 +96,9 @@ func (w *World) checkRequestRate(calls int64) {
 	limit := idleFrames*max(int64((now-w.framesAt)/time.Second), 1) + callFrames*calls
 	w.framesAt = now
 	if w.script.linearizable() {
-		// With Linearizable caches, a member sends a separate request for each
-		// shard that it acquires.
-		limit += 2 * shards * int64(w.script.ReplicationFactor)
+		// Each static key is a request of its own, and the leader contacts each voter
+		// for it. Every node reads these keys at the end.
+		limit += int64(w.script.Group.StaticKeys * w.script.Nodes * 4)
 	}
 	w.mu.Lock()
 	busy := w.backups.busyUntil > time.Since(w.startTime)

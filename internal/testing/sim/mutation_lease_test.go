@@ -52,8 +52,8 @@ var leaseMutations = []mutation{
 		edits: []edit{
 			{
 				"near.go",
-				"\te := &r.Entry\n\tif c.linear && !r.Local ||",
-				"\tt.Generation = c.near.Generation(t.Hash)\n\te := &r.Entry\n\tif c.linear && !r.Local ||",
+				"\te := &r.Entry\n\tif c.linear ||",
+				"\tt.Generation = c.near.Generation(t.Hash)\n\te := &r.Entry\n\tif c.linear ||",
 			},
 		},
 	},

@@ -22,8 +22,6 @@ var nestedMutations = []mutation{
 		"internal/engine/load/fill.go", "meta.AsOf = asOf", "meta.AsOf = f.asOf"),
 	engineRule("fill: a derived value survives known deletions", "load", "TestDerivedValuesDoNotOutlive",
 		"internal/engine/load/nested.go", "spared+1", "spared*0"),
-	engineRule("fill: a linearizable Clear stores no derived value", "load", "TestDerivedValuesDoNotOutlive",
-		"internal/engine/linear/clear.go", "len(t.deadlines) > 0", "false"),
 	engineRule("fill: a replacing fill outranks the old value", "load", "TestReplacedValueStaysGone",
 		"internal/engine/load/fill.go", "order.Write.Successor()", "order.Write"),
 	engineRule("fill: Refresh overtakes a Touch", "load", "TestTouchDoesNotUndoRefresh",

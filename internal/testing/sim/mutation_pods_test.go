@@ -26,14 +26,6 @@ var podMutations = []mutation{
 		}},
 	},
 	{
-		name: "pods: missed leases leave two members",
-		test: []string{"./internal/engine/group", "TestMissedLeasesLeaveTwoMembers"},
-		edits: []edit{{
-			"internal/engine/group/epoch.go",
-			"len(members) == 1 &&", "false &&",
-		}},
-	},
-	{
 		name: "pods: an expiry leaves enough voters",
 		test: []string{"./internal/engine/group", "TestExpiryKeepsEnoughVoters"},
 		edits: []edit{{
@@ -45,24 +37,8 @@ var podMutations = []mutation{
 		name: "pods: a paused leader starts counting again",
 		test: []string{"./internal/engine/group", "TestExpiryStartsAgain"},
 		edits: []edit{{
-			"internal/engine/group/expiry.go",
+			"internal/engine/group/tracker.go",
 			"l.resumedAt = now", "",
-		}},
-	},
-	{
-		name: "pods: an expired member discards its data",
-		test: []string{"./internal/engine/linear", "TestExpiredMemberDiscardsOrphans"},
-		edits: []edit{{
-			"internal/engine/linear/placement.go",
-			"p.ExpiryOf(l.Incarnation).Epoch", "0",
-		}},
-	},
-	{
-		name: "pods: an unsynced replica keeps its fragment",
-		test: []string{"./internal/engine/linear", "TestFragmentCompletesOrphan"},
-		edits: []edit{{
-			"internal/engine/linear/orphan.go",
-			"len(sh.entries) > 0", "false",
 		}},
 	},
 }

@@ -82,7 +82,7 @@ var sourceMutations = []mutation{
 	sourceRule("wall expiry: KeepTTL keeps it", "TestExactExpiryIsKeptWithTheTTL",
 		"internal/engine/replication/primary.go", "w.Extensions, old.Extensions())", `w.Extensions, "")`),
 	sourceRule("wall expiry: a linearizable KeepTTL keeps it", "TestExactExpiryIsKeptWithTheTTL",
-		"internal/engine/linear/primary.go", "e.Extensions, current.Extensions)", `e.Extensions, "")`),
+		"internal/engine/linear/machine.go", "c.Extensions, old.extensions)", `c.Extensions, "")`),
 	sourceRule("wall expiry: combined Updates keep it", "TestExactExpiryOfSharedWrite",
 		"internal/engine/combine/update.go", "w.Extensions, merged.Extensions)", `w.Extensions, "")`),
 	sourceRule("wall expiry: SourceLag removes it", "TestSourceLagReplacesExactExpiry",

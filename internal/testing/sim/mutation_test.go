@@ -39,7 +39,7 @@ type mutation struct {
 
 var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
-	nestedMutations, podMutations, trafficMutations,
+	nestedMutations, podMutations, trafficMutations, logMutations,
 )
 
 var mainMutations = []mutation{
@@ -104,24 +104,6 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{"internal/engine/replication/clear.go", "&& call.Sent {", "&& call == nil {"},
 		},
-	},
-	{
-		name: "linear: an expired request is rejected",
-		test: []string{"./internal/engine/replication", "TestVeryLateWrite"},
-		edits: []edit{
-			{"internal/engine/linear/requestage.go", "if a.Clock-q.Sent <= maxRequestAge {", "if true {"},
-			{"internal/engine/linear/primary.go", "if a == nil && !isRepeatable(q) &&", "if false &&"},
-		},
-	},
-	{
-		name:  "linear: a poll is never executed",
-		test:  []string{"./internal/engine/linear", "TestPrimaryDiesWhileItIsPolled"},
-		edits: []edit{{"internal/engine/linear/primary.go", "if q.Poll {", "if false {"}},
-	},
-	{
-		name:  "linear: the timeout of a write allows for replicating its value",
-		test:  []string{"./internal/engine/linear", "TestSlowReplicationOfALargeValue"},
-		edits: []edit{{"internal/engine/linear/client.go", "start+transferTime", "start"}},
 	},
 	{name: "write: retries are deduplicated by their idempotency key", plan: "links", seeds: 300, edits: []edit{
 		{
@@ -495,7 +477,7 @@ var mainMutations = []mutation{
 	{
 		name:  "group: a member that reaches a lease holder has not lost the quorum",
 		test:  []string{"./test", "TestCutLinkToDistantLeader", "-test.count=3"},
-		edits: []edit{{"internal/engine/group/renew.go", "(forwards || r.Lease() != nil)", "forwards"}},
+		edits: []edit{{"internal/engine/group/renew.go", "(forwards || r.leaseUntil.Load() != 0)", "forwards"}},
 	},
 	{
 		name:  "group: a pause does not count as time without a quorum",
@@ -734,11 +716,6 @@ var mainMutations = []mutation{
 			{"internal/engine/repair/rejoin.go", "!searched || !peer.IsGone(err):", "!peer.IsGone(err):"},
 		},
 	},
-	{name: "linear: a load is invalidated when its primary changes", test: []string{
-		"./internal/engine/linear", "TestLoadStaysValidOnlyOnAnUnchangedPrimary",
-	}, edits: []edit{
-		{"internal/engine/linear/placement.go", "ReplicaIndex(l.Incarnation, shardID) == 0", "Current != nil"},
-	}},
 	{name: "pause: a resumed node contacts the seeds again", test: []string{
 		"./test", "TestPeersAreReplacedDuringPause", "-test.count=10",
 	}, edits: []edit{
@@ -1068,13 +1045,6 @@ var mainMutations = []mutation{
 		},
 	},
 	{
-		name: "backup: a Linearizable cache is restored only if it has not been written to",
-		test: []string{"./test", "TestLinearizableSnapshot"},
-		edits: []edit{
-			{"internal/engine/linear/memory.go", "a.inUse.Store(true)", "a.inUse.Store(false)"},
-		},
-	},
-	{
 		name: "backup: snapshots exclude orphaned shards",
 		test: []string{"./test", "TestSnapshotOmitsOrphanedShards"},
 		edits: []edit{
@@ -1145,37 +1115,6 @@ var mainMutations = []mutation{
 			},
 		},
 	},
-	{name: "linear: a member without a lease does not serve reads", test: histories, edits: []edit{
-		{"internal/engine/linear/load.go", "if !l.Group.HasLeaseAt(now) {\n\t\treturn nil, false\n\t}", ""},
-	}},
-	{name: "linear: the lease is checked after the request arrives", test: histories, edits: []edit{
-		{"internal/engine/linear/load.go", "l.Group.HasLeaseAt(now)", "l.Group.HasLeaseAt(now - time.Second)"},
-	}},
-	{
-		name: "linear: only the primary decides that an entry has expired",
-		test: []string{"./internal/engine/linear", "TestExpiry"},
-		edits: []edit{
-			{
-				"internal/engine/linear/load.go",
-				"if e == nil && !sh.incomplete {",
-				"if e == nil && !sh.incomplete || e != nil && e.expired(now) {",
-			},
-		},
-	},
-	{
-		name: "linear: the primary assigns load IDs",
-		test: []string{"./internal/engine/linear", "TestDelayedFindDoesNotRevalidateLoad"},
-		edits: []edit{
-			{"internal/engine/linear/load.go", "id: newID(),", "id: q.LoadID,"},
-		},
-	},
-	{
-		name: "linear: eviction invalidates the near cache",
-		test: []string{"./internal/engine/linear", "TestEvictionInvalidatesNearCache"},
-		edits: []edit{
-			{"internal/engine/linear/shard.go", "\tl.OnInvalidate(e.CacheKey)\n}\n\n// drop ", "}\n\n// drop "},
-		},
-	},
 	{name: "linear: an incarnation is never reused", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now(), o.Seed)", "= ring.Keyspace(o.Name) >> 1"},
 	}},
@@ -1187,160 +1126,16 @@ var mainMutations = []mutation{
 		},
 	},
 	{
-		name: "linear: a local read requires the request's epoch or generation to match",
-		test: []string{"./internal/engine/linear", "TestOwnerServesReadsInItsOwnEpoch"},
-		edits: []edit{
-			{"internal/engine/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
-		},
-	},
-	{
-		name: "linear: ownership changes only when all members are synced",
-		test: []string{"./internal/engine/group", "TestDeadMemberIsRemovedAndEpochClosed"},
-		edits: []edit{
-			{
-				"internal/engine/group/epoch.go",
-				"ring.Joining && !allSynced",
-				"ring.Joining && r.synced != current.Number",
-			},
-		},
-	},
-	{name: "linear: a lease expires on its holder before it expires on the leader", test: leases, edits: []edit{
-		{"internal/engine/group/epoch.go", "lease * 105 / 100", "lease * 60 / 100"},
-	}},
-	{name: "linear: a new leader honors the leases granted by the previous leader", test: leases, edits: []edit{
-		{
-			"internal/engine/group/epoch.go",
-			"now < l.electedAt+leaseExpiry(l.longestLease) || r != nil && !r.gone",
-			"r != nil && !r.gone",
-		},
-	}},
-	{
-		name: "linear: a quorum confirms the leader before it grants a lease",
-		test: []string{"./internal/engine/group", "TestIsolatedLeaderGrantsNoLease"},
-		edits: []edit{
-			{
-				"internal/engine/group/serve.go",
-				"if l.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}",
-				"pending.done <- l.tracker.Grant(g.committed, q.Member.Incarnation, now)\n\t\tl.waiting = nil",
-			},
-		},
-	},
-	{name: "linear: clocks drift by at most 2%", test: leases, edits: []edit{
-		{"internal/engine/group/group_test.go", "drift = 0.02", "drift = 0.04"},
-	}},
-	{
-		name: "linear: a write reaches every member that may still serve reads",
-		test: []string{"./internal/engine/linear", "TestWriteReplicasIncludeOpenEpochs"},
-		edits: []edit{
-			{"internal/engine/linear/placement.go", "if e.Closed {", "if e.Number != p.epochNumber() {"},
-		},
-	},
-	{name: "linear: a write commits only when all replicas have it", test: histories, edits: []edit{
-		{"internal/engine/linear/replicate.go", "if len(missing) == 0 {", "if len(missing) == 0 || len(acked) > 0 {"},
-	}},
-	{name: "linear: a pending write is not visible to reads", test: histories, edits: []edit{
-		{"internal/engine/linear/load.go", "|| e.pending() || e.expired(now)", "|| e.expired(now)"},
-	}},
-	{
-		name: "linear: a write from an earlier epoch is rejected",
-		test: []string{"./internal/engine/linear", "TestReplicaRejectsEarlierEpoch"},
-		edits: []edit{
-			{"internal/engine/linear/serve.go", "case a.Epoch != q.Epoch:", "case false:"},
-		},
-	},
-	{name: "linear: a retried operation has only one outcome", test: histories, edits: []edit{
-		{"internal/engine/linear/operation.go", "sh.records[op] = t", ""},
-	}},
-	{
-		name: "linear: the record of a pending write does not prove that it committed",
-		test: []string{"./internal/engine/linear", "TestRetryAt"},
-		edits: []edit{
-			{"internal/engine/linear/shard.go", "committed: !e.pending()", "committed: true"},
-		},
-	},
-	{
-		name: "linear: versions are ordered by epoch",
-		test: []string{"./test", "TestLinearizableVersionsIncreaseAfterShardLoss"},
-		edits: []edit{
-			{"internal/model/version/version.go", " | epoch&(1<<epochBits-1)", ""},
-		},
-	},
-	{
-		name: "linear: a forgotten operation is not executed again",
-		test: []string{"./internal/engine/linear", "TestForgottenOperation"},
-		edits: []edit{
-			{"internal/engine/linear/operation.go", "o.markForgotten(t.at)", "_ = t"},
-		},
-	},
-	{
-		name: "linear: a request that is older than a removed tombstone is rejected",
-		test: []string{"./internal/engine/linear", "TestDelayedEntryAfterTombstoneRemoval"},
-		edits: []edit{
-			{"internal/engine/linear/serve.go", "sh.mayHaveRemoved(q.Horizon)", "false"},
-		},
-	},
-	{
-		name: "linear: a syncing shard keeps its tombstones",
-		test: []string{"./internal/engine/linear", "TestSyncingShardKeepsTombstones"},
-		edits: []edit{
-			{"internal/engine/linear/history.go", "if sh.synced ||", "if true ||"},
-		},
-	},
-	{
 		name: "linear: a new member exchanges cache lists before it writes",
 		test: []string{"./test", "TestAvailableCacheStopsOnMismatch"},
 		edits: []edit{
 			{"replication.go", "c.n.linear.AwaitCacheLists(ctx)", "ctx.Err()"},
 		},
 	},
-	{name: "linear: a write that exceeds the memory limit is rolled back", plan: "linear", seeds: 40, edits: []edit{
-		{"internal/engine/linear/primary.go", "l.undo(ctx, sh, shardID, q, before)", "nil"},
-	}},
-	{
-		name: "linear: a sync source must have reached the requester's epoch",
-		test: []string{"./internal/engine/linear", "TestTransferSourceMustBeSyncedAndCurrent"},
-		edits: []edit{
-			{"internal/engine/linear/serve.go", "case page.Epoch < req.Epoch:", "case false:"},
-		},
-	},
-	{
-		name: "linear: an unsynced member does not act as a sync source",
-		test: []string{"./internal/engine/linear", "TestTransferSourceMustBeSyncedAndCurrent"},
-		edits: []edit{
-			{"internal/engine/linear/serve.go", "case sh.synced:", "case true:"},
-		},
-	},
-	{name: "linear: only the primary reports that a key is absent", test: histories, edits: []edit{
-		{
-			"internal/engine/linear/load.go",
-			"protocol.Response{Kind: protocol.ResponseNeedPrimary, Epoch: q.Epoch}",
-			"protocol.Response{Kind: protocol.ResponseAbsent, Epoch: q.Epoch}",
-		},
-	}},
-	{
-		name: "linear: a new primary resolves the pending writes that it finds",
-		test: []string{"./internal/engine/linear", "TestNewPrimaryCommitsBeforeRead"},
-		edits: []edit{
-			{
-				"internal/engine/linear/primary.go",
-				"if e == nil || !e.pending() && !e.expired(now) {",
-				"if e == nil || !e.expired(now) {",
-			},
-			{
-				"internal/engine/linear/load.go",
-				"if e != nil && (e.pending() || e.expired(now)) {",
-				"if e != nil && e.expired(now) {",
-			},
-		},
-	},
 }
 
-// Tests that detect several mutations.
-var (
-	histories = []string{"./internal/engine/linear", "TestHistories", "-linear.seeds=100"}
-	leases    = []string{"./internal/engine/group", "TestNoLeaseInClosedEpoch"}
-	rule      = []string{"./internal/engine/shard", "Test(Scripts|Model)$"}
-)
+// rule is the test that detects the mutations of the shard state machine.
+var rule = []string{"./internal/engine/shard", "Test(Scripts|Model)$"}
 
 const root = "../../.."
 

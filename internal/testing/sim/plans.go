@@ -58,11 +58,10 @@ var plans = map[string]func(*generator){
 	"refresh":      combine((*generator).useRefresh, (*generator).anyFaults),
 	"source-lag":   combine((*generator).useLaggingSource, (*generator).anyFaults),
 
-	"refresh-evict":  (*generator).planRefreshEvict,
-	"batches":        combine((*generator).useFailingBatches, (*generator).anyFaults),
-	"derived":        combine((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
-	"derived-lag":    combine((*generator).useLaggingDerived, (*generator).smallSkewOrAnyFaults),
-	"linear-derived": (*generator).planLinearDerived,
+	"refresh-evict": (*generator).planRefreshEvict,
+	"batches":       combine((*generator).useFailingBatches, (*generator).anyFaults),
+	"derived":       combine((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
+	"derived-lag":   combine((*generator).useLaggingDerived, (*generator).smallSkewOrAnyFaults),
 
 	"own-nodes":   perCall((*generator).useTags, (*generator).nodeFaults),
 	"own-any":     perCall((*generator).useTags, (*generator).anyFaults),

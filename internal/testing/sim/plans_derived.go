@@ -47,13 +47,6 @@ func (g *generator) smallSkewOrAnyFaults() {
 	})
 }
 
-// planLinearDerived is like useDerived for a Linearizable cache.
-func (g *generator) planLinearDerived() {
-	g.oneOf(g.planCalm, g.planLinear)
-	g.step(Step{After: 2 * time.Second, Action: Wait})
-	g.derivedClients(cacheThrough, 200*time.Millisecond, []Kind{Clear, Clear, Delete})
-}
-
 // derivedClients replaces the clients with a reader on each node and one writer,
 // which invalidates chains with calls of the given kinds, about once per pace.
 // Half of the scripts use LoadMany.

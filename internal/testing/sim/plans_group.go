@@ -65,7 +65,8 @@ func (s *Script) allowsTwoGroups() bool { return s.Nodes >= 2*s.minMembers() }
 var groupPlans = map[string]func(*generator){
 	"linear-overlap":  (*generator).planOverlap,
 	"linear-pauses":   (*generator).planPauseChain,
-	"linear-epochs":   (*generator).planManyEpochs,
+	"linear-minority": (*generator).planKillMinority,
+	"linear-resize":   (*generator).planResize,
 	"linear-split":    (*generator).planRestartInPartition,
 	"linear-joiner":   (*generator).planLateJoiner,
 	"linear-majority": (*generator).planKillMajority,
@@ -173,8 +174,8 @@ func (g *generator) planOverlap() {
 }
 
 // pauseChain stops the given number of members for the rest of the script, and
-// then briefly pauses the other members one after another. Shards pass through
-// successive owners that cannot copy them. No process dies.
+// then briefly pauses the other members one after another.
+// No process dies.
 func (g *generator) pauseChain(stopped, pauses int, shortest time.Duration) {
 	nodes := g.pickNodes(g.script.Nodes)
 	for _, i := range nodes[:stopped] {
@@ -195,13 +196,40 @@ func (g *generator) planPauseChain() {
 	g.pauseChain(min(g.IntN(4), 2, (g.script.Nodes-1)/2), 2+g.IntN(4), 500*time.Millisecond)
 }
 
-// planManyEpochs keeps one or two members stopped for more than 16 epochs. Each
-// pause removes a member and adds it again, and a quorum remains throughout.
-func (g *generator) planManyEpochs() {
-	stopped := 1 + g.IntN(2)
-	g.groupOf(3 + 2*stopped)
-	g.script.Group.Options.Lease = min(g.script.Group.Options.Lease, time.Second)
-	g.pauseChain(stopped, 10+g.IntN(4), 2500*time.Millisecond)
+// planKillMinority kills the largest minority of the voters at once, often including the
+// leader. A survivor may have missed the latest writes. No data may be lost.
+func (g *generator) planKillMinority() {
+	s := g.script
+	g.groupOf(3 + 2*g.IntN(3))
+	for range 2 {
+		g.step(Step{After: g.between(shortWait, longWait), Action: AwaitVoters})
+		nodes := g.pickNodes(s.Nodes/2 + 1)
+		laggard, victims := nodes[:1], nodes[1:]
+		g.step(Step{Action: Partition, Nodes: laggard})
+		g.step(Step{After: g.between(0, 2*time.Second), Action: Wait})
+		for _, i := range victims {
+			g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: i})
+		}
+		g.step(Step{Action: Heal})
+		g.step(Step{After: g.between(0, 5*time.Second), Action: Join, Nodes: victims})
+		g.step(Step{Action: Converge})
+	}
+	g.linearClients()
+}
+
+// planResize shuts down all but two members at once, starts them again, and then shuts
+// down the other two. In the larger clusters, those two may have had no vote. No data
+// may be lost.
+func (g *generator) planResize() {
+	s := g.script
+	s.Nodes, s.ReplicationFactor = 4+g.IntN(6), 2
+	nodes := g.pickNodes(s.Nodes)
+	for _, leavers := range [][]int{nodes[2:], nodes[:2]} {
+		g.step(Step{After: g.between(shortWait, longWait), Action: Leave, Nodes: leavers})
+		g.step(Step{After: g.between(0, longWait), Action: Join, Nodes: leavers})
+		g.step(Step{Action: Converge})
+	}
+	g.maybeClients(false)
 }
 
 // planRestartInPartition restarts some or all members on one side of a
@@ -211,8 +239,6 @@ func (g *generator) planRestartInPartition() {
 	g.groupOf(3 + g.IntN(4))
 	side := g.pickNodes(1 + g.IntN(s.Nodes-1))
 	g.step(Step{After: g.between(shortWait, longWait), Action: Partition, Nodes: side})
-	// Even one restart can destroy the only current copy of a shard if its side
-	// has a quorum and is still replacing the owners on the other side.
 	s.Group.MayLose = len(side) > 1
 	if g.IntN(3) == 0 {
 		side = side[:1+g.IntN(len(side))]
@@ -277,7 +303,7 @@ func (g *generator) planKillMajority() {
 	g.step(Step{After: g.between(0, downtime), Action: Join, Nodes: victims})
 	g.awaitRecovery()
 	g.step(Step{After: 2 * time.Second, Action: Converge})
-	s.Group.MayLose = len(victims) >= s.ReplicationFactor || 2*len(victims) > s.Nodes
+	s.Group.MayLose = 2*len(victims) > s.Nodes
 	g.maybeClients(false)
 }
 

@@ -70,7 +70,7 @@ func (g *generator) planLostPods() {
 	s := g.script
 	g.groupOf(5)
 	lost := 1 + g.IntN(2)
-	s.Group.Options.DeadAfter, s.Group.MayLose = 5*time.Second, lost > 1
+	s.Group.Options.DeadAfter = 5 * time.Second
 	for range 2 {
 		nodes := g.pickNodes(lost)
 		g.step(Step{After: g.between(shortWait, longWait), Action: AwaitVoters})
@@ -85,11 +85,11 @@ func (g *generator) planLostPods() {
 }
 
 // planExpiry partitions the cluster for about DeadAfter, so that members return just
-// before or after the group has given up on them.
+// before or after the group has removed their votes.
 func (g *generator) planExpiry() {
 	s := g.script
 	g.groupOf(5 + g.IntN(3))
-	s.Group.Options.DeadAfter, s.Group.MayLose = 3*time.Second, true
+	s.Group.Options.DeadAfter = 3 * time.Second
 	for range 2 + g.IntN(2) {
 		g.step(Step{After: g.between(0, 3*time.Second), Action: Partition, Nodes: g.pickNodes(1 + g.IntN(3))})
 		g.step(Step{After: g.between(2*time.Second, 8*time.Second), Action: Heal})

@@ -1,6 +1,7 @@
 package linear
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,7 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 )
 
-// This file routes snapshot requests for linearizable caches. Any group member
+// This file reads and restores backups of linearizable caches. Any group member
 // can collect or restore the entries on behalf of another node, so snapshots
 // also work from a client that has no linearizable cache.
 
@@ -23,16 +24,19 @@ var errNoGroup = errors.New(
 
 // Pages returns one page of the entries of all linearizable caches, starting at
 // the given cursor. It also returns the cursor of the next page, or the zero
-// Cursor after the last page.
-func (s *Engine) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error) {
-	if l := s.caches.Load(); l != nil && s.NodeMeta != nil {
-		return l.Pages(ctx, from)
+// cursor after the last page.
+func (s *Engine) Pages(
+	ctx context.Context, from protocol.LinearCursor,
+) ([]protocol.LinearEntry, protocol.LinearCursor, error) {
+	if s.group.Load() != nil && s.NodeMeta != nil {
+		a, err := s.readPage(ctx, from)
+		return a.Entries, a.Next, err
 	}
 	reply, ok, err := s.callAnyMember(ctx, &protocol.LinearSnapshot{From: from})
 	if err != nil || !ok {
-		return nil, protocol.Cursor{}, err
+		return nil, protocol.LinearCursor{}, err
 	}
-	a, err := protocol.ReadLinearScanResponse(reply.Body)
+	a, err := protocol.ReadLinearResponse(reply.Body)
 	return a.Entries, a.Next, err
 }
 
@@ -42,7 +46,7 @@ func (s *Engine) Restore(
 	ctx context.Context, entries []protocol.LinearEntry, dryRun bool,
 ) (result protocol.RestoreResponse, err error) {
 	if s.Algorithm != nil && s.NodeMeta != nil {
-		return s.start().Restore(ctx, entries, dryRun)
+		return s.restore(ctx, entries, dryRun)
 	}
 	q := &protocol.LinearSnapshot{Restore: true, DryRun: dryRun, Entries: entries}
 	reply, ok, err := s.callAnyMember(ctx, q)
@@ -96,35 +100,89 @@ func (s *Engine) serveSnapshot(ctx context.Context, req mux.Request) mux.Reply {
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	l := s.caches.Load()
 	switch {
 	case q.Restore:
-		result, err := s.start().Restore(ctx, q.Entries, q.DryRun)
+		result, err := s.restore(ctx, q.Entries, q.DryRun)
 		if err != nil {
 			return peer.ErrorReply(err)
 		}
 		return mux.Reply{Body: result.Append(nil)}
-	case l == nil:
+	case s.group.Load() == nil:
 		// No linearizable cache has been used, so the page is empty.
-		return mux.Reply{Body: new(protocol.LinearScanResponse).Append(nil)}
-	default:
-		return servePage(ctx, l, q.From)
+		return mux.Reply{Body: new(protocol.LinearResponse).Append(nil)}
 	}
-}
-
-func servePage(ctx context.Context, l *Caches, from protocol.Cursor) mux.Reply {
-	entries, next, err := l.Pages(ctx, from)
+	a, err := s.readPage(ctx, q.From)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	size := 0
-	for i := range entries {
-		size += len(entries[i].Value)
-		if i == protocol.MaxScanKeys || size > protocol.LinearSnapshotBytes && i > 0 {
-			entries, next = entries[:i], CursorOf(entries[i].CacheKey)
-			break
+	return mux.Reply{Body: a.Append(nil)}
+}
+
+func (s *Engine) readPage(ctx context.Context, from protocol.LinearCursor) (protocol.LinearResponse, error) {
+	return s.scan(ctx, protocol.LinearScan{From: from, Limit: protocol.MaxScanKeys, Values: true})
+}
+
+// restore implements Restore on a member. It skips the caches that have been written to
+// since the group was founded, because it could bring back their deleted keys.
+func (s *Engine) restore(
+	ctx context.Context, entries []protocol.LinearEntry, dryRun bool,
+) (result protocol.RestoreResponse, err error) {
+	inUse, err := s.cachesInUse(ctx, entries)
+	if err != nil {
+		return result, err
+	}
+	errs := s.forEachKey(len(entries), func(i int) error {
+		if inUse[entries[i].Cache] {
+			return protocol.ErrConflict
+		}
+		return s.restoreEntry(ctx, entries[i], dryRun)
+	})
+	// A conflict may mean that the application has started to write during the restore.
+	inUse, err = s.cachesInUse(ctx, entries)
+	for i, e := range entries {
+		switch conflict := errors.Is(errs[i], protocol.ErrConflict); {
+		case errs[i] == nil:
+			result.Counts[protocol.RestoredNew]++
+			result.Bytes += int64(len(e.Key) + len(e.Value))
+		case conflict && inUse[e.Cache]:
+			result.Counts[protocol.RestoredInUse]++
+		case conflict:
+			result.Counts[protocol.RestoredPresent]++
+		case errors.Is(errs[i], protocol.ErrFull), errors.Is(errs[i], protocol.ErrTooLarge):
+			result.Counts[protocol.RestoredTooLarge]++
+		default:
+			err = cmp.Or(err, errs[i])
 		}
 	}
-	a := protocol.LinearScanResponse{Entries: entries, Next: next}
-	return mux.Reply{Body: a.Append(nil)}
+	return result, err
+}
+
+// restoreEntry writes one entry. It returns ErrConflict if the key already has a value or
+// the cache is in use.
+func (s *Engine) restoreEntry(ctx context.Context, e protocol.LinearEntry, dryRun bool) error {
+	if !dryRun {
+		_, err := s.write(ctx, &protocol.LinearWrite{Action: protocol.LinearRestore, Cond: true, LinearEntry: e}, 0)
+		return err
+	}
+	a, err := s.read(ctx, protocol.OpLinearGet, e.CacheKey.Append(nil))
+	if len(a.Entries) > 0 {
+		return protocol.ErrConflict
+	}
+	return err
+}
+
+// cachesInUse reports for the caches of the given entries whether they have had writes
+// other than restores.
+func (s *Engine) cachesInUse(ctx context.Context, entries []protocol.LinearEntry) (map[string]bool, error) {
+	inUse := make(map[string]bool)
+	for _, e := range entries {
+		if _, known := inUse[e.Cache]; !known {
+			a, err := s.scan(ctx, protocol.LinearScan{From: protocol.LinearCursor{Cache: e.Cache}})
+			if err != nil {
+				return nil, err
+			}
+			inUse[e.Cache] = a.InUse
+		}
+	}
+	return inUse, nil
 }
