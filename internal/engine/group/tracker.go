@@ -134,7 +134,8 @@ func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *proto
 		next.Epoch++
 	}
 	next.Capacity, next.InUse = l.nextCapacity(&next), g.InUse || l.inUse
-	next.Dead = listedDead(&next, slices.AppendSeq(slices.Clone(g.Dead), maps.Keys(l.dead)))
+	dead := slices.AppendSeq(slices.Clone(g.Dead), maps.Keys(l.dead))
+	next.Dead = slices.DeleteFunc(dead, func(id uint64) bool { return !next.Lists(id) })
 	if sameState(&next, g) {
 		return nil
 	}
@@ -146,12 +147,6 @@ func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *proto
 func sameState(a, b *protocol.Group) bool {
 	return a.GroupSettings == b.GroupSettings && a.InUse == b.InUse && slices.Equal(a.Voters, b.Voters) &&
 		a.Epoch == b.Epoch && a.Capacity == b.Capacity && slices.Equal(a.Dead, b.Dead)
-}
-
-// listedDead returns the sorted subset of dead that g lists. It modifies dead.
-func listedDead(g *protocol.Group, dead []uint64) []uint64 {
-	slices.Sort(dead)
-	return slices.DeleteFunc(slices.Compact(dead), func(id uint64) bool { return !g.Lists(id) })
 }
 
 // process returns the fields of m that survive the encoding of a group.

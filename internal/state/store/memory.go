@@ -56,7 +56,7 @@ func NewMemory(member *local.Member, size int64, maxValue int) *Memory {
 func (m *Memory) NewStore(o Options) *Store {
 	o.MaxBytes, o.NodeMaxBytes, o.AddOverhead = storeShare(m.Size()), m.Size, m.AddOverhead
 	m.store = New(o)
-	m.updateReserves()
+	m.store.Entries.SetSharedReserve(sharedReserve(m.Size()))
 	m.store.onPut, m.store.ceiling = m.checkCeiling, &m.storeCeiling
 	return m.store
 }
@@ -164,7 +164,7 @@ func (m *Memory) Rebalance() {
 func (m *Memory) rebalanceLocked() (scarce bool) {
 	size, cost := m.Size(), m.overhead.Load()
 	m.appliedOverhead.Store(cost)
-	m.updateReserves()
+	m.store.Entries.SetSharedReserve(sharedReserve(m.Size()))
 	limitWith := func(cost int64) int64 { return storeShare(size) - max(cost-nearShare(size), 0) }
 	reserved := min(m.store.Entries.ReservedBytes(), limitWith(cost-m.linear.Load()))
 	if limit := max(limitWith(cost), reserved, bytestore.MinMaxBytes); limit != m.storeLimit {
@@ -246,9 +246,8 @@ const (
 // data.
 func storeShare(maxBytes int64) int64 { return maxBytes / 16 * 13 }
 
-// updateReserves gives the caches without Options.MinBytes equal shares of a quarter of
-// the memory limit as their reserves.
-func (m *Memory) updateReserves() { m.store.Entries.SetSharedReserve(m.Size() / 4) }
+// sharedReserve returns the total reserve of the caches without Options.MinBytes.
+func sharedReserve(maxBytes int64) int64 { return maxBytes / 4 }
 
 // nearShare returns the part of maxBytes that remains for the near caches and
 // for overhead when the store is full.

@@ -216,7 +216,11 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 	acked := p.board.acked[i].Load()
 	var v string
 	key := fmt.Sprint("written-", i)
-	elapsed, err, valid := p.timed(ctx, getTimeout, func(ctx context.Context) (err error) {
+	timeout := getTimeout
+	if p.linear {
+		timeout = 2 * time.Second // A read may have to wait for an election.
+	}
+	elapsed, err, valid := p.timed(ctx, timeout, func(ctx context.Context) (err error) {
 		v, err = p.writes.Get(ctx, key)
 		return err
 	})
