@@ -349,3 +349,23 @@ func TestLogIsBounded(t *testing.T) {
 	n.run(10)
 	require.Equal(t, leader.state, n.replicas[follower].state)
 }
+
+// The entries that follow a snapshot stay in the log while the snapshot is in transit.
+// Otherwise its recipient would need another snapshot right away.
+func TestLogIsKeptDuringSnapshot(t *testing.T) {
+	n := newNetwork(t, 6)
+	n.start(1, 1)
+	_, leader := n.leader()
+	require.NoError(t, leader.Configure([]uint64{1}, []uint64{2}))
+	n.processOutput(1, packet{})
+	learner := n.start(2)
+	require.NoError(t, learner.Step(n.inflight[0].Body))
+	require.NoError(t, leader.Step(learner.Output().Response))
+	n.processOutput(1, packet{})
+	require.NotEmpty(t, n.inflight[len(n.inflight)-1].state, "the leader sends a snapshot")
+	for range 30 {
+		require.NoError(t, leader.Propose([]byte("a")))
+		n.processOutput(1, packet{})
+	}
+	require.Greater(t, leader.Bytes(), int64(30*entryOverhead))
+}

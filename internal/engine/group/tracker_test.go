@@ -104,6 +104,7 @@ func TestSmallestCapacityApplies(t *testing.T) {
 	require.EqualValues(t, 100, report(1, 300), "member 2 has not reported to this leader")
 	require.EqualValues(t, 200, report(2, 200))
 	require.EqualValues(t, 50, report(3, 50))
+	require.EqualValues(t, 200, report(3, 400))
 }
 
 // TestNewLeaderWaitsOutOldLeases checks that a new leader removes no member

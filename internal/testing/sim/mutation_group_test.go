@@ -127,7 +127,7 @@ var logMutations = []mutation{
 		"linear/machine.go", "for growth > 0 && ", "for "),
 	{
 		name:  "group: the log is kept for a voter that receives a snapshot",
-		test:  []string{"./test", "TestRestartedVoterCatchesUp"},
+		test:  []string{"./consensus", "TestLogIsKeptDuringSnapshot"},
 		edits: []edit{{"consensus/consensus.go", "max(p.Match, p.PendingSnapshot)", "p.Match"}},
 	},
 	{
