@@ -46,6 +46,10 @@ func TestRollingUpgrade(t *testing.T) {
 	for i := range rollingMembers {
 		c.connect(i)
 	}
+	for k := range rollingKeys { // The Linearizable cache has no loader.
+		key := fmt.Sprint("loaded", k)
+		c.call(0, "Set", "linear", key, key)
+	}
 	c.callEachKey(0, "Get", "loaded")
 	stopLoad := c.startLoad()
 	defer stopLoad()
@@ -91,7 +95,7 @@ func TestRollingUpgrade(t *testing.T) {
 		require.EqualValues(t, unknownField, fields, key)
 	}
 	c.callEachKey(0, "Get", "loaded")
-	require.EqualValues(t, len(rollingCaches)*rollingKeys, c.exitedLoads+c.total("loads"), "number of loads")
+	require.EqualValues(t, rollingKeys, c.exitedLoads+c.total("loads"), "number of loads")
 }
 
 // A rollingCluster is a cluster of processes that run testdata/member.

@@ -131,9 +131,11 @@ func main() {
 	})
 	check(err)
 	m := &Member{node: node, caches: make(map[string]*peercache.Cache[string]), loads: expvar.NewInt("loads")}
-	modes := map[string]peercache.Consistency{"available": peercache.Available, "linear": peercache.Linearizable}
-	for name, mode := range modes {
-		m.caches[name], err = peercache.New(node, name, peercache.Options[string]{Consistency: mode, Load: m.load})
+	for name, options := range map[string]peercache.Options[string]{
+		"available": {Load: m.load},
+		"linear":    {Consistency: peercache.Linearizable},
+	} {
+		m.caches[name], err = peercache.New(node, name, options)
 		check(err)
 	}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
