@@ -14,7 +14,7 @@ import (
 func TestNearValueCopiesLoadedValue(t *testing.T) {
 	type profile struct {
 		Name string
-		Memo map[int]int `json:"-"`
+		Memo map[int]int `peercache:"-"`
 	}
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)

@@ -15,6 +15,9 @@ import (
 	"reflect"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/peercache/peercache/internal/base/codec"
 )
 
 // Codec is a peercache.Codec for the message type M, which must be a pointer to
@@ -50,7 +53,8 @@ func (c Codec[M]) Append(dst []byte, m M) ([]byte, error) {
 	return out, nil
 }
 
-// Decode returns the message that data encodes.
+// Decode returns the message that data encodes. It is an error if data has fields
+// and M has none of them.
 func (Codec[M]) Decode(data []byte) (m M, err error) {
 	if string(data) == nilMessage {
 		return m, nil
@@ -58,7 +62,39 @@ func (Codec[M]) Decode(data []byte) (m M, err error) {
 	if m, err = newMessage[M](); err == nil {
 		err = proto.UnmarshalOptions{AllowPartial: true}.Unmarshal(data, m)
 	}
+	if err == nil && len(data) > 0 && len(m.ProtoReflect().GetUnknown()) == len(data) {
+		err = errors.New("protobuf message has none of the fields of the target type")
+	}
 	return m, err
+}
+
+// Check returns an error unless M is a generated message type. peercache.New calls it.
+func (Codec[M]) Check() error {
+	_, err := newMessage[M]()
+	return err
+}
+
+// Fingerprint returns a hash of the numbers, names and types of the fields of M, at
+// any depth, or 0 if Check fails. A cache uses it to recognize values that were
+// loaded with another version of the schema.
+func (Codec[M]) Fingerprint() uint32 {
+	m, err := newMessage[M]()
+	if err != nil {
+		return 0
+	}
+	type message = protoreflect.MessageDescriptor
+	return codec.HashGraph(m.ProtoReflect().Descriptor(), func(d message) (_ string, edges []codec.Edge[message]) {
+		if d == nil {
+			return "scalar", nil
+		}
+		for i := range d.Fields().Len() {
+			f := d.Fields().Get(i)
+			name := fmt.Sprintf("%d %s %d %t %t %t",
+				f.Number(), f.Name(), f.Kind(), f.IsList(), f.IsMap(), f.HasPresence())
+			edges = append(edges, codec.Edge[message]{Name: name, To: f.Message()})
+		}
+		return "message", edges
+	})
 }
 
 // newMessage returns an empty message of type M.

@@ -11,8 +11,10 @@ import (
 	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/apipb"
-	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/structpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/codec/protocodec"
@@ -61,11 +63,30 @@ func TestRoundTrip(t *testing.T) {
 	roundTrip(t, &descriptorpb.UninterpretedOption_NamePart{}) // its required fields are unset
 
 	// Decoding with an older schema preserves the unknown fields.
-	data, err := protocodec.Codec[*apipb.Method]{}.Append(nil, &apipb.Method{Name: "Get"})
+	data, err := protocodec.Codec[*apipb.Method]{}.Append(nil, &apipb.Method{Name: "Get", RequestStreaming: true})
 	require.NoError(t, err)
-	older, err := protocodec.Codec[*emptypb.Empty]{}.Decode(data)
+	older, err := protocodec.Codec[*wrapperspb.StringValue]{}.Decode(data)
 	require.NoError(t, err)
-	require.EqualValues(t, data, roundTrip(t, older).ProtoReflect().GetUnknown())
+	require.EqualValues(t, "\x18\x01", roundTrip(t, older).ProtoReflect().GetUnknown())
+
+	_, err = protocodec.Codec[*wrapperspb.BoolValue]{}.Decode(data)
+	require.ErrorContains(t, err, "none of the fields of the target type")
+}
+
+func fingerprint[M proto.Message](t *testing.T) uint32 {
+	c, id, err := codec.For[M](protocodec.Codec[M]{})
+	require.NoError(t, err)
+	require.EqualValues(t, 7, id)
+	return codec.Fingerprint(c)
+}
+
+func TestFingerprint(t *testing.T) {
+	require.Equal(t, fingerprint[*durationpb.Duration](t), fingerprint[*timestamppb.Timestamp](t))
+	require.NotEqual(t, fingerprint[*wrapperspb.Int32Value](t), fingerprint[*wrapperspb.Int64Value](t))
+	require.NotZero(t, fingerprint[*structpb.Struct](t)) // recursive
+
+	_, _, err := codec.For[proto.Message](protocodec.Codec[proto.Message]{})
+	require.ErrorContains(t, err, "not a generated message type")
 }
 
 func TestUnsupportedMessages(t *testing.T) {

@@ -36,24 +36,53 @@ const (
 	BinaryID        uint16 = 3
 	BinaryPointerID uint16 = 4
 	JSONID          uint16 = 5
+	CBORID          uint16 = 6
+	ProtobufID      uint16 = 7
 	MinCustomID     uint16 = 256
 )
+
+// bundled is implemented by the codecs of packages cborcodec and protocodec.
+type bundled interface {
+	Check() error
+	Fingerprint() uint32
+}
+
+// bundledID returns the ID of a bundled codec of type t, and 0 for other types. It
+// goes by the package, because a custom codec that embeds a bundled one has the same
+// methods but may have another encoding.
+func bundledID(t reflect.Type) uint16 {
+	switch indirect(t).PkgPath() {
+	case "github.com/peercache/peercache/codec/cborcodec":
+		return CBORID
+	case "github.com/peercache/peercache/codec/protocodec":
+		return ProtobufID
+	}
+	return 0
+}
+
+var errInterface = errors.New("it is an interface, and the encoded bytes would not record the concrete type")
 
 // For returns the codec of a cache and the ID that its entries carry.
 //
 // If custom is nil, For picks the default codec: byte slices and strings are
 // stored as they are, types with MarshalBinary and UnmarshalBinary use these
 // methods, and all other types use JSON. It returns an error for a type that
-// the default codec cannot preserve. Problems that depend on the value are
-// reported by the codec's Append.
+// the default codec or a bundled one cannot preserve. Problems that depend on the
+// value are reported by the codec's Append.
 //
 // The ID identifies the encoding and not the type V, so that entries remain
 // readable when a struct gains a field.
 func For[V any](custom Codec[V]) (codec Codec[V], id uint16, err error) {
-	if custom != nil {
-		return custom, customCodecID(reflect.TypeOf(custom)), nil
-	}
 	t := reflect.TypeFor[V]()
+	if custom != nil {
+		if id = bundledID(reflect.TypeOf(custom)); id == 0 {
+			return custom, customCodecID(reflect.TypeOf(custom)), nil
+		}
+		if err := custom.(bundled).Check(); err != nil {
+			return nil, 0, fmt.Errorf("values of type %v cannot be stored as %s: %w", t, NameOf(id), err)
+		}
+		return custom, id, nil
+	}
 	switch {
 	case t == reflect.TypeFor[[]byte]():
 		return any(bytesCodec{}).(Codec[V]), BytesID, nil
@@ -66,7 +95,7 @@ func For[V any](custom Codec[V]) (codec Codec[V], id uint16, err error) {
 	}
 	switch {
 	case t.Kind() == reflect.Interface:
-		err = errors.New("it is an interface, and the encoded bytes would not record the concrete type")
+		err = errInterface
 	case t.Kind() == reflect.Pointer && t.Name() == "" && marshalsBinary(t.Elem()):
 		if err = checkPromoted(t.Elem(), "MarshalBinary"); err == nil {
 			return binaryPointerCodec[V]{binaryFormat(t.Elem())}, BinaryPointerID, nil
@@ -94,6 +123,10 @@ func NameOf(id uint16) string {
 		return fmt.Sprintf("MarshalBinary (%d)", id)
 	case JSONID:
 		return "JSON"
+	case CBORID:
+		return "CBOR"
+	case ProtobufID:
+		return "protobuf"
 	}
 	return fmt.Sprintf("custom Codec (%d)", id)
 }
@@ -188,30 +221,44 @@ func (namedStringCodec[V]) Decode(data []byte) (v V, err error) {
 // binaryFormat returns the format of a type t with MarshalBinary and
 // UnmarshalBinary methods.
 func binaryFormat(t reflect.Type) *Format {
+	format := methodFormat(t, "MarshalBinary",
+		encoding.BinaryMarshaler.MarshalBinary, encoding.BinaryUnmarshaler.UnmarshalBinary)
 	// Use AppendBinary only if t declares it directly. If the method is
 	// promoted from an embedded field, its output may differ from that of t's
 	// own MarshalBinary.
-	_, promoted := promotedFrom(t, "AppendBinary")
-	appends := hasMethod(t, "AppendBinary") && !promoted
-	return &Format{
-		Name:    "MarshalBinary",
-		TagKeys: []string{"json"},
-		Marshal: func(dst []byte, ptr any) ([]byte, error) {
-			if a, ok := ptr.(encoding.BinaryAppender); ok && appends {
+	if _, promoted := promotedFrom(t, "AppendBinary"); hasMethod(t, "AppendBinary") && !promoted {
+		marshal := format.Marshal
+		format.Marshal = func(dst []byte, ptr any) ([]byte, error) {
+			if a, ok := ptr.(encoding.BinaryAppender); ok {
 				return a.AppendBinary(dst)
 			}
-			m, ok := ptr.(encoding.BinaryMarshaler)
+			return marshal(dst, ptr)
+		}
+	}
+	return format
+}
+
+// methodFormat returns the format that consists of the methods of the interfaces M
+// and U, or nil unless a pointer to t implements both.
+func methodFormat[M, U any](
+	t reflect.Type, name string, marshal func(M) ([]byte, error), unmarshal func(U, []byte) error,
+) *Format {
+	if ptr := reflect.PointerTo(t); !ptr.Implements(reflect.TypeFor[M]()) || !ptr.Implements(reflect.TypeFor[U]()) {
+		return nil
+	}
+	return &Format{
+		Name: name,
+		Marshal: func(dst []byte, ptr any) ([]byte, error) {
+			m, ok := ptr.(M)
 			if !ok {
 				// This happens when ptr points to a map key nested in the value,
 				// rather than to the whole value of type t.
 				return dst, errors.ErrUnsupported
 			}
-			data, err := m.MarshalBinary()
+			data, err := marshal(m)
 			return append(dst, data...), err
 		},
-		Unmarshal: func(data []byte, ptr any) error {
-			return ptr.(encoding.BinaryUnmarshaler).UnmarshalBinary(data)
-		},
+		Unmarshal: func(data []byte, ptr any) error { return unmarshal(ptr.(U), data) },
 	}
 }
 

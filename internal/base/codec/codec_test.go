@@ -26,14 +26,11 @@ type (
 		Next *plain // recursive
 		Any  any
 	}
-	sealed   struct{ _ int }
-	onlyDash struct {
-		A int `json:"-"`
-	}
+	sealed    struct{ _ int }
 	withChan  struct{ Deep []struct{ C chan int } }
 	skipsChan struct {
 		A int
-		C chan int `json:"-"`
+		C chan int `json:"-" peercache:"-"`
 	}
 	withMutex   struct{ Mu sync.Mutex }
 	embedsMutex struct {
@@ -42,7 +39,7 @@ type (
 	}
 	setsMutexAside struct {
 		sync.Mutex `json:"-"`
-		mu         int `json:"-"`
+		mu         int `peercache:"-"`
 		_          int
 		no         struct{}
 		A          int
@@ -134,9 +131,7 @@ func refusal[V any]() string {
 var _ = []any{setsMutexAside{}.mu, setsMutexAside{}.no, halfSeen{}.b, embedsSelf{}.embedsSelf}
 
 func loses(field string) string {
-	return "JSON would lose its unexported field " + field +
-		"; export it, tag it `json:\"-\"` if it need not be kept, " +
-		"or give the type methods MarshalBinary and UnmarshalBinary"
+	return "JSON would lose its unexported field " + field + "; " + useCBOR + ", or " + useTag
 }
 
 func TestCodecRefuses(t *testing.T) {
@@ -154,21 +149,22 @@ func TestCodecRefuses(t *testing.T) {
 				"and the encoded bytes would not record the concrete type"},
 		{refusal[sealed](), "codec.sealed need Options.Codec: it has no field that JSON encodes"},
 		{refusal[**sealed](), "**codec.sealed need Options.Codec: it has no field that JSON encodes"},
-		{refusal[onlyDash](), "codec.onlyDash need Options.Codec: it has no field that JSON encodes"},
 		{refusal[map[string][]sealed](),
 			"map[string][]codec.sealed need Options.Codec: [][] of type codec.sealed: " +
 				"it has no field that JSON encodes"},
 		{refusal[withChan](),
 			"codec.withChan need Options.Codec: Deep[].C of type chan int: JSON cannot encode this type"},
 		{refusal[withMutex](),
-			"codec.withMutex need Options.Codec: Mu of type sync.Mutex: it has no field that JSON encodes"},
+			"codec.withMutex need Options.Codec: Mu of type sync.Mutex: " + loses("mu")},
 		{refusal[embedsMutex](), "codec.embedsMutex need Options.Codec: " + loses("Mutex.mu")},
 		{refusal[halfSeen](), "codec.halfSeen need Options.Codec: " + loses("b")},
 		{refusal[map[string][]*halfSeen](),
 			"map[string][]*codec.halfSeen need Options.Codec: [][] of type codec.halfSeen: " + loses("b")},
 		{refusal[embedsHalf](), "codec.embedsHalf need Options.Codec: " + loses("halfSeen.b")},
-		{refusal[hidesA](), "codec.hidesA need Options.Codec: fields hidden.A and A have the same name in JSON"},
-		{refusal[twoA](), "codec.twoA need Options.Codec: fields hidden.A and otherA.A have the same name in JSON"},
+		{refusal[hidesA](), "codec.hidesA need Options.Codec: fields hidden.A and A have the same name in JSON; " +
+			useCBOR},
+		{refusal[twoA](), "codec.twoA need Options.Codec: fields hidden.A and otherA.A have the same name in JSON; " +
+			useCBOR},
 		{refusal[embedsSelf](),
 			"codec.embedsSelf need Options.Codec: codec.embedsSelf embeds itself, " +
 				"and JSON encodes only the outermost fields"},
@@ -190,7 +186,8 @@ func TestCodecRefuses(t *testing.T) {
 			"map[codec.writeOnly]int need Options.Codec: " +
 				"JSON does not support map keys of type codec.writeOnly; " + useCBOR},
 		{refusal[writeOnly](),
-			"codec.writeOnly need Options.Codec: it has MarshalText but no method to unmarshal the result"},
+			"codec.writeOnly need Options.Codec: it has MarshalText but no method to unmarshal the result; " +
+				useCBOR},
 		{refusal[map[string]byPointer](),
 			"map[string]codec.byPointer need Options.Codec: [] of type codec.byPointer: " +
 				"its MarshalJSON needs a pointer; make the map's values pointers"},
@@ -201,9 +198,9 @@ func TestCodecRefuses(t *testing.T) {
 			"struct { M []*codec.protoLike } need Options.Codec: M[] of type codec.protoLike: " +
 				"it is a protobuf message; make a message the type of the cache and " + useProto},
 		{refusal[struct{ U url.URL }](),
-			"struct { U url.URL } need Options.Codec: U.User of type url.Userinfo: " +
-				"it has no field that JSON encodes"},
-		{refusal[oneName](), "codec.oneName need Options.Codec: fields A and B have the same name in JSON"},
+			"struct { U url.URL } need Options.Codec: U.User of type url.Userinfo: " + loses("username")},
+		{refusal[oneName](), "codec.oneName need Options.Codec: fields A and B have the same name in JSON; " +
+			useCBOR},
 		{refusal[namesHidden](),
 			"codec.namesHidden need Options.Codec: " +
 				"JSON cannot decode into the unexported embedded pointer *codec.hidden"},
@@ -226,8 +223,7 @@ func TestCodecRefuses(t *testing.T) {
 			"[]codec.borrowed need Options.Codec: [] of type codec.borrowed: " +
 				"codec.borrowed gets MarshalJSON from the embedded time.Time, so its other fields would be lost"},
 		{refusal[[]twoMarshalers](),
-			"[]codec.twoMarshalers need Options.Codec: [] of type codec.twoMarshalers: " +
-				"it has no field that JSON encodes"},
+			"[]codec.twoMarshalers need Options.Codec: [] of type codec.twoMarshalers: " + loses("Time.wall")},
 		{refusal[embedsBorrowed](),
 			"codec.embedsBorrowed need Options.Codec: " +
 				"codec.borrowed gets MarshalBinary from the embedded time.Time, " +

@@ -13,8 +13,9 @@ import (
 
 // A difference is the first part of a value that a round trip has changed.
 type difference struct {
-	path   string // such as .Items[2].Price
-	reason string
+	path     string // such as .Items[2].Price
+	reason   string
+	exported bool // path includes an exported field
 }
 
 func differs(format string, args ...any) *difference {
@@ -30,53 +31,81 @@ func (d *difference) within(step string) *difference {
 // compare returns nil if two addressable values of one type are the same in the
 // sense of peercache.Options.Codec. That is reflect.DeepEqual, except that
 //
-//   - fields tagged "-", locks and the bookkeeping of protobuf messages are ignored,
+//   - the fields for which isIgnored holds are not compared,
 //   - nil and empty slices or maps are equal, and so are two NaNs,
 //   - times are equal if they are the same instant and, if the original's zone
 //     offset has seconds, have the same offset,
 //   - a type that encodes itself, and any opaque type inside it, may define equality
-//     (see equalFunc), and may hold JSON text that is reformatted,
-//   - inside such a type, a struct that has a lock is not inspected, because only
-//     its own methods can read it safely.
+//     for all but exported fields (see equalFunc), and may hold JSON text that is
+//     reformatted,
+//   - inside such a type, the unexported fields of a struct that has a lock are not
+//     inspected, because only its own methods can read them safely.
 func (f *Format) compare(original, decoded reflect.Value) *difference {
 	return (&comparer{format: f}).compare(original, decoded, false)
 }
 
 type comparer struct {
 	format  *Format
-	visited map[[2]reference]bool
+	visited map[visit]bool
+	lenient bool // an Equal method has vouched for everything but exported fields
+}
+
+type visit struct {
+	a, b    Reference
+	lenient bool
 }
 
 // compare compares the original value a with the decoded value b. The custom
 // argument is true if the values are nested in a type that has its own marshal
 // method.
 func (c *comparer) compare(a, b reflect.Value, custom bool) *difference {
+	d := c.compareTyped(a, b, custom)
+	if d != nil && c.lenient && !d.exported {
+		return nil
+	}
+	return d
+}
+
+// compareAs calls compare with c.lenient set to the given value.
+func (c *comparer) compareAs(lenient bool, a, b reflect.Value, custom bool) *difference {
+	defer func(old bool) { c.lenient = old }(c.lenient)
+	c.lenient = lenient
+	return c.compare(a, b, custom)
+}
+
+func (c *comparer) compareTyped(a, b reflect.Value, custom bool) *difference {
 	t := a.Type()
 	// Predeclared types and unnamed non-struct types have no methods.
 	if t.PkgPath() == "" && t.Kind() != reflect.Struct {
 		return c.compareParts(a, b, nil, custom)
 	}
 	info := c.format.info(t)
-	if custom = custom || info.encodes; custom && info.hasLock {
-		return nil
-	}
+	custom = custom || info.encodes
 	d := c.compareParts(a, b, info, custom)
-	if d == nil || !info.encodes && !(custom && info.private) {
+	if d == nil || c.lenient && !d.exported || !info.encodes && !(custom && info.private) {
 		// Do not consult an Equal method on plain data, because it might
 		// compare only IDs.
 		return d
 	}
 	switch {
-	case info.equal != nil:
+	case info.equal != nil && !info.hasLock:
 		// Pass copies to the equality method, because some such methods
 		// normalize their receiver in place.
-		if info.equal(shallowCopy(a), shallowCopy(b)) {
+		if !info.equal(shallowCopy(a), shallowCopy(b)) {
+			return differs("the decoded %v is not equal to the original", t)
+		}
+		if normalizesFields(t) {
 			return nil
 		}
-		return differs("the decoded %v is not equal to the original", t)
+		// The method might compare only IDs, so it cannot vouch for exported fields.
+		if d.exported {
+			return d
+		}
+		// The comparison stopped at a tolerable difference. Look at the rest.
+		return c.compareAs(true, a, b, custom)
 	case info.encodes && isBigNumber(t) && c.encode(a) == c.encode(b):
 		return nil
-	case info.encodes && info.private:
+	case info.encodes && info.private && !d.exported:
 		d.reason += fmt.Sprintf(" (if that is harmless, give %v an Equal method or set Options.Codec)", t)
 	}
 	return d
@@ -108,7 +137,7 @@ func (c *comparer) compareParts(a, b reflect.Value, info *typeInfo, custom bool)
 		} else if x == nil {
 			return nil
 		}
-		return c.compare(addressable(a.Elem()), addressable(b.Elem()), custom)
+		return c.compare(Addressable(a.Elem()), Addressable(b.Elem()), custom)
 	case reflect.Func, reflect.Chan, reflect.UnsafePointer:
 		if a.IsNil() == b.IsNil() {
 			return nil
@@ -134,12 +163,12 @@ func (c *comparer) compareParts(a, b reflect.Value, info *typeInfo, custom bool)
 // revisits reports whether a and b have been compared before. Only a type with
 // marshal methods can contain a cycle and still be encoded.
 func (c *comparer) revisits(a, b reflect.Value) bool {
-	pair := [2]reference{referenceOf(a), referenceOf(b)}
+	pair := visit{ReferenceOf(a), ReferenceOf(b), c.lenient}
 	if c.visited[pair] {
 		return true
 	}
 	if c.visited == nil {
-		c.visited = make(map[[2]reference]bool)
+		c.visited = make(map[visit]bool)
 	}
 	c.visited[pair] = true
 	return false
@@ -156,11 +185,12 @@ func (c *comparer) compareStructs(a, b reflect.Value, info *typeInfo, custom boo
 		return differs("the decoded time differs from the original")
 	}
 	for _, field := range info.fields {
-		x, y := fieldOf(a, field.index), fieldOf(b, field.index)
-		if field.optional && (x.IsZero() || y.IsZero()) {
+		if custom && info.hasLock && !field.exported {
 			continue
 		}
-		if d := c.compare(x, y, custom); d != nil {
+		x, y := fieldOf(a, field.index), fieldOf(b, field.index)
+		if d := c.compareAs(c.lenient && !field.exported, x, y, custom); d != nil {
+			d.exported = d.exported || field.exported
 			return d.within("." + field.name)
 		}
 	}
@@ -181,7 +211,7 @@ func (c *comparer) compareLists(a, b reflect.Value, custom bool) *difference {
 	}
 	for i := range a.Len() {
 		if d := c.compare(a.Index(i), b.Index(i), custom); d != nil {
-			return d.within(indexStep(i))
+			return d.within(IndexStep(i))
 		}
 	}
 	return nil
@@ -223,18 +253,18 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 				}
 			}
 			k, ok := byEncoding[c.encode(key)]
-			if ok && c.compare(addressable(key), addressable(k), custom) == nil {
+			if ok && c.compare(Addressable(key), Addressable(k), custom) == nil {
 				elem = b.MapIndex(k)
 			}
 		}
 		if !elem.IsValid() {
 			if key.Kind() == reflect.String && !utf8.ValidString(key.String()) {
-				return differs("the map key is not valid UTF-8; %s", useCBOR).within(keyStep(key))
+				return differs("the map key is not valid UTF-8; %s", useCBOR).within(KeyStep(key))
 			}
-			return differs("the decoded map lacks this key").within(keyStep(key))
+			return differs("the decoded map lacks this key").within(KeyStep(key))
 		}
-		if d := c.compare(addressable(it.Value()), addressable(elem), custom); d != nil {
-			return d.within(keyStep(key))
+		if d := c.compare(Addressable(it.Value()), Addressable(elem), custom); d != nil {
+			return d.within(KeyStep(key))
 		}
 	}
 	if a.Len() != b.Len() {
@@ -245,7 +275,7 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 
 // encode returns the encoding of a part of a value, or "" if it has none.
 func (c *comparer) encode(v reflect.Value) string {
-	ptr := addressable(v).Addr().Interface()
+	ptr := Addressable(v).Addr().Interface()
 	data, err := c.format.Marshal(nil, ptr)
 	// Fall back to JSON. A type's MarshalBinary method can encode a whole map
 	// even if the individual keys have no binary encoding.
@@ -257,21 +287,22 @@ func (c *comparer) encode(v reflect.Value) string {
 
 // typeInfo is the information about a type that comparisons need.
 type typeInfo struct {
-	marshals  bool        // the type has marshal methods
-	encodes   bool        // the type has a method that encodes it
-	hasLock   bool        // the type is a struct with a mutex or sync.Once
-	isTime    bool        // the type is time.Time or is defined as time.Time
-	unbounded bool        // see hasUnboundedDepth; set only if the Format has a MaxDepth
-	private   bool        // at least one element of fields is unexported
-	fields    []fieldInfo // the struct fields that must survive a round trip
-	equal     func(a, b reflect.Value) bool
+	marshals bool        // the type has marshal methods
+	encodes  bool        // the type has a method that encodes it
+	hasLock  bool        // the type is a struct with a mutex or sync.Once
+	isTime   bool        // the type is time.Time or is defined as time.Time
+	excludes bool        // the type has an excluded field, at any depth
+	dynamic  bool        // the type has an interface, at any depth
+	private  bool        // at least one element of fields is unexported
+	fields   []fieldInfo // the struct fields that must survive a round trip
+	excluded []int       // indexes of the excluded fields
+	equal    func(a, b reflect.Value) bool
 }
 
 type fieldInfo struct {
 	index    int
 	name     string
 	exported bool // the field is exported or embedded
-	optional bool // the field may be dropped or filled in, but not changed
 }
 
 func (f *Format) info(t reflect.Type) *typeInfo {
@@ -281,64 +312,39 @@ func (f *Format) info(t reflect.Type) *typeInfo {
 	info := &typeInfo{
 		marshals: hasMarshalMethods(t),
 		encodes: hasMethod(t, "MarshalJSON", "MarshalJSONTo", "MarshalText", "AppendText",
-			"MarshalBinary", "MarshalCBOR"),
-		unbounded: f.MaxDepth > 0 && hasUnboundedDepth(t, nil),
-		isTime:    t.Kind() == reflect.Struct && t.ConvertibleTo(timeType),
+			"MarshalBinary", "MarshalCBOR", "GobEncode"),
+		isTime:   isTime(t),
+		excludes: reaches(t, func(t reflect.Type) bool { return hasField(t, isExcluded) }),
+		dynamic:  reaches(t, func(t reflect.Type) bool { return t.Kind() == reflect.Interface }),
 	}
 	if !info.isTime {
 		info.equal = equalFunc(t)
 	}
 	if t.Kind() == reflect.Struct && !info.isTime {
-		var kept, dropped []fieldInfo
 		for i := range t.NumField() {
 			switch field := t.Field(i); {
 			case isLock(field.Type):
 				info.hasLock = true
-			case isBookkeeping(t, field):
-			case f.drops(field):
-				dropped = append(dropped, fieldInfo{index: i, name: field.Name, optional: true})
-			default:
-				exported := field.IsExported() || field.Anonymous
-				kept = append(kept, fieldInfo{index: i, name: field.Name, exported: exported})
+			case isExcluded(field):
+				info.excluded = append(info.excluded, i)
+			case !isIgnored(t, field):
+				info.fields = append(info.fields, fieldInfo{index: i, name: field.Name, exported: isVisible(field)})
 				info.private = info.private || !field.IsExported()
 			}
-		}
-		// If a type with marshal methods has only fields tagged "-", these fields
-		// hold the data that the methods encode.
-		if info.fields = kept; len(kept) == 0 && info.marshals {
-			info.fields = dropped
 		}
 	}
 	f.types.Store(t, info)
 	return info
 }
 
-// drops reports whether a field is tagged "-".
-func (f *Format) drops(field reflect.StructField) bool {
-	for _, key := range f.TagKeys {
-		if tag, ok := field.Tag.Lookup(key); ok {
-			return tag == "-"
-		}
-	}
-	return false
-}
-
-func isLock(t reflect.Type) bool {
-	switch indirect(t).String() {
-	case "sync.Mutex", "sync.RWMutex", "sync.Once":
+// normalizesFields reports whether t is a library type whose exported fields have
+// several representations of one value.
+func normalizesFields(t reflect.Type) bool {
+	switch t.String() {
+	case "url.URL", "resource.Quantity", "pgtype.Numeric", "apd.Decimal":
 		return true
 	}
-	return false
-}
-
-// isBookkeeping reports whether a field of the struct t holds no data: it is
-// padding, or state of the protobuf runtime.
-func isBookkeeping(t reflect.Type, field reflect.StructField) bool {
-	switch field.Name {
-	case "state", "sizeCache", "XXX_lazyUnmarshalInfo":
-		return hasMethod(t, "ProtoReflect")
-	}
-	return field.Name == "_"
+	return kubernetesTimePrecision(t) != 0
 }
 
 // equalFunc returns the type's own notion of equality, or nil if it has none.
@@ -396,7 +402,7 @@ func kubernetesTimePrecision(t reflect.Type) time.Duration {
 // such as an exponent. Examples without an Equal method are pgtype.Numeric and types
 // defined as a decimal. Two such numbers are equal if their encodings are.
 func isBigNumber(t reflect.Type) bool {
-	if t.Kind() != reflect.Struct {
+	if t.Kind() != reflect.Struct || hasField(t, isVisible) && !normalizesFields(t) {
 		return false
 	}
 	bigInts := 0

@@ -28,7 +28,6 @@ func newJSONCodec[V any]() jsonCodec[V] {
 			Name:      "JSON",
 			Marshal:   appendJSON,
 			Unmarshal: json.Unmarshal,
-			TagKeys:   []string{"json"},
 		},
 		isPlain:  plainChecks{}.of(t),
 		isObject: target.Kind() == reflect.Struct && !hasJSONMethods(target),

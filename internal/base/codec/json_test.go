@@ -216,7 +216,7 @@ func TestCodecJSONPaths(t *testing.T) {
 // Data that is dropped deliberately by a struct tag is not an error.
 func TestCodecJSONTags(t *testing.T) {
 	type tagged struct {
-		Dropped int                `json:"-"`
+		Dropped int                `peercache:"-"`
 		Omitted []int              `json:",omitempty"`
 		Zero    []int              `json:",omitzero"`
 		Map     map[string]int     `json:",omitempty"`

@@ -2,6 +2,7 @@ package codec
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"reflect"
 	"strings"
@@ -9,7 +10,8 @@ import (
 
 // Hints for errors about types and values that JSON cannot preserve.
 const (
-	useCBOR  = "use the Codec of package codec/cborcodec"
+	useCBOR  = "set `Codec: cborcodec.Codec[T]{}`"
+	useTag   = "tag the field `peercache:\"-\"` if it need not be stored"
 	useProto = "use the Codec of package codec/protocodec"
 )
 
@@ -34,7 +36,7 @@ func (seen jsonTypeChecker) check(t reflect.Type, path string) error {
 
 	if marshal := jsonMarshalMethod(t); marshal != "" {
 		if !hasMethod(t, "UnmarshalJSON") && (marshal == "MarshalJSON" || !hasMethod(t, "UnmarshalText")) {
-			return typeError(t, path, "it has %s but no method to unmarshal the result", marshal)
+			return typeError(t, path, "it has %s but no method to unmarshal the result; %s", marshal, useCBOR)
 		}
 		if err := checkPromoted(t, marshal); err != nil {
 			return typeError(t, path, "%v", err)
@@ -81,12 +83,10 @@ func (seen jsonTypeChecker) checkStruct(t reflect.Type, path string) error {
 	switch err := fields.add(t, ""); {
 	case err != nil:
 		return typeError(t, path, "%v", err)
-	case len(fields.encoded) == 0 && t.NumField() > 0:
-		return typeError(t, path, "it has no field that JSON encodes")
 	case fields.lost != "":
-		return typeError(t, path, "JSON would lose its unexported field %s; export it, "+
-			"tag it `json:\"-\"` if it need not be kept, "+
-			"or give the type methods MarshalBinary and UnmarshalBinary", fields.lost)
+		return typeError(t, path, "JSON would lose its %s; %s, or %s", fields.lost, useCBOR, useTag)
+	case len(fields.encoded) == 0 && t.NumField() > 0 && !hasField(t, isExcluded):
+		return typeError(t, path, "it has no field that JSON encodes")
 	}
 	for _, f := range fields.encoded {
 		if err := seen.check(f.Type, path+"."+f.Name); err != nil {
@@ -99,7 +99,7 @@ func (seen jsonTypeChecker) checkStruct(t reflect.Type, path string) error {
 // jsonFields collects the fields of a struct and of the structs that it embeds.
 type jsonFields struct {
 	encoded   []reflect.StructField
-	lost      string                // the first unexported field that holds data
+	lost      string                // describes the first field with data that JSON omits
 	names     map[string]string     // Go name by JSON name
 	embedding map[reflect.Type]bool // structs that add is currently visiting
 }
@@ -116,7 +116,17 @@ func (fs *jsonFields) add(t reflect.Type, prefix string) error {
 		name, _, _ := strings.Cut(tag, ",")
 		embedsStruct := f.Anonymous && indirect(f.Type).Kind() == reflect.Struct
 		switch {
+		case tag == "-" && (isIgnored(t, f) || f.Name == "XXX_unrecognized"):
+			// Old protobuf messages have the latter field, which is nearly always empty.
+		case isExcluded(f):
+			if f.IsExported() && !hasJSONZero(f.Type) {
+				return fmt.Errorf("JSON cannot store a zero %v; tag the field %s `json:\"-\"` as well, or %s",
+					f.Type, prefix+f.Name, useCBOR)
+			}
+		case tag == "-" && f.IsExported() && isHandle(f.Type):
+			return fmt.Errorf("its field %s is not plain data; %s", prefix+f.Name, useTag)
 		case tag == "-":
+			fs.lost = cmp.Or(fs.lost, "field "+prefix+f.Name+", which is tagged `json:\"-\"`")
 		case embedsStruct && name != "" && f.Type.Kind() == reflect.Pointer && !f.IsExported():
 			return fmt.Errorf("JSON cannot decode into the unexported embedded pointer %v", f.Type)
 		case embedsStruct && name == "":
@@ -129,18 +139,27 @@ func (fs *jsonFields) add(t reflect.Type, prefix string) error {
 			}
 		case !f.IsExported() && !embedsStruct:
 			if f.Name != "_" && f.Type.Size() > 0 {
-				fs.lost = cmp.Or(fs.lost, prefix+f.Name)
+				fs.lost = cmp.Or(fs.lost, "unexported field "+prefix+f.Name)
 			}
 		default:
 			name = cmp.Or(name, f.Name)
 			if other, taken := fs.names[name]; taken {
-				return fmt.Errorf("fields %s and %s have the same name in JSON", other, prefix+f.Name)
+				return fmt.Errorf("fields %s and %s have the same name in JSON; %s", other, prefix+f.Name, useCBOR)
 			}
 			fs.names[name] = prefix + f.Name
 			fs.encoded = append(fs.encoded, f)
 		}
 	}
 	return nil
+}
+
+// hasJSONZero reports whether JSON can encode and decode the zero value of t, which
+// takes the place of an excluded field.
+func hasJSONZero(t reflect.Type) (ok bool) {
+	defer func() { _ = recover() }() // the methods of t may not expect a zero value
+	ptr := reflect.New(t).Interface()
+	data, err := json.Marshal(ptr)
+	return err == nil && json.Unmarshal(data, ptr) == nil
 }
 
 // jsonMarshalMethod returns the name of the method by which t encodes itself as

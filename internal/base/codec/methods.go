@@ -25,6 +25,8 @@ func method(t reflect.Type, name string) (reflect.Method, bool) {
 		return t.MethodByName("Equal")
 	case "Equals":
 		return t.MethodByName("Equals")
+	case "GobEncode":
+		return t.MethodByName("GobEncode")
 	case "IsZero":
 		return t.MethodByName("IsZero")
 	case "MarshalBinary":
@@ -66,7 +68,7 @@ func hasJSONMethods(t reflect.Type) bool {
 
 // hasMarshalMethods reports whether t customizes its encoding in any format.
 func hasMarshalMethods(t reflect.Type) bool {
-	return hasJSONMethods(t) || hasMethod(t, "MarshalBinary", "MarshalCBOR")
+	return hasJSONMethods(t) || hasMethod(t, "MarshalBinary", "MarshalCBOR", "GobEncode")
 }
 
 // checkPromoted returns an error if the named marshal method of t is promoted

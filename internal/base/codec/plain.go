@@ -131,9 +131,12 @@ func (seen plainChecks) ofStruct(t reflect.Type) plainCheck {
 	for i := range t.NumField() {
 		f := t.Field(i)
 		if f.Tag.Get("json") == "-" || !f.IsExported() && !f.Anonymous {
+			if !isIgnored(t, f) {
+				fields = append(fields, fieldCheck{i, func(v reflect.Value, _ int) bool { return v.IsZero() }})
+			}
 			continue
 		}
-		if !isPlainField(f) {
+		if isExcluded(f) || !isPlainField(f) {
 			return neverPlain
 		}
 		check := seen.of(f.Type)

@@ -1,10 +1,10 @@
 package codec
 
 import (
+	"errors"
 	"fmt"
 	"iter"
 	"reflect"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -24,28 +24,24 @@ type Format struct {
 	Marshal func(dst []byte, ptr any) ([]byte, error)
 	// Unmarshal decodes data into the zero value that ptr points to.
 	Unmarshal func(data []byte, ptr any) error
-	// TagKeys are the struct tag keys that the library reads, in order of
-	// precedence. A field tagged "-" is not expected to survive.
-	TagKeys []string
-	// MaxDepth limits the nesting of values that are passed to Marshal. It is 0
-	// if the library enforces a limit itself.
-	MaxDepth int
 
 	types sync.Map // reflect.Type to *typeInfo
 }
 
 // Append appends the encoding of the value that ptr points to. If the result
 // would not decode to the same value, Append returns dst and an error that
-// names the field at fault. It does not modify the value.
+// names the field at fault. Fields tagged `peercache:"-"` are encoded as if they
+// were zero. Append does not modify the value.
 //
 // Some formats cannot preserve a time whose zone offset is not a whole number
 // of minutes. Such a time is stored as the same instant in UTC.
 func (f *Format) Append(dst []byte, ptr any) ([]byte, error) {
 	v := reflect.ValueOf(ptr).Elem()
-	if f.MaxDepth > 0 && f.deeperThan(v, f.MaxDepth) {
-		return dst, fmt.Errorf("cannot be encoded as %s: nested more than %d levels deep", f.Name, f.MaxDepth)
+	r := rewriter{format: f}
+	if v, _ = r.convert(v); r.err != nil {
+		return dst, r.err
 	}
-	out, err := f.Marshal(dst, ptr)
+	out, err := f.Marshal(dst, v.Addr().Interface())
 	if err != nil {
 		return dst, f.locate(v, fmt.Errorf("cannot be encoded as %s: %w", f.Name, err), f.tryEncode)
 	}
@@ -53,54 +49,16 @@ func (f *Format) Append(dst []byte, ptr any) ([]byte, error) {
 	if err = f.Unmarshal(out[len(dst):], decoded.Interface()); err != nil {
 		err = f.locate(v, fmt.Errorf("its %s encoding cannot be decoded: %w", f.Name, err), f.tryDecode)
 	} else if d := f.compare(v, decoded.Elem()); d != nil {
-		err = fieldError(v.Type(), d.path, fmt.Errorf("%s would change the value: %s", f.Name, d.reason))
+		err = FieldError(v.Type(), d.path, fmt.Errorf("%s would change the value: %s", f.Name, d.reason))
 	}
 	if err == nil {
 		return out, nil
 	}
-	if inUTC, changed := (&utcConverter{format: f}).convert(v); changed {
+	r = rewriter{format: f, toUTC: true}
+	if inUTC, changed := r.convert(v); changed && r.err == nil {
 		return f.Append(dst, inUTC.Addr().Interface())
 	}
 	return dst, err
-}
-
-// deeperThan reports whether v is nested more than depth levels deep. Following
-// a pointer counts as a level.
-func (f *Format) deeperThan(v reflect.Value, depth int) bool {
-	if !f.info(v.Type()).unbounded {
-		return false
-	}
-	for _, part := range f.parts(v) {
-		if depth == 0 || f.deeperThan(part, depth-1) {
-			return true
-		}
-	}
-	return false
-}
-
-// hasUnboundedDepth reports whether values of type t can be nested to any depth
-// before they reach a type that encodes itself. outer lists the enclosing types.
-func hasUnboundedDepth(t reflect.Type, outer []reflect.Type) bool {
-	if t.Kind() == reflect.Interface || slices.Contains(outer, t) {
-		return true
-	}
-	if hasMethod(t, "MarshalBinary", "MarshalCBOR", "MarshalText") {
-		return false
-	}
-	outer = append(outer, t)
-	switch t.Kind() {
-	case reflect.Map:
-		return hasUnboundedDepth(t.Key(), outer) || hasUnboundedDepth(t.Elem(), outer)
-	case reflect.Pointer, reflect.Slice, reflect.Array:
-		return hasUnboundedDepth(t.Elem(), outer)
-	case reflect.Struct:
-		for field := range t.Fields() {
-			if (field.IsExported() || field.Anonymous) && hasUnboundedDepth(field.Type, outer) {
-				return true
-			}
-		}
-	}
-	return false
 }
 
 func (f *Format) tryEncode(v reflect.Value) bool {
@@ -135,7 +93,7 @@ descend:
 		}
 		break
 	}
-	return fieldError(root, path, err)
+	return FieldError(root, path, err)
 }
 
 // A step leads from a value to one of its parts. The zero step follows a
@@ -151,9 +109,9 @@ func (s step) String() string {
 	case s.field != "":
 		return "." + s.field
 	case s.key.IsValid():
-		return keyStep(s.key)
+		return KeyStep(s.key)
 	case s.index > 0:
-		return indexStep(s.index - 1)
+		return IndexStep(s.index - 1)
 	}
 	return ""
 }
@@ -165,7 +123,7 @@ func (f *Format) parts(v reflect.Value) iter.Seq2[step, reflect.Value] {
 		switch v.Kind() {
 		case reflect.Pointer, reflect.Interface:
 			if !v.IsNil() {
-				yield(step{}, addressable(v.Elem()))
+				yield(step{}, Addressable(v.Elem()))
 			}
 		case reflect.Slice, reflect.Array:
 			for i := range v.Len() {
@@ -175,7 +133,7 @@ func (f *Format) parts(v reflect.Value) iter.Seq2[step, reflect.Value] {
 			}
 		case reflect.Map:
 			for key, elem := range v.Seq2() {
-				if !yield(step{key: key}, addressable(key)) || !yield(step{key: key}, addressable(elem)) {
+				if !yield(step{key: key}, Addressable(key)) || !yield(step{key: key}, Addressable(elem)) {
 					return
 				}
 			}
@@ -189,17 +147,19 @@ func (f *Format) parts(v reflect.Value) iter.Seq2[step, reflect.Value] {
 	}
 }
 
-// fieldError prefixes err with the path to a part of a value of type root.
-func fieldError(root reflect.Type, path string, err error) error {
+// FieldError prefixes err with the path to a part of a value of type root.
+func FieldError(root reflect.Type, path string, err error) error {
 	if path == "" {
 		return err
 	}
 	return fmt.Errorf("%s: %w", strings.TrimPrefix(indirect(root).Name()+path, "."), err)
 }
 
-func indexStep(i int) string { return "[" + strconv.Itoa(i) + "]" }
+// IndexStep formats an index as a part of a path.
+func IndexStep(i int) string { return "[" + strconv.Itoa(i) + "]" }
 
-func keyStep(key reflect.Value) string {
+// KeyStep formats a map key as a part of a path.
+func KeyStep(key reflect.Value) string {
 	if key.Kind() == reflect.String {
 		return "[" + strconv.Quote(ClipKey(key.String())) + "]"
 	}
@@ -217,8 +177,8 @@ func fieldOf(v reflect.Value, index int) reflect.Value {
 	return reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()
 }
 
-// addressable returns v if it is addressable and a shallow copy otherwise.
-func addressable(v reflect.Value) reflect.Value {
+// Addressable returns v if it is addressable and a shallow copy otherwise.
+func Addressable(v reflect.Value) reflect.Value {
 	if v.CanAddr() {
 		return v
 	}
@@ -231,44 +191,71 @@ func shallowCopy(v reflect.Value) reflect.Value {
 	return c
 }
 
-// A reference identifies the data behind a pointer, map or slice.
-type reference struct {
+// A Reference identifies the data behind a pointer, map or slice.
+type Reference struct {
 	typ    reflect.Type
 	data   unsafe.Pointer
 	length int
 }
 
-func referenceOf(v reflect.Value) reference {
-	ref := reference{typ: v.Type(), data: v.UnsafePointer()}
+// ReferenceOf returns the Reference of a pointer, map or slice.
+func ReferenceOf(v reflect.Value) Reference {
+	ref := Reference{typ: v.Type(), data: v.UnsafePointer()}
 	if v.Kind() == reflect.Slice {
 		ref.length = v.Len()
 	}
 	return ref
 }
 
-// A utcConverter converts times to UTC if their zone offset is not a whole
-// number of minutes. It copies only the parts of a value that contain such a
-// time, and shares the other parts with the original.
-type utcConverter struct {
+// ErrCycle is the error for a value that contains itself.
+var ErrCycle = errors.New("the value contains a cycle; clear the back reference, or " + useTag)
+
+// A rewriter prepares a value for encoding by zeroing its excluded fields. It copies
+// only the parts of the value that change, and shares the others with the original.
+type rewriter struct {
 	format *Format
-	open   map[reference]bool // references that convert is currently visiting
-	cyclic bool               // a cycle was found, so no copy can be complete
+	toUTC  bool // also convert times whose zone offset has seconds to UTC
+	seen   map[Reference]*rewrite
+	err    error // why the copy is unusable
 }
 
-// convert returns the converted copy of the addressable value v, or false if
+// A rewrite is the result of convert for a pointer, map or slice.
+type rewrite struct {
+	value     reflect.Value
+	changed   bool
+	revisited bool
+}
+
+// convert returns the converted copy of the addressable value v, or v and false if
 // there is nothing to convert.
-func (c *utcConverter) convert(v reflect.Value) (converted reflect.Value, changed bool) {
-	if k := v.Kind(); k == reflect.Pointer || k == reflect.Map || k == reflect.Slice {
-		ref := referenceOf(v)
-		if c.cyclic = c.cyclic || c.open[ref]; c.cyclic || v.IsNil() {
-			return v, false
-		}
-		if c.open == nil {
-			c.open = make(map[reference]bool)
-		}
-		c.open[ref] = true
-		defer delete(c.open, ref)
+func (c *rewriter) convert(v reflect.Value) (reflect.Value, bool) {
+	info := c.format.info(v.Type())
+	if !c.toUTC && !info.excludes && !info.dynamic {
+		return v, false
 	}
+	if k := v.Kind(); k != reflect.Pointer && k != reflect.Map && k != reflect.Slice {
+		return c.convertParts(v, info)
+	} else if v.IsNil() {
+		return v, false
+	}
+	ref := ReferenceOf(v)
+	if r := c.seen[ref]; r != nil {
+		r.revisited = true
+		return r.value, r.changed
+	}
+	if c.seen == nil {
+		c.seen = make(map[Reference]*rewrite)
+	}
+	r := &rewrite{value: v}
+	c.seen[ref] = r
+	r.value, r.changed = c.convertParts(v, info)
+	if r.changed && r.revisited {
+		c.err = ErrCycle // the copy still refers to the original
+	}
+	return r.value, r.changed
+}
+
+func (c *rewriter) convertParts(v reflect.Value, info *typeInfo) (converted reflect.Value, changed bool) {
 	// target returns the copy of v, creating it on the first change.
 	target := func() reflect.Value {
 		if !changed {
@@ -283,7 +270,7 @@ func (c *utcConverter) convert(v reflect.Value) (converted reflect.Value, change
 		}
 	case reflect.Interface:
 		if !v.IsNil() {
-			if elem, ok := c.convert(addressable(v.Elem())); ok {
+			if elem, ok := c.convert(Addressable(v.Elem())); ok {
 				target().Set(elem)
 			}
 		}
@@ -295,30 +282,36 @@ func (c *utcConverter) convert(v reflect.Value) (converted reflect.Value, change
 		}
 	case reflect.Map:
 		for it := v.MapRange(); it.Next(); {
-			key, keyChanged := c.convert(addressable(it.Key()))
-			elem, elemChanged := c.convert(addressable(it.Value()))
+			key, keyChanged := c.convert(Addressable(it.Key()))
+			elem, elemChanged := c.convert(Addressable(it.Value()))
 			if keyChanged || elemChanged {
 				target().SetMapIndex(it.Key(), reflect.Value{})
 				target().SetMapIndex(key, elem)
 			}
 		}
-		// Give up if the conversion made two map keys equal.
-		changed = changed && converted.Len() == v.Len()
-	case reflect.Struct:
-		info := c.format.info(v.Type())
-		if info.hasLock {
-			break
+		if changed && converted.Len() != v.Len() {
+			c.err = errors.New("two map keys differ only in parts that are not stored")
 		}
-		if info.isTime && hasOffsetSeconds(timeOf(v)) {
+	case reflect.Struct:
+		for _, i := range info.excluded {
+			if !v.Field(i).IsZero() {
+				fieldOf(target(), i).SetZero()
+			}
+		}
+		if c.toUTC && info.isTime && hasOffsetSeconds(timeOf(v)) {
 			*(*time.Time)(target().Addr().UnsafePointer()) = timeOf(v).UTC()
 		}
 		for _, field := range info.fields {
-			if part, ok := c.convert(fieldOf(v, field.index)); ok {
+			part := fieldOf(v, field.index)
+			if info.hasLock && !field.exported && !c.format.info(part.Type()).excludes {
+				continue // only the methods of v can read the field safely
+			}
+			if part, ok := c.convert(part); ok {
 				fieldOf(target(), field.index).Set(part)
 			}
 		}
 	}
-	if !changed || c.cyclic {
+	if !changed {
 		return v, false
 	}
 	return converted, true
@@ -329,6 +322,13 @@ func (c *utcConverter) convert(v reflect.Value) (converted reflect.Value, change
 func cloneTopLevel(v reflect.Value) reflect.Value {
 	c := shallowCopy(v)
 	switch v.Kind() {
+	case reflect.Struct:
+		// Nothing would ever unlock the copy of a locked mutex.
+		for i := range c.NumField() {
+			if field := fieldOf(c, i); field.Kind() == reflect.Struct && isLock(field.Type()) {
+				field.SetZero()
+			}
+		}
 	case reflect.Slice:
 		c.Set(reflect.AppendSlice(reflect.Zero(v.Type()), v))
 	case reflect.Map:

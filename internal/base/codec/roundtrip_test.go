@@ -253,7 +253,7 @@ func TestEquivalentValuesAreAccepted(t *testing.T) {
 		Raw    json.RawMessage
 		NilRaw json.RawMessage
 		Empty  []int  `json:",omitempty"`
-		Secret string `json:"-"`
+		Secret string `peercache:"-"`
 		Queue  *queue
 	}
 	q := &queue{items: list.New()}

@@ -1,0 +1,83 @@
+package codec
+
+import (
+	"math/big"
+	"reflect"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// fingerprints returns the fingerprints of V for its default codec and its Layout.
+func fingerprints[V any](t *testing.T) [2]uint32 {
+	t.Helper()
+	c, _, err := For[V](nil)
+	require.NoError(t, err)
+	layout, err := NewLayout(reflect.TypeFor[V]())
+	require.NoError(t, err)
+	return [2]uint32{Fingerprint(c), layout.Fingerprint()}
+}
+
+func TestFingerprintIgnores(t *testing.T) {
+	type Base struct{ ID int64 }
+	type user struct {
+		Base
+		At      time.Time
+		Friends []*user
+	}
+	type id int64
+	type Model struct{ ID id }
+	type person struct {
+		Friends []*user `json:",omitempty"`
+		Memo    string  `peercache:"-"`
+		At      time.Time
+		Model
+	}
+	// Fingerprints are stored in entries, and must not depend on the Go release.
+	want := [2]uint32{0x6c6c9cf7, 0x6c6c9cf7}
+	require.Equal(t, want, fingerprints[user](t))
+	require.Equal(t, want, fingerprints[*user](t))
+	require.Equal(t, want, fingerprints[person](t))
+}
+
+func TestFingerprintChanges(t *testing.T) {
+	type a struct{ A int }
+	type ab struct{ A, B int }
+	type recursive struct{ F *recursive }
+	type pair[X, Y any] struct {
+		X X
+		Y Y
+	}
+	seen := [2]map[uint32]bool{{0: true}, {0: true}}
+	for i, both := range [][2]uint32{
+		fingerprints[a](t), fingerprints[ab](t), fingerprints[[]a](t), fingerprints[recursive](t),
+		fingerprints[field[int]](t), fingerprints[field[*int]](t), fingerprints[field[string]](t),
+		fingerprints[field[[1]int]](t), fingerprints[field[[2]int]](t),
+		fingerprints[map[int]a](t), fingerprints[map[string]a](t),
+		fingerprints[field[time.Time]](t), fingerprints[field[big.Int]](t), fingerprints[field[big.Rat]](t),
+		fingerprints[pair[[][][]a, [][][]ab]](t), fingerprints[pair[[][][]ab, [][][]a]](t),
+		fingerprints[wrapper[a]](t), fingerprints[wrapper[ab]](t),
+		fingerprints[onlyID[a]](t), fingerprints[onlyID[ab]](t),
+	} {
+		for j, fingerprint := range both {
+			require.False(t, seen[j][fingerprint], "type %d, codec %d", i, j)
+			seen[j][fingerprint] = true
+		}
+	}
+}
+
+func TestFingerprintUsesEncodedNames(t *testing.T) {
+	tagged := fingerprints[struct {
+		A int `json:"B"`
+	}](t)
+	require.Equal(t, fingerprints[struct{ B int }](t)[0], tagged[0])
+	require.Equal(t, fingerprints[struct{ A int }](t)[1], tagged[1])
+}
+
+func TestNoFingerprint(t *testing.T) {
+	require.Zero(t, fingerprints[[]byte](t)[0])
+	require.Zero(t, fingerprints[string](t)[0])
+	require.Zero(t, fingerprints[int64](t)[0])
+	require.Zero(t, Fingerprint[plain](struct{ Codec[plain] }{newJSONCodec[plain]()}))
+}
