@@ -100,10 +100,7 @@ func TestValuesThatCannotBeDecoded(t *testing.T) {
 	require.ErrorContains(t, err, "its MarshalBinary encoding cannot be decoded")
 
 	type child struct{ Parent uuid.NullUUID }
-	_, err = store(t, nil, child{})
-	require.NoError(t, err)
-	_, err = store(t, cborcodec.Codec[child]{}, child{})
-	require.ErrorContains(t, err, "child.Parent: its CBOR encoding cannot be decoded")
+	storeWithEachCodec(t, child{}, func(got child) { require.Zero(t, got) })
 
 	type person struct{ Born civil.Date }
 	cache, err := newCache(t, peercache.Options[person]{
@@ -131,10 +128,12 @@ func TestKubernetesObjects(t *testing.T) {
 		TypeMeta: metav1.TypeMeta{Kind: "Pod", APIVersion: "v1"},
 		ObjectMeta: metav1.ObjectMeta{
 			Name: "web", Labels: map[string]string{}, CreationTimestamp: metav1.Now(),
+			ManagedFields: []metav1.ManagedFieldsEntry{{FieldsV1: metav1.NewFieldsV1(`{"f:spec":{}}`)}},
 		},
 		Spec: corev1.PodSpec{Containers: []corev1.Container{{
 			Resources: corev1.ResourceRequirements{Limits: corev1.ResourceList{
 				"cpu": resource.MustParse("0.5"), "memory": memory,
+				"unset": {}, "huge": resource.MustParse("123456789012345678901234.5"),
 			}},
 			ReadinessProbe: &corev1.Probe{ProbeHandler: corev1.ProbeHandler{
 				HTTPGet: &corev1.HTTPGetAction{Port: intstr.FromString("http")},
@@ -144,23 +143,18 @@ func TestKubernetesObjects(t *testing.T) {
 	want := pod.DeepCopy()
 	want.CreationTimestamp = want.CreationTimestamp.Rfc3339Copy()
 	storeWithEachCodec(t, pod, func(got *corev1.Pod) {
+		got = got.DeepCopy()
+		got.CreationTimestamp = got.CreationTimestamp.Rfc3339Copy()
 		require.True(t, equality.Semantic.DeepEqual(want, got))
 	})
 
-	// The marshal methods of FieldsV1 convert its JSON text to CBOR, but the
-	// unmarshal methods do not convert it back.
-	pod.ManagedFields = []metav1.ManagedFieldsEntry{{FieldsV1: metav1.NewFieldsV1(`{"f:spec":{}}`)}}
-	_, err := store(t, cborcodec.Codec[*corev1.Pod]{}, pod)
-	require.ErrorContains(t, err, "ManagedFields[0].FieldsV1: CBOR would change the value")
-
-	for _, err := range []error{
-		second(store(t, nil, pod)),
-		second(store(t, nil, corev1.Event{EventTime: metav1.NowMicro()})),
-		second(store(t, nil, runtime.RawExtension{Raw: []byte(`{ "a": 1 }`)})),
-		second(store(t, nil, &unstructured.Unstructured{Object: map[string]any{"kind": "Job", "n": int64(3)}})),
-	} {
-		require.NoError(t, err)
-	}
+	requireStored(t, corev1.Event{EventTime: metav1.NowMicro()})
+	requireStored(t, runtime.RawExtension{})
+	requireStored(t, runtime.RawExtension{Raw: []byte(`{ "a": 1 }`)})
+	requireStored(t, &unstructured.Unstructured{Object: map[string]any{"kind": "Job", "n": int64(3)}})
 }
 
-func second[V any](_ V, err error) error { return err }
+func requireStored[V any](t *testing.T, v V) {
+	t.Helper()
+	storeWithEachCodec(t, v, func(V) {})
+}
