@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -73,7 +74,7 @@ func runDemo(ctx context.Context) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	return d.check(ctx, db)
+	return errors.Join(d.changePrice(ctx), d.check(ctx, db))
 }
 
 // start starts process i and waits until it serves requests.
@@ -136,6 +137,42 @@ func (d *demo) customer(ctx context.Context, i int) error {
 		}
 	}
 	return ctx.Err()
+}
+
+// changePrice updates a product that all processes have read, and reads it again.
+func (d *demo) changePrice(ctx context.Context) error {
+	if err := d.checkPrice(ctx, 450); err != nil {
+		return err
+	}
+	fmt.Println("Changing the price in process 0.")
+	code := status(ctx, http.DefaultClient, http.MethodPut, d.web[0]+"/products/tea?cents=500")
+	if code != http.StatusOK {
+		return fmt.Errorf("price change returned status %d", code)
+	}
+	return d.checkPrice(ctx, 500)
+}
+
+// checkPrice verifies the price of tea in every process.
+func (d *demo) checkPrice(ctx context.Context, cents int) error {
+	for i, addr := range d.web {
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/products/tea", nil)
+		if err != nil {
+			return err
+		}
+		resp, err := http.DefaultClient.Do(req)
+		if err != nil {
+			return err
+		}
+		var p Product
+		if err := errors.Join(json.NewDecoder(resp.Body).Decode(&p), resp.Body.Close()); err != nil {
+			return err
+		}
+		if p.Cents != cents {
+			return fmt.Errorf("tea costs %d cents in process %d, want %d", p.Cents, i, cents)
+		}
+	}
+	fmt.Printf("Tea costs %d cents in all processes.\n", cents)
+	return nil
 }
 
 // status makes a request and returns its status code, or 0 if the process is down.

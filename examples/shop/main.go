@@ -6,13 +6,15 @@
 //
 // Without flags, it starts three processes and lets customers order through all of them.
 // It kills one process, restarts each process in turn, and then checks that no customer
-// was logged out, that the limit held, and that no two jobs overlapped.
+// was logged out, that the limit held, and that no two jobs overlapped. It also changes a
+// price in one process, and checks that all processes show the new price at once.
 //
 // To try a single process by hand:
 //
 //	go run . -http localhost:8080
 //	curl -c cookies -X POST localhost:8080/login/ada
 //	curl -b cookies -X POST localhost:8080/orders/tea
+//	curl -X PUT 'localhost:8080/products/tea?cents=500'
 //
 // The code to copy is in shop.go, stores.go and serve below. demo.go drives the processes.
 package main

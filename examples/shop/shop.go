@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log"
 	"net/http"
+	"strconv"
 	"time"
 
 	"github.com/alexedwards/scs/v2"
@@ -77,6 +78,7 @@ func (s *shop) handler() http.Handler {
 	}
 	handle("POST /login/{customer}", s.login)
 	handle("GET /products/{id}", s.showProduct)
+	handle("PUT /products/{id}", s.setPrice)
 	handle("POST /orders/{id}", s.order)
 	return s.sessions.LoadAndSave(mux)
 }
@@ -90,8 +92,7 @@ func (s *shop) login(_ http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// product returns a product. Code that changes a product must commit, and then call
-// s.products.Delete.
+// product returns a product from the cache, or from the database on a miss.
 func (s *shop) product(ctx context.Context, id string) (Product, error) {
 	return s.products.GetOrLoad(ctx, id, func(ctx context.Context) (p Product, err error) {
 		err = s.db.QueryRowContext(ctx, "SELECT name, cents FROM products WHERE id = ?", id).Scan(&p.Name, &p.Cents)
@@ -108,6 +109,23 @@ func (s *shop) showProduct(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	return json.NewEncoder(w).Encode(p)
+}
+
+// setPrice updates a product, and then invalidates it in all processes. A real shop would
+// allow only its staff to do this.
+func (s *shop) setPrice(w http.ResponseWriter, r *http.Request) error {
+	ctx, id := r.Context(), r.PathValue("id")
+	cents, err := strconv.Atoi(r.URL.Query().Get("cents"))
+	if err != nil || cents < 0 {
+		http.Error(w, "invalid price", http.StatusBadRequest)
+		return nil
+	}
+	_, err = s.db.ExecContext(ctx, "UPDATE products SET cents = ? WHERE id = ?", cents, id)
+	// The row may have changed even if the request was canceled, so always delete the key.
+	if err := errors.Join(err, s.products.Delete(context.WithoutCancel(ctx), id)); err != nil {
+		return err
+	}
+	return s.showProduct(w, r)
 }
 
 func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
