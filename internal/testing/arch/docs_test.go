@@ -128,6 +128,26 @@ func TestReadmeProgramCompiles(t *testing.T) {
 	require.NoError(t, err, "%s", out)
 }
 
+var (
+	goBlock    = regexp.MustCompile("(?s)```go\n(.*?)```")
+	ormRecipes = regexp.MustCompile("(?s)\n## ORM recipes\n.*?\n## ")
+)
+
+// TestORMRecipesMatchExample checks that the code of the ORM recipes is the code
+// that examples/gorm tests, apart from its indentation.
+func TestORMRecipesMatchExample(t *testing.T) {
+	guide, err := os.ReadFile(filepath.Join(root, "docs/DATABASES.md"))
+	require.NoError(t, err)
+	example, err := os.ReadFile(filepath.Join(root, "examples/gorm/users.go"))
+	require.NoError(t, err)
+	unindent := func(code []byte) string { return strings.ReplaceAll(string(code), "\t", "") }
+	blocks := goBlock.FindAllSubmatch(ormRecipes.Find(guide), -1)
+	require.NotEmpty(t, blocks)
+	for _, block := range blocks {
+		assert.Contains(t, unindent(example), unindent(block[1]))
+	}
+}
+
 // TestGuideCodeCompiles vets the Go code blocks of the guides that consist of
 // complete declarations. The blocks of each guide form one file.
 func TestGuideCodeCompiles(t *testing.T) {
@@ -141,7 +161,7 @@ func TestGuideCodeCompiles(t *testing.T) {
 			text, err := os.ReadFile(filepath.Join(root, "docs", guide))
 			require.NoError(t, err)
 			var code string
-			for _, block := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(text, -1) {
+			for _, block := range goBlock.FindAllSubmatch(ormRecipes.ReplaceAll(text, nil), -1) {
 				code += string(block[1])
 			}
 			require.NotEmpty(t, code)
