@@ -5,7 +5,7 @@
 //
 // The processes form a cluster, and each one stores a share of the keys. Keys are
 // replicated, so they survive a crash or a rolling deploy. When many callers miss
-// the same key at the same time, it is loaded once for the whole cluster.
+// the same key at the same time, they normally share one load in the whole cluster.
 //
 // # Getting started
 //
@@ -19,14 +19,17 @@
 //		Secret: os.Getenv("CACHE_SECRET"),          // identical on all instances
 //	})
 //	if err != nil { ... }
-//	users, err := peercache.New(node, "users", peercache.Options[User]{
-//		Load: func(ctx context.Context, id string) (User, error) { return db.User(ctx, id) },
-//		TTL:  5 * time.Minute,
+//	users, err := peercache.New(node, "users", peercache.Options[User]{TTL: 5 * time.Minute})
+//	if err != nil { ... }
+//	u, err := users.GetOrLoad(ctx, id, func(ctx context.Context) (User, error) {
+//		return db.User(ctx, id) // runs on a miss
 //	})
-//	u, err := users.Get(ctx, "42")
 //
 //	<-ctx.Done()                              // a deploy sends SIGTERM
 //	err = node.Shutdown(context.Background()) // hands data off to the peers, then leaves
+//
+// Alternatively, set [Options].Load and call [Cache.Get]. Background refreshes and
+// loads for the clients of package front require such a loader.
 //
 // The zero [Config] starts a standalone node that uses no network, so the same
 // program also runs on a laptop.
@@ -126,7 +129,9 @@
 //
 //   - A missing key is loaded once, regardless of the number of callers. It may be
 //     loaded once more for each membership change, and for each owner that crashes
-//     or stops responding during the load.
+//     or stops responding during the load. If a function passed to GetOrLoad fails,
+//     or takes more than 3 seconds or half of a waiting caller's deadline, a few
+//     more callers run their functions.
 //   - Reads do not fail after a member crashes. An acknowledged write survives as
 //     long as one owner survives that acknowledged it or copied it from such an
 //     owner.

@@ -33,10 +33,7 @@ func startPeer(ctx context.Context, name string, join ...string) peer {
 		Join:   join,
 	})
 	check(err)
-	users, err := peercache.New(node, "users", peercache.Options[string]{
-		TTL:  5 * time.Minute,
-		Load: loadUser,
-	})
+	users, err := peercache.New(node, "users", peercache.Options[string]{TTL: 5 * time.Minute})
 	check(err)
 	return peer{node, users}
 }
@@ -75,7 +72,9 @@ func main() {
 // read prints the value that each peer returns for the same key.
 func read(ctx context.Context, peers ...peer) {
 	for _, p := range peers {
-		user, err := p.users.Get(ctx, "42")
+		user, err := p.users.GetOrLoad(ctx, "42", func(ctx context.Context) (string, error) {
+			return loadUser(ctx, "42")
+		})
 		check(err)
 		fmt.Printf("  %s: %s\n", p.node.Self().Name, user)
 	}

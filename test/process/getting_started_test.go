@@ -1,12 +1,16 @@
 package process
 
 import (
+	"bytes"
+	"fmt"
 	"io"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -21,11 +25,22 @@ func TestGettingStarted(t *testing.T) {
 	long.Process(t)
 	text, err := os.ReadFile("../../docs/GETTING_STARTED.md")
 	require.NoError(t, err)
-	program := regexp.MustCompile("(?s)```go\n(.*?)```").FindSubmatch(text)
-	require.NotNil(t, program)
+	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(text, -1)
+	require.Len(t, blocks, 2)
+	program, loader := blocks[0][1], blocks[1][1]
+	t.Run("GetOrLoad", func(t *testing.T) { followTutorial(t, program) })
+	t.Run("with Options.Load", func(t *testing.T) {
+		options := []byte("Options[User]{\n")
+		before, after, found := bytes.Cut(program, options)
+		require.True(t, found)
+		followTutorial(t, slices.Concat(before, options, loader, after))
+	})
+}
+
+func followTutorial(t *testing.T, program []byte) {
 	dir := t.TempDir()
 	source, users := filepath.Join(dir, "main.go"), filepath.Join(dir, "users")
-	require.NoError(t, os.WriteFile(source, program[1], 0o600))
+	require.NoError(t, os.WriteFile(source, program, 0o600))
 	out, err := exec.Command("go", "build", "-o", users, source).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 
@@ -37,31 +52,35 @@ func TestGettingStarted(t *testing.T) {
 		defer p.Process.Kill()
 		processes = append(processes, p)
 	}
-	ask := func(method, url, answer string) {
-		t.Helper()
-		var body []byte
-		// Retry until both processes are listening and have formed a cluster.
-		require.Eventually(t, func() bool {
-			q, err := http.NewRequest(method, "http://127.0.0.1:"+url, nil)
-			require.NoError(t, err)
-			reply, err := http.DefaultClient.Do(q)
-			if err != nil {
-				return false
-			}
-			defer reply.Body.Close()
-			body, _ = io.ReadAll(reply.Body)
-			return regexp.MustCompile(answer).Match(body)
-		}, 20*time.Second, 20*time.Millisecond, "%s", answer)
+	// request returns the body of the response, or the text of the error.
+	request := func(method, url string) string {
+		req, err := http.NewRequest(method, "http://127.0.0.1:"+url, nil)
+		require.NoError(t, err)
+		resp, err := http.DefaultClient.Do(req)
+		if err != nil {
+			return err.Error()
+		}
+		defer resp.Body.Close()
+		body, _ := io.ReadAll(resp.Body)
+		return string(body)
 	}
-	ask("GET", "8601/0", "404")
-	ask("GET", "8602/1", "from: near")
-	ask("GET", "8601/42", "user number 42")
-	ask("GET", "8602/42", "from: near")
-	ask("DELETE", "8601/42", "deleted on all peers")
-	ask("GET", "8602/42", "from: (load|peer)")
-	ask("GET", "8601/7", "user number 7")
+	id := 100
+	require.Eventually(t, func() bool {
+		id++
+		request("GET", fmt.Sprint("8601/", id))
+		return strings.Contains(request("GET", fmt.Sprint("8602/", id)), "from: cache")
+	}, 20*time.Second, 20*time.Millisecond, "the processes did not form a cluster")
+
+	require.Contains(t, request("GET", "8601/0"), "404 page not found")
+	require.Contains(t, request("GET", "8602/0"), "404 page not found")
+	require.Contains(t, request("GET", "8601/42"), "{42 user number 42} from: database")
+	require.Contains(t, request("GET", "8602/42"), "{42 user number 42} from: cache")
+	require.Contains(t, request("DELETE", "8601/42"), "deleted on all peers")
+	require.Contains(t, request("GET", "8602/42"), "from: database")
+	require.Contains(t, request("GET", "8601/7"), "user number 7")
+	time.Sleep(time.Second) // as in the guide
 	require.NoError(t, processes[0].Process.Kill())
-	ask("GET", "8602/7", "from: (store|near)")
+	require.Contains(t, request("GET", "8602/7"), "from: cache")
 	require.NoError(t, processes[1].Process.Signal(os.Interrupt))
 	require.NoError(t, processes[1].Wait())
 }
