@@ -63,7 +63,10 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 		}
 		valid = append(valid, key)
 	}
-	for i, r := range c.findMany(ctx, valid, read.Options{}, nil, nil) {
+	start, results := c.findMany(ctx, valid, read.Options{})
+	took := c.n.local.Pauses.Since(start)
+	for i, r := range results {
+		c.endRead(ctx, took, valid[i], &r)
 		if e, ok, err := c.entryFromResult(valid[i], &r); err != nil {
 			failed[valid[i]] = err
 		} else if ok {
@@ -83,7 +86,10 @@ func (c *Cache[V]) entryFromResult(key string, r *read.Result) (Entry[V], bool, 
 		return Entry[V]{}, false, c.wrapError(key, r.Err)
 	}
 	e, err := c.newEntry(strings.Clone(key), &r.Entry)
-	return e, err == nil, err
+	if err == errOtherType {
+		return e, false, nil
+	}
+	return e, err == nil, c.wrapError(key, err)
 }
 
 // newEntry decodes a stored entry and converts its expiry to wall clock time.
@@ -209,7 +215,7 @@ func (c *Cache[V]) All(ctx context.Context, prefix string) iter.Seq2[Entry[V], e
 		err := c.forEach(ctx, q, func(f *read.ScanItem) bool {
 			e, err := c.newEntry(f.Key, &f.Entry)
 			e.Key = f.Key
-			return yield(e, err)
+			return err == errOtherType || yield(e, c.wrapError(f.Key, err))
 		})
 		if err != nil {
 			yield(Entry[V]{}, err)

@@ -98,8 +98,9 @@ func (e *PartialWriteError) Unwrap() []error { return []error{ErrPartialWrite, e
 // matches [context.DeadlineExceeded], [context.Canceled], [ErrLoadCycle] and
 // the errors in [Options].Errors. [errors.As] does not find the loader's own
 // error types. These rules also apply when the loader ran in the caller's
-// process, so error handling does not depend on which member owns the key. The
-// exception is a caller of [Cache.GetOrLoad] whose own function has failed.
+// process, so error handling does not depend on which member owns the key.
+//
+// [Cache.GetOrLoad] does not wrap the error of the caller's own function.
 type LoadError struct {
 	Member string // name of the member that ran the loader
 	Err    error  // the loader's error, reduced to the form that is sent between members

@@ -3,6 +3,7 @@ package peercache
 import (
 	"context"
 	"errors"
+	"slices"
 	"weak"
 
 	"github.com/peercache/peercache/internal/base/clone"
@@ -10,27 +11,32 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// GetOrLoad is like [Cache.Get], but calls load for a key that is not cached, instead
-// of [Options].Load. The key's primary picks one caller in the cluster to run its load
-// function, and the other callers wait for that result. A write, Delete, DeleteTag or
-// Clear during the load keeps the result out of the cache, and later callers do not wait
-// for it. With [Options].TagsFor, the tags are unknown during the load, so any
-// DeleteTag may cause another load. This is the lease of Nishtala et al., "Scaling
-// Memcache at Facebook", 2013.
+// GetOrLoad returns the value of key. If the key is not cached, GetOrLoad calls load,
+// and caches and returns the result. It does not use [Options].Load.
+//
+// The key's primary picks one caller in the cluster to run its load function, and the
+// other callers wait for that result. A write, Delete, DeleteTag or Clear during the
+// load keeps the result out of the cache, and later callers do not wait for it. This is
+// the lease of Nishtala et al., "Scaling Memcache at Facebook", 2013.
 //
 // load runs on the calling goroutine, with the values and the deadline of ctx, and never
-// after GetOrLoad has returned. It should return [ErrNotFound] if the key does not
-// exist, and must pass its context to any cache that it reads. All callers of a key must
-// compute the same value. In particular, a function that reads inside an open database
-// transaction can cache an old or uncommitted row for all other callers.
+// after GetOrLoad has returned. It must pass its context to any cache that it reads. All
+// callers of a key must compute the same value. In particular, a function that reads
+// inside an open database transaction can cache an old or uncommitted row for all other
+// callers. A value that is too large or cannot be encoded is returned, but not cached.
 //
-// If the loading caller is canceled, panics or dies, a waiting caller runs its own
-// function. The same happens after [Options].LoadTimeout. The slow function is not
-// canceled, and only its own caller gets its result.
+// If load fails, GetOrLoad returns the fallback of [Options].StaleIfError if there is
+// one, and otherwise the error of load, unchanged. A panic is returned as a
+// [*LoadError]. Waiting callers share only [ErrNotFound], the errors in [Options].Errors,
+// and failures under [Options].ErrorBackoff. After any other failure, the callers
+// without a fallback run their own functions until a function succeeds: one caller at
+// first, and twice as many after each failed round.
 //
-// If load fails or panics, GetOrLoad returns a [*LoadError]. It wraps the original error
-// only for the caller that ran load. List an error in [Options].Errors so that the
-// waiting callers can match it too.
+// If the loading caller is canceled or dies, a waiting caller takes over. If the load
+// is slow, one more caller runs its function, preferably in another process. That
+// happens after 3 seconds, half of a waiting caller's timeout, or [Options].LoadTimeout,
+// whichever is shortest, and then at doubling intervals. The first result serves all
+// waiting callers. A key is thus loaded once if the load succeeds before that time.
 //
 // opts may contain [WithTTL], [WithExpiry] and [WithTags], which apply to the loaded
 // value and exempt it from [Options].RefreshAfter. GetOrLoad returns an error if
@@ -59,21 +65,22 @@ func (c *Cache[V]) getOrLoadSlow(
 ) (V, error) {
 	own := func(ctx context.Context, keys []string, o *setOptions) []protocol.Loaded {
 		v, err := load(ctx)
-		return []protocol.Loaded{withCause(c.loadResult(keys[0], v, err, o), err)}
+		return []protocol.Loaded{c.ownResult(c.loadResult(keys[0], v, err, o), err)}
 	}
-	v, from, err := c.getSlow(ctx, hash, key, false, own, opts)
+	v, from, err := c.getSlow(ctx, hash, key, loading{own: own, opts: opts})
 	return v, orNotFound(from, err)
 }
 
 // GetManyOrLoad is like [Cache.GetOrLoad] for several keys, and returns its results like
 // [Cache.GetMany]. It calls load once with all the keys that are neither cached nor being
 // loaded by another caller, and then waits for the other callers' keys. It calls load
-// again if it has to take over some of these keys. Calls with overlapping keys do not
-// deadlock.
+// again if it has to take over some of these keys, or to reload values that another
+// release of the program has cached. Calls with overlapping keys do not deadlock.
 //
 // The missing slice is never empty and has no duplicates. load may modify or
 // retain it. Keys that load omits from its result are treated as not found, or as
-// failed if the error is not nil.
+// failed if the error is not nil. The [*KeysError] then holds that error, unchanged,
+// for each of these keys.
 func (c *Cache[V]) GetManyOrLoad(
 	ctx context.Context, keys []string,
 	load func(ctx context.Context, missing []string) (map[string]V, error), opts ...SetOption,
@@ -81,14 +88,15 @@ func (c *Cache[V]) GetManyOrLoad(
 	if err := checkOwnLoad(load == nil, c.linear, opts); err != nil {
 		return nil, err
 	}
-	return c.getMany(ctx, keys, false, func(ctx context.Context, keys []string, o *setOptions) []protocol.Loaded {
+	own := func(ctx context.Context, keys []string, o *setOptions) []protocol.Loaded {
 		values, err := load(ctx, clone.Strings(keys))
 		outcomes := make([]protocol.Loaded, len(keys))
 		for i, key := range keys {
-			outcomes[i] = withCause(c.batchResult(key, values, err, o), err)
+			outcomes[i] = c.ownResult(c.batchResult(key, values, err, o), err)
 		}
 		return outcomes
-	}, opts)
+	}
+	return c.getMany(ctx, keys, loading{batch: true, own: own, opts: opts})
 }
 
 // An ownLoader calls the load function of one call, and encodes the results in the
@@ -117,30 +125,56 @@ func checkOwnLoad(isNil, linear bool, opts []SetOption) error {
 	return nil
 }
 
-// withCause records the loader's original error in a failed result. A batch error that
-// wraps ErrNotFound is left out, because it does not mean that this key is absent.
-func withCause(l protocol.Loaded, err error) protocol.Loaded {
-	if l.Err != nil && !errors.Is(err, ErrNotFound) {
+// ownResult adapts l for the caller whose own function has returned it, with the error
+// err. That caller needs no encoding of the value or the error.
+func (c *Cache[V]) ownResult(l protocol.Loaded, err error) protocol.Loaded {
+	switch {
+	case l.Withheld:
+		c.ns.Count.EncodeErrors.Add(1)
+		c.n.loader.WarnUncached(c.ns, l.Err)
+		l.Err, l.TTL = nil, -1
+	case l.Err != nil || l.Absent:
 		l.Cause = err
 	}
 	return l
 }
 
-// loadMissing completes the results of a read in place, and returns them.
-func (c *Cache[V]) loadMissing(
-	ctx context.Context, keys []string, results []read.Result, own ownLoader, opts []SetOption,
-) []read.Result {
-	o := c.applyOptions(opts)
-	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.tags...)
-	if err != nil {
-		for i := range results {
-			results[i] = read.Result{Err: err}
-		}
-		return results
+// readError returns the error that the caller of a read gets for r, or nil. A caller
+// with its own function gets the error that this function would return, if it is known.
+func (c *Cache[V]) readError(ctx context.Context, key string, r *read.Result, own bool) error {
+	switch listed := c.asListed(r.Err); {
+	case r.Cause != nil:
+		return r.Cause
+	case own && r.Err == ctx.Err():
+		return r.Err
+	case own && listed != nil && listed.Text == listed.Name:
+		return c.opts.Errors[listed.Index]
 	}
-	request := protocol.ClaimRequest{Tags: tags, MoreTags: c.opts.TagsFor != nil}
-	c.n.reader.LoadMissing(ctx, c.ns, c.reg, keys, results, request,
-		func(ctx context.Context, keys []string) []protocol.Loaded { return own(ctx, keys, o) })
+	return c.wrapError(key, r.Err)
+}
+
+// ownCall applies the options of a call that has its own function.
+func (c *Cache[V]) ownCall(how loading) (*setOptions, read.OwnCall, error) {
+	o := c.applyOptions(how.opts)
+	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.tags...)
+	return o, read.OwnCall{Batch: how.batch, Tags: tags, MoreTags: c.opts.TagsFor != nil}, err
+}
+
+// loadMissing completes the results of a read with how.own, and returns them.
+func (c *Cache[V]) loadMissing(ctx context.Context, keys []string, results []read.Result, how loading) []read.Result {
+	o, call, err := c.ownCall(how)
+	if err != nil {
+		return slices.Repeat([]read.Result{{Err: err}}, len(keys))
+	}
+	for i := range results {
+		if r := &results[i]; r.Found && c.n.reader.NeedsLoad(r) {
+			if _, err := c.decodeOwned(&r.Entry); err != nil {
+				*r = read.Result{} // The stale value is no fallback for this process.
+			}
+		}
+	}
+	c.n.reader.LoadMissing(ctx, c.ns, c.reg, keys, results, call,
+		func(ctx context.Context, keys []string) []protocol.Loaded { return how.own(ctx, keys, o) })
 	return results
 }
 

@@ -67,21 +67,24 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 	case err != nil:
 		return c.loaderFailure(key, err)
 	}
+	var tags protocol.Tags
 	value, err := codec.Encode(c.codec, nil, v)
-	if err != nil {
-		return c.loadFailure(key, err)
+	if err == nil {
+		tags, err = c.tagsOf(key, v, "", o.tags)
 	}
-	tags, err := c.tagsOf(key, v, "", o.tags)
 	if err != nil {
-		return c.loadFailure(key, err)
+		l := c.loadFailure(key, err)
+		l.Withheld, l.Decoded = true, v
+		return l
 	}
 	l := protocol.Loaded{
-		Value:      value,
-		CodecID:    codec.IDOf(c.codec, c.codecID, v),
-		TTL:        c.opts.TTL,
-		Idle:       c.opts.IdleTTL,
-		Decoded:    v,
-		LoadPolicy: protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag, Tags: tags},
+		Value:       value,
+		CodecID:     codec.IDOf(c.codec, c.codecID, v),
+		Fingerprint: c.fingerprint,
+		TTL:         c.opts.TTL,
+		Idle:        c.opts.IdleTTL,
+		Decoded:     v,
+		LoadPolicy:  protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag, Tags: tags},
 	}
 	// A refresh would replace the lifetime and the tags that the call has chosen.
 	if o.hasTTL {

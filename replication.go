@@ -173,6 +173,11 @@ func (c *Cache[V]) send(ctx context.Context, writes []*replication.Write) {
 	if len(writes) == 1 && writes[0].Cond {
 		writes[0].Turn = c.turnFor(ctx, writes[0].Key)
 	}
+	for _, w := range writes {
+		if w.Cond && w.Base.IsZero() && !c.linear {
+			w.Fingerprint = c.fingerprint
+		}
+	}
 	c.engine.Write(ctx, c.ns, writes)
 	for _, w := range writes {
 		c.near.Invalidate(w.Key)

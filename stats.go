@@ -213,6 +213,7 @@ type CacheStats struct {
 	LoadsAbsent    int64 // number of loads that returned ErrNotFound
 	LoadErrors     int64 // number of loads that failed
 	DecodeErrors   int64 // number of cached values that this process could not decode
+	EncodeErrors   int64 // number of values that GetOrLoad or GetManyOrLoad returned but could not encode
 	LoadsTooLarge  int64 // number of loaded values returned but too large to cache
 	LoadsQueued    int64 // number of loader calls that were queued because of MaxLoads
 	LoadsWaiting   int64 // number of loader calls that are currently queued
@@ -349,6 +350,7 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 		LoadsAbsent:    c.LoadsAbsent.Load(),
 		LoadErrors:     c.LoadErrors.Load(),
 		DecodeErrors:   c.DecodeErrors.Load(),
+		EncodeErrors:   c.EncodeErrors.Load(),
 		LoadsTooLarge:  c.LoadsTooLarge.Load(),
 		LoadsQueued:    c.LoadsQueued.Load(),
 		LoadsWaiting:   c.LoadsWaiting.Load(),

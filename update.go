@@ -143,7 +143,8 @@ func Increment(ctx context.Context, c *Cache[int64], key string, delta int64, tt
 // transfer the value.
 //
 // The value keeps its tags. It now counts as a written value instead of a loaded one, so
-// [Options].RefreshAfter no longer applies to it. Touch does not extend a value
+// [Options].RefreshAfter no longer applies to it, but it remains a miss for a type with
+// other fields; see [Options].Codec. Touch does not extend a value
 // beyond a limit set by [Options].SourceLag. It returns [ErrNotFound] if the key
 // has no value. Otherwise it fails for the same reasons as [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
@@ -169,8 +170,10 @@ func (c *Cache[V]) LookupAndTouch(ctx context.Context, key string, ttl time.Dura
 		}
 		w = replication.NewWrite(touch.Write)
 		w.CodecID, w.Value, w.Tags = old.Entry.CodecID, old.Entry.Value, old.Entry.Tags()
-		found, err = c.decode(&old.Entry)
-		return w, err
+		if found, err = c.decode(&old.Entry); err == errOtherType {
+			return nil, ErrNotFound
+		}
+		return w, c.wrapError(key, err)
 	})
 	switch {
 	case combine.TookEffect(err):

@@ -56,8 +56,8 @@ func TestGetOrLoadLoadsOnce(t *testing.T) {
 	errDown := errors.New("source is down")
 	opts := peercache.Options[string]{Load: clustertest.EchoKey, Errors: []error{errDown}}
 	withCallers(t, "cluster", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
-		// An absence is not cached, so it reaches only the requests that were already sent.
-		for result, maxLoads := range map[error]int64{nil: 1, errDown: 2, peercache.ErrNotFound: 4} {
+		// Errors are not cached, so they reach only the requests that were already sent.
+		for result, maxLoads := range map[error]int64{nil: 1, errDown: 2, peercache.ErrNotFound: 2} {
 			var loads atomic.Int64
 			var wg sync.WaitGroup
 			for i := range 400 {
@@ -66,7 +66,7 @@ func TestGetOrLoadLoadsOnce(t *testing.T) {
 					v, err := all[i%4].GetOrLoad(ctx, fmt.Sprint(result), func(ctx context.Context) (string, error) {
 						assert.Equal(t, i, ctx.Value(callerKey{}))
 						loads.Add(1)
-						return after(5*time.Second, "row", result)(ctx)
+						return after(1400*time.Millisecond, "row", result)(ctx)
 					})
 					assert.ErrorIs(t, err, result)
 					assert.Equal(t, result == nil, v == "row")

@@ -19,6 +19,9 @@ import (
 // slice, string, number or boolean. Fingerprints are stored in entries, so a change
 // to their computation causes every loaded value to be loaded again.
 func Fingerprint[V any](c Codec[V]) uint32 {
+	if fixed, ok := c.(interface{ fixed() uint32 }); ok {
+		return fixed.fixed()
+	}
 	t := indirect(reflect.TypeFor[V]())
 	if t.Kind() != reflect.Struct && !hasElem(t) || t.Kind() == reflect.Slice && isBytes(t) {
 		return 0
@@ -35,6 +38,12 @@ func Fingerprint[V any](c Codec[V]) uint32 {
 	}
 	return 0
 }
+
+// A FixedFingerprint is the fingerprint of a codec that embeds it. It lets the
+// simulation run two releases with one value type.
+type FixedFingerprint uint32
+
+func (f FixedFingerprint) fixed() uint32 { return uint32(f) }
 
 // An Edge leads from a type to the type of one of its parts.
 type Edge[N any] struct {

@@ -1,8 +1,11 @@
 package load
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
@@ -14,23 +17,131 @@ import (
 // A caller that brings its own loader claims a key before it loads the key. This is
 // the lease of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013).
 //
-// A claim is a delegated flight, so writes invalidate it and other requests wait for
-// it in the usual way. It differs in that the delegation is the final reply to the
-// request. The flight is abandoned if its holder drops it, stops sending keepalives or
-// exceeds LoadTimeout. The waiters then start over, and the first of them gets a new
-// claim. The caller's side is in read/claim.go.
+// A claimed flight is a delegated flight, so writes invalidate it and other requests
+// wait for it in the usual way. It differs in that the delegation is the final reply to
+// a request, and that several callers may hold claims; see attempts.go. The flight ends
+// with the first result that can be shared, or when no attempt is left. The caller's
+// side is in read/claim.go.
 
-// maxMissedKeepalives is the number of consecutive keepalives that the holder of a
-// claim may miss while another request waits. Keepalives are counted instead of timed,
-// so that a pause of the primary does not end its claims.
-const maxMissedKeepalives = 3
+const (
+	// maxMissedKeepalives is the number of consecutive keepalives that the holder of a
+	// claim may miss while another request waits. Keepalives are counted instead of
+	// timed, so that a pause of the primary does not end its claims.
+	maxMissedKeepalives = 3
+	// windowMemory is how long a key's window outlives a flight. Callers that are
+	// between two requests when the last attempt fails continue with that window.
+	windowMemory = time.Second
+)
 
-// A claim is the state of a claimed flight. It is guarded by Loader.mu.
-type claim struct {
-	*protocol.ClaimRequest
-	deadline time.Duration
-	missed   int // keepalive intervals since the last report
-	timer    *time.Timer
+var errOverdue = errors.New("load function has exceeded Options.LoadTimeout or its caller's deadline")
+
+// claims is the state of a claimed flight. It is guarded by Loader.mu.
+type claims struct {
+	attempts
+	first     *bid            // bid that has created the flight
+	bids      map[uint64]*bid // unanswered bids by request ID
+	contended bool            // whether more than one caller has wanted the key
+
+	check   *time.Timer   // runs checkClaims
+	hedge   *time.Timer   // runs dispatchLocked at hedgeAt
+	hedgeAt time.Duration // 0 if no bid is waiting for a hedge
+}
+
+// newBid returns a bid for the request of w, or nil if the request is not for a claim.
+func (w *waiter) newBid() *bid {
+	if w.req.Policy.Claim == nil {
+		return nil
+	}
+	return &bid{
+		ClaimRequest: w.req.Policy.Claim, arrived: w.local.Clock.Elapsed() - time.Since(w.began),
+		hasFallback: w.req.Policy.Intent == protocol.HaveFallback, answered: make(chan struct{}),
+	}
+}
+
+// newClaimsLocked returns the state of a flight that b has created.
+func (l *Loader) newClaimsLocked(key flightKey, b *bid) *claims {
+	c := &claims{first: b, bids: make(map[uint64]*bid)}
+	if last := l.lastFailureLocked(key); last != nil && l.local.Clock.Elapsed()-last.at < windowMemory {
+		c.window = last.window
+	}
+	return c
+}
+
+// checkBidLocked is like checkBackoffLocked for a bid. f is the key's flight, or nil.
+func (l *Loader) checkBidLocked(key flightKey, f *flight, b *bid) error {
+	last, now := l.lastFailureLocked(key), l.local.Clock.Elapsed()
+	switch {
+	case last == nil || l.heldLocked(f, b) != nil:
+		return nil
+	case now < last.backoffEnd(b.hasFallback):
+		return last.err
+	case !b.hasFallback || f == nil:
+		// No background load retries after a failure, so this caller must, even if it
+		// has a fallback.
+		return nil
+	case f.claims == nil || f.phase != delegated || now < f.claims.dueAt(b),
+		slices.ContainsFunc(f.claims.all(), func(a *attempt) bool { return !a.overdue }):
+		return last.err // Another caller is probing the source.
+	}
+	return nil
+}
+
+// heldLocked returns the claim on f that an earlier copy of b's request was granted, or
+// nil. f and b may be nil.
+func (l *Loader) heldLocked(f *flight, b *bid) (held *protocol.Claim) {
+	if f == nil || f.claims == nil || b == nil {
+		return nil
+	}
+	for _, a := range f.claims.byNode[b.Node] {
+		if a.request.ID == b.ID {
+			held = cmp.Or(held, &protocol.Claim{Owner: l.local.Self(), First: a.id})
+			held.Count++
+		}
+	}
+	return held
+}
+
+// addBidLocked makes b wait for a claim on f.
+func (l *Loader) addBidLocked(f *flight, b *bid) {
+	c := f.claims
+	c.contended = c.contended || b != c.first || b.Callers > 1
+	if earlier := c.bids[b.ID]; earlier != nil { // The connection of that request has broken.
+		c.answer(earlier, protocol.ErrUnclaimed)
+	}
+	c.bids[b.ID] = b
+	switch held := l.heldLocked(f, b); {
+	case held != nil:
+		c.answer(b, held)
+	case f.phase != delegated: // grant will consider the bid.
+	case c.hedgeAt == 0 || c.dueAt(b) < c.hedgeAt:
+		l.dispatchLocked(f)
+	}
+}
+
+func (c *claims) answer(b *bid, answer error) {
+	delete(c.bids, b.ID)
+	b.answer = answer
+	close(b.answered)
+}
+
+// withdraw removes the bid of f, and returns the result for its request. r is the result
+// of the wait for f.
+func (l *Loader) withdraw(f *joined, r Result) Result {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if f.bid.answer != nil && !hasEnded(f.flight) {
+		return Result{Err: f.bid.answer}
+	}
+	if f.claims != nil && f.claims.bids[f.bid.ID] == f.bid {
+		delete(f.claims.bids, f.bid.ID)
+	}
+	if !hasEnded(f.flight) {
+		return r
+	}
+	if r = f.result; r.Err != nil && !f.bid.hasFallback && (r.Loaded == nil || !r.Loaded.IsShared()) {
+		return Result{Err: errShed} // The caller may still succeed with its own loader.
+	}
+	return r
 }
 
 // grant gives the requester a claim on each flight that w has created, unless another
@@ -38,92 +149,172 @@ type claim struct {
 func (w *waiter) grant() {
 	var created []*flight
 	for i := range w.flights {
-		if f := &w.flights[i]; f.claimant == w {
+		if f := &w.flights[i]; f.claims != nil && f.claims.first == f.bid {
 			f.taken, created = true, append(created, f.flight)
 		}
 	}
-	created = w.prepare(w.ctx, created)
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for _, f := range created {
-		if w.ctx.Err() != nil {
-			w.endLocked(f, Result{Err: errShed})
-			continue
-		}
-		request, l := w.req.Policy.Claim, w.Loader
-		f.phase, f.heardAt = delegated, w.local.Clock.Elapsed()
-		f.claim = &claim{ClaimRequest: request, deadline: f.heardAt + request.Timeout}
-		f.claim.timer = time.AfterFunc(min(KeepaliveInterval, request.Timeout), func() { l.checkClaim(f) })
-	}
-}
-
-// checkClaim ends f if its claim has lapsed, and otherwise schedules the next check.
-func (l *Loader) checkClaim(f *flight) {
+	// A previous primary may have a flight that hangs.
+	ctx, cancel := context.WithTimeout(w.ctx, w.req.Policy.Claim.HedgeAfter)
+	defer cancel()
+	created = w.prepare(ctx, created)
+	l := w.Loader
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	left := f.claim.deadline - l.local.Clock.Elapsed()
-	if f.claim.missed++; left <= 0 || f.claim.missed > maxMissedKeepalives && f.waiters > 0 ||
-		l.store.Tags.Covers(f.claim.Tags, f.asOf) || l.local.Ctx.Err() != nil {
+	for _, f := range slices.DeleteFunc(created, hasEnded) {
+		c := f.claims
+		if w.ctx.Err() != nil || c.first.answer != nil {
+			l.endLocked(f, Result{Err: errShed})
+			continue
+		}
+		f.phase, f.heardAt = delegated, l.local.Clock.Elapsed()
+		c.check = time.AfterFunc(KeepaliveInterval, func() { l.checkClaims(f) })
+		l.grantLocked(f, c.first)
+		l.dispatchLocked(f)
+	}
+}
+
+// grantLocked answers b with a claim on f.
+func (l *Loader) grantLocked(f *flight, b *bid) {
+	claim := &protocol.Claim{Owner: l.local.Self(), First: l.lastID + 1, Count: 1}
+	if !b.hasFallback { // Share the window with the other bids.
+		claim.Count = max(min(b.Callers, f.claims.free()/len(f.claims.bids)), 1)
+	}
+	for range claim.Count {
+		l.lastID++
+		a := &attempt{id: l.lastID, flight: f, request: b.ClaimRequest, started: l.local.Clock.Elapsed()}
+		l.attempts[a.id] = a
+		f.claims.add(a)
+	}
+	f.claims.answer(b, claim)
+}
+
+// dispatchLocked grants the claims on f that are due, and schedules the next hedge. It
+// ends f if no attempt is left.
+func (l *Loader) dispatchLocked(f *flight) {
+	c, now := f.claims, l.local.Clock.Elapsed()
+	for !hasEnded(f) && !f.finishing {
+		var best *bid
+		c.hedgeAt = 0
+		for _, b := range c.bids {
+			at := max(c.dueAt(b), 1)
+			if b.Mode == protocol.WaitOnly && at <= max(now, 1) {
+				c.answer(b, protocol.ErrUnclaimed)
+				continue
+			}
+			c.hedgeAt = protocol.Earlier(c.hedgeAt, at)
+			if b.Mode != protocol.WaitOnly && (best == nil || c.prefers(b, best, now)) {
+				best = b
+			}
+		}
+		switch {
+		case best != nil && c.hedgeAt <= max(now, 1):
+			l.grantLocked(f, best)
+		case c.count == 0:
+			l.endLocked(f, Result{Err: errShed})
+		default:
+			if stopTimer(c.hedge); c.hedgeAt != 0 {
+				c.hedge = time.AfterFunc(c.hedgeAt-now, func() {
+					l.mu.Lock()
+					defer l.mu.Unlock()
+					l.dispatchLocked(f)
+				})
+			}
+			return
+		}
+	}
+}
+
+// dropLocked ends an attempt that has no result for other callers.
+func (l *Loader) dropLocked(a *attempt) {
+	delete(l.attempts, a.id)
+	a.flight.claims.remove(a)
+	l.dispatchLocked(a.flight)
+}
+
+// useFallbacksLocked makes the callers of f that have a fallback return it, from now
+// until a load of the key succeeds. err is the failure of an attempt.
+func (l *Loader) useFallbacksLocked(f *flight, err error) {
+	if f.replacesValue || f.claims.contended {
+		l.recordFailureLocked(f, err, 0)
+	}
+	for _, b := range f.claims.bids {
+		if b.hasFallback {
+			f.claims.answer(b, err)
+		}
+	}
+}
+
+// checkClaims runs once per keepalive interval. It drops the attempts whose callers have
+// died, and ends f if it is no longer useful.
+func (l *Loader) checkClaims(f *flight) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.store.Tags.Covers(f.claims.first.Tags, f.asOf) || l.local.Ctx.Err() != nil ||
+		f.mode == Owner && f.waiters > 0 && !f.finishing && !l.store.IsMissing(f.ns, f.key) {
 		l.endLocked(f, Result{Err: errShed})
-	} else if !hasEnded(f) {
-		f.claim.timer.Reset(min(KeepaliveInterval, left))
+	}
+	limit := maxMissedKeepalives
+	if f.waiters == 0 {
+		limit = int(delegationTimeout / KeepaliveInterval)
+	}
+	for _, a := range f.claims.all() {
+		if a.missed++; a.missed > limit {
+			l.dropLocked(a)
+		}
+	}
+	if !hasEnded(f) {
+		f.claims.check.Reset(KeepaliveInterval)
 	}
 }
 
-// claimAnswer returns the answer to a request for a claim on f, or nil if the request
-// gets the result of f.
-func (w *waiter) claimAnswer(f *flight) error {
-	if w.req.Policy.Claim == nil {
-		return nil
+// otherKindLimit returns how long f may run before the request of w stops waiting for
+// it, or 0 if there is no limit. A call with its own loader and a call that uses the
+// cache's loader cannot hedge each other's flights, so they start a second flight.
+func (w *waiter) otherKindLimit(f *flight) time.Duration {
+	switch claim := w.req.Policy.Claim; {
+	case claim != nil && f.claims == nil:
+		return claim.HedgeAfter
+	case claim == nil && f.claims != nil:
+		return protocol.Earlier(MaxHedgeAfter, w.ns.LoadTimeout()/2)
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	switch {
-	case hasEnded(f):
-	case w.holdsLocked(f):
-		return &protocol.Claim{Owner: w.local.Self(), Flight: f.id}
-	case w.req.Policy.Claim.Mode == protocol.ClaimOnly:
-		return protocol.ErrUnclaimed
-	}
-	return nil
+	return 0
 }
 
-// holdsLocked reports whether f was granted to this request or to an earlier attempt.
-func (w *waiter) holdsLocked(f *flight) bool {
-	return f.claim != nil && w.req.Policy.Claim != nil && f.claim.ID == w.req.Policy.Claim.ID
-}
-
-// mustOverlapLocked reports whether the request must start a second load instead of
-// waiting for f. That is the case if a DeleteTag may have outdated a claimed load, or
-// if the request would take part in a deadlock of batches; see nested.go.
+// mustOverlapLocked reports whether the request must start a second flight instead of
+// waiting for f. That is the case if a DeleteTag may have outdated a claimed flight, if
+// the request would take part in a deadlock of batches (see nested.go), or if f has
+// passed otherKindLimit.
 func (w *waiter) mustOverlapLocked(f *flight) bool {
-	if w.holdsLocked(f) {
-		return false
-	}
-	if c := f.claim; c != nil {
-		tags := c.Tags
-		if c.MoreTags && f.overlaps() < MaxOverlappingBatches {
+	chain := peer.ChainFromContext(w.ctx)
+	if c := f.claims; c != nil {
+		tags := c.first.Tags
+		if c.first.MoreTags && f.overlaps() < MaxOverlappingBatches {
 			tags = protocol.TagsOf(protocol.AnyTag(f.ns.Keyspace))
 		}
-		if w.store.Tags.Covers(tags, f.asOf) {
+		inBatch := func(a *attempt) bool { return a.request.Mode == protocol.ClaimOnly }
+		if w.store.Tags.Covers(tags, f.asOf) || chain.ContainsBatchOfOne(f.ns.Keyspace, f.key) ||
+			chain.ContainsCache(f.ns.Keyspace) && slices.ContainsFunc(c.all(), inBatch) {
 			return true
 		}
 	}
+	if limit := w.otherKindLimit(f); limit > 0 && time.Since(f.created) >= limit {
+		return true
+	}
 	return w.req.Policy.ClaimMode() == protocol.ClaimOnly && w.mayDeadlockWith(f) &&
-		time.Since(f.created) >= batchWaitLimit(peer.ChainFromContext(w.ctx), w.ns.Keyspace)
+		time.Since(f.created) >= batchWaitLimit(chain, w.ns.Keyspace)
 }
 
 // A Func calls a loader, and returns the results in the order of keys.
 type Func func(ctx context.Context, keys []string) []protocol.Loaded
 
 // CallOwn runs a caller's own loader on the calling goroutine, once MaxLoads allows
-// it. Failures that concern only this caller are returned as err, and must not be
-// shared with other callers. CallOwn does not keep own.
+// it. It returns an error if it could not call the loader. batch reports whether own
+// is a batch function. CallOwn does not keep own.
 func (l *Loader) CallOwn(
-	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, own Func,
+	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool, own Func,
 ) (outcomes []protocol.Loaded, err error) {
-	chain := peer.ChainFromContext(ctx)
-	if chain.Contains(ns.Keyspace, keys...) {
+	chain, batchOfOne := peer.ChainFromContext(ctx), batch && len(keys) == 1
+	if chain.Contains(ns.Keyspace, keys...) || batchOfOne && chain.ContainsBatchOfOne(ns.Keyspace, keys[0]) {
 		return nil, protocol.ErrLoadCycle
 	}
 	defer chain.Yield()()
@@ -149,10 +340,15 @@ func (l *Loader) CallOwn(
 			p := task.NewPanicError(value)
 			l.LogPanic(ns, keys[0], p)
 			ns.Count.LoadErrors.Add(int64(len(keys)))
-			err = l.loadError(p)
+			outcomes = failures(len(keys), l.loadError(p))
 		}
 	}()
-	outcomes = l.invoke(peer.WithLoad(ctx, slot.Yield, ns.Keyspace, keys...), reg, ns, keys, own)
+	if batchOfOne {
+		ctx = peer.WithBatchOfOne(ctx, slot.Yield, ns.Keyspace, keys[0])
+	} else {
+		ctx = peer.WithLoad(ctx, slot.Yield, ns.Keyspace, keys...)
+	}
+	outcomes = l.invoke(ctx, reg, ns, keys, own)
 	for i := range outcomes {
 		l.countOutcome(reg, ns, &outcomes[i])
 	}

@@ -92,47 +92,80 @@ func (l *Loader) HandleReport(
 ) (reply protocol.DelegateReply) {
 	var flights []*flight
 	var outcomes []protocol.Loaded
+	var ids []uint64
 	l.mu.Lock()
 	for _, id := range report.Running {
+		if a := l.attempts[id]; a != nil {
+			a.missed, id = 0, a.flight.id
+		}
 		if f := l.byID[id]; f != nil {
-			if f.heardAt = l.local.Clock.Elapsed(); f.claim != nil {
-				f.claim.missed = 0
-			}
+			f.heardAt = l.local.Clock.Elapsed()
 			l.renewDelegationLocked(f)
 		} else {
 			reply.Ended = append(reply.Ended, id)
 		}
 	}
+	for _, id := range report.Overdue {
+		if a := l.attempts[id]; a != nil && !a.overdue {
+			a.overdue = true
+			l.useFallbacksLocked(a.flight, l.loadError(errOverdue))
+		}
+	}
 	for _, id := range report.Dropped {
-		if f := l.byID[id]; f != nil && f.claim != nil {
-			l.endLocked(f, Result{Err: errShed})
-		} else if f != nil && f.delegate != nil && f.delegate.Member == from {
+		if a := l.attempts[id]; a != nil {
+			l.dropLocked(a)
+		} else if f := l.byID[id]; f != nil && f.delegate != nil && f.delegate.Member == from {
 			f.releaseLocked()
 		}
 	}
 	for _, r := range report.Results {
-		if f := l.byID[r.Flight]; f != nil && f.cacheKey == (cacheKey{ns, r.Key}) && (!f.local || f.claim != nil) {
-			flights, outcomes = append(flights, f), append(outcomes, r.Loaded)
+		if f := l.acceptLocked(cacheKey{ns, r.Key}, &r); f != nil {
+			flights, outcomes, ids = append(flights, f), append(outcomes, r.Loaded), append(ids, r.Flight)
 		}
 	}
 	l.mu.Unlock()
 	l.finish(ns, flights, outcomes)
-	for _, f := range flights {
-		if e := f.result.Entry; f.claimant != nil && f.result.Err == nil {
+	for i, f := range flights {
+		if e := f.result.Entry; f.claims != nil && f.result.Err == nil {
 			e.Value = nil
-			reply.Fills = append(reply.Fills, protocol.ClaimedFill{Flight: f.id, Entry: e})
+			reply.Fills = append(reply.Fills, protocol.ClaimedFill{Flight: ids[i], Entry: e})
 		}
 	}
 	return reply
+}
+
+// acceptLocked returns the flight that must end with the result r, or nil.
+func (l *Loader) acceptLocked(key cacheKey, r *protocol.DelegatedResult) *flight {
+	if !r.Replaces.IsZero() {
+		return l.beginReplacementLocked(key, r.Replaces, r.Loaded.Absent)
+	}
+	a, f := l.attempts[r.Flight], l.byID[r.Flight]
+	if a != nil {
+		f = a.flight
+	}
+	switch {
+	case f == nil || f.cacheKey != key || f.finishing || a == nil && (f.local || f.claims != nil):
+		return nil
+	case a == nil:
+	case r.Loaded.Withheld:
+		// The source has answered, so the key's fallback is outdated.
+		f.claims.widen(2 * f.claims.peak)
+		r.Loaded.Err, r.Loaded.TTL = nil, -1
+	case !r.Loaded.IsShared():
+		f.claims.widen(1)
+		l.useFallbacksLocked(f, r.Loaded.Err)
+		l.dropLocked(a)
+		return nil
+	}
+	f.finishing = true
+	return f
 }
 
 // renewDelegationLocked restarts the timer that abandons f after
 // delegationTimeout. If f has a waiter or is running locally when the timer
 // fires, f is not abandoned.
 func (l *Loader) renewDelegationLocked(f *flight) {
-	if f.expiry != nil {
-		f.expiry.Stop()
-	}
+	stopTimer(f.expiry)
 	f.expiry = time.AfterFunc(delegationTimeout, func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -153,7 +186,7 @@ func (l *Loader) renewDelegationLocked(f *flight) {
 func (l *Loader) AwaitForPeer(
 	ctx context.Context, ns *store.Namespace, key string, from uint64, waiting func(),
 ) (Result, bool) {
-	f := l.find(ctx, flightKey{cacheKey{ns, key}, false})
+	f := l.find(ctx, ownerKey(ns, key))
 	if f == nil {
 		return Result{}, false
 	}
@@ -164,7 +197,7 @@ func (l *Loader) AwaitForPeer(
 	waiting()
 	poll := time.NewTicker(l.local.Timeouts.SilenceTimeout)
 	defer poll.Stop()
-	for len(f.token) == 0 {
+	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < MaxHedgeAfter) {
 		select {
 		case <-f.ctx.Done():
 			return f.result, f.result.Err == nil

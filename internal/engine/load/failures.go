@@ -2,8 +2,6 @@ package load
 
 import (
 	"container/list"
-	"context"
-	"errors"
 	"strings"
 	"time"
 
@@ -26,19 +24,20 @@ const (
 	// failureOverhead is the approximate memory of a failure, excluding its key and
 	// the text of its error.
 	failureOverhead = 320
-	// staleWarningInterval is the minimum time between two warnings about stale
-	// values in one cache.
-	staleWarningInterval = time.Minute
+	// warningInterval is the minimum time between two warnings of the same kind
+	// in one cache.
+	warningInterval = time.Minute
 )
 
 // backsOff reports whether a failed load in mode m delays the key's next load.
-func (m Mode) backsOff() bool { return m == Owner || m == Fresh }
+func (m Mode) backsOff() bool { return m == Owner || m == Reload }
 
 // A failure is the most recent failed load of a key, as recorded by the key's
-// primary or by a process that cannot decode the key's entry.
+// primary or by a process that cannot use the key's entry.
 type failure struct {
-	cacheKey
-	err     error
+	flightKey
+	err     error         // nil if the load has returned a withheld value
+	window  int           // see attempts.window
 	at      time.Duration // end of the load
 	backoff time.Duration // Options.ErrorBackoff of the process that ran the loader
 	// entry is the version of the key's entry at the time of the failure, or zero
@@ -62,13 +61,13 @@ func (f *failure) isExpired(now time.Duration) bool { return now >= f.backoffEnd
 // drops the oldest failure, which ends the backoff of that key. The zero value
 // is an empty table. It is not safe for concurrent use.
 type failureTable struct {
-	byKey map[cacheKey]*list.Element
+	byKey map[flightKey]*list.Element
 	order list.List // of *failure, oldest first
 	bytes int64
 }
 
 // get returns the failure of a key, or nil if there is none.
-func (t *failureTable) get(key cacheKey) *failure {
+func (t *failureTable) get(key flightKey) *failure {
 	if e := t.byKey[key]; e != nil {
 		return e.Value.(*failure)
 	}
@@ -78,21 +77,23 @@ func (t *failureTable) get(key cacheKey) *failure {
 // put records a failure, and then drops old failures until the table uses at
 // most maxBytes.
 func (t *failureTable) put(f *failure, maxBytes int64) {
-	t.remove(f.cacheKey)
+	t.remove(f.flightKey)
 	if t.byKey == nil {
-		t.byKey = make(map[cacheKey]*list.Element)
+		t.byKey = make(map[flightKey]*list.Element)
 	}
 	f.key = strings.Clone(f.key) // The key may share its memory with a whole batch.
-	f.size = int64(failureOverhead + len(f.key) + len(f.err.Error()))
-	t.byKey[f.cacheKey] = t.order.PushBack(f)
+	if f.size = int64(failureOverhead + len(f.key)); f.err != nil {
+		f.size += int64(len(f.err.Error()))
+	}
+	t.byKey[f.flightKey] = t.order.PushBack(f)
 	for t.bytes += f.size; t.bytes > maxBytes && t.order.Len() > 1; {
-		t.remove(t.oldest().cacheKey)
+		t.remove(t.oldest().flightKey)
 	}
 }
 
 func (t *failureTable) oldest() *failure { return t.order.Front().Value.(*failure) }
 
-func (t *failureTable) remove(key cacheKey) {
+func (t *failureTable) remove(key flightKey) {
 	if e := t.byKey[key]; e != nil {
 		t.bytes -= t.order.Remove(e).(*failure).size
 		if delete(t.byKey, key); len(t.byKey) == 0 {
@@ -114,35 +115,52 @@ func (t *failureTable) removeIf(ns *store.Namespace, match func(key string) bool
 // the first failure that has not expired.
 func (t *failureTable) dropExpired(now time.Duration) {
 	for t.order.Len() > 0 && t.oldest().isExpired(now) {
-		t.remove(t.oldest().cacheKey)
+		t.remove(t.oldest().flightKey)
 	}
-}
-
-// isSourceFailure reports whether err shows that the loader or its data source
-// is failing. It returns false for a load that was canceled, was dropped from
-// the queue, or was part of a cycle.
-func isSourceFailure(err error) bool {
-	return errors.Is(err, protocol.ErrLoad) && !errors.Is(err, context.Canceled) &&
-		!errors.Is(err, protocol.ErrLoadQueued) && !errors.Is(err, protocol.ErrLoadCycle)
 }
 
 // recordOutcomeLocked updates the failure table for a flight that is about to
 // end with the loader's result.
 func (l *Loader) recordOutcomeLocked(f *flight, loaded *protocol.Loaded) {
-	if !f.mode.backsOff() || l.flights[f.flightKey] != f {
-		return // The flight has been invalidated, or superseded by a newer load.
+	switch {
+	case l.flights[f.flightKey] != f: // The flight has been invalidated, or superseded by a newer load.
+	case loaded.Withheld && f.claims != nil && f.claims.contended:
+		l.recordFailureLocked(f, nil, 0)
+	case loaded.Err == nil:
+		l.failures.remove(f.flightKey)
+	case f.mode.backsOff() && protocol.IsSourceFailure(loaded.Err):
+		if e, _ := l.store.Head(f.ns, f.key); loaded.ErrorBackoff > 0 || f.replacesValue || l.isServable(&e) {
+			l.recordFailureLocked(f, loaded.Err, loaded.ErrorBackoff)
+		}
 	}
-	if loaded.Err == nil {
-		l.failures.remove(f.cacheKey)
+}
+
+// recordFailureLocked records a failure of f, if f is the newest flight of its key.
+func (l *Loader) recordFailureLocked(f *flight, err error, backoff time.Duration) {
+	if l.flights[f.flightKey] != f {
 		return
 	}
 	e, _ := l.store.Head(f.ns, f.key)
-	if isSourceFailure(loaded.Err) && (loaded.ErrorBackoff > 0 || f.replacesValue || l.isServable(&e)) {
-		l.failures.put(&failure{
-			cacheKey: f.cacheKey, err: loaded.Err, at: l.local.Clock.Elapsed(),
-			backoff: loaded.ErrorBackoff, entry: e.Order,
-		}, l.memory.Size()/failureShare)
+	last := &failure{flightKey: f.flightKey, err: err, at: l.local.Clock.Elapsed(), backoff: backoff, entry: e.Order}
+	if f.claims != nil {
+		last.window = f.claims.window
 	}
+	l.failures.dropExpired(last.at)
+	l.failures.put(last, l.memory.Size()/failureShare)
+}
+
+// lastFailureLocked returns the failure of a key's last load, or nil if there is none.
+func (l *Loader) lastFailureLocked(key flightKey) *failure {
+	last := l.failures.get(key)
+	if last == nil {
+		return nil
+	}
+	if e, ok := l.store.Head(key.ns, key.key); last.isExpired(l.local.Clock.Elapsed()) || ok && e.Order != last.entry {
+		// The failure is old, or another member has loaded the key since.
+		l.failures.remove(key)
+		return nil
+	}
+	return last
 }
 
 // isServable reports whether e, a result of store.Head, is a fresh or stale
@@ -155,18 +173,13 @@ func (l *Loader) isServable(e *protocol.Entry) bool {
 // failed. If the request may not, it returns the error of that load. Otherwise
 // it returns the time before which the load must not start, or 0 if the load
 // can start now.
-func (l *Loader) checkBackoffLocked(key cacheKey, intent protocol.Intent) (notBefore time.Duration, err error) {
-	last := l.failures.get(key)
+func (l *Loader) checkBackoffLocked(key flightKey, intent protocol.Intent) (notBefore time.Duration, err error) {
+	last := l.lastFailureLocked(key)
 	if last == nil || intent == protocol.RefreshNow {
 		return 0, nil
 	}
 	now := l.local.Clock.Elapsed()
 	e, hasEntry := l.store.Head(key.ns, key.key)
-	if last.isExpired(now) || hasEntry && e.Order != last.entry {
-		// The failure is old, or another member has loaded the key since.
-		l.failures.remove(key)
-		return 0, nil
-	}
 	if intent == protocol.HaveFallback {
 		return 0, last.err // The caller serves its fallback, and requests a retry in the background.
 	}
@@ -187,7 +200,14 @@ func (l *Loader) checkBackoffLocked(key cacheKey, intent protocol.Intent) (notBe
 // WarnStale logs, at a limited rate, that a cache serves an old value because its
 // load failed with err.
 func (l *Loader) WarnStale(ns *store.Namespace, err error) {
-	if ns.StaleWarning.Allow(l.local.Clock, staleWarningInterval) {
+	if ns.StaleWarning.Allow(l.local.Clock, warningInterval) {
 		l.local.Warn("load failed; serving stale values", "cache", ns.Name, "err", err)
+	}
+}
+
+// WarnUncached logs, at a limited rate, that err keeps a loaded value out of a cache.
+func (l *Loader) WarnUncached(ns *store.Namespace, err error) {
+	if ns.UncachedWarning.Allow(l.local.Clock, warningInterval) {
+		l.local.Warn("loaded value cannot be cached", "cache", ns.Name, "err", err)
 	}
 }

@@ -26,6 +26,9 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 			fill.Key, fill.Seq = f.key, l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key))
 			fills = append(fills, fill)
 		}
+		if outcomes[i].Withheld {
+			results[i] = Result{Err: errShed}
+		}
 	}
 	if len(fills) > 0 {
 		l.cluster.ReplicateFills(ns, fills)
@@ -61,13 +64,20 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 	if e.CodecID, e.Value = loaded.CodecID, loaded.Value; loaded.Absent {
 		e.Flags, e.Value = protocol.FlagNegative, nil
 	}
-	meta := protocol.Metadata{Tags: loaded.Tags}
+	meta := protocol.Metadata{Tags: loaded.Tags, Extensions: loaded.Fingerprint.AddTo("")}
 	if loaded.Inputs.Lag != 0 {
 		meta.LagEnd = max(now+loaded.Inputs.Lag, 1)
 	}
 	// The version of a Refresh may rise after its load has started; see overtakeTouch.
-	if asOf := l.inheritedAge(f.asOf, loaded); meta.Tags != "" && (asOf < f.asOf || f.intent == protocol.RefreshNow) {
+	asOf := l.inheritedAge(f.asOf, loaded)
+	if meta.Tags != "" && (asOf < order.Load.Time || f.intent == protocol.RefreshNow) {
 		meta.AsOf = asOf
+	}
+	if f.mode == Reload {
+		meta.LagEnd = protocol.Earlier(meta.LagEnd, l.substituteEnd(f, loaded, now))
+		if setLifetime(e, loaded, meta, now) && l.isValid(f) {
+			keepSubstitute(f, e, now)
+		}
 	}
 	if f.mode == Owner {
 		old, hasOld := l.store.Head(f.ns, f.key)
@@ -173,6 +183,7 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 		}
 		if errors.Is(err, protocol.ErrTooLarge) {
 			f.ns.Count.LoadsTooLarge.Add(1)
+			l.WarnUncached(f.ns, err)
 		}
 		if stored || err != nil || !current.IsGCWatermark || e.Order.Load.Compare(current.Order.Write) <= 0 {
 			return stored

@@ -151,20 +151,11 @@ func TestBatchSharesFlightsAndChecksEveryKey(t *testing.T) {
 
 func TestOnlyOwnerLoadsAreStored(t *testing.T) {
 	run(t, 0, sleepFor(time.Second), func(f *fixture) {
-		for _, mode := range []Mode{Owner, LocalOnly, Fresh} {
+		for _, mode := range []Mode{Owner, LocalOnly} {
 			key := fmt.Sprint(mode)
 			require.NoError(f.t, f.get(key, timeout, Request{Mode: mode}).Err)
 			require.Equal(f.t, mode == Owner, f.isStored(key))
 		}
-	})
-}
-
-func TestFreshDoesNotShareAnEarlierLoad(t *testing.T) {
-	run(t, 0, sleepFor(time.Second), func(f *fixture) {
-		f.getAsync("k", Request{Mode: LocalOnly})
-		f.getAsync("k", Request{Mode: LocalOnly})
-		require.NoError(f.t, f.get("k", timeout, Request{Mode: Fresh}).Err)
-		require.Equal(f.t, 2, f.callCount())
 	})
 }
 

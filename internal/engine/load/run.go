@@ -185,6 +185,8 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 		for i := next.Add(1) - 1; i < int64(len(flights)); i = next.Add(1) - 1 {
 			if f := flights[i]; f.mode == Owner && f.intent != protocol.RefreshNow {
 				l.endIfFound(ctx, f)
+			} else if f.mode == Reload {
+				l.endIfSubstituted(f)
 			}
 		}
 	}
@@ -296,7 +298,9 @@ func (l *Loader) call(
 	if err := ctx.Err(); err != nil {
 		l.fail(reg, flights, l.loadError(err))
 	}
-	if flights = l.advance(flights, running); len(flights) == 0 {
+	call := &loaderCall{reg: reg}
+	defer l.endCall(call)
+	if flights = l.beginCall(call, flights); len(flights) == 0 {
 		slot.Release()
 		return nil, nil
 	}
@@ -405,7 +409,7 @@ func (l *Loader) countRefresh(f *flight, err error) {
 		return
 	}
 	f.ns.Count.Refreshes.Add(1)
-	if isSourceFailure(err) {
+	if protocol.IsSourceFailure(err) {
 		f.ns.Count.RefreshErrors.Add(1)
 		if f.intent == protocol.RefreshIfDue { // No caller receives the error.
 			f.ns.Count.LastRefreshError.Store(&store.LoadFailure{At: l.local.Clock.Elapsed(), Err: err})
@@ -438,16 +442,39 @@ func (l *Loader) acquire(slot *task.Slot, ns *store.Namespace, flights []*flight
 	return slot.Acquire()
 }
 
-// advance moves the flights that have not ended to the given phase and returns
-// them.
-func (l *Loader) advance(flights []*flight, to phase) []*flight {
+// A loaderCall is one call of a cache's loader. It is guarded by Loader.mu.
+type loaderCall struct {
+	reg       *store.Registration
+	abandoned bool // whether reg.AbandonedLoads has counted the call
+	ended     bool
+}
+
+// abandon reports whether the call may continue for a flight that has no waiter.
+func (c *loaderCall) abandon() bool {
+	if !c.abandoned && !c.ended && c.reg.AbandonedLoads.Load() < maxAbandonedLoads {
+		c.abandoned = true
+		c.reg.AbandonedLoads.Add(1)
+	}
+	return c.abandoned || c.ended
+}
+
+// beginCall marks the flights that have not ended as running in c, and returns them.
+func (l *Loader) beginCall(c *loaderCall, flights []*flight) []*flight {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
 	for _, f := range flights {
-		f.phase = to
+		f.phase, f.call = running, c
 	}
 	return flights
+}
+
+func (l *Loader) endCall(c *loaderCall) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if c.ended = true; c.abandoned {
+		c.reg.AbandonedLoads.Add(-1)
+	}
 }
 
 // invoke calls the user's loader, adding metrics, a trace span and profiler

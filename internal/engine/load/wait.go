@@ -31,41 +31,41 @@ type waiter struct {
 type joined struct {
 	*flight
 	index int  // position of the key in the request
+	bid   *bid // nil unless the request is for a claim
 	taken bool // whether this waiter has started or delegated the load
 }
 
 // join returns the flight for key, creating it if necessary. The caller becomes
 // a waiter and must call leave. During a backoff, join returns a nil flight and
 // the error of the last load. If a requested refresh is not due, it returns a
-// nil flight and a nil error. It never returns the flight avoid.
-func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error) {
-	l, ctx, key, req := w.Loader, w.ctx, cacheKey{w.ns, name}, &w.req
-	k, intent := flightKey{key, req.Mode != Owner}, req.Policy.Intent
+// nil flight and a nil error. It never returns the flight avoid. b is nil unless
+// the request is for a claim.
+func (w *waiter) join(k flightKey, b *bid, avoid *flight, protect bool) (*flight, error) {
+	l, ctx, key, req, intent := w.Loader, w.ctx, k.cacheKey, &w.req, w.req.Policy.Intent
 	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
 		return nil, nil
 	}
-	mode := req.Policy.ClaimMode()
-	if mode != protocol.NoClaim && ctx.Err() != nil {
+	if b != nil && ctx.Err() != nil {
 		return nil, ctx.Err()
+	} else if b != nil && l.local.Ctx.Err() != nil {
+		return nil, protocol.ErrClosed
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f := l.flights[k]
-	if mode != protocol.NoClaim && (f == nil || w.holdsLocked(f)) {
-		// No background load retries after a failure, so this caller must, even if it
-		// has a fallback.
-		intent = protocol.WantFresh
-	}
 	var notBefore time.Duration
-	if req.Mode.backsOff() {
-		var err error
-		if notBefore, err = l.checkBackoffLocked(key, intent); err != nil {
-			return nil, err
-		}
+	var err error
+	if b != nil {
+		err = l.checkBidLocked(k, f, b)
+	} else if req.Mode.backsOff() {
+		notBefore, err = l.checkBackoffLocked(k, intent)
+	}
+	if err != nil {
+		return nil, err
 	}
 	if f == nil || f == avoid || intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) ||
-		w.mustOverlapLocked(f) {
-		if mode == protocol.WaitOnly {
+		l.heldLocked(f, b) == nil && w.mustOverlapLocked(f) {
+		if req.Policy.ClaimMode() == protocol.WaitOnly {
 			return nil, protocol.ErrUnclaimed
 		}
 		// A Refresh needs a loader call that starts after the request. If two loads
@@ -76,8 +76,8 @@ func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error)
 		if f.overlaps() < MaxOverlappingBatches {
 			f.batch = w.batch
 		}
-		if mode != protocol.NoClaim {
-			f.claimant, f.batch = w, w.batch
+		if b != nil {
+			f.claims, f.batch = l.newClaimsLocked(k, b), w.batch
 			f.takeToken()
 		}
 		// Publish the number of flights before reading the store. A concurrent
@@ -93,12 +93,11 @@ func (w *waiter) join(name string, avoid *flight, protect bool) (*flight, error)
 		f.asOf = f.order.Load.Time
 	}
 	f.protected = f.protected || protect
-	// A detached load keeps running after its waiters have left. That is
-	// pointless in Fresh mode, where no later request could use the value.
-	f.detached = f.detached || req.Mode != Fresh
 	f.unattended = f.unattended || intent == protocol.RefreshIfDue
-	f.replacesValue = f.replacesValue || intent.IsRefresh() || req.Policy.Intent == protocol.HaveFallback
-	l.addWaiterLocked(ctx, f, intent)
+	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
+	if l.addWaiterLocked(ctx, f, intent); b != nil && f.claims != nil {
+		l.addBidLocked(f, b)
+	}
 	return f, nil
 }
 
@@ -121,9 +120,9 @@ func (w *waiter) await() []Result {
 	results := make([]Result, len(w.flights))
 	for ; w.next < len(w.flights); w.next++ {
 		f, r := &w.flights[w.next], &results[w.next]
-		r.Err = w.claimAnswer(f.flight)
 		switch limit := w.req.Policy.StaleTimeout; {
-		case r.Err != nil:
+		case w.req.Policy.ClaimMode() == protocol.ClaimOnly:
+			r.Err = protocol.ErrUnclaimed
 		case w.req.Policy.Intent == protocol.RefreshIfDue && w.runsWithoutWaiter(f):
 		case limit > 0:
 			bounded, cancel := context.WithDeadline(w.ctx, f.created.Add(limit))
@@ -133,6 +132,9 @@ func (w *waiter) await() []Result {
 			cancel()
 		default:
 			*r = w.wait(w.ctx, shed.Done(), f)
+		}
+		if f.bid != nil {
+			*r = w.withdraw(f, *r)
 		}
 		w.leave(f.flight)
 	}
@@ -226,8 +228,14 @@ func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 // wait waits for the flight f to end. If the load is neither running nor
 // delegated at some point, wait starts or delegates it.
 func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Result {
-	var shedIfQueued, nested <-chan struct{}
-	var deadlocked <-chan time.Time
+	var shedIfQueued, nested, answered <-chan struct{}
+	var blocked <-chan time.Time
+	if f.bid != nil {
+		answered = f.bid.answered
+	}
+	if limit := w.otherKindLimit(f.flight); limit > 0 {
+		blocked = time.After(limit - time.Since(f.created))
+	}
 	if w.mayDeadlockWith(f.flight) {
 		nested = f.batch.nested
 	}
@@ -237,6 +245,8 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 		}
 		select {
 		case <-f.ctx.Done():
+		case <-answered:
+			return Result{Err: f.bid.answer}
 		case <-shed:
 			shed, shedIfQueued = nil, f.queued
 		case <-shedIfQueued:
@@ -252,8 +262,8 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 			return Result{Err: ctx.Err()}
 		case <-nested:
 			limit := batchWaitLimit(peer.ChainFromContext(ctx), w.ns.Keyspace)
-			nested, deadlocked = nil, time.After(limit-time.Since(f.created))
-		case <-deadlocked:
+			nested, blocked = nil, time.After(limit-time.Since(f.created))
+		case <-blocked:
 			return Result{blockedBy: f.flight}
 		case <-f.token:
 			if w.req.Policy.Claim != nil {

@@ -29,7 +29,8 @@ import (
 //  3. It waits for the other keys.
 //
 // A caller never waits while it holds a claim, so overlapping batches cannot deadlock.
-// For a single key, steps 1 and 3 are one request.
+// For a single key, steps 1 and 3 are one request, which the callers in a process
+// share (claimqueue.go).
 //
 // The loader is always passed as a separate parameter and is never stored. It would
 // otherwise escape, and every cache hit would allocate the caller's closure.
@@ -38,16 +39,30 @@ import (
 // delivery then continues in the background.
 const maxReportWait = time.Second
 
-// An ownLoad is the state of one call of LoadMissing.
+// An OwnCall describes a call that brings its own loader.
+type OwnCall struct {
+	Batch bool // whether the loader is a batch function
+	// Tags and MoreTags are as in protocol.ClaimRequest.
+	Tags     protocol.Tags
+	MoreTags bool
+}
+
+// An ownLoad is the state of one call of LoadMissing or ReloadOwn.
 type ownLoad struct {
 	*Reader
+	OwnCall
 	ns      *store.Namespace
 	reg     *store.Registration
 	keys    []string
 	results []Result // in the order of keys; Err is ErrUnclaimed while a key is pending
-	request protocol.ClaimRequest
 	// fallbacks maps the index of a key to its stale value.
 	fallbacks map[int]Result
+	// replaces describes each key's entry for a reload, and is nil otherwise.
+	replaces []load.Replaced
+
+	// run sets the remaining fields.
+	began, deadline time.Time
+	hedgeAfter      time.Duration
 }
 
 // NeedsLoad reports whether r, the result of a read with OwnLoader, is incomplete.
@@ -60,13 +75,14 @@ func (rd *Reader) NeedsLoad(r *Result) bool {
 }
 
 // LoadMissing completes the results of a read with OwnLoader. It calls own, on the
-// calling goroutine, for the keys that this caller has to load. request provides
-// the tags of the claims.
+// calling goroutine, for the keys that this caller has to load.
 func (rd *Reader) LoadMissing(
 	ctx context.Context, ns *store.Namespace, reg *store.Registration,
-	keys []string, results []Result, request protocol.ClaimRequest, own load.Func,
+	keys []string, results []Result, call OwnCall, own load.Func,
 ) {
-	o := &ownLoad{rd, ns, reg, keys, results, request, make(map[int]Result)}
+	o := &ownLoad{
+		Reader: rd, OwnCall: call, ns: ns, reg: reg, keys: keys, results: results, fallbacks: make(map[int]Result),
+	}
 	var missing []int
 	first := make(map[string]int) // index of the first occurrence of each missing key
 	for i := range results {
@@ -96,24 +112,29 @@ func (rd *Reader) LoadMissing(
 	}
 }
 
-// run returns when no key is pending. A caller that has waited for twice
-// LoadTimeout loads its keys without claims, and the results are not cached.
-// Otherwise, if all loads were slow, a caller would wait one LoadTimeout for every
-// caller ahead of it.
+// run returns when no key is pending.
 func (o *ownLoad) run(ctx context.Context, own load.Func) {
 	reg := o.reg
-	waitCtx, cancel := context.WithTimeout(ctx, 2*min(reg.Timeout, protocol.MaxTTL)+load.KeepaliveInterval)
+	o.began, o.deadline = time.Now(), time.Now().Add(protocol.MaxTTL)
+	if deadline, ok := ctx.Deadline(); ok && deadline.Before(o.deadline) {
+		o.deadline = deadline
+	}
+	o.hedgeAfter = max(min(load.MaxHedgeAfter, reg.Timeout, o.deadline.Sub(o.began)/2), time.Millisecond)
+	waitCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(reg.Ctx, cancel)()
+	// A batch keeps its modes when only one key is left. It would otherwise get every claim
+	// before the newer batches, which have more time to finish the load.
+	single := len(o.pending()) == 1
 	for pending := o.pending(); len(pending) > 0; pending = o.pending() {
 		switch {
 		case ctx.Err() != nil:
 			o.fail(pending, ctx.Err())
 		case reg.Ctx.Err() != nil:
 			o.fail(pending, errCacheClosed)
-		case waitCtx.Err() != nil:
-			o.call(ctx, pending, own)
-		case len(pending) == 1:
+		case single && o.sharesRequests(ctx, pending[0]):
+			o.loadClaimed(ctx, o.askInQueue(waitCtx, pending[0]), own)
+		case single:
 			o.loadClaimed(ctx, o.ask(waitCtx, pending, protocol.ClaimOrWait)(), own)
 		default:
 			claims := o.ask(waitCtx, pending, protocol.ClaimOnly)()
@@ -128,16 +149,16 @@ func (o *ownLoad) run(ctx context.Context, own load.Func) {
 			await()
 		}
 	}
-}
-
-// ReloadOwn is like Reload, but calls own for several keys.
-func (rd *Reader) ReloadOwn(
-	ctx context.Context, ns *store.Namespace, reg *store.Registration, keys []string, own load.Func,
-) []Result {
-	results := slices.Repeat([]Result{{Err: protocol.ErrUnclaimed}}, len(keys))
-	o := &ownLoad{Reader: rd, ns: ns, reg: reg, keys: keys, results: results}
-	o.call(ctx, o.pending(), own)
-	return results
+	// Another caller's value may be too large for this node to receive.
+	var undelivered []int
+	for i := range o.results {
+		if r := &o.results[i]; !r.Own && errors.Is(r.Err, protocol.ErrTooLarge) {
+			undelivered = append(undelivered, i)
+		}
+	}
+	if len(undelivered) > 0 {
+		o.call(ctx, undelivered, own)
+	}
 }
 
 // pending returns the indexes of the keys that have no result yet.
@@ -150,12 +171,13 @@ func (o *ownLoad) pending() (indexes []int) {
 	return indexes
 }
 
-func (o *ownLoad) keysAt(indexes []int) []string {
-	keys := make([]string, len(indexes))
+// pick returns the elements of all at the given indexes.
+func pick[T any](all []T, indexes []int) []T {
+	picked := make([]T, len(indexes))
 	for k, i := range indexes {
-		keys[k] = o.keys[i]
+		picked[k] = all[i]
 	}
-	return keys
+	return picked
 }
 
 func (o *ownLoad) fail(indexes []int, err error) {
@@ -164,39 +186,21 @@ func (o *ownLoad) fail(indexes []int, err error) {
 	}
 }
 
-// A sharedClaim is a claim that several callers in this process have received from one
-// request. The first caller loads the key, and the other callers wait for its result.
-type sharedClaim struct {
-	taken  atomic.Bool
-	done   chan struct{}
-	result Result // read-only once done is closed
-}
-
-// withSharedClaim prepares the result of a request that several callers share.
-func withSharedClaim(r Result) Result {
-	if _, ok := errors.AsType[*protocol.Claim](r.Err); ok {
-		r.shared = &sharedClaim{done: make(chan struct{})}
-	}
-	return r
-}
-
 // A heldClaim is a claim that this caller must answer with a report.
 type heldClaim struct {
-	*protocol.Claim
-	index  int
-	shared *sharedClaim // nil unless other local callers may wait for the result
-	// result is the outcome that other callers may receive. Its Fill is nil if there is
-	// no such outcome.
+	owner ring.Member
+	id    uint64
+	index int
+	ended atomic.Bool // whether the owner has said that it no longer needs the result
+	// share, if not nil, passes a result to the local callers that waited with this caller.
+	share func(Result)
+	// result is the outcome to report. Its Fill is nil if there is no such outcome.
 	result Result
 }
 
 // ask sends a claim request for the keys at the given indexes. The returned
 // function waits for the reply, records the results, and returns the claims. If
 // ctx ends first, the keys stay pending.
-//
-// The request runs in the background and outlives ctx for a moment. A claim that is
-// already in flight is then released at once, instead of blocking other callers until it
-// expires.
 func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMode) (await func() []*heldClaim) {
 	none := func() []*heldClaim { return nil }
 	if len(indexes) == 0 || ctx.Err() != nil {
@@ -206,20 +210,17 @@ func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMod
 	var taken []*heldClaim
 	answered := make(chan struct{})
 	if !o.local.Go(func(context.Context) {
-		requestCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-		defer cancel()
-		defer context.AfterFunc(ctx, func() { time.AfterFunc(load.KeepaliveInterval, cancel) })()
-		defer context.AfterFunc(o.reg.Ctx, cancel)()
-		results = o.send(requestCtx, indexes, mode)
+		results = o.send(ctx, indexes, o.newRequest(mode))
 		for k, i := range indexes {
-			if c := o.take(ctx, &results[k]); c != nil {
-				c.index, taken = i, append(taken, c)
+			if claim, ok := errors.AsType[*protocol.Claim](results[k].Err); ok {
+				taken = append(taken, &heldClaim{owner: claim.Owner, id: claim.First, index: i})
+				results[k] = Result{Err: protocol.ErrUnclaimed}
 			}
 		}
 		select {
 		case answered <- struct{}{}:
 		case <-ctx.Done():
-			o.reportResults(taken)
+			o.reportResults(taken, false)
 		}
 	}) {
 		o.fail(indexes, protocol.ErrClosed)
@@ -238,35 +239,52 @@ func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMod
 	}
 }
 
-// send reads the keys at the given indexes with a new claim request.
-func (o *ownLoad) send(ctx context.Context, indexes []int, mode protocol.ClaimMode) []Result {
-	request := o.request
-	request.Mode, request.ID, request.Timeout = mode, rand.Uint64(), min(o.reg.Timeout, protocol.MaxTTL)
-	opts := Options{Load: true, policy: protocol.ReadPolicy{Claim: &request}}
-	if !slices.ContainsFunc(indexes, func(i int) bool { return !o.fallbacks[i].Found }) {
-		opts.policy.Intent, opts.policy.StaleTimeout = protocol.HaveFallback, o.reg.StaleTimeout
+func (o *ownLoad) newRequest(mode protocol.ClaimMode) *protocol.ClaimRequest {
+	return &protocol.ClaimRequest{
+		Mode: mode, ID: rand.Uint64(), Node: o.local.Incarnation, Callers: 1,
+		HedgeAfter: o.hedgeAfter, Waited: time.Since(o.began), TimeLeft: o.timeLeft(),
+		Tags: o.Tags, MoreTags: o.MoreTags,
 	}
-	if len(indexes) == 1 {
-		return []Result{o.find(ctx, o.ns, o.keys[indexes[0]], opts, 0)}
-	}
-	return o.findMany(ctx, o.ns, o.keysAt(indexes), opts)
 }
 
-// take returns the claim in *r, if any, and marks *r as pending. If another local caller
-// has taken the claim, take waits for that caller's result and returns nil.
-func (o *ownLoad) take(ctx context.Context, r *Result) *heldClaim {
-	claim, ok := errors.AsType[*protocol.Claim](r.Err)
-	if !ok {
-		return nil
+func (o *ownLoad) timeLeft() time.Duration { return max(time.Until(o.deadline), 0) }
+
+// send reads the keys at the given indexes with a claim request.
+//
+// The request outlives ctx for a moment. A claim that is already in flight can then be
+// released at once, instead of blocking other callers until its keepalives are missed.
+func (o *ownLoad) send(caller context.Context, indexes []int, request *protocol.ClaimRequest) []Result {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(caller))
+	defer cancel()
+	defer context.AfterFunc(caller, func() { time.AfterFunc(load.KeepaliveInterval, cancel) })()
+	defer context.AfterFunc(o.reg.Ctx, cancel)()
+	keys, results := pick(o.keys, indexes), make([]Result, len(indexes))
+	if o.replaces != nil {
+		req := load.Request{Policy: protocol.ReadPolicy{Claim: request}, Replaces: pick(o.replaces, indexes)}
+		return o.reloadLocally(ctx, o.ns, o.reg, keys, req)
 	}
-	shared := r.shared
-	if *r = (Result{Err: protocol.ErrUnclaimed}); shared == nil || !shared.taken.Swap(true) {
-		return &heldClaim{Claim: claim, shared: shared, result: *r}
+	// The keys that have a fallback need a request of their own.
+	groups := make(map[protocol.ReadPolicy][]int)
+	for k, i := range indexes {
+		policy := protocol.ReadPolicy{Claim: request}
+		if o.fallbacks[i].Found {
+			policy.Intent, policy.StaleTimeout = protocol.HaveFallback, o.reg.StaleTimeout
+		}
+		if len(indexes) == 1 {
+			return []Result{o.find(ctx, o.ns, keys[0], Options{Load: true, policy: policy}, 0)}
+		}
+		groups[policy] = append(groups[policy], k)
 	}
-	if task.SleepOr(ctx, o.reg.Timeout, shared.done) {
-		*r = shared.result
+	var wg sync.WaitGroup
+	for policy, group := range groups {
+		wg.Go(func() {
+			for k, r := range o.findMany(ctx, o.ns, pick(keys, group), Options{Load: true, policy: policy}) {
+				results[group[k]] = r
+			}
+		})
 	}
-	return nil
+	wg.Wait()
+	return results
 }
 
 // loadClaimed calls own for the claimed keys, and reports the results to the primaries.
@@ -279,12 +297,13 @@ func (o *ownLoad) loadClaimed(ctx context.Context, claims []*heldClaim, own load
 		indexes[k] = c.index
 	}
 	reported := make(chan struct{})
-	o.sendKeepalives(claims, reported, time.Now().Add(o.reg.Timeout))
+	overdueAt := time.Now().Add(min(o.reg.Timeout, o.timeLeft()))
+	o.sendKeepalives(claims, reported, overdueAt)
 	func() {
 		// The claims must be dropped even if the loader calls runtime.Goexit.
 		defer o.local.Go(func(context.Context) {
 			defer close(reported)
-			o.reportResults(claims)
+			o.reportResults(claims, !time.Now().Before(overdueAt))
 		})
 		o.call(ctx, indexes, own)
 		for _, c := range claims {
@@ -304,10 +323,10 @@ func (o *ownLoad) loadClaimed(ctx context.Context, claims []*heldClaim, own load
 }
 
 // call calls own for the keys at the given indexes, and sets their results. A result
-// has a Fill only if it may be cached or shared with other callers.
+// has a Fill unless the caller or the cache has ended its load.
 func (o *ownLoad) call(ctx context.Context, indexes []int, own load.Func) {
 	start := o.local.HLC.Next()
-	outcomes, err := o.loader.CallOwn(ctx, o.reg, o.ns, o.keysAt(indexes), own)
+	outcomes, err := o.loader.CallOwn(ctx, o.reg, o.ns, pick(o.keys, indexes), o.Batch, own)
 	if err != nil {
 		o.fail(indexes, err)
 		return
@@ -318,10 +337,10 @@ func (o *ownLoad) call(ctx context.Context, indexes []int, own load.Func) {
 	}
 	for k, i := range indexes {
 		l, r := &outcomes[k], &o.results[i]
-		*r = Result{Own: true, Loaded: true, Decoded: l.Decoded, Fill: l, Err: l.Err}
+		*r = Result{Own: true, Loaded: true, Decoded: l.Decoded, Fill: l, Err: l.Err, Cause: l.Cause}
 		switch {
 		case ended != nil && (l.Err != nil || l.Absent):
-			*r = Result{Err: ended}
+			*r = Result{Err: ended, Cause: l.Cause}
 		case l.Err == nil:
 			// Unless the primary accepts the result, neither the entry nor any value that
 			// is derived from it may be cached.
@@ -330,11 +349,8 @@ func (o *ownLoad) call(ctx context.Context, indexes []int, own load.Func) {
 			if r.Found = !l.Absent; l.Absent {
 				r.Entry.Flags = protocol.FlagNegative
 			}
-		case !errors.Is(l.Err, protocol.ErrLoad) || errors.Is(l.Cause, context.Canceled):
+		case !errors.Is(l.Err, protocol.ErrLoad):
 			r.Fill = nil
-		}
-		if l.Cause != nil && ended == nil {
-			r.Err = &protocol.LoadError{Member: o.local.Name, Err: l.Cause}
 		}
 		l.Decoded, l.Cause = nil, nil // They may refer to the memory of the caller's request.
 	}
@@ -345,7 +361,7 @@ func (o *ownLoad) call(ctx context.Context, indexes []int, own load.Func) {
 func (o *ownLoad) byOwner(claims []*heldClaim, send func(context.Context, ring.Member, []*heldClaim)) {
 	groups := cluster.Batches[ring.Member, *heldClaim]{MaxItems: protocol.MaxDelegations}
 	for _, c := range claims {
-		groups.Add(c.Owner, c, 0)
+		groups.Add(c.owner, c, 0)
 	}
 	var wg sync.WaitGroup
 	for _, g := range groups.All {
@@ -354,35 +370,51 @@ func (o *ownLoad) byOwner(claims []*heldClaim, send func(context.Context, ring.M
 	wg.Wait()
 }
 
-// sendKeepalives keeps claims alive in the background, until done is closed or the
-// claims lapse at the given time.
-func (o *ownLoad) sendKeepalives(claims []*heldClaim, done <-chan struct{}, lapse time.Time) {
+// sendKeepalives keeps claims alive in the background until done is closed. From
+// overdueAt, it also reports them as overdue.
+func (o *ownLoad) sendKeepalives(claims []*heldClaim, done <-chan struct{}, overdueAt time.Time) {
 	keepalive := func(ctx context.Context, owner ring.Member, claims []*heldClaim) {
 		report := protocol.DelegateReport{Cache: o.ns.Name}
 		for _, c := range claims {
-			report.Running = append(report.Running, c.Flight)
+			report.Running = append(report.Running, c.id)
 		}
-		_, _ = o.report(ctx, owner, &report) // The next keepalive is the retry.
+		if !time.Now().Before(overdueAt) {
+			report.Overdue = report.Running
+		}
+		reply, err := o.report(ctx, owner, &report) // The next keepalive is the retry.
+		for _, c := range claims {
+			c.ended.Store(peer.IsGone(err) || slices.Contains(reply.Ended, c.id))
+		}
 	}
 	o.local.Go(func(ctx context.Context) {
-		for !task.SleepOr(ctx, load.KeepaliveInterval, done) && ctx.Err() == nil && time.Now().Before(lapse) {
-			o.local.Go(func(context.Context) { o.byOwner(claims, keepalive) })
+		for {
+			interval := protocol.Earlier(load.KeepaliveInterval, max(time.Until(overdueAt), 0))
+			if task.SleepOr(ctx, interval, done) || ctx.Err() != nil {
+				return
+			}
+			needed := slices.DeleteFunc(slices.Clone(claims), func(c *heldClaim) bool { return c.ended.Load() })
+			if len(needed) == 0 {
+				return
+			}
+			o.local.Go(func(context.Context) { o.byOwner(needed, keepalive) })
 		}
 	})
 }
 
 // reportResults delivers the results of claims, and drops the claims that have no
 // result. It replaces each result's entry with the entry that the primary has made.
-func (o *ownLoad) reportResults(claims []*heldClaim) {
+func (o *ownLoad) reportResults(claims []*heldClaim, overdue bool) {
 	o.byOwner(claims, func(ctx context.Context, owner ring.Member, claims []*heldClaim) {
 		report, entries := protocol.DelegateReport{Cache: o.ns.Name}, make(map[uint64]*protocol.Entry)
 		for _, c := range claims {
 			if c.result.Fill == nil {
-				report.Dropped = append(report.Dropped, c.Flight)
+				if report.Dropped = append(report.Dropped, c.id); overdue {
+					report.Overdue = report.Dropped
+				}
 				continue
 			}
-			result := protocol.DelegatedResult{Key: o.keys[c.index], Flight: c.Flight, Loaded: *c.result.Fill}
-			report.Results, entries[c.Flight] = append(report.Results, result), &c.result.Entry
+			result := protocol.DelegatedResult{Key: o.keys[c.index], Flight: c.id, Loaded: *c.result.Fill}
+			report.Results, entries[c.id] = append(report.Results, result), &c.result.Entry
 		}
 		for _, fill := range o.deliverAll(ctx, owner, report) {
 			if e := entries[fill.Flight]; e != nil {
@@ -391,9 +423,8 @@ func (o *ownLoad) reportResults(claims []*heldClaim) {
 			}
 		}
 		for _, c := range claims {
-			if c.shared != nil {
-				c.shared.result = c.result
-				close(c.shared.done)
+			if c.share != nil && c.result.Fill != nil && c.result.Fill.IsShared() {
+				c.share(c.result)
 			}
 		}
 	})

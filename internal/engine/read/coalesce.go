@@ -48,14 +48,10 @@ type fetchKey struct {
 	flightKey
 	load   bool
 	intent protocol.Intent
-	mode   protocol.ClaimMode
 	// nested is set for the reads of loaders. They must not queue behind a request that
 	// waits for their own batch.
 	nested bool
 	near   bool // whether the callers can handle ErrLookAgain
-	// tagDeletedAt keeps a claim from queuing behind a request that waits for a load from
-	// before a DeleteTag.
-	tagDeletedAt uint64
 }
 
 // A sharedFetch is a request shared by the callers that arrived while the

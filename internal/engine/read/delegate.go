@@ -186,7 +186,7 @@ func (rd *Reader) deliverEnded(ctx context.Context, q *delegatedRequest, ended [
 func (rd *Reader) deliverAll(
 	ctx context.Context, owner ring.Member, all protocol.DelegateReport,
 ) (fills []protocol.ClaimedFill) {
-	report, size := protocol.DelegateReport{Cache: all.Cache, Dropped: all.Dropped}, 0
+	report, size := protocol.DelegateReport{Cache: all.Cache, Overdue: all.Overdue, Dropped: all.Dropped}, 0
 	for _, r := range all.Results {
 		more := len(r.Key) + len(r.Loaded.Value) + (&Result{Err: r.Loaded.Err}).encodedSize()
 		if size += more; size > maxReportBytes && len(report.Results) > 0 {
@@ -229,7 +229,7 @@ func (rd *Reader) deliver(
 			loaded := &report.Results[0].Loaded
 			err = fmt.Errorf("%w: cannot send loaded value of %d bytes: %w",
 				protocol.ErrTooLarge, len(loaded.Value), err)
-			*loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
+			*loaded = protocol.Loaded{Withheld: true, Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
 		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
 			rd.local.Log.Debug("failed to send loader result to the key's primary", "peer", owner.String(), "err", err)
 			return nil

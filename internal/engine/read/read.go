@@ -47,6 +47,7 @@ type Reader struct {
 	coalescer   *coalescer
 	refresher   *refresher
 	delegations delegations
+	claimQueues claimQueues
 	arenas      sync.Pool // of *Arena
 }
 
@@ -95,12 +96,14 @@ type Result struct {
 	Local   bool // whether Entry came from the local store
 	Loaded  bool // whether Entry came from a loader
 	Own     bool // whether the caller's own loader has returned Decoded, which is not shared
-	Decoded any  // decoded value, if loaded in this process or Offered
-	Offered bool // whether the result has been passed to NearCache.Offer
+	Decoded any  // decoded value, if loaded in this process or passed to NearCache.Offer
+	Offered bool // whether the caller must not add the result to the near cache
 	Kept    bool // whether this process can now answer the read from its own memory
 	// Fill is the loader's result, if the key was loaded in this process.
 	Fill *protocol.Loaded
 	Err  error
+	// Cause is the error of the caller's own loader, unchanged.
+	Cause error
 	// LoadErr is set if Entry is a stale value. It is the error that the read would
 	// have returned without this fallback.
 	LoadErr error
@@ -111,8 +114,7 @@ type Result struct {
 	// TagEpoch is the epoch of the tag table before the read.
 	TagEpoch uint64
 
-	grant  protocol.Grant // grant in the owner's reply, before it is accepted
-	shared *sharedClaim   // set if Err is a Claim that several callers may have received
+	grant protocol.Grant // grant in the owner's reply, before it is accepted
 }
 
 // A flightKey identifies a key within a cache.
@@ -416,12 +418,10 @@ func needsPrimary(p protocol.ReadPolicy) bool {
 
 // fetchKey returns the key under which a read shares requests.
 func (rd *Reader) fetchKey(ctx context.Context, s *query) fetchKey {
-	k := fetchKey{flightKey: flightKey{s.ns, s.key}, load: s.load, intent: s.policy.Intent, mode: s.policy.ClaimMode()}
-	k.near = s.near != nil
-	if k.nested = s.load && peer.ChainFromContext(ctx) != nil; k.mode != protocol.NoClaim {
-		k.tagDeletedAt = rd.store.Tags.Latest()
+	return fetchKey{
+		flightKey: flightKey{s.ns, s.key}, load: s.load, intent: s.policy.Intent,
+		nested: s.load && peer.ChainFromContext(ctx) != nil, near: s.near != nil,
 	}
-	return k
 }
 
 // fetch requests a key from its owners. Concurrent callers share requests; see
@@ -430,8 +430,8 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 	if s.isRefresh() { // A refresh must not receive the error of an earlier load.
 		return rd.fetchFromOwners(ctx, s)
 	}
-	if s.policy.ClaimMode() == protocol.ClaimOnly { // The claim becomes part of this caller's batch.
-		return rd.fetchFromOwners(ctx, s)
+	if s.policy.Claim != nil { // A claimQueue has already merged the requests.
+		return rd.fetchAndKeep(ctx, s, false)
 	}
 	k := rd.fetchKey(ctx, &s)
 	if rd.coalescer.tryStart(s.shard, k) {
@@ -447,7 +447,7 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 	}
 	shared := new(s) // Capturing s would move it to the heap for every read.
 	return rd.coalescer.joinNext(ctx, s.shard, k, limit, func(ctx context.Context) Result {
-		return withSharedClaim(rd.fetchAndKeep(ctx, *shared, true))
+		return rd.fetchAndKeep(ctx, *shared, true)
 	})
 }
 

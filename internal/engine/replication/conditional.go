@@ -316,7 +316,7 @@ func (wr *Writer) checkCondition(ns *store.Namespace, w *Write, base store.KeyVe
 	switch {
 	case w.Touch && !base.HasEntry && wr.store.StatsOf(ns).Evictions > 0:
 		return errKeyMissing
-	case !w.Cond || old.Version() == w.Base:
+	case !w.Cond || old.Version() == w.Base || w.Fingerprint.Rejects(old.Extensions()):
 		return nil
 	case w.Base.Compare(base.Order.Load) > 0:
 		return errStaleBase
@@ -334,6 +334,7 @@ func (wr *Writer) successor(w *Write, old *protocol.Entry) (e protocol.Entry, er
 		resolved.CodecID, resolved.Value, err = w.Apply(exists, old.CodecID, old.Value)
 		if resolved.Tags = old.Tags(); w.Touch {
 			resolved.Flags = protocol.FlagTouched
+			resolved.Extensions = protocol.FingerprintIn(old.Extensions()).AddTo(w.Extensions)
 		}
 	}
 	if wr.initEntry(&e, &resolved); exists {

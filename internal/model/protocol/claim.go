@@ -15,21 +15,26 @@ type ClaimMode uint8
 const (
 	// NoClaim is the mode of an ordinary read.
 	NoClaim ClaimMode = iota
-	// ClaimOrWait waits for the key's load, and claims the key if there is no load or
-	// the load is abandoned. It is used for a single key.
+	// ClaimOrWait waits until the key has a result or can be claimed. It is used for a
+	// single key.
 	ClaimOrWait
-	// ClaimOnly claims the key, or fails with ErrUnclaimed if the key is being loaded.
+	// ClaimOnly claims the key, or fails with ErrUnclaimed if the caller has to wait.
 	ClaimOnly
-	// WaitOnly waits for the key's load. It fails with ErrUnclaimed if there is no load
-	// or the load is abandoned.
+	// WaitOnly waits for the key's result. It fails with ErrUnclaimed as soon as the
+	// caller could claim the key.
 	WaitOnly
 )
 
 // A ClaimRequest asks for the right to load a missing key.
 type ClaimRequest struct {
 	Mode    ClaimMode
-	ID      uint64        // idempotency key; a repeated request gets the same claims
-	Timeout time.Duration // lifetime of a claim
+	ID      uint64 // idempotency key; a repeated request gets the same claims
+	Node    uint64 // incarnation of the callers' node
+	Callers int    // number of callers that share the request; 1 to MaxDelegations
+	// HedgeAfter is how long the callers wait for one attempt before they want another.
+	HedgeAfter time.Duration
+	Waited     time.Duration // how long the callers have already waited
+	TimeLeft   time.Duration // time until the callers' deadline, or MaxTTL
 	// Tags are the tags that the loaded value will have. MoreTags is set if it may
 	// have other tags too.
 	Tags     Tags
@@ -40,7 +45,9 @@ func (c *ClaimRequest) append(b []byte) []byte {
 	if c == nil {
 		return wire.AppendByte(b, uint8(NoClaim))
 	}
-	b = wire.AppendDuration(wire.AppendUint64(wire.AppendByte(b, uint8(c.Mode)), c.ID), c.Timeout)
+	b = wire.AppendUint64(wire.AppendByte(b, uint8(c.Mode)), c.ID)
+	b = wire.AppendUint16(wire.AppendUint64(b, c.Node), uint16(c.Callers))
+	b = wire.AppendDuration(wire.AppendDuration(wire.AppendDuration(b, c.HedgeAfter), c.Waited), c.TimeLeft)
 	return wire.AppendBool(appendTags(b, c.Tags), c.MoreTags)
 }
 
@@ -51,16 +58,25 @@ func readClaimRequest(r *wire.Reader) *ClaimRequest {
 	} else if mode > WaitOnly {
 		r.Fail("unknown claim mode")
 	}
-	return &ClaimRequest{mode, r.Uint64(), readLifetime(r), readTags(r), r.Bool()}
+	return &ClaimRequest{
+		Mode: mode, ID: r.Uint64(), Node: r.Uint64(), Callers: readCallers(r),
+		HedgeAfter: readLifetime(r), Waited: readLifetime(r), TimeLeft: readLifetime(r),
+		Tags: readTags(r), MoreTags: r.Bool(),
+	}
 }
+
+func readCallers(r *wire.Reader) int { return min(max(int(r.Uint16()), 1), MaxDelegations) }
 
 // A Claim grants the right to load a key. Its holder sends DelegateReports to Owner.
 //
 // A Claim implements error, because it takes the place of an entry and is final: it
 // passes through hedging, forwarding and batching like the error of a load.
 type Claim struct {
-	Owner  ring.Member
-	Flight uint64 // ID of the load on Owner
+	Owner ring.Member
+	// Count is the number of callers that may load the key. Their attempts have
+	// consecutive IDs from First, which take the place of flight IDs in reports.
+	First uint64
+	Count int
 }
 
 // Error implements error.

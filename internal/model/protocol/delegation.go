@@ -3,6 +3,7 @@ package protocol
 import (
 	"time"
 
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
@@ -48,6 +49,7 @@ func ReadDelegations(body []byte, keys int) ([]Delegation, error) {
 type DelegateReport struct {
 	Cache   string
 	Running []uint64 // flights that are still being loaded
+	Overdue []uint64 // claimed attempts that have passed LoadTimeout or their caller's deadline
 	Dropped []uint64 // flights that ended without a result
 	Results []DelegatedResult
 }
@@ -56,16 +58,20 @@ type DelegateReport struct {
 type DelegatedResult struct {
 	Key    string
 	Flight uint64
-	Loaded Loaded
+	// Replaces is set instead of Flight if the sender has reloaded an entry that it
+	// cannot use. It is the version of that entry.
+	Replaces version.Version
+	Loaded   Loaded
 }
 
 // Encode returns the body of an OpDelegatedResult.
 func (m *DelegateReport) Encode() []byte {
-	b := appendFlights(appendFlights(wire.AppendString(nil, m.Cache), m.Running), m.Dropped)
-	b = wire.AppendUvarint(b, uint64(len(m.Results)))
+	b := appendFlights(appendFlights(wire.AppendString(nil, m.Cache), m.Running), m.Overdue)
+	b = wire.AppendUvarint(appendFlights(b, m.Dropped), uint64(len(m.Results)))
 	for i := range m.Results {
 		result := &m.Results[i]
-		b = result.Loaded.append(wire.AppendUint64(wire.AppendString(b, result.Key), result.Flight))
+		b = wire.AppendUint64(wire.AppendString(b, result.Key), result.Flight)
+		b = result.Loaded.append(AppendVersion(b, result.Replaces))
 	}
 	return b
 }
@@ -74,9 +80,11 @@ func (m *DelegateReport) Encode() []byte {
 // body.
 func ReadDelegateReport(body []byte) (DelegateReport, error) {
 	r := wire.NewReader(body)
-	m := DelegateReport{Cache: r.String(MaxCacheName), Running: readFlights(&r), Dropped: readFlights(&r)}
+	m := DelegateReport{
+		Cache: r.String(MaxCacheName), Running: readFlights(&r), Overdue: readFlights(&r), Dropped: readFlights(&r),
+	}
 	for range r.Count(MaxDelegations, 20) {
-		m.Results = append(m.Results, DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), readLoaded(&r)})
+		m.Results = append(m.Results, DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), ReadVersion(&r), readLoaded(&r)})
 	}
 	return m, r.End()
 }
@@ -130,7 +138,8 @@ func readFlights(r *wire.Reader) (flights []uint64) {
 }
 
 func (l *Loaded) append(b []byte) []byte {
-	b = wire.AppendUint16(wire.AppendBool(b, l.Absent), l.CodecID)
+	b = wire.AppendBool(wire.AppendBool(b, l.Absent), l.Withheld)
+	b = wire.AppendUvarint(wire.AppendUint16(b, l.CodecID), uint64(l.Fingerprint))
 	b = wire.AppendDuration(appendLimit(b, l.TTL), l.Idle)
 	b = appendTagRows(appendLimit(l.LoadPolicy.append(b), l.Inputs.Lag), l.Inputs.Tags)
 	return wire.AppendBytes(AppendError(b, l.Err), l.Value)
@@ -138,7 +147,8 @@ func (l *Loaded) append(b []byte) []byte {
 
 func readLoaded(r *wire.Reader) Loaded {
 	return Loaded{
-		Absent: r.Bool(), CodecID: r.Uint16(), TTL: readLimit(r), Idle: readIdle(r),
+		Absent: r.Bool(), Withheld: r.Bool(), CodecID: r.Uint16(), Fingerprint: Fingerprint(r.Uvarint()),
+		TTL: readLimit(r), Idle: readIdle(r),
 		LoadPolicy: readLoadPolicy(r), Inputs: Inputs{readLimit(r), readTagRows(r)},
 		Err: ReadError(r), Value: r.Bytes(MaxValueBytes),
 	}

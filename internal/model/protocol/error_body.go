@@ -66,7 +66,8 @@ func AppendError(b []byte, err error) []byte {
 		return appendPartialWrite(wire.AppendByte(b, wirePartial), partial)
 	case errors.As(err, &claim):
 		b = wire.AppendUint64(wire.AppendByte(b, wireClaim), claim.Owner.Incarnation)
-		return wire.AppendUint64(wire.AppendString(b, claim.Owner.Addr), claim.Flight)
+		b = wire.AppendUint64(wire.AppendString(b, claim.Owner.Addr), claim.First)
+		return wire.AppendUint16(b, uint16(claim.Count))
 	case errors.Is(err, ErrUnclaimed):
 		return wire.AppendByte(b, wireUnclaimed)
 	case errors.Is(err, ErrOverflow):
@@ -111,7 +112,7 @@ func ReadError(r *wire.Reader) error {
 	case wirePartial:
 		return readPartialWrite(r)
 	case wireClaim:
-		return &Claim{ring.Member{Incarnation: r.Uint64(), Addr: r.String(MaxAddrBytes)}, r.Uint64()}
+		return &Claim{ring.Member{Incarnation: r.Uint64(), Addr: r.String(MaxAddrBytes)}, r.Uint64(), readCallers(r)}
 	case wireUnclaimed:
 		return ErrUnclaimed
 	case wireOverflow:

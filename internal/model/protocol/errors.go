@@ -221,3 +221,11 @@ func ErrorFromReply(code uint8, body []byte) error {
 // ErrLoadQueued is wrapped by the error of a load that timed out before it
 // could start.
 var ErrLoadQueued = errors.New("load was still queued because MaxLoads was reached")
+
+// IsSourceFailure reports whether err shows that the loader or its data source
+// is failing. It returns false for a load that was canceled, was dropped from
+// the queue, or was part of a cycle.
+func IsSourceFailure(err error) bool {
+	return errors.Is(err, ErrLoad) && !errors.Is(err, context.Canceled) &&
+		!errors.Is(err, ErrLoadQueued) && !errors.Is(err, ErrLoadCycle)
+}

@@ -1,6 +1,7 @@
 package protocol
 
 import (
+	"errors"
 	"slices"
 	"time"
 
@@ -163,8 +164,9 @@ func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 
 // Loaded is the result of running a loader for one key.
 type Loaded struct {
-	Value   []byte
-	CodecID uint16
+	Value       []byte
+	CodecID     uint16
+	Fingerprint Fingerprint
 	// TTL is the time to live. Zero means no expiry, and a negative TTL means
 	// that the value must not be cached.
 	TTL  time.Duration
@@ -172,12 +174,22 @@ type Loaded struct {
 	// Absent is set if the loader returned ErrNotFound. TTL then holds the
 	// cache's NegativeTTL, and a TTL of zero means that the "not found" result
 	// is not cached.
-	Absent  bool
-	Decoded any // value as returned by the loader, before encoding
-	Err     error
-	Cause   error // Err as the loader returned it; set only for a caller's own loader
+	Absent bool
+	// Withheld is set if the loader returned a value that cannot be encoded or sent.
+	// Only a caller that has run its own loader gets such a value.
+	Withheld bool
+	Decoded  any // value as returned by the loader, before encoding
+	Err      error
+	Cause    error // the error as a caller's own loader returned it
 	LoadPolicy
 	Inputs Inputs
+}
+
+// IsShared reports whether the result also answers the waiting callers that have their
+// own loaders.
+func (l *Loaded) IsShared() bool {
+	_, listed := errors.AsType[*SentinelError](l.Err)
+	return !l.Withheld && (l.Err == nil || listed || l.ErrorBackoff > 0 && IsSourceFailure(l.Err))
 }
 
 // Inputs summarizes the cached entries that a loader has read.

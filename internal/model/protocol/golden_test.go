@@ -139,16 +139,20 @@ func goldenBodies() map[string][]byte {
 		[]Verdict{{ResponderBehind | RequesterUnknown, nil}, {RequesterBehind, []uint64{9, 10}}},
 	)
 	bodies["limits"] = EncodeLimits(map[string]CacheLimits{"users": {1 << 10, 1 << 20, true}})
-	claim := &ClaimRequest{ClaimOnly, 9, time.Second, TagsOf(7), true}
+	claim := &ClaimRequest{ClaimOnly, 9, 7, 2, time.Second, time.Minute, time.Hour, TagsOf(7), true}
 	bodies["get-claim"] = (&Get{Mode: GetLoad, Policy: ReadPolicy{Claim: claim}, Cache: "users", Key: "42"}).Append(nil)
-	bodies["claim"] = AppendError(nil, &Claim{ring.Member{Incarnation: 7, Addr: "a:1"}, 9})
+	bodies["claim"] = AppendError(nil, &Claim{ring.Member{Incarnation: 7, Addr: "a:1"}, 9, 2})
 	bodies["delegate-reply"] = (&DelegateReply{[]uint64{8}, []ClaimedFill{{9, Entry{Order: fill}}}}).Encode(nil)
-	modifier := Modifier{false, true, -2, Turn{9, time.Second}}
+	modifier := Modifier{false, true, -2, Turn{9, time.Second}, 7}
 	bodies["write-modifier"] = (&Write{Key: "42", Modifier: modifier}).Append(nil)
 	bodies["bare-touch"] = new(EntryCodec).AppendItemHead(nil, &ApplyItem{
 		Cache: "users", Key: "42", Entry: Entry{Order: fill, Flags: FlagTouched | FlagOmitted}, Base: fill.Write,
 	})
 	bodies["wall expiry"] = []byte(WallExpiryField(time.Unix(1_700_000_000, 5)))
+	bodies["fingerprint"] = []byte(Fingerprint(7).AddTo(""))
+	bodies["delegated reload"] = (&DelegateReport{
+		Overdue: []uint64{77}, Results: []DelegatedResult{{"42", 0, v(5), Loaded{Fingerprint: 7, Withheld: true}}},
+	}).Encode()
 	bodies["extend deadline"] = EncodeExtendDeadline(5, 99)
 	bodies["attempts"] = EncodeAttempts([]uint64{5})
 	bodies["attempts reply"] = EncodeVersions([]version.Version{v(9)})

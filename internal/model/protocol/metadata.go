@@ -30,9 +30,9 @@ type Metadata struct {
 	// TagEpoch is an epoch of the local tag table in which the entry was known to be
 	// valid, or 0; see tagtable.Table.Epoch. It is neither sent nor stored.
 	TagEpoch uint64
-	// Extensions holds the wall expiry (see Entry.WallExpiry) and the fields that a
-	// newer build has added. They are stored, replicated and saved in snapshots with
-	// the entry.
+	// Extensions holds the wall expiry (see Entry.WallExpiry), the Fingerprint, and
+	// the fields that a newer build has added. They are stored, replicated and saved in
+	// snapshots with the entry.
 	Extensions wire.Extensions
 }
 

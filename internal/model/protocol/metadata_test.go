@@ -45,7 +45,7 @@ func encodeEntry(e Entry) []byte {
 }
 
 func encodeResult(l Loaded) []byte {
-	return (&DelegateReport{Cache: "users", Results: []DelegatedResult{{"42", 77, l}}}).Encode()
+	return (&DelegateReport{Cache: "users", Results: []DelegatedResult{{Key: "42", Flight: 77, Loaded: l}}}).Encode()
 }
 
 func readFirstResult(body []byte) (Loaded, error) {
@@ -144,7 +144,7 @@ func TestWriteMetadataRoundTrip(t *testing.T) {
 func TestPolicyRoundTrip(t *testing.T) {
 	for _, p := range []ReadPolicy{
 		{}, {Intent: AcceptStale}, {Intent: HaveFallback}, {Intent: RefreshIfDue}, {Intent: RefreshNow},
-		{HaveFallback, time.Second, &ClaimRequest{WaitOnly, 9, time.Minute, TagsOf(7), true}},
+		{HaveFallback, time.Second, &ClaimRequest{WaitOnly, 9, 7, 2, time.Second, time.Minute, time.Hour, TagsOf(7), true}},
 	} {
 		get := Get{Mode: GetLoad, Policy: p, Cache: "users", Key: "42"}
 		requireRoundTrip(t, get, get.Append(nil), ReadGet)

@@ -17,6 +17,9 @@ type Modifier struct {
 	Increment bool // whether to add Delta to the value
 	Delta     int64
 	Turn      Turn
+	// Fingerprint is set only if the write requires the key to be absent. An entry that
+	// the fingerprint rejects then counts as absent.
+	Fingerprint Fingerprint
 }
 
 // A Turn asks the primary to keep other read-modify-writes of the key waiting if this
@@ -76,11 +79,12 @@ func ParseCounter(codecID uint16, value []byte) (n int64, ok bool) {
 
 func appendModifier(b []byte, m *Modifier) []byte {
 	b = wire.AppendUvarint(wire.AppendBool(wire.AppendBool(b, m.Touch), m.Increment), uint64(m.Delta))
-	return wire.AppendDuration(wire.AppendUvarint(b, m.Turn.ID), m.Turn.Limit)
+	b = wire.AppendDuration(wire.AppendUvarint(b, m.Turn.ID), m.Turn.Limit)
+	return wire.AppendUvarint(b, uint64(m.Fingerprint))
 }
 
 func readModifier(r *wire.Reader) Modifier {
-	return Modifier{r.Bool(), r.Bool(), int64(r.Uvarint()), Turn{r.Uvarint(), readLifetime(r)}}
+	return Modifier{r.Bool(), r.Bool(), int64(r.Uvarint()), Turn{r.Uvarint(), readLifetime(r)}, Fingerprint(r.Uvarint())}
 }
 
 // Append appends the wire encoding of c.

@@ -33,6 +33,19 @@ func cutField(b []byte) (value, rest []byte, ok bool) {
 	return b[1+k : 1+k+int(n)], b[1+k+int(n):], true
 }
 
+// Get returns the value of the field with the given tag, or "" if there is no such
+// field. It does not allocate.
+func (x Extensions) Get(tag byte) string {
+	for b := []byte(x); len(b) > 0; {
+		value, rest, _ := cutField(b)
+		if end := len(x) - len(rest); b[0] == tag {
+			return string(x[end-len(value) : end])
+		}
+		b = rest
+	}
+	return ""
+}
+
 // Cut returns the value of the field with the given tag, and the list of the other
 // fields. If there is no such field, it returns nil and x.
 func (x Extensions) Cut(tag byte) (value []byte, others Extensions) {

@@ -49,6 +49,18 @@ func WithLoad(ctx context.Context, yield func() (resume func()), keyspace uint64
 	return context.WithValue(ctx, chainKey{}, c)
 }
 
+// WithBatchOfOne is like WithLoad, for a call of a batch function with a single key. The
+// function may read that key with another function, as it may in a larger batch, so
+// Contains does not find the call.
+func WithBatchOfOne(ctx context.Context, yield func() (resume func()), keyspace uint64, key string) context.Context {
+	return WithLoad(ctx, yield, keyspace, key, key)
+}
+
+// ContainsBatchOfOne reports whether WithBatchOfOne has added key to the chain.
+func (c *LoadChain) ContainsBatchOfOne(keyspace uint64, key string) bool {
+	return c.Contains(keyspace, key, key)
+}
+
 // hashCall returns a hash of a set of keys that does not depend on their order.
 func hashCall(keyspace uint64, keys []string) (sum uint64) {
 	for _, key := range keys {

@@ -19,7 +19,8 @@ type Counters struct {
 
 	Hits, PeerGets, PeerErrors                         atomic.Int64
 	Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors atomic.Int64
-	DecodeErrors, LoadsTooLarge, ServerRequests        atomic.Int64
+	DecodeErrors, EncodeErrors                         atomic.Int64
+	LoadsTooLarge, ServerRequests                      atomic.Int64
 
 	NearInvalidations, LeaseRenewals, LeaseWaits atomic.Int64
 

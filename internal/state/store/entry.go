@@ -63,17 +63,16 @@ func EntryOf(m bytestore.Meta, stored []byte) protocol.Entry {
 // The bytestore has no field for a protocol.Metadata. An entry that has metadata
 // is stored with flagMetadata set, and with this trailer after its value:
 //
-//	StaleAt     8 bytes
-//	RefreshAt   8 bytes
+//	times       8 bytes each for StaleAt and RefreshAt, or empty if both are 0
 //	Tags        8 bytes per tag
-//	Extensions  usually empty
+//	Extensions  often empty
 //	limits      8 bytes each for LagEnd and AsOf, or empty if both are 0
-//	sizes       1 byte each for the sizes of Tags, Extensions and limits
+//	sizes       1 byte each for the sizes of the four parts above
 const (
 	flagMetadata = 1 << 4 // internal to this package; never set in a protocol.Entry
 	timesBytes   = 16
 	limitsBytes  = 16
-	sizesBytes   = 3
+	sizesBytes   = 4
 )
 
 // Assert at compile time that each size fits in one byte.
@@ -88,15 +87,17 @@ func storedValue(e *protocol.Entry) []byte {
 	}
 	size := timesBytes + len(m.Tags) + len(m.Extensions) + limitsBytes + sizesBytes
 	b := append(make([]byte, 0, len(e.Value)+size), e.Value...)
-	b = binary.LittleEndian.AppendUint64(b, uint64(m.StaleAt))
-	b = binary.LittleEndian.AppendUint64(b, uint64(m.RefreshAt))
+	var timesSize, limitsSize byte
+	if m.StaleAt != 0 || m.RefreshAt != 0 {
+		b = binary.LittleEndian.AppendUint64(b, uint64(m.StaleAt))
+		b, timesSize = binary.LittleEndian.AppendUint64(b, uint64(m.RefreshAt)), timesBytes
+	}
 	b = append(append(b, m.Tags...), m.Extensions...)
-	var limitsSize byte
 	if m.HasLimits() {
 		b = binary.LittleEndian.AppendUint64(b, uint64(m.LagEnd))
 		b, limitsSize = binary.LittleEndian.AppendUint64(b, m.AsOf), limitsBytes
 	}
-	return append(b, byte(len(m.Tags)), byte(len(m.Extensions)), limitsSize)
+	return append(b, timesSize, byte(len(m.Tags)), byte(len(m.Extensions)), limitsSize)
 }
 
 // HasMetadata reports whether a stored entry with the given flags has a trailer.
@@ -110,12 +111,15 @@ func SplitValue(flags uint8, stored []byte) (value []byte, m protocol.Metadata) 
 		return stored, m
 	}
 	last := len(stored) - sizesBytes
-	tagsSize, extensionsSize, limitsSize := int(stored[last]), int(stored[last+1]), int(stored[last+2])
-	end := last - timesBytes - tagsSize - extensionsSize - limitsSize
+	timesSize, tagsSize := int(stored[last]), int(stored[last+1])
+	extensionsSize, limitsSize := int(stored[last+2]), int(stored[last+3])
+	end := last - timesSize - tagsSize - extensionsSize - limitsSize
 	trailer := stored[end:]
-	m.StaleAt = time.Duration(binary.LittleEndian.Uint64(trailer))
-	m.RefreshAt = time.Duration(binary.LittleEndian.Uint64(trailer[8:]))
-	lists := unsafe.String(&trailer[timesBytes], tagsSize+extensionsSize)
+	if timesSize != 0 {
+		m.StaleAt = time.Duration(binary.LittleEndian.Uint64(trailer))
+		m.RefreshAt = time.Duration(binary.LittleEndian.Uint64(trailer[8:]))
+	}
+	lists := unsafe.String(&trailer[timesSize], tagsSize+extensionsSize)
 	m.Tags, m.Extensions = protocol.Tags(lists[:tagsSize]), wire.Extensions(lists[tagsSize:])
 	if limits := stored[last-limitsSize : last]; limitsSize != 0 {
 		m.LagEnd, m.AsOf = time.Duration(binary.LittleEndian.Uint64(limits)), binary.LittleEndian.Uint64(limits[8:])

@@ -41,8 +41,8 @@ type Namespace struct {
 	Hot      HotKeyTracker
 	// EarlyEvictions is a pointer, so that eviction can reach it without a lock.
 	EarlyEvictions *EarlyEvictions
-	// StaleWarning limits the rate of the warning about stale values.
-	StaleWarning clock.Throttle
+	// These throttles limit the warnings about stale values and uncached loads.
+	StaleWarning, UncachedWarning clock.Throttle
 	// Registration is nil unless the cache is open in this process.
 	Registration atomic.Pointer[Registration]
 	// Timings is nil until the cache is first opened in this process.

@@ -20,7 +20,7 @@ const (
 )
 
 // Substitutes holds the values that this process has loaded in place of entries
-// that it cannot decode. A substitute applies to one version of an entry, so any
+// that it cannot use. A substitute applies to one version of an entry, so any
 // change of the key invalidates it. Substitutes is safe for concurrent use.
 type Substitutes struct {
 	now         func() time.Duration

@@ -223,6 +223,7 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 		}
 		c.checkExpiry(r, writer)
 		c.checkAge(r, writer)
+		c.checkRelease(r, writer)
 	}
 	if !r.hasGuarantees() {
 		return

@@ -71,8 +71,15 @@ func (c *checker) earliestEndOfTTL(writer *Op) time.Duration {
 // notFoundSince returns a load that has replaced the value of writer with
 // ErrNotFound before read r, or nil if there is none.
 func (c *checker) notFoundSince(writer, r *Op) *Op {
+	// A hedge or a reload can start while the result of writer is on its way to the
+	// owners. The two loads are then concurrent, and the first result wins.
+	var delivered time.Duration
+	if s := c.source(); writer.Kind == Load && (s.HedgeAfter != 0 || s.TwoReleases) {
+		delivered = writer.Return.At + stallTime + loadReplicationTime
+	}
 	return c.find(func(load *Op) bool {
 		return load.isNotFound() && writer.Outcome == Done && writer.Return.Seq < load.Call.Seq &&
+			load.Call.At >= delivered &&
 			// In another domain, the load may have found no value to replace.
 			writer.domain() == load.domain() &&
 			c.isReplicated(load) && load.Return.At+loadReplicationTime < r.Call.At && c.inAncestorDomain(load, r)

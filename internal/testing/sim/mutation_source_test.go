@@ -20,7 +20,7 @@ var sourceMutations = []mutation{
 	sourceRule("stale: a near copy expires with the TTL", "TestStaleValuesAreVisible",
 		"internal/state/near/age.go", "expires := e.FreshUntil()", "expires := e.Expires"),
 	sourceRule("stale: the warning is rate-limited", "TestStaleValuesAreVisible",
-		"internal/engine/load/failures.go", "l.local.Clock, staleWarningInterval)", "l.local.Clock, 0)"),
+		"internal/engine/load/failures.go", "StaleWarning.Allow(l.local.Clock, ", "StaleWarning.Allow(l.local.Clock, 0*"),
 	sourceRule("stale: an uncached result leaves a tombstone", "TestNotFoundReplacesFallback",
 		"internal/engine/load/fill.go", "if displaces || ", "if false && "),
 	sourceRule("stale: the tombstone is replicated before the reply", "TestNotFoundReachesReplicaFirst",
@@ -37,11 +37,11 @@ var sourceMutations = []mutation{
 	sourceRule("backoff: the default is one second", "TestOutage",
 		"internal/engine/load/failures.go", "f.backoff == 0 && hasValue", "false && hasValue"),
 	sourceRule("backoff: a write ends it", "TestErrorBackoff",
-		"internal/engine/load/load.go", "\tl.failures.remove(cacheKey{ns, key})\n", "\treturn\n"),
+		"internal/engine/load/load.go", "\tl.failures.remove(ownerKey(ns, key))\n", "\treturn\n"),
 	sourceRule("backoff: a Clear ends it", "TestErrorBackoff",
 		"internal/engine/load/load.go", "l.failures.removeIf(ns, match)", ""),
 	sourceRule("backoff: cancellation is not a failure", "TestNoBackoffWithoutValueOrFailure",
-		"internal/engine/load/failures.go", "!errors.Is(err, context.Canceled)", "err != context.Canceled"),
+		"internal/model/protocol/errors.go", "!errors.Is(err, context.Canceled)", "err != context.Canceled"),
 	sourceRule("backoff: a delegated load brings its options", "TestOutageWithDelegatedLoads",
 		"internal/model/protocol/delegation.go", "l.LoadPolicy.append(b)", "new(LoadPolicy).append(b)"),
 
@@ -133,5 +133,5 @@ var sourceMutations = []mutation{
 		"internal/engine/backup/tags.go", "return r.sendTags(ctx, d)", "return nil"),
 
 	sourceRule("reload: a process replaces a key once per interval", "TestMixedCodecsDoNotReloadForever",
-		"reload.go", " && c.substitutes().MayReplace(key, replaceInterval)", ""),
+		"internal/engine/read/reload.go", "reg.Substitutes().MayReplace(key, load.ReplaceInterval)", "true"),
 }

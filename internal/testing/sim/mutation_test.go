@@ -174,7 +174,7 @@ var mainMutations = []mutation{
 		name: "load: a load keeps running for callers whose connection broke",
 		test: []string{"./internal/engine/load", "TestConnectionBreaksDuringLoad"},
 		edits: []edit{
-			{"internal/engine/load/load.go", "f.phase == running && f.detached && !f.invalid", "f == nil"},
+			{"internal/engine/load/load.go", "f.phase == running && !f.invalid", "f == nil"},
 		},
 	},
 	{
@@ -204,8 +204,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/load/delegate.go",
-				"f != nil {\n\t\t\tif f.heardAt",
-				"false {\n\t\t\tif f.heardAt",
+				"f != nil {\n\t\t\tf.heardAt",
+				"false {\n\t\t\tf.heardAt",
 			},
 		},
 	},

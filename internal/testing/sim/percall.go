@@ -18,7 +18,12 @@ const (
 	loadPanics   LoadFault = iota + 1 // the function panics after it has read the source
 	loadCanceled                      // the caller is canceled at a random point
 	loadStalls                        // the function returns its result late
+	loadFails                         // the function returns an error that no other caller may get
 )
+
+const stallTime = 600 * time.Millisecond
+
+var faultsOfLoads = []LoadFault{loadPanics, loadCanceled, loadCanceled, loadStalls, loadFails}
 
 // perCall is like combine, but replaces the caches' loaders with a function per call. Some
 // of the calls for keys that are also written misbehave.
@@ -30,10 +35,24 @@ func perCall(feature, faults func(*generator)) func(*generator) {
 		for _, calls := range append([][]Call{s.ClientNodeCalls}, s.Clients...) {
 			for i := range calls {
 				if calls[i].Cache == cacheMixed && g.IntN(6) == 0 {
-					calls[i].Fault = []LoadFault{loadPanics, loadCanceled, loadCanceled, loadStalls}[g.IntN(4)]
+					calls[i].Fault = faultsOfLoads[g.IntN(len(faultsOfLoads))]
 				}
 			}
 		}
+	}
+}
+
+// withHedges changes a plan from perCall so that most loads are hedged, and many fail.
+func withHedges(plan func(*generator)) func(*generator) {
+	return func(g *generator) {
+		plan(g)
+		g.script.MaxLoadTime = max(g.script.MaxLoadTime, 50*time.Millisecond)
+		g.script.Source.HedgeAfter = g.between(2*time.Millisecond, g.script.MaxLoadTime/2)
+		g.eachCall(func(c *Call) {
+			if c.Cache == cacheMixed && g.IntN(4) == 0 {
+				c.Fault = []LoadFault{loadStalls, loadFails}[g.IntN(2)]
+			}
+		})
 	}
 }
 
@@ -50,9 +69,10 @@ func (r *caller) getOrLoad(ctx context.Context) {
 		case loadPanics:
 			panic("bug in a load function")
 		case loadStalls:
-			time.Sleep(600 * time.Millisecond)
+			time.Sleep(stallTime)
 		}
 	}
+	ownErr := errors.New("connection reset")
 	values := make(map[string]string)
 	var err error
 	if key := r.call.Keys[0]; r.call.Kind == Get {
@@ -60,19 +80,29 @@ func (r *caller) getOrLoad(ctx context.Context) {
 		start, nearHits := time.Now(), r.cache.Stats().NearHits
 		values[key], err = r.cache.GetOrLoad(ctx, key, func(ctx context.Context) (string, error) {
 			defer misbehave()
+			if r.call.Fault == loadFails {
+				time.Sleep(r.w.script.MaxLoadTime / 2)
+				return "", ownErr
+			}
 			return l.load(ctx, key)
 		})
+		if err != nil { // The error may be the KeysError of a nested call.
+			err = &peercache.KeysError{Errs: map[string]error{key: err}}
+		}
 		if time.Since(start) == 0 && !r.owns(key) && r.cache.Stats().NearHits > nearHits {
 			r.w.leasedHits.Add(1)
 		}
 	} else {
 		load := func(ctx context.Context, keys []string) (map[string]string, error) {
 			defer misbehave()
+			if r.call.Fault == loadFails {
+				return nil, ownErr
+			}
 			return l.loadMany(ctx, keys)
 		}
 		values, err = r.cache.GetManyOrLoad(ctx, r.call.Keys, load)
 	}
-	if r.call.Fault == loadPanics && errors.As(err, new(*peercache.PanicError)) ||
+	if errors.Is(err, ownErr) || r.call.Fault == loadPanics && errors.As(err, new(*peercache.PanicError)) ||
 		r.call.Fault == loadCanceled && errors.Is(err, context.Canceled) {
 		r.finish() // The caller has caused its own error.
 		return

@@ -63,10 +63,15 @@ var plans = map[string]func(*generator){
 	"derived":       combine((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
 	"derived-lag":   combine((*generator).useLaggingDerived, (*generator).smallSkewOrAnyFaults),
 
-	"own-nodes":   perCall((*generator).useTags, (*generator).nodeFaults),
-	"own-any":     perCall((*generator).useTags, (*generator).anyFaults),
-	"own-lag":     perCall((*generator).useLaggingSource, (*generator).anyFaults),
-	"own-derived": perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
+	"own-nodes":        perCall((*generator).useTags, (*generator).nodeFaults),
+	"own-any":          perCall((*generator).useTags, (*generator).anyFaults),
+	"own-lag":          perCall((*generator).useLaggingSource, (*generator).anyFaults),
+	"own-hedged":       withHedges(perCall((*generator).useTagsOrLag, (*generator).anyFaults)),
+	"own-releases":     withReleases(withHedges(perCall((*generator).useTagsOrLag, (*generator).anyFaults))),
+	"releases":         withReleases(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
+	"releases-refresh": withReleases(combine((*generator).useRefresh, (*generator).anyFaults)),
+	"releases-derived": withReleases(withHedges(perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults))),
+	"own-derived":      perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
 }
 
 // knownFailing maps the plans that are known to fail to the reason. These plans

@@ -162,6 +162,8 @@ func (g *generator) useLaggingSource() {
 	g.readThroughClients([]Kind{Set, Delete, Delete, Delete, Refresh, Clear})
 }
 
+func (g *generator) useTagsOrLag() { g.oneOf(g.useTags, g.useTags, g.useLaggingSource) }
+
 // readThroughClients replaces the clients with a reader on each node and two
 // writers, which make calls of the given kinds. Writes are rare, so that most
 // values live until they expire. Half of the scripts use tags.

@@ -35,6 +35,7 @@ const (
 	flagTombstone = 1
 	flagNegative  = 2
 	flagMetadata  = 16
+	flagExtended  = 32
 	flagLimits    = 128
 
 	maxTagBytes = 17 * 8 // maximum size of the tags of an entry
@@ -170,6 +171,9 @@ func decodeReplicaState(body []byte) (h replicaState, err error) {
 	if h.Flags&flagLimits != 0 {
 		skipTime() // LagEnd
 		r.Uint64() // AsOf
+	}
+	if h.Flags&flagExtended != 0 {
+		r.Extensions()
 	}
 	h.Value = unpad(string(r.Bytes(len(body))))
 	return h, r.End()

@@ -27,6 +27,10 @@ type SourceScript struct {
 	Batched bool
 	// PerCall gives the caches no loader. Clients call GetOrLoad and GetManyOrLoad.
 	PerCall bool
+	// HedgeAfter, if not zero, is the LoadTimeout of cacheMixed. It requires PerCall.
+	HedgeAfter time.Duration
+	// TwoReleases makes every other node use another type for cacheMixed.
+	TwoReleases bool
 	// WrapsNotFound makes the error of an outage wrap ErrNotFound. It requires
 	// Batched.
 	WrapsNotFound bool
@@ -50,6 +54,9 @@ func (s *SourceScript) apply(o *peercache.Options[string], l *loader) {
 	o.TTL, o.NegativeTTL, o.TTLJitter, o.RefreshAfter = s.TTL, s.NegativeTTL, s.TTLJitter, s.RefreshAfter
 	o.StaleIfError, o.StaleTimeout, o.ErrorBackoff = s.StaleIfError, s.StaleTimeout, s.ErrorBackoff
 	o.SourceLag, o.LoadTimeout = s.Lag, s.LoadTimeout
+	if s.HedgeAfter != 0 && l.name == cacheMixed {
+		o.LoadTimeout = s.HedgeAfter
+	}
 	if s.Tagged {
 		// cacheStore has no TagsFor, so there Update must keep the tags by itself.
 		o.TagsFor = func(_, value string) []string { return strings.Split(tagsOf(unpad(value)), "") }

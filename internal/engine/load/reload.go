@@ -1,0 +1,87 @@
+package load
+
+import (
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A process cannot use an entry that it fails to decode, or that was loaded as a type
+// with other fields. Such an entry usually comes from another release of the program.
+// The key's primary may run that release too, so the process reloads the key itself,
+// and then asks the primary to replace the entry (read/reload.go).
+//
+// During a rollout, two releases could replace each other's entries on every read. A
+// process therefore replaces a key at most once per ReplaceInterval. It also keeps the
+// loaded value in its own memory as a substitute, which it serves only while the entry
+// is unchanged.
+
+// ReplaceInterval is the minimum time between two replacements of a key by one
+// process, and the maximum lifetime of a substitute.
+const ReplaceInterval = time.Minute
+
+// Replaced describes the entry that a reload replaces.
+type Replaced struct {
+	Version version.Version
+	Tags    protocol.Tags
+}
+
+// Substitute returns the substitute for the given version of key, if there is one.
+func (l *Loader) Substitute(reg *store.Registration, key string, of version.Version) (protocol.Entry, bool) {
+	e, ok := reg.Substitutes().Get(key, of)
+	return e, ok && !l.store.Tags.MayCover(&e)
+}
+
+// endIfSubstituted ends the reload f if an earlier reload has just left a substitute.
+func (l *Loader) endIfSubstituted(f *flight) {
+	if e, ok := l.Substitute(f.reloader, f.key, f.replaces.Version); ok {
+		l.end(f, Result{Entry: e, Local: true})
+	}
+}
+
+// substituteEnd returns the time from which the result of the reload f may be outdated
+// although the replaced entry is unchanged, or 0 if there is no such time.
+func (l *Loader) substituteEnd(f *flight, loaded *protocol.Loaded, now time.Duration) time.Duration {
+	_, isMember := l.local.View.Load().Find(l.local.Incarnation)
+	if !isMember && loaded.Tags.Without(f.replaces.Tags) != "" {
+		// A client notices the deletion of a tag only through the replaced entry.
+		return now - time.Since(f.created) + 1
+	}
+	return l.lagEnd(f, f.replaces.Version, loaded, new(protocol.Entry), now)
+}
+
+// keepSubstitute keeps the result e of the reload f.
+func keepSubstitute(f *flight, e *protocol.Entry, now time.Duration) {
+	end := protocol.Earlier(e.EndOfTTL(), now+ReplaceInterval)
+	if e.Meta != nil {
+		end = protocol.Earlier(end, e.Meta.RefreshAt)
+	}
+	f.reloader.Substitutes().Put(f.key, f.replaces.Version, *e, end-now)
+}
+
+// beginReplacementLocked returns a flight that stores the result of a reload in place of
+// the entry with the version old. It returns nil if the entry has changed, or if the key
+// is being loaded, possibly from newer data. An absence does not replace a written value,
+// which the source need not have.
+func (l *Loader) beginReplacementLocked(key cacheKey, old version.Version, absent bool) *flight {
+	k := flightKey{cacheKey: key}
+	if l.flights[k] != nil {
+		return nil
+	}
+	f := l.newFlightLocked(k, Owner, protocol.WantFresh)
+	f.takeToken()
+	l.flights[k] = f
+	l.publishJoinableLocked() // As in join, this must precede the read of the store.
+	e, ok := l.store.Head(key.ns, key.key)
+	if !ok || e.Version() != old || !l.isServable(&e) || absent && e.Order.IsWrite() {
+		l.endLocked(f, Result{Err: errShed})
+		return nil
+	}
+	f.phase, f.finishing, f.order = delegated, true, version.Order{Write: e.Order.Write, Load: l.local.HLC.Next()}
+	// This node has not seen the reload start. It knows only that the old entry existed
+	// by then, so any later deletion of a tag applies to the new value.
+	f.asOf = old.Time
+	return f
+}

@@ -1,0 +1,371 @@
+package test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// This file tests load functions that fail or are slow.
+
+// An ownCallers reads keys on three members and a client.
+type ownCallers struct {
+	*testing.T
+	sync.WaitGroup
+	all   []*peercache.Cache[string]
+	key   string // key whose primary is node 0
+	batch bool
+	loads atomic.Int64 // loads of key
+	calls atomic.Int64
+}
+
+// withOwnCallers runs test with GetOrLoad and with GetManyOrLoad.
+func withOwnCallers(t *testing.T, opts peercache.Options[string], test func(*ownCallers)) {
+	for _, name := range []string{"single", "batch"} {
+		withCallers(t, name, opts, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
+			callers := &ownCallers{T: t, all: all, key: clustertest.KeyOf(c, 0), batch: name == "batch"}
+			defer callers.Wait()
+			test(callers)
+		})
+	}
+}
+
+// get reads c.key on a node. A batch has a second key, which is missing and loads at once.
+func (c *ownCallers) get(node int, timeout time.Duration, load func(context.Context) (string, error)) (string, error) {
+	ctx, cancel := context.WithTimeout(c.Context(), timeout)
+	defer cancel()
+	counted := func(ctx context.Context) (string, error) {
+		c.loads.Add(1)
+		return load(ctx)
+	}
+	if !c.batch {
+		return c.all[node%4].GetOrLoad(ctx, c.key, counted)
+	}
+	other := fmt.Sprint("other", c.calls.Add(1))
+	values, err := c.all[node%4].GetManyOrLoad(ctx, []string{c.key, other},
+		func(ctx context.Context, missing []string) (map[string]string, error) {
+			rows := map[string]string{other: ""}
+			if missing[0] != c.key {
+				return rows, nil
+			}
+			v, err := counted(ctx)
+			if err == nil {
+				rows[c.key] = v
+			}
+			return rows, err
+		})
+	if failed, ok := errors.AsType[*peercache.KeysError](err); ok {
+		err = failed.Errs[c.key]
+	}
+	return values[c.key], err
+}
+
+// expect starts a call that must return want.
+func (c *ownCallers) expect(want string, node int, timeout time.Duration, load func(context.Context) (string, error)) {
+	c.Go(func() {
+		v, err := c.get(node, timeout, load)
+		assert.NoError(c, err)
+		assert.Equal(c, want, v)
+	})
+}
+
+// query returns a load function that takes the time d, unless it is canceled.
+func query(d time.Duration, v string) func(context.Context) (string, error) {
+	return func(ctx context.Context) (string, error) {
+		task.Sleep(ctx, d)
+		return v, ctx.Err()
+	}
+}
+
+func TestEachCallerGetsItsOwnError(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		const queryTime = 200 * time.Millisecond
+		for i := range 64 {
+			c.Go(func() {
+				own := fmt.Errorf("no row for caller %d", i)
+				assert.Same(c, own, clustertest.Err(c.get(i, time.Hour, after(queryTime, "", own))))
+			})
+		}
+		time.Sleep(queryTime * 3 / 4)
+		for _, total := range []int{1, 2, 4, 8, 16, 32, 64} {
+			require.EqualValues(c, total, c.loads.Load())
+			time.Sleep(queryTime)
+		}
+	})
+}
+
+func TestOwnErrorsAreUnchanged(t *testing.T) {
+	listed := errors.New("no rows")
+	withOwnCallers(t, peercache.Options[string]{Errors: []error{listed}}, func(c *ownCallers) {
+		for _, cause := range []error{peercache.ErrNotFound, listed, context.Canceled, peercache.ErrClosed} {
+			own := fmt.Errorf("query: %w", cause)
+			for _, timeout := range []time.Duration{time.Second, time.Hour} {
+				require.Same(c, own, clustertest.Err(c.get(1, timeout, after(2*time.Second, "", own))))
+			}
+		}
+		c.loads.Store(0)
+		for i := range 30 {
+			c.Go(func() { assert.Same(c, listed, clustertest.Err(c.get(i, time.Hour, after(time.Second, "", listed)))) })
+		}
+		c.Wait()
+		require.LessOrEqual(c, c.loads.Load(), int64(2))
+	})
+}
+
+func TestFailuresReleaseNoStampede(t *testing.T) {
+	broken := after(100*time.Millisecond, "", errors.New("broken pipe"))
+	for earlier, want := range map[int]int{0: 1, 50: 6} {
+		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+			c.Go(func() { assert.Error(c, clustertest.Err(c.get(1, time.Hour, broken))) })
+			for i := range earlier { // A long outage with few callers must not widen the window.
+				time.Sleep(90 * time.Millisecond)
+				c.Go(func() { assert.Error(c, clustertest.Err(c.get(i, time.Hour, broken))) })
+			}
+			time.Sleep(50 * time.Millisecond)
+			for i := range 100 {
+				c.expect("row", i, time.Hour, query(time.Second, "row"))
+			}
+			c.Wait()
+			require.LessOrEqual(c, int(c.loads.Load())-earlier-1, want)
+		})
+	}
+}
+
+// TestHotMissingRow checks that the claims keep up with callers that arrive faster than
+// one per round trip.
+func TestHotMissingRow(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		missing := errors.New("not found")
+		for range 1000 {
+			c.Go(func() {
+				assert.Same(c, missing, clustertest.Err(c.get(1, 100*time.Millisecond, after(time.Millisecond, "", missing))))
+			})
+			time.Sleep(200 * time.Microsecond)
+		}
+	})
+}
+
+func TestHungProcessFailsNoOtherProcess(t *testing.T) {
+	for hung, lead := range []int{1, 27, 49, 120} {
+		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+			for i := range lead + 30 {
+				c.Go(func() { _, _ = c.get(hung, 5*time.Second, query(time.Hour, "")) })
+				if i >= lead {
+					c.expect("row", hung+1+i%3, 5*time.Second, query(time.Second, "row"))
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+		})
+	}
+}
+
+func TestHedgesDoubleAndPreferOtherProcesses(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		var byNode [4]atomic.Int64
+		for i := range 40 {
+			c.expect("row", i/10, time.Hour, func(ctx context.Context) (string, error) {
+				assert.EqualValues(c, 1, byNode[i/10].Add(1))
+				return query(40*time.Second, "row")(ctx)
+			})
+			time.Sleep(10 * time.Millisecond)
+		}
+		for i, interval := range []time.Duration{3, 6, 12} {
+			time.Sleep((interval - 1) * time.Second)
+			require.EqualValues(c, i+1, c.loads.Load())
+			time.Sleep(time.Second)
+			require.EqualValues(c, i+2, c.loads.Load())
+		}
+	})
+}
+
+func TestClaimantThatWaitsForItsWaiters(t *testing.T) {
+	for node := range 2 {
+		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+			pool, start := make(chan struct{}, 10), time.Now()
+			c.expect("row", node, time.Hour, func(context.Context) (string, error) {
+				<-pool
+				return "row", nil
+			})
+			time.Sleep(100 * time.Millisecond)
+			for range cap(pool) { // Each transaction holds a connection.
+				c.Go(func() {
+					assert.NoError(c, clustertest.Err(c.get(node, time.Hour, query(0, "row"))))
+					pool <- struct{}{}
+				})
+			}
+			c.Wait()
+			require.Less(c, time.Since(start), 3500*time.Millisecond)
+		})
+	}
+}
+
+func TestQuerySlowerThanLoadTimeoutIsCached(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{LoadTimeout: time.Second}, func(c *ownCallers) {
+		for i := range 200 {
+			c.expect("row", i, time.Hour, query(1500*time.Millisecond, "row"))
+			time.Sleep(20 * time.Millisecond)
+		}
+		require.EqualValues(c, 2, c.loads.Load())
+	})
+}
+
+func TestAttemptsGoToCallersWithTimeLeft(t *testing.T) {
+	for node := range 2 {
+		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+			var served atomic.Bool
+			for i, d := 0, time.Hour; !served.Load(); i++ {
+				require.Less(c, i, 1000, "the cache has not recovered")
+				if i == 60 {
+					d = 800 * time.Millisecond
+				}
+				c.Go(func() {
+					if _, err := c.get(node, time.Second, query(d, "row")); err == nil {
+						served.Store(true)
+					}
+				})
+				time.Sleep(50 * time.Millisecond)
+			}
+		})
+	}
+}
+
+func TestFallbackWhileOwnLoadsHang(t *testing.T) {
+	for _, limits := range [][2]time.Duration{{time.Second, 0}, {time.Minute, time.Second}} {
+		timeout := limits[0]
+		opts := peercache.Options[string]{TTL: time.Minute, StaleIfError: time.Hour, LoadTimeout: limits[1]}
+		withOwnCallers(t, opts, func(c *ownCallers) {
+			requireLoads(c.T, c.all[0], c.key, "old", "old")
+			time.Sleep(61 * time.Second)
+			for i := range 200 {
+				c.Go(func() {
+					start, probed := time.Now(), false
+					v, err := c.get(i, timeout, func(ctx context.Context) (string, error) {
+						probed = true
+						return query(time.Hour, "")(ctx)
+					})
+					assert.NoError(c, err)
+					assert.Equal(c, "old", v)
+					assert.True(c, i <= 20 || probed || time.Since(start) < 20*time.Millisecond, i)
+				})
+				time.Sleep(50 * time.Millisecond)
+			}
+			require.LessOrEqual(c, c.loads.Load(), int64(7))
+			time.Sleep(10 * time.Second)
+			requireLoads(c.T, c.all[1], c.key, "new", "new")
+		})
+	}
+}
+
+func TestChangeVoidsAllAttempts(t *testing.T) {
+	opts := peercache.Options[string]{TagsFor: func(string, string) []string { return []string{"tag"} }}
+	for _, change := range []func(*ownCallers) error{
+		func(c *ownCallers) error { return c.all[0].Delete(c.Context(), c.key) },
+		func(c *ownCallers) error { return c.all[0].DeleteTag(c.Context(), "tag") },
+		func(c *ownCallers) error { return c.all[0].Clear(c.Context()) },
+	} {
+		withOwnCallers(t, opts, func(c *ownCallers) {
+			for node := range 2 {
+				c.expect("old", node, time.Hour, query(5*time.Second, "old"))
+			}
+			time.Sleep(4 * time.Second)
+			require.EqualValues(c, 2, c.loads.Load())
+			require.NoError(c, change(c))
+			c.Wait()
+			c.expect("new", 2, time.Second, query(0, "new"))
+		})
+	}
+}
+
+// TestGetAndGetOrLoadDoNotFailEachOther uses both kinds of loader for one key.
+func TestGetAndGetOrLoadDoNotFailEachOther(t *testing.T) {
+	bad := []func(context.Context) (string, error){query(time.Hour, ""), after(time.Second, "", errors.New("down"))}
+	for _, load := range bad {
+		withOwnCallers(t, peercache.Options[string]{Load: clustertest.EchoKey}, func(c *ownCallers) {
+			c.Go(func() { _, _ = c.get(1, time.Minute, load) })
+			time.Sleep(100 * time.Millisecond)
+			require.NoError(c, clustertest.Err(c.all[2].Get(c.Context(), c.key)))
+		})
+		opts := peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) { return load(ctx) }}
+		withOwnCallers(t, opts, func(c *ownCallers) {
+			c.Go(func() { _, _ = c.all[1].Get(c.Context(), c.key) })
+			time.Sleep(100 * time.Millisecond)
+			c.expect("row", 2, 5*time.Second, query(0, "row"))
+		})
+	}
+}
+
+func TestBatchOfOneMayCallGetOrLoad(t *testing.T) {
+	var opts peercache.Options[string]
+	withCallers(t, "cluster", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
+		for i, cache := range all {
+			keys, start := []string{fmt.Sprint(i)}, time.Now()
+			var load func(context.Context, []string) (map[string]string, error)
+			load = func(ctx context.Context, missing []string) (map[string]string, error) {
+				require.ErrorIs(t, clustertest.Err(cache.GetManyOrLoad(ctx, missing, load)), peercache.ErrLoadCycle)
+				v, err := cache.GetOrLoad(ctx, missing[0], query(0, "row"))
+				require.NoError(t, err)
+				return map[string]string{missing[0]: v}, nil
+			}
+			require.NoError(t, clustertest.Err(cache.GetManyOrLoad(t.Context(), keys, load)))
+			require.Less(t, time.Since(start), 100*time.Millisecond)
+			clustertest.RequireAll(t, keys[0], "row", all...)
+		}
+	})
+}
+
+func TestAbandonedLoadsAreBounded(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[string]{
+			Load: func(ctx context.Context, key string) (string, error) { return query(time.Hour, key)(ctx) },
+		})
+		for range 2 {
+			for i := range 500 {
+				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+				require.Error(t, clustertest.Err(cache.Get(ctx, fmt.Sprint(i))))
+				cancel()
+			}
+			time.Sleep(time.Second)
+			require.EqualValues(t, 64, cache.Stats().LoadsInFlight)
+			time.Sleep(time.Minute)
+		}
+	})
+}
+
+func TestUnencodableValueIsReturnedUncached(t *testing.T) {
+	type row = map[string]any
+	clustertest.Bubble(t, func(t *testing.T) {
+		opts := peercache.Options[row]{TTL: time.Second, StaleIfError: time.Hour, ErrorBackoff: time.Hour}
+		all := clustertest.NewCaches(t, peercachetest.NewCluster(t, 3), opts)
+		require.NoError(t, all[0].Set(t.Context(), "k", row{"a": "old"}))
+		time.Sleep(2 * time.Second)
+		start := time.Now()
+		var wg sync.WaitGroup
+		for i := range 60 {
+			wg.Go(func() {
+				v, err := all[i%3].GetOrLoad(t.Context(), "k", func(context.Context) (row, error) {
+					time.Sleep(100 * time.Millisecond)
+					return row{"a": i}, nil // JSON would turn the int into a float64.
+				})
+				assert.NoError(t, err)
+				assert.Equal(t, row{"a": i}, v)
+			})
+		}
+		wg.Wait()
+		require.Less(t, time.Since(start), time.Second)
+		require.EqualValues(t, 20, all[0].Stats().EncodeErrors)
+		_, err := all[0].GetOrLoad(t.Context(), "k", func(context.Context) (row, error) { return nil, assert.AnError })
+		require.Same(t, assert.AnError, err, "the old value must not remain as a fallback")
+	})
+}
