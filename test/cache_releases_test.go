@@ -194,3 +194,16 @@ func TestLoaderOfOldPrimaryIsNotTrusted(t *testing.T) {
 		require.EqualValues(r, 1, calls.Load())
 	})
 }
+
+func TestReloadOfDeletedRow(t *testing.T) {
+	withRollout(t, peercache.Options[newUser]{}, func(r *rollout) {
+		_, err := r.next[0].GetOrLoad(r.Context(), r.loadOld("k"), func(context.Context) (newUser, error) {
+			return newUser{}, peercache.ErrNotFound
+		})
+		require.ErrorIs(r, err, peercache.ErrNotFound)
+		time.Sleep(100 * time.Millisecond)
+		_, found, err := r.old.Lookup(r.Context(), "k")
+		require.NoError(r, err)
+		require.False(r, found)
+	})
+}

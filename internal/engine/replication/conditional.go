@@ -207,7 +207,7 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 			task.Sleep(ctx, peer.MinBusyBackoff)
 		}
 		clock := wr.local.HLC.Read()
-		base, err := wr.tryCommit(ctx, ns, w, pauses)
+		base, err := wr.tryCommit(ctx, ns, w, pauses, repaired)
 		stale := errors.Is(err, errStaleBase)
 		if errors.Is(err, protocol.ErrClockSkew) && wr.local.HLC.Read() < clock {
 			continue // The local clock was ahead and has been corrected.
@@ -245,9 +245,10 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 }
 
 // tryCommit makes one attempt to evaluate, prepare and commit w. base is the
-// version of the local entry that the condition was evaluated against.
+// version of the local entry that the condition was evaluated against. repaired
+// reports whether this node has tried to copy the key from the other owners.
 func (wr *Writer) tryCommit(
-	ctx context.Context, ns *store.Namespace, w *Write, pauses uint64,
+	ctx context.Context, ns *store.Namespace, w *Write, pauses uint64, repaired bool,
 ) (base store.KeyVersion, err error) {
 	base, old := wr.currentValue(ns, w.Key)
 	if err := cmp.Or(wr.store.CheckOpen(), wr.checkCondition(ns, w, base, &old)); err != nil {
@@ -260,7 +261,13 @@ func (wr *Writer) tryCommit(
 	wr.local.AwaitTimestamp(ctx, base.Order.Latest())
 	ver := wr.local.HLC.Next()
 	e.Order = version.OfWrite(ver)
-	holders, err := wr.prepare(ctx, ns, w, base.Order, ver)
+	replaced := base.Order
+	if repaired && !base.HasEntry {
+		// A replica may have a loaded value that this node has no room for. It counts as
+		// evicted, because a conflict would make an Update retry forever.
+		replaced.Load = ver
+	}
+	holders, err := wr.prepare(ctx, ns, w, replaced, ver)
 	if err != nil {
 		return base, err
 	}

@@ -39,7 +39,7 @@ type mutation struct {
 
 var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
-	nestedMutations, podMutations, trafficMutations, logMutations,
+	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations,
 )
 
 var mainMutations = []mutation{
