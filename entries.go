@@ -198,9 +198,10 @@ func (c *Cache[V]) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanIt
 
 // All returns an iterator over the entries whose keys start with prefix, across the
 // whole cluster and in unspecified order. A key that has a value during the whole
-// iteration is yielded exactly once. This includes loaded values that only a replica
-// still stores, which a Get on another member may not find. The owners filter the
-// keys, but have to examine every key of the cache to do so.
+// iteration is yielded exactly once, unless it was loaded by a release in which V
+// has different fields. This includes loaded values that only a replica still
+// stores, which a Get on another member may not find. The owners filter the keys,
+// but have to examine every key of the cache to do so.
 //
 // If ctx is done or no owner of some keys is reachable, the iterator yields the zero
 // Entry with the error, and stops. If a value cannot be decoded, the iterator yields

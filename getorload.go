@@ -26,11 +26,13 @@ import (
 // callers. A value that is too large or cannot be encoded is returned, but not cached.
 //
 // If load fails, GetOrLoad returns the fallback of [Options].StaleIfError if there is
-// one, and otherwise the error of load, unchanged. A panic is returned as a
-// [*LoadError]. Waiting callers share only [ErrNotFound], the errors in [Options].Errors,
-// and failures under [Options].ErrorBackoff. After any other failure, the callers
-// without a fallback run their own functions until a function succeeds: one caller at
-// first, and twice as many after each failed round.
+// one, and otherwise the error of load, unchanged. If load runs into the deadline
+// of ctx after another caller has cached the value, GetOrLoad returns that value.
+// A panic is returned as a [*LoadError]. Waiting callers share only
+// [ErrNotFound], the errors in [Options].Errors, and failures under
+// [Options].ErrorBackoff. After any other failure, the callers without a fallback
+// run their own functions until a function succeeds: one caller at first, and
+// twice as many after each failed round.
 //
 // If the loading caller is canceled or dies, a waiting caller takes over. If the load
 // is slow, one more caller runs its function, preferably in another process. That
@@ -125,8 +127,9 @@ func checkOwnLoad(isNil, linear bool, opts []SetOption) error {
 	return nil
 }
 
-// ownResult adapts l for the caller whose own function has returned it, with the error
-// err. That caller needs no encoding of the value or the error.
+// ownResult adapts the result l of a caller's own function. It records the
+// function's error err, and turns an encoding failure into a success that is not
+// cached.
 func (c *Cache[V]) ownResult(l protocol.Loaded, err error) protocol.Loaded {
 	switch {
 	case l.Withheld:

@@ -29,7 +29,7 @@ func (c *Cache[V]) reload(
 	for i := range results {
 		r := &results[i]
 		load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
-		q.Replaces = append(q.Replaces, load.Replaced{Version: r.Entry.Version(), Tags: r.Entry.Tags()})
+		q.Replaces = append(q.Replaces, load.Replaced{Order: r.Entry.Order, Tags: r.Entry.Tags()})
 		if *r = (read.Result{Err: r.Err}); r.Err == errOtherType || c.hasLoader {
 			r.Err = nil
 		}

@@ -143,10 +143,11 @@ func Increment(ctx context.Context, c *Cache[int64], key string, delta int64, tt
 // transfer the value.
 //
 // The value keeps its tags. It now counts as a written value instead of a loaded one, so
-// [Options].RefreshAfter no longer applies to it, but it remains a miss for a type with
-// other fields; see [Options].Codec. Touch does not extend a value
-// beyond a limit set by [Options].SourceLag. It returns [ErrNotFound] if the key
-// has no value. Otherwise it fails for the same reasons as [Cache.Set].
+// [Options].RefreshAfter no longer applies to it, but it remains a miss for a
+// release in which V has different fields; see [Options].Codec. Touch does not
+// extend a value beyond a limit set by [Options].SourceLag. It returns
+// [ErrNotFound] if the key has no value. Otherwise it fails for the same reasons
+// as [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
 	w, err := c.derivedWrite(key, ttl, protocol.Modifier{Touch: true})
 	if err != nil {

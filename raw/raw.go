@@ -21,7 +21,8 @@ import (
 // A Value is an encoded cache value together with the identity of its codec.
 //
 // A Value that was read from a cache can be written to any key of any cache. It
-// keeps its codec, so a typed cache decodes the copy just like the original. A
+// keeps its codec, so a typed cache can decode the copy. The copy is a written
+// value, so it is not reloaded when the fields of the cache's type change. A
 // Value that the program constructs itself is stored as a []byte.
 type Value struct {
 	Data  []byte // encoded value

@@ -126,7 +126,7 @@ func TestOwnErrorsAreUnchanged(t *testing.T) {
 
 func TestFailuresReleaseNoStampede(t *testing.T) {
 	broken := after(100*time.Millisecond, "", errors.New("broken pipe"))
-	for earlier, want := range map[int]int{0: 1, 50: 6} {
+	for earlier, want := range map[int]int{0: 1, 50: 8} {
 		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 			c.Go(func() { assert.Error(c, clustertest.Err(c.get(1, time.Hour, broken))) })
 			for i := range earlier { // A long outage with few callers must not widen the window.
@@ -190,25 +190,94 @@ func TestHedgesDoubleAndPreferOtherProcesses(t *testing.T) {
 	})
 }
 
+// TestClaimantThatWaitsForItsWaiters fills a connection pool with transactions that want
+// a key whose claimant needs a connection. Later callers need a connection too.
 func TestClaimantThatWaitsForItsWaiters(t *testing.T) {
 	for node := range 2 {
 		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
-			pool, start := make(chan struct{}, 10), time.Now()
-			c.expect("row", node, time.Hour, func(context.Context) (string, error) {
-				<-pool
+			pool := make(chan struct{}, 10)
+			pooled := func(context.Context) (string, error) {
+				pool <- <-pool
 				return "row", nil
-			})
+			}
+			c.expect("row", node, 5*time.Second, pooled)
 			time.Sleep(100 * time.Millisecond)
-			for range cap(pool) { // Each transaction holds a connection.
+			for range cap(pool) {
 				c.Go(func() {
-					assert.NoError(c, clustertest.Err(c.get(node, time.Hour, query(0, "row"))))
+					assert.NoError(c, clustertest.Err(c.get(node, 5*time.Second, query(0, "row"))))
 					pool <- struct{}{}
 				})
 			}
-			c.Wait()
-			require.Less(c, time.Since(start), 3500*time.Millisecond)
+			for range 40 {
+				time.Sleep(70 * time.Millisecond)
+				c.expect("row", node, 5*time.Second, pooled)
+			}
 		})
 	}
+}
+
+func TestWaitIsBounded(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		for range 20 {
+			c.Go(func() { _, _ = c.get(1, 3*time.Minute, query(time.Hour, "")) })
+		}
+		time.Sleep(time.Second)
+		c.expect("row", 1, 61*time.Second, query(0, "row"))
+	})
+}
+
+func TestHedgeFailsNoCaller(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		for i := range 30 {
+			c.expect("row", i, 5*time.Second, query(3*time.Second, "row"))
+		}
+	})
+}
+
+func TestBrokenProcessReleasesNoStampede(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		var healthy atomic.Int64
+		for i := range 200 {
+			if i%4 == 0 {
+				c.Go(func() { _, _ = c.get(0, time.Hour, after(5*time.Millisecond, "", assert.AnError)) })
+				continue
+			}
+			c.expect("row", i, time.Hour, func(ctx context.Context) (string, error) {
+				healthy.Add(1)
+				return query(500*time.Millisecond, "row")(ctx)
+			})
+		}
+		c.Wait()
+		require.LessOrEqual(c, healthy.Load(), int64(16))
+	})
+}
+
+func TestKeysShareTheProbesOfAHungSource(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		opts := peercache.Options[string]{TTL: time.Second, StaleIfError: time.Hour}
+		cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), opts)
+		readAll := func(d time.Duration, want string) (loads int64) {
+			time.Sleep(2 * time.Second)
+			before := cache.Stats().Loads
+			var wg sync.WaitGroup
+			for i := range 50 {
+				wg.Go(func() {
+					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+					defer cancel()
+					v, err := cache.GetOrLoad(ctx, fmt.Sprint(i), query(d, want))
+					assert.NoError(t, err)
+					assert.Equal(t, want, v)
+				})
+				time.Sleep(time.Millisecond)
+			}
+			wg.Wait()
+			return cache.Stats().Loads - before
+		}
+		readAll(0, "old")
+		readAll(time.Hour, "old")
+		require.EqualValues(t, 1, readAll(time.Hour, "old"))
+		readAll(0, "new")
+	})
 }
 
 func TestQuerySlowerThanLoadTimeoutIsCached(t *testing.T) {
@@ -256,13 +325,13 @@ func TestFallbackWhileOwnLoadsHang(t *testing.T) {
 						return query(time.Hour, "")(ctx)
 					})
 					assert.NoError(c, err)
-					assert.Equal(c, "old", v)
+					assert.True(c, v == "old" || probed && v == "new", v)
 					assert.True(c, i <= 20 || probed || time.Since(start) < 20*time.Millisecond, i)
 				})
 				time.Sleep(50 * time.Millisecond)
 			}
 			require.LessOrEqual(c, c.loads.Load(), int64(7))
-			time.Sleep(10 * time.Second)
+			time.Sleep(30 * time.Second)
 			requireLoads(c.T, c.all[1], c.key, "new", "new")
 		})
 	}
@@ -363,7 +432,7 @@ func TestUnencodableValueIsReturnedUncached(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		require.Less(t, time.Since(start), time.Second)
+		require.Less(t, time.Since(start), 250*time.Millisecond)
 		require.EqualValues(t, 20, all[0].Stats().EncodeErrors)
 		_, err := all[0].GetOrLoad(t.Context(), "k", func(context.Context) (row, error) { return nil, assert.AnError })
 		require.Same(t, assert.AnError, err, "the old value must not remain as a fallback")

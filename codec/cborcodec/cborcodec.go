@@ -102,7 +102,7 @@ func (Codec[V]) Fingerprint() uint32 {
 	return layout.Fingerprint()
 }
 
-// A format holds what all codecs share.
+// A format holds the state that all codecs share.
 type format struct {
 	enc     cbor.UserBufferEncMode
 	dec     cbor.DecMode

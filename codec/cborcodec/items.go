@@ -9,8 +9,8 @@ package cborcodec
 //	other map                 []any of alternating keys and elements
 //	slice, array              []any or []byte
 //	time, opaque struct       []byte from its marshal method; false for a zero struct
-//	pointer                   what it points to; in tagPointer if that could be nil
-//	interface                 what it holds; in tagTyped unless the item has that type
+//	pointer                   the target's item; in tagPointer if it is nil or a tagPointer
+//	interface                 the value's item; in tagTyped if decoding would lose its type
 
 import (
 	"errors"

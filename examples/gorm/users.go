@@ -94,6 +94,6 @@ func clone[V any](v V) V {
 	if err != nil {
 		return v // A value that cannot be encoded is never cached.
 	}
-	v, _ = codec.Decode(data) // Append has verified that data can be decoded.
+	v, _ = codec.Decode(data) // Decode accepts any output of Append.
 	return v
 }

@@ -97,11 +97,11 @@ func For[V any](custom Codec[V]) (codec Codec[V], id uint16, err error) {
 	case t.Kind() == reflect.Interface:
 		err = errInterface
 	case t.Kind() == reflect.Pointer && t.Name() == "" && marshalsBinary(t.Elem()):
-		if err = checkPromoted(t.Elem(), "MarshalBinary"); err == nil {
+		if err = checkMarshal(t.Elem(), "MarshalBinary"); err == nil {
 			return binaryPointerCodec[V]{binaryFormat(t.Elem())}, BinaryPointerID, nil
 		}
 	case marshalsBinary(t):
-		if err = checkPromoted(t, "MarshalBinary"); err == nil {
+		if err = checkMarshal(t, "MarshalBinary"); err == nil {
 			return binaryCodec[V]{binaryFormat(t)}, BinaryID, nil
 		}
 	default:

@@ -32,7 +32,8 @@ func isLock(t reflect.Type) bool {
 }
 
 // isHandle reports whether values of type t have a meaning only in the process
-// that made them. A wrong true would lose data, so it is false in case of doubt.
+// that made them. A false positive would lose data, so isHandle returns false
+// when in doubt.
 func isHandle(t reflect.Type) bool {
 	if t = indirect(t); hasElem(t) {
 		t = indirect(t.Elem())
@@ -100,4 +101,25 @@ func reaches(t reflect.Type, match func(reflect.Type) bool) bool {
 			hasField(t, func(f reflect.StructField) bool { return visit(f.Type) })
 	}
 	return visit(t)
+}
+
+// hidesBehindLock reports whether t has a lock and, at any depth, an exported field that
+// is tagged json:"-". No round trip can show whether the marshal methods of t keep that
+// field, because the private state of t cannot be read safely.
+func hidesBehindLock(t reflect.Type) bool {
+	seen := make(map[reflect.Type]bool)
+	var hides func(reflect.Type) bool
+	hides = func(t reflect.Type) bool {
+		if seen[t] {
+			return false
+		}
+		if seen[t] = true; hasElem(t) {
+			return hides(t.Elem())
+		}
+		return hasField(t, func(f reflect.StructField) bool {
+			return !isIgnored(t, f) && (f.IsExported() && f.Tag.Get("json") == "-" || hides(f.Type))
+		})
+	}
+	return hasField(t, func(f reflect.StructField) bool { return isLock(f.Type) }) &&
+		hasField(t, func(f reflect.StructField) bool { return !f.IsExported() && !isIgnored(t, f) && hides(f.Type) })
 }

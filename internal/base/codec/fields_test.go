@@ -3,6 +3,7 @@ package codec
 import (
 	"encoding/json"
 	"math/big"
+	"reflect"
 	"sync"
 	"testing"
 
@@ -80,4 +81,25 @@ func TestExcludedFields(t *testing.T) {
 	require.Contains(t, refusal[struct {
 		F func() `peercache:"-"`
 	}](), "tag the field F `json:\"-\"` as well")
+}
+
+// guarded encodes its private data as JSON, under a lock.
+type guarded struct {
+	mu   sync.Mutex
+	data []login
+}
+
+func (g *guarded) MarshalJSON() ([]byte, error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return json.Marshal(g.data)
+}
+
+func (g *guarded) UnmarshalJSON(data []byte) error { return json.Unmarshal(data, &g.data) }
+
+func TestFieldHiddenBehindLock(t *testing.T) {
+	require.Contains(t, refusal[*guarded](), useCBOR)
+	layout, err := NewLayout(reflect.TypeFor[guarded]())
+	require.NoError(t, err)
+	require.Nil(t, layout.Methods)
 }

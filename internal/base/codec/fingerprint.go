@@ -96,7 +96,8 @@ func kindLabel(t reflect.Type) string {
 }
 
 // A typeDescriber describes types to HashGraph for JSON and for marshal methods.
-// What a method encodes is unknown, so every field that holds data counts.
+// The fields that a method encodes are unknown, so every field that holds data
+// counts.
 type typeDescriber struct {
 	goNames bool // the Go name of a field counts, in addition to its JSON name
 }

@@ -38,7 +38,7 @@ func (seen jsonTypeChecker) check(t reflect.Type, path string) error {
 		if !hasMethod(t, "UnmarshalJSON") && (marshal == "MarshalJSON" || !hasMethod(t, "UnmarshalText")) {
 			return typeError(t, path, "it has %s but no method to unmarshal the result; %s", marshal, useCBOR)
 		}
-		if err := checkPromoted(t, marshal); err != nil {
+		if err := checkMarshal(t, marshal); err != nil {
 			return typeError(t, path, "%v", err)
 		}
 		return nil

@@ -98,8 +98,8 @@ func isBytes(t reflect.Type) bool {
 	return (t.Kind() == reflect.Slice || t.Kind() == reflect.Array) && t.Elem().Kind() == reflect.Uint8
 }
 
-// isUnstorable reports whether a copy of the parts of t is not a working t. A
-// time.Location or unique.Handle, for example, depends on its address.
+// isUnstorable reports whether a value of type t cannot be rebuilt field by
+// field. A time.Location or unique.Handle, for example, depends on its address.
 func isUnstorable(t reflect.Type) bool {
 	switch t.Kind() {
 	case reflect.Complex64, reflect.Complex128, reflect.UnsafePointer:
@@ -157,10 +157,12 @@ func uniqueName(f Field, all []Field) string {
 }
 
 // opaqueFormat returns the marshal methods by which the struct t is stored, or nil
-// if it is stored field by field. The methods of a model often describe an HTTP
-// response, as MarshalJSON does on any type, so they are the last resort.
+// if it is stored field by field. Marshal methods that were written for HTTP
+// responses may omit data. MarshalJSON, and any marshal method of a struct with
+// exported fields, is therefore used only if the fields cannot be stored
+// directly.
 func opaqueFormat(t reflect.Type) *Format {
-	if t.Kind() != reflect.Struct || isTime(t) || !hasMarshalMethods(t) {
+	if t.Kind() != reflect.Struct || isTime(t) || !hasMarshalMethods(t) || hidesBehindLock(t) {
 		return nil
 	}
 	visible := hasField(t, isVisible)

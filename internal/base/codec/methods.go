@@ -71,10 +71,14 @@ func hasMarshalMethods(t reflect.Type) bool {
 	return hasJSONMethods(t) || hasMethod(t, "MarshalBinary", "MarshalCBOR", "GobEncode")
 }
 
-// checkPromoted returns an error if the named marshal method of t is promoted
+// checkMarshal returns an error if the named marshal method of t is promoted
 // from an embedded field, at any depth. Such a method encodes only the embedded
-// field and ignores the struct's other fields.
-func checkPromoted(t reflect.Type, name string) error {
+// field and ignores the struct's other fields. It also rejects a type whose round
+// trip cannot be verified; see hidesBehindLock.
+func checkMarshal(t reflect.Type, name string) error {
+	if hidesBehindLock(t) {
+		return fmt.Errorf("%s may lose a field of %v that is tagged `json:\"-\"`; %s", name, t, useCBOR)
+	}
 	for seen := map[reflect.Type]bool{}; !seen[t]; {
 		seen[t] = true
 		from, promoted := promotedFrom(t, name)

@@ -1,7 +1,6 @@
 package load
 
 import (
-	"cmp"
 	"slices"
 	"time"
 
@@ -23,9 +22,6 @@ const (
 	// maxHedgeInterval limits the time between later hedges, and so the time that it
 	// takes to notice that a source has recovered.
 	maxHedgeInterval = 30 * time.Second
-	// AmpleTime is the time until its deadline from which a caller is as good a choice
-	// for an attempt as a caller without a deadline.
-	AmpleTime = 10 * time.Second
 )
 
 // An attempt is the run of one caller's loader under a claim.
@@ -43,10 +39,14 @@ type bid struct {
 	*protocol.ClaimRequest
 	arrived     time.Duration
 	hasFallback bool
+	interrupt   func() // ends the wait of the bid's request for all of its keys
 
 	answered chan struct{} // closed when answer is set
 	answer   error         // a Claim, ErrUnclaimed, or the reason to use the fallback
 }
+
+// began returns the time at which the caller started to wait.
+func (b *bid) began() time.Duration { return b.arrived - b.Waited }
 
 // attempts tracks the running attempts of a flight. The zero value has none. It does no
 // I/O, and is not safe for concurrent use.
@@ -55,6 +55,7 @@ type attempts struct {
 	count  int
 	peak   int // highest count so far
 	window int // number of attempts that failures allow, or 0 before the first failure
+	failed int // failures that have not widened the window yet
 }
 
 func (s *attempts) add(a *attempt) {
@@ -82,10 +83,17 @@ func (s *attempts) all() (all []*attempt) {
 	return all
 }
 
-// widen records that the given number of attempts have served only their own callers.
-// The window grows only while it is used. A long outage would otherwise end with a
-// stampede.
-func (s *attempts) widen(failed int) { s.window = max(s.window, min(s.window+failed, 2*s.peak)) }
+// recordFailure widens the window after a has failed. Two conditions prevent a stampede:
+//
+//   - The older attempts have failed too, or are slow. Otherwise one process that fails
+//     quickly would release the callers of all other processes.
+//   - The window is in use. Otherwise it would grow throughout a long outage.
+func (s *attempts) recordFailure(a *attempt, now time.Duration) {
+	promising := func(other *attempt) bool { return other.id < a.id && now-other.started < a.request.HedgeAfter }
+	if s.failed++; !slices.ContainsFunc(s.all(), promising) {
+		s.window, s.failed = max(s.window, min(s.window+s.failed, 2*s.peak)), 0
+	}
+}
 
 // free returns the number of attempts that may start without a hedge.
 func (s *attempts) free() int { return max(max(s.window, 1)-s.count, 0) }
@@ -100,14 +108,12 @@ func (s *attempts) dueAt(b *bid) time.Duration {
 		lastAttempt, lastNode = max(lastAttempt, list[len(list)-1].started), max(lastNode, list[0].started)
 	}
 	if s.byNode[b.Node] != nil {
-		// The extra delay lets a batch on another node go first, although it needs a
-		// round trip to claim the key.
-		return lastAttempt + hedgeInterval(b, s.count) + b.HedgeAfter/16
+		return lastAttempt + hedgeInterval(b, s.count)
 	}
 	// A node that hangs must not keep the other nodes waiting by adding or replacing
 	// attempts, so count only the nodes.
 	if len(s.byNode) == 1 {
-		lastNode = min(lastNode, b.arrived-b.Waited)
+		lastNode = min(lastNode, b.began())
 	}
 	return lastNode + hedgeInterval(b, len(s.byNode))
 }
@@ -121,15 +127,29 @@ func hedgeInterval(b *bid, n int) time.Duration {
 	return min(interval, maxHedgeInterval)
 }
 
-// prefers reports whether a should get the next attempt before b. It prefers the node
-// with fewer attempts, because the fault may be in one process. It then prefers the
-// caller with more time. Serving callers in order would give every attempt to a caller
-// that is about to time out.
-func (s *attempts) prefers(a, b *bid, now time.Duration) bool {
-	timeLeft := func(b *bid) time.Duration { return min(b.arrived+b.TimeLeft-now, AmpleTime) }
-	return cmp.Or(
-		cmp.Compare(len(s.byNode[a.Node]), len(s.byNode[b.Node])),
-		cmp.Compare(timeLeft(b), timeLeft(a)),
-		cmp.Compare(a.arrived-a.Waited, b.arrived-b.Waited),
-	) < 0
+// choose returns the bid that gets the next attempt. bids must not be empty. It prefers
+// the nodes with the fewest attempts, because the fault may be in one process.
+func (s *attempts) choose(bids map[uint64]*bid, now time.Duration) *bid {
+	var oldest, newest *bid
+	fewest := s.count + 1
+	for _, b := range bids {
+		switch running := len(s.byNode[b.Node]); {
+		case running < fewest:
+			fewest, oldest, newest = running, b, b
+		case running == fewest && b.began() < oldest.began():
+			oldest = b
+		case running == fewest && b.began() > newest.began():
+			newest = b
+		}
+	}
+	if IsBacklogged(now-oldest.began(), oldest.arrived+oldest.TimeLeft-now) {
+		return newest
+	}
+	return oldest
 }
+
+// IsBacklogged reports whether the newest caller should get the next attempt, given the
+// times of the oldest caller (adaptive LIFO). The oldest caller normally goes first,
+// because it may hold a resource that the running attempt needs, such as a connection.
+// Under a backlog, however, every attempt would go to a caller that is about to time out.
+func IsBacklogged(waited, timeLeft time.Duration) bool { return timeLeft < waited/3*2 }

@@ -28,9 +28,8 @@ const (
 	// claim may miss while another request waits. Keepalives are counted instead of
 	// timed, so that a pause of the primary does not end its claims.
 	maxMissedKeepalives = 3
-	// windowMemory is how long a key's window outlives a flight. Callers that are
-	// between two requests when the last attempt fails continue with that window.
-	windowMemory = time.Second
+	// returnTime is the time that a caller may take to send its next request.
+	returnTime = 100 * time.Millisecond
 )
 
 var errOverdue = errors.New("load function has exceeded Options.LoadTimeout or its caller's deadline")
@@ -41,6 +40,11 @@ type claims struct {
 	first     *bid            // bid that has created the flight
 	bids      map[uint64]*bid // unanswered bids by request ID
 	contended bool            // whether more than one caller has wanted the key
+
+	// A waiting batch cannot take a claim, so it is invited to ask for the claim again.
+	// Other bids leave the attempts to the invited batches until invitedUntil.
+	invited                 int
+	invitedAt, invitedUntil time.Duration
 
 	check   *time.Timer   // runs checkClaims
 	hedge   *time.Timer   // runs dispatchLocked at hedgeAt
@@ -54,15 +58,15 @@ func (w *waiter) newBid() *bid {
 	}
 	return &bid{
 		ClaimRequest: w.req.Policy.Claim, arrived: w.local.Clock.Elapsed() - time.Since(w.began),
-		hasFallback: w.req.Policy.Intent == protocol.HaveFallback, answered: make(chan struct{}),
+		hasFallback: w.req.Policy.Intent == protocol.HaveFallback, answered: make(chan struct{}), interrupt: w.interrupt,
 	}
 }
 
 // newClaimsLocked returns the state of a flight that b has created.
 func (l *Loader) newClaimsLocked(key flightKey, b *bid) *claims {
 	c := &claims{first: b, bids: make(map[uint64]*bid)}
-	if last := l.lastFailureLocked(key); last != nil && l.local.Clock.Elapsed()-last.at < windowMemory {
-		c.window = last.window
+	if last := l.lastFailureLocked(key); last != nil && b.began() < last.at+returnTime {
+		c.window = last.window // The round of failures continues.
 	}
 	return c
 }
@@ -75,13 +79,21 @@ func (l *Loader) checkBidLocked(key flightKey, f *flight, b *bid) error {
 		return nil
 	case now < last.backoffEnd(b.hasFallback):
 		return last.err
-	case !b.hasFallback || f == nil:
-		// No background load retries after a failure, so this caller must, even if it
-		// has a fallback.
+	case !b.hasFallback:
 		return nil
+	case f == nil:
 	case f.claims == nil || f.phase != delegated || now < f.claims.dueAt(b),
 		slices.ContainsFunc(f.claims.all(), func(a *attempt) bool { return !a.overdue }):
 		return last.err // Another caller is probing the source.
+	}
+	// No background load retries after a failure, so this caller must, although it has a
+	// fallback. If the source hangs, the caller may lose all of its time, so the keys of
+	// the cache share the probes.
+	if next := time.Duration(key.ns.NextProbe.Load()); next != 0 && errors.Is(last.err, errOverdue) {
+		if now < next || b.Mode == protocol.WaitOnly {
+			return last.err
+		}
+		key.ns.NextProbe.Store(int64(now + defaultBackoff))
 	}
 	return nil
 }
@@ -113,6 +125,10 @@ func (l *Loader) addBidLocked(f *flight, b *bid) {
 	case held != nil:
 		c.answer(b, held)
 	case f.phase != delegated: // grant will consider the bid.
+	case b.Mode == protocol.ClaimOnly && c.invited > 0 && b.began() < c.invitedAt && !f.finishing:
+		c.invited--
+		l.grantLocked(f, b)
+		l.dispatchLocked(f)
 	case c.hedgeAt == 0 || c.dueAt(b) < c.hedgeAt:
 		l.dispatchLocked(f)
 	}
@@ -121,7 +137,9 @@ func (l *Loader) addBidLocked(f *flight, b *bid) {
 func (c *claims) answer(b *bid, answer error) {
 	delete(c.bids, b.ID)
 	b.answer = answer
-	close(b.answered)
+	if close(b.answered); answer == protocol.ErrUnclaimed {
+		b.interrupt()
+	}
 }
 
 // withdraw removes the bid of f, and returns the result for its request. r is the result
@@ -188,40 +206,49 @@ func (l *Loader) grantLocked(f *flight, b *bid) {
 	f.claims.answer(b, claim)
 }
 
-// dispatchLocked grants the claims on f that are due, and schedules the next hedge. It
+// dispatchLocked grants the claims on f that are due, and schedules its own next call. It
 // ends f if no attempt is left.
 func (l *Loader) dispatchLocked(f *flight) {
-	c, now := f.claims, l.local.Clock.Elapsed()
-	for !hasEnded(f) && !f.finishing {
-		var best *bid
-		c.hedgeAt = 0
-		for _, b := range c.bids {
-			at := max(c.dueAt(b), 1)
-			if b.Mode == protocol.WaitOnly && at <= max(now, 1) {
-				c.answer(b, protocol.ErrUnclaimed)
-				continue
-			}
-			c.hedgeAt = protocol.Earlier(c.hedgeAt, at)
-			if b.Mode != protocol.WaitOnly && (best == nil || c.prefers(b, best, now)) {
-				best = b
-			}
-		}
-		switch {
-		case best != nil && c.hedgeAt <= max(now, 1):
-			l.grantLocked(f, best)
-		case c.count == 0:
-			l.endLocked(f, Result{Err: errShed})
-		default:
-			if stopTimer(c.hedge); c.hedgeAt != 0 {
-				c.hedge = time.AfterFunc(c.hedgeAt-now, func() {
-					l.mu.Lock()
-					defer l.mu.Unlock()
-					l.dispatchLocked(f)
-				})
-			}
-			return
+	if hasEnded(f) || f.finishing {
+		return
+	}
+	c, now := f.claims, max(l.local.Clock.Elapsed(), 1)
+	// An invited batch may be busy with other keys. The next batch may be busy too, so
+	// let all batches ask.
+	unanswered := c.invited > 0 && now >= c.invitedUntil
+	if unanswered {
+		c.invited = 0
+	}
+	for c.hedgeAt = c.nextDue(); c.hedgeAt != 0 && c.hedgeAt <= now; c.hedgeAt = c.nextDue() {
+		b := c.choose(c.bids, now)
+		if b.Mode != protocol.WaitOnly {
+			l.grantLocked(f, b)
+		} else if c.answer(b, protocol.ErrUnclaimed); !unanswered {
+			c.invited, c.invitedAt, c.invitedUntil = c.invited+1, now, now+min(returnTime, hedgeInterval(b, 1)/4)
 		}
 	}
+	if stopTimer(c.hedge); c.count == 0 && c.invited == 0 {
+		l.endLocked(f, Result{Err: errShed})
+	} else if c.hedgeAt != 0 {
+		c.hedge = time.AfterFunc(c.hedgeAt-now, func() {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			l.dispatchLocked(f)
+		})
+	}
+}
+
+// nextDue returns the time at which a bid is due or the invitations expire, or 0.
+func (c *claims) nextDue() (at time.Duration) {
+	if c.invited > 0 {
+		at = c.invitedUntil
+	}
+	if c.invited < max(c.free(), 1) {
+		for _, b := range c.bids {
+			at = protocol.Earlier(at, max(c.dueAt(b), 1))
+		}
+	}
+	return at
 }
 
 // dropLocked ends an attempt that has no result for other callers.

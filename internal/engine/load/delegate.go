@@ -108,6 +108,7 @@ func (l *Loader) HandleReport(
 	for _, id := range report.Overdue {
 		if a := l.attempts[id]; a != nil && !a.overdue {
 			a.overdue = true
+			ns.NextProbe.CompareAndSwap(0, int64(l.local.Clock.Elapsed()))
 			l.useFallbacksLocked(a.flight, l.loadError(errOverdue))
 		}
 	}
@@ -148,11 +149,12 @@ func (l *Loader) acceptLocked(key cacheKey, r *protocol.DelegatedResult) *flight
 		return nil
 	case a == nil:
 	case r.Loaded.Withheld:
-		// The source has answered, so the key's fallback is outdated.
-		f.claims.widen(2 * f.claims.peak)
+		// The source has answered, so the key's fallback is outdated. Every caller has to
+		// run its own loader, and gains nothing by waiting.
+		f.claims.window = protocol.MaxDelegations
 		r.Loaded.Err, r.Loaded.TTL = nil, -1
 	case !r.Loaded.IsShared():
-		f.claims.widen(1)
+		f.claims.recordFailure(a, l.local.Clock.Elapsed())
 		l.useFallbacksLocked(f, r.Loaded.Err)
 		l.dropLocked(a)
 		return nil

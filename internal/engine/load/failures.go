@@ -128,6 +128,7 @@ func (l *Loader) recordOutcomeLocked(f *flight, loaded *protocol.Loaded) {
 		l.recordFailureLocked(f, nil, 0)
 	case loaded.Err == nil:
 		l.failures.remove(f.flightKey)
+		f.ns.NextProbe.Store(0)
 	case f.mode.backsOff() && protocol.IsSourceFailure(loaded.Err):
 		if e, _ := l.store.Head(f.ns, f.key); loaded.ErrorBackoff > 0 || f.replacesValue || l.isServable(&e) {
 			l.recordFailureLocked(f, loaded.Err, loaded.ErrorBackoff)

@@ -24,8 +24,8 @@ const ReplaceInterval = time.Minute
 
 // Replaced describes the entry that a reload replaces.
 type Replaced struct {
-	Version version.Version
-	Tags    protocol.Tags
+	Order version.Order
+	Tags  protocol.Tags
 }
 
 // Substitute returns the substitute for the given version of key, if there is one.
@@ -36,7 +36,7 @@ func (l *Loader) Substitute(reg *store.Registration, key string, of version.Vers
 
 // endIfSubstituted ends the reload f if an earlier reload has just left a substitute.
 func (l *Loader) endIfSubstituted(f *flight) {
-	if e, ok := l.Substitute(f.reloader, f.key, f.replaces.Version); ok {
+	if e, ok := l.Substitute(f.reloader, f.key, f.replaces.Order.Load); ok {
 		l.end(f, Result{Entry: e, Local: true})
 	}
 }
@@ -49,7 +49,7 @@ func (l *Loader) substituteEnd(f *flight, loaded *protocol.Loaded, now time.Dura
 		// A client notices the deletion of a tag only through the replaced entry.
 		return now - time.Since(f.created) + 1
 	}
-	return l.lagEnd(f, f.replaces.Version, loaded, new(protocol.Entry), now)
+	return l.lagEnd(f, f.replaces.Order.Write, loaded, new(protocol.Entry), now)
 }
 
 // keepSubstitute keeps the result e of the reload f.
@@ -58,7 +58,7 @@ func keepSubstitute(f *flight, e *protocol.Entry, now time.Duration) {
 	if e.Meta != nil {
 		end = protocol.Earlier(end, e.Meta.RefreshAt)
 	}
-	f.reloader.Substitutes().Put(f.key, f.replaces.Version, *e, end-now)
+	f.reloader.Substitutes().Put(f.key, f.replaces.Order.Load, *e, end-now)
 }
 
 // beginReplacementLocked returns a flight that stores the result of a reload in place of

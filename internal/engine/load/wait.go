@@ -23,6 +23,9 @@ type waiter struct {
 
 	flights []joined // flights in the order in which they are awaited
 	next    int      // index of the flight that is being awaited
+	// interrupt closes interrupted. Both are nil unless the request is for a claim.
+	interrupt   func()
+	interrupted chan struct{}
 	// delegateErr is set if a delegation could not be sent to the requester.
 	delegateErr error
 }
@@ -247,6 +250,8 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 		case <-f.ctx.Done():
 		case <-answered:
 			return Result{Err: f.bid.answer}
+		case <-w.interrupted:
+			return Result{Err: protocol.ErrUnclaimed}
 		case <-shed:
 			shed, shedIfQueued = nil, f.queued
 		case <-shedIfQueued:

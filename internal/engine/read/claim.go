@@ -47,7 +47,8 @@ type OwnCall struct {
 	MoreTags bool
 }
 
-// An ownLoad is the state of one call of LoadMissing or ReloadOwn.
+// An ownLoad is the state of one call of LoadMissing, or of Reload with the caller's own
+// loader.
 type ownLoad struct {
 	*Reader
 	OwnCall
@@ -112,7 +113,12 @@ func (rd *Reader) LoadMissing(
 	}
 }
 
-// run returns when no key is pending.
+// minWaitLimit is the minimum time after which a caller stops waiting for other callers.
+const minWaitLimit = 30 * time.Second
+
+// run returns when no key is pending. A caller that has waited for twice LoadTimeout and
+// for minWaitLimit loads its keys without claims, and the results are not cached. It may
+// hold a resource that all the hedges so far have been waiting for.
 func (o *ownLoad) run(ctx context.Context, own load.Func) {
 	reg := o.reg
 	o.began, o.deadline = time.Now(), time.Now().Add(protocol.MaxTTL)
@@ -120,11 +126,11 @@ func (o *ownLoad) run(ctx context.Context, own load.Func) {
 		o.deadline = deadline
 	}
 	o.hedgeAfter = max(min(load.MaxHedgeAfter, reg.Timeout, o.deadline.Sub(o.began)/2), time.Millisecond)
-	waitCtx, cancel := context.WithCancel(ctx)
+	waitCtx, cancel := context.WithTimeout(ctx, max(2*min(reg.Timeout, protocol.MaxTTL), minWaitLimit))
 	defer cancel()
 	defer context.AfterFunc(reg.Ctx, cancel)()
-	// A batch keeps its modes when only one key is left. It would otherwise get every claim
-	// before the newer batches, which have more time to finish the load.
+	// A batch joins no queue even if only one key is left, because the primary expects a
+	// request from each batch that it has invited.
 	single := len(o.pending()) == 1
 	for pending := o.pending(); len(pending) > 0; pending = o.pending() {
 		switch {
@@ -132,6 +138,8 @@ func (o *ownLoad) run(ctx context.Context, own load.Func) {
 			o.fail(pending, ctx.Err())
 		case reg.Ctx.Err() != nil:
 			o.fail(pending, errCacheClosed)
+		case waitCtx.Err() != nil:
+			o.call(ctx, pending, own)
 		case single && o.sharesRequests(ctx, pending[0]):
 			o.loadClaimed(ctx, o.askInQueue(waitCtx, pending[0]), own)
 		case single:
@@ -230,7 +238,9 @@ func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMod
 		select {
 		case <-answered:
 			for k, i := range indexes {
-				o.results[i] = results[k]
+				if o.results[i].Err == protocol.ErrUnclaimed {
+					o.results[i] = results[k]
+				}
 			}
 			return taken
 		case <-ctx.Done():
@@ -263,23 +273,32 @@ func (o *ownLoad) send(caller context.Context, indexes []int, request *protocol.
 		req := load.Request{Policy: protocol.ReadPolicy{Claim: request}, Replaces: pick(o.replaces, indexes)}
 		return o.reloadLocally(ctx, o.ns, o.reg, keys, req)
 	}
-	// The keys that have a fallback need a request of their own.
-	groups := make(map[protocol.ReadPolicy][]int)
+	type group struct {
+		policy  protocol.ReadPolicy
+		primary uint64
+	}
+	v, groups := o.local.View.Load(), make(map[group][]int)
 	for k, i := range indexes {
-		policy := protocol.ReadPolicy{Claim: request}
+		g := group{protocol.ReadPolicy{Claim: request}, v.Primary(ring.ShardOf(o.ns.Keyspace, keys[k]))}
 		if o.fallbacks[i].Found {
-			policy.Intent, policy.StaleTimeout = protocol.HaveFallback, o.reg.StaleTimeout
+			g.policy.Intent, g.policy.StaleTimeout = protocol.HaveFallback, o.reg.StaleTimeout
 		}
 		if len(indexes) == 1 {
-			return []Result{o.find(ctx, o.ns, keys[0], Options{Load: true, policy: policy}, 0)}
+			return []Result{o.find(ctx, o.ns, keys[0], Options{Load: true, policy: g.policy}, 0)}
 		}
-		groups[policy] = append(groups[policy], k)
+		groups[g] = append(groups[g], k)
 	}
 	var wg sync.WaitGroup
-	for policy, group := range groups {
+	for g, positions := range groups {
 		wg.Go(func() {
-			for k, r := range o.findMany(ctx, o.ns, pick(keys, group), Options{Load: true, policy: policy}) {
-				results[group[k]] = r
+			for k, r := range o.findMany(ctx, o.ns, pick(keys, positions), Options{Load: true, policy: g.policy}) {
+				// Stop waiting for the other primaries once a key can be claimed.
+				canceled := r.Err != nil && !errors.Is(r.Err, protocol.ErrLoad) && ctx.Err() != nil
+				if request.Mode == protocol.WaitOnly && (r.Err == protocol.ErrUnclaimed || canceled) {
+					r.Err = protocol.ErrUnclaimed
+					cancel()
+				}
+				results[positions[k]] = r
 			}
 		})
 	}
@@ -299,6 +318,7 @@ func (o *ownLoad) loadClaimed(ctx context.Context, claims []*heldClaim, own load
 	reported := make(chan struct{})
 	overdueAt := time.Now().Add(min(o.reg.Timeout, o.timeLeft()))
 	o.sendKeepalives(claims, reported, overdueAt)
+	defer o.watchRivals(o.pending())()
 	func() {
 		// The claims must be dropped even if the loader calls runtime.Goexit.
 		defer o.local.Go(func(context.Context) {
@@ -317,6 +337,38 @@ func (o *ownLoad) loadClaimed(ctx context.Context, claims []*heldClaim, own load
 		for _, c := range claims {
 			if c.result.Fill != nil {
 				o.results[c.index].Entry = c.result.Entry
+			}
+		}
+	}
+}
+
+// maxRivalMargin is the longest time before its deadline at which a caller checks whether
+// another attempt has finished.
+const maxRivalMargin = 100 * time.Millisecond
+
+// watchRivals keeps a hedge from failing a caller that would have been served by waiting.
+// Just before the deadline, it looks up the keys at the given indexes. The returned
+// function uses these entries for the keys that have no result in time. The caller's loader
+// is not canceled earlier, because that could abort the caller's transaction.
+func (o *ownLoad) watchRivals(indexes []int) (finish func()) {
+	var found atomic.Pointer[[]Result]
+	keys, left := pick(o.keys, indexes), o.timeLeft()
+	lookup := func(ctx context.Context) {
+		ctx, cancel := context.WithDeadline(ctx, o.deadline)
+		defer cancel()
+		if o.replaces == nil {
+			found.Store(new(o.FindMany(ctx, o.ns, keys, Options{})))
+		} else {
+			found.Store(new(o.findSubstitutes(o.reg, keys, pick(o.replaces, indexes))))
+		}
+	}
+	timer := time.AfterFunc(left-min(left/10, maxRivalMargin), func() { o.local.Go(lookup) })
+	return func() {
+		timer.Stop()
+		for k, i := range indexes {
+			all, err := found.Load(), o.results[i].Err
+			if all != nil && (*all)[k].Found && (err == context.DeadlineExceeded || err == protocol.ErrUnclaimed) {
+				o.results[i] = (*all)[k]
 			}
 		}
 	}

@@ -1,12 +1,10 @@
 package read
 
 import (
-	"cmp"
 	"container/list"
 	"context"
 	"errors"
 	"math/bits"
-	"slices"
 	"sync"
 	"time"
 
@@ -117,7 +115,7 @@ func (qs *claimQueues) serve(ctx context.Context, q *claimQueue) {
 		}
 		oldest, newest := q.callers.Front().Value.(*queuedCaller), q.callers.Back().Value.(*queuedCaller)
 		request := oldest.newRequest(protocol.ClaimOrWait)
-		request.Callers, request.TimeLeft = min(q.callers.Len(), protocol.MaxDelegations), newest.timeLeft()
+		request.Callers = min(q.callers.Len(), protocol.MaxDelegations)
 		qs.mu.Unlock()
 
 		r := oldest.send(ctx, []int{oldest.index}, request)[0]
@@ -129,32 +127,26 @@ func (qs *claimQueues) serve(ctx context.Context, q *claimQueue) {
 	}
 }
 
-// handOut gives the attempts of a claim to the oldest callers. If attempts are scarce,
-// it prefers the callers that have the most time left. It returns the attempts for which
-// there is no caller.
+// handOut gives the attempts of a claim to the callers, and returns the attempts for which
+// there is no caller. scarce reports whether the request has asked for more attempts.
 func (qs *claimQueues) handOut(q *claimQueue, claim *protocol.Claim, scarce bool) (unused []*heldClaim) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
-	var callers []*queuedCaller
-	for e := q.callers.Front(); e != nil; e = e.Next() {
-		callers = append(callers, e.Value.(*queuedCaller))
-	}
-	now, arrived := time.Now(), q.arrived
-	if scarce {
-		slices.SortStableFunc(callers, func(a, b *queuedCaller) int {
-			return cmp.Compare(min(b.deadline.Sub(now), load.AmpleTime), min(a.deadline.Sub(now), load.AmpleTime))
-		})
-	}
+	arrived := q.arrived
 	for n := range claim.Count {
 		held := &heldClaim{owner: claim.Owner, id: claim.First + uint64(n)}
-		if n >= len(callers) {
+		if q.callers.Len() == 0 {
 			unused = append(unused, held)
 			continue
 		}
+		c := q.callers.Front().Value.(*queuedCaller)
+		if scarce && load.IsBacklogged(time.Since(c.began), c.timeLeft()) {
+			c = q.callers.Back().Value.(*queuedCaller)
+		}
 		// The result may reach the primary before the next request, and may not be cached.
-		held.index, held.share = callers[n].index, func(r Result) { qs.resolve(q, arrived, r) }
-		callers[n].claims = []*heldClaim{held}
-		q.remove(callers[n])
+		held.index, held.share = c.index, func(r Result) { qs.resolve(q, arrived, r) }
+		c.claims = []*heldClaim{held}
+		q.remove(c)
 	}
 	return unused
 }

@@ -29,14 +29,14 @@ type Reload struct {
 func (rd *Reader) Reload(
 	ctx context.Context, ns *store.Namespace, reg *store.Registration, q Reload, own load.Func,
 ) []Result {
-	results := make([]Result, len(q.Keys))
+	results := rd.findSubstitutes(reg, q.Keys, q.Replaces)
 	var missing []int
 	for i, key := range q.Keys {
-		if e, ok := rd.loader.Substitute(reg, key, q.Replaces[i].Version); ok {
-			results[i] = localResult(e)
-		} else if peer.ChainFromContext(ctx).Contains(ns.Keyspace, key) {
+		switch {
+		case !results[i].hasNoEntry():
+		case peer.ChainFromContext(ctx).Contains(ns.Keyspace, key):
 			results[i].Err = protocol.ErrLoadCycle
-		} else {
+		default:
 			results[i].Err, missing = protocol.ErrUnclaimed, append(missing, i)
 		}
 	}
@@ -59,6 +59,17 @@ func (rd *Reader) Reload(
 		}
 	}
 	rd.replace(ctx, ns, reg, &q, results)
+	return results
+}
+
+// findSubstitutes returns the substitute for each key, or an empty result.
+func (rd *Reader) findSubstitutes(reg *store.Registration, keys []string, of []load.Replaced) []Result {
+	results := make([]Result, len(keys))
+	for i, key := range keys {
+		if e, ok := rd.loader.Substitute(reg, key, of[i].Order.Load); ok {
+			results[i] = localResult(e)
+		}
+	}
 	return results
 }
 
@@ -89,7 +100,7 @@ func (rd *Reader) replace(
 		}
 		// An absence is valid for every release, so it needs no rate limit.
 		if fill.Absent || fill.TTL >= 0 && reg.Substitutes().MayReplace(key, load.ReplaceInterval) {
-			result := protocol.DelegatedResult{Key: key, Replaces: q.Replaces[i].Version, Loaded: *fill}
+			result := protocol.DelegatedResult{Key: key, Replaces: q.Replaces[i].Order.Load, Loaded: *fill}
 			groups.Add(primary.Member, result, 0)
 		}
 	}

@@ -21,7 +21,7 @@ const (
 	// ClaimOnly claims the key, or fails with ErrUnclaimed if the caller has to wait.
 	ClaimOnly
 	// WaitOnly waits for the key's result. It fails with ErrUnclaimed as soon as the
-	// caller could claim the key.
+	// caller could claim any key of the request.
 	WaitOnly
 )
 

@@ -41,6 +41,9 @@ type Namespace struct {
 	Hot      HotKeyTracker
 	// EarlyEvictions is a pointer, so that eviction can reach it without a lock.
 	EarlyEvictions *EarlyEvictions
+	// NextProbe is the elapsed time from which a caller that has a fallback may retry a
+	// load that has hung. It is 0 if a load has succeeded since.
+	NextProbe atomic.Int64
 	// These throttles limit the warnings about stale values and uncached loads.
 	StaleWarning, UncachedWarning clock.Throttle
 	// Registration is nil unless the cache is open in this process.

@@ -3,7 +3,7 @@ package sim_test
 // claimMutations lists the rules for the attempts of GetOrLoad, and for reloads.
 var claimMutations = []mutation{
 	sourceRule("claim: failures widen the window", "TestEachCallerGetsItsOwnError",
-		"internal/engine/load/delegate.go", "f.claims.widen(1)", "f.claims.widen(0)"),
+		"internal/engine/load/delegate.go", "f.claims.recordFailure(a, l.local.Clock.Elapsed())", ""),
 	sourceRule("claim: the window grows only while it is used", "TestFailuresReleaseNoStampede",
 		"internal/engine/load/attempts.go", "2*s.peak", "100*s.peak"),
 	sourceRule("claim: one request gets several attempts", "TestHotMissingRow",
@@ -13,9 +13,9 @@ var claimMutations = []mutation{
 	sourceRule("claim: the hedge interval doubles", "TestHedgesDouble",
 		"internal/engine/load/attempts.go", "interval *= 2", "interval *= 1"),
 	sourceRule("claim: the primary prefers callers with time", "TestAttemptsGoToCallers",
-		"internal/engine/load/attempts.go", "timeLeft(b), timeLeft(a)", "timeLeft(a), timeLeft(b)"),
+		"internal/engine/load/attempts.go", "return newest", "return oldest"),
 	sourceRule("claim: a queue prefers callers with time", "TestAttemptsGoToCallers",
-		"internal/engine/read/claimqueue.go", "if scarce {", "if false {"),
+		"internal/engine/read/claimqueue.go", "if scarce &&", "if false &&"),
 	sourceRule("claim: an overdue attempt releases the fallback", "TestFallbackWhileOwnLoadsHang",
 		"internal/engine/load/delegate.go", "a != nil && !a.overdue", "false"),
 	sourceRule("claim: a withheld value is not shared", "TestUnencodableValue",
