@@ -136,9 +136,10 @@ func TestReloadIsSharedAndStoredAsLoaded(t *testing.T) {
 func TestReloadDoesNotOutliveAChange(t *testing.T) {
 	withRollout(t, peercache.Options[newUser]{}, func(r *rollout) {
 		for name, change := range map[string]func(key string) error{
-			"Delete":    func(key string) error { return r.old.Delete(r.Context(), key) },
-			"Clear":     func(string) error { return r.old.Clear(r.Context()) },
-			"DeleteTag": func(key string) error { return r.old.DeleteTag(r.Context(), key) }, // a tag of the new value only
+			"Delete": func(key string) error { return r.old.Delete(r.Context(), key) },
+			"Clear":  func(string) error { return r.old.Clear(r.Context()) },
+			// Only the new value has the tag.
+			"DeleteTag": func(key string) error { return r.old.DeleteTag(r.Context(), key) },
 		} {
 			for i := range 6 {
 				cache, key := r.next[i%3], r.loadOld(fmt.Sprint(name, i))

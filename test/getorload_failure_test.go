@@ -117,7 +117,9 @@ func TestOwnErrorsAreUnchanged(t *testing.T) {
 		}
 		c.loads.Store(0)
 		for i := range 30 {
-			c.Go(func() { assert.Same(c, listed, clustertest.Err(c.get(i, time.Hour, after(time.Second, "", listed)))) })
+			c.Go(func() {
+				assert.Same(c, listed, clustertest.Err(c.get(i, time.Hour, after(time.Second, "", listed))))
+			})
 		}
 		c.Wait()
 		require.LessOrEqual(c, c.loads.Load(), int64(2))
@@ -150,7 +152,8 @@ func TestHotMissingRow(t *testing.T) {
 		missing := errors.New("not found")
 		for range 1000 {
 			c.Go(func() {
-				assert.Same(c, missing, clustertest.Err(c.get(1, 100*time.Millisecond, after(time.Millisecond, "", missing))))
+				_, err := c.get(1, 100*time.Millisecond, after(time.Millisecond, "", missing))
+				assert.Same(c, missing, err)
 			})
 			time.Sleep(200 * time.Microsecond)
 		}
@@ -366,7 +369,9 @@ func TestGetAndGetOrLoadDoNotFailEachOther(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 			require.NoError(c, clustertest.Err(c.all[2].Get(c.Context(), c.key)))
 		})
-		opts := peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) { return load(ctx) }}
+		opts := peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) {
+			return load(ctx)
+		}}
 		withOwnCallers(t, opts, func(c *ownCallers) {
 			c.Go(func() { _, _ = c.all[1].Get(c.Context(), c.key) })
 			time.Sleep(100 * time.Millisecond)

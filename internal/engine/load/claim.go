@@ -58,7 +58,8 @@ func (w *waiter) newBid() *bid {
 	}
 	return &bid{
 		ClaimRequest: w.req.Policy.Claim, arrived: w.local.Clock.Elapsed() - time.Since(w.began),
-		hasFallback: w.req.Policy.Intent == protocol.HaveFallback, answered: make(chan struct{}), interrupt: w.interrupt,
+		hasFallback: w.req.Policy.Intent == protocol.HaveFallback,
+		answered:    make(chan struct{}), interrupt: w.interrupt,
 	}
 }
 

@@ -352,17 +352,19 @@ const maxRivalMargin = 100 * time.Millisecond
 // is not canceled earlier, because that could abort the caller's transaction.
 func (o *ownLoad) watchRivals(indexes []int) (finish func()) {
 	var found atomic.Pointer[[]Result]
+	// A stopped timer stays in memory for a while, so it must not refer to o.results.
+	rd, ns, reg, replaces, deadline := o.Reader, o.ns, o.reg, o.replaces, o.deadline
 	keys, left := pick(o.keys, indexes), o.timeLeft()
 	lookup := func(ctx context.Context) {
-		ctx, cancel := context.WithDeadline(ctx, o.deadline)
+		ctx, cancel := context.WithDeadline(ctx, deadline)
 		defer cancel()
-		if o.replaces == nil {
-			found.Store(new(o.FindMany(ctx, o.ns, keys, Options{})))
+		if replaces == nil {
+			found.Store(new(rd.FindMany(ctx, ns, keys, Options{})))
 		} else {
-			found.Store(new(o.findSubstitutes(o.reg, keys, pick(o.replaces, indexes))))
+			found.Store(new(rd.findSubstitutes(reg, keys, pick(replaces, indexes))))
 		}
 	}
-	timer := time.AfterFunc(left-min(left/10, maxRivalMargin), func() { o.local.Go(lookup) })
+	timer := time.AfterFunc(left-min(left/10, maxRivalMargin), func() { rd.local.Go(lookup) })
 	return func() {
 		timer.Stop()
 		for k, i := range indexes {

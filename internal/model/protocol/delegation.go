@@ -84,7 +84,8 @@ func ReadDelegateReport(body []byte) (DelegateReport, error) {
 		Cache: r.String(MaxCacheName), Running: readFlights(&r), Overdue: readFlights(&r), Dropped: readFlights(&r),
 	}
 	for range r.Count(MaxDelegations, 20) {
-		m.Results = append(m.Results, DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), ReadVersion(&r), readLoaded(&r)})
+		result := DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), ReadVersion(&r), readLoaded(&r)}
+		m.Results = append(m.Results, result)
 	}
 	return m, r.End()
 }

@@ -84,7 +84,9 @@ func appendModifier(b []byte, m *Modifier) []byte {
 }
 
 func readModifier(r *wire.Reader) Modifier {
-	return Modifier{r.Bool(), r.Bool(), int64(r.Uvarint()), Turn{r.Uvarint(), readLifetime(r)}, Fingerprint(r.Uvarint())}
+	return Modifier{
+		r.Bool(), r.Bool(), int64(r.Uvarint()), Turn{r.Uvarint(), readLifetime(r)}, Fingerprint(r.Uvarint()),
+	}
 }
 
 // Append appends the wire encoding of c.

@@ -256,7 +256,7 @@ var mainMutations = []mutation{
 	{name: "write: the replicas must prepare a conditional write", plan: "rmw", seeds: 60, edits: []edit{
 		{
 			"internal/engine/replication/conditional.go",
-			":= wr.prepare(ctx, ns, w, base.Order, ver)",
+			":= wr.prepare(ctx, ns, w, replaced, ver)",
 			":= []uint64(nil), ctx.Err()",
 		},
 	}},
