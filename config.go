@@ -145,11 +145,12 @@ type Config struct {
 	MaxValueBytes int
 
 	// MinClusterSize protects [Available] caches against split brain. While this node
-	// sees fewer members, counting itself unless it is a client, its writes fail with
-	// [ErrUnavailable] so that callers can retry elsewhere. DeleteTag, Clear,
+	// reaches fewer members, counting itself unless it is a client, its writes fail
+	// with [ErrUnavailable] so that callers can retry elsewhere. DeleteTag, Clear,
 	// Refresh and an unconditional Delete return the error but still apply to the
-	// reachable members. So may any write that is in flight when members are
-	// lost. Reads and loads continue.
+	// reachable members. So may any write that is in flight when members are lost.
+	// Hits and loads continue, but a miss that is not loaded fails with
+	// ErrUnavailable, because the key may exist elsewhere. So do Len and iterations.
 	// [Node.WaitReady] waits for this size only until the node has first reached it.
 	//
 	// Set it to a majority of the cluster. If zero, there is no minimum. For

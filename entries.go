@@ -145,7 +145,7 @@ func (c *Cache[V]) Len(ctx context.Context) (int, error) {
 		return 0, c.scanError(err)
 	}
 	count, err := c.engine.Count(ctx, c.ns)
-	return count, c.scanError(err)
+	return count, c.scanError(cmp.Or(err, c.confirmAbsence(ctx)))
 }
 
 // scanError adds the cache name to an error of a scan or count.
@@ -193,7 +193,7 @@ func (c *Cache[V]) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanIt
 	for i, reads := 0, load.ReadsFrom(ctx); reads != nil && i < len(found); i++ {
 		reads.Add(c.ns, &found[i].Entry)
 	}
-	return found, next, c.scanError(err)
+	return found, next, c.scanError(cmp.Or(err, c.confirmAbsence(ctx)))
 }
 
 // All returns an iterator over the entries whose keys start with prefix, across the

@@ -131,7 +131,7 @@ func (c *Cache[V]) Clear(ctx context.Context) error {
 	err := cmp.Or(c.checkWritable(ctx), c.n.queues.Abandoned.BeforeClear(ctx, c.ns.Name))
 	if err == nil {
 		c.near.Clear()
-		err = c.acknowledge(c.engine.Clear(ctx, c.ns))
+		err = c.acknowledge(ctx, c.engine.Clear(ctx, c.ns))
 		c.near.Clear()
 	}
 	if err != nil {
@@ -181,17 +181,29 @@ func (c *Cache[V]) send(ctx context.Context, writes []*replication.Write) {
 	c.engine.Write(ctx, c.ns, writes)
 	for _, w := range writes {
 		c.near.Invalidate(w.Key)
-		w.Err = c.acknowledge(w.Err)
+		w.Err = c.acknowledge(ctx, w.Err)
 	}
 }
 
 // acknowledge returns the result of a write for which the engine has returned err. The
 // write may have succeeded only because its unreachable owners have left the view.
-func (c *Cache[V]) acknowledge(err error) error {
-	if c.linear || !combine.TookEffect(err) {
-		return err
+func (c *Cache[V]) acknowledge(ctx context.Context, err error) error {
+	switch {
+	case !c.linear && combine.TookEffect(err):
+		return cmp.Or(c.n.membership.Acknowledge(ctx), err)
+	case errors.Is(err, ErrNotFound) || errors.Is(err, ErrConflict):
+		return cmp.Or(c.confirmAbsence(ctx), err)
 	}
-	return cmp.Or(c.n.membership.Acknowledge(), err)
+	return err
+}
+
+// confirmAbsence returns an error if a key that this node has not found may exist on the
+// other side of a partition; see Config.MinClusterSize.
+func (c *Cache[V]) confirmAbsence(ctx context.Context) error {
+	if c.linear {
+		return nil
+	}
+	return c.n.membership.ConfirmSize(ctx)
 }
 
 // checkWritable returns an error if the cache cannot serve, ctx is done, or the

@@ -73,7 +73,7 @@ func (c *Cache[V]) deleteTags(ctx context.Context, names []string) (err error) {
 	if err := c.checkWritable(ctx); err != nil {
 		return err
 	}
-	return c.acknowledge(c.n.writer.DeleteTags(ctx, c.ns, tags))
+	return c.acknowledge(ctx, c.n.writer.DeleteTags(ctx, c.ns, tags))
 }
 
 var errLinearTags = errors.New("tags are not supported by Linearizable caches")

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -64,4 +66,33 @@ func TestLongHostNames(t *testing.T) {
 		c.Shutdown(0)
 		c.WaitAgree()
 	})
+}
+
+// TestReusedAddressDoesNotMergeClusters gives the address of a crashed production pod to a
+// staging pod. Both deployments have correct discovery.
+func TestReusedAddressDoesNotMergeClusters(t *testing.T) {
+	for _, delay := range []time.Duration{0, 5 * time.Second, time.Minute} {
+		synctest.Test(t, func(t *testing.T) {
+			nw := peercachetest.NewNetwork()
+			start := func(host, service string) *peercache.Node {
+				cfg := peercache.Config{Join: []string{service + ":80"}}
+				return clustertest.StartNode(t, clustertest.ListenAt(t, nw, host+":80", cfg))
+			}
+			nw.SetName("production", "10.0.0.1", "10.0.0.2")
+			nw.SetName("staging", "10.0.1.1")
+			production, crashed := start("10.0.0.1", "production"), start("10.0.0.2", "production")
+			staging := start("10.0.1.1", "staging")
+			require.NoError(t, production.WaitMembers(t.Context(), 2))
+			nw.Cut("10.0.0.1", "10.0.0.2")
+			crashed.Close()
+			nw.SetName("production", "10.0.0.1")
+			time.Sleep(delay)
+			nw.HealAll()
+			nw.SetName("staging", "10.0.1.1", "10.0.0.2")
+			start("10.0.0.2", "staging")
+			time.Sleep(time.Minute)
+			require.Len(t, production.Members(), 1)
+			require.Len(t, staging.Members(), 2)
+		})
+	}
 }

@@ -204,7 +204,11 @@ func TestMinClusterSize(t *testing.T) {
 		require.ErrorContains(t, cache.Set(ctx, own, "refused"), "MinClusterSize")
 		clustertest.RequireAll(t, own, "v", cache)
 		require.ErrorIs(t, cache.Delete(ctx, own), peercache.ErrUnavailable)
-		require.ErrorIs(t, clustertest.Err(cache.Get(ctx, own)), peercache.ErrNotFound)
+		require.ErrorIs(t, clustertest.Err(cache.Get(ctx, own)), peercache.ErrUnavailable)
+		require.ErrorIs(t, clustertest.Err(cache.Len(ctx)), peercache.ErrUnavailable)
+		requireLoads(t, cache, "loaded", "row", "row")
+		require.Same(t, peercache.ErrNotFound, clustertest.Err(cache.GetOrLoad(ctx, "-", after(0, "", peercache.ErrNotFound))))
+		require.ErrorIs(t, clustertest.Err(c.caches[1].Get(ctx, "-")), peercache.ErrNotFound)
 		require.ErrorIs(t, cache.DeleteTag(ctx, "tag"), peercache.ErrUnavailable)
 		require.ErrorIs(t, cache.Clear(ctx), peercache.ErrUnavailable)
 		require.NoError(t, c.caches[1].Set(ctx, own, "majority"))
@@ -213,6 +217,57 @@ func TestMinClusterSize(t *testing.T) {
 		brief, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
 		require.ErrorContains(t, c.Start(0).WaitReady(brief), "sees 1 of 3 members")
+	})
+}
+
+// TestMinorityGivesNoWrongAnswer makes calls from the moment at which members are cut off.
+func TestMinorityGivesNoWrongAnswer(t *testing.T) {
+	for name, cut := range map[string]func(c *podCluster){
+		"partition": func(c *podCluster) { c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4)) },
+		"resets": func(c *podCluster) {
+			for _, other := range c.Hosts(1, 2, 3, 4) {
+				c.Network.Resets(c.Host(0), other, true)
+			}
+		},
+		"dead proxy": func(c *podCluster) {
+			for i := range 5 {
+				c.proxies.Set(c.Addr(i), sidecar.Dead)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) {
+					cfg.MinClusterSize, cfg.ReplicationFactor = 3, 3
+				})
+				cut(c)
+				var wg sync.WaitGroup
+				for i, key := range c.keys()[:100] {
+					wg.Go(func() { assert.Error(t, c.caches[0].Delete(t.Context(), key)) })
+					wg.Go(func() {
+						for range 5 { // Repeated misses reach the near cache.
+							if _, found, err := c.caches[0].Lookup(t.Context(), c.keys()[100+i]); !found {
+								assert.ErrorIs(t, err, peercache.ErrUnavailable)
+							}
+						}
+					})
+					time.Sleep(time.Duration(i) * 2 * time.Millisecond)
+				}
+				wg.Wait()
+			})
+		})
+	}
+}
+
+func TestMajorityIsNotAffectedByMinClusterSize(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
+		c.Kill(3)
+		c.Vanish(4)
+		for _, key := range c.keys()[:50] {
+			require.NoError(t, c.caches[0].Delete(t.Context(), key))
+			require.ErrorIs(t, clustertest.Err(c.caches[1].Get(t.Context(), key)), peercache.ErrNotFound)
+		}
 	})
 }
 

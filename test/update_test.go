@@ -325,3 +325,31 @@ func TestExpirySurvivesFailover(t *testing.T) {
 		wg.Wait()
 	})
 }
+
+func TestOneOffKeysDoNotEvictBusyKeys(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 2 << 20 })
+		ctx, cache := t.Context(), clustertest.NewCaches(t, c, peercache.Options[int64]{})[0]
+		for i := range int64(300) {
+			flood := make(map[string]int64)
+			for k := range 100 {
+				flood[fmt.Sprintf("%200d.%d", i, k)] = 1
+			}
+			require.NoError(t, cache.SetMany(ctx, flood))
+			if i < 100 { // Fill the cache first.
+				continue
+			} else if i == 100 {
+				require.NoError(t, cache.Set(ctx, "touched", 1))
+			}
+			e, err := peercache.Increment(ctx, cache, "incremented", 1, time.Hour)
+			require.NoError(t, err)
+			require.Equal(t, i-99, e.Value)
+			n, err := cache.Update(ctx, "updated", func(n int64, _ bool) (int64, error) { return n + 1, nil })
+			require.NoError(t, err)
+			require.Equal(t, i-99, n)
+			require.NoError(t, cache.Touch(ctx, "touched", time.Hour))
+			time.Sleep(time.Millisecond)
+		}
+		require.NotZero(t, cache.Stats().Evictions)
+	})
+}

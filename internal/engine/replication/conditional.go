@@ -258,6 +258,7 @@ func (wr *Writer) tryCommit(
 	if err != nil {
 		return base, err
 	}
+	wr.recordUse(ns, w.Key)
 	wr.local.AwaitTimestamp(ctx, base.Order.Latest())
 	ver := wr.local.HLC.Next()
 	e.Order = version.OfWrite(ver)
@@ -485,7 +486,15 @@ func (wr *Writer) ServePrepare(from mux.Identity, req mux.Request) mux.Reply {
 	if !held.HasEntry || held.Order != base {
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
+	wr.recordUse(ns, key)
 	return mux.Reply{}
+}
+
+// recordUse counts a read-modify-write as a read of the key's entry, if there is one. A
+// busy counter would otherwise be evicted before the counters that were used once. Every
+// owner must count, because an eviction on any owner removes a written value.
+func (wr *Writer) recordUse(ns *store.Namespace, key string) {
+	wr.store.TouchHash(ring.Hash(ns.Keyspace, key))
 }
 
 func (wr *Writer) hasFreshValue(ns *store.Namespace, key string) bool {

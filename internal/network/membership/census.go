@@ -68,19 +68,10 @@ func (c *census) settleLocked(now time.Duration) {
 	}
 }
 
-// CheckSize returns an error if this node sees fewer than Config.MinClusterSize members.
-func (ms *Membership) CheckSize() error {
-	if size := len(ms.local.View.Load().Members); size < ms.cfg.MinClusterSize {
-		return fmt.Errorf("%w: this node sees %d of the %d members that a write needs (Config.MinClusterSize)",
-			protocol.ErrUnavailable, size, ms.cfg.MinClusterSize)
-	}
-	return nil
-}
-
 // Acknowledge must be called before a write of an Available cache is reported as
 // successful. If it returns an error, the write must fail with that error.
-func (ms *Membership) Acknowledge() error {
-	if err := ms.CheckSize(); err != nil {
+func (ms *Membership) Acknowledge(ctx context.Context) error {
+	if err := ms.ConfirmSize(ctx); err != nil {
 		return err
 	}
 	if c := &ms.census; c.unsettled.Load() {

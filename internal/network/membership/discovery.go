@@ -447,9 +447,10 @@ func (d *discovery) joinAddr(ctx context.Context, addr string, dials int) (self 
 }
 
 // replaced handles a failed handshake with addr. If err shows that an unknown
-// process now listens at addr, this node joins that process in the background.
-// The process may belong to a restarted cluster that knows none of the members
-// in this node's view.
+// process now listens at addr, and the seeds list addr, this node joins that
+// process in the background. The process may belong to a restarted cluster that
+// knows none of the members in this node's view. If the seeds do not list addr, the
+// address may have been reassigned to another deployment.
 func (d *discovery) replaced(addr string, err error) {
 	var refusal *mux.HandshakeError
 	if !errors.As(err, &refusal) || refusal.Code != mux.RefusedIncarnation || addr == d.ms.local.Addr {
@@ -466,7 +467,9 @@ func (d *discovery) replaced(addr string, err error) {
 	if d.ms.local.Go(func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, seedTimeout)
 		defer cancel()
-		if d.ms.join(ctx, addr) == nil {
+		if !d.lists(ctx, addr) {
+			task.Sleep(ctx, seedAloneBackoff) // Every failed dial would otherwise cause lookups.
+		} else if d.ms.join(ctx, addr) == nil {
 			d.joined.Add(1)
 		}
 		d.mu.Lock()
@@ -475,6 +478,23 @@ func (d *discovery) replaced(addr string, err error) {
 	}) {
 		d.joining[addr] = struct{}{}
 	}
+}
+
+// lists reports whether a fresh resolution of Config.Join or Config.Discover
+// includes addr.
+func (d *discovery) lists(ctx context.Context, addr string) bool {
+	seeds := d.ms.cfg.Join
+	if found, err := d.discovered(ctx); err == nil {
+		seeds = slices.Concat(seeds, found)
+	}
+	if slices.Contains(seeds, addr) {
+		return true
+	}
+	wanted, _ := d.lookupHost(ctx, addr) // A member may advertise a host name.
+	return slices.ContainsFunc(seeds, func(seed string) bool {
+		addrs, _ := d.lookup(ctx, seed)
+		return slices.ContainsFunc(addrs, func(a string) bool { return slices.Contains(wanted, a) })
+	})
 }
 
 // failures returns a human-readable summary of the current Discover and seed

@@ -39,6 +39,7 @@ type Membership struct {
 	discovery *discovery
 	seedWait  *seedWait
 	census    census
+	size      sizeCheck
 	// gossip is nil until the node is ready to announce itself to the cluster.
 	// It is always nil for a client.
 	gossip atomic.Pointer[gossip.Gossip]

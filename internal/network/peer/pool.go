@@ -366,8 +366,10 @@ func (p *Pool) findByName(name string) *Peer {
 
 // HasExited reports whether the last dial to the member with the given gossip
 // name was refused or reached a different process, and no relay reaches it.
-func (p *Pool) HasExited(name string) bool {
-	r := p.findByName(name)
+func (p *Pool) HasExited(name string) bool { return p.findByName(name).HasExited() }
+
+// HasExited is like [Pool.HasExited] for r, which may be nil.
+func (r *Peer) HasExited() bool {
 	if r == nil {
 		return false
 	}

@@ -1,6 +1,16 @@
 package sim_test
 
 var podMutations = []mutation{
+	sourceRule("pods: an unlisted address is not joined", "TestReusedAddress",
+		"internal/network/membership/discovery.go", "!d.lists(ctx, addr)", "false"),
+	sourceRule("pods: exited members do not count", "TestMinorityGivesNoWrongAnswer",
+		"internal/network/membership/minsize.go", "!ms.peers.Find(id).HasExited()", "true"),
+	sourceRule("pods: the remaining members must respond", "TestMinorityGivesNoWrongAnswer",
+		"internal/network/membership/minsize.go", "ms.sizeError(ms.countResponses())", "ms.sizeError(count)"),
+	sourceRule("pods: a minority reports no miss", "TestMinClusterSize",
+		"cache.go", "r.Err = c.confirmAbsence(ctx)", "r.Err = nil"),
+	sourceRule("pods: replicas count the use of a counter", "TestOneOffKeys",
+		"internal/engine/replication/conditional.go", "wr.recordUse(ns, key)", ""),
 	{
 		name: "pods: a member that cannot be dialed dials back",
 		test: []string{"./test", "TestMemberCannotBeDialed"},
@@ -22,7 +32,7 @@ var podMutations = []mutation{
 		test: []string{"./test", "TestMinClusterSize"},
 		edits: []edit{{
 			"internal/network/membership/census.go",
-			"ms.CheckSize(); err != nil", "ms.CheckSize(); false",
+			"ms.ConfirmSize(ctx); err != nil", "ms.ConfirmSize(ctx); false",
 		}},
 	},
 	{
