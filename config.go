@@ -168,8 +168,8 @@ type Config struct {
 	// logs a warning for a shorter secret and rejects a secret of fewer than 4
 	// bytes.
 	//
-	// If Secret is empty and TLS does not require client certificates, anyone
-	// who can reach the port can read and write all caches. See SECURITY.md.
+	// Generate a secret with "openssl rand -hex 32". Start fails if Secret is empty
+	// and other hosts may reach the node; see Open for the exceptions.
 	//
 	// Printing or logging a Config or Node does not reveal the secret, but
 	// printing a struct with a Config in an unexported field does, because package
@@ -188,7 +188,20 @@ type Config struct {
 	// ClientAuth, ClientCAs and RootCAs. Start clones the configuration. If nil,
 	// traffic is encrypted only if Secret is set. If both are set, a proxy between
 	// the nodes must not terminate TLS.
+	//
+	// If ClientAuth requires client certificates, a mounted node verifies them
+	// itself, so your HTTP server must request them.
 	TLS *tls.Config
+
+	// Open lets a node start without authenticating its peers, so that anyone who
+	// can reach it can read and write all caches. Set it only if the network
+	// admits no strangers. Open disables neither Secret nor TLS.
+	//
+	// Without Open, a node that is mounted or listens on a non-loopback address
+	// needs a Secret, or TLS that requires and verifies client certificates.
+	// Standalone nodes, clients, Unix sockets and the in-memory network of package
+	// peercachetest are exempt. See SECURITY.md.
+	Open bool
 
 	// Heartbeat configures how quickly a failed peer is detected. With the zero
 	// value, detection takes at most 3 seconds.
@@ -215,10 +228,10 @@ type Config struct {
 	// is empty, no snapshots are written.
 	//
 	// The directory is created if necessary, and must not be shared with another
-	// node. Snapshots are encrypted if Secret is set. Start fails if the directory
-	// is in use. Other failures, such as a full disk, are logged and passed to
-	// [Events].SnapshotFailed, and the node keeps running. See "Backups" in
-	// docs/OPERATIONS.md.
+	// node. If Secret is set, snapshots are encrypted, and an unencrypted file is
+	// not loaded. Start fails if the directory is in use. Other failures, such as a
+	// full disk, are logged and passed to [Events].SnapshotFailed, and the node
+	// keeps running. See "Backups" in docs/OPERATIONS.md.
 	SnapshotDir string
 
 	// SnapshotEvery is the interval between snapshots while the node runs. It

@@ -3,6 +3,7 @@ package peercache_test
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -17,8 +18,8 @@ import (
 )
 
 // This example starts two nodes on one machine. In production, each process
-// would set Listen to ":7600" and Join to the addresses of a few peers, or to a
-// DNS name that resolves to all of them.
+// would set a shared Secret, Listen to ":7600" and Join to the addresses of a few
+// peers, or to a DNS name that resolves to all of them.
 func ExampleStart() {
 	ctx := context.Background()
 	anna, err := peercache.Start(ctx, peercache.Config{Name: "anna", Listen: "127.0.0.1:0"})
@@ -159,7 +160,10 @@ func ExampleNode_ServeHTTP() {
 		log.Fatal(err)
 	}
 	// Advertise is the address at which peers reach the HTTP server.
-	node, err := peercache.Start(ctx, peercache.Config{Advertise: listener.Addr().String()})
+	node, err := peercache.Start(ctx, peercache.Config{
+		Advertise: listener.Addr().String(),
+		Secret:    rand.Text(), // in a cluster, give every node the same secret
+	})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -54,6 +54,11 @@ const (
 	safeSecretBytes = 16 // shorter secrets cause a warning
 )
 
+// unprotectedProblem describes an exposed node that authenticates nobody.
+const unprotectedProblem = "Secret: not set, so anyone who reaches this node could read and write its caches; " +
+	"generate a secret with `openssl rand -hex 32` and give it to every node " +
+	"(or set TLS.ClientAuth and TLS.ClientCAs to require client certificates, or Open to accept any peer)"
+
 // Secrets records a problem for each secret that is too short. It also records
 // a problem if Config.AcceptSecrets is set without Config.Secret.
 func (f *problemList) Secrets(secret string, accepted []string) {

@@ -1,6 +1,7 @@
 package groupcache
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 const (
@@ -75,11 +77,18 @@ func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*back
 			return discover(c)
 		}
 	}
+	// A program that has changed only its import path has no secret, and must start.
+	unprotected := cfg.Advertise != "" && cfg.Secret == "" && !cfg.Open
+	cfg.Open = true
 	node, err := peercache.Start(load.KeepingValues(ctx), cfg)
 	if err != nil {
 		return nil, err
 	}
 	b.node, b.log = node, log.With("node", node.Self().Name, "addr", node.Addr())
+	if unprotected {
+		cmp.Or(cfg.Logger, slog.Default()).Warn(peer.UnauthenticatedWarning,
+			"node", node.Self().Name, "addr", node.Addr())
+	}
 	r.startStatsLocked()
 	if pool == nil {
 		b.finishDiscovery()

@@ -111,6 +111,9 @@ func (g *Group) Node() *peercache.Node {
 // DialContext and TLS. TLS applies only to peers with https URLs. Each group
 // adds its cacheBytes to MaxBytes. Setting a Secret disables the HTTP protocol
 // of golang/groupcache unless [HTTPPool.AllowOld] is true.
+//
+// Without a Secret, the pool accepts any peer that your HTTP server admits, whatever
+// TLS.ClientAuth specifies, and logs a warning unless Open is set.
 func (p *HTTPPool) Configure(fn func(*peercache.Config)) {
 	p.r.bindMu.Lock()
 	defer p.r.bindMu.Unlock()

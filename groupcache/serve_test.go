@@ -1,11 +1,14 @@
 package groupcache
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -306,4 +309,19 @@ func TestPickPeer(t *testing.T) {
 		_, ok := p.pool.PickPeer("k")
 		require.False(t, ok)
 	})
+}
+
+func TestPoolWithoutSecretWarns(t *testing.T) {
+	for i, cfg := range []peercache.Config{{}, {Open: true}, {Secret: "of the whole cluster"}} {
+		var logs bytes.Buffer
+		synctest.Test(t, func(t *testing.T) {
+			p := newProcess(t, peercachetest.NewNetwork(), urlOf(addrOf(0)), nil)
+			p.pool.Configure(func(c *peercache.Config) {
+				c.Open, c.Secret, c.Logger = cfg.Open, cfg.Secret, slog.New(slog.NewTextHandler(&logs, nil))
+			})
+			p.pool.Set(urls(1)...)
+			require.NoError(t, p.pool.Err())
+		})
+		require.Equal(t, i == 0, strings.Contains(logs.String(), "peer port is unauthenticated"), i)
+	}
 }

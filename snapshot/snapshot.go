@@ -73,9 +73,13 @@ type Reader struct{ file *snapfile.Reader }
 
 // Open reads the header of a snapshot and returns a Reader for its entries. To
 // read the entries of an encrypted snapshot, secrets must include the Secret of
-// the cluster that wrote it.
+// the cluster that wrote it. If a secret is given, Open rejects an unencrypted
+// snapshot, which anyone could have written. Pass no secret to read such a file.
 func Open(r io.Reader, secrets ...string) (*Reader, error) {
 	file, err := snapfile.NewReader(r, secrets...)
+	if err == nil {
+		err = file.Header.CheckEncrypted(secrets)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -154,13 +158,15 @@ func entryOf(rec *protocol.SyncRecord, s *snapfile.Shard) Entry {
 // summary of the intact part.
 //
 // An encrypted snapshot can be verified without a secret. Verify then checks
-// all checksums, but cannot authenticate the file.
+// all checksums, but cannot authenticate the file. Like [Open], Verify rejects an
+// unencrypted snapshot if a secret is given.
 func Verify(r io.Reader, secrets ...string) (Info, error) {
 	start := time.Now()
-	file, err := snapfile.NewReader(r, secrets...)
+	opened, err := Open(r, secrets...)
 	if err != nil {
 		return Info{}, err
 	}
+	file := opened.file
 	if file.Header.Encrypted && len(secrets) == 0 {
 		err = file.Skim()
 	} else {

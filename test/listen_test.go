@@ -24,7 +24,7 @@ func TestListen(t *testing.T) {
 			}
 			probe.Close()
 
-			first := clustertest.StartNode(t, peercache.Config{Listen: listen})
+			first := clustertest.StartNode(t, peercache.Config{Listen: listen, Open: true})
 			host, port, err := net.SplitHostPort(first.Addr())
 			require.NoError(t, err)
 			require.NotEqual(t, "0", port)
@@ -33,7 +33,8 @@ func TestListen(t *testing.T) {
 			require.False(t, ip.IsUnspecified(), "peers could not dial %s", host)
 			require.Equal(t, first.Addr(), first.Self().Addr)
 
-			second := clustertest.StartNode(t, peercache.Config{Listen: listen, Join: []string{first.Addr()}})
+			second := clustertest.StartNode(t,
+				peercache.Config{Listen: listen, Open: true, Join: []string{first.Addr()}})
 			clustertest.WaitAgreed(t, first, second)
 			require.NoError(t, second.Stats().Seeds[0].Err)
 		})
@@ -83,7 +84,8 @@ func TestAdvertise(t *testing.T) {
 	_, port, _ := net.SplitHostPort(listener.Addr().String())
 	first := clustertest.StartNode(t, peercache.Config{Listener: listener, Advertise: "localhost:" + port})
 	require.Equal(t, "localhost:"+port, first.Addr())
-	second := clustertest.StartNode(t, peercache.Config{Listen: ":0", Join: []string{"127.0.0.1:" + port}})
+	second := clustertest.StartNode(t,
+		peercache.Config{Listen: ":0", Open: true, Join: []string{"127.0.0.1:" + port}})
 	clustertest.WaitAgreed(t, first, second)
 	for _, m := range second.Members() {
 		if m.Incarnation == first.Self().Incarnation {

@@ -106,7 +106,7 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 		const value = "what only those who know the secret may read"
 		require.NoError(t, cache.Set(t.Context(), "key-that-nobody-sees", value))
 		tampering.Store(true)
-		answers := 0
+		answers, start := 0, time.Now()
 		for i := range 200 {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			written := strings.Repeat("0123456789", 30)
@@ -120,6 +120,7 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 		}
 		require.NotZero(t, tampered.Load())
 		require.NotEmpty(t, logs.Matching("message authentication failed"))
+		require.LessOrEqual(t, len(logs.Matching("message authentication failed")), 1+int(time.Since(start).Minutes()))
 		tampering.Store(false)
 		time.Sleep(10 * time.Second)
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")

@@ -338,7 +338,7 @@ func TestMountedInAServerWithTLS(t *testing.T) {
 				t,
 				nw,
 				addr,
-				&http.Server{Handler: newMuxWithNode("/_peercache/", n), TLSConfig: ca.OneWay(t, host)},
+				&http.Server{Handler: newMuxWithNode("/_peercache/", n), TLSConfig: ca.Mutual(t, host)},
 			)
 			nodes = append(nodes, n)
 		}
@@ -369,7 +369,7 @@ func TestMountedNodeClosesHijackedConnections(t *testing.T) {
 }
 
 func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
-	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
+	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1", Open: true})
 	const connect = "/_peercache/v1/connect"
 	for _, c := range []struct {
 		name, method, path, upgrade string
@@ -491,7 +491,7 @@ func TestUpgradeFollowsRFC9110(t *testing.T) {
 }
 
 func TestRequestOverHTTP2(t *testing.T) {
-	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
+	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1", Open: true})
 	server := httptest.NewUnstartedServer(n)
 	server.EnableHTTP2 = true
 	server.StartTLS()

@@ -400,3 +400,31 @@ func TestRestoreIntoTheOtherConsistency(t *testing.T) {
 		}
 	})
 }
+
+func TestNodeWithSecretRejectsPlainSnapshot(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		cfg := withSnapshot(t, "")
+		cfg.Secret = "of the whole cluster"
+		path := filepath.Join(cfg.SnapshotDir, "snapshot-000001.pcs")
+		plain, err := os.ReadFile(path)
+		require.NoError(t, err)
+		require.NotZero(t, backup.PlacementToken(cfg.SnapshotDir, nil))
+		require.Zero(t, backup.PlacementToken(cfg.SnapshotDir, []string{cfg.Secret}))
+		// Even after a crash, the file must not count as outdated, and be deleted later.
+		require.NoError(t, os.WriteFile(filepath.Join(cfg.SnapshotDir, "dirty"), nil, 0o600))
+
+		n := startSingleNode(t, t.Context(), cfg).requireLen(0)
+		_, err = n.node.Restore(t.Context(), bytes.NewReader(plain), peercache.RestoreOptions{})
+		require.ErrorContains(t, err, "not encrypted")
+		n.requireLen(0)
+		clustertest.Restore(t, n.node, plain, peercache.RestoreOptions{Plain: true})
+		n.shutdown()
+		require.Contains(t, n.log.String(), "not encrypted")
+		for range 2 {
+			startSingleNode(t, t.Context(), cfg).requireLen(300).shutdown()
+		}
+		kept, err := os.ReadFile(path + ".unloaded")
+		require.NoError(t, err)
+		require.Equal(t, plain, kept)
+	})
+}

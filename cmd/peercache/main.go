@@ -1,6 +1,7 @@
 // Peercache is a standalone cache server and a command-line client for
 // inspecting a running cluster.
 //
+//	export PEERCACHE_SECRET=$(openssl rand -hex 32) # use the same value on every host
 //	peercache serve -listen :7600 -front 127.0.0.1:11211 -join cache.default.svc:7600
 //	peercache status -join 10.0.0.1:7600
 //	peercache get -join 10.0.0.1:7600 user:42

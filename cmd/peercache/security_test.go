@@ -5,6 +5,7 @@ import (
 	"encoding/pem"
 	"io"
 	"os"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -64,8 +65,36 @@ func TestTLS(t *testing.T) {
 	fail(t, "get k"+join, "peer uses TLS but this node does not (-tls-ca")
 	fail(t, "get k -tls-server-name cache.internal"+join, "failed to verify certificate")
 
-	join = startServer(t, identity+" -tls-mutual", identity)
+	join = startServer(t, identity+" -tls-mutual -password p", identity)
 	fail(t, "get k"+join+trust, "cannot reach a member")
 	succeed(t, "backup -o tls.pcs"+join+identity)
 	require.Contains(t, succeed(t, "restore tls.pcs"+join+identity), "1 skipped: held")
+}
+
+func TestServeProtectsThePeerPort(t *testing.T) {
+	t.Setenv("PEERCACHE_SECRET", "")
+	for flags, want := range map[string]string{
+		"-listen :0 -advertise a:1":             "PEERCACHE_SECRET.*openssl rand.*-tls-mutual.*-open",
+		"-listen 127.0.0.1:0 -password p":       "does not protect the peer port",
+		"-listen 127.0.0.1:0 -password p -open": "does not protect the peer port",
+	} {
+		code, _, errs := runTool(t, "", strings.Fields("serve -front 127.0.0.1:0 "+flags)...)
+		require.Equal(t, 2, code)
+		require.Regexp(t, want, errs)
+	}
+}
+
+func TestPlainBackup(t *testing.T) {
+	t.Chdir(t.TempDir())
+	t.Setenv("PEERCACHE_SECRET", "of-the-whole-cluster")
+	join := startServer(t, "", "")
+	require.NoError(t, os.WriteFile("plain.pcs.part", nil, 0o644))
+	succeed(t, "backup -plain -o plain.pcs"+join)
+	info, err := os.Stat("plain.pcs")
+	require.NoError(t, err)
+	require.True(t, info.Mode() == 0o600 || runtime.GOOS == "windows", info.Mode())
+	for _, command := range []string{"verify", "cat", "restore" + join} {
+		fail(t, command+" plain.pcs", "not encrypted")
+		succeed(t, command+" -plain plain.pcs")
+	}
 }

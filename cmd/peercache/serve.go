@@ -32,7 +32,7 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	f.BoolVar(&t.tls.mutual, "tls-mutual", false, "require peers to present a certificate signed by -tls-ca")
 	password := new(string)
 	secretVar(f, password, "password", "PEERCACHE_PASSWORD", "password that clients must provide")
-	open := f.Bool("open", false, "allow remote clients to connect without a password")
+	open := f.Bool("open", false, "allow remote clients without a password, and remote peers without a secret")
 	memory := f.String("memory", "256MiB", "memory limit for cached data")
 	copies := f.Int("copies", 0, "replication factor: number of members that store each key (default 2)")
 	value := f.String("max-value", "",
@@ -64,6 +64,11 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	if cfg.TLS != nil && t.tls.cert == "" {
 		return usage("a member that uses TLS requires -tls-cert and -tls-key")
 	}
+	if *password != "" && cfg.Secret == "" && !t.tls.mutual {
+		return usage("-password does not protect the peer port, which serves the same data; " +
+			"set $PEERCACHE_SECRET to the output of `openssl rand -hex 32`, or use -tls-mutual")
+	}
+	cfg.Open = *open
 	cfg.Listen, cfg.Advertise, cfg.ReplicationFactor, cfg.Logger = *listen, *advertise, *copies, log
 	if cfg.SnapshotDir = *dir; *dir != "" {
 		cfg.SnapshotEvery = *every

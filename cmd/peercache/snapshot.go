@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	saved "github.com/peercache/peercache/internal/engine/backup"
 	"github.com/peercache/peercache/snapshot"
 )
 
@@ -96,7 +97,7 @@ func (t *tool) writeFile(name string, write func(io.Writer) error) error {
 		return write(t.out)
 	}
 	part := name + ".part"
-	f, err := os.OpenFile(part, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
+	f, err := saved.CreatePrivate(part)
 	if err != nil {
 		return err
 	}
@@ -118,6 +119,7 @@ func restore(ctx context.Context, t *tool, args []string) error {
 	t.formatFlag(f)
 	loaded := f.String("loaded", "fresh", "which loader-produced values to restore: fresh, all or none")
 	age := f.Duration("max-age", 0, "maximum age of a loaded value for -loaded=fresh (default 10m)")
+	plain := f.Bool("plain", false, "accept an unencrypted file, even if the cluster has a secret")
 	dry := f.Bool("dry-run", false, "report what would be restored without changing anything")
 	args, err := t.parse(f, args, 1, 1)
 	if err != nil {
@@ -137,6 +139,7 @@ func restore(ctx context.Context, t *tool, args []string) error {
 				MaxAge: *age,
 				Loaded: which,
 				Caches: caches(),
+				Plain:  *plain,
 				DryRun: *dry,
 			})
 			b.end()
@@ -220,6 +223,9 @@ func (w *progressReader) Read(p []byte) (int, error) {
 
 // secrets returns the secrets that may decrypt a snapshot.
 func (t *tool) secrets() []string {
+	if t.plain {
+		return nil
+	}
 	return slices.DeleteFunc([]string{t.secret, t.acceptSecret}, func(s string) bool { return s == "" })
 }
 
@@ -237,6 +243,7 @@ func contents(info *snapshot.Info) string {
 // connecting to a cluster.
 func (t *tool) fileFlags() *flag.FlagSet {
 	f := t.secretFlags()
+	f.BoolVar(&t.plain, "plain", false, "ignore the secrets, to read an unencrypted file")
 	t.formatFlag(f)
 	return f
 }

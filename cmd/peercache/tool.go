@@ -27,7 +27,7 @@ type tool struct {
 	// Flag values.
 	join, name, secret, path, format string
 	timeout                          time.Duration
-	linear                           bool
+	linear, plain                    bool
 	acceptSecret                     string
 	tls                              tlsFlags
 }
@@ -210,7 +210,11 @@ func noMembersError(seeds []peercache.SeedStats) error {
 func asUsageError(err error) error {
 	var bad *peercache.ConfigError
 	if errors.As(err, &bad) {
-		return usage("%s", strings.Join(bad.Problems, "; "))
+		return usage("%s", strings.NewReplacer(
+			"Secret: not set", "neither -secret nor $PEERCACHE_SECRET is set",
+			"TLS.ClientAuth and TLS.ClientCAs", "-tls-mutual",
+			"or Open", "or -open",
+		).Replace(strings.Join(bad.Problems, "; ")))
 	}
 	return err
 }

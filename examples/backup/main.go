@@ -50,7 +50,8 @@ func main() {
 // backUp writes a snapshot of the whole cluster to the named file. It can be
 // called on any node, and the cluster keeps serving reads and writes meanwhile.
 func backUp(ctx context.Context, node *peercache.Node, name string) (peercache.SnapshotInfo, error) {
-	file, err := os.Create(name)
+	// Only the owner may read the file. An existing file would keep its mode.
+	file, err := os.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 	if err != nil {
 		return peercache.SnapshotInfo{}, err
 	}

@@ -2,6 +2,7 @@
 // is mounted on the service's own HTTP server, so it needs no extra port.
 //
 //	go build -o service ./examples/httpservice
+//	export CACHE_SECRET=$(openssl rand -hex 32)
 //	./service -listen localhost:8080 &
 //	./service -listen localhost:8081 -join localhost:8080 &
 //	curl -X PUT -d '{"name": "Ada"}' localhost:8080/users/42
@@ -12,9 +13,9 @@
 // for this instance's memory, "peer" for another instance, and "load" for the
 // database. The database is a directory of files with an artificial delay.
 //
-// Any client that can reach the service's port can also reach the cache. To
-// authenticate peers, set CACHE_SECRET to the same random string on every
-// instance.
+// Any client that can reach the service's port can also reach the cache, so
+// the service does not start without CACHE_SECRET. Give every instance the same
+// secret.
 //
 // In Kubernetes, use -kubernetes-service instead of -join, as
 // examples/kubernetes/service.yaml does.

@@ -75,7 +75,7 @@ spec:
         - name: POD_IP
           valueFrom:
             fieldRef: {fieldPath: status.podIP}
-        # Without a secret, any client that can reach the port can read and modify the cache.
+        # The secret authenticates the pods to each other. The program does not start without it.
         - name: CACHE_SECRET
           valueFrom:
             secretKeyRef: {name: users-cache, key: secret}

@@ -79,6 +79,7 @@ func TestHistoryProcess(t *testing.T) {
 	peers := strings.Split(addrs, ",")
 	n, err := peercache.Start(t.Context(), peercache.Config{
 		Name: fmt.Sprint(number), Listen: peers[number], Join: peers, Consensus: consensus.New(consensus.Options{}),
+		Open:              true,
 		ReplicationFactor: 3, // The test kills two peers at once.
 	})
 	require.NoError(t, err)

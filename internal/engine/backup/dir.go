@@ -56,6 +56,16 @@ type savedFile struct {
 	suffix string // not empty if the file is set aside
 }
 
+// asidePath returns an unused path to which f can be renamed. The usual path is
+// taken if a file with the same name has been copied into the directory before.
+func (f savedFile) asidePath(suffix string) string {
+	for path := f.path + suffix; ; path += suffix {
+		if _, err := os.Lstat(path); err != nil {
+			return path
+		}
+	}
+}
+
 func snapshotName(number int) string { return fmt.Sprintf("snapshot-%06d.pcs", number) }
 
 // list returns the snapshots in d, including those set aside, newest first.
@@ -103,7 +113,18 @@ func (d dir) lock() (unlock func() error, err error) {
 // snapshot that a crash has interrupted.
 func (d dir) probe() error {
 	path := d.join(unfinishedName)
-	return cmp.Or(os.WriteFile(path, nil, 0o600), os.Remove(path))
+	f, err := CreatePrivate(path)
+	if err != nil {
+		return err
+	}
+	return cmp.Or(f.Close(), os.Remove(path))
+}
+
+// CreatePrivate creates a file that only its owner can read. It replaces an existing
+// file, which may have another mode or owner, or be a link.
+func CreatePrivate(path string) (*os.File, error) {
+	os.Remove(path) // if the file remains, OpenFile fails
+	return os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 }
 
 func (d dir) isDirty() bool {
@@ -145,7 +166,7 @@ func (d dir) setAside(files []savedFile, suffix string) error {
 	// Rename the oldest file first, so that a crash during the loop cannot
 	// leave an old file as the newest snapshot.
 	for _, f := range slices.Backward(files) {
-		if err := os.Rename(f.path, f.path+suffix); err != nil && !errors.Is(err, os.ErrNotExist) {
+		if err := os.Rename(f.path, f.asidePath(suffix)); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return err
 		}
 	}
@@ -160,7 +181,7 @@ func (d dir) add(ctx context.Context, write func(io.Writer) error) (string, erro
 		return "", err
 	}
 	unfinished := d.join(unfinishedName)
-	f, err := os.OpenFile(unfinished, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
+	f, err := CreatePrivate(unfinished)
 	if err != nil {
 		return "", err
 	}
@@ -212,28 +233,28 @@ func (d dir) sync() error {
 // PlacementToken returns the placement token stored in the newest snapshot in a
 // directory, or 0 if there is none. The token determines which shards a node is
 // assigned. A restarted node reuses it to get the shards that the snapshot
-// contains.
-func PlacementToken(path string) uint64 {
+// contains. Files that the secrets do not authenticate are ignored.
+func PlacementToken(path string, secrets []string) uint64 {
 	if path == "" {
 		return 0
 	}
 	files, _ := dir(path).list() // Restarter.Load reports the error
 	for _, f := range withSuffix(files, "") {
-		if token := readToken(f.path); token != 0 {
+		if token := readToken(f.path, secrets); token != 0 {
 			return token
 		}
 	}
 	return 0
 }
 
-func readToken(path string) uint64 {
+func readToken(path string, secrets []string) uint64 {
 	f, err := os.Open(path)
 	if err != nil {
 		return 0
 	}
 	defer f.Close()
-	r, err := snapfile.NewReader(f)
-	if err != nil {
+	r, err := snapfile.NewReader(f, secrets...)
+	if err != nil || r.Header.CheckEncrypted(secrets) != nil {
 		return 0
 	}
 	return r.Header.Token

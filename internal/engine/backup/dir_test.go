@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"runtime"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -64,4 +65,23 @@ func TestLockIsExclusive(t *testing.T) {
 	unlock, err = d.lock()
 	require.NoError(t, err)
 	require.NoError(t, unlock())
+}
+
+func TestSetAsideOverwritesNoFile(t *testing.T) {
+	d := dir(t.TempDir())
+	f := savedFile{path: d.join(snapshotName(1)), number: 1}
+	for range 2 {
+		require.NoError(t, os.WriteFile(f.path, nil, 0o600))
+		require.NoError(t, d.setAside([]savedFile{f}, unloadedSuffix))
+	}
+	requireFiles(t, d, "snapshot-000001.pcs.unloaded", "snapshot-000001.pcs.unloaded.unloaded")
+}
+
+func TestSnapshotDoesNotInheritAMode(t *testing.T) {
+	d := dir(t.TempDir())
+	require.NoError(t, os.WriteFile(d.join(unfinishedName), nil, 0o644))
+	addSnapshots(t, d, 1)
+	info, err := os.Stat(d.join(snapshotName(1)))
+	require.NoError(t, err)
+	require.True(t, info.Mode() == 0o600 || runtime.GOOS == "windows", info.Mode())
 }

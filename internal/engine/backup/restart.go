@@ -311,10 +311,11 @@ func (r *Restarter) setAside() error {
 	if len(r.aside) == 0 {
 		return nil
 	}
+	newest := r.aside[0].asidePath(r.asideSuffix)
 	if err := r.dir.setAside(r.aside, r.asideSuffix); err != nil {
 		return fmt.Errorf("failed to rename skipped snapshot file: %w", err)
 	}
-	r.backup.Local.Warn("renamed skipped snapshot file", "file", r.aside[0].path+r.asideSuffix)
+	r.backup.Local.Warn("renamed skipped snapshot file", "file", newest)
 	r.aside = nil
 	return nil
 }

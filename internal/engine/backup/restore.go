@@ -97,6 +97,9 @@ func sizeOf(from io.Reader) int64 {
 // late and would take precedence over new writes.
 func (b *Backup) open(from io.Reader, o snapshot.RestoreOptions) (*restoreJob, error) {
 	file, err := snapfile.NewReader(from, b.Secrets...)
+	if err == nil && !o.Plain {
+		err = file.Header.CheckEncrypted(b.Secrets)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -470,7 +470,7 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 			} else {
 				require.ErrorContains(t, err, d.err)
 			}
-			got := clustertest.Restore(t, n, plain, peercache.RestoreOptions{})
+			got := clustertest.Restore(t, n, plain, peercache.RestoreOptions{Plain: true})
 			require.Equal(t, d.err != "", got.Entries == 1, "the entry is new only if the first restore failed")
 		}
 	})

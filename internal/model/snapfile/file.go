@@ -202,8 +202,8 @@ func NewReader(from io.Reader, secrets ...string) (*Reader, error) {
 	} else if err != nil {
 		return nil, err
 	}
-	kind, _, _, payload, err := r.blocks.readBlock()
-	if err == nil && kind != kindHeader {
+	kind, flags, size, payload, err := r.blocks.readBlock()
+	if err == nil && (kind != kindHeader || flags != 0 || size != len(payload)) {
 		err = errCorrupt
 	}
 	if err != nil {

@@ -2,8 +2,10 @@ package snapfile
 
 import (
 	"bytes"
+	"encoding/binary"
 	"io"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"testing"
 	"time"
@@ -145,4 +147,52 @@ func TestDamagedTagPageIsDetected(t *testing.T) {
 	tooLong := protocol.TagDeletions{Rows: make([]protocol.TagRow, protocol.MaxTagRows+1)}
 	_, err := readTagFile(writeTagFile(t, "", tooLong))
 	require.ErrorAs(t, err, new(*Damage))
+}
+
+// Anyone can recompute a checksum, so the cipher must also detect every change.
+func TestEveryBlockIsAuthenticated(t *testing.T) {
+	file := writeFile(t, testSecret, []byte("value"))
+	require.NotEqual(t, file, writeFile(t, testSecret, []byte("value")), "each file needs its own salt")
+	for number, start := uint64(0), len(magic); start < len(file); number++ {
+		end := start + blockHeaderSize + int(binary.BigEndian.Uint32(file[start+6:]))
+		for i := start; i < end; i++ {
+			changed := slices.Clone(file)
+			changed[i] ^= 1
+			binary.BigEndian.PutUint32(changed[end:], checksum(number, changed[start:end]))
+			_, err := readFile(changed, testSecret)
+			require.Error(t, err, "block %d, byte %d", number, i-start)
+		}
+		start = end + checksumSize
+	}
+}
+
+func TestEmptySecretAuthenticatesNothing(t *testing.T) {
+	secrets := []string{"", testSecret}
+	require.Error(t, new(Header).CheckEncrypted(secrets))
+	payload, _, err := new(Header).encode(testSecret)
+	require.NoError(t, err)
+	signed := payload[:len(payload)-gcmTagSize]
+	aead, err := newCipher("", signed)
+	require.NoError(t, err)
+	_, _, err = readHeader(aead.Seal(signed, nonce(0), nil, signed), secrets)
+	require.ErrorIs(t, err, errWrongSecret)
+}
+
+func TestDeclaredSizeIsNotAllocated(t *testing.T) {
+	var before, after runtime.MemStats
+	r := fieldReader{src: bytes.NewReader([]byte("short"))}
+	runtime.ReadMemStats(&before)
+	r.bytes(64 << 20)
+	runtime.ReadMemStats(&after)
+	require.Error(t, r.err)
+	require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(8*maxBlockSize))
+}
+
+func TestReaderReadsOneShardAtATime(t *testing.T) {
+	value := make([]byte, maxBlockSize)
+	r, err := NewReader(bytes.NewReader(writeFile(t, "", value, value, value, value)))
+	require.NoError(t, err)
+	_, err = r.Next()
+	require.NoError(t, err)
+	require.EqualValues(t, 3, r.blocks.blocks, "the header and the two blocks of the first shard")
 }

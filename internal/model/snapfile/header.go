@@ -1,6 +1,7 @@
 package snapfile
 
 import (
+	"cmp"
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/hkdf"
@@ -36,6 +37,16 @@ type Header struct {
 // errWrongSecret is returned when none of the supplied secrets can decrypt a
 // file.
 var errWrongSecret = errors.New("file is encrypted with another secret")
+
+// CheckEncrypted returns an error if the reader has a secret but the file is not
+// encrypted. Anyone could have written such a file.
+func (h *Header) CheckEncrypted(secrets []string) error {
+	if !h.Encrypted && cmp.Or(secrets...) != "" {
+		return errors.New("peercache: snapshot: file is not encrypted, so the secret cannot authenticate it; " +
+			"if you trust the file, use RestoreOptions.Plain or the -plain flag")
+	}
+	return nil
+}
 
 // encode returns the payload of the header block and the cipher for the
 // remaining blocks. If secret is empty, the file is not encrypted and the
@@ -87,6 +98,9 @@ func readHeader(payload []byte, secrets []string) (h Header, aead cipher.AEAD, e
 	}
 	signed, tag := payload[:len(payload)-gcmTagSize], payload[len(payload)-gcmTagSize:]
 	for _, secret := range secrets {
+		if secret == "" {
+			continue // anyone can derive this key
+		}
 		if aead, err = newCipher(secret, signed); err != nil {
 			return h, nil, err
 		}

@@ -147,6 +147,8 @@ func TestHandshakeTable(t *testing.T) {
 		"server is older":        {client: local(1, versions(2, 7)), server: local(2, versions(1, 2)), version: 2},
 		"client is too old": {client: local(1, versions(1, 2)), server: local(2, versions(3, 4)),
 			fails: &sides{RefusedVersion, RefusedVersion}, remote: true},
+		"versions 1 to 3": {client: local(1, versions(1, 3)), server: local(2),
+			fails: &sides{RefusedVersion, RefusedVersion}, remote: true},
 		"client is too new": {client: local(1, versions(5, 6)), server: local(2, versions(3, 4)),
 			fails: &sides{RefusedVersion, RefusedVersion}, remote: true},
 		"expected incarnation": {client: local(1), server: local(2), expect: 2},

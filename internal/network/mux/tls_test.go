@@ -196,6 +196,35 @@ func TestForwardSecrecy(t *testing.T) {
 	}
 }
 
+func TestInnerTLSParameters(t *testing.T) {
+	a, _, _, _ := recordPair(t, local(1), local(2))
+	state := a.(*tlsConn).session.ConnectionState()
+	require.Contains(t, []tls.CurveID{tls.X25519, tls.CurveP256}, state.CurveID)
+	cert := state.PeerCertificates[0]
+	require.Empty(t, cert.Subject.String()+cert.Issuer.String())
+	require.Empty(t, cert.Extensions, "the certificate must have no alternative names")
+}
+
+// TestTruncationAtARecordBoundary checks that a call fails if only the first
+// record of its reply arrives.
+func TestTruncationAtARecordBoundary(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b, belowA, belowB := recordPair(t, local(1), local(2))
+		client, server := New(a, Options{}), New(b, Options{Serve: echo})
+		defer client.Close()
+		defer server.Close()
+		go io.Copy(belowB, belowA)
+		go func() {
+			defer belowA.Close()
+			var header [recordHeaderSize]byte
+			io.ReadFull(io.TeeReader(belowB, belowA), header[:])
+			io.CopyN(belowA, belowB, int64(header[3])<<8|int64(header[4]))
+		}()
+		_, err := client.Call(t.Context(), Request{Op: 1, Body: pattern(2 * recordPayloadSize)}, nil)
+		require.Error(t, err)
+	})
+}
+
 // TestTruncatedRecords checks that a connection closed in the middle of a
 // record returns io.ErrUnexpectedEOF.
 func TestTruncatedRecords(t *testing.T) {

@@ -67,20 +67,6 @@ func CheckDialable(addr string) error {
 	}
 }
 
-// IsWildcard reports whether addr is a wildcard address, which accepts
-// connections on all of the host's interfaces.
-func IsWildcard(addr net.Addr) bool {
-	if tcp, ok := addr.(*net.TCPAddr); ok {
-		return len(tcp.IP) == 0 || tcp.IP.IsUnspecified()
-	}
-	host, _, err := net.SplitHostPort(addr.String())
-	if err != nil {
-		return false
-	}
-	ip := net.ParseIP(host)
-	return host == "" || ip != nil && ip.IsUnspecified()
-}
-
 // IsLoopback reports whether the host in addr is localhost or a loopback IP
 // address.
 func IsLoopback(addr string) bool {

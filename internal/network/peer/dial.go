@@ -269,17 +269,3 @@ func (p *Pool) logTampered(err error) {
 		p.Warn("message authentication failed; reconnecting", "err", err)
 	}
 }
-
-// verifiesClientCerts reports whether c requires and verifies client
-// certificates. It assumes that custom callbacks do so.
-func verifiesClientCerts(c *tls.Config) bool {
-	switch {
-	case c == nil:
-		return false
-	case c.ClientAuth == tls.RequireAndVerifyClientCert, c.GetConfigForClient != nil:
-		return true
-	default:
-		return c.ClientAuth == tls.RequireAnyClientCert &&
-			(c.VerifyPeerCertificate != nil || c.VerifyConnection != nil)
-	}
-}

@@ -42,6 +42,9 @@ func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, ownListener b
 		in.countRefused()
 		return
 	}
+	if !ownListener && !in.admitMounted(conn, r) {
+		return
+	}
 	boundUnacknowledged(conn, in.p.Timeouts.Failure)
 	s := in.admission.upgraded(conn, AdmissionKey(r.RemoteAddr), ownListener)
 	if s == nil {
@@ -55,6 +58,27 @@ func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, ownListener b
 		return
 	}
 	in.startAccept(c)
+}
+
+// admitMounted reports whether the node may serve a connection from the
+// application's HTTP server. If not, it refuses the upgrade and closes conn.
+func (in *Inbound) admitMounted(conn net.Conn, r *http.Request) (ok bool) {
+	defer func() { // also runs if a TLS callback panics, which net/http recovers
+		if !ok {
+			conn.Close()
+		}
+	}()
+	err := in.p.link.checkMounted(conn, r.TLS)
+	if err == nil {
+		return true
+	}
+	in.countRefused()
+	in.logRefused(r.RemoteAddr, err)
+	if err != errNotOpen && err != errNoTLS && err != errNoClientCert {
+		err = errBadClientCert // a callback's error may name the accepted identities
+	}
+	forbidUpgrade(conn, err)
+	return false
 }
 
 // startAccept runs accept in the background.

@@ -34,10 +34,11 @@ func (in *Inbound) NewServer(handler http.Handler) *http.Server {
 }
 
 // Listen serves s on listener in the background until s is closed. It uses TLS
-// if config is not nil.
-func (in *Inbound) Listen(s *http.Server, listener net.Listener, config *tls.Config) {
+// if TLS is configured.
+func (in *Inbound) Listen(s *http.Server, listener net.Listener) {
 	listener = comparableListener{listener}
-	if config != nil {
+	if config := in.p.link.TLS.Clone(); config != nil {
+		config.GetConfigForClient = in.p.link.configForClient
 		listener = tls.NewListener(listener, config)
 	}
 	task.Call(in.Callbacks, task.Func{Name: "Listener.Accept"}, func() struct{} {

@@ -42,6 +42,8 @@ type Config struct {
 	AcceptSecrets []string
 	// TLS is the TLS configuration, or nil for plain TCP.
 	TLS *tls.Config
+	// Open allows a node without a Secret or client certificates to be exposed.
+	Open bool
 	// Dial opens network connections. If it is nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Paced keeps large values from delaying other traffic on a slow link, at the cost of
@@ -329,18 +331,9 @@ func confirmUpgrade(conn net.Conn) error {
 	return err
 }
 
-// WarnIfUnauthenticated logs a warning if the peer port is exposed and requires
-// neither a secret nor client certificates. It is called once at startup. If
-// listener is nil, the node is mounted in the application's HTTP server, and
-// the advertised address is checked instead.
-func (in *Inbound) WarnIfUnauthenticated(listener net.Listener, advertised string) {
-	at, open := advertised, advertised != "" && !IsLoopback(advertised)
-	if listener != nil {
-		at, open = listener.Addr().String(), IsWildcard(listener.Addr())
-	}
-	if !open || in.p.link.Secret != "" || verifiesClientCerts(in.p.link.TLS) {
-		return
-	}
-	in.Warn("peer port is unauthenticated; anyone who can connect can read and modify cached data "+
-		"(Config.Secret, Config.TLS; SECURITY.md)", "listen", at)
+// forbidUpgrade sends a 403 Forbidden response, whose body ends when conn is closed.
+func forbidUpgrade(conn net.Conn, reason error) {
+	conn.SetWriteDeadline(time.Now().Add(headerTimeout))
+	fmt.Fprintf(conn, "HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"+
+		"peercache: %v\n", reason)
 }

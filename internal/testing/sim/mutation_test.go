@@ -1066,7 +1066,7 @@ var mainMutations = []mutation{
 		name: "backup: a restarted node keeps its placement token",
 		test: []string{"./test", "TestRestartTransfersOnlyChanges"},
 		edits: []edit{
-			{"node.go", "backup.PlacementToken(cfg.SnapshotDir)", "backup.PlacementToken(\"\")"},
+			{"node.go", "backup.PlacementToken(cfg.SnapshotDir, cfg.secrets())", "backup.PlacementToken(\"\", nil)"},
 		},
 	},
 	{
