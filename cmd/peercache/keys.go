@@ -48,6 +48,10 @@ func get(ctx context.Context, t *tool, args []string) error {
 		if !e.Expires.IsZero() && e.Expires.Year() <= 9999 {
 			shown.Expires = &e.Expires
 		}
+		if t.format != "json" && !isTerminal(t.out) { // Pipes and files get the exact bytes.
+			_, err := fmt.Fprintf(t.out, "%s\n", shown.Value)
+			return err
+		}
 		return t.show(shown, func(w io.Writer) { fmt.Fprintf(w, "%s\n", shown.Value) })
 	})
 }
@@ -138,7 +142,7 @@ func keys(ctx context.Context, t *tool, args []string) error {
 		}
 		return t.show(found, func(w io.Writer) {
 			for _, key := range found {
-				fmt.Fprintln(w, key)
+				fmt.Fprintln(w, quoteKey(key))
 			}
 		})
 	})

@@ -80,10 +80,10 @@ func run(ctx context.Context, args []string, in io.Reader, out, errs io.Writer) 
 	case errors.Is(err, flag.ErrHelp):
 		return 0
 	case errors.As(err, &usageErr):
-		fmt.Fprintf(errs, "peercache: %v\n", err)
+		fmt.Fprintf(errs, "peercache: %s\n", escapeControls(err.Error()))
 		return 2
 	default:
-		fmt.Fprintf(errs, "peercache: %s\n", strings.TrimPrefix(err.Error(), "peercache: "))
+		fmt.Fprintf(errs, "peercache: %s\n", escapeControls(strings.TrimPrefix(err.Error(), "peercache: ")))
 		return 1
 	}
 }

@@ -26,20 +26,10 @@ type bar struct {
 
 func (t *tool) newBar(what string) *bar {
 	b := &bar{label: what, start: time.Now()}
-	if isTerminal(t.errs) {
+	if isTerminal(t.errs) && os.Getenv("TERM") != "dumb" {
 		b.out = t.errs
 	}
 	return b
-}
-
-// isTerminal reports whether w is a terminal that supports escape sequences.
-func isTerminal(w io.Writer) bool {
-	f, ok := w.(*os.File)
-	if !ok {
-		return false
-	}
-	info, err := f.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0 && os.Getenv("TERM") != "dumb"
 }
 
 // show redraws the bar, at most once per redrawInterval. The arguments are the

@@ -34,7 +34,9 @@ func resetGroup(ctx context.Context, t *tool, args []string) error {
 	if !slices.ContainsFunc(r.Members, func(m report.Member) bool { return m.PartInGroup() != "" }) {
 		return errors.New("no reachable member has a linearizable cache")
 	}
-	printGroup(t.out, r)
+	if err := t.show(nil, func(w io.Writer) { printGroup(w, r) }); err != nil {
+		return err
+	}
 	if !*confirmed {
 		return usage("nothing was changed; if the unreachable members are dead, repeat the command with -yes " +
 			"(a reset may lose writes, and locks may be granted twice if those members are still running)")

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"flag"
 	"fmt"
 	"io"
@@ -42,6 +41,9 @@ func backup(ctx context.Context, t *tool, args []string) (err error) {
 	o := peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: caches(), Plain: *plain}
 	if *name == "" {
 		return usage("-o is required: specify the output file")
+	}
+	if *name == "-" && isTerminal(t.out) {
+		return usage("-o -: standard output is a terminal; redirect it, or specify a file")
 	}
 	if *rate != "" {
 		if o.MaxRate, err = parseSize(*rate); err != nil {
@@ -344,7 +346,7 @@ func cat(ctx context.Context, t *tool, args []string) error {
 			if !e.StaleUntil.IsZero() {
 				shown.StaleUntil = &e.StaleUntil
 			}
-			if err := t.showSaved(&shown, *values); err != nil {
+			if err := t.show(&shown, func(w io.Writer) { printSaved(w, &shown, *values) }); err != nil {
 				return err
 			}
 		}
@@ -352,11 +354,8 @@ func cat(ctx context.Context, t *tool, args []string) error {
 	})
 }
 
-// showSaved prints a snapshot entry on a single line.
-func (t *tool) showSaved(e *savedEntry, values bool) error {
-	if t.format == "json" {
-		return json.NewEncoder(t.out).Encode(e)
-	}
+// printSaved prints a snapshot entry on a single line.
+func printSaved(w io.Writer, e *savedEntry, values bool) {
 	expires := "never expires"
 	if e.Stale {
 		expires = "stale"
@@ -370,6 +369,5 @@ func (t *tool) showSaved(e *savedEntry, values bool) error {
 	if values {
 		line += fmt.Sprintf("\t%q", e.Value)
 	}
-	_, err := fmt.Fprintln(t.out, line)
-	return err
+	fmt.Fprintln(w, line)
 }

@@ -238,8 +238,8 @@ func top(ctx context.Context, t *tool, args []string) error {
 			r := fullReport(ctx, node)
 			all := members(node, r)
 			err := t.show(all, func(w io.Writer) {
-				const home = "\x1b[H\x1b[2J" // ANSI sequence that clears the screen
-				fmt.Fprintf(w, "%s%s  %d members\n\n", home, time.Now().Format(time.TimeOnly), len(all))
+				fmt.Fprint(t.out, "\x1b[H\x1b[2J") // clears the screen; w would escape it
+				fmt.Fprintf(w, "%s  %d members\n\n", time.Now().Format(time.TimeOnly), len(all))
 				printMembers(w, all, r)
 				printCaches(w, r, before)
 				printProblems(w, r)

@@ -220,11 +220,14 @@ func asUsageError(err error) error {
 }
 
 // show prints v as JSON if the flag "-o json" was given. Otherwise it calls the
-// text function to print plain text.
+// text function to print plain text. It escapes control characters in both formats.
 func (t *tool) show(v any, text func(w io.Writer)) error {
-	if t.format == "json" {
-		return json.NewEncoder(t.out).Encode(v)
+	var b strings.Builder
+	if t.format != "json" {
+		text(&b)
+	} else if err := json.NewEncoder(&b).Encode(v); err != nil {
+		return err
 	}
-	text(t.out)
-	return nil
+	_, err := io.WriteString(t.out, escapeControls(b.String()))
+	return err
 }
