@@ -3,7 +3,6 @@ package peercache
 import (
 	"cmp"
 	"context"
-	"errors"
 	"iter"
 	"strings"
 	"time"
@@ -83,13 +82,13 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 // LookupEntry.
 func (c *Cache[V]) entryFromResult(key string, r *read.Result) (Entry[V], bool, error) {
 	if r.Err != nil || !r.Found {
-		return Entry[V]{}, false, c.wrapError(key, r.Err)
+		return Entry[V]{}, false, c.wrapError(r.Err)
 	}
 	e, err := c.newEntry(strings.Clone(key), &r.Entry)
 	if err == errOtherType {
 		return e, false, nil
 	}
-	return e, err == nil, c.wrapError(key, err)
+	return e, err == nil, c.wrapError(err)
 }
 
 // newEntry decodes a stored entry and converts its expiry to wall clock time.
@@ -142,18 +141,10 @@ func (c *Cache[V]) wallTime(expires time.Duration) time.Time {
 // cache, Len is one request to the Raft leader.
 func (c *Cache[V]) Len(ctx context.Context) (int, error) {
 	if err := c.checkServing(); err != nil {
-		return 0, c.scanError(err)
+		return 0, c.wrapError(err)
 	}
 	count, err := c.engine.Count(ctx, c.ns)
-	return count, c.scanError(cmp.Or(err, c.confirmAbsence(ctx)))
-}
-
-// scanError adds the cache name to an error of a scan or count.
-func (c *Cache[V]) scanError(err error) error {
-	if err == nil || errors.Is(err, ErrClosed) {
-		return err
-	}
-	return protocol.Errorf("cache %q: %w", c.ns.Name, err)
+	return count, c.wrapError(cmp.Or(err, c.confirmAbsence(ctx)))
 }
 
 // Scan returns one page of the cache's keys and the cursor of the next page.
@@ -186,14 +177,14 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []s
 // page. The returned cursor is zero after the last page.
 func (c *Cache[V]) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanItem, protocol.Cursor, error) {
 	if err := cmp.Or(c.checkServing(), checkKey(q.Prefix), ctx.Err()); err != nil {
-		return nil, q.From, c.scanError(err)
+		return nil, q.From, c.wrapError(err)
 	}
 	q.Cache, q.Limit = c.ns.Name, min(max(q.Limit, 1), protocol.MaxScanKeys)
 	found, next, err := c.engine.Scan(ctx, c.ns, q)
 	for i, reads := 0, load.ReadsFrom(ctx); reads != nil && i < len(found); i++ {
 		reads.Add(c.ns, &found[i].Entry)
 	}
-	return found, next, c.scanError(cmp.Or(err, c.confirmAbsence(ctx)))
+	return found, next, c.wrapError(cmp.Or(err, c.confirmAbsence(ctx)))
 }
 
 // All returns an iterator over the entries whose keys start with prefix, across the
@@ -216,7 +207,7 @@ func (c *Cache[V]) All(ctx context.Context, prefix string) iter.Seq2[Entry[V], e
 		err := c.forEach(ctx, q, func(f *read.ScanItem) bool {
 			e, err := c.newEntry(f.Key, &f.Entry)
 			e.Key = f.Key
-			return err == errOtherType || yield(e, c.wrapError(f.Key, err))
+			return err == errOtherType || yield(e, c.wrapError(err))
 		})
 		if err != nil {
 			yield(Entry[V]{}, err)
@@ -244,7 +235,7 @@ func (c *Cache[V]) forEach(ctx context.Context, q protocol.Scan, f func(*read.Sc
 		}
 		for i := range page {
 			if ctx.Err() != nil {
-				return c.scanError(ctx.Err())
+				return c.wrapError(ctx.Err())
 			}
 			if !f(&page[i]) {
 				return nil

@@ -5,13 +5,12 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // Errors returned by nodes and caches. They are usually wrapped with details,
-// so test for them with [errors.Is].
+// so test for them with [errors.Is]. The details never include a key or a tag.
 var (
 	// ErrNotFound is returned when a key has no value. A loader returns it, or
 	// an error that wraps it, to report that the key does not exist.
@@ -55,8 +54,8 @@ var (
 	// ErrLoadCycle is returned when a loader makes a read that would deadlock.
 	// That happens if the load of a key depends on that same key, directly or
 	// through other loaders. Cycles are detected across members. The message names
-	// the cache and the key. If the loader returns the error, [errors.Is] matches
-	// it on every node.
+	// the cache. If the loader returns the error, [errors.Is] matches it on every
+	// node.
 	ErrLoadCycle = protocol.ErrLoadCycle
 )
 
@@ -157,7 +156,7 @@ type KeysError struct {
 }
 
 // Error returns the number of failed keys and the error of the first key in
-// sorted order.
+// sorted order. It does not name the keys.
 func (e *KeysError) Error() string {
 	var first string
 	for key := range e.Errs {
@@ -165,11 +164,7 @@ func (e *KeysError) Error() string {
 			first = key
 		}
 	}
-	key, reason := fmt.Sprintf("%q: ", codec.ClipKey(first)), fmt.Sprint(e.Errs[first])
-	if strings.Contains(reason, key) {
-		key = "" // the error message already contains the key
-	}
-	return protocol.ErrorText(fmt.Sprintf("%d of the keys failed: %s%s", len(e.Errs), key, reason))
+	return protocol.ErrorText(fmt.Sprintf("%d of the keys failed: %v", len(e.Errs), e.Errs[first]))
 }
 
 // MarshalText returns the error message, so that e is encoded as a JSON string.

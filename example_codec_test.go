@@ -60,7 +60,7 @@ func ExampleCodec() {
 
 	// Output:
 	// [new] peercache: New "accounts": values of type peercache_test.Account need Options.Codec: JSON would lose its unexported field notes; set `Codec: cborcodec.Codec[T]{}`, or tag the field `peercache:"-"` if it need not be stored
-	// peercache: cache "rows": key "1": encode peercache_test.Row: Row.Columns[1]: JSON would change the value: an interface that holds int64 is decoded as float64; use a concrete type
+	// peercache: cache "rows": encode peercache_test.Row: Row.Columns[1]: JSON would change the value: an interface that holds int64 is decoded as float64; use a concrete type
 	// <nil>
 	// 1152921504606846976 <nil>
 }

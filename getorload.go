@@ -144,7 +144,7 @@ func (c *Cache[V]) ownResult(l protocol.Loaded, err error) protocol.Loaded {
 
 // readError returns the error that the caller of a read gets for r, or nil. A caller
 // with its own function gets the error that this function would return, if it is known.
-func (c *Cache[V]) readError(ctx context.Context, key string, r *read.Result, own bool) error {
+func (c *Cache[V]) readError(ctx context.Context, r *read.Result, own bool) error {
 	switch listed := c.asListed(r.Err); {
 	case r.Cause != nil:
 		return r.Cause
@@ -153,7 +153,7 @@ func (c *Cache[V]) readError(ctx context.Context, key string, r *read.Result, ow
 	case own && listed != nil && listed.Text == listed.Name:
 		return c.opts.Errors[listed.Index]
 	}
-	return c.wrapError(key, r.Err)
+	return c.wrapError(r.Err)
 }
 
 // ownCall applies the options of a call that has its own function.

@@ -49,7 +49,7 @@ func (c *Cache[V]) batchResult(key string, values map[string]V, err error, o *se
 		return c.loadResult(key, v, nil, o)
 	case err != nil:
 		// Even ErrNotFound is a failure, because it does not say which key is absent.
-		return c.loaderFailure(key, err)
+		return c.loaderFailure(err)
 	default:
 		return c.loadResult(key, v, ErrNotFound, o)
 	}
@@ -65,7 +65,7 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 		l.Tags, _ = l.Tags.With(c.ns.Keyspace, o.tags...) // The call has checked the tags.
 		return l
 	case err != nil:
-		return c.loaderFailure(key, err)
+		return c.loaderFailure(err)
 	}
 	var tags protocol.Tags
 	value, err := codec.Encode(c.codec, nil, v)
@@ -73,7 +73,7 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 		tags, err = c.tagsOf(key, v, "", o.tags)
 	}
 	if err != nil {
-		l := c.loadFailure(key, err)
+		l := c.loadFailure(err)
 		l.Withheld, l.Decoded = true, v
 		return l
 	}
@@ -130,7 +130,7 @@ func shorten(d time.Duration, maxShare float64) time.Duration {
 }
 
 // loaderFailure is like loadFailure, but also recognizes Options.Errors.
-func (c *Cache[V]) loaderFailure(key string, err error) protocol.Loaded {
+func (c *Cache[V]) loaderFailure(err error) protocol.Loaded {
 	for i, s := range c.opts.Errors {
 		if errors.Is(err, s) && !errors.Is(s, ErrNotFound) {
 			return protocol.Loaded{Err: &protocol.SentinelError{
@@ -138,16 +138,16 @@ func (c *Cache[V]) loaderFailure(key string, err error) protocol.Loaded {
 			}}
 		}
 	}
-	return c.loadFailure(key, err)
+	return c.loadFailure(err)
 }
 
 // loadFailure returns the result of a load whose loader, Codec or TagsFor failed
 // with err.
-func (c *Cache[V]) loadFailure(key string, err error) protocol.Loaded {
+func (c *Cache[V]) loadFailure(err error) protocol.Loaded {
 	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
 		// Log a panic of the Codec or TagsFor. A panic wrapped in ErrLoad came from a
 		// nested load and has already been logged.
-		c.n.loader.LogPanic(c.ns, key, p)
+		c.n.loader.LogPanic(c.ns, p)
 	}
 	return protocol.Loaded{Err: protocol.NormalizeLoadError(err)}
 }

@@ -51,7 +51,7 @@ func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) 
 	}
 	c.write(ctx, w.AsBatch())
 	o.reportVersion(w)
-	return c.wrapError(key, w.Err)
+	return c.wrapError(w.Err)
 }
 
 // SetMany is like [Cache.Set] for several keys, and sends one request to each
@@ -76,7 +76,7 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 	c.write(ctx, writes)
 	for _, w := range writes {
 		if w.Err != nil {
-			failed[w.Key] = c.wrapError(w.Key, w.Err)
+			failed[w.Key] = c.wrapError(w.Err)
 		}
 	}
 	return keysError(failed)
@@ -101,7 +101,7 @@ func (c *Cache[V]) Delete(ctx context.Context, keys ...string) error {
 	c.write(ctx, writes)
 	for _, w := range writes {
 		if w.Err != nil {
-			failed[w.Key] = c.wrapError(w.Key, w.Err)
+			failed[w.Key] = c.wrapError(w.Err)
 		}
 	}
 	if len(keys) == 1 {
@@ -118,7 +118,7 @@ func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) err
 	}
 	w := replication.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v.inner})
 	c.write(ctx, w.AsBatch())
-	return c.wrapError(key, w.Err)
+	return c.wrapError(w.Err)
 }
 
 // Clear removes all keys of the cache in the whole cluster. A value that is
@@ -267,7 +267,7 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 		tags, err = c.tagsOf(key, v, tags, o.tags)
 	}
 	if err != nil {
-		return nil, protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)
+		return nil, protocol.Errorf("cache %q: %w", c.ns.Name, err)
 	}
 	w := replication.NewWrite(protocol.Write{
 		Key: key, CodecID: codec.IDOf(c.codec, c.codecID, v), Value: value,

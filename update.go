@@ -53,7 +53,7 @@ func (c *Cache[V]) Update(
 			return nil, err
 		}
 		if o.cond && old.Version.inner != o.base {
-			return nil, c.wrapError(key, ErrConflict)
+			return nil, c.wrapError(ErrConflict)
 		}
 		conditional := *o
 		conditional.cond, conditional.keepTTL, conditional.keptFrom = true, ok && !o.hasTTL, nil
@@ -98,7 +98,7 @@ func (c *Cache[V]) update(ctx context.Context, key string, alone bool, step comb
 	if failed, ok := errors.AsType[stepError](err); ok {
 		return failed.error
 	}
-	return c.wrapError(key, err)
+	return c.wrapError(err)
 }
 
 // Increment atomically adds delta, which may be negative, to the value of key, and
@@ -135,7 +135,7 @@ func Increment(ctx context.Context, c *Cache[int64], key string, delta int64, tt
 	if err = c.n.queues.Derive(ctx, roundCache[int64]{c}, w); combine.TookEffect(err) {
 		e.Key, e.Value, e.Version, e.Expires = w.Key, w.Count.Value, Version{w.Version()}, c.wallTime(w.Count.Expires)
 	}
-	return e, c.wrapError(key, err)
+	return e, c.wrapError(err)
 }
 
 // Touch resets the expiry of key to ttl from now, and gives the value a new version. If
@@ -153,7 +153,7 @@ func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) err
 	if err != nil {
 		return err
 	}
-	return c.wrapError(key, c.n.queues.Derive(ctx, roundCache[V]{c}, w))
+	return c.wrapError(c.n.queues.Derive(ctx, roundCache[V]{c}, w))
 }
 
 // LookupAndTouch atomically combines [Cache.Lookup] and [Cache.Touch]. A miss is not an
@@ -174,7 +174,7 @@ func (c *Cache[V]) LookupAndTouch(ctx context.Context, key string, ttl time.Dura
 		if found, err = c.decode(&old.Entry); err == errOtherType {
 			return nil, ErrNotFound
 		}
-		return w, c.wrapError(key, err)
+		return w, c.wrapError(err)
 	})
 	switch {
 	case combine.TookEffect(err):
@@ -192,7 +192,7 @@ func (c *Cache[V]) derivedWrite(key string, ttl time.Duration, m protocol.Modifi
 		return nil, err
 	}
 	if ttl < 0 {
-		return nil, c.wrapError(key, fmt.Errorf("TTL %v is negative", ttl))
+		return nil, c.wrapError(fmt.Errorf("TTL %v is negative", ttl))
 	}
 	return replication.NewWrite(protocol.Write{
 		Key: strings.Clone(key), Modifier: m,

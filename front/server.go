@@ -111,7 +111,8 @@ type Server struct {
 
 	// Status configures the cluster status page, which is served over HTTP at
 	// "/". The page covers all of the node's caches and all members, not only
-	// Cache.
+	// Cache. Status.KeysOf defaults to Cache and its Redis databases, so that
+	// clients learn no keys of other caches.
 	Status status.Options
 
 	// Logger receives the server's log messages. If nil, they are discarded.
@@ -208,7 +209,11 @@ func (s *Server) startLocked() {
 	memcachedLimit := min(orDefault(s.MaxValueBytes, defaultMemcachedValueBytes), cfg.MaxValueBytes)
 	st.memcached = memcached.NewHandler(db, memcachedLimit)
 	st.redis = redis.NewHandler(st.conns, db, limitName)
-	st.http = httpapi.NewHandler(st.conns, db, status.Handler(node, s.Status), s.Open)
+	page := s.Status
+	if len(page.KeysOf) == 0 {
+		page.KeysOf = redis.CacheNames(s.Cache.Name())
+	}
+	st.http = httpapi.NewHandler(st.conns, db, status.Handler(node, page), s.Open)
 	st.listeners = make(map[net.Listener]bool)
 	st.wg.Go(st.conns.TimeoutLoop)
 	st.wg.Go(st.http.Run)

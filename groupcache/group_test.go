@@ -368,7 +368,7 @@ func TestPanicsMatchOriginal(t *testing.T) {
 		)
 		require.PanicsWithValue(
 			t,
-			"HTTPPool serving unexpected path: /other",
+			"HTTPPool serving unexpected path: not under /_groupcache/",
 			func() { p.ServeHTTP(nil, request("/other")) },
 		)
 		for range 2 {

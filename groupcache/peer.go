@@ -3,6 +3,7 @@ package groupcache
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -133,6 +134,9 @@ func (g *peerGetter) Get(ctx context.Context, in *pb.GetRequest, out *pb.GetResp
 	}
 	address := g.peer + g.pool.opts.BasePath + url.QueryEscape(in.GetGroup()) + "/" + url.QueryEscape(in.GetKey())
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
+	if invalid, ok := errors.AsType[*url.Error](err); ok {
+		invalid.URL = g.peer // The full URL contains the key.
+	}
 	if err != nil {
 		return fmt.Errorf("groupcache: %w", err)
 	}

@@ -21,7 +21,7 @@ import (
 // that the pool is mounted in the wrong place.
 func (p *HTTPPool) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if !strings.HasPrefix(r.URL.Path, p.opts.BasePath) {
-		panic("HTTPPool serving unexpected path: " + r.URL.Path)
+		panic("HTTPPool serving unexpected path: not under " + p.opts.BasePath) // The path may contain a key.
 	}
 	if strings.HasPrefix(r.Header.Get("Upgrade"), "peercache/") {
 		p.serveUpgrade(w, r)

@@ -141,7 +141,7 @@ func (l *Locker) acquire(ctx context.Context, key string, get func(context.Conte
 	l.mu.Lock()
 	if l.ctx.Err() != nil {
 		l.mu.Unlock()
-		return nil, fmt.Errorf("lock %.100q: %w", key, peercache.ErrClosed)
+		return nil, fmt.Errorf("lock: %w", peercache.ErrClosed)
 	}
 	l.holds.Add(1)
 	l.mu.Unlock()
@@ -167,7 +167,7 @@ func (l *Locker) acquire(ctx context.Context, key string, get func(context.Conte
 	case errors.Is(err, ErrHeld):
 		return nil, ErrHeld
 	case err != nil:
-		return nil, fmt.Errorf("lock %.100q: %w", key, err)
+		return nil, fmt.Errorf("lock: %w", err)
 	}
 	return lease, nil
 }

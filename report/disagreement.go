@@ -11,7 +11,7 @@ import (
 // detects such writes.
 type Disagreement struct {
 	Cache string `json:"cache"` // cache name
-	Hash  string `json:"hash"`  // key hash, as 16 hexadecimal digits
+	Hash  string `json:"hash"`  // keyed hash of the key, as in Key.Hash
 	// version of the write, in peercache.Version text form
 	Version string    `json:"version"`
 	Time    time.Time `json:"time"`    // when the write was made, by the writing node's clock

@@ -366,7 +366,9 @@ type Gone struct {
 
 // A Key is a frequently read key and its read rate.
 type Key struct {
-	Hash string `json:"hash"` // key hash, as 16 hexadecimal digits
+	// Hash identifies the key by 16 hexadecimal digits. It is keyed with the
+	// reporting node's Secret, or with a random value if that node has no Secret.
+	Hash string `json:"hash"`
 	// first 128 bytes of the key, or nil unless Options.Keys is set
 	Key       *string `json:"key,omitempty"`
 	PerSecond float64 `json:"per_second"` // estimated reads per second

@@ -47,6 +47,43 @@ type Options struct {
 	// may contain keys. By default, only the hashes of hot keys are shown,
 	// because keys may contain personal data.
 	Keys bool
+
+	// KeysOf restricts Keys, and the lookup of a key, to the named caches. The
+	// page still shows the statistics of all caches. If KeysOf is empty, there is
+	// no restriction.
+	KeysOf []string
+}
+
+// allows reports whether KeysOf lets the page reveal the keys of a cache.
+func (o *Options) allows(cache string) bool {
+	return len(o.KeysOf) == 0 || slices.Contains(o.KeysOf, cache)
+}
+
+// restrict removes the keys and loader errors of the caches outside KeysOf from r.
+func (o *Options) restrict(r *report.Cluster) {
+	if !o.Keys || len(o.KeysOf) == 0 {
+		return
+	}
+	for _, m := range r.Members {
+		if m.Node == nil {
+			continue
+		}
+		for _, c := range m.Node.Caches {
+			if o.allows(c.Name) {
+				continue
+			}
+			for i := range c.Hot {
+				c.Hot[i].Key = nil
+			}
+			for _, f := range []*report.Failure{c.LastStaleHit, c.LastRefreshError} {
+				if f != nil {
+					f.Error = ""
+				}
+			}
+		}
+	}
+	r.Caches = report.Sum(r.Members)
+	r.Problems = report.Diagnose(r)
 }
 
 // Handler returns an HTTP handler that serves the status page for node's
@@ -64,6 +101,7 @@ type Options struct {
 // The handler performs no authentication. It exposes member names, addresses
 // and sizes, but never cached values.
 func Handler(node *peercache.Node, o Options) http.Handler {
+	o.KeysOf = slices.Clone(o.KeysOf)
 	return &page{
 		node:    node,
 		options: o,
@@ -142,6 +180,8 @@ func (p *page) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		// the URL includes the content hash
 		head.Set("Cache-Control", "max-age=31536000, immutable")
 		w.Write(a.text)
+	case query.Has("key") && !p.options.allows(query.Get("cache")):
+		http.Error(w, "this page does not look up the keys of that cache", http.StatusForbidden)
 	case query.Has("live"):
 		p.stream(w, r, query)
 	case query.Has("json") || strings.Contains(r.Header.Get("Accept"), "application/json"):
@@ -222,6 +262,7 @@ type responses struct{ now, before response }
 // query collects a new report. p.mu must be held.
 func (p *page) query(ctx context.Context) {
 	p.before, p.now = p.now, p.node.Report(ctx, report.Options{Keys: p.options.Keys})
+	p.options.restrict(p.now)
 	all := make(map[string]responses, len(p.now.Members))
 	for _, m := range p.now.Members {
 		r := p.responses[m.ID]

@@ -38,6 +38,10 @@ func TestPageShowsStaleValues(t *testing.T) {
 			}
 			require.Equal(t, keys, strings.Contains(text, "&lt;no database&gt;"), "errors may contain keys")
 		}
+		for _, cache := range []string{"users", "other"} {
+			text := request(Handler(node, Options{Keys: true, KeysOf: []string{cache}}), "GET", "/?json").Body.String()
+			require.Equal(t, cache == "users", strings.Contains(text, "no database"), cache)
+		}
 		for _, part := range []string{`"StaleHits":1`, `"Refreshes":`, `"RefreshErrors":`, `"TagOverflows":0`} {
 			require.Contains(t, Var(node).String(), part)
 		}

@@ -112,7 +112,7 @@ func TestLoaderPanicIsReported(t *testing.T) {
 				records := logs[0].Matching("level=ERROR", "panic in a loader")
 				require.Len(t, records, 1)
 				words := []string{
-					"cache=things", "key=" + key, tc.text, "test.panicWith", "cache_panic_test.go:",
+					"cache=things", tc.text, "test.panicWith", "cache_panic_test.go:",
 				}
 				for _, word := range words {
 					require.Contains(t, records[0], word)
@@ -190,7 +190,7 @@ func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 		cache, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Codec: panickingCodec{}})
 		require.NoError(t, err)
 		err = cache.Set(t.Context(), "k", "v")
-		require.ErrorContains(t, err, `peercache: cache "things": key "k": encode string: panic: of the codec`)
+		require.ErrorContains(t, err, `peercache: cache "things": encode string: panic: of the codec`)
 		require.ErrorAs(t, err, &p)
 		require.Contains(t, string(p.Stack), "panickingCodec.Append")
 	})

@@ -166,6 +166,7 @@ func TestOversizedEntryDoesNotBlockTransfer(t *testing.T) {
 			requireReady(t, c.Nodes[i])
 			require.EqualValues(t, 1, c.Nodes[0].Stats().SyncOmitted)
 			require.Equal(t, 1, log.count("too large for shard transfer"))
+			require.Zero(t, log.count(keys[7][:8]), "the log should not contain the key")
 		}
 		owners := 0
 		for i, cache := range all {

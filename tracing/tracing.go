@@ -33,7 +33,7 @@ type Tracer struct {
 const MaxCarried = 256
 
 // A Span describes a traced operation: a request to another member or a loader
-// call.
+// call. Keys may be secrets, so a Tracer should not export Key by default.
 type Span struct {
 	// Op is "get", "write", "clear" or "scan" for a request, and "load" for a
 	// loader call.

@@ -190,7 +190,7 @@ func (e *encoder) encodeMap(l *codec.Layout, v reflect.Value) (any, error) {
 		}
 		elem, err := e.encode(l.Elem, codec.Addressable(it.Value()))
 		if err != nil {
-			return nil, e.path.add(codec.KeyStep(it.Key()), err)
+			return nil, e.path.add(codec.KeyStep, err)
 		}
 		pairs = append(pairs, key, elem)
 	}
@@ -315,7 +315,7 @@ func (d *decoder) decodeDynamic(item any, v reflect.Value) error {
 	}
 	l := d.dynamic[name]
 	if l == nil || !l.Type.AssignableTo(v.Type()) {
-		return fmt.Errorf("cannot decode this %s as %v", codec.ClipKey(name), v.Type())
+		return fmt.Errorf("cannot decode this %.64s as %v", name, v.Type())
 	}
 	held := reflect.New(l.Type).Elem()
 	err := d.decode(l, item, held)
@@ -348,7 +348,7 @@ func (d *decoder) decodeMap(l *codec.Layout, pairs []any, v reflect.Value) error
 			return errors.New("map key is not comparable")
 		}
 		if err := d.decode(l.Elem, pair[1], elem); err != nil {
-			return d.path.add(codec.KeyStep(key), err)
+			return d.path.add(codec.KeyStep, err)
 		}
 		v.SetMapIndex(key, elem)
 	}

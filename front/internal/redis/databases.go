@@ -15,6 +15,15 @@ import (
 // numDatabases is the number of databases, which is Redis's default.
 const numDatabases = 16
 
+// CacheNames returns the cache name of each database, given the name of the first.
+func CacheNames(first string) []string {
+	names := []string{first}
+	for index := 1; index < numDatabases; index++ {
+		names = append(names, fmt.Sprintf("%s/db%d", first, index))
+	}
+	return names
+}
+
 // databases holds the key spaces that a client can select. Each database is a cache
 // of its own, so that it can be scanned, counted and cleared separately. The
 // caches are opened on first use. A member stores its share of a cache even if it
@@ -40,7 +49,7 @@ func (d *databases) open(index int) (*backend.DB, error) {
 	}
 	first := d.opened(0)
 	base := first.Cache.Options()
-	name := fmt.Sprintf("%s/db%d", first.Cache.Name(), index)
+	name := CacheNames(first.Cache.Name())[index]
 	opts := peercache.Options[backend.Item]{
 		Codec:             base.Codec,
 		Consistency:       base.Consistency,

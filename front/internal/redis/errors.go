@@ -80,10 +80,15 @@ func unknownSubcommand(name string, word []byte) string {
 }
 
 // unknownCommand returns Redis's error reply for an unknown command, which
-// quotes the name and about 128 bytes of the arguments.
+// quotes the name and about 128 bytes of the arguments. For a data command that
+// Redis would have executed, it omits the arguments, which include keys.
 func unknownCommand(code string, words [][]byte) string {
 	const limit = 128
 	clip := func(b []byte, limit int) string { return string(b[:min(len(b), max(limit, 0))]) }
+	text := code + " unknown command '" + clip(words[0], limit) + "'"
+	if code != "ERR" {
+		return text
+	}
 	var args strings.Builder
 	for _, w := range words[1:] {
 		if args.Len() >= limit {
@@ -91,7 +96,7 @@ func unknownCommand(code string, words [][]byte) string {
 		}
 		fmt.Fprintf(&args, "'%s' ", clip(w, limit-args.Len()))
 	}
-	return code + " unknown command '" + clip(words[0], limit) + "', with args beginning with: " + args.String()
+	return text + ", with args beginning with: " + args.String()
 }
 
 // The data commands of Redis 7.0 that the server does not support.

@@ -47,3 +47,9 @@ func TestContendedTransaction(t *testing.T) {
 	require.Regexp(t, "^TRYAGAIN ", reply(&group{writes: true}))
 	require.Regexp(t, "^INCOMPLETE ", reply(&group{writes: true}, &group{writes: true}))
 }
+
+func TestUnsupportedCommandOmitsKeys(t *testing.T) {
+	words := [][]byte{[]byte("HGETALL"), []byte("s3cr3t")}
+	code, _ := classifyUnknown(words[0])
+	require.Equal(t, "UNSUPPORTED unknown command 'HGETALL'", unknownCommand(code, words))
+}

@@ -13,15 +13,6 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// ClipKey truncates a long key for use in an error message.
-func ClipKey(key string) string {
-	const limit = 64
-	if len(key) <= limit {
-		return key
-	}
-	return key[:limit] + "..."
-}
-
 // A Codec converts values to bytes and back. See [peercache.Codec].
 type Codec[V any] interface {
 	Append(dst []byte, v V) ([]byte, error)

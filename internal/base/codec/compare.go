@@ -259,12 +259,12 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 		}
 		if !elem.IsValid() {
 			if key.Kind() == reflect.String && !utf8.ValidString(key.String()) {
-				return differs("the map key is not valid UTF-8; %s", useCBOR).within(KeyStep(key))
+				return differs("the map key is not valid UTF-8; %s", useCBOR).within(KeyStep)
 			}
-			return differs("the decoded map lacks this key").within(KeyStep(key))
+			return differs("the decoded map lacks this key").within(KeyStep)
 		}
 		if d := c.compare(Addressable(it.Value()), Addressable(elem), custom); d != nil {
-			return d.within(KeyStep(key))
+			return d.within(KeyStep)
 		}
 	}
 	if a.Len() != b.Len() {

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"reflect"
+	"strings"
 	"sync"
 )
 
@@ -27,7 +28,7 @@ func newJSONCodec[V any]() jsonCodec[V] {
 		format: &Format{
 			Name:      "JSON",
 			Marshal:   appendJSON,
-			Unmarshal: json.Unmarshal,
+			Unmarshal: unmarshalJSON,
 		},
 		isPlain:  plainChecks{}.of(t),
 		isObject: target.Kind() == reflect.Struct && !hasJSONMethods(target),
@@ -69,7 +70,7 @@ func hasReplacementChar(text []byte) bool {
 // type may change between two versions of a program. An object that shares no
 // field with V is an error, although encoding/json decodes it as the zero V.
 func (c jsonCodec[V]) Decode(data []byte) (v V, err error) {
-	if err = json.Unmarshal(data, &v); err != nil || !c.isObject {
+	if err = unmarshalJSON(data, &v); err != nil || !c.isObject {
 		return v, err
 	}
 	decoded := reflect.ValueOf(&v).Elem()
@@ -132,4 +133,14 @@ func appendJSON(dst []byte, v any) ([]byte, error) {
 	a.out = nil
 	jsonAppenders.Put(a)
 	return out, nil
+}
+
+// unmarshalJSON is like json.Unmarshal, but its error does not quote a number or a
+// map key that does not fit a numeric type.
+func unmarshalJSON(data []byte, ptr any) error {
+	err := json.Unmarshal(data, ptr)
+	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok && strings.HasPrefix(e.Value, "number ") {
+		e.Value = "number"
+	}
+	return err
 }

@@ -74,11 +74,11 @@ func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 			"anyParts.Tags[3]: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Tags = []string{} }, ""},
 		{func(w *anyParts) { w.Attrs = map[string]string{} }, ""},
-		{func(w *anyParts) { w.Attrs = map[string]string{"a\xff": "1", "a\xfe": "2"} }, "anyParts.Attrs[\"a\\xf"},
+		{func(w *anyParts) { w.Attrs = map[string]string{"a\xff": "1", "a\xfe": "2"} }, "anyParts.Attrs[...]"},
 		{func(w *anyParts) { w.Attrs = map[string]string{"k": notUTF8} },
-			`anyParts.Attrs["k"]: JSON would change the value: the string is not valid UTF-8`},
+			`anyParts.Attrs[...]: JSON would change the value: the string is not valid UTF-8`},
 		{func(w *anyParts) { w.Lists = []map[string][]string{nil, {"k": {"", notUTF8}}} },
-			`anyParts.Lists[1]["k"][1]: JSON would change the value: the string is not valid UTF-8`},
+			`anyParts.Lists[1][...][1]: JSON would change the value: the string is not valid UTF-8`},
 		{func(w *anyParts) { w.Inner = &anyParts{Inner: &anyParts{Name: notUTF8}} },
 			"anyParts.Inner.Inner.Name: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Inner = &anyParts{Any: 1} },
@@ -119,9 +119,9 @@ func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 			"anyParts.Any: JSON would change the value: " +
 				"an interface that holds map[string]interface {} is decoded as <nil>"},
 		{func(w *anyParts) { w.Any = []any{1.0, map[string]any{"k": []any{0.0, 7}}} },
-			`anyParts.Any[1]["k"][1]: JSON would change the value: an interface that holds int is decoded as`},
+			`anyParts.Any[1][...][1]: JSON would change the value: an interface that holds int is decoded as`},
 		{func(w *anyParts) { w.Any = map[string]any{notUTF8: 1.0} },
-			`anyParts.Any["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`},
+			`anyParts.Any[...]: JSON would change the value: the map key is not valid UTF-8`},
 		{func(w *anyParts) { w.Any = []any{math.NaN()} }, "anyParts.Any[0]: cannot be encoded as JSON"},
 		{func(w *anyParts) { w.Raw = json.RawMessage(`{"a":"\ufffd` + notUTF8 + `"}`) }, ""},
 		{func(w *anyParts) { w.Bytes = []byte{} }, ""},
@@ -146,7 +146,7 @@ func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 		{func(w *anyParts) { w.Text = badText{notUTF8} },
 			"anyParts.Text.s: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Address = map[netip.Addr]string{netip.MustParseAddr("::1"): notUTF8} },
-			"anyParts.Address[::1]: JSON would change the value: the string is not valid UTF-8"},
+			"anyParts.Address[...]: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Long, w.Longer = math.MinInt64, math.MaxUint64 }, ""},
 		{func(w *anyParts) { w.Times = map[time.Time]int{instant: 1, instant.Add(1): 2} }, ""},
 		{func(w *anyParts) {
@@ -187,10 +187,10 @@ func TestCodecJSONPaths(t *testing.T) {
 	empty := map[string]int(nil)
 	require.Equal(t, "*string"+bad, encodeErrorOf(t, &name))
 	require.Equal(t, "[]string: [1]"+bad, encodeErrorOf(t, []string{"", notUTF8}))
-	require.Equal(t, `map[string]codec.shown: ["k"].Shown`+bad, encodeErrorOf(t, map[string]shown{"k": {notUTF8}}))
+	require.Equal(t, `map[string]codec.shown: [...].Shown`+bad, encodeErrorOf(t, map[string]shown{"k": {notUTF8}}))
 	require.Equal(t, "*codec.shown: shown.Shown"+bad, encodeErrorOf(t, &shown{notUTF8}))
 	require.Equal(t, "[]codec.namedString: [0]"+bad, encodeErrorOf(t, []namedString{notUTF8}))
-	require.Equal(t, "map[int]string: [7]"+bad, encodeErrorOf(t, map[int]string{7: notUTF8}))
+	require.Equal(t, "map[int]string: [...]"+bad, encodeErrorOf(t, map[int]string{7: notUTF8}))
 	require.Contains(
 		t,
 		encodeErrorOf(t, &empty),
@@ -199,7 +199,7 @@ func TestCodecJSONPaths(t *testing.T) {
 	require.Contains(
 		t,
 		encodeErrorOf(t, map[string]any{"n": 1}),
-		`["n"]: JSON would change the value: an interface that holds int is decoded as`,
+		`[...]: JSON would change the value: an interface that holds int is decoded as`,
 	)
 	require.Contains(
 		t,
@@ -209,7 +209,7 @@ func TestCodecJSONPaths(t *testing.T) {
 	require.Contains(
 		t,
 		encodeErrorOf(t, map[string]*big.Int{notUTF8: nil}),
-		`["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`,
+		`[...]: JSON would change the value: the map key is not valid UTF-8`,
 	)
 }
 

@@ -99,17 +99,17 @@ descend:
 // A step leads from a value to one of its parts. The zero step follows a
 // pointer or an interface.
 type step struct {
-	field string        // struct field name
-	key   reflect.Value // map key
-	index int           // slice or array index plus one
+	field string // struct field name
+	inMap bool   // whether the part is a map key or element
+	index int    // slice or array index plus one
 }
 
 func (s step) String() string {
 	switch {
 	case s.field != "":
 		return "." + s.field
-	case s.key.IsValid():
-		return KeyStep(s.key)
+	case s.inMap:
+		return KeyStep
 	case s.index > 0:
 		return IndexStep(s.index - 1)
 	}
@@ -133,7 +133,7 @@ func (f *Format) parts(v reflect.Value) iter.Seq2[step, reflect.Value] {
 			}
 		case reflect.Map:
 			for key, elem := range v.Seq2() {
-				if !yield(step{key: key}, Addressable(key)) || !yield(step{key: key}, Addressable(elem)) {
+				if !yield(step{inMap: true}, Addressable(key)) || !yield(step{inMap: true}, Addressable(elem)) {
 					return
 				}
 			}
@@ -158,13 +158,8 @@ func FieldError(root reflect.Type, path string, err error) error {
 // IndexStep formats an index as a part of a path.
 func IndexStep(i int) string { return "[" + strconv.Itoa(i) + "]" }
 
-// KeyStep formats a map key as a part of a path.
-func KeyStep(key reflect.Value) string {
-	if key.Kind() == reflect.String {
-		return "[" + strconv.Quote(ClipKey(key.String())) + "]"
-	}
-	return "[" + ClipKey(fmt.Sprint(key)) + "]"
-}
+// KeyStep stands for a map entry in a path. It omits the map key, which may be a secret.
+const KeyStep = "[...]"
 
 // fieldOf returns a field of the addressable struct v, without the restrictions
 // that package reflect puts on unexported fields. Types with marshal methods

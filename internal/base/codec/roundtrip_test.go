@@ -90,11 +90,11 @@ func (n *firstName) UnmarshalBinary(data []byte) error { n.First = string(data);
 
 func TestMethodsThatChangeAValue(t *testing.T) {
 	type order struct{ Amounts map[string][]cents }
-	requireRefused(t, order{map[string][]cents{"eu": {0, 1234}}}, `order.Amounts["eu"][1]: JSON would change the value`)
+	requireRefused(t, order{map[string][]cents{"eu": {0, 1234}}}, `order.Amounts[...][1]: JSON would change the value`)
 	requireAccepted(t, order{map[string][]cents{"eu": {0}}})
 
 	requireRefused(t, field[lowercase]{"Ada"}, ".F: JSON would change the value")
-	requireRefused(t, map[lowercase]int{"Ada": 1}, `["Ada"]: JSON would change the value`)
+	requireRefused(t, map[lowercase]int{"Ada": 1}, `[...]: JSON would change the value`)
 	requireAccepted(t, map[lowercase]int{"ada": 1})
 
 	requireRefused(t, field[rounded]{rounded{1.25}}, "give codec.rounded an Equal method")
@@ -147,7 +147,7 @@ func TestValuesThatCannotBeDecoded(t *testing.T) {
 	require.ErrorIs(t, err, errEmpty)
 	require.ErrorContains(t, err, "form.Items[2]: its JSON encoding cannot be decoded")
 
-	requireRefused(t, map[required]int{{}: 1}, "[{}]: its JSON encoding cannot be decoded")
+	requireRefused(t, map[required]int{{}: 1}, "[...]: its JSON encoding cannot be decoded")
 	requireRefused(t, required{}, "its MarshalBinary encoding cannot be decoded")
 	requireRefused(t, &required{}, "its MarshalBinary encoding cannot be decoded")
 }

@@ -292,15 +292,16 @@ func (a *Auditor) reportMismatch(w *sample, replicas []report.Holder) {
 	}
 	w.reported = true
 	now := a.Local.Clock.Elapsed()
+	hash := a.Inspector.keyedHash(FormatDigest(ring.Hash(ring.Keyspace(w.cache), w.key)))
 	d := report.Disagreement{
-		Cache: w.cache, Hash: FormatDigest(ring.Hash(ring.Keyspace(w.cache), w.key)), Version: w.version,
+		Cache: w.cache, Hash: hash, Version: w.version,
 		Time: a.Local.Clock.Now().Add(w.writtenAt - now), Holders: replicas,
 	}
 	a.Inspector.RecordMismatch(d.String())
 	a.OnMismatch(d)
 	if a.warned.Allow(a.Local.Clock, warnInterval) {
 		a.Local.Warn("replica mismatch: "+d.String(),
-			"cache", d.Cache, "key", d.Hash, "version", d.Version)
+			"cache", d.Cache, "hash", d.Hash, "version", d.Version)
 	}
 }
 

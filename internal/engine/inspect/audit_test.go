@@ -21,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/peercachetest"
@@ -93,6 +94,8 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		c.WaitFor("the mismatch is reported", 10*time.Second, func() bool { return len(found.list()) == 1 })
 		d := found.list()[0]
 		require.Equal(t, "users", d.Cache)
+		require.Contains(t, log.String(), "hash="+d.Hash)
+		require.NotContains(t, log.String(), fmt.Sprintf("%016x", ring.Hash(ring.Keyspace("users"), "42")))
 		require.Contains(t, d.String(), "is missing on "+owners[1].Name+" but present on "+owners[0].Name)
 		require.Equal(t, 1, strings.Count(log.String(), "replica mismatch"), log.String())
 		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Mismatches: 1}, n.Stats().Audits[0])

@@ -5,7 +5,12 @@
 package inspect
 
 import (
+	"cmp"
 	"context"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"slices"
@@ -34,7 +39,8 @@ const queryTimeout = 100 * time.Millisecond
 // their status queries. It is safe for concurrent use.
 type Inspector struct {
 	Config
-	journal journal
+	journal    journal
+	hashSecret []byte // HMAC key of keyedHash
 
 	hotMu    sync.Mutex
 	hotTimer *time.Timer // guarded by hotMu; stops hot-key tracking; initially nil
@@ -52,6 +58,7 @@ type Config struct {
 	// bytes.
 	Memory func() (bytes, limit int64)
 	Linear Linear
+	Secret string // the cluster's secret, or "" if there is none
 }
 
 // Linear is the engine of the linearizable caches.
@@ -63,7 +70,30 @@ type Linear interface {
 }
 
 // New returns an Inspector for a node.
-func New(p Config) *Inspector { return &Inspector{Config: p} }
+func New(p Config) *Inspector {
+	mac := hmac.New(sha256.New, []byte(cmp.Or(p.Secret, rand.Text())))
+	mac.Write([]byte("peercache report key hash"))
+	return &Inspector{Config: p, hashSecret: mac.Sum(nil)}
+}
+
+// keyedHash converts the formatted ring hash of a key, which anyone could compute
+// for a guessed key, to the hash that reports and logs show.
+func (s *Inspector) keyedHash(ringHash string) string {
+	mac := hmac.New(sha256.New, s.hashSecret)
+	mac.Write([]byte(ringHash))
+	return hex.EncodeToString(mac.Sum(nil)[:8])
+}
+
+// rehashHotKeys applies keyedHash to a member's hot keys. Members send ring hashes
+// and the reporting node converts them all, so that hot keys merge even if the
+// members have no secret, or different secrets during a rotation.
+func (s *Inspector) rehashHotKeys(n *report.Node) {
+	for _, c := range n.Caches {
+		for i := range c.Hot {
+			c.Hot[i].Hash = s.keyedHash(c.Hot[i].Hash)
+		}
+	}
+}
 
 // Report queries all members in parallel and returns the status of the cluster.
 // Hot keys are identified only by their hashes unless includeKeys is true.
@@ -113,6 +143,9 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 		if m.Incarnation != s.Local.Incarnation {
 			seen := s.peerReport(m.Member, lastSeen)
 			c.Members[i].Seen = &seen
+		}
+		if n := c.Members[i].Node; n != nil {
+			s.rehashHotKeys(n)
 		}
 	}
 	c.Caches = report.Sum(c.Members)

@@ -246,3 +246,43 @@ func TestCachesAndHotKeys(t *testing.T) {
 		require.Empty(t, usersReport(report.Options{}).Hot)
 	})
 }
+
+// hotKeyHashes starts a member for each secret and reads one key on all members. It
+// returns the key's hash in each member's report.
+func hotKeyHashes(t *testing.T, secrets ...string) (hashes []string) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, len(secrets), func(i int, cfg *peercache.Config) {
+			if cfg.Secret = secrets[i]; cfg.Secret != "" {
+				cfg.AcceptSecrets = secrets
+			}
+		})
+		for _, n := range c.Nodes {
+			cache, err := peercache.New(n, "users", peercache.Options[string]{})
+			require.NoError(t, err)
+			require.NoError(t, cache.Set(t.Context(), "hot", "v"))
+			n.Report(t.Context(), report.Options{}) // starts tracking
+			for range 3000 {
+				cache.Get(t.Context(), "hot")
+			}
+		}
+		for _, n := range c.Nodes {
+			r := n.Report(t.Context(), report.Options{})
+			hot := r.Caches[0].Hot
+			require.Len(t, hot, 1, "the members' counts should merge")
+			for _, m := range r.Members {
+				require.Equal(t, hot[0].Hash, m.Node.Caches[0].Hot[0].Hash)
+			}
+			hashes = append(hashes, hot[0].Hash)
+		}
+	})
+	return hashes
+}
+
+func TestHashesAreKeyed(t *testing.T) {
+	rotating := hotKeyHashes(t, "the-previous-secret", "the-previous-secret", "the-following-secret")
+	require.Equal(t, rotating[0], rotating[1])
+	require.NotEqual(t, rotating[0], rotating[2])
+
+	open := hotKeyHashes(t, "", "")
+	require.NotEqual(t, open[0], open[1], "a node without a secret should use a random value")
+}

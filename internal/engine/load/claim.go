@@ -366,7 +366,7 @@ func (l *Loader) CallOwn(
 	defer func() {
 		if value := recover(); value != nil {
 			p := task.NewPanicError(value)
-			l.LogPanic(ns, keys[0], p)
+			l.LogPanic(ns, p)
 			ns.Count.LoadErrors.Add(int64(len(keys)))
 			outcomes = failures(len(keys), l.loadError(p))
 		}

@@ -74,7 +74,6 @@ func TestLoadCycle(t *testing.T) {
 						require.ErrorIs(t, err, peercache.ErrLoad)
 						require.NotErrorIs(t, err, context.DeadlineExceeded)
 						require.ErrorContains(t, err, `cache "things"`)
-						require.ErrorContains(t, err, keys[0])
 					}
 				})
 			})

@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -335,7 +334,7 @@ func (l *Loader) call(
 		defer returned()
 		defer slot.Release()
 		return l.invoke(peer.WithLoad(ctx, yield, ns.Keyspace, keys...), reg, ns, keys, registeredLoader(reg, batch))
-	}, func(p *task.PanicError) { l.LogPanic(ns, keys[0], p) }), task.ReturnGrace)
+	}, func(p *task.PanicError) { l.LogPanic(ns, p) }), task.ReturnGrace)
 	switch {
 	case !ok:
 		outcome.V = failures(len(keys), ctx.Err())
@@ -542,7 +541,7 @@ func (l *Loader) orClosed(reg *store.Registration, err error) error {
 	return err
 }
 
-// LogPanic logs a panic that occurred while loading key.
-func (l *Loader) LogPanic(ns *store.Namespace, key string, p *task.PanicError) {
-	l.local.Log.Error("panic in a loader", "cache", ns.Name, "key", codec.ClipKey(key), p.Attrs())
+// LogPanic logs a panic that occurred during a load.
+func (l *Loader) LogPanic(ns *store.Namespace, p *task.PanicError) {
+	l.local.Log.Error("panic in a loader", "cache", ns.Name, p.Attrs())
 }

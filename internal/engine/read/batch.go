@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -713,8 +712,8 @@ func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int
 		case q.states[i] == keySkipped || r.Err == errCacheClosed:
 			body = wire.AppendByte(body, protocol.ReplyNotOwner)
 		case r.Err == nil && size-entryOverhead > limit:
-			err := fmt.Errorf("%w: key %q: loaded value of %d bytes exceeds the reply limit of %d",
-				protocol.ErrTooLarge, codec.ClipKey(q.keys[i]), size-entryOverhead, limit)
+			err := fmt.Errorf("%w: loaded value of %d bytes exceeds the reply limit of %d",
+				protocol.ErrTooLarge, size-entryOverhead, limit)
 			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), err)
 		case q.states[i] == keyDeferred,
 			!fitsInBatch(len(body), size) && (rd.isCached(r) || len(body)+size > limit),

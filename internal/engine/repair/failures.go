@@ -5,7 +5,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/bytestore"
@@ -109,8 +108,7 @@ func (fs *transferFailures) recordOmitted(
 	if !known {
 		fs.count.Add(1)
 		fs.local.Log.Warn("entry too large for shard transfer",
-			"cache", cache, "key", codec.ClipKey(string(e.Bytes)), "shard", e.Shard,
-			"bytes", len(e.Value), "peer", to.String())
+			"cache", cache, "shard", e.Shard, "bytes", len(e.Value), "peer", to.String())
 	}
 }
 
