@@ -14,6 +14,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -524,27 +525,29 @@ func TestUnfinishedBodiesStayWithinBudget(t *testing.T) {
 }
 
 // TestConnectionsPerPeerAreBounded checks that a node closes a peer's oldest
-// connections when the peer opens more than MaxPerPeer for the same purpose.
+// connections when the peer opens too many for the same purpose.
 func TestConnectionsPerPeerAreBounded(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 1)
-		dial := c.Network.Host("10.9.9.9").DialContext
-		var conns []net.Conn
-		for range 3 * peer.MaxPerPeer {
-			conn := dialUpgraded(t, dial, c.Addr(0))
-			_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(""), mux.PurposeCalls, 0)
-			require.NoError(t, err)
-			conns = append(conns, conn)
-			time.Sleep(time.Millisecond)
-		}
-		_, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
-		require.Equal(t, peer.MaxPerPeer, all)
-		for i, conn := range conns {
-			conn.SetReadDeadline(time.Now().Add(time.Second))
-			_, err := conn.Read(make([]byte, 1))
-			require.Equal(t, i >= len(conns)-peer.MaxPerPeer, isTimeout(err), "connection %d: %v", i, err)
-		}
-	})
+	for purpose, limit := range map[mux.Purpose]int{mux.PurposeCalls: 4, mux.PurposeStream: 16} {
+		synctest.Test(t, func(t *testing.T) {
+			c := peercachetest.NewCluster(t, 1)
+			dial := c.Network.Host("10.9.9.9").DialContext
+			var conns []net.Conn
+			for range 3 * limit {
+				conn := dialUpgraded(t, dial, c.Addr(0))
+				_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(""), purpose, 0)
+				require.NoError(t, err)
+				conns = append(conns, conn)
+				time.Sleep(time.Millisecond)
+			}
+			_, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
+			require.Equal(t, limit, all)
+			for i, conn := range conns {
+				conn.SetReadDeadline(time.Now().Add(time.Millisecond))
+				_, err := conn.Read(make([]byte, 1))
+				require.Equal(t, i >= len(conns)-limit, isTimeout(err), "connection %d: %v", i, err)
+			}
+		})
+	}
 }
 
 func isTimeout(err error) bool {

@@ -591,3 +591,17 @@ func TestInitialReplyBuffer(t *testing.T) {
 		require.LessOrEqual(t, cap(a.body), 3<<19)
 	}
 }
+
+func TestRequestBufferGrowsWithData(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := newRawPeer(t, Options{})
+		for _, size := range []int{24<<10 - 1, 25 << 10, 192<<10 - 1, 193 << 10, 2 << 20} {
+			a := &assembly{header: wire.Header{Kind: wire.KindRequest}, size: size}
+			for len(a.body) < size {
+				require.NoError(t, c.growBuffer(a))
+				require.LessOrEqual(t, cap(a.body), max(12*len(a.body), 24<<10))
+				a.body = a.body[:cap(a.body)]
+			}
+		}
+	})
+}

@@ -25,7 +25,7 @@ func (in *Inbound) NewServer(handler http.Handler) *http.Server {
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       headerTimeout,
 		WriteTimeout:      headerTimeout,
-		MaxHeaderBytes:    maxHeader,
+		MaxHeaderBytes:    maxHeader - 4096, // net/http adds 4096 bytes
 		ErrorLog:          log.New(debugLogWriter{in.Log}, "", 0),
 		ConnState:         in.ConnState,
 	}

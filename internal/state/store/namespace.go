@@ -145,7 +145,7 @@ func (s *namespaceTable) getOrCreateRemote(name string) (ns *Namespace, cost int
 
 // maxRemote returns the limit on the number of remote-only namespaces.
 func (s *namespaceTable) maxRemote() int {
-	return min(protocol.MaxRemoteNamespaces, int(s.maxBytes()/4/namespaceBytes))
+	return min(protocol.MaxRemoteNamespaces, int(s.maxBytes()/4/(namespaceBytes+protocol.MaxCacheName)))
 }
 
 // Sweep retires the empty namespaces whose caches are not open in this process.

@@ -132,3 +132,17 @@ func TestPeersCannotExhaustNamespaces(t *testing.T) {
 		require.NoError(t, err)
 	})
 }
+
+func TestRemoteNamesUseAQuarterOfMemory(t *testing.T) {
+	const maxBytes = 4 << 20
+	s, cost := newTestStore()
+	s.Namespaces.maxBytes = func() int64 { return maxBytes }
+	for i := 0; ; i++ {
+		ns, err := s.Namespace(fmt.Sprintf("%0*d", protocol.MaxCacheName, i))
+		if err != nil {
+			break
+		}
+		put(t, s, ns, "key")
+	}
+	require.LessOrEqual(t, cost.Load(), int64(maxBytes/4))
+}
