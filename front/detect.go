@@ -35,8 +35,6 @@ func (s *Server) detect(c *clientconn.Conn) (Protocol, error) {
 	case first == 0x16 && s.TLS == nil:
 		c.WarnOnce("client attempted TLS, but Server.TLS is not set")
 		return 0, clientconn.ErrQuit
-	case protocols == RESP || protocols == Memcached && first >= 'a':
-		return protocols, nil
 	}
 	// The request is an inline Redis command, a memcached command or an HTTP
 	// request. Distinguish them by the first word and, if that is ambiguous, by
@@ -48,7 +46,10 @@ func (s *Server) detect(c *clientconn.Conn) (Protocol, error) {
 		}
 		word, complete = firstWord(c.Buffered())
 	}
-	if isHTTPMethod(word) {
+	isRedis := protocols&RESP != 0 && s.state.redis.IsCommand(word)
+	// Any word can be an HTTP method. GET is the only standard method that is also
+	// a command.
+	if string(word) == http.MethodGet || !isRedis && !memcached.IsCommand(word) {
 		end, _, err := c.FindLine(0, maxFirstLine, clientconn.StateReading)
 		if err != nil {
 			return 0, err
@@ -62,7 +63,6 @@ func (s *Server) detect(c *clientconn.Conn) (Protocol, error) {
 			return HTTP, nil
 		}
 	}
-	isRedis := protocols&RESP != 0 && s.state.redis.IsCommand(word)
 	if count := inlineWordCounts[string(word)]; count > 0 && isRedis && protocols&Memcached != 0 {
 		end, _, err := c.FindLine(0, memcached.MaxLineLen, clientconn.StateReading)
 		if err != nil && !errors.Is(err, clientconn.ErrLineTooLong) {
@@ -95,15 +95,4 @@ func firstWord(b []byte) (word []byte, complete bool) {
 		return b[:i], true
 	}
 	return b, false
-}
-
-// isHTTPMethod reports whether word is an HTTP method.
-func isHTTPMethod(word []byte) bool {
-	switch string(word) {
-	case http.MethodGet, http.MethodHead, http.MethodPut, http.MethodPost, http.MethodDelete,
-		http.MethodOptions, http.MethodPatch, http.MethodTrace, http.MethodConnect, "PRI":
-		return true
-	default:
-		return false
-	}
 }

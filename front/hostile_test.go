@@ -120,6 +120,7 @@ func TestServeValidatesConfig(t *testing.T) {
 	require.ErrorContains(t, s.Serve(ln), "set Server.Password, or Server.Open")
 	require.ErrorContains(t, new(Server).Serve(ln), "Server.Cache is nil")
 	require.NoError(t, new(Server).Close())
+	require.True(t, isLocal(&net.UnixAddr{Name: "socket"}))
 }
 
 func TestPasswords(t *testing.T) {

@@ -68,10 +68,10 @@ type Server struct {
 	// is 4,096.
 	//
 	// When a client connects at the limit, the server closes a connection that
-	// has spent at least 10 seconds idle or sending a single request. It never
-	// closes an idle connection on which a memcached or Redis client has already
-	// made an authenticated request. If no connection qualifies, the new client
-	// receives an error and is disconnected.
+	// has spent at least 10 seconds idle, unauthenticated or sending a single
+	// request. It never closes an idle connection on which a memcached or Redis
+	// client has already made an authenticated request. If no connection qualifies,
+	// the new client receives an error and is disconnected.
 	MaxConns int
 
 	// IdleTimeout is how long a connection may go without a request before the

@@ -24,8 +24,8 @@ const (
 )
 
 // A Conn is a client connection. It is served by a single goroutine. Other
-// goroutines may use only ID, Counters, State, IdleSeconds and the addresses of
-// Net.
+// goroutines may use only ID, Counters, State, IdleSeconds, MarkActive,
+// BeginRequest and the addresses of Net.
 type Conn struct {
 	Net      net.Conn
 	Group    *Group
@@ -49,7 +49,9 @@ type Conn struct {
 	reserved int64 // bytes of the buffer budget used by the current request
 	retained int64 // bytes kept between requests; see Retain
 
+	opened       int64 // time at which the client connected, in clock ticks
 	state        atomic.Int32
+	trusted      atomic.Bool  // whether the client has ever authenticated
 	established  atomic.Bool  // whether an authenticated request has finished
 	lastActive   atomic.Int64 // time of the last read or write, in clock ticks
 	requestStart atomic.Int64 // start of the partly read request, in clock ticks
@@ -72,6 +74,19 @@ func (c *Conn) State() State { return State(c.state.Load()) }
 // SetState records the state of the connection, which selects its timeout.
 func (c *Conn) SetState(state State) { c.state.Store(int32(state)) }
 
+// BeginRequest moves an idle connection to StateReading. It is for protocols that
+// do not read with Fill.
+func (c *Conn) BeginRequest() {
+	if c.State() == StateIdle {
+		c.requestStart.Store(c.Group.Now())
+		c.state.CompareAndSwap(int32(StateIdle), int32(StateReading))
+	}
+}
+
+// Trust records that the client has sent the password. FinishRequest calls it if
+// c.Authenticated is set.
+func (c *Conn) Trust() { c.trusted.Store(true) }
+
 // IdleSeconds returns the time since the last read or write.
 func (c *Conn) IdleSeconds() int64 { return c.Group.Now() - c.lastActive.Load() }
 
@@ -81,7 +96,7 @@ var (
 	ErrQuit = errors.New("front: client quit")
 
 	ErrClosing       = errors.New("front: server is shutting down")
-	ErrNoBufferSpace = errors.New("front: timed out waiting for buffer space")
+	ErrNoBufferSpace = errors.New("front: not enough buffer space")
 	ErrLineTooLong   = errors.New("front: request line too long")
 )
 
@@ -167,7 +182,8 @@ func (c *Conn) MarkActive() { c.lastActive.Store(c.Group.now.Load()) }
 // FindLine reads input until c.Buffered() contains a complete line at the given
 // starting offset. It returns the offset of the end of the line, excluding the
 // terminator, and the offset of the next line. It returns ErrLineTooLong if
-// more than limit bytes are buffered without a terminator.
+// more than limit bytes are buffered without a terminator or, before
+// authentication, if a complete line exceeds the limit.
 func (c *Conn) FindLine(from, limit int, state State) (end, next int, err error) {
 	for scanned := from; ; {
 		b := c.Buffered()
@@ -176,6 +192,9 @@ func (c *Conn) FindLine(from, limit int, state State) (end, next int, err error)
 			next = end + 1
 			if end > from && b[end-1] == '\r' {
 				end--
+			}
+			if !c.Authenticated && end-from > limit {
+				return 0, 0, ErrLineTooLong
 			}
 			return end, next, nil
 		}
@@ -229,8 +248,13 @@ func (c *Conn) FinishRequest() error {
 	}
 	if c.Authenticated && !c.established.Load() {
 		c.established.Store(true)
+		c.Trust()
 	}
+	c.finishReply()
 	if len(c.in) > MaxSmallBuffer && c.to-c.from <= MaxSmallBuffer {
+		// Queued writes and c.Words would keep the large buffer alive.
+		c.RunQueued()
+		c.Words = nil
 		c.in = append(make([]byte, 0, max(c.to-c.from, initialBufferSize)), c.Buffered()...)
 		c.from, c.to = 0, len(c.in)
 		c.in = c.in[:cap(c.in)]
@@ -239,10 +263,7 @@ func (c *Conn) FinishRequest() error {
 		c.Words = nil
 	}
 	if len(c.in) <= MaxSmallBuffer {
-		c.release()
-	}
-	if len(c.Out) > flushThreshold {
-		c.flushAsync()
+		c.Release()
 	}
 	return c.failed
 }
@@ -255,15 +276,17 @@ func (c *Conn) Reserve(size int) error {
 	if size <= MaxSmallBuffer || want <= 0 {
 		return nil
 	}
-	if err := c.Group.Acquire(c.Group.Ctx, want); err != nil {
+	if err := c.Group.acquire(want); err != nil {
 		return err
 	}
 	c.reserved += want
 	return nil
 }
 
-// release returns the connection's reservation to the server's buffer budget.
-func (c *Conn) release() {
+// Release returns the reservations for the current request and its reply to the
+// server's buffer budget.
+func (c *Conn) Release() {
+	c.releaseReply()
 	if c.reserved > 0 {
 		c.Group.budget.Release(c.reserved)
 		c.reserved = 0
@@ -286,7 +309,7 @@ func (c *Conn) Retain(n int) bool {
 // ReleaseRetained undoes all calls of Retain.
 func (c *Conn) ReleaseRetained() {
 	if c.retained > MaxSmallBuffer {
-		c.Group.Release(c.retained - MaxSmallBuffer)
+		c.Group.budget.Release(c.retained - MaxSmallBuffer)
 	}
 	c.retained = 0
 }
@@ -295,7 +318,7 @@ func (c *Conn) ReleaseRetained() {
 func (c *Conn) Close() {
 	c.Net.Close()
 	c.stopWriter()
-	c.release()
+	c.Release()
 	c.ReleaseRetained()
 	c.Group.remove(c)
 }

@@ -50,6 +50,7 @@ type Group struct {
 	StartTime time.Time
 
 	budget  *semaphore.Weighted // bytes available for large requests and replies
+	spare   *semaphore.Weighted // see tryAcquireSpare
 	now     atomic.Int64        // ticks since StartTime
 	closing atomic.Bool         // set by Drain
 	warned  sync.Map            // set of the messages logged by Conn.WarnOnce
@@ -66,6 +67,7 @@ type Group struct {
 func NewGroup(ctx context.Context, cfg Config) *Group {
 	g := &Group{Config: cfg, Ctx: ctx, StartTime: time.Now(), conns: make(map[*Conn]bool)}
 	g.budget = semaphore.NewWeighted(g.BufferBudget())
+	g.spare = semaphore.NewWeighted(g.BufferBudget() / 2)
 	return g
 }
 
@@ -77,7 +79,8 @@ func (g *Group) Now() int64 { return g.now.Load() }
 // connection or, failing that, returns admitted == false. The caller must close
 // the result in either case.
 func (g *Group) Add(nc net.Conn) (c *Conn, admitted bool) {
-	c = &Conn{Net: nc, raw: nc, Group: g, Authenticated: g.Password == ""}
+	c = &Conn{Net: nc, raw: nc, Group: g, Authenticated: g.Password == "", opened: g.Now()}
+	c.trusted.Store(c.Authenticated)
 	if g.TLS != nil {
 		c.Net = tls.Server(nc, g.TLS)
 	}
@@ -101,8 +104,8 @@ func (g *Group) Add(nc net.Conn) (c *Conn, admitted bool) {
 }
 
 // evictionCandidateLocked returns the connection that has spent the longest
-// time idle or reading a single request. It returns nil if no connection has
-// done so for at least evictAfter. The caller must hold g.mu.
+// time idle, unauthenticated or reading a single request. It returns nil if no
+// connection has done so for at least evictAfter. The caller must hold g.mu.
 //
 // An idle connection on which a memcached or Redis client has made an
 // authenticated request is never evicted. Some clients do not wait for the
@@ -112,7 +115,9 @@ func (g *Group) evictionCandidateLocked() (victim *Conn) {
 	longest := int64(evictAfter/tick) - 1
 	for c := range g.conns {
 		since := c.lastActive.Load()
-		if c.State() == StateReading {
+		if !c.trusted.Load() {
+			since = c.opened
+		} else if c.State() == StateReading {
 			since = c.requestStart.Load()
 		} else if c.State() != StateIdle || c.established.Load() {
 			continue
@@ -190,13 +195,13 @@ func (g *Group) Close() {
 // replies may occupy.
 func (g *Group) BufferBudget() int64 { return max(256<<20, 8*int64(g.MaxValueBytes)) }
 
-// Acquire takes n bytes from the buffer budget. It returns ErrNoBufferSpace if
+// acquire takes n bytes from the buffer budget. It returns ErrNoBufferSpace if
 // they do not become available within budgetTimeout.
-func (g *Group) Acquire(ctx context.Context, n int64) error {
+func (g *Group) acquire(n int64) error {
 	if g.budget.TryAcquire(n) {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, budgetTimeout)
+	ctx, cancel := context.WithTimeout(g.Ctx, budgetTimeout)
 	defer cancel()
 	if g.budget.Acquire(ctx, n) != nil {
 		return ErrNoBufferSpace
@@ -204,8 +209,24 @@ func (g *Group) Acquire(ctx context.Context, n int64) error {
 	return nil
 }
 
-// Release returns n bytes to the buffer budget.
-func (g *Group) Release(n int64) { g.budget.Release(n) }
+// tryAcquireSpare takes n bytes from the buffer budget for work that runs ahead of
+// a pipelining client, and reports whether it did. All such work shares half of
+// the budget, so that it leaves space for the replies that follow.
+func (g *Group) tryAcquireSpare(n int) bool {
+	if !g.spare.TryAcquire(int64(n)) {
+		return false
+	}
+	if !g.budget.TryAcquire(int64(n)) {
+		g.spare.Release(int64(n))
+		return false
+	}
+	return true
+}
+
+func (g *Group) releaseSpare(n int) {
+	g.budget.Release(int64(n))
+	g.spare.Release(int64(n))
+}
 
 // CheckPassword reports whether the given password matches the server's
 // password. It uses a constant-time comparison to prevent timing attacks.

@@ -85,11 +85,38 @@ func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
 			start = time.Now()
 		}
 	}
-	it, found, err := db.Get(c.Group.Ctx, key)
+	it, found, err := c.fetchItem(db, key)
 	if !start.IsZero() {
 		p.observe(1, start)
 	}
 	replier.ReplyToGet(key, it, found, err)
+}
+
+// fetchItem reads key and reserves space for its value.
+func (c *Conn) fetchItem(db *backend.DB, key string) (it backend.Item, found bool, err error) {
+	it, err = Fetch(c, func() (it backend.Item, _ int, err error) {
+		it, found, err = db.Get(c.Group.Ctx, key)
+		return it, len(it.Value), err
+	})
+	return it, found && err == nil, err
+}
+
+// FetchItems reads keys and reserves space for the reply; see Fetch.
+func (c *Conn) FetchItems(ctx context.Context, db *backend.DB, keys []string) (map[string]backend.Item, error) {
+	return Fetch(c, func() (map[string]backend.Item, int, error) {
+		items, err := db.GetMany(ctx, keys)
+		return items, ReplySize(keys, items), err
+	})
+}
+
+// ReplySize returns the approximate memory in bytes that a read of keys holds
+// until its reply has been sent.
+func ReplySize(keys []string, items map[string]backend.Item) (size int) {
+	const keyOverhead = 128
+	for _, key := range keys {
+		size += keyOverhead + len(key) + len(items[key].Value)
+	}
+	return size
 }
 
 // Set writes an item unconditionally and passes the result to reply, either now
@@ -115,23 +142,36 @@ func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lif
 // RunQueued executes the queued requests and appends their replies.
 func (c *Conn) RunQueued() {
 	if p := &c.pipeline; len(p.gets) > 0 {
-		p.runGets(c.Group.Ctx)
+		c.runGets()
 	} else if len(p.sets) > 0 {
 		p.runSets(c.Group.Ctx)
 	}
 }
 
-func (p *pipeline) runGets(ctx context.Context) {
+func (c *Conn) runGets() {
+	p := &c.pipeline
 	keys := p.gets
 	p.gets = keys[:0]
+	defer clear(keys)
 	start := time.Now()
-	items, err := p.db.GetMany(ctx, keys)
+	items, err := p.db.GetMany(c.Group.Ctx, keys)
 	p.observe(len(keys), start)
+	if size := ReplySize(keys, items); size > MaxSmallBuffer {
+		if !c.Group.tryAcquireSpare(size) { // Drop the batch and read one key at a time.
+			for _, key := range keys {
+				it, found, err := c.fetchItem(p.db, key)
+				p.replier.ReplyToGet(key, it, found, err)
+				c.finishReply()
+			}
+			return
+		}
+		defer c.Group.releaseSpare(size)
+	}
 	for _, key := range keys {
 		it, found := items[key]
 		p.replier.ReplyToGet(key, it, found, backend.KeyError(err, key))
 	}
-	clear(keys)
+	c.finishReply()
 }
 
 func (p *pipeline) runSets(ctx context.Context) {

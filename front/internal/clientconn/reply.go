@@ -28,27 +28,81 @@ type replyWriter struct {
 	failed   error       // first write error; later replies are dropped
 	queue    chan []byte // input of writeLoop, or nil if it is not running
 	writeErr chan error  // receives the result of writeLoop
+
+	replyReserved int64 // bytes of the buffer budget used by the current reply
+}
+
+// ReserveReply reserves size bytes of the server's buffer budget for the current
+// reply, and reports whether it did. It never waits, because the reply is already
+// in memory. If it fails, the caller must drop the reply.
+func (c *Conn) ReserveReply(size int) bool {
+	want := int64(size) - c.replyReserved
+	if size <= MaxSmallBuffer || want <= 0 {
+		return true
+	}
+	if !c.Group.budget.TryAcquire(want) {
+		return false
+	}
+	c.replyReserved += want
+	return true
+}
+
+// Fetch calls read, which returns the data for a reply and its size in bytes, and
+// reserves space for the data. If there is no space, Fetch drops the data, waits
+// for space and calls read again. It returns ErrNoBufferSpace after budgetTimeout.
+func Fetch[T any](c *Conn, read func() (T, int, error)) (none T, _ error) {
+	for retried := false; ; retried = true {
+		data, size, err := read()
+		if err != nil {
+			return none, err
+		}
+		if c.ReserveReply(size) {
+			return data, nil
+		}
+		if retried || c.Group.acquire(int64(size)) != nil {
+			return none, ErrNoBufferSpace
+		}
+		c.replyReserved += int64(size)
+	}
+}
+
+// finishReply starts sending the pending replies if they exceed flushThreshold,
+// and releases the reservation for the current reply.
+func (c *Conn) finishReply() {
+	if len(c.Out) > flushThreshold {
+		c.flushAsync()
+	}
+	c.releaseReply()
+}
+
+func (c *Conn) releaseReply() {
+	if c.replyReserved > 0 {
+		c.Group.budget.Release(c.replyReserved)
+		c.replyReserved = 0
+	}
 }
 
 // Flush writes all pending replies to the connection and blocks until the
 // writes have completed.
 func (c *Conn) Flush() error {
 	c.failed = cmp.Or(c.failed, c.stopWriter())
-	c.writeNow(c.Out)
+	c.WriteNow(c.Out)
 	if c.Out = c.Out[:0]; cap(c.Out) > MaxSmallBuffer {
 		c.Out = nil
 	}
 	return c.failed
 }
 
-// writeNow writes b on the calling goroutine. The background writer must not be
-// running.
-func (c *Conn) writeNow(b []byte) {
+// WriteNow writes b on the calling goroutine, under the stall timeout, and returns
+// the connection's first write error. The background writer must not be running.
+func (c *Conn) WriteNow(b []byte) error {
 	if c.failed == nil && len(b) > 0 {
+		defer c.SetState(c.State())
+		c.MarkActive()
 		c.SetState(StateWriting)
 		c.failed = c.write(b)
-		c.SetState(StateWorking)
 	}
+	return c.failed
 }
 
 // stopWriter waits for the background writer, if there is one, to drain its
@@ -83,7 +137,7 @@ func (c *Conn) enqueue(chunk []byte) bool {
 		c.queue, c.writeErr = make(chan []byte, maxQueuedWrites), make(chan error, 1)
 		go c.writeLoop(c.queue, c.writeErr)
 	}
-	if c.failed != nil || len(c.queue) == cap(c.queue) || !c.Group.budget.TryAcquire(int64(len(chunk))) {
+	if c.failed != nil || len(c.queue) == cap(c.queue) || !c.Group.tryAcquireSpare(cap(chunk)) {
 		return false
 	}
 	c.queue <- chunk
@@ -99,7 +153,7 @@ func (c *Conn) writeLoop(chunks <-chan []byte, result chan<- error) {
 		if err == nil {
 			err = c.write(chunk)
 		}
-		c.Group.budget.Release(int64(len(chunk)))
+		c.Group.releaseSpare(cap(chunk))
 	}
 	result <- err
 }
@@ -121,7 +175,8 @@ func (c *Conn) write(b []byte) error {
 
 // WriteValue adds b to the pending replies. Large values are sent without being
 // copied, so the caller must not modify b afterwards. The next call of Flush or
-// FinishRequest reports any error.
+// FinishRequest reports any error. The caller must have reserved space for the
+// whole reply with ReserveReply or Fetch.
 func (c *Conn) WriteValue(b []byte) {
 	if len(b) < zeroCopyThreshold {
 		if c.Out = append(c.Out, b...); len(c.Out) > writeChunkSize {
@@ -135,7 +190,6 @@ func (c *Conn) WriteValue(b []byte) {
 		}
 	}
 	if c.Flush() == nil {
-		c.failed = c.Reserve(len(b))
-		c.writeNow(b)
+		c.WriteNow(b)
 	}
 }

@@ -2,16 +2,20 @@
 package httpapi
 
 import (
+	"bufio"
 	"bytes"
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"log"
+	"maps"
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -58,16 +62,19 @@ func NewHandler(group *clientconn.Group, db *backend.DB, statusPage http.Handler
 		Handler:           http.HandlerFunc(h.serve),
 		ReadHeaderTimeout: clientconn.HandshakeTimeout,
 		IdleTimeout:       group.IdleTimeout,
-		MaxHeaderBytes:    64 << 10,
+		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          log.New(io.Discard, "", 0),
+		// "OPTIONS *" must pass the checks in serve too.
+		DisableGeneralOptionsHandler: true,
+		ConnContext: func(ctx context.Context, nc net.Conn) context.Context {
+			return context.WithValue(ctx, connKey{}, nc.(*httpConn).conn)
+		},
 		ConnState: func(nc net.Conn, state http.ConnState) {
 			c := nc.(*httpConn).conn
 			switch state {
-			case http.StateIdle:
+			case http.StateNew, http.StateIdle:
 				c.MarkActive()
 				c.SetState(clientconn.StateIdle)
-			case http.StateActive:
-				c.SetState(clientconn.StateWorking)
 			case http.StateClosed:
 				c.Close()
 			}
@@ -87,20 +94,38 @@ func (h *Handler) Shutdown(ctx context.Context) { h.server.Shutdown(ctx) }
 func (h *Handler) Stop() { h.server.Close() }
 
 // An httpConn is a connection whose first bytes have already been buffered
-// during protocol detection.
+// during protocol detection. It reports its progress to conn, so that the stall
+// timeout also covers the reads and writes that net/http makes on its own, such as
+// discarding the body of a rejected request.
 type httpConn struct {
 	net.Conn
 	conn *clientconn.Conn
 }
 
+// connKey is the context key for the *clientconn.Conn of a request.
+type connKey struct{}
+
+func connOf(r *http.Request) *clientconn.Conn { return r.Context().Value(connKey{}).(*clientconn.Conn) }
+
 // Read returns the buffered bytes first and then reads from the connection.
-func (c *httpConn) Read(b []byte) (int, error) {
-	if read := c.conn.Buffered(); len(read) > 0 {
-		n := copy(b, read)
+func (c *httpConn) Read(b []byte) (n int, err error) {
+	if n = copy(b, c.conn.Buffered()); n > 0 {
 		c.conn.Consume(n)
-		return n, nil
+	} else if n, err = c.Conn.Read(b); n == 0 {
+		return 0, err
 	}
-	return c.Conn.Read(b)
+	c.conn.MarkActive()
+	c.conn.BeginRequest()
+	return n, err
+}
+
+// Write writes b under the stall timeout.
+func (c *httpConn) Write(b []byte) (int, error) {
+	c.conn.BeginRequest() // net/http may have read this request with the previous request
+	if err := c.conn.WriteNow(b); err != nil {
+		return 0, err
+	}
+	return len(b), nil
 }
 
 // HandOff passes c to the HTTP server. It returns false if the server is
@@ -164,6 +189,12 @@ func writeCacheProblem(w http.ResponseWriter, err error) {
 
 // serve authenticates an HTTP request and routes it to its handler.
 func (h *Handler) serve(w http.ResponseWriter, r *http.Request) {
+	c := connOf(r)
+	defer c.Release()
+	c.BeginRequest()
+	if r.ContentLength == 0 { // otherwise the request is incomplete until readBody returns
+		c.SetState(clientconn.StateWorking)
+	}
 	_, password, _ := r.BasicAuth()
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	switch {
@@ -179,6 +210,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) {
 			"without a password, the Host header must be localhost or an IP address, not "+r.Host)
 		return
 	}
+	c.Trust()
 	key, isKey := strings.CutPrefix(r.URL.EscapedPath(), keysPath)
 	switch {
 	case isKey:
@@ -236,10 +268,14 @@ func (h *Handler) serveKey(w http.ResponseWriter, r *http.Request, key string) {
 func etagOf(v peercache.Version) string { return `"` + v.String() + `"` }
 
 func (h *Handler) getKey(w http.ResponseWriter, r *http.Request, key string) {
-	e, ok, err := h.db.Cache.LookupEntry(r.Context(), key)
-	if err == nil && !ok && h.db.ReadThrough {
-		e, ok, err = h.db.LoadEntry(r.Context(), key)
-	}
+	var ok bool
+	e, err := clientconn.Fetch(connOf(r), func() (e peercache.Entry[backend.Item], _ int, err error) {
+		e, ok, err = h.db.Cache.LookupEntry(r.Context(), key)
+		if err == nil && !ok && h.db.ReadThrough {
+			e, ok, err = h.db.LoadEntry(r.Context(), key)
+		}
+		return e, len(e.Value.Value), err
+	})
 	switch {
 	case err != nil:
 		writeCacheProblem(w, err)
@@ -327,18 +363,30 @@ func (h *Handler) readBody(w http.ResponseWriter, r *http.Request, limit int) ([
 		size = int64(limit)
 	}
 	http.NewResponseController(w).SetReadDeadline(deadlineFor(int(size)))
-	if size > clientconn.MaxSmallBuffer {
-		if err := h.group.Acquire(r.Context(), size); err != nil {
+	c, in := connOf(r), http.MaxBytesReader(w, r.Body, int64(limit))
+	body := make([]byte, 0, 512)
+	for {
+		if len(body) == cap(body) {
+			// Reserve the whole size at once, so that concurrent uploads do not wait
+			// for each other's partial reservations.
+			if len(body) >= clientconn.MaxSmallBuffer {
+				if err := c.Reserve(int(size)); err != nil {
+					return nil, err
+				}
+			}
+			body = append(make([]byte, 0, min(2*len(body), int(size)+1)), body...)
+		}
+		n, err := in.Read(body[len(body):cap(body)])
+		body = body[:len(body)+n]
+		if err == io.EOF {
+			c.SetState(clientconn.StateWorking)
+			return body, nil
+		} else if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
+			return nil, fmt.Errorf("%w: body exceeds the limit of %d bytes", peercache.ErrTooLarge, limit)
+		} else if err != nil {
 			return nil, err
 		}
-		defer h.group.Release(size)
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, int64(limit)))
-	var tooLarge *http.MaxBytesError
-	if errors.As(err, &tooLarge) {
-		return nil, fmt.Errorf("%w: body exceeds the limit of %d bytes", peercache.ErrTooLarge, limit)
-	}
-	return body, err
 }
 
 func (h *Handler) putKey(w http.ResponseWriter, r *http.Request, key string) {
@@ -432,19 +480,27 @@ func (h *Handler) serveMGet(w http.ResponseWriter, r *http.Request) {
 			`body must have the form {"keys": ["a", "b"]}, with at most %d keys`, maxMGetKeys))
 		return
 	}
-	items, err := h.db.GetMany(r.Context(), req.Keys)
+	items, err := connOf(r).FetchItems(r.Context(), h.db, req.Keys)
 	if err != nil {
 		writeCacheProblem(w, err)
 		return
 	}
-	values, size := make(map[string][]byte, len(items)), 0
-	for key, it := range items {
-		values[key] = it.Value
-		size += len(it.Value)
-	}
 	w.Header().Set("Content-Type", "application/json")
-	http.NewResponseController(w).SetWriteDeadline(deadlineFor(size))
-	json.NewEncoder(w).Encode(map[string]any{"values": values})
+	http.NewResponseController(w).SetWriteDeadline(deadlineFor(clientconn.ReplySize(req.Keys, items)))
+	// Package json would hold an encoded copy of all values.
+	out, separator := bufio.NewWriterSize(w, 16<<10), ""
+	out.WriteString(`{"values":{`)
+	for _, key := range slices.Sorted(maps.Keys(items)) {
+		name, _ := json.Marshal(key) // cannot fail for a string
+		fmt.Fprintf(out, `%s%s:"`, separator, name)
+		value := base64.NewEncoder(base64.StdEncoding, out)
+		value.Write(items[key].Value)
+		value.Close()
+		out.WriteByte('"')
+		separator = ","
+	}
+	out.WriteString("}}\n")
+	out.Flush()
 }
 
 // serveIndex handles requests for "/". It serves the cluster status page if the

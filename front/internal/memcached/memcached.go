@@ -249,7 +249,7 @@ func (c *conn) handleGet(keys [][]byte, unique bool) error {
 	if unique {
 		return c.handleGets(names)
 	}
-	items, err := c.db.GetMany(c.Group.Ctx, names)
+	items, err := c.FetchItems(c.Group.Ctx, c.db, names)
 	if err != nil {
 		return c.writeLine(errorReply(err))
 	}
@@ -272,22 +272,12 @@ func (c *conn) ReplyToGet(key string, it backend.Item, found bool, err error) {
 // handleGets handles the memcached command "gets", which needs each entry's
 // version to compute the entry's compare-and-swap token.
 func (c *conn) handleGets(keys []string) error {
-	var loaded map[string]backend.Item
-	if c.db.ReadThrough { // Load missing keys first, because LookupEntries never loads.
-		var err error
-		if loaded, err = c.db.GetMany(c.Group.Ctx, keys); err != nil {
-			return c.writeLine(errorReply(err))
-		}
-	}
-	entries, err := c.db.Cache.LookupEntries(c.Group.Ctx, keys)
+	entries, err := clientconn.Fetch(c.Conn, func() (entryMap, int, error) { return c.readEntries(keys) })
 	if err != nil {
 		return c.writeLine(errorReply(err))
 	}
 	for _, key := range keys {
 		e, ok := entries[key]
-		if !ok { // The item may be a stale fallback, which has no version.
-			e.Value, ok = loaded[key]
-		}
 		if !ok {
 			continue
 		}
@@ -296,6 +286,30 @@ func (c *conn) handleGets(keys []string) error {
 		c.writeItem(key, &e.Value, &unique)
 	}
 	return c.writeLine("END")
+}
+
+type entryMap = map[string]peercache.Entry[backend.Item]
+
+// readEntries returns the entries of keys and their approximate size in bytes.
+func (c *conn) readEntries(keys []string) (entries entryMap, size int, err error) {
+	var loaded map[string]backend.Item
+	if c.db.ReadThrough { // Load missing keys first, because LookupEntries never loads.
+		if loaded, err = c.db.GetMany(c.Group.Ctx, keys); err != nil {
+			return nil, 0, err
+		}
+	}
+	if entries, err = c.db.Cache.LookupEntries(c.Group.Ctx, keys); err != nil {
+		return nil, 0, err
+	}
+	for key, it := range loaded {
+		if _, ok := entries[key]; !ok { // The item may be a stale fallback, which has no version.
+			entries[key] = peercache.Entry[backend.Item]{Value: it}
+		}
+	}
+	for _, key := range keys {
+		size += len(entries[key].Value.Value)
+	}
+	return entries, size + clientconn.ReplySize(keys, nil), nil
 }
 
 // writeItem writes a VALUE reply for an item. If the unique argument is not
@@ -336,6 +350,9 @@ func (c *conn) handleGetAndTouch(words [][]byte, unique bool) error {
 		}
 		if !entry.Found {
 			continue
+		}
+		if !c.ReserveReply(len(c.Out) + len(entry.Item.Value)) {
+			return c.writeLine(errorReply(clientconn.ErrNoBufferSpace))
 		}
 		var casUnique *uint64
 		if unique {

@@ -340,6 +340,9 @@ func (c *conn) metaMiss(m *metaRequest) error {
 func (c *conn) metaHit(m *metaRequest, it *backend.Item, res metaResult, won bool) error {
 	c.Counters[clientconn.GetHits].Add(1)
 	value := m.value && (!m.hasCompareCAS || m.compareCAS != res.casUnique)
+	if value && !c.ReserveReply(len(it.Value)) {
+		return c.writeLine(errorReply(clientconn.ErrNoBufferSpace))
+	}
 	if value {
 		c.Out = strconv.AppendInt(append(c.Out, "VA "...), int64(len(it.Value)), 10)
 	} else {

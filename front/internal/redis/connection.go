@@ -93,14 +93,15 @@ func (c call) cmdAuth(words [][]byte) (resp.Value, error) {
 const textBadName = "ERR Client names cannot contain spaces, newlines or special characters."
 
 // isValidClientName reports whether b contains only printable ASCII characters
-// other than space, as Redis requires of client names.
+// other than space, as Redis requires of client names, and is small enough to be
+// kept outside the buffer budget.
 func isValidClientName(b []byte) bool {
 	for _, r := range b {
 		if r < '!' || r > '~' {
 			return false
 		}
 	}
-	return true
+	return len(b) <= clientconn.MaxSmallBuffer
 }
 
 func (c call) cmdHello(words [][]byte) (resp.Value, error) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/front/internal/backend"
+	"github.com/peercache/peercache/front/internal/clientconn"
 	"github.com/peercache/peercache/front/internal/resp"
 )
 
@@ -62,7 +63,7 @@ func replyFor(v resp.Value, err error) resp.Value {
 		return resp.Error("TRYAGAIN " + err.Error())
 	case errors.Is(err, peercache.ErrTooLarge):
 		return resp.Error("TOOLARGE " + backend.OneLine(err) + " (see Config.MaxValueBytes and Config.MaxBytes)")
-	case errors.Is(err, peercache.ErrFull):
+	case errors.Is(err, peercache.ErrFull), errors.Is(err, clientconn.ErrNoBufferSpace):
 		return resp.Error("OOM " + backend.OneLine(err))
 	case errors.Is(err, peercache.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
 		return resp.Error("UNAVAILABLE " + backend.OneLine(err))

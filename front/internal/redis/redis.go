@@ -9,6 +9,7 @@ package redis
 import (
 	"errors"
 	"fmt"
+	"math"
 
 	"github.com/peercache/peercache/front/internal/backend"
 	"github.com/peercache/peercache/front/internal/clientconn"
@@ -132,11 +133,22 @@ func (c *conn) handle(words [][]byte) {
 		reply, err = c.enqueue(r)
 	case c.touchesWatchedKey(r):
 		reply, err = c.runWatched(r)
+	case r.cmd.has("readonly"):
+		reply, err = clientconn.Fetch(c.Conn.Conn, func() (resp.Value, int, error) {
+			reply, err := c.run(c.selected, r)
+			return reply, replySize(reply), err
+		})
 	default:
 		reply, err = c.run(c.selected, r)
 	}
-	c.Write(replyFor(reply, err))
+	if reply = replyFor(reply, err); !c.ReserveReply(replySize(reply)) {
+		reply = resp.Error("OOM not enough buffer space for the reply; the command has been executed")
+	}
+	c.Write(reply)
 }
+
+// replySize is like sizeOf, but its result cannot overflow an int.
+func replySize(v resp.Value) int { return int(min(sizeOf(v), math.MaxInt)) }
 
 // check returns an error if a request must be rejected without being executed. In
 // a transaction, such a request makes EXEC fail.

@@ -430,7 +430,8 @@ func (c call) cmdGetRange(words [][]byte) (resp.Value, error) {
 	if to = min(to, size-1); from > to {
 		return resp.Bulk(nil), nil
 	}
-	return resp.Bulk(it.Value[from : to+1]), nil
+	// Copy the range, so that an unread reply does not hold the whole value.
+	return resp.Bulk(bytes.Clone(it.Value[from : to+1])), nil
 }
 
 func (c call) cmdSetRange(words [][]byte) (resp.Value, error) {

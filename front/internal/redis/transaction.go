@@ -317,9 +317,12 @@ func (p *plan) setReply(s *step, reply resp.Value, err error) error {
 	return nil
 }
 
-// sizeOf returns the approximate number of bytes to which v refers.
+// sizeOf returns the approximate number of bytes that v holds until it is sent.
 func sizeOf(v resp.Value) int64 {
 	size := int64(len(v.Bytes))
+	if v.Kind != resp.KindBulk {
+		size *= 2 // the text is copied to the reply buffer
+	}
 	for _, elem := range v.Elems {
 		size += retainedOverhead + sizeOf(elem)
 	}

@@ -17,6 +17,8 @@ const (
 	// maxBulkLenUnauthenticated is the maximum length in bytes of a bulk string
 	// from a client that has not authenticated.
 	maxBulkLenUnauthenticated = 16 << 10
+	// maxLineLenUnauthenticated replaces maxInlineLen for such a client.
+	maxLineLenUnauthenticated = 2 << 10
 	// MaxBulkLen is the maximum length of a bulk string in bytes. As in Redis,
 	// a longer string is a protocol error. A string that is within this limit
 	// but exceeds both Group.MaxValueBytes and maxInlineLen is read and
@@ -55,7 +57,7 @@ func (c *Conn) ReadRequest() error {
 	if c.Buffered()[0] != '*' {
 		return c.readInline()
 	}
-	end, next, err := c.FindLine(0, maxInlineLen, clientconn.StateReading)
+	end, next, err := c.findLine(0)
 	if err != nil {
 		return lineError(err, "too big mbulk count string")
 	}
@@ -105,7 +107,7 @@ type span struct{ from, to int }
 // buffered input, and returns the position of its contents and the offset of the
 // next word. It discards an oversized string, and returns the zero span for it.
 func (c *Conn) readBulk(at int) (place span, next int, err error) {
-	end, next, err := c.FindLine(at, maxInlineLen, clientconn.StateReading)
+	end, next, err := c.findLine(at)
 	if err != nil {
 		return span{}, 0, lineError(err, "too big bulk count string")
 	}
@@ -130,6 +132,15 @@ func (c *Conn) readBulk(at int) (place span, next int, err error) {
 	return place, place.to + 2, c.FillAtLeast(place.to + 2)
 }
 
+// findLine calls FindLine with the client's limit on the length of a line.
+func (c *Conn) findLine(from int) (end, next int, err error) {
+	limit := maxInlineLen
+	if !c.Authenticated {
+		limit = maxLineLenUnauthenticated
+	}
+	return c.FindLine(from, limit, clientconn.StateReading)
+}
+
 // lineError converts clientconn.ErrLineTooLong to a ProtocolError with the given message.
 // It returns other errors unchanged.
 func lineError(err error, message string) error {
@@ -142,7 +153,7 @@ func lineError(err error, message string) error {
 // readInline reads an inline command, the format used in telnet sessions. An
 // inline command is one line of space-separated words, which may be quoted.
 func (c *Conn) readInline() error {
-	end, next, err := c.FindLine(0, maxInlineLen, clientconn.StateReading)
+	end, next, err := c.findLine(0)
 	if err != nil {
 		return lineError(err, "too big inline request")
 	}

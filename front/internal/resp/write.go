@@ -1,6 +1,9 @@
 package resp
 
-import "strconv"
+import (
+	"slices"
+	"strconv"
+)
 
 // Write appends v to the pending replies. Large strings are sent without being
 // copied, so they must not point into the connection's read buffer.
@@ -35,7 +38,7 @@ func (c *Conn) Write(v Value) {
 // writeLine writes a one-line reply. It replaces line breaks in text with spaces,
 // because they would start another reply.
 func (c *Conn) writeLine(prefix byte, text []byte) {
-	c.Out = append(c.Out, prefix)
+	c.Out = append(slices.Grow(c.Out, len(text)+3), prefix)
 	for _, b := range text {
 		if b == '\r' || b == '\n' {
 			b = ' '
