@@ -162,9 +162,10 @@ func TestHotMissingRow(t *testing.T) {
 
 func TestHungProcessFailsNoOtherProcess(t *testing.T) {
 	for hung, lead := range []int{1, 27, 49, 120} {
+		hungTimeout := []time.Duration{5 * time.Second, 30 * time.Second}[hung%2]
 		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 			for i := range lead + 30 {
-				c.Go(func() { _, _ = c.get(hung, 5*time.Second, query(time.Hour, "")) })
+				c.Go(func() { _, _ = c.get(hung, hungTimeout, query(time.Hour, "")) })
 				if i >= lead {
 					c.expect("row", hung+1+i%3, 5*time.Second, query(time.Second, "row"))
 				}
