@@ -149,9 +149,10 @@ type Config struct {
 	// with [ErrUnavailable] so that callers can retry elsewhere. DeleteTag, Clear,
 	// Refresh and an unconditional Delete return the error but still apply to the
 	// reachable members. So may any write that is in flight when members are lost.
-	// Hits and loads continue, but a miss that is not loaded fails with
-	// ErrUnavailable, because the key may exist elsewhere. So do Len and iterations.
-	// [Node.WaitReady] waits for this size only until the node has first reached it.
+	// Hits and loads still succeed. A read that finds no value and calls no loader
+	// fails with ErrUnavailable, because the key may exist on an unreachable member.
+	// Len, Scan, Keys and All also fail. [Node.WaitReady] waits for this size only
+	// until the node has first reached it.
 	//
 	// Set it to a majority of the cluster. If zero, there is no minimum. For
 	// [Linearizable] caches, see consensus.Options.MinMembers instead.
@@ -194,8 +195,8 @@ type Config struct {
 	TLS *tls.Config
 
 	// Open lets a node start without authenticating its peers, so that anyone who
-	// can reach it can read and write all caches. Set it only if the network
-	// admits no strangers. Open disables neither Secret nor TLS.
+	// can reach it can read and write all caches. Set it only if every host that can
+	// reach the node is trusted. Secret and TLS still apply if they are set.
 	//
 	// Without Open, a node that is mounted or listens on a non-loopback address
 	// needs a Secret, or TLS that requires and verifies client certificates.

@@ -63,9 +63,9 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 		valid = append(valid, key)
 	}
 	start, results := c.findMany(ctx, valid, read.Options{})
-	took := c.n.local.Pauses.Since(start)
+	took := c.n.local.Pauses.Since(start.at)
 	for i, r := range results {
-		c.endRead(ctx, took, valid[i], &r)
+		c.endRead(ctx, start, took, valid[i], &r)
 		if e, ok, err := c.entryFromResult(valid[i], &r); err != nil {
 			failed[valid[i]] = err
 		} else if ok {
@@ -140,11 +140,12 @@ func (c *Cache[V]) wallTime(expires time.Duration) time.Time {
 // and Len takes as long as iterating with [Cache.Keys]. In a [Linearizable]
 // cache, Len is one request to the Raft leader.
 func (c *Cache[V]) Len(ctx context.Context) (int, error) {
-	if err := c.checkServing(); err != nil {
-		return 0, c.wrapError(err)
+	start, r := c.beginRead(ctx)
+	if r.Err != nil {
+		return 0, c.wrapError(r.Err)
 	}
 	count, err := c.engine.Count(ctx, c.ns)
-	return count, c.wrapError(cmp.Or(err, c.confirmAbsence(ctx)))
+	return count, c.wrapError(cmp.Or(err, c.confirmMiss(ctx, start)))
 }
 
 // Scan returns one page of the cache's keys and the cursor of the next page.
@@ -176,7 +177,8 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []s
 // scanPage returns the page of keys that q selects, and the cursor of the next
 // page. The returned cursor is zero after the last page.
 func (c *Cache[V]) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanItem, protocol.Cursor, error) {
-	if err := cmp.Or(c.checkServing(), checkKey(q.Prefix), ctx.Err()); err != nil {
+	start, r := c.beginRead(ctx)
+	if err := cmp.Or(r.Err, checkKey(q.Prefix)); err != nil {
 		return nil, q.From, c.wrapError(err)
 	}
 	q.Cache, q.Limit = c.ns.Name, min(max(q.Limit, 1), protocol.MaxScanKeys)
@@ -184,7 +186,7 @@ func (c *Cache[V]) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanIt
 	for i, reads := 0, load.ReadsFrom(ctx); reads != nil && i < len(found); i++ {
 		reads.Add(c.ns, &found[i].Entry)
 	}
-	return found, next, c.wrapError(cmp.Or(err, c.confirmAbsence(ctx)))
+	return found, next, c.wrapError(cmp.Or(err, c.confirmMiss(ctx, start)))
 }
 
 // All returns an iterator over the entries whose keys start with prefix, across the

@@ -10,7 +10,8 @@ import (
 )
 
 // Errors returned by nodes and caches. They are usually wrapped with details,
-// so test for them with [errors.Is]. The details never include a key or a tag.
+// so test for them with [errors.Is]. This package adds no key or tag to an error,
+// but the error of a loader or marshal method may contain keys.
 var (
 	// ErrNotFound is returned when a key has no value. A loader returns it, or
 	// an error that wraps it, to report that the key does not exist.
@@ -39,7 +40,9 @@ var (
 
 	// ErrUnavailable is returned when no member that could serve the request
 	// was reached before the context ended, or within the few seconds that
-	// failure detection takes. The message lists the members that were tried.
+	// failure detection takes. The message lists the members that were tried. It is
+	// also returned for writes and misses while the node reaches fewer than
+	// [Config].MinClusterSize members.
 	//
 	// A write that fails with ErrUnavailable may have taken effect or may still
 	// do so, unless the message states that no owner accepted it.

@@ -189,21 +189,13 @@ func (c *Cache[V]) send(ctx context.Context, writes []*replication.Write) {
 // write may have succeeded only because its unreachable owners have left the view.
 func (c *Cache[V]) acknowledge(ctx context.Context, err error) error {
 	switch {
-	case !c.linear && combine.TookEffect(err):
+	case c.linear:
+	case combine.TookEffect(err):
 		return cmp.Or(c.n.membership.Acknowledge(ctx), err)
 	case errors.Is(err, ErrNotFound) || errors.Is(err, ErrConflict):
-		return cmp.Or(c.confirmAbsence(ctx), err)
+		return cmp.Or(c.n.membership.ConfirmSize(ctx), err)
 	}
 	return err
-}
-
-// confirmAbsence returns an error if a key that this node has not found may exist on the
-// other side of a partition; see Config.MinClusterSize.
-func (c *Cache[V]) confirmAbsence(ctx context.Context) error {
-	if c.linear {
-		return nil
-	}
-	return c.n.membership.ConfirmSize(ctx)
 }
 
 // checkWritable returns an error if the cache cannot serve, ctx is done, or the

@@ -296,7 +296,9 @@ func TestSizesBeforeAuthentication(t *testing.T) {
 		check(false, pad("x", 8200))
 		check(true, "AUTH pw\r\n"+pad("ECHO ", 60_000)+"\r\n")
 		check(false, "AUTH pw\r\nRESET\r\n"+pad("ECHO ", 2100))
-		check(true, "*10\r\n"+strings.Repeat("$16384\r\n"+pad("", 16384)+"\r\n", 10))
+		largest := "$16384\r\n" + pad("", 16384) + "\r\n"
+		check(true, "*10\r\n"+largest+largest+strings.Repeat("$1\r\nx\r\n", 8))
+		check(false, "*3\r\n"+largest+largest+"$16384\r\n")
 		check(false, "*11\r\n")
 		check(false, "*1\r\n$16385\r\n")
 		assert.Contains(t, f.ask(httpHead("GET /", pad("A: ", 15<<10))), "HTTP/1.1 401")

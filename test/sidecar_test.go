@@ -259,6 +259,30 @@ func TestMinorityGivesNoWrongAnswer(t *testing.T) {
 	}
 }
 
+func TestNoFalseMissWhilePartitionHeals(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
+		c.Network.DelayAll(time.Millisecond)
+		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2, 3, 4))
+		time.Sleep(20 * time.Second)
+		c.Network.HealAll()
+		var wg sync.WaitGroup
+		for _, key := range c.keys()[:100] {
+			wg.Go(func() {
+				for ; ; time.Sleep(10 * time.Millisecond) {
+					if _, found, err := c.caches[0].Lookup(t.Context(), key); err == nil {
+						assert.True(t, found)
+						return
+					}
+				}
+			})
+			time.Sleep(100 * time.Microsecond)
+		}
+		wg.Wait()
+		require.ErrorIs(t, clustertest.Err(c.caches[0].Get(t.Context(), "absent")), peercache.ErrNotFound)
+	})
+}
+
 func TestMajorityIsNotAffectedByMinClusterSize(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })

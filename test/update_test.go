@@ -348,7 +348,8 @@ func TestOneOffKeysDoNotEvictBusyKeys(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, i-99, n)
 			require.NoError(t, cache.Touch(ctx, "touched", time.Hour))
-			time.Sleep(time.Millisecond)
+			require.Equal(t, i == 100, cache.Set(ctx, "cooldown", 1, peercache.IfAbsent()) == nil)
+			time.Sleep(250 * time.Millisecond) // The replica learns of the conflict from an access report.
 		}
 		require.NotZero(t, cache.Stats().Evictions)
 	})

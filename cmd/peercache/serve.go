@@ -100,7 +100,8 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	}
 	if addr, ok := ln.Addr().(*net.TCPAddr); ok && *password == "" && !*open && !addr.IP.IsLoopback() {
 		ln.Close()
-		return usage("-front %s is not a loopback address; set -password, or -open to allow any client", *clients)
+		return usage("-front %s is not a loopback address; set -password, or -open to allow any client and any peer",
+			*clients)
 	}
 	loading := t.newBar("loading snapshot:")
 	node, err := peercache.Start(saved.WithProgress(ctx, loading.show), cfg)

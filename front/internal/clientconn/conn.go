@@ -83,8 +83,8 @@ func (c *Conn) BeginRequest() {
 	}
 }
 
-// Trust records that the client has sent the password. FinishRequest calls it if
-// c.Authenticated is set.
+// Trust records that the client has authenticated or needs no password.
+// FinishRequest calls it if c.Authenticated is set.
 func (c *Conn) Trust() { c.trusted.Store(true) }
 
 // IdleSeconds returns the time since the last read or write.

@@ -49,7 +49,8 @@ func (c *Conn) ReserveReply(size int) bool {
 
 // Fetch calls read, which returns the data for a reply and its size in bytes, and
 // reserves space for the data. If there is no space, Fetch drops the data, waits
-// for space and calls read again. It returns ErrNoBufferSpace after budgetTimeout.
+// for space and calls read again. It returns ErrNoBufferSpace after
+// budgetTimeout, or if the second result is larger and does not fit.
 func Fetch[T any](c *Conn, read func() (T, int, error)) (none T, _ error) {
 	for retried := false; ; retried = true {
 		data, size, err := read()

@@ -17,6 +17,9 @@ const (
 	// maxBulkLenUnauthenticated is the maximum length in bytes of a bulk string
 	// from a client that has not authenticated.
 	maxBulkLenUnauthenticated = 16 << 10
+	// maxRequestUnauthenticated keeps the requests of such a client out of the buffer
+	// budget, which authenticated clients need.
+	maxRequestUnauthenticated = 48 << 10
 	// maxLineLenUnauthenticated replaces maxInlineLen for such a client.
 	maxLineLenUnauthenticated = 2 << 10
 	// MaxBulkLen is the maximum length of a bulk string in bytes. As in Redis,
@@ -123,7 +126,7 @@ func (c *Conn) readBulk(at int) (place span, next int, err error) {
 	switch {
 	case !ok || size < 0 || size > MaxBulkLen:
 		return span{}, 0, ProtocolError("invalid bulk length")
-	case !c.Authenticated && size > maxBulkLenUnauthenticated:
+	case !c.Authenticated && (size > maxBulkLenUnauthenticated || next+int(size) > maxRequestUnauthenticated):
 		return span{}, 0, ProtocolError("unauthenticated bulk length")
 	case int(size) > max(c.Group.MaxValueBytes, maxInlineLen):
 		return span{}, next, c.Discard(next, int(size)+2)

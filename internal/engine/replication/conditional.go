@@ -252,6 +252,11 @@ func (wr *Writer) tryCommit(
 ) (base store.KeyVersion, err error) {
 	base, old := wr.currentValue(ns, w.Key)
 	if err := cmp.Or(wr.store.CheckOpen(), wr.checkCondition(ns, w, base, &old)); err != nil {
+		// A key that rejects IfAbsent is in use too, but must not have its IdleTTL renewed.
+		if err == protocol.ErrConflict && old.Idle == 0 {
+			wr.recordUse(ns, w.Key)
+			wr.store.OnRead(ring.Hash(ns.Keyspace, w.Key))
+		}
 		return base, err
 	}
 	e, err := wr.successor(w, &old)

@@ -43,7 +43,7 @@ var errWrongSecret = errors.New("file is encrypted with another secret")
 func (h *Header) CheckEncrypted(secrets []string) error {
 	if !h.Encrypted && cmp.Or(secrets...) != "" {
 		return errors.New("peercache: snapshot: file is not encrypted, so the secret cannot authenticate it; " +
-			"if you trust the file, use RestoreOptions.Plain or the -plain flag")
+			"if you trust the file, use RestoreOptions.Plain or the -plain flag, or open it without a secret")
 	}
 	return nil
 }

@@ -77,7 +77,8 @@ type Config struct {
 	Standalone bool
 	// HeartbeatInterval is the time between gossip heartbeats.
 	HeartbeatInterval time.Duration
-	// MinClusterSize is the number of members that writes and the first readiness need.
+	// MinClusterSize is the number of members that writes, misses and the first
+	// readiness need.
 	MinClusterSize int
 }
 
@@ -211,12 +212,15 @@ func (ms *Membership) ViewChanged(before, after *cluster.View) {
 		ms.addrVerified.Store(true)
 	}
 	if len(after.Lost(before)) > 0 {
-		ms.MembersLost()
+		if ms.MembersLost(); len(after.Members) < ms.cfg.MinClusterSize {
+			ms.size.cutOffs.Add(1)
+		}
 	}
 }
 
 // Replaced is called when a handshake with addr fails. If err shows that an
-// unknown process now listens at addr, this node joins that process's cluster.
+// unknown process now listens at addr, and the seeds list addr, this node joins
+// that process's cluster.
 func (ms *Membership) Replaced(addr string, err error) { ms.discovery.replaced(addr, err) }
 
 // JoinSeeds runs a discovery round and waits for it to finish.

@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
@@ -22,11 +23,18 @@ import (
 //
 // Whenever the set of presumably live members has changed, enough of these members
 // must therefore answer a ping before the node acknowledges a write or reports a miss.
+//
+// When a partition heals, the members also return one at a time, and the first of them
+// may not include the owners of a key. After the node has been below the minimum, only
+// the answers of members that have the same view count.
 
 // A sizeCheck remembers the last set of members that has answered.
 type sizeCheck struct {
 	confirmed atomic.Uint64 // hash of the set
 	pings     singleflight.Group
+	// cutOffs counts the losses of members that have left the node below the minimum.
+	// recovered is the value of cutOffs at the start of the last successful check.
+	cutOffs, recovered atomic.Uint64
 }
 
 // liveMembers returns the number of members that have not exited, and a hash of their set.
@@ -37,7 +45,7 @@ func (ms *Membership) liveMembers() (count int, hash uint64) {
 			count, hash = count+1, hash+ring.Mix(id)
 		}
 	}
-	return count, hash
+	return count, hash + ms.size.cutOffs.Load()
 }
 
 func (ms *Membership) sizeError(count int) error {
@@ -77,8 +85,10 @@ func (ms *Membership) ConfirmSize(ctx context.Context) error {
 		return err
 	}
 	done := ms.size.pings.DoChan(fmt.Sprint(hash), func() (any, error) {
-		err := ms.sizeError(ms.countResponses())
+		cutOffs := ms.size.cutOffs.Load()
+		err := ms.sizeError(ms.countResponses(cutOffs != ms.size.recovered.Load()))
 		if err == nil {
+			ms.size.recovered.Store(cutOffs)
 			ms.size.confirmed.Store(hash)
 		}
 		return nil, err
@@ -92,17 +102,32 @@ func (ms *Membership) ConfirmSize(ctx context.Context) error {
 	}
 }
 
+// BeginRead must precede a read whose miss is passed to ConfirmMiss, together with the
+// result. If the node is recovering from a partition, BeginRead waits for the recovery.
+func (ms *Membership) BeginRead(ctx context.Context) (recovered uint64) {
+	if ms.size.recovered.Load() != ms.size.cutOffs.Load() {
+		_ = ms.ConfirmSize(ctx) // Hits and loads continue in any case.
+	}
+	return ms.size.recovered.Load()
+}
+
+// ConfirmMiss returns an error if a key that a read has not found may exist on the other
+// side of a partition. recovered is the result of BeginRead.
+func (ms *Membership) ConfirmMiss(ctx context.Context, recovered uint64) error {
+	err := ms.ConfirmSize(ctx)
+	if err == nil && recovered != ms.size.cutOffs.Load() {
+		return fmt.Errorf("%w: this node was cut off during the read (Config.MinClusterSize)", protocol.ErrUnavailable)
+	}
+	return err
+}
+
 // countResponses pings all members, and counts the responses up to Config.MinClusterSize.
-func (ms *Membership) countResponses() (count int) {
+func (ms *Membership) countResponses(sameView bool) (count int) {
 	members := ms.local.View.Load().Members
 	responded := make(chan bool, len(members))
 	for _, m := range members {
 		isSelf := m.Incarnation == ms.local.Incarnation
-		if isSelf || !ms.local.Go(func(ctx context.Context) {
-			wait := peer.Wait{Limit: ms.local.Timeouts.Failure}
-			_, err := ms.peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpPing}, wait)
-			responded <- err == nil
-		}) {
+		if isSelf || !ms.local.Go(func(ctx context.Context) { responded <- ms.responds(ctx, m.Member, sameView) }) {
 			responded <- isSelf
 		}
 	}
@@ -112,4 +137,18 @@ func (ms *Membership) countResponses() (count int) {
 		}
 	}
 	return count
+}
+
+// responds reports whether m answers a ping within the failure timeout. If sameView is
+// set, it repeats the ping until m has the view of this node.
+func (ms *Membership) responds(ctx context.Context, m ring.Member, sameView bool) bool {
+	ctx, cancel := context.WithTimeout(ctx, ms.local.Timeouts.Failure)
+	defer cancel()
+	for ; ctx.Err() == nil; task.Sleep(ctx, ms.peers.DigestPollDelay()) {
+		reply, err := ms.peers.Call(ctx, m, mux.Request{Op: protocol.OpPing}, peer.Wait{})
+		if err != nil || !sameView || reply.Fields.Digest == ms.local.View.Load().Digest {
+			return err == nil
+		}
+	}
+	return false
 }

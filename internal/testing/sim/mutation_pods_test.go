@@ -6,9 +6,9 @@ var podMutations = []mutation{
 	sourceRule("pods: exited members do not count", "TestMinorityGivesNoWrongAnswer",
 		"internal/network/membership/minsize.go", "!ms.peers.Find(id).HasExited()", "true"),
 	sourceRule("pods: the remaining members must respond", "TestMinorityGivesNoWrongAnswer",
-		"internal/network/membership/minsize.go", "ms.sizeError(ms.countResponses())", "ms.sizeError(count)"),
+		"internal/network/membership/minsize.go", "if <-responded {", "if true {"),
 	sourceRule("pods: a minority reports no miss", "TestMinClusterSize",
-		"cache.go", "r.Err = c.confirmAbsence(ctx)", "r.Err = nil"),
+		"cache.go", "r.Err = c.confirmMiss(ctx, start)", "r.Err = nil"),
 	sourceRule("pods: replicas count the use of a counter", "TestOneOffKeys",
 		"internal/engine/replication/conditional.go", "wr.recordUse(ns, key)", ""),
 	{
