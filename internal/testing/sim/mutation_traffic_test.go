@@ -14,7 +14,7 @@ var trafficMutations = []mutation{
 		test: []string{"./internal/engine/coherence", "TestLoadEndsAbsence"},
 		edits: []edit{{
 			"internal/engine/read/hits.go",
-			"if mayLoad {", "if false {",
+			"if mayLoad ||", "if false ||",
 		}},
 	},
 	{
