@@ -41,7 +41,8 @@ func TestControlCharactersAreEscaped(t *testing.T) {
 		var out terminal
 		run(t.Context(), strings.Fields(line), nil, &out, &out)
 		require.Contains(t, out.String(), `odd\`, "%q", line)
-		require.False(t, strings.ContainsAny(out.String(), "\x1b\u009b\u202c\r\xff"), "%q: %q", line, out.String())
+		require.False(t, strings.ContainsAny(out.String(), "\x1b\u009b\u202c\r"), "%q: %q", line, out.String())
+		require.NotContains(t, out.String(), "\xff", line)
 	}
 	var out terminal
 	require.Equal(t, 2, run(t.Context(), strings.Fields("backup -o -"+join), nil, &out, &out))

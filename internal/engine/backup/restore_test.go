@@ -3,6 +3,7 @@ package backup_test
 import (
 	"bytes"
 	"context"
+	cryptorand "crypto/rand"
 	"errors"
 	"fmt"
 	"strings"
@@ -520,5 +521,25 @@ func TestSnapshotRespectsMaxRate(t *testing.T) {
 		_, info := clustertest.Snapshot(t, c.Nodes[0], o)
 		require.InDelta(t, 10, info.Took.Seconds(), 2)
 		require.Equal(t, last, all)
+	})
+}
+
+func TestRestoreBuffersFewShards(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[[]byte]{})
+		for i := range 1000 {
+			value := make([]byte, 8<<10)
+			cryptorand.Read(value) // The file must not compress.
+			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), value))
+		}
+		data, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
+		client, file := c.StartClient(), bytes.NewReader(data)
+		c.Network.DelayAll(100 * time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		require.Error(t, clustertest.Err(client.Restore(ctx, file, peercache.RestoreOptions{})))
+		require.Less(t, file.Len(), len(data))
+		require.Greater(t, file.Len(), len(data)/2, "the restore has read far ahead of the network")
 	})
 }
