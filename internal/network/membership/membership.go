@@ -223,8 +223,12 @@ func (ms *Membership) ViewChanged(before, after *cluster.View) {
 // that process's cluster.
 func (ms *Membership) Replaced(addr string, err error) { ms.discovery.replaced(addr, err) }
 
-// JoinSeeds runs a discovery round and waits for it to finish.
-func (ms *Membership) JoinSeeds(ctx context.Context) { ms.discovery.round(ctx) }
+// JoinSeeds runs a discovery round, and waits until the view has the members that the
+// round has found. Two resumed nodes could otherwise agree on their outdated views.
+func (ms *Membership) JoinSeeds(ctx context.Context) {
+	ms.discovery.round(ctx)
+	ms.hooks.Refresh(ctx)
+}
 
 // JoinCount returns the number of times discovery has successfully joined
 // another member.
