@@ -341,6 +341,7 @@ func TestOneOffKeysDoNotEvictBusyKeys(t *testing.T) {
 			} else if i == 100 {
 				require.NoError(t, cache.Set(ctx, "touched", 1))
 			}
+			time.Sleep(300 * time.Millisecond) // The owners exchange their accesses and evictions.
 			e, err := peercache.Increment(ctx, cache, "incremented", 1, time.Hour)
 			require.NoError(t, err)
 			require.Equal(t, i-99, e.Value)
@@ -349,7 +350,6 @@ func TestOneOffKeysDoNotEvictBusyKeys(t *testing.T) {
 			require.Equal(t, i-99, n)
 			require.NoError(t, cache.Touch(ctx, "touched", time.Hour))
 			require.Equal(t, i == 100, cache.Set(ctx, "cooldown", 1, peercache.IfAbsent()) == nil)
-			time.Sleep(250 * time.Millisecond) // The replica learns of the conflict from an access report.
 		}
 		require.NotZero(t, cache.Stats().Evictions)
 	})
