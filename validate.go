@@ -54,7 +54,8 @@ const (
 	safeSecretBytes = 16 // shorter secrets cause a warning
 )
 
-// unprotectedProblem describes an exposed node that authenticates nobody.
+// unprotectedProblem describes an exposed node that does not authenticate its
+// peers.
 const unprotectedProblem = "Secret: not set, so anyone who reaches this node could read and write its caches; " +
 	"generate a secret with `openssl rand -hex 32` and give it to every node " +
 	"(or set TLS.ClientAuth and TLS.ClientCAs to require client certificates, or Open to accept any peer)"

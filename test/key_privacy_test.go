@@ -36,7 +36,8 @@ func TestErrorsAndLogsOmitKeys(t *testing.T) {
 		canceled, cancel := context.WithCancel(ctx)
 		cancel()
 
-		// The loader runs on one of these members, and the others receive its error.
+		// The loader runs on one of these members, and the other members receive its
+		// error.
 		for _, cache := range clustertest.NewCaches(t, c, peercache.Options[string]{
 			Load: func(context.Context, string) (string, error) { panic("no database") },
 		}) {

@@ -206,7 +206,8 @@ func ReferenceOf(v reflect.Value) Reference {
 var ErrCycle = errors.New("the value contains a cycle; clear the back reference, or " + useTag)
 
 // A rewriter prepares a value for encoding by zeroing its excluded fields. It copies
-// only the parts of the value that change, and shares the others with the original.
+// only the parts of the value that change, and shares the unchanged parts with
+// the original.
 type rewriter struct {
 	format *Format
 	toUTC  bool // also convert times whose zone offset has seconds to UTC

@@ -72,7 +72,8 @@ func (l *Loader) newClaimsLocked(key flightKey, b *bid) *claims {
 	return c
 }
 
-// checkBidLocked is like checkBackoffLocked for a bid. f is the key's flight, or nil.
+// checkBidLocked returns the error of the key's last load if b must get that
+// error instead of waiting or loading. f is the key's flight, or nil.
 func (l *Loader) checkBidLocked(key flightKey, f *flight, b *bid) error {
 	last, now := l.lastFailureLocked(key), l.local.Clock.Elapsed()
 	switch {
