@@ -108,6 +108,38 @@ func BenchmarkMillionRows(b *testing.B) {
 	})
 }
 
+// BenchmarkPartitions measures the cost to the database of following a second table with
+// many partitions. An operation is a Sync.
+func BenchmarkPartitions(b *testing.B) {
+	for _, partitions := range []int{0, 100, 365} {
+		b.Run(strconv.Itoa(partitions), func(b *testing.B) {
+			c, ctx := benchStart(b, 1, partitions, false), b.Context()
+			// cost returns the buffer reads and the milliseconds of the followers' queries.
+			cost := func(work func()) (buffers, ms float64) {
+				_, err := c.db.Exec(ctx, "SELECT pg_stat_statements_reset()")
+				require.NoError(b, err)
+				work()
+				require.NoError(b, c.db.QueryRow(ctx, `SELECT sum(shared_blks_hit + shared_blks_read),
+					sum(total_exec_time) FROM pg_stat_statements WHERE query NOT LIKE 'UPDATE%'`).Scan(&buffers, &ms))
+				return buffers, ms
+			}
+			for b.Loop() {
+				require.NoError(b, c.followers[1].Sync(ctx))
+			}
+			_, ms := cost(func() { time.Sleep(5 * time.Second) })
+			b.ReportMetric(ms/5000*100, "idle-%core")
+			buffers, _ := cost(func() {
+				for range 100 {
+					_, err := c.db.Exec(ctx, benchUpdate, 0)
+					require.NoError(b, err)
+					time.Sleep(50 * time.Millisecond)
+				}
+			})
+			b.ReportMetric(buffers/100, "buffers/commit")
+		})
+	}
+}
+
 const benchUpdate = "UPDATE orders SET version = version + 1 WHERE id = $1"
 
 // A benchCluster has three members in this process, which are connected by TCP.
@@ -121,7 +153,7 @@ type benchCluster struct {
 func benchEachRule(b *testing.B, rows int, run func(*testing.B, *benchCluster)) {
 	for _, name := range []string{"Keys", "Tags"} {
 		b.Run(name, func(b *testing.B) {
-			c := benchStart(b, rows, name == "Tags")
+			c := benchStart(b, rows, 0, name == "Tags")
 			b.ResetTimer()
 			run(b, c)
 			b.StopTimer()
@@ -129,15 +161,21 @@ func benchEachRule(b *testing.B, rows int, run func(*testing.B, *benchCluster)) 
 	}
 }
 
-func benchStart(b *testing.B, rows int, tags bool) *benchCluster {
-	ctx, connString, log := b.Context(), pgtest.New(b).ConnString(), slog.New(slog.DiscardHandler)
+func benchStart(b *testing.B, rows, partitions int, tags bool) *benchCluster {
+	server := pgtest.New(b, "shared_preload_libraries=pg_stat_statements")
+	ctx, connString, log := b.Context(), server.ConnString(), slog.New(slog.DiscardHandler)
 	db, err := pgxpool.New(ctx, connString)
 	require.NoError(b, err)
 	b.Cleanup(db.Close)
 	_, err = db.Exec(ctx, fmt.Sprintf(`CREATE TABLE orders (id int PRIMARY KEY, version int8);
 		INSERT INTO orders SELECT generate_series(0, %d), 1;
-		CREATE PUBLICATION peercache FOR TABLE orders`, rows-1))
+		CREATE TABLE events (LIKE orders INCLUDING ALL) PARTITION BY LIST (id);
+		CREATE PUBLICATION peercache FOR TABLE orders, events; CREATE EXTENSION pg_stat_statements`, rows-1))
 	require.NoError(b, err)
+	for i := range partitions {
+		_, err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE events_%d PARTITION OF events FOR VALUES IN (%[1]d)", i))
+		require.NoError(b, err)
+	}
 	rule, options := postgres.Keys[int64], peercache.Options[int64]{
 		Load: func(ctx context.Context, id string) (version int64, err error) {
 			err = db.QueryRow(ctx, "SELECT version FROM orders WHERE id = $1", id).Scan(&version)
@@ -159,7 +197,8 @@ func benchStart(b *testing.B, rows int, tags bool) *benchCluster {
 	config := postgres.Config{ConnString: connString, Logger: log}
 	for _, cache := range c.caches {
 		require.NoError(b, cache.Node().WaitMembers(ctx, len(addrs)))
-		f, err := postgres.Follow(ctx, cache.Node(), config, rule(cache, "orders", "{id}"))
+		f, err := postgres.Follow(ctx, cache.Node(), config,
+			rule(cache, "orders", "{id}"), rule(cache, "events", "event:{id}"))
 		require.NoError(b, err)
 		b.Cleanup(func() { f.Close() })
 		require.NoError(b, f.Sync(ctx))

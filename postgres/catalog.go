@@ -3,125 +3,249 @@ package postgres
 import (
 	"context"
 	"crypto/sha256"
-	"encoding/json"
 	"fmt"
 	"slices"
+	"strings"
 )
 
 // The stream says nothing about a change of the schema, such as a detached partition, a new
-// column or a table that is swapped by renaming. The leader therefore reads the catalog
-// with every batch. The query takes no lock on the tables.
+// column or a table that is swapped by renaming. The leader therefore checks the catalog
+// before it stores a checkpoint. The query takes no lock on the tables.
 
-// tablesSQL is an expression that describes the tables named in $2 as a JSON array. $1 is
-// the name of the publication. A row's xmin reveals a change that has been undone again.
-// The xmin of the row type changes with a rename, but unlike that of pg_class, not with a
-// GRANT. A qualified name avoids to_regclass, which needs the right to use its schema.
-const tablesSQL = `(
-SELECT json_agg((
-  WITH RECURSIVE tree(oid, link) AS (
-    SELECT CASE WHEN parts[2] IS NULL THEN to_regclass(given.name)::oid ELSE (
-      SELECT oid FROM pg_class WHERE relname = parts[2]::name AND relnamespace = to_regnamespace(quote_ident(parts[1]))
-    ) END, '' FROM parse_ident(given.name) parts
-    UNION SELECT inhrelid, i.xmin::text FROM pg_inherits i JOIN tree ON inhparent = tree.oid WHERE NOT inhdetachpending)
-  SELECT json_agg(json_build_object(
-    'OID', c.oid::int8, 'Name', c.relname, 'Schema', c.relnamespace::regnamespace::text,
-    'Kind', c.relkind, 'Logged', c.relpersistence = 'p', 'Identity', c.relreplident,
-    'Version', concat_ws(' ', link, c.relfilenode, (SELECT xmin FROM pg_type WHERE oid = c.reltype),
-      ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)),
-    'Columns', (
-      SELECT json_agg(json_build_object(
-        'Name', attname, 'Number', attnum, 'Type', format_type(atttypid, atttypmod),
-        'Output', (SELECT typoutput::text FROM pg_type WHERE oid = atttypid),
-        'NotNull', attnotnull, 'Generated', attgenerated <> '') ORDER BY attnum)
-      FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped),
-    'Key', (
-      SELECT (indkey::int2[])[0:indnkeyatts-1] FROM pg_index
-      WHERE indrelid = c.oid AND indisvalid AND indimmediate
-        AND CASE c.relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END LIMIT 1),
-    'Listings', (
-      SELECT json_agg(json_build_object('Version', concat_ws(' ', p.oid, p.xmin, l.oid, l.xmin),
-        'Restricted', restricted) ORDER BY l.oid)
-      FROM pg_publication p, (SELECT c.oid UNION SELECT relid FROM pg_partition_ancestors(c.oid)) a(oid),
+// catalogSQL returns the catalog of the tables named in $2 and of the publication $1 as
+// JSON, or NULL if its stamp still equals $3. The stamp is a checksum of row versions, which
+// costs far less than the description. Names and partitions are resolved without the
+// server's functions for that purpose, which ignore the snapshot of the query.
+const catalogSQL = `
+WITH RECURSIVE roots(position, oid) AS MATERIALIZED (
+  SELECT position, (
+    SELECT c.oid FROM parse_ident(name) parts,
+      unnest(CASE WHEN parts[2] IS NULL THEN current_schemas(true) ELSE parts[1:1]::name[] END)
+        WITH ORDINALITY path(nspname, rank)
+      JOIN pg_namespace n USING (nspname),
       LATERAL (
-        SELECT oid, xmin, CASE WHEN prqual IS NOT NULL OR prattrs IS NOT NULL THEN prrelid::regclass::text END
-        FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = a.oid
-        UNION ALL SELECT oid, xmin, NULL FROM pg_publication_namespace
-        WHERE pnpubid = p.oid AND pnnspid = (SELECT relnamespace FROM pg_class WHERE oid = a.oid)
-        UNION ALL SELECT p.oid, p.xmin, NULL WHERE p.puballtables) l(oid, xmin, restricted)
-      WHERE p.pubname = $1)
-  ) ORDER BY link <> '', c.oid, link)
-  FROM tree, LATERAL (SELECT * FROM pg_class WHERE oid = tree.oid LIMIT 1) c
-) ORDER BY position)
-FROM unnest($2::text[]) WITH ORDINALITY given(name, position))::text`
+        SELECT oid FROM pg_class WHERE relname = parts[cardinality(parts)]::name AND relnamespace = n.oid LIMIT 1) c
+    ORDER BY rank LIMIT 1)
+  FROM unnest($2::text[]) WITH ORDINALITY given(name, position)
+), ancestors(root, oid, link) AS (
+  SELECT oid, oid, '' FROM roots
+  UNION SELECT root, inhparent, i.xmin::text FROM ancestors a, LATERAL (
+    SELECT inhparent, xmin FROM pg_inherits WHERE inhrelid = a.oid AND NOT inhdetachpending
+      AND (SELECT relispartition FROM pg_class WHERE oid = a.oid) LIMIT 1) i
+), tree(root, oid, path, link, version, is_parent, is_partition) AS (
+  SELECT oid, oid, ARRAY(SELECT oid FROM ancestors WHERE root = c.oid), '', xmin, relhassubclass, false
+  FROM pg_class c WHERE oid = ANY(ARRAY(SELECT oid FROM roots))
+  UNION ALL SELECT root, inhrelid, CASE WHEN relispartition THEN path END || inhrelid, i.xmin::text, c.xmin,
+    relhassubclass, relispartition
+  FROM tree,
+    LATERAL (SELECT inhrelid, xmin FROM pg_inherits WHERE inhparent = tree.oid AND NOT inhdetachpending OFFSET 0) i,
+    LATERAL (SELECT xmin, relhassubclass, relispartition FROM pg_class WHERE oid = inhrelid LIMIT 1) c
+  WHERE is_parent
+), stamp(stamp) AS (
+  SELECT sum(hashtextextended(version, 0))::text FROM (
+    SELECT roots::text FROM roots
+    UNION ALL SELECT concat_ws(' ', oid, link, (SELECT xmin FROM pg_class WHERE oid = a.oid)) FROM ancestors a
+    UNION ALL SELECT concat_ws(' ', oid, link, version) FROM tree
+    UNION ALL SELECT concat_ws(' ', attrelid, attnum, xmin) FROM pg_attribute
+      WHERE attrelid = ANY(ARRAY(SELECT oid FROM tree WHERE NOT is_partition)) AND attnum > 0
+    UNION ALL SELECT concat_ws(' ', indexrelid, xmin) FROM pg_index
+      WHERE indrelid = ANY(ARRAY(SELECT oid FROM tree)) AND indisunique
+    UNION ALL SELECT concat_ws(' ', oid, xmin) FROM pg_publication
+    UNION ALL SELECT concat_ws(' ', oid, xmin) FROM pg_publication_rel
+    UNION ALL SELECT concat_ws(' ', oid, xmin) FROM pg_publication_namespace) versions(version))
+SELECT CASE WHEN stamp <> $3 THEN json_build_object(
+  'Stamp', stamp, 'Version', current_setting('server_version_num')::int / 10000,
+  'Publication', (
+    SELECT to_jsonb(p) || jsonb_build_object('HasOtherTables', puballtables
+      OR EXISTS (SELECT FROM pg_publication_namespace WHERE pnpubid = p.oid)
+      OR EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid NOT IN (SELECT oid FROM tree)))
+    FROM pg_publication p WHERE pubname = $1),
+  'Tables', (
+    SELECT json_agg((
+      SELECT json_agg(` + relationSQL + ` ORDER BY link <> '', c.oid, link)
+      FROM tree, LATERAL (SELECT * FROM pg_class WHERE oid = tree.oid LIMIT 1) c WHERE root = roots.oid
+    ) ORDER BY position) FROM roots)) END
+FROM stamp`
 
-// A catalog describes the tables of the rules.
+// relationSQL describes the row c of pg_class. A row's xmin reveals a change that has been
+// undone again. The xmin of the row type changes with the name and the schema, but unlike
+// the xmin in pg_class, not with a GRANT.
+const relationSQL = `json_build_object(
+  'OID', c.oid::int8, 'Name', c.relname, 'Schema', c.relnamespace::regnamespace::text, 'File', c.relfilenode,
+  'Kind', c.relkind, 'Logged', c.relpersistence = 'p', 'Identity', c.relreplident, 'LastColumn', c.relnatts,
+  'Version', coalesce(nullif(link, ''), (SELECT xmin::text FROM pg_type WHERE oid = c.reltype)),
+  'Columns', (
+    SELECT json_agg(json_build_object(
+      'Name', attname, 'Number', attnum, 'Type', format_type(atttypid, atttypmod), 'Version', xmin,
+      'Output', (SELECT typoutput::text FROM pg_type WHERE oid = atttypid), 'Collation', attcollation,
+      'Inexact', (SELECT NOT collisdeterministic FROM pg_collation WHERE oid = attcollation),
+      'Expression', (SELECT md5(adbin) FROM pg_attrdef WHERE attgenerated = 'v' AND adrelid = c.oid AND adnum = attnum),
+      'NotNull', attnotnull, 'Generated', attgenerated) ORDER BY attnum)
+    FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped),
+  'Key', (
+    SELECT (indkey::int2[])[0:indnkeyatts-1] FROM pg_index
+    WHERE indrelid = c.oid AND indisvalid AND indimmediate AND (indisprimary OR indisreplident AND c.relreplident = 'i')
+    ORDER BY indisreplident DESC LIMIT 1),
+  'LostIndex', c.relreplident = 'i' AND
+    (SELECT indrelid FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indisreplident LIMIT 1) IS NULL,
+  'Listings', (
+    SELECT json_agg(json_build_object(
+      'Publication', pubname, 'Own', pubname = $1, 'Updates', pubupdate OR pubdelete,
+      'Stored', to_jsonb(p)->>'pubgencols' = 's', 'Table', prrelid::regclass::text, 'Direct', prrelid = c.oid,
+      'RowFilter', prqual IS NOT NULL, 'ColumnList', prattrs IS NOT NULL,
+      'Version', concat_ws(' ', p.oid, p.xmin, l.version,
+        CASE WHEN NOT puballtables THEN (SELECT link FROM ancestors WHERE root = tree.root AND oid = a.oid) END)))
+    FROM unnest(path) a(oid), pg_publication p, LATERAL (
+      SELECT concat_ws(' ', oid, xmin), prrelid, prqual, prattrs
+        FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = a.oid
+      UNION ALL SELECT concat_ws(' ', oid, xmin,
+          (SELECT xmin FROM pg_type WHERE oid = (SELECT reltype FROM pg_class WHERE oid = a.oid))), NULL, NULL, NULL
+        FROM pg_publication_namespace
+        WHERE pnpubid = p.oid AND pnnspid = (SELECT relnamespace FROM pg_class WHERE oid = a.oid)
+      UNION ALL SELECT '', NULL, NULL, NULL WHERE p.puballtables OFFSET 0) l(version)))`
+
+// A catalog describes the tables of the rules. It is immutable.
 type catalog struct {
-	text   string  // value of tablesSQL
-	tables []table // one for each rule
+	Stamp       string
+	Version     int          // major version of the server
+	Publication *publication // nil if it does not exist
+	Tables      []table      // one for each rule
+
+	problems *SetupError // of all rules
+	broken   []bool      // whether each rule has a problem
+}
+
+// A publication is a row of pg_publication.
+type publication struct {
+	PubInsert, PubUpdate, PubDelete, PubTruncate, PubViaRoot bool
+
+	PubGenCols     string // storedColumn if stored generated columns are published
+	HasOtherTables bool   // whether it may include a table that no rule names
 }
 
 // A table is the relation that a rule names, followed by its partitions or children at all
 // levels. It is empty if the name does not resolve.
 type table []relation
 
+func (t table) includes(oid uint32) bool {
+	return slices.ContainsFunc(t, func(r relation) bool { return r.OID == oid })
+}
+
 // A relation is a row of pg_class.
 type relation struct {
-	OID      uint32
-	Name     string
-	Schema   string // quoted if necessary
-	Kind     string // relkind
-	Logged   bool
-	Identity string // relreplident
-	Version  string // changes when the relation is attached, rewritten or renamed, or a column is altered
-	Columns  []column
-	Key      []int // column numbers of the identity index, or else of the primary key
-	Listings []listing
+	OID        uint32
+	Name       string
+	Schema     string // quoted if necessary
+	Kind       string // relkind
+	Logged     bool
+	Version    string // changes when the rule's table is renamed, or a partition is attached
+	File       string // changes when the relation is rewritten
+	Columns    []column
+	LastColumn int    // highest column number, including dropped columns
+	Identity   string // relreplident
+	LostIndex  bool   // whether the identity is an index that has been dropped
+	Key        []int  // column numbers of the identity index, or else of the primary key
+	Listings   []listing
 }
 
 type column struct {
-	Name, Type         string
-	Number             int
-	Output             string // function that prints a value; a domain has that of its base type
-	NotNull, Generated bool
+	Name, Type string
+	Number     int
+	Version    string // changes with every ALTER COLUMN
+	Output     string // function that prints a value; a domain has that of its base type
+	Collation  string
+	Inexact    bool // whether different strings can be equal under the collation
+	NotNull    bool
+	Generated  string // storedColumn, virtualColumn or ""
+	Expression string // hash of the expression of a virtual column
 }
 
-// A listing is a catalog row that puts a relation in the publication: by its name, by a
+// Kinds of generated columns.
+const (
+	storedColumn  = "s"
+	virtualColumn = "v"
+)
+
+// A listing is a catalog row that puts a relation in a publication: by its name, by a
 // parent table, by its schema, or through FOR ALL TABLES.
 type listing struct {
-	Version    string
-	Restricted string // name of the listed table, if it has a row filter or a column list
+	Publication string
+	Own         bool // whether the publication is the follower's
+	Updates     bool // whether it publishes updates or deletes
+	Stored      bool // whether it publishes stored generated columns
+
+	Version               string
+	Table                 string // name of the listed table, if any
+	Direct                bool   // whether that table is the relation itself
+	RowFilter, ColumnList bool
 }
 
 // A fingerprint summarizes the catalog entries of a table.
-type fingerprint struct{ Schema, Publication string }
+type fingerprint struct {
+	Shape       string // columns and partitions, as far as a query can observe them
+	Publication string
+	Altered     string // versions of the columns
+	File        string
+}
 
 func (t table) fingerprint() fingerprint {
-	var listings []string
-	for _, r := range t {
+	if len(t) == 0 {
+		return fingerprint{}
+	}
+	shape := []any{t[0].LastColumn}
+	var listings, altered []string
+	for _, c := range t[0].Columns {
+		output := strings.Replace(c.Output, "varcharout", "textout", 1)
+		shape, altered = append(shape, c.Number, c.Name, output, c.Collation, c.Expression), append(altered, c.Version)
+	}
+	for i, r := range t {
+		direct := false
 		for _, l := range r.Listings {
-			listings = append(listings, l.Version)
+			if l.Own {
+				listings, direct = append(listings, l.Version), direct || l.Direct
+			}
+		}
+		// A new file is the only trace of a period as an unlogged table, which the server
+		// forbids only for a table that is listed by name.
+		if shape = append(shape, r.OID, r.Version); i > 0 || !direct {
+			shape = append(shape, r.File)
 		}
 	}
 	slices.Sort(listings)
-	return fingerprint{hash(t), hash(slices.Compact(listings))}
+	return fingerprint{hash(shape), hash(slices.Compact(listings)), hash(altered), t[0].File}
+}
+
+// differs reports whether a query may return other results than at an earlier fingerprint.
+// An altered column alone, as after SET DEFAULT, is harmless, and so is a new file alone, as
+// after VACUUM FULL. Both together indicate ALTER TYPE ... USING.
+//
+// watched tells whether a leader has kept checking the catalog in between. If not, an
+// altered column may have had another name for a while.
+func (f fingerprint) differs(before fingerprint, watched bool) bool {
+	return f.Shape != before.Shape || f.Publication != before.Publication ||
+		f.Altered != before.Altered && (f.File != before.File || !watched)
 }
 
 func hash(v any) string { return fmt.Sprintf("%.8x", sha256.Sum256(fmt.Append(nil, v))) }
 
-// catalogArgs returns the arguments of tablesSQL.
-func (f *Follower) catalogArgs() []any {
+// readCatalog updates f.catalog and returns it. The pointer changes only with the stamp.
+func (f *Follower) readCatalog(ctx context.Context, db connection) (*catalog, error) {
 	names := make([]*string, len(f.rules))
 	for i := range f.rules {
 		if r := &f.rules[i]; r.validTable { // A syntax error would hide the other tables' problems.
 			names[i] = &r.table
 		}
 	}
-	return []any{f.name, names}
-}
-
-func (f *Follower) readCatalog(ctx context.Context) (c catalog, err error) {
-	if err = f.queryRow(ctx, "SELECT "+tablesSQL, f.catalogArgs(), &c.text); err == nil {
-		err = json.Unmarshal([]byte(c.text), &c.tables)
+	var c *catalog
+	if err := db.queryRow(ctx, catalogSQL, []any{f.name, names, f.catalog.Load().Stamp}, &c); err != nil {
+		return nil, fmt.Errorf("postgres: read catalog: %w", err)
 	}
-	return c, err
+	if c != nil {
+		c.problems = checkTables(f.name, c, f.rules, c.Tables)
+		for i := range f.rules {
+			c.broken = append(c.broken, checkTables(f.name, c, f.rules[i:i+1], c.Tables[i:i+1]).Problems != nil)
+		}
+		f.catalog.Store(c)
+	}
+	return f.catalog.Load(), nil
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/jackc/pglogrepl"
 )
@@ -12,8 +13,8 @@ const (
 	checkpointKey = "checkpoint"
 	// checkpointReserve keeps a full node from evicting the checkpoint.
 	checkpointReserve = 64 << 10
-
-	reasonTableChanged = "the table or its publication has changed"
+	// maxStoredProblems limits the problems, and the statements, in a checkpoint.
+	maxStoredProblems = 400
 )
 
 // A checkpoint records how far the cluster's caches have been invalidated. It is stored in
@@ -28,8 +29,21 @@ const (
 type checkpoint struct {
 	History   history
 	LSN       pglogrepl.LSN
-	Rules     map[string]fingerprint // by Rule.id
+	PID       uint32               // server process that sends the stream to the leader
+	Rules     map[string]ruleState // by Rule.id
+	Problems  SetupError           // of the broken rules
 	Isolation isolation
+
+	Failure failure // set only in the entry under failureKey
+}
+
+// A ruleState is the progress of one rule. The checkpoint's position holds for the rule
+// only if the rule is neither broken nor waiting for a Clear.
+type ruleState struct {
+	Table       fingerprint
+	Broken      bool
+	ClearReason string   // why a Clear is due, or ""
+	Writers     []uint32 // transactions that must end before the Clear
 }
 
 // A history identifies a database system and its timeline. Log positions are comparable
@@ -41,7 +55,7 @@ type history struct {
 }
 
 // resume compares the stored checkpoint with the slot, which this member must hold, and
-// clears the caches that may have missed changes.
+// schedules a Clear of the caches that may have missed changes.
 func (l *leader) resume(ctx context.Context) error {
 	var old checkpoint
 	if err := retry(ctx, func(ctx context.Context) (err error) {
@@ -53,7 +67,7 @@ func (l *leader) resume(ctx context.Context) error {
 	const query = `SELECT confirmed_flush_lsn::text, pg_current_wal_lsn()::text
 		FROM pg_replication_slots WHERE slot_name = $1`
 	var end pglogrepl.LSN
-	if err := l.queryRow(ctx, query, []any{l.name}, &l.state.LSN, &end); err != nil {
+	if err := l.leaderDB.queryRow(ctx, query, []any{l.name}, &l.state.LSN, &end); err != nil {
 		return fmt.Errorf("postgres: read slot: %w", err)
 	}
 	var gap string
@@ -72,50 +86,95 @@ func (l *leader) resume(ctx context.Context) error {
 			l.state.Isolation = old.Isolation
 		}
 	}
-	b := newBatch(len(l.rules))
-	var unstreamed []uint32 // relations whose earlier changes may not be in the stream
-	l.state.Rules = make(map[string]fingerprint)
-	for rule, t := range l.catalog.tables {
-		id, now := l.rules[rule].id(), t.fingerprint()
-		l.state.Rules[id] = now
-		before, known := old.Rules[id]
+	l.state.PID, l.state.Rules = l.conn.PID(), make(map[string]ruleState)
+	for _, r := range l.rules {
+		s, known := old.Rules[r.id()]
 		if gap != "" || !known {
-			b.clear(rule, cmp.Or(gap, "the rule is new"))
-		} else if before != now {
-			b.clear(rule, reasonTableChanged)
+			s = ruleState{ClearReason: cmp.Or(gap, "the rule is new")}
 		}
-		if gap != "" || before.Publication != now.Publication {
-			for _, r := range t {
-				unstreamed = append(unstreamed, r.OID)
-			}
-		}
+		l.state.Rules[r.id()] = s
 	}
-	if err := l.awaitWriters(ctx, unstreamed); err != nil {
-		return err
-	}
-	if err := l.invalidate(ctx, b); err != nil {
-		return err
-	}
-	if err := l.trackIsolation(ctx); err != nil {
+	l.catalog.Store(new(catalog)) // Stamps are not comparable across a failover.
+	if err := l.process(ctx, l.markedBatch()); err != nil {
 		return err
 	}
 	return retry(ctx, func(ctx context.Context) error { return l.checkpoints.Set(ctx, checkpointKey, l.state) })
 }
 
-// awaitWriters waits for the transactions that have written to the given relations and are
-// not visible yet. A Clear would not cover their changes.
-func (l *leader) awaitWriters(ctx context.Context, relations []uint32) error {
+// checkCatalog updates the states of the rules if the catalog has changed.
+//
+// A Clear does not cover a transaction that is still open, so it must wait for each writer
+// whose rows the leader may not get. Such a writer changed a relation before the relation
+// was published, or before the decoder knew that it belongs to the rule. readCatalog
+// informs the decoder, so later writers need no wait.
+func (l *leader) checkCatalog(ctx context.Context) error {
+	c, err := l.readCatalog(ctx, l.leaderDB)
+	if err != nil || c == l.checked {
+		return err
+	}
+	writers, err := l.readWriters(ctx)
+	if err != nil {
+		return err
+	}
+	watched, states := l.checked != nil, make(map[string]ruleState)
+	for rule, t := range c.Tables {
+		id := l.rules[rule].id()
+		before := l.state.Rules[id]
+		s := ruleState{t.fingerprint(), c.broken[rule], before.ClearReason, slices.Clone(before.Writers)}
+		repaired := before.Broken && !s.Broken
+		if repaired {
+			s.ClearReason = "the rule's set-up has been repaired"
+		} else if s.Table.differs(before.Table, watched) {
+			s.ClearReason = cmp.Or(s.ClearReason, "the table or its publication has changed")
+		}
+		for _, r := range t {
+			if repaired || s.Table.Publication != before.Table.Publication ||
+				watched && !l.checked.Tables[rule].includes(r.OID) {
+				for _, xid := range writers[r.OID] {
+					s.Writers = appendNew(s.Writers, xid)
+				}
+			}
+		}
+		if s.Broken {
+			s.Writers = nil // The repair causes another Clear.
+		}
+		states[id] = s
+	}
+	limit := func(list []string) []string { return list[:min(len(list), maxStoredProblems)] }
+	l.checked, l.state.Rules = c, states
+	l.state.Problems = SetupError{limit(c.problems.Problems), limit(c.problems.SQL)}
+	return nil
+}
+
+// readWriters returns the transactions that have written to each relation and are not visible yet.
+func (l *leader) readWriters(ctx context.Context) (writers map[uint32][]uint32, err error) {
 	const query = `WITH locks AS MATERIALIZED (SELECT * FROM pg_locks WHERE granted)
-		SELECT ARRAY(SELECT transactionid FROM locks WHERE locktype = 'transactionid' AND virtualtransaction IN (
-		  SELECT virtualtransaction FROM locks WHERE relation = ANY($1) AND mode = 'RowExclusiveLock'))`
-	var xids []uint32
-	if err := l.queryRow(ctx, query, []any{relations}, &xids); err != nil {
-		return fmt.Errorf("postgres: read locks: %w", err)
+		SELECT json_object_agg(relation, xids) FROM (
+		  SELECT r.relation, json_agg(x.transactionid::text::int8) xids
+		  FROM locks r JOIN locks x USING (virtualtransaction)
+		  WHERE r.locktype = 'relation' AND r.mode = 'RowExclusiveLock' AND x.locktype = 'transactionid'
+		    AND r.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+		  GROUP BY 1) writers`
+	if err := l.leaderDB.queryRow(ctx, query, nil, &writers); err != nil {
+		return nil, fmt.Errorf("postgres: read locks: %w", err)
 	}
-	if len(xids) > 0 {
-		l.log.Info("waiting for open transactions before clearing caches", "xids", fmt.Sprint(xids))
+	return writers, nil
+}
+
+// addDueClears adds the scheduled Clears to b whose writers have ended in a snapshot.
+func (l *leader) addDueClears(b *batch, now snapshot) {
+	states := make(map[string]ruleState, len(l.rules)) // Readers of a stored checkpoint may share the old map.
+	for rule := range l.rules {
+		id := l.rules[rule].id()
+		s := l.state.Rules[id]
+		s.Writers = slices.DeleteFunc(slices.Clone(s.Writers), now.hasEnded)
+		if s.ClearReason != "" && len(s.Writers) == 0 {
+			b.clear(rule, s.ClearReason)
+			s.ClearReason = ""
+		}
+		states[id] = s
 	}
-	return l.awaitVisible(ctx, xids)
+	l.state.Rules = states
 }
 
 // save stores the checkpoint, unless a later leader has stored a newer checkpoint.

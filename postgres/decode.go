@@ -11,9 +11,10 @@ import (
 type decoder struct {
 	name     string // prefix of this cluster's markers
 	rules    []Rule
-	tables   []table
-	bindings map[uint32][]binding // by relation
-	current  *batch               // transaction in progress, or nil
+	catalog  *catalog
+	layouts  map[uint32]*pglogrepl.RelationMessage // by relation
+	bindings map[uint32][]binding                  // by relation
+	current  *batch                                // transaction in progress, or nil
 }
 
 // A binding applies a rule to one relation. Partitions may order their columns differently.
@@ -23,7 +24,15 @@ type binding struct {
 	hasOld    bool  // whether all these columns are in the replica identity
 }
 
-const reasonMissingValue = "a changed row lacks a value that the template needs"
+// use binds the rules to the tables of c from now on.
+func (d *decoder) use(c *catalog) {
+	if c != d.catalog {
+		d.catalog = c
+		for _, m := range d.layouts {
+			d.bind(m)
+		}
+	}
+}
 
 // decode processes one message. At the end of a transaction, it returns its batch.
 func (d *decoder) decode(message pglogrepl.Message) (committed *batch) {
@@ -62,17 +71,15 @@ func (d *decoder) decode(message pglogrepl.Message) (committed *batch) {
 // first row, and again after each change of its schema.
 func (d *decoder) bind(m *pglogrepl.RelationMessage) {
 	delete(d.bindings, m.RelationID)
-	includes := func(t table) bool {
-		return slices.ContainsFunc(t, func(r relation) bool { return r.OID == m.RelationID })
-	}
-	known := slices.ContainsFunc(d.tables, includes)
-	for rule, t := range d.tables {
+	d.layouts[m.RelationID] = m
+	known := slices.ContainsFunc(d.catalog.Tables, func(t table) bool { return t.includes(m.RelationID) })
+	for rule, t := range d.catalog.Tables {
 		b := binding{rule: rule, hasOld: true}
 		for _, name := range d.rules[rule].template.columns {
 			i := slices.IndexFunc(m.Columns, func(c *pglogrepl.RelationMessageColumn) bool { return c.Name == name })
 			b.positions, b.hasOld = append(b.positions, i), b.hasOld && i >= 0 && m.Columns[i].Flags&1 != 0
 		}
-		if includes(t) || !known && b.hasOld && t.mayHaveIncluded(m) {
+		if t.includes(m.RelationID) || !known && b.hasOld && t.mayHaveIncluded(m) {
 			d.bindings[m.RelationID] = append(d.bindings[m.RelationID], b)
 		}
 	}
@@ -82,12 +89,12 @@ func (d *decoder) bind(m *pglogrepl.RelationMessage) {
 // is created and dropped between two catalog checks leaves no other trace. If m is an
 // unrelated table, the only effect is unnecessary invalidation.
 func (t table) mayHaveIncluded(m *pglogrepl.RelationMessage) bool {
-	if t[0].Kind != "p" || len(m.Columns) > len(t[0].Columns) {
+	if len(t) == 0 || t[0].Kind != "p" || len(m.Columns) > len(t[0].Columns) {
 		return false
 	}
 	for _, want := range t[0].Columns {
 		matches := func(c *pglogrepl.RelationMessageColumn) bool { return c.Name == want.Name }
-		if !want.Generated && !slices.ContainsFunc(m.Columns, matches) {
+		if want.Generated == "" && !slices.ContainsFunc(m.Columns, matches) {
 			return false
 		}
 	}
@@ -98,7 +105,7 @@ func (t table) mayHaveIncluded(m *pglogrepl.RelationMessage) bool {
 func (d *decoder) change(relation uint32, before, after *pglogrepl.TupleData) {
 	for _, b := range d.bindings[relation] {
 		if !b.hasOld {
-			d.current.clear(b.rule, reasonMissingValue)
+			d.missValue(b.rule)
 		}
 		d.expand(b, before, nil)
 		d.expand(b, after, before)
@@ -116,7 +123,7 @@ func (d *decoder) expand(b binding, row, before *pglogrepl.TupleData) {
 	for i, position := range b.positions {
 		value := cmp.Or(valueAt(row, position), valueAt(before, position))
 		if value == nil {
-			d.current.clear(b.rule, reasonMissingValue)
+			d.missValue(b.rule)
 			return
 		} else if value.DataType == pglogrepl.TupleDataTypeNull {
 			return
@@ -129,6 +136,14 @@ func (d *decoder) expand(b binding, row, before *pglogrepl.TupleData) {
 	}
 	if len(d.current.changes[b.rule].names) > maxCount || d.current.bytes > maxBatchBytes {
 		d.current.clear(b.rule, "a transaction changed too many rows")
+	}
+}
+
+// missValue handles a row whose key or tag is unknown. A broken rule may meet such a row in
+// every transaction, so its cache is cleared only once it is repaired.
+func (d *decoder) missValue(rule int) {
+	if !d.catalog.broken[rule] {
+		d.current.clear(rule, "a changed row lacks a value that the template needs")
 	}
 }
 

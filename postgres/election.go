@@ -31,8 +31,6 @@ func (f *Follower) runElections(ctx context.Context) {
 		case errors.Is(err, peercache.ErrClosed):
 			f.report(began, err)
 			return
-		case errors.Is(err, errCatalogChanged):
-			delay, err = 0, nil
 		case hasCode(err, codeObjectInUse): // Another member was faster.
 			err = nil
 		case err != nil:
@@ -50,13 +48,15 @@ func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
 	const query = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active " +
 		"AND database = current_database())"
 	var taken bool
-	if f.queryRow(ctx, query, []any{f.name}, &taken) == nil && taken {
+	if f.db.queryRow(ctx, query, []any{f.name}, &taken) == nil && taken {
 		return false, nil
 	}
 	l := &leader{Follower: f}
-	if l.catalog, err = f.checkSetup(ctx); err != nil {
+	if canLead, err := f.checkSetup(ctx); !canLead {
 		return false, err
 	}
+	f.report(time.Now(), nil)
+	defer f.leaderDB.Reset()
 	if err := f.createSlot(ctx); err != nil {
 		return false, fmt.Errorf("postgres: create slot: %w", err)
 	}
@@ -65,12 +65,16 @@ func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
 	if l.conn, err = f.connectReplication(ctx); err != nil {
 		return false, err
 	}
-	defer func() { l.release(err) }()
+	defer func() {
+		if l.release(); led && ctx.Err() == nil {
+			l.dropSlotIfStuck(ctx, err)
+		}
+	}()
 	if err := l.acquire(ctx); err != nil {
 		return false, fmt.Errorf("postgres: start replication: %w", err)
 	}
 	f.log.Info("following the database as the leader")
-	f.update(func(s *Stats) { s.Leader, s.Err = true, nil })
+	f.update(func(s *Stats) { s.Leader = true })
 	defer f.update(func(s *Stats) { s.Leader = false })
 	return true, l.run(ctx)
 }
@@ -79,9 +83,9 @@ func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
 // the open write transactions of all databases. A new slot starts beyond the checkpoint,
 // which makes the next leader clear the caches.
 func (f *Follower) createSlot(ctx context.Context) error {
-	_, err := f.db.Exec(ctx, dropSlotSQL+"wal_status = 'lost'", f.name)
+	_, err := f.leaderDB.Exec(ctx, dropSlotSQL+"wal_status = 'lost'", f.name)
 	if err == nil {
-		_, err = f.db.Exec(ctx, `SELECT pg_create_logical_replication_slot($1, 'pgoutput')
+		_, err = f.leaderDB.Exec(ctx, `SELECT pg_create_logical_replication_slot($1, 'pgoutput')
 			WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1)`, f.name)
 	}
 	if hasCode(err, codeDuplicateObject) {
@@ -116,21 +120,34 @@ func (l *leader) acquire(ctx context.Context) error {
 	})
 }
 
-// release closes the stream, which has ended with cause, and waits briefly until the server
-// has released the slot.
-func (l *leader) release(cause error) {
+// release closes the stream, and waits briefly until the server has released the slot.
+func (l *leader) release() {
 	ctx, cancel := context.WithTimeout(context.Background(), pollInterval)
 	defer cancel()
 	l.conn.Close(ctx)
 	const query = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = $1)"
 	for held, start := true, time.Now(); held && sleep(ctx, pollDelay(start)); {
-		if l.queryRow(ctx, query, []any{l.conn.PID()}, &held) != nil {
+		if l.leaderDB.queryRow(ctx, query, []any{l.conn.PID()}, &held) != nil {
 			return
 		}
 	}
-	// PostgreSQL 15 can never decode a change that was made while the publication was
-	// missing, even after it is back. If the drop fails, the next leader gets the same error.
-	if hasCode(cause, codeUndefinedObject) {
-		_, _ = l.db.Exec(ctx, dropSlotSQL+"confirmed_flush_lsn <= $2::text::pg_lsn", l.name, l.state.LSN.String())
+}
+
+// dropSlotIfStuck records why a leadership has ended, and drops the slot if no leader can
+// get past its position, because the server would keep its log forever. That is so after a
+// problem with the whole set-up, and if the server fails twice in the same way, as with text
+// in an invalid encoding. Version 15 can also never decode a change that was made while the
+// publication was missing. If another member has taken the slot already, that member will
+// get the same error.
+func (l *leader) dropSlotIfStuck(ctx context.Context, cause error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	repeated := l.shareFailure(ctx, cause)
+	if !repeated && !hasCode(cause, codeUndefinedObject) && !errors.As(cause, new(*SetupError)) {
+		return
+	}
+	tag, _ := l.leaderDB.Exec(ctx, dropSlotSQL+"confirmed_flush_lsn <= $2::text::pg_lsn", l.name, l.state.LSN.String())
+	if tag.RowsAffected() > 0 {
+		l.log.Warn("dropped a slot that cannot advance; the next leader replaces it and clears the caches", "err", cause)
 	}
 }

@@ -27,23 +27,25 @@ const (
 	retryTimeout = 10 * time.Second
 )
 
-// errCatalogChanged ends a leadership. The next leader, usually the same member, finds that
-// the checkpoint has other fingerprints, and clears the affected caches.
-var errCatalogChanged = errors.New("postgres: a followed table has changed")
-
-var errDeposed = errors.New("postgres: this member no longer holds the slot")
+var (
+	errDeposed = errors.New("postgres: this member no longer holds the slot")
+	errStream  = errors.New("postgres: read the stream")
+)
 
 // A leader is the state of a Follower while it reads the slot. For each batch it takes
 // these steps, in this order:
 //
-//  1. Wait until the transactions are visible, and check the catalog.
+//  1. Wait until the transactions are visible.
 //  2. Invalidate the entries.
 //  3. Store the checkpoint in the cluster.
 //  4. Confirm the position to the server.
+//
+// Step 3 happens only when a Sync waits for it, or once per pollInterval. Only such a batch
+// begins with a check of the catalog.
 type leader struct {
 	*Follower
 	conn    *pgconn.PgConn
-	catalog catalog
+	checked *catalog      // catalog that state reflects
 	state   checkpoint    // progress of step 2
 	saved   atomic.Uint64 // position of the stored checkpoint
 }
@@ -58,7 +60,7 @@ func (l *leader) run(parent context.Context) error {
 			return err
 		}
 		start := l.state.LSN
-		g.Go(func() error { return fmt.Errorf("postgres: read the stream: %w", l.receive(ctx, start, batches)) })
+		g.Go(func() error { return fmt.Errorf("%w: %w", errStream, l.receive(ctx, start, batches)) })
 		return l.apply(ctx, batches)
 	})
 	<-ctx.Done()
@@ -76,7 +78,7 @@ func (l *leader) unreadError() error {
 	l.conn.Conn().SetDeadline(time.Now().Add(pollInterval))
 	for {
 		if _, _, err := l.readMessage(); errors.As(err, new(*pgconn.PgError)) {
-			return fmt.Errorf("postgres: read the stream: %w", err)
+			return fmt.Errorf("%w: %w", errStream, err)
 		} else if err != nil {
 			return nil
 		}
@@ -85,7 +87,10 @@ func (l *leader) unreadError() error {
 
 // receive decodes the stream, and queues the transactions that end after start.
 func (l *leader) receive(ctx context.Context, start pglogrepl.LSN, batches queue) error {
-	d := decoder{name: l.name, rules: l.rules, tables: l.catalog.tables, bindings: make(map[uint32][]binding)}
+	d := decoder{
+		name: l.name, rules: l.rules,
+		layouts: make(map[uint32]*pglogrepl.RelationMessage), bindings: make(map[uint32][]binding),
+	}
 	var keepaliveAt time.Time
 	for ctx.Err() == nil {
 		kind, body, err := l.readMessage()
@@ -103,6 +108,7 @@ func (l *leader) receive(ctx context.Context, start pglogrepl.LSN, batches queue
 			if err != nil {
 				return err
 			}
+			d.use(l.catalog.Load())
 			b = d.decode(message)
 		case kind == pglogrepl.PrimaryKeepaliveMessageByteID &&
 			d.current == nil && time.Since(keepaliveAt) >= pollInterval:
@@ -156,65 +162,93 @@ func (l *leader) confirm(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// apply processes the batches. It stores the checkpoint when a Sync waits for it, and
-// otherwise once per pollInterval.
+// apply processes the batches, and stores the checkpoints.
 func (l *leader) apply(ctx context.Context, batches queue) error {
-	for tick := time.Tick(pollInterval); ; {
+	for due := time.After(pollInterval); ; {
 		var b *batch
 		select {
 		case b = <-batches:
-		case <-tick:
-			b = &batch{marked: true}
+		case <-due:
+			b = l.markedBatch()
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		if err := l.awaitVisible(ctx, b.xids); err != nil {
+		if err := l.process(ctx, b); err != nil {
 			return err
 		}
-		if err := l.invalidate(ctx, b); err != nil {
-			return err
-		}
-		if err := l.trackIsolation(ctx); err != nil {
-			return err
-		}
-		if l.state.LSN = max(l.state.LSN, b.end); b.marked {
+		if b.marked {
 			if err := l.save(ctx); err != nil {
 				return err
 			}
+			due = time.After(pollInterval)
 		}
 	}
 }
 
-// awaitVisible waits until new snapshots see the given transactions as ended. It fails if
-// the set-up has changed or this member has lost the slot.
+func (l *leader) markedBatch() *batch {
+	b := newBatch(len(l.rules))
+	b.marked = true
+	return b
+}
+
+// process invalidates the entries of a batch, and advances l.state. After an error, l.state
+// must not be stored.
+func (l *leader) process(ctx context.Context, b *batch) error {
+	if b.marked {
+		if err := l.checkCatalog(ctx); err != nil {
+			return err
+		}
+	}
+	now, err := l.awaitVisible(ctx, b.xids)
+	if err != nil {
+		return err
+	}
+	if b.marked {
+		l.addDueClears(b, now)
+	}
+	if err := l.invalidate(ctx, b); err != nil {
+		return err
+	}
+	if l.checked.Publication == nil {
+		return l.checked.problems
+	}
+	l.state.LSN = max(l.state.LSN, b.end)
+	return l.trackIsolation(ctx)
+}
+
+// awaitVisible waits until new snapshots see the given transactions as ended, and returns
+// such a snapshot. It fails if this member has lost the slot or may be a synchronous standby.
 //
 // The stream delivers a commit once it is flushed, which can be long before it is visible,
 // for example while it waits for a synchronous standby. After an earlier invalidation, a
 // loader would cache the old row again.
-func (l *leader) awaitVisible(ctx context.Context, xids []uint32) error {
+func (l *leader) awaitVisible(ctx context.Context, xids []uint32) (s snapshot, err error) {
 	const query = `SELECT pg_snapshot_xmax(s)::xid, ARRAY(SELECT pg_snapshot_xip(s)::xid),
-		EXISTS (SELECT FROM pg_get_replication_slots() WHERE slot_name = $1 AND active_pid = $3),
-		current_setting('synchronous_standby_names'), current_setting('application_name'), ` +
-		tablesSQL + " FROM pg_current_snapshot() s"
-	args := append(l.catalogArgs(), l.conn.PID())
-	for start := time.Now(); ; sleep(ctx, pollDelay(start)) {
-		var s snapshot
+		EXISTS (SELECT FROM pg_get_replication_slots() WHERE slot_name = $1 AND active_pid = $2),
+		current_setting('synchronous_standby_names'), current_setting('application_name')
+		FROM pg_current_snapshot() s`
+	for start, shared := time.Now(), false; ; sleep(ctx, pollDelay(start)) {
 		var holdsSlot bool
 		var server settings
-		var tables string
-		err := l.queryRow(ctx, query, args,
-			&s.xmax, &s.running, &holdsSlot, &server.StandbyNames, &server.Application, &tables)
+		err := l.leaderDB.queryRow(ctx, query, []any{l.name, l.conn.PID()},
+			&s.xmax, &s.running, &holdsSlot, &server.StandbyNames, &server.Application)
 		var problems SetupError
 		switch checkStandbyNames(&problems, &server); {
 		case err != nil:
-			return fmt.Errorf("postgres: read snapshot: %w", err)
-		case tables != l.catalog.text || problems.Problems != nil:
-			return l.setupChanged(ctx)
+			return s, fmt.Errorf("postgres: read snapshot: %w", err)
+		case problems.Problems != nil:
+			_, err = l.checkSetup(ctx) // The fix depends on the other standbys.
+			return s, cmp.Or(err, errDeposed)
 		case !holdsSlot:
-			return errDeposed
+			return s, errDeposed
 		}
 		if xids = slices.DeleteFunc(xids, s.hasEnded); len(xids) == 0 {
-			return nil
+			return s, nil
+		}
+		if !shared && time.Since(start) > syncInterval {
+			shared = true
+			l.shareFailure(ctx, fmt.Errorf("transaction %d has committed but is not visible; "+
+				"it may be waiting for a synchronous standby", xids[0]))
 		}
 	}
 }
@@ -227,22 +261,6 @@ type snapshot struct {
 
 func (s snapshot) hasEnded(xid uint32) bool {
 	return int32(xid-s.xmax) < 0 && !slices.Contains(s.running, xid)
-}
-
-// setupChanged returns the error with which the leadership ends. If the new set-up is
-// wrong, there will be no next leader, so it first clears the caches of the changed tables.
-func (l *leader) setupChanged(ctx context.Context) error {
-	now, err := l.checkSetup(ctx)
-	if err == nil {
-		return errCatalogChanged
-	}
-	b := newBatch(len(l.rules))
-	for rule, t := range now.tables {
-		if t.fingerprint() != l.catalog.tables[rule].fingerprint() {
-			b.clear(rule, reasonTableChanged)
-		}
-	}
-	return cmp.Or(l.invalidate(ctx, b), err)
 }
 
 // invalidate applies a batch to the caches, in the order of the rules.

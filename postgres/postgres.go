@@ -28,6 +28,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -48,7 +49,7 @@ const (
 type Config struct {
 	// ConnString is a URL or a keyword/value string as in libpq. It must lead to the primary,
 	// without a connection pooler, and its role needs the REPLICATION attribute. A member
-	// opens up to three connections, and the leader one more.
+	// keeps one connection, and the leader three.
 	ConnString string
 
 	// Name is the name of the replication slot and of the publication. It consists of up to
@@ -56,10 +57,10 @@ type Config struct {
 	// "peercache".
 	Name string
 
-	// MaxLag limits staleness while the stream is down or behind. While [Stats].Lag exceeds
-	// MaxLag and the database answers queries, one member clears the caches once per MaxLag.
+	// MaxLag limits staleness while the stream is down or behind, or a rule is broken. While a
+	// rule lags by more than MaxLag, one member clears the rule's cache once per MaxLag.
 	// Nothing is cleared while the database is down. If zero, entries are served until they
-	// expire or the stream catches up.
+	// expire or the rule catches up.
 	MaxLag time.Duration
 
 	// Logger receives changes of leadership, errors and the reason for each Clear. If nil,
@@ -80,7 +81,9 @@ type Stats struct {
 	// Keys, Tags and Clears count the keys and tags that this member has invalidated, and
 	// its calls of Clear.
 	Keys, Tags, Clears int64
-	// Err is the current problem, or nil. It may be a [*SetupError] or [ErrNotFollowed].
+	// Err is the current problem, or nil. It may wrap a [*SetupError] or [ErrNotFollowed].
+	// Within 30 seconds after a rule has stopped making progress, Err names the cause on every
+	// member, and the member logs it.
 	Err error
 }
 
@@ -91,18 +94,24 @@ type Follower struct {
 	maxLag      time.Duration
 	rules       []Rule
 	log         *slog.Logger
-	db          *pgxpool.Pool
+	db          connection
+	leaderDB    connection              // connected only while this member creates the slot or leads
+	catalog     atomic.Pointer[catalog] // result of the last readCatalog
 	checkpoints *peercache.Cache[checkpoint]
 	markers     chan chan<- marker // requests to runMarkers
 
 	ctx   context.Context // canceled by Close
 	close func()
 
-	mu        sync.Mutex
-	stats     Stats     // without Lag
-	checkedAt time.Time // when the attempt began whose result is stats.Err
-	syncedAt  time.Time // when the last successful Sync began
-	syncErr   error     // set if the last Sync has failed with ErrNotFollowed
+	mu          sync.Mutex
+	stats       Stats       // without Lag and Err
+	campaignErr error       // result of the last attempt to lead
+	checkedAt   time.Time   // when that attempt began
+	markerErr   error       // result of sending the last marker
+	progressAt  time.Time   // when the last Sync began whose marker the leader has passed
+	rulesErr    error       // why that Sync did not cover all rules
+	stallErr    error       // why progressAt is older than stallTimeout
+	syncedAt    []time.Time // for each rule, when the last Sync began that covered it
 }
 
 var validName = regexp.MustCompile(`^[a-z0-9_]{1,63}$`)
@@ -119,7 +128,8 @@ var validName = regexp.MustCompile(`^[a-z0-9_]{1,63}$`)
 func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule) (*Follower, error) {
 	f := &Follower{
 		node: node, name: cmp.Or(cfg.Name, "peercache"), maxLag: cfg.MaxLag, rules: slices.Clone(rules),
-		markers: make(chan chan<- marker, maxSharedSyncs), syncedAt: time.Now(),
+		markers:    make(chan chan<- marker, maxSharedSyncs),
+		progressAt: time.Now(), syncedAt: slices.Repeat([]time.Time{time.Now()}, len(rules)),
 	}
 	f.log = cmp.Or(cfg.Logger, slog.Default()).With("slot", f.name)
 	if err := f.open(cfg.ConnString); err != nil {
@@ -127,6 +137,7 @@ func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule
 	}
 	if err := f.setUp(ctx); err != nil {
 		f.db.Close()
+		f.leaderDB.Close()
 		return nil, err
 	}
 	var cancel context.CancelFunc
@@ -139,12 +150,13 @@ func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule
 		cancel()
 		wg.Wait()
 		f.db.Close()
+		f.leaderDB.Close()
 		f.checkpoints.Close()
 	})
 	return f, nil
 }
 
-// open validates the arguments of Follow, and creates the pool without connecting.
+// open validates the arguments of Follow, and creates the pools without connecting.
 func (f *Follower) open(connString string) error {
 	var problems SetupError
 	if f.node == nil {
@@ -169,7 +181,8 @@ func (f *Follower) open(connString string) error {
 		f.checkRules(&problems)
 		return &problems
 	}
-	config.MaxConns, config.MinConns = 3, 0
+	config.MaxConns, config.MinConns = 1, 0
+	config.MinIdleConns = 0
 	// Leave time for the next host if there are several.
 	config.ConnConfig.ConnectTimeout = cmp.Or(config.ConnConfig.ConnectTimeout, 2*time.Second)
 	params := config.ConnConfig.RuntimeParams
@@ -182,10 +195,14 @@ func (f *Follower) open(connString string) error {
 		"DateStyle":          "ISO",
 		"synchronous_commit": "local", // A marker must be flushed, but need not wait for a standby.
 		"statement_timeout":  "0",
+		"enable_seqscan":     "off", // A cached plan must stay cheap when the catalog grows.
 		"jit":                "off",
 		"plan_cache_mode":    "force_generic_plan",
 	})
-	f.db, err = pgxpool.NewWithConfig(context.Background(), config)
+	f.catalog.Store(new(catalog))
+	if f.db.Pool, err = pgxpool.NewWithConfig(context.Background(), config); err == nil {
+		f.leaderDB.Pool, err = pgxpool.NewWithConfig(context.Background(), config.Copy())
+	}
 	return err
 }
 
@@ -218,6 +235,7 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 		ctx, cancel := context.WithTimeout(ctx, pollInterval)
 		defer cancel()
 		_ = f.createSlot(ctx)
+		f.leaderDB.Reset()
 	}
 	return nil
 }
@@ -227,7 +245,7 @@ func (f *Follower) Stats() Stats {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	s := f.stats
-	s.Lag, s.Err = time.Since(f.syncedAt), cmp.Or(s.Err, f.syncErr)
+	s.Lag, s.Err = time.Since(slices.MinFunc(f.syncedAt, time.Time.Compare)), f.errLocked()
 	return s
 }
 
@@ -246,21 +264,33 @@ func (f *Follower) update(change func(*Stats)) {
 	change(&f.stats)
 }
 
-// report records the result of an attempt that began at the given time, and logs an error
-// unless it repeats the previous error.
-func (f *Follower) report(began time.Time, err error) {
-	var previous error
-	f.update(func(s *Stats) { previous, s.Err, f.checkedAt = s.Err, err, began })
-	if err != nil && (previous == nil || previous.Error() != err.Error()) {
+func (f *Follower) errLocked() error { return cmp.Or(f.campaignErr, f.stallErr, f.rulesErr) }
+
+// updateErr calls change with f.mu held, and logs Stats.Err if it has changed.
+func (f *Follower) updateErr(change func()) {
+	f.mu.Lock()
+	before := f.errLocked()
+	change()
+	err := f.errLocked()
+	f.mu.Unlock()
+	if err != nil && (before == nil || before.Error() != err.Error()) {
 		f.log.Warn("cannot follow the database", "err", err)
 	}
 }
 
+// report records the result of an attempt to lead that began at the given time.
+func (f *Follower) report(began time.Time, err error) {
+	f.updateErr(func() { f.campaignErr, f.checkedAt = err, began })
+}
+
+// A connection is a pool with one connection, which is opened on demand.
+type connection struct{ *pgxpool.Pool }
+
 // queryRow runs a query with queryTimeout, and scans its only row into dest.
-func (f *Follower) queryRow(ctx context.Context, query string, args []any, dest ...any) error {
+func (c connection) queryRow(ctx context.Context, query string, args []any, dest ...any) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	return f.db.QueryRow(ctx, query, args...).Scan(dest...)
+	return c.QueryRow(ctx, query, args...).Scan(dest...)
 }
 
 // sleep waits for d, and returns false if ctx is done first.

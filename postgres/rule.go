@@ -43,7 +43,8 @@ var tableName = regexp.MustCompile(`^(` + identifier + `\.)?` + identifier + `$`
 // Values are formatted as the server prints them, such as 7, 2026-01-31 or a lower-case
 // UUID. If the loader also accepts other spellings, such as 007, use [Tags] with a tag
 // from the loaded row. The columns must be part of the table's replica identity, and be of
-// an integer or enum type, text, varchar, uuid or date.
+// an integer or enum type, text, varchar, uuid or date. A nondeterministic collation, such
+// as a case-insensitive collation, is refused.
 func Keys[V any](c *peercache.Cache[V], table, template string) Rule {
 	if c == nil {
 		return Rule{}
@@ -60,8 +61,8 @@ func Keys[V any](c *peercache.Cache[V], table, template string) Rule {
 }
 
 // Tags is like [Keys], but calls [peercache.Cache.DeleteTag] with the expanded template. It
-// also allows columns of type citext. c must not be Linearizable. TagsFor does not tag a
-// cached ErrNotFound, so a cache with NegativeTTL also needs a Keys rule.
+// also allows citext and nondeterministic collations. c must not be Linearizable. TagsFor
+// does not tag a cached ErrNotFound, so a cache with NegativeTTL also needs a Keys rule.
 func Tags[V any](c *peercache.Cache[V], table, template string) Rule {
 	r := Keys(c, table, template)
 	if r.tags = true; c != nil && c.Options().Consistency == peercache.Linearizable {

@@ -301,7 +301,7 @@ func TestExpandsOldAndNewRows(t *testing.T) {
 	x.deletes(f, "UPDATE orders SET id = 2", "{1}"+toast, "{2}"+toast)
 	x.clears(f, "TRUNCATE orders")
 
-	x.clears(f, "ALTER TABLE orders REPLICA IDENTITY FULL, DROP CONSTRAINT orders_pkey, ALTER name DROP NOT NULL")
+	x.deletes(f, "ALTER TABLE orders REPLICA IDENTITY FULL, DROP CONSTRAINT orders_pkey, ALTER name DROP NOT NULL")
 	x.deletes(f, "INSERT INTO orders VALUES (1, NULL)")
 	x.deletes(f, "UPDATE orders SET name = 'a'", "{1}a")
 }
@@ -397,6 +397,7 @@ func TestDroppedPublication(t *testing.T) {
 	x.exec("DROP PUBLICATION peercache", "UPDATE orders SET v = 'newer'")
 	require.ErrorAs(t, f.Sync(x.ctx()), new(*SetupError))
 	require.ErrorAs(t, f.Stats().Err, new(*SetupError))
+	x.awaitSQL("NOT EXISTS (SELECT FROM pg_replication_slots)") // The slot would only retain the log.
 	x.put("1")
 	x.exec("UPDATE orders SET v = 'newest'", publishSQL)
 	x.sync(f)
@@ -408,7 +409,7 @@ func TestDroppedPublication(t *testing.T) {
 // leader must still get the server's error, or it would never replace the slot.
 func TestLeaderLearnsWhyStreamEnded(t *testing.T) {
 	x := newFixture(t, ordersSQL)
-	if x.text("current_setting('server_version_num')::int >= 180000") == "true" {
+	if x.isVersion18() {
 		t.Skip("this version tolerates a missing publication")
 	}
 	x.exec("SELECT pg_create_logical_replication_slot('peercache', 'pgoutput')", "DELETE FROM orders", publishSQL)
@@ -416,31 +417,14 @@ func TestLeaderLearnsWhyStreamEnded(t *testing.T) {
 	require.NoError(t, l.open(x.config.ConnString))
 	defer l.db.Close()
 	require.NoError(t, l.setUp(x.ctx()))
+	defer l.leaderDB.Close()
 	var err error
-	l.catalog, err = l.checkSetup(x.ctx())
-	require.NoError(t, err)
 	l.conn, err = l.connectReplication(x.ctx())
 	require.NoError(t, err)
 	defer l.conn.Close(x.ctx())
 	require.NoError(t, l.acquire(x.ctx()))
 	x.awaitSQL("SELECT NOT active FROM pg_replication_slots")
 	require.ErrorContains(t, l.run(x.ctx()), codeUndefinedObject)
-}
-
-// 15.18 and 18.6 do not stream a change that was made before its table was
-// published, even if it commits afterwards.
-func TestClearWaitsForUnpublishedWrites(t *testing.T) {
-	x := newFixture(t, ordersSQL+"CREATE PUBLICATION peercache")
-	x.exec("SELECT pg_create_logical_replication_slot('peercache', 'pgoutput')")
-	writer := x.otherSession()
-	writer.exec("BEGIN; UPDATE orders SET v = 'new'")
-	x.exec("ALTER PUBLICATION peercache ADD TABLE orders")
-	f := x.start(x.byID())
-	x.awaitDelivered()
-	require.Equal(t, "old", x.load("1"))
-	writer.exec("COMMIT")
-	x.sync(f)
-	require.Equal(t, "new", x.load("1"))
 }
 
 // 15.18 and 18.6 print values with the settings of the replication connection, so

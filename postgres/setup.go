@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,7 +19,8 @@ type SetupError struct {
 	// Problems has a sentence for each problem.
 	Problems []string
 	// SQL holds the statements that fix the problems, as far as SQL can. Review them, and run
-	// them one at a time and in order, as a superuser or as the owner of the tables.
+	// them one at a time and in order, as a superuser or as the owner of the tables. On a busy
+	// database, set lock_timeout first, because other queries queue behind a waiting ALTER TABLE.
 	SQL []string
 }
 
@@ -27,6 +29,10 @@ func (e *SetupError) Error() string {
 	text := "postgres: wrong set-up:\n  " + strings.Join(e.Problems, "\n  ")
 	if len(e.SQL) > 0 {
 		text += "\nto fix it, run:\n  " + strings.Join(e.SQL, "\n  ")
+	}
+	if strings.Contains(text, "REPLICA IDENTITY FULL;") {
+		text += "\nREPLICA IDENTITY FULL logs the whole old row of each update or delete: about 1.6 times " +
+			"the WAL for small rows, and 100 times for a small update beside a 20 kB value"
 	}
 	return text
 }
@@ -65,9 +71,10 @@ func hasCode(err error, prefixes ...string) bool {
 	return ok && slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(e.Code, p) })
 }
 
-// checkSetup returns the catalog, and a *SetupError if there is a problem. Any other error
-// means that the database could not be checked.
-func (f *Follower) checkSetup(ctx context.Context) (catalog, error) {
+// checkSetup returns a *SetupError if there is a problem. Any other error means that the
+// database could not be checked. canLead reports whether the stream can be read, which a
+// problem with a table does not prevent.
+func (f *Follower) checkSetup(ctx context.Context) (canLead bool, err error) {
 	problems := new(SetupError)
 	f.checkRules(problems)
 	c, err := f.checkDatabase(ctx, problems)
@@ -77,10 +84,15 @@ func (f *Follower) checkSetup(ctx context.Context) (catalog, error) {
 	case hasCode(err, "28", "3D", "42", "0A"): // credentials, database name, table name or privilege
 		problems.add("%v", err)
 	}
-	if problems.Problems != nil {
-		return c, problems
+	if c != nil {
+		canLead = err == nil && problems.Problems == nil && c.Publication != nil
+		problems.Problems = append(problems.Problems, c.problems.Problems...)
+		problems.SQL = append(problems.SQL, c.problems.SQL...)
 	}
-	return c, err
+	if problems.Problems != nil {
+		return canLead, problems
+	}
+	return canLead, err
 }
 
 func (f *Follower) checkRules(problems *SetupError) {
@@ -96,7 +108,7 @@ func (f *Follower) checkRules(problems *SetupError) {
 	}
 }
 
-func (f *Follower) checkDatabase(ctx context.Context, problems *SetupError) (c catalog, err error) {
+func (f *Follower) checkDatabase(ctx context.Context, problems *SetupError) (c *catalog, err error) {
 	s, err := f.checkServer(ctx, problems)
 	if err != nil || s.Version < minVersion {
 		return c, err
@@ -106,15 +118,12 @@ func (f *Follower) checkDatabase(ctx context.Context, problems *SetupError) (c c
 	if connErr == nil {
 		conn.Close(ctx)
 	} else if hasCode(connErr, codeInsufficientPrivilege) || s.MaxSenders == 0 && !s.MayReplicate {
-		problems.add("role %s lacks the REPLICATION attribute", quote(s.Role))
+		problems.add("role %s lacks the REPLICATION attribute; prefer a separate role for it", quote(s.Role))
 		problems.fix("ALTER ROLE %s REPLICATION", quote(s.Role))
 		connErr = nil
 	}
-	if c, err = f.readCatalog(ctx); err != nil {
-		return c, err
-	}
-	f.checkPublication(problems, s, f.checkTables(problems, s, c))
-	return c, connErr
+	c, err = f.readCatalog(ctx, f.db)
+	return c, cmp.Or(err, connErr)
 }
 
 const minVersion = 15
@@ -126,12 +135,8 @@ type settings struct {
 	InRecovery, MayReplicate                  bool
 	// SlotFits reports whether the slot has the right database and plugin. It is nil if
 	// the slot does not exist.
-	SlotFits    *bool
-	Standbys    []string
-	Publication *struct {
-		PubInsert, PubUpdate, PubDelete, PubTruncate, PubViaRoot bool
-		PubGenCols                                               string
-	}
+	SlotFits *bool
+	Standbys []string
 }
 
 const settingsSQL = `SELECT json_build_object(
@@ -146,12 +151,11 @@ const settingsSQL = `SELECT json_build_object(
   'SlotFits', (SELECT (plugin = 'pgoutput' AND database = current_database()) IS TRUE
     FROM pg_replication_slots WHERE slot_name = $1),
   'Standbys', (SELECT json_agg(DISTINCT r.application_name)
-    FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid) WHERE a.datid IS NULL),
-  'Publication', (SELECT to_json(p) FROM pg_publication p WHERE pubname = $1))`
+    FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid) WHERE a.datid IS NULL))`
 
 func (f *Follower) checkServer(ctx context.Context, problems *SetupError) (*settings, error) {
 	s := new(settings)
-	if err := f.queryRow(ctx, settingsSQL, []any{f.name}, s); err != nil {
+	if err := f.db.queryRow(ctx, settingsSQL, []any{f.name}, s); err != nil {
 		return nil, err
 	}
 	if s.Version < minVersion {
@@ -208,170 +212,9 @@ func checkStandbyNames(problems *SetupError, s *settings) {
 	problems.fix("SELECT pg_reload_conf()")
 }
 
-// checkTables checks the tables of the rules. It returns the tables that can be published
-// once the fixes have been applied.
-func (f *Follower) checkTables(problems *SetupError, s *settings, c catalog) (publishable []table) {
-	needed := make(map[uint32][]column) // template columns of all rules, by relation
-	for i, t := range c.tables {
-		if len(t) == 0 {
-			if f.rules[i].validTable {
-				problems.add("table %s does not exist", f.rules[i].table)
-			}
-			continue
-		}
-		for _, name := range f.rules[i].template.columns {
-			if !checkColumn(problems, &t[0], name, f.rules[i].tags) {
-				continue
-			}
-			for _, r := range t {
-				needed[r.OID] = appendNew(needed[r.OID], r.column(name))
-			}
-		}
-	}
-	for _, t := range c.tables {
-		ok := len(t) > 0
-		for _, r := range t {
-			switch r.Kind {
-			case "p": // A partitioned table has no rows of its own.
-			case "r":
-				if !r.Logged {
-					problems.add("table %s is unlogged", r.sqlName())
-					problems.fix("ALTER TABLE %s SET LOGGED", r.sqlName())
-				}
-				ok = checkIdentity(problems, s, &r, needed[r.OID]) && ok
-			default:
-				problems.add("%s is a view or another kind of relation that cannot be followed", r.sqlName())
-				ok = false
-			}
-		}
-		if ok {
-			publishable = append(publishable, t)
-		}
-	}
-	return publishable
-}
-
-// column returns the column with the given name, or the zero column.
-func (r *relation) column(name string) column {
-	if i := slices.IndexFunc(r.Columns, func(c column) bool { return c.Name == name }); i >= 0 {
-		return r.Columns[i]
-	}
-	return column{}
-}
-
-// checkColumn reports whether a template may use the column. Other types print in ways that
-// an application is unlikely to use as a key, such as 1.50, t or padded text.
-func checkColumn(problems *SetupError, r *relation, name string, tags bool) bool {
-	allowed := []string{"int2out", "int4out", "int8out", "textout", "varcharout", "uuid_out", "enum_out", "date_out"}
-	switch c := r.column(name); {
-	case c.Name == "":
-		problems.add("table %s has no column %q", r.sqlName(), name)
-	case c.Generated:
-		problems.add("column %q of %s is generated, and is not replicated", name, r.sqlName())
-	case slices.Contains(allowed, c.Output), tags && strings.HasSuffix(c.Output, "citextout"):
-		return true
-	default:
-		problems.add("column %q of %s has type %s; a template allows integers, text, varchar, uuid, enums and date, "+
-			"and citext for tags", name, r.sqlName(), c.Type)
-	}
-	return false
-}
-
-// checkIdentity checks that the replica identity of r includes the needed columns, because
-// the stream has the old values of no other columns. It returns false if it knows no fix.
-func checkIdentity(problems *SetupError, s *settings, r *relation, needed []column) bool {
-	outside := slices.DeleteFunc(slices.Clone(needed), func(c column) bool { return slices.Contains(r.Key, c.Number) })
-	hasGenerated := slices.ContainsFunc(r.Columns, func(c column) bool { return c.Generated })
-	switch {
-	case r.Identity == "f" &&
-		(!hasGenerated || s.Version < 18 || s.Publication != nil && s.Publication.PubGenCols == "s"):
-		return true
-	case r.Identity == "f":
-		problems.add("table %s has generated columns in its replica identity, so publishing it makes updates fail",
-			r.sqlName())
-	case r.Identity == "n" || len(r.Key) == 0:
-		problems.add("table %s has no replica identity, such as a primary key that is not deferrable", r.sqlName())
-	case len(outside) > 0:
-		problems.add("the replica identity of %s lacks %s", r.sqlName(), columnList(outside))
-	default:
-		return true
-	}
-	nullable := slices.DeleteFunc(slices.Clone(outside), func(c column) bool { return c.NotNull })
-	switch {
-	case !hasGenerated && (len(r.Key) == 0 || len(nullable) > 0):
-		problems.fix("ALTER TABLE %s REPLICA IDENTITY FULL", r.sqlName())
-	case len(r.Key) == 0:
-		return false
-	case len(nullable) > 0:
-		problems.add("table %s has generated columns, so %s must first be made NOT NULL",
-			r.sqlName(), columnList(nullable))
-		return false
-	case len(outside) == 0:
-		problems.fix("ALTER TABLE %s REPLICA IDENTITY DEFAULT", r.sqlName())
-	default:
-		key := slices.DeleteFunc(slices.Clone(r.Columns),
-			func(c column) bool { return !slices.Contains(r.Key, c.Number) })
-		columns := columnList(append(key, outside...))
-		index := quote(fmt.Sprintf("%.40s_identity_%.6s", r.Name, hash(r.Name+columns)))
-		problems.fix("CREATE UNIQUE INDEX IF NOT EXISTS %s ON %s (%s)", index, r.sqlName(), columns)
-		problems.fix("ALTER TABLE %s REPLICA IDENTITY USING INDEX %s", r.sqlName(), index)
-	}
-	return true
-}
-
-func columnList(columns []column) string {
-	var names []string
-	for _, c := range columns {
-		names = append(names, quote(c.Name))
-	}
-	return strings.Join(names, ", ")
-}
-
-func (f *Follower) checkPublication(problems *SetupError, s *settings, tables []table) {
-	name := quote(f.name)
-	var unlisted []string
-	for _, t := range tables {
-		for _, r := range t {
-			if r.Kind == "p" && len(r.Listings) == 0 && len(t) > 1 {
-				continue
-			} else if len(r.Listings) == 0 && t[0].Kind == "p" { // Listing the root covers future partitions.
-				unlisted = appendNew(unlisted, t[0].sqlName())
-			} else if len(r.Listings) == 0 {
-				unlisted = appendNew(unlisted, "ONLY "+r.sqlName())
-			}
-			for _, l := range r.Listings {
-				if l.Restricted != "" {
-					problems.add("publication %s has a row filter or a column list for %s", name, l.Restricted)
-					problems.fix("ALTER PUBLICATION %s DROP TABLE ONLY %s", name, l.Restricted)
-					problems.fix("ALTER PUBLICATION %s ADD TABLE ONLY %s", name, l.Restricted)
-				}
-			}
-		}
-	}
-	p, list := s.Publication, strings.Join(unlisted, ", ")
-	if p == nil {
-		if problems.add("publication %s does not exist", name); list != "" {
-			problems.fix("CREATE PUBLICATION %s FOR TABLE %s", name, list)
-		}
-		return
-	}
-	if list != "" {
-		problems.add("publication %s lacks %s", name, strings.ReplaceAll(list, "ONLY ", ""))
-		problems.fix("ALTER PUBLICATION %s ADD TABLE %s", name, list)
-	}
-	if !p.PubInsert || !p.PubUpdate || !p.PubDelete || !p.PubTruncate {
-		problems.add("publication %s does not publish all operations", name)
-		problems.fix("ALTER PUBLICATION %s SET (publish = 'insert, update, delete, truncate')", name)
-	}
-	if p.PubViaRoot {
-		problems.add("publication %s has publish_via_partition_root, which hides the truncation of a partition", name)
-		problems.fix("ALTER PUBLICATION %s SET (publish_via_partition_root = false)", name)
-	}
-}
-
 func (f *Follower) warnIfWALIsUnlimited(ctx context.Context) {
 	var limit string
-	if f.queryRow(ctx, "SHOW max_slot_wal_keep_size", nil, &limit) == nil && limit == "-1" {
+	if f.db.queryRow(ctx, "SHOW max_slot_wal_keep_size", nil, &limit) == nil && limit == "-1" {
 		f.log.Warn("max_slot_wal_keep_size is unlimited; an abandoned slot can fill the database's disk")
 	}
 }

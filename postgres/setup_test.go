@@ -85,7 +85,7 @@ func TestSetupErrorFixesTables(t *testing.T) {
 		{"nullable column", ordersSQL, "v", []string{`lacks "v"`, missing}},
 		{"included column", "CREATE TABLE orders (id int, v text NOT NULL, PRIMARY KEY (id) INCLUDE (v))", "v",
 			[]string{`lacks "v"`, missing}},
-		// With REPLICA IDENTITY FULL, updates of this table fail with 42P10 on 18.6.
+		// On 18.6, REPLICA IDENTITY FULL requires that the column is published.
 		{"generated column", table + generated, "v", []string{`lacks "v"`, missing}},
 		// On 15.18 and 18.6, the identity of the root does not reach the leaves.
 		{"identity of root", partitionsSQL + "ALTER TABLE orders REPLICA IDENTITY FULL", "v",
@@ -116,20 +116,29 @@ func TestSetupErrorFixesTables(t *testing.T) {
 func TestSetupErrorWithoutFix(t *testing.T) {
 	x := newFixture(t, `CREATE EXTENSION citext; CREATE VIEW report AS SELECT 1 AS id;
 		CREATE TABLE orders (id int PRIMARY KEY, a numeric, b char(3), c bool, d timestamptz, e citext, v text,
-			g int GENERATED ALWAYS AS (id) STORED); CREATE PUBLICATION peercache`,
+			g int GENERATED ALWAYS AS (id) STORED);`+publishSQL,
 		"autovacuum=off")
 	x.exec("SELECT pg_create_physical_replication_slot('peercache')")
 	rules := []Rule{
-		Keys(x.cache, "orders", "{a}{b}{c}{d}{e}{g}{ID}{v}"), Keys(x.cache, "report", "{id}"),
+		Keys(x.cache, "orders", "{a}{b}{c}{d}{e}{g}{ID}"), Keys(x.cache, "report", "{id}"),
 		Keys(x.cache, "absent", "{id}"),
 	}
 	problems := []string{
 		"type numeric", "type character(3)", "type boolean", "type timestamp", "type citext", "is generated",
-		`no column "ID"`, `lacks "v"`, "NOT NULL", "is a view", "absent does not exist", "another database or program",
+		`no column "ID"`, "is a view", "absent does not exist", "another database or program",
 	}
 	require.Empty(t, x.refused(rules, problems...).SQL)
 	x.refused(append(rules, Rule{}), append(problems, "rule 4 has no cache")...)
 	x.refused(append(rules, Keys(x.cache, "a b", "")), append(problems, "a b")...)
+}
+
+// 15.18 and 18.6 find the row "Ann" under the key "ann" too, but stream only "Ann".
+func TestCaseInsensitiveCollation(t *testing.T) {
+	x := newFixture(t, `CREATE COLLATION nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+		CREATE DOMAIN login AS text COLLATE nocase;
+		CREATE TABLE orders (a text COLLATE nocase, b login, PRIMARY KEY (a, b));`+publishSQL, "autovacuum=off")
+	x.refused([]Rule{Keys(x.cache, "orders", "{a}{b}")}, `column "a"`, `"b" of public."orders" has a nondeterministic`)
+	x.follow(Tags(x.cache, "orders", "{a}{b}"))
 }
 
 // On 15.18 and 18.6, to_regclass fails for a role that may not use the schema.

@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/jackc/pglogrepl"
@@ -26,12 +28,36 @@ var ErrNotFollowed = errors.New("postgres: the leader does not follow all rules 
 // the caller's side. Sync commits a small transaction, which concurrent calls share.
 //
 // While the database or the stream is down, Sync waits until ctx is done, and then returns
-// the context's error together with the cause. It also fails with [ErrNotFollowed], a
-// [*SetupError] or [peercache.ErrClosed].
+// the context's error together with the cause. If a table's set-up is broken or the leader
+// lacks a rule, Sync waits for the other rules, and returns a [*SetupError] or
+// [ErrNotFollowed]. After Close, it returns [peercache.ErrClosed].
 func (f *Follower) Sync(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(f.ctx, cancel)()
+	began := time.Now()
+	err := f.syncOnce(ctx)
+	// Each marker makes the leader check whether the writers have ended.
+	for errors.Is(err, errOpenWriters) && sleep(ctx, min(time.Since(began), pollInterval)) {
+		err = f.syncOnce(ctx)
+	}
+	switch {
+	case err == nil || ctx.Err() == nil:
+		return err
+	case f.ctx.Err() != nil:
+		return peercache.ErrClosed
+	}
+	return fmt.Errorf("postgres: sync: %w: %w", ctx.Err(), err)
+}
+
+var (
+	errOpenWriters = errors.New("postgres: waiting for open write transactions before clearing a cache")
+	errBehind      = errors.New("the leader has not caught up")
+)
+
+// syncOnce sends a marker, and waits for a checkpoint beyond it. If ctx is done first, it
+// returns the cause of the delay.
+func (f *Follower) syncOnce(ctx context.Context) error {
 	began := time.Now()
 	m := f.mark(ctx)
 	for sleep(ctx, pollDelay(began)) {
@@ -50,25 +76,41 @@ func (f *Follower) Sync(ctx context.Context) error {
 			m = f.mark(ctx)
 		}
 	}
-	if f.ctx.Err() != nil {
-		return peercache.ErrClosed
-	}
-	return fmt.Errorf("postgres: sync: %w", errors.Join(ctx.Err(), cmp.Or(f.Stats().Err, m.err)))
+	return cmp.Or(f.Stats().Err, m.err, errBehind)
 }
 
+// finishSync records the rules for which a checkpoint holds, and returns an error if there
+// are other rules.
 func (f *Follower) finishSync(began time.Time, c checkpoint) error {
+	var broken []string
+	var missing, waiting, overdue, setup error
 	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, r := range f.rules {
-		if _, ok := c.Rules[r.id()]; !ok {
-			f.syncErr = fmt.Errorf("%w: %s", ErrNotFollowed, r.id())
-			return f.syncErr
+	for i, r := range f.rules {
+		switch s, ok := c.Rules[r.id()]; {
+		case !ok:
+			missing = fmt.Errorf("%w: %s", ErrNotFollowed, r.id())
+		case s.Broken:
+			broken = append(broken, r.id())
+		case s.ClearReason != "":
+			waiting = fmt.Errorf("%w: %s waits for the transactions %v", errOpenWriters, r.id(), s.Writers)
+			if time.Since(f.syncedAt[i]) > stallTimeout {
+				overdue = waiting
+			}
+		case began.After(f.syncedAt[i]):
+			f.syncedAt[i] = began
 		}
 	}
-	if f.stats.Err, f.syncErr = nil, nil; began.After(f.syncedAt) {
-		f.syncedAt = began
+	f.mu.Unlock()
+	if broken != nil {
+		setup = fmt.Errorf("postgres: cannot follow %s: %w", strings.Join(broken, ", "),
+			&SetupError{slices.Clone(c.Problems.Problems), slices.Clone(c.Problems.SQL)})
 	}
-	return nil
+	f.updateErr(func() {
+		if began.After(f.progressAt) {
+			f.progressAt, f.campaignErr, f.stallErr, f.rulesErr = began, nil, nil, errors.Join(setup, missing, overdue)
+		}
+	})
+	return cmp.Or(waiting, setup, missing)
 }
 
 // setupErrorSince returns the SetupError of a check that began after the given time, or nil.
@@ -76,8 +118,8 @@ func (f *Follower) finishSync(began time.Time, c checkpoint) error {
 func (f *Follower) setupErrorSince(t time.Time) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.checkedAt.After(t) && errors.As(f.stats.Err, new(*SetupError)) {
-		return f.stats.Err
+	if f.checkedAt.After(t) && errors.As(f.campaignErr, new(*SetupError)) {
+		return f.campaignErr
 	}
 	return nil
 }
@@ -124,7 +166,8 @@ func (f *Follower) runMarkers(ctx context.Context) {
 			callers = append(callers, <-f.markers)
 		}
 		m := marker{sentAt: time.Now()}
-		m.err = f.queryRow(ctx, query, []any{f.name}, &m.lsn, &m.history.System, &m.history.Timeline)
+		m.err = f.db.queryRow(ctx, query, []any{f.name}, &m.lsn, &m.history.System, &m.history.Timeline)
+		f.update(func(*Stats) { f.markerErr = m.err })
 		for _, reply := range callers {
 			reply <- m
 		}
@@ -133,51 +176,3 @@ func (f *Follower) runMarkers(ctx context.Context) {
 
 // maxSharedSyncs is the number of calls that can wait for the next marker.
 const maxSharedSyncs = 1024
-
-// interval returns d, or less if that is necessary to enforce Config.MaxLag.
-func (f *Follower) interval(d time.Duration) time.Duration {
-	if f.maxLag == 0 {
-		return d
-	}
-	return min(d, max(f.maxLag/3, 10*time.Millisecond))
-}
-
-// runSyncs calls Sync periodically, which updates Stats.Lag and Stats.Err.
-func (f *Follower) runSyncs(ctx context.Context) {
-	for ok := true; ok; ok = sleep(ctx, f.interval(syncInterval)) {
-		_ = f.Sync(ctx)
-	}
-}
-
-// runWatchdog updates Stats.RetainedWAL and enforces Config.MaxLag.
-func (f *Follower) runWatchdog(ctx context.Context) {
-	const query = `SELECT coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::int8
-		FROM pg_replication_slots WHERE slot_name = $1`
-	for ok := true; ok; ok = sleep(ctx, f.interval(pollInterval)) {
-		var retained int64
-		if f.queryRow(ctx, query, []any{f.name}, &retained) != nil {
-			continue // Do not clear while the database is down, because nothing could be reloaded.
-		}
-		f.update(func(s *Stats) { s.RetainedWAL = retained })
-		if f.maxLag > 0 && f.Stats().Lag > f.maxLag {
-			f.clearForLag(ctx)
-		}
-	}
-}
-
-// clearForLag clears the caches, unless a member with the same rules has done so within MaxLag.
-func (f *Follower) clearForLag(ctx context.Context) {
-	b := newBatch(len(f.rules))
-	var ids []string
-	for i, r := range f.rules {
-		b.clear(i, "the lag exceeds Config.MaxLag")
-		ids = append(ids, r.id())
-	}
-	err := f.checkpoints.Set(ctx, "cleared/"+hash(ids), checkpoint{}, peercache.IfAbsent(), peercache.WithTTL(f.maxLag))
-	if err != nil && !errors.Is(err, peercache.ErrPartialWrite) {
-		return
-	}
-	if err := f.invalidate(ctx, b); err != nil && ctx.Err() == nil {
-		f.log.Warn("cannot clear caches", "err", err)
-	}
-}
