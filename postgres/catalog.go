@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
@@ -32,14 +33,14 @@ WITH RECURSIVE roots(position, oid) AS MATERIALIZED (
   UNION SELECT root, inhparent, i.xmin::text FROM ancestors a, LATERAL (
     SELECT inhparent, xmin FROM pg_inherits WHERE inhrelid = a.oid AND NOT inhdetachpending
       AND (SELECT relispartition FROM pg_class WHERE oid = a.oid) LIMIT 1) i
-), tree(root, oid, path, link, version, is_parent, is_partition) AS (
-  SELECT oid, oid, ARRAY(SELECT oid FROM ancestors WHERE root = c.oid), '', xmin, relhassubclass, false
+), tree(root, oid, path, link, version, is_parent, is_partition, namespace) AS (
+  SELECT oid, oid, ARRAY(SELECT oid FROM ancestors WHERE root = c.oid), '', xmin, relhassubclass, false, relnamespace
   FROM pg_class c WHERE oid = ANY(ARRAY(SELECT oid FROM roots))
   UNION ALL SELECT root, inhrelid, CASE WHEN relispartition THEN path END || inhrelid, i.xmin::text, c.xmin,
-    relhassubclass, relispartition
+    relhassubclass, relispartition, relnamespace
   FROM tree,
     LATERAL (SELECT inhrelid, xmin FROM pg_inherits WHERE inhparent = tree.oid AND NOT inhdetachpending OFFSET 0) i,
-    LATERAL (SELECT xmin, relhassubclass, relispartition FROM pg_class WHERE oid = inhrelid LIMIT 1) c
+    LATERAL (SELECT xmin, relhassubclass, relispartition, relnamespace FROM pg_class WHERE oid = inhrelid LIMIT 1) c
   WHERE is_parent
 ), stamp(stamp) AS (
   SELECT sum(hashtextextended(version, 0))::text FROM (
@@ -51,9 +52,10 @@ WITH RECURSIVE roots(position, oid) AS MATERIALIZED (
     UNION ALL SELECT concat_ws(' ', indexrelid, xmin) FROM pg_index
       WHERE indrelid = ANY(ARRAY(SELECT oid FROM tree)) AND indisunique
     UNION ALL SELECT concat_ws(' ', oid, xmin) FROM pg_publication
+    UNION ALL SELECT nspname FROM pg_namespace WHERE oid = ANY(ARRAY(SELECT DISTINCT namespace FROM tree))
     UNION ALL SELECT concat_ws(' ', oid, xmin) FROM pg_publication_rel
     UNION ALL SELECT concat_ws(' ', oid, xmin) FROM pg_publication_namespace) versions(version))
-SELECT CASE WHEN stamp <> $3 THEN json_build_object(
+SELECT CASE WHEN stamp <> $3 THEN convert_to(json_build_object(
   'Stamp', stamp, 'Version', current_setting('server_version_num')::int / 10000,
   'Publication', (
     SELECT to_jsonb(p) || jsonb_build_object('HasOtherTables', puballtables
@@ -64,7 +66,8 @@ SELECT CASE WHEN stamp <> $3 THEN json_build_object(
     SELECT json_agg((
       SELECT json_agg(` + relationSQL + ` ORDER BY link <> '', c.oid, link)
       FROM tree, LATERAL (SELECT * FROM pg_class WHERE oid = tree.oid LIMIT 1) c WHERE root = roots.oid
-    ) ORDER BY position) FROM roots)) END
+    ) ORDER BY position) FROM roots))::text,
+  CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END) END -- Names may be invalid text.
 FROM stamp`
 
 // relationSQL describes the row c of pg_class. A row's xmin reveals a change that has been
@@ -73,6 +76,7 @@ FROM stamp`
 const relationSQL = `json_build_object(
   'OID', c.oid::int8, 'Name', c.relname, 'Schema', c.relnamespace::regnamespace::text, 'File', c.relfilenode,
   'Kind', c.relkind, 'Logged', c.relpersistence = 'p', 'Identity', c.relreplident, 'LastColumn', c.relnatts,
+  'Security', ARRAY[c.relrowsecurity, c.relforcerowsecurity],
   'Version', coalesce(nullif(link, ''), (SELECT xmin::text FROM pg_type WHERE oid = c.reltype)),
   'Columns', (
     SELECT json_agg(json_build_object(
@@ -138,8 +142,9 @@ type relation struct {
 	Schema     string // quoted if necessary
 	Kind       string // relkind
 	Logged     bool
-	Version    string // changes when the rule's table is renamed, or a partition is attached
-	File       string // changes when the relation is rewritten
+	Security   [2]bool // whether row-level security is enabled, and forced
+	Version    string  // changes with the root's name, schema or owner, or when a partition is attached
+	File       string  // changes when the relation is rewritten
 	Columns    []column
 	LastColumn int    // highest column number, including dropped columns
 	Identity   string // relreplident
@@ -192,7 +197,7 @@ func (t table) fingerprint() fingerprint {
 	if len(t) == 0 {
 		return fingerprint{}
 	}
-	shape := []any{t[0].LastColumn}
+	shape := []any{t[0].LastColumn, t[0].Security}
 	var listings, altered []string
 	for _, c := range t[0].Columns {
 		output := strings.Replace(c.Output, "varcharout", "textout", 1)
@@ -217,7 +222,7 @@ func (t table) fingerprint() fingerprint {
 
 // differs reports whether a query may return other results than at an earlier fingerprint.
 // An altered column alone, as after SET DEFAULT, is harmless, and so is a new file alone, as
-// after VACUUM FULL. Both together indicate ALTER TYPE ... USING.
+// after VACUUM FULL. Both together indicate ALTER COLUMN ... TYPE ... USING.
 //
 // watched tells whether a leader has kept checking the catalog in between. If not, an
 // altered column may have had another name for a while.
@@ -236,8 +241,13 @@ func (f *Follower) readCatalog(ctx context.Context, db connection) (*catalog, er
 			names[i] = &r.table
 		}
 	}
+	var text []byte
 	var c *catalog
-	if err := db.queryRow(ctx, catalogSQL, []any{f.name, names, f.catalog.Load().Stamp}, &c); err != nil {
+	err := db.queryRow(ctx, catalogSQL, []any{f.name, names, f.catalog.Load().Stamp}, &text)
+	if err == nil && text != nil {
+		err = json.Unmarshal(text, &c)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("postgres: read catalog: %w", err)
 	}
 	if c != nil {
@@ -248,4 +258,16 @@ func (f *Follower) readCatalog(ctx context.Context, db connection) (*catalog, er
 		f.catalog.Store(c)
 	}
 	return f.catalog.Load(), nil
+}
+
+// clearWithDerived adds a Clear to b for a rule that has missed changes, and for the later
+// rules of the same table, whose caches may have been reloaded from the stale entries.
+func (c *catalog) clearWithDerived(b *batch, rule int, reason string) {
+	b.clear(rule, reason)
+	for later := rule + 1; later < len(c.Tables); later++ {
+		t, u := c.Tables[rule], c.Tables[later]
+		if len(t) > 0 && len(u) > 0 && (t.includes(u[0].OID) || u.includes(t[0].OID)) {
+			b.clear(later, reason)
+		}
+	}
 }

@@ -161,7 +161,8 @@ func (l *leader) readWriters(ctx context.Context) (writers map[uint32][]uint32, 
 	return writers, nil
 }
 
-// addDueClears adds the scheduled Clears to b whose writers have ended in a snapshot.
+// addDueClears moves a rule's scheduled Clear into b if the rule's Writers have
+// ended.
 func (l *leader) addDueClears(b *batch, now snapshot) {
 	states := make(map[string]ruleState, len(l.rules)) // Readers of a stored checkpoint may share the old map.
 	for rule := range l.rules {
@@ -169,7 +170,7 @@ func (l *leader) addDueClears(b *batch, now snapshot) {
 		s := l.state.Rules[id]
 		s.Writers = slices.DeleteFunc(slices.Clone(s.Writers), now.hasEnded)
 		if s.ClearReason != "" && len(s.Writers) == 0 {
-			b.clear(rule, s.ClearReason)
+			l.checked.clearWithDerived(b, rule, s.ClearReason)
 			s.ClearReason = ""
 		}
 		states[id] = s

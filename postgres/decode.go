@@ -140,7 +140,8 @@ func (d *decoder) expand(b binding, row, before *pglogrepl.TupleData) {
 }
 
 // missValue handles a row whose key or tag is unknown. A broken rule may meet such a row in
-// every transaction, so its cache is cleared only once it is repaired.
+// every transaction, so missValue skips its Clear. checkCatalog schedules a Clear
+// after the repair.
 func (d *decoder) missValue(rule int) {
 	if !d.catalog.broken[rule] {
 		d.current.clear(rule, "a changed row lacks a value that the template needs")

@@ -134,11 +134,11 @@ func (l *leader) release() {
 }
 
 // dropSlotIfStuck records why a leadership has ended, and drops the slot if no leader can
-// get past its position, because the server would keep its log forever. That is so after a
-// problem with the whole set-up, and if the server fails twice in the same way, as with text
-// in an invalid encoding. Version 15 can also never decode a change that was made while the
-// publication was missing. If another member has taken the slot already, that member will
-// get the same error.
+// get past its position, because the server would keep its log forever. The slot
+// is stuck after a SetupError, and if the stream fails twice with the same
+// SQLSTATE, as with text in an invalid encoding. Version 15 can also never decode
+// a change that was made while the publication was missing. If another member has
+// taken the slot already, that member will get the same error.
 func (l *leader) dropSlotIfStuck(ctx context.Context, cause error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
@@ -148,6 +148,7 @@ func (l *leader) dropSlotIfStuck(ctx context.Context, cause error) {
 	}
 	tag, _ := l.leaderDB.Exec(ctx, dropSlotSQL+"confirmed_flush_lsn <= $2::text::pg_lsn", l.name, l.state.LSN.String())
 	if tag.RowsAffected() > 0 {
-		l.log.Warn("dropped a slot that cannot advance; the next leader replaces it and clears the caches", "err", cause)
+		l.log.Warn("dropped a slot that cannot advance; the next leader replaces it and clears the caches",
+			"err", cause)
 	}
 }

@@ -55,6 +55,8 @@ func TestSuggestedSQLKeepsWritesWorking(t *testing.T) {
 		{"other column list", table + "CREATE PUBLICATION other FOR TABLE orders (id, v)", `"other" has a column`, ""},
 		{"stored column", stored + publishSQL, full, ""},
 		{"later stored column", table, full, strings.TrimPrefix(stored, table)},
+		{"unlogged", "CREATE UNLOGGED TABLE orders (id int, v text); CREATE PUBLICATION peercache FOR ALL TABLES",
+			full, ""},
 		{"unrelated table", table + `CREATE TABLE log (id int);
 			CREATE PUBLICATION peercache FOR ALL TABLES WITH (publish = 'insert')`, "Config.Name", "DELETE FROM log"},
 		{"partitions without a key", `CREATE TABLE orders (id int, v text) PARTITION BY LIST (id);
@@ -85,6 +87,23 @@ func TestRepairsDroppedIdentityIndex(t *testing.T) {
 	x.exec("DROP INDEX i")
 	x.fix(requireProblems(t, f.Sync(x.ctx()), "no replica identity"), "DELETE FROM orders")
 	x.sync(f)
+}
+
+// 18.6 accepts the invalid index of an interrupted build as an identity, and then rejects updates.
+func TestSuggestedIndexSurvivesRetry(t *testing.T) {
+	x := newFixture(t, ordersSQL+publishSQL)
+	if !x.isVersion18() {
+		t.Skip("this version needs no index")
+	}
+	x.exec("ALTER TABLE orders ALTER v SET NOT NULL, ADD g int GENERATED ALWAYS AS (id)", "SET lock_timeout = 10")
+	rule, writer := Keys(x.cache, "orders", "{v}"), x.otherSession()
+	e := x.setupError(rule)
+	writer.exec("BEGIN; DELETE FROM orders")
+	_, err := x.conn.Exec(x.ctx(), e.SQL[0])
+	require.Error(t, err)
+	writer.exec("COMMIT")
+	writer.fix(e, "DELETE FROM orders")
+	x.follow(rule)
 }
 
 func TestGuideRetiresWholeSetup(t *testing.T) {
@@ -128,6 +147,7 @@ func TestHarmlessDDL(t *testing.T) {
 	}
 	x.clears(f, "ALTER TABLE orders ALTER v TYPE text USING upper(v)")
 	x.clears(f, `ALTER TABLE orders ALTER v TYPE text COLLATE "POSIX"`)
+	x.clears(f, "ALTER TABLE orders ENABLE ROW LEVEL SECURITY")
 	x.clears(f, "ALTER TABLE orders RENAME v TO w")
 	if x.isVersion18() {
 		x.clears(f, "ALTER TABLE orders ADD g int GENERATED ALWAYS AS (id)")

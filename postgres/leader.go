@@ -40,8 +40,8 @@ var (
 //  3. Store the checkpoint in the cluster.
 //  4. Confirm the position to the server.
 //
-// Step 3 happens only when a Sync waits for it, or once per pollInterval. Only such a batch
-// begins with a check of the catalog.
+// Step 3 happens only when a Sync waits for it, or once per pollInterval. A batch
+// with step 3 is called marked, and begins with a check of the catalog.
 type leader struct {
 	*Follower
 	conn    *pgconn.PgConn

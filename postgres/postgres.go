@@ -122,8 +122,10 @@ var validName = regexp.MustCompile(`^[a-z0-9_]{1,63}$`)
 // loaders read it. The first leader of a cluster clears the caches.
 //
 // If the database or a rule is not set up correctly, Follow changes nothing and returns a
-// [*SetupError]. An unreachable database is not an error: the Follower keeps trying, and
-// [Follower.Stats] and [Follower.Sync] report later problems. Follow creates a cache named
+// [*SetupError]. Neither an unreachable database nor a broken rule that the
+// cluster already has is an error: the Follower keeps trying, and
+// [Follower.Stats] and [Follower.Sync] report later problems. Follow creates a
+// cache named
 // "postgres/" + Name on node, and fails if that cache exists.
 func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule) (*Follower, error) {
 	f := &Follower{
@@ -216,8 +218,8 @@ func hasMisplacedPassword(c *pgconn.Config) bool {
 
 // setUp performs the steps of Follow that can block.
 func (f *Follower) setUp(ctx context.Context) (err error) {
-	_, checkErr := f.checkSetup(ctx)
-	if errors.As(checkErr, new(*SetupError)) {
+	canLead, checkErr := f.checkSetup(ctx)
+	if !canLead && errors.As(checkErr, new(*SetupError)) {
 		return checkErr
 	} else if ctx.Err() != nil {
 		return fmt.Errorf("postgres: follow: %w", ctx.Err())
@@ -227,6 +229,10 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 	})
 	if err != nil {
 		return fmt.Errorf("postgres: follow: %w", err)
+	}
+	if canLead && checkErr != nil && !f.clusterHasBrokenRules(ctx) {
+		f.checkpoints.Close()
+		return checkErr
 	}
 	if f.report(time.Now(), checkErr); checkErr == nil {
 		f.warnIfWALIsUnlimited(ctx)
@@ -238,6 +244,23 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 		f.leaderDB.Reset()
 	}
 	return nil
+}
+
+// clusterHasBrokenRules reports whether the cluster already has each broken rule of this
+// member. Such a rule has worked before, and must not keep a replacement process from starting.
+func (f *Follower) clusterHasBrokenRules(ctx context.Context) bool {
+	joining, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	_ = f.node.WaitReady(joining) // A node that is still copying shards can read too.
+	ctx, cancel = context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	c, _, _ := f.checkpoints.Lookup(ctx, checkpointKey)
+	for rule, broken := range f.catalog.Load().broken {
+		if _, known := c.Rules[f.rules[rule].id()]; broken && !known {
+			return false
+		}
+	}
+	return true
 }
 
 // Stats returns the current state. It does not contact the database.

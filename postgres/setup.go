@@ -19,8 +19,9 @@ type SetupError struct {
 	// Problems has a sentence for each problem.
 	Problems []string
 	// SQL holds the statements that fix the problems, as far as SQL can. Review them, and run
-	// them one at a time and in order, as a superuser or as the owner of the tables. On a busy
-	// database, set lock_timeout first, because other queries queue behind a waiting ALTER TABLE.
+	// them one at a time and in order, as a superuser or as the owner of the tables.
+	// Stop at the first error. On a busy database, set lock_timeout first, because
+	// other queries queue behind a waiting ALTER TABLE.
 	SQL []string
 }
 
@@ -32,7 +33,7 @@ func (e *SetupError) Error() string {
 	}
 	if strings.Contains(text, "REPLICA IDENTITY FULL;") {
 		text += "\nREPLICA IDENTITY FULL logs the whole old row of each update or delete: about 1.6 times " +
-			"the WAL for small rows, and 100 times for a small update beside a 20 kB value"
+			"the WAL for small rows, and 100 times for a small update of a row with a 20 kB value"
 	}
 	return text
 }
@@ -118,7 +119,7 @@ func (f *Follower) checkDatabase(ctx context.Context, problems *SetupError) (c *
 	if connErr == nil {
 		conn.Close(ctx)
 	} else if hasCode(connErr, codeInsufficientPrivilege) || s.MaxSenders == 0 && !s.MayReplicate {
-		problems.add("role %s lacks the REPLICATION attribute; prefer a separate role for it", quote(s.Role))
+		problems.add("role %s lacks the REPLICATION attribute; give the follower its own role", quote(s.Role))
 		problems.fix("ALTER ROLE %s REPLICATION", quote(s.Role))
 		connErr = nil
 	}

@@ -79,8 +79,8 @@ func (f *Follower) syncOnce(ctx context.Context) error {
 	return cmp.Or(f.Stats().Err, m.err, errBehind)
 }
 
-// finishSync records the rules for which a checkpoint holds, and returns an error if there
-// are other rules.
+// finishSync updates syncedAt for each rule that c covers. It returns an error if
+// a rule is waiting for a Clear, is broken, or is missing from c.
 func (f *Follower) finishSync(began time.Time, c checkpoint) error {
 	var broken []string
 	var missing, waiting, overdue, setup error

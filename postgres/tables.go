@@ -94,11 +94,12 @@ func (k tableCheck) checkRelations(t table, needed map[uint32][]column) bool {
 		switch r.Kind {
 		case "p": // A partitioned table has no rows of its own.
 		case "r":
-			if !r.Logged {
-				k.add("table %s is unlogged", r.sqlName())
-				k.fix("ALTER TABLE %s SET LOGGED", r.sqlName())
-			}
 			ok = k.checkIdentity(&r, needed[r.OID]) && ok
+			if !r.Logged {
+				if k.add("table %s is unlogged", r.sqlName()); ok { // SET LOGGED can publish the table.
+					k.fix("ALTER TABLE %s SET LOGGED", r.sqlName())
+				}
+			}
 		default:
 			k.add("%s is a view or another kind of relation that cannot be followed", r.sqlName())
 			ok = false
@@ -135,7 +136,8 @@ func (k tableCheck) checkIdentity(r *relation, needed []column) bool {
 		k.add("publication %s has a column list for %s, so a wider identity makes updates fail", other, r.sqlName())
 		return false
 	}
-	canUseKey := len(key) > 0 && (r.Identity != "f" || r.otherPublication(func(l listing) bool { return l.RowFilter }) == "")
+	canUseKey := len(key) > 0 &&
+		(r.Identity != "f" || r.otherPublication(func(l listing) bool { return l.RowFilter }) == "")
 	nullable := slices.DeleteFunc(slices.Clone(outside), func(c column) bool { return c.NotNull })
 	switch {
 	case canUseKey && len(outside) == 0 && k.allowGenerated(r, key):
@@ -145,7 +147,8 @@ func (k tableCheck) checkIdentity(r *relation, needed []column) bool {
 	case !canUseKey || !k.allowGenerated(r, key):
 		return false
 	case len(nullable) > 0:
-		k.add("table %s has generated columns, so %s must first be made NOT NULL", r.sqlName(), columnList(nullable))
+		k.add("table %s has generated columns and needs an index as its identity; first make %s NOT NULL",
+			r.sqlName(), columnList(nullable))
 		return false
 	default:
 		k.add("warning: the generated columns of %s require a unique index as its identity; concurrent "+
@@ -153,6 +156,7 @@ func (k tableCheck) checkIdentity(r *relation, needed []column) bool {
 		columns := columnList(append(key, outside...))
 		index := quote(fmt.Sprintf("%.40s_identity_%.6s", r.Name, hash(r.Name+columns)))
 		k.fix("CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS %s ON %s (%s)", index, r.sqlName(), columns)
+		k.fix("REINDEX INDEX CONCURRENTLY %s.%s", r.Schema, index) // An interrupted attempt leaves an invalid index.
 		k.fix("ALTER TABLE %s REPLICA IDENTITY USING INDEX %s", r.sqlName(), index)
 	}
 	return true

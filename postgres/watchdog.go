@@ -50,8 +50,12 @@ func (f *Follower) runWatchdog(ctx context.Context) {
 	for ok := true; ok; ok = sleep(ctx, f.interval(pollInterval)) {
 		var slot slotStatus
 		err := f.db.queryRow(ctx, slotStatusSQL, []any{f.name}, &slot)
-		if err == nil { // Do not clear while the database is down, because nothing could be reloaded.
+		if err == nil {
 			f.update(func(s *Stats) { s.RetainedWAL = slot.Retained })
+		}
+		// Do not clear while the database is down, because nothing could be reloaded. A server
+		// that rejects the follower's role is up.
+		if err == nil || hasCode(err, "28", codeInsufficientPrivilege) {
 			f.clearLaggingRules(ctx)
 		}
 		var progressAt time.Time
@@ -93,7 +97,7 @@ func (f *Follower) explainStall(ctx context.Context, slot slotStatus) error {
 	}
 	last, ok, _ := f.checkpoints.Lookup(ctx, failureKey)
 	if ok && last.History == c.History && last.LSN >= c.LSN {
-		return fmt.Errorf("%w; the last leader reported: %s", err, last.Failure.Text)
+		return fmt.Errorf("%w; latest report from a leader: %s", err, last.Failure.Text)
 	}
 	return err
 }
@@ -105,7 +109,8 @@ type failure struct {
 }
 
 // shareFailure stores cause in the cluster, if possible. It reports whether the server has
-// ended the previous stream in the same way, and at the same position.
+// ended the previous stream with the same SQLSTATE, and the position has not
+// advanced since.
 func (l *leader) shareFailure(ctx context.Context, cause error) (repeated bool) {
 	now := checkpoint{History: l.state.History, LSN: l.state.LSN, Failure: failure{Text: cause.Error()}}
 	// Errors of the connection, deadlocks, lock timeouts and interventions of an operator do
@@ -121,8 +126,8 @@ func (l *leader) shareFailure(ctx context.Context, cause error) (repeated bool) 
 		now.History == last.History && now.LSN <= last.LSN
 }
 
-// clearLaggingRules clears the caches of the rules that exceed MaxLag, unless another member
-// has done so within MaxLag.
+// clearLaggingRules clears the caches of the rules that exceed MaxLag, unless a
+// member has done so for the same rules within MaxLag.
 func (f *Follower) clearLaggingRules(ctx context.Context) {
 	b := newBatch(len(f.rules))
 	var ids []string
@@ -130,7 +135,7 @@ func (f *Follower) clearLaggingRules(ctx context.Context) {
 		now := time.Now()
 		for i, r := range f.rules {
 			if f.maxLag > 0 && now.Sub(f.syncedAt[i]) > f.maxLag {
-				b.clear(i, "the lag exceeds Config.MaxLag")
+				f.catalog.Load().clearWithDerived(b, i, "the lag exceeds Config.MaxLag")
 				ids = append(ids, r.id())
 			}
 		}

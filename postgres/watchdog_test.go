@@ -68,6 +68,34 @@ func TestBrokenRuleDoesNotStopOtherRules(t *testing.T) {
 	require.True(t, customers.has("bystander"))
 }
 
+func TestMemberStartsWhileRuleIsBroken(t *testing.T) {
+	a, b := newFixture(t, ordersSQL+publishSQL).twoMembers()
+	a.follow(a.byID()).Close()
+	a.exec("ALTER PUBLICATION peercache DROP TABLE orders")
+	b.setupError(b.byID(), Keys(b.cache, "misspelled", "{id}"))
+	f := b.start(b.byID())
+	b.clears(f, strings.Join(requireProblems(t, f.Sync(b.ctx()), "lacks").SQL, ""))
+}
+
+func TestRepairClearsDerivedCache(t *testing.T) {
+	const full = "ALTER TABLE orders REPLICA IDENTITY FULL"
+	x := newFixture(t, ordersSQL+publishSQL+full)
+	f := x.follow(Keys(newCache(t, x.node, "input"), "orders", "{v}"), x.byID())
+	x.exec("ALTER TABLE orders REPLICA IDENTITY DEFAULT")
+	requireProblems(t, f.Sync(x.ctx()), "lacks")
+	x.clears(f, full)
+}
+
+func TestMaxLagAppliesWhileRoleIsLockedOut(t *testing.T) {
+	x := newFixture(t, ordersSQL+publishSQL)
+	x.config.MaxLag = time.Second
+	x.follow(x.byID())
+	x.exec("ALTER ROLE follower NOLOGIN",
+		"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'follower'")
+	x.put("1")
+	x.await("a Clear", func() bool { return !x.has("1") })
+}
+
 func TestMaxLagAppliesToBrokenRule(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL+customersSQL)
 	x.config.MaxLag = 10 * time.Second
@@ -162,4 +190,5 @@ func TestReplacesSlotThatCannotAdvance(t *testing.T) {
 	}
 	b.sync(f)
 	require.True(t, b.has("bystander"))
+	b.clears(f, `DO $$ BEGIN EXECUTE format('ALTER TABLE orders ADD %I int', E'caf\xe9'); END $$`)
 }
