@@ -249,6 +249,10 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 // clusterHasBrokenRules reports whether the cluster already has each broken rule of this
 // member. Such a rule has worked before, and must not keep a replacement process from starting.
 func (f *Follower) clusterHasBrokenRules(ctx context.Context) bool {
+	const query = "SELECT FROM pg_replication_slots WHERE slot_name = $1"
+	if f.db.queryRow(ctx, query, []any{f.name}) != nil {
+		return false // The cluster does not follow this database.
+	}
 	joining, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	_ = f.node.WaitReady(joining) // A node that is still copying shards can read too.

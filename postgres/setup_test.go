@@ -22,7 +22,10 @@ func (x *fixture) refused(rules []Rule, problems ...string) *SetupError {
 	const state = `SELECT (pg_current_snapshot(), ARRAY(SELECT slot_name FROM pg_replication_slots),
 		pg_read_file('postgresql.auto.conf'))`
 	before := x.text(state)
-	_, err := Follow(x.ctx(), x.node, x.config, rules...)
+	f, err := Follow(x.ctx(), x.node, x.config, rules...)
+	if err == nil {
+		f.Close()
+	}
 	require.Equal(x.t, before, x.text(state), "Follow changed the database, and returned %v", err)
 	return requireProblems(x.t, err, problems...)
 }
