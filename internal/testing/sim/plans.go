@@ -40,6 +40,9 @@ var plans = map[string]func(*generator){
 	"clocks":       (*generator).planClocks,
 	"large":        (*generator).planLarge,
 
+	"fleet":        (*generator).planFleet,
+	"fleet-leases": (*generator).planFleetLeases,
+
 	"lease-nodes":    (*generator).planLeaseNodes,
 	"lease-links":    (*generator).planLeaseLinks,
 	"lease-retries":  (*generator).planLeaseRetries,
@@ -78,9 +81,9 @@ var plans = map[string]func(*generator){
 // run only when requested by name.
 var knownFailing = map[string]string{}
 
-// expensivePlans lists the plans that span minutes of virtual time or transfer
+// expensivePlans lists the plans that have many nodes, span minutes or transfer
 // gigabytes. Seeds select them less often than other plans.
-var expensivePlans = []string{"absence", "backup", "dead-conns", "large"}
+var expensivePlans = []string{"absence", "backup", "dead-conns", "fleet", "fleet-leases", "large"}
 
 // linearPlan is the name of the plan for Linearizable caches. One seed in 25
 // selects it.
