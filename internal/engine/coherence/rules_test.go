@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -252,6 +253,7 @@ func TestLapsedLeaseIsNoConfirmation(t *testing.T) {
 		f.hold("old", f.key)
 		time.Sleep(2 * lease.Duration)
 		f.set(grantor, f.key, "new")
+		synctest.Wait() // The holder gets no lease until it has confirmed.
 		f.hold("old", f.sibling)
 		f.read(holder, f.key, "new")
 	})
@@ -367,26 +369,20 @@ func TestSubscriptionEnds(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 	}
-	join := func(f *fixture) {
-		f.Start(4)
-		f.WaitAgree()
-	}
 	for name, tc := range map[string]struct {
 		event  func(*fixture)
 		config config
 		side   int // the node that must end the subscription
 	}{
-		"holder sees the grantor lose a shard": {event: join, side: holder},
-		"holder sees the grantor die":          {event: kill(grantor), side: holder},
-		"holder is paused":                     {event: pause(holder), side: holder},
-		"holder is declared dead":              {event: expel(holder), side: holder, config: hastyExcept(holder)},
-		"holder leaves":                        {event: leave(holder), side: holder},
-		"holder closes":                        {event: func(f *fixture) { f.Kill(holder) }, side: holder},
-		"grantor loses a shard":                {event: join, side: grantor},
-		"grantor sees the holder die":          {event: kill(holder), side: grantor},
-		"grantor is paused":                    {event: pause(grantor), side: grantor},
-		"grantor is declared dead":             {event: expel(grantor), side: grantor, config: hastyExcept(grantor)},
-		"grantor leaves":                       {event: leave(grantor), side: grantor},
+		"holder sees the grantor die": {event: kill(grantor), side: holder},
+		"holder is paused":            {event: pause(holder), side: holder},
+		"holder is declared dead":     {event: expel(holder), side: holder, config: hastyExcept(holder)},
+		"holder leaves":               {event: leave(holder), side: holder},
+		"holder closes":               {event: func(f *fixture) { f.Kill(holder) }, side: holder},
+		"grantor sees the holder die": {event: kill(holder), side: grantor},
+		"grantor is paused":           {event: pause(grantor), side: grantor},
+		"grantor is declared dead":    {event: expel(grantor), side: grantor, config: hastyExcept(grantor)},
+		"grantor leaves":              {event: leave(grantor), side: grantor},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

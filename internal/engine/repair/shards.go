@@ -218,18 +218,18 @@ func machineMember(m *protocol.NodeMeta) shard.Member {
 
 // ApplyView handles a change from one view to the next. It marks the shards
 // that this node gains as syncing, and the shards that it loses as orphans. It
-// reports whether any shard was lost. ApplyView must be called before the new
+// returns the lost shards. ApplyView must be called before the new
 // view is published, so that no caller mistakes a newly gained shard for a
 // synced one.
 //
 // Views without owners are ignored at startup, until the first view with owners
 // arrives. Later, such a view means that all owners have died, and the shards
 // that this node was waiting for may be assigned to other joining members.
-func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
+func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if before == nil || len(after.Current.Members) == 0 && s.viewSerial == 0 {
-		return false // A joining node owns no shards until it has discovered the cluster.
+		return lost // A joining node owns no shards until it has discovered the cluster.
 	}
 	healed := newlySeenActive(before, after)
 	if _, active := before.Current.Index(s.local.Incarnation); !active {
@@ -260,7 +260,7 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 			s.dropOutdatedLocked(shard)
 			delete(s.orphans, shard)
 		case was && !is:
-			lost = true
+			lost.Add(shard)
 			now := s.local.Clock.Elapsed()
 			s.orphans[shard] = orphan{
 				lastHeld:     now,

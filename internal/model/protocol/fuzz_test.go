@@ -93,6 +93,8 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadGetMany, func(g GetMany) []byte { return g.Append(nil) })
 		checkRoundTrip(t, b, ReadInvalidations, EncodeInvalidations)
 		checkRoundTrip(t, b, ReadRenewLease, EncodeRenewLease)
+		checkRoundTrip(t, b, ReadPollLeases, EncodePollLeases)
+		checkRoundTrip(t, b, ReadLeaseSummary, func(s LeaseSummary) []byte { return s.Append(nil) })
 		checkRoundTrip(t, b, ReadDeleteTags, func(q DeleteTags) []byte { return q.Encode() })
 		checkRoundTrip(t, b, ReadTimestamp, EncodeTimestamp)
 		checkRoundTrip(t, b, ReadSyncTags, SyncTags.Encode)

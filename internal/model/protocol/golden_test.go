@@ -114,7 +114,9 @@ func goldenBodies() map[string][]byte {
 		Load: true, Cache: "users", Keys: []string{"42", "43"}, Leases: []LeaseScope{LeaseMissing},
 	}).Append(nil)
 	bodies["get with a lease"] = (&Get{Mode: GetStored, Lease: LeaseValue, Cache: "users", Key: "42"}).Append(nil)
-	bodies["grant"] = Grant{Subscription: 300, Duration: 500 * time.Millisecond}.Append(nil)
+	bodies["grant"] = Grant{Subscription: 300, Duration: 500 * time.Millisecond, Epoch: 2}.Append(nil)
+	bodies["poll leases"] = EncodePollLeases([]uint64{7})
+	bodies["lease summary"] = LeaseSummary{400 * time.Millisecond, 300, true, []GrantorEpoch{{7, 2}}}.Append(nil)
 	bodies["renew lease"] = EncodeRenewLease(300)
 	bodies["invalidate"] = EncodeInvalidations([]Invalidation{{Cache: "users", Key: "42"}, {Cache: "a", All: true}})
 	bodies["get many reply"] = t.AppendEntry(

@@ -12,8 +12,8 @@ import (
 
 // An Agreement tracks which members have confirmed this node's routing table. A
 // member confirms the table by reporting the same digest in reply to a request
-// that was sent after this node adopted the table. Such a member has ended its
-// subscriptions with all grantors that the table has replaced.
+// that was sent after this node adopted the table. Such a member has dropped its
+// copies of all shards whose primary the table has replaced.
 //
 // An Agreement is safe for concurrent use. SetView must be called before any
 // other method.

@@ -41,6 +41,7 @@ type Batch struct {
 	size    int  // encoded size of items in bytes
 	sealed  bool // whether the batch has been taken for sending
 	missing bool // whether an item stems from Directory.GrantMissing
+	lapsed  bool // whether the holder's lease had run out when the batch was queued
 	outcome Outcome
 	done    chan struct{}
 	holder  *holder // nil unless the batch is in a Directory's queue

@@ -85,7 +85,7 @@ func (n *scriptNode) run(command string, args []string) string {
 		n.agreement.Restart()
 		n.holder.EndSubscriptions()
 		n.directory.EndSubscriptions()
-	case "grant", "renew", "write", "clear", "pending", "send", "finish", "rows", "limit":
+	case "grant", "renew", "poll", "write", "clear", "pending", "send", "finish", "rows", "limit":
 		return n.runGrantor(command, args)
 	case "ping", "pong", "uncovered":
 		return n.runAgreement(command, args)
@@ -103,6 +103,13 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 		return formatGrant(d.Grant(n.number(args[0]), cache, key, n.shardOf(args[2:])))
 	case "renew":
 		return formatGrant(d.Renew(n.number(args[0]), n.number(args[1])))
+	case "poll":
+		var excluded []uint64
+		for _, arg := range args {
+			excluded = append(excluded, n.number(arg))
+		}
+		g := d.RenewAll(excluded)
+		return fmt.Sprintf("epoch %d, %v", g.Epoch, g.Duration)
 	case "write":
 		d.Invalidate(splitKey(args[0]))
 		fallthrough
@@ -190,7 +197,7 @@ func (n *scriptNode) runHolder(command string, args []string) string {
 			return "ended"
 		case remaining <= 0:
 			return "lapsed"
-		case s.StartRenewal(remaining):
+		case s.StartRenewal(n.now):
 			return fmt.Sprint(remaining, ", renewing")
 		default:
 			return remaining.String()

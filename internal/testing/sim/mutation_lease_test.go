@@ -6,6 +6,9 @@ func coherenceTest(name string) []string { return []string{"./internal/engine/co
 // leaseScripts is the test field for the scripts of the lease state machines.
 var leaseScripts = []string{"./internal/state/lease", "TestScripts"}
 
+// summaryTests is the test field for the tests of aggregated renewals.
+var summaryTests = []string{"./internal/state/lease", "TestSummary"}
+
 // leaseMutations lists the rules that keep near copies coherent, in the order
 // of docs/PROTOCOL.md.
 var leaseMutations = []mutation{
@@ -267,7 +270,7 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestLeaseCountsFromRequest"),
 		edits: []edit{
 			{
-				"internal/engine/coherence/coherence.go",
+				"internal/engine/coherence/renew.go",
 				"Renewed(s, sent, grant)",
 				"Renewed(s, max(sent, l.local.Clock.Elapsed()), grant)",
 			},
@@ -306,10 +309,31 @@ var leaseMutations = []mutation{
 		},
 	},
 	{
-		name: "lease: a subscription ends when its grantor loses a shard",
-		test: coherenceTest("TestSubscriptionEnds"),
+		name: "lease: moved shards are dropped by the holder",
+		test: coherenceTest("TestHolderDropsCopiesOfMovedShards"),
 		edits: []edit{
-			{"internal/state/lease/lease.go", "c.demoted[grantor] || ", ""},
+			{"internal/engine/coherence/coherence.go", "l.store.DropNearShards(change.Moved())", ""},
+		},
+	},
+	{
+		name: "lease: moved shards are invalidated by the old grantor",
+		test: leaseScripts,
+		edits: []edit{
+			{"internal/state/lease/directory.go", "c.moved.Has(int(r.shard))", "false"},
+		},
+	},
+	{
+		name: "lease: a lapsed holder gets no lease until it confirms",
+		test: leaseScripts,
+		edits: []edit{
+			{"internal/state/lease/directory.go", "age = Duration //", "age = 0 //"},
+		},
+	},
+	{
+		name: "lease: a lapsed holder does not delay writes",
+		test: coherenceTest("TestSilentHolderSoon"),
+		edits: []edit{
+			{"internal/state/lease/directory.go", "h, now >= h.leaseEnd", "h, false"},
 		},
 	},
 	{
@@ -471,8 +495,8 @@ var leaseMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/state/lease/directory.go",
-				"\t\td.invalidateLocked(r, protocol.Invalidation{Cache: r.cache.name,",
-				"\t\tr.holders = r.holders[:0]\n\t\td.invalidateLocked(r, protocol.Invalidation{Cache: r.cache.name,",
+				"> limit); r = d.byAge.next {\n",
+				"> limit); r = d.byAge.next {\n\t\tr.holders = r.holders[:0]\n",
 			},
 		},
 	},
@@ -506,6 +530,55 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestNearReadsPreventEviction"),
 		edits: []edit{
 			{"internal/engine/read/hits.go", "\n\th.shards.Accesses.RecordNear(e.RingHash)", ""},
+		},
+	},
+	{
+		name: "lease: aggregation needs a new epoch for an ended subscription",
+		test: leaseScripts,
+		edits: []edit{
+			{"internal/state/lease/directory.go", "d.epoch++", ""},
+		},
+	},
+	{
+		name: "lease: aggregation takes the shortest lease of a grantor",
+		test: leaseScripts,
+		edits: []edit{
+			{"internal/state/lease/directory.go", "min(all.Duration,", "max(all.Duration,"},
+		},
+	},
+	{
+		name: "lease: aggregation compares epochs",
+		test: summaryTests,
+		edits: []edit{
+			{"internal/state/lease/holder.go", "h.epochs[grantor] == s.epoch", "h.epochs[grantor] != 0"},
+		},
+	},
+	{
+		name: "lease: aggregation counts from before the poll",
+		test: summaryTests,
+		edits: []edit{
+			{"internal/state/lease/aggregator.go", "min(s.Duration, remaining)", "Duration"},
+		},
+	},
+	{
+		name: "lease: aggregation forgets a removed grantor",
+		test: summaryTests,
+		edits: []edit{
+			{"internal/state/lease/aggregator.go", "a.base = a.version", ""},
+		},
+	},
+	{
+		name: "lease: aggregation starts over with a new aggregator",
+		test: summaryTests,
+		edits: []edit{
+			{"internal/state/lease/holder.go", "to.Incarnation != h.aggregator", "h.aggregator == 0"},
+		},
+	},
+	{
+		name: "lease: aggregation skips an excluded holder",
+		test: summaryTests,
+		edits: []edit{
+			{"internal/state/lease/aggregator.go", " || now < p.excludedUntil", ""},
 		},
 	},
 }

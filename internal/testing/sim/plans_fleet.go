@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/peercache/peercache/internal/state/lease"
 )
 
 // The plans in this file run the rules that only matter in a larger cluster.
@@ -42,12 +44,33 @@ func (g *generator) planFleet() {
 	g.clientsWith(g.script.length(), 25)
 }
 
+// aggregatorFaults delays the invalidations of a holder while the aggregator keeps
+// renewing its lease, and may then disturb the aggregator too.
+func (g *generator) aggregatorFaults() {
+	aggregator := g.script.ReplicationFactor
+	holder, length := aggregator+1, g.between(lease.Duration, 3*time.Second)
+	g.step(Step{After: longWait, Action: Rank})
+	g.step(Step{Action: Slow, Node: grantorRank, Other: holder, Time: g.between(unresponsiveDelay, longWait)})
+	g.step(Step{After: g.between(0, longWait), Action: Wait})
+	fault := [][2]Step{
+		{{Action: Wait}, {Action: Wait}},
+		{{Action: Pause, Node: aggregator}, {Action: Resume, Node: aggregator}},
+		{{Action: Vanish, Node: aggregator}, {Action: Start, Node: aggregator}},
+		{{Action: Partition, Nodes: []int{aggregator}}, {Action: Heal}},
+		{{Action: CutOneWay, Node: aggregator, Other: holder}, {Action: Heal}},
+	}[g.IntN(5)]
+	fault[1].After = length
+	g.step(fault[0])
+	g.step(fault[1])
+	g.step(Step{Action: Slow, Node: grantorRank, Other: holder})
+}
+
 // planFleetLeases makes every node hold copies from most other nodes, so that an
 // aggregator renews the leases.
 func (g *generator) planFleetLeases() {
 	s := g.script
 	g.fleetCluster()
-	g.fleetFaults()
+	g.oneOf(g.fleetFaults, g.aggregatorFaults)
 	g.hotClients(s.length() + time.Second)
 	wide := Call{Think: time.Second, Kind: GetMany, Cache: cacheLoads}
 	for i := range 2 * s.Nodes {
