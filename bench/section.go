@@ -17,6 +17,7 @@ type Settings struct {
 	Verbose bool          // whether to print details to standard error
 
 	Service ServiceSettings
+	Scale   ScaleSettings
 }
 
 // A Section is one benchmark. It produces one table in the results.
@@ -98,6 +99,7 @@ func sections() []*Section {
 		stampedeSection(),
 		failoverSection(),
 		fleetSection(),
+		scaleSection(),
 		frontSection(),
 		snapshotSection(),
 		restartSection(),
