@@ -103,7 +103,8 @@ func (c *Cache[V]) update(ctx context.Context, key string, alone bool, step comb
 
 // Increment atomically adds delta, which may be negative, to the value of key, and
 // returns the new entry. It runs on the key's primary. Concurrent calls in one process
-// share a request and its replication, and each call gets its own result.
+// share a request. In an [Available] cache, the primary also sums the waiting requests of
+// all members in one write. Each call gets its own result.
 //
 // A key without a value counts as 0, and is created with the given ttl, or with
 // [Options].TTL if ttl is 0. An existing key keeps its expiry time and its tags. The

@@ -162,6 +162,15 @@ func (o *operationLog) endLocked(op *operation, w *Write, now time.Duration) {
 	}
 }
 
+// recordItem calls recordReplicated for each operation of an item, and reports whether
+// the item is new to this node.
+func (o *operationLog) recordItem(it *Item) bool {
+	for _, id := range it.summed {
+		o.recordReplicated(id, it.Entry.Order.Write)
+	}
+	return o.recordReplicated(it.OpID, it.Entry.Order.Write)
+}
+
 // recordReplicated records that a write was received from its primary with
 // version v. It reports whether the operation or the version is new to this
 // node.

@@ -17,6 +17,8 @@ type ApplyItem struct {
 	// Base is the version of the entry that has the omitted value of a Touch. It is sent
 	// only if IsBareTouch is true.
 	Base version.Version
+	// Summed lists the operation IDs of the further increments that the entry includes.
+	Summed []uint64
 }
 
 // IsBareTouch reports whether the item is a Touch that is sent without its value.

@@ -153,6 +153,10 @@ func (t *EntryCodec) AppendItemHead(b []byte, it *ApplyItem) []byte {
 	b = wire.AppendString(b, it.Key)
 	b = wire.AppendUint64(b, it.OpID)
 	b = wire.AppendUvarint(b, it.Seq)
+	b = wire.AppendUvarint(b, uint64(len(it.Summed)))
+	for _, id := range it.Summed {
+		b = wire.AppendUint64(b, id)
+	}
 	if b = t.AppendEntryHead(b, &it.Entry); it.IsBareTouch() {
 		b = AppendVersion(b, it.Base)
 	}
@@ -162,6 +166,9 @@ func (t *EntryCodec) AppendItemHead(b []byte, it *ApplyItem) []byte {
 // ReadItem decodes one item of an OpApply.
 func (t *EntryCodec) ReadItem(r *wire.Reader) ApplyItem {
 	it := ApplyItem{Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes), OpID: r.Uint64(), Seq: r.Uvarint()}
+	for range r.Count(MaxCombined, 8) {
+		it.Summed = append(it.Summed, r.Uint64())
+	}
 	if it.Entry = t.ReadEntry(r); it.IsBareTouch() {
 		it.Base = ReadVersion(r)
 	}

@@ -85,14 +85,14 @@ func goldenBodies() map[string][]byte {
 		"apply": appendItem(
 			&t,
 			AppendApply(nil, true, 1),
-			&ApplyItem{"users", "42", 5, 3, Entry{Order: fill, CodecID: 1, Value: []byte("v")}, version.Version{}},
+			&ApplyItem{"users", "42", 5, 3, Entry{Order: fill, CodecID: 1, Value: []byte("v")}, version.Version{}, nil},
 		),
 		"apply omitted": appendItem(
 			&t,
 			AppendApply(nil, false, 1),
 			&ApplyItem{
 				"users", "42", 5, 3, OmitLargeValue(Entry{Order: fill, CodecID: 1, Value: []byte("v")}, 0),
-				version.Version{},
+				version.Version{}, []uint64{7, 9},
 			},
 		),
 		"sync": (&Sync{

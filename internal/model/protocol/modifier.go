@@ -29,7 +29,8 @@ type Turn struct {
 	Limit time.Duration // time that the retry may take to arrive
 }
 
-// MaxCombined is the maximum number of calls that share one write.
+// MaxCombined is the maximum number of calls that share one write, and of increments
+// that a primary sums.
 const MaxCombined = 1 << 10
 
 // A Counter is the result of an increment.

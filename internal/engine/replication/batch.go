@@ -1,0 +1,169 @@
+package replication
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A batch is a sequence of conditional writes of one key that share a turn, a prepare
+// round and an entry. Increments join a batch while it waits for its turn. Any other
+// conditional write is a batch of one. See "Summed increments" in docs/PROTOCOL.md.
+type batch struct {
+	batchKey
+	// first is the request that opened the batch. It provides the condition, the turn,
+	// and the operation ID under which the batch is prepared.
+	first protocol.Write
+
+	// cancel and done are set only for increments.
+	cancel context.CancelCauseFunc
+	done   chan struct{} // closed when the results are set
+
+	// mu also guards the results of the writes. It is held during the commit, so a write
+	// that leaves has either been counted or never will be.
+	mu     sync.Mutex
+	writes []*Write // in order of arrival, without the writes that have left; never empty
+	sealed bool     // whether it is too late to join
+}
+
+// A batchKey identifies the increments that may share a batch.
+type batchKey struct {
+	preparedKey
+	pauses uint64 // number of process pauses before the writes arrived
+}
+
+// A batchTable holds the latest unfinished batch of increments of each key.
+type batchTable struct {
+	mu     sync.Mutex
+	latest map[batchKey]*batch
+}
+
+// executeConditional executes a conditional write on the primary, replicates
+// it, and sets its result.
+func (wr *Writer) executeConditional(ctx context.Context, ns *store.Namespace, w *Write) {
+	key := batchKey{preparedKey{ns, w.Key}, wr.local.Pauses.Check()}
+	if !w.Increment {
+		wr.executeBatch(ctx, &batch{batchKey: key, first: w.Write, writes: w.AsBatch()})
+		return
+	}
+	b := wr.joinBatch(ctx, key, w)
+	if b == nil {
+		w.Err = protocol.ErrClosed
+		return
+	}
+	select {
+	case <-b.done:
+	case <-ctx.Done():
+		wr.leaveBatch(b, w, ctx.Err())
+	}
+}
+
+// joinBatch adds an increment to the waiting batch of its key, or starts a batch. The
+// batch has its own goroutine, because it may outlast any one of its increments.
+// joinBatch returns nil if the node is closed.
+func (wr *Writer) joinBatch(ctx context.Context, key batchKey, w *Write) *batch {
+	t := &wr.batches
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if b := t.latest[key]; b != nil && b.add(w) {
+		return b
+	}
+	b := &batch{batchKey: key, first: w.Write, writes: []*Write{w}, done: make(chan struct{})}
+	ctx, b.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
+	if !wr.local.Go(func(context.Context) {
+		defer close(b.done)
+		defer b.cancel(nil)
+		wr.executeBatch(causeContext{ctx}, b)
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if t.latest[key] == b {
+			delete(t.latest, key)
+		}
+	}) {
+		return nil
+	}
+	t.latest[key] = b
+	return b
+}
+
+// A causeContext reports the cause of its cancellation as its error. A batch thereby
+// ends with the context error of its last increment.
+type causeContext struct{ context.Context }
+
+func (c causeContext) Err() error { return context.Cause(c.Context) }
+
+// executeBatch waits for the key's turn, executes b, and sets the results of its writes.
+func (wr *Writer) executeBatch(ctx context.Context, b *batch) {
+	err := wr.turns.Do(ctx, protocol.CacheKey{Cache: b.ns.Name, Key: b.key}, b.first.Turn, func() error {
+		b.seal()
+		return wr.executeInTurn(ctx, b)
+	})
+	if err != nil && err != errAllFailed {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		Fail(b.writes, err)
+	}
+}
+
+// add appends w to b, unless b is sealed or full.
+func (b *batch) add(w *Write) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.sealed || len(b.writes) == protocol.MaxCombined {
+		return false
+	}
+	b.writes = append(b.writes, w)
+	return true
+}
+
+func (b *batch) seal() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.sealed = true
+}
+
+// leaveBatch sets the result of an increment whose context has ended with err. The last
+// increment cancels its batch and waits for the result. Any other increment leaves the
+// batch running.
+func (wr *Writer) leaveBatch(b *batch, w *Write, err error) {
+	b.mu.Lock()
+	if len(b.writes) == 1 {
+		b.sealed = true
+		b.mu.Unlock()
+		b.cancel(err)
+		<-b.done
+		return
+	}
+	b.writes = slices.DeleteFunc(b.writes, func(other *Write) bool { return other == w })
+	b.mu.Unlock()
+	if w.version.IsZero() {
+		w.Err = err
+	} else if replicas := wr.otherReplicas(b.ns, b.key); len(replicas) > 0 {
+		w.Err = &protocol.PartialWriteError{Missing: replicas, Err: err}
+		wr.replicator.partial.Add(1)
+	}
+}
+
+// evaluateLocked applies the writes of b in order, starting from the entry old, and
+// returns the resulting entry without an Order. It skips the writes that fail or have
+// been abandoned, and sets their errors. If no write is left, it returns errAllFailed.
+func (wr *Writer) evaluateLocked(b *batch, old *protocol.Entry) (protocol.Entry, error) {
+	e, exists, err := *old, !old.Version().IsZero(), errAllFailed
+	now := wr.local.HLC.Read()
+	for _, w := range b.writes {
+		var next protocol.Entry
+		if w.abandoned(now) {
+			w.Err = errAborted
+		} else if next, w.Err = wr.successor(w, &e, exists); w.Err == nil {
+			e, exists, err = next, true, nil
+			if w.Increment {
+				w.Count.Value, _ = protocol.ParseCounter(e.CodecID, e.Value)
+				w.Count.Expires = e.FreshUntil()
+			}
+		}
+	}
+	return e, err
+}
