@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -74,6 +75,7 @@ func (wr *Writer) joinBatch(ctx context.Context, key batchKey, w *Write) *batch 
 	b := &batch{batchKey: key, first: w.Write, writes: []*Write{w}, done: make(chan struct{})}
 	ctx, b.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	if !wr.local.Go(func(context.Context) {
+		task.GrowStack()
 		defer close(b.done)
 		defer b.cancel(nil)
 		wr.executeBatch(causeContext{ctx}, b)

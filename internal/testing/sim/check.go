@@ -90,6 +90,10 @@ func (c *checker) evicts() bool {
 const expirySlack = 500e6
 
 func (c *checker) check() {
+	if c.key[0] == cacheCounters {
+		c.checkCounter()
+		return
+	}
 	c.checkDerived()
 	if isLinearizable(c.key[0]) {
 		c.checkLinearizable()

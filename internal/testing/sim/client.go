@@ -22,6 +22,9 @@ func (w *World) client(number int, m *member, calls []Call) {
 		}
 		ctx, cancel := w.callContext(c.Kind)
 		r := &caller{w: w, m: m, client: number, cache: caches[c.Cache], call: c, start: instant}
+		if c.Kind == Increment {
+			r.cache = caches[cacheStore] // leads to the node
+		}
 		r.do(ctx, fmt.Sprintf("c%d.%d", number, i))
 		cancel()
 	}
@@ -100,6 +103,8 @@ func (r *caller) do(ctx context.Context, id string) {
 		op.Value, op.TTL = value, r.call.TTL
 		op.recordWrite(r.cache.Set(ctx, key, r.pad(value), r.options()...))
 		r.finish(op)
+	case Increment:
+		r.increment(ctx, key)
 	case SetMany:
 		r.setMany(ctx, id)
 	case Delete:

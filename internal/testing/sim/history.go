@@ -24,6 +24,7 @@ const (
 	Update    Kind = "Update"
 	IfAbsent  Kind = "IfAbsent"
 	IfVersion Kind = "IfVersion"
+	Increment Kind = "Increment"
 	Load      Kind = "load" // a loader invocation, not a client call
 )
 

@@ -40,8 +40,9 @@ var plans = map[string]func(*generator){
 	"clocks":       (*generator).planClocks,
 	"large":        (*generator).planLarge,
 
-	"fleet":        (*generator).planFleet,
-	"fleet-leases": (*generator).planFleetLeases,
+	"fleet":          (*generator).planFleet,
+	"fleet-counters": (*generator).planFleetCounters,
+	"fleet-leases":   (*generator).planFleetLeases,
 
 	"lease-nodes":    (*generator).planLeaseNodes,
 	"lease-links":    (*generator).planLeaseLinks,
@@ -83,7 +84,7 @@ var knownFailing = map[string]string{}
 
 // expensivePlans lists the plans that have many nodes, span minutes or transfer
 // gigabytes. Seeds select them less often than other plans.
-var expensivePlans = []string{"absence", "backup", "dead-conns", "fleet", "fleet-leases", "large"}
+var expensivePlans = []string{"absence", "backup", "dead-conns", "fleet", "fleet-counters", "fleet-leases", "large"}
 
 // linearPlan is the name of the plan for Linearizable caches. One seed in 25
 // selects it.

@@ -114,6 +114,7 @@ type World struct {
 	// the first. Only the goroutine that executes the steps uses it.
 	ranks      []int
 	leasedHits atomic.Int64
+	counters   sync.Map // for each node, a function that opens cacheCounters once
 
 	background sync.WaitGroup // starts, shutdowns, backups and restores in flight
 
