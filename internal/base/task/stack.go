@@ -4,11 +4,17 @@ package task
 // about as much as a handler needs. Otherwise the runtime would double the
 // stack three times, copying more frames each time, which costs a fifth of the
 // CPU time of a small write.
+func GrowStack() { reserveFrame(false) }
+
+// reserveFrame has a large frame, but writes to it only if use is true. Writing
+// would cost time, and page faults on a new stack.
 //
 //go:noinline
-func GrowStack() {
-	var frame [10 << 10]byte
-	keep(frame[:])
+func reserveFrame(use bool) {
+	if use {
+		var frame [10 << 10]byte
+		keep(frame[:])
+	}
 }
 
 //go:noinline

@@ -177,6 +177,13 @@ func (l *Loader) renewDelegationLocked(f *flight) {
 	})
 }
 
+// IsLoading reports whether key has a load for which AwaitForPeer might wait.
+func (l *Loader) IsLoading(ns *store.Namespace, key string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.flights[ownerKey(ns, key)] != nil
+}
+
 // AwaitForPeer waits for this node's load of a key on behalf of a peer. The
 // peer also considers itself the primary and is about to load the same key. The
 // waiting callback is called before AwaitForPeer blocks. The result is false if

@@ -140,6 +140,10 @@ func (l *Loader) run(
 	}
 	var calls sync.WaitGroup
 	defer calls.Wait()
+	load := func(part []*flight) {
+		called, outcomes := l.call(ctx, reg, ns, part, batch)
+		l.finishCall(ns, called, outcomes)
+	}
 
 	// If a key must wait because earlier loader calls for it are still running,
 	// wait in a separate goroutine so that the other keys are not delayed.
@@ -155,8 +159,7 @@ func (l *Loader) run(
 				l.fail(reg, []*flight{f}, l.loadError(err))
 				return
 			}
-			called, outcomes := l.call(ctx, reg, ns, []*flight{f}, batch)
-			l.finishCall(ns, called, outcomes)
+			load([]*flight{f})
 		})
 		return true
 	})
@@ -164,13 +167,16 @@ func (l *Loader) run(
 		(&splitter{Loader: l, caller: ctx, reg: reg, ns: ns, flights: flights}).run()
 		return
 	}
+	if len(flights) == 1 {
+		load(flights)
+		return
+	}
 	pacer := NewPacer((len(flights)+size-1)/size, concurrency, reg.Timeout/2)
 	for part := range slices.Chunk(flights, size) {
 		_, done := pacer.Next()
 		calls.Go(func() {
 			defer done()
-			called, outcomes := l.call(ctx, reg, ns, part, batch)
-			l.finishCall(ns, called, outcomes)
+			load(part)
 		})
 	}
 }
@@ -258,21 +264,30 @@ func wasQueued(f *flight) bool {
 // have ended.
 func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
+	stop := afterEnded(flights, cancel)
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
+
+// afterEnded calls ended when all of the flights have ended, unless stop is called
+// first.
+func afterEnded(flights []*flight, ended func()) (stop func()) {
 	var remaining atomic.Int64
 	remaining.Store(int64(len(flights)))
 	stops := make([]func() bool, len(flights))
 	for i, f := range flights {
 		stops[i] = context.AfterFunc(f.ctx, func() {
 			if remaining.Add(-1) == 0 {
-				cancel()
+				ended()
 			}
 		})
 	}
-	return ctx, func() {
+	return func() {
 		for _, stop := range stops {
 			stop()
 		}
-		cancel()
 	}
 }
 
@@ -286,9 +301,12 @@ func (l *Loader) call(
 	flights []*flight,
 	batch bool,
 ) ([]*flight, []protocol.Loaded) {
-	needed, cancel := whileNeeded(ctx, flights...)
-	defer cancel()
-	slot := task.NewSlot(needed, reg.LoadSlots, l.slots)
+	var slot *task.Slot
+	if reg.LoadSlots != nil || l.slots != nil {
+		needed, cancel := whileNeeded(ctx, flights...)
+		defer cancel()
+		slot = task.NewSlot(needed, reg.LoadSlots, l.slots)
+	}
 	if err := l.acquire(slot, ns, flights); err != nil {
 		ns.Count.LoadErrors.Add(int64(len(flights)))
 		l.fail(reg, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
@@ -384,12 +402,10 @@ func registeredLoader(reg *store.Registration, batch bool) Func {
 // withCancelGrace returns a child of ctx that is cancelled cancelGrace after all
 // of the flights have ended.
 func withCancelGrace(ctx context.Context, flights []*flight) (context.Context, context.CancelFunc) {
-	needed, release := whileNeeded(context.Background(), flights...)
 	ctx, cancel := context.WithCancel(ctx)
-	stop := context.AfterFunc(needed, func() { time.AfterFunc(cancelGrace, cancel) })
+	stop := afterEnded(flights, func() { time.AfterFunc(cancelGrace, cancel) })
 	return ctx, func() {
 		stop()
-		release()
 		cancel()
 	}
 }

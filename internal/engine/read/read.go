@@ -487,7 +487,7 @@ const replyHeaderSize = 128
 // to ServeGet.
 func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	g, cache, name, err := protocol.ParseGet(req.Body)
-	if err != nil || g.LocalOnly() || g.Policy.Intent.IsRefresh() {
+	if err != nil || g.Policy.Intent.IsRefresh() {
 		return mux.Reply{}, false
 	}
 	ns := rd.store.LookupNamespace(cache)
@@ -497,6 +497,12 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	key := ns.Key(string(name))
 	shard := int(key.Shard)
 	v := rd.local.View.Load()
+	if g.LocalOnly() {
+		if req.Fields.Digest != v.Digest || !rd.shards.OwnsSynced(shard) {
+			return mux.Reply{}, false
+		}
+		return rd.missFast(ns, string(name))
+	}
 	if v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Synced(shard) {
 		return mux.Reply{}, false // The local copy may be stale.
 	}
@@ -518,6 +524,22 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	rd.store.OnRead(key.Hash)
 	grant := rd.grant(from, g.Lease, ns, key.Name, &e)
 	return rd.entryReplyIn(head, protocol.ReplyEntry, &e, grant), true
+}
+
+// missFast answers another owner's lookup of a key that this node neither stores nor
+// loads. A new cluster makes such lookups before every load.
+func (rd *Reader) missFast(ns *store.Namespace, key string) (mux.Reply, bool) {
+	// Check the loads first, because a load stores its value before it ends.
+	if rd.loader.IsLoading(ns, key) {
+		return mux.Reply{}, false
+	}
+	if _, stored := rd.store.Head(ns, key); stored {
+		return mux.Reply{}, false
+	}
+	ns.Count.ServerRequests.Add(1)
+	reply := rd.missReply(ns, key)
+	reply.Fields.TagSeq = rd.store.Tags.Seq()
+	return reply, true
 }
 
 // ServeGet handles a peer's OpGet request. from is the peer's incarnation.

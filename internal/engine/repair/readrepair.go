@@ -142,6 +142,7 @@ func (s *Shards) queryLoaders(
 	if len(sources) == 0 {
 		return protocol.Entry{}, false
 	}
+	task.GrowStack()
 	copies := s.copyFromEach(ctx, sources, ns, key, protocol.GetBeforeLoad, false)
 	if e, ok = s.store.Peek(ns, key); ok {
 		return e, s.store.IsHit(&e, false)
@@ -224,8 +225,13 @@ func (s *Shards) copyFromEach(
 	copies := make([]copyResult, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
-		if all || s.peers.Healthy(m) {
+		switch {
+		case !all && !s.peers.Healthy(m):
+		case i == len(members)-1:
+			copies[i] = s.copyFrom(ctx, m, ns, key, mode)
+		default:
 			wg.Go(func() {
+				task.GrowStack()
 				copies[i] = s.copyFrom(ctx, m, ns, key, mode)
 			})
 		}

@@ -95,7 +95,7 @@ func (l *callLimiter) release() {
 func (l *callLimiter) admitLocked() {
 	for len(l.queue) > 0 && l.tryAcquire() {
 		l.queue[0] <- true
-		l.queue = slices.Delete(l.queue, 0, 1)
+		l.queue[0], l.queue = nil, l.queue[1:]
 		l.waiters.Add(-1)
 	}
 }

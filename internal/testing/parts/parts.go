@@ -9,6 +9,7 @@ import (
 
 	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/network/peer"
@@ -25,6 +26,7 @@ type Parts struct {
 	Shards *repair.Shards
 	Leases *coherence.Leases
 	Loader *load.Loader
+	Reader *read.Reader
 	Writer *replication.Writer
 }
 

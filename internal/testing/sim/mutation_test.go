@@ -218,6 +218,11 @@ var mainMutations = []mutation{
 		},
 	},
 	{
+		name:  "load: a fast miss checks for a load in flight",
+		test:  []string{"./internal/engine/load", "TestMissBeforeLoadNeedsNoHandler"},
+		edits: []edit{{"internal/engine/read/read.go", "if rd.loader.IsLoading(ns, key) {", "if false {"}},
+	},
+	{
 		name: "load: a new owner waits for the previous owner's load",
 		test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"},
 		edits: []edit{
