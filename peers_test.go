@@ -88,6 +88,7 @@ func FuzzServe(f *testing.F) {
 		protocol.OpConsistency:    []byte("c"),
 		protocol.OpDeleteTags:     deleteTags.Encode(),
 		protocol.OpPushTags:       (&protocol.TagPage{Seq: 1}).Encode(),
+		protocol.OpTrustedShards:  {},
 		protocol.OpSyncTags:       protocol.SyncTags{After: 1, Digest: 2}.Encode(),
 		protocol.OpReport:         {},
 		protocol.OpExtendDeadline: wire.AppendUint64(nil, 9),

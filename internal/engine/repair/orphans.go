@@ -3,6 +3,10 @@ package repair
 import (
 	"slices"
 	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
 )
 
 // An orphaned shard is the data that remains after this node stops being a
@@ -111,6 +115,25 @@ func (s *Shards) HasDataFor(member uint64, shard int) bool {
 	defer s.mu.Unlock()
 	l, orphaned := s.orphans[shard]
 	return orphaned && (slices.Contains(l.successors, member) || !s.outdatedLocked(shard, l))
+}
+
+// ServeTrustedShards handles OpTrustedShards. If the requester has the same view,
+// it replies with the shards that this node holds and the orphans that are not
+// outdated. The requester then stops sending the writes of other shards.
+func (s *Shards) ServeTrustedShards(req mux.Request) mux.Reply {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	// ApplyView updates the shards before the new view is published.
+	if v := s.local.View.Load(); v.Digest != req.Fields.Digest || v.Serial < s.viewSerial {
+		return mux.Reply{Code: protocol.ReplyNotOwner}
+	}
+	var trusted protocol.ShardSet
+	for shard := range ring.Shards {
+		if l, ok := s.orphans[shard]; s.holds(shard) || ok && !s.outdatedLocked(shard, l) {
+			trusted.Add(shard)
+		}
+	}
+	return mux.Reply{Body: trusted[:]}
 }
 
 // dropOrphans drops the orphaned shards that are older than orphanRetention. A

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -219,4 +220,43 @@ func TestShardsAreSyncingAfterPause(t *testing.T) {
 	ns, err := h.store.Namespace("c")
 	require.NoError(t, err)
 	require.False(t, h.ReadRepair(ctx, ns, "k", 0))
+}
+
+// A newcomer lists a shard from an earlier view for as long as it would reuse the
+// shard's data.
+func TestTrustedShards(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newTestShards()
+		self := testMeta(h.local.Incarnation, ring.Active)
+		one, two := testMeta(1, ring.Active), testMeta(2, ring.Active)
+		ask := func(v *cluster.View) mux.Reply {
+			var req mux.Request
+			req.Fields.Digest = v.Digest
+			return h.ServeTrustedShards(req)
+		}
+		h.installMembers(self)
+		earlier := h.installMembers(self, testMeta(1, ring.Joining))
+		h.installMembers(self, one, testMeta(2, ring.Joining))
+		v := h.installMembers(self, one, two)
+		require.EqualValues(t, protocol.ReplyNotOwner, ask(earlier).Code)
+		trusted := protocol.ShardSet(ask(v).Body)
+		require.Equal(t, ring.Shards, trusted.Len())
+
+		time.Sleep(h.local.Timeouts.Grace/2 + time.Millisecond)
+		trusted = protocol.ShardSet(ask(v).Body)
+		for shard := range ring.Shards {
+			require.Equal(t, v.Owns(self.Incarnation, shard), trusted.Has(shard))
+			require.Equal(t, trusted.Has(shard), h.HasDataFor(3, shard))
+			h.store.Vectors.NextSeq(shard)
+		}
+
+		// The earlier digest repeats, and the node regains the unlisted shards.
+		require.Equal(t, earlier.Digest, h.installMembers(self, testMeta(1, ring.Joining)).Digest)
+		for shard := range ring.Shards {
+			if !trusted.Has(shard) {
+				require.False(t, h.Synced(shard))
+				require.True(t, h.store.Vectors.IsEmpty(shard))
+			}
+		}
+	})
 }

@@ -76,3 +76,49 @@ func TestNewMembersReceiveAllWrites(t *testing.T) {
 	}
 	require.Equal(t, 20, owned)
 }
+
+func TestNewcomerReceivesTrustedShards(t *testing.T) {
+	var v *View
+	now := time.Now()
+	install := func(states ...ring.State) {
+		var members []protocol.NodeMeta
+		for i, state := range states {
+			m := ring.Member{Incarnation: uint64(i + 1), Addr: fmt.Sprint(i), State: state, Weight: 1}
+			members = append(members, protocol.NodeMeta{Member: m, ReplicationFactor: 1, Algorithm: ring.Algorithm})
+		}
+		v = Next(members, v, now, time.Second)
+	}
+	install(ring.Active, ring.Joining)
+	now = now.Add(time.Hour)
+	install(ring.Active, ring.Active)
+	var foreign []int
+	for shard := range ring.Shards {
+		if !v.Owns(2, shard) {
+			foreign = append(foreign, shard)
+		}
+	}
+	listed, unlisted := foreign[0], foreign[1]
+	receives := func(shard int) bool {
+		return slices.ContainsFunc(v.AppendReplicationTargets(nil, shard, now), func(t ReplicationTarget) bool {
+			return t.Incarnation == 2
+		})
+	}
+	v.AdoptedBy(2, time.Now)
+	require.True(t, receives(unlisted), "a digest alone may come from a delayed message")
+
+	var trusted protocol.ShardSet
+	trusted.Add(listed)
+	asked, digest := v.UnconfirmedNewcomers(now)[0], v.Digest
+	asked.Trusted.Store(&trusted)
+	require.Len(t, v.RecentReplicationTargets(unlisted, now), 2, "the newcomer may know of an earlier attempt")
+	install(ring.Active, ring.Active, ring.Joining)
+	require.Empty(t, v.UnconfirmedNewcomers(now))
+	require.True(t, receives(listed))
+	require.False(t, receives(unlisted))
+
+	install(ring.Active)
+	install(ring.Active, ring.Active)
+	require.Equal(t, digest, v.Digest)
+	asked.Trusted.Store(&trusted) // a late reply
+	require.True(t, receives(unlisted), "a member that returns must send a new list")
+}

@@ -30,7 +30,7 @@ type View struct {
 	Current   *ring.Table         // table of the active and leaving members; routes reads
 	Target    *ring.Table         // table of the active and joining members
 	Previous  []previousTable     // earlier values of Current, kept for the grace period
-	newcomers []recentMember      // members that recently entered Current
+	newcomers []*Newcomer         // members that recently entered Current
 	departed  []recentMember      // members that recently left but still serve requests
 	Digest    uint64              // hash of Current, Target and the rejoin counts
 	Serial    uint64              // sequence number of the view on this node

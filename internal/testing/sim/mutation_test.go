@@ -40,6 +40,7 @@ type mutation struct {
 var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations,
+	newcomerMutations,
 )
 
 var mainMutations = []mutation{

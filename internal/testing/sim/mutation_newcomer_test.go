@@ -1,0 +1,39 @@
+package sim_test
+
+var newcomerMutations = []mutation{
+	{
+		name: "newcomer: a list requires the same view",
+		test: []string{"./internal/engine/repair", "TestTrustedShards"},
+		edits: []edit{
+			{"internal/engine/repair/orphans.go", "v.Digest != req.Fields.Digest || ", ""},
+		},
+	},
+	{
+		name: "newcomer: recently lost shards are listed",
+		test: []string{"./internal/engine/repair", "TestTrustedShards"},
+		edits: []edit{
+			{"internal/engine/repair/orphans.go", "|| ok && !s.outdatedLocked", "|| ok && false && !s.outdatedLocked"},
+		},
+	},
+	{
+		name: "newcomer: listed shards keep receiving writes",
+		test: []string{"./internal/state/cluster", "TestNewcomerReceivesTrustedShards"},
+		edits: []edit{
+			{"internal/state/cluster/owners.go", " || trusted.Has(shard)", ""},
+		},
+	},
+	{
+		name: "newcomer: all writes are sent until the list arrives",
+		test: []string{"./internal/state/cluster", "TestNewcomerReceivesTrustedShards"},
+		edits: []edit{
+			{"internal/state/cluster/owners.go", "trusted == nil ||", "trusted != nil &&"},
+		},
+	},
+	{
+		name: "newcomer: other writes stop after the list",
+		test: []string{"./test", "TestNewcomerReceivesItsShareOfWrites"},
+		edits: []edit{
+			{"node.go", "n.local.Go(n.replicator.AskNewcomers)", ""},
+		},
+	},
+}
