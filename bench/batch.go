@@ -54,11 +54,12 @@ func replicatedSection() *Section {
 		Name:  "replicated",
 		Title: "Replicated writes",
 		Text: fmt.Sprintf("%d callers in a client process write values of %d bytes, one key per call. "+
-			"peercache has %d member processes and stores two copies, and Redis is a single server "+
-			"that stores one. CPU is the total of all processes. In the last column, %d connections "+
+			"peercache has %d member processes and stores two copies. Redis stores one copy, or two "+
+			"with a replica, in which case each SET or pipeline ends with WAIT in the same round trip. "+
+			"CPU is the total of all processes. In the last column, %d connections "+
 			"pipeline %d SET commands each to one server, which for peercache is a member.",
 			writeCallers, batchValue, writeMembers, frontConns, frontPipeline),
-		Contenders: []string{"peercache", "redis"},
+		Contenders: []string{"peercache", "redis", redisReplicated},
 		Columns: []Column{
 			{Figure: "set", Heading: "Set, k keys/s", HigherIsBetter: true},
 			{Figure: "setCPU", Heading: "Set, µs of CPU per key", Digits: 1},
@@ -91,13 +92,16 @@ type batchTarget struct {
 }
 
 // withBatchTarget starts a contender's servers and calls measure with a client.
-// Redis always has one server.
+// Redis has one server, or two with a replica.
 func withBatchTarget(contender string, members int, s Settings, measure func(*batchTarget) error) (err error) {
 	if !isPeercache(contender) {
 		if _, err := exec.LookPath("redis-server"); err != nil {
 			return err
 		}
 		members = 1
+		if contender == redisReplicated {
+			members = 2
+		}
 	}
 	var t batchTarget
 	var addrs []string
@@ -115,6 +119,13 @@ func withBatchTarget(contender string, members int, s Settings, measure func(*ba
 		client := redis.NewClient(&redis.Options{Addr: addrs[0], PoolSize: writeCallers})
 		defer client.Close()
 		t.useRedis(client)
+		if contender == redisReplicated {
+			if err := attachReplica(addrs[0], addrs[1]); err != nil {
+				return err
+			}
+			t.redisAddr = addrs[0]
+			t.set = func(ctx context.Context, key string, v []byte) error { return setAndWait(ctx, client, key, v) }
+		}
 		return measure(&t)
 	}
 	node, err := joinAsClient(peercache.Config{Join: addrs}, s)
@@ -237,7 +248,8 @@ func measureReplicated(contender string, s Settings) (Figures, error) {
 			return err
 		}
 		f["set"], f["setCPU"], f["lone"] = busy.perSecond/1000, busy.serverCPU+busy.clientCPU, 1e6/lone.perSecond
-		f["SET16"], err = driveFront(t.redisAddr, frontPipeline, redisSet, len("+OK\r\n"), '+', 4*s.Time)
+		wait := contender == redisReplicated
+		f["SET16"], err = driveFront(t.redisAddr, frontPipeline, redisSet, len("+OK\r\n"), '+', wait, 4*s.Time)
 		return err
 	})
 }

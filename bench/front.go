@@ -137,7 +137,7 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 	f = Figures{}
 	measure := func(name string, depth int, request func(int) string, reply string) {
 		if err == nil {
-			f[name], err = driveFront(addr, depth, request, len(reply), reply[0], s.Time)
+			f[name], err = driveFront(addr, depth, request, len(reply), reply[0], false, s.Time)
 		}
 	}
 	if contender != frontRedis {
@@ -156,15 +156,19 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 // driveFront sends requests to addr over frontConns connections and returns the
 // throughput in thousands of requests per second. Together, the connections
 // request every key at least once. The size and first arguments are the
-// expected length and first byte of each reply.
+// expected length and first byte of each reply. If wait is true, each pipeline ends
+// with a WAIT for one Redis replica.
 func driveFront(
-	addr string, depth int, request func(int) string, size int, first byte, length time.Duration,
+	addr string, depth int, request func(int) string, size int, first byte, wait bool, length time.Duration,
 ) (float64, error) {
 	requests := make([][]byte, frontKeys/depth)
 	for i := range requests {
 		var b bytes.Buffer
 		for k := range depth {
 			b.WriteString(request(i*depth + k))
+		}
+		if wait {
+			fmt.Fprintf(&b, "WAIT 1 %d\r\n", waitMillis)
 		}
 		requests[i] = b.Bytes()
 	}
@@ -196,6 +200,12 @@ func driveFront(
 					}
 					if err != nil {
 						failed.Store(&err)
+						return
+					}
+				}
+				if wait {
+					if line, _ := in.ReadString('\n'); line != ":1\r\n" {
+						failed.Store(&errNotReplicated)
 						return
 					}
 				}

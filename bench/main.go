@@ -40,7 +40,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		"number of times to measure each contender (default 5; service: 3; scale: 1)")
 	write := flags.String("write", "",
 		"update the measured sections in this Markdown `file` instead of printing them")
-	chart := flags.String("chart", "", "draw the results of the service section in this SVG `file`")
+	chart := flags.String("chart", "", "draw the first selected section that has a chart in this SVG `file`")
 	var set Settings
 	set.Service.register(flags)
 	set.Scale.register(flags)
@@ -111,6 +111,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 			if err := os.WriteFile(*chart, svg, 0o666); err != nil {
 				return err
 			}
+			*chart = ""
 		}
 	}
 	return nil

@@ -89,6 +89,7 @@ func scaleSection() *Section {
 		Contenders:    []string{scaleContender},
 		DefaultRounds: 1,
 		Tables:        scaleTables,
+		Chart:         scaleChart,
 		Measure:       measureScale,
 	}
 }

@@ -21,6 +21,7 @@ const (
 // A scaleShape is a workload of the scale section. README.md describes each shape.
 type scaleShape struct {
 	name    string
+	title   string
 	run     func(*scaleCluster) Figures
 	metrics []Column
 }
@@ -34,20 +35,20 @@ func scaleShapes() []scaleShape {
 		return Column{Figure: figure, Heading: heading, Digits: digits}
 	}
 	return []scaleShape{
-		{"reads", scaleReads, []Column{
+		{"reads", "Unchanged keys", scaleReads, []Column{
 			metric("local", "reads in process, %", 1),
 			metric("requests", "requests/s per member (Redis: 200)", 0),
 			metric("sent", "KB/s sent per member", 1),
 		}},
-		{"counter", scaleCounter, []Column{metric("median", "median Increment, ms", 0)}},
-		{"join", scaleJoin, []Column{metric("lost", "near copies lost, %", 1)}},
-		{"deploy", scaleDeploy, []Column{
+		{"counter", "One shared counter", scaleCounter, []Column{metric("median", "median Increment, ms", 0)}},
+		{"join", "One member joins", scaleJoin, []Column{metric("lost", "near copies lost, %", 1)}},
+		{"deploy", "Rolling deploy", scaleDeploy, []Column{
 			metric("local", "reads in process, %", 1),
 			metric("applies", "replication requests per Set", 1),
 		}},
-		{"newcomer", scaleNewcomer, []Column{metric("excess", "writes received, × its share", 1)}},
-		{"set", scaleSet, []Column{metric("requests", "requests per Set", 2)}},
-		{"silent", scaleSilent, []Column{
+		{"newcomer", "A new member", scaleNewcomer, []Column{metric("excess", "writes received, × its share", 1)}},
+		{"set", "Keys without holders", scaleSet, []Column{metric("requests", "requests per Set", 2)}},
+		{"silent", "One silent holder", scaleSilent, []Column{
 			metric("slowed", "hot Sets slowed in the next 4 s, %", 1),
 			metric("slowest", "slowest Set, ms", 0),
 		}},

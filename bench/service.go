@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"os"
 	"regexp"
 	"slices"
@@ -53,11 +54,12 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeLarge},
 		{Processes: serviceProcesses, Counters: 5000},
 		{Processes: serviceProcesses, Counters: 1},
+		{Processes: 20, Rate: 20 * scaleReadRate, Shape: shapeUniform},
 	}
 	flags.Var((*rowsFlag)(&s.Rows), "service-rows",
 		"comma-separated `workloads` of the service section, each WRITES[xPROCESSES][@RATE][/SHAPE]:\n"+
 			"the percentage of writes, the cluster size, the cluster's operations per second,\n"+
-			"and the shape absent, bytes, delete, large or small;\n"+
+			"and the shape absent, bytes, delete, large, small or uniform;\n"+
 			"or incrKEYS, which only increments that number of counters")
 	flags.DurationVar(&s.Time, "service-time", 1500*time.Millisecond,
 		fmt.Sprintf("measured period of each service workload (%d times as long at a fixed rate)", fixedRateFactor))
@@ -78,22 +80,24 @@ type serviceRow struct {
 
 // The variations of the service workload.
 const (
-	shapeAbsent = "absent"
-	shapeBytes  = "bytes"
-	shapeDelete = "delete"
-	shapeLarge  = "large"
-	shapeSmall  = "small"
+	shapeAbsent  = "absent"
+	shapeBytes   = "bytes"
+	shapeDelete  = "delete"
+	shapeLarge   = "large"
+	shapeSmall   = "small"
+	shapeUniform = "uniform"
 )
 
 var serviceShapes = map[string]struct {
 	keys  int
 	title string
 }{
-	shapeAbsent: {5000, "5,000 keys, 20% absent"},
-	shapeBytes:  {serviceKeys, "bytes"},
-	shapeDelete: {5000, "5,000 keys, Delete and reload"},
-	shapeLarge:  {200, "200 values of 100 KB"},
-	shapeSmall:  {5000, "5,000 keys"},
+	shapeAbsent:  {5000, "5,000 keys, 20% absent"},
+	shapeBytes:   {serviceKeys, "bytes"},
+	shapeDelete:  {5000, "5,000 keys, Delete and reload"},
+	shapeLarge:   {200, "200 values of 100 KB"},
+	shapeSmall:   {5000, "5,000 keys"},
+	shapeUniform: {scaleKeys, "1,000 equally popular keys"},
 }
 
 // sharesCluster reports whether two workloads can run on the same cluster.
@@ -135,7 +139,7 @@ func (f *rowsFlag) String() string {
 
 func (f *rowsFlag) Set(list string) error {
 	syntax := regexp.MustCompile(
-		`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|bytes|delete|large|small))?$`)
+		`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|bytes|delete|large|small|uniform))?$`)
 	*f = nil
 	for spec := range strings.SplitSeq(list, ",") {
 		if n, ok := strings.CutPrefix(spec, "incr"); ok {
@@ -178,8 +182,9 @@ func serviceSection() *Section {
 			"contender decodes.\n\n" +
 			"A read is stale if it returns an older version than a write that had completed, in any " +
 			"process, before the read began. Stale reads and failed operations are totals over all " +
-			"rounds, not medians. The CPU time of an increment covers all processes, including Redis. " +
-			"peercache stores two copies of a counter, and Redis stores one.",
+			"rounds, not medians. CPU time covers all processes, including Redis. peercache and " +
+			"Redis with a replica and WAIT store two copies before a write returns. The other " +
+			"contenders store one copy.",
 		DefaultRounds: 3,
 		Measure:       measureService,
 		Serve:         serveService,
@@ -225,7 +230,16 @@ func measureService(contender string, set Settings) (f Figures, err error) {
 		if set.Verbose {
 			s.log = os.Stderr
 		}
-		err := s.start(rows[0], cmp.Or(rows[0].Counters, min(serviceShapes[rows[0].Shape].keys, keys), keys), draws)
+		first := rows[0]
+		if set.Quick {
+			first.Processes = min(first.Processes, 3) // two owners and another member
+		}
+		err := s.start(first, cmp.Or(rows[0].Counters, min(serviceShapes[rows[0].Shape].keys, keys), keys), draws)
+		if err == nil && first.Shape == shapeUniform && !set.Quick {
+			// The last joins drop near copies, and a low rate would take long to restore them.
+			time.Sleep(3 * time.Second)
+			_, err = s.broadcast(memberRequest{Step: stepWarm, Limit: s.settings.Warm})
+		}
 		for i := 0; i < n && err == nil; i++ {
 			err = s.measure(rows[i], f)
 		}
@@ -244,7 +258,7 @@ type serviceCluster struct {
 	log       io.Writer // destination of verbose output
 
 	shared    *sharedState
-	redis     *server // nil if the contender does not use Redis
+	redis     []*server // the primary and its replica, if the contender uses them
 	members   []*server
 	pids      []int // process IDs of the members and Redis
 	loadBytes int64 // memory that the members allocated for each cold load
@@ -267,16 +281,27 @@ func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
 		return err
 	}
 	sequence, byRank := rankedZipf(1, keys, draws, 1.01)
+	if row.Shape == shapeUniform {
+		random := rand.New(rand.NewPCG(1, 1))
+		for i := range sequence {
+			sequence[i] = random.Uint32N(uint32(keys))
+		}
+	}
 	copy(s.shared.sequence, sequence)
 	for rank, k := range byRank {
 		s.shared.byRank[rank] = uint32(k)
 	}
 	if s.contender.needsRedis {
-		if s.redis, err = startServer("peer", redisBackend, nil); err != nil {
+		if config.Redis, err = s.startRedis(); err != nil {
 			return err
 		}
-		s.pids = make([]int, 1)
-		if _, err := fmt.Sscan(s.redis.readyLine, &config.Redis, &s.pids[0]); err != nil {
+	}
+	if s.contender.name == redisReplicated {
+		replica, err := s.startRedis()
+		if err != nil {
+			return err
+		}
+		if err := attachReplica(config.Redis, replica); err != nil {
 			return err
 		}
 	}
@@ -316,6 +341,18 @@ func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
 	fmt.Fprintf(s.log, "  each process read every key %.2f times in %.1f s\n",
 		float64(total.Reads)/float64(keys*processes), time.Since(start).Seconds())
 	return err
+}
+
+// startRedis starts a Redis server and returns its address.
+func (s *serviceCluster) startRedis() (addr string, err error) {
+	redis, err := startServer("peer", redisBackend, nil)
+	if err != nil {
+		return "", err
+	}
+	var pid int
+	_, err = fmt.Sscan(redis.readyLine, &addr, &pid)
+	s.redis, s.pids = append(s.redis, redis), append(s.pids, pid)
+	return addr, err
 }
 
 // broadcast sends req to all processes at once and returns the sum of their
@@ -413,8 +450,8 @@ func (s *serviceCluster) stop() (err error) {
 	for _, member := range s.members {
 		err = errors.Join(err, member.stop())
 	}
-	if s.redis != nil {
-		err = errors.Join(err, s.redis.stop())
+	for _, redis := range s.redis {
+		err = errors.Join(err, redis.stop())
 	}
 	if s.shared != nil {
 		err = errors.Join(err, s.shared.close())

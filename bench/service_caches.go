@@ -67,6 +67,7 @@ func serviceContenders() []serviceContender {
 		{name: serviceTwoTier, open: openTwoTierService, needsRedis: true},
 		{name: "Redis client-side caching", open: openRedis(true), needsRedis: true},
 		{name: serviceRedis, open: openRedis(false), needsRedis: true, noLocalTier: true},
+		{name: redisReplicated, open: openReplicatedService, needsRedis: true, noLocalTier: true},
 		{name: "groupcache", open: openGroupService, readOnly: true},
 	}
 }
@@ -76,9 +77,11 @@ func (c serviceContender) runs(r serviceRow) bool {
 	switch {
 	case c.name == servicePeercache:
 		return true
+	case c.name == redisReplicated:
+		return r.Counters > 0 || r.Writes > 0 && r.Shape == "" && r.Processes == serviceProcesses
 	case r.Counters > 0:
 		return c.name == serviceRedis
-	case r.Shape == shapeBytes:
+	case r.Shape == shapeBytes, r.Shape == shapeUniform:
 		return c.needsRedis
 	case r.Shape != "":
 		return c.name == serviceTwoTier
@@ -199,6 +202,7 @@ type redisService struct {
 	client     rueidis.Client
 	load       accountLoader
 	clientSide bool         // whether to use server-assisted client-side caching
+	wait       bool         // whether writes wait for a replica
 	raw        bool         // whether values are raw bytes instead of JSON
 	remote     atomic.Int64 // reads sent to Redis
 	writes     atomic.Int64 // other round trips
@@ -214,6 +218,15 @@ func newRedisService(config memberConfig, load accountLoader, clientSide bool) (
 		return nil, err
 	}
 	return &redisService{client: client, load: load, clientSide: clientSide, raw: config.Shape == shapeBytes}, nil
+}
+
+func openReplicatedService(config memberConfig, load accountLoader) (serviceCache, error) {
+	s, err := newRedisService(config, load, false)
+	if err != nil {
+		return nil, err
+	}
+	s.wait = true
+	return s, nil
 }
 
 func (s *redisService) encode(v account) ([]byte, error) {
@@ -286,8 +299,18 @@ func (s *redisService) delete(ctx context.Context, key string) error {
 // pipeline sends writes in one round trip.
 func (s *redisService) pipeline(ctx context.Context, commands ...rueidis.Completed) (err error) {
 	s.writes.Add(1)
-	for _, reply := range s.client.DoMulti(ctx, commands...) {
+	if s.wait {
+		// rueidis gives a pipeline with WAIT its own connection, so reads are not delayed.
+		commands = append(commands, s.client.B().Wait().Numreplicas(1).Timeout(waitMillis).Build())
+	}
+	replies := s.client.DoMulti(ctx, commands...)
+	for _, reply := range replies {
 		err = errors.Join(err, reply.Error())
+	}
+	if s.wait && err == nil {
+		if replicas, _ := replies[len(replies)-1].AsInt64(); replicas != 1 {
+			return errNotReplicated
+		}
 	}
 	return err
 }
@@ -302,7 +325,11 @@ func (s *redisService) set(ctx context.Context, key string, value account) error
 }
 
 func (s *redisService) increment(ctx context.Context, key string) error {
-	return s.client.Do(ctx, s.client.B().Incr().Key("n"+key).Build()).Error()
+	incr := s.client.B().Incr().Key("n" + key).Build()
+	if s.wait {
+		return s.pipeline(ctx, incr)
+	}
+	return s.client.Do(ctx, incr).Error()
 }
 
 func (s *redisService) waitMembers(context.Context, int) error { return nil }
