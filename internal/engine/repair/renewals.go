@@ -6,7 +6,9 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
@@ -51,16 +53,16 @@ func (s *Shards) RecordRenewal(hash uint64) {
 }
 
 // takeRenewals empties the queue of TTL renewals and assigns a sequence number
-// to each shard's batch. It returns the request body to send to each of the
+// to each shard's batch. It returns the batches to send to each of the
 // other owners, keyed by the owner's incarnation.
-func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
+func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]protocol.Renewals {
 	r := &s.renewals
 	r.mu.Lock()
 	byShard, incomplete := r.hashes, r.incomplete
 	r.hashes, r.count, r.incomplete = nil, 0, protocol.ShardSet{}
 	r.mu.Unlock()
 
-	bodies := make(map[uint64][]byte)
+	byOwner := make(map[uint64][]protocol.Renewals)
 	for shard, hashes := range byShard {
 		batch := protocol.Renewals{Shard: shard, Seq: s.store.Vectors.NextSeq(shard), Hashes: hashes}
 		if incomplete.Has(shard) {
@@ -70,11 +72,27 @@ func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
 		}
 		for _, owner := range v.WriteReplicaIncarnations(shard) {
 			if owner != s.local.Incarnation {
-				bodies[owner] = batch.Append(bodies[owner])
+				byOwner[owner] = append(byOwner[owner], batch)
 			}
 		}
 	}
-	return bodies
+	return byOwner
+}
+
+// sendRenewals makes one attempt to send batches to m. Anti-entropy makes up for a
+// failure.
+func (s *Shards) sendRenewals(ctx context.Context, m ring.Member, batches []protocol.Renewals) {
+	req := mux.Request{Op: protocol.OpRenewals}
+	for _, b := range batches {
+		req.Body = b.Append(req.Body)
+	}
+	reply, err := s.peers.Call(ctx, m, req, peer.Wait{Limit: s.local.Timeouts.Attempt})
+	if err != nil || reply.Code != protocol.ReplyOK {
+		return
+	}
+	for _, b := range batches {
+		s.store.Vectors.MarkDelivered(b.Shard, m.Incarnation, version.Span{First: b.Seq, Last: b.Seq})
+	}
 }
 
 // ServeRenewals handles OpRenewals. It extends the expiry of the entries that
@@ -96,6 +114,11 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 		}
 		if complete {
 			s.store.Vectors.Record(batch.Shard, dropped, from.Incarnation, batch.Seq)
+		} else {
+			s.RepairFrom(from.Incarnation, batch.Shard)
+		}
+		if req.Fields.Digest != s.local.View.Load().Digest {
+			s.store.Vectors.Touch(batch.Shard)
 		}
 	}
 	return mux.Reply{}
@@ -105,6 +128,6 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 // responses until ctx ends. A node calls it before it leaves the cluster.
 func (s *Shards) FlushReads(ctx context.Context) {
 	var calls sync.WaitGroup
-	s.Accesses.send(func(call func(context.Context)) { calls.Go(func() { call(ctx) }) })
+	s.Accesses.send(true, func(call func(context.Context)) { calls.Go(func() { call(ctx) }) })
 	calls.Wait()
 }

@@ -128,6 +128,7 @@ func (f *fillQueue) deliver(ctx context.Context, d *delivery, wait peer.Wait) []
 	if err != nil {
 		return nil
 	}
+	f.r.markDelivered(d, rejected)
 	return rejected
 }
 

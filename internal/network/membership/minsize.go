@@ -35,15 +35,30 @@ type sizeCheck struct {
 	// cutOffs counts the losses of members that have left the node below the minimum.
 	// recovered is the value of cutOffs at the start of the last successful check.
 	cutOffs, recovered atomic.Uint64
+	allLive            atomic.Pointer[liveView]
 }
+
+// A liveView is a view in which no member had exited after the given number of failed
+// dials. It saves writes and misses a scan of the members.
+type liveView struct{ serial, failedDials, hash uint64 }
 
 // liveMembers returns the number of members that have not exited, and a hash of their set.
 func (ms *Membership) liveMembers() (count int, hash uint64) {
-	members := ms.local.View.Load().Members
-	for i := range members {
-		if id := members[i].Incarnation; !ms.peers.Find(id).HasExited() {
+	v, failedDials := ms.local.View.Load(), ms.peers.FailedDials.Load()
+	if l := ms.size.allLive.Load(); l != nil && l.serial == v.Serial && l.failedDials == failedDials {
+		return len(v.Members), l.hash + ms.size.cutOffs.Load()
+	}
+	allLive := true
+	for i := range v.Members {
+		id := v.Members[i].Incarnation
+		suspect := ms.peers.Find(id).MayHaveExited()
+		if !suspect || !ms.peers.Find(id).HasExited() {
 			count, hash = count+1, hash+ring.Mix(id)
 		}
+		allLive = allLive && !suspect
+	}
+	if allLive {
+		ms.size.allLive.Store(&liveView{v.Serial, failedDials, hash})
 	}
 	return count, hash + ms.size.cutOffs.Load()
 }

@@ -35,6 +35,8 @@ type connector struct {
 	// for the connection to call reap when it closes.
 	dial  func(ctx context.Context) (*mux.Conn, error)
 	spawn func(func(ctx context.Context)) bool
+	// failures counts failed dials, unless it is nil. It is incremented with mu held.
+	failures *atomic.Uint64
 	// eager makes the connector redial as soon as the connection breaks. A
 	// refused redial quickly reveals that the peer's process has exited.
 	eager bool
@@ -235,6 +237,9 @@ func (c *connector) attempt(ctx context.Context, d *dialAttempt) {
 	c.queued, c.queuedBytes = nil, 0
 	c.err, c.attemptedAt = err, d.start
 	if err != nil {
+		if c.failures != nil {
+			c.failures.Add(1)
+		}
 		c.backoff.Min, c.backoff.Max = DialBackoff, maxBackoff
 		c.retryAt = time.Now().Add(task.Jitter(c.backoff.Next()))
 		c.mu.Unlock()

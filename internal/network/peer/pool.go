@@ -96,6 +96,8 @@ type Pool struct {
 
 	limiter callLimiter // limit on in-flight requests across all peers
 	Hedges  atomic.Int64
+	// FailedDials counts the failed dials of connections for calls.
+	FailedDials atomic.Uint64
 
 	preconnect   preconnector
 	incompatible incompatibleSet
@@ -179,6 +181,7 @@ func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
 			return conn, err
 		}
 	}
+	r.Calls.failures = &p.FailedDials
 	r.Calls.eager = p.Addr != "" // Only members take part in failure detection.
 	r.Bulk.idleTimeout, r.gossip.idleTimeout = ExtraConnIdleTimeout, ExtraConnIdleTimeout
 	return r
@@ -375,6 +378,16 @@ func (r *Peer) HasExited() bool {
 	}
 	conn, err := r.Calls.state()
 	return conn == nil && IsGone(err) && r.relay.Load() == nil
+}
+
+// MayHaveExited is like HasExited, but ignores relays. If it returns false,
+// HasExited returns false until Pool.FailedDials changes.
+func (r *Peer) MayHaveExited() bool {
+	if r == nil {
+		return false
+	}
+	_, err := r.Calls.state()
+	return IsGone(err)
 }
 
 // SinceHeard returns the time since the member with the given gossip name last

@@ -12,16 +12,14 @@ import (
 //
 // Unlike a local read, TouchHash raises the access frequency even of a recently
 // inserted entry. Remote reads are reported late and in batches, so the entry
-// could otherwise be evicted before the next batch arrives.
+// could otherwise be evicted before the next batch arrives. For the same reason,
+// TouchHash does not restart the idle timeout.
 func (s *Store) TouchHash(hash uint64) (found bool) {
 	s.eachWithHash(hash, func(r record) {
 		if r.expired(s.now) {
 			return
 		}
 		found = true
-		if r.kind()&kindExpiry != 0 && r.hasIdle() && r.renew(s.now(), renewSteps) && s.onRenew != nil {
-			s.onRenew(hash)
-		}
 		if f := r.freq(); f < maxFreq {
 			r.setFreq(f + 1)
 		}
