@@ -38,6 +38,7 @@ type mutation struct {
 }
 
 var table = slices.Concat(
+	backgroundMutations,
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations,
 	newcomerMutations,

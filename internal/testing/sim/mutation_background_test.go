@@ -1,0 +1,24 @@
+package sim_test
+
+var backgroundMutations = []mutation{
+	sourceRule("background: an undelivered write is compared", "TestSkippedComparisons/unsent",
+		"internal/engine/repair/antientropy.go", " && c.shards.store.Vectors.IsDelivered(s.Shard, to, s.lastSeq)", ""),
+	sourceRule("background: a view change ends the skipping", "TestSkippedComparisons/crash",
+		"internal/engine/repair/antientropy.go", "newView || touches", "touches"),
+	sourceRule("background: skipped comparisons are swept", "TestSkippedComparisons/sweep",
+		"internal/engine/repair/antientropy.go", " || m.Incarnation == swept", ""),
+	sourceRule("background: a forwarded entry is compared", "TestSkippedComparisons/forwarded",
+		"internal/engine/replication/replica.go", "wr.store.Vectors.Touch(it.shard()) // Only", "//"),
+	sourceRule("background: an entry from another view is compared", "TestSkippedComparisons/^view",
+		"internal/engine/replication/replica.go", "wr.store.Vectors.Touch(it.shard()) // The", "//"),
+	sourceRule("background: a renewal from another view is compared", "TestSkippedComparisons/renewal-view",
+		"internal/engine/repair/renewals.go", "s.store.Vectors.Touch(batch.Shard)", ""),
+	sourceRule("background: an unapplied fill is repaired", "TestSkippedComparisons/unapplied-fill",
+		"internal/engine/replication/replica.go", "wr.shards.RepairFrom(from.Incarnation, it.shard())", ""),
+	sourceRule("background: an unapplied renewal is repaired", "TestSkippedComparisons/unapplied-renewal",
+		"internal/engine/repair/renewals.go", "s.RepairFrom(from.Incarnation, batch.Shard)", ""),
+	sourceRule("background: an evicting owner fetches reports", "TestFloodedOwner",
+		"internal/engine/repair/accesses.go", "due[v.Members[i].Incarnation] = nil", "_ = i"),
+	sourceRule("background: a failed dial makes a node recount members", "TestMinorityGivesNoWrongAnswer",
+		"internal/network/membership/minsize.go", " && l.failedDials == failedDials", ""),
+}
