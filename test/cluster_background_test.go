@@ -59,7 +59,7 @@ func TestBackgroundRequests(t *testing.T) {
 }
 
 // TestSkippedComparisons gives a sequence number to some of three owners, and checks
-// that it reaches the last owner before a sweep is due.
+// that it reaches the last owner. Most cases end before a sweep is due.
 func TestSkippedComparisons(t *testing.T) {
 	for _, name := range []string{
 		"unsent", "crash", "sweep", "forwarded", "view", "renewal-view", "unapplied-fill", "unapplied-renewal",

@@ -260,3 +260,20 @@ func TestTrustedShards(t *testing.T) {
 		}
 	})
 }
+
+// A primary may crash after its write has reached only this replica.
+func TestViewChangeMakesSkippedComparisons(t *testing.T) {
+	h := newTestShards()
+	c, self := h.antiEntropy, h.local.Incarnation
+	due := func() []comparison { return c.skipDeliveredLocked(c.dueLocked(0)) }
+	v := h.installMembers(testMeta(self, ring.Active), testMeta(self+1, ring.Active), testMeta(self+2, ring.Active))
+	require.Empty(t, due())
+	shard := 0
+	for !v.IsWriteReplica(self, shard) {
+		shard++
+	}
+	h.store.Vectors.Record(shard, 0, self+2, 1)
+	require.Empty(t, due())
+	h.installMembers(testMeta(self, ring.Active), testMeta(self+1, ring.Active))
+	require.Len(t, due(), 1)
+}

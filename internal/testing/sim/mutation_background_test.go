@@ -3,8 +3,11 @@ package sim_test
 var backgroundMutations = []mutation{
 	sourceRule("background: an undelivered write is compared", "TestSkippedComparisons/unsent",
 		"internal/engine/repair/antientropy.go", " && c.shards.store.Vectors.IsDelivered(s.Shard, to, s.lastSeq)", ""),
-	sourceRule("background: a view change ends the skipping", "TestSkippedComparisons/crash",
-		"internal/engine/repair/antientropy.go", "newView || touches", "touches"),
+	{
+		name:  "background: a view change ends the skipping",
+		test:  []string{"./internal/engine/repair", "TestViewChangeMakesSkippedComparisons"},
+		edits: []edit{{"internal/engine/repair/antientropy.go", "newView || touches", "touches"}},
+	},
 	sourceRule("background: skipped comparisons are swept", "TestSkippedComparisons/sweep",
 		"internal/engine/repair/antientropy.go", " || m.Incarnation == swept", ""),
 	sourceRule("background: a forwarded entry is compared", "TestSkippedComparisons/forwarded",
