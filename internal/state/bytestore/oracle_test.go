@@ -248,7 +248,6 @@ func (m *oracle) step(rng *rand.Rand) {
 		// With hash collisions, TouchHash would also affect other entries.
 		if m.mask == math.MaxUint64 {
 			require.Equal(t, h != nil && !m.expired(h), s.TouchHash(k.Hash))
-			m.read(k, 0)
 		}
 	case op < 93:
 		h := m.entries[id(k)]
