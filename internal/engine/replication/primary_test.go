@@ -99,7 +99,8 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 // either as a previous owner or as a replica.
 func (a *writerFixture) receive(t *testing.T, previousOwner bool) {
 	timer := protocol.NewEntryCodec(&a.local.Skew, 0)
-	body := append(timer.AppendItemHead(protocol.AppendApply(nil, previousOwner, 1), &a.item), a.item.Entry.Value...)
+	header := protocol.AppendApply(nil, protocol.ApplyHeader{PreviousOwner: previousOwner}, 1)
+	body := append(timer.AppendItemHead(header, &a.item), a.item.Entry.Value...)
 	reply := a.ServeApply(
 		t.Context(),
 		mux.Identity{Incarnation: primaryID},

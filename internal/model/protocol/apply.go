@@ -26,19 +26,27 @@ func (it *ApplyItem) IsBareTouch() bool {
 	return it.Entry.Flags&(FlagTouched|FlagOmitted) == FlagTouched|FlagOmitted
 }
 
+// An ApplyHeader precedes the items of an OpApply.
+type ApplyHeader struct {
+	// PreviousOwner is set if the receiver is not a write replica of the items' shards.
+	PreviousOwner bool
+	// Table lists the members of the sender's current table. It is empty in a request to
+	// a write replica.
+	Table []uint64
+}
+
 // AppendApply appends the header of an OpApply body. The caller must then
-// append the number of items given by count. Set previousOwner if the receiver
-// is a previous owner of the items' shards.
-func AppendApply(b []byte, previousOwner bool, count int) []byte {
-	return wire.AppendUvarint(wire.AppendBool(b, previousOwner), uint64(count))
+// append the number of items given by count.
+func AppendApply(b []byte, h ApplyHeader, count int) []byte {
+	return wire.AppendUvarint(appendIncarnations(wire.AppendBool(b, h.PreviousOwner), h.Table), uint64(count))
 }
 
 // ReadApply decodes the header of an OpApply body and returns a reader
 // positioned at the first item.
-func ReadApply(body []byte) (r wire.Reader, previousOwner bool, count int) {
+func ReadApply(body []byte) (r wire.Reader, h ApplyHeader, count int) {
 	r = wire.NewReader(body)
-	previousOwner, count = r.Bool(), r.Count(MaxBatchItems, 20)
-	return r, previousOwner, count
+	h, count = ApplyHeader{r.Bool(), readIncarnations(&r)}, r.Count(MaxBatchItems, 20)
+	return r, h, count
 }
 
 // Reasons for rejecting an item of an OpApply. The values are part of the wire

@@ -84,12 +84,12 @@ func goldenBodies() map[string][]byte {
 		"prepare":   EncodePrepare(Prepare{"users", "42", 5, fill, v(6)}),
 		"apply": appendItem(
 			&t,
-			AppendApply(nil, true, 1),
+			AppendApply(nil, ApplyHeader{true, []uint64{7}}, 1),
 			&ApplyItem{"users", "42", 5, 3, Entry{Order: fill, CodecID: 1, Value: []byte("v")}, version.Version{}, nil},
 		),
 		"apply omitted": appendItem(
 			&t,
-			AppendApply(nil, false, 1),
+			AppendApply(nil, ApplyHeader{}, 1),
 			&ApplyItem{
 				"users", "42", 5, 3, OmitLargeValue(Entry{Order: fill, CodecID: 1, Value: []byte("v")}, 0),
 				version.Version{}, []uint64{7, 9},

@@ -43,20 +43,12 @@ func ReadRenewLease(body []byte) (subscription uint64, err error) {
 
 // EncodePollLeases returns the body of an OpPollLeases, which lists the holders whose
 // leases are not renewed. The reply is a Grant without a subscription.
-func EncodePollLeases(excluded []uint64) []byte {
-	b := wire.AppendUvarint(nil, uint64(len(excluded)))
-	for _, member := range excluded {
-		b = wire.AppendUint64(b, member)
-	}
-	return b
-}
+func EncodePollLeases(excluded []uint64) []byte { return appendIncarnations(nil, excluded) }
 
 // ReadPollLeases decodes the body of an OpPollLeases.
 func ReadPollLeases(body []byte) (excluded []uint64, err error) {
 	r := wire.NewReader(body)
-	for range r.Count(MaxBatchItems, 8) {
-		excluded = append(excluded, r.Uint64())
-	}
+	excluded = readIncarnations(&r)
 	return excluded, r.End()
 }
 

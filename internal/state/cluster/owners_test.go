@@ -50,6 +50,13 @@ func TestNewMembersReceiveAllWrites(t *testing.T) {
 		at,
 		grace,
 	)
+	// A forwarder skips neither an unlisted newcomer nor a previous owner.
+	afterOne := Next(both.Members, one, at, grace)
+	for shard := range ring.Shards {
+		skipped := afterOne.NewcomersAmong([]uint64{1, 2}, shard)
+		require.Equal(t, !one.Owns(2, shard), slices.Contains(skipped, 2))
+		require.NotContains(t, skipped, uint64(3))
+	}
 	isTarget := func(v *View, shard int, incarnation uint64, at time.Time) (found, previous bool) {
 		targets := v.AppendReplicationTargets(nil, shard, at)
 		i := slices.IndexFunc(targets, func(t ReplicationTarget) bool { return t.Incarnation == incarnation })

@@ -230,7 +230,7 @@ func (n Internals) ReplicateTo(ctx context.Context, to peercache.Member, cache, 
 	e, _ := n.Peek(cache, key)
 	t := protocol.NewEntryCodec(&n.Local.Skew, 0)
 	item := &protocol.ApplyItem{Cache: cache, Key: key, Entry: e}
-	body := append(t.AppendItemHead(protocol.AppendApply(nil, false, 1), item), e.Value...)
+	body := append(t.AppendItemHead(protocol.AppendApply(nil, protocol.ApplyHeader{}, 1), item), e.Value...)
 	reply, err := n.Peers.Call(ctx, ringMember(to), mux.Request{Op: protocol.OpApply, Body: body}, peer.Wait{})
 	if err != nil || reply.Code != protocol.ReplyOK {
 		panic(fmt.Sprint("clustertest: replication failed: ", err, reply.Code))

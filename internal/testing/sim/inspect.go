@@ -45,6 +45,9 @@ func (w *World) inspect() {
 	}
 	w.readStaticKeys(ctx)
 	for _, k := range w.script.keys() {
+		if k[0] == cacheCounters {
+			continue // The later increments have read the counter.
+		}
 		if !isLinearizable(k[0]) { // probes do not speak the Linearizable protocol
 			w.compareOwners(ctx, k, probes)
 		}

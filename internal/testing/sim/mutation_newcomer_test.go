@@ -36,4 +36,18 @@ var newcomerMutations = []mutation{
 			{"node.go", "n.local.Go(n.replicator.AskNewcomers)", ""},
 		},
 	},
+	{
+		name: "newcomer: writes are forwarded to unlisted newcomers",
+		test: []string{"./internal/state/cluster", "TestNewMembersReceiveAllWrites"},
+		edits: []edit{
+			{"internal/state/cluster/owners.go", "slices.Contains(members, n.Incarnation)", "true"},
+		},
+	},
+	{
+		name: "newcomer: writes are forwarded to listed previous owners",
+		test: []string{"./internal/state/cluster", "TestNewMembersReceiveAllWrites"},
+		edits: []edit{
+			{"internal/state/cluster/owners.go", "!ring.Contains(owners, n.Incarnation)", "true"},
+		},
+	},
 }
