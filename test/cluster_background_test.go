@@ -92,7 +92,7 @@ func testSkippedComparison(t *testing.T, name string) {
 	apply := func(to clustertest.Internals) {
 		codec := protocol.NewEntryCodec(&origin.Local.Skew, 0)
 		item := &protocol.ApplyItem{Cache: "things", Key: key, Seq: seq, Entry: entry}
-		body := append(codec.AppendItemHead(protocol.AppendApply(nil, false, 1), item), entry.Value...)
+		body := append(codec.AppendItemHead(protocol.AppendApply(nil, protocol.ApplyHeader{}, 1), item), entry.Value...)
 		to.Writer.ServeApply(t.Context(), from, mux.Request{Body: body, Fields: fields})
 	}
 	renew := func(to clustertest.Internals) {

@@ -3,6 +3,7 @@ package sim
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -72,9 +73,20 @@ func (c *checker) checkCounter() {
 				c.violate("counted twice", "%v\nin: %v", other, op)
 			case times == 1 && (other.Outcome == NoEffect || other.Call.Seq > op.Return.Seq):
 				c.violate("impossible count", "%v\nin: %v", other, op)
-			case times == 0 && (other == op || c.orderedBefore(other, op) && other.Call.Losses == op.Return.Losses):
+			case times == 0 && (other == op || c.mustInclude(op, result, other)):
 				c.violate("lost increment", "%v\nin: %v", other, op)
 			}
 		}
 	}
+}
+
+// mustInclude reports whether the result of op must include an earlier increment. After a
+// partition, the count of the other side may have replaced that increment.
+func (c *checker) mustInclude(op *Op, result int64, earlier *Op) bool {
+	fromOtherSide := func(x *Op) bool {
+		return c.result.Script.digitOf(result, x.Client) > 0 &&
+			!c.inAncestorDomain(x, earlier) && !c.inAncestorDomain(earlier, x)
+	}
+	return c.orderedBefore(earlier, op) && earlier.Call.Losses == op.Return.Losses &&
+		(len(c.result.cut) == 0 || c.result.cut[0] > op.Return.At || !slices.ContainsFunc(c.ops, fromOtherSide))
 }
