@@ -153,3 +153,20 @@ func TestRenewalsCauseNoRepair(t *testing.T) {
 		}
 	})
 }
+
+// A read repair must not take an owner's expired copy as proof that the key is gone.
+func TestReadRepairKeepsEntryThatExpiredOnOneOwner(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Second})
+		require.NoError(t, caches[0].Set(t.Context(), "session", "v"))
+		owner := clustertest.InternalsOf(c.Nodes[0])
+		ns := owner.Store.LookupNamespace([]byte(caches[0].Name()))
+		e, _ := owner.Store.Peek(ns, "session")
+		e.Expires += time.Second // The other owner misses this extension.
+		owner.Store.Extend(ns, "session", &e)
+		time.Sleep(1200 * time.Millisecond)
+		require.True(t, owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false))
+		clustertest.RequireAll(t, "session", "v", caches[0])
+	})
+}

@@ -520,6 +520,17 @@ func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 	return KeyVersion{Order: version.OfWrite(watermark)}
 }
 
+// MissWatermark returns the version at or below which other owners may drop a key that
+// this node cannot serve. It does not cover a write that has expired here with an idle TTL,
+// because this node may have missed the reads that kept the write alive.
+func (s *Store) MissWatermark(ns *Namespace, key string) version.Version {
+	old, v := s.Entries.Stat(ns.Key(key)), s.MinVersion(ns, key)
+	if v.HasEntry && v.Order.IsWrite() && old.Idle != 0 && OrderOf(old.Version) == v.Order {
+		return v.Order.Write.Before(1)
+	}
+	return v.Order.Write
+}
+
 // CurrentVersion returns the version of the entry stored for key, even if the
 // entry has expired. If the entry is absent or cleared, it returns the key's
 // watermark. Unlike MinVersion, it ignores the GC watermark when an entry is

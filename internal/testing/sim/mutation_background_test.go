@@ -24,4 +24,9 @@ var backgroundMutations = []mutation{
 		"internal/engine/repair/accesses.go", "due[v.Members[i].Incarnation] = nil", "_ = i"),
 	sourceRule("background: a failed dial makes a node recount members", "TestMinorityGivesNoWrongAnswer",
 		"internal/network/membership/minsize.go", " && l.failedDials == failedDials", ""),
+	{
+		name:  "background: an idle expiry does not drop the copies of other owners",
+		test:  []string{"./test", "TestReadRepairKeepsEntry"},
+		edits: []edit{{"internal/state/store/store.go", "Write.Before(1)", "Write"}},
+	},
 }
