@@ -241,7 +241,9 @@ type CacheStats struct {
 	// counts once.
 	NearInvalidations int64
 	// LeaseRenewals is the number of lease renewals that reads of this cache
-	// have started. One lease covers the copies of all caches from one member.
+	// have started. One lease covers the copies of all caches from one member. In a
+	// larger cluster, one request can renew all of this node's leases, and counts
+	// once.
 	LeaseRenewals int64
 	// LeaseWaits is the number of writes that this node, as an owner of the key,
 	// delayed until the lease of an unresponsive member had run out.

@@ -58,7 +58,11 @@ func (wr *Writer) executeConditional(ctx context.Context, ns *store.Namespace, w
 	select {
 	case <-b.done:
 	case <-ctx.Done():
-		wr.leaveBatch(b, w, ctx.Err())
+		select {
+		case <-b.done: // Prefer the result.
+		default:
+			wr.leaveBatch(b, w, ctx.Err())
+		}
 	}
 }
 

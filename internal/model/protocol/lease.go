@@ -15,7 +15,8 @@ type Grant struct {
 	// Duration is how long the holder may serve the copies of the subscription,
 	// counted from before it sent the request.
 	Duration time.Duration
-	// Epoch is positive, and grows whenever the primary ends a subscription.
+	// Epoch is positive, and grows whenever the primary ends a subscription, unless
+	// the holder has announced that it is leaving.
 	Epoch uint64
 }
 

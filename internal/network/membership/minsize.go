@@ -38,8 +38,9 @@ type sizeCheck struct {
 	allLive            atomic.Pointer[liveView]
 }
 
-// A liveView is a view in which no member had exited after the given number of failed
-// dials. It saves writes and misses a scan of the members.
+// A liveView caches the result of liveMembers for a view in which no member has
+// exited, so that each write or cache miss need not scan the members. It is valid
+// until the view's serial number or Pool.FailedDials changes.
 type liveView struct{ serial, failedDials, hash uint64 }
 
 // liveMembers returns the number of members that have not exited, and a hash of their set.

@@ -12,8 +12,8 @@ import (
 //
 // Unlike a local read, TouchHash raises the access frequency even of a recently
 // inserted entry. Remote reads are reported late and in batches, so the entry
-// could otherwise be evicted before the next batch arrives. For the same reason,
-// TouchHash does not restart the idle timeout.
+// could otherwise be evicted before the next batch arrives. TouchHash does not
+// restart the idle timeout, because a late report would keep an idle entry alive.
 func (s *Store) TouchHash(hash uint64) (found bool) {
 	s.eachWithHash(hash, func(r record) {
 		if r.expired(s.now) {

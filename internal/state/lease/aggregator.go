@@ -16,8 +16,9 @@ const (
 	maxPairs = 4
 	// summaryInterval is the time between a holder's requests to the aggregator.
 	summaryInterval = Duration / 4
-	// pollInterval is the minimum time between two polls of a grantor. It is a little
-	// shorter, so that each request of a lone holder starts a poll.
+	// pollInterval is the minimum time between two polls of a grantor. It is a
+	// little shorter than summaryInterval, so that each request of a lone holder
+	// starts a poll.
 	pollInterval = summaryInterval * 7 / 8
 	// minSummaryLease is the shortest lease in a summary. A grantor with a shorter
 	// lease is omitted, so that it does not shorten the leases of all grantors.
