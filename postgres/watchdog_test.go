@@ -53,7 +53,8 @@ func TestBrokenRuleDoesNotStopOtherRules(t *testing.T) {
 		first.Close() // A broken rule does not keep a member from leading.
 		customers.put(fmt.Sprint(i))
 		b.put("unknown")
-		b.exec(fmt.Sprintf("INSERT INTO customers VALUES (%d)", i), "INSERT INTO orders VALUES (21); DELETE FROM orders")
+		b.exec(fmt.Sprintf("INSERT INTO customers VALUES (%d)", i),
+			"INSERT INTO orders VALUES (21); DELETE FROM orders")
 		var e *SetupError
 		require.ErrorAs(t, f.Sync(b.ctx()), &e)
 		require.ErrorAs(t, f.Stats().Err, &e)
