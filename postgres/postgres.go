@@ -122,11 +122,11 @@ var validName = regexp.MustCompile(`^[a-z0-9_]{1,63}$`)
 // loaders read it. The first leader of a cluster clears the caches.
 //
 // If the database or a rule is not set up correctly, Follow changes nothing and returns a
-// [*SetupError]. Neither an unreachable database nor a broken rule that the
-// cluster already has is an error: the Follower keeps trying, and
-// [Follower.Stats] and [Follower.Sync] report later problems. Follow creates a
-// cache named
-// "postgres/" + Name on node, and fails if that cache exists.
+// [*SetupError]. Follow succeeds, however, if the database is unreachable, or if a migration
+// has broken a rule that the running cluster already follows. The Follower then keeps trying,
+// and [Follower.Stats] and [Follower.Sync] report the problem.
+//
+// Follow creates a cache named "postgres/" + Name on node, and fails if that cache exists.
 func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule) (*Follower, error) {
 	f := &Follower{
 		node: node, name: cmp.Or(cfg.Name, "peercache"), maxLag: cfg.MaxLag, rules: slices.Clone(rules),
