@@ -16,10 +16,17 @@
 //
 // The -part flag runs only one part. The chaos part takes about 90 seconds, and
 // -short reduces it. With -linearizable, its writes go to a Linearizable cache.
+//
+// With -soak=1h, the chaos part looks for leaks instead of injecting the faults
+// above. The processes fill their memory, and use sessions, counters, locks and
+// tags. Two processes stay up, and one of the other three is replaced every
+// minute. A run of at least 40 minutes fails if memory, goroutines or sockets keep
+// growing. It requires Linux and 2 GB of memory.
 package main
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -43,9 +50,15 @@ func run() error {
 		return chaos.RunPeer()
 	}
 	part := flag.String("part", "all", "part to run: basics, chaos or all")
-	short := flag.Bool("short", false, "inject fewer faults in the chaos part")
-	linearizable := flag.Bool("linearizable", false, "use Linearizable caches in the chaos part")
+	options := chaos.Options{Out: os.Stdout, Errors: os.Stderr}
+	flag.BoolVar(&options.Short, "short", false, "inject fewer faults in the chaos part")
+	flag.BoolVar(&options.Linearizable, "linearizable", false, "use Linearizable caches in the chaos part")
+	flag.DurationVar(&options.Soak, "soak", 0, "make the chaos part a soak run of this `duration`")
+	chart := flag.String("chart", "", "plot the resource usage of the soak run in this SVG `file`")
 	flag.Parse()
+	if (options.Soak != 0 || *chart != "") && (options.Soak < time.Second || options.Short || *part != "chaos") {
+		return errors.New("a soak run requires -part=chaos and a -soak of at least 1s, and excludes -short")
+	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 
@@ -54,11 +67,11 @@ func run() error {
 	case "basics":
 		err = runBasics(ctx)
 	case "chaos":
-		err = runChaos(ctx, *short, *linearizable)
+		err = runChaos(ctx, options, *chart)
 	case "all":
 		if err = runBasics(ctx); err == nil {
 			fmt.Print("\nNow five processes read and write while they are killed, paused and restarted.\n\n")
-			err = runChaos(ctx, *short, *linearizable)
+			err = runChaos(ctx, options, *chart)
 		}
 	default:
 		err = fmt.Errorf("unknown part %q; want basics, chaos or all", *part)
@@ -71,19 +84,14 @@ func run() error {
 
 // runChaos runs the scenario and prints the results. It returns an error if a
 // guarantee was violated.
-func runChaos(ctx context.Context, short, linearizable bool) error {
+func runChaos(ctx context.Context, options chaos.Options, chart string) error {
 	dir, err := os.MkdirTemp("", "peercache-chaos-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	report, err := chaos.Run(ctx, chaos.Options{
-		Dir:          dir,
-		Out:          os.Stdout,
-		Errors:       os.Stderr,
-		Short:        short,
-		Linearizable: linearizable,
-	})
+	options.Dir = dir
+	report, err := chaos.Run(ctx, options)
 	if err != nil {
 		return err
 	}
@@ -96,6 +104,18 @@ func runChaos(ctx context.Context, short, linearizable bool) error {
 	if report.FailedAfterResume > 0 {
 		fmt.Printf("%d calls failed on a peer just after it resumed from SIGSTOP\n",
 			report.FailedAfterResume)
+	}
+	if options.Soak > 0 {
+		fmt.Printf("%d calls for pages, tags, sessions, counters and locks\n\n", report.Calls)
+		report.Usage.PrintTable(os.Stdout)
+		if options.Soak < chaos.MinGrowthCheck {
+			fmt.Printf("\nGrowth was not checked, because the run was shorter than %v.\n", chaos.MinGrowthCheck)
+		}
+	}
+	if chart != "" {
+		if err := os.WriteFile(chart, report.Usage.Chart(), 0o666); err != nil {
+			return err
+		}
 	}
 	if violations := report.Violations(); len(violations) > 0 {
 		return fmt.Errorf("guarantees violated: %s", strings.Join(violations, "; "))

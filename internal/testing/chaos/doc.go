@@ -7,4 +7,8 @@
 // they survive SIGKILL. The file also records the last acknowledged write of
 // each key, which lets a reader in any process detect stale reads and lost
 // writes.
+//
+// A soak run looks for leaks instead. It adds the workload of a typical service,
+// keeps replacing three of the five peers, and records the memory, goroutines and
+// sockets of each process.
 package chaos

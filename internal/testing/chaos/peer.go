@@ -28,6 +28,10 @@ const peerEnv = "PEERCACHE_CHAOS_PEER"
 // caches.
 const linearEnv = "PEERCACHE_CHAOS_LINEARIZABLE"
 
+// soakEnv names the environment variable that makes a peer take part in a soak
+// run.
+const soakEnv = "PEERCACHE_CHAOS_SOAK"
+
 // These are a peer's possible roles in the Raft group. Zero means non-voter.
 const (
 	roleVoter = 1 + iota
@@ -79,7 +83,7 @@ func RunPeer() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	p.node, err = peercache.Start(ctx, peercache.Config{
-		Name:              fmt.Sprint("peer-", number),
+		Name:              fmt.Sprintf("peer-%d@%s", number, args[2]),
 		Listen:            args[2],
 		Join:              args[3:],
 		ReplicationFactor: replicationFactor,
@@ -104,6 +108,14 @@ func RunPeer() error {
 		return err
 	}
 	var wg sync.WaitGroup
+	if os.Getenv(soakEnv) != "" {
+		s, err := newService(p)
+		if err != nil {
+			return err
+		}
+		wg.Go(func() { s.run(ctx) })
+		wg.Go(func() { p.publishUsage(ctx) })
+	}
 	wg.Go(func() { p.publish(ctx) })
 	for range readers {
 		wg.Go(func() { p.read(ctx) })

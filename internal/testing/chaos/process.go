@@ -47,6 +47,9 @@ func (r *run) start(p *process) error {
 	if r.options.Linearizable {
 		cmd.Env = append(cmd.Env, linearEnv+"=1")
 	}
+	if r.options.Soak > 0 {
+		cmd.Env = append(cmd.Env, soakEnv+"=1")
+	}
 	// Use a separate process group so that Ctrl-C reaches only the parent,
 	// which then stops its peers.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

@@ -4,10 +4,12 @@ package chaos
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -18,13 +20,17 @@ import (
 // Options configures [Run].
 type Options struct {
 	Dir    string    // directory for the scoreboard file; the caller removes it
-	Out    io.Writer // destination of the per-second timeline
+	Out    io.Writer // destination of the timeline
 	Errors io.Writer // destination of the peers' standard error
 	Short  bool      // whether to run a reduced scenario of a few seconds
 
 	// Linearizable makes the cache of written keys Linearizable. When the scenario kills
 	// two peers at once, one of them is then the Raft leader.
 	Linearizable bool
+
+	// Soak, if positive, replaces the fault scenario with a soak run of this length.
+	// A soak run requires Linux, because it reads /proc.
+	Soak time.Duration
 }
 
 // A Report summarizes the requests that all peers made during a run.
@@ -38,6 +44,10 @@ type Report struct {
 	Wrong                  uint64 // reads of a value that was never written
 	SlowestGet, SlowestSet time.Duration
 	Phases                 []Phase
+
+	// These fields are set only by a soak run.
+	Calls, FailedCalls uint64 // calls for pages, tags, sessions, counters and locks
+	Usage              Usage
 }
 
 // A Phase is one step of the scenario, such as a kill or a restart.
@@ -56,6 +66,7 @@ func (r *Report) Violations() []string {
 	}{
 		{r.FailedGets, "Gets failed"},
 		{r.FailedSets, "Sets or Deletes failed"},
+		{r.FailedCalls, "other calls failed"},
 		{r.Reloads, "keys were loaded again"},
 		{r.Lost, "reads found no value despite an acknowledged write"},
 		{r.Stale, "reads returned a value older than an acknowledged write"},
@@ -65,7 +76,7 @@ func (r *Report) Violations() []string {
 			violations = append(violations, fmt.Sprint(p.count, " ", p.what))
 		}
 	}
-	return violations
+	return append(violations, r.Usage.growth()...)
 }
 
 // A run holds the parent process's state during a call to Run.
@@ -76,6 +87,7 @@ type run struct {
 	processes []*process
 	startTime time.Time
 	phases    []Phase
+	samples   []sample
 
 	mu    sync.Mutex
 	phase string // name of the current phase; guarded by mu
@@ -85,6 +97,9 @@ type run struct {
 // error if the scenario could not be completed. Violated guarantees are not
 // errors; see [Report.Violations].
 func Run(ctx context.Context, options Options) (*Report, error) {
+	if options.Soak > 0 && runtime.GOOS != "linux" {
+		return nil, errors.New("a soak run requires Linux")
+	}
 	r := &run{options: options, path: filepath.Join(options.Dir, "board"), startTime: time.Now()}
 	if err := os.RemoveAll(r.path); err != nil {
 		return nil, err
@@ -115,8 +130,7 @@ func Run(ctx context.Context, options Options) (*Report, error) {
 // basePeers is the size of the cluster until the final phase adds more peers.
 const basePeers = 5
 
-// runScenario starts the cluster and injects each fault in turn, with a period
-// of steady load between faults.
+// runScenario starts the cluster, runs the selected scenario and stops the cluster.
 func (r *run) runScenario(ctx context.Context) error {
 	all := r.processes[:basePeers]
 	r.board.idle.Store(true)
@@ -127,6 +141,26 @@ func (r *run) runScenario(ctx context.Context) error {
 	if err := r.warm(ctx); err != nil {
 		return err
 	}
+	scenario := r.runFaults
+	if r.options.Soak > 0 {
+		scenario = r.runSoak
+	}
+	if err := scenario(ctx); err != nil {
+		return err
+	}
+	r.board.idle.Store(true)
+	for _, p := range r.processes {
+		if err := p.leave(); err != nil {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+// runFaults injects each fault in turn, with a period of steady load between
+// faults.
+func (r *run) runFaults(ctx context.Context) error {
+	all := r.processes[:basePeers]
 	steady := 2 * time.Second
 	stops := []time.Duration{200 * time.Millisecond, time.Second, 3 * time.Second, 10 * time.Second}
 	leavers := all
@@ -179,13 +213,7 @@ func (r *run) runScenario(ctx context.Context) error {
 	}
 	r.setPhase("steady")
 	sleep(ctx, steady)
-	r.board.idle.Store(true)
-	for _, p := range r.processes {
-		if err := p.leave(); err != nil {
-			return err
-		}
-	}
-	return ctx.Err()
+	return nil
 }
 
 // leaderAndFollower returns the Raft leader and another peer.
@@ -263,5 +291,9 @@ func (r *run) warm(ctx context.Context) error {
 func (r *run) report() *Report {
 	report := r.board.counts().report
 	report.Phases = r.phases
+	report.Usage.samples = r.samples
+	for res := range resources {
+		report.Usage.peak[res] = res.scale(r.board.peak[res].Load())
+	}
 	return &report
 }

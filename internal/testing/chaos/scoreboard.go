@@ -29,6 +29,8 @@ type scoreboard struct {
 	// sequence number of the last acknowledged write, per key
 	acked [writeKeys]atomic.Uint64
 	idle  atomic.Bool // whether the peers should suspend their reads and writes
+
+	peak [resources]atomic.Uint64 // highest usage of any peer
 }
 
 // peerStats is one peer's section of the scoreboard.
@@ -47,6 +49,10 @@ type peerStats struct {
 	slowestGet, slowestSet atomic.Uint64 // maximum latencies in microseconds
 	failedAfterResume      atomic.Uint64 // failures within resumeGrace of a SIGCONT
 	latency                [latencyBuckets]atomic.Uint64
+
+	// These fields are written by the peer in a soak run.
+	calls, failedCalls atomic.Uint64
+	usage              [resources]atomic.Uint64
 }
 
 // openScoreboard maps the scoreboard file at path into memory, creating and

@@ -10,10 +10,8 @@ import (
 	"time"
 )
 
-// timelineInterval is the time between lines of the timeline.
-const timelineInterval = time.Second
-
-// A timeline prints one line of statistics per second.
+// A timeline prints one line of statistics per second, or per minute in a soak
+// run.
 type timeline struct {
 	r      *run
 	cancel context.CancelFunc
@@ -30,9 +28,13 @@ func (r *run) newTimeline() *timeline {
 	l := &timeline{r: r, cancel: cancel}
 	fmt.Fprintf(r.options.Out, "%5s  %-18s %-8s %7s %6s %7s %7s %8s %8s %6s %6s\n",
 		"time", "phase", "members", "Gets", "failed", "p50", "p99", "max", "reloads", "Sets", "stale")
+	interval := time.Second
+	if r.options.Soak > 0 {
+		interval = time.Minute
+	}
 	l.wg.Go(func() {
 		for ctx.Err() == nil {
-			sleep(ctx, timelineInterval)
+			sleep(ctx, interval)
 			l.printLine()
 		}
 	})
@@ -61,7 +63,7 @@ func (l *timeline) printLine() {
 	}
 	l.latency = now.latency
 	cur := now.report
-	failed := cur.FailedGets + cur.FailedSets - last.FailedGets - last.FailedSets
+	failed := cur.FailedGets + cur.FailedSets + cur.FailedCalls - last.FailedGets - last.FailedSets - last.FailedCalls
 	stale := cur.Stale + cur.Lost + cur.Wrong - last.Stale - last.Lost - last.Wrong
 	fmt.Fprintf(r.options.Out, "%4.0fs  %-18s %-8s %7d %6d %7s %7s %8s %8d %6d %6d\n",
 		time.Since(r.startTime).Seconds(), phase, now.members, cur.Gets-last.Gets, failed,
@@ -102,6 +104,8 @@ func (b *scoreboard) counts() (c counts) {
 		c.report.Sets += p.sets.Load()
 		c.report.FailedGets += p.failedGets.Load()
 		c.report.FailedSets += p.failedSets.Load()
+		c.report.Calls += p.calls.Load()
+		c.report.FailedCalls += p.failedCalls.Load()
 		c.report.Stale += p.stale.Load()
 		c.report.Lost += p.lost.Load()
 		c.report.Wrong += p.wrong.Load()

@@ -1,0 +1,144 @@
+//go:build unix
+
+package chaos
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/lock"
+)
+
+// A service is the workload that a soak run adds to each peer. It keeps the
+// node's memory full. It also keeps using new keys and tags, so that any state
+// that outlives its key accumulates.
+type service struct {
+	*peer
+	pages    *peercache.Cache[string]
+	sessions *peercache.Cache[string]
+	counters *peercache.Cache[int64]
+	locks    *lock.Locker
+}
+
+func newService(p *peer) (*service, error) {
+	s := &service{peer: p}
+	var errs [4]error
+	s.pages, errs[0] = peercache.New(p.node, "pages", peercache.Options[string]{
+		TagsFor: func(key, _ string) []string { return []string{pageTag(key)} },
+	})
+	s.sessions, errs[1] = peercache.New(p.node, "sessions", peercache.Options[string]{IdleTTL: time.Minute})
+	s.counters, errs[2] = peercache.New(p.node, "counters", peercache.Options[int64]{})
+	s.locks, errs[3] = lock.New(p.node, "locks", 10*time.Second)
+	return s, errors.Join(errs[:]...)
+}
+
+// run makes calls until ctx is canceled.
+func (s *service) run(ctx context.Context) {
+	var wg sync.WaitGroup
+	for _, op := range []struct {
+		name      string
+		perSecond int
+		call      func(context.Context) error
+	}{
+		{"read page", 100, s.readPage},
+		{"write page", 10, s.writePage},
+		{"delete tag", 1, func(ctx context.Context) error { return s.pages.DeleteTag(ctx, pageTag(pageKey())) }},
+		{"use session", 30, s.useSession},
+		{"increment counter", 20, s.increment},
+		{"hold lock", 5, s.holdLock},
+	} {
+		wg.Go(func() {
+			for ctx.Err() == nil {
+				sleep(ctx, rand.N(2*time.Second/time.Duration(op.perSecond)))
+				if s.board.idle.Load() {
+					continue
+				}
+				if _, err, valid := s.timed(ctx, setTimeout, op.call); valid {
+					s.stats.calls.Add(1)
+					if err != nil {
+						s.stats.failedCalls.Add(1)
+						s.logf("%s: %v", op.name, err)
+					}
+				}
+			}
+		})
+	}
+	wg.Wait()
+}
+
+// recentKey returns one of the n newest keys of a sequence that grows by
+// perSecond keys a second. Newer keys are more popular, by Zipf's law.
+func recentKey(perSecond int64, n float64) string {
+	return fmt.Sprint(time.Now().Unix()*perSecond - int64(math.Pow(n, rand.Float64())))
+}
+
+func pageKey() string { return recentKey(50, 1e7) }
+
+// pageTag returns the tag that a page shares with nine neighbors.
+func pageTag(key string) string { return key[:len(key)-1] }
+
+// pageValue returns the contents of a page. One page in a thousand has 1 MiB. The
+// other sizes range from 64 bytes to 64 KiB, evenly on a logarithmic scale.
+func pageValue(key string) string {
+	size := 1 << 20
+	if n := xxhash.Sum64String(key) % 1000; n > 0 {
+		size = int(64 * math.Exp2(float64(n)/100))
+	}
+	return strings.Repeat(key, size/len(key))
+}
+
+func (s *service) readPage(ctx context.Context) error {
+	key := pageKey()
+	want := pageValue(key)
+	got, err := s.pages.GetOrLoad(ctx, key, func(context.Context) (string, error) { return want, nil })
+	if err == nil && got != want {
+		s.stats.wrong.Add(1)
+	}
+	return err
+}
+
+func (s *service) writePage(ctx context.Context) error {
+	key := pageKey()
+	return s.pages.Set(ctx, key, pageValue(key))
+}
+
+// useSession logs a user in, continues the user's session or ends it.
+func (s *service) useSession(ctx context.Context) error {
+	key := recentKey(20, 2000)
+	_, ok, err := s.sessions.Lookup(ctx, key)
+	switch {
+	case err != nil:
+		return err
+	case !ok:
+		return s.sessions.Set(ctx, key, strings.Repeat(key, 30))
+	case rand.IntN(20) == 0:
+		return s.sessions.Delete(ctx, key)
+	}
+	return nil
+}
+
+func (s *service) increment(ctx context.Context) error {
+	_, err := peercache.Increment(ctx, s.counters, recentKey(20, 1000), 1, time.Minute)
+	return err
+}
+
+// holdLock does not wait for the lock, because its holder may have been killed.
+func (s *service) holdLock(ctx context.Context) error {
+	lease, err := s.locks.TryLock(ctx, recentKey(10, 100))
+	if errors.Is(err, lock.ErrHeld) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	sleep(ctx, 20*time.Millisecond)
+	return lease.Unlock(ctx)
+}
