@@ -87,7 +87,7 @@ func (l *Lease) take(ctx context.Context) error {
 func (l *Lease) write(ctx context.Context) error {
 	start := time.Now()
 	err := l.locker.cache.Set(ctx, holderKey(l.key), l.id,
-		peercache.IfVersion(l.version), peercache.ReportVersion(&l.version), peercache.WithTTL(l.locker.ttl))
+		peercache.IfVersion(l.version), peercache.ReportVersion(&l.version))
 	if l.mayHold = l.mayHold || !errors.Is(err, peercache.ErrConflict); err == nil {
 		l.writtenAt = start
 	}

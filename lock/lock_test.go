@@ -63,6 +63,27 @@ func TestNewSaysWhatToSet(t *testing.T) {
 	})
 }
 
+// The status page shows the TTL of the cache, which must not be the TTL of the queues.
+func TestCacheHasTheTTLOfTheLocks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{Consensus: consensus.New(consensus.Options{})})
+		l := newLocker(t, n)
+		cache, err := peercache.LookupCache[string](n, "locks")
+		require.NoError(t, err)
+		require.Equal(t, minTTL, cache.Options().TTL)
+
+		mustLock(t, l, "k")
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		require.ErrorIs(t, clustertest.Err(l.Lock(ctx, "k")), context.DeadlineExceeded)
+		for key, ttl := range map[string]time.Duration{"holder/k": minTTL, "queue/k": 2 * time.Second} {
+			e, _, err := cache.LookupEntry(t.Context(), key)
+			require.NoError(t, err)
+			require.WithinDuration(t, time.Now().Add(ttl), e.Expires, 300*time.Millisecond, key)
+		}
+	})
+}
+
 func TestLifeCycle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()

@@ -150,12 +150,26 @@ func (w *waiter) dequeue() {
 }
 
 // changeQueue replaces the queue with the result of change, which receives the tickets of
-// the other waiters.
+// the other waiters. An existing queue keeps its expiry time, and a new queue gets queueTTL.
 func (w *waiter) changeQueue(ctx context.Context, change func(others []string) []string) error {
-	_, err := w.cache.Update(ctx, queueKey(w.lease.key), func(queue string, _ bool) (string, error) {
+	key := queueKey(w.lease.key)
+	changed := func(queue string) string {
 		tickets := change(slices.DeleteFunc(strings.Fields(queue), func(t string) bool { return t == w.ticket }))
 		slices.Sort(tickets)
-		return strings.Join(tickets, " "), nil
-	})
-	return err
+		return strings.Join(tickets, " ")
+	}
+	for {
+		_, err := w.cache.Update(ctx, key, func(queue string, ok bool) (string, error) {
+			if !ok {
+				return "", peercache.ErrNotFound
+			}
+			return changed(queue), nil
+		})
+		if errors.Is(err, peercache.ErrNotFound) {
+			err = w.cache.Set(ctx, key, changed(""), peercache.IfAbsent(), peercache.WithTTL(queueTTL))
+		}
+		if !errors.Is(err, peercache.ErrConflict) {
+			return err
+		}
+	}
 }
