@@ -2,6 +2,7 @@ package report
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -25,6 +26,10 @@ const (
 	delayWindow = 10 * time.Minute
 	// how long a stale hit or a failed refresh is reported as a problem
 	failureWindow = 30 * time.Second
+	// A member is short of CPU time if its Clock.LagMs has reached starvedLag, or if
+	// it was paused within pauseWindow.
+	starvedLag  = 500 * time.Millisecond
+	pauseWindow = 30 * time.Second
 )
 
 // Diagnose analyzes a cluster report and returns the problems it finds, most
@@ -100,6 +105,30 @@ func joinList(items []string) string {
 	return strings.Join(items, "")
 }
 
+// networkAction returns the action for a problem between the given members that
+// looks like a network fault. A member that is short of CPU time causes the same
+// symptoms, so networkAction names such members instead, if there are any.
+func (dg *diagnosis) networkAction(action string, ids ...string) string {
+	var starved []string
+	for _, m := range dg.cluster.Members {
+		if slices.Contains(ids, m.ID) && dg.isStarved(&m) {
+			starved = append(starved, m.ID)
+		}
+	}
+	if len(starved) == 0 {
+		return action
+	}
+	return "The likely cause is that " + dg.joinNames(starved) + " recently got too little CPU time. " +
+		"Check CPU limits and the load on the hosts before you check the network."
+}
+
+func (dg *diagnosis) isStarved(m *Member) bool {
+	return m.Node != nil && m.Node.Clock.LagMs >= float64(starvedLag.Milliseconds()) ||
+		slices.ContainsFunc(dg.cluster.Events, func(e Event) bool {
+			return e.Kind == Paused && e.Member == m.ID && dg.cluster.Time.Sub(e.Time) <= pauseWindow
+		})
+}
+
 // checkResponses reports members that did not respond to the status query.
 func (dg *diagnosis) checkResponses() {
 	if len(dg.cluster.Members) == 0 {
@@ -120,8 +149,8 @@ func (dg *diagnosis) checkResponses() {
 				continue
 			}
 			dg.add(Alarm, m.ID, fmt.Sprintf("%s is not responding: %s", m.Name, m.Absent),
-				"If the process has exited, other members take over within seconds. "+
-					"If it is still running, check its CPU usage and network.")
+				dg.networkAction("If the process has exited, other members take over within seconds. "+
+					"If it is still running, check its CPU usage and network.", m.ID, dg.cluster.By))
 		}
 	}
 }
@@ -181,8 +210,9 @@ func (dg *diagnosis) checkTables() {
 	}
 	dg.add(Alarm, "",
 		fmt.Sprintf("members report %d different routing tables: %s", len(digests), strings.Join(groups, " | ")),
-		"The network may be partitioned. "+
-			"Check TCP connectivity between these groups in both directions."+dg.describeVisibility())
+		dg.networkAction("The network may be partitioned. "+
+			"Check TCP connectivity between these groups in both directions.",
+			slices.Collect(maps.Keys(dg.names))...)+dg.describeVisibility())
 }
 
 // describeVisibility describes which members cannot see each other. It returns
@@ -252,6 +282,7 @@ func (dg *diagnosis) checkLinks() {
 	}
 	for _, l := range links {
 		name, by := dg.names[l.to], dg.joinNames(from[l])
+		ends := append([]string{l.to}, from[l]...)
 		switch {
 		case l.what == "unresponsive":
 			dg.add(Alarm, l.to,
@@ -260,7 +291,8 @@ func (dg *diagnosis) checkLinks() {
 					"Reads are being sent to other owners.")
 		case strings.HasPrefix(l.what, "only via relay"):
 			dg.add(Warning, l.to, fmt.Sprintf("%s is reachable from %s %s", name, by, l.what),
-				"The direct connection is down. Check firewalls and network policies.")
+				dg.networkAction("The direct connection is down or too slow. "+
+					"Check firewalls, network policies and the CPU usage at both ends.", ends...))
 		default:
 			dg.add(Warning, l.to, fmt.Sprintf("%s cannot connect to %s: %s", by, name, l.what),
 				"Check that the process is running and that its address is reachable.")
@@ -368,8 +400,8 @@ func (dg *diagnosis) checkGroup() {
 	case len(unleased) == 0:
 	case len(leased) > 0:
 		dg.add(Alarm, "", dg.joinNames(unleased)+" cannot serve linearizable caches: no lease",
-			"Reachable members rejoin the consensus group within seconds. "+
-				"If the problem persists, check the network.")
+			dg.networkAction("Reachable members rejoin the consensus group within seconds. "+
+				"If the problem persists, check the network and the members' CPU usage.", unleased...))
 	default:
 		slices.Sort(missing)
 		dg.explainGroupOutage(last, len(unleased), slices.Compact(missing))

@@ -257,3 +257,27 @@ func TestDiagnosePartialUpgrade(t *testing.T) {
 		Action:   "To use the newer version, upgrade c-1 and c-3.",
 	}}, diagnose(3, 4, 3))
 }
+
+func TestStarvationIsNotBlamedOnTheNetwork(t *testing.T) {
+	for name, symptom := range map[string]func(c *Cluster){
+		"relay":  func(c *Cluster) { c.Members[2].Seen.Via = "c-2" },
+		"tables": func(c *Cluster) { c.Members[2].Node.Digest = "b" },
+		"no response": func(c *Cluster) {
+			c.Members[1].Node, c.Members[1].Seen, c.Members[1].Absent = nil, nil, "no response within 100ms"
+		},
+		"no lease": func(c *Cluster) {
+			c.Members[0].Node.Group, c.Members[1].Node.Group = &Group{}, &Group{LeaseMs: 1}
+		},
+	} {
+		const starved = "c-1 recently got too little CPU time"
+		c := healthyCluster()
+		symptom(c)
+		c.Members[0].Node.Clock.LagMs = 2000
+		require.Contains(t, Diagnose(c)[0].Action, starved, name)
+		c.Members[0].Node.Clock.LagMs = 100
+		c.Events = []Event{{Time: c.Time.Add(-time.Minute), Kind: Paused, Member: "1"}}
+		require.NotContains(t, Diagnose(c)[0].Action, starved, name)
+		c.Events[0].Time = c.Time
+		require.Contains(t, Diagnose(c)[0].Action, starved, name)
+	}
+}

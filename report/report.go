@@ -182,6 +182,9 @@ type Clock struct {
 	// whether the member is excluded from the routing table for clock skew
 	Off    bool   `json:"off"`
 	Pauses uint64 `json:"pauses"` // number of process pauses detected
+	// LagMs is how long the process waited for the CPU during the last ten seconds,
+	// measured by the delays of a periodic timer. It does not include pauses.
+	LagMs float64 `json:"lag_ms"`
 }
 
 // Memory describes the memory usage of all caches on a member.

@@ -146,6 +146,12 @@ const kindsSince = `[...document.querySelectorAll('#events li')]` +
 	`.filter(e => e.querySelector('time').dateTime > killed)` +
 	`.map(e => e.classList[0]).reverse()`
 
+// scrollsSideways is a script that gives the first member the long name of a pod,
+// and lists the elements that are then too narrow for their contents.
+const scrollsSideways = `
+document.querySelector('#members .chip').after('checkout-service-canary-7d9f8b6c54-x2k9q-');
+[...document.querySelectorAll('html, .scroll')].filter(e => e.scrollWidth > e.clientWidth).map(e => e.id || 'page')`
+
 // fromKill returns the distinct event kinds in order of first appearance,
 // starting at the "lost" event. Earlier events are skipped because an unrelated
 // repair may have finished just before the kill.
@@ -223,6 +229,12 @@ func TestPageInABrowser(t *testing.T) {
 	screenshot(t, ctx, "status-phone.png", 360, 1200, "light")
 	if wide := get(t, ctx, chromedp.Evaluate[int](`document.documentElement.scrollWidth`)); wide > 360 {
 		t.Errorf("page is %d px wide in a 360 px viewport", wide)
+	}
+	for _, width := range []int64{1100, 1280} {
+		do(t, ctx, chromedp.EmulateViewport(width, 900))
+		if wide := get(t, ctx, chromedp.Evaluate[[]string](scrollsSideways)); len(wide) > 0 {
+			t.Errorf("%v scroll sideways in a %d px viewport", wide, width)
+		}
 	}
 	do(t, ctx, chromedp.EmulateViewport(1360, 900))
 

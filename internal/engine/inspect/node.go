@@ -35,6 +35,7 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 			OffsetMs: ms(s.Local.Skew.Offset()),
 			Off:      s.Local.Skew.Skewed(),
 			Pauses:   s.Local.Pauses.Check(),
+			LagMs:    ms(s.Local.Pauses.LagWithin(10 * time.Second)),
 		},
 		Memory: report.Memory{Bytes: bytes, MaxBytes: limit, TagOverflows: s.Shards.TagOverflows()},
 		Shards: report.Shards{
