@@ -206,9 +206,11 @@ func (d *demo) check(ctx context.Context, db *sql.DB) error {
 	}
 	fmt.Printf("All %d customers are still logged in, and %d requests got a server error.\n",
 		customers, d.failed.Load())
-	fmt.Printf("The busiest customer placed %d orders; the limit is %d.\n", most, ordersPerHour)
+	fmt.Printf("The busiest customer placed %d orders; the limit is %d, plus %d per process during a failover.\n",
+		most, ordersPerHour, outageOrders)
 	fmt.Printf("The job ran %d times, with %d overlaps and %d interruptions.\n", jobs, overlaps, unfinished)
-	if most != ordersPerHour || jobs == 0 || overlaps > 0 || unfinished > 1 {
+	limitHeld := most >= ordersPerHour && most <= ordersPerHour+processes*outageOrders
+	if !limitHeld || jobs == 0 || overlaps > 0 || unfinished > 1 {
 		return errors.New("a check has failed")
 	}
 	return nil

@@ -5,8 +5,11 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/ulule/limiter/v3"
+	"github.com/ulule/limiter/v3/drivers/store/memory"
 	"github.com/ulule/limiter/v3/drivers/store/tests"
 
 	"github.com/peercache/peercache"
@@ -40,5 +43,37 @@ func TestLimitStore(t *testing.T) {
 			require.NoError(t, err)
 			require.EqualValues(t, 500*500, count)
 		}
+	})
+}
+
+// TestLimitDuringFailover cuts off the primary of a counter without closing its connections.
+func TestLimitDuringFailover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		primary := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
+			return n.Owners("limits", "ada")[0].Name == n.Self().Name
+		})
+		counters, err := peercache.New(c.Nodes[(primary+1)%3], "limits", peercache.Options[int64]{})
+		require.NoError(t, err)
+		local := memory.NewStoreWithOptions(limiter.StoreOptions{}) // starts no goroutine
+		s := &shop{
+			limiter:  limiter.New(limitStore{counters}, limiter.Rate{Limit: ordersPerHour, Period: time.Hour}),
+			fallback: limiter.New(local, limiter.Rate{Limit: outageOrders, Period: time.Hour}),
+		}
+		order := func() limiter.Context {
+			start := time.Now()
+			limit, err := s.countOrder(t.Context(), "ada")
+			require.NoError(t, err)
+			require.LessOrEqual(t, time.Since(start), limitTimeout)
+			return limit
+		}
+		require.EqualValues(t, ordersPerHour-1, order().Remaining)
+		c.Vanish(primary)
+		for range outageOrders {
+			require.False(t, order().Reached)
+		}
+		require.True(t, order().Reached)
+		time.Sleep(3 * time.Second)
+		require.EqualValues(t, ordersPerHour-2, order().Remaining)
 	})
 }

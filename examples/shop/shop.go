@@ -13,6 +13,7 @@ import (
 
 	"github.com/alexedwards/scs/v2"
 	"github.com/ulule/limiter/v3"
+	"github.com/ulule/limiter/v3/drivers/store/memory"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/lock"
@@ -20,6 +21,8 @@ import (
 
 const (
 	ordersPerHour = 100 // limit for each customer
+	outageOrders  = 5   // further orders that a process allows while the shared counter is unavailable
+	limitTimeout  = 250 * time.Millisecond
 	jobInterval   = 500 * time.Millisecond
 	jobDuration   = 200 * time.Millisecond
 )
@@ -41,7 +44,8 @@ type shop struct {
 	db       *sql.DB
 	products *peercache.Cache[Product]
 	sessions *scs.SessionManager
-	limiter  *limiter.Limiter
+	limiter  *limiter.Limiter // counts in the cluster
+	fallback *limiter.Limiter // counts in this process
 	locks    *lock.Locker
 }
 
@@ -58,7 +62,8 @@ func newShop(node *peercache.Node, db *sql.DB) (*shop, error) {
 	}
 	s := &shop{
 		db: db, products: products, sessions: scs.New(), locks: locks,
-		limiter: limiter.New(limitStore{counters}, limiter.Rate{Limit: ordersPerHour, Period: time.Hour}),
+		limiter:  limiter.New(limitStore{counters}, limiter.Rate{Limit: ordersPerHour, Period: time.Hour}),
+		fallback: limiter.New(memory.NewStore(), limiter.Rate{Limit: outageOrders, Period: time.Hour}),
 	}
 	s.sessions.Store = sessionStore{sessions}
 	return s, nil
@@ -139,7 +144,7 @@ func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	limit, err := s.limiter.Get(ctx, customer)
+	limit, err := s.countOrder(ctx, customer)
 	if err != nil {
 		return err
 	}
@@ -152,6 +157,22 @@ func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
 	}
 	fmt.Fprintf(w, "%s ordered %s; %d orders left\n", customer, p.Name, limit.Remaining)
 	return nil
+}
+
+// countOrder applies the rate limit. If the primary of the customer's counter has failed,
+// Increment can wait 2.5 seconds for the next primary. The shop does not make the customer
+// wait so long, and allows a few orders on a counter in this process instead. For a limit
+// that must never be exceeded, return the error and use a Linearizable cache.
+func (s *shop) countOrder(ctx context.Context, customer string) (limiter.Context, error) {
+	short, cancel := context.WithTimeout(ctx, limitTimeout)
+	defer cancel()
+	limit, err := s.limiter.Get(short, customer)
+	if err == nil || ctx.Err() != nil {
+		return limit, err
+	}
+	// Do not retry, because the failed call may have counted.
+	log.Print("limiting orders in this process: ", err)
+	return s.fallback.Get(ctx, customer)
 }
 
 // runJobs writes a sales report periodically, unless another process is writing one.

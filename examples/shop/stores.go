@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"time"
 
 	"github.com/alexedwards/scs/v2"
@@ -38,6 +39,9 @@ func (s limitStore) Get(ctx context.Context, key string, rate limiter.Rate) (lim
 
 func (s limitStore) Increment(ctx context.Context, key string, n int64, rate limiter.Rate) (limiter.Context, error) {
 	e, err := peercache.Increment(ctx, s.cache, key, n, rate.Period)
+	if errors.Is(err, peercache.ErrPartialWrite) {
+		err = nil // The primary has counted the call, although a replica has not responded.
+	}
 	return limitState(e, rate), err
 }
 
