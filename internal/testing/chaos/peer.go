@@ -55,13 +55,14 @@ func IsPeer() bool { return os.Getenv(peerEnv) != "" }
 
 // A peer is the node and workload of one child process.
 type peer struct {
-	number int
-	linear bool // whether the cache of written keys is Linearizable
-	board  *scoreboard
-	stats  *peerStats
-	node   *peercache.Node
-	loads  *peercache.Cache[string] // cache populated by a loader
-	writes *peercache.Cache[string] // cache populated by Set, with no loader
+	number   int
+	linear   bool          // whether the cache of written keys is Linearizable
+	slowdown time.Duration // factor for the intervals of reads, writes and state updates
+	board    *scoreboard
+	stats    *peerStats
+	node     *peercache.Node
+	loads    *peercache.Cache[string] // cache populated by a loader
+	writes   *peercache.Cache[string] // cache populated by Set, with no loader
 }
 
 // RunPeer runs a node and its workload until standard input is closed, and then
@@ -108,7 +109,9 @@ func RunPeer() error {
 		return err
 	}
 	var wg sync.WaitGroup
+	p.slowdown = 1
 	if os.Getenv(soakEnv) != "" {
+		p.slowdown = 10 // Leave the CPU to the service.
 		s, err := newService(p)
 		if err != nil {
 			return err
@@ -156,7 +159,7 @@ func (p *peer) publish(ctx context.Context) {
 		}
 		p.stats.ready.Store(ready)
 		p.stats.role.Store(p.role())
-		sleep(ctx, publishInterval)
+		sleep(ctx, p.slowdown*publishInterval)
 	}
 }
 
@@ -175,7 +178,7 @@ func (p *peer) role() uint64 {
 // read reads random keys from both caches until ctx is canceled.
 func (p *peer) read(ctx context.Context) {
 	for ctx.Err() == nil {
-		sleep(ctx, time.Duration(rand.Int64N(int64(2*readInterval))))
+		sleep(ctx, p.slowdown*rand.N(2*readInterval))
 		if p.board.idle.Load() {
 			continue
 		}
@@ -264,7 +267,7 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 // write sets and deletes the keys assigned to this peer until ctx is canceled.
 func (p *peer) write(ctx context.Context) {
 	for ctx.Err() == nil {
-		sleep(ctx, writeInterval)
+		sleep(ctx, p.slowdown*writeInterval)
 		if p.board.idle.Load() {
 			continue
 		}

@@ -69,6 +69,7 @@ func (p *process) kill() {
 	if p.cmd == nil {
 		return
 	}
+	p.board.killedAt.Store(time.Now().UnixNano())
 	_ = p.cmd.Process.Kill()
 	_ = p.cmd.Wait()
 	p.cmd, p.paused = nil, false

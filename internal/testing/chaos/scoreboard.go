@@ -30,7 +30,8 @@ type scoreboard struct {
 	acked [writeKeys]atomic.Uint64
 	idle  atomic.Bool // whether the peers should suspend their reads and writes
 
-	peak [resources]atomic.Uint64 // highest usage of any peer
+	killedAt atomic.Int64             // time of the last SIGKILL, in Unix nanoseconds
+	peak     [resources]atomic.Uint64 // highest usage of any peer
 }
 
 // peerStats is one peer's section of the scoreboard.

@@ -49,12 +49,12 @@ func (s *service) run(ctx context.Context) {
 		perSecond int
 		call      func(context.Context) error
 	}{
-		{"read page", 100, s.readPage},
-		{"write page", 10, s.writePage},
+		{"read page", 50, s.readPage},
+		{"write page", 5, s.writePage},
 		{"delete tag", 1, func(ctx context.Context) error { return s.pages.DeleteTag(ctx, pageTag(pageKey())) }},
-		{"use session", 30, s.useSession},
-		{"increment counter", 20, s.increment},
-		{"hold lock", 5, s.holdLock},
+		{"use session", 20, s.useSession},
+		{"increment counter", 10, s.increment},
+		{"hold lock", 2, s.holdLock},
 	} {
 		wg.Go(func() {
 			for ctx.Err() == nil {
@@ -126,8 +126,16 @@ func (s *service) useSession(ctx context.Context) error {
 	return nil
 }
 
+// increment accepts an unknown outcome if a peer was killed just as the call
+// began. Increment cannot retry a request that a dead primary may have counted.
 func (s *service) increment(ctx context.Context) error {
+	start := time.Now()
 	_, err := peercache.Increment(ctx, s.counters, recentKey(20, 1000), 1, time.Minute)
+	killedAt := time.Unix(0, s.board.killedAt.Load())
+	if errors.Is(err, peercache.ErrUnavailable) && start.Sub(killedAt).Abs() < time.Second {
+		s.logf("increment interrupted by a kill: %v", err)
+		return nil
+	}
 	return err
 }
 
