@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -168,5 +169,53 @@ func TestReadRepairKeepsEntryThatExpiredOnOneOwner(t *testing.T) {
 		time.Sleep(1200 * time.Millisecond)
 		require.True(t, owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false))
 		clustertest.RequireAll(t, "session", "v", caches[0])
+	})
+}
+
+// An owner that has missed the reads of an entry removes its expired copy. The other
+// owner's live copy must survive, even if neither owner has all writes of the shard.
+func TestEntryInUseSurvivesPurgeOnOneOwner(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx, c := t.Context(), peercachetest.NewCluster(t, 2)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 10 * time.Second})
+		require.NoError(t, caches[0].SetMany(ctx, map[string]string{"session": "v", "replaced": "v"}))
+		c.Network.Partition(c.Hosts(0), c.Hosts(1))
+		time.Sleep(5 * time.Second)
+		require.NoError(t, caches[0].Set(ctx, "replaced", "new"))
+		for range 12 {
+			time.Sleep(time.Second)
+			clustertest.RequireAll(t, "session", "v", caches[1])
+			clustertest.RequireAll(t, "replaced", "v", caches[1])
+		}
+		st := clustertest.InternalsOf(c.Nodes[0]).Store
+		for _, key := range []string{"session", "replaced"} {
+			shard := int(st.LookupNamespace([]byte(caches[0].Name())).Key(key).Shard)
+			st.Purge(shard, nil)      // as for a transfer to a member that lacks the entry
+			st.Vectors.NextSeq(shard) // as for a write of another key
+		}
+		c.Network.HealAll()
+		time.Sleep(5 * time.Second)
+		clustertest.RequireOwnersAgree(t, c)
+		clustertest.RequireAll(t, "session", "v", caches...)
+		for _, cache := range caches {
+			require.ErrorIs(t, clustertest.Err(cache.Get(ctx, "replaced")), peercache.ErrNotFound)
+		}
+	})
+}
+
+// A copy with an idle TTL must not return after a read repair has dropped the entry.
+func TestDroppedEntryWithIdleTTLStaysDropped(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := peercachetest.NewCluster(t, 1).Nodes[0]
+		cache := clustertest.NewCache(t, n, peercache.Options[string]{IdleTTL: time.Minute})
+		require.NoError(t, cache.Set(t.Context(), "k", "v"))
+		st := clustertest.InternalsOf(n).Store
+		ns := st.LookupNamespace([]byte(cache.Name()))
+		e, _ := st.Peek(ns, "k")
+		st.DropAtOrBelow(ns, "k", e.Order.Write.Successor())
+		_, applied, err := st.Apply(ns, "k", e, store.FromPeer)
+		require.NoError(t, err)
+		require.False(t, applied)
 	})
 }

@@ -656,7 +656,7 @@ func (rd *Reader) ServeGet(
 // reply carries the key's watermark and, if the cache has been cleared, the
 // watermark of that Clear.
 func (rd *Reader) missReply(ns *store.Namespace, key string) mux.Reply {
-	b := protocol.AppendVersion(nil, rd.store.MissWatermark(ns, key))
+	b := protocol.AppendVersion(nil, rd.store.MinVersion(ns, key).Order.Write)
 	if cleared := rd.store.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key)); !cleared.IsZero() {
 		b = protocol.AppendVersion(b, cleared)
 	}

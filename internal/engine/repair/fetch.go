@@ -528,6 +528,7 @@ func (s *Shards) applyClears(shard int, cleared map[string]version.Version) {
 //   - Another source has the entry, and its vector covers the first source's
 //     vector.
 //   - The source has an older entry for the key, so it has not deleted the key.
+//   - The entry may have expired only on the source; see store.OutlivesWatermark.
 func (s *Shards) finishSync(shard int, fetches []*shardFetch) {
 	// Raise the watermarks first, so that a copy in flight cannot restore an
 	// entry that is dropped below.
@@ -548,7 +549,8 @@ func (s *Shards) finishSync(shard int, fetches []*shardFetch) {
 			name := s.store.KeyID(e.Namespace, e.Bytes)
 			for i, f := range fetches {
 				_, hasOlder := f.keyIDs[name]
-				if hasOlder || !order.CoveredBy(f.gc.Of(scope)) ||
+				if gc := f.gc.Of(scope); hasOlder || !order.CoveredBy(gc) ||
+					store.OutlivesWatermark(order, e.Idle != 0, gc) ||
 					version.Covers(localVector, f.vector) || holds[i][fingerprint] {
 					continue
 				}

@@ -209,7 +209,7 @@ func (s *Shards) CopyFromCoOwners(
 // Only a full sync of the shard can determine which owner is up to date.
 func (s *Shards) possiblyDeleted(ns *store.Namespace, key string, watermark version.Version) bool {
 	e, ok := s.store.Peek(ns, key)
-	return ok && e.Order.CoveredBy(watermark)
+	return ok && e.Order.CoveredBy(watermark) && !store.OutlivesWatermark(e.Order, e.Idle != 0, watermark)
 }
 
 // copyFromEach calls copyFrom concurrently for each member, and returns the

@@ -240,7 +240,9 @@ func (s *Store) apply(
 		// FromPeerAhead, the sender has already applied every write that this
 		// node has.
 		if !old.Exists && from != FromPeerAhead {
-			watermark = version.Later(watermark, s.effectiveBound(s.gcWatermark(k), e, from))
+			if gc := s.gcWatermark(k); from == FromRequest || !OutlivesWatermark(e.Order, e.Idle != 0, gc) {
+				watermark = version.Later(watermark, s.effectiveBound(gc, e, from))
+			}
 		}
 		if e.Order.CoveredBy(watermark) {
 			*current = KeyVersion{Order: version.OfWrite(watermark), IsGCWatermark: !e.Order.CoveredBy(cleared)}
@@ -351,13 +353,17 @@ func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 
 // DropAtOrBelow removes the value of key if its write version is at or below
 // watermark. Tombstones and expired entries are kept, because they are
-// invisible to readers and still block older writes.
+// invisible to readers and still block older writes. See also OutlivesWatermark.
 func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Version) {
 	if !watermark.IsZero() {
 		s.removeIf(ns, key, func(old *bytestore.Existing) bool {
 			write := OrderOf(old.Version).Write
-			drop := !old.Expired && old.Flags&protocol.FlagTombstone == 0 && write.Compare(watermark) <= 0
+			drop := !old.Expired && old.Flags&protocol.FlagTombstone == 0 && write.Compare(watermark) <= 0 &&
+				!OutlivesWatermark(OrderOf(old.Version), old.Idle != 0, watermark)
 			if drop { // Another owner may still have an older value, which must not return.
+				if OutlivesWatermark(OrderOf(old.Version), old.Idle != 0, write) {
+					write = write.Successor() // Neither must this value.
+				}
 				s.RaiseKeyWatermark(new(ns.Key(key)), write)
 			}
 			return drop
@@ -520,15 +526,12 @@ func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 	return KeyVersion{Order: version.OfWrite(watermark)}
 }
 
-// MissWatermark returns the version at or below which other owners may drop a key that
-// this node cannot serve. It does not cover a write that has expired here with an idle TTL,
-// because this node may have missed the reads that kept the write alive.
-func (s *Store) MissWatermark(ns *Namespace, key string) version.Version {
-	old, v := s.Entries.Stat(ns.Key(key)), s.MinVersion(ns, key)
-	if v.HasEntry && v.Order.IsWrite() && old.Idle != 0 && OrderOf(old.Version) == v.Order {
-		return v.Order.Write.Before(1)
-	}
-	return v.Order.Write
+// OutlivesWatermark reports whether a live entry with order o is valid although a GC
+// watermark covers it. This requires an idle TTL. A watermark that equals the entry's
+// version hides no later write. It was left by another copy of the entry, whose owner
+// may have missed the reads that kept the entry alive.
+func OutlivesWatermark(o version.Order, hasIdleTTL bool, watermark version.Version) bool {
+	return hasIdleTTL && o == version.OfWrite(watermark)
 }
 
 // CurrentVersion returns the version of the entry stored for key, even if the

@@ -27,6 +27,6 @@ var backgroundMutations = []mutation{
 	{
 		name:  "background: an idle expiry does not drop the copies of other owners",
 		test:  []string{"./test", "TestReadRepairKeepsEntry"},
-		edits: []edit{{"internal/state/store/store.go", "Write.Before(1)", "Write"}},
+		edits: []edit{{"internal/state/store/store.go", "return hasIdleTTL &&", "return false &&"}},
 	},
 }
