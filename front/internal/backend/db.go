@@ -215,7 +215,12 @@ func (db *DB) Update(
 		}
 		if !errors.Is(err, peercache.ErrConflict) {
 			db.accesses.forget(key)
-			return entry, CASUniqueOf(&change.Item, newVersion), IgnorePartialWrite(err)
+			if unique = CASUniqueOf(&change.Item, newVersion); change.Action == Replace {
+				// An item that has already expired has no version, and clients take 0
+				// to mean that no comparison is wanted.
+				unique = max(unique, 1)
+			}
+			return entry, unique, IgnorePartialWrite(err)
 		}
 		if ctx.Err() != nil {
 			return entry, 0, ctx.Err()
