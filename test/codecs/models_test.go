@@ -74,6 +74,17 @@ func TestGORM(t *testing.T) {
 	requireModel(t, v)
 }
 
+func TestNullColumnsStayNull(t *testing.T) {
+	type row struct {
+		Document datatypes.JSON
+		Attrs    datatypes.JSONMap           `json:",omitempty"`
+		Tags     datatypes.JSONSlice[string] `json:",omitempty"`
+	}
+	for _, v := range []row{{}, {datatypes.JSON("null"), datatypes.JSONMap{}, []string{}}} {
+		storeWithEachCodec(t, v, func(got row) { require.Equal(t, v, got) })
+	}
+}
+
 func TestBun(t *testing.T) {
 	type account struct {
 		bun.BaseModel `bun:"table:accounts" json:"-"`

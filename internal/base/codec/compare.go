@@ -287,16 +287,17 @@ func (c *comparer) encode(v reflect.Value) string {
 
 // typeInfo is the information about a type that comparisons need.
 type typeInfo struct {
-	marshals bool        // the type has marshal methods
-	encodes  bool        // the type has a method that encodes it
-	hasLock  bool        // the type is a struct with a mutex or sync.Once
-	isTime   bool        // the type is time.Time or is defined as time.Time
-	excludes bool        // the type has an excluded field, at any depth
-	dynamic  bool        // the type has an interface, at any depth
-	private  bool        // at least one element of fields is unexported
-	fields   []fieldInfo // the struct fields that must survive a round trip
-	excluded []int       // indexes of the excluded fields
-	equal    func(a, b reflect.Value) bool
+	marshals  bool        // the type has marshal methods
+	encodes   bool        // the type has a method that encodes it
+	hasLock   bool        // the type is a struct with a mutex or sync.Once
+	isTime    bool        // the type is time.Time or is defined as time.Time
+	patchable bool        // see isPatchable
+	excludes  bool        // the type has an excluded field, at any depth
+	dynamic   bool        // the type has an interface, at any depth
+	private   bool        // at least one element of fields is unexported
+	fields    []fieldInfo // the struct fields that must survive a round trip
+	excluded  []int       // indexes of the excluded fields
+	equal     func(a, b reflect.Value) bool
 }
 
 type fieldInfo struct {
@@ -313,9 +314,10 @@ func (f *Format) info(t reflect.Type) *typeInfo {
 		marshals: hasMarshalMethods(t),
 		encodes: hasMethod(t, "MarshalJSON", "MarshalJSONTo", "MarshalText", "AppendText",
 			"MarshalBinary", "MarshalCBOR", "GobEncode"),
-		isTime:   isTime(t),
-		excludes: reaches(t, func(t reflect.Type) bool { return hasField(t, isExcluded) }),
-		dynamic:  reaches(t, func(t reflect.Type) bool { return t.Kind() == reflect.Interface }),
+		isTime:    isTime(t),
+		patchable: f.patchesJSON && isPatchable(t),
+		excludes:  reaches(t, func(t reflect.Type) bool { return hasField(t, isExcluded) }),
+		dynamic:   reaches(t, func(t reflect.Type) bool { return t.Kind() == reflect.Interface }),
 	}
 	if !info.isTime {
 		info.equal = equalFunc(t)

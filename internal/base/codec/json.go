@@ -26,9 +26,10 @@ func newJSONCodec[V any]() jsonCodec[V] {
 	target := indirect(t)
 	return jsonCodec[V]{
 		format: &Format{
-			Name:      "JSON",
-			Marshal:   appendJSON,
-			Unmarshal: unmarshalJSON,
+			Name:        "JSON",
+			Marshal:     appendJSON,
+			Unmarshal:   unmarshalJSON,
+			patchesJSON: true,
 		},
 		isPlain:  plainChecks{}.of(t),
 		isObject: target.Kind() == reflect.Struct && !hasJSONMethods(target),

@@ -233,7 +233,36 @@ func TestCodecJSONTags(t *testing.T) {
 	require.NoError(t, err)
 	got, err := Decode(codec, data)
 	require.NoError(t, err)
-	require.Equal(t, tagged{Zero: []int{}, Quoted: math.MaxInt64}, got)
+	require.Equal(t, tagged{Omitted: []int{}, Zero: []int{}, Map: map[string]int{}, Quoted: math.MaxInt64}, got)
+}
+
+// A database driver writes NULL for a nil field, but not for an empty field or "null".
+func TestCodecJSONKeepsNilAndEmptyFields(t *testing.T) {
+	type plain struct {
+		List  []int          `json:"list,omitempty"`
+		Bytes []byte         `json:",omitempty"`
+		Map   map[string]int `json:",omitempty"`
+	}
+	type row struct {
+		Raw json.RawMessage
+		ID  int64
+		plain
+		Next   *row
+		Rows   []row             `json:",omitempty"`
+		ByID   map[int]row       `json:",omitempty"`
+		ByName map[string][1]row `json:",omitempty"`
+	}
+	empty := plain{[]int{}, []byte{}, map[string]int{}}
+	require.Equal(t, empty, requireAccepted(t, empty))
+	rows := []row{{}, {Raw: json.RawMessage("null")}, {ID: math.MaxInt64, plain: empty, Rows: []row{}}}
+	for _, r := range rows {
+		require.Equal(t, r, requireAccepted(t, r))
+		v := &row{Next: &r, Rows: rows, ByID: map[int]row{-1: r}, ByName: map[string][1]row{`<"é`: {r}}}
+		require.Equal(t, v, requireAccepted(t, v))
+	}
+	data, err := newJSONCodec[row]().Append([]byte("prefix"), row{plain: plain{List: []int{}}})
+	require.NoError(t, err)
+	require.Equal(t, `prefix{"ID":0,"Next":null,"list":[]}`, string(data))
 }
 
 // A decoded time must have the same instant and zone offset as the original.

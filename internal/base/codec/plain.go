@@ -139,6 +139,12 @@ func (seen plainChecks) ofStruct(t reflect.Type) plainCheck {
 		if isExcluded(f) || !isPlainField(f) {
 			return neverPlain
 		}
+		if isSliceOrMap(f.Type) && strings.Contains(f.Tag.Get("json"), ",omitempty") {
+			// An empty value needs a jsonPatch.
+			fields = append(fields, fieldCheck{i, func(v reflect.Value, _ int) bool {
+				return v.IsNil() || v.Len() > 0
+			}})
+		}
 		check := seen.of(f.Type)
 		if f.Anonymous && f.Type.Kind() == reflect.Pointer {
 			check = embeddedPointerCheck(f.Type.Elem(), check)

@@ -25,7 +25,8 @@ type Format struct {
 	// Unmarshal decodes data into the zero value that ptr points to.
 	Unmarshal func(data []byte, ptr any) error
 
-	types sync.Map // reflect.Type to *typeInfo
+	patchesJSON bool     // Marshal is appendJSON, whose output may need a jsonPatch
+	types       sync.Map // reflect.Type to *typeInfo
 }
 
 // Append appends the encoding of the value that ptr points to. If the result
@@ -52,6 +53,9 @@ func (f *Format) Append(dst []byte, ptr any) ([]byte, error) {
 		err = FieldError(v.Type(), d.path, fmt.Errorf("%s would change the value: %s", f.Name, d.reason))
 	}
 	if err == nil {
+		if patched := f.restoreNils(out[len(dst):], v, decoded.Elem()); patched != nil {
+			return append(dst, patched...), nil
+		}
 		return out, nil
 	}
 	r = rewriter{format: f, toUTC: true}
