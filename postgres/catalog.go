@@ -42,9 +42,28 @@ WITH RECURSIVE roots(position, oid) AS MATERIALIZED (
     LATERAL (SELECT inhrelid, xmin FROM pg_inherits WHERE inhparent = tree.oid AND NOT inhdetachpending OFFSET 0) i,
     LATERAL (SELECT xmin, relhassubclass, relispartition, relnamespace FROM pg_class WHERE oid = inhrelid LIMIT 1) c
   WHERE is_parent
+), types(root, oid) AS ( -- The row type and its user-defined parts, whose OIDs start at 16384.
+  SELECT oid, (SELECT reltype FROM pg_class WHERE oid = roots.oid) FROM roots
+  UNION SELECT root, part FROM types t, LATERAL (
+    SELECT unnest(ARRAY[typelem, typbasetype]
+      || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0)
+      || ARRAY(SELECT rngsubtype FROM pg_range WHERE typtype IN ('r', 'm') AND t.oid IN (rngtypid, rngmultitypid)))
+    FROM pg_type WHERE oid = t.oid) parts(part)
+  WHERE part >= 16384
+), dependencies(root, version) AS (
+  SELECT root, version FROM types t, LATERAL (
+    SELECT concat_ws(' ', oid, xmin) FROM pg_enum WHERE enumtypid = t.oid
+    UNION ALL SELECT concat_ws(' ', attrelid, attnum, xmin) FROM pg_attribute
+      WHERE attrelid = (SELECT nullif(typrelid, root) FROM pg_type WHERE oid = t.oid) OFFSET 0) v(version)
+  UNION ALL SELECT c.oid, version FROM pg_class c, LATERAL (
+    SELECT concat_ws(' ', oid, xmin) FROM pg_namespace WHERE oid = relnamespace
+    UNION ALL SELECT concat_ws(' ', oid, xmin) FROM pg_policy WHERE polrelid = c.oid AND relrowsecurity
+    OFFSET 0) v(version)
+  WHERE c.oid = ANY(ARRAY(SELECT oid FROM roots))
 ), stamp(stamp) AS (
   SELECT sum(hashtextextended(version, 0))::text FROM (
     SELECT roots::text FROM roots
+    UNION ALL SELECT version FROM dependencies
     UNION ALL SELECT concat_ws(' ', oid, link, (SELECT xmin FROM pg_class WHERE oid = a.oid)) FROM ancestors a
     UNION ALL SELECT concat_ws(' ', oid, link, version) FROM tree
     UNION ALL SELECT concat_ws(' ', attrelid, attnum, xmin) FROM pg_attribute
@@ -78,6 +97,7 @@ const relationSQL = `json_build_object(
   'Kind', c.relkind, 'Logged', c.relpersistence = 'p', 'Identity', c.relreplident, 'LastColumn', c.relnatts,
   'Security', ARRAY[c.relrowsecurity, c.relforcerowsecurity],
   'Version', coalesce(nullif(link, ''), (SELECT xmin::text FROM pg_type WHERE oid = c.reltype)),
+  'Uses', (SELECT md5(string_agg(version, ',' ORDER BY version)) FROM dependencies WHERE root = c.oid),
   'Columns', (
     SELECT json_agg(json_build_object(
       'Name', attname, 'Number', attnum, 'Type', format_type(atttypid, atttypmod), 'Version', xmin,
@@ -145,6 +165,7 @@ type relation struct {
 	Security   [2]bool // whether row-level security is enabled, and forced
 	Version    string  // changes with the root's name, schema or owner, or when a partition is attached
 	File       string  // changes when the relation is rewritten
+	Uses       string  // changes with the root's schema, policies, enums and composite types
 	Columns    []column
 	LastColumn int    // highest column number, including dropped columns
 	Identity   string // relreplident
@@ -197,7 +218,7 @@ func (t table) fingerprint() fingerprint {
 	if len(t) == 0 {
 		return fingerprint{}
 	}
-	shape := []any{t[0].LastColumn, t[0].Security}
+	shape := []any{t[0].LastColumn, t[0].Security, t[0].Uses}
 	var listings, altered []string
 	for _, c := range t[0].Columns {
 		output := strings.Replace(c.Output, "varcharout", "textout", 1)

@@ -360,6 +360,31 @@ func TestCatalogChangesClear(t *testing.T) {
 	x.deletes(f, "INSERT INTO orders VALUES (1)", "1")
 }
 
+// On 15.18 and 18.6, these statements change the results of queries, but not the
+// table's own rows in the catalog.
+func TestDependencyChangesClear(t *testing.T) {
+	x := newFixture(t, ordersSQL+publishSQL+`CREATE TYPE mood AS ENUM ('glad'); CREATE DOMAIN moods AS mood[];
+		CREATE TYPE size AS ENUM ('s'); CREATE TYPE sizes AS RANGE (subtype = size);
+		CREATE TYPE pair AS (a moods, b sizes); CREATE TYPE unused AS ENUM ('a');
+		ALTER TABLE orders ADD p pair, ENABLE ROW LEVEL SECURITY`)
+	f := x.follow(x.byID())
+	for _, script := range []string{
+		"ALTER SCHEMA public RENAME TO other; ALTER SCHEMA other RENAME TO public",
+		"CREATE POLICY p ON orders USING (true)", "ALTER POLICY p ON orders USING (id = 1)", "DROP POLICY p ON orders",
+		"ALTER TYPE mood RENAME VALUE 'glad' TO 'happy'", "ALTER TYPE size RENAME VALUE 's' TO 'small'",
+		"ALTER TYPE pair ADD ATTRIBUTE c int", "ALTER TYPE pair RENAME ATTRIBUTE c TO d",
+		"ALTER TYPE pair DROP ATTRIBUTE d",
+	} {
+		x.clears(f, script)
+	}
+	for _, harmless := range []string{
+		"ALTER TYPE unused RENAME VALUE 'a' TO 'b'", "ALTER TABLE orders ALTER p TYPE pair USING p::pair",
+		"CREATE SCHEMA IF NOT EXISTS public", "CREATE TABLE other (p pair)", "VACUUM (FULL, FREEZE) pg_namespace",
+	} {
+		x.deletes(f, harmless)
+	}
+}
+
 // A schema change that is made and undone while there is no leader can leave
 // stale entries.
 func TestUndoneCatalogChangesClear(t *testing.T) {
