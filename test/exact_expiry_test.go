@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -153,5 +154,52 @@ func TestExactExpiryOfWrongClock(t *testing.T) {
 		require.NoError(t, all[2].Set(t.Context(), "k", "v", peercache.WithExpiry(at.Add(ahead))))
 		requireExpiry(t, "k", at, 5*time.Millisecond, all[0], all[1])
 		requireExpiry(t, "k", at.Add(ahead), 0, all[2])
+	})
+}
+
+// A write must not outlive its expiry time because it has waited for a paused owner.
+func TestStalledWriteExpiresOnTime(t *testing.T) {
+	long.Medium(t)
+	for name, tc := range map[string]struct {
+		writer, paused int
+		lifetime       time.Duration
+		condition      peercache.SetOption
+	}{
+		"in transit":         {2, 0, 5 * time.Second, peercache.SetOption{}},
+		"expired in transit": {2, 0, 500 * time.Millisecond, peercache.SetOption{}},
+		"on the primary":     {0, 1, 5 * time.Second, peercache.IfAbsent()},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				ctx, c := t.Context(), peercachetest.NewCluster(t, 3)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				time.Sleep(5 * time.Second) // The members measure each other's clocks.
+				key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(tc.lifetime)
+				c.Pause(tc.paused)
+				time.AfterFunc(600*time.Millisecond, func() { c.Resume(tc.paused) })
+				require.NoError(t, all[tc.writer].Set(ctx, key, "v", peercache.WithExpiry(at), tc.condition))
+				if time.Sleep(time.Until(at) - 150*time.Millisecond); time.Now().Before(at) {
+					clustertest.RequireAll(t, key, "v", all...)
+				}
+				time.Sleep(300 * time.Millisecond)
+				for _, cache := range all {
+					require.ErrorIs(t, clustertest.Err(cache.Get(ctx, key)), peercache.ErrNotFound)
+				}
+			})
+		})
+	}
+}
+
+// The primary must not mistake a writer's clock that was just set back for a stall.
+func TestExpiryAfterClockIsSetBack(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		const back = 20 * time.Second
+		c := clustertest.NewSkewedCluster(t, 0, 0, 0)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		time.Sleep(5 * time.Second)
+		key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(time.Minute)
+		clustertest.SetClock(c, 2, -back)
+		require.NoError(t, all[2].Set(t.Context(), key, "v", peercache.WithExpiry(at.Add(-back))))
+		requireExpiry(t, key, at, time.Second, all[0])
 	})
 }

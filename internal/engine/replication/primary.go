@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -321,7 +322,7 @@ func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 	case w.TTL > 0 || w.Idle > 0 || w.Tags != "" || w.Extensions != "":
 		now, end := wr.local.Clock.Elapsed(), time.Duration(0)
 		if w.TTL > 0 {
-			end = now + min(w.TTL, protocol.MaxTTL)
+			end = cmp.Or(w.Expiry, now+min(w.TTL, protocol.MaxTTL))
 		}
 		e.SetLifetime(now, end, w.Idle, w.StaleIfError, protocol.Metadata{Tags: w.Tags, Extensions: w.Extensions})
 	}

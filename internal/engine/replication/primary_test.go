@@ -230,7 +230,7 @@ func TestConditionalWriteRequiresMatchingView(t *testing.T) {
 	writtenBy := func(digest uint64) bool {
 		body := w.Append(protocol.AppendWrites(nil, a.ns.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
 		a.ServeWrite(
-			t.Context(),
+			t.Context(), 0,
 			mux.Request{Body: body, Fields: wire.Fields{Digest: digest}},
 			func(mux.Reply) bool { return true },
 		)
@@ -252,7 +252,7 @@ func TestOwnerTimeoutIsErrUnavailable(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		body := w.Append(protocol.AppendWrites(nil, a.ns.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
-		reply := a.ServeWrite(ctx, mux.Request{Body: body}, func(mux.Reply) bool { return true })
+		reply := a.ServeWrite(ctx, 0, mux.Request{Body: body}, func(mux.Reply) bool { return true })
 		outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, 1)
 		require.NoError(t, err)
 		require.ErrorIs(t, outcomes[0].Err, protocol.ErrUnavailable)

@@ -230,9 +230,15 @@ func (t *EntryCodec) readExpiry(r *wire.Reader) (expires time.Duration) {
 	if remaining == 0 {
 		return 0
 	}
-	t.sampleClocks()
 	d := time.Duration(min(remaining-1, uint64(MaxTTL.Microseconds()))) * time.Microsecond
-	if until := time.UnixMicro(int64(r.Uint64())); t.wallKnown {
+	return t.localExpiry(d, int64(r.Uint64()))
+}
+
+// localExpiry returns the local time of an expiry that was sent as the remaining TTL d
+// and as a time on the sender's wall clock.
+func (t *EntryCodec) localExpiry(d time.Duration, unixMicro int64) time.Duration {
+	t.sampleClocks()
+	if until := time.UnixMicro(unixMicro); t.wallKnown {
 		d = min(d, max(until.Sub(t.wall), 0))
 	}
 	return max(t.elapsed+d, 1)

@@ -109,6 +109,7 @@ func goldenBodies() map[string][]byte {
 	idle.SetExpiry(5*time.Second, 3*time.Hour, time.Minute)
 	bodies["entry idle"] = t.AppendEntry(nil, &idle)
 	bodies["delegated idle"] = encodeResult(Loaded{Value: []byte("v"), Idle: time.Minute})
+	bodies["write expiry"] = encodeWrites("users", 99, Write{Key: "42", TTL: time.Minute, SenderExpiry: 7})
 	bodies["write idle"] = encodeWrites("users", 99, Write{Key: "42", OpID: 5, Value: []byte("v"), Idle: time.Minute})
 	bodies["get many"] = (&GetMany{
 		Load: true, Cache: "users", Keys: []string{"42", "43"}, Leases: []LeaseScope{LeaseMissing},

@@ -23,6 +23,9 @@ type Write struct {
 	Idle    time.Duration // idle TTL, or 0 if there is none
 	// Expiry, if not 0, is the local time at which TTL must end. It is not encoded.
 	Expiry time.Duration
+	// SenderExpiry, if not 0, is Expiry on the coordinator's wall clock, in Unix
+	// microseconds. The owner uses it to deduct the time in transit; see EntryCodec.
+	SenderExpiry int64
 	// StaleIfError is how long the value is kept as a fallback after its TTL.
 	StaleIfError time.Duration
 	Tags         Tags
@@ -35,14 +38,25 @@ type Write struct {
 	Modifier
 }
 
-// ApplyExpiry updates TTL for an attempt at the given local time. If Expiry has passed,
-// the write becomes a deletion.
-func (w *Write) ApplyExpiry(now time.Duration) {
+// ApplyExpiry updates TTL and SenderExpiry for an attempt that starts now. If Expiry
+// has passed, the write becomes a deletion.
+func (w *Write) ApplyExpiry(c clocks) {
 	if w.Expiry == 0 {
 		return
 	}
+	now := c.Elapsed()
+	w.SenderExpiry = c.Wall(now).Add(w.Expiry - now).UnixMicro()
 	if w.TTL = max(w.Expiry-now, 0); w.TTL == 0 {
 		w.Flags, w.Value = FlagTombstone, nil
+	}
+}
+
+// RestoreExpiry sets Expiry in a write that has just arrived from the node with the
+// given incarnation.
+func (w *Write) RestoreExpiry(c clocks, sender uint64) {
+	if w.SenderExpiry != 0 {
+		t := NewEntryCodec(c, sender)
+		w.Expiry = t.localExpiry(min(w.TTL, MaxTTL), w.SenderExpiry)
 	}
 }
 
@@ -58,6 +72,7 @@ const (
 	writeMetadata
 	writeExtended
 	writeModifier
+	writeExpiry
 )
 
 // AppendWrites appends the header of an OpWrite body. The caller must then
@@ -96,12 +111,18 @@ func (w *Write) AppendHead(b []byte) []byte {
 	if w.Modifier != (Modifier{}) {
 		options |= writeModifier
 	}
+	if w.SenderExpiry != 0 {
+		options |= writeExpiry
+	}
 	b = wire.AppendByte(b, options)
 	b = wire.AppendUint64(b, w.OpID)
 	b = wire.AppendString(b, w.Key)
 	b = wire.AppendByte(b, w.Flags)
 	b = wire.AppendUint16(b, w.CodecID)
 	b = wire.AppendDuration(b, w.TTL)
+	if w.SenderExpiry != 0 {
+		b = wire.AppendUint64(b, uint64(w.SenderExpiry))
+	}
 	if w.Idle != 0 {
 		b = wire.AppendDuration(b, w.Idle)
 	}
@@ -135,6 +156,9 @@ func (w *Write) Read(r *wire.Reader) {
 	w.KeepTTL, w.Cond, w.Retry = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeRetry != 0
 	w.OpID, w.Key = r.Uint64(), r.String(MaxKeyBytes)
 	w.Flags, w.CodecID, w.TTL = r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
+	if options&writeExpiry != 0 {
+		w.SenderExpiry = int64(r.Uint64())
+	}
 	if options&writeIdle != 0 {
 		w.Idle = readIdle(r)
 	}
