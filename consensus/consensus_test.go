@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/engine/group"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // A network delivers messages between replicas in random order and drops some
@@ -254,6 +255,7 @@ func TestConfirm(t *testing.T) {
 // at random. Each replica's log must be a prefix of the longest log, and no
 // command may be committed twice.
 func TestReplicasAgree(t *testing.T) {
+	long.Medium(t)
 	for seed := range uint64(60) {
 		n := newNetwork(t, seed)
 		n.loss = 0.1

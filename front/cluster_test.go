@@ -195,6 +195,7 @@ func TestIncrWhilePrimaryIsKilled(t *testing.T) {
 // with the same CAS unique succeeds, even when a member is killed during the
 // test.
 func TestConcurrentCASHasOneWinner(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(time.Millisecond)
@@ -431,6 +432,7 @@ func TestShutdown(t *testing.T) {
 // TestDeepPipeline checks that a client can send all its requests before it
 // reads the first reply.
 func TestDeepPipeline(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		startFronts(t, c)
@@ -490,6 +492,7 @@ func TestPipelinedGetsAreBatched(t *testing.T) {
 // TestPipelinedSetsAreBatched checks that pipelined writes share round trips, and
 // that the replies and the stored values are the same as in sequential execution.
 func TestPipelinedSetsAreBatched(t *testing.T) {
+	long.Medium(t)
 	// Each step is a request and its reply, in which # stands for a key.
 	for name, steps := range map[string][][2]string{
 		"Redis": {

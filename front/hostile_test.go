@@ -43,6 +43,7 @@ func sendAndRead(t *testing.T, addr, sent string, complete func(string) bool) st
 // errors as in memcached and Redis. After the error, the server must either
 // parse the next request correctly or close the connection.
 func TestHostileInput(t *testing.T) {
+	long.Medium(t)
 	addr := startServer(t, &Server{MaxValueBytes: 1 << 20})
 	const tooLarge = "-TOOLARGE string exceeds maximum allowed size of 1048576 bytes " +
 		"(Server.MaxValueBytes; peercache serve -max-value)\r\n"
@@ -82,6 +83,7 @@ func TestHostileInput(t *testing.T) {
 // never read the replies cannot exceed the buffer budget or block other
 // clients.
 func TestClientThatNeverReads(t *testing.T) {
+	long.Medium(t)
 	s := &Server{}
 	addr := startServer(t, s)
 	size := 1 << 20

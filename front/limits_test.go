@@ -133,6 +133,7 @@ func writes(size int) map[string]string {
 }
 
 func TestStalledRequests(t *testing.T) {
+	long.Medium(t)
 	const body = "Content-Length: 10"
 	for name, request := range map[string]string{
 		"first word":        "se",
@@ -173,6 +174,7 @@ func TestStalledRequests(t *testing.T) {
 }
 
 func TestStalledReplies(t *testing.T) {
+	long.Medium(t)
 	requests := reads()
 	requests["small HTTP replies"] = strings.Repeat(httpHead("GET /"), 1000)
 	for name, request := range requests {
@@ -199,6 +201,7 @@ func withSlowLoader(t *testing.T, delay time.Duration) func(*front.Server) {
 }
 
 func TestLongHTTPRequestsAreNotStalled(t *testing.T) {
+	long.Medium(t)
 	withFront(t, "live page", func(s *front.Server) { s.MaxConns = 1 }, func(t *testing.T, f fixture) {
 		c := f.send(httpHead("GET /?live"))
 		for range 8 {
@@ -228,6 +231,7 @@ func TestLongHTTPRequestsAreNotStalled(t *testing.T) {
 }
 
 func TestIdleConnectionsOfEachProtocol(t *testing.T) {
+	long.Medium(t)
 	for _, name := range []string{"get", "mg", "GET", "HTTP"} {
 		request := reads()[name]
 		withFront(t, name, func(s *front.Server) { s.MaxConns = 1 }, func(t *testing.T, f fixture) {
@@ -378,6 +382,7 @@ func TestDefaultLimits(t *testing.T) {
 }
 
 func TestMaxValueBytesOfEachProtocol(t *testing.T) {
+	long.Medium(t)
 	const limit = 100_000
 	change := func(s *front.Server) { s.MaxValueBytes = limit }
 	for name, tooLarge := range writes(limit + 1) {

@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/front"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -82,6 +83,7 @@ func TestDatabasesAndScriptsAreShared(t *testing.T) {
 }
 
 func TestScriptsAndTransactionsLoseNoIncrement(t *testing.T) {
+	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		c.Network.DelayAll(100 * time.Microsecond)
 		requireReply(t, dial(t, c, 0), "+OK", "SET n 0")
@@ -180,6 +182,7 @@ func TestRefusedRequestsWriteNothing(t *testing.T) {
 // TestOversizedValues checks that only unconditional writes delete the old value,
 // whether the server or the node finds the new value too large.
 func TestOversizedValues(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
 			cfg.MaxBytes, cfg.MaxValueBytes = 6<<20, 2<<20
@@ -212,6 +215,7 @@ func TestOversizedValues(t *testing.T) {
 }
 
 func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
+	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		conns := []*client{dial(t, c, 0), dial(t, c, 1), dial(t, c, 2)}
 		at := time.Now().Unix() + 1000
@@ -243,6 +247,7 @@ func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
 }
 
 func TestGoCodeReplacesAbsoluteExpiry(t *testing.T) {
+	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		conn, other := dial(t, c, 0), dial(t, c, 1)
 		cache, err := peercache.LookupCache[front.Item](c.Nodes[2], "custom")
@@ -265,6 +270,7 @@ func TestGoCodeReplacesAbsoluteExpiry(t *testing.T) {
 }
 
 func TestExpiryBeyondMaxTTL(t *testing.T) {
+	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		conn, other := dial(t, c, 0), dial(t, c, 1)
 		for _, at := range []int64{6e9, 9999999999, 9e15} {
@@ -284,6 +290,7 @@ func TestExpiryBeyondMaxTTL(t *testing.T) {
 }
 
 func TestMissingValueDoesNotDiscardTransaction(t *testing.T) {
+	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		conn := dial(t, c, 0)
 		for _, name := range []string{"mset", "msetnx"} {
@@ -296,6 +303,7 @@ func TestMissingValueDoesNotDiscardTransaction(t *testing.T) {
 }
 
 func TestInfoCountsKeysOfCluster(t *testing.T) {
+	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		conn := dial(t, c, 0)
 		requireReply(t, conn, "+OK|:1|:2", "MSET a 1 b 1 c 1 d 1 e 1 f 1\nEXPIRE a 100\nDEL e f")

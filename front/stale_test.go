@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/front"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -115,6 +116,7 @@ func TestOtherCommandsTreatFallbackAsAbsent(t *testing.T) {
 
 // A delete removes the fallback, although the command finds no item.
 func TestDeleteCommandsRemoveFallback(t *testing.T) {
+	long.Medium(t)
 	for _, step := range [][2]string{
 		{"delete k", "NOT_FOUND"}, {"md k", "NF"}, {"md k I", "NF"}, {"DEL k", ":0"}, {"GETDEL k", "$-1"},
 		{"set k 0 -1 1\r\nx", "STORED"}, {"ms k 1 T-1\r\nx", "HD"},
@@ -165,6 +167,7 @@ func TestModifyingCommandsKeepTags(t *testing.T) {
 // Deleting a missing key writes to the cache, which must succeed for both kinds
 // of consistency.
 func TestDeleteCommandsOnMissingKey(t *testing.T) {
+	long.Medium(t)
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		synctest.Test(t, func(t *testing.T) {
 			c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)

@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 const (
@@ -147,6 +149,7 @@ func members(lines map[string]string, name string, t types.Type, qualify types.Q
 // This package and its subpackages export every identifier that
 // golang/groupcache exports, with the same type apart from the package path.
 func TestExportsMatchOriginal(t *testing.T) {
+	long.Medium(t)
 	minCounts := map[string]int{
 		"": 60, "/lru": 10, "/consistenthash": 5, "/singleflight": 1, "/groupcachepb": 14,
 	}
@@ -182,6 +185,7 @@ func TestExportsMatchOriginal(t *testing.T) {
 
 // The data types are aliases of the types in golang/groupcache.
 func TestDataTypesAliasOriginal(t *testing.T) {
+	long.Medium(t)
 	both := loadPackages(t, oldPath, newPath)
 	for _, name := range []string{
 		"Getter", "GetterFunc", "Sink", "ByteView", "Stats", "AtomicInt", "CacheStats", "CacheType",

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -156,6 +157,7 @@ func TestSetOmitsLivePeer(t *testing.T) {
 // Gets neither fail nor reload keys while a process switches between member and
 // client.
 func TestGetsDuringRoleChange(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		all := make([]*process, 3)

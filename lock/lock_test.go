@@ -111,6 +111,7 @@ func TestLifeCycle(t *testing.T) {
 }
 
 func TestPartitionedHolderLosesItsLeaseFirst(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c, all := newLockers(t, 3)
 		first := mustLock(t, all[0], "k")
@@ -127,6 +128,7 @@ func TestPartitionedHolderLosesItsLeaseFirst(t *testing.T) {
 }
 
 func TestShortestLeaseSurvivesFailover(t *testing.T) {
+	long.Medium(t)
 	for victim := range 3 {
 		synctest.Test(t, func(t *testing.T) {
 			c, all := newLockers(t, 3)
@@ -145,6 +147,7 @@ func TestShortestLeaseSurvivesFailover(t *testing.T) {
 }
 
 func TestNoWaiterStarves(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c, all := newLockers(t, 3)
 		far := c.StartClient(func(cfg *peercache.Config) { clustertest.WithConsensus(0, cfg) })

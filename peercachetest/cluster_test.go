@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -32,6 +33,7 @@ func placements(t *testing.T, delay time.Duration, mutate func(int, *peercache.C
 }
 
 func TestPlacementDependsOnlyOnTheSeed(t *testing.T) {
+	long.Medium(t)
 	t.Setenv("PEERCACHE_TEST_SEED", "")
 	want := placements(t, 0, nil)
 	require.NotEqual(t, want[0], want[1], "a restarted node should get different shards")
@@ -91,6 +93,7 @@ func TestNearCacheWorksRightAfterWaitAgree(t *testing.T) {
 }
 
 func TestWaitAgreeReportsWhyNodesAreNotReady(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(fatalRecorder{t}, 1, func(i int, c *peercache.Config) {
 			c.MinClusterSize = 3 * i

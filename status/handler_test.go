@@ -18,6 +18,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/report"
 )
@@ -167,6 +168,7 @@ func TestQueriesAreSharedAndOnDemand(t *testing.T) {
 // TestShutdownEndsStreams checks that an open event stream does not block
 // Server.Shutdown, which waits for active requests.
 func TestShutdownEndsStreams(t *testing.T) {
+	long.Medium(t)
 	node, err := peercache.Start(t.Context(), peercache.Config{})
 	require.NoError(t, err)
 	defer node.Close()

@@ -11,10 +11,12 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 func TestKeysOmitReplicasAndTombstones(t *testing.T) {
+	long.Medium(t)
 	for _, model := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		synctest.Test(t, func(t *testing.T) {
 			c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {

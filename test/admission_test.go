@@ -184,6 +184,7 @@ func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
 // does not evict an unauthenticated connection that comes from a member's
 // address.
 func TestMemberAddressesHaveReservedSlots(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		conn, err := c.Network.Host(c.Host(1)).DialContext(t.Context(), "tcp", c.Addr(0))
@@ -258,6 +259,7 @@ func TestUnauthenticatedConnectionsTimeOut(t *testing.T) {
 // connection limit closes connections from non-members first. Without a Secret,
 // any client can complete the handshake.
 func TestNonMemberConnectionsAreEvictedFirst(t *testing.T) {
+	long.Medium(t)
 	for _, purpose := range []mux.Purpose{mux.PurposeCalls, mux.PurposeStream} {
 		t.Run(purpose.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -305,6 +307,7 @@ func TestNonMemberConnectionsAreEvictedFirst(t *testing.T) {
 // despite 600 idle connections, which come either from the peer's own address
 // or from 300 loopback addresses.
 func TestConnectionFloodOnLoopback(t *testing.T) {
+	long.Medium(t)
 	const secret, times = "of the cluster", 600
 	for _, addresses := range []int{1, 300} {
 		t.Run(fmt.Sprint(addresses), func(t *testing.T) {

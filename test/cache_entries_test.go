@@ -84,6 +84,7 @@ func TestScanReturnsEachKeyOnce(t *testing.T) {
 // TestScanWhileMembersChange checks that Scan returns each key exactly once
 // while members die, restart and leave.
 func TestScanWhileMembersChange(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -20,6 +21,7 @@ import (
 // succeeds if the primary has evicted the key but the replica still serves it,
 // and the condition is based on the value read from the replica.
 func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(
 			t,

@@ -19,6 +19,7 @@ import (
 // primary in one direction. Reads must fail over to the replica, writes must
 // still succeed, and all owners must agree after the link heals.
 func TestFailoverOnOneWayLinkFailure(t *testing.T) {
+	long.Medium(t)
 	for _, outbound := range []bool{true, false} {
 		t.Run(fmt.Sprint("outbound ", outbound), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -73,6 +74,7 @@ func TestFailoverOnOneWayLinkFailure(t *testing.T) {
 // reloads, while the primary is unresponsive but has not yet been declared
 // dead.
 func TestReadsWhilePrimaryIsUnresponsive(t *testing.T) {
+	long.Medium(t)
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
 		"vanished": (*peercachetest.Cluster).Vanish, "paused": (*peercachetest.Cluster).Pause,
 	} {
@@ -177,6 +179,7 @@ func TestCallsSurviveDeathOfAllOwners(t *testing.T) {
 }
 
 func TestCallsFailAfterNodeIsClosed(t *testing.T) {
+	long.Medium(t)
 	for _, shutdown := range []bool{false, true} {
 		t.Run(fmt.Sprint("shutdown ", shutdown), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -278,6 +281,7 @@ func TestCloseFailsCallsInFlight(t *testing.T) {
 // TestCloseUnblocksPendingWrites checks that a write that is waiting for
 // unreachable owners returns ErrClosed promptly when its node is closed.
 func TestCloseUnblocksPendingWrites(t *testing.T) {
+	long.Medium(t)
 	for name, test := range map[string]struct {
 		// node is the index of the partitioned node that makes the write. Nodes
 		// 0 and 1 own the key.

@@ -195,6 +195,7 @@ func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 // slow joiner and then kills the only owner. The slow joiner must read the new
 // value from the other joiner, which did receive the write.
 func TestJoinerReadsMissedWriteFromPeer(t *testing.T) {
+	long.Medium(t)
 	for delay := 20 * time.Millisecond; delay < time.Second; delay += 140 * time.Millisecond {
 		t.Run(delay.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -374,6 +375,7 @@ func TestClearDuringJoin(t *testing.T) {
 // owners of a shard, because members with an older routing table still read
 // from them.
 func TestClearReachesPreviousOwners(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 100
 		c := peercachetest.NewCluster(t, 3)
@@ -404,6 +406,7 @@ func TestClearReachesPreviousOwners(t *testing.T) {
 // After the partition heals, every node must see the writes of both sides, and
 // the later write must win for keys written on both.
 func TestDataIsMergedAfterPartitionHeals(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		const count = 100

@@ -63,6 +63,7 @@ func (h *hangingLoader) load(_ context.Context, key string) (string, error) {
 // Only a few loads may be started, at increasing intervals, and no caller may
 // wait longer than LoadTimeout.
 func TestHungLoadsAreRetriedWithBackoff(t *testing.T) {
+	long.Medium(t)
 	for name, caller := range map[string]time.Duration{"patient": time.Hour, "impatient": 100 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -256,6 +257,7 @@ func TestLoadTimeoutBoundsTotalWait(t *testing.T) {
 // TestGetManyWithSlowLoaderReturnsAllValues checks that GetMany loads 1,000
 // keys within LoadTimeout even if each load takes half of that time.
 func TestGetManyWithSlowLoaderReturnsAllValues(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		h := newHangingLoader(t)
@@ -290,6 +292,7 @@ func TestGetManyLimitsConcurrencyOfFastLoads(t *testing.T) {
 // later share the running load and wait no longer than they would have on their
 // own.
 func TestShortDeadlineDoesNotAffectOtherCallers(t *testing.T) {
+	long.Medium(t)
 	for _, only := range []bool{false, true} {
 		for _, returns := range []bool{false, true} {
 			t.Run(fmt.Sprintf("delegated %v, returns %v", only, returns), func(t *testing.T) {
@@ -382,6 +385,7 @@ func TestLateLoadResultIsDiscarded(t *testing.T) {
 // load whose first caller has timed out. If the key has been deleted since the
 // load started, they start a new load immediately instead.
 func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
+	long.Medium(t)
 	for _, deleted := range []bool{false, true} {
 		t.Run(fmt.Sprint("deleted ", deleted), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -154,6 +154,7 @@ func TestIdleTTLRenewsAllKeysOnReplicas(t *testing.T) {
 // TestIdleTTLWhilePrimaryIsPaused checks that keys that are read while their
 // primary is paused have not expired on the primary after it resumes.
 func TestIdleTTLWhilePrimaryIsPaused(t *testing.T) {
+	long.Medium(t)
 	const idle = time.Minute
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

@@ -177,6 +177,7 @@ func TestAllUsesBoundedMemory(t *testing.T) {
 // change the hit ratio or renew IdleTTL. It also checks that Len counts values
 // that have only just been loaded.
 func TestAllDoesNotCountAsAccess(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)

@@ -305,6 +305,7 @@ func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 }
 
 func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
+	long.Medium(t)
 	for other, name := range []string{"same node", "other node"} {
 		t.Run(name, func(t *testing.T) {
 			eachLoadSetup(t, func(t *testing.T, s loadSetup) {
@@ -372,6 +373,7 @@ func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
 }
 
 func TestSetCancelsALoadWithoutCallers(t *testing.T) {
+	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var cancelled atomic.Bool
 		cache := s.open(t, peercachetest.NewCluster(t, 3), peercache.Options[string]{

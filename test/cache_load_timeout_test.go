@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -20,6 +21,7 @@ import (
 // load fail when the load's LoadTimeout expires, and that no member starts a
 // second load.
 func TestCallersShareTimeoutOfHungLoad(t *testing.T) {
+	long.Medium(t)
 	for _, delegated := range []bool{false, true} {
 		for _, many := range []bool{false, true} {
 			t.Run(fmt.Sprintf("delegated %v, many %v", delegated, many), func(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/raw"
 )
@@ -114,6 +115,7 @@ func TestValueWrittenByOtherReleaseIsDecoded(t *testing.T) {
 }
 
 func TestReloadIsSharedAndStoredAsLoaded(t *testing.T) {
+	long.Medium(t)
 	withRollout(t, peercache.Options[newUser]{}, func(r *rollout) {
 		text := clustertest.NewCache(r.T, r.cluster.StartClient(), peercache.Options[string]{})
 		require.NoError(r, text.Set(r.Context(), "undecodable", "text"))
@@ -134,6 +136,7 @@ func TestReloadIsSharedAndStoredAsLoaded(t *testing.T) {
 }
 
 func TestReloadDoesNotOutliveAChange(t *testing.T) {
+	long.Medium(t)
 	withRollout(t, peercache.Options[newUser]{}, func(r *rollout) {
 		for name, change := range map[string]func(key string) error{
 			"Delete": func(key string) error { return r.old.Delete(r.Context(), key) },

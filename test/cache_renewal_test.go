@@ -137,6 +137,7 @@ func TestShutdownFlushesIdleTTLRenewals(t *testing.T) {
 // TestRenewalsCauseNoRepair checks that IdleTTL renewals that reach all
 // replicas do not trigger anti-entropy transfers.
 func TestRenewalsCauseNoRepair(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second})

@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -134,6 +135,7 @@ func TestLoadsInFlight(t *testing.T) {
 // TestAgeHistograms checks the AgeAtHit and AgeAtEviction histograms. One hit
 // in 64 is sampled and is counted 64 times.
 func TestAgeHistograms(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		node, err := peercache.Start(ctx, peercache.Config{MaxBytes: 1 << 20})

@@ -109,6 +109,7 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 // member that loaded the value returns it, and other members fail immediately
 // with ErrTooLarge instead of retrying.
 func TestLoadedValueTooLargeToSend(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
@@ -153,6 +154,7 @@ func TestLoadedValueTooLargeToSend(t *testing.T) {
 // are returned in a single reply if they fit. Requesting such a value a second
 // time would load it again.
 func TestUnstoredValuesShareOneReply(t *testing.T) {
+	long.Medium(t)
 	for name, opts := range map[string]peercache.Options[string]{
 		"too large": {},
 		"TTLFor":    {TTLFor: func(string, string) time.Duration { return -1 }},
@@ -263,6 +265,7 @@ type row struct{ Name string }
 // TestNilFromALoaderIsAValue checks that a nil pointer returned by a loader
 // with a nil error is cached like any other value.
 func TestNilFromALoaderIsAValue(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64

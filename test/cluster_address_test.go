@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -27,6 +28,7 @@ func longHost(i int) string {
 // TestLongHostNames checks that a cluster works when members advertise the
 // longest host names that DNS allows.
 func TestLongHostNames(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster
 		c = peercachetest.NewCluster(t, 0, func(i int, cfg *peercache.Config) {
@@ -71,6 +73,7 @@ func TestLongHostNames(t *testing.T) {
 // TestReusedAddressDoesNotMergeClusters gives the address of a crashed production pod to a
 // staging pod. Both deployments have correct discovery.
 func TestReusedAddressDoesNotMergeClusters(t *testing.T) {
+	long.Medium(t)
 	for _, delay := range []time.Duration{0, 5 * time.Second, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
 			nw := peercachetest.NewNetwork()

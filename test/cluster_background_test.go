@@ -15,11 +15,13 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // TestBackgroundRequests counts the requests of one member among twelve.
 func TestBackgroundRequests(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 12, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		cache := clustertest.NewCaches(t, c, peercache.Options[string]{Load: clustertest.EchoKey})[0]
@@ -61,6 +63,7 @@ func TestBackgroundRequests(t *testing.T) {
 // TestSkippedComparisons gives a sequence number to some of three owners, and checks
 // that it reaches the last owner. Most cases end before a sweep is due.
 func TestSkippedComparisons(t *testing.T) {
+	long.Medium(t)
 	for _, name := range []string{
 		"unsent", "crash", "sweep", "forwarded", "view", "renewal-view", "unapplied-fill", "unapplied-renewal",
 	} {
@@ -134,6 +137,7 @@ func testSkippedComparison(t *testing.T, name string) {
 // TestFloodedOwnerFetchesReports floods one replica, while the primary evicts nothing
 // and has reports queued for all of its peers.
 func TestFloodedOwnerFetchesReports(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 16, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 4 << 20 })
 		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[0]

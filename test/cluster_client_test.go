@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -57,6 +58,7 @@ func TestClientSeesClusterWithoutJoining(t *testing.T) {
 }
 
 func TestClientTracksMembershipChanges(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		client := c.StartClient()
@@ -80,6 +82,7 @@ func TestClientTracksMembershipChanges(t *testing.T) {
 }
 
 func TestClientSurvivesUnresponsiveMember(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		client := c.StartClient()
@@ -101,6 +104,7 @@ func TestClientSurvivesUnresponsiveMember(t *testing.T) {
 }
 
 func TestClientSurvivesTheDeathOfAllMembers(t *testing.T) {
+	long.Medium(t)
 	for name, end := range map[string]func(*peercachetest.Cluster, int){
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
 		"shut down": (*peercachetest.Cluster).Shutdown,

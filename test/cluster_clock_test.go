@@ -34,6 +34,7 @@ func waitTableMembers(c *peercachetest.Cluster, within time.Duration, want ...st
 }
 
 func TestSmallClockSkewIsTolerated(t *testing.T) {
+	long.Medium(t)
 	for _, off := range []time.Duration{400 * time.Millisecond, -400 * time.Millisecond} {
 		t.Run(off.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -130,6 +131,7 @@ func TestNodeStartedWithSkewedClockIsExcluded(t *testing.T) {
 }
 
 func TestFasterOfTwoSkewedClocksIsExcluded(t *testing.T) {
+	long.Medium(t)
 	for _, ahead := range []int{0, 1} {
 		t.Run(fmt.Sprint(ahead), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -144,6 +145,7 @@ func TestEventsAreDeliveredInOrder(t *testing.T) {
 }
 
 func TestSlowCallbackDoesNotDelayMembership(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var d eventLog
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {

@@ -16,6 +16,7 @@ import (
 // fails only if the target process is known to be gone. Gossip treats a send
 // error as evidence that the member is dead.
 func TestSendPacketFailsOnlyIfMemberIsDead(t *testing.T) {
+	long.Medium(t)
 	const long = 10 * time.Second // long enough for many connection attempts
 	tests := map[string]struct {
 		fault func(c *peercachetest.Cluster)

@@ -68,6 +68,7 @@ func TestCrashedIncarnationStaysDeadWhenSuccessorLeaves(t *testing.T) {
 }
 
 func TestConcurrentLeaves(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		var leavers sync.WaitGroup
@@ -152,6 +153,7 @@ func TestLeavingNodeFinishesRequestsInFlight(t *testing.T) {
 // cluster, but is still finishing requests, does not serve as a seed. It no
 // longer receives membership updates, so its member list may be stale.
 func TestJoinThroughDepartedNodeFails(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster
 		c = peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) {
@@ -208,6 +210,7 @@ func TestShutdownWithCanceledContext(t *testing.T) {
 }
 
 func TestShutdownWhilePartitioned(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))

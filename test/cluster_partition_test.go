@@ -128,6 +128,7 @@ func TestSingleCutLinkDoesNotChangeMembership(t *testing.T) {
 // member of a two-node cluster remove the other exactly once. There is no third
 // member for indirect probes.
 func TestOneWayCutPartitionsTwoNodeCluster(t *testing.T) {
+	long.Medium(t)
 	for _, from := range []int{0, 1} {
 		t.Run(fmt.Sprint("from node ", from), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -247,6 +248,7 @@ func TestNoStaleReadsWhilePartitionHeals(t *testing.T) {
 // sends a progress reply while it waits for an unreachable replica, and is then
 // cut off from the coordinator as well. The writes must still complete in time.
 func TestWritesDuringGradualPartition(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -350,6 +352,7 @@ func TestWritesAreRepairedAfterAsymmetricPartition(t *testing.T) {
 // The member must not serve its old data, which is older than acknowledged
 // writes.
 func TestRegainedShardStartsEmpty(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -393,6 +396,7 @@ func TestRegainedShardStartsEmpty(t *testing.T) {
 // The member must not serve the first write, which is older than an
 // acknowledged write.
 func TestMisroutedWriteIsNotServedLater(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})

@@ -82,6 +82,7 @@ func TestPausedNodeKeepsItsTable(t *testing.T) {
 }
 
 func TestShortPauseGoesUnnoticed(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, eventLogs := newClusterWithEventLogs(t, 3)
 		for range 10 {
@@ -234,6 +235,7 @@ func testDeleteDuringPauseOfTwo(t *testing.T, size int) {
 // The node resumes with a routing table of dead incarnations, none of which can
 // correct its view. It must still not serve stale values.
 func TestPeersAreReplacedDuringPause(t *testing.T) {
+	long.Medium(t)
 	t.Run("alone", func(t *testing.T) { replacePeersDuringPause(t, 1) })
 	t.Run("with another paused node", func(t *testing.T) { replacePeersDuringPause(t, 2) })
 }
@@ -375,6 +377,7 @@ func TestClearRightAfterAPause(t *testing.T) {
 // it dead and write without it, while the node's own routing table never
 // changes. The node must pick up those writes after the partition heals.
 func TestNodeDeclaredDeadResyncsWithoutViewChange(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(i int, config *peercache.Config) {

@@ -114,6 +114,7 @@ func assertRead(t *testing.T, cache *peercache.Cache[string], method int, key, w
 // its link to the primary does not load keys itself while the primary is
 // reachable through a relay. Each key must be loaded exactly once.
 func TestReplicaCutOffFromPrimaryDoesNotLoad(t *testing.T) {
+	long.Medium(t)
 	for name, caller := range map[string]int{"read on replica": 2, "read on non-owner": 1} {
 		for _, loads := range []bool{true, false} {
 			t.Run(fmt.Sprint(name, ", preloaded ", loads), func(t *testing.T) {
@@ -320,6 +321,7 @@ func TestDelegationIsRetriedThroughRelay(t *testing.T) {
 // primary without a loader send their requests to the replica. The load must be
 // delegated only once.
 func TestLoadIsNotDelegatedTwice(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(100 * time.Millisecond)
@@ -346,6 +348,7 @@ func TestLoadIsNotDelegatedTwice(t *testing.T) {
 // one after the other, while the large result of a delegated load is being
 // sent. The Get must still succeed.
 func TestDelegatedResultIsResentAfterReset(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		large := string(make([]byte, 4<<20))

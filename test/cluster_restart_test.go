@@ -60,6 +60,7 @@ func TestRestartedNodeReplacesOldIncarnation(t *testing.T) {
 }
 
 func TestRestartOfTheOnlyOtherNode(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		for range 5 {
@@ -75,6 +76,7 @@ func TestRestartOfTheOnlyOtherNode(t *testing.T) {
 // incarnations, so the cluster relies on heartbeats to detect differing routing
 // tables and converge.
 func TestCrashLoop(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		for range 10 {
@@ -86,6 +88,7 @@ func TestCrashLoop(t *testing.T) {
 }
 
 func TestRestartOnDifferentAddress(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Name = "same" })
 		c.Kill(2)
@@ -98,6 +101,7 @@ func TestRestartOnDifferentAddress(t *testing.T) {
 // the new incarnation appears older than the previous one. The cluster must
 // converge once the previous incarnation is declared dead.
 func TestRestartWithClockSetBack(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Kill(1)
@@ -108,6 +112,7 @@ func TestRestartWithClockSetBack(t *testing.T) {
 }
 
 func TestRollingRestart(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		for i := range c.Nodes {

@@ -30,6 +30,7 @@ func uniformValues(prefix string, count int, value string) map[string]string {
 // writes that then expire or are garbage collected. After the partition heals,
 // the keys of those writes must be gone and all other keys must remain.
 func TestGCWatermarkAfterPartitionSparesOtherKeys(t *testing.T) {
+	long.Medium(t)
 	brief := peercache.WithTTL(100 * time.Millisecond)
 	replaced := uniformValues("replaced", 1000, "old")
 	for name, forget := range map[string]func(*testing.T, *peercache.Node, *peercache.Cache[string]){

@@ -51,6 +51,7 @@ func TestExactExpiryIsKeptWithTheTTL(t *testing.T) {
 }
 
 func TestExactExpiryIsReplacedWithTheTTL(t *testing.T) {
+	long.Medium(t)
 	const shift = 300 * time.Millisecond
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
 		ctx, key, cache := t.Context(), clustertest.KeyOf(c, 0, 1), all[2]
@@ -77,6 +78,7 @@ func TestExactExpiryIsReplacedWithTheTTL(t *testing.T) {
 // TestExactExpiryOfSharedWrite covers several Updates that are combined into one write.
 // Only one of them sets the expiry time.
 func TestExactExpiryOfSharedWrite(t *testing.T) {
+	long.Medium(t)
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
 		key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(time.Minute)
 		var updates sync.WaitGroup
@@ -90,6 +92,7 @@ func TestExactExpiryOfSharedWrite(t *testing.T) {
 }
 
 func TestExactExpirySurvivesHandoffAndRestore(t *testing.T) {
+	long.Medium(t)
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
 		key, at, opts := clustertest.KeyOf(c, 0, 1), time.Now().Add(time.Hour), all[0].Options()
 		require.NoError(t, all[2].Set(t.Context(), key, 1, peercache.WithExpiry(at)))

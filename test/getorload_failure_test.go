@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -107,6 +108,7 @@ func TestEachCallerGetsItsOwnError(t *testing.T) {
 }
 
 func TestOwnErrorsAreUnchanged(t *testing.T) {
+	long.Medium(t)
 	listed := errors.New("no rows")
 	withOwnCallers(t, peercache.Options[string]{Errors: []error{listed}}, func(c *ownCallers) {
 		for _, cause := range []error{peercache.ErrNotFound, listed, context.Canceled, peercache.ErrClosed} {
@@ -127,6 +129,7 @@ func TestOwnErrorsAreUnchanged(t *testing.T) {
 }
 
 func TestFailuresReleaseNoStampede(t *testing.T) {
+	long.Medium(t)
 	broken := after(100*time.Millisecond, "", errors.New("broken pipe"))
 	for earlier, want := range map[int]int{0: 1, 50: 8} {
 		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
@@ -148,6 +151,7 @@ func TestFailuresReleaseNoStampede(t *testing.T) {
 // TestHotMissingRow checks that the claims keep up with callers that arrive faster than
 // one per round trip.
 func TestHotMissingRow(t *testing.T) {
+	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		missing := errors.New("not found")
 		for range 1000 {
@@ -161,6 +165,7 @@ func TestHotMissingRow(t *testing.T) {
 }
 
 func TestHungProcessFailsNoOtherProcess(t *testing.T) {
+	long.Medium(t)
 	for hung, lead := range []int{1, 27, 49, 120} {
 		hungTimeout := []time.Duration{5 * time.Second, 30 * time.Second}[hung%2]
 		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
@@ -176,6 +181,7 @@ func TestHungProcessFailsNoOtherProcess(t *testing.T) {
 }
 
 func TestHedgesDoubleAndPreferOtherProcesses(t *testing.T) {
+	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		var byNode [4]atomic.Int64
 		for i := range 40 {
@@ -197,6 +203,7 @@ func TestHedgesDoubleAndPreferOtherProcesses(t *testing.T) {
 // TestClaimantThatWaitsForItsWaiters fills a connection pool with transactions that want
 // a key whose claimant needs a connection. Later callers need a connection too.
 func TestClaimantThatWaitsForItsWaiters(t *testing.T) {
+	long.Medium(t)
 	for node := range 2 {
 		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 			pool := make(chan struct{}, 10)
@@ -221,6 +228,7 @@ func TestClaimantThatWaitsForItsWaiters(t *testing.T) {
 }
 
 func TestWaitIsBounded(t *testing.T) {
+	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		for range 20 {
 			c.Go(func() { _, _ = c.get(1, 3*time.Minute, query(time.Hour, "")) })
@@ -231,6 +239,7 @@ func TestWaitIsBounded(t *testing.T) {
 }
 
 func TestHedgeFailsNoCaller(t *testing.T) {
+	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		for i := range 30 {
 			c.expect("row", i, 5*time.Second, query(3*time.Second, "row"))
@@ -239,6 +248,7 @@ func TestHedgeFailsNoCaller(t *testing.T) {
 }
 
 func TestBrokenProcessReleasesNoStampede(t *testing.T) {
+	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		var healthy atomic.Int64
 		for i := range 200 {
@@ -285,6 +295,7 @@ func TestKeysShareTheProbesOfAHungSource(t *testing.T) {
 }
 
 func TestQuerySlowerThanLoadTimeoutIsCached(t *testing.T) {
+	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{LoadTimeout: time.Second}, func(c *ownCallers) {
 		for i := range 200 {
 			c.expect("row", i, time.Hour, query(1500*time.Millisecond, "row"))
@@ -295,6 +306,7 @@ func TestQuerySlowerThanLoadTimeoutIsCached(t *testing.T) {
 }
 
 func TestAttemptsGoToCallersWithTimeLeft(t *testing.T) {
+	long.Medium(t)
 	for node := range 2 {
 		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 			var served atomic.Bool
@@ -315,6 +327,7 @@ func TestAttemptsGoToCallersWithTimeLeft(t *testing.T) {
 }
 
 func TestFallbackWhileOwnLoadsHang(t *testing.T) {
+	long.Medium(t)
 	for _, limits := range [][2]time.Duration{{time.Second, 0}, {time.Minute, time.Second}} {
 		timeout := limits[0]
 		opts := peercache.Options[string]{TTL: time.Minute, StaleIfError: time.Hour, LoadTimeout: limits[1]}
@@ -342,6 +355,7 @@ func TestFallbackWhileOwnLoadsHang(t *testing.T) {
 }
 
 func TestChangeVoidsAllAttempts(t *testing.T) {
+	long.Medium(t)
 	opts := peercache.Options[string]{TagsFor: func(string, string) []string { return []string{"tag"} }}
 	for _, change := range []func(*ownCallers) error{
 		func(c *ownCallers) error { return c.all[0].Delete(c.Context(), c.key) },
@@ -363,6 +377,7 @@ func TestChangeVoidsAllAttempts(t *testing.T) {
 
 // TestGetAndGetOrLoadDoNotFailEachOther uses both kinds of loader for one key.
 func TestGetAndGetOrLoadDoNotFailEachOther(t *testing.T) {
+	long.Medium(t)
 	bad := []func(context.Context) (string, error){query(time.Hour, ""), after(time.Second, "", errors.New("down"))}
 	for _, load := range bad {
 		withOwnCallers(t, peercache.Options[string]{Load: clustertest.EchoKey}, func(c *ownCallers) {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -79,6 +80,7 @@ func TestGetOrLoadLoadsOnce(t *testing.T) {
 }
 
 func TestGetOrLoadTakeover(t *testing.T) {
+	long.Medium(t)
 	opts := peercache.Options[string]{LoadTimeout: 5 * time.Second, ErrorBackoff: time.Hour, NegativeTTL: time.Hour}
 	withCallers(t, "failing", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
 		for name, fail := range map[string]func(cancel func()) error{
@@ -143,6 +145,7 @@ func TestGetOrLoadTakeover(t *testing.T) {
 }
 
 func TestGetOrLoadStoresNoStaleValue(t *testing.T) {
+	long.Medium(t)
 	type cache = *peercache.Cache[string]
 	for name, opts := range map[string]peercache.Options[string]{
 		"WithTags": {},

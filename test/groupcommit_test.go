@@ -75,6 +75,7 @@ func forEachAtOnce(f func(i int, key string)) {
 // gets its own result, and that sharing adds no round trip. The higher latency
 // exceeds the timeout of the fast path.
 func TestConcurrentWritesShareRequests(t *testing.T) {
+	long.Medium(t)
 	for _, latency := range []time.Duration{time.Millisecond, 40 * time.Millisecond} {
 		runInBubble(t, latency, func(t *testing.T) {
 			ctx := t.Context()
@@ -148,6 +149,7 @@ func TestCancelledWriteDoesNotAffectItsGroup(t *testing.T) {
 // TestGroupsKeepFailuresApart pauses a member. Only the writes that this member
 // stores may wait for it, and only the callers with a short deadline may fail.
 func TestGroupsKeepFailuresApart(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newGroupCommitCluster(t, time.Millisecond)
 		c.Pause(2)
@@ -197,6 +199,7 @@ func TestGroupsFailOver(t *testing.T) {
 // TestRelayedWritesFollowPrimaryClock checks that the deadline of a relayed write is
 // based on the clock of the primary, not on the clock of the relay.
 func TestRelayedWritesFollowPrimaryClock(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[1]
@@ -287,6 +290,7 @@ func TestGroupsSurviveTwoFailures(t *testing.T) {
 // TestClearRemovesAbandonedGroupWrites checks that a cancelled write, whose shared
 // request keeps running for other callers, cannot outlast a later Clear.
 func TestClearRemovesAbandonedGroupWrites(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newGroupCommitCluster(t, 10*time.Millisecond)
 		cancelled, cancel := context.WithCancel(t.Context())

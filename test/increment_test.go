@@ -41,6 +41,7 @@ func withSharedCounter(
 // Twelve members increment faster than separate writes would allow, and an Update
 // still gets its turn.
 func TestSharedCounter(t *testing.T) {
+	long.Medium(t)
 	withSharedCounter(t, 12, time.Millisecond, func(t *testing.T, _ *peercachetest.Cluster, all counters, key string) {
 		took, counts := make([]time.Duration, 400), make([]int, 400)
 		var wg sync.WaitGroup
@@ -69,6 +70,7 @@ func TestSharedCounter(t *testing.T) {
 }
 
 func TestSummedIncrements(t *testing.T) {
+	long.Medium(t)
 	withSharedCounter(t, 6, time.Millisecond, func(t *testing.T, _ *peercachetest.Cluster, all counters, key string) {
 		ctx, start := t.Context(), time.Now()
 		var wg sync.WaitGroup

@@ -75,6 +75,7 @@ func TestLinearizableDeploys(t *testing.T) {
 // An outage of the group leaves the ready nodes ready, and a new node becomes ready after 30
 // seconds. The group stays as it is, and the reason is reported.
 func TestGroupOutageDoesNotAffectReadiness(t *testing.T) {
+	long.Medium(t)
 	for name, tc := range map[string]struct {
 		members int
 		fault   func(*quorumCluster)
@@ -111,6 +112,7 @@ func TestGroupOutageDoesNotAffectReadiness(t *testing.T) {
 
 // The first pod of the release that adds a lock finds no member with which to form a group.
 func TestFirstReleaseWithALockRollsOut(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i >= 2 {

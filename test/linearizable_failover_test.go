@@ -67,6 +67,7 @@ func TestLinearizableFailover(t *testing.T) {
 
 // The log's time keeps running while the group has no leader, and through a recovery.
 func TestLinearizableExpiryAcrossFailures(t *testing.T) {
+	long.Medium(t)
 	for name, members := range map[string]int{"election": 3, "recovery": 2} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -119,6 +120,7 @@ func TestResumedMemberReportsNoLostQuorum(t *testing.T) {
 }
 
 func TestPartitionedMemberStillFailsAtOnceAfterPause(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		cache := newLinear(t, "things", peercache.Options[string]{}, c.Nodes...)[0]

@@ -22,6 +22,7 @@ import (
 // TestLeasesSurviveSaturatedLinks checks that no member loses its lease while
 // writes saturate the links. Raft and lease messages must not queue behind values.
 func TestLeasesSurviveSaturatedLinks(t *testing.T) {
+	long.Medium(t)
 	t.Run("paced values", func(t *testing.T) { testLeasesOnSaturatedLinks(t, 100_000) })
 	t.Run("small values", func(t *testing.T) {
 		long.Test(t)
@@ -85,6 +86,7 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 // partition. When the partition heals, the larger group must win and the smaller
 // group's member must get a GroupLost event.
 func TestSmallerGroupGetsGroupLostEvent(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var lost [4]atomic.Uint64
 		c := peercachetest.NewCluster(t, 4, withSingleMemberGroups, func(i int, cfg *peercache.Config) {
@@ -106,6 +108,7 @@ func TestSmallerGroupGetsGroupLostEvent(t *testing.T) {
 }
 
 func TestFullLinearizableCacheLosesNoData(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := newLinear(t, "locks", peercache.Options[string]{MaxBytes: 256 << 10}, c.Nodes...)

@@ -63,6 +63,7 @@ func TestLinearizableLocksDoNotFillTheCache(t *testing.T) {
 // TestLinearizableWritesWithoutEffectStayWithinMaxBytes deletes absent keys and
 // makes conditional writes that fail.
 func TestLinearizableWritesWithoutEffectStayWithinMaxBytes(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := startStandalone(t, 1<<20)
 		locks := newLinear(t, "locks", peercache.Options[string]{}, n)[0]
@@ -88,6 +89,7 @@ func fillUp(t *testing.T, cache *peercache.Cache[string], size int) (count int) 
 }
 
 func TestFullLinearizableCacheHurtsOnlyItself(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus,

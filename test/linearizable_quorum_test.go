@@ -164,6 +164,7 @@ func (c *quorumCluster) byRole() []int {
 // TestCutOffJoinerGrantsNoLock checks that a member that is cut off between
 // WaitMembers and New does not found a group of its own.
 func TestCutOffJoinerGrantsNoLock(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
@@ -310,6 +311,7 @@ func TestPauseChainLosesNoData(t *testing.T) {
 // the survivor's lease has expired. The two could have accepted writes without
 // the survivor, so the group must restart empty and report the loss.
 func TestLateRestartOfMajorityCountsLoss(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
@@ -334,6 +336,7 @@ func TestLateRestartOfMajorityCountsLoss(t *testing.T) {
 // TestRestartOfOneOfTwoKeepsData kills the leader of two members and restarts
 // it later. One of two voters is no quorum, so the survivor's data is current.
 func TestRestartOfOneOfTwoKeepsData(t *testing.T) {
+	long.Medium(t)
 	for name, size := range map[string]int{"two members": 2, "one of three drained": 3} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -360,6 +363,7 @@ func TestRestartOfOneOfTwoKeepsData(t *testing.T) {
 
 // Any minority of the voters can die at once, including the leader.
 func TestDeathOfMinorityLosesNoKey(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, withMinMembers(3))
 		values := c.fill(0, 1, 2, 3, 4)
@@ -436,6 +440,7 @@ func TestWaitReadyAllowsTheNextKill(t *testing.T) {
 // TestLongLeaseOutlastsStalls checks that the group uses the longest Lease of
 // its members, and that writes then survive stalls like those of a CPU quota.
 func TestLongLeaseOutlastsStalls(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, func(i int) consensus.Options {
 			return consensus.Options{Lease: []time.Duration{0, 5 * time.Second, 0}[i]}
@@ -513,6 +518,7 @@ func TestResetOfMinorityDoesNotReplaceMajority(t *testing.T) {
 
 // A MinMembers that is too high stops the group only until its member has left.
 func TestMinMembersFallsWhenItsMemberLeaves(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, func(node int) consensus.Options {
 			return consensus.Options{MinMembers: map[int]int{3: 5}[node]}

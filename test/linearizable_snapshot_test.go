@@ -208,6 +208,7 @@ func TestLinearizableSnapshotWithManyEntries(t *testing.T) {
 // right after a member dies contains every key, although some shards have only
 // just changed owners.
 func TestSnapshotIsCompleteAfterMemberDies(t *testing.T) {
+	long.Medium(t)
 	endings := map[string]func(*peercachetest.Cluster, int){
 		"killed":   (*peercachetest.Cluster).Kill,
 		"vanished": (*peercachetest.Cluster).Vanish,

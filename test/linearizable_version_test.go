@@ -80,6 +80,7 @@ func TestLinearizableVersionsIncreaseAfterDataLoss(t *testing.T) {
 
 // TestLinearizableVersionsIncreaseInANewGroup restarts the whole cluster.
 func TestLinearizableVersionsIncreaseInANewGroup(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus)
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[0]

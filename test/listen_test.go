@@ -12,10 +12,12 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 func TestListen(t *testing.T) {
+	long.Medium(t)
 	for _, listen := range []string{":0", "0.0.0.0:0", "[::]:0", "127.0.0.1:0", "localhost:0", "[::1]:0"} {
 		t.Run(listen, func(t *testing.T) {
 			probe, err := net.Listen("tcp", listen)

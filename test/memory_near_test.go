@@ -91,6 +91,7 @@ func TestNearCacheBorrowsFromStore(t *testing.T) {
 }
 
 func TestNearCacheYieldsToLinearizableEntries(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		cfg := peercache.Config{MaxBytes: nearNodeBytes, Consensus: consensus.New(consensus.Options{})}
 		node := clustertest.StartNode(t, cfg)
@@ -109,6 +110,7 @@ func TestNearCacheYieldsToLinearizableEntries(t *testing.T) {
 }
 
 func TestNearMemoryFollowsReads(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		node := clustertest.StartNode(t, peercache.Config{MaxBytes: nearNodeBytes})
 		var caches []*peercache.Cache[[]byte]
@@ -147,6 +149,7 @@ func TestCacheMaxBytesLimitsNearCache(t *testing.T) {
 // SetMaxBytes also shrinks the directory of leaseholders, and the holders of the
 // dropped rows are still invalidated.
 func TestSetMaxBytesShrinksLeaseDirectory(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})

@@ -10,11 +10,13 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // TestLargestValueIsAlwaysStored checks that a value of a quarter of MaxBytes
 // can be stored even if the store is full.
 func TestLargestValueIsAlwaysStored(t *testing.T) {
+	long.Medium(t)
 	for _, maxBytes := range []int64{64 << 10, 1 << 20, 8 << 20, 64 << 20} {
 		node, err := peercache.Start(t.Context(), peercache.Config{MaxBytes: maxBytes, MaxValueBytes: int(maxBytes)})
 		require.NoError(t, err)
@@ -41,6 +43,7 @@ func TestLargestValueIsAlwaysStored(t *testing.T) {
 // TestCachesAreSmall checks that a cache with one small value uses little
 // memory, and that Stats.Bytes accounts for most of it.
 func TestCachesAreSmall(t *testing.T) {
+	long.Medium(t)
 	const count = 2000
 	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 16 << 20})
 	ctx := context.Background()

@@ -16,6 +16,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -72,6 +73,7 @@ func (m *mitmProxy) DialContext(ctx context.Context, network, addr string) (net.
 // traffic even without TLS. An attacker on the path sees no keys or values, and
 // corrupting the traffic never makes a read return a wrong value.
 func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var seen bytes.Buffer

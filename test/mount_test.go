@@ -145,6 +145,7 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 // grace period for startup. The test replaces slog's default logger, so it must
 // not run in parallel.
 func TestUnreachableMountedNodeWarns(t *testing.T) {
+	long.Medium(t)
 	var logs clustertest.LogRecorder
 	before := slog.Default()
 	slog.SetDefault(logs.Logger())
@@ -223,6 +224,7 @@ func TestMountedNodeAlone(t *testing.T) {
 // which does not support hijacking, logs the cause and stays out of the
 // cluster.
 func TestMountedInATimeoutHandler(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
@@ -283,6 +285,7 @@ func TestMountedInAWrapperThatUnwraps(t *testing.T) {
 // TestMountedInAServerWithTimeouts checks that the HTTP server's timeouts do
 // not apply to upgraded peer connections.
 func TestMountedInAServerWithTimeouts(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		var nodes []*peercache.Node
@@ -318,6 +321,7 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 }
 
 func TestMountedInAServerWithTLS(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ca := clustertest.NewAuthority(t)
 		nw := peercachetest.NewNetwork()
@@ -413,6 +417,7 @@ func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 // TestUpgradeFollowsRFC9110 checks which upgrade requests a node accepts. See
 // RFC 9110, section 7.8.
 func TestUpgradeFollowsRFC9110(t *testing.T) {
+	long.Medium(t)
 	const (
 		line       = "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n"
 		upgrade    = "Upgrade: peercache/1\r\n"

@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/offheap"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -23,6 +24,7 @@ import (
 // values straight from their stores. No reader may see reused memory, and closed
 // nodes must have no memory left, even though some reads were canceled.
 func TestCloseFreesStoredEntries(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -127,6 +128,7 @@ func (l stateListener) Accept() (net.Conn, error) {
 // TestClientCertificates checks that a node in a permissive HTTP server admits the
 // same peers as a node with its own listener.
 func TestClientCertificates(t *testing.T) {
+	long.Medium(t)
 	const host, addr, secret = "10.0.0.1", "10.0.0.1:443", "of the whole cluster"
 	ca := clustertest.NewAuthority(t)
 	member, foreign := ca.Mutual(t, host), clustertest.NewAuthority(t).OneWay(t, host)

@@ -235,6 +235,7 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 // TestNodeWithoutSeedsDoesNotWarn checks that no warning is logged by a node
 // whose only seed is itself, or by a node that has found its peers.
 func TestNodeWithoutSeedsDoesNotWarn(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var logs clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {

@@ -141,6 +141,7 @@ func (k recordingConn) Read(p []byte) (int, error) {
 // address or incarnation to a party that lacks the secret, whichever side opens
 // the connection.
 func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const name, secret = "the-host-name", "of the cluster"
 		nw := peercachetest.NewNetwork()

@@ -134,6 +134,7 @@ func TestMemberCannotBeDialed(t *testing.T) {
 }
 
 func TestRejectedNodeIsNotReady(t *testing.T) {
+	long.Medium(t)
 	for reason, misconfigure := range map[string]func(*podCluster, *peercache.Config){
 		"secret mismatch":  func(_ *podCluster, cfg *peercache.Config) { cfg.Secret = "a sufficiently long secret" },
 		"Config.Advertise": func(c *podCluster, _ *peercache.Config) { c.proxies.Set(c.Addr(1), sidecar.Dead) },
@@ -223,6 +224,7 @@ func TestMinClusterSize(t *testing.T) {
 
 // TestMinorityGivesNoWrongAnswer makes calls from the moment at which members are cut off.
 func TestMinorityGivesNoWrongAnswer(t *testing.T) {
+	long.Medium(t)
 	for name, cut := range map[string]func(c *podCluster){
 		"partition": func(c *podCluster) { c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4)) },
 		"resets": func(c *podCluster) {
@@ -261,6 +263,7 @@ func TestMinorityGivesNoWrongAnswer(t *testing.T) {
 }
 
 func TestNoFalseMissWhilePartitionHeals(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
 		c.Network.DelayAll(time.Millisecond)
@@ -285,6 +288,7 @@ func TestNoFalseMissWhilePartitionHeals(t *testing.T) {
 }
 
 func TestMajorityIsNotAffectedByMinClusterSize(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
 		c.Kill(3)

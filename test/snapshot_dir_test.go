@@ -177,6 +177,7 @@ func TestRestartFromSingleSnapshot(t *testing.T) {
 // TestSnapshotOmitsOrphanedShards checks that a snapshot does not include stale
 // entries from shards that the node used to own and has not yet dropped.
 func TestSnapshotOmitsOrphanedShards(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		dir, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 1, dirs)

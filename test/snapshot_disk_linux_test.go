@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -18,6 +19,7 @@ import (
 // the cache working and the previous file intact, and that snapshots resume
 // once the data fits again.
 func TestSnapshotOnFullDisk(t *testing.T) {
+	long.Medium(t)
 	disk := t.TempDir()
 	if err := syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=1m"); err != nil {
 		// TestSnapshotFails covers write errors without needing a mount.

@@ -90,6 +90,7 @@ func interruptedStart(t *testing.T) context.Context {
 }
 
 func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		for range 3 {
@@ -155,6 +156,7 @@ func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
 // TestUnreadableSnapshotsAreSetAside checks that snapshots that cannot be
 // decrypted are renamed instead of deleted, so that they can be restored later.
 func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "the right secret, long enough")
 		startSingleNode(t, t.Context(), cfg).shutdown()
@@ -237,6 +239,7 @@ func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
 // TestSnapshotIsNotReusedAfterACrash checks that a snapshot is not loaded again
 // if the node accepted writes and then crashed, unless SnapshotEvery is set.
 func TestSnapshotIsNotReusedAfterACrash(t *testing.T) {
+	long.Medium(t)
 	for name, write := range map[string]func(singleNode) error{
 		"Delete": func(n singleNode) error { return n.Delete(context.Background(), "0") },
 		"Clear":  func(n singleNode) error { return n.Clear(context.Background()) },
@@ -277,6 +280,7 @@ func TestSnapshotIsNotReusedAfterACrash(t *testing.T) {
 // every key in its snapshot, including keys that it does not own after the
 // restart and whose deletes it never sees.
 func TestClusterCrashResurrectsNoKeys(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		_, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 3, dirs)
@@ -299,6 +303,7 @@ func TestClusterCrashResurrectsNoKeys(t *testing.T) {
 }
 
 func TestSnapshotDirLeavesOtherFilesAlone(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		others := []string{"snapshot-000001.pcs.bak", "snapshot-000009.pcs~", "snapshot-1.pcs", "snapshot-99.pcsx"}
@@ -334,6 +339,7 @@ func TestSnapshotDirIsLocked(t *testing.T) {
 }
 
 func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(
@@ -373,6 +379,7 @@ func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 // TestRestoreIntoTheOtherConsistency checks that Restore skips and reports
 // caches whose Consistency differs between the snapshot and the cluster.
 func TestRestoreIntoTheOtherConsistency(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		source := peercachetest.NewCluster(t, 1, clustertest.WithConsensus)
@@ -402,6 +409,7 @@ func TestRestoreIntoTheOtherConsistency(t *testing.T) {
 }
 
 func TestNodeWithSecretRejectsPlainSnapshot(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		cfg.Secret = "of the whole cluster"

@@ -42,6 +42,7 @@ func (c *databaseCluster) delegateToClient() *peercache.Cache[string] {
 // TestDelegatedLoadOutlivesStaleTimeout checks that a delegated load continues
 // after its callers have received the fallback, and is not started again.
 func TestDelegatedLoadOutlivesStaleTimeout(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const timeout = 100 * time.Millisecond
 		c := newDatabaseCluster(t, peercache.Options[string]{
@@ -65,6 +66,7 @@ func TestDelegatedLoadOutlivesStaleTimeout(t *testing.T) {
 // TestSlowDelegatedRefresh checks that a delegated background refresh completes
 // even if it takes longer than the request that started it.
 func TestSlowDelegatedRefresh(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{RefreshAfter: 10 * time.Second})
 		client := c.delegateToClient()
@@ -124,6 +126,7 @@ func TestFallbackWithBrokenLoader(t *testing.T) {
 // TestReadsRenewFallback checks that reads keep a fallback with an IdleTTL alive
 // on all of its owners, while an unread value disappears.
 func TestReadsRenewFallback(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{
 			TTL: 6 * time.Second, IdleTTL: 3 * time.Second, StaleIfError: time.Hour,
@@ -180,6 +183,7 @@ func TestRefreshDuringFailover(t *testing.T) {
 // TestSourceLagAfterOwnerChange checks that a key's new primary applies SourceLag
 // to a deletion that the previous primary handled.
 func TestSourceLagAfterOwnerChange(t *testing.T) {
+	long.Medium(t)
 	const lag = 10 * time.Second
 	keys := numberedKeys("k", 30)
 	for name, remove := range map[string]func(context.Context, *peercache.Cache[string]) error{
@@ -329,6 +333,7 @@ func TestClientDeleteTagWithNearTTL(t *testing.T) {
 // TestDelegatedLoadReplacesLargeValue checks that a primary without a loader can
 // delegate the load of a key whose stored entry needs the bulk connection.
 func TestDelegatedLoadReplacesLargeValue(t *testing.T) {
+	long.Medium(t)
 	for _, cause := range []string{"DeleteTag", "Refresh", "TTL"} {
 		t.Run(cause, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -381,6 +386,7 @@ func TestFailedRefreshLeavesDelegatedLoad(t *testing.T) {
 // TestGetManyKeepsFallbackAtDeadline checks that GetMany returns a fallback at its
 // deadline, even if the load of another key of the same primary hangs.
 func TestGetManyKeepsFallbackAtDeadline(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{TTL: time.Second, StaleIfError: time.Hour})
 		c.Network.DelayAll(time.Millisecond)
@@ -419,6 +425,7 @@ func TestUndecodableEntryRespectsBackoff(t *testing.T) {
 // value that was overwritten while the owner was paused, even if the newer value is
 // gone as well.
 func TestResumedOwnerDropsReplacedValue(t *testing.T) {
+	long.Medium(t)
 	for name, option := range map[string]peercache.SetOption{
 		"DeleteTag": peercache.WithTags("all"), "expiry": peercache.WithTTL(time.Second),
 	} {
@@ -446,6 +453,7 @@ func TestResumedOwnerDropsReplacedValue(t *testing.T) {
 // TestRefreshReportsDeletedRow checks that a refresh that finds no row reports one
 // deletion, whether or not the absence is cached.
 func TestRefreshReportsDeletedRow(t *testing.T) {
+	long.Medium(t)
 	for _, negativeTTL := range []time.Duration{0, time.Minute} {
 		t.Run(negativeTTL.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -468,6 +476,7 @@ func TestRefreshReportsDeletedRow(t *testing.T) {
 // TestSourceLagWithFastClock checks that a Delete whose timestamp comes from a fast
 // clock does not extend the lifetime of a value that was loaded from a lagging source.
 func TestSourceLagWithFastClock(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{SourceLag: time.Second})
 		host := c.Network.Host(c.Host(0))

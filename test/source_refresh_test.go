@@ -50,6 +50,7 @@ func TestHotKeyNeverWaits(t *testing.T) {
 // TestReadOnAnyNodeRefreshes checks that a single read starts a refresh, whether it
 // is served by the primary, a replica, a near copy or to a client without a loader.
 func TestReadOnAnyNodeRefreshes(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{RefreshAfter: 5 * time.Second})
 		client := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{NearTTL: time.Hour})
@@ -68,6 +69,7 @@ func TestReadOnAnyNodeRefreshes(t *testing.T) {
 // TestFailedRefreshIsRetried checks that a value that is served from near copies is
 // refreshed within two seconds after the source has recovered.
 func TestFailedRefreshIsRetried(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{RefreshAfter: 5 * time.Second})
 		c.warm("k", "v1")
@@ -93,6 +95,7 @@ func TestFailedRefreshIsRetried(t *testing.T) {
 // TestWrittenValuesAreNotRefreshed checks that a refresh neither reloads a written
 // value nor overwrites a write that is made while the refresh runs.
 func TestWrittenValuesAreNotRefreshed(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{RefreshAfter: 5 * time.Second})
 		c.requireAll("k", "v1")
@@ -113,6 +116,7 @@ func TestWrittenValuesAreNotRefreshed(t *testing.T) {
 // TestRefreshFindsRowDeleted checks that a refresh removes a value from all owners,
 // even if the primary has evicted its own copy.
 func TestRefreshFindsRowDeleted(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{RefreshAfter: 5 * time.Second})
 		for _, key := range []string{"held", "evicted"} {
@@ -242,6 +246,7 @@ func TestRefresh(t *testing.T) {
 // TestRefreshOvertakesOlderLoad checks that Refresh does not join a load that has
 // already read the source, and that this load cannot undo the refresh.
 func TestRefreshOvertakesOlderLoad(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{})
 		c.db.setDelay(10 * time.Second)
@@ -265,6 +270,7 @@ func TestRefreshOvertakesOlderLoad(t *testing.T) {
 
 // TestRefreshYieldsToLaterWrite checks that a write during a Refresh wins.
 func TestRefreshYieldsToLaterWrite(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{})
 		c.db.setDelay(time.Second)
@@ -280,6 +286,7 @@ func TestRefreshYieldsToLaterWrite(t *testing.T) {
 // TestSourceLag checks that no node serves the old row later than SourceLag plus
 // the allowed clock skew after each kind of invalidation.
 func TestSourceLag(t *testing.T) {
+	long.Medium(t)
 	type cache = *peercache.Cache[string]
 	invalidations := map[string]func(context.Context, cache) error{
 		"Delete":    func(ctx context.Context, c cache) error { return c.Delete(ctx, "ada/1") },
@@ -442,6 +449,7 @@ func (renamedCodec) Decode(data []byte) (string, error)          { return string
 // cannot decode each other's entries cause a bounded number of loads, and still
 // see invalidations.
 func TestMixedCodecsDoNotReloadForever(t *testing.T) {
+	long.Medium(t)
 	for name, opts := range map[string]peercache.Options[string]{"plain": {}, "tags": {TagsFor: tagByPrefix}} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

@@ -29,6 +29,7 @@ func (c *databaseCluster) expire(key string) {
 // TestOutage reads ten keys 100 times a second while the database is down for a
 // minute, with and without failures of members.
 func TestOutage(t *testing.T) {
+	long.Medium(t)
 	failures := map[string]struct {
 		failovers int
 		run       func(c *databaseCluster)
@@ -97,6 +98,7 @@ func numberedKeys(prefix string, count int) (keys []string) {
 // TestStaleValuesAreVisible checks the source, the statistics and the warning,
 // and that a fallback never enters a near cache.
 func TestStaleValuesAreVisible(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, staleOptions)
 		c.expire("k")
@@ -131,6 +133,7 @@ func TestStaleWindow(t *testing.T) {
 // TestDeletedIsNotStale checks that no kind of deletion leaves a fallback, even
 // for a caller that shares a failing load with an earlier caller.
 func TestDeletedIsNotStale(t *testing.T) {
+	long.Medium(t)
 	for name, remove := range map[string]func(context.Context, *peercache.Cache[string]) error{
 		"Delete":    func(ctx context.Context, c *peercache.Cache[string]) error { return c.Delete(ctx, "ada/1") },
 		"DeleteTag": func(ctx context.Context, c *peercache.Cache[string]) error { return c.DeleteTag(ctx, "ada") },
@@ -199,6 +202,7 @@ func TestNotFoundReplacesFallback(t *testing.T) {
 // TestNotFoundReachesReplicaFirst checks that the primary may die as soon as it
 // has returned ErrNotFound.
 func TestNotFoundReachesReplicaFirst(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, staleOptions)
 		c.expire("k")
@@ -215,6 +219,7 @@ func TestNotFoundReachesReplicaFirst(t *testing.T) {
 
 // TestStaleDataDoesNotSpread checks the calls that must not see a fallback.
 func TestStaleDataDoesNotSpread(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := newDatabaseCluster(t, staleOptions)
@@ -257,6 +262,7 @@ func TestStaleDataDoesNotSpread(t *testing.T) {
 // TestExpiryWithoutFallback checks that negative entries and idle values leave no
 // fallback, and that Update keeps the end of the TTL.
 func TestExpiryWithoutFallback(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := staleOptions
 		opts.NegativeTTL, opts.IdleTTL = time.Second, 8*time.Second
@@ -302,6 +308,7 @@ func TestStaleTimeout(t *testing.T) {
 // TestFallbackAtDeadline checks that a caller with a fallback does not fail at its
 // deadline, even if the primary does not respond, but does fail if it is canceled.
 func TestFallbackAtDeadline(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, staleOptions)
 		c.expire("k")
@@ -329,6 +336,7 @@ func TestFallbackAtDeadline(t *testing.T) {
 // TestRetriesRunInBackground checks that only the first caller waits for a slow
 // failure.
 func TestRetriesRunInBackground(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, staleOptions)
 		c.expire("k")
@@ -377,6 +385,7 @@ func TestErrorBackoff(t *testing.T) {
 // TestNoBackoffWithoutValueOrFailure checks that the default backoff needs a value
 // to serve, and that a canceled load starts no backoff.
 func TestNoBackoffWithoutValueOrFailure(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, staleOptions)
 		c.db.setDown(true)
@@ -401,6 +410,7 @@ func TestNoBackoffWithoutValueOrFailure(t *testing.T) {
 // TestOutageWithDelegatedLoads checks that the options of the loading process apply
 // when the primary has no loader.
 func TestOutageWithDelegatedLoads(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := staleOptions
 		opts.RefreshAfter, opts.ErrorBackoff = 5*time.Second, 3*time.Second

@@ -111,6 +111,7 @@ func TestTagsAreKept(t *testing.T) {
 // TestDerivedTagsFollowTheValue checks that a modified value loses the tags that
 // TagsFor derived from its earlier values.
 func TestDerivedTagsFollowTheValue(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := newDatabaseCluster(t, peercache.Options[string]{
@@ -139,6 +140,7 @@ func TestDerivedTagsFollowTheValue(t *testing.T) {
 
 // TestTagLimits checks that a call with too many or too long tags changes nothing.
 func TestTagLimits(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := newDatabaseCluster(t, tagOptions)
@@ -168,6 +170,7 @@ func TestTagLimits(t *testing.T) {
 // TestDeleteTagDuringLoad checks that the result of a load in flight is not kept,
 // and is not returned to a caller that joined the load after the deletion.
 func TestDeleteTagDuringLoad(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		c.db.setDelay(time.Second)
@@ -189,6 +192,7 @@ func TestDeleteTagDuringLoad(t *testing.T) {
 // TestReadsProgressUnderConstantDeleteTag checks that a tag that is deleted faster
 // than a key can be loaded does not starve the key's readers.
 func TestReadsProgressUnderConstantDeleteTag(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		c.db.setDelay(100 * time.Millisecond)
@@ -207,6 +211,7 @@ func TestReadsProgressUnderConstantDeleteTag(t *testing.T) {
 // TestDeleteTagWithSkewedClocks checks that a DeleteTag removes the earlier writes of
 // a member whose clock is ahead, and spares the later writes of one that is behind.
 func TestDeleteTagWithSkewedClocks(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const skew = 300 * time.Millisecond
 		c := newDatabaseCluster(t, tagOptions)
@@ -230,6 +235,7 @@ func TestDeleteTagWithSkewedClocks(t *testing.T) {
 // TestAllMembersRecordTheSameDeletion checks the result of the second round. If the
 // members kept their own timestamps, they could disagree about an entry.
 func TestAllMembersRecordTheSameDeletion(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		clustertest.SetClock(c.Cluster, 1, 300*time.Millisecond)
@@ -244,6 +250,7 @@ func TestAllMembersRecordTheSameDeletion(t *testing.T) {
 // TestDeleteTagDuringConditionalWrite checks that a compare-and-swap fails if its
 // entry is deleted between the evaluation of the condition and the commit.
 func TestDeleteTagDuringConditionalWrite(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{})
 		key := clustertest.KeyOf(c.Cluster, 0, 1)
@@ -260,6 +267,7 @@ func TestDeleteTagDuringConditionalWrite(t *testing.T) {
 // TestIfAbsentIgnoresDeadLoadOnReplica checks that a loaded value that only a replica
 // still stores does not block IfAbsent once it has expired or been deleted.
 func TestIfAbsentIgnoresDeadLoadOnReplica(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{TagsFor: tagByPrefix, TTL: time.Minute})
 		for key, remove := range map[string]func(){
@@ -301,6 +309,7 @@ func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
 // TestDeleteTagWaitsForSilentMember checks the delay and the error that a member
 // without power causes.
 func TestDeleteTagWaitsForSilentMember(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		c.setAll(taggedKeys...)
@@ -323,6 +332,7 @@ func TestDeleteTagWaitsForSilentMember(t *testing.T) {
 // TestDeleteTagOutlastsLeaseOfRemovedMember uses a failure detector that is faster
 // than a lease, and checks that a removed member's near copies have run out.
 func TestDeleteTagOutlastsLeaseOfRemovedMember(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions, func(_ int, cfg *peercache.Config) {
 			cfg.Heartbeat = peercache.Heartbeat{Interval: 10 * time.Millisecond, Timeout: 100 * time.Millisecond}
@@ -375,6 +385,7 @@ func TestReturningMemberLearnsDeletions(t *testing.T) {
 // TestDeleteTagOnMinoritySide checks that a deletion spreads from the smaller side of
 // a partition as well.
 func TestDeleteTagOnMinoritySide(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		c.setAll(taggedKeys...)
@@ -391,6 +402,7 @@ func TestDeleteTagOnMinoritySide(t *testing.T) {
 // TestAntiEntropySpreadsDeletion checks that a deletion that reached only one member,
 // as after a crash of the caller, reaches all members.
 func TestAntiEntropySpreadsDeletion(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		c.setAll(taggedKeys...)
@@ -407,6 +419,7 @@ func TestAntiEntropySpreadsDeletion(t *testing.T) {
 // TestDeleteTagIsForwarded checks that a client's deletion reaches all members and the
 // client's own near copies.
 func TestDeleteTagIsForwarded(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		client := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{NearTTL: time.Hour})
@@ -424,6 +437,7 @@ func TestDeleteTagIsForwarded(t *testing.T) {
 // TestLateFirstRoundSparesLaterWrites checks that a request of a finished DeleteTag
 // that arrives again, or too late, records no new timestamp.
 func TestLateFirstRoundSparesLaterWrites(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		n := clustertest.InternalsOf(c.Nodes[0])
@@ -445,6 +459,7 @@ func TestLateFirstRoundSparesLaterWrites(t *testing.T) {
 // TestSnapshotKeepsDeletions restores a snapshot from after a DeleteTag, and then one
 // from before it, into a new cluster.
 func TestSnapshotKeepsDeletions(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, restored := newDatabaseCluster(t, tagOptions), newDatabaseCluster(t, tagOptions)
 		c.setAll(append(taggedKeys, "bob/1", "eve/1")...)
@@ -465,6 +480,7 @@ func TestSnapshotKeepsDeletions(t *testing.T) {
 // TestRefreshAcrossDeleteTag checks that Refresh replaces the old value on all
 // members even if the tag of the new value is deleted during the load.
 func TestRefreshAcrossDeleteTag(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{
 			TagsFor: func(_, v string) []string { return []string{v} },
@@ -487,6 +503,7 @@ func TestRefreshAcrossDeleteTag(t *testing.T) {
 // TestClientDeleteTagAvoidsSkewedMember checks that a client does not have its
 // DeleteTag run by a member that is excluded for clock skew.
 func TestClientDeleteTagAvoidsSkewedMember(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		cache := clustertest.NewStore(t, c.StartClient(), "things")

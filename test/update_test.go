@@ -211,6 +211,7 @@ func TestThousandUpdatesPerSecond(t *testing.T) {
 }
 
 func TestUpdatesThatShareAWrite(t *testing.T) {
+	long.Medium(t)
 	withCounters(t, 3, time.Millisecond, func(t *testing.T, _ *peercachetest.Cluster, all counters) {
 		ctx, errSoldOut := t.Context(), errors.New("sold out")
 		var sold atomic.Int64
@@ -248,6 +249,7 @@ func TestUpdatesThatShareAWrite(t *testing.T) {
 
 // A canceled call that shares a write must not take effect after its caller's next write.
 func TestCanceledIncrementPrecedesLaterWrite(t *testing.T) {
+	long.Medium(t)
 	withCounters(t, 3, time.Millisecond, func(t *testing.T, _ *peercachetest.Cluster, all counters) {
 		for d := time.Millisecond; d < 30*time.Millisecond; d += time.Millisecond {
 			var wg sync.WaitGroup
@@ -310,6 +312,7 @@ func TestWithExpiryAndPrefixes(t *testing.T) {
 
 // TestExpirySurvivesFailover checks that a retry does not postpone the time of WithExpiry.
 func TestExpirySurvivesFailover(t *testing.T) {
+	long.Medium(t)
 	withCounters(t, 3, time.Millisecond, func(t *testing.T, c *peercachetest.Cluster, all counters) {
 		c.Vanish(0)
 		var wg sync.WaitGroup
@@ -327,6 +330,7 @@ func TestExpirySurvivesFailover(t *testing.T) {
 }
 
 func TestOneOffKeysDoNotEvictBusyKeys(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 2 << 20 })
 		ctx, cache := t.Context(), clustertest.NewCaches(t, c, peercache.Options[int64]{})[0]

@@ -22,6 +22,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/report"
 )
@@ -158,6 +159,7 @@ func TestPlainWritesKeepUnknownFields(t *testing.T) {
 
 // TestRelaysKeepUnknownFields sends a request and its reply through two relays.
 func TestRelaysKeepUnknownFields(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const opEcho = 200
 		c := peercachetest.NewCluster(t, 1)

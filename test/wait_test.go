@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -40,6 +41,7 @@ func blockHandlers(t *testing.T, n clustertest.Internals) (release func()) {
 // TestWaitTellsSlowFromSilent checks that a stuck handler ends a call at its limit, and
 // a silent peer much earlier, both directly and through a relay.
 func TestWaitTellsSlowFromSilent(t *testing.T) {
+	long.Medium(t)
 	for _, link := range []slowLink{
 		{name: "direct"}, {name: "distant", roundTrip: 200 * time.Millisecond}, {name: "relayed", relayed: true},
 	} {

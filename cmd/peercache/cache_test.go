@@ -11,6 +11,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/front"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/report"
 )
 
@@ -58,6 +59,7 @@ func setAndGet[V any](t *testing.T, flags string, cache *peercache.Cache[V]) V {
 }
 
 func TestSetWritesReadableValuesOrRefuses(t *testing.T) {
+	long.Medium(t)
 	t.Parallel()
 	node := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	join := " -join " + node.Addr()
@@ -90,6 +92,7 @@ func TestSetWritesReadableValuesOrRefuses(t *testing.T) {
 }
 
 func TestSetDefaultsToTheLifetimeOfTheCache(t *testing.T) {
+	long.Medium(t)
 	t.Parallel()
 	node := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	expiry := func(cache *peercache.Cache[string], flags string) time.Time {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 func TestBackup(t *testing.T) {
@@ -90,6 +91,7 @@ func TestBackup(t *testing.T) {
 }
 
 func TestRestoreIntoWrittenLinearizableCacheFails(t *testing.T) {
+	long.Medium(t)
 	node := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	locks := newCache(t, node, "locks", peercache.Options[string]{Consistency: peercache.Linearizable})
 	require.NoError(t, locks.Set(t.Context(), "k", "v"))

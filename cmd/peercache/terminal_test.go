@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // A terminal is a buffer that claims to be a character device.
@@ -22,6 +23,7 @@ func (*terminal) Stat() (fs.FileInfo, error) {
 }
 
 func TestControlCharactersAreEscaped(t *testing.T) {
+	long.Medium(t)
 	t.Chdir(t.TempDir())
 	t.Setenv("TERM", "dumb") // disables the progress bar, but not the escaping
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -204,6 +205,7 @@ func TestForbiddenNamesTheRule(t *testing.T) {
 }
 
 func TestBackoff(t *testing.T) {
+	long.Medium(t)
 	for name, tt := range map[string]struct {
 		handler     func(w http.ResponseWriter)
 		maxRequests int // in ten minutes

@@ -8,9 +8,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 func TestUpdateGivesUpUnderContention(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		n, err := peercache.Start(t.Context(), peercache.Config{})
 		require.NoError(t, err)

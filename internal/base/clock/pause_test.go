@@ -7,11 +7,14 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // CoarseNow is never more than CoarseResolution behind the clock, and never
 // ahead of it.
 func TestCoarseNow(t *testing.T) {
+	long.Medium(t)
 	sys := NewSystem()
 	var p PauseDetector
 	p.Init(sys, time.Hour, nil)

@@ -16,6 +16,8 @@ import (
 	"google.golang.org/protobuf/reflect/protodesc"
 	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 type user struct {
@@ -76,6 +78,7 @@ func fromJSON[V any](data string) func() V {
 }
 
 func TestEstimateMatchesHeap(t *testing.T) {
+	long.Medium(t)
 	checkAgainstHeap(t, "bytes", 2000, func() []byte { return make([]byte, 10, 1100) })
 	checkAgainstHeap(t, "struct", 2000, fromJSON[user](userJSON()))
 	checkAgainstHeap(t, "pointer", 2000, fromJSON[*user](userJSON()))

@@ -81,6 +81,7 @@ func TestClusterSnapshotRoundTrip(t *testing.T) {
 // TestSnapshotHasHotEntriesFirst checks that frequently accessed entries come
 // first in a shard, even if the shard is copied in several pages.
 func TestSnapshotHasHotEntriesFirst(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		a := clustertest.NewStores(t, c, "a")[0]

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 func addSnapshots(t *testing.T, d dir, count int) {
@@ -45,6 +47,7 @@ func TestFailedAddChangesNothing(t *testing.T) {
 }
 
 func TestSetAsideKeepsUnloadedFilesAndTheLatestOutdatedFile(t *testing.T) {
+	long.Medium(t)
 	d := dir(t.TempDir())
 	for _, suffix := range []string{unloadedSuffix, outdatedSuffix, unloadedSuffix, outdatedSuffix} {
 		addSnapshots(t, d, 1)

@@ -81,6 +81,7 @@ func TestAggregatorFails(t *testing.T) {
 }
 
 func TestSilentHolderSoonStopsDelayingWrites(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFleet(t)
 		f.poll(f.after(1), f.keys[f.after(2)], time.Second)

@@ -39,6 +39,7 @@ func (f *fixture) holdAbsence() {
 }
 
 func TestAbsencesBecomeLocal(t *testing.T) {
+	long.Medium(t)
 	notFound := func(context.Context, string) (string, error) { return "", peercache.ErrNotFound }
 	for name, tc := range map[string]struct {
 		opts      options

@@ -94,6 +94,7 @@ func TestDeletedEntriesAreFreed(t *testing.T) {
 }
 
 func TestEntriesSurviveUnrelatedDeletions(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newTagCluster(t)
 		c.fill("kept", "deleted")
@@ -120,6 +121,7 @@ func TestEntriesSurviveUnrelatedDeletions(t *testing.T) {
 }
 
 func TestPausedMemberMissesDroppedRows(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newTagCluster(t)
 		c.fill("kept", "deleted")
@@ -135,6 +137,7 @@ func TestPausedMemberMissesDroppedRows(t *testing.T) {
 }
 
 func TestBothSidesOfPartitionDropRows(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newTagCluster(t)
 		c.fill("a", "b")
@@ -165,6 +168,7 @@ func TestSlowLoadCannotOutlastDroppedRow(t *testing.T) {
 }
 
 func TestSnapshotsAndDroppedRows(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, restored := newTagCluster(t), newTagCluster(t)
 		c.fill("kept", "deleted")
@@ -184,6 +188,7 @@ func TestSnapshotsAndDroppedRows(t *testing.T) {
 }
 
 func TestDeletionsOutpaceSlowLinks(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newTagCluster(t)
 		c.fill("kept")

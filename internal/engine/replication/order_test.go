@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -86,6 +87,7 @@ var abandonments = map[string]func(context.Context) (context.Context, context.Ca
 }
 
 func TestAbandonedWriteDoesNotOvertake(t *testing.T) {
+	long.Medium(t)
 	type call func(context.Context, *peercache.Cache[string]) error
 	set := func(v string, opts ...peercache.SetOption) call {
 		return func(ctx context.Context, c *peercache.Cache[string]) error { return c.Set(ctx, "key", v, opts...) }
@@ -146,6 +148,7 @@ func requireWritesSurvive(t *testing.T, cache *peercache.Cache[string]) {
 }
 
 func TestClearOverABrokenConnectionTakesEffectOnce(t *testing.T) {
+	long.Medium(t)
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		t.Run(consistency.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -160,6 +163,7 @@ func TestClearOverABrokenConnectionTakesEffectOnce(t *testing.T) {
 }
 
 func TestAbandonedClearSparesWritesOfOtherProcesses(t *testing.T) {
+	long.Medium(t)
 	for how, abandon := range abandonments {
 		t.Run(how, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -182,6 +186,7 @@ func TestAbandonedClearSparesWritesOfOtherProcesses(t *testing.T) {
 // A delayed request is rejected even if it arrives after the primary has
 // discarded the record of its abort or of its successful retry.
 func TestVeryLateWriteIsRefused(t *testing.T) {
+	long.Medium(t)
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		for _, cancelled := range []bool{false, true} {
 			t.Run(fmt.Sprint(consistency, "/cancelled ", cancelled), func(t *testing.T) {

@@ -91,6 +91,7 @@ func TestWriteGetsVersionAboveReplicas(t *testing.T) {
 // A Touch that runs concurrently with a Clear must not let the value survive.
 // The primary applies the Clear between two Touch calls.
 func TestTouchConcurrentWithClear(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -198,6 +199,7 @@ func TestLateWriteIsRefused(t *testing.T) {
 }
 
 func TestSetWithPausedPrimary(t *testing.T) {
+	long.Medium(t)
 	for _, rest := range []time.Duration{0, 10 * time.Second} {
 		t.Run(rest.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -227,6 +229,7 @@ func TestSetWithPausedPrimary(t *testing.T) {
 }
 
 func TestSetWithDeadOwner(t *testing.T) {
+	long.Medium(t)
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
 	} {
@@ -552,6 +555,7 @@ func TestSetJustAfterAConnectionBroke(t *testing.T) {
 // Writes to an unresponsive owner count towards the limit on in-flight calls to
 // that peer.
 func TestInFlightWritesAreBounded(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		client := c.StartClient()

@@ -22,6 +22,7 @@ import (
 // TestCloseWhileProbing closes members at every stage of their direct and
 // relayed probes of an unresponsive member.
 func TestCloseWhileProbing(t *testing.T) {
+	long.Medium(t)
 	for i := range 40 {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)

@@ -26,6 +26,7 @@ func TestHalfOfClusterFails(t *testing.T) {
 }
 
 func TestBriefIsolationIsTolerated(t *testing.T) {
+	long.Medium(t)
 	for _, count := range []int{2, 3, 5, 10} {
 		t.Run(fmt.Sprint(count), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -45,6 +46,7 @@ func TestBriefIsolationIsTolerated(t *testing.T) {
 }
 
 func TestPacketLossIsTolerated(t *testing.T) {
+	long.Medium(t)
 	t.Run("one", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
@@ -88,6 +90,7 @@ func TestSingleLinkFailureIsTolerated(t *testing.T) {
 // members have declared it dead or pruned it. The frozen member has a long
 // Timeout, so it still considers its peers live.
 func TestFrozenMemberRejoins(t *testing.T) {
+	long.Medium(t)
 	for _, frozen := range []time.Duration{4 * time.Second, 25 * time.Second, 50 * time.Second, 4 * time.Minute} {
 		t.Run(frozen.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -185,6 +188,7 @@ func TestJoinHealsPartition(t *testing.T) {
 // broadcasting that the other side is dead. Members must not drop peers on
 // their own side when they receive those dead messages.
 func TestPartitionHealKeepsMembers(t *testing.T) {
+	long.Medium(t)
 	for duration := 1800 * time.Millisecond; duration < 3*time.Second; duration += 200 * time.Millisecond {
 		t.Run(duration.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -218,6 +218,7 @@ func TestJoinSelf(t *testing.T) {
 // if it races with a refutation, which carries the old metadata and a higher
 // incarnation number.
 func TestUpdateSurvivesConcurrentRefutations(t *testing.T) {
+	long.Medium(t)
 	var meta atomic.Pointer[string]
 	set := func(s string) { meta.Store(&s) }
 	set("self:1|")

@@ -41,6 +41,7 @@ func TestMassFailureIsDetectedQuickly(t *testing.T) {
 // TestSweepAcceptsRelayedAcks checks that members are not suspected when direct
 // pings fail but indirect pings succeed.
 func TestSweepAcceptsRelayedAcks(t *testing.T) {
+	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(6)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -16,6 +17,7 @@ import (
 // advertised address does not join the cluster and that the problem is logged.
 // The node joins once the address reaches it.
 func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
+	long.Medium(t)
 	for name, c := range map[string]struct {
 		wrong int // index of the node with the wrong address (0: seed, 1: joiner)
 		addr  string

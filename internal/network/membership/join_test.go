@@ -94,6 +94,7 @@ func TestWaitReadyWaitsForTheFirstRound(t *testing.T) {
 }
 
 func TestStartWaitsAtMostOneRoundForHangingSeeds(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) {
 			cfg.Join = nil
@@ -113,6 +114,7 @@ func TestStartWaitsAtMostOneRoundForHangingSeeds(t *testing.T) {
 }
 
 func TestDiscoverRecoversFromErrorsAndWrongAddresses(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		errDiscover := errors.New("the registry is down")
 		var phase atomic.Int32
@@ -208,6 +210,7 @@ func TestNodesWithDiscoverOnly(t *testing.T) {
 }
 
 func TestSeedNameResolvesLater(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const name = "cache.test:7600"
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) { cfg.Join = []string{name} })

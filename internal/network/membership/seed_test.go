@@ -216,6 +216,7 @@ func TestForeignServerAtSeedAddress(t *testing.T) {
 // TestForeignServerAtSeedAddress, but uses the real network, whose error
 // messages contain a different ephemeral port for each attempt.
 func TestForeignServerAtSeedAddressOnLoopback(t *testing.T) {
+	long.Medium(t)
 	for _, s := range foreignServers {
 		if s.name == "accepts and never responds" || s.name == "stalls during the handshake" ||
 			s.name == "a body that never ends" {
@@ -435,6 +436,7 @@ func TestPeerOfAnotherCluster(t *testing.T) {
 // TestClientWithFailingSeeds checks that a client reports seed errors in the
 // same way as a member.
 func TestClientWithFailingSeeds(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Secret = "secret a" })
 		var logs clustertest.LogRecorder
@@ -460,6 +462,7 @@ func TestClientWithFailingSeeds(t *testing.T) {
 // TestClientIgnoresStartingSeed checks that a client keeps its member list when
 // it contacts a seed that is still waiting for its own seeds.
 func TestClientIgnoresStartingSeed(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		client := c.StartClient()

@@ -334,6 +334,7 @@ func TestClientIsReadyOnlyWithAMember(t *testing.T) {
 // ready alone when its first round ends before it has contacted the only live
 // member among many unresponsive addresses.
 func TestReadinessWaitsUntilAllSeedsWereTried(t *testing.T) {
+	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			if i > 0 {

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // budgetOf returns a Budget with a fixed limit in bytes.
@@ -367,6 +368,7 @@ func TestSlowLink(t *testing.T) {
 // TestLastStreamSurvivesSlowLink checks that the last of several interleaved
 // bodies is not treated as stalled when the others complete.
 func TestLastStreamSurvivesSlowLink(t *testing.T) {
+	long.Medium(t)
 	testSlowLink(t, func(cn, sn net.Conn) (net.Conn, net.Conn) { return cn, sn })
 }
 

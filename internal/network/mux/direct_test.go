@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"net"
-	"runtime"
 	"testing"
 	"time"
 
@@ -99,7 +98,7 @@ func testPartialDirectWrite(t *testing.T, cn, sn net.Conn) {
 		require.NoError(t, err)
 		if i%3 == 0 { // wait, so that requests are not all read in one batch
 			for c.traffic.framesIn.Load() <= int64(i) {
-				runtime.Gosched()
+				time.Sleep(time.Microsecond) // Gosched would not poll the network.
 			}
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // local returns a handshake configuration whose node name is derived from
@@ -351,6 +352,7 @@ func (c *truncatingConn) Write(b []byte) (int, error) {
 // TestTruncatedHandshake checks that a handshake cut off at any byte fails with
 // code Broken.
 func TestTruncatedHandshake(t *testing.T) {
+	long.Medium(t)
 	// Certificates vary in length, so use only one.
 	server := local(2, func(l *Local) { l.Certificate = sync.OnceValues(NewCertificate) })
 	c := record(t, local(1), server)

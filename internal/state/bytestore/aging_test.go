@@ -105,6 +105,7 @@ func forEachValueSize(t *testing.T, test func(t *testing.T, maxBytes int64, valu
 }
 
 func TestWritesDisplaceUnusedEntries(t *testing.T) {
+	long.Medium(t)
 	forEachValueSize(t, func(t *testing.T, maxBytes int64, valueBytes int) {
 		for _, reads := range []int{0, 1, 5} {
 			f := newFullStore(maxBytes, valueBytes, 0)
@@ -143,6 +144,7 @@ func TestLargeWritesDisplaceSmallEntries(t *testing.T) {
 // Entries that are read once per cache size of writes survive, whether the
 // reads are local or reported. The writes get the rest of the memory.
 func TestEntriesInUseSurviveWrites(t *testing.T) {
+	long.Medium(t)
 	forEachValueSize(t, func(t *testing.T, maxBytes int64, valueBytes int) {
 		for _, every := range []int{10, 2} {
 			for _, reported := range []bool{false, true} {
@@ -214,6 +216,7 @@ func TestSessionStore(t *testing.T) {
 
 // A scan does not age the main ring, however its values reach the Store.
 func TestScansDoNotDisplaceEntries(t *testing.T) {
+	long.Medium(t)
 	for name, fill := range map[string]func(f *fullStore, k int){
 		"write after a miss": func(f *fullStore, k int) { f.access(uint64(k)) },
 		"batches of writes after misses": func(f *fullStore, k int) {

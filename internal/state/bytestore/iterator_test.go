@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 func inShard(shard uint16, n int) Key {
@@ -66,6 +68,7 @@ func TestFrequency(t *testing.T) {
 // An iterator returns every entry that remains in the Store, even while other
 // goroutines add, evict and move entries.
 func TestIterateUnderWrites(t *testing.T) {
+	long.Medium(t)
 	s := New(Options{MaxBytes: 1 << 20, Shards: 2})
 	const stay = 2000
 	var wg sync.WaitGroup
@@ -123,6 +126,7 @@ func TestIterateUnderWrites(t *testing.T) {
 // A walk visits every record, even while records are concurrently moved to the
 // head of the ring.
 func TestWalkWhileMoving(t *testing.T) {
+	long.Medium(t)
 	s := New(Options{MaxBytes: 16 << 20, Segments: 1})
 	const entries = 20_000
 	for i := range entries {

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 func inNamespace(ns uint32, n int) Key {
@@ -70,6 +72,7 @@ func TestNamespaceLimit(t *testing.T) {
 // A limit is enforced for a namespace whose few entries are scattered over a
 // large Store with many segments.
 func TestNamespaceLimitFewEntries(t *testing.T) {
+	long.Medium(t)
 	s := New(Options{MaxBytes: 64 << 20})
 	for i := range 100_000 {
 		require.NoError(t, s.Put(inNamespace(1, i), Meta{}, make([]byte, 100)))

@@ -350,6 +350,7 @@ func (m *oracle) bulkOp(rng *rand.Rand, k Key) {
 }
 
 func TestModel(t *testing.T) {
+	long.Medium(t)
 	for _, c := range []struct {
 		o              Options
 		mask           uint64

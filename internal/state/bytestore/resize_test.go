@@ -50,6 +50,7 @@ func TestSetMaxBytes(t *testing.T) {
 // If the limit is too small for the number of segments, Puts may fail, but the
 // Store must stay consistent and within the limit.
 func TestLimitTooSmallForSegments(t *testing.T) {
+	long.Medium(t)
 	s := New(Options{MaxBytes: 16 << 20, Segments: 512, Shards: 4096})
 	for i := range 100_000 {
 		require.NoError(t, s.Put(numbered(i), Meta{}, make([]byte, 100)))

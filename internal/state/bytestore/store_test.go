@@ -366,6 +366,7 @@ func TestYoungReads(t *testing.T) {
 
 // The Store keeps working when ring positions overflow 31 bits.
 func TestPositionWraparound(t *testing.T) {
+	long.Medium(t)
 	s := New(Options{MaxBytes: 32 << 10, Shards: 2})
 	g := &s.segments[0]
 	for i := range g.rings {

@@ -6,11 +6,14 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // A change feed deletes many keys that were never cached. Their tombstones must
 // not displace the entries that are being read.
 func TestTombstonesDoNotDisplaceHotEntries(t *testing.T) {
+	long.Medium(t)
 	const reads, tombstoneFlag = 100_000, 1
 	misses := func(deletes bool) (n int) {
 		s := New(Options{MaxBytes: 2 << 20, TombstoneFlag: tombstoneFlag})

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // zipfKeys returns draws key indexes in [0, n). Index i is chosen with
@@ -156,6 +157,7 @@ func replay(n *Cache[uint32], accesses []uint32) (hits, lruHits int) {
 }
 
 func TestNearHitRatio(t *testing.T) {
+	long.Medium(t)
 	if testing.Short() {
 		t.Skip("slow and single-threaded")
 	}

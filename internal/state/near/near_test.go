@@ -457,6 +457,7 @@ func TestNearSetMaxBytes(t *testing.T) {
 
 // Nearly all entries are retained as long as the cache is below capacity.
 func TestNearKeepsEntriesBelowCapacity(t *testing.T) {
+	long.Medium(t)
 	n := New[[]byte](64<<20, stoppedClock)
 	keys := testKeys(50_000)
 	for _, k := range keys {

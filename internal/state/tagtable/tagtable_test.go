@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // A testTable is a Table together with a model of its node.
@@ -235,6 +236,7 @@ func TestClamp(t *testing.T) {
 // TestModel compares tables of different sizes, which exchange their changes at
 // random, with maps that never forget a deletion.
 func TestModel(t *testing.T) {
+	long.Medium(t)
 	const tags = 300
 	for seed := range uint64(10) {
 		r, connected := rand.New(rand.NewPCG(seed, 0)), seed%2 == 0

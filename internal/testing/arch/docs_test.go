@@ -14,6 +14,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // TestExportedNamesAreDocumented checks that every exported declaration and
@@ -151,6 +153,7 @@ func TestORMRecipesMatchExample(t *testing.T) {
 // TestGuideCodeCompiles vets the Go code blocks of the guides that consist of
 // complete declarations. The blocks of each guide form one file.
 func TestGuideCodeCompiles(t *testing.T) {
+	long.Medium(t)
 	imports := []string{
 		"context", "database/sql", "errors", "fmt", "net/http", "time",
 		"github.com/peercache/peercache", "github.com/peercache/peercache/raw",

@@ -7,6 +7,8 @@ import (
 
 	"github.com/anishathalye/porcupine"
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // A historyBuilder builds a sequential history by hand. Each call starts and
@@ -246,6 +248,7 @@ func TestOnlyFillMissing(t *testing.T) {
 }
 
 func TestScriptIsDeterministic(t *testing.T) {
+	long.Medium(t)
 	for seed := range uint64(200) {
 		require.Equal(t, NewScript(seed), NewScript(seed))
 		require.Equal(t, NewScript(seed).String(), NewScript(seed).String())
@@ -256,6 +259,7 @@ func TestScriptIsDeterministic(t *testing.T) {
 }
 
 func TestStepNodesAreInRange(t *testing.T) {
+	long.Medium(t)
 	for seed := range uint64(1000) {
 		s := NewScript(seed)
 		for _, step := range s.Steps {

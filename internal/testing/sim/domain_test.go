@@ -7,12 +7,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/sim"
 )
 
 // TestLeaveWithoutHandoffTarget checks that the checker allows data loss when a
 // node leaves while it is partitioned from all of its handoff targets.
 func TestLeaveWithoutHandoffTarget(t *testing.T) {
+	long.Medium(t)
 	keys := []string{"k1", "k2", "k3", "k4", "k5", "k6", "k7", "k8"}
 	script := &sim.Script{
 		Nodes: 2, ReplicationFactor: 1, Delay: 10 * time.Millisecond,

@@ -104,6 +104,9 @@ func TestSeeds(t *testing.T) {
 	}
 	count := *seeds
 	if count == 0 {
+		if *plan == "" {
+			long.Medium(t)
+		}
 		count = 8
 		if long.FullScale() {
 			count = 200
