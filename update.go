@@ -116,9 +116,11 @@ func (c *Cache[V]) update(ctx context.Context, key string, alone bool, step comb
 // Its other errors are the errors of [Cache.Set]. The Entry is valid if the error is nil
 // or [ErrPartialWrite].
 //
-// A call never counts twice. After [ErrUnavailable], [ErrClosed] or a context error, it
-// may or may not have counted. In an [Available] cache, a network partition or an
-// eviction can lose counts. Use a [Linearizable] cache if that is not acceptable.
+// If the primary has crashed, Increment waits for the next primary, for up to 2.5
+// seconds by default. A call never counts twice. After [ErrUnavailable],
+// [ErrClosed] or a context error, it may or may not have counted. In an
+// [Available] cache, a network partition or an eviction can lose counts. Use a
+// [Linearizable] cache if that is not acceptable.
 func Increment(ctx context.Context, c *Cache[int64], key string, delta int64, ttl time.Duration) (Entry[int64], error) {
 	if c == nil {
 		return Entry[int64]{}, errors.New("peercache: Increment: cache is nil")
@@ -159,7 +161,8 @@ func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) err
 
 // LookupAndTouch atomically combines [Cache.Lookup] and [Cache.Touch]. A miss is not an
 // error. The value is valid if ok is true. If the error is [ErrPartialWrite], ok
-// is true.
+// is true. Unlike Lookup, it needs the key's primary. If the primary has crashed,
+// it waits up to 2.5 seconds by default.
 func (c *Cache[V]) LookupAndTouch(ctx context.Context, key string, ttl time.Duration) (v V, ok bool, err error) {
 	touch, err := c.derivedWrite(key, ttl, protocol.Modifier{Touch: true})
 	if err != nil {
