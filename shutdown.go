@@ -33,8 +33,9 @@ const leaveTimeout = time.Second
 // [net/http.Server.Shutdown] or behind a draining proxy. It returns [ErrUnavailable]
 // if the node has lost contact with at least half of the cluster and has acknowledged
 // writes since. Unless the missing members have really died, they keep serving the
-// older values; see Config.MinClusterSize. Members that were lost one at a time, or
-// that are outnumbered after new members have joined, count as dead.
+// older values; see Config.MinClusterSize. Shutdown does not return this error if
+// the members were lost one at a time, or if new members have made this node's
+// side the majority.
 //
 // Closing the node cancels the contexts of loaders and other callbacks.
 // Shutdown waits for them to return until ctx is done, for at most 30 seconds,

@@ -162,7 +162,7 @@ func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) err
 // LookupAndTouch atomically combines [Cache.Lookup] and [Cache.Touch]. A miss is not an
 // error. The value is valid if ok is true. If the error is [ErrPartialWrite], ok
 // is true. Unlike Lookup, it needs the key's primary. If the primary has crashed,
-// it waits up to 2.5 seconds by default.
+// LookupAndTouch waits up to 2.5 seconds by default.
 func (c *Cache[V]) LookupAndTouch(ctx context.Context, key string, ttl time.Duration) (v V, ok bool, err error) {
 	touch, err := c.derivedWrite(key, ttl, protocol.Modifier{Touch: true})
 	if err != nil {

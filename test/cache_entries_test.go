@@ -180,6 +180,11 @@ func TestWriteVersions(t *testing.T) {
 				peercache.ReportVersion(&changed))
 			require.NoError(t, err)
 			require.Positive(t, changed.Compare(made))
+			var parsed peercache.Version
+			text, err := made.MarshalText()
+			require.NoError(t, err)
+			require.NoError(t, parsed.UnmarshalText(text))
+			require.Equal(t, made, parsed)
 			before := made
 			require.ErrorIs(
 				t,

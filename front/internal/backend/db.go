@@ -216,8 +216,8 @@ func (db *DB) Update(
 		if !errors.Is(err, peercache.ErrConflict) {
 			db.accesses.forget(key)
 			if unique = CASUniqueOf(&change.Item, newVersion); change.Action == Replace {
-				// An item that has already expired has no version, and clients take 0
-				// to mean that no comparison is wanted.
+				// An item that has already expired has no version, and clients treat a CAS
+				// unique of 0 as "do not compare".
 				unique = max(unique, 1)
 			}
 			return entry, unique, IgnorePartialWrite(err)

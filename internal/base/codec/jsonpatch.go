@@ -101,7 +101,7 @@ func jsonKey(key reflect.Value) (name string) {
 	return name
 }
 
-// isPatchable reports whether encoding/json lays out values of type t, and t contains a
+// isPatchable reports whether t has no JSON methods of its own, and contains a
 // struct field that is a slice or map.
 func isPatchable(t reflect.Type) bool {
 	return !hasJSONMethods(t) && reaches(t, func(t reflect.Type) bool {

@@ -353,7 +353,8 @@ func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 
 // DropAtOrBelow removes the value of key if its write version is at or below
 // watermark. Tombstones and expired entries are kept, because they are
-// invisible to readers and still block older writes. See also OutlivesWatermark.
+// invisible to readers and still block older writes. A value is also kept if
+// OutlivesWatermark reports true.
 func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Version) {
 	if !watermark.IsZero() {
 		s.removeIf(ns, key, func(old *bytestore.Existing) bool {
@@ -362,7 +363,7 @@ func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Versi
 				!OutlivesWatermark(OrderOf(old.Version), old.Idle != 0, watermark)
 			if drop { // Another owner may still have an older value, which must not return.
 				if OutlivesWatermark(OrderOf(old.Version), old.Idle != 0, write) {
-					write = write.Successor() // Neither must this value.
+					write = write.Successor() // The dropped value must not return either.
 				}
 				s.RaiseKeyWatermark(new(ns.Key(key)), write)
 			}
@@ -528,8 +529,9 @@ func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 
 // OutlivesWatermark reports whether a live entry with order o is valid although a GC
 // watermark covers it. This requires an idle TTL. A watermark that equals the entry's
-// version hides no later write. It was left by another copy of the entry, whose owner
-// may have missed the reads that kept the entry alive.
+// version hides no later write. Such a watermark was left by the expiry of
+// another copy of the entry, whose owner may have missed the reads that kept the
+// entry alive.
 func OutlivesWatermark(o version.Order, hasIdleTTL bool, watermark version.Version) bool {
 	return hasIdleTTL && o == version.OfWrite(watermark)
 }

@@ -15,8 +15,8 @@ import (
 	"testing"
 )
 
-// Medium marks a fault scenario, or another test that takes more than about 0.1
-// s, and skips it unless the medium tests are selected.
+// Medium marks a fault scenario, or another test that takes more than about a
+// tenth of a second, and skips the test unless the medium tests are selected.
 func Medium(t testing.TB) {
 	t.Helper()
 	if !selected("medium", "long", "scale") {
