@@ -234,14 +234,14 @@ func TestCallsFailAfterNodeIsClosed(t *testing.T) {
 	}
 }
 
-// TestCloseFailsCallsInFlight checks that closing a node makes all of its
-// in-flight calls return ErrClosed.
+// TestCloseFailsCallsInFlight checks that closing a node makes all of its in-
+// flight calls return ErrClosed promptly.
 func TestCloseFailsCallsInFlight(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[0]
-		keys := clustertest.KeysOf(c, 5, 1, 2)
+		keys, owned := clustertest.KeysOf(c, 5, 1, 2), clustertest.KeyOf(c, 0, 1)
 		values := make(map[string]string)
 		for _, key := range keys {
 			values[key] = "value"
@@ -254,6 +254,8 @@ func TestCloseFailsCallsInFlight(t *testing.T) {
 			"SetIf":   func() error { return cache.Set(ctx, keys[2], "value", peercache.IfAbsent()) },
 			"Delete":  func() error { return cache.Delete(ctx, keys[3]) },
 			"Clear":   func() error { return cache.Clear(ctx) },
+
+			"SetIf on the primary": func() error { return cache.Set(ctx, owned, "value", peercache.IfAbsent()) },
 		}
 		c.Network.Cut(c.Host(0), c.Host(1))
 		c.Network.Cut(c.Host(0), c.Host(2))
@@ -271,45 +273,11 @@ func TestCloseFailsCallsInFlight(t *testing.T) {
 		time.Sleep(50 * time.Millisecond)
 		require.Empty(t, outcomes)
 		require.NoError(t, c.Nodes[0].Close())
+		closed := time.Now()
 		wg.Wait()
+		require.Less(t, time.Since(closed), 100*time.Millisecond)
 		for name, err := range outcomes {
 			require.ErrorIs(t, err, peercache.ErrClosed, name)
 		}
 	})
-}
-
-// TestCloseUnblocksPendingWrites checks that a write that is waiting for
-// unreachable owners returns ErrClosed promptly when its node is closed.
-func TestCloseUnblocksPendingWrites(t *testing.T) {
-	long.Medium(t)
-	for name, test := range map[string]struct {
-		// node is the index of the partitioned node that makes the write. Nodes
-		// 0 and 1 own the key.
-		node int
-		opts []peercache.SetOption
-	}{
-		"an owner, conditional":  {0, []peercache.SetOption{peercache.IfAbsent()}},
-		"non-owner":              {2, nil},
-		"non-owner, conditional": {2, []peercache.SetOption{peercache.IfAbsent()}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 3)
-				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-				key := clustertest.KeyOf(c, 0, 1)
-				for i := range 3 {
-					if i != test.node {
-						c.Network.Cut(c.Host(i), c.Host(test.node))
-					}
-				}
-				done := make(chan error, 1)
-				go func() { done <- all[test.node].Set(context.Background(), key, "x", test.opts...) }()
-				time.Sleep(100 * time.Millisecond)
-				require.NoError(t, c.Nodes[test.node].Close())
-				closed := time.Now()
-				require.ErrorIs(t, <-done, peercache.ErrClosed)
-				require.Less(t, time.Since(closed), 100*time.Millisecond)
-			})
-		})
-	}
 }

@@ -3,6 +3,7 @@ package test
 import (
 	"context"
 	"errors"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -167,14 +168,17 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 }
 
 // TestCallbackPanicsAreReportedWithStack checks that panics in event callbacks,
-// Discover and codecs are reported with a stack trace.
+// Discover and codecs are reported with a stack trace, and that later events
+// are still delivered.
 func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var logs clustertest.LogRecorder
+		var events eventLog
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Logger = logs.Logger()
-				cfg.Events = &peercache.Events{MemberLeft: func(peercache.Member) { panicWith("of an event") }}
+				cfg.Events = events.events()
+				cfg.Events.MemberLeft = func(peercache.Member) { panicWith("of an event") }
 				cfg.Discover = func(context.Context) ([]string, error) { panicWith("of Discover"); return nil, nil }
 			}
 		})
@@ -193,5 +197,9 @@ func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 		require.ErrorContains(t, err, `peercache: cache "things": encode string: panic: of the codec`)
 		require.ErrorAs(t, err, &p)
 		require.Contains(t, string(p.Stack), "panickingCodec.Append")
+
+		c.Start(1)
+		c.WaitAgree()
+		require.Equal(t, 2, strings.Count(strings.Join(events.drain(), "\n"), "node-1 joined"))
 	})
 }

@@ -183,14 +183,28 @@ func TestCachesByName(t *testing.T) {
 	require.False(t, ok)
 }
 
-// TestStatsJSONIsReadable checks that states, sources and errors are marshaled
-// to JSON as readable strings.
-func TestStatsJSONIsReadable(t *testing.T) {
+// TestStatsJSONRoundTrip checks that states, sources and errors are marshaled
+// to JSON as readable strings, and that statistics survive being marshaled and
+// unmarshaled.
+func TestStatsJSONRoundTrip(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
 			cfg.Join = append(cfg.Join, "10.9.9.9:1")
 			cfg.Discover = func(context.Context) ([]string, error) { return nil, errors.New("no such record") }
 		})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{
+				Load: func(context.Context, string) (string, error) { return "", errors.New("failed") },
+			},
+		)
+		for i := range 20 {
+			_, err := all[0].Get(ctx, fmt.Sprint(i))
+			require.ErrorIs(t, err, peercache.ErrLoad)
+			require.NoError(t, all[0].Set(ctx, fmt.Sprint(i), "v"))
+		}
 		time.Sleep(20 * time.Second)
 		text, err := json.Marshal(c.Nodes[0].Stats())
 		require.NoError(t, err)
@@ -215,38 +229,14 @@ func TestStatsJSONIsReadable(t *testing.T) {
 			require.Equal(t, s, same)
 		}
 		require.Error(t, json.Unmarshal([]byte(`"moon"`), new(peercache.Source)))
-	})
-}
 
-// TestStatsJSONRoundTrip checks that statistics, including the text of their
-// errors, survive being marshaled to JSON and back.
-func TestStatsJSONRoundTrip(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
-			cfg.Join = append(cfg.Join, "10.9.9.9:1")
-			cfg.Discover = func(context.Context) ([]string, error) { return nil, errors.New("no such record") }
-		})
-		all := clustertest.NewCaches(
-			t,
-			c,
-			peercache.Options[string]{
-				Load: func(context.Context, string) (string, error) { return "", errors.New("failed") },
-			},
-		)
-		for i := range 20 {
-			_, err := all[0].Get(ctx, fmt.Sprint(i))
-			require.ErrorIs(t, err, peercache.ErrLoad)
-			require.NoError(t, all[0].Set(ctx, fmt.Sprint(i), "v"))
-		}
-		time.Sleep(20 * time.Second)
 		c.Kill(1)
 		var s peercache.Stats
 		clustertest.Eventually(t, "Stats reports the peer's error", func() bool {
 			s = c.Nodes[0].Stats()
 			return len(s.Peers) == 1 && s.Peers[0].Err != nil
 		})
-		text, err := json.Marshal(s)
+		text, err = json.Marshal(s)
 		require.NoError(t, err)
 		var same peercache.Stats
 		require.NoError(t, json.Unmarshal(text, &same))

@@ -156,36 +156,6 @@ func TestLoaderErrors(t *testing.T) {
 	})
 }
 
-// TestDelegatedLoad checks that each key is loaded once if only one member has
-// a loader, so that the other primaries must delegate to it.
-func TestDelegatedLoad(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3)
-		var loads atomic.Int64
-		only := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{
-			Load: func(ctx context.Context, key string) (string, error) {
-				loads.Add(1)
-				time.Sleep(10 * time.Millisecond)
-				return "delegated", nil
-			},
-		})
-		for i := range 30 {
-			var wg sync.WaitGroup
-			for range 10 {
-				wg.Go(func() {
-					v, err := only.Get(ctx, fmt.Sprint(i))
-					if err != nil || v != "delegated" {
-						t.Errorf("Get: %q, %v", v, err)
-					}
-				})
-			}
-			wg.Wait()
-			require.EqualValues(t, i+1, loads.Load())
-		}
-	})
-}
-
 func TestConcurrentUpdatesAreAtomic(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)

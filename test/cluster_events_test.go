@@ -174,27 +174,6 @@ func TestSlowCallbackDoesNotDelayMembership(t *testing.T) {
 	})
 }
 
-func TestPanicInACallbackIsContained(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		var d eventLog
-		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
-			if i == 0 {
-				cfg.Events = d.events()
-				cfg.Events.MemberLeft = func(peercache.Member) { panic("callback panic") }
-			}
-		})
-		c.Kill(1)
-		c.WaitAgree()
-		c.Start(1)
-		c.WaitAgree()
-		joined := slices.DeleteFunc(
-			d.drain(),
-			func(line string) bool { return !strings.HasPrefix(line, "node-1 joined") },
-		)
-		require.Len(t, joined, 2)
-	})
-}
-
 func TestCallbackMayCallNodeMethods(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"net/http"
-	"net/http/httptest"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -205,6 +203,7 @@ func TestShutdownWithCanceledContext(t *testing.T) {
 		require.ErrorIs(t, c.Nodes[1].Shutdown(ctx), context.Canceled)
 		require.Less(t, time.Since(start), time.Millisecond)
 		require.ErrorIs(t, c.Nodes[1].WaitReady(context.Background()), peercache.ErrClosed)
+		require.NoError(t, c.Nodes[1].Shutdown(t.Context()), "a second Shutdown should be a no-op")
 		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[0], c.Nodes[2])
 	})
 }
@@ -270,32 +269,6 @@ func TestCloseInterruptsShutdown(t *testing.T) {
 		require.NoError(t, c.Nodes[0].Close())
 		require.Less(t, time.Since(start), time.Millisecond)
 		require.ErrorIs(t, <-result, peercache.ErrClosed)
-	})
-}
-
-func TestClosedNodeStopsServing(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2)
-		n := c.Nodes[0]
-		self := n.Self()
-		require.NoError(t, n.Close())
-
-		require.ErrorIs(t, n.WaitReady(context.Background()), peercache.ErrClosed)
-		require.ErrorIs(t, n.SetMaxBytes(1<<20), peercache.ErrClosed)
-		require.Equal(t, self, n.Self())
-		require.Equal(t, c.Addr(0), n.Addr())
-		require.NotPanics(t, func() {
-			n.Members()
-			n.Owners("users", "42")
-			n.Stats()
-			n.Rediscover()
-		})
-		w := httptest.NewRecorder()
-		n.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/_peercache/v1/connect", nil))
-		require.GreaterOrEqual(t, w.Code, 400)
-
-		_, err := c.Network.DialContext(context.Background(), "tcp", c.Addr(0))
-		require.Error(t, err, "the listener should be closed")
 	})
 }
 

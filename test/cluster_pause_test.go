@@ -17,64 +17,46 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
+// TestPausedNodeIsRemovedAndRejoins checks that peers remove a paused node and
+// readmit it when it resumes. The node itself keeps its member list and reports
+// no membership events.
 func TestPausedNodeIsRemovedAndRejoins(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 3, 5} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, n)
+				c, eventLogs := newClusterWithEventLogs(t, n)
 				paused := c.Nodes[1]
 				others := slices.Concat(c.Nodes[:1], c.Nodes[2:])
 
-				c.Pause(1)
-				start := time.Now()
-				waitTables(c, clustertest.FailureDetectionTime, others...)
-				time.Sleep(10*time.Second - time.Since(start))
-				require.Zero(t, paused.Stats().Pauses, "a pause should be counted only after it ends")
-
-				c.Resume(1)
-				require.LessOrEqual(t, c.WaitAgree(), 3*time.Second)
-				require.EqualValues(t, 1, paused.Stats().Pauses)
-				for _, other := range others {
-					require.Zero(t, other.Stats().Pauses)
-				}
-				time.Sleep(time.Minute)
-				require.Zero(t, c.WaitAgree(), "the node should remain a member")
-				require.EqualValues(t, 1, paused.Stats().Pauses)
-			})
-		})
-	}
-}
-
-// TestPausedNodeKeepsItsTable checks that a node resumes from a pause with its
-// member list intact and reports no membership events, even though its peers
-// had removed it.
-func TestPausedNodeKeepsItsTable(t *testing.T) {
-	long.Test(t)
-	for _, n := range []int{2, 3, 5} {
-		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) {
-				c, eventLogs := newClusterWithEventLogs(t, n)
-				before := c.Nodes[1].Members()
-				for range 3 {
+				before := paused.Members()
+				pauses := []time.Duration{10 * time.Second, 5 * time.Second, 5 * time.Second}
+				for i, pause := range pauses {
 					c.Pause(1)
-					time.Sleep(5 * time.Second)
-					for i, other := range c.Nodes {
-						require.Equal(
-							t,
-							i != 1,
-							len(other.Members()) == n-1,
-							"peers should have removed the paused node",
-						)
+					start := time.Now()
+					waitTables(c, clustertest.FailureDetectionTime, others...)
+					time.Sleep(pause - time.Since(start))
+					require.EqualValues(t, i, paused.Stats().Pauses, "a pause should be counted only after it ends")
+					require.Len(t, paused.Members(), n)
+					for _, other := range others {
+						require.Len(t, other.Members(), n-1, "peers should have removed the paused node")
 					}
+
 					c.Resume(1)
 					synctest.Wait()
-					require.Equal(t, before, c.Nodes[1].Members())
-					c.WaitAgree()
+					require.Equal(t, before, paused.Members())
+					require.LessOrEqual(t, c.WaitAgree(), 3*time.Second)
+					require.EqualValues(t, i+1, paused.Stats().Pauses)
+					for _, other := range others {
+						require.Zero(t, other.Stats().Pauses)
+					}
 					// Let suspicions clear, or a suspected peer could be declared
 					// dead during the next pause.
 					time.Sleep(5 * time.Second)
 				}
+				time.Sleep(time.Minute)
+				require.Zero(t, c.WaitAgree(), "the node should remain a member")
+				require.EqualValues(t, len(pauses), paused.Stats().Pauses)
 				require.Empty(t, eventLogs[1].drain())
 			})
 		})

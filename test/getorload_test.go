@@ -267,18 +267,6 @@ func TestGetOrLoadOptions(t *testing.T) {
 	})
 }
 
-func TestLoaderSeesNoContextValues(t *testing.T) {
-	type tenantKey struct{}
-	opts := peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) {
-		return fmt.Sprint(ctx.Value(tenantKey{})), nil
-	}}
-	withCallers(t, "cluster", opts, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
-		v, err := all[0].Get(context.WithValue(t.Context(), tenantKey{}, "acme"), clustertest.KeyOf(c, 0))
-		require.NoError(t, err)
-		require.Equal(t, "<nil>", v)
-	})
-}
-
 func TestGetManyOrLoadSharesUncachedResults(t *testing.T) {
 	var opts peercache.Options[string]
 	withCallers(t, "absent", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {

@@ -22,46 +22,6 @@ import (
 // abnormalExits lists the ways in which a function can exit without returning.
 var abnormalExits = map[string]func(){"panic": func() { panic("test panic") }, "Goexit": runtime.Goexit}
 
-// TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes checks that local and remote
-// callers get the same error message if a loader panics or calls
-// runtime.Goexit. Local callers also get the stack trace.
-func TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes(t *testing.T) {
-	for name, end := range abnormalExits {
-		t.Run(name, func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) {
-				logs := make([]clustertest.LogRecorder, 3)
-				c := peercachetest.NewCluster(
-					t,
-					3,
-					func(i int, cfg *peercache.Config) { cfg.Logger = logs[i].Logger() },
-				)
-				all := clustertest.NewCaches(
-					t,
-					c,
-					peercache.Options[string]{
-						Load: func(context.Context, string) (string, error) { end(); return "", nil },
-					},
-				)
-				key := clustertest.KeyOf(c, 0, 1)
-				_, local := all[0].Get(t.Context(), key)
-				_, remote := all[2].Get(t.Context(), key)
-				require.ErrorIs(t, local, peercache.ErrLoad)
-				require.ErrorIs(t, remote, peercache.ErrLoad)
-				require.Equal(t, local.Error(), remote.Error())
-				var p *peercache.PanicError
-				require.ErrorAs(t, local, &p)
-				require.Contains(t, string(p.Stack), "host_panic_test.go")
-				require.Len(
-					t,
-					logs[0].Matching("panic in a loader", "host_panic_test.go"),
-					2,
-					"want one log record per load",
-				)
-			})
-		})
-	}
-}
-
 func TestEventsContinueAfterPanicOrGoexit(t *testing.T) {
 	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {

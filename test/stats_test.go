@@ -136,13 +136,22 @@ func TestMethodsAfterClose(t *testing.T) {
 					c.Nodes[0], client, mounted, clustertest.StartNode(t, peercache.Config{}),
 				}
 				for _, n := range nodes {
-					addr := n.Addr()
+					addr, self := n.Addr(), n.Self()
 					waiting := make(chan error, 1)
 					if n == mounted {
 						go func() { waiting <- n.WaitReady(context.Background()) }()
 						synctest.Wait()
 					}
 					require.NoError(t, end(n))
+					if n == c.Nodes[0] {
+						if name == "Close" { // Shutdown changes the member's state.
+							require.Equal(t, self, n.Self())
+						}
+						require.Equal(t, c.Addr(0), n.Addr())
+						require.HTTPError(t, n.ServeHTTP, http.MethodGet, "/_peercache/v1/connect", nil)
+						_, err := c.Network.DialContext(t.Context(), "tcp", addr)
+						require.Error(t, err, "the listener should be closed")
+					}
 					if n == mounted {
 						require.ErrorIs(
 							t,
@@ -177,34 +186,6 @@ func TestMethodsAfterClose(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestCanceledShutdownStillClosesNode(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2)
-		ended, cancel := context.WithCancel(t.Context())
-		cancel()
-		start := time.Now()
-		require.ErrorIs(t, c.Nodes[0].Shutdown(ended), context.Canceled)
-		require.Less(t, time.Since(start), time.Millisecond, "the call should return without waiting")
-		require.ErrorIs(
-			t,
-			c.Nodes[0].WaitReady(t.Context()),
-			peercache.ErrClosed,
-			"the node should be closed even though Shutdown failed",
-		)
-		require.NoError(t, c.Nodes[0].Shutdown(t.Context()), "a second Shutdown should be a no-op")
-	})
-}
-
-// TestShutdownWithoutReachablePeersSucceeds checks that Shutdown returns nil
-// even if the node cannot notify any peer that it is leaving.
-func TestShutdownWithoutReachablePeersSucceeds(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3)
-		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
-		require.NoError(t, c.Nodes[0].Shutdown(t.Context()))
-	})
 }
 
 // TestShardsSyncedCountsOnlyOwnedShards checks that ShardsSynced is below

@@ -160,6 +160,9 @@ func TestLoaderIgnoresItsContext(t *testing.T) {
 	})
 }
 
+// If a loader panics or calls runtime.Goexit, local and remote callers get the
+// same error message, local callers also get the stack trace, and the key can
+// be loaded again.
 func TestLoaderPanicsOrCallsGoexit(t *testing.T) {
 	for name, end := range map[string]func(){"panic": func() { panic("oops") }, "Goexit": runtime.Goexit} {
 		for _, many := range []bool{false, true} {
@@ -186,10 +189,22 @@ func TestLoaderPanicsOrCallsGoexit(t *testing.T) {
 							return values, nil
 						}
 					}
-					c := peercachetest.NewCluster(t, 3)
+					logs := make([]clustertest.LogRecorder, 3)
+					c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
+						cfg.Logger = logs[i].Logger()
+					})
 					all := clustertest.NewCaches(t, c, opts)
 					key := clustertest.KeyOf(c, 0, 1)
 					broken.Store(true)
+					_, local := all[0].Get(t.Context(), key)
+					_, remote := all[2].Get(t.Context(), key)
+					var p *peercache.PanicError
+					require.ErrorAs(t, local, &p)
+					require.Contains(t, string(p.Stack), "singleflight_test.go")
+					require.EqualError(t, remote, local.Error())
+					records := logs[0].Matching("panic in a loader", "singleflight_test.go")
+					require.Len(t, records, 2, "want one log record per load")
+
 					for _, cache := range all {
 						_, err := cache.Get(t.Context(), key)
 						require.ErrorIs(t, err, peercache.ErrLoad)
