@@ -90,7 +90,8 @@ func queueKey(key string) string  { return "queue/" + key }
 // ttl is too short for a lease to survive a failover. With the default
 // consensus.Options.Lease, the minimum is 3 seconds.
 func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
-	cache, err := peercache.New(n, name, peercache.Options[string]{Consistency: peercache.Linearizable, TTL: max(ttl, 0)})
+	options := peercache.Options[string]{Consistency: peercache.Linearizable, TTL: max(ttl, 0)}
+	cache, err := peercache.New(n, name, options)
 	if err != nil {
 		return nil, fmt.Errorf("lock: %w", err)
 	}

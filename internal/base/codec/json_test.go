@@ -263,6 +263,18 @@ func TestCodecJSONKeepsNilAndEmptyFields(t *testing.T) {
 	data, err := newJSONCodec[row]().Append([]byte("prefix"), row{plain: plain{List: []int{}}})
 	require.NoError(t, err)
 	require.Equal(t, `prefix{"ID":0,"Next":null,"list":[]}`, string(data))
+
+	odd := struct {
+		Ignored []int `json:"a€,omitempty"`
+		Valid   []int `json:"$a b,omitempty"`
+	}{[]int{}, []int{}}
+	require.Equal(t, odd, requireAccepted(t, odd))
+
+	// Omitting Raw would make the embedded pointer nil.
+	type Inner struct{ Raw json.RawMessage }
+	type outer struct{ *Inner }
+	_, err = newJSONCodec[outer]().Append(nil, outer{&Inner{}})
+	require.ErrorContains(t, err, "nil and empty fields")
 }
 
 // A decoded time must have the same instant and zone offset as the original.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"reflect"
 	"slices"
@@ -25,18 +26,19 @@ type jsonEdit struct {
 }
 
 // restoreNils returns a patched copy of text, which encodes original and decodes to
-// decoded. It returns nil if no patch is needed or the patch would change other data.
-func (f *Format) restoreNils(text []byte, original, decoded reflect.Value) []byte {
+// decoded. It returns nil if no patch is needed, and an error if the patch would change
+// other data.
+func (f *Format) restoreNils(text []byte, original, decoded reflect.Value) ([]byte, error) {
 	patch := f.patchFor(original, decoded)
 	if patch == nil {
-		return nil
+		return nil, nil
 	}
 	text = patch.apply(nil, json.NewDecoder(bytes.NewReader(text)))
 	ptr := reflect.New(original.Type())
 	if f.Unmarshal(text, ptr.Interface()) != nil || f.compare(original, ptr.Elem()) != nil {
-		return nil
+		return nil, fmt.Errorf("JSON cannot keep the nil and empty fields of %v distinct; %s", original.Type(), useCBOR)
 	}
-	return text
+	return text, nil
 }
 
 // patchFor returns the patch for an original value a and its decoded value b, or nil.
@@ -80,6 +82,14 @@ func (f *Format) patchFor(a, b reflect.Value) (patch jsonPatch) {
 			}
 			declared := a.Type().Field(field.index)
 			name, _, _ := strings.Cut(declared.Tag.Get("json"), ",")
+			if strings.ContainsFunc(name, isUnusualInName) { // encoding/json ignores some names.
+				probe := reflect.StructField{Name: "F", Type: reflect.TypeFor[*int](), Tag: declared.Tag}
+				object := reflect.New(reflect.StructOf([]reflect.StructField{probe})).Elem()
+				object.Field(0).Set(reflect.ValueOf(new(int)))
+				if name = firstMember(object); name == probe.Name {
+					name = ""
+				}
+			}
 			if name == "" && declared.Anonymous && indirect(declared.Type).Kind() == reflect.Struct {
 				for name, promoted := range edit.nested {
 					set(name, promoted)
@@ -93,10 +103,15 @@ func (f *Format) patchFor(a, b reflect.Value) (patch jsonPatch) {
 }
 
 // jsonKey returns the member name for a map key.
-func jsonKey(key reflect.Value) (name string) {
+func jsonKey(key reflect.Value) string {
 	object := reflect.MakeMap(reflect.MapOf(key.Type(), reflect.TypeFor[int]()))
 	object.SetMapIndex(key, reflect.ValueOf(0))
-	text, _ := json.Marshal(object.Interface()) // The key has been encoded before.
+	return firstMember(object)
+}
+
+// firstMember returns the name of the first member in the encoding of a map or struct.
+func firstMember(object reflect.Value) (name string) {
+	text, _ := json.Marshal(object.Interface()) // The name has been encoded before.
 	_ = json.NewDecoder(bytes.NewReader(bytes.TrimPrefix(text, []byte("{")))).Decode(&name)
 	return name
 }

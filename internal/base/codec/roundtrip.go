@@ -53,8 +53,8 @@ func (f *Format) Append(dst []byte, ptr any) ([]byte, error) {
 		err = FieldError(v.Type(), d.path, fmt.Errorf("%s would change the value: %s", f.Name, d.reason))
 	}
 	if err == nil {
-		if patched := f.restoreNils(out[len(dst):], v, decoded.Elem()); patched != nil {
-			return append(dst, patched...), nil
+		if patched, err := f.restoreNils(out[len(dst):], v, decoded.Elem()); patched != nil || err != nil {
+			return append(dst, patched...), err
 		}
 		return out, nil
 	}
