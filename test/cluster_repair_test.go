@@ -11,6 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -235,4 +237,32 @@ func TestReplicasKeepHotKeys(t *testing.T) {
 	t.Logf("four: %.4f, four of five: %.4f", four, five)
 	require.Greater(t, four, 0.5)
 	require.InEpsilon(t, four, five, 0.05)
+}
+
+// Two members have outlived so many younger members that their version vectors are
+// full. Each must still notice the other's writes after a partition.
+func TestRepairWithFullVersionVectors(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true})
+		for _, n := range c.Nodes {
+			node := clustertest.InternalsOf(n)
+			shard := ring.ShardOf(node.Namespace("things").Keyspace, "k")
+			for i := range uint64(version.MaxOrigins) {
+				node.Store.Vectors.Record(shard, node.Store.Vectors.DropCount(shard), 1<<63+i, 1)
+			}
+		}
+		for round := range 8 {
+			c.Network.Partition(c.Hosts(0), c.Hosts(1))
+			time.Sleep(6 * time.Second)
+			require.NoError(t, all[round%2].Set(t.Context(), "k", "old"))
+			time.Sleep(time.Second)
+			require.NoError(t, all[1-round%2].Set(t.Context(), "k", fmt.Sprint(round)))
+			c.Network.HealAll()
+			c.WaitAgree()
+			time.Sleep(10 * time.Second)
+			clustertest.RequireAll(t, "k", fmt.Sprint(round), all...)
+		}
+	})
 }

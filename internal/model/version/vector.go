@@ -66,13 +66,30 @@ func (m *VectorEntry) has(n Span) bool {
 // A Span is an inclusive range of sequence numbers.
 type Span struct{ First, Last uint64 }
 
+// Recent returns the entries of the MaxOrigins/2 origins that wrote last. A version
+// vector is ordered by the time of each origin's latest write, as seen by the replica.
+func Recent(vector []VectorEntry) []VectorEntry { return vector[max(len(vector)-MaxOrigins/2, 0):] }
+
+// IndexOf returns the position of an origin in a version vector, or -1.
+func IndexOf(vector []VectorEntry, origin uint64) int {
+	for i := len(vector) - 1; i >= 0; i-- {
+		if vector[i].Origin == origin {
+			return i
+		}
+	}
+	return -1
+}
+
 // Covers reports whether the first version vector includes every write that the
-// second includes.
+// second includes. If the first vector is full, it is assumed to have forgotten the
+// origins that it lacks, unless they are [Recent] in the second vector. See "Version
+// vectors" in docs/PROTOCOL.md.
 func Covers(mine, theirs []VectorEntry) bool {
 	return !slices.ContainsFunc(theirs, func(t VectorEntry) bool {
-		i := slices.IndexFunc(mine, func(m VectorEntry) bool { return m.Origin == t.Origin })
+		i := IndexOf(mine, t.Origin)
 		if i < 0 {
-			return t.UpTo > 0 || len(t.Beyond) > 0
+			forgotten := len(mine) == MaxOrigins && IndexOf(Recent(theirs), t.Origin) < 0
+			return !forgotten && (t.UpTo > 0 || len(t.Beyond) > 0)
 		}
 		return t.UpTo > mine[i].UpTo || slices.ContainsFunc(t.Beyond, func(n Span) bool { return !mine[i].has(n) })
 	})

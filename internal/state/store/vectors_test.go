@@ -1,6 +1,8 @@
 package store
 
 import (
+	"maps"
+	"math/rand/v2"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -48,7 +50,7 @@ func TestWriteDroppedWithShardIsNotRecorded(t *testing.T) {
 	require.Len(t, v.VersionVector(7), 1)
 }
 
-func TestVectorsDropOldestOrigin(t *testing.T) {
+func TestVectorsForgetLeastRecentOrigin(t *testing.T) {
 	v := &Vectors{self: 1000}
 	for i := range uint64(version.MaxOrigins + 1) {
 		v.Record(0, 0, 1+i, 1)
@@ -60,4 +62,61 @@ func TestVectorsDropOldestOrigin(t *testing.T) {
 		version.Covers(vector, []version.VectorEntry{{Origin: 2, UpTo: 1}, {Origin: version.MaxOrigins + 1, UpTo: 1}}),
 	)
 	require.False(t, version.Covers(vector, []version.VectorEntry{{Origin: 1, UpTo: 1}}))
+}
+
+// Replicas that received the same writes in a slightly different order forget different
+// origins. They must not repair each other.
+func TestFullVectorsWithTheSameWritesCoverEachOther(t *testing.T) {
+	a, b := &Vectors{self: 1}, &Vectors{self: 2}
+	a.Record(0, 0, 3, 1)
+	for origin := uint64(10); origin < 10+version.MaxOrigins; origin++ {
+		a.Record(0, 0, origin, 1)
+		if b.Record(0, 0, origin, 1); origin == 10 {
+			b.Record(0, 0, 3, 1)
+		}
+	}
+	require.True(t, version.Covers(a.VersionVector(0), b.VersionVector(0)))
+	require.True(t, version.Covers(b.VersionVector(0), a.VersionVector(0)))
+}
+
+// Three replicas stay up while thousands of other origins come and go. After each
+// partition, the repairs must end, and every replica must have every write.
+func TestRepairsConvergeAfterManyOrigins(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	vectors := []*Vectors{{self: 1}, {self: 2}, {self: 3}}
+	lastOrigin := uint64(len(vectors))
+	for round := range 500 {
+		stored := []map[int]bool{{}, {}, {}}
+		sides := []int{rng.IntN(3), rng.IntN(3), rng.IntN(3)}
+		writes := rng.IntN(1 << rng.IntN(9))
+		for write := range writes {
+			at := rng.IntN(1 + rng.IntN(3))
+			lastOrigin++
+			origin, seq := lastOrigin, uint64(1)
+			if rng.IntN(2+round%30) == 0 {
+				origin, seq = vectors[at].self, vectors[at].NextSeq(0)
+			}
+			for i, v := range vectors {
+				if sides[i] == sides[at] {
+					stored[i][write] = true
+					v.Record(0, 0, origin, seq)
+				}
+			}
+		}
+		for passes, repaired := 0, true; repaired; passes++ {
+			require.Less(t, passes, 10, "round %d: the repairs do not end", round)
+			repaired = false
+			for _, pair := range rng.Perm(9) {
+				to, from := pair/3, pair%3
+				if source := vectors[from].VersionVector(0); !version.Covers(vectors[to].VersionVector(0), source) {
+					maps.Copy(stored[to], stored[from])
+					vectors[to].Merge(0, source)
+					repaired = true
+				}
+			}
+		}
+		for i := range stored {
+			require.Len(t, stored[i], writes, "round %d, replica %d", round, i)
+		}
+	}
 }

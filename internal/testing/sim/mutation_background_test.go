@@ -1,6 +1,21 @@
 package sim_test
 
 var backgroundMutations = []mutation{
+	{
+		name:  "vectors: a write makes its origin the most recent",
+		test:  []string{"./internal/state/store", "TestRepairsConverge"},
+		edits: []edit{{"internal/state/store/vectors.go", "entry = v.origins[i]", "return &v.origins[i]"}},
+	},
+	{
+		name:  "vectors: a full vector may lack old origins",
+		test:  []string{"./internal/state/store", "TestFullVectors"},
+		edits: []edit{{"internal/model/version/vector.go", "len(mine) == MaxOrigins &&", "false &&"}},
+	},
+	{
+		name:  "vectors: a merge does not hide unshared writes",
+		test:  []string{"./internal/state/store", "TestRepairsConverge"},
+		edits: []edit{{"internal/state/store/vectors.go", "vs.NextSeq(shard)", ""}},
+	},
 	sourceRule("background: an undelivered write is compared", "TestSkippedComparisons/unsent",
 		"internal/engine/repair/antientropy.go", " && c.shards.store.Vectors.IsDelivered(s.Shard, to, s.lastSeq)", ""),
 	{
