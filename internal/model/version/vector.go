@@ -85,12 +85,22 @@ func IndexOf(vector []VectorEntry, origin uint64) int {
 // origins that it lacks, unless they are [Recent] in the second vector. See "Version
 // vectors" in docs/PROTOCOL.md.
 func Covers(mine, theirs []VectorEntry) bool {
-	return !slices.ContainsFunc(theirs, func(t VectorEntry) bool {
-		i := IndexOf(mine, t.Origin)
-		if i < 0 {
-			forgotten := len(mine) == MaxOrigins && IndexOf(Recent(theirs), t.Origin) < 0
-			return !forgotten && (t.UpTo > 0 || len(t.Beyond) > 0)
+	old := len(theirs) - len(Recent(theirs))
+	for position, t := range theirs {
+		var m VectorEntry
+		if i := IndexOf(mine, t.Origin); i >= 0 {
+			m = mine[i]
+		} else if len(mine) == MaxOrigins && position < old {
+			continue
 		}
-		return t.UpTo > mine[i].UpTo || slices.ContainsFunc(t.Beyond, func(n Span) bool { return !mine[i].has(n) })
-	})
+		if t.UpTo > m.UpTo {
+			return false
+		}
+		for _, n := range t.Beyond {
+			if !m.has(n) {
+				return false
+			}
+		}
+	}
+	return true
 }
