@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -271,12 +272,23 @@ func TestIfAbsentIgnoresDeadLoadOnReplica(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, peercache.Options[string]{TagsFor: tagByPrefix, TTL: time.Minute})
 		for key, remove := range map[string]func(){
-			"ada/1":   func() { c.deleteTag(0, "ada") },
+			"ada/1": func() {
+				c.deleteTag(0, "bob") // The pause after this sweep leaves the dead entry in place.
+				time.Sleep(time.Millisecond)
+				c.deleteTag(0, "ada")
+			},
 			"expired": func() { time.Sleep(time.Minute) },
 		} {
+			primary := clustertest.InternalsOf(c.Nodes[clustertest.OwnersOf(c.Cluster, key)[0]])
+			require.NoError(t, c.caches[0].Delete(t.Context(), key))
+			tombstone, _ := primary.Peek("things", key)
 			c.requireAll(key, "v1")
 			time.Sleep(time.Second)
-			clustertest.InternalsOf(c.Nodes[clustertest.OwnersOf(c.Cluster, key)[0]]).Evict("things", key)
+			primary.Evict("things", key)
+			if key != "expired" { // Leave the primary as if it had missed the load.
+				_, applied, _ := primary.Store.Apply(primary.Namespace("things"), key, tombstone, store.FromPeerAhead)
+				require.True(t, applied)
+			}
 			remove()
 			require.NoError(t, c.caches[0].Set(t.Context(), key, "new", peercache.IfAbsent()), key)
 		}

@@ -5,8 +5,11 @@ var podMutations = []mutation{
 		"internal/network/membership/discovery.go", "!d.lists(ctx, addr)", "false"),
 	sourceRule("pods: exited members do not count", "TestMinorityGivesNoWrongAnswer",
 		"internal/network/membership/minsize.go", "!ms.peers.Find(id).HasExited()", "true"),
-	sourceRule("pods: the remaining members must respond", "TestMinorityGivesNoWrongAnswer",
-		"internal/network/membership/minsize.go", "if <-responded {", "if true {"),
+	{
+		name:  "pods: the remaining members must respond",
+		test:  []string{"./test", "TestMinorityGivesNoWrongAnswer/partition", "-test.count=20"},
+		edits: []edit{{"internal/network/membership/minsize.go", "if <-responded {", "if true {"}},
+	},
 	sourceRule("pods: a minority reports no miss", "TestMinClusterSize",
 		"cache.go", "r.Err = c.confirmMiss(ctx, start)", "r.Err = nil"),
 	sourceRule("pods: replicas count the use of a counter", "TestOneOffKeys",
