@@ -77,6 +77,9 @@ type Locker struct {
 
 	mu    sync.Mutex
 	gates map[string]*gate
+	// removals has a channel for each key from whose queue tickets of this Locker are
+	// being removed. The channel is closed when the removals have ended.
+	removals map[string]chan struct{}
 }
 
 func holderKey(key string) string { return "holder/" + key }
@@ -101,6 +104,7 @@ func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 		return nil, fmt.Errorf("lock: ttl %v is too short to survive a failover; "+
 			"set it to at least %v, or lower consensus.Options.Lease (%v)", ttl, least, l.groupLease)
 	}
+	l.removals = make(map[string]chan struct{})
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	return l, nil
 }
@@ -126,9 +130,12 @@ func (l *Locker) Lock(ctx context.Context, key string) (*Lease, error) {
 }
 
 // TryLock is like Lock, but returns [ErrHeld] instead of waiting for other callers, and
-// [peercache.ErrUnavailable] instead of waiting for the cluster.
+// [peercache.ErrUnavailable] instead of waiting for the cluster. A caller in
+// another process counts as waiting until it has left the queue, a few round
+// trips after its Lock has returned.
 func (l *Locker) TryLock(ctx context.Context, key string) (*Lease, error) {
 	return l.acquire(ctx, key, func(ctx context.Context, lease *Lease) error {
+		l.awaitRemovals(ctx, lease.key)
 		err := l.try(ctx, lease)
 		if errors.Is(err, peercache.ErrUnavailable) && lease.mayHold {
 			return lease.take(ctx) // The write may have succeeded.

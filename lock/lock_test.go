@@ -84,10 +84,19 @@ func TestCacheHasTheTTLOfTheLocks(t *testing.T) {
 	})
 }
 
+// TestLifeCycle lets each member hold the lock first, because the Raft leader's calls are
+// faster than the calls of the other members.
 func TestLifeCycle(t *testing.T) {
+	for holder := range 3 {
+		testLifeCycle(t, holder)
+	}
+}
+
+func testLifeCycle(t *testing.T, holder int) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		_, all := newLockers(t, 3)
+		all[0], all[holder] = all[holder], all[0]
 		first := mustLock(t, all[0], "k")
 		short, cancel := context.WithTimeout(ctx, 3*minTTL)
 		defer cancel()

@@ -141,12 +141,39 @@ func (w *waiter) dequeue() {
 	if w.ticket == "" {
 		return
 	}
+	key, done := w.lease.key, make(chan struct{})
+	w.mu.Lock()
+	previous := w.removals[key]
+	w.removals[key] = done
+	w.mu.Unlock()
 	w.lease.dequeuing.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), queueTTL)
 		defer cancel()
 		// A ticket that stays behind expires with the queue.
 		_ = w.changeQueue(ctx, func(others []string) []string { return others })
+		if previous != nil {
+			<-previous
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		if close(done); w.removals[key] == done {
+			delete(w.removals, key)
+		}
 	})
+}
+
+// awaitRemovals waits until the finished Lock calls of l have left the queue of key, or
+// until ctx is done. Their tickets would make a free lock seem contended.
+func (l *Locker) awaitRemovals(ctx context.Context, key string) {
+	l.mu.Lock()
+	done := l.removals[key]
+	l.mu.Unlock()
+	if done != nil {
+		select {
+		case <-done:
+		case <-ctx.Done():
+		}
+	}
 }
 
 // changeQueue replaces the queue with the result of change, which receives the tickets of
