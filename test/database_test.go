@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -59,6 +60,13 @@ func (db *fakeDatabase) setAfter(lag time.Duration, key, value string) {
 func (db *fakeDatabase) count(key string) (n int) {
 	db.update(func() { n = len(db.queries[key]) })
 	return n
+}
+
+// starts returns the times at which the queries for key have started.
+func (db *fakeDatabase) starts(key string) []time.Time {
+	db.mu.Lock()
+	defer db.mu.Unlock()
+	return slices.Clone(db.queries[key])
 }
 
 // Load reads a row at the start of the query, and returns it at the end.

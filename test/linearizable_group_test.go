@@ -69,6 +69,7 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
 		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "ResetGroup should fail while the group has a quorum")
+		time.Sleep(time.Second) // The survivor may not be in the majority that acknowledged the write.
 		c.Vanish(0)
 		c.Vanish(1)
 		time.Sleep(10 * time.Second)

@@ -34,7 +34,7 @@ func TestHotKeyNeverWaits(t *testing.T) {
 					require.NoError(t, r.err)
 					require.Less(t, r.took, 50*time.Millisecond)
 				}
-				starts := c.db.queries["k"]
+				starts := c.db.starts("k")
 				for i := 1; i < len(starts); i++ {
 					require.InDelta(t, 5500*time.Millisecond, starts[i].Sub(starts[i-1]), float64(time.Second))
 				}
@@ -84,7 +84,7 @@ func TestFailedRefreshIsRetried(t *testing.T) {
 		for _, r := range stop() {
 			require.NoError(t, r.err)
 		}
-		starts := c.db.queries["k"]
+		starts := c.db.starts("k")
 		for i := 1; i < len(starts); i++ {
 			// The backoff starts when the failed query ends.
 			require.GreaterOrEqual(t, starts[i].Sub(starts[i-1]), time.Second+50*time.Millisecond)
