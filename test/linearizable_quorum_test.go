@@ -386,6 +386,7 @@ func TestQuorumLossWithoutProofNeedsReset(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, withMinMembers(0))
 		values := c.fill(0, 1, 2, 3, 4)
+		time.Sleep(time.Second) // The survivors may not be in the majority that acknowledged the write.
 		nodes := c.byRole()
 		for _, i := range nodes[:3] {
 			c.Vanish(i)
