@@ -136,12 +136,18 @@ func appendJSON(dst []byte, v any) ([]byte, error) {
 	return out, nil
 }
 
-// unmarshalJSON is like json.Unmarshal, but its error does not quote a number or a
-// map key that does not fit a numeric type.
+// unmarshalJSON is like json.Unmarshal, but its type errors quote no number or map key.
 func unmarshalJSON(data []byte, ptr any) error {
 	err := json.Unmarshal(data, ptr)
-	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok && strings.HasPrefix(e.Value, "number ") {
-		e.Value = "number"
+	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		if strings.HasPrefix(e.Value, "number ") {
+			e.Value = "number"
+		}
+		// Since Go 1.27, the path of the field includes map keys.
+		hasKeys := func(t reflect.Type) bool { return t.Kind() == reflect.Map || t.Kind() == reflect.Interface }
+		if reaches(reflect.TypeOf(ptr), hasKeys) {
+			e.Struct, e.Field = "", ""
+		}
 	}
 	return err
 }
