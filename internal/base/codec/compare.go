@@ -204,6 +204,9 @@ func (c *comparer) compareLists(a, b reflect.Value, custom bool) *difference {
 		if bytes.Equal(a.Bytes(), b.Bytes()) || custom && sameJSONText(a.Bytes(), b.Bytes()) {
 			return nil
 		}
+		if a.Len() == 0 && string(b.Bytes()) == "null" {
+			return differs("a nil or empty %v is decoded as the text null; %s", a.Type(), useCBOR)
+		}
 		return differs("the decoded bytes differ from the original")
 	}
 	if a.Len() != b.Len() {
@@ -218,12 +221,8 @@ func (c *comparer) compareLists(a, b reflect.Value, custom bool) *difference {
 }
 
 // sameJSONText reports whether two JSON texts differ only in white space and escape
-// sequences, as a json.RawMessage may after a round trip. An empty original stands
-// for null.
+// sequences, as a json.RawMessage may after a round trip.
 func sameJSONText(original, decoded []byte) bool {
-	if len(original) == 0 {
-		return string(decoded) == "null"
-	}
 	normalize := func(text []byte) (string, bool) {
 		var compact, escaped bytes.Buffer
 		err := json.Compact(&compact, text)

@@ -273,8 +273,25 @@ func TestCodecJSONKeepsNilAndEmptyFields(t *testing.T) {
 	// Omitting Raw would make the embedded pointer nil.
 	type Inner struct{ Raw json.RawMessage }
 	type outer struct{ *Inner }
-	_, err = newJSONCodec[outer]().Append(nil, outer{&Inner{}})
-	require.ErrorContains(t, err, "nil and empty fields")
+	requireRefused(t, outer{&Inner{}}, "is decoded as nil")
+
+	// Only a field that the codec itself encodes can be omitted.
+	const becomesNull = "is decoded as the text null"
+	requireRefused(t, []json.RawMessage{nil}, becomesNull)
+	requireRefused(t, map[string]json.RawMessage{"k": nil}, becomesNull)
+	requireRefused(t, marshaledRow{}, becomesNull)
+	requireAccepted(t, marshaledRow{json.RawMessage("null")})
+}
+
+type marshaledRow struct{ Raw json.RawMessage }
+
+func (r marshaledRow) MarshalJSON() ([]byte, error) { return json.Marshal([]any{r.Raw}) }
+
+func (r *marshaledRow) UnmarshalJSON(text []byte) error {
+	var list [1]json.RawMessage
+	err := json.Unmarshal(text, &list)
+	r.Raw = list[0]
+	return err
 }
 
 // A decoded time must have the same instant and zone offset as the original.

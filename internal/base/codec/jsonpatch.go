@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
-	"fmt"
 	"maps"
 	"reflect"
 	"slices"
@@ -25,24 +24,7 @@ type jsonEdit struct {
 	nested jsonPatch
 }
 
-// restoreNils returns a patched copy of text, which encodes original and decodes to
-// decoded. It returns nil if no patch is needed, and an error if the patch would change
-// other data.
-func (f *Format) restoreNils(text []byte, original, decoded reflect.Value) ([]byte, error) {
-	patch := f.patchFor(original, decoded)
-	if patch == nil {
-		return nil, nil
-	}
-	text = patch.apply(nil, json.NewDecoder(bytes.NewReader(text)))
-	ptr := reflect.New(original.Type())
-	if f.Unmarshal(text, ptr.Interface()) != nil || f.compare(original, ptr.Elem()) != nil {
-		return nil, fmt.Errorf("JSON cannot keep the nil and empty fields of %v distinct; %s", original.Type(), useCBOR)
-	}
-	return text, nil
-}
-
 // patchFor returns the patch for an original value a and its decoded value b, or nil.
-// compare must have accepted the two values.
 func (f *Format) patchFor(a, b reflect.Value) (patch jsonPatch) {
 	if !a.IsValid() || !b.IsValid() || !f.info(a.Type()).patchable {
 		return nil
@@ -73,7 +55,7 @@ func (f *Format) patchFor(a, b reflect.Value) (patch jsonPatch) {
 		for _, field := range f.info(a.Type()).fields {
 			var edit jsonEdit
 			x, y := fieldOf(a, field.index), fieldOf(b, field.index)
-			if !isSliceOrMap(x.Type()) || x.IsNil() == y.IsNil() {
+			if !isSliceOrMap(x.Type()) || x.Len() > 0 || x.IsNil() == y.IsNil() {
 				if edit.nested = f.patchFor(x, y); edit.nested == nil {
 					continue
 				}
@@ -136,7 +118,7 @@ func (p jsonPatch) apply(dst []byte, d *json.Decoder) []byte {
 	token, _ := d.Token()
 	open, ok := token.(json.Delim)
 	if !ok {
-		return dst // restoreNils rejects the result.
+		return dst // Format.Append rejects the result.
 	}
 	dst = append(dst, byte(open))
 	start := len(dst)

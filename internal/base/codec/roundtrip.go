@@ -1,6 +1,8 @@
 package codec
 
 import (
+	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"iter"
@@ -47,15 +49,19 @@ func (f *Format) Append(dst []byte, ptr any) ([]byte, error) {
 		return dst, f.locate(v, fmt.Errorf("cannot be encoded as %s: %w", f.Name, err), f.tryEncode)
 	}
 	decoded := reflect.New(v.Type())
-	if err = f.Unmarshal(out[len(dst):], decoded.Interface()); err != nil {
+	if err = f.Unmarshal(out[len(dst):], decoded.Interface()); err == nil {
+		if patch := f.patchFor(v, decoded.Elem()); patch != nil {
+			text := patch.apply(nil, json.NewDecoder(bytes.NewReader(out[len(dst):])))
+			out, decoded = append(out[:len(dst)], text...), reflect.New(v.Type())
+			err = f.Unmarshal(text, decoded.Interface())
+		}
+	}
+	if err != nil {
 		err = f.locate(v, fmt.Errorf("its %s encoding cannot be decoded: %w", f.Name, err), f.tryDecode)
 	} else if d := f.compare(v, decoded.Elem()); d != nil {
 		err = FieldError(v.Type(), d.path, fmt.Errorf("%s would change the value: %s", f.Name, d.reason))
 	}
 	if err == nil {
-		if patched, err := f.restoreNils(out[len(dst):], v, decoded.Elem()); patched != nil || err != nil {
-			return append(dst, patched...), err
-		}
 		return out, nil
 	}
 	r = rewriter{format: f, toUTC: true}
