@@ -77,8 +77,9 @@ type Locker struct {
 
 	mu    sync.Mutex
 	gates map[string]*gate
-	// removals has a channel for each key from whose queue tickets of this Locker are
-	// being removed. The channel is closed when the removals have ended.
+	// removals tracks, by key, the finished Lock calls that are still leaving the
+	// key's queue in the background. The channel is closed when all of them have
+	// left.
 	removals map[string]chan struct{}
 }
 

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
@@ -280,4 +281,72 @@ func TestCloseFailsCallsInFlight(t *testing.T) {
 			require.ErrorIs(t, err, peercache.ErrClosed, name)
 		}
 	})
+}
+
+// TestDelaysAfterCrash checks the table in "Behavior during failures" of CONSISTENCY.md.
+func TestDelaysAfterCrash(t *testing.T) {
+	long.Medium(t)
+	for name, exits := range map[string]bool{"process exits": true, "host stops responding": false} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) { checkDelaysAfterCrash(t, exits) })
+		})
+	}
+}
+
+func checkDelaysAfterCrash(t *testing.T, exits bool) {
+	const none, load, failover = 100 * time.Millisecond, 1300 * time.Millisecond, 2800 * time.Millisecond
+	ctx, cluster := t.Context(), peercachetest.NewCluster(t, 4)
+	cluster.Network.DelayAll(time.Millisecond)
+	c := clustertest.NewCaches(t, cluster, peercache.Options[int64]{})[0]
+	one := func(context.Context) (int64, error) { return 1, nil }
+	calls := map[string]struct {
+		afterExit, afterSilence time.Duration
+		call                    func(key string) error
+	}{
+		"Get": {none, none, func(k string) error { return clustertest.Err(c.Get(ctx, k)) }},
+		"GetOrLoad": {none, load, func(k string) error {
+			return clustertest.Err(c.GetOrLoad(ctx, "new "+k, one))
+		}},
+		"Set":    {none, failover, func(k string) error { return c.Set(ctx, k, 2) }},
+		"Delete": {none, failover, func(k string) error { return c.Delete(ctx, k) }},
+		"Increment": {failover, failover, func(k string) error {
+			return clustertest.Err(peercache.Increment(ctx, c, k, 1, 0))
+		}},
+		"LookupAndTouch": {failover, failover, func(k string) error {
+			_, _, err := c.LookupAndTouch(ctx, k, time.Hour)
+			return err
+		}},
+	}
+	const keys = 40
+	for name := range calls {
+		for i := range keys {
+			require.NoError(t, c.Set(ctx, fmt.Sprint(name, i), 1))
+		}
+	}
+	time.Sleep(20 * time.Second)
+	if exits {
+		cluster.Kill(2)
+	} else {
+		cluster.Vanish(2)
+	}
+	var wg sync.WaitGroup
+	for i := range keys {
+		time.Sleep(5 * time.Millisecond)
+		for name, tc := range calls {
+			wg.Go(func() {
+				start, limit := time.Now(), tc.afterSilence
+				if exits {
+					limit = tc.afterExit
+				}
+				err := tc.call(fmt.Sprint(name, i))
+				assert.LessOrEqual(t, time.Since(start), limit, name)
+				if needsPrimary := tc.afterExit == failover; needsPrimary && err != nil {
+					assert.ErrorIs(t, err, peercache.ErrUnavailable, name)
+				} else {
+					assert.NoError(t, err, name)
+				}
+			})
+		}
+	}
+	wg.Wait()
 }
