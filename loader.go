@@ -88,7 +88,9 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 	}
 	// A refresh would replace the lifetime and the tags that the call has chosen.
 	if o.hasTTL {
-		l.TTL = o.lifetime(c.n.local.Clock)
+		if l.TTL = o.lifetime(c.n.local.Clock); l.TTL > 0 && !o.expiry.IsZero() {
+			l.Expiry = c.n.local.Clock.Elapsed() + min(l.TTL, protocol.MaxTTL)
+		}
 		return l
 	}
 	if c.opts.TTLFor != nil {

@@ -50,7 +50,7 @@ func FuzzServe(f *testing.F) {
 		protocol.OpView:            {},
 		protocol.OpPing:            {},
 		protocol.OpGet:             get.Append(nil),
-		protocol.OpDelegatedResult: delegated.Encode(),
+		protocol.OpDelegatedResult: delegated.Encode(nil),
 		protocol.OpGetMany:         many.Append(nil),
 		protocol.OpWrite:           w.Append(protocol.AppendWrites(nil, ns.Name, 1<<62, 1)),
 		protocol.OpApply:           {},

@@ -1,6 +1,7 @@
 package test
 
 import (
+	"context"
 	"sync"
 	"testing"
 	"time"
@@ -182,6 +183,36 @@ func TestStalledWriteExpiresOnTime(t *testing.T) {
 				time.AfterFunc(600*time.Millisecond, func() { c.Resume(tc.paused) })
 				require.NoError(t, all[tc.writer].Set(ctx, key, "v", peercache.WithExpiry(at), tc.condition))
 				if time.Sleep(time.Until(at) - 150*time.Millisecond); time.Now().Before(at) {
+					clustertest.RequireAll(t, key, "v", all...)
+				}
+				time.Sleep(300 * time.Millisecond)
+				for _, cache := range all {
+					require.ErrorIs(t, clustertest.Err(cache.Get(ctx, key)), peercache.ErrNotFound)
+				}
+			})
+		})
+	}
+}
+
+// A loaded value must not outlive its expiry time because it has waited for a paused
+// primary.
+func TestStalledLoadExpiresOnTime(t *testing.T) {
+	long.Medium(t)
+	for _, lifetime := range []time.Duration{500 * time.Millisecond, 5 * time.Second} {
+		t.Run(lifetime.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				ctx, c := t.Context(), peercachetest.NewCluster(t, 3)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				time.Sleep(5 * time.Second) // The members measure each other's clocks.
+				key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(lifetime)
+				v, err := all[2].GetOrLoad(ctx, key, func(context.Context) (string, error) {
+					c.Pause(0)
+					time.AfterFunc(600*time.Millisecond, func() { c.Resume(0) })
+					return "v", nil
+				}, peercache.WithExpiry(at))
+				require.NoError(t, err)
+				require.Equal(t, "v", v)
+				if time.Sleep(time.Until(at) - 150*time.Millisecond); lifetime > time.Second {
 					clustertest.RequireAll(t, key, "v", all...)
 				}
 				time.Sleep(300 * time.Millisecond)

@@ -64,10 +64,7 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 	if e.CodecID, e.Value = loaded.CodecID, loaded.Value; loaded.Absent {
 		e.Flags, e.Value = protocol.FlagNegative, nil
 	}
-	meta := protocol.Metadata{Tags: loaded.Tags, Extensions: loaded.Fingerprint.AddTo("")}
-	if loaded.Inputs.Lag != 0 {
-		meta.LagEnd = max(now+loaded.Inputs.Lag, 1)
-	}
+	meta := protocol.Metadata{Tags: loaded.Tags, LagEnd: loaded.Inputs.LagEnd, Extensions: loaded.Fingerprint.AddTo("")}
 	// The version of a Refresh may rise after its load has started; see overtakeTouch.
 	asOf := l.inheritedAge(f.asOf, loaded)
 	if meta.Tags != "" && (asOf < order.Load.Time || f.intent == protocol.RefreshNow) {
@@ -112,10 +109,10 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 // setLifetime sets the expiry and the metadata of a loaded entry, and reports
 // whether the entry may be cached.
 func setLifetime(e *protocol.Entry, loaded *protocol.Loaded, meta protocol.Metadata, now time.Duration) bool {
-	if loaded.TTL < 0 || loaded.TTL == 0 && loaded.Absent || meta.LagEnd != 0 && meta.LagEnd <= now {
+	end := protocol.Earlier(meta.LagEnd, loaded.Expiry)
+	if loaded.TTL < 0 || loaded.TTL == 0 && loaded.Absent || end != 0 && end <= now {
 		return false
 	}
-	end := meta.LagEnd
 	if loaded.TTL > 0 {
 		end = protocol.Earlier(end, now+min(loaded.TTL, protocol.MaxTTL))
 	}

@@ -115,12 +115,10 @@ func (r *Reads) Add(ns *store.Namespace, e *protocol.Entry) {
 }
 
 // apply adds the collected limits to a result of the loader.
-func (r *Reads) apply(loaded *protocol.Loaded, now time.Duration) {
+func (r *Reads) apply(loaded *protocol.Loaded) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.lagEnd != 0 {
-		loaded.Inputs.Lag = cmp.Or(r.lagEnd-now, -1)
-	}
+	loaded.Inputs.LagEnd = r.lagEnd
 	if r.oldest == nil {
 		return
 	}

@@ -529,7 +529,7 @@ func (l *Loader) invoke(
 		outcomes = loader(ctx, keys)
 	})
 	for i := range outcomes {
-		reads.apply(&outcomes[i], l.local.Clock.Elapsed())
+		reads.apply(&outcomes[i])
 	}
 	return outcomes
 }

@@ -253,7 +253,7 @@ func delegateTo(member uint64, positions []int, progress func(mux.Reply) bool) *
 // ServeDelegated handles a peer's report on loads that this node has delegated to
 // it. from is the peer's incarnation.
 func (rd *Reader) ServeDelegated(from uint64, req mux.Request) mux.Reply {
-	report, err := protocol.ReadDelegateReport(req.Body)
+	report, err := protocol.ReadDelegateReport(req.Body, new(protocol.NewEntryCodec(&rd.local.Skew, from)))
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}

@@ -65,26 +65,26 @@ type DelegatedResult struct {
 }
 
 // Encode returns the body of an OpDelegatedResult.
-func (m *DelegateReport) Encode() []byte {
+func (m *DelegateReport) Encode(t *EntryCodec) []byte {
 	b := appendFlights(appendFlights(wire.AppendString(nil, m.Cache), m.Running), m.Overdue)
 	b = wire.AppendUvarint(appendFlights(b, m.Dropped), uint64(len(m.Results)))
 	for i := range m.Results {
 		result := &m.Results[i]
 		b = wire.AppendUint64(wire.AppendString(b, result.Key), result.Flight)
-		b = result.Loaded.append(AppendVersion(b, result.Replaces))
+		b = t.appendLoaded(AppendVersion(b, result.Replaces), &result.Loaded)
 	}
 	return b
 }
 
 // ReadDelegateReport decodes the body of an OpDelegatedResult. The values alias
 // body.
-func ReadDelegateReport(body []byte) (DelegateReport, error) {
+func ReadDelegateReport(body []byte, t *EntryCodec) (DelegateReport, error) {
 	r := wire.NewReader(body)
 	m := DelegateReport{
 		Cache: r.String(MaxCacheName), Running: readFlights(&r), Overdue: readFlights(&r), Dropped: readFlights(&r),
 	}
 	for range r.Count(MaxDelegations, 20) {
-		result := DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), ReadVersion(&r), readLoaded(&r)}
+		result := DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), ReadVersion(&r), t.readLoaded(&r)}
 		m.Results = append(m.Results, result)
 	}
 	return m, r.End()
@@ -138,19 +138,19 @@ func readFlights(r *wire.Reader) (flights []uint64) {
 	return flights
 }
 
-func (l *Loaded) append(b []byte) []byte {
+func (t *EntryCodec) appendLoaded(b []byte, l *Loaded) []byte {
 	b = wire.AppendBool(wire.AppendBool(b, l.Absent), l.Withheld)
 	b = wire.AppendUvarint(wire.AppendUint16(b, l.CodecID), uint64(l.Fingerprint))
-	b = wire.AppendDuration(appendLimit(b, l.TTL), l.Idle)
-	b = appendTagRows(appendLimit(l.LoadPolicy.append(b), l.Inputs.Lag), l.Inputs.Tags)
+	b = wire.AppendDuration(t.appendExpiry(appendLimit(b, l.TTL), l.Expiry), l.Idle)
+	b = appendTagRows(t.appendExpiry(l.LoadPolicy.append(b), l.Inputs.LagEnd), l.Inputs.Tags)
 	return wire.AppendBytes(AppendError(b, l.Err), l.Value)
 }
 
-func readLoaded(r *wire.Reader) Loaded {
+func (t *EntryCodec) readLoaded(r *wire.Reader) Loaded {
 	return Loaded{
 		Absent: r.Bool(), Withheld: r.Bool(), CodecID: r.Uint16(), Fingerprint: Fingerprint(r.Uvarint()),
-		TTL: readLimit(r), Idle: readIdle(r),
-		LoadPolicy: readLoadPolicy(r), Inputs: Inputs{readLimit(r), readTagRows(r)},
+		TTL: readLimit(r), Expiry: t.readExpiry(r), Idle: readIdle(r),
+		LoadPolicy: readLoadPolicy(r), Inputs: Inputs{t.readExpiry(r), readTagRows(r)},
 		Err: ReadError(r), Value: r.Bytes(MaxValueBytes),
 	}
 }

@@ -105,7 +105,7 @@ func FuzzBodies(f *testing.F) {
 		}, EncodeDelegations)
 		checkRoundTrip(t, b, func(b []byte) (Loaded, error) {
 			l, err := readFirstResult(b)
-			return Loaded{TTL: l.TTL, LoadPolicy: l.LoadPolicy, Inputs: l.Inputs}, err
+			return Loaded{TTL: l.TTL, Expiry: l.Expiry, LoadPolicy: l.LoadPolicy, Inputs: l.Inputs}, err
 		}, encodeResult)
 
 		// The remaining decoders only have to return without panicking.

@@ -169,8 +169,11 @@ type Loaded struct {
 	Fingerprint Fingerprint
 	// TTL is the time to live. Zero means no expiry, and a negative TTL means
 	// that the value must not be cached.
-	TTL  time.Duration
-	Idle time.Duration // idle TTL, or 0 if there is none
+	TTL time.Duration
+	// Expiry, if not 0, is the local time at which the value must expire, however
+	// long it takes to reach the store.
+	Expiry time.Duration
+	Idle   time.Duration // idle TTL, or 0 if there is none
 	// Absent is set if the loader returned ErrNotFound. TTL then holds the
 	// cache's NegativeTTL, and a TTL of zero means that the "not found" result
 	// is not cached.
@@ -194,9 +197,8 @@ func (l *Loaded) IsShared() bool {
 
 // Inputs summarizes the cached entries that a loader has read.
 type Inputs struct {
-	// Lag is the time until the earliest LagEnd of the entries. It is 0 if no entry
-	// has a LagEnd, and negative if that time has passed.
-	Lag time.Duration
+	// LagEnd is the earliest LagEnd of the entries, or 0 if no entry has a LagEnd.
+	LagEnd time.Duration
 	// Tags has a row for each tag that the loaded value shares with an entry. In
 	// place of a deletion, the row holds the lowest AsOf of the entries with the
 	// tag.

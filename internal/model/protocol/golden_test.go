@@ -74,7 +74,7 @@ func goldenBodies() map[string][]byte {
 		"entry tombstone":   t.AppendEntry(nil, &tombstone),
 		"entry absent":      t.AppendEntry(nil, &absent),
 		"delegation":        EncodeDelegations([]Delegation{{1, 77, true, false}, {2, 78, false, true}}),
-		"delegated running": (&DelegateReport{Cache: "users", Running: []uint64{77}, Dropped: []uint64{78}}).Encode(),
+		"delegated running": (&DelegateReport{Cache: "users", Running: []uint64{77}, Dropped: []uint64{78}}).Encode(nil),
 		"delegated value":   encodeResult(Loaded{Value: []byte("v"), CodecID: 5, TTL: time.Minute}),
 		"delegated absent":  encodeResult(Loaded{Absent: true, TTL: -1}),
 		"write": encodeWrites("users", 99,
@@ -155,7 +155,8 @@ func goldenBodies() map[string][]byte {
 	bodies["fingerprint"] = []byte(Fingerprint(7).AddTo(""))
 	bodies["delegated reload"] = (&DelegateReport{
 		Overdue: []uint64{77}, Results: []DelegatedResult{{"42", 0, v(5), Loaded{Fingerprint: 7, Withheld: true}}},
-	}).Encode()
+	}).Encode(nil)
+	bodies["delegated expiry"] = encodeResult(Loaded{TTL: time.Minute, Expiry: time.Hour + time.Minute})
 	bodies["extend deadline"] = EncodeExtendDeadline(5, 99)
 	bodies["attempts"] = EncodeAttempts([]uint64{5})
 	bodies["attempts reply"] = EncodeVersions([]version.Version{v(9)})
@@ -274,7 +275,7 @@ func goldenBodies() map[string][]byte {
 		Write{Key: "42", OpID: 5, Value: []byte("v"), TTL: time.Minute, StaleIfError: time.Hour, Tags: tags})
 	bodies["delegated policy"] = encodeResult(Loaded{
 		Value: []byte("v"), LoadPolicy: LoadPolicy{time.Minute, time.Hour, time.Second, 2 * time.Second, tags},
-		Inputs: Inputs{time.Second, []TagRow{{0x0102030405060708, v(1).Time}}},
+		Inputs: Inputs{time.Hour + time.Second, []TagRow{{0x0102030405060708, v(1).Time}}},
 	})
 	for name, policy := range map[string]ReadPolicy{
 		"accept stale":   {Intent: AcceptStale},

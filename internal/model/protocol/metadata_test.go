@@ -45,11 +45,12 @@ func encodeEntry(e Entry) []byte {
 }
 
 func encodeResult(l Loaded) []byte {
-	return (&DelegateReport{Cache: "users", Results: []DelegatedResult{{Key: "42", Flight: 77, Loaded: l}}}).Encode()
+	m := DelegateReport{Cache: "users", Results: []DelegatedResult{{Key: "42", Flight: 77, Loaded: l}}}
+	return m.Encode(new(NewEntryCodec(frozenClocks{}, 0)))
 }
 
 func readFirstResult(body []byte) (Loaded, error) {
-	m, err := ReadDelegateReport(body)
+	m, err := ReadDelegateReport(body, new(NewEntryCodec(frozenClocks{}, 1)))
 	return append(m.Results, DelegatedResult{})[0].Loaded, err
 }
 
@@ -154,7 +155,8 @@ func TestPolicyRoundTrip(t *testing.T) {
 	_, err := ReadGet((&Get{Policy: ReadPolicy{Intent: RefreshNow + 1}}).Append(nil))
 	require.Error(t, err)
 
-	l := Loaded{Value: []byte("v"), TTL: -1, Idle: time.Minute, Inputs: Inputs{-1, []TagRow{{1, 2}}}}
+	l := Loaded{Value: []byte("v"), TTL: -1, Expiry: 2 * time.Hour, Idle: time.Minute}
+	l.Inputs = Inputs{3 * time.Hour, []TagRow{{1, 2}}}
 	l.LoadPolicy = LoadPolicy{time.Second, 2 * time.Second, 3 * time.Second, 4 * time.Second, fullTags()}
 	requireRoundTrip(t, l, encodeResult(l), readFirstResult)
 	l.LoadPolicy = LoadPolicy{RefreshAfter: -time.Second, StaleIfError: 1<<63 - 1}

@@ -87,7 +87,7 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 func (p *Pool) CallDelegated(
 	ctx context.Context, m ring.Member, report *protocol.DelegateReport,
 ) (protocol.DelegateReply, error) {
-	req := mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode()}
+	req := mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode(new(protocol.NewEntryCodec(&p.Skew, 0)))}
 	reply, err := p.Call(ctx, m, req, Wait{Limit: p.Timeouts.Failover})
 	switch {
 	case err != nil:
