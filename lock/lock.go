@@ -77,9 +77,9 @@ type Locker struct {
 
 	mu    sync.Mutex
 	gates map[string]*gate
-	// removals tracks, by key, the finished Lock calls that are still leaving the
-	// key's queue in the background. The channel is closed when all of them have
-	// left.
+	// removals holds a channel for each key whose queue still has tickets of Lock calls
+	// that have returned. The channel is closed when the background attempts to remove
+	// these tickets have ended.
 	removals map[string]chan struct{}
 }
 

@@ -194,8 +194,7 @@ func TestStalledWriteExpiresOnTime(t *testing.T) {
 	}
 }
 
-// A loaded value must not outlive its expiry time because it has waited for a paused
-// primary.
+// A loaded value must expire on time even if a paused primary receives it late.
 func TestStalledLoadExpiresOnTime(t *testing.T) {
 	long.Medium(t)
 	for _, lifetime := range []time.Duration{500 * time.Millisecond, 5 * time.Second} {

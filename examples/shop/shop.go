@@ -160,10 +160,10 @@ func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
 }
 
 // countOrder applies the rate limit. If the primary of the customer's counter has
-// failed, Increment can wait 2.5 seconds for the next primary. The shop does not
-// make the customer wait so long, and falls back to a counter in this process,
-// with a low limit. For a limit that must never be exceeded, return the error and
-// use a Linearizable cache.
+// failed, Increment can wait 2.5 seconds for the next primary. Rather than make
+// the customer wait, the shop falls back to an in-process counter with a low
+// limit. For a limit that must never be exceeded, return the error and use a
+// Linearizable cache.
 func (s *shop) countOrder(ctx context.Context, customer string) (limiter.Context, error) {
 	short, cancel := context.WithTimeout(ctx, limitTimeout)
 	defer cancel()

@@ -275,7 +275,8 @@ func TestCodecJSONKeepsNilAndEmptyFields(t *testing.T) {
 	type outer struct{ *Inner }
 	requireRefused(t, outer{&Inner{}}, "is decoded as nil")
 
-	// Only a field that the codec itself encodes can be omitted.
+	// The codec preserves a nil RawMessage by omitting its field, which is
+	// impossible in a slice, a map or the output of MarshalJSON.
 	const becomesNull = "is decoded as the text null"
 	requireRefused(t, []json.RawMessage{nil}, becomesNull)
 	requireRefused(t, map[string]json.RawMessage{"k": nil}, becomesNull)

@@ -170,8 +170,8 @@ type Loaded struct {
 	// TTL is the time to live. Zero means no expiry, and a negative TTL means
 	// that the value must not be cached.
 	TTL time.Duration
-	// Expiry, if not 0, is the local time at which the value must expire, however
-	// long it takes to reach the store.
+	// Expiry is the WithExpiry time on this node's monotonic clock, or 0. The value
+	// expires at Expiry or when its TTL ends, whichever is first.
 	Expiry time.Duration
 	Idle   time.Duration // idle TTL, or 0 if there is none
 	// Absent is set if the loader returned ErrNotFound. TTL then holds the
