@@ -124,6 +124,9 @@ func (c *comparer) compareParts(a, b reflect.Value, info *typeInfo, custom bool)
 		case a.UnsafePointer() == b.UnsafePointer():
 			return nil
 		case b.IsNil():
+			if c.format.patchesJSON && !custom {
+				return differs("a non-nil %v is decoded as nil; %s", a.Type(), useCBOR)
+			}
 			return differs("a non-nil %v is decoded as nil", a.Type())
 		case a.IsNil():
 			return differs("a nil %v is decoded as non-nil", a.Type())
@@ -238,24 +241,10 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 	if a.Len() == 0 && b.Len() == 0 || custom && c.revisits(a, b) {
 		return nil
 	}
-	// Two map keys, such as time.Time values, can be equivalent without being
-	// ==. Such keys are matched by their encodings.
-	var byEncoding map[string]reflect.Value
+	lookup := c.mapLookup(b, custom)
 	for it := a.MapRange(); it.Next(); {
 		key := it.Key()
-		elem := b.MapIndex(key)
-		if !elem.IsValid() {
-			if byEncoding == nil {
-				byEncoding = make(map[string]reflect.Value, b.Len())
-				for _, k := range b.MapKeys() {
-					byEncoding[c.encode(k)] = k
-				}
-			}
-			k, ok := byEncoding[c.encode(key)]
-			if ok && c.compare(Addressable(key), Addressable(k), custom) == nil {
-				elem = b.MapIndex(k)
-			}
-		}
+		elem := lookup(key)
 		if !elem.IsValid() {
 			if key.Kind() == reflect.String && !utf8.ValidString(key.String()) {
 				return differs("the map key is not valid UTF-8; %s", useCBOR).within(KeyStep)
@@ -270,6 +259,28 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 		return differs("%d map keys are decoded as %d", a.Len(), b.Len())
 	}
 	return nil
+}
+
+// mapLookup returns a function like decoded.MapIndex for the keys of the original map.
+// Two keys, such as time.Time values, can be equivalent without being ==. Such keys are
+// matched by their encodings.
+func (c *comparer) mapLookup(decoded reflect.Value, custom bool) func(key reflect.Value) reflect.Value {
+	var byEncoding map[string]reflect.Value
+	return func(key reflect.Value) reflect.Value {
+		if elem := decoded.MapIndex(key); elem.IsValid() {
+			return elem
+		}
+		if byEncoding == nil {
+			byEncoding = make(map[string]reflect.Value, decoded.Len())
+			for _, k := range decoded.MapKeys() {
+				byEncoding[c.encode(k)] = k
+			}
+		}
+		if k, ok := byEncoding[c.encode(key)]; ok && c.compare(Addressable(key), Addressable(k), custom) == nil {
+			return decoded.MapIndex(k)
+		}
+		return reflect.Value{}
+	}
 }
 
 // encode returns the encoding of a part of a value, or "" if it has none.

@@ -273,7 +273,21 @@ func TestCodecJSONKeepsNilAndEmptyFields(t *testing.T) {
 	// Omitting Raw would make the embedded pointer nil.
 	type Inner struct{ Raw json.RawMessage }
 	type outer struct{ *Inner }
-	requireRefused(t, outer{&Inner{}}, "is decoded as nil")
+	requireRefused(t, outer{&Inner{}}, "is decoded as nil; "+useCBOR)
+
+	type excluded struct {
+		Raw json.RawMessage `peercache:"-"`
+	}
+	require.Zero(t, requireAccepted(t, excluded{json.RawMessage("1")}))
+	type excludedStruct struct {
+		Part Inner `peercache:"-"`
+	}
+	require.Zero(t, requireAccepted(t, excludedStruct{}))
+
+	// The decoded key is not == to the original key.
+	for _, r := range requireAccepted(t, map[time.Time]row{time.Now(): rows[2]}) {
+		require.Equal(t, rows[2], r)
+	}
 
 	// The codec preserves a nil RawMessage by omitting its field, which is
 	// impossible in a slice, a map or the output of MarshalJSON.

@@ -45,24 +45,25 @@ func (f *Format) patchFor(a, b reflect.Value) (patch jsonPatch) {
 			}
 		}
 	case reflect.Map:
+		lookup := (&comparer{format: f}).mapLookup(b, false)
 		for it := a.MapRange(); it.Next(); {
-			if nested := f.patchFor(Addressable(it.Value()), b.MapIndex(it.Key())); nested != nil {
+			if nested := f.patchFor(Addressable(it.Value()), lookup(it.Key())); nested != nil {
 				set(jsonKey(it.Key()), jsonEdit{nested: nested})
 			}
 		}
 	case reflect.Struct:
 		b = Addressable(b)
-		for _, field := range f.info(a.Type()).fields {
+		patchField := func(index int, x reflect.Value) {
 			var edit jsonEdit
-			x, y := fieldOf(a, field.index), fieldOf(b, field.index)
+			y := fieldOf(b, index)
 			if !isSliceOrMap(x.Type()) || x.Len() > 0 || x.IsNil() == y.IsNil() {
 				if edit.nested = f.patchFor(x, y); edit.nested == nil {
-					continue
+					return
 				}
 			} else if edit.drop = x.IsNil(); !edit.drop {
 				edit.add, _ = appendJSON(nil, x.Addr().Interface()) // An empty json.RawMessage has no encoding.
 			}
-			declared := a.Type().Field(field.index)
+			declared := a.Type().Field(index)
 			name, _, _ := strings.Cut(declared.Tag.Get("json"), ",")
 			if strings.ContainsFunc(name, isUnusualInName) { // encoding/json ignores some names.
 				probe := reflect.StructField{Name: "F", Type: reflect.TypeFor[*int](), Tag: declared.Tag}
@@ -77,8 +78,15 @@ func (f *Format) patchFor(a, b reflect.Value) (patch jsonPatch) {
 					set(name, promoted)
 				}
 			} else {
-				set(cmp.Or(name, field.name), edit)
+				set(cmp.Or(name, declared.Name), edit)
 			}
+		}
+		info := f.info(a.Type())
+		for _, field := range info.fields {
+			patchField(field.index, fieldOf(a, field.index))
+		}
+		for _, index := range info.excluded {
+			patchField(index, reflect.New(a.Field(index).Type()).Elem())
 		}
 	}
 	return patch
