@@ -21,6 +21,11 @@ const (
 	// key and version) in one sync request, so that the request is much smaller
 	// than a page. The last shard in a request may take it over the limit.
 	maxRequestFingerprints = 1 << 15
+
+	// smallPageBytes is the size beyond which the buffer of a page grows to the
+	// full page size in one step. Repeated appends would allocate about five
+	// times the page size in total.
+	smallPageBytes = store.MaxPageBytes / 16
 )
 
 // recordReceived records in f that the source sent an entry.
@@ -341,9 +346,12 @@ func (s *Shards) buildPage(
 		if done++; len(records) >= store.MaxPageBytes {
 			break
 		}
+		if len(records) > smallPageBytes && done < len(q.Shards) {
+			records = slices.Grow(records, store.MaxPageBytes+maxPageOverhead-len(records))
+		}
 	}
 	head := wire.AppendUvarint(nil, uint64(done))
-	return append(wire.AppendUint64(head, next), records...)
+	return slices.Insert(records, 0, wire.AppendUint64(head, next)...)
 }
 
 // isPristine reports whether a shard shows no sign of ever having been written

@@ -51,7 +51,13 @@ func (s *Shards) appendShard(
 	if len(pending) > 0 {
 		b = protocol.AppendSyncAwaiting(b, requested.Shard, pending)
 	}
-	c := store.ShardPage{MaxBytes: store.MaxPageBytes - len(page), AllowOversize: len(page) == 0}
+	// The records are encoded into the spare capacity of b, so nothing else may
+	// be appended to b until they are complete.
+	c := store.ShardPage{
+		MaxBytes:      store.MaxPageBytes - len(page),
+		AllowOversize: len(page) == 0,
+		Records:       b[len(b):],
+	}
 	it := s.store.Iterate(requested.Shard)
 	defer it.Close()
 	for it.Next() {
@@ -79,7 +85,7 @@ func (s *Shards) appendShard(
 	if c.Limit != 0 && len(c.Parts) == 0 {
 		return page, 0, false
 	}
-	b = append(b, c.Records...)
+	b = append(b, c.Records...) // already in place, unless they outgrew b or were trimmed
 	var lacks []uint64
 	if after == 0 && !hot {
 		for f, found := range have {

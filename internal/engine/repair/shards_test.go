@@ -21,7 +21,9 @@ import (
 )
 
 // newTestShards returns the Shards of a member that has no view and no network.
-func newTestShards() *Shards {
+func newTestShards() *Shards { return newTestShardsOfSize(1 << 20) }
+
+func newTestShardsOfSize(maxBytes int64) *Shards {
 	member := local.New(
 		local.Options{
 			Interval: time.Second,
@@ -32,12 +34,12 @@ func newTestShards() *Shards {
 	)
 	held := store.New(store.Options{
 		Self:         member.Incarnation,
-		MaxBytes:     1 << 20,
+		MaxBytes:     maxBytes,
 		Now:          member.Clock.Elapsed,
 		Clock:        member.HLC,
 		OnWrite:      func(*store.Namespace, string) {},
 		OnRead:       func(uint64) {},
-		NodeMaxBytes: func() int64 { return 1 << 20 },
+		NodeMaxBytes: func() int64 { return maxBytes },
 		AddOverhead:  func(int64) {},
 		HasLimit:     func(*store.Namespace) bool { return false },
 	})
