@@ -139,11 +139,12 @@ const convergeTimeout = time.Minute
 
 // waitConverged waits until membership converges or convergeTimeout elapses.
 func (r *run) waitConverged(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, convergeTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, convergeTimeout,
+		fmt.Errorf("membership did not converge within %v", convergeTimeout))
 	defer cancel()
 	for !r.converged() {
 		if ctx.Err() != nil {
-			return fmt.Errorf("%s: membership did not converge within %v", r.phase, convergeTimeout)
+			return fmt.Errorf("%s: %w", r.phase, context.Cause(ctx))
 		}
 		sleep(ctx, 5*time.Millisecond)
 	}
