@@ -85,7 +85,8 @@ func (s *Shards) appendShard(
 	if c.Limit != 0 && len(c.Parts) == 0 {
 		return page, 0, false
 	}
-	b = append(b, c.Records...) // already in place, unless they outgrew b or were trimmed
+	// The records are already in place, unless they outgrew b or were trimmed.
+	b = append(b, c.Records...)
 	var lacks []uint64
 	if after == 0 && !hot {
 		for f, found := range have {

@@ -37,8 +37,8 @@ func fullPageBuilder(t testing.TB) func() []byte {
 	return func() []byte { return h.buildPage(&q, &self.Member, includeAll) }
 }
 
-// A member sends pages to several peers at once during a deploy, so temporary
-// copies of a page raise its peak memory.
+// A member sends many pages during a deploy. Temporary copies of these pages take
+// CPU time from the application, for both copying and garbage collection.
 func TestPageIsNotCopiedRepeatedly(t *testing.T) {
 	build := fullPageBuilder(t)
 	var before, after runtime.MemStats
