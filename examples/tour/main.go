@@ -21,7 +21,8 @@
 // above. The processes fill their memory, and use sessions, counters, locks and
 // tags. Two processes stay up, and one of the other three is replaced every
 // minute. A run of at least 40 minutes fails if memory, goroutines or sockets keep
-// growing. It requires Linux and 2 GB of memory.
+// growing. Such a run takes about six extra minutes, because it first fills the
+// nodes' bounded tables. A soak run requires Linux and 2 GB of memory.
 package main
 
 import (

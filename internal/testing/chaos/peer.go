@@ -116,6 +116,11 @@ func RunPeer() error {
 		if err != nil {
 			return err
 		}
+		if board.aging.Load() {
+			if err := s.fillTables(ctx); err != nil {
+				return err
+			}
+		}
 		wg.Go(func() { s.run(ctx) })
 		wg.Go(func() { p.publishUsage(ctx) })
 	}

@@ -137,6 +137,11 @@ func (r *run) runScenario(ctx context.Context) error {
 	if err := r.runPhase(ctx, "start five peers", func() error { return r.startAll(all) }); err != nil {
 		return err
 	}
+	if r.options.Soak >= MinGrowthCheck {
+		if err := r.age(ctx); err != nil {
+			return err
+		}
+	}
 	r.board.idle.Store(false)
 	if err := r.warm(ctx); err != nil {
 		return err

@@ -29,6 +29,7 @@ type scoreboard struct {
 	// sequence number of the last acknowledged write, per key
 	acked [writeKeys]atomic.Uint64
 	idle  atomic.Bool // whether the peers should suspend their reads and writes
+	aging atomic.Bool // whether a new peer should call fillTables before it reports ready
 
 	killedAt atomic.Int64             // time of the last SIGKILL, in Unix nanoseconds
 	peak     [resources]atomic.Uint64 // highest usage of any peer

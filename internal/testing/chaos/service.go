@@ -15,6 +15,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/tagtable"
 	"github.com/peercache/peercache/lock"
 )
 
@@ -73,6 +75,24 @@ func (s *service) run(ctx context.Context) {
 		})
 	}
 	wg.Wait()
+}
+
+// fillTables writes new keys to most shards, where they leave GC watermarks as
+// they expire. It also deletes new tags: over all rounds of [run.age], twice as
+// many as the tag table holds.
+func (s *service) fillTables(ctx context.Context) error {
+	if err := s.node.WaitReady(ctx); err != nil {
+		return err
+	}
+	values := make(map[string]int64)
+	for range 2 * ring.Shards {
+		values[fmt.Sprint("old-", rand.Uint64())] = 1
+	}
+	tags := make([]string, 2*tagtable.MaxRows/agingRounds)
+	for i := range tags {
+		tags[i] = fmt.Sprint("old-", rand.Uint64())
+	}
+	return errors.Join(s.counters.SetMany(ctx, values, peercache.WithTTL(time.Second)), s.pages.DeleteTag(ctx, tags...))
 }
 
 // recentKey returns one of the n newest keys of a sequence that grows by

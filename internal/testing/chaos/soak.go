@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
@@ -19,7 +20,39 @@ const (
 	maxReplaceInterval = time.Minute
 
 	samplesPerReplacement = 6
+
+	// agingRounds is the number of replacements with which age fills the version
+	// vectors. Each new peer enters the vectors of the shards whose primary it is.
+	agingRounds = basePeers * version.MaxOrigins
 )
+
+// age gives a new cluster the history of a cluster that has run for hours. The
+// version vectors, GC watermarks and tag table have size limits, but the workload
+// fills them slowly. Without aging, they would look like leaks, and the run would
+// end before memory use peaks.
+//
+// The caches must still be empty, so that the replacements are quick. Each new
+// peer calls [service.fillTables].
+func (r *run) age(ctx context.Context) error {
+	addrs, release, err := loopback.Reserve(agingRounds)
+	if err != nil {
+		return err
+	}
+	defer release()
+	r.board.aging.Store(true)
+	defer r.board.aging.Store(false)
+	r.setPhase("aging")
+	replaced := r.processes[permanentPeers:basePeers]
+	for round, addr := range addrs {
+		if err := r.replace(replaced[round%len(replaced)], addr, false); err != nil {
+			return err
+		}
+		if err := r.waitConverged(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
 
 // runSoak replaces all peers except the permanent peers in turn, and samples the
 // resource usage of every peer.
@@ -35,7 +68,9 @@ func (r *run) runSoak(ctx context.Context) error {
 	start := time.Now()
 	for round := range rounds {
 		if round > 0 {
-			if err := r.replace(ctx, replaced[round%len(replaced)], addrs[round], round%2 == 0); err != nil {
+			p := replaced[round%len(replaced)]
+			replace := func() error { return r.replace(p, addrs[round], round%2 == 0) }
+			if err := r.runPhase(ctx, fmt.Sprint("replace peer ", p.number), replace); err != nil {
 				return err
 			}
 		}
@@ -53,14 +88,12 @@ func (r *run) runSoak(ctx context.Context) error {
 
 // replace stops p and starts a successor at addr. Like a new pod, the successor
 // has a new name and address, so any state that is kept per member accumulates.
-func (r *run) replace(ctx context.Context, p *process, addr string, crash bool) error {
-	return r.runPhase(ctx, fmt.Sprint("replace peer ", p.number), func() error {
-		if crash {
-			p.kill()
-		} else if err := p.leave(); err != nil {
-			return err
-		}
-		p.addr = addr
-		return r.start(p)
-	})
+func (r *run) replace(p *process, addr string, crash bool) error {
+	if crash {
+		p.kill()
+	} else if err := p.leave(); err != nil {
+		return err
+	}
+	p.addr = addr
+	return r.start(p)
 }

@@ -107,19 +107,26 @@ func (u *Usage) median(peer int, r resource, quarter int) float64 {
 	return values[len(values)/2]
 }
 
-// MinGrowthCheck is the length of the shortest soak run that checks for growth.
-// In a shorter run, the caches are still filling during the second quarter.
+// MinGrowthCheck is the length of the shortest soak run that ages the cluster and
+// checks for growth. In a shorter run, the caches are still filling during the
+// second quarter.
 const MinGrowthCheck = 40 * time.Minute
 
+// maxHeapGrowth limits the growth of the live heap, in MiB. Aging enlarges the
+// heap, so a relative limit alone would hide small leaks.
+const maxHeapGrowth = 2.5
+
 // growth describes each resource of a permanent peer that grew by more than a
-// tenth between the second and the last quarter of the run.
+// tenth between the second and the last quarter of the run. It also reports a live
+// heap that grew by more than maxHeapGrowth.
 func (u *Usage) growth() (found []string) {
 	if len(u.samples) == 0 || u.samples[len(u.samples)-1].at < MinGrowthCheck {
 		return nil
 	}
 	for peer := range permanentPeers {
 		for r := range resources {
-			if early, late := u.median(peer, r, 2), u.median(peer, r, 4); late > 1.1*early {
+			early, late := u.median(peer, r, 2), u.median(peer, r, 4)
+			if late > 1.1*early || r == liveHeap && late > early+maxHeapGrowth {
 				found = append(found, fmt.Sprintf("%q of peer %d grew from %.0f to %.0f", r, peer, early, late))
 			}
 		}

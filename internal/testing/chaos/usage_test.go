@@ -17,10 +17,12 @@ func TestGrowth(t *testing.T) {
 		s.peers[0][resident] = float64(30 * min(minute, 10))  // The caches fill.
 		s.peers[0][goroutines] = float64(100 + minute/59*500) // A burst is not a leak.
 		s.peers[1][sockets] = float64(30 + minute)            // Each replacement leaks a socket.
+		s.peers[1][liveHeap] = 40 + float64(minute)/10        // This leak is less than a tenth of the heap.
 		u.samples = append(u.samples, s)
 	}
 	found := u.growth()
-	require.Len(t, found, 1)
-	require.Contains(t, found[0], `"Sockets" of peer 1 grew`)
+	require.Len(t, found, 2)
+	require.Contains(t, found[0], `"Live Go heap, MiB" of peer 1 grew`)
+	require.Contains(t, found[1], `"Sockets" of peer 1 grew`)
 	require.NoError(t, xml.Unmarshal(u.Chart(), new(struct{})))
 }
