@@ -24,8 +24,8 @@ func Medium(t testing.TB) {
 	}
 }
 
-// Test marks a test that is too slow for the race detector, and skips it unless
-// the long tests are selected.
+// Test marks a test that is too slow for the gate or the race detector, and skips
+// it unless the long tests are selected.
 func Test(t testing.TB) {
 	t.Helper()
 	if !selected("long", "scale") {
