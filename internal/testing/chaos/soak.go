@@ -45,7 +45,7 @@ func (r *run) age(ctx context.Context) error {
 	replaced := r.processes[permanentPeers:basePeers]
 	for round, addr := range addrs {
 		if err := r.replace(replaced[round%len(replaced)], addr, false); err != nil {
-			return err
+			return fmt.Errorf("aging: %w", err)
 		}
 		if err := r.waitConverged(ctx); err != nil {
 			return err
