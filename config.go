@@ -127,10 +127,11 @@ type Config struct {
 	// On 64-bit Linux, macOS and the BSDs, stored entries are outside the Go
 	// heap, where GOMEMLIMIT and heap profiles do not see them. A node whose
 	// store is full typically needs 1.25 times MaxBytes without any tuning. Allow
-	// 1.7 times, for the peaks while other members are being replaced. The near
-	// caches and the entries of linearizable caches are on the heap, where
-	// uncollected garbage can double the memory that they need. See "Memory" in
-	// docs/OPERATIONS.md for how to size a container.
+	// 1.7 times, for the peaks while other members are being replaced. These
+	// ratios are for the default MaxBytes; a smaller node has relatively more
+	// overhead. The near caches and the entries of linearizable caches are on the
+	// heap, where uncollected garbage can double the memory that they need. See
+	// "Memory" in docs/OPERATIONS.md for how to size a container.
 	MaxBytes int64
 
 	// MaxValueBytes limits the encoded size of one value, in bytes. It must be

@@ -22,7 +22,8 @@
 // tags. Two processes stay up, and one of the other three is replaced every
 // minute. A run of at least 40 minutes fails if memory, goroutines or sockets keep
 // growing. Such a run takes about six extra minutes, because it first fills the
-// nodes' bounded tables. A soak run requires Linux and 2 GB of memory.
+// nodes' records of past members, keys and tags to their size limits. A soak run
+// requires Linux and 2 GB of memory.
 package main
 
 import (
