@@ -82,14 +82,17 @@ func (c *Cache[V]) nearResult(e *near.Entry) (v V, from Source, err error) {
 	return c.cloneWithSource(SourceNear, c.near.Value(e))
 }
 
-// A nearCache implements read.NearCache.
-type nearCache[V any] struct{ *Cache[V] }
+// A nearCache implements read.NearCache. It does not embed the cache, because the
+// compiler would then generate a wrapper for every method of every Cache type.
+type nearCache[V any] struct{ cache *Cache[V] }
 
-func (c nearCache[V]) Ticket(key string) read.Ticket {
+func (n nearCache[V]) Ticket(key string) read.Ticket {
+	c := n.cache
 	return c.ticket(c.near.Hash(key), key, c.n.local.Clock.Elapsed())
 }
 
-func (c nearCache[V]) Offer(key string, r read.Result, t read.Ticket) read.Result {
+func (n nearCache[V]) Offer(key string, r read.Result, t read.Ticket) read.Result {
+	c := n.cache
 	if !r.Found {
 		r.Kept, r.Offered = c.storeAbsence(key, &r, t) || r.Kept, true
 	} else if v, err := c.decodeOwned(&r.Entry); err == nil {

@@ -216,11 +216,15 @@ func (c *Cache[V]) turnFor(ctx context.Context, key string) protocol.Turn {
 	return t
 }
 
-// A roundCache implements combine.Cache.
-type roundCache[V any] struct{ *Cache[V] }
+// A roundCache implements combine.Cache. Like nearCache, it does not embed the cache.
+type roundCache[V any] struct{ cache *Cache[V] }
 
-func (c roundCache[V]) Read(ctx context.Context, key string) read.Result {
-	return c.findEntry(ctx, key)
+func (r roundCache[V]) Name() string { return r.cache.Name() }
+
+func (r roundCache[V]) Read(ctx context.Context, key string) read.Result {
+	return r.cache.findEntry(ctx, key)
 }
 
-func (c roundCache[V]) Write(ctx context.Context, w *replication.Write) { c.send(ctx, w.AsBatch()) }
+func (r roundCache[V]) Write(ctx context.Context, w *replication.Write) {
+	r.cache.send(ctx, w.AsBatch())
+}
