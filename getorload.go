@@ -69,7 +69,7 @@ func (c *Cache[V]) getOrLoadSlow(
 		v, err := load(ctx)
 		return []protocol.Loaded{c.ownResult(c.loadResult(keys[0], v, err, o), err)}
 	}
-	v, from, err := c.getSlow(ctx, hash, key, loading{own: own, opts: opts})
+	v, from, err := c.getSlow(ctx, hash, key, loading{own: own, opts: opts, began: c.n.local.Clock.Elapsed()})
 	return v, orNotFound(from, err)
 }
 
@@ -98,7 +98,7 @@ func (c *Cache[V]) GetManyOrLoad(
 		}
 		return outcomes
 	}
-	return c.getMany(ctx, keys, loading{batch: true, own: own, opts: opts})
+	return c.getMany(ctx, keys, loading{batch: true, own: own, opts: opts, began: c.n.local.Clock.Elapsed()})
 }
 
 // An ownLoader calls the load function of one call, and encodes the results in the
@@ -127,17 +127,19 @@ func checkOwnLoad(isNil, linear bool, opts []SetOption) error {
 	return nil
 }
 
-// ownResult adapts the result l of a caller's own function. It records the
-// function's error err, and turns an encoding failure into a success that is not
-// cached.
+// ownResult adapts the result l of a caller's own function, which has returned err. A
+// value that cannot or must not be cached becomes a success for that caller only, and a
+// listed error becomes the source's answer.
 func (c *Cache[V]) ownResult(l protocol.Loaded, err error) protocol.Loaded {
-	switch {
-	case l.Withheld:
-		c.ns.Count.EncodeErrors.Add(1)
-		c.n.loader.WarnUncached(c.ns, l.Err)
-		l.Err, l.TTL = nil, -1
-	case l.Err != nil || l.Absent:
+	if l.Withheld {
+		return protocol.Loaded{Withheld: true, TTL: -1, Decoded: l.Decoded}
+	}
+	if l.Err != nil || l.Absent {
 		l.Cause = err
+	}
+	if listed, ok := errors.AsType[*protocol.SentinelError](l.Err); ok {
+		listed.Answer = true
+		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
 	}
 	return l
 }
@@ -158,9 +160,10 @@ func (c *Cache[V]) readError(ctx context.Context, r *read.Result, own bool) erro
 
 // ownCall applies the options of a call that has its own function.
 func (c *Cache[V]) ownCall(how loading) (*setOptions, read.OwnCall, error) {
-	o := c.applyOptions(how.opts)
+	o := new(*c.applyOptions(how.opts))
+	o.ownLoad = true
 	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.tags...)
-	return o, read.OwnCall{Batch: how.batch, Tags: tags, MoreTags: c.opts.TagsFor != nil}, err
+	return o, read.OwnCall{Batch: how.batch, Began: how.began, Tags: tags, MoreTags: c.opts.TagsFor != nil}, err
 }
 
 // loadMissing completes the results of a read with how.own, and returns them.
@@ -172,7 +175,8 @@ func (c *Cache[V]) loadMissing(ctx context.Context, keys []string, results []rea
 	for i := range results {
 		if r := &results[i]; r.Found && c.n.reader.NeedsLoad(r) {
 			if _, err := c.decodeOwned(&r.Entry); err != nil {
-				*r = read.Result{} // The stale value is no fallback for this process.
+				// The stale value is no fallback for this process, but its substitute is.
+				*r = c.n.reader.SubstituteFor(c.reg, keys[i], &r.Entry)
 			}
 		}
 	}

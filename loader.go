@@ -1,6 +1,7 @@
 package peercache
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -67,38 +68,46 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 	case err != nil:
 		return c.loaderFailure(err)
 	}
-	var tags protocol.Tags
-	value, err := codec.Encode(c.codec, nil, v)
+	l := c.loadedLifetime(key, v, o)
+	l.Decoded = v
+	if o.ownLoad && l.TTL < 0 {
+		l.Withheld = true // The value may be meant for this caller only.
+		return l
+	}
+	l.Value, err = codec.Encode(c.codec, nil, v)
 	if err == nil {
-		tags, err = c.tagsOf(key, v, "", o.tags)
+		l.Tags, err = c.tagsOf(key, v, "", o.tags)
 	}
 	if err != nil {
-		l := c.loadFailure(err)
+		c.n.loader.RecordEncodeError(c.ns, err)
+		l = c.loadFailure(err)
 		l.Withheld, l.Decoded = true, v
 		return l
 	}
+	l.CodecID, l.Fingerprint = codec.IDOf(c.codec, c.codecID, v), c.fingerprint
+	return l
+}
+
+// loadedLifetime returns a load result that has only the times of the value v.
+func (c *Cache[V]) loadedLifetime(key string, v V, o *setOptions) protocol.Loaded {
 	l := protocol.Loaded{
-		Value:       value,
-		CodecID:     codec.IDOf(c.codec, c.codecID, v),
-		Fingerprint: c.fingerprint,
-		TTL:         c.opts.TTL,
-		Idle:        c.opts.IdleTTL,
-		Decoded:     v,
-		LoadPolicy:  protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag, Tags: tags},
+		TTL:        c.opts.TTL,
+		Idle:       c.opts.IdleTTL,
+		LoadPolicy: protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag},
 	}
 	// A refresh would replace the lifetime and the tags that the call has chosen.
 	if o.hasTTL {
-		if l.TTL = o.lifetime(c.n.local.Clock); l.TTL > 0 && !o.expiry.IsZero() {
+		l.TTL = o.lifetime(c.n.local.Clock)
+		if l.TTL > 0 && !o.expiry.IsZero() {
 			l.Expiry = c.n.local.Clock.Elapsed() + min(l.TTL, protocol.MaxTTL)
 		}
 		return l
 	}
 	if c.opts.TTLFor != nil {
-		if d := c.opts.TTLFor(key, v); d != 0 {
-			l.TTL = d
-		}
+		l.TTL = cmp.Or(c.opts.TTLFor(key, v), l.TTL)
 	}
-	if l.TTL, l.RefreshAfter = c.jitterTimes(l.TTL); len(o.tags) > 0 {
+	l.TTL, l.RefreshAfter = c.jitterTimes(l.TTL)
+	if len(o.tags) > 0 {
 		l.RefreshAfter = 0
 	}
 	return l

@@ -30,14 +30,17 @@ func (c *Cache[V]) reload(
 		r := &results[i]
 		load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 		q.Replaces = append(q.Replaces, load.Replaced{Order: r.Entry.Order, Tags: r.Entry.Tags()})
-		if *r = (read.Result{Err: r.Err}); r.Err == errOtherType || c.hasLoader {
+		q.LoadErrs = append(q.LoadErrs, r.LoadErr)
+		*r = read.Result{Err: r.Err}
+		if r.Err == errOtherType || c.hasLoader {
 			r.Err = nil
 		}
 	}
 	switch {
 	case how.own != nil:
 		o, call, err := c.ownCall(how)
-		if q.OwnCall = call; err != nil {
+		q.OwnCall = call
+		if err != nil {
 			return slices.Repeat([]read.Result{{Err: err}}, len(keys))
 		}
 		results = c.n.reader.Reload(ctx, c.ns, c.reg, q,

@@ -213,8 +213,8 @@ type CacheStats struct {
 	LoadsAbsent    int64 // number of loads that returned ErrNotFound
 	LoadErrors     int64 // number of loads that failed
 	DecodeErrors   int64 // number of cached values that this process could not decode
-	EncodeErrors   int64 // number of values that GetOrLoad or GetManyOrLoad returned but could not encode
-	LoadsTooLarge  int64 // number of loaded values returned but too large to cache
+	EncodeErrors   int64 // number of values that this process loaded but could not encode
+	LoadsTooLarge  int64 // number of values that this process loaded but were too large to cache
 	LoadsQueued    int64 // number of loader calls that were queued because of MaxLoads
 	LoadsWaiting   int64 // number of loader calls that are currently queued
 	ServerRequests int64 // number of requests received from other nodes

@@ -46,6 +46,15 @@ groups:
           summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of loads for cache {{ $labels.cache }} are failing"
           description: The loader's backend, such as a database, is down or too slow. Cached keys are still being served.
 
+      # A single bad value causes one burst of errors, which leaves the window before the alert fires.
+      - alert: PeercacheValueErrors
+        expr: sum by (job, cache, reason) (increase(peercache_value_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: cache {{ $labels.cache }} cannot store or read some values ({{ $labels.reason }} errors)"
+          description: Values that cannot be encoded or are too large are loaded on every read. Decode errors are expected only during a deploy that changes a type or codec. The log has the error.
+
       # A brief failure causes one burst of stale hits, which leaves the window before the alert fires.
       - alert: PeercacheServingStale
         expr: sum by (job, cache) (rate(peercache_stale_hits_total[2m])) > 0

@@ -21,6 +21,7 @@ tests:
       - {series: 'peercache_partial_writes_total{job="web"}', values: 3x60}
       - {series: 'peercache_lease_waits_total{job="web", cache="users"}', values: 0x56 40x3}
       - {series: 'peercache_stale_hits_total{job="web", cache="users"}', values: 0x56 40x3}
+      - {series: 'peercache_value_errors_total{job="web", cache="users", reason="size"}', values: 0x56 40x3}
       - {series: 'peercache_tag_overflows_total{job="web"}', values: 0x20 1x39}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 1h, exp_samples: []}
@@ -45,6 +46,7 @@ tests:
       - {series: 'peercache_partial_writes_total{job="web"}', values: 0+1x1500}
       - {series: 'peercache_lease_waits_total{job="web", cache="users"}', values: 0+1x1500}
       - {series: 'peercache_stale_hits_total{job="web", cache="users"}', values: 0+600x1500}
+      - {series: 'peercache_value_errors_total{job="web", cache="users", reason="encode"}', values: 0+90x1500}
       - {series: 'peercache_tag_overflows_total{job="web"}', values: 0x1490 1x9}
       - {series: 'peercache_group_epoch{job="web", instance="a"}', values: 3x1500}
       - {series: 'peercache_group_lease{job="web", instance="a"}', values: 0x1500}
@@ -60,6 +62,7 @@ tests:
           - {labels: '{alertname="PeercacheMemberFails"}', value: 1}
           - {labels: '{alertname="PeercacheLoadsFail"}', value: 1}
           - {labels: '{alertname="PeercacheServingStale"}', value: 1}
+          - {labels: '{alertname="PeercacheValueErrors"}', value: 1}
           - {labels: '{alertname="PeercacheTagOverflow"}', value: 1}
           - {labels: '{alertname="PeercacheHitRatioFell"}', value: 1}
           - {labels: '{alertname="PeercacheTooSmall"}', value: 1}

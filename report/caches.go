@@ -11,8 +11,8 @@ const MaxHotKeys = 20
 
 // A Total aggregates one cache's statistics across the cluster. In the embedded
 // Cache, each counter is the sum over all members and each quantile is the
-// maximum over all members. LastStaleHit and LastRefreshError are the most
-// recent failures on any member. Each option has the value that is most common
+// maximum over all members. Each Failure is the most recent of its kind
+// on any member. Each option has the value that is most common
 // among the members.
 type Total struct {
 	Cache
@@ -117,6 +117,9 @@ func (t *Total) add(c *Cache) {
 	t.LeaseWaits += c.LeaseWaits
 	t.LastStaleHit = moreRecent(t.LastStaleHit, c.LastStaleHit)
 	t.LastRefreshError = moreRecent(t.LastRefreshError, c.LastRefreshError)
+	t.LastEncodeError = moreRecent(t.LastEncodeError, c.LastEncodeError)
+	t.LastDecodeError = moreRecent(t.LastDecodeError, c.LastDecodeError)
+	t.LastTooLarge = moreRecent(t.LastTooLarge, c.LastTooLarge)
 	t.Sets += c.Sets
 	t.Reads.add(&c.Reads)
 	t.Loads.add(&c.Loads)

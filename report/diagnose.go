@@ -47,6 +47,7 @@ func Diagnose(c *Cluster) []Problem {
 	dg.checkAudits()
 	dg.checkLeaseWaits()
 	dg.checkLoads()
+	dg.checkValues()
 	dg.checkEvictions()
 	dg.checkOptions()
 	dg.checkSeeds()
@@ -516,16 +517,43 @@ func (dg *diagnosis) checkLoads() {
 
 func (f *Failure) isRecent() bool { return f != nil && f.AgeMs < float64(failureWindow.Milliseconds()) }
 
-// addLoadFailure adds a warning about f that includes the loader's error, or
-// tells the operator where to find the error.
+// addLoadFailure adds a warning about the failed load f.
 func (dg *diagnosis) addLoadFailure(f *Failure, what, effect string) {
-	action := effect + " Check the loader's data source."
+	dg.addFailure(f, what, effect+" Check the loader's data source.", "load failed; serving stale values")
+}
+
+// addFailure adds a warning about f that includes its error, or tells the operator
+// under which message the error is logged.
+func (dg *diagnosis) addFailure(f *Failure, what, action, logMessage string) {
 	if f.Error != "" {
 		what += ": " + f.Error
 	} else {
-		action += " The members log the error as 'load failed; serving stale values'."
+		action += fmt.Sprintf(" The members log the error as '%s'.", logMessage)
 	}
 	dg.add(Warning, "", what, action)
+}
+
+// checkValues reports caches that have recently been unable to store or to read a value.
+// Their callers may notice only that every read runs the loader.
+func (dg *diagnosis) checkValues() {
+	for _, c := range dg.cluster.Caches {
+		dg.addValueFailure(c.LastEncodeError, fmt.Sprintf("cache %s cannot encode loaded values", c.Name),
+			"These values are loaded on every read. Change their type or the cache's Codec.",
+			"loaded value cannot be cached")
+		dg.addValueFailure(c.LastTooLarge, fmt.Sprintf("cache %s is loading values that are too large", c.Name),
+			"These values are loaded on every read. Raise MaxValueBytes or MaxBytes, or cache smaller values.",
+			"loaded value cannot be cached")
+		dg.addValueFailure(c.LastDecodeError, fmt.Sprintf("cache %s cannot decode cached values", c.Name),
+			"Unless a deploy is in progress, compare the members' types and codecs.",
+			"cached value cannot be decoded")
+	}
+}
+
+// addValueFailure is like addFailure, but does nothing unless f is recent.
+func (dg *diagnosis) addValueFailure(f *Failure, what, action, logMessage string) {
+	if f.isRecent() {
+		dg.addFailure(f, what, action, logMessage)
+	}
 }
 
 // sharedOptions lists the cache options that should have the same value on

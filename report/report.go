@@ -302,12 +302,19 @@ type Cache struct {
 	// if there has been none.
 	LastRefreshError *Failure `json:"last_refresh_error,omitempty"`
 
+	// LastEncodeError, LastDecodeError and LastTooLarge describe the most recent loaded
+	// value that could not be encoded, cached value that could not be decoded, and loaded
+	// value that was too large to store. Each is nil if there has been none.
+	LastEncodeError *Failure `json:"last_encode_error,omitempty"`
+	LastDecodeError *Failure `json:"last_decode_error,omitempty"`
+	LastTooLarge    *Failure `json:"last_too_large,omitempty"`
+
 	// Hot lists the 20 most frequently read keys, hottest first. Reads are
 	// sampled only while reports are being requested.
 	Hot []Key `json:"hot"`
 }
 
-// A Failure describes a failed load whose error was not returned to a caller.
+// A Failure describes an error that callers may not have received.
 type Failure struct {
 	AgeMs float64 `json:"age_ms"` // time since the failure was observed
 	// text of the error, or empty unless Options.Keys is set

@@ -75,7 +75,9 @@ func (o *Options) restrict(r *report.Cluster) {
 			for i := range c.Hot {
 				c.Hot[i].Key = nil
 			}
-			for _, f := range []*report.Failure{c.LastStaleHit, c.LastRefreshError} {
+			for _, f := range []*report.Failure{
+				c.LastStaleHit, c.LastRefreshError, c.LastEncodeError, c.LastDecodeError, c.LastTooLarge,
+			} {
 				if f != nil {
 					f.Error = ""
 				}

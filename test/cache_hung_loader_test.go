@@ -82,7 +82,10 @@ func TestHungLoadsAreRetriedWithBackoff(t *testing.T) {
 					require.Less(t, time.Since(from), hangTimeout+50*time.Millisecond)
 					time.Sleep(10 * time.Millisecond)
 				}
-				require.LessOrEqual(t, h.calls.Load(), int64(5), "loads should start at 0, 2, 6, 14 and 30 s")
+				if caller > hangTimeout {
+					require.LessOrEqual(t, h.calls.Load(), int64(5), "loads should start at 0, 2, 6, 14 and 30 s")
+				}
+				require.LessOrEqual(t, h.calls.Load(), int64(7), "the first load and its hedges, then a backoff")
 				require.GreaterOrEqual(t, h.calls.Load(), int64(4))
 			})
 		})

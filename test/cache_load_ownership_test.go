@@ -78,8 +78,9 @@ func (s loadSetup) get(ctx context.Context, cache *peercache.Cache[string], key 
 	return values[key], err
 }
 
-// TestGetDoesNotWaitForAnInvalidatedLoad checks that a write cancels a load in
-// flight, and that later Gets neither wait for that load nor see its result.
+// TestGetDoesNotWaitForAnInvalidatedLoad checks that the Gets after a write
+// neither wait for a load in flight nor see its result. The load continues for the Get
+// that was already waiting.
 func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 	long.Medium(t)
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
@@ -106,8 +107,9 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 				cancelled.Store(false)
 				var first sync.WaitGroup
 				first.Go(func() {
-					_, err := s.get(ctx, all[i%3], key)
+					v, err := s.get(ctx, all[i%3], key)
 					assert.NoError(t, err)
+					assert.Equal(t, "old", v)
 				})
 				time.Sleep(100 * time.Millisecond)
 				require.NoError(t, invalidate(key))
@@ -118,7 +120,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 				require.NoError(t, err, key)
 				require.Equal(t, "new", v)
 				time.Sleep(time.Second)
-				require.True(t, cancelled.Load(), key)
+				assert.False(t, cancelled.Load(), key)
 				first.Wait()
 				time.Sleep(10 * time.Second)
 				clustertest.RequireAll(t, key, "new", all...)
@@ -148,7 +150,7 @@ func TestLoadOutlivesItsCallers(t *testing.T) {
 				require.Equal(t, attempt == 0, err != nil, "attempt %d: %v", attempt, err)
 			}
 		}
-		require.EqualValues(t, 9, loads.Load())
+		require.EqualValues(t, 2*9, loads.Load(), "each retry hedges the load, and gets the earlier result")
 	})
 }
 

@@ -2,6 +2,7 @@ package test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -209,5 +210,105 @@ func TestReloadOfDeletedRow(t *testing.T) {
 		_, found, err := r.old.Lookup(r.Context(), "k")
 		require.NoError(r, err)
 		require.False(r, found)
+	})
+}
+
+func TestListedErrorRemovesValueOfOtherRelease(t *testing.T) {
+	withRollout(t, peercache.Options[newUser]{Errors: []error{errNoRows}}, func(r *rollout) {
+		_, err := r.next[0].GetOrLoad(r.Context(), r.loadOld("k"), func(context.Context) (newUser, error) {
+			return newUser{}, errNoRows
+		})
+		require.Same(r, errNoRows, err)
+		time.Sleep(100 * time.Millisecond)
+		_, found, err := r.old.Lookup(r.Context(), "k")
+		require.NoError(r, err)
+		require.False(r, found)
+	})
+}
+
+// A release reads the key "k" on its members.
+type release[V any] struct {
+	caches []*peercache.Cache[V]
+	load   func(context.Context) (V, error)
+	want   V
+}
+
+func newRelease[V any](
+	t *testing.T, nodes []*peercache.Node, want V, opts peercache.Options[V], ownLoad bool, query func() error,
+) *release[V] {
+	r := &release[V]{want: want, load: func(context.Context) (V, error) { return want, query() }}
+	if !ownLoad {
+		opts.Load = func(ctx context.Context, _ string) (V, error) { return r.load(ctx) }
+	}
+	for _, n := range nodes {
+		r.caches = append(r.caches, clustertest.NewCache(t, n, opts))
+	}
+	return r
+}
+
+func (r *release[V]) readEverywhere(t *testing.T) {
+	for _, cache := range r.caches {
+		var v V
+		var err error
+		if cache.Options().Load != nil {
+			v, err = cache.Get(t.Context(), "k")
+		} else {
+			v, err = cache.GetOrLoad(t.Context(), "k", r.load)
+		}
+		require.NoError(t, err)
+		require.Equal(t, r.want, v)
+	}
+}
+
+func TestTwoReleasesStopLoadingAndSurviveAnOutage(t *testing.T) {
+	long.Medium(t)
+	t.Run("GetOrLoad", func(t *testing.T) { testTwoReleases(t, true) })
+	t.Run("Get", func(t *testing.T) { testTwoReleases(t, false) })
+}
+
+func testTwoReleases(t *testing.T, ownLoad bool) {
+	const ttl = 3 * time.Minute
+	clustertest.Bubble(t, func(t *testing.T) {
+		var loads atomic.Int64
+		var down atomic.Bool
+		query := func() error {
+			if down.Load() {
+				return errors.New("database is down")
+			}
+			loads.Add(1)
+			return nil
+		}
+		nodes := peercachetest.NewCluster(t, 4).Nodes
+		old := newRelease(t, nodes[:2], oldAda, peercache.Options[oldUser]{TTL: ttl, StaleIfError: ttl}, ownLoad, query)
+		next := newRelease(t, nodes[2:], newAda, peercache.Options[newUser]{TTL: ttl, StaleIfError: ttl}, ownLoad, query)
+		readFor := func(d time.Duration) {
+			for range d / (5 * time.Second) {
+				old.readEverywhere(t)
+				next.readEverywhere(t)
+				time.Sleep(5 * time.Second)
+			}
+		}
+		readFor(15 * time.Second)
+		require.LessOrEqual(t, loads.Swap(0), int64(4))
+		readFor(2 * time.Minute)
+		require.Zero(t, loads.Load())
+		down.Store(true)
+		readFor(2 * time.Minute) // The TTL ends during the outage.
+	})
+}
+
+func TestPrimaryReplacesAKeyOncePerMinute(t *testing.T) {
+	long.Medium(t)
+	withRollout(t, peercache.Options[newUser]{}, func(r *rollout) {
+		r.expect(r.next[0], r.loadOld("k"), newAda)
+		late := clustertest.NewCache(r.T, r.cluster.StartClient(), peercache.Options[oldUser]{})
+		for i, cache := range []*peercache.Cache[oldUser]{r.old, late} {
+			_, err := cache.GetOrLoad(r.Context(), "k", func(context.Context) (oldUser, error) { return oldAda, nil })
+			require.NoError(r, err)
+			time.Sleep(time.Minute)
+			_, replaced, err := r.old.Lookup(r.Context(), "k")
+			require.NoError(r, err)
+			require.Equal(r, i == 1, replaced)
+		}
 	})
 }

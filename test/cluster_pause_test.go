@@ -389,3 +389,33 @@ func TestNodeDeclaredDeadResyncsWithoutViewChange(t *testing.T) {
 		}
 	})
 }
+
+// A read whose deadline ends during the read repair of a resumed owner must not get that
+// owner's old entry.
+func TestShortReadOfResumedOwnerIsNotStale(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{DisableNearLeases: true})
+		keys := clustertest.KeysOf(c, 200, 0, 1)
+		setAll := func(value string) {
+			for _, key := range keys {
+				require.NoError(t, all[1].Set(t.Context(), key, value))
+			}
+		}
+		setAll("old")
+		c.Pause(0)
+		c.WaitAgreeAmong(c.Nodes[1:]...)
+		setAll("new")
+		time.Sleep(2 * time.Second)
+		c.Network.Delay(c.Host(1), c.Host(0), 100*time.Millisecond)
+		c.Resume(0)
+		for i := range 1000 {
+			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Millisecond)
+			v, _ := all[2].Get(ctx, keys[i%len(keys)])
+			<-ctx.Done()
+			cancel()
+			require.NotEqual(t, "old", v)
+		}
+	})
+}

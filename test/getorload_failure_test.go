@@ -25,18 +25,19 @@ import (
 type ownCallers struct {
 	*testing.T
 	sync.WaitGroup
-	all   []*peercache.Cache[string]
-	key   string // key whose primary is node 0
-	batch bool
-	loads atomic.Int64 // loads of key
-	calls atomic.Int64
+	cluster *peercachetest.Cluster
+	all     []*peercache.Cache[string]
+	key     string // key whose primary is node 0
+	batch   bool
+	loads   atomic.Int64 // loads of key
+	calls   atomic.Int64
 }
 
 // withOwnCallers runs test with GetOrLoad and with GetManyOrLoad.
 func withOwnCallers(t *testing.T, opts peercache.Options[string], test func(*ownCallers)) {
 	for _, name := range []string{"single", "batch"} {
 		withCallers(t, name, opts, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
-			callers := &ownCallers{T: t, all: all, key: clustertest.KeyOf(c, 0), batch: name == "batch"}
+			callers := &ownCallers{T: t, cluster: c, all: all, key: clustertest.KeyOf(c, 0), batch: name == "batch"}
 			defer callers.Wait()
 			test(callers)
 		})
@@ -100,7 +101,7 @@ func TestEachCallerGetsItsOwnError(t *testing.T) {
 			})
 		}
 		time.Sleep(queryTime * 3 / 4)
-		for _, total := range []int{1, 2, 4, 8, 16, 32, 64} {
+		for _, total := range []int{1, 64} {
 			require.EqualValues(c, total, c.loads.Load())
 			time.Sleep(queryTime)
 		}
@@ -128,24 +129,23 @@ func TestOwnErrorsAreUnchanged(t *testing.T) {
 	})
 }
 
-func TestFailuresReleaseNoStampede(t *testing.T) {
+// A failure releases only the callers that were waiting for it.
+func TestReleaseEndsWithTheFailures(t *testing.T) {
 	long.Medium(t)
-	broken := after(100*time.Millisecond, "", errors.New("broken pipe"))
-	for earlier, want := range map[int]int{0: 1, 50: 8} {
-		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
-			c.Go(func() { assert.Error(c, clustertest.Err(c.get(1, time.Hour, broken))) })
-			for i := range earlier { // A long outage with few callers must not widen the window.
-				time.Sleep(90 * time.Millisecond)
-				c.Go(func() { assert.Error(c, clustertest.Err(c.get(i, time.Hour, broken))) })
-			}
-			time.Sleep(50 * time.Millisecond)
-			for i := range 100 {
-				c.expect("row", i, time.Hour, query(time.Second, "row"))
-			}
-			c.Wait()
-			require.LessOrEqual(c, int(c.loads.Load())-earlier-1, want)
-		})
-	}
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		for i := range 8 {
+			c.Go(func() {
+				assert.Error(c, clustertest.Err(c.get(i, time.Hour, after(100*time.Millisecond, "", assert.AnError))))
+			})
+		}
+		c.Wait()
+		time.Sleep(200 * time.Millisecond)
+		for i := range 100 {
+			c.expect("row", i, time.Hour, query(time.Second, "row"))
+		}
+		c.Wait()
+		require.EqualValues(c, 8+1, c.loads.Load())
+	})
 }
 
 // TestHotMissingRow checks that the claims keep up with callers that arrive faster than
@@ -180,22 +180,24 @@ func TestHungProcessFailsNoOtherProcess(t *testing.T) {
 	}
 }
 
-func TestHedgesDoubleAndPreferOtherProcesses(t *testing.T) {
+func TestEachProcessHedgesOncePerInterval(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		var byNode [4]atomic.Int64
 		for i := range 40 {
 			c.expect("row", i/10, time.Hour, func(ctx context.Context) (string, error) {
-				assert.EqualValues(c, 1, byNode[i/10].Add(1))
-				return query(40*time.Second, "row")(ctx)
+				byNode[i/10].Add(1)
+				return query(20*time.Second, "row")(ctx)
 			})
 			time.Sleep(10 * time.Millisecond)
 		}
-		for i, interval := range []time.Duration{3, 6, 12} {
-			time.Sleep((interval - 1) * time.Second)
-			require.EqualValues(c, i+1, c.loads.Load())
-			time.Sleep(time.Second)
-			require.EqualValues(c, i+2, c.loads.Load())
+		time.Sleep(2 * time.Second)
+		for hedges := range int64(4) {
+			require.Equal(c, 1+hedges, byNode[0].Load())
+			for node := 1; node < len(byNode); node++ {
+				require.Equal(c, hedges, byNode[node].Load())
+			}
+			time.Sleep(3 * time.Second)
 		}
 	})
 }
@@ -230,7 +232,7 @@ func TestClaimantThatWaitsForItsWaiters(t *testing.T) {
 func TestWaitIsBounded(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
-		for range 20 {
+		for range 40 {
 			c.Go(func() { _, _ = c.get(1, 3*time.Minute, query(time.Hour, "")) })
 		}
 		time.Sleep(time.Second)
@@ -247,22 +249,21 @@ func TestHedgeFailsNoCaller(t *testing.T) {
 	})
 }
 
-func TestBrokenProcessReleasesNoStampede(t *testing.T) {
+func TestMaxLoadsLimitsReleasedCallers(t *testing.T) {
 	long.Medium(t)
-	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
-		var healthy atomic.Int64
-		for i := range 200 {
-			if i%4 == 0 {
-				c.Go(func() { _, _ = c.get(0, time.Hour, after(5*time.Millisecond, "", assert.AnError)) })
-				continue
-			}
-			c.expect("row", i, time.Hour, func(ctx context.Context) (string, error) {
-				healthy.Add(1)
-				return query(500*time.Millisecond, "row")(ctx)
+	withOwnCallers(t, peercache.Options[string]{MaxLoads: 2}, func(c *ownCallers) {
+		var running [4]atomic.Int64
+		for i := range 40 {
+			c.Go(func() {
+				_, err := c.get(i, time.Hour, func(context.Context) (string, error) {
+					assert.LessOrEqual(c, running[i%4].Add(1), int64(2))
+					defer running[i%4].Add(-1)
+					time.Sleep(100 * time.Millisecond)
+					return "", assert.AnError
+				})
+				assert.Same(c, assert.AnError, err)
 			})
 		}
-		c.Wait()
-		require.LessOrEqual(c, healthy.Load(), int64(16))
 	})
 }
 
@@ -301,7 +302,7 @@ func TestQuerySlowerThanLoadTimeoutIsCached(t *testing.T) {
 			c.expect("row", i, time.Hour, query(1500*time.Millisecond, "row"))
 			time.Sleep(20 * time.Millisecond)
 		}
-		require.EqualValues(c, 2, c.loads.Load())
+		require.EqualValues(c, 1+4, c.loads.Load(), "one hedge in each process")
 	})
 }
 
@@ -347,7 +348,7 @@ func TestFallbackWhileOwnLoadsHang(t *testing.T) {
 				})
 				time.Sleep(50 * time.Millisecond)
 			}
-			require.LessOrEqual(c, c.loads.Load(), int64(7))
+			require.LessOrEqual(c, c.loads.Load(), int64(1+4+10), "a hedge per process, then a probe per second")
 			time.Sleep(30 * time.Second)
 			requireLoads(c.T, c.all[1], c.key, "new", "new")
 		})

@@ -82,6 +82,10 @@ var observed = []struct {
 		"Refreshes that failed",
 	},
 	{
+		"peercache.cache.value_errors", counter, "{value}",
+		"Loaded values that could not be encoded or were too large, and cached values that could not be decoded",
+	},
+	{
 		"peercache.tag.overflows", counter, "{overflow}",
 		"Times that a member discarded older tagged entries because it had missed too many tag deletions",
 	},
@@ -277,6 +281,9 @@ func (s *collection) addCache(name string, c peercache.CacheStats) {
 	s.add("peercache.cache.stale_hits", c.StaleHits, "cache", name)
 	s.add("peercache.refreshes", c.Refreshes, "cache", name)
 	s.add("peercache.refresh.errors", c.RefreshErrors, "cache", name)
+	s.add("peercache.cache.value_errors", c.EncodeErrors, "cache", name, "reason", "encode")
+	s.add("peercache.cache.value_errors", c.DecodeErrors, "cache", name, "reason", "decode")
+	s.add("peercache.cache.value_errors", c.LoadsTooLarge, "cache", name, "reason", "size")
 }
 
 func (s *collection) addNode(node *peercache.Node) {

@@ -53,6 +53,9 @@ var (
 	refreshErrors = describe("refresh_errors_total",
 		"Refreshes that failed.",
 		"cache")
+	valueErrors = describe("value_errors_total",
+		"Loaded values that could not be encoded or were too large, and cached values that could not be decoded.",
+		"cache", "reason")
 	tagOverflows = describe("tag_overflows_total",
 		"Times that a member discarded older tagged entries because it had missed too many tag deletions.")
 	entries = describe("entries",
@@ -209,6 +212,9 @@ func (s *scrape) addCache(name string, c peercache.CacheStats) {
 	s.count(staleHits, c.StaleHits, name)
 	s.count(refreshes, c.Refreshes, name)
 	s.count(refreshErrors, c.RefreshErrors, name)
+	s.count(valueErrors, c.EncodeErrors, name, "encode")
+	s.count(valueErrors, c.DecodeErrors, name, "decode")
+	s.count(valueErrors, c.LoadsTooLarge, name, "size")
 	s.gauge(entries, float64(c.Entries), name, "store")
 	s.gauge(entries, float64(c.NearEntries), name, "near")
 	s.gauge(bytes, float64(c.Bytes), name, "store")

@@ -31,6 +31,7 @@ var labelsOf = map[string]string{
 	"peercache_stale_hits_total":              "cache",
 	"peercache_refreshes_total":               "cache",
 	"peercache_refresh_errors_total":          "cache",
+	"peercache_value_errors_total":            "cache reason",
 	"peercache_tag_overflows_total":           "",
 	"peercache_entries":                       "cache tier",
 	"peercache_bytes":                         "cache tier",
@@ -178,6 +179,16 @@ func TestOutageAndTagCounters(t *testing.T) {
 	} {
 		require.Equal(t, want, all["peercache_"+name+"_total"].Metric[0].Counter.GetValue(), name)
 	}
+}
+
+func TestValueErrors(t *testing.T) {
+	s := newScrape()
+	s.addCache("users", peercache.CacheStats{EncodeErrors: 1, DecodeErrors: 2, LoadsTooLarge: 3})
+	got := make(map[string]float64)
+	for _, m := range gather(t, prometheus.CollectorFunc(s.send))["peercache_value_errors_total"].Metric {
+		got[m.Label[0].GetValue()+" "+m.Label[1].GetValue()] = m.Counter.GetValue()
+	}
+	require.Equal(t, map[string]float64{"users encode": 1, "users decode": 2, "users size": 3}, got)
 }
 
 func sum(values func(func(float64) bool)) (n float64) {

@@ -18,6 +18,7 @@ var valuesOf = map[string]string{
 	"op":        "get set delete",
 	"result":    "near store peer negative stale load absent error ok conflict",
 	"outcome":   "ok absent error",
+	"reason":    "encode decode size",
 	"tier":      "store near",
 	"state":     "joining active leaving synced syncing",
 	"role":      "primary replica",

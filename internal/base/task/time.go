@@ -59,6 +59,15 @@ func DeadlinePassed(ctx context.Context) bool {
 	return ok && time.Until(deadline) <= 0
 }
 
+// Ended is like ctx.Err, but also reports a deadline that has passed although the timer
+// of ctx has not fired yet.
+func Ended(ctx context.Context) error {
+	if err := ctx.Err(); err != nil || !DeadlinePassed(ctx) {
+		return err
+	}
+	return context.DeadlineExceeded
+}
+
 // IsTimeout reports whether err is a context or I/O deadline error.
 func IsTimeout(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded)

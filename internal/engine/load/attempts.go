@@ -10,19 +10,13 @@ import (
 // This file decides which callers of a claimed flight run their loaders. One attempt
 // runs at first, and there are two reasons to run more:
 //
-//   - Attempts fail. Every caller must then get the error of its own loader, but a
-//     single failure must not release all callers at once. The number of attempts
-//     doubles with each failed round, like the window in TCP's slow start (RFC 5681).
-//   - Attempts are slow. One more attempt, a hedge, starts at doubling intervals (Dean
-//     and Barroso, "The Tail at Scale", 2013). The slow attempts remain valid.
+//   - An attempt fails, or returns a value that no other caller may get. All callers are
+//     then released to run their own loaders, as they would without a cache.
+//   - The attempts are slow. Each node then starts one more attempt, a hedge, per hedge
+//     interval (Dean and Barroso, "The Tail at Scale", 2013). The slow attempts remain valid.
 
-const (
-	// MaxHedgeAfter is the longest time before the first hedge.
-	MaxHedgeAfter = 3 * time.Second
-	// maxHedgeInterval limits the time between later hedges, and so the time that it
-	// takes to notice that a source has recovered.
-	maxHedgeInterval = 30 * time.Second
-)
+// MaxHedgeAfter is the longest hedge interval.
+const MaxHedgeAfter = 3 * time.Second
 
 // An attempt is the run of one caller's loader under a claim.
 type attempt struct {
@@ -39,6 +33,7 @@ type bid struct {
 	*protocol.ClaimRequest
 	arrived     time.Duration
 	hasFallback bool
+	isProbe     bool   // whether the bid retries a failed load although it has a fallback
 	interrupt   func() // ends the wait of the bid's request for all of its keys
 
 	answered chan struct{} // closed when answer is set
@@ -48,14 +43,15 @@ type bid struct {
 // began returns the time at which the caller started to wait.
 func (b *bid) began() time.Duration { return b.arrived - b.Waited }
 
+func (b *bid) hedgeInterval() time.Duration { return max(b.HedgeAfter, time.Millisecond) }
+
 // attempts tracks the running attempts of a flight. The zero value has none. It does no
 // I/O, and is not safe for concurrent use.
 type attempts struct {
 	byNode map[uint64][]*attempt // oldest first; no list is empty
 	count  int
-	peak   int // highest count so far
-	window int // number of attempts that failures allow, or 0 before the first failure
-	failed int // failures that have not widened the window yet
+	// released is set if every caller may run its loader at once.
+	released bool
 }
 
 func (s *attempts) add(a *attempt) {
@@ -64,13 +60,13 @@ func (s *attempts) add(a *attempt) {
 	}
 	s.byNode[a.request.Node] = append(s.byNode[a.request.Node], a)
 	s.count++
-	s.peak = max(s.peak, s.count)
 }
 
 func (s *attempts) remove(a *attempt) {
 	node := a.request.Node
 	s.byNode[node] = slices.DeleteFunc(s.byNode[node], func(other *attempt) bool { return other == a })
-	if s.count--; len(s.byNode[node]) == 0 {
+	s.count--
+	if len(s.byNode[node]) == 0 {
 		delete(s.byNode, node)
 	}
 }
@@ -83,57 +79,30 @@ func (s *attempts) all() (all []*attempt) {
 	return all
 }
 
-// recordFailure widens the window after a has failed. Two conditions prevent a stampede:
-//
-//   - The older attempts have failed too, or are slow. Otherwise one process that fails
-//     quickly would release the callers of all other processes.
-//   - The window is in use. Otherwise it would grow throughout a long outage.
-func (s *attempts) recordFailure(a *attempt, now time.Duration) {
-	promising := func(other *attempt) bool { return other.id < a.id && now-other.started < a.request.HedgeAfter }
-	if s.failed++; !slices.ContainsFunc(s.all(), promising) {
-		s.window, s.failed = max(s.window, min(s.window+s.failed, 2*s.peak)), 0
-	}
-}
-
-// free returns the number of attempts that may start without a hedge.
-func (s *attempts) free() int { return max(max(s.window, 1)-s.count, 0) }
-
 // dueAt returns the time from which b justifies another attempt.
 func (s *attempts) dueAt(b *bid) time.Duration {
-	if s.free() > 0 {
+	if s.released || s.count == 0 {
 		return 0
 	}
-	var lastAttempt, lastNode time.Duration
+	if own := s.byNode[b.Node]; own != nil {
+		return own[len(own)-1].started + b.hedgeInterval()
+	}
+	// The attempts of other nodes may hang for a reason that does not affect this node.
+	since := b.began()
 	for _, list := range s.byNode {
-		lastAttempt, lastNode = max(lastAttempt, list[len(list)-1].started), max(lastNode, list[0].started)
+		since = min(since, list[0].started)
 	}
-	if s.byNode[b.Node] != nil {
-		return lastAttempt + hedgeInterval(b, s.count)
-	}
-	// A node that hangs must not keep the other nodes waiting by adding or replacing
-	// attempts, so count only the nodes.
-	if len(s.byNode) == 1 {
-		lastNode = min(lastNode, b.began())
-	}
-	return lastNode + hedgeInterval(b, len(s.byNode))
+	return since + b.hedgeInterval()
 }
 
-// hedgeInterval returns how long b waits after the start of the nth attempt.
-func hedgeInterval(b *bid, n int) time.Duration {
-	interval := max(b.HedgeAfter, time.Millisecond)
-	for ; n > 1 && interval < maxHedgeInterval; n-- {
-		interval *= 2
-	}
-	return min(interval, maxHedgeInterval)
-}
-
-// choose returns the bid that gets the next attempt. bids must not be empty. It prefers
-// the nodes with the fewest attempts, because the fault may be in one process.
+// choose returns the bid that gets the next attempt. At least one bid must be due. choose
+// prefers the nodes with the fewest attempts, because the fault may be in one process.
 func (s *attempts) choose(bids map[uint64]*bid, now time.Duration) *bid {
 	var oldest, newest *bid
 	fewest := s.count + 1
 	for _, b := range bids {
 		switch running := len(s.byNode[b.Node]); {
+		case s.dueAt(b) > now:
 		case running < fewest:
 			fewest, oldest, newest = running, b, b
 		case running == fewest && b.began() < oldest.began():
@@ -142,14 +111,14 @@ func (s *attempts) choose(bids map[uint64]*bid, now time.Duration) *bid {
 			newest = b
 		}
 	}
-	if IsBacklogged(now-oldest.began(), oldest.arrived+oldest.TimeLeft-now) {
+	if isBacklogged(now-oldest.began(), oldest.arrived+oldest.TimeLeft-now) {
 		return newest
 	}
 	return oldest
 }
 
-// IsBacklogged reports whether the newest caller should get the next attempt, given the
+// isBacklogged reports whether the newest caller should get the next attempt, given the
 // times of the oldest caller (adaptive LIFO). The oldest caller normally goes first,
 // because it may hold a resource that the running attempt needs, such as a connection.
 // Under a backlog, however, every attempt would go to a caller that is about to time out.
-func IsBacklogged(waited, timeLeft time.Duration) bool { return timeLeft < waited/3*2 }
+func isBacklogged(waited, timeLeft time.Duration) bool { return timeLeft < waited/3*2 }

@@ -40,6 +40,8 @@ type claims struct {
 	first     *bid            // bid that has created the flight
 	bids      map[uint64]*bid // unanswered bids by request ID
 	contended bool            // whether more than one caller has wanted the key
+	// calls has the timers that end the entries of Loader.resumable for this flight.
+	calls map[uint64]*time.Timer
 
 	// A waiting batch cannot take a claim, so it is invited to ask for the claim again.
 	// Other bids leave the attempts to the invited batches until invitedUntil.
@@ -67,7 +69,7 @@ func (w *waiter) newBid() *bid {
 func (l *Loader) newClaimsLocked(key flightKey, b *bid) *claims {
 	c := &claims{first: b, bids: make(map[uint64]*bid)}
 	if last := l.lastFailureLocked(key); last != nil && b.began() < last.at+returnTime {
-		c.window = last.window // The round of failures continues.
+		c.released = last.released // The caller was probably waiting for the last flight.
 	}
 	return c
 }
@@ -77,7 +79,7 @@ func (l *Loader) newClaimsLocked(key flightKey, b *bid) *claims {
 func (l *Loader) checkBidLocked(key flightKey, f *flight, b *bid) error {
 	last, now := l.lastFailureLocked(key), l.local.Clock.Elapsed()
 	switch {
-	case last == nil || l.heldLocked(f, b) != nil:
+	case last == nil || last.err == nil || l.heldLocked(f, b) != nil:
 		return nil
 	case now < last.backoffEnd(b.hasFallback):
 		return last.err
@@ -97,6 +99,7 @@ func (l *Loader) checkBidLocked(key flightKey, f *flight, b *bid) error {
 		}
 		key.ns.NextProbe.Store(int64(now + defaultBackoff))
 	}
+	b.isProbe = true
 	return nil
 }
 
@@ -117,6 +120,9 @@ func (l *Loader) heldLocked(f *flight, b *bid) (held *protocol.Claim) {
 
 // addBidLocked makes b wait for a claim on f.
 func (l *Loader) addBidLocked(f *flight, b *bid) {
+	if b.Mode == protocol.ResultOnly {
+		return
+	}
 	c := f.claims
 	c.contended = c.contended || b != c.first || b.Callers > 1
 	if earlier := c.bids[b.ID]; earlier != nil { // The connection of that request has broken.
@@ -139,7 +145,8 @@ func (l *Loader) addBidLocked(f *flight, b *bid) {
 func (c *claims) answer(b *bid, answer error) {
 	delete(c.bids, b.ID)
 	b.answer = answer
-	if close(b.answered); answer == protocol.ErrUnclaimed {
+	close(b.answered)
+	if answer == protocol.ErrUnclaimed {
 		b.interrupt()
 	}
 }
@@ -149,17 +156,23 @@ func (c *claims) answer(b *bid, answer error) {
 func (l *Loader) withdraw(f *joined, r Result) Result {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if f.bid.answer != nil && !hasEnded(f.flight) {
-		return Result{Err: f.bid.answer}
+	c := f.claims
+	if c != nil && c.bids[f.bid.ID] == f.bid {
+		delete(c.bids, f.bid.ID)
 	}
-	if f.claims != nil && f.claims.bids[f.bid.ID] == f.bid {
-		delete(f.claims.bids, f.bid.ID)
-	}
-	if !hasEnded(f.flight) {
+	if hasEnded(f.flight) {
+		r = f.result
+		if r.Err != nil && !f.bid.hasFallback && (r.Loaded == nil || !r.Loaded.IsShared()) {
+			return Result{Err: errShed} // The caller may still succeed with its own loader.
+		}
 		return r
 	}
-	if r = f.result; r.Err != nil && !f.bid.hasFallback && (r.Loaded == nil || !r.Loaded.IsShared()) {
-		return Result{Err: errShed} // The caller may still succeed with its own loader.
+	if f.bid.answer != nil {
+		r = Result{Err: f.bid.answer}
+	}
+	asksAgain := r.Err != nil && protocol.UnlessClaim(r.Err) == nil && f.bid.Mode != protocol.ResultOnly
+	if c != nil && c.contended && !c.released && asksAgain {
+		l.rememberCallLocked(f.flight, f.bid)
 	}
 	return r
 }
@@ -196,8 +209,11 @@ func (w *waiter) grant() {
 // grantLocked answers b with a claim on f.
 func (l *Loader) grantLocked(f *flight, b *bid) {
 	claim := &protocol.Claim{Owner: l.local.Self(), First: l.lastID + 1, Count: 1}
-	if !b.hasFallback { // Share the window with the other bids.
-		claim.Count = max(min(b.Callers, f.claims.free()/len(f.claims.bids)), 1)
+	switch c := f.claims; {
+	case c.released && !b.isProbe:
+		claim.Count = b.Callers
+	case !c.released && c.count > 0: // The first attempt may need the result of this hedge.
+		l.rememberCallLocked(f, c.first)
 	}
 	for range claim.Count {
 		l.lastID++
@@ -221,15 +237,27 @@ func (l *Loader) dispatchLocked(f *flight) {
 	if unanswered {
 		c.invited = 0
 	}
-	for c.hedgeAt = c.nextDue(); c.hedgeAt != 0 && c.hedgeAt <= now; c.hedgeAt = c.nextDue() {
-		b := c.choose(c.bids, now)
-		if b.Mode != protocol.WaitOnly {
+	offer := func(b *bid) {
+		if b.Mode.MayClaim() {
 			l.grantLocked(f, b)
-		} else if c.answer(b, protocol.ErrUnclaimed); !unanswered {
-			c.invited, c.invitedAt, c.invitedUntil = c.invited+1, now, now+min(returnTime, hedgeInterval(b, 1)/4)
+			return
+		}
+		c.answer(b, protocol.ErrUnclaimed)
+		if !unanswered {
+			c.invited++
+			c.invitedAt, c.invitedUntil = now, now+min(returnTime, b.hedgeInterval()/4)
 		}
 	}
-	if stopTimer(c.hedge); c.count == 0 && c.invited == 0 {
+	if c.released {
+		for _, b := range c.bids {
+			offer(b)
+		}
+	}
+	for c.hedgeAt = c.nextDue(); c.hedgeAt != 0 && c.hedgeAt <= now; c.hedgeAt = c.nextDue() {
+		offer(c.choose(c.bids, now))
+	}
+	stopTimer(c.hedge)
+	if c.count == 0 && c.invited == 0 {
 		l.endLocked(f, Result{Err: errShed})
 	} else if c.hedgeAt != 0 {
 		c.hedge = time.AfterFunc(c.hedgeAt-now, func() {
@@ -243,12 +271,10 @@ func (l *Loader) dispatchLocked(f *flight) {
 // nextDue returns the time at which a bid is due or the invitations expire, or 0.
 func (c *claims) nextDue() (at time.Duration) {
 	if c.invited > 0 {
-		at = c.invitedUntil
+		return c.invitedUntil
 	}
-	if c.invited < max(c.free(), 1) {
-		for _, b := range c.bids {
-			at = protocol.Earlier(at, max(c.dueAt(b), 1))
-		}
+	for _, b := range c.bids {
+		at = protocol.Earlier(at, max(c.dueAt(b), 1))
 	}
 	return at
 }
@@ -258,6 +284,23 @@ func (l *Loader) dropLocked(a *attempt) {
 	delete(l.attempts, a.id)
 	a.flight.claims.remove(a)
 	l.dispatchLocked(a.flight)
+}
+
+// releaseLocked ends the attempt a, which has failed with err, and lets all callers run
+// their own loaders. err is nil if a has withheld its value.
+func (l *Loader) releaseLocked(a *attempt, err error) {
+	f := a.flight
+	f.claims.released = true
+	switch {
+	case err != nil:
+		l.useFallbacksLocked(f, err)
+	case f.claims.contended:
+		l.forgetFailureLocked(f)
+		l.recordFailureLocked(f, nil, 0)
+	default:
+		l.forgetFailureLocked(f)
+	}
+	l.dropLocked(a)
 }
 
 // useFallbacksLocked makes the callers of f that have a fallback return it, from now
@@ -278,8 +321,8 @@ func (l *Loader) useFallbacksLocked(f *flight, err error) {
 func (l *Loader) checkClaims(f *flight) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.store.Tags.Covers(f.claims.first.Tags, f.asOf) || l.local.Ctx.Err() != nil ||
-		f.mode == Owner && f.waiters > 0 && !f.finishing && !l.store.IsMissing(f.ns, f.key) {
+	waitsInVain := f.mode == Owner && f.waiters > 0 && !f.finishing && !l.store.IsMissing(f.ns, f.key)
+	if waitsInVain || l.local.Ctx.Err() != nil {
 		l.endLocked(f, Result{Err: errShed})
 	}
 	limit := maxMissedKeepalives
@@ -287,7 +330,8 @@ func (l *Loader) checkClaims(f *flight) {
 		limit = int(delegationTimeout / KeepaliveInterval)
 	}
 	for _, a := range f.claims.all() {
-		if a.missed++; a.missed > limit {
+		a.missed++
+		if a.missed > limit {
 			l.dropLocked(a)
 		}
 	}
@@ -309,25 +353,31 @@ func (w *waiter) otherKindLimit(f *flight) time.Duration {
 	return 0
 }
 
-// mustOverlapLocked reports whether the request must start a second flight instead of
-// waiting for f. That is the case if a DeleteTag may have outdated a claimed flight, if
-// the request would take part in a deadlock of batches (see nested.go), or if f has
-// passed otherKindLimit.
-func (w *waiter) mustOverlapLocked(f *flight) bool {
+// mayLoadDeletedTagLocked reports whether f is a claimed flight that a DeleteTag may have
+// outdated.
+func (w *waiter) mayLoadDeletedTagLocked(f *flight) bool {
+	if f.claims == nil {
+		return false
+	}
+	tags := f.claims.first.Tags
+	if f.claims.first.MoreTags && f.overlaps() < MaxOverlappingBatches {
+		tags = protocol.TagsOf(protocol.AnyTag(f.ns.Keyspace))
+	}
+	return w.store.Tags.Covers(tags, f.asOf)
+}
+
+// mayDeadlockLocked reports whether the request may take part in a deadlock of batches if
+// it waits for f; see nested.go.
+func (w *waiter) mayDeadlockLocked(f *flight) bool {
 	chain := peer.ChainFromContext(w.ctx)
 	if c := f.claims; c != nil {
-		tags := c.first.Tags
-		if c.first.MoreTags && f.overlaps() < MaxOverlappingBatches {
-			tags = protocol.TagsOf(protocol.AnyTag(f.ns.Keyspace))
-		}
-		inBatch := func(a *attempt) bool { return a.request.Mode == protocol.ClaimOnly }
-		if w.store.Tags.Covers(tags, f.asOf) || chain.ContainsBatchOfOne(f.ns.Keyspace, f.key) ||
-			chain.ContainsCache(f.ns.Keyspace) && slices.ContainsFunc(c.all(), inBatch) {
+		if chain.ContainsBatchOfOne(f.ns.Keyspace, f.key) {
 			return true
 		}
-	}
-	if limit := w.otherKindLimit(f); limit > 0 && time.Since(f.created) >= limit {
-		return true
+		inBatch := func(a *attempt) bool { return a.request.Mode == protocol.ClaimOnly }
+		if chain.ContainsCache(f.ns.Keyspace) && slices.ContainsFunc(c.all(), inBatch) {
+			return true
+		}
 	}
 	return w.req.Policy.ClaimMode() == protocol.ClaimOnly && w.mayDeadlockWith(f) &&
 		time.Since(f.created) >= batchWaitLimit(chain, w.ns.Keyspace)

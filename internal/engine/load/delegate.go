@@ -1,6 +1,7 @@
 package load
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -35,9 +36,11 @@ func (w *waiter) delegate(taken []*joined) {
 		// A flight may have ended, for example because another owner has the value.
 		if f.phase, f.delegate = delegated, w.req.Delegate; !hasEnded(f.flight) && w.ctx.Err() == nil {
 			f.heardAt = w.local.Clock.Elapsed()
+			f.calledAt = cmp.Or(f.calledAt, time.Now())
 			f.batch.markNested() // This node cannot see the reads of the peer's loader.
 			loads = append(loads, protocol.Delegation{
-				Index: f.index, Flight: f.id, Batched: f.batch != nil, Overlaps: f.superseded != nil,
+				Index: f.index, Flight: f.id, Batched: f.batch != nil,
+				Overlaps: f.superseded != nil || w.invalid[f.flightKey] > 0,
 			})
 		}
 	}
@@ -70,12 +73,12 @@ func (w *waiter) releaseDelegations() {
 	defer w.mu.Unlock()
 	for _, f := range w.flights {
 		if f.delegate == w.req.Delegate {
-			f.releaseLocked()
+			f.undelegateLocked()
 		}
 	}
 }
 
-func (f *flight) releaseLocked() {
+func (f *flight) undelegateLocked() {
 	f.delegate = nil
 	f.returnToken()
 }
@@ -93,6 +96,7 @@ func (l *Loader) HandleReport(
 	var flights []*flight
 	var outcomes []protocol.Loaded
 	var ids []uint64
+	l.removeOutdatedValues(ns, report.Results)
 	l.mu.Lock()
 	for _, id := range report.Running {
 		if a := l.attempts[id]; a != nil {
@@ -116,7 +120,7 @@ func (l *Loader) HandleReport(
 		if a := l.attempts[id]; a != nil {
 			l.dropLocked(a)
 		} else if f := l.byID[id]; f != nil && f.delegate != nil && f.delegate.Member == from {
-			f.releaseLocked()
+			f.undelegateLocked()
 		}
 	}
 	for _, r := range report.Results {
@@ -125,7 +129,7 @@ func (l *Loader) HandleReport(
 		}
 	}
 	l.mu.Unlock()
-	l.finish(ns, flights, outcomes)
+	reply.TooLarge = l.finish(ns, flights, outcomes)
 	for i, f := range flights {
 		if e := f.result.Entry; f.claims != nil && f.result.Err == nil {
 			e.Value = nil
@@ -135,28 +139,40 @@ func (l *Loader) HandleReport(
 	return reply
 }
 
+// removeOutdatedValues removes the old values of the keys for which an attempt has
+// withheld its value. The source has answered, so they must not serve as fallbacks.
+func (l *Loader) removeOutdatedValues(ns *store.Namespace, results []protocol.DelegatedResult) {
+	var flights []*flight
+	var outcomes []protocol.Loaded
+	l.mu.Lock()
+	for _, r := range results {
+		if a := l.attempts[r.Flight]; a != nil && r.Loaded.Withheld && a.flight.cacheKey == (cacheKey{ns, r.Key}) {
+			flights, outcomes = append(flights, a.flight), append(outcomes, protocol.Loaded{TTL: -1})
+		}
+	}
+	l.mu.Unlock()
+	l.storeOutcomes(ns, flights, outcomes)
+}
+
 // acceptLocked returns the flight that must end with the result r, or nil.
 func (l *Loader) acceptLocked(key cacheKey, r *protocol.DelegatedResult) *flight {
 	if !r.Replaces.IsZero() {
-		return l.beginReplacementLocked(key, r.Replaces, r.Loaded.Absent)
+		return l.beginReplacementLocked(key, r.Replaces, r.Loaded.IsMissing())
 	}
 	a, f := l.attempts[r.Flight], l.byID[r.Flight]
 	if a != nil {
 		f = a.flight
 	}
 	switch {
-	case f == nil || f.cacheKey != key || f.finishing || a == nil && (f.local || f.claims != nil):
+	case f == nil || f.cacheKey != key || f.finishing:
 		return nil
-	case a == nil:
-	case r.Loaded.Withheld:
-		// The source has answered, so the key's fallback is outdated. Every caller has to
-		// run its own loader, and gains nothing by waiting.
-		f.claims.window = protocol.MaxDelegations
-		r.Loaded.Err, r.Loaded.TTL = nil, -1
-	case !r.Loaded.IsShared():
-		f.claims.recordFailure(a, l.local.Clock.Elapsed())
-		l.useFallbacksLocked(f, r.Loaded.Err)
-		l.dropLocked(a)
+	case a == nil && (f.mode != Owner || f.claims != nil):
+		return nil
+	case a != nil && r.Loaded.Withheld:
+		l.releaseLocked(a, nil)
+		return nil
+	case a != nil && !r.Loaded.IsShared():
+		l.releaseLocked(a, r.Loaded.Err)
 		return nil
 	}
 	f.finishing = true
@@ -187,7 +203,8 @@ func (l *Loader) IsLoading(ns *store.Namespace, key string) bool {
 // AwaitForPeer waits for this node's load of a key on behalf of a peer. The
 // peer also considers itself the primary and is about to load the same key. The
 // waiting callback is called before AwaitForPeer blocks. The result is false if
-// the peer must load the key itself.
+// the peer must load the key itself. That is also the case after a write of the key,
+// because callers that began after the write may have joined the peer's flight.
 //
 // If neither member has committed to the load yet, the member with the greater
 // incarnation loads the key. This prevents two members from waiting for each
@@ -209,7 +226,9 @@ func (l *Loader) AwaitForPeer(
 	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < MaxHedgeAfter) {
 		select {
 		case <-f.ctx.Done():
-			return f.result, f.result.Err == nil
+			return f.result, f.result.Err == nil && !isInvalid(f)
+		case <-f.invalidated:
+			return Result{}, false
 		case <-poll.C:
 		case <-ctx.Done():
 			return Result{}, false

@@ -3,6 +3,7 @@ package load
 import (
 	"container/list"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -36,10 +37,10 @@ func (m Mode) backsOff() bool { return m == Owner || m == Reload }
 // primary or by a process that cannot use the key's entry.
 type failure struct {
 	flightKey
-	err     error         // nil if the load has returned a withheld value
-	window  int           // see attempts.window
-	at      time.Duration // end of the load
-	backoff time.Duration // Options.ErrorBackoff of the process that ran the loader
+	err      error         // nil if the load has returned a withheld value
+	released bool          // see attempts.released
+	at       time.Duration // end of the load
+	backoff  time.Duration // Options.ErrorBackoff of the process that ran the loader
 	// entry is the version of the key's entry at the time of the failure, or zero
 	// if the key had no entry.
 	entry version.Order
@@ -123,16 +124,21 @@ func (t *failureTable) dropExpired(now time.Duration) {
 // end with the loader's result.
 func (l *Loader) recordOutcomeLocked(f *flight, loaded *protocol.Loaded) {
 	switch {
-	case l.flights[f.flightKey] != f: // The flight has been invalidated, or superseded by a newer load.
-	case loaded.Withheld && f.claims != nil && f.claims.contended:
-		l.recordFailureLocked(f, nil, 0)
-	case loaded.Err == nil:
-		l.failures.remove(f.flightKey)
-		f.ns.NextProbe.Store(0)
+	case loaded.Err == nil, protocol.IsAnswer(loaded.Err) && loaded.ErrorBackoff == 0:
+		l.forgetFailureLocked(f)
 	case f.mode.backsOff() && protocol.IsSourceFailure(loaded.Err):
 		if e, _ := l.store.Head(f.ns, f.key); loaded.ErrorBackoff > 0 || f.replacesValue || l.isServable(&e) {
 			l.recordFailureLocked(f, loaded.Err, loaded.ErrorBackoff)
 		}
+	}
+}
+
+// forgetFailureLocked records that the source has answered the load f, if f is the newest
+// flight of its key.
+func (l *Loader) forgetFailureLocked(f *flight) {
+	if l.flights[f.flightKey] == f {
+		l.failures.remove(f.flightKey)
+		f.ns.NextProbe.Store(0)
 	}
 }
 
@@ -144,7 +150,7 @@ func (l *Loader) recordFailureLocked(f *flight, err error, backoff time.Duration
 	e, _ := l.store.Head(f.ns, f.key)
 	last := &failure{flightKey: f.flightKey, err: err, at: l.local.Clock.Elapsed(), backoff: backoff, entry: e.Order}
 	if f.claims != nil {
-		last.window = f.claims.window
+		last.released = f.claims.released
 	}
 	l.failures.dropExpired(last.at)
 	l.failures.put(last, l.memory.Size()/failureShare)
@@ -176,7 +182,7 @@ func (l *Loader) isServable(e *protocol.Entry) bool {
 // can start now.
 func (l *Loader) checkBackoffLocked(key flightKey, intent protocol.Intent) (notBefore time.Duration, err error) {
 	last := l.lastFailureLocked(key)
-	if last == nil || intent == protocol.RefreshNow {
+	if last == nil || last.err == nil || intent == protocol.RefreshNow {
 		return 0, nil
 	}
 	now := l.local.Clock.Elapsed()
@@ -206,8 +212,21 @@ func (l *Loader) WarnStale(ns *store.Namespace, err error) {
 	}
 }
 
-// WarnUncached logs, at a limited rate, that err keeps a loaded value out of a cache.
-func (l *Loader) WarnUncached(ns *store.Namespace, err error) {
+// RecordEncodeError counts a loaded value that could not be encoded.
+func (l *Loader) RecordEncodeError(ns *store.Namespace, err error) {
+	ns.Count.EncodeErrors.Add(1)
+	l.recordUncached(ns, &ns.Count.LastEncodeError, err)
+}
+
+// RecordTooLarge counts a loaded value that was too large to be stored.
+func (l *Loader) RecordTooLarge(ns *store.Namespace, err error) {
+	ns.Count.LoadsTooLarge.Add(1)
+	l.recordUncached(ns, &ns.Count.LastTooLarge, err)
+}
+
+// recordUncached stores err in last, and logs it at a limited rate.
+func (l *Loader) recordUncached(ns *store.Namespace, last *atomic.Pointer[store.Failure], err error) {
+	last.Store(&store.Failure{At: l.local.Clock.Elapsed(), Err: err})
 	if ns.UncachedWarning.Allow(l.local.Clock, warningInterval) {
 		l.local.Warn("loaded value cannot be cached", "cache", ns.Name, "err", err)
 	}

@@ -14,35 +14,25 @@ import (
 
 // This file turns the results of a loader into stored entries.
 
-// finish stores and replicates the loaded values, and ends their flights.
-func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) {
-	results := make([]Result, len(flights))
-	var fills []Fill
-	for i, f := range flights {
-		if results[i].Loaded, results[i].Err = &outcomes[i], outcomes[i].Err; results[i].Err != nil {
-			continue
-		}
-		if fill, ok := l.fill(f, &outcomes[i], &results[i]); ok {
-			fill.Key, fill.Seq = f.key, l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key))
-			fills = append(fills, fill)
-		}
-		if outcomes[i].Withheld {
-			results[i] = Result{Err: errShed}
-		}
-	}
-	if len(fills) > 0 {
-		l.cluster.ReplicateFills(ns, fills)
-		l.cluster.AwaitLoaded(ns, fills)
-	}
+// finish stores and replicates the loaded values, and ends their flights. It returns an
+// error for each value that was too large to be stored.
+func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) (tooLarge []error) {
+	results := l.storeOutcomes(ns, flights, outcomes)
 	l.mu.Lock()
 	for i, f := range flights {
 		l.recordOutcomeLocked(f, &outcomes[i])
-		// Once the load of a Refresh has succeeded, the older loads of the key are
-		// outdated.
-		for outcomes[i].Err == nil && f.intent == protocol.RefreshNow && f.superseded != nil {
-			l.invalidateLocked(f.superseded)
+		if outcomes[i].Err == nil {
+			l.endHedgesLocked(f, results[i])
+			// Once the load of a Refresh has succeeded, the older loads of the key are
+			// outdated.
+			for f.intent == protocol.RefreshNow && f.superseded != nil {
+				l.invalidateLocked(f.superseded)
+			}
 		}
 		l.endLocked(f, results[i])
+		if err := results[i].tooLarge; err != nil {
+			tooLarge = append(tooLarge, err)
+		}
 	}
 	grown := l.failures.bytes - l.chargedBytes
 	l.chargedBytes = l.failures.bytes
@@ -50,6 +40,32 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 	if grown != 0 {
 		l.memory.AddOverhead(grown)
 	}
+	return tooLarge
+}
+
+// storeOutcomes stores and replicates the outcomes of flights, and returns the results for
+// their waiters.
+func (l *Loader) storeOutcomes(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) []Result {
+	results := make([]Result, len(flights))
+	var fills []Fill
+	for i, f := range flights {
+		loaded := &outcomes[i]
+		results[i].Loaded, results[i].Err = loaded, loaded.Err
+		if protocol.IsAnswer(loaded.Err) { // Remove the old value, but cache nothing.
+			loaded = &protocol.Loaded{Absent: true, TTL: -1, LoadPolicy: loaded.LoadPolicy, Inputs: loaded.Inputs}
+		} else if loaded.Err != nil {
+			continue
+		}
+		if fill, ok := l.fill(f, loaded, &results[i]); ok {
+			fill.Key, fill.Seq = f.key, l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key))
+			fills = append(fills, fill)
+		}
+	}
+	if len(fills) > 0 {
+		l.cluster.ReplicateFills(ns, fills)
+		l.cluster.AwaitLoaded(ns, fills)
+	}
+	return results
 }
 
 // fill sets *r to the result of a successful load, and updates the store. It
@@ -70,13 +86,22 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 	if meta.Tags != "" && (asOf < order.Load.Time || f.intent == protocol.RefreshNow) {
 		meta.AsOf = asOf
 	}
-	if f.mode == Reload {
+	if f.isReplacement {
+		meta.Extensions = protocol.AsReplacement(meta.Extensions)
+	}
+	switch f.mode {
+	case Bypass:
+		// This node does not know the key's SourceLag period, so no value that is derived
+		// from the result may be cached.
+		meta.LagEnd = max(now, 1)
+	case Reload:
 		meta.LagEnd = protocol.Earlier(meta.LagEnd, l.substituteEnd(f, loaded, now))
 		if setLifetime(e, loaded, meta, now) && l.isValid(f) {
-			keepSubstitute(f, e, now)
+			f.reloader.Substitutes().Put(f.key, f.replaces.Order.Load, *e)
+		} else {
+			f.reloader.Substitutes().Delete(f.key, f.replaces.Order.Load)
 		}
-	}
-	if f.mode == Owner {
+	case Owner:
 		old, hasOld := l.store.Head(f.ns, f.key)
 		displaces := hasOld && !old.IsTombstone()
 		if !hasOld {
@@ -90,14 +115,17 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 		}
 		meta.LagEnd = protocol.Earlier(meta.LagEnd, l.lagEnd(f, order.Write, loaded, &old, now))
 		cacheable := setLifetime(e, loaded, meta, now) && !l.store.Tags.MayHaveDropped(meta.Tags, f.asOf, 0)
-		if cacheable && l.storeFill(f, e) {
+		if cacheable {
+			r.cached, r.tooLarge = l.storeFill(f, e)
+		}
+		if r.cached {
 			return Fill{Entry: *e, Removes: loaded.Absent && displaces}, true
 		}
 		if displaces || f.intent == protocol.RefreshNow {
 			fill = Fill{Removes: true, Entry: protocol.Entry{
 				Order: e.Order, Flags: protocol.FlagTombstone, Expires: now + store.TombstoneTime,
 			}}
-			stored = l.storeFill(f, &fill.Entry)
+			stored, _ = l.storeFill(f, &fill.Entry)
 			e.Order = fill.Entry.Order
 		}
 	}
@@ -166,9 +194,9 @@ func (l *Loader) lagEnd(
 }
 
 // storeFill stores a loaded value and reports whether it succeeded. The value
-// is not stored if it is too large or its flight has been invalidated.
-// storeFill may increase e.Order.
-func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
+// is not stored if its flight has been invalidated, or if it is too large, which
+// is the only error. storeFill may increase e.Order.
+func (l *Loader) storeFill(f *flight, e *protocol.Entry) (bool, error) {
 	for l.isValid(f) {
 		err := l.memory.CheckValue(e.Value)
 		var current store.KeyVersion
@@ -179,11 +207,10 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 			current, stored, err = l.store.Apply(f.ns, f.key, *e, store.FromRequest)
 		}
 		if errors.Is(err, protocol.ErrTooLarge) {
-			f.ns.Count.LoadsTooLarge.Add(1)
-			l.WarnUncached(f.ns, err)
+			return false, err
 		}
 		if stored || err != nil || !current.IsGCWatermark || e.Order.Load.Compare(current.Order.Write) <= 0 {
-			return stored
+			return stored, nil
 		}
 		// The store rejected the value because the shard's GC watermark rose
 		// during the load. Another key must have raised it, since a write of
@@ -191,7 +218,7 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 		// retry with the watermark as the write version.
 		e.Order.Write = current.Order.Write
 	}
-	return false
+	return false, nil
 }
 
 // storeRefresh stores the result of a Refresh, with the rank of a write.
@@ -218,7 +245,7 @@ func (l *Loader) overtakeTouch(f *flight, held store.KeyVersion) version.Order {
 	cleared := l.store.ClearedSince(f.ns, f.key, version.Version{Time: f.asOf})
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if touched && !cleared && !f.invalid && !hasEnded(f) && held.Order.Write.Time >= f.order.Load.Time {
+	if touched && !cleared && !isInvalid(f) && !hasEnded(f) && held.Order.Write.Time >= f.order.Load.Time {
 		var newer []*flight
 		for other := l.flights[f.flightKey]; other != f; other = other.superseded {
 			newer = append(newer, other)
@@ -235,5 +262,5 @@ func (l *Loader) overtakeTouch(f *flight, held store.KeyVersion) version.Order {
 func (l *Loader) isValid(f *flight) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return !f.invalid && !hasEnded(f)
+	return !isInvalid(f) && !hasEnded(f)
 }

@@ -12,9 +12,8 @@ import (
 )
 
 const (
-	// maxCallsPerKey limits the concurrent loader calls for one key, as long as
-	// none of them has exceeded LoadTimeout. Calls overlap when a load is
-	// cancelled and the loader is slow to return.
+	// maxCallsPerKey limits the loader calls for one key that keep running although
+	// their results are no longer needed, as long as no call has exceeded LoadTimeout.
 	maxCallsPerKey = 4
 	// maxCallDelay is the maximum backoff between calls of a loader that hangs.
 	// If LoadTimeout is longer than maxCallDelay, it is used as the maximum
@@ -41,8 +40,30 @@ type runningCalls struct {
 }
 
 type runningCall struct {
-	start            time.Duration
-	cancelIfUnneeded func() // cancels the call if all of its flights have ended
+	start   time.Duration
+	flights []*flight
+	cancel  context.CancelFunc
+}
+
+// isNeeded reports whether any flight of the call has not ended.
+func (c *runningCall) isNeeded() bool {
+	return slices.ContainsFunc(c.flights, func(f *flight) bool { return !hasEnded(f) })
+}
+
+func (c *runningCall) cancelIfUnneeded() {
+	if !c.isNeeded() {
+		c.cancel()
+	}
+}
+
+// unneeded returns the number of calls whose flights have all ended.
+func (r *runningCalls) unneeded() (count int) {
+	for _, call := range r.calls {
+		if !call.isNeeded() {
+			count++
+		}
+	}
+	return count
 }
 
 // delay returns how long the next call must wait, assuming that no running call
@@ -56,7 +77,7 @@ func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
 		return 0
 	}
 	if untilOverdue := r.calls[0].start + timeout - now; untilOverdue > 0 {
-		if len(r.calls) < maxCallsPerKey {
+		if r.unneeded() < maxCallsPerKey {
 			return 0
 		}
 		return untilOverdue
@@ -97,18 +118,18 @@ func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration
 	}
 }
 
-// begin records the start of a loader call for keys. The caller must call the
+// begin records the start of a loader call for flights. The caller must call the
 // returned function when the loader returns.
-func (c *keyCalls) begin(ns *store.Namespace, keys []string, cancelIfUnneeded func()) (returned func()) {
-	records := make([]*runningCalls, len(keys))
+func (c *keyCalls) begin(flights []*flight, cancel context.CancelFunc) (returned func()) {
+	records := make([]*runningCalls, len(flights))
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	call := &runningCall{c.now(), cancelIfUnneeded}
-	for i, key := range keys {
-		r := c.byKey[cacheKey{ns, key}]
+	call := &runningCall{c.now(), flights, cancel}
+	for i, f := range flights {
+		r := c.byKey[f.cacheKey]
 		if r == nil {
 			r = &runningCalls{returned: make(chan struct{})}
-			c.byKey[cacheKey{ns, key}] = r
+			c.byKey[f.cacheKey] = r
 		}
 		r.calls, records[i] = append(r.calls, call), r
 	}
@@ -119,7 +140,7 @@ func (c *keyCalls) begin(ns *store.Namespace, keys []string, cancelIfUnneeded fu
 			r.calls = slices.DeleteFunc(r.calls, func(other *runningCall) bool { return other == call })
 			close(r.returned)
 			r.returned = make(chan struct{})
-			if key := (cacheKey{ns, keys[i]}); len(r.calls) == 0 && c.byKey[key] == r {
+			if key := flights[i].cacheKey; len(r.calls) == 0 && c.byKey[key] == r {
 				delete(c.byKey, key)
 			}
 		}

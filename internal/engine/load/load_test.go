@@ -189,7 +189,7 @@ func TestFrequentInvalidationsDoNotStarveAWaiter(t *testing.T) {
 		require.Len(f.t, result, 1)
 		require.Equal(f.t, "k", string((<-result).Entry.Value))
 		require.False(f.t, f.isStored("k"))
-		require.Equal(f.t, maxRestarts+1, f.callCount())
+		require.Equal(f.t, 1, f.callCount())
 	})
 }
 
@@ -198,7 +198,9 @@ func TestInvalidatingOneKeyKeepsItsBatchRunning(t *testing.T) {
 		time.AfterFunc(time.Second/2, func() { f.InvalidateIf(f.ns, func(key string) bool { return key == "b" }) })
 		results := f.Load(f.t.Context(), f.ns, []string{"a", "b"}, Request{Batch: true})
 		require.False(f.t, slices.ContainsFunc(results, func(r Result) bool { return r.Err != nil }))
-		require.Equal(f.t, [][]string{{"a", "b"}, {"b"}}, f.calls)
+		require.Equal(f.t, [][]string{{"a", "b"}}, f.calls)
+		require.True(f.t, f.isStored("a"))
+		require.False(f.t, f.isStored("b"))
 	})
 }
 

@@ -194,6 +194,7 @@ func TestFailedRefreshBatchIsSplit(t *testing.T) {
 	}
 }
 
+// A load that no caller needs after a write is canceled only if it is slow.
 func TestSupersededLoadMayFinish(t *testing.T) {
 	inEachDeployment(t, func(t *testing.T, d *deployment) {
 		for _, tt := range []struct {
@@ -212,8 +213,9 @@ func TestSupersededLoadMayFinish(t *testing.T) {
 				source.Set("new")
 				assert.NoError(t, all[1].Delete(t.Context(), "k"))
 			})
-			_, err := all[0].Get(t.Context(), "k")
-			require.NoError(t, err)
+			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
+			require.Error(t, clustertest.Err(all[0].Get(ctx, "k")))
+			cancel()
 			clustertest.GetAll(t, 1, "k", "new", all[0])
 			require.EqualValues(t, tt.canceled, source.Canceled.Load())
 		}

@@ -13,14 +13,13 @@ import (
 // The key's primary may run that release too, so the process reloads the key itself,
 // and then asks the primary to replace the entry (read/reload.go).
 //
-// During a rollout, two releases could replace each other's entries on every read. A
-// process therefore replaces a key at most once per ReplaceInterval. It also keeps the
-// loaded value in its own memory as a substitute, which it serves only while the entry
-// is unchanged.
+// During a rollout, two releases could replace each other's entries on every read. The
+// primary therefore replaces a key at most once per replaceInterval. A process also keeps
+// the loaded value in its own memory as a substitute, which it serves only while the entry
+// is unchanged. Once every process has the entry or a substitute, the loads stop.
 
-// ReplaceInterval is the minimum time between two replacements of a key by one
-// process, and the maximum lifetime of a substitute.
-const ReplaceInterval = time.Minute
+// replaceInterval is the minimum time between two replacements of a key.
+const replaceInterval = time.Minute
 
 // Replaced describes the entry that a reload replaces.
 type Replaced struct {
@@ -28,15 +27,23 @@ type Replaced struct {
 	Tags  protocol.Tags
 }
 
-// Substitute returns the substitute for the given version of key, if there is one.
+// Substitute returns the substitute for the given version of key, if there is one. It
+// may be stale or due for a refresh; see IsCurrent.
 func (l *Loader) Substitute(reg *store.Registration, key string, of version.Version) (protocol.Entry, bool) {
 	e, ok := reg.Substitutes().Get(key, of)
 	return e, ok && !l.store.Tags.MayCover(&e)
 }
 
+// IsCurrent reports whether the substitute e makes a reload unnecessary. Otherwise e is
+// only a fallback.
+func (l *Loader) IsCurrent(e *protocol.Entry) bool {
+	now := l.local.Clock.Elapsed()
+	return !e.Meta.IsStale(now) && !e.Meta.IsDue(now)
+}
+
 // endIfSubstituted ends the reload f if an earlier reload has just left a substitute.
 func (l *Loader) endIfSubstituted(f *flight) {
-	if e, ok := l.Substitute(f.reloader, f.key, f.replaces.Order.Load); ok {
+	if e, ok := l.Substitute(f.reloader, f.key, f.replaces.Order.Load); ok && l.IsCurrent(&e) {
 		l.end(f, Result{Entry: e, Local: true})
 	}
 }
@@ -52,36 +59,39 @@ func (l *Loader) substituteEnd(f *flight, loaded *protocol.Loaded, now time.Dura
 	return l.lagEnd(f, f.replaces.Order.Write, loaded, new(protocol.Entry), now)
 }
 
-// keepSubstitute keeps the result e of the reload f.
-func keepSubstitute(f *flight, e *protocol.Entry, now time.Duration) {
-	end := protocol.Earlier(e.EndOfTTL(), now+ReplaceInterval)
-	if e.Meta != nil {
-		end = protocol.Earlier(end, e.Meta.RefreshAt)
-	}
-	f.reloader.Substitutes().Put(f.key, f.replaces.Order.Load, *e, end-now)
-}
-
 // beginReplacementLocked returns a flight that stores the result of a reload in place of
-// the entry with the version old. It returns nil if the entry has changed, or if the key
-// is being loaded, possibly from newer data. An absence does not replace a written value,
-// which the source need not have.
+// the entry with the version old. It returns nil if the entry has changed, if mayReplace
+// refuses, or if the key is being loaded, possibly from newer data.
 func (l *Loader) beginReplacementLocked(key cacheKey, old version.Version, absent bool) *flight {
-	k := flightKey{cacheKey: key}
+	k := ownerKey(key.ns, key.key)
 	if l.flights[k] != nil {
 		return nil
 	}
-	f := l.newFlightLocked(k, Owner, protocol.WantFresh)
+	f := l.newFlightLocked(k, protocol.WantFresh)
 	f.takeToken()
 	l.flights[k] = f
 	l.publishJoinableLocked() // As in join, this must precede the read of the store.
 	e, ok := l.store.Head(key.ns, key.key)
-	if !ok || e.Version() != old || !l.isServable(&e) || absent && e.Order.IsWrite() {
+	if !ok || e.Version() != old || !l.mayReplace(&e, absent) {
 		l.endLocked(f, Result{Err: errShed})
 		return nil
 	}
 	f.phase, f.finishing, f.order = delegated, true, version.Order{Write: e.Order.Write, Load: l.local.HLC.Next()}
 	// This node has not seen the reload start. It knows only that the old entry existed
 	// by then, so any later deletion of a tag applies to the new value.
-	f.asOf = old.Time
+	f.asOf, f.isReplacement = old.Time, true
 	return f
+}
+
+// mayReplace reports whether the result of a reload may replace the entry e.
+func (l *Loader) mayReplace(e *protocol.Entry, absent bool) bool {
+	switch {
+	case !l.isServable(e):
+		return false
+	case absent:
+		// An absence is valid for every release, so it needs no rate limit. But the source
+		// need not have a written value.
+		return !e.Order.IsWrite()
+	}
+	return !protocol.IsReplacement(e.Extensions()) || l.local.HLC.Age(e.Version().Time) >= replaceInterval
 }

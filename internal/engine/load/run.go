@@ -251,9 +251,13 @@ func (l *Loader) satisfies(f *flight, e *protocol.Entry) bool {
 
 func hasEnded(f *flight) bool { return f.ctx.Err() != nil }
 
-func wasQueued(f *flight) bool {
+func isInvalid(f *flight) bool { return isClosed(f.invalidated) }
+
+func wasQueued(f *flight) bool { return isClosed(f.queued) }
+
+func isClosed(c <-chan struct{}) bool {
 	select {
-	case <-f.queued:
+	case <-c:
 		return true
 	default:
 		return false
@@ -333,11 +337,7 @@ func (l *Loader) call(
 	ns.Count.Loads.Add(int64(len(keys)))
 	ctx, cancelCall := withCancelGrace(ctx, flights)
 	defer cancelCall()
-	returned := l.calls.begin(ns, keys, func() {
-		if !slices.ContainsFunc(flights, func(f *flight) bool { return !hasEnded(f) }) {
-			cancelCall()
-		}
-	})
+	returned := l.calls.begin(flights, cancelCall)
 	yield := func() (resume func()) {
 		for _, f := range flights {
 			f.batch.markNested()
@@ -415,7 +415,9 @@ func (l *Loader) finishCall(ns *store.Namespace, flights []*flight, outcomes []p
 	for i, f := range flights {
 		l.countRefresh(f, outcomes[i].Err)
 	}
-	l.finish(ns, flights, outcomes)
+	for _, err := range l.finish(ns, flights, outcomes) {
+		l.RecordTooLarge(ns, err)
+	}
 }
 
 // countRefresh records the result of a loader call for f, if f is a refresh.
@@ -427,7 +429,7 @@ func (l *Loader) countRefresh(f *flight, err error) {
 	if protocol.IsSourceFailure(err) {
 		f.ns.Count.RefreshErrors.Add(1)
 		if f.intent == protocol.RefreshIfDue { // No caller receives the error.
-			f.ns.Count.LastRefreshError.Store(&store.LoadFailure{At: l.local.Clock.Elapsed(), Err: err})
+			f.ns.Count.LastRefreshError.Store(&store.Failure{At: l.local.Clock.Elapsed(), Err: err})
 			l.WarnStale(f.ns, err)
 		}
 	}
@@ -480,6 +482,7 @@ func (l *Loader) beginCall(c *loaderCall, flights []*flight) []*flight {
 	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
 	for _, f := range flights {
 		f.phase, f.call = running, c
+		f.calledAt = cmp.Or(f.calledAt, time.Now())
 	}
 	return flights
 }

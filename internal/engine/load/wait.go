@@ -20,6 +20,8 @@ type waiter struct {
 	req   Request
 	began time.Time // start of the request
 	batch *batch    // batch of the flights that this waiter creates, or nil
+	// isRetry is set if the request has started over.
+	isRetry bool
 
 	flights []joined // flights in the order in which they are awaited
 	next    int      // index of the flight that is being awaited
@@ -36,6 +38,9 @@ type joined struct {
 	index int  // position of the key in the request
 	bid   *bid // nil unless the request is for a claim
 	taken bool // whether this waiter has started or delegated the load
+	// tookOver is set if this waiter has taken the delegation over from another request of
+	// the same member.
+	tookOver bool
 }
 
 // join returns the flight for key, creating it if necessary. The caller becomes
@@ -43,7 +48,7 @@ type joined struct {
 // the error of the last load. If a requested refresh is not due, it returns a
 // nil flight and a nil error. It never returns the flight avoid. b is nil unless
 // the request is for a claim.
-func (w *waiter) join(k flightKey, b *bid, avoid *flight, protect bool) (*flight, error) {
+func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, error) {
 	l, ctx, key, req, intent := w.Loader, w.ctx, k.cacheKey, &w.req, w.req.Policy.Intent
 	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
 		return nil, nil
@@ -55,6 +60,9 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight, protect bool) (*flight
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if f := w.resumeLocked(k, b); f != nil {
+		return f, nil
+	}
 	f := l.flights[k]
 	var notBefore time.Duration
 	var err error
@@ -66,16 +74,17 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight, protect bool) (*flight
 	if err != nil {
 		return nil, err
 	}
-	if f == nil || f == avoid || intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) ||
-		l.heldLocked(f, b) == nil && w.mustOverlapLocked(f) {
-		if req.Policy.ClaimMode() == protocol.WaitOnly {
+	if f == nil || f == avoid || (l.heldLocked(f, b) == nil && w.mustOverlapLocked(f, b)) {
+		if b != nil && !b.Mode.MayClaim() {
 			return nil, protocol.ErrUnclaimed
 		}
-		// A Refresh needs a loader call that starts after the request. If two loads
-		// overlap, the store keeps the value of the one that started last.
+		// If two loads overlap, the store keeps the value of the load that started last.
 		superseded := f
-		f = l.newFlightLocked(k, req.Mode, intent)
+		f = l.newFlightLocked(k, intent)
 		f.notBefore, f.superseded, l.flights[k] = notBefore, superseded, f
+		if superseded != nil && w.mustHedgeLocked(superseded) {
+			l.hedgeLocked(superseded, f)
+		}
 		if f.overlaps() < MaxOverlappingBatches {
 			f.batch = w.batch
 		}
@@ -95,13 +104,29 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight, protect bool) (*flight
 		f.order.Load = l.local.HLC.Next()
 		f.asOf = f.order.Load.Time
 	}
-	f.protected = f.protected || protect
 	f.unattended = f.unattended || intent == protocol.RefreshIfDue
 	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
-	if l.addWaiterLocked(ctx, f, intent); b != nil && f.claims != nil {
+	l.addWaiterLocked(ctx, f, intent)
+	if b != nil && f.claims != nil {
 		l.addBidLocked(f, b)
 	}
 	return f, nil
+}
+
+// mustOverlapLocked reports whether the request must start a second flight instead of
+// waiting for f. b is nil unless the request is for a claim.
+func (w *waiter) mustOverlapLocked(f *flight, b *bid) bool {
+	intent := w.req.Policy.Intent
+	if intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) {
+		return true // A Refresh needs a loader call that starts after the request.
+	}
+	if f.mode == Bypass && b.began() >= f.claims.first.arrived {
+		return true // The key may have been written between the start of f and the call.
+	}
+	if limit := w.otherKindLimit(f); limit > 0 && time.Since(f.created) >= limit {
+		return true
+	}
+	return w.mustHedgeLocked(f) || w.mayLoadDeletedTagLocked(f) || w.mayDeadlockLocked(f)
 }
 
 // await starts or delegates the loads that are not in progress. It then waits for
@@ -124,7 +149,7 @@ func (w *waiter) await() []Result {
 	for ; w.next < len(w.flights); w.next++ {
 		f, r := &w.flights[w.next], &results[w.next]
 		switch limit := w.req.Policy.StaleTimeout; {
-		case w.req.Policy.ClaimMode() == protocol.ClaimOnly:
+		case f.bid != nil && (f.bid.Mode == protocol.ClaimOnly || f.bid.Mode == protocol.ResultOnly):
 			r.Err = protocol.ErrUnclaimed
 		case w.req.Policy.Intent == protocol.RefreshIfDue && w.runsWithoutWaiter(f):
 		case limit > 0:
@@ -138,6 +163,8 @@ func (w *waiter) await() []Result {
 		}
 		if f.bid != nil {
 			*r = w.withdraw(f, *r)
+		} else if w.req.Policy.Intent == protocol.RefreshNow && isInvalid(f.flight) {
+			*r = Result{Err: errInvalidated}
 		}
 		w.leave(f.flight)
 	}
@@ -171,8 +198,9 @@ func (w *waiter) take(held *joined) bool {
 			f != held && w.req.Policy.Intent == protocol.RefreshIfDue && w.isDelegateAliveLocked(f.flight) {
 			continue
 		}
-		if f == held || f.takeToken() || reg == nil && held == nil && w.redelegateLocked(f.flight) {
-			f.taken, taken = true, append(taken, f)
+		hasToken := f == held || f.takeToken()
+		if hasToken || (reg == nil && held == nil && w.redelegateLocked(f.flight)) {
+			f.taken, f.tookOver, taken = true, !hasToken, append(taken, f)
 		}
 	}
 	w.mu.Unlock()
@@ -231,11 +259,18 @@ func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 // wait waits for the flight f to end. If the load is neither running nor
 // delegated at some point, wait starts or delegates it.
 func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Result {
-	var shedIfQueued, nested, answered <-chan struct{}
+	var shedIfQueued, nested, answered, invalidated <-chan struct{}
 	var blocked <-chan time.Time
 	if f.bid != nil {
 		answered = f.bid.answered
+		if !isClosed(answered) && !hasEnded(f.flight) {
+			f.bid.NotifyWait()
+		}
 	}
+	if w.req.Policy.Intent == protocol.RefreshNow { // A Refresh needs a result that is stored.
+		invalidated = f.invalidated
+	}
+	hedge := w.hedgeTimer(f.flight)
 	if limit := w.otherKindLimit(f.flight); limit > 0 {
 		blocked = time.After(limit - time.Since(f.created))
 	}
@@ -250,6 +285,10 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 		case <-f.ctx.Done():
 		case <-answered:
 			return Result{Err: f.bid.answer}
+		case <-invalidated:
+			return Result{Err: errInvalidated}
+		case <-hedge:
+			return Result{blockedBy: f.flight}
 		case <-w.interrupted:
 			return Result{Err: protocol.ErrUnclaimed}
 		case <-shed:
@@ -280,12 +319,12 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 		}
 	}
 	switch {
-	case f.taken:
+	case f.taken && !f.tookOver:
 	case w.phaseOf(f.flight) == delegated && errors.Is(f.result.Err, protocol.ErrLoadQueued):
-		// Another peer shed the load because of its own queue and deadline.
+		// Another request shed the load because of its own queue and deadline.
 		// This request starts over, so that its own peer can run the load.
 		return Result{Err: errShed}
-	case f.mode == Owner && f.result.Err != errInvalidated && f.result.Err != errShed:
+	case f.mode == Owner && f.result.Err != errShed:
 		f.ns.Count.Coalesced.Add(1)
 	}
 	return f.result

@@ -26,11 +26,14 @@ import (
 func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, o Options) []Result {
 	o.policy = firstPolicy(ctx, o)
 	start, tagEpoch := rd.local.Clock.Elapsed(), rd.store.Tags.Epoch()
-	results := rd.findMany(ctx, ns, keys, o)
+	bounded, stop := rd.withOwnerTimeout(ctx, ns, o, keys...)
+	defer stop()
+	results := rd.findMany(bounded, ns, keys, o)
 	now := rd.local.Clock.Elapsed()
 	var stale []int
 	var staleKeys []string
 	for i := range results {
+		markIfSlow(bounded, &results[i])
 		results[i].TagEpoch = tagEpoch
 		if r := &results[i]; r.isStale(o, now) {
 			stale, staleKeys = append(stale, i), append(staleKeys, keys[i])

@@ -29,8 +29,8 @@ import (
 //  3. It waits for the other keys.
 //
 // A caller never waits while it holds a claim, so overlapping batches cannot deadlock.
-// For a single key, steps 1 and 3 are one request, which the callers in a process
-// share (claimqueue.go).
+// claimrequest.go sends the requests. For a single key, steps 1 and 3 are one request, which
+// the callers in a process share (claimqueue.go).
 //
 // The loader is always passed as a separate parameter and is never stored. It would
 // otherwise escape, and every cache hit would allocate the caller's closure.
@@ -39,9 +39,18 @@ import (
 // delivery then continues in the background.
 const maxReportWait = time.Second
 
+// reportWait limits maxReportWait to half of the time that the caller has left.
+func reportWait(ctx context.Context) time.Duration {
+	if timeout := timeoutOf(ctx); timeout != 0 {
+		return min(maxReportWait, timeout/2)
+	}
+	return maxReportWait
+}
+
 // An OwnCall describes a call that brings its own loader.
 type OwnCall struct {
-	Batch bool // whether the loader is a batch function
+	Batch bool          // whether the loader is a batch function
+	Began time.Duration // start of the call on the node's clock
 	// Tags and MoreTags are as in protocol.ClaimRequest.
 	Tags     protocol.Tags
 	MoreTags bool
@@ -61,9 +70,16 @@ type ownLoad struct {
 	// replaces describes each key's entry for a reload, and is nil otherwise.
 	replaces []load.Replaced
 
+	// bypassed has the indexes of the keys whose owners are too slow; see bypass.go.
+	bypassed map[int]bool
+
 	// run sets the remaining fields.
-	began, deadline time.Time
-	hedgeAfter      time.Duration
+	callID     uint64 // see protocol.ClaimRequest.Call
+	deadline   time.Time
+	hedgeAfter time.Duration
+	// unanswered receives a value when the first request for claims has taken too long. It
+	// is nil for later requests, and if there is no limit.
+	unanswered <-chan time.Time
 }
 
 // NeedsLoad reports whether r, the result of a read with OwnLoader, is incomplete.
@@ -82,7 +98,8 @@ func (rd *Reader) LoadMissing(
 	keys []string, results []Result, call OwnCall, own load.Func,
 ) {
 	o := &ownLoad{
-		Reader: rd, OwnCall: call, ns: ns, reg: reg, keys: keys, results: results, fallbacks: make(map[int]Result),
+		Reader: rd, OwnCall: call, ns: ns, reg: reg, keys: keys, results: results,
+		fallbacks: make(map[int]Result), bypassed: make(map[int]bool),
 	}
 	var missing []int
 	first := make(map[string]int) // index of the first occurrence of each missing key
@@ -92,12 +109,17 @@ func (rd *Reader) LoadMissing(
 			continue
 		}
 		missing = append(missing, i)
-		if _, duplicate := first[keys[i]]; !duplicate {
-			if first[keys[i]] = i; r.Found && peer.ChainFromContext(ctx) == nil {
-				o.fallbacks[i] = *r
-			}
-			*r = Result{Err: protocol.ErrUnclaimed}
+		if _, duplicate := first[keys[i]]; duplicate {
+			continue
 		}
+		first[keys[i]] = i
+		if r.Found && peer.ChainFromContext(ctx) == nil {
+			o.fallbacks[i] = *r
+		}
+		if r.Err == errSlowOwner {
+			o.bypassed[i] = true
+		}
+		*r = Result{Err: protocol.ErrUnclaimed}
 	}
 	if len(missing) == 0 {
 		return
@@ -121,11 +143,14 @@ const minWaitLimit = 30 * time.Second
 // hold a resource that all the hedges so far have been waiting for.
 func (o *ownLoad) run(ctx context.Context, own load.Func) {
 	reg := o.reg
-	o.began, o.deadline = time.Now(), time.Now().Add(protocol.MaxTTL)
-	if deadline, ok := ctx.Deadline(); ok && deadline.Before(o.deadline) {
-		o.deadline = deadline
+	o.callID, o.deadline = rand.Uint64(), time.Now().Add(protocol.MaxTTL)
+	if timeout := timeoutOf(ctx); timeout != 0 {
+		o.deadline = time.Now().Add(timeout)
+		if o.replaces == nil {
+			o.unanswered = time.After(timeout / 2)
+		}
 	}
-	o.hedgeAfter = max(min(load.MaxHedgeAfter, reg.Timeout, o.deadline.Sub(o.began)/2), time.Millisecond)
+	o.hedgeAfter = max(min(load.MaxHedgeAfter, reg.Timeout, (o.waited()+o.timeLeft())/2), time.Millisecond)
 	waitCtx, cancel := context.WithTimeout(ctx, max(2*min(reg.Timeout, protocol.MaxTTL), minWaitLimit))
 	defer cancel()
 	defer context.AfterFunc(reg.Ctx, cancel)()
@@ -145,17 +170,9 @@ func (o *ownLoad) run(ctx context.Context, own load.Func) {
 		case single:
 			o.loadClaimed(ctx, o.ask(waitCtx, pending, protocol.ClaimOrWait)(), own)
 		default:
-			claims := o.ask(waitCtx, pending, protocol.ClaimOnly)()
-			claimed := make(map[int]bool)
-			for _, c := range claims {
-				claimed[c.index] = true
-			}
-			// Join the other callers' loads first, because their results may not be cached.
-			others := slices.DeleteFunc(o.pending(), func(i int) bool { return claimed[i] })
-			await := o.ask(waitCtx, others, protocol.WaitOnly)
-			o.loadClaimed(ctx, claims, own)
-			await()
+			o.loadBatchRound(ctx, waitCtx, own)
 		}
+		o.unanswered = nil
 	}
 	// Another caller's value may be too large for this node to receive.
 	var undelivered []int
@@ -167,6 +184,27 @@ func (o *ownLoad) run(ctx context.Context, own load.Func) {
 	if len(undelivered) > 0 {
 		o.call(ctx, undelivered, own)
 	}
+}
+
+// loadBatchRound claims the pending keys that no other caller is loading, loads them, and
+// waits for the other keys. waitCtx limits the requests.
+func (o *ownLoad) loadBatchRound(ctx, waitCtx context.Context, own load.Func) {
+	// The first request may add keys to o.bypassed.
+	forOwners := slices.DeleteFunc(o.pending(), func(i int) bool { return o.bypassed[i] })
+	claims := o.ask(waitCtx, forOwners, protocol.ClaimOnly)()
+	o.unanswered = nil
+	bypassed := slices.DeleteFunc(o.pending(), func(i int) bool { return !o.bypassed[i] })
+	claims = append(claims, o.ask(waitCtx, bypassed, protocol.ClaimOnly)()...)
+
+	claimed := make(map[int]bool)
+	for _, c := range claims {
+		claimed[c.index] = true
+	}
+	// Join the other callers' loads first, because their results may not be cached.
+	others := slices.DeleteFunc(o.pending(), func(i int) bool { return claimed[i] })
+	await := o.ask(waitCtx, others, protocol.WaitOnly)
+	o.loadClaimed(ctx, claims, own)
+	await()
 }
 
 // pending returns the indexes of the keys that have no result yet.
@@ -206,111 +244,12 @@ type heldClaim struct {
 	result Result
 }
 
-// ask sends a claim request for the keys at the given indexes. The returned
-// function waits for the reply, records the results, and returns the claims. If
-// ctx ends first, the keys stay pending.
-func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMode) (await func() []*heldClaim) {
-	none := func() []*heldClaim { return nil }
-	if len(indexes) == 0 || ctx.Err() != nil {
-		return none
-	}
-	var results []Result
-	var taken []*heldClaim
-	answered := make(chan struct{})
-	if !o.local.Go(func(context.Context) {
-		results = o.send(ctx, indexes, o.newRequest(mode))
-		for k, i := range indexes {
-			if claim, ok := errors.AsType[*protocol.Claim](results[k].Err); ok {
-				taken = append(taken, &heldClaim{owner: claim.Owner, id: claim.First, index: i})
-				results[k] = Result{Err: protocol.ErrUnclaimed}
-			}
-		}
-		select {
-		case answered <- struct{}{}:
-		case <-ctx.Done():
-			o.reportResults(taken, false)
-		}
-	}) {
-		o.fail(indexes, protocol.ErrClosed)
-		return none
-	}
-	return func() []*heldClaim {
-		select {
-		case <-answered:
-			for k, i := range indexes {
-				if o.results[i].Err == protocol.ErrUnclaimed {
-					o.results[i] = results[k]
-				}
-			}
-			return taken
-		case <-ctx.Done():
-			return nil
-		}
-	}
-}
-
-func (o *ownLoad) newRequest(mode protocol.ClaimMode) *protocol.ClaimRequest {
-	return &protocol.ClaimRequest{
-		Mode: mode, ID: rand.Uint64(), Node: o.local.Incarnation, Callers: 1,
-		HedgeAfter: o.hedgeAfter, Waited: time.Since(o.began), TimeLeft: o.timeLeft(),
-		Tags: o.Tags, MoreTags: o.MoreTags,
-	}
-}
-
-func (o *ownLoad) timeLeft() time.Duration { return max(time.Until(o.deadline), 0) }
-
-// send reads the keys at the given indexes with a claim request.
-//
-// The request outlives ctx for a moment. A claim that is already in flight can then be
-// released at once, instead of blocking other callers until its keepalives are missed.
-func (o *ownLoad) send(caller context.Context, indexes []int, request *protocol.ClaimRequest) []Result {
-	ctx, cancel := context.WithCancel(context.WithoutCancel(caller))
-	defer cancel()
-	defer context.AfterFunc(caller, func() { time.AfterFunc(load.KeepaliveInterval, cancel) })()
-	defer context.AfterFunc(o.reg.Ctx, cancel)()
-	keys, results := pick(o.keys, indexes), make([]Result, len(indexes))
-	if o.replaces != nil {
-		req := load.Request{Policy: protocol.ReadPolicy{Claim: request}, Replaces: pick(o.replaces, indexes)}
-		return o.reloadLocally(ctx, o.ns, o.reg, keys, req)
-	}
-	type group struct {
-		policy  protocol.ReadPolicy
-		primary uint64
-	}
-	v, groups := o.local.View.Load(), make(map[group][]int)
-	for k, i := range indexes {
-		g := group{protocol.ReadPolicy{Claim: request}, v.Primary(ring.ShardOf(o.ns.Keyspace, keys[k]))}
-		if o.fallbacks[i].Found {
-			g.policy.Intent, g.policy.StaleTimeout = protocol.HaveFallback, o.reg.StaleTimeout
-		}
-		if len(indexes) == 1 {
-			return []Result{o.find(ctx, o.ns, keys[0], Options{Load: true, policy: g.policy}, 0)}
-		}
-		groups[g] = append(groups[g], k)
-	}
-	var wg sync.WaitGroup
-	for g, positions := range groups {
-		wg.Go(func() {
-			for k, r := range o.findMany(ctx, o.ns, pick(keys, positions), Options{Load: true, policy: g.policy}) {
-				// Stop waiting for the other primaries once a key can be claimed.
-				canceled := r.Err != nil && !errors.Is(r.Err, protocol.ErrLoad) && ctx.Err() != nil
-				if request.Mode == protocol.WaitOnly && (r.Err == protocol.ErrUnclaimed || canceled) {
-					r.Err = protocol.ErrUnclaimed
-					cancel()
-				}
-				results[positions[k]] = r
-			}
-		})
-	}
-	wg.Wait()
-	return results
-}
-
 // loadClaimed calls own for the claimed keys, and reports the results to the primaries.
 func (o *ownLoad) loadClaimed(ctx context.Context, claims []*heldClaim, own load.Func) {
 	if len(claims) == 0 {
 		return
 	}
+	slices.SortFunc(claims, func(a, b *heldClaim) int { return a.index - b.index }) // Keep the caller's order.
 	indexes := make([]int, len(claims))
 	for k, c := range claims {
 		indexes[k] = c.index
@@ -333,7 +272,7 @@ func (o *ownLoad) loadClaimed(ctx context.Context, claims []*heldClaim, own load
 		}
 	}()
 	// Wait until the results are stored, so that the caller's next read finds them.
-	if o.local.Ctx.Err() == nil && task.SleepOr(ctx, maxReportWait, reported) {
+	if o.local.Ctx.Err() == nil && task.SleepOr(ctx, reportWait(ctx), reported) {
 		for _, c := range claims {
 			if c.result.Fill != nil {
 				o.results[c.index].Entry = c.result.Entry
@@ -347,30 +286,35 @@ func (o *ownLoad) loadClaimed(ctx context.Context, claims []*heldClaim, own load
 const maxRivalMargin = 100 * time.Millisecond
 
 // watchRivals keeps a hedge from failing a caller that would have been served by waiting.
-// Just before the deadline, it looks up the keys at the given indexes. The returned
-// function uses these entries for the keys that have no result in time. The caller's loader
-// is not canceled earlier, because that could abort the caller's transaction.
+// Just before the deadline, it asks for the results of the keys at the given indexes. The
+// returned function uses these results for the keys that have none in time. The caller's
+// loader is not canceled earlier, because that could abort the caller's transaction.
 func (o *ownLoad) watchRivals(indexes []int) (finish func()) {
+	// A stopped timer stays in memory for a while, so it must not refer to any result.
+	watcher := *o
+	watcher.results, watcher.fallbacks, watcher.unanswered = nil, nil, nil
+	watcher.bypassed = nil // The owners may have recovered by then.
 	var found atomic.Pointer[[]Result]
-	// A stopped timer stays in memory for a while, so it must not refer to o.results.
-	rd, ns, reg, replaces, deadline := o.Reader, o.ns, o.reg, o.replaces, o.deadline
-	keys, left := pick(o.keys, indexes), o.timeLeft()
 	lookup := func(ctx context.Context) {
-		ctx, cancel := context.WithDeadline(ctx, deadline)
+		ctx, cancel := context.WithDeadline(ctx, watcher.deadline)
 		defer cancel()
-		if replaces == nil {
-			found.Store(new(rd.FindMany(ctx, ns, keys, Options{})))
-		} else {
-			found.Store(new(rd.findSubstitutes(reg, keys, pick(replaces, indexes))))
-		}
+		watcher.results = slices.Repeat([]Result{{Err: protocol.ErrUnclaimed}}, len(watcher.keys))
+		watcher.ask(ctx, indexes, protocol.ResultOnly)()
+		found.Store(&watcher.results)
 	}
-	timer := time.AfterFunc(left-min(left/10, maxRivalMargin), func() { rd.local.Go(lookup) })
+	left := o.timeLeft()
+	timer := time.AfterFunc(left-min(left/10, maxRivalMargin), func() { watcher.local.Go(lookup) })
 	return func() {
 		timer.Stop()
-		for k, i := range indexes {
-			all, err := found.Load(), o.results[i].Err
-			if all != nil && (*all)[k].Found && (err == context.DeadlineExceeded || err == protocol.ErrUnclaimed) {
-				o.results[i] = (*all)[k]
+		rivals := found.Load()
+		if rivals == nil {
+			return
+		}
+		for _, i := range indexes {
+			err, rival := o.results[i].Err, (*rivals)[i]
+			isLate := err == context.DeadlineExceeded || err == protocol.ErrUnclaimed
+			if isLate && (!rival.hasNoEntry() || protocol.IsAnswer(rival.Err)) {
+				o.results[i] = rival
 			}
 		}
 	}
@@ -385,10 +329,7 @@ func (o *ownLoad) call(ctx context.Context, indexes []int, own load.Func) {
 		o.fail(indexes, err)
 		return
 	}
-	ended, now := ctx.Err(), max(o.local.Clock.Elapsed(), 1)
-	if ended == nil && task.DeadlinePassed(ctx) {
-		ended = context.DeadlineExceeded
-	}
+	ended, now := task.Ended(ctx), max(o.local.Clock.Elapsed(), 1)
 	for k, i := range indexes {
 		l, r := &outcomes[k], &o.results[i]
 		*r = Result{Own: true, Loaded: true, Decoded: l.Decoded, Fill: l, Err: l.Err, Cause: l.Cause}
@@ -462,7 +403,8 @@ func (o *ownLoad) reportResults(claims []*heldClaim, overdue bool) {
 		report, entries := protocol.DelegateReport{Cache: o.ns.Name}, make(map[uint64]*protocol.Entry)
 		for _, c := range claims {
 			if c.result.Fill == nil {
-				if report.Dropped = append(report.Dropped, c.id); overdue {
+				report.Dropped = append(report.Dropped, c.id)
+				if overdue {
 					report.Overdue = report.Dropped
 				}
 				continue

@@ -8,34 +8,54 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/local"
 )
 
 // fetchStripes is the number of independently locked parts (stripes) into which
 // a coalescer's state is split.
 const fetchStripes = 64
 
-// A coalescer merges concurrent remote reads of the same key. At most one
-// request per key is in flight. Callers that arrive in the meantime share the
-// next request, which is sent when the current request finishes.
+// maxQueueTime is the longest time that a caller waits behind a request that is waiting
+// for a load. That load may be outdated for the caller, or its result may not be cached.
+// The caller would then wait for two loads in a row.
+const maxQueueTime = 50 * time.Millisecond
+
+// queueTime returns how long a caller with the given timeout waits behind such a request.
+// A timeout of 0 means none.
+func queueTime(timeout time.Duration) time.Duration {
+	return protocol.Earlier(maxQueueTime, timeout/20)
+}
+
+// mayOvertake reports whether callers may stop waiting behind such a request. While a
+// source hangs, their requests must leave room for the reads of cached keys.
+func (rd *Reader) mayOvertake(shard int) bool {
+	return rd.peers.HasSpareCalls(rd.local.View.Load().Primary(shard))
+}
+
+// A coalescer merges concurrent remote reads of the same key. Callers that arrive
+// while a request is in flight share the next request. That request is sent when the
+// current request finishes, or after queueTime if the current request waits for a load.
 //
 // Unlike in singleflight, a caller never joins a request that has already been
 // sent, because the response could predate a write that the caller has
-// observed. The one exception is a failed load, whose error is also returned to
-// the callers that arrived while it ran.
+// observed. The one exception is a load that times out.
 type coalescer struct {
-	rd      *Reader
-	stripes [fetchStripes]fetchStripe
+	local       *local.Member
+	mayOvertake func(shard int) bool
+	stripes     [fetchStripes]fetchStripe
 }
 
 type fetchStripe struct {
 	mu sync.Mutex
 	// byKey holds the keys that have a request in flight. It is guarded by mu.
-	byKey map[fetchKey]inFlight
-	_     [48]byte // padding to fill a cache line
+	byKey  map[fetchKey]inFlight
+	lastID uint64
+	_      [40]byte // padding to fill a cache line
 }
 
 // inFlight is the state of a key that has a request in flight.
 type inFlight struct {
+	id uint64 // identifies the current request, which is the latest that has been sent
 	// next is the request to send after the current request, or nil if no
 	// caller is waiting.
 	next *sharedFetch
@@ -54,20 +74,23 @@ type fetchKey struct {
 	near   bool // whether the callers can handle ErrLookAgain
 }
 
+// A fetchFunc sends a request. spent is how long its callers have already waited for a load.
+type fetchFunc func(ctx context.Context, spent time.Duration) Result
+
 // A sharedFetch is a request shared by the callers that arrived while the
 // previous request for the key was in flight.
 type sharedFetch struct {
-	run  func(ctx context.Context) Result
+	run  fetchFunc
 	done chan struct{}
+	// spent is how long the request has waited before it has overtaken the previous
+	// request. It is guarded by fetchStripe.mu until the request is sent.
+	spent time.Duration
 
 	result Result // read-only once done is closed
 
 	// prevLoading is closed when the previous request starts waiting for a
 	// load.
 	prevLoading chan struct{}
-	// prevSucceeded reports whether the previous request finished without an
-	// error. It is guarded by fetchStripe.mu.
-	prevSucceeded bool
 	// waiters is the number of callers still waiting. It is guarded by
 	// fetchStripe.mu.
 	waiters int
@@ -82,8 +105,8 @@ type sharedFetch struct {
 	cancel context.CancelFunc
 }
 
-func newCoalescer(rd *Reader) *coalescer {
-	fs := &coalescer{rd: rd}
+func newCoalescer(member *local.Member, mayOvertake func(shard int) bool) *coalescer {
+	fs := &coalescer{local: member, mayOvertake: mayOvertake}
 	for i := range fs.stripes {
 		fs.stripes[i].byKey = make(map[fetchKey]inFlight)
 	}
@@ -94,50 +117,56 @@ func (fs *coalescer) stripe(shard int) *fetchStripe { return &fs.stripes[shard%f
 
 // tryStart marks key as having a request in flight. It returns false if there
 // already is such a request. If it returns true, the caller must send the
-// request and then call finish.
-func (fs *coalescer) tryStart(shard int, key fetchKey) bool {
+// request and then call finish with the returned ID.
+func (fs *coalescer) tryStart(shard int, key fetchKey) (id uint64, ok bool) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if _, busy := s.byKey[key]; busy {
-		return false
+		return 0, false
 	}
-	s.byKey[key] = inFlight{}
-	return true
+	return s.startLocked(key), true
 }
 
-// finish marks the request in flight for key as complete, and sends the next
-// request if any caller is still waiting for it.
-//
-// If r is a load error, no further request is sent and the waiting callers
-// receive that error. This is safe because they arrived while the load ran, and
-// a write cannot make an error stale. ErrLoadQueued is an exception and is not
-// shared, because it means that the load was dropped to meet another caller's
-// deadline. If r has been kept in this process, the callers get ErrLookAgain.
-func (fs *coalescer) finish(shard int, key fetchKey, r Result) {
+// startLocked records a new current request for key, and returns its ID.
+func (s *fetchStripe) startLocked(key fetchKey) uint64 {
+	s.lastID++
+	s.byKey[key] = inFlight{id: s.lastID}
+	return s.lastID
+}
+
+// finish marks a request as complete. If it is the current request for key, finish
+// sends the next request if any caller is still waiting for it. If the result r has
+// been kept in this process, these callers get ErrLookAgain instead. If r is the
+// timeout of a load, they get r, so that they do not wait for LoadTimeout twice.
+func (fs *coalescer) finish(shard int, key fetchKey, id uint64, r Result) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	f := s.byKey[key].next
+	current := s.byKey[key]
+	if current.id != id {
+		return
+	}
 	if key.near && r.Kept {
 		r = Result{Err: ErrLookAgain}
 	}
-	if f != nil && (r.Err == ErrLookAgain ||
-		errors.Is(r.Err, protocol.ErrLoad) && !errors.Is(r.Err, protocol.ErrLoadQueued)) {
+	if current.next != nil && (r.Err == ErrLookAgain || isLoadTimeout(r.Err)) {
 		delete(s.byKey, key)
-		f.result = r
-		close(f.done)
+		current.next.result = r
+		close(current.next.done)
 		return
-	}
-	if f != nil {
-		f.prevSucceeded = r.Err == nil
 	}
 	fs.startNextLocked(s, shard, key)
 }
 
+// isLoadTimeout reports whether err is the timeout of a load. It is false for a load that
+// was dropped from the queue to meet another caller's deadline.
+func isLoadTimeout(err error) bool {
+	return errors.Is(err, protocol.ErrLoad) && errors.Is(err, context.DeadlineExceeded) &&
+		!errors.Is(err, protocol.ErrLoadQueued)
+}
+
 // markLoading records that the request in flight for key is waiting for a load.
-// From then on, the time that queued callers wait counts toward their
-// LoadTimeout.
 func (fs *coalescer) markLoading(shard int, key fetchKey) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
@@ -159,19 +188,20 @@ func (fs *coalescer) startNextLocked(s *fetchStripe, shard int, key fetchKey) {
 		delete(s.byKey, key)
 		return
 	}
-	s.byKey[key], f.callers = inFlight{}, nil
+	id := s.startLocked(key)
+	f.callers = nil
 	var ctx context.Context
 	ctx, f.cancel = context.WithCancel(f.ctx)
-	if !fs.rd.local.Go(func(nodeCtx context.Context) {
+	if !fs.local.Go(func(nodeCtx context.Context) {
 		stop := context.AfterFunc(nodeCtx, f.cancel)
 		defer stop()
-		f.result = f.run(ctx)
+		f.result = f.run(ctx, f.spent)
 		f.cancel()
 		if nodeCtx.Err() != nil {
 			f.result = Result{Err: protocol.ErrClosed}
 		}
 		close(f.done)
-		fs.finish(shard, key, f.result)
+		fs.finish(shard, key, id, f.result)
 	}) {
 		f.cancel()
 		f.result = Result{Err: protocol.ErrClosed}
@@ -189,19 +219,9 @@ func (f *sharedFetch) hasLiveWaiter() bool {
 }
 
 // joinNext waits for the next request for key and returns its result. The next
-// request starts once the request in flight has finished, and uses the run
-// function passed by the first caller that joined. It is cancelled when all of
-// its callers have returned.
-//
-// If the request in flight waits for a load and does not succeed, limit bounds
-// the total wait for both requests. A limit of 0 means no bound.
-func (fs *coalescer) joinNext(
-	ctx context.Context,
-	shard int,
-	key fetchKey,
-	limit time.Duration,
-	run func(ctx context.Context) Result,
-) Result {
+// request uses the run function passed by the first caller that joined. It is
+// cancelled when all of its callers have returned.
+func (fs *coalescer) joinNext(ctx context.Context, shard int, key fetchKey, run fetchFunc) Result {
 	s := fs.stripe(shard)
 	s.mu.Lock()
 	u, busy := s.byKey[key]
@@ -229,35 +249,33 @@ func (fs *coalescer) joinNext(
 	s.mu.Unlock()
 
 	prevLoading := f.prevLoading
-	if limit == 0 {
-		prevLoading = nil
-	}
-	var timeout <-chan time.Time
-	r := Result{}
-	for r.Err == nil {
+	var overtake <-chan time.Time
+	var loadingSince time.Time
+	for ctx.Err() == nil {
 		select {
 		case <-f.done:
 			return f.result
 		case <-ctx.Done():
-			r.Err = ctx.Err()
 		case <-prevLoading:
-			prevLoading = nil
-			timer := time.NewTimer(limit + loadGrace)
-			defer timer.Stop()
-			timeout = timer.C
-		case <-timeout:
-			timeout = nil
+			prevLoading, loadingSince = nil, time.Now()
+			overtake = time.After(queueTime(timeoutOf(ctx)))
+		case <-overtake:
+			if !fs.mayOvertake(shard) {
+				continue
+			}
 			s.mu.Lock()
-			if !f.prevSucceeded {
-				r = loadTimedOut(fs.rd.local.Name)
+			if s.byKey[key].next == f {
+				f.spent = time.Since(loadingSince)
+				fs.startNextLocked(s, shard, key)
 			}
 			s.mu.Unlock()
 		}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if f.waiters--; f.waiters == 0 && f.cancel != nil {
+	f.waiters--
+	if f.waiters == 0 && f.cancel != nil {
 		f.cancel()
 	}
-	return r
+	return Result{Err: ctx.Err()}
 }

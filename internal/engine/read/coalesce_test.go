@@ -20,6 +20,7 @@ import (
 type coalescerFixture struct {
 	coalescer *coalescer
 	key       fetchKey
+	first     uint64       // ID of the request in flight
 	requests  atomic.Int64 // number of requests sent for the queued callers
 	results   chan Result
 }
@@ -32,14 +33,14 @@ func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 	)
 	t.Cleanup(member.Tasks.Close)
 	c := &coalescerFixture{
-		coalescer: newCoalescer(&Reader{local: member}),
+		coalescer: newCoalescer(member, func(int) bool { return true }),
 		results:   make(chan Result, coalescedCallers),
 	}
-	require.True(t, c.coalescer.tryStart(0, c.key))
-	require.False(t, c.coalescer.tryStart(0, c.key))
+	c.first, _ = c.coalescer.tryStart(0, c.key)
+	require.True(t, c.isBusy())
 	for range coalescedCallers {
 		go func() {
-			c.results <- c.coalescer.joinNext(ctx, 0, c.key, 0, func(context.Context) Result {
+			c.results <- c.coalescer.joinNext(ctx, 0, c.key, func(context.Context, time.Duration) Result {
 				c.requests.Add(1)
 				return resultOf(protocol.Entry{Value: []byte("new")})
 			})
@@ -49,13 +50,18 @@ func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 	return c
 }
 
+func (c *coalescerFixture) isBusy() bool {
+	_, started := c.coalescer.tryStart(0, c.key)
+	return !started
+}
+
 // Queued callers must not use the request in flight, because its response may
 // predate a write that they have observed.
 func TestCallersShareTheNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)
 		require.Zero(t, c.requests.Load())
-		c.coalescer.finish(0, c.key, resultOf(protocol.Entry{Value: []byte("old")}))
+		c.coalescer.finish(0, c.key, c.first, resultOf(protocol.Entry{Value: []byte("old")}))
 		for range coalescedCallers {
 			require.Equal(t, "new", string((<-c.results).Entry.Value))
 		}
@@ -63,14 +69,32 @@ func TestCallersShareTheNextRequest(t *testing.T) {
 	})
 }
 
-func TestCallersShareAFailedLoad(t *testing.T) {
+// An error such as sql.ErrNoRows can be as outdated as a value.
+func TestCallersDoNotShareAnEarlierError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)
-		c.coalescer.finish(0, c.key, Result{Err: &protocol.LoadError{Err: errors.New("database down")}})
+		c.coalescer.finish(0, c.key, c.first, Result{Err: &protocol.LoadError{Err: errors.New("no rows")}})
 		for range coalescedCallers {
-			require.ErrorIs(t, (<-c.results).Err, protocol.ErrLoad)
+			require.NoError(t, (<-c.results).Err)
 		}
-		require.Zero(t, c.requests.Load())
+	})
+}
+
+func TestCallersOvertakeOnlyARequestThatWaitsForALoad(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCoalescerFixture(t.Context(), t)
+		time.Sleep(time.Minute)
+		require.Empty(t, c.results)
+		c.coalescer.markLoading(0, c.key)
+		for range coalescedCallers {
+			require.Equal(t, "new", string((<-c.results).Entry.Value))
+		}
+		require.EqualValues(t, 1, c.requests.Load())
+
+		synctest.Wait()
+		require.False(t, c.isBusy(), "start another request")
+		c.coalescer.finish(0, c.key, c.first, Result{})
+		require.True(t, c.isBusy(), "the overtaken request must not end a later request")
 	})
 }
 
@@ -79,11 +103,11 @@ func TestNoRequestIsSentForCancelledCallers(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		c := newCoalescerFixture(ctx, t)
 		cancel()
-		c.coalescer.finish(0, c.key, Result{})
+		c.coalescer.finish(0, c.key, c.first, Result{})
 		for range coalescedCallers {
 			require.ErrorIs(t, (<-c.results).Err, context.Canceled)
 		}
 		require.Zero(t, c.requests.Load())
-		require.True(t, c.coalescer.tryStart(0, c.key))
+		require.False(t, c.isBusy())
 	})
 }

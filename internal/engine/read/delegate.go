@@ -88,12 +88,12 @@ func (rd *Reader) loadDelegated(q delegatedRequest, body []byte) (started []*del
 	for _, r := range requested {
 		k := delegationKey{flightKey{q.ns, q.keys[r.Index]}, q.owner.Incarnation}
 		if i := slices.IndexFunc(ds.byKey[k], func(d *delegation) bool { return d.flight == r.Flight }); i >= 0 {
-			ds.byKey[k][i].pending.Promote(q.ctx, q.intent)
+			ds.byKey[k][i].pending.Join(q.ctx, q.intent)
 			continue
 		}
 		for _, old := range ds.byKey[k] {
 			if old.flight < r.Flight && !r.Overlaps {
-				old.pending.Cancel() // The primary has invalidated the earlier load.
+				old.pending.Cancel() // The primary has dropped the earlier load.
 			}
 		}
 		d := &delegation{delegationKey: k, flight: r.Flight}
@@ -223,18 +223,30 @@ func (rd *Reader) deliver(
 		var call *mux.CallError
 		switch {
 		case err == nil:
+			rd.recordTooLarge(report.Cache, reply.TooLarge...)
 			return reply.Fills
 		case peer.IsTooLarge(err) && len(report.Results) == 1 && report.Results[0].Loaded.Err == nil:
 			// The value is too large to send, so send an error instead.
 			loaded := &report.Results[0].Loaded
 			err = fmt.Errorf("%w: cannot send loaded value of %d bytes: %w",
 				protocol.ErrTooLarge, len(loaded.Value), err)
+			rd.recordTooLarge(report.Cache, err)
 			*loaded = protocol.Loaded{Withheld: true, Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
 		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
 			rd.local.Log.Debug("failed to send loader result to the key's primary", "peer", owner.String(), "err", err)
 			return nil
 		default:
 			task.Sleep(ctx, peer.DialBackoff)
+		}
+	}
+}
+
+// recordTooLarge counts values that this process has loaded for another member. They are
+// not counted on that member, which may not have the cache open and report its statistics.
+func (rd *Reader) recordTooLarge(cache string, errs ...error) {
+	for _, err := range errs {
+		if ns := rd.store.LookupNamespace([]byte(cache)); ns != nil {
+			rd.loader.RecordTooLarge(ns, err)
 		}
 	}
 }

@@ -160,8 +160,11 @@ func (rd *Reader) readHedged(
 			hedge.Stop() // A member is working on the request.
 			q.markProgress(t.index)
 			q.noteLoad(ctx, t, s)
-			if t.code == protocol.ProgressDelegate {
+			switch t.code {
+			case protocol.ProgressDelegate:
 				q.loadDelegated(ctx, t)
+			case protocol.ProgressWaiting:
+				q.policy.Claim.NotifyWait()
 			}
 		case <-hedge.C:
 			if q.nextHedge < len(q.members) && rd.peers.MayHedge(q.members[0]) {

@@ -46,9 +46,12 @@ func (rd *Reader) loadAsOwner(
 // loadFallback loads a key in this process without storing it. It is used when
 // no owner is reachable.
 func (rd *Reader) loadFallback(ctx context.Context, s *query) Result {
-	req := load.Request{Mode: load.LocalOnly}
+	req := load.Request{Mode: load.LocalOnly, Policy: protocol.ReadPolicy{HedgeAfter: s.policy.HedgeAfter}}
 	if s.policy.Claim != nil {
 		req.Policy = s.policy
+		if len(rd.local.View.Load().Owners(s.shard)) > 0 { // The owners may only be slow.
+			req.Mode = load.Bypass
+		}
 	}
 	return rd.withLoadTimeout(ctx, s.ns, s.spent, func(ctx context.Context) Result {
 		return resultOfLoad(rd.loader.Load(ctx, s.ns, []string{s.key}, req)[0])

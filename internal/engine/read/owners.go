@@ -140,7 +140,7 @@ func (rd *Reader) continueRead(
 		return r
 	}
 	if !s.load {
-		return Result{}
+		return Result{Err: ctx.Err()}
 	}
 	if canLoad(s.ns, s.policy) {
 		return rd.withLoadTimeout(ctx, s.ns, r.Spent, func(ctx context.Context) Result {

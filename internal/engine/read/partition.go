@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -20,7 +21,10 @@ func (rd *Reader) reconcileAfterPartition(ctx context.Context, s query, v *clust
 	for _, f := range v.Previous {
 		owners = v.AppendMembers(owners, f.Table, s.shard)
 	}
-	found, watermark, _ := rd.lookupOnMembers(ctx, &s, owners)
+	found, watermark, all := rd.lookupOnMembers(ctx, &s, owners)
+	if err := task.Ended(ctx); err != nil && !all {
+		return Result{Err: err} // A member that has had no time to respond may have a newer entry.
+	}
 	usable := rd.store.IsHit(&found.Entry, s.policy.AcceptsStale())
 	if order := found.Entry.Order.Compare(r.Entry.Order); order <= 0 {
 		// The owners have now applied all tag watermarks, so a dropped row cannot

@@ -19,6 +19,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/repair"
@@ -65,7 +66,7 @@ func New(
 	rd := &Reader{
 		local: member, store: st, peers: peers, shards: shards, loader: loader, leases: leases, maxBody: maxBody,
 	}
-	rd.coalescer, rd.refresher = newCoalescer(rd), newRefresher(rd)
+	rd.coalescer, rd.refresher = newCoalescer(member, rd.mayOvertake), newRefresher(rd)
 	return rd
 }
 
@@ -77,7 +78,8 @@ type Options struct {
 	// value to the near cache.
 	Lease bool
 	// OwnLoader is set instead of Load if the caller passes the results to LoadMissing.
-	// The read may then return a stale value, and does not wait for a failover.
+	// The read may then return a stale value, and does not wait for a failover or for
+	// slow owners.
 	OwnLoader bool
 	// Near, if not nil, lets concurrent calls of Find share a near copy. Find may then
 	// return ErrLookAgain.
@@ -146,7 +148,10 @@ func (rd *Reader) Find(
 ) Result {
 	o.policy = firstPolicy(ctx, o)
 	tagEpoch := rd.store.Tags.Epoch()
-	r := rd.find(ctx, ns, key, o, spent)
+	bounded, stop := rd.withOwnerTimeout(ctx, ns, o, key)
+	r := rd.find(bounded, ns, key, o, spent)
+	markIfSlow(bounded, &r)
+	stop()
 	if r.Entry.Meta == nil {
 		return r
 	}
@@ -240,7 +245,7 @@ func (rd *Reader) RecordGet(ns *store.Namespace, d time.Duration, r *Result) {
 	ns.Count.Gets.Add(1)
 	if r.LoadErr != nil {
 		ns.Count.StaleHits.Add(1)
-		ns.Count.LastStaleHit.Store(&store.LoadFailure{At: rd.local.Clock.Elapsed(), Err: r.LoadErr})
+		ns.Count.LastStaleHit.Store(&store.Failure{At: rd.local.Clock.Elapsed(), Err: r.LoadErr})
 	}
 	ns.Timings.Load().RecordRequest(r.outcome(), d, 1)
 }
@@ -280,8 +285,8 @@ func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool)
 		switch {
 		case rd.local.Ctx.Err() != nil:
 			return Result{Err: protocol.ErrClosed}, true
-		case !repaired && ctx.Err() != nil:
-			return Result{Err: ctx.Err()}, true
+		case !repaired && task.Ended(ctx) != nil:
+			return Result{Err: task.Ended(ctx)}, true
 		}
 	}
 	replicaIndex := v.ReplicaIndex(rd.local.Incarnation, s.shard)
@@ -434,19 +439,16 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 		return rd.fetchAndKeep(ctx, s, false)
 	}
 	k := rd.fetchKey(ctx, &s)
-	if rd.coalescer.tryStart(s.shard, k) {
+	if id, ok := rd.coalescer.tryStart(s.shard, k); ok {
 		// This result is passed to finish if fetchFromOwners panics.
 		r := Result{Err: protocol.ErrUnavailable}
-		defer func() { rd.coalescer.finish(s.shard, k, r) }()
+		defer func() { rd.coalescer.finish(s.shard, k, id, r) }()
 		r = rd.fetchAndKeep(ctx, s, false)
 		return r
 	}
-	limit := time.Duration(0)
-	if s.load {
-		limit = loadLimit(s.ns, s.policy)
-	}
 	shared := new(s) // Capturing s would move it to the heap for every read.
-	return rd.coalescer.joinNext(ctx, s.shard, k, limit, func(ctx context.Context) Result {
+	return rd.coalescer.joinNext(ctx, s.shard, k, func(ctx context.Context, spent time.Duration) Result {
+		shared.spent += spent
 		return rd.fetchAndKeep(ctx, *shared, true)
 	})
 }
@@ -555,6 +557,9 @@ func (rd *Reader) ServeGet(
 		return peer.ErrorReply(err)
 	}
 	ns.Count.ServerRequests.Add(1)
+	if claim := g.Policy.Claim; claim != nil {
+		claim.OnWait = func() { progress(mux.Reply{Code: protocol.ProgressWaiting}) }
+	}
 	if g.Mode == protocol.GetBeforeLoad {
 		waiting := func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }
 		if r, ok := rd.loader.AwaitForPeer(ctx, ns, g.Key, from, waiting); ok {
@@ -592,6 +597,10 @@ func (rd *Reader) ServeGet(
 		// The read repair waits for other members and may be slow.
 		progress(mux.Reply{Code: protocol.ProgressLoading})
 		repaired, v = rd.readRepair(ctx, ns, g.Key, v)
+		if err := task.Ended(ctx); err != nil && !repaired {
+			// The local entry may be outdated, and the caller may still be waiting.
+			return peer.ErrorReply(fmt.Errorf("%w: shard is still syncing: %w", protocol.ErrUnavailable, err))
+		}
 		if replicaIndex = v.ReplicaIndex(rd.local.Incarnation, shard); replicaIndex < 0 {
 			return rd.notOwnerReply(v, shard)
 		}

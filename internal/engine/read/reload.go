@@ -20,65 +20,94 @@ import (
 type Reload struct {
 	Keys     []string        // without duplicates
 	Replaces []load.Replaced // each key's entry
-	Spent    time.Duration   // how long the call has already waited for loads
+	// LoadErrs has an element for each key. It is the error of a failed load if the entry
+	// is a fallback, and nil otherwise.
+	LoadErrs []error
+	Spent    time.Duration // how long the call has already waited for loads
 	OwnCall
 }
 
 // Reload returns a substitute or a newly loaded value for each key of q. It calls own,
-// or the cache's loader if own is nil.
+// or the cache's loader if own is nil. If that fails, a substitute that is past its TTL or
+// due for a refresh serves as the fallback.
 func (rd *Reader) Reload(
 	ctx context.Context, ns *store.Namespace, reg *store.Registration, q Reload, own load.Func,
 ) []Result {
-	results := rd.findSubstitutes(reg, q.Keys, q.Replaces)
+	results, fallbacks := make([]Result, len(q.Keys)), make(map[int]Result)
+	chain := peer.ChainFromContext(ctx)
 	var missing []int
 	for i, key := range q.Keys {
+		e, ok := rd.loader.Substitute(reg, key, q.Replaces[i].Order.Load)
+		isFallback := ok && e.IsValue() && chain == nil
 		switch {
-		case !results[i].hasNoEntry():
-		case peer.ChainFromContext(ctx).Contains(ns.Keyspace, key):
+		case ok && rd.loader.IsCurrent(&e):
+			results[i] = localResult(e)
+		case isFallback && q.LoadErrs[i] != nil:
+			results[i] = rd.chooseSubstitute(ctx, ns, Result{Err: q.LoadErrs[i]}, localResult(e))
+		case chain.Contains(ns.Keyspace, key):
 			results[i].Err = protocol.ErrLoadCycle
 		default:
 			results[i].Err, missing = protocol.ErrUnclaimed, append(missing, i)
+			if isFallback {
+				fallbacks[i] = localResult(e)
+			}
 		}
 	}
 	switch {
 	case len(missing) == 0:
 		return results
 	case own != nil:
-		o := &ownLoad{Reader: rd, OwnCall: q.OwnCall, ns: ns, reg: reg, keys: q.Keys, results: results}
-		o.replaces = q.Replaces
+		o := &ownLoad{
+			Reader: rd, OwnCall: q.OwnCall, ns: ns, reg: reg, keys: q.Keys, results: results,
+			fallbacks: fallbacks, replaces: q.Replaces,
+		}
 		o.run(ctx, own)
 	default:
 		bounded, cancel := context.WithTimeout(ctx, reg.Timeout-q.Spent)
 		defer cancel()
-		req := load.Request{Batch: q.Batch, Replaces: pick(q.Replaces, missing)}
-		for k, r := range rd.reloadLocally(bounded, ns, reg, pick(q.Keys, missing), req) {
+		req := load.Request{
+			Mode: load.Reload, Reloader: reg, Replaces: pick(q.Replaces, missing), Batch: q.Batch,
+			Policy: protocol.ReadPolicy{HedgeAfter: timeoutOf(ctx)},
+		}
+		for k, r := range rd.loadLocally(bounded, ns, pick(q.Keys, missing), req) {
 			if r.Err == context.DeadlineExceeded && ctx.Err() == nil {
 				r = loadTimedOut(rd.local.Name)
 			}
 			results[missing[k]] = r
 		}
 	}
-	rd.replace(ctx, ns, reg, &q, results)
-	return results
-}
-
-// findSubstitutes returns the substitute for each key, or an empty result.
-func (rd *Reader) findSubstitutes(reg *store.Registration, keys []string, of []load.Replaced) []Result {
-	results := make([]Result, len(keys))
-	for i, key := range keys {
-		if e, ok := rd.loader.Substitute(reg, key, of[i].Order.Load); ok {
-			results[i] = localResult(e)
-		}
+	rd.replace(ctx, ns, &q, results)
+	for i, fallback := range fallbacks {
+		results[i] = rd.chooseSubstitute(ctx, ns, results[i], fallback)
 	}
 	return results
 }
 
-// reloadLocally passes req to this node's Loader in Reload mode.
-func (rd *Reader) reloadLocally(
-	ctx context.Context, ns *store.Namespace, reg *store.Registration, keys []string, req load.Request,
+// chooseSubstitute is like chooseFallback, for a fallback that is a substitute.
+func (rd *Reader) chooseSubstitute(ctx context.Context, ns *store.Namespace, r, substitute Result) Result {
+	if mayFallBack(ctx, r.Err) && !substitute.Entry.Meta.IsStale(rd.local.Clock.Elapsed()) {
+		return substitute // Only its refresh has failed.
+	}
+	return rd.chooseFallback(ctx, ns, r, substitute)
+}
+
+// SubstituteFor returns the substitute for the stale entry e, which this process cannot
+// use. The result is empty if there is no substitute with a value.
+func (rd *Reader) SubstituteFor(reg *store.Registration, key string, e *protocol.Entry) Result {
+	substitute, ok := rd.loader.Substitute(reg, key, e.Version())
+	if !ok || !substitute.IsValue() {
+		return Result{}
+	}
+	r := localResult(substitute)
+	r.Offered = true // No invalidation would reach a near copy.
+	return r
+}
+
+// loadLocally passes req to this node's Loader.
+func (rd *Reader) loadLocally(
+	ctx context.Context, ns *store.Namespace, keys []string, req load.Request,
 ) (results []Result) {
 	defer peer.ChainFromContext(ctx).Yield()()
-	req.Mode, req.Reloader = load.Reload, reg
 	for _, r := range rd.loader.Load(ctx, ns, keys, req) {
 		results = append(results, resultOfLoad(r))
 	}
@@ -87,19 +116,16 @@ func (rd *Reader) reloadLocally(
 
 // replace asks the primaries to store the reloaded values. It waits briefly, so that the
 // caller's next read finds them.
-func (rd *Reader) replace(
-	ctx context.Context, ns *store.Namespace, reg *store.Registration, q *Reload, results []Result,
-) {
+func (rd *Reader) replace(ctx context.Context, ns *store.Namespace, q *Reload, results []Result) {
 	v := rd.local.View.Load()
 	groups := cluster.Batches[ring.Member, protocol.DelegatedResult]{MaxItems: protocol.MaxDelegations}
 	for i, key := range q.Keys {
 		fill := results[i].Fill
 		primary, ok := v.Find(v.Primary(ring.ShardOf(ns.Keyspace, key)))
-		if !ok || fill == nil || results[i].Err != nil {
+		if !ok || fill == nil {
 			continue
 		}
-		// An absence is valid for every release, so it needs no rate limit.
-		if fill.Absent || fill.TTL >= 0 && reg.Substitutes().MayReplace(key, load.ReplaceInterval) {
+		if fill.IsMissing() || (results[i].Err == nil && fill.TTL >= 0) {
 			result := protocol.DelegatedResult{Key: key, Replaces: q.Replaces[i].Order.Load, Loaded: *fill}
 			groups.Add(primary.Member, result, 0)
 		}
@@ -113,6 +139,6 @@ func (rd *Reader) replace(
 		}
 		wg.Wait()
 	}) {
-		task.SleepOr(ctx, maxReportWait, done)
+		task.SleepOr(ctx, reportWait(ctx), done)
 	}
 }

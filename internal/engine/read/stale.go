@@ -29,11 +29,23 @@ import (
 
 // firstPolicy returns the policy for the first step of a read. A loader never
 // gets a fallback, because its own result would be cached as fresh.
-func firstPolicy(ctx context.Context, o Options) protocol.ReadPolicy {
+func firstPolicy(ctx context.Context, o Options) (p protocol.ReadPolicy) {
 	if (o.Load || o.OwnLoader) && peer.ChainFromContext(ctx) == nil {
-		return protocol.ReadPolicy{Intent: protocol.AcceptStale}
+		p.Intent = protocol.AcceptStale
 	}
-	return protocol.ReadPolicy{}
+	if o.Load {
+		p.HedgeAfter = timeoutOf(ctx)
+	}
+	return p
+}
+
+// timeoutOf returns the time until the deadline of ctx, or 0 if there is none.
+func timeoutOf(ctx context.Context) time.Duration {
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		return 0
+	}
+	return min(max(time.Until(deadline), 1), protocol.MaxTTL)
 }
 
 // isStale reports whether r is a stale value that the first step of a read has
@@ -71,7 +83,7 @@ func (rd *Reader) orFallback(ctx context.Context, ns *store.Namespace, key strin
 
 // chooseFallback is like orFallback, but does not retry the load in the background.
 func (rd *Reader) chooseFallback(ctx context.Context, ns *store.Namespace, r, fallback Result) Result {
-	if r.Err == nil || ctx.Err() == context.Canceled || errors.Is(r.Err, protocol.ErrClosed) {
+	if !mayFallBack(ctx, r.Err) {
 		return r
 	}
 	if r.Err == context.DeadlineExceeded && ctx.Err() == nil {
@@ -79,6 +91,12 @@ func (rd *Reader) chooseFallback(ctx context.Context, ns *store.Namespace, r, fa
 	}
 	rd.loader.WarnStale(ns, r.Err)
 	return Result{Entry: fallback.Entry, Found: true, LoadErr: r.Err}
+}
+
+// mayFallBack reports whether a read that has ended with err may return its fallback.
+func mayFallBack(ctx context.Context, err error) bool {
+	isFailure := err != nil && !errors.Is(err, protocol.ErrClosed) && !protocol.IsAnswer(err)
+	return isFailure && ctx.Err() != context.Canceled
 }
 
 // Refresh makes the primary of a key start a new load. It returns the result

@@ -209,7 +209,13 @@ func (s *Shards) CopyFromCoOwners(
 // Only a full sync of the shard can determine which owner is up to date.
 func (s *Shards) possiblyDeleted(ns *store.Namespace, key string, watermark version.Version) bool {
 	e, ok := s.store.Peek(ns, key)
-	return ok && e.Order.CoveredBy(watermark) && !store.OutlivesWatermark(e.Order, e.Idle != 0, watermark)
+	return ok && isCovered(&e, watermark)
+}
+
+// isCovered reports whether a member with the given watermark may have discarded a later
+// write of e's key.
+func isCovered(e *protocol.Entry, watermark version.Version) bool {
+	return e.Order.CoveredBy(watermark) && !store.OutlivesWatermark(e.Order, e.Idle != 0, watermark)
 }
 
 // copyFromEach calls copyFrom concurrently for each member, and returns the
@@ -237,7 +243,40 @@ func (s *Shards) copyFromEach(
 		}
 	}
 	wg.Wait()
+	s.applyUnlessDeleted(members, ns, key, copies)
 	return copies
+}
+
+// applyUnlessDeleted stores the entries that joining members have offered. Such an entry
+// may come from a snapshot. It is ignored if a write replica lacks the key and has a
+// watermark above the entry, as it will be when the joining member syncs the shard.
+func (s *Shards) applyUnlessDeleted(members []ring.Member, ns *store.Namespace, key string, copies []copyResult) {
+	v, shard := s.local.View.Load(), ring.ShardOf(ns.Keyspace, key)
+	var watermark version.Version
+	for i, m := range members {
+		if m.State != ring.Joining && v.IsWriteReplica(m.Incarnation, shard) {
+			watermark = version.Later(watermark, copies[i].watermark)
+		}
+	}
+	for i := range copies {
+		switch c := &copies[i]; {
+		case c.offered == nil:
+		case isCovered(c.offered, watermark):
+			c.held = false
+		default:
+			c.applied = s.applyCopy(members[i], ns, key, c.offered)
+		}
+	}
+}
+
+// applyCopy stores an entry from m. It returns nil if the local entry is newer, and
+// otherwise e.
+func (s *Shards) applyCopy(m ring.Member, ns *store.Namespace, key string, e *protocol.Entry) *protocol.Entry {
+	if _, applied, _ := s.store.Apply(ns, key, *e, store.FromPeer); !applied {
+		return nil
+	}
+	s.untracked.add(ring.ShardOf(ns.Keyspace, key), m.Incarnation)
+	return e
 }
 
 // A copyResult is the result of fetching a key from one member.
@@ -251,21 +290,24 @@ type copyResult struct {
 	// applied is the member's entry if it was stored locally, and nil
 	// otherwise.
 	applied *protocol.Entry
+	// offered is the entry of a joining member, which copyFrom does not store.
+	offered *protocol.Entry
 }
 
 // copyFrom fetches key from m and stores the entry if it is newer than the
 // local one. It retries after connection errors, which are expected after a
 // process pause.
 func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8) copyResult {
-	var accepted *protocol.Entry
+	var accepted, offered *protocol.Entry
 	shard := ring.ShardOf(ns.Keyspace, key)
 	for start := s.local.Clock.Elapsed(); ctx.Err() == nil; {
 		got, err := s.FetchEntry(ctx, m, ns, protocol.Get{Mode: mode, Key: key})
-		if err == nil && got.Found {
-			if _, applied, _ := s.store.Apply(ns, key, got.Entry, store.FromPeer); applied {
-				s.untracked.add(shard, m.Incarnation)
-				accepted = &got.Entry
-			}
+		switch {
+		case err != nil || !got.Found:
+		case m.State == ring.Joining:
+			offered = &got.Entry
+		default:
+			accepted = s.applyCopy(m, ns, key, &got.Entry)
 		}
 		if err == nil && got.ClearWatermark.Compare(s.store.ClearWatermark(ns, shard)) > 0 &&
 			s.local.HLC.ObserveTimestamp(got.ClearWatermark.Time) {
@@ -275,7 +317,9 @@ func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespac
 			s.ApplyClear(ns, got.ClearWatermark, []int{shard})
 		}
 		if err == nil || peer.IsGone(err) {
-			return copyResult{responded: true, held: got.Found, watermark: got.Watermark, applied: accepted}
+			return copyResult{
+				responded: true, held: got.Found, watermark: got.Watermark, applied: accepted, offered: offered,
+			}
 		}
 		if peer.IsPermanent(err) {
 			// An entry that is too large to fetch is treated as evicted.

@@ -23,12 +23,19 @@ const (
 	// WaitOnly waits for the key's result. It fails with ErrUnclaimed as soon as the
 	// caller could claim any key of the request.
 	WaitOnly
+	// ResultOnly neither claims nor waits. It fails with ErrUnclaimed unless the key is
+	// cached, or the load that the caller has waited for has ended.
+	ResultOnly
 )
+
+// MayClaim reports whether a request in mode m can be answered with a Claim.
+func (m ClaimMode) MayClaim() bool { return m == ClaimOrWait || m == ClaimOnly }
 
 // A ClaimRequest asks for the right to load a missing key.
 type ClaimRequest struct {
 	Mode    ClaimMode
 	ID      uint64 // idempotency key; a repeated request gets the same claims
+	Call    uint64 // is the same in all requests of the same callers
 	Node    uint64 // incarnation of the callers' node
 	Callers int    // number of callers that share the request; 1 to MaxDelegations
 	// HedgeAfter is how long the callers wait for one attempt before they want another.
@@ -39,13 +46,24 @@ type ClaimRequest struct {
 	// have other tags too.
 	Tags     Tags
 	MoreTags bool
+
+	// OnWait, if not nil, is called when the primary makes the request wait for another
+	// caller's load. It is not encoded; between nodes, ProgressWaiting stands for the call.
+	OnWait func()
+}
+
+// NotifyWait calls c.OnWait, if it is set. c may be nil.
+func (c *ClaimRequest) NotifyWait() {
+	if c != nil && c.OnWait != nil {
+		c.OnWait()
+	}
 }
 
 func (c *ClaimRequest) append(b []byte) []byte {
 	if c == nil {
 		return wire.AppendByte(b, uint8(NoClaim))
 	}
-	b = wire.AppendUint64(wire.AppendByte(b, uint8(c.Mode)), c.ID)
+	b = wire.AppendUint64(wire.AppendUint64(wire.AppendByte(b, uint8(c.Mode)), c.ID), c.Call)
 	b = wire.AppendUint16(wire.AppendUint64(b, c.Node), uint16(c.Callers))
 	b = wire.AppendDuration(wire.AppendDuration(wire.AppendDuration(b, c.HedgeAfter), c.Waited), c.TimeLeft)
 	return wire.AppendBool(appendTags(b, c.Tags), c.MoreTags)
@@ -55,11 +73,11 @@ func readClaimRequest(r *wire.Reader) *ClaimRequest {
 	mode := ClaimMode(r.Byte())
 	if mode == NoClaim {
 		return nil
-	} else if mode > WaitOnly {
+	} else if mode > ResultOnly {
 		r.Fail("unknown claim mode")
 	}
 	return &ClaimRequest{
-		Mode: mode, ID: r.Uint64(), Node: r.Uint64(), Callers: readCallers(r),
+		Mode: mode, ID: r.Uint64(), Call: r.Uint64(), Node: r.Uint64(), Callers: readCallers(r),
 		HedgeAfter: readLifetime(r), Waited: readLifetime(r), TimeLeft: readLifetime(r),
 		Tags: readTags(r), MoreTags: r.Bool(),
 	}

@@ -37,7 +37,8 @@ func ReadDelegations(body []byte, keys int) ([]Delegation, error) {
 	r := wire.NewReader(body)
 	all := make([]Delegation, r.Count(MaxDelegations, 12))
 	for i := range all {
-		if all[i] = (Delegation{int(r.Uint16()), r.Uint64(), r.Bool(), r.Bool()}); all[i].Index >= keys {
+		all[i] = Delegation{int(r.Uint16()), r.Uint64(), r.Bool(), r.Bool()}
+		if all[i].Index >= keys {
 			r.Fail("delegation of an unknown key")
 		}
 	}
@@ -94,6 +95,9 @@ func ReadDelegateReport(body []byte, t *EntryCodec) (DelegateReport, error) {
 type DelegateReply struct {
 	Ended []uint64 // running flights that the primary no longer needs
 	Fills []ClaimedFill
+	// TooLarge has an error for each reported value that the primary could not store
+	// because of its size.
+	TooLarge []error
 }
 
 // A ClaimedFill is the entry that a primary has made from the result of a claimed load.
@@ -108,6 +112,10 @@ func (m *DelegateReply) Encode(t *EntryCodec) []byte {
 	for i := range m.Fills {
 		b = t.AppendEntry(wire.AppendUint64(b, m.Fills[i].Flight), &m.Fills[i].Entry)
 	}
+	b = wire.AppendUvarint(b, uint64(len(m.TooLarge)))
+	for _, err := range m.TooLarge {
+		b = wire.AppendString(b, TruncateText(err.Error()))
+	}
 	return b
 }
 
@@ -117,6 +125,9 @@ func ReadDelegateReply(body []byte, t *EntryCodec) (DelegateReply, error) {
 	m := DelegateReply{Ended: readFlights(&r)}
 	for range r.Count(MaxDelegations, 28) {
 		m.Fills = append(m.Fills, ClaimedFill{r.Uint64(), t.ReadEntry(&r)})
+	}
+	for range r.Count(MaxDelegations, 1) {
+		m.TooLarge = append(m.TooLarge, &RemoteError{ErrTooLarge, r.String(MaxErrorText)})
 	}
 	return m, r.End()
 }

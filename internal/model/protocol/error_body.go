@@ -95,6 +95,7 @@ func AppendError(b []byte, err error) []byte {
 	if sentinel != nil && kind == wireLoadSentinel {
 		b = wire.AppendUvarint(b, uint64(sentinel.Index))
 		b = wire.AppendString(b, TruncateText(sentinel.Name))
+		b = wire.AppendBool(b, sentinel.Answer)
 	}
 	return b
 }
@@ -134,9 +135,10 @@ func ReadError(r *wire.Reader) error {
 	case wireLoadSentinel:
 		index := r.Uvarint()
 		return &LoadError{Member: member, Err: &SentinelError{
-			Index: int(min(index, 1<<20)),
-			Name:  r.String(MaxErrorText),
-			Text:  text,
+			Index:  int(min(index, 1<<20)),
+			Name:   r.String(MaxErrorText),
+			Text:   text,
+			Answer: r.Bool(),
 		}}
 	case wireUnavailable:
 		return &RemoteError{ErrUnavailable, text}

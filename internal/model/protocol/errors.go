@@ -97,6 +97,15 @@ type SentinelError struct {
 	Name  string // text of the matched sentinel error
 	Text  string // text of the error that the loader returned
 	Local error  // wrapped LocalError; set only in the process that ran the loader
+	// Answer is set if a caller's own loader has returned the error. Such an error is the
+	// source's answer, like ErrNotFound, and not a failure that a fallback may hide.
+	Answer bool
+}
+
+// IsAnswer reports whether err wraps a SentinelError whose Answer field is set.
+func IsAnswer(err error) bool {
+	listed, ok := errors.AsType[*SentinelError](err)
+	return ok && listed.Answer
 }
 
 // Error implements error.

@@ -36,3 +36,14 @@ func (f Fingerprint) Rejects(x wire.Extensions) bool {
 	other := FingerprintIn(x)
 	return f != 0 && other != 0 && other != f
 }
+
+// fieldReplacement is the tag of the extension field that marks a loaded value which has
+// replaced the entry of another release. The field holds the byte 1.
+const fieldReplacement = 3
+
+// AsReplacement returns x with the mark of a replacement.
+func AsReplacement(x wire.Extensions) wire.Extensions { return x.With(fieldReplacement, []byte{1}) }
+
+// IsReplacement reports whether an entry with the extensions x has replaced the entry of
+// another release.
+func IsReplacement(x wire.Extensions) bool { return x.Get(fieldReplacement) != "" }

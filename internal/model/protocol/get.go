@@ -57,6 +57,9 @@ type ReadPolicy struct {
 	// StaleTimeout is how long after the start of a load the read stops waiting
 	// for it, or 0 for no limit. It is used only with HaveFallback.
 	StaleTimeout time.Duration
+	// HedgeAfter is the caller's whole timeout, or 0 if it has none. If the cache's loader
+	// has run for this long, the read starts another load instead of waiting.
+	HedgeAfter time.Duration
 	// Claim is nil unless the caller runs its own loader.
 	Claim *ClaimRequest
 }
@@ -72,15 +75,28 @@ func (p ReadPolicy) ClaimMode() ClaimMode {
 // AcceptsStale reports whether a stale value satisfies the read.
 func (p ReadPolicy) AcceptsStale() bool { return p.Intent == AcceptStale }
 
+// flagHedgeAfter is set in the encoded intent if ReadPolicy.HedgeAfter follows.
+const flagHedgeAfter = 1 << 7
+
 func (p ReadPolicy) append(b []byte) []byte {
-	if b = wire.AppendByte(b, uint8(p.Intent)); p.Intent == HaveFallback {
+	if p.HedgeAfter == 0 {
+		b = wire.AppendByte(b, uint8(p.Intent))
+	} else {
+		b = wire.AppendDuration(wire.AppendByte(b, uint8(p.Intent)|flagHedgeAfter), p.HedgeAfter)
+	}
+	if p.Intent == HaveFallback {
 		b = wire.AppendDuration(b, p.StaleTimeout)
 	}
 	return p.Claim.append(b)
 }
 
 func readPolicy(r *wire.Reader) (p ReadPolicy) {
-	switch p.Intent = Intent(r.Byte()); {
+	intent := r.Byte()
+	if intent&flagHedgeAfter != 0 {
+		p.HedgeAfter = readLifetime(r)
+	}
+	p.Intent = Intent(intent &^ flagHedgeAfter)
+	switch {
 	case p.Intent == HaveFallback:
 		p.StaleTimeout = readLifetime(r)
 	case p.Intent > RefreshNow:
@@ -133,7 +149,7 @@ func (g *Get) LocalOnly() bool { return g.Mode != GetStored && g.Mode != GetLoad
 
 // Append appends the body of an OpGet.
 func (g *Get) Append(b []byte) []byte {
-	b = slices.Grow(b, 5+2*5+len(g.Cache)+len(g.Key))
+	b = slices.Grow(b, 16+2*5+len(g.Cache)+len(g.Key))
 	b = wire.AppendByte(b, g.Mode)
 	b = wire.AppendBool(b, g.CanLoad)
 	b = wire.AppendBool(b, g.FromOwner)
@@ -178,8 +194,9 @@ type Loaded struct {
 	// cache's NegativeTTL, and a TTL of zero means that the "not found" result
 	// is not cached.
 	Absent bool
-	// Withheld is set if the loader returned a value that cannot be encoded or sent.
-	// Only a caller that has run its own loader gets such a value.
+	// Withheld is set if the loader returned a value that cannot be encoded or sent, or if
+	// a caller's own loader returned a value that must not be cached. Only a caller that
+	// has run its own loader gets such a value.
 	Withheld bool
 	Decoded  any // value as returned by the loader, before encoding
 	Err      error
@@ -194,6 +211,9 @@ func (l *Loaded) IsShared() bool {
 	_, listed := errors.AsType[*SentinelError](l.Err)
 	return !l.Withheld && (l.Err == nil || listed || l.ErrorBackoff > 0 && IsSourceFailure(l.Err))
 }
+
+// IsMissing reports whether the source has answered that it has no value for the key.
+func (l *Loaded) IsMissing() bool { return l.Absent || IsAnswer(l.Err) }
 
 // Inputs summarizes the cached entries that a loader has read.
 type Inputs struct {

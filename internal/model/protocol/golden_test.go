@@ -144,10 +144,12 @@ func goldenBodies() map[string][]byte {
 		[]Verdict{{ResponderBehind | RequesterUnknown, nil}, {RequesterBehind, []uint64{9, 10}}},
 	)
 	bodies["limits"] = EncodeLimits(map[string]CacheLimits{"users": {1 << 10, 1 << 20, true}})
-	claim := &ClaimRequest{ClaimOnly, 9, 7, 2, time.Second, time.Minute, time.Hour, TagsOf(7), true}
+	claim := &ClaimRequest{ClaimOnly, 9, 8, 7, 2, time.Second, time.Minute, time.Hour, TagsOf(7), true, nil}
 	bodies["get-claim"] = (&Get{Mode: GetLoad, Policy: ReadPolicy{Claim: claim}, Cache: "users", Key: "42"}).Append(nil)
 	bodies["claim"] = AppendError(nil, &Claim{ring.Member{Incarnation: 7, Addr: "a:1"}, 9, 2})
-	bodies["delegate-reply"] = (&DelegateReply{[]uint64{8}, []ClaimedFill{{9, Entry{Order: fill}}}}).Encode(nil)
+	bodies["delegate-reply"] = (&DelegateReply{
+		[]uint64{8}, []ClaimedFill{{9, Entry{Order: fill}}}, []error{ErrTooLarge},
+	}).Encode(nil)
 	modifier := Modifier{false, true, -2, Turn{9, time.Second}, 7}
 	bodies["write-modifier"] = (&Write{Key: "42", Modifier: modifier}).Append(nil)
 	bodies["bare-touch"] = new(EntryCodec).AppendItemHead(nil, &ApplyItem{
@@ -284,6 +286,7 @@ func goldenBodies() map[string][]byte {
 		"have fallback":  {Intent: HaveFallback, StaleTimeout: time.Second},
 		"refresh if due": {Intent: RefreshIfDue},
 		"refresh now":    {Intent: RefreshNow},
+		"with a timeout": {HedgeAfter: time.Second},
 	} {
 		bodies["get "+name] = (&Get{Mode: GetLoad, Policy: policy, Cache: "users", Key: "42"}).Append(nil)
 		bodies["get many "+name] = (&GetMany{Policy: policy, Cache: "users", Keys: []string{"42"}}).Append(nil)
@@ -336,6 +339,7 @@ func goldenBodies() map[string][]byte {
 		"canceled": &LoadError{Member: "a", Err: context.Canceled},
 		"cycle":    &LoadError{Member: "a", Err: ErrLoadCycle},
 		"sentinel": &LoadError{Member: "a", Err: &SentinelError{Index: 3, Name: "gone", Text: "user 42: gone"}},
+		"answer":   &LoadError{Member: "a", Err: &SentinelError{Name: "gone", Text: "gone", Answer: true}},
 		"partial":  partial,
 		"conflict": ErrConflict, "closed": ErrClosed, "clock": ErrClockSkew, "unavailable": ErrUnavailable,
 	} {

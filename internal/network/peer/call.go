@@ -112,6 +112,13 @@ func (p *Pool) release(r *Peer) {
 	p.limiter.release()
 }
 
+// HasSpareCalls reports whether the requests in flight, both to the member with the given
+// incarnation and in total, are below half of their limits.
+func (p *Pool) HasSpareCalls(member uint64) bool {
+	r := p.Find(member)
+	return p.limiter.inFlight() < maxCallsPerNode/2 && (r == nil || r.limiter.inFlight() < MaxCallsPerPeer/2)
+}
+
 // IsBacklogged reports whether the requests to m, which is stalled, take up in-flight
 // slots that other members may need.
 func (p *Pool) IsBacklogged(m ring.Member) bool {

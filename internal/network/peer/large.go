@@ -70,6 +70,20 @@ func (p *Pool) SinceTransfer(m ring.Member) time.Duration {
 	return since
 }
 
+// SinceLastChunk returns the time since a large message last made progress on a
+// connection to the member with the given incarnation.
+func (p *Pool) SinceLastChunk(member uint64) time.Duration {
+	since := time.Hour
+	if r := p.Find(member); r != nil {
+		for _, conn := range []*mux.Conn{r.Calls.Live.Load(), r.Bulk.Live.Load()} {
+			if conn != nil {
+				since = min(since, conn.SinceLastChunk())
+			}
+		}
+	}
+	return since
+}
+
 // bulkReplyLimit is the Limit of a request that fetches a stored value over the bulk
 // connection. Pings use another connection, and do not show that this one is half-open.
 const bulkReplyLimit = 500 * time.Millisecond

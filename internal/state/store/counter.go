@@ -28,14 +28,16 @@ type Counters struct {
 	// LastStaleHit is the failure behind the most recent stale hit, and
 	// LastRefreshError is the most recent failure of a background refresh. Each is
 	// nil if there has been none.
-	LastStaleHit, LastRefreshError atomic.Pointer[LoadFailure]
+	LastStaleHit, LastRefreshError atomic.Pointer[Failure]
+	// The most recent of the EncodeErrors, DecodeErrors and LoadsTooLarge, or nil.
+	LastEncodeError, LastDecodeError, LastTooLarge atomic.Pointer[Failure]
 
 	LoadsQueued, LoadsWaiting atomic.Int64
 	Loading                   atomic.Int64 // number of keys being loaded
 }
 
-// A LoadFailure is a failed load whose error no caller received.
-type LoadFailure struct {
+// A Failure is an error that callers may not have received.
+type Failure struct {
 	At  time.Duration // time on the node's monotonic clock
 	Err error
 }

@@ -259,7 +259,7 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 		// r's domain or an ancestor of it. Otherwise data may have been lost
 		// since w, and the loaded value may rightly be the newest surviving
 		// entry.
-		loaded := writer != nil && writer.Kind == Load && c.inAncestorDomain(w, r)
+		loaded := writer != nil && writer.Kind == Load && c.inAncestorDomain(w, r) && !mayHaveBypassed(r, writer)
 		if r.domain() != 0 && !w.deletes() && (writer == nil || loaded) && c.mustBeVisible(w, r) {
 			c.violate("lost write", "%v\nacknowledged write: %v", r, w)
 			return
@@ -325,8 +325,12 @@ func (c *checker) checkLoads() {
 // by a call that began during a fault, namely a cut link or a paused node. The
 // call must have been in flight when the load started. Such a call sends a
 // hedged read to the next owner, which can trigger a second load even after the
-// fault has ended.
+// fault has ended. Likewise, a caller that waits across a membership change may get its
+// claim from the previous primary.
 func (c *checker) requestedDuringFault(load *Op) bool {
+	if load.Requested != load.Call && c.disturbedBetween(load.Requested.At, load.Call.At) {
+		return true
+	}
 	for _, op := range c.ops {
 		if op.Kind != Load && (op.Call.Weak || op.Call.AnyPaused) &&
 			op.Call.Seq < load.Call.Seq && op.Return.Seq > load.Call.Seq {

@@ -22,10 +22,10 @@ func (c *checker) checkRegister() {
 	if c.evicts() {
 		return
 	}
-	domain := 0
+	domain, writers := 0, c.writers()
 	var history, repeats []porcupine.Operation
 	for _, op := range c.ops {
-		if op.Kind == Load || op.isFinalRead() {
+		if op.Kind == Load || op.isFinalRead() || mayHaveBypassed(op, writers[op.Value]) {
 			continue
 		}
 		if op.Call.Slow || op.Return.Slow {

@@ -32,7 +32,7 @@ func (op *Op) isNotFound() bool { return op.Kind == Load && op.Outcome == Done &
 // and sent to all owners within loadReplicationTime, unless a write prevented it.
 // During a fault, a node may instead load a key only for its own caller.
 func (c *checker) isReplicated(load *Op) bool {
-	return load.Outcome == Done && !load.Call.Unsettled && !load.Call.Slow && c.undisturbed(load)
+	return load.Outcome == Done && !load.mayStayLocal() && !load.Call.Unsettled && !load.Call.Slow && c.undisturbed(load)
 }
 
 // checkAge checks the TTL and the StaleIfError of the cache for read r. writer
@@ -48,6 +48,9 @@ func (c *checker) checkAge(r, writer *Op) {
 		return
 	}
 	limit := s.TTL
+	if writer.Fault == loadStalls {
+		limit += stallTime
+	}
 	if r.Stale || r.Kind == GetMany { // GetMany does not say which values are stale.
 		limit += s.StaleIfError
 	}
@@ -74,11 +77,13 @@ func (c *checker) notFoundSince(writer, r *Op) *Op {
 	// A hedge or a reload can start while the result of writer is on its way to the
 	// owners. The two loads are then concurrent, and the first result wins.
 	var delivered time.Duration
-	if s := c.source(); writer.Kind == Load && (s.HedgeAfter != 0 || s.TwoReleases) {
+	if s := c.source(); writer.Kind == Load && (s.HedgeAfter != 0 || s.Hurried || s.TwoReleases) {
 		delivered = writer.Return.At + stallTime + loadReplicationTime
 	}
+	// A write does not restart the callers that are waiting, so a caller that began before
+	// the write may run its function for a load that is already invalid.
 	return c.find(func(load *Op) bool {
-		return load.isNotFound() && writer.Outcome == Done && writer.Return.Seq < load.Call.Seq &&
+		return load.isNotFound() && writer.Outcome == Done && writer.Return.Seq < load.Requested.Seq &&
 			load.Call.At >= delivered &&
 			// In another domain, the load may have found no value to replace.
 			writer.domain() == load.domain() &&

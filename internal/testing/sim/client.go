@@ -57,6 +57,8 @@ type caller struct {
 	cache  *peercache.Cache[string]
 	call   Call
 	start  Instant // instant at which the call started
+	// hurriedUntil is the deadline of a read with the fault loadHurried.
+	hurriedUntil time.Time
 }
 
 // newOp returns an Op for one key of the current call.
@@ -77,8 +79,14 @@ func (r *caller) finish(ops ...*Op) {
 
 func (r *caller) do(ctx context.Context, id string) {
 	key, value := r.call.Keys[0], withTags(id, r.call.Tags)
-	if r.w.script.Source.PerCall && hasLoader(r.call.Cache) && (r.call.Kind == Get || r.call.Kind == GetMany) {
-		r.getOrLoad(ctx)
+	mayLoad := r.call.Kind == Get || r.call.Kind == GetMany
+	if mayLoad && r.call.Fault == loadHurried {
+		var cancel context.CancelFunc
+		ctx, cancel = r.hurry(ctx)
+		defer cancel()
+	}
+	if mayLoad && r.w.script.Source.PerCall && hasLoader(r.call.Cache) {
+		r.getOrLoad(ctx, id)
 		return
 	}
 	switch r.call.Kind {
@@ -86,6 +94,10 @@ func (r *caller) do(ctx context.Context, id string) {
 		v, source, err := r.cache.GetFrom(ctx, key)
 		if source == peercache.SourceNear && !r.owns(key) {
 			r.w.leasedHits.Add(1)
+		}
+		if r.ranOutOfTime(err) {
+			r.finish()
+			return
 		}
 		op := r.newOp(Get, key)
 		op.recordRead(v, err == nil, err)
@@ -193,7 +205,11 @@ func (r *caller) finishGetMany(values map[string]string, err error) {
 	errs := errorsByKey(err, r.call.Keys)
 	var ops []*Op
 	for _, k := range r.call.Keys {
+		if r.ranOutOfTime(errs[k]) {
+			continue
+		}
 		op := r.newOp(GetMany, k)
+		op.Fault = r.call.Fault
 		v, ok := values[k]
 		op.recordRead(v, ok, errs[k])
 		ops = append(ops, op)
@@ -251,7 +267,7 @@ func (op *Op) recordRead(value string, ok bool, err error) {
 	switch {
 	case err == nil && ok:
 		op.Value = unpad(value)
-	case err == nil, errors.Is(err, peercache.ErrNotFound):
+	case err == nil, errors.Is(err, peercache.ErrNotFound), errors.Is(err, errNoRows):
 	default:
 		op.Outcome, op.Err = NoEffect, err
 	}

@@ -67,6 +67,11 @@ type Op struct {
 	Old          string // previous value seen by a conditional write
 	Tags         string // tags that a DeleteTag deletes, one letter each
 	Stale        bool   // whether a Get reported SourceStale
+	// Fault is the misbehavior of a read, or of the read whose function made a load.
+	Fault LoadFault
+	// Requested is the start of the read whose function made a load. It equals Call for
+	// a load by the cache's loader.
+	Requested    Instant
 	TTL          time.Duration
 	Outcome      Outcome
 	Err          error

@@ -19,7 +19,7 @@ var freshnessMutations = []mutation{
 		{"internal/state/store/entry.go", "\tdefault:\n\t\treturn false", "\tdefault:\n\t\treturn acceptStale"},
 	}},
 	{name: "freshness: a failed load returns the fallback", plan: "outage-nodes", seeds: 20, edits: []edit{
-		{"internal/engine/read/stale.go", "if r.Err == nil || ctx.Err()", "if true || ctx.Err()"},
+		{"internal/engine/read/stale.go", "return isFailure &&", "return false && isFailure &&"},
 	}},
 	{name: "freshness: a not-found result leaves a tombstone", plan: "outage-nodes", seeds: 100, edits: []edit{
 		{"internal/engine/load/fill.go", "if displaces || ", "if false && "},

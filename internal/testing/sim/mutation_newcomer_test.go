@@ -50,4 +50,9 @@ var newcomerMutations = []mutation{
 			{"internal/state/cluster/owners.go", "!ring.Contains(owners, n.Incarnation)", "true"},
 		},
 	},
+	{
+		name:  "newcomer: a read repair takes no deleted entry from a snapshot",
+		test:  []string{"./internal/testing/sim", "TestSnapshotOfJoiningMemberDoesNotUndoDelete"},
+		edits: []edit{{"internal/engine/repair/readrepair.go", "case isCovered(c.offered, watermark):", "case false:"}},
+	},
 }

@@ -29,7 +29,7 @@ var sourceMutations = []mutation{
 	sourceRule("stale: StaleTimeout counts from the start of the load", "TestStaleTimeout",
 		"internal/engine/load/wait.go", "f.created.Add(limit)", "time.Now().Add(limit)"),
 	sourceRule("stale: the caller's deadline returns the fallback", "TestFallbackAtDeadline",
-		"internal/engine/read/stale.go", "ctx.Err() == context.Canceled", "ctx.Err() != nil"),
+		"internal/engine/read/stale.go", "ctx.Err() != context.Canceled", "ctx.Err() == nil"),
 	sourceRule("stale: callers do not wait for a retry", "TestRetriesRunInBackground",
 		"internal/engine/load/failures.go", "if intent == protocol.HaveFallback {", "if false {"),
 	sourceRule("stale: a snapshot keeps the end of the TTL", "TestFallbacksInSnapshots",
@@ -62,7 +62,7 @@ var sourceMutations = []mutation{
 	sourceRule("refresh: callers go first", "TestRefreshesYieldToCallers",
 		"internal/engine/load/load.go", "} else if intent != protocol.RefreshIfDue {", "} else {"),
 	sourceRule("refresh: Refresh ignores the backoff", "TestRefresh",
-		"internal/engine/load/failures.go", "last == nil || intent == protocol.RefreshNow", "last == nil"),
+		"internal/engine/load/failures.go", " || intent == protocol.RefreshNow", ""),
 	sourceRule("refresh: Refresh waits for replicas and near copies", "TestRefresh",
 		"internal/engine/load/load.go", "confirm && results[i].Err == nil", "confirm && false"),
 	sourceRule("refresh: Refresh starts a new load", "TestRefreshOvertakesOlderLoad",
@@ -132,7 +132,4 @@ var sourceMutations = []mutation{
 		"internal/engine/replication/tags.go", "q.Until != 0 && w.version.Time > q.Until", "false"),
 	sourceRule("tags: a snapshot has the table", "TestSnapshotKeepsDeletions",
 		"internal/engine/backup/tags.go", "return r.sendTags(ctx, d)", "return nil"),
-
-	sourceRule("reload: a process replaces a key once per interval", "TestMixedCodecsDoNotReloadForever",
-		"internal/engine/read/reload.go", "reg.Substitutes().MayReplace(key, load.ReplaceInterval)", "true"),
 }

@@ -41,7 +41,7 @@ var table = slices.Concat(
 	backgroundMutations,
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations,
-	newcomerMutations,
+	newcomerMutations, waitingMutations,
 )
 
 var mainMutations = []mutation{
@@ -176,7 +176,7 @@ var mainMutations = []mutation{
 		name: "load: a load keeps running for callers whose connection broke",
 		test: []string{"./internal/engine/load", "TestConnectionBreaksDuringLoad"},
 		edits: []edit{
-			{"internal/engine/load/load.go", "f.phase == running && !f.invalid", "f == nil"},
+			{"internal/engine/load/load.go", "case f.phase == running:", "case f == nil:"},
 		},
 	},
 	{

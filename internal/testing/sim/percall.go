@@ -3,6 +3,8 @@ package sim
 import (
 	"context"
 	"errors"
+	"fmt"
+	"strings"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -19,11 +21,15 @@ const (
 	loadCanceled                      // the caller is canceled at a random point
 	loadStalls                        // the function returns its result late
 	loadFails                         // the function returns an error that no other caller may get
+	loadPrivate                       // the function returns a value that no other caller may get
+	// loadHurried gives the caller a deadline that may be too short for the owners or for
+	// the load. It also applies to callers that use the cache's loader.
+	loadHurried
 )
 
 const stallTime = 600 * time.Millisecond
 
-var faultsOfLoads = []LoadFault{loadPanics, loadCanceled, loadCanceled, loadStalls, loadFails}
+var faultsOfLoads = []LoadFault{loadPanics, loadCanceled, loadCanceled, loadStalls, loadFails, loadPrivate}
 
 // perCall is like combine, but replaces the caches' loaders with a function per call. Some
 // of the calls for keys that are also written misbehave.
@@ -56,14 +62,99 @@ func withHedges(plan func(*generator)) func(*generator) {
 	}
 }
 
+// withHurry returns plan with slower loads, and with short deadlines for a third of the
+// reads of keys that are also written. These callers bypass the owners or hedge the
+// cache's loader.
+func withHurry(plan func(*generator)) func(*generator) {
+	return func(g *generator) {
+		plan(g)
+		s := g.script
+		s.MaxLoadTime = max(s.MaxLoadTime, g.between(20*time.Millisecond, 400*time.Millisecond))
+		s.Source.Hurried = true
+		g.eachCall(func(c *Call) {
+			if c.Cache == cacheMixed && c.Fault == 0 && g.IntN(3) == 0 {
+				c.Fault = loadHurried
+			}
+		})
+	}
+}
+
+// useListedErrors gives values a short TTL and a fallback, and makes the source report
+// missing rows with an error from Options.Errors.
+func (g *generator) useListedErrors() {
+	g.script.Source = SourceScript{
+		TTL: g.between(700*time.Millisecond, longWait), StaleIfError: time.Minute,
+		NotFoundPercent: 30, ListsNotFound: true,
+	}
+	g.step(Step{After: 4 * time.Second, Action: Wait})
+	g.readThroughClients([]Kind{Set, Set, Delete, Update, IfAbsent, Clear})
+}
+
+// errNoRows is the source's error for a missing key if SourceScript.ListsNotFound is set.
+var errNoRows = errors.New("no rows in result set")
+
+// privatePrefix starts the values that TTLFor declares uncacheable.
+const privatePrefix = "private "
+
+// hurry returns the context for a read with the fault loadHurried. The timeout is between
+// one round trip and half of the longest load.
+func (r *caller) hurry(ctx context.Context) (context.Context, context.CancelFunc) {
+	s := r.w.script
+	timeout := 2*s.Delay + time.Microsecond
+	if r.call.Think%3 != 0 {
+		timeout += r.call.Think % (s.MaxLoadTime / 2)
+	}
+	r.hurriedUntil = time.Now().Add(timeout)
+	return context.WithDeadline(ctx, r.hurriedUntil)
+}
+
+// ranOutOfTime reports whether err is the expected timeout of a hurried read.
+func (r *caller) ranOutOfTime(err error) bool {
+	if r.call.Fault != loadHurried {
+		return false
+	}
+	// A request that could not be sent by the deadline fails with the reason.
+	notSent := errors.Is(err, peercache.ErrUnavailable) && !time.Now().Before(r.hurriedUntil)
+	return notSent || errors.Is(err, context.DeadlineExceeded)
+}
+
+// mayStayLocal reports whether the owners may never get the result of the load op, because
+// its caller panics, is canceled or bypasses them.
+func (op *Op) mayStayLocal() bool {
+	return op.Fault == loadPanics || op.Fault == loadCanceled || op.Fault == loadHurried
+}
+
+// mayHaveBypassed reports whether read r may have got the result of the load writer without
+// an answer from the owners. It then need not see a written value. The load must still be
+// newer than the write.
+func mayHaveBypassed(r, writer *Op) bool {
+	return r.Fault == loadHurried && writer != nil && writer.Kind == Load && writer.Fault == loadHurried &&
+		writer.Node == r.Node && r.Call.Seq < writer.Call.Seq
+}
+
+// checkPrivate checks that the private values among values are own, and reports whether
+// there is any.
+func (r *caller) checkPrivate(values map[string]string, own string) (found bool) {
+	for key, v := range values {
+		if !strings.HasPrefix(v, privatePrefix) {
+			continue
+		}
+		found = true
+		if v != own {
+			r.w.violate("private value", "client %d on n%d got %q for %s", r.client, r.m.number, v, key)
+		}
+	}
+	return found
+}
+
 // getOrLoad executes a Get or GetMany with the caller's own load function.
-func (r *caller) getOrLoad(ctx context.Context) {
+func (r *caller) getOrLoad(ctx context.Context, id string) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if r.call.Fault == loadCanceled {
 		defer time.AfterFunc(r.call.Think%(8*r.w.script.Delay+time.Millisecond), cancel).Stop()
 	}
-	l := &loader{w: r.w, m: r.m, name: r.call.Cache, cache: r.cache}
+	l := &loader{w: r.w, m: r.m, name: r.call.Cache, cache: r.cache, fault: r.call.Fault, requested: new(r.start)}
 	misbehave := func() {
 		switch r.call.Fault {
 		case loadPanics:
@@ -72,7 +163,7 @@ func (r *caller) getOrLoad(ctx context.Context) {
 			time.Sleep(stallTime)
 		}
 	}
-	ownErr := errors.New("connection reset")
+	ownErr, ownValue := errors.New("connection reset"), privatePrefix+id
 	values := make(map[string]string)
 	var err error
 	if key := r.call.Keys[0]; r.call.Kind == Get {
@@ -84,7 +175,15 @@ func (r *caller) getOrLoad(ctx context.Context) {
 				time.Sleep(r.w.script.MaxLoadTime / 2)
 				return "", ownErr
 			}
-			return l.load(ctx, key)
+			if r.call.Fault == loadPrivate {
+				time.Sleep(r.w.script.MaxLoadTime / 2)
+				return ownValue, nil
+			}
+			v, err := l.load(ctx, key)
+			if r.w.script.Source.ListsNotFound && errors.Is(err, peercache.ErrNotFound) {
+				err = fmt.Errorf("find %s: %w", key, errNoRows)
+			}
+			return v, err
 		})
 		if err != nil { // The error may be the KeysError of a nested call.
 			err = &peercache.KeysError{Errs: map[string]error{key: err}}
@@ -98,13 +197,25 @@ func (r *caller) getOrLoad(ctx context.Context) {
 			if r.call.Fault == loadFails {
 				return nil, ownErr
 			}
-			return l.loadMany(ctx, keys)
+			if r.call.Fault == loadPrivate {
+				rows := make(map[string]string)
+				for _, key := range keys {
+					rows[key] = ownValue
+				}
+				return rows, nil
+			}
+			rows, err := l.loadMany(ctx, keys)
+			if r.w.script.Source.ListsNotFound && err == nil {
+				err = errNoRows // It applies to the keys without a row.
+			}
+			return rows, err
 		}
 		values, err = r.cache.GetManyOrLoad(ctx, r.call.Keys, load)
 	}
-	if errors.Is(err, ownErr) || r.call.Fault == loadPanics && errors.As(err, new(*peercache.PanicError)) ||
-		r.call.Fault == loadCanceled && errors.Is(err, context.Canceled) {
-		r.finish() // The caller has caused its own error.
+	panicked := r.call.Fault == loadPanics && errors.As(err, new(*peercache.PanicError))
+	canceled := r.call.Fault == loadCanceled && errors.Is(err, context.Canceled)
+	if r.checkPrivate(values, ownValue) || errors.Is(err, ownErr) || panicked || canceled {
+		r.finish() // The caller has caused its own result.
 		return
 	}
 	r.finishGetMany(values, err)

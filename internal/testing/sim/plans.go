@@ -75,6 +75,9 @@ var plans = map[string]func(*generator){
 	"releases":         withReleases(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
 	"releases-refresh": withReleases(combine((*generator).useRefresh, (*generator).anyFaults)),
 	"releases-derived": withReleases(withHedges(perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults))),
+	"own-listed":       perCall((*generator).useListedErrors, (*generator).anyFaults),
+	"own-hurried":      withHurry(perCall((*generator).useTagsOrLag, (*generator).anyFaults)),
+	"hurried":          withHurry(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
 	"own-derived":      perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
 }
 

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,6 +30,11 @@ type SourceScript struct {
 	PerCall bool
 	// HedgeAfter, if not zero, is the LoadTimeout of cacheMixed. It requires PerCall.
 	HedgeAfter time.Duration
+	// Hurried is set if some reads have the fault loadHurried.
+	Hurried bool
+	// ListsNotFound makes the callers' functions return errNoRows for a missing key. It
+	// requires PerCall.
+	ListsNotFound bool
 	// TwoReleases makes every other node use another type for cacheMixed.
 	TwoReleases bool
 	// WrapsNotFound makes the error of an outage wrap ErrNotFound. It requires
@@ -46,6 +52,13 @@ type SourceScript struct {
 func (s *SourceScript) apply(o *peercache.Options[string], l *loader) {
 	switch {
 	case s.PerCall:
+		o.Errors = []error{errNoRows}
+		o.TTLFor = func(_, value string) time.Duration {
+			if strings.HasPrefix(value, privatePrefix) {
+				return -1
+			}
+			return 0
+		}
 	case s.Batched:
 		o.LoadMany = l.loadMany
 	default:
@@ -141,6 +154,9 @@ type loader struct {
 	name    string
 	created chan struct{} // closed once cache is set; a peer may request a load earlier
 	cache   *peercache.Cache[string]
+	// fault and requested are set for the function of one call; see Op.
+	fault     LoadFault
+	requested *Instant
 }
 
 // load implements Options.Load.
@@ -171,6 +187,7 @@ func (l *loader) run(ctx context.Context, keys []string) (ops []*Op) {
 	w.mu.Lock()
 	for _, key := range keys {
 		op := &Op{Client: -1, Node: l.m.number, Kind: Load, Cache: l.name, Key: key, Call: w.nowLocked(l.m)}
+		op.Fault, op.Requested = l.fault, *cmp.Or(l.requested, &op.Call)
 		ops, duration = append(ops, op), w.planLoadLocked(op, keys)
 	}
 	w.mu.Unlock()

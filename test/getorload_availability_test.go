@@ -1,0 +1,384 @@
+package test
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// This file checks that a call through the cache succeeds whenever its query alone would.
+
+// A hotKey is a key that is read on four nodes, with a timeout of one second.
+type hotKey struct {
+	*testing.T
+	load   func(context.Context) (string, error) // set by the test
+	read   func(node int) (string, error)
+	delete func() error
+}
+
+// withEachLoader runs test for GetOrLoad, GetManyOrLoad, and each setup of Options.Load.
+func withEachLoader(t *testing.T, test func(*hotKey)) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		k := &hotKey{T: c.T, delete: func() error { return c.all[0].Delete(c.Context(), c.key) }}
+		k.read = func(node int) (string, error) { return c.get(node, time.Second, k.load) }
+		test(k)
+	})
+	withEachCacheLoader(t, test)
+}
+
+// withEachCacheLoader runs test for each setup of Options.Load.
+func withEachCacheLoader(t *testing.T, test func(*hotKey)) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		k, c := &hotKey{T: t}, peercachetest.NewCluster(t, 4)
+		all := s.open(t, c, peercache.Options[string]{
+			Load: func(ctx context.Context, _ string) (string, error) { return k.load(ctx) },
+		})
+		c.Network.DelayAll(time.Millisecond)
+		k.delete = func() error { return all[0].Delete(t.Context(), "k") }
+		k.read = func(node int) (string, error) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			return s.get(ctx, all[node%len(all)], "k")
+		}
+		test(k)
+	})
+}
+
+// callSteadily starts 100 calls per second for the time d, and waits for them.
+func callSteadily(d time.Duration, call func(i int)) {
+	const interval = 10 * time.Millisecond
+	var wg sync.WaitGroup
+	for i := range int(d / interval) {
+		wg.Go(func() { call(i) })
+		time.Sleep(interval)
+	}
+	wg.Wait()
+}
+
+func TestFrequentDeletesFailNoRead(t *testing.T) {
+	long.Medium(t)
+	for _, queryTime := range []time.Duration{300 * time.Millisecond, 700 * time.Millisecond} {
+		withEachLoader(t, func(k *hotKey) {
+			var row, acknowledged atomic.Int64
+			k.load = func(ctx context.Context) (string, error) {
+				return query(queryTime, fmt.Sprintf("%06d", row.Load()))(ctx)
+			}
+			callSteadily(3*time.Second, func(i int) {
+				if i%10 == 9 {
+					version := row.Add(1)
+					assert.NoError(k, k.delete())
+					acknowledged.Store(version)
+					return
+				}
+				oldest := fmt.Sprintf("%06d", acknowledged.Load())
+				v, err := k.read(i)
+				if assert.NoError(k, err) {
+					assert.GreaterOrEqual(k, v, oldest)
+				}
+			})
+		})
+	}
+}
+
+func TestFrequentTagDeletionsFailNoRead(t *testing.T) {
+	long.Medium(t)
+	var opts peercache.Options[string]
+	withCallers(t, "tags", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
+		callSteadily(3*time.Second, func(i int) {
+			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+			defer cancel()
+			if i%20 == 19 {
+				assert.NoError(t, all[0].DeleteTag(ctx, "tag"))
+				return
+			}
+			start := time.Now()
+			_, err := all[i%4].GetOrLoad(ctx, "k", query(800*time.Millisecond, "row"), peercache.WithTags("tag"))
+			assert.NoError(t, err)
+			assert.Less(t, time.Since(start), 900*time.Millisecond)
+		})
+	})
+}
+
+// ErrNotFound is not cached by default, so each caller needs a load that is still running.
+func TestSlowQueryForMissingRowFailsNoRead(t *testing.T) {
+	long.Medium(t)
+	load := func(ctx context.Context) (string, error) {
+		task.Sleep(ctx, 700*time.Millisecond)
+		return "", cmp.Or(ctx.Err(), peercache.ErrNotFound)
+	}
+	var opts peercache.Options[string]
+	withCallers(t, "own", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
+		callSteadily(3*time.Second, func(i int) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			assert.ErrorIs(t, clustertest.Err(all[i%4].GetOrLoad(ctx, "k", load)), peercache.ErrNotFound)
+		})
+	})
+	withEachCacheLoader(t, func(k *hotKey) {
+		k.load = load
+		callSteadily(3*time.Second, func(i int) {
+			assert.NotErrorIs(k, clustertest.Err(k.read(i)), context.DeadlineExceeded)
+		})
+	})
+}
+
+func TestLaterCallerGetsNoErrorFromBeforeAWrite(t *testing.T) {
+	var inserted atomic.Bool
+	opts := peercache.Options[string]{Errors: []error{errNoRows}}
+	opts.Load = func(context.Context, string) (string, error) {
+		if inserted.Load() {
+			return "row", nil
+		}
+		time.Sleep(30 * time.Millisecond)
+		return "", errNoRows
+	}
+	withCallers(t, "Get", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
+		var first sync.WaitGroup
+		defer first.Wait()
+		first.Go(func() { assert.ErrorIs(t, clustertest.Err(all[3].Get(t.Context(), "k")), errNoRows) })
+		time.Sleep(15 * time.Millisecond)
+		inserted.Store(true)
+		require.NoError(t, all[0].Delete(t.Context(), "k"))
+		clustertest.GetAll(t, 1, "k", "row", all[3])
+	})
+}
+
+// A new primary waits for the load of the previous primary. Callers that begin after a
+// write may then join the new primary's load, so it must not end with that older result.
+func TestNewPrimaryTakesNoInvalidatedResult(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		source := &clustertest.Source{Delay: 20 * time.Second}
+		opts := peercache.Options[string]{Load: source.Load}
+		c := peercachetest.NewCluster(t, 1)
+		first := clustertest.NewCache(t, c.Nodes[0], opts)
+		source.Set("old")
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		for i := range 20 {
+			wg.Go(func() { _, _ = first.Get(t.Context(), fmt.Sprint(i)) })
+		}
+		second := clustertest.NewCache(t, c.Start(1), opts)
+		c.WaitAgree()
+		c.Network.DelayAll(50 * time.Millisecond)
+		source.Set("new")
+		for i := range 20 {
+			key := fmt.Sprint(i)
+			wg.Go(func() {
+				assert.NoError(t, second.Delete(t.Context(), key))
+				clustertest.GetAll(t, 1, key, "new", second)
+			})
+			// This Get reaches the previous primary before the Delete does.
+			wg.Go(func() {
+				time.Sleep(time.Millisecond)
+				_, _ = second.Get(t.Context(), key)
+			})
+		}
+	})
+}
+
+func TestWaitersRecoverSoonAfterAHang(t *testing.T) {
+	long.Medium(t)
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		recovery := time.Now().Add(10 * time.Second)
+		for i := range 100 {
+			c.Go(func() {
+				hangs := false
+				_, err := c.get(i, time.Hour, func(context.Context) (string, error) {
+					if hangs = time.Now().Before(recovery); hangs {
+						time.Sleep(time.Minute)
+					}
+					return "row", nil
+				})
+				assert.NoError(c, err)
+				assert.True(c, hangs || time.Since(recovery) < 3100*time.Millisecond)
+			})
+			time.Sleep(100 * time.Millisecond)
+		}
+		require.LessOrEqual(c, c.loads.Load(), int64(4*4))
+	})
+}
+
+func TestHungLoaderIsHedgedAfterACallersTimeout(t *testing.T) {
+	long.Medium(t)
+	withEachCacheLoader(t, func(k *hotKey) {
+		recovery := time.Now().Add(5500 * time.Millisecond)
+		var started, running atomic.Int64
+		k.load = func(ctx context.Context) (string, error) {
+			isOldest := started.Add(1) == 1
+			running.Add(1)
+			defer running.Add(-1)
+			if time.Now().Before(recovery) {
+				<-ctx.Done()
+				assert.False(k, isOldest && time.Now().Before(recovery), "the oldest call was canceled")
+			}
+			return query(20*time.Millisecond, "row")(ctx)
+		}
+		callSteadily(8*time.Second, func(i int) {
+			assert.LessOrEqual(k, running.Load(), int64(3), "the oldest, the newest, and a call being canceled")
+			mustSucceed := time.Now().After(recovery)
+			if _, err := k.read(i); mustSucceed {
+				assert.NoError(k, err)
+			}
+		})
+		require.EqualValues(k, 7, started.Load())
+		require.Zero(k, running.Load())
+	})
+}
+
+func TestLoaderRunsOnceWithinItsCallersTimeout(t *testing.T) {
+	long.Medium(t)
+	withEachCacheLoader(t, func(k *hotKey) {
+		var loads atomic.Int64
+		k.load = func(ctx context.Context) (string, error) {
+			loads.Add(1)
+			return query(980*time.Millisecond, "row")(ctx)
+		}
+		callSteadily(2*time.Second, func(i int) { assert.NoError(k, clustertest.Err(k.read(i))) })
+		require.EqualValues(k, 1, loads.Load())
+	})
+}
+
+func TestHungLoadsLeaveRoomForCachedKeys(t *testing.T) {
+	long.Test(t)
+	opts := peercache.Options[string]{
+		DisableNearLeases: true,
+		Load:              func(ctx context.Context, _ string) (string, error) { return query(time.Hour, "")(ctx) },
+	}
+	withCallers(t, "Get", opts, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
+		keys := clustertest.KeysOf(c, 101, 0)
+		require.NoError(t, all[0].Set(t.Context(), keys[0], "cached"))
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		for range 50 {
+			for _, key := range keys[1:] {
+				wg.Go(func() { _, _ = all[3].Get(t.Context(), key) })
+			}
+			time.Sleep(60 * time.Millisecond)
+		}
+		before := all[0].Stats().ServerRequests
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		require.NoError(t, clustertest.Err(all[3].Get(ctx, keys[0])))
+		require.Less(t, before, int64(1200))
+	})
+}
+
+// slowPrimary delays the answers of node 0 to the other members.
+func (c *ownCallers) slowPrimary(d time.Duration) {
+	for i := 1; i < 3; i++ {
+		c.cluster.Network.Delay(c.cluster.Host(0), c.cluster.Host(i), d)
+	}
+}
+
+func TestSlowPrimaryFailsNoCall(t *testing.T) {
+	long.Medium(t)
+	var opts peercache.Options[string]
+	for _, delay := range []time.Duration{100, 200, 300, 450, 700, 1500} {
+		withCallers(t, "cold keys", opts, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
+			keys := clustertest.KeysOf(c, 600, 0)
+			for i := 1; i < 3; i++ {
+				c.Network.Delay(c.Host(0), c.Host(i), delay*time.Millisecond)
+			}
+			callSteadily(2*time.Second, func(i int) {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				load, cache := query(250*time.Millisecond, "row"), all[1+i%2]
+				if i%4 < 2 {
+					assert.NoError(t, clustertest.Err(cache.GetOrLoad(ctx, keys[i], load)))
+					return
+				}
+				batch := []string{keys[200+i], keys[400+i], fmt.Sprint("any primary ", i)}
+				_, err := cache.GetManyOrLoad(ctx, batch, func(ctx context.Context, _ []string) (map[string]string, error) {
+					return nil, clustertest.Err(load(ctx))
+				})
+				assert.NoError(t, err)
+			})
+		})
+	}
+	withOwnCallers(t, opts, func(c *ownCallers) {
+		c.slowPrimary(700 * time.Millisecond)
+		callSteadily(3*time.Second, func(i int) {
+			assert.NoError(c, clustertest.Err(c.get(1+i%2, time.Second, query(200*time.Millisecond, "row"))))
+		})
+		require.Less(c, c.loads.Load(), int64(40), "callers must share their queries")
+	})
+}
+
+// The delay is below the silence timeout, so the reads do not fail over.
+const bypassDelay, bypassTimeout = 200 * time.Millisecond, 300 * time.Millisecond
+
+func TestBypassIsSharedOnlyWithEarlierCalls(t *testing.T) {
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		c.slowPrimary(bypassDelay)
+		for range 10 {
+			c.expect("old", 2, bypassTimeout, query(100*time.Millisecond, "old"))
+			time.Sleep(time.Millisecond)
+		}
+		time.Sleep(bypassTimeout / 2)
+		require.EqualValues(c, 1, c.loads.Load())
+		c.expect("new", 2, 40*time.Millisecond, query(0, "new"))
+		c.Wait()
+		require.EqualValues(c, 2, c.loads.Load())
+		time.Sleep(time.Second)
+		_, found, err := c.all[0].Lookup(c.Context(), c.key)
+		require.NoError(c, err)
+		require.False(c, found)
+	})
+}
+
+// The read is answered in time, but the request for a claim is not.
+func TestPrimaryBecomesSlowBeforeTheClaim(t *testing.T) {
+	long.Medium(t)
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		c.slowPrimary(10 * time.Millisecond)
+		c.expect("row", 2, bypassTimeout, query(120*time.Millisecond, "row"))
+		time.Sleep(5 * time.Millisecond)
+		c.slowPrimary(bypassDelay)
+		c.Wait()
+		start := time.Now()
+		requireLoads(c.T, c.all[0], c.key, "new", "new")
+		require.Less(c, time.Since(start), bypassDelay, "the late claim must be released")
+	})
+}
+
+func TestCallerThatIsToldToWaitDoesNotBypass(t *testing.T) {
+	long.Medium(t)
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		for i := range 40 {
+			c.expect("row", i, 20*time.Second, func(ctx context.Context) (string, error) {
+				return query(11*time.Second, "row")(ctx)
+			})
+		}
+		c.Wait()
+		require.EqualValues(c, 1+3*4, c.loads.Load(), "only hedges may run")
+	})
+}
+
+func TestLargeValueInTransitIsNotBypassed(t *testing.T) {
+	long.Medium(t)
+	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		c.key = clustertest.KeyOf(c.cluster, 0, 1)
+		value := strings.Repeat("v", 700<<10)
+		require.NoError(c, c.all[0].Set(c.Context(), c.key, value))
+		c.cluster.Network.RateAll(1 << 20)
+		v, err := c.get(2, time.Second, query(time.Hour, ""))
+		require.NoError(c, err)
+		require.Len(c, v, len(value))
+		require.Zero(c, c.loads.Load())
+	})
+}
