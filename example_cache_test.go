@@ -23,19 +23,19 @@ func ExampleCache_Get() {
 	}
 	defer node.Close()
 
-	errDown := errors.New("the database is down")
+	errArchived := errors.New("the user is archived")
 	users, err := peercache.New(node, "users", peercache.Options[string]{
 		Load: func(ctx context.Context, id string) (string, error) {
 			switch id {
 			case "42":
 				return "Ada", nil
 			case "43":
-				return "", errDown
+				return "", errArchived
 			default:
 				return "", peercache.ErrNotFound
 			}
 		},
-		Errors: []error{errDown}, // errors.Is matches even if Load ran on another member
+		Errors: []error{errArchived}, // errors.Is matches even if Load ran on another member
 	})
 	if err != nil {
 		log.Fatal(err)
@@ -45,15 +45,15 @@ func ExampleCache_Get() {
 		switch {
 		case errors.Is(err, peercache.ErrNotFound):
 			fmt.Println(id, "does not exist")
-		case errors.Is(err, errDown):
-			fmt.Println(id, "cannot be loaded now")
+		case errors.Is(err, errArchived):
+			fmt.Println(id, "is archived")
 		default:
 			fmt.Println(id, name, err)
 		}
 	}
 	// Output:
 	// 42 Ada <nil>
-	// 43 cannot be loaded now
+	// 43 is archived
 	// 44 does not exist
 }
 

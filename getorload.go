@@ -16,29 +16,34 @@ import (
 //
 // The key's primary picks one caller in the cluster to run its load function, and the
 // other callers wait for that result. A write, Delete, DeleteTag or Clear during the
-// load keeps the result out of the cache, and later callers do not wait for it. This is
-// the lease of Nishtala et al., "Scaling Memcache at Facebook", 2013.
+// load keeps the result out of the cache. The callers that were already waiting may
+// still get the result, but later callers do not. This is the lease of Nishtala et al.,
+// "Scaling Memcache at Facebook", 2013.
 //
 // load runs on the calling goroutine, with the values and the deadline of ctx, and never
 // after GetOrLoad has returned. It must pass its context to any cache that it reads. All
 // callers of a key must compute the same value. In particular, a function that reads
 // inside an open database transaction can cache an old or uncommitted row for all other
-// callers. A value that is too large or cannot be encoded is returned, but not cached.
+// callers. The exception is a value that [Options].TTLFor or [WithExpiry] declares
+// uncacheable, which no other caller gets. A value that is too large or cannot be encoded
+// is returned, but not cached.
 //
-// If load fails, GetOrLoad returns the fallback of [Options].StaleIfError if there is
-// one, and otherwise the error of load, unchanged. If load runs into the deadline
-// of ctx after another caller has cached the value, GetOrLoad returns that value.
-// A panic is returned as a [*LoadError]. Waiting callers share only
-// [ErrNotFound], the errors in [Options].Errors, and failures under
-// [Options].ErrorBackoff. After any other failure, the callers without a fallback
-// run their own functions until a function succeeds: one caller at first, and
-// twice as many after each failed round.
+// [ErrNotFound] and the errors in [Options].Errors are answers of the data source: the
+// waiting callers share them, and they remove the fallback of [Options].StaleIfError. If
+// load fails in another way, GetOrLoad returns the fallback if there is one, and otherwise
+// the error of load, unchanged. A panic is returned as a [*LoadError]. All waiting callers
+// without a fallback then run their own functions, within [Options].MaxLoads, unless
+// [Options].ErrorBackoff makes them share the failure.
 //
-// If the loading caller is canceled or dies, a waiting caller takes over. If the load
-// is slow, one more caller runs its function, preferably in another process. That
-// happens after 3 seconds, half of a waiting caller's timeout, or [Options].LoadTimeout,
-// whichever is shortest, and then at doubling intervals. The first result serves all
-// waiting callers. A key is thus loaded once if the load succeeds before that time.
+// If the loading caller is canceled or dies, a waiting caller takes over. While the load
+// is slow, one more caller in each process runs its function every 3 seconds, or after
+// half of its timeout or [Options].LoadTimeout if that is shorter. The first result
+// serves all waiting callers. If load runs into the deadline of ctx after that, GetOrLoad
+// returns that first result.
+//
+// If the key's owners have not answered by half of the time until the deadline of ctx,
+// GetOrLoad calls load without them, and does not cache the result. It does so even if
+// the owners have a value, including a value from [Cache.Set].
 //
 // opts may contain [WithTTL], [WithExpiry] and [WithTags], which apply to the loaded
 // value and exempt it from [Options].RefreshAfter. GetOrLoad returns an error if

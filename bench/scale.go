@@ -114,26 +114,39 @@ func measureScale(contender string, set Settings) (Figures, error) {
 	return all, nil
 }
 
-// measureShape runs a shape in virtual time. Package synctest needs a testing.T,
-// which only testing.Main provides. If the test fails, testing.Main prints the
-// reason and exits. Otherwise the test never ends, so a process can call
-// measureShape only once.
-func measureShape(shape scaleShape, n int, set Settings) Figures {
+// inVirtualTime runs each function in a synctest bubble. Package synctest needs a
+// testing.T, which only testing.Main provides. If a function fails, testing.Main prints
+// the reason and exits. Otherwise the last bubble never ends, so a process can call
+// inVirtualTime only once.
+func inVirtualTime(bubbles ...func(*testing.T)) {
 	runtime.GOMAXPROCS(1) // more processors mostly wait for each other
 	debug.SetGCPercent(300)
 	os.Args, os.Stdout = os.Args[:1], os.Stderr
-	results, never := make(chan Figures), make(chan struct{})
+	done, never := make(chan struct{}), make(chan struct{})
 	test := func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
-			c := newScaleCluster(t, n, set)
-			f := shape.run(c)
-			f["failed"] = float64(c.failed.Load())
-			results <- f
-			<-never
-		})
+		for i, f := range bubbles {
+			synctest.Test(t, func(t *testing.T) {
+				f(t)
+				if i == len(bubbles)-1 && !t.Failed() {
+					close(done)
+					<-never
+				}
+			})
+		}
 	}
-	go testing.Main(nil, []testing.InternalTest{{Name: shape.name, F: test}}, nil, nil)
-	f, named := <-results, Figures{}
+	go testing.Main(nil, []testing.InternalTest{{Name: "bench", F: test}}, nil, nil)
+	<-done
+}
+
+// measureShape runs a shape in virtual time. A process can call it only once.
+func measureShape(shape scaleShape, n int, set Settings) Figures {
+	var f Figures
+	inVirtualTime(func(t *testing.T) {
+		c := newScaleCluster(t, n, set)
+		f = shape.run(c)
+		f["failed"] = float64(c.failed.Load())
+	})
+	named := Figures{}
 	if set.Verbose {
 		used, _ := processTime()
 		fmt.Fprintf(os.Stderr, "%s, %d members (%v of CPU):", shape.name, n, used.Round(time.Second))

@@ -97,6 +97,7 @@ func sections() []*Section {
 		replicatedSection(),
 		turnsSection(),
 		stampedeSection(),
+		waitingSection(),
 		failoverSection(),
 		fleetSection(),
 		scaleSection(),

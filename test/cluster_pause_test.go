@@ -11,6 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
@@ -396,7 +398,7 @@ func TestShortReadOfResumedOwnerIsNotStale(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{DisableNearLeases: true})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys := clustertest.KeysOf(c, 200, 0, 1)
 		setAll := func(value string) {
 			for _, key := range keys {
@@ -410,12 +412,15 @@ func TestShortReadOfResumedOwnerIsNotStale(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		c.Network.Delay(c.Host(1), c.Host(0), 100*time.Millisecond)
 		c.Resume(0)
-		for i := range 1000 {
-			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Millisecond)
-			v, _ := all[2].Get(ctx, keys[i%len(keys)])
+		reader, from := clustertest.InternalsOf(c.Nodes[0]).Reader, c.Nodes[2].Self().Incarnation
+		for _, key := range keys {
+			// The request may end on the owner a moment before its caller stops waiting.
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Millisecond)
+			get := protocol.Get{Mode: protocol.GetStored, Cache: all[0].Name(), Key: key}
+			reply := reader.ServeGet(ctx, from, mux.Request{Body: get.Append(nil)}, func(mux.Reply) bool { return true })
 			<-ctx.Done()
 			cancel()
-			require.NotEqual(t, "old", v)
+			require.NotEqual(t, "old", string(reply.Tail))
 		}
 	})
 }

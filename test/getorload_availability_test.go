@@ -157,40 +157,6 @@ func TestLaterCallerGetsNoErrorFromBeforeAWrite(t *testing.T) {
 	})
 }
 
-// A new primary waits for the load of the previous primary. Callers that begin after a
-// write may then join the new primary's load, so it must not end with that older result.
-func TestNewPrimaryTakesNoInvalidatedResult(t *testing.T) {
-	long.Medium(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		source := &clustertest.Source{Delay: 20 * time.Second}
-		opts := peercache.Options[string]{Load: source.Load}
-		c := peercachetest.NewCluster(t, 1)
-		first := clustertest.NewCache(t, c.Nodes[0], opts)
-		source.Set("old")
-		var wg sync.WaitGroup
-		defer wg.Wait()
-		for i := range 20 {
-			wg.Go(func() { _, _ = first.Get(t.Context(), fmt.Sprint(i)) })
-		}
-		second := clustertest.NewCache(t, c.Start(1), opts)
-		c.WaitAgree()
-		c.Network.DelayAll(50 * time.Millisecond)
-		source.Set("new")
-		for i := range 20 {
-			key := fmt.Sprint(i)
-			wg.Go(func() {
-				assert.NoError(t, second.Delete(t.Context(), key))
-				clustertest.GetAll(t, 1, key, "new", second)
-			})
-			// This Get reaches the previous primary before the Delete does.
-			wg.Go(func() {
-				time.Sleep(time.Millisecond)
-				_, _ = second.Get(t.Context(), key)
-			})
-		}
-	})
-}
-
 func TestWaitersRecoverSoonAfterAHang(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {

@@ -203,8 +203,8 @@ func (l *Loader) IsLoading(ns *store.Namespace, key string) bool {
 // AwaitForPeer waits for this node's load of a key on behalf of a peer. The
 // peer also considers itself the primary and is about to load the same key. The
 // waiting callback is called before AwaitForPeer blocks. The result is false if
-// the peer must load the key itself. That is also the case after a write of the key,
-// because callers that began after the write may have joined the peer's flight.
+// the peer must load the key itself. That is also the case if a write or DeleteTag may
+// have outdated the result, because later callers may have joined the peer's flight.
 //
 // If neither member has committed to the load yet, the member with the greater
 // incarnation loads the key. This prevents two members from waiting for each
@@ -226,7 +226,7 @@ func (l *Loader) AwaitForPeer(
 	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < MaxHedgeAfter) {
 		select {
 		case <-f.ctx.Done():
-			return f.result, f.result.Err == nil && !isInvalid(f)
+			return f.result, f.result.Err == nil && !isInvalid(f) && !l.store.Tags.MayCover(&f.result.Entry)
 		case <-f.invalidated:
 			return Result{}, false
 		case <-poll.C:

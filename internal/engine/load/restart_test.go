@@ -78,3 +78,27 @@ func TestRefreshDelegatesAfterStaleTimeout(t *testing.T) {
 		require.Equal(f.t, 1, asked)
 	})
 }
+
+func TestPeerGetsNoOutdatedResult(t *testing.T) {
+	const tag = protocol.Tag(1)
+	for name, change := range map[string]func(*fixture){
+		"none":  func(*fixture) {},
+		"write": func(f *fixture) { f.Invalidate(f.ns, "k") },
+		"tag": func(f *fixture) {
+			f.store.Tags.Merge([]protocol.TagRow{{Tag: tag, DeletedAt: f.local.HLC.Next().Time}})
+		},
+	} {
+		run(t, 0, sleepFor(time.Second), func(f *fixture) {
+			load := f.reg.Load
+			f.reg.Load = func(ctx context.Context, key string) protocol.Loaded {
+				loaded := load(ctx, key)
+				loaded.Tags = protocol.TagsOf(tag)
+				return loaded
+			}
+			waiter := f.getAsync("k", Request{})
+			_, ok := f.AwaitForPeer(f.t.Context(), f.ns, "k", 0, func() { change(f) })
+			require.Equal(f.t, name == "none", ok, name)
+			require.NoError(f.t, (<-waiter).Err)
+		})
+	}
+}

@@ -58,11 +58,17 @@ var waitingMutations = []mutation{
 		},
 	},
 	{
-		name: "waiting: a peer gets no invalidated result", test: []string{"./test", "TestNewPrimaryTakesNoInvalidated"},
+		name: "waiting: a peer gets no invalidated result",
+		test: []string{"./internal/engine/load", "TestPeerGetsNoOutdatedResult"},
 		edits: []edit{
 			{"internal/engine/load/delegate.go", " && !isInvalid(f)", ""},
 			{"internal/engine/load/delegate.go", "case <-f.invalidated:\n\t\t\treturn Result{}, false\n", ""},
 		},
+	},
+	{
+		name:  "waiting: a peer gets no result with a deleted tag",
+		test:  []string{"./internal/engine/load", "TestPeerGetsNoOutdatedResult"},
+		edits: []edit{{"internal/engine/load/delegate.go", " && !l.store.Tags.MayCover(&f.result.Entry)", ""}},
 	},
 	sourceRule("waiting: a queued caller gets no earlier error", "TestLaterCallerGetsNoError",
 		"internal/engine/read/coalesce.go", "|| isLoadTimeout(r.Err)", "|| r.Err != nil"),
