@@ -130,8 +130,7 @@
 //   - A missing key is loaded once, regardless of the number of callers. It may be
 //     loaded once more for each membership change, and for each owner that crashes
 //     or stops responding during the load. Further loads start if a load fails or
-//     is slow, so that callers do not time out behind it; see [Cache.GetOrLoad]
-//     and [Options].Load.
+//     is slow; see [Cache.GetOrLoad] and [Options].Load.
 //   - Reads do not fail after a member crashes. An acknowledged write survives as
 //     long as one owner survives that acknowledged it or copied it from such an
 //     owner.

@@ -88,23 +88,24 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 	return l
 }
 
-// loadedLifetime returns a load result that has only the times of the value v.
+// loadedLifetime returns a load result that has only the lifetime fields set.
 func (c *Cache[V]) loadedLifetime(key string, v V, o *setOptions) protocol.Loaded {
 	l := protocol.Loaded{
 		TTL:        c.opts.TTL,
 		Idle:       c.opts.IdleTTL,
 		LoadPolicy: protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag},
 	}
-	// A refresh would replace the lifetime and the tags that the call has chosen.
-	if o.hasTTL {
+	if c.opts.TTLFor != nil {
+		l.TTL = cmp.Or(c.opts.TTLFor(key, v), l.TTL)
+	}
+	// An option of the call cannot make a private value cacheable. A refresh would replace
+	// the lifetime and the tags that the call has chosen.
+	if o.hasTTL && l.TTL >= 0 {
 		l.TTL = o.lifetime(c.n.local.Clock)
 		if l.TTL > 0 && !o.expiry.IsZero() {
 			l.Expiry = c.n.local.Clock.Elapsed() + min(l.TTL, protocol.MaxTTL)
 		}
 		return l
-	}
-	if c.opts.TTLFor != nil {
-		l.TTL = cmp.Or(c.opts.TTLFor(key, v), l.TTL)
 	}
 	l.TTL, l.RefreshAfter = c.jitterTimes(l.TTL)
 	if len(o.tags) > 0 {

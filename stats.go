@@ -210,11 +210,11 @@ type CacheStats struct {
 	LoadsInFlight  int64 // number of keys that the loader is currently loading
 	Coalesced      int64 // number of callers that joined a load already in flight
 	LoadsOK        int64 // number of loads that returned a value
-	LoadsAbsent    int64 // number of loads that returned ErrNotFound
+	LoadsAbsent    int64 // number of loads that returned ErrNotFound, or in GetOrLoad a listed error
 	LoadErrors     int64 // number of loads that failed
 	DecodeErrors   int64 // number of cached values that this process could not decode
 	EncodeErrors   int64 // number of values that this process loaded but could not encode
-	LoadsTooLarge  int64 // number of values that this process loaded but were too large to cache
+	LoadsTooLarge  int64 // number of values loaded by this process that were too large to cache
 	LoadsQueued    int64 // number of loader calls that were queued because of MaxLoads
 	LoadsWaiting   int64 // number of loader calls that are currently queued
 	ServerRequests int64 // number of requests received from other nodes

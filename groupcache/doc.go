@@ -83,7 +83,8 @@
 //     processes. If one owner dies, the other serves its keys without reloading
 //     them.
 //   - A missing key is loaded once per cluster, by its primary, even while
-//     members join and leave.
+//     members join and leave. A getter that runs for longer than the timeout of a
+//     later Get is called again.
 //   - Keys are assigned to owners by the cluster's routing table, not by a hash
 //     ring over URLs. [HTTPPoolOptions].Replicas and HashFn affect only
 //     [HTTPPool.PickPeer], which groups do not use.

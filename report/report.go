@@ -302,12 +302,13 @@ type Cache struct {
 	// if there has been none.
 	LastRefreshError *Failure `json:"last_refresh_error,omitempty"`
 
-	// LastEncodeError, LastDecodeError and LastTooLarge describe the most recent loaded
-	// value that could not be encoded, cached value that could not be decoded, and loaded
-	// value that was too large to store. Each is nil if there has been none.
+	// LastEncodeError is the most recent failure to encode a loaded value, or nil.
 	LastEncodeError *Failure `json:"last_encode_error,omitempty"`
+	// LastDecodeError is the most recent failure to decode a cached value, or nil.
 	LastDecodeError *Failure `json:"last_decode_error,omitempty"`
-	LastTooLarge    *Failure `json:"last_too_large,omitempty"`
+	// LastTooLarge is the most recent failure to store a loaded value because of its
+	// size, or nil.
+	LastTooLarge *Failure `json:"last_too_large,omitempty"`
 
 	// Hot lists the 20 most frequently read keys, hottest first. Reads are
 	// sampled only while reports are being requested.
@@ -351,7 +352,7 @@ type Loads struct {
 	Calls int64 `json:"calls"` // number of loads started
 	// number of callers that shared a load already in flight
 	Coalesced int64 `json:"coalesced"`
-	// number of loads that returned an error other than ErrNotFound
+	// number of loads that failed; see peercache.CacheStats.LoadErrors
 	Failed int64   `json:"failed"`
 	P50Ms  float64 `json:"p50_ms"` // median load duration, or 0 if not measured
 	P99Ms  float64 `json:"p99_ms"` // 99th percentile load duration, or 0 if not measured

@@ -92,7 +92,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 					return "new", nil
 				}
 				context.AfterFunc(ctx, func() { cancelled.Store(true) })
-				time.Sleep(10 * time.Second) // Ignore the context on purpose.
+				time.Sleep(2 * time.Second) // Ignore the context on purpose.
 				return "old", nil
 			},
 		})

@@ -279,8 +279,10 @@ func testTwoReleases(t *testing.T, ownLoad bool) {
 			return nil
 		}
 		nodes := peercachetest.NewCluster(t, 4).Nodes
-		old := newRelease(t, nodes[:2], oldAda, peercache.Options[oldUser]{TTL: ttl, StaleIfError: ttl}, ownLoad, query)
-		next := newRelease(t, nodes[2:], newAda, peercache.Options[newUser]{TTL: ttl, StaleIfError: ttl}, ownLoad, query)
+		oldOptions := peercache.Options[oldUser]{TTL: ttl, StaleIfError: ttl}
+		nextOptions := peercache.Options[newUser]{TTL: ttl, StaleIfError: ttl}
+		old := newRelease(t, nodes[:2], oldAda, oldOptions, ownLoad, query)
+		next := newRelease(t, nodes[2:], newAda, nextOptions, ownLoad, query)
 		readFor := func(d time.Duration) {
 			for range d / (5 * time.Second) {
 				old.readEverywhere(t)

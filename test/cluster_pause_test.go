@@ -417,7 +417,8 @@ func TestShortReadOfResumedOwnerIsNotStale(t *testing.T) {
 			// The request may end on the owner a moment before its caller stops waiting.
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Millisecond)
 			get := protocol.Get{Mode: protocol.GetStored, Cache: all[0].Name(), Key: key}
-			reply := reader.ServeGet(ctx, from, mux.Request{Body: get.Append(nil)}, func(mux.Reply) bool { return true })
+			request := mux.Request{Body: get.Append(nil)}
+			reply := reader.ServeGet(ctx, from, request, func(mux.Reply) bool { return true })
 			<-ctx.Done()
 			cancel()
 			require.NotEqual(t, "old", string(reply.Tail))

@@ -87,6 +87,17 @@ func TestPrivateValueInOtherSituations(t *testing.T) {
 	}
 }
 
+func TestWithTTLDoesNotCacheAPrivateValue(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), privateOptions())
+		for _, own := range []string{"private 1", "private 2", "public"} {
+			requireLoads(t, cache, "k", own, own, peercache.WithTTL(time.Hour))
+		}
+		time.Sleep(time.Minute)
+		requireLoads(t, cache, "k", "other", "public")
+	})
+}
+
 func TestPrivateValueIsNotEncoded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := peercache.Options[[]any]{TTLFor: func(string, []any) time.Duration { return -1 }}
@@ -120,6 +131,9 @@ func TestListedErrorDropsTheFallback(t *testing.T) {
 		}
 		c.Wait()
 		require.EqualValues(c, 1, c.loads.Load())
+		for _, cache := range c.all {
+			require.Zero(c, cache.Stats().LoadErrors, "an answer is not a failure")
+		}
 		time.Sleep(200 * time.Millisecond)
 		c.cluster.Kill(0)
 		for i := 1; i < 4; i++ {

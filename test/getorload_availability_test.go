@@ -219,6 +219,126 @@ func TestLoaderRunsOnceWithinItsCallersTimeout(t *testing.T) {
 	})
 }
 
+// The first query hangs, and the other queries are too slow for half of the callers.
+func TestShortTimeoutsDoNotStarveOtherCallers(t *testing.T) {
+	long.Medium(t)
+	for _, name := range []string{"Get", "GetOrLoad"} {
+		var loads atomic.Int64
+		load := func(ctx context.Context) (string, error) {
+			if loads.Add(1) == 1 {
+				return query(time.Hour, "")(ctx)
+			}
+			return query(400*time.Millisecond, "row")(ctx)
+		}
+		opts := peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) { return load(ctx) }}
+		withCallers(t, name, opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
+			callSteadily(4*time.Second, func(i int) {
+				isPatient := i/4%2 == 1
+				timeout := 200 * time.Millisecond
+				if isPatient {
+					timeout = 2 * time.Second
+				}
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
+				defer cancel()
+				var err error
+				if name == "Get" {
+					_, err = all[i%4].Get(ctx, "k")
+				} else {
+					_, err = all[i%4].GetOrLoad(ctx, "k", load)
+				}
+				assert.False(t, isPatient && err != nil, "call %d: %v", i, err)
+			})
+		})
+	}
+}
+
+// A member keeps only 64 loads that have no callers. That must not affect the loads whose
+// callers wait for a hedge.
+func TestOldestLoadsOfManyKeysKeepRunning(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		source := &clustertest.Source{Delay: 3 * time.Second}
+		node := clustertest.StartNode(t, peercache.Config{})
+		cache := clustertest.NewCache(t, node, peercache.Options[string]{Load: source.Load})
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		for round := range 9 {
+			for key := range 100 {
+				wg.Go(func() {
+					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+					defer cancel()
+					_, err := cache.Get(ctx, fmt.Sprint(key))
+					assert.False(t, round >= 6 && err != nil, "round %d: %v", round, err)
+				})
+			}
+			time.Sleep(400 * time.Millisecond)
+		}
+	})
+}
+
+func TestWriteFreesTheWaitersOfAHungLoad(t *testing.T) {
+	long.Medium(t)
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		var hangs atomic.Bool
+		all := s.open(t, peercachetest.NewCluster(t, 3), peercache.Options[string]{
+			Load: func(ctx context.Context, _ string) (string, error) {
+				if hangs.Swap(false) {
+					<-ctx.Done()
+				}
+				return "new", ctx.Err()
+			},
+		})
+		timeLimited, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+		defer cancel()
+		for _, tt := range []struct {
+			ctx   context.Context
+			key   string
+			write func(key string) error
+		}{
+			{timeLimited, "set", func(key string) error { return all[0].Set(t.Context(), key, "new") }},
+			{t.Context(), "deleted", func(key string) error { return all[0].Delete(t.Context(), key) }},
+		} {
+			hangs.Store(true)
+			time.AfterFunc(time.Second, func() { assert.NoError(t, tt.write(tt.key)) })
+			v, err := s.get(tt.ctx, all[1], tt.key)
+			require.NoError(t, err, tt.key)
+			require.Equal(t, "new", v)
+		}
+	})
+}
+
+func TestWrittenKeyLeavesSlotsToOtherKeys(t *testing.T) {
+	long.Medium(t)
+	for maxLoads, queryTime := range map[int]time.Duration{4: 300 * time.Millisecond, 8: time.Hour} {
+		t.Run(queryTime.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[string]{
+					MaxLoads: maxLoads,
+					Load: func(ctx context.Context, key string) (string, error) {
+						if key == "hot" {
+							return query(queryTime, "row")(ctx)
+						}
+						return "row", nil
+					},
+				})
+				callSteadily(5*time.Second, func(i int) {
+					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+					defer cancel()
+					switch i % 5 {
+					case 0:
+						assert.NoError(t, cache.Delete(ctx, "hot"))
+					case 1:
+						assert.NoError(t, clustertest.Err(cache.Get(ctx, fmt.Sprint(i))))
+					default:
+						_, err := cache.Get(ctx, "hot")
+						assert.False(t, queryTime < time.Second && err != nil, "%v", err)
+					}
+				})
+			})
+		})
+	}
+}
+
 func TestHungLoadsLeaveRoomForCachedKeys(t *testing.T) {
 	long.Test(t)
 	opts := peercache.Options[string]{
@@ -269,10 +389,10 @@ func TestSlowPrimaryFailsNoCall(t *testing.T) {
 					return
 				}
 				batch := []string{keys[200+i], keys[400+i], fmt.Sprint("any primary ", i)}
-				_, err := cache.GetManyOrLoad(ctx, batch, func(ctx context.Context, _ []string) (map[string]string, error) {
+				loadMany := func(ctx context.Context, _ []string) (map[string]string, error) {
 					return nil, clustertest.Err(load(ctx))
-				})
-				assert.NoError(t, err)
+				}
+				assert.NoError(t, clustertest.Err(cache.GetManyOrLoad(ctx, batch, loadMany)))
 			})
 		})
 	}

@@ -3,6 +3,7 @@ package task
 import (
 	"container/list"
 	"context"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,6 +18,8 @@ import (
 // overload the oldest waiters are close to their deadlines, so serving them
 // would waste the permit.
 type Semaphore struct {
+	size int // number of permits
+
 	mu sync.Mutex
 	// free is the number of available permits, which is 0 whenever there is a
 	// waiter. It is guarded by mu.
@@ -41,7 +44,15 @@ func NewSemaphore(size int) *Semaphore {
 	if size == 0 {
 		return nil
 	}
-	return &Semaphore{free: size}
+	return &Semaphore{size: size, free: size}
+}
+
+// Size returns the number of permits, which is math.MaxInt if p is nil.
+func (p *Semaphore) Size() int {
+	if p == nil {
+		return math.MaxInt
+	}
+	return p.size
 }
 
 func (p *Semaphore) tryAcquire() bool {

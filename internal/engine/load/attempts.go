@@ -33,7 +33,7 @@ type bid struct {
 	*protocol.ClaimRequest
 	arrived     time.Duration
 	hasFallback bool
-	isProbe     bool   // whether the bid retries a failed load although it has a fallback
+	isProbe     bool   // whether the caller retries a failed load although it has a fallback
 	interrupt   func() // ends the wait of the bid's request for all of its keys
 
 	answered chan struct{} // closed when answer is set
@@ -97,12 +97,19 @@ func (s *attempts) dueAt(b *bid) time.Duration {
 
 // choose returns the bid that gets the next attempt. At least one bid must be due. choose
 // prefers the nodes with the fewest attempts, because the fault may be in one process.
+//
+// Any bid of a node with a due bid may be chosen. Otherwise callers with short timeouts,
+// which are always due first, would get all attempts although they cannot finish them.
 func (s *attempts) choose(bids map[uint64]*bid, now time.Duration) *bid {
+	dueNodes := make(map[uint64]bool)
+	for _, b := range bids {
+		dueNodes[b.Node] = dueNodes[b.Node] || s.dueAt(b) <= now
+	}
 	var oldest, newest *bid
 	fewest := s.count + 1
 	for _, b := range bids {
 		switch running := len(s.byNode[b.Node]); {
-		case s.dueAt(b) > now:
+		case !dueNodes[b.Node]:
 		case running < fewest:
 			fewest, oldest, newest = running, b, b
 		case running == fewest && b.began() < oldest.began():

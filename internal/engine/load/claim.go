@@ -40,7 +40,7 @@ type claims struct {
 	first     *bid            // bid that has created the flight
 	bids      map[uint64]*bid // unanswered bids by request ID
 	contended bool            // whether more than one caller has wanted the key
-	// calls has the timers that end the entries of Loader.resumable for this flight.
+	// calls maps each call ID that may resume the flight to the timer that expires it.
 	calls map[uint64]*time.Timer
 
 	// A waiting batch cannot take a claim, so it is invited to ask for the claim again.
@@ -212,7 +212,9 @@ func (l *Loader) grantLocked(f *flight, b *bid) {
 	switch c := f.claims; {
 	case c.released && !b.isProbe:
 		claim.Count = b.Callers
-	case !c.released && c.count > 0: // The first attempt may need the result of this hedge.
+	case !c.released && c.count > 0:
+		// Let the first caller fetch this hedge's result if its own loader is still
+		// running at its deadline.
 		l.rememberCallLocked(f, c.first)
 	}
 	for range claim.Count {

@@ -11,10 +11,14 @@ import (
 //
 // A loader call may run for LoadTimeout, which is usually much longer than the deadlines
 // of its callers. A call that hangs would make all of them time out, even after the source
-// has recovered. A request therefore starts another flight once the newest call has
-// outlasted its caller's whole timeout. The oldest flight keeps running, because the load
-// may just be slow. The flights in between are dropped, so that at most two are running.
-// The first result ends both.
+// has recovered. A request therefore starts another flight once an earlier loader call has
+// run for longer than the request's whole timeout. These flights form a hedge group. The
+// oldest flight keeps running, because the load may just be slow. The flights between the
+// oldest and the newest are dropped once they have outlasted the timeouts of their waiters.
+// The first successful result ends the whole group.
+
+// minHedgeDelay keeps callers with very short timeouts from starting many loads.
+const minHedgeDelay = 100 * time.Millisecond
 
 // hedgeTimeLocked returns the time from which the request hedges f. It returns false if
 // the request would reach its deadline first, or does not hedge at all.
@@ -23,7 +27,7 @@ func (w *waiter) hedgeTimeLocked(f *flight) (at time.Time, ok bool) {
 	if timeout == 0 || f.calledAt.IsZero() || !f.calledAt.Before(w.began) {
 		return at, false
 	}
-	return f.calledAt.Add(max(timeout, minRunTime)), true
+	return f.calledAt.Add(max(timeout, minHedgeDelay)), true
 }
 
 // mustHedgeLocked reports whether the request must hedge f now.
@@ -43,26 +47,50 @@ func (w *waiter) hedgeTimer(f *flight) <-chan time.Time {
 	return nil
 }
 
-// hedgeLocked makes the new flight hedge a hedge of the flight slow.
+// hedgeLocked adds the new flight hedge to the hedge group of slow, and drops the flights
+// between hedge and the oldest flight of the group.
 func (l *Loader) hedgeLocked(slow, hedge *flight) {
-	hedge.hedges = slow.hedges
-	if older := slow.superseded; older != nil && older.hedges == slow.hedges {
-		l.endLocked(slow, Result{Err: errShed})
+	hedge.hedgeGroup = slow.hedgeGroup
+	group := l.hedgeGroupLocked(hedge)
+	for _, f := range group[1 : len(group)-1] {
+		// Allow for callers whose timeouts differ only by the time that they were queued.
+		if time.Since(f.calledAt) >= f.maxTimeout*7/8 {
+			l.endLocked(f, Result{Err: errShed})
+		}
 	}
 }
 
-// endHedgesLocked gives r, the result of f, to the flights that f hedges or that hedge f.
+// hedgeGroupLocked returns the flights of the hedge group of f, newest first. An
+// invalidated flight is alone in its group.
+func (l *Loader) hedgeGroupLocked(f *flight) (group []*flight) {
+	for other := l.flights[f.flightKey]; other != nil; other = other.superseded {
+		if other.hedgeGroup == f.hedgeGroup {
+			group = append(group, other)
+		}
+	}
+	if group == nil {
+		return []*flight{f}
+	}
+	return group
+}
+
+// mustLeaveInvalid reports whether the request should stop waiting for f, which a
+// write has invalidated and which is slow. It does so if the key has a value. A request
+// without a timeout hedges in no other way, so it also starts over once.
+func (w *waiter) mustLeaveInvalid(f *flight) bool {
+	return !w.store.IsMissing(f.ns, f.key) || (w.req.Policy.HedgeAfter == 0 && !w.isRetry)
+}
+
+// endHedgesLocked gives r, the result of f, to the other flights of its hedge group.
 func (l *Loader) endHedgesLocked(f *flight, r Result) {
-	if isInvalid(f) || hasEnded(f) {
+	if hasEnded(f) {
 		return
 	}
 	r.flightID = f.id
-	for other := l.flights[f.flightKey]; other != nil; {
-		older := other.superseded
+	for _, other := range l.hedgeGroupLocked(f) {
 		// A Refresh must get the result of its own load.
-		if other != f && other.hedges == f.hedges && other.intent != protocol.RefreshNow {
+		if other != f && other.intent != protocol.RefreshNow {
 			l.endLocked(other, r)
 		}
-		other = older
 	}
 }

@@ -19,7 +19,7 @@ const (
 	// If LoadTimeout is longer than maxCallDelay, it is used as the maximum
 	// instead.
 	maxCallDelay = time.Minute
-	// minRunTime is how long a superseded call may run in total while it delays the
+	// minRunTime is how long an unneeded call may run in total while it delays the
 	// new load of its key. Most queries finish in that time; see cancelGrace.
 	minRunTime = 100 * time.Millisecond
 )
@@ -66,18 +66,32 @@ func (r *runningCalls) unneeded() (count int) {
 	return count
 }
 
+// callLimits are the limits on the loader calls for one key.
+type callLimits struct {
+	timeout  time.Duration // LoadTimeout
+	maxCalls int           // also counts the calls that are still needed
+}
+
+// callLimitsOf returns the limits in the cache of reg. A key that is written while its
+// loads hang must leave some of MaxLoads to the other keys.
+func (l *Loader) callLimitsOf(reg *store.Registration) callLimits {
+	maxLoads := min(reg.LoadSlots.Size(), l.slots.Size())
+	return callLimits{reg.Timeout, max(maxLoads/2, maxCallsPerKey)}
+}
+
 // delay returns how long the next call must wait, assuming that no running call
 // returns first.
 //
 // Once a call has exceeded the timeout, the loader is presumed to hang and
 // calls back off exponentially. With n calls running, the next call starts
 // 2^(n-1) timeouts after the most recent call.
-func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
+func (r *runningCalls) delay(now time.Duration, limits callLimits) time.Duration {
 	if r == nil {
 		return 0
 	}
+	timeout := limits.timeout
 	if untilOverdue := r.calls[0].start + timeout - now; untilOverdue > 0 {
-		if r.unneeded() < maxCallsPerKey {
+		if r.unneeded() < maxCallsPerKey && len(r.calls) < limits.maxCalls {
 			return 0
 		}
 		return untilOverdue
@@ -89,20 +103,20 @@ func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
 	return r.calls[len(r.calls)-1].start + min(backoff, limit) - now
 }
 
-func (c *keyCalls) delay(key cacheKey, timeout time.Duration) time.Duration {
+func (c *keyCalls) delay(key cacheKey, limits callLimits) time.Duration {
 	now := c.now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.byKey[key].delay(now, timeout)
+	return c.byKey[key].delay(now, limits)
 }
 
 // wait blocks until the loader may be called for key, or until ctx is done.
-func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration) error {
+func (c *keyCalls) wait(ctx context.Context, key cacheKey, limits callLimits) error {
 	for {
 		now := c.now()
 		c.mu.Lock()
 		calls := c.byKey[key]
-		delay := calls.delay(now, timeout)
+		delay := calls.delay(now, limits)
 		if delay <= 0 {
 			c.mu.Unlock()
 			return nil
@@ -147,7 +161,7 @@ func (c *keyCalls) begin(flights []*flight, cancel context.CancelFunc) (returned
 	}
 }
 
-// preempt shortens the grace period of the key's superseded calls to minRunTime.
+// preempt shortens the grace period of the key's unneeded calls to minRunTime.
 // It is called when a limit keeps the new load of the key from starting.
 func (c *keyCalls) preempt(key cacheKey) {
 	c.mu.Lock()

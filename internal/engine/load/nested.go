@@ -27,7 +27,7 @@ import (
 // MaxOverlappingBatches is the number of batches that may load a key at the same
 // time. The next load of the key gets a loader call to itself, for which any
 // request may wait.
-const MaxOverlappingBatches = 3
+const MaxOverlappingBatches = maxCallsPerKey - 1
 
 // batchWaitLimit returns how long another request's batch may run before a waiting
 // loader starts its own load of the key. keyspace identifies the batch's cache. A

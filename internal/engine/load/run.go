@@ -145,17 +145,18 @@ func (l *Loader) run(
 		l.finishCall(ns, called, outcomes)
 	}
 
+	limits := l.callLimitsOf(reg)
 	// If a key must wait because earlier loader calls for it are still running,
 	// wait in a separate goroutine so that the other keys are not delayed.
 	flights = slices.DeleteFunc(flights, func(f *flight) bool {
-		if l.calls.delay(f.cacheKey, reg.Timeout) <= 0 {
+		if l.calls.delay(f.cacheKey, limits) <= 0 {
 			return false
 		}
 		calls.Go(func() {
 			needed, cancel := whileNeeded(ctx, f)
 			defer cancel()
 			l.calls.preempt(f.cacheKey)
-			if err := l.calls.wait(needed, f.cacheKey, reg.Timeout); err != nil {
+			if err := l.calls.wait(needed, f.cacheKey, limits); err != nil {
 				l.fail(reg, []*flight{f}, l.loadError(err))
 				return
 			}
@@ -375,13 +376,15 @@ func (l *Loader) call(
 // countOutcome counts a result of the loader, and wraps its error in a LoadError.
 func (l *Loader) countOutcome(reg *store.Registration, ns *store.Namespace, loaded *protocol.Loaded) {
 	switch {
+	case loaded.IsMissing():
+		ns.Count.LoadsAbsent.Add(1)
 	case loaded.Err != nil:
 		ns.Count.LoadErrors.Add(1)
-		loaded.Err, loaded.ErrorBackoff = l.orClosed(reg, l.loadError(loaded.Err)), reg.ErrorBackoff
-	case loaded.Absent:
-		ns.Count.LoadsAbsent.Add(1)
 	default:
 		ns.Count.LoadsOK.Add(1)
+	}
+	if loaded.Err != nil {
+		loaded.Err, loaded.ErrorBackoff = l.orClosed(reg, l.loadError(loaded.Err)), reg.ErrorBackoff
 	}
 }
 

@@ -11,7 +11,7 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A waiter is one attempt of a request to get the results of some flights. It is
+// A waiter is one round of a request, which waits for some flights. It is
 // not safe for concurrent use.
 type waiter struct {
 	*Loader
@@ -104,6 +104,7 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, error) {
 		f.order.Load = l.local.HLC.Next()
 		f.asOf = f.order.Load.Time
 	}
+	f.maxTimeout = max(f.maxTimeout, req.Policy.HedgeAfter)
 	f.unattended = f.unattended || intent == protocol.RefreshIfDue
 	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
 	l.addWaiterLocked(ctx, f, intent)
@@ -166,7 +167,9 @@ func (w *waiter) await() []Result {
 		} else if w.req.Policy.Intent == protocol.RefreshNow && isInvalid(f.flight) {
 			*r = Result{Err: errInvalidated}
 		}
-		w.leave(f.flight)
+		if r.blockedBy == nil {
+			w.leave(f.flight)
+		}
 	}
 	return results
 }
@@ -260,14 +263,14 @@ func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 // delegated at some point, wait starts or delegates it.
 func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Result {
 	var shedIfQueued, nested, answered, invalidated <-chan struct{}
-	var blocked <-chan time.Time
+	var blocked, checkInvalid <-chan time.Time
 	if f.bid != nil {
 		answered = f.bid.answered
 		if !isClosed(answered) && !hasEnded(f.flight) {
 			f.bid.NotifyWait()
 		}
 	}
-	if w.req.Policy.Intent == protocol.RefreshNow { // A Refresh needs a result that is stored.
+	if f.claims == nil || w.req.Policy.Intent == protocol.RefreshNow { // See checkClaims otherwise.
 		invalidated = f.invalidated
 	}
 	hedge := w.hedgeTimer(f.flight)
@@ -286,7 +289,16 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 		case <-answered:
 			return Result{Err: f.bid.answer}
 		case <-invalidated:
-			return Result{Err: errInvalidated}
+			if w.req.Policy.Intent == protocol.RefreshNow { // A Refresh needs a result that is stored.
+				return Result{Err: errInvalidated}
+			}
+			slowAfter := protocol.Earlier(MaxHedgeAfter, w.req.Policy.HedgeAfter/2)
+			invalidated, checkInvalid = nil, time.After(slowAfter-time.Since(w.began))
+		case <-checkInvalid:
+			if w.mustLeaveInvalid(f.flight) {
+				return Result{Err: errShed}
+			}
+			checkInvalid = time.After(KeepaliveInterval)
 		case <-hedge:
 			return Result{blockedBy: f.flight}
 		case <-w.interrupted:

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
@@ -13,15 +14,15 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A caller with its own loader does not depend on the owners of a key. It waits for the
-// answer to its read, and then for the answer to its first request for a claim, for half
-// of the time that it has left. Without an answer, it bypasses the owners: it claims the
-// key from the Loader of its own node, and the result is not cached; see load.Bypass.
+// A caller with its own loader and a deadline does not wait long for slow owners. On a miss
+// it makes two requests, a read and a request for a claim, and waits for the responses for
+// about half of its timeout. Without a response, it bypasses the owners: it claims the key
+// from the Loader of its own node, and the result is not cached; see load.Bypass.
 //
-// Being told to wait for another caller's load is an answer, but only in the first half of
-// the call. A primary that takes longer would not deliver the result in time.
+// ProgressWaiting counts as a response, but only in the first half of the call. A primary
+// that takes longer would not deliver the other caller's result in time.
 
-// errSlowOwner is the result of a read that the owners have not answered in time.
+// errSlowOwner is the result of a read that the owners have not responded to in time.
 var errSlowOwner = fmt.Errorf("%w: no owner of the key responded in time", protocol.ErrUnavailable)
 
 // maxChunkGap is the longest pause in the transfer of a large reply that is still making
@@ -75,5 +76,31 @@ func markIfSlow(ctx context.Context, r *Result) {
 	}
 }
 
-// isEarly reports whether the call has used at most half of its time.
-func (o *ownLoad) isEarly() bool { return o.waited() <= o.timeLeft() }
+// claimTimeout returns how long the caller waits for the response to its first request for
+// claims. That is until the middle of the call, or longer if the cache's loads are known to
+// be fast. Otherwise a round trip of a quarter of the timeout would prevent all caching.
+func (o *ownLoad) claimTimeout() time.Duration {
+	timeout, left := time.Until(o.halfTime()), o.timeLeft()
+	if fastest := o.reg.LoadTimes.Min(); fastest > 0 {
+		timeout = max(timeout, min(left/2, left-fastest*5/4))
+	}
+	return timeout
+}
+
+// halfTime returns the time at which the call has used half of its timeout.
+func (o *ownLoad) halfTime() time.Time { return o.deadline.Add(-(o.waited() + o.timeLeft()) / 2) }
+
+// A waitNotice records whether ProgressWaiting has arrived in time. A primary in this
+// process may keep it after the call has returned, so it must not refer to the call.
+type waitNotice struct {
+	until    time.Time
+	received atomic.Bool
+}
+
+func (o *ownLoad) newWaitNotice() *waitNotice { return &waitNotice{until: o.halfTime()} }
+
+func (n *waitNotice) receive() {
+	if !time.Now().After(n.until) {
+		n.received.Store(true)
+	}
+}

@@ -144,10 +144,10 @@ const minWaitLimit = 30 * time.Second
 func (o *ownLoad) run(ctx context.Context, own load.Func) {
 	reg := o.reg
 	o.callID, o.deadline = rand.Uint64(), time.Now().Add(protocol.MaxTTL)
-	if timeout := timeoutOf(ctx); timeout != 0 {
-		o.deadline = time.Now().Add(timeout)
+	if deadline, ok := ctx.Deadline(); ok && deadline.Before(o.deadline) {
+		o.deadline = deadline
 		if o.replaces == nil {
-			o.unanswered = time.After(timeout / 2)
+			o.unanswered = time.After(o.claimTimeout())
 		}
 	}
 	o.hedgeAfter = max(min(load.MaxHedgeAfter, reg.Timeout, (o.waited()+o.timeLeft())/2), time.Millisecond)

@@ -7,7 +7,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/load"
@@ -50,7 +49,7 @@ type cohort struct {
 	callID  uint64          // see protocol.ClaimRequest.Call
 	ctx     context.Context // has the values of the first caller; ends when no caller is left
 	cancel  context.CancelFunc
-	waiting atomic.Bool // whether the primary has told the callers in time to wait
+	waiting *waitNotice
 
 	// The remaining fields are guarded by claimQueues.mu.
 	callers []*queuedCaller // oldest first; may include callers that have left
@@ -97,7 +96,7 @@ func (o *ownLoad) askInQueue(ctx context.Context, i int) []*heldClaim {
 				qs.sendIfNext(c.cohort)
 			}
 		case <-o.unanswered:
-			if !c.cohort.waiting.Load() {
+			if !c.cohort.waiting.received.Load() {
 				qs.leave(c)
 				o.bypassed[i] = c.claims == nil
 			}
@@ -121,7 +120,7 @@ func (qs *claimQueues) join(ctx context.Context, key claimQueueKey, c *queuedCal
 		qs.byKey[key] = q
 	}
 	if q.next == nil || q.next.present == 0 {
-		q.next = &cohort{key: key, callID: rand.Uint64()}
+		q.next = &cohort{key: key, callID: rand.Uint64(), waiting: c.newWaitNotice()}
 		q.next.ctx, q.next.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	}
 	c.cohort, c.callID = q.next, q.next.callID
@@ -162,13 +161,13 @@ func (qs *claimQueues) serve(co *cohort) {
 		oldest := co.callers[0]
 		request := oldest.newRequest(protocol.ClaimOrWait)
 		request.Callers = min(co.present, protocol.MaxDelegations)
-		request.OnWait = func() { co.waiting.CompareAndSwap(false, oldest.isEarly()) }
+		request.OnWait = co.waiting.receive
 		qs.mu.Unlock()
 		r := oldest.send(co.ctx, co.key.route, []int{oldest.index}, request)[0]
 		qs.mu.Lock()
 
 		if claim, ok := errors.AsType[*protocol.Claim](r.Err); ok {
-			co.waiting.Store(true) // The remaining callers wait for the holders of the claim.
+			co.waiting.received.Store(true) // The remaining callers wait for the holders of the claim.
 			if unused := qs.handOutLocked(co, claim); len(unused) > 0 {
 				oldest.local.Go(func(context.Context) { oldest.reportResults(unused, false) })
 			}
@@ -188,16 +187,16 @@ func (qs *claimQueues) advanceLocked(co *cohort) {
 }
 
 // handOutLocked gives the attempts of a claim to the callers of co, and returns the attempts
-// for which there is no caller. Because an attempt runs after the claim has arrived, the
-// callers of the next cohort can take it too.
+// for which there is no caller. A claim is not a result: its loader starts after the claim
+// has arrived, so a caller of the next cohort may use it too.
 func (qs *claimQueues) handOutLocked(co *cohort, claim *protocol.Claim) (unused []*heldClaim) {
 	callers := slices.Clone(co.callers)
 	if q := qs.byKey[co.key]; q != nil && q.next != nil {
 		callers = append(callers, q.next.callers...)
 	}
 	callers = slices.DeleteFunc(callers, func(c *queuedCaller) bool { return c.hasLeft })
-	// The result may reach the primary before the next request of the other callers, and
-	// may not be cached.
+	// Give the result directly to the remaining callers. If it is not cached, their next
+	// request could arrive too late to get it.
 	others := callers[min(claim.Count, len(callers)):]
 	share := func(r Result) {
 		qs.mu.Lock()

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"math/rand/v2"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/load"
@@ -61,8 +60,8 @@ type claimRound struct {
 	*ownLoad
 	outstanding map[claimRoute][]int // indexes of the keys whose reply has not been read
 	replies     chan claimReply      // has room for all replies
-	waiting     atomic.Bool          // whether a primary has told the caller in time to wait
-	cancel      context.CancelFunc   // cancels the requests
+	waiting     *waitNotice
+	cancel      context.CancelFunc // cancels the requests
 }
 
 // ask sends claim requests for the keys at the given indexes. The returned function waits
@@ -72,7 +71,7 @@ func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMod
 	if len(indexes) == 0 || ctx.Err() != nil {
 		return func() []*heldClaim { return nil }
 	}
-	round := &claimRound{ownLoad: o, outstanding: make(map[claimRoute][]int)}
+	round := &claimRound{ownLoad: o, outstanding: make(map[claimRoute][]int), waiting: o.newWaitNotice()}
 	for _, i := range indexes {
 		route := o.routeOf(i)
 		round.outstanding[route] = append(round.outstanding[route], i)
@@ -81,7 +80,7 @@ func (o *ownLoad) ask(ctx context.Context, indexes []int, mode protocol.ClaimMod
 	var requestCtx context.Context
 	requestCtx, round.cancel = context.WithCancel(ctx)
 	request := o.newRequest(mode)
-	request.OnWait = func() { round.waiting.CompareAndSwap(false, o.isEarly()) }
+	request.OnWait = round.waiting.receive
 	for route, indexes := range round.outstanding {
 		if !o.local.Go(func(context.Context) { round.request(requestCtx, route, indexes, request) }) {
 			closed := slices.Repeat([]Result{{Err: protocol.ErrClosed}}, len(indexes))
@@ -107,13 +106,13 @@ func (c *claimRound) await(ctx context.Context) (claims []*heldClaim) {
 	for len(c.outstanding) > 0 {
 		select {
 		case reply := <-c.replies:
-			if c.unanswered != nil && !c.isEarly() {
+			if c.unanswered != nil && time.Now().After(c.waiting.until) {
 				c.bypassUnclaimed(reply)
 			}
 			claims = append(claims, reply.takeClaims()...)
 			c.record(reply)
 		case <-c.unanswered:
-			if !c.waiting.Load() {
+			if !c.waiting.received.Load() {
 				c.bypassOutstanding()
 				return claims
 			}

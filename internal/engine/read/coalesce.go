@@ -15,19 +15,19 @@ import (
 // a coalescer's state is split.
 const fetchStripes = 64
 
-// maxQueueTime is the longest time that a caller waits behind a request that is waiting
-// for a load. That load may be outdated for the caller, or its result may not be cached.
-// The caller would then wait for two loads in a row.
+// maxQueueTime is the time after which callers overtake a request that is waiting for a
+// load. That load may be outdated for them, or its result may not be cached. They would
+// then wait for two loads in a row.
 const maxQueueTime = 50 * time.Millisecond
 
-// queueTime returns how long a caller with the given timeout waits behind such a request.
-// A timeout of 0 means none.
+// queueTime returns how long a caller with the given timeout waits behind a request
+// that is waiting for a load. A timeout of 0 means none.
 func queueTime(timeout time.Duration) time.Duration {
 	return protocol.Earlier(maxQueueTime, timeout/20)
 }
 
-// mayOvertake reports whether callers may stop waiting behind such a request. While a
-// source hangs, their requests must leave room for the reads of cached keys.
+// mayOvertake reports whether callers may overtake a request that is waiting for a load.
+// While a source hangs, their requests must leave room for the reads of cached keys.
 func (rd *Reader) mayOvertake(shard int) bool {
 	return rd.peers.HasSpareCalls(rd.local.View.Load().Primary(shard))
 }
@@ -38,7 +38,7 @@ func (rd *Reader) mayOvertake(shard int) bool {
 //
 // Unlike in singleflight, a caller never joins a request that has already been
 // sent, because the response could predate a write that the caller has
-// observed. The one exception is a load that times out.
+// observed. Only the timeout of a load is also returned to the queued callers.
 type coalescer struct {
 	local       *local.Member
 	mayOvertake func(shard int) bool

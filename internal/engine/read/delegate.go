@@ -241,8 +241,8 @@ func (rd *Reader) deliver(
 	}
 }
 
-// recordTooLarge counts values that this process has loaded for another member. They are
-// not counted on that member, which may not have the cache open and report its statistics.
+// recordTooLarge counts values that this process has loaded for another member. That
+// member may not have the cache open, and would then not report the count.
 func (rd *Reader) recordTooLarge(cache string, errs ...error) {
 	for _, err := range errs {
 		if ns := rd.store.LookupNamespace([]byte(cache)); ns != nil {

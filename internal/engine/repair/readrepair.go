@@ -249,7 +249,7 @@ func (s *Shards) copyFromEach(
 
 // applyUnlessDeleted stores the entries that joining members have offered. Such an entry
 // may come from a snapshot. It is ignored if a write replica lacks the key and has a
-// watermark above the entry, as it will be when the joining member syncs the shard.
+// watermark above the entry. A shard transfer applies the same rule.
 func (s *Shards) applyUnlessDeleted(members []ring.Member, ns *store.Namespace, key string, copies []copyResult) {
 	v, shard := s.local.View.Load(), ring.ShardOf(ns.Keyspace, key)
 	var watermark version.Version
@@ -295,8 +295,8 @@ type copyResult struct {
 }
 
 // copyFrom fetches key from m and stores the entry if it is newer than the
-// local one. It retries after connection errors, which are expected after a
-// process pause.
+// local one, unless m is joining. It retries after connection errors, which are
+// expected after a process pause.
 func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8) copyResult {
 	var accepted, offered *protocol.Entry
 	shard := ring.ShardOf(ns.Keyspace, key)

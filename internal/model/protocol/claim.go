@@ -35,7 +35,7 @@ func (m ClaimMode) MayClaim() bool { return m == ClaimOrWait || m == ClaimOnly }
 type ClaimRequest struct {
 	Mode    ClaimMode
 	ID      uint64 // idempotency key; a repeated request gets the same claims
-	Call    uint64 // is the same in all requests of the same callers
+	Call    uint64 // identifies a call or cohort across its requests; see load/resume.go
 	Node    uint64 // incarnation of the callers' node
 	Callers int    // number of callers that share the request; 1 to MaxDelegations
 	// HedgeAfter is how long the callers wait for one attempt before they want another.
@@ -48,7 +48,7 @@ type ClaimRequest struct {
 	MoreTags bool
 
 	// OnWait, if not nil, is called when the primary makes the request wait for another
-	// caller's load. It is not encoded; between nodes, ProgressWaiting stands for the call.
+	// caller's load. It is not encoded; a remote primary sends ProgressWaiting instead.
 	OnWait func()
 }
 

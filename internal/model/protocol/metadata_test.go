@@ -145,7 +145,7 @@ func TestWriteMetadataRoundTrip(t *testing.T) {
 func TestPolicyRoundTrip(t *testing.T) {
 	for _, p := range []ReadPolicy{
 		{}, {Intent: AcceptStale}, {Intent: HaveFallback}, {Intent: RefreshIfDue}, {Intent: RefreshNow},
-		{HaveFallback, time.Second, time.Minute, &ClaimRequest{ResultOnly, 9, 8, 7, 2, 3e9, 4e9, 5e9, TagsOf(7), true, nil}},
+		{HaveFallback, 1e9, 2e9, &ClaimRequest{ResultOnly, 9, 8, 7, 2, 3e9, 4e9, 5e9, TagsOf(7), true, nil}},
 	} {
 		get := Get{Mode: GetLoad, Policy: p, Cache: "users", Key: "42"}
 		requireRoundTrip(t, get, get.Append(nil), ReadGet)

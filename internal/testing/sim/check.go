@@ -328,7 +328,7 @@ func (c *checker) checkLoads() {
 // fault has ended. Likewise, a caller that waits across a membership change may get its
 // claim from the previous primary.
 func (c *checker) requestedDuringFault(load *Op) bool {
-	if load.Requested != load.Call && c.disturbedBetween(load.Requested.At, load.Call.At) {
+	if load.Requested != nil && c.disturbedBetween(load.Requested.At, load.Call.At) {
 		return true
 	}
 	for _, op := range c.ops {

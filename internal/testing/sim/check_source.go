@@ -32,7 +32,8 @@ func (op *Op) isNotFound() bool { return op.Kind == Load && op.Outcome == Done &
 // and sent to all owners within loadReplicationTime, unless a write prevented it.
 // During a fault, a node may instead load a key only for its own caller.
 func (c *checker) isReplicated(load *Op) bool {
-	return load.Outcome == Done && !load.mayStayLocal() && !load.Call.Unsettled && !load.Call.Slow && c.undisturbed(load)
+	return load.Outcome == Done && !load.mayStayLocal() && !load.Call.Unsettled && !load.Call.Slow &&
+		c.undisturbed(load)
 }
 
 // checkAge checks the TTL and the StaleIfError of the cache for read r. writer
@@ -83,8 +84,8 @@ func (c *checker) notFoundSince(writer, r *Op) *Op {
 	// A write does not restart the callers that are waiting, so a caller that began before
 	// the write may run its function for a load that is already invalid.
 	return c.find(func(load *Op) bool {
-		return load.isNotFound() && writer.Outcome == Done && writer.Return.Seq < load.Requested.Seq &&
-			load.Call.At >= delivered &&
+		return load.isNotFound() && writer.Outcome == Done && load.Call.At >= delivered &&
+			writer.Return.Seq < cmp.Or(load.Requested, &load.Call).Seq &&
 			// In another domain, the load may have found no value to replace.
 			writer.domain() == load.domain() &&
 			c.isReplicated(load) && load.Return.At+loadReplicationTime < r.Call.At && c.inAncestorDomain(load, r)

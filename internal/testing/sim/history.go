@@ -69,9 +69,9 @@ type Op struct {
 	Stale        bool   // whether a Get reported SourceStale
 	// Fault is the misbehavior of a read, or of the read whose function made a load.
 	Fault LoadFault
-	// Requested is the start of the read whose function made a load. It equals Call for
-	// a load by the cache's loader.
-	Requested    Instant
+	// Requested is the start of the read whose function made a load. It is nil for a
+	// load by the cache's loader.
+	Requested    *Instant
 	TTL          time.Duration
 	Outcome      Outcome
 	Err          error

@@ -12,8 +12,8 @@ import (
 
 // This file tests GetOrLoad and GetManyOrLoad.
 
-// A LoadFault is a misbehavior of a caller that brings its own load function. The zero
-// value is none.
+// A LoadFault is a misbehavior of a caller, or of the load function that it brings. The
+// zero value is none.
 type LoadFault uint8
 
 const (

@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -187,7 +186,7 @@ func (l *loader) run(ctx context.Context, keys []string) (ops []*Op) {
 	w.mu.Lock()
 	for _, key := range keys {
 		op := &Op{Client: -1, Node: l.m.number, Kind: Load, Cache: l.name, Key: key, Call: w.nowLocked(l.m)}
-		op.Fault, op.Requested = l.fault, *cmp.Or(l.requested, &op.Call)
+		op.Fault, op.Requested = l.fault, l.requested
 		ops, duration = append(ops, op), w.planLoadLocked(op, keys)
 	}
 	w.mu.Unlock()
