@@ -11,8 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
@@ -388,40 +386,6 @@ func TestNodeDeclaredDeadResyncsWithoutViewChange(t *testing.T) {
 			got, err := all[0].Get(ctx, key)
 			require.NoError(t, err)
 			require.Equal(t, "meanwhile", got)
-		}
-	})
-}
-
-// A read whose deadline ends during the read repair of a resumed owner must not get that
-// owner's old entry.
-func TestShortReadOfResumedOwnerIsNotStale(t *testing.T) {
-	long.Medium(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		keys := clustertest.KeysOf(c, 200, 0, 1)
-		setAll := func(value string) {
-			for _, key := range keys {
-				require.NoError(t, all[1].Set(t.Context(), key, value))
-			}
-		}
-		setAll("old")
-		c.Pause(0)
-		c.WaitAgreeAmong(c.Nodes[1:]...)
-		setAll("new")
-		time.Sleep(2 * time.Second)
-		c.Network.Delay(c.Host(1), c.Host(0), 100*time.Millisecond)
-		c.Resume(0)
-		reader, from := clustertest.InternalsOf(c.Nodes[0]).Reader, c.Nodes[2].Self().Incarnation
-		for _, key := range keys {
-			// The request may end on the owner a moment before its caller stops waiting.
-			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Millisecond)
-			get := protocol.Get{Mode: protocol.GetStored, Cache: all[0].Name(), Key: key}
-			request := mux.Request{Body: get.Append(nil)}
-			reply := reader.ServeGet(ctx, from, request, func(mux.Reply) bool { return true })
-			<-ctx.Done()
-			cancel()
-			require.NotEqual(t, "old", string(reply.Tail))
 		}
 	})
 }

@@ -41,9 +41,9 @@ func (c *ownCallers) expectPrivate(calls int) {
 
 func TestPrivateValueGoesOnlyToItsCaller(t *testing.T) {
 	withOwnCallers(t, privateOptions(), func(c *ownCallers) {
-		c.expectPrivate(30)
+		c.expectPrivate(300)
 		c.Wait()
-		require.EqualValues(c, 30, c.loads.Load())
+		require.EqualValues(c, 300, c.loads.Load())
 		c.expect("public", 1, time.Second, query(0, "public"))
 		c.Wait()
 		c.expect("public", 2, time.Second, query(0, "other"))

@@ -4,10 +4,12 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -45,38 +47,46 @@ type runningCall struct {
 	cancel  context.CancelFunc
 }
 
-// isNeeded reports whether any flight of the call has not ended.
-func (c *runningCall) isNeeded() bool {
-	return slices.ContainsFunc(c.flights, func(f *flight) bool { return !hasEnded(f) })
+// isUnneeded reports whether all flights of c have ended.
+func isUnneeded(c *runningCall) bool {
+	return !slices.ContainsFunc(c.flights, func(f *flight) bool { return !hasEnded(f) })
+}
+
+// isOutdated reports whether writes have invalidated all flights of c.
+func isOutdated(c *runningCall) bool {
+	return !slices.ContainsFunc(c.flights, func(f *flight) bool { return !isInvalid(f) })
 }
 
 func (c *runningCall) cancelIfUnneeded() {
-	if !c.isNeeded() {
+	if isUnneeded(c) {
 		c.cancel()
 	}
 }
 
-// unneeded returns the number of calls whose flights have all ended.
-func (r *runningCalls) unneeded() (count int) {
+// count returns the number of calls that match.
+func (r *runningCalls) count(match func(*runningCall) bool) (n int) {
 	for _, call := range r.calls {
-		if !call.isNeeded() {
-			count++
+		if match(call) {
+			n++
 		}
 	}
-	return count
+	return n
 }
 
 // callLimits are the limits on the loader calls for one key.
 type callLimits struct {
-	timeout  time.Duration // LoadTimeout
-	maxCalls int           // also counts the calls that are still needed
+	timeout     time.Duration // LoadTimeout
+	maxOutdated int           // number of invalidated calls at which further calls wait
 }
 
-// callLimitsOf returns the limits in the cache of reg. A key that is written while its
-// loads hang must leave some of MaxLoads to the other keys.
-func (l *Loader) callLimitsOf(reg *store.Registration) callLimits {
+// callLimitsOf returns the limits for a load with the context ctx in the cache of reg. A
+// key that is written faster than it loads must leave half of MaxLoads to the other keys.
+func (l *Loader) callLimitsOf(ctx context.Context, reg *store.Registration) callLimits {
+	if peer.ChainFromContext(ctx) != nil { // An invalidated call may be waiting for this load.
+		return callLimits{reg.Timeout, math.MaxInt}
+	}
 	maxLoads := min(reg.LoadSlots.Size(), l.slots.Size())
-	return callLimits{reg.Timeout, max(maxLoads/2, maxCallsPerKey)}
+	return callLimits{reg.Timeout, max(maxLoads/2, 2)}
 }
 
 // delay returns how long the next call must wait, assuming that no running call
@@ -91,7 +101,7 @@ func (r *runningCalls) delay(now time.Duration, limits callLimits) time.Duration
 	}
 	timeout := limits.timeout
 	if untilOverdue := r.calls[0].start + timeout - now; untilOverdue > 0 {
-		if r.unneeded() < maxCallsPerKey && len(r.calls) < limits.maxCalls {
+		if r.count(isUnneeded) < maxCallsPerKey && r.count(isOutdated) < limits.maxOutdated {
 			return 0
 		}
 		return untilOverdue

@@ -24,12 +24,14 @@ func TestPrimaryChangesDuringLoad(t *testing.T) {
 		name   string
 		change func(*peercachetest.Cluster)
 		takes  time.Duration
+		pause  time.Duration // time between the first reads and the later reads
 	}{
-		{"a node joins", joins, 50 * time.Millisecond},
-		{"a node joins", joins, 400 * time.Millisecond},
-		{"a node joins", joins, 1500 * time.Millisecond},
-		{"a node leaves", leaves, 50 * time.Millisecond},
-		{"a node leaves", leaves, 400 * time.Millisecond},
+		{"a node joins", joins, 50 * time.Millisecond, 0},
+		{"a node joins", joins, 400 * time.Millisecond, 0},
+		{"a node joins", joins, 1500 * time.Millisecond, 0},
+		{"a node leaves", leaves, 50 * time.Millisecond, 0},
+		{"a node leaves", leaves, 400 * time.Millisecond, 0},
+		{"a node has left", leaves, 400 * time.Millisecond, 70 * time.Millisecond},
 	} {
 		t.Run(fmt.Sprint(tc.name, ", loads take ", tc.takes), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -54,6 +56,7 @@ func TestPrimaryChangesDuringLoad(t *testing.T) {
 					time.Sleep(20 * time.Millisecond)
 					tc.change(c)
 				})
+				time.Sleep(tc.pause)
 				for start := time.Now(); time.Since(start) < 2*time.Second; time.Sleep(17 * time.Millisecond) {
 					get()
 				}

@@ -145,7 +145,7 @@ func (l *Loader) run(
 		l.finishCall(ns, called, outcomes)
 	}
 
-	limits := l.callLimitsOf(reg)
+	limits := l.callLimitsOf(ctx, reg)
 	// If a key must wait because earlier loader calls for it are still running,
 	// wait in a separate goroutine so that the other keys are not delayed.
 	flights = slices.DeleteFunc(flights, func(f *flight) bool {

@@ -52,7 +52,7 @@ var newcomerMutations = []mutation{
 	},
 	{
 		name:  "newcomer: a read repair takes no deleted entry from a snapshot",
-		test:  []string{"./internal/testing/sim", "TestSnapshotOfJoiningMemberDoesNotUndoDelete"},
+		test:  []string{"./test", "TestReadRepairTakesNoDeletedEntry"},
 		edits: []edit{{"internal/engine/repair/readrepair.go", "case isCovered(c.offered, watermark):", "case false:"}},
 	},
 }

@@ -130,15 +130,3 @@ func TestSeeds(t *testing.T) {
 		})
 	}
 }
-
-// TestSnapshotOfJoiningMemberDoesNotUndoDelete runs a script in which a member restarts from
-// a snapshot that has a deleted entry. The key's new owner reads the key from that member
-// after the remaining owner has replaced the tombstone with a watermark.
-func TestSnapshotOfJoiningMemberDoesNotUndoDelete(t *testing.T) {
-	long.Medium(t)
-	var result *sim.Result
-	synctest.Test(t, func(*testing.T) { result = sim.Run(sim.NewScriptOf(153, "own-hurried")) })
-	if violations := result.Check(); len(violations) > 0 {
-		t.Error(result.Report(violations, false))
-	}
-}
