@@ -161,6 +161,34 @@ func TestReloadDoesNotOutliveAChange(t *testing.T) {
 	})
 }
 
+func TestReturningMemberDoesNotTrustTaggedSubstitutes(t *testing.T) {
+	long.Medium(t)
+	for name, tc := range map[string]struct{ leave, comeBack func(*peercachetest.Cluster) }{
+		"pause": {func(c *peercachetest.Cluster) { c.Pause(2) }, func(c *peercachetest.Cluster) { c.Resume(2) }},
+		"partition": {
+			func(c *peercachetest.Cluster) { c.Network.Partition(c.Hosts(2), c.Hosts(0, 1)) },
+			func(c *peercachetest.Cluster) {
+				c.Network.HealAll()
+				c.WaitAgree()
+			},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRollout(t, peercache.Options[newUser]{}, func(r *rollout) {
+				key := clustertest.KeyOf(r.cluster, 0, 1)
+				r.expect(r.next[0], key, newAda)
+				r.loadOld(key) // The primary refuses a further replacement.
+				r.expect(r.next[1], key, newAda, peercache.WithTags("ada"))
+				tc.leave(r.cluster)
+				require.NoError(r, r.old.DeleteTag(r.Context(), "ada"))
+				time.Sleep(10 * time.Second)
+				tc.comeBack(r.cluster)
+				r.expect(r.next[1], key, newUser{"Ada", "new@example.com"})
+			})
+		})
+	}
+}
+
 func TestValueOfOtherReleaseIsNoFallback(t *testing.T) {
 	withRollout(t, peercache.Options[newUser]{TTL: time.Second, StaleIfError: time.Hour}, func(r *rollout) {
 		r.loadOld("k")

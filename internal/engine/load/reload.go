@@ -31,7 +31,7 @@ type Replaced struct {
 // may be stale or due for a refresh; see IsCurrent.
 func (l *Loader) Substitute(reg *store.Registration, key string, of version.Version) (protocol.Entry, bool) {
 	e, ok := reg.Substitutes().Get(key, of)
-	return e, ok && !l.store.Tags.MayCover(&e)
+	return e, ok && !l.store.Tags.MayCover(&e) && !l.store.Tags.PredatesGap(&e)
 }
 
 // IsCurrent reports whether the substitute e makes a reload unnecessary. Otherwise e is

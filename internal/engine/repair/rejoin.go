@@ -29,6 +29,7 @@ func (s *Shards) MarkStale() (pause uint64) {
 	s.pause.stage.Store(stageRejoining)
 	s.pause.count++
 	s.local.Rejoins.Add(1)
+	s.store.Tags.NoteGap(s.local.HLC.Next().Time)
 	s.machine.Resumed()
 	return s.pause.count
 }
@@ -39,6 +40,7 @@ func (s *Shards) MarkStale() (pause uint64) {
 func (s *Shards) DeclaredDead() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.store.Tags.NoteGap(s.local.HLC.Next().Time)
 	s.machine.DeclaredDead()
 	s.wakeUp()
 }

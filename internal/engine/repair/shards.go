@@ -238,6 +238,7 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 	after.RecordHeal(before, healed, s.local.Clock.Elapsed())
 	if len(healed) > 0 {
 		s.partitionHeals.Add(1)
+		s.store.Tags.NoteGap(s.local.HLC.Next().Time)
 	}
 	for shard, l := range s.orphans {
 		// Before the first view, an orphan can only have been restored from a

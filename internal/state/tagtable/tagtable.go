@@ -42,6 +42,8 @@ type Table struct {
 	// seq counts the changes of the table, and latest is its highest timestamp.
 	// They and epoch are written under mu.
 	seq, latest, epoch atomic.Uint64
+	// gapEnd is the timestamp that was last passed to NoteGap.
+	gapEnd atomic.Uint64
 
 	// mu may be acquired while a lock of the store is held. No other lock may be
 	// acquired while mu is held.
@@ -98,6 +100,17 @@ func (t *Table) Covers(tags protocol.Tags, timestamp uint64) bool {
 // from outside the local store.
 func (t *Table) MayCover(e *protocol.Entry) bool {
 	return t.Covers(e.Tags(), e.AsOf()) || t.IsUnverifiable(e)
+}
+
+// NoteGap records that this node may have missed deletions up to the given
+// timestamp, because it was paused or cut off from other members.
+func (t *Table) NoteGap(end uint64) { t.gapEnd.Store(end) }
+
+// PredatesGap reports whether a deletion that this node has missed may apply to e.
+// The local store needs no such check, because a shard counts as synced only after
+// the missed deletions have been merged.
+func (t *Table) PredatesGap(e *protocol.Entry) bool {
+	return e.Tags() != "" && e.AsOf() <= t.gapEnd.Load()
 }
 
 // DeletedAt returns an upper bound on the timestamp of the most recent deletion
