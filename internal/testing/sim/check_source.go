@@ -48,10 +48,7 @@ func (c *checker) checkAge(r, writer *Op) {
 		!c.undisturbed(writer)) {
 		return
 	}
-	limit := s.TTL
-	if writer.Fault == loadStalls {
-		limit += stallTime
-	}
+	limit := s.TTL + writer.stall()
 	if r.Stale || r.Kind == GetMany { // GetMany does not say which values are stale.
 		limit += s.StaleIfError
 	}
@@ -88,7 +85,8 @@ func (c *checker) notFoundSince(writer, r *Op) *Op {
 			writer.Return.Seq < cmp.Or(load.Requested, &load.Call).Seq &&
 			// In another domain, the load may have found no value to replace.
 			writer.domain() == load.domain() &&
-			c.isReplicated(load) && load.Return.At+loadReplicationTime < r.Call.At && c.inAncestorDomain(load, r)
+			c.isReplicated(load) && c.inAncestorDomain(load, r) &&
+			load.Return.At+load.stall()+loadReplicationTime < r.Call.At
 	})
 }
 

@@ -118,6 +118,15 @@ func (r *caller) ranOutOfTime(err error) bool {
 	return notSent || errors.Is(err, context.DeadlineExceeded)
 }
 
+// stall returns the time between the recorded end of the load op and the return of its
+// function.
+func (op *Op) stall() time.Duration {
+	if op.Fault == loadStalls {
+		return stallTime
+	}
+	return 0
+}
+
 // mayStayLocal reports whether the owners may never get the result of the load op, because
 // its caller panics, is canceled or bypasses them.
 func (op *Op) mayStayLocal() bool {
