@@ -47,7 +47,8 @@ func TestUnfinishedReadRepairServesNothing(t *testing.T) {
 		defer cancel()
 		get := protocol.Get{Mode: protocol.GetStored, Cache: cache.Name(), Key: key}
 		reply := clustertest.InternalsOf(c.Nodes[2]).Reader.ServeGet(
-			ctx, c.Nodes[1].Self().Incarnation, mux.Request{Body: get.Append(nil)}, func(mux.Reply) bool { return true })
+			ctx, c.Nodes[1].Self().Incarnation, mux.Request{Body: get.Append(nil)},
+			func(mux.Reply) bool { return true })
 		require.EqualValues(t, protocol.ReplyError, reply.Code)
 	})
 }

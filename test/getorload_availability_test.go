@@ -230,7 +230,9 @@ func TestShortTimeoutsDoNotStarveOtherCallers(t *testing.T) {
 			}
 			return query(400*time.Millisecond, "row")(ctx)
 		}
-		opts := peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) { return load(ctx) }}
+		opts := peercache.Options[string]{
+			Load: func(ctx context.Context, _ string) (string, error) { return load(ctx) },
+		}
 		withCallers(t, name, opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
 			callSteadily(4*time.Second, func(i int) {
 				isPatient := i/4%2 == 1
@@ -312,7 +314,8 @@ func TestWrittenKeyLeavesSlotsToOtherKeys(t *testing.T) {
 	for maxLoads, queryTime := range map[int]time.Duration{4: 300 * time.Millisecond, 8: time.Hour} {
 		t.Run(queryTime.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[string]{
+				node := clustertest.StartNode(t, peercache.Config{})
+				cache := clustertest.NewCache(t, node, peercache.Options[string]{
 					MaxLoads: maxLoads,
 					Load: func(ctx context.Context, key string) (string, error) {
 						if key == "hot" {
