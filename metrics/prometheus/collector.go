@@ -138,7 +138,7 @@ var (
 		"Times that the linearizable caches restarted empty because most of the voters died.")
 	descriptions = []*prometheus.Desc{
 		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight,
-		staleHits, refreshes, refreshErrors, tagOverflows,
+		staleHits, refreshes, refreshErrors, valueErrors, tagOverflows,
 		entries, bytes, limit, evictions, earlyEvictions, expirations, ageAtHit, ageAtEviction,
 		nearInvalidations, leaseRenewals, leaseWaits,
 		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest,

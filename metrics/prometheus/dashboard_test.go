@@ -99,7 +99,7 @@ func TestAlerts(t *testing.T) {
 	}
 	require.NoError(t, yaml.Unmarshal(text, &rules))
 	require.Len(t, rules.Groups, 1)
-	require.Len(t, rules.Groups[0].Rules, 13)
+	require.Len(t, rules.Groups[0].Rules, 14)
 	for _, rule := range rules.Groups[0].Rules {
 		require.NotEmpty(t, rule.Alert)
 		requireKnown(t, rule.Expr)
