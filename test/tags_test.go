@@ -169,7 +169,7 @@ func TestTagLimits(t *testing.T) {
 }
 
 // TestDeleteTagDuringLoad checks that the result of a load in flight is not kept,
-// and is not returned to a caller that joined the load after the deletion.
+// and is returned only to the callers that joined the load before the deletion.
 func TestDeleteTagDuringLoad(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -178,8 +178,10 @@ func TestDeleteTagDuringLoad(t *testing.T) {
 		for _, joiners := range []int{0, 5} {
 			key := fmt.Sprint("ada/", joiners)
 			var wg sync.WaitGroup
-			wg.Go(func() { clustertest.RequireAll(t, key, "v1", c.caches[0]) })
-			time.Sleep(100 * time.Millisecond)
+			for _, cache := range c.caches[:2] {
+				wg.Go(func() { clustertest.RequireAll(t, key, "v1", cache) })
+				time.Sleep(100 * time.Millisecond)
+			}
 			c.db.set(key, "v2")
 			c.deleteTag(1, "ada")
 			clustertest.GetAll(t, joiners, key, "v2", c.caches...)
