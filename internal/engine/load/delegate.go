@@ -34,7 +34,8 @@ func (w *waiter) delegate(taken []*joined) {
 	w.mu.Lock()
 	for _, f := range taken {
 		// A flight may have ended, for example because another owner has the value.
-		if f.phase, f.delegate = delegated, w.req.Delegate; !hasEnded(f.flight) && w.ctx.Err() == nil {
+		f.phase, f.delegate = delegated, w.req.Delegate
+		if !hasEnded(f.flight) && w.willWaitFor(f.flight) {
 			f.heardAt = w.local.Clock.Elapsed()
 			f.calledAt = cmp.Or(f.calledAt, time.Now())
 			f.batch.markNested() // This node cannot see the reads of the peer's loader.
@@ -48,6 +49,14 @@ func (w *waiter) delegate(taken []*joined) {
 	if len(loads) > 0 && !w.req.Delegate.Start(loads) {
 		w.delegateErr = fmt.Errorf("%w: cannot ask the requesting node to run its loader", protocol.ErrUnavailable)
 	}
+}
+
+// willWaitFor reports whether the request has time left to wait for f. Otherwise its final
+// reply would follow the delegation at once, and the requester might never start the load.
+// Background refreshes would then wait for a delegate that does not exist.
+func (w *waiter) willWaitFor(f *flight) bool {
+	limit := w.req.Policy.StaleTimeout
+	return w.ctx.Err() == nil && (limit == 0 || time.Since(f.created) < limit)
 }
 
 // redelegateLocked takes f over from an earlier request of the same member, and

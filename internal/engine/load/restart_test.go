@@ -74,6 +74,7 @@ func TestRefreshDelegatesAfterStaleTimeout(t *testing.T) {
 		}
 		policy := protocol.ReadPolicy{Intent: protocol.HaveFallback, StaleTimeout: 100 * time.Millisecond}
 		require.ErrorIs(f.t, f.get("k", time.Hour, request(policy)).Err, ErrStaleTimeout)
+		require.Zero(f.t, asked, "a request that does not wait may miss the delegation")
 		f.get("k", time.Second, request(protocol.ReadPolicy{Intent: protocol.RefreshIfDue}))
 		require.Equal(f.t, 1, asked)
 	})

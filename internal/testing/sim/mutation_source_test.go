@@ -28,6 +28,11 @@ var sourceMutations = []mutation{
 		"internal/engine/replication/replicator.go", "fill.Removes ||", "false ||"),
 	sourceRule("stale: StaleTimeout counts from the start of the load", "TestStaleTimeout",
 		"internal/engine/load/wait.go", "f.created.Add(limit)", "time.Now().Add(limit)"),
+	{
+		name:  "stale: a request past StaleTimeout gets no delegation",
+		test:  []string{"./internal/engine/load", "TestRefreshDelegatesAfterStaleTimeout"},
+		edits: []edit{{"internal/engine/load/delegate.go", "(limit == 0 ||", "(true ||"}},
+	},
 	sourceRule("stale: the caller's deadline returns the fallback", "TestFallbackAtDeadline",
 		"internal/engine/read/stale.go", "ctx.Err() != context.Canceled", "ctx.Err() == nil"),
 	sourceRule("stale: callers do not wait for a retry", "TestRetriesRunInBackground",
