@@ -169,7 +169,7 @@ func TestReturningMemberDoesNotTrustTaggedSubstitutes(t *testing.T) {
 			func(c *peercachetest.Cluster) { c.Network.Partition(c.Hosts(2), c.Hosts(0, 1)) },
 			func(c *peercachetest.Cluster) {
 				c.Network.HealAll()
-				c.WaitAgree()
+				c.WaitFor("the partition to heal", time.Minute, func() bool { return len(c.Nodes[2].Members()) == 3 })
 			},
 		},
 	} {

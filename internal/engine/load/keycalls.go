@@ -52,8 +52,8 @@ func isUnneeded(c *runningCall) bool {
 	return !slices.ContainsFunc(c.flights, func(f *flight) bool { return !hasEnded(f) })
 }
 
-// isOutdated reports whether writes have invalidated all flights of c.
-func isOutdated(c *runningCall) bool {
+// isInvalidated reports whether writes have invalidated all flights of c.
+func isInvalidated(c *runningCall) bool {
 	return !slices.ContainsFunc(c.flights, func(f *flight) bool { return !isInvalid(f) })
 }
 
@@ -75,8 +75,8 @@ func (r *runningCalls) count(match func(*runningCall) bool) (n int) {
 
 // callLimits are the limits on the loader calls for one key.
 type callLimits struct {
-	timeout     time.Duration // LoadTimeout
-	maxOutdated int           // number of invalidated calls at which further calls wait
+	timeout        time.Duration // LoadTimeout
+	maxInvalidated int           // number of invalidated calls at which further calls wait
 }
 
 // callLimitsOf returns the limits for a load with the context ctx in the cache of reg. A
@@ -101,7 +101,7 @@ func (r *runningCalls) delay(now time.Duration, limits callLimits) time.Duration
 	}
 	timeout := limits.timeout
 	if untilOverdue := r.calls[0].start + timeout - now; untilOverdue > 0 {
-		if r.count(isUnneeded) < maxCallsPerKey && r.count(isOutdated) < limits.maxOutdated {
+		if r.count(isUnneeded) < maxCallsPerKey && r.count(isInvalidated) < limits.maxInvalidated {
 			return 0
 		}
 		return untilOverdue

@@ -105,7 +105,7 @@ var waitingMutations = []mutation{
 	sourceRule("waiting: invalidated loads do not fill the queue", "TestWrittenKeyLeavesSlots",
 		"internal/engine/load/load.go", "l.invalid[f.flightKey] > 1", "false"),
 	sourceRule("waiting: a key takes only a share of MaxLoads", "TestWrittenKeyLeavesSlots",
-		"internal/engine/load/keycalls.go", " && r.count(isOutdated) < limits.maxOutdated", ""),
+		"internal/engine/load/keycalls.go", " && r.count(isInvalidated) < limits.maxInvalidated", ""),
 	sourceRule("waiting: a slow read is bypassed", "TestSlowPrimaryFailsNoCall",
 		"internal/engine/read/bypass.go", "cancel(errSlowOwner)", ""),
 	sourceRule("waiting: a slow claim is bypassed", "TestPrimaryBecomesSlowBefore",
