@@ -156,8 +156,10 @@ type Config struct {
 	// Len, Scan, Keys and All also fail. [Node.WaitReady] waits for this size only
 	// until the node has first reached it.
 	//
-	// Set it to a majority of the cluster. If zero, there is no minimum. For
-	// [Linearizable] caches, see consensus.Options.MinMembers instead.
+	// Set it to a majority of the cluster. A partition then cannot undo a conditional
+	// write or an increment, provided that an owner of the key is in the majority. If
+	// zero, there is no minimum. For [Linearizable] caches, see
+	// consensus.Options.MinMembers instead.
 	MinClusterSize int
 
 	// MaxLoads limits the number of concurrent loader calls on this node,

@@ -22,6 +22,9 @@ import (
 // that is short of CPU time waits longer, especially in a large cluster, before
 // it removes a silent peer. A peer that refuses connections gets no extra time.
 // All members should use the same values.
+//
+// A member that is overloaded but still responds is not removed. It gives up its
+// shards by itself until it has recovered; see [Stats].Overload.
 type Heartbeat struct {
 	// Interval is the time between probes. Each probe goes to one other member.
 	// It must be between 10 ms and one minute. If zero, it is 200 ms.
@@ -94,6 +97,7 @@ func (n *Node) nodeMeta() *protocol.NodeMeta {
 		ReplicationFactor: n.cfg.ReplicationFactor,
 		Algorithm:         ring.Algorithm,
 		ClockSkewed:       n.local.Skew.Skewed(),
+		Aside:             n.local.Aside.Load(),
 		MaxValueBytes:     n.memory.ValueLimit(),
 		Rejoins:           n.local.Rejoins.Load(),
 		KnowsGroup:        n.linear != nil && n.linear.KnowsGroup(),

@@ -8,6 +8,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/report"
 )
 
 // Stats is a snapshot of a node's state and counters. Counters start at zero
@@ -73,6 +74,9 @@ type Stats struct {
 	// LastViewChange is when the current view was installed, by this node's
 	// clock.
 	LastViewChange time.Time
+	// Overload is set while this process is short of CPU time. It tells whether the node
+	// has given up its shards, or why it has to keep them.
+	Overload report.Overload
 	// ClockSkewed reports whether this node is excluded from the routing table
 	// because its clock differs too much from the other members' clocks.
 	ClockSkewed bool
@@ -136,6 +140,7 @@ func (n *Node) Stats() Stats {
 	v := n.local.View.Load()
 	owned, primaries := v.Current.Count(n.local.Incarnation)
 	repair, missing := n.shards.Stats(), n.shards.Unsynced(v)
+	overloads := n.inspector.Overloads()
 	s := Stats{
 		Peers:          []PeerStats{}, // encoded in JSON as [] instead of null
 		State:          MemberState(n.local.State.Load()),
@@ -155,6 +160,7 @@ func (n *Node) Stats() Stats {
 		TagOverflows:   n.shards.TagOverflows(),
 		Views:          v.Serial + 1,
 		LastViewChange: v.Since,
+		Overload:       overloads[n.local.Incarnation],
 		ClockSkewed:    n.local.Skew.Skewed(),
 		ClockOffset:    n.local.Skew.Offset(),
 		ClocksRefused:  n.local.HLC.Rejected.Load(),
@@ -189,6 +195,7 @@ func (n *Node) Stats() Stats {
 			continue
 		}
 		p := newPeerStats(m.Member, n.peers.Stats(m.Member))
+		p.Overload = overloads[m.Incarnation]
 		if at := lastHeard[m.Incarnation]; at.After(p.LastHeard) {
 			p.LastHeard = at
 		}

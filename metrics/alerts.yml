@@ -26,6 +26,14 @@ groups:
           summary: "{{ $labels.job }}: clock on {{ $labels.peer }} differs from a peer's by {{ $value | humanizeDuration }}"
           description: A member with a clock offset above 500 ms is excluded from the routing table. Check NTP.
 
+      - alert: PeercacheMemberOverloaded
+        expr: max by (job, peer, state) (peercache_peer_overloaded{state!="lagging"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.peer }} is overloaded ({{ $labels.state }})"
+          description: The member's goroutines wait for the CPU most of the time. Unless it has stepped aside, it delays the other members. Reduce its load or raise its CPU limit.
+
       - alert: PeercacheMemberFails
         expr: >
           sum by (job, peer) (rate(peercache_peer_requests_total{outcome="error"}[5m]))

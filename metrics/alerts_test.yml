@@ -10,6 +10,7 @@ tests:
       - {series: 'peercache_table_digest_info{job="web", instance="b", digest="1"}', values: 1x60}
       - {series: 'peercache_shards{job="web", role="primary", state="syncing"}', values: 0x20 2048x3 0x37}
       - {series: 'peercache_clock_offset_seconds{job="web", peer="b"}', values: -0.02x60}
+      - {series: 'peercache_peer_overloaded{job="web", peer="b", state="lagging"}', values: 1x60}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="ok"}', values: 0+1000x60}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="error"}', values: 0+1x60}
       - {series: 'peercache_loads_total{job="web", cache="users", outcome="ok"}', values: 0+1000x60}
@@ -33,6 +34,7 @@ tests:
       - {series: 'peercache_table_digest_info{job="web", instance="b", digest="2"}', values: 1x1500}
       - {series: 'peercache_shards{job="web", role="replica", state="syncing"}', values: 7x1500}
       - {series: 'peercache_clock_offset_seconds{job="web", peer="b"}', values: -0.64x1500}
+      - {series: 'peercache_peer_overloaded{job="web", peer="b", state="stepped_aside"}', values: 1x1500}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="ok"}', values: 0+100x1500}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="error"}', values: 0+100x1500}
       - {series: 'peercache_loads_total{job="web", cache="users", outcome="ok"}', values: 0+100x1500}
@@ -59,6 +61,7 @@ tests:
           - {labels: '{alertname="PeercachePartition"}', value: 1}
           - {labels: '{alertname="PeercacheUnderReplicated"}', value: 1}
           - {labels: '{alertname="PeercacheClockSkew"}', value: 1}
+          - {labels: '{alertname="PeercacheMemberOverloaded"}', value: 1}
           - {labels: '{alertname="PeercacheMemberFails"}', value: 1}
           - {labels: '{alertname="PeercacheLoadsFail"}', value: 1}
           - {labels: '{alertname="PeercacheServingStale"}', value: 1}

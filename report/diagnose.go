@@ -37,6 +37,7 @@ const (
 // c.Problems and does not modify c.
 func Diagnose(c *Cluster) []Problem {
 	dg := newDiagnosis(c)
+	dg.checkOverload()
 	dg.checkResponses()
 	dg.checkProtocol()
 	dg.checkTables()
@@ -62,10 +63,12 @@ type diagnosis struct {
 	cluster  *Cluster
 	names    map[string]string // member names, keyed by Member.ID
 	problems []Problem
+	// overloaded holds the IDs of the members that checkOverload has reported.
+	overloaded map[string]bool
 }
 
 func newDiagnosis(c *Cluster) *diagnosis {
-	dg := &diagnosis{cluster: c, names: make(map[string]string)}
+	dg := &diagnosis{cluster: c, names: make(map[string]string), overloaded: make(map[string]bool)}
 	for _, m := range c.Members {
 		dg.names[m.ID] = m.Name
 	}
@@ -124,10 +127,38 @@ func (dg *diagnosis) networkAction(action string, ids ...string) string {
 }
 
 func (dg *diagnosis) isStarved(m *Member) bool {
-	return m.Node != nil && m.Node.Clock.LagMs >= float64(starvedLag.Milliseconds()) ||
+	return m.Overload != "" || (m.Node != nil && m.Node.Clock.LagMs >= float64(starvedLag.Milliseconds())) ||
 		slices.ContainsFunc(dg.cluster.Events, func(e Event) bool {
 			return e.Kind == Paused && e.Member == m.ID && dg.cluster.Time.Sub(e.Time) <= pauseWindow
 		})
+}
+
+// checkOverload reports the overloaded members. Later checks do not report their slow
+// responses again.
+func (dg *diagnosis) checkOverload() {
+	const reduceLoad = "Its goroutines wait for the CPU most of the time. Reduce its load or raise its CPU limit. "
+	for _, m := range dg.cluster.Members {
+		stays := m.Name + " is overloaded and delays the other members, but must keep its shards: "
+		switch m.Overload {
+		case SteppedAside:
+			what := m.Name + " is overloaded and has given up its shards"
+			if len(dg.cluster.Shards) > 0 && len(dg.cluster.Shards[0]) == 1 {
+				what += "; each key has only one copy"
+			}
+			dg.add(Warning, m.ID, what, reduceLoad+"It takes its shards back when it has recovered.")
+		case NoSpareMembers:
+			dg.add(Alarm, m.ID, stays+"too few other members are healthy", reduceLoad+"Adding members also helps.")
+		case NoSpareMemory:
+			dg.add(Alarm, m.ID, stays+"the other members would evict written values",
+				reduceLoad+"To let it step aside, add a member or raise MaxBytes and MinBytes.")
+		case OnlyCopy:
+			dg.add(Alarm, m.ID, stays+"it has the only copy of written values",
+				reduceLoad+"To let it step aside, raise ReplicationFactor.")
+		default:
+			continue
+		}
+		dg.overloaded[m.ID] = true
+	}
 }
 
 // checkResponses reports members that did not respond to the status query.
@@ -143,6 +174,9 @@ func (dg *diagnosis) checkResponses() {
 			dg.add(Notice, m.ID, m.Name+" does not report its status",
 				"The member runs an older version. Upgrade it to see its status.")
 		default:
+			if dg.overloaded[m.ID] {
+				continue // checkOverload has reported the cause.
+			}
 			s := m.Seen
 			if s != nil && s.Connected && !s.Silent && dg.cluster.Time.Sub(s.LastHeard) < recentlySeen {
 				dg.add(Warning, m.ID, fmt.Sprintf("%s is slow: %s", m.Name, m.Absent),
@@ -249,7 +283,7 @@ func (dg *diagnosis) checkLinks() {
 	var links []link
 	from := make(map[link][]string)
 	record := func(by string, p *Peer) {
-		if dg.names[p.ID] == "" {
+		if dg.names[p.ID] == "" || dg.overloaded[p.ID] {
 			return
 		}
 		l := link{to: p.ID}

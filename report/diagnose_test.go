@@ -59,6 +59,13 @@ func TestDiagnose(t *testing.T) {
 		"clock on c-3 is 640ms ahead; member excluded from the routing table": func(c *Cluster) {
 			c.Members[2].Node.Clock = Clock{OffsetMs: 640, Off: true}
 		},
+		"c-3 is overloaded and has given up its shards": func(c *Cluster) {
+			c.Members[2].Overload, c.Members[2].Seen.Silent = SteppedAside, true
+		},
+		"c-3 is overloaded and delays the other members, but must keep its shards: " +
+			"the other members would evict written values": func(c *Cluster) {
+			c.Members[2].Overload = NoSpareMemory
+		},
 		"clock on c-3 is 300ms behind": func(c *Cluster) {
 			c.Members[2].Node.Clock = Clock{OffsetMs: -300}
 		},

@@ -99,6 +99,9 @@ type Member struct {
 	Started     time.Time `json:"started"`        // start time on the member's own clock
 	MinProtocol int       `json:"min_protocol"`   // lowest supported version of the peer protocol
 	MaxProtocol int       `json:"max_protocol"`   // highest supported version of the peer protocol
+	// Overload is set if the member's process is short of CPU time. It comes from gossip,
+	// so it is known even if the member does not answer the status query.
+	Overload Overload `json:"overload,omitempty"`
 	// error from the status query, or empty on success
 	Absent string `json:"absent,omitempty"`
 	// the member's own status, or nil if it did not respond
@@ -107,6 +110,30 @@ type Member struct {
 	// if the member is the reporting node itself.
 	Seen *Peer `json:"seen,omitempty"`
 }
+
+// An Overload describes a member whose goroutines are scheduled late, and what the
+// member has done about it. It is empty for a healthy member. See "Overloaded members" in
+// docs/OPERATIONS.md.
+type Overload string
+
+// The states of a member that is short of CPU time.
+const (
+	// Lagging means that the member loses over a quarter of its time to scheduler lag,
+	// but has not been overloaded for long enough to step aside.
+	Lagging Overload = "lagging"
+	// SteppedAside means that the member has given up its shards, so that it does not
+	// delay the other members. It keeps using the cache through them.
+	SteppedAside Overload = "stepped_aside"
+	// NoSpareMembers means that the member is overloaded, but keeps its shards because
+	// too few other members are healthy.
+	NoSpareMembers Overload = "no_spare_members"
+	// NoSpareMemory means that the member is overloaded, but keeps its shards because
+	// the other members would have to evict written values to hold them.
+	NoSpareMemory Overload = "no_spare_memory"
+	// OnlyCopy means that the member is overloaded, but keeps its shards because it has
+	// written values and ReplicationFactor is 1.
+	OnlyCopy Overload = "only_copy"
+)
 
 // PartInGroup returns the member's role in the consensus group that manages
 // linearizable caches. If the member holds a lease, the role is "leader",

@@ -161,6 +161,10 @@ func readsOf(n *report.Node) (all report.Reads) {
 // StateText returns the label for the member's State column.
 func (m member) StateText() string {
 	switch {
+	case m.Overload == report.SteppedAside:
+		return "stepped aside"
+	case m.Overload != "" && m.Overload != report.Lagging:
+		return "overloaded"
 	case m.Absent != "" && m.Absent != report.Older:
 		return "no response"
 	case m.Seen != nil && m.Seen.Silent:

@@ -118,6 +118,10 @@ var observed = []struct {
 		"Offset of a peer's clock from the local clock; positive if the peer is ahead",
 	},
 	{
+		"peercache.peer.overloaded", upDownCounter, "1",
+		"1 for each peer that is short of CPU time, by whether it has stepped aside or why it has not",
+	},
+	{
 		"peercache.members", upDownCounter, "{member}",
 		"Number of cluster members known to this process, by state",
 	},
@@ -329,5 +333,8 @@ func (s *collection) addNode(node *peercache.Node) {
 		s.add("peercache.peer.requests", p.Answers, "peer", p.Name, "outcome", "ok")
 		s.add("peercache.peer.requests", p.Failures, "peer", p.Name, "outcome", "error")
 		s.addSeconds("peercache.peer.clock_offset", p.ClockOffset.Seconds(), "peer", p.Name)
+		if p.Overload != "" {
+			s.add("peercache.peer.overloaded", 1, "peer", p.Name, "state", string(p.Overload))
+		}
 	}
 }

@@ -116,6 +116,9 @@ var (
 	clockOffset = describe("clock_offset_seconds",
 		"Offset of a peer's clock from the local clock; positive if the peer is ahead.",
 		"peer")
+	peerOverloaded = describe("peer_overloaded",
+		"1 for each peer that is short of CPU time, by whether it has stepped aside or why it has not.",
+		"peer", "state")
 	repairBytes = describe("repair_bytes_total",
 		"Bytes sent and received for shard transfer and repair.",
 		"direction")
@@ -142,7 +145,7 @@ var (
 		entries, bytes, limit, evictions, earlyEvictions, expirations, ageAtHit, ageAtEviction,
 		nearInvalidations, leaseRenewals, leaseWaits,
 		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest,
-		partialWrites, pauses, clockOffset, repairBytes, auditChecked, auditMismatches,
+		partialWrites, pauses, clockOffset, peerOverloaded, repairBytes, auditChecked, auditMismatches,
 		groupEpoch, groupInfo, groupVoters, groupLease, groupLost,
 	}
 )
@@ -266,5 +269,8 @@ func (s *scrape) addNode(n peercache.Stats) {
 		s.count(peerRequests, p.Failures, p.Name, "error")
 		s.histogram(peerLatency, durations, p.Time, p.Name)
 		s.maxAbs(clockOffset, p.ClockOffset.Seconds(), p.Name)
+		if p.Overload != "" {
+			s.info(peerOverloaded, p.Name, string(p.Overload))
+		}
 	}
 }

@@ -110,6 +110,23 @@ func gather(t *testing.T, c prometheus.Collector) map[string]*dto.MetricFamily {
 	return byName
 }
 
+func TestOverloadedPeer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := runWorkload(t)
+		for range 30 {
+			c.Pause(2)
+			time.Sleep(200 * time.Millisecond)
+			c.Resume(2)
+			time.Sleep(5 * time.Millisecond)
+		}
+		series := gather(t, NewCollector(c.Nodes[0], c.Nodes[1]))["peercache_peer_overloaded"].GetMetric()
+		require.Len(t, series, 1)
+		require.Equal(t, "c", series[0].Label[0].GetValue())
+		require.Equal(t, "stepped_aside", series[0].Label[1].GetValue())
+		require.InDelta(t, 1, series[0].GetGauge().GetValue(), 0)
+	})
+}
+
 func TestNamesAndLabels(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := runWorkload(t)

@@ -17,6 +17,7 @@ import (
 // for concurrent use.
 type LagClock struct {
 	Interval time.Duration // expected time between ticks; immutable
+	clock    Clock         // immutable; needed only by Wait
 	probe    *pollProbe    // detects network poller lag; immutable, may be nil
 	lastTick time.Time
 }
@@ -24,6 +25,7 @@ type LagClock struct {
 // A LagMonitor creates clocks and timeouts that discount scheduler lag. It is
 // safe for concurrent use.
 type LagMonitor struct {
+	clock Clock
 	tasks *task.Group
 	probe func() *pollProbe // returns the shared probe, creating it on first use
 
@@ -41,8 +43,8 @@ type lagTimeout struct {
 
 // NewLagMonitor returns a LagMonitor that runs its goroutines in tasks.
 // realTime must be false in tests that use virtual time.
-func NewLagMonitor(tasks *task.Group, realTime bool) *LagMonitor {
-	w := &LagMonitor{tasks: tasks, probe: func() *pollProbe { return nil }}
+func NewLagMonitor(c Clock, tasks *task.Group, realTime bool) *LagMonitor {
+	w := &LagMonitor{clock: c, tasks: tasks, probe: func() *pollProbe { return nil }}
 	w.timeouts = make(map[*lagTimeout]struct{})
 	if realTime {
 		w.probe = sync.OnceValue(func() *pollProbe { return newPollProbe(tasks) })
@@ -52,13 +54,14 @@ func NewLagMonitor(tasks *task.Group, realTime bool) *LagMonitor {
 
 // Clock returns a LagClock that expects a tick once per interval.
 func (w *LagMonitor) Clock(interval time.Duration) LagClock {
-	return LagClock{Interval: interval, probe: w.probe(), lastTick: time.Now()}
+	return LagClock{Interval: interval, clock: w.clock, probe: w.probe(), lastTick: time.Now()}
 }
 
 // Wait sleeps for one interval or until ctx is done, and then returns the
 // result of Tick.
 func (a *LagClock) Wait(ctx context.Context) time.Duration {
 	task.Sleep(ctx, a.Interval)
+	a.clock.Running(ctx)
 	return a.Tick()
 }
 

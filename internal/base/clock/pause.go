@@ -85,6 +85,7 @@ func (p *PauseDetector) Run(ctx context.Context) {
 		a.lastTick = time.Now().Add(sleep - PauseInterval)
 		before, stops := a.lastTick, p.stops.Load()
 		task.Sleep(ctx, sleep)
+		p.clock.Running(ctx)
 		p.ticks.Add(1)
 		p.checkAndSampleCPU()
 		counted := a.Tick()

@@ -108,10 +108,11 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 		Members:  make([]report.Member, len(v.Members)),
 		Shards:   make([][]int, ring.Shards),
 	}
-	indexes := make(map[uint64]int, len(v.Members))
+	indexes, overloads := make(map[uint64]int, len(v.Members)), s.Overloads()
 	for i, m := range v.Members {
 		indexes[m.Incarnation] = i
 		c.Members[i] = memberOf(v, m.Member)
+		c.Members[i].Overload = overloads[m.Incarnation]
 		versions := m.SupportedVersions()
 		c.Members[i].MinProtocol, c.Members[i].MaxProtocol = int(versions.Min), int(versions.Max)
 	}
@@ -152,6 +153,27 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 	c.Events = s.collectEvents(c)
 	c.Problems = report.Diagnose(c)
 	return c
+}
+
+// Overloads returns the state of each member that is short of CPU time, by incarnation.
+func (s *Inspector) Overloads() map[uint64]report.Overload {
+	overloads := make(map[uint64]report.Overload)
+	for id, load := range s.Membership.Loads() {
+		switch load.Overload {
+		case protocol.NotOverloaded:
+		case protocol.SteppedAside:
+			overloads[id] = report.SteppedAside
+		case protocol.NoSpareMembers:
+			overloads[id] = report.NoSpareMembers
+		case protocol.NoSpareMemory:
+			overloads[id] = report.NoSpareMemory
+		case protocol.OnlyCopy:
+			overloads[id] = report.OnlyCopy
+		default:
+			overloads[id] = report.Lagging
+		}
+	}
+	return overloads
 }
 
 func memberOf(v *cluster.View, m ring.Member) report.Member {

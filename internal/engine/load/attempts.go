@@ -26,6 +26,7 @@ type attempt struct {
 	started time.Duration
 	missed  int  // keepalive intervals since the last report
 	overdue bool // whether the attempt has passed LoadTimeout or its caller's deadline
+	isAside bool // whether the caller's node had stepped aside at the start
 }
 
 // A bid is a request that waits for a claim or for the result of a flight.
@@ -88,9 +89,13 @@ func (s *attempts) dueAt(b *bid) time.Duration {
 		return own[len(own)-1].started + b.hedgeInterval()
 	}
 	// The attempts of other nodes may hang for a reason that does not affect this node.
-	since := b.began()
+	since, allAside := b.began(), true
 	for _, list := range s.byNode {
 		since = min(since, list[0].started)
+		allAside = allAside && list[0].isAside
+	}
+	if allAside {
+		return 0 // No caller waits for an overloaded process.
 	}
 	return since + b.hedgeInterval()
 }

@@ -220,6 +220,7 @@ func (l *Loader) grantLocked(f *flight, b *bid) {
 	for range claim.Count {
 		l.lastID++
 		a := &attempt{id: l.lastID, flight: f, request: b.ClaimRequest, started: l.local.Clock.Elapsed()}
+		a.isAside = l.local.View.Load().IsAside(b.Node)
 		l.attempts[a.id] = a
 		f.claims.add(a)
 	}

@@ -31,7 +31,9 @@ type Replaced struct {
 // may be stale or due for a refresh; see IsCurrent.
 func (l *Loader) Substitute(reg *store.Registration, key string, of version.Version) (protocol.Entry, bool) {
 	e, ok := reg.Substitutes().Get(key, of)
-	return e, ok && !l.store.Tags.MayCover(&e) && !l.store.Tags.PredatesGap(&e)
+	// A member that has stepped aside takes no part in DeleteTag.
+	mayBeDeleted := l.store.Tags.PredatesGap(&e) || (e.Tags() != "" && l.local.View.Load().IsAside(l.local.Incarnation))
+	return e, ok && !l.store.Tags.MayCover(&e) && !mayBeDeleted
 }
 
 // IsCurrent reports whether the substitute e makes a reload unnecessary. Otherwise e is

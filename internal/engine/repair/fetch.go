@@ -143,6 +143,9 @@ func (s *Shards) compareWith(
 			if v.Flags&protocol.RequesterUnknown != 0 {
 				continue
 			}
+			if v.Flags&protocol.ResponderSynced != 0 {
+				s.recordSyncedSource(req, part[i])
+			}
 			if v.Flags&protocol.RequesterBehind != 0 || s.tags.lostEntries[part[i]].Load() {
 				ahead = append(ahead, part[i])
 				continue

@@ -138,14 +138,15 @@ func (s *Shards) ServeTrustedShards(req mux.Request) mux.Reply {
 
 // dropOrphans drops the orphaned shards that are older than orphanRetention. A
 // node that has not joined the cluster yet keeps the shards that it restored
-// from a snapshot.
+// from a snapshot. A member that has stepped aside keeps its shards too, because
+// copying them from an overloaded process may take long.
 func (s *Shards) dropOrphans() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.viewSerial == 0 {
 		return
 	}
-	now := s.local.Clock.Elapsed()
+	now, isAside := s.local.Clock.Elapsed(), s.local.View.Load().IsAside(s.local.Incarnation)
 	for shard, l := range s.orphans {
 		if now-l.lastHeld <= orphanRetention {
 			continue
@@ -153,7 +154,7 @@ func (s *Shards) dropOrphans() {
 		s.antiEntropy.pendingHandoff[shard].Store(false)
 		// Keep an orphan that has just received an entry, because the entry may
 		// not be in the store yet.
-		if now-l.lastReceived > s.local.Timeouts.Grace {
+		if now-l.lastReceived > s.local.Timeouts.Grace && !isAside {
 			s.dropOutdatedLocked(shard)
 			delete(s.orphans, shard)
 		}

@@ -2,6 +2,7 @@ package repair
 
 import (
 	"context"
+	"slices"
 	"sync"
 
 	"github.com/peercache/peercache/internal/base/task"
@@ -21,7 +22,8 @@ import (
 // as in a partition.
 //
 // After a process pause, ReadRepair retries until each owner has responded or
-// left the view, or the rejoin timeout expires.
+// left the view, or the rejoin timeout expires. It also retries while it needs
+// a member that has stepped aside, which is slow but alive and may have the only copy.
 func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string, shard int) bool {
 	for !s.Synced(shard) {
 		if s.WaitRejoined(ctx); ctx.Err() != nil || s.local.Ctx.Err() != nil {
@@ -31,13 +33,16 @@ func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string
 		if s.CopyFromCoOwners(ctx, ns, key, afterPause) {
 			return true
 		}
-		if !afterPause || ctx.Err() != nil {
+		mustRetry := afterPause || s.Synced(shard) || slices.ContainsFunc(s.sources(shard), s.isAside)
+		if !mustRetry || ctx.Err() != nil {
 			return false
 		}
 		task.Sleep(ctx, peer.MinBusyBackoff)
 	}
 	return true
 }
+
+func (s *Shards) isAside(m ring.Member) bool { return s.local.View.Load().IsAside(m.Incarnation) }
 
 // FetchIfSyncing fetches key from the other owners, stores the newest entry and
 // returns it. ok is false if the key is absent, deleted or stale, or if its shard

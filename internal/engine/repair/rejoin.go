@@ -28,7 +28,11 @@ func (s *Shards) MarkStale() (pause uint64) {
 	// the rejoin.
 	s.pause.stage.Store(stageRejoining)
 	s.pause.count++
-	s.local.Rejoins.Add(1)
+	// A rejoin makes all members sync from this node. A member that has stepped aside
+	// has accepted no writes, and would only slow them down.
+	if !s.local.View.Load().IsAside(s.local.Incarnation) {
+		s.local.Rejoins.Add(1)
+	}
 	s.store.Tags.NoteGap(s.local.HLC.Next().Time)
 	s.machine.Resumed()
 	return s.pause.count

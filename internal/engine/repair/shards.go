@@ -213,6 +213,7 @@ func machineMember(m *protocol.NodeMeta) shard.Member {
 		ID:      m.Incarnation,
 		Rejoins: uint64(m.Rejoins) + 1,
 		New:     m.State == ring.Joining && m.Rejoins == 0,
+		Aside:   m.Aside,
 	}
 }
 
@@ -238,6 +239,9 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 	after.RecordHeal(before, healed, s.local.Clock.Elapsed())
 	if len(healed) > 0 {
 		s.partitionHeals.Add(1)
+		s.store.Tags.NoteGap(s.local.HLC.Next().Time)
+	}
+	if before.IsAside(s.local.Incarnation) {
 		s.store.Tags.NoteGap(s.local.HLC.Next().Time)
 	}
 	for shard, l := range s.orphans {
@@ -296,6 +300,10 @@ func (s *Shards) holds(shardNum int) bool { return s.machine.Phase(shardNum) != 
 // Synced reports whether the shard needs no transfer or repair. It also returns
 // true for a shard that this node does not hold.
 func (s *Shards) Synced(shardNum int) bool { return s.machine.Phase(shardNum) != shard.Syncing }
+
+// isSyncedReplica is like Synced, but returns false for a shard that this node does
+// not hold.
+func (s *Shards) isSyncedReplica(shardNum int) bool { return s.machine.Phase(shardNum) == shard.Synced }
 
 // OwnsSynced reports whether this node owns the shard and has synced it. If so,
 // it has all acknowledged writes of the shard and receives all new ones.

@@ -105,12 +105,12 @@ func (s *Shards) dropTagRows(ctx context.Context, seq uint64, sweep func()) {
 	s.forEachPeer(s.local.View.Load(), func(m ring.Member) { s.ShareTagWatermarks(ctx, m) })
 }
 
-// forEachPeer calls f concurrently for the other members of v. On a client, whose
-// tag table is private, it does nothing.
+// forEachPeer calls f concurrently for the other members of v that have not stepped
+// aside. On a client, whose tag table is private, it does nothing.
 func (s *Shards) forEachPeer(v *cluster.View, f func(ring.Member)) {
 	var wg sync.WaitGroup
 	for _, m := range v.Members {
-		if m.Incarnation != s.local.Incarnation && s.isMember() {
+		if m.Incarnation != s.local.Incarnation && !m.Aside && s.isMember() {
 			wg.Go(func() { f(m.Member) })
 		}
 	}

@@ -117,8 +117,13 @@ func (s *Shards) dueSources(r *syncWorker) (sources []sourceShards, ok bool) {
 		if s.Synced(shard) || s.machine.NeedsTransfer(shard) == r.repair {
 			continue
 		}
-		for _, id := range s.machine.PendingSources(shard) {
-			groups.Add(incarnation(id), shard, 0)
+		// Ask overloaded members last, because a synced replica makes them unnecessary.
+		pending := s.machine.PendingSources(shard)
+		onlyAside := !slices.ContainsFunc(pending, func(id uint64) bool { return !v.IsAside(id) })
+		for _, id := range pending {
+			if onlyAside || !v.IsAside(id) {
+				groups.Add(incarnation(id), shard, 0)
+			}
 		}
 	}
 	for _, g := range groups.All {
@@ -204,6 +209,13 @@ func (s *Shards) newSyncRequest(m *protocol.NodeMeta, shards []int) syncRequest 
 		req.rounds[shardNum] = s.machine.Round(shardNum)
 	}
 	return req
+}
+
+// recordSyncedSource records that the source of req has itself synced a shard.
+func (s *Shards) recordSyncedSource(req syncRequest, shardNum int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.machine.SourceIsSynced(shardNum, req.rounds[shardNum])
 }
 
 // handleResponse records that a shard has been synced from one source. f is the

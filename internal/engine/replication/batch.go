@@ -7,6 +7,7 @@ import (
 
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -18,6 +19,8 @@ type batch struct {
 	// first is the request that opened the batch. It provides the condition, the turn,
 	// and the operation ID under which the batch is prepared.
 	first protocol.Write
+	// view is the view in which the primary has brought its entry up to date.
+	view *cluster.View
 
 	// cancel and done are set only for increments.
 	cancel context.CancelCauseFunc

@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/network/membership"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
@@ -66,7 +67,8 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 	)
 	leases := coherence.New(member, held, store.NewMemory(member, 1<<20, 1<<10), peers, shards)
 	replicator := New(member, held, peers, shards)
-	wr := NewWriter(member, held, peers, shards, replicator, leases, func([]byte) error { return nil })
+	noMinimum := membership.New(member, membership.Config{}, membership.Hooks{})
+	wr := NewWriter(member, held, peers, shards, replicator, leases, noMinimum, func([]byte) error { return nil })
 
 	self := protocol.NodeMeta{Member: member.Self(), ReplicationFactor: 1, Algorithm: ring.Algorithm}
 	self.State, self.Weight = ring.Active, 1

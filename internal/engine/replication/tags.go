@@ -117,7 +117,7 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 		wr.local.Pauses.Check()
 		wr.shards.WaitRejoined(ctx)
 		targets := slices.DeleteFunc(wr.peers.Members(), func(m ring.Member) bool {
-			return slices.Contains(reached, m.Incarnation)
+			return slices.Contains(reached, m.Incarnation) || wr.mayMissRounds(m)
 		})
 		if len(targets) == 0 {
 			break
@@ -148,6 +148,15 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 		err = wr.leases.AwaitLostHolders(ctx)
 	}
 	return highest, err
+}
+
+// mayMissRounds reports whether m has stepped aside, and copies the deletions when it
+// returns. It is not listed as covered, so a member that has seen it return forwards the
+// round. During the grace period m still takes part, because its clock may be ahead, and
+// the timestamp must exceed the versions that m has assigned as an owner.
+func (wr *Writer) mayMissRounds(m ring.Member) bool {
+	v := wr.local.View.Load()
+	return v.IsAside(m.Incarnation) && !slices.Contains(v.RecentMembers(wr.local.Clock.Now()), m.Incarnation)
 }
 
 // applyRound applies a round to the local tag table and returns the timestamp

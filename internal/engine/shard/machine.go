@@ -29,6 +29,8 @@ type Member struct {
 	Rejoins uint64
 	// New is true if the member is joining for the first time and has no data.
 	New bool
+	// Aside is true if the member has given up its shards because it is overloaded.
+	Aside bool
 }
 
 // A View is an immutable snapshot of the cluster as seen by this node.
@@ -109,6 +111,7 @@ type member struct {
 	// rejoinedAt is the serial number of the view in which the member returned
 	// from a pause or a partition, or 0 if it never has.
 	rejoinedAt int
+	aside      bool
 }
 
 // state is the sync state of one shard.
@@ -133,6 +136,10 @@ type state struct {
 	since                int
 	afterPause, fullSync bool
 	candidates           []uint64
+	// hasSyncedSource is true if a source in the current round has itself synced the
+	// shard. That source has all acknowledged writes, so the members that have stepped
+	// aside are no longer needed.
+	hasSyncedSource bool
 }
 
 // A lastResponse is the most recent sync result from one member. ahead is true
@@ -181,9 +188,9 @@ func (m *Machine) ApplyView(v View) {
 	// unknown member that is not joining for the first time. All members that
 	// appear in the same view as such a member are treated as rejoining. The
 	// first view is exempt, because it comes from a single side of any
-	// partition.
+	// partition. So is a member that has stepped aside, because it has no writes of its own.
 	healed := m.view != nil && slices.ContainsFunc(members, func(o Member) bool {
-		return before[o.ID].rejoins == 0 && !o.New
+		return before[o.ID].rejoins == 0 && !o.New && !o.Aside
 	})
 	changed := false
 	for _, o := range members {
@@ -194,6 +201,7 @@ func (m *Machine) ApplyView(v View) {
 			}
 			known.rejoins = o.Rejoins
 		}
+		known.aside = o.Aside
 		now[o.ID] = known
 	}
 	gone := func(id uint64) bool { return now[id].rejoins == 0 }
@@ -219,7 +227,12 @@ func (m *Machine) ApplyView(v View) {
 			//     pending.
 			//  2. B then syncs from C and receives data that this node lacks.
 			//  3. C dies, which leaves B with the only copy of that data.
+			//
+			// A member that has stepped aside stays a source although it is no
+			// longer a recent replica, because it may now have the only copy.
+			aside := slices.DeleteFunc(s.candidates, func(id uint64) bool { return !now[id].aside })
 			s.reset()
+			s.candidates = aside
 		case changed:
 			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool {
 				return now[h.from.ID].rejoins != h.from.Rejoins
@@ -261,7 +274,7 @@ func (m *Machine) DeclaredDead() {
 	for i := range m.shards {
 		if s := &m.shards[i]; s.held {
 			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return !h.ahead })
-			s.fullSync = true
+			s.fullSync, s.hasSyncedSource = true, false
 			s.round++
 			m.addHolders(i)
 			m.updatePhase(i)
@@ -283,11 +296,20 @@ func (m *Machine) HandleResponse(a Response) {
 	m.updatePhase(a.Shard)
 }
 
+// SourceIsSynced records that a source of the given round is a synced replica of the
+// shard, and is replicating the shard's writes to this node.
+func (m *Machine) SourceIsSynced(shard int, round Round) {
+	if s := &m.shards[shard]; s.fullSync && round == s.round {
+		s.hasSyncedSource = true
+	}
+}
+
 // PeerAhead records that the given member has data for a shard that this node
-// lacks. It has no effect if the shard already needs a transfer.
+// lacks. It has no effect if the shard already needs a transfer, or if the member
+// has stepped aside. The transfers that followed have copied its acknowledged writes.
 func (m *Machine) PeerAhead(shard int, from Member) {
 	s := &m.shards[shard]
-	if !s.held || s.transfer || m.alive[from.ID].rejoins != from.Rejoins {
+	if !s.held || s.transfer || m.alive[from.ID].aside || m.alive[from.ID].rejoins != from.Rejoins {
 		return
 	}
 	if h := s.find(from.ID); h != nil {
@@ -328,6 +350,9 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 		if h != nil && s.fullSync {
 			sources = m.appendPeers(sources, h.pending...)
 		}
+	}
+	if s.hasSyncedSource {
+		missing = slices.DeleteFunc(missing, func(id uint64) bool { return m.alive[id].aside })
 	}
 	m.missing, m.sources = missing, sources
 	return missing
@@ -374,7 +399,7 @@ func (m *Machine) appendPeers(list []uint64, members ...uint64) []uint64 {
 // reset starts a full sync in a new round, which invalidates all responses,
 // including any that are in flight.
 func (s *state) reset() {
-	s.responses, s.candidates, s.fullSync = nil, nil, true
+	s.responses, s.candidates, s.fullSync, s.hasSyncedSource = nil, nil, true, false
 	s.round++
 }
 
@@ -406,6 +431,7 @@ func (m *Machine) updatePhase(shard int) {
 	}
 	if phase != Syncing {
 		s.afterPause, s.fullSync, s.candidates, s.transfer, s.responses = false, false, nil, false, nil
+		s.hasSyncedSource = false
 	}
 	if phase == Syncing {
 		m.syncing++

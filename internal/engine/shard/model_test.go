@@ -105,7 +105,8 @@ func (p *modelView) Members() (members []Member) {
 			if p.w.noRejoins {
 				f.rejoins = 1
 			}
-			members = append(members, Member{uint64(id), f.rejoins, f.status == joining && f.rejoins == 1})
+			isNew := f.status == joining && f.rejoins == 1
+			members = append(members, Member{ID: uint64(id), Rejoins: f.rejoins, New: isNew})
 		}
 	}
 	return members

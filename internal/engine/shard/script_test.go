@@ -46,6 +46,8 @@ func TestScripts(t *testing.T) {
 			m.DeclaredDead()
 		case "request":
 			asked = m.Round(0)
+		case "synced":
+			m.SourceIsSynced(0, m.Round(0))
 		case "ahead":
 			m.PeerAhead(0, parseMember(words[1]))
 		case "response":
@@ -85,6 +87,7 @@ func parseView(parts []string) (v scriptView) {
 func parseMember(s string) Member {
 	m := Member{Rejoins: 1}
 	s, m.New = strings.CutSuffix(s, "+")
+	s, m.Aside = strings.CutSuffix(s, "-")
 	_, err := fmt.Sscanf(s, "%d/%d", &m.ID, &m.Rejoins)
 	if err != nil {
 		_, err = fmt.Sscanf(s, "%d", &m.ID)

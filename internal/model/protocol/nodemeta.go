@@ -19,6 +19,10 @@ type NodeMeta struct {
 	// ClockSkewed is set if the member's clock is too far from the cluster's
 	// clocks. Such a member is excluded from the routing tables.
 	ClockSkewed bool
+	// Aside is set while the member has given up its shards because it is overloaded.
+	// It is then excluded from the routing tables too.
+	Aside bool
+	Load  MemberLoad
 	// MaxValueBytes is the size of the largest value that the member stores, or
 	// 0 if the member does not publish a limit.
 	MaxValueBytes int
@@ -35,6 +39,13 @@ type NodeMeta struct {
 	// can pass them on.
 	Unknown string
 }
+
+// IsExcluded reports whether the member is left out of the routing tables.
+func (a *NodeMeta) IsExcluded() bool { return a.ClockSkewed || a.Aside }
+
+// IsActive reports whether the member is in the Active state and has a usable clock.
+// It may have stepped aside.
+func (a *NodeMeta) IsActive() bool { return a.State == ring.Active && !a.ClockSkewed }
 
 // SupportedVersions returns the protocol versions that the member supports.
 func (a *NodeMeta) SupportedVersions() Versions {
@@ -80,6 +91,12 @@ func (a *NodeMeta) Encode() []byte {
 	}
 	if a.Versions != (Versions{}) {
 		b = wire.AppendUint16(wire.AppendUint16(append(b, tagVersions, 4), a.Versions.Min), a.Versions.Max)
+	}
+	if a.Aside {
+		number(tagAside, 1)
+	}
+	if a.Load != (MemberLoad{}) {
+		b = wire.AppendUint16(append(b, tagLoad, 3, byte(a.Load.Overload)), uint16(a.Load.MaxShards))
 	}
 	return append(b, a.Unknown...)
 }
@@ -144,6 +161,15 @@ func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 		if r.End() != nil || a.Versions.Min == 0 || a.Versions.Min > a.Versions.Max {
 			return errBadNodeMeta
 		}
+	case tagAside:
+		v, err = number(0, 1)
+		a.Aside = v == 1
+	case tagLoad:
+		r := wire.NewReader(value)
+		a.Load = MemberLoad{Overload(r.Byte()), int(r.Uint16())}
+		if r.End() != nil {
+			return errBadNodeMeta
+		}
 	default:
 		if wire.IsCritical(tag) {
 			return fmt.Errorf("%w: unknown critical field %d", errBadNodeMeta, tag)
@@ -188,6 +214,8 @@ const (
 	tagRejoins           = 12
 	tagKnowsGroup        = 13
 	tagVersions          = 14
+	tagAside             = 15
+	tagLoad              = 16
 )
 
 var errBadNodeMeta = errors.New("peercache: malformed node metadata")

@@ -59,6 +59,8 @@ func TestNodeMetaRoundTrip(t *testing.T) {
 			ReplicationFactor: 16,
 			Algorithm:         1,
 			ClockSkewed:       true,
+			Aside:             true,
+			Load:              MemberLoad{SteppedAside, 3000},
 		},
 		largestNodeMeta(),
 	} {
@@ -104,6 +106,7 @@ func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
 		"state 0":                      with(field(tagState, 0)...),
 		"state 4":                      with(field(tagState, 4)...),
 		"invalid clock skew flag":      with(field(tagClockSkewed, 2)...),
+		"truncated load":               with(field(tagLoad, 1)...),
 		"empty number":                 with(field(tagWeight)...),
 		"trailing bytes after number":  with(field(tagWeight, 1, 1)...),
 		"tag without length":           with(tagName),

@@ -374,4 +374,7 @@ const (
 	// verdictAwaiting is used only on the wire and indicates that
 	// Verdict.Awaiting follows.
 	verdictAwaiting
+	// ResponderSynced means that the responder is a write replica of the shard and has
+	// synced it.
+	ResponderSynced
 )

@@ -114,7 +114,7 @@ func (ms *Membership) becomeActive() {
 func (ms *Membership) announce() error {
 	g, err := gossip.Start(gossip.Config{
 		Name: local.GossipName(ms.local.Incarnation),
-		Meta: func() []byte { return ms.hooks.NodeMeta().Encode() },
+		Meta: ms.gossipMeta,
 		ParseAddr: func(meta []byte) (string, bool) {
 			a, err := protocol.DecodeNodeMeta(0, meta, peer.CheckDialable)
 			return a.Addr, err == nil

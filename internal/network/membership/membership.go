@@ -49,6 +49,8 @@ type Membership struct {
 	left           atomic.Bool           // whether this node has handed off its shards
 	firstRoundDone atomic.Bool           // whether the first discovery round has finished
 	announceErr    atomic.Pointer[error] // result of the last attempt to join gossip
+	// load is the load that this member publishes, or nil.
+	load atomic.Pointer[protocol.MemberLoad]
 
 	replaced replacedSet // accessed only by LiveMembers
 	// unreadable is the set of members whose metadata could not be decoded. It
@@ -139,10 +141,15 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 			}
 			continue
 		}
+		a.Load = protocol.MemberLoad{}
 		members = append(members, a)
 	}
 	ms.unreadable = unreadable
-	return ms.replaced.filter(members, ms.local.Incarnation)
+	members = ms.replaced.filter(members, ms.local.Incarnation)
+	if !ms.left.Load() {
+		ms.recallIfNeeded(members)
+	}
+	return members
 }
 
 // SetState sets this node's state and gossips the change.
@@ -212,8 +219,12 @@ func (ms *Membership) ViewChanged(before, after *cluster.View) {
 		ms.addrVerified.Store(true)
 	}
 	if len(after.Lost(before)) > 0 {
-		if ms.MembersLost(); len(after.Members) < ms.cfg.MinClusterSize {
-			ms.size.cutOffs.Add(1)
+		ms.MembersLost()
+		ms.size.recordLoss(len(after.Members) < ms.cfg.MinClusterSize)
+	}
+	for _, m := range after.Members {
+		if m.Aside && m.Incarnation != ms.local.Incarnation && !before.IsAside(m.Incarnation) {
+			ms.local.Log.Warn("peer is overloaded and owns no shards until it has recovered", "peer", m.Member.String())
 		}
 	}
 }

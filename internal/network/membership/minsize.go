@@ -25,17 +25,26 @@ import (
 // must therefore answer a ping before the node acknowledges a write or reports a miss.
 //
 // When a partition heals, the members also return one at a time, and the first of them
-// may not include the owners of a key. After the node has been below the minimum, only
-// the answers of members that have the same view count.
+// may not include the owners of a key. After the node has lost members, only the answers
+// of members that have the same view count.
 
 // A sizeCheck remembers the last set of members that has answered.
 type sizeCheck struct {
 	confirmed atomic.Uint64 // hash of the set
 	pings     singleflight.Group
-	// cutOffs counts the losses of members that have left the node below the minimum.
-	// recovered is the value of cutOffs at the start of the last successful check.
-	cutOffs, recovered atomic.Uint64
-	allLive            atomic.Pointer[liveView]
+	// losses counts the views in which members were lost. cutOffAt is its value after
+	// the last loss that left the node below the minimum, and recovered is its value at
+	// the start of the last successful check.
+	losses, cutOffAt, recovered atomic.Uint64
+	allLive                     atomic.Pointer[liveView]
+}
+
+// recordLoss records a view in which members were lost.
+func (c *sizeCheck) recordLoss(isBelowMinimum bool) {
+	losses := c.losses.Add(1)
+	if isBelowMinimum {
+		c.cutOffAt.Store(losses)
+	}
 }
 
 // A liveView caches the result of liveMembers for a view in which no member has
@@ -47,7 +56,7 @@ type liveView struct{ serial, failedDials, hash uint64 }
 func (ms *Membership) liveMembers() (count int, hash uint64) {
 	v, failedDials := ms.local.View.Load(), ms.peers.FailedDials.Load()
 	if l := ms.size.allLive.Load(); l != nil && l.serial == v.Serial && l.failedDials == failedDials {
-		return len(v.Members), l.hash + ms.size.cutOffs.Load()
+		return len(v.Members), l.hash + ms.size.losses.Load()
 	}
 	allLive := true
 	for i := range v.Members {
@@ -61,7 +70,7 @@ func (ms *Membership) liveMembers() (count int, hash uint64) {
 	if allLive {
 		ms.size.allLive.Store(&liveView{v.Serial, failedDials, hash})
 	}
-	return count, hash + ms.size.cutOffs.Load()
+	return count, hash + ms.size.losses.Load()
 }
 
 func (ms *Membership) sizeError(count int) error {
@@ -71,6 +80,9 @@ func (ms *Membership) sizeError(count int) error {
 	return fmt.Errorf("%w: this node reaches %d of the %d members that it needs (Config.MinClusterSize)",
 		protocol.ErrUnavailable, count, ms.cfg.MinClusterSize)
 }
+
+// HasMinSize reports whether Config.MinClusterSize is set.
+func (ms *Membership) HasMinSize() bool { return ms.cfg.MinClusterSize > 0 }
 
 // CheckSize returns an error if this node already knows that it reaches fewer than
 // Config.MinClusterSize members. It does not block.
@@ -101,10 +113,10 @@ func (ms *Membership) ConfirmSize(ctx context.Context) error {
 		return err
 	}
 	done := ms.size.pings.DoChan(fmt.Sprint(hash), func() (any, error) {
-		cutOffs := ms.size.cutOffs.Load()
-		err := ms.sizeError(ms.countResponses(cutOffs != ms.size.recovered.Load()))
+		losses := ms.size.losses.Load()
+		err := ms.sizeError(ms.countResponses(losses != ms.size.recovered.Load()))
 		if err == nil {
-			ms.size.recovered.Store(cutOffs)
+			ms.size.recovered.Store(losses)
 			ms.size.confirmed.Store(hash)
 		}
 		return nil, err
@@ -121,7 +133,7 @@ func (ms *Membership) ConfirmSize(ctx context.Context) error {
 // BeginRead must precede a read whose miss is passed to ConfirmMiss, together with the
 // result. If the node is recovering from a partition, BeginRead waits for the recovery.
 func (ms *Membership) BeginRead(ctx context.Context) (recovered uint64) {
-	if ms.size.recovered.Load() != ms.size.cutOffs.Load() {
+	if ms.size.recovered.Load() < ms.size.cutOffAt.Load() {
 		_ = ms.ConfirmSize(ctx) // Hits and loads continue in any case.
 	}
 	return ms.size.recovered.Load()
@@ -131,7 +143,7 @@ func (ms *Membership) BeginRead(ctx context.Context) (recovered uint64) {
 // side of a partition. recovered is the result of BeginRead.
 func (ms *Membership) ConfirmMiss(ctx context.Context, recovered uint64) error {
 	err := ms.ConfirmSize(ctx)
-	if err == nil && recovered != ms.size.cutOffs.Load() {
+	if err == nil && recovered < ms.size.cutOffAt.Load() {
 		return fmt.Errorf("%w: this node was cut off during the read (Config.MinClusterSize)", protocol.ErrUnavailable)
 	}
 	return err

@@ -89,7 +89,7 @@ func (ms *Membership) awaitAgreement(
 	})
 	var others []ring.Member
 	for _, m := range v.Members {
-		if m.Incarnation != ms.local.Incarnation {
+		if m.Incarnation != ms.local.Incarnation && !m.Aside {
 			others = append(others, m.Member)
 		}
 	}
@@ -140,10 +140,11 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 }
 
 // ready reports whether this node is active and has synced its shards. A client
-// is ready as soon as it knows a member.
+// is ready as soon as it knows a member. So is a member that has stepped aside,
+// because its traffic would otherwise move to the other members and overload them too.
 func (ms *Membership) ready() bool {
 	v := ms.local.View.Load()
-	if ms.cfg.Client {
+	if ms.cfg.Client || (v.IsAside(ms.local.Incarnation) && ms.local.Self().State == ring.Active) {
 		return len(v.Current.Members) > 0
 	}
 	_, owns := v.Current.Index(ms.local.Incarnation)

@@ -44,6 +44,16 @@ func (s *Store) IsContended() bool {
 	return s.reserves.nonEmpty.Load() > 1 && s.used.Load() > s.limit.Load()/4*3
 }
 
+// NamespaceReserve returns the effective reserve of a namespace in bytes, and reports
+// whether SetNamespaceReserve has given the namespace a reserve of its own.
+func (s *Store) NamespaceReserve(ns uint32) (bytes int64, isExplicit bool) {
+	l := s.limitOf(ns)
+	if l == nil {
+		return 0, false
+	}
+	return s.reserveOf(l), l.min.Load() != 0
+}
+
 // reserveOf returns the effective reserve of a namespace.
 func (s *Store) reserveOf(l *namespaceLimit) int64 {
 	room, explicit := maxReservedShare*float64(s.limit.Load()), s.reserves.explicit.Load()

@@ -26,7 +26,7 @@ func (v *View) trackAdoption(before *View) {
 	}
 	for _, m := range v.Members {
 		old, known := before.Find(m.Incarnation)
-		if !known && m.State != ring.Joining || old.ClockSkewed && !m.ClockSkewed {
+		if (!known && m.State != ring.Joining) || (old.IsExcluded() && !m.IsExcluded()) {
 			return
 		}
 	}

@@ -234,14 +234,33 @@ func (v *View) RecordHeal(before *View, healed []ring.Member, now time.Duration)
 }
 
 // Active returns the number of active members, excluding members with clock
-// skew.
+// skew but including members that have stepped aside.
 func (v *View) Active() (count int) {
 	for i := range v.Members {
-		if v.Members[i].State == ring.Active && !v.Members[i].ClockSkewed {
+		if v.Members[i].IsActive() {
 			count++
 		}
 	}
 	return count
+}
+
+// IsAside reports whether a member has stepped aside because it is overloaded.
+func (v *View) IsAside(incarnation uint64) bool {
+	i, ok := v.index(incarnation)
+	return ok && v.Members[i].Aside
+}
+
+// ReplicationFactor returns the number of owners that a shard has if there are enough
+// members.
+func (v *View) ReplicationFactor() int { return v.replicationFactor }
+
+// TableOf returns the routing table that the given members would have on their own.
+func (v *View) TableOf(members []protocol.NodeMeta) *ring.Table {
+	owners := make([]ring.Member, len(members))
+	for i := range members {
+		owners[i] = members[i].Member
+	}
+	return ring.New(v.algorithm, v.replicationFactor, owners)
 }
 
 // Encoded returns the member list as encoded by protocol.EncodeMembers. The
@@ -278,7 +297,7 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 		v.MinValueLimit = min(v.MinValueLimit, m.ValueLimit())
 		v.MaxValueLimit = max(v.MaxValueLimit, m.ValueLimit())
 		algorithm, copies = min(algorithm, m.Algorithm), max(copies, m.ReplicationFactor)
-		if m.ClockSkewed {
+		if m.IsExcluded() {
 			continue
 		}
 		if m.State != ring.Joining {

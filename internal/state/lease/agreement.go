@@ -74,10 +74,11 @@ func (a *Agreement) startLocked(v *cluster.View, moved protocol.ShardSet) {
 	a.round.Store(r)
 }
 
-// peers returns the members of a view other than this node.
+// peers returns the members of a view other than this node. It omits the members that
+// have stepped aside, because they neither execute writes nor hold leases.
 func (a *Agreement) peers(v *cluster.View) (peers []ring.Member) {
 	for _, m := range v.Members {
-		if m.Incarnation != a.self {
+		if m.Incarnation != a.self && !m.Aside {
 			peers = append(peers, m.Member)
 		}
 	}

@@ -50,6 +50,8 @@ type Namespace struct {
 	Registration atomic.Pointer[Registration]
 	// Timings is nil until the cache is first opened in this process.
 	Timings atomic.Pointer[Timings]
+	// hasWrites is set once a written value, as opposed to a loaded value, has been stored.
+	hasWrites atomic.Bool
 	// retired is set when a sweep finds the namespace empty and unused, which
 	// allows it to be garbage collected. See namespaceTable.
 	retired atomic.Bool

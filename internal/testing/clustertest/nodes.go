@@ -3,6 +3,7 @@ package clustertest
 import (
 	"context"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -89,5 +91,26 @@ func WaitGracePeriod(c *peercachetest.Cluster) {
 	for _, n := range c.Running() {
 		l := InternalsOf(n).Local
 		time.Sleep(l.View.Load().Since.Add(l.Timeouts.Grace).Sub(l.Clock.Now()))
+	}
+}
+
+// Overload makes node i run for only 5 ms after each gap, like a process with far more
+// busy goroutines than processors. The overload ends when stop is called or the test ends.
+func Overload(t *testing.T, c *peercachetest.Cluster, i int, gap time.Duration) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	host := c.Network.Host(c.Host(i))
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for ctx.Err() == nil {
+			host.Pause()
+			task.Sleep(ctx, gap)
+			host.Resume()
+			task.Sleep(ctx, 5*time.Millisecond)
+		}
+	})
+	t.Cleanup(wg.Wait)
+	return func() {
+		cancel()
+		wg.Wait()
 	}
 }

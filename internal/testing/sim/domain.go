@@ -260,7 +260,7 @@ func (w *World) pollConvergence() bool {
 		if m.paused {
 			nonePaused = false // the other members may converge without m
 		}
-		if m.starting || m.leaving || m.skewed {
+		if m.starting || m.leaving || m.skewed || m.overloaded {
 			sides = slices.DeleteFunc(sides, func(side []*member) bool { return slices.Contains(side, m) })
 			if len(w.links.cuts) == 0 {
 				sides = nil
@@ -333,7 +333,7 @@ func (w *World) fingerprintLocked() int {
 	sum := w.faults.losses<<32 + len(w.links.cuts)
 	for _, m := range w.members {
 		sum += m.domainChanges << 8
-		for _, b := range []bool{m.running, m.starting, m.leaving, m.paused, m.skewed} {
+		for _, b := range []bool{m.running, m.starting, m.leaving, m.paused, m.skewed, m.overloaded} {
 			sum *= 3
 			if b {
 				sum++

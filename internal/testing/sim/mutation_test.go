@@ -40,7 +40,7 @@ type mutation struct {
 var table = slices.Concat(
 	backgroundMutations,
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
-	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations,
+	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
 	newcomerMutations, waitingMutations,
 )
 

@@ -67,6 +67,11 @@ var plans = map[string]func(*generator){
 	"derived":       combine((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
 	"derived-lag":   combine((*generator).useLaggingDerived, (*generator).smallSkewOrAnyFaults),
 
+	"overload":          combine((*generator).useTagsOrLag, (*generator).overloadFaults),
+	"linear-overload":   (*generator).planLinearOverload,
+	"overload-own":      perCall((*generator).useTags, (*generator).overloadFaults),
+	"overload-releases": withReleases(combine((*generator).useTags, (*generator).overloadFaults)),
+
 	"own-nodes":        perCall((*generator).useTags, (*generator).nodeFaults),
 	"own-any":          perCall((*generator).useTags, (*generator).anyFaults),
 	"own-lag":          perCall((*generator).useLaggingSource, (*generator).anyFaults),
@@ -87,7 +92,10 @@ var knownFailing = map[string]string{}
 
 // expensivePlans lists the plans that have many nodes, span minutes or transfer
 // gigabytes. Seeds select them less often than other plans.
-var expensivePlans = []string{"absence", "backup", "dead-conns", "fleet", "fleet-counters", "fleet-leases", "large"}
+var expensivePlans = []string{
+	"absence", "backup", "dead-conns", "fleet", "fleet-counters", "fleet-leases", "large",
+	"overload", "linear-overload", "overload-own", "overload-releases",
+}
 
 // linearPlan is the name of the plan for Linearizable caches. One seed in 25
 // selects it.

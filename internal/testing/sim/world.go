@@ -89,6 +89,8 @@ type member struct {
 	deferCaches       bool          // start the next node without caches
 	fresh             bool          // started, but not yet converged
 	paused            bool
+	gap               time.Duration   // see World.overload
+	overloaded        bool            // overloaded, or not yet recovered
 	skewed            bool            // excluded from the routing table for clock skew
 	out               bool            // killed, paused or excluded since the last convergence
 	sees              map[uint64]bool // incarnations in the node's view, from its events
@@ -283,6 +285,7 @@ func (w *World) heal() {
 	w.tracef("healing all faults")
 	for _, m := range w.members {
 		m.host.SetSkew(0)
+		w.overload(m, 0)
 		w.resume(m)
 	}
 	w.packets.lossPercent.Store(0)

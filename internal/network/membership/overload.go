@@ -1,0 +1,187 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/local"
+)
+
+// An overloaded process answers late but is never silent, so the failure detector keeps
+// it, and it delays every call that involves its shards. Such a member steps aside: it
+// owns no shards, holds no leases, and uses the cluster like a client. This file connects
+// the rules in overloadpolicy.go to gossip. See "Overloaded members" in docs/PROTOCOL.md.
+
+const (
+	// lagCheckInterval is the time between checks of the scheduler lag.
+	lagCheckInterval = 250 * time.Millisecond
+	// roomCheckInterval is the time between updates of MemberLoad.MaxShards.
+	roomCheckInterval = time.Second
+)
+
+// Memory reports how full this node's store is.
+type Memory interface {
+	// Headroom returns the factor by which the stored data could grow before written
+	// values are evicted. It is +Inf if the store has no written values to protect.
+	Headroom() float64
+}
+
+// WatchLoad publishes the load of this member, and makes the member step aside while
+// it is overloaded. It returns when ctx is done.
+func (ms *Membership) WatchLoad(ctx context.Context, memory Memory) {
+	var policy overloadPolicy
+	var load protocol.MemberLoad
+	var nextRoomCheck time.Duration
+	for ; ctx.Err() == nil; ms.local.Pauses.Beat.Sleep(ctx, lagCheckInterval) {
+		ms.local.Clock.Running(ctx)
+		if !ms.announced.Load() || ms.local.Self().State != ring.Active {
+			continue
+		}
+		before, now := load, ms.local.Clock.Elapsed()
+		if now >= nextRoomCheck {
+			load.MaxShards = ms.maxShards(before.MaxShards, memory)
+			nextRoomCheck = now + roomCheckInterval
+		}
+		if before.Overload == protocol.SteppedAside && !ms.local.Aside.Load() {
+			policy.takeBackShards(now) // LiveMembers has recalled this member.
+		}
+		lag := ms.local.Pauses.LagWithin(lagWindow)
+		load.Overload = policy.update(now, lag, func() protocol.Overload { return ms.assess(memory) })
+		if load == before {
+			continue
+		}
+		ms.load.Store(new(load))
+		if load.Overload != before.Overload {
+			ms.logOverload(before.Overload, load.Overload, lag)
+			ms.local.Aside.Store(load.Overload == protocol.SteppedAside)
+			ms.hooks.Refresh(ctx)
+		}
+		ms.Reannounce()
+	}
+}
+
+// maxShards returns the next value of MemberLoad.MaxShards. It keeps the published value
+// if that value is nearly right, because each change is gossiped to all members.
+func (ms *Membership) maxShards(published int, memory Memory) int {
+	owned, _ := ms.local.View.Load().Current.Count(ms.local.Incarnation)
+	if owned == 0 || ms.shards.TransferCount() > 0 {
+		return published // The store does not show the size of a shard.
+	}
+	shards := math.Ceil(float64(owned) * memory.Headroom())
+	switch {
+	case shards >= ring.Shards:
+		return 0
+	case math.Abs(shards-float64(published)) < shards/20:
+		return published
+	}
+	return int(shards)
+}
+
+// assess returns SteppedAside if the other members can take over this member's shards,
+// and otherwise the reason why they cannot.
+func (ms *Membership) assess(memory Memory) protocol.Overload {
+	v, loads := ms.local.View.Load(), ms.Loads()
+	staying := slices.DeleteFunc(slices.Clone(v.Members), func(m protocol.NodeMeta) bool {
+		isLagging := m.Incarnation == ms.local.Incarnation || loads[m.Incarnation].Overload != protocol.NotOverloaded
+		return !m.IsActive() || m.Aside || isLagging
+	})
+	if v.Active()-len(staying) > maxAside(v.Active()) {
+		return protocol.NoSpareMembers
+	}
+	if v.ReplicationFactor() == 1 && !math.IsInf(memory.Headroom(), 1) {
+		return protocol.OnlyCopy
+	}
+	table := v.TableOf(staying)
+	for _, m := range staying {
+		owned, _ := v.Current.Count(m.Incarnation)
+		wouldOwn, _ := table.Count(m.Incarnation)
+		if limit := loads[m.Incarnation].MaxShards; limit != 0 && wouldOwn > max(limit, owned) {
+			return protocol.NoSpareMemory
+		}
+	}
+	return protocol.SteppedAside
+}
+
+// logOverload logs a change of this member's state. Brief lag is too common to log.
+func (ms *Membership) logOverload(before, after protocol.Overload, lag time.Duration) {
+	const stays = "process is overloaded, but node must keep its shards"
+	lost := fmt.Sprintf("%d%%", 100*lag/lagWindow)
+	switch {
+	case after == protocol.SteppedAside:
+		v := ms.local.View.Load()
+		ms.local.Warn("process is overloaded; node owns no shards until it has recovered",
+			"scheduler_lag", lost, "copies_left", min(v.ReplicationFactor(), len(v.Current.Members)-1))
+	case before == protocol.SteppedAside:
+		ms.local.Warn("node takes back its shards", "scheduler_lag", lost)
+	case after == protocol.NoSpareMembers:
+		ms.local.Warn(stays, "scheduler_lag", lost, "reason", "too few other members are healthy")
+	case after == protocol.NoSpareMemory:
+		ms.local.Warn(stays, "scheduler_lag", lost, "reason", "other members would evict written values")
+	case after == protocol.OnlyCopy:
+		ms.local.Warn(stays, "scheduler_lag", lost, "reason", "it has the only copy of written values")
+	}
+}
+
+// Loads returns the load of each member, by incarnation. A node that does not gossip
+// knows only which members have stepped aside.
+func (ms *Membership) Loads() map[uint64]protocol.MemberLoad {
+	loads := make(map[uint64]protocol.MemberLoad)
+	if g := ms.gossip.Load(); g != nil {
+		for _, m := range g.Members() {
+			incarnation, _ := local.ParseIncarnation(m.Name)
+			if meta, err := protocol.DecodeNodeMeta(incarnation, m.Meta, peer.CheckDialable); err == nil {
+				loads[incarnation] = meta.Load
+			}
+		}
+	}
+	for _, m := range ms.local.View.Load().Members {
+		if m.Aside {
+			loads[m.Incarnation] = protocol.MemberLoad{Overload: protocol.SteppedAside}
+		}
+	}
+	return loads
+}
+
+// gossipMeta returns the metadata to publish. It shows that this member has stepped
+// aside only once its own view does, because the other members then stop telling it about
+// invalidated keys and deleted tags.
+func (ms *Membership) gossipMeta() []byte {
+	meta := ms.hooks.NodeMeta()
+	meta.Aside = meta.Aside && ms.local.View.Load().IsAside(ms.local.Incarnation)
+	if load := ms.load.Load(); load != nil {
+		meta.Load = *load
+	}
+	return meta.Encode()
+}
+
+// recallIfNeeded makes this member take back its shards if too many members have stepped
+// aside. members is the list for the next view, and starts with this member.
+//
+// The recall must be part of the view that shows the other members leaving. Otherwise the
+// last owner could conclude that nobody takes over its shards, and exit with the data.
+func (ms *Membership) recallIfNeeded(members []protocol.NodeMeta) {
+	self := &members[0]
+	if !self.Aside || !self.IsActive() {
+		return
+	}
+	active, olderAside := 0, 0
+	for _, m := range members {
+		if !m.IsActive() {
+			continue
+		}
+		active++
+		if m.Aside && m.Incarnation < self.Incarnation {
+			olderAside++
+		}
+	}
+	if olderAside >= maxAside(active) {
+		self.Aside = false
+		ms.local.Aside.Store(false)
+	}
+}

@@ -1,0 +1,101 @@
+package membership
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/local"
+)
+
+// A loadPhase is a period with constant scheduler lag.
+type loadPhase struct {
+	length  time.Duration
+	percent time.Duration // share of the time that is lost
+	blocked bool          // whether the other members cannot take over
+}
+
+// changesOf runs a policy through phases, and lists the changes of its state.
+func changesOf(phases ...loadPhase) (changes []string) {
+	names := []string{"calm", "lagging", "aside", "blocked"}
+	var p overloadPolicy
+	now := time.Duration(0)
+	for _, phase := range phases {
+		verdict := protocol.SteppedAside
+		if phase.blocked {
+			verdict = protocol.NoSpareMembers
+		}
+		for end := now + phase.length; now < end; now += lagCheckInterval {
+			before := p.state
+			after := p.update(now, lagWindow*phase.percent/100, func() protocol.Overload { return verdict })
+			if after != before {
+				changes = append(changes, fmt.Sprint(names[after], " ", now))
+			}
+		}
+	}
+	return changes
+}
+
+func TestOverloadPolicy(t *testing.T) {
+	const s = time.Second
+	busy := func(d time.Duration) loadPhase { return loadPhase{length: d, percent: 90} }
+	calm := func(d time.Duration) loadPhase { return loadPhase{length: d} }
+	spike := loadPhase{length: 10 * s, percent: 90, blocked: true}
+	for name, tc := range map[string]struct {
+		phases []loadPhase
+		want   []string
+	}{
+		"moderate lag": {[]loadPhase{{length: time.Minute, percent: 40}}, []string{"lagging 0s"}},
+		"one long stop": {
+			[]loadPhase{busy(lagWindow), calm(time.Minute)},
+			[]string{"lagging 0s", "calm 3.75s"},
+		},
+		"load that comes and goes": {
+			[]loadPhase{busy(4 * s), calm(10 * s), busy(s), calm(10 * s), busy(s), calm(20 * s)},
+			[]string{"lagging 0s", "aside 2.5s", "calm 40.75s"},
+		},
+		"a relapse doubles the wait": {
+			[]loadPhase{busy(4 * s), calm(16 * s), busy(4 * s), calm(time.Minute)},
+			[]string{"lagging 0s", "aside 2.5s", "calm 18.75s", "lagging 20s", "aside 22.5s", "calm 53.75s"},
+		},
+		"an old overload is forgotten": {
+			[]loadPhase{busy(4 * s), calm(296 * s), busy(4 * s), calm(time.Minute)},
+			[]string{"lagging 0s", "aside 2.5s", "calm 18.75s", "lagging 5m0s", "aside 5m2.5s", "calm 5m18.75s"},
+		},
+		"the last member of a spike": {
+			[]loadPhase{spike, busy(2 * s), calm(10 * s)},
+			[]string{"lagging 0s", "blocked 2.5s", "calm 13.75s"},
+		},
+		"overload that outlasts a spike": {
+			[]loadPhase{spike, busy(10 * s)},
+			[]string{"lagging 0s", "blocked 2.5s", "aside 12.5s"},
+		},
+	} {
+		require.Equal(t, tc.want, changesOf(tc.phases...), name)
+	}
+}
+
+func TestMaxAside(t *testing.T) {
+	for active, want := range []int{0, 0, 1, 1, 1, 1, 2, 2, 2, 3} {
+		require.Equal(t, want, maxAside(active), "%d active members", active)
+	}
+}
+
+// TestRecall checks that only the oldest members stay aside if too many have stepped aside.
+func TestRecall(t *testing.T) {
+	member := func(id uint64, aside bool) protocol.NodeMeta {
+		return protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: ring.Active}, Aside: aside}
+	}
+	for self, staysAside := range map[uint64]bool{1: true, 3: false} {
+		ms := &Membership{local: new(local.Member)}
+		ms.local.Aside.Store(true)
+		members := []protocol.NodeMeta{member(self, true), member(2, true), member(4, false)}
+		ms.recallIfNeeded(members)
+		require.Equal(t, staysAside, members[0].Aside)
+		require.Equal(t, staysAside, ms.local.Aside.Load())
+	}
+}

@@ -1,0 +1,38 @@
+package store
+
+import "math"
+
+// fullShare is the part of a memory limit from which a store or cache counts as full.
+// Eviction starts a little below the limit, and the shards differ in size.
+const fullShare = 0.9
+
+// Headroom returns the factor by which the entries of all caches could grow before the
+// store evicts written values, which may be impossible to load again. The result is +Inf
+// if there are no such values.
+//
+// Headroom ignores a cache that is full and has already evicted over a tenth of its size,
+// since its users evidently tolerate the loss of values. A cache with Options.MinBytes
+// always counts.
+func (s *Store) Headroom() float64 {
+	storeGrowth := fullShare * float64(s.Entries.Stats().MaxBytes) / float64(s.Bytes())
+	headroom := math.Inf(1)
+	for _, ns := range s.Namespaces.All() {
+		if !ns.hasWrites.Load() {
+			continue
+		}
+		stats := s.Entries.NamespaceStats(ns.ID)
+		if stats.Entries == 0 {
+			continue
+		}
+		reserve, isExplicit := s.Entries.NamespaceReserve(ns.ID)
+		growth := max(storeGrowth, fullShare*float64(reserve)/float64(stats.Bytes))
+		if stats.MaxBytes != 0 {
+			growth = min(growth, fullShare*float64(stats.MaxBytes)/float64(stats.Bytes))
+		}
+		isEvicting := int64(stats.Evictions) > stats.Entries/10 && growth < 1/fullShare
+		if isExplicit || !isEvicting {
+			headroom = min(headroom, growth)
+		}
+	}
+	return headroom
+}

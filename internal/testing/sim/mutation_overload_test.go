@@ -1,0 +1,32 @@
+package sim_test
+
+// overloadMutations lists the rules for overloaded members, and for conditional writes
+// with Config.MinClusterSize.
+var overloadMutations = []mutation{
+	sourceRule("overload: a spike moves no shard", "TestSpikeMovesNoShard",
+		"internal/network/membership/overload.go", "v.Active()-len(staying) > maxAside(v.Active())", "false"),
+	sourceRule("overload: the other members must have room", "TestSteppingAsideEvictsNoWrittenValue",
+		"internal/network/membership/overload.go", "wouldOwn > max(limit, owned)", "wouldOwn < min(0, owned)"),
+	sourceRule("overload: the last member takes back its shards", "TestAsideMemberIsRecalled",
+		"internal/network/membership/overload.go", "olderAside >= maxAside(active)", "false"),
+	sourceRule("overload: DeleteTag skips the member", "TestOverloadedMemberDoesNotDelayOthers",
+		"internal/engine/replication/tags.go", " || wr.mayMissRounds(m)", ""),
+	sourceRule("overload: the leadership moves", "TestOverloadedMemberDoesNotDelayOthers",
+		"internal/engine/group/leader.go", "!v.IsAside(g.Incarnation)", "true"),
+	sourceRule("overload: read repair waits for the only copy", "TestTwoOwnersStepAside",
+		"internal/engine/repair/readrepair.go", "s.sources(shard), s.isAside)", "s.sources(shard)[:0], s.isAside)"),
+	sourceRule("overload: the member remains a source", "TestOwnerDiesWhileOtherStepsAside",
+		"internal/engine/shard/machine.go", "s.candidates = aside", "s.candidates = aside[:0]"),
+	sourceRule("overload: nobody waits for the member's claim", "TestNobodyWaitsForAsideMember",
+		"internal/engine/load/attempts.go", "if allAside {", "if allAside && false {"),
+	sourceRule("overload: the member keeps no turn", "TestNobodyWaitsForAsideMember",
+		"update.go", "c.n.local.Aside.Load()", "false"),
+	{
+		name: "minority: a primary confirms the size before it commits",
+		test: []string{"./test", "TestCountNeverFallsWithMinClusterSize", "-test.count=3"},
+		edits: []edit{
+			{"internal/engine/replication/conditional.go", "wr.minSize.ConfirmSize(ctx)", "ctx.Err()"},
+			{"internal/engine/replication/conditional.go", "if wr.mayBeInMinority(b)", "if false"},
+		},
+	},
+}
