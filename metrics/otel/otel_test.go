@@ -26,10 +26,11 @@ import (
 // A fixture is a two-member cluster with a separate span exporter for each
 // member.
 type fixture struct {
-	nodes  []*peercache.Node
-	caches []*peercache.Cache[string]
-	spans  []*tracetest.InMemoryExporter
-	user   trace.Tracer // application tracer on the first member
+	cluster *peercachetest.Cluster
+	nodes   []*peercache.Node
+	caches  []*peercache.Cache[string]
+	spans   []*tracetest.InMemoryExporter
+	user    trace.Tracer // application tracer on the first member
 }
 
 func newFixture(t *testing.T, keys bool) *fixture {
@@ -38,7 +39,7 @@ func newFixture(t *testing.T, keys bool) *fixture {
 		2,
 		func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) },
 	)
-	w := &fixture{nodes: c.Nodes}
+	w := &fixture{cluster: c, nodes: c.Nodes}
 	for _, node := range c.Nodes {
 		users, err := peercache.New(
 			node,
@@ -145,6 +146,11 @@ func TestMetrics(t *testing.T) {
 		_, err := w.caches[0].Get(t.Context(), w.keyOf(1, "k"))
 		require.NoError(t, err)
 		require.NoError(t, w.caches[0].Set(t.Context(), "k", "v"))
+		// A short stop makes the member lag.
+		w.cluster.Pause(1)
+		time.Sleep(800 * time.Millisecond)
+		w.cluster.Resume(1)
+		time.Sleep(500 * time.Millisecond)
 
 		var all metricdata.ResourceMetrics
 		require.NoError(t, reader.Collect(t.Context(), &all))

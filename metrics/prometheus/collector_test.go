@@ -54,6 +54,7 @@ var labelsOf = map[string]string{
 	"peercache_partial_writes_total":          "",
 	"peercache_pauses_total":                  "",
 	"peercache_clock_offset_seconds":          "peer",
+	"peercache_peer_overloaded":               "peer state",
 	"peercache_repair_bytes_total":            "direction",
 	"peercache_audit_checked_total":           "after",
 	"peercache_audit_mismatches_total":        "after",
@@ -110,15 +111,20 @@ func gather(t *testing.T, c prometheus.Collector) map[string]*dto.MetricFamily {
 	return byName
 }
 
+// overload starves member i for long enough that it steps aside.
+func overload(c *peercachetest.Cluster, i int) {
+	for range 30 {
+		c.Pause(i)
+		time.Sleep(200 * time.Millisecond)
+		c.Resume(i)
+		time.Sleep(5 * time.Millisecond)
+	}
+}
+
 func TestOverloadedPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := runWorkload(t)
-		for range 30 {
-			c.Pause(2)
-			time.Sleep(200 * time.Millisecond)
-			c.Resume(2)
-			time.Sleep(5 * time.Millisecond)
-		}
+		overload(c, 2)
 		series := gather(t, NewCollector(c.Nodes[0], c.Nodes[1]))["peercache_peer_overloaded"].GetMetric()
 		require.Len(t, series, 1)
 		require.Equal(t, "c", series[0].Label[0].GetValue())
@@ -130,6 +136,7 @@ func TestOverloadedPeer(t *testing.T) {
 func TestNamesAndLabels(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := runWorkload(t)
+		overload(c, 2)
 		all := NewCollector(c.Nodes...)
 		problems, err := testutil.CollectAndLint(all)
 		require.NoError(t, err)

@@ -20,7 +20,7 @@ var valuesOf = map[string]string{
 	"outcome":   "ok absent error",
 	"reason":    "encode decode size",
 	"tier":      "store near",
-	"state":     "joining active leaving synced syncing",
+	"state":     "joining active leaving synced syncing lagging",
 	"role":      "primary replica",
 	"direction": "received sent",
 }
@@ -99,7 +99,7 @@ func TestAlerts(t *testing.T) {
 	}
 	require.NoError(t, yaml.Unmarshal(text, &rules))
 	require.Len(t, rules.Groups, 1)
-	require.Len(t, rules.Groups[0].Rules, 14)
+	require.Len(t, rules.Groups[0].Rules, 15)
 	for _, rule := range rules.Groups[0].Rules {
 		require.NotEmpty(t, rule.Alert)
 		requireKnown(t, rule.Expr)

@@ -110,8 +110,7 @@ func (ms *Membership) assess(memory Memory) protocol.Overload {
 
 // logOverload logs a change of this member's state. Brief lag is too common to log.
 func (ms *Membership) logOverload(before, after protocol.Overload, lag time.Duration) {
-	const stays = "process is overloaded, but node must keep its shards"
-	lost := fmt.Sprintf("%d%%", 100*lag/lagWindow)
+	lost, reason := fmt.Sprintf("%d%%", 100*lag/lagWindow), ""
 	switch {
 	case after == protocol.SteppedAside:
 		v := ms.local.View.Load()
@@ -120,11 +119,14 @@ func (ms *Membership) logOverload(before, after protocol.Overload, lag time.Dura
 	case before == protocol.SteppedAside:
 		ms.local.Warn("node takes back its shards", "scheduler_lag", lost)
 	case after == protocol.NoSpareMembers:
-		ms.local.Warn(stays, "scheduler_lag", lost, "reason", "too few other members are healthy")
+		reason = "too few other members are healthy"
 	case after == protocol.NoSpareMemory:
-		ms.local.Warn(stays, "scheduler_lag", lost, "reason", "other members would evict written values")
+		reason = "other members would evict written values"
 	case after == protocol.OnlyCopy:
-		ms.local.Warn(stays, "scheduler_lag", lost, "reason", "it has the only copy of written values")
+		reason = "it has the only copy of written values"
+	}
+	if reason != "" {
+		ms.local.Warn("process is overloaded, but node must keep its shards", "scheduler_lag", lost, "reason", reason)
 	}
 }
 

@@ -31,7 +31,7 @@ var claimMutations = []mutation{
 	sourceRule("reload: a client keeps no value with new tags", "TestReloadDoesNotOutlive",
 		"internal/engine/load/reload.go", "if !isMember &&", "if false && !isMember &&"),
 	sourceRule("reload: a returning member drops tagged substitutes", "TestReturningMemberDoesNotTrust",
-		"internal/engine/load/reload.go", " && !l.store.Tags.PredatesGap(&e)", ""),
+		"internal/engine/load/reload.go", "l.store.Tags.PredatesGap(&e) || ", ""),
 	sourceRule("reload: an absence replaces a loaded value", "TestReloadOfDeletedRow",
 		"internal/engine/read/reload.go", "fill.IsMissing() ||", "!fill.Absent &&"),
 	sourceRule("reload: the primary replaces a key once per interval", "TestPrimaryReplacesAKeyOnce",
