@@ -16,6 +16,13 @@
 // A lock is a lease (Gray and Cheriton, SOSP 1989) that renews itself. If it cannot be
 // renewed, its context ends before another process can get the lock.
 //
+// # Cluster size
+//
+// Run at least three members. Locks need a majority of the voters (see
+// [peercache.GroupStats]), so two voters cannot survive the loss of one. If one of
+// them crashes, every lease ends, and no lock is granted until that member restarts
+// at the same address or an operator calls [peercache.Node.ResetGroup].
+//
 // # Fencing tokens
 //
 // Two holders can overlap in these cases:

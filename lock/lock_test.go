@@ -155,6 +155,80 @@ func TestShortestLeaseSurvivesFailover(t *testing.T) {
 	}
 }
 
+// As many new members as there are old members join, crash and never return.
+func TestLeaseSurvivesBadRelease(t *testing.T) {
+	// Each release starts the new members, and leaves all of them crashed.
+	releases := map[string]func(t *testing.T, c *peercachetest.Cluster, newcomers []int){
+		"together": func(t *testing.T, c *peercachetest.Cluster, newcomers []int) {
+			join(t, c, newcomers...)
+			crash(c, newcomers...)
+		},
+		"one at a time": func(t *testing.T, c *peercachetest.Cluster, newcomers []int) {
+			for _, i := range newcomers {
+				join(t, c, i)
+			}
+			crash(c, newcomers...)
+		},
+		"crash loop": func(t *testing.T, c *peercachetest.Cluster, newcomers []int) {
+			for range 3 {
+				join(t, c, newcomers...)
+				crash(c, newcomers...)
+			}
+		},
+		"new addresses": func(t *testing.T, c *peercachetest.Cluster, newcomers []int) {
+			for range 3 {
+				join(t, c, newcomers...)
+				crash(c, newcomers...)
+				for i := range newcomers {
+					newcomers[i] += len(newcomers)
+				}
+			}
+		},
+	}
+	for _, size := range []int{1, 2, 3} {
+		for name, release := range releases {
+			t.Run(fmt.Sprintf("%d+%d %s", size, size, name), func(t *testing.T) {
+				if name != "together" {
+					long.Medium(t)
+				}
+				synctest.Test(t, func(t *testing.T) {
+					c, all := newLockers(t, size)
+					lease := mustLock(t, all[0], "held")
+					release(t, c, clustertest.UpTo(2 * size)[size:])
+					time.Sleep(3 * minTTL)
+					require.NoError(t, context.Cause(lease.Context()))
+					for i, l := range all {
+						require.ErrorIs(t, clustertest.Err(l.TryLock(t.Context(), "held")), lock.ErrHeld)
+						require.NoError(t, clustertest.Err(l.TryLock(t.Context(), fmt.Sprint("free", i))))
+					}
+					require.NoError(t, lease.Unlock(t.Context()))
+				})
+			})
+		}
+	}
+}
+
+// join starts the given members together, and waits until they are ready and the group
+// has had time to change its voters.
+func join(t *testing.T, c *peercachetest.Cluster, members ...int) {
+	c.StartTogether(members...)
+	for _, i := range members {
+		newLocker(t, c.Nodes[i])
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	for _, i := range members {
+		require.NoError(t, c.Nodes[i].WaitReady(ctx))
+	}
+	time.Sleep(2 * time.Second)
+}
+
+func crash(c *peercachetest.Cluster, members ...int) {
+	for _, i := range members {
+		c.Kill(i)
+	}
+}
+
 func TestNoWaiterStarves(t *testing.T) {
 	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {

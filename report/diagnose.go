@@ -45,6 +45,7 @@ func Diagnose(c *Cluster) []Problem {
 	dg.checkClocks()
 	dg.checkReplication()
 	dg.checkGroup()
+	dg.checkVoters()
 	dg.checkAudits()
 	dg.checkLeaseWaits()
 	dg.checkLoads()
@@ -440,6 +441,25 @@ func (dg *diagnosis) checkGroup() {
 	default:
 		slices.Sort(missing)
 		dg.explainGroupOutage(last, len(unleased), slices.Compact(missing))
+	}
+}
+
+// checkVoters reports a working consensus group that has too few voters to survive
+// the loss of a voter.
+func (dg *diagnosis) checkVoters() {
+	i := slices.IndexFunc(dg.cluster.Members, func(m Member) bool { return m.PartInGroup() == "leader" })
+	if i < 0 {
+		return
+	}
+	leader := dg.cluster.Members[i]
+	switch voters := len(leader.Node.Group.Voters); {
+	case voters == 2:
+		dg.add(Notice, "", "consensus group has two voters and cannot survive the loss of either",
+			"If a voter crashes, locks and linearizable caches fail until it restarts at the same address "+
+				"or the group is reset. Run at least three members.")
+	case voters == 1 && len(dg.cluster.Members) > 1: // checkReplication reports a single member.
+		dg.add(Notice, leader.ID, "consensus group has only one voter",
+			"If "+leader.Name+" crashes, all locks and linearizable data are lost. Run at least three members.")
 	}
 }
 

@@ -237,6 +237,22 @@ func TestGroupOutage(t *testing.T) {
 	}
 }
 
+func TestDiagnoseTooFewVoters(t *testing.T) {
+	for want, voters := range map[string][]string{
+		"consensus group has only one voter":                                   {"2"},
+		"consensus group has two voters and cannot survive the loss of either": {"1", "2"},
+	} {
+		c := healthyCluster()
+		for _, m := range c.Members {
+			m.Node.Group = &Group{Epoch: 4, Leader: "2", Voters: voters, LeaseMs: 900}
+		}
+		problems := Diagnose(c)
+		require.Len(t, problems, 1)
+		require.Equal(t, Notice, problems[0].Severity)
+		require.Equal(t, want, problems[0].What)
+	}
+}
+
 // TestAboutGroupCountsUnknownVoters checks that voters that have left the
 // cluster are counted instead of being listed with empty names.
 func TestAboutGroupCountsUnknownVoters(t *testing.T) {

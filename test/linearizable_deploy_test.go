@@ -42,22 +42,33 @@ func probe(n *peercache.Node) error {
 // Graceful changes lose no key and log no warning.
 func TestLinearizableDeploys(t *testing.T) {
 	type step struct{ start, stop []int } // New nodes are ready before the old nodes stop.
+	oneWithSurge := []step{{[]int{1}, []int{0}}, {[]int{2}, []int{1}}}
+	twoWithoutSurge := []step{{nil, []int{0}}, {[]int{2}, []int{1}}, {[]int{3}, nil}}
+	twoWithSurge := []step{{[]int{2}, []int{0}}, {[]int{3}, []int{1}}}
+	threeWithoutSurge := []step{{nil, []int{0}}, {[]int{3}, []int{1}}, {[]int{4}, []int{2}}, {[]int{5}, nil}}
+	threeWithSurge := []step{{[]int{3}, []int{0}}, {[]int{4}, []int{1}}, {[]int{5}, []int{2}}}
 	for name, tc := range map[string]struct {
-		members int
-		steps   []step
+		members, minMembers int
+		steps               []step
 	}{
-		"two without surge": {2, []step{{nil, []int{0}}, {[]int{2}, []int{1}}, {[]int{3}, nil}}},
-		"two with surge":    {2, []step{{[]int{2}, []int{0}}, {[]int{3}, []int{1}}}},
-		"three with surge":  {3, []step{{[]int{3}, []int{0}}, {[]int{4}, []int{1}}, {[]int{5}, []int{2}}}},
-		"blue-green":        {3, []step{{[]int{3, 4, 5}, []int{0, 1, 2}}}},
-		"ten to two":        {10, []step{{nil, clustertest.UpTo(8)}}},
+		"one with surge":               {1, 1, oneWithSurge},
+		"two without surge":            {2, 0, twoWithoutSurge},
+		"two with surge":               {2, 0, twoWithSurge},
+		"two without surge, minimum 1": {2, 1, twoWithoutSurge},
+		"two with surge, minimum 1":    {2, 1, twoWithSurge},
+		"three without surge":          {3, 0, threeWithoutSurge},
+		"three with surge":             {3, 0, threeWithSurge},
+		"three with surge, minimum 3":  {3, 3, threeWithSurge},
+		"blue-green of two":            {2, 0, []step{{[]int{2, 3}, []int{0, 1}}}},
+		"blue-green of three":          {3, 0, []step{{[]int{3, 4, 5}, []int{0, 1, 2}}}},
+		"ten to two":                   {10, 0, []step{{nil, clustertest.UpTo(8)}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if name != "three with surge" {
 				long.Medium(t)
 			}
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := newQuorumCluster(t, tc.members, withMinMembers(0))
+				c := newQuorumCluster(t, tc.members, withMinMembers(tc.minMembers))
 				values := c.fill(clustertest.UpTo(tc.members)...)
 				for _, s := range tc.steps {
 					c.start(s.start...)
@@ -72,6 +83,52 @@ func TestLinearizableDeploys(t *testing.T) {
 	}
 }
 
+// One of three members is lost, and another member shuts down. The remaining member must
+// keep the data and the quorum, whether the lost member has died or is only cut off.
+func TestShutdownAfterLossOfVoter(t *testing.T) {
+	for name, tc := range map[string]struct {
+		lost, leaver int // positions in byRole; 0 is the leader
+		cutOff       bool
+		after, limit time.Duration
+	}{
+		"follower leaves":   {2, 1, false, 10 * time.Second, 2 * time.Second},
+		"leader leaves":     {2, 0, false, 10 * time.Second, 2 * time.Second},
+		"leader is lost":    {0, 1, false, 10 * time.Second, 2 * time.Second},
+		"member is cut off": {2, 0, true, 10 * time.Second, 2 * time.Second},
+		"after one second":  {2, 1, false, time.Second, 6 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if name != "leader leaves" {
+				long.Medium(t)
+			}
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newQuorumCluster(t, 3, withMinMembers(0))
+				values := c.fill(0, 1, 2)
+				generation, nodes := c.Nodes[0].Group().Generation, c.byRole()
+				lost, leaver, survivor := nodes[tc.lost], nodes[tc.leaver], nodes[3-tc.lost-tc.leaver]
+				if tc.cutOff {
+					c.Network.Partition(c.Hosts(lost), c.Hosts(leaver, survivor, 3))
+				} else {
+					c.Vanish(lost)
+				}
+				time.Sleep(tc.after)
+				require.Less(t, elapsed(func() { c.stopTogether(leaver) }), tc.limit)
+				require.Len(t, c.Nodes[survivor].Group().Voters, 1)
+
+				c.start(3)
+				c.awaitReady(3)
+				require.NoError(t, c.lock(3, "lock"))
+				if tc.cutOff {
+					require.ErrorIs(t, c.lock(lost, "lock"), peercache.ErrUnavailable)
+					c.Network.HealAll()
+				}
+				require.Equal(t, generation, c.awaitOneGroup(30*time.Second))
+				c.requireNoLoss(values)
+			})
+		})
+	}
+}
+
 // An outage of the group leaves the ready nodes ready, and a new node becomes ready after 30
 // seconds. The group stays as it is, and the reason is reported.
 func TestGroupOutageDoesNotAffectReadiness(t *testing.T) {
@@ -81,9 +138,9 @@ func TestGroupOutageDoesNotAffectReadiness(t *testing.T) {
 		fault   func(*quorumCluster)
 		reason  string
 	}{
-		"one of two replaced":  {2, func(c *quorumCluster) { c.Vanish(1); c.start(2) }, "missing: node-1"},
-		"two of four vanished": {4, func(c *quorumCluster) { c.Vanish(2); c.Vanish(3) }, "missing: node-"},
-		"one of two drained":   {2, func(c *quorumCluster) { c.Shutdown(1) }, "1 of the 2 members"},
+		"one of two replaced":   {2, func(c *quorumCluster) { c.Vanish(1); c.start(2) }, "missing: node-1"},
+		"two of three vanished": {3, func(c *quorumCluster) { c.Vanish(1); c.Vanish(2) }, "missing: node-"},
+		"one of two drained":    {2, func(c *quorumCluster) { c.Shutdown(1) }, "1 of the 2 members"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

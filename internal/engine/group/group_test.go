@@ -26,14 +26,14 @@ func leaderOf(w *grouptest.Cluster) *grouptest.Member {
 
 func TestBootstrap(t *testing.T) {
 	long.Medium(t)
-	for _, members := range []int{1, 2, 3, 8} {
+	for members, voters := range map[int]int{1: 1, 2: 1, 3: 3, 4: 3, 8: 7} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := grouptest.New(t, members)
 				took := w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 				t.Log(took)
 				s := w.Members[0].Group.Stats()
-				require.Len(t, s.Voters, min(members, 7))
+				require.Len(t, s.Voters, voters)
 				for _, m := range w.Members {
 					require.Equal(t, s.Generation, m.Group.Stats().Generation)
 				}

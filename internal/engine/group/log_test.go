@@ -61,7 +61,12 @@ func TestOutdatedCommandIsRejected(t *testing.T) {
 func TestRecoveryKeepsAcknowledgedCommands(t *testing.T) {
 	for _, reset := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newGroup(t, 4)
+			w := grouptest.New(t, 0)
+			w.Settings.MinMembers = 4 // Otherwise only three members vote.
+			for range 4 {
+				w.Start(&grouptest.Member{})
+			}
+			w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 			leader := leaderOf(w)
 			followers := followersOf(w, leader)
 			want := strings.Repeat("many pages ", 10_000)

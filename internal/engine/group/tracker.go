@@ -23,8 +23,8 @@ import (
 // before sending the request.
 func leaseExpiry(lease time.Duration) time.Duration { return lease + maxDrift(lease) }
 
-// silenceTimeout returns how long a voter may be unresponsive before a new member
-// takes its vote.
+// silenceTimeout returns how long a voter may be unresponsive before another member
+// takes its vote, or before it loses its vote so that another voter can leave.
 func silenceTimeout(lease time.Duration) time.Duration { return max(5*time.Second, 2*lease) }
 
 // A Tracker holds the leader's record of each member's lease.
@@ -225,7 +225,7 @@ func (l *Tracker) isLeaving(id uint64) bool {
 }
 
 // recordTick records that the leader is running. After a pause it restarts the
-// countdowns of hasExpired, because it could not have received a request.
+// countdowns of silentFor, because it could not have received a request.
 func (l *Tracker) recordTick(g *protocol.Group, now time.Duration) {
 	if now-l.lastTick > g.Lease {
 		l.resumedAt = now
@@ -233,12 +233,18 @@ func (l *Tracker) recordTick(g *protocol.Group, now time.Duration) {
 	l.lastTick = now
 }
 
-// hasExpired reports whether this leader has waited for a voter for g.DeadAfter. The
-// voter may only be partitioned, so it does not count as dead, and it may rejoin.
-func (l *Tracker) hasExpired(g *protocol.Group, id uint64, now time.Duration) bool {
+// silentFor returns how long this leader has been waiting for a lease request from a
+// process.
+func (l *Tracker) silentFor(id uint64, now time.Duration) time.Duration {
 	since := max(l.electedAt, l.resumedAt)
 	if r := l.records[id]; r != nil {
 		since = max(since, r.lastRenewal)
 	}
-	return g.DeadAfter > 0 && now-since-g.Lease >= g.DeadAfter
+	return now - since
+}
+
+// hasExpired reports whether this leader has waited for a voter for g.DeadAfter. The
+// voter may only be partitioned, so it does not count as dead, and it may rejoin.
+func (l *Tracker) hasExpired(g *protocol.Group, id uint64, now time.Duration) bool {
+	return g.DeadAfter > 0 && l.silentFor(id, now)-g.Lease >= g.DeadAfter
 }

@@ -56,6 +56,13 @@ func (s *Script) minMembers() int {
 	return 2
 }
 
+// leastVoters returns the number of voters that the group grows to when all nodes
+// are running: an odd number or MinMembers, and at most seven.
+func (s *Script) leastVoters() int {
+	odd := s.Nodes - 1 + s.Nodes%2
+	return min(max(odd, s.minMembers()), s.Nodes, 7)
+}
+
 // allowsTwoGroups reports whether the cluster is large enough for two groups of
 // MinMembers members.
 func (s *Script) allowsTwoGroups() bool { return s.Nodes >= 2*s.minMembers() }
@@ -77,6 +84,8 @@ var groupPlans = map[string]func(*generator){
 	"linear-starved":  (*generator).planStarved,
 	"linear-pods":     (*generator).planLostPods,
 	"linear-expiry":   (*generator).planExpiry,
+	"linear-release":  (*generator).planBadRelease,
+	"linear-leave":    (*generator).planLeaveAfterLoss,
 
 	"linear-fixed-split":  (*generator).fixedRestartInPartition,
 	"linear-fixed-pauses": (*generator).fixedPauseChain,
@@ -303,7 +312,7 @@ func (g *generator) planKillMajority() {
 	g.step(Step{After: g.between(0, downtime), Action: Join, Nodes: victims})
 	g.awaitRecovery()
 	g.step(Step{After: 2 * time.Second, Action: Converge})
-	s.Group.MayLose = 2*len(victims) > s.Nodes
+	s.Group.MayLose = 2*len(victims) > s.leastVoters()
 	g.maybeClients(false)
 }
 

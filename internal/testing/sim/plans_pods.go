@@ -96,3 +96,52 @@ func (g *generator) planExpiry() {
 	}
 	g.linearClients()
 }
+
+// planBadRelease doubles the cluster, and then crashes the new members. The old members
+// must keep their quorum and their data.
+func (g *generator) planBadRelease() {
+	s := g.script
+	old := 2 + g.IntN(3)
+	g.groupOf(2 * old)
+	s.Group.Options.MinMembers = old/2 + 1
+	newcomers := g.pickNodes(old)
+	g.step(Step{Action: Leave, Nodes: newcomers})
+	g.step(Step{Action: Converge})
+	spacing := []time.Duration{0, 3 * time.Second}[g.IntN(2)]
+	for range 1 + g.IntN(2) {
+		for _, i := range newcomers {
+			g.step(Step{After: g.between(0, spacing), Action: Start, Node: i})
+		}
+		g.step(Step{After: g.between(0, 8*time.Second), Action: Wait})
+		for _, i := range newcomers {
+			g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: i})
+			g.step(Step{Action: Move, Node: i})
+		}
+		g.step(Step{After: 5 * time.Second, Action: Wait})
+		g.awaitRecovery()
+	}
+	g.step(Step{Action: Join, Nodes: newcomers})
+	g.step(Step{After: 15 * time.Second, Action: Converge})
+	g.maybeClients(false)
+}
+
+// planLeaveAfterLoss makes the largest minority of the voters vanish, and then shuts down
+// another voter. The replacements have new addresses, so they prove no death. The group
+// must continue with its data and without a reset.
+func (g *generator) planLeaveAfterLoss() {
+	s := g.script
+	g.groupOf(3 + 2*g.IntN(2))
+	nodes := g.pickNodes(s.Nodes/2 + 1)
+	g.step(Step{After: g.between(shortWait, longWait), Action: AwaitVoters})
+	for _, i := range nodes[1:] {
+		g.step(Step{Action: Vanish, Node: i})
+		g.step(Step{Action: Move, Node: i})
+	}
+	// For half a lease, the leader still counts the lost voters as responsive.
+	g.step(Step{After: g.between(2*time.Second, 10*time.Second), Action: Leave, Nodes: nodes[:1]})
+	// A Shutdown that is blocked gives up after 30 seconds. An earlier replacement would unblock it.
+	g.step(Step{After: 35 * time.Second, Action: Join, Nodes: nodes})
+	g.awaitRecovery()
+	g.step(Step{After: 15 * time.Second, Action: Converge})
+	g.maybeClients(false)
+}
