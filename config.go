@@ -102,8 +102,13 @@ type Config struct {
 	Client bool
 
 	// Zone names the node's failure domain, such as an availability zone, in at
-	// most 64 bytes. The owners of a shard are placed in different zones where
-	// possible. If empty, the zone is unknown.
+	// most 64 bytes. If empty, the zone is unknown, and the loss of a zone may take
+	// all copies of some keys.
+	//
+	// The owners of a shard are placed in different zones, as long as that gives no
+	// member more than 1.5 times its usual share. With two copies, every key is in
+	// two zones unless one zone has more than two thirds of the total Weight. The
+	// members log a warning in that case. See "Zones" in docs/OPERATIONS.md.
 	Zone string
 
 	// Weight is the node's share of the shards relative to the other members,
@@ -116,8 +121,12 @@ type Config struct {
 	ReplicationFactor int
 
 	// MaxBytes limits the total memory of all caches on this node, in bytes. It
-	// must be at least 64 KiB. If zero, it is 256 MiB. [Node.SetMaxBytes]
-	// changes the limit at run time.
+	// must be at least 64 KiB. [Node.SetMaxBytes] changes the limit at run time.
+	//
+	// If zero, it is 256 MiB or a quarter of the container's memory limit, whichever
+	// is less. Start reads that limit from the process's cgroup, and logs the result.
+	// The member with the least memory determines when written values are evicted, so
+	// give all members the same MaxBytes, or set Weight in proportion to it.
 	//
 	// The near caches, which hold decoded values, borrow memory that the stored
 	// entries do not need. A node that reads many keys may therefore use most of
@@ -128,7 +137,7 @@ type Config struct {
 	// heap, where GOMEMLIMIT and heap profiles do not see them. A node whose
 	// store is full typically needs 1.25 times MaxBytes without any tuning. Allow
 	// 1.7 times, for the peaks while other members are being replaced. These
-	// ratios are for the default MaxBytes; a smaller node has relatively more
+	// ratios are for a MaxBytes of 256 MiB; a smaller node has relatively more
 	// overhead. The near caches and the entries of linearizable caches are on the
 	// heap, where uncollected garbage can double the memory that they need. See
 	// "Memory" in docs/OPERATIONS.md for how to size a container.
@@ -323,7 +332,8 @@ func (c Config) withDefaults() (Config, error) {
 }
 
 // fillDefaults sets the unset fields of c to their defaults, and copies the
-// slices and TLS configuration that c shares with the caller.
+// slices and TLS configuration that c shares with the caller. It leaves MaxBytes
+// to chooseMemoryLimit.
 func (c *Config) fillDefaults() {
 	clone.InPlace(&c.Name, &c.Listen, &c.Advertise, &c.Path, &c.Zone, &c.Secret, &c.SnapshotDir)
 	c.Join = clone.Strings(c.Join)
@@ -339,7 +349,6 @@ func (c *Config) fillDefaults() {
 	c.Path = cmp.Or(c.Path, defaultPath)
 	c.Weight = cmp.Or(c.Weight, protocol.DefaultWeight)
 	c.ReplicationFactor = cmp.Or(c.ReplicationFactor, defaultReplicationFactor)
-	c.MaxBytes = cmp.Or(c.MaxBytes, defaultMaxBytes)
 	c.MaxValueBytes = cmp.Or(c.MaxValueBytes, protocol.DefaultMaxValueBytes)
 	c.AuditSampleEvery = cmp.Or(c.AuditSampleEvery, defaultAuditSampleEvery)
 	c.Heartbeat.Interval = cmp.Or(c.Heartbeat.Interval, defaultInterval)
@@ -393,7 +402,7 @@ func (c *Config) validate() (f problemList) {
 		"Zone", "%d bytes exceeds the limit of %d", len(c.Zone), protocol.MaxZoneBytes)
 	f.Between("Weight", int64(c.Weight), 1, protocol.MaxWeight)
 	f.Between("ReplicationFactor", int64(c.ReplicationFactor), 1, protocol.MaxReplicationFactor)
-	f.If(c.MaxBytes < minMaxBytes, "MaxBytes", "%d is less than %d", c.MaxBytes, minMaxBytes)
+	f.If(c.MaxBytes != 0 && c.MaxBytes < minMaxBytes, "MaxBytes", "%d is less than %d", c.MaxBytes, minMaxBytes)
 	f.Negative("MinClusterSize", int64(c.MinClusterSize))
 	f.If(c.MinClusterSize > 1 && c.standalone(), "MinClusterSize", "a standalone node never has more than one member")
 	f.Negative("MaxLoads", int64(c.MaxLoads))

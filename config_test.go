@@ -22,7 +22,6 @@ func TestConfigDefaults(t *testing.T) {
 	require.Equal(t, "/_peercache/", c.Path)
 	require.Equal(t, 1, c.Weight)
 	require.Equal(t, 2, c.ReplicationFactor)
-	require.Equal(t, int64(256<<20), c.MaxBytes)
 	require.Equal(t, 16<<20, c.MaxValueBytes)
 	require.Equal(t, Heartbeat{Interval: 200 * time.Millisecond, Timeout: 2 * time.Second}, c.Heartbeat)
 	require.Nil(t, c.TLS)

@@ -99,6 +99,7 @@ func (n *Node) nodeMeta() *protocol.NodeMeta {
 		ClockSkewed:       n.local.Skew.Skewed(),
 		Aside:             n.local.Aside.Load(),
 		MaxValueBytes:     n.memory.ValueLimit(),
+		Memory:            n.memory.Limit(),
 		Rejoins:           n.local.Rejoins.Load(),
 		KnowsGroup:        n.linear != nil && n.linear.KnowsGroup(),
 		Versions:          protocol.Supported(),

@@ -209,7 +209,7 @@ func (c *Cluster) StartTogether(indexes ...int) {
 	errs := make([]error, len(indexes))
 	var wg sync.WaitGroup
 	for k, i := range indexes {
-		ctx := local.WithSeed(context.Background(), c.seed, i, c.starts[i])
+		ctx := local.WithSeed(local.WithoutCgroupLimit(), c.seed, i, c.starts[i])
 		c.starts[i]++
 		wg.Go(func() { c.Nodes[i], errs[k] = peercache.Start(ctx, configs[k]) })
 	}
@@ -275,7 +275,7 @@ func (c *Cluster) StartClient(mutate ...func(*peercache.Config)) *peercache.Node
 			f(&config)
 		}
 	}
-	n, err := peercache.Start(context.Background(), config)
+	n, err := peercache.Start(local.WithoutCgroupLimit(), config)
 	if err != nil {
 		c.t.Fatalf("peercachetest: starting client: %v", err)
 	}

@@ -21,6 +21,9 @@
 // or stall traffic, reset connections, and pause hosts together with their
 // clocks.
 //
+// The nodes ignore the memory limit of the host's cgroup, so the default of
+// [peercache.Config].MaxBytes is always 256 MiB.
+//
 // # Repeatable placement
 //
 // A Cluster derives the placement of keys from a seed, so a test that starts and

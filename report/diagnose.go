@@ -44,6 +44,8 @@ func Diagnose(c *Cluster) []Problem {
 	dg.checkLinks()
 	dg.checkClocks()
 	dg.checkReplication()
+	dg.checkZones()
+	dg.checkMemory()
 	dg.checkGroup()
 	dg.checkVoters()
 	dg.checkAudits()
@@ -405,6 +407,35 @@ func (dg *diagnosis) checkReplication() {
 	if active == 1 && len(dg.cluster.Members) == 1 {
 		dg.add(Notice, dg.cluster.Members[0].ID, "cluster has only one member",
 			"Data is not replicated. Start a second member.")
+	}
+}
+
+// checkZones reports zones that are too unequal to keep every key in two zones.
+func (dg *diagnosis) checkZones() {
+	if count := dg.cluster.SingleZoneShards; count > 0 {
+		dg.add(Warning, "", fmt.Sprintf("%d of %d shards have all copies in one zone", count, len(dg.cluster.Shards)),
+			"Their keys are lost if that zone fails. Spread the members more evenly over the zones.")
+	}
+}
+
+// checkMemory reports members whose default memory limit holds back the cluster.
+func (dg *diagnosis) checkMemory() {
+	var small []string
+	var smallest *Memory
+	for _, m := range dg.cluster.Members {
+		if m.Node == nil || !m.Node.Memory.Undersized {
+			continue
+		}
+		small = append(small, m.ID)
+		if smallest == nil || m.Node.Memory.MaxBytes < smallest.MaxBytes {
+			smallest = &m.Node.Memory
+		}
+	}
+	if smallest != nil {
+		dg.add(Warning, "", "MaxBytes of "+dg.joinNames(small)+" is below that of other members",
+			fmt.Sprintf("The lowest MaxBytes is %d (%s). Its evictions and limits affect all members. "+
+				"Give the members the same Config.MaxBytes, or set Config.Weight in proportion to it.",
+				smallest.MaxBytes, smallest.Source))
 	}
 }
 

@@ -47,6 +47,10 @@ type Cluster struct {
 	// Shards lists the owners of each of the 4,096 shards, primary first. Each
 	// owner is an index into Members.
 	Shards [][]int `json:"shards"`
+	// SingleZoneShards is the number of shards whose copies are all in one zone,
+	// because the other zones are too small. It is 0 unless there are several zones.
+	SingleZoneShards int `json:"single_zone_shards"`
+
 	Caches []Total `json:"caches"` // cluster-wide cache statistics, sorted by name
 	Events []Event `json:"events"` // latest 256 events from all members, newest first
 }
@@ -218,6 +222,11 @@ type Clock struct {
 type Memory struct {
 	Bytes    int64 `json:"bytes"`     // current usage in bytes
 	MaxBytes int64 `json:"max_bytes"` // memory limit, from Config.MaxBytes
+	// Source tells how MaxBytes was chosen, such as "configured" or "default".
+	Source string `json:"source"`
+	// Undersized is set if MaxBytes is a default and is below another member's
+	// MaxBytes, and the weights of the two members do not make up for that.
+	Undersized bool `json:"undersized,omitempty"`
 	// TagOverflows is the number of times that the member has discarded older
 	// tagged entries because it had missed too many deletions of tags.
 	TagOverflows int64 `json:"tag_overflows"`

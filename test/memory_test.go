@@ -74,7 +74,7 @@ func TestCacheCountIsLimited(t *testing.T) {
 	for ; err == nil && made < 1000; made++ {
 		_, err = peercache.New(node, fmt.Sprint("cache", made), peercache.Options[string]{})
 	}
-	require.ErrorContains(t, err, "a node with a MaxBytes of 1048576 can open at most")
+	require.ErrorContains(t, err, "a node with a MaxBytes of 1048576 (configured) can open at most")
 	require.Greater(t, made, 100)
 	require.NoError(t, node.SetMaxBytes(8<<20))
 	_, err = peercache.New(node, "another", peercache.Options[string]{})

@@ -158,6 +158,7 @@ func TestMisuse(t *testing.T) {
 		{"serve -front :0 -listen 127.0.0.1:0", 2, "is not a loopback address; set -password, or -open"},
 		{"serve -memory much", 2, `-memory: invalid size "much"; use a value such as 512MiB`},
 		{"serve -memory 1k", 2, "MaxBytes"},
+		{"serve -zone " + strings.Repeat("z", 65), 2, "Zone"},
 		{"serve -accept-secret another", 2, "-accept-secret requires -secret"},
 		{"serve -tls-mutual", 2, "-tls-mutual requires -tls-ca"},
 		{"serve -tls-server-name a", 2, "requires -tls-cert and -tls-key"},
@@ -181,7 +182,7 @@ func TestServe(t *testing.T) {
 	go func() {
 		ended <- run(
 			ctx,
-			[]string{"serve", "-listen", "127.0.0.1:0", "-front", addr, "-memory", "64MiB"},
+			[]string{"serve", "-listen", "127.0.0.1:0", "-front", addr},
 			nil,
 			&errs,
 			&errs,
@@ -202,6 +203,7 @@ func TestServe(t *testing.T) {
 	require.Equal(t, "+PONG\r\n", string(reply))
 	cancel()
 	require.Zero(t, <-ended, "%s", errs.String())
+	require.Regexp(t, `source="?default`, errs.String(), "without -memory, the node must choose its limit")
 }
 
 func TestSizes(t *testing.T) {

@@ -33,7 +33,9 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	password := new(string)
 	secretVar(f, password, "password", "PEERCACHE_PASSWORD", "password that clients must provide")
 	open := f.Bool("open", false, "allow remote clients without a password, and remote peers without a secret")
-	memory := f.String("memory", "256MiB", "memory limit for cached data")
+	memory := f.String("memory", "",
+		"memory limit for cached data (default 256MiB, or a quarter of the container's limit if that is less)")
+	zone := f.String("zone", "", "availability zone of this member; the copies of a key are kept in different zones")
 	copies := f.Int("copies", 0, "replication factor: number of members that store each key (default 2)")
 	value := f.String("max-value", "",
 		"maximum size of a value that clients may write (default 16MiB, and 1MiB for memcached clients)")
@@ -68,13 +70,15 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		return usage("-password does not protect the peer port, which serves the same data; " +
 			"set $PEERCACHE_SECRET to the output of `openssl rand -hex 32`, or use -tls-mutual")
 	}
-	cfg.Open = *open
+	cfg.Open, cfg.Zone = *open, *zone
 	cfg.Listen, cfg.Advertise, cfg.ReplicationFactor, cfg.Logger = *listen, *advertise, *copies, log
 	if cfg.SnapshotDir = *dir; *dir != "" {
 		cfg.SnapshotEvery = *every
 	}
-	if cfg.MaxBytes, err = parseSize(*memory); err != nil {
-		return usage("-memory: %v", err)
+	if *memory != "" {
+		if cfg.MaxBytes, err = parseSize(*memory); err != nil {
+			return usage("-memory: %v", err)
+		}
 	}
 	var maxValue int64
 	if *value != "" {

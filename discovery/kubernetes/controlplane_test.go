@@ -147,8 +147,10 @@ func testExampleProgram(t *testing.T, cp *controlPlane, spec podSpec) {
 		for i := range 2 {
 			_, port, _ := net.SplitHostPort(loopback.Addr(t))
 			args := []string{"-kubernetes-credentials=" + cp.account, "-data=" + data}
+			zone := []string{"a", ""}[i] // The second pod has no zone label.
+			expand := strings.NewReplacer("$(POD_IP)", ip, "$(ZONE)", zone, "8080", port)
 			for _, arg := range spec.Containers[0].Args {
-				args = append(args, strings.NewReplacer("$(POD_IP)", ip, "8080", port).Replace(arg))
+				args = append(args, expand.Replace(arg))
 			}
 			stops = append(stops, startProcess(t, program, args...))
 			cp.addPod(fmt.Sprint("users-", i), port, ip)

@@ -49,6 +49,7 @@ type User struct {
 // options holds the command-line flags.
 type options struct {
 	listen, advertise, join string
+	zone                    string
 	kubernetes              kubernetes.Config
 }
 
@@ -59,6 +60,7 @@ func main() {
 		"host:port at which peers reach this instance; required if -listen has no host")
 	flag.StringVar(&opts.join, "join", "",
 		"address of another instance, or a DNS name that resolves to all instances")
+	flag.StringVar(&opts.zone, "zone", "", "availability zone of this instance, if it is known")
 	flag.StringVar(&opts.kubernetes.Service, "kubernetes-service", "",
 		"name of a Kubernetes Service that selects all instances")
 	flag.StringVar(&opts.kubernetes.ServiceAccountDir, "kubernetes-credentials", "",
@@ -85,6 +87,7 @@ func run(ctx context.Context, opts options, db database) error {
 		// Peers connect to the service's own HTTP address.
 		Advertise: cmp.Or(opts.advertise, listener.Addr().String()),
 		Secret:    os.Getenv("CACHE_SECRET"),
+		Zone:      opts.zone,
 	}
 	if opts.join != "" {
 		cfg.Join = []string{opts.join}

@@ -58,12 +58,23 @@ spec:
       serviceAccountName: users
       # Shutdown hands off the pod's data, which takes a few seconds per GB.
       terminationGracePeriodSeconds: 60
+      # Every key is in two zones, unless one zone has more than two thirds of the pods.
       topologySpreadConstraints:
       - maxSkew: 1
-        topologyKey: kubernetes.io/hostname
+        topologyKey: topology.kubernetes.io/zone
         whenUnsatisfiable: ScheduleAnyway
         labelSelector:
           matchLabels: {app: users}
+      # Prefer different hosts. A second spread constraint would not work on nodes without a zone
+      # label, because the scheduler ignores all such constraints for a node that lacks one key.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm:
+              topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: users}
       containers:
       - name: users
         image: example.com/users:1
@@ -71,19 +82,25 @@ spec:
         - -listen=:8080
         - -advertise=[$(POD_IP)]:8080 # the brackets work for both IPv4 and IPv6
         - -kubernetes-service=users
+        - -zone=$(ZONE)
         env:
         - name: POD_IP
           valueFrom:
             fieldRef: {fieldPath: status.podIP}
+        # Kubernetes 1.35 and later copy this label from the node to the pod. Without the label,
+        # ZONE is empty and the cache ignores zones. See "Zones" in docs/OPERATIONS.md.
+        - name: ZONE
+          valueFrom:
+            fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
         # The secret authenticates the pods to each other. The program does not start without it.
         - name: CACHE_SECRET
           valueFrom:
             secretKeyRef: {name: users-cache, key: secret}
         # GOMEMLIMIT covers the program and the near caches, but not the stored entries, which are
-        # outside the Go heap. Set it to the container's memory limit minus Config.MaxBytes (256 MiB
-        # by default).
+        # outside the Go heap. Set it to the container's memory limit minus Config.MaxBytes, which
+        # by default is a quarter of that limit, but at most 256 MiB.
         - name: GOMEMLIMIT
-          value: 320MiB
+          value: 384MiB
         ports:
         - {name: http, containerPort: 8080}
         readinessProbe: # succeeds once the pod has synced its shards
@@ -94,8 +111,8 @@ spec:
           preStop:
             sleep: {seconds: 5} # wait for the service to stop routing requests to this pod
         resources:
-          requests: {cpu: 250m, memory: 576Mi}
-          limits: {memory: 576Mi}
+          requests: {cpu: 250m, memory: 512Mi}
+          limits: {memory: 512Mi}
 ---
 # Evict one pod at a time, because any two pods may hold the only copies of a key.
 apiVersion: policy/v1

@@ -33,8 +33,16 @@ func TestManifests(t *testing.T) {
 		require.NoError(t, yaml.UnmarshalStrict(part, object), header.Kind)
 		if d, ok := object.(*appsv1.Deployment); ok {
 			require.Equal(t, d.Spec.Selector.MatchLabels, d.Spec.Template.Labels)
+			requireZone(t, d.Spec.Template.Spec.Containers[0])
 		}
 		count++
 	}
 	require.Equal(t, 6, count)
+}
+
+// requireZone checks that the container passes the pod's zone label to the program.
+func requireZone(t *testing.T, c corev1.Container) {
+	require.Contains(t, c.Args, "-zone=$(ZONE)")
+	label := &corev1.ObjectFieldSelector{FieldPath: "metadata.labels['" + corev1.LabelTopologyZone + "']"}
+	require.Contains(t, c.Env, corev1.EnvVar{Name: "ZONE", ValueFrom: &corev1.EnvVarSource{FieldRef: label}})
 }

@@ -26,7 +26,8 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 	v := s.Local.View.Load()
 	owned, primary := v.Current.Count(s.Local.Incarnation)
 	repaired := s.Shards.Stats()
-	bytes, limit := s.Memory()
+	bytes, limit := s.Memory.Used()
+	_, undersized := v.Undersized(s.Local.Incarnation)
 	n := &report.Node{
 		Digest:    FormatDigest(v.Digest),
 		Members:   len(v.Members),
@@ -37,7 +38,13 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 			Pauses:   s.Local.Pauses.Check(),
 			LagMs:    ms(s.Local.Pauses.LagWithin(10 * time.Second)),
 		},
-		Memory: report.Memory{Bytes: bytes, MaxBytes: limit, TagOverflows: s.Shards.TagOverflows()},
+		Memory: report.Memory{
+			Bytes:        bytes,
+			MaxBytes:     limit,
+			Source:       s.Memory.Limit().Source.String(),
+			Undersized:   undersized,
+			TagOverflows: s.Shards.TagOverflows(),
+		},
 		Shards: report.Shards{
 			Owned:   owned,
 			Primary: primary,

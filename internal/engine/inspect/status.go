@@ -54,11 +54,9 @@ type Config struct {
 	Shards     *repair.Shards
 	Replicator *replication.Replicator
 	Membership *membership.Membership
-	// Memory returns the memory used by the node's caches and its limit, in
-	// bytes.
-	Memory func() (bytes, limit int64)
-	Linear Linear
-	Secret string // the cluster's secret, or "" if there is none
+	Memory     *store.Memory
+	Linear     Linear
+	Secret     string // the cluster's secret, or "" if there is none
 }
 
 // Linear is the engine of the linearizable caches.
@@ -107,6 +105,8 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 		Protocol: int(v.Versions.Max),
 		Members:  make([]report.Member, len(v.Members)),
 		Shards:   make([][]int, ring.Shards),
+
+		SingleZoneShards: v.Current.SingleZoneShards(),
 	}
 	indexes, overloads := make(map[uint64]int, len(v.Members)), s.Overloads()
 	for i, m := range v.Members {

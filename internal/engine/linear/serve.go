@@ -1,12 +1,16 @@
 package linear
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/group"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
@@ -103,5 +107,23 @@ func (s *Engine) commit(ctx context.Context, g *group.Group, q *protocol.LinearW
 	if a.Counter.TTL != 0 { // The outcome may be from an earlier attempt.
 		a.Counter.TTL = max(a.Counter.TTL-max(g.LeaderPosition().Time-o.at, 0), 1)
 	}
+	if errors.Is(a.Err, errShareFull) {
+		a.Err = s.nameSmallestMember(a.Err, g.Committed())
+	}
 	return a
+}
+
+// nameSmallestMember adds the lowest memory limit among the group's members to err.
+// The state machine cannot do this, because the limits are not in the log.
+func (s *Engine) nameSmallestMember(err error, g *protocol.Group) error {
+	members := slices.DeleteFunc(slices.Clone(s.Local.View.Load().Members), func(m protocol.NodeMeta) bool {
+		return g == nil || !ring.Contains(g.Members, m.Incarnation)
+	})
+	if len(members) == 0 {
+		return err
+	}
+	smallest := slices.MinFunc(members, func(a, b protocol.NodeMeta) int {
+		return cmp.Compare(a.Memory.Bytes, b.Memory.Bytes)
+	})
+	return fmt.Errorf("%w, which is %v on %v", err, smallest.Memory, smallest.Member)
 }

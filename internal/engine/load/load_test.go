@@ -66,7 +66,8 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 		st := store.New(store.Options{
 			Self: member.Incarnation, MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
 			OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, AddOverhead: func(int64) {},
-			NodeMaxBytes: func() int64 { return 1 << 20 }, HasLimit: func(*store.Namespace) bool { return false },
+			NodeLimit: func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 1 << 20} },
+			HasLimit:  func(*store.Namespace) bool { return false },
 		})
 		f.Loader = New(member, st, f, 0, f)
 		many := func(ctx context.Context, keys []string) map[string]protocol.Loaded {

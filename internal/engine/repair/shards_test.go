@@ -33,15 +33,15 @@ func newTestShardsOfSize(maxBytes int64) *Shards {
 		},
 	)
 	held := store.New(store.Options{
-		Self:         member.Incarnation,
-		MaxBytes:     maxBytes,
-		Now:          member.Clock.Elapsed,
-		Clock:        member.HLC,
-		OnWrite:      func(*store.Namespace, string) {},
-		OnRead:       func(uint64) {},
-		NodeMaxBytes: func() int64 { return maxBytes },
-		AddOverhead:  func(int64) {},
-		HasLimit:     func(*store.Namespace) bool { return false },
+		Self:        member.Incarnation,
+		MaxBytes:    maxBytes,
+		Now:         member.Clock.Elapsed,
+		Clock:       member.HLC,
+		OnWrite:     func(*store.Namespace, string) {},
+		OnRead:      func(uint64) {},
+		NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: maxBytes} },
+		AddOverhead: func(int64) {},
+		HasLimit:    func(*store.Namespace) bool { return false },
 	})
 	return New(member, held, nil, Hooks{
 		MaxBody: func() int { return 1 << 20 },

@@ -48,15 +48,15 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 	)
 	member.Pauses.Init(member.Clock, time.Hour, func(time.Duration, bool) {})
 	held := store.New(store.Options{
-		Self:         member.Incarnation,
-		MaxBytes:     1 << 20,
-		Now:          member.Clock.Elapsed,
-		Clock:        member.HLC,
-		OnWrite:      func(*store.Namespace, string) {},
-		OnRead:       func(uint64) {},
-		NodeMaxBytes: func() int64 { return 1 << 20 },
-		AddOverhead:  func(int64) {},
-		HasLimit:     func(*store.Namespace) bool { return false },
+		Self:        member.Incarnation,
+		MaxBytes:    1 << 20,
+		Now:         member.Clock.Elapsed,
+		Clock:       member.HLC,
+		OnWrite:     func(*store.Namespace, string) {},
+		OnRead:      func(uint64) {},
+		NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 1 << 20} },
+		AddOverhead: func(int64) {},
+		HasLimit:    func(*store.Namespace) bool { return false },
 	})
 	peers := peer.New(member, peer.Config{}, peer.Hooks{})
 	shards := repair.New(
@@ -65,7 +65,8 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 		peers,
 		repair.Hooks{Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}},
 	)
-	leases := coherence.New(member, held, store.NewMemory(member, 1<<20, 1<<10), peers, shards)
+	memory := store.NewMemory(member, protocol.MemoryLimit{Bytes: 1 << 20}, 1<<10)
+	leases := coherence.New(member, held, memory, peers, shards)
 	replicator := New(member, held, peers, shards)
 	noMinimum := membership.New(member, membership.Config{}, membership.Hooks{})
 	wr := NewWriter(member, held, peers, shards, replicator, leases, noMinimum, func([]byte) error { return nil })

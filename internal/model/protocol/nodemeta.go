@@ -26,6 +26,9 @@ type NodeMeta struct {
 	// MaxValueBytes is the size of the largest value that the member stores, or
 	// 0 if the member does not publish a limit.
 	MaxValueBytes int
+	// Memory is the member's memory limit. Peers use it only for warnings and
+	// error messages.
+	Memory MemoryLimit
 	// Rejoins is the number of times the member was paused for so long that its
 	// peers may have declared it dead.
 	Rejoins uint32
@@ -79,6 +82,12 @@ func (a *NodeMeta) Encode() []byte {
 	}
 	if a.MaxValueBytes != 0 {
 		number(tagMaxValue, uint64(a.MaxValueBytes))
+	}
+	if a.Memory.Bytes != 0 {
+		number(tagMemoryBytes, uint64(a.Memory.Bytes))
+	}
+	if a.Memory.Source != MemoryConfigured {
+		number(tagMemorySource, uint64(a.Memory.Source))
 	}
 	if a.Token != 0 {
 		number(tagToken, a.Token)
@@ -147,6 +156,12 @@ func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	case tagMaxValue:
 		v, err = number(1, MaxValueBytes)
 		a.MaxValueBytes = int(v)
+	case tagMemoryBytes:
+		v, err = number(1, math.MaxInt64)
+		a.Memory.Bytes = int64(v)
+	case tagMemorySource:
+		v, err = number(0, math.MaxUint8)
+		a.Memory.Source = MemorySource(v)
 	case tagToken:
 		a.Token, err = number(1, math.MaxUint64)
 	case tagRejoins:
@@ -216,6 +231,8 @@ const (
 	tagVersions          = 14
 	tagAside             = 15
 	tagLoad              = 16
+	tagMemoryBytes       = 17
+	tagMemorySource      = 18
 )
 
 var errBadNodeMeta = errors.New("peercache: malformed node metadata")

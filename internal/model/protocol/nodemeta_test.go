@@ -50,6 +50,7 @@ func TestNodeMetaRoundTrip(t *testing.T) {
 			Member:            ring.Member{Addr: "[2001:db8::1]:1", Weight: 7, State: ring.Active},
 			ReplicationFactor: 2,
 			Algorithm:         2,
+			Memory:            MemoryLimit{Bytes: math.MaxInt64, Source: MemoryFromCgroup},
 		},
 		{
 			Member: ring.Member{
@@ -101,6 +102,8 @@ func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
 		"weight overflows 64 bits":     with(field(tagWeight, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 1)...),
 		"replication factor 0":         with(field(tagReplicationFactor, 0)...),
 		"replication factor too large": with(field(tagReplicationFactor, MaxReplicationFactor+1)...),
+		"memory limit 0":               with(field(tagMemoryBytes, 0)...),
+		"memory source 256":            with(field(tagMemorySource, 0x80, 0x02)...),
 		"algorithm 0":                  with(field(tagAlgorithm, 0)...),
 		"algorithm 256":                with(field(tagAlgorithm, 0x80, 0x02)...),
 		"state 0":                      with(field(tagState, 0)...),

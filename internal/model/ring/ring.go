@@ -33,6 +33,10 @@ import (
 //     members above their upper bound and to members below their lower bound.
 //     For stability, the choice of moves matters more than their number; see
 //     placement.balance.
+//
+// The first two parts keep the copies of a shard in different zones. The third
+// part gives up that rule only for a member that the rule would overload; see
+// placement.capShares.
 
 const (
 	// Shards is the fixed number of partitions of the key space. It is part of
@@ -69,20 +73,25 @@ type Table struct {
 // No member gets more than 1.13 times its fair share of copies or of primaries.
 // In clusters of up to 64 members, no member gets less than 0.87 times its
 // share. In larger clusters, a member may fall short by 1.5 times the square
-// root of its share. Very small shares may be off by one shard. Restrictive
-// zone layouts could in theory violate these bounds, but no tested layout has.
+// root of its share. Very small shares may be off by a few shards.
 //
 // Shares are proportional to weights, except that a member holds at most one
-// copy of a shard and a zone holds no more copies than necessary. For example,
-// with weights 100, 1 and 1 and two copies, the first member owns all shards
-// and is the primary of 98% of them, and the other two members own half of the
-// shards each.
+// copy of a shard, and except for the effect of zones. For example, with weights
+// 100, 1 and 1 and two copies, the first member owns all shards and is the
+// primary of 98% of them, and the other two members own half of the shards each.
 //
 // The copies of a shard are placed in distinct zones if there are enough zones,
-// and are otherwise spread as evenly as possible. Zone diversity takes
-// precedence over balance: if one of two zones has a single member, that member
-// gets a copy of every shard. A member's State affects the digest but not the
-// placement.
+// and are otherwise spread as evenly as possible. This raises the shares of the
+// members in small zones, but to no more than 1.5 times the shares that they
+// would have without zones. Including the tolerance above, no member gets more
+// than 1.7 times that share. If the small zones cannot hold enough copies, some
+// shards have all their copies in one zone; see [Table.SingleZoneShards].
+//
+// A restrictive zone layout can leave no move that would restore these bounds.
+// In tests, the bound of 1.7 has failed only with more than three copies and
+// weights that differ by a factor of more than 100.
+//
+// A member's State affects the digest but not the placement.
 //
 // A member whose Token is the incarnation of a departed member gets that
 // member's shards, provided that the rest of the cluster is unchanged.
@@ -224,6 +233,30 @@ func (t *Table) Count(incarnation uint64) (copies, primaries int) {
 	return t.counts[i][0], t.counts[i][1]
 }
 
+// SingleZoneShards returns the number of shards whose copies are all in one zone,
+// because the other zones are too small to hold a copy of every shard. It returns
+// 0 if shards have only one copy, or if the members name fewer than two zones.
+func (t *Table) SingleZoneShards() (count int) {
+	zones := make(map[string]bool)
+	for _, m := range t.Members {
+		if m.Zone != "" {
+			zones[m.Zone] = true
+		}
+	}
+	if len(zones) < 2 || t.replicationFactor < 2 {
+		return 0
+	}
+	for shard := range Shards {
+		owners := t.Owners(shard)
+		zone := t.Members[owners[0]].Zone
+		isElsewhere := func(o uint16) bool { return t.Members[o].Zone != zone }
+		if zone != "" && !slices.ContainsFunc(owners, isElsewhere) {
+			count++
+		}
+	}
+	return count
+}
+
 // Keyspace returns the hash seed for the keys of a cache, so that equal keys in
 // different caches map to independent shards. Keyspace and Hash are part of
 // the peer protocol and must give the same results on every member.
@@ -267,14 +300,15 @@ func placeShards(members []Member, copies int) []uint16 {
 	b.pickOwners()
 
 	b.setShares()
-	b.setBounds()
+	capped := b.capShares()
+	b.setBounds(capped)
 	for _, m := range b.flat {
 		b.load[m]++
 	}
-	b.balance(false)
+	b.balance(false, capped)
 
 	b.setPrimaryShares()
-	b.setBounds()
+	b.setBounds(nil)
 	clear(b.load)
 	for s := range Shards {
 		set := b.owners(s)
@@ -283,7 +317,7 @@ func placeShards(members []Member, copies int) []uint16 {
 		})
 		b.load[set[0]]++
 	}
-	b.balance(true)
+	b.balance(true, nil)
 	return b.flat
 }
 
@@ -301,7 +335,7 @@ type placement struct {
 	inverseWeights []uint64 // fixed-point reciprocals of weights
 	zones          []int
 	zoneCount      int
-	zoneLimit      int // maximum number of copies of a shard per zone
+	zoneLimit      int // copies of a shard per zone, unless a member is capped
 
 	// flat holds the owner lists, as in Table.flat. Each list is sorted by
 	// score, except for the moves made by balance.
@@ -500,6 +534,38 @@ func (b *placement) setShares() {
 	}
 }
 
+// capShares limits each share to 1.5 times the share that the member would have
+// without zones, and divides the excess among the other members by weight. It
+// returns the members whose shares it has reduced, in ascending order.
+//
+// Without the cap, the first member of a new zone would get a copy of every
+// shard. It would run out of memory, and the other owners would follow its
+// evictions. The factor is the lowest that keeps every shard in both zones of a
+// cluster of three members.
+func (b *placement) capShares() (capped []int) {
+	const oneShard = 1 << shareBits
+	shares := slices.Clone(b.shares)
+	b.distribute(b.allMembers, uint64(b.copies)*Shards*oneShard, func(int) uint64 { return Shards * oneShard })
+	room := make([]uint64, len(shares))
+	var excess uint64
+	for i, withoutZones := range b.shares {
+		limit := min(withoutZones*3/2, Shards*oneShard)
+		switch {
+		case shares[i] > limit+oneShard: // A smaller difference may be a rounding error.
+			capped = append(capped, i)
+			excess += shares[i] - limit
+			shares[i] = limit
+		case shares[i] < limit:
+			room[i] = limit - shares[i]
+		}
+	}
+	b.distribute(b.allMembers, excess, func(i int) uint64 { return room[i] })
+	for i := range shares {
+		b.shares[i] += shares[i]
+	}
+	return capped
+}
+
 // setPrimaryShares replaces each member's share of copies with its share of
 // primaries, which is proportional to weight and capped at the share of copies.
 func (b *placement) setPrimaryShares() {
@@ -540,7 +606,10 @@ func (b *placement) distribute(members []int, total uint64, limit func(int) uint
 // In large clusters, shares are small and members often fall short of them.
 // Correcting that would move too many shards on every join and leave, so the
 // lower bound is relaxed to share - 1.5*sqrt(share).
-func (b *placement) setBounds() {
+//
+// The capped members get exactly their shares, rounded up. Each copy that such
+// a member gave up could leave another shard in a single zone.
+func (b *placement) setBounds(capped []int) {
 	const fractionMask = 1<<shareBits - 1
 	for i, share := range b.shares {
 		up, down := int((share+fractionMask)>>shareBits), int(share>>shareBits)
@@ -551,6 +620,10 @@ func (b *placement) setBounds() {
 		}
 		b.hi[i] = min(Shards, max(int(share*113/100>>shareBits), up+1))
 		b.lo[i] = max(0, min(int((share*87/100+fractionMask)>>shareBits), down-slack))
+	}
+	for _, i := range capped {
+		b.hi[i] = int((b.shares[i] + fractionMask) >> shareBits)
+		b.lo[i] = b.hi[i]
 	}
 }
 
@@ -567,7 +640,7 @@ type transfer struct {
 // owners. It first relieves members above their upper bound, and then tops up
 // members below their lower bound. A move never violates another member's
 // bounds, so moves do not cascade. A violation that no single move can fix is
-// left in place.
+// left in place. Only a capped member's copy may move past the zone limit.
 //
 // Moves are made in ascending order of the receiver's score, which favors
 // shards whose old and new owners all have low scores. This keeps tables
@@ -576,38 +649,91 @@ type transfer struct {
 // without data. Ordering by score difference leaves twice as many primaries
 // without data after a failure, and ordering by the donor's score leaves eight
 // times as many.
-func (b *placement) balance(primaries bool) {
+func (b *placement) balance(primaries bool, capped []int) {
 	for i := range b.zones {
-		from := uint16(i)
-		b.moveAll(func() int { return b.load[i] - b.hi[i] }, func(s int, _ uint64) (move transfer, ok bool) {
-			if !slices.Contains(b.owners(s), from) {
-				return move, false
-			}
-			for j := range b.zones {
-				if to := uint16(j); b.load[j] < b.hi[j] && b.allowed(primaries, s, from, to) {
-					if score := b.score(s, to); !ok || score < move.key {
-						move, ok = transfer{score, s, from, to}, true
-					}
-				}
-			}
-			return move, ok
-		}, primaries)
+		b.relieve(primaries, uint16(i))
+	}
+	// The limit rises one step at a time, so that the capped members first give up
+	// the shards that still have a copy in another small zone.
+	for zoneLimit := b.zoneLimit + 1; zoneLimit <= b.copies; zoneLimit++ {
+		b.relieveCapped(capped, zoneLimit)
 	}
 	for i := range b.zones {
-		to := uint16(i)
-		b.moveAll(func() int { return b.lo[i] - b.load[i] }, func(s int, limit uint64) (transfer, bool) {
-			score := b.score(s, to)
-			if score >= limit {
-				return transfer{}, false
-			}
-			for _, from := range slices.Backward(b.owners(s)) {
-				if b.load[from] > b.lo[from] && b.allowed(primaries, s, from, to) {
-					return transfer{score, s, from, to}, true
-				}
-			}
+		b.topUp(primaries, uint16(i))
+	}
+}
+
+// relieve moves shards away from a member that is above its upper bound.
+func (b *placement) relieve(primaries bool, from uint16) {
+	b.moveAll(func() int { return b.load[from] - b.hi[from] }, func(s int, _ uint64) (transfer, bool) {
+		if !slices.Contains(b.owners(s), from) {
 			return transfer{}, false
-		}, primaries)
+		}
+		return b.bestMove(primaries, s, from, b.zoneLimit)
+	}, primaries)
+}
+
+// relieveCapped moves copies away from the capped members that are above their
+// upper bounds, and lets a zone hold up to zoneLimit copies of a shard.
+//
+// It makes many more moves than relieve, and makes them in ascending order of the
+// receiver's score minus the donor's score. A capped member thus keeps the shards
+// that it has won most clearly, and these change little when other members join
+// or leave. The capped members give up their copies together. If they took turns,
+// the first members would keep copies of the same shards, and the last members
+// would have to leave other shards in a single zone.
+func (b *placement) relieveCapped(capped []int, zoneLimit int) {
+	excess := func() (sum int) {
+		for _, i := range capped {
+			sum += max(b.load[i]-b.hi[i], 0)
+		}
+		return sum
 	}
+	b.moveAll(excess, func(s int, _ uint64) (best transfer, found bool) {
+		for _, from := range b.owners(s) {
+			if b.load[from] <= b.hi[from] {
+				continue
+			}
+			if _, isCapped := slices.BinarySearch(capped, int(from)); !isCapped {
+				continue
+			}
+			move, ok := b.bestMove(false, s, from, zoneLimit)
+			move.key = move.key/2 + (math.MaxUint64-b.score(s, from))/2 // the difference, without overflow
+			if ok && (!found || move.key < best.key) {
+				best, found = move, true
+			}
+		}
+		return best, found
+	}, false)
+}
+
+// bestMove returns the allowed move of a shard to the member with the lowest score
+// that is below its upper bound. The key of the move is that score.
+func (b *placement) bestMove(primaries bool, shard int, from uint16, zoneLimit int) (move transfer, ok bool) {
+	for i := range b.zones {
+		if to := uint16(i); b.load[i] < b.hi[i] && b.allowed(primaries, shard, from, to, zoneLimit) {
+			if score := b.score(shard, to); !ok || score < move.key {
+				move, ok = transfer{score, shard, from, to}, true
+			}
+		}
+	}
+	return move, ok
+}
+
+// topUp moves shards to a member that is below its lower bound.
+func (b *placement) topUp(primaries bool, to uint16) {
+	b.moveAll(func() int { return b.lo[to] - b.load[to] }, func(s int, limit uint64) (transfer, bool) {
+		score := b.score(s, to)
+		if score >= limit {
+			return transfer{}, false
+		}
+		for _, from := range slices.Backward(b.owners(s)) {
+			if b.load[from] > b.lo[from] && b.allowed(primaries, s, from, to, b.zoneLimit) {
+				return transfer{score, s, from, to}, true
+			}
+		}
+		return transfer{}, false
+	}, primaries)
 }
 
 // moveAll moves shards in rounds until the missing function returns zero or no
@@ -655,8 +781,9 @@ func (b *placement) moveAll(missing func() int, best func(shard int, limit uint6
 }
 
 // allowed reports whether a copy of the shard, or its role of primary, may move
-// from one member to another. It does not consider loads.
-func (b *placement) allowed(primaries bool, shard int, from, to uint16) bool {
+// from one member to another. A copy may move within its zone, or to a zone that
+// has fewer than zoneLimit copies of the shard. allowed does not consider loads.
+func (b *placement) allowed(primaries bool, shard int, from, to uint16, zoneLimit int) bool {
 	set := b.owners(shard)
 	if primaries {
 		return set[0] == from && slices.Contains(set[1:], to)
@@ -672,5 +799,5 @@ func (b *placement) allowed(primaries bool, shard int, from, to uint16) bool {
 			inZone++
 		}
 	}
-	return holds && inZone < b.zoneLimit
+	return holds && (inZone < zoneLimit || b.zones[from] == b.zones[to])
 }

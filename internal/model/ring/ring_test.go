@@ -276,25 +276,18 @@ func TestRingZones(t *testing.T) {
 		{"two zones", 2, []int{5, 5}, 1},
 		{"three zones", 2, []int{3, 3, 3}, 1},
 		{"three copies", 3, []int{2, 3, 4}, 1},
-		{"unequal", 2, []int{1, 9}, 1},
+		{"unequal", 2, []int{4, 7}, 1},
 		{"unequal three", 2, []int{2, 3, 10}, 1},
 		{"many", 2, []int{10, 1, 4, 6, 1, 2}, 1},
 		{"more copies than zones", 3, []int{4, 4}, 2},
-		{"more copies than a zone has members", 3, []int{1, 6}, 2},
+		{"more copies than a zone has members", 3, []int{1, 3}, 2},
 		{"twice as many copies", 4, []int{3, 5}, 2},
 		{"one zone", 2, []int{8}, 2},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			for set := range 3 {
-				var zones []string
-				for z, size := range tt.sizes {
-					zones = append(zones, slices.Repeat([]string{"z" + strconv.Itoa(z)}, size)...)
-				}
-				members := ringMembers(len(zones), uint64(set))
-				for i := range members {
-					members[i].Zone = zones[i]
-				}
+				members := zonedMembers(uint64(set), tt.sizes...)
 				tb := New(1, tt.copies, members)
 				requireValidTable(t, tb, tt.copies, len(members))
 				for s := range Shards {
@@ -522,6 +515,13 @@ func TestRingGolden(t *testing.T) {
 	require.Equal(t, uint64(0x9534af60dfe2a5e6), tb.Digest())
 	require.Equal(t, uint64(0xa0acc1a6733061a5), flat(tb))
 
+	// Use a layout in which the members of the small zones are capped.
+	for i := range members {
+		members[i].Zone = string(rune('a' + max(i-9, 0)))
+	}
+	members[10].Weight, members[11].Weight = 2, 1
+	require.Equal(t, uint64(0xa6d7e966ef99f70b), flat(New(1, 3, members)))
+
 	// Use enough members that balance moves both copies and primaries.
 	many := make([]Member, 100)
 	for i := range many {
@@ -566,7 +566,7 @@ func FuzzRingTable(f *testing.F) {
 		}
 		tb := New(1, int(copies), members)
 		requireValidTable(t, tb, int(copies), len(members))
-		if len(zoneSizes)+zoneless < int(copies) {
+		if len(zoneSizes)+zoneless < int(copies) || hasCappedMember(tb) {
 			return
 		}
 		for s := range Shards {

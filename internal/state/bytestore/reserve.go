@@ -39,6 +39,11 @@ func (s *Store) ReservedBytes() int64 {
 	return int64(float64(s.reserves.explicit.Load()+s.reserves.shared.Load()) / maxReservedShare)
 }
 
+// ReservesFit reports whether the reserves of SetNamespaceReserve apply in full.
+func (s *Store) ReservesFit() bool {
+	return float64(s.reserves.explicit.Load()) <= maxReservedShare*float64(s.limit.Load())
+}
+
 // IsContended reports whether several namespaces share a Store that is nearly full.
 func (s *Store) IsContended() bool {
 	return s.reserves.nonEmpty.Load() > 1 && s.used.Load() > s.limit.Load()/4*3

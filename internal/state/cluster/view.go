@@ -279,6 +279,25 @@ func (v *View) ValueLimit(incarnation uint64) int {
 	return protocol.MaxValueBytes
 }
 
+// Undersized reports whether the given member's memory limit is a default that
+// holds back the cluster: another member has a higher limit, and the weights do
+// not make up for the difference. If so, it returns the member with the highest
+// such limit.
+func (v *View) Undersized(incarnation uint64) (larger protocol.NodeMeta, ok bool) {
+	small, _ := v.Find(incarnation)
+	if !small.Memory.IsDefault() {
+		return larger, false
+	}
+	bytesPerWeight := func(m protocol.NodeMeta) int64 { return m.Memory.Bytes / int64(max(m.Weight, 1)) }
+	for _, m := range v.Members {
+		isLargest := m.Memory.Bytes > max(small.Memory.Bytes, larger.Memory.Bytes)
+		if isLargest && bytesPerWeight(m) > bytesPerWeight(small) {
+			larger, ok = m, true
+		}
+	}
+	return larger, ok
+}
+
 // Next returns the view for the given live members. It sorts and filters the
 // members slice in place. The before argument is the preceding view and may be
 // nil. If the membership has not changed, Next returns the preceding view

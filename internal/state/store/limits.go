@@ -29,7 +29,7 @@ const bodySlack = 8 << 20
 // ValueLimit returns the size in bytes of the largest value that this node
 // stores.
 func (m *Memory) ValueLimit() int {
-	return int(min(int64(m.maxValue), m.Size()/4))
+	return int(min(int64(m.maxValue), m.Limit().MaxValueBytes()))
 }
 
 // MaxBody returns the size limit for message bodies that this node sends or
@@ -54,8 +54,8 @@ func (m *Memory) MaxInFlightBytes() int {
 // large to be stored on this node.
 func (m *Memory) CheckValue(value []byte) error {
 	if limit := m.ValueLimit(); len(value) > limit {
-		return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d bytes",
-			protocol.ErrTooLarge, len(value), limit)
+		return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d bytes%s",
+			protocol.ErrTooLarge, len(value), limit, explainValueLimit(limit, m.Limit()))
 	}
 	return nil
 }
@@ -71,10 +71,20 @@ func (m *Memory) CheckWrite(value []byte) error {
 		return nil
 	}
 	for i := range v.Members {
-		if limit := v.Members[i].ValueLimit(); len(value) > limit {
-			return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d bytes on %s",
-				protocol.ErrTooLarge, len(value), limit, v.Members[i].Member)
+		member := &v.Members[i]
+		if limit := member.ValueLimit(); len(value) > limit {
+			return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d bytes on %s%s",
+				protocol.ErrTooLarge, len(value), limit, member.Member, explainValueLimit(limit, member.Memory))
 		}
 	}
 	return nil
+}
+
+// explainValueLimit returns a suffix for an error message that names the memory
+// limit, or "" if the memory limit is not the cause of valueLimit.
+func explainValueLimit(valueLimit int, memory protocol.MemoryLimit) string {
+	if int64(valueLimit) != memory.MaxValueBytes() {
+		return ""
+	}
+	return fmt.Sprintf("; the limit is a quarter of Config.MaxBytes, which is %v", memory)
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/bytestore"
 	"github.com/peercache/peercache/internal/state/local"
 )
@@ -27,8 +28,8 @@ import (
 type Memory struct {
 	member   *local.Member
 	store    *Store
-	maxValue int          // Config.MaxValueBytes
-	size     atomic.Int64 // Config.MaxBytes, updated by Resize
+	maxValue int                                  // Config.MaxValueBytes
+	limit    atomic.Pointer[protocol.MemoryLimit] // Config.MaxBytes, updated by Resize
 
 	overhead        atomic.Int64 // total overhead of all caches, in bytes
 	appliedOverhead atomic.Int64 // overhead at the last Rebalance; written under mu
@@ -43,18 +44,18 @@ type Memory struct {
 	storeLimit int64 // limit most recently applied to the store
 }
 
-// NewMemory returns a Memory with a limit of size bytes in total and maxValue
-// bytes per value.
-func NewMemory(member *local.Member, size int64, maxValue int) *Memory {
+// NewMemory returns a Memory with the given limit in total, and a limit of
+// maxValue bytes per value.
+func NewMemory(member *local.Member, limit protocol.MemoryLimit, maxValue int) *Memory {
 	m := &Memory{member: member, maxValue: maxValue}
-	m.size.Store(size)
+	m.limit.Store(&limit)
 	return m
 }
 
-// NewStore creates the node's Store. It overrides the MaxBytes, NodeMaxBytes
+// NewStore creates the node's Store. It overrides the MaxBytes, NodeLimit
 // and AddOverhead fields of o.
 func (m *Memory) NewStore(o Options) *Store {
-	o.MaxBytes, o.NodeMaxBytes, o.AddOverhead = storeShare(m.Size()), m.Size, m.AddOverhead
+	o.MaxBytes, o.NodeLimit, o.AddOverhead = storeShare(m.Size()), m.Limit, m.AddOverhead
 	m.store = New(o)
 	m.store.Entries.SetSharedReserve(sharedReserve(m.Size()))
 	m.store.onPut, m.store.ceiling = m.checkCeiling, &m.storeCeiling
@@ -62,7 +63,10 @@ func (m *Memory) NewStore(o Options) *Store {
 }
 
 // Size returns the memory limit for all caches combined, in bytes.
-func (m *Memory) Size() int64 { return m.size.Load() }
+func (m *Memory) Size() int64 { return m.limit.Load().Bytes }
+
+// Limit returns Size together with its source.
+func (m *Memory) Limit() protocol.MemoryLimit { return *m.limit.Load() }
 
 // LinearCapacity returns the part of Size that is available to the entries of linearizable
 // caches. They get no part of the reserves, even if the reserves are unused, because they
@@ -77,9 +81,9 @@ func (m *Memory) LinearCapacity() int64 {
 func (m *Memory) SetLinearUsage(bytes int64) { m.AddOverhead(bytes - m.linear.Swap(bytes)) }
 
 // Resize sets the memory limit for all caches combined, and redistributes the
-// memory.
+// memory. The limit is no longer a default afterwards.
 func (m *Memory) Resize(size int64) {
-	m.size.Store(size)
+	m.limit.Store(&protocol.MemoryLimit{Bytes: size, Source: protocol.MemoryConfigured})
 	m.Rebalance()
 }
 

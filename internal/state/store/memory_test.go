@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/local"
 )
 
@@ -23,7 +24,7 @@ func TestOverheadReducesStoreLimit(t *testing.T) {
 		},
 	)
 	defer member.Tasks.Close()
-	m := NewMemory(member, 4<<20, 1<<20)
+	m := NewMemory(member, protocol.MemoryLimit{Bytes: 4 << 20}, 1<<20)
 	s := m.NewStore(
 		Options{Now: member.Clock.Elapsed, Clock: member.HLC, HasLimit: func(*Namespace) bool { return false }},
 	)

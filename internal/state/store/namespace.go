@@ -86,9 +86,9 @@ func (s *Namespace) Key(key string) bytestore.Key {
 // reactivates the namespace.
 type namespaceTable struct {
 	store       *Store
-	maxBytes    func() int64          // returns the node's MaxBytes
-	addOverhead func(bytes int64)     // see Options.AddOverhead
-	hasLimit    func(*Namespace) bool // see Options.HasLimit
+	nodeLimit   func() protocol.MemoryLimit // see Options.NodeLimit
+	addOverhead func(bytes int64)           // see Options.AddOverhead
+	hasLimit    func(*Namespace) bool       // see Options.HasLimit
 
 	// timings holds the Timings of the caches that have been opened in this
 	// process, by namespace ID. The map is copied on write while mu is held.
@@ -114,7 +114,7 @@ type namespaceTable struct {
 
 func (s *namespaceTable) init(st *Store, o Options) {
 	s.store, s.sweepAt, s.lastSweep = st, minSweepThreshold, -sweepInterval
-	s.maxBytes, s.addOverhead, s.hasLimit = o.NodeMaxBytes, o.AddOverhead, o.HasLimit
+	s.nodeLimit, s.addOverhead, s.hasLimit = o.NodeLimit, o.AddOverhead, o.HasLimit
 	s.byName, s.byID = make(map[string]*namespaceRef), make(map[uint32]*namespaceRef)
 	s.timings.Store(&map[uint32]*Timings{})
 	s.registrations.Store(&map[uint32]*Registration{})
@@ -147,7 +147,7 @@ func (s *namespaceTable) getOrCreateRemote(name string) (ns *Namespace, cost int
 
 // maxRemote returns the limit on the number of remote-only namespaces.
 func (s *namespaceTable) maxRemote() int {
-	return min(protocol.MaxRemoteNamespaces, int(s.maxBytes()/4/(namespaceBytes+protocol.MaxCacheName)))
+	return min(protocol.MaxRemoteNamespaces, int(s.nodeLimit().Bytes/4/(namespaceBytes+protocol.MaxCacheName)))
 }
 
 // Sweep retires the empty namespaces whose caches are not open in this process.
@@ -178,10 +178,10 @@ func (s *namespaceTable) register(
 			protocol.ErrExists, name)
 	}
 	const cacheBytes = namespaceBytes + registrationBytes + timingsBytes
-	limit := min(protocol.MaxLocalNamespaces, int(s.maxBytes()/2/cacheBytes))
+	limit := min(protocol.MaxLocalNamespaces, int(s.nodeLimit().Bytes/2/cacheBytes))
 	if s.numLocal >= limit {
-		return cost, fmt.Errorf("peercache: cache %q: a node with a MaxBytes of %d can open at most %d caches",
-			name, s.maxBytes(), limit)
+		return cost, fmt.Errorf("peercache: cache %q: a node with a MaxBytes of %v can open at most %d caches",
+			name, s.nodeLimit(), limit)
 	}
 	if ns == nil {
 		// Sweep for empty namespaces when a cache is opened locally, and not

@@ -26,8 +26,9 @@ func newTestStore() (s *Store, cost *atomic.Int64) {
 		MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(start) },
 		Clock:   &version.Clock{Now: time.Now, Incarnation: 1},
 		OnWrite: func(*Namespace, string) {}, OnRead: func(uint64) {},
-		NodeMaxBytes: func() int64 { return 256 << 20 }, AddOverhead: func(bytes int64) { cost.Add(bytes) },
-		HasLimit: func(ns *Namespace) bool { return ns.Name == "bounded" },
+		NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 256 << 20} },
+		AddOverhead: func(bytes int64) { cost.Add(bytes) },
+		HasLimit:    func(ns *Namespace) bool { return ns.Name == "bounded" },
 	}), cost
 }
 
@@ -136,7 +137,7 @@ func TestPeersCannotExhaustNamespaces(t *testing.T) {
 func TestRemoteNamesUseAQuarterOfMemory(t *testing.T) {
 	const maxBytes = 4 << 20
 	s, cost := newTestStore()
-	s.Namespaces.maxBytes = func() int64 { return maxBytes }
+	s.Namespaces.nodeLimit = func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: maxBytes} }
 	for i := 0; ; i++ {
 		ns, err := s.Namespace(fmt.Sprintf("%0*d", protocol.MaxCacheName, i))
 		if err != nil {

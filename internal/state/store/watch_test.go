@@ -41,15 +41,15 @@ func TestWatch(t *testing.T) {
 		}
 		start := time.Now()
 		s := New(Options{
-			Self:         1,
-			MaxBytes:     64 << 20,
-			Now:          func() time.Duration { return time.Since(start) },
-			Clock:        &version.Clock{Now: time.Now, Incarnation: 1},
-			OnWrite:      func(*Namespace, string) {},
-			OnRead:       func(uint64) {},
-			NodeMaxBytes: func() int64 { return 256 << 20 },
-			AddOverhead:  func(int64) {},
-			HasLimit:     func(*Namespace) bool { return false },
+			Self:        1,
+			MaxBytes:    64 << 20,
+			Now:         func() time.Duration { return time.Since(start) },
+			Clock:       &version.Clock{Now: time.Now, Incarnation: 1},
+			OnWrite:     func(*Namespace, string) {},
+			OnRead:      func(uint64) {},
+			NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 256 << 20} },
+			AddOverhead: func(int64) {},
+			HasLimit:    func(*Namespace) bool { return false },
 			Watch: Watch{
 				Callbacks: [numChanges]func(string, string, version.Version){
 					Set:     callback("set"),

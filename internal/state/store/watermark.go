@@ -127,7 +127,7 @@ func (s *Store) gcStateOf(shard int) *gcState {
 // maxWatermarks returns the limit on per-cache and per-key GC watermarks in one
 // shard.
 func (s *Store) maxWatermarks() int {
-	fit := s.Namespaces.maxBytes() / watermarkShare / ring.Shards / int64(unsafe.Sizeof(version.Watermark{}))
+	fit := s.Namespaces.nodeLimit().Bytes / watermarkShare / ring.Shards / int64(unsafe.Sizeof(version.Watermark{}))
 	// Round down to a power of two because slices grow by doubling, and leave
 	// one element free.
 	return min(1<<bits.Len64(uint64(fit/2))-1, version.MaxWatermarks)

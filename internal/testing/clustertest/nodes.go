@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/linear"
+	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -55,10 +56,11 @@ func WithConsensus(_ int, c *peercache.Config) {
 	c.Consensus = consensus.New(o)
 }
 
-// StartNode starts a node that is closed when the test ends.
+// StartNode starts a node that is closed when the test ends. The node ignores the
+// memory limit of the host's cgroup.
 func StartNode(t testing.TB, cfg peercache.Config) *peercache.Node {
 	t.Helper()
-	n, err := peercache.Start(context.Background(), cfg)
+	n, err := peercache.Start(local.WithoutCgroupLimit(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { n.Close() })
 	return n

@@ -1,10 +1,10 @@
 package sim
 
 import (
-	"context"
 	"log/slog"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/state/local"
 )
 
 // startClientNode starts a node with Config.Client, which owns no data. No step
@@ -23,7 +23,7 @@ func (w *World) startClientNode() *member {
 		config.Join = append(config.Join, w.members[i].addr())
 	}
 	var err error
-	if m.node, err = peercache.Start(context.Background(), config); err == nil {
+	if m.node, err = peercache.Start(local.WithoutCgroupLimit(), config); err == nil {
 		m.caches, err = w.createCaches(m, m.node)
 	}
 	if err != nil {
