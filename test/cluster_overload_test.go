@@ -397,3 +397,67 @@ func TestNobodyWaitsForAsideMember(t *testing.T) {
 		require.Less(t, time.Since(start), 10*time.Millisecond)
 	})
 }
+
+// fillSessions creates a protected cache on members with 4 MiB each. The returned function
+// adds sessions of about 1 KiB.
+func fillSessions(c *overloadCluster) (cache *peercache.Cache[string], add func(count int)) {
+	for _, n := range c.Nodes {
+		require.NoError(c.t, n.SetMaxBytes(4<<20))
+		var err error
+		cache, err = peercache.New(n, "sessions", peercache.Options[string]{MinBytes: 2 << 20})
+		require.NoError(c.t, err)
+	}
+	next, value := 0, strings.Repeat("x", 950)
+	return cache, func(count int) {
+		for range count {
+			require.NoError(c.t, cache.Set(c.t.Context(), fmt.Sprint(next), value))
+			next++
+			time.Sleep(10 * time.Millisecond)
+		}
+	}
+}
+
+func TestAsideMemberReturnsWhenDataGrows(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 3)
+		sessions, add := fillSessions(c)
+		add(1500)
+		stop := c.overload(0, 200*time.Millisecond)
+		c.waitAside(0, 1)
+		add(2300)
+		require.Equal(t, report.NoSpareMemory, c.overloadOf(0, 1))
+		stop()
+		require.Len(t, clustertest.Keys(t, sessions), 3800)
+	})
+}
+
+// TestSteppingAsideLeavesRoomForALoss has enough room for the shards of one member, but
+// not of two.
+func TestSteppingAsideLeavesRoomForALoss(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 4)
+		sessions, add := fillSessions(c)
+		add(3500)
+		stop := c.overload(0, 200*time.Millisecond)
+		time.Sleep(stepAsideTime)
+		c.Shutdown(1)
+		stop()
+		require.Len(t, clustertest.Keys(t, sessions), 3500)
+	})
+}
+
+func TestMinClusterSizeWithAsideMember(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 2 })
+		c.overload(0, 200*time.Millisecond)
+		time.Sleep(stepAsideTime)
+		c.Vanish(2)
+		for i := range 30 {
+			require.NoError(t, c.caches[1].Set(t.Context(), fmt.Sprint(i), "v"))
+			time.Sleep(200 * time.Millisecond)
+		}
+	})
+}

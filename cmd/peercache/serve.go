@@ -35,7 +35,7 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	open := f.Bool("open", false, "allow remote clients without a password, and remote peers without a secret")
 	memory := f.String("memory", "",
 		"memory limit for cached data (default 256MiB, or a quarter of the container's limit if that is less)")
-	zone := f.String("zone", "", "availability zone of this member; the copies of a key are kept in different zones")
+	zone := f.String("zone", "", "availability zone; the copies of a key are kept in different zones where possible")
 	copies := f.Int("copies", 0, "replication factor: number of members that store each key (default 2)")
 	value := f.String("max-value", "",
 		"maximum size of a value that clients may write (default 16MiB, and 1MiB for memcached clients)")

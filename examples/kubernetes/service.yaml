@@ -58,7 +58,8 @@ spec:
       serviceAccountName: users
       # Shutdown hands off the pod's data, which takes a few seconds per GB.
       terminationGracePeriodSeconds: 60
-      # Every key is in two zones, unless one zone has more than two thirds of the pods.
+      # Spread the pods over the zones. If ZONE is set below, every key is in two zones,
+      # unless one zone has more than two thirds of the pods.
       topologySpreadConstraints:
       - maxSkew: 1
         topologyKey: topology.kubernetes.io/zone

@@ -119,7 +119,7 @@ var observed = []struct {
 	},
 	{
 		"peercache.peer.overloaded", upDownCounter, "1",
-		"1 for each peer that is short of CPU time, by whether it has stepped aside or why it has not",
+		"1 for each peer that is short of CPU time; the state tells whether it has given up its shards",
 	},
 	{
 		"peercache.members", upDownCounter, "{member}",

@@ -117,7 +117,7 @@ var (
 		"Offset of a peer's clock from the local clock; positive if the peer is ahead.",
 		"peer")
 	peerOverloaded = describe("peer_overloaded",
-		"1 for each peer that is short of CPU time, by whether it has stepped aside or why it has not.",
+		"1 for each peer that is short of CPU time. The state tells whether it has given up its shards.",
 		"peer", "state")
 	repairBytes = describe("repair_bytes_total",
 		"Bytes sent and received for shard transfer and repair.",

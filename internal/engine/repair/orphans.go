@@ -40,6 +40,8 @@ type orphan struct {
 	// successors lists the members that have been replicas of the shard ever
 	// since it was orphaned.
 	successors []uint64
+	// isRedundant is true if another previous owner has remained a replica.
+	isRedundant bool
 }
 
 // RetainOrphan must be called before an entry from a peer is applied. If this
@@ -140,6 +142,9 @@ func (s *Shards) ServeTrustedShards(req mux.Request) mux.Reply {
 // node that has not joined the cluster yet keeps the shards that it restored
 // from a snapshot. A member that has stepped aside keeps its shards too, because
 // copying them from an overloaded process may take long.
+//
+// If written values are about to be evicted, redundant orphans are dropped as soon as
+// they are outdated. Otherwise a new or returning member would bring no relief in time.
 func (s *Shards) dropOrphans() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -147,8 +152,10 @@ func (s *Shards) dropOrphans() {
 		return
 	}
 	now, isAside := s.local.Clock.Elapsed(), s.local.View.Load().IsAside(s.local.Incarnation)
+	needsRoom := len(s.orphans) > 0 && s.store.Headroom() < 1
 	for shard, l := range s.orphans {
-		if now-l.lastHeld <= orphanRetention {
+		isExpendable := needsRoom && l.isRedundant && s.outdatedLocked(shard, l)
+		if now-l.lastHeld <= orphanRetention && !isExpendable {
 			continue
 		}
 		s.antiEntropy.pendingHandoff[shard].Store(false)

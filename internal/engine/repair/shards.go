@@ -271,6 +271,9 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 				lastHeld:     now,
 				lastReceived: now,
 				successors:   after.WriteReplicaIncarnations(shard),
+				isRedundant: slices.ContainsFunc(after.Owners(shard), func(m ring.Member) bool {
+					return before.Owns(m.Incarnation, shard)
+				}),
 			}
 			delete(s.progress, shard)
 		}

@@ -150,10 +150,12 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 	return highest, err
 }
 
-// mayMissRounds reports whether m has stepped aside, and copies the deletions when it
-// returns. It is not listed as covered, so a member that has seen it return forwards the
-// round. During the grace period m still takes part, because its clock may be ahead, and
-// the timestamp must exceed the versions that m has assigned as an owner.
+// mayMissRounds reports whether a round may skip m because m has stepped aside. Such a
+// member copies the deletions when it takes back its shards. The round does not list m as
+// covered, so a member that has already seen m return forwards the round to m.
+//
+// During the grace period m still takes part, because its clock may be ahead, and the
+// timestamp must exceed the versions that m has assigned as an owner.
 func (wr *Writer) mayMissRounds(m ring.Member) bool {
 	v := wr.local.View.Load()
 	return v.IsAside(m.Incarnation) && !slices.Contains(v.RecentMembers(wr.local.Clock.Now()), m.Incarnation)

@@ -188,9 +188,9 @@ func (m *Machine) ApplyView(v View) {
 	// unknown member that is not joining for the first time. All members that
 	// appear in the same view as such a member are treated as rejoining. The
 	// first view is exempt, because it comes from a single side of any
-	// partition. So is a member that has stepped aside, because it has no writes of its own.
+	// partition.
 	healed := m.view != nil && slices.ContainsFunc(members, func(o Member) bool {
-		return before[o.ID].rejoins == 0 && !o.New && !o.Aside
+		return before[o.ID].rejoins == 0 && !o.New
 	})
 	changed := false
 	for _, o := range members {
@@ -305,11 +305,10 @@ func (m *Machine) SourceIsSynced(shard int, round Round) {
 }
 
 // PeerAhead records that the given member has data for a shard that this node
-// lacks. It has no effect if the shard already needs a transfer, or if the member
-// has stepped aside. The transfers that followed have copied its acknowledged writes.
+// lacks. It has no effect if the shard already needs a transfer.
 func (m *Machine) PeerAhead(shard int, from Member) {
 	s := &m.shards[shard]
-	if !s.held || s.transfer || m.alive[from.ID].aside || m.alive[from.ID].rejoins != from.Rejoins {
+	if !s.held || s.transfer || m.alive[from.ID].rejoins != from.Rejoins {
 		return
 	}
 	if h := s.find(from.ID); h != nil {
@@ -351,7 +350,9 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 			sources = m.appendPeers(sources, h.pending...)
 		}
 	}
-	if s.hasSyncedSource {
+	// An overloaded member may never finish a sync. It is needed only if neither this
+	// node nor another source has been a synced replica all along.
+	if !s.fullSync || s.hasSyncedSource {
 		missing = slices.DeleteFunc(missing, func(id uint64) bool { return m.alive[id].aside })
 	}
 	m.missing, m.sources = missing, sources

@@ -26,7 +26,8 @@ import (
 //
 // When a partition heals, the members also return one at a time, and the first of them
 // may not include the owners of a key. After the node has lost members, only the answers
-// of members that have the same view count.
+// of members that have the same view count. An overloaded member is slow to remove a dead
+// member from its view, so it is exempt unless the node has been below the minimum.
 
 // A sizeCheck remembers the last set of members that has answered.
 type sizeCheck struct {
@@ -53,6 +54,8 @@ func (c *sizeCheck) recordLoss(isBelowMinimum bool) {
 type liveView struct{ serial, failedDials, hash uint64 }
 
 // liveMembers returns the number of members that have not exited, and a hash of their set.
+// The hash also changes with each loss, so that the size is confirmed again even if the
+// same members return.
 func (ms *Membership) liveMembers() (count int, hash uint64) {
 	v, failedDials := ms.local.View.Load(), ms.peers.FailedDials.Load()
 	if l := ms.size.allLive.Load(); l != nil && l.serial == v.Serial && l.failedDials == failedDials {
@@ -114,7 +117,7 @@ func (ms *Membership) ConfirmSize(ctx context.Context) error {
 	}
 	done := ms.size.pings.DoChan(fmt.Sprint(hash), func() (any, error) {
 		losses := ms.size.losses.Load()
-		err := ms.sizeError(ms.countResponses(losses != ms.size.recovered.Load()))
+		err := ms.sizeError(ms.countResponses())
 		if err == nil {
 			ms.size.recovered.Store(losses)
 			ms.size.confirmed.Store(hash)
@@ -150,10 +153,13 @@ func (ms *Membership) ConfirmMiss(ctx context.Context, recovered uint64) error {
 }
 
 // countResponses pings all members, and counts the responses up to Config.MinClusterSize.
-func (ms *Membership) countResponses(sameView bool) (count int) {
-	members := ms.local.View.Load().Members
+func (ms *Membership) countResponses() (count int) {
+	members, loads := ms.local.View.Load().Members, ms.Loads()
+	recovered := ms.size.recovered.Load()
+	hadLoss, wasCutOff := recovered < ms.size.losses.Load(), recovered < ms.size.cutOffAt.Load()
 	responded := make(chan bool, len(members))
 	for _, m := range members {
+		sameView := wasCutOff || (hadLoss && loads[m.Incarnation].Overload == protocol.NotOverloaded)
 		isSelf := m.Incarnation == ms.local.Incarnation
 		if isSelf || !ms.local.Go(func(ctx context.Context) { responded <- ms.responds(ctx, m.Member, sameView) }) {
 			responded <- isSelf

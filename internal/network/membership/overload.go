@@ -23,6 +23,9 @@ const (
 	lagCheckInterval = 250 * time.Millisecond
 	// roomCheckInterval is the time between updates of MemberLoad.MaxShards.
 	roomCheckInterval = time.Second
+	// roomTolerance keeps a member from returning as soon as it has stepped aside.
+	// MaxShards has a greater margin of safety.
+	roomTolerance = 0.04
 )
 
 // Memory reports how full this node's store is.
@@ -47,6 +50,9 @@ func (ms *Membership) WatchLoad(ctx context.Context, memory Memory) {
 		if now >= nextRoomCheck {
 			load.MaxShards = ms.maxShards(before.MaxShards, memory)
 			nextRoomCheck = now + roomCheckInterval
+			if before.Overload == protocol.SteppedAside && ms.isNeededForRoom() {
+				policy.takeBackShards(now)
+			}
 		}
 		if before.Overload == protocol.SteppedAside && !ms.local.Aside.Load() {
 			policy.takeBackShards(now) // LiveMembers has recalled this member.
@@ -71,13 +77,13 @@ func (ms *Membership) WatchLoad(ctx context.Context, memory Memory) {
 func (ms *Membership) maxShards(published int, memory Memory) int {
 	owned, _ := ms.local.View.Load().Current.Count(ms.local.Incarnation)
 	if owned == 0 || ms.shards.TransferCount() > 0 {
-		return published // The store does not show the size of a shard.
+		return published // The size of the store does not reveal the size of a shard.
 	}
 	shards := math.Ceil(float64(owned) * memory.Headroom())
 	switch {
 	case shards >= ring.Shards:
 		return 0
-	case math.Abs(shards-float64(published)) < shards/20:
+	case math.Abs(shards-float64(published)) < shards/50:
 		return published
 	}
 	return int(shards)
@@ -97,15 +103,37 @@ func (ms *Membership) assess(memory Memory) protocol.Overload {
 	if v.ReplicationFactor() == 1 && !math.IsInf(memory.Headroom(), 1) {
 		return protocol.OnlyCopy
 	}
-	table := v.TableOf(staying)
-	for _, m := range staying {
-		owned, _ := v.Current.Count(m.Incarnation)
-		wouldOwn, _ := table.Count(m.Incarnation)
-		if limit := loads[m.Incarnation].MaxShards; limit != 0 && wouldOwn > max(limit, owned) {
-			return protocol.NoSpareMemory
-		}
+	if !hasRoom(v.TableOf(staying), v.ReplicationFactor(), loads, 0) {
+		return protocol.NoSpareMemory
 	}
 	return protocol.SteppedAside
+}
+
+// isNeededForRoom reports whether this member, which has stepped aside, must return
+// because the data has grown or other members have left.
+func (ms *Membership) isNeededForRoom() bool {
+	v := ms.local.View.Load()
+	return !hasRoom(v.Target, v.ReplicationFactor(), ms.Loads(), roomTolerance)
+}
+
+// hasRoom reports whether the members of a table that lacks the overloaded member can hold
+// their shards, even after the loss of a further member. Operators size a cluster for one
+// loss, and stepping aside must not use up that margin. A member may exceed its limit by
+// the fraction tolerance.
+func hasRoom(t *ring.Table, copies int, loads map[uint64]protocol.MemberLoad, tolerance float64) bool {
+	count := len(t.Members)
+	if count < copies {
+		return true // These members own all shards in any case.
+	}
+	for _, m := range t.Members {
+		owned, _ := t.Count(m.Incarnation)
+		afterLoss := min(owned*count/max(count-1, 1), ring.Shards)
+		limit := loads[m.Incarnation].MaxShards
+		if limit != 0 && float64(afterLoss) > float64(limit)*(1+tolerance) {
+			return false
+		}
+	}
+	return true
 }
 
 // logOverload logs a change of this member's state. Brief lag is too common to log.

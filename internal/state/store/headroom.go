@@ -3,8 +3,9 @@ package store
 import "math"
 
 // fullShare is the part of a memory limit from which a store or cache counts as full.
-// Eviction starts a little below the limit, and the shards differ in size.
-const fullShare = 0.9
+// Eviction starts a little below the limit, the shards differ in size, and the data may
+// grow while shards move.
+const fullShare = 0.85
 
 // Headroom returns the factor by which the entries of all caches could grow before the
 // store evicts written values, which may be impossible to load again. The result is +Inf
