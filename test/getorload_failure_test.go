@@ -436,6 +436,7 @@ func TestAbandonedLoadsAreBounded(t *testing.T) {
 
 func TestUnencodableValueIsReturnedUncached(t *testing.T) {
 	type row = map[string]any
+	type caller int
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := peercache.Options[row]{TTL: time.Second, StaleIfError: time.Hour, ErrorBackoff: time.Hour}
 		all := clustertest.NewCaches(t, peercachetest.NewCluster(t, 3), opts)
@@ -447,10 +448,10 @@ func TestUnencodableValueIsReturnedUncached(t *testing.T) {
 			wg.Go(func() {
 				v, err := all[i%3].GetOrLoad(t.Context(), "k", func(context.Context) (row, error) {
 					time.Sleep(100 * time.Millisecond)
-					return row{"a": i}, nil // JSON would turn the int into a float64.
+					return row{"a": caller(i)}, nil // The decoder could not create this type.
 				})
 				assert.NoError(t, err)
-				assert.Equal(t, row{"a": i}, v)
+				assert.Equal(t, row{"a": caller(i)}, v)
 			})
 		}
 		wg.Wait()

@@ -2,6 +2,7 @@ package main
 
 import (
 	"log/slog"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -71,8 +72,17 @@ func TestSetWritesReadableValuesOrRefuses(t *testing.T) {
 
 	newCache(t, node, "json", peercache.Options[int]{})
 	fail(t, "set k {} -cache json"+join, "encoded as JSON")
-	newCache(t, node, "binary", peercache.Options[time.Time]{})
-	fail(t, "set k v -cache binary"+join, "encoded as MarshalBinary")
+	type user struct {
+		Name  string
+		Roles []string
+	}
+	users := newCache(t, node, "users", peercache.Options[user]{})
+	fail(t, "set k v -cache users"+join, "encoded as CBOR")
+	require.NoError(t, users.Set(t.Context(), "k", user{"Ada", []string{"admin"}}))
+	require.JSONEq(t, `{"Name": "Ada", "Roles": ["admin"]}`, succeed(t, "get k -cache users"+join))
+	file := filepath.Join(t.TempDir(), "users.pcs")
+	succeed(t, "backup -caches users -o "+file+join)
+	require.Contains(t, succeed(t, "cat -values "+file), `Ada`)
 	newCache(t, node, "custom", peercache.Options[front.Item]{Codec: struct{ front.Codec }{}})
 	fail(t, "set k v -cache custom"+join, "encoded as custom Codec")
 
