@@ -28,12 +28,14 @@ func appendTime(b []byte, t time.Time) []byte {
 	if isUTC {
 		return b
 	}
-	key := int64(keyZone)
-	if hasFixedZone(t) {
+	key, zone := int64(keyZone), t.Location().String()
+	if t.Location() == time.Local {
+		zone = "Local" // With $TZ, the location has the name of that zone.
+	} else if hasFixedZone(t) {
 		key = keyFixedZone
 	}
 	_, offset := t.Zone()
-	b = appendString(appendInt(b, key), t.Location().String())
+	b = appendString(appendInt(b, key), zone)
 	return appendInt(appendInt(b, keyOffset), int64(offset))
 }
 
