@@ -27,7 +27,9 @@ func TestNearValueCopiesLoadedValue(t *testing.T) {
 	defer wg.Wait()
 	wg.Go(func() { loaded.Memo[1] = 1 })
 	r := read.Result{Decoded: loaded}
-	r.Entry.Value, r.Entry.CodecID = []byte(`{"Name":"Ada"}`), c.codecID
+	r.Entry.CodecID = c.codecID
+	r.Entry.Value, err = c.codec.Append(nil, profile{Name: "Ada"})
+	require.NoError(t, err)
 	v, size, ok := c.nearValue(1, c.near.Generation(1), loaded, &r)
 	require.True(t, ok)
 	require.Equal(t, profile{Name: "Ada"}, v)
