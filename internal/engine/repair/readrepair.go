@@ -22,14 +22,10 @@ import (
 // as in a partition.
 //
 // After a process pause, ReadRepair retries until each owner has responded or
-// left the view, or the rejoin timeout expires. It also retries, for up to the
-// failure timeout, while it needs a member that has stepped aside. That member is slow
-// but alive, and may have the only copy.
+// left the view, or the rejoin timeout expires. It also retries while it needs
+// a member that has stepped aside. That member is slow but alive, and may have the only
+// copy, so giving up would report a stored value as missing.
 func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string, shard int) bool {
-	if s.Synced(shard) {
-		return true
-	}
-	giveUpAt := s.local.Clock.Elapsed() + s.local.Timeouts.Failure
 	for !s.Synced(shard) {
 		if s.WaitRejoined(ctx); ctx.Err() != nil || s.local.Ctx.Err() != nil {
 			return false
@@ -38,8 +34,7 @@ func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string
 		if s.CopyFromCoOwners(ctx, ns, key, afterPause) {
 			return true
 		}
-		needsAside := slices.ContainsFunc(s.sources(shard), s.isAside) && s.local.Clock.Elapsed() < giveUpAt
-		mustRetry := afterPause || needsAside || s.Synced(shard)
+		mustRetry := afterPause || s.Synced(shard) || slices.ContainsFunc(s.sources(shard), s.isAside)
 		if !mustRetry || ctx.Err() != nil {
 			return false
 		}
