@@ -246,8 +246,9 @@ func TestTwoOwnersStepAside(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newOverloadCluster(t, 7)
-		c.overload(0, 600*time.Millisecond)
-		c.overload(1, 600*time.Millisecond)
+		c.Network.DelayAll(5 * time.Millisecond) // Each round trip takes a gap.
+		c.overload(0, 800*time.Millisecond)
+		c.overload(1, 800*time.Millisecond)
 		c.waitAside(0, 6)
 		c.waitAside(1, 6)
 		c.requireSessions(6)
