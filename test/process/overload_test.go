@@ -26,12 +26,17 @@ import (
 // overloadSignal makes a child process run 25 busy goroutines on one processor.
 const overloadSignal = syscall.SIGUSR1
 
-// spinOnSignal overloads this process for good when it receives overloadSignal.
-func spinOnSignal() {
+// spinOnSignal overloads this process for good when it receives overloadSignal
+// before ctx is done.
+func spinOnSignal(ctx context.Context) {
 	received := make(chan os.Signal, 1)
 	signal.Notify(received, overloadSignal)
 	go func() {
-		<-received
+		select {
+		case <-received:
+		case <-ctx.Done():
+			return
+		}
 		runtime.GOMAXPROCS(1)
 		for range 25 {
 			go func() {

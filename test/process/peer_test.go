@@ -56,7 +56,7 @@ func TestPeerProcess(t *testing.T) {
 	if len(addrs) == 0 {
 		t.Skip("runs only as a child process")
 	}
-	spinOnSignal()
+	spinOnSignal(t.Context())
 	copies, _ := strconv.Atoi(os.Getenv(replicationFactorEnv))
 	n, err := peercache.Start(
 		context.Background(),
