@@ -176,7 +176,13 @@ func TestFallbackLoadWhenOwnersAreUnreachable(t *testing.T) {
 					if key == keys[0] {
 						limit = test.first
 					}
+					views := c.Nodes[1].Stats().Views
 					took := timed(func() { clustertest.RequireAll(t, key, "value of "+key, all[1]) })
+					if c.Nodes[1].Stats().Views != views {
+						// The key has got a new owner during the read, so the read has
+						// started over instead of loading the key here.
+						limit *= 2
+					}
 					t.Log("after", time.Since(start), "a read took", took)
 					assert.LessOrEqual(t, took, limit)
 				}
