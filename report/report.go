@@ -115,9 +115,9 @@ type Member struct {
 	Seen *Peer `json:"seen,omitempty"`
 }
 
-// An Overload describes a member whose goroutines are scheduled late, and what the
-// member has done about it. It is empty for a healthy member. See "Overloaded members" in
-// docs/OPERATIONS.md.
+// An Overload is the state of a member whose goroutines are scheduled late. It tells
+// whether the member has given up its shards, or why it keeps them. It is empty for a
+// healthy member. See "Overloaded members" in docs/OPERATIONS.md.
 type Overload string
 
 // The states of a member that is short of CPU time.

@@ -20,7 +20,7 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// stepAsideTime is the time after which an overloaded member must no longer delay others.
+// stepAsideTime is how long an overloaded member may delay the healthy members.
 const stepAsideTime = 8 * time.Second
 
 // An overloadCluster is a cluster with a cache of sessions, which must not get lost.
@@ -185,7 +185,7 @@ func TestOverloadedMemberStepsAsideAndReturns(t *testing.T) {
 		require.Len(t, c.log.Matching("peer is overloaded", "node-0"), 2)
 		require.Equal(t, "node-0 is overloaded and has given up its shards\n", c.problems(1))
 
-		// The member misses these changes, but reads through the others.
+		// The member misses these changes, but reads from the healthy members.
 		for key := range c.sessions {
 			c.sessions[key] = "new"
 		}

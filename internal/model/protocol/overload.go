@@ -1,7 +1,7 @@
 package protocol
 
-// An Overload tells whether a member's process is short of CPU time, and what the
-// member has done about it. The values are part of the wire format.
+// An Overload tells whether a member's process is short of CPU time, and whether the
+// member has given up its shards. The values are part of the wire format.
 type Overload uint8
 
 const (

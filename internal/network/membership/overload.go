@@ -26,6 +26,9 @@ const (
 	// roomTolerance keeps a member from returning as soon as it has stepped aside.
 	// MaxShards has a greater margin of safety.
 	roomTolerance = 0.04
+	// ampleHeadroom is the headroom above which MaxShards is rounded down to a power of two
+	// times the owned shards.
+	ampleHeadroom = 4
 )
 
 // Memory reports how full this node's store is.
@@ -72,14 +75,23 @@ func (ms *Membership) WatchLoad(ctx context.Context, memory Memory) {
 	}
 }
 
-// maxShards returns the next value of MemberLoad.MaxShards. It keeps the published value
-// if that value is nearly right, because each change is gossiped to all members.
+// maxShards returns the next value of MemberLoad.MaxShards.
 func (ms *Membership) maxShards(published int, memory Memory) int {
 	owned, _ := ms.local.View.Load().Current.Count(ms.local.Incarnation)
 	if owned == 0 || ms.shards.TransferCount() > 0 {
 		return published // The size of the store does not reveal the size of a shard.
 	}
-	shards := math.Ceil(float64(owned) * memory.Headroom())
+	return nextMaxShards(published, owned, memory.Headroom())
+}
+
+// nextMaxShards returns the value to publish for a member that owns the given number of
+// shards. Each change is gossiped to all members, so the result is coarse while the store
+// is mostly empty, and stays at the published value while that value is nearly right.
+func nextMaxShards(published, owned int, headroom float64) int {
+	if headroom > ampleHeadroom {
+		headroom = math.Exp2(math.Floor(math.Log2(headroom)))
+	}
+	shards := math.Ceil(float64(owned) * headroom)
 	switch {
 	case shards >= ring.Shards:
 		return 0
@@ -194,7 +206,7 @@ func (ms *Membership) gossipMeta() []byte {
 // aside. members is the list for the next view, and starts with this member.
 //
 // The recall must be part of the view that shows the other members leaving. Otherwise the
-// last owner could conclude that nobody takes over its shards, and exit with the data.
+// last owner could find no target for its handoff, and exit with the only copy of the data.
 func (ms *Membership) recallIfNeeded(members []protocol.NodeMeta) {
 	self := &members[0]
 	if !self.Aside || !self.IsActive() {

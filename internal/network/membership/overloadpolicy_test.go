@@ -99,3 +99,20 @@ func TestRecall(t *testing.T) {
 		require.Equal(t, staysAside, ms.local.Aside.Load())
 	}
 }
+
+// TestMaxShardsChangesRarely fills a member of a large cluster, and counts the gossip updates.
+func TestMaxShardsChangesRarely(t *testing.T) {
+	const owned = 80
+	published, updates := 0, 0
+	for headroom := 1000.0; headroom > 1; headroom *= 0.999 {
+		next := nextMaxShards(published, owned, headroom)
+		if next != published {
+			published = next
+			updates++
+		}
+		if published != 0 {
+			require.LessOrEqual(t, float64(published), (owned*headroom+1)*1.02, "the room must not be overstated")
+		}
+	}
+	require.Less(t, updates, 80)
+}
