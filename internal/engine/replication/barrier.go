@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/coherence"
+	"github.com/peercache/peercache/internal/engine/primary"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/store"
@@ -23,31 +24,43 @@ import (
 // in which the write was item i.
 func (wr *Writer) recordOutcome(ns *store.Namespace, w *Write, outcome *Outcome, i int) {
 	w.Err, w.ackedBy = outcome.ErrorOf(i), 0
-	if primary := wr.local.View.Load().Primary(ring.ShardOf(ns.Keyspace, w.Key)); outcome.isAcked(i, primary) {
-		w.ackedBy = primary
+	if owner := wr.local.View.Load().Primary(ring.ShardOf(ns.Keyspace, w.Key)); outcome.isAcked(i, owner) {
+		w.ackedBy = owner
 	}
 }
 
-// awaitInvalidations waits until the near copies of the written keys have been
-// invalidated. It is the last step of every write that this node executes. If
-// ctx ends first, the affected writes fail as partial writes.
-func (wr *Writer) awaitInvalidations(ctx context.Context, ns *store.Namespace, writes []*Write) {
-	barrier := wr.leases.NewBarrier(ns)
-	for _, w := range writes {
+// invalidate implements [primary.Invalidate].
+func (x *execution) invalidate() primary.Result {
+	barrier := x.wr.leases.NewBarrier(x.ns)
+	for _, w := range x.writes {
+		w.invalidations = nil
 		if !w.version.IsZero() { // A write without a version had no effect.
 			w.invalidations = barrier.Write(w.Key, w.ackedBy)
 		}
+		for _, b := range w.invalidations {
+			b.Notify(x)
+		}
 	}
 	barrier.Send()
-	for _, w := range writes {
-		if err := wr.leases.Await(ctx, ns, w.invalidations); w.Err == nil {
+	return primary.OK
+}
+
+// finish implements [primary.Finish]. A write whose near copies have not all been
+// invalidated fails as a partial write. That is possible only if ctx has ended or the node
+// is closed, so Await does not block.
+func (x *execution) finish(ctx context.Context) primary.Result {
+	for _, w := range x.writes {
+		err := x.wr.leases.Await(ctx, x.ns, w.invalidations)
+		if w.Err == nil {
 			w.Err = err
 		}
 	}
+	x.wr.operations.end(x.writes)
+	return primary.OK
 }
 
-// awaitClearInvalidations is like awaitInvalidations, but for a Clear of the
-// given shards. It gives up early enough for its error, which names the
+// awaitClearInvalidations waits until the near copies of the given shards have been
+// invalidated. It gives up early enough for its error, which names the
 // remaining holders, to reach the coordinator.
 func (wr *Writer) awaitClearInvalidations(ctx context.Context, ns *store.Namespace, shards []int) error {
 	ctx, cancel := withReplyMargin(ctx)
@@ -82,8 +95,9 @@ func (wr *Writer) ConfirmFill(ctx context.Context, ns *store.Namespace, key stri
 	// With an operation ID, the replicas treat the entry like a write.
 	w := NewWrite(protocol.Write{Key: key})
 	w.version = e.Version()
-	wr.recordOutcome(ns, w, wr.replicator.Replicate(ctx, []Item{{Namespace: ns, Key: key, OpID: w.OpID, Entry: e}}), 0)
-	wr.awaitInvalidations(ctx, ns, w.AsBatch())
+	x := wr.newExecution(primary.Stored, ns, w.AsBatch())
+	x.replication.items = []Item{{Namespace: ns, Key: key, OpID: w.OpID, Entry: e}}
+	x.drive(ctx)
 	return w.Err
 }
 

@@ -6,9 +6,9 @@ import (
 	"sync"
 
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/primary"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/cluster"
-	"github.com/peercache/peercache/internal/state/store"
 )
 
 // A batch is a sequence of conditional writes of one key that share a turn, a prepare
@@ -22,7 +22,7 @@ type batch struct {
 	// view is the view in which the primary has brought its entry up to date.
 	view *cluster.View
 
-	// cancel and done are set only for increments.
+	// cancel and done are set only for increments that have had to wait.
 	cancel context.CancelCauseFunc
 	done   chan struct{} // closed when the results are set
 
@@ -45,18 +45,13 @@ type batchTable struct {
 	latest map[batchKey]*batch
 }
 
-// executeConditional executes a conditional write on the primary, replicates
-// it, and sets its result.
-func (wr *Writer) executeConditional(ctx context.Context, ns *store.Namespace, w *Write) {
-	key := batchKey{preparedKey{ns, w.Key}, wr.local.Pauses.Check()}
-	if !w.Increment {
-		wr.executeBatch(ctx, &batch{batchKey: key, first: w.Write, writes: w.AsBatch()})
-		return
-	}
+// awaitSum implements [primary.AwaitSum].
+func (x *execution) awaitSum(ctx context.Context) primary.Result {
+	wr, w, key := x.wr, x.writes[0], x.condition.batch.batchKey
 	b := wr.joinBatch(ctx, key, w)
 	if b == nil {
 		w.Err = protocol.ErrClosed
-		return
+		return primary.Failed
 	}
 	select {
 	case <-b.done:
@@ -67,6 +62,7 @@ func (wr *Writer) executeConditional(ctx context.Context, ns *store.Namespace, w
 			wr.leaveBatch(b, w, ctx.Err())
 		}
 	}
+	return primary.OK
 }
 
 // joinBatch adds an increment to the waiting batch of its key, or starts a batch. The
@@ -85,7 +81,9 @@ func (wr *Writer) joinBatch(ctx context.Context, key batchKey, w *Write) *batch 
 		task.GrowStack()
 		defer close(b.done)
 		defer b.cancel(nil)
-		wr.executeBatch(causeContext{ctx}, b)
+		x := wr.newExecution(primary.Summed, key.ns, nil)
+		x.condition = &condition{batch: b}
+		x.drive(causeContext{ctx})
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		if t.latest[key] == b {
@@ -104,12 +102,10 @@ type causeContext struct{ context.Context }
 
 func (c causeContext) Err() error { return context.Cause(c.Context) }
 
-// executeBatch waits for the key's turn, executes b, and sets the results of its writes.
-func (wr *Writer) executeBatch(ctx context.Context, b *batch) {
-	err := wr.turns.Do(ctx, protocol.CacheKey{Cache: b.ns.Name, Key: b.key}, b.first.Turn, func() error {
-		b.seal()
-		return wr.executeInTurn(ctx, b)
-	})
+func (b *batch) cacheKey() protocol.CacheKey { return protocol.CacheKey{Cache: b.ns.Name, Key: b.key} }
+
+// fail sets the error of all writes, unless err is nil or each write has its own error.
+func (b *batch) fail(err error) {
 	if err != nil && err != errAllFailed {
 		b.mu.Lock()
 		defer b.mu.Unlock()
@@ -150,7 +146,7 @@ func (wr *Writer) leaveBatch(b *batch, w *Write, err error) {
 	b.mu.Unlock()
 	if w.version.IsZero() {
 		w.Err = err
-	} else if replicas := wr.otherReplicas(b.ns, b.key); len(replicas) > 0 {
+	} else if replicas := wr.otherReplicas(nil, b.ns, b.key); len(replicas) > 0 {
 		w.Err = &protocol.PartialWriteError{Missing: replicas, Err: err}
 		wr.replicator.partial.Add(1)
 	}

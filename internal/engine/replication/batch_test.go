@@ -1,6 +1,7 @@
 package replication
 
 import (
+	"context"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -20,7 +21,9 @@ func TestSummedIncrementIsNotRepeated(t *testing.T) {
 	b.first = b.writes[0].Write
 	primary.operations.begin(b.writes)
 	abandoned := b.writes[3]
-	abandoned.deadline, abandoned.senderGone = 1, func() bool { return true }
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	abandoned.deadline, abandoned.sender = 1, contextSender{ended}
 	base, old := primary.currentValue(primary.ns, "k")
 	it, err := primary.commit(b, base, &old, primary.local.HLC.Next())
 	require.NoError(t, err)

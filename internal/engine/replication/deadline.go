@@ -21,8 +21,8 @@ import (
 // grants if it is still waiting.
 
 // mayExtend reports whether a request of the given size may outlast its deadline in
-// transit. A smaller request may be shared by several calls, which grant no extension.
-func mayExtend(size int) bool { return size > maxGroupBytes }
+// transit although the link is healthy.
+func mayExtend(size int) bool { return size > mux.MaxFrameBody/8 }
 
 // deadlineExtensions tracks the writes that arrived after their deadline and
 // are waiting for the coordinator to grant a new one.

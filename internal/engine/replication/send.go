@@ -69,12 +69,12 @@ func (wr *Writer) attempt(
 		Key:   writes[0].Key,
 		Keys:  len(writes),
 	})
-	reply, rest := wr.groups.try(ctx, &s)
+	reply, rest := wr.peers.Try(ctx, owner, s.req, min(s.timeout, peer.InlineTimeout))
 	if rest == nil {
 		end(nil)
 		return wr.handleWriteReply(owner, writes, reply)
 	}
-	retry, err := wr.awaitAttempt(ctx, &s, rest)
+	retry, err := wr.awaitAttempt(ctx, s, rest)
 	end(err)
 	return retry
 }
@@ -101,7 +101,7 @@ func newWriteRequest(ns *store.Namespace, writes []*Write, until uint64) mux.Req
 // resends the request after connection errors. It returns the writes that must
 // be retried and the error of the last request.
 func (wr *Writer) awaitAttempt(
-	ctx context.Context, s *writeCall, response peer.Response,
+	ctx context.Context, s writeCall, response peer.Response,
 ) (retry []*Write, err error) {
 	owner, writes, timeout, op := s.owner, s.writes, s.timeout, s.writes[0].OpID
 	callCtx, cancel := context.WithCancel(ctx)

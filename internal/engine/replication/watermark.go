@@ -51,31 +51,22 @@ func (r *Replicator) deliverWatermark(
 	deliveries := make([]*delivery, 0, len(groups))
 	for _, g := range groups {
 		d := &delivery{
+			r:            r,
 			to:           g.To,
 			op:           protocol.OpWatermark,
 			body:         protocol.EncodeWatermark(ns.Name, watermark, g.Items),
 			maxTimestamp: watermark.Time,
 		}
 		deliveries = append(deliveries, d)
-		r.start(d)
-		defer d.detach()
 	}
+	r.deliver(ctx, deliveries)
 	for _, d := range deliveries {
-		if d.to.PreviousOwner {
-			select {
-			case <-d.done:
-			case <-d.skipped:
-			case <-ctx.Done():
-			}
-			continue
-		}
-		select {
-		case <-d.done:
-			if d.err != nil {
-				missing, cause = append(missing, d.to.Member), d.err
-			}
-		case <-ctx.Done():
+		switch {
+		case d.to.PreviousOwner:
+		case !d.finished.Load():
 			missing, cause = append(missing, d.to.Member), ctx.Err()
+		case d.err != nil:
+			missing, cause = append(missing, d.to.Member), d.err
 		}
 	}
 	return missing, cause

@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/clustertest"
@@ -564,10 +563,9 @@ func TestInFlightWritesAreBounded(t *testing.T) {
 		c.Pause(0)
 		var wg sync.WaitGroup
 		for i := range 2 * peer.MaxCallsPerPeer {
-			// Unlike plain writes, conditional writes never share a request.
 			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v", peercache.IfAbsent())) })
 		}
-		time.Sleep(2 * replication.InlineTimeout)
+		time.Sleep(2 * peer.InlineTimeout)
 		conn := clustertest.InternalsOf(client).Peers.LiveConn(clustertest.InternalsOf(c.Nodes[0]).Local.Self())
 		require.Equal(t, peer.MaxCallsPerPeer, conn.Stats().Calls-1, "calls besides the poll for the view")
 		c.Resume(0)

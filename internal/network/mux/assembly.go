@@ -140,7 +140,7 @@ func (c *Conn) refuseBody(a *assembly) error {
 			c.cancelLocked(cl)
 			c.dropReplyLocked(cl)
 			cl.err = &CallError{Sent: true, Err: errReplyCapacity}
-			defer cl.finish()
+			defer c.finish(cl)
 		}
 		c.mu.Unlock()
 		return nil
@@ -318,7 +318,7 @@ func (c *Conn) onReplyBody(id uint64, a *assembly) {
 		HadProgress: cl.hadProgress,
 	}
 	cl.reply.Fields.BodySize = 0
-	cl.finish()
+	c.finish(cl)
 }
 
 // onRequestBody starts serving a request whose chunked body has fully arrived.

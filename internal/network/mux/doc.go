@@ -3,8 +3,9 @@
 // protocol is symmetric: either side may call the other. Package peer uses it
 // for all traffic between nodes.
 //
-// Callers append their frames to a shared buffer, and a writer goroutine sends
-// the accumulated frames with one Write. A reader goroutine handles incoming
+// Callers append their frames to the connection's buffer, and the accumulated frames
+// are sent with one Write: by a [Flusher] or by the caller if the socket accepts them
+// at once, and otherwise by a writer goroutine. A reader goroutine handles incoming
 // frames. It serves a request inline if Options.Fast accepts it, and otherwise
 // starts a goroutine for it. Bodies larger than Options.ChunkThreshold are sent
 // in chunks interleaved with other frames, so that a large value does not delay

@@ -91,3 +91,67 @@ func (p *Pool) pendingResponse(r *Peer, req mux.Request, pending mux.Pending) Re
 		return reply, err
 	}
 }
+
+// InlineTimeout is how long the first attempt of a write, or of a request that the write
+// causes, may take before it gets a goroutine, a context and timers of its own.
+const InlineTimeout = 20 * time.Millisecond
+
+// A Continuation receives the result of [Pool.Start].
+type Continuation interface {
+	// Continue receives the results that [Pool.Try] would have returned, and must not
+	// block. If rest is nil, Continue runs on the connection's reader with no lock held.
+	// Otherwise locks of this package may be held, and Continue must start a goroutine
+	// that calls rest.
+	Continue(reply mux.Reply, rest Response)
+}
+
+// An AsyncCall is the state of one call of [Pool.Start]. The zero value is ready to use.
+// It may be reused once the reply is no longer needed.
+type AsyncCall struct {
+	pool    *Pool
+	peer    *Peer
+	op      uint8
+	then    Continuation
+	scratch [16]byte // holds the body of a short reply
+}
+
+// Start is like [Pool.Try] with a timeout of InlineTimeout, but does not wait. It passes
+// the results to then, possibly before it returns. The call is exempt from the in-flight
+// limits, so it must be made on behalf of a request that is subject to them.
+func (p *Pool) Start(call *AsyncCall, m ring.Member, req mux.Request, then Continuation) {
+	r := p.Find(m.Incarnation)
+	conn := r.readyConn()
+	if conn == nil || IsBulk(len(req.Body)+len(req.Tail)) {
+		then.Continue(mux.Reply{}, p.DeferredCall(m, req))
+		return
+	}
+	p.forceAcquire(r)
+	r.stats.countRequest(req.Op)
+	call.pool, call.peer, call.op, call.then = p, r, req.Op, then
+	sent := req
+	sent.Fields.Clock, sent.Fields.Digest, sent.Scratch = p.HLC.Read(), p.View.Load().Digest, call.scratch[:0]
+	switch err := conn.Start(&sent, InlineTimeout, call); {
+	case errors.Is(err, mux.ErrFull):
+		p.release(r)
+		then.Continue(mux.Reply{}, p.DeferredCall(m, req))
+	case err != nil:
+		call.Complete(mux.Reply{}, err)
+	}
+}
+
+// Complete implements [mux.Completer].
+func (c *AsyncCall) Complete(reply mux.Reply, err error) {
+	c.pool.release(c.peer)
+	c.pool.countResult(context.Background(), c.peer, err)
+	if err != nil {
+		c.then.Continue(reply, Completed(reply, err))
+		return
+	}
+	c.pool.observeReply(c.peer, c.op, &reply)
+	c.then.Continue(reply, nil)
+}
+
+// Overdue implements [mux.Completer].
+func (c *AsyncCall) Overdue(pending mux.Pending) {
+	c.then.Continue(mux.Reply{}, c.pool.pendingResponse(c.peer, mux.Request{Op: c.op}, pending))
+}

@@ -92,25 +92,21 @@ var leaseMutations = []mutation{
 		name: "lease: the primary waits for invalidations",
 		test: coherenceTest("TestWritesAreSeenAtOnce"),
 		edits: []edit{
-			{"internal/engine/replication/primary.go", "\twr.awaitInvalidations(ctx, ns, writes)\n", ""},
+			{"internal/engine/replication/barrier.go", "if !w.version.IsZero() {", "if w.op == nil && !w.version.IsZero() {"},
 		},
 	},
 	{
 		name: "lease: the primary's fast path waits for invalidations",
 		test: coherenceTest("TestWritesAreSeenAtOnce"),
 		edits: []edit{
-			{"internal/engine/replication/primary.go", "\twr.awaitInvalidations(ctx, ns, w.AsBatch())\n", ""},
+			{"internal/engine/replication/barrier.go", "if !w.version.IsZero() {", "if w.op != nil && !w.version.IsZero() {"},
 		},
 	},
 	{
 		name: "lease: a retry on the primary waits for invalidations",
 		test: coherenceTest("TestRetriedWriteWaits"),
 		edits: []edit{
-			{
-				"internal/engine/replication/primary.go",
-				"\twr.awaitInvalidations(ctx, ns, writes)\n",
-				"\tdefer wr.awaitInvalidations(ctx, ns, unconditional)\n",
-			},
+			{machineFile, "case m.kind == Summed:", "case m.kind == Summed || m.kind == Repeated:"},
 		},
 	},
 	{

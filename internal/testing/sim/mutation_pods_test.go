@@ -13,7 +13,7 @@ var podMutations = []mutation{
 	sourceRule("pods: a minority reports no miss", "TestMinClusterSize",
 		"cache.go", "r.Err = c.confirmMiss(ctx, start)", "r.Err = nil"),
 	sourceRule("pods: replicas count the use of a counter", "TestOneOffKeys",
-		"internal/engine/replication/conditional.go", "wr.recordUse(ns, key)", ""),
+		"internal/engine/replication/prepare.go", "wr.recordUse(ns, key)", ""),
 	sourceRule("sum: waiting increments share a write", "TestSharedCounter",
 		"internal/engine/replication/batch.go", "b != nil && b.add(w)", "b != nil && false"),
 	sourceRule("sum: a running batch accepts no increment", "TestSharedCounter",

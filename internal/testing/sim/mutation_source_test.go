@@ -86,7 +86,7 @@ var sourceMutations = []mutation{
 	sourceRule("jitter: WithTTL is exact", "TestTTLJitter", "replication.go", "if !o.hasTTL {", "if true {"),
 
 	sourceRule("wall expiry: KeepTTL keeps it", "TestExactExpiryIsKeptWithTheTTL",
-		"internal/engine/replication/primary.go", "w.Extensions, old.Extensions())", `w.Extensions, "")`),
+		"internal/engine/replication/unconditional.go", "w.Extensions, old.Extensions())", `w.Extensions, "")`),
 	sourceRule("wall expiry: a linearizable KeepTTL keeps it", "TestExactExpiryIsKeptWithTheTTL",
 		"internal/engine/linear/machine.go", "c.Extensions, old.extensions)", `c.Extensions, "")`),
 	sourceRule("wall expiry: combined Updates keep it", "TestExactExpiryOfSharedWrite",
@@ -120,7 +120,7 @@ var sourceMutations = []mutation{
 	sourceRule("tags: a conditional write fails if its base was swept", "TestDeleteTagDuringConditionalWrite",
 		"internal/state/store/store.go", " || base.HasEntry && !now.HasEntry", ""),
 	sourceRule("tags: a dead load on a replica is no conflict", "TestIfAbsentIgnoresDeadLoadOnReplica",
-		"internal/engine/replication/conditional.go", "!wr.hasFreshValue(ns, key) {", "false {"),
+		"internal/engine/replication/prepare.go", "!wr.hasFreshValue(ns, key) {", "false {"),
 	sourceRule("tags: a deletion outlasts the leases of removed members", "TestDeleteTagOutlastsLeaseOfRemovedMember",
 		"internal/engine/replication/tags.go", "err = wr.leases.AwaitLostHolders(ctx)", "err = nil"),
 	sourceRule("tags: read repair merges the table", "TestReturningMemberLearnsDeletions",

@@ -39,7 +39,7 @@ type mutation struct {
 
 var table = slices.Concat(
 	backgroundMutations,
-	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
+	mainMutations, leaseMutations, sourceMutations, executionMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
 	newcomerMutations, waitingMutations,
 )
@@ -59,7 +59,7 @@ var mainMutations = []mutation{
 		name: "write: a write gets a version above any version held by a replica",
 		test: []string{"./internal/engine/replication", "TestWriteGetsVersionAboveReplicas"},
 		edits: []edit{
-			{"internal/engine/replication/primary.go", "if round == maxReassignments || ", "if round >= 0 || "},
+			{machineFile, "if !isUnconditional || ", "if isUnconditional || "},
 		},
 	},
 	{name: "write: the higher version wins", plan: "calm", seeds: 20, edits: []edit{
@@ -70,12 +70,12 @@ var mainMutations = []mutation{
 		test: []string{"./internal/engine/replication", "TestLateWriteIsRefused"},
 		edits: []edit{
 			{
-				"internal/engine/replication/coordinator.go",
-				"late := wr.local.HLC.Read() > until",
-				"late := wr.local.HLC.Read() > until && false",
+				"internal/engine/replication/serve.go",
+				"case late && !known():",
+				"case late && false:",
 			},
 			{
-				"internal/engine/replication/coordinator.go",
+				"internal/engine/replication/serve.go",
 				"w.deadline != 0 && now > w.deadline",
 				"w.deadline != 0 && now > w.deadline && false",
 			},
@@ -118,7 +118,7 @@ var mainMutations = []mutation{
 		name: "write: a retry queries the replicas for an earlier attempt",
 		test: []string{"./internal/engine/replication", "TestRetryAfterPrimaryDiesIsIdempotent"},
 		edits: []edit{
-			{"internal/engine/replication/primary.go", "wr.recoverAttempts(ctx, ns, writes)", ""},
+			{"internal/engine/replication/execution.go", "wr.recoverAttempts(ctx, ns, writes)", ""},
 		},
 	},
 	{
@@ -143,7 +143,7 @@ var mainMutations = []mutation{
 		name: "write: a retry reapplies a write that was applied but is no longer stored",
 		test: []string{"./internal/engine/replication", "TestRetryReappliesDroppedWrite"},
 		edits: []edit{
-			{"internal/engine/replication/primary.go", "wr.reapply(ns, w, w.version)", "_ = wr.reapply"},
+			{"internal/engine/replication/recovery.go", "wr.reapply(ns, w, w.version)", "_ = wr.reapply"},
 		},
 	},
 	{
@@ -263,8 +263,8 @@ var mainMutations = []mutation{
 	{name: "write: the replicas must prepare a conditional write", plan: "rmw", seeds: 60, edits: []edit{
 		{
 			"internal/engine/replication/conditional.go",
-			":= wr.prepare(ctx, ns, w, replaced, ver)",
-			":= []uint64(nil), ctx.Err()",
+			"x.wr.otherReplicas(buf[:], x.ns, p.Key)",
+			"buf[:0]",
 		},
 	}},
 	{
@@ -272,7 +272,7 @@ var mainMutations = []mutation{
 		plan:  "calm",
 		seeds: 60,
 		edits: []edit{
-			{"internal/engine/turn/turn.go", "if !busy || id", "if true || id"},
+			{"internal/engine/turn/turn.go", "if !busy || (turn", "if true || (turn"},
 			{"internal/engine/replication/conditional.go", "store.FromRequest, &base)", "store.FromRequest, nil)"},
 		},
 	},
@@ -280,11 +280,7 @@ var mainMutations = []mutation{
 		name: "write: a primary waits for prepared writes before evaluating a condition",
 		test: []string{"./internal/engine/replication", "TestNewPrimaryWaitsForPreparedWrite"},
 		edits: []edit{
-			{
-				"internal/engine/replication/conditional.go",
-				"for wr.prepared.hasPending(key, w.OpID) && ",
-				"for false && wr.prepared.hasPending(key, w.OpID) && ",
-			},
+			{"internal/engine/replication/prepare.go", "return ok && st.opID != op &&", "return ok && false &&"},
 		},
 	},
 	{
@@ -292,8 +288,8 @@ var mainMutations = []mutation{
 		test: []string{"./internal/engine/replication", "TestConditionalWriteRequiresMatchingView"},
 		edits: []edit{
 			{
-				"internal/engine/replication/coordinator.go",
-				"case w.NeedsPrimary() && req.Fields.Digest != v.Digest",
+				"internal/engine/replication/serve.go",
+				"case w.NeedsPrimary() && request.digest != v.Digest",
 				"case w.Cond && v == nil",
 			},
 		},
@@ -328,22 +324,13 @@ var mainMutations = []mutation{
 		},
 	},
 	{name: "write: a write waits for all of its replicas", plan: "crash", seeds: 40, edits: []edit{
-		{
-			"internal/engine/replication/replicator.go",
-			"case <-d.skipped:",
-			"default:",
-		},
-		{"internal/engine/replication/replicator.go", "&& r.tryInline(ctx, d) {", "&& d == nil {"},
+		{"internal/engine/replication/replicate.go", "d.start(x)", "d.start(make(arrivals, 1))"},
 	}},
 	{
 		name: "write: the view is rechecked before a write is acknowledged",
 		test: []string{"./test", "TestAcknowledgedWriteReachesPendingOwners"},
 		edits: []edit{
-			{
-				"internal/engine/replication/replicator.go",
-				"deliveries, outcome)\n\t\tif ctx.Err() != nil {",
-				"deliveries, outcome)\n\t\tif ctx != nil {",
-			},
+			{"internal/engine/replication/replicate.go", "\t\treturn primary.ViewChanged\n", ""},
 		},
 	},
 	{
@@ -359,7 +346,7 @@ var mainMutations = []mutation{
 	},
 	{name: "write: a Delete leaves a tombstone", plan: "split-brain", seeds: 300, edits: []edit{
 		{
-			"internal/engine/replication/primary.go",
+			"internal/engine/replication/unconditional.go",
 			"e.Expires = wr.local.Clock.Elapsed() + store.TombstoneTime",
 			"e.Expires = wr.local.Clock.Elapsed() + 1",
 		},

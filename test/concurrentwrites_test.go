@@ -13,21 +13,22 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A groupCommitCluster has three members and a client that writes concurrently.
-type groupCommitCluster struct {
+// A writersCluster has three members and a client that writes concurrently.
+type writersCluster struct {
 	*peercachetest.Cluster
 	members []*peercache.Cache[string]
 	client  *peercache.Cache[string]
 }
 
-// newGroupCommitCluster returns a cluster whose messages take the given time.
-func newGroupCommitCluster(t *testing.T, latency time.Duration) *groupCommitCluster {
-	c := &groupCommitCluster{Cluster: peercachetest.NewCluster(t, 3)}
+// newWritersCluster returns a cluster whose messages take the given time.
+func newWritersCluster(t *testing.T, latency time.Duration) *writersCluster {
+	c := &writersCluster{Cluster: peercachetest.NewCluster(t, 3)}
 	c.members = clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
 	c.client = clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{})
 	time.Sleep(5 * time.Second) // Let the writes to previous owners end.
@@ -38,7 +39,7 @@ func newGroupCommitCluster(t *testing.T, latency time.Duration) *groupCommitClus
 	return c
 }
 
-func (c *groupCommitCluster) requests() (n int64) {
+func (c *writersCluster) requests() (n int64) {
 	for _, cache := range c.members {
 		n += cache.Stats().ServerRequests
 	}
@@ -46,7 +47,7 @@ func (c *groupCommitCluster) requests() (n int64) {
 }
 
 // isOwner reports whether member i stores key.
-func (c *groupCommitCluster) isOwner(i int, key string) bool {
+func (c *writersCluster) isOwner(i int, key string) bool {
 	return slices.ContainsFunc(c.Nodes[0].Owners(c.client.Name(), key), func(m peercache.Member) bool {
 		return m.Addr == c.Addr(i)
 	})
@@ -71,22 +72,21 @@ func forEachAtOnce(f func(i int, key string)) {
 	wg.Wait()
 }
 
-// TestConcurrentWritesShareRequests checks that each caller of a shared request
-// gets its own result, and that sharing adds no round trip. The higher latency
-// exceeds the timeout of the fast path.
-func TestConcurrentWritesShareRequests(t *testing.T) {
+// TestConcurrentWritesGetTheirOwnResults also checks that concurrent writes do not wait
+// for each other. At the higher latency, a goroutine takes over each write on its primary.
+func TestConcurrentWritesGetTheirOwnResults(t *testing.T) {
 	long.Medium(t)
 	for _, latency := range []time.Duration{time.Millisecond, 40 * time.Millisecond} {
 		runInBubble(t, latency, func(t *testing.T) {
 			ctx := t.Context()
-			c := newGroupCommitCluster(t, latency)
+			c := newWritersCluster(t, latency)
 			before, start := c.requests(), time.Now()
 			versions := make([]peercache.Version, 1000)
 			forEachAtOnce(func(i int, key string) {
 				assert.NoError(t, c.client.Set(ctx, key, "value of "+key, peercache.ReportVersion(&versions[i])))
 			})
-			require.LessOrEqual(t, time.Since(start), 4*latency+time.Millisecond)
-			require.Less(t, c.requests()-before, int64(1000))
+			require.Equal(t, 4*latency, time.Since(start))
+			require.EqualValues(t, 1000, c.requests()-before)
 			entries, err := c.client.LookupEntries(ctx, numberedKeys("key", 1000))
 			require.NoError(t, err)
 			for i, key := range numberedKeys("key", 1000) {
@@ -97,11 +97,48 @@ func TestConcurrentWritesShareRequests(t *testing.T) {
 	}
 }
 
-// TestFewWritesAreNotDelayed checks that a write does not wait for a group to fill
-// when only a few writes are in flight.
-func TestFewWritesAreNotDelayed(t *testing.T) {
+// TestSmallWritesNeedNoGoroutine counts the requests that the members serve on goroutines
+// while the primaries wait for their replicas. A goroutine takes over only a late write.
+func TestSmallWritesNeedNoGoroutine(t *testing.T) {
+	for latency, want := range map[time.Duration]int64{time.Millisecond: 0, peer.InlineTimeout: 1000} {
+		runInBubble(t, latency, func(t *testing.T) {
+			ctx := t.Context()
+			c := newWritersCluster(t, latency)
+			counters, err := peercache.New(c.StartClient(), "counters", peercache.Options[int64]{})
+			require.NoError(t, err)
+			for _, key := range numberedKeys("connect", 50) {
+				require.NoError(t, counters.Set(ctx, key, 0))
+			}
+			serving := func() (n int64) {
+				for _, node := range c.Nodes[:3] {
+					n += clustertest.InternalsOf(node).Peers.Inbound.Serving.Load()
+				}
+				return n
+			}
+			longPolls := serving()
+			time.AfterFunc(latency*5/2, func() { assert.Equal(t, want, serving()-longPolls) })
+			forEachAtOnce(func(i int, key string) {
+				var err error
+				switch i % 4 {
+				case 0:
+					err = c.client.Set(ctx, key, "v")
+				case 1:
+					err = c.client.Delete(ctx, key)
+				case 2:
+					err = c.client.Set(ctx, key, "v", peercache.IfAbsent())
+				default:
+					_, err = peercache.Increment(ctx, counters, key, 1, 0)
+				}
+				assert.NoError(t, err)
+			})
+		})
+	}
+}
+
+// TestSetsOfOneKeyAreNotDelayed checks that a Set does not wait for the Sets before it.
+func TestSetsOfOneKeyAreNotDelayed(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newGroupCommitCluster(t, time.Millisecond)
+		c := newWritersCluster(t, time.Millisecond)
 		var wg sync.WaitGroup
 		for range 4 {
 			wg.Go(func() {
@@ -115,15 +152,15 @@ func TestFewWritesAreNotDelayed(t *testing.T) {
 	})
 }
 
-// TestCancelledWriteDoesNotAffectItsGroup cancels a third of the writes at various
+// TestCancelledWriteDoesNotAffectOthers cancels a third of the writes at various
 // times. The other writes must not be delayed, and a cancelled write must not
 // overwrite its caller's next write.
-func TestCancelledWriteDoesNotAffectItsGroup(t *testing.T) {
+func TestCancelledWriteDoesNotAffectOthers(t *testing.T) {
 	long.Medium(t)
 	const ms = time.Millisecond
 	for _, after := range []time.Duration{0, 5 * ms, 15 * ms, 25 * ms, 35 * ms} {
 		runInBubble(t, after, func(t *testing.T) {
-			c := newGroupCommitCluster(t, 10*time.Millisecond)
+			c := newWritersCluster(t, 10*time.Millisecond)
 			forEachAtOnce(func(i int, key string) {
 				if i%3 == 0 {
 					ctx, cancel := context.WithCancel(t.Context())
@@ -146,12 +183,12 @@ func TestCancelledWriteDoesNotAffectItsGroup(t *testing.T) {
 	}
 }
 
-// TestGroupsKeepFailuresApart pauses a member. Only the writes that this member
+// TestConcurrentWritesKeepFailuresApart pauses a member. Only the writes that this member
 // stores may wait for it, and only the callers with a short deadline may fail.
-func TestGroupsKeepFailuresApart(t *testing.T) {
+func TestConcurrentWritesKeepFailuresApart(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newGroupCommitCluster(t, time.Millisecond)
+		c := newWritersCluster(t, time.Millisecond)
 		c.Pause(2)
 		time.AfterFunc(400*time.Millisecond, func() { c.Resume(2) })
 		forEachAtOnce(func(i int, key string) {
@@ -174,13 +211,13 @@ func TestGroupsKeepFailuresApart(t *testing.T) {
 	})
 }
 
-// TestGroupsFailOver kills a member at each stage of the shared requests.
-func TestGroupsFailOver(t *testing.T) {
+// TestConcurrentWritesFailOver kills a member at each stage of the writes.
+func TestConcurrentWritesFailOver(t *testing.T) {
 	long.Medium(t)
 	const ms = time.Millisecond
 	for _, after := range []time.Duration{5 * ms, 15 * ms, 25 * ms, 35 * ms} {
 		runInBubble(t, after, func(t *testing.T) {
-			c := newGroupCommitCluster(t, 10*time.Millisecond)
+			c := newWritersCluster(t, 10*time.Millisecond)
 			var killer sync.WaitGroup
 			killer.Go(func() {
 				time.Sleep(after)
@@ -244,15 +281,15 @@ func TestGetManyValuesAreIndependent(t *testing.T) {
 	})
 }
 
-// TestGroupsSurviveTwoFailures cancels a third of the writes and kills a member at
+// TestConcurrentWritesSurviveTwoFailures cancels a third of the writes and kills a member at
 // the same moment. Every caller then deletes its key or writes it again, and no
 // abandoned write may take effect afterwards.
-func TestGroupsSurviveTwoFailures(t *testing.T) {
+func TestConcurrentWritesSurviveTwoFailures(t *testing.T) {
 	long.Medium(t)
 	const ms = time.Millisecond
 	for _, after := range []time.Duration{5 * ms, 15 * ms, 25 * ms, 35 * ms} {
 		runInBubble(t, after, func(t *testing.T) {
-			c := newGroupCommitCluster(t, 10*ms)
+			c := newWritersCluster(t, 10*ms)
 			cancelled, cancel := context.WithCancel(t.Context())
 			var killer sync.WaitGroup
 			killer.Go(func() {
@@ -287,12 +324,12 @@ func TestGroupsSurviveTwoFailures(t *testing.T) {
 	}
 }
 
-// TestClearRemovesAbandonedGroupWrites checks that a cancelled write, whose shared
-// request keeps running for other callers, cannot outlast a later Clear.
-func TestClearRemovesAbandonedGroupWrites(t *testing.T) {
+// TestClearRemovesAbandonedWrites checks that a cancelled write cannot outlast a later
+// Clear.
+func TestClearRemovesAbandonedWrites(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newGroupCommitCluster(t, 10*time.Millisecond)
+		c := newWritersCluster(t, 10*time.Millisecond)
 		cancelled, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(5*time.Millisecond, cancel)
 		var clearer sync.WaitGroup

@@ -1,0 +1,13 @@
+package sim_test
+
+const machineFile = "internal/engine/primary/primary.go"
+
+// executionMutations lists the rules for running the steps of a write on its primary.
+var executionMutations = []mutation{
+	sourceRule("execution: a small write needs no goroutine", "TestSmallWritesNeedNoGoroutine",
+		"internal/engine/replication/serve.go", "if len(req.Body) > maxFastBody {", "if req != nil {"),
+	sourceRule("execution: a goroutine takes over a late write", "TestSmallWritesNeedNoGoroutine",
+		"internal/engine/replication/serve.go", "\t\treturn peer.InlineTimeout\n", "\t\treturn time.Hour\n"),
+	engineRule("execution: a failed condition ends the turn", "replication", "TestConflictChangesNothing",
+		machineFile, "\t\tm.hasTurn = true\n", ""),
+}
