@@ -215,6 +215,13 @@ func (t *EntryCodec) sampleClocks() {
 	}
 }
 
+// KnowsSenderClock reports whether the offset of the sender's clock is known, so
+// that the expiry times of decoded entries do not depend on the delay of the frame.
+func (t *EntryCodec) KnowsSenderClock() bool {
+	t.sampleClocks()
+	return t.wallKnown
+}
+
 func (t *EntryCodec) appendExpiry(b []byte, expires time.Duration) []byte {
 	if expires == 0 {
 		return wire.AppendUvarint(b, 0)

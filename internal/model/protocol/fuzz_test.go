@@ -92,6 +92,14 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, readAllWrites, func(writes []Write) []byte { return encodeWrites("users", 99, writes...) })
 		checkRoundTrip(t, b, ReadGetMany, func(g GetMany) []byte { return g.Append(nil) })
 		checkRoundTrip(t, b, ReadInvalidations, EncodeInvalidations)
+		checkRoundTrip(t, b,
+			func(b []byte) ([]int, error) { return ReadDeclined(b, 1000) },
+			func(indexes []int) (reply []byte) {
+				for _, index := range indexes {
+					reply = AppendDeclined(reply, index)
+				}
+				return reply
+			})
 		checkRoundTrip(t, b, ReadRenewLease, EncodeRenewLease)
 		checkRoundTrip(t, b, ReadPollLeases, EncodePollLeases)
 		checkRoundTrip(t, b, ReadLeaseSummary, func(s LeaseSummary) []byte { return s.Append(nil) })

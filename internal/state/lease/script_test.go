@@ -85,7 +85,7 @@ func (n *scriptNode) run(command string, args []string) string {
 		n.agreement.Restart()
 		n.holder.EndSubscriptions()
 		n.directory.EndSubscriptions()
-	case "grant", "renew", "poll", "write", "clear", "pending", "send", "finish", "rows", "limit":
+	case "grant", "miss", "renew", "poll", "write", "update", "clear", "pending", "send", "finish", "rows", "limit":
 		return n.runGrantor(command, args)
 	case "ping", "pong", "uncovered":
 		return n.runAgreement(command, args)
@@ -101,6 +101,13 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 	case "grant":
 		cache, key := splitKey(args[1])
 		return formatGrant(d.Grant(n.number(args[0]), cache, key, n.shardOf(args[2:])))
+	case "miss":
+		cache, key := splitKey(args[1])
+		return formatGrant(d.GrantMissing(n.number(args[0]), cache, key, n.shardOf(nil)))
+	case "update":
+		cache, key := splitKey(args[0])
+		d.Update(cache, key, func() []byte { return []byte(args[1]) })
+		return formatBatches(d.Pending(cache, key))
 	case "renew":
 		return formatGrant(d.Renew(n.number(args[0]), n.number(args[1])))
 	case "poll":
@@ -120,9 +127,12 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 		return formatBatches(d.PendingInCache(args[0]))
 	case "send":
 		var list []string
-		for _, inv := range d.Take(n.heads[n.number(args[0])]) {
+		for _, inv := range n.take(n.heads[n.number(args[0])]) {
 			if inv.All {
 				inv.Key = "*"
+			}
+			if len(inv.Entry) > 0 {
+				inv.Key += "=" + string(inv.Entry)
 			}
 			list = append(list, strings.TrimPrefix(inv.Cache+"/"+inv.Key, "c/"))
 		}
@@ -134,7 +144,11 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 		if outcome == TimedOut {
 			require.Equal(n.t, b.Deadline, n.now, "a batch times out at its deadline")
 		}
-		n.heads[member] = d.Finish(b, outcome)
+		var reply []byte
+		for _, index := range args[2:] {
+			reply = protocol.AppendDeclined(reply, int(n.number(index)))
+		}
+		n.heads[member] = d.Finish(b, outcome, reply)
 		require.True(n.t, isDone(b))
 	case "limit":
 		n.maxBytes = int64(n.number(args[0])) * (rowBytes + 32)
@@ -149,6 +163,13 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 		return formatList(list)
 	}
 	return ""
+}
+
+// take returns the items that the holder of a batch receives.
+func (n *scriptNode) take(b *Batch) []protocol.InvalidateItem {
+	items, err := protocol.ReadInvalidations(n.directory.Take(b))
+	require.NoError(n.t, err)
+	return items
 }
 
 func (n *scriptNode) runAgreement(command string, args []string) string {
@@ -334,11 +355,37 @@ func TestLargeQueueIsSplit(t *testing.T) {
 		n.directory.Invalidate("c", key)
 	}
 	sent := 0
-	for b := n.heads[2]; b != nil; b = n.directory.Finish(b, Confirmed) {
-		list := n.directory.Take(b)
+	for b := n.heads[2]; b != nil; b = n.directory.Finish(b, Confirmed, nil) {
+		list := n.take(b)
 		require.Less(t, len(protocol.EncodeInvalidations(list)), 256<<10)
 		sent += len(list)
 	}
 	require.Equal(t, keys, sent)
 	require.False(t, n.directory.inUse.Load())
+}
+
+// The values in the queue of a holder that does not confirm are bounded. The holder gets
+// plain invalidations for the other keys, and leaves their rows.
+func TestUpdateBacklogIsBounded(t *testing.T) {
+	n := newScriptNode(t)
+	n.setView([]string{"1", "2"})
+	const keys = 500
+	entry := make([]byte, protocol.MaxUpdateBytes)
+	for i := range keys {
+		n.directory.Grant(2, "c", strconv.Itoa(i), n.shardOf(nil))
+		n.directory.Update("c", strconv.Itoa(i), func() []byte { return entry })
+	}
+	sent, updates := 0, 0
+	for b := n.heads[2]; b != nil; b = n.directory.Finish(b, Confirmed, nil) {
+		for _, item := range n.take(b) {
+			isUpdate := len(item.Entry) > 0
+			require.Equal(t, isUpdate, n.directory.findLocked("c", item.Key) != nil)
+			sent++
+			if isUpdate {
+				updates++
+			}
+		}
+	}
+	require.Equal(t, keys, sent)
+	require.Equal(t, maxUpdateBacklog/len(entry), updates)
 }

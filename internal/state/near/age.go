@@ -7,18 +7,11 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// ageUnit is the resolution of entry ages. At this resolution, ages of up to a
-// year fit in an int32.
-const ageUnit = 16 * time.Millisecond
-
-func toAgeUnits(timestamp uint64) uint32 {
-	return uint32(timestamp >> version.CounterBits / uint64(ageUnit/time.Millisecond))
-}
-
 // Age returns the age of the entry's value. The now argument is the current
 // hybrid logical clock timestamp.
 func (e *Entry) Age(now uint64) time.Duration {
-	return time.Duration(max(int32(toAgeUnits(now)-e.created), 0)) * ageUnit
+	millis := int64(now>>version.CounterBits) - int64(e.timestamp>>version.CounterBits)
+	return time.Duration(max(millis, 0)) * time.Millisecond
 }
 
 // refreshInterval is the lifetime of a copy whose refresh is overdue.

@@ -111,7 +111,7 @@ func BenchmarkNearDropAbsent(b *testing.B) {
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
 		k := &keys[benchKeys+i%benchKeys]
-		n.drop(k.hash, k.key)
+		n.drop(k.hash, k.key, 0)
 	}
 }
 

@@ -9,11 +9,13 @@ import "math/rand/v2"
 //
 //   - A leased copy that is refused, or invalidated without a hit, adds about
 //     wastedLeasePenalty.
-//   - Otherwise each of its first maxUses hits subtracts leaseHitReward.
+//   - Otherwise each of its first maxUses hits subtracts leaseHitReward. An update
+//     starts a new count of hits, and adds no penalty unless it is declined.
 //   - Above wasteThreshold, a read requests no lease and subtracts one. A key
 //     that is written less often than before therefore gets a lease again.
 //
-// The score rises if there are fewer than about 1.1 reads for each write.
+// Without updates, the score rises if there are fewer than about 1.1 reads for each
+// write.
 const (
 	wastedLeasePenalty = 8
 	leaseHitReward     = 4

@@ -83,9 +83,9 @@ func TestNearGenerations(t *testing.T) {
 		installed bool
 	}{
 		{"nothing", func(*Cache[string]) {}, true},
-		{"drop", func(n *Cache[string]) { n.drop(h, key) }, false},
-		{"drop of a key with the same hash", func(n *Cache[string]) { n.drop(h, "other") }, false},
-		{"drop of another key", func(n *Cache[string]) { n.drop(other, "other") }, true},
+		{"drop", func(n *Cache[string]) { n.drop(h, key, 0) }, false},
+		{"drop of a key with the same hash", func(n *Cache[string]) { n.drop(h, "other", 0) }, false},
+		{"drop of another key", func(n *Cache[string]) { n.drop(other, "other", 0) }, true},
 		{"clear", func(n *Cache[string]) { n.Clear() }, false},
 		{"another put", func(n *Cache[string]) { n.add(h, key, "newer", 5) }, true},
 	} {
@@ -109,7 +109,7 @@ func TestNearGenerations(t *testing.T) {
 func TestNearPutWithoutGeneration(t *testing.T) {
 	n := New[string](1<<20, stoppedClock)
 	require.False(t, n.Put(1, "a", "v", 0, Copy{Size: 1}))
-	n.drop(1, "a")
+	n.drop(1, "a", 0)
 	n.Clear()
 	for i := range n.stripes {
 		require.Nil(t, n.stripes[i].Load(), "an unused cache is small")
@@ -174,7 +174,7 @@ func TestNearHashCollisions(t *testing.T) {
 	}
 	require.Equal(t, wayCount, found)
 	for i := range 20 {
-		n.drop(7, strconv.Itoa(i))
+		n.drop(7, strconv.Itoa(i), 0)
 		_, ok := n.read(7, strconv.Itoa(i))
 		require.False(t, ok)
 	}
@@ -240,9 +240,9 @@ func TestNearModel(t *testing.T) {
 				}
 			case p < 990:
 				if r.IntN(2) == 0 {
-					n.drop(hash(k), key)
+					n.drop(hash(k), key, 0)
 				} else {
-					n.drop(hash(k), key)
+					n.drop(hash(k), key, 0)
 				}
 				delete(model, k)
 				kept := open[:0]
@@ -318,9 +318,9 @@ func TestNearStress(t *testing.T) {
 						k := r.IntN(c.keys)
 						v := stored[k].Add(1)
 						if v%2 == 0 {
-							n.drop(hashes[k], names[k])
+							n.drop(hashes[k], names[k], 0)
 						} else {
-							n.drop(hashes[k], names[k])
+							n.drop(hashes[k], names[k], 0)
 						}
 						for f := invalidated[k].Load(); f < v && !invalidated[k].CompareAndSwap(f, v); {
 							f = invalidated[k].Load()
@@ -392,7 +392,7 @@ func TestNearBounds(t *testing.T) {
 				k := uint64(r.IntN(5000))
 				n.add(k, strconv.FormatUint(k, 10), nil, r.IntN(4000))
 				if r.IntN(10) == 0 {
-					n.drop(k, strconv.FormatUint(k, 10))
+					n.drop(k, strconv.FormatUint(k, 10), 0)
 				}
 			}
 		})
@@ -511,7 +511,7 @@ func TestNearQueueIsBounded(t *testing.T) {
 	for i := range 20_000 {
 		key := strconv.Itoa(i % 10)
 		n.add(uint64(i%10), key, i, 8)
-		n.drop(uint64(i%10), key)
+		n.drop(uint64(i%10), key, 0)
 		// Reset the ghost filter so that the key does not skip probation.
 		n.stripes[mixHash(uint64(i%10))>>58].Load().ghosts = ghostFilter{}
 	}
@@ -533,8 +533,8 @@ func TestNearReleasesRemovedValues(t *testing.T) {
 		refs = append(refs, weak.Make(v))
 		require.True(t, n.add(uint64(i), "k", v, 64))
 	}
-	n.drop(0, "k")
-	n.drop(1, "k")
+	n.drop(0, "k", 0)
+	n.drop(1, "k", 0)
 	n.add(2, "k", nil, 64)
 	runtime.GC()
 	for i, ref := range refs {
@@ -556,7 +556,7 @@ func TestNearAllocations(t *testing.T) {
 		"get":          func() { n.read(1, key) },
 		"get, absent":  func() { n.read(2, key) },
 		"token":        func() { n.Generation(1) },
-		"drop, absent": func() { n.drop(2, key) },
+		"drop, absent": func() { n.drop(2, key, 0) },
 		"put, stale":   func() { n.Put(1, key, nil, 0, Copy{Size: 1}) },
 	} {
 		require.Zero(t, testing.AllocsPerRun(100, f), name)

@@ -15,9 +15,8 @@ import (
 // Entries without tags do not pay for these fields.
 type taggedEntry struct {
 	Entry
-	tags      protocol.Tags
-	timestamp uint64 // see Copy.Timestamp
-	epoch     uint64 // see Copy.TagEpoch
+	tags  protocol.Tags
+	epoch uint64 // see Copy.TagEpoch
 }
 
 // A taggedItem is like an item, but for a value with tags.
