@@ -244,7 +244,8 @@ type CacheStats struct {
 	RefreshErrors int64
 
 	// NearInvalidations is the number of invalidations of near copies that this
-	// node has received from other members. An invalidation of the whole cache
+	// node has received from other members, including the invalidations that
+	// carried the new value. An invalidation of the whole cache
 	// counts once.
 	NearInvalidations int64
 	// LeaseRenewals is the number of lease renewals that reads of this cache

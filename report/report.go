@@ -323,7 +323,7 @@ type Cache struct {
 	Gone  Gone  `json:"gone"`  // evicted and expired entries
 
 	// NearInvalidations is the number of invalidations of near copies that were
-	// received from other members.
+	// received from other members, with or without the new value.
 	NearInvalidations int64 `json:"near_invalidations"`
 	// LeaseRenewals is the number of lease renewals that reads have started.
 	LeaseRenewals int64 `json:"lease_renewals"`

@@ -16,6 +16,8 @@
 //
 // The -part flag runs only one part. The chaos part takes about 90 seconds, and
 // -short reduces it. With -linearizable, its writes go to a Linearizable cache.
+// With -hot, the processes read and write a few keys at a high rate, and run two
+// releases that cannot decode some of each other's values.
 //
 // With -soak=1h, the chaos part looks for leaks instead of injecting the faults
 // above. The processes fill their memory, and use sessions, counters, locks and
@@ -55,6 +57,7 @@ func run() error {
 	options := chaos.Options{Out: os.Stdout, Errors: os.Stderr}
 	flag.BoolVar(&options.Short, "short", false, "inject fewer faults in the chaos part")
 	flag.BoolVar(&options.Linearizable, "linearizable", false, "use Linearizable caches in the chaos part")
+	flag.BoolVar(&options.Hot, "hot", false, "use a few hot keys and two releases in the chaos part")
 	flag.DurationVar(&options.Soak, "soak", 0, "make the chaos part a soak run of this `duration`")
 	chart := flag.String("chart", "", "plot the resource usage of the soak run in this SVG `file`")
 	flag.Parse()

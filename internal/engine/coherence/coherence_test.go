@@ -375,19 +375,31 @@ func TestReadsWithoutLeases(t *testing.T) {
 	}
 }
 
-// A key that is written as often as it is read stops getting leases, and gets
+// A key whose copies are dropped before they are read stops getting leases, and gets
 // them again once the writes stop.
 func TestWriteHeavyKeyGetsFewLeases(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		f := newFixture(t, options{})
-		const rounds = 200
-		for range rounds {
-			f.read(holder, f.key, "old")
-			f.set(grantor, f.key, "old")
-		}
-		require.Less(t, f.caches[holder].Stats().NearInvalidations, int64(rounds/5))
-		require.Less(t, f.poll(2*time.Second), 20)
-	})
+	for name, tc := range map[string]struct {
+		opts          options
+		writesPerRead int
+	}{
+		"invalidations": {options{IdleTTL: time.Hour}, 1},
+		"updates":       {options{}, 5},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				f := newFixture(t, tc.opts)
+				const rounds = 200
+				for range rounds {
+					f.read(holder, f.key, "old")
+					for range tc.writesPerRead {
+						f.set(grantor, f.key, "old")
+					}
+				}
+				require.Less(t, f.caches[holder].Stats().NearInvalidations, int64(rounds*tc.writesPerRead/5))
+				require.Less(t, f.poll(2*time.Second), 20)
+			})
+		})
+	}
 }
 
 // flood writes 100 KiB to keys of the grantor. The grantor reads each key once,

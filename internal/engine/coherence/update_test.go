@@ -215,6 +215,18 @@ func TestUpdateExpiresWithItsValue(t *testing.T) {
 	})
 }
 
+// Without the grantor's clock, the holder cannot tell how much of a TTL is left.
+func TestUpdateNeedsGrantorClock(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		f := newFixture(t, options{TTL: time.Hour})
+		f.hold("old", f.key)
+		e := f.stored()
+		e.Order = version.OfWrite(f.internals(grantor).Local.HLC.Next())
+		f.internals(holder).Local.Skew.Forget(func(uint64) bool { return true })
+		require.False(t, f.deliver(grantor, e))
+	})
+}
+
 // The grantor forgets a holder five minutes after its grant, whatever the updates since.
 func TestUpdateKeepsCopyLifetime(t *testing.T) {
 	long.Medium(t)

@@ -58,6 +58,7 @@ type peer struct {
 	number   int
 	linear   bool          // whether the cache of written keys is Linearizable
 	slowdown time.Duration // factor for the intervals of reads, writes and state updates
+	release  string        // value of releaseEnv; empty unless the run has hot keys
 	board    *scoreboard
 	stats    *peerStats
 	node     *peercache.Node
@@ -81,6 +82,7 @@ func RunPeer() error {
 		return err
 	}
 	p := &peer{number: number, linear: os.Getenv(linearEnv) != "", board: board, stats: &board.peers[number]}
+	p.release = os.Getenv(releaseEnv)
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	p.node, err = peercache.Start(ctx, peercache.Config{
@@ -102,9 +104,11 @@ func RunPeer() error {
 	if err != nil {
 		return err
 	}
-	p.writes, err = peercache.New(p.node, "writes", peercache.Options[string]{
-		Consistency: consistency,
-	})
+	options := peercache.Options[string]{Consistency: consistency}
+	if p.release != "" {
+		options.Codec = releaseCodec(p.release)
+	}
+	p.writes, err = peercache.New(p.node, "writes", options)
 	if err != nil {
 		return err
 	}
@@ -127,6 +131,9 @@ func RunPeer() error {
 	wg.Go(func() { p.publish(ctx) })
 	for range readers {
 		wg.Go(func() { p.read(ctx) })
+		if p.release != "" {
+			wg.Go(func() { p.readHot(ctx) })
+		}
 	}
 	wg.Go(func() { p.write(ctx) })
 	_, _ = io.Copy(io.Discard, os.Stdin)
@@ -254,6 +261,11 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 			p.stats.lost.Add(1)
 			p.logf("lost write: %s is absent, but write %d was acknowledged", key, acked)
 		}
+	case errors.Is(err, errOtherRelease):
+		if !mayBePrivate(acked, attempted) {
+			p.stats.stale.Add(1)
+			p.logf("stale read: %s is of another release, but write %d was acknowledged", key, acked)
+		}
 	case err != nil:
 		if valid {
 			p.recordFailure(&p.stats.failedGets, "Get", key, err)
@@ -271,12 +283,16 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 
 // write sets and deletes the keys assigned to this peer until ctx is canceled.
 func (p *peer) write(ctx context.Context) {
+	interval, keys := p.slowdown*writeInterval, writeKeys
+	if p.release != "" {
+		interval, keys = hotInterval, hotKeys
+	}
 	for ctx.Err() == nil {
-		sleep(ctx, p.slowdown*writeInterval)
+		sleep(ctx, interval)
 		if p.board.idle.Load() {
 			continue
 		}
-		i := rand.IntN(writeKeys/maxPeers)*maxPeers + p.number
+		i := rand.IntN(keys/maxPeers)*maxPeers + p.number
 		seq := p.board.attempted[i].Add(1)
 		key := fmt.Sprint("written-", i)
 		elapsed, err, valid := p.timed(ctx, setTimeout, func(ctx context.Context) error {

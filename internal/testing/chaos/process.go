@@ -23,6 +23,7 @@ type process struct {
 	addr   string
 	board  *scoreboard
 	stats  *peerStats
+	starts int // number of times that the peer has been started
 
 	cmd    *exec.Cmd // running command, or nil if the peer is not running
 	stdin  io.Closer
@@ -50,6 +51,10 @@ func (r *run) start(p *process) error {
 	if r.options.Soak > 0 {
 		cmd.Env = append(cmd.Env, soakEnv+"=1")
 	}
+	if r.options.Hot {
+		cmd.Env = append(cmd.Env, fmt.Sprint(releaseEnv, "=", (p.number+p.starts)%2))
+	}
+	p.starts++
 	// Use a separate process group so that Ctrl-C reaches only the parent,
 	// which then stops its peers.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

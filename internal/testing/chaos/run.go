@@ -28,6 +28,10 @@ type Options struct {
 	// two peers at once, one of them is then the Raft leader.
 	Linearizable bool
 
+	// Hot concentrates the reads and writes on a few keys, so that they race in the near
+	// caches. The peers then run two releases, and each restart changes a peer's release.
+	Hot bool
+
 	// Soak, if positive, replaces the fault scenario with a soak run of this length.
 	// A soak run requires Linux, because it reads /proc.
 	Soak time.Duration

@@ -144,10 +144,10 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestWriteWaitsForEarlierInvalidation"),
 		edits: []edit{
 			{
-				"internal/state/lease/directory.go",
-				"\tif c := d.caches[cache]; c != nil {\n\t\tif r :=",
+				"internal/state/lease/update.go",
+				"\tif c := d.caches[cache]; c != nil {\n\t\treturn c.rows",
 				"\tdelete(d.pending, protocol.Invalidation{Cache: cache, Key: key})\n" +
-					"\tif c := d.caches[cache]; c != nil {\n\t\tif r :=",
+					"\tif c := d.caches[cache]; c != nil {\n\t\treturn c.rows",
 			},
 		},
 	},

@@ -41,7 +41,7 @@ var table = slices.Concat(
 	backgroundMutations,
 	mainMutations, leaseMutations, sourceMutations, batchMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
-	newcomerMutations, waitingMutations,
+	newcomerMutations, waitingMutations, updateMutations,
 )
 
 var mainMutations = []mutation{
