@@ -245,8 +245,7 @@ type CacheStats struct {
 
 	// NearInvalidations is the number of invalidations of near copies that this
 	// node has received from other members, including the invalidations that
-	// carried the new value. An invalidation of the whole cache
-	// counts once.
+	// carried the new value. An invalidation of the whole cache counts once.
 	NearInvalidations int64
 	// LeaseRenewals is the number of lease renewals that reads of this cache
 	// have started. One lease covers the copies of all caches from one member. In a

@@ -20,7 +20,7 @@ const releaseEnv = "PEERCACHE_CHAOS_RELEASE"
 const (
 	hotKeys     = 2 * maxPeers     // number of written keys
 	hotInterval = time.Millisecond // delay between writes, and mean delay between bursts of reads
-	hotBurst    = 32               // reads in a burst
+	hotBurst    = 8                // reads in a burst
 )
 
 // readHot reads the hot keys in bursts until ctx is canceled.

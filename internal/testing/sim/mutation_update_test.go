@@ -28,9 +28,8 @@ var updateMutations = []mutation{
 		},
 	},
 	{
-		name:  "near update: a Delete is not sent as a value",
-		plan:  "lease-absent",
-		seeds: 20,
+		name: "near update: a Delete is not sent as a value",
+		test: coherenceTest("TestUpdateIsCheckedByHolder"),
 		edits: []edit{
 			{"internal/model/protocol/lease.go", " && e.IsValue()", ""},
 		},
@@ -69,7 +68,7 @@ var updateMutations = []mutation{
 	},
 	{
 		name:  "near update: the last change in a request wins",
-		plan:  "lease-links",
+		plan:  "lease-writers",
 		seeds: 100,
 		edits: []edit{
 			{"internal/state/lease/directory.go", "} else if !item.All {", "} else if false {"},
@@ -113,7 +112,7 @@ var updateMutations = []mutation{
 	},
 	{
 		name:  "near update: a declined update drops the copy",
-		plan:  "lease-nodes",
+		plan:  "lease-writers",
 		seeds: 100,
 		edits: []edit{
 			{"internal/state/near/update.go", "\t\tn.dropLocked(s, old, way)\n", "\t\t_ = way\n"},

@@ -49,6 +49,7 @@ var plans = map[string]func(*generator){
 	"lease-retries":  (*generator).planLeaseRetries,
 	"lease-churn":    (*generator).planLeaseChurn,
 	"lease-absent":   (*generator).planLeaseAbsent,
+	"lease-writers":  (*generator).planLeaseWriters,
 	"lease-throttle": (*generator).planLeaseThrottle,
 	"lease-tiny":     (*generator).planLeaseTiny,
 	"lease-restore":  (*generator).planLeaseRestore,

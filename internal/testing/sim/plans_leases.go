@@ -9,8 +9,8 @@ import (
 )
 
 // The plans in this file test near copies. Every node reads a few hot keys
-// several times per lease, and only two clients write. A missed invalidation
-// therefore leads to a stale read almost immediately.
+// several times per lease, and usually only two clients write. A missed
+// invalidation therefore leads to a stale read almost immediately.
 
 // hotKeys is the number of hot keys in each cache.
 const hotKeys = 2
@@ -119,6 +119,19 @@ func (g *generator) planLeaseAbsent() {
 		}
 	}
 	s.Clients = append(s.Clients, s.Clients[:s.Nodes]...)
+}
+
+// planLeaseWriters runs another lease plan with a writer on every node. Several changes
+// of a key then wait in the queue of a holder at the same time.
+func (g *generator) planLeaseWriters() {
+	g.oneOf(g.planLeaseNodes, g.planLeaseLinks, g.planLeaseRetries, g.planLeaseChurn)
+	s := g.script
+	const writes = 20
+	for i := s.Nodes; i < len(s.Clients); i++ {
+		for len(s.Clients[i]) < writes {
+			s.Clients[i] = append(s.Clients[i], g.hotCall(s.length()/writes, []Kind{Set, Set, Set, Delete}))
+		}
+	}
 }
 
 // planLeaseThrottle stops a holder for 80 ms in every 100 ms, until it loses its leases.
