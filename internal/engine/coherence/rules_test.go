@@ -174,11 +174,12 @@ func (f *fixture) clearShard(ctx context.Context, i int) {
 }
 
 // Rule 2: a write or Clear also waits for the invalidation of an earlier write
-// or Clear, although the holder is no longer in the directory.
+// or Clear, although a Delete or Clear has removed the holder from the directory.
 func TestWriteWaitsForEarlierInvalidation(t *testing.T) {
 	calls := map[string]func(context.Context, *fixture){
-		"Set":   func(ctx context.Context, f *fixture) { _ = f.caches[grantor].Set(ctx, f.key, "new") },
-		"Clear": func(ctx context.Context, f *fixture) { f.clearShard(ctx, grantor) },
+		"Set":    func(ctx context.Context, f *fixture) { _ = f.caches[grantor].Set(ctx, f.key, "new") },
+		"Delete": func(ctx context.Context, f *fixture) { _ = f.caches[grantor].Delete(ctx, f.key) },
+		"Clear":  func(ctx context.Context, f *fixture) { f.clearShard(ctx, grantor) },
 	}
 	for firstName, first := range calls {
 		for secondName, second := range calls {
