@@ -455,6 +455,20 @@ func TestWriterCoversForFailedGrantor(t *testing.T) {
 	}
 }
 
+// Rule 7: the primary dies after it has replicated a write, but before its invalidation
+// has arrived. The replica knows the retried write, and must still invalidate the key.
+func TestRetryCoversForFailedGrantor(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		f := newFixture(t, options{}, patient)
+		f.hold("old", f.key)
+		f.delay(grantor, holder, lag)
+		wait := f.setLater(bystander)
+		f.Kill(grantor)
+		wait()
+		f.requireNotStale()
+	})
+}
+
 // Rule 7: a new primary invalidates the key on the members that have not
 // confirmed its table, because they may have a lease from the old primary.
 func TestNewPrimaryCoversForOldGrantor(t *testing.T) {

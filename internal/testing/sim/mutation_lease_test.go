@@ -107,6 +107,16 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestRetriedWriteWaits"),
 		edits: []edit{
 			{machineFile, "case m.kind == Summed:", "case m.kind == Summed || m.kind == Repeated:"},
+			// The earlier attempt would otherwise wait on behalf of the retry.
+			{"internal/engine/replication/barrier.go", "\tx.wr.operations.end(x.writes)\n", ""},
+			{"internal/engine/replication/barrier.go", "NewBarrier(x.ns)", "NewBarrier(x.ns); x.wr.operations.end(x.writes)"},
+		},
+	},
+	{
+		name: "lease: a retry on a replica sends invalidations",
+		test: coherenceTest("TestRetryCoversForFailedGrantor"),
+		edits: []edit{
+			{machineFile, "case m.kind == Summed:", "case m.kind == Summed || m.kind == Repeated:"},
 		},
 	},
 	{
