@@ -463,6 +463,7 @@ func TestRetryCoversForFailedGrantor(t *testing.T) {
 		f.hold("old", f.key)
 		f.delay(grantor, holder, lag)
 		wait := f.setLater(bystander)
+		f.delay(grantor, holder, 0) // The other members must learn of the exit at once.
 		f.Kill(grantor)
 		wait()
 		f.requireNotStale()
