@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -136,23 +137,54 @@ func Call[T any](h *Callbacks, f Func, call func() T, panicked func(*PanicError)
 	h.enter(f)
 	go func() {
 		defer h.leave(f)
-		var o Outcome[T]
-		returned := false
-		defer func() {
-			if r := recover(); r != nil {
-				o.Panicked = NewPanicError(r)
-			} else if !returned {
-				o.Panicked = NewPanicError(ErrGoexit)
-			}
-			if o.Panicked != nil && panicked != nil {
-				panicked(o.Panicked)
-			}
-			done <- o
-		}()
-		o.V = call()
-		returned = true
+		guard(call, panicked, func(o Outcome[T]) { done <- o })
 	}()
 	return done
+}
+
+// guard runs call, and passes its outcome to finish even after a panic or runtime.Goexit.
+func guard[T any](call func() T, panicked func(*PanicError), finish func(Outcome[T])) {
+	var o Outcome[T]
+	returned := false
+	defer func() {
+		if r := recover(); r != nil {
+			o.Panicked = NewPanicError(r)
+		} else if !returned {
+			o.Panicked = NewPanicError(ErrGoexit)
+		}
+		if o.Panicked != nil && panicked != nil {
+			panicked(o.Panicked)
+		}
+		finish(o)
+	}()
+	o.V = call()
+	returned = true
+}
+
+// CallHere is like [Call] followed by [Await] with ReturnGrace, but gives the calling
+// goroutine to the callback, and therefore may never return. It calls finish exactly
+// once, with the results of Await. If the callback does not return in time, finish runs
+// on another goroutine.
+func CallHere[T any](
+	ctx context.Context, h *Callbacks, f Func, call func() T, panicked func(*PanicError),
+	finish func(o Outcome[T], ok bool),
+) {
+	var finished atomic.Bool
+	stop := context.AfterFunc(ctx, func() {
+		time.AfterFunc(ReturnGrace, func() {
+			if !finished.Swap(true) {
+				finish(Outcome[T]{}, false)
+			}
+		})
+	})
+	h.enter(f)
+	guard(call, panicked, func(o Outcome[T]) {
+		h.leave(f)
+		stop()
+		if !finished.Swap(true) {
+			finish(o, true)
+		}
+	})
 }
 
 // Await waits for the outcome of a [Call]. Once ctx is done, it keeps waiting

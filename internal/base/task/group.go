@@ -36,6 +36,20 @@ func (g *Group) Go(f func(ctx context.Context)) bool {
 	return true
 }
 
+// Enter makes Wait block until Leave is called, by any goroutine. It is for work that
+// may move between goroutines. If the group is closed, Enter returns false instead.
+func (g *Group) Enter() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !g.closed {
+		g.tasks.running.Add(1)
+	}
+	return !g.closed
+}
+
+// Leave ends the work that Enter has begun.
+func (g *Group) Leave() { g.tasks.running.Done() }
+
 // Cancel cancels the group's context. Unlike Close, it still allows new
 // goroutines to start.
 func (g *Group) Cancel() {

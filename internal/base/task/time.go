@@ -82,3 +82,21 @@ func Detached(ctx context.Context) (context.Context, context.CancelFunc) {
 	}
 	return context.WithCancel(ctx)
 }
+
+// WithValuesOf returns a context that ends with lifetime, and has the values of
+// both contexts. Unlike [context.AfterFunc], it needs no registration.
+func WithValuesOf(lifetime, values context.Context) context.Context {
+	return &valuesContext{lifetime, context.WithoutCancel(values)}
+}
+
+type valuesContext struct {
+	context.Context
+	values context.Context
+}
+
+func (c *valuesContext) Value(key any) any {
+	if value := c.values.Value(key); value != nil {
+		return value
+	}
+	return c.Context.Value(key)
+}

@@ -187,9 +187,7 @@ func (w *waiter) grant() {
 		}
 	}
 	// A previous primary may have a flight that hangs.
-	ctx, cancel := context.WithTimeout(w.ctx, w.req.Policy.Claim.HedgeAfter)
-	defer cancel()
-	created = w.prepare(ctx, created)
+	created = w.prepare(w.ctx, created, w.req.Policy.Claim.HedgeAfter)
 	l := w.Loader
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -400,10 +398,13 @@ func (l *Loader) CallOwn(
 		return nil, protocol.ErrLoadCycle
 	}
 	defer chain.Yield()()
-	queueCtx, cancel := context.WithTimeout(ctx, reg.Timeout)
-	defer cancel()
-	defer context.AfterFunc(reg.Ctx, cancel)()
-	slot := task.NewSlot(queueCtx, reg.LoadSlots, l.slots)
+	var slot *task.Slot
+	if reg.LoadSlots != nil || l.slots != nil {
+		queueCtx, cancel := context.WithTimeout(ctx, reg.Timeout)
+		defer cancel()
+		defer context.AfterFunc(reg.Ctx, cancel)()
+		slot = task.NewSlot(queueCtx, reg.LoadSlots, l.slots)
+	}
 	defer slot.Release()
 	if slot.Raise(task.Normal); chain != nil {
 		slot.Raise(task.Urgent)

@@ -26,9 +26,7 @@ func (w *waiter) delegate(taken []*joined) {
 			unprepared = append(unprepared, f.flight)
 		}
 	}
-	ctx, cancel := context.WithTimeout(w.ctx, maxCallDelay)
-	defer cancel()
-	w.prepare(ctx, unprepared)
+	w.prepare(w.ctx, unprepared, maxCallDelay)
 
 	var loads []protocol.Delegation
 	w.mu.Lock()

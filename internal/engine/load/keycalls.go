@@ -38,7 +38,7 @@ type keyCalls struct {
 
 type runningCalls struct {
 	calls    []*runningCall // oldest first
-	returned chan struct{}  // closed and replaced when a call returns
+	returned chan struct{}  // closed when a call returns; nil if no load waits for that
 }
 
 type runningCall struct {
@@ -131,6 +131,9 @@ func (c *keyCalls) wait(ctx context.Context, key cacheKey, limits callLimits) er
 			c.mu.Unlock()
 			return nil
 		}
+		if calls.returned == nil {
+			calls.returned = make(chan struct{})
+		}
 		returned := calls.returned
 		c.mu.Unlock()
 		select {
@@ -152,7 +155,7 @@ func (c *keyCalls) begin(flights []*flight, cancel context.CancelFunc) (returned
 	for i, f := range flights {
 		r := c.byKey[f.cacheKey]
 		if r == nil {
-			r = &runningCalls{returned: make(chan struct{})}
+			r = new(runningCalls)
 			c.byKey[f.cacheKey] = r
 		}
 		r.calls, records[i] = append(r.calls, call), r
@@ -162,8 +165,10 @@ func (c *keyCalls) begin(flights []*flight, cancel context.CancelFunc) (returned
 		defer c.mu.Unlock()
 		for i, r := range records {
 			r.calls = slices.DeleteFunc(r.calls, func(other *runningCall) bool { return other == call })
-			close(r.returned)
-			r.returned = make(chan struct{})
+			if r.returned != nil {
+				close(r.returned)
+				r.returned = nil
+			}
 			if key := flights[i].cacheKey; len(r.calls) == 0 && c.byKey[key] == r {
 				delete(c.byKey, key)
 			}

@@ -34,6 +34,8 @@ type fixture struct {
 	findDelay  time.Duration // duration of FindBeforeLoad
 }
 
+func (*fixture) NeedsQuery(*store.Namespace, string) bool { return true }
+
 func (f *fixture) FindBeforeLoad(ctx context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
 	task.Sleep(ctx, f.findDelay)
 	return protocol.Entry{Value: []byte("from a peer")}, key == f.peerKey

@@ -125,7 +125,7 @@ func (s *splitter) bisect(flights []*flight) {
 func (s *splitter) try(flights []*flight) (failed []*flight) {
 	ctx, cancel := s.loadContext(s.caller, s.reg)
 	defer cancel()
-	called, outcomes := s.call(ctx, s.reg, s.ns, flights, true)
+	called, outcomes := s.callAndWait(ctx, s.reg, s.ns, flights, true)
 	var loaded []*flight
 	var values []protocol.Loaded
 	s.streak++

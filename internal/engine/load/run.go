@@ -73,20 +73,38 @@ func (l *Loader) startAt(
 	if len(flights) == 0 {
 		return
 	}
-	started := l.local.Go(func(context.Context) {
+	// The goroutine may be lost to a loader that never returns, so the node waits for the
+	// end of the loads instead.
+	if !l.local.Tasks.Enter() {
+		l.fail(reg, flights, protocol.ErrClosed)
+		return
+	}
+	go func() {
+		task.GrowStack()
 		if notBefore != 0 {
 			task.Sleep(reg.Ctx, notBefore-l.local.Clock.Elapsed())
 		}
+		var refreshSlot *task.Slot
 		if isBackground(flights[0]) {
-			defer l.admitRefresh(reg, flights).Release()
+			refreshSlot = l.admitRefresh(reg, flights)
 		}
 		ctx, cancel := l.loadContext(caller, reg)
-		defer cancel()
-		l.run(ctx, reg, ns, flights, batch)
-	})
-	if !started {
-		l.fail(reg, flights, protocol.ErrClosed)
-	}
+		done := func() {
+			cancel()
+			refreshSlot.Release()
+			l.local.Tasks.Leave()
+		}
+		needed := l.prepare(ctx, flights, 0)
+		if len(needed) != 1 || l.calls.delay(needed[0].cacheKey, l.callLimitsOf(ctx, reg)) > 0 {
+			defer done()
+			l.schedule(ctx, reg, ns, needed, batch)
+			return
+		}
+		l.call(ctx, cancel, reg, ns, needed, batch, func(called []*flight, outcomes []protocol.Loaded) {
+			defer done()
+			l.finishCall(ns, called, outcomes)
+		})
+	}()
 }
 
 type keepValuesKey struct{}
@@ -103,37 +121,36 @@ func KeepsValues(ctx context.Context) bool { return ctx.Value(keepValuesKey{}) !
 // closed. Apart from profiler labels, it has only the values of caller that a
 // request to a peer would carry, so a loader behaves the same on every member.
 func (l *Loader) loadContext(caller context.Context, reg *store.Registration) (context.Context, context.CancelFunc) {
-	values := context.WithoutCancel(caller)
-	if !l.KeepValues {
-		values = peer.WithChain(context.Background(), peer.ChainFromContext(caller))
-		values = l.local.ExtractTrace(values, l.local.InjectTrace(caller))
-		pprof.ForLabels(caller, func(name, value string) bool {
-			values = pprof.WithLabels(values, pprof.Labels(name, value))
-			return true
-		})
+	if l.KeepValues {
+		return context.WithTimeout(task.WithValuesOf(reg.Ctx, caller), reg.Timeout)
 	}
-	ctx, cancel := context.WithTimeout(values, reg.Timeout)
-	stop := context.AfterFunc(reg.Ctx, cancel)
-	return ctx, func() {
-		stop()
-		cancel()
+	ctx := peer.WithChain(reg.Ctx, peer.ChainFromContext(caller))
+	ctx = l.local.ExtractTrace(ctx, l.local.InjectTrace(caller))
+	labels := make([]string, 0, 8)
+	pprof.ForLabels(caller, func(name, value string) bool {
+		labels = append(labels, name, value)
+		return true
+	})
+	if len(labels) > 0 {
+		ctx = pprof.WithLabels(ctx, pprof.Labels(labels...))
 	}
+	return context.WithTimeout(ctx, reg.Timeout)
 }
 
-// run loads the keys of flights with as few loader calls as possible, and ends
-// the flights.
-func (l *Loader) run(
+// schedule loads the keys of prepared flights with as few loader calls as possible,
+// and ends the flights.
+func (l *Loader) schedule(
 	ctx context.Context,
 	reg *store.Registration,
 	ns *store.Namespace,
 	flights []*flight,
 	batch bool,
 ) {
-	flights = l.prepare(ctx, flights)
 	if err := ctx.Err(); err != nil {
 		l.fail(reg, flights, l.loadError(err))
 		return
 	}
+	limits := l.callLimitsOf(ctx, reg)
 	size, concurrency := 1, Concurrency
 	if batch {
 		size, concurrency = reg.MaxBatchKeys, batchConcurrency
@@ -141,11 +158,10 @@ func (l *Loader) run(
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	load := func(part []*flight) {
-		called, outcomes := l.call(ctx, reg, ns, part, batch)
+		called, outcomes := l.callAndWait(ctx, reg, ns, part, batch)
 		l.finishCall(ns, called, outcomes)
 	}
 
-	limits := l.callLimitsOf(ctx, reg)
 	// If a key must wait because earlier loader calls for it are still running,
 	// wait in a separate goroutine so that the other keys are not delayed.
 	flights = slices.DeleteFunc(flights, func(f *flight) bool {
@@ -168,10 +184,6 @@ func (l *Loader) run(
 		(&splitter{Loader: l, caller: ctx, reg: reg, ns: ns, flights: flights}).run()
 		return
 	}
-	if len(flights) == 1 {
-		load(flights)
-		return
-	}
 	pacer := NewPacer((len(flights)+size-1)/size, concurrency, reg.Timeout/2)
 	for part := range slices.Chunk(flights, size) {
 		_, done := pacer.Next()
@@ -184,24 +196,22 @@ func (l *Loader) run(
 
 // prepare ends the flights whose value is already available on this node or
 // another owner. It marks the remaining flights as committed and returns them.
-func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
+// limit bounds the wait for other owners, unless it is 0.
+func (l *Loader) prepare(ctx context.Context, flights []*flight, limit time.Duration) []*flight {
 	before := l.local.View.Load()
-	var next atomic.Int64
-	check := func() {
-		for i := next.Add(1) - 1; i < int64(len(flights)); i = next.Add(1) - 1 {
-			if f := flights[i]; f.mode == Owner && f.intent != protocol.RefreshNow {
-				l.endIfFound(ctx, f)
-			} else if f.mode == Reload {
-				l.endIfSubstituted(f)
-			}
+	var uncertain []*flight
+	for _, f := range flights {
+		switch {
+		case f.mode == Reload:
+			l.endIfSubstituted(f)
+		case f.mode != Owner || f.intent == protocol.RefreshNow:
+		case !l.endIfStored(f) && l.cluster.NeedsQuery(f.ns, f.key):
+			uncertain = append(uncertain, f)
 		}
 	}
-	var workers sync.WaitGroup
-	for range min(len(flights), Concurrency) - 1 {
-		workers.Go(check)
+	if len(uncertain) > 0 {
+		l.endIfOnPeers(ctx, uncertain, limit)
 	}
-	check()
-	workers.Wait()
 
 	// Mark the flights as committed only after all lookups have finished. Peers
 	// wait for committed flights, so doing this while a lookup is still waiting
@@ -232,17 +242,42 @@ func (l *Loader) hasLostPrimary(before *cluster.View, f *flight) bool {
 	return now != before && before.Primary(shard) == l.local.Incarnation && now.Primary(shard) != l.local.Incarnation
 }
 
-func (l *Loader) endIfFound(ctx context.Context, f *flight) {
-	// An earlier flight may have stored the value after the caller's miss.
-	if e, ok := l.store.Peek(f.ns, f.key); ok && l.satisfies(f, &e) {
-		l.end(f, Result{Entry: e, Local: true})
-		return
+// endIfStored ends f if an earlier flight has stored the value after the caller's miss,
+// and reports whether it has.
+func (l *Loader) endIfStored(f *flight) bool {
+	e, ok := l.store.Peek(f.ns, f.key)
+	if !ok || !l.satisfies(f, &e) {
+		return false
 	}
-	ctx, cancel := whileNeeded(ctx, f)
-	defer cancel()
-	if e, ok := l.cluster.FindBeforeLoad(ctx, f.ns, f.key); ok && l.satisfies(f, &e) {
-		l.end(f, Result{Entry: e})
+	l.end(f, Result{Entry: e, Local: true})
+	return true
+}
+
+// endIfOnPeers ends the flights whose value another member provides. limit is as for
+// prepare.
+func (l *Loader) endIfOnPeers(ctx context.Context, flights []*flight, limit time.Duration) {
+	if limit != 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, limit)
+		defer cancel()
 	}
+	var next atomic.Int64
+	query := func() {
+		for i := next.Add(1) - 1; i < int64(len(flights)); i = next.Add(1) - 1 {
+			f := flights[i]
+			needed, cancel := whileNeeded(ctx, f)
+			if e, ok := l.cluster.FindBeforeLoad(needed, f.ns, f.key); ok && l.satisfies(f, &e) {
+				l.end(f, Result{Entry: e})
+			}
+			cancel()
+		}
+	}
+	var workers sync.WaitGroup
+	for range min(len(flights), Concurrency) - 1 {
+		workers.Go(query)
+	}
+	query()
+	workers.Wait()
 }
 
 // satisfies reports whether the entry e makes the load f unnecessary.
@@ -269,108 +304,134 @@ func isClosed(c <-chan struct{}) bool {
 // have ended.
 func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
-	stop := afterEnded(flights, cancel)
-	return ctx, func() {
-		stop()
-		cancel()
-	}
-}
-
-// afterEnded calls ended when all of the flights have ended, unless stop is called
-// first.
-func afterEnded(flights []*flight, ended func()) (stop func()) {
 	var remaining atomic.Int64
 	remaining.Store(int64(len(flights)))
 	stops := make([]func() bool, len(flights))
 	for i, f := range flights {
 		stops[i] = context.AfterFunc(f.ctx, func() {
 			if remaining.Add(-1) == 0 {
-				ended()
+				cancel()
 			}
 		})
 	}
-	return func() {
+	return ctx, func() {
 		for _, stop := range stops {
 			stop()
 		}
+		cancel()
 	}
 }
 
-// call invokes the cache's Load function once, or LoadMany if batch is set. It
-// returns the flights that it has passed to the loader, and their outcomes. The
-// other flights have ended.
+// callAndWait is like call, but runs the loader on another goroutine, and returns the
+// arguments of finish.
+func (l *Loader) callAndWait(
+	ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight, batch bool,
+) (called []*flight, outcomes []protocol.Loaded) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	finished := make(chan struct{})
+	go l.call(ctx, cancel, reg, ns, flights, batch, func(f []*flight, o []protocol.Loaded) {
+		called, outcomes = f, o
+		close(finished)
+	})
+	<-finished
+	return called, outcomes
+}
+
+// call invokes the cache's Load function once, or LoadMany if batch is set. It then
+// calls finish with the flights that it has passed to the loader, and their outcomes.
+// The other flights have ended.
+//
+// The loader runs on the calling goroutine, so call may never return. It calls finish
+// in any case; see [task.CallHere]. cancel cancels ctx, which no other call may use, and
+// which finish must end.
 func (l *Loader) call(
 	ctx context.Context,
+	cancel context.CancelFunc,
 	reg *store.Registration,
 	ns *store.Namespace,
 	flights []*flight,
 	batch bool,
-) ([]*flight, []protocol.Loaded) {
-	var slot *task.Slot
+	finish func(called []*flight, outcomes []protocol.Loaded),
+) {
+	call := &loaderCall{reg: reg, cancel: cancel}
+	slot, called, keys := l.admit(ctx, call, ns, flights)
+	if len(called) == 0 {
+		l.endCall(call)
+		slot.Release()
+		finish(nil, nil)
+		return
+	}
+	ns.Count.Loads.Add(int64(len(keys)))
+	returned := l.calls.begin(called, cancel)
+	yield := func() (resume func()) {
+		for _, f := range called {
+			f.batch.markNested()
+		}
+		return slot.Yield()
+	}
+	invoke := func() []protocol.Loaded {
+		defer returned()
+		defer slot.Release()
+		return l.invoke(peer.WithLoad(ctx, yield, ns.Keyspace, keys...), reg, ns, keys, registeredLoader(reg, batch))
+	}
+	conclude := func(outcome task.Outcome[[]protocol.Loaded], ok bool) {
+		switch {
+		case !ok:
+			outcome.V = failures(len(keys), ctx.Err())
+			if slot != nil { // A loader that never returns must not hold its slot forever.
+				time.AfterFunc(max(maxCallDelay, reg.Timeout), slot.Release)
+			}
+		case outcome.Panicked != nil:
+			outcome.V = failures(len(keys), outcome.Panicked)
+		}
+		for i := range outcome.V {
+			loaded := &outcome.V[i]
+			if loaded.Err != nil && ctx.Err() == context.DeadlineExceeded && wasQueued(called[i]) {
+				loaded.Err = fmt.Errorf("load timed out after queuing at the MaxLoads limit: %w", loaded.Err)
+			}
+			l.countOutcome(reg, ns, loaded)
+		}
+		l.endCall(call)
+		finish(called, outcome.V)
+	}
+	name := task.Func{Name: "the loader", Cache: ns.Name}
+	task.CallHere(ctx, l.local.Callbacks, name, invoke, func(p *task.PanicError) { l.LogPanic(ns, p) }, conclude)
+}
+
+// admit waits until MaxLoads allows the call c. It returns the flights that are now running
+// in c, and their keys. The other flights have ended. The caller must release the slot.
+func (l *Loader) admit(
+	ctx context.Context, c *loaderCall, ns *store.Namespace, flights []*flight,
+) (slot *task.Slot, admitted []*flight, keys []string) {
+	reg := c.reg
+	if err := ctx.Err(); err != nil {
+		l.fail(reg, flights, l.loadError(err))
+		return nil, nil, nil
+	}
 	if reg.LoadSlots != nil || l.slots != nil {
 		needed, cancel := whileNeeded(ctx, flights...)
-		defer cancel()
+		c.leaveQueue = cancel
 		slot = task.NewSlot(needed, reg.LoadSlots, l.slots)
 	}
 	if err := l.acquire(slot, ns, flights); err != nil {
 		ns.Count.LoadErrors.Add(int64(len(flights)))
 		l.fail(reg, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
-		return nil, nil
+		return nil, nil, nil
 	}
 	if err := ctx.Err(); err != nil {
 		l.fail(reg, flights, l.loadError(err))
 	}
-	call := &loaderCall{reg: reg}
-	defer l.endCall(call)
-	if flights = l.beginCall(call, flights); len(flights) == 0 {
-		slot.Release()
-		return nil, nil
-	}
-	keys := make([]string, len(flights))
-	for i, f := range flights {
+	admitted = l.beginCall(c, flights)
+	keys = make([]string, len(admitted))
+	for i, f := range admitted {
 		keys[i] = f.key
 	}
 	if peer.ChainFromContext(ctx).Contains(ns.Keyspace, keys...) {
-		slot.Release()
-		l.fail(reg, flights, l.loadError(protocol.ErrLoadCycle))
-		return nil, nil
+		l.fail(reg, admitted, l.loadError(protocol.ErrLoadCycle))
+		return slot, nil, nil
 	}
-	ns.Count.Loads.Add(int64(len(keys)))
-	ctx, cancelCall := withCancelGrace(ctx, flights)
-	defer cancelCall()
-	returned := l.calls.begin(flights, cancelCall)
-	yield := func() (resume func()) {
-		for _, f := range flights {
-			f.batch.markNested()
-		}
-		return slot.Yield()
-	}
-
-	// Run the loader in its own goroutine, because it may panic, call
-	// runtime.Goexit or ignore its context.
-	name := task.Func{Name: "the loader", Cache: ns.Name}
-	outcome, ok := task.Await(ctx, task.Call(l.local.Callbacks, name, func() []protocol.Loaded {
-		defer returned()
-		defer slot.Release()
-		return l.invoke(peer.WithLoad(ctx, yield, ns.Keyspace, keys...), reg, ns, keys, registeredLoader(reg, batch))
-	}, func(p *task.PanicError) { l.LogPanic(ns, p) }), task.ReturnGrace)
-	switch {
-	case !ok:
-		outcome.V = failures(len(keys), ctx.Err())
-		if slot != nil { // A loader that never returns must not hold its slot forever.
-			time.AfterFunc(max(maxCallDelay, reg.Timeout), slot.Release)
-		}
-	case outcome.Panicked != nil:
-		outcome.V = failures(len(keys), outcome.Panicked)
-	}
-	for i := range outcome.V {
-		loaded := &outcome.V[i]
-		if loaded.Err != nil && ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
-			loaded.Err = fmt.Errorf("load timed out after queuing at the MaxLoads limit: %w", loaded.Err)
-		}
-		l.countOutcome(reg, ns, loaded)
-	}
-	return flights, outcome.V
+	return slot, admitted, keys
 }
 
 // countOutcome counts a result of the loader, and wraps its error in a LoadError.
@@ -399,17 +460,6 @@ func registeredLoader(reg *store.Registration, batch bool) Func {
 			outcomes = append(outcomes, byKey[key])
 		}
 		return outcomes
-	}
-}
-
-// withCancelGrace returns a child of ctx that is cancelled cancelGrace after all
-// of the flights have ended.
-func withCancelGrace(ctx context.Context, flights []*flight) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(ctx)
-	stop := afterEnded(flights, func() { time.AfterFunc(cancelGrace, cancel) })
-	return ctx, func() {
-		stop()
-		cancel()
 	}
 }
 
@@ -465,8 +515,23 @@ func (l *Loader) acquire(slot *task.Slot, ns *store.Namespace, flights []*flight
 // A loaderCall is one call of a cache's loader. It is guarded by Loader.mu.
 type loaderCall struct {
 	reg       *store.Registration
-	abandoned bool // whether reg.AbandonedLoads has counted the call
+	cancel    context.CancelFunc // cancels the loader's context
+	flights   int                // number of the call's flights that have not ended
+	abandoned bool               // whether reg.AbandonedLoads has counted the call
 	ended     bool
+	// leaveQueue, if not nil, cancels the context of the call's MaxLoads slot.
+	leaveQueue context.CancelFunc
+}
+
+// flightEnded cancels the call cancelGrace after its last flight has ended. c may be nil.
+func (c *loaderCall) flightEnded() {
+	if c == nil || c.ended {
+		return
+	}
+	c.flights--
+	if c.flights == 0 {
+		time.AfterFunc(cancelGrace, c.cancel)
+	}
 }
 
 // abandon reports whether the call may continue for a flight that has no waiter.
@@ -483,6 +548,7 @@ func (l *Loader) beginCall(c *loaderCall, flights []*flight) []*flight {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
+	c.flights = len(flights)
 	for _, f := range flights {
 		f.phase, f.call = running, c
 		f.calledAt = cmp.Or(f.calledAt, time.Now())
@@ -493,8 +559,12 @@ func (l *Loader) beginCall(c *loaderCall, flights []*flight) []*flight {
 func (l *Loader) endCall(c *loaderCall) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if c.ended = true; c.abandoned {
+	c.ended = true
+	if c.abandoned {
 		c.reg.AbandonedLoads.Add(-1)
+	}
+	if c.leaveQueue != nil {
+		c.leaveQueue()
 	}
 }
 

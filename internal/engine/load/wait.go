@@ -140,12 +140,6 @@ func (w *waiter) await() []Result {
 	}
 	defer w.releaseDelegations()
 
-	shed := context.Background()
-	if deadline, ok := w.ctx.Deadline(); ok {
-		var cancel context.CancelFunc
-		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(w.ns, deadline.Sub(w.began))))
-		defer cancel()
-	}
 	results := make([]Result, len(w.flights))
 	for ; w.next < len(w.flights); w.next++ {
 		f, r := &w.flights[w.next], &results[w.next]
@@ -155,12 +149,12 @@ func (w *waiter) await() []Result {
 		case w.req.Policy.Intent == protocol.RefreshIfDue && w.runsWithoutWaiter(f):
 		case limit > 0:
 			bounded, cancel := context.WithDeadline(w.ctx, f.created.Add(limit))
-			if *r = w.wait(bounded, shed.Done(), f); r.Err == context.DeadlineExceeded && w.ctx.Err() == nil {
+			if *r = w.wait(bounded, f); r.Err == context.DeadlineExceeded && w.ctx.Err() == nil {
 				r.Err = w.loadError(ErrStaleTimeout)
 			}
 			cancel()
 		default:
-			*r = w.wait(w.ctx, shed.Done(), f)
+			*r = w.wait(w.ctx, f)
 		}
 		if f.bid != nil {
 			*r = w.withdraw(f, *r)
@@ -259,11 +253,22 @@ func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 	return margin
 }
 
+// shedTimer returns a channel that receives a value when the request must be shed if it
+// is still queued. It returns nil if the request has no deadline.
+func (w *waiter) shedTimer() <-chan time.Time {
+	deadline, ok := w.ctx.Deadline()
+	if !ok {
+		return nil
+	}
+	return time.After(time.Until(deadline) - shedMargin(w.ns, deadline.Sub(w.began)))
+}
+
 // wait waits for the flight f to end. If the load is neither running nor
 // delegated at some point, wait starts or delegates it.
-func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Result {
-	var shedIfQueued, nested, answered, invalidated <-chan struct{}
-	var blocked, checkInvalid <-chan time.Time
+func (w *waiter) wait(ctx context.Context, f *joined) Result {
+	var nested, answered, invalidated <-chan struct{}
+	var blocked, checkInvalid, shed <-chan time.Time
+	enqueued := f.queued
 	if f.bid != nil {
 		answered = f.bid.answered
 		if !isClosed(answered) && !hasEnded(f.flight) {
@@ -303,10 +308,10 @@ func (w *waiter) wait(ctx context.Context, shed <-chan struct{}, f *joined) Resu
 			return Result{blockedBy: f.flight}
 		case <-w.interrupted:
 			return Result{Err: protocol.ErrUnclaimed}
+		case <-enqueued:
+			enqueued, shed = nil, w.shedTimer()
 		case <-shed:
-			shed, shedIfQueued = nil, f.queued
-		case <-shedIfQueued:
-			if shedIfQueued = nil; w.phaseOf(f.flight) == queued {
+			if w.phaseOf(f.flight) == queued {
 				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded)
 				return Result{Err: w.loadError(err)}
 			}

@@ -84,8 +84,10 @@ func (o *ownLoad) askInQueue(ctx context.Context, i int) []*heldClaim {
 	rounded := o.hedgeAfter.Truncate(1 << (bits.Len64(uint64(o.hedgeAfter)) - significantBits))
 	qs, key := &o.claimQueues, claimQueueKey{o.reg, o.keys[i], o.routeOf(i), o.Tags, rounded}
 	c := &queuedCaller{ownLoad: o, index: i, left: make(chan struct{}), result: o.results[i]}
-	qs.join(ctx, key, c)
-	overtake := time.After(queueTime(o.timeLeft()))
+	var overtake <-chan time.Time
+	if sent := qs.join(ctx, key, c); !sent {
+		overtake = time.After(queueTime(o.timeLeft()))
+	}
 	for {
 		select {
 		case <-c.left:
@@ -107,8 +109,8 @@ func (o *ownLoad) askInQueue(ctx context.Context, i int) []*heldClaim {
 }
 
 // join adds c to the next cohort for key. If no request is in flight, it sends the
-// cohort's request at once.
-func (qs *claimQueues) join(ctx context.Context, key claimQueueKey, c *queuedCaller) {
+// cohort's request at once, and returns true.
+func (qs *claimQueues) join(ctx context.Context, key claimQueueKey, c *queuedCaller) (sent bool) {
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
 	if qs.byKey == nil {
@@ -126,9 +128,11 @@ func (qs *claimQueues) join(ctx context.Context, key claimQueueKey, c *queuedCal
 	c.cohort, c.callID = q.next, q.next.callID
 	q.next.callers = append(q.next.callers, c)
 	q.next.present++
-	if q.latest == nil {
-		qs.sendNextLocked(key)
+	if q.latest != nil {
+		return false
 	}
+	qs.sendNextLocked(key)
+	return true
 }
 
 // sendNextLocked sends the request of the next cohort for key, or removes the key's queue

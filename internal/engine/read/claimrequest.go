@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -185,10 +186,9 @@ func (o *ownLoad) send(
 	if request.Mode.MayClaim() {
 		grace = load.KeepaliveInterval
 	}
-	ctx, cancel := context.WithCancel(context.WithoutCancel(caller))
+	ctx, cancel := context.WithCancel(task.WithValuesOf(o.reg.Ctx, caller))
 	defer cancel()
 	defer context.AfterFunc(caller, func() { time.AfterFunc(grace, cancel) })()
-	defer context.AfterFunc(o.reg.Ctx, cancel)()
 
 	keys, policy := pick(o.keys, indexes), protocol.ReadPolicy{Claim: request}
 	if route.hasFallback {

@@ -280,5 +280,14 @@ func (rd *Reader) ServeDelegated(from uint64, req mux.Request) mux.Reply {
 		loaded.Value = bytes.Clone(loaded.Value)
 	}
 	reply := rd.loader.HandleReport(ns, from, &report)
+	for _, r := range report.Results {
+		if r.Lease == protocol.NoLease {
+			continue
+		}
+		i := slices.IndexFunc(reply.Fills, func(fill protocol.ClaimedFill) bool { return fill.Flight == r.Flight })
+		if i >= 0 && rd.isCached(&Result{Entry: reply.Fills[i].Entry}) {
+			reply.Fills[i].Grant = rd.grant(from, r.Lease, ns, r.Key, &reply.Fills[i].Entry)
+		}
+	}
 	return mux.Reply{Body: reply.Encode(new(protocol.NewEntryCodec(&rd.local.Skew, 0)))}
 }

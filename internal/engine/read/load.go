@@ -6,6 +6,7 @@ import (
 
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -22,6 +23,27 @@ func loadLimit(ns *store.Namespace, p protocol.ReadPolicy) time.Duration {
 		return 0
 	}
 	return ns.LoadTimeout()
+}
+
+// progressDelay is how long an owner may put off a ProgressLoading. It is well below the
+// shortest hedge delay.
+const progressDelay = time.Millisecond
+
+// announceLoad tells the sender of g that its key is being loaded. A progress reply costs
+// both nodes about as much as the final reply. If the final reply is likely to follow
+// at once, announceLoad therefore returns a timer that sends the progress reply later,
+// and that the caller must stop. Otherwise it returns nil.
+func announceLoad(ns *store.Namespace, g *protocol.Get, progress func(mux.Reply) bool) *time.Timer {
+	isFast := g.Policy.Claim != nil
+	if reg := ns.Loader(); reg != nil && !isFast {
+		fastest := reg.LoadTimes.Min()
+		isFast = fastest > 0 && fastest < progressDelay
+	}
+	if !isFast {
+		progress(mux.Reply{Code: protocol.ProgressLoading})
+		return nil
+	}
+	return time.AfterFunc(progressDelay, func() { progress(mux.Reply{Code: protocol.ProgressLoading}) })
 }
 
 func resultOfLoad(r load.Result) Result {

@@ -25,6 +25,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/bytestore"
@@ -529,19 +530,45 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 }
 
 // missFast answers another owner's lookup of a key that this node neither stores nor
-// loads. A new cluster makes such lookups before every load.
+// loads.
 func (rd *Reader) missFast(ns *store.Namespace, key string) (mux.Reply, bool) {
-	// Check the loads first, because a load stores its value before it ends.
-	if rd.loader.IsLoading(ns, key) {
-		return mux.Reply{}, false
-	}
-	if _, stored := rd.store.Head(ns, key); stored {
+	if rd.storesOrLoads(ns, key) {
 		return mux.Reply{}, false
 	}
 	ns.Count.ServerRequests.Add(1)
 	reply := rd.missReply(ns, key)
 	reply.Fields.TagSeq = rd.store.Tags.Seq()
 	return reply, true
+}
+
+// ServeQueryKeys handles a peer's OpQueryKeys request. It does not block.
+func (rd *Reader) ServeQueryKeys(req *mux.Request) (reply mux.Reply) {
+	q, err := protocol.ReadKeyQuery(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	reply.Body = make([]byte, 0, len(q.Keys))
+	ns := rd.store.LookupNamespace([]byte(q.Cache))
+	if ns != nil {
+		ns.Count.ServerRequests.Add(1)
+	}
+	for _, k := range q.Keys {
+		known := ns != nil && (rd.storesOrLoads(ns, k.Key) ||
+			rd.store.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, k.Key)).Compare(k.ClearWatermark) > 0)
+		reply.Body = wire.AppendBool(reply.Body, known)
+	}
+	reply.Fields.TagSeq = rd.store.Tags.Seq()
+	return reply
+}
+
+// storesOrLoads reports whether this node has an entry for key, or is loading it.
+func (rd *Reader) storesOrLoads(ns *store.Namespace, key string) bool {
+	// Check the loads first, because a load stores its value before it ends.
+	if rd.loader.IsLoading(ns, key) {
+		return true
+	}
+	_, stored := rd.store.Head(ns, key)
+	return stored
 }
 
 // ServeGet handles a peer's OpGet request. from is the peer's incarnation.
@@ -631,7 +658,9 @@ func (rd *Reader) ServeGet(
 		}
 		return rd.ownerReply(from, ns, &g, Result{})
 	}
-	progress(mux.Reply{Code: protocol.ProgressLoading})
+	if timer := announceLoad(ns, &g, progress); timer != nil {
+		defer timer.Stop()
+	}
 	if replicaIndex > 0 && !g.FromOwner {
 		s := query{ns: ns, key: g.Key, shard: shard, load: true, policy: g.Policy}
 		r := rd.forwardToPrecedingOwners(ctx, &s, precedingOwners(v, rd.local.Incarnation, shard))

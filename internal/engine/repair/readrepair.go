@@ -127,11 +127,14 @@ func (s *Shards) FindBeforeLoad(
 	}
 }
 
-// queryLoaders runs one round of FindBeforeLoad, with the members of v.
-func (s *Shards) queryLoaders(
-	ctx context.Context, v *cluster.View, ns *store.Namespace, key string, shard int,
-) (e protocol.Entry, ok bool) {
-	var sources []ring.Member
+// NeedsQuery reports whether FindBeforeLoad would query any member for key.
+func (s *Shards) NeedsQuery(ns *store.Namespace, key string) bool {
+	return len(s.sourcesBeforeLoad(s.local.View.Load(), ring.ShardOf(ns.Keyspace, key))) > 0
+}
+
+// sourcesBeforeLoad returns the members of v that may store or load a key of the shard
+// without this node's knowledge.
+func (s *Shards) sourcesBeforeLoad(v *cluster.View, shard int) (sources []ring.Member) {
 	if !s.Synced(shard) {
 		sources = s.sources(shard)
 	}
@@ -145,11 +148,26 @@ func (s *Shards) queryLoaders(
 			sources = append(sources, m)
 		}
 	}
+	return sources
+}
+
+// queryLoaders runs one round of FindBeforeLoad, with the members of v.
+func (s *Shards) queryLoaders(
+	ctx context.Context, v *cluster.View, ns *store.Namespace, key string, shard int,
+) (e protocol.Entry, ok bool) {
+	sources := s.sourcesBeforeLoad(v, shard)
 	if len(sources) == 0 {
 		return protocol.Entry{}, false
 	}
-	task.GrowStack()
-	copies := s.copyFromEach(ctx, sources, ns, key, protocol.GetBeforeLoad, false)
+	// If this node has a tombstone or a stale value, the sources probably have it too.
+	if _, stored := s.store.Head(ns, key); !stored {
+		sources = s.filterSources(ctx, sources, ns, key)
+	}
+	var copies []copyResult
+	if len(sources) > 0 {
+		task.GrowStack()
+		copies = s.copyFromEach(ctx, sources, ns, key, protocol.GetBeforeLoad, false)
+	}
 	if e, ok = s.store.Peek(ns, key); ok {
 		return e, s.store.IsHit(&e, false)
 	}

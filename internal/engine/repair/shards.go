@@ -67,6 +67,7 @@ type Shards struct {
 	pause       pauseState
 	traffic     traffic
 	tags        tagSync
+	queries     keyQueries
 
 	transfers syncWorker // syncs shards that need a transfer
 	repairs   syncWorker // syncs shards that only missed writes

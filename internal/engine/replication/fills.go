@@ -28,6 +28,7 @@ type fillQueue struct {
 	mu             sync.Mutex
 	pending        []Item // guarded by mu
 	flushScheduled bool   // guarded by mu
+	lastFlushed    int    // number of items in the last flush; guarded by mu
 }
 
 // add queues an item and schedules a flush. It drops the item if the queue is
@@ -37,6 +38,9 @@ func (f *fillQueue) add(it Item) {
 	defer f.mu.Unlock()
 	if len(f.pending) >= maxPendingFills {
 		return
+	}
+	if f.pending == nil {
+		f.pending = make([]Item, 0, f.lastFlushed+f.lastFlushed/4)
 	}
 	f.pending = append(f.pending, it)
 	if !f.flushScheduled {
@@ -86,7 +90,7 @@ func (f *fillQueue) sendNow(ctx context.Context, items []Item) {
 func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 	f.mu.Lock()
 	items := f.pending
-	f.pending, f.flushScheduled = nil, false
+	f.pending, f.flushScheduled, f.lastFlushed = nil, false, len(items)
 	f.mu.Unlock()
 	for len(items) > 0 {
 		size, i := 0, 0

@@ -63,16 +63,24 @@ type DelegatedResult struct {
 	// cannot use. It is the version of that entry.
 	Replaces version.Version
 	Loaded   Loaded
+	// Lease requests a lease on the entry that the primary makes from a claimed load.
+	Lease LeaseScope
 }
 
 // Encode returns the body of an OpDelegatedResult.
 func (m *DelegateReport) Encode(t *EntryCodec) []byte {
-	b := appendFlights(appendFlights(wire.AppendString(nil, m.Cache), m.Running), m.Overdue)
+	size := 8 + len(m.Cache)
+	for i := range m.Results {
+		size += 80 + len(m.Results[i].Key) + len(m.Results[i].Loaded.Value)
+	}
+	b := wire.AppendString(make([]byte, 0, size), m.Cache)
+	b = appendFlights(appendFlights(b, m.Running), m.Overdue)
 	b = wire.AppendUvarint(appendFlights(b, m.Dropped), uint64(len(m.Results)))
 	for i := range m.Results {
 		result := &m.Results[i]
 		b = wire.AppendUint64(wire.AppendString(b, result.Key), result.Flight)
 		b = t.appendLoaded(AppendVersion(b, result.Replaces), &result.Loaded)
+		b = wire.AppendByte(b, byte(result.Lease))
 	}
 	return b
 }
@@ -85,8 +93,9 @@ func ReadDelegateReport(body []byte, t *EntryCodec) (DelegateReport, error) {
 		Cache: r.String(MaxCacheName), Running: readFlights(&r), Overdue: readFlights(&r), Dropped: readFlights(&r),
 	}
 	for range r.Count(MaxDelegations, 20) {
-		result := DelegatedResult{r.String(MaxKeyBytes), r.Uint64(), ReadVersion(&r), t.readLoaded(&r)}
-		m.Results = append(m.Results, result)
+		m.Results = append(m.Results, DelegatedResult{
+			r.String(MaxKeyBytes), r.Uint64(), ReadVersion(&r), t.readLoaded(&r), readLeaseScope(&r),
+		})
 	}
 	return m, r.End()
 }
@@ -104,13 +113,16 @@ type DelegateReply struct {
 type ClaimedFill struct {
 	Flight uint64
 	Entry  Entry // has no value
+	Grant  Grant // lease on Entry, if one was requested and granted
 }
 
 // Encode returns the reply to an OpDelegatedResult.
 func (m *DelegateReply) Encode(t *EntryCodec) []byte {
-	b := wire.AppendUvarint(appendFlights(nil, m.Ended), uint64(len(m.Fills)))
+	b := make([]byte, 0, 8+96*len(m.Fills))
+	b = wire.AppendUvarint(appendFlights(b, m.Ended), uint64(len(m.Fills)))
 	for i := range m.Fills {
 		b = t.AppendEntry(wire.AppendUint64(b, m.Fills[i].Flight), &m.Fills[i].Entry)
+		b = m.Fills[i].Grant.Append(b)
 	}
 	b = wire.AppendUvarint(b, uint64(len(m.TooLarge)))
 	for _, err := range m.TooLarge {
@@ -124,7 +136,7 @@ func ReadDelegateReply(body []byte, t *EntryCodec) (DelegateReply, error) {
 	r := wire.NewReader(body)
 	m := DelegateReply{Ended: readFlights(&r)}
 	for range r.Count(MaxDelegations, 28) {
-		m.Fills = append(m.Fills, ClaimedFill{r.Uint64(), t.ReadEntry(&r)})
+		m.Fills = append(m.Fills, ClaimedFill{r.Uint64(), t.ReadEntry(&r), ReadGrant(&r)})
 	}
 	for range r.Count(MaxDelegations, 1) {
 		m.TooLarge = append(m.TooLarge, &RemoteError{ErrTooLarge, r.String(MaxErrorText)})

@@ -112,6 +112,7 @@ func FuzzBodies(f *testing.F) {
 		_, _ = ReadLinearResponse(b)
 		_, _ = ReadRenewals(b)
 		_, _ = ReadEvicted(b)
+		_, _ = ReadKeyQuery(b)
 		_ = ReadConsistency(b).String()
 		_, _, _, _ = ReadWatermark(b)
 		_, _, _, _, _ = ReadClear(b)

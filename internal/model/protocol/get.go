@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
@@ -176,6 +177,43 @@ func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 		r.Fail("unknown get mode")
 	}
 	return g, cache, key, r.End()
+}
+
+// MaxQueriedKeys is the maximum number of keys in a KeyQuery.
+const MaxQueriedKeys = 256
+
+// A KeyQuery is the body of an OpQueryKeys. The reply has one boolean byte for each key,
+// which is true if the receiver stores the key, is loading it, or has a higher
+// ClearWatermark.
+type KeyQuery struct {
+	Cache string
+	Keys  []QueriedKey
+}
+
+// A QueriedKey is a key that the sender of a KeyQuery is about to load.
+type QueriedKey struct {
+	Key            string
+	ClearWatermark version.Version // sender's watermark of the last Clear of the key
+}
+
+// Encode returns the body of an OpQueryKeys.
+func (q *KeyQuery) Encode() []byte {
+	b := wire.AppendUvarint(wire.AppendString(nil, q.Cache), uint64(len(q.Keys)))
+	for _, k := range q.Keys {
+		b = AppendVersion(wire.AppendString(b, k.Key), k.ClearWatermark)
+	}
+	return b
+}
+
+// ReadKeyQuery decodes the body of an OpQueryKeys.
+func ReadKeyQuery(body []byte) (KeyQuery, error) {
+	r := wire.NewReader(body)
+	q := KeyQuery{Cache: r.String(MaxCacheName)}
+	q.Keys = make([]QueriedKey, r.Count(MaxQueriedKeys, 1))
+	for i := range q.Keys {
+		q.Keys[i] = QueriedKey{r.String(MaxKeyBytes), ReadVersion(&r)}
+	}
+	return q, r.End()
 }
 
 // Loaded is the result of running a loader for one key.
