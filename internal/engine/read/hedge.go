@@ -395,6 +395,9 @@ func (q *hedgedRead) markProgress(index int) {
 // response is expected. The other requests are given lateResponseGrace to
 // finish.
 func (q *hedgedRead) cancelCalls(ctx context.Context) {
+	if q.outstanding == 0 {
+		return
+	}
 	for _, a := range q.calls {
 		if ctx.Err() != nil || a.sawProgress || q.rd.peers.IsBacklogged(q.members[a.index]) {
 			a.cancel()

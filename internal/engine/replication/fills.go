@@ -28,7 +28,6 @@ type fillQueue struct {
 	mu             sync.Mutex
 	pending        []Item // guarded by mu
 	flushScheduled bool   // guarded by mu
-	lastFlushed    int    // number of items in the last flush; guarded by mu
 }
 
 // add queues an item and schedules a flush. It drops the item if the queue is
@@ -38,9 +37,6 @@ func (f *fillQueue) add(it Item) {
 	defer f.mu.Unlock()
 	if len(f.pending) >= maxPendingFills {
 		return
-	}
-	if f.pending == nil {
-		f.pending = make([]Item, 0, f.lastFlushed+f.lastFlushed/4)
 	}
 	f.pending = append(f.pending, it)
 	if !f.flushScheduled {
@@ -90,7 +86,7 @@ func (f *fillQueue) sendNow(ctx context.Context, items []Item) {
 func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 	f.mu.Lock()
 	items := f.pending
-	f.pending, f.flushScheduled, f.lastFlushed = nil, false, len(items)
+	f.pending, f.flushScheduled = nil, false
 	f.mu.Unlock()
 	for len(items) > 0 {
 		size, i := 0, 0

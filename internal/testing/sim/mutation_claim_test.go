@@ -20,6 +20,20 @@ var claimMutations = []mutation{
 		"getorload.go", "protocol.Loaded{Withheld: true, TTL: -1,", "protocol.Loaded{TTL: -1,"),
 	sourceRule("claim: abandoned loads are bounded", "TestAbandonedLoadsAreBounded",
 		"internal/engine/load/load.go", "!f.call.abandon()", "false"),
+	{
+		name: "query: a key that is being loaded is known",
+		test: []string{"./internal/engine/load", "TestKeyQueryReportsKnownKeys"},
+		edits: []edit{
+			{"internal/engine/read/read.go", "if rd.loader.IsLoading(ns, key) {", "if false {"},
+		},
+	},
+	{
+		name: "query: a known key is fetched before the load",
+		test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"},
+		edits: []edit{
+			{"internal/engine/repair/keyquery.go", "if !known {", "if !known || true {"},
+		},
+	},
 	sourceRule("reload: the fast path checks the fingerprint", "TestValueLoadedByOther",
 		"internal/engine/read/hits.go", "h.Fingerprint.Rejects(m.Extensions)", "false"),
 	sourceRule("reload: Touch keeps the fingerprint", "TestValueLoadedByOther",
