@@ -73,8 +73,8 @@ func (l *Loader) startAt(
 	if len(flights) == 0 {
 		return
 	}
-	// The goroutine may be lost to a loader that never returns, so the node waits for the
-	// end of the loads instead.
+	// A loader may never return, so Close waits for the loads to end rather than for the
+	// goroutine.
 	if !l.local.Tasks.Enter() {
 		l.fail(reg, flights, protocol.ErrClosed)
 		return
@@ -343,8 +343,8 @@ func (l *Loader) callAndWait(
 // The other flights have ended.
 //
 // The loader runs on the calling goroutine, so call may never return. It calls finish
-// in any case; see [task.CallHere]. cancel cancels ctx, which no other call may use, and
-// which finish must end.
+// in any case; see [task.CallHere]. ctx must belong to this call alone. cancel cancels
+// ctx, and finish must call it.
 func (l *Loader) call(
 	ctx context.Context,
 	cancel context.CancelFunc,

@@ -50,8 +50,9 @@ type keyQuery struct {
 }
 
 // filterSources returns the members from which this node must fetch key before it loads
-// the key. If any member knows the key, these are all members that have responded,
-// because their watermarks may show that the entry was deleted.
+// the key. It returns nil if no member knows the key. Otherwise it returns every member
+// that has replied, because a member without the key may have a watermark which shows that
+// the key was deleted. It overwrites members.
 func (s *Shards) filterSources(
 	ctx context.Context, members []ring.Member, ns *store.Namespace, key string,
 ) []ring.Member {

@@ -136,9 +136,11 @@ func (wr *Writer) WriteFast(from uint64, req *mux.Request) bool {
 	d := &deferredWrite{wr: wr}
 	w := &d.write
 	w.Read(&r)
-	// A touch stores the key's value again, which may be large.
-	if r.End() != nil || w.Retry || w.Touch {
+	if r.End() != nil || w.Retry {
 		return false
+	}
+	if w.NeedsPrimary() && wr.store.SizeOf(ns, w.Key) > maxFastBody {
+		return false // The evaluation copies the stored value.
 	}
 	w.Value = slices.Clone(w.Value)
 	w.RestoreExpiry(&wr.local.Skew, from)

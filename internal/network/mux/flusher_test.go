@@ -15,7 +15,7 @@ func newTestFlusher(t *testing.T) *Flusher {
 		tasks.Close()
 		tasks.Wait()
 	})
-	return NewFlusher(tasks)
+	return NewFlusher(tasks, func(value any, _ []byte) { t.Errorf("job panicked: %v", value) })
 }
 
 // flushedConn returns a TCP connection that uses f, and whose peer echoes requests.
@@ -81,6 +81,27 @@ func TestFramesOfOneReadShareAWrite(t *testing.T) {
 	require.EqualValues(t, 1, batches(conns[0]))
 	require.EqualValues(t, 1, batches(conns[1]))
 	require.Zero(t, f.load.Load())
+}
+
+func TestSlowReaderDelaysNoCaller(t *testing.T) {
+	f := newTestFlusher(t)
+	c := flushedConn(t, f)
+	f.beginRead()
+	defer f.endRead()
+	for _, load := range []int64{0, quietLoad + 1} {
+		f.addLoad(load)
+		_, err := c.Call(t.Context(), Request{}, nil)
+		require.NoError(t, err)
+	}
+}
+
+func TestPanicInJobIsReported(t *testing.T) {
+	f, panics, ran := newTestFlusher(t), make(chan any, 1), make(chan struct{})
+	f.onPanic = func(value any, _ []byte) { panics <- value }
+	f.Post(jobFunc(func() { panic("fault") }))
+	f.Post(jobFunc(func() { close(ran) }))
+	require.Equal(t, "fault", <-panics)
+	<-ran
 }
 
 func TestPeerThatDoesNotReadDelaysNoOtherPeer(t *testing.T) {

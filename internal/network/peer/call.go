@@ -126,7 +126,7 @@ func (p *Pool) IsBacklogged(m ring.Member) bool {
 	return r != nil && !r.is(responsive) && r.limiter.inFlight() > reservedCallsPerPeer
 }
 
-// setRequestFields sets the header fields that every request carries. The trace
+// setRequestFields sets the header fields of a request that has a context. The trace
 // context and the chain of enclosing loads come from ctx. The clock reading and
 // the view digest are this node's.
 func (p *Pool) setRequestFields(ctx context.Context, req *mux.Request) {

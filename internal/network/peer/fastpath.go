@@ -93,7 +93,8 @@ func (p *Pool) pendingResponse(r *Peer, req mux.Request, pending mux.Pending) Re
 }
 
 // InlineTimeout is how long the first attempt of a write, or of a request that the write
-// causes, may take before it gets a goroutine, a context and timers of its own.
+// causes, may take before it switches to the slow path, which has its own context and
+// timers.
 const InlineTimeout = 20 * time.Millisecond
 
 // A Continuation receives the result of [Pool.Start].
@@ -116,8 +117,9 @@ type AsyncCall struct {
 }
 
 // Start is like [Pool.Try] with a timeout of InlineTimeout, but does not wait. It passes
-// the results to then, possibly before it returns. The call is exempt from the in-flight
-// limits, so it must be made on behalf of a request that is subject to them.
+// the results to then, possibly before it returns. The request carries no deadline, trace
+// context or chain of loads. It is exempt from the in-flight limits, so it must be made on
+// behalf of a request that is subject to them.
 func (p *Pool) Start(call *AsyncCall, m ring.Member, req mux.Request, then Continuation) {
 	r := p.Find(m.Incarnation)
 	conn := r.readyConn()
