@@ -41,6 +41,7 @@ func FuzzServe(f *testing.F) {
 		Load: true, Policy: protocol.ReadPolicy{Intent: protocol.RefreshNow},
 		Cache: "c", Keys: []string{"here", "absent"},
 	}
+	query := protocol.KeyQuery{Cache: "c", Keys: []protocol.QueriedKey{{Key: "here"}}}
 	deleteTags := protocol.DeleteTags{
 		OpID: 7, Until: 1 << 63, Deletions: protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: 1, DeletedAt: 2}}},
 	}
@@ -85,7 +86,7 @@ func FuzzServe(f *testing.F) {
 		protocol.OpScan:           (&protocol.Scan{Cache: "c", Limit: 10, Values: true, Shards: shards}).Append(nil),
 		protocol.OpRenewals:       (&protocol.Renewals{Shard: 1, Seq: 2, Hashes: []uint64{3}}).Append(nil),
 		protocol.OpEvicted:        (&protocol.Evicted{Cache: "c", Key: "here"}).Append(nil),
-		protocol.OpQueryKeys:      (&protocol.KeyQuery{Cache: "c", Keys: []protocol.QueriedKey{{Key: "here"}}}).Encode(),
+		protocol.OpQueryKeys:      query.Encode(),
 		protocol.OpConsistency:    []byte("c"),
 		protocol.OpDeleteTags:     deleteTags.Encode(),
 		protocol.OpPushTags:       (&protocol.TagPage{Seq: 1}).Encode(),

@@ -64,7 +64,8 @@ func benchmarkLoads(b *testing.B, op func(cache *peercache.Cache[string], read f
 func startLoaders(b *testing.B, members int) (all []*peercache.Cache[string]) {
 	addrs := loopback.Addrs(b, members)
 	for _, addr := range addrs {
-		n := clustertest.StartNode(b, peercache.Config{Listen: addr, Join: addrs, Logger: slog.New(slog.DiscardHandler)})
+		cfg := peercache.Config{Listen: addr, Join: addrs, Logger: slog.New(slog.DiscardHandler)}
+		n := clustertest.StartNode(b, cfg)
 		cache, err := peercache.New(n, "cold", peercache.Options[string]{Load: loadRow})
 		require.NoError(b, err)
 		all = append(all, cache)

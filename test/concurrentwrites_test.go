@@ -211,6 +211,27 @@ func TestConcurrentWritesKeepFailuresApart(t *testing.T) {
 	})
 }
 
+// TestStalledReplicaBlocksNoOtherWrites starts more writes than may be in flight to their
+// primary, while their replica is paused.
+func TestStalledReplicaBlocksNoOtherWrites(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newWritersCluster(t, time.Millisecond)
+		stalled, healthy := clustertest.KeyOf(c.Cluster, 0, 2), clustertest.KeyOf(c.Cluster, 0, 1)
+		c.Pause(2)
+		var wg sync.WaitGroup
+		for range 3 * peer.MaxCallsPerPeer / 2 {
+			wg.Go(func() { assert.NoError(t, c.client.Set(t.Context(), stalled, "v")) })
+		}
+		time.Sleep(200 * time.Millisecond)
+		start := time.Now()
+		assert.NoError(t, c.client.Set(t.Context(), healthy, "v"))
+		assert.Equal(t, 4*time.Millisecond, time.Since(start))
+		c.Resume(2)
+		wg.Wait()
+	})
+}
+
 // TestConcurrentWritesFailOver kills a member at each stage of the writes.
 func TestConcurrentWritesFailOver(t *testing.T) {
 	long.Medium(t)

@@ -24,7 +24,8 @@ type Tracer struct {
 
 	// Extract is called on the member that receives a request, with the string
 	// that Inject returned on the sender. The request, including any loader
-	// call, is served with the returned context.
+	// call, is served with the returned context. Extract is skipped for requests
+	// that cannot reach a loader or start a span, such as hits and small writes.
 	Extract func(ctx context.Context, carried string) context.Context
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"os"
+	"sync/atomic"
 	"time"
 )
 
@@ -99,4 +100,21 @@ func (c *valuesContext) Value(key any) any {
 		return value
 	}
 	return c.Context.Value(key)
+}
+
+// AfterFunc is like [time.AfterFunc], but its stop function also releases f. The runtime
+// may keep a stopped timer, and all memory that its function refers to, until the timer
+// would have fired.
+func AfterFunc(d time.Duration, f func()) (stop func()) {
+	var pending atomic.Pointer[func()]
+	pending.Store(&f)
+	timer := time.AfterFunc(d, func() {
+		if f := pending.Load(); f != nil {
+			(*f)()
+		}
+	})
+	return func() {
+		timer.Stop()
+		pending.Store(nil)
+	}
 }

@@ -42,6 +42,18 @@ func (s *writeCall) size() int { return len(s.req.Body) + len(s.req.Tail) }
 func (wr *Writer) attempt(
 	ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write,
 ) (retry []*Write) {
+	if key, ok := wr.laneOf(ctx, ns, owner, writes); ok {
+		view, wasHealthy := wr.local.View.Load(), wr.peers.Healthy(owner)
+		leave, err := wr.lanes.enter(ctx, key)
+		if err != nil {
+			Fail(writes, err)
+			return nil
+		}
+		defer leave()
+		if wr.local.View.Load() != view || (wasHealthy && !wr.peers.Healthy(owner)) {
+			return writes // Another owner may have become the better choice during the wait.
+		}
+	}
 	size := sizeOf(writes)
 	s := writeCall{
 		owner:   owner,

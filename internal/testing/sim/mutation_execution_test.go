@@ -1,6 +1,9 @@
 package sim_test
 
-const machineFile = "internal/engine/primary/primary.go"
+const (
+	machineFile = "internal/engine/primary/primary.go"
+	barrierFile = "internal/engine/replication/barrier.go"
+)
 
 // executionMutations lists the rules for running the steps of a write on its primary.
 var executionMutations = []mutation{
@@ -8,6 +11,8 @@ var executionMutations = []mutation{
 		"internal/engine/replication/serve.go", "if len(req.Body) > maxFastBody {", "if req != nil {"),
 	sourceRule("execution: a goroutine takes over a late write", "TestSmallWritesNeedNoGoroutine",
 		"internal/engine/replication/serve.go", "\t\treturn peer.InlineTimeout\n", "\t\treturn time.Hour\n"),
+	sourceRule("execution: a stalled replica leaves room for other writes", "TestStalledReplicaBlocksNoOtherWrites",
+		"internal/engine/replication/lanes.go", "key.owners |= 1 << (i % 64)", "key.owners, _ = 3, i"),
 	engineRule("execution: a failed condition ends the turn", "replication", "TestConflictChangesNothing",
 		machineFile, "\t\tm.hasTurn = true\n", ""),
 }

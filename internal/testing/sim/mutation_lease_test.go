@@ -92,14 +92,14 @@ var leaseMutations = []mutation{
 		name: "lease: the primary waits for invalidations",
 		test: coherenceTest("TestWritesAreSeenAtOnce"),
 		edits: []edit{
-			{"internal/engine/replication/barrier.go", "if !w.version.IsZero() {", "if w.op == nil && !w.version.IsZero() {"},
+			{barrierFile, "if !w.version.IsZero() {", "if w.op == nil && !w.version.IsZero() {"},
 		},
 	},
 	{
 		name: "lease: the primary's fast path waits for invalidations",
 		test: coherenceTest("TestWritesAreSeenAtOnce"),
 		edits: []edit{
-			{"internal/engine/replication/barrier.go", "if !w.version.IsZero() {", "if w.op != nil && !w.version.IsZero() {"},
+			{barrierFile, "if !w.version.IsZero() {", "if w.op != nil && !w.version.IsZero() {"},
 		},
 	},
 	{
@@ -108,8 +108,8 @@ var leaseMutations = []mutation{
 		edits: []edit{
 			{machineFile, "case m.kind == Summed:", "case m.kind == Summed || m.kind == Repeated:"},
 			// The earlier attempt would otherwise wait on behalf of the retry.
-			{"internal/engine/replication/barrier.go", "\tx.wr.operations.end(x.writes)\n", ""},
-			{"internal/engine/replication/barrier.go", "NewBarrier(x.ns)", "NewBarrier(x.ns); x.wr.operations.end(x.writes)"},
+			{barrierFile, "\tx.wr.operations.end(x.writes)\n", ""},
+			{barrierFile, "NewBarrier(x.ns)", "NewBarrier(x.ns); x.wr.operations.end(x.writes)"},
 		},
 	},
 	{
