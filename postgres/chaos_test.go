@@ -163,7 +163,7 @@ func TestChaosDatabaseRestart(t *testing.T) {
 	c := chaosNew(t).start()
 	c.server.Stop()
 	c.server.Start()
-	require.Zero(t, c.finish(), "calls of Clear")
+	require.Positive(t, c.finish(), "calls of Clear")
 }
 
 // While the database is down, no leader can replace an evicted checkpoint.
@@ -172,7 +172,7 @@ func TestChaosFullCache(t *testing.T) {
 	c.server.Stop()
 	c.must(0, "Fill", 4*chaosMaxBytes)
 	c.server.Start()
-	require.Zero(t, c.finish(), "calls of Clear")
+	require.Positive(t, c.finish(), "calls of Clear")
 }
 
 // The standby misses the last commits, so cached rows go back to older versions.

@@ -46,14 +46,6 @@ type ruleState struct {
 	Writers     []uint32 // transactions that must end before the Clear
 }
 
-// A history identifies a database system and its timeline. Log positions are comparable
-// only within one history. After a failover, rows may have gone back to older values
-// without any change in the stream.
-type history struct {
-	System   string
-	Timeline int32
-}
-
 // resume compares the stored checkpoint with the slot, which this member must hold, and
 // schedules a Clear of the caches that may have missed changes.
 func (l *leader) resume(ctx context.Context) error {
@@ -75,7 +67,7 @@ func (l *leader) resume(ctx context.Context) error {
 	case old.Rules == nil:
 		gap = "the cluster has no checkpoint"
 	case old.History != l.state.History || old.LSN > end:
-		gap = "the database has failed over or was restored"
+		gap = reasonNewHistory
 	case old.LSN < l.state.LSN:
 		gap = "the slot is ahead of the cluster's checkpoint"
 	case l.crossedPartition(old):

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -33,11 +34,8 @@ func (f *Follower) runElections(ctx context.Context) {
 			return
 		case hasCode(err, codeObjectInUse): // Another member was faster.
 			err = nil
-		case err != nil:
-			f.db.Reset() // After a failover, the connections may lead to the wrong server.
-			if led {     // Let the other members go first.
-				delay += pollInterval / 2
-			}
+		case err != nil && led:
+			delay += pollInterval / 2 // Let the other members go first.
 		}
 		f.report(began, err)
 	}
@@ -51,7 +49,8 @@ func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
 	if f.db.queryRow(ctx, query, []any{f.name}, &taken) == nil && taken {
 		return false, nil
 	}
-	l := &leader{Follower: f}
+	f.db.Reset() // After a failover, the connection may lead to the wrong server.
+	l := &leader{Follower: f, connectedAt: time.Now()}
 	if canLead, err := f.checkSetup(ctx); !canLead {
 		return false, err
 	}
@@ -110,11 +109,18 @@ func (f *Follower) connectReplication(ctx context.Context) (*pgconn.PgConn, erro
 func (l *leader) acquire(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	system, err := pglogrepl.IdentifySystem(ctx, l.conn)
+	results, err := l.conn.Exec(ctx, "SELECT "+serverSQL).ReadAll()
 	if err != nil {
 		return err
 	}
-	l.state.History = history{system.SystemID, system.Timeline}
+	var s server
+	if err := json.Unmarshal(results[0].Rows[0][0], &s); err != nil {
+		return err
+	}
+	if s.ReadOnly {
+		return errReadOnly
+	}
+	l.state.History = s.History
 	return pglogrepl.StartReplication(ctx, l.conn, quote(l.name), 0, pglogrepl.StartReplicationOptions{
 		PluginArgs: []string{"proto_version '1'", "publication_names '" + l.name + "'", "messages 'true'"},
 	})

@@ -44,10 +44,11 @@ var (
 // with step 3 is called marked, and begins with a check of the catalog.
 type leader struct {
 	*Follower
-	conn    *pgconn.PgConn
-	checked *catalog      // catalog that state reflects
-	state   checkpoint    // progress of step 2
-	saved   atomic.Uint64 // position of the stored checkpoint
+	conn        *pgconn.PgConn
+	connectedAt time.Time     // time after which all connections of the Follower were opened
+	checked     *catalog      // catalog that state reflects
+	state       checkpoint    // progress of step 2
+	saved       atomic.Uint64 // position of the stored checkpoint
 }
 
 // run follows the stream until an error occurs or ctx is done.
@@ -150,9 +151,12 @@ func (l *leader) readMessage() (kind byte, body []byte, err error) {
 
 // confirm keeps reporting the position of the stored checkpoint, which also prevents a
 // timeout on the server while the other goroutines wait. It only writes to the socket, so
-// it can run alongside receive.
+// it can run alongside receive. It ends the leadership if the primary has changed.
 func (l *leader) confirm(ctx context.Context) error {
 	for sleep(ctx, pollInterval/2) {
+		if err := l.checkPrimary(); err != nil {
+			return err
+		}
 		// pglogrepl also sends the write position as the flush position.
 		status := pglogrepl.StandbyStatusUpdate{WALWritePosition: pglogrepl.LSN(l.saved.Load()), ReplyRequested: true}
 		if err := pglogrepl.SendStandbyStatusUpdate(ctx, l.conn, status); err != nil {

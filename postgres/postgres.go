@@ -48,8 +48,9 @@ const (
 // the same Name.
 type Config struct {
 	// ConnString is a URL or a keyword/value string as in libpq. It must lead to the primary,
-	// without a connection pooler, and its role needs the REPLICATION attribute. A member
-	// keeps one connection, and the leader three.
+	// without a connection pooler, and its role needs the REPLICATION attribute. If it lists
+	// several hosts, the first writable host is used, whatever target_session_attrs says.
+	// A member keeps one connection, and the leader three.
 	ConnString string
 
 	// Name is the name of the replication slot and of the publication. It consists of up to
@@ -97,11 +98,13 @@ type Follower struct {
 	db          connection
 	leaderDB    connection              // connected only while this member creates the slot or leads
 	catalog     atomic.Pointer[catalog] // result of the last readCatalog
+	primary     atomic.Pointer[primary] // nil until the watchdog has reached a primary
 	checkpoints *peercache.Cache[checkpoint]
 	markers     chan chan<- marker // requests to runMarkers
 
 	ctx   context.Context // canceled by Close
 	close func()
+	tasks sync.WaitGroup
 
 	mu          sync.Mutex
 	stats       Stats       // without Lag and Err
@@ -122,9 +125,10 @@ var validName = regexp.MustCompile(`^[a-z0-9_]{1,63}$`)
 // loaders read it. The first leader of a cluster clears the caches.
 //
 // If the database or a rule is not set up correctly, Follow changes nothing and returns a
-// [*SetupError]. Follow succeeds, however, if the database is unreachable, or if a migration
-// has broken a rule that the running cluster already follows. The Follower then keeps trying,
-// and [Follower.Stats] and [Follower.Sync] report the problem.
+// [*SetupError]. Follow succeeds, however, if the database is unreachable. It also succeeds
+// if node joins a cluster that has been following under the same Name, whatever has gone
+// wrong with the server since, unless a rule is broken that the cluster does not have yet.
+// The Follower then keeps trying, and [Follower.Stats] and [Follower.Sync] report the problem.
 //
 // Follow creates a cache named "postgres/" + Name on node, and fails if that cache exists.
 func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule) (*Follower, error) {
@@ -144,13 +148,12 @@ func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule
 	}
 	var cancel context.CancelFunc
 	f.ctx, cancel = context.WithCancel(context.Background())
-	var wg sync.WaitGroup
 	for _, run := range []func(context.Context){f.runElections, f.runMarkers, f.runSyncs, f.runWatchdog} {
-		wg.Go(func() { run(f.ctx) })
+		f.tasks.Go(func() { run(f.ctx) })
 	}
 	f.close = sync.OnceFunc(func() {
 		cancel()
-		wg.Wait()
+		f.tasks.Wait()
 		f.db.Close()
 		f.leaderDB.Close()
 		f.checkpoints.Close()
@@ -187,6 +190,10 @@ func (f *Follower) open(connString string) error {
 	config.MinIdleConns = 0
 	// Leave time for the next host if there are several.
 	config.ConnConfig.ConnectTimeout = cmp.Or(config.ConnConfig.ConnectTimeout, 2*time.Second)
+	if hasSeveralHosts(&config.ConnConfig.Config) {
+		// An earlier host may have become a standby, or may be a former primary.
+		config.ConnConfig.ValidateConnect = pgconn.ValidateConnectTargetSessionAttrsReadWrite
+	}
 	params := config.ConnConfig.RuntimeParams
 	maps.DeleteFunc(params, func(name, _ string) bool {
 		return name == "replication" || strings.EqualFold(name, "DateStyle")
@@ -202,10 +209,21 @@ func (f *Follower) open(connString string) error {
 		"plan_cache_mode":    "force_generic_plan",
 	})
 	f.catalog.Store(new(catalog))
-	if f.db.Pool, err = pgxpool.NewWithConfig(context.Background(), config); err == nil {
-		f.leaderDB.Pool, err = pgxpool.NewWithConfig(context.Background(), config.Copy())
+	f.leaderDB.Pool, err = pgxpool.NewWithConfig(context.Background(), config.Copy())
+	if err != nil {
+		return err
 	}
+	config.MaxConnLifetime, config.MaxConnLifetimeJitter = connectionLifetime, 0
+	f.db.Pool, err = pgxpool.NewWithConfig(context.Background(), config)
 	return err
+}
+
+// hasSeveralHosts reports whether c lists more than one server. The fallbacks also include
+// the same server with other TLS settings.
+func hasSeveralHosts(c *pgconn.Config) bool {
+	return slices.ContainsFunc(c.Fallbacks, func(other *pgconn.FallbackConfig) bool {
+		return other.Host != c.Host || other.Port != c.Port
+	})
 }
 
 // hasMisplacedPassword reports whether a password may have been parsed as a field that
@@ -218,10 +236,13 @@ func hasMisplacedPassword(c *pgconn.Config) bool {
 
 // setUp performs the steps of Follow that can block.
 func (f *Follower) setUp(ctx context.Context) (err error) {
-	canLead, checkErr := f.checkSetup(ctx)
-	if !canLead && errors.As(checkErr, new(*SetupError)) {
+	_, checkErr := f.checkSetup(ctx)
+	var ruleProblems SetupError
+	f.checkRules(&ruleProblems)
+	if ruleProblems.Problems != nil {
 		return checkErr
-	} else if ctx.Err() != nil {
+	}
+	if ctx.Err() != nil {
 		return fmt.Errorf("postgres: follow: %w", ctx.Err())
 	}
 	f.checkpoints, err = peercache.New(f.node, "postgres/"+f.name, peercache.Options[checkpoint]{
@@ -230,7 +251,7 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 	if err != nil {
 		return fmt.Errorf("postgres: follow: %w", err)
 	}
-	if canLead && checkErr != nil && !f.clusterHasBrokenRules(ctx) {
+	if errors.As(checkErr, new(*SetupError)) && !f.joinsFollowingCluster(ctx) {
 		f.checkpoints.Close()
 		return checkErr
 	}
@@ -246,13 +267,10 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 	return nil
 }
 
-// clusterHasBrokenRules reports whether the cluster already has each broken rule of this
-// member. Such a rule has worked before, and must not keep a replacement process from starting.
-func (f *Follower) clusterHasBrokenRules(ctx context.Context) bool {
-	const query = "SELECT FROM pg_replication_slots WHERE slot_name = $1"
-	if f.db.queryRow(ctx, query, []any{f.name}) != nil {
-		return false // The cluster does not follow this database.
-	}
+// joinsFollowingCluster reports whether the cluster has been following, and already has each
+// broken rule of this member. The set-up has then worked before, and a problem must not keep
+// a replacement process from starting.
+func (f *Follower) joinsFollowingCluster(ctx context.Context) bool {
 	joining, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	_ = f.node.WaitReady(joining) // A node that is still copying shards can read too.
@@ -264,7 +282,7 @@ func (f *Follower) clusterHasBrokenRules(ctx context.Context) bool {
 			return false
 		}
 	}
-	return true
+	return c.Rules != nil
 }
 
 // Stats returns the current state. It does not contact the database.

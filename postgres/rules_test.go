@@ -483,8 +483,9 @@ func TestReconnectsAfterErrors(t *testing.T) {
 	x.await("an error", func() bool { return f.Stats().Err != nil })
 	x.server.Start()
 	x.use(x.server)
+	x.sync(f)
 	x.deletes(f, update, "1")
-	require.EqualValues(t, 1, f.Stats().Clears)
+	require.EqualValues(t, 2, f.Stats().Clears, "a restart cannot be told from a restore")
 }
 
 func TestMaxLag(t *testing.T) {

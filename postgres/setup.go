@@ -133,7 +133,7 @@ const minVersion = 15
 type settings struct {
 	Version, MaxSenders, MaxSlots, Slots      int
 	Role, Application, WALLevel, StandbyNames string
-	InRecovery, MayReplicate                  bool
+	InRecovery, ReadOnly, MayReplicate        bool
 	// SlotFits reports whether the slot has the right database and plugin. It is nil if
 	// the slot does not exist.
 	SlotFits *bool
@@ -148,6 +148,7 @@ const settingsSQL = `SELECT json_build_object(
   'Role', session_user, 'Application', current_setting('application_name'),
   'MayReplicate', (SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = session_user),
   'WALLevel', current_setting('wal_level'), 'InRecovery', pg_is_in_recovery(),
+  'ReadOnly', current_setting('transaction_read_only')::bool,
   'StandbyNames', current_setting('synchronous_standby_names'),
   'SlotFits', (SELECT (plugin = 'pgoutput' AND database = current_database()) IS TRUE
     FROM pg_replication_slots WHERE slot_name = $1),
@@ -164,9 +165,13 @@ func (f *Follower) checkServer(ctx context.Context, problems *SetupError) (*sett
 	}
 	if s.InRecovery {
 		problems.add("the server is a standby; ConnString must lead to the primary")
+	} else if s.ReadOnly {
+		problems.add("default_transaction_read_only is on for role %s, as on a former primary; "+
+			"ConnString must lead to a primary that is writable for this role", quote(s.Role))
 	}
 	if s.WALLevel != "logical" {
-		problems.add("wal_level is %s instead of logical; restart the server after changing it", s.WALLevel)
+		problems.add("wal_level is %s instead of logical; change it on this server and on each standby, "+
+			"and restart them", s.WALLevel)
 		problems.fix("ALTER SYSTEM SET wal_level = logical")
 	}
 	if s.MaxSenders == 0 {

@@ -25,12 +25,15 @@ var ErrNotFollowed = errors.New("postgres: the leader does not follow all rules 
 // Sync waits until the caches reflect every commit that returned before the call. After it
 // returns nil, no member serves an entry that such a commit has made stale, with the same
 // exceptions as for [peercache.Cache.Delete]. During a network partition, that covers only
-// the caller's side. Sync commits a small transaction, which concurrent calls share.
+// the caller's side. If the database's name moves while the former primary stays writable,
+// Sync can miss commits to the new primary for about 10 seconds. Sync commits a small
+// transaction, which concurrent calls share.
 //
 // While the database or the stream is down, Sync waits until ctx is done, and then returns
 // the context's error together with the cause. If a table's set-up is broken or the leader
 // lacks a rule, Sync waits for the other rules, and returns a [*SetupError] or
-// [ErrNotFollowed]. After Close, it returns [peercache.ErrClosed].
+// [ErrNotFollowed]. It also returns a SetupError if no member can follow the server, for
+// example because that is a standby. After Close, it returns [peercache.ErrClosed].
 func (f *Follower) Sync(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -152,8 +155,6 @@ func (f *Follower) mark(ctx context.Context) marker {
 
 // runMarkers sends one marker at a time, for all callers that are waiting by then.
 func (f *Follower) runMarkers(ctx context.Context) {
-	const query = `SELECT lsn::text, system_identifier::text, ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::int
-		FROM pg_logical_emit_message(true, $1, ''::text) lsn, pg_control_system()`
 	for {
 		var callers []chan<- marker
 		select {
@@ -165,13 +166,28 @@ func (f *Follower) runMarkers(ctx context.Context) {
 		for range len(f.markers) {
 			callers = append(callers, <-f.markers)
 		}
-		m := marker{sentAt: time.Now()}
-		m.err = f.db.queryRow(ctx, query, []any{f.name}, &m.lsn, &m.history.System, &m.history.Timeline)
+		m := f.sendMarker(ctx)
 		f.update(func(*Stats) { f.markerErr = m.err })
 		for _, reply := range callers {
 			reply <- m
 		}
 	}
+}
+
+// sendMarker writes a marker to the log. A read-only server would accept the marker, but
+// must not confirm a Sync, because the application may commit to another server by now.
+func (f *Follower) sendMarker(ctx context.Context) marker {
+	const query = `SELECT CASE WHEN current_setting('transaction_read_only')::bool THEN '0/0'
+		ELSE pg_logical_emit_message(true, $1, ''::text)::text END, ` + serverSQL
+	m := marker{sentAt: time.Now()}
+	var s server
+	m.err = f.db.queryRow(ctx, query, []any{f.name}, &m.lsn, &s)
+	m.history = s.History
+	if s.ReadOnly {
+		m.err = errReadOnly
+		f.db.Reset() // A new connection may lead to the new primary.
+	}
+	return m
 }
 
 // maxSharedSyncs is the number of calls that can wait for the next marker.

@@ -40,18 +40,24 @@ type slotStatus struct {
 	Blockers []uint32 // processes for which the creation of the slot waits
 }
 
-const slotStatusSQL = `SELECT coalesce((
-  SELECT json_build_object('Retained', pg_current_wal_lsn() - restart_lsn, 'PID', active_pid,
+const slotStatusSQL = `coalesce((
+  SELECT json_build_object('PID', active_pid,
+    'Retained', CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() - restart_lsn END,
     'Blockers', CASE WHEN confirmed_flush_lsn IS NULL THEN pg_blocking_pids(active_pid) END)
   FROM pg_get_replication_slots() WHERE slot_name = $1), '{}')`
 
-// runWatchdog updates Stats.RetainedWAL, reports a stalled stream and enforces Config.MaxLag.
+// runWatchdog updates Stats.RetainedWAL, notices a change of the primary, reports a stalled
+// stream and enforces Config.MaxLag.
 func (f *Follower) runWatchdog(ctx context.Context) {
+	var settled time.Time // primary.since of the last primary that needs no further Clear
 	for ok := true; ok; ok = sleep(ctx, f.interval(pollInterval)) {
-		var slot slotStatus
-		err := f.db.queryRow(ctx, slotStatusSQL, []any{f.name}, &slot)
+		slot, err := f.inspect(ctx)
 		if err == nil {
 			f.update(func(s *Stats) { s.RetainedWAL = slot.Retained })
+			p := f.primary.Load()
+			if p != nil && !p.since.Equal(settled) && f.clearIfUnfollowed(ctx, p) {
+				settled = p.since
+			}
 		}
 		// Do not clear while the database is down, because nothing could be reloaded. A server
 		// that rejects the follower's role is up.
@@ -140,14 +146,16 @@ func (f *Follower) clearLaggingRules(ctx context.Context) {
 			}
 		}
 	})
-	if ids == nil {
-		return
-	}
-	err := f.checkpoints.Set(ctx, "cleared/"+hash(ids), checkpoint{}, peercache.IfAbsent(), peercache.WithTTL(f.maxLag))
-	if err != nil && !errors.Is(err, peercache.ErrPartialWrite) {
+	if ids == nil || !f.claim(ctx, "cleared/"+hash(ids), f.maxLag) {
 		return
 	}
 	if err := f.invalidate(ctx, b); err != nil && ctx.Err() == nil {
 		f.log.Warn("cannot clear caches", "err", err)
 	}
+}
+
+// claim reports whether this member is the first to claim a task within ttl.
+func (f *Follower) claim(ctx context.Context, task string, ttl time.Duration) bool {
+	err := f.checkpoints.Set(ctx, task, checkpoint{}, peercache.IfAbsent(), peercache.WithTTL(ttl))
+	return err == nil || errors.Is(err, peercache.ErrPartialWrite)
 }
