@@ -166,13 +166,15 @@ func TestChaosDatabaseRestart(t *testing.T) {
 	require.Positive(t, c.finish(), "calls of Clear")
 }
 
-// While the database is down, no leader can replace an evicted checkpoint.
+// While the database is unreachable, no leader can replace an evicted checkpoint.
 func TestChaosFullCache(t *testing.T) {
 	c := chaosNew(t).start()
-	c.server.Stop()
+	for i := range c.members {
+		c.must(i, "Cut", []string{chaosSocket(c.server.Dir)})
+	}
 	c.must(0, "Fill", 4*chaosMaxBytes)
-	c.server.Start()
-	require.Positive(t, c.finish(), "calls of Clear")
+	c.reconnect(0, 1, 2)
+	require.Zero(t, c.finish(), "calls of Clear")
 }
 
 // The standby misses the last commits, so cached rows go back to older versions.

@@ -3,20 +3,17 @@ package postgres
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net"
+	"net/netip"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
-
-	"github.com/peercache/peercache"
 )
 
 const (
-	// connectionLifetime is how long a member uses one connection for its markers and
-	// checks. Only a new connection shows that the database's name has moved to another
-	// server, if the former primary stays up.
-	connectionLifetime = 10 * time.Second
+	// probeInterval is the time between a member's checks of where Config.ConnString leads.
+	probeInterval = 10 * time.Second
 	// takeoverTimeout is how long the members wait for a leader on a new primary, before
 	// they clear the caches without one.
 	takeoverTimeout = 5 * time.Second
@@ -32,7 +29,7 @@ var (
 // A history identifies one run of a primary. Log positions are comparable only within one
 // history. After a failover or a restore, rows may have gone back to older values without
 // any change in the stream. A restore from a base backup or a disk snapshot keeps the
-// system identifier and the timeline, so it cannot be told from a restart.
+// system identifier and the timeline, so the follower cannot distinguish it from a restart.
 type history struct {
 	System   string
 	Timeline int32 // 0 on a standby
@@ -62,11 +59,37 @@ const serverSQL = `json_build_object(
 type primary struct {
 	server
 	dialed net.Addr // may belong to a proxy
-	// since and askedAt are the times at which the first and the latest query began that
-	// found this history.
+	// since is when this member first saw this history. askedAt is when its latest check
+	// began.
 	since, askedAt time.Time
 	// isSuccessor is true if this member has seen another primary before.
 	isSuccessor bool
+}
+
+// runProbes renews the connection for markers and checks if Config.ConnString no longer leads
+// to its server. If the former primary stays up, only a new connection shows that the name has
+// moved. The probe has a connection of its own, so that a host that is down delays no Sync.
+func (f *Follower) runProbes(ctx context.Context) {
+	for sleep(ctx, probeInterval) {
+		s, err := f.probe(ctx)
+		p := f.primary.Load()
+		if err != nil || s.ReadOnly || p == nil || s.History != p.History {
+			f.db.Reset()
+		}
+	}
+}
+
+// probe describes the server to which a new connection leads.
+func (f *Follower) probe(ctx context.Context) (s server, err error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	conn, err := pgx.ConnectConfig(ctx, f.db.Config().ConnConfig)
+	if err != nil {
+		return s, err
+	}
+	defer conn.Close(ctx)
+	err = conn.QueryRow(ctx, "SELECT "+serverSQL).Scan(&s)
+	return s, err
 }
 
 // inspect returns the status of the slot, and updates f.primary. If the primary has
@@ -100,10 +123,17 @@ func (f *Follower) inspect(ctx context.Context) (slot slotStatus, err error) {
 	return slot, nil
 }
 
-// isRestartOf reports whether p seems to be the same server as before.
+// isRestartOf reports whether p seems to run in the place of before, which therefore has left
+// no slot behind. That includes an upgrade or a restore in place.
 func (p *primary) isRestartOf(before *primary) bool {
-	return p.hasTimelineOf(before) && p.Host == before.Host && p.Port == before.Port &&
-		p.dialed.String() == before.dialed.String()
+	if p.Host != before.Host || p.Port != before.Port {
+		return false
+	}
+	if ip, err := netip.ParseAddr(p.Host); err == nil && !ip.IsLoopback() {
+		return true
+	}
+	// Each server may have a proxy of its own that connects locally.
+	return p.hasTimelineOf(before) && p.dialed.String() == before.dialed.String()
 }
 
 func (p *primary) hasTimelineOf(other *primary) bool {
@@ -122,27 +152,32 @@ func (l *leader) checkPrimary() error {
 
 // clearIfUnfollowed clears the caches if the checkpoint belongs to another history than p,
 // and no leader has appeared to do so. They may hold rows that the database has lost.
-// clearIfUnfollowed reports whether the checkpoint now belongs to p.
-func (f *Follower) clearIfUnfollowed(ctx context.Context, p *primary) (settled bool) {
-	if time.Since(p.since) < takeoverTimeout && f.setupErrorSince(p.since) == nil {
+// clearIfUnfollowed reports whether p needs no further Clear.
+func (f *Follower) clearIfUnfollowed(ctx context.Context, p *primary, slot slotStatus) (settled bool) {
+	mayGetLeader := time.Since(p.since) < takeoverTimeout && f.setupErrorSince(p.since) == nil
+	if mayGetLeader || (slot.PID != 0 && slot.Blockers == nil) {
 		return false
 	}
-	c, found, err := f.checkpoints.Lookup(ctx, checkpointKey)
+	// During a rollout, the members have different rules, and each set needs its own Clear.
+	b, ids := newBatch(len(f.rules)), []string(nil)
+	for i, r := range f.rules {
+		b.clear(i, reasonNewHistory)
+		ids = append(ids, r.id())
+	}
+	doneKey := "unfollowed/" + hash(ids)
+	stored, err := f.checkpoints.LookupMany(ctx, []string{checkpointKey, doneKey})
+	c, hasCheckpoint := stored[checkpointKey]
 	switch {
-	case err != nil || (!found && !p.isSuccessor):
+	case err != nil || (!hasCheckpoint && !p.isSuccessor):
 		return false
-	case c.History == p.History:
+	case c.History == p.History && (c.LSN != 0 || stored[doneKey].History == p.History):
 		return true
-	case !f.claim(ctx, "unfollowed/"+hash(p.History), retryTimeout):
+	case !f.claim(ctx, doneKey+"/"+hash(p.History), retryTimeout):
 		return false // If the other member fails, its claim expires.
-	}
-	b := newBatch(len(f.rules))
-	for rule := range f.rules {
-		b.clear(rule, reasonNewHistory)
 	}
 	err = f.invalidate(ctx, b)
 	if err == nil {
-		err = f.recordClear(ctx, p.History)
+		err = f.recordClear(ctx, p.History, doneKey)
 	}
 	if err != nil && ctx.Err() == nil {
 		f.log.Warn("cannot clear caches", "err", err)
@@ -150,18 +185,18 @@ func (f *Follower) clearIfUnfollowed(ctx context.Context, p *primary) (settled b
 	return err == nil
 }
 
-// recordClear moves the checkpoint to the start of history h, unless a leader has already
-// done so. No other member then clears the caches, except for the next leader, which finds
-// the slot ahead of the checkpoint.
-func (f *Follower) recordClear(ctx context.Context, h history) error {
+// recordClear stores history h under doneKey. It also moves the checkpoint to the start of h,
+// unless a leader has stored a checkpoint of h. Whichever server the next leader follows, it
+// then finds a gap, and clears the entries that have been loaded in the meantime.
+func (f *Follower) recordClear(ctx context.Context, h history, doneKey string) error {
 	_, err := f.checkpoints.Update(ctx, checkpointKey, func(c checkpoint, _ bool) (checkpoint, error) {
 		if c.History != h {
 			c.History, c.LSN = h, 0
 		}
 		return c, nil
 	})
-	if err != nil && !errors.Is(err, peercache.ErrPartialWrite) {
-		return fmt.Errorf("postgres: store checkpoint: %w", err)
+	if err != nil {
+		return err
 	}
-	return nil
+	return f.checkpoints.Set(ctx, doneKey, checkpoint{History: h})
 }

@@ -220,9 +220,9 @@ func TestFailoverToServerThatCannotBeFollowed(t *testing.T) {
 
 	standby.Promote()
 	x.await("a Clear", func() bool { return !a.has("1") })
-	a.await("the record of the Clear", func() bool {
-		c, _, _ := first.checkpoints.Lookup(x.ctx(), checkpointKey)
-		return c.LSN == 0
+	x.await("the record of the Clear", func() bool {
+		c, _, _ := first.checkpoints.Lookup(x.ctx(), "unfollowed/"+hash([]string{first.rules[0].id()}))
+		return c.History.Started != 0
 	})
 	a.put("1")
 	second.Close()
@@ -256,6 +256,8 @@ func TestReadOnlyServerIsRefused(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL+"ALTER ROLE follower SET default_transaction_read_only = on",
 		"autovacuum=off")
 	x.refused([]Rule{x.byID()}, "default_transaction_read_only")
+	x.config.ConnString = bothHosts(x.server, x.server.NewStandby())
+	x.refused([]Rule{x.byID()}, "no host in ConnString is a writable primary")
 }
 
 // On 15.18 and 18.6, a primary keeps its logical slots when it is restarted as a standby. With

@@ -38,7 +38,8 @@ func (f *Follower) dropFormerSlot(ctx context.Context, former *primary) {
 	ctx, cancel := context.WithTimeout(ctx, formerTimeout)
 	defer cancel()
 	start, warned := time.Now(), false
-	// Without a promotion, an unreachable server has probably just got a new address.
+	// If the timeline is unchanged, no standby was promoted. An unreachable server has then
+	// probably just moved to a new address, which is no reason for a warning.
 	expectsFormer := !f.primary.Load().hasTimelineOf(former)
 	for {
 		addr, err := f.tryFormer(ctx, former)
@@ -48,7 +49,7 @@ func (f *Follower) dropFormerSlot(ctx context.Context, former *primary) {
 		mustWarn := expectsFormer || !errors.Is(err, errNotReached)
 		if mustWarn && !warned && time.Since(start) >= formerWarnDelay {
 			warned = true
-			f.log.Warn("the slot may remain on the former primary; drop it there if that server is still in use",
+			f.log.Warn("the slot may remain on the former primary; drop it there, but not on the current primary",
 				"server", addr.String(), "sql", fmt.Sprintf("SELECT pg_drop_replication_slot('%s');", f.name), "err", err)
 		}
 		if !sleep(ctx, min(max(time.Since(start)/8, pollInterval), maxFormerDelay)) {
@@ -128,7 +129,8 @@ func (f *Follower) dropSlotAt(ctx context.Context, addr net.Addr, system string)
 }
 
 // connectTo is like connecting with Config.ConnString, but dials addr for each of its hosts,
-// and accepts a standby. The server's certificate must still match one of these hosts.
+// and accepts a standby. With sslmode=verify-full, the server's certificate must still match
+// one of these hosts.
 func (f *Follower) connectTo(ctx context.Context, addr net.Addr) (*pgx.Conn, error) {
 	config := f.db.Config().ConnConfig // a copy
 	dial := config.DialFunc

@@ -50,7 +50,8 @@ type Config struct {
 	// ConnString is a URL or a keyword/value string as in libpq. It must lead to the primary,
 	// without a connection pooler, and its role needs the REPLICATION attribute. If it lists
 	// several hosts, the first writable host is used, whatever target_session_attrs says.
-	// A member keeps one connection, and the leader three.
+	// A member keeps one connection, and the leader three. Every 10 seconds, a member briefly
+	// opens another connection, to learn whether the primary has changed.
 	ConnString string
 
 	// Name is the name of the replication slot and of the publication. It consists of up to
@@ -125,10 +126,11 @@ var validName = regexp.MustCompile(`^[a-z0-9_]{1,63}$`)
 // loaders read it. The first leader of a cluster clears the caches.
 //
 // If the database or a rule is not set up correctly, Follow changes nothing and returns a
-// [*SetupError]. Follow succeeds, however, if the database is unreachable. It also succeeds
-// if node joins a cluster that has been following under the same Name, whatever has gone
-// wrong with the server since, unless a rule is broken that the cluster does not have yet.
-// The Follower then keeps trying, and [Follower.Stats] and [Follower.Sync] report the problem.
+// [*SetupError]. Follow succeeds, however, if the database is unreachable. If node joins a
+// cluster that has been following under the same Name, Follow also succeeds if the server's
+// set-up is now wrong or the server rejects the login. It still fails if this process adds a
+// new rule that is broken. If Follow succeeds despite a problem, the Follower keeps trying,
+// and [Follower.Stats] and [Follower.Sync] report the problem.
 //
 // Follow creates a cache named "postgres/" + Name on node, and fails if that cache exists.
 func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule) (*Follower, error) {
@@ -148,7 +150,8 @@ func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule
 	}
 	var cancel context.CancelFunc
 	f.ctx, cancel = context.WithCancel(context.Background())
-	for _, run := range []func(context.Context){f.runElections, f.runMarkers, f.runSyncs, f.runWatchdog} {
+	loops := []func(context.Context){f.runElections, f.runMarkers, f.runSyncs, f.runWatchdog, f.runProbes}
+	for _, run := range loops {
 		f.tasks.Go(func() { run(f.ctx) })
 	}
 	f.close = sync.OnceFunc(func() {
@@ -209,12 +212,9 @@ func (f *Follower) open(connString string) error {
 		"plan_cache_mode":    "force_generic_plan",
 	})
 	f.catalog.Store(new(catalog))
-	f.leaderDB.Pool, err = pgxpool.NewWithConfig(context.Background(), config.Copy())
-	if err != nil {
-		return err
+	if f.db.Pool, err = pgxpool.NewWithConfig(context.Background(), config); err == nil {
+		f.leaderDB.Pool, err = pgxpool.NewWithConfig(context.Background(), config.Copy())
 	}
-	config.MaxConnLifetime, config.MaxConnLifetimeJitter = connectionLifetime, 0
-	f.db.Pool, err = pgxpool.NewWithConfig(context.Background(), config)
 	return err
 }
 
@@ -244,6 +244,9 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 	}
 	if ctx.Err() != nil {
 		return fmt.Errorf("postgres: follow: %w", ctx.Err())
+	}
+	if errors.Is(checkErr, pgconn.ErrReadOnlyConnection) {
+		checkErr = &SetupError{Problems: []string{"no host in ConnString is a writable primary: " + checkErr.Error()}}
 	}
 	f.checkpoints, err = peercache.New(f.node, "postgres/"+f.name, peercache.Options[checkpoint]{
 		MinBytes: checkpointReserve, DisableNearLeases: true,

@@ -26,14 +26,14 @@ var ErrNotFollowed = errors.New("postgres: the leader does not follow all rules 
 // returns nil, no member serves an entry that such a commit has made stale, with the same
 // exceptions as for [peercache.Cache.Delete]. During a network partition, that covers only
 // the caller's side. If the database's name moves while the former primary stays writable,
-// Sync can miss commits to the new primary for about 10 seconds. Sync commits a small
-// transaction, which concurrent calls share.
+// Sync can miss commits to the new primary for 10 seconds plus the time to live of the DNS
+// record. Sync commits a small transaction, which concurrent calls share.
 //
 // While the database or the stream is down, Sync waits until ctx is done, and then returns
 // the context's error together with the cause. If a table's set-up is broken or the leader
 // lacks a rule, Sync waits for the other rules, and returns a [*SetupError] or
 // [ErrNotFollowed]. It also returns a SetupError if no member can follow the server, for
-// example because that is a standby. After Close, it returns [peercache.ErrClosed].
+// example because the only host is a standby. After Close, it returns [peercache.ErrClosed].
 func (f *Follower) Sync(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -55,7 +55,7 @@ func (f *Follower) runWatchdog(ctx context.Context) {
 		if err == nil {
 			f.update(func(s *Stats) { s.RetainedWAL = slot.Retained })
 			p := f.primary.Load()
-			if p != nil && !p.since.Equal(settled) && f.clearIfUnfollowed(ctx, p) {
+			if p != nil && !p.since.Equal(settled) && f.clearIfUnfollowed(ctx, p, slot) {
 				settled = p.since
 			}
 		}
