@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
@@ -40,9 +41,25 @@ type history struct {
 type server struct {
 	History    history
 	InRecovery bool
-	ReadOnly   bool   // also true in recovery
+	ReadOnly   bool   // see readOnlySQL
 	Host       string // address of the server's end of the connection, or "" for a Unix socket
 	Port       int
+}
+
+// readOnlySQL is an expression that tells whether the server is a standby or has been made
+// read-only. A setting that applies only to the follower's role or connection says nothing about
+// the server. Reading pg_settings is slow, so it is avoided in the usual case.
+const readOnlySQL = `CASE WHEN NOT current_setting('transaction_read_only')::bool THEN false
+  ELSE pg_is_in_recovery() OR (SELECT source NOT IN ('user', 'database user', 'client')
+    FROM pg_settings WHERE name = 'default_transaction_read_only') END`
+
+// requireWritable is a [pgconn.ValidateConnectFunc] that rejects a server by readOnlySQL.
+func requireWritable(ctx context.Context, conn *pgconn.PgConn) error {
+	results, err := conn.Exec(ctx, "SELECT "+readOnlySQL).ReadAll()
+	if err == nil && string(results[0].Rows[0][0]) == "t" {
+		return errReadOnly
+	}
+	return err
 }
 
 // serverSQL is an expression that describes the server.
@@ -52,7 +69,7 @@ const serverSQL = `json_build_object(
     'Timeline', CASE WHEN NOT pg_is_in_recovery()
       THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int END,
     'Started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8),
-  'InRecovery', pg_is_in_recovery(), 'ReadOnly', current_setting('transaction_read_only')::bool,
+  'InRecovery', pg_is_in_recovery(), 'ReadOnly', ` + readOnlySQL + `,
   'Host', host(inet_server_addr()), 'Port', inet_server_port())`
 
 // A primary is a writable server to which Config.ConnString has led. It is immutable.

@@ -249,11 +249,12 @@ func TestFailoverToServerThatCannotBeFollowed(t *testing.T) {
 func TestFirstHostIsStandby(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
 	x.config.ConnString = bothHosts(x.server.NewStandby(), x.server)
+	x.exec("ALTER ROLE follower SET default_transaction_read_only = on") // This hardening is allowed.
 	x.deletes(x.follow(x.byID()), "DELETE FROM orders", "1", "2")
 }
 
 func TestReadOnlyServerIsRefused(t *testing.T) {
-	x := newFixture(t, ordersSQL+publishSQL+"ALTER ROLE follower SET default_transaction_read_only = on",
+	x := newFixture(t, ordersSQL+publishSQL+"ALTER DATABASE postgres SET default_transaction_read_only = on",
 		"autovacuum=off")
 	x.refused([]Rule{x.byID()}, "default_transaction_read_only")
 	x.config.ConnString = bothHosts(x.server, x.server.NewStandby())

@@ -195,7 +195,7 @@ func (f *Follower) open(connString string) error {
 	config.ConnConfig.ConnectTimeout = cmp.Or(config.ConnConfig.ConnectTimeout, 2*time.Second)
 	if hasSeveralHosts(&config.ConnConfig.Config) {
 		// An earlier host may have become a standby, or may be a former primary.
-		config.ConnConfig.ValidateConnect = pgconn.ValidateConnectTargetSessionAttrsReadWrite
+		config.ConnConfig.ValidateConnect = requireWritable
 	}
 	params := config.ConnConfig.RuntimeParams
 	maps.DeleteFunc(params, func(name, _ string) bool {
@@ -236,7 +236,7 @@ func hasMisplacedPassword(c *pgconn.Config) bool {
 
 // setUp performs the steps of Follow that can block.
 func (f *Follower) setUp(ctx context.Context) (err error) {
-	_, checkErr := f.checkSetup(ctx)
+	canLead, checkErr := f.checkSetup(ctx)
 	var ruleProblems SetupError
 	f.checkRules(&ruleProblems)
 	if ruleProblems.Problems != nil {
@@ -245,7 +245,7 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 	if ctx.Err() != nil {
 		return fmt.Errorf("postgres: follow: %w", ctx.Err())
 	}
-	if errors.Is(checkErr, pgconn.ErrReadOnlyConnection) {
+	if errors.Is(checkErr, errReadOnly) {
 		checkErr = &SetupError{Problems: []string{"no host in ConnString is a writable primary: " + checkErr.Error()}}
 	}
 	f.checkpoints, err = peercache.New(f.node, "postgres/"+f.name, peercache.Options[checkpoint]{
@@ -254,7 +254,7 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 	if err != nil {
 		return fmt.Errorf("postgres: follow: %w", err)
 	}
-	if errors.As(checkErr, new(*SetupError)) && !f.joinsFollowingCluster(ctx) {
+	if errors.As(checkErr, new(*SetupError)) && !f.joinsFollowingCluster(ctx, canLead) {
 		f.checkpoints.Close()
 		return checkErr
 	}
@@ -272,11 +272,15 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 
 // joinsFollowingCluster reports whether the cluster has been following, and already has each
 // broken rule of this member. The set-up has then worked before, and a problem must not keep
-// a replacement process from starting.
-func (f *Follower) joinsFollowingCluster(ctx context.Context) bool {
+// a replacement process from starting. canLead is the result of checkSetup.
+func (f *Follower) joinsFollowingCluster(ctx context.Context, canLead bool) bool {
 	joining, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	_ = f.node.WaitReady(joining) // A node that is still copying shards can read too.
+	const query = "SELECT FROM pg_replication_slots WHERE slot_name = $1"
+	if canLead && len(f.node.Members()) == 1 && f.db.queryRow(ctx, query, []any{f.name}) != nil {
+		return false // The node has stopped following, although it may still have a checkpoint.
+	}
 	ctx, cancel = context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	c, _, _ := f.checkpoints.Lookup(ctx, checkpointKey)

@@ -148,7 +148,7 @@ const settingsSQL = `SELECT json_build_object(
   'Role', session_user, 'Application', current_setting('application_name'),
   'MayReplicate', (SELECT rolreplication OR rolsuper FROM pg_roles WHERE rolname = session_user),
   'WALLevel', current_setting('wal_level'), 'InRecovery', pg_is_in_recovery(),
-  'ReadOnly', current_setting('transaction_read_only')::bool,
+  'ReadOnly', ` + readOnlySQL + `,
   'StandbyNames', current_setting('synchronous_standby_names'),
   'SlotFits', (SELECT (plugin = 'pgoutput' AND database = current_database()) IS TRUE
     FROM pg_replication_slots WHERE slot_name = $1),
@@ -166,8 +166,8 @@ func (f *Follower) checkServer(ctx context.Context, problems *SetupError) (*sett
 	if s.InRecovery {
 		problems.add("the server is a standby; ConnString must lead to the primary")
 	} else if s.ReadOnly {
-		problems.add("default_transaction_read_only is on for role %s, as on a former primary; "+
-			"ConnString must lead to a primary that is writable for this role", quote(s.Role))
+		problems.add("default_transaction_read_only is on, as on a former primary; " +
+			"ConnString must lead to the writable primary")
 	}
 	if s.WALLevel != "logical" {
 		problems.add("wal_level is %s instead of logical; change it on this server and on each standby, "+

@@ -177,7 +177,7 @@ func (f *Follower) runMarkers(ctx context.Context) {
 // sendMarker writes a marker to the log. A read-only server would accept the marker, but
 // must not confirm a Sync, because the application may commit to another server by now.
 func (f *Follower) sendMarker(ctx context.Context) marker {
-	const query = `SELECT CASE WHEN current_setting('transaction_read_only')::bool THEN '0/0'
+	const query = `SELECT CASE WHEN ` + readOnlySQL + ` THEN '0/0'
 		ELSE pg_logical_emit_message(true, $1, ''::text)::text END, ` + serverSQL
 	m := marker{sentAt: time.Now()}
 	var s server
