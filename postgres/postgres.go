@@ -236,7 +236,7 @@ func hasMisplacedPassword(c *pgconn.Config) bool {
 
 // setUp performs the steps of Follow that can block.
 func (f *Follower) setUp(ctx context.Context) (err error) {
-	canLead, checkErr := f.checkSetup(ctx)
+	_, checkErr := f.checkSetup(ctx)
 	var ruleProblems SetupError
 	f.checkRules(&ruleProblems)
 	if ruleProblems.Problems != nil {
@@ -254,7 +254,7 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 	if err != nil {
 		return fmt.Errorf("postgres: follow: %w", err)
 	}
-	if errors.As(checkErr, new(*SetupError)) && !f.joinsFollowingCluster(ctx, canLead) {
+	if errors.As(checkErr, new(*SetupError)) && !f.joinsFollowingCluster(ctx) {
 		f.checkpoints.Close()
 		return checkErr
 	}
@@ -272,15 +272,11 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 
 // joinsFollowingCluster reports whether the cluster has been following, and already has each
 // broken rule of this member. The set-up has then worked before, and a problem must not keep
-// a replacement process from starting. canLead is the result of checkSetup.
-func (f *Follower) joinsFollowingCluster(ctx context.Context, canLead bool) bool {
+// a replacement process from starting.
+func (f *Follower) joinsFollowingCluster(ctx context.Context) bool {
 	joining, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	_ = f.node.WaitReady(joining) // A node that is still copying shards can read too.
-	const query = "SELECT FROM pg_replication_slots WHERE slot_name = $1"
-	if canLead && len(f.node.Members()) == 1 && f.db.queryRow(ctx, query, []any{f.name}) != nil {
-		return false // The node has stopped following, although it may still have a checkpoint.
-	}
 	ctx, cancel = context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	c, _, _ := f.checkpoints.Lookup(ctx, checkpointKey)
@@ -289,7 +285,17 @@ func (f *Follower) joinsFollowingCluster(ctx context.Context, canLead bool) bool
 			return false
 		}
 	}
-	return c.Rules != nil
+	return c.Rules != nil && !f.hasRetired(ctx, c)
+}
+
+// hasRetired reports whether the checkpoint c is left over from a Follower that was closed for
+// good: the node has no peers, and the server that it has followed no longer has the slot.
+func (f *Follower) hasRetired(ctx context.Context, c checkpoint) bool {
+	const query = "SELECT " + serverSQL + " WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1)"
+	var s server
+	lacksSlot := f.db.queryRow(ctx, query, []any{f.name}, &s) == nil
+	hasFollowed := c.History == s.History && c.LSN != 0
+	return lacksSlot && hasFollowed && len(f.node.Members()) == 1
 }
 
 // Stats returns the current state. It does not contact the database.
