@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -56,7 +57,7 @@ func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
 	}
 	f.report(time.Now(), nil)
 	defer f.leaderDB.Reset()
-	if err := f.createSlot(ctx); err != nil {
+	if err := l.createSlotOnPrimary(ctx); err != nil {
 		return false, fmt.Errorf("postgres: create slot: %w", err)
 	}
 	// Never reuse a connection. After a refused START_REPLICATION, pglogrepl returns each
@@ -76,6 +77,27 @@ func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
 	f.update(func(s *Stats) { s.Leader = true })
 	defer f.update(func(s *Stats) { s.Leader = false })
 	return true, l.run(ctx)
+}
+
+// createSlotOnPrimary is like createSlot, but stops waiting if another server becomes the primary.
+func (l *leader) createSlotOnPrimary(ctx context.Context) error {
+	var s server
+	if err := l.leaderDB.queryRow(ctx, "SELECT "+serverSQL, nil, &s); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	l.tasks.Go(func() {
+		for sleep(ctx, pollInterval) {
+			if err := l.checkPrimary(s.History); err != nil {
+				cancel(err)
+			}
+		}
+	})
+	if err := l.createSlot(ctx); err != nil {
+		return cmp.Or(context.Cause(ctx), err)
+	}
+	return nil
 }
 
 // createSlot creates the slot if it is missing or has lost its write-ahead log. It waits for

@@ -157,11 +157,12 @@ func (p *primary) hasTimelineOf(other *primary) bool {
 	return p.History.System == other.History.System && p.History.Timeline == other.History.Timeline
 }
 
-// checkPrimary returns errMoved if Config.ConnString no longer leads to the server whose
-// stream the leader reads. A stream can outlast a change of the primary indefinitely.
-func (l *leader) checkPrimary() error {
+// checkPrimary returns errMoved if Config.ConnString leads to a primary with another history
+// than h, which the leader is connected to. A connection can outlast a change of the primary
+// indefinitely.
+func (l *leader) checkPrimary(h history) error {
 	p := l.primary.Load()
-	if p != nil && p.askedAt.After(l.connectedAt) && p.History != l.state.History {
+	if p != nil && p.askedAt.After(l.connectedAt) && p.History != h {
 		return errMoved
 	}
 	return nil

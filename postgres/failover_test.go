@@ -172,6 +172,39 @@ func TestCutoverFromWritablePrimary(t *testing.T) {
 	require.Equal(t, "true", x.text(hasSlotSQL), "only a standby may lose the slot")
 }
 
+func TestNameMovesBack(t *testing.T) {
+	x := newFixture(t, ordersSQL+publishSQL)
+	x.server.ListenOnTCP()
+	x.use(x.server)
+	standby, n := x.server.NewStandby(), x.useName()
+	f := x.follow(x.byID())
+	x.await("the first check", func() bool { return f.primary.Load() != nil })
+	standby.Promote()
+	for _, s := range []*pgtest.Server{standby, x.server} {
+		x.put("1")
+		n.target.Store(s)
+		f.db.Reset() // Do not wait for the probe.
+		x.await("a Clear", func() bool { return !x.has("1") })
+		x.sync(f)
+	}
+	x.deletes(f, "DELETE FROM orders", "1", "2")
+	x.awaitLog(formerWarning) // The promoted standby is a former primary now.
+	require.NotContains(t, x.logs.String(), fmt.Sprintf("server=127.0.0.1:%d", x.server.Port))
+}
+
+// On 15.18 and 18.6, the creation of a slot waits for open write transactions without a limit.
+func TestCutoverWhileSlotCreationIsBlocked(t *testing.T) {
+	x := newFixture(t, ordersSQL+publishSQL)
+	standby, n := x.server.NewStandby(), x.useName()
+	x.on(x.server).exec("BEGIN; DELETE FROM orders")
+	f := x.start(x.byID())
+	x.awaitReport("waits for open write transactions", f)
+	x.makeReadOnly()
+	standby.Promote()
+	n.target.Store(standby)
+	x.sync(f)
+}
+
 // On 15.18 and 18.6, a server that starts from a base backup keeps the system identifier and
 // the timeline. A disk snapshot also keeps the slot.
 func TestRestoreOnSameTimelineClears(t *testing.T) {

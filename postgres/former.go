@@ -43,7 +43,9 @@ func (f *Follower) dropFormerSlot(ctx context.Context, former *primary) {
 	expectsFormer := !f.primary.Load().hasTimelineOf(former)
 	for {
 		addr, err := f.tryFormer(ctx, former)
-		if err == nil || ctx.Err() != nil {
+		current := f.primary.Load()
+		isPrimaryAgain := current.History == former.History || current.isRestartOf(former)
+		if err == nil || isPrimaryAgain || ctx.Err() != nil {
 			return
 		}
 		mustWarn := expectsFormer || !errors.Is(err, errNotReached)

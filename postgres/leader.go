@@ -154,7 +154,7 @@ func (l *leader) readMessage() (kind byte, body []byte, err error) {
 // it can run alongside receive. It ends the leadership if the primary has changed.
 func (l *leader) confirm(ctx context.Context) error {
 	for sleep(ctx, pollInterval/2) {
-		if err := l.checkPrimary(); err != nil {
+		if err := l.checkPrimary(l.state.History); err != nil {
 			return err
 		}
 		// pglogrepl also sends the write position as the flush position.
