@@ -51,8 +51,9 @@ func (f *Follower) dropFormerSlot(ctx context.Context, former *primary) {
 		mustWarn := expectsFormer || !errors.Is(err, errNotReached)
 		if mustWarn && !warned && time.Since(start) >= formerWarnDelay {
 			warned = true
+			drop := fmt.Sprintf("SELECT pg_drop_replication_slot('%s');", f.name)
 			f.log.Warn("the slot may remain on the former primary; drop it there, but not on the current primary",
-				"server", addr.String(), "sql", fmt.Sprintf("SELECT pg_drop_replication_slot('%s');", f.name), "err", err)
+				"server", addr.String(), "sql", drop, "err", err)
 		}
 		if !sleep(ctx, min(max(time.Since(start)/8, pollInterval), maxFormerDelay)) {
 			return
