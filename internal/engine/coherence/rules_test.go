@@ -463,7 +463,8 @@ func TestRetryCoversForFailedGrantor(t *testing.T) {
 		f.hold("old", f.key)
 		f.delay(grantor, holder, lag)
 		wait := f.setLater(bystander)
-		f.delay(grantor, holder, 0) // The other members must learn of the exit at once.
+		f.delay(grantor, holder, 0)
+		f.Network.Reset(f.Host(grantor), f.Host(holder)) // The invalidation is lost.
 		f.Kill(grantor)
 		wait()
 		f.requireNotStale()
