@@ -10,6 +10,8 @@ import (
 	pb "github.com/golang/groupcache/groupcachepb"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/protoadapt"
+
+	"github.com/peercache/peercache/internal/base/task"
 )
 
 // ServeHTTP handles requests under the pool's base path. It upgrades cluster
@@ -126,20 +128,5 @@ func (p *HTTPPool) contextFor(loadCtx context.Context, group, key string) contex
 		Method: http.MethodGet, URL: u, Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
 		Header: make(http.Header), Body: http.NoBody, RequestURI: u.RequestURI(),
 	}).WithContext(loadCtx)
-	return &valuesContext{Context: loadCtx, values: p.Context(r)}
-}
-
-// A valuesContext wraps a context and adds the values of a second context. The
-// added values take precedence.
-type valuesContext struct {
-	context.Context
-	values context.Context
-}
-
-// Value implements [context.Context].
-func (c *valuesContext) Value(key any) any {
-	if v := c.values.Value(key); v != nil {
-		return v
-	}
-	return c.Context.Value(key)
+	return task.WithValuesOf(loadCtx, p.Context(r))
 }

@@ -85,7 +85,7 @@ func Detached(ctx context.Context) (context.Context, context.CancelFunc) {
 }
 
 // WithValuesOf returns a context that ends with lifetime, and has the values of
-// both contexts. Unlike [context.AfterFunc], it needs no registration.
+// both contexts. If both have a key, the second context takes precedence.
 func WithValuesOf(lifetime, values context.Context) context.Context {
 	return &valuesContext{lifetime, context.WithoutCancel(values)}
 }

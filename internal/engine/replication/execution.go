@@ -31,7 +31,7 @@ type execution struct {
 	// wake is set when a goroutine takes over. It is signaled when replies drops to zero.
 	wake atomic.Pointer[chan struct{}]
 
-	// The remaining fields belong to whoever runs the steps.
+	// The remaining fields are used only by the goroutine that is running the steps.
 	machine     primary.Machine
 	stored      []localWrite // unconditional writes that are being replicated
 	unapplied   []localWrite // unconditional writes that wait for the clock

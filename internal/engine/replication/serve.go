@@ -104,8 +104,8 @@ func (wr *Writer) admit(request *writeRequest, w *Write) error {
 		//  1. This node is partitioned or paused, and believes that it is
 		//     alone.
 		//  2. The other members choose a new primary.
-		//  3. One of those members still sends a conditional write to this
-		//     node.
+		//  3. A member with the new view still sends a conditional write to
+		//     this node.
 		return protocol.ErrViewMismatch
 	default:
 		return nil

@@ -107,7 +107,8 @@ func (s *Server) Demote(primary *Server, settings ...string) {
 	s.Start()
 }
 
-// Configure adds settings that take effect at the next start, and override all others.
+// Configure appends settings to postgresql.auto.conf. They take effect at the next start,
+// and override earlier values.
 func (s *Server) Configure(settings ...string) {
 	name := filepath.Join(s.Dir, "postgresql.auto.conf")
 	old, err := os.ReadFile(name)
