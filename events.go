@@ -125,14 +125,14 @@ var eventsFunc = task.Func{Name: "an Events callback"}
 
 // queueEvent queues the call f(arg) on the event goroutine. It does nothing if
 // f is nil.
-func queueEvent[T any](n *Node, f func(T), arg T) {
+func queueEvent[T any](n *node, f func(T), arg T) {
 	if f != nil {
 		n.events.Push(func() { f(arg) })
 	}
 }
 
 // keyWatch returns the hooks through which the store reports key events.
-func (n *Node) keyWatch() (w store.Watch) {
+func (n *node) keyWatch() (w store.Watch) {
 	k := &n.cfg.Events.Key
 	callbacks := map[store.Change]func(KeyEvent){
 		store.Set:     k.Set,
@@ -155,7 +155,7 @@ func (n *Node) keyWatch() (w store.Watch) {
 }
 
 // notifyViewChange queues the callbacks for the differences between two views.
-func (n *Node) notifyViewChange(before, after *cluster.View) {
+func (n *node) notifyViewChange(before, after *cluster.View) {
 	e := n.cfg.Events
 	for _, m := range after.MemberChanges(before) {
 		switch {
@@ -174,20 +174,20 @@ func (n *Node) notifyViewChange(before, after *cluster.View) {
 
 // notifySnapshotFailed reports that a snapshot in SnapshotDir could not be
 // written or loaded.
-func (n *Node) notifySnapshotFailed(err error) {
+func (n *node) notifySnapshotFailed(err error) {
 	n.inspector.RecordSnapshotError(err.Error())
 	queueEvent(n, n.cfg.Events.SnapshotFailed, err)
 }
 
 // notifyGroupLost reports that this node has abandoned its consensus group for
 // a different group.
-func (n *Node) notifyGroupLost(generation uint64) {
+func (n *node) notifyGroupLost(generation uint64) {
 	n.inspector.RecordGroupReplaced()
 	queueEvent(n, n.cfg.Events.GroupLost, generation)
 }
 
 // notifyShardsSynced reports that all shards of this node are synced again.
-func (n *Node) notifyShardsSynced(shards int, bytes int64) {
+func (n *node) notifyShardsSynced(shards int, bytes int64) {
 	n.inspector.RecordSynced(shards)
 	queueEvent(n, n.cfg.Events.ShardsSynced, ShardsSynced{Shards: shards, Bytes: bytes})
 }

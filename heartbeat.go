@@ -10,7 +10,7 @@ import (
 
 // Members detect failures with the SWIM protocol of hashicorp/memberlist; see
 // package internal/network/gossip. Whenever a member joins, leaves, dies or
-// changes its metadata, gossip wakes Node.loop, which installs a new view
+// changes its metadata, gossip wakes node.loop, which installs a new view
 // (ring.go).
 //
 // This file also handles the two cases in which the other members may have
@@ -43,7 +43,7 @@ type Heartbeat struct {
 // A change takes effect at once, unless it closely follows the previous change.
 // Changes that arrive in a burst are coalesced, because every view costs a
 // routing table, shard comparisons and a round of confirmations.
-func (n *Node) loop(ctx context.Context) {
+func (n *node) loop(ctx context.Context) {
 	var installed time.Time     // when the current view was installed
 	var resume <-chan time.Time // while not nil, wakeCh is ignored until resume fires
 	for {
@@ -73,7 +73,7 @@ func (n *Node) loop(ctx context.Context) {
 // be replaced. Otherwise it returns a channel that fires when loop must call it
 // again. The channel fires within a quarter of the grace period, because the
 // spacing can shrink when an empty node receives data.
-func (n *Node) viewSpacingTimer(installed time.Time) <-chan time.Time {
+func (n *node) viewSpacingTimer(installed time.Time) <-chan time.Time {
 	timeouts, members := &n.local.Timeouts, len(n.local.View.Load().Members)
 	rest := timeouts.ViewSpacing(members, n.local.Slowdown(), n.store.Entries.Len() > 0) - time.Since(installed)
 	if rest <= 0 {
@@ -83,7 +83,7 @@ func (n *Node) viewSpacingTimer(installed time.Time) <-chan time.Time {
 }
 
 // wake signals loop to refresh the view. It never blocks.
-func (n *Node) wake() {
+func (n *node) wake() {
 	select {
 	case n.wakeCh <- struct{}{}:
 	default:
@@ -91,7 +91,7 @@ func (n *Node) wake() {
 }
 
 // nodeMeta returns the current metadata that this node gossips to its peers.
-func (n *Node) nodeMeta() *protocol.NodeMeta {
+func (n *node) nodeMeta() *protocol.NodeMeta {
 	return &protocol.NodeMeta{
 		Member:            n.local.Self(),
 		ReplicationFactor: n.cfg.ReplicationFactor,
@@ -108,7 +108,7 @@ func (n *Node) nodeMeta() *protocol.NodeMeta {
 
 // maxNodeMetaBytes returns the encoded size of this node's metadata, including the
 // flag that it sets when it joins a consensus group.
-func (n *Node) maxNodeMetaBytes() int {
+func (n *node) maxNodeMetaBytes() int {
 	meta := n.nodeMeta()
 	meta.KnowsGroup = n.cfg.Consensus != nil
 	return len(meta.Encode())
@@ -116,7 +116,7 @@ func (n *Node) maxNodeMetaBytes() int {
 
 // awaitRefresh signals loop to refresh the view, and waits until it has done so
 // or ctx is done.
-func (n *Node) awaitRefresh(ctx context.Context) {
+func (n *node) awaitRefresh(ctx context.Context) {
 	done := make(chan struct{})
 	select {
 	case n.flushCh <- done:
@@ -132,7 +132,7 @@ func (n *Node) awaitRefresh(ctx context.Context) {
 // onDeclaredDead is called when a peer has wrongly declared this node dead.
 // This node may have missed writes while it was absent from the peer's routing
 // table.
-func (n *Node) onDeclaredDead() {
+func (n *node) onDeclaredDead() {
 	n.shards.DeclaredDead()
 	n.leases.Reset()
 	n.clearNearCaches()
@@ -142,7 +142,7 @@ func (n *Node) onDeclaredDead() {
 // members may have removed this node from their routing tables in the meantime.
 // onPause therefore rejoins the cluster. Unless the process was only starved, it
 // also closes all connections, to discard buffered messages.
-func (n *Node) onPause(d time.Duration, starved bool) {
+func (n *node) onPause(d time.Duration, starved bool) {
 	if starved {
 		n.local.Log.Warn("process is overloaded; goroutines were not scheduled in time", "duration", d)
 	} else {
@@ -206,6 +206,10 @@ func (n *Node) WaitReady(ctx context.Context) error { return n.WaitMembers(ctx, 
 // the number of members and why each unreachable address from Join or Discover
 // failed.
 func (n *Node) WaitMembers(ctx context.Context, members int) error {
+	return n.impl.WaitMembers(ctx, members)
+}
+
+func (n *node) WaitMembers(ctx context.Context, members int) error {
 	if err := n.membership.AwaitReady(ctx, members); err != nil {
 		return err
 	}

@@ -52,8 +52,8 @@ func TestAllocations(t *testing.T) {
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 2)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 3)
 
-	node.memory.LimitNear(bytes.ns.Registration.Load(), 1)
-	node.memory.LimitNear(texts.ns.Registration.Load(), 1)
+	bytes.n.memory.LimitNear(bytes.ns.Registration.Load(), 1)
+	texts.n.memory.LimitNear(texts.ns.Registration.Load(), 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getBytes)), 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getText)), 1)
 	v, from, err := bytes.GetFrom(ctx, "empty")
@@ -108,7 +108,7 @@ func TestNearHitsDetectPause(t *testing.T) {
 		require.NoError(t, err)
 		node.refresh()
 		defer node.Close()
-		c, err := New(node, "c", Options[string]{})
+		c, err := New(&Node{impl: node}, "c", Options[string]{})
 		require.NoError(t, err)
 		hash := c.near.Hash("k")
 		require.True(t, c.near.Put(hash, "k", "v", c.near.Generation(hash), near.Copy{Size: 1}))
@@ -180,7 +180,7 @@ func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]
 	c, err := New(n, "bench", Options[[]byte]{})
 	require.NoError(b, err)
 	if !near {
-		n.memory.LimitNear(c.ns.Registration.Load(), 8<<10)
+		c.n.memory.LimitNear(c.ns.Registration.Load(), 8<<10)
 	}
 	const limit, count = 100_000, 1 << 20
 	keys, draws, value := make([]string, limit), make([]uint32, count), make([]byte, 128)

@@ -9,7 +9,7 @@ import (
 )
 
 // chooseMemoryLimit returns the node's initial memory limit, and logs it.
-func (n *Node) chooseMemoryLimit(ctx context.Context) protocol.MemoryLimit {
+func (n *node) chooseMemoryLimit(ctx context.Context) protocol.MemoryLimit {
 	limit := protocol.MemoryLimit{Bytes: n.cfg.MaxBytes, Source: protocol.MemoryConfigured}
 	if limit.Bytes == 0 {
 		cgroupBytes, err := local.CgroupLimit(ctx)
@@ -39,7 +39,7 @@ func defaultMemoryLimit(cgroupBytes uint64) protocol.MemoryLimit {
 //
 // The node's limit bounds the cache, whose own limits stay as they are. They thus
 // agree with the limits on larger members, and apply again after SetMaxBytes.
-func (n *Node) warnIfCacheExceedsDefault(name string, cache protocol.CacheLimits) {
+func (n *node) warnIfCacheExceedsDefault(name string, cache protocol.CacheLimits) {
 	limit := n.memory.Limit()
 	if !limit.IsDefault() || n.cfg.Client {
 		return
@@ -56,7 +56,7 @@ func (n *Node) warnIfCacheExceedsDefault(name string, cache protocol.CacheLimits
 
 // warnIfUndersized warns when this node's default memory limit begins to hold back
 // the other members. before may be nil.
-func (n *Node) warnIfUndersized(before, after *cluster.View) {
+func (n *node) warnIfUndersized(before, after *cluster.View) {
 	if before != nil {
 		if _, warned := before.Undersized(n.local.Incarnation); warned {
 			return

@@ -18,11 +18,12 @@ import (
 // code and keeps serving afterwards.
 func FuzzServe(f *testing.F) {
 	ctx := context.Background()
-	n, err := Start(ctx, Config{MaxBytes: 1 << 20})
+	public, err := Start(ctx, Config{MaxBytes: 1 << 20})
 	require.NoError(f, err)
+	n := public.impl.(*node)
 	f.Cleanup(func() { _ = n.Close() })
 	cache, err := New(
-		n,
+		public,
 		"c",
 		Options[string]{Load: func(_ context.Context, key string) (string, error) { return "value of " + key, nil }},
 	)

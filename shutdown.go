@@ -45,7 +45,9 @@ const leaveTimeout = time.Second
 //
 // Later calls wait for the first Shutdown or Close to finish and return nil, or
 // return the context's error if ctx is done first.
-func (n *Node) Shutdown(ctx context.Context) error {
+func (n *Node) Shutdown(ctx context.Context) error { return n.impl.Shutdown(ctx) }
+
+func (n *node) Shutdown(ctx context.Context) error {
 	if !n.closing.CompareAndSwap(false, true) {
 		select {
 		case <-n.closed:
@@ -91,7 +93,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 
 // leave hands off this node's shards, announces its departure, and drains the
 // requests in flight.
-func (n *Node) leave(ctx context.Context) error {
+func (n *node) leave(ctx context.Context) error {
 	n.leases.StopHolding()
 	n.membership.SetState(ring.Leaving)
 	g := n.membership.Gossip()
@@ -148,7 +150,9 @@ func (n *Node) leave(ctx context.Context) error {
 //
 // Close always returns nil. Later calls wait for the first Shutdown or Close to
 // finish.
-func (n *Node) Close() error {
+func (n *Node) Close() error { return n.impl.Close() }
+
+func (n *node) Close() error {
 	n.local.Tasks.Cancel() // interrupts a Shutdown in progress
 	n.abort()
 	if !n.closing.CompareAndSwap(false, true) {
@@ -167,7 +171,7 @@ func (n *Node) Close() error {
 
 // close stops the node's goroutines and closes its connections. It does not
 // wait for user callbacks.
-func (n *Node) close() {
+func (n *node) close() {
 	n.leases.StopHolding()
 	n.local.Tasks.Close()
 	if n.server != nil {

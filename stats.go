@@ -136,7 +136,9 @@ type AuditStats struct {
 
 // Stats returns the node's current state and counters. It is cheap enough to
 // call every second.
-func (n *Node) Stats() Stats {
+func (n *Node) Stats() Stats { return n.impl.Stats() }
+
+func (n *node) Stats() Stats {
 	v := n.local.View.Load()
 	owned, primaries := v.Current.Count(n.local.Incarnation)
 	repair, missing := n.shards.Stats(), n.shards.Unsynced(v)
@@ -320,7 +322,9 @@ type Bucket = struct {
 func (h Histogram) Quantile(q float64) time.Duration { return stats.Histogram(h).Quantile(q) }
 
 // Caches returns the sorted names of the open caches on this node.
-func (n *Node) Caches() []string {
+func (n *Node) Caches() []string { return n.impl.Caches() }
+
+func (n *node) Caches() []string {
 	var names []string
 	for _, ns := range n.store.Namespaces.All() {
 		if ns.Registration.Load() != nil {
@@ -333,7 +337,9 @@ func (n *Node) Caches() []string {
 
 // CacheStats returns the statistics of the named cache, like [Cache.Stats]. ok
 // is false if this node has no open cache with that name.
-func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
+func (n *Node) CacheStats(name string) (s CacheStats, ok bool) { return n.impl.CacheStats(name) }
+
+func (n *node) CacheStats(name string) (s CacheStats, ok bool) {
 	ns := n.store.LookupNamespace([]byte(name))
 	if ns == nil || ns.Registration.Load() == nil {
 		return CacheStats{}, false
@@ -342,7 +348,7 @@ func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
 }
 
 // cacheStats converts the counters of a namespace to a CacheStats.
-func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
+func (n *node) cacheStats(ns *store.Namespace) CacheStats {
 	c, t, stored := &ns.Count, ns.Timings.Load(), n.store.StatsOf(ns)
 	near, localHits := ns.NearReads(), c.LocalHits.Sum()
 	s := CacheStats{

@@ -33,7 +33,7 @@ type Parts struct {
 // Of returns the components of a *peercache.Node. Each field of Parts is copied from
 // the field of the node that has the same name in lower case.
 func Of(node any) (p Parts) {
-	from := reflect.ValueOf(node).Elem()
+	from := reflect.ValueOf(node).Elem().FieldByName("impl").Elem().Elem()
 	for field, value := range reflect.ValueOf(&p).Elem().Fields() {
 		component := from.FieldByName(strings.ToLower(field.Name))
 		value.Set(reflect.NewAt(component.Type().Elem(), component.UnsafePointer()))
