@@ -2,13 +2,8 @@ package peercache
 
 import (
 	"context"
-	"errors"
-	"slices"
-	"weak"
 
-	"github.com/peercache/peercache/internal/base/clone"
-	"github.com/peercache/peercache/internal/engine/read"
-	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/near"
 )
 
 // GetOrLoad returns the value of key. If the key is not cached, GetOrLoad calls load,
@@ -54,29 +49,30 @@ import (
 func (c *Cache[V]) GetOrLoad(
 	ctx context.Context, key string, load func(ctx context.Context) (V, error), opts ...SetOption,
 ) (v V, err error) {
-	if err := checkOwnLoad(load == nil, c.linear, opts); err != nil {
+	if err := checkOwnLoad(load == nil, c.core.linear, opts); err != nil {
 		return v, err
 	}
-	e, hash := c.hits.Near(ctx, key, true)
+	e, hash := c.core.hits.Near(ctx, key, true)
 	switch {
 	case e == nil:
 		return c.getOrLoadSlow(ctx, hash, key, load, opts)
 	case e.Absence != 0:
-		return c.near.Value(e), ErrNotFound
+		return *near.Value[V](e), ErrNotFound
 	case c.opts.Clone == nil:
-		return c.near.Value(e), nil
+		return *near.Value[V](e), nil
 	}
-	return c.cloneValue(c.near.Value(e))
+	return c.cloneValue(*near.Value[V](e))
 }
 
+// getOrLoadSlow implements GetOrLoad for a key that is not in the near cache.
 func (c *Cache[V]) getOrLoadSlow(
 	ctx context.Context, hash uint64, key string, load func(context.Context) (V, error), opts []SetOption,
 ) (V, error) {
-	own := func(ctx context.Context, keys []string, o *setOptions) []protocol.Loaded {
+	own := ownLoader{one: func(ctx context.Context) (any, error) {
 		v, err := load(ctx)
-		return []protocol.Loaded{c.ownResult(c.loadResult(keys[0], v, err, o), err)}
-	}
-	v, from, err := c.getSlow(ctx, hash, key, loading{own: own, opts: opts, began: c.n.local.Clock.Elapsed()})
+		return &v, err
+	}}
+	v, from, err := c.getSlow(ctx, hash, key, loading{own: own, opts: opts})
 	return v, orNotFound(from, err)
 }
 
@@ -95,128 +91,11 @@ func (c *Cache[V]) GetManyOrLoad(
 	ctx context.Context, keys []string,
 	load func(ctx context.Context, missing []string) (map[string]V, error), opts ...SetOption,
 ) (map[string]V, error) {
-	if err := checkOwnLoad(load == nil, c.linear, opts); err != nil {
+	if err := checkOwnLoad(load == nil, c.core.linear, opts); err != nil {
 		return nil, err
 	}
-	own := func(ctx context.Context, keys []string, o *setOptions) []protocol.Loaded {
-		values, err := load(ctx, clone.Strings(keys))
-		outcomes := make([]protocol.Loaded, len(keys))
-		for i, key := range keys {
-			outcomes[i] = c.ownResult(c.batchResult(key, values, err, o), err)
-		}
-		return outcomes
-	}
-	return c.getMany(ctx, keys, loading{batch: true, own: own, opts: opts, began: c.n.local.Clock.Elapsed()})
-}
-
-// An ownLoader calls the load function of one call, and encodes the results in the
-// order of keys. It must not be stored, or cache hits would allocate that function.
-type ownLoader func(ctx context.Context, keys []string, o *setOptions) []protocol.Loaded
-
-var (
-	errNilLoad    = errors.New("peercache: load function is nil")
-	errLinearLoad = errors.New(
-		"peercache: GetOrLoad and GetManyOrLoad are not supported by Linearizable caches; use an Available cache")
-)
-
-// checkOwnLoad checks the arguments of GetOrLoad or GetManyOrLoad.
-func checkOwnLoad(isNil, linear bool, opts []SetOption) error {
-	switch {
-	case isNil:
-		return errNilLoad
-	case linear:
-		return errLinearLoad
-	}
-	for i := range opts {
-		if opts[i].notForLoads {
-			return errLoadOption
-		}
-	}
-	return nil
-}
-
-// ownResult adapts the result l of a caller's own function, which has returned err. A
-// value that cannot or must not be cached becomes a success for that caller only, and a
-// listed error becomes the source's answer.
-func (c *Cache[V]) ownResult(l protocol.Loaded, err error) protocol.Loaded {
-	if l.Withheld {
-		return protocol.Loaded{Withheld: true, TTL: -1, Decoded: l.Decoded}
-	}
-	if l.Err != nil || l.Absent {
-		l.Cause = err
-	}
-	if listed, ok := errors.AsType[*protocol.SentinelError](l.Err); ok {
-		listed.Answer = true
-		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
-	}
-	return l
-}
-
-// readError returns the error that the caller of a read gets for r, or nil. A caller
-// with its own function gets the error that this function would return, if it is known.
-func (c *Cache[V]) readError(ctx context.Context, r *read.Result, own bool) error {
-	switch listed := c.asListed(r.Err); {
-	case r.Cause != nil:
-		return r.Cause
-	case own && r.Err == ctx.Err():
-		return r.Err
-	case own && listed != nil && listed.Text == listed.Name:
-		return c.opts.Errors[listed.Index]
-	}
-	return c.wrapError(r.Err)
-}
-
-// ownCall applies the options of a call that has its own function.
-func (c *Cache[V]) ownCall(how loading) (*setOptions, read.OwnCall, error) {
-	o := new(*c.applyOptions(how.opts))
-	o.ownLoad = true
-	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.tags...)
-	return o, read.OwnCall{Batch: how.batch, Began: how.began, Tags: tags, MoreTags: c.opts.TagsFor != nil}, err
-}
-
-// loadMissing completes the results of a read with how.own, and returns them.
-func (c *Cache[V]) loadMissing(ctx context.Context, keys []string, results []read.Result, how loading) []read.Result {
-	o, call, err := c.ownCall(how)
-	if err != nil {
-		return slices.Repeat([]read.Result{{Err: err}}, len(keys))
-	}
-	for i := range results {
-		if r := &results[i]; r.Found && c.n.reader.NeedsLoad(r) {
-			if _, err := c.decodeOwned(&r.Entry); err != nil {
-				// The stale value is no fallback for this process, but its substitute is.
-				*r = c.n.reader.SubstituteFor(c.reg, keys[i], &r.Entry)
-			}
-		}
-	}
-	c.n.reader.LoadMissing(ctx, c.ns, c.reg, keys, results, call,
-		func(ctx context.Context, keys []string) []protocol.Loaded { return how.own(ctx, keys, o) })
-	return results
-}
-
-// An awaitedValue is the latest result of decodeAwaited.
-type awaitedValue struct {
-	id      string
-	decoded any
-}
-
-// decodeAwaited sets r.Decoded for a caller that has waited for another caller's load.
-// The waiters wake together with the same entry, and share one decoding.
-func (c *Cache[V]) decodeAwaited(key string, r *read.Result) {
-	if !r.Found || r.Own || r.Decoded != nil || c.near.Raw || r.Entry.Version().IsZero() {
-		return
-	}
-	id := string(protocol.AppendVersion([]byte("awaited"), r.Entry.Version())) + key
-	r.Decoded, _, _ = c.decodes.Do(id, func() (any, error) {
-		if latest := c.awaited.Load(); latest != nil {
-			if a := latest.Value(); a != nil && a.id == id {
-				return a.decoded, nil
-			}
-		}
-		v, err := c.decodeOwned(&r.Entry)
-		if err != nil {
-			return nil, err // The caller decodes again, and handles the error.
-		}
-		c.awaited.Store(new(weak.Make(&awaitedValue{id, v})))
-		return v, nil
-	})
+	own := ownLoader{many: func(ctx context.Context, keys []string) (map[string]any, error) {
+		return loadUntyped(ctx, keys, load)
+	}}
+	return c.getMany(ctx, keys, loading{batch: true, own: own, opts: opts})
 }

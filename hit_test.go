@@ -23,6 +23,12 @@ import (
 	"github.com/peercache/peercache/internal/testing/collide"
 )
 
+func coreOf[V any](c *Cache[V]) *core { return c.core.impl.(*core) }
+
+func limitNear[V any](c *Cache[V], maxBytes int64) {
+	coreOf(c).n.memory.LimitNear(coreOf(c).reg, maxBytes)
+}
+
 // A near cache hit must not allocate, a local store hit may allocate only the
 // value, and a Set may allocate only its write record, a copy of the key and the
 // encoded value.
@@ -52,8 +58,8 @@ func TestAllocations(t *testing.T) {
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 2)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 3)
 
-	bytes.n.memory.LimitNear(bytes.ns.Registration.Load(), 1)
-	texts.n.memory.LimitNear(texts.ns.Registration.Load(), 1)
+	limitNear(bytes, 1)
+	limitNear(texts, 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getBytes)), 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getText)), 1)
 	v, from, err := bytes.GetFrom(ctx, "empty")
@@ -90,7 +96,7 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 			_, _ = cache.Get(context.Background(), "k")
 		}
 	}
-	sampled := func() int64 { return stats.Read(&cache.ns.Timings.Load().AgeAtHit).Count }
+	sampled := func() int64 { return stats.Read(&coreOf(cache).ns.Timings.Load().AgeAtHit).Count }
 	for depth := range 100 {
 		before := sampled()
 		read(depth)
@@ -110,17 +116,18 @@ func TestNearHitsDetectPause(t *testing.T) {
 		defer node.Close()
 		c, err := New(&Node{impl: node}, "c", Options[string]{})
 		require.NoError(t, err)
-		hash := c.near.Hash("k")
-		require.True(t, c.near.Put(hash, "k", "v", c.near.Generation(hash), near.Copy{Size: 1}))
-		c.hits.Burst.Count(node.local.Pauses.Ticks(), before)
+		core := coreOf(c)
+		hash := core.near.Hash("k")
+		require.True(t, core.near.Put(hash, "k", new("v"), core.near.Generation(hash), near.Copy{Size: 1}))
+		core.hits.Burst.Count(node.local.Pauses.Ticks(), before)
 
 		const limit = time.Millisecond
-		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration, bool) { c.near.Clear() })
+		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration, bool) { core.near.Clear() })
 		time.Sleep(2 * limit) // the CPU cycle counter needs real time to pass
 		for range most - 1 {
-			c.hits.Near(t.Context(), "k", false)
+			core.hits.Near(t.Context(), "k", false)
 		}
-		hit, _ := c.hits.Near(t.Context(), "k", false)
+		hit, _ := core.hits.Near(t.Context(), "k", false)
 		require.Nil(t, hit)
 	}
 }
@@ -136,7 +143,7 @@ func TestWriteDuringLocalHitSkipsNearCache(t *testing.T) {
 	require.NoError(t, c.Set(t.Context(), "k", "old"))
 	// The first call of Generation calls AddOverhead, which injects the write
 	// at that point.
-	c.near.AddOverhead = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) }
+	coreOf(c).near.AddOverhead = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) }
 	for _, want := range []string{"old", "new"} {
 		v, err := c.Get(t.Context(), "k")
 		require.NoError(t, err)
@@ -180,7 +187,7 @@ func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]
 	c, err := New(n, "bench", Options[[]byte]{})
 	require.NoError(b, err)
 	if !near {
-		c.n.memory.LimitNear(c.ns.Registration.Load(), 8<<10)
+		limitNear(c, 8<<10)
 	}
 	const limit, count = 100_000, 1 << 20
 	keys, draws, value := make([]string, limit), make([]uint32, count), make([]byte, 128)
@@ -256,7 +263,7 @@ func BenchmarkCollide(b *testing.B) {
 		}
 		run := func(op string, near int64, f func(key string)) {
 			b.Run(op+"/"+k.name, func(b *testing.B) {
-				c.n.memory.LimitNear(c.ns.Registration.Load(), max(near, 1))
+				limitNear(c, max(near, 1))
 				for _, key := range k.keys {
 					f(key)
 				}

@@ -49,6 +49,6 @@ func (s *Source) UnmarshalText(text []byte) error {
 // use in logs, metrics or an X-Cache header. If the error is not nil, the
 // source is [SourceNone].
 func (c *Cache[V]) GetFrom(ctx context.Context, key string) (V, Source, error) {
-	v, from, err := c.get(ctx, key, c.hasLoader)
+	v, from, err := c.get(ctx, key, c.core.hasLoader)
 	return v, from, orNotFound(from, err)
 }

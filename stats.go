@@ -390,7 +390,7 @@ func (n *node) cacheStats(ns *store.Namespace) CacheStats {
 		LeaseWaits:        c.LeaseWaits.Load(),
 	}
 	if reg := ns.Registration.Load(); reg != nil { // a closed cache has no near cache
-		s.NearEntries, s.NearBytes = reg.NearStats()
+		s.NearEntries, s.NearBytes = reg.Near.Stats()
 	}
 	for _, r := range ns.Requests() {
 		s.Requests = append(s.Requests, RequestStats{r.Op, r.Result, r.Count, Histogram(r.Time)})

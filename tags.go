@@ -2,7 +2,6 @@ package peercache
 
 import (
 	"context"
-	"errors"
 
 	"github.com/peercache/peercache/internal/base/clone"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -24,9 +23,20 @@ func WithTags(tags ...string) SetOption {
 // that is written to.
 func (e Entry[V]) KeepTags() SetOption {
 	if e.tags == "" {
-		return writeOption(func(*setOptions) {})
+		return keepTags("", nil)
 	}
-	return writeOption(func(o *setOptions) { o.keptTags, o.keptFrom = e.tags, e.Value })
+	return keepTags(e.tags, new(e.Value))
+}
+
+// keepTags returns an option that keeps the given tags of the value old.
+//
+//go:noinline
+func keepTags(tags protocol.Tags, old any) SetOption {
+	return writeOption(func(o *setOptions) {
+		if tags != "" {
+			o.keptTags, o.keptFrom = tags, old
+		}
+	})
 }
 
 // DeleteTag removes all entries that have at least one of the given tags, in the
@@ -54,56 +64,5 @@ func (e Entry[V]) KeepTags() SetOption {
 // [ErrTooLarge] and removes nothing. After another error it may have removed some
 // or all of the entries, or may still do so.
 func (c *Cache[V]) DeleteTag(ctx context.Context, tags ...string) error {
-	if err := c.deleteTags(ctx, tags); err != nil {
-		return protocol.Errorf("cache %q: delete tag: %w", c.ns.Name, publicError(err))
-	}
-	return nil
-}
-
-func (c *Cache[V]) deleteTags(ctx context.Context, names []string) (err error) {
-	if c.linear {
-		return errLinearTags
-	}
-	tags := make([]protocol.Tag, len(names))
-	for i, name := range names {
-		if tags[i], err = protocol.TagOf(c.ns.Keyspace, name); err != nil {
-			return err
-		}
-	}
-	if err := c.checkWritable(ctx); err != nil {
-		return err
-	}
-	return c.acknowledge(ctx, c.n.writer.DeleteTags(ctx, c.ns, tags))
-}
-
-var errLinearTags = errors.New("tags are not supported by Linearizable caches")
-
-// keptTags returns the tags that a write keeps when it replaces the value old,
-// which has the given tags. It leaves out the tags that Options.TagsFor derives
-// from old. Those tags would otherwise accumulate until every update exceeded
-// the tag limit.
-func (c *Cache[V]) keptTags(key string, tags protocol.Tags, old V) (protocol.Tags, error) {
-	if tags == "" {
-		return "", nil
-	}
-	computed, err := c.tagsOf(key, old, "", nil)
-	return tags.Without(computed), err
-}
-
-// tagsOf returns the tags for a value: the kept tags, the named tags, and the
-// result of Options.TagsFor.
-func (c *Cache[V]) tagsOf(key string, v V, kept protocol.Tags, names []string) (protocol.Tags, error) {
-	if c.linear && len(names) > 0 {
-		return "", errLinearTags
-	}
-	tags, err := kept.With(c.ns.Keyspace, names...)
-	if err != nil || c.opts.TagsFor == nil {
-		return tags, err
-	}
-	if names, err = callRecovering(c.ns.Name, "TagsFor", func() ([]string, error) {
-		return c.opts.TagsFor(key, v), nil
-	}); err != nil {
-		return "", err
-	}
-	return tags.With(c.ns.Keyspace, names...)
+	return c.core.deleteTag(ctx, tags)
 }

@@ -1,10 +1,12 @@
 package peercache
 
 import (
+	"cmp"
 	"fmt"
 	"net"
 	"time"
 
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/membership"
 )
 
@@ -121,4 +123,88 @@ func (f *problemList) Snapshots(dir string, every time.Duration, client bool) {
 	f.If(dir == "" && every != 0, "SnapshotEvery", "requires SnapshotDir")
 	f.If(dir != "" && every != 0 && every < minSnapshotInterval,
 		"SnapshotEvery", "%v is less than %v", every, minSnapshotInterval)
+}
+
+// validateOptions checks the options for a cache on node n and fills in the defaults.
+// It returns a *ConfigError that lists every problem.
+func validateOptions(o *Options[any], n *node) error {
+	var f problemList
+	f.NegativeDuration("LoadTimeout", o.LoadTimeout)
+	f.NegativeDuration("TTL", o.TTL)
+	f.NegativeDuration("NegativeTTL", o.NegativeTTL)
+	f.NegativeDuration("NearTTL", o.NearTTL)
+	f.Negative("MaxBytes", o.MaxBytes)
+	f.Negative("MinBytes", o.MinBytes)
+	f.If(o.MaxBytes > 0 && o.MinBytes > o.MaxBytes, "MinBytes", "%d exceeds MaxBytes (%d)", o.MinBytes, o.MaxBytes)
+	f.If(o.IdleTTL != 0 && o.IdleTTL < time.Second, "IdleTTL", "%v is less than a second", o.IdleTTL)
+	f.Negative("MaxLoads", int64(o.MaxLoads))
+	f.Negative("LoadManyMax", int64(o.LoadManyMax))
+	f.If(o.LoadManyMax > 0 && o.LoadMany == nil, "LoadManyMax", "%d requires LoadMany", o.LoadManyMax)
+	f.If(o.TTL > 0 && o.NearTTL > o.TTL && o.TTLFor == nil, "NearTTL", "%v exceeds TTL (%v)", o.NearTTL, o.TTL)
+	if limit := n.memory.Limit(); !limit.IsDefault() && !n.cfg.Client {
+		f.If(o.MaxBytes > limit.Bytes, "MaxBytes", "%d exceeds Config.MaxBytes (%d)", o.MaxBytes, limit.Bytes)
+	}
+	for i, err := range o.Errors {
+		f.If(err == nil, fmt.Sprintf("Errors[%d]", i), "nil")
+	}
+	checkFreshness(o, &f)
+	checkConsistency(o, n, &f)
+	o.LoadTimeout = cmp.Or(o.LoadTimeout, defaultLoadTimeout)
+	o.LoadManyMax = cmp.Or(o.LoadManyMax, defaultLoadManyMax)
+	if len(f) > 0 {
+		return &ConfigError{typeName: "Options", Problems: f}
+	}
+	return nil
+}
+
+// checkFreshness adds a problem to f for each invalid use of the options that
+// control refreshes, stale values and tags.
+func checkFreshness(o *Options[any], f *problemList) {
+	const notLinearizable = "not supported if Consistency is Linearizable"
+	for _, field := range []struct {
+		name  string
+		value time.Duration
+	}{
+		{"RefreshAfter", o.RefreshAfter}, {"StaleIfError", o.StaleIfError}, {"StaleTimeout", o.StaleTimeout},
+		{"ErrorBackoff", o.ErrorBackoff}, {"SourceLag", o.SourceLag},
+	} {
+		f.NegativeDuration(field.name, field.value)
+		f.If(field.value > protocol.MaxTTL, field.name, "%v is more than 100 years", field.value)
+		f.If(field.value > 0 && o.Consistency == Linearizable, field.name, notLinearizable)
+	}
+	if o.Load == nil && o.LoadMany == nil {
+		f.If(o.RefreshAfter > 0, "RefreshAfter", "%v requires Load or LoadMany", o.RefreshAfter)
+		f.If(o.StaleTimeout > 0, "StaleTimeout", "%v requires Load or LoadMany", o.StaleTimeout)
+	}
+	f.If(o.TTL > 0 && o.RefreshAfter >= o.TTL, "RefreshAfter", "%v is not less than TTL (%v)", o.RefreshAfter, o.TTL)
+	f.If(o.StaleTimeout > 0 && o.StaleIfError == 0, "StaleTimeout", "%v requires StaleIfError", o.StaleTimeout)
+	f.If(!(o.TTLJitter >= 0 && o.TTLJitter <= 1), "TTLJitter", "%v is not between 0 and 1", o.TTLJitter)
+	f.If(o.TTLJitter > 0 && o.TTL == 0 && o.TTLFor == nil && o.NegativeTTL == 0,
+		"TTLJitter", "%v requires TTL, TTLFor or NegativeTTL", o.TTLJitter)
+	f.If(o.TTLJitter > 0 && o.Consistency == Linearizable, "TTLJitter", notLinearizable)
+	f.If(o.TagsFor != nil && o.Consistency == Linearizable, "TagsFor", notLinearizable)
+}
+
+// checkConsistency adds a problem to f for each option that conflicts with the
+// cache's consistency model.
+func checkConsistency(o *Options[any], n *node, f *problemList) {
+	f.If(o.Consistency > Linearizable,
+		"Consistency", "%d is neither Available nor Linearizable", o.Consistency)
+	if o.Consistency == Available {
+		return
+	}
+	f.If(n.cfg.Consensus == nil, "Consistency",
+		"Linearizable requires Config.Consensus; "+
+			"set it to consensus.New(consensus.Options{}) on all members")
+	f.If(o.IdleTTL != 0, "IdleTTL", "not supported by Linearizable caches")
+	f.If(o.MinBytes != 0, "MinBytes", "not supported by Linearizable caches, which never evict")
+	f.If(o.NearTTL != 0, "NearTTL", "not supported by Linearizable caches, which allow no stale reads")
+	f.If(o.ReadReplicas, "ReadReplicas", "not supported by Linearizable caches, whose leader serves all reads")
+	const noLoads = "not supported by Linearizable caches, which have no loader; use an Available cache"
+	f.If(o.Load != nil, "Load", noLoads)
+	f.If(o.LoadMany != nil, "LoadMany", noLoads)
+	f.If(o.LoadTimeout != 0, "LoadTimeout", noLoads)
+	f.If(o.MaxLoads != 0, "MaxLoads", noLoads)
+	f.If(o.NegativeTTL != 0, "NegativeTTL", noLoads)
+	f.If(o.TTLFor != nil, "TTLFor", noLoads)
 }

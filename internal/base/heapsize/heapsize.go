@@ -31,27 +31,28 @@ const (
 	maxPooledObjects = 256
 )
 
-// A Sizer measures values of type V. It is safe for concurrent use.
-type Sizer[V any] struct {
+// A Sizer measures values of one type. It is safe for concurrent use.
+type Sizer struct {
 	root    *plan
 	plans   sync.Map  // maps the dynamic types of interface values to their *box
 	walkers sync.Pool // pool of *walker
 }
 
-// For returns a Sizer for values of type V.
-func For[V any]() *Sizer[V] {
-	return &Sizer[V]{root: compiler{}.compile(reflect.TypeFor[V]())}
+// For returns a Sizer for values of type t.
+func For(t reflect.Type) *Sizer {
+	return &Sizer{root: compiler{}.compile(t)}
 }
 
-// Of returns the number of heap bytes that v refers to, excluding the size of V
-// itself. No other goroutine may modify v or the objects that it refers to.
+// Of returns the number of heap bytes that *v refers to, excluding the size of *v
+// itself. v must be a pointer to the Sizer's type. No other goroutine may modify *v or
+// the objects that it refers to.
 //
 // A pointer to a struct that contains a lock or an atomic variable is assumed
 // to be shared with other goroutines, so Of counts the struct but does not read
 // it. If Of skips part of v for this reason, or because v is too deeply nested
 // or too large, complete is false and the result is too low.
-func (s *Sizer[V]) Of(v V) (bytes int, complete bool) {
-	switch p := any(&v).(type) {
+func (s *Sizer) Of(v any) (bytes int, complete bool) {
+	switch p := v.(type) {
 	case *[]byte:
 		return Alloc(cap(*p), false), true
 	case *string:
@@ -60,17 +61,12 @@ func (s *Sizer[V]) Of(v V) (bytes int, complete bool) {
 	if s.root == nil {
 		return 0, true
 	}
-	return s.walk(v)
-}
-
-// walk is separate from Of because it moves v to the heap.
-func (s *Sizer[V]) walk(v V) (bytes int, complete bool) {
 	w, _ := s.walkers.Get().(*walker)
 	if w == nil {
 		w = &walker{plans: &s.plans, seen: make(map[object]struct{})}
 	}
 	w.steps, w.complete = 0, true
-	bytes = w.measure(s.root, reflect.ValueOf(&v).Elem(), 0)
+	bytes = w.measure(s.root, reflect.ValueOf(v).Elem(), 0)
 	complete = w.complete
 	if len(w.seen) <= maxPooledObjects {
 		clear(w.seen)

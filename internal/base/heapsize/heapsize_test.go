@@ -51,7 +51,7 @@ func heapBytes() int {
 // the growth of the heap.
 func checkAgainstHeap[V any](t *testing.T, name string, count int, build func() V) {
 	t.Run(name, func(t *testing.T) {
-		estimate, complete := For[V]().Of(build())
+		estimate, complete := estimateSize(build())
 		require.True(t, complete)
 		values := make([]V, count)
 		before := heapBytes()
@@ -107,7 +107,7 @@ func TestEstimateMatchesHeap(t *testing.T) {
 
 func sizeOf[V any](t *testing.T, v V) int {
 	t.Helper()
-	bytes, complete := For[V]().Of(v)
+	bytes, complete := estimateSize(v)
 	require.True(t, complete)
 	return bytes
 }
@@ -155,7 +155,7 @@ func TestGuardedObjectIsNotRead(t *testing.T) {
 		defer r.mu.Unlock()
 		r.names[1] = "one"
 	})
-	bytes, complete := For[[1]any]().Of([1]any{r})
+	bytes, complete := estimateSize([1]any{r})
 	wg.Wait()
 	require.False(t, complete)
 	require.Equal(t, 16, bytes)
@@ -166,7 +166,7 @@ func TestWorkIsBounded(t *testing.T) {
 	for range 100_000 {
 		list = &node{next: list}
 	}
-	bytes, complete := For[*node]().Of(list)
+	bytes, complete := estimateSize(list)
 	require.False(t, complete)
 	require.LessOrEqual(t, bytes, maxDepth*32)
 
@@ -176,15 +176,16 @@ func TestWorkIsBounded(t *testing.T) {
 	for range 100 {
 		tree = struct{ left, right any }{tree, tree}
 	}
-	_, complete = For[any]().Of(tree)
+	_, complete = estimateSize[any](tree)
 	require.False(t, complete)
 }
 
 func TestBytesAndStringsDoNotAllocate(t *testing.T) {
-	bytes, texts, data := For[[]byte](), For[string](), make([]byte, 100)
+	bytes, texts := For(reflect.TypeFor[[]byte]()), For(reflect.TypeFor[string]())
+	data, text := make([]byte, 100), "text"
 	require.Zero(t, testing.AllocsPerRun(100, func() {
-		bytes.Of(data)
-		texts.Of("text")
+		bytes.Of(&data)
+		texts.Of(&text)
 	}))
 }
 
@@ -195,9 +196,9 @@ func BenchmarkOf(b *testing.B) {
 
 func benchmarkOf[V any](b *testing.B, name string, decode func() V) {
 	b.Run(name+"/measure", func(b *testing.B) {
-		s, v := For[V](), decode()
+		s, v := For(reflect.TypeFor[V]()), decode()
 		for b.Loop() {
-			s.Of(v)
+			s.Of(&v)
 		}
 	})
 	b.Run(name+"/decode", func(b *testing.B) {
@@ -206,3 +207,5 @@ func benchmarkOf[V any](b *testing.B, name string, decode func() V) {
 		}
 	})
 }
+
+func estimateSize[V any](v V) (bytes int, complete bool) { return For(reflect.TypeFor[V]()).Of(&v) }

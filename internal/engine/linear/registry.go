@@ -150,7 +150,7 @@ func (s *Engine) recordList(from ring.Member, list protocol.CacheList) (stopped 
 		for name := range list.Linear {
 			if ns := s.Store.LookupNamespace([]byte(name)); ns != nil {
 				if f := ns.Registration.Load(); f != nil && !f.Linear && !f.Mismatched.Swap(true) {
-					f.InvalidateAll()
+					f.Near.Clear()
 					stopped = append(stopped, name)
 				}
 			}

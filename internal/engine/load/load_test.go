@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/near"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -84,9 +85,13 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 			return loaded
 		}
 		f.reg = &store.Registration{
-			Load:     func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] },
-			LoadMany: many, MaxBatchKeys: 3, Timeout: timeout, Ctx: member.Ctx, LoadSlots: task.NewSemaphore(maxLoads),
-			Invalidate: func(string) {},
+			CacheSettings: store.CacheSettings{
+				Load:     func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] },
+				LoadMany: many, MaxBatchKeys: 3, Timeout: timeout,
+			},
+			LoadState: store.LoadState{LoadSlots: task.NewSemaphore(maxLoads)},
+			Ctx:       member.Ctx,
+			Near:      near.New(near.Config{Items: near.ItemsOf[string]()}),
 		}
 		require.NoError(
 			t,

@@ -21,17 +21,17 @@ import (
 // has been read repeatedly. position is the number of earlier remote keys in the same batch.
 func (rd *Reader) leaseScope(v *cluster.View, s *query, position int) protocol.LeaseScope {
 	reg := s.ns.Registration.Load()
-	if !s.lease || reg == nil || reg.WantsLease == nil {
+	if !s.lease || reg == nil || !reg.UsesLeases {
 		return protocol.NoLease
 	}
 	scope := protocol.LeaseMissing
-	if !reg.WantsAbsence(s.key, position) {
+	if !reg.Near.WantsAbsence(s.key, position) {
 		scope = protocol.LeaseValue
 	} else if s.load || s.policy.AcceptsStale() { // A missing key is about to be loaded.
 		scope = protocol.LeaseNegative
 	}
 	if scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, s.shard) ||
-		!reg.WantsLease(s.key, reg.ReadReplicas) {
+		!reg.Near.WantsLease(s.key, reg.ReadReplicas) {
 		return protocol.NoLease
 	}
 	return scope

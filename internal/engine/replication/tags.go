@@ -173,7 +173,7 @@ func (wr *Writer) applyRound(ctx context.Context, q *protocol.DeleteTags) (times
 	case wr.local.Skew.Skewed():
 		// This node owns no shards, so only its near copies are affected.
 		for _, reg := range wr.store.Namespaces.Registrations() {
-			reg.InvalidateAll()
+			reg.Near.Clear()
 		}
 	default:
 		err = wr.local.ClockSkewError(ring.Member{Name: "another member"}, timestamp)

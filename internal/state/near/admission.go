@@ -19,7 +19,7 @@ type Sample struct {
 // cheapSampleInterval reads may admit a cheap value (see maxCheapBytes). Sample
 // does not need the value, so it can run while the value is being prefetched
 // from memory.
-func (n *Index) Sample(hash uint64, reads int64) Sample {
+func (n *Cache) Sample(hash uint64, reads int64) Sample {
 	// Mix the read count so that keys read in round-robin order do not always
 	// get the same sample.
 	sample := Sample{random: mixHash(uint64(reads))}
@@ -32,7 +32,7 @@ func (n *Index) Sample(hash uint64, reads int64) Sample {
 
 // hasSpareCapacity reports whether more than 1/maxShare of the capacity would
 // remain free after adding the given number of bytes.
-func (n *Index) hasSpareCapacity(bytes int64) bool {
+func (n *Cache) hasSpareCapacity(bytes int64) bool {
 	limit := n.maxBytes.Load()
 	return n.bytes.Load()+bytes < limit-limit/maxShare
 }
@@ -45,11 +45,11 @@ func (n *Index) hasSpareCapacity(bytes int64) bool {
 // evicts another entry, while a miss is cheap as long as the local store has
 // the value. Only one in sampleInterval reads is counted, which finds the same
 // hot keys at a fraction of the cost.
-func (n *Index) Admits(hash uint64, size int, sample Sample) bool {
+func (n *Cache) Admits(hash uint64, size int, sample Sample) bool {
 	return size >= sample.minSize && n.admits(hash, size, sample.random)
 }
 
-func (n *Index) admits(hash uint64, size int, sample uint64) bool {
+func (n *Cache) admits(hash uint64, size int, sample uint64) bool {
 	limit := n.maxBytes.Load()
 	switch cost := n.entryCost + int64(size); {
 	case cost > limit/maxShare:
@@ -64,7 +64,7 @@ func (n *Index) admits(hash uint64, size int, sample uint64) bool {
 
 // isFrequent counts a read of a key, and reports whether the key is read often
 // enough to displace another entry.
-func (n *Index) isFrequent(hash uint64) bool {
+func (n *Cache) isFrequent(hash uint64) bool {
 	// The table is sized for the memory in use. The capacity may be far larger,
 	// because every near cache is offered all of the free memory.
 	v, used := n.frequencies.Load(), max(n.bytes.Load(), min(n.maxBytes.Load(), minTrackedBytes))
@@ -100,7 +100,7 @@ const (
 // isChurning reports whether the hash belongs to a stripe (a partition of the
 // table) whose keys are overwritten very often. In such a stripe, reading cheap
 // values from the store is faster than caching them.
-func (n *Index) isChurning(hash uint64) bool {
+func (n *Cache) isChurning(hash uint64) bool {
 	s := n.stripes[mixHash(hash)>>58].Load()
 	return s != nil && s.churn.Load() > maxChurn/2
 }

@@ -31,7 +31,7 @@ func TestFrequencyTable(t *testing.T) {
 
 // A scan of the store does not displace the entries of a full near cache.
 func TestNearAdmission(t *testing.T) {
-	n := New[[]byte](64<<10, stoppedClock)
+	n := newTyped[[]byte](64<<10, stoppedClock)
 	require.True(t, n.sampleAndAdmit(1, 100, 0), "cache has spare capacity")
 	require.False(t, n.sampleAndAdmit(1, 9<<10, 0), "value exceeds the per-entry size limit")
 	for i := range uint64(2000) {
@@ -69,7 +69,7 @@ func TestNearAdmission(t *testing.T) {
 // read. Admission resumes when the writes stop.
 func TestChurn(t *testing.T) {
 	for _, raw := range []bool{true, false} {
-		n := New[string](1<<20, func() time.Duration { return 0 })
+		n := newTyped[string](1<<20, func() time.Duration { return 0 })
 		n.Raw = raw
 		hash, reads := n.Hash("key"), int64(0)
 		putsOf1000 := func(drop func()) (puts int) {
@@ -97,7 +97,7 @@ func TestChurn(t *testing.T) {
 // need decoding.
 func TestCheapValuesAreSampledLessOften(t *testing.T) {
 	admissions := func(raw bool, size int) (admits int) {
-		n := New[string](1<<20, func() time.Duration { return 0 })
+		n := newTyped[string](1<<20, func() time.Duration { return 0 })
 		n.Raw = raw
 		n.bytes.Store(1 << 20)
 		for reads := range int64(100 * admitThreshold * cheapSampleInterval) {
@@ -113,6 +113,6 @@ func TestCheapValuesAreSampledLessOften(t *testing.T) {
 }
 
 // sampleAndAdmit calls Admits with a newly drawn Sample.
-func (n *Index) sampleAndAdmit(hash uint64, size int, reads int64) bool {
+func (n *Cache) sampleAndAdmit(hash uint64, size int, reads int64) bool {
 	return n.Admits(hash, size, n.Sample(hash, reads))
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// zipfKeys returns draws key indexes in [0, n). Index i is chosen with
+// zipfKeys returns draws key indexes in [0, n). Cache i is chosen with
 // probability proportional to 1/(i+1)^s.
 func zipfKeys(seed uint64, n, draws int, s float64) []uint32 {
 	z := rand.NewZipf(rand.New(rand.NewPCG(seed, 1)), s, 1, uint64(n-1))
@@ -50,8 +50,8 @@ func stoppedClock() time.Duration { return time.Second }
 
 // benchNear returns a near cache that contains all the given keys, each with a
 // 128-byte value and the given expiry time.
-func benchNear(keys []testKey, expires time.Duration, now func() time.Duration) *Cache[[]byte] {
-	n := New[[]byte](256<<20, now)
+func benchNear(keys []testKey, expires time.Duration, now func() time.Duration) *typedCache[[]byte] {
+	n := newTyped[[]byte](256<<20, now)
 	for i := len(keys) - 1; i >= 0; i-- {
 		k := keys[i]
 		n.Put(k.hash, k.key, make([]byte, 128), n.Generation(k.hash), Copy{Size: 128, Expires: expires})
@@ -95,7 +95,7 @@ func BenchmarkNearPut(b *testing.B) {
 	}{{"fits", 256 << 20}, {"evicts", 2 << 20}} {
 		b.Run(c.name, func(b *testing.B) {
 			keys, value := testKeys(benchKeys), make([]byte, 128)
-			n := New[[]byte](c.maxBytes, stoppedClock)
+			n := newTyped[[]byte](c.maxBytes, stoppedClock)
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {
 				k := &keys[i%benchKeys]
@@ -137,7 +137,7 @@ func (c *nearLRU) access(k uint32) bool {
 
 // replay runs accesses against n, and then against an LRU cache with as many
 // entries as n holds at the end. It returns the number of hits of each cache.
-func replay(n *Cache[uint32], accesses []uint32) (hits, lruHits int) {
+func replay(n *typedCache[uint32], accesses []uint32) (hits, lruHits int) {
 	for _, a := range accesses {
 		hash := uint64(a) * 0xd6e8feb86659fd93
 		if _, ok := n.read(hash, "12345678"); ok {
@@ -182,7 +182,7 @@ func TestNearHitRatio(t *testing.T) {
 		{"zipf and scans", scans, 2},
 		{"shifting", shifting, 2},
 	} {
-		n := New[uint32](320<<10, stoppedClock)
+		n := newTyped[uint32](320<<10, stoppedClock)
 		hits, lru := replay(n, c.accesses)
 		total := float64(len(c.accesses)) / 100
 		entries, _ := n.Stats()

@@ -4,7 +4,7 @@ import "time"
 
 // reserve reserves the given number of bytes, evicting entries if necessary. It
 // reports whether it succeeded.
-func (n *Index) reserve(need int64, now time.Duration) bool {
+func (n *Cache) reserve(need int64, now time.Duration) bool {
 	ok := n.tryReserve(need)
 	for visits := 0; !ok && visits < evictVisits; visits++ {
 		n.evict(int(n.hand.Add(1)%stripeCount), need, now)
@@ -15,7 +15,7 @@ func (n *Index) reserve(need int64, now time.Duration) bool {
 
 // tryReserve reserves the given number of bytes if they are available without
 // eviction. It reports whether it succeeded.
-func (n *Index) tryReserve(need int64) bool {
+func (n *Cache) tryReserve(need int64) bool {
 	for used := n.bytes.Load(); used+need <= n.maxBytes.Load(); used = n.bytes.Load() {
 		if n.bytes.CompareAndSwap(used, used+need) {
 			return true
@@ -27,7 +27,7 @@ func (n *Index) tryReserve(need int64) bool {
 // evict evicts entries from stripe i of the hash table until the given number
 // of bytes is available. It gives up after examining a bounded number of
 // entries.
-func (n *Index) evict(i int, need int64, now time.Duration) {
+func (n *Cache) evict(i int, need int64, now time.Duration) {
 	s := n.stripes[i].Load()
 	if s == nil || s.entries.Load() == 0 {
 		return

@@ -4,10 +4,10 @@ import (
 	"hash/maphash"
 )
 
-// Hash returns the key hash that the other methods of Index expect. Unlike the
+// Hash returns the key hash that the other methods of Cache expect. Unlike the
 // placement hash, it is seeded, so an attacker cannot craft keys that all fall
 // into one bucket.
-func (n *Index) Hash(key string) uint64 { return maphash.String(n.seed, key) }
+func (n *Cache) Hash(key string) uint64 { return maphash.String(n.seed, key) }
 
 // mixHash spreads the bits of a key hash by multiplicative hashing (Knuth, The
 // Art of Computer Programming, vol. 3, section 6.4). Starting at the most

@@ -43,7 +43,7 @@ func TestValuesOfAnyType(t *testing.T) {
 }
 
 func checkRoundTrip[V any](t *testing.T, v V) {
-	n := New[V](1<<20, stoppedClock)
+	n := newTyped[V](1<<20, stoppedClock)
 	require.True(t, n.add(1, "k", v, 1))
 	got, ok := n.read(1, "k")
 	require.True(t, ok)

@@ -27,7 +27,7 @@ const (
 // a lease on key. That is the case if the cache would admit the key, and the
 // key is not written too often. If hotOnly is set, spare capacity is not enough
 // for admission, and the key must have been read before.
-func (n *Index) WantsLease(key string, hotOnly bool) bool {
+func (n *Cache) WantsLease(key string, hotOnly bool) bool {
 	hash := n.Hash(key)
 	mixed := mixHash(hash)
 	s := n.stripes[mixed>>58].Load()
@@ -58,7 +58,7 @@ func (s *stripe) wasteScore(mixed uint64) *int8 { return &s.waste[generationInde
 
 // scoreUnusedLease updates the waste score for a lease whose value could not be
 // cached, for example because it is too large.
-func (n *Index) scoreUnusedLease(hash uint64) {
+func (n *Cache) scoreUnusedLease(hash uint64) {
 	mixed := mixHash(hash)
 	if s := n.stripes[mixed>>58].Load(); s != nil {
 		s.mu.Lock()

@@ -12,7 +12,7 @@ import (
 
 // readRemote simulates a read of a key that another member owns. It reports
 // whether the read was a hit and, if it was not, whether it requested a lease.
-func readRemote(n *Cache[int], key string) (hit, leased bool) {
+func readRemote(n *typedCache[int], key string) (hit, leased bool) {
 	hash := n.Hash(key)
 	if e, _ := n.Find(hash, key); e != nil {
 		return true, false
@@ -24,8 +24,8 @@ func readRemote(n *Cache[int], key string) (hit, leased bool) {
 	return false, leased
 }
 
-func newLeasedCache(maxBytes int64) *Cache[int] {
-	return New[int](maxBytes, func() time.Duration { return 0 })
+func newLeasedCache(maxBytes int64) *typedCache[int] {
+	return newTyped[int](maxBytes, func() time.Duration { return 0 })
 }
 
 // A key gets leases only while it is read more often than it is written.

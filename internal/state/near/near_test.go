@@ -17,8 +17,39 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
+// A typedCache is a Cache whose methods take and return values instead of pointers.
+type typedCache[V any] struct {
+	*Cache
+	scratch sync.Pool // of *V, so that Put allocates only what Cache.Put allocates
+}
+
+func newTyped[V any](maxBytes int64, now func() time.Duration) *typedCache[V] {
+	n := &typedCache[V]{Cache: New(Config{Items: ItemsOf[V](), Now: now})}
+	n.scratch.New = func() any { return new(V) }
+	n.SetMaxBytes(maxBytes)
+	return n
+}
+
+func (n *typedCache[V]) Put(hash uint64, key string, v V, gen uint64, c Copy) bool {
+	p := n.scratch.Get().(*V)
+	*p = v
+	ok := n.Cache.Put(hash, key, p, gen, c)
+	*p = *new(V)
+	n.scratch.Put(p)
+	return ok
+}
+
+func (n *typedCache[V]) Value(e *Entry) V { return *Value[V](e) }
+
+func (n *typedCache[V]) Decode(e *Entry, decode func(uint16, []byte) (V, int, error)) *Entry {
+	return n.Cache.Decode(e, func(codecID uint16, data []byte, v any) (size int, err error) {
+		*v.(*V), size, err = decode(codecID, data)
+		return size, err
+	})
+}
+
 // get returns the value for key, unless it is absent or has expired.
-func (n *Cache[V]) get(hash uint64, key string, recent time.Duration) (v V, ok bool) {
+func (n *typedCache[V]) get(hash uint64, key string, recent time.Duration) (v V, ok bool) {
 	if e, _ := n.Find(hash, key); e != nil && !n.Expired(e, recent) {
 		return n.Value(e), true
 	}
@@ -26,16 +57,16 @@ func (n *Cache[V]) get(hash uint64, key string, recent time.Duration) (v V, ok b
 }
 
 // read calls get with the current time.
-func (n *Cache[V]) read(hash uint64, key string) (V, bool) { return n.get(hash, key, n.now()) }
+func (n *typedCache[V]) read(hash uint64, key string) (V, bool) { return n.get(hash, key, n.Now()) }
 
 // add puts a value using the key's current generation.
-func (n *Cache[V]) add(hash uint64, key string, v V, size int) bool {
+func (n *typedCache[V]) add(hash uint64, key string, v V, size int) bool {
 	return n.Put(hash, key, v, n.Generation(hash), Copy{Size: size})
 }
 
 // checkNear verifies that the counters of n match its contents. The cache must
 // not be in concurrent use.
-func checkNear[V any](t *testing.T, n *Cache[V]) {
+func checkNear[V any](t *testing.T, n *typedCache[V]) {
 	t.Helper()
 	var entries, bytes, probation int64
 	for i := range n.tables {
@@ -79,19 +110,19 @@ func TestNearGenerations(t *testing.T) {
 	other := uint64(h + 1) // hash in a different stripe
 	for _, c := range []struct {
 		name      string
-		between   func(n *Cache[string]) // runs between Generation and Put
+		between   func(n *typedCache[string]) // runs between Generation and Put
 		installed bool
 	}{
-		{"nothing", func(*Cache[string]) {}, true},
-		{"drop", func(n *Cache[string]) { n.drop(h, key, 0) }, false},
-		{"drop of a key with the same hash", func(n *Cache[string]) { n.drop(h, "other", 0) }, false},
-		{"drop of another key", func(n *Cache[string]) { n.drop(other, "other", 0) }, true},
-		{"clear", func(n *Cache[string]) { n.Clear() }, false},
-		{"another put", func(n *Cache[string]) { n.add(h, key, "newer", 5) }, true},
+		{"nothing", func(*typedCache[string]) {}, true},
+		{"drop", func(n *typedCache[string]) { n.drop(h, key, 0) }, false},
+		{"drop of a key with the same hash", func(n *typedCache[string]) { n.drop(h, "other", 0) }, false},
+		{"drop of another key", func(n *typedCache[string]) { n.drop(other, "other", 0) }, true},
+		{"clear", func(n *typedCache[string]) { n.Clear() }, false},
+		{"another put", func(n *typedCache[string]) { n.add(h, key, "newer", 5) }, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for _, present := range []bool{false, true} {
-				n := New[string](1<<20, stoppedClock)
+				n := newTyped[string](1<<20, stoppedClock)
 				if present {
 					require.True(t, n.add(h, key, "before", 6))
 				}
@@ -107,7 +138,7 @@ func TestNearGenerations(t *testing.T) {
 }
 
 func TestNearPutWithoutGeneration(t *testing.T) {
-	n := New[string](1<<20, stoppedClock)
+	n := newTyped[string](1<<20, stoppedClock)
 	require.False(t, n.Put(1, "a", "v", 0, Copy{Size: 1}))
 	n.drop(1, "a", 0)
 	n.Clear()
@@ -120,7 +151,7 @@ func TestNearPutWithoutGeneration(t *testing.T) {
 
 func TestNearDisabled(t *testing.T) {
 	for _, size := range []int64{0, -1} {
-		n := New[string](size, stoppedClock)
+		n := newTyped[string](size, stoppedClock)
 		gen := n.Generation(1)
 		require.False(t, n.Put(1, "a", "v", gen, Copy{Size: 1}))
 		n.SetMaxBytes(1 << 20)
@@ -139,7 +170,7 @@ func TestNearDisabled(t *testing.T) {
 
 func TestNearExpiry(t *testing.T) {
 	var clock atomic.Int64
-	n := New[string](1<<20, func() time.Duration { return time.Duration(clock.Load()) })
+	n := newTyped[string](1<<20, func() time.Duration { return time.Duration(clock.Load()) })
 	clock.Store(100)
 	require.False(t, n.Put(1, "a", "v", n.Generation(1), Copy{Size: 1, Expires: 100}), "expired already")
 	require.True(t, n.Put(1, "a", "v", n.Generation(1), Copy{Size: 1, Expires: 101}))
@@ -160,7 +191,7 @@ func TestNearExpiry(t *testing.T) {
 
 // Keys with the same hash share a bucket, which holds seven entries.
 func TestNearHashCollisions(t *testing.T) {
-	n := New[int](1<<20, stoppedClock)
+	n := newTyped[int](1<<20, stoppedClock)
 	for i := range 20 {
 		n.add(7, strconv.Itoa(i), i, 8)
 		checkNear(t, n)
@@ -206,7 +237,7 @@ func TestNearModel(t *testing.T) {
 		keys := []int{3, 50, 2000}[seed%3]
 		hashes := []uint64{1, 40, 1 << 60}[seed/3%3]
 		hash := func(k int) uint64 { return uint64(k) * 0x9fb21c651e98df25 % hashes }
-		n := New[int](int64(8<<10+r.IntN(100<<10)), func() time.Duration { return now })
+		n := newTyped[int](int64(8<<10+r.IntN(100<<10)), func() time.Duration { return now })
 		model := map[int]held{}
 		var open []pending
 		for op := range 8000 {
@@ -293,7 +324,7 @@ func TestNearStress(t *testing.T) {
 		{"evicting", 400, 1 << 60, 24 << 10},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			n := New[uint64](c.maxBytes, stoppedClock)
+			n := newTyped[uint64](c.maxBytes, stoppedClock)
 			// Put all keys in one stripe to maximize contention.
 			names, hashes := make([]string, c.keys), make([]uint64, c.keys)
 			for i, h := 0, uint64(1); i < c.keys; h++ {
@@ -382,7 +413,7 @@ func TestNearStress(t *testing.T) {
 // puts and calls to SetMaxBytes.
 func TestNearBounds(t *testing.T) {
 	const limit = 200 << 10
-	n := New[[]byte](limit, stoppedClock)
+	n := newTyped[[]byte](limit, stoppedClock)
 	var stop atomic.Bool
 	var wg sync.WaitGroup
 	for g := range 3 {
@@ -430,7 +461,7 @@ func TestNearBounds(t *testing.T) {
 }
 
 func TestNearRejectsOversizedValues(t *testing.T) {
-	n := New[[]byte](64<<10, stoppedClock)
+	n := newTyped[[]byte](64<<10, stoppedClock)
 	require.True(t, n.add(1, "a", nil, 7<<10))
 	require.False(t, n.add(2, "b", nil, 8<<10))
 	require.False(t, n.add(2, "b", nil, int(^uint(0)>>1)))
@@ -441,7 +472,7 @@ func TestNearRejectsOversizedValues(t *testing.T) {
 // Lowering the limit slightly evicts only some entries. The counters stay
 // consistent when it is lowered drastically.
 func TestNearSetMaxBytes(t *testing.T) {
-	n := New[[]byte](1<<20, stoppedClock)
+	n := newTyped[[]byte](1<<20, stoppedClock)
 	for _, k := range testKeys(2000) {
 		n.add(k.hash, k.key, nil, 200)
 	}
@@ -458,7 +489,7 @@ func TestNearSetMaxBytes(t *testing.T) {
 // Nearly all entries are retained as long as the cache is below capacity.
 func TestNearKeepsEntriesBelowCapacity(t *testing.T) {
 	long.Medium(t)
-	n := New[[]byte](64<<20, stoppedClock)
+	n := newTyped[[]byte](64<<20, stoppedClock)
 	keys := testKeys(50_000)
 	for _, k := range keys {
 		n.add(k.hash, k.key, nil, 128)
@@ -478,7 +509,7 @@ func TestNearKeepsEntriesBelowCapacity(t *testing.T) {
 // A scan that is many times larger than the capacity does not evict the hot
 // keys.
 func TestNearScanResistance(t *testing.T) {
-	n := New[int](256<<10, stoppedClock)
+	n := newTyped[int](256<<10, stoppedClock)
 	hot, scanned := testKeys(500), testKeys(50_000)[500:]
 	use := func(k testKey) bool {
 		_, ok := n.read(k.hash, k.key)
@@ -507,7 +538,7 @@ func TestNearScanResistance(t *testing.T) {
 
 // Repeatedly adding and invalidating keys does not grow the probation queue.
 func TestNearQueueIsBounded(t *testing.T) {
-	n := New[int](1<<20, stoppedClock)
+	n := newTyped[int](1<<20, stoppedClock)
 	for i := range 20_000 {
 		key := strconv.Itoa(i % 10)
 		n.add(uint64(i%10), key, i, 8)
@@ -526,7 +557,7 @@ func TestNearQueueIsBounded(t *testing.T) {
 // Removed values can be garbage collected, and an entry does not retain a
 // larger string of which its key is a substring.
 func TestNearReleasesRemovedValues(t *testing.T) {
-	n := New[*[64]byte](1<<20, stoppedClock)
+	n := newTyped[*[64]byte](1<<20, stoppedClock)
 	var refs []weak.Pointer[[64]byte]
 	for i := range 3 {
 		v := new([64]byte)
@@ -549,7 +580,7 @@ func TestNearReleasesRemovedValues(t *testing.T) {
 }
 
 func TestNearAllocations(t *testing.T) {
-	n := New[[]byte](1<<20, stoppedClock)
+	n := newTyped[[]byte](1<<20, stoppedClock)
 	key := "a key of more than thirty-two bytes, absent or not"
 	require.True(t, n.add(1, key, []byte("v"), 1))
 	for name, f := range map[string]func(){

@@ -3,7 +3,7 @@ package near
 // shrinkTable halves the hash table of stripe i if it has more buckets than
 // entries, and releases it if it is empty. The halved table is still too sparse
 // to grow again (see growthCost).
-func (n *Index) shrinkTable(i int) {
+func (n *Cache) shrinkTable(i int) {
 	s := n.stripes[i].Load()
 	if s == nil {
 		return

@@ -9,7 +9,7 @@ import (
 // The hash tables shrink with the cache, so hot keys survive even if the new
 // capacity is smaller than the old tables.
 func TestShrinkingKeepsHotKeys(t *testing.T) {
-	n := New[[]byte](8<<20, stoppedClock)
+	n := newTyped[[]byte](8<<20, stoppedClock)
 	keys := testKeys(50_000)
 	for _, k := range keys {
 		n.add(k.hash, k.key, nil, 8)
@@ -35,7 +35,7 @@ func TestShrinkingKeepsHotKeys(t *testing.T) {
 }
 
 func TestFrequenciesSurviveSmallResizes(t *testing.T) {
-	n := New[[]byte](1<<20, stoppedClock)
+	n := newTyped[[]byte](1<<20, stoppedClock)
 	frequencies := newFrequencyTable(1 << 20)
 	n.frequencies.Store(frequencies)
 	for _, limit := range []int64{1<<20 + 1, 1<<20 - 1, 600 << 10, 2 << 20} {

@@ -19,11 +19,8 @@ type taggedEntry struct {
 	epoch uint64 // see Copy.TagEpoch
 }
 
-// A taggedItem is like an item, but for a value with tags.
-type taggedItem[V any] struct {
-	value V
-	taggedEntry
-}
+// tagged returns the taggedEntry that contains e, which must have tags.
+func (e *Entry) tagged() *taggedEntry { return (*taggedEntry)(unsafe.Pointer(e)) }
 
 // taggedOverhead is the size difference between a taggedItem and an item,
 // rounded up for the allocator's size classes.
@@ -47,7 +44,7 @@ func (e *Entry) NeedsTagCheck(t *tagtable.Table) bool {
 // only if NeedsTagCheck has returned true.
 func (e *Entry) TagDeleted(t *tagtable.Table) bool {
 	// Read the state first. A concurrent deletion then causes another check.
-	state, tagged := tableState(t), (*taggedEntry)(unsafe.Pointer(e))
+	state, tagged := tableState(t), e.tagged()
 	if t.Covers(tagged.tags, tagged.timestamp) || t.MayHaveDropped(tagged.tags, tagged.timestamp, tagged.epoch) {
 		return true
 	}

@@ -55,7 +55,7 @@ func decodeInt(_ uint16, data []byte) (value, size int, err error) {
 }
 
 // readCopy returns the value of key, or 0 after a miss.
-func readCopy(n *Cache[int], key string) int {
+func readCopy(n *typedCache[int], key string) int {
 	e, _ := n.Find(n.Hash(key), key)
 	if e != nil && e.Absence == Encoded {
 		e = n.Decode(e, decodeInt)
@@ -68,7 +68,7 @@ func readCopy(n *Cache[int], key string) int {
 
 // A holderFixture is a cache with a leased copy of "k", whose value is 10.
 type holderFixture struct {
-	*Cache[int]
+	*typedCache[int]
 	t     *testing.T
 	now   time.Duration
 	copy  Copy
@@ -78,11 +78,11 @@ type holderFixture struct {
 
 func newHolderFixture(t *testing.T) *holderFixture {
 	f := &holderFixture{t: t, copy: Copy{Size: 100, Expires: time.Minute, Timestamp: 10}}
-	f.Cache = New[int](1<<20, func() time.Duration { return f.now })
+	f.typedCache = newTyped[int](1<<20, func() time.Duration { return f.now })
 	f.OnPut = func(bytes int64) { f.grown += bytes }
 	f.copy.Lease, f.end = subscribe()
 	f.putCopy("k")
-	t.Cleanup(func() { requireAccounted(t, &f.Index) })
+	t.Cleanup(func() { requireAccounted(t, f.Cache) })
 	return f
 }
 
@@ -99,7 +99,7 @@ func (f *holderFixture) find() *Entry {
 }
 
 // requireAccounted checks the counts of bytes against the contents of the cache.
-func requireAccounted(t *testing.T, n *Index) {
+func requireAccounted(t *testing.T, n *Cache) {
 	var total, probation int64
 	for i := range n.tables {
 		table := n.tables[i].Load()
@@ -135,7 +135,7 @@ func TestUpdateReplacesCopy(t *testing.T) {
 		require.True(t, f.Update(key, testGrantor, next))
 		require.True(t, old.Removed())
 		clear(next.Value) // The buffer of the request is reused.
-		require.Equal(t, 11, readCopy(f.Cache, key))
+		require.Equal(t, 11, readCopy(f.typedCache, key))
 		decoded, _ := f.Find(f.Hash(key), key)
 		require.Zero(t, decoded.Absence, "the value is decoded only once")
 		require.Same(t, f.copy.Lease, decoded.Lease)
@@ -154,7 +154,7 @@ func TestUpdateIsDeclined(t *testing.T) {
 		"expired copy":       func(f *holderFixture, _ *protocol.Entry) { f.now = time.Minute },
 		"newer decoded update": func(f *holderFixture, _ *protocol.Entry) {
 			f.update(12)
-			readCopy(f.Cache, "k")
+			readCopy(f.typedCache, "k")
 		},
 		"expired value": func(f *holderFixture, next *protocol.Entry) {
 			f.now, next.Expires = time.Second, time.Second
@@ -205,7 +205,7 @@ func TestUpdateRejectsReadInFlight(t *testing.T) {
 	generation := f.Generation(f.Hash("k"))
 	require.True(t, f.update(11))
 	require.False(t, f.Put(f.Hash("k"), "k", 10, generation, f.copy))
-	require.Equal(t, 11, readCopy(f.Cache, "k"))
+	require.Equal(t, 11, readCopy(f.typedCache, "k"))
 }
 
 func TestUpdateExtendsNoExpiry(t *testing.T) {
@@ -217,7 +217,7 @@ func TestUpdateExtendsNoExpiry(t *testing.T) {
 		next.Expires = step.expires
 		require.True(t, f.Update("k", testGrantor, next))
 		require.Equal(t, step.want, f.find().expires)
-		readCopy(f.Cache, "k")
+		readCopy(f.typedCache, "k")
 		require.Equal(t, step.want, f.find().expires)
 	}
 }
@@ -227,7 +227,7 @@ func TestUnreadUpdatesAreDeclined(t *testing.T) {
 	for value := 11; value <= 16; value++ {
 		require.True(t, f.update(value))
 		if value == 13 {
-			require.Equal(t, value, readCopy(f.Cache, "k"))
+			require.Equal(t, value, readCopy(f.typedCache, "k"))
 		}
 	}
 	require.False(t, f.update(17))
@@ -259,7 +259,7 @@ func TestOvertakenDecodeStoresNothing(t *testing.T) {
 				})
 				require.Equal(t, decodeErr == nil, e != nil && f.Value(e) == 11)
 				require.False(t, f.swapLocked(encoded, new(Entry), costUnit))
-				require.Equal(t, tc.want, readCopy(f.Cache, "k"))
+				require.Equal(t, tc.want, readCopy(f.typedCache, "k"))
 			}
 		})
 	}
@@ -270,7 +270,7 @@ func TestUnusableUpdateIsDropped(t *testing.T) {
 	next := written(11)
 	next.Value = []byte("not a number")
 	require.True(t, f.Update("k", testGrantor, next))
-	require.Zero(t, readCopy(f.Cache, "k"))
+	require.Zero(t, readCopy(f.typedCache, "k"))
 	require.Nil(t, f.find())
 
 	f.putCopy("k")
@@ -310,7 +310,7 @@ func TestInvalidateExcept(t *testing.T) {
 // a value older than a write that was confirmed before the read began.
 func TestUpdatesUnderStress(t *testing.T) {
 	const keyCount, readers, writesPerKey, maxBytes = 4, 4, 20_000, 16 << 10
-	n := New[int](maxBytes, func() time.Duration { return 0 })
+	n := newTyped[int](maxBytes, func() time.Duration { return 0 })
 	var subscription atomic.Pointer[lease.Subscription]
 	first, end := subscribe()
 	subscription.Store(first)
@@ -403,5 +403,5 @@ func TestUpdatesUnderStress(t *testing.T) {
 	stop.Store(true)
 	background.Wait()
 	require.Positive(t, decodes.Load())
-	requireAccounted(t, &n.Index)
+	requireAccounted(t, n.Cache)
 }

@@ -133,7 +133,7 @@ func (m *Memory) DisableNear(reg *Registration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	reg.near.disabled = true
-	reg.ResizeNear(0)
+	reg.Near.SetMaxBytes(0)
 }
 
 // Run ages the read counts and rebalances every rebalanceInterval until ctx is
@@ -194,7 +194,7 @@ func (m *Memory) rebalanceLocked() (scarce bool) {
 		if c.limit < minNearBytes || c.reg.near.disabled {
 			c.limit = 0
 		}
-		c.reg.ResizeNear(c.limit)
+		c.reg.Near.SetMaxBytes(c.limit)
 		free -= min(c.bytes, c.limit)
 	}
 	m.storeCeiling.Add(stored + free + min(size/128, maxSlack) - oldCeiling)
@@ -225,7 +225,7 @@ func (m *Memory) nearClaimsLocked() []nearClaim {
 		reg.near.recentReads += max(reads-reg.near.totalReads, 0)
 		reg.near.totalReads = reads
 		allReads += reg.near.recentReads
-		claims = append(claims, nearClaim{reg: reg, bytes: reg.NearBytes()})
+		claims = append(claims, nearClaim{reg: reg, bytes: reg.Near.Bytes()})
 	}
 	for i := range claims {
 		c := &claims[i]
@@ -270,7 +270,7 @@ const minNearBytes = 1 << 10
 func (m *Memory) Used() (bytes, limit int64) {
 	bytes = m.store.Bytes() + m.overhead.Load()
 	for _, reg := range m.store.Namespaces.Registrations() {
-		bytes += reg.NearBytes()
+		bytes += reg.Near.Bytes()
 	}
 	return bytes, m.Size()
 }

@@ -29,21 +29,18 @@ func TestOverheadReducesStoreLimit(t *testing.T) {
 		Options{Now: member.Clock.Elapsed, Clock: member.HLC, HasLimit: func(*Namespace) bool { return false }},
 	)
 	before := s.Entries.Stats().MaxBytes
-	var near int64
+	near := new(fakeNear)
 	for i := range 300 {
 		require.NoError(t, s.Namespaces.Register(fmt.Sprint("cache", i), func(*Namespace) *Registration {
-			return &Registration{
-				ResizeNear: func(size int64) { near = size },
-				NearBytes:  func() int64 { return 0 },
-			}
+			return &Registration{Near: near}
 		}))
 	}
 	require.Equal(t, before-(m.appliedOverhead.Load()-nearShare(4<<20)), s.Entries.Stats().MaxBytes)
 	require.Less(t, m.overhead.Load()-m.appliedOverhead.Load(), int64(4<<20)/128+1)
-	require.Equal(t, nearShare(4<<20)+heapShare(storeShare(4<<20)-m.appliedOverhead.Load()), near)
+	require.Equal(t, nearShare(4<<20)+heapShare(storeShare(4<<20)-m.appliedOverhead.Load()), near.maxBytes)
 	m.Resize(64 << 20)
 	require.Equal(t, storeShare(64<<20), s.Entries.Stats().MaxBytes)
-	require.Equal(t, nearShare(64<<20)+heapShare(storeShare(64<<20)-m.overhead.Load()), near)
+	require.Equal(t, nearShare(64<<20)+heapShare(storeShare(64<<20)-m.overhead.Load()), near.maxBytes)
 }
 
 func TestDivideNear(t *testing.T) {
@@ -73,3 +70,14 @@ func TestDivideNear(t *testing.T) {
 		})
 	}
 }
+
+// A fakeNear is an empty near cache that records the calls of its store.
+type fakeNear struct {
+	NearCache
+	maxBytes   int64
+	invalidate func(key string)
+}
+
+func (f *fakeNear) Invalidate(key string)      { f.invalidate(key) }
+func (f *fakeNear) SetMaxBytes(maxBytes int64) { f.maxBytes = maxBytes }
+func (f *fakeNear) Bytes() int64               { return 0 }

@@ -176,7 +176,7 @@ func (s *Store) dispatch(e event) {
 	if reg := ns.Registration.Load(); reg != nil && e.change == Expired {
 		// The near cache uses a coarser clock and could still return the
 		// expired value.
-		reg.Invalidate(e.key)
+		reg.Near.Invalidate(e.key)
 	}
 	s.watch.Callbacks[e.change](ns.Name, e.key, e.version)
 }

@@ -62,7 +62,7 @@ func TestWatch(t *testing.T) {
 		})
 		go s.RunWatch(t.Context(), task.NewCallbacks(), task.Func{}, nil)
 		require.NoError(t, s.Namespaces.Register("things", func(*Namespace) *Registration {
-			return &Registration{Invalidate: func(key string) { record("near copy of " + key) }}
+			return &Registration{Near: &fakeNear{invalidate: func(key string) { record("near copy of " + key) }}}
 		}))
 		ns, err := s.Namespace("things")
 		require.NoError(t, err)

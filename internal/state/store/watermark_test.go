@@ -131,7 +131,8 @@ func TestExtendInvalidatesRevivedEntry(t *testing.T) {
 		_, _, err = s.Apply(ns, "key", e, FromRequest)
 		require.NoError(t, err)
 		var invalidated []string
-		ns.Registration.Store(&Registration{Invalidate: func(key string) { invalidated = append(invalidated, key) }})
+		near := &fakeNear{invalidate: func(key string) { invalidated = append(invalidated, key) }}
+		ns.Registration.Store(&Registration{Near: near})
 
 		e.Expires += time.Second
 		s.Extend(ns, "key", &e)

@@ -46,7 +46,7 @@ var trafficMutations = []mutation{
 		test: []string{"./internal/engine/coherence", "TestScanOfAbsentKeys"},
 		edits: []edit{{
 			"internal/engine/read/lease.go",
-			"!reg.WantsAbsence(s.key, position)", "false",
+			"!reg.Near.WantsAbsence(s.key, position)", "false",
 		}},
 	},
 	{

@@ -3,7 +3,6 @@ package peercache
 import (
 	"time"
 
-	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -17,7 +16,7 @@ import (
 
 // ticket must be called before a read whose result is passed to storeNear. If the key is
 // written in between, its generation changes and the stale value is not cached.
-func (c *Cache[V]) ticket(hash uint64, key string, now time.Duration) read.Ticket {
+func (c *core) ticket(hash uint64, key string, now time.Duration) read.Ticket {
 	t := read.Ticket{Hash: hash, Generation: c.near.Generation(hash), Start: now}
 	t.Owned = c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))
 	return t
@@ -25,7 +24,7 @@ func (c *Cache[V]) ticket(hash uint64, key string, now time.Duration) read.Ticke
 
 // storeNear adds the result r, whose value is v, to the near cache, unless the cache's
 // options or consistency model forbid that. It reports whether it has added the result.
-func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) bool {
+func (c *core) storeNear(key string, v any, r *read.Result, t read.Ticket) bool {
 	e := &r.Entry
 	if c.linear || r.LoadErr != nil || r.Offered {
 		return false
@@ -67,38 +66,30 @@ func (c *Cache[V]) storeNear(key string, v V, r *read.Result, t read.Ticket) boo
 
 // storeAbsence is like storeNear for a result without a value. An absence is kept only
 // under a lease, or as a copy of an entry in the local store.
-func (c *Cache[V]) storeAbsence(key string, r *read.Result, t read.Ticket) bool {
+func (c *core) storeAbsence(key string, r *read.Result, t read.Ticket) bool {
 	stored := t.Owned && r.Local && r.Entry.Flags&protocol.FlagNegative != 0 && r.Entry.Expires != 0
-	if c.linear || r.Lease == nil && (!stored || !c.near.WantsAbsence(key, 0)) {
+	mayKeep := !c.linear && (r.Lease != nil || (stored && c.near.WantsAbsence(key, 0)))
+	if !mayKeep {
 		c.near.RecordAbsence(key)
 		return false
 	}
-	var zero V
-	return c.storeNear(key, zero, r, t)
+	return c.storeNear(key, nil, r, t)
 }
 
-// nearResult returns the results of Cache.get for a hit in the near cache.
-func (c *Cache[V]) nearResult(e *near.Entry) (v V, from Source, err error) {
-	if e.Absence != 0 {
-		return v, SourceNone, nil
-	}
-	return c.cloneWithSource(SourceNear, c.near.Value(e))
-}
+// A nearCache implements read.NearCache and read.Decoder.
+type nearCache struct{ *core }
 
-// A nearCache implements read.NearCache and read.Decoder. It does not embed the cache,
-// because the compiler would then generate a wrapper for every method of every Cache type.
-type nearCache[V any] struct{ cache *Cache[V] }
-
-func (n nearCache[V]) Ticket(key string) read.Ticket {
-	c := n.cache
+func (c nearCache) Ticket(key string) read.Ticket {
 	return c.ticket(c.near.Hash(key), key, c.n.local.Clock.Elapsed())
 }
 
-func (n nearCache[V]) Offer(key string, r read.Result, t read.Ticket) read.Result {
-	c := n.cache
+func (c nearCache) Offer(key string, r read.Result, t read.Ticket) read.Result {
 	if !r.Found {
 		r.Kept, r.Offered = c.storeAbsence(key, &r, t) || r.Kept, true
-	} else if v, err := c.decodeOwned(&r.Entry); err == nil {
+		return r
+	}
+	v := c.values.newValue()
+	if err := c.tryDecode(&r.Entry, v, mayAlias); err == nil {
 		r.Decoded = nil
 		r.Kept = c.storeNear(key, v, &r, t) || r.Kept
 		r.Decoded, r.Offered = v, true
@@ -108,21 +99,19 @@ func (n nearCache[V]) Offer(key string, r read.Result, t read.Ticket) read.Resul
 
 // Decode does not count or log a failure. The read continues as a miss, and handles the
 // value like any fetched value that it cannot decode.
-func (n nearCache[V]) Decode(e *near.Entry) *near.Entry {
-	c := n.cache
-	return c.near.Decode(e, func(codecID uint16, data []byte) (v V, size int, err error) {
-		v, err = codec.DecodeOf(c.codec, c.codecID, codecID, data)
-		if err != nil {
-			return v, 0, err
+func (c nearCache) Decode(e *near.Entry) *near.Entry {
+	return c.near.Decode(e, func(codecID uint16, data []byte, v any) (size int, err error) {
+		if err := c.values.decode(codecID, data, v); err != nil {
+			return 0, err
 		}
-		return v, c.heapSize(v, len(data)), nil
+		return c.heapSize(v, len(data)), nil
 	})
 }
 
 // heapSize returns the number of bytes to charge for v in the near cache.
 // encoded is the size of its encoding. v must be newly decoded and not yet
 // visible to other goroutines, unless it is a byte slice or a string.
-func (c *Cache[V]) heapSize(v V, encoded int) int {
+func (c *core) heapSize(v any, encoded int) int {
 	size, complete := c.sizer.Of(v)
 	if !complete {
 		// Estimate the parts that could not be measured. Decoded values are
@@ -145,22 +134,25 @@ const replyOverhead = 64
 // A value that a loader returned cannot be measured safely, because the
 // application and the other callers of the load may be using it. It may also
 // keep unrelated memory alive. The near cache therefore gets a decoded copy.
-func (c *Cache[V]) nearValue(hash, generation uint64, v V, r *read.Result) (_ V, size int, ok bool) {
+func (c *core) nearValue(hash, generation uint64, v any, r *read.Result) (_ any, size int, ok bool) {
 	if generation == 0 || c.near.Generation(hash) != generation {
 		// Put would fail, so skip the work. This is common, because storing a
 		// loaded value advances the key's generation.
-		return v, 0, false
+		return nil, 0, false
 	}
 	e := &r.Entry
-	if p, raw := any(&v).(*[]byte); raw && len(*p) > 0 && len(e.Value) > 0 && &(*p)[0] == &e.Value[0] {
-		// The value keeps its whole reply buffer alive; see decodeOwned.
+	if raw, isBytes := v.(*[]byte); isBytes && startTogether(*raw, e.Value) {
+		// The value keeps its whole reply buffer alive; see tryDecode.
 		return v, heapsize.Alloc(replyOverhead+cap(e.Value), false), true
 	}
 	if r.Decoded != nil && !c.near.Raw {
-		var err error
-		if v, err = codec.DecodeOf(c.codec, c.codecID, e.CodecID, e.Value); err != nil {
-			return v, 0, false
+		v = c.values.newValue()
+		if err := c.values.decode(e.CodecID, e.Value, v); err != nil {
+			return nil, 0, false
 		}
 	}
 	return v, c.heapSize(v, len(e.Value)), true
 }
+
+// startTogether reports whether two slices start at the same byte in memory.
+func startTogether(a, b []byte) bool { return len(a) > 0 && len(b) > 0 && &a[0] == &b[0] }

@@ -5,26 +5,27 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/clone"
-	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/coherence"
+	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// This file adapts the typed loaders in Options to package internal/engine/load,
-// which works with encoded values.
+// This file adapts the application's loaders to package internal/engine/load, which
+// works with encoded values. The loaders in Options come first, and then the functions
+// that callers pass to GetOrLoad and GetManyOrLoad.
 //
 // A loader gets separate copies of its keys. A cached value that contains its key
 // would otherwise keep all keys of a GetMany in memory.
 
 // load calls the user's loader for one key and encodes the result.
-func (c *Cache[V]) load(ctx context.Context, key string) protocol.Loaded {
+func (c *core) load(ctx context.Context, key string) protocol.Loaded {
 	if c.opts.Load == nil {
 		return c.loadMany(ctx, []string{key})[key]
 	}
@@ -34,8 +35,8 @@ func (c *Cache[V]) load(ctx context.Context, key string) protocol.Loaded {
 
 // loadMany calls Options.LoadMany and encodes the results. The returned map has
 // an element for every key.
-func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]protocol.Loaded {
-	values, err := c.opts.LoadMany(ctx, clone.Strings(keys))
+func (c *core) loadMany(ctx context.Context, keys []string) map[string]protocol.Loaded {
+	values, err := c.opts.LoadMany(ctx, keys)
 	outcomes := make(map[string]protocol.Loaded, len(keys))
 	for _, key := range keys {
 		outcomes[key] = c.batchResult(key, values, err, &c.defaultSet)
@@ -44,7 +45,7 @@ func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]proto
 }
 
 // batchResult is like loadResult for one key of a batch.
-func (c *Cache[V]) batchResult(key string, values map[string]V, err error, o *setOptions) protocol.Loaded {
+func (c *core) batchResult(key string, values map[string]any, err error, o *setOptions) protocol.Loaded {
 	switch v, ok := values[key]; {
 	case ok:
 		return c.loadResult(key, v, nil, o)
@@ -58,7 +59,7 @@ func (c *Cache[V]) batchResult(key string, values map[string]V, err error, o *se
 
 // loadResult converts a loader's return values to the form that is stored and
 // sent to peers.
-func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protocol.Loaded {
+func (c *core) loadResult(key string, v any, err error, o *setOptions) protocol.Loaded {
 	switch {
 	case errors.Is(err, ErrNotFound):
 		l := protocol.Loaded{Absent: true, TTL: shorten(c.opts.NegativeTTL, c.opts.TTLJitter)}
@@ -74,7 +75,7 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 		l.Withheld = true // The value may be meant for this caller only.
 		return l
 	}
-	l.Value, err = codec.Encode(c.codec, nil, v)
+	l.Value, l.CodecID, err = c.values.encode(v)
 	if err == nil {
 		l.Tags, err = c.tagsOf(key, v, "", o.tags)
 	}
@@ -84,12 +85,12 @@ func (c *Cache[V]) loadResult(key string, v V, err error, o *setOptions) protoco
 		l.Withheld, l.Decoded = true, v
 		return l
 	}
-	l.CodecID, l.Fingerprint = codec.IDOf(c.codec, c.codecID, v), c.fingerprint
+	l.Fingerprint = c.values.fingerprint
 	return l
 }
 
 // loadedLifetime returns a load result that has only the lifetime fields set.
-func (c *Cache[V]) loadedLifetime(key string, v V, o *setOptions) protocol.Loaded {
+func (c *core) loadedLifetime(key string, v any, o *setOptions) protocol.Loaded {
 	l := protocol.Loaded{
 		TTL:        c.opts.TTL,
 		Idle:       c.opts.IdleTTL,
@@ -120,7 +121,7 @@ const refreshJitter = 0.1
 
 // jitterTimes returns the TTL and the time until the refresh for a loaded value
 // whose nominal TTL is given. refreshAfter is 0 if the value is not refreshed.
-func (c *Cache[V]) jitterTimes(nominal time.Duration) (ttl, refreshAfter time.Duration) {
+func (c *core) jitterTimes(nominal time.Duration) (ttl, refreshAfter time.Duration) {
 	ttl, refreshAfter = shorten(nominal, c.opts.TTLJitter), shorten(c.opts.RefreshAfter, refreshJitter)
 	switch lead := nominal - c.opts.RefreshAfter; {
 	case nominal == 0 || refreshAfter == 0:
@@ -142,7 +143,7 @@ func shorten(d time.Duration, maxShare float64) time.Duration {
 }
 
 // loaderFailure is like loadFailure, but also recognizes Options.Errors.
-func (c *Cache[V]) loaderFailure(err error) protocol.Loaded {
+func (c *core) loaderFailure(err error) protocol.Loaded {
 	for i, s := range c.opts.Errors {
 		if errors.Is(err, s) && !errors.Is(s, ErrNotFound) {
 			return protocol.Loaded{Err: &protocol.SentinelError{
@@ -155,13 +156,118 @@ func (c *Cache[V]) loaderFailure(err error) protocol.Loaded {
 
 // loadFailure returns the result of a load whose loader, Codec or TagsFor failed
 // with err.
-func (c *Cache[V]) loadFailure(err error) protocol.Loaded {
+func (c *core) loadFailure(err error) protocol.Loaded {
 	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
 		// Log a panic of the Codec or TagsFor. A panic wrapped in ErrLoad came from a
 		// nested load and has already been logged.
 		c.n.loader.LogPanic(c.ns, p)
 	}
 	return protocol.Loaded{Err: protocol.NormalizeLoadError(err)}
+}
+
+// An ownLoader holds the function of one call of GetOrLoad or GetManyOrLoad. It must not
+// be stored, or cache hits would allocate that function.
+type ownLoader struct {
+	one  func(ctx context.Context) (any, error)
+	many func(ctx context.Context, keys []string) (map[string]any, error)
+}
+
+func (own ownLoader) isSet() bool { return own.one != nil || own.many != nil }
+
+var (
+	errNilLoad    = errors.New("peercache: load function is nil")
+	errLinearLoad = errors.New(
+		"peercache: GetOrLoad and GetManyOrLoad are not supported by Linearizable caches; use an Available cache")
+)
+
+// checkOwnLoad checks the arguments of GetOrLoad or GetManyOrLoad.
+func checkOwnLoad(isNil, linear bool, opts []SetOption) error {
+	switch {
+	case isNil:
+		return errNilLoad
+	case linear:
+		return errLinearLoad
+	}
+	for i := range opts {
+		if opts[i].notForLoads {
+			return errLoadOption
+		}
+	}
+	return nil
+}
+
+// ownCall applies the options of a call that has its own function.
+func (c *core) ownCall(how *loading) (*setOptions, read.OwnCall, error) {
+	o := new(*c.applyOptions(how.opts))
+	o.ownLoad = true
+	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.tags...)
+	return o, read.OwnCall{Batch: how.batch, Began: how.began, Tags: tags, MoreTags: c.opts.TagsFor != nil}, err
+}
+
+// loadMissing completes the results of a read with how.own, and returns them.
+func (c *core) loadMissing(ctx context.Context, keys []string, results []read.Result, how *loading) []read.Result {
+	o, call, err := c.ownCall(how)
+	if err != nil {
+		return slices.Repeat([]read.Result{{Err: err}}, len(keys))
+	}
+	for i := range results {
+		if r := &results[i]; r.Found && c.n.reader.NeedsLoad(r) {
+			if err := c.tryDecode(&r.Entry, c.values.newValue(), mayAlias); err != nil {
+				// The stale value is no fallback for this process, but its substitute is.
+				*r = c.n.reader.SubstituteFor(c.reg, keys[i], &r.Entry)
+			}
+		}
+	}
+	c.n.reader.LoadMissing(ctx, c.ns, c.reg, keys, results, call,
+		func(ctx context.Context, keys []string) []protocol.Loaded {
+			return c.callOwnLoader(ctx, how.own, keys, o)
+		})
+	return results
+}
+
+// callOwnLoader calls the function of a caller, and encodes the results in the order of keys.
+func (c *core) callOwnLoader(ctx context.Context, own ownLoader, keys []string, o *setOptions) []protocol.Loaded {
+	if own.one != nil {
+		v, err := own.one(ctx)
+		return []protocol.Loaded{c.ownResult(c.loadResult(keys[0], v, err, o), err)}
+	}
+	values, err := own.many(ctx, keys)
+	outcomes := make([]protocol.Loaded, len(keys))
+	for i, key := range keys {
+		outcomes[i] = c.ownResult(c.batchResult(key, values, err, o), err)
+	}
+	return outcomes
+}
+
+// ownResult adapts the result l of a caller's own function, which has returned err. A
+// value that cannot or must not be cached becomes a success for that caller only, and a
+// listed error becomes the source's answer.
+func (c *core) ownResult(l protocol.Loaded, err error) protocol.Loaded {
+	if l.Withheld {
+		return protocol.Loaded{Withheld: true, TTL: -1, Decoded: l.Decoded}
+	}
+	if l.Err != nil || l.Absent {
+		l.Cause = err
+	}
+	if listed, ok := errors.AsType[*protocol.SentinelError](l.Err); ok {
+		listed.Answer = true
+		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
+	}
+	return l
+}
+
+// readError returns the error that the caller of a read gets for r, or nil. A caller
+// with its own function gets the error that this function would return, if it is known.
+func (c *core) readError(ctx context.Context, r *read.Result, own bool) error {
+	switch listed := c.asListed(r.Err); {
+	case r.Cause != nil:
+		return r.Cause
+	case own && r.Err == ctx.Err():
+		return r.Err
+	case own && listed != nil && listed.Text == listed.Name:
+		return c.opts.Errors[listed.Index]
+	}
+	return c.wrapError(r.Err)
 }
 
 // loaderCluster implements load.Cluster, through which package load contacts

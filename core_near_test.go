@@ -19,20 +19,20 @@ func TestNearValueCopiesLoadedValue(t *testing.T) {
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)
 	defer node.Close()
-	c, err := New(node, "c", Options[profile]{})
+	cache, err := New(node, "c", Options[profile]{})
 	require.NoError(t, err)
+	c := coreOf(cache)
 
 	loaded := profile{"Ada", make(map[int]int)}
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { loaded.Memo[1] = 1 })
-	r := read.Result{Decoded: loaded}
-	r.Entry.CodecID = c.codecID
-	r.Entry.Value, err = c.codec.Append(nil, profile{Name: "Ada"})
+	r := read.Result{Decoded: &loaded}
+	r.Entry.Value, r.Entry.CodecID, err = c.values.encode(&profile{Name: "Ada"})
 	require.NoError(t, err)
-	v, size, ok := c.nearValue(1, c.near.Generation(1), loaded, &r)
+	v, size, ok := c.nearValue(1, c.near.Generation(1), &loaded, &r)
 	require.True(t, ok)
-	require.Equal(t, profile{Name: "Ada"}, v)
+	require.Equal(t, &profile{Name: "Ada"}, v)
 	require.Equal(t, len(r.Entry.Value), size)
 }
 
@@ -41,13 +41,14 @@ func TestNearValueChargesReplyBuffer(t *testing.T) {
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)
 	defer node.Close()
-	c, err := New(node, "c", Options[[]byte]{})
+	cache, err := New(node, "c", Options[[]byte]{})
 	require.NoError(t, err)
+	c := coreOf(cache)
 
 	var r read.Result
-	r.Entry.Value, r.Entry.CodecID = make([]byte, minZeroCopyBytes, 4*minZeroCopyBytes), c.codecID
-	v, err := c.decodeOwned(&r.Entry)
-	require.NoError(t, err)
+	r.Entry.Value, r.Entry.CodecID = make([]byte, minZeroCopyBytes, 4*minZeroCopyBytes), c.values.codecID
+	v := new([]byte)
+	require.NoError(t, c.decode(&r.Entry, v, mayAlias))
 	_, size, ok := c.nearValue(1, c.near.Generation(1), v, &r)
 	require.True(t, ok)
 	require.GreaterOrEqual(t, size, 4*minZeroCopyBytes)

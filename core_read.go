@@ -1,0 +1,434 @@
+package peercache
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/clone"
+	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/near"
+)
+
+// This file has the core's side of reads. A read tries these sources in order, and the
+// functions below follow that order:
+//
+//  1. the near cache of decoded values, which Cache.Get has already checked;
+//  2. the local store, if this node owns the key (getFromStore);
+//  3. the owners of the key, and then the loader (getFromEngine, read.Reader.Find).
+//
+// The hash parameter of these functions is the key's hash in the near cache. They may
+// decode a value into their scratch parameter; see Cache.borrow.
+
+// loading says how a read loads a missing key. The zero value does not load it.
+type loading struct {
+	load  bool // whether to use the cache's loader
+	batch bool // whether the call takes several keys
+	// own and opts are the arguments of GetOrLoad or GetManyOrLoad.
+	own   ownLoader
+	opts  []SetOption
+	began time.Duration // start of the call on the node's clock; set if own is set
+}
+
+// mayLoad reports whether the read loads a missing key, with either kind of loader.
+func (how *loading) mayLoad() bool { return how.load || how.own.isSet() }
+
+// An answer is the result of reading one key. It is zero if the key has no value.
+type answer struct {
+	value  any
+	from   Source
+	shared bool // whether other callers may also receive the value
+}
+
+// maxSharedMisses limits how often one call waits for another call to fill the near cache.
+// Constant writes could otherwise starve it.
+const maxSharedMisses = 3
+
+// get reads a key that was not in the near cache. After an error, the answer is zero.
+func (h *handle) get(ctx context.Context, hash uint64, key string, how loading, scratch any) (answer, error) {
+	c := h.impl.(*core)
+	if how.own.isSet() {
+		how.began = c.n.local.Clock.Elapsed()
+	}
+	for attempt := 0; ; attempt++ {
+		if a := c.getFromStore(ctx, hash, key, scratch); a.value != nil {
+			return a, nil
+		}
+		a, err := c.getFromEngine(ctx, hash, key, &how, attempt < maxSharedMisses, scratch)
+		if err != read.ErrLookAgain {
+			return a, err
+		}
+		if e, _ := c.hits.Near(ctx, key, how.mayLoad()); e != nil {
+			return c.nearAnswer(e), nil
+		}
+	}
+}
+
+// nearAnswer returns the answer for a hit in the near cache.
+func (c *core) nearAnswer(e *near.Entry) answer {
+	if e.Absence != 0 {
+		return answer{}
+	}
+	return answer{value: c.near.Value(e), from: SourceNear, shared: true}
+}
+
+// A readBuffer is pooled scratch space for an encoded value that is being
+// decoded. Larger values are allocated separately.
+type readBuffer [4 << 10]byte
+
+// getFromStore reads a key from the local store. The answer is zero if this node cannot
+// serve the read by itself.
+func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratch any) answer {
+	if c.hits.Declines(ctx) {
+		return answer{}
+	}
+	var hit read.LocalHit
+	if v, isBytes := scratch.(*[]byte); isBytes && c.values.codecID == codec.BytesID {
+		// The store returns a copy, so the bytes need no decoding.
+		data, ok := c.hits.Local(&hit, hash, key, nil)
+		if !ok {
+			return answer{}
+		}
+		*v = slices.Clip(data) // callers may share the slice, so append must reallocate
+		return c.localAnswer(&hit, hash, key, v, len(data))
+	}
+	buf, _ := c.n.buffers.Get().(*readBuffer)
+	if buf == nil {
+		buf = new(readBuffer)
+	}
+	defer c.n.buffers.Put(buf)
+	data, ok := c.hits.Local(&hit, hash, key, buf[:0])
+	if !ok {
+		return answer{}
+	}
+	if len(data) > len(buf) && !c.near.Raw {
+		return c.decodeShared(hit, hash, key, data)
+	}
+	if err := c.values.decode(c.values.codecID, data, scratch); err != nil {
+		return answer{}
+	}
+	return c.localAnswer(&hit, hash, key, scratch, len(data))
+}
+
+// localAnswer counts a hit in the local store, adds its value v to the near cache if the
+// key is hot, and returns the answer. size is the length of the encoded value.
+func (c *core) localAnswer(hit *read.LocalHit, hash uint64, key string, v any, size int) answer {
+	a := answer{value: v, from: SourceStore}
+	if !c.hits.Count(hit, size) {
+		return a
+	}
+	generation, cp, ok := c.hits.Generation(hit)
+	if ok {
+		cp.Size = c.heapSize(v, size)
+		c.near.Put(hash, key, v, generation, cp)
+		a.shared = true
+	}
+	return a
+}
+
+// decodeShared decodes and counts a large value from the local store. Concurrent callers
+// that have read the same version share the work and the result.
+func (c *core) decodeShared(hit read.LocalHit, hash uint64, key string, data []byte) answer {
+	first := false
+	v, err, _ := c.decodes.Do(hit.ID(), func() (any, error) {
+		first = true
+		v := c.values.newValue()
+		if err := c.values.decode(c.values.codecID, data, v); err != nil {
+			return nil, err
+		}
+		c.localAnswer(&hit, hash, key, v, len(data))
+		return v, nil
+	})
+	if err != nil {
+		return answer{}
+	}
+	if !first {
+		c.hits.Count(&hit, len(data))
+	}
+	return answer{value: v, from: SourceStore, shared: true}
+}
+
+// getFromEngine reads a key from its owners, or loads it. If mayShare is set, the call may
+// wait for a concurrent call to fill the near cache, and then returns read.ErrLookAgain.
+func (c *core) getFromEngine(
+	ctx context.Context, hash uint64, key string, how *loading, mayShare bool, scratch any,
+) (answer, error) {
+	if err := checkKey(key); err != nil {
+		return answer{}, err
+	}
+	o := read.Options{Load: how.load, OwnLoader: how.own.isSet(), Lease: true}
+	if mayShare && !c.hits.Declines(ctx) {
+		o.Near = nearCache{c}
+	}
+	ticket := c.ticket(hash, key, c.n.local.Clock.Elapsed())
+	start, r := c.beginRead(ctx)
+	if r.Err == nil {
+		r = c.find(ctx, key, o)
+	}
+	if r.Err == read.ErrLookAgain {
+		return answer{}, r.Err
+	}
+	if how.own.isSet() && c.n.reader.NeedsLoad(&r) {
+		r = c.loadMissing(ctx, []string{strings.Clone(key)}, []read.Result{r}, how)[0]
+		c.decodeAwaited(key, &r)
+	}
+
+	v, usable := c.decodeResult(&r, scratch, mayAlias)
+	if !usable {
+		if r.LoadErr != nil {
+			r.Spent = c.n.local.Pauses.Since(start.at)
+		}
+		r = c.reloadKey(ctx, key, r, how)
+		v = r.Decoded
+	}
+
+	c.endRead(ctx, start, c.n.local.Pauses.Since(start.at), key, &r)
+	if r.Err != nil || r.Cause != nil {
+		return answer{}, c.readError(ctx, &r, how.own.isSet())
+	}
+	if r.Found && r.Own && r.Lease != nil {
+		// v belongs to the caller, so the near cache decodes a copy.
+		nearCache{c}.Offer(key, r, ticket)
+	}
+	return c.engineAnswer(key, v, &r, ticket), nil
+}
+
+// engineAnswer adds the result r of a successful read to the near cache, if that is
+// allowed, and returns the answer. v is the decoded value of r.
+func (c *core) engineAnswer(key string, v any, r *read.Result, t read.Ticket) answer {
+	switch {
+	case !r.Found:
+		c.storeAbsence(key, r, t)
+		return answer{}
+	case r.Own:
+		return answer{value: v, from: SourceLoad}
+	}
+	c.storeNear(key, v, r, t)
+	return answer{value: v, from: Source(r.Source()), shared: true}
+}
+
+// A readStart is the state of the node at the start of a read.
+type readStart struct {
+	at        clock.Instant
+	recovered uint64 // see Membership.BeginRead
+}
+
+// beginRead returns the start of a read through the engine. It sets r.Err
+// if ctx is done or the cache cannot serve. Without this check, a fast request
+// or load could succeed for a caller that has already been canceled.
+func (c *core) beginRead(ctx context.Context) (start readStart, r read.Result) {
+	if start.at = c.n.local.Pauses.Instant(); !c.linear {
+		start.recovered = c.n.membership.BeginRead(ctx)
+	}
+	r.Err = cmp.Or(c.checkServing(), ctx.Err())
+	return start, r
+}
+
+// confirmMiss returns an error if a key that a read has not found may exist on the other
+// side of a partition; see Config.MinClusterSize.
+func (c *core) confirmMiss(ctx context.Context, start readStart) error {
+	if c.linear {
+		return nil
+	}
+	return c.n.membership.ConfirmMiss(ctx, start.recovered)
+}
+
+// endRead records a finished read in the statistics, and for the loader that has
+// made the read, if any. If the read found no value and the cache has been closed,
+// it sets r.Err to ErrClosed instead. For a miss, it sets r.Err if the node
+// reaches fewer than Config.MinClusterSize members.
+func (c *core) endRead(ctx context.Context, start readStart, took time.Duration, key string, r *read.Result) {
+	if !r.Found && c.ctx.Err() != nil {
+		r.Err = ErrClosed
+		return
+	}
+	if r.Err == nil && !r.Found && r.Entry.Flags&protocol.FlagNegative == 0 {
+		r.Err = c.confirmMiss(ctx, start)
+	}
+	c.n.reader.RecordGet(c.ns, took, r)
+	c.ns.RecordRead(key, 1)
+	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
+}
+
+// find reads a key through the engine, which gets a copy of the key.
+func (c *core) find(ctx context.Context, key string, o read.Options) read.Result {
+	if o.Load || o.OwnLoader {
+		task.GrowStack()
+	}
+	return c.engine.Find(ctx, c.ns, strings.Clone(key), o, 0)
+}
+
+// findEntry reads the encoded entry of a key. It bypasses the near cache and
+// does not call the loader.
+func (c *core) findEntry(ctx context.Context, key string) read.Result {
+	start, r := c.beginRead(ctx)
+	if r.Err == nil {
+		r = c.find(ctx, key, read.Options{})
+	}
+	c.endRead(ctx, start, c.n.local.Pauses.Since(start.at), key, &r)
+	return r
+}
+
+// findMany reads the encoded entries of keys, bypassing the near cache. The
+// results are in the order of keys, and the caller must pass them to endRead. The
+// engine may keep the keys.
+func (c *core) findMany(ctx context.Context, keys []string, o read.Options) (readStart, []read.Result) {
+	start, r := c.beginRead(ctx)
+	if r.Err != nil {
+		return start, slices.Repeat([]read.Result{r}, len(keys))
+	}
+	return start, c.engine.FindMany(ctx, c.ns, keys, o)
+}
+
+// A batch collects the outcomes of the keys of one getMany.
+type batch struct {
+	found  func(key string, a answer) error
+	failed map[string]error
+}
+
+// add records the answer for a key.
+func (b *batch) add(key string, a answer) {
+	if a.value == nil {
+		return
+	}
+	if err := b.found(key, a); err != nil {
+		b.fail(key, err)
+	}
+}
+
+// fail records the error of a key.
+func (b *batch) fail(key string, err error) {
+	if b.failed == nil {
+		b.failed = make(map[string]error)
+	}
+	b.failed[key] = err
+}
+
+// getMany calls found for each key that has a value, and returns the errors of the other
+// keys and of found. found may keep the key, but must copy the value out of the answer.
+func (h *handle) getMany(
+	ctx context.Context, keys []string, how loading, scratch any, found func(key string, a answer) error,
+) (failed map[string]error) {
+	c := h.impl.(*core)
+	b := batch{found: found}
+	c.n.local.Pauses.CoarseNow()
+	how.began = c.n.local.Clock.Elapsed()
+
+	keys = clone.Packed(keys)
+	missed := keys[:0]
+	var tickets []read.Ticket // parallel to missed
+	for i, key := range keys {
+		e, hash := c.hits.Near(ctx, key, how.mayLoad())
+		if e != nil {
+			b.add(key, c.nearAnswer(e))
+			continue
+		}
+		if err := checkKey(key); err != nil {
+			b.fail(key, err)
+			continue
+		}
+		if tickets == nil {
+			tickets = make([]read.Ticket, 0, len(keys)-i)
+		}
+		missed = append(missed, key)
+		tickets = append(tickets, c.ticket(hash, key, how.began))
+	}
+	if len(missed) > 0 || len(b.failed) > 0 {
+		c.getManyFromEngine(ctx, missed, tickets, &how, scratch, &b)
+	}
+	return b.failed
+}
+
+// getManyFromEngine is like getFromEngine for several keys, and adds the outcomes to b.
+func (c *core) getManyFromEngine(
+	ctx context.Context, keys []string, tickets []read.Ticket, how *loading, scratch any, b *batch,
+) {
+	arena := c.n.reader.NewArena()
+	defer arena.Release()
+	o := read.Options{Load: how.load, OwnLoader: how.own.isSet(), Lease: true, Arena: arena}
+	start, results := c.findMany(ctx, keys, o)
+	if how.own.isSet() {
+		results = c.loadMissing(ctx, keys, results, how)
+	}
+	took := c.n.local.Pauses.Since(start.at)
+	finish := func(key string, v any, r *read.Result, t read.Ticket) {
+		c.endRead(ctx, start, took, key, r)
+		if r.Err != nil {
+			b.fail(key, c.readError(ctx, r, how.own.isSet()))
+			return
+		}
+		b.add(key, c.engineAnswer(key, v, r, t))
+	}
+
+	var spent time.Duration          // time spent on loads; set only after a timeout or a fallback
+	unusable := make(map[string]int) // index in results; a map, because reload needs distinct keys
+	for i := range results {
+		r := &results[i]
+		timedOut := errors.Is(r.Err, ErrLoad) && errors.Is(r.Err, context.DeadlineExceeded)
+		if timedOut || r.LoadErr != nil {
+			spent = took
+		}
+		if v, usable := c.decodeResult(r, scratch, mustCopy); usable {
+			finish(keys[i], v, r, tickets[i])
+		} else {
+			unusable[keys[i]] = i
+		}
+	}
+	if len(unusable) == 0 {
+		return
+	}
+
+	var reloadKeys []string
+	var reloaded []read.Result
+	for _, i := range slices.Sorted(maps.Values(unusable)) {
+		reloadKeys = append(reloadKeys, keys[i])
+		reloaded = append(reloaded, results[i])
+	}
+	reloaded = c.reload(ctx, reloadKeys, reloaded, spent, how)
+	took = c.n.local.Pauses.Since(start.at)
+	for i, key := range reloadKeys {
+		finish(key, reloaded[i].Decoded, &reloaded[i], read.Ticket{})
+	}
+}
+
+// refresh implements Cache.Refresh, and returns a shared value.
+func (h *handle) refresh(ctx context.Context, key string) (any, error) {
+	c := h.impl.(*core)
+	switch {
+	case c.linear:
+		return nil, protocol.Errorf("cache %q: Refresh is not supported by Linearizable caches", c.ns.Name)
+	case !c.hasLoader:
+		return nil, protocol.Errorf("cache %q: Refresh requires Options.Load or Options.LoadMany", c.ns.Name)
+	}
+	if err := checkKey(key); err != nil {
+		return nil, err
+	}
+	if err := c.checkWritable(ctx); err != nil {
+		return nil, c.wrapError(err)
+	}
+	r := c.n.reader.Refresh(ctx, c.ns, strings.Clone(key))
+	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
+	c.near.Invalidate(key)
+	r.Err = c.acknowledge(ctx, r.Err)
+	v, usable := c.decodeResult(&r, c.values.newValue(), mustCopy)
+	if !usable {
+		r = c.reloadKey(ctx, key, r, &loading{load: true})
+		v = r.Decoded
+	}
+	switch {
+	case r.Err != nil:
+		return nil, c.wrapError(r.Err)
+	case !r.Found:
+		return nil, ErrNotFound
+	}
+	return v, nil
+}
