@@ -156,8 +156,8 @@ func (c *Cache[V]) ownResult(l protocol.Loaded, err error) protocol.Loaded {
 // with its own function gets the error that this function would return, if it is known.
 func (c *Cache[V]) readError(ctx context.Context, r *read.Result, own bool) error {
 	switch listed := c.asListed(r.Err); {
-	case r.Cause != nil:
-		return r.Cause
+	case r.OwnErr() != nil:
+		return r.OwnErr()
 	case own && r.Err == ctx.Err():
 		return r.Err
 	case own && listed != nil && listed.Text == listed.Name:
@@ -202,7 +202,7 @@ type awaitedValue struct {
 // decodeAwaited sets r.Decoded for a caller that has waited for another caller's load.
 // The waiters wake together with the same entry, and share one decoding.
 func (c *Cache[V]) decodeAwaited(key string, r *read.Result) {
-	if !r.Found || r.Own || r.Decoded != nil || c.near.Raw || r.Entry.Version().IsZero() {
+	if !r.Found || r.Origin == read.FromOwnLoader || r.Decoded != nil || c.near.Raw || r.Entry.Version().IsZero() {
 		return
 	}
 	id := string(protocol.AppendVersion([]byte("awaited"), r.Entry.Version())) + key

@@ -30,7 +30,7 @@ func (c *Cache[V]) reload(
 		r := &results[i]
 		load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 		q.Replaces = append(q.Replaces, load.Replaced{Order: r.Entry.Order, Tags: r.Entry.Tags()})
-		q.LoadErrs = append(q.LoadErrs, r.LoadErr)
+		q.LoadErrs = append(q.LoadErrs, r.FallbackErr())
 		*r = read.Result{Err: r.Err}
 		if r.Err == errOtherType || c.hasLoader {
 			r.Err = nil
@@ -50,11 +50,11 @@ func (c *Cache[V]) reload(
 	}
 	for i := range results {
 		r := &results[i]
-		if _, ok := r.Decoded.(V); r.Found && !r.Own && !ok {
+		if _, ok := r.Decoded.(V); r.Found && r.Origin != read.FromOwnLoader && !ok {
 			r.Decoded, r.Err = c.decode(&r.Entry)
 		}
 		// No invalidation would reach a near copy of the result.
-		r.Found, r.Offered = r.Found && r.Err == nil, true
+		r.Found, r.SkipNear = r.Found && r.Err == nil, true
 	}
 	return results
 }

@@ -372,7 +372,9 @@ func (rd *Reader) fetchBatchOnce(
 			results[i] = Result{}
 		case protocol.ReplyEntry, protocol.ReplyLoaded:
 			results[i] = resultOf(t.ReadEntry(&r))
-			results[i].Loaded = code == protocol.ReplyLoaded
+			if code == protocol.ReplyLoaded {
+				results[i].Origin = FromLoader
+			}
 		case protocol.ReplyError:
 			results[i] = Result{Err: protocol.ReadError(&r)}
 		case protocol.ReplyNoSpace:

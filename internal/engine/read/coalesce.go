@@ -74,8 +74,9 @@ type fetchKey struct {
 	near   bool // whether the callers can handle ErrLookAgain
 }
 
-// A fetchFunc sends a request. spent is how long its callers have already waited for a load.
-type fetchFunc func(ctx context.Context, spent time.Duration) Result
+// A fetchFunc sends a request. spent is how long its callers have already waited for a
+// load. kept reports whether this process can now answer the read from its own memory.
+type fetchFunc func(ctx context.Context, spent time.Duration) (r Result, kept bool)
 
 // A sharedFetch is a request shared by the callers that arrived while the
 // previous request for the key was in flight.
@@ -139,7 +140,7 @@ func (s *fetchStripe) startLocked(key fetchKey) uint64 {
 // sends the next request if any caller is still waiting for it. If the result r has
 // been kept in this process, these callers get ErrLookAgain instead. If r is the
 // timeout of a load, they get r, so that they do not wait for LoadTimeout twice.
-func (fs *coalescer) finish(shard int, key fetchKey, id uint64, r Result) {
+func (fs *coalescer) finish(shard int, key fetchKey, id uint64, r Result, kept bool) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -147,7 +148,7 @@ func (fs *coalescer) finish(shard int, key fetchKey, id uint64, r Result) {
 	if current.id != id {
 		return
 	}
-	if key.near && r.Kept {
+	if key.near && kept {
 		r = Result{Err: ErrLookAgain}
 	}
 	if current.next != nil && (r.Err == ErrLookAgain || isLoadTimeout(r.Err)) {
@@ -195,13 +196,14 @@ func (fs *coalescer) startNextLocked(s *fetchStripe, shard int, key fetchKey) {
 	if !fs.local.Go(func(nodeCtx context.Context) {
 		stop := context.AfterFunc(nodeCtx, f.cancel)
 		defer stop()
-		f.result = f.run(ctx, f.spent)
+		var kept bool
+		f.result, kept = f.run(ctx, f.spent)
 		f.cancel()
 		if nodeCtx.Err() != nil {
-			f.result = Result{Err: protocol.ErrClosed}
+			f.result, kept = Result{Err: protocol.ErrClosed}, false
 		}
 		close(f.done)
-		fs.finish(shard, key, id, f.result)
+		fs.finish(shard, key, id, f.result, kept)
 	}) {
 		f.cancel()
 		f.result = Result{Err: protocol.ErrClosed}

@@ -40,9 +40,9 @@ func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 	require.True(t, c.isBusy())
 	for range coalescedCallers {
 		go func() {
-			c.results <- c.coalescer.joinNext(ctx, 0, c.key, func(context.Context, time.Duration) Result {
+			c.results <- c.coalescer.joinNext(ctx, 0, c.key, func(context.Context, time.Duration) (Result, bool) {
 				c.requests.Add(1)
-				return resultOf(protocol.Entry{Value: []byte("new")})
+				return resultOf(protocol.Entry{Value: []byte("new")}), false
 			})
 		}()
 	}
@@ -61,7 +61,7 @@ func TestCallersShareTheNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)
 		require.Zero(t, c.requests.Load())
-		c.coalescer.finish(0, c.key, c.first, resultOf(protocol.Entry{Value: []byte("old")}))
+		c.coalescer.finish(0, c.key, c.first, resultOf(protocol.Entry{Value: []byte("old")}), false)
 		for range coalescedCallers {
 			require.Equal(t, "new", string((<-c.results).Entry.Value))
 		}
@@ -73,7 +73,7 @@ func TestCallersShareTheNextRequest(t *testing.T) {
 func TestCallersDoNotShareAnEarlierError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)
-		c.coalescer.finish(0, c.key, c.first, Result{Err: &protocol.LoadError{Err: errors.New("no rows")}})
+		c.coalescer.finish(0, c.key, c.first, Result{Err: &protocol.LoadError{Err: errors.New("no rows")}}, false)
 		for range coalescedCallers {
 			require.NoError(t, (<-c.results).Err)
 		}
@@ -93,7 +93,7 @@ func TestCallersOvertakeOnlyARequestThatWaitsForALoad(t *testing.T) {
 
 		synctest.Wait()
 		require.False(t, c.isBusy(), "start another request")
-		c.coalescer.finish(0, c.key, c.first, Result{})
+		c.coalescer.finish(0, c.key, c.first, Result{}, false)
 		require.True(t, c.isBusy(), "the overtaken request must not end a later request")
 	})
 }
@@ -103,7 +103,7 @@ func TestNoRequestIsSentForCancelledCallers(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		c := newCoalescerFixture(ctx, t)
 		cancel()
-		c.coalescer.finish(0, c.key, c.first, Result{})
+		c.coalescer.finish(0, c.key, c.first, Result{}, false)
 		for range coalescedCallers {
 			require.ErrorIs(t, (<-c.results).Err, context.Canceled)
 		}

@@ -25,8 +25,8 @@ type NearCache interface {
 	// Ticket must be called before the read whose result is passed to Offer.
 	Ticket(key string) Ticket
 	// Offer decodes r and tries to add it to the near cache. It returns r with the fields
-	// Decoded, Offered and Kept updated.
-	Offer(key string, r Result, t Ticket) Result
+	// Decoded and SkipNear updated, and reports whether the near cache has added r.
+	Offer(key string, r Result, t Ticket) (_ Result, added bool)
 }
 
 // A Ticket records the state before a read, so that a result that is outdated by the time
@@ -38,27 +38,33 @@ type Ticket struct {
 }
 
 // fetchAndKeep is like fetchFromOwners, but also keeps the result in this process if
-// possible. shared reports whether several callers may receive the result.
-func (rd *Reader) fetchAndKeep(ctx context.Context, s query, shared bool) Result {
+// possible. shared reports whether several callers may receive the result. kept
+// reports whether this process can now answer the read from its own memory.
+func (rd *Reader) fetchAndKeep(ctx context.Context, s query, shared bool) (r Result, kept bool) {
 	var ticket Ticket
 	if s.near != nil {
 		ticket = s.near.Ticket(s.key)
 	}
 	v, tagEpoch := rd.local.View.Load(), rd.store.Tags.Epoch()
-	r := rd.fetchFromOwners(ctx, s)
+	r = rd.fetchFromOwners(ctx, s)
 	if r.Err != nil || rd.local.View.Load().RecentlyHealed(s.shard, rd.local.Pauses.CoarseNow()) {
-		return r
+		return r, false
 	}
-	r.TagEpoch, r.Kept = tagEpoch, rd.storeFill(v, s.ns, s.key, &r.Entry)
-	if s.near == nil || !r.Kept && r.Lease == nil && !shared {
-		return r
+	r.TagEpoch = tagEpoch
+	stored := rd.storeFill(v, s.ns, s.key, &r.Entry)
+	worthOffering := stored || r.Lease != nil || shared
+	if s.near == nil || !worthOffering {
+		return r, stored
 	}
-	if r.Kept { // Storing the entry has invalidated the ticket.
-		if ticket, r.Lease = s.near.Ticket(s.key), nil; !ticket.Owned {
-			return r
+	if stored { // Storing the entry has invalidated the ticket.
+		ticket = s.near.Ticket(s.key)
+		r.Lease = nil
+		if !ticket.Owned {
+			return r, true
 		}
 	}
-	return s.near.Offer(s.key, r, ticket)
+	r, added := s.near.Offer(s.key, r, ticket)
+	return r, stored || added
 }
 
 // storeFill stores a loaded entry that this node has fetched in view v, if this node is a

@@ -51,8 +51,11 @@ func resultOfLoad(r load.Result) Result {
 		return Result{Err: r.Err}
 	}
 	result := resultOf(r.Entry)
-	if result.Local = r.Local; r.Loaded != nil {
-		result.Loaded, result.Decoded, result.Fill = true, r.Loaded.Decoded, r.Loaded
+	switch {
+	case r.Loaded != nil:
+		result.Origin, result.Decoded, result.fill = FromLoader, r.Loaded.Decoded, r.Loaded
+	case r.Local:
+		result.Origin = FromLocalStore
 	}
 	return result
 }

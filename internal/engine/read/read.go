@@ -30,7 +30,6 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/bytestore"
 	"github.com/peercache/peercache/internal/state/cluster"
-	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -90,34 +89,6 @@ type Options struct {
 
 	policy  protocol.ReadPolicy
 	missing bool // whether the keys are known not to be cached
-}
-
-// A Result is the outcome of reading one key.
-type Result struct {
-	Entry   protocol.Entry
-	Found   bool // whether Entry holds a value
-	Local   bool // whether Entry came from the local store
-	Loaded  bool // whether Entry came from a loader
-	Own     bool // whether the caller's own loader has returned Decoded, which is not shared
-	Decoded any  // decoded value, if loaded in this process or passed to NearCache.Offer
-	Offered bool // whether the caller must not add the result to the near cache
-	Kept    bool // whether this process can now answer the read from its own memory
-	// Fill is the loader's result, if the key was loaded in this process.
-	Fill *protocol.Loaded
-	Err  error
-	// Cause is the error of the caller's own loader, unchanged.
-	Cause error
-	// LoadErr is set if Entry is a stale value. It is the error that the read would
-	// have returned without this fallback.
-	LoadErr error
-	Spent   time.Duration // time spent on unfinished loads; see loadTimer
-	// Lease is the subscription under which the caller may keep a near copy of
-	// the value, or nil if no lease was granted.
-	Lease *lease.Subscription
-	// TagEpoch is the epoch of the tag table before the read.
-	TagEpoch uint64
-
-	grant protocol.Grant // grant in the owner's reply, before it is accepted
 }
 
 // A flightKey identifies a key within a cache.
@@ -244,9 +215,9 @@ func (rd *Reader) find(
 // RecordGet counts a completed read and records its latency d.
 func (rd *Reader) RecordGet(ns *store.Namespace, d time.Duration, r *Result) {
 	ns.Count.Gets.Add(1)
-	if r.LoadErr != nil {
+	if r.Origin == FromFallback {
 		ns.Count.StaleHits.Add(1)
-		ns.Count.LastStaleHit.Store(&store.Failure{At: rd.local.Clock.Elapsed(), Err: r.LoadErr})
+		ns.Count.LastStaleHit.Store(&store.Failure{At: rd.local.Clock.Elapsed(), Err: r.FallbackErr()})
 	}
 	ns.Timings.Load().RecordRequest(r.outcome(), d, 1)
 }
@@ -335,48 +306,6 @@ func (rd *Reader) readRepair(
 	}
 }
 
-func resultOf(e protocol.Entry) Result {
-	if !e.IsValue() {
-		return Result{Entry: e}
-	}
-	return Result{Entry: e, Found: true}
-}
-
-// resultOfReply converts an owner's reply to a Result.
-func resultOfReply(g *peer.GetResult) Result {
-	return Result{Entry: g.Entry, Found: g.Found && g.Entry.IsValue(), Loaded: g.Loaded, grant: g.Grant}
-}
-
-// hasNoEntry reports whether r has no value, negative entry or tombstone.
-func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }
-
-// outcome classifies r for the request statistics.
-func (r *Result) outcome() store.Outcome {
-	switch {
-	case r.Err != nil:
-		return store.GotError
-	case !r.Found && r.Entry.Flags&protocol.FlagNegative != 0 && !r.Loaded:
-		return store.GotNegative
-	case !r.Found:
-		return store.GotAbsent
-	case r.LoadErr != nil:
-		return store.GotStale
-	case r.Local:
-		return store.GotLocalSlow
-	case r.Loaded:
-		return store.GotLoad
-	default:
-		return store.GotPeer
-	}
-}
-
-// localResult returns the Result for an entry from the local store.
-func localResult(e protocol.Entry) Result {
-	r := resultOf(e)
-	r.Local = true
-	return r
-}
-
 // findAsPrimary resolves a key for which this node is the primary and has no
 // stored entry.
 func (rd *Reader) findAsPrimary(
@@ -437,18 +366,19 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 		return rd.fetchFromOwners(ctx, s)
 	}
 	if s.policy.Claim != nil { // A claimQueue has already merged the requests.
-		return rd.fetchAndKeep(ctx, s, false)
+		r, _ := rd.fetchAndKeep(ctx, s, false)
+		return r
 	}
 	k := rd.fetchKey(ctx, &s)
 	if id, ok := rd.coalescer.tryStart(s.shard, k); ok {
 		// This result is passed to finish if fetchFromOwners panics.
-		r := Result{Err: protocol.ErrUnavailable}
-		defer func() { rd.coalescer.finish(s.shard, k, id, r) }()
-		r = rd.fetchAndKeep(ctx, s, false)
+		r, kept := Result{Err: protocol.ErrUnavailable}, false
+		defer func() { rd.coalescer.finish(s.shard, k, id, r, kept) }()
+		r, kept = rd.fetchAndKeep(ctx, s, false)
 		return r
 	}
 	shared := new(s) // Capturing s would move it to the heap for every read.
-	return rd.coalescer.joinNext(ctx, s.shard, k, func(ctx context.Context, spent time.Duration) Result {
+	return rd.coalescer.joinNext(ctx, s.shard, k, func(ctx context.Context, spent time.Duration) (Result, bool) {
 		shared.spent += spent
 		return rd.fetchAndKeep(ctx, *shared, true)
 	})

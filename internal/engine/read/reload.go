@@ -99,7 +99,7 @@ func (rd *Reader) SubstituteFor(reg *store.Registration, key string, e *protocol
 		return Result{}
 	}
 	r := localResult(substitute)
-	r.Offered = true // No invalidation would reach a near copy.
+	r.SkipNear = true // No invalidation would reach a near copy.
 	return r
 }
 
@@ -120,7 +120,7 @@ func (rd *Reader) replace(ctx context.Context, ns *store.Namespace, q *Reload, r
 	v := rd.local.View.Load()
 	groups := cluster.Batches[ring.Member, protocol.DelegatedResult]{MaxItems: protocol.MaxDelegations}
 	for i, key := range q.Keys {
-		fill := results[i].Fill
+		fill := results[i].fill
 		primary, ok := v.Find(v.Primary(ring.ShardOf(ns.Keyspace, key)))
 		if !ok || fill == nil {
 			continue

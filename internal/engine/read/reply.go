@@ -47,7 +47,7 @@ func (rd *Reader) resultReply(r Result) mux.Reply {
 
 // replyCode returns the code for a reply that contains r.Entry.
 func (r *Result) replyCode() uint8 {
-	if r.Loaded {
+	if r.isLoaded() {
 		return protocol.ReplyLoaded
 	}
 	return protocol.ReplyEntry

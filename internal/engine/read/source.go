@@ -39,14 +39,17 @@ func ParseSource(name string) (uint8, error) {
 // Source returns the origin of the value in r, as the number of a
 // [peercache.Source].
 func (r *Result) Source() uint8 {
+	// If the result skips the near cache, Decoded may hold a fetched value that was
+	// only decoded in this process.
+	loadedHere := r.Decoded != nil && (!r.SkipNear || r.fill != nil)
 	switch {
 	case !r.Found:
 		return sourceNone
-	case r.LoadErr != nil:
+	case r.Origin == FromFallback:
 		return sourceStale
-	case r.Local:
+	case r.Origin == FromLocalStore:
 		return sourceStore
-	case r.Decoded != nil && (!r.Offered || r.Fill != nil):
+	case loadedHere:
 		return sourceLoad
 	default:
 		return sourcePeer

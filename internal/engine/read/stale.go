@@ -51,7 +51,7 @@ func timeoutOf(ctx context.Context) time.Duration {
 // isStale reports whether r is a stale value that the first step of a read has
 // accepted.
 func (r *Result) isStale(o Options, now time.Duration) bool {
-	return o.policy.AcceptsStale() && r.Found && !r.Loaded && r.Entry.Meta.IsStale(now)
+	return o.policy.AcceptsStale() && r.Found && !r.isLoaded() && r.Entry.Meta.IsStale(now)
 }
 
 // withStaleTimeout prepares the second step of a read. It sets the policy in *o
@@ -75,7 +75,8 @@ func withStaleTimeout(
 // orFallback returns the result of a read, given the result r of its second step
 // and the fallback from its first step. ctx is the caller's context.
 func (rd *Reader) orFallback(ctx context.Context, ns *store.Namespace, key string, r, fallback Result) Result {
-	if r = rd.chooseFallback(ctx, ns, r, fallback); r.LoadErr != nil {
+	r = rd.chooseFallback(ctx, ns, r, fallback)
+	if r.Origin == FromFallback {
 		rd.refresher.add(ns, key)
 	}
 	return r
@@ -90,7 +91,7 @@ func (rd *Reader) chooseFallback(ctx context.Context, ns *store.Namespace, r, fa
 		r.Err = &protocol.LoadError{Member: rd.local.Name, Err: load.ErrStaleTimeout}
 	}
 	rd.loader.WarnStale(ns, r.Err)
-	return Result{Entry: fallback.Entry, Found: true, LoadErr: r.Err}
+	return Result{Entry: fallback.Entry, Found: true, Origin: FromFallback, cause: r.Err}
 }
 
 // mayFallBack reports whether a read that has ended with err may return its fallback.

@@ -54,7 +54,7 @@ var trafficMutations = []mutation{
 		test: []string{"./internal/engine/coherence", "TestSharedMissIsNotStale"},
 		edits: []edit{{
 			"internal/engine/read/coalesce.go",
-			"r.Err == ErrLookAgain ||", "r.Offered ||",
+			"r.Err == ErrLookAgain ||", "r.SkipNear ||",
 		}},
 	},
 	{

@@ -1,0 +1,126 @@
+package read
+
+import (
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/lease"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A Result is the outcome of reading one key. If Err is not nil, the read has
+// failed. Otherwise, if Found is set, Entry holds the value. Otherwise the key
+// is absent, and Entry is a negative entry, a tombstone or zero.
+type Result struct {
+	Err    error
+	Entry  protocol.Entry
+	Found  bool
+	Origin Origin
+
+	// SkipNear forbids the caller to add the result to the near cache. Either the
+	// result has already been offered to the near cache, or no invalidation would
+	// reach the copy.
+	SkipNear bool
+	// Lease is the subscription under which the caller may keep a near copy of
+	// the value, or nil if no lease was granted.
+	Lease *lease.Subscription
+	// TagEpoch is the epoch of the tag table before the read.
+	TagEpoch uint64
+	// Decoded is the decoded value if the key was loaded in this process or the
+	// result was passed to NearCache.Offer. Otherwise it is nil.
+	Decoded any
+	// Spent is the time spent on unfinished loads; see loadTimer.
+	Spent time.Duration
+
+	cause error            // error of a load; see OwnErr and FallbackErr
+	fill  *protocol.Loaded // loader's result, if the key was loaded in this process
+	grant protocol.Grant   // grant in the owner's reply, before it is accepted
+}
+
+// An Origin tells where a Result came from.
+type Origin uint8
+
+const (
+	// FromOwner means that an owner of the key has answered without a load. As
+	// the zero value, it is also the origin of most failed reads.
+	FromOwner Origin = iota
+	// FromLocalStore means that the entry was read from this node's store.
+	FromLocalStore
+	// FromLoader means that a loader has run, in this process or on another
+	// member. Other callers may share the decoded value.
+	FromLoader
+	// FromOwnLoader means that the caller's own loader has run. The decoded value
+	// belongs to the caller.
+	FromOwnLoader
+	// FromFallback means that the entry is a stale value, which is returned
+	// because no fresh value could be loaded; see stale.go.
+	FromFallback
+)
+
+// OwnErr returns the unchanged error of the caller's own loader, or nil. The
+// error may also report that the key is absent, and r.Err is then nil.
+func (r *Result) OwnErr() error {
+	if r.Origin != FromOwnLoader {
+		return nil
+	}
+	return r.cause
+}
+
+// FallbackErr returns the error that the read would have returned without its
+// fallback. It returns nil if r is not a fallback.
+func (r *Result) FallbackErr() error {
+	if r.Origin != FromFallback {
+		return nil
+	}
+	return r.cause
+}
+
+// isLoaded reports whether r is the outcome of a load.
+func (r *Result) isLoaded() bool { return r.Origin == FromLoader || r.Origin == FromOwnLoader }
+
+func resultOf(e protocol.Entry) Result {
+	if !e.IsValue() {
+		return Result{Entry: e}
+	}
+	return Result{Entry: e, Found: true}
+}
+
+// resultOfReply converts an owner's reply to a Result.
+func resultOfReply(g *peer.GetResult) Result {
+	r := Result{Entry: g.Entry, Found: g.Found && g.Entry.IsValue(), grant: g.Grant}
+	if g.Loaded {
+		r.Origin = FromLoader
+	}
+	return r
+}
+
+// hasNoEntry reports whether r has no value, negative entry or tombstone.
+func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }
+
+// outcome classifies r for the request statistics.
+func (r *Result) outcome() store.Outcome {
+	switch {
+	case r.Err != nil:
+		return store.GotError
+	case !r.Found && r.Entry.Flags&protocol.FlagNegative != 0 && !r.isLoaded():
+		return store.GotNegative
+	case !r.Found:
+		return store.GotAbsent
+	case r.Origin == FromFallback:
+		return store.GotStale
+	case r.Origin == FromLocalStore:
+		return store.GotLocalSlow
+	case r.isLoaded():
+		return store.GotLoad
+	default:
+		return store.GotPeer
+	}
+}
+
+// localResult returns the Result for an entry from the local store.
+func localResult(e protocol.Entry) Result {
+	r := resultOf(e)
+	r.Origin = FromLocalStore
+	return r
+}
