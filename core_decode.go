@@ -40,7 +40,7 @@ const minZeroCopyBytes = 1 << 10
 // has provided that, and is otherwise decoded into scratch. If the entry cannot be decoded,
 // decodeResult sets r.Err and returns false, and the caller must pass r to reload.
 func (c *core) decodeResult(r *read.Result, scratch any, use bufferUse) (v any, usable bool) {
-	if !r.Found || r.Err != nil || r.Own || c.values.holds(r.Decoded) {
+	if r.Err != nil || !c.needsDecoding(r) {
 		return r.Decoded, true
 	}
 	r.Err = c.decode(&r.Entry, scratch, use)
@@ -48,6 +48,11 @@ func (c *core) decodeResult(r *read.Result, scratch any, use bufferUse) (v any, 
 		return nil, false
 	}
 	return scratch, true
+}
+
+// needsDecoding reports whether r has a value that is not in r.Decoded.
+func (c *core) needsDecoding(r *read.Result) bool {
+	return r.Found && r.Origin != read.FromOwnLoader && !c.values.holds(r.Decoded)
 }
 
 // decode decodes the value of an entry into v. It returns errOtherType if the entry is a miss.
@@ -113,7 +118,7 @@ func (c *core) reload(
 		r := &results[i]
 		load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 		q.Replaces = append(q.Replaces, load.Replaced{Order: r.Entry.Order, Tags: r.Entry.Tags()})
-		q.LoadErrs = append(q.LoadErrs, r.LoadErr)
+		q.LoadErrs = append(q.LoadErrs, r.FallbackErr())
 		*r = read.Result{Err: r.Err}
 		if r.Err == errOtherType || c.hasLoader {
 			r.Err = nil
@@ -135,12 +140,12 @@ func (c *core) reload(
 	}
 	for i := range results {
 		r := &results[i]
-		if r.Found && !r.Own && !c.values.holds(r.Decoded) {
+		if c.needsDecoding(r) {
 			r.Decoded = c.values.newValue()
 			r.Err = c.decode(&r.Entry, r.Decoded, mustCopy)
 		}
 		// No invalidation would reach a near copy of the result.
-		r.Found, r.Offered = r.Found && r.Err == nil, true
+		r.Found, r.SkipNear = r.Found && r.Err == nil, true
 	}
 	return results
 }
@@ -154,7 +159,7 @@ type awaitedValue struct {
 // decodeAwaited sets r.Decoded for a caller that has waited for another caller's load.
 // The waiters wake together with the same entry, and share one decoding.
 func (c *core) decodeAwaited(key string, r *read.Result) {
-	if !r.Found || r.Own || r.Decoded != nil || c.near.Raw || r.Entry.Version().IsZero() {
+	if !c.needsDecoding(r) || c.near.Raw || r.Entry.Version().IsZero() {
 		return
 	}
 	id := string(protocol.AppendVersion([]byte("awaited"), r.Entry.Version())) + key

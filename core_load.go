@@ -260,8 +260,8 @@ func (c *core) ownResult(l protocol.Loaded, err error) protocol.Loaded {
 // with its own function gets the error that this function would return, if it is known.
 func (c *core) readError(ctx context.Context, r *read.Result, own bool) error {
 	switch listed := c.asListed(r.Err); {
-	case r.Cause != nil:
-		return r.Cause
+	case r.OwnErr() != nil:
+		return r.OwnErr()
 	case own && r.Err == ctx.Err():
 		return r.Err
 	case own && listed != nil && listed.Text == listed.Name:

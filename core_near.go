@@ -26,7 +26,7 @@ func (c *core) ticket(hash uint64, key string, now time.Duration) read.Ticket {
 // options or consistency model forbid that. It reports whether it has added the result.
 func (c *core) storeNear(key string, v any, r *read.Result, t read.Ticket) bool {
 	e := &r.Entry
-	if c.linear || r.LoadErr != nil || r.Offered {
+	if c.linear || r.Origin == read.FromFallback || r.SkipNear {
 		return false
 	}
 	cp := near.Copy{
@@ -45,7 +45,7 @@ func (c *core) storeNear(key string, v any, r *read.Result, t read.Ticket) bool 
 		cp.Expires = protocol.Earlier(cp.Expires, t.Start+c.opts.NearTTL)
 	}
 	stored := store.KeyVersion{Order: e.Order, HasEntry: true}
-	if r.Found && t.Owned && !r.Local && c.n.store.CurrentVersion(c.ns, key) != stored {
+	if r.Found && t.Owned && r.Origin != read.FromLocalStore && c.n.store.CurrentVersion(c.ns, key) != stored {
 		// On an owner, the near cache must match the local store. If the store
 		// has a newer value, the invalidation has already happened and a stale
 		// copy would stay cached. If the store has evicted the value, the copy
@@ -67,7 +67,8 @@ func (c *core) storeNear(key string, v any, r *read.Result, t read.Ticket) bool 
 // storeAbsence is like storeNear for a result without a value. An absence is kept only
 // under a lease, or as a copy of an entry in the local store.
 func (c *core) storeAbsence(key string, r *read.Result, t read.Ticket) bool {
-	stored := t.Owned && r.Local && r.Entry.Flags&protocol.FlagNegative != 0 && r.Entry.Expires != 0
+	negative := r.Entry.Flags&protocol.FlagNegative != 0 && r.Entry.Expires != 0
+	stored := negative && t.Owned && r.Origin == read.FromLocalStore
 	mayKeep := !c.linear && (r.Lease != nil || (stored && c.near.WantsAbsence(key, 0)))
 	if !mayKeep {
 		c.near.RecordAbsence(key)
@@ -83,18 +84,20 @@ func (c nearCache) Ticket(key string) read.Ticket {
 	return c.ticket(c.near.Hash(key), key, c.n.local.Clock.Elapsed())
 }
 
-func (c nearCache) Offer(key string, r read.Result, t read.Ticket) read.Result {
+func (c nearCache) Offer(key string, r read.Result, t read.Ticket) (_ read.Result, added bool) {
 	if !r.Found {
-		r.Kept, r.Offered = c.storeAbsence(key, &r, t) || r.Kept, true
-		return r
+		added = c.storeAbsence(key, &r, t)
+		r.SkipNear = true
+		return r, added
 	}
 	v := c.values.newValue()
-	if err := c.tryDecode(&r.Entry, v, mayAlias); err == nil {
-		r.Decoded = nil
-		r.Kept = c.storeNear(key, v, &r, t) || r.Kept
-		r.Decoded, r.Offered = v, true
+	if err := c.tryDecode(&r.Entry, v, mayAlias); err != nil {
+		return r, false
 	}
-	return r
+	r.Decoded = nil // v is a new value, so storeNear need not decode a copy.
+	added = c.storeNear(key, v, &r, t)
+	r.Decoded, r.SkipNear = v, true
+	return r, added
 }
 
 // Decode does not count or log a failure. The read continues as a miss, and handles the

@@ -184,7 +184,7 @@ func (c *core) getFromEngine(
 
 	v, usable := c.decodeResult(&r, scratch, mayAlias)
 	if !usable {
-		if r.LoadErr != nil {
+		if r.Origin == read.FromFallback {
 			r.Spent = c.n.local.Pauses.Since(start.at)
 		}
 		r = c.reloadKey(ctx, key, r, how)
@@ -192,10 +192,10 @@ func (c *core) getFromEngine(
 	}
 
 	c.endRead(ctx, start, c.n.local.Pauses.Since(start.at), key, &r)
-	if r.Err != nil || r.Cause != nil {
+	if r.Err != nil || r.OwnErr() != nil {
 		return answer{}, c.readError(ctx, &r, how.own.isSet())
 	}
-	if r.Found && r.Own && r.Lease != nil {
+	if r.Found && r.Origin == read.FromOwnLoader && r.Lease != nil {
 		// v belongs to the caller, so the near cache decodes a copy.
 		nearCache{c}.Offer(key, r, ticket)
 	}
@@ -209,7 +209,7 @@ func (c *core) engineAnswer(key string, v any, r *read.Result, t read.Ticket) an
 	case !r.Found:
 		c.storeAbsence(key, r, t)
 		return answer{}
-	case r.Own:
+	case r.Origin == read.FromOwnLoader:
 		return answer{value: v, from: SourceLoad}
 	}
 	c.storeNear(key, v, r, t)
@@ -374,7 +374,7 @@ func (c *core) getManyFromEngine(
 	for i := range results {
 		r := &results[i]
 		timedOut := errors.Is(r.Err, ErrLoad) && errors.Is(r.Err, context.DeadlineExceeded)
-		if timedOut || r.LoadErr != nil {
+		if timedOut || r.Origin == read.FromFallback {
 			spent = took
 		}
 		if v, usable := c.decodeResult(r, scratch, mustCopy); usable {

@@ -13,7 +13,7 @@ import (
 // package. Each of its packages that can reach a Cache pays for every function that this
 // test counts. If the engine becomes reachable, the count grows by several hundred.
 func TestCompileCost(t *testing.T) {
-	for pkg, limit := range map[string]int{"holder": 170, "creator": 370} {
+	for pkg, limit := range map[string]int{"holder": 150, "creator": 350} {
 		t.Run(pkg, func(t *testing.T) {
 			archive, err := exec.Command("go", "list", "-export", "-f", "{{.Export}}", "./testdata/"+pkg).Output()
 			require.NoError(t, err)

@@ -17,7 +17,7 @@ var claimMutations = []mutation{
 	sourceRule("claim: an overdue attempt releases the fallback", "TestFallbackWhileOwnLoadsHang",
 		"internal/engine/load/delegate.go", "a != nil && !a.overdue", "false"),
 	sourceRule("claim: a withheld value is not shared", "TestUnencodableValue",
-		"getorload.go", "protocol.Loaded{Withheld: true, TTL: -1,", "protocol.Loaded{TTL: -1,"),
+		"core_load.go", "protocol.Loaded{Withheld: true, TTL: -1,", "protocol.Loaded{TTL: -1,"),
 	sourceRule("claim: abandoned loads are bounded", "TestAbandonedLoadsAreBounded",
 		"internal/engine/load/load.go", "!f.call.abandon()", "false"),
 	{
@@ -131,7 +131,7 @@ var waitingMutations = []mutation{
 	sourceRule("waiting: a bypass is shared only with earlier calls", "TestBypassIsSharedOnly",
 		"internal/engine/load/wait.go", "f.mode == Bypass &&", "false &&"),
 	{name: "waiting: a private value is not shared", plan: "own-any", seeds: 40, edits: []edit{
-		{"loader.go", "o.ownLoad && l.TTL < 0", "false"},
+		{"core_load.go", "o.ownLoad && l.TTL < 0", "false"},
 	}},
 	sourceRule("waiting: a private value removes the fallback", "TestPrivateValueInOtherSituations",
 		"internal/engine/load/delegate.go", "l.storeOutcomes(ns, flights, outcomes)", ""),

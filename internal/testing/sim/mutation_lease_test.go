@@ -54,7 +54,7 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestInvalidationOvertakesGrant"),
 		edits: []edit{
 			{
-				"near.go",
+				"core_near.go",
 				"\te := &r.Entry\n\tif c.linear ||",
 				"\tt.Generation = c.near.Generation(t.Hash)\n\te := &r.Entry\n\tif c.linear ||",
 			},
@@ -304,7 +304,7 @@ var leaseMutations = []mutation{
 		name: "lease: a copy dies after five minutes",
 		test: coherenceTest("TestCopyLifetime"),
 		edits: []edit{
-			{"near.go", "lease.CopyLifetime", "2*lease.CopyLifetime"},
+			{"core_near.go", "lease.CopyLifetime", "2*lease.CopyLifetime"},
 		},
 	},
 	{

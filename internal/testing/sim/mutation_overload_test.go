@@ -26,7 +26,7 @@ var overloadMutations = []mutation{
 	sourceRule("overload: nobody waits for the member's claim", "TestNobodyWaitsForAsideMember",
 		"internal/engine/load/attempts.go", "if allAside {", "if allAside && false {"),
 	sourceRule("overload: the member keeps no turn", "TestNobodyWaitsForAsideMember",
-		"update.go", "c.n.local.Aside.Load()", "false"),
+		"core_update.go", "c.n.local.Aside.Load()", "false"),
 	{
 		name: "minority: a primary confirms the size before it commits",
 		test: []string{"./test", "TestCountNeverFallsWithMinClusterSize", "-test.count=3"},

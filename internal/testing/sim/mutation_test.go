@@ -298,7 +298,7 @@ var mainMutations = []mutation{
 		name: "read: an owner's near cache is never older than its store",
 		test: []string{"./test", "TestReplicaDoesNotNearCacheDeletedValue"},
 		edits: []edit{
-			{"near.go", "if r.Found && t.Owned && ", "if false && "},
+			{"core_near.go", "if r.Found && t.Owned && ", "if false && "},
 		},
 	},
 	{
@@ -312,8 +312,8 @@ var mainMutations = []mutation{
 		name: "read: the near cache generation is read before the store is rechecked",
 		test: []string{".", "TestWriteDuringLocalHitSkipsNearCache"},
 		edits: []edit{
-			{"internal/engine/read/hits.go", "token = h.Index.Generation(o.nearHash)", ""},
-			{"internal/engine/read/hits.go", "return token, c,", "return h.Index.Generation(o.nearHash), c,"},
+			{"internal/engine/read/hits.go", "token = h.Cache.Generation(o.nearHash)", ""},
+			{"internal/engine/read/hits.go", "return token, c,", "return h.Cache.Generation(o.nearHash), c,"},
 		},
 	},
 	{
@@ -1123,7 +1123,7 @@ var mainMutations = []mutation{
 		name: "linear: a new member exchanges cache lists before it writes",
 		test: []string{"./test", "TestAvailableCacheStopsOnMismatch"},
 		edits: []edit{
-			{"replication.go", "c.n.linear.AwaitCacheLists(ctx)", "ctx.Err()"},
+			{"core_write.go", "c.n.linear.AwaitCacheLists(ctx)", "ctx.Err()"},
 		},
 	},
 }
