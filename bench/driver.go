@@ -36,7 +36,9 @@ func run(
 	for round := range rounds {
 		for i := range s.Contenders {
 			c := s.Contenders[(i+round)%len(s.Contenders)]
-			if len(only) > 0 && (!isPeercache(c) || s.Paired) && !containsAny(only, c) || r.Failed[c] != nil {
+			isCompetitor := !isPeercache(c) || s.Paired
+			filteredOut := len(only) > 0 && isCompetitor && !containsAny(only, c)
+			if filteredOut || r.Failed[c] != nil {
 				continue
 			}
 			fmt.Fprintf(progress, "%s %d/%d: %s\n", s.Name, round+1, rounds, c)

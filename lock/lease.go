@@ -75,9 +75,11 @@ func (l *Lease) take(ctx context.Context) error {
 			return cmp.Or(err, ErrHeld)
 		}
 		l.version = e.Version
+		err = l.write(ctx)
 		// Write again if a failover has used up much of the lease.
-		if err = l.write(ctx); err == nil && time.Since(l.writtenAt) < l.locker.validity()/2 ||
-			err != nil && !errors.Is(err, peercache.ErrConflict) {
+		acquired := err == nil && time.Since(l.writtenAt) < l.locker.validity()/2
+		failed := err != nil && !errors.Is(err, peercache.ErrConflict)
+		if acquired || failed {
 			return err
 		}
 	}

@@ -248,8 +248,8 @@ func (t table) fingerprint() fingerprint {
 // watched tells whether a leader has kept checking the catalog in between. If not, an
 // altered column may have had another name for a while.
 func (f fingerprint) differs(before fingerprint, watched bool) bool {
-	return f.Shape != before.Shape || f.Publication != before.Publication ||
-		f.Altered != before.Altered && (f.File != before.File || !watched)
+	valuesMayDiffer := f.Altered != before.Altered && (f.File != before.File || !watched)
+	return f.Shape != before.Shape || f.Publication != before.Publication || valuesMayDiffer
 }
 
 func hash(v any) string { return fmt.Sprintf("%.8x", sha256.Sum256(fmt.Append(nil, v))) }

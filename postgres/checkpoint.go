@@ -119,9 +119,10 @@ func (l *leader) checkCatalog(ctx context.Context) error {
 		} else if s.Table.differs(before.Table, watched) {
 			s.ClearReason = cmp.Or(s.ClearReason, "the table or its publication has changed")
 		}
+		republished := repaired || s.Table.Publication != before.Table.Publication
 		for _, r := range t {
-			if repaired || s.Table.Publication != before.Table.Publication ||
-				watched && !l.checked.Tables[rule].includes(r.OID) {
+			isNewRelation := watched && !l.checked.Tables[rule].includes(r.OID)
+			if republished || isNewRelation {
 				for _, xid := range writers[r.OID] {
 					s.Writers = appendNew(s.Writers, xid)
 				}

@@ -229,9 +229,10 @@ func hasSeveralHosts(c *pgconn.Config) bool {
 // hasMisplacedPassword reports whether a password may have been parsed as a field that
 // connection errors quote, as in "user= password=secret" or "postgres://user:se@cret@host".
 func hasMisplacedPassword(c *pgconn.Config) bool {
-	return strings.Contains(c.Host+c.User+c.Database+fmt.Sprint(c.RuntimeParams), "password=") ||
-		strings.LastIndex(c.Host, "@") > 0 && c.Host[0] != '/' ||
-		strings.Contains(c.Database, "@") && strings.ContainsAny(c.Database, ":/")
+	hasKeyword := strings.Contains(c.Host+c.User+c.Database+fmt.Sprint(c.RuntimeParams), "password=")
+	inHost := strings.LastIndex(c.Host, "@") > 0 && c.Host[0] != '/'
+	inDatabase := strings.Contains(c.Database, "@") && strings.ContainsAny(c.Database, ":/")
+	return hasKeyword || inHost || inDatabase
 }
 
 // setUp performs the steps of Follow that can block.

@@ -130,10 +130,11 @@ func (dg *diagnosis) networkAction(action string, ids ...string) string {
 }
 
 func (dg *diagnosis) isStarved(m *Member) bool {
-	return m.Overload != "" || (m.Node != nil && m.Node.Clock.LagMs >= float64(starvedLag.Milliseconds())) ||
-		slices.ContainsFunc(dg.cluster.Events, func(e Event) bool {
-			return e.Kind == Paused && e.Member == m.ID && dg.cluster.Time.Sub(e.Time) <= pauseWindow
-		})
+	lags := m.Node != nil && m.Node.Clock.LagMs >= float64(starvedLag.Milliseconds())
+	isRecentPause := func(e Event) bool {
+		return e.Kind == Paused && e.Member == m.ID && dg.cluster.Time.Sub(e.Time) <= pauseWindow
+	}
+	return m.Overload != "" || lags || slices.ContainsFunc(dg.cluster.Events, isRecentPause)
 }
 
 // checkOverload reports the overloaded members. Later checks do not report their slow

@@ -61,7 +61,9 @@ func run() error {
 	flag.DurationVar(&options.Soak, "soak", 0, "make the chaos part a soak run of this `duration`")
 	chart := flag.String("chart", "", "plot the resource usage of the soak run in this SVG `file`")
 	flag.Parse()
-	if (options.Soak != 0 || *chart != "") && (options.Soak < time.Second || options.Short || *part != "chaos") {
+	wantsSoak := options.Soak != 0 || *chart != ""
+	canSoak := options.Soak >= time.Second && !options.Short && *part == "chaos"
+	if wantsSoak && !canSoak {
 		return errors.New("a soak run requires -part=chaos and a -soak of at least 1s, and excludes -short")
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)

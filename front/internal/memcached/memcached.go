@@ -450,9 +450,11 @@ func (c *conn) handleDelete(words [][]byte) error {
 	}
 	noreply := isNoReply(words)
 	rest := len(words) - 2
-	if rest > 2 ||
-		rest == 2 && (string(words[2]) != "0" || !noreply) ||
-		rest == 1 && string(words[2]) != "0" && !noreply {
+	// The key may be followed by a delay of 0, by "noreply", or by both.
+	zeroDelay := rest > 0 && string(words[2]) == "0"
+	hasOneOption := rest == 1 && (zeroDelay || noreply)
+	hasBothOptions := rest == 2 && zeroDelay && noreply
+	if rest > 0 && !hasOneOption && !hasBothOptions {
 		return c.writeLineUnless(noreply, replyBadFormat+".  Usage: delete <key> [noreply]")
 	}
 	if len(words[1]) > maxKeyLen {

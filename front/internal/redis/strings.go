@@ -88,9 +88,9 @@ func parseExpiry(
 		return life, textNotInteger
 	}
 	msPerUnit, now := int64(unit/time.Millisecond), time.Now().UnixMilli()
-	if n > math.MaxInt64/msPerUnit || n < math.MinInt64/msPerUnit ||
-		positive && n <= 0 ||
-		!date && n*msPerUnit > math.MaxInt64-now {
+	overflowsMillis := n > math.MaxInt64/msPerUnit || n < math.MinInt64/msPerUnit
+	overflowsDeadline := !date && n*msPerUnit > math.MaxInt64-now
+	if overflowsMillis || overflowsDeadline || (positive && n <= 0) {
 		return life, badExpiry(name)
 	}
 	if n *= msPerUnit; n > 0 && date {

@@ -247,10 +247,12 @@ func unescape(rest []byte, quote byte) (b byte, size int) {
 // ParseInt parses a decimal integer with Redis's strict rules, which forbid a
 // plus sign, spaces and leading zeros.
 func ParseInt(b []byte) (int64, bool) {
-	if len(b) == 0 || len(b) > 20 ||
-		b[0] == '+' ||
-		b[0] == '0' && len(b) > 1 ||
-		b[0] == '-' && (len(b) == 1 || b[1] == '0') {
+	if len(b) == 0 || len(b) > 20 || b[0] == '+' {
+		return 0, false
+	}
+	leadingZero := b[0] == '0' && len(b) > 1
+	misplacedMinus := b[0] == '-' && (len(b) == 1 || b[1] == '0')
+	if leadingZero || misplacedMinus {
 		return 0, false
 	}
 	if len(b) > 18 || b[0] == '-' {

@@ -63,7 +63,8 @@ func (g *Group) updateReadiness() bool {
 	// An election does not end the wait for a group that has just been working.
 	seenAt := max(g.workingAt, g.quorumUntil)
 	catchingUp := g.participates() && !g.settled && seenAt != 0 && now-seenAt < silenceTimeout(g.leaseTime())
-	g.ready = g.ready || joined || now-g.createdAt >= startupWait && !catchingUp
+	givesUp := now-g.createdAt >= startupWait && !catchingUp
+	g.ready = g.ready || joined || givesUp
 	return g.ready
 }
 

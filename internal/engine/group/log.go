@@ -120,8 +120,9 @@ func (g *Group) step(m protocol.RaftMessage) (response []byte) {
 			g.join(p.Group)
 		}
 		data := g.takeSnapshot(m.Snapshot)
-		if g.latest == nil || m.Generation != g.latest.Generation || g.isFrozen() || !g.participates() ||
-			m.Snapshot != 0 && data == nil {
+		isOwnGroup := g.latest != nil && m.Generation == g.latest.Generation
+		lacksSnapshot := m.Snapshot != 0 && data == nil
+		if !isOwnGroup || g.isFrozen() || !g.participates() || lacksSnapshot {
 			return
 		}
 		if g.replica == nil {

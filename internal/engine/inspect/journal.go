@@ -223,7 +223,8 @@ func mergeEvents(all []report.Event) []report.Event {
 		// A repeated report from the same member counts as a new event. Synced
 		// reports are an exception, because a member may finish syncing several
 		// times after one membership change.
-		if !ok || e.Time.Sub(merged[i].Time) > mergeWindow || duplicate && e.Kind != report.Synced {
+		isRepetition := duplicate && e.Kind != report.Synced
+		if !ok || e.Time.Sub(merged[i].Time) > mergeWindow || isRepetition {
 			last[key] = len(merged)
 			merged = append(merged, e)
 			continue

@@ -173,8 +173,8 @@ func (m *machine) Apply(g *protocol.Group, index uint64, now time.Duration, comm
 	}
 	// Do not execute a write whose own outcome may have been forgotten. A delayed
 	// first attempt has an outcome only if its retry or abort was committed first.
-	if c.Action != protocol.LinearAbort &&
-		(c.After.Index < m.forgottenRetry || c.Retry && c.After.Index < m.forgotten) {
+	mayBeForgotten := c.After.Index < m.forgottenRetry || (c.Retry && c.After.Index < m.forgotten)
+	if c.Action != protocol.LinearAbort && mayBeForgotten {
 		return nil
 	}
 	if c.Increment {

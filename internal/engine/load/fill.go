@@ -107,8 +107,8 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 		if !hasOld {
 			// This node may have evicted a value that the replicas still have. If the key
 			// is absent, that value must not become a fallback.
-			displaces = replacesValue ||
-				loaded.Absent && loaded.StaleIfError != 0 && l.store.StatsOf(f.ns).Evictions > 0
+			forbidsFallback := loaded.Absent && loaded.StaleIfError != 0
+			displaces = replacesValue || (forbidsFallback && l.store.StatsOf(f.ns).Evictions > 0)
 		}
 		if displaces && old.Order.Load.Compare(order.Load) < 0 {
 			e.Order.Write = order.Write.Successor()
@@ -138,7 +138,9 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 // whether the entry may be cached.
 func setLifetime(e *protocol.Entry, loaded *protocol.Loaded, meta protocol.Metadata, now time.Duration) bool {
 	end := protocol.Earlier(meta.LagEnd, loaded.Expiry)
-	if loaded.TTL < 0 || loaded.TTL == 0 && loaded.Absent || end != 0 && end <= now {
+	uncacheable := loaded.TTL < 0 || (loaded.TTL == 0 && loaded.Absent)
+	expired := end != 0 && end <= now
+	if uncacheable || expired {
 		return false
 	}
 	if loaded.TTL > 0 {

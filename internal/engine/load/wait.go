@@ -191,8 +191,9 @@ func (w *waiter) take(held *joined) bool {
 	w.mu.Lock()
 	for i := w.next; i < len(w.flights); i++ {
 		f := &w.flights[i]
-		if hasEnded(f.flight) ||
-			f != held && w.req.Policy.Intent == protocol.RefreshIfDue && w.isDelegateAliveLocked(f.flight) {
+		leavesToDelegate := f != held && w.req.Policy.Intent == protocol.RefreshIfDue &&
+			w.isDelegateAliveLocked(f.flight)
+		if hasEnded(f.flight) || leavesToDelegate {
 			continue
 		}
 		hasToken := f == held || f.takeToken()

@@ -70,7 +70,9 @@ func (s *Shards) appendShard(
 			}
 		}
 		pos := s.store.PagePosition(&e)
-		if hot && e.Frequency == 0 || pos < after || !c.Accepts(pos) {
+		tooCold := hot && e.Frequency == 0
+		outsidePage := pos < after || !c.Accepts(pos)
+		if tooCold || outsidePage {
 			// Skip the entry. If the requester has it, it was marked as found
 			// above.
 			continue

@@ -334,7 +334,8 @@ func (s *Shards) CopyPage(
 	}
 	r := wire.NewReader(body)
 	p = CopiedPage{Done: int(min(r.Uvarint(), uint64(len(q.Shards)+1))), After: r.Uint64(), Records: r.Rest()}
-	if r.End() != nil || p.Done > len(q.Shards) || p.Done == 0 && p.After <= after {
+	advances := p.Done != 0 || p.After > after
+	if r.End() != nil || p.Done > len(q.Shards) || !advances {
 		return p, false, peer.ErrMalformedPage
 	}
 	return p, true, nil

@@ -51,8 +51,8 @@ func (wr *Writer) ServeWrite(
 	}
 	ns.Count.ServerRequests.Add(1)
 	known := func(w *Write) bool { return wr.operations.contains(w.OpID) }
-	if wr.local.HLC.Read() > until && (mayExtend(len(req.Body)) || !peer.IsFromCallsConn(ctx)) &&
-		len(writes) > 0 && !slices.ContainsFunc(writes, known) {
+	lateFromTransit := wr.local.HLC.Read() > until && (mayExtend(len(req.Body)) || !peer.IsFromCallsConn(ctx))
+	if lateFromTransit && len(writes) > 0 && !slices.ContainsFunc(writes, known) {
 		until = max(until, wr.requestExtension(ctx, writes[0].OpID, progress))
 	}
 	defer scheduleProgress(progressDelay, progress)()

@@ -247,7 +247,8 @@ type Loaded struct {
 // own loaders.
 func (l *Loaded) IsShared() bool {
 	_, listed := errors.AsType[*SentinelError](l.Err)
-	return !l.Withheld && (l.Err == nil || listed || l.ErrorBackoff > 0 && IsSourceFailure(l.Err))
+	backsOff := l.ErrorBackoff > 0 && IsSourceFailure(l.Err)
+	return !l.Withheld && (l.Err == nil || listed || backsOff)
 }
 
 // IsMissing reports whether the source has answered that it has no value for the key.

@@ -154,7 +154,8 @@ func (t *table) planSweep(now time.Time, timeout time.Duration) (s sweepPlan) {
 	defer t.mu.Unlock()
 	anyOverdue := false
 	for _, e := range t.members {
-		anyOverdue = anyOverdue || e.live && !e.pingedAt.IsZero() && now.Sub(e.pingedAt) >= timeout
+		awaitsReply := e.live && !e.pingedAt.IsZero()
+		anyOverdue = anyOverdue || (awaitsReply && now.Sub(e.pingedAt) >= timeout)
 	}
 	if !anyOverdue {
 		return s

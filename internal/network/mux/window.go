@@ -77,8 +77,11 @@ func (w *sendWindow) ack(now time.Duration) {
 // chunks. Unanswered requests count toward the window, because they may still be
 // in transit.
 func (c *Conn) needsChunksLocked(size int) bool {
-	return size > c.opts.ChunkThreshold ||
-		c.opts.Paced && size > MaxUnpacedBody && c.calls.bytes+size > c.out.window.sizeAt(time.Since(c.start))
+	if size > c.opts.ChunkThreshold {
+		return true
+	}
+	isPaced := c.opts.Paced && size > MaxUnpacedBody
+	return isPaced && c.calls.bytes+size > c.out.window.sizeAt(time.Since(c.start))
 }
 
 // canWriteLocked reports whether the writer has anything to write. A wait for the

@@ -33,8 +33,8 @@ var (
 // because it either authenticates its peers or is deliberately open.
 func (c *Config) MayExpose() bool {
 	// configForClient checks the result of GetConfigForClient for each connection.
-	return c.Open || c.Secret != "" || verifiesClientCerts(c.TLS) ||
-		requiresClientCerts(c.TLS) && c.TLS.GetConfigForClient != nil
+	verifiesPerConn := requiresClientCerts(c.TLS) && c.TLS.GetConfigForClient != nil
+	return c.Open || c.Secret != "" || verifiesClientCerts(c.TLS) || verifiesPerConn
 }
 
 // IsLocal reports whether listener is on a loopback address or a Unix socket. The
@@ -62,8 +62,12 @@ func requiresClientCerts(t *tls.Config) bool {
 // them with a callback or its own authorities. The system's authorities would admit
 // anyone with a public certificate.
 func verifiesClientCerts(t *tls.Config) bool {
-	return requiresClientCerts(t) && (t.VerifyPeerCertificate != nil || t.VerifyConnection != nil ||
-		t.ClientAuth == tls.RequireAndVerifyClientCert && t.ClientCAs != nil)
+	if !requiresClientCerts(t) {
+		return false
+	}
+	hasCallback := t.VerifyPeerCertificate != nil || t.VerifyConnection != nil
+	hasOwnAuthorities := t.ClientAuth == tls.RequireAndVerifyClientCert && t.ClientCAs != nil
+	return hasCallback || hasOwnAuthorities
 }
 
 // configForClient returns the TLS configuration of an incoming connection. It does

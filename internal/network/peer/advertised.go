@@ -134,8 +134,9 @@ func bestAddress(addrs []hostAddress, accepted families) (best netip.Addr) {
 // the address is unusable.
 func (a *hostAddress) rank(accepted families) int {
 	v4 := a.ip.Is4()
+	familyAccepted := (v4 && accepted.v4) || (!v4 && accepted.v6)
 	switch {
-	case !a.running || v4 && !accepted.v4 || !v4 && !accepted.v6:
+	case !a.running || !familyAccepted:
 		return 0
 	case v4 && (a.ip.IsLinkLocalUnicast() || isTranslatorAddr(a.ip)):
 		return 1

@@ -97,8 +97,11 @@ func (in *Inbound) callsConnFrom(incarnation uint64, addr string) (conn *mux.Con
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	for c := range in.conns {
-		if c.conn == nil || c.isClosing() || c.purpose != mux.PurposeCalls ||
-			c.peer.Addr != addr || incarnation != 0 && c.peer.Incarnation != incarnation {
+		if c.conn == nil || c.isClosing() || c.purpose != mux.PurposeCalls {
+			continue
+		}
+		isFromNode := c.peer.Addr == addr && (incarnation == 0 || c.peer.Incarnation == incarnation)
+		if !isFromNode {
 			continue
 		}
 		if conn == nil || c.conn.LastRead().After(conn.LastRead()) {

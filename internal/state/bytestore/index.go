@@ -132,7 +132,11 @@ func (x *index) remove(i int) {
 		h := x.home(uint32(s >> 32))
 		// Move slot j into the gap at i, unless the home slot of its tag lies
 		// in the range (i, j], which may wrap around the end of the table.
-		if i <= j && (h <= i || h > j) || i > j && h <= i && h > j {
+		homeInRange := i < h && h <= j
+		if i > j {
+			homeInRange = i < h || h <= j
+		}
+		if !homeInRange {
 			x.slots[i] = s
 			i = j
 		}

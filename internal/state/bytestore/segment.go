@@ -378,8 +378,9 @@ func (g *segment) store(s *Store, d *pendingPut, data []byte, reserved *int64) {
 	if exists {
 		old = g.at(uint32(g.index.slots[d.slot]))
 	}
-	if exists && !d.external && !old.external() && old.shard() == k.Shard &&
-		units <= old.units() && old.units()-units <= old.units()/8 {
+	mayOverwrite := exists && !d.external && !old.external() && old.shard() == k.Shard
+	fitsInPlace := mayOverwrite && units <= old.units() && old.units()-units <= old.units()/8
+	if fitsInPlace {
 		g.tombstones -= s.tombstoneUnits(old, d.ring)
 		old.write(k, d.meta, kind|old.freq(), old.units(), d.value, 0)
 		g.tombstones += s.tombstoneUnits(old, d.ring)

@@ -31,7 +31,9 @@ func (bs *Batches[M, T]) Add(to M, item T, size int) {
 		if !g.To.Same(to) {
 			continue
 		}
-		if bs.MaxItems > 0 && len(g.Items) == bs.MaxItems || bs.MaxSize > 0 && g.Size+size > bs.MaxSize {
+		tooMany := bs.MaxItems > 0 && len(g.Items) == bs.MaxItems
+		tooLarge := bs.MaxSize > 0 && g.Size+size > bs.MaxSize
+		if tooMany || tooLarge {
 			break
 		}
 		g.Items, g.Size = append(g.Items, item), g.Size+size

@@ -204,8 +204,12 @@ func (op *Op) hasGuarantees() bool {
 
 // precedes reports whether w is an acknowledged write that read r must not miss.
 func (c *checker) precedes(w, r *Op) bool {
-	return w.writes() && w.Outcome == Done && w.Return.Seq < r.Call.Seq &&
-		(c.inAncestorDomain(w, r) || c.restoredBefore(w, r) || w.domain() != 0 && w.domain() == r.resumeDomain())
+	acknowledgedBefore := w.writes() && w.Outcome == Done && w.Return.Seq < r.Call.Seq
+	if !acknowledgedBefore {
+		return false
+	}
+	resumesDomain := w.domain() != 0 && w.domain() == r.resumeDomain()
+	return c.inAncestorDomain(w, r) || c.restoredBefore(w, r) || resumesDomain
 }
 
 // isFinalRead reports whether op is one of the reads made at the end of the
@@ -311,14 +315,20 @@ func (c *checker) checkLoads() {
 		if op.Kind != Load {
 			continue
 		}
-		if before != nil && !c.isReloadDue(before, op) &&
-			op.Call.Domain != 0 && op.Call.Domain == before.Call.Domain &&
-			op.Call.Losses == before.Call.Losses && !op.Call.Weak && !op.Call.Slow &&
-			c.undisturbed(before) && !c.requestedDuringFault(op) && !c.cutBefore(op) {
+		if before != nil && !c.isReloadDue(before, op) && !c.faultExcusesReload(before, op) {
 			c.violate("duplicate load", "%v\nprevious load: %v", op, before)
 		}
 		before = op
 	}
+}
+
+// faultExcusesReload reports whether a fault may have caused the load op,
+// although the result of the load before was still valid.
+func (c *checker) faultExcusesReload(before, op *Op) bool {
+	sameDomain := op.Call.Domain != 0 && op.Call.Domain == before.Call.Domain
+	lostData := op.Call.Losses != before.Call.Losses
+	return !sameDomain || lostData || op.Call.Weak || op.Call.Slow ||
+		!c.undisturbed(before) || c.requestedDuringFault(op) || c.cutBefore(op)
 }
 
 // requestedDuringFault reports whether the given load may have been requested

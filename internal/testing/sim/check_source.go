@@ -43,9 +43,12 @@ func (c *checker) checkAge(r, writer *Op) {
 	if r.Stale && (s.StaleIfError == 0 || r.Return.At < c.earliestEndOfTTL(writer)) {
 		c.violate("early fallback", "%v\nwritten by %v", r, writer)
 	}
+	if s.TTL == 0 || writer.Outcome != Done {
+		return
+	}
 	// The TTL of a delegated load starts when the primary receives the value.
-	if s.TTL == 0 || writer.Outcome != Done || writer.Kind == Load && (writer.Call.AnyPaused || writer.Return.Slow ||
-		!c.undisturbed(writer)) {
+	mayArriveLate := writer.Kind == Load && (writer.Call.AnyPaused || writer.Return.Slow || !c.undisturbed(writer))
+	if mayArriveLate {
 		return
 	}
 	limit := s.TTL + writer.stall()
@@ -153,8 +156,9 @@ func (c *checker) fallbackFor(op *Op) *Op {
 			return false
 		}
 		return c.find(func(d *Op) bool {
+			isDeletion := d.deletes() && d.Kind != Refresh
 			// A value that a node without a loader has written leaves no fallback.
-			removes := d.isNotFound() || d.writes() && (d.deletes() && d.Kind != Refresh || !c.hasLoader(d))
+			removes := d.isNotFound() || (d.writes() && (isDeletion || !c.hasLoader(d)))
 			// A load gets its version some time before the loader is called.
 			earlier := c.orderedBefore(d, p) && d.Return.At+loadReplicationTime < p.Call.At
 			return removes && d.Call.Seq < op.Return.Seq && !earlier
@@ -235,12 +239,16 @@ func (c *checker) checkBatchRetries() {
 	var next time.Duration
 	for _, r := range c.ops {
 		writer := writers[r.Value]
-		if !r.reads() || r.isFinalRead() || !c.hasLoader(r) || writer == nil ||
-			r.Call.At < max(next, writer.Return.At+s.TTL) ||
-			!r.hasGuarantees() || r.Call.Unsettled || r.Call.Slow ||
-			slices.ContainsFunc(c.result.outages, func(o outage) bool {
-				return !o.partial && o.from <= r.Return.At && r.Call.At < c.recoveryTime(o)
-			}) {
+		mayLoad := r.reads() && !r.isFinalRead() && c.hasLoader(r)
+		isRetryDue := writer != nil && r.Call.At >= max(next, writer.Return.At+s.TTL)
+		if !mayLoad || !isRetryDue {
+			continue
+		}
+		clusterHealthy := r.hasGuarantees() && !r.Call.Unsettled && !r.Call.Slow
+		sourceDown := slices.ContainsFunc(c.result.outages, func(o outage) bool {
+			return !o.partial && o.from <= r.Return.At && r.Call.At < c.recoveryTime(o)
+		})
+		if !clusterHealthy || sourceDown {
 			continue
 		}
 		next = r.Return.At + pace

@@ -10,7 +10,7 @@ var freshnessMutations = []mutation{
 		{"internal/state/near/tags.go", "checked != 0 && checked != tableState(t)", "checked == tagsUnchecked"},
 	}},
 	{name: "freshness: a load in flight does not outlive a DeleteTag", plan: "tags-nodes", seeds: 100, edits: []edit{
-		{"internal/engine/load/load.go", "|| a.tagDeletedAt >= e.AsOf()", "|| false"},
+		{"internal/engine/load/load.go", "|| (a.tagDeletedAt >= e.AsOf()", "|| (false"},
 	}},
 	{name: "freshness: DeleteTag spares entries with other tags", plan: "tags-nodes", seeds: 20, edits: []edit{
 		{"internal/state/tagtable/tagtable.go", "return timestamp <= deletedAt", "return deletedAt >= 0"},

@@ -67,7 +67,7 @@ var groupMutations = []mutation{
 	groupMutation("a member checks a proposal against its own knowledge", "TestProposalMustInclude",
 		"group/recovery.go", "if !ring.Contains(p.Members, m.Incarnation) &&", "if false &&"),
 	groupMutation("a member with a quorum rejects proposals", "TestOutdatedProposalIsRejected",
-		"group/recovery.go", "|| g.hasQuorum() || g.HasLease()", "|| g.HasLease()"),
+		"group/recovery.go", "mayStillWork := g.hasQuorum() ||", "mayStillWork :="),
 	groupMutation("a frozen replica receives no messages", "TestFrozenMember",
 		"group/log.go", "|| g.isFrozen() ", ""),
 	groupMutation("a frozen replica does not tick", "TestFrozenMember",

@@ -107,9 +107,9 @@ var sourceMutations = []mutation{
 	sourceRule("tags: Touch keeps the tags", "TestTagsAreKept",
 		"internal/engine/replication/conditional.go", "resolved.Tags = old.Tags(); ", ""),
 	sourceRule("tags: a caller that joins after the deletion gets a new load", "TestDeleteTagDuringLoad",
-		"internal/engine/load/load.go", "|| a.tagDeletedAt >= e.AsOf()", "|| false"),
+		"internal/engine/load/load.go", "|| (a.tagDeletedAt >= e.AsOf()", "|| (false"),
 	sourceRule("tags: a caller that joined before the deletion does not", "TestDeleteTagDuringLoad",
-		"internal/engine/load/load.go", "|| a.tagDeletedAt >= e.AsOf()", "|| true"),
+		"internal/engine/load/load.go", "|| (a.tagDeletedAt >= e.AsOf()", "|| (true"),
 	sourceRule("tags: all members record the highest timestamp", "TestAllMembersRecordTheSameDeletion",
 		"internal/engine/replication/tags.go", "d.SetTime(highest)", "d.SetTime(min(highest, 1))"),
 	{
