@@ -23,8 +23,8 @@ func (n *Cache) Sample(hash uint64, reads int64) Sample {
 	// Mix the read count so that keys read in round-robin order do not always
 	// get the same sample.
 	sample := Sample{random: mixHash(uint64(reads))}
-	if n.Raw && sample.random > math.MaxUint64/cheapSampleInterval &&
-		(!n.hasSpareCapacity(n.entryCost) || n.isChurning(hash)) {
+	skipCheap := n.Raw && sample.random > math.MaxUint64/cheapSampleInterval
+	if skipCheap && (!n.hasSpareCapacity(n.entryCost) || n.isChurning(hash)) {
 		sample.minSize = maxCheapBytes + 1
 	}
 	return sample
