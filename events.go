@@ -131,7 +131,7 @@ func queueEvent[T any](n *node, f func(T), arg T) {
 	}
 }
 
-// keyWatch returns the hooks through which the store reports key events.
+// keyWatch returns the Watch through which the store reports key events.
 func (n *node) keyWatch() (w store.Watch) {
 	k := &n.cfg.Events.Key
 	callbacks := map[store.Change]func(KeyEvent){
@@ -144,12 +144,6 @@ func (n *node) keyWatch() (w store.Watch) {
 		if f != nil {
 			w.Callbacks[change] = func(cache, key string, v version.Version) { f(KeyEvent{cache, key, Version{v}}) }
 		}
-	}
-	w.IsPrimary = func(shard int) bool { return n.local.View.Load().ReplicaIndex(n.local.Incarnation, shard) == 0 }
-	w.Synced = func(shard int) bool {
-		// If the process has been paused, this check marks all shards as stale.
-		n.local.Pauses.Check()
-		return n.shards.Synced(shard)
 	}
 	return w
 }

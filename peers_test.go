@@ -99,13 +99,13 @@ func FuzzServe(f *testing.F) {
 	} {
 		f.Add(op, n.local.Incarnation, body)
 	}
-	in := n.peers.Inbound.Hooks
+	in := n.peers.Inbound.Handler
 	f.Fuzz(func(t *testing.T, op uint8, from uint64, body []byte) {
 		ctx, cancel := context.WithTimeout(ctx, 20*time.Millisecond)
 		defer cancel()
 		req := mux.Request{Op: op, Body: body}
 		req.Fields.Digest = n.local.View.Load().Digest
-		in.Fast(new(mux.Identity), &req)
+		in.ServeFast(new(mux.Identity), &req)
 		reply := in.Serve(ctx, mux.Identity{Incarnation: from}, req, func(mux.Reply) bool { return true })
 		require.True(t, protocol.IsReply(reply.Code), reply.Code)
 		_, err := cache.Get(context.Background(), "other")

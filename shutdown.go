@@ -176,7 +176,7 @@ func (n *node) close() {
 	n.local.Tasks.Close()
 	if n.server != nil {
 		name := task.Func{Name: "the Listener's Close"}
-		ended := task.Call(n.local.Callbacks, name, n.server.Close, n.reportPanic)
+		ended := task.Call(n.local.Callbacks, name, n.server.Close, n.local.LogPanic)
 		task.Await(n.local.Ctx, ended, task.CloseGrace)
 	}
 	n.memory.Rebalance() // disables the near caches, which must not serve hits after Close

@@ -48,7 +48,7 @@ func TestLimitsFollowConfig(t *testing.T) {
 				cfg.MaxBytes, cfg.MaxValueBytes = int64(size.memory)<<20, max(i*size.peerValue, 1)<<20
 			})
 			n := clustertest.InternalsOf(c.Nodes[0])
-			require.Equal(t, size.body<<20, n.Shards.Hooks.MaxBody())
+			require.Equal(t, size.body<<20, n.Shards.MaxBody())
 			require.Equal(t, size.budget<<20, n.InFlightLimit())
 			require.EqualValues(t, 16384, n.Peers.Inbound.MaxConns.Load())
 		})

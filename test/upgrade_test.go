@@ -164,14 +164,13 @@ func TestRelaysKeepUnknownFields(t *testing.T) {
 		const opEcho = 200
 		c := peercachetest.NewCluster(t, 1)
 		to := clustertest.InternalsOf(c.Nodes[0])
-		hooks := &to.Peers.Inbound.Hooks
-		serve := hooks.Serve
-		hooks.Serve = func(ctx context.Context, from mux.Identity, req mux.Request, p func(mux.Reply) bool) mux.Reply {
+		serve := to.Peers.Inbound.Handler.Serve
+		to.ReplaceServe(func(ctx context.Context, from mux.Identity, req mux.Request, p func(mux.Reply) bool) mux.Reply {
 			if req.Op == opEcho {
 				return mux.Reply{Fields: wire.Fields{Extensions: req.Fields.Extensions}}
 			}
 			return serve(ctx, from, req, p)
-		}
+		})
 		c.StartTogether(1, 2, 3)
 		c.WaitAgree()
 		for _, link := range [][2]int{{0, 2}, {0, 3}, {1, 3}} {

@@ -26,15 +26,15 @@ var stuckRequest = mux.Request{Op: 250}
 func blockHandlers(t *testing.T, n clustertest.Internals) (release func()) {
 	released, release := context.WithCancel(t.Context())
 	synctest.Wait()
-	serve := n.Peers.Inbound.Hooks.Serve
-	n.Peers.Inbound.Hooks.Serve = func(
+	serve := n.Peers.Inbound.Handler.Serve
+	n.ReplaceServe(func(
 		ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
 	) mux.Reply {
 		if req.Op == stuckRequest.Op {
 			<-released.Done()
 		}
 		return serve(ctx, from, req, progress)
-	}
+	})
 	return release
 }
 

@@ -70,8 +70,12 @@ func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(d time.D
 			p.cycleNanos, p.maxStaleness = float64(validity-lag)/float64(p.CheckCycles), int64(lag)
 		}
 	}
-	p.lastCheck.Store(int64(c.Elapsed()))
+	p.Restart()
 }
+
+// Restart keeps the time since Init from counting as a pause. It must
+// not be called after the first Check.
+func (p *PauseDetector) Restart() { p.lastCheck.Store(int64(p.clock.Elapsed())) }
 
 // Run calls Check periodically until ctx is done, so that an idle node does not
 // appear to have been paused. It also records scheduler lag for LagWithin.

@@ -112,9 +112,7 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 		case <-b.Done():
 			if b.Outcome() == lease.TimedOut {
 				timedOut = true
-				if l.OnWait != nil {
-					l.OnWait(b.To)
-				}
+				l.journal.RecordLeaseWait(b.To)
 			}
 		default:
 			if !ring.Contains(missing, b.To.Incarnation) {

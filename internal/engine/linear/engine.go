@@ -33,10 +33,11 @@ const usageInterval = 100 * time.Millisecond
 
 // EngineConfig holds the dependencies of an [Engine].
 type EngineConfig struct {
-	Local  *local.Member
-	Store  *store.Store
-	Peers  *peer.Pool
-	Memory *store.Memory
+	Local    *local.Member
+	Store    *store.Store
+	Peers    *peer.Pool
+	Memory   *store.Memory
+	Observer Observer
 
 	// Algorithm is the consensus algorithm. If it is nil, this node neither
 	// uses nor stores linearizable caches.
@@ -48,11 +49,15 @@ type EngineConfig struct {
 	// SettleTime is how long membership must be stable before the members
 	// create a group.
 	SettleTime time.Duration
+}
+
+// An Observer is told about changes of the node's group.
+type Observer interface {
 	// OnGroupKnown is called once, when KnowsGroup becomes true. It must not block.
-	OnGroupKnown func()
+	OnGroupKnown()
 	// OnGroupLost is called when this node's group has been superseded by
 	// another group and the node has discarded its linearizable data.
-	OnGroupLost func(generation uint64)
+	OnGroupLost(generation uint64)
 }
 
 // An Engine serves a node's linearizable caches. It is safe for concurrent use.
@@ -125,10 +130,10 @@ func (s *Engine) start() *group.Group {
 		Capacity:   s.Memory.LinearCapacity,
 		OnJoin: func() {
 			if !s.knowsGroup.Swap(true) {
-				s.OnGroupKnown()
+				s.Observer.OnGroupKnown()
 			}
 		},
-		OnDiscard: s.OnGroupLost,
+		OnDiscard: s.Observer.OnGroupLost,
 	})
 	s.Local.Go(g.Run)
 	s.Local.Go(s.broadcast.Run)

@@ -67,11 +67,10 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 		f := &fixture{t: t}
 		st := store.New(store.Options{
 			Self: member.Incarnation, MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-			OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, AddOverhead: func(int64) {},
-			NodeLimit: func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 1 << 20} },
-			HasLimit:  func(*store.Namespace) bool { return false },
+			AddOverhead: func(int64) {},
+			NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 1 << 20} },
 		})
-		f.Loader = New(member, st, f, 0, f)
+		f.Loader = New(member, st, f, f, Options{})
 		many := func(ctx context.Context, keys []string) map[string]protocol.Loaded {
 			f.mu.Lock()
 			f.calls = append(f.calls, keys)

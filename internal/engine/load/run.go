@@ -109,7 +109,7 @@ func (l *Loader) startAt(
 
 type keepValuesKey struct{}
 
-// KeepingValues returns a context for peercache.Start that sets Loader.KeepValues.
+// KeepingValues returns a context for peercache.Start that sets Options.KeepValues.
 func KeepingValues(ctx context.Context) context.Context {
 	return context.WithValue(ctx, keepValuesKey{}, true)
 }
@@ -121,7 +121,7 @@ func KeepsValues(ctx context.Context) bool { return ctx.Value(keepValuesKey{}) !
 // closed. Apart from profiler labels, it has only the values of caller that a
 // request to a peer would carry, so a loader behaves the same on every member.
 func (l *Loader) loadContext(caller context.Context, reg *store.Registration) (context.Context, context.CancelFunc) {
-	if l.KeepValues {
+	if l.keepValues {
 		return context.WithTimeout(task.WithValuesOf(reg.Ctx, caller), reg.Timeout)
 	}
 	ctx := peer.WithChain(reg.Ctx, peer.ChainFromContext(caller))

@@ -51,7 +51,7 @@ type evictions struct {
 	full     chan struct{} // signaled when a batch is full
 }
 
-// AnnounceEviction implements [store.Options].OnEvict.
+// AnnounceEviction implements [store.Observer.OnEvict].
 func (s *Shards) AnnounceEviction(e store.Eviction) bool {
 	v := s.local.View.Load()
 	if v == nil || v.Alone(s.local.Incarnation) || !e.Reports && !v.IsWriteReplica(s.local.Incarnation, e.Shard) {

@@ -253,7 +253,7 @@ func (s *Shards) fetchPage(
 		return p, peer.ReplyError(reply)
 	}
 	s.traffic.received.Add(int64(len(reply.Body)))
-	body, err := inflate(reply.Body, s.Hooks.MaxBody())
+	body, err := inflate(reply.Body, s.MaxBody())
 	if err != nil {
 		return p, err
 	}
@@ -318,7 +318,7 @@ func (s *Shards) PaceSnapshot(ctx context.Context, size int) {
 // transfers do not slow down the node's requests. While the node is busy, size
 // is multiplied by slowdown. onProgress is called periodically during the wait.
 func (s *Shards) throttle(ctx context.Context, size, slowdown int, onProgress func()) {
-	busy := s.traffic.limiter.busy(s.Hooks.Serving(), s.store.Namespaces.Requests())
+	busy := s.traffic.limiter.busy(s.peers.Inbound.Serving.Load(), s.store.Namespaces.Requests())
 	if busy {
 		size *= slowdown
 	}

@@ -114,7 +114,7 @@ func (s *Shards) appendEntry(
 	}
 	held, name := store.EntryOf(e.Meta, e.Value), ns.Name
 	extended := t.AppendSyncEntry(b, name, e.Bytes, e.Frequency, &held)
-	limit, v := s.Hooks.MaxBody()-maxPageOverhead, s.local.View.Load()
+	limit, v := s.MaxBody()-maxPageOverhead, s.local.View.Load()
 	kept := len(held.Value) <= v.MinValueLimit || len(held.Value) <= v.ValueLimit(to.Incarnation)
 	if kept && (len(extended)-len(b) <= limit || len(deflate(extended[len(b):])) <= limit) {
 		return extended

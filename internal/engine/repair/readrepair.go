@@ -393,6 +393,6 @@ func (s *Shards) ApplyClear(ns *store.Namespace, watermark version.Version, shar
 		return nil
 	}
 	s.store.InvalidateCache(ns)
-	s.Hooks.Cleared(ns, func(key string) bool { return cleared[ring.ShardOf(ns.Keyspace, key)] })
+	s.node.OnCleared(ns, func(key string) bool { return cleared[ring.ShardOf(ns.Keyspace, key)] })
 	return changed
 }

@@ -118,10 +118,10 @@ func (s *Shards) setStage(pause uint64, stage int32) {
 // same routing table as this node. It returns false if ctx ends first or there
 // is no other member.
 func (s *Shards) awaitAgreement(ctx context.Context) bool {
-	contacts, discovered := s.Hooks.Contacts(), make(chan struct{})
+	contacts, discovered := s.node.JoinCount(), make(chan struct{})
 	if !s.local.Go(func(nodeCtx context.Context) {
 		defer close(discovered)
-		s.Hooks.Discover(nodeCtx)
+		s.node.JoinSeeds(nodeCtx)
 	}) {
 		return false
 	}
@@ -137,7 +137,7 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 		if others && agreed && s.local.View.Load() == v {
 			return true
 		}
-		if !others && discovering == nil && s.Hooks.Contacts() == contacts {
+		if !others && discovering == nil && s.node.JoinCount() == contacts {
 			return false
 		}
 		timer := time.NewTimer(max(clock.PauseInterval, s.peers.DigestPollDelay()))

@@ -53,10 +53,13 @@ const (
 // their previous owners, repairs shards that have missed writes, and drops
 // shards that the node no longer owns. It is safe for concurrent use.
 type Shards struct {
+	// MaxBody returns the maximum size in bytes of a request or reply body.
+	MaxBody func() int
+
 	local       *local.Member
 	store       *store.Store
 	peers       *peer.Pool
-	Hooks       Hooks
+	node        Node
 	antiEntropy *antiEntropy
 	Accesses    AccessReporter
 	renewals    renewals
@@ -127,38 +130,32 @@ type traffic struct {
 	sending        atomic.Int64 // number of pages being sent
 }
 
-// syncTotals accumulates the arguments for the next call of Hooks.Synced.
+// syncTotals accumulates the arguments for the next call of Node.OnSynced.
 type syncTotals struct {
 	shards int   // shards synced since the last call
 	bytes  int64 // total bytes received at the last call
 }
 
-// Hooks are the callbacks from Shards to the node. They may be called
+// A Node is the node that a Shards belongs to. Its methods may be called
 // concurrently.
-type Hooks struct {
-	// MaxBody returns the maximum size in bytes of a request or reply body.
-	MaxBody func() int
-	// Serving returns the number of peer requests that are in flight on this
-	// node.
-	Serving func() int64
-	// Synced is called when the last syncing shard becomes synced, with the
+type Node interface {
+	// OnSynced is called when the last syncing shard becomes synced, with the
 	// number of shards and bytes transferred. It must not block.
-	Synced func(shards int, bytes int64)
-	// Cleared is called after a Clear, so that the node can invalidate the
-	// loads in flight for the cleared keys. The function argument reports
-	// whether a given key was cleared.
-	Cleared func(ns *store.Namespace, is func(key string) bool)
-	// Discover contacts all known seed addresses to find other members.
-	Discover func(ctx context.Context)
-	// Contacts returns the number of times that another member has responded at
+	OnSynced(shards int, bytes int64)
+	// OnCleared is called after a Clear, so that the node can invalidate the
+	// loads in flight for the cleared keys.
+	OnCleared(ns *store.Namespace, isCleared func(key string) bool)
+	// JoinSeeds contacts all known seed addresses to find other members.
+	JoinSeeds(ctx context.Context)
+	// JoinCount returns the number of times that another member has responded at
 	// a seed address.
-	Contacts func() int64
+	JoinCount() int64
 }
 
 // New returns the Shards of the local member, which initially holds no shard.
-func New(member *local.Member, st *store.Store, peers *peer.Pool, hooks Hooks) *Shards {
+func New(member *local.Member, st *store.Store, peers *peer.Pool, node Node, maxBody func() int) *Shards {
 	s := &Shards{
-		local: member, store: st, peers: peers, Hooks: hooks, failures: newTransferFailures(member),
+		local: member, store: st, peers: peers, node: node, MaxBody: maxBody, failures: newTransferFailures(member),
 		transfers: syncWorker{wake: make(chan struct{}, 1)},
 		repairs:   syncWorker{repair: true, wake: make(chan struct{}, 1)},
 		machine:   shard.New(member.Incarnation, ring.Shards),

@@ -37,18 +37,17 @@ func newTestShardsOfSize(maxBytes int64) *Shards {
 		MaxBytes:    maxBytes,
 		Now:         member.Clock.Elapsed,
 		Clock:       member.HLC,
-		OnWrite:     func(*store.Namespace, string) {},
-		OnRead:      func(uint64) {},
 		NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: maxBytes} },
 		AddOverhead: func(int64) {},
-		HasLimit:    func(*store.Namespace) bool { return false },
 	})
-	return New(member, held, nil, Hooks{
-		MaxBody: func() int { return 1 << 20 },
-		Synced:  func(int, int64) {},
-		Cleared: func(*store.Namespace, func(string) bool) {},
-	})
+	return New(member, held, nil, quietNode{}, func() int { return 1 << 20 })
 }
+
+// quietNode is a Node that ignores notifications and has no seeds.
+type quietNode struct{ Node }
+
+func (quietNode) OnSynced(int, int64)                           {}
+func (quietNode) OnCleared(*store.Namespace, func(string) bool) {}
 
 // installMembers applies and publishes a view that consists of members.
 func (s *Shards) installMembers(members ...protocol.NodeMeta) *cluster.View {

@@ -328,7 +328,7 @@ func (s *Shards) CopyPage(
 		case reply.Code != protocol.ReplyOK:
 			return p, false, peer.ReplyError(reply)
 		}
-		if body, err = inflate(reply.Body, s.Hooks.MaxBody()); err != nil {
+		if body, err = inflate(reply.Body, s.MaxBody()); err != nil {
 			return p, false, err
 		}
 	}

@@ -239,12 +239,12 @@ func (s *Shards) handleResponse(a shard.Response, f *shardFetch) {
 	s.reportLocked()
 }
 
-// reportLocked calls Hooks.Synced if shards have been synced since the last
+// reportLocked calls Node.OnSynced if shards have been synced since the last
 // call and no shard is still syncing.
 func (s *Shards) reportLocked() {
 	if s.synced.shards > 0 && s.machine.SyncingCount() == 0 {
 		received := s.traffic.received.Load()
-		s.Hooks.Synced(s.synced.shards, received-s.synced.bytes)
+		s.node.OnSynced(s.synced.shards, received-s.synced.bytes)
 		s.synced = syncTotals{bytes: received}
 	}
 }

@@ -52,24 +52,16 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 		MaxBytes:    1 << 20,
 		Now:         member.Clock.Elapsed,
 		Clock:       member.HLC,
-		OnWrite:     func(*store.Namespace, string) {},
-		OnRead:      func(uint64) {},
 		NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 1 << 20} },
 		AddOverhead: func(int64) {},
-		HasLimit:    func(*store.Namespace) bool { return false },
 	})
-	peers := peer.New(member, peer.Config{}, peer.Hooks{})
-	shards := repair.New(
-		member,
-		held,
-		peers,
-		repair.Hooks{Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}},
-	)
 	memory := store.NewMemory(member, protocol.MemoryLimit{Bytes: 1 << 20}, 1<<10)
-	leases := coherence.New(member, held, memory, peers, shards)
+	peers := peer.New(member, peer.Config{}, memory, nil, nil)
+	shards := repair.New(member, held, peers, quietNode{}, memory.MaxBody)
+	leases := coherence.New(member, held, memory, peers, shards, nil)
 	replicator := New(member, held, peers, shards)
-	noMinimum := membership.New(member, membership.Config{}, membership.Hooks{})
-	wr := NewWriter(member, held, peers, shards, replicator, leases, noMinimum, func([]byte) error { return nil })
+	noMinimum := membership.New(member, peers, shards, nil, membership.Config{})
+	wr := NewWriter(member, held, peers, shards, replicator, leases, noMinimum, nil, func([]byte) error { return nil })
 
 	self := protocol.NodeMeta{Member: member.Self(), ReplicationFactor: 1, Algorithm: ring.Algorithm}
 	self.State, self.Weight = ring.Active, 1
@@ -265,3 +257,9 @@ func TestOwnerTimeoutIsErrUnavailable(t *testing.T) {
 		require.ErrorIs(t, peer.ReplyError(reply), protocol.ErrUnavailable, "a Clear must also return ErrUnavailable")
 	})
 }
+
+// quietNode is a repair.Node that ignores notifications and has no seeds.
+type quietNode struct{ repair.Node }
+
+func (quietNode) OnSynced(int, int64)                           {}
+func (quietNode) OnCleared(*store.Namespace, func(string) bool) {}

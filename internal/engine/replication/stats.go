@@ -9,11 +9,11 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// recordResults records the statistics of finished writes, and calls
-// OnAcknowledged for each write that succeeded.
+// recordResults records the statistics of finished writes, and passes each
+// write that succeeded to the auditor.
 func (wr *Writer) recordResults(ns *store.Namespace, start clock.Instant, writes []*Write) {
 	RecordStats(ns, wr.local.Pauses.Since(start), writes)
-	if wr.OnAcknowledged == nil {
+	if wr.auditor == nil {
 		return
 	}
 	for _, w := range writes {
@@ -25,7 +25,7 @@ func (wr *Writer) recordResults(ns *store.Namespace, start clock.Instant, writes
 		if w.Idle != 0 && (lifetime == 0 || w.Idle < lifetime) {
 			lifetime = w.Idle
 		}
-		wr.OnAcknowledged(ns.Name, w.Key, w.version, lifetime)
+		wr.auditor.RecordWrite(ns.Name, w.Key, w.version, lifetime)
 	}
 }
 

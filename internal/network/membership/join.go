@@ -38,7 +38,7 @@ const (
 func (ms *Membership) Join(ctx context.Context) error {
 	if ms.cfg.Standalone {
 		ms.SetState(ring.Active)
-		ms.hooks.Refresh(ms.local.Ctx)
+		ms.node.Refresh(ms.local.Ctx)
 		return nil
 	}
 	if ms.cfg.Listens {
@@ -78,11 +78,11 @@ func (ms *Membership) joinOnce(ctx context.Context) {
 	defer cancel()
 	ms.discovery.round(round)
 	ms.firstRoundDone.Store(true)
-	ms.hooks.Refresh(round)
+	ms.node.Refresh(round)
 	if ms.announced.Load() && ctx.Err() == nil {
 		ms.activate()
 	}
-	ms.hooks.Refresh(round)
+	ms.node.Refresh(round)
 }
 
 // activate moves this node to the active state. If shards must be transferred
@@ -122,7 +122,7 @@ func (ms *Membership) announce() error {
 		Link:        ms.peers,
 		Interval:    ms.cfg.HeartbeatInterval,
 		Timeout:     ms.local.Timeouts.Failure,
-		OnChange:    ms.hooks.Wake,
+		OnChange:    ms.node.Wake,
 		Now:         ms.local.Skew.Advertise,
 		WaitRunning: ms.local.Clock.Running,
 		OnClockOffset: func(name string, offset, rtt time.Duration) {
@@ -130,7 +130,7 @@ func (ms *Membership) announce() error {
 				ms.CompareClock(incarnation, offset, rtt)
 			}
 		},
-		OnDeclaredDead: ms.hooks.DeclaredDead,
+		OnDeclaredDead: ms.node.OnDeclaredDead,
 		OnSuspect:      ms.peers.Suspected,
 		SinceLastSeen:  ms.peers.SinceHeard,
 		SchedulerLag:   ms.local.Pauses.LagWithin,
@@ -204,7 +204,7 @@ func (ms *Membership) announceWhenReachable(ctx context.Context) {
 	ms.discovery.round(ctx)
 	ms.activateIfAlone()
 	ms.announced.Store(true)
-	ms.hooks.Refresh(ctx)
+	ms.node.Refresh(ctx)
 	ms.activate()
 }
 

@@ -46,19 +46,17 @@ type remoteLimit struct {
 	at    time.Duration
 }
 
-// NewLimits returns an empty Limits for member.
-func NewLimits(member *local.Member) *Limits {
-	return &Limits{
+// NewLimits returns an empty Limits that applies the limits to st and broadcasts
+// them through peers.
+func NewLimits(member *local.Member, st *store.Store, peers *peer.Pool) *Limits {
+	l := &Limits{
 		local:  member,
+		store:  st,
 		own:    make(map[string]protocol.CacheLimits),
 		remote: make(map[uint32]map[uint64]remoteLimit),
 	}
-}
-
-// Connect sets the store that the limits apply to and the pool used to
-// broadcast them. It must be called before any other method except HasRemote.
-func (l *Limits) Connect(st *store.Store, peers *peer.Pool) {
-	l.store, l.broadcast = st, peers.NewBroadcast(protocol.OpLimits, l.encode, nil)
+	l.broadcast = peers.NewBroadcast(protocol.OpLimits, l.encode, nil)
+	return l
 }
 
 // SetLocal sets the size limit of a cache created on this node and broadcasts

@@ -32,7 +32,7 @@ import (
 type Membership struct {
 	local  *local.Member
 	cfg    Config
-	hooks  Hooks
+	node   Node
 	peers  *peer.Pool
 	shards Shards
 
@@ -84,30 +84,25 @@ type Config struct {
 	MinClusterSize int
 }
 
-// Hooks are the callbacks from a Membership to the node. They may be called
-// concurrently.
-type Hooks struct {
+// A Node is the node that a Membership belongs to. It builds the views from
+// [Membership.LiveMembers]. Its methods may be called concurrently.
+type Node interface {
 	// NodeMeta returns the node's current metadata for gossip.
-	NodeMeta func() *protocol.NodeMeta
-	Wake     func() // Wake signals that the member list may have changed.
+	NodeMeta() *protocol.NodeMeta
+	// Wake signals that the member list may have changed.
+	Wake()
 	// Refresh is like Wake, but waits until the view has been updated.
-	Refresh func(ctx context.Context)
-	// DeclaredDead is called when a peer has declared this node dead.
-	DeclaredDead func()
+	Refresh(ctx context.Context)
+	// OnDeclaredDead is called when a peer has declared this node dead.
+	OnDeclaredDead()
 }
 
-// New returns a Membership. The caller must call Connect before using it.
-func New(member *local.Member, cfg Config, hooks Hooks) *Membership {
-	ms := &Membership{local: member, cfg: cfg, hooks: hooks, dialBack: newDialBack()}
+// New returns a Membership that has not joined a cluster yet.
+func New(member *local.Member, peers *peer.Pool, shards Shards, node Node, cfg Config) *Membership {
+	ms := &Membership{local: member, cfg: cfg, node: node, peers: peers, shards: shards, dialBack: newDialBack()}
 	ms.discovery, ms.seedWait = newDiscovery(ms), newSeedWait(ms)
 	ms.census.settleTime = member.Timeouts.Convergence
 	return ms
-}
-
-// Connect sets the connection pool and the source of shard transfer progress.
-// It must be called once, before any other method.
-func (ms *Membership) Connect(peers *peer.Pool, shards Shards) {
-	ms.peers, ms.shards = peers, shards
 }
 
 // LiveMembers returns the current members of the cluster. Once this node has
@@ -116,7 +111,7 @@ func (ms *Membership) Connect(peers *peer.Pool, shards Shards) {
 func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	var members []protocol.NodeMeta
 	if !ms.cfg.Client && !ms.left.Load() {
-		self := *ms.hooks.NodeMeta()
+		self := *ms.node.NodeMeta()
 		if !ms.announced.Load() {
 			self = ms.selfInView(self)
 		}
@@ -166,14 +161,14 @@ func (ms *Membership) Reannounce() {
 	if g := ms.gossip.Load(); g != nil {
 		g.Update()
 	}
-	ms.hooks.Wake()
+	ms.node.Wake()
 }
 
 // Rejoin gossips this node's metadata after a process pause and waits until the
 // local view reflects it.
 func (ms *Membership) Rejoin(ctx context.Context) {
 	ms.Reannounce()
-	ms.hooks.Refresh(ctx)
+	ms.node.Refresh(ctx)
 }
 
 // ServePacket handles a gossip packet that arrived through a relay.
@@ -238,7 +233,7 @@ func (ms *Membership) Replaced(addr string, err error) { ms.discovery.replaced(a
 // round has found. Two resumed nodes could otherwise agree on their outdated views.
 func (ms *Membership) JoinSeeds(ctx context.Context) {
 	ms.discovery.round(ctx)
-	ms.hooks.Refresh(ctx)
+	ms.node.Refresh(ctx)
 }
 
 // JoinCount returns the number of times discovery has successfully joined

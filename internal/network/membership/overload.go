@@ -69,7 +69,7 @@ func (ms *Membership) WatchLoad(ctx context.Context, memory Memory) {
 		if load.Overload != before.Overload {
 			ms.logOverload(before.Overload, load.Overload, lag)
 			ms.local.Aside.Store(load.Overload == protocol.SteppedAside)
-			ms.hooks.Refresh(ctx)
+			ms.node.Refresh(ctx)
 		}
 		ms.Reannounce()
 	}
@@ -194,7 +194,7 @@ func (ms *Membership) Loads() map[uint64]protocol.MemberLoad {
 // aside only once its own view does, because the other members then stop telling it about
 // invalidated keys and deleted tags.
 func (ms *Membership) gossipMeta() []byte {
-	meta := ms.hooks.NodeMeta()
+	meta := ms.node.NodeMeta()
 	meta.Aside = meta.Aside && ms.local.View.Load().IsAside(ms.local.Incarnation)
 	if load := ms.load.Load(); load != nil {
 		meta.Load = *load

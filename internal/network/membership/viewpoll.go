@@ -90,7 +90,7 @@ func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, wait bool) 
 		members = old.members
 	}
 	ms.polled.Store(&polledList{members, xxhash.Sum64(reply.Body)})
-	ms.hooks.Wake()
+	ms.node.Wake()
 	return nil
 }
 
@@ -131,7 +131,7 @@ func (ms *Membership) pollView(ctx context.Context) {
 				// seeds.
 				rounds = 0
 				ms.polled.Store(nil)
-				ms.hooks.Refresh(ctx)
+				ms.node.Refresh(ctx)
 				ms.discovery.wakeUp()
 			}
 			continue

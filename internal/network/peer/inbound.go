@@ -93,7 +93,7 @@ func (in *Inbound) startAccept(c *inboundConn) {
 type Inbound struct {
 	*local.Member
 	p          *Pool
-	Hooks      InboundHooks // immutable once the node is serving
+	Handler    Handler      // immutable once the node is serving
 	Serving    atomic.Int64 // number of requests being served
 	MaxConns   atomic.Int64 // maximum number of inbound connections
 	admission  *admissionLimiter
@@ -255,7 +255,7 @@ func (in *Inbound) handshake(c *inboundConn) error {
 	if err != nil {
 		return err
 	}
-	check := func(_ mux.Identity, purpose mux.Purpose) error { return in.Hooks.CheckPurpose(purpose) }
+	check := func(_ mux.Identity, purpose mux.Purpose) error { return in.p.membership.CheckPurpose(purpose) }
 	session, err := mux.ServerHandshake(c.raw, c.admission.start.Add(AuthTimeout), local, check)
 	if err != nil {
 		return err
@@ -292,7 +292,7 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 		in.untrack(c)
 		return c.raw.Close()
 	case mux.PurposeStream:
-		g := in.Hooks.Gossip()
+		g := in.p.membership.Gossip()
 		if g == nil {
 			return ErrNotAnnounced
 		}
@@ -310,14 +310,14 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 		}
 		if c.purpose != mux.PurposeGossip {
 			if c.purpose == mux.PurposeCalls {
-				options.Fast = func(req *mux.Request) (mux.Reply, bool) { return in.Hooks.Fast(&c.peer, req) }
+				options.Fast = func(req *mux.Request) (mux.Reply, bool) { return in.Handler.ServeFast(&c.peer, req) }
 			}
 			labels := newLabels(c.peer.Name)
 			options.Serve = func(
 				ctx context.Context, req mux.Request, progress func(mux.Reply) bool,
 			) (reply mux.Reply) {
 				pprof.Do(withNested(ctx, c.purpose), labels.forOp(req.Op), func(ctx context.Context) {
-					reply = in.Hooks.Serve(ctx, c.peer, req, progress)
+					reply = in.Handler.Serve(ctx, c.peer, req, progress)
 				})
 				return reply
 			}
@@ -346,9 +346,9 @@ func (in *Inbound) packetHandler(from mux.Identity) func(stamped []byte, digest 
 	sender := gossip.Peer{Name: local.GossipName(from.Incarnation), Addr: from.Addr}
 	var age packetAge
 	return func(stamped []byte, digest uint64) {
-		g := in.Hooks.Gossip()
+		g := in.p.membership.Gossip()
 		if packet, ok := age.fresh(in.Clock.Elapsed(), stamped); ok && g != nil {
-			in.Hooks.ObserveDigest(from, digest)
+			in.p.membership.CompareDigest(from, digest)
 			g.Packet(sender, packet)
 		}
 	}
@@ -509,21 +509,13 @@ func (in *Inbound) RefusedCount() uint64 {
 	return in.refused
 }
 
-// InboundHooks are the callbacks that handle inbound connections and requests.
-type InboundHooks struct {
-	// CheckPurpose returns an error if the node does not currently accept
-	// connections for purpose.
-	CheckPurpose func(purpose mux.Purpose) error
-	// Gossip returns the gossip instance, or nil if gossip has not started.
-	Gossip func() *gossip.Gossip
-	// ObserveDigest is called with the sender's view digest for each gossip
-	// packet.
-	ObserveDigest func(from mux.Identity, digest uint64)
-	// Fast serves a request that needs no blocking, or returns false to pass
+// A Handler serves the requests of peers.
+type Handler interface {
+	// ServeFast serves a request that needs no blocking, or returns false to pass
 	// the request to Serve.
-	Fast func(from *mux.Identity, req *mux.Request) (mux.Reply, bool)
+	ServeFast(from *mux.Identity, req *mux.Request) (mux.Reply, bool)
 	// Serve handles a request and may block.
-	Serve func(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
+	Serve(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
 }
 
 // An inboundConn is an upgraded connection that a peer opened to this node.
@@ -545,8 +537,9 @@ type inboundConn struct {
 // limits until its handlers have returned. Inbound.mu must be held.
 func (c *inboundConn) isClosing() bool { return c.evicted || c.conn != nil && c.conn.IsClosed() }
 
-func newInbound(p *Pool) *Inbound {
+func newInbound(p *Pool, handler Handler) *Inbound {
 	in := &Inbound{
+		Handler:   handler,
 		Member:    p.Member,
 		p:         p,
 		admission: newAdmissionLimiter(),

@@ -83,6 +83,9 @@ type Options struct {
 	// Seed, if not 0, replaces the random bits of the incarnation and is the default
 	// for Token. Only tests set it; see [WithSeed].
 	Seed uint64
+	// OnPause, if not nil, is called after the process has been paused for more than
+	// half of Timeout. It must not block.
+	OnPause func(d time.Duration, starved bool)
 }
 
 // New returns a Member in the Joining state with a new incarnation.
@@ -97,6 +100,12 @@ func New(o Options) *Member {
 	l.State.Store(uint32(ring.Joining))
 	l.Skew.Init(l.Clock)
 	l.HLC = &version.Clock{Now: l.Clock.Now, Bound: l.Skew.UpperBound, Incarnation: l.Incarnation}
+	if o.OnPause == nil {
+		o.OnPause = func(time.Duration, bool) {}
+	}
+	l.Pauses.Init(l.Clock, o.Timeout/2, o.OnPause)
+	// Without a CPU cycle counter, the node may be running in virtual time.
+	l.Lag = clock.NewLagMonitor(l.Clock, l.Tasks, l.Pauses.CheckCycles != 0)
 	l.silent = o.Log == nil
 	if l.silent {
 		o.Log = slog.New(slog.DiscardHandler)

@@ -23,6 +23,9 @@ func (l *Member) Warn(msg string, args ...any) { l.alertLogger().Warn(msg, args.
 // Error is like Warn, but for problems that an operator or developer must fix.
 func (l *Member) Error(msg string, args ...any) { l.alertLogger().Error(msg, args...) }
 
+// LogPanic logs a panic that was recovered from a callback of the application.
+func (l *Member) LogPanic(p *task.PanicError) { l.Error("panic in a callback", p.Attrs()) }
+
 // alertLogger returns the logger for warnings and errors.
 func (l *Member) alertLogger() *slog.Logger {
 	if l.silent {

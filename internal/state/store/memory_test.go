@@ -25,9 +25,7 @@ func TestOverheadReducesStoreLimit(t *testing.T) {
 	)
 	defer member.Tasks.Close()
 	m := NewMemory(member, protocol.MemoryLimit{Bytes: 4 << 20}, 1<<20)
-	s := m.NewStore(
-		Options{Now: member.Clock.Elapsed, Clock: member.HLC, HasLimit: func(*Namespace) bool { return false }},
-	)
+	s := m.NewStore(Options{Now: member.Clock.Elapsed, Clock: member.HLC})
 	before := s.Entries.Stats().MaxBytes
 	var near int64
 	for i := range 300 {

@@ -88,7 +88,6 @@ type namespaceTable struct {
 	store       *Store
 	nodeLimit   func() protocol.MemoryLimit // see Options.NodeLimit
 	addOverhead func(bytes int64)           // see Options.AddOverhead
-	hasLimit    func(*Namespace) bool       // see Options.HasLimit
 
 	// timings holds the Timings of the caches that have been opened in this
 	// process, by namespace ID. The map is copied on write while mu is held.
@@ -114,7 +113,7 @@ type namespaceTable struct {
 
 func (s *namespaceTable) init(st *Store, o Options) {
 	s.store, s.sweepAt, s.lastSweep = st, minSweepThreshold, -sweepInterval
-	s.nodeLimit, s.addOverhead, s.hasLimit = o.NodeLimit, o.AddOverhead, o.HasLimit
+	s.nodeLimit, s.addOverhead = o.NodeLimit, o.AddOverhead
 	s.byName, s.byID = make(map[string]*namespaceRef), make(map[uint32]*namespaceRef)
 	s.timings.Store(&map[uint32]*Timings{})
 	s.registrations.Store(&map[uint32]*Registration{})
@@ -344,7 +343,7 @@ func (s *namespaceTable) sweepLocked() (cost int64) {
 	cleared := s.store.clears.caches()
 	for _, ref := range marked {
 		ns := ref.strong
-		if cleared[ns.ID] != nil || s.store.Entries.NamespaceStats(ns.ID).Entries > 0 || s.hasLimit(ns) {
+		if cleared[ns.ID] != nil || s.store.Entries.NamespaceStats(ns.ID).Entries > 0 || s.store.observer.HasLimit(ns) {
 			ns.retired.Store(false)
 			continue
 		}

@@ -17,6 +17,11 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
+// A testObserver reports a limit for the cache named "bounded".
+type testObserver struct{ noObserver }
+
+func (testObserver) HasLimit(ns *Namespace) bool { return ns.Name == "bounded" }
+
 // newTestStore returns a Store and a counter of its memory overhead. The cache
 // named "bounded" is treated as having a memory limit announced by a member.
 func newTestStore() (s *Store, cost *atomic.Int64) {
@@ -24,11 +29,10 @@ func newTestStore() (s *Store, cost *atomic.Int64) {
 	start := time.Now()
 	return New(Options{
 		MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(start) },
-		Clock:   &version.Clock{Now: time.Now, Incarnation: 1},
-		OnWrite: func(*Namespace, string) {}, OnRead: func(uint64) {},
+		Clock:       &version.Clock{Now: time.Now, Incarnation: 1},
 		NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 256 << 20} },
 		AddOverhead: func(bytes int64) { cost.Add(bytes) },
-		HasLimit:    func(ns *Namespace) bool { return ns.Name == "bounded" },
+		Observer:    testObserver{},
 	}), cost
 }
 

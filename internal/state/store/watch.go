@@ -38,14 +38,10 @@ type Watch struct {
 	// Callbacks holds the application's callback for each kind of event. Events
 	// with a nil callback are not reported.
 	Callbacks [numChanges]func(cache, key string, v version.Version)
-	// IsPrimary reports whether this node is the primary of a shard. It is
-	// called with locks held.
-	IsPrimary func(shard int) bool
-	// Synced reports whether this node's copy of a shard is up to date.
-	Synced func(shard int) bool
 
-	self uint64 // incarnation of this node
-	feed *task.Feed[event]
+	self      uint64 // incarnation of this node
+	ownership Ownership
+	feed      *task.Feed[event]
 }
 
 // enabled reports whether at least one callback is set.
@@ -118,7 +114,7 @@ func (w *Watch) onRemove(k *bytestore.Key, m *bytestore.Meta, c Change) {
 
 // reports reports whether this node is responsible for the event of a value's removal.
 func (w *Watch) reports(k *bytestore.Key, m *bytestore.Meta) bool {
-	return w.watchesRemovals() && (m.Flags&flagReports != 0 || w.IsPrimary(int(k.Shard)))
+	return w.watchesRemovals() && (m.Flags&flagReports != 0 || w.ownership.IsPrimary(int(k.Shard)))
 }
 
 // TakeOverEvents makes this node responsible for reporting the removal of a
@@ -206,7 +202,7 @@ func (s *Store) RunExpiry(ctx context.Context) {
 			// Skip a shard that is still syncing. Its entries may only appear
 			// to be expired, because this node may have missed renewals of
 			// their idle timeouts.
-			if s.synced(shard) {
+			if s.ownership.Synced(shard) {
 				s.Purge(shard, nil)
 			}
 		}

@@ -45,19 +45,15 @@ func TestWatch(t *testing.T) {
 			MaxBytes:    64 << 20,
 			Now:         func() time.Duration { return time.Since(start) },
 			Clock:       &version.Clock{Now: time.Now, Incarnation: 1},
-			OnWrite:     func(*Namespace, string) {},
-			OnRead:      func(uint64) {},
 			NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 256 << 20} },
 			AddOverhead: func(int64) {},
-			HasLimit:    func(*Namespace) bool { return false },
+			Ownership:   soleOwner{},
 			Watch: Watch{
 				Callbacks: [numChanges]func(string, string, version.Version){
 					Set:     callback("set"),
 					Deleted: callback("deleted"),
 					Expired: callback("expired"),
 				},
-				Synced:    func(int) bool { return true },
-				IsPrimary: func(int) bool { return true },
 			},
 		})
 		go s.RunWatch(t.Context(), task.NewCallbacks(), task.Func{}, nil)
@@ -95,3 +91,9 @@ func TestWatch(t *testing.T) {
 		require.ElementsMatch(t, []string{"near copy of 2", "expired 2"}, read())
 	})
 }
+
+// soleOwner is the Ownership of a node that is the synced primary of every shard.
+type soleOwner struct{}
+
+func (soleOwner) IsPrimary(int) bool { return true }
+func (soleOwner) Synced(int) bool    { return true }

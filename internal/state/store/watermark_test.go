@@ -104,11 +104,19 @@ func TestSupersedeCallsOnWrite(t *testing.T) {
 	s, _ := newTestStore()
 	ns, err := s.Namespace("things")
 	require.NoError(t, err)
-	var calls []string
-	s.onWrite = func(_ *Namespace, key string) { calls = append(calls, key) }
+	writes := new(writeRecorder)
+	s.observer = writes
 	s.Supersede(ns, "key", version.OfWrite(s.clock.Next()))
-	require.Equal(t, []string{"key"}, calls)
+	require.Equal(t, []string{"key"}, writes.keys)
 }
+
+// A writeRecorder records the keys that are passed to OnWrite.
+type writeRecorder struct {
+	noObserver
+	keys []string
+}
+
+func (r *writeRecorder) OnWrite(_ *Namespace, key string) { r.keys = append(r.keys, key) }
 
 func TestClearRejectsOlderEntries(t *testing.T) {
 	s, _ := newTestStore()

@@ -95,7 +95,27 @@ func (n Internals) PeerCount() int { return len(n.Peers.All()) }
 
 // SetMaxBody sets the size above which the node omits values from shard
 // transfers and repairs.
-func (n Internals) SetMaxBody(limit int) { n.Shards.Hooks.MaxBody = func() int { return limit } }
+func (n Internals) SetMaxBody(limit int) { n.Shards.MaxBody = func() int { return limit } }
+
+// A ServeFunc is the Serve method of a [peer.Handler].
+type ServeFunc func(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
+
+// ReplaceServe makes serve handle the peer requests that the node's fast path has
+// declined. The node must be idle.
+func (n Internals) ReplaceServe(serve ServeFunc) {
+	n.Peers.Inbound.Handler = replacedServe{n.Peers.Inbound.Handler, serve}
+}
+
+type replacedServe struct {
+	peer.Handler
+	serve ServeFunc
+}
+
+func (h replacedServe) Serve(
+	ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
+	return h.serve(ctx, from, req, progress)
+}
 
 // Namespace returns the node's namespace for a cache, creating it if necessary.
 // It returns nil if the namespace cannot be created.

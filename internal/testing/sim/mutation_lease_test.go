@@ -71,21 +71,21 @@ var leaseMutations = []mutation{
 		name: "lease: a change in the store invalidates the copies",
 		test: coherenceTest("TestRestoreInvalidatesCopies"),
 		edits: []edit{
-			{"internal/state/store/registration.go", "\ts.onChange(ns.Name, key)\n", ""},
+			{"internal/state/store/registration.go", "\ts.observer.OnChange(ns.Name, key)\n", ""},
 		},
 	},
 	{
 		name: "lease: an eviction invalidates the copies",
 		test: coherenceTest("TestEvictionInvalidatesCopies"),
 		edits: []edit{
-			{"internal/state/store/store.go", "s.onChange(ns.name, key)", "_ = key"},
+			{"internal/state/store/store.go", "s.observer.OnChange(ns.name, key)", "_ = key"},
 		},
 	},
 	{
 		name: "lease: a Clear invalidates the copies",
 		test: coherenceTest("TestReplicaWaitsDuringClear"),
 		edits: []edit{
-			{"internal/state/store/registration.go", "\ts.onClear(ns.Name)\n", ""},
+			{"internal/state/store/registration.go", "\ts.observer.OnClear(ns.Name)\n", ""},
 		},
 	},
 	{

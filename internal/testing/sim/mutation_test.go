@@ -1060,7 +1060,7 @@ var mainMutations = []mutation{
 		name: "backup: a restarted node keeps its placement token",
 		test: []string{"./test", "TestRestartTransfersOnlyChanges"},
 		edits: []edit{
-			{"node.go", "backup.PlacementToken(cfg.SnapshotDir, cfg.secrets())", "backup.PlacementToken(\"\", nil)"},
+			{"wiring.go", "backup.PlacementToken(cfg.SnapshotDir, cfg.secrets())", "backup.PlacementToken(\"\", nil)"},
 		},
 	},
 	{

@@ -1,0 +1,370 @@
+package peercache
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/backup"
+	"github.com/peercache/peercache/internal/engine/coherence"
+	"github.com/peercache/peercache/internal/engine/combine"
+	"github.com/peercache/peercache/internal/engine/inspect"
+	"github.com/peercache/peercache/internal/engine/linear"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/engine/repair"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/gossip"
+	"github.com/peercache/peercache/internal/network/membership"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/report"
+)
+
+// This file builds the components of a node, from the bottom up. Each component
+// receives all of its dependencies in its constructor. A component that needs a
+// later component reaches it through an upcall. The second half of this file
+// has the upcalls, and explains each cycle.
+
+// newNode builds a node. It starts no goroutine; see Start.
+func newNode(ctx context.Context, cfg Config, listener net.Listener) (*node, error) {
+	addr, err := advertisedAddr(&cfg, listener)
+	if err != nil {
+		return nil, err
+	}
+	link := cfg.link()
+	unprotected := addr != "" && !peer.IsLocal(listener) && !link.MayExpose()
+	if unprotected && !link.InMemory(listener) {
+		return nil, &ConfigError{Problems: []string{unprotectedProblem}}
+	}
+
+	n := &node{
+		cfg:     &cfg,
+		events:  task.NewFeed[func()](maxQueuedEvents),
+		wakeCh:  make(chan struct{}, 1),
+		flushCh: make(chan chan struct{}),
+		closed:  make(chan struct{}),
+	}
+	n.abortCtx, n.abort = context.WithCancel(context.Background())
+	n.buildLocal(ctx, addr, listener)
+	if unprotected {
+		link.Open = true
+		n.local.Warn(peer.UnauthenticatedWarning)
+	}
+	n.buildStore(ctx)
+	if err := n.fitNodeMeta(); err != nil {
+		return nil, err
+	}
+	n.buildCluster(link, listener)
+	n.buildLinear()
+	n.buildInspection()
+	n.buildAvailable(ctx)
+	n.buildBackup()
+	// The steps above may have waited for the application's logger.
+	n.local.Pauses.Restart()
+	return n, nil
+}
+
+// advertisedAddr returns the address that peers dial to reach the node, or "" if
+// the node accepts no connections.
+func advertisedAddr(cfg *Config, listener net.Listener) (string, error) {
+	if listener == nil || cfg.Advertise != "" {
+		return cfg.Advertise, nil
+	}
+	addr, err := peer.AdvertiseAddr(listener)
+	if errors.Is(err, peer.ErrNotDialable) {
+		return "", &ConfigError{Problems: []string{fmt.Sprintf("Advertise: not set, and %v", err)}}
+	}
+	return addr, err
+}
+
+// link returns the settings for the connections between peers.
+func (c *Config) link() peer.Config {
+	return peer.Config{
+		Path:          c.Path,
+		Secret:        c.Secret,
+		AcceptSecrets: c.AcceptSecrets,
+		TLS:           c.TLS,
+		Open:          c.Open,
+		Dial:          c.DialContext,
+		Paced:         c.Consensus != nil,
+	}
+}
+
+// buildLocal builds the identity, clocks and logger that all components share.
+func (n *node) buildLocal(ctx context.Context, addr string, listener net.Listener) {
+	cfg := n.cfg
+	self := local.Options{
+		Name:     cfg.Name,
+		Zone:     cfg.Zone,
+		Addr:     addr,
+		Weight:   cfg.Weight,
+		Token:    backup.PlacementToken(cfg.SnapshotDir, cfg.secrets()),
+		Interval: cfg.Heartbeat.Interval,
+		Timeout:  cfg.Heartbeat.Timeout,
+		Log:      cfg.Logger,
+		Clock:    clock.NewSystem(),
+		Seed:     local.SeedFrom(ctx),
+		OnPause:  n.onPause,
+	}
+	if c, ok := listener.(clock.Clock); ok {
+		self.Clock = c
+	}
+	n.local = local.New(self)
+}
+
+// buildStore builds the local store and the accounting of its memory.
+func (n *node) buildStore(ctx context.Context) {
+	n.memory = store.NewMemory(n.local, n.chooseMemoryLimit(ctx), n.cfg.MaxValueBytes)
+	n.store = n.memory.NewStore(store.Options{
+		Self:      n.local.Incarnation,
+		Now:       n.local.Clock.Elapsed,
+		Clock:     n.local.HLC,
+		Observer:  storeUpcalls{n},
+		Ownership: storeUpcalls{n},
+		Watch:     n.keyWatch(),
+	})
+}
+
+// fitNodeMeta returns an error if the node's metadata is too large for gossip.
+func (n *node) fitNodeMeta() error {
+	if n.maxNodeMetaBytes() > protocol.MaxInitialNodeMetaBytes {
+		// The metadata is too large, so drop the placement token, which a
+		// restart carries over. Otherwise a Name that fit on the first start
+		// could be rejected after a restart.
+		n.local.Token = 0
+	}
+	if size := n.maxNodeMetaBytes(); size > protocol.MaxInitialNodeMetaBytes {
+		problem := fmt.Sprintf("Name, Zone, Advertise: combined length exceeds the limit by %d bytes",
+			size-protocol.MaxInitialNodeMetaBytes)
+		return &ConfigError{Problems: []string{problem}}
+	}
+	return nil
+}
+
+// buildCluster builds the components that connect to peers, join the cluster,
+// and keep the node's shards in step with their other replicas.
+func (n *node) buildCluster(link peer.Config, listener net.Listener) {
+	cfg := n.cfg
+	n.peers = peer.New(n.local, link, n.memory, poolUpcalls{n}, requestUpcalls{n})
+	n.limits = membership.NewLimits(n.local, n.store, n.peers)
+	n.shards = repair.New(n.local, n.store, n.peers, shardsUpcalls{n}, n.memory.MaxBody)
+	n.replicator = replication.New(n.local, n.store, n.peers, n.shards)
+	n.membership = membership.New(n.local, n.peers, n.shards, membershipUpcalls{n}, membership.Config{
+		Join:              cfg.Join,
+		Discover:          cfg.Discover,
+		Resolver:          peer.NewResolver(listener, cfg.DialContext != nil),
+		Client:            cfg.Client,
+		Listens:           cfg.listens(),
+		Standalone:        cfg.standalone(),
+		HeartbeatInterval: cfg.Heartbeat.Interval,
+		MinClusterSize:    cfg.MinClusterSize,
+	})
+}
+
+// buildLinear builds the engine of the Linearizable caches.
+func (n *node) buildLinear() {
+	engine := linear.EngineConfig{
+		Local:     n.local,
+		Store:     n.store,
+		Peers:     n.peers,
+		Memory:    n.memory,
+		Observer:  linearUpcalls{n},
+		Algorithm: n.cfg.Consensus,
+		Settings:  n.cfg.groupSettings(),
+	}
+	if !n.cfg.standalone() {
+		engine.SettleTime = n.cfg.Heartbeat.Timeout
+	}
+	if !n.cfg.Client {
+		engine.NodeMeta = n.nodeMeta
+	}
+	n.linear = linear.NewEngine(engine)
+}
+
+// buildInspection builds the components that report on the cluster and audit
+// its replicas.
+func (n *node) buildInspection() {
+	n.inspector = inspect.New(inspect.Config{
+		Local:      n.local,
+		Store:      n.store,
+		Peers:      n.peers,
+		Shards:     n.shards,
+		Replicator: n.replicator,
+		Membership: n.membership,
+		Memory:     n.memory,
+		Linear:     n.linear,
+		Secret:     n.cfg.Secret,
+	})
+	n.auditor = inspect.NewAuditor(inspect.AuditConfig{
+		Local:       n.local,
+		Inspector:   n.inspector,
+		Memory:      n.memory,
+		SampleEvery: n.cfg.AuditSampleEvery,
+		OnMismatch:  func(d report.Disagreement) { queueEvent(n, n.cfg.Events.ReplicaMismatch, d) },
+	})
+}
+
+// buildAvailable builds the components that write, load and read the keys of
+// Available caches.
+func (n *node) buildAvailable(ctx context.Context) {
+	var auditor replication.Auditor
+	if n.cfg.AuditSampleEvery > 0 {
+		auditor = n.auditor
+	}
+	n.leases = coherence.New(n.local, n.store, n.memory, n.peers, n.shards, n.inspector)
+	n.writer = replication.NewWriter(
+		n.local, n.store, n.peers, n.shards, n.replicator, n.leases, n.membership, auditor, n.memory.CheckWrite)
+	n.queues = combine.New(n.local)
+	owners := loaderCluster{n.shards, n.replicator, n.writer, n.leases}
+	n.loader = load.New(n.local, n.store, owners, n.memory, load.Options{
+		MaxLoads:   n.cfg.MaxLoads,
+		KeepValues: load.KeepsValues(ctx),
+	})
+	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.leases, n.memory.MaxBody)
+}
+
+// buildBackup builds the components that write and restore snapshots.
+func (n *node) buildBackup() {
+	n.backup = &backup.Backup{
+		Local:   n.local,
+		Shards:  n.shards,
+		Reader:  n.reader,
+		Writer:  n.writer,
+		Client:  n.cfg.Client,
+		Linear:  n.linear,
+		Secrets: n.cfg.secrets(),
+	}
+	n.restarter = backup.NewRestarter(n.backup, n.cfg.SnapshotDir, n.cfg.SnapshotEvery, n.notifySnapshotFailed)
+}
+
+// Upcalls
+//
+// Some components need each other. The component that is built first declares an
+// interface, and one of the types below implements it by looking up the later
+// component in the node at the time of the call. This is safe because no
+// constructor makes an upcall, and nothing runs until newNode has returned.
+//
+// The only other upcall is node.onPause. Every component checks the local
+// member's pause detector, and a pause resets several of these components.
+
+// storeUpcalls lets the store report its changes. The engine reads and writes the
+// store. The store in turn calls the engine, because a change must reach the
+// loads and leases of its key no matter which component has made the change. The
+// store also asks the engine which shards are synced and which caches have limits.
+type storeUpcalls struct{ n *node }
+
+func (u storeUpcalls) OnWrite(ns *store.Namespace, key string) { u.n.loader.Invalidate(ns, key) }
+
+func (u storeUpcalls) OnChange(cache, key string) { u.n.leases.Invalidate(cache, key) }
+
+func (u storeUpcalls) OnUpdate(cache, key string, e protocol.Entry) {
+	u.n.leases.Update(cache, key, &e)
+}
+
+func (u storeUpcalls) OnClear(cache string) { u.n.leases.InvalidateCache(cache) }
+
+func (u storeUpcalls) OnModify() { u.n.restarter.Modified() }
+
+func (u storeUpcalls) OnRead(hash uint64) { u.n.shards.Accesses.Record(hash) }
+
+func (u storeUpcalls) OnRenew(hash uint64) { u.n.shards.RecordRenewal(hash) }
+
+func (u storeUpcalls) OnEvict(e store.Eviction) bool { return u.n.shards.AnnounceEviction(e) }
+
+func (u storeUpcalls) HasLimit(ns *store.Namespace) bool { return u.n.limits.HasRemote(ns) }
+
+func (u storeUpcalls) IsPrimary(shard int) bool {
+	return u.n.local.View.Load().ReplicaIndex(u.n.local.Incarnation, shard) == 0
+}
+
+func (u storeUpcalls) Synced(shard int) bool {
+	// If the process has been paused, this check marks all shards as stale.
+	u.n.local.Pauses.Check()
+	return u.n.shards.Synced(shard)
+}
+
+// poolUpcalls lets the connection pool reach the membership. The membership sends
+// its gossip through the pool. The pool in turn receives the gossip of peers, and
+// is the first to learn that a peer has exited or has been replaced.
+type poolUpcalls struct{ n *node }
+
+func (u poolUpcalls) MembersLost() { u.n.membership.MembersLost() }
+
+func (u poolUpcalls) Replaced(addr string, err error) { u.n.membership.Replaced(addr, err) }
+
+func (u poolUpcalls) CompareClock(incarnation uint64, offset, rtt time.Duration) {
+	u.n.membership.CompareClock(incarnation, offset, rtt)
+}
+
+func (u poolUpcalls) CompareDigest(from mux.Identity, digest uint64) {
+	u.n.membership.CompareDigest(from, digest)
+}
+
+func (u poolUpcalls) CheckPurpose(purpose mux.Purpose) error {
+	return u.n.membership.CheckPurpose(purpose)
+}
+
+func (u poolUpcalls) Gossip() *gossip.Gossip { return u.n.membership.Gossip() }
+
+// requestUpcalls lets the connection pool deliver requests. Nearly every component
+// sends requests through the pool, and also serves the same requests of its peers;
+// see peers.go.
+type requestUpcalls struct{ n *node }
+
+func (u requestUpcalls) ServeFast(from *mux.Identity, req *mux.Request) (mux.Reply, bool) {
+	return u.n.serveFast(from, req)
+}
+
+func (u requestUpcalls) Serve(
+	ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
+	return u.n.serve(ctx, from, req, progress)
+}
+
+// shardsUpcalls closes two cycles. The membership waits for the shards to sync
+// before the node becomes active, and the shards need the membership to find the
+// cluster again after a pause. The loader asks the shards for a key before it loads
+// the key, and the shards invalidate loads when they learn of a Clear.
+type shardsUpcalls struct{ n *node }
+
+func (u shardsUpcalls) JoinSeeds(ctx context.Context) { u.n.membership.JoinSeeds(ctx) }
+
+func (u shardsUpcalls) JoinCount() int64 { return u.n.membership.JoinCount() }
+
+func (u shardsUpcalls) OnCleared(ns *store.Namespace, isCleared func(key string) bool) {
+	u.n.loader.InvalidateIf(ns, isCleared)
+}
+
+func (u shardsUpcalls) OnSynced(shards int, bytes int64) { u.n.notifyShardsSynced(shards, bytes) }
+
+// membershipUpcalls lets the membership drive the node's loop in heartbeat.go. The
+// loop builds each view from the membership's list of members, and passes the view
+// to all components. The node's metadata also draws on several components.
+type membershipUpcalls struct{ n *node }
+
+func (u membershipUpcalls) NodeMeta() *protocol.NodeMeta { return u.n.nodeMeta() }
+
+func (u membershipUpcalls) Wake() { u.n.wake() }
+
+func (u membershipUpcalls) Refresh(ctx context.Context) { u.n.awaitRefresh(ctx) }
+
+func (u membershipUpcalls) OnDeclaredDead() { u.n.onDeclaredDead() }
+
+// linearUpcalls lets the linearizable engine report changes of its group. The
+// metadata that the membership gossips and the inspector's reports both describe
+// the engine, and the engine tells them when its group has changed.
+type linearUpcalls struct{ n *node }
+
+func (u linearUpcalls) OnGroupKnown() {
+	u.n.local.Go(func(context.Context) { u.n.membership.Reannounce() })
+}
+
+func (u linearUpcalls) OnGroupLost(generation uint64) { u.n.notifyGroupLost(generation) }
