@@ -109,120 +109,184 @@ func newWriteRequest(ns *store.Namespace, writes []*Write, until uint64) mux.Req
 	return mux.Request{Op: protocol.OpWrite, Body: last.AppendHead(b), Tail: last.Value}
 }
 
-// awaitAttempt continues a call that did not complete on the fast path, and
-// resends the request after connection errors. It returns the writes that must
-// be retried and the error of the last request.
+// A slowCall is a writeCall that did not complete on the fast path.
+type slowCall struct {
+	writeCall
+	wr *Writer
+	op uint64 // operation ID of the writes
+
+	// ctx ends when the caller's context does, or when idleTimer fires.
+	ctx       context.Context
+	cancel    context.CancelFunc
+	idleTimer *task.IdleTimer
+	// validUntil is the elapsed clock time after which the owner will no longer
+	// execute the writes.
+	validUntil  atomic.Int64
+	gotProgress atomic.Bool // whether a progress reply has stopped idleTimer
+	maybeSent   bool        // whether a failed request may have reached the owner
+}
+
+// awaitAttempt continues a call that did not complete on the fast path. It returns
+// the writes that must be retried and the error of the last request.
 func (wr *Writer) awaitAttempt(
 	ctx context.Context, s writeCall, response peer.Response,
 ) (retry []*Write, err error) {
-	owner, writes, timeout, op := s.owner, s.writes, s.timeout, s.writes[0].OpID
-	callCtx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	remaining := timeout - time.Since(s.start)
+	c := &slowCall{writeCall: s, wr: wr, op: s.writes[0].OpID}
+	c.ctx, c.cancel = context.WithCancel(ctx)
+	defer c.cancel()
+	remaining := c.timeout - time.Since(c.start)
 	// The owner may execute the writes until their deadline, so this wait runs in real
-	// time and never ends on silence. A large request extends it while it is in transit.
-	idleTimer := task.NewIdleTimer(remaining, func() time.Duration {
-		if !mayExtend(s.size()) {
-			return 0
-		}
-		return timeout - wr.peers.SinceTransfer(owner)
-	}, cancel)
-	defer idleTimer.Stop()
-	// validUntil is the elapsed clock time after which the owner will no longer
-	// execute the writes.
-	var validUntil atomic.Int64
-	validUntil.Store(int64(wr.local.Clock.Elapsed() + remaining))
-	var gotProgress atomic.Bool
-	onProgress := func(r mux.Reply) {
-		if r.Code == protocol.ProgressExpired {
-			// The owner requests a later deadline. Grant it, and do not fail
-			// over before that deadline.
-			wr.local.HLC.ObserveReading(r.Fields.Clock)
-			until := wr.peers.DeadlineOn(owner, timeout)
-			validUntil.Store(int64(wr.local.Clock.Elapsed() + timeout))
-			idleTimer.Reset(timeout)
-			wr.local.Go(func(context.Context) { wr.extendDeadline(callCtx, owner, op, until) })
-			return
-		}
-		gotProgress.Store(true)
-		idleTimer.Stop()
+	// time and never ends on silence.
+	c.idleTimer = task.NewIdleTimer(remaining, c.transferTimeLeft, c.cancel)
+	defer c.idleTimer.Stop()
+	c.validUntil.Store(int64(wr.local.Clock.Elapsed() + remaining))
+
+	retry, err = c.await(response)
+	mayStillExecute := c.maybeSent && !peer.IsGone(err)
+	if mayStillExecute && (len(retry) > 0 || slices.ContainsFunc(c.writes, hasFailed)) {
+		wr.abandonWrites(c.owner, c.ns, c.writes, c.validFor())
 	}
-	maybeSent := false
-	defer func() {
-		if maybeSent && !peer.IsGone(err) && (len(retry) > 0 || slices.ContainsFunc(writes, hasFailed)) {
-			wr.abandonWrites(owner, s.ns, writes, time.Duration(validUntil.Load())-wr.local.Clock.Elapsed())
+	return retry, err
+}
+
+// await waits for the response, and resends the request after connection errors.
+// Its results are those of awaitAttempt.
+func (c *slowCall) await(response peer.Response) (retry []*Write, err error) {
+	wr := c.wr
+	wait := peer.Wait{OnProgress: c.onProgress}
+	backoff := peer.BusyBackoff()
+	for {
+		reply, err := response(c.ctx, wait)
+		if err == nil {
+			return wr.handleWriteReply(c.owner, c.writes, reply), nil
 		}
-	}()
-	for backoff := peer.BusyBackoff(); ; {
-		reply, err := response(callCtx, peer.Wait{OnProgress: onProgress})
-		var call *mux.CallError
-		var remote *mux.RemoteError
+		remote, isRemote := errors.AsType[*mux.RemoteError](err)
+		ownerFailed := isRemote && !remote.Refused()
 		switch {
-		case err == nil:
-			return wr.handleWriteReply(owner, writes, reply), nil
 		case wr.local.Ctx.Err() != nil:
-			Fail(writes, protocol.ErrClosed)
+			Fail(c.writes, protocol.ErrClosed)
 			return nil, err
-		case errors.As(err, &remote) && !remote.Refused() || peer.IsTooLarge(err):
-			Fail(writes, peer.PermanentError(owner, err))
+		case ownerFailed || peer.IsTooLarge(err):
+			Fail(c.writes, peer.PermanentError(c.owner, err))
 			return nil, err
-		case errors.As(err, &call) && call.Sent:
+		}
+		if call, ok := errors.AsType[*mux.CallError](err); ok && call.Sent {
 			// The owner may have executed the request. Resend it to the same
 			// owner, which deduplicates it by operation ID.
-			maybeSent = true
+			c.maybeSent = true
 		}
-		_, alive := wr.local.View.Load().Find(owner.Incarnation)
-		// An owner that is gone may have replicated the write to another owner
-		// before it failed.
-		gone := peer.IsGone(err) || peer.IsPermanent(err) || writes[0].NeedsPrimary() && !alive
-		// Fail over if the owner is gone or the request was never sent. A
-		// conditional write can go only to the primary, so it reconnects
-		// instead while the primary is alive.
-		canFailOver := gone || !maybeSent && remote == nil && !writes[0].NeedsPrimary()
-		if canFailOver && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
-			for _, w := range writes {
-				if w.NeedsPrimary() && maybeSent {
-					w.Err = fmt.Errorf("%w: primary %s died during the write; the outcome is unknown",
-						protocol.ErrUnavailable, owner)
-					continue
-				}
-				w.Retry = w.Retry || maybeSent
-				w.markFailed(owner, err)
-				retry = append(retry, w)
-			}
-			return retry, err
+		if c.canFailOver(err, isRemote) {
+			return c.failOver(err), err
 		}
-		if callCtx.Err() != nil {
-			for _, w := range writes {
-				if w.NeedsPrimary() {
-					w.Err = fmt.Errorf("%w: primary %s is unresponsive", protocol.ErrUnavailable, owner)
-					continue
-				}
-				w.Retry = w.Retry || maybeSent
-				w.markFailed(owner, fmt.Errorf("%w for %v", errUnresponsive, timeout))
-				retry = append(retry, w)
-			}
-			return retry, err
+		if c.ctx.Err() != nil {
+			return c.giveUp(), err
 		}
-		if gotProgress.Swap(false) {
+		if c.gotProgress.Swap(false) {
 			// The connection failed after a progress reply, so restart the idle
 			// timer.
-			idleTimer.Reset(timeout)
+			c.idleTimer.Reset(c.timeout)
 		}
-		backoff.Sleep(callCtx)
-		// If the owner has left the view, wait only until the writes' deadline.
+		backoff.Sleep(c.ctx)
 		// Check the view after the backoff, because the owner may be removed
 		// during it. The removal aborts only the dials in progress, and the
 		// next dial could block for seconds.
-		if _, alive := wr.local.View.Load().Find(owner.Incarnation); !alive {
-			if rest := time.Duration(validUntil.Load()) - wr.local.Clock.Elapsed(); rest > 0 {
-				idleTimer.Reset(rest)
-			} else {
-				cancel()
-			}
+		if !c.ownerIsMember() {
+			c.endAtDeadline()
 		}
-		response = wr.peers.DeferredCall(owner, s.repeatedRequest(maybeSent))
+		response = wr.peers.DeferredCall(c.owner, c.repeatedRequest(c.maybeSent))
 	}
+}
+
+// transferTimeLeft returns how much longer to wait because a large request is still
+// in transit. It runs on the goroutine of idleTimer.
+func (c *slowCall) transferTimeLeft() time.Duration {
+	if !mayExtend(c.size()) {
+		return 0
+	}
+	return c.timeout - c.wr.peers.SinceTransfer(c.owner)
+}
+
+// onProgress handles a progress reply. It may run concurrently with await.
+func (c *slowCall) onProgress(r mux.Reply) {
+	if r.Code != protocol.ProgressExpired {
+		c.gotProgress.Store(true)
+		c.idleTimer.Stop()
+		return
+	}
+	// The owner requests a later deadline. Grant it, and do not fail over before
+	// that deadline.
+	wr := c.wr
+	wr.local.HLC.ObserveReading(r.Fields.Clock)
+	until := wr.peers.DeadlineOn(c.owner, c.timeout)
+	c.validUntil.Store(int64(wr.local.Clock.Elapsed() + c.timeout))
+	c.idleTimer.Reset(c.timeout)
+	wr.local.Go(func(context.Context) { wr.extendDeadline(c.ctx, c.owner, c.op, until) })
+}
+
+// validFor returns how much longer the owner may execute the writes.
+func (c *slowCall) validFor() time.Duration {
+	return time.Duration(c.validUntil.Load()) - c.wr.local.Clock.Elapsed()
+}
+
+// endAtDeadline makes the call wait only until the deadline of the writes.
+func (c *slowCall) endAtDeadline() {
+	if rest := c.validFor(); rest > 0 {
+		c.idleTimer.Reset(rest)
+	} else {
+		c.cancel()
+	}
+}
+
+func (c *slowCall) ownerIsMember() bool {
+	_, ok := c.wr.local.View.Load().Find(c.owner.Incarnation)
+	return ok
+}
+
+// canFailOver reports whether the call should stop trying this owner after a request
+// has failed with err. That is the case if the owner is gone or the request was never
+// sent. A conditional write can go only to the primary, so it reconnects instead
+// while the primary is alive. refused reports whether the owner has refused the request.
+func (c *slowCall) canFailOver(err error, refused bool) bool {
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
+		return false
+	}
+	if peer.IsGone(err) || peer.IsPermanent(err) {
+		return true
+	}
+	if c.writes[0].NeedsPrimary() {
+		return !c.ownerIsMember()
+	}
+	return !c.maybeSent && !refused
+}
+
+// failOver returns the writes that may go to another owner after err, and fails the
+// other writes. An owner that is gone may have replicated a write before it failed.
+func (c *slowCall) failOver(err error) (retry []*Write) {
+	for _, w := range c.writes {
+		if w.NeedsPrimary() && c.maybeSent {
+			w.Err = fmt.Errorf("%w: primary %s died during the write; the outcome is unknown",
+				protocol.ErrUnavailable, c.owner)
+			continue
+		}
+		w.Retry = w.Retry || c.maybeSent
+		w.markFailed(c.owner, err)
+		retry = append(retry, w)
+	}
+	return retry
+}
+
+// giveUp is like failOver, for an owner that has not responded in time.
+func (c *slowCall) giveUp() (retry []*Write) {
+	for _, w := range c.writes {
+		if w.NeedsPrimary() {
+			w.Err = fmt.Errorf("%w: primary %s is unresponsive", protocol.ErrUnavailable, c.owner)
+			continue
+		}
+		w.Retry = w.Retry || c.maybeSent
+		w.markFailed(c.owner, fmt.Errorf("%w for %v", errUnresponsive, c.timeout))
+		retry = append(retry, w)
+	}
+	return retry
 }
 
 // repeatedRequest returns the request for another attempt on the same owner. It marks an
