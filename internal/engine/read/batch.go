@@ -104,8 +104,9 @@ func (rd *Reader) findMany(ctx context.Context, ns *store.Namespace, keys []stri
 			b.leased[i] = rd.leaseScope(v, &query{
 				ns: ns, key: key, shard: shard, load: o.Load, lease: o.Lease, policy: o.policy,
 			}, len(primaries))
-			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() &&
-				b.leased[i] == protocol.NoLease && !needsPrimary(o.policy) {
+			onlyPrimary := b.leased[i] != protocol.NoLease || needsPrimary(o.policy)
+			mayUseReplica := len(owners) > 1 && ns.ReadsReplicas() && !onlyPrimary
+			if mayUseReplica && replicaIndex < 0 {
 				if owner := owners[rd.peers.Pick(v, owners)]; owner != owners[0] {
 					replicas, picked = append(replicas, i), append(picked, owner)
 					continue
@@ -256,7 +257,9 @@ func (rd *Reader) findManyAsPrimary(
 	results []Result,
 ) {
 	reg := ns.Loader()
-	if !mayLoad || policy.Claim == nil && (reg == nil || reg.LoadMany == nil) {
+	hasLoadMany := reg != nil && reg.LoadMany != nil
+	loadsBatches := policy.Claim != nil || hasLoadMany
+	if !mayLoad || !loadsBatches {
 		rd.findEach(ctx, ns, keys, indexes, Options{Load: mayLoad, policy: policy, missing: true}, results)
 		return
 	}
@@ -625,9 +628,10 @@ func (rd *Reader) lookupBatch(
 			rd.store.Entries.View(key, func(value []byte, m bytestore.Meta) {
 				e := store.EntryOf(m, value)
 				size = e.PayloadSize() + entryOverhead
-				full = !fitsInBatch(len(q.body), e.PayloadSize()) || grown && before+size > budget.limit
+				overBudget := before+size > budget.limit
+				full = !fitsInBatch(len(q.body), e.PayloadSize()) || (grown && overBudget)
 				large = len(value) > maxFastValue
-				if !large && !full && rd.store.IsHit(&e, q.policy.AcceptsStale()) && before+size <= budget.limit {
+				if !large && !full && !overBudget && rd.store.IsHit(&e, q.policy.AcceptsStale()) {
 					q.appendEntry(&t, i, &e)
 				}
 			})
@@ -713,6 +717,9 @@ func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int
 		from = q.ends[i]
 		r := &results[i]
 		size := max(len(encoded), r.encodedSize())
+		// A result that is not cached may exceed the size of a batch, up to the limit.
+		overBatch := !fitsInBatch(len(body), size) && (rd.isCached(r) || len(body)+size > limit)
+		overBudget := len(body)+size > budget && size > entryOverhead
 		switch {
 		case q.states[i] == keySkipped || r.Err == errCacheClosed:
 			body = wire.AppendByte(body, protocol.ReplyNotOwner)
@@ -720,9 +727,7 @@ func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int
 			err := fmt.Errorf("%w: loaded value of %d bytes exceeds the reply limit of %d",
 				protocol.ErrTooLarge, size-entryOverhead, limit)
 			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), err)
-		case q.states[i] == keyDeferred,
-			!fitsInBatch(len(body), size) && (rd.isCached(r) || len(body)+size > limit),
-			len(body)+size > budget && size > entryOverhead:
+		case q.states[i] == keyDeferred, overBatch, overBudget:
 			body = wire.AppendByte(body, protocol.ReplyNoSpace)
 		case q.states[i] == keyFound:
 			body = append(body, encoded...)

@@ -163,8 +163,9 @@ func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, load
 // waiting, needs to learn that a load was shed.
 func (q *delegatedRequest) wasDropped(d *delegation) bool {
 	err := d.outcome.Err
-	return err != nil && !errors.Is(err, protocol.ErrLoad) ||
-		errors.Is(err, protocol.ErrLoadQueued) && q.ctx.Err() != nil
+	interrupted := err != nil && !errors.Is(err, protocol.ErrLoad)
+	shedUnobserved := errors.Is(err, protocol.ErrLoadQueued) && q.ctx.Err() != nil
+	return interrupted || shedUnobserved
 }
 
 // deliverEnded reports loads that have ended.
@@ -220,7 +221,6 @@ func (rd *Reader) deliver(
 	for {
 		reply, err := rd.report(ctx, owner, report)
 		_, isMember := rd.local.View.Load().Find(owner.Incarnation)
-		var call *mux.CallError
 		switch {
 		case err == nil:
 			rd.recordTooLarge(report.Cache, reply.TooLarge...)
@@ -232,13 +232,20 @@ func (rd *Reader) deliver(
 				protocol.ErrTooLarge, len(loaded.Value), err)
 			rd.recordTooLarge(report.Cache, err)
 			*loaded = protocol.Loaded{Withheld: true, Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
-		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
+		case !isTransient(err) || ctx.Err() != nil || !isMember:
 			rd.local.Log.Debug("failed to send loader result to the key's primary", "peer", owner.String(), "err", err)
 			return nil
 		default:
 			task.Sleep(ctx, peer.DialBackoff)
 		}
 	}
+}
+
+// isTransient reports whether err is the failure of a call that may succeed if it is
+// repeated.
+func isTransient(err error) bool {
+	_, isCallError := errors.AsType[*mux.CallError](err)
+	return isCallError && !peer.IsPermanent(err) && !peer.IsGone(err)
 }
 
 // recordTooLarge counts values that this process has loaded for another member. That

@@ -274,11 +274,8 @@ func (q *hedgedRead) shouldRetry(ctx context.Context, a *response) bool {
 	if a.mode != protocol.GetLoad || a.index != q.next-1 || q.retries == maxRetries {
 		return false
 	}
-	if ctx.Err() != nil ||
-		!errors.As(a.err, &call) ||
-		peer.IsGone(a.err) ||
-		errors.Is(a.err, peer.ErrRefusedButAlive) ||
-		q.rd.peers.IsSilent(m) {
+	onlyConnFailed := errors.As(a.err, &call) && !peer.IsGone(a.err) && !errors.Is(a.err, peer.ErrRefusedButAlive)
+	if ctx.Err() != nil || !onlyConnFailed || q.rd.peers.IsSilent(m) {
 		return false
 	}
 	_, isMember := q.rd.local.View.Load().Find(m.Incarnation)
@@ -427,8 +424,11 @@ func (q *hedgedRead) cancellationError(ctx context.Context) error {
 // if necessary. final reports whether r is the result of the read.
 func (q *hedgedRead) handleResponse(ctx context.Context, a *response) (r Result, final bool) {
 	remoteErr := protocol.DefinitiveError(a.err)
+	isHedge := a.mode == protocol.GetLookup
+	// Only the failure of the member that was tried last causes a failover.
+	mayFailOver := !isHedge && a.index == q.next-1
 	switch {
-	case remoteErr != nil && a.mode != protocol.GetLookup:
+	case remoteErr != nil && !isHedge:
 		if task.DeadlinePassed(ctx) {
 			// The member's error is most likely caused by the same deadline.
 			return Result{Err: context.DeadlineExceeded}, true
@@ -439,15 +439,13 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a *response) (r Result,
 	case peer.IsTooLarge(a.err):
 		// Every other owner would return the same error.
 		return Result{Err: peer.PermanentError(q.members[a.index], a.err)}, true
-	case errors.Is(a.err, peer.ErrQueueRejected) &&
-		a.mode != protocol.GetLookup &&
-		q.rd.peers.Rank(q.members[a.index]) == 0:
+	case errors.Is(a.err, peer.ErrQueueRejected) && !isHedge && q.rd.peers.Rank(q.members[a.index]) == 0:
 		// The request was rejected because the queue for this member is too
 		// slow. Send a hedge, since another member may have the value stored.
 		// Also retry this member, since no other member should load the key.
 		q.sendHedge(ctx)
 		q.send(ctx, a.index, a.mode)
-	case errors.Is(a.err, peer.ErrSilent) && a.mode != protocol.GetLookup && a.index == q.next-1:
+	case errors.Is(a.err, peer.ErrSilent) && mayFailOver:
 		if q.next == len(q.members) {
 			return Result{Err: noOwnerError(ctx), Spent: q.loadTimer.spent}, true
 		}
@@ -461,12 +459,12 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a *response) (r Result,
 		q.sendHedge(ctx)
 		q.retry(ctx, a.index)
 	case a.err != nil:
-		if a.mode != protocol.GetLookup && a.index == q.next-1 {
+		if mayFailOver {
 			q.sendNext(ctx)
 		}
 	case a.reply.Found && a.reply.Entry.IsValue():
 		return resultOfReply(&a.reply), true
-	case a.mode == protocol.GetLookup:
+	case isHedge:
 		// A miss on a hedge does not prove that the key is absent, so keep
 		// waiting.
 	case ring.Contains(a.reply.NotOwner, q.rd.local.Incarnation):

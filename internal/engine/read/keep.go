@@ -71,11 +71,12 @@ func (rd *Reader) fetchAndKeep(ctx context.Context, s query, shared bool) (r Res
 // replica of the key. Otherwise it would fetch the key again and again until the primary
 // sends its next batch of fills. It reports whether the store has the entry.
 func (rd *Reader) storeFill(v *cluster.View, ns *store.Namespace, key string, e *protocol.Entry) bool {
-	if e.Version().IsZero() || e.Order.IsWrite() || e.Order.IsRefresh() ||
-		!rd.shards.OwnsSynced(ring.ShardOf(ns.Keyspace, key)) || rd.local.View.Load() != v {
+	isFill := !e.Version().IsZero() && !e.Order.IsWrite() && !e.Order.IsRefresh()
+	if !isFill || !rd.shards.OwnsSynced(ring.ShardOf(ns.Keyspace, key)) || rd.local.View.Load() != v {
 		return false
 	}
-	if !rd.store.IsHit(e, false) || e.Expires != 0 && e.Expires <= rd.local.Clock.Elapsed() {
+	expired := e.Expires != 0 && e.Expires <= rd.local.Clock.Elapsed()
+	if expired || !rd.store.IsHit(e, false) {
 		return false // The primary has not stored the entry either, or it is stale.
 	}
 	_, stored, _ := rd.store.Apply(ns, key, *e, store.FromRequest)

@@ -53,7 +53,10 @@ func (rd *Reader) requestLease(v *cluster.View, s *query) (lease.Request, protoc
 func (rd *Reader) grant(
 	member uint64, scope protocol.LeaseScope, ns *store.Namespace, key string, e *protocol.Entry,
 ) protocol.Grant {
-	if !isInScope(e, scope) || e.Meta != nil && rd.store.FreshnessOf(e) != store.Fresh {
+	if !isInScope(e, scope) {
+		return protocol.Grant{}
+	}
+	if e.Meta != nil && rd.store.FreshnessOf(e) != store.Fresh {
 		return protocol.Grant{}
 	}
 	return rd.leases.Grant(member, ns, key, e.Order)

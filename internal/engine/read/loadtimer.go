@@ -50,7 +50,9 @@ func (c *loadTimer) expired() <-chan time.Time {
 // loadStarted starts the timer when a member reports that it is loading or
 // delegating the key. code is the code of the progress reply.
 func (c *loadTimer) loadStarted(member int, conn *mux.Conn, code uint8) {
-	if c.limit == 0 || !c.since.IsZero() && (member != c.member || code != protocol.ProgressLoading) {
+	running := !c.since.IsZero()
+	restarts := member == c.member && code == protocol.ProgressLoading
+	if c.limit == 0 || (running && !restarts) {
 		// The timer is disabled or already running. A repeated delegation
 		// continues the same load.
 		return
@@ -115,7 +117,8 @@ func (rd *Reader) withLoadTimeout(
 	bounded, cancel := context.WithTimeout(ctx, limit-spent+task.ReturnGrace)
 	defer cancel()
 	r := load(bounded)
-	if r.Err != nil && bounded.Err() != nil && ctx.Err() == nil && rd.local.Ctx.Err() == nil {
+	timedOut := r.Err != nil && bounded.Err() != nil && ctx.Err() == nil
+	if timedOut && rd.local.Ctx.Err() == nil {
 		return loadTimedOut(rd.local.Name)
 	}
 	return r

@@ -37,8 +37,8 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 	}
 	ownerIndexes := v.Current.Owners(s.shard)
 	request, scope := rd.requestLease(v, &s)
-	if len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && request.IsZero() &&
-		!v.Owns(rd.local.Incarnation, s.shard) && !needsPrimary(s.policy) {
+	mayUseReplica := len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && request.IsZero() && !needsPrimary(s.policy)
+	if mayUseReplica && !v.Owns(rd.local.Incarnation, s.shard) {
 		if index := rd.peers.Pick(v, ownerIndexes); index > 0 {
 			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored, protocol.NoLease)
 			if r, final := first.result(); final && r.Found {
@@ -79,8 +79,8 @@ func (rd *Reader) fetchFromPendingOwners(ctx context.Context, s *query, v *clust
 		return Result{Err: errNoOwner}
 	}
 	r, watermark, all := rd.lookupOnMembers(ctx, s, pendingOwners)
-	if !all || !r.Found || watermark.Compare(r.Entry.Order.Write) > 0 ||
-		!rd.store.IsHit(&r.Entry, s.policy.AcceptsStale()) {
+	isNewest := all && watermark.Compare(r.Entry.Order.Write) <= 0
+	if !r.Found || !isNewest || !rd.store.IsHit(&r.Entry, s.policy.AcceptsStale()) {
 		return Result{Err: errNoOwner}
 	}
 	return r
@@ -162,7 +162,10 @@ func (rd *Reader) isKnownAbsent(s *query) bool {
 		return false
 	}
 	e, found := rd.store.Peek(s.ns, s.key)
-	return found && e.IsTombstone() || !found && rd.store.MinVersion(s.ns, s.key).Order.Write.IsZero()
+	if found {
+		return e.IsTombstone()
+	}
+	return rd.store.MinVersion(s.ns, s.key).Order.Write.IsZero()
 }
 
 // A firstAttempt is a request to one owner, made on the caller's goroutine.
@@ -228,7 +231,8 @@ func (rd *Reader) tryOwner(
 // result returns the result of the attempt. final is false if the read must
 // continue with further requests.
 func (o *firstAttempt) result() (r Result, final bool) {
-	if o.owner == 0 || o.rest != nil || o.err != nil || o.reply.NotOwner != nil {
+	completed := o.owner != 0 && o.rest == nil
+	if !completed || o.err != nil || o.reply.NotOwner != nil {
 		return Result{}, false
 	}
 	return resultOfReply(&o.reply), true

@@ -29,8 +29,8 @@ func (rd *Reader) reconcileAfterPartition(ctx context.Context, s query, v *clust
 	if order := found.Entry.Order.Compare(r.Entry.Order); order <= 0 {
 		// The owners have now applied all tag watermarks, so a dropped row cannot
 		// affect an entry that one of them still has.
-		deleted := rd.store.FreshnessOf(&r.Entry) == store.TagDeleted ||
-			order < 0 && rd.store.Tags.IsUnverifiable(&r.Entry)
+		mayBeSwept := order < 0 && rd.store.Tags.IsUnverifiable(&r.Entry)
+		deleted := mayBeSwept || rd.store.FreshnessOf(&r.Entry) == store.TagDeleted
 		found, usable = r, !r.Entry.IsTombstone() && !deleted
 	}
 	switch {

@@ -25,6 +25,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
@@ -171,8 +172,8 @@ func (rd *Reader) find(
 		if r.Err == ErrLookAgain {
 			return r
 		}
-		if errors.Is(r.Err, errNoOwner) &&
-			rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses && !rejoining && !s.isRefresh() {
+		ownersAreSilent := errors.Is(r.Err, errNoOwner) && rd.isUndisturbed(v, pauses) && !rejoining
+		if ownersAreSilent && !s.isRefresh() {
 			r = rd.fetchFromPendingOwners(ctx, new(s), v)
 		}
 		s.spent = max(s.spent, r.Spent)
@@ -193,7 +194,7 @@ func (rd *Reader) find(
 			return r
 		case ctx.Err() != nil:
 			return Result{Err: ctx.Err()}
-		case rd.local.View.Load() != v, rd.local.Pauses.Check() != pauses:
+		case !rd.isUndisturbed(v, pauses):
 			// Retry, because the owners have changed or the request timed out
 			// only because this process was paused.
 			continue
@@ -204,12 +205,24 @@ func (rd *Reader) find(
 			continue
 		case load && canLoad(ns, s.policy) && !s.isRefresh():
 			return rd.loadFallback(ctx, new(s))
-		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover || len(v.Target.Members) == 0 || o.OwnLoader:
+		case o.OwnLoader || !rd.mayFailOver(v, start):
 			r.Err = rd.unreachableError(v.Owners(s.shard))
 			return r
 		}
 		rd.local.AwaitViewChange(ctx, v)
 	}
+}
+
+// isUndisturbed reports whether v is still the current view, and the process has not
+// been paused since its number of pauses was read.
+func (rd *Reader) isUndisturbed(v *cluster.View, pauses uint64) bool {
+	return rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses
+}
+
+// mayFailOver reports whether a read that began at start, and has reached no owner in
+// view v, may wait for other members to replace the owners.
+func (rd *Reader) mayFailOver(v *cluster.View, start time.Duration) bool {
+	return rd.local.Clock.Elapsed()-start <= rd.local.Timeouts.Failover && len(v.Target.Members) > 0
 }
 
 // RecordGet counts a completed read and records its latency d.
@@ -283,10 +296,16 @@ func (rd *Reader) lookupLocal(ns *store.Namespace, key string, p protocol.ReadPo
 		return Result{}, false
 	}
 	e, ok := rd.store.Lookup(ns, key, p.AcceptsStale())
-	if ok && (!p.AcceptsStale() || e.Meta == nil || !e.Meta.IsStale(rd.local.Clock.Elapsed())) {
+	isStale := ok && p.AcceptsStale() && rd.isPastTTL(&e)
+	if ok && !isStale {
 		ns.Count.Hits.Add(1)
 	}
 	return localResult(e), ok
+}
+
+// isPastTTL reports whether e is kept only as a fallback; see stale.go.
+func (rd *Reader) isPastTTL(e *protocol.Entry) bool {
+	return e.Meta != nil && e.Meta.IsStale(rd.local.Clock.Elapsed())
 }
 
 // readRepair calls [repair.Shards.ReadRepair] for a key that this node owns in
@@ -444,10 +463,12 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	value, meta, pin, found := rd.store.Entries.ReadPinned(key, buf)
 	defer pin.Release()
 	e, size := store.EntryOf(meta, value), len(value)
-	switch found = found && rd.store.IsHit(&e, g.Policy.AcceptsStale()); {
+	found = found && rd.store.IsHit(&e, g.Policy.AcceptsStale())
+	needsLoad := !found && g.Mode == protocol.GetLoad
+	switch {
 	case size > mux.MaxFrameBody:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
-	case size > maxFastValue || !found && g.Mode == protocol.GetLoad:
+	case size > maxFastValue || needsLoad:
 		return mux.Reply{}, false
 	case !found:
 		ns.Count.ServerRequests.Add(1)
@@ -483,12 +504,17 @@ func (rd *Reader) ServeQueryKeys(req *mux.Request) (reply mux.Reply) {
 		ns.Count.ServerRequests.Add(1)
 	}
 	for _, k := range q.Keys {
-		known := ns != nil && (rd.storesOrLoads(ns, k.Key) ||
-			rd.store.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, k.Key)).Compare(k.ClearWatermark) > 0)
+		known := ns != nil && (rd.storesOrLoads(ns, k.Key) || rd.isClearedAfter(ns, k.Key, k.ClearWatermark))
 		reply.Body = wire.AppendBool(reply.Body, known)
 	}
 	reply.Fields.TagSeq = rd.store.Tags.Seq()
 	return reply
+}
+
+// isClearedAfter reports whether this node knows of a Clear of key that is later than
+// the given watermark.
+func (rd *Reader) isClearedAfter(ns *store.Namespace, key string, watermark version.Version) bool {
+	return rd.store.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key)).Compare(watermark) > 0
 }
 
 // storesOrLoads reports whether this node has an entry for key, or is loading it.
@@ -524,27 +550,38 @@ func (rd *Reader) ServeGet(
 		}
 	}
 	if g.LocalOnly() {
-		if !rd.shards.HasDataFor(from, ring.ShardOf(ns.Keyspace, g.Key)) {
-			return mux.Reply{Code: protocol.ReplyAbsent}
-		}
-		if err := peer.ReserveReply(ctx, &req, rd.store.SizeOf(ns, g.Key)+entryOverhead, progress); err != nil {
-			return peer.ErrorReply(err)
-		}
-		if e, ok := rd.store.Peek(ns, g.Key); ok {
-			return rd.resultReply(resultOf(e))
-		}
-		return rd.missReply(ns, g.Key)
+		return rd.serveLookup(ctx, from, ns, g.Key, &req, progress)
 	}
+	return rd.serveAsOwner(ctx, from, ns, &g, &req, progress)
+}
+
+// serveLookup answers a Get that asks only for the contents of the local store. This
+// node need not own the key.
+func (rd *Reader) serveLookup(
+	ctx context.Context, from uint64, ns *store.Namespace, key string,
+	req *mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
+	if !rd.shards.HasDataFor(from, ring.ShardOf(ns.Keyspace, key)) {
+		return mux.Reply{Code: protocol.ReplyAbsent}
+	}
+	if err := peer.ReserveReply(ctx, req, rd.store.SizeOf(ns, key)+entryOverhead, progress); err != nil {
+		return peer.ErrorReply(err)
+	}
+	if e, ok := rd.store.Peek(ns, key); ok {
+		return rd.resultReply(resultOf(e))
+	}
+	return rd.missReply(ns, key)
+}
+
+// serveAsOwner answers a Get that only an owner of the key may answer. It checks the
+// ownership, repairs the key if its shard is syncing, and then tries the local store.
+func (rd *Reader) serveAsOwner(
+	ctx context.Context, from uint64, ns *store.Namespace, g *protocol.Get,
+	req *mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
 	v := rd.local.View.Load()
 	shard := ring.ShardOf(ns.Keyspace, g.Key)
-	replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
-	if replicaIndex < 0 && req.Fields.Digest != v.Digest && rd.shards.Synced(shard) {
-		// This node may be a pending owner that the caller's view already lists
-		// as an owner. For example, a leaving member has such a view after its
-		// handoff. It is safe to serve the read, because all writes are already
-		// replicated to this node.
-		replicaIndex = v.Target.ReplicaIndex(rd.local.Incarnation, shard)
-	}
+	replicaIndex := rd.servingIndex(v, shard, req.Fields.Digest)
 	if replicaIndex < 0 {
 		// Any data left over from an earlier ownership may be stale.
 		return rd.notOwnerReply(v, shard)
@@ -558,54 +595,112 @@ func (rd *Reader) ServeGet(
 			// The local entry may be outdated, and the caller may still be waiting.
 			return peer.ErrorReply(fmt.Errorf("%w: shard is still syncing: %w", protocol.ErrUnavailable, err))
 		}
-		if replicaIndex = v.ReplicaIndex(rd.local.Incarnation, shard); replicaIndex < 0 {
+		replicaIndex = v.ReplicaIndex(rd.local.Incarnation, shard)
+		if replicaIndex < 0 {
 			return rd.notOwnerReply(v, shard)
 		}
 	}
-	if peer.IsFromCallsConn(ctx) && rd.store.SizeOf(ns, g.Key) > mux.MaxFrameBody {
-		return mux.Reply{Code: protocol.ReplyBulk}
-	}
-	if err := peer.ReserveReply(ctx, &req, rd.store.SizeOf(ns, g.Key)+entryOverhead, progress); err != nil {
-		return peer.ErrorReply(err)
-	}
-	if !g.Policy.Intent.IsRefresh() {
-		if e, pin, ok := rd.store.LookupPinned(ns, g.Key, g.Policy.AcceptsStale()); ok {
-			reply := rd.ownerReply(from, ns, &g, resultOf(e))
-			if !pin.IsZero() {
-				reply.Free = pin.Release // the value is sent straight from the store
-			}
-			return reply
-		}
+	if reply, done := rd.serveStored(ctx, from, ns, g, req, progress); done {
+		return reply
 	}
 	if g.Mode == protocol.GetStored {
-		if replicaIndex == 0 {
-			if e, ok := rd.shards.FetchIfSyncing(ctx, ns, g.Key); ok {
-				return rd.resultReply(resultOf(e))
-			}
-		}
-		if !repaired {
-			return peer.ErrorReply(fmt.Errorf("%w: shard is still syncing", protocol.ErrUnavailable))
-		}
-		return rd.ownerReply(from, ns, &g, Result{})
+		return rd.serveMiss(ctx, from, ns, g, replicaIndex == 0, repaired)
 	}
-	if timer := announceLoad(ns, &g, progress); timer != nil {
+	if timer := announceLoad(ns, g, progress); timer != nil {
 		defer timer.Stop()
 	}
 	if replicaIndex > 0 && !g.FromOwner {
-		s := query{ns: ns, key: g.Key, shard: shard, load: true, policy: g.Policy}
-		r := rd.forwardToPrecedingOwners(ctx, &s, precedingOwners(v, rd.local.Incarnation, shard))
-		switch {
-		case r.Err == nil && r.hasNoEntry() && g.CanLoad && !ns.CanLoad():
-			// The owner to which this node forwarded the request has no loader,
-			// and neither does this node, so the load could not be delegated.
-			// The caller does have a loader. Return an error so that the caller
-			// contacts that owner directly.
-			return peer.ErrorReply(fmt.Errorf(
-				"%w: replica has no loader; request the key from its primary", protocol.ErrUnavailable))
-		case !errors.Is(r.Err, errNoOwner):
-			return rd.resultReply(r)
+		if reply, done := rd.forwardLoad(ctx, ns, g, v, shard); done {
+			return reply
 		}
 	}
+	return rd.serveLoad(ctx, from, ns, g, progress)
+}
+
+// servingIndex returns this node's rank among the owners of a shard, for a request
+// from a peer whose view has the given digest. It is negative if this node must not
+// serve the request.
+func (rd *Reader) servingIndex(v *cluster.View, shard int, digest uint64) int {
+	index := v.ReplicaIndex(rd.local.Incarnation, shard)
+	if index < 0 && digest != v.Digest && rd.shards.Synced(shard) {
+		// This node may be a pending owner that the caller's view already lists
+		// as an owner. For example, a leaving member has such a view after its
+		// handoff. It is safe to serve the read, because all writes are already
+		// replicated to this node.
+		return v.Target.ReplicaIndex(rd.local.Incarnation, shard)
+	}
+	return index
+}
+
+// serveStored reserves memory for the reply, and answers g from the local store. done
+// is false if the store has no entry that satisfies g.
+func (rd *Reader) serveStored(
+	ctx context.Context, from uint64, ns *store.Namespace, g *protocol.Get,
+	req *mux.Request, progress func(mux.Reply) bool,
+) (reply mux.Reply, done bool) {
+	if peer.IsFromCallsConn(ctx) && rd.store.SizeOf(ns, g.Key) > mux.MaxFrameBody {
+		return mux.Reply{Code: protocol.ReplyBulk}, true
+	}
+	if err := peer.ReserveReply(ctx, req, rd.store.SizeOf(ns, g.Key)+entryOverhead, progress); err != nil {
+		return peer.ErrorReply(err), true
+	}
+	if g.Policy.Intent.IsRefresh() {
+		return mux.Reply{}, false
+	}
+	e, pin, ok := rd.store.LookupPinned(ns, g.Key, g.Policy.AcceptsStale())
+	if !ok {
+		return mux.Reply{}, false
+	}
+	reply = rd.ownerReply(from, ns, g, resultOf(e))
+	if !pin.IsZero() {
+		reply.Free = pin.Release // the value is sent straight from the store
+	}
+	return reply, true
+}
+
+// serveMiss answers a Get that allows no load, for a key that is not in the local
+// store. repaired is false if the key's read repair has failed.
+func (rd *Reader) serveMiss(
+	ctx context.Context, from uint64, ns *store.Namespace, g *protocol.Get, isPrimary, repaired bool,
+) mux.Reply {
+	if isPrimary {
+		if e, ok := rd.shards.FetchIfSyncing(ctx, ns, g.Key); ok {
+			return rd.resultReply(resultOf(e))
+		}
+	}
+	if !repaired {
+		return peer.ErrorReply(fmt.Errorf("%w: shard is still syncing", protocol.ErrUnavailable))
+	}
+	return rd.ownerReply(from, ns, g, Result{})
+}
+
+// forwardLoad passes a load from this replica to the owners that rank before it. done
+// is false if none of them has responded.
+func (rd *Reader) forwardLoad(
+	ctx context.Context, ns *store.Namespace, g *protocol.Get, v *cluster.View, shard int,
+) (reply mux.Reply, done bool) {
+	s := query{ns: ns, key: g.Key, shard: shard, load: true, policy: g.Policy}
+	r := rd.forwardToPrecedingOwners(ctx, &s, precedingOwners(v, rd.local.Incarnation, shard))
+	onlyCallerCanLoad := g.CanLoad && !ns.CanLoad()
+	switch {
+	case r.Err == nil && r.hasNoEntry() && onlyCallerCanLoad:
+		// The owner to which this node forwarded the request has no loader,
+		// and neither does this node, so the load could not be delegated.
+		// The caller does have a loader. Return an error so that the caller
+		// contacts that owner directly.
+		return peer.ErrorReply(fmt.Errorf(
+			"%w: replica has no loader; request the key from its primary", protocol.ErrUnavailable)), true
+	case errors.Is(r.Err, errNoOwner):
+		return mux.Reply{}, false
+	default:
+		return rd.resultReply(r), true
+	}
+}
+
+// serveLoad loads the key of g on this node, or delegates the load to the caller.
+func (rd *Reader) serveLoad(
+	ctx context.Context, from uint64, ns *store.Namespace, g *protocol.Get, progress func(mux.Reply) bool,
+) mux.Reply {
 	var delegate *load.Delegate
 	if g.CanLoad {
 		delegate = delegateTo(0, []int{0}, progress)
@@ -617,7 +712,7 @@ func (rd *Reader) ServeGet(
 		// Neither this node nor the caller has a loader.
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
-	return rd.ownerReply(from, ns, &g, rd.loadAsOwner(ctx, ns, g.Key, g.Policy, delegate))
+	return rd.ownerReply(from, ns, g, rd.loadAsOwner(ctx, ns, g.Key, g.Policy, delegate))
 }
 
 // missReply returns the reply for a key that is not in the local store. The

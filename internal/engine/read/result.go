@@ -100,10 +100,11 @@ func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }
 
 // outcome classifies r for the request statistics.
 func (r *Result) outcome() store.Outcome {
+	isCachedNegative := r.Entry.Flags&protocol.FlagNegative != 0 && !r.isLoaded()
 	switch {
 	case r.Err != nil:
 		return store.GotError
-	case !r.Found && r.Entry.Flags&protocol.FlagNegative != 0 && !r.isLoaded():
+	case !r.Found && isCachedNegative:
 		return store.GotNegative
 	case !r.Found:
 		return store.GotAbsent

@@ -183,7 +183,11 @@ func (rd *Reader) eachOwner(ctx context.Context, shards protocol.ShardSet, query
 				owned.Add(shard)
 			}
 		}
-		if owned.Len() == 0 || m.Incarnation != rd.local.Incarnation && !rd.peers.Healthy(m.Member) {
+		if owned.Len() == 0 {
+			continue
+		}
+		isReachable := m.Incarnation == rd.local.Incarnation || rd.peers.Healthy(m.Member)
+		if !isReachable {
 			continue
 		}
 		calls.Go(func() {
@@ -354,7 +358,10 @@ func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.S
 		case v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Synced(shard):
 			s.Rejected = append(s.Rejected, shard)
 			continue
-		case scanned && rd.local.Clock.Elapsed()-start > maxScanTime || q.Limit > 0 && len(s.Keys) >= q.Limit:
+		}
+		outOfTime := scanned && rd.local.Clock.Elapsed()-start > maxScanTime
+		pageIsFull := q.Limit > 0 && len(s.Keys) >= q.Limit
+		if outOfTime || pageIsFull {
 			s.Next = protocol.Cursor{Hash: ring.FirstHash(shard)}
 			return s
 		}

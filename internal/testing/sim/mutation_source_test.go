@@ -118,7 +118,7 @@ var sourceMutations = []mutation{
 		edits: []edit{{"internal/state/store/store.go", " || now.TagDeleted != base.TagDeleted", ""}},
 	},
 	sourceRule("tags: a conditional write fails if its base was swept", "TestDeleteTagDuringConditionalWrite",
-		"internal/state/store/store.go", " || base.HasEntry && !now.HasEntry", ""),
+		"internal/state/store/store.go", "swept := base.HasEntry && !now.HasEntry", "swept := false"),
 	sourceRule("tags: a dead load on a replica is no conflict", "TestIfAbsentIgnoresDeadLoadOnReplica",
 		"internal/engine/replication/prepare.go", "!wr.hasFreshValue(ns, key) {", "false {"),
 	sourceRule("tags: a deletion outlasts the leases of removed members", "TestDeleteTagOutlastsLeaseOfRemovedMember",

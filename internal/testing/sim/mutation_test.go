@@ -154,7 +154,7 @@ var mainMutations = []mutation{
 		},
 	},
 	{name: "load: a write detaches the key's in-flight loads", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/state/store/store.go", "if e.Order.IsWrite() && (", "if false && ("},
+		{"internal/state/store/store.go", "if e.Order.IsWrite() && !onlyTouches", "if false && !onlyTouches"},
 	}},
 	{
 		name:  "load: a loaded value is older than writes made since the load started",
@@ -166,7 +166,7 @@ var mainMutations = []mutation{
 				"e.Order = order",
 				"e.Order = version.OfWrite(l.local.HLC.Next())",
 			},
-			{"internal/state/store/store.go", "if e.Order.IsWrite() && (", "if false && ("},
+			{"internal/state/store/store.go", "if e.Order.IsWrite() && !onlyTouches", "if false && !onlyTouches"},
 		},
 	},
 	{name: "load: concurrent loads of a key are coalesced", plan: "loads", seeds: 20, edits: []edit{
@@ -255,8 +255,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/read/read.go",
-				"r.hasNoEntry() && g.CanLoad && !ns.CanLoad()",
-				"r.hasNoEntry() && g.CanLoad && false",
+				"onlyCallerCanLoad := g.CanLoad && !ns.CanLoad()",
+				"onlyCallerCanLoad := false",
 			},
 		},
 	},
@@ -562,8 +562,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/read/read.go",
-				"if errors.Is(r.Err, errNoOwner) &&\n\t\t\trd.local.View.Load() == v ",
-				"if ctx == nil ",
+				"if ownersAreSilent && ",
+				"if false && ownersAreSilent && ",
 			},
 		},
 	},

@@ -61,8 +61,8 @@ var updateMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/state/store/store.go",
-				"\t\tif base != nil {\n",
-				"\t\tif base != nil {\n\t\t\ts.announceEntry(ns, key, e, from)\n",
+				"if base != nil && ",
+				"if base != nil {\n\t\t\ts.announceEntry(ns, key, e, from)\n\t\t}\n\t\tif base != nil && ",
 			},
 		},
 	},
