@@ -66,10 +66,16 @@ func TestLayers(t *testing.T) {
 	}
 }
 
-// TestProtocolDocReferencesExist checks that every file named in
-// docs/PROTOCOL.md exists and contains the identifier that is cited with it.
-func TestProtocolDocReferencesExist(t *testing.T) {
-	text, err := os.ReadFile(path.Join(root, "docs/PROTOCOL.md"))
+// TestDocReferencesExist checks that every file named in the documents on the
+// design exists, and contains the identifier that is cited with it.
+func TestDocReferencesExist(t *testing.T) {
+	for _, doc := range []string{"PROTOCOL.md", "ARCHITECTURE.md"} {
+		t.Run(doc, func(t *testing.T) { checkReferences(t, doc) })
+	}
+}
+
+func checkReferences(t *testing.T, doc string) {
+	text, err := os.ReadFile(path.Join(root, "docs", doc))
 	require.NoError(t, err)
 	read := func(name string) string {
 		candidates, err := filepath.Glob(path.Join(root, "internal/*", name))
@@ -78,7 +84,8 @@ func TestProtocolDocReferencesExist(t *testing.T) {
 		require.NoError(t, err)
 		return string(file)
 	}
-	for _, m := range regexp.MustCompile("`([A-Za-z.]+)`, ([a-z_/]+\\.go)\\b").FindAllStringSubmatch(string(text), -1) {
+	reference := regexp.MustCompile("`([A-Za-z.]+)`,\\s+([a-z_/]+\\.go)\\b")
+	for _, m := range reference.FindAllStringSubmatch(string(text), -1) {
 		name := m[1][strings.LastIndex(m[1], ".")+1:]
 		require.True(
 			t,
