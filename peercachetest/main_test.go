@@ -1,4 +1,4 @@
-package peercachetest
+package peercachetest_test
 
 import (
 	"testing"

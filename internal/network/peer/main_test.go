@@ -3,7 +3,7 @@ package peer_test
 import (
 	"testing"
 
-	"github.com/peercache/peercache/internal/testing/clustertest"
+	"go.uber.org/goleak"
 )
 
-func TestMain(m *testing.M) { clustertest.Main(m) }
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

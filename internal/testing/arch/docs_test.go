@@ -79,7 +79,7 @@ func TestExportedNamesAreDocumented(t *testing.T) {
 // exists.
 func TestProtocolDocTestsExist(t *testing.T) {
 	var tests strings.Builder
-	for _, dir := range []string{"test", "test/process", "internal/*/*"} {
+	for _, dir := range []string{"test", "test/components", "test/process", "internal/*/*"} {
 		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
 		require.NoError(t, err)
 		for _, name := range names {

@@ -22,14 +22,14 @@ var claimMutations = []mutation{
 		"internal/engine/load/load.go", "!f.call.abandon()", "false"),
 	{
 		name: "query: a key that is being loaded is known",
-		test: []string{"./internal/engine/load", "TestKeyQueryReportsKnownKeys"},
+		test: []string{"./test/components", "TestKeyQueryReportsKnownKeys"},
 		edits: []edit{
 			{"internal/engine/read/read.go", "if rd.loader.IsLoading(ns, key) {", "if false {"},
 		},
 	},
 	{
 		name: "query: a known key is fetched before the load",
-		test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"},
+		test: []string{"./test/components", "TestPrimaryChangesDuringLoad"},
 		edits: []edit{
 			{"internal/engine/repair/keyquery.go", "if !known {", "if !known || true {"},
 		},

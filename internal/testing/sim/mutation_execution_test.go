@@ -13,6 +13,6 @@ var executionMutations = []mutation{
 		"internal/engine/replication/serve.go", "\t\treturn peer.InlineTimeout\n", "\t\treturn time.Hour\n"),
 	sourceRule("execution: a stalled replica leaves room for other writes", "TestStalledReplicaBlocksNoOtherWrites",
 		"internal/engine/replication/lanes.go", "key.owners |= 1 << (i % 64)", "key.owners, _ = 3, i"),
-	engineRule("execution: a failed condition ends the turn", "replication", "TestConflictChangesNothing",
+	componentRule("execution: a failed condition ends the turn", "TestConflictChangesNothing",
 		machineFile, "\t\tm.hasTurn = true\n", ""),
 }

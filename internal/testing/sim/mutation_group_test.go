@@ -13,12 +13,19 @@ func groupMutation(rule, test, file, before, after string) mutation {
 	}
 }
 
+// groupClusterMutation is like groupMutation, for a test in test/components.
+func groupClusterMutation(rule, test, file, before, after string) mutation {
+	m := groupMutation(rule, test, file, before, after)
+	m.test = []string{"./test/components", test}
+	return m
+}
+
 // groupMutations lists the rules that prevent a second consensus group and the
 // silent loss of linearizable data.
 var groupMutations = []mutation{
 	groupMutation("leases need MinMembers", "TestLeasesNeedMinMembers",
 		"group/tracker.go", " != nil && l.hasMinMembers(g, now)", " != nil"),
-	groupMutation("founding needs MinMembers", "TestFoundingNeedsMinMembers",
+	groupClusterMutation("founding needs MinMembers", "TestFoundingNeedsMinMembers",
 		"group/recovery.go", "staying < r.settings.MinMembers &&", "staying < 1 &&"),
 	groupMutation("the largest settings apply", "TestLargestSettingsApply",
 		"group/tracker.go", "wanted = wanted.Max(r.settings)", "wanted = r.settings"),
@@ -56,13 +63,13 @@ var groupMutations = []mutation{
 		"group/voters.go", "now) >= silenceTimeout(g.Lease)", "now) >= g.Lease"),
 	groupMutation("a recovery needs every required process", "TestPlanRecovery",
 		"group/recovery.go", "case len(missing) > 0:", "case false:"),
-	groupMutation("a recovery waits out old leases", "TestRecoveryWaitsOutLeases",
+	groupClusterMutation("a recovery waits out old leases", "TestRecoveryWaitsOutLeases",
 		"group/recovery.go", "|| stableFor < wait {", "|| stableFor < wait && !r.heard {"),
 	groupMutation("a member that announced a group is required", "TestProposalMustInclude",
 		"group/survey.go", "slices.Clone(g.witnesses)", "slices.Clone(g.witnesses[:0])"),
 	groupMutation("a dead voter's successor is required", "TestProposalMustInclude",
 		"group/survey.go", "g.deaths[m.Incarnation])", "ring.Member{})"),
-	groupMutation("the members of an accepted proposal are required", "TestCoordinatorFailsAfterAcceptance",
+	groupClusterMutation("the members of an accepted proposal are required", "TestCoordinatorFailsAfterAcceptance",
 		"group/survey.go", "append(pending, p.Members...)", "append(pending, p.Members[:0]...)"),
 	groupMutation("a member checks a proposal against its own knowledge", "TestProposalMustInclude",
 		"group/recovery.go", "if !ring.Contains(p.Members, m.Incarnation) &&", "if false &&"),
@@ -82,12 +89,12 @@ var groupMutations = []mutation{
 		"group/survey.go", "compareBool(other.InUse, own.InUse),", ""),
 	groupMutation("a leaderless group does not yield to a much smaller group", "TestYieldsTo",
 		"group/survey.go", "2*otherSize > ownSize", "true"),
-	groupMutation("retirement proves a death", "TestRetirementProvesDeath",
+	groupClusterMutation("retirement proves a death", "TestRetirementProvesDeath",
 		"group/survey.go", "if q.Retired != 0 {", "if false {"),
 	groupMutation("a refused connection proves no death", "TestProofOfDeath",
 		"group/survey.go", "var refusal *mux.HandshakeError\n\tif !errors.As(err, &refusal) ||",
 		"refusal := &mux.HandshakeError{Code: mux.RefusedSelf}\n\tif _ = errors.As(err, &refusal); err == nil ||"),
-	groupMutation("a reset spares members of the view", "TestResetWithQuorum",
+	groupClusterMutation("a reset spares members of the view", "TestResetWithQuorum",
 		"group/reset.go", " || r.inView(id):", ":"),
 }
 
@@ -97,11 +104,11 @@ var logMutations = []mutation{
 		"group/tracker.go", "next.MinMembers = raised.MinMembers", ""),
 	groupMutation("the smallest capacity applies", "TestSmallestCapacityApplies",
 		"group/tracker.go", "min(capacity, r.capacity)", "r.capacity"),
-	groupMutation("data is kept only if it is current", "TestRecoveryAfterRestarts",
+	groupClusterMutation("data is kept only if it is current", "TestRecoveryAfterRestarts",
 		"group/recovery.go", "return absent <= present", "return absent <= present+1"),
 	groupMutation("a recovery starts from the latest log", "TestPlanRecovery",
 		"group/recovery.go", "-a.LogEnd.Compare(b.LogEnd),", ""),
-	groupMutation("a recovery applies uncommitted entries", "TestRecoveryKeepsAcknowledged",
+	groupClusterMutation("a recovery applies uncommitted entries", "TestRecoveryKeepsAcknowledged",
 		"group/log.go", "range tail {", "range tail[:0] {"),
 	groupMutation("a member whose log has changed rejects a proposal", "TestOutdatedProposal",
 		"group/recovery.go", " || g.logEnd() != p.LogEnd", ""),
@@ -111,19 +118,19 @@ var logMutations = []mutation{
 		"group/log.go", "case mayReturn:", "case false:"),
 	groupMutation("a voter does not return without its log", "TestDormantGroup",
 		"group/log.go", "g.released = true", ""),
-	groupMutation("a quorum confirms the leader before a read or a lease", "TestIsolatedLeader",
+	groupClusterMutation("a quorum confirms the leader before a read or a lease", "TestIsolatedLeader",
 		"group/leader.go", "g.replica.Confirm(g.confirmToken)", "l.serveConfirmed([]uint64{g.confirmToken})"),
-	groupMutation("a leader serves only with a lease", "TestLeaderNeedsMinMembers",
+	groupClusterMutation("a leader serves only with a lease", "TestLeaderNeedsMinMembers",
 		"group/leader.go", " && g.HasLease()", ""),
-	groupMutation("an old command is rejected", "TestOutdatedCommand",
+	groupClusterMutation("an old command is rejected", "TestOutdatedCommand",
 		"group/leader.go", " || now-c.sentAt > MaxRequestAge", ""),
-	groupMutation("a command from another term is rejected", "TestOutdatedCommand",
+	groupClusterMutation("a command from another term is rejected", "TestOutdatedCommand",
 		"group/leader.go", " || sent.Term != l.term", ""),
-	groupMutation("an idle leader keeps the clocks current", "TestLogTimeFollows",
+	groupClusterMutation("an idle leader keeps the clocks current", "TestLogTimeFollows",
 		"group/leader.go", " || now-l.appendedAt >= clockInterval", ""),
 	groupMutation("a delayed entry does not set the clock back", "TestDelayedEntry",
 		"group/log.go", "if term == c.term {", "if false {"),
-	groupMutation("messages shrink on a slow link", "TestWindowFollows",
+	groupClusterMutation("messages shrink on a slow link", "TestWindowFollows",
 		"group/transport.go", "case delay > 2*w.target:", "case false:"),
 	groupMutation("a retry gets the first outcome", "TestRetriesAreAppliedOnce",
 		"linear/machine.go", "; known != nil {", "; false {"),

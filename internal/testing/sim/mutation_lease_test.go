@@ -1,7 +1,7 @@
 package sim_test
 
 // coherenceTest returns the test field for a cluster test of near copies.
-func coherenceTest(name string) []string { return []string{"./internal/engine/coherence", name} }
+func coherenceTest(name string) []string { return []string{"./test/components", name} }
 
 // leaseScripts is the test field for the scripts of the lease state machines.
 var leaseScripts = []string{"./internal/state/lease", "TestScripts"}

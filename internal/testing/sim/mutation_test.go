@@ -5,9 +5,12 @@ import (
 	"flag"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
@@ -57,7 +60,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "write: a write gets a version above any version held by a replica",
-		test: []string{"./internal/engine/replication", "TestWriteGetsVersionAboveReplicas"},
+		test: []string{"./test/components", "TestWriteGetsVersionAboveReplicas"},
 		edits: []edit{
 			{machineFile, "if !isUnconditional || ", "if isUnconditional || "},
 		},
@@ -67,7 +70,7 @@ var mainMutations = []mutation{
 	}},
 	{
 		name: "write: an expired write is rejected and a known write is not reapplied",
-		test: []string{"./internal/engine/replication", "TestLateWriteIsRefused"},
+		test: []string{"./test/components", "TestLateWriteIsRefused"},
 		edits: []edit{
 			{
 				"internal/engine/replication/serve.go",
@@ -88,21 +91,21 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "write: an expired Clear is rejected",
-		test: []string{"./internal/engine/replication", "TestAbandonedClearSpares"},
+		test: []string{"./test/components", "TestAbandonedClearSpares"},
 		edits: []edit{
 			{"internal/engine/replication/clear.go", "watermark.Time > until", "watermark.Time == 0"},
 		},
 	},
 	{
 		name: "write: a write first aborts abandoned writes of its key",
-		test: []string{"./internal/engine/replication", "TestAbandonedWriteDoesNotOvertake"},
+		test: []string{"./test/components", "TestAbandonedWriteDoesNotOvertake"},
 		edits: []edit{
 			{"internal/engine/fence/fence.go", "return t.size.Load() == 0", "return true"},
 		},
 	},
 	{
 		name: "write: a Clear is aborted before it fails over",
-		test: []string{"./internal/engine/replication", "TestClearOverABrokenConnection"},
+		test: []string{"./test/components", "TestClearOverABrokenConnection"},
 		edits: []edit{
 			{"internal/engine/replication/clear.go", "&& call.Sent {", "&& call == nil {"},
 		},
@@ -116,14 +119,14 @@ var mainMutations = []mutation{
 	}},
 	{
 		name: "write: a retry queries the replicas for an earlier attempt",
-		test: []string{"./internal/engine/replication", "TestRetryAfterPrimaryDiesIsIdempotent"},
+		test: []string{"./test/components", "TestRetryAfterPrimaryDiesIsIdempotent"},
 		edits: []edit{
 			{"internal/engine/replication/execution.go", "wr.recoverAttempts(ctx, ns, writes)", ""},
 		},
 	},
 	{
 		name: "write: a write that was applied and then superseded gets no new version",
-		test: []string{"./internal/engine/replication", "TestPausedPrimaryDoesNotRepeatWrite"},
+		test: []string{"./test/components", "TestPausedPrimaryDoesNotRepeatWrite"},
 		edits: []edit{
 			{
 				"internal/engine/replication/replica.go",
@@ -174,7 +177,7 @@ var mainMutations = []mutation{
 	}},
 	{
 		name: "load: a load keeps running for callers whose connection broke",
-		test: []string{"./internal/engine/load", "TestConnectionBreaksDuringLoad"},
+		test: []string{"./test/components", "TestConnectionBreaksDuringLoad"},
 		edits: []edit{
 			{"internal/engine/load/load.go", "case f.phase == running:", "case f == nil:"},
 		},
@@ -221,12 +224,12 @@ var mainMutations = []mutation{
 	},
 	{
 		name:  "load: a fast miss checks for a load in flight",
-		test:  []string{"./internal/engine/load", "TestMissBeforeLoadNeedsNoHandler"},
+		test:  []string{"./test/components", "TestMissBeforeLoadNeedsNoHandler"},
 		edits: []edit{{"internal/engine/read/read.go", "if rd.loader.IsLoading(ns, key) {", "if false {"}},
 	},
 	{
 		name: "load: a new owner waits for the previous owner's load",
-		test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"},
+		test: []string{"./test/components", "TestPrimaryChangesDuringLoad"},
 		edits: []edit{
 			{
 				"internal/engine/repair/readrepair.go",
@@ -237,14 +240,14 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "load: a new owner waits for a departed member's load",
-		test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"},
+		test: []string{"./test/components", "TestPrimaryChangesDuringLoad"},
 		edits: []edit{
 			{"internal/state/cluster/view.go", "v.departed = departedMembers(before, v, now)", "v.departed = nil"},
 		},
 	},
 	{
 		name: "load: a value loaded for another owner is replicated before the load returns",
-		test: []string{"./internal/engine/load", "TestValueLoadedByPreviousOwnerIsFound"},
+		test: []string{"./test/components", "TestValueLoadedByPreviousOwnerIsFound"},
 		edits: []edit{
 			{"internal/engine/replication/replicator.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
 		},
@@ -770,28 +773,28 @@ var mainMutations = []mutation{
 	}},
 	{
 		name: "membership: a starting node without peers waits for its seeds",
-		test: []string{"./internal/network/membership", "TestPodsAreNotReadyBeforeTheirNameResolves"},
+		test: []string{"./test/components", "TestPodsAreNotReadyBeforeTheirNameResolves"},
 		edits: []edit{
 			{"internal/network/membership/ready.go", "if waiting == nil && ", "if (waiting == nil || true) && "},
 		},
 	},
 	{
 		name: "membership: seeds are trusted only if they list the node",
-		test: []string{"./internal/network/membership", "TestReadinessOfNodeWithoutPeers"},
+		test: []string{"./test/components", "TestReadinessOfNodeWithoutPeers"},
 		edits: []edit{
 			{"internal/network/membership/seedwait.go", "listed := false", "listed := true"},
 		},
 	},
 	{
 		name: "network: a node is not ready alone before it has tried all seeds",
-		test: []string{"./internal/network/membership", "TestReadinessWithManyStaticSeeds"},
+		test: []string{"./test/components", "TestReadinessWithManyStaticSeeds"},
 		edits: []edit{
 			{"internal/network/membership/discovery.go", "errors.Join(discoverErr, errRoundIncomplete)", "discoverErr"},
 		},
 	},
 	{
 		name: "membership: the wait for the seeds does not resume",
-		test: []string{"./internal/network/membership", "TestSeedWaitEnds"},
+		test: []string{"./test/components", "TestSeedWaitEnds"},
 		edits: []edit{
 			{
 				"internal/network/membership/seedwait.go",
@@ -802,7 +805,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "membership: one connection to itself does not prove a node's address",
-		test: []string{"./internal/network/membership", "TestLoadBalancerAsSeed"},
+		test: []string{"./test/components", "TestLoadBalancerAsSeed"},
 		edits: []edit{
 			{"internal/network/membership/seedwait.go", "selfDials = 10", "selfDials = 1"},
 		},
@@ -917,14 +920,14 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: a snapshot dated in the future is rejected",
-		test: []string{"./internal/engine/backup", "TestRestoreRejectsSnapshotFromFuture"},
+		test: []string{"./test/components", "TestRestoreRejectsSnapshotFromFuture"},
 		edits: []edit{
 			{"internal/engine/backup/restore.go", "ahead > clock.MaxSkew {", "ahead > clock.MaxSkew*1000000 {"},
 		},
 	},
 	{
 		name: "backup: versions from the future are rejected",
-		test: []string{"./internal/engine/backup", "TestRestoreRejectsFutureVersions"},
+		test: []string{"./test/components", "TestRestoreRejectsFutureVersions"},
 		edits: []edit{
 			{
 				"internal/engine/backup/restore.go",
@@ -935,21 +938,21 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: entries that have expired since the snapshot are not restored",
-		test: []string{"./internal/engine/backup", "TestRestoreNeverExtendsTTL"},
+		test: []string{"./test/components", "TestRestoreNeverExtendsTTL"},
 		edits: []edit{
 			{"internal/engine/backup/restore.go", "max(r.startTime.UnixNano(), ", "max("},
 		},
 	},
 	{
 		name: "backup: a restored TTL never exceeds the TTL at the time of the snapshot",
-		test: []string{"./internal/engine/backup", "TestRestoreWithLaggingClock"},
+		test: []string{"./test/components", "TestRestoreWithLaggingClock"},
 		edits: []edit{
 			{"internal/engine/backup/restore.go", ", s.Time.UnixNano()))", "))"},
 		},
 	},
 	{
 		name: "backup: a restore does not overwrite newer entries",
-		test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"},
+		test: []string{"./test/components", "TestRestoreKeepsNewerWrites"},
 		edits: []edit{
 			{
 				"internal/engine/repair/snapshot.go",
@@ -965,7 +968,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: entries below the clear watermark are not restored",
-		test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"},
+		test: []string{"./test/components", "TestRestoreKeepsNewerWrites"},
 		edits: []edit{
 			{
 				"internal/engine/repair/snapshot.go",
@@ -976,7 +979,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: entries below the GC watermark are not restored",
-		test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"},
+		test: []string{"./test/components", "TestRestoreKeepsNewerWrites"},
 		edits: []edit{
 			{
 				"internal/engine/repair/snapshot.go",
@@ -992,14 +995,14 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: tombstones are restored",
-		test: []string{"./internal/engine/backup", "TestRestoreOlderSnapshotAfterNewer/0s"},
+		test: []string{"./test/components", "TestRestoreOlderSnapshotAfterNewer/0s"},
 		edits: []edit{
 			{"internal/engine/backup/restore.go", "if tombstones && s.Tombstones == 0 {", "if tombstones {"},
 		},
 	},
 	{
 		name: "backup: GC watermarks are restored",
-		test: []string{"./internal/engine/backup", "TestRestoreOlderSnapshotAfterNewer"},
+		test: []string{"./test/components", "TestRestoreOlderSnapshotAfterNewer"},
 		edits: []edit{
 			{
 				"internal/engine/repair/snapshot.go",
@@ -1010,7 +1013,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: loaded values older than MaxAge are not restored",
-		test: []string{"./internal/engine/backup", "TestRestoreOfLoadedValues"},
+		test: []string{"./test/components", "TestRestoreOfLoadedValues"},
 		edits: []edit{
 			{
 				"internal/engine/backup/restore.go",
@@ -1021,7 +1024,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: values are restored even before their cache is created",
-		test: []string{"./internal/engine/backup", "TestRestoreBeforeCacheIsCreated"},
+		test: []string{"./test/components", "TestRestoreBeforeCacheIsCreated"},
 		edits: []edit{
 			{
 				"internal/engine/repair/snapshot.go",
@@ -1033,7 +1036,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "backup: a restored shard triggers anti-entropy",
-		test: []string{"./internal/engine/backup", "TestRestoredEntryIsReplicated"},
+		test: []string{"./test/components", "TestRestoredEntryIsReplicated"},
 		edits: []edit{
 			{"internal/engine/repair/snapshot.go", "if f.applied && !own {", "if f.applied && own {"},
 		},
@@ -1166,4 +1169,38 @@ func TestMutationsFitTheProduct(t *testing.T) {
 	for _, m := range table {
 		t.Run(m.name, func(t *testing.T) { m.apply(t) })
 	}
+}
+
+// TestMutationsNameExistingTests checks that the test of each mutation is in the
+// package that the mutation names.
+func TestMutationsNameExistingTests(t *testing.T) {
+	tests := make(map[string][]string) // by package
+	for _, m := range table {
+		if m.test == nil {
+			continue
+		}
+		pkg := m.test[0]
+		if tests[pkg] == nil {
+			tests[pkg] = testNames(t, pkg)
+		}
+		pattern, _, _ := strings.Cut(m.test[1], "/")
+		found := slices.ContainsFunc(tests[pkg], regexp.MustCompile(pattern).MatchString)
+		assert.True(t, found, "mutation %q: no test in %s matches %s", m.name, pkg, pattern)
+	}
+}
+
+// testNames returns the names of the tests and fuzz targets of a package.
+func testNames(t *testing.T, pkg string) (names []string) {
+	t.Helper()
+	files, err := filepath.Glob(filepath.Join(root, pkg, "*_test.go"))
+	require.NoError(t, err)
+	declaration := regexp.MustCompile(`\nfunc ((?:Test|Fuzz)\w*)`)
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		require.NoError(t, err)
+		for _, match := range declaration.FindAllSubmatch(text, -1) {
+			names = append(names, string(match[1]))
+		}
+	}
+	return names
 }

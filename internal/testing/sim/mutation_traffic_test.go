@@ -3,7 +3,7 @@ package sim_test
 var trafficMutations = []mutation{
 	{
 		name: "traffic: an absence is verified after the holder is registered",
-		test: []string{"./internal/engine/coherence", "TestAbsenceIsVerified"},
+		test: []string{"./test/components", "TestAbsenceIsVerified"},
 		edits: []edit{{
 			"internal/engine/coherence/coherence.go",
 			"l.store.IsMissing(ns, key)", "true",
@@ -11,7 +11,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: an absence does not stop a load",
-		test: []string{"./internal/engine/coherence", "TestLoadEndsAbsence"},
+		test: []string{"./test/components", "TestLoadEndsAbsence"},
 		edits: []edit{{
 			"internal/engine/read/hits.go",
 			"if mayLoad ||", "if false ||",
@@ -19,7 +19,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: a load waits for the holders of the absence",
-		test: []string{"./internal/engine/coherence", "TestLoadEndsAbsence"},
+		test: []string{"./test/components", "TestLoadEndsAbsence"},
 		edits: []edit{{
 			"internal/state/lease/directory.go",
 			"return !b.missing", "return true",
@@ -27,7 +27,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: a restore waits for invalidations",
-		test: []string{"./internal/engine/coherence", "TestRestoreEndsAbsence"},
+		test: []string{"./test/components", "TestRestoreEndsAbsence"},
 		edits: []edit{{
 			"peers.go",
 			"n.leases.Flush(ctx)", "ctx.Err()",
@@ -35,7 +35,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: a write that is not stored invalidates",
-		test: []string{"./internal/engine/coherence", "TestWriteThatIsNotStoredEndsAbsence"},
+		test: []string{"./test/components", "TestWriteThatIsNotStoredEndsAbsence"},
 		edits: []edit{{
 			"internal/state/store/store.go",
 			"in flight.\n\ts.invalidate(ns, key)", "in flight.",
@@ -43,7 +43,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: a scan of absent keys gets few leases",
-		test: []string{"./internal/engine/coherence", "TestScanOfAbsentKeys"},
+		test: []string{"./test/components", "TestScanOfAbsentKeys"},
 		edits: []edit{{
 			"internal/engine/read/lease.go",
 			"!reg.WantsAbsence(s.key, position)", "false",
@@ -51,7 +51,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: a waiter gets an earlier result only through a hit",
-		test: []string{"./internal/engine/coherence", "TestSharedMissIsNotStale"},
+		test: []string{"./test/components", "TestSharedMissIsNotStale"},
 		edits: []edit{{
 			"internal/engine/read/coalesce.go",
 			"r.Err == ErrLookAgain ||", "r.Offered ||",
@@ -59,7 +59,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: a stalling holder is suspended",
-		test: []string{"./internal/engine/coherence", "TestOnlyStallingHolderIsSuspended"},
+		test: []string{"./test/components", "TestOnlyStallingHolderIsSuspended"},
 		edits: []edit{{
 			"internal/state/lease/directory.go",
 			"d.penalizeLocked(member, minSuspension)", "",
@@ -67,7 +67,7 @@ var trafficMutations = []mutation{
 	},
 	{
 		name: "traffic: a distant holder is not suspended",
-		test: []string{"./internal/engine/coherence", "TestOnlyStallingHolderIsSuspended"},
+		test: []string{"./test/components", "TestOnlyStallingHolderIsSuspended"},
 		edits: []edit{{
 			"internal/state/lease/stalls.go",
 			"delay <= stallFactor*roundTrip", "false",
