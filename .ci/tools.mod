@@ -1,7 +1,7 @@
 // The tools that .ci/run uses. They are kept out of go.mod so that programs that
 // import peercache do not depend on them. To run the linter:
 //
-//	go tool -modfile=tools.mod golangci-lint run ./...
+//	go tool -modfile=.ci/tools.mod golangci-lint run ./...
 module github.com/peercache/peercache
 
 go 1.26.0
