@@ -120,6 +120,7 @@ func exportedReceiver(recv *ast.FieldList) bool {
 
 // TestReadmeProgramCompiles vets the first Go code block of the README.
 func TestReadmeProgramCompiles(t *testing.T) {
+	long.Medium(t) // With an empty build cache, go vet analyzes all dependencies.
 	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
 	require.NoError(t, err)
 	_, program, _ := strings.Cut(string(readme), "```go\n")
