@@ -279,7 +279,7 @@ func TestExpiryBeyondMaxTTL(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			requireReply(t, other, fmt.Sprint(":0|:0|:", at), "EXPIREAT k %d GT\nEXPIREAT k %[1]d LT\nEXPIRETIME k", at)
 			requireReply(t, other, ":1|:1", "EXPIREAT k %d LT\nEXPIREAT k %d GT", at-1, at)
-			requireReply(t, other, fmt.Sprint(":", 100*365*24*60*60), "TTL k")
+			requireReply(t, other, fmt.Sprint(":", int64(100*365*24*60*60)), "TTL k")
 		}
 
 		cache, err := peercache.LookupCache[front.Item](c.Nodes[2], "custom")

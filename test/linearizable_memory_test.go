@@ -165,7 +165,7 @@ func TestRestartedVoterCatchesUpWithFullCache(t *testing.T) {
 					})
 				})
 				c.Network.RateAll(tc.rate)
-				stop := keepCalling(t, time.Duration(size*4e9/tc.rate), func(i int) error {
+				stop := keepCalling(t, size*4*time.Second/time.Duration(tc.rate), func(i int) error {
 					return cache.Set(t.Context(), fmt.Sprint("fill", i%count), strings.Repeat("w", size))
 				})
 				restarted, err := peercache.New(c.Restart(victim), "c", cache.Options())

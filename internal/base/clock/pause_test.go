@@ -53,7 +53,9 @@ func TestCoarseNowDetectsPause(t *testing.T) {
 		noticed++
 		require.Zero(t, p.lastCheck.Load(), "lastCheck was updated before onPause returned")
 	})
-	p.CheckCycles = 1 << 10 // pretend that the cycle counter is usable
+	if cycles() != 0 { // Some architectures have no cycle counter.
+		p.CheckCycles = 1 << 10 // pretend that the cycle counter is usable
+	}
 	p.CoarseNow()
 	elapsed = time.Minute
 	for start := cycles(); cycles()-start < 1<<10 && start != 0; {

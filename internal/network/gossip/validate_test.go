@@ -99,7 +99,7 @@ func TestValidatePacket(t *testing.T) {
 	require.EqualValues(t, 9, got.incarnation)
 	require.Equal(t, testName, string(got.node))
 	require.NoError(t, validatePacket(ackPacket(1<<31+5), func(m message) { got = m }))
-	require.EqualValues(t, 1<<31+5, got.seq)
+	require.EqualValues(t, uint32(1<<31+5), got.seq)
 }
 
 func TestValidateStream(t *testing.T) {

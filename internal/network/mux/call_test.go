@@ -501,7 +501,9 @@ func TestConnectionFailsUnderLoad(t *testing.T) {
 	for i := range 20 {
 		cn, sn := tcpPair(t)
 		c := New(cn, Options{Serve: echo})
-		s := New(&failingConn{Conn: sn, left: int64(1000 * (i + 1))}, Options{Serve: echo})
+		failing := &failingConn{Conn: sn}
+		failing.left.Store(int64(1000 * (i + 1)))
+		s := New(failing, Options{Serve: echo})
 		var wg sync.WaitGroup
 		var failed atomic.Int32
 		for range 50 {
@@ -526,11 +528,11 @@ func TestConnectionFailsUnderLoad(t *testing.T) {
 // failingConn is a net.Conn whose writes fail after a given number of bytes.
 type failingConn struct {
 	net.Conn
-	left int64
+	left atomic.Int64
 }
 
 func (c *failingConn) Write(b []byte) (int, error) {
-	if left := atomic.AddInt64(&c.left, -int64(len(b))); left < 0 {
+	if left := c.left.Add(-int64(len(b))); left < 0 {
 		n, _ := c.Conn.Write(b[:max(0, len(b)+int(left))])
 		return n, fmt.Errorf("cable cut")
 	}

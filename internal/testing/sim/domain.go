@@ -329,10 +329,10 @@ func (w *World) settled() bool {
 
 // fingerprintLocked returns a value that changes whenever the state of any
 // member changes.
-func (w *World) fingerprintLocked() int {
-	sum := w.faults.losses<<32 + len(w.links.cuts)
+func (w *World) fingerprintLocked() int64 {
+	sum := int64(w.faults.losses)<<32 + int64(len(w.links.cuts))
 	for _, m := range w.members {
-		sum += m.domainChanges << 8
+		sum += int64(m.domainChanges) << 8
 		for _, b := range []bool{m.running, m.starting, m.leaving, m.paused, m.skewed, m.overloaded} {
 			sum *= 3
 			if b {
