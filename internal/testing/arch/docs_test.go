@@ -79,7 +79,7 @@ func TestExportedNamesAreDocumented(t *testing.T) {
 // exists.
 func TestProtocolDocTestsExist(t *testing.T) {
 	var tests strings.Builder
-	for _, dir := range []string{"test", "test/process", "internal/*/*"} {
+	for _, dir := range []string{"test", "test/components", "test/process", "internal/*/*"} {
 		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
 		require.NoError(t, err)
 		for _, name := range names {
@@ -120,6 +120,7 @@ func exportedReceiver(recv *ast.FieldList) bool {
 
 // TestReadmeProgramCompiles vets the first Go code block of the README.
 func TestReadmeProgramCompiles(t *testing.T) {
+	long.Medium(t) // With an empty build cache, go vet analyzes all dependencies.
 	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
 	require.NoError(t, err)
 	_, program, _ := strings.Cut(string(readme), "```go\n")
