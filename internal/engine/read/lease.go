@@ -30,8 +30,9 @@ func (rd *Reader) leaseScope(v *cluster.View, s *query, position int) protocol.L
 	} else if s.load || s.policy.AcceptsStale() { // A missing key is about to be loaded.
 		scope = protocol.LeaseNegative
 	}
-	if scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, s.shard) ||
-		!reg.Near.WantsLease(s.key, reg.ReadReplicas) {
+	// An owner keeps entries in its store, and needs a lease only for a key without an entry.
+	keptInStore := scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, s.shard)
+	if keptInStore || !reg.Near.WantsLease(s.key, reg.ReadReplicas) {
 		return protocol.NoLease
 	}
 	return scope
