@@ -196,7 +196,8 @@ func (c *core) forEach(ctx context.Context, q protocol.Scan, f func(*read.ScanIt
 				return nil
 			}
 		}
-		if q.From = next; next == (protocol.Cursor{}) {
+		q.From = next
+		if next == (protocol.Cursor{}) {
 			return nil
 		}
 	}

@@ -226,7 +226,8 @@ type readStart struct {
 // if ctx is done or the cache cannot serve. Without this check, a fast request
 // or load could succeed for a caller that has already been canceled.
 func (c *core) beginRead(ctx context.Context) (start readStart, r read.Result) {
-	if start.at = c.n.local.Pauses.Instant(); !c.linear {
+	start.at = c.n.local.Pauses.Instant()
+	if !c.linear {
 		start.recovered = c.n.membership.BeginRead(ctx)
 	}
 	r.Err = cmp.Or(c.checkServing(), ctx.Err())

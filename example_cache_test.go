@@ -509,7 +509,8 @@ func ExampleCache_Scan() {
 			log.Fatal(err)
 		}
 		all = append(all, keys...)
-		if cursor = next; cursor == 0 {
+		cursor = next
+		if cursor == 0 {
 			break
 		}
 	}

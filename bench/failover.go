@@ -100,7 +100,8 @@ func warm(g Getter, keys int, hasLoader bool) error {
 	for i := range errs {
 		wg.Go(func() {
 			for k := next.Add(1); k <= int64(keys) && errs[i] == nil; k = next.Add(1) {
-				if key := numberedKey(int(k) - 1).Name; hasLoader {
+				key := numberedKey(int(k) - 1).Name
+				if hasLoader {
 					_, errs[i] = g.Get(ctx, key)
 				} else {
 					errs[i] = g.(Setter).Set(ctx, key)

@@ -335,7 +335,8 @@ func (m *fleetMember) makeCalls() {
 			ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 			defer cancel()
 			var err error
-			if key := strconv.Itoa(rand.N(fleetKeys)); rand.N(10) == 0 {
+			key := strconv.Itoa(rand.N(fleetKeys))
+			if rand.N(10) == 0 {
 				err = m.cache.Set(ctx, key, key)
 			} else {
 				_, err = m.cache.Get(ctx, key)

@@ -232,7 +232,8 @@ func (l *loop) timed(
 ) (ops int, took time.Duration, misses int) {
 	before, known := processTime()
 	ops, took, misses = l.run(goroutines, length)
-	if after, _ := processTime(); known {
+	after, _ := processTime()
+	if known {
 		f[cpu] = float64((after - before).Nanoseconds()) / float64(ops)
 	}
 	return ops, took, misses

@@ -95,7 +95,8 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		}
 		var text strings.Builder
 		r.print(&text)
-		if text.WriteString(provenance); *write == "" {
+		text.WriteString(provenance)
+		if *write == "" {
 			_, err = io.WriteString(out, text.String())
 		} else {
 			err = writeSection(*write, text.String())

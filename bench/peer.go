@@ -224,7 +224,8 @@ func measureFetch(section, contender string, size int, s Settings) (f Figures, e
 	}
 	f["ops"] = float64(len(many.times)) / many.elapsed.Seconds()
 	f["p99many"] = float64(many.quantile(0.99).Nanoseconds()) / 1e6
-	if now, _ := cpuTime(os.Getpid(), pid); known {
+	now, _ := cpuTime(os.Getpid(), pid)
+	if known {
 		f["cpu"] = float64((now - spent).Nanoseconds()) / 1e3 / float64(len(many.times))
 	}
 	return f, nil

@@ -78,7 +78,8 @@ func measureBeside(contender string, s Settings) (f Figures, err error) {
 				for i := r; ctx.Err() == nil; i++ {
 					n, err := g.Get(ctx, largeKey(i%besideValues))
 					mu.Lock()
-					if bytes += int64(n); err != nil && ctx.Err() == nil {
+					bytes += int64(n)
+					if err != nil && ctx.Err() == nil {
 						failed = err
 					}
 					mu.Unlock()

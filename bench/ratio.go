@@ -127,8 +127,11 @@ func hitRatio(m Factory, trace []uint32, keys []Key, capacity int) (ratio float6
 		}
 		if peak > capacity {
 			high = bound
-		} else if found, low = hits, bound; peak >= capacity-capacity/200 {
-			break
+		} else {
+			found, low = hits, bound
+			if peak >= capacity-capacity/200 {
+				break
+			}
 		}
 		bound = bound * int64(capacity-capacity/400) / int64(max(peak, 1))
 		if try > 2 || bound <= low || bound >= high {

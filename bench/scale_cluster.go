@@ -177,7 +177,8 @@ func (c *scaleCluster) observe(f func()) scaleTraffic {
 	t.writesTo, c.writesTo = c.writesTo, map[string]float64{}
 	details := ""
 	for op, n := range c.requests {
-		if t.requests += n; n > 0 {
+		t.requests += n
+		if n > 0 {
 			details += fmt.Sprintf(" %d:%.0f", op, n)
 		}
 	}
@@ -210,7 +211,8 @@ type requestConn struct {
 // message and the identity message. No later write ends within a frame header.
 func (c *requestConn) Write(b []byte) (int, error) {
 	const purposeOffset = 15 // in the hello message
-	switch c.writes++; {
+	c.writes++
+	switch {
 	case c.writes == 2:
 		c.unframed = mux.Purpose(b[purposeOffset]) == mux.PurposeStream
 	case c.writes > 3 && !c.unframed:

@@ -145,7 +145,8 @@ func scaleJoin(c *scaleCluster) Figures {
 					return
 				}
 				copies.Add(1)
-				if <-joined; !isNear(cache, key) {
+				<-joined
+				if !isNear(cache, key) {
 					lost.Add(1)
 				}
 			})

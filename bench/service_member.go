@@ -308,7 +308,8 @@ func (c *caller) runPhase(phase uint32) {
 
 // nextKey returns the index of the next key in the Zipf sequence.
 func (c *caller) nextKey() uint32 {
-	if c.position++; c.position >= len(c.shared.sequence) {
+	c.position++
+	if c.position >= len(c.shared.sequence) {
 		c.position = 0
 	}
 	return c.shared.sequence[c.position]

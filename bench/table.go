@@ -42,7 +42,7 @@ func (r *Result) best(figure string, higherIsBetter bool) float64 {
 	best := math.NaN()
 	for _, c := range r.Section.Contenders {
 		v := r.summary(c, figure).median
-		better := higherIsBetter && v > best || !higherIsBetter && v < best
+		better := (higherIsBetter && v > best) || (!higherIsBetter && v < best)
 		if !isPeercache(c) && (math.IsNaN(best) || better) {
 			best = v
 		}

@@ -55,7 +55,8 @@ func newReplayConn(t testing.TB, request string) (*Server, *clientconn.Conn) {
 // times.
 func serveTimes(s *Server, c *clientconn.Conn, times int) error {
 	client := c.Net.(*replayConn)
-	if client.remaining = times; client.request[0] == '*' {
+	client.remaining = times
+	if client.request[0] == '*' {
 		return s.state.redis.Serve(c)
 	}
 	return s.state.memcached.Serve(c)

@@ -37,7 +37,7 @@ func readExchanges(t testing.TB, name string) (all []exchange) {
 	defer file.Close()
 	for lines := bufio.NewScanner(file); lines.Scan(); {
 		line := lines.Text()
-		if len(line) < 2 || line[0] != '>' && line[0] != '<' {
+		if len(line) < 2 || (line[0] != '>' && line[0] != '<') {
 			continue
 		}
 		text, err := strconv.Unquote(`"` + line[2:] + `"`)
@@ -71,7 +71,7 @@ func replay(t *testing.T, addr string, all []exchange, onReply func(reply string
 		require.NoError(t, err)
 		hasPlaceholder := placeholder.MatchString(e.reply)
 		quiet := 5 * time.Second
-		if e.reply == "" || onReply != nil && !hasPlaceholder {
+		if e.reply == "" || (onReply != nil && !hasPlaceholder) {
 			// Assume that the reply is complete if no data arrives for this
 			// long.
 			quiet = 50 * time.Millisecond

@@ -49,7 +49,7 @@ func (s *Server) detect(c *clientconn.Conn) (Protocol, error) {
 	isRedis := protocols&RESP != 0 && s.state.redis.IsCommand(word)
 	// Any word can be an HTTP method. GET is the only standard method that is also
 	// a command.
-	if string(word) == http.MethodGet || !isRedis && !memcached.IsCommand(word) {
+	if string(word) == http.MethodGet || (!isRedis && !memcached.IsCommand(word)) {
 		end, _, err := c.FindLine(0, maxFirstLine, clientconn.StateReading)
 		if err != nil {
 			return 0, err

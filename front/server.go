@@ -171,7 +171,7 @@ func (s *Server) Serve(ln net.Listener) error {
 			return ErrServerClosed
 		}
 		var timeout net.Error
-		if errors.As(err, &timeout) && timeout.Timeout() || isResourceExhausted(err) {
+		if (errors.As(err, &timeout) && timeout.Timeout()) || isResourceExhausted(err) {
 			s.log().Warn("front: accept failed; retrying", "err", err)
 			time.Sleep(backoff.Next())
 			continue

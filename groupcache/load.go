@@ -154,7 +154,8 @@ func (g *Group) trackLegacyRequest(key string, delta int) {
 	if g.legacyInFlight == nil {
 		g.legacyInFlight = make(map[string]int)
 	}
-	if g.legacyInFlight[key] += delta; g.legacyInFlight[key] == 0 {
+	g.legacyInFlight[key] += delta
+	if g.legacyInFlight[key] == 0 {
 		delete(g.legacyInFlight, key)
 	}
 }

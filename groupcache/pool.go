@@ -180,9 +180,9 @@ func (r *registry) newPool(self string, o *HTTPPoolOptions) *HTTPPool {
 // needs no escaping.
 func checkBasePath(base string) error {
 	unescaped := func(r rune) bool {
-		return r >= 'a' && r <= 'z' ||
-			r >= 'A' && r <= 'Z' ||
-			r >= '0' && r <= '9' ||
+		return (r >= 'a' && r <= 'z') ||
+			(r >= 'A' && r <= 'Z') ||
+			(r >= '0' && r <= '9') ||
 			strings.ContainsRune("-_.~/", r)
 	}
 	clean := path.Clean(base)

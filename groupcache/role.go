@@ -90,7 +90,8 @@ func (p *HTTPPool) startBackendLocked(role int) (*backend, error) {
 		p.mu.Unlock()
 	}
 	b, err := p.r.newBackendLocked(cfg, p)
-	if p.state.startErr = err; err != nil {
+	p.state.startErr = err
+	if err != nil {
 		return nil, err
 	}
 	if role == roleMember {

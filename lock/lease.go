@@ -52,7 +52,8 @@ func (l *Lease) Token() peercache.Version { return l.token }
 // background. ctx may be the lease's own context. If the cluster stays unavailable, the
 // lock becomes free when its ttl has passed.
 func (l *Lease) Unlock(ctx context.Context) error {
-	if l.cancel(errUnlocked); errors.Is(context.Cause(l.ctx), ErrLost) {
+	l.cancel(errUnlocked)
+	if errors.Is(context.Cause(l.ctx), ErrLost) {
 		return ErrLost
 	}
 	if errors.Is(context.Cause(ctx), errUnlocked) {
@@ -71,7 +72,7 @@ func (l *Lease) Unlock(ctx context.Context) error {
 func (l *Lease) take(ctx context.Context) error {
 	for {
 		e, held, err := l.locker.cache.LookupEntry(ctx, holderKey(l.key))
-		if err != nil || held && e.Value != l.id {
+		if err != nil || (held && e.Value != l.id) {
 			return cmp.Or(err, ErrHeld)
 		}
 		l.version = e.Version
@@ -90,7 +91,8 @@ func (l *Lease) write(ctx context.Context) error {
 	start := time.Now()
 	err := l.locker.cache.Set(ctx, holderKey(l.key), l.id,
 		peercache.IfVersion(l.version), peercache.ReportVersion(&l.version))
-	if l.mayHold = l.mayHold || !errors.Is(err, peercache.ErrConflict); err == nil {
+	l.mayHold = l.mayHold || !errors.Is(err, peercache.ErrConflict)
+	if err == nil {
 		l.writtenAt = start
 	}
 	return err
@@ -138,7 +140,8 @@ func (l *Lease) retry(ctx context.Context, write func(context.Context) error) (i
 		if err = write(ctx); errors.Is(err, peercache.ErrConflict) {
 			// A write with an unknown outcome may have changed the version.
 			var e peercache.Entry[string]
-			if e, _, err = l.locker.cache.LookupEntry(ctx, holderKey(l.key)); e.Value == l.id {
+			e, _, err = l.locker.cache.LookupEntry(ctx, holderKey(l.key))
+			if e.Value == l.id {
 				l.version = e.Version
 				continue
 			}

@@ -302,7 +302,8 @@ func TestRandomFaults(t *testing.T) {
 		}
 		for _, fault := range rand.Perm(5) {
 			order := rand.Perm(size)
-			switch i := order[0]; fault {
+			i := order[0]
+			switch fault {
 			case 0, 1, 2:
 				[]func(int){c.Kill, c.Vanish, c.Shutdown}[fault](i)
 				time.Sleep(rand.N(4 * time.Second))

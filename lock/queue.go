@@ -43,7 +43,8 @@ func (l *Locker) enter(ctx context.Context, key string) (leave func(), err error
 	drop := func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		if g.users--; g.users == 0 {
+		g.users--
+		if g.users == 0 {
 			delete(l.gates, key)
 		}
 	}
@@ -80,7 +81,8 @@ func (l *Locker) wait(ctx context.Context, lease *Lease) error {
 	defer w.dequeue()
 	var unavailable error
 	for err = l.try(ctx, lease); err != nil && ctx.Err() == nil; err = w.poll(ctx) {
-		if unavailable = nil; errors.Is(err, peercache.ErrUnavailable) {
+		unavailable = nil
+		if errors.Is(err, peercache.ErrUnavailable) {
 			unavailable = err
 		} else if !errors.Is(err, ErrHeld) {
 			return err
@@ -156,7 +158,8 @@ func (w *waiter) dequeue() {
 		}
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		if close(done); w.removals[key] == done {
+		close(done)
+		if w.removals[key] == done {
 			delete(w.removals, key)
 		}
 	})

@@ -77,7 +77,8 @@ func (q queue) push(ctx context.Context, b *batch) {
 	select {
 	case waiting := <-q:
 		merged := waiting.merge(b)
-		if q <- waiting; merged {
+		q <- waiting
+		if merged {
 			return
 		}
 	default:

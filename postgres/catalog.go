@@ -233,7 +233,8 @@ func (t table) fingerprint() fingerprint {
 		}
 		// A new file is the only trace of a period as an unlogged table, which the server
 		// forbids only for a table that is listed by name.
-		if shape = append(shape, r.OID, r.Version); i > 0 || !direct {
+		shape = append(shape, r.OID, r.Version)
+		if i > 0 || !direct {
 			shape = append(shape, r.File)
 		}
 	}

@@ -380,7 +380,7 @@ func chaosStale(tables []string, before, cached, after chaosVersions) (stale []s
 		for _, id := range chaosIDs() {
 			first, got, last := before[table][id], cached[table][id], after[table][id]
 			removed := first != 0 && last == 0
-			if got != last && (got < first || got > last && !removed) {
+			if got != last && (got < first || (got > last && !removed)) {
 				stale = append(stale, fmt.Sprintf("%s/%s: version %d, want %d to %d", table, id, got, first, last))
 			}
 		}

@@ -79,7 +79,7 @@ func (d *decoder) bind(m *pglogrepl.RelationMessage) {
 			i := slices.IndexFunc(m.Columns, func(c *pglogrepl.RelationMessageColumn) bool { return c.Name == name })
 			b.positions, b.hasOld = append(b.positions, i), b.hasOld && i >= 0 && m.Columns[i].Flags&1 != 0
 		}
-		if t.includes(m.RelationID) || !known && b.hasOld && t.mayHaveIncluded(m) {
+		if t.includes(m.RelationID) || (!known && b.hasOld && t.mayHaveIncluded(m)) {
 			d.bindings[m.RelationID] = append(d.bindings[m.RelationID], b)
 		}
 	}

@@ -27,7 +27,8 @@ func (f *Follower) runElections(ctx context.Context) {
 	for delay := time.Duration(0); sleep(ctx, delay); {
 		began := time.Now()
 		led, err := f.campaign(ctx)
-		switch delay = pollInterval; {
+		delay = pollInterval
+		switch {
 		case ctx.Err() != nil:
 			return
 		case errors.Is(err, peercache.ErrClosed):
@@ -66,7 +67,8 @@ func (f *Follower) campaign(ctx context.Context) (led bool, err error) {
 		return false, err
 	}
 	defer func() {
-		if l.release(); led && ctx.Err() == nil {
+		l.release()
+		if led && ctx.Err() == nil {
 			l.dropSlotIfStuck(ctx, err)
 		}
 	}()

@@ -237,7 +237,8 @@ func (l *leader) awaitVisible(ctx context.Context, xids []uint32) (s snapshot, e
 		err := l.leaderDB.queryRow(ctx, query, []any{l.name, l.conn.PID()},
 			&s.xmax, &s.running, &holdsSlot, &server.StandbyNames, &server.Application)
 		var problems SetupError
-		switch checkStandbyNames(&problems, &server); {
+		checkStandbyNames(&problems, &server)
+		switch {
 		case err != nil:
 			return s, fmt.Errorf("postgres: read snapshot: %w", err)
 		case problems.Problems != nil:
@@ -246,7 +247,8 @@ func (l *leader) awaitVisible(ctx context.Context, xids []uint32) (s snapshot, e
 		case !holdsSlot:
 			return s, errDeposed
 		}
-		if xids = slices.DeleteFunc(xids, s.hasEnded); len(xids) == 0 {
+		xids = slices.DeleteFunc(xids, s.hasEnded)
+		if len(xids) == 0 {
 			return s, nil
 		}
 		if !shared && time.Since(start) > syncInterval {
@@ -272,10 +274,11 @@ func (f *Follower) invalidate(ctx context.Context, b *batch) error {
 	var cleared cache // cache that the previous call has cleared, or nil
 	for i, c := range b.changes {
 		rule := &f.rules[i]
-		if rule.cache == cleared || c.clearReason == "" && len(c.names) == 0 {
+		if rule.cache == cleared || (c.clearReason == "" && len(c.names) == 0) {
 			continue
 		}
-		if cleared = nil; c.clearReason != "" {
+		cleared = nil
+		if c.clearReason != "" {
 			cleared = rule.cache
 			f.log.Warn("clearing cache", "cache", rule.cache.Name(), "table", rule.table, "reason", c.clearReason)
 			if err := retry(ctx, rule.cache.Clear); err != nil {

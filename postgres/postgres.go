@@ -259,7 +259,8 @@ func (f *Follower) setUp(ctx context.Context) (err error) {
 		f.checkpoints.Close()
 		return checkErr
 	}
-	if f.report(time.Now(), checkErr); checkErr == nil {
+	f.report(time.Now(), checkErr)
+	if checkErr == nil {
 		f.warnIfWALIsUnlimited(ctx)
 		// Creating a slot waits for open transactions. If that takes long, the first leader
 		// tries again.

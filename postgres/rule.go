@@ -65,7 +65,8 @@ func Keys[V any](c *peercache.Cache[V], table, template string) Rule {
 // does not tag a cached ErrNotFound, so a cache with NegativeTTL also needs a Keys rule.
 func Tags[V any](c *peercache.Cache[V], table, template string) Rule {
 	r := Keys(c, table, template)
-	if r.tags = true; c != nil && c.Options().Consistency == peercache.Linearizable {
+	r.tags = true
+	if c != nil && c.Options().Consistency == peercache.Linearizable {
 		r.problem = "a Linearizable cache does not support tags"
 	}
 	return r
@@ -101,7 +102,8 @@ var templateToken = regexp.MustCompile(`\{\{|\}\}|\{[^{}]+\}|[^{}]+|[{}]`)
 func parseTemplate(text string) (t template, ok bool) {
 	t = template{text: text, literals: []string{""}}
 	for _, token := range templateToken.FindAllString(text, -1) {
-		switch literal := &t.literals[len(t.columns)]; {
+		literal := &t.literals[len(t.columns)]
+		switch {
 		case token == "{" || token == "}":
 			return t, false
 		case token == "{{" || token == "}}":

@@ -118,7 +118,7 @@ func (f *Follower) checkDatabase(ctx context.Context, problems *SetupError) (c *
 	conn, connErr := f.connectReplication(ctx)
 	if connErr == nil {
 		conn.Close(ctx)
-	} else if hasCode(connErr, codeInsufficientPrivilege) || s.MaxSenders == 0 && !s.MayReplicate {
+	} else if hasCode(connErr, codeInsufficientPrivilege) || (s.MaxSenders == 0 && !s.MayReplicate) {
 		problems.add("role %s lacks the REPLICATION attribute; give the follower its own role", quote(s.Role))
 		problems.fix("ALTER ROLE %s REPLICATION", quote(s.Role))
 		connErr = nil

@@ -96,7 +96,8 @@ func (k tableCheck) checkRelations(t table, needed map[uint32][]column) bool {
 		case "r":
 			ok = k.checkIdentity(&r, needed[r.OID]) && ok
 			if !r.Logged {
-				if k.add("table %s is unlogged", r.sqlName()); ok { // SET LOGGED can publish the table.
+				k.add("table %s is unlogged", r.sqlName())
+				if ok { // SET LOGGED can publish the table.
 					k.fix("ALTER TABLE %s SET LOGGED", r.sqlName())
 				}
 			}
@@ -123,7 +124,7 @@ func (k tableCheck) checkIdentity(r *relation, needed []column) bool {
 		k.add("table %s has no replica identity, such as a primary key that is not deferrable", r.sqlName())
 	case r.Identity != "f" && len(outside) > 0:
 		k.add("the replica identity of %s lacks %s", r.sqlName(), columnList(outside))
-	case k.has(identity, virtualColumn) || k.has(identity, storedColumn) && !k.publishesStored():
+	case k.has(identity, virtualColumn) || (k.has(identity, storedColumn) && !k.publishesStored()):
 		k.add("table %s has generated columns in its replica identity, so publishing it makes updates fail",
 			r.sqlName())
 		if k.allowGenerated(r, identity) {
@@ -182,7 +183,9 @@ func (k tableCheck) publishesStored() bool {
 // adds the statement that publishes them.
 func (k tableCheck) allowGenerated(r *relation, identity []column) bool {
 	stored := k.has(identity, storedColumn)
-	if k.has(identity, virtualColumn) || stored && r.otherPublication(func(l listing) bool { return !l.Stored }) != "" {
+	if k.has(identity, virtualColumn) || (stored && r.otherPublication(func(l listing) bool {
+		return !l.Stored
+	}) != "") {
 		return false
 	}
 	if stored && !k.publishesStored() {

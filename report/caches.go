@@ -139,7 +139,7 @@ func (t *Total) add(c *Cache) {
 
 // moreRecent returns the more recent of two failures, either of which may be nil.
 func moreRecent(a, b *Failure) *Failure {
-	if a == nil || b != nil && b.AgeMs < a.AgeMs {
+	if a == nil || (b != nil && b.AgeMs < a.AgeMs) {
 		return b
 	}
 	return a

@@ -200,7 +200,8 @@ func (dg *diagnosis) checkProtocol() {
 	var incompatible, older []string
 	newest := 0
 	for _, m := range dg.cluster.Members {
-		if newest = max(newest, m.MaxProtocol); m.MaxProtocol == dg.cluster.Protocol {
+		newest = max(newest, m.MaxProtocol)
+		if m.MaxProtocol == dg.cluster.Protocol {
 			older = append(older, m.ID)
 		}
 		if m.Node != nil {
@@ -455,8 +456,11 @@ func (dg *diagnosis) checkGroup() {
 		missing = append(missing, g.Missing...)
 		if g.LeaseMs > 0 {
 			leased = append(leased, m.ID)
-		} else if unleased = append(unleased, m.ID); last == nil || g.Epoch > last.Epoch {
-			last = g
+		} else {
+			unleased = append(unleased, m.ID)
+			if last == nil || g.Epoch > last.Epoch {
+				last = g
+			}
 		}
 	}
 	if lost > 0 {
@@ -533,7 +537,8 @@ func (dg *diagnosis) checkAudits() {
 		if e.Kind != Mismatch || dg.cluster.Time.Sub(e.Time) > mismatchWindow {
 			continue
 		}
-		if count++; count == 1 {
+		count++
+		if count == 1 {
 			last = e.Text
 		}
 	}

@@ -481,11 +481,13 @@ func (v *view) shards() (s shards) {
 	primaries, copies := make([]float64, len(v.Members)), make([]float64, len(v.Members))
 	for shard, owners := range v.Now.Shards {
 		for i, o := range owners {
-			if copies[o]++; i > 0 {
+			copies[o]++
+			if i > 0 {
 				continue
 			}
 			primaries[o]++
-			if x, y := shard%64, shard/64; missing[shard] {
+			x, y := shard%64, shard/64
+			if missing[shard] {
 				fmt.Fprintf(&hollow[o], "M%d.2 %dm0-.3h.6v.6h-.6z", x, y)
 			} else {
 				fmt.Fprintf(&full[o], "M%d %dh1", x, y)

@@ -163,7 +163,8 @@ func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
 					clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
 
 					time.Sleep(2 * peer.AuthTimeout)
-					if unauthenticated, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound(); !crowd.again {
+					unauthenticated, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound()
+					if !crowd.again {
 						require.Zero(t, unauthenticated, "unauthenticated connections should have timed out")
 					}
 					stop()

@@ -25,7 +25,8 @@ func scanAll(t *testing.T, all []*peercache.Cache[string], limit int) (keys []st
 		page, next, err := all[i%len(all)].Scan(t.Context(), cursor, limit)
 		require.NoError(t, err)
 		keys = append(keys, page...)
-		if cursor = next; next == 0 {
+		cursor = next
+		if next == 0 {
 			return keys
 		}
 		require.Less(t, i, 10_000)
@@ -112,7 +113,8 @@ func TestScanWhileMembersChange(t *testing.T) {
 			count, err := all[1].Len(ctx)
 			require.NoError(t, err)
 			require.Equal(t, len(values), count)
-			if cursor = next; next == 0 {
+			cursor = next
+			if next == 0 {
 				break
 			}
 		}

@@ -207,7 +207,8 @@ func TestCallsFailAfterNodeIsClosed(t *testing.T) {
 					require.NoError(t, c.Nodes[0].Close())
 				}
 				for range 2 {
-					if err := <-ended; !shutdown {
+					err := <-ended
+					if !shutdown {
 						require.ErrorIs(t, err, peercache.ErrClosed)
 					}
 				}

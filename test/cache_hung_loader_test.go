@@ -336,7 +336,7 @@ func TestShortDeadlineDoesNotAffectOtherCallers(t *testing.T) {
 							if waited := time.Since(start); waited > hangTimeout+150*time.Millisecond {
 								t.Errorf("waited %v", waited)
 							}
-							if returns && !only && err != nil || !returns && !errors.Is(err, peercache.ErrLoad) {
+							if (returns && !only && err != nil) || (!returns && !errors.Is(err, peercache.ErrLoad)) {
 								t.Errorf("Get: %v", err)
 							}
 						})

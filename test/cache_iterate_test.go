@@ -33,7 +33,8 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		values := make(map[string]int)
 		for i := range keys {
-			if values[fmt.Sprint("stays-", i)] = i; len(values) == 10_000 || i == keys-1 {
+			values[fmt.Sprint("stays-", i)] = i
+			if len(values) == 10_000 || i == keys-1 {
 				require.NoError(t, all[i%3].SetMany(ctx, values))
 				clear(values)
 			}
@@ -74,7 +75,8 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 			i, err := strconv.Atoi(number)
 			require.NoError(t, err)
 			require.Equal(t, i, e.Value)
-			if yielded++; !seen[i] {
+			yielded++
+			if !seen[i] {
 				seen[i] = true
 				count++
 			}
@@ -126,7 +128,8 @@ func TestAllStopsOnContextCancel(t *testing.T) {
 			ctx, cancel := context.WithCancel(t.Context())
 			count := 0
 			next := func() {
-				if count++; count == 10 {
+				count++
+				if count == 10 {
 					cancel()
 				}
 			}
@@ -164,7 +167,8 @@ func TestAllUsesBoundedMemory(t *testing.T) {
 		before, peakHeap, count := liveHeap(), uint64(0), 0
 		for _, e := range clustertest.Entries(t, all[0]) {
 			require.Len(t, e.Value, size)
-			if count++; count%10 == 1 {
+			count++
+			if count%10 == 1 {
 				peakHeap = max(peakHeap, liveHeap())
 			}
 		}

@@ -51,7 +51,8 @@ func (s loadSetup) open(
 	o peercache.Options[string],
 	client ...func(*peercache.Config),
 ) []*peercache.Cache[string] {
-	if load := o.Load; s.batch {
+	load := o.Load
+	if s.batch {
 		o.Load, o.LoadMany = nil, func(ctx context.Context, keys []string) (map[string]string, error) {
 			v, err := load(ctx, keys[0])
 			if err != nil {
@@ -455,7 +456,8 @@ func TestSuccessivePrimariesRetryLoadOnce(t *testing.T) {
 					TTL: time.Minute, StaleIfError: time.Hour, StaleTimeout: 10 * time.Millisecond,
 					Load: func(_ context.Context, key string) (string, error) {
 						isRetry := firstLoad.Err() != nil
-						if <-firstLoad.Done(); isRetry {
+						<-firstLoad.Done()
+						if isRetry {
 							k, _ := strconv.Atoi(key)
 							retries[k].Add(1)
 							time.Sleep(100 * time.Millisecond)

@@ -150,7 +150,8 @@ func TestReloadDoesNotOutliveAChange(t *testing.T) {
 				var wg sync.WaitGroup
 				wg.Go(func() { r.expect(cache, key, newUser{Name: "before"}, peercache.WithTags(key)) })
 				time.Sleep(100 * time.Millisecond)
-				if require.NoError(r, change(key)); i >= 3 {
+				require.NoError(r, change(key))
+				if i >= 3 {
 					wg.Wait()
 				}
 				r.expect(cache, r.loadOld(key), newUser{Name: key}, peercache.WithTags(key))

@@ -59,7 +59,8 @@ func (h *writeHistory) record(client int, op *writeOp, keys []string, call func(
 	start := h.clock.Add(1)
 	err := call()
 	ended := h.clock.Add(1)
-	if op.conflict = errors.Is(err, peercache.ErrConflict); err != nil && !op.conflict {
+	op.conflict = errors.Is(err, peercache.ErrConflict)
+	if err != nil && !op.conflict {
 		return err
 	}
 	h.mu.Lock()
@@ -202,7 +203,8 @@ func recordSetMany(
 	for _, key := range keys {
 		op := writeOp{value: value, conditional: true}
 		if failed != nil && failed.Errs[key] != nil {
-			if op.conflict = errors.Is(failed.Errs[key], peercache.ErrConflict); !op.conflict {
+			op.conflict = errors.Is(failed.Errs[key], peercache.ErrConflict)
+			if !op.conflict {
 				return failed.Errs[key]
 			}
 		}

@@ -35,7 +35,7 @@ var ownerCutTopologies = map[string]topology{
 		return !(a == 0 && b == 1) && !(a == 0 && b == 4) && !(a == 1 && b < 4) && !(a == 2 && b == 4)
 	}),
 	"chain": cutAllBut(5, func(a, b int) bool {
-		return a == 0 && b == 2 || a == 2 && b == 3 || a == 3 && b == 4 || a == 1 && b == 4
+		return (a == 0 && b == 2) || (a == 2 && b == 3) || (a == 3 && b == 4) || (a == 1 && b == 4)
 	}),
 }
 
@@ -92,7 +92,8 @@ func TestReadsWaitForRelayToOwners(t *testing.T) {
 func assertRead(t *testing.T, cache *peercache.Cache[string], method int, key, want string) {
 	var got string
 	var err error
-	switch ctx := context.Background(); method % 4 {
+	ctx := context.Background()
+	switch method % 4 {
 	case 0:
 		got, err = cache.Get(ctx, key)
 	case 1:

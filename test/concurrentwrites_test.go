@@ -170,7 +170,8 @@ func TestCancelledWriteDoesNotAffectOthers(t *testing.T) {
 					assert.Equal(t, after, time.Since(start))
 				}
 				start := time.Now()
-				if assert.NoError(t, c.client.Set(t.Context(), key, "kept")); i%3 != 0 {
+				assert.NoError(t, c.client.Set(t.Context(), key, "kept"))
+				if i%3 != 0 {
 					assert.LessOrEqual(t, time.Since(start), 41*ms)
 				}
 			})

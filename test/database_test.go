@@ -79,7 +79,8 @@ func (db *fakeDatabase) Load(ctx context.Context, key string) (string, error) {
 	value, changed := db.rows[key]
 	down, delay := db.down, db.delay
 	db.mu.Unlock()
-	switch task.Sleep(ctx, delay); {
+	task.Sleep(ctx, delay)
+	switch {
 	case ctx.Err() != nil:
 		return "", ctx.Err()
 	case down:

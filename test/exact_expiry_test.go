@@ -182,7 +182,8 @@ func TestStalledWriteExpiresOnTime(t *testing.T) {
 				c.Pause(tc.paused)
 				time.AfterFunc(600*time.Millisecond, func() { c.Resume(tc.paused) })
 				require.NoError(t, all[tc.writer].Set(ctx, key, "v", peercache.WithExpiry(at), tc.condition))
-				if time.Sleep(time.Until(at) - 150*time.Millisecond); time.Now().Before(at) {
+				time.Sleep(time.Until(at) - 150*time.Millisecond)
+				if time.Now().Before(at) {
 					clustertest.RequireAll(t, key, "v", all...)
 				}
 				time.Sleep(300 * time.Millisecond)
@@ -211,7 +212,8 @@ func TestStalledLoadExpiresOnTime(t *testing.T) {
 				}, peercache.WithExpiry(at))
 				require.NoError(t, err)
 				require.Equal(t, "v", v)
-				if time.Sleep(time.Until(at) - 150*time.Millisecond); lifetime > time.Second {
+				time.Sleep(time.Until(at) - 150*time.Millisecond)
+				if lifetime > time.Second {
 					clustertest.RequireAll(t, key, "v", all...)
 				}
 				time.Sleep(300 * time.Millisecond)

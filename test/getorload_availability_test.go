@@ -165,7 +165,8 @@ func TestWaitersRecoverSoonAfterAHang(t *testing.T) {
 			c.Go(func() {
 				hangs := false
 				_, err := c.get(i, time.Hour, func(context.Context) (string, error) {
-					if hangs = time.Now().Before(recovery); hangs {
+					hangs = time.Now().Before(recovery)
+					if hangs {
 						time.Sleep(time.Minute)
 					}
 					return "row", nil
@@ -197,7 +198,8 @@ func TestHungLoaderIsHedgedAfterACallersTimeout(t *testing.T) {
 		callSteadily(8*time.Second, func(i int) {
 			assert.LessOrEqual(k, running.Load(), int64(3), "the oldest, the newest, and a call being canceled")
 			mustSucceed := time.Now().After(recovery)
-			if _, err := k.read(i); mustSucceed {
+			_, err := k.read(i)
+			if mustSucceed {
 				assert.NoError(k, err)
 			}
 		})

@@ -343,7 +343,7 @@ func TestFallbackWhileOwnLoadsHang(t *testing.T) {
 						return query(time.Hour, "")(ctx)
 					})
 					assert.NoError(c, err)
-					assert.True(c, v == "old" || probed && v == "new", v)
+					assert.True(c, v == "old" || (probed && v == "new"), v)
 					assert.True(c, i <= 20 || probed || time.Since(start) < 20*time.Millisecond, i)
 				})
 				time.Sleep(50 * time.Millisecond)

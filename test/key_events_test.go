@@ -227,7 +227,8 @@ func TestKeyEventCallbackSeesCurrentValue(t *testing.T) {
 		if v, err := c.Get(context.Background(), e.Key); err != nil || v < before.Value {
 			old = append(old, fmt.Sprint(v, " and not ", before.Value, err))
 		}
-		if events++; events == writes {
+		events++
+		if events == writes {
 			close(done)
 		}
 	}

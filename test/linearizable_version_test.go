@@ -68,7 +68,8 @@ func TestLinearizableVersionsIncreaseAfterDataLoss(t *testing.T) {
 				c.Kill(i)
 				clustertest.SetClock(c.Cluster, i, -10*time.Minute)
 			}
-			if c.Network.HealAll(); reset {
+			c.Network.HealAll()
+			if reset {
 				require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
 			}
 			c.start(0, 1)

@@ -180,7 +180,8 @@ func TestClientCertificates(t *testing.T) {
 					if l != nil {
 						cfg.Listener = nil
 					}
-					if server := newServer(clustertest.StartNode(t, cfg)); l != nil {
+					server := newServer(clustertest.StartNode(t, cfg))
+					if l != nil {
 						defer server.Close()
 						go server.Serve(l)
 					}

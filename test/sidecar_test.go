@@ -111,7 +111,8 @@ func TestMemberCannotBeDialed(t *testing.T) {
 		forBothModels(t, name, func(t *testing.T, model peercache.Consistency) {
 			ca := clustertest.NewAuthority(t)
 			c := newPodCluster(t, 3, model, func(_ int, cfg *peercache.Config) {
-				if cfg.Secret = "a sufficiently long secret"; state == sidecar.Dead {
+				cfg.Secret = "a sufficiently long secret"
+				if state == sidecar.Dead {
 					cfg.TLS = ca.Mutual(t, clustertest.HostOf(t, cfg))
 				}
 			})

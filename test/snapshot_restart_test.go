@@ -83,7 +83,8 @@ func interruptedStart(t *testing.T) context.Context {
 	ctx, cancel := context.WithCancel(t.Context())
 	shards := 0
 	return backup.WithProgress(ctx, func(_, _ int64) {
-		if shards++; shards == 20 {
+		shards++
+		if shards == 20 {
 			cancel()
 		}
 	})

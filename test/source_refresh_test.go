@@ -313,7 +313,8 @@ func TestSourceLag(t *testing.T) {
 					reads := stop()
 					require.True(t, slices.ContainsFunc(reads, func(r readRecord) bool { return r.value == "v1" }))
 					for _, r := range reads {
-						if require.NoError(t, r.err); r.start.Sub(invalidated) >= 1500*time.Millisecond {
+						require.NoError(t, r.err)
+						if r.start.Sub(invalidated) >= 1500*time.Millisecond {
 							require.Equal(t, "v2", r.value)
 						}
 					}

@@ -80,7 +80,8 @@ func checkOutage(t *testing.T, c *databaseCluster, fail func(*databaseCluster), 
 	sources := make(map[peercache.Source]int)
 	for _, r := range stop() {
 		require.NoError(t, r.err, "%v into the outage", r.start.Sub(down))
-		if sources[r.from]++; r.start.Sub(recovered) >= 2*time.Second {
+		sources[r.from]++
+		if r.start.Sub(recovered) >= 2*time.Second {
 			require.Equal(t, "v2", r.value)
 		}
 	}

@@ -230,7 +230,8 @@ func TestShardsSyncedCountsOnlyOwnedShards(t *testing.T) {
 					unsynced += s.ShardsOwned - s.ShardsSynced
 				}
 				syncing += now
-				if quiet++; !ended || now > 0 {
+				quiet++
+				if !ended || now > 0 {
 					quiet = 0
 				}
 			}

@@ -219,7 +219,8 @@ func TestUpdatesThatShareAWrite(t *testing.T) {
 		for i := range 60 {
 			wg.Go(func() {
 				seat, err := all[i%3].Update(ctx, "seats", func(taken int64, _ bool) (int64, error) {
-					if time.Sleep(time.Duration(i%5) * 7 * time.Millisecond); taken == 25 {
+					time.Sleep(time.Duration(i%5) * 7 * time.Millisecond)
+					if taken == 25 {
 						return 0, errSoldOut
 					}
 					return taken + 1, nil
@@ -234,7 +235,8 @@ func TestUpdatesThatShareAWrite(t *testing.T) {
 		// A callback that is stuck during its turn blocks no other call.
 		runs, start := 0, time.Now()
 		_, err := all[0].Update(ctx, "k", func(old int64, _ bool) (int64, error) {
-			if runs++; runs < 3 {
+			runs++
+			if runs < 3 {
 				for _, cache := range all {
 					require.NoError(t, clustertest.Err(cache.Update(ctx, "k", addOne)))
 				}

@@ -53,7 +53,8 @@ func TestWaitTellsSlowFromSilent(t *testing.T) {
 				c.StartTogether(1, 2)
 				c.WaitAgree()
 				pool, m := clustertest.InternalsOf(c.Nodes[1]).Peers, to.Local.Self()
-				if link.apply(c); link.relayed {
+				link.apply(c)
+				if link.relayed {
 					pool.CheckLink(m)
 					time.Sleep(time.Second)
 				}
@@ -119,7 +120,8 @@ func (c *deafConn) Read(b []byte) (int, error) {
 	for {
 		n, err := c.Conn.Read(b)
 		// Only the bulk connection receives this much data.
-		if c.read += n; err != nil || !c.deaf.Load() || !peer.IsBulk(c.read) {
+		c.read += n
+		if err != nil || !c.deaf.Load() || !peer.IsBulk(c.read) {
 			return n, err
 		}
 	}

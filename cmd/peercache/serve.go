@@ -72,7 +72,8 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	}
 	cfg.Open, cfg.Zone = *open, *zone
 	cfg.Listen, cfg.Advertise, cfg.ReplicationFactor, cfg.Logger = *listen, *advertise, *copies, log
-	if cfg.SnapshotDir = *dir; *dir != "" {
+	cfg.SnapshotDir = *dir
+	if *dir != "" {
 		cfg.SnapshotEvery = *every
 	}
 	if *memory != "" {

@@ -110,13 +110,14 @@ func (t *tool) parse(f *flag.FlagSet, args []string, minArgs, maxArgs int) (rest
 			return nil, usage("%v; run 'peercache help %s' for usage", err, t.command.name)
 		}
 		ended := len(args) > f.NArg() && args[len(args)-f.NArg()-1] == "--"
-		if args = f.Args(); ended || len(args) == 0 {
+		args = f.Args()
+		if ended || len(args) == 0 {
 			break
 		}
 		rest, args = append(rest, args[0]), args[1:]
 	}
 	rest = append(rest, args...)
-	if len(rest) < minArgs || maxArgs >= 0 && len(rest) > maxArgs {
+	if len(rest) < minArgs || (maxArgs >= 0 && len(rest) > maxArgs) {
 		return nil, usage("usage: peercache %s", strings.TrimSpace(t.command.name+" [FLAGS] "+t.command.args))
 	}
 	if t.format != "" && t.format != "text" && t.format != "json" {
@@ -135,7 +136,8 @@ func (t *tool) config() (cfg peercache.Config, err error) {
 		cfg.AcceptSecrets = []string{t.acceptSecret}
 	}
 	for _, addr := range strings.Split(t.join, ",") {
-		if addr = strings.TrimSpace(addr); addr != "" {
+		addr = strings.TrimSpace(addr)
+		if addr != "" {
 			cfg.Join = append(cfg.Join, addr)
 		}
 	}

@@ -248,7 +248,8 @@ func startProcess(t *testing.T, program string, args ...string) (stop func()) {
 		cmd.Wait()
 	})
 	t.Cleanup(func() {
-		if stop(); t.Failed() {
+		stop()
+		if t.Failed() {
 			t.Logf("output of %s:\n%s", program, output.String()[max(0, output.Len()-3000):])
 		}
 	})

@@ -51,7 +51,7 @@ func addresses(byName map[string]endpointSlice, cfg *Config) ([]string, error) {
 	var portErr error
 	for _, name := range slices.Sorted(maps.Keys(byName)) { // sorted for a stable error
 		slice := byName[name]
-		if len(slice.Endpoints) == 0 || slice.AddressType != IPv4 && slice.AddressType != IPv6 {
+		if len(slice.Endpoints) == 0 || (slice.AddressType != IPv4 && slice.AddressType != IPv6) {
 			continue
 		}
 		number, err := slice.peerPort(cfg)

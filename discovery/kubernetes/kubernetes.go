@@ -288,7 +288,8 @@ func (w *Watcher) listAndWatch(ctx context.Context) error {
 	}
 	w.update(byName)
 	for event := range events {
-		if name := event.Object.Metadata.Name; event.Type == eventDeleted {
+		name := event.Object.Metadata.Name
+		if event.Type == eventDeleted {
 			delete(byName, name)
 		} else {
 			byName[name] = event.Object

@@ -59,7 +59,7 @@ func canonical(host string) string {
 
 func unspecified(host string) bool {
 	ip, err := netip.ParseAddr(host)
-	return host == "" || err == nil && ip.IsUnspecified()
+	return host == "" || (err == nil && ip.IsUnspecified())
 }
 
 func checkNetwork(op, network string) error {

@@ -117,7 +117,7 @@ func (p *pipe) onCutLocked(now time.Duration) {
 // onHealLocked is called when either direction of the pipe's connection is
 // healed. It schedules the retransmission of lost segments.
 func (p *pipe) onHealLocked(now time.Duration) {
-	if p.stalledLocked() || p.cutLocked() && !p.nw.noRetransmitDelay {
+	if p.stalledLocked() || (p.cutLocked() && !p.nw.noRetransmitDelay) {
 		return
 	}
 	retransmitAt := now
@@ -146,7 +146,8 @@ func (p *pipe) rtoLocked() time.Duration {
 func (p *pipe) nextRetransmitLocked(now time.Duration) time.Duration {
 	at, timeout := p.unacked.since, p.rtoLocked()
 	for {
-		if at += timeout; at >= now {
+		at += timeout
+		if at >= now {
 			return at
 		}
 		timeout = min(2*timeout, maxRTO)

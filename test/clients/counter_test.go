@@ -77,7 +77,8 @@ func countThroughScript(t *testing.T, addrs, keys []string, fault func()) (failu
 		defer mu.Unlock()
 		if err != nil {
 			failed[key]++
-			if failures++; failures <= clients {
+			failures++
+			if failures <= clients {
 				t.Logf("%s: %v", key, err)
 			}
 			return false

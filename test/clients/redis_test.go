@@ -119,7 +119,8 @@ func TestRueidis(t *testing.T) {
 		page, err := c.Do(ctx, c.B().Scan().Cursor(cursor).Match("key-*").Count(100).Build()).AsScanEntry()
 		require.NoError(t, err)
 		found += len(page.Elements)
-		if cursor = page.Cursor; cursor == 0 {
+		cursor = page.Cursor
+		if cursor == 0 {
 			break
 		}
 	}

@@ -76,7 +76,8 @@ func TestRecoveryKeepsAcknowledgedCommands(t *testing.T) {
 			w.Kill(leader)
 			w.Kill(followers[2])
 			time.Sleep(time.Second)
-			if w.Heal(); reset {
+			w.Heal()
+			if reset {
 				require.NoError(t, followers[0].Group.Reset(t.Context()))
 			} else {
 				w.Start(&grouptest.Member{Replaces: leader})

@@ -134,7 +134,7 @@ func TestOverlappingViewsFoundOneGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
 		a, b := w.Members[0], w.Members[1]
-		apart := func(x, y *grouptest.Member) bool { return x == a && y == b || x == b && y == a }
+		apart := func(x, y *grouptest.Member) bool { return (x == a && y == b) || (x == b && y == a) }
 		w.CutLinks(apart)
 		w.SetViews(func(x, y *grouptest.Member) bool { return !apart(x, y) })
 		time.Sleep(10 * time.Second)

@@ -57,7 +57,8 @@ func TestLongRun(t *testing.T) {
 			for done.Load() < *operations {
 				numKeys, err := randomBatch(t.Context(), caches[i%3], r)
 				// Calls may fail when the machine is overloaded.
-				if done.Add(numKeys); err != nil {
+				done.Add(numKeys)
+				if err != nil {
 					failed.Add(1)
 				}
 			}

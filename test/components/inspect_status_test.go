@@ -252,7 +252,8 @@ func TestCachesAndHotKeys(t *testing.T) {
 func hotKeyHashes(t *testing.T, secrets ...string) (hashes []string) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, len(secrets), func(i int, cfg *peercache.Config) {
-			if cfg.Secret = secrets[i]; cfg.Secret != "" {
+			cfg.Secret = secrets[i]
+			if cfg.Secret != "" {
 				cfg.AcceptSecrets = secrets
 			}
 		})

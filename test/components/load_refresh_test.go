@@ -71,7 +71,8 @@ func TestTouchDoesNotUndoRefresh(t *testing.T) {
 					assert.Equal(t, fmt.Sprint(i), v)
 				})
 			}
-			if time.Sleep(9 * time.Millisecond); i < 10 || i > 20 {
+			time.Sleep(9 * time.Millisecond)
+			if i < 10 || i > 20 {
 				require.NoError(t, all[i%3].Touch(t.Context(), "k", time.Hour))
 			}
 		}
@@ -167,7 +168,7 @@ func TestFailedRefreshBatchIsSplit(t *testing.T) {
 			cache := clustertest.NewCache(t, n, stringOptions{
 				RefreshAfter: 3 * time.Second,
 				LoadMany: inBatches(&calls, func(_ context.Context, key string) (string, error) {
-					if round.Load() == outage || round.Load() == oneBadKey && key == keys[7] {
+					if round.Load() == outage || (round.Load() == oneBadKey && key == keys[7]) {
 						return "", errors.New("query failed")
 					}
 					return fmt.Sprint(round.Load()), nil

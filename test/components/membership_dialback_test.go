@@ -45,7 +45,8 @@ func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
 				second := cl.Start(1)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
-				if err := second.WaitReady(ctx); c.wrong == 1 {
+				err := second.WaitReady(ctx)
+				if c.wrong == 1 {
 					require.ErrorContains(t, err, "Config.Advertise")
 				} else {
 					require.NoError(t, err)

@@ -34,7 +34,8 @@ func TestCheckSeed(t *testing.T) {
 		"http://cache.test:7600":              "not a URL",
 		"dnssrv+" + strings.Repeat("a.", 200): "too long",
 	} {
-		if err := membership.CheckSeed(seed); want == "" {
+		err := membership.CheckSeed(seed)
+		if want == "" {
 			require.NoError(t, err, seed)
 		} else {
 			require.ErrorContains(t, err, want, seed)

@@ -139,7 +139,8 @@ func TestRequestsInFlightAreBounded(t *testing.T) {
 		rejected := 0
 		for _, err := range errs {
 			require.ErrorIs(t, err, context.DeadlineExceeded)
-			if e := fmt.Sprint(err); errors.Is(err, peercache.ErrUnavailable) {
+			e := fmt.Sprint(err)
+			if errors.Is(err, peercache.ErrUnavailable) {
 				rejected++
 				require.Contains(t, e, "requests to "+c.Addr(0)+" reached")
 			}

@@ -385,7 +385,7 @@ func TestWriteDuringLoad(t *testing.T) {
 									values = make(map[string]string)
 									values[key], err = all[i%3].Get(ctx, key)
 								}
-								if err != nil || values[key] != "old" && values[key] != "new" {
+								if err != nil || (values[key] != "old" && values[key] != "new") {
 									t.Errorf("Get: %q, %v", values, err)
 								}
 							})

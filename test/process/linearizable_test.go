@@ -378,7 +378,8 @@ func checkHistories(t *testing.T, dir string, deployed [2]int64) {
 		require.NoError(t, err)
 		start := make(map[int]callRecord)
 		add := func(c callRecord, end int64) {
-			if kinds[c.Kind]++; c.Failed {
+			kinds[c.Kind]++
+			if c.Failed {
 				failed++
 				if at := start[c.ID].Time; deployed[0] < at && at < deployed[1] {
 					t.Errorf("a call failed during the rolling restart: %+v", c)

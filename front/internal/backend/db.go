@@ -203,7 +203,7 @@ func (db *DB) Update(
 		switch {
 		case change.Action == Keep:
 			return entry, 0, nil
-		case change.Action == Delete || change.Action == Replace && change.Life.Expired:
+		case change.Action == Delete || (change.Action == Replace && change.Life.Expired):
 			// Delete even if no item was found, because the key may have a stale
 			// fallback.
 			err = db.Cache.DeleteVersion(ctx, key, entry.Version)
@@ -215,7 +215,8 @@ func (db *DB) Update(
 		}
 		if !errors.Is(err, peercache.ErrConflict) {
 			db.accesses.forget(key)
-			if unique = CASUniqueOf(&change.Item, newVersion); change.Action == Replace {
+			unique = CASUniqueOf(&change.Item, newVersion)
+			if change.Action == Replace {
 				// An item that has already expired has no version, and clients treat a CAS
 				// unique of 0 as "do not compare".
 				unique = max(unique, 1)

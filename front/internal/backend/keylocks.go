@@ -37,7 +37,8 @@ func (t *keyLocks) lock(ctx context.Context, key string) (unlock func(), err err
 	unref := func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		if l.refs--; l.refs == 0 {
+		l.refs--
+		if l.refs == 0 {
 			delete(t.byKey, key)
 		}
 	}

@@ -198,7 +198,8 @@ func (c *Conn) FindLine(from, limit int, state State) (end, next int, err error)
 			}
 			return end, next, nil
 		}
-		if scanned = len(b); scanned-from > limit {
+		scanned = len(b)
+		if scanned-from > limit {
 			return 0, 0, ErrLineTooLong
 		}
 		if err := c.Fill(state); err != nil {
@@ -231,7 +232,8 @@ func (c *Conn) Discard(offset, n int) error {
 			copy(b[offset:], b[offset+drop:])
 			c.to -= drop
 		}
-		if n -= drop; n == 0 {
+		n -= drop
+		if n == 0 {
 			return nil
 		}
 		if err := c.Fill(StateReading); err != nil {
@@ -299,7 +301,7 @@ func (c *Conn) Release() {
 func (c *Conn) Retain(n int) bool {
 	total := c.retained + int64(n)
 	charge := max(total, MaxSmallBuffer) - max(c.retained, MaxSmallBuffer)
-	if total > c.Group.BufferBudget()/4 || charge > 0 && !c.Group.budget.TryAcquire(charge) {
+	if total > c.Group.BufferBudget()/4 || (charge > 0 && !c.Group.budget.TryAcquire(charge)) {
 		return false
 	}
 	c.retained = total

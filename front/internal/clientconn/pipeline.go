@@ -75,13 +75,14 @@ func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
 		c.RunQueued()
 	}
 	pipelined := c.from < c.to
-	if len(p.gets) > 0 || pipelined && p.remote {
+	if len(p.gets) > 0 || (pipelined && p.remote) {
 		p.db, p.replier, p.gets = db, replier, append(p.gets, key)
 		return
 	}
 	var start time.Time
 	if pipelined {
-		if p.reads++; p.reads%sampleInterval == 1 {
+		p.reads++
+		if p.reads%sampleInterval == 1 {
 			start = time.Now()
 		}
 	}
@@ -128,7 +129,7 @@ func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lif
 	if !canQueue || len(p.gets) > 0 || p.setKeys[key] || len(p.sets) == maxQueuedSets {
 		c.RunQueued()
 	}
-	if !canQueue || len(p.sets) == 0 && c.from == c.to {
+	if !canQueue || (len(p.sets) == 0 && c.from == c.to) {
 		reply(db.Set(c.Group.Ctx, key, it, life))
 		return
 	}

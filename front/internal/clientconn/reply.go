@@ -88,7 +88,8 @@ func (c *Conn) releaseReply() {
 func (c *Conn) Flush() error {
 	c.failed = cmp.Or(c.failed, c.stopWriter())
 	c.WriteNow(c.Out)
-	if c.Out = c.Out[:0]; cap(c.Out) > MaxSmallBuffer {
+	c.Out = c.Out[:0]
+	if cap(c.Out) > MaxSmallBuffer {
 		c.Out = nil
 	}
 	return c.failed
@@ -180,13 +181,15 @@ func (c *Conn) write(b []byte) error {
 // whole reply with ReserveReply or Fetch.
 func (c *Conn) WriteValue(b []byte) {
 	if len(b) < zeroCopyThreshold {
-		if c.Out = append(c.Out, b...); len(c.Out) > writeChunkSize {
+		c.Out = append(c.Out, b...)
+		if len(c.Out) > writeChunkSize {
 			c.flushAsync()
 		}
 		return
 	}
 	if pipelined := c.to > c.from; pipelined {
-		if c.flushAsync(); c.enqueue(b) {
+		c.flushAsync()
+		if c.enqueue(b) {
 			return
 		}
 	}

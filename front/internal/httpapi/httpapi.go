@@ -109,10 +109,14 @@ func connOf(r *http.Request) *clientconn.Conn { return r.Context().Value(connKey
 
 // Read returns the buffered bytes first and then reads from the connection.
 func (c *httpConn) Read(b []byte) (n int, err error) {
-	if n = copy(b, c.conn.Buffered()); n > 0 {
+	n = copy(b, c.conn.Buffered())
+	if n > 0 {
 		c.conn.Consume(n)
-	} else if n, err = c.Conn.Read(b); n == 0 {
-		return 0, err
+	} else {
+		n, err = c.Conn.Read(b)
+		if n == 0 {
+			return 0, err
+		}
 	}
 	c.conn.MarkActive()
 	c.conn.BeginRequest()
@@ -422,7 +426,8 @@ func (h *Handler) putKey(w http.ResponseWriter, r *http.Request, key string) {
 			options = append(options[:1], peercache.IfVersion(e.Version))
 		}
 		err := h.db.SetWith(r.Context(), key, it, life, options...)
-		if retry = mustExist && errors.Is(err, peercache.ErrConflict); err != nil && !retry {
+		retry = mustExist && errors.Is(err, peercache.ErrConflict)
+		if err != nil && !retry {
 			writeCacheProblem(w, err)
 			return
 		}

@@ -132,7 +132,7 @@ func (h *Handler) Serve(client *clientconn.Conn) error {
 
 // mayQueue reports whether a request may become part of a pipelined batch.
 func mayQueue(words [][]byte) bool {
-	return len(words) > 0 && string(words[0]) == "set" || len(words) == 2 && string(words[0]) == "get"
+	return (len(words) > 0 && string(words[0]) == "set") || (len(words) == 2 && string(words[0]) == "get")
 }
 
 // command returns the handler for the current request, or nil if the

@@ -359,7 +359,8 @@ func (c *conn) metaHit(m *metaRequest, it *backend.Item, res metaResult, won boo
 	if won {
 		c.Out = append(c.Out, " W"...)
 	}
-	if c.writeLine(""); !value {
+	c.writeLine("")
+	if !value {
 		return nil
 	}
 	c.WriteValue(it.Value)

@@ -157,7 +157,8 @@ func (c *conn) metaDelete(words [][]byte) error {
 		code = "HD"
 		switch {
 		case !entry.Found:
-			if code = "NF"; !m.hasCompareCAS {
+			code = "NF"
+			if !m.hasCompareCAS {
 				return backend.Mutation{Action: backend.Delete} // The key may have a stale fallback.
 			}
 		case m.hasCompareCAS && m.compareCAS != entry.CASUnique:
@@ -242,7 +243,8 @@ func (c *conn) metaArithmetic(words [][]byte) error {
 		c.Out = append(c.Out, code...)
 	}
 	c.writeMetaFlags(&m, res, false)
-	if c.writeLine(""); m.value {
+	c.writeLine("")
+	if m.value {
 		return c.writeLine(text)
 	}
 	return nil

@@ -189,7 +189,8 @@ func (c *conn) handleIncrDecr(words [][]byte) error {
 	var number uint64
 	var isNumber bool
 	entry, _, err := c.db.Update(c.Group.Ctx, string(words[1]), func(entry *backend.Entry) backend.Mutation {
-		if number, isNumber = parseCounter(entry.Value); !entry.Found || !isNumber {
+		number, isNumber = parseCounter(entry.Value)
+		if !entry.Found || !isNumber {
 			return backend.Mutation{}
 		}
 		number = applyDelta(number, delta, up)

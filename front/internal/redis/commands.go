@@ -135,7 +135,7 @@ func (cmd *command) keys(words [][]byte) []string {
 	case cmd.isScript():
 		keys, _, _ := scriptArguments(words)
 		return keysOf(keys, 1)
-	case cmd.firstKey == 0 || cmd.firstKey >= len(words) || cmd.keyStep == 2 && lacksValue(words):
+	case cmd.firstKey == 0 || cmd.firstKey >= len(words) || (cmd.keyStep == 2 && lacksValue(words)):
 		return nil
 	case cmd.lastKey < 0:
 		return keysOf(words[cmd.firstKey:], cmd.keyStep)

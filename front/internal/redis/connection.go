@@ -62,8 +62,8 @@ const textWrongPassword = "WRONGPASS invalid username-password pair or user is d
 // on success.
 func (c *conn) authenticate(user, password []byte) (reason string) {
 	c.Counters[clientconn.Auths].Add(1)
-	if c.Group.Password == "" && string(user) == "default" ||
-		c.Group.Password != "" && c.Group.CheckPassword(password) {
+	if (c.Group.Password == "" && string(user) == "default") ||
+		(c.Group.Password != "" && c.Group.CheckPassword(password)) {
 		c.Authenticated = true
 		return ""
 	}
@@ -125,7 +125,8 @@ func (c call) cmdHello(words [][]byte) (resp.Value, error) {
 			}
 			i += 2
 		case isOption(words[i], "SETNAME") && left >= 1:
-			if name = words[i+1]; !isValidClientName(name) {
+			name = words[i+1]
+			if !isValidClientName(name) {
 				return fail(textBadName)
 			}
 			i++

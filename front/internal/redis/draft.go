@@ -40,7 +40,8 @@ func atomically(ctx context.Context, keys keyspace, key string, f func(*draft) e
 	var aborted error
 	_, _, err := keys.Update(ctx, key, func(entry *backend.Entry) backend.Mutation {
 		d = draft{key: key, entry: *entry, now: keys.Now()}
-		if aborted = f(&d); aborted != nil {
+		aborted = f(&d)
+		if aborted != nil {
 			return backend.Mutation{}
 		}
 		return d.change

@@ -79,7 +79,7 @@ func (f *expireFlags) allow(old, next time.Time) bool {
 		return !f.xx && !f.gt
 	}
 	order := next.Truncate(time.Millisecond).Compare(old.Truncate(time.Millisecond))
-	return !(f.nx || f.gt && order <= 0 || f.lt && order >= 0)
+	return !(f.nx || (f.gt && order <= 0) || (f.lt && order >= 0))
 }
 
 // cmdExpire handles the EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT commands.
@@ -177,7 +177,8 @@ func (c call) cmdKeys(words [][]byte) (resp.Value, error) {
 				found = append(found, key)
 			}
 		}
-		if cursor = next; next == 0 {
+		cursor = next
+		if next == 0 {
 			return resp.Strings(found...), nil
 		}
 	}
@@ -259,7 +260,7 @@ func (c call) cmdDBSize([][]byte) (resp.Value, error) {
 
 // isFlushMode reports whether args are valid options of a flush command.
 func isFlushMode(args [][]byte) bool {
-	return len(args) == 0 || len(args) == 1 && (isOption(args[0], "ASYNC") || isOption(args[0], "SYNC"))
+	return len(args) == 0 || (len(args) == 1 && (isOption(args[0], "ASYNC") || isOption(args[0], "SYNC")))
 }
 
 // cmdFlush handles the FLUSHDB and FLUSHALL commands.

@@ -141,7 +141,8 @@ func (c *conn) handle(words [][]byte) {
 	default:
 		reply, err = c.run(c.selected, r)
 	}
-	if reply = replyFor(reply, err); !c.ReserveReply(replySize(reply)) {
+	reply = replyFor(reply, err)
+	if !c.ReserveReply(replySize(reply)) {
 		reply = resp.Error("OOM not enough buffer space for the reply; the command has been executed")
 	}
 	c.Write(reply)

@@ -93,7 +93,8 @@ func parseExpiry(
 	if overflowsMillis || overflowsDeadline || (positive && n <= 0) {
 		return life, badExpiry(name)
 	}
-	if n *= msPerUnit; n > 0 && date {
+	n *= msPerUnit
+	if n > 0 && date {
 		life.Deadline, n = time.UnixMilli(n), n-now
 	}
 	if n <= 0 {
@@ -164,7 +165,7 @@ func (c call) set(key string, it backend.Item, f setFlags) (old backend.Entry, w
 		written, err = c.keys.Add(ctx, map[string]backend.Item{key: it}, f.life)
 	default:
 		old, _, err = c.keys.Update(ctx, key, func(entry *backend.Entry) backend.Mutation {
-			written = !(f.nx && entry.Found || f.xx && !entry.Found)
+			written = !((f.nx && entry.Found) || (f.xx && !entry.Found))
 			switch {
 			case !written:
 				return backend.Mutation{}
@@ -208,7 +209,7 @@ func (c call) cmdGetEX(words [][]byte) (resp.Value, error) {
 	}
 	c.Counters[clientconn.Gets].Add(1)
 	entry, _, err := c.keys.Update(c.Group.Ctx, string(words[1]), func(entry *backend.Entry) backend.Mutation {
-		if !entry.Found || entry.Expires.IsZero() && isOption(f.ttlOption, "PERSIST") {
+		if !entry.Found || (entry.Expires.IsZero() && isOption(f.ttlOption, "PERSIST")) {
 			return backend.Mutation{}
 		}
 		return backend.ReplaceWith(entry.Item, f.life)
@@ -354,7 +355,7 @@ func (c call) cmdIncr(words [][]byte) (resp.Value, error) {
 				return nil, textNotInteger
 			}
 		}
-		if delta > 0 && n > math.MaxInt64-delta || delta < 0 && n < math.MinInt64-delta {
+		if (delta > 0 && n > math.MaxInt64-delta) || (delta < 0 && n < math.MinInt64-delta) {
 			return nil, "ERR increment or decrement would overflow"
 		}
 		n += delta
@@ -427,7 +428,8 @@ func (c call) cmdGetRange(words [][]byte) (resp.Value, error) {
 	if to < 0 {
 		to = max(size+to, 0)
 	}
-	if to = min(to, size-1); from > to {
+	to = min(to, size-1)
+	if from > to {
 		return resp.Bulk(nil), nil
 	}
 	// Copy the range, so that an unread reply does not hold the whole value.
@@ -448,7 +450,8 @@ func (c call) cmdSetRange(words [][]byte) (resp.Value, error) {
 	}
 	size := 0
 	err := c.editValue(words[1], func(old []byte) ([]byte, string) {
-		if size = len(old); len(words[3]) == 0 {
+		size = len(old)
+		if len(words[3]) == 0 {
 			return nil, ""
 		}
 		size = max(size, int(at)+len(words[3]))

@@ -284,7 +284,7 @@ func (p *plan) add(r request) (err error) {
 	switch {
 	case err != nil:
 		err = p.setReply(steps[0], resp.Null(), err)
-	case r.cmd.scope == databaseScope || r.cmd.name == "msetnx" && !allEqual(keys):
+	case r.cmd.scope == databaseScope || (r.cmd.name == "msetnx" && !allEqual(keys)):
 		g := &group{dbKey: dbKey{index: p.selected}, writes: r.cmd.has("write"), steps: steps}
 		p.stages, p.byKey = append(p.stages, []*group{g}), nil
 	case len(keys) == 0:

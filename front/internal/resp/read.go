@@ -96,7 +96,8 @@ func (c *Conn) ReadRequest() error {
 		}
 		c.Words = append(c.Words, word)
 	}
-	if c.spans = places; cap(places) > 1<<12 {
+	c.spans = places
+	if cap(places) > 1<<12 {
 		c.spans = nil
 	}
 	c.Consume(at)
@@ -221,7 +222,7 @@ func SplitQuoted(line []byte) (words [][]byte, ok bool) {
 	}
 }
 
-func isSpace(b byte) bool { return b == ' ' || b >= '\t' && b <= '\r' || b == 0 }
+func isSpace(b byte) bool { return b == ' ' || (b >= '\t' && b <= '\r') || b == 0 }
 
 // unescape decodes an escape sequence in a quoted word. The arguments are the
 // input after the backslash and the quote character that encloses the word. It

@@ -108,7 +108,8 @@ type rewriter struct {
 }
 
 func (w *rewriter) enter() {
-	if w.depth++; w.depth > maxSyntaxDepth {
+	w.depth++
+	if w.depth > maxSyntaxDepth {
 		panic(&LimitError{"chunk has too many syntax levels"})
 	}
 }
@@ -260,7 +261,8 @@ func (w *rewriter) operand(e ast.Expr) ast.Expr {
 }
 
 func (w *rewriter) function(f *ast.FunctionExpr) {
-	if w.functions++; w.functions > maxFunctions {
+	w.functions++
+	if w.functions > maxFunctions {
 		panic(&LimitError{"script has too many functions"})
 	}
 	f.Stmts = w.block(f.Stmts)

@@ -161,7 +161,8 @@ func (m *matcher) values() []lua.LValue {
 func (m *matcher) search(from int) bool {
 	for m.start = from; m.start <= len(m.subject); m.start++ {
 		m.captures = m.captures[:0]
-		if m.end = m.match(m.start, m.pattern, 0); m.end != noMatch || m.anchored {
+		m.end = m.match(m.start, m.pattern, 0)
+		if m.end != noMatch || m.anchored {
 			return m.end != noMatch
 		}
 	}
@@ -287,7 +288,8 @@ func (m *matcher) balanced(i int, left, right byte) int {
 		m.run.step(1)
 		switch m.subject[j] {
 		case right:
-			if level--; level == 0 {
+			level--
+			if level == 0 {
 				return j + 1
 			}
 		case left:
@@ -302,7 +304,8 @@ func (m *matcher) cutClass(p string) (class, rest string) {
 	n := 1
 	switch p[0] {
 	case '%':
-		if n++; n > len(p) {
+		n++
+		if n > len(p) {
 			m.run.failf("malformed pattern (ends with '%%')")
 		}
 	case '[':
@@ -315,7 +318,8 @@ func (m *matcher) cutClass(p string) (class, rest string) {
 			}
 		}
 		m.run.step(n / 8)
-		if n++; n > len(p) {
+		n++
+		if n > len(p) {
 			m.run.failf("malformed pattern (missing ']')")
 		}
 	}
@@ -388,7 +392,7 @@ func inClass(c, name byte) bool {
 	case 'w':
 		found = letter || isDigit(c)
 	case 'x':
-		found = isDigit(c) || letter && c|lower <= 'f'
+		found = isDigit(c) || (letter && c|lower <= 'f')
 	case 'z':
 		found = c == 0
 	default:

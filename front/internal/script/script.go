@@ -211,7 +211,8 @@ func (r *run) abort(err error) {
 
 // step accounts for the work of n instructions and checks the deadline.
 func (r *run) step(n int) {
-	if r.steps -= n; r.steps < 0 {
+	r.steps -= n
+	if r.steps < 0 {
 		r.abort(exceeded("instruction"))
 	}
 	if r.deadline.Err() != nil {
@@ -221,7 +222,8 @@ func (r *run) step(n int) {
 
 // allocate accounts for count objects of size bytes each.
 func (r *run) allocate(count, size int) {
-	if r.memory -= int64(count) * int64(size); r.memory < 0 {
+	r.memory -= int64(count) * int64(size)
+	if r.memory < 0 {
 		r.abort(exceeded("memory"))
 	}
 	r.step(1)

@@ -43,7 +43,8 @@ func substring(s string, first, last int) string {
 	if last < 0 {
 		last += len(s) + 1
 	}
-	if first, last = max(first, 1), min(last, len(s)); first > last {
+	first, last = max(first, 1), min(last, len(s))
+	if first > last {
 		return ""
 	}
 	return s[first-1 : last]
@@ -114,7 +115,8 @@ func (r *run) stringFormat() int {
 		if !found {
 			return r.results(lua.LString(b.String()))
 		}
-		if format, found = strings.CutPrefix(rest, "%"); found {
+		format, found = strings.CutPrefix(rest, "%")
+		if found {
 			r.write(&b, "%")
 			continue
 		}

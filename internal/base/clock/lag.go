@@ -104,7 +104,8 @@ func (w *LagMonitor) WithTimeout(ctx context.Context, d time.Duration) (context.
 	t := &lagTimeout{start: time.Now(), left: d, cancel: cancel}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.running = w.running || w.tasks.Go(w.expireTimeouts); w.running {
+	w.running = w.running || w.tasks.Go(w.expireTimeouts)
+	if w.running {
 		w.timeouts[t] = struct{}{}
 	} else {
 		cancel(nil)
@@ -125,7 +126,8 @@ func (w *LagMonitor) expireTimeouts(ctx context.Context) {
 		passed := a.Wait(ctx)
 		w.mu.Lock()
 		for t := range w.timeouts {
-			if t.left -= min(passed, time.Since(t.start)); t.left <= 0 {
+			t.left -= min(passed, time.Since(t.start))
+			if t.left <= 0 {
 				t.cancel(context.DeadlineExceeded)
 			} else if ctx.Err() != nil {
 				t.cancel(nil)

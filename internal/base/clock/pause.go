@@ -66,7 +66,8 @@ func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(d time.D
 	if _, ok := c.(*System); ok {
 		validity := min(CoarseResolution, limit/4)
 		lag := validity / 8
-		if p.CheckCycles = cyclesIn(validity - lag); p.CheckCycles != 0 {
+		p.CheckCycles = cyclesIn(validity - lag)
+		if p.CheckCycles != 0 {
 			p.cycleNanos, p.maxStaleness = float64(validity-lag)/float64(p.CheckCycles), int64(lag)
 		}
 	}
@@ -94,7 +95,8 @@ func (p *PauseDetector) Run(ctx context.Context) {
 		p.checkAndSampleCPU()
 		counted := a.Tick()
 		lost := a.lastTick.Sub(before) - counted
-		if p.Check(); p.stops.Load() != stops {
+		p.Check()
+		if p.stops.Load() != stops {
 			lost = 0 // A stopped process has no scheduler lag.
 		}
 		p.lags.record(a.lastTick, lost)
@@ -230,7 +232,8 @@ func (p *PauseDetector) Guard() func() error {
 	p.Check()
 	initial := p.stops.Load()
 	return func() error {
-		if p.Check(); p.stops.Load() != initial {
+		p.Check()
+		if p.stops.Load() != initial {
 			return errPaused
 		}
 		return nil

@@ -192,7 +192,7 @@ func (s *Skew) updateLocked(local time.Duration) (changed bool) {
 	s.known.Store(len(s.samples) > 0)
 	distance := (local - median).Abs()
 	was := s.skewed.Load()
-	is := distance > MaxSkew || was && distance > recoverySkew
+	is := distance > MaxSkew || (was && distance > recoverySkew)
 	s.skewed.Store(is)
 	return is != was
 }

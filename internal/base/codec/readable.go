@@ -21,7 +21,8 @@ func Readable(codecName string, data []byte) []byte {
 		return data
 	}
 	r := newReader(data)
-	if text := r.appendJSON(nil, 2*maxDepth); r.isDone() {
+	text := r.appendJSON(nil, 2*maxDepth)
+	if r.isDone() {
 		return text
 	}
 	return data

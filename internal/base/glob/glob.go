@@ -64,7 +64,7 @@ func matchClass(pattern string, b byte) (ok bool, size int) {
 			ok = ok || pattern[i] == b
 		case i+2 < len(pattern) && pattern[i+1] == '-':
 			low, high := min(pattern[i], pattern[i+2]), max(pattern[i], pattern[i+2])
-			ok = ok || low <= b && b <= high
+			ok = ok || (low <= b && b <= high)
 			i += 2
 		default:
 			ok = ok || pattern[i] == b

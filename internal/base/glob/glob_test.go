@@ -28,7 +28,7 @@ func matchRecursive(pattern, key string) bool {
 	case pattern == "":
 		return key == ""
 	case pattern[0] == '*':
-		return matchRecursive(pattern[1:], key) || key != "" && matchRecursive(pattern, key[1:])
+		return matchRecursive(pattern[1:], key) || (key != "" && matchRecursive(pattern, key[1:]))
 	case key == "":
 		return false
 	}

@@ -107,7 +107,7 @@ func (c compiler) compile(t reflect.Type) *plan {
 	if p, ok := c[t]; ok {
 		return p
 	}
-	if !hasPointers(t) || t.Kind() == reflect.Pointer && isShared(t.Elem()) {
+	if !hasPointers(t) || (t.Kind() == reflect.Pointer && isShared(t.Elem())) {
 		return nil
 	}
 	p := &plan{kind: t.Kind()}
@@ -154,7 +154,7 @@ func isGuarded(t reflect.Type) bool {
 		return isGuarded(t.Elem())
 	case t.Kind() == reflect.Struct:
 		for f := range t.Fields() {
-			if isGuarded(f.Type) || f.Type.Kind() == reflect.Pointer && f.Type.Elem().PkgPath() == "sync" {
+			if isGuarded(f.Type) || (f.Type.Kind() == reflect.Pointer && f.Type.Elem().PkgPath() == "sync") {
 				return true
 			}
 		}
@@ -191,7 +191,8 @@ func (w *walker) measure(p *plan, v reflect.Value, depth int) (bytes int) {
 	if p == nil {
 		return 0
 	}
-	if w.steps++; w.steps > maxSteps || depth > maxDepth {
+	w.steps++
+	if w.steps > maxSteps || depth > maxDepth {
 		w.complete = false
 		return 0
 	}
@@ -241,7 +242,8 @@ func (w *walker) measureElements(elem *plan, v reflect.Value, depth int) (bytes 
 		return 0
 	}
 	for i := range v.Len() {
-		if bytes += w.measure(elem, v.Index(i), depth); w.steps > maxSteps {
+		bytes += w.measure(elem, v.Index(i), depth)
+		if w.steps > maxSteps {
 			break
 		}
 	}

@@ -50,7 +50,8 @@ func (c *checker) adjust(b []byte, delta int) int {
 	if refs == 0 {
 		panic("offheap: slice is not allocated")
 	}
-	if refs += delta; refs == 0 {
+	refs += delta
+	if refs == 0 {
 		delete(c.refs, first)
 	} else {
 		c.refs[first] = refs

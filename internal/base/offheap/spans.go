@@ -82,7 +82,8 @@ func (t *spanTable) alloc(n int) []byte {
 		id = t.find(idle, size)
 	}
 	if id == 0 {
-		if id = t.grow(roundUp(size, t.pageSize)); id == 0 {
+		id = t.grow(roundUp(size, t.pageSize))
+		if id == 0 {
 			return nil
 		}
 	}
@@ -104,8 +105,11 @@ func (t *spanTable) grow(size uint32) spanID {
 	id := t.find(released, size)
 	if id != 0 {
 		t.unlink(id)
-	} else if id = t.addRegion(regionSize(int(size))); id == 0 {
-		return 0
+	} else {
+		id = t.addRegion(regionSize(int(size)))
+		if id == 0 {
+			return 0
+		}
 	}
 	rest := t.split(id, size)
 	if rest != 0 {
@@ -141,7 +145,8 @@ func (t *spanTable) free(b []byte) {
 	if id == 0 {
 		return
 	}
-	if t.spans[id].refs--; t.spans[id].refs == 0 {
+	t.spans[id].refs--
+	if t.spans[id].refs == 0 {
 		delete(t.inUse, address(b))
 		t.usedBytes -= int64(t.spans[id].size)
 		t.addFree(id, true)
@@ -228,7 +233,8 @@ func (t *spanTable) absorb(id spanID) {
 	s := &t.spans[id]
 	next := s.after
 	s.size += t.spans[next].size
-	if s.after = t.spans[next].after; s.after != 0 {
+	s.after = t.spans[next].after
+	if s.after != 0 {
 		t.spans[s.after].before = id
 	}
 	t.spans[next] = span{nextFree: t.unused}

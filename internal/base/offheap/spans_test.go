@@ -17,7 +17,8 @@ type fakeSource struct {
 }
 
 func (f *fakeSource) get(size int) []byte {
-	if f.gets++; f.gets > f.limit {
+	f.gets++
+	if f.gets > f.limit {
 		return nil
 	}
 	return make([]byte, size)
@@ -56,7 +57,8 @@ func checkSpans(t *testing.T, table *spanTable) {
 			continue
 		}
 		require.Equal(t, s.offset == 0, s.before == 0)
-		if after := table.spans[s.after]; s.after == 0 {
+		after := table.spans[s.after]
+		if s.after == 0 {
 			require.Len(t, table.regions[s.region].memory, int(s.offset+s.size))
 		} else {
 			require.True(t, after.before == id && after.offset == s.offset+s.size && after.region == s.region)
@@ -64,7 +66,8 @@ func checkSpans(t *testing.T, table *spanTable) {
 				(s.state == released) != (after.state == released), "free neighbors have not merged")
 		}
 		require.Equal(t, s.state != allocated, listed[id])
-		switch _, pages := table.wholePages(id); s.state {
+		_, pages := table.wholePages(id)
+		switch s.state {
 		case allocated:
 			used += int64(s.size)
 			inUse++
@@ -98,7 +101,8 @@ func TestSpansRandom(t *testing.T) {
 	}
 	for step := range 20_000 {
 		i := rng.IntN(len(live))
-		if free(i); rng.IntN(4) > 0 {
+		free(i)
+		if rng.IntN(4) > 0 {
 			n := int(math.Exp2(rng.Float64() * float64(10+step/1000%8)))
 			live[i] = table.alloc(n)
 			require.Equal(t, [2]int{n, n}, [2]int{len(live[i]), cap(live[i])})

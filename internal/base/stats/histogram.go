@@ -45,7 +45,8 @@ func (r *Recorder) Add(d time.Duration, times int64) (allocated int64) {
 	slot := &r.stripes[stackHash(unsafe.Pointer(&marker))>>(64-stripeBits)]
 	p := slot.Load()
 	if p == nil {
-		if p = new(stripe); slot.CompareAndSwap(nil, p) {
+		p = new(stripe)
+		if slot.CompareAndSwap(nil, p) {
 			allocated += stripeBytes
 		} else {
 			p = slot.Load()
@@ -54,7 +55,8 @@ func (r *Recorder) Add(d time.Duration, times int64) (allocated int64) {
 	i := bucketOf(d)
 	counts := p.pages[i>>pageBits].Load()
 	if counts == nil {
-		if counts = new(page); p.pages[i>>pageBits].CompareAndSwap(nil, counts) {
+		counts = new(page)
+		if p.pages[i>>pageBits].CompareAndSwap(nil, counts) {
 			allocated += pageBytes
 		} else {
 			counts = p.pages[i>>pageBits].Load()

@@ -62,10 +62,12 @@ func (h *Callbacks) enter(f Func) {
 func (h *Callbacks) leave(f Func) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.running[f]--; h.running[f] == 0 {
+	h.running[f]--
+	if h.running[f] == 0 {
 		delete(h.running, f)
 	}
-	if h.total--; h.total == 0 && h.idleCh != nil {
+	h.total--
+	if h.total == 0 && h.idleCh != nil {
 		close(h.idleCh)
 		h.idleCh = nil
 	}

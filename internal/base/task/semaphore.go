@@ -235,7 +235,8 @@ func (p *Slot) Acquire() error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.held = !p.released && p.yields <= 0; !p.held {
+	p.held = !p.released && p.yields <= 0
+	if !p.held {
 		p.releaseBoth()
 	}
 	return nil
@@ -276,7 +277,8 @@ func (p *Slot) Yield() (resume func()) {
 	timer := time.AfterFunc(yieldAfter, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		if p.yields++; p.yields > 0 {
+		p.yields++
+		if p.yields > 0 {
 			p.releaseIfHeldLocked()
 		}
 	})

@@ -78,7 +78,8 @@ func IsTimeout(err error) bool {
 // not cancelled when ctx is cancelled.
 func Detached(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
-	if ctx = context.WithoutCancel(ctx); ok {
+	ctx = context.WithoutCancel(ctx)
+	if ok {
 		return context.WithDeadline(ctx, deadline)
 	}
 	return context.WithCancel(ctx)

@@ -49,7 +49,8 @@ func (w *Workers) work(f func()) {
 	defer w.running.Done()
 	inbox := make(chan func(), 1)
 	for f != nil {
-		if f(); !w.addIdle(inbox) {
+		f()
+		if !w.addIdle(inbox) {
 			return
 		}
 		f = <-inbox

@@ -104,7 +104,8 @@ func (r *Restarter) Load(ctx context.Context) (err error) {
 	if err != nil {
 		r.fail("snapshot not loaded", string(r.dir), err)
 	}
-	if files = withSuffix(files, ""); len(files) == 0 {
+	files = withSuffix(files, "")
+	if len(files) == 0 {
 		return nil
 	}
 
@@ -204,7 +205,8 @@ func (r *Restarter) Start() {
 	})
 	local.Go(func(ctx context.Context) {
 		for r.every > 0 {
-			if task.Sleep(ctx, r.every); ctx.Err() != nil {
+			task.Sleep(ctx, r.every)
+			if ctx.Err() != nil {
 				return
 			}
 			r.save(ctx, false) // save reports its own errors.
@@ -296,7 +298,7 @@ func (r *Restarter) save(ctx context.Context, final bool) error {
 		}
 		return nil
 	})
-	if err == nil || !final && ctx.Err() != nil {
+	if err == nil || (!final && ctx.Err() != nil) {
 		// A periodic snapshot that shutdown interrupts is not a failure,
 		// because the final snapshot follows.
 		return nil

@@ -345,7 +345,7 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 		if validAt.Before(r.validUntil) {
 			validAt = r.validUntil
 		}
-		if r.Loaded == snapshot.None || r.Loaded == snapshot.Fresh && r.startTime.Sub(validAt) > r.MaxAge {
+		if r.Loaded == snapshot.None || (r.Loaded == snapshot.Fresh && r.startTime.Sub(validAt) > r.MaxAge) {
 			return snapshot.DroppedOld
 		}
 	}
@@ -370,7 +370,8 @@ func (r *restoreJob) sendToOwner(
 		v := r.Local.View.Load()
 		lastErr := error(nil)
 		for _, m := range v.Owners(shard) {
-			if result, lastErr = r.sendToMember(ctx, m, parts); lastErr == nil {
+			result, lastErr = r.sendToMember(ctx, m, parts)
+			if lastErr == nil {
 				return result, nil
 			}
 			if peer.IsPermanent(lastErr) {

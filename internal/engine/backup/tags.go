@@ -54,7 +54,8 @@ func selectTags(d protocol.TagDeletions, caches []string) protocol.TagDeletions 
 
 // restoreTags merges a page of the snapshot's tag table.
 func (r *restoreJob) restoreTags(ctx context.Context, d protocol.TagDeletions) error {
-	if d = selectTags(d, r.Caches); d.IsZero() || r.DryRun {
+	d = selectTags(d, r.Caches)
+	if d.IsZero() || r.DryRun {
 		return nil
 	}
 	if err := r.observe(d.Latest()); err != nil {

@@ -81,7 +81,8 @@ func (b *Barrier) add(to ring.Member, inv protocol.Invalidation) *lease.Batch {
 		batch = lease.NewBatch(to, b.leases.local.Clock.Elapsed())
 		b.open[to.Incarnation] = batch
 	}
-	if batch.Add(inv); !batch.IsOpen() {
+	batch.Add(inv)
+	if !batch.IsOpen() {
 		delete(b.open, to.Incarnation)
 		b.leases.sendDirect(batch)
 	}
@@ -173,7 +174,8 @@ func (l *Leases) Flush(ctx context.Context) error {
 // the view.
 func (l *Leases) AwaitLostHolders(ctx context.Context) error {
 	for end := time.Duration(l.lostLeasesEnd.Load()); l.local.Clock.Elapsed() < end; {
-		if task.Sleep(ctx, end-l.local.Clock.Elapsed()); ctx.Err() != nil {
+		task.Sleep(ctx, end-l.local.Clock.Elapsed())
+		if ctx.Err() != nil {
 			return ctx.Err()
 		}
 	}

@@ -99,7 +99,8 @@ func (l *Leases) call(ctx context.Context, to ring.Member, op uint8, body []byte
 
 func readGrant(body []byte) (protocol.Grant, bool) {
 	r := wire.NewReader(body)
-	if grant := protocol.ReadGrant(&r); r.End() == nil {
+	grant := protocol.ReadGrant(&r)
+	if r.End() == nil {
 		return grant, true
 	}
 	return protocol.Grant{}, false

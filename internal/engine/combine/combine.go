@@ -190,7 +190,8 @@ func (q *Queues) finish(err error, calls ...*call) {
 }
 
 func (r *round) dropWaiterLocked() {
-	if r.waiters--; r.waiters == 0 && !task.DeadlinePassed(r.ctx) {
+	r.waiters--
+	if r.waiters == 0 && !task.DeadlinePassed(r.ctx) {
 		r.cancel()
 	}
 }
@@ -199,9 +200,11 @@ func (r *round) dropWaiterLocked() {
 func (q *Queues) leave(c *call) error {
 	q.mu.Lock()
 	r, last := c.round, false
-	if c.left = true; r != nil {
+	c.left = true
+	if r != nil {
 		r.dropWaiterLocked()
-		if last = r.waiters == 0; !last && !r.fenced {
+		last = r.waiters == 0
+		if !last && !r.fenced {
 			r.fenced = true
 			q.Abandoned.Add(&fence.Abandoned{
 				Cache: r.cache.Name(), Keys: []string{r.key}, TTL: abandonedTTL, Abort: r.wait,

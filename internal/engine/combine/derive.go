@@ -47,13 +47,15 @@ func (q *Queues) await(k queueKey, c *call) error {
 func (q *Queues) runDerived(r *round) {
 	w := replication.NewWrite(r.calls[0].write.Write)
 	for _, c := range r.calls[1:] {
-		if w.Delta += c.write.Delta; w.Delta < 0 != (r.kind == decrement) {
+		w.Delta += c.write.Delta
+		if w.Delta < 0 != (r.kind == decrement) {
 			q.finish(errAlone, r.calls...) // The sum has overflowed.
 			return
 		}
 	}
 	w.Shared = len(r.calls) - 1
-	if r.cache.Write(r.ctx, w); errors.Is(w.Err, protocol.ErrOverflow) {
+	r.cache.Write(r.ctx, w)
+	if errors.Is(w.Err, protocol.ErrOverflow) {
 		q.finish(errAlone, r.calls...) // Some of the calls may still fit.
 		return
 	}

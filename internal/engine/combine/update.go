@@ -85,8 +85,10 @@ func (q *Queues) UpdateAlone(ctx context.Context, cache Cache, key string, step 
 func updateAlone(ctx context.Context, cache Cache, key string, step Step, old read.Result, next change) error {
 	for loop := new(turn.Loop); ; next = (change{}) {
 		var readTime time.Duration
-		if start := time.Now(); next.write == nil && next.err == nil {
-			if old = cache.Read(ctx, key); old.Err != nil {
+		start := time.Now()
+		if next.write == nil && next.err == nil {
+			old = cache.Read(ctx, key)
+			if old.Err != nil {
 				return old.Err
 			}
 			readTime = time.Since(start)
@@ -96,7 +98,8 @@ func updateAlone(ctx context.Context, cache Cache, key string, step Step, old re
 			return next.err
 		}
 		w := conditional(next.write.Write, &old)
-		if cache.Write(loop.Attempt(ctx, readTime, next.work), w); !errors.Is(w.Err, protocol.ErrConflict) {
+		cache.Write(loop.Attempt(ctx, readTime, next.work), w)
+		if !errors.Is(w.Err, protocol.ErrConflict) {
 			next.write.SetResult(w.Version(), w.Err)
 			return w.Err
 		}
@@ -105,7 +108,8 @@ func updateAlone(ctx context.Context, cache Cache, key string, step Step, old re
 
 // conditional returns a write that executes w only if the key's entry is still old.
 func conditional(w protocol.Write, old *read.Result) *replication.Write {
-	if w.Cond, w.Base = true, (version.Version{}); old.Found {
+	w.Cond, w.Base = true, version.Version{}
+	if old.Found {
 		w.Base = old.Entry.Version()
 	}
 	if w.Touch {
@@ -159,16 +163,18 @@ func (q *Queues) runSteps(r *round, old read.Result) (merged protocol.Write, err
 			break
 		}
 		next := c.step(current)
-		if next.err == errAlone || next.err != nil && current.committed {
+		if next.err == errAlone || (next.err != nil && current.committed) {
 			q.finish(next.err, c)
 			continue
 		}
-		if r.calls, errs = append(r.calls, c), append(errs, next.err); next.err != nil {
+		r.calls, errs = append(r.calls, c), append(errs, next.err)
+		if next.err != nil {
 			continue
 		}
 		w := next.write.Write
 		if !current.committed {
-			if w.Touch = w.Touch && merged.Touch; w.KeepTTL {
+			w.Touch = w.Touch && merged.Touch
+			if w.KeepTTL {
 				w.TTL, w.Expiry, w.KeepTTL = merged.TTL, merged.Expiry, merged.KeepTTL
 				w.Extensions = protocol.InheritWallExpiry(w.Extensions, merged.Extensions)
 			}
@@ -205,7 +211,8 @@ func (q *Queues) requeue(r *round, calls []*call) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for _, c := range calls {
-		if c.round = nil; !c.left {
+		c.round = nil
+		if !c.left {
 			r.dropWaiterLocked()
 		}
 	}

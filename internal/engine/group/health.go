@@ -59,7 +59,7 @@ func (g *Group) AwaitReady(ctx context.Context) error {
 // updateReadiness reports whether the wait of AwaitReady has ended. g.mu must be held.
 func (g *Group) updateReadiness() bool {
 	now := g.Clock.Elapsed()
-	joined := g.settled && g.HasLease() || g.NodeMeta == nil && g.latest != nil
+	joined := (g.settled && g.HasLease()) || (g.NodeMeta == nil && g.latest != nil)
 	// An election does not end the wait for a group that has just been working.
 	seenAt := max(g.workingAt, g.quorumUntil)
 	catchingUp := g.participates() && !g.settled && seenAt != 0 && now-seenAt < silenceTimeout(g.leaseTime())

@@ -140,7 +140,8 @@ func (g *Group) step(m protocol.RaftMessage) (response []byte) {
 		if out.Appended.Data != nil {
 			g.clock.observe(out.Appended.Term, must(protocol.ReadLogEntry(out.Appended.Data)).Time, g.Clock.Elapsed())
 		}
-		if response = out.Response; g.handleOutput(&out) {
+		response = out.Response
+		if g.handleOutput(&out) {
 			g.processOutput()
 		}
 	})
@@ -167,7 +168,8 @@ func (g *Group) handleOutput(out *Output) (more bool) {
 			l.appended = l.appended[1:]
 		}
 	}
-	if g.applied = out.Applied; g.machine != nil {
+	g.applied = out.Applied
+	if g.machine != nil {
 		g.adopt(g.committed)
 		// Keep a follower's entries while they are cheaper to send than a snapshot. A
 		// follower that is receiving a snapshot needs the entries that follow it.
@@ -257,7 +259,8 @@ func (g *Group) suspendLog(mayReturn bool) {
 func (g *Group) resumeLog(generation uint64) {
 	d, returning := g.dormant[generation]
 	delete(g.dormant, generation)
-	if g.logState = d.logState; returning && d.replica == nil && !g.released {
+	g.logState = d.logState
+	if returning && d.replica == nil && !g.released {
 		g.released = true
 		g.Error("member returned to a consensus group whose log it has dropped; restart it to restore its vote",
 			"generation", generation)

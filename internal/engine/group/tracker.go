@@ -115,7 +115,7 @@ func (l *Tracker) renewedWithin(id uint64, within, now time.Duration) bool {
 // alive is like renewedWithin. A new leader has not seen earlier requests, so it
 // assumes that every member sent one at the time of the election.
 func (l *Tracker) alive(id uint64, within, now time.Duration) bool {
-	return l.records[id] == nil && now < l.electedAt+within || l.renewedWithin(id, within, now)
+	return (l.records[id] == nil && now < l.electedAt+within) || l.renewedWithin(id, within, now)
 }
 
 // Next returns the group state to propose after g, or nil if no change is
@@ -130,7 +130,8 @@ func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *proto
 	next := *g
 	next.GroupSettings = l.nextSettings(g, now)
 	next.Voters = l.nextVoters(g, raft, now)
-	if next.Members = l.nextMembers(g, now); !slices.Equal(next.Members, g.Members) {
+	next.Members = l.nextMembers(g, now)
+	if !slices.Equal(next.Members, g.Members) {
 		next.Epoch++
 	}
 	next.Capacity, next.InUse = l.nextCapacity(&next), g.InUse || l.inUse
@@ -176,7 +177,8 @@ func (l *Tracker) nextSettings(g *protocol.Group, now time.Duration) Settings {
 		return !l.renewedWithin(v.Incarnation, g.Lease, now)
 	}) {
 		raised := next.Max(g.GroupSettings)
-		if next.DeadAfter = raised.DeadAfter; !l.hasMinMembers(g, now) {
+		next.DeadAfter = raised.DeadAfter
+		if !l.hasMinMembers(g, now) {
 			next.MinMembers = raised.MinMembers
 		}
 	}
@@ -211,7 +213,7 @@ func (l *Tracker) nextMembers(g *protocol.Group, now time.Duration) []ring.Membe
 	sortMembers(members)
 	return slices.DeleteFunc(members, func(m ring.Member) bool {
 		id := m.Incarnation
-		return l.isLeaving(id) && !g.HasVoter(id) || slices.Contains(g.Dead, id)
+		return (l.isLeaving(id) && !g.HasVoter(id)) || slices.Contains(g.Dead, id)
 	})
 }
 

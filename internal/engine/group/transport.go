@@ -67,7 +67,8 @@ func (g *Group) send(m Message) {
 		g.exchange(ctx, to, protocol.RaftMessage{Generation: generation, Body: m.Body}, g.wait())
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		if g.inflight[m.To]--; g.inflight[m.To] == 0 {
+		g.inflight[m.To]--
+		if g.inflight[m.To] == 0 {
 			delete(g.inflight, m.To)
 		}
 	}) {
@@ -153,18 +154,21 @@ func (l *leaderState) sendNext(ctx context.Context, g *Group, f *follower) bool 
 			data = g.snapshot()
 			m.Snapshot = data.id
 		}
-		if m.Generation, m.Body = g.generation(), body; body == nil {
+		m.Generation, m.Body = g.generation(), body
+		if body == nil {
 			f.sending, f.debt = false, 0
 		}
 	})
 	delivered := func(bytes int) bool {
 		return whileLeader(func() {
-			if f.debt = max(f.debt-int64(bytes), 0); slices.Contains(l.learners(g), f) {
+			f.debt = max(f.debt-int64(bytes), 0)
+			if slices.Contains(l.learners(g), f) {
 				l.copied += uint64(bytes)
 			}
 		})
 	}
-	switch start := g.Clock.Elapsed(); {
+	start := g.Clock.Elapsed()
+	switch {
 	case m.Body == nil:
 		return false
 	case data != nil:
@@ -236,7 +240,8 @@ func (g *Group) receivePage(page *protocol.RaftSnapshotPage) (ok bool) {
 		} else {
 			ok = s != nil && s.pages == page.Number && s.machine.Load(page.Data) == nil
 		}
-		if now := g.Clock.Elapsed(); ok {
+		now := g.Clock.Elapsed()
+		if ok {
 			s.pages, s.receivedAt, s.clock.offset = s.pages+1, now, page.Time-now
 			g.incoming = s
 		}

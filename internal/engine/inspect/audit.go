@@ -237,7 +237,8 @@ func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
 		}
 	}
 	w.missingSince = 0
-	if w.round++; w.round < len(auditDelays) {
+	w.round++
+	if w.round < len(auditDelays) {
 		w.due = w.writtenAt + auditDelays[w.round]
 	}
 }
@@ -264,7 +265,7 @@ func compareReplicas(version string, replicas []report.Holder) (v verdict, missi
 		case h.Owner == 0:
 		case h.Absent != "":
 			unreachable = true
-		case !h.Complete || table != "" && h.Digest != table:
+		case !h.Complete || (table != "" && h.Digest != table):
 			return verdictUnknown, 0
 		default:
 			table = h.Digest

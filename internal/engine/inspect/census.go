@@ -40,7 +40,8 @@ func (s *Inspector) takeCensus() *census {
 		c.available[id] = tally{t.entries + 1, t.live + int64(boolToInt(live))}
 	}
 	for shard := range ring.Shards {
-		if c.partial = visited >= censusEntries; c.partial {
+		c.partial = visited >= censusEntries
+		if c.partial {
 			break
 		}
 		if v.Primary(shard) == s.Local.Incarnation {

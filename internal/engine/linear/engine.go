@@ -221,7 +221,7 @@ func (s *Engine) Report() *report.Group {
 
 // Reset declares the unreachable members dead. See [group.Group.Reset].
 func (s *Engine) Reset(ctx context.Context) error {
-	if s.Algorithm == nil || s.group.Load() == nil && s.NodeMeta != nil {
+	if s.Algorithm == nil || (s.group.Load() == nil && s.NodeMeta != nil) {
 		return group.ErrNoGroup
 	}
 	return s.start().Reset(ctx) // A client finds the group on demand.

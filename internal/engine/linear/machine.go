@@ -104,7 +104,7 @@ func newTable() *table {
 	return &table{
 		byCursor: btree.NewG(treeDegree, func(a, b *entry) bool { return a.Compare(b.Cursor) < 0 }),
 		byExpiry: btree.NewG(treeDegree, func(a, b *entry) bool {
-			return a.expires < b.expires || a.expires == b.expires && a.Compare(b.Cursor) < 0
+			return a.expires < b.expires || (a.expires == b.expires && a.Compare(b.Cursor) < 0)
 		}),
 	}
 }
@@ -183,7 +183,8 @@ func (m *machine) Apply(g *protocol.Group, index uint64, now time.Duration, comm
 	m.timestamp = max(m.timestamp+1, c.Timestamp)
 	o := &outcome{op: c.OpID, index: index, at: m.now, retry: c.Retry}
 	v := version.InGroup(g.Founded, group.LogNumber(g.Generation), m.timestamp)
-	if o.counter, o.err = m.write(&c, v, g.Capacity); o.err == nil {
+	o.counter, o.err = m.write(&c, v, g.Capacity)
+	if o.err == nil {
 		o.version = v
 	}
 	m.remember(o)
@@ -215,7 +216,8 @@ func (m *machine) write(c *protocol.LinearCommand, v version.Version, capacity i
 	case c.Action == protocol.LinearDelete:
 		m.replace(t, old, nil)
 	default:
-		if next.version = v; c.KeepTTL && old != nil {
+		next.version = v
+		if c.KeepTTL && old != nil {
 			next.expires, next.extensions = old.expires, protocol.InheritWallExpiry(c.Extensions, old.extensions)
 		}
 		if c.DerivesValue() {
@@ -226,7 +228,8 @@ func (m *machine) write(c *protocol.LinearCommand, v version.Version, capacity i
 		if err := m.makeRoom(t, c, next.size()-old.size(), capacity); err != nil {
 			return n, err
 		}
-		if m.replace(t, old, next); c.Increment {
+		m.replace(t, old, next)
+		if c.Increment {
 			n.Value, _ = protocol.ParseCounter(next.codecID, next.value)
 			n.TTL = next.ttl(m.now)
 		}
@@ -311,7 +314,8 @@ func (m *machine) remember(o *outcome) { m.outcomes[o.op], m.history = o, append
 func (m *machine) forgetOutcomes(limit int64) {
 	for len(m.history) > 0 && (m.now-m.history[0].at >= outcomeTTL || int64(len(m.history)) > limit) {
 		delete(m.outcomes, m.history[0].op)
-		if m.forgotten = m.history[0].index; m.history[0].retry {
+		m.forgotten = m.history[0].index
+		if m.history[0].retry {
 			m.forgottenRetry = m.forgotten
 		}
 		m.history[0], m.history = nil, m.history[1:]
@@ -355,11 +359,13 @@ func scanQuery(q protocol.LinearScan) query {
 		a.Count, a.InUse = int64(t.byCursor.Len()), t.inUse
 		size, visits := 0, 0
 		t.byCursor.AscendGreaterOrEqual(&entry{Cursor: q.From.Cursor}, func(e *entry) bool {
-			if visits++; len(a.Entries) == q.Limit || size >= maxPageBytes || visits > maxPageVisits {
+			visits++
+			if len(a.Entries) == q.Limit || size >= maxPageBytes || visits > maxPageVisits {
 				a.Next = protocol.LinearCursor{Cache: cache, Cursor: e.Cursor}
 				return false
 			}
-			if found := e.toWire(cache, now); strings.HasPrefix(e.Key, q.Prefix) {
+			found := e.toWire(cache, now)
+			if strings.HasPrefix(e.Key, q.Prefix) {
 				if !q.Values {
 					found.Value = nil
 				}

@@ -394,7 +394,7 @@ func (l *Loader) CallOwn(
 	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool, own Func,
 ) (outcomes []protocol.Loaded, err error) {
 	chain, batchOfOne := peer.ChainFromContext(ctx), batch && len(keys) == 1
-	if chain.Contains(ns.Keyspace, keys...) || batchOfOne && chain.ContainsBatchOfOne(ns.Keyspace, keys[0]) {
+	if chain.Contains(ns.Keyspace, keys...) || (batchOfOne && chain.ContainsBatchOfOne(ns.Keyspace, keys[0])) {
 		return nil, protocol.ErrLoadCycle
 	}
 	defer chain.Yield()()
@@ -406,7 +406,8 @@ func (l *Loader) CallOwn(
 		slot = task.NewSlot(queueCtx, reg.LoadSlots, l.slots)
 	}
 	defer slot.Release()
-	if slot.Raise(task.Normal); chain != nil {
+	slot.Raise(task.Normal)
+	if chain != nil {
 		slot.Raise(task.Urgent)
 	}
 	if err := l.acquire(slot, ns, nil); err != nil {

@@ -138,7 +138,8 @@ func (l *Loader) HandleReport(
 	l.mu.Unlock()
 	reply.TooLarge = l.finish(ns, flights, outcomes)
 	for i, f := range flights {
-		if e := f.result.Entry; f.claims != nil && f.result.Err == nil {
+		e := f.result.Entry
+		if f.claims != nil && f.result.Err == nil {
 			e.Value = nil
 			reply.Fills = append(reply.Fills, protocol.ClaimedFill{Flight: ids[i], Entry: e})
 		}
@@ -224,7 +225,7 @@ func (l *Loader) AwaitForPeer(
 		return Result{}, false
 	}
 	defer l.leave(f)
-	if l.phaseOf(f) == preparing && l.local.Incarnation < from || f.mayWaitFor(ctx) {
+	if (l.phaseOf(f) == preparing && l.local.Incarnation < from) || f.mayWaitFor(ctx) {
 		return Result{}, false
 	}
 	waiting()

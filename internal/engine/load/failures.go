@@ -83,7 +83,8 @@ func (t *failureTable) put(f *failure, maxBytes int64) {
 		t.byKey = make(map[flightKey]*list.Element)
 	}
 	f.key = strings.Clone(f.key) // The key may share its memory with a whole batch.
-	if f.size = int64(failureOverhead + len(f.key)); f.err != nil {
+	f.size = int64(failureOverhead + len(f.key))
+	if f.err != nil {
 		f.size += int64(len(f.err.Error()))
 	}
 	t.byKey[f.flightKey] = t.order.PushBack(f)
@@ -97,7 +98,8 @@ func (t *failureTable) oldest() *failure { return t.order.Front().Value.(*failur
 func (t *failureTable) remove(key flightKey) {
 	if e := t.byKey[key]; e != nil {
 		t.bytes -= t.order.Remove(e).(*failure).size
-		if delete(t.byKey, key); len(t.byKey) == 0 {
+		delete(t.byKey, key)
+		if len(t.byKey) == 0 {
 			t.byKey = nil // A map never shrinks.
 		}
 	}
@@ -162,7 +164,8 @@ func (l *Loader) lastFailureLocked(key flightKey) *failure {
 	if last == nil {
 		return nil
 	}
-	if e, ok := l.store.Head(key.ns, key.key); last.isExpired(l.local.Clock.Elapsed()) || ok && e.Order != last.entry {
+	if e, ok := l.store.Head(key.ns, key.key); last.isExpired(l.local.Clock.Elapsed()) ||
+		(ok && e.Order != last.entry) {
 		// The failure is old, or another member has loaded the key since.
 		l.failures.remove(key)
 		return nil

@@ -77,7 +77,8 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 	l.mu.Unlock()
 	now, e := l.local.Clock.Elapsed(), &r.Entry
 	e.Order = order
-	if e.CodecID, e.Value = loaded.CodecID, loaded.Value; loaded.Absent {
+	e.CodecID, e.Value = loaded.CodecID, loaded.Value
+	if loaded.Absent {
 		e.Flags, e.Value = protocol.FlagNegative, nil
 	}
 	meta := protocol.Metadata{Tags: loaded.Tags, LagEnd: loaded.Inputs.LagEnd, Extensions: loaded.Fingerprint.AddTo("")}
@@ -227,7 +228,8 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) (bool, error) {
 func (l *Loader) storeRefresh(f *flight, e *protocol.Entry) (stored bool, err error) {
 	for {
 		held := l.store.CurrentVersion(f.ns, f.key)
-		if e.Order = l.overtakeTouch(f, held); !l.isValid(f) {
+		e.Order = l.overtakeTouch(f, held)
+		if !l.isValid(f) {
 			return false, nil
 		}
 		_, stored, err = l.store.CompareAndApply(f.ns, f.key, *e, store.FromRequest, &held)

@@ -103,7 +103,8 @@ func (r *Reads) Add(ns *store.Namespace, e *protocol.Entry) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.lagEnd = protocol.Earlier(r.lagEnd, e.LagEnd()); ns.Keyspace != r.keyspace {
+	r.lagEnd = protocol.Earlier(r.lagEnd, e.LagEnd())
+	if ns.Keyspace != r.keyspace {
 		return
 	}
 	if r.oldest == nil {

@@ -47,7 +47,8 @@ func (l *Loader) admitRefresh(reg *store.Registration, flights []*flight) *task.
 	defer reg.QueuedRefreshes.Add(-1)
 	l.mu.Lock()
 	for _, f := range flights {
-		if f.promote = cancel; f.isWantedLocked() {
+		f.promote = cancel
+		if f.isWantedLocked() {
 			cancel()
 		}
 	}
@@ -114,7 +115,8 @@ func (s *splitter) bisect(flights []*flight) {
 		if s.streak > 3*bits.Len(uint(len(s.flights))) {
 			return
 		}
-		if failed := s.try(half); len(half) > 1 {
+		failed := s.try(half)
+		if len(half) > 1 {
 			s.bisect(failed)
 		}
 	}

@@ -48,7 +48,8 @@ func (l *Loader) start(
 		}
 	}
 	size := 1
-	if batch = batch && reg.LoadMany != nil; batch {
+	batch = batch && reg.LoadMany != nil
+	if batch {
 		size = reg.MaxBatchKeys
 	}
 	l.startAt(caller, reg, ns, ready, batch, 0)

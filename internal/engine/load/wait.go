@@ -149,7 +149,8 @@ func (w *waiter) await() []Result {
 		case w.req.Policy.Intent == protocol.RefreshIfDue && w.runsWithoutWaiter(f):
 		case limit > 0:
 			bounded, cancel := context.WithDeadline(w.ctx, f.created.Add(limit))
-			if *r = w.wait(bounded, f); r.Err == context.DeadlineExceeded && w.ctx.Err() == nil {
+			*r = w.wait(bounded, f)
+			if r.Err == context.DeadlineExceeded && w.ctx.Err() == nil {
 				r.Err = w.loadError(ErrStaleTimeout)
 			}
 			cancel()

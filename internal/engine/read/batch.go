@@ -222,7 +222,8 @@ func (rd *Reader) findEach(
 		for _, i := range indexes {
 			spent = max(spent, results[i].Spent)
 		}
-		if within = max(loadLimit(ns, o.policy)-spent, 0) / 2; !o.missing && !o.policy.Intent.IsRefresh() {
+		within = max(loadLimit(ns, o.policy)-spent, 0) / 2
+		if !o.missing && !o.policy.Intent.IsRefresh() {
 			within = load.WithinDeadline(ctx, within)
 		}
 	}
@@ -310,7 +311,8 @@ func (rd *Reader) fetchBatch(
 		if len(deferred) == len(indexes) { // Stop if the request made no progress.
 			rest, deferred = deferred, nil
 		}
-		if indexes = deferred; len(rest) > 0 {
+		indexes = deferred
+		if len(rest) > 0 {
 			wg.Go(func() { fallback(rest) })
 		}
 	}
@@ -656,7 +658,8 @@ func (rd *Reader) lookupBatch(
 			rd.store.OnRead(key.Hash)
 			// Preallocate the reply on the assumption that all entries are as
 			// large as the first.
-			if want := min(len(q.body)*len(q.keys), protocol.MaxBatchBytes); i == 0 {
+			want := min(len(q.body)*len(q.keys), protocol.MaxBatchBytes)
+			if i == 0 {
 				if err := budget.grow(want, 0); err != nil {
 					return err
 				}

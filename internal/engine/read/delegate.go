@@ -97,7 +97,8 @@ func (rd *Reader) loadDelegated(q delegatedRequest, body []byte) (started []*del
 			}
 		}
 		d := &delegation{delegationKey: k, flight: r.Flight}
-		if started = append(started, d); r.Batched {
+		started = append(started, d)
+		if r.Batched {
 			batch, batchKeys = append(batch, d), append(batchKeys, k.key)
 		} else {
 			d.pending = rd.loader.Begin(q.ctx, q.ns, q.intent, k.key)[0]
@@ -125,7 +126,8 @@ func (rd *Reader) reportDelegated(ctx context.Context, q *delegatedRequest, load
 	for _, d := range loads {
 		running[d.flight] = d
 		waits.Go(func() {
-			if d.outcome = d.pending.Wait(ctx, q.ctx, q.sent); q.wasDropped(d) {
+			d.outcome = d.pending.Wait(ctx, q.ctx, q.sent)
+			if q.wasDropped(d) {
 				<-q.ctx.Done() // Report the drop only now, or the primary would ask q again.
 			}
 			ended <- d
@@ -190,7 +192,8 @@ func (rd *Reader) deliverAll(
 	report, size := protocol.DelegateReport{Cache: all.Cache, Overdue: all.Overdue, Dropped: all.Dropped}, 0
 	for _, r := range all.Results {
 		more := len(r.Key) + len(r.Loaded.Value) + (&Result{Err: r.Loaded.Err}).encodedSize()
-		if size += more; size > maxReportBytes && len(report.Results) > 0 {
+		size += more
+		if size > maxReportBytes && len(report.Results) > 0 {
 			fills = append(fills, rd.deliver(ctx, owner, &report)...)
 			report, size = protocol.DelegateReport{Cache: all.Cache}, more
 		}

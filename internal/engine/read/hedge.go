@@ -204,7 +204,8 @@ func (q *hedgedRead) start(ctx context.Context, first *firstAttempt) {
 	}
 	if index < 0 {
 		first.abandon()
-		if q.sendNext(ctx); q.next > 0 && q.rd.peers.IsStalled(q.members[0]) {
+		q.sendNext(ctx)
+		if q.next > 0 && q.rd.peers.IsStalled(q.members[0]) {
 			q.sendHedge(ctx)
 		}
 		return

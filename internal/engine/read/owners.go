@@ -101,15 +101,19 @@ func (rd *Reader) lookupOnMembers(
 				get := protocol.Get{Mode: protocol.GetLookup, Key: s.key}
 				replies[i], errs[i] = rd.shards.FetchEntry(ctx, m, s.ns, get)
 			})
-		} else if replies[i].Entry, replies[i].Found = rd.store.Peek(s.ns, s.key); !replies[i].Found {
-			replies[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write
+		} else {
+			replies[i].Entry, replies[i].Found = rd.store.Peek(s.ns, s.key)
+			if !replies[i].Found {
+				replies[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write
+			}
 		}
 	}
 	wg.Wait()
 	all = true
 	for i, g := range replies {
 		all = all && (errs[i] == nil || peer.IsGone(errs[i]))
-		if watermark = version.Later(watermark, g.Watermark); g.Found && g.Entry.Order.Compare(r.Entry.Order) > 0 {
+		watermark = version.Later(watermark, g.Watermark)
+		if g.Found && g.Entry.Order.Compare(r.Entry.Order) > 0 {
 			r = resultOf(g.Entry)
 		}
 	}
@@ -206,7 +210,8 @@ func (rd *Reader) tryOwner(
 		buffer := requestBuffers.Get().(*[]byte)
 		*buffer = g.Append((*buffer)[:0])
 		req := mux.Request{Op: protocol.OpGet, Body: *buffer}
-		if reply, o.rest = rd.peers.Try(ctx, m, req, rd.peers.HedgeDelay(m)); o.rest != nil {
+		reply, o.rest = rd.peers.Try(ctx, m, req, rd.peers.HedgeDelay(m))
+		if o.rest != nil {
 			return o // o.rest keeps the buffer.
 		}
 		requestBuffers.Put(buffer)
@@ -219,7 +224,8 @@ func (rd *Reader) tryOwner(
 		o.reply, o.err = rd.peers.GetLarge(ctx, m, g, hash)
 	}
 	failure := protocol.UnlessClaim(o.err)
-	if o.endSpan(failure); failure != nil && ctx.Err() == nil {
+	o.endSpan(failure)
+	if failure != nil && ctx.Err() == nil {
 		s.ns.Count.PeerErrors.Add(1)
 	}
 	if reply.Code == protocol.ReplyBulk && o.err == nil && !o.reply.Found {

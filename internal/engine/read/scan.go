@@ -119,7 +119,8 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 				memberCounts[c.Shard] = c
 			}
 			refused = append(refused, s.Rejected...)
-			if q.From = s.Next; s.Next == (protocol.Cursor{}) {
+			q.From = s.Next
+			if s.Next == (protocol.Cursor{}) {
 				break
 			}
 		}
@@ -151,7 +152,8 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 		if err != nil {
 			return 0, err
 		}
-		if total, from = total+len(found), next; next == (protocol.Cursor{}) {
+		total, from = total+len(found), next
+		if next == (protocol.Cursor{}) {
 			break
 		}
 		for shard := range ring.ShardOfHash(next.Hash) {
@@ -377,11 +379,13 @@ func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.S
 			var e protocol.Entry
 			if q.Values {
 				found := false
-				if e, found = rd.store.PeekFresh(ns, key); !found || !e.IsValue() {
+				e, found = rd.store.PeekFresh(ns, key)
+				if !found || !e.IsValue() {
 					continue // removed since the keys were listed
 				}
 			}
-			if size += len(key) + len(e.Value); size > maxScanBytes && len(s.Keys) > 0 {
+			size += len(key) + len(e.Value)
+			if size > maxScanBytes && len(s.Keys) > 0 {
 				next = protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}
 				break
 			}

@@ -145,7 +145,8 @@ func (f *refresher) add(ns *store.Namespace, key string) {
 		return
 	}
 	f.active[k] = true
-	if f.queued[ns] = append(f.queued[ns], key); len(f.queued[ns]) == 1 {
+	f.queued[ns] = append(f.queued[ns], key)
+	if len(f.queued[ns]) == 1 {
 		f.rd.local.Go(func(ctx context.Context) { f.send(ctx, ns) })
 	}
 }

@@ -87,7 +87,8 @@ func (h *AccessReporter) recordIn(slots *[accessSlots]atomic.Uint64, hash uint64
 // owners, until ctx ends.
 func (h *AccessReporter) run(ctx context.Context) {
 	for {
-		if h.shards.local.Pauses.Beat.Sleep(ctx, accessReportInterval); ctx.Err() != nil {
+		h.shards.local.Pauses.Beat.Sleep(ctx, accessReportInterval)
+		if ctx.Err() != nil {
 			return
 		}
 		h.send(false, func(call func(context.Context)) { h.shards.local.Go(call) })
@@ -159,7 +160,8 @@ func (h *AccessReporter) takeDue(v *cluster.View, flush bool) map[uint64][]byte 
 // entries since the method last returned true.
 func (h *AccessReporter) takeTurnoverLocked() (reached bool) {
 	st, before := h.shards.store, h.totalEvictions
-	if h.totalEvictions = st.Entries.Stats().Evictions; h.totalEvictions == before {
+	h.totalEvictions = st.Entries.Stats().Evictions
+	if h.totalEvictions == before {
 		return false
 	}
 	counts := make(map[uint32]uint64)

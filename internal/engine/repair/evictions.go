@@ -54,7 +54,7 @@ type evictions struct {
 // AnnounceEviction implements [store.Observer.OnEvict].
 func (s *Shards) AnnounceEviction(e store.Eviction) bool {
 	v := s.local.View.Load()
-	if v == nil || v.Alone(s.local.Incarnation) || !e.Reports && !v.IsWriteReplica(s.local.Incarnation, e.Shard) {
+	if v == nil || v.Alone(s.local.Incarnation) || (!e.Reports && !v.IsWriteReplica(s.local.Incarnation, e.Shard)) {
 		return false
 	}
 	isOther := func(id uint64) bool { return id != s.local.Incarnation }

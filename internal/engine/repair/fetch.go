@@ -342,11 +342,13 @@ func (s *Shards) buildPage(
 			continue
 		}
 		var fits bool
-		if records, next, fits = s.appendShard(records, t, &want, after, q.Hot, to); next != 0 || !fits {
+		records, next, fits = s.appendShard(records, t, &want, after, q.Hot, to)
+		if next != 0 || !fits {
 			break
 		}
 		after = 0
-		if done++; len(records) >= store.MaxPageBytes {
+		done++
+		if len(records) >= store.MaxPageBytes {
 			break
 		}
 		if len(records) > smallPageBytes && done < len(q.Shards) {
@@ -382,7 +384,7 @@ func (s *Shards) applyPage(
 ) (p syncPage, err error) {
 	r := wire.NewReader(body)
 	p.done, p.after = int(r.Uvarint()), r.Uint64()
-	if p.done > len(requested) || p.done == 0 && p.after == 0 {
+	if p.done > len(requested) || (p.done == 0 && p.after == 0) {
 		r.Fail("invalid sync page header")
 	}
 	t := protocol.NewEntryCodec(&s.local.Skew, source)
@@ -467,7 +469,7 @@ func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
 		// The entry exceeds the local size limit. Treat it as evicted.
 		s.store.Supersede(ns, key, e.Order)
 	}
-	f.rejected = f.rejected || !applied && (held.IsGCWatermark || held.Unverifiable)
+	f.rejected = f.rejected || (!applied && (held.IsGCWatermark || held.Unverifiable))
 	if applied && !f.applied {
 		f.applied = true
 		s.untracked.add(f.shard, f.source)
@@ -567,7 +569,7 @@ func (s *Shards) finishSync(shard int, fetches []*shardFetch) {
 				}
 				confirmed := false
 				for j, g := range fetches {
-					confirmed = confirmed || holds[j][fingerprint] && version.Covers(g.vector, f.vector)
+					confirmed = confirmed || (holds[j][fingerprint] && version.Covers(g.vector, f.vector))
 				}
 				if !confirmed {
 					return true

@@ -55,7 +55,7 @@ func (s *Shards) Handoff(ctx context.Context) error {
 			takenOverAt = now
 		}
 		same := !slices.ContainsFunc(tables, func(digest uint64) bool { return digest != v.Digest && digest != 0 })
-		if same && s.local.View.Load().Digest == v.Digest || now-takenOverAt > s.local.Timeouts.Convergence {
+		if (same && s.local.View.Load().Digest == v.Digest) || now-takenOverAt > s.local.Timeouts.Convergence {
 			return nil
 		}
 	}
@@ -119,7 +119,7 @@ func (s *Shards) ServeAwaitHandoff(ctx context.Context, from mux.Identity) mux.R
 	if !s.local.View.Await(ctx, func(v *cluster.View) bool {
 		digest = v.Digest
 		m, listed := v.Find(from.Incarnation)
-		return !listed || m.State == ring.Leaving && s.TransferCount() == 0
+		return !listed || (m.State == ring.Leaving && s.TransferCount() == 0)
 	}) {
 		return mux.Reply{Code: protocol.ReplyUnchanged}
 	}

@@ -31,7 +31,8 @@ func (u *InFlight) Add(member uint64, shards []int, by int) {
 	}
 	for _, shard := range shards {
 		k := memberShard{member, shard}
-		if u.count[k] += by; u.count[k] == 0 {
+		u.count[k] += by
+		if u.count[k] == 0 {
 			delete(u.count, k)
 		}
 	}

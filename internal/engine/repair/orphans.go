@@ -131,7 +131,7 @@ func (s *Shards) ServeTrustedShards(req mux.Request) mux.Reply {
 	}
 	var trusted protocol.ShardSet
 	for shard := range ring.Shards {
-		if l, ok := s.orphans[shard]; s.holds(shard) || ok && !s.outdatedLocked(shard, l) {
+		if l, ok := s.orphans[shard]; s.holds(shard) || (ok && !s.outdatedLocked(shard, l)) {
 			trusted.Add(shard)
 		}
 	}

@@ -65,7 +65,8 @@ func (s *Shards) appendShard(
 		f := store.Fingerprint(&e)
 		_, had := have[f]
 		if had {
-			if have[f] = true; hot || e.Idle == 0 {
+			have[f] = true
+			if hot || e.Idle == 0 {
 				continue
 			}
 		}

@@ -27,7 +27,8 @@ import (
 // copy, so giving up would report a stored value as missing.
 func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string, shard int) bool {
 	for !s.Synced(shard) {
-		if s.WaitRejoined(ctx); ctx.Err() != nil || s.local.Ctx.Err() != nil {
+		s.WaitRejoined(ctx)
+		if ctx.Err() != nil || s.local.Ctx.Err() != nil {
 			return false
 		}
 		afterPause := s.syncingAfterPause(shard)

@@ -44,7 +44,8 @@ func (s *Shards) RecordRenewal(hash uint64) {
 		r.hashes = make(map[int][]uint64)
 	}
 	hashes := r.hashes[shard]
-	if r.count++; r.count <= maxRenewals {
+	r.count++
+	if r.count <= maxRenewals {
 		hashes = append(hashes, hash)
 	} else {
 		r.incomplete.Add(shard)

@@ -227,7 +227,7 @@ func machineMember(m *protocol.NodeMeta) shard.Member {
 func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if before == nil || len(after.Current.Members) == 0 && s.viewSerial == 0 {
+	if before == nil || (len(after.Current.Members) == 0 && s.viewSerial == 0) {
 		return lost // A joining node owns no shards until it has discovered the cluster.
 	}
 	healed := newlySeenActive(before, after)

@@ -150,7 +150,8 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.RestoreRespo
 		if rec.Entry.IsTombstone() {
 			continue
 		}
-		if a.Counts[result]++; result == protocol.RestoredNew {
+		a.Counts[result]++
+		if result == protocol.RestoredNew {
 			a.Bytes += int64(len(rec.Key) + len(rec.Entry.Value))
 		}
 	}

@@ -156,7 +156,8 @@ func (s *Shards) FetchTagPage(
 // writes survive them, and adds them to the tag table. It skips timestamps that
 // are beyond the maximum clock offset, and returns false if there were any.
 func (s *Shards) ApplyTagDeletions(d protocol.TagDeletions) (complete bool) {
-	if complete = s.local.HLC.ObserveTimestamp(d.Latest()); !complete {
+	complete = s.local.HLC.ObserveTimestamp(d.Latest())
+	if !complete {
 		d = d.Select(func(_ protocol.Tag, deletedAt uint64) bool { return s.local.HLC.ObserveTimestamp(deletedAt) })
 	}
 	if len(d.Watermarks) > 0 {

@@ -51,8 +51,11 @@ func (s *Shards) runTagSweep(ctx context.Context) {
 				// This node may have been cut off, and its watermark would then cost the
 				// other members their entries. Go on only if more deletions arrive.
 				failed = s.store.Tags.Seq()
-			} else if failed = 0; ctx.Err() == nil {
-				s.dropTagRows(ctx, seq, sweep)
+			} else {
+				failed = 0
+				if ctx.Err() == nil {
+					s.dropTagRows(ctx, seq, sweep)
+				}
 			}
 			continue
 		}

@@ -141,7 +141,8 @@ func (s *Shards) syncFrom(ctx context.Context, m *protocol.NodeMeta, shards []in
 	comparing <- struct{}{}
 	req := s.newSyncRequest(m, shards)
 	ahead := s.compareWith(ctx, m.Member, shards, req)
-	if <-comparing; len(ahead) == 0 {
+	<-comparing
+	if len(ahead) == 0 {
 		return
 	}
 	fetching <- struct{}{}

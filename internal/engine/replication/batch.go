@@ -162,11 +162,14 @@ func (wr *Writer) evaluateLocked(b *batch, old *protocol.Entry) (protocol.Entry,
 		var next protocol.Entry
 		if w.abandoned(now) {
 			w.Err = errAborted
-		} else if next, w.Err = wr.successor(w, &e, exists); w.Err == nil {
-			e, exists, err = next, true, nil
-			if w.Increment {
-				w.Count.Value, _ = protocol.ParseCounter(e.CodecID, e.Value)
-				w.Count.Expires = e.FreshUntil()
+		} else {
+			next, w.Err = wr.successor(w, &e, exists)
+			if w.Err == nil {
+				e, exists, err = next, true, nil
+				if w.Increment {
+					w.Count.Value, _ = protocol.ParseCounter(e.CodecID, e.Value)
+					w.Count.Expires = e.FreshUntil()
+				}
 			}
 		}
 	}

@@ -35,7 +35,8 @@ func TestSummedIncrementIsNotRepeated(t *testing.T) {
 	for _, fast := range []bool{false, true} {
 		replica := newWriterFixture(t, true)
 		from, req := mux.Identity{Incarnation: primary.local.Incarnation}, d.request()
-		if req.Fields.Digest = replica.local.View.Load().Digest; fast {
+		req.Fields.Digest = replica.local.View.Load().Digest
+		if fast {
 			_, answered := replica.ApplyFast(&from, &req)
 			require.True(t, answered)
 		} else {

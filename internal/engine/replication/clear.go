@@ -219,7 +219,8 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 //     acknowledged.
 //  3. The delayed Clear reaches the first owner and removes those writes.
 func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards []int, until uint64) error {
-	if wr.shards.WaitRejoined(ctx); ctx.Err() != nil {
+	wr.shards.WaitRejoined(ctx)
+	if ctx.Err() != nil {
 		// This node has not rejoined yet, so its routing table may list none of
 		// the current owners.
 		return ctx.Err()
@@ -247,7 +248,8 @@ func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards 
 // applyClear applies the watermark of a new Clear to shards in the local store,
 // and returns the shards whose watermark was raised.
 func (wr *Writer) applyClear(ns *store.Namespace, watermark version.Version, shards []int) (changed []int) {
-	if changed = wr.shards.ApplyClear(ns, watermark, shards); len(changed) == 0 {
+	changed = wr.shards.ApplyClear(ns, watermark, shards)
+	if len(changed) == 0 {
 		// A concurrent Clear has raised the watermarks, but may not have
 		// invalidated the near caches yet.
 		wr.store.InvalidateCache(ns)

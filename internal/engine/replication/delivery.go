@@ -180,7 +180,7 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 			// retrying until then.
 			mayBeExcluded := !r.local.Skew.Skewed() && r.local.Clock.Elapsed()-start < r.local.Timeouts.Failure
 			if !errors.Is(d.err, protocol.ErrClockSkew) ||
-				!mayBeExcluded && !r.local.ShouldRetryTimestamp(d.maxTimestamp, reply.Fields.Clock, start) {
+				(!mayBeExcluded && !r.local.ShouldRetryTimestamp(d.maxTimestamp, reply.Fields.Clock, start)) {
 				return
 			}
 		case peer.IsTooLarge(err) && d.batch != nil:

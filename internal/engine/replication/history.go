@@ -81,7 +81,8 @@ func (h *history) add(r result) {
 	}
 	h.added++
 	b, filter := h.bucket(r.id), filterOf(r.id)
-	if r.older = 0; b.newest() > h.dropped {
+	r.older = 0
+	if b.newest() > h.dropped {
 		r.older, filter = uint32(h.added-b.newest()), filter|*b&(1<<filterBits-1)
 	}
 	*b, *h.record(h.added) = bucket(h.added<<filterBits)|filter, r

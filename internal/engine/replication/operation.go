@@ -77,7 +77,7 @@ func (o *operationLog) findLocked(id uint64) *operation {
 // forgets the oldest operations if they have exceeded operationTTL or the log is
 // full.
 func (o *operationLog) finishLocked(r result) {
-	for o.finished.len() == maxOperations || o.finished.len() > 0 && r.at-o.finished.oldest().at > operationTTL {
+	for o.finished.len() == maxOperations || (o.finished.len() > 0 && r.at-o.finished.oldest().at > operationTTL) {
 		oldest := o.finished.oldest().id
 		o.finished.dropOldest()
 		if op := o.byID[oldest]; op != nil && op.ended {
@@ -95,7 +95,8 @@ func (o *operationLog) begin(writes []*Write) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for i, w := range writes {
-		if w.op = nil; o.findLocked(w.OpID) == nil {
+		w.op = nil
+		if o.findLocked(w.OpID) == nil {
 			w.op, o.byID[w.OpID] = &ops[i], &ops[i]
 		}
 	}
@@ -105,7 +106,8 @@ func (o *operationLog) begin(writes []*Write) {
 // the Write that must be passed to end, or nil if the ID is already in the log.
 func (o *operationLog) beginOne(id uint64) *Write {
 	w := &Write{Write: protocol.Write{OpID: id}}
-	if o.begin(w.AsBatch()); w.op == nil {
+	o.begin(w.AsBatch())
+	if w.op == nil {
 		return nil
 	}
 	return w

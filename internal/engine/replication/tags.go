@@ -136,7 +136,8 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 			return 0, err
 		}
 		for _, ack := range acks {
-			if highest = max(highest, ack.timestamp); ack.leftView {
+			highest = max(highest, ack.timestamp)
+			if ack.leftView {
 				// The member may still be in the views of the other members, which
 				// have not forwarded the round to it. Repeat the round without listing that
 				// member as covered, so that they forward it.
@@ -168,7 +169,8 @@ func (wr *Writer) applyRound(ctx context.Context, q *protocol.DeleteTags) (times
 	if q.OpID != 0 {
 		return wr.pickTimestamp(ctx, q)
 	}
-	switch timestamp = q.Deletions.Latest(); {
+	timestamp = q.Deletions.Latest()
+	switch {
 	case wr.shards.ApplyTagDeletions(q.Deletions):
 	case wr.local.Skew.Skewed():
 		// This node owns no shards, so only its near copies are affected.
@@ -255,7 +257,8 @@ func (wr *Writer) sendRound(ctx context.Context, m ring.Member, q protocol.Delet
 		case peer.IsPermanent(err) && ctx.Err() == nil:
 			return roundAck{err: peer.PermanentError(m, err)}
 		}
-		if task.Sleep(ctx, deliveryRetryDelay); ctx.Err() != nil {
+		task.Sleep(ctx, deliveryRetryDelay)
+		if ctx.Err() != nil {
 			return roundAck{err: ctx.Err()}
 		}
 	}

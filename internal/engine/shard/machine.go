@@ -217,7 +217,8 @@ func (m *Machine) ApplyView(v View) {
 			// responses, because a node misses writes while it is not a
 			// replica.
 			s.held = held
-			if s.reset(); held && m.view != nil {
+			s.reset()
+			if held && m.view != nil {
 				s.candidates = m.view.AppendPossibleReplicas(nil, i)
 			}
 		case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):

@@ -37,7 +37,7 @@ type memberState struct {
 func (f memberState) isAlive() bool { return f.status != unknown && f.status != gone }
 
 func (f memberState) before(o memberState) bool {
-	return f.rejoins < o.rejoins || f.rejoins == o.rejoins && f.status < o.status
+	return f.rejoins < o.rejoins || (f.rejoins == o.rejoins && f.status < o.status)
 }
 
 // memberStates is one node's knowledge of all members, indexed by ID.
@@ -281,7 +281,8 @@ func (n *node) updateView(states memberStates) {
 
 func (n *node) installView(states memberStates) {
 	lasted := len(n.previousOwners) == 0
-	if n.previousOwners = append(n.previousOwners, n.view.holders()...); n.w.noPreviousOwners {
+	n.previousOwners = append(n.previousOwners, n.view.holders()...)
+	if n.w.noPreviousOwners {
 		n.previousOwners = nil
 	}
 	n.view = n.w.newView(states)

@@ -83,7 +83,8 @@ func (w *world) receive(from, n *node, number int, asked uint64) (confirmed, ref
 	if !n.apply(w, number) {
 		return false, true
 	}
-	if asked |= n.bit(); n.view.digest != from.view.digest || len(n.previousOwners) > 0 {
+	asked |= n.bit()
+	if n.view.digest != from.view.digest || len(n.previousOwners) > 0 {
 		for _, id := range n.replicationTargets() {
 			if asked&(1<<id) == 0 {
 				if ok, refused := w.receive(n, w.nodes[id], number, asked); !ok {
@@ -254,7 +255,8 @@ func (w *world) injectFault(n *node) {
 			running++
 		}
 	}
-	switch o := w.nodes[w.rand.IntN(len(w.nodes))]; w.rand.IntN(7) {
+	o := w.nodes[w.rand.IntN(len(w.nodes))]
+	switch w.rand.IntN(7) {
 	case 0:
 		if running > 2 && w.rand.IntN(3) == 0 {
 			n.dead = true
@@ -345,7 +347,7 @@ func (w *world) markLosable() {
 		out := !n.left && (n.paused || n.dead || n.rejoining)
 		for _, o := range w.nodes {
 			f := o.view.states[n.id]
-			out = out || o.isRunning() && f.status == gone && !n.dead
+			out = out || (o.isRunning() && f.status == gone && !n.dead)
 			healthy = healthy && !(o.isRunning() && n.dead && f.isAlive())
 		}
 		if out && !(n.dead && w.recoveredFrom(n)) {
@@ -353,15 +355,16 @@ func (w *world) markLosable() {
 			healthy = false
 		}
 		healthy = healthy &&
-			(n.dead || len(n.view.owners) == w.replicationFactor && (n.m.Phase(0) == Synced || n.m.Phase(0) == NotHeld))
+			(n.dead ||
+				(len(n.view.owners) == w.replicationFactor && (n.m.Phase(0) == Synced || n.m.Phase(0) == NotHeld)))
 	}
 	for number, wr := range w.writes {
 		for _, n := range w.nodes {
 			wr.seenBy |= n.seen >> number & 1 << n.id
 		}
 		wr.mayBeLost = wr.mayBeLost ||
-			wr.ackView != nil &&
-				(bits.OnesCount64(w.unavailable) >= w.replicationFactor || wr.seenBy&^w.unavailable == 0)
+			(wr.ackView != nil &&
+				(bits.OnesCount64(w.unavailable) >= w.replicationFactor || wr.seenBy&^w.unavailable == 0))
 	}
 	if healthy {
 		w.unavailable = 0
@@ -454,7 +457,7 @@ func (w *world) heal() string {
 	}
 	for _, n := range w.nodes {
 		if n.isRunning() &&
-			(n.m.Phase(0) != Synced && n.m.Phase(0) != NotHeld || n.view.states[n.id].status == joining) {
+			((n.m.Phase(0) != Synced && n.m.Phase(0) != NotHeld) || n.view.states[n.id].status == joining) {
 			return fmt.Sprintf(
 				"n%d did not converge: phase %d, pending sources %v",
 				n.id,
@@ -477,7 +480,8 @@ func runScript(t *testing.T, seed uint64, r rules) (w *world, violation string, 
 	}
 	for range steps {
 		w.step()
-		if violation = w.violation(); violation != "" {
+		violation = w.violation()
+		if violation != "" {
 			return w, violation, served
 		}
 		for _, n := range w.nodes {
@@ -498,7 +502,8 @@ var scripts = flag.Uint64(
 func TestModel(t *testing.T) {
 	count := *scripts
 	if count == 0 {
-		if count = 1000; long.FullScale() {
+		count = 1000
+		if long.FullScale() {
 			count = 10_000
 		}
 	}

@@ -55,7 +55,8 @@ func (e *Entry) SetExpiry(now, end, idle time.Duration) {
 		return
 	}
 	e.MaxExpires = end
-	if e.Expires = now + idle; end != 0 {
+	e.Expires = now + idle
+	if end != 0 {
 		e.Expires = min(e.Expires, end)
 	}
 }
@@ -119,7 +120,8 @@ func (t *EntryCodec) AppendSyncExpiry(
 // ReadSyncRecord decodes the next record of a sync page. Decoding errors are
 // reported by r.Err.
 func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
-	switch rec.Kind = r.Byte(); rec.Kind {
+	rec.Kind = r.Byte()
+	switch rec.Kind {
 	case SyncHead:
 		rec.Shard, rec.VersionVector = readShard(r), readVersionVector(r)
 	case SyncAwaiting:
@@ -157,7 +159,8 @@ func (t *EntryCodec) AppendItemHead(b []byte, it *ApplyItem) []byte {
 	for _, id := range it.Summed {
 		b = wire.AppendUint64(b, id)
 	}
-	if b = t.AppendEntryHead(b, &it.Entry); it.IsBareTouch() {
+	b = t.AppendEntryHead(b, &it.Entry)
+	if it.IsBareTouch() {
 		b = AppendVersion(b, it.Base)
 	}
 	return b
@@ -169,7 +172,8 @@ func (t *EntryCodec) ReadItem(r *wire.Reader) ApplyItem {
 	for range r.Count(MaxCombined, 8) {
 		it.Summed = append(it.Summed, r.Uint64())
 	}
-	if it.Entry = t.ReadEntry(r); it.IsBareTouch() {
+	it.Entry = t.ReadEntry(r)
+	if it.IsBareTouch() {
 		it.Base = ReadVersion(r)
 	}
 	return it
@@ -210,7 +214,8 @@ func (t *EntryCodec) sampleClocks() {
 		return
 	}
 	var lead time.Duration
-	if lead, t.wallKnown = t.clocks.WallOffset(t.peer); t.wallKnown {
+	lead, t.wallKnown = t.clocks.WallOffset(t.peer)
+	if t.wallKnown {
 		t.wall = time.Unix(0, int64(lead+t.elapsed))
 	}
 }
@@ -245,7 +250,8 @@ func (t *EntryCodec) readExpiry(r *wire.Reader) (expires time.Duration) {
 // and as a time on the sender's wall clock.
 func (t *EntryCodec) localExpiry(d time.Duration, unixMicro int64) time.Duration {
 	t.sampleClocks()
-	if until := time.UnixMicro(unixMicro); t.wallKnown {
+	until := time.UnixMicro(unixMicro)
+	if t.wallKnown {
 		d = min(d, max(until.Sub(t.wall), 0))
 	}
 	return max(t.elapsed+d, 1)

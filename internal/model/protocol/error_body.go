@@ -49,7 +49,8 @@ func AppendError(b []byte, err error) []byte {
 		return wire.AppendByte(b, wireNoError)
 	case errors.As(err, &load):
 		member = load.Member
-		switch kind = wireLoad; {
+		kind = wireLoad
+		switch {
 		case errors.As(load.Err, &sentinel):
 			kind = wireLoadSentinel
 		case errors.Is(load.Err, ErrLoadCycle):

@@ -105,7 +105,8 @@ func EncodeUnreachable(u Unreachable) []byte {
 // treated as UnreachableMaybeSent.
 func ReadUnreachable(body []byte) (u Unreachable) {
 	r := wire.NewReader(body)
-	if u.Kind = r.Byte(); u.Kind == UnreachableRejected {
+	u.Kind = r.Byte()
+	if u.Kind == UnreachableRejected {
 		u.Code = r.Byte()
 	}
 	u.Text = r.String(MaxErrorText)

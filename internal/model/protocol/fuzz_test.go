@@ -138,7 +138,8 @@ func FuzzBodies(f *testing.F) {
 		entryCodec := NewEntryCodec(frozenClocks{}, 1)
 		r, _, count := ReadApply(b)
 		for range count {
-			if entryCodec.ReadItem(&r); r.Err() != nil {
+			entryCodec.ReadItem(&r)
+			if r.Err() != nil {
 				break
 			}
 		}

@@ -58,7 +58,8 @@ func (m *Modifier) Apply(exists bool, codecID uint16, value []byte) (uint16, []b
 	}
 	var old int64
 	if exists {
-		if old, exists = ParseCounter(codecID, value); !exists {
+		old, exists = ParseCounter(codecID, value)
+		if !exists {
 			return 0, nil, errNotCounter
 		}
 	}

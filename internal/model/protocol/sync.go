@@ -346,9 +346,11 @@ func ReadVerdicts(body []byte, count int) ([]Verdict, error) {
 	verdicts := make([]Verdict, count)
 	for i := range verdicts {
 		v := &verdicts[i]
-		if v.Flags = r.Byte(); v.Flags&verdictAwaiting != 0 {
+		v.Flags = r.Byte()
+		if v.Flags&verdictAwaiting != 0 {
 			v.Flags &^= verdictAwaiting
-			if v.Awaiting = readIncarnations(&r); len(v.Awaiting) == 0 {
+			v.Awaiting = readIncarnations(&r)
+			if len(v.Awaiting) == 0 {
 				r.Fail("verdict has an empty member list")
 			}
 		}

@@ -474,7 +474,8 @@ func (b *placement) pickOwners() {
 			at, inZone := b.copies-1, 0
 			for p := b.copies - 1; p >= 0; p-- {
 				if set[p].score != free && b.zones[set[p].m] == b.zones[m] {
-					if inZone++; inZone == 1 {
+					inZone++
+					if inZone == 1 {
 						at = p
 					}
 				}

@@ -82,7 +82,8 @@ func (w *blockWriter) Write(p []byte) (n int, err error) {
 	for n < len(p) && w.err == nil {
 		chunk := min(maxBlockSize-len(w.raw), len(p)-n)
 		w.raw = append(w.raw, p[n:n+chunk]...)
-		if n += chunk; len(w.raw) == maxBlockSize {
+		n += chunk
+		if len(w.raw) == maxBlockSize {
 			w.flush()
 		}
 	}
@@ -95,7 +96,8 @@ func (w *blockWriter) flush() error {
 		return w.err
 	}
 	flags, payload := uint8(0), w.raw
-	if w.compressed = w.encoder.EncodeAll(w.raw, w.compressed[:0]); len(w.compressed) < len(w.raw) {
+	w.compressed = w.encoder.EncodeAll(w.raw, w.compressed[:0])
+	if len(w.compressed) < len(w.raw) {
 		flags, payload = flagZstd, w.compressed
 	}
 	err := w.writeBlock(kindData, flags, len(w.raw), payload)

@@ -39,7 +39,7 @@ func (t *Totals) add(s *Shard) {
 	t.Tombstones += s.Tombstones
 	t.Bytes += int64(len(s.Records))
 	t.Newest = max(t.Newest, s.Newest)
-	if t.Oldest == 0 || s.Oldest != 0 && s.Oldest < t.Oldest {
+	if t.Oldest == 0 || (s.Oldest != 0 && s.Oldest < t.Oldest) {
 		t.Oldest = s.Oldest
 	}
 }
@@ -98,7 +98,8 @@ func NewWriter(to io.Writer, h Header, secret string) (*Writer, error) {
 	}
 	w := &Writer{blocks: blockWriter{dst: to, encoder: encoder}, index: index{caches: make(map[string]*CacheStats)}}
 	n, err := io.WriteString(to, magic)
-	if w.blocks.written = int64(n); err != nil {
+	w.blocks.written = int64(n)
+	if err != nil {
 		return nil, err
 	}
 	if err := w.blocks.writeBlock(kindHeader, 0, len(payload), payload); err != nil {

@@ -54,7 +54,8 @@ type counts struct {
 
 func (c *counts) add(rec *protocol.SyncRecord) {
 	at := rec.Entry.Order.Load.Timestamp()
-	if c.Newest = max(c.Newest, at); c.Oldest == 0 || at < c.Oldest {
+	c.Newest = max(c.Newest, at)
+	if c.Oldest == 0 || at < c.Oldest {
 		c.Oldest = at
 	}
 	if rec.Entry.IsTombstone() {
@@ -175,7 +176,7 @@ func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 		t := protocol.NewEntryCodec(fileTime(s.Time.UnixNano()), 1)
 		for r.Len() > 0 {
 			rec := t.ReadSyncRecord(&r)
-			if r.Err() != nil || rec.Kind != protocol.SyncEntry && rec.Kind != protocol.SyncOmitted {
+			if r.Err() != nil || (rec.Kind != protocol.SyncEntry && rec.Kind != protocol.SyncOmitted) {
 				yield(nil, fmt.Errorf("%w: invalid entry in shard %d", errCorrupt, s.Number))
 				return
 			}

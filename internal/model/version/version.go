@@ -73,7 +73,7 @@ func (v Version) Compare(w Version) int {
 	switch {
 	case v == w:
 		return 0
-	case v.Time < w.Time || v.Time == w.Time && v.Incarnation < w.Incarnation:
+	case v.Time < w.Time || (v.Time == w.Time && v.Incarnation < w.Incarnation):
 		return -1
 	default:
 		return 1

@@ -38,7 +38,8 @@ func cutField(b []byte) (value, rest []byte, ok bool) {
 func (x Extensions) Get(tag byte) string {
 	for b := []byte(x); len(b) > 0; {
 		value, rest, _ := cutField(b)
-		if end := len(x) - len(rest); b[0] == tag {
+		end := len(x) - len(rest)
+		if b[0] == tag {
 			return string(x[end-len(value) : end])
 		}
 		b = rest
@@ -63,7 +64,8 @@ func (x Extensions) Cut(tag byte) (value []byte, others Extensions) {
 // tag has the given value. The field is omitted if the value is empty, or if the
 // list would exceed MaxRecordExtensions.
 func (x Extensions) With(tag byte, value []byte) Extensions {
-	if _, x = x.Cut(tag); len(value) == 0 {
+	_, x = x.Cut(tag)
+	if len(value) == 0 {
 		return x
 	}
 	field := AppendBytes([]byte{tag}, value)

@@ -221,7 +221,8 @@ func (f *Fields) parse(b []byte) error {
 			if IsCritical(tag) {
 				return &CriticalError{Tag: tag}
 			}
-			if f.Extensions += Extensions(field); len(f.Extensions) > MaxFrameExtensions {
+			f.Extensions += Extensions(field)
+			if len(f.Extensions) > MaxFrameExtensions {
 				return fmt.Errorf("%w: unknown fields exceed %d bytes", ErrMalformed, MaxFrameExtensions)
 			}
 		}

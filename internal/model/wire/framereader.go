@@ -127,7 +127,8 @@ func (r *FrameReader) prepareBuffer() error {
 	case r.full && size < ReadBufferSize:
 		size = min(2*size, ReadBufferSize)
 	case size > ReadBufferSize && need <= ReadBufferSize && kept < ReadBufferSize:
-		if r.oversizedFills++; r.oversizedFills > shrinkAfterFills {
+		r.oversizedFills++
+		if r.oversizedFills > shrinkAfterFills {
 			size = ReadBufferSize
 		}
 	}

@@ -300,7 +300,7 @@ func (g *Gossip) Leave(ctx context.Context) error {
 		sent, all := g.transport.leaveProgress(g.table.live())
 		// If the announcement was not sent in the last two gossip rounds,
 		// memberlist has stopped retransmitting it.
-		if all || sent > 0 && sent == prevSent {
+		if all || (sent > 0 && sent == prevSent) {
 			return nil
 		}
 		prevSent = sent
@@ -363,7 +363,7 @@ func (g *Gossip) receiveLoop() {
 				downgraded = g.downgradeToSuspect(&m) || downgraded
 				g.observe(m)
 				g.observeRelayedAck(m)
-				resend = string(m.node) == g.cfg.Name && refuted.needsResend(m, p.at, g.timing) || resend
+				resend = (string(m.node) == g.cfg.Name && refuted.needsResend(m, p.at, g.timing)) || resend
 			}) != nil {
 				g.drops.malformed.Add(1)
 				continue

@@ -241,7 +241,7 @@ func (n *network) route(from *peer, to Peer) (*peer, linkAction) {
 	}
 	route := [2]string{from.addr, to.Addr}
 	target := n.byAddr[to.Addr]
-	if target == nil || to.Name != "" && target.name != to.Name {
+	if target == nil || (to.Name != "" && target.name != to.Name) {
 		return nil, refuse
 	}
 	if n.dropNext[route] > 0 {

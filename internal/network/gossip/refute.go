@@ -74,7 +74,7 @@ type refutation struct {
 // reached m's sender.
 func (o *refutation) needsResend(m message, now time.Time, p timing) bool {
 	switch {
-	case m.kind != kindSuspect && m.kind != kindDead || m.left:
+	case (m.kind != kindSuspect && m.kind != kindDead) || m.left:
 		return false
 	case o.at.IsZero() || m.incarnation > o.incarnation:
 		o.incarnation, o.at = m.incarnation, now

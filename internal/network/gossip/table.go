@@ -270,7 +270,8 @@ func (t *table) randomLost() (name string) {
 	seen := 0
 	for n, e := range t.members {
 		if (!e.live || e.inGrace) && !e.left && e.addr != "" {
-			if seen++; rand.IntN(seen) == 0 {
+			seen++
+			if rand.IntN(seen) == 0 {
 				name = n
 			}
 		}

@@ -293,7 +293,7 @@ func (r *msgpackReader) skip(depth int) {
 }
 
 // isString reports whether the MessagePack type byte c introduces a string.
-func isString(c byte) bool { return c&0xe0 == 0xa0 || c >= 0xd9 && c <= 0xdb }
+func isString(c byte) bool { return c&0xe0 == 0xa0 || (c >= 0xd9 && c <= 0xdb) }
 
 // scalar reads a value whose type byte c has already been consumed.
 func (r *msgpackReader) scalar(c byte) scalar {

@@ -164,7 +164,8 @@ func (ms *Membership) CompareClock(incarnation uint64, offset, rtt time.Duration
 // ClockChanged logs and gossips that this node's clock has become skewed or has
 // recovered.
 func (ms *Membership) ClockChanged() {
-	if ahead := ms.local.Skew.Offset().Round(time.Millisecond); ms.local.Skew.Skewed() {
+	ahead := ms.local.Skew.Offset().Round(time.Millisecond)
+	if ms.local.Skew.Skewed() {
 		ms.local.Warn("clock skew detected; node owns no shards until its clock is corrected", "ahead", ahead)
 	} else {
 		ms.local.Warn("clock skew resolved", "ahead", ahead)

@@ -131,7 +131,8 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 		}
 		a, err := protocol.DecodeNodeMeta(incarnation, m.Meta, peer.CheckDialable)
 		if err != nil {
-			if unreadable[incarnation] = true; !ms.unreadable[incarnation] {
+			unreadable[incarnation] = true
+			if !ms.unreadable[incarnation] {
 				ms.local.Warn("ignoring member with invalid metadata", "peer", m.Name, "err", err)
 			}
 			continue

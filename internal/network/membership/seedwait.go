@@ -97,7 +97,8 @@ func (w *seedWait) hasGossipPeer() bool {
 // and returns nil.
 func (w *seedWait) update(reason error) (previous error) {
 	w.mu.Lock()
-	if previous = w.reason; previous != nil {
+	previous = w.reason
+	if previous != nil {
 		w.reason = reason
 	}
 	w.mu.Unlock()

@@ -126,7 +126,8 @@ func (ms *Membership) pollView(ctx context.Context) {
 		members = slices.DeleteFunc(members, func(m ring.Member) bool { return failed[m.Incarnation] })
 		if len(members) == 0 {
 			clear(failed)
-			if rounds++; rounds > viewPollRounds {
+			rounds++
+			if rounds > viewPollRounds {
 				// None of the known members responds, so start over from the
 				// seeds.
 				rounds = 0

@@ -64,7 +64,8 @@ func (a *assembly) advance(n int, now time.Duration) {
 	if !a.discard {
 		a.body = a.body[:len(a.body)+n]
 	}
-	if a.received += n; a.received-a.receivedAtProgress >= minProgressBytes {
+	a.received += n
+	if a.received-a.receivedAtProgress >= minProgressBytes {
 		a.receivedAtProgress = a.received
 		a.lastProgress.Store(int64(now))
 	}
@@ -337,7 +338,8 @@ func (c *Conn) onRequestBody(id uint64, a *assembly) {
 		// the time spent receiving the body. Avoid a result of zero, which
 		// would mean no deadline. With a negative value, the handler is not
 		// called.
-		if h.Fields.Deadline -= time.Since(c.start) - a.arrived; h.Fields.Deadline == 0 {
+		h.Fields.Deadline -= time.Since(c.start) - a.arrived
+		if h.Fields.Deadline == 0 {
 			h.Fields.Deadline = -1
 		}
 	}

@@ -110,7 +110,8 @@ func TestSmallFramesInterleaveWithChunks(t *testing.T) {
 					require.LessOrEqual(t, len(got)-whole, maxStreams)
 				case wire.KindChunk:
 					require.LessOrEqual(t, len(f.Body), MaxFrameBody)
-					if got[f.Call] = append(got[f.Call], f.Body...); len(got[f.Call]) == size {
+					got[f.Call] = append(got[f.Call], f.Body...)
+					if len(got[f.Call]) == size {
 						requireBytes(t, pattern(size), got[f.Call])
 						whole++
 					}
@@ -559,7 +560,8 @@ func TestActiveStreamBytesAreLimited(t *testing.T) {
 	o.add(&stream{header: wire.Header{Call: 6}, size: limit, body: make([]byte, limit), done: make(chan struct{})})
 	peak := 0
 	for {
-		if o.announce(maxActiveBytes(limit)); len(o.active) == 0 {
+		o.announce(maxActiveBytes(limit))
+		if len(o.active) == 0 {
 			break
 		}
 		o.advance(new(batch), size/3, 0)

@@ -161,7 +161,8 @@ func (t *account) adjust(n int) {
 
 func (t *account) addLocked(n int) {
 	t.budget.used += n
-	if t.held += n; t.held > 0 {
+	t.held += n
+	if t.held > 0 {
 		t.budget.accounts[t] = true
 	} else {
 		delete(t.budget.accounts, t)

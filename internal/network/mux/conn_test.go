@@ -401,7 +401,8 @@ func TestDrainAndLargeRequests(t *testing.T) {
 				require.False(t, acked)
 				got[f.Call] = 0
 			case wire.KindChunk:
-				if got[f.Call] += len(f.Body); got[f.Call] == MaxFrameBody+1 {
+				got[f.Call] += len(f.Body)
+				if got[f.Call] == MaxFrameBody+1 {
 					done++
 				}
 			}

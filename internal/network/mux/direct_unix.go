@@ -106,7 +106,8 @@ func (s *directSocket) Write(b []byte) (written int, err error) {
 // result returns the outcome of the last system call. waitErr is the error, if
 // any, from waiting for the socket to become ready.
 func (s *directSocket) result(call string, waitErr error) (int, error) {
-	if s.buf = nil; waitErr != nil {
+	s.buf = nil
+	if waitErr != nil {
 		return 0, waitErr
 	}
 	return max(s.n, 0), os.NewSyscallError(call, s.err)

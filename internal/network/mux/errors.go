@@ -79,8 +79,8 @@ func (e *RemoteError) Error() string {
 // Is makes an error with wire.CodeDeadline match context.DeadlineExceeded, and
 // an error with wire.CodeCanceled match context.Canceled.
 func (e *RemoteError) Is(target error) bool {
-	return e.Code == wire.CodeDeadline && target == context.DeadlineExceeded ||
-		e.Code == wire.CodeCanceled && target == context.Canceled
+	return (e.Code == wire.CodeDeadline && target == context.DeadlineExceeded) ||
+		(e.Code == wire.CodeCanceled && target == context.Canceled)
 }
 
 // Refused reports whether the peer rejected the request without processing it.

@@ -285,7 +285,8 @@ func (s *handshake) read(want byte) (body []byte, failed *HandshakeError) {
 	if failed == nil || !failed.Remote || s.authenticated || s.local.Secret == "" {
 		return body, s.withPeer(failed)
 	}
-	switch failed.Peer = (Identity{}); failed.Code {
+	failed.Peer = Identity{}
+	switch failed.Code {
 	case RefusedSecret, RefusedVersion, RefusedMalformed, RefusedPurpose, RefusedChannel:
 		return nil, failed
 	default:
@@ -442,7 +443,8 @@ func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *Handsh
 	if err != nil {
 		return nil, err
 	}
-	if s.peer, parseErr = parseIdentity(accept); parseErr != nil {
+	s.peer, parseErr = parseIdentity(accept)
+	if parseErr != nil {
 		return nil, s.fail(RefusedMalformed, parseErr.Error())
 	}
 	if m := s.checkIdentity(purpose, expect, 0); m != nil {

@@ -63,7 +63,8 @@ func unmodified(_ byte, body []byte) []byte { return body }
 func TestInnerTLSTerminatedByAttacker(t *testing.T) {
 	for _, unavailable := range []bool{false, true} {
 		client, server := identifiableLocal(1, "secret"), identifiableLocal(2, "secret")
-		if server.BindingUnavailable = unavailable; unavailable {
+		server.BindingUnavailable = unavailable
+		if unavailable {
 			withBinding(&client)
 		}
 		o, seen := intercept(client, server, unmodified, true)
@@ -167,7 +168,8 @@ type corruptingConn struct {
 }
 
 func (c *corruptingConn) Write(b []byte) (int, error) {
-	if c.skip--; c.skip == -1 {
+	c.skip--
+	if c.skip == -1 {
 		b = bytes.Clone(b)
 		b[len(b)-1]++
 	}

@@ -57,11 +57,13 @@ func runHandshake(
 	deadline := time.Now().Add(5 * time.Second)
 	var wg sync.WaitGroup
 	wg.Go(func() {
-		if o.server, o.serverErr = ServerHandshake(sn, deadline, server, admit); o.serverErr != nil {
+		o.server, o.serverErr = ServerHandshake(sn, deadline, server, admit)
+		if o.serverErr != nil {
 			sn.Close()
 		}
 	})
-	if o.client, o.clientErr = ClientHandshake(cn, deadline, client, purpose, expect); o.clientErr != nil {
+	o.client, o.clientErr = ClientHandshake(cn, deadline, client, purpose, expect)
+	if o.clientErr != nil {
 		cn.Close()
 	}
 	wg.Wait()
@@ -342,7 +344,8 @@ type truncatingConn struct {
 
 func (c *truncatingConn) Write(b []byte) (int, error) {
 	n, err := c.Conn.Write(b[:min(len(b), c.left)])
-	if c.left -= n; n < len(b) {
+	c.left -= n
+	if n < len(b) {
 		c.Close()
 		return n, net.ErrClosed
 	}

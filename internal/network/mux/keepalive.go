@@ -144,7 +144,7 @@ func (c *Conn) checkKeepaliveLocked() error {
 		} else if elapsed := now - s.waitingSince; elapsed-c.opts.SchedulerLag(elapsed) >= timeout {
 			return ErrSilent
 		}
-	case s.needsPing || c.calls.used > 0 && now-time.Duration(c.traffic.lastRead.Load()) >= interval:
+	case s.needsPing || (c.calls.used > 0 && now-time.Duration(c.traffic.lastRead.Load()) >= interval):
 		if err := c.sendControlLocked(c.startPingLocked(now), nil); err != nil {
 			return err
 		}
@@ -197,7 +197,8 @@ func (c *Conn) ackPartialRead(completedFrame bool) error {
 	if time.Duration(now)-c.in.lastPartialAck < partialAckInterval {
 		return nil
 	}
-	if c.in.lastPartialAck = time.Duration(now); c.opts.OnPartialRead != nil {
+	c.in.lastPartialAck = time.Duration(now)
+	if c.opts.OnPartialRead != nil {
 		c.opts.OnPartialRead()
 	}
 	return c.sendControl(&h, nil)

@@ -106,7 +106,7 @@ func markTampered(err error) error {
 		return nil
 	}
 	_, badHeader := errors.AsType[tls.RecordHeaderError](err)
-	if op, ok := errors.AsType[*net.OpError](err); badHeader || ok && op.Op == "local error" {
+	if op, ok := errors.AsType[*net.OpError](err); badHeader || (ok && op.Op == "local error") {
 		return fmt.Errorf("%w: %w", ErrTampered, err)
 	}
 	return err
@@ -137,7 +137,8 @@ func (c *tlsConn) Read(p []byte) (int, error) {
 		t.bufferedOnly = true
 		for n < len(p) && t.readAhead.Buffered() > 0 {
 			more, err := c.session.Read(p[n:])
-			if n += more; err != nil {
+			n += more
+			if err != nil {
 				break // crypto/tls repeats any error but a timeout on the next read
 			}
 		}
@@ -171,7 +172,8 @@ func (c *tlsConn) writeParts(socket io.Writer, parts ...[]byte) (sent int, err e
 		for len(part) > 0 && c.writeErr == nil {
 			n := min(len(part), sealBatchSize-buffered)
 			records, c.writeErr = c.seal(records, part[:n])
-			if part, buffered = part[n:], buffered+n; buffered == sealBatchSize {
+			part, buffered = part[n:], buffered+n
+			if buffered == sealBatchSize {
 				flush()
 			}
 		}

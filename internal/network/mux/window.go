@@ -100,8 +100,10 @@ func (c *Conn) canWriteLocked() bool {
 // addChunksLocked adds the next portion of a chunked body to b.
 func (c *Conn) addChunksLocked(b *batch) {
 	o, w, now := &c.out, &c.out.window, time.Since(c.start)
-	if portion := max(o.portion, c.opts.ChunkSize); c.opts.Paced {
-		if w.size = w.sizeAt(now); len(w.sent) == 0 && w.size == minWindow {
+	portion := max(o.portion, c.opts.ChunkSize)
+	if c.opts.Paced {
+		w.size = w.sizeAt(now)
+		if len(w.sent) == 0 && w.size == minWindow {
 			w.baseRTT = math.MaxInt64 // Measure it again, because the latency may have grown.
 		}
 		w.add(o.advance(b, min(portion, max(w.size/4, minWindow)), wire.FlagPing), now)
@@ -124,7 +126,8 @@ func (c *Conn) ackChunk(f *wire.Frame) error {
 // onChunkAckLocked handles a frame from ackChunk or ackPartialRead.
 func (c *Conn) onChunkAckLocked(f *wire.Frame) {
 	now := c.traffic.lastRead.Load()
-	if c.traffic.lastChunk.Store(now); f.Flags&wire.FlagReply != 0 && len(c.out.window.sent) > 0 {
+	c.traffic.lastChunk.Store(now)
+	if f.Flags&wire.FlagReply != 0 && len(c.out.window.sent) > 0 {
 		c.out.window.ack(time.Duration(now)) // The reader wakes the writer afterwards.
 	}
 }

@@ -55,7 +55,8 @@ func CheckDialable(addr string) error {
 	if err != nil {
 		return nil // host is a DNS name
 	}
-	switch ip = ip.Unmap(); {
+	ip = ip.Unmap()
+	switch {
 	case ip.IsUnspecified():
 		return fmt.Errorf("address %s: wildcard address; peers need a specific IP address or host name", addr)
 	case ip.IsMulticast() || ip == netip.AddrFrom4([4]byte{255, 255, 255, 255}):
@@ -72,7 +73,7 @@ func CheckDialable(addr string) error {
 func IsLoopback(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
+	return host == "localhost" || (ip != nil && ip.IsLoopback())
 }
 
 // CheckPath returns an error unless p is a clean URL path that begins and ends

@@ -75,7 +75,8 @@ func AdmissionKey(remote string) string {
 	if err != nil {
 		return host
 	}
-	if ip = ip.Unmap().WithZone(""); ip.Is6() {
+	ip = ip.Unmap().WithZone("")
+	if ip.Is6() {
 		if network, err := ip.Prefix(64); err == nil {
 			return network.String()
 		}
@@ -133,11 +134,12 @@ func (l *admissionLimiter) victimLocked() (oldest *unauthConn) {
 			if u.known {
 				continue
 			}
-			if count++; first == nil {
+			count++
+			if first == nil {
 				first = u
 			}
 		}
-		if first != nil && (count > maxCount || count == maxCount && first.start.Before(oldest.start)) {
+		if first != nil && (count > maxCount || (count == maxCount && first.start.Before(oldest.start))) {
 			oldest, maxCount = first, count
 		}
 	}
@@ -156,7 +158,8 @@ func (l *admissionLimiter) removeLocked(u *unauthConn) bool {
 	}
 	delete(l.inHTTP, u.conn)
 	conns := slices.DeleteFunc(l.pending[u.address], func(other *unauthConn) bool { return other == u })
-	if l.pending[u.address] = conns; len(conns) == 0 {
+	l.pending[u.address] = conns
+	if len(conns) == 0 {
 		delete(l.pending, u.address)
 	}
 	l.countLocked(u, -1)
@@ -222,7 +225,8 @@ func (l *admissionLimiter) closed(conn net.Conn) {
 func (l *admissionLimiter) addMemberConns(address string, delta int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.memberConns[address] += delta; l.memberConns[address] <= 0 {
+	l.memberConns[address] += delta
+	if l.memberConns[address] <= 0 {
 		delete(l.memberConns, address)
 	}
 }

@@ -287,7 +287,7 @@ func (p *Pool) send(
 			// lease would expire before the keepalive detected the failure.
 			conn.Abort(mux.ErrSilent)
 		}
-		if !isBusy(err) || req.Op != protocol.OpGet && req.Op != protocol.OpGetMany {
+		if !isBusy(err) || (req.Op != protocol.OpGet && req.Op != protocol.OpGetMany) {
 			return reply, err
 		}
 		if !backoff.Sleep(ctx) {
@@ -303,7 +303,8 @@ func (p *Pool) send(
 func (p *Pool) accept(
 	ctx context.Context, r *Peer, link *connector, req mux.Request, reply mux.Reply, onProgress func(mux.Reply),
 ) (mux.Reply, error) {
-	if p.observeReply(r, req.Op, &reply); reply.Code != protocol.ReplyBulk || link == &r.Bulk || onProgress == nil {
+	p.observeReply(r, req.Op, &reply)
+	if reply.Code != protocol.ReplyBulk || link == &r.Bulk || onProgress == nil {
 		return reply, nil
 	}
 	onProgress(mux.Reply{Code: protocol.ProgressBulk})

@@ -69,7 +69,8 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 		g, code := GetResult{Found: true}, reply.Code
 		if code == protocol.ReplyLeased {
 			g.Grant = protocol.ReadGrant(&r)
-			if code = r.Byte(); code == protocol.ReplyAbsent {
+			code = r.Byte()
+			if code == protocol.ReplyAbsent {
 				return GetResult{Grant: g.Grant}, r.End()
 			}
 		}
@@ -172,7 +173,7 @@ func PermanentError(m ring.Member, err error) error {
 func IsTooLarge(err error) bool {
 	var remote *mux.RemoteError
 	return errors.Is(err, mux.ErrTooLarge) || errors.Is(err, ErrPageTooLarge) ||
-		errors.As(err, &remote) && remote.Code == wire.CodeTooLarge
+		(errors.As(err, &remote) && remote.Code == wire.CodeTooLarge)
 }
 
 // IsSourceFailure reports whether err means that the source of a shard transfer
@@ -181,9 +182,9 @@ func IsTooLarge(err error) bool {
 func IsSourceFailure(err error) bool {
 	var remote *mux.RemoteError
 	return errors.Is(err, ErrMalformedPage) ||
-		errors.As(err, &remote) && (remote.Code == wire.CodePanic ||
+		(errors.As(err, &remote) && (remote.Code == wire.CodePanic ||
 			remote.Code == wire.CodeInternal ||
-			remote.Code == wire.CodeMalformed)
+			remote.Code == wire.CodeMalformed))
 }
 
 // Errors for unusable pages in a shard transfer.

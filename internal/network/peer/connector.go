@@ -170,7 +170,8 @@ func (c *connector) send(packet []byte) error {
 	if err := c.startLocked(); err != nil {
 		return err
 	}
-	if c.queuedBytes += len(packet); c.queuedBytes <= maxQueuedBytes {
+	c.queuedBytes += len(packet)
+	if c.queuedBytes <= maxQueuedBytes {
 		c.queued = append(c.queued, packet)
 	}
 	return nil
@@ -278,7 +279,8 @@ func noteHandshakeProgress(ctx context.Context) {
 	if c, ok := ctx.Value(connectorKey{}).(*connector); ok {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if c.progressAt = time.Now(); c.dialing != nil {
+		c.progressAt = time.Now()
+		if c.dialing != nil {
 			c.dialing.handshakeAt = c.progressAt
 		}
 	}

@@ -24,7 +24,8 @@ func TestAbortedDial(t *testing.T) {
 		c := &connector{
 			spawn: func(f func(context.Context)) bool { go f(t.Context()); return true },
 			dial: func(ctx context.Context) (*mux.Conn, error) {
-				if attempts++; attempts > 2 {
+				attempts++
+				if attempts > 2 {
 					return nil, refused
 				}
 				<-ctx.Done()

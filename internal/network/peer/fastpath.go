@@ -66,10 +66,12 @@ func (p *Pool) Try(
 	if !pending.IsZero() {
 		return reply, p.pendingResponse(r, req, pending)
 	}
-	if p.release(r); errors.Is(err, mux.ErrFull) {
+	p.release(r)
+	if errors.Is(err, mux.ErrFull) {
 		return reply, p.DeferredCall(m, req)
 	}
-	if p.countResult(ctx, r, err); err != nil {
+	p.countResult(ctx, r, err)
+	if err != nil {
 		return reply, Completed(reply, err)
 	}
 	p.observeReply(r, req.Op, &reply)

@@ -103,7 +103,8 @@ func (p *Pool) callRelayed(
 	reply, err := p.callVia(ctx, *via, f, r, body, wait)
 	if _, failed := errors.AsType[*mux.CallError](err); failed && ctx.Err() == nil && !errors.Is(err, ErrNoReply) {
 		p.update(r, func(l *liveness, _ *thresholds) {
-			if l.relayFailed(via); errors.Is(err, ErrSilent) {
+			l.relayFailed(via)
+			if errors.Is(err, ErrSilent) {
 				l.mark(silent, probeLink)
 			}
 		})
@@ -164,7 +165,8 @@ func (p *Pool) forward(
 	via := r.relay.Load()
 	if via == nil {
 		reply, err := p.forwardDirect(ctx, m, r, f, body, wait)
-		if via = r.relay.Load(); err == nil || via == nil || f.Op != protocol.OpPing {
+		via = r.relay.Load()
+		if err == nil || via == nil || f.Op != protocol.OpPing {
 			return reply, err
 		}
 	}

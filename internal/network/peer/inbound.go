@@ -322,7 +322,8 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 				return reply
 			}
 		}
-		if evict = in.enforcePeerLimit(c, MaxPerPeer); evict == c {
+		evict = in.enforcePeerLimit(c, MaxPerPeer)
+		if evict == c {
 			return errTooManyConns
 		}
 		conn := in.p.newConn(c.session, options, func() {})
@@ -484,7 +485,7 @@ func (in *Inbound) hasConnFrom(ctx context.Context, incarnation uint64) bool {
 		open := false
 		in.mu.Lock()
 		for c := range in.conns {
-			open = open || c.conn != nil && !c.conn.IsClosed() && c.peer.Incarnation == incarnation
+			open = open || (c.conn != nil && !c.conn.IsClosed() && c.peer.Incarnation == incarnation)
 		}
 		in.mu.Unlock()
 		if !open || ctx.Err() != nil || time.Now().After(until) {
@@ -535,7 +536,7 @@ type inboundConn struct {
 
 // isClosing reports whether c is closed or about to be closed. It counts toward the
 // limits until its handlers have returned. Inbound.mu must be held.
-func (c *inboundConn) isClosing() bool { return c.evicted || c.conn != nil && c.conn.IsClosed() }
+func (c *inboundConn) isClosing() bool { return c.evicted || (c.conn != nil && c.conn.IsClosed()) }
 
 func newInbound(p *Pool, handler Handler) *Inbound {
 	in := &Inbound{

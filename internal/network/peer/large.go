@@ -113,13 +113,15 @@ func (p *Pool) GetLarge(ctx context.Context, m ring.Member, g protocol.Get, hash
 	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout, Limit: bulkReplyLimit})
 	reply, err := p.send(watched, r, &r.Bulk, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, w.onProgress)
 	err = w.finish(err)
-	if p.countResult(ctx, r, err); err == nil {
+	p.countResult(ctx, r, err)
+	if err == nil {
 		got, err = p.DecodeGetResult(m.Incarnation, &reply)
 	}
 	if r.largeKeys.Load() == nil {
 		r.largeKeys.CompareAndSwap(nil, new(largeKeys))
 	}
-	if slot, tag := r.largeKeys.Load().slot(hash); IsBulk(len(got.Entry.Value)) {
+	slot, tag := r.largeKeys.Load().slot(hash)
+	if IsBulk(len(got.Entry.Value)) {
 		slot.Store(tag)
 	} else {
 		slot.CompareAndSwap(tag, 0)

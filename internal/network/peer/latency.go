@@ -119,7 +119,8 @@ func (h *callStats) spendHedge() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	reads := h.reads.Load()
-	if h.spent = max(h.spent, reads-hedgeBurst*requestsPerHedge); h.spent > reads {
+	h.spent = max(h.spent, reads-hedgeBurst*requestsPerHedge)
+	if h.spent > reads {
 		return false
 	}
 	h.spent += requestsPerHedge
@@ -131,7 +132,7 @@ func (h *callStats) spendHedge() bool {
 // now, because m is slow or not connected.
 func (p *Pool) TimeUntilHedge(m ring.Member, sent time.Time) time.Duration {
 	r := p.Find(m.Incarnation)
-	if r == nil || r.Calls.Live.Load() == nil && r.relay.Load() == nil {
+	if r == nil || (r.Calls.Live.Load() == nil && r.relay.Load() == nil) {
 		return 0
 	}
 	hedgeDelay := r.stats.hedgeDelay()

@@ -207,7 +207,8 @@ func (j *job) startIf(wanted bool) bool {
 // mark raises the status and the probe to at least the given levels. The status of
 // a peer with a relay does not depend on the direct link.
 func (l *liveness) mark(s status, p probe) {
-	if l.probe = max(l.probe, p); l.relay == nil {
+	l.probe = max(l.probe, p)
+	if l.relay == nil {
 		l.status = max(l.status, s)
 	}
 }
@@ -262,7 +263,8 @@ func (l *liveness) pingFailed(dialFailed bool, t *thresholds) {
 	l.mark(responsive, probeLink)
 	l.failedPings++
 	l.broken = l.broken || dialFailed || l.failedPings > 1
-	if l.ping = (job{delay: pingInterval}); l.relay != nil {
+	l.ping = job{delay: pingInterval}
+	if l.relay != nil {
 		l.ping.delay = t.route
 	}
 }
@@ -270,7 +272,8 @@ func (l *liveness) pingFailed(dialFailed bool, t *thresholds) {
 // searchEnded records the relay that a search has found, or nil, and the delay before
 // the next search.
 func (l *liveness) searchEnded(found *ring.Member, delay time.Duration) {
-	if l.search = (job{}); l.probe == probeLink {
+	l.search = job{}
+	if l.probe == probeLink {
 		l.candidate, l.search.delay = found, delay
 	}
 }

@@ -43,7 +43,8 @@ func (s *script) run(d time.Duration, k tick, want ...string) {
 	s.t.Helper()
 	for end := s.now + d; s.now < end; {
 		s.now += 10 * ms
-		if s.advance(k); s.call != nil {
+		s.advance(k)
+		if s.call != nil {
 			if err := s.call.advance(&s.liveness, k, &s.thresholds); err != nil {
 				s.recordIf(true, map[error]string{ErrSilent: "ErrSilent", ErrNoReply: "ErrNoReply"}[err])
 				s.call = nil

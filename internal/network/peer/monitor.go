@@ -68,7 +68,8 @@ func (w *waiter) onProgress(progress mux.Reply) {
 	w.p.monitor.mu.Lock()
 	switch {
 	case progress.Code == protocol.ProgressBulk:
-		if w.link = &w.r.Bulk; w.Silence != 0 {
+		w.link = &w.r.Bulk
+		if w.Silence != 0 {
 			w.Limit, w.waited = bulkReplyLimit, 0
 		}
 	case w.Silence != 0:
@@ -101,12 +102,14 @@ func (w *waiter) finish(err error) error {
 func (p *Pool) scheduleLocked(r *Peer) {
 	m := &p.monitor
 	if len(r.waiters) == 0 && r.state.probe == probeNone {
-		if delete(m.active, r); len(m.active) == 0 && m.running && m.timer.Stop() {
+		delete(m.active, r)
+		if len(m.active) == 0 && m.running && m.timer.Stop() {
 			m.running = false
 		}
 		return
 	}
-	if m.active[r] = struct{}{}; m.timer == nil {
+	m.active[r] = struct{}{}
+	if m.timer == nil {
 		m.timer = time.AfterFunc(clock.LagInterval, func() { p.Go(p.runMonitor) })
 	} else if !m.running {
 		m.timer.Reset(clock.LagInterval)
@@ -172,7 +175,8 @@ func (p *Pool) update(r *Peer, event func(*liveness, *thresholds)) {
 
 	p.monitor.mu.Lock()
 	l, before := &r.state, r.state
-	if event(l, &t); !inView && len(r.waiters) == 0 {
+	event(l, &t)
+	if !inView && len(r.waiters) == 0 {
 		l.reset()
 	}
 	ping, search := l.decide(&t)
@@ -291,7 +295,7 @@ func (p *Pool) Healthy(m ring.Member) bool { return p.Rank(m) == 0 }
 // to be reachable, 1 if m is silent, and 2 if the last dial to m failed.
 func (p *Pool) Rank(m ring.Member) int {
 	switch r, err := p.get(m.Incarnation, m.Addr); {
-	case err != nil || r.relay.Load() == nil && r.Calls.failing():
+	case err != nil || (r.relay.Load() == nil && r.Calls.failing()):
 		return 2
 	case r.is(silent):
 		return 1

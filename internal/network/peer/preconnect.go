@@ -94,7 +94,8 @@ func (p *Pool) nextPreconnect() (m ring.Member, ok bool) {
 	p.preconnect.mu.Lock()
 	defer p.preconnect.mu.Unlock()
 	members := slices.DeleteFunc(p.Members(), func(m ring.Member) bool { return p.Find(m.Incarnation).wasDialed() })
-	if p.preconnect.running = len(members) > 0; !p.preconnect.running {
+	p.preconnect.running = len(members) > 0
+	if !p.preconnect.running {
 		return m, false
 	}
 	return members[rand.N(len(members))], true

@@ -43,7 +43,8 @@ func (p *Pool) dialOrReverse(ctx context.Context, incarnation uint64, addr strin
 	result := make(chan net.Conn, 1)
 	reverse := func() {
 		conn := p.Inbound.reverse(ctx, incarnation, addr)
-		if result <- conn; conn != nil {
+		result <- conn
+		if conn != nil {
 			cancel()
 		}
 	}

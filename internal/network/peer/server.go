@@ -42,7 +42,8 @@ func (in *Inbound) Listen(s *http.Server, listener net.Listener) {
 		listener = tls.NewListener(listener, config)
 	}
 	task.Call(in.Callbacks, task.Func{Name: "Listener.Accept"}, func() struct{} {
-		if err := s.Serve(listener); in.Ctx.Err() == nil {
+		err := s.Serve(listener)
+		if in.Ctx.Err() == nil {
 			in.Error("stopped accepting peer connections", "err", err)
 		}
 		return struct{}{}

@@ -194,8 +194,10 @@ func TestSessionStore(t *testing.T) {
 					at := i + int((delay.min+random.Float64()*(delay.max-delay.min))*float64(f.capacity))
 					due[at] = append(due[at], newKeys+i)
 					for _, k := range due[i] {
-						if hit := f.read(k); i >= 9*f.capacity {
-							if reads++; hit {
+						hit := f.read(k)
+						if i >= 9*f.capacity {
+							reads++
+							if hit {
 								hits++
 							}
 						}

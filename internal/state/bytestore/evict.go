@@ -55,7 +55,8 @@ func (g *segment) recordInsert(s *Store, tag uint32, r record, counts *namespace
 	}
 	g.split.recordInsert(g.index.n)
 	afterMiss := g.recentMisses.remove(tag)
-	if evictedFrom := g.ghost.remove(tag); !afterMiss {
+	evictedFrom := g.ghost.remove(tag)
+	if !afterMiss {
 		g.split.adjust(evictedFrom, g.index.n) // After a miss, recordMiss has done this.
 	}
 	// A loaded value is never a blind write, even on a replica that has not
@@ -101,7 +102,7 @@ const largeShare = 64
 // because each would displace many other entries.
 func (g *segment) shouldPromoteUnread(s *Store, r record) bool {
 	if s.isTombstone(r) ||
-		r.external() && g.extents.cost(r.extent())*largeShare*int64(len(s.segments)) > s.limit.Load() {
+		(r.external() && g.extents.cost(r.extent())*largeShare*int64(len(s.segments)) > s.limit.Load()) {
 		return false
 	}
 	g.unread++
@@ -179,7 +180,8 @@ func (g *segment) reclaim(s *Store, want int64, protect bool) (freed int64, prog
 		case compact:
 			mode = keepUnexpired
 		case g.hasExcessTombstones():
-			if from = small; !s.isTombstone(g.rings[small].at(g.layout, g.rings[small].tail)) {
+			from = small
+			if !s.isTombstone(g.rings[small].at(g.layout, g.rings[small].tail)) {
 				mode = keepUnexpired
 			}
 		case protect && int(g.skipped) > g.index.n && !g.rings[small].empty():
@@ -409,7 +411,7 @@ func (s *Store) acquire(g *segment, n int64) bool {
 	// The tables of a tiny Store can take all memory outside the reserves. Small entries
 	// must still fit then, whereas a large entry must not displace protected entries.
 	protect := s.reserves.nonEmpty.Load() > 0
-	return s.acquireFrom(g, n, protect) || protect && n <= s.limit.Load()/8 && s.acquireFrom(g, n, false)
+	return s.acquireFrom(g, n, protect) || (protect && n <= s.limit.Load()/8 && s.acquireFrom(g, n, false))
 }
 
 // acquireFrom implements acquire. If protect is set, it honors the reserves.

@@ -69,7 +69,8 @@ func (x *index) free(arena *offheap.Arena) {
 func (x *index) add(tag, ref uint32) {
 	i := x.home(tag)
 	for x.slots[i] != 0 {
-		if i++; i == len(x.slots) {
+		i++
+		if i == len(x.slots) {
 			i = 0
 		}
 	}
@@ -90,7 +91,8 @@ func (x *index) find(tag, ref uint32) int {
 		case 0:
 			return -1
 		}
-		if i++; i == len(x.slots) {
+		i++
+		if i == len(x.slots) {
 			i = 0
 		}
 	}
@@ -105,7 +107,8 @@ func (x *index) count(tag uint32) (n int) {
 		if uint32(x.slots[i]>>32) == tag {
 			n++
 		}
-		if i++; i == len(x.slots) {
+		i++
+		if i == len(x.slots) {
 			i = 0
 		}
 	}
@@ -122,7 +125,8 @@ func (x *index) set(i int, ref uint32) {
 func (x *index) remove(i int) {
 	n := len(x.slots)
 	for j := i; ; {
-		if j++; j == n {
+		j++
+		if j == n {
 			j = 0
 		}
 		s := x.slots[j]

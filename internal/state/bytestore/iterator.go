@@ -125,13 +125,15 @@ func (it *Iterator) load(e candidate) (loaded, more bool) {
 		if slot := x.slots[i]; uint32(slot>>32) == tag {
 			r := g.at(uint32(slot))
 			if r.shard() == it.shard {
-				if n++; n > it.duplicates {
+				n++
+				if n > it.duplicates {
 					it.duplicates = n
 					return it.setEntry(g, r, uint32(slot)), true
 				}
 			}
 		}
-		if i++; i == len(x.slots) {
+		i++
+		if i == len(x.slots) {
 			i = 0
 		}
 	}
@@ -242,7 +244,8 @@ func (g *segment) walkOnce(
 				found = true
 				visit(rec, uint32(pos)&posMask|uint32(ring)<<31)
 			}
-			if steps++; steps == walkSteps && !hold {
+			steps++
+			if steps == walkSteps && !hold {
 				steps, held = 0, false
 				g.mu.Unlock()
 				g.mu.Lock()

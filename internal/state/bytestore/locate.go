@@ -114,7 +114,8 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 		g.mu.Lock()
 		if !g.overflow.has(h) {
 			d.tag, d.secondary = tagOf(h), false
-			if d.slot, _ = g.find(d.tag, d.key); d.slot >= 0 || g.index.count(d.tag) < maxPerTag {
+			d.slot, _ = g.find(d.tag, d.key)
+			if d.slot >= 0 || g.index.count(d.tag) < maxPerTag {
 				return g, nil
 			}
 			g.overflow.set(h)
@@ -125,7 +126,8 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	g2 := s.segment(h2)
 	d.tag, d.secondary = tagOf(h2), true
 	g2.mu.Lock()
-	if d.slot, _ = g2.find(d.tag, d.key); d.slot >= 0 {
+	d.slot, _ = g2.find(d.tag, d.key)
+	if d.slot >= 0 {
 		return g2, nil
 	}
 	if g2 == g {
@@ -143,7 +145,8 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	}
 	first.mu.Lock()
 	last.mu.Lock()
-	if d.slot, _ = g2.find(d.tag, d.key); d.slot >= 0 {
+	d.slot, _ = g2.find(d.tag, d.key)
+	if d.slot >= 0 {
 		g.mu.Unlock()
 		return g2, nil
 	}

@@ -169,7 +169,8 @@ func (m *tinyModel) count(k uint64, add bool) uint8 {
 				m.sketch[i]++
 			}
 		}
-		if m.adds++; m.adds >= m.sample {
+		m.adds++
+		if m.adds >= m.sample {
 			m.adds /= 2
 			for i := range m.sketch {
 				m.sketch[i] /= 2
@@ -254,7 +255,7 @@ func (m *arcModel) drop(l int) {
 
 func (m *arcModel) replace(inB2 bool) {
 	t1 := m.lists[0].Len()
-	if t1 > 0 && (t1 > m.p || inB2 && t1 == m.p) {
+	if t1 > 0 && (t1 > m.p || (inB2 && t1 == m.p)) {
 		m.move(m.lists[0].Back(), 2)
 	} else if m.lists[1].Len() > 0 {
 		m.move(m.lists[1].Back(), 3)

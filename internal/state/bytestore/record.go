@@ -153,7 +153,7 @@ func (r record) renew(now time.Duration, steps uint32) bool {
 	if maxExpires != 0 {
 		until = min(until, maxExpires)
 	}
-	if until <= old || until-old < uint64(idle/steps) && until != maxExpires {
+	if until <= old || (until-old < uint64(idle/steps) && until != maxExpires) {
 		return false
 	}
 	putMillis(r[recHeader:], until|idleBit)

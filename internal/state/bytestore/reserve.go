@@ -78,7 +78,8 @@ func (s *Store) isProtected(c *namespaceCounts) bool {
 // updates the size so rarely that the cost per call is constant.
 func (g *segment) protectedBytes(s *Store) int64 {
 	t := &g.namespaces
-	if t.protectedAge++; t.protectedAge >= len(t.list) {
+	t.protectedAge++
+	if t.protectedAge >= len(t.list) {
 		t.protectedBytes, t.protectedAge = 0, 0
 		for i := range t.list {
 			if s.isProtected(&t.list[i]) {

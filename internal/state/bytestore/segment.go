@@ -108,7 +108,8 @@ func (g *segment) find(tag uint32, k *Key) (int, record) {
 				return i, r
 			}
 		}
-		if i++; i == len(x.slots) {
+		i++
+		if i == len(x.slots) {
 			i = 0
 		}
 	}
@@ -274,7 +275,8 @@ func entryCost(n int) int64 {
 // Apply's decide callback may still change the metadata.
 func (g *segment) plan(s *Store, d *pendingPut) (need int64) {
 	maxSize := recHeader + maxOptionBytes + d.klen + len(d.value)
-	if d.external = maxSize > g.layout.inlineMax; d.external {
+	d.external = maxSize > g.layout.inlineMax
+	if d.external {
 		maxSize = recHeader + maxOptionBytes + extentRefBytes
 		need += heapBytes(d.klen+len(d.value)) + g.extents.growthCost()
 	}

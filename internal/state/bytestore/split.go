@@ -43,7 +43,8 @@ func newSplit() split {
 // recordInsert counts a new key in a segment with the given number of entries,
 // and starts a new period if one is due.
 func (s *split) recordInsert(entries int) {
-	if s.keys++; s.keys > entries/periodDivisor {
+	s.keys++
+	if s.keys > entries/periodDivisor {
 		s.periodStart, s.keys = s.fraction, 0
 	}
 }

@@ -149,7 +149,8 @@ func (s *Store) ReadPinned(k Key, buf []byte) (value []byte, m Meta, pin Pin, ok
 		return nil, m, pin, false
 	}
 	r.readMeta(&m, g.ringOf(slot))
-	if value = g.value(r); len(value) > MaxUnpinnedBytes {
+	value = g.value(r)
+	if len(value) > MaxUnpinnedBytes {
 		return value, m, g.pin(r), true
 	}
 	return append(buf, value...), m, pin, true
@@ -248,7 +249,8 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 			return Keep, ErrTooLarge
 		}
 		if need > reserved {
-			if res.begin(&s.reserveMu); !s.acquire(g, need-reserved) {
+			res.begin(&s.reserveMu)
+			if !s.acquire(g, need-reserved) {
 				s.used.Add(-reserved)
 				s.arena.Free(data)
 				reserved, data = 0, nil
@@ -283,7 +285,8 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 	}
 	switch action {
 	case Put:
-		if g.store(s, d, data, &reserved); d.external {
+		g.store(s, d, data, &reserved)
+		if d.external {
 			data = nil
 		}
 	case Remove:

@@ -384,7 +384,7 @@ func TestPositionWraparound(t *testing.T) {
 		} else {
 			require.NoError(t, s.Put(k, Meta{}, binary.LittleEndian.AppendUint64(nil, n)))
 		}
-		if i%10_000 == 0 || i < 2000 && i%50 == 0 {
+		if i%10_000 == 0 || (i < 2000 && i%50 == 0) {
 			check(t, s)
 		}
 	}

@@ -63,7 +63,8 @@ func (s *Store) eachWithHash(hash uint64, f func(record)) {
 				f(r)
 			}
 		}
-		if i++; i == len(x.slots) {
+		i++
+		if i == len(x.slots) {
 			i = 0
 		}
 	}

@@ -74,7 +74,8 @@ func (a *Aggregator) StartPolls(v *cluster.View, now time.Duration) (grantors []
 	if now < a.nextPoll {
 		return nil, nil
 	}
-	if a.nextPoll = now + pollInterval; a.members == nil {
+	a.nextPoll = now + pollInterval
+	if a.members == nil {
 		a.members = make(map[uint64]*polledMember)
 	}
 	count := len(a.members)
@@ -94,7 +95,7 @@ func (a *Aggregator) StartPolls(v *cluster.View, now time.Duration) (grantors []
 			p = new(polledMember)
 			a.members[m.Incarnation] = p
 		}
-		if p.failed || p.polling && now-p.sent >= silentAfter {
+		if p.failed || (p.polling && now-p.sent >= silentAfter) {
 			excluded, p.excludedUntil = append(excluded, m.Incarnation), now+Duration
 		}
 		if !p.polling {

@@ -78,7 +78,8 @@ func TestSummaryForgetsGrantors(t *testing.T) {
 		a, other := newAggregation(t), newScriptNode(t)
 		a.renew()
 		other.setView([]string{"1", "2", "3", "4", "5"})
-		if a.view = other.view; replaced { // Only the aggregator has lost member 6.
+		a.view = other.view
+		if replaced { // Only the aggregator has lost member 6.
 			a.aggregator, a.holder.aggregator = new(Aggregator), 9
 		}
 		a.renew()

@@ -202,12 +202,14 @@ func (n *scriptNode) runAgreement(command string, args []string) string {
 func (n *scriptNode) runHolder(command string, args []string) string {
 	switch command {
 	case "request":
-		if n.requests[args[0]] = n.holder.Request(n.view, n.number(args[1]), n.now); n.requests[args[0]].IsZero() {
+		n.requests[args[0]] = n.holder.Request(n.view, n.number(args[1]), n.now)
+		if n.requests[args[0]].IsZero() {
 			return "refused"
 		}
 		return "sent"
 	case "reply":
-		if n.copies[args[0]] = n.holder.Accept(n.requests[args[0]], n.grant(args[1:])); n.copies[args[0]] == nil {
+		n.copies[args[0]] = n.holder.Accept(n.requests[args[0]], n.grant(args[1:]))
+		if n.copies[args[0]] == nil {
 			return "dropped"
 		}
 		return "kept"

@@ -71,7 +71,8 @@ func (s *StallDetector) Confirmed(member uint64, delay, now time.Duration, usual
 			others = append(others, other.delay())
 		}
 	}
-	if slices.Sort(others); len(others) == 0 {
+	slices.Sort(others)
+	if len(others) == 0 {
 		others = append(others, usualDelay())
 	}
 	if min(delay, c.delay()) <= stallFactor*others[len(others)*3/4] {

@@ -186,7 +186,8 @@ func (g *ghostFilter) add(mixed uint64, buckets, entries int) {
 	if len(g.words) != buckets {
 		*g = ghostFilter{words: make([]uint64, buckets)}
 	}
-	if g.adds++; g.adds > max(entries*2/3, 1) {
+	g.adds++
+	if g.adds > max(entries*2/3, 1) {
 		g.adds = 0
 		for i, w := range g.words {
 			g.words[i] = w >> 1 & 0x5555555555555555

@@ -74,7 +74,8 @@ func TestChurn(t *testing.T) {
 		hash, reads := n.Hash("key"), int64(0)
 		putsOf1000 := func(drop func()) (puts int) {
 			for range 1000 {
-				if reads++; n.sampleAndAdmit(hash, 5, reads) &&
+				reads++
+				if n.sampleAndAdmit(hash, 5, reads) &&
 					n.Put(hash, "key", "value", n.Generation(hash), Copy{Size: 5}) {
 					puts++
 				}

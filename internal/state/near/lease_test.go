@@ -18,7 +18,8 @@ func readRemote(n *typedCache[int], key string) (hit, leased bool) {
 		return true, false
 	}
 	generation := n.Generation(hash)
-	if leased = n.WantsLease(key, false); leased {
+	leased = n.WantsLease(key, false)
+	if leased {
 		n.Put(hash, key, 1, generation, Copy{Size: 100, Expires: time.Hour, Lease: new(lease.Subscription)})
 	}
 	return false, leased

@@ -247,7 +247,7 @@ func TestNearModel(t *testing.T) {
 			case p < 400:
 				v, ok := n.read(hash(k), key)
 				m, has := model[k]
-				if ok && (!has || m.value != v || m.expires != 0 && now >= m.expires) {
+				if ok && (!has || m.value != v || (m.expires != 0 && now >= m.expires)) {
 					t.Fatalf("seed %d op %d: got %d for key %d, the model has %v %v", seed, op, v, k, m, has)
 				}
 			case p < 650:

@@ -366,7 +366,8 @@ func TestUpdatesUnderStress(t *testing.T) {
 	}
 	background.Go(func() {
 		for round := 0; !stop.Load(); round++ {
-			switch other := "other" + strconv.Itoa(round%500); rand.N(200) {
+			other := "other" + strconv.Itoa(round%500)
+			switch rand.N(200) {
 			case 0:
 				n.Clear()
 			case 1:

@@ -139,7 +139,8 @@ func (c *clearTable) setLocked(ns *Namespace, shard int, v version.Version) (cos
 	if needed := !v.IsZero() || !cache.watermarks.latest().IsZero(); needed != known {
 		caches := make(map[uint32]*clearedCache)
 		maps.Copy(caches, c.caches())
-		if caches[ns.ID] = cache; !needed {
+		caches[ns.ID] = cache
+		if !needed {
 			delete(caches, ns.ID)
 		}
 		c.byCache.Store(&caches)
@@ -167,7 +168,8 @@ func (s *Store) Clear(ns *Namespace, shard int, watermark version.Version) (isNe
 	}
 	var cost int64
 	s.clears.mu.Lock()
-	if isNew = watermark.Compare(s.ClearWatermark(ns, shard)) > 0; isNew {
+	isNew = watermark.Compare(s.ClearWatermark(ns, shard)) > 0
+	if isNew {
 		cost = s.clears.setLocked(ns, shard, watermark)
 	}
 	s.clears.mu.Unlock()
@@ -249,7 +251,8 @@ func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
 func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bool) {
 	var cost int64
 	s.clears.mu.Lock()
-	if raised = horizon.Compare(s.clears.horizon.get(shard)) > 0; raised {
+	raised = horizon.Compare(s.clears.horizon.get(shard)) > 0
+	if raised {
 		cost = s.clears.horizon.set(shard, horizon)
 	}
 	s.clears.mu.Unlock()

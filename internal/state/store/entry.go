@@ -121,7 +121,8 @@ func SplitValue(flags uint8, stored []byte) (value []byte, m protocol.Metadata) 
 	}
 	lists := unsafe.String(&trailer[timesSize], tagsSize+extensionsSize)
 	m.Tags, m.Extensions = protocol.Tags(lists[:tagsSize]), wire.Extensions(lists[tagsSize:])
-	if limits := stored[last-limitsSize : last]; limitsSize != 0 {
+	limits := stored[last-limitsSize : last]
+	if limitsSize != 0 {
 		m.LagEnd, m.AsOf = time.Duration(binary.LittleEndian.Uint64(limits)), binary.LittleEndian.Uint64(limits[8:])
 	}
 	return stored[:end:end], m

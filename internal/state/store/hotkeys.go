@@ -62,11 +62,13 @@ func (k *hotKeyCounts) add(hash uint64, key string, reads int64) {
 			minReads = min(minReads, other.Reads)
 		}
 		for hash, other := range k.reads {
-			if other.Reads -= minReads; other.Reads == 0 {
+			other.Reads -= minReads
+			if other.Reads == 0 {
 				delete(k.reads, hash)
 			}
 		}
-		if reads -= minReads; reads == 0 {
+		reads -= minReads
+		if reads == 0 {
 			return
 		}
 	}
@@ -91,10 +93,12 @@ func (h *HotKeyTracker) Top(limit int, now time.Duration) (top []HotKey, window 
 		return cmp.Or(cmp.Compare(b.Reads, a.Reads), cmp.Compare(a.Hash, b.Hash))
 	})
 	top = top[:min(len(top), limit)]
-	if window = now - k.start; window > hotWindow {
+	window = now - k.start
+	if window > hotWindow {
 		k.start += window / 2
 		for hash, key := range k.reads {
-			if key.Reads /= 2; key.Reads == 0 {
+			key.Reads /= 2
+			if key.Reads == 0 {
 				delete(k.reads, hash)
 			}
 		}

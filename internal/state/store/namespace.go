@@ -125,7 +125,8 @@ func (s *namespaceTable) init(st *Store, o Options) {
 func (s *namespaceTable) getOrCreateRemote(name string) (ns *Namespace, cost int64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if ns, cost = s.lookupLocked(name); ns != nil {
+	ns, cost = s.lookupLocked(name)
+	if ns != nil {
 		return ns, cost, nil
 	}
 	limit := s.maxRemote()
@@ -220,7 +221,8 @@ func setEntry[V any](m *atomic.Pointer[map[uint32]*V], id uint32, v *V) {
 		return
 	}
 	next := maps.Clone(*m.Load())
-	if next[id] = v; v == nil {
+	next[id] = v
+	if v == nil {
 		delete(next, id)
 	}
 	m.Store(&next)
@@ -250,7 +252,8 @@ func (s *namespaceTable) lookupLocked(name string) (ns *Namespace, cost int64) {
 	if ref == nil {
 		return nil, 0
 	}
-	if ns = ref.get(); ns != nil {
+	ns = ref.get()
+	if ns != nil {
 		cost = s.retainLocked(ref, ns)
 	}
 	return ns, cost
@@ -446,7 +449,7 @@ func (s *Store) NamespaceForRequest(name string) (*Namespace, error) {
 // take precedence over an Available cache in this process.
 func (s *Store) IsLinear(ns *Namespace) bool {
 	if reg := ns.Registration.Load(); reg != nil {
-		return reg.Linear || reg.Mismatched.Load() && s.isLinearOnPeer(ns.Name)
+		return reg.Linear || (reg.Mismatched.Load() && s.isLinearOnPeer(ns.Name))
 	}
 	return s.isLinearOnPeer(ns.Name)
 }

@@ -120,7 +120,7 @@ func (c *ShardPage) Trim() {
 	}
 	slices.SortFunc(all, func(a, b located) int { return cmp.Compare(a.position, b.position) })
 	kept, size := 0, 0
-	for kept < len(all) && (size+all[kept].size <= c.MaxBytes || kept == 0 && c.AllowOversize) {
+	for kept < len(all) && (size+all[kept].size <= c.MaxBytes || (kept == 0 && c.AllowOversize)) {
 		size += all[kept].size
 		kept++
 	}

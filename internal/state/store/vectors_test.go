@@ -71,7 +71,8 @@ func TestFullVectorsWithTheSameWritesCoverEachOther(t *testing.T) {
 	a.Record(0, 0, 3, 1)
 	for origin := uint64(10); origin < 10+version.MaxOrigins; origin++ {
 		a.Record(0, 0, origin, 1)
-		if b.Record(0, 0, origin, 1); origin == 10 {
+		b.Record(0, 0, origin, 1)
+		if origin == 10 {
 			b.Record(0, 0, 3, 1)
 		}
 	}

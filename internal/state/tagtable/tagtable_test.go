@@ -272,7 +272,7 @@ func TestModel(t *testing.T) {
 				for tag, isDeleted := range deleted[i] {
 					// Only a table that is not connected may lose valid entries.
 					serves := tt.serves(protocol.Tag(tag))
-					if serves && isDeleted || connected && !serves && !isDeleted {
+					if (serves && isDeleted) || (connected && !serves && !isDeleted) {
 						t.Fatalf("seed %d, step %d: tag %d: served %t, deleted %t", seed, now, tag, serves, isDeleted)
 					}
 				}

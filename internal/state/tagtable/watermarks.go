@@ -108,7 +108,8 @@ func (t *Table) excessLocked(seq uint64) map[protocol.Tag][]change {
 	room := t.capacity() / 2
 	for i, changes := range caches {
 		keep := min(len(changes), room/(len(caches)-i))
-		if room -= keep; keep < len(changes) {
+		room -= keep
+		if keep < len(changes) {
 			byCache[changes[0].tag.Cache()] = changes[:len(changes)-keep]
 		}
 	}
@@ -175,7 +176,8 @@ func (t *Table) trimWatermarksLocked() {
 	var newest, older []watermarkKey
 	seen := make(map[protocol.Tag]bool)
 	for _, w := range all {
-		if k := (watermarkKey{w.Cache, w.Origin}); seen[w.Cache] {
+		k := watermarkKey{w.Cache, w.Origin}
+		if seen[w.Cache] {
 			older = append(older, k)
 		} else {
 			newest, seen[w.Cache] = append(newest, k), true

@@ -130,7 +130,7 @@ func (r *run) converged() bool {
 			continue
 		}
 		b := p.stats
-		if b.ready.Load() == 0 || b.members.Load() != running || digest != 0 && b.digest.Load() != digest {
+		if b.ready.Load() == 0 || b.members.Load() != running || (digest != 0 && b.digest.Load() != digest) {
 			return false
 		}
 		digest = b.digest.Load()

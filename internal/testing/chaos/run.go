@@ -213,7 +213,8 @@ func (r *run) runFaults(ctx context.Context) error {
 		step{"add three peers", func() error { return r.startAll(r.processes[basePeers:]) }})
 	for _, s := range steps {
 		r.setPhase("steady")
-		if sleep(ctx, steady); ctx.Err() != nil {
+		sleep(ctx, steady)
+		if ctx.Err() != nil {
 			return ctx.Err()
 		}
 		if err := r.runPhase(ctx, s.name, s.do); err != nil {
@@ -288,7 +289,8 @@ func (r *run) warm(ctx context.Context) error {
 		if cold == 0 {
 			break
 		}
-		if sleep(ctx, 10*time.Millisecond); ctx.Err() != nil {
+		sleep(ctx, 10*time.Millisecond)
+		if ctx.Err() != nil {
 			return fmt.Errorf("%d keys were never loaded: %w", cold, ctx.Err())
 		}
 	}

@@ -77,7 +77,8 @@ func (r *run) runSoak(ctx context.Context) error {
 		r.setPhase("steady")
 		for range samplesPerReplacement {
 			due := start.Add(time.Duration(len(r.samples)+1) * interval / samplesPerReplacement)
-			if sleep(ctx, time.Until(due)); ctx.Err() != nil {
+			sleep(ctx, time.Until(due))
+			if ctx.Err() != nil {
 				return ctx.Err()
 			}
 			r.samples = append(r.samples, r.board.sample(time.Since(start)))

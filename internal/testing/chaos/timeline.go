@@ -78,7 +78,8 @@ func (l *timeline) printLine() {
 func latencyBound(counts []uint64, n uint64) string {
 	sum := uint64(0)
 	for i, count := range counts {
-		if sum += count; sum >= n && sum > 0 {
+		sum += count
+		if sum >= n && sum > 0 {
 			d := time.Duration(1<<i) * time.Microsecond
 			if d >= 10*time.Millisecond {
 				d = d.Round(time.Millisecond)

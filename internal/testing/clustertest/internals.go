@@ -161,7 +161,7 @@ func (n Internals) Dump(cache string) map[string]string {
 		}
 		for it := n.Store.Entries.Iterate(uint16(shard)); it.Next(); {
 			e := it.Entry()
-			if e.Namespace != ns.ID || e.Expires != 0 && e.Expires <= n.Local.Clock.Elapsed() {
+			if e.Namespace != ns.ID || (e.Expires != 0 && e.Expires <= n.Local.Clock.Elapsed()) {
 				continue
 			}
 			held[string(e.Bytes)] = describe(store.OrderOf(e.Version), e.Flags, e.Value)

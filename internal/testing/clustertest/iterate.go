@@ -25,7 +25,8 @@ func Keys[V any](t *testing.T, cache *peercache.Cache[V]) (keys []string) {
 func Entries[V any](t *testing.T, cache *peercache.Cache[V]) iter.Seq2[string, peercache.Entry[V]] {
 	return func(yield func(string, peercache.Entry[V]) bool) {
 		for e, err := range cache.All(t.Context(), "") {
-			if require.NoError(t, err); !yield(e.Key, e) {
+			require.NoError(t, err)
+			if !yield(e.Key, e) {
 				return
 			}
 		}

@@ -219,7 +219,8 @@ func (op *Op) isFinalRead() bool { return op.Client == -2 }
 func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 	var writer *Op
 	if r.Value != "" {
-		if writer = writers[r.Value]; writer == nil {
+		writer = writers[r.Value]
+		if writer == nil {
 			if !strings.HasPrefix(r.Value, "L") {
 				c.violate("unknown value", "%v", r)
 			}

@@ -57,7 +57,7 @@ func (c *checker) invalidations(load *Op) (writes []*Op) {
 		}
 		direct := c.orderedBefore(load, w)
 		if direct || slices.ContainsFunc(ofInput, func(first *Op) bool {
-			return c.reaches(first, load) && (first.Call.Seq == w.Call.Seq || c.sees(w, first) && c.reaches(w, load))
+			return c.reaches(first, load) && (first.Call.Seq == w.Call.Seq || (c.sees(w, first) && c.reaches(w, load)))
 		}) {
 			writes = append(writes, w)
 		}

@@ -73,7 +73,7 @@ func (c *checker) linearizableHistory(reads int) (history []porcupine.Operation)
 // wasObserved reports whether any call observed the value stored by write.
 func (c *checker) wasObserved(write *Op) bool {
 	return write.Value != "" && slices.ContainsFunc(c.ops, func(op *Op) bool {
-		return op.Old == write.Value || op.reads() && op.Value == write.Value
+		return op.Old == write.Value || (op.reads() && op.Value == write.Value)
 	})
 }
 

@@ -211,7 +211,7 @@ func nextStates(current string, input any) []any {
 		return []any{current}
 	}
 	unwritten := current == "" || isLoad(current)
-	matches := func(value string) bool { return value == current || unwritten && (value == "" || isLoad(value)) }
+	matches := func(value string) bool { return value == current || (unwritten && (value == "" || isLoad(value))) }
 	switch {
 	case op.reads() && matches(op.Value):
 		return []any{op.Value}

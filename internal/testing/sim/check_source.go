@@ -112,7 +112,7 @@ func (c *checker) checkNotFound(r *Op) {
 			return false
 		}
 		return !r.hasGuarantees() || c.find(func(w *Op) bool {
-			return c.precedes(w, r) && (w.affects("") && c.orderedBefore(load, w) || c.outlivesLag(load, w, r))
+			return c.precedes(w, r) && ((w.affects("") && c.orderedBefore(load, w)) || c.outlivesLag(load, w, r))
 		}) == nil
 	}
 	if c.find(explains) == nil {
@@ -179,7 +179,8 @@ func (c *checker) isReloadDue(previous, next *Op) bool {
 	case previous.Outcome == Unknown: // The load was canceled.
 		return true
 	case previous.Outcome == NoEffect:
-		if gap = s.ErrorBackoff; gap == 0 && c.fallbackFor(previous) != nil && c.fallbackFor(next) != nil {
+		gap = s.ErrorBackoff
+		if gap == 0 && c.fallbackFor(previous) != nil && c.fallbackFor(next) != nil {
 			gap = defaultBackoff
 		}
 		// A failover may end the backoff. The previous primary may also have
@@ -252,7 +253,8 @@ func (c *checker) checkBatchRetries() {
 			continue
 		}
 		next = r.Return.At + pace
-		if retries[r.Value]++; retries[r.Value] > maxBatchRetries {
+		retries[r.Value]++
+		if retries[r.Value] > maxBatchRetries {
 			c.violate("starved by a bad key", "%v\nwritten by %v", r, writer)
 			return
 		}

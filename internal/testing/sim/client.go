@@ -168,7 +168,8 @@ func (r *caller) refresh(ctx context.Context, key string) {
 	}
 	op := r.newOp(Refresh, key)
 	v, err := r.cache.Refresh(ctx, key)
-	if op.Value = unpad(v); !errors.Is(err, peercache.ErrNotFound) {
+	op.Value = unpad(v)
+	if !errors.Is(err, peercache.ErrNotFound) {
 		op.recordWrite(err)
 	}
 	r.finish(op)

@@ -41,7 +41,7 @@ func (w *World) updateClientDomainLocked(m *member) {
 	domain, split := 0, len(w.links.cuts) > 0
 	for _, other := range w.members {
 		if other.domain != 0 {
-			split = split || domain != 0 && domain != other.domain
+			split = split || (domain != 0 && domain != other.domain)
 			domain = other.domain
 		}
 	}

@@ -53,7 +53,7 @@ func (w *World) smallestSideLocked() int {
 	for _, side := range append(w.sidesLocked(), w.members) {
 		holders := 0
 		for _, m := range side {
-			if m.out || m.running && m.hasData() {
+			if m.out || (m.running && m.hasData()) {
 				holders++
 			}
 		}
@@ -90,7 +90,7 @@ func (w *World) sidesLocked() [][]*member {
 	var sides [][]*member
 	placed := make(map[*member]bool)
 	for _, m := range w.members {
-		if placed[m] || !m.running && !m.starting && !m.out {
+		if placed[m] || (!m.running && !m.starting && !m.out) {
 			continue
 		}
 		var side []*member
@@ -425,7 +425,7 @@ func converged(nodes []*peercache.Node) bool {
 			}
 		}
 		stats := n.Stats()
-		if i > 0 && stats.TableDigest != digest || n.WaitReady(linear.AsObserver(canceled)) != nil {
+		if (i > 0 && stats.TableDigest != digest) || n.WaitReady(linear.AsObserver(canceled)) != nil {
 			return false
 		}
 		if g := n.Group(); g.Lease != 0 && g.LeaseLeft == 0 { // A ready node ignores its group.

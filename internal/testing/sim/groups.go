@@ -106,7 +106,8 @@ func (w *World) sampleGroups() {
 			w.groups.processes[m.node] = p
 		}
 		s, sampled := stats[m.node]
-		if p.paused = !sampled; sampled {
+		p.paused = !sampled
+		if sampled {
 			w.recordSampleLocked(p, s)
 		}
 		running = append(running, p)

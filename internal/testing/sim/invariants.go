@@ -40,7 +40,7 @@ func (w *World) isStableLocked(m *member) bool {
 // for longer than faultWindow. A cut link also counts as stable if relays keep
 // the cluster connected.
 func (w *World) isLinkStableLocked(a, b *member) bool {
-	if w.dropsGossip() || len(w.links.slowUntil) > 0 || w.sidesLocked() == nil && !w.connectedLocked() {
+	if w.dropsGossip() || len(w.links.slowUntil) > 0 || (w.sidesLocked() == nil && !w.connectedLocked()) {
 		return false
 	}
 	if w.isCutLocked(a, b) {

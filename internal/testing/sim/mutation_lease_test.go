@@ -247,7 +247,7 @@ var leaseMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/state/lease/directory.go",
-				"if d.removeIfLapsedLocked(h, now); h.removed {",
+				"d.removeIfLapsedLocked(h, now)\n\tif h.removed {",
 				"if h.removed || now >= h.leaseEnd {",
 			},
 		},

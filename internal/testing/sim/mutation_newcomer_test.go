@@ -12,7 +12,8 @@ var newcomerMutations = []mutation{
 		name: "newcomer: recently lost shards are listed",
 		test: []string{"./internal/engine/repair", "TestTrustedShards"},
 		edits: []edit{
-			{"internal/engine/repair/orphans.go", "|| ok && !s.outdatedLocked", "|| ok && false && !s.outdatedLocked"},
+			{"internal/engine/repair/orphans.go", "!s.outdatedLocked(shard, l)) {",
+				"false && !s.outdatedLocked(shard, l)) {"},
 		},
 	},
 	{

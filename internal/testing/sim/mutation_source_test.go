@@ -105,7 +105,7 @@ var sourceMutations = []mutation{
 	sourceRule("tags: Update keeps the tags", "TestTagsAreKept",
 		"core_update.go", "conditional.keptTags, err =", "_, err ="),
 	sourceRule("tags: Touch keeps the tags", "TestTagsAreKept",
-		"internal/engine/replication/conditional.go", "resolved.Tags = old.Tags(); ", ""),
+		"internal/engine/replication/conditional.go", "\t\tresolved.Tags = old.Tags()\n", ""),
 	sourceRule("tags: a caller that joins after the deletion gets a new load", "TestDeleteTagDuringLoad",
 		"internal/engine/load/load.go", "|| (a.tagDeletedAt >= e.AsOf()", "|| (false"),
 	sourceRule("tags: a caller that joined before the deletion does not", "TestDeleteTagDuringLoad",

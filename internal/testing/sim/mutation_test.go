@@ -1017,8 +1017,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/backup/restore.go",
-				"r.startTime.Sub(validAt) > r.MaxAge {",
-				"r.startTime.Sub(validAt) > r.MaxAge*1000 {",
+				"(r.Loaded == snapshot.Fresh && r.startTime.Sub(validAt) > r.MaxAge) {",
+				"(r.Loaded == snapshot.Fresh && r.startTime.Sub(validAt) > r.MaxAge*1000) {",
 			},
 		},
 	},

@@ -95,7 +95,7 @@ func (c *lossyConn) filter(b []byte) (kept []byte) {
 			kept = append(kept, b[:n]...)
 		}
 		b, c.missing = b[n:], size-n
-		onlyGossip = onlyGossip && (kind == wire.KindPacket || kind == wire.KindVoid && afterPacket)
+		onlyGossip = onlyGossip && (kind == wire.KindPacket || (kind == wire.KindVoid && afterPacket))
 		afterPacket = kind == wire.KindPacket
 	}
 	if !onlyGossip {

@@ -175,7 +175,8 @@ func (r *caller) getOrLoad(ctx context.Context, id string) {
 	ownErr, ownValue := errors.New("connection reset"), privatePrefix+id
 	values := make(map[string]string)
 	var err error
-	if key := r.call.Keys[0]; r.call.Kind == Get {
+	key := r.call.Keys[0]
+	if r.call.Kind == Get {
 		r.call.Keys = r.call.Keys[:1]
 		start, nearHits := time.Now(), r.cache.Stats().NearHits
 		values[key], err = r.cache.GetOrLoad(ctx, key, func(ctx context.Context) (string, error) {

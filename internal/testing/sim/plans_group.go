@@ -153,14 +153,16 @@ func (g *generator) planOverlap() {
 	s := g.script
 	g.groupOf(3 + g.IntN(5))
 	actions := []Action{Pause, Pause, Pause, Resume, Resume, Partition, Partition, Cut, CutOneWay, Heal, Heal}
-	if s.Group.MayLose = g.IntN(2) == 0; s.Group.MayLose {
+	s.Group.MayLose = g.IntN(2) == 0
+	if s.Group.MayLose {
 		actions = append(actions, Kill, Vanish, Restart, Restart, Leave, Join, Join)
 	}
 	var paused []int
 	for range 6 + g.IntN(8) {
 		pair := g.pickNodes(2)
 		step := Step{After: g.between(0, 3*time.Second), Node: pair[0], Other: pair[1]}
-		switch step.Action = actions[g.IntN(len(actions))]; step.Action {
+		step.Action = actions[g.IntN(len(actions))]
+		switch step.Action {
 		case Pause:
 			paused = append(paused, step.Node)
 		case Resume:

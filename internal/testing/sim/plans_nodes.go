@@ -113,7 +113,8 @@ func (g *generator) planLarge() {
 	s.Large, s.Nodes, s.ReplicationFactor = true, 3, 2
 	s.ValueSize = []int{mega / 3, 2 * mega, 9 * mega, 16*mega - 100, 18 * mega}[g.IntN(5)]
 	s.Rate = []int{0, 0, 16e6, 125e6}[g.IntN(4)]
-	switch i := g.IntN(s.Nodes); g.IntN(4) {
+	i := g.IntN(s.Nodes)
+	switch g.IntN(4) {
 	case 0:
 		g.step(Step{After: g.between(shortWait, longWait), Action: Kill, Node: i})
 		g.step(Step{After: g.between(shortWait, 4*time.Second), Action: Start, Node: i})
@@ -134,7 +135,8 @@ func (g *generator) planLarge() {
 			if c.Cache != cacheMixed {
 				c.Cache = cacheStore
 			}
-			if c.TTL = 0; c.Kind == Clear {
+			c.TTL = 0
+			if c.Kind == Clear {
 				c.Kind = Delete
 			}
 			for k := range c.Keys { // use only three keys per cache

@@ -60,7 +60,8 @@ func combine(feature, faults func(*generator)) func(*generator) {
 // ensureClients generates clients unless the faults have come with their own.
 func (g *generator) ensureClients() {
 	s := g.script
-	switch length := max(s.length(), time.Second); {
+	length := max(s.length(), time.Second)
+	switch {
 	case s.Clients != nil:
 	case g.IntN(2) == 0:
 		g.hotClients(length)
@@ -90,7 +91,8 @@ func (g *generator) useTags() {
 		if c.Kind.reads() || c.Kind == Refresh {
 			return
 		}
-		if c.Tags = tagSets[g.IntN(len(tagSets))]; g.IntN(4) > 0 {
+		c.Tags = tagSets[g.IntN(len(tagSets))]
+		if g.IntN(4) > 0 {
 			return
 		}
 		c.Kind, c.Tags, c.Keys = DeleteTag, []string{"a", "a", "b", "ab"}[g.IntN(4)], nil

@@ -154,7 +154,8 @@ func decodeReplicaState(body []byte) (h replicaState, err error) {
 	r.Uint16() // skip the codec ID
 	write := r.Bool()
 	h.Write = [2]uint64{r.Uint64(), r.Uint64()}
-	if h.Load = h.Write; !write {
+	h.Load = h.Write
+	if !write {
 		h.Load = [2]uint64{r.Uint64(), r.Uint64()}
 	}
 	skipTime := func() {

@@ -96,7 +96,8 @@ func TestSeeds(t *testing.T) {
 	if *seed != 0 {
 		t.Log(script(*seed))
 		for range *times {
-			if run(t, *seed, true); t.Failed() {
+			run(t, *seed, true)
+			if t.Failed() {
 				return
 			}
 		}
