@@ -76,7 +76,8 @@
 //		return append(old, "tea"), nil
 //	})
 //
-// [Increment] maintains counters, and package lock provides distributed locks.
+// [Increment] maintains counters, and package ratelimit limits the rate of calls.
+// Package lock provides distributed locks, and runs scheduled jobs once.
 // [Options].MinBytes protects sessions from being evicted by other caches.
 //
 // # Caching a database
