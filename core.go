@@ -32,13 +32,14 @@ import (
 // The reason is the application's build time. Go compiles every method of Cache[V] again
 // for each V, in each package that can reach that type. Such a package also compiles
 // every other generic type that it can reach through fields and method signatures, such
-// as each atomic.Pointer in the engine (golang/go#56718). Hence these rules, which
-// TestCompileCost in internal/testing/arch checks:
+// as each atomic.Pointer in the engine (golang/go#56718). TestCompileCost in
+// internal/testing/arch limits the number of such functions. These rules keep it low:
 //
 //   - A Cache refers to its core only through a handle, and a Node refers to its node
 //     only through an interface.
-//   - The methods of handle are the entry points of the core. Their signatures do not
-//     mention the components of a node, and short methods must not be inlined.
+//   - The methods of handle are the entry points of the core. Their signatures must not
+//     mention the components of a node. Short methods are marked go:noinline, so that
+//     their bodies are not compiled into the application's packages.
 //   - No generic type embeds a type with methods, because the compiler generates a
 //     wrapper for each method.
 
@@ -66,7 +67,7 @@ type core struct {
 	reg        *store.Registration
 	engine     engine
 	opts       Options[any] // with the defaults applied; see untypedOptions
-	defaultSet setOptions   // options of a write without SetOptions; read-only
+	defaultSet setOptions   // options of a write without a SetOption; read-only
 	hasLoader  bool         // whether Options.Load or Options.LoadMany is set
 	linear     bool         // whether the cache is Linearizable
 

@@ -19,8 +19,8 @@ import (
 // because they come from another release of the program. internal/engine/load/reload.go
 // describes how the releases share a cache.
 
-// errOtherType is the result of decoding an entry that was loaded as a type with other
-// fields. Callers never see it, because such an entry is a miss.
+// errOtherType means that an entry was loaded by a program whose V has different fields.
+// Callers never see it, because reads treat such an entry as a miss.
 var errOtherType = errors.New("peercache: value was loaded as a type with other fields")
 
 // A bufferUse says whether a decoded []byte may refer to the buffer of its entry.
@@ -55,7 +55,8 @@ func (c *core) needsDecoding(r *read.Result) bool {
 	return r.Found && r.Origin != read.FromOwnLoader && !c.values.holds(r.Decoded)
 }
 
-// decode decodes the value of an entry into v. It returns errOtherType if the entry is a miss.
+// decode decodes the value of an entry into v. It returns errOtherType if the entry's
+// fingerprint does not match V.
 func (c *core) decode(e *protocol.Entry, v any, use bufferUse) error {
 	if err := c.tryDecode(e, v, use); err != nil {
 		return c.decodeFailed(e, err)

@@ -33,7 +33,8 @@ import (
 type loading struct {
 	load  bool // whether to use the cache's loader
 	batch bool // whether the call takes several keys
-	// own and opts are the arguments of GetOrLoad or GetManyOrLoad.
+	// own and opts are the caller's own function and options, which it has passed to
+	// GetOrLoad or GetManyOrLoad.
 	own   ownLoader
 	opts  []SetOption
 	began time.Duration // start of the call on the node's clock; set if own is set
@@ -42,7 +43,7 @@ type loading struct {
 // mayLoad reports whether the read loads a missing key, with either kind of loader.
 func (how *loading) mayLoad() bool { return how.load || how.own.isSet() }
 
-// An answer is the result of reading one key. It is zero if the key has no value.
+// An answer is the result of reading one key. It is zero if no value was found.
 type answer struct {
 	value  any
 	from   Source
@@ -243,10 +244,12 @@ func (c *core) confirmMiss(ctx context.Context, start readStart) error {
 	return c.n.membership.ConfirmMiss(ctx, start.recovered)
 }
 
-// endRead records a finished read in the statistics, and for the loader that has
-// made the read, if any. If the read found no value and the cache has been closed,
-// it sets r.Err to ErrClosed instead. For a miss, it sets r.Err if the node
-// reaches fewer than Config.MinClusterSize members.
+// endRead records a finished read in the statistics. If a loader has made the read, it
+// also records the entry as a dependency of that load.
+//
+// If the read found no value and the cache has been closed, endRead only sets r.Err to
+// ErrClosed. For a miss, it sets r.Err if the node reaches fewer than
+// Config.MinClusterSize members.
 func (c *core) endRead(ctx context.Context, start readStart, took time.Duration, key string, r *read.Result) {
 	if !r.Found && c.ctx.Err() != nil {
 		r.Err = ErrClosed
@@ -321,7 +324,7 @@ func (h *handle) getMany(
 ) (failed map[string]error) {
 	c := h.impl.(*core)
 	b := batch{found: found}
-	c.n.local.Pauses.CoarseNow()
+	c.n.local.Pauses.CoarseNow() // Detect a pause of the process before using the near cache.
 	how.began = c.n.local.Clock.Elapsed()
 
 	keys = clone.Packed(keys)

@@ -188,6 +188,6 @@
 //     value stored by a load. A later write has a greater version. A fill never
 //     replaces a write that happened after its load started.
 //   - A tombstone records the version at which a key was deleted. A watermark is a
-//     version below which writes and fills are rejected. Watermarks stand in for
+//     version up to which writes and fills are rejected. Watermarks stand in for
 //     cleared keys and for tombstones that have been discarded.
 package peercache

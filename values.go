@@ -14,9 +14,8 @@ import (
 // This file converts between the values of a Cache[V] and the values of its core; see
 // core.go. A value of the core is a *V in an interface, and nil means no value.
 
-// borrow returns a zero value from a pool. The shell passes it to the core, to carry an
-// argument or to receive a result, because a new V would be allocated on the heap. The
-// core must not keep the pointer.
+// borrow returns a pooled *V, with which the shell passes a value to the core or receives
+// a value without allocating. The core must not keep the pointer.
 func (c *Cache[V]) borrow() *V {
 	if scratch := c.scratch.Get(); scratch != nil {
 		return scratch.(*V)

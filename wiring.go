@@ -252,8 +252,9 @@ func (n *node) buildBackup() {
 // component in the node at the time of the call. This is safe because no
 // constructor makes an upcall, and nothing runs until newNode has returned.
 //
-// The only other upcall is node.onPause. Every component checks the local
-// member's pause detector, and a pause resets several of these components.
+// A component that needs only one function of the node receives that function
+// instead of an interface. For example, the pause detector calls node.onPause,
+// which resets several components.
 
 // storeUpcalls lets the store report its changes. The engine reads and writes the
 // store. The store in turn calls the engine, because a change must reach the
@@ -329,10 +330,11 @@ func (u requestUpcalls) Serve(
 	return u.n.serve(ctx, from, req, progress)
 }
 
-// shardsUpcalls closes two cycles. The membership waits for the shards to sync
-// before the node becomes active, and the shards need the membership to find the
-// cluster again after a pause. The loader asks the shards for a key before it loads
-// the key, and the shards invalidate loads when they learn of a Clear.
+// shardsUpcalls lets the shards reach the membership and the loader. The membership
+// waits for the shards to sync before the node becomes active, and the shards need
+// the membership to find the cluster again after a pause. The loader asks the shards
+// for a key before it loads the key, and the shards invalidate loads when they learn
+// of a Clear.
 type shardsUpcalls struct{ n *node }
 
 func (u shardsUpcalls) JoinSeeds(ctx context.Context) { u.n.membership.JoinSeeds(ctx) }

@@ -27,8 +27,8 @@ type Result struct {
 	Lease *lease.Subscription
 	// TagEpoch is the epoch of the tag table before the read.
 	TagEpoch uint64
-	// Decoded is the decoded value if the key was loaded in this process or the
-	// result was passed to NearCache.Offer. Otherwise it is nil.
+	// Decoded is a pointer to the decoded value, or nil if Entry has not been
+	// decoded yet.
 	Decoded any
 	// Spent is the time spent on unfinished loads; see loadTimer.
 	Spent time.Duration
@@ -50,16 +50,16 @@ const (
 	// FromLoader means that a loader has run, in this process or on another
 	// member. Other callers may share the decoded value.
 	FromLoader
-	// FromOwnLoader means that the caller's own loader has run. The decoded value
-	// belongs to the caller.
+	// FromOwnLoader means that the caller's own loader has run, which is the function
+	// that it passed to GetOrLoad or GetManyOrLoad. The decoded value belongs to the caller.
 	FromOwnLoader
 	// FromFallback means that the entry is a stale value, which is returned
 	// because no fresh value could be loaded; see stale.go.
 	FromFallback
 )
 
-// OwnErr returns the unchanged error of the caller's own loader, or nil. The
-// error may also report that the key is absent, and r.Err is then nil.
+// OwnErr returns the unchanged error of the caller's own loader, or nil. If that
+// loader has reported the key as absent, OwnErr returns its error although r.Err is nil.
 func (r *Result) OwnErr() error {
 	if r.Origin != FromOwnLoader {
 		return nil
