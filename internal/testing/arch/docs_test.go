@@ -1,6 +1,7 @@
 package arch_test
 
 import (
+	"bufio"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -16,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 // TestExportedNamesAreDocumented checks that every exported declaration and
@@ -118,17 +120,33 @@ func exportedReceiver(recv *ast.FieldList) bool {
 	return ok && name.IsExported()
 }
 
-// TestReadmeProgramCompiles vets the first Go code block of the README.
-func TestReadmeProgramCompiles(t *testing.T) {
-	long.Medium(t) // With an empty build cache, go vet analyzes all dependencies.
+// TestReadmeProgramRunsTwice runs the first Go code block of the README with the
+// README's commands, on free ports.
+func TestReadmeProgramRunsTwice(t *testing.T) {
+	long.Medium(t)
 	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
 	require.NoError(t, err)
-	_, program, _ := strings.Cut(string(readme), "```go\n")
-	program, _, _ = strings.Cut(program, "```")
-	file := filepath.Join(t.TempDir(), "main.go")
-	require.NoError(t, os.WriteFile(file, []byte(program), 0o600))
-	out, err := exec.Command("go", "vet", file).CombinedOutput()
+	source, program := filepath.Join(t.TempDir(), "main.go"), filepath.Join(t.TempDir(), "program.exe")
+	require.NoError(t, os.WriteFile(source, goBlock.FindSubmatch(readme)[1], 0o600))
+	out, err := exec.Command("go", "build", "-o", program, source).CombinedOutput()
 	require.NoError(t, err, "%s", out)
+
+	commands := regexp.MustCompile(`(?m)^(CACHE_.*) go run \.$`).FindAllStringSubmatch(string(readme), -1)
+	require.Len(t, commands, 2)
+	addrs := strings.NewReplacer("127.0.0.1:7601", loopback.Addr(t), "127.0.0.1:7602", loopback.Addr(t))
+	for i, want := range [][]string{{"querying the database", "Ada"}, {"Ada"}} {
+		cmd := exec.CommandContext(t.Context(), program)
+		cmd.Env = append(os.Environ(), strings.Fields(addrs.Replace(commands[i][1]))...)
+		stdout, err := cmd.StdoutPipe()
+		require.NoError(t, err)
+		require.NoError(t, cmd.Start())
+		t.Cleanup(func() { _ = cmd.Wait() }) // The end of the test's context kills the process.
+		lines := bufio.NewScanner(stdout)
+		for _, line := range want {
+			require.True(t, lines.Scan(), "process %d has exited", i+1)
+			require.Equal(t, line, lines.Text())
+		}
+	}
 }
 
 var (
