@@ -121,7 +121,7 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 	}
 	// Stop the node first, because fmt reads its fields without locking below.
 	require.NoError(t, node.Close())
-	for _, v := range []any{inner{node, hide}, &inner{node, hide}, []inner{{node, hide}}} {
+	for _, v := range []any{inner{node, hide}, &inner{node, hide}, []inner{{node, hide}}, *node} {
 		for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%q", "%x", "%d"} {
 			fmt.Fprintf(&out, verb+"\n", v)
 		}
