@@ -14,7 +14,10 @@
 //	return sendInvoices(lease.Context(), lease.Token())
 //
 // A lock is a lease (Gray and Cheriton, SOSP 1989) that renews itself. If it cannot be
-// renewed, its context ends before another process can get the lock.
+// renewed, its context ends before another process can get the lock. A lock that is
+// held for as long as the process runs elects a leader; see the example.
+//
+// To run a scheduled job in only one process, use [Locker.Once] instead of a lock.
 //
 // # Cluster size
 //
@@ -72,7 +75,8 @@ const (
 // A Locker grants the locks of one name space. All Lockers with the same name in a cluster
 // share their locks. A Locker is safe for concurrent use. Locks are not reentrant.
 type Locker struct {
-	// cache maps holderKey to the ID of the holder, and queueKey to the waiters.
+	// cache maps holderKey to the ID of the holder, queueKey to the waiters, and
+	// claimKey to the ID of the call of Once that has won.
 	cache *peercache.Cache[string]
 	ttl   time.Duration
 	// groupLease is the consensus group's lease, which determines the length of a failover.
@@ -92,6 +96,7 @@ type Locker struct {
 
 func holderKey(key string) string { return "holder/" + key }
 func queueKey(key string) string  { return "queue/" + key }
+func claimKey(key string) string  { return "claim/" + key }
 
 // New returns a Locker that keeps its locks in a new Linearizable cache with the given
 // name. ttl is how long a lock stays held after its holder has died. It does not limit
@@ -141,6 +146,9 @@ func (l *Locker) Lock(ctx context.Context, key string) (*Lease, error) {
 // [peercache.ErrUnavailable] instead of waiting for the cluster. A caller in
 // another process counts as waiting until it has left the queue, a few round
 // trips after its Lock has returned.
+//
+// TryLock does not make a scheduled job run once: after a short job, the lock is
+// free again before the slower processes ask for it. Use [Locker.Once] for that.
 func (l *Locker) TryLock(ctx context.Context, key string) (*Lease, error) {
 	return l.acquire(ctx, key, func(ctx context.Context, lease *Lease) error {
 		l.awaitRemovals(ctx, lease.key)
@@ -152,16 +160,22 @@ func (l *Locker) TryLock(ctx context.Context, key string) (*Lease, error) {
 	})
 }
 
-// acquire creates a lease, and gets the lock for it with the given function.
-func (l *Locker) acquire(ctx context.Context, key string, get func(context.Context, *Lease) error) (*Lease, error) {
+// addHold adds a call to l.holds, or returns an error if l is closed.
+func (l *Locker) addHold() error {
 	l.mu.Lock()
+	defer l.mu.Unlock()
 	if l.ctx.Err() != nil {
-		l.mu.Unlock()
-		return nil, fmt.Errorf("lock: %w", peercache.ErrClosed)
+		return fmt.Errorf("lock: %w", peercache.ErrClosed)
 	}
 	l.holds.Add(1)
-	l.mu.Unlock()
+	return nil
+}
 
+// acquire creates a lease, and gets the lock for it with the given function.
+func (l *Locker) acquire(ctx context.Context, key string, get func(context.Context, *Lease) error) (*Lease, error) {
+	if err := l.addHold(); err != nil {
+		return nil, err
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(l.ctx, cancel)()
@@ -198,7 +212,8 @@ func (l *Locker) try(ctx context.Context, lease *Lease) error {
 
 // Close ends all leases of l with the cause [ErrLost], releases their locks, and closes
 // the cache. Waiting and later calls return [peercache.ErrClosed]. Close the Locker before
-// its node, or the locks stay held until their ttl has passed.
+// its node, or the locks stay held until their ttl has passed. The claims of
+// [Locker.Once] stay in the cluster.
 //
 // Close blocks for a few seconds if the cluster is unavailable. It returns nil, and may
 // be called more than once.
