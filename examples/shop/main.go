@@ -1,12 +1,12 @@
 // Shop is a small web shop that uses peercache where it would otherwise use Redis: for the
-// sessions of alexedwards/scs, for the counters of ulule/limiter, as a cache in front of
-// SQLite, and for the lock of a periodic job. It is a separate module:
+// sessions of alexedwards/scs, for a rate limit, as a cache in front of SQLite, and to run
+// each tick of a periodic job in only one process. It is a separate module:
 //
 //	cd examples/shop && go run .
 //
 // Without flags, it starts three processes and lets customers order through all of them.
 // It kills one process, restarts each process in turn, and then checks that no customer
-// was logged out, that the limit held, and that no two jobs overlapped. It also changes a
+// was logged out, that the limit held, and that no job ran twice. It also changes a
 // price in one process, and checks that all processes show the new price at once.
 //
 // To try a single process by hand:
@@ -16,7 +16,7 @@
 //	curl -b cookies -X POST localhost:8080/orders/tea
 //	curl -X PUT 'localhost:8080/products/tea?cents=500'
 //
-// The code to copy is in shop.go, stores.go and serve below. demo.go drives the processes.
+// The code to copy is in shop.go, sessions.go and serve below. demo.go drives the processes.
 package main
 
 import (
@@ -91,6 +91,7 @@ func serve(ctx context.Context, addr, file string, cfg peercache.Config) error {
 		return err
 	}
 	defer s.locks.Close()
+	defer s.limiter.Close()
 	if err := node.WaitReady(ctx); err != nil {
 		return err
 	}
@@ -99,10 +100,10 @@ func serve(ctx context.Context, addr, file string, cfg peercache.Config) error {
 	group.Go(server.ListenAndServe)
 	s.runJobs(ctx)
 
-	// Finish the requests, release the locks, and then hand the data off to the peers.
+	// Finish the requests, and then hand the data off to the peers.
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	err = errors.Join(server.Shutdown(ctx), s.locks.Close(), node.Shutdown(ctx))
+	err = errors.Join(server.Shutdown(ctx), node.Shutdown(ctx))
 	if serveErr := group.Wait(); !errors.Is(serveErr, http.ErrServerClosed) {
 		return serveErr
 	}

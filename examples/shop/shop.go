@@ -7,30 +7,27 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"math"
 	"net/http"
 	"strconv"
 	"time"
 
 	"github.com/alexedwards/scs/v2"
-	"github.com/ulule/limiter/v3"
-	"github.com/ulule/limiter/v3/drivers/store/memory"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/lock"
+	"github.com/peercache/peercache/ratelimit"
 )
 
 const (
 	ordersPerHour = 100 // limit for each customer
-	outageOrders  = 5   // further orders that a process allows while the shared counter is unavailable
-	limitTimeout  = 250 * time.Millisecond
 	jobInterval   = 500 * time.Millisecond
-	jobDuration   = 200 * time.Millisecond
 )
 
 const schema = `
 CREATE TABLE IF NOT EXISTS products (id TEXT PRIMARY KEY, name TEXT, cents INTEGER);
 CREATE TABLE IF NOT EXISTS orders (customer TEXT, product TEXT);
-CREATE TABLE IF NOT EXISTS reports (token TEXT PRIMARY KEY, started INTEGER, ended INTEGER, orders INTEGER);
+CREATE TABLE IF NOT EXISTS reports (tick INTEGER, orders INTEGER);
 INSERT OR IGNORE INTO products VALUES ('tea', 'Green tea', 450), ('cup', 'Tea cup', 1200);`
 
 // A Product is a row of the products table.
@@ -44,8 +41,7 @@ type shop struct {
 	db       *sql.DB
 	products *peercache.Cache[Product]
 	sessions *scs.SessionManager
-	limiter  *limiter.Limiter // counts in the cluster
-	fallback *limiter.Limiter // counts in this process
+	limiter  *ratelimit.Limiter
 	locks    *lock.Locker
 }
 
@@ -55,16 +51,12 @@ func newShop(node *peercache.Node, db *sql.DB) (*shop, error) {
 	})
 	// MinBytes keeps a large catalog from evicting sessions.
 	sessions, err2 := peercache.New(node, "sessions", peercache.Options[[]byte]{MinBytes: 16 << 20})
-	counters, err3 := peercache.New(node, "limits", peercache.Options[int64]{})
+	limiter, err3 := ratelimit.New(node, "limits", ordersPerHour, time.Hour)
 	locks, err4 := lock.New(node, "jobs", 5*time.Second)
 	if err := errors.Join(err1, err2, err3, err4); err != nil {
 		return nil, err
 	}
-	s := &shop{
-		db: db, products: products, sessions: scs.New(), locks: locks,
-		limiter:  limiter.New(limitStore{counters}, limiter.Rate{Limit: ordersPerHour, Period: time.Hour}),
-		fallback: limiter.New(memory.NewStore(), limiter.Rate{Limit: outageOrders, Period: time.Hour}),
-	}
+	s := &shop{db: db, products: products, sessions: scs.New(), limiter: limiter, locks: locks}
 	s.sessions.Store = sessionStore{sessions}
 	return s, nil
 }
@@ -144,11 +136,12 @@ func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	limit, err := s.countOrder(ctx, customer)
+	limit, err := s.limiter.Allow(ctx, customer)
 	if err != nil {
 		return err
 	}
-	if limit.Reached {
+	if !limit.Allowed {
+		w.Header().Set("Retry-After", strconv.Itoa(int(math.Ceil(limit.RetryAfter.Seconds()))))
 		http.Error(w, "too many orders", http.StatusTooManyRequests)
 		return nil
 	}
@@ -159,49 +152,28 @@ func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// countOrder applies the rate limit. If the primary of the customer's counter has
-// failed, Increment can wait 2.5 seconds for the next primary. Rather than make
-// the customer wait, the shop falls back to an in-process counter with a low
-// limit. For a limit that must never be exceeded, return the error and use a
-// Linearizable cache.
-func (s *shop) countOrder(ctx context.Context, customer string) (limiter.Context, error) {
-	short, cancel := context.WithTimeout(ctx, limitTimeout)
-	defer cancel()
-	limit, err := s.limiter.Get(short, customer)
-	if err == nil || ctx.Err() != nil {
-		return limit, err
-	}
-	// Do not retry, because the failed call may have counted.
-	log.Print("limiting orders in this process: ", err)
-	return s.fallback.Get(ctx, customer)
-}
-
-// runJobs writes a sales report periodically, unless another process is writing one.
+// runJobs writes a sales report at each multiple of jobInterval, until ctx is done.
 func (s *shop) runJobs(ctx context.Context) {
-	for sleep(ctx, jobInterval) == nil {
-		lease, err := s.locks.TryLock(ctx, "report")
-		if err == nil {
-			err = errors.Join(s.report(lease.Context(), lease.Token()), lease.Unlock(ctx))
+	for {
+		tick := time.Now().Truncate(jobInterval).Add(jobInterval)
+		if sleep(ctx, time.Until(tick)) != nil {
+			return
 		}
-		if err != nil && !errors.Is(err, lock.ErrHeld) && ctx.Err() == nil {
+		// Finish the report during a shutdown, because no other process would write it.
+		if err := s.report(context.WithoutCancel(ctx), tick); err != nil {
 			log.Print("report: ", err)
 		}
 	}
 }
 
-// report counts the orders. The database ignores the result if a later holder of the lock
-// has started, which protects against a process that was paused.
-func (s *shop) report(ctx context.Context, token peercache.Version) error {
-	const begin = "INSERT INTO reports (token, started) VALUES (?, ?)"
-	const finish = `UPDATE reports SET ended = ?2, orders = (SELECT count(*) FROM orders)
-		WHERE token = ?1 AND token = (SELECT max(token) FROM reports)`
-	if _, err := s.db.ExecContext(ctx, begin, token.String(), time.Now().UnixNano()); err != nil {
+// report counts the orders, unless another process has claimed the tick. The key names
+// the scheduled time, so it is the same in all processes, however late they are.
+func (s *shop) report(ctx context.Context, tick time.Time) error {
+	first, err := s.locks.Once(ctx, fmt.Sprint("report/", tick.UnixMilli()), 10*time.Minute)
+	if err != nil || !first {
 		return err
 	}
-	if err := sleep(ctx, jobDuration); err != nil { // stands for the real work
-		return err
-	}
-	_, err := s.db.ExecContext(ctx, finish, token.String(), time.Now().UnixNano())
+	_, err = s.db.ExecContext(ctx, "INSERT INTO reports SELECT ?, count(*) FROM orders", tick.UnixMilli())
 	return err
 }
 
