@@ -76,7 +76,8 @@
 //		return append(old, "tea"), nil
 //	})
 //
-// [Increment] maintains counters, and package lock provides distributed locks.
+// [Increment] maintains counters, and package ratelimit limits the rate of calls.
+// Package lock provides distributed locks, and runs scheduled jobs once.
 // [Options].MinBytes protects sessions from being evicted by other caches.
 //
 // # Caching a database
@@ -187,6 +188,6 @@
 //     value stored by a load. A later write has a greater version. A fill never
 //     replaces a write that happened after its load started.
 //   - A tombstone records the version at which a key was deleted. A watermark is a
-//     version below which writes and fills are rejected. Watermarks stand in for
+//     version up to which writes and fills are rejected. Watermarks stand in for
 //     cleared keys and for tombstones that have been discarded.
 package peercache
