@@ -35,9 +35,9 @@ var errTooSlow = fmt.Errorf("%w: the claim was not confirmed in time", peercache
 //
 // keep must be positive. Make it at least twice as long as a process can be
 // late for a tick, including clock skew and pauses. A claim outlasts keep by
-// about 5%, to allow for clock drift. Until then it uses memory in the
-// Locker's cache. If that cache is full, new claims and new locks fail with
-// [peercache.ErrFull].
+// about 5%, to allow for clock drift. Until then it uses about 200 bytes plus
+// its key in the Locker's cache. If that cache is full, new claims and new
+// locks fail with [peercache.ErrFull].
 //
 // While the cluster is unavailable or the outcome of a write is unknown, Once
 // retries for up to ten times consensus.Options.Lease (10 seconds by default)

@@ -171,9 +171,9 @@ func TestOnceLearnsAnUnknownOutcome(t *testing.T) {
 	})
 }
 
-// The writes are held up in the network, and arrive after Set has failed. Another
-// member claims one of the two keys in the meantime.
-func TestOnceWithDelayedWrite(t *testing.T) {
+// A partition holds up the writes until Set has failed. Another member claims one of the
+// two keys in the meantime.
+func TestOnceThroughPartition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, all := newLockers(t, 3)
 		leader, follower, _ := roles(c)
@@ -271,7 +271,7 @@ func TestOnceWithoutQuorum(t *testing.T) {
 		c, all := newLockers(t, 3)
 		isolate(c, 0)
 		start := time.Now()
-		requireFailure(t, <-startOnce(context.Background(), all[0], "k", time.Hour), peercache.ErrUnavailable)
+		requireFailure(t, <-startOnce(context.Background(), all[0], "k", time.Minute), peercache.ErrUnavailable)
 		require.Equal(t, 10*time.Second, time.Since(start))
 
 		short, cancel := context.WithTimeout(t.Context(), time.Second)

@@ -190,27 +190,24 @@ func status(ctx context.Context, client *http.Client, method, target string) int
 	return resp.StatusCode
 }
 
-// check verifies the orders and the jobs. A job that overlaps with a later job is fenced
-// off and stays unfinished. Only two jobs may be unfinished: the newest job, and
-// the job of the killed process.
+// check verifies the orders and the reports. A tick may have no report, for example if
+// its winner was killed, but no tick may have two.
 func (d *demo) check(ctx context.Context, db *sql.DB) error {
-	var most, jobs, unfinished, overlaps int
+	var most, reports, ticks, scheduled int
 	err := db.QueryRowContext(ctx, `SELECT
 		(SELECT count(*) FROM orders GROUP BY customer ORDER BY 1 DESC LIMIT 1),
-		(SELECT count(ended) FROM reports),
-		(SELECT count(*) FROM reports WHERE ended IS NULL AND token < (SELECT max(token) FROM reports)),
-		(SELECT count(*) FROM reports a JOIN reports b ON a.token < b.token AND b.started < a.ended)`,
-	).Scan(&most, &jobs, &unfinished, &overlaps)
+		count(*), count(DISTINCT tick), (max(tick) - min(tick)) / ? + 1 FROM reports`, jobInterval.Milliseconds(),
+	).Scan(&most, &reports, &ticks, &scheduled)
 	if err != nil {
 		return err
 	}
 	fmt.Printf("All %d customers are still logged in, and %d requests got a server error.\n",
 		customers, d.failed.Load())
-	fmt.Printf("The busiest customer placed %d orders; the limit is %d, plus %d per process during a failover.\n",
-		most, ordersPerHour, outageOrders)
-	fmt.Printf("The job ran %d times, with %d overlaps and %d interruptions.\n", jobs, overlaps, unfinished)
-	limitHeld := most >= ordersPerHour && most <= ordersPerHour+processes*outageOrders
-	if !limitHeld || jobs == 0 || overlaps > 0 || unfinished > 1 {
+	fmt.Printf("The busiest customer placed %d orders; the limit is %d, or up to twice that after a failover.\n",
+		most, ordersPerHour)
+	fmt.Printf("The job ran for %d of %d ticks, with %d duplicates.\n", ticks, scheduled, reports-ticks)
+	limitHeld := most >= ordersPerHour && most <= 2*ordersPerHour
+	if !limitHeld || reports != ticks {
 		return errors.New("a check has failed")
 	}
 	return nil

@@ -91,7 +91,6 @@ func serve(ctx context.Context, addr, file string, cfg peercache.Config) error {
 		return err
 	}
 	defer s.locks.Close()
-	defer s.limiter.Close()
 	if err := node.WaitReady(ctx); err != nil {
 		return err
 	}

@@ -1,20 +1,19 @@
 package main
 
 import (
+	"net/http"
+	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/ulule/limiter/v3"
-	"github.com/ulule/limiter/v3/drivers/store/memory"
-	"github.com/ulule/limiter/v3/drivers/store/tests"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/long"
-	"github.com/peercache/peercache/peercachetest"
 )
 
 func TestMain(m *testing.M) {
@@ -30,50 +29,45 @@ func TestKillAndRollingRestart(t *testing.T) {
 	require.NoError(t, runDemo(t.Context()))
 }
 
-// TestLimitStore runs the limiter's own tests on a primary, a replica and a third member.
-func TestLimitStore(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		for _, node := range peercachetest.NewCluster(t, 3).Nodes {
-			cache, err := peercache.New(node, "limits", peercache.Options[int64]{})
-			require.NoError(t, err)
-			require.NoError(t, cache.Clear(t.Context()))
-			tests.TestStoreSequentialAccess(t, limitStore{cache})
-			tests.TestStoreConcurrentAccess(t, limitStore{cache})
-			count, err := cache.Get(t.Context(), "foo")
-			require.NoError(t, err)
-			require.EqualValues(t, 500*500, count)
-		}
-	})
+// startShop returns a shop on a single node. It cannot run in virtual time, because
+// scs.New starts a goroutine that never ends.
+func startShop(t *testing.T) *shop {
+	db, err := openDatabase(t.Context(), filepath.Join(t.TempDir(), "shop.db"))
+	require.NoError(t, err)
+	t.Cleanup(func() { db.Close() })
+	node, err := peercache.Start(t.Context(), peercache.Config{Consensus: consensus.New(consensus.Options{})})
+	require.NoError(t, err)
+	t.Cleanup(func() { node.Close() })
+	s, err := newShop(node, db)
+	require.NoError(t, err)
+	return s
 }
 
-// TestLimitDuringFailover cuts off the primary of a counter without closing its connections.
-func TestLimitDuringFailover(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3)
-		primary := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
-			return n.Owners("limits", "ada")[0].Name == n.Self().Name
-		})
-		counters, err := peercache.New(c.Nodes[(primary+1)%3], "limits", peercache.Options[int64]{})
-		require.NoError(t, err)
-		local := memory.NewStoreWithOptions(limiter.StoreOptions{}) // starts no goroutine
-		s := &shop{
-			limiter:  limiter.New(limitStore{counters}, limiter.Rate{Limit: ordersPerHour, Period: time.Hour}),
-			fallback: limiter.New(local, limiter.Rate{Limit: outageOrders, Period: time.Hour}),
-		}
-		order := func() limiter.Context {
-			start := time.Now()
-			limit, err := s.countOrder(t.Context(), "ada")
-			require.NoError(t, err)
-			require.LessOrEqual(t, time.Since(start), limitTimeout)
-			return limit
-		}
-		require.EqualValues(t, ordersPerHour-1, order().Remaining)
-		c.Vanish(primary)
-		for range outageOrders {
-			require.False(t, order().Reached)
-		}
-		require.True(t, order().Reached)
-		time.Sleep(3 * time.Second)
-		require.EqualValues(t, ordersPerHour-2, order().Remaining)
-	})
+func TestOrdersAreLimited(t *testing.T) {
+	handler := startShop(t).handler()
+	post := func(path, cookie string) *httptest.ResponseRecorder {
+		r, w := httptest.NewRequest(http.MethodPost, path, nil), httptest.NewRecorder()
+		r.Header.Set("Cookie", cookie)
+		handler.ServeHTTP(w, r)
+		return w
+	}
+	cookie := post("/login/ada", "").Header().Get("Set-Cookie")
+	for range ordersPerHour {
+		require.Equal(t, http.StatusOK, post("/orders/tea", cookie).Code)
+	}
+	denied := post("/orders/tea", cookie)
+	require.Equal(t, http.StatusTooManyRequests, denied.Code)
+	require.NotEmpty(t, denied.Header().Get("Retry-After"))
+}
+
+// The second call asks for a tick whose job has already finished.
+func TestEachTickHasOneReport(t *testing.T) {
+	s := startShop(t)
+	now := time.Now()
+	for _, tick := range []time.Time{now, now, now.Add(jobInterval)} {
+		require.NoError(t, s.report(t.Context(), tick))
+	}
+	var reports int
+	require.NoError(t, s.db.QueryRowContext(t.Context(), "SELECT count(*) FROM reports").Scan(&reports))
+	require.Equal(t, 2, reports)
 }

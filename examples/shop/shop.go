@@ -153,6 +153,8 @@ func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
 }
 
 // runJobs writes a sales report at each multiple of jobInterval, until ctx is done.
+// It skips the ticks that pass while it is busy, so it never asks for a tick so old that
+// the claim has expired.
 func (s *shop) runJobs(ctx context.Context) {
 	for {
 		tick := time.Now().Truncate(jobInterval).Add(jobInterval)
