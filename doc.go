@@ -69,15 +69,16 @@
 // [IfVersion] make a Set conditional, and [Cache.Update] is an atomic
 // read-modify-write:
 //
-//	err := jobs.Set(ctx, "report", "anna", peercache.IfAbsent(), peercache.WithTTL(time.Minute))
-//	if errors.Is(err, peercache.ErrConflict) { ... } // another worker has claimed the job
+//	err := themes.Set(ctx, "anna", "light", peercache.IfAbsent())
+//	if errors.Is(err, peercache.ErrConflict) { ... } // the key already has a value
 //
 //	cart, err := carts.Update(ctx, "anna", func(old []string, ok bool) ([]string, error) {
 //		return append(old, "tea"), nil
 //	})
 //
-// [Increment] maintains counters, and package lock provides distributed locks.
-// [Options].MinBytes protects sessions from being evicted by other caches.
+// [Increment] maintains counters, package ratelimit limits rates, and package
+// lock provides distributed locks. docs/RECIPES.md has code for sessions, rate
+// limits, scheduled jobs, an HTTP response cache and a dataloader.
 //
 // # Caching a database
 //

@@ -222,7 +222,8 @@ func ExampleCache_Set() {
 	// Alan for 1m0s <nil>
 }
 
-// IfAbsent lets exactly one of several workers claim a job.
+// IfAbsent stores a value only if the key has none. To run a scheduled job in
+// only one process, see docs/RECIPES.md.
 func ExampleIfAbsent() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -230,17 +231,17 @@ func ExampleIfAbsent() {
 		log.Fatal(err)
 	}
 	defer node.Close()
-	jobs, err := peercache.New(node, "jobs", peercache.Options[string]{})
+	themes, err := peercache.New(node, "themes", peercache.Options[string]{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	for _, worker := range []string{"anna", "bert"} {
-		err := jobs.Set(ctx, "report", worker, peercache.IfAbsent(), peercache.WithTTL(time.Minute))
-		fmt.Println(worker, "claimed the job:", !errors.Is(err, peercache.ErrConflict))
+	for _, theme := range []string{"light", "dark"} {
+		err := themes.Set(ctx, "anna", theme, peercache.IfAbsent())
+		fmt.Println(theme, "conflicts:", errors.Is(err, peercache.ErrConflict))
 	}
 	// Output:
-	// anna claimed the job: true
-	// bert claimed the job: false
+	// light conflicts: false
+	// dark conflicts: true
 }
 
 // ReportVersion allows a series of conditional writes without reading the key
@@ -295,8 +296,8 @@ func ExampleCache_Update() {
 	// 0 sold out
 }
 
-// LookupAndTouch implements a sliding session timeout: each use extends the
-// session.
+// LookupAndTouch reads a value and extends its lifetime. For login sessions, see
+// docs/RECIPES.md.
 func ExampleCache_LookupAndTouch() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -304,17 +305,17 @@ func ExampleCache_LookupAndTouch() {
 		log.Fatal(err)
 	}
 	defer node.Close()
-	sessions, err := peercache.New(node, "sessions", peercache.Options[string]{TTL: time.Minute})
+	drafts, err := peercache.New(node, "drafts", peercache.Options[string]{TTL: time.Minute})
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(sessions.Set(ctx, "s1", "Ada"))
-	fmt.Println(sessions.LookupAndTouch(ctx, "s1", time.Hour))
-	entry, _, err := sessions.LookupEntry(ctx, "s1")
+	fmt.Println(drafts.Set(ctx, "d1", "Hello"))
+	fmt.Println(drafts.LookupAndTouch(ctx, "d1", time.Hour))
+	entry, _, err := drafts.LookupEntry(ctx, "d1")
 	fmt.Println(time.Until(entry.Expires) > 59*time.Minute, err)
 	// Output:
 	// <nil>
-	// Ada true <nil>
+	// Hello true <nil>
 	// true <nil>
 }
 
@@ -659,7 +660,8 @@ func ExampleCache_GetOrLoad() {
 	// Ada <nil>
 }
 
-// Increment implements a rate limit with a fixed window.
+// Increment counts the views of a page for an hour. To limit a rate, use package
+// ratelimit.
 func ExampleIncrement() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -667,16 +669,16 @@ func ExampleIncrement() {
 		log.Fatal(err)
 	}
 	defer node.Close()
-	requests, err := peercache.New(node, "requests", peercache.Options[int64]{})
+	views, err := peercache.New(node, "views", peercache.Options[int64]{})
 	if err != nil {
 		log.Fatal(err)
 	}
 	for range 3 {
-		e, err := peercache.Increment(ctx, requests, "ada", 1, time.Minute)
-		fmt.Println("allowed:", err == nil && e.Value <= 2)
+		e, err := peercache.Increment(ctx, views, "/home", 1, time.Hour)
+		fmt.Println(e.Value, err)
 	}
 	// Output:
-	// allowed: true
-	// allowed: true
-	// allowed: false
+	// 1 <nil>
+	// 2 <nil>
+	// 3 <nil>
 }

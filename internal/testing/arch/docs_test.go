@@ -136,18 +136,36 @@ var (
 	ormRecipes = regexp.MustCompile("(?s)\n## ORM recipes\n.*?\n## ")
 )
 
-// TestORMRecipesMatchExample checks that the code of the ORM recipes is the code
-// that examples/gorm tests, apart from its indentation.
-func TestORMRecipesMatchExample(t *testing.T) {
-	guide, err := os.ReadFile(filepath.Join(root, "docs/DATABASES.md"))
-	require.NoError(t, err)
-	example, err := os.ReadFile(filepath.Join(root, "examples/gorm/users.go"))
-	require.NoError(t, err)
+// TestRecipesMatchExamples checks that the code of each recipe is the code that
+// an example module tests, apart from its indentation.
+func TestRecipesMatchExamples(t *testing.T) {
 	unindent := func(code []byte) string { return strings.ReplaceAll(string(code), "\t", "") }
-	blocks := goBlock.FindAllSubmatch(ormRecipes.Find(guide), -1)
-	require.NotEmpty(t, blocks)
-	for _, block := range blocks {
-		assert.Contains(t, unindent(example), unindent(block[1]))
+	for _, recipes := range []struct {
+		guide   string
+		section *regexp.Regexp
+		files   string
+	}{
+		{"DATABASES.md", ormRecipes, "examples/gorm/users.go"},
+		{"RECIPES.md", regexp.MustCompile("(?s).*"), "examples/recipes/*.go"},
+	} {
+		t.Run(recipes.guide, func(t *testing.T) {
+			names, err := filepath.Glob(filepath.Join(root, recipes.files))
+			require.NoError(t, err)
+			var tested string
+			for _, name := range names {
+				code, err := os.ReadFile(name)
+				require.NoError(t, err)
+				tested += unindent(code)
+			}
+			guide, err := os.ReadFile(filepath.Join(root, "docs", recipes.guide))
+			require.NoError(t, err)
+			blocks := goBlock.FindAllSubmatch(recipes.section.Find(guide), -1)
+			require.NotEmpty(t, blocks)
+			for _, block := range blocks {
+				found := strings.Contains(tested, unindent(block[1]))
+				assert.True(t, found, "not in %s:\n%s", recipes.files, block[1])
+			}
+		})
 	}
 }
 

@@ -1,0 +1,82 @@
+package recipes
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/peercache/peercache"
+)
+
+type response struct {
+	Status  int
+	Header  http.Header
+	Body    []byte
+	Created time.Time
+}
+
+// responseTTL returns how long callers may share r. With a negative result, r
+// goes only to the caller whose request produced it.
+func responseTTL(_ string, r response) time.Duration {
+	if r.Status != http.StatusOK || r.Header["Set-Cookie"] != nil || r.Header["Vary"] != nil {
+		return -1
+	}
+	control := strings.Join(r.Header["Cache-Control"], ", ")
+	maxAge, public := strings.CutPrefix(control, "public, max-age=")
+	seconds, err := strconv.ParseInt(maxAge, 10, 32)
+	if !public || err != nil || seconds <= 0 {
+		return -1
+	}
+	return time.Duration(seconds) * time.Second
+}
+
+// CacheResponses serves the public responses of next from a cache.
+func CacheResponses(node *peercache.Node, name string, next http.Handler) (http.Handler, error) {
+	cache, err := peercache.New(node, name, peercache.Options[response]{TTLFor: responseTTL})
+	if err != nil {
+		return nil, err
+	}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		personal := r.Header["Authorization"] != nil || r.Header["Cookie"] != nil
+		if r.Method != http.MethodGet || personal {
+			next.ServeHTTP(w, r)
+			return
+		}
+		key := r.Host + " " + r.URL.RequestURI()
+		resp, err := cache.GetOrLoad(r.Context(), key, func(ctx context.Context) (response, error) {
+			recorder := httptest.NewRecorder()
+			next.ServeHTTP(recorder, r.WithContext(ctx))
+			resp := response{recorder.Code, http.Header{}, recorder.Body.Bytes(), time.Now()}
+			addHeaders(resp.Header, recorder.Result().Header)
+			return resp, ctx.Err() // A canceled handler may have written half a response.
+		})
+		switch {
+		case errors.Is(err, peercache.ErrLoad): // The handler has panicked.
+			slog.Error("handler failed", "err", err)
+			http.Error(w, "internal error", http.StatusInternalServerError)
+		case r.Context().Err() != nil:
+			http.Error(w, "request canceled", http.StatusServiceUnavailable)
+		case err != nil: // The cache is unavailable.
+			next.ServeHTTP(w, r)
+		default:
+			addHeaders(w.Header(), resp.Header)
+			w.Header().Set("Age", strconv.Itoa(max(0, int(time.Since(resp.Created).Seconds()))))
+			w.WriteHeader(resp.Status)
+			w.Write(resp.Body)
+		}
+	}), nil
+}
+
+// addHeaders copies the values, and gives their names the canonical spelling.
+func addHeaders(to, from http.Header) {
+	for name, values := range from {
+		for _, value := range values {
+			to.Add(name, value)
+		}
+	}
+}

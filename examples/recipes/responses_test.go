@@ -1,0 +1,194 @@
+package recipes
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/peercachetest"
+)
+
+const public = "public, max-age=60"
+
+// cacheOnAll puts the response cache in front of h on three replicas.
+func cacheOnAll(t *testing.T, h http.HandlerFunc) (*peercachetest.Cluster, []http.Handler) {
+	cluster := peercachetest.NewCluster(t, 3)
+	var replicas []http.Handler
+	for _, node := range cluster.Nodes {
+		replica, err := CacheResponses(node, "pages", h)
+		require.NoError(t, err)
+		replicas = append(replicas, replica)
+	}
+	return cluster, replicas
+}
+
+func get(h http.Handler, url string) *httptest.ResponseRecorder {
+	return serve(h, httptest.NewRequest("GET", url, nil))
+}
+
+func TestPublicResponseIsShared(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var runs atomic.Int32
+		_, replicas := cacheOnAll(t, func(w http.ResponseWriter, _ *http.Request) {
+			time.Sleep(100 * time.Millisecond)
+			w.Header().Set("Cache-Control", public)
+			fmt.Fprint(w, runs.Add(1))
+		})
+		var wg sync.WaitGroup
+		for i := range 12 {
+			wg.Go(func() { assert.Equal(t, "1", get(replicas[i%3], "/a").Body.String()) })
+		}
+		wg.Wait()
+
+		time.Sleep(30 * time.Second)
+		w := get(replicas[1], "/a")
+		assert.Equal(t, "1", w.Body.String())
+		assert.Equal(t, public, w.Header().Get("Cache-Control"))
+		assert.Equal(t, "30", w.Header().Get("Age"))
+		assert.Equal(t, "2", get(replicas[1], "/a?page=2").Body.String())
+		assert.Equal(t, "3", get(replicas[1], "http://other.example/a").Body.String())
+		for _, name := range []string{"Authorization", "Cookie"} {
+			r := httptest.NewRequest("GET", "/a", nil)
+			r.Header.Set(name, "secret")
+			assert.NotEqual(t, "1", serve(replicas[1], r).Body.String(), name)
+		}
+
+		time.Sleep(31 * time.Second)
+		assert.Equal(t, "6", get(replicas[2], "/a").Body.String())
+	})
+}
+
+// A privateCase is a reason why a response must not be shared.
+type privateCase struct {
+	method   string
+	request  http.Header
+	status   int
+	response http.Header // replaces headers of a public response
+}
+
+func TestPrivateResponseIsNeverShared(t *testing.T) {
+	cases := map[string]privateCase{
+		"private":          {response: http.Header{"Cache-Control": {"private, max-age=60"}}},
+		"no-store":         {response: http.Header{"Cache-Control": {public + ", no-store"}}},
+		"second line":      {response: http.Header{"Cache-Control": {public, "private"}}},
+		"no Cache-Control": {response: http.Header{"Cache-Control": nil}},
+		"max-age=0":        {response: http.Header{"Cache-Control": {"public, max-age=0"}}},
+		"Set-Cookie":       {response: http.Header{"Set-Cookie": {"id=1"}}},
+		"set-cookie":       {response: http.Header{"set-cookie": {"id=1"}}},
+		"Vary":             {response: http.Header{"Vary": {"Caller"}}},
+		"403":              {status: http.StatusForbidden},
+		"500":              {status: http.StatusInternalServerError},
+		"Authorization":    {request: http.Header{"Authorization": {"Bearer secret"}}},
+		"Cookie":           {request: http.Header{"Cookie": {"id=1"}}},
+		"POST":             {method: "POST"},
+	}
+	for name, c := range cases {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, c.test)
+		})
+	}
+}
+
+func (c privateCase) test(t *testing.T) {
+	var delay time.Duration
+	cluster, replicas := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+		select {
+		case <-time.After(delay):
+		case <-r.Context().Done():
+		}
+		w.Header().Set("Cache-Control", public)
+		maps.Copy(w.Header(), c.response)
+		w.WriteHeader(max(c.status, http.StatusOK))
+		io.WriteString(w, r.Header.Get("Caller"))
+	})
+	callers := 0
+	// burst sends overlapping requests for one URL. Every third caller has a
+	// deadline, and gets its own response unless the deadline passes.
+	burst := func(replicas []http.Handler) {
+		var wg sync.WaitGroup
+		for i := range 12 {
+			callers++
+			caller := fmt.Sprint(callers)
+			timeout := time.Hour
+			if i%3 == 1 {
+				timeout = 8 * time.Second
+			}
+			wg.Go(func() {
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
+				defer cancel()
+				r := httptest.NewRequestWithContext(ctx, c.method, "/", nil)
+				maps.Copy(r.Header, c.request)
+				r.Header.Set("Caller", caller)
+				w := serve(replicas[i/2%len(replicas)], r)
+				if w.Code != http.StatusServiceUnavailable || ctx.Err() == nil {
+					assert.Equal(t, caller, w.Body.String())
+				}
+			})
+			time.Sleep(time.Millisecond)
+		}
+		wg.Wait()
+	}
+	delay = 100 * time.Millisecond
+	burst(replicas)
+	burst(replicas)
+
+	delay = 7 * time.Second // long enough for hedged loads
+	burst(replicas)
+
+	delay = 100 * time.Millisecond
+	cluster.Network.Partition(cluster.Hosts(0), cluster.Hosts(1, 2))
+	burst(replicas)
+	cluster.Network.HealAll()
+}
+
+func TestHalfResponseIsNotCached(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, replicas := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Cache-Control", public)
+			io.WriteString(w, "first half")
+			select {
+			case <-time.After(time.Second):
+				io.WriteString(w, ", second half")
+			case <-r.Context().Done():
+			}
+		})
+		ctx, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(500*time.Millisecond, cancel)
+		var wg sync.WaitGroup
+		wg.Go(func() { serve(replicas[0], httptest.NewRequestWithContext(ctx, "GET", "/", nil)) })
+		time.Sleep(100 * time.Millisecond)
+		assert.Equal(t, "first half, second half", get(replicas[1], "/").Body.String())
+		wg.Wait()
+	})
+}
+
+func TestResponseCacheFailures(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var runs atomic.Int32
+		cluster, replicas := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+			runs.Add(1)
+			if r.URL.Path == "/panic" {
+				panic("secret")
+			}
+			io.WriteString(w, "page")
+		})
+		w := get(replicas[0], "/panic")
+		assert.Equal(t, http.StatusInternalServerError, w.Code)
+		assert.NotContains(t, w.Body.String(), "secret")
+		assert.EqualValues(t, 1, runs.Load())
+
+		cluster.Shutdown(0)
+		assert.Equal(t, "page", get(replicas[0], "/").Body.String())
+	})
+}
