@@ -76,9 +76,10 @@
 //		return append(old, "tea"), nil
 //	})
 //
-// [Increment] maintains counters, package ratelimit limits rates, and package
-// lock provides distributed locks. docs/RECIPES.md has code for sessions, rate
-// limits, scheduled jobs, an HTTP response cache and a dataloader.
+// [Increment] maintains counters, and package ratelimit limits the rate of calls.
+// Package lock provides distributed locks, and runs scheduled jobs once.
+// docs/RECIPES.md has code for sessions, rate limits, scheduled jobs, an HTTP
+// response cache and a dataloader.
 //
 // # Caching a database
 //
@@ -188,6 +189,6 @@
 //     value stored by a load. A later write has a greater version. A fill never
 //     replaces a write that happened after its load started.
 //   - A tombstone records the version at which a key was deleted. A watermark is a
-//     version below which writes and fills are rejected. Watermarks stand in for
+//     version up to which writes and fills are rejected. Watermarks stand in for
 //     cleared keys and for tombstones that have been discarded.
 package peercache
