@@ -35,7 +35,9 @@ func TestFrameworks(t *testing.T) {
 		{"symfony", redisServer, script("php", "php/symfony.php")},
 		{"rails+redis", redisServer, script("ruby", "ruby/rails.rb")},
 		{"ioredis", redisServer, node("ioredis.js")},
-		{"keyv", redisServer, node("keyv.js")},
+		{"keyv+redis", redisServer, node("keyv.js", "@keyv/redis")},
+		{"keyv+valkey", redisServer, node("keyv.js", "@keyv/valkey")},
+		{"async-cache-dedupe", redisServer, node("dedupe.js")},
 		{"express", redisServer, node("express.js")},
 		{"go-redis", redisServer, goRedisTransactions},
 		{"redsync", redisServer, redsyncMutex},
@@ -88,11 +90,11 @@ func python(file string, args ...string) suite {
 	return script(interpreter, append([]string{"python/" + file}, args...)...)
 }
 
-func node(file string) suite {
+func node(file string, args ...string) suite {
 	return func(t *testing.T, addrs []string) {
 		if _, err := os.Stat("testdata/node/node_modules"); err != nil {
 			external.Missing(t, "the npm packages are not installed; run npm ci in testdata/node")
 		}
-		script("node", "--test-reporter=spec", "node/"+file)(t, addrs)
+		script("node", append([]string{"--test-reporter=spec", "node/" + file}, args...)...)(t, addrs)
 	}
 }

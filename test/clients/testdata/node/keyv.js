@@ -1,12 +1,13 @@
-// Tests Keyv with @keyv/redis.
+// Tests Keyv with the storage adapter that the first argument names.
 import assert from "node:assert/strict";
 import test from "node:test";
-import KeyvRedis from "@keyv/redis";
 import Keyv from "keyv";
+
+const { default: Store } = await import(process.argv[2]);
 
 function connect(t) {
   return process.env.SERVERS.split(",").map((server) => {
-    const keyv = new Keyv(new KeyvRedis(`redis://${server}`));
+    const keyv = new Keyv(new Store(`redis://${server}`));
     t.after(() => keyv.disconnect());
     return keyv;
   });
