@@ -33,9 +33,9 @@ func batchSection() *Section {
 	return &Section{
 		Name:  "batch",
 		Title: "Batch throughput",
-		Text: fmt.Sprintf("%d callers in a client process read or write %d values of %d bytes per call. "+
-			"One server process holds the only copy. Redis is called through go-redis, with MGET and "+
-			"with pipelined SETs. The CPU time is that of the server.", batchCallers, batchKeys, batchValue),
+		Text: fmt.Sprintf("%d callers read or write %d values of %d bytes per call on one server, whose CPU "+
+			"time is shown. Redis gets MGET and pipelined SETs from go-redis.",
+			batchCallers, batchKeys, batchValue),
 		Contenders: []string{"peercache", "redis"},
 		Columns: []Column{
 			{Figure: "get", Heading: "GetMany, k keys/s", HigherIsBetter: true},
@@ -53,12 +53,10 @@ func replicatedSection() *Section {
 	return &Section{
 		Name:  "replicated",
 		Title: "Replicated writes",
-		Text: fmt.Sprintf("%d callers in a client process write values of %d bytes, one key per call. "+
-			"peercache has %d member processes and stores two copies. Redis stores one copy, or two "+
-			"with a replica, in which case each SET or pipeline ends with WAIT in the same round trip. "+
-			"CPU is the total of all processes. In the last column, %d connections "+
-			"pipeline %d SET commands each to one server, which for peercache is a member.",
-			writeCallers, batchValue, writeMembers, frontConns, frontPipeline),
+		Text: fmt.Sprintf("%d callers write values of %d bytes. peercache stores two copies on %d members. "+
+			"Redis stores one copy, or two with a replica. CPU covers all processes. Pipelines "+
+			"have %d commands.",
+			writeCallers, batchValue, writeMembers, frontPipeline),
 		Contenders: []string{"peercache", "redis", redisReplicated},
 		Columns: []Column{
 			{Figure: "set", Heading: "Set, k keys/s", HigherIsBetter: true},

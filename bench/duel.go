@@ -62,13 +62,8 @@ func duelSection() *Section {
 	return &Section{
 		Name:  "duel",
 		Title: "Head-to-head comparisons",
-		Text: "These comparisons use the workloads of the sections below. peercache and one " +
-			"competitor alternate in 50 ms slices in the same process and heap, so changes in " +
-			"machine speed affect both equally. Servers run in separate processes. The " +
-			"competitor is not always the fastest one in its section. With the tiny near " +
-			"cache, one read in five is still a near cache hit.\n\n" +
-			"Times are the elapsed time divided by the operations of all goroutines. The " +
-			"speedup is the median over all pairs of slices; above 1, peercache is faster.",
+		Text: "peercache and one competitor, not always the fastest, alternate in 50 ms slices on the " +
+			"workloads below. With a speedup above 1, peercache is faster.",
 		Contenders: names,
 		Paired:     true,
 		Columns: []Column{

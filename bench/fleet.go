@@ -37,12 +37,9 @@ func fleetSection() *Section {
 	s := &Section{
 		Name:  "fleet",
 		Title: "Many members",
-		Text: "All members are processes on this machine. They start at the same moment, and each has " +
-			"the addresses of all the others as seeds. A time runs until all members are active and have " +
-			"the same routing table; 60 s means that they never did. After an idle period, the members are " +
-			"starved of CPU for 10 s: they may run for only 10 ms in every 500 ms. They are then suspended " +
-			"for 10 s without interruption. Finally, each member makes ten calls a second, one in ten a Set, " +
-			"and 30 % of the members are killed.",
+		Text: "Processes on one machine start at once, idle, are starved of CPU for 10 s and suspended for " +
+			"10 s, and 30% of them are then killed. A time runs until all members agree on the routing " +
+			"table; 60 s means never.",
 		Columns: []Column{
 			{Figure: "start", Heading: "start, s", Digits: 1, NoRatio: true},
 			{Figure: "start cpu", Heading: "CPU per member for the start, ms", NoRatio: true},

@@ -39,13 +39,10 @@ func frontSection() *Section {
 	return &Section{
 		Name:  "front",
 		Title: "memcached and Redis protocols",
-		Text: fmt.Sprintf("The same load generator drives each server from a separate process over %d "+
-			"connections. Values are %d bytes. Each connection cycles through %d keys, "+
-			"sending one request at a time or pipelining %d. With \"remote keys\", the server "+
-			"is a member, but a second member stores the only copy of 99 %% of the keys. A \"proxy\" is a "+
-			"client node, which has no near cache and forwards every request. Throughput is in "+
-			"thousands of requests per second.",
-			frontConns, frontValue, frontKeys, frontPipeline),
+		Text: fmt.Sprintf("Thousands of requests per second over %d connections, with %d-byte values and "+
+			"pipelines of %d. With \"remote keys\", another member stores the keys. A \"proxy\" is a "+
+			"client node.",
+			frontConns, frontValue, frontPipeline),
 		Contenders: []string{frontLocal, frontRemote, frontProxy, frontMemcached, frontRedis},
 		Columns: []Column{
 			{Figure: "get", Heading: "memcached get", Digits: 0, HigherIsBetter: true},

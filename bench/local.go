@@ -25,16 +25,8 @@ func hitSection() *Section {
 	return &Section{
 		Name:  "hit",
 		Title: "Local hits",
-		Text: "Each cache holds 100,000 entries with 16-byte keys and 128-byte values, and all " +
-			"of them fit. Keys follow a Zipf distribution with exponent 1.01. The \"all cores\" " +
-			"columns use two goroutines per core. CPU is the CPU time of the whole process " +
-			"per operation, including background work.\n\n" +
-			"\"peercache Cache\" measures the full `Cache[[]byte].Get` path, and \"peercache " +
-			"lru\" measures the standalone `lru` package. The tiny near cache holds only about " +
-			"30 keys, so four reads in five go to the node's store. fastcache and the " +
-			"\"buffer\" variants copy the value into a buffer supplied by the caller. Caches " +
-			"that store heap objects, such as otter, keep references to the key and value; " +
-			"the other caches copy both.",
+		Text: "100,000 entries with 128-byte values, read with Zipf 1.01. With the tiny near cache, four " +
+			"reads in five go to the node's store.",
 		Contenders: localContenders(),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
@@ -46,10 +38,9 @@ func hitSection() *Section {
 // mixedSection measures an in-process workload of 75% reads and 25% writes.
 func mixedSection() *Section {
 	return &Section{
-		Name:  "mixed",
-		Title: "Local reads and writes",
-		Text: "The setup matches the local hit benchmark, but every fourth operation is a Set " +
-			"instead of a Get.",
+		Name:       "mixed",
+		Title:      "Local reads and writes",
+		Text:       "As above, but every fourth operation is a Set.",
 		Contenders: localContenders("groupcache Get"),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
@@ -61,10 +52,9 @@ func mixedSection() *Section {
 // setSection measures an in-process workload of writes only.
 func setSection() *Section {
 	return &Section{
-		Name:  "set",
-		Title: "Local writes",
-		Text: "The setup matches the local hit benchmark, but every operation is a Set that " +
-			"replaces a value.",
+		Name:       "set",
+		Title:      "Local writes",
+		Text:       "As above, but every operation is a Set that replaces a value.",
 		Contenders: localContenders("groupcache Get", "peercache lru, buffer", "freecache, buffer"),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {

@@ -12,12 +12,8 @@ func memorySection() *Section {
 	return &Section{
 		Name:  "memory",
 		Title: "Memory and GC",
-		Text: "Each cache receives 5 million distinct entries with 16-byte keys and 100-byte " +
-			"values, and holds the only references to them. Overhead is the growth of the " +
-			"process beyond the size of the keys and values. It is measured both on the Go " +
-			"heap and as resident memory after free pages are returned to the operating " +
-			"system. (peercache and fastcache allocate outside the Go heap.) The GC time is the " +
-			"fastest of five full collections.",
+		Text: "5 million entries with 16-byte keys and 100-byte values. Overhead is the memory beyond the " +
+			"keys and values. peercache and fastcache allocate outside the Go heap.",
 		Contenders: localContenders("peercache Cache, tiny near cache", "peercache lru, buffer",
 			"freecache, buffer", "groupcache Get"),
 		Rounds: 3,

@@ -43,12 +43,8 @@ func peakSection() *Section {
 	return &Section{
 		Name:  "peak",
 		Title: "Peak memory",
-		Text: "One node with `MaxBytes` of 256 MiB and without `GOMEMLIMIT` receives new keys until " +
-			"it has been filled three times over. Every value is a fresh allocation, so the process " +
-			"produces garbage throughout. With reads, every second write is followed by a Get of a " +
-			"random recent key, which also fills the near cache. The last row changes the value " +
-			"size five times: 2,500 bytes, 100 KiB, 128 bytes, 1 MiB, 5,000 bytes, mixed. The peak " +
-			"is the highest resident set size less that of the process with an empty node.",
+		Text: "One node with `MaxBytes` of 256 MiB and no `GOMEMLIMIT` is filled three times over. The peak " +
+			"is resident memory beyond that of the empty process.",
 		Contenders: names,
 		Rounds:     3,
 		Columns: []Column{

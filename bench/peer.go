@@ -104,15 +104,8 @@ func peerSections() []*Section {
 }
 
 func peerSection(name, title string, size int) *Section {
-	text := "A client reads values from a server in another process over loopback, with no " +
-		"client-side caching. All calls share one context with a deadline. Allocations " +
-		"are counted in the client, and CPU time covers both processes. Every client " +
-		"keeps 32 MiB of latency samples, so its garbage collector runs about as often as " +
-		"in a small service.\n\n" +
-		"\"Secret\" means that `Config.Secret` is set, which encrypts and authenticates the " +
-		"traffic. Two baselines have no cache behind them: \"bare frames\" is one " +
-		"multiplexed connection without cancellation, flow control or error handling, and " +
-		"\"HTTP/1.1\" is one net/http request per value."
+	text := "A client reads from another process over loopback, without local copies. \"Secret\" and \"TLS\" " +
+		"encrypt the traffic. The last two rows are baselines without a cache."
 	var contenders []string
 	for _, f := range backends() {
 		if !f.isInstalled() {

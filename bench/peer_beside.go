@@ -24,10 +24,8 @@ func besideSection() *Section {
 	return &Section{
 		Name:  "beside",
 		Title: "Small Gets during large transfers",
-		Text: "One goroutine reads 128-byte values from another process, first alone and then " +
-			"while two more goroutines read 8 MiB values from the same process as fast as " +
-			"possible. On a machine with few cores, most of the difference comes from " +
-			"competition for CPU time.",
+		Text: "One goroutine reads 128-byte values from another process, alone and while two more " +
+			"goroutines read 8 MiB values.",
 		Contenders: []string{"peercache, small Gets only", "peercache, with 8 MiB Gets"},
 		Columns: []Column{
 			{Figure: "p50", Heading: "p50, µs", NoRatio: true},

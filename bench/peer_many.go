@@ -23,9 +23,7 @@ func manySection() *Section {
 	return &Section{
 		Name:  "many",
 		Title: "Batch operations",
-		Text: "A client reads or writes 1,000 values of 128 bytes, either with sequential calls " +
-			"or with one batch call. The cluster has three members in separate processes and " +
-			"a replication factor of 2.",
+		Text:  "A client reads or writes 1,000 values of 128 bytes on three members that store two copies.",
 		Contenders: []string{
 			"peercache Get, one by one", "peercache GetMany", "peercache Set, one by one", "peercache SetMany",
 		},

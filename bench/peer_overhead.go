@@ -57,10 +57,8 @@ func turnsSection() *Section {
 	return &Section{
 		Name:  "turns",
 		Title: "Cost of remote Sets and deadlines",
-		Text: "A client calls members in separate processes, with `Config.Secret` set and " +
-			"128-byte values. Each operation alternates in 50 ms slices with a baseline Get " +
-			"that has no deadline. The relative cost is the median over all pairs of slices. " +
-			"The deadline rows call `context.WithTimeout` once per Get.",
+		Text: "Each operation alternates with a Get that has no deadline. Values are 128 bytes, and " +
+			"`Config.Secret` is set.",
 		Contenders: names,
 		Columns: []Column{
 			{Figure: "base", Heading: "baseline Gets/s", NoRatio: true},

@@ -16,17 +16,8 @@ func ratioSection() *Section {
 	return &Section{
 		Name:  "ratio",
 		Title: "Hit ratio",
-		Text: "The table shows the percentage of Gets that hit when one goroutine replays a " +
-			"trace and follows each miss with a Set of a 64-byte value. The percentage in " +
-			"each row's name is the cache capacity relative to the number of distinct keys. " +
-			"The last column is peercache's lead over the best competitor, in percentage " +
-			"points.\n\n" +
-			"Caches run eviction synchronously if they support it. A cache that is limited by " +
-			"bytes gets the largest limit that keeps its entry count within the capacity. " +
-			"golang-lru is plain LRU. SIEVE and S3-FIFO are implemented in this directory " +
-			"from their papers. freecache, bigcache and fastcache are omitted because their " +
-			"size limits are too coarse for these capacities; freecache's policy is close to " +
-			"LRU.",
+		Text: "The percentage of Gets that hit. Each row names the capacity as a share of the distinct " +
+			"keys.",
 		Contenders: []string{
 			"peercache lru, buffer", "golang-lru", "2Q", "SIEVE", "S3-FIFO",
 			"otter", "theine", "ristretto",

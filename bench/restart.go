@@ -26,11 +26,8 @@ func restartSection() *Section {
 	return &Section{
 		Name:  "restart",
 		Title: "Restarts",
-		Text: fmt.Sprintf("Three nodes hold %d loaded values of %d bytes. One node is shut down, 1%% of the "+
-			"keys are overwritten, and the node is restarted. The first column is the data "+
-			"that the nodes then copy from each other, as a percentage of one copy of all "+
-			"values. Next, all nodes are shut down together and restarted. The second column "+
-			"is the percentage of keys that must be loaded again.",
+		Text: fmt.Sprintf("Three nodes hold %d values of %d bytes. One node restarts and misses writes to 1%% "+
+			"of the keys. Then all nodes restart together.",
 			restartKeys, restartSize),
 		Contenders: []string{"peercache with SnapshotDir", "peercache without SnapshotDir"},
 		Rounds:     3,

@@ -83,9 +83,8 @@ func scaleSection() *Section {
 	return &Section{
 		Name:  "scale",
 		Title: "Large fleets with modest traffic",
-		Text: "Clusters on the in-memory network, in virtual time, with a round trip of 2 ms. Computation takes " +
-			"no virtual time. Requests include background work, but not gossip. [README.md](README.md) " +
-			"describes the shapes.",
+		Text: "Clusters in virtual time, with a round trip of 2 ms. Requests include background work, but " +
+			"not gossip.",
 		Contenders:    []string{scaleContender},
 		DefaultRounds: 1,
 		Tables:        scaleTables,

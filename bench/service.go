@@ -172,19 +172,10 @@ func serviceSection() *Section {
 	s := &Section{
 		Name:  "service",
 		Title: "Whole service",
-		Text: "Every process of a service runs 16 callers that read and write 100,000 keys, both " +
-			"with Zipf 1.01. A value is a struct of 12 fields, about 600 bytes as JSON, with a " +
-			"five-minute TTL. All processes and Redis share one machine. peercache uses its default " +
-			"options, and all Redis contenders use rueidis. groupcache has no writes, so it runs " +
-			"only the read-only workload.\n\n" +
-			"peercache and otter keep decoded structs, while the other contenders decode the JSON on " +
-			"every read. In the rows marked \"bytes\", a value is a slice of 600 bytes that no " +
-			"contender decodes.\n\n" +
-			"A read is stale if it returns an older version than a write that had completed, in any " +
-			"process, before the read began. Stale reads and failed operations are totals over all " +
-			"rounds, not medians. CPU time covers all processes, including Redis. peercache and " +
-			"Redis with a replica and WAIT store two copies before a write returns. The other " +
-			"contenders store one copy.",
+		Text: "Each process runs 16 callers on 100,000 keys (Zipf 1.01). Values are structs of about 600 " +
+			"bytes as JSON, which only peercache and otter keep decoded; nobody decodes \"bytes\". A read " +
+			"is stale if it misses a write that had returned before the read began. Only peercache and " +
+			"Redis with WAIT store two copies.",
 		DefaultRounds: 3,
 		Measure:       measureService,
 		Serve:         serveService,

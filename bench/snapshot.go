@@ -30,11 +30,8 @@ func snapshotSection() *Section {
 	return &Section{
 		Name:  "snapshot",
 		Title: "Snapshots",
-		Text: fmt.Sprintf("One process holds %d values of %d random bytes and saves them to a file while "+
-			"idle. It then saves them again while a client in another process issues "+
-			"sequential Gets, and the p99 latency of these Gets is compared with the p99 "+
-			"before the save. Finally, the file is restored into an empty cache. Redis saves "+
-			"with BGSAVE and restores by restarting.",
+		Text: fmt.Sprintf("One process saves %d values of %d random bytes, first idle and then during Gets, and "+
+			"restores them.",
 			snapshotEntries, snapshotValueSize),
 		Contenders: []string{"peercache", "redis"},
 		Rounds:     3,

@@ -18,10 +18,8 @@ func waitingSection() *Section {
 	return &Section{
 		Name:  "waiting",
 		Title: "Timeouts and queries",
-		Text: "Five members in virtual time, with 200 reads a second, a round trip of 2 ms and deadlines of 1 s. " +
-			"Cache-aside uses an ideal shared cache, and singleflight also merges the queries of each process. " +
-			"A call fails if it returns an error other than the query's `sql.ErrNoRows`. " +
-			"[README.md](README.md) describes the workloads.",
+		Text: "Five members in virtual time, with 200 reads a second and deadlines of 1 s. Cache-aside uses " +
+			"an ideal shared cache, and singleflight also merges the queries of each process.",
 		Contenders:    []string{getOrLoadContender, optionsLoadContender, cacheAsideContender, singleflightContender},
 		DefaultRounds: 1,
 		Tables:        waitingTables,
