@@ -17,11 +17,11 @@ const maxKeep = 100 * 365 * 24 * time.Hour
 // errTooSlow is the result of a call of Once that has used up its time.
 var errTooSlow = fmt.Errorf("%w: the claim was not confirmed in time", peercache.ErrUnavailable)
 
-// Once claims key, and reports whether this call was the first to do so. It
-// reports true to at most one caller in the cluster until keep has passed since
-// the start of that caller's call. A claim is never released, so a second call
-// reports false even in the same process. Claims and locks with the same key
-// are independent.
+// Once claims key for the duration keep, and reports whether it has succeeded.
+// For that long, measured from the start of the successful call, no other call
+// in the cluster succeeds. A claim is never released, so a second call reports
+// false even in the same process. Claims and locks with the same key are
+// independent.
 //
 // Use Once to run a scheduled job in one process. The key must name the
 // scheduled tick, and not only the job or the time of the call:
@@ -33,15 +33,15 @@ var errTooSlow = fmt.Errorf("%w: the claim was not confirmed in time", peercache
 //	}
 //	return writeReport(ctx, tick)
 //
-// keep must be positive. Make it at least twice as long as a process can be
-// late for a tick, including clock skew and pauses. A claim outlasts keep by
-// about 5%, to allow for clock drift. Until then it uses about 200 bytes plus
-// its key in the Locker's cache. If that cache is full, new claims and new
-// locks fail with [peercache.ErrFull].
+// keep must be positive. Set it to at least twice the longest delay between a
+// tick and a process's call of Once, including clock skew and pauses. A claim
+// outlasts keep by about 5%, to allow for clock drift. Until then it uses about
+// 200 bytes plus its key in the Locker's cache. If that cache is full, new
+// claims and new locks fail with [peercache.ErrFull].
 //
 // While the cluster is unavailable or the outcome of a write is unknown, Once
-// retries for up to ten times consensus.Options.Lease (10 seconds by default)
-// or half of keep, whichever is shorter. It then returns
+// retries for up to 10 seconds (ten times consensus.Options.Lease) or half of
+// keep, whichever is shorter. It then returns
 // [peercache.ErrUnavailable]. Its other errors wrap the context's error,
 // [peercache.ErrClosed], or [peercache.ErrTooLarge] for a key of about 64 KiB
 // or more. first is false whenever there is an error.

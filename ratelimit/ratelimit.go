@@ -32,8 +32,9 @@
 //
 //   - A period that spans two windows can have up to twice the limit.
 //   - While the processes decide by themselves, each admits its share in addition to the
-//     calls that the shared counter has admitted. The members together add at most the limit,
-//     or one call each if that is more. Each [peercache.Config].Client adds another share.
+//     calls that the shared counter has admitted. Together, the members admit at most limit
+//     extra calls, or one call each if there are more members than that. Each node with
+//     [peercache.Config].Client set admits one more share.
 //   - During a network partition, each side admits up to the whole limit.
 //   - A deploy or a crash can lose a few counts.
 //   - A counter starts again if it is evicted, or if all members that store it die.

@@ -51,7 +51,7 @@ func TestDataloader(t *testing.T) {
 		}
 		a, b := NewLoader(caches[0], db.query), NewLoader(caches[1], db.query)
 
-		// A batch is one query, and another replica queries only the other rows.
+		// A batch is one query, and another process queries only the other rows.
 		names, err := a.LoadAll(ctx, []string{"1", "2", "1"})
 		require.NoError(t, err)
 		assert.Equal(t, []string{"Ada", "Alan", "Ada"}, names)

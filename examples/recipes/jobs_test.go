@@ -18,7 +18,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A badClock is the clock of one replica's scheduler.
+// A badClock is the clock of one process's scheduler.
 type badClock struct {
 	clockwork.Clock
 	skew  time.Duration // added to the time of day
@@ -32,7 +32,7 @@ func (c badClock) AfterFunc(d time.Duration, f func()) clockwork.Timer {
 	return c.Clock.AfterFunc(d+c.delay, f)
 }
 
-// startJob schedules a job that takes no time on a replica for each clock. It
+// startJob schedules a job that takes no time on a process for each clock. It
 // returns at 00:01:30 UTC, with the number of the job's runs.
 func startJob(t *testing.T, crontab string, clocks ...badClock) (*peercachetest.Cluster, *atomic.Int32) {
 	start := time.Now().Add(90 * time.Second)

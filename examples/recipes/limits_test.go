@@ -16,17 +16,17 @@ import (
 	"github.com/peercache/peercache/ratelimit"
 )
 
-// limitOnAll starts three replicas that together admit 6 requests a minute.
+// limitOnAll starts three processes that together admit 6 requests a minute.
 func limitOnAll(t *testing.T) (*peercachetest.Cluster, []http.Handler) {
 	cluster := peercachetest.NewCluster(t, 3)
-	var replicas []http.Handler
+	var processes []http.Handler
 	for _, node := range cluster.Nodes {
 		limiter, err := ratelimit.New(node, "requests", 6, time.Minute)
 		require.NoError(t, err)
 		t.Cleanup(func() { assert.NoError(t, limiter.Close()) })
-		replicas = append(replicas, Limit(limiter, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
+		processes = append(processes, Limit(limiter, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
 	}
-	return cluster, replicas
+	return cluster, processes
 }
 
 func getFrom(h http.Handler, remoteAddr string) *httptest.ResponseRecorder {
@@ -37,37 +37,37 @@ func getFrom(h http.Handler, remoteAddr string) *httptest.ResponseRecorder {
 
 func TestReplicasShareTheLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, replicas := limitOnAll(t)
+		_, processes := limitOnAll(t)
 		// Each format gives different addresses of one client.
 		for _, format := range []string{"192.0.2.1:100%d", "[::ffff:192.0.2.2]:100%d", "[2001:db8::%d]:1000"} {
 			for i := range 6 {
-				assert.Equal(t, http.StatusOK, getFrom(replicas[i%3], fmt.Sprintf(format, i)).Code)
+				assert.Equal(t, http.StatusOK, getFrom(processes[i%3], fmt.Sprintf(format, i)).Code)
 			}
 			time.Sleep(1500 * time.Millisecond)
 			client := fmt.Sprintf(format, 6)
-			w := getFrom(replicas[0], client)
+			w := getFrom(processes[0], client)
 			require.Equal(t, http.StatusTooManyRequests, w.Code)
 			for _, other := range []string{"192.0.2.3:1", "[::ffff:192.0.2.4]:1", "[2001:db8:1::]:1"} {
-				assert.Equal(t, http.StatusOK, getFrom(replicas[0], other).Code)
+				assert.Equal(t, http.StatusOK, getFrom(processes[0], other).Code)
 			}
 
 			seconds, err := strconv.Atoi(w.Header().Get("Retry-After"))
 			require.NoError(t, err)
 			time.Sleep(time.Duration(seconds-1) * time.Second)
-			assert.Equal(t, http.StatusTooManyRequests, getFrom(replicas[1], client).Code)
+			assert.Equal(t, http.StatusTooManyRequests, getFrom(processes[1], client).Code)
 			time.Sleep(time.Second)
-			assert.Equal(t, http.StatusOK, getFrom(replicas[1], client).Code)
+			assert.Equal(t, http.StatusOK, getFrom(processes[1], client).Code)
 		}
 	})
 }
 
 func TestCrashDoesNotStallLimitedRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cluster, replicas := limitOnAll(t)
+		cluster, processes := limitOnAll(t)
 		cluster.Vanish(2)
 		for i := range 20 {
 			start := time.Now()
-			assert.Equal(t, http.StatusOK, getFrom(replicas[0], fmt.Sprintf("192.0.2.%d:1", i)).Code)
+			assert.Equal(t, http.StatusOK, getFrom(processes[0], fmt.Sprintf("192.0.2.%d:1", i)).Code)
 			assert.LessOrEqual(t, time.Since(start), 250*time.Millisecond)
 		}
 	})

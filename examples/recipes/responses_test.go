@@ -21,16 +21,16 @@ import (
 
 const public = "public, max-age=60"
 
-// cacheOnAll puts the response cache in front of h on three replicas.
+// cacheOnAll puts the response cache in front of h on three processes.
 func cacheOnAll(t *testing.T, h http.HandlerFunc) (*peercachetest.Cluster, []http.Handler) {
 	cluster := peercachetest.NewCluster(t, 3)
-	var replicas []http.Handler
+	var processes []http.Handler
 	for _, node := range cluster.Nodes {
-		replica, err := CacheResponses(node, "pages", h)
+		process, err := CacheResponses(node, "pages", h)
 		require.NoError(t, err)
-		replicas = append(replicas, replica)
+		processes = append(processes, process)
 	}
-	return cluster, replicas
+	return cluster, processes
 }
 
 func get(h http.Handler, url string) *httptest.ResponseRecorder {
@@ -40,32 +40,32 @@ func get(h http.Handler, url string) *httptest.ResponseRecorder {
 func TestPublicResponseIsShared(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var runs atomic.Int32
-		_, replicas := cacheOnAll(t, func(w http.ResponseWriter, _ *http.Request) {
+		_, processes := cacheOnAll(t, func(w http.ResponseWriter, _ *http.Request) {
 			time.Sleep(100 * time.Millisecond)
 			w.Header().Set("Cache-Control", public)
 			fmt.Fprint(w, runs.Add(1))
 		})
 		var wg sync.WaitGroup
 		for i := range 12 {
-			wg.Go(func() { assert.Equal(t, "1", get(replicas[i%3], "/a").Body.String()) })
+			wg.Go(func() { assert.Equal(t, "1", get(processes[i%3], "/a").Body.String()) })
 		}
 		wg.Wait()
 
 		time.Sleep(30 * time.Second)
-		w := get(replicas[1], "/a")
+		w := get(processes[1], "/a")
 		assert.Equal(t, "1", w.Body.String())
 		assert.Equal(t, public, w.Header().Get("Cache-Control"))
 		assert.Equal(t, "30", w.Header().Get("Age"))
-		assert.Equal(t, "2", get(replicas[1], "/a?page=2").Body.String())
-		assert.Equal(t, "3", get(replicas[1], "http://other.example/a").Body.String())
+		assert.Equal(t, "2", get(processes[1], "/a?page=2").Body.String())
+		assert.Equal(t, "3", get(processes[1], "http://other.example/a").Body.String())
 		for _, name := range []string{"Authorization", "Cookie"} {
 			r := httptest.NewRequest("GET", "/a", nil)
 			r.Header.Set(name, "secret")
-			assert.NotEqual(t, "1", serve(replicas[1], r).Body.String(), name)
+			assert.NotEqual(t, "1", serve(processes[1], r).Body.String(), name)
 		}
 
 		time.Sleep(31 * time.Second)
-		assert.Equal(t, "6", get(replicas[2], "/a").Body.String())
+		assert.Equal(t, "6", get(processes[2], "/a").Body.String())
 	})
 }
 
@@ -102,7 +102,7 @@ func TestPrivateResponseIsNeverShared(t *testing.T) {
 
 func (c privateCase) test(t *testing.T) {
 	var delay time.Duration
-	cluster, replicas := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+	cluster, processes := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
 		select {
 		case <-time.After(delay):
 		case <-r.Context().Done():
@@ -115,7 +115,7 @@ func (c privateCase) test(t *testing.T) {
 	callers := 0
 	// burst sends overlapping requests for one URL. Every third caller has a
 	// deadline, and gets its own response unless the deadline passes.
-	burst := func(replicas []http.Handler) {
+	burst := func(processes []http.Handler) {
 		var wg sync.WaitGroup
 		for i := range 12 {
 			callers++
@@ -130,7 +130,7 @@ func (c privateCase) test(t *testing.T) {
 				r := httptest.NewRequestWithContext(ctx, c.method, "/", nil)
 				maps.Copy(r.Header, c.request)
 				r.Header.Set("Caller", caller)
-				w := serve(replicas[i/2%len(replicas)], r)
+				w := serve(processes[i/2%len(processes)], r)
 				if w.Code != http.StatusServiceUnavailable || ctx.Err() == nil {
 					assert.Equal(t, caller, w.Body.String())
 				}
@@ -140,21 +140,21 @@ func (c privateCase) test(t *testing.T) {
 		wg.Wait()
 	}
 	delay = 100 * time.Millisecond
-	burst(replicas)
-	burst(replicas)
+	burst(processes)
+	burst(processes)
 
 	delay = 7 * time.Second // long enough for hedged loads
-	burst(replicas)
+	burst(processes)
 
 	delay = 100 * time.Millisecond
 	cluster.Network.Partition(cluster.Hosts(0), cluster.Hosts(1, 2))
-	burst(replicas)
+	burst(processes)
 	cluster.Network.HealAll()
 }
 
 func TestHalfResponseIsNotCached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, replicas := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+		_, processes := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Cache-Control", public)
 			io.WriteString(w, "first half")
 			select {
@@ -166,9 +166,9 @@ func TestHalfResponseIsNotCached(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(500*time.Millisecond, cancel)
 		var wg sync.WaitGroup
-		wg.Go(func() { serve(replicas[0], httptest.NewRequestWithContext(ctx, "GET", "/", nil)) })
+		wg.Go(func() { serve(processes[0], httptest.NewRequestWithContext(ctx, "GET", "/", nil)) })
 		time.Sleep(100 * time.Millisecond)
-		assert.Equal(t, "first half, second half", get(replicas[1], "/").Body.String())
+		assert.Equal(t, "first half, second half", get(processes[1], "/").Body.String())
 		wg.Wait()
 	})
 }
@@ -176,19 +176,19 @@ func TestHalfResponseIsNotCached(t *testing.T) {
 func TestResponseCacheFailures(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var runs atomic.Int32
-		cluster, replicas := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+		cluster, processes := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
 			runs.Add(1)
 			if r.URL.Path == "/panic" {
 				panic("secret")
 			}
 			io.WriteString(w, "page")
 		})
-		w := get(replicas[0], "/panic")
+		w := get(processes[0], "/panic")
 		assert.Equal(t, http.StatusInternalServerError, w.Code)
 		assert.NotContains(t, w.Body.String(), "secret")
 		assert.EqualValues(t, 1, runs.Load())
 
 		cluster.Shutdown(0)
-		assert.Equal(t, "page", get(replicas[0], "/").Body.String())
+		assert.Equal(t, "page", get(processes[0], "/").Body.String())
 	})
 }
