@@ -15,26 +15,36 @@
 //
 // The limiter is a fixed-window counter. A key's window starts with the first call for that
 // key, and the first call after its end starts the next window. While the membership is
-// stable, all processes together admit the first limit calls of each window. Denied calls do
-// not extend the window. The processes' wall clocks need not agree.
+// stable and the counter answers in time, all processes together admit the first limit calls
+// of each window. Denied calls do not extend the window.
 //
-// # Failures
+// A call belongs to the window in which it reaches the counter, which takes several network
+// round trips. Choose a window of at least 100 round trips. With a much shorter window, calls
+// arrive in groups, and may be denied although their rate is below the limit.
+//
+// # Local decisions
 //
 // A failed member must not fail or stall the calls that the limiter protects. If the members
-// that store a key's counter do not answer within 250 ms, the process decides by itself. It
-// then admits its share of the limit, which is the limit divided by the number of members,
-// but at least 1. It counts these calls in separate windows. Calls for keys whose counters
-// are on other members do not wait.
+// that store a key's counter do not answer within 250 ms, the process decides by itself. Calls
+// for keys whose counters are on other members do not wait.
+//
+// The process then admits its share of the limit, which is the limit divided by the number of
+// members, but at least 1. It counts these calls in separate windows. It admits no call if it
+// has already seen the shared counter deny a call of the current window.
+//
+// A process also decides by itself if its wall clock is more than a minute behind, and for a
+// busy key if a round trip between members takes 30 ms or more.
 //
 // # Over-admission
 //
 // The limiter can admit more than limit calls in a period of one window:
 //
 //   - A period that spans two windows can have up to twice the limit.
-//   - While the processes decide by themselves, each admits its share in addition to the
-//     calls that the shared counter has admitted. Together, the members admit at most limit
-//     extra calls, or one call each if there are more members than that. Each node with
-//     [peercache.Config].Client set admits one more share.
+//   - Local decisions add up to one share per process and window to the calls that the shared
+//     counter has admitted. For a fixed set of members, that is at most limit extra calls, or
+//     one call each if there are more members than that. Each node with
+//     [peercache.Config].Client set adds a share. So does each restart, and the shares grow
+//     when members leave.
 //   - During a network partition, each side admits up to the whole limit.
 //   - A deploy or a crash can lose a few counts.
 //   - A counter starts again if it is evicted, or if all members that store it die.
@@ -45,7 +55,9 @@ package ratelimit
 
 import (
 	"context"
+	"crypto/sha256"
 	"encoding/binary"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"sync"
@@ -63,6 +75,9 @@ const (
 	// The shared counters may use 1/memoryDivisor of a node's memory, so that a flood of
 	// keys cannot evict all entries of the other caches.
 	memoryDivisor = 4
+	// hashedKeyBytes is the length from which a key is replaced with its hash. Long keys
+	// could otherwise evict the counters of many other keys.
+	hashedKeyBytes = 2 * sha256.Size
 	// maxLocalBytes limits the memory of the counters in this process.
 	maxLocalBytes = 2 << 20
 )
@@ -90,10 +105,14 @@ type Limiter struct {
 	shared  *peercache.Cache[int64] // maps a key to the number of calls in its window
 	created time.Time               // origin of the times in local
 
-	mu sync.Mutex
-	// local counts the calls that this process has decided by itself. A value consists of
-	// two little-endian int64s: the number of calls, and the start of their window.
-	local *lru.Store
+	mu    sync.Mutex
+	local *lru.Store // maps a key to its localCounter
+}
+
+// A localCounter counts the calls for one key that this process decides by itself.
+type localCounter struct {
+	count int64
+	start time.Duration // start of the window, relative to Limiter.created
 }
 
 // New returns a Limiter that admits limit calls per window and key. It keeps its counters in
@@ -101,8 +120,9 @@ type Limiter struct {
 // process applies its own limit to the shared count.
 //
 // On each member, the counters use at most a quarter of the node's [peercache.Config].MaxBytes
-// at the time of the call. A counter takes about 60 bytes plus its key. The counters for local
-// decisions use at most another 2 MiB. Beyond these sizes, counters are evicted.
+// at the time of the call. A counter takes 60 to 130 bytes, because long keys are hashed. The
+// counters for local decisions use at most another 2 MiB. Beyond these sizes, counters are
+// evicted.
 //
 // New fails if node is nil, if limit is less than 1, if window is less than a millisecond, or
 // if [peercache.New] fails, for example because node already has a cache with this name.
@@ -140,6 +160,14 @@ func New(node *peercache.Node, name string, limit int, window time.Duration) (*L
 // long, and [peercache.ErrClosed] if the Limiter or its node is closed. It also fails if other
 // code uses the Limiter's cache with another type or consistency model.
 func (l *Limiter) Allow(ctx context.Context, key string) (Result, error) {
+	if len(key) > lru.MaxKeyBytes {
+		return Result{}, fmt.Errorf("ratelimit: %w: key is %d bytes, limit is %d",
+			peercache.ErrTooLarge, len(key), lru.MaxKeyBytes)
+	}
+	if len(key) >= hashedKeyBytes {
+		hash := sha256.Sum256([]byte(key))
+		key = hex.EncodeToString(hash[:])
+	}
 	wait := maxWait
 	if deadline, ok := ctx.Deadline(); ok {
 		wait = min(wait, time.Until(deadline)/2)
@@ -150,11 +178,15 @@ func (l *Limiter) Allow(ctx context.Context, key string) (Result, error) {
 	counter, err := peercache.Increment(waitCtx, l.shared, key, 1, l.window)
 	switch {
 	case err == nil || errors.Is(err, peercache.ErrPartialWrite): // The primary has counted the call.
-		return decide(counter.Value, l.limit, time.Until(counter.Expires)), nil
+		result := decide(counter.Value, l.limit, time.Until(counter.Expires))
+		if !result.Allowed {
+			l.exhaustLocally(key, result.RetryAfter)
+		}
+		return result, nil
 	case ctx.Err() != nil:
 		return Result{}, fmt.Errorf("ratelimit: %w", ctx.Err())
 	case isTemporary(err):
-		return l.allowLocally(key)
+		return l.allowLocally(key), nil
 	}
 	return Result{}, fmt.Errorf("ratelimit: %w", err)
 }
@@ -167,33 +199,47 @@ func isTemporary(err error) bool {
 }
 
 // allowLocally counts a call in this process, and compares the count with the process's share.
-func (l *Limiter) allowLocally(key string) (Result, error) {
+func (l *Limiter) allowLocally(key string) Result {
 	members := max(len(l.shared.Node().Members()), 1)
 	share := max(l.limit/int64(members), 1)
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Since(l.created)
-	count, start := int64(0), now
-	if old, ok := l.local.Get(key); ok {
-		oldStart := time.Duration(binary.LittleEndian.Uint64(old[8:]))
-		if now-oldStart < l.window {
-			count, start = int64(binary.LittleEndian.Uint64(old)), oldStart
-		}
+	counter, ok := l.loadLocked(key)
+	if !ok || now-counter.start >= l.window {
+		counter = localCounter{start: now}
 	}
-	count++
-	left := l.window - (now - start)
-
-	var value [16]byte
-	binary.LittleEndian.PutUint64(value[:], uint64(count))
-	binary.LittleEndian.PutUint64(value[8:], uint64(start))
-	if err := l.local.SetTTL(key, value[:], left); err != nil {
-		// Increment has checked the length of the key, so the store must be closed.
-		return Result{}, fmt.Errorf("ratelimit: %w", peercache.ErrClosed)
-	}
-	result := decide(count, share, left)
+	result := decide(counter.count+1, share, l.window-(now-counter.start))
 	result.Local = true
-	return result, nil
+	if result.Allowed {
+		counter.count++
+		l.storeLocked(key, counter)
+	}
+	return result
+}
+
+// exhaustLocally makes allowLocally deny the calls for key during the given time.
+func (l *Limiter) exhaustLocally(key string, left time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.storeLocked(key, localCounter{count: l.limit, start: time.Since(l.created) - (l.window - left)})
+}
+
+func (l *Limiter) loadLocked(key string) (counter localCounter, ok bool) {
+	data, ok := l.local.Get(key)
+	if ok {
+		counter.count = int64(binary.LittleEndian.Uint64(data))
+		counter.start = time.Duration(binary.LittleEndian.Uint64(data[8:]))
+	}
+	return counter, ok
+}
+
+func (l *Limiter) storeLocked(key string, counter localCounter) {
+	var data [16]byte
+	binary.LittleEndian.PutUint64(data[:], uint64(counter.count))
+	binary.LittleEndian.PutUint64(data[8:], uint64(counter.start))
+	_ = l.local.SetTTL(key, data[:], l.window) // The key is short, so this fails only after Close.
 }
 
 // decide returns the result for the count'th call of a window that ends after left.

@@ -195,6 +195,29 @@ func TestLocalShareIsAtLeastOnePerWindow(t *testing.T) {
 	})
 }
 
+func TestExhaustedKeyGetsNoLocalShare(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, all := newLimiters(t, 3, 6, time.Second)
+		key := keyWithOwners(c, 2, 1)
+		require.Equal(t, 6, admitted(t, all[0], key, 7, false))
+		c.Pause(2)
+		result := allow(t, all[0], key)
+		require.True(t, result.Local)
+		require.False(t, result.Allowed)
+		time.Sleep(result.RetryAfter)
+		require.Equal(t, 2, admitted(t, all[0], key, 7, true))
+	})
+}
+
+func TestLongKeysAreCountedOnASmallNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLimiter(t, clustertest.StartNode(t, peercache.Config{MaxBytes: 256 << 10}), 2, time.Minute)
+		for _, size := range []int{63, 64, 65, 32_000, 64 << 10} {
+			require.Equal(t, 2, admitted(t, l, strings.Repeat("k", size), 5, false), size)
+		}
+	})
+}
+
 func TestShortDeadlineLeavesTimeForTheCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, all := newLimiters(t, 3, 9, time.Minute)
@@ -242,7 +265,7 @@ func TestFloodOfKeysSparesOtherCaches(t *testing.T) {
 			require.NoError(t, sessions.Set(t.Context(), fmt.Sprint(i), "anna"))
 		}
 		l := newLimiter(t, n, 1, time.Hour)
-		for i := range 10_000 {
+		for i := range 20_000 {
 			require.True(t, allow(t, l, fmt.Sprintf("%0200d", i)).Allowed)
 		}
 		count, err := sessions.Len(t.Context())
