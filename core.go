@@ -48,8 +48,9 @@ import (
 // would then allocate the caller's function.
 type handle struct {
 	hits      nearHits
-	hasLoader bool // copy of core.hasLoader
-	linear    bool // copy of core.linear
+	scratch   *sync.Pool // see Cache.borrow
+	hasLoader bool       // copy of core.hasLoader
+	linear    bool       // copy of core.linear
 	name      string
 	node      *Node
 	impl      any // the *core
@@ -125,12 +126,21 @@ func openCore(h *handle, public *Node, name string, opts Options[any], values va
 	if n.local.Ctx.Err() != nil {
 		return ErrClosed
 	}
+	scratch, _ := n.scratch.LoadOrStore(values.pointer, new(sync.Pool))
 	var c *core
 	err := n.store.Namespaces.Register(strings.Clone(name), func(ns *store.Namespace) *store.Registration {
 		// Fill in the handle now, because LookupCache can find the cache as soon as this
 		// function returns.
 		c = newCore(n, ns, opts, values, cache)
-		*h = handle{hits: c.hits, hasLoader: c.hasLoader, linear: c.linear, name: ns.Name, node: public, impl: c}
+		*h = handle{
+			hits:      c.hits,
+			scratch:   scratch.(*sync.Pool),
+			hasLoader: c.hasLoader,
+			linear:    c.linear,
+			name:      ns.Name,
+			node:      public,
+			impl:      c,
+		}
 		return c.reg
 	})
 	if err != nil {
@@ -203,7 +213,7 @@ func (c *core) newRegistration(cache any) *store.Registration {
 		Linear:       c.linear,
 		UsesLeases:   !c.linear && !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.cfg.Client,
 		Cache:        cache,
-		Options:      c.opts,
+		Options:      &c.opts,
 		Codec:        codec.NameOf(c.values.codecID),
 	}
 	reg.LoadSlots = task.NewSemaphore(c.opts.MaxLoads)

@@ -17,7 +17,7 @@ import (
 // borrow returns a pooled *V, with which the shell passes a value to the core or receives
 // a value without allocating. The core must not keep the pointer.
 func (c *Cache[V]) borrow() *V {
-	if scratch := c.scratch.Get(); scratch != nil {
+	if scratch := c.core.scratch.Get(); scratch != nil {
 		return scratch.(*V)
 	}
 	return new(V)
@@ -27,7 +27,7 @@ func (c *Cache[V]) borrow() *V {
 func (c *Cache[V]) release(scratch *V) {
 	var zero V
 	*scratch = zero // The pool must not keep the application's memory alive.
-	c.scratch.Put(scratch)
+	c.core.scratch.Put(scratch)
 }
 
 // valueOf returns the V for a value of the core, or the zero V for nil.
