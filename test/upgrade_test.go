@@ -165,7 +165,9 @@ func TestRelaysKeepUnknownFields(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		to := clustertest.InternalsOf(c.Nodes[0])
 		serve := to.Peers.Inbound.Handler.Serve
-		to.ReplaceServe(func(ctx context.Context, from mux.Identity, req mux.Request, p func(mux.Reply) bool) mux.Reply {
+		to.ReplaceServe(func(
+			ctx context.Context, from mux.Identity, req mux.Request, p func(mux.Reply) bool,
+		) mux.Reply {
 			if req.Op == opEcho {
 				return mux.Reply{Fields: wire.Fields{Extensions: req.Fields.Extensions}}
 			}

@@ -83,10 +83,10 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 			}
 			return loaded
 		}
+		one := func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] }
 		f.reg = &store.Registration{
 			CacheSettings: store.CacheSettings{
-				Load:     func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] },
-				LoadMany: many, MaxBatchKeys: 3, Timeout: timeout,
+				Load: one, LoadMany: many, MaxBatchKeys: 3, Timeout: timeout,
 			},
 			LoadState: store.LoadState{LoadSlots: task.NewSemaphore(maxLoads)},
 			Ctx:       member.Ctx,

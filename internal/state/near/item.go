@@ -39,16 +39,17 @@ func ItemsOf[V any]() Items { return items[V]{} }
 
 type items[V any] struct{}
 
-func (items[V]) newItem(v any, tagged bool) (e *Entry) {
-	if tagged {
-		e = &new(taggedItem[V]).entry.Entry
-	} else {
-		e = &new(item[V]).entry
-	}
+func (items[V]) newItem(v any, tagged bool) *Entry {
+	var value V
 	if v != nil {
-		*Value[V](e) = *v.(*V)
+		value = *v.(*V)
 	}
-	return e
+	if tagged {
+		it := &taggedItem[V]{value: value}
+		return &it.entry.Entry
+	}
+	it := &item[V]{value: value}
+	return &it.entry
 }
 
 func (items[V]) value(e *Entry) any { return Value[V](e) }
