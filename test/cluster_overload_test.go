@@ -433,6 +433,29 @@ func TestAsideMemberReturnsWhenDataGrows(t *testing.T) {
 	})
 }
 
+// A member normally keeps the shards that it has lost for 30 seconds. A nearly full member
+// must drop them earlier, or a new member would not prevent evictions.
+func TestFullMemberDropsLostShards(t *testing.T) {
+	long.Medium(t)
+	for name, tc := range map[string]struct {
+		sessions int
+		drops    bool
+	}{"plenty of room": {500, false}, "nearly full": {2700, true}} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newOverloadCluster(t, 2)
+				sessions, add := fillSessions(c)
+				add(tc.sessions)
+				require.EqualValues(t, tc.sessions, sessions.Stats().Entries)
+				c.Start(2)
+				time.Sleep(20 * time.Second)
+				require.Equal(t, tc.drops, sessions.Stats().Entries < int64(tc.sessions))
+				require.Len(t, clustertest.Keys(t, sessions), tc.sessions)
+			})
+		})
+	}
+}
+
 // TestSteppingAsideLeavesRoomForALoss has enough room for the shards of one member, but
 // not of two.
 func TestSteppingAsideLeavesRoomForALoss(t *testing.T) {

@@ -9,7 +9,7 @@ var overloadMutations = []mutation{
 		"internal/network/membership/overload.go", "if limit != 0 &&", "if limit < 0 &&"),
 	sourceRule("overload: the member returns before the others evict", "TestAsideMemberReturnsWhenDataGrows",
 		"internal/network/membership/overload.go", "&& ms.isNeededForRoom()", "&& false"),
-	sourceRule("overload: a full member drops the shards that it has lost", "TestAsideMemberReturnsWhenDataGrows",
+	sourceRule("overload: a full member drops the shards that it has lost", "TestFullMemberDropsLostShards",
 		"internal/engine/repair/orphans.go", "s.store.Headroom() < 1", "false"),
 	sourceRule("overload: the size check accepts the member's old view", "TestMinClusterSizeWithAsideMember",
 		"internal/network/membership/minsize.go", "Overload == protocol.NotOverloaded", "Overload < 99"),
@@ -21,8 +21,12 @@ var overloadMutations = []mutation{
 		"internal/engine/group/leader.go", "!v.IsAside(g.Incarnation)", "true"),
 	sourceRule("overload: read repair waits for the only copy", "TestTwoOwnersStepAside",
 		"internal/engine/repair/readrepair.go", "s.sources(shard), s.isAside)", "s.sources(shard)[:0], s.isAside)"),
-	sourceRule("overload: the member remains a source", "TestOwnerDiesWhileOtherStepsAside",
-		"internal/engine/shard/machine.go", "s.candidates = aside", "s.candidates = aside[:0]"),
+	{
+		name: "overload: the member remains a source",
+		// One run detects the mutation in about 70% of the cases.
+		test:  []string{"./test", "TestOwnerDiesWhileOtherStepsAside", "-test.count=8"},
+		edits: []edit{{"internal/engine/shard/machine.go", "s.candidates = aside", "s.candidates = aside[:0]"}},
+	},
 	sourceRule("overload: nobody waits for the member's claim", "TestNobodyWaitsForAsideMember",
 		"internal/engine/load/attempts.go", "if allAside {", "if allAside && false {"),
 	sourceRule("overload: the member keeps no turn", "TestNobodyWaitsForAsideMember",

@@ -787,7 +787,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name: "network: a node is not ready alone before it has tried all seeds",
-		test: []string{"./test/components", "TestReadinessWithManyStaticSeeds"},
+		test: []string{"./test/components", "TestReadinessWithManyStaticSeeds", "-test.count=5"},
 		edits: []edit{
 			{"internal/network/membership/discovery.go", "errors.Join(discoverErr, errRoundIncomplete)", "discoverErr"},
 		},
