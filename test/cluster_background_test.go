@@ -140,9 +140,11 @@ func TestFloodedOwnerFetchesReports(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 16, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 4 << 20 })
-		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[0]
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		clustertest.WaitGracePeriod(c)
-		primary, replica := clustertest.InternalsOf(c.Nodes[0]), clustertest.InternalsOf(c.Nodes[1])
+		owners := clustertest.OwnersOf(c, "k") // Not every pair of members shares a shard.
+		cache := caches[owners[0]]
+		primary, replica := clustertest.InternalsOf(c.Nodes[owners[0]]), clustertest.InternalsOf(c.Nodes[owners[1]])
 		ns, value := replica.Namespace("things"), make([]byte, 200)
 		flood := func(count int) {
 			for range count {
@@ -152,7 +154,7 @@ func TestFloodedOwnerFetchesReports(t *testing.T) {
 			}
 		}
 		flood(20_000)
-		busy := clustertest.KeysOf(c, 24, 0, 1)
+		busy := clustertest.KeysOf(c, 24, owners...)
 		for i, key := range busy {
 			require.NoError(t, cache.Set(t.Context(), key, "v"))
 			for _, key := range busy[:i+1] {

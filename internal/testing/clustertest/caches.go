@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -29,10 +30,14 @@ func OwnersOf(c *peercachetest.Cluster, key string) []int {
 }
 
 // KeysOf returns count keys of the cache "things" whose owner lists start with
-// the given node indexes, primary first.
+// the given node indexes, primary first. It panics if no shard has these
+// owners, which is likely in a large cluster with the build tag fewshards.
 func KeysOf(c *peercachetest.Cluster, count int, owners ...int) []string {
 	var keys []string
 	for i := 0; len(keys) < count; i++ {
+		if len(keys) == 0 && i > 32*ring.Shards {
+			panic(fmt.Sprint("clustertest: no shard has the owners ", owners))
+		}
 		key := fmt.Sprint("key-", i)
 		if all := OwnersOf(c, key); len(all) >= len(owners) && slices.Equal(all[:len(owners)], owners) {
 			keys = append(keys, key)
