@@ -2,7 +2,6 @@ package recipes
 
 import (
 	"context"
-	"errors"
 	"io"
 	"net/http"
 	"testing"
@@ -34,7 +33,7 @@ func setUp(t *testing.T, node *peercache.Node) error {
 		w.Header().Set("Cache-Control", "public, max-age=60")
 		io.WriteString(w, "page")
 	})
-	writeReport := func(context.Context) error { return errors.New("not implemented") }
+	writeReport := func(context.Context) error { return nil } // jobs_test.go tests the runs of a job.
 
 	handler, err := CacheResponses(node, "pages", handler)
 	if err != nil {

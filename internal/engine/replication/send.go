@@ -150,7 +150,7 @@ func (wr *Writer) awaitAttempt(
 }
 
 // await waits for the response, and resends the request after connection errors.
-// Its results are those of awaitAttempt.
+// It returns the same results as awaitAttempt.
 func (c *slowCall) await(response peer.Response) (retry []*Write, err error) {
 	wr := c.wr
 	wait := peer.Wait{OnProgress: c.onProgress}

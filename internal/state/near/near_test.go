@@ -20,7 +20,7 @@ import (
 // A typedCache is a Cache whose methods take and return values instead of pointers.
 type typedCache[V any] struct {
 	*Cache
-	scratch sync.Pool // of *V, so that Put allocates only what Cache.Put allocates
+	scratch sync.Pool // of *V, so that the wrapper adds no allocation to Cache.Put
 }
 
 func newTyped[V any](maxBytes int64, now func() time.Duration) *typedCache[V] {
