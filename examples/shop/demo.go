@@ -193,11 +193,12 @@ func status(ctx context.Context, client *http.Client, method, target string) int
 // check verifies the orders and the reports. A tick may have no report, for example if
 // its winner was killed, but no tick may have two.
 func (d *demo) check(ctx context.Context, db *sql.DB) error {
-	var most, reports, ticks, scheduled int
+	var most, mostShared, reports, ticks, scheduled int
 	err := db.QueryRowContext(ctx, `SELECT
 		(SELECT count(*) FROM orders GROUP BY customer ORDER BY 1 DESC LIMIT 1),
+		(SELECT count(*) FROM orders WHERE NOT admitted_locally GROUP BY customer ORDER BY 1 DESC LIMIT 1),
 		count(*), count(DISTINCT tick), (max(tick) - min(tick)) / ? + 1 FROM reports`, jobInterval.Milliseconds(),
-	).Scan(&most, &reports, &ticks, &scheduled)
+	).Scan(&most, &mostShared, &reports, &ticks, &scheduled)
 	if err != nil {
 		return err
 	}
@@ -206,7 +207,9 @@ func (d *demo) check(ctx context.Context, db *sql.DB) error {
 	fmt.Printf("The busiest customer placed %d orders; the limit is %d, or up to twice that after a failover.\n",
 		most, ordersPerHour)
 	fmt.Printf("The job ran for %d of %d ticks, with %d duplicates.\n", ticks, scheduled, reports-ticks)
-	limitHeld := most >= ordersPerHour && most <= 2*ordersPerHour
+	// The shared counter may lose a few counts. Only local decisions may add more orders.
+	const lostCounts = 15
+	limitHeld := most >= ordersPerHour && most <= 2*ordersPerHour && mostShared <= ordersPerHour+lostCounts
 	if !limitHeld || reports != ticks {
 		return errors.New("a check has failed")
 	}

@@ -26,7 +26,7 @@ const (
 
 const schema = `
 CREATE TABLE IF NOT EXISTS products (id TEXT PRIMARY KEY, name TEXT, cents INTEGER);
-CREATE TABLE IF NOT EXISTS orders (customer TEXT, product TEXT);
+CREATE TABLE IF NOT EXISTS orders (customer TEXT, product TEXT, admitted_locally BOOLEAN);
 CREATE TABLE IF NOT EXISTS reports (tick INTEGER, orders INTEGER);
 INSERT OR IGNORE INTO products VALUES ('tea', 'Green tea', 450), ('cup', 'Tea cup', 1200);`
 
@@ -145,7 +145,7 @@ func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
 		http.Error(w, "too many orders", http.StatusTooManyRequests)
 		return nil
 	}
-	if _, err := s.db.ExecContext(ctx, "INSERT INTO orders VALUES (?, ?)", customer, id); err != nil {
+	if _, err := s.db.ExecContext(ctx, "INSERT INTO orders VALUES (?, ?, ?)", customer, id, limit.Local); err != nil {
 		return err
 	}
 	fmt.Fprintf(w, "%s ordered %s; %d orders left\n", customer, p.Name, limit.Remaining)
