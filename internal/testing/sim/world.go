@@ -357,6 +357,9 @@ func (w *World) config(m *member) (peercache.Config, error) {
 			MemberLeft: func(p peercache.Member) {
 				w.tracef("n%d removed %s from its view", m.number, p.Name)
 				w.checkMemberRemoval(m, p)
+				if p.Name == fmt.Sprint("n", m.number) {
+					w.recordDeparture()
+				}
 			},
 			ReplicaMismatch: func(d report.Disagreement) { w.onReplicaMismatch(m, d) },
 		},
@@ -397,6 +400,15 @@ func (w *World) disturb() {
 // disturbLocked records that the routing tables are about to change.
 func (w *World) disturbLocked() {
 	w.faults.unsettled = true
+	w.faults.disturbed = append(w.faults.disturbed, time.Since(w.startTime))
+}
+
+// recordDeparture records that a leaving member has removed itself from its routing
+// table. This membership change follows the start of its Shutdown by the time that
+// the handoff takes.
+func (w *World) recordDeparture() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	w.faults.disturbed = append(w.faults.disturbed, time.Since(w.startTime))
 }
 
