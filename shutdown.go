@@ -17,6 +17,10 @@ import (
 // departure, and draining requests and replication.
 const leaveTimeout = time.Second
 
+// loadDrainTimeout limits the time that Shutdown waits for loads in progress.
+// The callers of a load that takes longer start over on the new primary.
+const loadDrainTimeout = 3 * time.Second
+
 // Shutdown leaves the cluster gracefully, without losing data. It hands this
 // node's shards off to their new owners, removes the node from all routing
 // tables, finishes the requests in flight, and closes the node. It then writes
@@ -36,6 +40,10 @@ const leaveTimeout = time.Second
 // older values; see Config.MinClusterSize. Shutdown does not return this error if
 // the members were lost one at a time, or if new members have made this node's
 // side the majority.
+//
+// Before it closes the node, Shutdown waits up to three seconds for the loads of
+// keys for which the node was the primary, so that their callers on other members
+// need not start over.
 //
 // Closing the node cancels the contexts of loaders and other callbacks.
 // Shutdown waits for them to return until ctx is done, for at most 30 seconds,
@@ -124,6 +132,9 @@ func (n *node) leave(ctx context.Context) error {
 	n.membership.MarkLeft()
 	n.awaitRefresh(leaveCtx)
 	failed := withTimeout(leaveTimeout, g.Leave) != nil
+	// Finish the loads first. A peer that runs a load for this node sends the
+	// result in a new request, which a draining connection would refuse.
+	withTimeout(loadDrainTimeout, n.loader.Drain)
 	withTimeout(leaveTimeout, n.peers.Inbound.Drain)
 	withTimeout(leaveTimeout, n.replicator.Drain) // finish replicating loaded values
 	withTimeout(leaveTimeout, func(ctx context.Context) error { n.shards.FlushReads(ctx); return nil })

@@ -239,6 +239,11 @@ var mainMutations = []mutation{
 		},
 	},
 	{
+		name:  "load: a leaving primary finishes its loads",
+		test:  []string{"./test/components", "TestShutdownFinishesLoads"},
+		edits: []edit{{"shutdown.go", "\twithTimeout(loadDrainTimeout, n.loader.Drain)\n", ""}},
+	},
+	{
 		name: "load: a new owner waits for a departed member's load",
 		test: []string{"./test/components", "TestPrimaryChangesDuringLoad"},
 		edits: []edit{
