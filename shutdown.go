@@ -132,8 +132,8 @@ func (n *node) leave(ctx context.Context) error {
 	n.membership.MarkLeft()
 	n.awaitRefresh(leaveCtx)
 	failed := withTimeout(leaveTimeout, g.Leave) != nil
-	// Finish the loads first. A peer that runs a load for this node sends the
-	// result in a new request, which a draining connection would refuse.
+	// Finish the loads before draining the connections. A peer that runs a load for
+	// this node sends the result in a new request, which a draining connection refuses.
 	withTimeout(loadDrainTimeout, n.loader.Drain)
 	withTimeout(leaveTimeout, n.peers.Inbound.Drain)
 	withTimeout(leaveTimeout, n.replicator.Drain) // finish replicating loaded values

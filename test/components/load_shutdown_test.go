@@ -28,7 +28,7 @@ type leaverCluster struct {
 	callers sync.WaitGroup
 }
 
-// forEachLoadKind runs test for each way in which a key's primary can have it loaded.
+// forEachLoadKind runs test for each way of loading a key.
 func forEachLoadKind(t *testing.T, loadTime time.Duration, test func(*testing.T, *leaverCluster)) {
 	for _, kind := range []string{"GetOrLoad", "GetManyOrLoad", "Load", "delegated Load"} {
 		t.Run(fmt.Sprint(kind, " takes ", loadTime), func(t *testing.T) {
@@ -102,8 +102,8 @@ func TestShutdownFinishesLoads(t *testing.T) {
 	}
 }
 
-// A member that has left does not learn of writes. The loads that it finishes must
-// neither serve later reads nor be stored.
+// A member that has left does not learn of writes. If a key is deleted while that
+// member loads it, the result must not be stored or returned to later reads.
 func TestDeleteDuringShutdownOutdatesLoad(t *testing.T) {
 	forEachLoadKind(t, 2*time.Second, func(t *testing.T, c *leaverCluster) {
 		c.source.Set("old")

@@ -404,8 +404,7 @@ func (w *World) disturbLocked() {
 }
 
 // recordDeparture records that a leaving member has removed itself from its routing
-// table. This membership change follows the start of its Shutdown by the time that
-// the handoff takes.
+// table. This membership change happens after the handoff, not when Shutdown starts.
 func (w *World) recordDeparture() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
