@@ -91,7 +91,7 @@ type core struct {
 // a core passes copies of its caller's keys. The keys of one FindMany share an
 // allocation; see clone.Packed.
 type engine interface {
-	Find(ctx context.Context, ns *store.Namespace, key string, o read.Options, spent time.Duration) read.Result
+	Find(ctx context.Context, ns *store.Namespace, key string, o read.Options) read.Result
 	FindMany(ctx context.Context, ns *store.Namespace, keys []string, o read.Options) []read.Result
 	Scan(ctx context.Context, ns *store.Namespace, q protocol.Scan) ([]read.ScanItem, protocol.Cursor, error)
 	Count(ctx context.Context, ns *store.Namespace) (int, error)

@@ -114,7 +114,7 @@ func (c *core) reloadKey(ctx context.Context, key string, r read.Result, how *lo
 func (c *core) reload(
 	ctx context.Context, keys []string, results []read.Result, spent time.Duration, how *loading,
 ) []read.Result {
-	q := read.Reload{Keys: keys, Spent: spent, OwnCall: read.OwnCall{Batch: how.batch}}
+	q := read.Reload{Keys: keys, Spent: spent, Batch: how.batch}
 	for i := range results {
 		r := &results[i]
 		load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
@@ -128,13 +128,13 @@ func (c *core) reload(
 	switch {
 	case how.own.isSet():
 		o, call, err := c.ownCall(how)
-		q.OwnCall = call
+		q.Own = call
 		if err != nil {
 			return slices.Repeat([]read.Result{{Err: err}}, len(keys))
 		}
 		results = c.n.reader.Reload(ctx, c.ns, c.reg, q,
 			func(ctx context.Context, keys []string) []protocol.Loaded {
-				return c.callOwnLoader(ctx, how.own, keys, o)
+				return c.callOwnLoader(ctx, how.own, keys, &o)
 			})
 	case how.load:
 		results = c.n.reader.Reload(ctx, c.ns, c.reg, q, nil)
@@ -177,4 +177,9 @@ func (c *core) decodeAwaited(key string, r *read.Result) {
 		c.awaited.Store(new(weak.Make(&awaitedValue{id, v})))
 		return v, nil
 	})
+}
+
+// CanDecode reports whether this process can use the value of e.
+func (c *core) CanDecode(e protocol.Entry) bool {
+	return c.tryDecode(&e, c.values.newValue(), mayAlias) == nil
 }

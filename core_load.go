@@ -197,32 +197,46 @@ func checkOwnLoad(isNil, linear bool, opts []SetOption) error {
 }
 
 // ownCall applies the options of a call that has its own function.
-func (c *core) ownCall(how *loading) (*setOptions, read.OwnCall, error) {
-	o := new(*c.applyOptions(how.opts))
+func (c *core) ownCall(how *loading) (setOptions, read.OwnCall, error) {
+	o := *c.applyOptions(how.opts)
 	o.ownLoad = true
 	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.tags...)
-	return o, read.OwnCall{Batch: how.batch, Began: how.began, Tags: tags, MoreTags: c.opts.TagsFor != nil}, err
+	return o, read.OwnCall{Cache: c.reg, Tags: tags, MoreTags: c.opts.TagsFor != nil, Values: c}, err
 }
 
-// loadMissing completes the results of a read with how.own, and returns them.
-func (c *core) loadMissing(ctx context.Context, keys []string, results []read.Result, how *loading) []read.Result {
-	o, call, err := c.ownCall(how)
+// findOrLoad is like find, for a call that has its own function.
+func (c *core) findOrLoad(ctx context.Context, key string, o read.Options, how *loading) read.Result {
+	set, call, err := c.ownCall(how)
 	if err != nil {
-		return slices.Repeat([]read.Result{{Err: err}}, len(keys))
+		return read.Result{Err: err}
 	}
-	for i := range results {
-		if r := &results[i]; r.Found && c.n.reader.NeedsLoad(r) {
-			if err := c.tryDecode(&r.Entry, c.values.newValue(), mayAlias); err != nil {
-				// The stale value is no fallback for this process, but its substitute is.
-				*r = c.n.reader.SubstituteFor(c.reg, keys[i], &r.Entry)
-			}
-		}
-	}
-	c.n.reader.LoadMissing(ctx, c.ns, c.reg, keys, results, call,
+	task.GrowStack()
+	r := c.n.reader.FindOrLoad(ctx, c.ns, strings.Clone(key), o, call,
 		func(ctx context.Context, keys []string) []protocol.Loaded {
-			return c.callOwnLoader(ctx, how.own, keys, o)
+			return c.callOwnLoader(ctx, how.own, keys, &set)
 		})
-	return results
+	if r.Origin == read.FromLoader {
+		c.decodeAwaited(key, &r)
+	}
+	return r
+}
+
+// findManyOrLoad is like findMany, but uses the call's own function if it has one.
+func (c *core) findManyOrLoad(
+	ctx context.Context, keys []string, o read.Options, how *loading,
+) (readStart, []read.Result) {
+	if !how.own.isSet() {
+		return c.findMany(ctx, keys, o)
+	}
+	start, r := c.beginRead(ctx)
+	set, call, err := c.ownCall(how)
+	if err = cmp.Or(r.Err, err); err != nil {
+		return start, slices.Repeat([]read.Result{{Err: err}}, len(keys))
+	}
+	return start, c.n.reader.FindManyOrLoad(ctx, c.ns, keys, o, call,
+		func(ctx context.Context, keys []string) []protocol.Loaded {
+			return c.callOwnLoader(ctx, how.own, keys, &set)
+		})
 }
 
 // callOwnLoader calls the function of a caller, and encodes the results in the order of keys.

@@ -35,19 +35,28 @@ type loading struct {
 	batch bool // whether the call takes several keys
 	// own and opts are the caller's own function and options, which it has passed to
 	// GetOrLoad or GetManyOrLoad.
-	own   ownLoader
-	opts  []SetOption
-	began time.Duration // start of the call on the node's clock; set if own is set
+	own  ownLoader
+	opts []SetOption
 }
 
 // mayLoad reports whether the read loads a missing key, with either kind of loader.
 func (how *loading) mayLoad() bool { return how.load || how.own.isSet() }
 
+// readOptions returns the options for a call that needs the engine from now on.
+func readOptions(how *loading) read.Options {
+	o := read.Options{Load: how.load, Lease: true}
+	if how.mayLoad() {
+		o.Began = time.Now()
+	}
+	return o
+}
+
 // An answer is the result of reading one key. It is zero if no value was found.
 type answer struct {
-	value  any
-	from   Source
-	shared bool // whether other callers may also receive the value
+	value     any
+	from      Source
+	shared    bool // whether other callers may also receive the value
+	lookAgain bool // see read.Result.LookAgain
 }
 
 // maxSharedMisses limits how often one call waits for another call to fill the near cache.
@@ -57,15 +66,20 @@ const maxSharedMisses = 3
 // get reads a key that was not in the near cache. After an error, the answer is zero.
 func (h *handle) get(ctx context.Context, hash uint64, key string, how loading, scratch any) (answer, error) {
 	c := h.impl.(*core)
-	if how.own.isSet() {
-		how.began = c.n.local.Clock.Elapsed()
-	}
+	var o read.Options
 	for attempt := 0; ; attempt++ {
 		if a := c.getFromStore(ctx, hash, key, scratch); a.value != nil {
 			return a, nil
 		}
-		a, err := c.getFromEngine(ctx, hash, key, &how, attempt < maxSharedMisses, scratch)
-		if err != read.ErrLookAgain {
+		if attempt == 0 {
+			o = readOptions(&how)
+		}
+		o.Near = nil
+		if attempt < maxSharedMisses && !c.hits.Declines(ctx) {
+			o.Near = nearCache{c}
+		}
+		a, err := c.getFromEngine(ctx, hash, key, &how, o, scratch)
+		if !a.lookAgain {
 			return a, err
 		}
 		if e, _ := c.hits.Near(ctx, key, how.mayLoad()); e != nil {
@@ -158,29 +172,25 @@ func (c *core) decodeShared(hit read.LocalHit, hash uint64, key string, data []b
 	return answer{value: v, from: SourceStore, shared: true}
 }
 
-// getFromEngine reads a key from its owners, or loads it. If mayShare is set, the call may
-// wait for a concurrent call to fill the near cache, and then returns read.ErrLookAgain.
+// getFromEngine reads a key from its owners, or loads it. If o.Near is set, the call may
+// wait for a concurrent call to fill the near cache, and then sets lookAgain.
 func (c *core) getFromEngine(
-	ctx context.Context, hash uint64, key string, how *loading, mayShare bool, scratch any,
+	ctx context.Context, hash uint64, key string, how *loading, o read.Options, scratch any,
 ) (answer, error) {
 	if err := checkKey(key); err != nil {
 		return answer{}, err
 	}
-	o := read.Options{Load: how.load, OwnLoader: how.own.isSet(), Lease: true}
-	if mayShare && !c.hits.Declines(ctx) {
-		o.Near = nearCache{c}
-	}
 	ticket := c.ticket(hash, key, c.n.local.Clock.Elapsed())
 	start, r := c.beginRead(ctx)
-	if r.Err == nil {
+	switch {
+	case r.Err != nil:
+	case how.own.isSet():
+		r = c.findOrLoad(ctx, key, o, how)
+	default:
 		r = c.find(ctx, key, o)
 	}
-	if r.Err == read.ErrLookAgain {
-		return answer{}, r.Err
-	}
-	if how.own.isSet() && c.n.reader.NeedsLoad(&r) {
-		r = c.loadMissing(ctx, []string{strings.Clone(key)}, []read.Result{r}, how)[0]
-		c.decodeAwaited(key, &r)
+	if r.LookAgain {
+		return answer{lookAgain: true}, nil
 	}
 
 	v, usable := c.decodeResult(&r, scratch, mayAlias)
@@ -265,10 +275,10 @@ func (c *core) endRead(ctx context.Context, start readStart, took time.Duration,
 
 // find reads a key through the engine, which gets a copy of the key.
 func (c *core) find(ctx context.Context, key string, o read.Options) read.Result {
-	if o.Load || o.OwnLoader {
+	if o.Load {
 		task.GrowStack()
 	}
-	return c.engine.Find(ctx, c.ns, strings.Clone(key), o, 0)
+	return c.engine.Find(ctx, c.ns, strings.Clone(key), o)
 }
 
 // findEntry reads the encoded entry of a key. It bypasses the near cache and
@@ -325,7 +335,7 @@ func (h *handle) getMany(
 	c := h.impl.(*core)
 	b := batch{found: found}
 	c.n.local.Pauses.CoarseNow() // Detect a pause of the process before using the near cache.
-	how.began = c.n.local.Clock.Elapsed()
+	now := c.n.local.Clock.Elapsed()
 
 	keys = clone.Packed(keys)
 	missed := keys[:0]
@@ -344,7 +354,7 @@ func (h *handle) getMany(
 			tickets = make([]read.Ticket, 0, len(keys)-i)
 		}
 		missed = append(missed, key)
-		tickets = append(tickets, c.ticket(hash, key, how.began))
+		tickets = append(tickets, c.ticket(hash, key, now))
 	}
 	if len(missed) > 0 || len(b.failed) > 0 {
 		c.getManyFromEngine(ctx, missed, tickets, &how, scratch, &b)
@@ -358,11 +368,9 @@ func (c *core) getManyFromEngine(
 ) {
 	arena := c.n.reader.NewArena()
 	defer arena.Release()
-	o := read.Options{Load: how.load, OwnLoader: how.own.isSet(), Lease: true, Arena: arena}
-	start, results := c.findMany(ctx, keys, o)
-	if how.own.isSet() {
-		results = c.loadMissing(ctx, keys, results, how)
-	}
+	o := readOptions(how)
+	o.Arena = arena
+	start, results := c.findManyOrLoad(ctx, keys, o, how)
 	took := c.n.local.Pauses.Since(start.at)
 	finish := func(key string, v any, r *read.Result, t read.Ticket) {
 		c.endRead(ctx, start, took, key, r)

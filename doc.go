@@ -62,6 +62,21 @@
 // [Options].DisableNearLeases for the cost, and Options.NearTTL for an
 // alternative that allows stale reads.
 //
+// # Slow loads
+//
+// A call that may load a key waits for the cluster for half of its timeout. For Get
+// and GetMany, this wait is at most half of [Options].LoadTimeout. For GetOrLoad and
+// GetManyOrLoad, it is at most 3 seconds, or LoadTimeout if that is shorter. The
+// call then runs the loader in its own process, and does not cache the result. To
+// protect an overloaded data source, a process holds these direct queries back while
+// its own recent queries are slow or time out.
+//
+// If the query, with queueing and round trips, takes less than the wait, and this
+// process's recent queries did too, no call fails because of another member, and
+// without a fault the key is loaded once. This promise has two costs: a slower query
+// can run repeatedly, and behind slow owners a call can return the source's value
+// instead of a value that was only written with [Cache.Set].
+//
 // # Writing
 //
 // [Cache.Set] and [Cache.Delete] return after every live owner of the key has
@@ -132,7 +147,7 @@
 //   - A missing key is loaded once, regardless of the number of callers. It may be
 //     loaded once more for each membership change, and for each owner that crashes
 //     or stops responding during the load. Further loads start if a load fails or
-//     is slow; see [Cache.GetOrLoad] and [Options].Load.
+//     is slow; see "Slow loads" above.
 //   - Reads do not fail after a member crashes. An acknowledged write survives as
 //     long as one owner survives that acknowledged it or copied it from such an
 //     owner.

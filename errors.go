@@ -109,7 +109,9 @@ type LoadError struct {
 }
 
 // Error returns the member's name and the loader's error message.
-func (e *LoadError) Error() string { return (*protocol.LoadError)(e).Error() }
+func (e *LoadError) Error() string {
+	return (&protocol.LoadError{Member: e.Member, Err: e.Err}).Error()
+}
 
 // MarshalText returns the error message, so that e is encoded as a JSON string.
 func (e *LoadError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }

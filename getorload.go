@@ -9,43 +9,21 @@ import (
 // GetOrLoad returns the value of key. If the key is not cached, GetOrLoad calls load,
 // and caches and returns the result. It does not use [Options].Load.
 //
-// The key's primary picks one caller in the cluster to run its load function, and the
-// other callers wait for that result. A write, Delete or Clear during the load keeps
-// the result out of the cache, and so does a DeleteTag of one of its tags. The callers
-// that were already waiting may still get the result, but later callers do not. This is
-// the lease of Nishtala et al., "Scaling Memcache at Facebook", 2013.
+// One caller in the cluster runs its function, and the other callers wait for the result
+// (Nishtala et al., "Scaling Memcache at Facebook", 2013). A write during the load keeps
+// the result out of the cache. After half of its timeout, and at most 3 seconds, a waiting
+// caller runs load itself, uncached; see "Slow loads" in the package documentation.
 //
-// load runs on the calling goroutine, with the values and the deadline of ctx, and never
-// after GetOrLoad has returned. It must pass its context to any cache that it reads. All
-// callers of a key must compute the same value. In particular, a function that reads
-// inside an open database transaction can cache an old or uncommitted row for all other
-// callers.
+// load runs on the calling goroutine, and must pass its context to any cache that it reads.
+// All callers of a key must compute the same value, so load must not read inside an open
+// database transaction. A value that [Options].TTLFor declares uncacheable is never shared.
 //
-// If [Options].TTLFor returns a negative duration, or the time of [WithExpiry] has passed,
-// only the caller that ran load gets the value, and the waiting callers run their own
-// functions. A value that is too large or cannot be encoded is returned, but not cached.
+// The callers share [ErrNotFound] and the errors in [Options].Errors. After any other error,
+// each waiting caller runs its own function. GetOrLoad returns the error of load unchanged,
+// or a panic as a [*LoadError]; see also [Options].StaleIfError and [Options].ErrorBackoff.
 //
-// [ErrNotFound] and the errors in [Options].Errors are answers of the data source: the
-// waiting callers share them, and they remove the fallback of [Options].StaleIfError. If
-// load fails in another way, GetOrLoad returns the fallback if there is one, and otherwise
-// the error of load, unchanged. A panic is returned as a [*LoadError]. After such a
-// failure or a panic, all waiting callers without a fallback run their own functions,
-// within [Options].MaxLoads, unless [Options].ErrorBackoff makes them share the failure.
-//
-// If the loading caller is canceled or dies, a waiting caller takes over. While the load
-// is slow, one more caller in each process runs its function per hedge interval, which is
-// the shortest of 3 seconds, [Options].LoadTimeout, and half of the caller's timeout. The
-// first result serves all waiting callers. If a caller's own function reaches the deadline
-// of ctx after another function has succeeded, GetOrLoad returns the other result.
-//
-// If ctx has a deadline, GetOrLoad waits for a response from the key's owners for only
-// about half of the time. It then calls load without them, and does not cache the
-// result. It does so even if the owners have a value, including a value from [Cache.Set].
-//
-// opts may contain [WithTTL], [WithExpiry] and [WithTags], which apply to the loaded
-// value and exempt it from [Options].RefreshAfter. GetOrLoad returns an error if
-// opts contains any other option, if load is nil, or if the cache is
-// [Linearizable].
+// opts may contain only [WithTTL], [WithExpiry] and [WithTags]. GetOrLoad fails if load is
+// nil or the cache is [Linearizable]. docs/CONFIGURATION.md describes the rare cases.
 func (c *Cache[V]) GetOrLoad(
 	ctx context.Context, key string, load func(ctx context.Context) (V, error), opts ...SetOption,
 ) (v V, err error) {
@@ -79,8 +57,8 @@ func (c *Cache[V]) getOrLoadSlow(
 // GetManyOrLoad is like [Cache.GetOrLoad] for several keys, and returns its results like
 // [Cache.GetMany]. It calls load once with all the keys that are neither cached nor being
 // loaded by another caller, and then waits for the other callers' keys. It calls load
-// again if it has to take over some of these keys, or to reload values that another
-// release of the program has cached. Calls with overlapping keys do not deadlock.
+// again if it takes over some of these keys or stops waiting for them, and to reload values
+// that another release of the program has cached. Calls with overlapping keys do not deadlock.
 //
 // The missing slice is never empty and has no duplicates. load may modify or
 // retain it. Keys that load omits from its result are treated as not found, or as

@@ -226,7 +226,7 @@ func (n *node) buildAvailable(ctx context.Context) {
 	owners := loaderCluster{n.shards, n.replicator, n.writer, n.leases}
 	n.loader = load.New(n.local, n.store, owners, n.memory, load.Options{
 		MaxLoads:   n.cfg.MaxLoads,
-		KeepValues: load.KeepsValues(ctx),
+		Groupcache: load.IsForGroupcache(ctx),
 	})
 	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.leases, n.memory.MaxBody)
 }

@@ -80,7 +80,7 @@ func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*back
 	// A program that has changed only its import path has no secret, and must start.
 	unprotected := cfg.Advertise != "" && cfg.Secret == "" && !cfg.Open
 	cfg.Open = true
-	node, err := peercache.Start(load.KeepingValues(ctx), cfg)
+	node, err := peercache.Start(load.ForGroupcache(ctx), cfg)
 	if err != nil {
 		return nil, err
 	}

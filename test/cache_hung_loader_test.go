@@ -82,10 +82,12 @@ func TestHungLoadsAreRetriedWithBackoff(t *testing.T) {
 					require.Less(t, time.Since(from), hangTimeout+50*time.Millisecond)
 					time.Sleep(10 * time.Millisecond)
 				}
-				if caller > hangTimeout {
-					require.LessOrEqual(t, h.calls.Load(), int64(5), "loads should start at 0, 2, 6, 14 and 30 s")
+				for _, cache := range all { // The backoff also applies to direct queries.
+					if caller > hangTimeout {
+						require.LessOrEqual(t, cache.Stats().Loads, int64(5), "loads should start at 0, 2, 6, 14 and 30 s")
+					}
+					require.LessOrEqual(t, cache.Stats().Loads, int64(7), "a few overlapping loads, then a backoff")
 				}
-				require.LessOrEqual(t, h.calls.Load(), int64(7), "the first load and its hedges, then a backoff")
 				require.GreaterOrEqual(t, h.calls.Load(), int64(4))
 			})
 		})
@@ -271,7 +273,7 @@ func TestGetManyWithSlowLoaderReturnsAllValues(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, got, 1000)
 		require.LessOrEqual(t, time.Since(start), hangTimeout)
-		require.EqualValues(t, 1000, h.calls.Load())
+		require.LessOrEqual(t, h.calls.Load(), int64(2*1000), "a load and at most one direct query per key")
 	})
 }
 
@@ -343,9 +345,9 @@ func TestShortDeadlineDoesNotAffectOtherCallers(t *testing.T) {
 					}
 					wg.Wait()
 					if returns && !only {
-						require.EqualValues(t, 1, h.calls.Load())
+						require.EqualValues(t, 1, clustertest.InternalsOf(c.Nodes[0]).Namespace("things").Count.Loads.Load())
 					}
-					require.LessOrEqual(t, h.calls.Load(), int64(2))
+					require.LessOrEqual(t, h.calls.Load(), int64(3), "the load, and a direct query for each timeout")
 				})
 			})
 		}
@@ -378,7 +380,7 @@ func TestLateLoadResultIsDiscarded(t *testing.T) {
 						require.Equal(t, "set", v)
 					}
 				}
-				require.EqualValues(t, 1, h.calls.Load())
+				require.EqualValues(t, 2, h.calls.Load(), "the load and one direct query")
 			})
 		})
 	}
@@ -412,7 +414,7 @@ func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 					want, took = 2, 1100*time.Millisecond
 				}
 				clustertest.GetAll(t, 9, key, "value of "+key, all...)
-				require.EqualValues(t, want, h.calls.Load())
+				require.EqualValues(t, want, all[0].Stats().Loads)
 				require.Equal(t, took, time.Since(start).Round(100*time.Millisecond))
 			})
 		})
@@ -450,7 +452,7 @@ func TestLoadTimeoutAppliesWithoutReachableOwner(t *testing.T) {
 			hangTimeout+3*time.Second,
 			"callers should wait only for failure detection and the rest of LoadTimeout",
 		)
-		require.LessOrEqual(t, h.calls.Load(), int64(3), "one load, and one more for each owner that dies")
+		require.LessOrEqual(t, h.calls.Load(), int64(4), "a load, a direct query, and a load per dead owner")
 	})
 }
 
@@ -473,7 +475,7 @@ func TestUndecodableEntriesAreReloadedConcurrently(t *testing.T) {
 		require.Empty(t, got)
 		require.ErrorIs(t, err, peercache.ErrLoad)
 		require.Less(t, time.Since(start), hangTimeout+150*time.Millisecond)
-		require.LessOrEqual(t, h.calls.Load(), int64(len(keys)))
+		require.LessOrEqual(t, h.calls.Load(), int64(2*len(keys)), "a reload and a direct query per key")
 	})
 }
 

@@ -151,7 +151,7 @@ func TestLoadOutlivesItsCallers(t *testing.T) {
 				require.Equal(t, attempt == 0, err != nil, "attempt %d: %v", attempt, err)
 			}
 		}
-		require.EqualValues(t, 2*9, loads.Load(), "each retry hedges the load, and gets the earlier result")
+		require.LessOrEqual(t, loads.Load(), int64(4*9), "at most a load and a direct query per attempt")
 	})
 }
 
@@ -241,7 +241,11 @@ func TestQueuedLoadNamesTheLimit(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorContains(t, err, "MaxLoads")
 		time.Sleep(time.Minute)
-		require.EqualValues(t, 1, loads.Load(), "the queued load should be dropped")
+		want := 2 // The caller's own member has a free slot for a direct query.
+		if s.fromClients {
+			want = 1
+		}
+		require.EqualValues(t, want, loads.Load(), "the queued load should be dropped")
 	})
 }
 
@@ -454,6 +458,7 @@ func TestSuccessivePrimariesRetryLoadOnce(t *testing.T) {
 				defer failFirstLoad()
 				options := peercache.Options[string]{
 					TTL: time.Minute, StaleIfError: time.Hour, StaleTimeout: 10 * time.Millisecond,
+					Errors: []error{assert.AnError}, // Otherwise the callers would add direct queries.
 					Load: func(_ context.Context, key string) (string, error) {
 						isRetry := firstLoad.Err() != nil
 						<-firstLoad.Done()
@@ -465,7 +470,7 @@ func TestSuccessivePrimariesRetryLoadOnce(t *testing.T) {
 						if isRetry && !background {
 							return "new", nil
 						}
-						return "", errors.New("source is down")
+						return "", assert.AnError
 					},
 				}
 				c := peercachetest.NewCluster(t, 0)

@@ -18,8 +18,7 @@ import (
 )
 
 // TestCallersShareTimeoutOfHungLoad checks that all callers that share a hung
-// load fail when the load's LoadTimeout expires, and that no member starts a
-// second load.
+// load fail within LoadTimeout, and that they share their further queries.
 func TestCallersShareTimeoutOfHungLoad(t *testing.T) {
 	long.Medium(t)
 	for _, delegated := range []bool{false, true} {
@@ -48,19 +47,19 @@ func TestCallersShareTimeoutOfHungLoad(t *testing.T) {
 						)
 					}
 					var wg sync.WaitGroup
-					start := time.Now()
 					for i := range 60 {
 						wg.Go(func() {
 							// Stagger the callers so that they join the first caller's load.
 							time.Sleep(time.Duration(i) * 20 * time.Millisecond)
+							start := time.Now()
 							var err error
 							if many {
 								_, err = all[i%len(all)].GetMany(t.Context(), []string{key})
 							} else {
 								_, err = all[i%len(all)].Get(t.Context(), key)
 							}
-							if since := time.Since(start); since > 2050*time.Millisecond {
-								t.Errorf("caller %d waited until %v", i, since)
+							if since := time.Since(start); since > 2110*time.Millisecond {
+								t.Errorf("caller %d waited for %v", i, since)
 							}
 							for _, want := range []error{peercache.ErrLoad, context.DeadlineExceeded} {
 								if !errors.Is(err, want) {
@@ -70,7 +69,8 @@ func TestCallersShareTimeoutOfHungLoad(t *testing.T) {
 						})
 					}
 					wg.Wait()
-					require.EqualValues(t, 1, loads.Load())
+					require.LessOrEqual(t, loads.Load(), int64(2+2*len(all)),
+						"two loads, and two direct queries per process")
 				})
 			})
 		}

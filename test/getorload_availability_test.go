@@ -180,7 +180,7 @@ func TestWaitersRecoverSoonAfterAHang(t *testing.T) {
 	})
 }
 
-func TestHungLoaderIsHedgedAfterACallersTimeout(t *testing.T) {
+func TestHungLoaderIsReplaced(t *testing.T) {
 	long.Medium(t)
 	withEachCacheLoader(t, func(k *hotKey) {
 		recovery := time.Now().Add(5500 * time.Millisecond)
@@ -196,25 +196,25 @@ func TestHungLoaderIsHedgedAfterACallersTimeout(t *testing.T) {
 			return query(20*time.Millisecond, "row")(ctx)
 		}
 		callSteadily(8*time.Second, func(i int) {
-			assert.LessOrEqual(k, running.Load(), int64(3), "the oldest, the newest, and a call being canceled")
+			assert.LessOrEqual(k, running.Load(), int64(5+4*3), "five loads, and three direct queries per process")
 			mustSucceed := time.Now().After(recovery)
 			_, err := k.read(i)
 			if mustSucceed {
 				assert.NoError(k, err)
 			}
 		})
-		require.EqualValues(k, 7, started.Load())
+		require.LessOrEqual(k, started.Load(), int64((1+4)*12), "per wait, a load and a direct query in each process")
 		require.Zero(k, running.Load())
 	})
 }
 
-func TestLoaderRunsOnceWithinItsCallersTimeout(t *testing.T) {
+func TestLoaderRunsOnceWithinItsCallersWait(t *testing.T) {
 	long.Medium(t)
 	withEachCacheLoader(t, func(k *hotKey) {
 		var loads atomic.Int64
 		k.load = func(ctx context.Context) (string, error) {
 			loads.Add(1)
-			return query(980*time.Millisecond, "row")(ctx)
+			return query(480*time.Millisecond, "row")(ctx)
 		}
 		callSteadily(2*time.Second, func(i int) { assert.NoError(k, clustertest.Err(k.read(i))) })
 		require.EqualValues(k, 1, loads.Load())
@@ -257,7 +257,7 @@ func TestShortTimeoutsDoNotStarveOtherCallers(t *testing.T) {
 }
 
 // A member keeps only 64 loads that have no callers. That must not affect the loads whose
-// callers wait for a hedge.
+// callers wait for a later load of the key.
 func TestOldestLoadsOfManyKeysKeepRunning(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -411,16 +411,19 @@ func TestSlowPrimaryFailsNoCall(t *testing.T) {
 }
 
 // The delay is below the silence timeout, so the reads do not fail over.
-const bypassDelay, bypassTimeout = 200 * time.Millisecond, 300 * time.Millisecond
+const (
+	slowLinkDelay = 200 * time.Millisecond
+	shortTimeout  = 300 * time.Millisecond
+)
 
-func TestBypassIsSharedOnlyWithEarlierCalls(t *testing.T) {
+func TestDirectQueryIsSharedOnlyWithEarlierCalls(t *testing.T) {
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
-		c.slowPrimary(bypassDelay)
+		c.slowPrimary(slowLinkDelay)
 		for range 10 {
-			c.expect("old", 2, bypassTimeout, query(100*time.Millisecond, "old"))
+			c.expect("old", 2, shortTimeout, query(100*time.Millisecond, "old"))
 			time.Sleep(time.Millisecond)
 		}
-		time.Sleep(bypassTimeout / 2)
+		time.Sleep(shortTimeout / 2)
 		require.EqualValues(c, 1, c.loads.Load())
 		c.expect("new", 2, 40*time.Millisecond, query(0, "new"))
 		c.Wait()
@@ -432,22 +435,20 @@ func TestBypassIsSharedOnlyWithEarlierCalls(t *testing.T) {
 	})
 }
 
-// The read is answered in time, but the request for a claim is not.
-func TestPrimaryBecomesSlowBeforeTheClaim(t *testing.T) {
+func TestLateClaimIsDropped(t *testing.T) {
 	long.Medium(t)
-	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
-		c.slowPrimary(10 * time.Millisecond)
-		c.expect("row", 2, bypassTimeout, query(120*time.Millisecond, "row"))
-		time.Sleep(5 * time.Millisecond)
-		c.slowPrimary(bypassDelay)
-		c.Wait()
-		start := time.Now()
-		requireLoads(c.T, c.all[0], c.key, "new", "new")
-		require.Less(c, time.Since(start), bypassDelay, "the late claim must be released")
-	})
+	for _, queryTime := range []time.Duration{0, 120 * time.Millisecond} {
+		withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+			clustertest.WaitGracePeriod(c.cluster)
+			c.slowPrimary(slowLinkDelay)
+			c.expect("row", 2, shortTimeout, query(queryTime, "row"))
+			time.Sleep(slowLinkDelay + 10*time.Millisecond)
+			require.Zero(c, clustertest.InternalsOf(c.cluster.Nodes[0]).LoadsInFlight())
+		})
+	}
 }
 
-func TestCallerThatIsToldToWaitDoesNotBypass(t *testing.T) {
+func TestCallersShareTheirDirectQueries(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		for i := range 40 {
@@ -456,11 +457,11 @@ func TestCallerThatIsToldToWaitDoesNotBypass(t *testing.T) {
 			})
 		}
 		c.Wait()
-		require.EqualValues(c, 1+3*4, c.loads.Load(), "only hedges may run")
+		require.EqualValues(c, 1+3*4, c.loads.Load(), "one direct query per process and wait")
 	})
 }
 
-func TestLargeValueInTransitIsNotBypassed(t *testing.T) {
+func TestLargeValueInTransitNeedsNoQuery(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		c.key = clustertest.KeyOf(c.cluster, 0, 1)

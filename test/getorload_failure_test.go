@@ -180,7 +180,7 @@ func TestHungProcessFailsNoOtherProcess(t *testing.T) {
 	}
 }
 
-func TestEachProcessHedgesOncePerInterval(t *testing.T) {
+func TestEachProcessQueriesOncePerWait(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		var byNode [4]atomic.Int64
@@ -192,10 +192,10 @@ func TestEachProcessHedgesOncePerInterval(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		time.Sleep(2 * time.Second)
-		for hedges := range int64(4) {
-			require.Equal(c, 1+hedges, byNode[0].Load())
+		for waits := range int64(4) {
+			require.Equal(c, 1+waits, byNode[0].Load())
 			for node := 1; node < len(byNode); node++ {
-				require.Equal(c, hedges, byNode[node].Load())
+				require.Equal(c, waits, byNode[node].Load())
 			}
 			time.Sleep(3 * time.Second)
 		}
@@ -240,7 +240,7 @@ func TestWaitIsBounded(t *testing.T) {
 	})
 }
 
-func TestHedgeFailsNoCaller(t *testing.T) {
+func TestSlowDirectQueryFailsNoCaller(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		for i := range 30 {
@@ -302,7 +302,7 @@ func TestQuerySlowerThanLoadTimeoutIsCached(t *testing.T) {
 			c.expect("row", i, time.Hour, query(1500*time.Millisecond, "row"))
 			time.Sleep(20 * time.Millisecond)
 		}
-		require.EqualValues(c, 1+4, c.loads.Load(), "one hedge in each process")
+		require.EqualValues(c, 2+4, c.loads.Load(), "two loads, and a direct query in each process")
 	})
 }
 
@@ -348,7 +348,7 @@ func TestFallbackWhileOwnLoadsHang(t *testing.T) {
 				})
 				time.Sleep(50 * time.Millisecond)
 			}
-			require.LessOrEqual(c, c.loads.Load(), int64(1+4+10), "a hedge per process, then a probe per second")
+			require.LessOrEqual(c, c.loads.Load(), int64(1+4+10), "a query per process, then a probe per second")
 			time.Sleep(30 * time.Second)
 			requireLoads(c.T, c.all[1], c.key, "new", "new")
 		})

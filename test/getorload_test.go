@@ -109,7 +109,11 @@ func TestGetOrLoadTakeover(t *testing.T) {
 				wg.Wait()
 				cancel()
 				require.True(t, name == "slow" || time.Since(start) < 200*time.Millisecond)
-				clustertest.RequireAll(t, key, "second", all...)
+				cached := "second"
+				if name == "slow" { // The other callers have sent direct queries.
+					cached = "first"
+				}
+				clustertest.RequireAll(t, key, cached, all...)
 			}
 		}
 	})

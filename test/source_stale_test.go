@@ -391,7 +391,9 @@ func TestNoBackoffWithoutValueOrFailure(t *testing.T) {
 		c := newDatabaseCluster(t, staleOptions)
 		c.db.setDown(true)
 		c.requireAllFail("k", peercache.ErrLoad)
-		require.Equal(t, 5, c.db.count("k"))
+		require.Equal(t, 5+4, c.db.count("k"), "the other members also try their own connections")
+		c.requireAllFail("k", peercache.ErrLoad)
+		require.Equal(t, 5+4+5, c.db.count("k"), "but only once")
 
 		calls := 0
 		cache, err := peercache.New(peercachetest.NewCluster(t, 1).Nodes[0], "canceled", peercache.Options[string]{
@@ -450,5 +452,25 @@ func TestFallbacksInSnapshots(t *testing.T) {
 		time.Sleep(61 * time.Second)
 		restored.requireAllFail("stale", peercache.ErrLoad)
 		restored.requireFrom(0, "fresh", "v1", peercache.SourceStale)
+	})
+}
+
+// The primary has no loader, and its delegation arrives after the caller has returned its
+// fallback. The caller's background retry must start the load.
+func TestLostDelegationIsRepeated(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		source := new(clustertest.Source)
+		cache := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{
+			Load: source.Load, TTL: time.Second, StaleIfError: time.Hour, StaleTimeout: 20 * time.Millisecond,
+		})
+		key := clustertest.KeyOf(c, 0)
+		require.NoError(t, cache.Set(t.Context(), key, "old"))
+		time.Sleep(time.Minute)
+		c.Network.Delay(c.Host(0), c.Host(1), 170*time.Millisecond)
+		clustertest.GetAll(t, 1, key, "old", cache)
+		time.Sleep(400 * time.Millisecond)
+		require.EqualValues(t, 1, source.Calls.Load())
 	})
 }

@@ -163,7 +163,7 @@ func TestLoadManyCallsShareLoadTimeout(t *testing.T) {
 					require.Len(t, got, 1000)
 				}
 				for key, n := range m.count {
-					require.Equal(t, 1, n, key)
+					require.LessOrEqual(t, n, 2, "the load and one direct query for %s", key)
 				}
 			})
 		})

@@ -129,7 +129,7 @@ func TestMaxLoadsPerCache(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorContains(t, err, "MaxLoads")
 		require.Equal(t, time.Second, time.Since(start))
-		require.EqualValues(t, 1, things.Stats().LoadsQueued)
+		require.EqualValues(t, 3, things.Stats().LoadsQueued, "one load, and a direct query for each Get")
 		time.Sleep(time.Minute)
 		values, err = things.GetMany(ctx, []string{"d", "e"})
 		require.NoError(t, err)

@@ -144,9 +144,11 @@ func TestBackgroundRefreshesAreBounded(t *testing.T) {
 
 			// A caller does not wait behind the queued refreshes.
 			clustertest.InternalsOf(c.Nodes[0]).Evict("b", keys[200])
-			ctx, cancel := context.WithTimeout(t.Context(), 2*source.Delay)
+			ctx, cancel := context.WithTimeout(t.Context(), 3*source.Delay)
 			defer cancel()
+			start := time.Now()
 			_, err := b.Get(ctx, keys[200])
+			require.Less(t, time.Since(start), source.Delay*3/2)
 			require.NoError(t, err)
 			time.Sleep(15 * time.Second)
 			require.EqualValues(t, 4*len(keys), source.Calls.Load())
@@ -214,9 +216,9 @@ func TestSupersededLoadMayFinish(t *testing.T) {
 				source.Set("new")
 				assert.NoError(t, all[1].Delete(t.Context(), "k"))
 			})
-			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
+			ctx, cancel := context.WithCancel(t.Context()) // A deadline would add a direct query.
+			time.AfterFunc(20*time.Millisecond, cancel)
 			require.Error(t, clustertest.Err(all[0].Get(ctx, "k")))
-			cancel()
 			clustertest.GetAll(t, 1, "k", "new", all[0])
 			require.EqualValues(t, tt.canceled, source.Canceled.Load())
 		}

@@ -144,7 +144,7 @@ func TestLoaderIgnoresItsContext(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			LoadTimeout: time.Second,
 			Load: func(ctx context.Context, key string) (string, error) {
-				if calls.Add(1) == 1 {
+				if calls.Add(1) <= 2 { // the load and the direct query
 					<-wedged
 				}
 				return "fine", nil

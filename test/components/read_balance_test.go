@@ -146,7 +146,7 @@ func TestRequestsInFlightAreBounded(t *testing.T) {
 			}
 		}
 		require.Equal(t, beyond, rejected)
-		require.LessOrEqual(t, src.Calls.Load(), int64(peer.MaxCallsPerPeer))
+		require.LessOrEqual(t, all[0].Stats().Loads, int64(peer.MaxCallsPerPeer))
 	})
 }
 

@@ -176,6 +176,8 @@ type Slot struct {
 	// reacquiring is non-nil while a goroutine is reacquiring the permits, and
 	// is closed when that attempt ends. It is guarded by mu.
 	reacquiring chan struct{}
+	// onRelease is the function that was passed to OnRelease. It is guarded by mu.
+	onRelease func()
 }
 
 // NewSlot returns a Slot, not yet acquired, for a call with the given context.
@@ -263,6 +265,18 @@ func (p *Slot) releaseIfHeldLocked() {
 		p.held = false
 		p.releaseBoth()
 	}
+	if p.onRelease != nil {
+		p.onRelease()
+		p.onRelease = nil
+	}
+}
+
+// OnRelease arranges for f to be called once, when the slot is released by Release or
+// after a Yield. f must neither block nor use the slot. p must not be nil.
+func (p *Slot) OnRelease(f func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.onRelease = f
 }
 
 // Yield must be called before the slot's owner waits for another call, and the

@@ -1,10 +1,8 @@
 package load
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -19,9 +17,11 @@ import (
 //
 // A claimed flight is a delegated flight, so writes invalidate it and other requests
 // wait for it in the usual way. It differs in that the delegation is the final reply to
-// a request, and that several callers may hold claims; see attempts.go. The flight ends
-// with the first result that can be shared, or when no attempt is left. The caller's
-// side is in read/claim.go.
+// a request. One caller holds a claim at first, and the run of its loader is an attempt. If
+// that caller is canceled or dies, a waiting caller takes over. If the attempt fails, or
+// returns a value that no other caller may get, all callers are released to run their own
+// loaders, as they would without a cache. The flight ends with the first result that can be
+// shared, or when no attempt is left. The caller's side is in read/claim.go.
 
 const (
 	// maxMissedKeepalives is the number of consecutive keepalives that the holder of a
@@ -36,38 +36,60 @@ var errOverdue = errors.New("load function has exceeded Options.LoadTimeout or i
 
 // claims is the state of a claimed flight. It is guarded by Loader.mu.
 type claims struct {
-	attempts
-	first     *bid            // bid that has created the flight
-	bids      map[uint64]*bid // unanswered bids by request ID
-	contended bool            // whether more than one caller has wanted the key
-	// calls maps each call ID that may resume the flight to the timer that expires it.
-	calls map[uint64]*time.Timer
-
-	// A waiting batch cannot take a claim, so it is invited to ask for the claim again.
-	// Other bids leave the attempts to the invited batches until invitedUntil.
-	invited                 int
-	invitedAt, invitedUntil time.Duration
-
-	check   *time.Timer   // runs checkClaims
-	hedge   *time.Timer   // runs dispatchLocked at hedgeAt
-	hedgeAt time.Duration // 0 if no bid is waiting for a hedge
+	attempts  []*attempt
+	first     *bid        // bid that has created the flight
+	bids      []*bid      // unanswered bids, oldest first
+	contended bool        // whether more than one caller has wanted the key
+	released  bool        // whether every caller may run its loader at once
+	check     *time.Timer // runs checkClaims
 }
+
+// An attempt is the run of one caller's loader under a claim.
+type attempt struct {
+	id      uint64
+	flight  *flight
+	node    uint64 // incarnation of the caller's node
+	inBatch bool   // whether the loader may have other keys too
+	missed  int    // keepalive intervals since the last report
+	overdue bool   // whether the attempt has passed LoadTimeout or its caller's deadline
+}
+
+// A bid is a request that waits for a claim or for the result of a flight.
+type bid struct {
+	*protocol.ClaimRequest
+	waiter      *waiter
+	arrived     time.Duration
+	hasFallback bool
+	isProbe     bool // whether the caller retries a failed load although it has a fallback
+
+	answered chan struct{} // closed when answer is set
+	answer   Result        // a claim, Unclaimed, or the reason to use the fallback
+}
+
+// began returns the time at which the caller started to wait.
+func (b *bid) began() time.Duration { return b.arrived - b.Waited }
+
+// mayClaim reports whether b can be answered with a claim. The sender of a canceled request
+// may already have dropped the claim that the request would get.
+func (b *bid) mayClaim() bool { return b.Mode.MayClaim() && task.Ended(b.waiter.ctx) == nil }
 
 // newBid returns a bid for the request of w, or nil if the request is not for a claim.
 func (w *waiter) newBid() *bid {
-	if w.req.Policy.Claim == nil {
+	if !w.req.Policy.HasOwnLoader() {
 		return nil
 	}
 	return &bid{
-		ClaimRequest: w.req.Policy.Claim, arrived: w.local.Clock.Elapsed() - time.Since(w.began),
-		hasFallback: w.req.Policy.Intent == protocol.HaveFallback,
-		answered:    make(chan struct{}), interrupt: w.interrupt,
+		ClaimRequest: &w.req.Policy.Claim,
+		waiter:       w,
+		arrived:      w.local.Clock.Elapsed() - time.Since(w.began),
+		hasFallback:  w.req.Policy.Intent == protocol.HaveFallback,
+		answered:     make(chan struct{}),
 	}
 }
 
 // newClaimsLocked returns the state of a flight that b has created.
 func (l *Loader) newClaimsLocked(key flightKey, b *bid) *claims {
-	c := &claims{first: b, bids: make(map[uint64]*bid)}
+	c := &claims{first: b}
 	if last := l.lastFailureLocked(key); last != nil && b.began() < last.at+returnTime {
 		c.released = last.released // The caller was probably waiting for the last flight.
 	}
@@ -76,18 +98,19 @@ func (l *Loader) newClaimsLocked(key flightKey, b *bid) *claims {
 
 // checkBidLocked returns the error of the key's last load if b must get that
 // error instead of waiting or loading. f is the key's flight, or nil.
-func (l *Loader) checkBidLocked(key flightKey, f *flight, b *bid) error {
-	last, now := l.lastFailureLocked(key), l.local.Clock.Elapsed()
+func (w *waiter) checkBidLocked(key flightKey, f *flight, b *bid) error {
+	last := w.lastFailureLocked(key)
+	now := w.local.Clock.Elapsed()
 	switch {
-	case last == nil || last.err == nil || l.heldLocked(f, b) != nil:
+	case last == nil || last.err == nil:
 		return nil
 	case now < last.backoffEnd(b.hasFallback):
 		return last.err
 	case !b.hasFallback:
 		return nil
 	case f == nil:
-	case f.claims == nil || f.phase != delegated || now < f.claims.dueAt(b),
-		slices.ContainsFunc(f.claims.all(), func(a *attempt) bool { return !a.overdue }):
+	case f.claims == nil || f.phase != delegated || (!f.claims.released && !w.isTooOldLocked(f)),
+		slices.ContainsFunc(f.claims.attempts, func(a *attempt) bool { return !a.overdue }):
 		return last.err // Another caller is probing the source.
 	}
 	// No background load retries after a failure, so this caller must, although it has a
@@ -103,51 +126,28 @@ func (l *Loader) checkBidLocked(key flightKey, f *flight, b *bid) error {
 	return nil
 }
 
-// heldLocked returns the claim on f that an earlier copy of b's request was granted, or
-// nil. f and b may be nil.
-func (l *Loader) heldLocked(f *flight, b *bid) (held *protocol.Claim) {
-	if f == nil || f.claims == nil || b == nil {
-		return nil
-	}
-	for _, a := range f.claims.byNode[b.Node] {
-		if a.request.ID == b.ID {
-			held = cmp.Or(held, &protocol.Claim{Owner: l.local.Self(), First: a.id})
-			held.Count++
-		}
-	}
-	return held
-}
-
 // addBidLocked makes b wait for a claim on f.
 func (l *Loader) addBidLocked(f *flight, b *bid) {
-	if b.Mode == protocol.ResultOnly {
-		return
-	}
 	c := f.claims
 	c.contended = c.contended || b != c.first || b.Callers > 1
-	if earlier := c.bids[b.ID]; earlier != nil { // The connection of that request has broken.
-		c.answer(earlier, protocol.ErrUnclaimed)
-	}
-	c.bids[b.ID] = b
-	switch held := l.heldLocked(f, b); {
-	case held != nil:
-		c.answer(b, held)
-	case f.phase != delegated: // grant will consider the bid.
-	case b.Mode == protocol.ClaimOnly && c.invited > 0 && b.began() < c.invitedAt && !f.finishing:
-		c.invited--
-		l.grantLocked(f, b)
-		l.dispatchLocked(f)
-	case c.hedgeAt == 0 || c.dueAt(b) < c.hedgeAt:
+	c.bids = append(c.bids, b)
+	if f.phase == delegated { // Otherwise grant will consider the bid.
 		l.dispatchLocked(f)
 	}
 }
 
-func (c *claims) answer(b *bid, answer error) {
-	delete(c.bids, b.ID)
+func (c *claims) remove(b *bid) {
+	if i := slices.Index(c.bids, b); i >= 0 {
+		c.bids = slices.Delete(c.bids, i, i+1)
+	}
+}
+
+func (c *claims) answer(b *bid, answer Result) {
+	c.remove(b)
 	b.answer = answer
 	close(b.answered)
-	if answer == protocol.ErrUnclaimed {
-		b.interrupt()
+	if answer.Unclaimed && b.Mode == protocol.WaitOnly {
+		b.waiter.interrupt()
 	}
 }
 
@@ -156,9 +156,8 @@ func (c *claims) answer(b *bid, answer error) {
 func (l *Loader) withdraw(f *joined, r Result) Result {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	c := f.claims
-	if c != nil && c.bids[f.bid.ID] == f.bid {
-		delete(c.bids, f.bid.ID)
+	if f.claims != nil {
+		f.claims.remove(f.bid)
 	}
 	if hasEnded(f.flight) {
 		r = f.result
@@ -167,12 +166,8 @@ func (l *Loader) withdraw(f *joined, r Result) Result {
 		}
 		return r
 	}
-	if f.bid.answer != nil {
-		r = Result{Err: f.bid.answer}
-	}
-	asksAgain := r.Err != nil && protocol.UnlessClaim(r.Err) == nil && f.bid.Mode != protocol.ResultOnly
-	if c != nil && c.contended && !c.released && asksAgain {
-		l.rememberCallLocked(f.flight, f.bid)
+	if isClosed(f.bid.answered) {
+		return f.bid.answer
 	}
 	return r
 }
@@ -187,13 +182,13 @@ func (w *waiter) grant() {
 		}
 	}
 	// A previous primary may have a flight that hangs.
-	created = w.prepare(w.ctx, created, w.req.Policy.Claim.HedgeAfter)
+	created = w.prepare(w.ctx, created, w.req.Policy.MaxLoadAge)
 	l := w.Loader
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, f := range slices.DeleteFunc(created, hasEnded) {
 		c := f.claims
-		if w.ctx.Err() != nil || c.first.answer != nil {
+		if w.ctx.Err() != nil || isClosed(c.first.answered) {
 			l.endLocked(f, Result{Err: errShed})
 			continue
 		}
@@ -206,84 +201,60 @@ func (w *waiter) grant() {
 
 // grantLocked answers b with a claim on f.
 func (l *Loader) grantLocked(f *flight, b *bid) {
-	claim := &protocol.Claim{Owner: l.local.Self(), First: l.lastID + 1, Count: 1}
-	switch c := f.claims; {
-	case c.released && !b.isProbe:
+	c := f.claims
+	claim := &protocol.Claim{Owner: l.local.Self(), First: b.FirstAttempt(f.key), Count: 1}
+	if c.released && !b.isProbe {
 		claim.Count = b.Callers
-	case !c.released && c.count > 0:
-		// Let the first caller fetch this hedge's result if its own loader is still
-		// running at its deadline.
-		l.rememberCallLocked(f, c.first)
 	}
-	for range claim.Count {
-		l.lastID++
-		a := &attempt{id: l.lastID, flight: f, request: b.ClaimRequest, started: l.local.Clock.Elapsed()}
-		a.isAside = l.local.View.Load().IsAside(b.Node)
+	if len(c.attempts) == 0 {
+		f.calledAt = time.Now()
+	}
+	for n := range uint64(claim.Count) {
+		a := &attempt{id: claim.First + n, flight: f, node: b.Node, inBatch: b.Mode == protocol.ClaimOnly}
 		l.attempts[a.id] = a
-		f.claims.add(a)
+		c.attempts = append(c.attempts, a)
 	}
-	f.claims.answer(b, claim)
+	c.answer(b, Result{Claim: claim})
 }
 
-// dispatchLocked grants the claims on f that are due, and schedules its own next call. It
-// ends f if no attempt is left.
+// dispatchLocked answers all bids if f is released. Otherwise, if no attempt is left, the
+// caller with the latest deadline takes over. If no caller can, f ends.
 func (l *Loader) dispatchLocked(f *flight) {
-	if hasEnded(f) || f.finishing {
+	c := f.claims
+	if hasEnded(f) || f.finishing || (len(c.attempts) > 0 && !c.released) {
 		return
 	}
-	c, now := f.claims, max(l.local.Clock.Elapsed(), 1)
-	// An invited batch may be busy with other keys. The next batch may be busy too, so
-	// let all batches ask.
-	unanswered := c.invited > 0 && now >= c.invitedUntil
-	if unanswered {
-		c.invited = 0
+	if b := c.successor(); b != nil && !c.released {
+		l.grantLocked(f, b)
+		return
 	}
-	offer := func(b *bid) {
-		if b.Mode.MayClaim() {
+	for _, b := range slices.Clone(c.bids) {
+		if b.mayClaim() {
 			l.grantLocked(f, b)
-			return
-		}
-		c.answer(b, protocol.ErrUnclaimed)
-		if !unanswered {
-			c.invited++
-			c.invitedAt, c.invitedUntil = now, now+min(returnTime, b.hedgeInterval()/4)
+		} else {
+			c.answer(b, Result{Unclaimed: true})
 		}
 	}
-	if c.released {
-		for _, b := range c.bids {
-			offer(b)
-		}
-	}
-	for c.hedgeAt = c.nextDue(); c.hedgeAt != 0 && c.hedgeAt <= now; c.hedgeAt = c.nextDue() {
-		offer(c.choose(c.bids, now))
-	}
-	stopTimer(c.hedge)
-	if c.count == 0 && c.invited == 0 {
+	if len(c.attempts) == 0 {
 		l.endLocked(f, Result{Err: errShed})
-	} else if c.hedgeAt != 0 {
-		c.hedge = time.AfterFunc(c.hedgeAt-now, func() {
-			l.mu.Lock()
-			defer l.mu.Unlock()
-			l.dispatchLocked(f)
-		})
 	}
 }
 
-// nextDue returns the time at which a bid is due or the invitations expire, or 0.
-func (c *claims) nextDue() (at time.Duration) {
-	if c.invited > 0 {
-		return c.invitedUntil
-	}
+// successor returns the bid with the latest deadline that can get a claim, or nil.
+func (c *claims) successor() (best *bid) {
 	for _, b := range c.bids {
-		at = protocol.Earlier(at, max(c.dueAt(b), 1))
+		if b.mayClaim() && (best == nil || b.arrived+b.TimeLeft > best.arrived+best.TimeLeft) {
+			best = b
+		}
 	}
-	return at
+	return best
 }
 
 // dropLocked ends an attempt that has no result for other callers.
 func (l *Loader) dropLocked(a *attempt) {
 	delete(l.attempts, a.id)
-	a.flight.claims.remove(a)
+	c := a.flight.claims
+	c.attempts = slices.DeleteFunc(c.attempts, func(other *attempt) bool { return other == a })
 	l.dispatchLocked(a.flight)
 }
 
@@ -310,9 +281,9 @@ func (l *Loader) useFallbacksLocked(f *flight, err error) {
 	if f.replacesValue || f.claims.contended {
 		l.recordFailureLocked(f, err, 0)
 	}
-	for _, b := range f.claims.bids {
+	for _, b := range slices.Clone(f.claims.bids) {
 		if b.hasFallback {
-			f.claims.answer(b, err)
+			f.claims.answer(b, Result{Err: err})
 		}
 	}
 }
@@ -330,7 +301,7 @@ func (l *Loader) checkClaims(f *flight) {
 	if f.waiters == 0 {
 		limit = int(delegationTimeout / KeepaliveInterval)
 	}
-	for _, a := range f.claims.all() {
+	for _, a := range slices.Clone(f.claims.attempts) {
 		a.missed++
 		if a.missed > limit {
 			l.dropLocked(a)
@@ -339,19 +310,6 @@ func (l *Loader) checkClaims(f *flight) {
 	if !hasEnded(f) {
 		f.claims.check.Reset(KeepaliveInterval)
 	}
-}
-
-// otherKindLimit returns how long f may run before the request of w stops waiting for
-// it, or 0 if there is no limit. A call with its own loader and a call that uses the
-// cache's loader cannot hedge each other's flights, so they start a second flight.
-func (w *waiter) otherKindLimit(f *flight) time.Duration {
-	switch claim := w.req.Policy.Claim; {
-	case claim != nil && f.claims == nil:
-		return claim.HedgeAfter
-	case claim == nil && f.claims != nil:
-		return protocol.Earlier(MaxHedgeAfter, w.ns.LoadTimeout()/2)
-	}
-	return 0
 }
 
 // mayLoadDeletedTagLocked reports whether f is a claimed flight that a DeleteTag may have
@@ -375,12 +333,12 @@ func (w *waiter) mayDeadlockLocked(f *flight) bool {
 		if chain.ContainsBatchOfOne(f.ns.Keyspace, f.key) {
 			return true
 		}
-		inBatch := func(a *attempt) bool { return a.request.Mode == protocol.ClaimOnly }
-		if chain.ContainsCache(f.ns.Keyspace) && slices.ContainsFunc(c.all(), inBatch) {
+		inBatch := func(a *attempt) bool { return a.inBatch }
+		if chain.ContainsCache(f.ns.Keyspace) && slices.ContainsFunc(c.attempts, inBatch) {
 			return true
 		}
 	}
-	return w.req.Policy.ClaimMode() == protocol.ClaimOnly && w.mayDeadlockWith(f) &&
+	return w.req.Policy.Claim.Mode == protocol.ClaimOnly && w.mayDeadlockWith(f) &&
 		time.Since(f.created) >= batchWaitLimit(chain, w.ns.Keyspace)
 }
 
@@ -403,18 +361,11 @@ func (l *Loader) CallOwn(
 		queueCtx, cancel := context.WithTimeout(ctx, reg.Timeout)
 		defer cancel()
 		defer context.AfterFunc(reg.Ctx, cancel)()
-		slot = task.NewSlot(queueCtx, reg.LoadSlots, l.slots)
-	}
-	defer slot.Release()
-	slot.Raise(task.Normal)
-	if chain != nil {
-		slot.Raise(task.Urgent)
-	}
-	if err := l.acquire(slot, ns, nil); err != nil {
-		ns.Count.LoadErrors.Add(int64(len(keys)))
-		return nil, l.orClosed(reg, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
-	}
-	if slot != nil { // A loader that never returns must not hold its slot forever.
+		if slot, err = l.acquire(queueCtx, reg, ns, keys, nil); err != nil {
+			return nil, l.orClosed(reg, err)
+		}
+		defer slot.Release()
+		// A loader that never returns must not hold its slot forever.
 		timeout := min(reg.Timeout, protocol.MaxTTL)
 		defer time.AfterFunc(timeout+max(maxCallDelay, timeout), slot.Release).Stop()
 	}
@@ -434,7 +385,7 @@ func (l *Loader) CallOwn(
 	}
 	outcomes = l.invoke(ctx, reg, ns, keys, own)
 	for i := range outcomes {
-		l.countOutcome(reg, ns, &outcomes[i])
+		l.countOutcome(ctx, reg, ns, &outcomes[i])
 	}
 	return outcomes, nil
 }

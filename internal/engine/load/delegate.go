@@ -35,6 +35,7 @@ func (w *waiter) delegate(taken []*joined) {
 		f.phase, f.delegate = delegated, w.req.Delegate
 		if !hasEnded(f.flight) && w.willWaitFor(f.flight) {
 			f.heardAt = w.local.Clock.Elapsed()
+			f.delegatedTo = w.req.Delegate.Member
 			f.calledAt = cmp.Or(f.calledAt, time.Now())
 			f.batch.markNested() // This node cannot see the reads of the peer's loader.
 			loads = append(loads, protocol.Delegation{
@@ -93,6 +94,15 @@ func (f *flight) undelegateLocked() {
 // isDelegateAliveLocked reports whether a peer is known to be running f.
 func (l *Loader) isDelegateAliveLocked(f *flight) bool {
 	return f.heardAt != 0 && l.local.Clock.Elapsed()-f.heardAt < 2*KeepaliveInterval
+}
+
+// mayHaveLostDelegationLocked reports whether f was last delegated to an earlier request of
+// the same member. That request may have ended before the delegation arrived, for example
+// after StaleTimeout on a slow link. If the delegation did arrive, the member ignores its
+// repetition.
+func (w *waiter) mayHaveLostDelegationLocked(f *flight) bool {
+	d := w.req.Delegate
+	return d != nil && d.Member != 0 && d.Member == f.delegatedTo && !w.ns.CanLoad()
 }
 
 // HandleReport processes the report of the peer with the given incarnation on the
@@ -231,7 +241,7 @@ func (l *Loader) AwaitForPeer(
 	waiting()
 	poll := time.NewTicker(l.local.Timeouts.SilenceTimeout)
 	defer poll.Stop()
-	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < MaxHedgeAfter) {
+	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < MaxClaimWait) {
 		select {
 		case <-f.ctx.Done():
 			return f.result, f.result.Err == nil && !isInvalid(f) && !l.store.Tags.MayCover(&f.result.Entry)

@@ -2,6 +2,7 @@ package load
 
 import (
 	"container/list"
+	"errors"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -38,13 +39,14 @@ func (m Mode) backsOff() bool { return m == Owner || m == Reload }
 type failure struct {
 	flightKey
 	err      error         // nil if the load has returned a withheld value
-	released bool          // see attempts.released
+	released bool          // see claims.released
 	at       time.Duration // end of the load
 	backoff  time.Duration // Options.ErrorBackoff of the process that ran the loader
 	// entry is the version of the key's entry at the time of the failure, or zero
 	// if the key had no entry.
 	entry version.Order
-	size  int64 // approximate memory in bytes
+	asOf  uint64 // see flight.asOf
+	size  int64  // approximate memory in bytes
 }
 
 // backoffEnd returns the time from which the loader may be called again.
@@ -149,8 +151,13 @@ func (l *Loader) recordFailureLocked(f *flight, err error, backoff time.Duration
 	if l.flights[f.flightKey] != f {
 		return
 	}
+	if failed, ok := errors.AsType[*protocol.LoadError](err); ok && failed.Retryable {
+		err = &protocol.LoadError{Member: failed.Member, Err: failed.Err} // A backoff allows no retry.
+	}
 	e, _ := l.store.Head(f.ns, f.key)
-	last := &failure{flightKey: f.flightKey, err: err, at: l.local.Clock.Elapsed(), backoff: backoff, entry: e.Order}
+	last := &failure{
+		flightKey: f.flightKey, err: err, at: l.local.Clock.Elapsed(), backoff: backoff, entry: e.Order, asOf: f.asOf,
+	}
 	if f.claims != nil {
 		last.released = f.claims.released
 	}
@@ -164,9 +171,10 @@ func (l *Loader) lastFailureLocked(key flightKey) *failure {
 	if last == nil {
 		return nil
 	}
-	if e, ok := l.store.Head(key.ns, key.key); last.isExpired(l.local.Clock.Elapsed()) ||
-		(ok && e.Order != last.entry) {
-		// The failure is old, or another member has loaded the key since.
+	e, ok := l.store.Head(key.ns, key.key)
+	loadedElsewhere := ok && e.Order != last.entry
+	mayExistNow := protocol.IsListed(last.err) && l.anyTagDeletedSince(key.ns, last.asOf)
+	if last.isExpired(l.local.Clock.Elapsed()) || loadedElsewhere || mayExistNow {
 		l.failures.remove(key)
 		return nil
 	}

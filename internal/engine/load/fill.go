@@ -22,7 +22,7 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 	for i, f := range flights {
 		l.recordOutcomeLocked(f, &outcomes[i])
 		if outcomes[i].Err == nil {
-			l.endHedgesLocked(f, results[i])
+			l.endSeriesLocked(f, results[i])
 			// Once the load of a Refresh has succeeded, the older loads of the key are
 			// outdated.
 			for f.intent == protocol.RefreshNow && f.superseded != nil {
@@ -51,6 +51,7 @@ func (l *Loader) storeOutcomes(ns *store.Namespace, flights []*flight, outcomes 
 	for i, f := range flights {
 		loaded := &outcomes[i]
 		results[i].Loaded, results[i].Err = loaded, loaded.Err
+		results[i].asOf = f.asOf
 		if protocol.IsAnswer(loaded.Err) { // Remove the old value, but cache nothing.
 			loaded = &protocol.Loaded{Absent: true, TTL: -1, LoadPolicy: loaded.LoadPolicy, Inputs: loaded.Inputs}
 		} else if loaded.Err != nil {
@@ -91,10 +92,6 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 		meta.Extensions = protocol.AsReplacement(meta.Extensions)
 	}
 	switch f.mode {
-	case Bypass:
-		// This node does not know the key's SourceLag period, so no value that is derived
-		// from the result may be cached.
-		meta.LagEnd = max(now, 1)
 	case Reload:
 		meta.LagEnd = protocol.Earlier(meta.LagEnd, l.substituteEnd(f, loaded, now))
 		if setLifetime(e, loaded, meta, now) && l.isValid(f) {

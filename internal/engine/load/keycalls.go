@@ -4,12 +4,10 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -52,41 +50,20 @@ func isUnneeded(c *runningCall) bool {
 	return !slices.ContainsFunc(c.flights, func(f *flight) bool { return !hasEnded(f) })
 }
 
-// isInvalidated reports whether writes have invalidated all flights of c.
-func isInvalidated(c *runningCall) bool {
-	return !slices.ContainsFunc(c.flights, func(f *flight) bool { return !isInvalid(f) })
-}
-
 func (c *runningCall) cancelIfUnneeded() {
 	if isUnneeded(c) {
 		c.cancel()
 	}
 }
 
-// count returns the number of calls that match.
-func (r *runningCalls) count(match func(*runningCall) bool) (n int) {
+// unneeded returns the number of calls whose flights have all ended.
+func (r *runningCalls) unneeded() (n int) {
 	for _, call := range r.calls {
-		if match(call) {
+		if isUnneeded(call) {
 			n++
 		}
 	}
 	return n
-}
-
-// callLimits are the limits on the loader calls for one key.
-type callLimits struct {
-	timeout        time.Duration // LoadTimeout
-	maxInvalidated int           // number of invalidated calls at which further calls wait
-}
-
-// callLimitsOf returns the limits for a load with the context ctx in the cache of reg. A
-// key that is written faster than it loads must leave half of MaxLoads to the other keys.
-func (l *Loader) callLimitsOf(ctx context.Context, reg *store.Registration) callLimits {
-	if peer.ChainFromContext(ctx) != nil { // An invalidated call may be waiting for this load.
-		return callLimits{reg.Timeout, math.MaxInt}
-	}
-	maxLoads := min(reg.LoadSlots.Size(), l.slots.Size())
-	return callLimits{reg.Timeout, max(maxLoads/2, 2)}
 }
 
 // delay returns how long the next call must wait, assuming that no running call
@@ -95,13 +72,12 @@ func (l *Loader) callLimitsOf(ctx context.Context, reg *store.Registration) call
 // Once a call has exceeded the timeout, the loader is presumed to hang and
 // calls back off exponentially. With n calls running, the next call starts
 // 2^(n-1) timeouts after the most recent call.
-func (r *runningCalls) delay(now time.Duration, limits callLimits) time.Duration {
+func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
 	if r == nil {
 		return 0
 	}
-	timeout := limits.timeout
 	if untilOverdue := r.calls[0].start + timeout - now; untilOverdue > 0 {
-		if r.count(isUnneeded) < maxCallsPerKey && r.count(isInvalidated) < limits.maxInvalidated {
+		if r.unneeded() < maxCallsPerKey {
 			return 0
 		}
 		return untilOverdue
@@ -113,20 +89,20 @@ func (r *runningCalls) delay(now time.Duration, limits callLimits) time.Duration
 	return r.calls[len(r.calls)-1].start + min(backoff, limit) - now
 }
 
-func (c *keyCalls) delay(key cacheKey, limits callLimits) time.Duration {
+func (c *keyCalls) delay(key cacheKey, timeout time.Duration) time.Duration {
 	now := c.now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.byKey[key].delay(now, limits)
+	return c.byKey[key].delay(now, timeout)
 }
 
 // wait blocks until the loader may be called for key, or until ctx is done.
-func (c *keyCalls) wait(ctx context.Context, key cacheKey, limits callLimits) error {
+func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration) error {
 	for {
 		now := c.now()
 		c.mu.Lock()
 		calls := c.byKey[key]
-		delay := calls.delay(now, limits)
+		delay := calls.delay(now, timeout)
 		if delay <= 0 {
 			c.mu.Unlock()
 			return nil

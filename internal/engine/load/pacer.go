@@ -1,7 +1,6 @@
 package load
 
 import (
-	"context"
 	"time"
 )
 
@@ -58,14 +57,4 @@ func (p *Pacer) Next() (delay time.Duration, done func()) {
 		return 0, done
 	}
 	return time.Since(p.start), done
-}
-
-// WithinDeadline limits the within parameter of NewPacer to half of the time until
-// the deadline of ctx. A read that may find its key cached then starts in time,
-// even if the reads before it wait for loads that hang.
-func WithinDeadline(ctx context.Context, within time.Duration) time.Duration {
-	if deadline, ok := ctx.Deadline(); ok {
-		return min(within, max(time.Until(deadline)/2, 0))
-	}
-	return within
 }

@@ -3,6 +3,7 @@ package load
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"runtime/pprof"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/brake"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/tracing"
@@ -96,7 +98,7 @@ func (l *Loader) startAt(
 			l.local.Tasks.Leave()
 		}
 		needed := l.prepare(ctx, flights, 0)
-		if len(needed) != 1 || l.calls.delay(needed[0].cacheKey, l.callLimitsOf(ctx, reg)) > 0 {
+		if len(needed) != 1 || l.calls.delay(needed[0].cacheKey, reg.Timeout) > 0 {
 			defer done()
 			l.schedule(ctx, reg, ns, needed, batch)
 			return
@@ -108,21 +110,25 @@ func (l *Loader) startAt(
 	}()
 }
 
-type keepValuesKey struct{}
+type groupcacheKey struct{}
 
-// KeepingValues returns a context for peercache.Start that sets Options.KeepValues.
-func KeepingValues(ctx context.Context) context.Context {
-	return context.WithValue(ctx, keepValuesKey{}, true)
+// ForGroupcache returns a context for peercache.Start that sets Options.Groupcache.
+func ForGroupcache(ctx context.Context) context.Context {
+	return context.WithValue(ctx, groupcacheKey{}, true)
 }
 
-// KeepsValues reports whether ctx comes from KeepingValues.
-func KeepsValues(ctx context.Context) bool { return ctx.Value(keepValuesKey{}) != nil }
+// IsForGroupcache reports whether ctx comes from ForGroupcache.
+func IsForGroupcache(ctx context.Context) bool { return ctx.Value(groupcacheKey{}) != nil }
+
+// AllowsDirectQueries reports whether a call may stop waiting for a load, and run the loader
+// in this process.
+func (l *Loader) AllowsDirectQueries() bool { return !l.groupcache }
 
 // loadContext returns a context that ends after LoadTimeout or when the cache is
 // closed. Apart from profiler labels, it has only the values of caller that a
 // request to a peer would carry, so a loader behaves the same on every member.
 func (l *Loader) loadContext(caller context.Context, reg *store.Registration) (context.Context, context.CancelFunc) {
-	if l.keepValues {
+	if l.groupcache {
 		return context.WithTimeout(task.WithValuesOf(reg.Ctx, caller), reg.Timeout)
 	}
 	ctx := peer.WithChain(reg.Ctx, peer.ChainFromContext(caller))
@@ -151,7 +157,6 @@ func (l *Loader) schedule(
 		l.fail(reg, flights, l.loadError(err))
 		return
 	}
-	limits := l.callLimitsOf(ctx, reg)
 	size, concurrency := 1, Concurrency
 	if batch {
 		size, concurrency = reg.MaxBatchKeys, batchConcurrency
@@ -166,14 +171,14 @@ func (l *Loader) schedule(
 	// If a key must wait because earlier loader calls for it are still running,
 	// wait in a separate goroutine so that the other keys are not delayed.
 	flights = slices.DeleteFunc(flights, func(f *flight) bool {
-		if l.calls.delay(f.cacheKey, limits) <= 0 {
+		if l.calls.delay(f.cacheKey, reg.Timeout) <= 0 {
 			return false
 		}
 		calls.Go(func() {
 			needed, cancel := whileNeeded(ctx, f)
 			defer cancel()
 			l.calls.preempt(f.cacheKey)
-			if err := l.calls.wait(needed, f.cacheKey, limits); err != nil {
+			if err := l.calls.wait(needed, f.cacheKey, reg.Timeout); err != nil {
 				l.fail(reg, []*flight{f}, l.loadError(err))
 				return
 			}
@@ -181,6 +186,19 @@ func (l *Loader) schedule(
 		})
 		return true
 	})
+	// For the same reason, the keys that have used up their share of MaxLoads get
+	// separate calls.
+	var full []*flight
+	flights = slices.DeleteFunc(flights, func(f *flight) bool {
+		isFull := l.shares.isFull(shareKey{reg, f.key})
+		if isFull {
+			full = append(full, f)
+		}
+		return isFull
+	})
+	for part := range slices.Chunk(full, size) {
+		calls.Go(func() { load(part) })
+	}
 	if len(flights) > 1 && isBackground(flights[0]) {
 		(&splitter{Loader: l, caller: ctx, reg: reg, ns: ns, flights: flights}).run()
 		return
@@ -391,7 +409,7 @@ func (l *Loader) call(
 			if loaded.Err != nil && ctx.Err() == context.DeadlineExceeded && wasQueued(called[i]) {
 				loaded.Err = fmt.Errorf("load timed out after queuing at the MaxLoads limit: %w", loaded.Err)
 			}
-			l.countOutcome(reg, ns, loaded)
+			l.countOutcome(ctx, reg, ns, loaded)
 		}
 		l.endCall(call)
 		finish(called, outcome.V)
@@ -413,21 +431,17 @@ func (l *Loader) admit(
 	if reg.LoadSlots != nil || l.slots != nil {
 		needed, cancel := whileNeeded(ctx, flights...)
 		c.leaveQueue = cancel
-		slot = task.NewSlot(needed, reg.LoadSlots, l.slots)
-	}
-	if err := l.acquire(slot, ns, flights); err != nil {
-		ns.Count.LoadErrors.Add(int64(len(flights)))
-		l.fail(reg, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
-		return nil, nil, nil
+		var err error
+		if slot, err = l.acquire(needed, reg, ns, keysOf(flights), flights); err != nil {
+			l.fail(reg, flights, err)
+			return nil, nil, nil
+		}
 	}
 	if err := ctx.Err(); err != nil {
 		l.fail(reg, flights, l.loadError(err))
 	}
 	admitted = l.beginCall(c, flights)
-	keys = make([]string, len(admitted))
-	for i, f := range admitted {
-		keys[i] = f.key
-	}
+	keys = keysOf(admitted)
 	if peer.ChainFromContext(ctx).Contains(ns.Keyspace, keys...) {
 		l.fail(reg, admitted, l.loadError(protocol.ErrLoadCycle))
 		return slot, nil, nil
@@ -436,7 +450,10 @@ func (l *Loader) admit(
 }
 
 // countOutcome counts a result of the loader, and wraps its error in a LoadError.
-func (l *Loader) countOutcome(reg *store.Registration, ns *store.Namespace, loaded *protocol.Loaded) {
+// ctx is the context of the loader call.
+func (l *Loader) countOutcome(
+	ctx context.Context, reg *store.Registration, ns *store.Namespace, loaded *protocol.Loaded,
+) {
 	switch {
 	case loaded.IsMissing():
 		ns.Count.LoadsAbsent.Add(1)
@@ -445,9 +462,15 @@ func (l *Loader) countOutcome(reg *store.Registration, ns *store.Namespace, load
 	default:
 		ns.Count.LoadsOK.Add(1)
 	}
-	if loaded.Err != nil {
-		loaded.Err, loaded.ErrorBackoff = l.orClosed(reg, l.loadError(loaded.Err)), reg.ErrorBackoff
+	if loaded.Err == nil {
+		return
 	}
+	err := &protocol.LoadError{Member: l.local.Name, Err: loaded.Err}
+	_, panicked := errors.AsType[*task.PanicError](err)
+	queryFailed := protocol.IsSourceFailure(err) && !protocol.IsListed(err) && !loaded.Withheld && !panicked
+	err.Retryable = queryFailed && reg.ErrorBackoff == 0 && task.Ended(ctx) == nil
+	loaded.Err = l.orClosed(reg, err)
+	loaded.ErrorBackoff = reg.ErrorBackoff
 }
 
 // registeredLoader returns the cache's Load function, or LoadMany if batch is set.
@@ -489,28 +512,68 @@ func (l *Loader) countRefresh(f *flight, err error) {
 	}
 }
 
-// acquire blocks until MaxLoads allows another loader call. slot is nil if there is no
-// limit.
-func (l *Loader) acquire(slot *task.Slot, ns *store.Namespace, flights []*flight) error {
-	if slot.TryAcquire() {
-		return nil
+// acquire blocks until MaxLoads allows another loader call for keys, or until ctx is done.
+// The call is for the given flights, or for a caller's own loader if there are none. The
+// caller must release the slot.
+func (l *Loader) acquire(
+	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, flights []*flight,
+) (_ *task.Slot, err error) {
+	slot := task.NewSlot(ctx, reg.LoadSlots, l.slots)
+	if flights == nil {
+		slot.Raise(priorityOf(ctx, protocol.WantFresh))
 	}
-	ns.Count.LoadsQueued.Add(1)
-	ns.Count.LoadsWaiting.Add(1)
-	defer ns.Count.LoadsWaiting.Add(-1)
+	waits := false
+	onWait := func() {
+		if !waits {
+			waits = true
+			ns.Count.LoadsQueued.Add(1)
+			ns.Count.LoadsWaiting.Add(1)
+			l.markQueued(flights, slot)
+		}
+	}
+	if size := l.shareOf(ctx, reg); size > 0 {
+		var release func()
+		release, err = l.shares.acquire(ctx, reg, keys, size, onWait)
+		slot.OnRelease(release)
+	}
+	if err == nil && !slot.TryAcquire() {
+		onWait()
+		err = slot.Acquire()
+	}
+	if waits {
+		ns.Count.LoadsWaiting.Add(-1)
+	}
+	if err != nil {
+		slot.Release()
+		ns.Count.LoadErrors.Add(int64(len(keys)))
+		return nil, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err))
+	}
+	return slot, nil
+}
+
+// markQueued records that flights wait for slot.
+func (l *Loader) markQueued(flights []*flight, slot *task.Slot) {
 	l.mu.Lock()
 	for _, f := range flights {
 		if !wasQueued(f) {
 			close(f.queued)
 		}
-		f.phase, f.slot = queued, slot
+		f.phase = queued
+		f.slot = slot
 		slot.Raise(f.priority)
 	}
 	l.mu.Unlock()
 	for _, f := range flights {
 		l.calls.preempt(f.cacheKey)
 	}
-	return slot.Acquire()
+}
+
+func keysOf(flights []*flight) []string {
+	keys := make([]string, len(flights))
+	for i, f := range flights {
+		keys[i] = f.key
+	}
+	return keys
 }
 
 // A loaderCall is one call of a cache's loader. It is guarded by Loader.mu.
@@ -597,8 +660,8 @@ func (l *Loader) invoke(
 		ns.Count.Loading.Add(-count)
 		times, took := ns.Timings.Load(), l.local.Clock.Elapsed()-start
 		times.Add(&times.Loads, took, count)
+		recordQuery(ctx, reg, start, took, err)
 		if err == nil {
-			reg.LoadTimes.Add(took)
 			reg.SourceDown.Store(false)
 		}
 	}()
@@ -609,6 +672,20 @@ func (l *Loader) invoke(
 		reads.apply(&outcomes[i])
 	}
 	return outcomes
+}
+
+// recordQuery adds a loader call with the context ctx to the cache's history.
+func recordQuery(ctx context.Context, reg *store.Registration, start, took time.Duration, err error) {
+	outcome := brake.TimedOut
+	switch ended := task.Ended(ctx); {
+	case err == nil || protocol.IsListed(err):
+		outcome = brake.Succeeded
+	case ended == nil:
+		outcome = brake.Failed
+	case ended == context.Canceled && took < MaxClaimWait:
+		return // An early cancellation says nothing about the source.
+	}
+	reg.Queries.Add(start, start+took, outcome)
 }
 
 func failures(count int, err error) []protocol.Loaded {

@@ -20,12 +20,10 @@ type waiter struct {
 	req   Request
 	began time.Time // start of the request
 	batch *batch    // batch of the flights that this waiter creates, or nil
-	// isRetry is set if the request has started over.
-	isRetry bool
 
 	flights []joined // flights in the order in which they are awaited
 	next    int      // index of the flight that is being awaited
-	// interrupt closes interrupted. Both are nil unless the request is for a claim.
+	// interrupt closes interrupted. Both are nil unless the claim mode is WaitOnly.
 	interrupt   func()
 	interrupted chan struct{}
 	// delegateErr is set if a delegation could not be sent to the requester.
@@ -44,46 +42,44 @@ type joined struct {
 }
 
 // join returns the flight for key, creating it if necessary. The caller becomes
-// a waiter and must call leave. During a backoff, join returns a nil flight and
-// the error of the last load. If a requested refresh is not due, it returns a
-// nil flight and a nil error. It never returns the flight avoid. b is nil unless
+// a waiter and must call leave. If the request needs no flight, join returns nil and
+// the key's result: the error of the last load during a backoff, or an empty result
+// for a refresh that is not due. It never returns the flight avoid. b is nil unless
 // the request is for a claim.
-func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, error) {
+func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 	l, ctx, key, req, intent := w.Loader, w.ctx, k.cacheKey, &w.req, w.req.Policy.Intent
 	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
-		return nil, nil
+		return nil, Result{}
 	}
 	if b != nil && ctx.Err() != nil {
-		return nil, ctx.Err()
+		return nil, Result{Err: ctx.Err()}
 	} else if b != nil && l.local.Ctx.Err() != nil {
-		return nil, protocol.ErrClosed
+		return nil, Result{Err: protocol.ErrClosed}
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if f := w.resumeLocked(k, b); f != nil {
-		return f, nil
-	}
 	f := l.flights[k]
 	var notBefore time.Duration
 	var err error
 	if b != nil {
-		err = l.checkBidLocked(k, f, b)
+		err = w.checkBidLocked(k, f, b)
 	} else if req.Mode.backsOff() {
 		notBefore, err = l.checkBackoffLocked(k, intent)
 	}
 	if err != nil {
-		return nil, err
+		return nil, Result{Err: err}
 	}
-	if f == nil || f == avoid || (l.heldLocked(f, b) == nil && w.mustOverlapLocked(f, b)) {
+	if f == nil || f == avoid || w.mustOverlapLocked(f) {
 		if b != nil && !b.Mode.MayClaim() {
-			return nil, protocol.ErrUnclaimed
+			w.interrupt()
+			return nil, Result{Unclaimed: true}
 		}
 		// If two loads overlap, the store keeps the value of the load that started last.
 		superseded := f
 		f = l.newFlightLocked(k, intent)
 		f.notBefore, f.superseded, l.flights[k] = notBefore, superseded, f
-		if superseded != nil && w.mustHedgeLocked(superseded) {
-			l.hedgeLocked(superseded, f)
+		if superseded != nil && w.isTooOldLocked(superseded) {
+			l.extendSeriesLocked(superseded, f)
 		}
 		if f.overlaps() < MaxOverlappingBatches {
 			f.batch = w.batch
@@ -104,36 +100,30 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, error) {
 		f.order.Load = l.local.HLC.Next()
 		f.asOf = f.order.Load.Time
 	}
-	f.maxTimeout = max(f.maxTimeout, req.Policy.HedgeAfter)
+	f.maxAge = max(f.maxAge, req.Policy.MaxLoadAge)
 	f.unattended = f.unattended || intent == protocol.RefreshIfDue
 	f.replacesValue = f.replacesValue || intent.IsRefresh() || intent == protocol.HaveFallback
 	l.addWaiterLocked(ctx, f, intent)
 	if b != nil && f.claims != nil {
 		l.addBidLocked(f, b)
 	}
-	return f, nil
+	return f, Result{}
 }
 
 // mustOverlapLocked reports whether the request must start a second flight instead of
-// waiting for f. b is nil unless the request is for a claim.
-func (w *waiter) mustOverlapLocked(f *flight, b *bid) bool {
+// waiting for f.
+func (w *waiter) mustOverlapLocked(f *flight) bool {
 	intent := w.req.Policy.Intent
 	if intent == protocol.RefreshNow && (f.intent != intent || f.phase >= running) {
 		return true // A Refresh needs a loader call that starts after the request.
 	}
-	if f.mode == Bypass && b.began() >= f.claims.first.arrived {
-		return true // The key may have been written between the start of f and the call.
-	}
-	if limit := w.otherKindLimit(f); limit > 0 && time.Since(f.created) >= limit {
-		return true
-	}
-	return w.mustHedgeLocked(f) || w.mayLoadDeletedTagLocked(f) || w.mayDeadlockLocked(f)
+	return w.isTooOldLocked(f) || w.mayLoadDeletedTagLocked(f) || w.mayDeadlockLocked(f)
 }
 
 // await starts or delegates the loads that are not in progress. It then waits for
 // each flight and leaves it.
 func (w *waiter) await() []Result {
-	if w.req.Policy.Claim != nil {
+	if w.req.Policy.HasOwnLoader() {
 		w.grant()
 	} else {
 		w.take(nil)
@@ -144,8 +134,8 @@ func (w *waiter) await() []Result {
 	for ; w.next < len(w.flights); w.next++ {
 		f, r := &w.flights[w.next], &results[w.next]
 		switch limit := w.req.Policy.StaleTimeout; {
-		case f.bid != nil && (f.bid.Mode == protocol.ClaimOnly || f.bid.Mode == protocol.ResultOnly):
-			r.Err = protocol.ErrUnclaimed
+		case f.bid != nil && f.bid.Mode == protocol.ClaimOnly:
+			r.Unclaimed = true
 		case w.req.Policy.Intent == protocol.RefreshIfDue && w.runsWithoutWaiter(f):
 		case limit > 0:
 			bounded, cancel := context.WithDeadline(w.ctx, f.created.Add(limit))
@@ -193,7 +183,7 @@ func (w *waiter) take(held *joined) bool {
 	for i := w.next; i < len(w.flights); i++ {
 		f := &w.flights[i]
 		leavesToDelegate := f != held && w.req.Policy.Intent == protocol.RefreshIfDue &&
-			w.isDelegateAliveLocked(f.flight)
+			w.isDelegateAliveLocked(f.flight) && !w.mayHaveLostDelegationLocked(f.flight)
 		if hasEnded(f.flight) || leavesToDelegate {
 			continue
 		}
@@ -242,13 +232,13 @@ func (f *flight) takeToken() bool {
 // A load that cannot finish in time would waste a slot, so the margin is the
 // duration of the fastest recent load. The margin also leaves time for the
 // error to reach a remote caller, which would otherwise see only a timeout.
-func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
+func (w *waiter) shedMargin(total time.Duration) time.Duration {
 	margin := min(total/10, maxReplyMargin)
-	if reg := ns.Loader(); reg != nil {
+	if reg := w.ns.Loader(); reg != nil {
 		// If even the fastest load exceeds the deadline, do not shed early. The
 		// loads are still useful, because their values are stored for later
 		// requests.
-		if fastest := reg.LoadTimes.Min(); fastest < total-margin {
+		if fastest := reg.Queries.Summarize(w.local.Clock.Elapsed(), total).Fastest; fastest < total-margin {
 			margin = max(margin, fastest)
 		}
 	}
@@ -262,27 +252,20 @@ func (w *waiter) shedTimer() <-chan time.Time {
 	if !ok {
 		return nil
 	}
-	return time.After(time.Until(deadline) - shedMargin(w.ns, deadline.Sub(w.began)))
+	return time.After(time.Until(deadline) - w.shedMargin(deadline.Sub(w.began)))
 }
 
 // wait waits for the flight f to end. If the load is neither running nor
 // delegated at some point, wait starts or delegates it.
 func (w *waiter) wait(ctx context.Context, f *joined) Result {
 	var nested, answered, invalidated <-chan struct{}
-	var blocked, checkInvalid, shed <-chan time.Time
+	var blocked, shed <-chan time.Time
 	enqueued := f.queued
 	if f.bid != nil {
 		answered = f.bid.answered
-		if !isClosed(answered) && !hasEnded(f.flight) {
-			f.bid.NotifyWait()
-		}
 	}
-	if f.claims == nil || w.req.Policy.Intent == protocol.RefreshNow { // See checkClaims otherwise.
+	if w.req.Policy.Intent == protocol.RefreshNow { // A Refresh needs a result that is stored.
 		invalidated = f.invalidated
-	}
-	hedge := w.hedgeTimer(f.flight)
-	if limit := w.otherKindLimit(f.flight); limit > 0 {
-		blocked = time.After(limit - time.Since(f.created))
 	}
 	if w.mayDeadlockWith(f.flight) {
 		nested = f.batch.nested
@@ -294,22 +277,11 @@ func (w *waiter) wait(ctx context.Context, f *joined) Result {
 		select {
 		case <-f.ctx.Done():
 		case <-answered:
-			return Result{Err: f.bid.answer}
+			return f.bid.answer
 		case <-invalidated:
-			if w.req.Policy.Intent == protocol.RefreshNow { // A Refresh needs a result that is stored.
-				return Result{Err: errInvalidated}
-			}
-			slowAfter := protocol.Earlier(MaxHedgeAfter, w.req.Policy.HedgeAfter/2)
-			invalidated, checkInvalid = nil, time.After(slowAfter-time.Since(w.began))
-		case <-checkInvalid:
-			if w.mustLeaveInvalid(f.flight) {
-				return Result{Err: errShed}
-			}
-			checkInvalid = time.After(KeepaliveInterval)
-		case <-hedge:
-			return Result{blockedBy: f.flight}
+			return Result{Err: errInvalidated}
 		case <-w.interrupted:
-			return Result{Err: protocol.ErrUnclaimed}
+			return Result{Unclaimed: true}
 		case <-enqueued:
 			enqueued, shed = nil, w.shedTimer()
 		case <-shed:
@@ -329,7 +301,7 @@ func (w *waiter) wait(ctx context.Context, f *joined) Result {
 		case <-blocked:
 			return Result{blockedBy: f.flight}
 		case <-f.token:
-			if w.req.Policy.Claim != nil {
+			if w.req.Policy.HasOwnLoader() {
 				w.end(f.flight, Result{Err: errShed}) // A claim needs a new flight.
 			} else if !w.take(f) {
 				f.returnToken()

@@ -14,10 +14,12 @@ const (
 type Arena struct {
 	pool *sync.Pool
 
-	mu      sync.Mutex
-	results []Result // its length is 0 unless it is in use
-	free    [][]byte // buffers that are not in use
-	used    [][]byte // buffers that Release makes available again
+	mu       sync.Mutex
+	results  []Result     // its length is 0 unless it is in use
+	states   []fetchState // likewise
+	progress []callState  // likewise
+	free     [][]byte     // buffers that are not in use
+	used     [][]byte     // buffers that Release makes available again
 }
 
 // NewArena returns an Arena for Options.Arena. The caller must call Release.
@@ -31,6 +33,10 @@ func (rd *Reader) NewArena() *Arena {
 // Release recycles the arena. The results of the reads that used it, including
 // their encoded values, become invalid.
 func (a *Arena) Release() {
+	clear(a.progress)
+	a.progress = a.progress[:0]
+	clear(a.states)
+	a.states = a.states[:0]
 	clear(a.results)
 	a.results, a.free = a.results[:0], append(a.free, a.used...)
 	clear(a.used)
@@ -45,11 +51,36 @@ func (a *Arena) newResults(n int) []Result {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if len(a.results) > 0 || cap(a.results) < n {
-		a.results = make([]Result, n)
+	return reuse(&a.results, n)
+}
+
+// newStates returns n zeroed states.
+func (a *Arena) newStates(n int) []fetchState {
+	if a == nil || n > maxArenaKeys {
+		return make([]fetchState, n)
 	}
-	a.results = a.results[:n]
-	return a.results
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return reuse(&a.states, n)
+}
+
+// newProgress returns n zeroed states.
+func (a *Arena) newProgress(n int) []callState {
+	if a == nil || n > maxArenaKeys {
+		return make([]callState, n)
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return reuse(&a.progress, n)
+}
+
+// reuse sets *s to n zeroed elements, and returns it. It allocates if *s is in use.
+func reuse[T any](s *[]T, n int) []T {
+	if len(*s) > 0 || cap(*s) < n {
+		*s = make([]T, n)
+	}
+	*s = (*s)[:n]
+	return *s
 }
 
 // takeBuffer returns an empty buffer, which may be nil.

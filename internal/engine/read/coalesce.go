@@ -5,15 +5,17 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
-// fetchStripes is the number of independently locked parts (stripes) into which
+// queueStripes is the number of independently locked parts (stripes) into which
 // a coalescer's state is split.
-const fetchStripes = 64
+const queueStripes = 64
 
 // maxQueueTime is the time after which callers overtake a request that is waiting for a
 // load. That load may be outdated for them, or its result may not be cached. They would
@@ -32,132 +34,150 @@ func (rd *Reader) mayOvertake(shard int) bool {
 	return rd.peers.HasSpareCalls(rd.local.View.Load().Primary(shard))
 }
 
-// A coalescer merges concurrent remote reads of the same key. Callers that arrive
-// while a request is in flight share the next request. That request is sent when the
-// current request finishes, or after queueTime if the current request waits for a load.
+// A coalescer merges concurrent remote reads of the same key. The reads that arrive while a
+// request is in flight form a cohort, and share the next request. That request is sent when
+// the current request finishes, or after queueTime if the current request waits for a load.
 //
-// Unlike in singleflight, a caller never joins a request that has already been
-// sent, because the response could predate a write that the caller has
-// observed. Only the timeout of a load is also returned to the queued callers.
+// Unlike in singleflight, a read never joins a request that has already been sent, because
+// the response could predate a write that its caller has observed. Only the timeout of a
+// load is also returned to the queued reads.
 type coalescer struct {
-	local       *local.Member
-	mayOvertake func(shard int) bool
-	stripes     [fetchStripes]fetchStripe
+	local   *local.Member
+	reader  coalescerUser
+	stripes [queueStripes]queueStripe
 }
 
-type fetchStripe struct {
+// A coalescerUser is the part of a Reader that a coalescer needs.
+type coalescerUser interface {
+	mayOvertake(shard int) bool
+	dropClaims(ns *store.Namespace, results ...Result)
+}
+
+type queueStripe struct {
 	mu sync.Mutex
-	// byKey holds the keys that have a request in flight. It is guarded by mu.
-	byKey  map[fetchKey]inFlight
+	// byKey holds the keys that have a request in flight.
+	byKey  map[queueKey]inFlight
 	lastID uint64
 	_      [40]byte // padding to fill a cache line
 }
 
-// inFlight is the state of a key that has a request in flight.
-type inFlight struct {
-	id uint64 // identifies the current request, which is the latest that has been sent
-	// next is the request to send after the current request, or nil if no
-	// caller is waiting.
-	next *sharedFetch
-	// loading reports whether the owner is loading the key for the current
-	// request.
-	loading bool
-}
-
-type fetchKey struct {
+// A queueKey identifies the reads that can share a request.
+type queueKey struct {
 	flightKey
-	load   bool
-	intent protocol.Intent
+	reg  *store.Registration
+	tags protocol.Tags // see protocol.ClaimRequest
+	mode mode
 	// nested is set for the reads of loaders. They must not queue behind a request that
 	// waits for their own batch.
 	nested bool
-	near   bool // whether the callers can handle ErrLookAgain
+	near   bool // whether the reads can handle LookAgain
 }
 
-// A fetchFunc sends a request. spent is how long its callers have already waited for a
-// load. kept reports whether this process can now answer the read from its own memory.
-type fetchFunc func(ctx context.Context, spent time.Duration) (r Result, kept bool)
+// inFlight is the state of a key that has a request in flight.
+type inFlight struct {
+	id      uint64  // identifies the current request, which is the latest that has been sent
+	next    *cohort // reads that have arrived since, or nil
+	loading bool    // whether the current request has waited for a load
+}
 
-// A sharedFetch is a request shared by the callers that arrived while the
-// previous request for the key was in flight.
-type sharedFetch struct {
-	run  fetchFunc
-	done chan struct{}
-	// spent is how long the request has waited before it has overtaken the previous
-	// request. It is guarded by fetchStripe.mu until the request is sent.
-	spent time.Duration
+// A turn is the right to send the current request for a key. Its holder must call
+// coalescer.finish.
+type turn struct {
+	key    queueKey
+	shard  int
+	id     uint64 // 0 if no read queues behind the request
+	ticket Ticket
 
-	result Result // read-only once done is closed
+	// The remaining fields are set if the request is for a cohort.
+	cohort  *cohort
+	callers int           // number of reads that are still waiting
+	spent   time.Duration // how long they have already waited for a load
+}
 
-	// prevLoading is closed when the previous request starts waiting for a
-	// load.
+// A fetchFunc gets the answer for a cohort, and finishes the turn.
+type fetchFunc func(ctx context.Context, t *turn) Result
+
+// A cohort is a set of reads that share their requests. No read joins after the first
+// request has been sent, so any answer is recent enough for all of them.
+type cohort struct {
+	key   queueKey
+	shard int
+	// prevLoading is closed when the previous request starts waiting for a load.
 	prevLoading chan struct{}
-	// waiters is the number of callers still waiting. It is guarded by
-	// fetchStripe.mu.
-	waiters int
-	// callers holds the context of every caller that has joined, until the
-	// request is sent. It is guarded by fetchStripe.mu.
-	callers []context.Context
-	// ctx carries the values of the first caller's context, but not its
-	// deadline or cancellation. It is immutable.
-	ctx context.Context
-	// cancel cancels the request, and is nil until the request is sent. It is
-	// guarded by fetchStripe.mu.
-	cancel context.CancelFunc
+	loading     atomic.Bool // whether the cohort's own request waits for a load
+
+	// The remaining fields are guarded by queueStripe.mu.
+	reads   []*queuedRead // may include reads that have left
+	present int           // number of reads that have not left
+	spent   time.Duration
+	cancel  context.CancelFunc // cancels the request; nil until it is sent
 }
 
-func newCoalescer(member *local.Member, mayOvertake func(shard int) bool) *coalescer {
-	fs := &coalescer{local: member, mayOvertake: mayOvertake}
-	for i := range fs.stripes {
-		fs.stripes[i].byKey = make(map[fetchKey]inFlight)
+// A queuedRead is a read in a cohort.
+type queuedRead struct {
+	ctx    context.Context
+	run    fetchFunc
+	cohort *cohort
+
+	// The remaining fields are guarded by queueStripe.mu until left is closed.
+	hasLeft bool
+	left    chan struct{}
+	result  Result
+}
+
+func newCoalescer(member *local.Member, reader coalescerUser) *coalescer {
+	c := &coalescer{local: member, reader: reader}
+	for i := range c.stripes {
+		c.stripes[i].byKey = make(map[queueKey]inFlight)
 	}
-	return fs
+	return c
 }
 
-func (fs *coalescer) stripe(shard int) *fetchStripe { return &fs.stripes[shard%fetchStripes] }
-
-// tryStart marks key as having a request in flight. It returns false if there
-// already is such a request. If it returns true, the caller must send the
-// request and then call finish with the returned ID.
-func (fs *coalescer) tryStart(shard int, key fetchKey) (id uint64, ok bool) {
-	s := fs.stripe(shard)
+// lock locks and returns the stripe of a shard.
+func (c *coalescer) lock(shard int) *queueStripe {
+	s := &c.stripes[shard%queueStripes]
 	s.mu.Lock()
+	return s
+}
+
+// tryStart gives the caller the turn t, unless the key has a request in flight.
+func (c *coalescer) tryStart(t *turn) bool {
+	s := c.lock(t.shard)
 	defer s.mu.Unlock()
-	if _, busy := s.byKey[key]; busy {
-		return 0, false
+	if _, busy := s.byKey[t.key]; busy {
+		return false
 	}
-	return s.startLocked(key), true
+	t.id = s.startLocked(t.key)
+	return true
 }
 
 // startLocked records a new current request for key, and returns its ID.
-func (s *fetchStripe) startLocked(key fetchKey) uint64 {
+func (s *queueStripe) startLocked(key queueKey) uint64 {
 	s.lastID++
 	s.byKey[key] = inFlight{id: s.lastID}
 	return s.lastID
 }
 
-// finish marks a request as complete. If it is the current request for key, finish
-// sends the next request if any caller is still waiting for it. If the result r has
-// been kept in this process, these callers get ErrLookAgain instead. If r is the
-// timeout of a load, they get r, so that they do not wait for LoadTimeout twice.
-func (fs *coalescer) finish(shard int, key fetchKey, id uint64, r Result, kept bool) {
-	s := fs.stripe(shard)
-	s.mu.Lock()
+// finish ends a turn whose result is r. If its request is still the current request, finish
+// sends the request of the next cohort. If r has been kept in this process, that cohort is
+// told to look again instead. If r is the timeout of a load, the cohort gets r, so that it
+// does not wait for LoadTimeout twice.
+func (c *coalescer) finish(t *turn, r *Result, kept bool) {
+	s := c.lock(t.shard)
 	defer s.mu.Unlock()
-	current := s.byKey[key]
-	if current.id != id {
+	switch current, busy := s.byKey[t.key]; {
+	case !busy || current.id != t.id:
+		return
+	case current.next == nil:
+	case t.key.near && kept:
+		current.next.answerLocked(Result{LookAgain: true})
+	case isLoadTimeout(r.Err) && t.key.mode.claim == protocol.NoClaim:
+		current.next.answerLocked(*r)
+	default:
+		c.sendLocked(s, current.next)
 		return
 	}
-	if key.near && kept {
-		r = Result{Err: ErrLookAgain}
-	}
-	if current.next != nil && (r.Err == ErrLookAgain || isLoadTimeout(r.Err)) {
-		delete(s.byKey, key)
-		current.next.result = r
-		close(current.next.done)
-		return
-	}
-	fs.startNextLocked(s, shard, key)
+	delete(s.byKey, t.key)
 }
 
 // isLoadTimeout reports whether err is the timeout of a load. It is false for a load that
@@ -167,117 +187,173 @@ func isLoadTimeout(err error) bool {
 		!errors.Is(err, protocol.ErrLoadQueued)
 }
 
-// markLoading records that the request in flight for key is waiting for a load.
-func (fs *coalescer) markLoading(shard int, key fetchKey) {
-	s := fs.stripe(shard)
-	s.mu.Lock()
+// setLoading records whether the request of t is waiting for a load.
+func (c *coalescer) setLoading(t *turn, loading bool) {
+	if t.cohort != nil {
+		t.cohort.loading.Store(loading)
+	}
+	s := c.lock(t.shard)
 	defer s.mu.Unlock()
-	u, busy := s.byKey[key]
-	if !busy || u.loading {
+	current, busy := s.byKey[t.key]
+	if !loading || !busy || current.id != t.id || current.loading {
 		return
 	}
-	u.loading = true
-	s.byKey[key] = u
-	if u.next != nil {
-		close(u.next.prevLoading)
+	current.loading = true
+	s.byKey[t.key] = current
+	if current.next != nil {
+		close(current.next.prevLoading)
 	}
 }
 
-func (fs *coalescer) startNextLocked(s *fetchStripe, shard int, key fetchKey) {
-	f := s.byKey[key].next
-	if f == nil || !f.hasLiveWaiter() {
-		delete(s.byKey, key)
-		return
-	}
-	id := s.startLocked(key)
-	f.callers = nil
-	var ctx context.Context
-	ctx, f.cancel = context.WithCancel(f.ctx)
-	if !fs.local.Go(func(nodeCtx context.Context) {
-		stop := context.AfterFunc(nodeCtx, f.cancel)
-		defer stop()
-		var kept bool
-		f.result, kept = f.run(ctx, f.spent)
-		f.cancel()
-		if nodeCtx.Err() != nil {
-			f.result, kept = Result{Err: protocol.ErrClosed}, false
+// join adds a read to the next cohort for key. The caller must call await until it has
+// a result.
+func (c *coalescer) join(ctx context.Context, shard int, key queueKey, run fetchFunc) *queuedRead {
+	s := c.lock(shard)
+	defer s.mu.Unlock()
+	current, busy := s.byKey[key]
+	if current.next == nil || current.next.present == 0 {
+		current.next = &cohort{key: key, shard: shard, prevLoading: make(chan struct{})}
+		s.byKey[key] = current
+		if current.loading {
+			close(current.next.prevLoading)
 		}
-		close(f.done)
-		fs.finish(shard, key, id, f.result, kept)
-	}) {
-		f.cancel()
-		f.result = Result{Err: protocol.ErrClosed}
-		close(f.done)
-		delete(s.byKey, key)
 	}
+	co := current.next
+	q := &queuedRead{ctx: ctx, run: run, cohort: co, left: make(chan struct{})}
+	co.reads = append(co.reads, q)
+	co.present++
+	if !busy { // The previous request has finished since the caller's tryStart.
+		c.sendLocked(s, co)
+	}
+	return q
 }
 
-// hasLiveWaiter reports whether any caller waiting for f has a context that is
-// not done. Callers may have been cancelled together with the previous request
-// without having returned yet. This check avoids sending a request for them.
-func (f *sharedFetch) hasLiveWaiter() bool {
-	return f.waiters > 0 &&
-		slices.ContainsFunc(f.callers, func(ctx context.Context) bool { return ctx.Err() == nil })
-}
-
-// joinNext waits for the next request for key and returns its result. The next
-// request uses the run function passed by the first caller that joined. It is
-// cancelled when all of its callers have returned.
-func (fs *coalescer) joinNext(ctx context.Context, shard int, key fetchKey, run fetchFunc) Result {
-	s := fs.stripe(shard)
-	s.mu.Lock()
-	u, busy := s.byKey[key]
-	f := u.next
-	if f == nil {
-		f = &sharedFetch{
-			run:         run,
-			done:        make(chan struct{}),
-			prevLoading: make(chan struct{}),
-			ctx:         context.WithoutCancel(ctx),
-		}
-		u.next = f
-		s.byKey[key] = u
-		if u.loading {
-			close(f.prevLoading)
-		}
+// await returns the result of q, which is an error if ctx is done. It returns false if
+// limit passes first, unless limit is 0.
+func (c *coalescer) await(ctx context.Context, q *queuedRead, limit time.Duration) (Result, bool) {
+	co := q.cohort
+	prevLoading := co.prevLoading
+	var expired, overtake <-chan time.Time
+	var delay time.Duration
+	if limit != 0 {
+		expired = time.After(limit)
 	}
-	f.waiters++
-	f.callers = append(f.callers, ctx)
-	// The previous request finished after the caller's tryStart, so send this
-	// request now.
-	if !busy {
-		fs.startNextLocked(s, shard, key)
-	}
-	s.mu.Unlock()
-
-	prevLoading := f.prevLoading
-	var overtake <-chan time.Time
-	var loadingSince time.Time
-	for ctx.Err() == nil {
+	for {
 		select {
-		case <-f.done:
-			return f.result
+		case <-q.left:
+			return q.result, true
+		case <-expired:
+			return Result{}, false
 		case <-ctx.Done():
-		case <-prevLoading:
-			prevLoading, loadingSince = nil, time.Now()
-			overtake = time.After(queueTime(timeoutOf(ctx)))
-		case <-overtake:
-			if !fs.mayOvertake(shard) {
-				continue
-			}
-			s.mu.Lock()
-			if s.byKey[key].next == f {
-				f.spent = time.Since(loadingSince)
-				fs.startNextLocked(s, shard, key)
-			}
+			s := c.lock(co.shard)
+			q.leaveLocked(Result{Err: ctx.Err()})
 			s.mu.Unlock()
+		case <-prevLoading:
+			prevLoading = nil
+			delay = queueTime(timeoutOf(ctx))
+			overtake = time.After(delay)
+		case <-overtake:
+			c.overtake(co, delay)
 		}
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	f.waiters--
-	if f.waiters == 0 && f.cancel != nil {
-		f.cancel()
+}
+
+// overtake sends the request of co, which has waited for the given time behind a load,
+// unless the request has already been sent.
+func (c *coalescer) overtake(co *cohort, waited time.Duration) {
+	if !c.reader.mayOvertake(co.shard) {
+		return
 	}
-	return Result{Err: ctx.Err()}
+	s := c.lock(co.shard)
+	defer s.mu.Unlock()
+	if s.byKey[co.key].next == co {
+		co.spent = waited
+		c.sendLocked(s, co)
+	}
+}
+
+// sendLocked makes the request of co, the next cohort of its key, the current request.
+func (c *coalescer) sendLocked(s *queueStripe, co *cohort) {
+	if !c.requestLocked(co, s.startLocked(co.key)) {
+		delete(s.byKey, co.key)
+	}
+}
+
+// requestLocked sends a request for co in the turn with the given ID. It returns false if no
+// read needs the request. The request has the parameters and the context values of the
+// read with the latest deadline, and is canceled when all reads have left.
+func (c *coalescer) requestLocked(co *cohort, id uint64) bool {
+	reads := co.waitingLocked()
+	if len(reads) == 0 {
+		return false
+	}
+	leader := reads[0]
+	t := &turn{key: co.key, shard: co.shard, id: id, cohort: co, callers: len(reads), spent: co.spent}
+	ctx, cancel := context.WithCancel(context.WithoutCancel(leader.ctx))
+	co.cancel = cancel
+	started := c.local.Go(func(context.Context) {
+		defer cancel()
+		c.deliver(co, leader.run(ctx, t))
+	})
+	if !started {
+		co.answerLocked(Result{Err: protocol.ErrClosed})
+	}
+	return started
+}
+
+// deliver passes the answer r to the reads of co. If r is a claim, each attempt goes to one
+// read, and the other reads share another request.
+func (c *coalescer) deliver(co *cohort, r Result) {
+	s := c.lock(co.shard)
+	defer s.mu.Unlock()
+	if r.claim == nil {
+		co.answerLocked(r)
+		return
+	}
+	rest := *r.claim
+	reads := co.waitingLocked()
+	for _, q := range reads[:min(rest.Count, len(reads))] {
+		q.leaveLocked(Result{claim: &protocol.Claim{Owner: rest.Owner, First: rest.First, Count: 1}, cohort: co})
+		rest.First++
+		rest.Count--
+	}
+	c.reader.dropClaims(co.key.ns, Result{claim: &rest})
+	c.requestLocked(co, 0)
+}
+
+// waitingLocked returns the reads of co that still need an answer, latest deadline first.
+// A read may have been canceled without having left yet.
+func (co *cohort) waitingLocked() []*queuedRead {
+	co.reads = slices.DeleteFunc(co.reads, func(q *queuedRead) bool { return q.hasLeft || q.ctx.Err() != nil })
+	never := time.Now().Add(protocol.MaxTTL)
+	deadlineOf := func(q *queuedRead) time.Time {
+		if deadline, ok := q.ctx.Deadline(); ok {
+			return deadline
+		}
+		return never
+	}
+	slices.SortStableFunc(co.reads, func(a, b *queuedRead) int { return deadlineOf(b).Compare(deadlineOf(a)) })
+	return co.reads
+}
+
+// answerLocked gives r to the reads that have not left.
+func (co *cohort) answerLocked(r Result) {
+	for _, q := range co.reads {
+		q.leaveLocked(r)
+	}
+}
+
+// leaveLocked takes q out of its cohort with the result r, unless it has already left.
+func (q *queuedRead) leaveLocked(r Result) {
+	if q.hasLeft {
+		return
+	}
+	q.hasLeft = true
+	q.result = r
+	close(q.left)
+	co := q.cohort
+	co.present--
+	if co.present == 0 && co.cancel != nil {
+		co.cancel()
+	}
 }

@@ -13,16 +13,18 @@ import (
 	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // A coalescerFixture is a coalescer with one request in flight and several
 // callers queued behind it.
 type coalescerFixture struct {
 	coalescer *coalescer
-	key       fetchKey
-	first     uint64       // ID of the request in flight
+	first     turn         // of the request in flight
 	requests  atomic.Int64 // number of requests sent for the queued callers
 	results   chan Result
+	claim     *protocol.Claim // if not nil, the answer to the first of these requests
+	dropped   int             // number of dropped attempts
 }
 
 const coalescedCallers = 5
@@ -32,27 +34,56 @@ func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 		local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 5 * time.Second},
 	)
 	t.Cleanup(member.Tasks.Close)
-	c := &coalescerFixture{
-		coalescer: newCoalescer(member, func(int) bool { return true }),
-		results:   make(chan Result, coalescedCallers),
-	}
-	c.first, _ = c.coalescer.tryStart(0, c.key)
+	c := &coalescerFixture{results: make(chan Result, coalescedCallers)}
+	c.coalescer = newCoalescer(member, c)
+	require.True(t, c.coalescer.tryStart(&c.first))
 	require.True(t, c.isBusy())
 	for range coalescedCallers {
+		q := c.coalescer.join(ctx, 0, queueKey{}, c.fetch)
 		go func() {
-			c.results <- c.coalescer.joinNext(ctx, 0, c.key, func(context.Context, time.Duration) (Result, bool) {
-				c.requests.Add(1)
-				return resultOf(protocol.Entry{Value: []byte("new")}), false
-			})
+			r, _ := c.coalescer.await(ctx, q, 0)
+			c.results <- r
 		}()
 	}
 	synctest.Wait()
 	return c
 }
 
-func (c *coalescerFixture) isBusy() bool {
-	_, started := c.coalescer.tryStart(0, c.key)
-	return !started
+func (c *coalescerFixture) fetch(_ context.Context, t *turn) Result {
+	r := resultOf(protocol.Entry{Value: []byte("new")})
+	if c.requests.Add(1) == 1 && c.claim != nil {
+		r = Result{claim: c.claim}
+	}
+	c.coalescer.finish(t, &r, false)
+	return r
+}
+
+func (c *coalescerFixture) mayOvertake(int) bool { return true }
+
+func (c *coalescerFixture) dropClaims(_ *store.Namespace, results ...Result) {
+	c.dropped += results[0].claim.Count
+}
+
+func (c *coalescerFixture) isBusy() bool { return !c.coalescer.tryStart(new(turn)) }
+
+func TestEachAttemptGoesToOneCaller(t *testing.T) {
+	for _, attempts := range []int{1, coalescedCallers, coalescedCallers + 2} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCoalescerFixture(t.Context(), t)
+			c.claim = &protocol.Claim{First: 100, Count: attempts}
+			c.coalescer.finish(&c.first, &Result{}, false)
+			synctest.Wait()
+			held := make(map[uint64]bool)
+			for range coalescedCallers {
+				if r := <-c.results; !r.Found {
+					require.False(t, held[r.claim.First])
+					held[r.claim.First] = true
+				}
+			}
+			require.Len(t, held, min(attempts, coalescedCallers))
+			require.Equal(t, attempts-len(held), c.dropped)
+		})
+	}
 }
 
 // Queued callers must not use the request in flight, because its response may
@@ -61,7 +92,7 @@ func TestCallersShareTheNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)
 		require.Zero(t, c.requests.Load())
-		c.coalescer.finish(0, c.key, c.first, resultOf(protocol.Entry{Value: []byte("old")}), false)
+		c.coalescer.finish(&c.first, new(resultOf(protocol.Entry{Value: []byte("old")})), false)
 		for range coalescedCallers {
 			require.Equal(t, "new", string((<-c.results).Entry.Value))
 		}
@@ -73,7 +104,7 @@ func TestCallersShareTheNextRequest(t *testing.T) {
 func TestCallersDoNotShareAnEarlierError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)
-		c.coalescer.finish(0, c.key, c.first, Result{Err: &protocol.LoadError{Err: errors.New("no rows")}}, false)
+		c.coalescer.finish(&c.first, &Result{Err: &protocol.LoadError{Err: errors.New("no rows")}}, false)
 		for range coalescedCallers {
 			require.NoError(t, (<-c.results).Err)
 		}
@@ -85,7 +116,7 @@ func TestCallersOvertakeOnlyARequestThatWaitsForALoad(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)
 		time.Sleep(time.Minute)
 		require.Empty(t, c.results)
-		c.coalescer.markLoading(0, c.key)
+		c.coalescer.setLoading(&c.first, true)
 		for range coalescedCallers {
 			require.Equal(t, "new", string((<-c.results).Entry.Value))
 		}
@@ -93,7 +124,7 @@ func TestCallersOvertakeOnlyARequestThatWaitsForALoad(t *testing.T) {
 
 		synctest.Wait()
 		require.False(t, c.isBusy(), "start another request")
-		c.coalescer.finish(0, c.key, c.first, Result{}, false)
+		c.coalescer.finish(&c.first, &Result{}, false)
 		require.True(t, c.isBusy(), "the overtaken request must not end a later request")
 	})
 }
@@ -103,7 +134,7 @@ func TestNoRequestIsSentForCancelledCallers(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		c := newCoalescerFixture(ctx, t)
 		cancel()
-		c.coalescer.finish(0, c.key, c.first, Result{}, false)
+		c.coalescer.finish(&c.first, &Result{}, false)
 		for range coalescedCallers {
 			require.ErrorIs(t, (<-c.results).Err, context.Canceled)
 		}

@@ -261,15 +261,23 @@ func (rd *Reader) recordTooLarge(cache string, errs ...error) {
 	}
 }
 
-// delegateTo returns the Delegate for a peer's request. positions maps the index
-// of each key that is passed to the Loader to the key's position in the request.
-func delegateTo(member uint64, positions []int, progress func(mux.Reply) bool) *load.Delegate {
-	return &load.Delegate{Member: member, Start: func(loads []protocol.Delegation) bool {
+// delegate returns the Delegate for the peer's request, or nil if q is nil or the peer has
+// no loader. positions maps the index of each key that is passed to the Loader to the key's
+// position in the request.
+func (q *requester) delegate(positions []int) *load.Delegate {
+	if q == nil || !q.canLoad {
+		return nil
+	}
+	d := &load.Delegate{Start: func(loads []protocol.Delegation) bool {
 		for i := range loads {
 			loads[i].Index = positions[loads[i].Index]
 		}
-		return progress(mux.Reply{Code: protocol.ProgressDelegate, Body: protocol.EncodeDelegations(loads)})
+		return q.progress(mux.Reply{Code: protocol.ProgressDelegate, Body: protocol.EncodeDelegations(loads)})
 	}}
+	if !q.isOwner {
+		d.Member = q.from
+	}
+	return d
 }
 
 // ServeDelegated handles a peer's report on loads that this node has delegated to

@@ -1,8 +1,6 @@
 package read
 
 import (
-	"context"
-	"errors"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -15,10 +13,6 @@ import (
 // and adds it to the near cache before the other callers are woken, so that one request
 // and one decoding serve them all. They receive the value only through an ordinary hit,
 // because the request was sent before their calls began.
-
-// ErrLookAgain means that a concurrent read has brought the key into this process. The
-// caller must repeat its read, starting with the near cache.
-var ErrLookAgain = errors.New("peercache: key was fetched by a concurrent read")
 
 // A NearCache is the near cache of a caller of Find.
 type NearCache interface {
@@ -37,34 +31,30 @@ type Ticket struct {
 	Start            time.Duration
 }
 
-// fetchAndKeep is like fetchFromOwners, but also keeps the result in this process if
-// possible. shared reports whether several callers may receive the result. kept
-// reports whether this process can now answer the read from its own memory.
-func (rd *Reader) fetchAndKeep(ctx context.Context, s query, shared bool) (r Result, kept bool) {
-	var ticket Ticket
-	if s.near != nil {
-		ticket = s.near.Ticket(s.key)
+// endTurn keeps the result *r of a turn in this process if possible, and then lets the
+// queued reads continue.
+func (rd *Reader) endTurn(s *spec, t *turn, r *Result) {
+	kept := false
+	defer func() { rd.coalescer.finish(t, r, kept) }()
+	if r.Err != nil || r.claim != nil || r.unclaimed || rd.isRecentlyHealed(t.shard) {
+		return
 	}
-	v, tagEpoch := rd.local.View.Load(), rd.store.Tags.Epoch()
-	r = rd.fetchFromOwners(ctx, s)
-	if r.Err != nil || rd.local.View.Load().RecentlyHealed(s.shard, rd.local.Pauses.CoarseNow()) {
-		return r, false
+	kept = r.stored
+	worthOffering := r.stored || r.Lease != nil || t.cohort != nil
+	if s.Near == nil || !worthOffering {
+		return
 	}
-	r.TagEpoch = tagEpoch
-	stored := rd.storeFill(v, s.ns, s.key, &r.Entry)
-	worthOffering := stored || r.Lease != nil || shared
-	if s.near == nil || !worthOffering {
-		return r, stored
-	}
-	if stored { // Storing the entry has invalidated the ticket.
-		ticket = s.near.Ticket(s.key)
+	if r.stored { // Storing the entry has invalidated the ticket.
+		t.ticket = s.Near.Ticket(t.key.key)
 		r.Lease = nil
-		if !ticket.Owned {
-			return r, true
+		if !t.ticket.Owned {
+			return
 		}
 	}
-	r, added := s.near.Offer(s.key, r, ticket)
-	return r, stored || added
+	r.TagEpoch = s.tagEpoch
+	var added bool
+	*r, added = s.Near.Offer(t.key.key, *r, t.ticket)
+	kept = kept || added
 }
 
 // storeFill stores a loaded entry that this node has fetched in view v, if this node is a
@@ -72,7 +62,11 @@ func (rd *Reader) fetchAndKeep(ctx context.Context, s query, shared bool) (r Res
 // sends its next batch of fills. It reports whether the store has the entry.
 func (rd *Reader) storeFill(v *cluster.View, ns *store.Namespace, key string, e *protocol.Entry) bool {
 	isFill := !e.Version().IsZero() && !e.Order.IsWrite() && !e.Order.IsRefresh()
-	if !isFill || !rd.shards.OwnsSynced(ring.ShardOf(ns.Keyspace, key)) || rd.local.View.Load() != v {
+	if !isFill {
+		return false
+	}
+	shard := ring.ShardOf(ns.Keyspace, key)
+	if !rd.shards.OwnsSynced(shard) || rd.local.View.Load() != v || rd.isRecentlyHealed(shard) {
 		return false
 	}
 	expired := e.Expires != 0 && e.Expires <= rd.local.Clock.Elapsed()

@@ -8,9 +8,8 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A read requests a lease only in its first request, and only if that request
-// goes to the primary in this node's routing table. Hedges, redirects and
-// failovers never request one, so a grant always comes from that primary.
+// A read requests a lease only from the primary in this node's routing table, and never
+// in a hedge.
 
 // leaseScope returns the results of the read s that this node wants to keep in its near
 // cache. A replica needs a lease only if the key has no entry, because its store provides
@@ -19,20 +18,20 @@ import (
 // With Options.ReadReplicas, reads are spread over the owners, but only the
 // primary grants leases. A key is then requested from the primary only after it
 // has been read repeatedly. position is the number of earlier remote keys in the same batch.
-func (rd *Reader) leaseScope(v *cluster.View, s *query, position int) protocol.LeaseScope {
+func (rd *Reader) leaseScope(s *spec, v *cluster.View, key string, shard, position int) protocol.LeaseScope {
 	reg := s.ns.Registration.Load()
-	if !s.lease || reg == nil || !reg.UsesLeases {
+	if !s.Lease || reg == nil || !reg.UsesLeases {
 		return protocol.NoLease
 	}
 	scope := protocol.LeaseMissing
-	if !reg.Near.WantsAbsence(s.key, position) {
+	if !reg.Near.WantsAbsence(key, position) {
 		scope = protocol.LeaseValue
-	} else if s.load || s.policy.AcceptsStale() { // A missing key is about to be loaded.
+	} else if s.loads() { // A missing key is about to be loaded.
 		scope = protocol.LeaseNegative
 	}
 	// An owner keeps entries in its store, and needs a lease only for a key without an entry.
-	keptInStore := scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, s.shard)
-	if keptInStore || !reg.Near.WantsLease(s.key, reg.ReadReplicas) {
+	keptInStore := scope != protocol.LeaseMissing && v.Owns(rd.local.Incarnation, shard)
+	if keptInStore || !reg.Near.WantsLease(key, reg.ReadReplicas) {
 		return protocol.NoLease
 	}
 	return scope
@@ -40,9 +39,9 @@ func (rd *Reader) leaseScope(v *cluster.View, s *query, position int) protocol.L
 
 // requestLease prepares the lease request for a read. It returns zero values if the read
 // should not request a lease.
-func (rd *Reader) requestLease(v *cluster.View, s *query) (lease.Request, protocol.LeaseScope) {
-	if scope := rd.leaseScope(v, s, 0); scope != protocol.NoLease {
-		if request := rd.leases.Request(v, v.Primary(s.shard)); !request.IsZero() {
+func (rd *Reader) requestLease(s *spec, v *cluster.View, key string, shard int) (lease.Request, protocol.LeaseScope) {
+	if scope := rd.leaseScope(s, v, key, shard, 0); scope != protocol.NoLease {
+		if request := rd.leases.Request(v, v.Primary(shard)); !request.IsZero() {
 			return request, scope
 		}
 	}

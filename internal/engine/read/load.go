@@ -2,53 +2,23 @@ package read
 
 import (
 	"context"
+	"slices"
+	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/network/mux"
-	"github.com/peercache/peercache/internal/state/store"
 )
+
+// This file passes the keys that this node has to load to package load.
 
 // errCacheClosed is returned when the cache has been closed in this process.
 var errCacheClosed = load.ErrNoLoader
 
-// canLoad reports whether this process or the caller has a loader for a read.
-func canLoad(ns *store.Namespace, p protocol.ReadPolicy) bool { return p.Claim != nil || ns.CanLoad() }
-
-// loadLimit returns how long a read may wait for loads, or 0 if there is no limit.
-// A caller with its own loader relies on hedges instead.
-func loadLimit(ns *store.Namespace, p protocol.ReadPolicy) time.Duration {
-	if p.Claim != nil {
-		return 0
-	}
-	return ns.LoadTimeout()
-}
-
-// progressDelay is how long an owner may put off a ProgressLoading. It is well below the
-// shortest hedge delay.
-const progressDelay = time.Millisecond
-
-// announceLoad tells the sender of g that its key is being loaded. A progress reply costs
-// both nodes about as much as the final reply. If the final reply is likely to follow
-// at once, announceLoad therefore returns a timer that sends the progress reply later,
-// and that the caller must stop. Otherwise it returns nil.
-func announceLoad(ns *store.Namespace, g *protocol.Get, progress func(mux.Reply) bool) *time.Timer {
-	isFast := g.Policy.Claim != nil
-	if reg := ns.Loader(); reg != nil && !isFast {
-		fastest := reg.LoadTimes.Min()
-		isFast = fastest > 0 && fastest < progressDelay
-	}
-	if !isFast {
-		progress(mux.Reply{Code: protocol.ProgressLoading})
-		return nil
-	}
-	return time.AfterFunc(progressDelay, func() { progress(mux.Reply{Code: protocol.ProgressLoading}) })
-}
-
 func resultOfLoad(r load.Result) Result {
 	if r.Err != nil || r.IsEmpty() {
-		return Result{Err: r.Err}
+		return Result{Err: r.Err, claim: r.Claim, unclaimed: r.Unclaimed}
 	}
 	result := resultOf(r.Entry)
 	switch {
@@ -60,25 +30,64 @@ func resultOfLoad(r load.Result) Result {
 	return result
 }
 
-// loadAsOwner loads a key, then stores and replicates the value. d is the
-// requesting peer if that peer has a loader, and nil otherwise.
-func (rd *Reader) loadAsOwner(
-	ctx context.Context, ns *store.Namespace, key string, p protocol.ReadPolicy, d *load.Delegate,
-) Result {
-	return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Delegate: d, Policy: p})[0])
-}
-
-// loadFallback loads a key in this process without storing it. It is used when
-// no owner is reachable.
-func (rd *Reader) loadFallback(ctx context.Context, s *query) Result {
-	req := load.Request{Mode: load.LocalOnly, Policy: protocol.ReadPolicy{HedgeAfter: s.policy.HedgeAfter}}
-	if s.policy.Claim != nil {
-		req.Policy = s.policy
-		if len(rd.local.View.Load().Owners(s.shard)) > 0 { // The owners may only be slow.
-			req.Mode = load.Bypass
+// loadHere loads or claims the keys at the given indexes on this node, or delegates their
+// loads to the requester. req needs only its mode and policy. spent is how long the read has
+// already waited for loads. The results are in the order of indexes.
+func (rd *Reader) loadHere(
+	ctx context.Context, s *spec, keys []string, indexes []int, req load.Request, spent time.Duration,
+) []Result {
+	reg := s.ns.Loader()
+	switch {
+	case req.Policy.HasOwnLoader():
+	case reg == nil && (s.requester == nil || !s.requester.canLoad):
+		return slices.Repeat([]Result{{Err: errCacheClosed}}, len(indexes))
+	case reg != nil && reg.LoadMany == nil && len(indexes) > 1:
+		return rd.loadEach(ctx, s, keys, indexes, req, spent)
+	}
+	req.Batch = s.batch
+	req.Delegate = s.requester.delegate(indexes)
+	if req.Mode == load.Reload {
+		req.Reloader = s.reg
+		req.Replaces = pick(s.replaces, indexes)
+	}
+	bounded := ctx
+	// The loader's own timeout suffices unless the read has less time left.
+	if left := s.loadTimeout - spent; s.loadTimeout != 0 && left != s.ns.LoadTimeout() {
+		if left <= 0 {
+			return slices.Repeat([]Result{loadTimedOut(rd.local.Name)}, len(indexes))
+		}
+		grace := task.ReturnGrace
+		if reg == nil {
+			grace = loadGrace
+		}
+		var cancel context.CancelFunc
+		bounded, cancel = context.WithTimeout(ctx, min(left, protocol.MaxTTL)+grace)
+		defer cancel()
+	}
+	results := make([]Result, len(indexes))
+	for position, r := range rd.loader.Load(bounded, s.ns, pick(keys, indexes), req) {
+		results[position] = resultOfLoad(r)
+		if r.Err == context.DeadlineExceeded && task.Ended(ctx) == nil {
+			results[position] = loadTimedOut(rd.local.Name)
 		}
 	}
-	return rd.withLoadTimeout(ctx, s.ns, s.spent, func(ctx context.Context) Result {
-		return resultOfLoad(rd.loader.Load(ctx, s.ns, []string{s.key}, req)[0])
-	})
+	return results
+}
+
+// loadEach is like loadHere, for a cache without LoadMany. It limits the concurrent loads.
+func (rd *Reader) loadEach(
+	ctx context.Context, s *spec, keys []string, indexes []int, req load.Request, spent time.Duration,
+) []Result {
+	results := make([]Result, len(indexes))
+	pacer := load.NewPacer(len(indexes), load.Concurrency, max(s.loadTimeout-spent, 0)/2)
+	var wg sync.WaitGroup
+	for position := range indexes {
+		delay, done := pacer.Next()
+		wg.Go(func() {
+			defer done()
+			results[position] = rd.loadHere(ctx, s, keys, indexes[position:position+1], req, spent+delay)[0]
+		})
+	}
+	wg.Wait()
+	return results
 }

@@ -4,10 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/mux"
-	"github.com/peercache/peercache/internal/state/store"
 )
 
 // The total time that a read waits for loads is limited by LoadTimeout. Usually
@@ -26,100 +24,46 @@ func loadTimedOut(member string) Result {
 	return Result{Err: &protocol.LoadError{Member: member, Err: context.DeadlineExceeded}}
 }
 
-// A loadTimer measures the total time that one read waits for loads. It is not
-// safe for concurrent use.
+// A loadTimer measures how long one request has waited for a load. The zero value is
+// not running.
 type loadTimer struct {
-	limit time.Duration // LoadTimeout, or 0 to disable the timer
-	spent time.Duration // time spent on loads that never finished
-
-	member int // index of the loading member in hedgedRead.members
-	conn   *mux.Conn
-	since  time.Time   // start of the current load, or zero if none is running
-	timer  *time.Timer // fires at the limit; nil before the first load
+	since time.Time
+	conn  *mux.Conn // connection to the loading member, or nil
 }
 
-// expired returns a channel that receives a value when the limit is exceeded.
-// It returns nil if no load has started.
-func (c *loadTimer) expired() <-chan time.Time {
-	if c.timer == nil {
-		return nil
+// elapsed returns the time that counts toward LoadTimeout after the request has failed. It
+// ends when data last arrived from the member.
+func (t *loadTimer) elapsed() time.Duration {
+	switch {
+	case t.since.IsZero():
+		return 0
+	case t.conn == nil:
+		return time.Since(t.since)
 	}
-	return c.timer.C
+	return max(t.conn.LastRead().Sub(t.since), 0)
 }
 
-// loadStarted starts the timer when a member reports that it is loading or
-// delegating the key. code is the code of the progress reply.
-func (c *loadTimer) loadStarted(member int, conn *mux.Conn, code uint8) {
-	running := !c.since.IsZero()
-	restarts := member == c.member && code == protocol.ProgressLoading
-	if c.limit == 0 || (running && !restarts) {
-		// The timer is disabled or already running. A repeated delegation
-		// continues the same load.
-		return
-	}
-	c.member, c.conn, c.since = member, conn, time.Now()
-	rest := max(c.limit-c.spent, 0) + loadGrace
-	if c.timer == nil {
-		c.timer = time.NewTimer(rest)
-	} else {
-		c.timer.Reset(rest)
+// timeLoad starts or stops the load timer of op after a progress reply with the given code.
+func (f *fetch) timeLoad(op *operation, code uint8) {
+	continuesLoad := code == protocol.ProgressDelegate && !op.loadTimer.since.IsZero()
+	switch {
+	case !op.loading || f.loadTimeout == 0:
+		op.clearTimer()
+		op.loadTimer = loadTimer{}
+	case !continuesLoad:
+		op.loadTimer = loadTimer{time.Now(), f.peers.LiveConn(*op.member)}
+		limit := max(min(f.loadTimeout, protocol.MaxTTL)-f.spentBy(op), 0) + loadGrace
+		if !op.single { // The owner has its own grace, and then replies with the loaded keys.
+			limit += loadGrace
+		}
+		f.setTimer(op, limit, loadTimeoutPassed)
 	}
 }
 
-// loadFailed stops the timer when the request to the loading member fails. The
-// load counts toward the limit only up to the last time that data arrived from
-// the member.
-func (c *loadTimer) loadFailed(member int) {
-	if c.since.IsZero() || member != c.member {
-		return
+// spentBy returns the longest time that any key of op has already waited for loads.
+func (f *fetch) spentBy(op *operation) (spent time.Duration) {
+	for _, i := range op.indexes {
+		spent = max(spent, f.states[i].spent)
 	}
-	ran := time.Since(c.since)
-	if c.conn != nil {
-		ran = min(ran, max(c.conn.LastRead().Sub(c.since), 0))
-	}
-	c.spent += ran
-	c.since = time.Time{}
-	c.timer.Stop()
-}
-
-// loadFinished stops the timer when the member has finished its load and is
-// sending the value.
-func (c *loadTimer) loadFinished(member int) {
-	if !c.since.IsZero() && member == c.member {
-		c.since = time.Time{}
-		c.timer.Stop()
-	}
-}
-
-func (c *loadTimer) stop() {
-	if c.timer != nil {
-		c.timer.Stop()
-	}
-}
-
-// withLoadTimeout calls load with a context that expires after the remainder of
-// the cache's LoadTimeout. spent is how long the read has already waited for
-// loads. If spent is 0, the loader's own timeout suffices and ctx is passed
-// unchanged.
-func (rd *Reader) withLoadTimeout(
-	ctx context.Context,
-	ns *store.Namespace,
-	spent time.Duration,
-	load func(ctx context.Context) Result,
-) Result {
-	limit := ns.LoadTimeout()
-	if spent == 0 || limit == 0 {
-		return load(ctx)
-	}
-	if spent >= limit {
-		return loadTimedOut(rd.local.Name)
-	}
-	bounded, cancel := context.WithTimeout(ctx, limit-spent+task.ReturnGrace)
-	defer cancel()
-	r := load(bounded)
-	timedOut := r.Err != nil && bounded.Err() != nil && ctx.Err() == nil
-	if timedOut && rd.local.Ctx.Err() == nil {
-		return loadTimedOut(rd.local.Name)
-	}
-	return r
+	return spent
 }

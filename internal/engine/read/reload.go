@@ -9,7 +9,6 @@ import (
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -24,7 +23,8 @@ type Reload struct {
 	// is a fallback, and nil otherwise.
 	LoadErrs []error
 	Spent    time.Duration // how long the call has already waited for loads
-	OwnCall
+	Batch    bool          // whether the call takes several keys
+	Own      OwnCall       // zero unless the caller has its own loader
 }
 
 // Reload returns a substitute or a newly loaded value for each key of q. It calls own,
@@ -33,52 +33,37 @@ type Reload struct {
 func (rd *Reader) Reload(
 	ctx context.Context, ns *store.Namespace, reg *store.Registration, q Reload, own load.Func,
 ) []Result {
-	results, fallbacks := make([]Result, len(q.Keys)), make(map[int]Result)
-	chain := peer.ChainFromContext(ctx)
-	var missing []int
+	s := rd.newSpec(ctx, ns, Options{Load: own == nil, Began: time.Now()}, q.Own)
+	s.batch = q.Batch
+	s.spent = q.Spent
+	s.replaces = q.Replaces
+	defer s.chain.Yield()()
+	c := rd.newCall(ctx, &s, q.Keys)
 	for i, key := range q.Keys {
+		k := &c.progress[i]
+		k.mode = s.loadMode(protocol.WantFresh)
 		e, ok := rd.loader.Substitute(reg, key, q.Replaces[i].Order.Load)
-		isFallback := ok && e.IsValue() && chain == nil
+		isFallback := ok && e.IsValue() && s.chain == nil
 		switch {
 		case ok && rd.loader.IsCurrent(&e):
-			results[i] = localResult(e)
+			c.finish(i, localResult(e))
 		case isFallback && q.LoadErrs[i] != nil:
-			results[i] = rd.chooseSubstitute(ctx, ns, Result{Err: q.LoadErrs[i]}, localResult(e))
-		case chain.Contains(ns.Keyspace, key):
-			results[i].Err = protocol.ErrLoadCycle
-		default:
-			results[i].Err, missing = protocol.ErrUnclaimed, append(missing, i)
-			if isFallback {
-				fallbacks[i] = localResult(e)
+			c.finish(i, rd.chooseSubstitute(ctx, ns, Result{Err: q.LoadErrs[i]}, localResult(e)))
+		case s.chain.Contains(ns.Keyspace, key):
+			c.finish(i, Result{Err: protocol.ErrLoadCycle})
+		case isFallback:
+			k.fallback = new(localResult(e))
+			if s.hasOwnLoader() {
+				k.mode.intent = protocol.HaveFallback
 			}
 		}
 	}
-	switch {
-	case len(missing) == 0:
-		return results
-	case own != nil:
-		o := &ownLoad{
-			Reader: rd, OwnCall: q.OwnCall, ns: ns, reg: reg, keys: q.Keys, results: results,
-			fallbacks: fallbacks, replaces: q.Replaces,
-		}
-		o.run(ctx, own)
-	default:
-		bounded, cancel := context.WithTimeout(ctx, reg.Timeout-q.Spent)
-		defer cancel()
-		req := load.Request{
-			Mode: load.Reload, Reloader: reg, Replaces: pick(q.Replaces, missing), Batch: q.Batch,
-			Policy: protocol.ReadPolicy{HedgeAfter: timeoutOf(ctx)},
-		}
-		for k, r := range rd.loadLocally(bounded, ns, pick(q.Keys, missing), req) {
-			if r.Err == context.DeadlineExceeded && ctx.Err() == nil {
-				r = loadTimedOut(rd.local.Name)
-			}
-			results[missing[k]] = r
-		}
-	}
+	results := c.run(own)
 	rd.replace(ctx, ns, &q, results)
-	for i, fallback := range fallbacks {
-		results[i] = rd.chooseSubstitute(ctx, ns, results[i], fallback)
+	for i, k := range c.progress {
+		if k.fallback != nil {
+			results[i] = rd.chooseSubstitute(ctx, ns, results[i], *k.fallback)
+		}
 	}
 	return results
 }
@@ -91,9 +76,9 @@ func (rd *Reader) chooseSubstitute(ctx context.Context, ns *store.Namespace, r, 
 	return rd.chooseFallback(ctx, ns, r, substitute)
 }
 
-// SubstituteFor returns the substitute for the stale entry e, which this process cannot
+// substituteFor returns the substitute for the stale entry e, which this process cannot
 // use. The result is empty if there is no substitute with a value.
-func (rd *Reader) SubstituteFor(reg *store.Registration, key string, e *protocol.Entry) Result {
+func (rd *Reader) substituteFor(reg *store.Registration, key string, e *protocol.Entry) Result {
 	substitute, ok := rd.loader.Substitute(reg, key, e.Version())
 	if !ok || !substitute.IsValue() {
 		return Result{}
@@ -101,17 +86,6 @@ func (rd *Reader) SubstituteFor(reg *store.Registration, key string, e *protocol
 	r := localResult(substitute)
 	r.SkipNear = true // No invalidation would reach a near copy.
 	return r
-}
-
-// loadLocally passes req to this node's Loader.
-func (rd *Reader) loadLocally(
-	ctx context.Context, ns *store.Namespace, keys []string, req load.Request,
-) (results []Result) {
-	defer peer.ChainFromContext(ctx).Yield()()
-	for _, r := range rd.loader.Load(ctx, ns, keys, req) {
-		results = append(results, resultOfLoad(r))
-	}
-	return results
 }
 
 // replace asks the primaries to store the reloaded values. It waits briefly, so that the

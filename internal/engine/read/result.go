@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
-	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -18,6 +17,9 @@ type Result struct {
 	Found  bool
 	Origin Origin
 
+	// LookAgain is set instead of any other field if a concurrent read has brought the key
+	// into this process. The caller must repeat its read, starting with the near cache.
+	LookAgain bool
 	// SkipNear forbids the caller to add the result to the near cache. Either the
 	// result has already been offered to the near cache, or no invalidation would
 	// reach the copy.
@@ -36,6 +38,14 @@ type Result struct {
 	cause error            // error of a load; see OwnErr and FallbackErr
 	fill  *protocol.Loaded // loader's result, if the key was loaded in this process
 	grant protocol.Grant   // grant in the owner's reply, before it is accepted
+
+	// An owner may answer a request for a claim with claim or unclaimed instead of an entry;
+	// see load.Result. Such a result never leaves this package.
+	claim     *protocol.Claim
+	cohort    *cohort // other reads that have shared the request for the claim, or nil
+	unclaimed bool
+	stored    bool // whether this node, a replica, has stored the fetched entry
+	direct    bool // whether the result comes from a direct query
 }
 
 // An Origin tells where a Result came from.
@@ -86,17 +96,11 @@ func resultOf(e protocol.Entry) Result {
 	return Result{Entry: e, Found: true}
 }
 
-// resultOfReply converts an owner's reply to a Result.
-func resultOfReply(g *peer.GetResult) Result {
-	r := Result{Entry: g.Entry, Found: g.Found && g.Entry.IsValue(), grant: g.Grant}
-	if g.Loaded {
-		r.Origin = FromLoader
-	}
-	return r
-}
-
 // hasNoEntry reports whether r has no value, negative entry or tombstone.
 func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }
+
+// isCachedAnswer reports whether r has a value or a negative entry.
+func (r *Result) isCachedAnswer() bool { return r.Found || r.Entry.Flags&protocol.FlagNegative != 0 }
 
 // outcome classifies r for the request statistics.
 func (r *Result) outcome() store.Outcome {

@@ -315,7 +315,7 @@ func (rd *Reader) scanMember(
 	}
 	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "scan", Cache: ns.Name, Peer: m.Name})
 	req := mux.Request{Op: protocol.OpScan, Body: q.Append(nil)}
-	reply, err := rd.peers.Call(ctx, m, req, rd.wait())
+	reply, err := rd.peers.Call(ctx, m, req, rd.ownerWait())
 	endSpan(err)
 	switch {
 	case err == nil && reply.Code != protocol.ReplyOK:

@@ -41,7 +41,7 @@ func ParseSource(name string) (uint8, error) {
 func (r *Result) Source() uint8 {
 	// If the result skips the near cache, Decoded may hold a fetched value that was
 	// only decoded in this process.
-	loadedHere := r.Decoded != nil && (!r.SkipNear || r.fill != nil)
+	loadedHere := r.direct || (r.Decoded != nil && (!r.SkipNear || r.fill != nil))
 	switch {
 	case !r.Found:
 		return sourceNone

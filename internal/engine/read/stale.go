@@ -13,8 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// This file implements stale-if-error (RFC 5861) and refresh-ahead on top of the
-// plain reads in read.go and batch.go.
+// This file implements stale-if-error (RFC 5861) and refresh-ahead.
 //
 // A read of a value that is past its TTL takes two steps:
 //
@@ -27,18 +26,6 @@ import (
 // never part of a failure that several callers share. A call that starts after a
 // Delete cannot receive the deleted value.
 
-// firstPolicy returns the policy for the first step of a read. A loader never
-// gets a fallback, because its own result would be cached as fresh.
-func firstPolicy(ctx context.Context, o Options) (p protocol.ReadPolicy) {
-	if (o.Load || o.OwnLoader) && peer.ChainFromContext(ctx) == nil {
-		p.Intent = protocol.AcceptStale
-	}
-	if o.Load {
-		p.HedgeAfter = timeoutOf(ctx)
-	}
-	return p
-}
-
 // timeoutOf returns the time until the deadline of ctx, or 0 if there is none.
 func timeoutOf(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
@@ -48,41 +35,8 @@ func timeoutOf(ctx context.Context) time.Duration {
 	return min(max(time.Until(deadline), 1), protocol.MaxTTL)
 }
 
-// isStale reports whether r is a stale value that the first step of a read has
-// accepted.
-func (r *Result) isStale(o Options, now time.Duration) bool {
-	return o.policy.AcceptsStale() && r.Found && !r.isLoaded() && r.Entry.Meta.IsStale(now)
-}
-
-// withStaleTimeout prepares the second step of a read. It sets the policy in *o
-// and returns the context for the step. spent is the duration of the first step.
-//
-// The primary enforces StaleTimeout, because it knows when the load started.
-// The context's deadline matters only if the primary does not respond.
-func withStaleTimeout(
-	ctx context.Context, ns *store.Namespace, o *Options, spent time.Duration,
-) (context.Context, context.CancelFunc) {
-	reg := ns.Loader()
-	if reg == nil {
-		o.policy = protocol.ReadPolicy{Intent: protocol.HaveFallback}
-		return ctx, func() {} // The cache has been closed, so the read fails at once.
-	}
-	o.policy = protocol.ReadPolicy{Intent: protocol.HaveFallback, StaleTimeout: reg.StaleTimeout}
-	limit := protocol.Earlier(max(reg.Timeout-spent, 1), reg.StaleTimeout)
-	return context.WithTimeout(ctx, limit+loadGrace)
-}
-
-// orFallback returns the result of a read, given the result r of its second step
+// chooseFallback returns the result of a read, given the result r of its second step
 // and the fallback from its first step. ctx is the caller's context.
-func (rd *Reader) orFallback(ctx context.Context, ns *store.Namespace, key string, r, fallback Result) Result {
-	r = rd.chooseFallback(ctx, ns, r, fallback)
-	if r.Origin == FromFallback {
-		rd.refresher.add(ns, key)
-	}
-	return r
-}
-
-// chooseFallback is like orFallback, but does not retry the load in the background.
 func (rd *Reader) chooseFallback(ctx context.Context, ns *store.Namespace, r, fallback Result) Result {
 	if !mayFallBack(ctx, r.Err) {
 		return r
@@ -106,7 +60,9 @@ func (rd *Reader) Refresh(ctx context.Context, ns *store.Namespace, key string) 
 	if peer.ChainFromContext(ctx).Contains(ns.Keyspace, key) {
 		return Result{Err: protocol.ErrLoadCycle}
 	}
-	return rd.find(ctx, ns, key, Options{Load: true, policy: protocol.ReadPolicy{Intent: protocol.RefreshNow}}, 0)
+	defer peer.ChainFromContext(ctx).Yield()()
+	s := &spec{Options: Options{Load: true}, ns: ns, reg: ns.Loader(), loadTimeout: ns.LoadTimeout()}
+	return rd.fetchAll(ctx, s, []string{key}, nil, mode{load: true, intent: protocol.RefreshNow})[0]
 }
 
 const (
@@ -161,7 +117,9 @@ func (f *refresher) send(ctx context.Context, ns *store.Namespace) {
 
 	ctx, cancel := context.WithTimeout(ctx, refreshRequestTimeout)
 	defer cancel()
-	f.rd.findMany(ctx, ns, keys, Options{Load: true, policy: protocol.ReadPolicy{Intent: protocol.RefreshIfDue}})
+	// Even a process without a loader asks the primaries to refresh the keys that it reads.
+	s := &spec{ns: ns, batch: true, loadTimeout: ns.LoadTimeout()}
+	f.rd.fetchAll(ctx, s, keys, nil, mode{load: true, intent: protocol.RefreshIfDue})
 
 	f.mu.Lock()
 	defer f.mu.Unlock()

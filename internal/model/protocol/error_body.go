@@ -28,8 +28,6 @@ const (
 	wireLoadQueued // *LoadError wrapping ErrLoadQueued and DeadlineExceeded
 	wireDeadline   // the request's deadline has passed
 	wirePartial    // *PartialWriteError
-	wireClaim      // *Claim
-	wireUnclaimed
 	wireOverflow
 )
 
@@ -42,7 +40,6 @@ func AppendError(b []byte, err error) []byte {
 	var load *LoadError
 	var sentinel *SentinelError
 	var partial *PartialWriteError
-	var claim *Claim
 	kind, member := wireOther, ""
 	switch {
 	case err == nil:
@@ -65,12 +62,6 @@ func AppendError(b []byte, err error) []byte {
 		err = load.Err
 	case errors.As(err, &partial):
 		return appendPartialWrite(wire.AppendByte(b, wirePartial), partial)
-	case errors.As(err, &claim):
-		b = wire.AppendUint64(wire.AppendByte(b, wireClaim), claim.Owner.Incarnation)
-		b = wire.AppendUint64(wire.AppendString(b, claim.Owner.Addr), claim.First)
-		return wire.AppendUint16(b, uint16(claim.Count))
-	case errors.Is(err, ErrUnclaimed):
-		return wire.AppendByte(b, wireUnclaimed)
 	case errors.Is(err, ErrOverflow):
 		return wire.AppendByte(b, wireOverflow)
 	case errors.Is(err, ErrTooLarge):
@@ -93,6 +84,9 @@ func AppendError(b []byte, err error) []byte {
 	b = wire.AppendByte(b, kind)
 	b = wire.AppendString(b, TruncateText(member))
 	b = wire.AppendString(b, TruncateText(err.Error()))
+	if kind == wireLoad || kind == wireLoadDeadline {
+		b = wire.AppendBool(b, load.Retryable)
+	}
 	if sentinel != nil && kind == wireLoadSentinel {
 		b = wire.AppendUvarint(b, uint64(sentinel.Index))
 		b = wire.AppendString(b, TruncateText(sentinel.Name))
@@ -113,19 +107,15 @@ func ReadError(r *wire.Reader) error {
 		return nil
 	case wirePartial:
 		return readPartialWrite(r)
-	case wireClaim:
-		return &Claim{ring.Member{Incarnation: r.Uint64(), Addr: r.String(MaxAddrBytes)}, r.Uint64(), readCallers(r)}
-	case wireUnclaimed:
-		return ErrUnclaimed
 	case wireOverflow:
 		return ErrOverflow
 	}
 	member, text := r.String(MaxErrorText), r.String(MaxErrorText)
 	switch kind {
 	case wireLoad:
-		return &LoadError{Member: member, Err: &RemoteError{nil, text}}
+		return &LoadError{Member: member, Err: &RemoteError{nil, text}, Retryable: r.Bool()}
 	case wireLoadDeadline:
-		return &LoadError{Member: member, Err: &RemoteError{context.DeadlineExceeded, text}}
+		return &LoadError{Member: member, Err: &RemoteError{context.DeadlineExceeded, text}, Retryable: r.Bool()}
 	case wireLoadQueued:
 		cause := errors.Join(ErrLoadQueued, context.DeadlineExceeded)
 		return &LoadError{Member: member, Err: &RemoteError{cause, text}}

@@ -62,6 +62,9 @@ func (e *PartialWriteError) Unwrap() []error { return []error{ErrPartialWrite, e
 type LoadError struct {
 	Member string // name of the member that ran the loader
 	Err    error
+	// Retryable is set if the loader's query has failed, and another process may try the
+	// query at once. It is not set after LoadTimeout or during a backoff.
+	Retryable bool
 }
 
 // Error returns a message with the member's name and the loader's error.
@@ -100,6 +103,12 @@ type SentinelError struct {
 	// Answer is set if a caller's own loader has returned the error. Such an error is the
 	// source's answer, like ErrNotFound, and not a failure that a fallback may hide.
 	Answer bool
+}
+
+// IsListed reports whether err wraps a SentinelError.
+func IsListed(err error) bool {
+	_, listed := errors.AsType[*SentinelError](err)
+	return listed
 }
 
 // IsAnswer reports whether err wraps a SentinelError whose Answer field is set.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/report"
 )
@@ -36,7 +37,10 @@ func FuzzBodies(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		checkRoundTrip(t, b, ReadGet, func(g Get) []byte { return g.Append(nil) })
-		checkRoundTrip(t, b, ReadOwners, EncodeOwners)
+		checkRoundTrip(t, b, func(body []byte) ([]ring.Member, error) {
+			r := wire.NewReader(body)
+			return ReadOwners(&r), r.End()
+		}, func(owners []ring.Member) []byte { return AppendOwners(nil, owners) })
 		checkRoundTrip(t, b, ReadScan, func(s Scan) []byte { return s.Append(nil) })
 		checkRoundTrip(t, b, func(b []byte) (ScanResponse, error) {
 			entryCodec := NewEntryCodec(frozenClocks{}, 1)

@@ -1,7 +1,6 @@
 package protocol
 
 import (
-	"errors"
 	"slices"
 	"time"
 
@@ -58,32 +57,27 @@ type ReadPolicy struct {
 	// StaleTimeout is how long after the start of a load the read stops waiting
 	// for it, or 0 for no limit. It is used only with HaveFallback.
 	StaleTimeout time.Duration
-	// HedgeAfter is the caller's whole timeout, or 0 if it has none. If the cache's loader
-	// has run for this long, the read starts another load instead of waiting.
-	HedgeAfter time.Duration
-	// Claim is nil unless the caller runs its own loader.
-	Claim *ClaimRequest
+	// MaxLoadAge is the age from which the read does not join a running load, but starts
+	// another load. It is 0 if there is no limit.
+	MaxLoadAge time.Duration
+	// Claim is zero unless the caller runs its own loader.
+	Claim ClaimRequest
 }
 
-// ClaimMode returns the mode of p.Claim.
-func (p ReadPolicy) ClaimMode() ClaimMode {
-	if p.Claim == nil {
-		return NoClaim
-	}
-	return p.Claim.Mode
-}
+// HasOwnLoader reports whether the caller runs its own loader.
+func (p *ReadPolicy) HasOwnLoader() bool { return p.Claim.Mode != NoClaim }
 
 // AcceptsStale reports whether a stale value satisfies the read.
-func (p ReadPolicy) AcceptsStale() bool { return p.Intent == AcceptStale }
+func (p *ReadPolicy) AcceptsStale() bool { return p.Intent == AcceptStale }
 
-// flagHedgeAfter is set in the encoded intent if ReadPolicy.HedgeAfter follows.
-const flagHedgeAfter = 1 << 7
+// flagMaxLoadAge is set in the encoded intent if ReadPolicy.MaxLoadAge follows.
+const flagMaxLoadAge = 1 << 7
 
-func (p ReadPolicy) append(b []byte) []byte {
-	if p.HedgeAfter == 0 {
+func (p *ReadPolicy) append(b []byte) []byte {
+	if p.MaxLoadAge == 0 {
 		b = wire.AppendByte(b, uint8(p.Intent))
 	} else {
-		b = wire.AppendDuration(wire.AppendByte(b, uint8(p.Intent)|flagHedgeAfter), p.HedgeAfter)
+		b = wire.AppendDuration(wire.AppendByte(b, uint8(p.Intent)|flagMaxLoadAge), p.MaxLoadAge)
 	}
 	if p.Intent == HaveFallback {
 		b = wire.AppendDuration(b, p.StaleTimeout)
@@ -93,10 +87,10 @@ func (p ReadPolicy) append(b []byte) []byte {
 
 func readPolicy(r *wire.Reader) (p ReadPolicy) {
 	intent := r.Byte()
-	if intent&flagHedgeAfter != 0 {
-		p.HedgeAfter = readLifetime(r)
+	if intent&flagMaxLoadAge != 0 {
+		p.MaxLoadAge = readLifetime(r)
 	}
-	p.Intent = Intent(intent &^ flagHedgeAfter)
+	p.Intent = Intent(intent &^ flagMaxLoadAge)
 	switch {
 	case p.Intent == HaveFallback:
 		p.StaleTimeout = readLifetime(r)
@@ -246,9 +240,8 @@ type Loaded struct {
 // IsShared reports whether the result also answers the waiting callers that have their
 // own loaders.
 func (l *Loaded) IsShared() bool {
-	_, listed := errors.AsType[*SentinelError](l.Err)
 	backsOff := l.ErrorBackoff > 0 && IsSourceFailure(l.Err)
-	return !l.Withheld && (l.Err == nil || listed || backsOff)
+	return !l.Withheld && (l.Err == nil || IsListed(l.Err) || backsOff)
 }
 
 // IsMissing reports whether the source has answered that it has no value for the key.
@@ -287,7 +280,7 @@ func readLoadPolicy(r *wire.Reader) LoadPolicy {
 }
 
 // A GetMany is the body of an OpGetMany. The reply has a reply code for each
-// key, followed by the key's entry or error if there is one. It ends with a
+// key, followed by the key's entry, error, Claim or owners. It ends with a
 // Grant for each key for which a lease was requested.
 type GetMany struct {
 	Load   bool // whether the receiver loads the keys that are missing
@@ -297,9 +290,10 @@ type GetMany struct {
 	// Leases has an element for each key for which a lease is requested. These keys come
 	// first in Keys.
 	Leases []LeaseScope
-	// DelegateTimeout is the requester's LoadTimeout if the receiver may delegate
-	// the loads to it in one batch, and 0 otherwise.
-	DelegateTimeout time.Duration
+	// LoadTimeout is the remainder of the requester's LoadTimeout, or 0 if the requester
+	// has no loader. If it is not 0, the receiver may delegate the loads to the requester.
+	LoadTimeout time.Duration
+	FromOwner   bool // as in Get
 }
 
 // Append appends the body of an OpGetMany.
@@ -315,7 +309,7 @@ func (g *GetMany) Append(b []byte) []byte {
 	for _, scope := range g.Leases {
 		b = wire.AppendByte(b, byte(scope))
 	}
-	return wire.AppendDuration(b, g.DelegateTimeout)
+	return wire.AppendBool(wire.AppendDuration(b, g.LoadTimeout), g.FromOwner)
 }
 
 // ReadGetMany decodes the body of an OpGetMany.
@@ -329,14 +323,15 @@ func ReadGetMany(body []byte) (GetMany, error) {
 	for range r.Count(len(g.Keys), 1) {
 		g.Leases = append(g.Leases, readLeaseScope(&r))
 	}
-	g.DelegateTimeout = readLifetime(&r)
+	g.LoadTimeout = readLifetime(&r)
+	g.FromOwner = r.Bool()
 	return g, r.End()
 }
 
-// EncodeOwners returns the body of a ReplyNotOwner, which lists the owners of
+// AppendOwners appends the body of a ReplyNotOwner, which lists the owners of
 // the requested key.
-func EncodeOwners(owners []ring.Member) []byte {
-	b := wire.AppendUvarint(nil, uint64(len(owners)))
+func AppendOwners(b []byte, owners []ring.Member) []byte {
+	b = wire.AppendUvarint(b, uint64(len(owners)))
 	for _, m := range owners {
 		b = wire.AppendUint64(b, m.Incarnation)
 		b = wire.AppendString(b, m.Addr)
@@ -345,11 +340,10 @@ func EncodeOwners(owners []ring.Member) []byte {
 }
 
 // ReadOwners decodes the body of a ReplyNotOwner.
-func ReadOwners(body []byte) ([]ring.Member, error) {
-	r := wire.NewReader(body)
+func ReadOwners(r *wire.Reader) []ring.Member {
 	owners := make([]ring.Member, r.Count(2*MaxReplicationFactor, 9))
 	for i := range owners {
 		owners[i] = ring.Member{Incarnation: r.Uint64(), Addr: r.String(MaxAddrBytes)}
 	}
-	return owners, r.End()
+	return owners
 }

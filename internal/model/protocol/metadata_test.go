@@ -145,11 +145,11 @@ func TestWriteMetadataRoundTrip(t *testing.T) {
 func TestPolicyRoundTrip(t *testing.T) {
 	for _, p := range []ReadPolicy{
 		{}, {Intent: AcceptStale}, {Intent: HaveFallback}, {Intent: RefreshIfDue}, {Intent: RefreshNow},
-		{HaveFallback, 1e9, 2e9, &ClaimRequest{ResultOnly, 9, 8, 7, 2, 3e9, 4e9, 5e9, TagsOf(7), true, nil}},
+		{HaveFallback, 1e9, 2e9, ClaimRequest{WaitOnly, 9, 7, 2, 4e9, 5e9, TagsOf(7), true}},
 	} {
 		get := Get{Mode: GetLoad, Policy: p, Cache: "users", Key: "42"}
 		requireRoundTrip(t, get, get.Append(nil), ReadGet)
-		many := GetMany{Load: true, Policy: p, Cache: "users", Keys: []string{"42"}}
+		many := GetMany{Load: true, Policy: p, Cache: "users", Keys: []string{"42"}, LoadTimeout: 1e9, FromOwner: true}
 		requireRoundTrip(t, many, many.Append(nil), ReadGetMany)
 	}
 	_, err := ReadGet((&Get{Policy: ReadPolicy{Intent: RefreshNow + 1}}).Append(nil))

@@ -15,44 +15,37 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// GetResult is the decoded response to an OpGet request.
+// GetResult is the contents of a member's store for one key.
 type GetResult struct {
-	Entry  protocol.Entry
-	Found  bool // whether Entry is set; it may be a tombstone
-	Loaded bool // whether the member had to load Entry
-	// Grant is the lease on Entry or on its absence, if one was requested and granted.
-	Grant protocol.Grant
+	Entry protocol.Entry
+	Found bool // whether Entry is set; it may be a tombstone
 	// Watermark is the member's GC watermark for the key. It is set only if the
-	// request asked for the stored entry and the member has no entry for the
-	// key.
+	// member has no entry for the key.
 	Watermark      version.Version
 	ClearWatermark version.Version // watermark of the last Clear; set with Watermark
-	NotOwner       []ring.Member   // key's owners, if the member is not an owner
-	// TagSeq is the sequence number of the member's tag table. It is set only if
-	// the request asked for the stored entry.
-	TagSeq uint64
+	TagSeq         uint64          // sequence number of the member's tag table
 }
 
-// CallGet sends the request g for a key of ns to m. It sets the fields Cache and
-// CanLoad of the request.
+// CallGet sends the request g for a key of ns to m. It sets g.Cache. The mode of g must
+// be GetLookup or GetBeforeLoad.
 func (p *Pool) CallGet(
 	ctx context.Context, m ring.Member, ns *store.Namespace, g protocol.Get, wait Wait,
 ) (result GetResult, err error) {
 	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: g.Key, Keys: 1})
-	defer func() { end(protocol.UnlessClaim(err)) }()
-	g.Cache, g.CanLoad = ns.Name, g.Mode == protocol.GetLoad && ns.CanLoad()
+	defer func() { end(err) }()
+	g.Cache = ns.Name
 	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, wait)
 	if err != nil {
 		return GetResult{}, err
 	}
-	result, err = p.DecodeGetResult(m.Incarnation, &reply)
+	result, err = p.decodeGetResult(m.Incarnation, &reply)
 	result.TagSeq = reply.Fields.TagSeq
 	return result, err
 }
 
-// DecodeGetResult decodes the reply to an OpGet request. from is the
+// decodeGetResult decodes the reply to an OpGet request. from is the
 // incarnation of the member that sent the reply.
-func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error) {
+func (p *Pool) decodeGetResult(from uint64, reply *mux.Reply) (GetResult, error) {
 	switch reply.Code {
 	case protocol.ReplyAbsent:
 		r := wire.NewReader(reply.Body)
@@ -64,21 +57,11 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 			g.ClearWatermark = protocol.ReadVersion(&r)
 		}
 		return g, r.End()
-	case protocol.ReplyEntry, protocol.ReplyLoaded, protocol.ReplyLeased:
-		r, t := wire.NewReader(reply.Body), protocol.NewEntryCodec(&p.Skew, from)
-		g, code := GetResult{Found: true}, reply.Code
-		if code == protocol.ReplyLeased {
-			g.Grant = protocol.ReadGrant(&r)
-			code = r.Byte()
-			if code == protocol.ReplyAbsent {
-				return GetResult{Grant: g.Grant}, r.End()
-			}
-		}
-		g.Entry, g.Loaded = t.ReadEntry(&r), code == protocol.ReplyLoaded
+	case protocol.ReplyEntry, protocol.ReplyLoaded:
+		r := wire.NewReader(reply.Body)
+		t := protocol.NewEntryCodec(&p.Skew, from)
+		g := GetResult{Entry: t.ReadEntry(&r), Found: true}
 		return g, r.End()
-	case protocol.ReplyNotOwner:
-		owners, err := protocol.ReadOwners(reply.Body)
-		return GetResult{NotOwner: owners}, err
 	default:
 		return GetResult{}, ReplyError(*reply)
 	}

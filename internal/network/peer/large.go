@@ -102,31 +102,32 @@ func (l *largeKeys) slot(hash uint64) (slot *atomic.Uint32, tag uint32) {
 }
 
 // GetLarge sends the request g over the direct bulk connection to m, for a value
-// that is probably large. hash is the hash of the key.
-func (p *Pool) GetLarge(ctx context.Context, m ring.Member, g protocol.Get, hash uint64) (got GetResult, err error) {
+// that is probably large. hash is the hash of the key. limit, unless it is 0, may
+// shorten the Limit of the call.
+func (p *Pool) GetLarge(
+	ctx context.Context, m ring.Member, g *protocol.Get, hash uint64, limit time.Duration,
+) (mux.Reply, error) {
 	r, err := p.peer(m)
 	if err != nil {
-		return got, err
+		return mux.Reply{}, err
 	}
 	p.forceAcquire(r)
 	defer p.release(r)
-	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout, Limit: bulkReplyLimit})
+	limit = protocol.Earlier(limit, bulkReplyLimit)
+	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout, Limit: limit})
 	reply, err := p.send(watched, r, &r.Bulk, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, w.onProgress)
 	err = w.finish(err)
 	p.countResult(ctx, r, err)
-	if err == nil {
-		got, err = p.DecodeGetResult(m.Incarnation, &reply)
-	}
 	if r.largeKeys.Load() == nil {
 		r.largeKeys.CompareAndSwap(nil, new(largeKeys))
 	}
 	slot, tag := r.largeKeys.Load().slot(hash)
-	if IsBulk(len(got.Entry.Value)) {
+	if IsBulk(len(reply.Body)) {
 		slot.Store(tag)
 	} else {
 		slot.CompareAndSwap(tag, 0)
 	}
-	return got, err
+	return reply, err
 }
 
 // ExpectsLarge reports whether the key with the given hash should be requested with

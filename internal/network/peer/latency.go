@@ -47,7 +47,7 @@ type callStats struct {
 
 // countRequest adds a read to the hedge budget, and ignores other requests.
 func (h *callStats) countRequest(op uint8) {
-	if op == protocol.OpGet {
+	if op == protocol.OpGet || op == protocol.OpGetMany {
 		h.reads.Add(1)
 	}
 }
@@ -125,30 +125,6 @@ func (h *callStats) spendHedge() bool {
 	}
 	h.spent += requestsPerHedge
 	return true
-}
-
-// TimeUntilHedge returns how much longer to wait before hedging a request that
-// was sent to m at the given time. It returns 0 if the request should be hedged
-// now, because m is slow or not connected.
-func (p *Pool) TimeUntilHedge(m ring.Member, sent time.Time) time.Duration {
-	r := p.Find(m.Incarnation)
-	if r == nil || (r.Calls.Live.Load() == nil && r.relay.Load() == nil) {
-		return 0
-	}
-	hedgeDelay := r.stats.hedgeDelay()
-	stallTimeout := hedgeDelay + stallAfter(hedgeDelay)
-	switch elapsed := time.Since(sent); {
-	case elapsed < hedgeDelay:
-		return hedgeDelay - elapsed
-	case p.MayHedge(m):
-		return 0
-	case elapsed < stallTimeout:
-		return stallTimeout - elapsed
-	case r.lastHeard().After(sent): // the peer is alive but busy
-		return stallTimeout
-	default:
-		return 0
-	}
 }
 
 // Latency returns the smoothed round-trip time to the member with the given incarnation,

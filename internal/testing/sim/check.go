@@ -264,7 +264,7 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 		// r's domain or an ancestor of it. Otherwise data may have been lost
 		// since w, and the loaded value may rightly be the newest surviving
 		// entry.
-		loaded := writer != nil && writer.Kind == Load && c.inAncestorDomain(w, r) && !mayHaveBypassed(r, writer)
+		loaded := writer != nil && writer.Kind == Load && c.inAncestorDomain(w, r) && !mayHaveQueriedDirectly(r, writer)
 		if r.domain() != 0 && !w.deletes() && (writer == nil || loaded) && c.mustBeVisible(w, r) {
 			c.violate("lost write", "%v\nacknowledged write: %v", r, w)
 			return
@@ -306,14 +306,14 @@ const loadReplicationTime = 300e6
 
 // checkLoads checks that a key that is never written is loaded only once per
 // domain and TTL, refresh period or backoff, unless a fault occurred during the
-// load or shortly after it.
+// load or shortly after it. Direct queries do not count.
 func (c *checker) checkLoads() {
 	if c.key[0] != cacheLoads || c.result.Script.MaxBytes > 0 {
 		return
 	}
 	var before *Op
 	for _, op := range c.ops {
-		if op.Kind != Load {
+		if op.Kind != Load || op.MayBeDirect {
 			continue
 		}
 		if before != nil && !c.isReloadDue(before, op) && !c.faultExcusesReload(before, op) {

@@ -25,7 +25,7 @@ func (c *checker) checkRegister() {
 	domain, writers := 0, c.writers()
 	var history, repeats []porcupine.Operation
 	for _, op := range c.ops {
-		if op.Kind == Load || op.isFinalRead() || mayHaveBypassed(op, writers[op.Value]) {
+		if op.Kind == Load || op.isFinalRead() || mayHaveQueriedDirectly(op, writers[op.Value]) {
 			continue
 		}
 		if op.Call.Slow || op.Return.Slow {

@@ -75,10 +75,10 @@ func (c *checker) earliestEndOfTTL(writer *Op) time.Duration {
 // notFoundSince returns a load that has replaced the value of writer with
 // ErrNotFound before read r, or nil if there is none.
 func (c *checker) notFoundSince(writer, r *Op) *Op {
-	// A hedge or a reload can start while the result of writer is on its way to the
+	// An overlapping load or a reload can start while the result of writer is on its way to the
 	// owners. The two loads are then concurrent, and the first result wins.
 	var delivered time.Duration
-	if s := c.source(); writer.Kind == Load && (s.HedgeAfter != 0 || s.Hurried || s.TwoReleases) {
+	if s := c.source(); writer.Kind == Load && (s.ShortWait != 0 || s.Hurried || s.TwoReleases) {
 		delivered = writer.Return.At + stallTime + loadReplicationTime
 	}
 	// A write does not restart the callers that are waiting, so a caller that began before
@@ -179,6 +179,11 @@ func (c *checker) isReloadDue(previous, next *Op) bool {
 	case previous.Outcome == Unknown: // The load was canceled.
 		return true
 	case previous.Outcome == NoEffect:
+		// A failed batch of background refreshes is split at once, to find its bad keys.
+		isPart := next.Node == previous.Node && next.BatchSize < previous.BatchSize
+		if isPart && next.Call.At <= previous.Return.At+time.Duration(previous.BatchSize)*c.result.Script.MaxLoadTime {
+			return true
+		}
 		gap = s.ErrorBackoff
 		if gap == 0 && c.fallbackFor(previous) != nil && c.fallbackFor(next) != nil {
 			gap = defaultBackoff

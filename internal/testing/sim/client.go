@@ -85,6 +85,13 @@ func (r *caller) do(ctx context.Context, id string) {
 		ctx, cancel = r.hurry(ctx)
 		defer cancel()
 	}
+	if mayLoad && hasLoader(r.call.Cache) {
+		keys := r.call.Keys
+		if r.call.Kind == Get {
+			keys = keys[:1]
+		}
+		defer r.w.beginRead(ctx, r.m, r.call.Cache, keys)()
+	}
 	if mayLoad && r.w.script.Source.PerCall && hasLoader(r.call.Cache) {
 		r.getOrLoad(ctx, id)
 		return

@@ -82,6 +82,9 @@
 //   - A failed call of LoadMany does not make its keys absent, and a key that
 //     always fails does not keep the other keys of its batch stale.
 //
+// A load that may be a direct query (direct.go) is exempt from the limit on loads. It
+// may hide a written value, but only from the earlier calls on its own node.
+//
 // In the plans of plans_derived.go, loaders read other keys of their own cache:
 // a page is built from a fragment, and a fragment from a row. A derived value
 // names the value that it was built from, which allows these checks:

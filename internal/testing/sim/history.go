@@ -67,6 +67,9 @@ type Op struct {
 	Old          string // previous value seen by a conditional write
 	Tags         string // tags that a DeleteTag deletes, one letter each
 	Stale        bool   // whether a Get reported SourceStale
+	// MayBeDirect is set for a load that may be a direct query; see direct.go.
+	MayBeDirect bool
+	BatchSize   int // number of keys in the loader call of a load
 	// Fault is the misbehavior of a read, or of the read whose function made a load.
 	Fault LoadFault
 	// Requested is the start of the read whose function made a load. It is nil for a

@@ -28,7 +28,7 @@ var overloadMutations = []mutation{
 		edits: []edit{{"internal/engine/shard/machine.go", "s.candidates = aside", "s.candidates = aside[:0]"}},
 	},
 	sourceRule("overload: nobody waits for the member's claim", "TestNobodyWaitsForAsideMember",
-		"internal/engine/load/attempts.go", "if allAside {", "if allAside && false {"),
+		"internal/engine/load/overlap.go", "case w.isHeldAsideLocked(f):", "case false:"),
 	sourceRule("overload: the member keeps no turn", "TestNobodyWaitsForAsideMember",
 		"core_update.go", "c.n.local.Aside.Load()", "false"),
 	{

@@ -10,7 +10,7 @@ func sourceRule(name, test, file, old, replacement string) mutation {
 // tags that directed tests check.
 var sourceMutations = []mutation{
 	sourceRule("stale: a loader gets no fallback", "TestStaleDataDoesNotSpread",
-		"internal/engine/read/stale.go", "o.OwnLoader) && peer.ChainFromContext(ctx) == nil", "o.OwnLoader)"),
+		"internal/engine/read/spec.go", "case s.chain != nil:", "case false:"),
 	sourceRule("stale: a lookup gets no fallback", "TestStaleDataDoesNotSpread",
 		"internal/state/store/entry.go", "return acceptStale && e.IsValue()", "return e.IsValue()"),
 	sourceRule("stale: a scan skips stale values", "TestStaleDataDoesNotSpread",
@@ -62,10 +62,10 @@ var sourceMutations = []mutation{
 	sourceRule("refresh: times are jittered", "TestRefreshesAreBatchedAndSpread",
 		"core_load.go", "refreshJitter = 0.1", "refreshJitter = 0"),
 	sourceRule("refresh: keys are batched", "TestRefreshesAreBatchedAndSpread",
-		"internal/engine/read/batch.go", "Batch: true, Policy: policy",
-		"Batch: !policy.Intent.IsRefresh(), Policy: policy"),
+		"internal/engine/read/load.go", "req.Batch = s.batch",
+		"req.Batch = s.batch && !req.Policy.Intent.IsRefresh()"),
 	sourceRule("refresh: callers go first", "TestRefreshesYieldToCallers",
-		"internal/engine/load/load.go", "} else if intent != protocol.RefreshIfDue {", "} else {"),
+		"internal/engine/load/load.go", "return task.Background", "return task.Normal"),
 	sourceRule("refresh: Refresh ignores the backoff", "TestRefresh",
 		"internal/engine/load/failures.go", " || intent == protocol.RefreshNow", ""),
 	sourceRule("refresh: Refresh waits for replicas and near copies", "TestRefresh",

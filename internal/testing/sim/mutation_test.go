@@ -44,7 +44,8 @@ var table = slices.Concat(
 	backgroundMutations,
 	mainMutations, leaseMutations, sourceMutations, executionMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
-	newcomerMutations, waitingMutations, updateMutations,
+	newcomerMutations, waitingMutations,
+	directMutations, batchMutations, updateMutations,
 )
 
 var mainMutations = []mutation{
@@ -225,7 +226,7 @@ var mainMutations = []mutation{
 	{
 		name:  "load: a fast miss checks for a load in flight",
 		test:  []string{"./test/components", "TestMissBeforeLoadNeedsNoHandler"},
-		edits: []edit{{"internal/engine/read/read.go", "if rd.loader.IsLoading(ns, key) {", "if false {"}},
+		edits: []edit{{"internal/engine/read/serve.go", "if rd.loader.IsLoading(ns, key) {", "if false {"}},
 	},
 	{
 		name: "load: a new owner waits for the previous owner's load",
@@ -262,8 +263,8 @@ var mainMutations = []mutation{
 		test: []string{"./test", "TestLoadIsDelegatedThroughRelay"},
 		edits: []edit{
 			{
-				"internal/engine/read/read.go",
-				"onlyCallerCanLoad := g.CanLoad && !ns.CanLoad()",
+				"internal/engine/read/serve.go",
+				"onlyCallerCanLoad := q.canLoad && !s.ns.CanLoad()",
 				"onlyCallerCanLoad := false",
 			},
 		},
@@ -418,9 +419,9 @@ var mainMutations = []mutation{
 		seeds: 40,
 		edits: []edit{
 			{
-				"internal/engine/read/read.go",
-				"return rd.notOwnerReply(v, shard)\n\t}\n\trepaired :=",
-				"return mux.Reply{Code: protocol.ReplyAbsent}\n\t}\n\trepaired :=",
+				"internal/engine/read/serve.go",
+				"return rd.resultReply(Result{Err: own.err})",
+				"return mux.Reply{Code: protocol.ReplyAbsent}",
 			},
 		},
 	},
@@ -558,7 +559,7 @@ var mainMutations = []mutation{
 		name: "load: there is no local fallback load while a relay can reach an owner",
 		test: []string{"./test", "TestReadsWaitForRelayToOwners"},
 		edits: []edit{
-			{"internal/engine/read/relay.go", "if left <= 0 || ctx.Err()", "if left != 0 || ctx.Err()"},
+			{"internal/engine/read/steps.go", "if left > 0 &&", "if false &&"},
 		},
 	},
 	{name: "write: writes are replicated to pending owners", plan: "storm", seeds: 100, edits: []edit{
@@ -569,9 +570,9 @@ var mainMutations = []mutation{
 		test: []string{"./test", "TestLastOwnerDies"},
 		edits: []edit{
 			{
-				"internal/engine/read/read.go",
-				"if ownersAreSilent && ",
-				"if false && ownersAreSilent && ",
+				"internal/engine/route/route.go",
+				"m.plan.Kind != Refresh:",
+				"false:",
 			},
 		},
 	},

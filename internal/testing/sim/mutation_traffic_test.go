@@ -46,7 +46,7 @@ var trafficMutations = []mutation{
 		test: []string{"./test/components", "TestScanOfAbsentKeys"},
 		edits: []edit{{
 			"internal/engine/read/lease.go",
-			"!reg.Near.WantsAbsence(s.key, position)", "false",
+			"!reg.Near.WantsAbsence(key, position)", "false",
 		}},
 	},
 	{
@@ -54,7 +54,7 @@ var trafficMutations = []mutation{
 		test: []string{"./test/components", "TestSharedMissIsNotStale"},
 		edits: []edit{{
 			"internal/engine/read/coalesce.go",
-			"r.Err == ErrLookAgain ||", "r.SkipNear ||",
+			"Result{LookAgain: true}", "*r",
 		}},
 	},
 	{

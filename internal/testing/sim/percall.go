@@ -48,12 +48,13 @@ func perCall(feature, faults func(*generator)) func(*generator) {
 	}
 }
 
-// withHedges changes a plan from perCall so that most loads are hedged, and many fail.
-func withHedges(plan func(*generator)) func(*generator) {
+// withShortWait changes a plan from perCall so that most loads outlast the wait of their
+// callers, and many fail.
+func withShortWait(plan func(*generator)) func(*generator) {
 	return func(g *generator) {
 		plan(g)
 		g.script.MaxLoadTime = max(g.script.MaxLoadTime, 50*time.Millisecond)
-		g.script.Source.HedgeAfter = g.between(2*time.Millisecond, g.script.MaxLoadTime/2)
+		g.script.Source.ShortWait = g.between(2*time.Millisecond, g.script.MaxLoadTime/2)
 		g.eachCall(func(c *Call) {
 			if c.Cache == cacheMixed && g.IntN(4) == 0 {
 				c.Fault = []LoadFault{loadStalls, loadFails}[g.IntN(2)]
@@ -63,8 +64,7 @@ func withHedges(plan func(*generator)) func(*generator) {
 }
 
 // withHurry returns plan with slower loads, and with short deadlines for a third of the
-// reads of keys that are also written. These callers bypass the owners or hedge the
-// cache's loader.
+// reads of keys that are also written. These callers send direct queries.
 func withHurry(plan func(*generator)) func(*generator) {
 	return func(g *generator) {
 		plan(g)
@@ -76,6 +76,39 @@ func withHurry(plan func(*generator)) func(*generator) {
 				c.Fault = loadHurried
 			}
 		})
+	}
+}
+
+// withBatches returns plan with batch loaders, and turns most reads into batches. A batch of
+// keys that are never written has cold keys, which it shares with other clients.
+func withBatches(plan func(*generator)) func(*generator) {
+	return func(g *generator) {
+		plan(g)
+		s := g.script
+		s.Source.Batched = true
+		var written []string
+		for k := range writtenKeys {
+			written = append(written, keyName(cacheMixed, k))
+		}
+		for _, calls := range append([][]Call{s.ClientNodeCalls}, s.Clients...) {
+			for i := range calls {
+				c := &calls[i]
+				if c.Kind == Clear && c.Cache == cacheMixed {
+					c.Keys = written // The history records a Clear for the keys of its call.
+				}
+				if c.Kind != Get || !hasLoader(c.Cache) || g.IntN(3) == 0 {
+					continue
+				}
+				c.Kind = GetMany
+				c.Keys = written
+				if c.Cache == cacheLoads {
+					c.Keys = nil
+					for k := range 12 {
+						c.Keys = append(c.Keys, fmt.Sprint("cold", 3*i+k))
+					}
+				}
+			}
+		}
 	}
 }
 
@@ -128,17 +161,16 @@ func (op *Op) stall() time.Duration {
 }
 
 // mayStayLocal reports whether the owners may never get the result of the load op, because
-// its caller panics, is canceled or bypasses them.
+// it is a direct query, or its caller panics, is canceled or runs out of time.
 func (op *Op) mayStayLocal() bool {
-	return op.Fault == loadPanics || op.Fault == loadCanceled || op.Fault == loadHurried
+	return op.MayBeDirect || op.Fault == loadPanics || op.Fault == loadCanceled || op.Fault == loadHurried
 }
 
-// mayHaveBypassed reports whether read r may have got the result of the load writer without
+// mayHaveQueriedDirectly reports whether read r may have got the result of the load writer without
 // an answer from the owners. It then need not see a written value. The load must still be
 // newer than the write.
-func mayHaveBypassed(r, writer *Op) bool {
-	return r.Fault == loadHurried && writer != nil && writer.Kind == Load && writer.Fault == loadHurried &&
-		writer.Node == r.Node && r.Call.Seq < writer.Call.Seq
+func mayHaveQueriedDirectly(r, writer *Op) bool {
+	return writer != nil && writer.MayBeDirect && writer.Node == r.Node && r.Call.Seq < writer.Call.Seq
 }
 
 // checkPrivate checks that the private values among values are own, and reports whether

@@ -76,15 +76,19 @@ var plans = map[string]func(*generator){
 	"own-nodes":        perCall((*generator).useTags, (*generator).nodeFaults),
 	"own-any":          perCall((*generator).useTags, (*generator).anyFaults),
 	"own-lag":          perCall((*generator).useLaggingSource, (*generator).anyFaults),
-	"own-hedged":       withHedges(perCall((*generator).useTagsOrLag, (*generator).anyFaults)),
-	"own-releases":     withReleases(withHedges(perCall((*generator).useTagsOrLag, (*generator).anyFaults))),
+	"own-short-wait":   withShortWait(perCall((*generator).useTagsOrLag, (*generator).anyFaults)),
+	"own-releases":     withReleases(withShortWait(perCall((*generator).useTagsOrLag, (*generator).anyFaults))),
 	"releases":         withReleases(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
 	"releases-refresh": withReleases(combine((*generator).useRefresh, (*generator).anyFaults)),
-	"releases-derived": withReleases(withHedges(perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults))),
+	"releases-derived": withReleases(withShortWait(perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults))),
 	"own-listed":       perCall((*generator).useListedErrors, (*generator).anyFaults),
 	"own-hurried":      withHurry(perCall((*generator).useTagsOrLag, (*generator).anyFaults)),
 	"hurried":          withHurry(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
 	"own-derived":      perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
+
+	"wide":        withBatches(withHurry(combine((*generator).useTagsOrLag, (*generator).anyFaults))),
+	"wide-outage": withBatches(combine((*generator).useOutages, (*generator).anyFaults)),
+	"wide-own":    withBatches(withHurry(perCall((*generator).useTagsOrLag, (*generator).anyFaults))),
 }
 
 // knownFailing maps the plans that are known to fail to the reason. These plans

@@ -27,8 +27,8 @@ type SourceScript struct {
 	Batched bool
 	// PerCall gives the caches no loader. Clients call GetOrLoad and GetManyOrLoad.
 	PerCall bool
-	// HedgeAfter, if not zero, is the LoadTimeout of cacheMixed. It requires PerCall.
-	HedgeAfter time.Duration
+	// ShortWait, if not zero, is the LoadTimeout of cacheMixed. It requires PerCall.
+	ShortWait time.Duration
 	// Hurried is set if some reads have the fault loadHurried.
 	Hurried bool
 	// ListsNotFound makes the callers' functions return errNoRows for a missing key. It
@@ -65,14 +65,20 @@ func (s *SourceScript) apply(o *peercache.Options[string], l *loader) {
 	}
 	o.TTL, o.NegativeTTL, o.TTLJitter, o.RefreshAfter = s.TTL, s.NegativeTTL, s.TTLJitter, s.RefreshAfter
 	o.StaleIfError, o.StaleTimeout, o.ErrorBackoff = s.StaleIfError, s.StaleTimeout, s.ErrorBackoff
-	o.SourceLag, o.LoadTimeout = s.Lag, s.LoadTimeout
-	if s.HedgeAfter != 0 && l.name == cacheMixed {
-		o.LoadTimeout = s.HedgeAfter
-	}
+	o.SourceLag = s.Lag
+	o.LoadTimeout = s.loadTimeout(l.name)
 	if s.Tagged {
 		// cacheStore has no TagsFor, so there Update must keep the tags by itself.
 		o.TagsFor = func(_, value string) []string { return strings.Split(tagsOf(unpad(value)), "") }
 	}
+}
+
+// loadTimeout returns the Options.LoadTimeout of a cache.
+func (s *SourceScript) loadTimeout(cache string) time.Duration {
+	if s.ShortWait != 0 && cache == cacheMixed {
+		return s.ShortWait
+	}
+	return s.LoadTimeout
 }
 
 // shortest returns the lowest value to which TTLJitter can reduce a TTL.
@@ -187,6 +193,8 @@ func (l *loader) run(ctx context.Context, keys []string) (ops []*Op) {
 	for _, key := range keys {
 		op := &Op{Client: -1, Node: l.m.number, Kind: Load, Cache: l.name, Key: key, Call: w.nowLocked(l.m)}
 		op.Fault, op.Requested = l.fault, l.requested
+		op.BatchSize = len(keys)
+		op.MayBeDirect = w.mayBeDirectLocked(l.m, op)
 		ops, duration = append(ops, op), w.planLoadLocked(op, keys)
 	}
 	w.mu.Unlock()
@@ -212,6 +220,9 @@ func (l *loader) run(ctx context.Context, keys []string) (ops []*Op) {
 		case input != "" && op.Value != "":
 			op.Value = withInput(op.Value, unpad(inputs[input]))
 		}
+		if op.Outcome == NoEffect {
+			w.noteFailureLocked(l.m, op)
+		}
 		op.Return = w.nowLocked(l.m)
 	}
 	w.mu.Unlock()
@@ -230,6 +241,7 @@ func (l *loader) readInputs(ctx context.Context, keys []string) (map[string]stri
 	if len(inputs) == 0 {
 		return nil, nil
 	}
+	defer l.w.beginRead(ctx, l.m, l.name, inputs)()
 	if l.w.script.Source.PerCall {
 		return l.cache.GetManyOrLoad(ctx, inputs, l.loadMany)
 	}

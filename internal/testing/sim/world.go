@@ -120,21 +120,22 @@ type World struct {
 
 	background sync.WaitGroup // starts, shutdowns, backups and restores in flight
 
-	mu       sync.Mutex // guards the following fields
-	members  []*member
-	changed  chan struct{} // closed and replaced on each member state change
-	links    linkState
-	faults   faultLog
-	domains  domains
-	findings findings
-	seq      int64
-	frames   int64         // request frame count at the last rate check
-	framesAt time.Duration // time of the last rate check, since startTime
-	loads    int
-	random   *rand.Rand
-	backups  backupState
-	groups   groupLog
-	stopped  bool // set when clients must stop making calls
+	mu        sync.Mutex // guards the following fields
+	members   []*member
+	changed   chan struct{} // closed and replaced on each member state change
+	links     linkState
+	faults    faultLog
+	domains   domains
+	findings  findings
+	seq       int64
+	frames    int64         // request frame count at the last rate check
+	framesAt  time.Duration // time of the last rate check, since startTime
+	loads     int
+	openReads []*openRead
+	random    *rand.Rand
+	backups   backupState
+	groups    groupLog
+	stopped   bool // set when clients must stop making calls
 }
 
 // linkState records the faults on links between members. Times are relative to

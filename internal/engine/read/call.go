@@ -1,0 +1,282 @@
+package read
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/model/protocol"
+)
+
+// A call is one read by the application. It decides what its fetch requests for each key,
+// and when this process queries the source. It is not safe for concurrent use.
+type call struct {
+	fetch
+	progress   []callState // in the order of keys
+	unfinished int         // number of keys without a final result
+	// duplicates maps the index of a repeated key to the index of its first occurrence.
+	duplicates map[int]int
+
+	collectAt time.Time     // time for collectLoaded; zero if it is not due
+	wake      chan struct{} // receives a value when a joined direct query ends
+
+	claims   []*heldClaim // claims whose keys have not been loaded yet
+	reports  []*report
+	querying bool // whether the caller's own loader is running
+}
+
+// A callState is the state of one key in a call.
+type callState struct {
+	phase phase
+	mode  mode // of the current or next request
+	// queried is set once the call has had a direct query with the cache's loader, and
+	// released once another call's direct query has kept its result to itself.
+	queried, released bool
+	direct            *directQuery // direct query that the key waits for, or nil
+	fallback          *Result      // stale value, or nil; see stale.go
+	failure           error        // error from the cluster, which a direct query may replace
+	// These times count from the start of the call, and are 0 if they do not apply.
+	waitsUntil  time.Duration // extended end of the wait for the cluster
+	giveUpAfter time.Duration // time at which the key fails
+}
+
+// A phase tells what a call does next for a key.
+type phase uint8
+
+const (
+	unasked   phase = iota // the key needs a request
+	asked                  // the key is open in the fetch
+	claimed                // the key waits for the caller's own loader
+	stranded               // the cluster cannot help, so the key needs a direct query at once
+	withdrawn              // the key has no request, and waits for a direct query or for the brake
+	finished
+)
+
+// newCall returns a call in which all keys are unasked. The caller must call run.
+func (rd *Reader) newCall(ctx context.Context, s *spec, keys []string) *call {
+	c := &call{progress: s.Arena.newProgress(len(keys)), unfinished: len(keys)}
+	c.init(ctx, rd, s, keys)
+	for i, key := range keys {
+		c.progress[i].mode = s.firstMode(key)
+	}
+	if s.wait != 0 && len(keys) > 1 {
+		c.collectAt = s.Began.Add(s.wait - s.wait/8)
+	}
+	if s.hasOwnLoader() && len(keys) > 1 {
+		c.skipDuplicates()
+	}
+	return c
+}
+
+// skipDuplicates keeps the call from waiting for its own claims.
+func (c *call) skipDuplicates() {
+	c.duplicates = make(map[int]int)
+	first := make(map[string]int, len(c.keys))
+	for i, key := range c.keys {
+		if earlier, ok := first[key]; ok {
+			c.duplicates[i] = earlier
+			c.finish(i, Result{})
+		} else {
+			first[key] = i
+		}
+	}
+}
+
+// adopt continues with the results of tryFetch for the call's only key.
+func (c *call) adopt(m mode, r Result, rest *handover) {
+	c.progress[0].phase = asked
+	if rest != nil {
+		c.resume(m, rest)
+		return
+	}
+	c.markOpen(0, m)
+	c.answer(0, r)
+}
+
+// run completes the call, and returns the results in the order of the keys. own is the
+// caller's own loader, or nil.
+func (c *call) run(own load.Func) []Result {
+	defer c.close()
+	for c.collect(); c.unfinished > 0; c.collect() {
+		if err := c.ended(); err != nil {
+			c.giveUp(err)
+			break
+		}
+		c.ask()
+		if len(c.answered) == 0 && !c.querySource(own) {
+			c.await(c.nextCheck(), c.wake)
+		}
+	}
+	c.awaitReports()
+	for i, first := range c.duplicates {
+		c.results[i] = c.results[first]
+	}
+	return c.results
+}
+
+// ask opens the unasked keys in the fetch.
+func (c *call) ask() {
+	// The stale keys of a batch wait for each other, so that each primary loads them together.
+	holdsStale := c.Load && !c.isOverdue() && c.awaitsStoredAnswers()
+	for i := range c.progress {
+		k := &c.progress[i]
+		switch {
+		case k.phase != unasked || (k.fallback != nil && holdsStale):
+		case c.batch || c.replaces != nil:
+			k.phase = asked
+			c.begin(i, k.mode)
+		default:
+			again := c.spec
+			again.Near = nil // Looking again would lose the state of the call.
+			r, rest := c.tryFetch(c.ctx, &again, c.keys[i], k.mode)
+			c.adopt(k.mode, r, rest)
+		}
+	}
+	if !c.collectAt.IsZero() && !time.Now().Before(c.collectAt) {
+		c.collectAt = time.Time{}
+		c.collectLoaded()
+	}
+	c.flush()
+}
+
+// awaitsStoredAnswers reports whether an owner may be about to return a stale value.
+func (c *call) awaitsStoredAnswers() bool {
+	return slices.ContainsFunc(c.running, func(op *operation) bool {
+		return op.mode.intent == protocol.AcceptStale && !op.loading && c.isAwaited(op)
+	})
+}
+
+// collect handles the answers of the fetch and the results of direct queries.
+func (c *call) collect() {
+	for _, i := range c.answered {
+		c.handleAnswer(i, &c.results[i])
+	}
+	c.answered = c.answered[:0]
+	for i := range c.progress {
+		k := &c.progress[i]
+		if k.direct != nil && k.direct.done.Load() {
+			c.handleDirect(i)
+		}
+		if k.phase != finished && k.giveUpAfter != 0 && time.Since(c.Began) >= k.giveUpAfter {
+			c.finish(i, Result{Err: cmp.Or(k.failure, context.DeadlineExceeded)})
+		}
+	}
+}
+
+// handleAnswer handles the cluster's answer r for the key at index i.
+func (c *call) handleAnswer(i int, r *Result) {
+	k := &c.progress[i]
+	switch {
+	case k.mode.claim != protocol.NoClaim && (r.claim != nil || r.unclaimed):
+		c.handleClaim(i, r)
+	case r.Err != nil:
+		c.handleError(i, r)
+	case c.loads() && !k.mode.load && r.hasNoEntry():
+		c.finish(i, Result{Err: protocol.ErrLoadCycle}) // See spec.firstMode.
+	case k.mode.intent == protocol.AcceptStale && r.Found && !r.isLoaded() && c.isPastTTL(&r.Entry):
+		c.handleStale(i, *r)
+	default:
+		if r.Entry.Meta != nil && r.Entry.Meta.IsDue(c.local.Clock.Elapsed()) && c.replaces == nil {
+			c.refresher.add(c.ns, c.keys[i])
+		}
+		c.finish(i, *r)
+	}
+}
+
+// handleStale keeps a stale value as the fallback of the key at index i, and prepares the
+// request for a fresh value.
+func (c *call) handleStale(i int, stale Result) {
+	k := &c.progress[i]
+	k.phase = unasked
+	if c.hasOwnLoader() && !c.own.Values.CanDecode(stale.Entry) {
+		// The stale value is no fallback for this process, but its substitute is.
+		stale = c.substituteFor(c.reg, c.keys[i], &stale.Entry)
+		if !stale.Found {
+			k.mode = c.loadMode(protocol.WantFresh)
+			return
+		}
+		if !c.isPastTTL(&stale.Entry) {
+			c.finish(i, stale)
+			return
+		}
+	}
+	k.fallback = &stale
+	k.mode = c.loadMode(protocol.HaveFallback)
+	if c.hasOwnLoader() {
+		// The claim takes a second round trip, for which the wait starts over. Otherwise a
+		// distant caller would never replace the stale value.
+		k.waitsUntil = time.Since(c.Began) + min(c.wait, c.timeLeft()/2)
+		return
+	}
+	// The primary enforces StaleTimeout, because it knows when the load started. This limit
+	// matters only if the primary does not respond.
+	waited := time.Since(c.Began)
+	limit := protocol.Earlier(max(c.loadTimeout-waited, 1), c.policy.StaleTimeout)
+	k.giveUpAfter = waited + limit + loadGrace
+}
+
+// finish sets the final result of the key at index i.
+func (c *call) finish(i int, r Result) {
+	k := &c.progress[i]
+	c.forsake(i)
+	k.phase = finished
+	k.direct = nil
+	c.unfinished--
+	if k.fallback != nil && c.replaces == nil {
+		r = c.chooseFallback(c.ctx, c.ns, r, *k.fallback)
+		if r.Origin == FromFallback && !c.hasOwnLoader() {
+			c.refresher.add(c.ns, c.keys[i])
+		}
+	}
+	r.TagEpoch = c.tagEpoch
+	c.results[i] = r
+}
+
+// giveUp finishes all keys after the call's context has ended or its cache has been closed.
+func (c *call) giveUp(err error) {
+	c.abort()
+	c.collect()
+	var unused []Result
+	for _, held := range c.claims {
+		unused = append(unused, Result{claim: held.Claim})
+	}
+	c.dropClaims(c.ns, unused...)
+	for i := range c.progress {
+		if k := &c.progress[i]; k.phase != finished {
+			c.finish(i, Result{Err: cmp.Or(k.failure, err)})
+		}
+	}
+}
+
+// nextCheck returns a channel that receives a value when time alone may let the call make
+// progress, or nil.
+func (c *call) nextCheck() <-chan time.Time {
+	if !c.loads() {
+		return nil
+	}
+	waited := time.Since(c.Began)
+	var next time.Duration
+	switch {
+	case !c.collectAt.IsZero():
+		next = max(time.Until(c.collectAt), 1)
+	case c.wait > waited:
+		next = c.wait - waited
+	case c.wait != 0:
+		next = min(max(c.wait/8, time.Millisecond), maxCheckInterval)
+	}
+	for i := range c.progress {
+		k := &c.progress[i]
+		if k.phase != finished && k.giveUpAfter != 0 {
+			next = protocol.Earlier(next, max(k.giveUpAfter-waited, 1))
+		}
+		if k.phase != finished && k.waitsUntil > waited {
+			next = protocol.Earlier(next, k.waitsUntil-waited)
+		}
+	}
+	if next == 0 {
+		return nil
+	}
+	return time.After(next)
+}

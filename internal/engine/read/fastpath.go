@@ -1,0 +1,217 @@
+package read
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/engine/route"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/tracing"
+)
+
+// Most reads of a single key need only the local store or one request. This file makes that
+// attempt on the caller's goroutine, without allocating a fetch. It either answers the read
+// or hands it over to a fetch.
+
+// A handover is the unfinished work of the fast path. All of its fields may be nil.
+type handover struct {
+	first  *operation  // request that is in flight or has failed
+	turn   *turn       // set if other reads of the key queue behind this read
+	queued *queuedRead // set if this read waits for a shared request
+}
+
+// tryFetch returns the answer for key in mode m, or else a handover for fetch.resume. It
+// blocks at most until the end of the call's wait, unless a large value is arriving.
+func (rd *Reader) tryFetch(ctx context.Context, s *spec, key string, m mode) (Result, *handover) {
+	rd.local.Pauses.CoarseNow() // Detect a pause, which marks the shards as syncing.
+	if err := rd.closedError(s); err != nil {
+		return Result{Err: err}, nil
+	}
+	shard := ring.ShardOf(s.ns.Keyspace, key)
+	v := rd.local.View.Load()
+	index := v.ReplicaIndex(rd.local.Incarnation, shard)
+	if index >= 0 && rd.shards.Synced(shard) {
+		if r, ok := rd.lookupLocal(s.ns, key, m.intent); ok {
+			return r, nil
+		}
+		if index == 0 && !m.load && rd.local.View.Load() == v {
+			return Result{}, nil
+		}
+	}
+	if index == 0 {
+		return Result{}, &handover{}
+	}
+
+	t := turn{shard: shard, key: queueKey{
+		flightKey: flightKey{s.ns, key}, reg: s.reg, mode: m, tags: s.own.Tags,
+		near: s.Near != nil, nested: s.chain != nil,
+	}}
+	// A loader's request for a claim is never shared, because the primary checks the loader's
+	// chain for deadlocks.
+	if (s.chain != nil && s.hasOwnLoader()) || rd.coalescer.tryStart(&t) {
+		return rd.takeTurn(ctx, s, &t)
+	}
+	copied := *s // Capturing s would move it to the heap for every read.
+	q := rd.coalescer.join(ctx, shard, t.key, func(ctx context.Context, t *turn) Result {
+		return rd.fetchForCohort(ctx, copied, t)
+	})
+	if r, ok := rd.coalescer.await(ctx, q, s.waitLeft()); ok {
+		return r, nil
+	}
+	return Result{}, &handover{queued: q}
+}
+
+// fetchForCohort implements fetchFunc. s is the spec of one of the cohort's reads.
+func (rd *Reader) fetchForCohort(ctx context.Context, s spec, t *turn) Result {
+	s.wait = 0 // Each read of the cohort limits its own wait.
+	s.spent += t.spent
+	s.policy.Claim.Callers = min(t.callers, protocol.MaxDelegations)
+	r, rest := rd.takeTurn(ctx, &s, t)
+	if rest == nil {
+		return r
+	}
+	f := new(fetch)
+	f.init(ctx, rd, &s, []string{t.key.key})
+	defer f.close()
+	f.resume(t.key.mode, rest)
+	f.awaitAll()
+	return f.results[0]
+}
+
+// takeTurn is like tryFetch, for a read that may send its request now.
+func (rd *Reader) takeTurn(ctx context.Context, s *spec, t *turn) (Result, *handover) {
+	if s.Near != nil {
+		t.ticket = s.Near.Ticket(t.key.key)
+	}
+	returned := false
+	defer func() {
+		if !returned { // A panic must not block the other reads of the key.
+			rd.coalescer.finish(t, &Result{}, false)
+		}
+	}()
+	r, first, ok := rd.tryOwners(ctx, s, t.key.key, t.shard, t.key.mode)
+	returned = true
+	if !ok {
+		return Result{}, &handover{first: first, turn: new(*t)}
+	}
+	rd.endTurn(s, t, &r)
+	return r, nil
+}
+
+// tryOwners asks the primary of a key, and with Options.ReadReplicas possibly a replica
+// before it. If it has no answer, it returns the request that the fetch must adopt, or nil.
+func (rd *Reader) tryOwners(
+	ctx context.Context, s *spec, key string, shard int, m mode,
+) (r Result, first *operation, ok bool) {
+	v := rd.local.View.Load()
+	owners := v.Current.Owners(shard)
+	index := v.ReplicaIndex(rd.local.Incarnation, shard)
+	if len(owners) == 0 || index == 0 || (index > 0 && !rd.shards.Synced(shard)) {
+		return r, nil, false
+	}
+	primary := &v.Current.Members[owners[0]]
+	leaseRequest, scope := rd.requestLease(s, v, key, shard)
+	if index < 0 && scope == protocol.NoLease {
+		if replica := rd.pickReplica(s, v, shard, m); replica != nil {
+			get := s.newGet(key, m.storedOnly(), protocol.NoLease)
+			r, first, ok = rd.tryOwner(ctx, s, replica, &get)
+			if first != nil {
+				first.step = route.AskReplica
+			}
+			if first != nil || r.isCachedAnswer() {
+				return r, first, ok
+			}
+		}
+	}
+	get := s.newGet(key, m, scope)
+	r, first, ok = rd.tryOwner(ctx, s, primary, &get)
+	if first != nil {
+		first.step = route.Ask
+		first.lease = leaseRequest
+	} else if ok {
+		r.Lease = rd.leases.Accept(leaseRequest, r.grant)
+		r.stored = rd.storeFill(v, s.ns, key, &r.Entry)
+	}
+	return r, first, ok
+}
+
+// requestBuffers pools the buffers for encoding requests.
+var requestBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// tryOwner sends g to member, unless member is not ready, and waits for up to the hedge
+// delay. Its results are as for tryOwners.
+func (rd *Reader) tryOwner(
+	ctx context.Context, s *spec, member *ring.Member, g *protocol.Get,
+) (r Result, first *operation, ok bool) {
+	if !rd.peers.IsReady(*member) {
+		return r, nil, false
+	}
+	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: g.Cache, Peer: member.Name, Key: g.Key, Keys: 1})
+	s.ns.Count.PeerGets.Add(1)
+	sent := time.Now()
+	hash := ring.Hash(s.ns.Keyspace, g.Key)
+	reply := mux.Reply{Code: protocol.ReplyBulk}
+	var response peer.Response
+	if !rd.peers.ExpectsLarge(*member, hash) {
+		buffer := requestBuffers.Get().(*[]byte)
+		*buffer = g.Append((*buffer)[:0])
+		limit := protocol.Earlier(rd.peers.HedgeDelay(*member), s.waitLeft())
+		reply, response = rd.peers.Try(ctx, *member, mux.Request{Op: protocol.OpGet, Body: *buffer}, limit)
+		if response == nil { // Otherwise response keeps the buffer.
+			requestBuffers.Put(buffer)
+		}
+	}
+	var err error
+	if response == nil && reply.Code == protocol.ReplyBulk {
+		// Ask only for the stored entry, because a load needs a fetch.
+		*g = s.newGet(g.Key, mode{intent: g.Policy.Intent}, g.Lease)
+		reply, err = rd.peers.GetLarge(ctx, *member, g, hash, s.waitLeft())
+		if err == nil && !peer.IsBulk(len(reply.Body)) { // The key has changed.
+			endSpan(nil)
+			return r, nil, false
+		}
+	}
+	if response == nil {
+		isAnswer := err == nil && rd.decodeGet(member.Incarnation, &reply, &r) == nil && r.Err == nil
+		if isAnswer && !rd.isRecentlyHealed(ring.ShardOfHash(hash)) {
+			endSpan(nil)
+			return r, nil, true
+		}
+		response = peer.Completed(reply, err)
+	}
+	return Result{}, &operation{request: request{
+		member: member, single: true, policy: g.Policy, sent: sent, response: response, endSpan: endSpan,
+	}}, false
+}
+
+// resume opens the only key of f in mode m, and continues the work of the fast path.
+func (f *fetch) resume(m mode, h *handover) {
+	if h.queued != nil {
+		op := &operation{indexes: []int{0}, queued: h.queued}
+		f.markOpen(0, m)
+		f.states[0].op = op
+		f.startStep(op, func() {
+			r, _ := f.coalescer.await(op.ctx, op.queued, 0)
+			op.results = []Result{r}
+		})
+		return
+	}
+	f.turn = h.turn
+	f.first = h.first
+	f.begin(0, m)
+	if op := f.first; op != nil { // The plan has no use for the request.
+		f.first = nil
+		op.to = op.member.Incarnation
+		op.indexes = []int{0}
+		canceled, cancel := context.WithCancel(f.ctx)
+		cancel()
+		op.reply, op.err = op.response(canceled, peer.Wait{})
+		op.endSpan(op.err)
+		f.discard(op)
+	}
+	f.flush()
+}

@@ -1,0 +1,605 @@
+package read
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/route"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/cluster"
+)
+
+// A fetch gets answers for keys from the local store or from their owners. It runs a
+// route.Machine for each key. The keys that need the same step at the same time share one
+// operation, so a batch hedges, fails over and loads as a batch.
+//
+// Each operation runs on its own goroutine, and sends events to the goroutine that drives
+// the fetch. The operations use only the fields up to closed, which never change.
+type fetch struct {
+	*Reader
+	spec
+	ctx    context.Context
+	keys   []string
+	start  time.Duration
+	events chan event    // unbuffered, so a sender knows whether its event was received
+	closed chan struct{} // closed when the fetch receives no more events
+
+	states  []fetchState // in the order of keys
+	results []Result     // in the order of keys; undefined while a key is open
+	open    int          // number of open keys
+	// answered lists the keys that have been answered. The user of the fetch may empty it.
+	answered []int
+	forsaken bool // whether the user has stopped waiting for an open key
+
+	planned   []*operation // operations that more keys can join
+	running   []*operation
+	first     *operation               // request that the fast path has sent, until it is adopted
+	turn      *turn                    // set while other reads of the key queue behind this fetch
+	owners    []*ring.Member           // backing array for the plans
+	healthy   []*ring.Member           // owners that have been found healthy since the last flush
+	delegated map[string][]*delegation // loads that owners have delegated to this read
+}
+
+// A fetchState is the state of one key in a fetch.
+type fetchState struct {
+	machine route.Machine
+	view    *cluster.View // view of the machine's plan
+	op      *operation    // operation that executes the machine's step
+	spent   time.Duration // time spent on loads that never finished
+	// relayUntil is the end of the attempts to reach the owners in view through a relay, or
+	// 0 if the key has not waited for a relay.
+	relayUntil time.Duration
+	epoch      epoch
+	shard      uint16
+	mode       mode
+	lease      protocol.LeaseScope
+	open       bool // whether the key waits for an answer
+}
+
+// An epoch records the process pauses before a plan. A pause makes requests time out
+// although their owners are healthy.
+type epoch struct {
+	pauses    uint32
+	rejoining bool
+}
+
+// A stepKey identifies the keys that can share an operation.
+type stepKey struct {
+	step    route.Step
+	to      uint64 // incarnation of the receiver of a request
+	view    *cluster.View
+	epoch   epoch
+	mode    mode
+	hedge   bool
+	backoff bool
+	// afterReplica is set for the keys that a replica has not had. They wait for the other
+	// replicas of the batch, so that each primary loads them together.
+	afterReplica bool
+}
+
+// An operation executes one step for some keys.
+type operation struct {
+	stepKey
+	indexes []int
+	size    int // approximate size of the keys in a request
+	ctx     context.Context
+	cancel  context.CancelFunc
+	loading bool // whether the operation is known to wait for a load
+	request      // used by the steps Ask and AskReplica
+
+	// Any other step sets these fields before it ends. results is nil, or in the order of
+	// indexes. outcome is the event for the keys whose result is missing or errNoOwner.
+	results []Result
+	outcome route.Event
+	queued  *queuedRead // set if the operation waits for a shared request
+}
+
+func (op *operation) isRequest() bool { return op.step == route.Ask || op.step == route.AskReplica }
+
+// An event is a message from an operation to its fetch.
+type event struct {
+	op   *operation
+	kind eventKind
+	code uint8  // of a progress reply
+	body []byte // of a progress reply
+}
+
+type eventKind uint8
+
+const (
+	opEnded eventKind = iota
+	progressArrived
+	hedgeDelayPassed
+	memberStalled
+	loadTimeoutPassed
+)
+
+// init prepares a fetch in which no key is open. The caller must call close.
+func (f *fetch) init(ctx context.Context, rd *Reader, s *spec, keys []string) {
+	rd.local.Pauses.Check()
+	*f = fetch{
+		Reader:   rd,
+		spec:     *s,
+		ctx:      ctx,
+		keys:     keys,
+		start:    rd.local.Clock.Elapsed(),
+		events:   make(chan event),
+		closed:   make(chan struct{}),
+		states:   s.Arena.newStates(len(keys)),
+		results:  s.Arena.newResults(len(keys)),
+		answered: make([]int, 0, len(keys)),
+	}
+	for i, key := range keys {
+		f.states[i].shard = uint16(ring.ShardOf(s.ns.Keyspace, key))
+		f.states[i].spent = s.spent
+	}
+}
+
+// fetchAll fetches the keys at the given indexes in mode m, or all keys if indexes is nil.
+// The results are in the order of keys.
+func (rd *Reader) fetchAll(ctx context.Context, s *spec, keys []string, indexes []int, m mode) []Result {
+	f := new(fetch)
+	f.init(ctx, rd, s, keys)
+	defer f.close()
+	if indexes == nil {
+		for i := range keys {
+			f.begin(i, m)
+		}
+	}
+	for _, i := range indexes {
+		f.begin(i, m)
+	}
+	f.awaitAll()
+	return f.results
+}
+
+// awaitAll drives the fetch until no key is open.
+func (f *fetch) awaitAll() {
+	for f.flush(); f.open > 0; {
+		f.await(nil, nil)
+	}
+}
+
+// await handles the next event. It also returns if it receives from timer or wake. If the
+// read's context ends or its cache is closed, await answers all open keys.
+func (f *fetch) await(timer <-chan time.Time, wake <-chan struct{}) {
+	lifetime := f.local.Ctx
+	if f.reg != nil {
+		lifetime = f.reg.Ctx
+	}
+	select {
+	case e := <-f.events:
+		f.handle(e)
+	case <-timer:
+	case <-wake:
+	case <-f.ctx.Done():
+		f.abort()
+	case <-lifetime.Done():
+		f.abort()
+	}
+}
+
+// ended returns the reason why the read cannot continue, or nil.
+func (f *fetch) ended() error { return cmp.Or(f.closedError(&f.spec), task.Ended(f.ctx)) }
+
+// abort answers all open keys after the read has ended. If its context is the reason, abort
+// waits for the operations, which may have partial results or more specific errors.
+func (f *fetch) abort() {
+	if err := f.closedError(&f.spec); err != nil {
+		for i := range f.states {
+			if f.states[i].open {
+				f.answer(i, Result{Err: err})
+			}
+		}
+		return
+	}
+	if !task.DeadlinePassed(f.ctx) { // Otherwise the operations end with the same deadline.
+		for _, op := range f.running {
+			op.cancel()
+		}
+	}
+	for f.flush(); f.open > 0; {
+		f.handle(<-f.events)
+	}
+}
+
+// close ends the operations that are still running.
+func (f *fetch) close() {
+	for _, op := range f.running {
+		if op.isRequest() {
+			f.leaveRequest(op)
+		} else {
+			op.cancel()
+		}
+	}
+	close(f.closed)
+	if f.turn != nil {
+		f.coalescer.finish(f.turn, &Result{}, false)
+	}
+}
+
+// post sends e to the fetch, and reports whether the fetch has received it.
+func (f *fetch) post(e event) bool {
+	select {
+	case f.events <- e:
+		return true
+	case <-f.closed:
+		return false
+	}
+}
+
+// begin opens the key at index i. Its first operation starts with the next flush.
+func (f *fetch) begin(i int, m mode) {
+	f.markOpen(i, m)
+	f.plan(i, nil)
+}
+
+func (f *fetch) markOpen(i int, m mode) {
+	f.states[i].mode = m
+	f.states[i].open = true
+	f.open++
+}
+
+func (f *fetch) markClosed(i int) {
+	f.states[i].op = nil
+	f.states[i].open = false
+	f.open--
+}
+
+// forsake closes the key at index i, if it is open, without an answer.
+func (f *fetch) forsake(i int) {
+	if f.states[i].open {
+		f.forsaken = true
+		f.markClosed(i)
+	}
+}
+
+// answer closes the key at index i with the result r.
+func (f *fetch) answer(i int, r Result) {
+	f.markClosed(i)
+	r.Spent = max(r.Spent, f.states[i].spent)
+	if !r.Found && r.claim == nil {
+		// If the cache has been closed, an owner could not delegate the load to this process.
+		r.Err = cmp.Or(f.closedError(&f.spec), r.Err)
+	}
+	if !r.hasNoEntry() {
+		// A delegated load has been delivered, or a write has made it unnecessary.
+		for _, d := range f.delegated[f.keys[i]] {
+			d.pending.Cancel()
+		}
+	}
+	if f.turn != nil {
+		f.endTurn(&f.spec, f.turn, &r)
+		f.turn = nil
+	}
+	f.results[i] = r
+	f.answered = append(f.answered, i)
+}
+
+// plan answers the key at index i from the local store, or starts its machine. repairedIn
+// is the view in which the key has just had a read repair, or nil.
+func (f *fetch) plan(i int, repairedIn *cluster.View) {
+	k := &f.states[i]
+	shard := int(k.shard)
+	if v := f.local.View.Load(); v != k.view {
+		k.view = v
+		k.relayUntil = 0
+	}
+	p := route.Plan{Role: f.roleIn(k.view, shard), Kind: k.mode.kind(), Forwarded: f.requester != nil}
+	// The store has already been checked for a peer's request, and is of no use for a reload.
+	if p.Role != route.NonOwner && !p.Forwarded && f.replaces == nil {
+		p.Syncing = k.view != repairedIn && !f.shards.Synced(shard)
+		if !p.Syncing {
+			if r, ok := f.lookupLocal(f.ns, f.keys[i], k.mode.intent); ok {
+				f.answer(i, r)
+				return
+			}
+		}
+	}
+	k.epoch = epoch{uint32(f.local.Pauses.Count()), f.shards.IsRejoining()}
+	if p.Role != route.Primary && !p.Syncing {
+		f.planRequests(i, &p)
+	}
+	f.execute(i, k.machine.Start(p))
+}
+
+func (m mode) kind() route.Kind {
+	switch {
+	case m.intent.IsRefresh():
+		return route.Refresh
+	case m.load:
+		return route.Load
+	}
+	return route.Lookup
+}
+
+// roleIn returns the role in which this node reads the keys of a shard.
+func (f *fetch) roleIn(v *cluster.View, shard int) route.Role {
+	index := v.ReplicaIndex(f.local.Incarnation, shard)
+	if f.requester != nil {
+		index = f.servingIndex(v, shard, f.requester.digest)
+	}
+	switch {
+	case index == 0 || f.replaces != nil:
+		return route.Primary
+	case index > 0 || f.requester != nil:
+		return route.Replica
+	}
+	return route.NonOwner
+}
+
+// planRequests adds the other owners of the key at index i to p.
+func (f *fetch) planRequests(i int, p *route.Plan) {
+	k := &f.states[i]
+	shard := int(k.shard)
+	all := k.view.Current.Owners(shard)
+	if cap(f.owners)-len(f.owners) < len(all) {
+		f.owners = make([]*ring.Member, 0, len(all)*(len(f.keys)-i))
+	}
+	first := len(f.owners)
+	for _, index := range all {
+		owner := &k.view.Current.Members[index]
+		if owner.Incarnation == f.local.Incarnation {
+			break
+		}
+		f.owners = append(f.owners, owner)
+	}
+	p.Owners = f.owners[first:]
+	p.Suspects = f.sortByHealth(p.Owners)
+	if k.relayUntil != 0 { // A search has found an owner to be reachable.
+		p.Suspects = 0
+	}
+	p.KnownAbsent = p.Role == route.Replica && !k.mode.load && f.isKnownAbsent(f.ns, f.keys[i], shard)
+	if f.first != nil {
+		if f.first.step == route.AskReplica {
+			p.Replica = f.first.member
+		}
+		return
+	}
+	k.lease = f.leaseScope(&f.spec, k.view, f.keys[i], shard, f.open-1)
+	if p.Role == route.NonOwner && k.lease == protocol.NoLease && f.batch {
+		p.Replica = f.pickReplica(&f.spec, k.view, shard, k.mode)
+	}
+}
+
+// sortByHealth moves the owners that appear to be unreachable to the end, and returns
+// their number.
+func (f *fetch) sortByHealth(owners []*ring.Member) (suspects uint8) {
+	for _, m := range owners {
+		switch {
+		case slices.Contains(f.healthy, m):
+		case f.peers.IsReady(*m) || f.peers.Healthy(*m):
+			f.healthy = append(f.healthy, m)
+		default:
+			suspects++
+		}
+	}
+	if suspects > 0 {
+		slices.SortStableFunc(owners, func(a, b *ring.Member) int {
+			return cmp.Compare(f.peers.Rank(*a), f.peers.Rank(*b))
+		})
+	}
+	return suspects
+}
+
+// pickReplica implements Options.ReadReplicas for a node that does not own the shard. It
+// returns the replica to ask before the primary, or nil.
+func (rd *Reader) pickReplica(s *spec, v *cluster.View, shard int, m mode) *ring.Member {
+	owners := v.Current.Owners(shard)
+	if len(owners) < 2 || !s.ns.ReadsReplicas() || m.needsPrimary() {
+		return nil
+	}
+	index := rd.peers.Pick(v, owners)
+	replica := &v.Current.Members[owners[index]]
+	// After a miss, the request to the primary must still fit into the call's wait.
+	tooFar := s.wait != 0 && rd.peers.Latency(replica.Incarnation) > s.wait/4
+	if index == 0 || tooFar {
+		return nil
+	}
+	return replica
+}
+
+// advance passes an event to the machine of the key at index i.
+func (f *fetch) advance(i int, e route.Event) { f.execute(i, f.states[i].machine.Advance(e)) }
+
+// execute carries out a decision for the key at index i. It adds the key to a planned
+// operation, unless the step needs none.
+func (f *fetch) execute(i int, d route.Decision) {
+	k := &f.states[i]
+	if d.Hedge != nil {
+		f.hedge(i, d.Hedge)
+	}
+	isPlainMiss := d.Step == route.Resolve && !k.mode.load &&
+		(k.machine.Role() == route.Replica || f.shards.Synced(int(k.shard)))
+	switch {
+	case d.Step == route.Continue:
+	case d.Step == route.Restart && k.op.step == route.Repair:
+		f.plan(i, k.view)
+	case d.Step == route.Restart:
+		f.plan(i, nil)
+	case d.Step == route.GiveUp:
+		f.answer(i, Result{Err: f.unreachableError(k.view.Owners(int(k.shard)))})
+	case isPlainMiss:
+		f.accept(i, Result{})
+	default:
+		key := stepKey{step: d.Step, view: k.view, epoch: k.epoch, mode: k.mode, backoff: d.Backoff}
+		key.afterReplica = k.mode.load && k.op != nil && k.op.step == route.AskReplica
+		if d.Step == route.AwaitRelay {
+			for _, m := range k.machine.Owners() {
+				key.to += m.Incarnation // Only keys with the same owners share the wait.
+			}
+		}
+		k.op = f.enlist(i, key, d.Member)
+	}
+}
+
+// hedge plans a request for the entry that member stores for the key at index i.
+func (f *fetch) hedge(i int, member *ring.Member) {
+	k := &f.states[i]
+	f.enlist(i, stepKey{step: route.Ask, view: k.view, mode: k.mode, hedge: true}, member)
+}
+
+// enlist adds the key at index i to a planned operation, and returns that operation.
+// member is the receiver of a request, or nil.
+func (f *fetch) enlist(i int, key stepKey, member *ring.Member) *operation {
+	if member != nil {
+		key.to = member.Incarnation
+	}
+	size := len(f.keys[i]) + 5
+	for _, op := range f.planned {
+		hasRoom := len(op.indexes) < protocol.MaxBatchItems && op.size+size <= protocol.MaxBatchBytes
+		if op.to == key.to && op.stepKey == key && hasRoom && !op.single {
+			op.indexes = append(op.indexes, i)
+			op.size += size
+			return op
+		}
+	}
+	op := &operation{request: request{member: member, single: !f.batch}}
+	if first := f.first; first != nil && first.step == key.step && first.member.Incarnation == key.to {
+		op = first
+		f.first = nil
+	}
+	op.stepKey = key
+	op.indexes = append(make([]int, 0, 1+len(f.keys)*5/4/max(len(key.view.Members), 1)), i)
+	op.size = size
+	f.planned = append(f.planned, op)
+	return op
+}
+
+// flush starts the planned operations.
+func (f *fetch) flush() {
+	f.healthy = f.healthy[:0]
+	for {
+		i := slices.IndexFunc(f.planned, func(op *operation) bool { return !op.afterReplica || !f.awaitsReplica() })
+		if i < 0 {
+			return
+		}
+		op := f.planned[i]
+		f.planned = slices.Delete(f.planned, i, i+1)
+		op.indexes = slices.DeleteFunc(op.indexes, func(i int) bool { return !op.hedge && f.states[i].op != op })
+		switch err := f.ended(); {
+		case len(op.indexes) == 0:
+		case err != nil && op.response == nil:
+			f.fail(op, err)
+		case op.isRequest():
+			f.startRequest(op)
+		default:
+			f.startStep(op, f.stepFunc(op))
+		}
+	}
+}
+
+// awaitsReplica reports whether any key is at the step AskReplica.
+func (f *fetch) awaitsReplica() bool {
+	return slices.ContainsFunc(f.running, func(op *operation) bool {
+		return op.step == route.AskReplica && f.isAwaited(op)
+	})
+}
+
+// isAwaited reports whether op is the current step of any key.
+func (f *fetch) isAwaited(op *operation) bool {
+	return slices.ContainsFunc(op.indexes, func(i int) bool { return f.states[i].op == op })
+}
+
+// waitingFor returns the indexes of the keys whose current step is op.
+func (f *fetch) waitingFor(op *operation) []int {
+	return slices.DeleteFunc(slices.Clone(op.indexes), func(i int) bool { return f.states[i].op != op })
+}
+
+// fail answers the keys that wait for op with err.
+func (f *fetch) fail(op *operation, err error) {
+	for _, i := range f.waitingFor(op) {
+		f.answer(i, Result{Err: err})
+	}
+}
+
+// spawn runs the work of op on another goroutine.
+func (f *fetch) spawn(op *operation, work func()) {
+	f.running = append(f.running, op)
+	started := f.local.Go(func(context.Context) {
+		defer op.cancel()
+		work()
+		if !f.post(event{op: op, kind: opEnded}) {
+			f.discard(op)
+		}
+	})
+	if !started {
+		op.cancel()
+		f.fail(op, protocol.ErrClosed)
+	}
+}
+
+// discard drops the claims of an operation that has ended after its fetch.
+func (f *fetch) discard(op *operation) {
+	if op.isRequest() {
+		f.discardReply(op)
+	}
+	f.dropClaims(f.ns, op.results...)
+}
+
+// handle reacts to an event, and starts the operations that follow from it.
+func (f *fetch) handle(e event) {
+	op := e.op
+	position := slices.Index(f.running, op)
+	switch {
+	case position < 0: // A timer has fired just before the operation ended.
+	case e.kind != opEnded:
+		f.handleInterim(e)
+	case op.isRequest():
+		f.running = slices.Delete(f.running, position, position+1)
+		f.handleReply(op)
+	default:
+		f.running = slices.Delete(f.running, position, position+1)
+		f.handleStep(op)
+	}
+	f.flush()
+}
+
+// accept answers the key at index i with r, unless a partition has just healed. An owner may
+// then have missed the writes on the other side.
+func (f *fetch) accept(i int, r Result) {
+	k := &f.states[i]
+	isExempt := r.Err != nil || f.requester != nil || k.mode.intent.IsRefresh() || k.machine.Role() == route.Primary
+	if isExempt || !f.isRecentlyHealed(int(k.shard)) {
+		f.answer(i, r)
+		return
+	}
+	f.results[i] = r
+	f.advance(i, route.Unverified)
+}
+
+func (rd *Reader) isRecentlyHealed(shard int) bool {
+	return rd.local.View.Load().RecentlyHealed(shard, rd.local.Pauses.CoarseNow())
+}
+
+// setLoading records whether op waits for a load.
+func (f *fetch) setLoading(op *operation, loading bool) {
+	op.loading = loading
+	if f.turn != nil {
+		f.coalescer.setLoading(f.turn, loading)
+	}
+}
+
+// collectLoaded asks the members that are loading several keys for the values that they
+// have stored so far. Their replies wait for the slowest key.
+func (f *fetch) collectLoaded() {
+	for _, op := range f.running {
+		if !op.loading || len(op.indexes) == 1 || f.replaces != nil {
+			continue
+		}
+		for _, i := range f.waitingFor(op) {
+			if op.isRequest() {
+				f.hedge(i, op.member)
+			} else if f.shards.OwnsSynced(int(f.states[i].shard)) {
+				if e, ok := f.store.Lookup(f.ns, f.keys[i], false); ok {
+					f.accept(i, localResult(e))
+				}
+			}
+		}
+	}
+	f.flush()
+}

@@ -1,0 +1,298 @@
+package read
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/route"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// This file executes the steps of a fetch that are not requests to an owner.
+
+// startStep runs work, which sets the results or the outcome of op, in the background.
+func (f *fetch) startStep(op *operation, work func()) {
+	op.ctx, op.cancel = context.WithCancel(f.ctx)
+	f.spawn(op, work)
+}
+
+// stepFunc returns the work of op.
+func (f *fetch) stepFunc(op *operation) func() {
+	switch op.step {
+	case route.Repair:
+		op.outcome = route.Changed
+		return func() {
+			forEach(op.indexes, func(_, i int) {
+				f.shards.ReadRepair(op.ctx, f.ns, f.keys[i], ring.ShardOf(f.ns.Keyspace, f.keys[i]))
+			})
+		}
+	case route.AwaitRelay:
+		return f.relayFunc(op)
+	case route.AskPending:
+		return func() { f.askPending(op) }
+	case route.Reconcile:
+		op.results = pick(f.results, op.indexes)
+		return func() {
+			forEach(op.indexes, func(position, i int) {
+				op.results[position] = f.reconcile(op, f.keys[i], op.results[position])
+			})
+		}
+	case route.AwaitFailover:
+		f.setLoading(op, true) // Later reads must not wait for two failovers in a row.
+		return func() { f.awaitFailover(op) }
+	default: // Resolve or LoadAlone
+		f.setLoading(op, op.mode.load)
+		spent := f.spentBy(op)
+		return func() { op.results = f.resolve(op, spent) }
+	}
+}
+
+// handleStep handles the end of an operation that startStep has started.
+func (f *fetch) handleStep(op *operation) {
+	var unused []Result
+	for position, i := range op.indexes {
+		r := Result{Err: errNoOwner}
+		if op.results != nil {
+			r = op.results[position]
+		}
+		switch {
+		case f.states[i].op != op:
+			unused = append(unused, r)
+		case r.Err != errNoOwner && op.step == route.Resolve:
+			f.accept(i, r)
+		case r.Err != errNoOwner || op.queued != nil:
+			f.answer(i, r)
+		case f.ended() != nil: // In particular, an unfinished read repair must serve nothing.
+			f.answer(i, Result{Err: f.ended()})
+		default:
+			f.advance(i, op.outcome)
+		}
+	}
+	f.dropClaims(f.ns, unused...)
+}
+
+// maxKeyLookups limits the keys of one batch that are looked up concurrently on several
+// members.
+const maxKeyLookups = 256
+
+// forEach calls do concurrently for each element of indexes, and waits for the calls.
+func forEach(indexes []int, do func(position, i int)) {
+	if len(indexes) == 1 {
+		do(0, indexes[0])
+		return
+	}
+	var group errgroup.Group
+	group.SetLimit(maxKeyLookups)
+	for position, i := range indexes {
+		group.Go(func() error {
+			do(position, i)
+			return nil
+		})
+	}
+	_ = group.Wait()
+}
+
+// resolve executes the step Resolve or LoadAlone.
+func (f *fetch) resolve(op *operation, spent time.Duration) []Result {
+	req := load.Request{Policy: f.policyFor(op.mode)}
+	switch {
+	case !op.mode.load:
+		results := make([]Result, len(op.indexes))
+		forEach(op.indexes, func(position, i int) {
+			if e, ok := f.shards.FetchIfSyncing(op.ctx, f.ns, f.keys[i]); ok {
+				results[position] = resultOf(e)
+			}
+		})
+		return results
+	case f.replaces != nil:
+		req.Mode = load.Reload
+	case op.step == route.Resolve:
+	case req.Policy.HasOwnLoader() && len(op.view.Current.Members) > 0:
+		// The owners may only be slow, and may accept writes that would not invalidate a
+		// shared local load. The call sends a direct query instead.
+		return slices.Repeat([]Result{{Err: protocol.ErrUnavailable}}, len(op.indexes))
+	default:
+		req.Mode = load.LocalOnly
+	}
+	return f.loadHere(op.ctx, &f.spec, f.keys, op.indexes, req, spent)
+}
+
+// relayFunc returns the work of the step AwaitRelay. Without that step, this node would
+// load a key although the rest of the cluster keeps reading and writing it:
+//
+//  1. The links from this node to all owners of a key fail.
+//  2. A read tries each owner and gets no response.
+//  3. A relay to an owner is found shortly afterwards.
+func (f *fetch) relayFunc(op *operation) func() {
+	now := f.local.Clock.Elapsed()
+	for _, i := range op.indexes {
+		k := &f.states[i]
+		k.relayUntil = cmp.Or(k.relayUntil, now+f.local.Timeouts.Failure)
+	}
+	first := &f.states[op.indexes[0]]
+	left := first.relayUntil - now
+	var owners []ring.Member
+	for _, m := range first.machine.Owners() {
+		owners = append(owners, *m)
+	}
+	return func() {
+		since := now - f.peers.UnreachableTTL()
+		if left > 0 && f.local.View.Load() == op.view && f.peers.AwaitReachable(op.ctx, owners, since, left) {
+			task.Sleep(op.ctx, peer.MinBusyBackoff)
+			op.outcome = route.Changed
+			return
+		}
+		op.outcome = f.explainSilence(op)
+	}
+}
+
+// explainSilence returns the event for keys whose owners have not responded. It is Changed if
+// the owners have changed, or if a pause of this process may have caused the timeouts.
+func (f *fetch) explainSilence(op *operation) route.Event {
+	switch {
+	case f.local.View.Load() != op.view || uint32(f.local.Pauses.Check()) != op.epoch.pauses:
+		return route.Changed
+	case op.epoch.rejoining || f.shards.IsRejoining():
+		f.shards.WaitRejoined(op.ctx)
+		return route.Changed
+	}
+	return route.Failed
+}
+
+// awaitFailover waits briefly for other members to replace the owners, unless the read has
+// waited for too long.
+func (f *fetch) awaitFailover(op *operation) {
+	if f.local.Clock.Elapsed()-f.start <= f.local.Timeouts.Failover && len(op.view.Target.Members) > 0 {
+		f.local.AwaitViewChange(op.ctx, op.view)
+		op.outcome = route.Changed
+	}
+}
+
+// askPending looks up keys on the pending owners of their shards. It is used when no
+// current owner responds, as in this sequence:
+//
+//  1. All owners but one are leaving, and new members are joining.
+//  2. Writes are replicated to the new members, and then the last owner dies.
+//  3. A read starts before the failure has been detected.
+//
+// All pending owners must respond, because any one of them may have missed a
+// write. A miss is no answer, since a current owner may still have had the key.
+func (f *fetch) askPending(op *operation) {
+	op.results = make([]Result, len(op.indexes))
+	forEach(op.indexes, func(position, i int) {
+		shard := ring.ShardOf(f.ns.Keyspace, f.keys[i])
+		r, watermark, all := f.lookupOnMembers(op.ctx, f.ns, f.keys[i], op.view.PendingOwners(shard))
+		isNewest := all && watermark.Compare(r.Entry.Order.Write) <= 0
+		if !r.Found || !isNewest || !f.store.IsHit(&r.Entry, op.mode.intent == protocol.AcceptStale) {
+			r = Result{Err: errNoOwner}
+		}
+		if f.isRecentlyHealed(shard) {
+			r = f.reconcile(op, f.keys[i], r)
+		}
+		op.results[position] = r
+	})
+	op.outcome = f.explainSilence(op)
+}
+
+// reconcile checks the result r of a read shortly after a network partition has healed. It
+// queries the current and previous owners of the key, which may have missed the writes made
+// on the other side of the partition, and returns the newest result. The result is
+// errNoOwner if r is outdated and the key must be loaded.
+func (f *fetch) reconcile(op *operation, key string, r Result) Result {
+	v := f.local.View.Load()
+	shard := ring.ShardOf(f.ns.Keyspace, key)
+	owners := v.Owners(shard)
+	for _, previous := range v.Previous {
+		owners = v.AppendMembers(owners, previous.Table, shard)
+	}
+	found, watermark, all := f.lookupOnMembers(op.ctx, f.ns, key, owners)
+	if err := task.Ended(op.ctx); err != nil && !all {
+		f.dropClaims(f.ns, r)
+		return Result{Err: err} // A member that has had no time to respond may have a newer entry.
+	}
+	usable := f.store.IsHit(&found.Entry, op.mode.intent == protocol.AcceptStale)
+	if order := found.Entry.Order.Compare(r.Entry.Order); order <= 0 {
+		// The owners have now applied all tag watermarks, so a dropped row cannot
+		// affect an entry that one of them still has.
+		mayBeSwept := order < 0 && f.store.Tags.IsUnverifiable(&r.Entry)
+		deleted := mayBeSwept || f.store.FreshnessOf(&r.Entry) == store.TagDeleted
+		found = r
+		usable = !r.Entry.IsTombstone() && !deleted
+	}
+	switch {
+	case usable && watermark.Compare(found.Entry.Order.Write) <= 0:
+		if found.claim == nil {
+			f.dropClaims(f.ns, r)
+		}
+		return found
+	case !r.Found:
+		return r
+	case op.mode.load:
+		return Result{Err: errNoOwner}
+	default:
+		return Result{}
+	}
+}
+
+// lookupOnMembers looks up a key in the store of each member. It returns the
+// newest entry, the highest watermark among the members that have no entry, and
+// whether every member that is still running responded. It also merges the
+// members' tag tables, so the caller can check the entry's freshness.
+func (rd *Reader) lookupOnMembers(
+	ctx context.Context, ns *store.Namespace, key string, members []ring.Member,
+) (r Result, watermark version.Version, all bool) {
+	replies, errs := make([]peer.GetResult, len(members)), make([]error, len(members))
+	var wg sync.WaitGroup
+	for i, m := range members {
+		if m.Incarnation != rd.local.Incarnation {
+			wg.Go(func() {
+				get := protocol.Get{Mode: protocol.GetLookup, Key: key}
+				replies[i], errs[i] = rd.shards.FetchEntry(ctx, m, ns, get)
+			})
+		} else {
+			replies[i].Entry, replies[i].Found = rd.store.Peek(ns, key)
+			if !replies[i].Found {
+				replies[i].Watermark = rd.store.MinVersion(ns, key).Order.Write
+			}
+		}
+	}
+	wg.Wait()
+	all = true
+	for i, g := range replies {
+		all = all && (errs[i] == nil || peer.IsGone(errs[i]))
+		watermark = version.Later(watermark, g.Watermark)
+		if g.Found && g.Entry.Order.Compare(r.Entry.Order) > 0 {
+			r = resultOf(g.Entry)
+		}
+	}
+	return r, watermark, all
+}
+
+// isKnownAbsent reports whether this node, an owner of the key, can prove that
+// the key was deleted or never written. The shard must be synced, and one of
+// the following must hold:
+//
+//   - The store has a tombstone for the key.
+//   - The store has no entry for the key, and no watermark suggests that an
+//     entry may have been evicted.
+func (rd *Reader) isKnownAbsent(ns *store.Namespace, key string, shard int) bool {
+	if !rd.shards.Synced(shard) {
+		return false
+	}
+	e, found := rd.store.Peek(ns, key)
+	if found {
+		return e.IsTombstone()
+	}
+	return rd.store.MinVersion(ns, key).Order.Write.IsZero()
+}

@@ -1,0 +1,127 @@
+// Package brake decides whether a process may send a direct query, which is the query of
+// a call that has stopped waiting for the cluster.
+//
+// A direct query helps if another member is the cause of the wait. If the data source is
+// the cause, the query comes too late, and its load keeps the source slow after the
+// original cause has ended (Bronson et al., "Metastable Failures in Distributed
+// Systems", 2021). A process tells the two cases apart by its own recent queries.
+//
+// The package reads no clock. All times are readings of one monotonic clock.
+package brake
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	// The source is slow if slowQueries of the last window successful queries were slow.
+	window      = 8
+	slowQueries = 2
+	// minLifetime is how long a query counts after it has ended. A long query counts for
+	// twice its duration, so that it does not expire before the next query can end.
+	minLifetime = 10 * time.Second
+	// maxProbeInterval is the longest time between direct queries while queries time out.
+	maxProbeInterval = time.Second
+)
+
+// An Outcome tells how a query has ended.
+type Outcome uint8
+
+// The outcomes of a query.
+const (
+	Succeeded Outcome = iota + 1 // the source has answered, possibly that it has no value
+	Failed
+	TimedOut
+)
+
+type query struct {
+	start, end time.Duration
+	outcome    Outcome // 0 if there is no query
+}
+
+func (q *query) took() time.Duration { return q.end - q.start }
+
+func (q *query) countsAt(now time.Duration) bool {
+	return q.outcome != 0 && now < q.end+max(minLifetime, 2*q.took())
+}
+
+// A History holds the recent queries of one cache in this process. It is safe for
+// concurrent use, and the zero value is empty.
+type History struct {
+	mu        sync.Mutex
+	successes [window]query // ring buffer
+	next      int           // index of the oldest success
+	newest    query         // of all ended queries, the query that started last
+	nextProbe time.Duration
+}
+
+// Add records a query that has ended.
+func (h *History) Add(start, end time.Duration, outcome Outcome) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	q := query{start, end, outcome}
+	if start >= h.newest.start {
+		h.newest = q
+	}
+	if outcome == Succeeded {
+		h.successes[h.next] = q
+		h.next = (h.next + 1) % window
+	}
+}
+
+// A Summary describes the queries that have not expired, for a call with a given wait.
+// A field is zero if there is no such query.
+type Summary struct {
+	Newest  Outcome       // outcome of the query that started last
+	Slow    bool          // whether several successful queries took longer than the wait
+	Fastest time.Duration // duration of the fastest successful query
+	Longest time.Duration // duration of the longest successful query within the wait
+}
+
+// Summarize returns the Summary for a call that waits for the cluster for the given time.
+func (h *History) Summarize(now, wait time.Duration) (s Summary) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.newest.countsAt(now) {
+		s.Newest = h.newest.outcome
+	}
+	slow := 0
+	for _, q := range h.successes {
+		if !q.countsAt(now) {
+			continue
+		}
+		took := max(q.took(), 1)
+		if s.Fastest == 0 || took < s.Fastest {
+			s.Fastest = took
+		}
+		if took > wait {
+			slow++
+		} else {
+			s.Longest = max(s.Longest, took)
+		}
+	}
+	s.Slow = slow >= slowQueries
+	return s
+}
+
+// Allow reports whether a call with the given wait may start a direct query now. If so,
+// the caller must start the query.
+func (h *History) Allow(now, wait time.Duration) bool {
+	return !h.Summarize(now, wait).Slow && h.AllowProbe(now, wait)
+}
+
+// AllowProbe is like Allow, but ignores slow successes. While the newest query has timed
+// out, it allows one query per wait, or per maxProbeInterval if that is shorter.
+func (h *History) AllowProbe(now, wait time.Duration) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.newest.outcome != TimedOut || !h.newest.countsAt(now) {
+		return true
+	}
+	if now < h.nextProbe {
+		return false
+	}
+	h.nextProbe = now + min(wait, maxProbeInterval)
+	return true
+}
