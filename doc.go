@@ -64,18 +64,19 @@
 //
 // # Slow loads
 //
-// A call that may load a key waits for the cluster for half of its timeout. For Get
-// and GetMany, this wait is at most half of [Options].LoadTimeout. For GetOrLoad and
-// GetManyOrLoad, it is at most 3 seconds, or LoadTimeout if that is shorter. The
-// call then runs the loader in its own process, and does not cache the result. To
-// protect an overloaded data source, a process holds these direct queries back while
-// its own recent queries are slow or time out.
+// A call that may load a key waits for the cluster for up to half of its timeout, which
+// is the time until its context's deadline. Even without a deadline, the wait of Get
+// and GetMany is at most half of [Options].LoadTimeout. For GetOrLoad and
+// GetManyOrLoad, it is at most 3 seconds, or LoadTimeout if that is shorter. The call
+// then runs the loader in its own process, and does not cache the result. To protect an
+// overloaded data source, a process holds these direct queries back while its own
+// recent queries are slow or time out.
 //
 // If the query, with queueing and round trips, takes less than the wait, and this
 // process's recent queries did too, no call fails because of another member, and
 // without a fault the key is loaded once. This promise has two costs: a slower query
-// can run repeatedly, and behind slow owners a call can return the source's value
-// instead of a value that was only written with [Cache.Set].
+// can run repeatedly, and if the key's owners respond slowly, a call can return the
+// source's value instead of a value that was only written with [Cache.Set].
 //
 // # Writing
 //

@@ -19,8 +19,9 @@ import (
 // database transaction. A value that [Options].TTLFor declares uncacheable is never shared.
 //
 // The callers share [ErrNotFound] and the errors in [Options].Errors. After any other error,
-// each waiting caller runs its own function. GetOrLoad returns the error of load unchanged,
-// or a panic as a [*LoadError]; see also [Options].StaleIfError and [Options].ErrorBackoff.
+// callers return the fallback of [Options].StaleIfError if there is one. Otherwise
+// GetOrLoad returns the error of load unchanged, or a panic as a [*LoadError], and each
+// waiting caller runs its own function unless [Options].ErrorBackoff is set.
 //
 // opts may contain only [WithTTL], [WithExpiry] and [WithTags]. GetOrLoad fails if load is
 // nil or the cache is [Linearizable]. docs/CONFIGURATION.md describes the rare cases.

@@ -84,8 +84,8 @@
 //     them.
 //   - A missing key is loaded once per cluster, by its primary, even while
 //     members join and leave. A getter that runs for longer than the timeout of a
-//     later Get is called again. Unlike in package peercache, a waiting Get never
-//     runs the getter a second time.
+//     later Get is called again. Unlike in package peercache, a Get that is already
+//     waiting for a slow load does not run the getter in its own process.
 //   - Keys are assigned to owners by the cluster's routing table, not by a hash
 //     ring over URLs. [HTTPPoolOptions].Replicas and HashFn affect only
 //     [HTTPPool.PickPeer], which groups do not use.

@@ -143,7 +143,7 @@ func (c privateCase) test(t *testing.T) {
 	burst(processes)
 	burst(processes)
 
-	delay = 7 * time.Second // long enough for hedged loads
+	delay = 7 * time.Second // long enough for direct queries
 	burst(processes)
 
 	delay = 100 * time.Millisecond

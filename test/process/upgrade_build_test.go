@@ -38,7 +38,7 @@ func nextRelease() []patch {
 	return []patch{
 		// Rule 1: optional fields are always sent.
 		{call, "req.Fields.Clock = p.HLC.Read()", optional("req.Fields.Extensions")},
-		{"internal/engine/read/owners.go", "Body: *buffer}", optional("req.Fields.Extensions")},
+		{"internal/engine/read/fastpath.go", "Body: *buffer}", optional("req.Fields.Extensions")},
 		{"internal/network/peer/inbound.go", "Fields.Clock = in.HLC.Read()", optional("reply.Fields.Extensions")},
 		{"internal/engine/replication/coordinator.go", "req.OpID = newOperationID()", optional("req.Extensions")},
 		{"heartbeat.go", "protocol.Supported(),", fmt.Sprintf("\nUnknown: %q,", unknownField)},

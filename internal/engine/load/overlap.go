@@ -59,7 +59,7 @@ func (l *Loader) extendSeriesLocked(slow, next *flight) {
 	next.series = slow.series
 	series := l.seriesLocked(next)
 	for _, f := range series[1 : len(series)-1] {
-		// A caller's timeout is at most twice its MaxLoadAge. The factor is slightly lower,
+		// A caller's timeout is usually twice its MaxLoadAge. The factor is slightly lower,
 		// to allow for callers whose timeouts differ only by the time that they were queued.
 		if f.claims == nil && time.Since(f.calledAt) >= f.maxAge/4*7 {
 			l.endLocked(f, Result{Err: errShed})

@@ -14,12 +14,12 @@ const (
 type Arena struct {
 	pool *sync.Pool
 
-	mu       sync.Mutex
-	results  []Result     // its length is 0 unless it is in use
-	states   []fetchState // likewise
-	progress []callState  // likewise
-	free     [][]byte     // buffers that are not in use
-	used     [][]byte     // buffers that Release makes available again
+	mu         sync.Mutex
+	results    []Result     // its length is 0 unless it is in use
+	states     []fetchState // likewise
+	callStates []callState  // likewise
+	free       [][]byte     // buffers that are not in use
+	used       [][]byte     // buffers that Release makes available again
 }
 
 // NewArena returns an Arena for Options.Arena. The caller must call Release.
@@ -33,8 +33,8 @@ func (rd *Reader) NewArena() *Arena {
 // Release recycles the arena. The results of the reads that used it, including
 // their encoded values, become invalid.
 func (a *Arena) Release() {
-	clear(a.progress)
-	a.progress = a.progress[:0]
+	clear(a.callStates)
+	a.callStates = a.callStates[:0]
 	clear(a.states)
 	a.states = a.states[:0]
 	clear(a.results)
@@ -64,14 +64,14 @@ func (a *Arena) newStates(n int) []fetchState {
 	return reuse(&a.states, n)
 }
 
-// newProgress returns n zeroed states.
-func (a *Arena) newProgress(n int) []callState {
+// newCallStates returns n zeroed states.
+func (a *Arena) newCallStates(n int) []callState {
 	if a == nil || n > maxArenaKeys {
 		return make([]callState, n)
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return reuse(&a.progress, n)
+	return reuse(&a.callStates, n)
 }
 
 // reuse sets *s to n zeroed elements, and returns it. It allocates if *s is in use.

@@ -14,7 +14,7 @@ import (
 // and when this process queries the source. It is not safe for concurrent use.
 type call struct {
 	fetch
-	progress   []callState // in the order of keys
+	callStates []callState // in the order of keys
 	unfinished int         // number of keys without a final result
 	// duplicates maps the index of a repeated key to the index of its first occurrence.
 	duplicates map[int]int
@@ -31,8 +31,10 @@ type call struct {
 type callState struct {
 	phase phase
 	mode  mode // of the current or next request
-	// queried is set once the call has had a direct query with the cache's loader, and
-	// released once another call's direct query has kept its result to itself.
+	// queried is set once the call has started a direct query with the cache's loader, or
+	// has joined such a query that failed. released is set once a joined query with
+	// another caller's own loader has ended without a shareable result. The key then joins
+	// no further query.
 	queried, released bool
 	direct            *directQuery // direct query that the key waits for, or nil
 	fallback          *Result      // stale value, or nil; see stale.go
@@ -46,20 +48,20 @@ type callState struct {
 type phase uint8
 
 const (
-	unasked   phase = iota // the key needs a request
-	asked                  // the key is open in the fetch
-	claimed                // the key waits for the caller's own loader
-	stranded               // the cluster cannot help, so the key needs a direct query at once
-	withdrawn              // the key has no request, and waits for a direct query or for the brake
+	unasked     phase = iota // the key needs a request
+	asked                    // the fetch is waiting for the key's answer
+	claimed                  // the key waits for the caller's own loader
+	needsDirect              // the cluster cannot help, so the key needs a direct query at once
+	withdrawn                // the call has dropped the key's claim, and waits for a direct query or for the brake
 	finished
 )
 
 // newCall returns a call in which all keys are unasked. The caller must call run.
 func (rd *Reader) newCall(ctx context.Context, s *spec, keys []string) *call {
-	c := &call{progress: s.Arena.newProgress(len(keys)), unfinished: len(keys)}
+	c := &call{callStates: s.Arena.newCallStates(len(keys)), unfinished: len(keys)}
 	c.init(ctx, rd, s, keys)
 	for i, key := range keys {
-		c.progress[i].mode = s.firstMode(key)
+		c.callStates[i].mode = s.firstMode(key)
 	}
 	if s.wait != 0 && len(keys) > 1 {
 		c.collectAt = s.Began.Add(s.wait - s.wait/8)
@@ -86,7 +88,7 @@ func (c *call) skipDuplicates() {
 
 // adopt continues with the results of tryFetch for the call's only key.
 func (c *call) adopt(m mode, r Result, rest *handover) {
-	c.progress[0].phase = asked
+	c.callStates[0].phase = asked
 	if rest != nil {
 		c.resume(m, rest)
 		return
@@ -119,9 +121,9 @@ func (c *call) run(own load.Func) []Result {
 // ask opens the unasked keys in the fetch.
 func (c *call) ask() {
 	// The stale keys of a batch wait for each other, so that each primary loads them together.
-	holdsStale := c.Load && !c.isOverdue() && c.awaitsStoredAnswers()
-	for i := range c.progress {
-		k := &c.progress[i]
+	holdsStale := c.Load && !c.waitHasEnded() && c.awaitsStoredAnswers()
+	for i := range c.callStates {
+		k := &c.callStates[i]
 		switch {
 		case k.phase != unasked || (k.fallback != nil && holdsStale):
 		case c.batch || c.replaces != nil:
@@ -154,8 +156,8 @@ func (c *call) collect() {
 		c.handleAnswer(i, &c.results[i])
 	}
 	c.answered = c.answered[:0]
-	for i := range c.progress {
-		k := &c.progress[i]
+	for i := range c.callStates {
+		k := &c.callStates[i]
 		if k.direct != nil && k.direct.done.Load() {
 			c.handleDirect(i)
 		}
@@ -167,7 +169,7 @@ func (c *call) collect() {
 
 // handleAnswer handles the cluster's answer r for the key at index i.
 func (c *call) handleAnswer(i int, r *Result) {
-	k := &c.progress[i]
+	k := &c.callStates[i]
 	switch {
 	case k.mode.claim != protocol.NoClaim && (r.claim != nil || r.unclaimed):
 		c.handleClaim(i, r)
@@ -188,7 +190,7 @@ func (c *call) handleAnswer(i int, r *Result) {
 // handleStale keeps a stale value as the fallback of the key at index i, and prepares the
 // request for a fresh value.
 func (c *call) handleStale(i int, stale Result) {
-	k := &c.progress[i]
+	k := &c.callStates[i]
 	k.phase = unasked
 	if c.hasOwnLoader() && !c.own.Values.CanDecode(stale.Entry) {
 		// The stale value is no fallback for this process, but its substitute is.
@@ -219,8 +221,8 @@ func (c *call) handleStale(i int, stale Result) {
 
 // finish sets the final result of the key at index i.
 func (c *call) finish(i int, r Result) {
-	k := &c.progress[i]
-	c.forsake(i)
+	k := &c.callStates[i]
+	c.abandon(i)
 	k.phase = finished
 	k.direct = nil
 	c.unfinished--
@@ -243,8 +245,8 @@ func (c *call) giveUp(err error) {
 		unused = append(unused, Result{claim: held.Claim})
 	}
 	c.dropClaims(c.ns, unused...)
-	for i := range c.progress {
-		if k := &c.progress[i]; k.phase != finished {
+	for i := range c.callStates {
+		if k := &c.callStates[i]; k.phase != finished {
 			c.finish(i, Result{Err: cmp.Or(k.failure, err)})
 		}
 	}
@@ -266,8 +268,8 @@ func (c *call) nextCheck() <-chan time.Time {
 	case c.wait != 0:
 		next = min(max(c.wait/8, time.Millisecond), maxCheckInterval)
 	}
-	for i := range c.progress {
-		k := &c.progress[i]
+	for i := range c.callStates {
+		k := &c.callStates[i]
 		if k.phase != finished && k.giveUpAfter != 0 {
 			next = protocol.Earlier(next, max(k.giveUpAfter-waited, 1))
 		}

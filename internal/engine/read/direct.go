@@ -55,8 +55,8 @@ func (rd *Reader) waitLimits(s *spec) (wait, maxLoadAge time.Duration) {
 	return wait, wait
 }
 
-// isOverdue reports whether the call's wait for the cluster has ended.
-func (c *call) isOverdue() bool { return c.wait != 0 && time.Since(c.Began) >= c.wait }
+// waitHasEnded reports whether the call's wait for the cluster has ended.
+func (c *call) waitHasEnded() bool { return c.wait != 0 && time.Since(c.Began) >= c.wait }
 
 func (c *call) recentQueries() brake.Summary {
 	return c.reg.Queries.Summarize(c.local.Clock.Elapsed(), c.wait)
@@ -64,7 +64,7 @@ func (c *call) recentQueries() brake.Summary {
 
 // handleError handles the cluster's error for the key at index i.
 func (c *call) handleError(i int, r *Result) {
-	k := &c.progress[i]
+	k := &c.callStates[i]
 	failure, isLoadError := errors.AsType[*protocol.LoadError](r.Err)
 	switch {
 	case c.wait == 0 || !k.mode.load || c.ended() != nil:
@@ -72,14 +72,14 @@ func (c *call) handleError(i int, r *Result) {
 	case c.hasOwnLoader():
 		// Another caller's value may be too large for this node to receive.
 		if (errors.Is(r.Err, protocol.ErrUnavailable) && !isLoadError) || errors.Is(r.Err, protocol.ErrTooLarge) {
-			k.phase = stranded
+			k.phase = needsDirect
 		} else {
 			c.finish(i, *r)
 		}
 	case k.fallback != nil || protocol.IsListed(r.Err):
 		c.finish(i, *r)
 	case k.direct != nil || (isLoadError && !k.queried && c.mayRetry(failure)):
-		k.phase = stranded
+		k.phase = needsDirect
 		k.failure = r.Err
 		k.giveUpAfter = c.loadTimeout
 	default:
@@ -131,11 +131,11 @@ func (c *call) dueForDirect() (due []int) {
 	if waited >= c.wait {
 		arriving = c.arrivingKeys()
 	}
-	for i := range c.progress {
-		switch k := &c.progress[i]; {
+	for i := range c.callStates {
+		switch k := &c.callStates[i]; {
 		case k.phase == finished || k.phase == claimed || k.queried || !k.mode.load:
 		case k.fallback != nil && !c.hasOwnLoader():
-		case k.phase == stranded || (waited >= max(c.wait, k.waitsUntil) && !arriving[i]):
+		case k.phase == needsDirect || (waited >= max(c.wait, k.waitsUntil) && !arriving[i]):
 			due = append(due, i)
 		}
 	}
@@ -184,9 +184,9 @@ type directQuery struct {
 
 	waiters []chan<- struct{} // guarded by directQueries.mu
 	// The remaining fields may be read once done is set.
-	done   atomic.Bool
-	result *Result // nil if the calls that have joined the query get no result
-	cut    bool    // whether the context of the query's call has ended the query
+	done     atomic.Bool
+	result   *Result // nil if the calls that have joined the query get no result
+	canceled bool    // whether the context of the query's call has ended the query
 }
 
 // mayJoin reports whether the call may wait for q, which may be nil, instead of starting
@@ -223,7 +223,7 @@ func (c *call) planDirect(due []int) (queries []*directQuery) {
 		latest = make(map[directKey]*directQuery)
 	}
 	for _, i := range due {
-		k := &c.progress[i]
+		k := &c.callStates[i]
 		key := directKey{c.reg, c.keys[i], c.hasOwnLoader()}
 		shares := !k.released && !atLimit
 		switch {
@@ -231,7 +231,7 @@ func (c *call) planDirect(due []int) (queries []*directQuery) {
 		case shares && c.mayJoin(k.direct):
 		case shares && c.mayJoin(latest[key]):
 			c.joinLocked(k, latest[key])
-		case (k.phase == stranded && k.direct == nil) || atLimit || brakeAllows():
+		case (k.phase == needsDirect && k.direct == nil) || atLimit || brakeAllows():
 			q := &directQuery{directKey: key, index: i, id: all.lastID.Add(1), started: time.Now(), limit: c.timeLeft()}
 			latest[key] = q
 			queries = append(queries, q)
@@ -283,7 +283,7 @@ func (c *call) endDirect(q *directQuery) {
 
 // handleDirect handles the end of the direct query that the key at index i has joined.
 func (c *call) handleDirect(i int) {
-	k := &c.progress[i]
+	k := &c.callStates[i]
 	q := k.direct
 	k.direct = nil
 	switch {
@@ -292,11 +292,11 @@ func (c *call) handleDirect(i int) {
 	case k.failure != nil:
 		c.finish(i, Result{Err: k.failure})
 	case q.own:
-		k.released = !q.cut
+		k.released = !q.canceled
 		if k.phase == withdrawn {
 			k.phase = unasked
 		}
-	case !q.cut: // Only this process may have lost the source, so keep waiting for the cluster.
+	case !q.canceled: // Only this process may have lost the source, so keep waiting for the cluster.
 		k.queried = true
 	}
 }
@@ -316,8 +316,8 @@ func (c *call) startCacheLoader(queries []*directQuery) {
 	loads := c.loader.Begin(c.ctx, c.ns, protocol.WantFresh, keys...)
 	await := func(q *directQuery, pending load.Pending) {
 		loaded := pending.Wait(ctx, ctx, q.started)
-		q.cut = loaded.Err != nil && (ctx.Err() != nil || errors.Is(loaded.Err, protocol.ErrLoadQueued))
-		if q.cut {
+		q.canceled = loaded.Err != nil && (ctx.Err() != nil || errors.Is(loaded.Err, protocol.ErrLoadQueued))
+		if q.canceled {
 			c.reg.Queries.Add(startedAt, c.local.Clock.Elapsed(), brake.TimedOut)
 		} else if loaded.Err == nil || protocol.IsListed(loaded.Err) {
 			q.result = new(asDirect(c.uncachedResult(start, &loaded, FromLoader)))

@@ -160,7 +160,8 @@ func (rd *Reader) tryOwner(
 		buffer := requestBuffers.Get().(*[]byte)
 		*buffer = g.Append((*buffer)[:0])
 		limit := protocol.Earlier(rd.peers.HedgeDelay(*member), s.waitLeft())
-		reply, response = rd.peers.Try(ctx, *member, mux.Request{Op: protocol.OpGet, Body: *buffer}, limit)
+		req := mux.Request{Op: protocol.OpGet, Body: *buffer}
+		reply, response = rd.peers.Try(ctx, *member, req, limit)
 		if response == nil { // Otherwise response keeps the buffer.
 			requestBuffers.Put(buffer)
 		}

@@ -32,8 +32,8 @@ type fetch struct {
 	results []Result     // in the order of keys; undefined while a key is open
 	open    int          // number of open keys
 	// answered lists the keys that have been answered. The user of the fetch may empty it.
-	answered []int
-	forsaken bool // whether the user has stopped waiting for an open key
+	answered  []int
+	abandoned bool // whether the user has stopped waiting for an open key
 
 	planned   []*operation // operations that more keys can join
 	running   []*operation
@@ -250,10 +250,10 @@ func (f *fetch) markClosed(i int) {
 	f.open--
 }
 
-// forsake closes the key at index i, if it is open, without an answer.
-func (f *fetch) forsake(i int) {
+// abandon closes the key at index i, if it is open, without an answer.
+func (f *fetch) abandon(i int) {
 	if f.states[i].open {
-		f.forsaken = true
+		f.abandoned = true
 		f.markClosed(i)
 	}
 }
@@ -433,19 +433,19 @@ func (f *fetch) execute(i int, d route.Decision) {
 				key.to += m.Incarnation // Only keys with the same owners share the wait.
 			}
 		}
-		k.op = f.enlist(i, key, d.Member)
+		k.op = f.addToOperation(i, key, d.Member)
 	}
 }
 
 // hedge plans a request for the entry that member stores for the key at index i.
 func (f *fetch) hedge(i int, member *ring.Member) {
 	k := &f.states[i]
-	f.enlist(i, stepKey{step: route.Ask, view: k.view, mode: k.mode, hedge: true}, member)
+	f.addToOperation(i, stepKey{step: route.Ask, view: k.view, mode: k.mode, hedge: true}, member)
 }
 
-// enlist adds the key at index i to a planned operation, and returns that operation.
+// addToOperation adds the key at index i to a planned operation, and returns that operation.
 // member is the receiver of a request, or nil.
-func (f *fetch) enlist(i int, key stepKey, member *ring.Member) *operation {
+func (f *fetch) addToOperation(i int, key stepKey, member *ring.Member) *operation {
 	if member != nil {
 		key.to = member.Incarnation
 	}

@@ -40,7 +40,7 @@ func (rd *Reader) Reload(
 	defer s.chain.Yield()()
 	c := rd.newCall(ctx, &s, q.Keys)
 	for i, key := range q.Keys {
-		k := &c.progress[i]
+		k := &c.callStates[i]
 		k.mode = s.loadMode(protocol.WantFresh)
 		e, ok := rd.loader.Substitute(reg, key, q.Replaces[i].Order.Load)
 		isFallback := ok && e.IsValue() && s.chain == nil
@@ -60,7 +60,7 @@ func (rd *Reader) Reload(
 	}
 	results := c.run(own)
 	rd.replace(ctx, ns, &q, results)
-	for i, k := range c.progress {
+	for i, k := range c.callStates {
 		if k.fallback != nil {
 			results[i] = rd.chooseSubstitute(ctx, ns, results[i], *k.fallback)
 		}

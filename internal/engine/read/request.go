@@ -176,7 +176,7 @@ func (r *request) clearTimer() {
 func (f *fetch) leaveRequest(op *operation) {
 	op.clearTimer()
 	ended := f.ended() != nil
-	op.superseded = !ended && !f.forsaken && !op.sawProgress
+	op.superseded = !ended && !f.abandoned && !op.sawProgress
 	if ended || op.sawProgress || f.peers.IsBacklogged(*op.member) {
 		op.cancel()
 	} else {

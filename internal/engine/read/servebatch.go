@@ -112,8 +112,9 @@ func (rd *Reader) ServeGetMany(
 		scopes: get.Leases, leased: make([]leasedEntry, len(get.Leases)), checked: make(map[int]ownership),
 	}
 	err = rd.lookupBatch(ns, &q, &budget)
-	// Cached values wait neither for read repairs nor for loads. If there are any, the caller
-	// requests the other keys again.
+	// Cached values wait neither for read repairs nor for loads. If the batch has cached
+	// values, the reply contains these values, and the caller requests the other keys
+	// again.
 	if err == nil && len(q.syncing) > 0 && len(q.body) == 0 {
 		progress(mux.Reply{Code: protocol.ProgressLoading})
 		rd.repairBatch(ctx, ns, &q)

@@ -153,13 +153,13 @@ func (f *fetch) relayFunc(op *operation) func() {
 			op.outcome = route.Changed
 			return
 		}
-		op.outcome = f.explainSilence(op)
+		op.outcome = f.eventAfterTimeout(op)
 	}
 }
 
-// explainSilence returns the event for keys whose owners have not responded. It is Changed if
+// eventAfterTimeout returns the event for keys whose owners have not responded. It is Changed if
 // the owners have changed, or if a pause of this process may have caused the timeouts.
-func (f *fetch) explainSilence(op *operation) route.Event {
+func (f *fetch) eventAfterTimeout(op *operation) route.Event {
 	switch {
 	case f.local.View.Load() != op.view || uint32(f.local.Pauses.Check()) != op.epoch.pauses:
 		return route.Changed
@@ -202,7 +202,7 @@ func (f *fetch) askPending(op *operation) {
 		}
 		op.results[position] = r
 	})
-	op.outcome = f.explainSilence(op)
+	op.outcome = f.eventAfterTimeout(op)
 }
 
 // reconcile checks the result r of a read shortly after a network partition has healed. It

@@ -9,9 +9,10 @@
 //	replica:    Ask each preceding owner, AwaitRelay, Resolve
 //	non-owner:  Ask each owner, AwaitRelay, AskPending, LoadAlone or AwaitFailover
 //
-// Only one request for a key may load it or claim it at any time. If that request is slow,
-// the next owner gets a hedge (Dean and Barroso, "The Tail at Scale", 2013). A hedge only
-// reads the owner's store. Its miss or failure proves nothing, and is not an event.
+// A read has at most one request at a time that may load or claim the key. If that
+// request is slow, the next owner gets a hedge (Dean and Barroso, "The Tail at Scale",
+// 2013). A hedge only reads the owner's store. Its miss or failure proves nothing, and
+// is not an event.
 package route
 
 import (

@@ -2,8 +2,8 @@
 // a call that has stopped waiting for the cluster.
 //
 // A direct query helps if another member is the cause of the wait. If the data source is
-// the cause, the query comes too late, and its load keeps the source slow after the
-// original cause has ended (Bronson et al., "Metastable Failures in Distributed
+// the cause, the query comes too late, and the extra work keeps the source slow after
+// the original cause has ended (Bronson et al., "Metastable Failures in Distributed
 // Systems", 2021). A process tells the two cases apart by its own recent queries.
 //
 // The package reads no clock. All times are readings of one monotonic clock.

@@ -334,10 +334,10 @@ func (c *checker) faultExcusesReload(before, op *Op) bool {
 
 // requestedDuringFault reports whether the given load may have been requested
 // by a call that began during a fault, namely a cut link or a paused node. The
-// call must have been in flight when the load started. Such a call sends a
-// hedged read to the next owner, which can trigger a second load even after the
-// fault has ended. Likewise, a caller that waits across a membership change may get its
-// claim from the previous primary.
+// call must have been in flight when the load started. Such a call fails over to the
+// next owner, which can trigger a second load even after the fault has ended. Likewise,
+// a caller that waits across a membership change may get its claim from the previous
+// primary.
 func (c *checker) requestedDuringFault(load *Op) bool {
 	if load.Requested != nil && c.disturbedBetween(load.Requested.At, load.Call.At) {
 		return true
