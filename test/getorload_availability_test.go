@@ -420,7 +420,7 @@ func TestDirectQueryIsSharedOnlyWithEarlierCalls(t *testing.T) {
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
 		c.slowPrimary(slowLinkDelay)
 		for range 10 {
-			c.expect("old", 2, shortTimeout, query(100*time.Millisecond, "old"))
+			c.expect("old", 2, shortTimeout, query(20*time.Millisecond, "old"))
 			time.Sleep(time.Millisecond)
 		}
 		time.Sleep(shortTimeout / 2)

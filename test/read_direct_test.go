@@ -29,13 +29,14 @@ import (
 func TestDatabaseRecoversFromAnOverload(t *testing.T) {
 	long.Medium(t)
 	for _, tt := range []struct {
-		speed float64
-		gap   time.Duration // between the callers of a key
-	}{{0.2, 0}, {0, 0}, {0, 30 * time.Millisecond}, {0.2, 300 * time.Millisecond}} {
-		t.Run(fmt.Sprintf("speed %v, gap %v", tt.speed, tt.gap), func(t *testing.T) {
+		members int
+		speed   float64
+		gap     time.Duration // between the callers of a key
+	}{{3, 0.2, 0}, {3, 0, 0}, {3, 0, 30 * time.Millisecond}, {3, 0.2, 300 * time.Millisecond}, {12, 0.2, 0}} {
+		t.Run(fmt.Sprintf("%d members, speed %v, gap %v", tt.members, tt.speed, tt.gap), func(t *testing.T) {
 			eachLoadingMethod(t, func(t *testing.T, m readMethod) {
 				db := newPooledDatabase(4, 100*time.Millisecond)
-				_, all := startWithSource(t, 3, db.query, peercache.Options[string]{})
+				_, all := startWithSource(t, tt.members, db.query, peercache.Options[string]{})
 				time.AfterFunc(time.Second, func() { db.slowDown(3*time.Second, tt.speed) })
 				recovery := time.Now().Add(4 * time.Second)
 				var lastFailure atomic.Int64
@@ -44,7 +45,8 @@ func TestDatabaseRecoversFromAnOverload(t *testing.T) {
 					for caller := range 3 {
 						wg.Go(func() {
 							time.Sleep(time.Duration(caller) * tt.gap)
-							if _, err := m.read(all[(key+caller)%3], db.query, time.Second, fmt.Sprint(key)); err != nil {
+							cache := all[(key+caller)%len(all)]
+							if _, err := m.read(cache, db.query, time.Second, fmt.Sprint(key)); err != nil {
 								lastFailure.Store(int64(time.Since(recovery)))
 							}
 						})
@@ -200,6 +202,9 @@ func TestPrivateResultOfADirectQueryIsNotShared(t *testing.T) {
 	withOwnCallers(t, opts, func(c *ownCallers) {
 		c.Go(func() { _, _ = c.get(0, 2*time.Second, query(time.Hour, "")) })
 		time.Sleep(10 * time.Millisecond)
+		fail := func(context.Context) (string, error) { return "", assert.AnError }
+		c.Go(func() { assert.ErrorIs(c, clustertest.Err(c.get(2, time.Second, fail)), assert.AnError) })
+		time.Sleep(time.Millisecond)
 		for i := range 10 {
 			c.expect(fmt.Sprint(i), 2, time.Second, query(100*time.Millisecond, fmt.Sprint(i)))
 		}
@@ -307,6 +312,8 @@ func TestSlowKeyDoesNotRepeatTheRestOfItsBatch(t *testing.T) {
 func TestLostClaimDoesNotBlockTheKey(t *testing.T) {
 	long.Medium(t)
 	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+		clustertest.WaitGracePeriod(c.cluster)
+		require.NoError(c, clustertest.Err(c.all[2].LookupMany(c.Context(), []string{c.key}))) // Connect.
 		c.slowPrimary(10 * time.Millisecond)
 		start := time.Now()
 		c.expect("row", 2, time.Minute, query(0, "row"))
@@ -345,4 +352,135 @@ func TestLaterCallerGetsNoAbsenceFromBeforeDeleteTag(t *testing.T) {
 			require.Equal(t, "row", values["k"])
 		})
 	}
+}
+
+func TestHungKeyWithNestedReadsLeavesSlotsToOtherKeys(t *testing.T) {
+	long.Medium(t)
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		node := peercachetest.NewCluster(t, 1).Nodes[0]
+		other, err := peercache.New(node, "other", peercache.Options[string]{})
+		require.NoError(t, err)
+		db := newPooledDatabase(10, 5*time.Millisecond)
+		var parts atomic.Int64
+		source := func(ctx context.Context, keys []string) (map[string]string, error) {
+			if keys[0] == "hung" {
+				_, _ = other.GetOrLoad(ctx, fmt.Sprint("part", parts.Add(1)), query(15*time.Millisecond, ""))
+				<-ctx.Done()
+			}
+			return db.query(ctx, keys)
+		}
+		cache := clustertest.NewCache(t, node, peercache.Options[string]{LoadMany: source, MaxLoads: 8})
+		render := func(ctx context.Context, _ []string) (map[string]string, error) {
+			return cache.GetMany(ctx, []string{"hung"})
+		}
+		callSteadily(3*time.Second, func(i int) {
+			switch i % 5 {
+			case 0, 2:
+				assert.NoError(t, cache.Delete(t.Context(), "hung"))
+			case 1:
+				_, _ = m.read(cache, source, time.Second, "hung")
+			case 3:
+				_, _ = readMethod("GetOrLoad").read(other, render, time.Second, fmt.Sprint("page", i))
+			default:
+				assert.NoError(t, clustertest.Err(m.read(cache, source, 200*time.Millisecond, fmt.Sprint(i))))
+			}
+		})
+	})
+}
+
+func TestNestedReadOfADirectQueryMeetsTheCallersDeadline(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		db := newPooledDatabase(100, 20*time.Millisecond)
+		c, rows := startWithBrokenPrimary(t, db.query, nil, peercache.Options[string]{})
+		var pages *peercache.Cache[string]
+		for i, node := range c.Nodes {
+			var err error
+			pages, err = peercache.New(node, "pages", peercache.Options[string]{Load: rows[i].Get})
+			require.NoError(t, err)
+		}
+		require.NoError(t, clustertest.Err(readMethod("GetMany").read(pages, nil, time.Second, keyRange("k", 20)...)))
+	})
+}
+
+func TestQueuedDirectQueryEndsWithTheClustersAnswer(t *testing.T) {
+	long.Medium(t)
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(10, 600*time.Millisecond)
+		c, all := startWithSource(t, 3, db.query, peercache.Options[string]{MaxLoads: 1})
+		key := clustertest.KeyOf(c, 0)
+		var wg sync.WaitGroup
+		wg.Go(func() { _, _ = all[1].GetOrLoad(t.Context(), "busy", query(700*time.Millisecond, "")) })
+		wg.Go(func() { _, _ = m.read(all[2], db.query, time.Minute, key) })
+		time.Sleep(10 * time.Millisecond)
+		require.NoError(t, clustertest.Err(m.read(all[1], db.query, time.Second, key)))
+		time.Sleep(time.Second)
+		wg.Wait()
+		require.EqualValues(t, 1, db.queries.Load())
+	})
+}
+
+// The brake keeps the waiters from taking over the claims of canceled callers.
+func TestBrakedWaiterAsksTheClusterAgain(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		const m = readMethod("GetOrLoad")
+		db := newPooledDatabase(100, 600*time.Millisecond)
+		_, all := startWithSource(t, 3, db.query, peercache.Options[string]{})
+		for i, timeout := range []time.Duration{time.Second, time.Second, 500 * time.Millisecond} {
+			_, _ = m.read(all[1], db.query, timeout, fmt.Sprint(i))
+		}
+		var wg sync.WaitGroup
+		for _, key := range keyRange("k", 4) {
+			ctx, cancel := context.WithCancel(t.Context())
+			time.AfterFunc(160*time.Millisecond, cancel)
+			time.AfterFunc(400*time.Millisecond, func() { assert.NoError(t, all[2].Set(t.Context(), key, "row")) })
+			wg.Go(func() { _, _ = all[2].GetOrLoad(ctx, key, query(time.Hour, "")) })
+			time.Sleep(5 * time.Millisecond)
+			wg.Go(func() { assert.NoError(t, clustertest.Err(m.read(all[1], db.query, time.Second, key))) })
+		}
+		wg.Wait()
+	})
+}
+
+func TestHotLargeValueSurvivesASilentPrimary(t *testing.T) {
+	long.Medium(t)
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(10, 0)
+		c, all := startWithSource(t, 3, db.query, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
+		require.NoError(t, all[0].Set(t.Context(), key, clustertest.LargeValue(600<<10, 1)))
+		require.NoError(t, clustertest.Err(readMethod("LookupEntry").read(all[2], nil, time.Second, key)))
+		c.Vanish(0)
+		require.NoError(t, clustertest.Err(m.read(all[2], db.query, 150*time.Millisecond, key)))
+		require.Zero(t, db.queries.Load())
+	})
+}
+
+// The first query hangs. Later queries are too slow for all callers but one, whose own
+// process has lost the source.
+func TestImpatientCallersDoNotCancelTheLoadOfAPatientCaller(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		var loads atomic.Int64
+		c := peercachetest.NewCluster(t, 1)
+		clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{
+			Load: func(ctx context.Context, _ string) (string, error) {
+				if loads.Add(1) == 1 {
+					<-ctx.Done()
+				}
+				return query(800*time.Millisecond, "row")(ctx)
+			},
+		})
+		client := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{
+			Load: func(context.Context, string) (string, error) { return "", assert.AnError },
+		})
+		callSteadily(3*time.Second, func(i int) {
+			if i == 50 {
+				assert.NoError(t, clustertest.Err(readMethod("Get").read(client, nil, 2*time.Second, "k")))
+			} else {
+				_, _ = readMethod("Get").read(client, nil, 300*time.Millisecond, "k")
+			}
+		})
+	})
 }

@@ -161,6 +161,10 @@ const yieldAfter = 10 * time.Millisecond
 // while it waits for another call, so nested calls cannot deadlock. A Slot is
 // safe for concurrent use. A nil *Slot represents a call without limits.
 type Slot struct {
+	// BeforeResume, if not nil, is called before the permits are reacquired after a Yield.
+	// It may block, and must fail only if the call's context is done.
+	BeforeResume func() error
+
 	ctx         context.Context // context of the call that owns the slot
 	cache, node waiter
 	priority    atomic.Int32 // holds a Priority; written under mu
@@ -237,9 +241,9 @@ func (p *Slot) Acquire() error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.held = !p.released && p.yields <= 0
-	if !p.held {
-		p.releaseBoth()
+	p.held = true
+	if p.released || p.yields > 0 {
+		p.releaseIfHeldLocked()
 	}
 	return nil
 }
@@ -320,8 +324,12 @@ func (p *Slot) resume() {
 		}
 		p.reacquiring = make(chan struct{})
 		p.mu.Unlock()
-		_ = p.Acquire() // Acquire fails only if the context is done, which ends the loop.
+		// These calls fail only if the context is done, which ends the loop.
+		acquired := (p.BeforeResume == nil || p.BeforeResume() == nil) && p.Acquire() == nil
 		p.mu.Lock()
+		if !acquired {
+			p.releaseIfHeldLocked()
+		}
 		close(p.reacquiring)
 		p.reacquiring = nil
 	}

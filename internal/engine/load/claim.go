@@ -346,10 +346,11 @@ func (w *waiter) mayDeadlockLocked(f *flight) bool {
 type Func func(ctx context.Context, keys []string) []protocol.Loaded
 
 // CallOwn runs a caller's own loader on the calling goroutine, once MaxLoads allows
-// it. It returns an error if it could not call the loader. batch reports whether own
-// is a batch function. CallOwn does not keep own.
+// it. It returns an error if it could not call the loader, or if needed ends while the
+// call is queued. batch reports whether own is a batch function. CallOwn does not keep
+// own.
 func (l *Loader) CallOwn(
-	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool, own Func,
+	ctx, needed context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool, own Func,
 ) (outcomes []protocol.Loaded, err error) {
 	chain, batchOfOne := peer.ChainFromContext(ctx), batch && len(keys) == 1
 	if chain.Contains(ns.Keyspace, keys...) || (batchOfOne && chain.ContainsBatchOfOne(ns.Keyspace, keys[0])) {
@@ -361,7 +362,10 @@ func (l *Loader) CallOwn(
 		queueCtx, cancel := context.WithTimeout(ctx, reg.Timeout)
 		defer cancel()
 		defer context.AfterFunc(reg.Ctx, cancel)()
-		if slot, err = l.acquire(queueCtx, reg, ns, keys, nil); err != nil {
+		stop := context.AfterFunc(needed, cancel)
+		slot, err = l.acquire(queueCtx, reg, ns, keys, nil)
+		stop()
+		if err != nil {
 			return nil, l.orClosed(reg, err)
 		}
 		defer slot.Release()

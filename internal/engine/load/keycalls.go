@@ -20,7 +20,7 @@ const (
 	// instead.
 	maxCallDelay = time.Minute
 	// minRunTime is how long an unneeded call may run in total while it delays the
-	// new load of its key. Most queries finish in that time; see cancelGrace.
+	// new load of its key. Most queries finish in that time; see CancelGrace.
 	minRunTime = 100 * time.Millisecond
 )
 

@@ -22,10 +22,10 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// cancelGrace is how long a loader may keep running once its result is no longer
+// CancelGrace is how long a loader may keep running once its result is no longer
 // needed. Database drivers such as pgx and lib/pq discard the connection of a
 // cancelled query, which costs more than letting a short query finish.
-const cancelGrace = 500 * time.Millisecond
+const CancelGrace = 500 * time.Millisecond
 
 // start runs the given loads, which the caller has taken, in the background.
 func (l *Loader) start(
@@ -392,7 +392,9 @@ func (l *Loader) call(
 	invoke := func() []protocol.Loaded {
 		defer returned()
 		defer slot.Release()
-		return l.invoke(peer.WithLoad(ctx, yield, ns.Keyspace, keys...), reg, ns, keys, registeredLoader(reg, batch))
+		ctx := peer.WithLoad(ctx, yield, ns.Keyspace, keys...)
+		peer.ChainFromContext(ctx).NeededBy = called[0].neededBy
+		return l.invoke(ctx, reg, ns, keys, registeredLoader(reg, batch))
 	}
 	conclude := func(outcome task.Outcome[[]protocol.Loaded], ok bool) {
 		switch {
@@ -513,8 +515,8 @@ func (l *Loader) countRefresh(f *flight, err error) {
 }
 
 // acquire blocks until MaxLoads allows another loader call for keys, or until ctx is done.
-// The call is for the given flights, or for a caller's own loader if there are none. The
-// caller must release the slot.
+// The call is for the given flights, or for a caller's own loader if there are none.
+// The cache or the node must have a limit. The caller must release the slot.
 func (l *Loader) acquire(
 	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, flights []*flight,
 ) (_ *task.Slot, err error) {
@@ -531,11 +533,13 @@ func (l *Loader) acquire(
 			l.markQueued(flights, slot)
 		}
 	}
-	if size := l.shareOf(ctx, reg); size > 0 {
-		var release func()
-		release, err = l.shares.acquire(ctx, reg, keys, size, onWait)
+	takeShares := func(onWait func()) error {
+		release, err := l.shares.acquire(ctx, reg, keys, l.shareOf(reg), onWait)
 		slot.OnRelease(release)
+		return err
 	}
+	slot.BeforeResume = func() error { return takeShares(func() {}) }
+	err = takeShares(onWait)
 	if err == nil && !slot.TryAcquire() {
 		onWait()
 		err = slot.Acquire()
@@ -587,14 +591,14 @@ type loaderCall struct {
 	leaveQueue context.CancelFunc
 }
 
-// flightEnded cancels the call cancelGrace after its last flight has ended. c may be nil.
+// flightEnded cancels the call CancelGrace after its last flight has ended. c may be nil.
 func (c *loaderCall) flightEnded() {
 	if c == nil || c.ended {
 		return
 	}
 	c.flights--
 	if c.flights == 0 {
-		time.AfterFunc(cancelGrace, c.cancel)
+		time.AfterFunc(CancelGrace, c.cancel)
 	}
 }
 

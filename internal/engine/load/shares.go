@@ -5,7 +5,6 @@ import (
 	"sync"
 
 	"github.com/peercache/peercache/internal/base/task"
-	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -27,13 +26,8 @@ type keyShare struct {
 	users   int // calls that hold a permit or wait for it; guarded by keyShares.mu
 }
 
-// shareOf returns the number of slots for one key, for a loader call with the context ctx.
-// It returns 0 if there is no limit. A nested call has no limit, because the other calls
-// for its key may be waiting for it.
-func (l *Loader) shareOf(ctx context.Context, reg *store.Registration) int {
-	if (reg.LoadSlots == nil && l.slots == nil) || peer.ChainFromContext(ctx) != nil {
-		return 0
-	}
+// shareOf returns the number of slots for one key.
+func (l *Loader) shareOf(reg *store.Registration) int {
 	return max(min(reg.LoadSlots.Size(), l.slots.Size())/2, 1)
 }
 

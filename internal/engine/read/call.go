@@ -21,6 +21,8 @@ type call struct {
 
 	collectAt time.Time     // time for collectLoaded; zero if it is not due
 	wake      chan struct{} // receives a value when a joined direct query ends
+	// dequeue holds the functions that withdraw direct queries from the queue of MaxLoads.
+	dequeue []context.CancelFunc
 
 	claims   []*heldClaim // claims whose keys have not been loaded yet
 	reports  []*report
@@ -41,6 +43,7 @@ type callState struct {
 	failure           error        // error from the cluster, which a direct query may replace
 	// These times count from the start of the call, and are 0 if they do not apply.
 	waitsUntil  time.Duration // extended end of the wait for the cluster
+	askAgainAt  time.Duration // time at which a withdrawn key gets its next request
 	giveUpAfter time.Duration // time at which the key fails
 }
 
@@ -52,7 +55,7 @@ const (
 	asked                    // the fetch is waiting for the key's answer
 	claimed                  // the key waits for the caller's own loader
 	needsDirect              // the cluster cannot help, so the key needs a direct query at once
-	withdrawn                // the call has dropped the key's claim, and waits for a direct query or for the brake
+	withdrawn                // the call has dropped the key's claim, and waits before it asks again
 	finished
 )
 
@@ -111,6 +114,9 @@ func (c *call) run(own load.Func) []Result {
 			c.await(c.nextCheck(), c.wake)
 		}
 	}
+	for _, dequeue := range c.dequeue {
+		dequeue()
+	}
 	c.awaitReports()
 	for i, first := range c.duplicates {
 		c.results[i] = c.results[first]
@@ -160,6 +166,9 @@ func (c *call) collect() {
 		k := &c.callStates[i]
 		if k.direct != nil && k.direct.done.Load() {
 			c.handleDirect(i)
+		}
+		if k.phase == withdrawn && time.Since(c.Began) >= k.askAgainAt {
+			k.phase = unasked
 		}
 		if k.phase != finished && k.giveUpAfter != 0 && time.Since(c.Began) >= k.giveUpAfter {
 			c.finish(i, Result{Err: cmp.Or(k.failure, context.DeadlineExceeded)})
@@ -266,12 +275,15 @@ func (c *call) nextCheck() <-chan time.Time {
 	case c.wait > waited:
 		next = c.wait - waited
 	case c.wait != 0:
-		next = min(max(c.wait/8, time.Millisecond), maxCheckInterval)
+		next = c.checkInterval()
 	}
 	for i := range c.callStates {
 		k := &c.callStates[i]
 		if k.phase != finished && k.giveUpAfter != 0 {
 			next = protocol.Earlier(next, max(k.giveUpAfter-waited, 1))
+		}
+		if k.phase == withdrawn {
+			next = protocol.Earlier(next, max(k.askAgainAt-waited, 1))
 		}
 		if k.phase != finished && k.waitsUntil > waited {
 			next = protocol.Earlier(next, k.waitsUntil-waited)

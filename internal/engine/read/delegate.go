@@ -101,10 +101,10 @@ func (rd *Reader) loadDelegated(q delegatedRequest, body []byte) (started []*del
 		if r.Batched {
 			batch, batchKeys = append(batch, d), append(batchKeys, k.key)
 		} else {
-			d.pending = rd.loader.Begin(q.ctx, q.ns, q.intent, k.key)[0]
+			d.pending = rd.loader.Begin(q.ctx, q.ns, q.intent, time.Time{}, k.key)[0]
 		}
 	}
-	for i, pending := range rd.loader.Begin(q.ctx, q.ns, q.intent, batchKeys...) {
+	for i, pending := range rd.loader.Begin(q.ctx, q.ns, q.intent, time.Time{}, batchKeys...) {
 		batch[i].pending = pending
 	}
 	for _, d := range started {

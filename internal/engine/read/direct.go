@@ -40,11 +40,15 @@ const (
 // waitLimits returns how long a call waits for the cluster, and the age from which it does
 // not join a load.
 func (rd *Reader) waitLimits(s *spec) (wait, maxLoadAge time.Duration) {
+	timeout := s.timeout()
+	if s.chain != nil && s.chain.NeededBy.After(s.Began) {
+		timeout = protocol.Earlier(timeout, s.chain.NeededBy.Sub(s.Began))
+	}
 	switch {
 	case s.hasOwnLoader():
-		wait = protocol.Earlier((s.timeout()+1)/2, min(load.MaxClaimWait, s.reg.Timeout))
+		wait = protocol.Earlier((timeout+1)/2, min(load.MaxClaimWait, s.reg.Timeout))
 	case rd.loader.AllowsDirectQueries():
-		wait = (protocol.Earlier(s.timeout(), min(s.reg.Timeout, protocol.MaxTTL)) + 1) / 2
+		wait = (protocol.Earlier(timeout, min(s.reg.Timeout, protocol.MaxTTL)) + 1) / 2
 	default:
 		return 0, s.timeout()
 	}
@@ -57,6 +61,11 @@ func (rd *Reader) waitLimits(s *spec) (wait, maxLoadAge time.Duration) {
 
 // waitHasEnded reports whether the call's wait for the cluster has ended.
 func (c *call) waitHasEnded() bool { return c.wait != 0 && time.Since(c.Began) >= c.wait }
+
+// checkInterval returns the time after which a call that is held back tries again.
+func (c *call) checkInterval() time.Duration {
+	return min(max(c.wait/8, time.Millisecond), maxCheckInterval)
+}
 
 func (c *call) recentQueries() brake.Summary {
 	return c.reg.Queries.Summarize(c.local.Clock.Elapsed(), c.wait)
@@ -125,7 +134,8 @@ func (c *call) dueForDirect() (due []int) {
 	if len(c.claims) > 0 && len(c.claims) < c.unfinished {
 		// The caller cannot send a second query while it loads its claimed keys. If that load
 		// is likely to outlast the wait, the other keys must be part of it.
-		waited += cmp.Or(c.recentQueries().Longest, c.wait*3/4)
+		guess := max(c.wait*3/4-c.peers.Latency(c.claims[0].Owner.Incarnation), 0)
+		waited += cmp.Or(c.recentQueries().Longest, guess)
 	}
 	var arriving map[int]bool
 	if waited >= c.wait {
@@ -301,9 +311,10 @@ func (c *call) handleDirect(i int) {
 	}
 }
 
-// startCacheLoader runs direct queries with the cache's loader in the background. They
-// continue until the call's deadline even if the call returns, because other calls may have
-// joined them, and the brake needs their duration.
+// startCacheLoader runs direct queries with the cache's loader in the background. Once they
+// have left the queue of MaxLoads, they continue even if the call returns, because other
+// calls may have joined them. They get the call's whole timeout, so that the brake learns
+// the duration of any query that is fast enough for the cluster's load to serve the call.
 func (c *call) startCacheLoader(queries []*directQuery) {
 	keys := make([]string, len(queries))
 	for n, q := range queries {
@@ -312,20 +323,27 @@ func (c *call) startCacheLoader(queries []*directQuery) {
 	start := c.local.HLC.Next()
 	startedAt := c.local.Clock.Elapsed()
 	limit := min(c.timeLeft(), c.loadTimeout-time.Since(c.Began))
-	ctx, cancel := context.WithTimeout(c.reg.Ctx, limit)
-	loads := c.loader.Begin(c.ctx, c.ns, protocol.WantFresh, keys...)
+	running, cancel := context.WithTimeout(c.reg.Ctx, max(limit, 2*c.wait-load.CancelGrace))
+	queued, dequeue := context.WithTimeout(running, limit)
+	c.dequeue = append(c.dequeue, dequeue)
+	recordTimeout := sync.OnceFunc(func() { c.reg.Queries.Add(startedAt, c.local.Clock.Elapsed(), brake.TimedOut) })
+	loads := c.loader.Begin(c.ctx, c.ns, protocol.WantFresh, time.Now().Add(limit), keys...)
 	await := func(q *directQuery, pending load.Pending) {
-		loaded := pending.Wait(ctx, ctx, q.started)
-		q.canceled = loaded.Err != nil && (ctx.Err() != nil || errors.Is(loaded.Err, protocol.ErrLoadQueued))
-		if q.canceled {
-			c.reg.Queries.Add(startedAt, c.local.Clock.Elapsed(), brake.TimedOut)
-		} else if loaded.Err == nil || protocol.IsListed(loaded.Err) {
+		loaded := pending.Wait(running, queued, q.started)
+		switch {
+		case loaded.Err == nil || protocol.IsListed(loaded.Err):
 			q.result = new(asDirect(c.uncachedResult(start, &loaded, FromLoader)))
+		case running.Err() != nil || errors.Is(loaded.Err, protocol.ErrLoadQueued):
+			q.canceled = true
+			recordTimeout()
+		default:
+			q.canceled = loaded.Err == queued.Err()
 		}
 		c.endDirect(q)
 	}
 	started := c.local.Go(func(context.Context) {
 		defer cancel()
+		defer time.AfterFunc(limit, recordTimeout).Stop()
 		var wg sync.WaitGroup
 		for n, q := range queries {
 			wg.Go(func() { await(q, loads[n]) })

@@ -2,6 +2,7 @@ package read
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -170,9 +171,10 @@ func (rd *Reader) tryOwner(
 	if response == nil && reply.Code == protocol.ReplyBulk {
 		// Ask only for the stored entry, because a load needs a fetch.
 		*g = s.newGet(g.Key, mode{intent: g.Policy.Intent}, g.Lease)
-		reply, err = rd.peers.GetLarge(ctx, *member, g, hash, s.waitLeft())
-		if err == nil && !peer.IsBulk(len(reply.Body)) { // The key has changed.
-			endSpan(nil)
+		reply, err = rd.peers.GetLarge(ctx, *member, g, hash)
+		keyChanged := err == nil && !peer.IsBulk(len(reply.Body))
+		if keyChanged || errors.Is(err, context.Canceled) {
+			endSpan(err)
 			return r, nil, false
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
@@ -102,19 +103,22 @@ func (l *largeKeys) slot(hash uint64) (slot *atomic.Uint32, tag uint32) {
 }
 
 // GetLarge sends the request g over the direct bulk connection to m, for a value
-// that is probably large. hash is the hash of the key. limit, unless it is 0, may
-// shorten the Limit of the call.
-func (p *Pool) GetLarge(
-	ctx context.Context, m ring.Member, g *protocol.Get, hash uint64, limit time.Duration,
-) (mux.Reply, error) {
+// that is probably large. hash is the hash of the key. The request is not hedged, so
+// GetLarge returns context.Canceled if the connection is silent for a quarter of the
+// time until the deadline of ctx.
+func (p *Pool) GetLarge(ctx context.Context, m ring.Member, g *protocol.Get, hash uint64) (mux.Reply, error) {
 	r, err := p.peer(m)
 	if err != nil {
 		return mux.Reply{}, err
 	}
 	p.forceAcquire(r)
 	defer p.release(r)
-	limit = protocol.Earlier(limit, bulkReplyLimit)
-	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout, Limit: limit})
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline)/4 < bulkReplyLimit {
+		var stop func()
+		ctx, stop = r.Bulk.untilSilent(ctx, max(time.Until(deadline)/4, p.HedgeDelay(m)))
+		defer stop()
+	}
+	watched, w := p.watch(ctx, r, &r.Bulk, Wait{Silence: p.Timeouts.SilenceTimeout, Limit: bulkReplyLimit})
 	reply, err := p.send(watched, r, &r.Bulk, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, w.onProgress)
 	err = w.finish(err)
 	p.countResult(ctx, r, err)
@@ -128,6 +132,22 @@ func (p *Pool) GetLarge(
 		slot.CompareAndSwap(tag, 0)
 	}
 	return reply, err
+}
+
+// untilSilent returns a child of ctx that is canceled once c has received nothing for d.
+// The caller must call stop.
+func (c *connector) untilSilent(ctx context.Context, d time.Duration) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	timer := time.AfterFunc(d, func() {
+		defer cancel()
+		for ctx.Err() == nil && time.Since(c.lastHeard()) < d {
+			task.Sleep(ctx, d-time.Since(c.lastHeard()))
+		}
+	})
+	return ctx, func() {
+		timer.Stop()
+		cancel()
+	}
 }
 
 // ExpectsLarge reports whether the key with the given hash should be requested with

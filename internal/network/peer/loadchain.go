@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"slices"
+	"time"
 
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
@@ -24,6 +25,10 @@ const maxChainLen = wire.MaxChain / 8
 // A LoadChain is the stack of loads that enclose a call, innermost first. A nil
 // *LoadChain is an empty chain.
 type LoadChain struct {
+	// NeededBy is the deadline of the call for which the innermost load is a direct query,
+	// or zero. The loader's context lasts longer, but its reads must not wait as long.
+	NeededBy time.Time
+
 	// yield implements Yield. It is nil if the innermost load runs on another node.
 	yield  func() (resume func())
 	hashes []uint64   // hashes of loader calls and of their caches

@@ -10,6 +10,7 @@
 package brake
 
 import (
+	"cmp"
 	"sync"
 	"time"
 )
@@ -21,8 +22,9 @@ const (
 	// minLifetime is how long a query counts after it has ended. A long query counts for
 	// twice its duration, so that it does not expire before the next query can end.
 	minLifetime = 10 * time.Second
-	// maxProbeInterval is the longest time between direct queries while queries time out.
-	maxProbeInterval = time.Second
+	// These intervals limit the time between direct queries while queries time out.
+	firstProbeInterval = time.Second
+	maxProbeInterval   = 8 * time.Second
 )
 
 // An Outcome tells how a query has ended.
@@ -53,6 +55,13 @@ type History struct {
 	successes [window]query // ring buffer
 	next      int           // index of the oldest success
 	newest    query         // of all ended queries, the query that started last
+	timeouts  timeoutRun    // zero unless newest has timed out
+}
+
+// A timeoutRun describes consecutive queries that have timed out.
+type timeoutRun struct {
+	since     time.Duration // end of the first query
+	longest   time.Duration // duration of the longest query
 	nextProbe time.Duration
 }
 
@@ -62,7 +71,14 @@ func (h *History) Add(start, end time.Duration, outcome Outcome) {
 	defer h.mu.Unlock()
 	q := query{start, end, outcome}
 	if start >= h.newest.start {
+		if outcome != TimedOut || !h.newest.countsAt(end) {
+			h.timeouts = timeoutRun{}
+		}
 		h.newest = q
+	}
+	if outcome == TimedOut && h.newest.outcome == TimedOut {
+		h.timeouts.since = cmp.Or(h.timeouts.since, end)
+		h.timeouts.longest = max(h.timeouts.longest, q.took())
 	}
 	if outcome == Succeeded {
 		h.successes[h.next] = q
@@ -83,9 +99,7 @@ type Summary struct {
 func (h *History) Summarize(now, wait time.Duration) (s Summary) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.newest.countsAt(now) {
-		s.Newest = h.newest.outcome
-	}
+	s.Newest = h.newestLocked(now, wait)
 	slow := 0
 	for _, q := range h.successes {
 		if !q.countsAt(now) {
@@ -112,16 +126,28 @@ func (h *History) Allow(now, wait time.Duration) bool {
 }
 
 // AllowProbe is like Allow, but ignores slow successes. While the newest query has timed
-// out, it allows one query per wait, or per maxProbeInterval if that is shorter.
+// out, it allows one query per wait, or per firstProbeInterval if that is shorter. If the
+// timeouts continue, the interval grows to the time that they have lasted. At a fixed rate,
+// the probes of a dozen processes can keep a source overloaded.
 func (h *History) AllowProbe(now, wait time.Duration) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.newest.outcome != TimedOut || !h.newest.countsAt(now) {
+	if h.newestLocked(now, wait) != TimedOut {
 		return true
 	}
-	if now < h.nextProbe {
+	if now < h.timeouts.nextProbe {
 		return false
 	}
-	h.nextProbe = now + min(wait, maxProbeInterval)
+	backoff := min(h.newest.end-h.timeouts.since, maxProbeInterval)
+	h.timeouts.nextProbe = now + max(min(wait, firstProbeInterval), backoff)
 	return true
+}
+
+// newestLocked returns Summary.Newest. It ignores timeouts that were well below the wait,
+// because they show only that other callers are less patient.
+func (h *History) newestLocked(now, wait time.Duration) Outcome {
+	if !h.newest.countsAt(now) || (h.newest.outcome == TimedOut && h.timeouts.longest < wait/4*3) {
+		return 0
+	}
+	return h.newest.outcome
 }

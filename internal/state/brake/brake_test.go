@@ -26,9 +26,9 @@ func TestTwoOfEightSlowQueriesEngageTheBrake(t *testing.T) {
 func TestTimeoutAllowsOneQueryPerInterval(t *testing.T) {
 	for wait, interval := range map[time.Duration]time.Duration{wait: wait, time.Minute: time.Second} {
 		var h History
-		h.Add(2, 3, TimedOut)
-		h.Add(1, 4, Succeeded) // This query is older, although it has ended later.
-		now := time.Second
+		h.Add(2, wait, TimedOut)
+		h.Add(1, wait+1, Succeeded) // This query is older, although it has ended later.
+		now := 2 * wait
 		require.True(t, h.Allow(now, wait))
 		require.False(t, h.Allow(now+interval-1, wait))
 		now += interval
@@ -49,4 +49,31 @@ func TestQueriesExpire(t *testing.T) {
 		require.True(t, h.Allow(took+lifetime, wait))
 		require.True(t, h.Allow(took+lifetime, wait))
 	}
+}
+
+func TestProbesBackOffWhileTheyTimeOut(t *testing.T) {
+	var h History
+	h.Add(0, wait, TimedOut)
+	var probes []float64
+	for now := wait; now < 30*time.Second; now += wait {
+		if h.Allow(now, wait) {
+			probes = append(probes, now.Seconds())
+			h.Add(now, now+wait, TimedOut)
+		}
+	}
+	require.Equal(t, []float64{0.5, 1, 1.5, 2.5, 4, 6.5, 10.5, 17, 25}, probes)
+
+	now := 30 * time.Second
+	h.Add(now, now, Succeeded)
+	h.Add(now, now+wait, TimedOut)
+	require.True(t, h.Allow(now+wait, wait))
+	require.True(t, h.Allow(now+2*wait, wait))
+}
+
+func TestShortTimeoutDoesNotBrakePatientCalls(t *testing.T) {
+	var h History
+	h.Add(0, wait/2, TimedOut)
+	require.Equal(t, TimedOut, h.Summarize(wait, wait/2).Newest)
+	require.True(t, h.Allow(wait, wait))
+	require.True(t, h.Allow(wait, wait))
 }

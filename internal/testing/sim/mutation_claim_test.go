@@ -97,7 +97,7 @@ var waitingMutations = []mutation{
 		"internal/engine/load/overlap.go", "series[1 : len(series)-1]", "series[1:]"),
 	sourceRule("waiting: the first result ends the series", "TestLoadOutlivesItsCallers",
 		"internal/engine/load/overlap.go", "l.endLocked(other, r)", ""),
-	sourceRule("waiting: a load is kept for patient callers", "TestShortTimeoutsDoNotStarve",
+	sourceRule("waiting: a load is kept for patient callers", "TestImpatientCallersDoNotCancel",
 		"internal/engine/load/overlap.go", ">= f.maxAge/4*7", ">= 0"),
 	sourceRule("waiting: the oldest load is not abandoned", "TestOldestLoadsOfManyKeys",
 		"internal/engine/load/load.go", "} else if f.phase < running {", "} else {"),
