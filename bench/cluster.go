@@ -87,8 +87,16 @@ func waitPeercacheMembers(ctx context.Context, g Getter, members int) error {
 	return nil
 }
 
+// groupBytes is the default cache size of a groupcache member.
+const groupBytes = 256 << 20
+
 // joinGroup starts a groupcache member with the default configuration.
 func joinGroup(self string, all []string, load loader) (Getter, error) {
+	return joinSizedGroup(self, all, groupBytes, load)
+}
+
+// joinSizedGroup starts a groupcache member that caches up to maxBytes.
+func joinSizedGroup(self string, all []string, maxBytes int64, load loader) (Getter, error) {
 	ln, err := net.Listen("tcp", self)
 	if err != nil {
 		return nil, err
@@ -106,7 +114,7 @@ func joinGroup(self string, all []string, load loader) (Getter, error) {
 		}
 		return dest.SetBytes(v)
 	})
-	g := groupcache.NewGroup("bench", 256<<20, getter)
+	g := groupcache.NewGroup("bench", maxBytes, getter)
 	go func() { _ = http.Serve(ln, pool) }()
 	return &groupGetter{g}, nil
 }

@@ -37,7 +37,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	against := flags.String("against", "",
 		"run only competitors whose names contain one of these comma-separated `strings`")
 	rounds := flags.Int("rounds", 0,
-		"number of times to measure each contender (default 5; service: 3; scale: 1)")
+		"number of times to measure each contender (default 5; service and misses: 3; scale: 1)")
 	write := flags.String("write", "",
 		"update the measured sections in this Markdown `file` instead of printing them")
 	chart := flags.String("chart", "", "draw the first selected section that has a chart in this SVG `file`")

@@ -83,6 +83,7 @@ func isPeercache(contender string) bool {
 func sections() []*Section {
 	return slices.Concat([]*Section{
 		serviceSection(),
+		missesSection(),
 		freshSection(),
 		duelSection(),
 		hitSection(),

@@ -66,7 +66,8 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 	flags.DurationVar(&s.Warm, "service-warm", 12*time.Second,
 		"time limit for filling the local tiers in the service section")
 	flags.StringVar(&s.Profile, "service-profile", "",
-		"write a CPU profile of one peercache process in the last service workload to this `file`")
+		"write a CPU profile of one peercache process in the last service workload to this `file`;\n"+
+			"in the misses section, of GetOrLoad when every read misses")
 }
 
 // A serviceRow is one workload of the service section.

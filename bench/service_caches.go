@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -401,7 +402,8 @@ func openGroupService(config memberConfig, load accountLoader) (serviceCache, er
 	// connections for this many callers.
 	http.DefaultTransport = pooledTransport()
 	self := config.Addrs[config.Index]
-	g, err := joinGroup(self, config.Addrs, func(ctx context.Context, key string) ([]byte, error) {
+	maxBytes := cmp.Or(config.MaxBytes, groupBytes)
+	g, err := joinSizedGroup(self, config.Addrs, maxBytes, func(ctx context.Context, key string) ([]byte, error) {
 		v, err := load(ctx, key)
 		if err != nil {
 			return nil, err

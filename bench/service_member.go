@@ -31,6 +31,8 @@ type memberConfig struct {
 	Keys  int      // number of keys
 	Draws int      // length of the Zipf sequence
 	Shape string   // see serviceRow
+
+	MaxBytes int64 // cache size of each process in the misses section, or 0 for the default
 }
 
 // A memberStep is an action that the measuring process requests of a member.
@@ -62,6 +64,8 @@ type callCounts struct {
 	Failed        int64  // operations that returned an error
 	Error         string // message of one of the errors
 	Work          work
+	Loads         int64 // queries, counted only in the misses section
+	Allocations   int64 // heap objects, counted only in the misses section
 
 	ReadTimes, WriteTimes []time.Duration // latencies, recorded only at a fixed rate
 }
@@ -87,6 +91,8 @@ func (m *serviceMember) work() work {
 
 func (c *callCounts) add(other callCounts) {
 	c.Work = c.Work.plus(other.Work, 1)
+	c.Loads += other.Loads
+	c.Allocations += other.Allocations
 	c.Reads += other.Reads
 	c.Writes += other.Writes
 	c.Stale += other.Stale

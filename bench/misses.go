@@ -1,0 +1,220 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/peercache/peercache/internal/testing/loopback"
+)
+
+const (
+	missesGetOrLoad  = "peercache, GetOrLoad"
+	missesGet        = "peercache, Get"
+	missesGroupcache = "groupcache"
+	missesTwoTier    = "otter + Redis"
+
+	missesQuery    = 2 * time.Millisecond
+	missesDeadline = 5 * time.Second
+	missesSettle   = 3 * time.Second // time for the handoffs of the last joins
+)
+
+// A missesWorkload is one workload of the misses section. Its length is a
+// number of reads, so that slow and fast contenders see the same keys.
+type missesWorkload struct {
+	Name       string        // prefix of the workload's keys in Figures
+	NewPercent int           // share of reads of a key that was never read before
+	Keys       int           // size of the Zipf key set of the other reads
+	Preload    bool          // whether each process first reads the whole key set
+	Padding    int           // bytes added to each account
+	TTL        time.Duration // if zero, nothing expires during the workload
+	MaxBytes   int64         // cache size of each process, or 0 for the default
+	Interval   time.Duration // time between a caller's reads, or 0 for flat out
+	WarmReads  int           // unmeasured reads of each caller
+	Reads      int           // measured reads of each caller
+}
+
+// missesWorkloads returns the workloads in which contender is measured.
+func missesWorkloads(contender string) []missesWorkload {
+	workloads := []missesWorkload{
+		{Name: "new", NewPercent: 100, Keys: 1, WarmReads: 50, Reads: 300},
+		{Name: "mixed", NewPercent: 10, Keys: 200, Preload: true, WarmReads: 500, Reads: 2000},
+	}
+	if isPeercache(contender) {
+		workloads = append(workloads, missesWorkload{
+			Name: "ttl", Keys: 10_000, TTL: time.Second, Interval: 10 * time.Millisecond, WarmReads: 200, Reads: 300,
+		})
+	}
+	if contender != missesTwoTier { // Its local tier would add to the memory of Redis.
+		workloads = append(workloads, missesWorkload{
+			Name: "full", Keys: 4000, Padding: 14_400, MaxBytes: 8 << 20, WarmReads: 400, Reads: 300,
+		})
+	}
+	return workloads
+}
+
+// missesSection measures what a miss costs, and how often a full cache misses.
+func missesSection() *Section {
+	s := &Section{
+		Name:  "misses",
+		Title: "Misses",
+		Text: "Five processes run 16 callers each. A query takes 2 ms, every call has a deadline, and values " +
+			"are structs of about 600 bytes as JSON. CPU time includes Redis. The full cache has 40 MiB in " +
+			"total for 4,000 values of 15 KB (Zipf 1.01). Lower is better in all columns.",
+		Contenders: []string{missesGetOrLoad, missesGet, missesGroupcache},
+		Columns: []Column{
+			{Figure: "new cpu", Heading: "all misses: CPU per read, µs"},
+			{Figure: "new allocations", Heading: "allocations per miss", NoRatio: true},
+			{Figure: "mixed cpu", Heading: "90% hits: CPU per read, µs", Digits: 1},
+			{Figure: "ttl requests", Heading: "TTL of 1 s: requests per load", Digits: 1},
+			{Figure: "full loads", Heading: "full cache: reads that load, %", Digits: 1},
+		},
+		DefaultRounds: 3,
+		Measure:       measureMisses,
+		Serve:         serveMisses,
+	}
+	if redis, _ := backendByName(redisBackend); redis.isInstalled() {
+		s.Contenders = append(s.Contenders, serviceRedis, missesTwoTier)
+	} else {
+		s.Text += fmt.Sprintf(" Redis is omitted because %s is not installed.", redis.Requires)
+	}
+	return s
+}
+
+// measureMisses runs each workload of one contender on a new cluster.
+func measureMisses(contender string, set Settings) (Figures, error) {
+	f := Figures{}
+	for _, w := range missesWorkloads(contender) {
+		processes := serviceProcesses
+		if set.Quick {
+			processes = 3 // two owners and another member
+			w.Preload = false
+			w.WarmReads = 2
+			w.Reads = 10
+		}
+		cluster := new(serviceCluster)
+		err := w.start(cluster, contender, processes)
+		if err == nil {
+			err = w.measure(cluster, contender, set, f)
+		}
+		if err := errors.Join(err, cluster.stop()); err != nil {
+			return nil, fmt.Errorf("workload %q: %w", w.Name, err)
+		}
+	}
+	return f, nil
+}
+
+// start starts the workload's processes and waits until they form a cluster.
+// The caller must stop the cluster, even if start fails.
+func (w missesWorkload) start(cluster *serviceCluster, contender string, processes int) error {
+	addrs, release, err := loopback.Reserve(processes)
+	if err != nil {
+		return err
+	}
+	defer release()
+	config := missesConfig{
+		Member:   memberConfig{Addrs: addrs, Keys: serviceKeys, MaxBytes: w.MaxBytes},
+		Workload: w,
+	}
+	if contender == serviceRedis || contender == missesTwoTier {
+		if config.Member.Redis, err = cluster.startRedis(); err != nil {
+			return err
+		}
+	}
+	for config.Member.Index = range processes {
+		arg, err := json.Marshal(config)
+		if err != nil {
+			return err
+		}
+		member, err := startServer("misses", contender, nil, string(arg))
+		if err != nil {
+			return err
+		}
+		cluster.members = append(cluster.members, member)
+		cluster.pids = append(cluster.pids, member.cmd.Process.Pid)
+	}
+	if _, err := cluster.broadcast(memberRequest{Step: stepJoin}); err != nil {
+		return err
+	}
+	if config.Member.Redis != "" && w.MaxBytes > 0 {
+		return limitRedis(config.Member)
+	}
+	return nil
+}
+
+// limitRedis gives an empty Redis as much memory for data as all processes
+// would have together, in addition to the memory that it already uses.
+func limitRedis(config memberConfig) error {
+	redis, err := newRedisService(config, nil, false)
+	if err != nil {
+		return err
+	}
+	client := redis.client
+	defer client.Close()
+	ctx := context.Background()
+	info, err := client.Do(ctx, client.B().Info().Section("memory").Build()).ToString()
+	if err != nil {
+		return err
+	}
+	_, field, _ := strings.Cut(info, "used_memory:")
+	var used int64
+	if _, err := fmt.Sscan(field, &used); err != nil {
+		return fmt.Errorf("reading the memory use of Redis: %w", err)
+	}
+	limit := used + config.MaxBytes*int64(len(config.Addrs))
+	return redis.pipeline(ctx,
+		client.B().ConfigSet().ParameterValue().ParameterValue("maxmemory-policy", "allkeys-lfu").Build(),
+		client.B().ConfigSet().ParameterValue().ParameterValue("maxmemory", strconv.FormatInt(limit, 10)).Build())
+}
+
+// measure warms up the cluster, runs the workload and adds its results to f.
+func (w missesWorkload) measure(cluster *serviceCluster, contender string, set Settings, f Figures) error {
+	if isPeercache(contender) && !set.Quick {
+		time.Sleep(missesSettle)
+	}
+	if _, err := cluster.broadcast(memberRequest{Step: stepWarm}); err != nil {
+		return err
+	}
+	req := memberRequest{Step: stepRun}
+	if contender == missesGetOrLoad && w.NewPercent == 100 {
+		req.Profile = set.Service.Profile
+	}
+
+	// Counting is a separate step, because a process that has finished its own
+	// reads still works for the others.
+	before, err := cluster.broadcast(memberRequest{Step: stepCount})
+	if err != nil {
+		return err
+	}
+	start := time.Now()
+	cpuBefore, hasCPU := cpuTime(cluster.pids...)
+	if _, err := cluster.broadcast(req); err != nil {
+		return err
+	}
+	cpuAfter, _ := cpuTime(cluster.pids...)
+	elapsed := time.Since(start)
+	after, err := cluster.broadcast(memberRequest{Step: stepCount})
+	if err != nil {
+		return err
+	}
+
+	reads := int64(w.Reads * serviceCallers * len(cluster.members))
+	loads := after.Loads - before.Loads
+	requests := after.Work.Requests - before.Work.Requests
+	if hasCPU {
+		f[w.Name+" cpu"] = float64((cpuAfter - cpuBefore).Microseconds()) / float64(reads)
+	}
+	f[w.Name+" allocations"] = float64(after.Allocations-before.Allocations) / float64(reads)
+	f[w.Name+" requests"] = float64(requests) / float64(max(loads, 1))
+	f[w.Name+" loads"] = percent(loads, reads)
+	if set.Verbose {
+		fmt.Fprintf(os.Stderr, "  %s: %d reads, %d loads and %d requests in %.1f s\n",
+			w.Name, reads, loads, requests, elapsed.Seconds())
+	}
+	return nil
+}
