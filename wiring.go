@@ -270,6 +270,8 @@ func (u storeUpcalls) OnUpdate(cache, key string, e protocol.Entry) {
 	u.n.leases.Update(cache, key, &e)
 }
 
+func (u storeUpcalls) OnFill(cache, key string) { u.n.leases.InvalidateMissing(cache, key) }
+
 func (u storeUpcalls) OnClear(cache string) { u.n.leases.InvalidateCache(cache) }
 
 func (u storeUpcalls) OnModify() { u.n.restarter.Modified() }

@@ -134,19 +134,23 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 	}
 }
 
-// maxLoadWait limits AwaitLoaded. A load is not a write, and an unresponsive holder must
-// not make it time out.
+// maxLoadWait limits the wait of PendingAbsences. A load is not a write, and an
+// unresponsive holder must not make it time out.
 const maxLoadWait = 50 * time.Millisecond
 
-// AwaitLoaded waits until the holders have dropped the near copies that record
-// the newly loaded keys as missing, so that a later Lookup finds the values. It
-// gives up after maxLoadWait.
-func (l *Leases) AwaitLoaded(ns *store.Namespace, fills []load.Fill) {
+// PendingAbsences returns a function that waits until the holders have dropped the near
+// copies that record the newly loaded keys as missing, so that a later Lookup finds the
+// values. The function gives up after maxLoadWait. It is nil if there are no such
+// copies.
+func (l *Leases) PendingAbsences(ns *store.Namespace, fills []load.Fill) (wait func()) {
 	var pending Pending
 	for i := range fills {
 		pending = append(pending, l.directory.PendingMisses(ns.Name, fills[i].Key)...)
 	}
-	if len(pending) > 0 {
+	if len(pending) == 0 {
+		return nil
+	}
+	return func() {
 		ctx, cancel := context.WithTimeout(l.local.Ctx, maxLoadWait)
 		defer cancel()
 		_ = l.Await(ctx, ns, pending)

@@ -57,7 +57,7 @@ type attempt struct {
 // A bid is a request that waits for a claim or for the result of a flight.
 type bid struct {
 	*protocol.ClaimRequest
-	waiter      *waiter
+	waiter      *waiter // nil if TryClaim has answered the bid
 	arrived     time.Duration
 	hasFallback bool
 	isProbe     bool // whether the caller retries a failed load although it has a fallback
@@ -192,11 +192,44 @@ func (w *waiter) grant() {
 			l.endLocked(f, Result{Err: errShed})
 			continue
 		}
-		f.phase, f.heardAt = delegated, l.local.Clock.Elapsed()
-		c.check = time.AfterFunc(KeepaliveInterval, func() { l.checkClaims(f) })
-		l.grantLocked(f, c.first)
-		l.dispatchLocked(f)
+		l.grantFirstLocked(f)
 	}
+}
+
+// TryClaim is the fast path of Load for the first caller that claims a missing key from its
+// primary. It does not block. It returns nil if the request must go to Load.
+func (l *Loader) TryClaim(ns *store.Namespace, key string, policy *protocol.ReadPolicy) *protocol.Claim {
+	isPlainClaim := policy.Claim.Mode == protocol.ClaimOrWait && policy.Intent != protocol.HaveFallback
+	if !isPlainClaim || l.local.Ctx.Err() != nil || l.cluster.NeedsQuery(ns, key) {
+		return nil
+	}
+	k := ownerKey(ns, key)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.flights[k] != nil || l.lastFailureLocked(k) != nil {
+		return nil
+	}
+	b := &bid{ClaimRequest: new(policy.Claim), answered: make(chan struct{})}
+	f := l.newFlightLocked(k, policy.Intent)
+	f.claims = &claims{first: b, contended: b.Callers > 1}
+	f.takeToken()
+	l.flights[k] = f
+	l.orderLocked(f)
+	if !l.store.IsMissing(ns, key) { // The key has been stored since the caller's miss.
+		l.endLocked(f, Result{Err: errShed})
+		return nil
+	}
+	l.grantFirstLocked(f)
+	return b.answer.Claim
+}
+
+// grantFirstLocked answers the bid that has created f with a claim.
+func (l *Loader) grantFirstLocked(f *flight) {
+	f.phase = delegated
+	f.heardAt = l.local.Clock.Elapsed()
+	f.claims.check = time.AfterFunc(KeepaliveInterval, func() { l.checkClaims(f) })
+	l.grantLocked(f, f.claims.first)
+	l.dispatchLocked(f)
 }
 
 // grantLocked answers b with a claim on f.

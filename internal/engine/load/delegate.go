@@ -109,10 +109,45 @@ func (w *waiter) mayHaveLostDelegationLocked(f *flight) bool {
 // loads that were delegated to it.
 func (l *Loader) HandleReport(
 	ns *store.Namespace, from uint64, report *protocol.DelegateReport,
-) (reply protocol.DelegateReply) {
-	var flights []*flight
-	var outcomes []protocol.Loaded
-	var ids []uint64
+) protocol.DelegateReply {
+	stored := l.StoreReport(ns, from, report)
+	return stored.Finish()
+}
+
+// MaxQuickReport is the size in bytes of the largest value for IsQuickReport.
+const MaxQuickReport = 16 << 10
+
+// IsQuickReport reports whether report is the successful result of one claim, which
+// StoreReport can handle without blocking.
+func (l *Loader) IsQuickReport(ns *store.Namespace, report *protocol.DelegateReport) bool {
+	if len(report.Results) != 1 {
+		return false
+	}
+	r := &report.Results[0]
+	size := len(r.Loaded.Value)
+	if r.Loaded.Withheld || r.Loaded.Err != nil || size > MaxQuickReport || !l.store.CanPutQuickly(ns, size) {
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.attempts[r.Flight] != nil
+}
+
+// A StoredReport is a report whose values have been stored, but whose flights have not ended.
+type StoredReport struct {
+	loader  *Loader
+	reply   protocol.DelegateReply
+	pending pendingFills
+	// These slices have one element for each accepted result.
+	ids      []uint64
+	flights  []*flight
+	outcomes []protocol.Loaded
+	results  []Result
+}
+
+// StoreReport is the first step of HandleReport. The caller must call Finish once.
+func (l *Loader) StoreReport(ns *store.Namespace, from uint64, report *protocol.DelegateReport) StoredReport {
+	s := StoredReport{loader: l}
 	l.removeOutdatedValues(ns, report.Results)
 	l.mu.Lock()
 	for _, id := range report.Running {
@@ -123,7 +158,7 @@ func (l *Loader) HandleReport(
 			f.heardAt = l.local.Clock.Elapsed()
 			l.renewDelegationLocked(f)
 		} else {
-			reply.Ended = append(reply.Ended, id)
+			s.reply.Ended = append(s.reply.Ended, id)
 		}
 	}
 	for _, id := range report.Overdue {
@@ -142,16 +177,29 @@ func (l *Loader) HandleReport(
 	}
 	for _, r := range report.Results {
 		if f := l.acceptLocked(cacheKey{ns, r.Key}, &r); f != nil {
-			flights, outcomes, ids = append(flights, f), append(outcomes, r.Loaded), append(ids, r.Flight)
+			s.ids = append(s.ids, r.Flight)
+			s.flights = append(s.flights, f)
+			s.outcomes = append(s.outcomes, r.Loaded)
 		}
 	}
 	l.mu.Unlock()
-	reply.TooLarge = l.finish(ns, flights, outcomes)
-	for i, f := range flights {
+	s.results, s.pending = l.storeOutcomes(ns, s.flights, s.outcomes)
+	return s
+}
+
+// MustWait reports whether Finish has to wait for other members.
+func (s *StoredReport) MustWait() bool { return !s.pending.isEmpty() }
+
+// Finish ends the flights, and returns the reply to the report.
+func (s *StoredReport) Finish() protocol.DelegateReply {
+	s.pending.wait()
+	reply := s.reply
+	reply.TooLarge = s.loader.endWith(s.flights, s.outcomes, s.results)
+	for i, f := range s.flights {
 		e := f.result.Entry
 		if f.claims != nil && f.result.Err == nil {
 			e.Value = nil
-			reply.Fills = append(reply.Fills, protocol.ClaimedFill{Flight: ids[i], Entry: e})
+			reply.Fills = append(reply.Fills, protocol.ClaimedFill{Flight: s.ids[i], Entry: e})
 		}
 	}
 	return reply
@@ -169,7 +217,8 @@ func (l *Loader) removeOutdatedValues(ns *store.Namespace, results []protocol.De
 		}
 	}
 	l.mu.Unlock()
-	l.storeOutcomes(ns, flights, outcomes)
+	_, pending := l.storeOutcomes(ns, flights, outcomes)
+	pending.wait()
 }
 
 // acceptLocked returns the flight that must end with the result r, or nil.

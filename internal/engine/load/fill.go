@@ -17,7 +17,27 @@ import (
 // finish stores and replicates the loaded values, and ends their flights. It returns an
 // error for each value that was too large to be stored.
 func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) (tooLarge []error) {
-	results := l.storeOutcomes(ns, flights, outcomes)
+	results, pending := l.storeOutcomes(ns, flights, outcomes)
+	pending.wait()
+	return l.endWith(flights, outcomes, results)
+}
+
+// pendingFills holds the waits that must precede the end of stored loads; see Cluster.
+type pendingFills struct{ replicas, absences func() }
+
+func (p pendingFills) isEmpty() bool { return p.replicas == nil && p.absences == nil }
+
+func (p pendingFills) wait() {
+	if p.replicas != nil {
+		p.replicas()
+	}
+	if p.absences != nil {
+		p.absences()
+	}
+}
+
+// endWith is the last step of finish.
+func (l *Loader) endWith(flights []*flight, outcomes []protocol.Loaded, results []Result) (tooLarge []error) {
 	l.mu.Lock()
 	for i, f := range flights {
 		l.recordOutcomeLocked(f, &outcomes[i])
@@ -44,9 +64,11 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 }
 
 // storeOutcomes stores and replicates the outcomes of flights, and returns the results for
-// their waiters.
-func (l *Loader) storeOutcomes(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) []Result {
-	results := make([]Result, len(flights))
+// their waiters. The caller must call pending.wait.
+func (l *Loader) storeOutcomes(
+	ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded,
+) (results []Result, pending pendingFills) {
+	results = make([]Result, len(flights))
 	var fills []Fill
 	for i, f := range flights {
 		loaded := &outcomes[i]
@@ -63,10 +85,10 @@ func (l *Loader) storeOutcomes(ns *store.Namespace, flights []*flight, outcomes 
 		}
 	}
 	if len(fills) > 0 {
-		l.cluster.ReplicateFills(ns, fills)
-		l.cluster.AwaitLoaded(ns, fills)
+		pending.replicas = l.cluster.ReplicateFills(ns, fills)
+		pending.absences = l.cluster.PendingAbsences(ns, fills)
 	}
-	return results
+	return results, pending
 }
 
 // fill sets *r to the result of a successful load, and updates the store. It

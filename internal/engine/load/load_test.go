@@ -42,12 +42,13 @@ func (f *fixture) FindBeforeLoad(ctx context.Context, _ *store.Namespace, key st
 	return protocol.Entry{Value: []byte("from a peer")}, key == f.peerKey
 }
 
-func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) {
+func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) func() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, fill := range fills {
 		f.replicated = append(f.replicated, fill.Key)
 	}
+	return nil
 }
 
 func (*fixture) ConfirmFill(context.Context, *store.Namespace, string, protocol.Entry) error {
@@ -258,4 +259,4 @@ func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 	})
 }
 
-func (f *fixture) AwaitLoaded(*store.Namespace, []Fill) {}
+func (f *fixture) PendingAbsences(*store.Namespace, []Fill) func() { return nil }

@@ -88,17 +88,7 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 			f.claims, f.batch = l.newClaimsLocked(k, b), w.batch
 			f.takeToken()
 		}
-		// Publish the number of flights before reading the store. A concurrent
-		// write is then either already visible in the store, or it finds a non-zero
-		// count and invalidates this flight.
-		l.publishJoinableLocked()
-		if req.Mode == Owner {
-			f.order.Write = l.store.BaseVersion(key.ns, key.key)
-		}
-		// Even a value that is not stored needs a version, which tells whether its
-		// tags were deleted before or after the load started.
-		f.order.Load = l.local.HLC.Next()
-		f.asOf = f.order.Load.Time
+		l.orderLocked(f)
 	}
 	f.maxAge = max(f.maxAge, req.Policy.MaxLoadAge)
 	f.unattended = f.unattended || intent == protocol.RefreshIfDue
@@ -108,6 +98,21 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 		l.addBidLocked(f, b)
 	}
 	return f, Result{}
+}
+
+// orderLocked orders f, which has just been added to l.flights, with the writes of its key.
+func (l *Loader) orderLocked(f *flight) {
+	// Publish the number of flights before reading the store. A concurrent
+	// write is then either already visible in the store, or it finds a non-zero
+	// count and invalidates this flight.
+	l.publishJoinableLocked()
+	if f.mode == Owner {
+		f.order.Write = l.store.BaseVersion(f.ns, f.key)
+	}
+	// Even a value that is not stored needs a version, which tells whether its
+	// tags were deleted before or after the load started.
+	f.order.Load = l.local.HLC.Next()
+	f.asOf = f.order.Load.Time
 }
 
 // mustOverlapLocked reports whether the request must start a second flight instead of

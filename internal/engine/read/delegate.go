@@ -1,7 +1,6 @@
 package read
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -216,6 +215,24 @@ func (rd *Reader) report(
 	return rd.loader.HandleReport(ns, owner.Incarnation, report), nil
 }
 
+// tryReport is like report, but waits for at most timeout. If it has no reply by then, it
+// returns a function that the caller must call.
+func (rd *Reader) tryReport(
+	ns *store.Namespace, owner ring.Member, report *protocol.DelegateReport, timeout time.Duration,
+) (reply protocol.DelegateReply, rest peer.ReportResponse) {
+	if owner.Incarnation != rd.local.Incarnation {
+		return rd.peers.TryDelegated(rd.local.Ctx, owner, report, timeout)
+	}
+	if !rd.loader.IsQuickReport(ns, report) {
+		return reply, func(ctx context.Context) (protocol.DelegateReply, error) { return rd.report(ctx, owner, report) }
+	}
+	stored := rd.loader.StoreReport(ns, owner.Incarnation, report)
+	if stored.MustWait() {
+		return reply, func(context.Context) (protocol.DelegateReply, error) { return stored.Finish(), nil }
+	}
+	return stored.Finish(), nil
+}
+
 // deliver sends a report to the primary. It retries on connection errors, because
 // all requests for the keys are waiting for the results.
 func (rd *Reader) deliver(
@@ -231,8 +248,7 @@ func (rd *Reader) deliver(
 		case peer.IsTooLarge(err) && len(report.Results) == 1 && report.Results[0].Loaded.Err == nil:
 			// The value is too large to send, so send an error instead.
 			loaded := &report.Results[0].Loaded
-			err = fmt.Errorf("%w: cannot send loaded value of %d bytes: %w",
-				protocol.ErrTooLarge, len(loaded.Value), err)
+			err = fmt.Errorf("%w of %d bytes: %w", protocol.ErrUnsendable, len(loaded.Value), err)
 			rd.recordTooLarge(report.Cache, err)
 			*loaded = protocol.Loaded{Withheld: true, Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
 		case !isTransient(err) || ctx.Err() != nil || !isMember:
@@ -278,34 +294,4 @@ func (q *requester) delegate(positions []int) *load.Delegate {
 		d.Member = q.from
 	}
 	return d
-}
-
-// ServeDelegated handles a peer's report on loads that this node has delegated to
-// it. from is the peer's incarnation.
-func (rd *Reader) ServeDelegated(from uint64, req mux.Request) mux.Reply {
-	report, err := protocol.ReadDelegateReport(req.Body, new(protocol.NewEntryCodec(&rd.local.Skew, from)))
-	if err != nil {
-		return mux.Reply{Code: protocol.ReplyMalformed}
-	}
-	ns, err := rd.store.Namespace(report.Cache)
-	if err != nil {
-		return peer.ErrorReply(err)
-	}
-	for i := range report.Results {
-		// Copy the value, because the requests waiting for this load read the value
-		// after the request buffer has been released.
-		loaded := &report.Results[i].Loaded
-		loaded.Value = bytes.Clone(loaded.Value)
-	}
-	reply := rd.loader.HandleReport(ns, from, &report)
-	for _, r := range report.Results {
-		if r.Lease == protocol.NoLease {
-			continue
-		}
-		i := slices.IndexFunc(reply.Fills, func(fill protocol.ClaimedFill) bool { return fill.Flight == r.Flight })
-		if i >= 0 && rd.isCached(&Result{Entry: reply.Fills[i].Entry}) {
-			reply.Fills[i].Grant = rd.grant(from, r.Lease, ns, r.Key, &reply.Fills[i].Entry)
-		}
-	}
-	return mux.Reply{Body: reply.Encode(new(protocol.NewEntryCodec(&rd.local.Skew, 0)))}
 }

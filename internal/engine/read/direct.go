@@ -75,25 +75,33 @@ func (c *call) recentQueries() brake.Summary {
 func (c *call) handleError(i int, r *Result) {
 	k := &c.callStates[i]
 	failure, isLoadError := errors.AsType[*protocol.LoadError](r.Err)
+	isTooLarge := errors.Is(r.Err, protocol.ErrUnsendable) || (errors.Is(r.Err, protocol.ErrTooLarge) && !isLoadError)
 	switch {
 	case c.wait == 0 || !k.mode.load || c.ended() != nil:
 		c.finish(i, *r)
 	case c.hasOwnLoader():
-		// Another caller's value may be too large for this node to receive.
-		if (errors.Is(r.Err, protocol.ErrUnavailable) && !isLoadError) || errors.Is(r.Err, protocol.ErrTooLarge) {
+		if (errors.Is(r.Err, protocol.ErrUnavailable) && !isLoadError) || isTooLarge {
 			k.phase = needsDirect
 		} else {
 			c.finish(i, *r)
 		}
+	case isTooLarge && !k.queried: // The source has a value, but it cannot be sent to this node.
+		k.fallback = nil
+		c.retryDirectly(k, r.Err)
 	case k.fallback != nil || protocol.IsListed(r.Err):
 		c.finish(i, *r)
 	case k.direct != nil || (isLoadError && !k.queried && c.mayRetry(failure)):
-		k.phase = needsDirect
-		k.failure = r.Err
-		k.giveUpAfter = c.loadTimeout
+		c.retryDirectly(k, r.Err)
 	default:
 		c.finish(i, *r)
 	}
+}
+
+// retryDirectly lets a direct query replace the cluster's error for the key with the state k.
+func (c *call) retryDirectly(k *callState, err error) {
+	k.phase = needsDirect
+	k.failure = err
+	k.giveUpAfter = c.loadTimeout
 }
 
 // mayRetry reports whether a load may have failed only because its member has lost the source.

@@ -42,6 +42,11 @@ func (rd *Reader) tryFetch(ctx context.Context, s *spec, key string, m mode) (Re
 		if index == 0 && !m.load && rd.local.View.Load() == v {
 			return Result{}, nil
 		}
+		if index == 0 && m.claim != protocol.NoClaim {
+			if claim := rd.loader.TryClaim(s.ns, key, new(s.policyFor(m))); claim != nil {
+				return Result{claim: claim}, nil
+			}
+		}
 	}
 	if index == 0 {
 		return Result{}, &handover{}
@@ -162,7 +167,13 @@ func (rd *Reader) tryOwner(
 		*buffer = g.Append((*buffer)[:0])
 		limit := protocol.Earlier(rd.peers.HedgeDelay(*member), s.waitLeft())
 		req := mux.Request{Op: protocol.OpGet, Body: *buffer}
+		if loadWait := s.shortLoadWait(); g.Mode == protocol.GetLoad && loadWait > limit {
+			req.Patience = mux.Patience{Code: protocol.ProgressLoading, Limit: loadWait}
+		}
 		reply, response = rd.peers.Try(ctx, *member, req, limit)
+		if response != nil && req.Patience.Limit != 0 && time.Since(sent) >= req.Patience.Limit {
+			sent = time.Now() // The fetch must see the progress reply before it hedges.
+		}
 		if response == nil { // Otherwise response keeps the buffer.
 			requestBuffers.Put(buffer)
 		}
@@ -189,6 +200,15 @@ func (rd *Reader) tryOwner(
 	return Result{}, &operation{request: request{
 		member: member, single: true, policy: g.Policy, sent: sent, response: response, endSpan: endSpan,
 	}}, false
+}
+
+// shortLoadWait returns how long the fast path waits for an owner that runs the cache's
+// loader. Other reads of the key cannot overtake the request during that time.
+func (s *spec) shortLoadWait() time.Duration {
+	if !s.Load {
+		return 0
+	}
+	return protocol.Earlier(min(peer.InlineTimeout, queueTime(s.timeout())), s.waitLeft())
 }
 
 // resume opens the only key of f in mode m, and continues the work of the fast path.

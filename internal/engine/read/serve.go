@@ -34,8 +34,8 @@ const maxFastValue = bytestore.MaxUnpinnedBytes
 const replyHeaderSize = 128
 
 // GetFast is the non-blocking fast path of ServeGet. It serves small stored
-// values and misses that need no load, and returns false if the request must go
-// to ServeGet.
+// values, misses that need no load, and the first claim on a key, and returns false if
+// the request must go to ServeGet.
 func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	g, cache, name, err := protocol.ParseGet(req.Body)
 	if err != nil || g.Policy.Intent.IsRefresh() {
@@ -54,7 +54,8 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 		}
 		return rd.missFast(ns, string(name))
 	}
-	if v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Synced(shard) {
+	index := v.ReplicaIndex(rd.local.Incarnation, shard)
+	if index < 0 || !rd.shards.Synced(shard) {
 		return mux.Reply{}, false // The local copy may be stale.
 	}
 	scratch := slices.Grow(req.Scratch, replyHeaderSize)
@@ -63,10 +64,13 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	defer pin.Release()
 	e, size := store.EntryOf(meta, value), len(value)
 	found = found && rd.store.IsHit(&e, g.Policy.AcceptsStale())
+	isAgreedPrimary := index == 0 && req.Fields.Digest == v.Digest
 	needsLoad := !found && g.Mode == protocol.GetLoad
 	switch {
 	case size > mux.MaxFrameBody:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
+	case needsLoad && g.Policy.HasOwnLoader() && isAgreedPrimary:
+		return rd.claimFast(ns, string(name), &g.Policy, head)
 	case size > maxFastValue || needsLoad:
 		return mux.Reply{}, false
 	case !found:
@@ -77,6 +81,17 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 	rd.store.OnRead(key.Hash)
 	grant := rd.grant(from, g.Lease, ns, key.Name, &e)
 	return rd.entryReplyIn(head, protocol.ReplyEntry, &e, grant), true
+}
+
+// claimFast grants the claim on a missing key if that needs no wait. It appends the reply
+// to buf.
+func (rd *Reader) claimFast(ns *store.Namespace, key string, p *protocol.ReadPolicy, buf []byte) (mux.Reply, bool) {
+	claim := rd.loader.TryClaim(ns, key, p)
+	if claim == nil {
+		return mux.Reply{}, false
+	}
+	ns.Count.ServerRequests.Add(1)
+	return mux.Reply{Code: protocol.ReplyClaimed, Body: claim.Append(buf)}, true
 }
 
 // missFast answers another owner's lookup of a key that this node neither stores nor

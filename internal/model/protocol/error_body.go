@@ -29,6 +29,7 @@ const (
 	wireDeadline   // the request's deadline has passed
 	wirePartial    // *PartialWriteError
 	wireOverflow
+	wireLoadUnsendable // *LoadError wrapping ErrUnsendable
 )
 
 // MaxErrorText is the maximum length in bytes of an error text on the wire.
@@ -50,6 +51,8 @@ func AppendError(b []byte, err error) []byte {
 		switch {
 		case errors.As(load.Err, &sentinel):
 			kind = wireLoadSentinel
+		case errors.Is(load.Err, ErrUnsendable):
+			kind = wireLoadUnsendable
 		case errors.Is(load.Err, ErrLoadCycle):
 			kind = wireLoadCycle
 		case errors.Is(load.Err, ErrLoadQueued) && errors.Is(load.Err, context.DeadlineExceeded):
@@ -119,6 +122,8 @@ func ReadError(r *wire.Reader) error {
 	case wireLoadQueued:
 		cause := errors.Join(ErrLoadQueued, context.DeadlineExceeded)
 		return &LoadError{Member: member, Err: &RemoteError{cause, text}}
+	case wireLoadUnsendable:
+		return &LoadError{Member: member, Err: &RemoteError{ErrUnsendable, text}}
 	case wireLoadCycle:
 		return &LoadError{Member: member, Err: &RemoteError{ErrLoadCycle, text}}
 	case wireLoadCanceled:

@@ -57,6 +57,10 @@ func (e *PartialWriteError) Error() string {
 // Unwrap returns ErrPartialWrite and e.Err.
 func (e *PartialWriteError) Unwrap() []error { return []error{ErrPartialWrite, e.Err} }
 
+// ErrUnsendable is the cause of a LoadError if a peer has loaded a value for the primary,
+// but the value does not fit into a request.
+var ErrUnsendable = fmt.Errorf("%w: cannot send loaded value", ErrTooLarge)
+
 // A LoadError reports that a loader returned an error or failed in another way,
 // such as by timing out.
 type LoadError struct {

@@ -71,8 +71,35 @@ func (p *Pool) decodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 func (p *Pool) CallDelegated(
 	ctx context.Context, m ring.Member, report *protocol.DelegateReport,
 ) (protocol.DelegateReply, error) {
-	req := mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode(new(protocol.NewEntryCodec(&p.Skew, 0)))}
-	reply, err := p.Call(ctx, m, req, Wait{Limit: p.Timeouts.Failover})
+	reply, err := p.Call(ctx, m, p.delegatedRequest(report), Wait{Limit: p.Timeouts.Failover})
+	return p.delegatedReply(m, reply, err)
+}
+
+// A ReportResponse waits for the reply to a report that has been started.
+type ReportResponse func(context.Context) (protocol.DelegateReply, error)
+
+// TryDelegated is the fast path of CallDelegated; see [Pool.Try].
+func (p *Pool) TryDelegated(
+	ctx context.Context, m ring.Member, report *protocol.DelegateReport, timeout time.Duration,
+) (protocol.DelegateReply, ReportResponse) {
+	reply, rest := p.Try(ctx, m, p.delegatedRequest(report), timeout)
+	if rest == nil {
+		if decoded, err := p.delegatedReply(m, reply, nil); err == nil {
+			return decoded, nil
+		}
+		rest = Completed(reply, nil)
+	}
+	return protocol.DelegateReply{}, func(ctx context.Context) (protocol.DelegateReply, error) {
+		reply, err := rest(ctx, Wait{Limit: p.Timeouts.Failover})
+		return p.delegatedReply(m, reply, err)
+	}
+}
+
+func (p *Pool) delegatedRequest(report *protocol.DelegateReport) mux.Request {
+	return mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode(new(protocol.NewEntryCodec(&p.Skew, 0)))}
+}
+
+func (p *Pool) delegatedReply(m ring.Member, reply mux.Reply, err error) (protocol.DelegateReply, error) {
 	switch {
 	case err != nil:
 		return protocol.DelegateReply{}, err

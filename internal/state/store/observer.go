@@ -16,6 +16,10 @@ type Observer interface {
 	// satisfies [protocol.Entry.FitsUpdate]. It is called with the entry's lock held,
 	// and must retain neither key nor e.Value.
 	OnUpdate(cache, key string, e protocol.Entry)
+	// OnFill is called instead of OnChange when a loaded entry replaces no entry, or an
+	// entry that is past its TTL. The near copies of the old entry have expired too, or
+	// were invalidated when it was removed.
+	OnFill(cache, key string)
 	// OnClear is like OnChange for all keys of a cache.
 	OnClear(cache string)
 	// OnModify is called before a new write or Clear is acknowledged. It may
@@ -60,6 +64,7 @@ type noObserver struct{}
 func (noObserver) OnWrite(*Namespace, string)              {}
 func (noObserver) OnChange(string, string)                 {}
 func (noObserver) OnUpdate(string, string, protocol.Entry) {}
+func (noObserver) OnFill(string, string)                   {}
 func (noObserver) OnClear(string)                          {}
 func (noObserver) OnModify()                               {}
 func (noObserver) OnEvict(Eviction) bool                   { return false }
