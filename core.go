@@ -78,6 +78,7 @@ type core struct {
 	hits    *read.Hits
 	decodes singleflight.Group                         // see decodeShared
 	awaited atomic.Pointer[weak.Pointer[awaitedValue]] // see decodeAwaited
+	copying sync.Map                                   // key hash to chan struct{}; see getLarge
 
 	ctx          context.Context // canceled when the cache or its node is closed
 	cancel       context.CancelFunc
@@ -183,6 +184,7 @@ func newCore(n *node, ns *store.Namespace, opts Options[any], values valueType, 
 		Now:         n.local.Clock.Elapsed,
 		Keyspace:    ns.Keyspace,
 		Raw:         values.codecID == codec.BytesID || values.codecID == codec.StringID,
+		Weak:        values.isPlainBytes(),
 		AddOverhead: c.reg.AddOverhead,
 		OnPut:       n.memory.NearGrew,
 	})

@@ -12,6 +12,7 @@ import (
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/near"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -160,7 +161,8 @@ type awaitedValue struct {
 // decodeAwaited sets r.Decoded for a caller that has waited for another caller's load.
 // The waiters wake together with the same entry, and share one decoding.
 func (c *core) decodeAwaited(key string, r *read.Result) {
-	if !c.needsDecoding(r) || c.near.Raw || r.Entry.Version().IsZero() {
+	isLarge := c.near.Weak && len(r.Entry.Value) >= near.MinWeakBytes
+	if !c.needsDecoding(r) || (c.near.Raw && !isLarge) || r.Entry.Version().IsZero() {
 		return
 	}
 	id := string(protocol.AppendVersion([]byte("awaited"), r.Entry.Version())) + key

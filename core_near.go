@@ -58,7 +58,10 @@ func (c *core) storeNear(key string, v any, r *read.Result, t read.Ticket) bool 
 		cp.Absence = near.Negative
 	case !r.Found:
 		cp.Absence = near.Missing
+	case r.Decoded != nil && len(e.Value) >= c.near.WeakThreshold():
+		return false // v may be a loader's own memory, so the next read makes the weak entry.
 	case ok:
+		cp.OwnBuffer = r.Decoded == nil
 		v, cp.Size, ok = c.nearValue(t.Hash, t.Generation, v, r)
 	}
 	return ok && c.near.Put(t.Hash, key, v, t.Generation, cp)
@@ -94,6 +97,7 @@ func (c nearCache) Offer(key string, r read.Result, t read.Ticket) (_ read.Resul
 	if err := c.tryDecode(&r.Entry, v, mayAlias); err != nil {
 		return r, false
 	}
+	c.near.Deduplicate(t.Hash, v)
 	r.Decoded = nil // v is a new value, so storeNear need not decode a copy.
 	added = c.storeNear(key, v, &r, t)
 	r.Decoded, r.SkipNear = v, true

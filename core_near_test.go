@@ -1,8 +1,11 @@
 package peercache
 
 import (
+	"context"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -52,4 +55,24 @@ func TestNearValueChargesReplyBuffer(t *testing.T) {
 	_, size, ok := c.nearValue(1, c.near.Generation(1), v, &r)
 	require.True(t, ok)
 	require.GreaterOrEqual(t, size, 4*minZeroCopyBytes)
+}
+
+// A caller stops waiting for another caller's copy of a large value when its context ends.
+func TestWaitForLargeCopyEndsWithContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node, err := Start(t.Context(), Config{})
+		require.NoError(t, err)
+		defer node.Close()
+		cache, err := New(node, "c", Options[[]byte]{})
+		require.NoError(t, err)
+		limitNear(cache, 1<<20)
+		require.NoError(t, cache.Set(t.Context(), "k", make([]byte, 1<<20)))
+		c := coreOf(cache)
+		c.copying.Store(c.near.Hash("k"), make(chan struct{}))
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err = cache.Get(ctx, "k")
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+	})
 }

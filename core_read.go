@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -109,7 +110,10 @@ func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratc
 	var hit read.LocalHit
 	if v, isBytes := scratch.(*[]byte); isBytes && c.values.codecID == codec.BytesID {
 		// The store returns a copy, so the bytes need no decoding.
-		data, ok := c.hits.Local(&hit, hash, key, nil)
+		data, ok := c.hits.Local(&hit, hash, key, nil, c.near.WeakThreshold())
+		if hit.Skipped() {
+			return c.getLarge(ctx, hash, key, scratch)
+		}
 		if !ok {
 			return answer{}
 		}
@@ -121,7 +125,10 @@ func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratc
 		buf = new(readBuffer)
 	}
 	defer c.n.buffers.Put(buf)
-	data, ok := c.hits.Local(&hit, hash, key, buf[:0])
+	data, ok := c.hits.Local(&hit, hash, key, buf[:0], c.near.WeakThreshold())
+	if hit.Skipped() {
+		return c.getLarge(ctx, hash, key, scratch)
+	}
 	if !ok {
 		return answer{}
 	}
@@ -134,6 +141,43 @@ func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratc
 	return c.localAnswer(&hit, hash, key, scratch, len(data))
 }
 
+// getLarge is like getFromStore for a value that the near cache keeps weakly. One caller
+// copies the value while the others wait. They receive it only through an ordinary hit,
+// because the copy may be older than their calls. The answer is zero if ctx ends a wait.
+func (c *core) getLarge(ctx context.Context, hash uint64, key string, scratch any) answer {
+	done := make(chan struct{})
+	defer close(done)
+	defer c.copying.CompareAndDelete(hash, done)
+	for range maxSharedMisses {
+		other, busy := c.copying.LoadOrStore(hash, done)
+		if busy {
+			select {
+			case <-other.(chan struct{}):
+			case <-ctx.Done():
+				return answer{}
+			}
+		}
+		// Look even without a wait, because another caller may have just finished.
+		if e, _ := c.hits.Near(ctx, key, true); e != nil {
+			return c.nearAnswer(e)
+		}
+		if !busy {
+			break
+		}
+	}
+
+	var hit read.LocalHit
+	data, ok := c.hits.Local(&hit, hash, key, nil, math.MaxInt)
+	if !ok {
+		return answer{}
+	}
+	near.Alias(scratch, data)
+	c.near.Deduplicate(hash, scratch)
+	a := c.localAnswer(&hit, hash, key, scratch, len(data))
+	a.shared = true
+	return a
+}
+
 // localAnswer counts a hit in the local store, adds its value v to the near cache if the
 // key is hot, and returns the answer. size is the length of the encoded value.
 func (c *core) localAnswer(hit *read.LocalHit, hash uint64, key string, v any, size int) answer {
@@ -144,6 +188,7 @@ func (c *core) localAnswer(hit *read.LocalHit, hash uint64, key string, v any, s
 	generation, cp, ok := c.hits.Generation(hit)
 	if ok {
 		cp.Size = c.heapSize(v, size)
+		cp.OwnBuffer = true
 		c.near.Put(hash, key, v, generation, cp)
 		a.shared = true
 	}
@@ -222,6 +267,9 @@ func (c *core) engineAnswer(key string, v any, r *read.Result, t read.Ticket) an
 		return answer{}
 	case r.Origin == read.FromOwnLoader:
 		return answer{value: v, from: SourceLoad}
+	}
+	if r.Decoded == nil && !c.linear { // r.Decoded is already shared, and may be a loader's memory.
+		c.near.Deduplicate(t.Hash, v)
 	}
 	c.storeNear(key, v, r, t)
 	return answer{value: v, from: Source(r.Source()), shared: true}

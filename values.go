@@ -114,6 +114,12 @@ type valueType struct {
 // return its result to a cache that has the same name but another type.
 func (t *valueType) holds(v any) bool { return reflect.TypeOf(v) == t.pointer }
 
+// isPlainBytes reports whether V is exactly []byte or string, and has the default codec.
+func (t *valueType) isPlainBytes() bool {
+	return (t.codecID == codec.BytesID && t.pointer == reflect.TypeFor[*[]byte]()) ||
+		(t.codecID == codec.StringID && t.pointer == reflect.TypeFor[*string]())
+}
+
 // A valueCodec creates, encodes and decodes the values of a core.
 type valueCodec interface {
 	// newValue returns a new zero value.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -430,5 +431,31 @@ func TestGroupNames(t *testing.T) {
 			}
 			require.EqualValues(t, 1, g.Stats.CacheHits.Get())
 		}
+	})
+}
+
+// Hits share a value that is too large for the near cache.
+func TestLargeHitsShareOneCopy(t *testing.T) {
+	long.Medium(t)
+	withRegistry(t, func(t *testing.T, r *registry) {
+		g := r.newGroup("g", 64<<20, GetterFunc(func(_ context.Context, _ string, dest Sink) error {
+			return dest.SetString(strings.Repeat("x", 10<<20))
+		}), GroupOptions{})
+		getString(t, g, "k")
+		held := getString(t, g, "k")
+		const hits = 1000
+		var got string
+		var before, after runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&before)
+		for range hits {
+			require.NoError(t, g.Get(t.Context(), "k", StringSink(&got)))
+		}
+		runtime.ReadMemStats(&after)
+		require.Same(t, unsafe.StringData(held), unsafe.StringData(got))
+		require.Less(t, g.CacheStats(HotCache).Bytes, int64(1<<20))
+		perHit := (after.TotalAlloc - before.TotalAlloc) / hits
+		t.Logf("%d bytes per hit", perHit)
+		require.Less(t, perHit, uint64(1<<10))
 	})
 }

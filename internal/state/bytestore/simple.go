@@ -1,6 +1,7 @@
 package bytestore
 
 import (
+	"math"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -34,14 +35,14 @@ func (s *Store) SetTTL(name string, value []byte, ttl time.Duration) error {
 // found. An empty value is returned as a non-nil slice.
 func (s *Store) Get(name string) ([]byte, bool) {
 	k := s.KeyOf(name)
-	return s.ReadBrief(&k, new(BriefMeta), nil)
+	return s.ReadBrief(&k, new(BriefMeta), nil, math.MaxInt)
 }
 
 // Append appends the value stored under name to dst and reports whether it was
 // found. It allocates only if dst has to grow.
 func (s *Store) Append(dst []byte, name string) ([]byte, bool) {
 	k := s.KeyOf(name)
-	return s.ReadBrief(&k, new(BriefMeta), dst)
+	return s.ReadBrief(&k, new(BriefMeta), dst, math.MaxInt)
 }
 
 // Delete removes the entry stored under name and reports whether an unexpired

@@ -124,14 +124,20 @@ type BriefMeta struct {
 	Load    Timestamp // copy of Version.Load
 	CodecID uint16
 	Flags   uint8
+	Skipped bool // whether the value has reached the limit of ReadBrief
 }
 
 // ReadBrief is like Read, but decodes only a BriefMeta into *b, which must be
-// zero.
-func (s *Store) ReadBrief(k *Key, b *BriefMeta, dst []byte) ([]byte, bool) {
+// zero. If the value has limit bytes or more, it sets b.Skipped and returns false.
+func (s *Store) ReadBrief(k *Key, b *BriefMeta, dst []byte, limit int) ([]byte, bool) {
 	g, slot, r := s.lookup(k, true)
 	if slot < 0 {
 		g.mu.Unlock()
+		return dst, false
+	}
+	if len(g.value(r)) >= limit {
+		g.mu.Unlock()
+		b.Skipped = true
 		return dst, false
 	}
 	r.readBrief(b)

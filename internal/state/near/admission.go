@@ -39,7 +39,7 @@ func (n *Cache) hasSpareCapacity(bytes int64) bool {
 
 // Admits reports whether a value that was read from the local store should be
 // put in the near cache. A value is admitted if there is spare capacity or if
-// its key is read frequently.
+// its key is read frequently. A value that would be kept weakly is always admitted.
 //
 // Admission is selective because a put costs an extra decode and copy and
 // evicts another entry, while a miss is cheap as long as the local store has
@@ -53,7 +53,7 @@ func (n *Cache) admits(hash uint64, size int, sample uint64) bool {
 	limit := n.maxBytes.Load()
 	switch cost := n.entryCost + int64(size); {
 	case cost > limit/maxShare:
-		return false
+		return size >= n.WeakThreshold()
 	case n.hasSpareCapacity(cost):
 		return true
 	case sample > math.MaxUint64/sampleInterval:

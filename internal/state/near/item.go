@@ -6,7 +6,7 @@ import "unsafe"
 // again for each type, so it must stay small.
 
 // An item is a value together with its Entry, so that a hit reads a single object.
-// Every Entry is a field of an item or of a taggedItem, unless its value is [Encoded].
+// Every Entry is a field of an item or of a taggedItem, unless it is [Encoded] or [Weak].
 type item[V any] struct {
 	value V
 	entry Entry
@@ -19,7 +19,7 @@ type taggedItem[V any] struct {
 }
 
 // Value returns a pointer to the value of e, which the caller must not modify. e must
-// belong to a cache of values of type V, and must not be [Encoded].
+// belong to a cache of values of type V, and must not be [Encoded] or [Weak].
 func Value[V any](e *Entry) *V {
 	return &(*item[V])(unsafe.Add(unsafe.Pointer(e), -int(unsafe.Offsetof(item[V]{}.entry)))).value
 }
