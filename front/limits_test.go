@@ -23,6 +23,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/front"
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -193,9 +194,9 @@ func TestStalledReplies(t *testing.T) {
 func withSlowLoader(t *testing.T, delay time.Duration) func(*front.Server) {
 	return func(s *front.Server) {
 		s.ReadThrough, s.MaxConns = true, 1
-		withOptions(t, peercache.Options[front.Item]{Load: func(context.Context, string) (front.Item, error) {
-			time.Sleep(delay)
-			return front.Item{}, nil
+		withOptions(t, peercache.Options[front.Item]{Load: func(ctx context.Context, _ string) (front.Item, error) {
+			task.Sleep(ctx, delay)
+			return front.Item{}, ctx.Err()
 		}})(s)
 	}
 }

@@ -255,7 +255,7 @@ var mainMutations = []mutation{
 		name: "load: a value loaded for another owner is replicated before the load returns",
 		test: []string{"./test/components", "TestValueLoadedByPreviousOwnerIsFound"},
 		edits: []edit{
-			{"internal/engine/replication/replicator.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
+			{"internal/engine/replication/replicator.go", "if len(urgent) == 0 {", "if true {"},
 		},
 	},
 	{
