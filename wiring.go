@@ -288,6 +288,15 @@ func (u storeUpcalls) IsPrimary(shard int) bool {
 	return u.n.local.View.Load().ReplicaIndex(u.n.local.Incarnation, shard) == 0
 }
 
+func (u storeUpcalls) IsSpare(shard int) bool {
+	v := u.n.local.View.Load()
+	if v == nil {
+		return false
+	}
+	self := u.n.local.Incarnation
+	return v.Current.ReplicaIndex(self, shard) != 0 && v.Target.ReplicaIndex(self, shard) != 0
+}
+
 func (u storeUpcalls) Synced(shard int) bool {
 	// If the process has been paused, this check marks all shards as stale.
 	u.n.local.Pauses.Check()

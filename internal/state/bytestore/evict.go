@@ -8,7 +8,7 @@ package bytestore
 // again. An entry that reaches the tail of the main ring is reinserted if it
 // has been read.
 //
-// The implementation differs from the paper in six ways:
+// The implementation differs from the paper in seven ways:
 //
 //  1. Reads shortly after insertion are treated as part of the same access and
 //     are not counted, as in 2Q (Johnson and Shasha, VLDB 1994).
@@ -24,6 +24,7 @@ package bytestore
 //     displace entries that are no longer read. See aging.go.
 //  6. Unread tombstones are evicted before other entries once they exceed a
 //     small share of the memory. See hasExcessTombstones.
+//  7. Spare copies of loaded values need more reads to stay. See spare.go.
 const (
 	// youngFraction is the fraction of a segment's memory that holds the newest
 	// records of the small ring. Reads of these records do not increase their
@@ -284,12 +285,12 @@ func (g *segment) processTail(s *Store, from int, mode tailMode) (freed int64) {
 			freed += g.move(s, rec, ref, main, f)
 		case mode != keepByPolicy:
 			freed += g.move(s, rec, ref, from, f)
-		case from == small && (f > 0 || g.shouldPromoteUnread(s, rec)):
-			freed += g.move(s, rec, ref, main, max(f, 1)-1)
-		case from == main && f > 0:
-			freed += g.move(s, rec, ref, main, f-1)
 		default:
-			freed += g.evict(s, rec, ref)
+			if left, keep := g.retains(s, rec, from); keep {
+				freed += g.move(s, rec, ref, main, left)
+			} else {
+				freed += g.evict(s, rec, ref)
+			}
 		}
 	}
 	if from == main && (mode == keepUnexpired || mode == keepAll) {
@@ -304,6 +305,21 @@ func (g *segment) processTail(s *Store, from int, mode tailMode) (freed int64) {
 		freed += g.layout.blockCost
 	}
 	return freed
+}
+
+// retains reports whether the eviction policy keeps r, the record at the tail of
+// a ring. If so, it also returns the read count that r has left.
+func (g *segment) retains(s *Store, r record, from int) (left byte, keep bool) {
+	f := r.freq()
+	switch {
+	case from == main:
+		need := s.readsPerLap(r)
+		return max(f, need) - need, f >= need
+	case s.isSpareCopy(r):
+		return f, g.shouldPromoteSpare(s, r)
+	default:
+		return max(f, 1) - 1, f > 0 || g.shouldPromoteUnread(s, r)
+	}
 }
 
 // move appends a copy of rec to the given ring and marks the original as dead.
@@ -346,7 +362,7 @@ func (g *segment) evict(s *Store, rec record, ref uint32) (freed int64) {
 	} else {
 		counts.evictions++
 		g.hasEvicted = true
-		if !s.isTombstone(rec) {
+		if !s.isTombstone(rec) && !s.isSpareCopy(rec) {
 			g.ghost.add(from, tag)
 		}
 	}

@@ -335,8 +335,9 @@ func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, 
 				rec := r.at(g.layout, pos)
 				if !rec.dead() && rec.namespace() == ns {
 					moved = true
-					if f := rec.freq(); f > 0 && !rec.expired(s.now) {
-						rec.setFreq(f - 1)
+					need := s.readsPerLap(rec)
+					if f := rec.freq(); f >= need && !rec.expired(s.now) {
+						rec.setFreq(f - need)
 					} else {
 						freed += g.evict(s, rec, uint32(pos)&posMask|uint32(from)<<31)
 						c = g.namespaces.lookup(ns)

@@ -60,6 +60,15 @@ type Options struct {
 	// the eviction policy, so that deletions of absent keys do not displace hot entries.
 	TombstoneFlag uint8
 
+	// IsSpare reports whether the loaded values of a shard are spare copies,
+	// which means that another Store holds their first copies. A spare copy
+	// needs more reads than other entries to stay in a full Store. Written values
+	// and tombstones are never spare copies. If IsSpare is nil, no entry is.
+	//
+	// The result may change at any time. Like OnEvict, IsSpare runs with the
+	// segment's lock held.
+	IsSpare func(shard int) bool
+
 	// OnRenew is called with an entry's Key.Hash when a read extends the
 	// entry's expiry (see Meta.Idle). The expiry moves in steps of at least an
 	// eighth of Idle, so most reads do not trigger a call. Like OnEvict, it

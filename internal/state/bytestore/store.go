@@ -16,6 +16,7 @@ type Store struct {
 	now         func() time.Duration
 	onEvict     func(Entry, Reason)
 	tombstone   uint8 // Options.TombstoneFlag
+	isSpare     func(shard int) bool
 	onRenew     func(hash uint64)
 	segments    []segment
 	shardBitmap shardBitmap
@@ -58,6 +59,7 @@ func New(o Options) *Store {
 		now:       o.Now,
 		onEvict:   o.OnEvict,
 		tombstone: o.TombstoneFlag,
+		isSpare:   o.IsSpare,
 		onRenew:   o.OnRenew,
 		arena:     new(offheap.Arena),
 	}

@@ -47,6 +47,9 @@ type Ownership interface {
 	// IsPrimary reports whether this node is the primary of a shard. It is
 	// called with locks held.
 	IsPrimary(shard int) bool
+	// IsSpare reports whether this node is neither the primary of a shard nor
+	// about to become its primary. It is called with locks held.
+	IsSpare(shard int) bool
 	// Synced reports whether this node's copy of a shard is up to date.
 	Synced(shard int) bool
 }

@@ -95,5 +95,6 @@ func TestWatch(t *testing.T) {
 // soleOwner is the Ownership of a node that is the synced primary of every shard.
 type soleOwner struct{}
 
+func (soleOwner) IsSpare(int) bool   { return false }
 func (soleOwner) IsPrimary(int) bool { return true }
 func (soleOwner) Synced(int) bool    { return true }
