@@ -117,7 +117,8 @@ type Config struct {
 
 	// ReplicationFactor is the number of members that store each key, including
 	// the primary, from 1 to 16. If zero, it is 2. The cluster uses the largest
-	// value of any member, so a rolling restart can raise it.
+	// value of any member, so a rolling restart can raise it. A full cache may keep only
+	// one copy of a rarely read loaded value.
 	ReplicationFactor int
 
 	// MaxBytes limits the total memory of all caches on this node, in bytes. It
@@ -149,10 +150,10 @@ type Config struct {
 	//
 	// A write that exceeds the smallest limit of any member fails with
 	// [ErrTooLarge]. A loaded value that is too large is returned but not cached.
-	// A caller on another node gets ErrTooLarge instead if that value exceeds both
-	// 24 MiB and the largest limit of any member plus 8 MiB. A member that joins
-	// with a smaller limit treats larger values as evicted. Values of [Linearizable]
-	// caches are also limited to 64 KiB.
+	// A caller on another node loads the value again itself if it exceeds both 24 MiB and
+	// the largest limit of any member plus 8 MiB. A member that joins with a smaller limit
+	// treats larger values as evicted. Values of [Linearizable] caches are also limited to
+	// 64 KiB.
 	MaxValueBytes int
 
 	// MinClusterSize protects [Available] caches against split brain. While this node

@@ -47,12 +47,12 @@ func missesWorkloads(contender string) []missesWorkload {
 	}
 	if isPeercache(contender) {
 		workloads = append(workloads, missesWorkload{
-			Name: "ttl", Keys: 10_000, TTL: time.Second, Interval: 10 * time.Millisecond, WarmReads: 200, Reads: 300,
+			Name: "ttl", Keys: 1000, TTL: time.Second, Interval: 10 * time.Millisecond, WarmReads: 200, Reads: 300,
 		})
 	}
 	if contender != missesTwoTier { // Its local tier would add to the memory of Redis.
 		workloads = append(workloads, missesWorkload{
-			Name: "full", Keys: 4000, Padding: 14_400, MaxBytes: 8 << 20, WarmReads: 400, Reads: 300,
+			Name: "full", Keys: 4000, Padding: 14_400, MaxBytes: 8 << 20, WarmReads: 800, Reads: 300,
 		})
 	}
 	return workloads

@@ -114,7 +114,8 @@ func (l *Loader) HandleReport(
 	return stored.Finish()
 }
 
-// MaxQuickReport is the size in bytes of the largest value for IsQuickReport.
+// MaxQuickReport is the size limit in bytes for reports that are sent and handled
+// without a new goroutine.
 const MaxQuickReport = 16 << 10
 
 // IsQuickReport reports whether report is the successful result of one claim, which

@@ -36,7 +36,8 @@ func (p pendingFills) wait() {
 	}
 }
 
-// endWith is the last step of finish.
+// endWith ends the flights with the given results. It returns the same errors as
+// finish.
 func (l *Loader) endWith(flights []*flight, outcomes []protocol.Loaded, results []Result) (tooLarge []error) {
 	l.mu.Lock()
 	for i, f := range flights {

@@ -321,8 +321,9 @@ func (c *call) handleDirect(i int) {
 
 // startCacheLoader runs direct queries with the cache's loader in the background. Once they
 // have left the queue of MaxLoads, they continue even if the call returns, because other
-// calls may have joined them. They get the call's whole timeout, so that the brake learns
-// the duration of any query that is fast enough for the cluster's load to serve the call.
+// calls may have joined them. They may run for twice the wait, including CancelGrace,
+// even past the call's deadline. The brake can then tell a slow source from a source
+// that hangs.
 func (c *call) startCacheLoader(queries []*directQuery) {
 	keys := make([]string, len(queries))
 	for n, q := range queries {
