@@ -219,6 +219,7 @@ func TestSupersededLoadMayFinish(t *testing.T) {
 			ctx, cancel := context.WithCancel(t.Context()) // A deadline would add a direct query.
 			time.AfterFunc(20*time.Millisecond, cancel)
 			require.Error(t, clustertest.Err(all[0].Get(ctx, "k")))
+			synctest.Wait() // The cancellation reaches the primary.
 			clustertest.GetAll(t, 1, "k", "new", all[0])
 			require.EqualValues(t, tt.canceled, source.Canceled.Load())
 		}
