@@ -34,7 +34,7 @@ func (c *core) storeNear(key string, v any, r *read.Result, t read.Ticket) bool 
 	}
 	switch {
 	case r.Lease != nil:
-		cp.Expires = protocol.Earlier(cp.Expires, t.Start+lease.CopyLifetime)
+		cp.Expires = protocol.Earlier(lease.AllowForDrift(cp.Expires, t.Start), t.Start+lease.CopyLifetime)
 		if cp.Tags == "" {
 			cp.Timestamp = e.Order.Latest()
 		}

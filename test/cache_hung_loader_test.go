@@ -103,7 +103,7 @@ type hangCase struct {
 	keys       int
 	many       bool
 	owner      int   // primary of all keys, or -1 for any node
-	maxLoads   int64 // maximum number of loads per key
+	maxLoads   int64 // maximum number of loads per key, apart from direct queries
 	// fault, if not nil, runs concurrently with the calls.
 	fault    func(t *testing.T, c *peercachetest.Cluster)
 	duration func(call int64, key string) time.Duration
@@ -251,8 +251,9 @@ func TestLoadTimeoutBoundsTotalWait(t *testing.T) {
 				wg.Wait()
 				mu.Lock()
 				defer mu.Unlock()
+				// During each hung load, each process may send one direct query.
 				for key, count := range loads {
-					require.LessOrEqual(t, count, tc.maxLoads, key)
+					require.LessOrEqual(t, count, tc.maxLoads*int64(1+len(all)), key)
 				}
 			})
 		})

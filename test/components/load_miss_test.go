@@ -121,3 +121,19 @@ func TestOversizedLoadedValueIsReturnedEverywhere(t *testing.T) {
 		}
 	})
 }
+
+func TestHolderWithASlowClockSeesTheReload(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		f := newFixture(t, options{TTL: 20 * time.Second})
+		f.Network.Host(f.Host(holder)).SetRate(0.98)
+		f.set(grantor, f.key, "old")
+		for range 199 {
+			f.read(holder, f.key, "old")
+			time.Sleep(100 * time.Millisecond)
+		}
+		time.Sleep(200 * time.Millisecond)
+		require.NoError(t, clustertest.Err(f.caches[grantor].GetOrLoad(t.Context(), f.key, loadOwnRow)))
+		f.read(holder, f.key, "row")
+	})
+}

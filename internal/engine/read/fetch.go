@@ -165,10 +165,10 @@ func (f *fetch) awaitAll() {
 }
 
 // await handles the next event. It also returns if it receives from timer or wake. If the
-// read's context ends or its cache is closed, await answers all open keys.
+// read's context ends or closedError applies, await answers all open keys.
 func (f *fetch) await(timer <-chan time.Time, wake <-chan struct{}) {
 	lifetime := f.local.Ctx
-	if f.reg != nil {
+	if f.hasOwnLoader() {
 		lifetime = f.reg.Ctx
 	}
 	select {

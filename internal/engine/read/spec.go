@@ -154,12 +154,13 @@ func (s *spec) policyFor(m mode) protocol.ReadPolicy {
 }
 
 // closedError returns an error if the node has been closed, or if the read may load and
-// its cache has been closed.
+// its cache has been closed. A Get that has begun continues, because another member may
+// be loading its key.
 func (rd *Reader) closedError(s *spec) error {
 	switch {
 	case rd.local.Ctx.Err() != nil:
 		return protocol.ErrClosed
-	case s.loads() && (s.reg == nil || s.reg.Ctx.Err() != nil):
+	case s.Load && s.reg == nil, s.hasOwnLoader() && s.reg.Ctx.Err() != nil:
 		return errCacheClosed
 	}
 	return nil

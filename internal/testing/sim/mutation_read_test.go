@@ -59,6 +59,8 @@ var batchMutations = []mutation{
 		"(!op.isStoredOnly() || r.isCachedAnswer() || f.batch)"),
 	componentRule("miss: a report that must wait leaves the reader", "TestWaitingReportDoesNot",
 		"internal/engine/read/servereport.go", "if in.stored.MustWait() {", "if false {"),
+	componentRule("miss: a copy allows for clock drift", "TestHolderWithASlowClock",
+		"internal/state/lease/lease.go", "(expires-now)/25", "0"),
 	componentRule("miss: a claim is granted once", "TestFirstClaimNeedsNo",
 		"internal/engine/load/claim.go", "l.flights[k] != nil || ", ""),
 	componentRule("miss: expired copies are not invalidated", "TestReloadAfterExpirySends",

@@ -62,7 +62,7 @@ var updateMutations = []mutation{
 			{
 				"internal/state/store/store.go",
 				"if base != nil && ",
-				"if base != nil {\n\t\t\ts.announceEntry(ns, key, e, from)\n\t\t}\n\t\tif base != nil && ",
+				"if base != nil {\n\t\t\ts.announceEntry(ns, key, &old, e, from)\n\t\t}\n\t\tif base != nil && ",
 			},
 		},
 	},
