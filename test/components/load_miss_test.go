@@ -48,7 +48,7 @@ func TestFirstClaimNeedsNoHandler(t *testing.T) {
 
 		req.Fields.Digest = n.Peers.View.Load().Digest
 		reply, _ := n.Reader.GetFast(1, &req)
-		require.Equal(t, protocol.ReplyClaimed, reply.Code)
+		require.EqualValues(t, protocol.ReplyClaimed, reply.Code)
 		_, ok = n.Reader.GetFast(1, &req)
 		require.False(t, ok, "the key is claimed")
 	})
