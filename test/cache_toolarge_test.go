@@ -184,10 +184,10 @@ func TestUnstoredValuesShareOneReply(t *testing.T) {
 
 // TestDelegatedLoadTooLargeToStore checks that the result of a delegated load
 // is returned to the caller even if it exceeds the owner's or the caller's size
-// limit. A result that is too large to send is an error.
+// limit. A result that is too large to send is loaded again.
 func TestDelegatedLoadTooLargeToStore(t *testing.T) {
 	long.Medium(t)
-	for _, size := range []int{1001, 24<<20 - 1000, 25 << 20} {
+	for size, wantLoads := range map[int]int{1001: 1, 24<<20 - 1000: 1, 25 << 20: 2} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
@@ -210,15 +210,10 @@ func TestDelegatedLoadTooLargeToStore(t *testing.T) {
 					before := loads.Load()
 					start := time.Now()
 					v, err := cache.Get(t.Context(), key)
-					if size > 24<<20 {
-						require.ErrorIs(t, err, peercache.ErrLoad)
-						require.ErrorContains(t, err, "too large")
-					} else {
-						require.NoError(t, err)
-						require.True(t, v == value)
-					}
+					require.NoError(t, err)
+					require.True(t, v == value)
 					require.Less(t, time.Since(start), time.Second)
-					require.EqualValues(t, 1, loads.Load()-before)
+					require.EqualValues(t, wantLoads, loads.Load()-before)
 				}
 				require.Less(t, c.Nodes[0].Stats().Bytes, int64(size), "the value should not be stored")
 				require.Less(t, c.Nodes[1].Stats().Bytes, int64(size), "the value should not be stored")
