@@ -84,7 +84,7 @@ func TestHungLoadsAreRetriedWithBackoff(t *testing.T) {
 				}
 				for _, cache := range all { // The backoff also applies to direct queries.
 					if caller > hangTimeout {
-						require.LessOrEqual(t, cache.Stats().Loads, int64(5), "loads should start at 0, 2, 6, 14 and 30 s")
+						require.LessOrEqual(t, cache.Stats().Loads, int64(5), "loads start at 0, 2, 6, 14 and 30 s")
 					}
 					require.LessOrEqual(t, cache.Stats().Loads, int64(7), "a few overlapping loads, then a backoff")
 				}
@@ -346,7 +346,8 @@ func TestShortDeadlineDoesNotAffectOtherCallers(t *testing.T) {
 					}
 					wg.Wait()
 					if returns && !only {
-						require.EqualValues(t, 1, clustertest.InternalsOf(c.Nodes[0]).Namespace("things").Count.Loads.Load())
+						ns := clustertest.InternalsOf(c.Nodes[0]).Namespace("things")
+						require.EqualValues(t, 1, ns.Count.Loads.Load())
 					}
 					require.LessOrEqual(t, h.calls.Load(), int64(3), "the load, and a direct query for each timeout")
 				})

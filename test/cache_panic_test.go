@@ -146,7 +146,7 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Empty(t, logs.Matching("panic in a loader"))
 		time.Sleep(time.Minute)
-		require.Len(t, logs.Matching("panic in a loader", "cache=late", "panicWith"), 2, "the load and one direct query")
+		require.Len(t, logs.Matching("panic in a loader", "cache=late", "panicWith"), 2, "a load and a direct query")
 
 		inner, err := peercache.New(
 			n,

@@ -106,8 +106,7 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 }
 
 // TestLoadedValueTooLargeToSend loads a value that does not fit in a reply. The
-// member that loaded the value returns it, and other members fail immediately
-// with ErrTooLarge instead of retrying.
+// member that loaded the value returns it, and other members load it again at once.
 func TestLoadedValueTooLargeToSend(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -127,10 +126,9 @@ func TestLoadedValueTooLargeToSend(t *testing.T) {
 		for i, cache := range all[1:] {
 			before := loads.Load()
 			start := time.Now()
-			_, err := cache.Get(t.Context(), keys[0])
-			require.ErrorIs(t, err, peercache.ErrTooLarge)
+			requireLarge(t, cache, keys[0], value)
 			require.Less(t, time.Since(start), 100*time.Millisecond)
-			require.EqualValues(t, 1, loads.Load()-before)
+			require.EqualValues(t, 2, loads.Load()-before)
 
 			small := fmt.Sprint("small-", i)
 			for j := 0; clustertest.OwnersOf(c, small)[0] != 0; j++ {
@@ -138,14 +136,12 @@ func TestLoadedValueTooLargeToSend(t *testing.T) {
 			}
 			before = loads.Load()
 			got, err := cache.GetMany(t.Context(), append(keys, small))
-			var failed *peercache.KeysError
-			require.ErrorAs(t, err, &failed)
-			require.Len(t, failed.Errs, 3)
+			require.NoError(t, err)
 			for _, key := range keys {
-				require.ErrorIs(t, failed.Errs[key], peercache.ErrTooLarge)
+				require.True(t, got[key] == value)
 			}
-			require.Equal(t, map[string]string{small: "small"}, got)
-			require.EqualValues(t, 4, loads.Load()-before)
+			require.Equal(t, "small", got[small])
+			require.EqualValues(t, 7, loads.Load()-before)
 		}
 	})
 }

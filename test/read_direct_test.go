@@ -279,7 +279,8 @@ func TestDistantCallerFillsTheCache(t *testing.T) {
 	long.Medium(t)
 	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
 		db := newPooledDatabase(10, 10*time.Millisecond)
-		c, all := startWithSource(t, 3, db.query, peercache.Options[string]{TTL: 2 * time.Second, StaleIfError: time.Hour})
+		opts := peercache.Options[string]{TTL: 2 * time.Second, StaleIfError: time.Hour}
+		c, all := startWithSource(t, 3, db.query, opts)
 		c.Network.DelayAll(45 * time.Millisecond)
 		key := clustertest.KeyOf(c, 0, 1)
 		for _, state := range []string{"cold", "stale"} {

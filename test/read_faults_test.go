@@ -292,7 +292,8 @@ func keyRange(prefix any, count int) (keys []string) {
 }
 
 func TestBatchFailsOverAsABatch(t *testing.T) {
-	for _, name := range []string{"plain", "ReadReplicas", "stale", "refresh", "one copy", "syncing", "during the load"} {
+	names := []string{"plain", "ReadReplicas", "stale", "refresh", "one copy", "syncing", "during the load"}
+	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
 			if name != "plain" {
 				long.Medium(t)

@@ -178,6 +178,7 @@ func TestCallersShareMiss(t *testing.T) {
 func TestSharedMissIsNotStale(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{Codec: new(slowCodec)})
+		f.hold("old", f.sibling) // Connect, so that the first read takes the fast path.
 		var wg sync.WaitGroup
 		defer wg.Wait()
 		wg.Go(func() { assert.NoError(t, clustertest.Err(f.caches[holder].Get(t.Context(), f.key))) })

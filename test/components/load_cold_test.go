@@ -160,7 +160,7 @@ func TestCallerKeepsItsOwnValue(t *testing.T) {
 					before := served(all)
 					clear(getOrLoad(value, func() {})) // The caller owns the result of its function.
 					require.Equal(t, value, string(getOrLoad("unused", func() {})))
-					require.EqualValues(t, 1, served(all)-before, "the read carries the claim, and there is no second read")
+					require.EqualValues(t, 1, served(all)-before, "the only read carries the claim")
 				}
 
 				remove()

@@ -263,7 +263,7 @@ func TestQueuedLoadManyCallsAreDroppedOnCancel(t *testing.T) {
 		time.Sleep(time.Hour)
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		require.Equal(t, 4, m.calls)
+		require.Equal(t, 4+4, m.calls, "the load and the direct query")
 		require.Zero(t, m.running)
 	})
 }

@@ -26,7 +26,13 @@ func (w *waiter) delegate(taken []*joined) {
 			unprepared = append(unprepared, f.flight)
 		}
 	}
-	w.prepare(w.ctx, unprepared, maxCallDelay)
+	prepared := w.prepare(w.ctx, unprepared, maxCallDelay)
+	if w.ctx.Err() != nil {
+		// The wait for a previous primary's load was cut short, so the other waiters start over.
+		for _, f := range prepared {
+			w.end(f, Result{Err: errShed})
+		}
+	}
 
 	var loads []protocol.Delegation
 	w.mu.Lock()

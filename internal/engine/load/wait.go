@@ -51,7 +51,7 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
 		return nil, Result{}
 	}
-	if b != nil && ctx.Err() != nil {
+	if (b != nil || req.Delegate != nil) && ctx.Err() != nil {
 		return nil, Result{Err: ctx.Err()}
 	} else if b != nil && l.local.Ctx.Err() != nil {
 		return nil, Result{Err: protocol.ErrClosed}

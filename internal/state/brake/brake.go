@@ -52,10 +52,10 @@ func (q *query) countsAt(now time.Duration) bool {
 // concurrent use, and the zero value is empty.
 type History struct {
 	mu        sync.Mutex
-	successes [window]query // ring buffer
-	next      int           // index of the oldest success
-	newest    query         // of all ended queries, the query that started last
-	timeouts  timeoutRun    // zero unless newest has timed out
+	successes []query    // ring buffer; nil until the first success
+	next      int        // index of the oldest success
+	newest    query      // of all ended queries, the query that started last
+	timeouts  timeoutRun // zero unless newest has timed out
 }
 
 // A timeoutRun describes consecutive queries that have timed out.
@@ -81,6 +81,9 @@ func (h *History) Add(start, end time.Duration, outcome Outcome) {
 		h.timeouts.longest = max(h.timeouts.longest, q.took())
 	}
 	if outcome == Succeeded {
+		if h.successes == nil {
+			h.successes = make([]query, window)
+		}
 		h.successes[h.next] = q
 		h.next = (h.next + 1) % window
 	}

@@ -39,7 +39,8 @@ func TestTimeoutAllowsOneQueryPerInterval(t *testing.T) {
 }
 
 func TestQueriesExpire(t *testing.T) {
-	for took, lifetime := range map[time.Duration]time.Duration{time.Second: minLifetime, time.Minute: 2 * time.Minute} {
+	lifetimes := map[time.Duration]time.Duration{time.Second: minLifetime, time.Minute: 2 * time.Minute}
+	for took, lifetime := range lifetimes {
 		var h History
 		for _, outcome := range []Outcome{Succeeded, Succeeded, TimedOut} {
 			h.Add(0, took, outcome)

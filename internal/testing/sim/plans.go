@@ -80,11 +80,13 @@ var plans = map[string]func(*generator){
 	"own-releases":     withReleases(withShortWait(perCall((*generator).useTagsOrLag, (*generator).anyFaults))),
 	"releases":         withReleases(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
 	"releases-refresh": withReleases(combine((*generator).useRefresh, (*generator).anyFaults)),
-	"releases-derived": withReleases(withShortWait(perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults))),
-	"own-listed":       perCall((*generator).useListedErrors, (*generator).anyFaults),
-	"own-hurried":      withHurry(perCall((*generator).useTagsOrLag, (*generator).anyFaults)),
-	"hurried":          withHurry(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
-	"own-derived":      perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
+	"releases-derived": withReleases(
+		withShortWait(perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults)),
+	),
+	"own-listed":  perCall((*generator).useListedErrors, (*generator).anyFaults),
+	"own-hurried": withHurry(perCall((*generator).useTagsOrLag, (*generator).anyFaults)),
+	"hurried":     withHurry(combine((*generator).useTagsOrLag, (*generator).anyFaults)),
+	"own-derived": perCall((*generator).useDerived, (*generator).smallSkewOrAnyFaults),
 
 	"wide":        withBatches(withHurry(combine((*generator).useTagsOrLag, (*generator).anyFaults))),
 	"wide-outage": withBatches(combine((*generator).useOutages, (*generator).anyFaults)),
