@@ -159,8 +159,8 @@ var updateMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/state/near/update.go",
-				"protocol.Earlier(old.expires, next.Expires)",
-				"protocol.Earlier(now+time.Hour, next.Expires)",
+				"protocol.Earlier(old.expires,",
+				"protocol.Earlier(now+time.Hour,",
 			},
 		},
 	},
@@ -168,7 +168,7 @@ var updateMutations = []mutation{
 		name: "near update: the copy expires with the new value",
 		test: coherenceTest("TestUpdateExpiresWithItsValue"),
 		edits: []edit{
-			{"internal/state/near/update.go", "protocol.Earlier(old.expires, next.Expires)", "old.expires"},
+			{"internal/state/near/update.go", "AllowForDrift(next.Expires,", "AllowForDrift(0,"},
 		},
 	},
 	{
