@@ -142,8 +142,9 @@ func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratc
 }
 
 // getLarge is like getFromStore for a value that the near cache keeps weakly. One caller
-// copies the value while the others wait. They receive it only through an ordinary hit,
-// because the copy may be older than their calls. The answer is zero if ctx ends a wait.
+// copies the value while the other callers wait. They receive the value only through an
+// ordinary hit, because the copy may be older than their calls. The answer is zero if
+// ctx ends a wait.
 func (c *core) getLarge(ctx context.Context, hash uint64, key string, scratch any) answer {
 	done := make(chan struct{})
 	defer close(done)

@@ -58,7 +58,7 @@ func missesWorkloads(contender string) []missesWorkload {
 	return workloads
 }
 
-// missesSection measures what a miss costs, and how often a full cache misses.
+// missesSection measures the cost of a miss, and how often a full cache misses.
 func missesSection() *Section {
 	s := &Section{
 		Name:  "misses",
@@ -186,7 +186,7 @@ func (w missesWorkload) measure(cluster *serviceCluster, contender string, set S
 	}
 
 	// Counting is a separate step, because a process that has finished its own
-	// reads still works for the others.
+	// reads still serves the other processes.
 	before, err := cluster.broadcast(memberRequest{Step: stepCount})
 	if err != nil {
 		return err

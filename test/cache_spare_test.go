@@ -19,7 +19,7 @@ import (
 )
 
 // Five members of 8 MiB serve 60 MB of loaded values. The replicas must give up
-// their copies of the rarely read values, and keep those of the hot keys.
+// their copies of the rarely read values, and keep their copies of the hot keys.
 func TestFullCacheEvictsSpareCopiesFirst(t *testing.T) {
 	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -10,8 +10,8 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// A call is one read by the application. It decides what its fetch requests for each key,
-// and when this process queries the source. It is not safe for concurrent use.
+// A call is one read by the application. It decides the mode of each key's request, and
+// when this process queries the source. It is not safe for concurrent use.
 type call struct {
 	fetch
 	callStates []callState // in the order of keys
@@ -47,7 +47,7 @@ type callState struct {
 	giveUpAfter time.Duration // time at which the key fails
 }
 
-// A phase tells what a call does next for a key.
+// A phase is a call's next step for a key.
 type phase uint8
 
 const (

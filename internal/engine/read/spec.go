@@ -38,7 +38,8 @@ type spec struct {
 	replaces  []load.Replaced // set for a reload; describes each key's entry
 }
 
-// A mode says what a read requests for a key. Keys in the same mode can share a request.
+// A mode holds the options of a read's request for a key. Keys in the same mode can
+// share a request.
 type mode struct {
 	load   bool // whether to load the key on a miss
 	intent protocol.Intent

@@ -35,7 +35,7 @@ const (
 	Primary
 )
 
-// A Kind says what a read does about a missing key.
+// A Kind says how a read handles a missing key.
 type Kind uint8
 
 // The kinds of reads.
@@ -153,7 +153,7 @@ func (m *Machine) Start(p Plan) Decision {
 // Role returns the role in the plan.
 func (m *Machine) Role() Role { return m.plan.Role }
 
-// Owners returns the owners in the plan, including those from a redirect.
+// Owners returns the owners in the plan, including the owners from a redirect.
 func (m *Machine) Owners() []*ring.Member { return m.plan.Owners }
 
 // CanHedge reports whether the event Slow would cause another request.

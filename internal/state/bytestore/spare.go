@@ -7,7 +7,7 @@ package bytestore
 //
 //  1. It needs spareReads reads to enter the main ring, and uses up that many
 //     reads in each lap of the ring.
-//  2. It is promoted without those reads only until the main ring first reaches
+//  2. It is promoted with fewer reads only until the main ring first reaches
 //     its target size. A new Store can fill up before the first reads are
 //     reported to it, and would otherwise lose the copies of the hottest keys.
 //  3. It is not recorded in the ghost table. A key that is loaded again has lost
