@@ -42,8 +42,8 @@ type missesWorkload struct {
 // missesWorkloads returns the workloads in which contender is measured.
 func missesWorkloads(contender string) []missesWorkload {
 	workloads := []missesWorkload{
-		{Name: "new", NewPercent: 100, Keys: 1, WarmReads: 50, Reads: 300},
-		{Name: "mixed", NewPercent: 10, Keys: 200, Preload: true, WarmReads: 500, Reads: 2000},
+		{Name: "new", NewPercent: 100, Keys: 1, WarmReads: 200, Reads: 800},
+		{Name: "mixed", NewPercent: 10, Keys: 200, Preload: true, WarmReads: 1000, Reads: 5000},
 	}
 	if isPeercache(contender) {
 		workloads = append(workloads, missesWorkload{

@@ -188,6 +188,23 @@ func TestSharedMissIsNotStale(t *testing.T) {
 	})
 }
 
+// A replica stores the loaded value before it decodes it, and the key is deleted in between.
+func TestSharedMissIsNotStaleOnAReplica(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		var source clustertest.Source
+		source.Set("old")
+		f := newFixture(t, options{Codec: new(slowCodec), Load: source.Load})
+		f.read(replica, f.sibling, "old") // Connect, so that the first read takes the fast path.
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { assert.NoError(t, clustertest.Err(f.caches[replica].Get(t.Context(), f.key))) })
+		time.Sleep(time.Microsecond)
+		source.Set("new")
+		require.NoError(t, f.caches[grantor].Delete(t.Context(), f.key))
+		f.read(replica, f.key, "new")
+	})
+}
+
 func TestReplicaFetchesLoadedKeyOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{Load: clustertest.EchoKey})

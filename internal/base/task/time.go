@@ -5,7 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"os"
-	"sync/atomic"
+	"sync"
 	"time"
 )
 
@@ -103,19 +103,39 @@ func (c *valuesContext) Value(key any) any {
 	return c.Context.Value(key)
 }
 
-// AfterFunc is like [time.AfterFunc], but its stop function also releases f. The runtime
-// may keep a stopped timer, and all memory that its function refers to, until the timer
-// would have fired.
-func AfterFunc(d time.Duration, f func()) (stop func()) {
-	var pending atomic.Pointer[func()]
-	pending.Store(&f)
-	timer := time.AfterFunc(d, func() {
-		if f := pending.Load(); f != nil {
-			(*f)()
-		}
-	})
-	return func() {
-		timer.Stop()
-		pending.Store(nil)
+// A Timer is like the result of [time.AfterFunc], but Stop also releases the function. The
+// runtime may keep a stopped timer, and all memory that its function refers to, until the
+// timer would have fired.
+type Timer struct {
+	timer *time.Timer
+
+	mu sync.Mutex
+	f  func() // nil after Stop
+}
+
+// AfterFunc calls f on its own goroutine after d, unless the Timer is stopped first.
+func AfterFunc(d time.Duration, f func()) *Timer {
+	t := &Timer{f: f}
+	t.timer = time.AfterFunc(d, t.fire)
+	return t
+}
+
+func (t *Timer) fire() {
+	t.mu.Lock()
+	f := t.f
+	t.mu.Unlock()
+	if f != nil {
+		f()
 	}
+}
+
+// Stop cancels the call, unless it has started. It does nothing if t is nil.
+func (t *Timer) Stop() {
+	if t == nil {
+		return
+	}
+	t.timer.Stop()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.f = nil
 }

@@ -56,13 +56,13 @@ type attempt struct {
 
 // A bid is a request that waits for a claim or for the result of a flight.
 type bid struct {
-	*protocol.ClaimRequest
+	protocol.ClaimRequest
 	waiter      *waiter // nil if TryClaim has answered the bid
 	arrived     time.Duration
 	hasFallback bool
 	isProbe     bool // whether the caller retries a failed load although it has a fallback
 
-	answered chan struct{} // closed when answer is set
+	answered chan struct{} // closed when answer is set; nil if waiter is nil
 	answer   Result        // a claim, Unclaimed, or the reason to use the fallback
 }
 
@@ -79,7 +79,7 @@ func (w *waiter) newBid() *bid {
 		return nil
 	}
 	return &bid{
-		ClaimRequest: &w.req.Policy.Claim,
+		ClaimRequest: w.req.Policy.Claim,
 		waiter:       w,
 		arrived:      w.local.Clock.Elapsed() - time.Since(w.began),
 		hasFallback:  w.req.Policy.Intent == protocol.HaveFallback,
@@ -145,6 +145,9 @@ func (c *claims) remove(b *bid) {
 func (c *claims) answer(b *bid, answer Result) {
 	c.remove(b)
 	b.answer = answer
+	if b.waiter == nil {
+		return
+	}
 	close(b.answered)
 	if answer.Unclaimed && b.Mode == protocol.WaitOnly {
 		b.waiter.interrupt()
@@ -209,7 +212,7 @@ func (l *Loader) TryClaim(ns *store.Namespace, key string, policy *protocol.Read
 	if l.flights[k] != nil || l.lastFailureLocked(k) != nil {
 		return nil
 	}
-	b := &bid{ClaimRequest: new(policy.Claim), answered: make(chan struct{})}
+	b := &bid{ClaimRequest: policy.Claim}
 	f := l.newFlightLocked(k, policy.Intent)
 	f.claims = &claims{first: b, contended: b.Callers > 1}
 	f.takeToken()

@@ -42,6 +42,13 @@ type fetch struct {
 	owners    []*ring.Member           // backing array for the plans
 	healthy   []*ring.Member           // owners that have been found healthy since the last flush
 	delegated map[string][]*delegation // loads that owners have delegated to this read
+
+	// inline has the backing arrays for a single key.
+	inline struct {
+		states   [1]fetchState
+		results  [1]Result
+		answered [1]int
+	}
 }
 
 // A fetchState is the state of one key in a fetch.
@@ -122,16 +129,22 @@ const (
 func (f *fetch) init(ctx context.Context, rd *Reader, s *spec, keys []string) {
 	rd.local.Pauses.Check()
 	*f = fetch{
-		Reader:   rd,
-		spec:     *s,
-		ctx:      ctx,
-		keys:     keys,
-		start:    rd.local.Clock.Elapsed(),
-		events:   make(chan event),
-		closed:   make(chan struct{}),
-		states:   s.Arena.newStates(len(keys)),
-		results:  s.Arena.newResults(len(keys)),
-		answered: make([]int, 0, len(keys)),
+		Reader: rd,
+		spec:   *s,
+		ctx:    ctx,
+		keys:   keys,
+		start:  rd.local.Clock.Elapsed(),
+		events: make(chan event),
+		closed: make(chan struct{}),
+	}
+	if len(keys) == 1 {
+		f.states = f.inline.states[:]
+		f.results = f.inline.results[:]
+		f.answered = f.inline.answered[:0]
+	} else {
+		f.states = s.Arena.newStates(len(keys))
+		f.results = s.Arena.newResults(len(keys))
+		f.answered = make([]int, 0, len(keys))
 	}
 	for i, key := range keys {
 		f.states[i].shard = uint16(ring.ShardOf(s.ns.Keyspace, key))

@@ -48,7 +48,7 @@ func (f *fetch) timeLoad(op *operation, code uint8) {
 	continuesLoad := code == protocol.ProgressDelegate && !op.loadTimer.since.IsZero()
 	switch {
 	case !op.loading || f.loadTimeout == 0:
-		op.clearTimer()
+		op.timer.Stop()
 		op.loadTimer = loadTimer{}
 	case !continuesLoad:
 		op.loadTimer = loadTimer{time.Now(), f.peers.LiveConn(*op.member)}

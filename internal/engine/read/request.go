@@ -41,7 +41,7 @@ type request struct {
 	err   error
 
 	sawProgress bool
-	stopTimer   func() // stops the timer for the hedge or for the load; may be nil
+	timer       *task.Timer // for the hedge or for the load; may be nil
 	loadTimer   loadTimer
 	superseded  bool // whether other members have answered all keys of the fetch
 }
@@ -161,20 +161,14 @@ func (r *request) failure() error {
 
 // setTimer replaces the timer of op with a timer that sends an event after d.
 func (f *fetch) setTimer(op *operation, d time.Duration, kind eventKind) {
-	op.clearTimer()
-	op.stopTimer = task.AfterFunc(d, func() { f.post(event{op: op, kind: kind}) })
-}
-
-func (r *request) clearTimer() {
-	if r.stopTimer != nil {
-		r.stopTimer()
-	}
+	op.timer.Stop()
+	op.timer = task.AfterFunc(d, func() { f.post(event{op: op, kind: kind}) })
 }
 
 // leaveRequest ends a request that the fetch no longer needs. If a prompt reply is still
 // possible, the request gets lateResponseGrace.
 func (f *fetch) leaveRequest(op *operation) {
-	op.clearTimer()
+	op.timer.Stop()
 	ended := f.ended() != nil
 	op.superseded = !ended && !f.abandoned && !op.sawProgress
 	if ended || op.sawProgress || f.peers.IsBacklogged(*op.member) {
@@ -262,7 +256,7 @@ func (f *fetch) wants(i int, op *operation) bool {
 
 // handleReply handles the end of a request.
 func (f *fetch) handleReply(op *operation) {
-	op.clearTimer()
+	op.timer.Stop()
 	err := f.decode(op, func(position int) *Result {
 		if i := op.indexes[position]; f.wants(i, op) {
 			return &f.results[i]

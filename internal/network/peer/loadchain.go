@@ -32,6 +32,7 @@ type LoadChain struct {
 	// yield implements Yield. It is nil if the innermost load runs on another node.
 	yield  func() (resume func())
 	hashes []uint64   // hashes of loader calls and of their caches
+	inline [2]uint64  // backing array of hashes for a local call
 	outer  *LoadChain // enclosing load, or nil
 }
 
@@ -47,7 +48,8 @@ func ChainFromContext(ctx context.Context) *LoadChain {
 // WithLoad returns the context for a loader call. It adds the call to the
 // context's load chain. yield implements [LoadChain.Yield] for the call.
 func WithLoad(ctx context.Context, yield func() (resume func()), keyspace uint64, keys ...string) context.Context {
-	c := &LoadChain{yield: yield, hashes: []uint64{hashCall(keyspace, keys)}, outer: ChainFromContext(ctx)}
+	c := &LoadChain{yield: yield, outer: ChainFromContext(ctx)}
+	c.hashes = append(c.inline[:0], hashCall(keyspace, keys))
 	if !c.outer.ContainsCache(keyspace) {
 		c.hashes = append(c.hashes, keyspace)
 	}
