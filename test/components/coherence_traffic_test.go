@@ -194,6 +194,7 @@ func TestSharedMissIsNotStaleOnAReplica(t *testing.T) {
 		var source clustertest.Source
 		source.Set("old")
 		f := newFixture(t, options{Codec: new(slowCodec), Load: source.Load})
+		require.NoError(t, f.caches[grantor].Delete(t.Context(), f.key, f.sibling))
 		f.read(replica, f.sibling, "old") // Connect, so that the first read takes the fast path.
 		var wg sync.WaitGroup
 		defer wg.Wait()
