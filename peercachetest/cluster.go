@@ -432,6 +432,9 @@ func converged(nodes []*peercache.Node) bool {
 			return false
 		}
 		stats := n.Stats()
+		if stats.State == peercache.MemberJoining { // A returning member is ready.
+			return false
+		}
 		if i == 0 {
 			digest = stats.TableDigest
 		} else if stats.TableDigest != digest {

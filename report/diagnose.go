@@ -377,6 +377,16 @@ func (dg *diagnosis) checkClocks() {
 	}
 }
 
+// timeInState returns the time since m has started or last changed its state.
+func (dg *diagnosis) timeInState(m *Member) time.Duration {
+	since := m.Started
+	isChange := func(e Event) bool { return e.Kind == State && e.Member == m.ID }
+	if i := slices.IndexFunc(dg.cluster.Events, isChange); i >= 0 {
+		since = dg.cluster.Events[i].Time
+	}
+	return dg.cluster.Time.Sub(since).Round(time.Second)
+}
+
 // checkReplication reports conditions that reduce redundancy: slow joins,
 // shards that are still syncing, and single-member clusters.
 func (dg *diagnosis) checkReplication() {
@@ -386,8 +396,7 @@ func (dg *diagnosis) checkReplication() {
 		if m.State == "active" {
 			active++
 		}
-		if m.State == "joining" && dg.cluster.Time.Sub(m.Started) > slowJoin {
-			elapsed := dg.cluster.Time.Sub(m.Started).Round(time.Second)
+		if elapsed := dg.timeInState(&m); m.State == "joining" && elapsed > slowJoin {
 			dg.add(Warning, m.ID, fmt.Sprintf("%s has been joining for %v", m.Name, elapsed),
 				"The member is still receiving its shards or cannot find a source. Check its log.")
 		}
@@ -573,9 +582,9 @@ func (dg *diagnosis) checkLeaseWaits() {
 		if slices.ContainsFunc(dg.cluster.Events, func(e Event) bool {
 			return e.Kind == Slow && e.Member == m.ID && dg.cluster.Time.Sub(e.Time) <= delayWindow
 		}) {
-			dg.add(Warning, m.ID, m.Name+" has recently lost its leases because it was slow",
-				"The member keeps stalling, which would delay the writes of all members. "+
-					"Without leases, more of its reads go to other members. Check its CPU limit.")
+			dg.add(Warning, m.ID, m.Name+" has recently been given short leases because it was slow",
+				"The member keeps stalling, which delays writes of the keys that it reads. "+
+					"With short leases, more of its reads go to other members. Check its CPU limit.")
 		}
 	}
 }

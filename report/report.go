@@ -456,7 +456,7 @@ const (
 	// Delayed means that writes waited for a member's lease to expire, because
 	// the member did not confirm the invalidation of its near copies.
 	Delayed Kind = "delayed"
-	// Slow means that a member has lost its leases for a while, because it confirmed
+	// Slow means that a member gets short leases for a while, because it confirmed
 	// invalidations much more slowly than the other members.
 	Slow Kind = "slow"
 	// Replaced means that a member discarded its consensus group, along with

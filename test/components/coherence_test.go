@@ -264,20 +264,17 @@ func TestFrozenHolderDelaysWritesOnce(t *testing.T) {
 	})
 }
 
-// After its second timeout, a holder gets no leases for five seconds.
-func TestRepeatedTimeoutsSuspendLeases(t *testing.T) {
+// After a timeout, a holder gets short leases for five seconds.
+func TestTimeoutShortensLeases(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{}, patient)
-		for range 2 {
+		for _, wait := range []time.Duration{lease.Wait, lease.ShortWait, lease.Wait} {
 			f.hold("old", f.key)
 			f.Pause(holder)
-			require.Equal(t, lease.Wait, f.set(grantor, f.key, "old"))
+			require.Equal(t, wait, f.set(grantor, f.key, "old"))
 			f.Resume(holder)
-			time.Sleep(time.Second)
+			time.Sleep(3 * time.Second)
 		}
-		require.Equal(t, 60, f.poll(3*time.Second))
-		time.Sleep(time.Second)
-		f.hold("old", f.key)
 	})
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/report"
@@ -217,7 +218,7 @@ func TestReplicaFetchesLoadedKeyOnce(t *testing.T) {
 	})
 }
 
-func TestOnlyStallingHolderIsSuspended(t *testing.T) {
+func TestOnlyStallingHolderIsSlow(t *testing.T) {
 	long.Medium(t)
 	for name, fault := range map[string]func(context.Context, *fixture){
 		"throttled": func(ctx context.Context, f *fixture) {
@@ -255,11 +256,12 @@ func TestOnlyStallingHolderIsSuspended(t *testing.T) {
 				}
 				problems := fmt.Sprint(f.Nodes[grantor].Report(ctx, report.Options{}).Problems)
 				if name != "throttled" {
-					require.NotContains(t, problems, "lost its leases")
+					require.NotContains(t, problems, "short leases")
 					return
 				}
-				require.Contains(t, problems, f.Nodes[holder].Self().Name+" has recently lost its leases")
-				require.Equal(t, 2*time.Millisecond, slices.Max(times[20:]))
+				require.Contains(t, problems, f.Nodes[holder].Self().Name+" has recently been given short leases")
+				require.LessOrEqual(t, slices.Max(times[20:]), lease.ShortWait)
+				require.LessOrEqual(t, f.grant(grantor, f.incarnation(holder)).Duration, lease.ShortDuration)
 			})
 		})
 	}

@@ -2,9 +2,9 @@ package coherence
 
 import (
 	"context"
+	"slices"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -78,7 +78,7 @@ func (b *Barrier) add(to ring.Member, inv protocol.Invalidation) *lease.Batch {
 	}
 	batch := b.open[to.Incarnation]
 	if batch == nil {
-		batch = lease.NewBatch(to, b.leases.local.Clock.Elapsed())
+		batch = b.leases.newDirectBatch(to)
 		b.open[to.Incarnation] = batch
 	}
 	batch.Add(inv)
@@ -87,6 +87,17 @@ func (b *Barrier) add(to ring.Member, inv protocol.Invalidation) *lease.Batch {
 		b.leases.sendDirect(batch)
 	}
 	return batch
+}
+
+// newDirectBatch returns a batch for the copies that a member holds from any grantor.
+func (l *Leases) newDirectBatch(to ring.Member) *lease.Batch {
+	now := l.local.Clock.Elapsed()
+	if !l.local.View.Load().IsAside(to.Incarnation) {
+		return lease.NewBatch(to, now)
+	}
+	b := lease.NewShortBatch(to, now)
+	l.expire(b)
+	return b
 }
 
 // Send sends the direct invalidations in the background.
@@ -159,8 +170,10 @@ func (l *Leases) PendingAbsences(ns *store.Namespace, fills []load.Fill) (wait f
 
 // Flush blocks until the invalidations that are pending now have finished. It
 // fails if ctx is done or the node is closed first.
-func (l *Leases) Flush(ctx context.Context) error {
-	for _, b := range l.directory.AllPending() {
+func (l *Leases) Flush(ctx context.Context) error { return l.awaitAll(ctx, l.directory.AllPending()) }
+
+func (l *Leases) awaitAll(ctx context.Context, pending Pending) error {
+	for _, b := range pending {
 		select {
 		case <-b.Done():
 		case <-ctx.Done():
@@ -172,16 +185,18 @@ func (l *Leases) Flush(ctx context.Context) error {
 	return nil
 }
 
-// AwaitLostHolders blocks until no member that has disappeared from the view can
-// still hold a lease from before its disappearance, which takes at most
-// [lease.Wait]. A DeleteTag needs this, because it contacts only the members in
-// the view.
-func (l *Leases) AwaitLostHolders(ctx context.Context) error {
-	for end := time.Duration(l.lostLeasesEnd.Load()); l.local.Clock.Elapsed() < end; {
-		task.Sleep(ctx, end-l.local.Clock.Elapsed())
-		if ctx.Err() != nil {
-			return ctx.Err()
-		}
+// AwaitTagHolders blocks until the members that a DeleteTag has not contacted can no longer
+// serve the deleted copies, which takes at most [lease.Wait]. These members have stepped
+// aside or have disappeared from the view. pending is the result of InvalidateTags.
+// grantorExited is true if a member has exited instead of invalidating its holders' copies.
+func (l *Leases) AwaitTagHolders(ctx context.Context, pending Pending, grantorExited bool) error {
+	end := time.Duration(l.lostLeasesEnd.Load())
+	isAside := func(m protocol.NodeMeta) bool { return m.Aside }
+	if grantorExited && slices.ContainsFunc(l.local.View.Load().Members, isAside) {
+		end = max(end, l.local.Clock.Elapsed()+lease.ShortWait)
 	}
-	return nil
+	if err := l.sleepUntil(ctx, end, nil); err != nil {
+		return err
+	}
+	return l.awaitAll(ctx, pending)
 }

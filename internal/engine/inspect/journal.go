@@ -133,7 +133,7 @@ func (s *Inspector) RecordPause(d time.Duration) {
 func (s *Inspector) RecordSlowHolder(holder ring.Member) {
 	s.journal.addUnlessRecent(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Slow, Member: idOf(holder.Incarnation),
-		Text: fmt.Sprintf("%s confirmed invalidations slowly, so its leases were suspended", holder),
+		Text: fmt.Sprintf("%s confirmed invalidations slowly, so its leases were shortened", holder),
 	})
 }
 

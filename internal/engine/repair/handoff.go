@@ -110,7 +110,8 @@ func (s *Shards) awaitTakeover(ctx context.Context, m ring.Member) (table uint64
 
 // ServeAwaitHandoff handles OpAwaitHandoff from a leaving member. It waits
 // until the local view shows the member as leaving and no shard transfer is
-// pending, and then replies with the view's digest.
+// pending, and then replies with the view's digest. A returning node first becomes
+// active, because it may be the only owner that remains.
 func (s *Shards) ServeAwaitHandoff(ctx context.Context, from mux.Identity) mux.Reply {
 	var digest uint64
 	// Shards are marked as syncing before a view is published. By the time a
@@ -119,7 +120,7 @@ func (s *Shards) ServeAwaitHandoff(ctx context.Context, from mux.Identity) mux.R
 	if !s.local.View.Await(ctx, func(v *cluster.View) bool {
 		digest = v.Digest
 		m, listed := v.Find(from.Incarnation)
-		return !listed || (m.State == ring.Leaving && s.TransferCount() == 0)
+		return !listed || (m.State == ring.Leaving && s.TransferCount() == 0 && !v.IsReturning(s.local.Incarnation))
 	}) {
 		return mux.Reply{Code: protocol.ReplyUnchanged}
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/state/cluster"
 )
 
 // An orphaned shard is the data that remains after this node stops being a
@@ -44,6 +45,11 @@ type orphan struct {
 	isRedundant bool
 }
 
+// pruneSuccessors removes the successors that are not replicas of the shard in v.
+func (l *orphan) pruneSuccessors(v *cluster.View, shard int) {
+	l.successors = slices.DeleteFunc(l.successors, func(id uint64) bool { return !v.IsWriteReplica(id, shard) })
+}
+
 // RetainOrphan must be called before an entry from a peer is applied. If this
 // node is not a replica of the shard, RetainOrphan tracks the shard as an
 // orphan. That happens if the sender has a different routing table, or sent the
@@ -69,6 +75,9 @@ func (s *Shards) RetainOrphan(shard int, previousOwner bool) bool {
 	now := s.local.Clock.Elapsed()
 	l, orphaned := s.orphans[shard]
 	switch {
+	case len(l.successors) > 0 && s.keepsOrphans():
+		// The sender has not seen the exclusion of this node yet, or has already seen
+		// its return. The successors may still need the shard's old entries.
 	case !previousOwner && !s.antiEntropy.pendingHandoff[shard].Load():
 		s.dropOutdatedLocked(shard)
 		l = orphan{lastHeld: now}
@@ -138,10 +147,15 @@ func (s *Shards) ServeTrustedShards(req mux.Request) mux.Reply {
 	return mux.Reply{Body: trusted[:]}
 }
 
+// keepsOrphans reports whether this node has lost its shards without a handoff. Their new
+// owners may take long to copy them, especially from an overloaded process.
+func (s *Shards) keepsOrphans() bool {
+	return s.local.View.Load().IsExcludedOrReturning(s.local.Incarnation)
+}
+
 // dropOrphans drops the orphaned shards that are older than orphanRetention. A
 // node that has not joined the cluster yet keeps the shards that it restored
-// from a snapshot. A member that has stepped aside keeps its shards too, because
-// copying them from an overloaded process may take long.
+// from a snapshot. See also keepsOrphans.
 //
 // If written values are about to be evicted, redundant orphans are dropped as soon as
 // they are outdated. Otherwise a new or returning member would bring no relief in time.
@@ -151,7 +165,7 @@ func (s *Shards) dropOrphans() {
 	if s.viewSerial == 0 {
 		return
 	}
-	now, isAside := s.local.Clock.Elapsed(), s.local.View.Load().IsAside(s.local.Incarnation)
+	now := s.local.Clock.Elapsed()
 	needsRoom := len(s.orphans) > 0 && s.store.Headroom() < 1
 	for shard, l := range s.orphans {
 		isExpendable := needsRoom && l.isRedundant && s.outdatedLocked(shard, l)
@@ -161,7 +175,7 @@ func (s *Shards) dropOrphans() {
 		s.antiEntropy.pendingHandoff[shard].Store(false)
 		// Keep an orphan that has just received an entry, because the entry may
 		// not be in the store yet.
-		if now-l.lastReceived > s.local.Timeouts.Grace && !isAside {
+		if now-l.lastReceived > s.local.Timeouts.Grace && !s.keepsOrphans() {
 			s.dropOutdatedLocked(shard)
 			delete(s.orphans, shard)
 		}

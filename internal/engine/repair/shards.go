@@ -4,7 +4,8 @@
 //   - shard transfer to new owners (transfer.go, fetch.go, page.go)
 //   - anti-entropy and read repair (antientropy.go, readrepair.go)
 //   - merging and sweeping the tables of deleted tags (tags.go, tagsweep.go)
-//   - handoff from leaving members and previous owners (handoff.go, orphans.go)
+//   - handoff from leaving members and previous owners (handoff.go, orphans.go,
+//     retained.go)
 //   - rejoining after a process pause (rejoin.go)
 //   - reading and restoring shards for snapshots (snapshot.go)
 //   - replication of reads, TTL renewals and evictions (accesses.go,
@@ -87,6 +88,9 @@ type Shards struct {
 	// orphans holds the shards that have local data although this node is not a
 	// replica. It is guarded by mu.
 	orphans map[int]orphan
+	// retained holds the syncing shards that still have the entries of an outdated orphan.
+	// It is guarded by mu.
+	retained map[int]retainedShard
 	// viewSerial is the serial number of the last applied view. It is guarded
 	// by mu.
 	viewSerial uint64
@@ -160,7 +164,8 @@ func New(member *local.Member, st *store.Store, peers *peer.Pool, node Node, max
 		repairs:   syncWorker{repair: true, wake: make(chan struct{}, 1)},
 		machine:   shard.New(member.Incarnation, ring.Shards),
 		progress:  make(map[int]*syncProgress), orphans: make(map[int]orphan),
-		tags: tagSync{peers: make(map[uint64]*tagPeer), merged: make(map[uint64]uint64)},
+		retained: make(map[int]retainedShard),
+		tags:     tagSync{peers: make(map[uint64]*tagPeer), merged: make(map[uint64]uint64)},
 	}
 	s.machine.OnSynced = s.finishSyncLocked
 	s.Accesses.shards = s
@@ -208,10 +213,11 @@ func (v machineView) AppendPossibleReplicas(list []uint64, shard int) []uint64 {
 // machineMember converts a member's metadata to a shard.Member.
 func machineMember(m *protocol.NodeMeta) shard.Member {
 	return shard.Member{
-		ID:      m.Incarnation,
-		Rejoins: uint64(m.Rejoins) + 1,
-		New:     m.State == ring.Joining && m.Rejoins == 0,
-		Aside:   m.Aside,
+		ID:       m.Incarnation,
+		Rejoins:  uint64(m.Rejoins) + 1,
+		New:      m.IsNew() && m.Rejoins == 0,
+		Aside:    m.Aside,
+		Excluded: m.IsExcluded(),
 	}
 }
 
@@ -248,20 +254,28 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 		if s.viewSerial == 0 {
 			l.lastHeld = s.local.Clock.Elapsed()
 		}
-		l.successors = slices.DeleteFunc(l.successors, func(id uint64) bool {
-			return !after.IsWriteReplica(id, shard)
-		})
+		l.pruneSuccessors(after, shard)
 		s.orphans[shard] = l
 	}
+	s.pruneRetainedLocked(after)
+	isReturning := before.IsExcludedOrReturning(s.local.Incarnation)
 	for shard := range ring.Shards {
 		was, is := s.holds(shard), after.IsWriteReplica(s.local.Incarnation, shard)
-		if was && len(healed) > 0 {
+		retained, isRetained := s.retained[shard]
+		if was && len(healed) > 0 && !isRetained {
 			s.antiEntropy.pendingHandoff[shard].Store(true)
 		}
 		switch {
 		case is && !was:
-			s.dropOutdatedLocked(shard)
+			if !isReturning || !s.retainLocked(shard) {
+				s.dropOutdatedLocked(shard)
+			}
 			delete(s.orphans, shard)
+		case isRetained && !is: // The shard is still as outdated as before.
+			lost.Add(shard)
+			s.orphans[shard] = retained.orphan
+			delete(s.retained, shard)
+			delete(s.progress, shard)
 		case was && !is:
 			lost.Add(shard)
 			now := s.local.Clock.Elapsed()
@@ -288,7 +302,7 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 // such members indicate that a partition has healed.
 func newlySeenActive(before, after *cluster.View) (seen []ring.Member) {
 	for _, m := range after.Members {
-		if _, known := before.Find(m.Incarnation); !known && m.State != ring.Joining {
+		if _, known := before.Find(m.Incarnation); !known && !m.IsNew() {
 			seen = append(seen, m.Member)
 		}
 	}

@@ -259,6 +259,7 @@ func (s *Shards) finishSyncLocked(shard int) {
 	}
 	s.finishSync(shard, fetches)
 	delete(s.progress, shard)
+	delete(s.retained, shard)
 	s.tags.lostEntries[shard].Store(false)
 	// Do not count a shard that never entered the syncing phase because it had
 	// no sources.

@@ -112,6 +112,21 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 	if highest, err = wr.applyRound(ctx, &q); err != nil {
 		return 0, err
 	}
+	if q.OpID != 0 {
+		ack := wr.forwardRound(ctx, q)
+		return max(highest, ack.timestamp), ack.err
+	}
+	pending := wr.leases.InvalidateTags(q.Deletions.Rows)
+	ack := wr.forwardRound(ctx, q)
+	if ack.err != nil {
+		return 0, ack.err
+	}
+	return highest, wr.leases.AwaitTagHolders(ctx, pending, ack.exited)
+}
+
+// forwardRound sends a round to the members that are not in q.Covered, and combines their
+// responses.
+func (wr *Writer) forwardRound(ctx context.Context, q protocol.DeleteTags) (all roundAck) {
 	reached := append(slices.Clone(q.Covered), wr.local.Incarnation)
 	for initial := len(reached); ; {
 		wr.local.Pauses.Check()
@@ -120,7 +135,7 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 			return slices.Contains(reached, m.Incarnation) || wr.mayMissRounds(m)
 		})
 		if len(targets) == 0 {
-			break
+			return all
 		}
 		for _, m := range targets {
 			reached = append(reached, m.Incarnation)
@@ -133,10 +148,11 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 		}
 		wg.Wait()
 		if err := wr.roundError(targets, acks); err != nil {
-			return 0, err
+			return roundAck{err: err}
 		}
 		for _, ack := range acks {
-			highest = max(highest, ack.timestamp)
+			all.timestamp = max(all.timestamp, ack.timestamp)
+			all.exited = all.exited || ack.exited
 			if ack.leftView {
 				// The member may still be in the views of the other members, which
 				// have not forwarded the round to it. Repeat the round without listing that
@@ -145,15 +161,12 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 			}
 		}
 	}
-	if q.OpID == 0 {
-		err = wr.leases.AwaitLostHolders(ctx)
-	}
-	return highest, err
 }
 
-// mayMissRounds reports whether a round may skip m because m has stepped aside. Such a
-// member copies the deletions when it takes back its shards. The round does not list m as
-// covered, so a member that has already seen m return forwards the round to m.
+// mayMissRounds reports whether a round may skip m because m has stepped aside. Its
+// grantors invalidate its near copies, and it copies the deletions when it takes back
+// its shards. The round does not list m as covered, so a member that has already seen m
+// return forwards the round to m.
 //
 // During the grace period m still takes part, because its clock may be ahead, and the
 // timestamp must exceed the versions that m has assigned as an owner.
@@ -210,11 +223,11 @@ func (wr *Writer) pickTimestamp(ctx context.Context, q *protocol.DeleteTags) (ui
 	return w.version.Time, nil
 }
 
-// A roundAck is the result of sending a round to one member. If all its fields
-// are zero, the member's process is gone.
+// A roundAck is the result of sending a round to one member.
 type roundAck struct {
 	timestamp uint64
 	acked     bool
+	exited    bool // whether the member's process is gone
 	leftView  bool // whether the member left the view without responding
 	err       error
 }
@@ -251,7 +264,7 @@ func (wr *Writer) sendRound(ctx context.Context, m ring.Member, q protocol.Delet
 		case err == nil:
 			return roundAck{err: peer.ReplyError(reply)}
 		case peer.IsGone(err):
-			return roundAck{}
+			return roundAck{exited: true}
 		case wr.local.Ctx.Err() != nil:
 			return roundAck{err: protocol.ErrClosed}
 		case peer.IsPermanent(err) && ctx.Err() == nil:

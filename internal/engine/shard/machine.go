@@ -31,6 +31,8 @@ type Member struct {
 	New bool
 	// Aside is true if the member has given up its shards because it is overloaded.
 	Aside bool
+	// Excluded is true if the member has given up its shards for any reason.
+	Excluded bool
 }
 
 // A View is an immutable snapshot of the cluster as seen by this node.
@@ -112,6 +114,7 @@ type member struct {
 	// from a pause or a partition, or 0 if it never has.
 	rejoinedAt int
 	aside      bool
+	excluded   bool
 }
 
 // state is the sync state of one shard.
@@ -202,6 +205,7 @@ func (m *Machine) ApplyView(v View) {
 			known.rejoins = o.Rejoins
 		}
 		known.aside = o.Aside
+		known.excluded = o.Excluded
 		now[o.ID] = known
 	}
 	gone := func(id uint64) bool { return now[id].rejoins == 0 }
@@ -229,11 +233,11 @@ func (m *Machine) ApplyView(v View) {
 			//  2. B then syncs from C and receives data that this node lacks.
 			//  3. C dies, which leaves B with the only copy of that data.
 			//
-			// A member that has stepped aside stays a source although it is no
+			// An excluded member stays a source although it is no
 			// longer a recent replica, because it may now have the only copy.
-			aside := slices.DeleteFunc(s.candidates, func(id uint64) bool { return !now[id].aside })
+			excluded := slices.DeleteFunc(s.candidates, func(id uint64) bool { return !now[id].excluded })
 			s.reset()
-			s.candidates = aside
+			s.candidates = excluded
 		case changed:
 			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool {
 				return now[h.from.ID].rejoins != h.from.Rejoins
@@ -282,6 +286,14 @@ func (m *Machine) DeclaredDead() {
 			s.transfer = m.Phase(i) == Syncing
 		}
 	}
+}
+
+// Restart discards the responses for a syncing shard, including any that are in flight,
+// because this node has dropped entries of the shard.
+func (m *Machine) Restart(shard int) {
+	s := &m.shards[shard]
+	s.responses = nil
+	s.round++
 }
 
 // HandleResponse records that a shard has been synced from a member. The member

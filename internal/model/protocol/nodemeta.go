@@ -22,7 +22,10 @@ type NodeMeta struct {
 	// Aside is set while the member has given up its shards because it is overloaded.
 	// It is then excluded from the routing tables too.
 	Aside bool
-	Load  MemberLoad
+	// Returning is set while the member is in the Joining state because its exclusion from
+	// the routing tables has ended.
+	Returning bool
+	Load      MemberLoad
 	// MaxValueBytes is the size of the largest value that the member stores, or
 	// 0 if the member does not publish a limit.
 	MaxValueBytes int
@@ -46,9 +49,12 @@ type NodeMeta struct {
 // IsExcluded reports whether the member is left out of the routing tables.
 func (a *NodeMeta) IsExcluded() bool { return a.ClockSkewed || a.Aside }
 
-// IsActive reports whether the member is in the Active state and has a usable clock.
-// It may have stepped aside.
-func (a *NodeMeta) IsActive() bool { return a.State == ring.Active && !a.ClockSkewed }
+// IsActive reports whether the member has joined, is not leaving, and has a usable clock.
+// It may have stepped aside or be returning.
+func (a *NodeMeta) IsActive() bool { return (a.State == ring.Active || a.Returning) && !a.ClockSkewed }
+
+// IsNew reports whether the member is joining for the first time.
+func (a *NodeMeta) IsNew() bool { return a.State == ring.Joining && !a.Returning }
 
 // SupportedVersions returns the protocol versions that the member supports.
 func (a *NodeMeta) SupportedVersions() Versions {
@@ -103,6 +109,9 @@ func (a *NodeMeta) Encode() []byte {
 	}
 	if a.Aside {
 		number(tagAside, 1)
+	}
+	if a.Returning {
+		number(tagReturning, 1)
 	}
 	if a.Load != (MemberLoad{}) {
 		b = wire.AppendUint16(append(b, tagLoad, 3, byte(a.Load.Overload)), uint16(a.Load.MaxShards))
@@ -179,6 +188,9 @@ func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	case tagAside:
 		v, err = number(0, 1)
 		a.Aside = v == 1
+	case tagReturning:
+		v, err = number(0, 1)
+		a.Returning = v == 1
 	case tagLoad:
 		r := wire.NewReader(value)
 		a.Load = MemberLoad{Overload(r.Byte()), int(r.Uint16())}
@@ -233,6 +245,7 @@ const (
 	tagLoad              = 16
 	tagMemoryBytes       = 17
 	tagMemorySource      = 18
+	tagReturning         = 19
 )
 
 var errBadNodeMeta = errors.New("peercache: malformed node metadata")

@@ -93,13 +93,19 @@ func (ms *Membership) activate() {
 		return
 	}
 	ms.local.Go(func(ctx context.Context) {
-		ctx, cancel := task.WithProgressTimeout(ctx, joinIdleTimeout, maxJoinTime, ms.shards.IncomingProgress)
-		defer cancel()
-		ms.local.View.Await(ctx, func(*cluster.View) bool { return ms.shards.TransferCount() == 0 })
+		ms.awaitTransfers(ctx)
 		if ms.local.Ctx.Err() == nil {
 			ms.becomeActive()
 		}
 	})
+}
+
+// awaitTransfers waits until this node has copied its shards, the transfers have timed out,
+// or ctx is done.
+func (ms *Membership) awaitTransfers(ctx context.Context) {
+	ctx, cancel := task.WithProgressTimeout(ctx, joinIdleTimeout, maxJoinTime, ms.shards.IncomingProgress)
+	defer cancel()
+	ms.local.View.Await(ctx, func(*cluster.View) bool { return ms.shards.TransferCount() == 0 })
 }
 
 // becomeActive changes this node's state from joining to active. It does

@@ -40,6 +40,7 @@ type Membership struct {
 	seedWait  *seedWait
 	census    census
 	size      sizeCheck
+	returning returnState
 	// gossip is nil until the node is ready to announce itself to the cluster.
 	// It is always nil for a client.
 	gossip atomic.Pointer[gossip.Gossip]
@@ -111,7 +112,7 @@ func New(member *local.Member, peers *peer.Pool, shards Shards, node Node, cfg C
 func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	var members []protocol.NodeMeta
 	if !ms.cfg.Client && !ms.left.Load() {
-		self := *ms.node.NodeMeta()
+		self := ms.selfMeta()
 		if !ms.announced.Load() {
 			self = ms.selfInView(self)
 		}
@@ -144,6 +145,7 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	members = ms.replaced.filter(members, ms.local.Incarnation)
 	if !ms.left.Load() {
 		ms.recallIfNeeded(members)
+		ms.activateIfNoOwner(members)
 	}
 	return members
 }

@@ -15,8 +15,8 @@ import (
 
 // An overloaded process answers late but is never silent, so the failure detector keeps
 // it, and it delays every call that involves its shards. Such a member steps aside: it
-// owns no shards, holds no leases, and uses the cluster like a client. This file connects
-// the rules in overloadpolicy.go to gossip. See "Overloaded members" in docs/PROTOCOL.md.
+// owns no shards, and holds only short leases. This file connects the rules in
+// overloadpolicy.go to gossip. See "Overloaded members" in docs/PROTOCOL.md.
 
 const (
 	// lagCheckInterval is the time between checks of the scheduler lag.
@@ -46,7 +46,8 @@ func (ms *Membership) WatchLoad(ctx context.Context, memory Memory) {
 	var nextRoomCheck time.Duration
 	for ; ctx.Err() == nil; ms.local.Pauses.Beat.Sleep(ctx, lagCheckInterval) {
 		ms.local.Clock.Running(ctx)
-		if !ms.announced.Load() || ms.local.Self().State != ring.Active {
+		isReturning := ms.local.View.Load().IsReturning(ms.local.Incarnation)
+		if !ms.announced.Load() || (ms.local.Self().State != ring.Active && !isReturning) {
 			continue
 		}
 		before, now := load, ms.local.Clock.Elapsed()
@@ -107,7 +108,7 @@ func (ms *Membership) assess(memory Memory) protocol.Overload {
 	v, loads := ms.local.View.Load(), ms.Loads()
 	staying := slices.DeleteFunc(slices.Clone(v.Members), func(m protocol.NodeMeta) bool {
 		isLagging := m.Incarnation == ms.local.Incarnation || loads[m.Incarnation].Overload != protocol.NotOverloaded
-		return !m.IsActive() || m.Aside || isLagging
+		return !m.IsActive() || m.Aside || m.Returning || isLagging
 	})
 	if v.Active()-len(staying) > maxAside(v.Active()) {
 		return protocol.NoSpareMembers
@@ -155,7 +156,7 @@ func (ms *Membership) logOverload(before, after protocol.Overload, lag time.Dura
 	case after == protocol.SteppedAside:
 		v := ms.local.View.Load()
 		ms.local.Warn("process is overloaded; node owns no shards until it has recovered",
-			"scheduler_lag", lost, "copies_left", min(v.ReplicationFactor(), len(v.Current.Members)-1))
+			"scheduler_lag", lost, "copies_left", min(v.ReplicationFactor(), len(v.Target.Members)-1))
 	case before == protocol.SteppedAside:
 		ms.local.Warn("node takes back its shards", "scheduler_lag", lost)
 	case after == protocol.NoSpareMembers:
@@ -191,11 +192,15 @@ func (ms *Membership) Loads() map[uint64]protocol.MemberLoad {
 }
 
 // gossipMeta returns the metadata to publish. It shows that this member has stepped
-// aside only once its own view does, because the other members then stop telling it about
-// invalidated keys and deleted tags.
+// aside only once its own view does, because the other members then assume that it has
+// only short leases.
 func (ms *Membership) gossipMeta() []byte {
-	meta := ms.node.NodeMeta()
-	meta.Aside = meta.Aside && ms.local.View.Load().IsAside(ms.local.Incarnation)
+	meta := ms.selfMeta()
+	if adopted, ok := ms.local.View.Load().Find(ms.local.Incarnation); ok && meta.Aside && !adopted.Aside {
+		meta.Aside = false
+		meta.State = adopted.State
+		meta.Returning = adopted.Returning
+	}
 	if load := ms.load.Load(); load != nil {
 		meta.Load = *load
 	}
@@ -223,7 +228,7 @@ func (ms *Membership) recallIfNeeded(members []protocol.NodeMeta) {
 		}
 	}
 	if olderAside >= maxAside(active) {
-		self.Aside = false
 		ms.local.Aside.Store(false)
+		*self = ms.selfMeta()
 	}
 }

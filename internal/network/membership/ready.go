@@ -140,11 +140,13 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 }
 
 // ready reports whether this node is active and has synced its shards. A client
-// is ready as soon as it knows a member. So is a member that has stepped aside,
-// because its traffic would otherwise move to the other members and overload them too.
+// is ready as soon as it knows a member. So is a member that has stepped aside or is
+// returning, because its traffic would otherwise move to the other members and overload
+// them too.
 func (ms *Membership) ready() bool {
 	v := ms.local.View.Load()
-	if ms.cfg.Client || (v.IsAside(ms.local.Incarnation) && ms.local.Self().State == ring.Active) {
+	self, _ := v.Find(ms.local.Incarnation)
+	if ms.cfg.Client || ((self.Aside || self.Returning) && ms.local.Self().State != ring.Leaving) {
 		return len(v.Current.Members) > 0
 	}
 	_, owns := v.Current.Index(ms.local.Incarnation)

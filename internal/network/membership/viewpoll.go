@@ -96,7 +96,7 @@ func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, wait bool) 
 
 // hasJoinedMember reports whether any of the members has finished joining.
 func hasJoinedMember(members []protocol.NodeMeta) bool {
-	return slices.ContainsFunc(members, func(m protocol.NodeMeta) bool { return m.State != ring.Joining })
+	return slices.ContainsFunc(members, func(m protocol.NodeMeta) bool { return !m.IsNew() })
 }
 
 // fetchViewFrom fetches the member list from the member at addr.

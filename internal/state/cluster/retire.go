@@ -3,8 +3,6 @@ package cluster
 import (
 	"sync/atomic"
 	"time"
-
-	"github.com/peercache/peercache/internal/model/ring"
 )
 
 // adoption tracks which members are known to use a view. Once all members do,
@@ -26,7 +24,8 @@ func (v *View) trackAdoption(before *View) {
 	}
 	for _, m := range v.Members {
 		old, known := before.Find(m.Incarnation)
-		if (!known && m.State != ring.Joining) || (old.IsExcluded() && !m.IsExcluded()) {
+		isReadmitted := (old.IsExcluded() && !m.IsExcluded()) || (old.Returning && !m.Returning)
+		if (!known && !m.IsNew()) || isReadmitted {
 			return
 		}
 	}

@@ -32,7 +32,7 @@ type View struct {
 	Previous  []previousTable     // earlier values of Current, kept for the grace period
 	newcomers []*Newcomer         // members that recently entered Current
 	departed  []recentMember      // members that recently left but still serve requests
-	Digest    uint64              // hash of Current, Target and the rejoin counts
+	Digest    uint64              // hash of the tables, the rejoin counts and the Aside flags
 	Serial    uint64              // sequence number of the view on this node
 	Since     time.Time
 	grace     time.Duration // Timeouts.Grace
@@ -234,7 +234,7 @@ func (v *View) RecordHeal(before *View, healed []ring.Member, now time.Duration)
 }
 
 // Active returns the number of active members, excluding members with clock
-// skew but including members that have stepped aside.
+// skew but including members that have stepped aside or are returning.
 func (v *View) Active() (count int) {
 	for i := range v.Members {
 		if v.Members[i].IsActive() {
@@ -248,6 +248,20 @@ func (v *View) Active() (count int) {
 func (v *View) IsAside(incarnation uint64) bool {
 	i, ok := v.index(incarnation)
 	return ok && v.Members[i].Aside
+}
+
+// IsReturning reports whether a member is joining again after it has been excluded from
+// the routing tables.
+func (v *View) IsReturning(incarnation uint64) bool {
+	i, ok := v.index(incarnation)
+	return ok && v.Members[i].Returning
+}
+
+// IsExcludedOrReturning reports whether a member has stepped aside, has a skewed clock, or
+// is returning.
+func (v *View) IsExcludedOrReturning(incarnation uint64) bool {
+	i, ok := v.index(incarnation)
+	return ok && (v.Members[i].IsExcluded() || v.Members[i].Returning)
 }
 
 // ReplicationFactor returns the number of owners that a shard has if there are enough
@@ -347,6 +361,9 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 	binary.BigEndian.PutUint64(both[8:], v.Target.Digest())
 	v.Digest = xxhash.Sum64(both[:])
 	for _, m := range members {
+		if m.Aside { // The member is in neither table, but holds leases.
+			v.Digest ^= ring.Mix(^m.Incarnation)
+		}
 		if m.Rejoins > 0 {
 			v.Digest ^= ring.Mix(m.Incarnation ^ ring.Mix(uint64(m.Rejoins)))
 		}

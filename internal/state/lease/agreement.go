@@ -37,6 +37,12 @@ type Round struct {
 // must not modify the result.
 func (r *Round) Unconfirmed() []ring.Member { return *r.unconfirmed.Load() }
 
+// isConfirmedByWriters reports whether all members that can execute writes have confirmed
+// the round. The members that have stepped aside execute none.
+func (r *Round) isConfirmedByWriters() bool {
+	return !slices.ContainsFunc(r.Unconfirmed(), func(m ring.Member) bool { return !r.View.IsAside(m.Incarnation) })
+}
+
 // NewAgreement returns an Agreement for the node with the given incarnation.
 func NewAgreement(self uint64) *Agreement { return &Agreement{self: self} }
 
@@ -74,11 +80,10 @@ func (a *Agreement) startLocked(v *cluster.View, moved protocol.ShardSet) {
 	a.round.Store(r)
 }
 
-// peers returns the members of a view other than this node. It omits the members that
-// have stepped aside, because they neither execute writes nor hold leases.
+// peers returns the members of a view other than this node.
 func (a *Agreement) peers(v *cluster.View) (peers []ring.Member) {
 	for _, m := range v.Members {
-		if m.Incarnation != a.self && !m.Aside {
+		if m.Incarnation != a.self {
 			peers = append(peers, m.Member)
 		}
 	}

@@ -1,6 +1,7 @@
 package lease
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"slices"
@@ -50,6 +51,7 @@ type scriptNode struct {
 	agreement *Agreement
 	holder    *Holder
 
+	expiring []*Batch                 // batches of slow holders
 	heads    map[uint64]*Batch        // first batch in each holder's queue
 	requests map[string]Request       // by the name that the script gave them
 	copies   map[string]*Subscription // by the name of their request
@@ -70,6 +72,7 @@ func newScriptNode(t *testing.T) *scriptNode {
 		Now:      func() time.Duration { return n.now },
 		MaxBytes: func() int64 { return n.maxBytes },
 		Send:     func(b *Batch) { n.heads[b.To.Incarnation] = b },
+		Expire:   func(b *Batch) { n.expiring = append(n.expiring, b) },
 	})
 	return n
 }
@@ -81,6 +84,18 @@ func (n *scriptNode) run(command string, args []string) string {
 		n.setView(args)
 	case "wait":
 		n.now += n.duration(args[0])
+		for _, b := range n.expiring {
+			if n.now >= b.LeaseEnd {
+				b.Finish(TimedOut)
+			}
+		}
+	case "stall":
+		n.directory.MarkStalling(n.number(args[0]))
+	case "tag":
+		n.directory.AddTags("c", args[0], tagsNamed(args[1]))
+	case "untag":
+		tag := slices.Collect(tagsNamed(args[0]).All())[0]
+		return formatBatches(n.directory.InvalidateTags([]protocol.TagRow{{Tag: tag}}))
 	case "reset":
 		n.agreement.Restart()
 		n.holder.EndSubscriptions()
@@ -149,7 +164,7 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 			reply = protocol.AppendDeclined(reply, int(n.number(index)))
 		}
 		n.heads[member] = d.Finish(b, outcome, reply)
-		require.True(n.t, isDone(b))
+		require.True(n.t, b.isDone())
 	case "limit":
 		n.maxBytes = int64(n.number(args[0])) * (rowBytes + 32)
 	case "rows":
@@ -228,6 +243,8 @@ func (n *scriptNode) runHolder(command string, args []string) string {
 	case "renewed":
 		n.holder.Renewed(n.copies[args[0]], n.now-n.duration(args[1]), n.grant(args[2:]))
 		n.copies[args[0]].EndRenewal()
+	case "summary":
+		n.holder.Summarized(SummaryRequest{sent: n.now}, protocol.LeaseSummary{Duration: Duration})
 	case "stop":
 		n.holder.Stop()
 	default:
@@ -240,12 +257,13 @@ func (n *scriptNode) runHolder(command string, args []string) string {
 func (n *scriptNode) setView(args []string) {
 	var members []protocol.NodeMeta
 	for _, arg := range args {
-		name := strings.TrimRight(arg, "+-~")
-		states := map[string]ring.State{"": ring.Active, "+": ring.Joining, "-": ring.Leaving, "~": ring.Active}
-		state := states[arg[len(name):]]
+		name := strings.TrimRight(arg, "+-~*")
+		states := map[string]ring.State{"+": ring.Joining, "-": ring.Leaving}
+		state := cmp.Or(states[arg[len(name):]], ring.Active)
 		m := ring.Member{Name: name, Addr: name, Weight: 1, State: state, Incarnation: n.number(name)}
 		members = append(members, protocol.NodeMeta{
 			Member: m, ReplicationFactor: 1, Algorithm: ring.Algorithm, ClockSkewed: strings.HasSuffix(arg, "~"),
+			Aside: strings.HasSuffix(arg, "*"),
 		})
 	}
 	before := n.view
@@ -311,6 +329,9 @@ func formatGrant(g protocol.Grant) string {
 	return fmt.Sprintf("#%d %v", g.Subscription, g.Duration)
 }
 
+// tagsNamed returns a single tag for a name of one letter.
+func tagsNamed(name string) protocol.Tags { return protocol.Tags(strings.Repeat(name, 8)) }
+
 // splitKey splits "cache/key". The default cache is "c".
 func splitKey(s string) (cache, key string) {
 	if cache, key, ok := strings.Cut(s, "/"); ok {
@@ -334,15 +355,6 @@ func formatList(list []string) string {
 		return "none"
 	}
 	return strings.Join(list, " ")
-}
-
-func isDone(b *Batch) bool {
-	select {
-	case <-b.Done():
-		return true
-	default:
-		return false
-	}
 }
 
 // A long queue is split into requests that fit on an ordinary connection.
@@ -390,4 +402,13 @@ func TestUpdateBacklogIsBounded(t *testing.T) {
 	}
 	require.Equal(t, keys, sent)
 	require.Equal(t, maxUpdateBacklog/len(entry), updates)
+}
+
+// An owner that does not know a member that has stepped aside must not confirm its view (rule S4).
+func TestDigestCoversAsideMembers(t *testing.T) {
+	n := newScriptNode(t)
+	n.setView([]string{"1", "2"})
+	without := n.view.Digest
+	n.setView([]string{"1", "2", "3*"})
+	require.NotEqual(t, without, n.view.Digest)
 }

@@ -428,6 +428,9 @@ func converged(nodes []*peercache.Node) bool {
 		if (i > 0 && stats.TableDigest != digest) || n.WaitReady(linear.AsObserver(canceled)) != nil {
 			return false
 		}
+		if stats.State == peercache.MemberJoining { // A returning member is ready.
+			return false
+		}
 		if g := n.Group(); g.Lease != 0 && g.LeaseLeft == 0 { // A ready node ignores its group.
 			return false
 		}

@@ -41,11 +41,11 @@ var leaseMutations = []mutation{
 		name: "lease: only a member in the view gets a grant",
 		test: coherenceTest("TestGrantConditions"),
 		edits: []edit{
-			{"internal/state/lease/directory.go", " || !isActive(d.view, member) ||", " ||"},
+			{"internal/state/lease/directory.go", " || !mayHold(d.view, member)", ""},
 			{
 				"internal/state/lease/directory.go",
-				"m, _ := d.view.Find(member)\n\t\th = &holder{member: m.Member}",
-				"h = &holder{member: ring.Member{Incarnation: member}}",
+				"m, _ := d.view.Find(member)\n\t\th = &holder{member: m.Member,",
+				"h = &holder{member: ring.Member{Incarnation: member},",
 			},
 		},
 	},
@@ -256,7 +256,7 @@ var leaseMutations = []mutation{
 		name: "lease: a pending invalidation shortens a renewal",
 		test: coherenceTest("TestRenewalIsShortenedByPendingInvalidation"),
 		edits: []edit{
-			{"internal/state/lease/directory.go", "max(Duration-age, 0)", "max(Duration-age, Duration)"},
+			{"internal/state/lease/directory.go", "max(b.grantLimit-now, 0)", "max(b.grantLimit-now, Duration)"},
 		},
 	},
 	{
@@ -332,21 +332,21 @@ var leaseMutations = []mutation{
 		name: "lease: a lapsed holder gets no lease until it confirms",
 		test: leaseScripts,
 		edits: []edit{
-			{"internal/state/lease/directory.go", "age = Duration //", "age = 0 //"},
+			{"internal/state/lease/directory.go", "b.grantLimit = now", ""},
 		},
 	},
 	{
 		name: "lease: a lapsed holder does not delay writes",
 		test: coherenceTest("TestSilentHolderSoon"),
 		edits: []edit{
-			{"internal/state/lease/directory.go", "h, now >= h.leaseEnd", "h, false"},
+			{"internal/state/lease/directory.go", "case now >= h.leaseEnd:", "case false:"},
 		},
 	},
 	{
 		name: "lease: a subscription ends when its holder leaves the view",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"internal/state/lease/lease.go", " || !isActive(c.view, holder)", ""},
+			{"internal/state/lease/lease.go", " || !mayHold(c.view, holder)", ""},
 		},
 	},
 	{
@@ -431,7 +431,7 @@ var leaseMutations = []mutation{
 		name: "lease: a lease needs a confirmed table",
 		test: coherenceTest("TestNoLeasesUnderUnconfirmedTable"),
 		edits: []edit{
-			{"internal/state/lease/holder.go", " || len(r.Unconfirmed()) > 0", ""},
+			{"internal/state/lease/holder.go", " || !r.isConfirmedByWriters()", ""},
 		},
 	},
 	{
@@ -518,10 +518,10 @@ var leaseMutations = []mutation{
 		},
 	},
 	{
-		name: "lease: repeated timeouts suspend the leases of a holder",
-		test: coherenceTest("TestRepeatedTimeoutsSuspendLeases"),
+		name: "lease: a timeout shortens the leases of a holder",
+		test: coherenceTest("TestTimeoutShortensLeases"),
 		edits: []edit{
-			{"internal/state/lease/directory.go", "\t\td.penalizeLocked(h.member.Incarnation, 0)\n", ""},
+			{"internal/state/lease/directory.go", "\t\td.markSlowLocked(h.member.Incarnation, slowAfterTimeout)\n", ""},
 		},
 	},
 	{

@@ -122,7 +122,7 @@ var sourceMutations = []mutation{
 	sourceRule("tags: a dead load on a replica is no conflict", "TestIfAbsentIgnoresDeadLoadOnReplica",
 		"internal/engine/replication/prepare.go", "!wr.hasFreshValue(ns, key) {", "false {"),
 	sourceRule("tags: a deletion outlasts the leases of removed members", "TestDeleteTagOutlastsLeaseOfRemovedMember",
-		"internal/engine/replication/tags.go", "err = wr.leases.AwaitLostHolders(ctx)", "err = nil"),
+		"internal/engine/coherence/barrier.go", "l.lostLeasesEnd.Load()", "0"),
 	sourceRule("tags: read repair merges the table", "TestReturningMemberLearnsDeletions",
 		"internal/engine/repair/tags.go", "seq <= s.tags.mergedFrom(m.Incarnation)", "seq != math.MaxUint64"),
 	sourceRule("tags: anti-entropy merges the table", "TestAntiEntropySpreadsDeletion",

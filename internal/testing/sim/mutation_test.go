@@ -582,8 +582,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/shards.go",
-				"!known && m.State != ring.Joining",
-				"!known && m.State == ring.Joining",
+				"!known && !m.IsNew()",
+				"!known && m.IsNew()",
 			},
 		},
 	},

@@ -58,16 +58,16 @@ var trafficMutations = []mutation{
 		}},
 	},
 	{
-		name: "traffic: a stalling holder is suspended",
-		test: []string{"./test/components", "TestOnlyStallingHolderIsSuspended"},
+		name: "traffic: a stalling holder is slow",
+		test: []string{"./test/components", "TestOnlyStallingHolderIsSlow"},
 		edits: []edit{{
-			"internal/state/lease/directory.go",
-			"d.penalizeLocked(member, minSuspension)", "",
+			"internal/state/lease/slow.go",
+			"d.markSlowLocked(member, slowAfterStalls)", "",
 		}},
 	},
 	{
-		name: "traffic: a distant holder is not suspended",
-		test: []string{"./test/components", "TestOnlyStallingHolderIsSuspended"},
+		name: "traffic: a distant holder is not slow",
+		test: []string{"./test/components", "TestOnlyStallingHolderIsSlow"},
 		edits: []edit{{
 			"internal/state/lease/stalls.go",
 			"delay <= stallFactor*roundTrip", "false",
@@ -77,8 +77,8 @@ var trafficMutations = []mutation{
 		"internal/engine/coherence/coherence.go",
 		"GrantMissing(member, ns.Name, key,", `GrantMissing(member, ns.Name, "",`,
 	}}},
-	{name: "traffic: a suspended holder is still invalidated", plan: "lease-throttle", seeds: 60, edits: []edit{{
-		"internal/state/lease/directory.go", "d.penalizeLocked(member, minSuspension)",
-		"d.penalizeLocked(member, minSuspension)\nd.removeLocked(h, Gone)",
+	{name: "traffic: a slow holder is still invalidated", plan: "lease-throttle", seeds: 60, edits: []edit{{
+		"internal/state/lease/slow.go", "d.markSlowLocked(member, slowAfterStalls)",
+		"d.markSlowLocked(member, slowAfterStalls)\nif h := d.holders[member]; h != nil {\nd.removeLocked(h, Gone)\n}",
 	}}},
 }
