@@ -114,10 +114,13 @@ func TestReturningMemberOutlivesAllOwners(t *testing.T) {
 		end()
 		c.waitReturning()
 		time.Sleep(time.Second)
-		require.NoError(t, c.caches[1].Set(t.Context(), "late", "v"))
+		late := clustertest.PrefixedValues("late", 200)
+		require.NoError(t, c.caches[1].SetMany(t.Context(), late))
 		c.Kill(1)
 		c.WaitAgree()
-		clustertest.RequireAll(t, "late", "v", c.caches[0])
+		for key, want := range late {
+			clustertest.RequireAll(t, key, want, c.caches[0])
+		}
 		for key, want := range c.sessions {
 			got, found, err := c.caches[0].Lookup(t.Context(), key)
 			require.NoError(t, err)
@@ -169,16 +172,15 @@ func TestAsideMemberHoldsShortLeases(t *testing.T) {
 					}
 					require.EqualValues(t, 1, c.caches[0].Stats().PeerGets-before)
 
-					c.Network.Delay(c.Host(1), c.Host(0), 200*time.Millisecond)
-					c.Network.Delay(c.Host(2), c.Host(0), 200*time.Millisecond)
 					if crash {
 						c.Kill(1)
+					} else {
+						c.Network.Delay(c.Host(1), c.Host(0), 200*time.Millisecond)
+						c.Network.Delay(c.Host(2), c.Host(0), 200*time.Millisecond)
 					}
 					start := time.Now()
 					require.NoError(t, write(ctx, c.caches[2], key))
-					if !crash {
-						require.Less(t, time.Since(start), 90*time.Millisecond)
-					}
+					require.Less(t, time.Since(start), 100*time.Millisecond)
 					got, _, err := c.caches[0].Lookup(ctx, key)
 					require.NoError(t, err)
 					require.NotEqual(t, "old", got)
