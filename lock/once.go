@@ -54,6 +54,9 @@ var errTooSlow = fmt.Errorf("%w: the claim was not confirmed in time", peercache
 //     write may still claim the key.
 //   - Claims are lost with the data of the consensus group, for example when
 //     most of the voters die. A key can then be claimed a second time.
+//   - Claims are kept only in memory, even with [peercache.Config].SnapshotDir.
+//     They survive a rolling restart. If all members are stopped at the same
+//     time, even gracefully, a key can be claimed again after the restart.
 func (l *Locker) Once(ctx context.Context, key string, keep time.Duration) (first bool, err error) {
 	if keep <= 0 {
 		return false, fmt.Errorf("lock: keep is %v, but must be positive", keep)

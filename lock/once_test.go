@@ -316,6 +316,30 @@ func TestClaimsSurviveCloseButNotTheLossOfTheGroup(t *testing.T) {
 	})
 }
 
+func TestClaimsSurviveARollingRestartButNotAFullRestart(t *testing.T) {
+	long.Medium(t)
+	synctest.Test(t, func(t *testing.T) {
+		dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
+		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
+			cfg.Consensus = consensus.New(consensus.Options{MinMembers: 2})
+			cfg.SnapshotDir = dirs[i]
+		})
+		require.True(t, mustOnce(t, newLocker(t, c.Nodes[0]), "k", time.Hour))
+		for i := range dirs {
+			c.Shutdown(i)
+			l := newLocker(t, c.Start(i))
+			require.NoError(t, c.Nodes[i].WaitReady(t.Context()))
+			require.False(t, mustOnce(t, l, "k", time.Hour))
+		}
+
+		for i := range dirs {
+			c.Shutdown(i)
+		}
+		c.StartTogether(0, 1, 2)
+		require.True(t, mustOnce(t, newLocker(t, c.Nodes[0]), "k", time.Hour))
+	})
+}
+
 // TestOnceWithRandomFaults runs a job in every member through crashes, deploys and
 // broken links that each last less than a call. Use -count for a longer run.
 func TestOnceWithRandomFaults(t *testing.T) {
