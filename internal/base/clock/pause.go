@@ -1,6 +1,7 @@
 package clock
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"runtime"
@@ -26,7 +27,9 @@ var errPaused = errors.New("peercache: connection is stale because the process w
 // A process that used the CPU during the gap was not stopped but starved: other
 // goroutines kept this node's goroutines waiting. The node may have missed writes all
 // the same. However, the gap counts as scheduler lag and the connections stay usable,
-// because reconnecting and repeating all calls would add to the overload.
+// because reconnecting and repeating all calls would add to the overload. The
+// application may well call the cache during such a gap, so only Run and the readers of
+// connections prove that the node is not starved.
 //
 // PauseDetector also serves as a cheap coarse clock. It is safe for concurrent use
 // after Init.
@@ -48,6 +51,7 @@ type PauseDetector struct {
 	maxStaleness int64
 
 	lastCheck       atomic.Int64  // value of clock.Elapsed at the last check
+	lastProgress    atomic.Int64  // like lastCheck, for the checks of Run and Guard; 0 unless Run is active
 	lastCheckCycles atomic.Uint64 // cycle counter when Instant last called Check
 	ticks           atomic.Uint64 // number of iterations of Run
 	count           atomic.Uint64 // number of pauses detected so far
@@ -82,6 +86,8 @@ func (p *PauseDetector) Restart() { p.lastCheck.Store(int64(p.clock.Elapsed())) 
 // appear to have been paused. It also records scheduler lag for LagWithin.
 func (p *PauseDetector) Run(ctx context.Context) {
 	p.checkAndSampleCPU()
+	p.lastProgress.Store(max(p.lastCheck.Load(), 1))
+	defer p.lastProgress.Store(0)
 	for a := (LagClock{Interval: PauseInterval, lastTick: time.Now()}); ctx.Err() == nil; {
 		// The sleep ends on the next beat, so it is shorter after a late tick.
 		// Measure the lag from the intended end of the sleep. Otherwise ticks
@@ -95,7 +101,7 @@ func (p *PauseDetector) Run(ctx context.Context) {
 		p.checkAndSampleCPU()
 		counted := a.Tick()
 		lost := a.lastTick.Sub(before) - counted
-		p.Check()
+		p.recordProgress()
 		if p.stops.Load() != stops {
 			lost = 0 // A stopped process has no scheduler lag.
 		}
@@ -114,7 +120,7 @@ func (p *PauseDetector) checkAndSampleCPU() {
 	if _, ok := p.clock.(*System); ok {
 		cpu = processCPUTime()
 	}
-	p.Check()
+	p.recordProgress()
 	p.cpuAtTick.Store(int64(cpu))
 }
 
@@ -145,12 +151,33 @@ func (p *PauseDetector) Slowdown(members int) int {
 func (p *PauseDetector) Check() uint64 {
 	now := int64(p.clock.Elapsed())
 	before := p.lastCheck.Load()
-	if time.Duration(now-before) > p.limit {
+	if p.gapUntil(now) > p.limit {
 		p.recordPause(now)
 	} else if now > before+p.maxStaleness {
 		p.lastCheck.CompareAndSwap(before, now)
 	}
 	return p.count.Load()
+}
+
+// gapUntil returns the time for which the node may not have responded to its peers.
+func (p *PauseDetector) gapUntil(now int64) time.Duration {
+	return time.Duration(now - cmp.Or(p.lastProgress.Load(), p.lastCheck.Load()))
+}
+
+// recordProgress is like Check, for the node's own goroutines.
+func (p *PauseDetector) recordProgress() {
+	p.Check()
+	p.advanceProgress()
+}
+
+// advanceProgress raises lastProgress to lastCheck while Run is active.
+func (p *PauseDetector) advanceProgress() {
+	for checked := p.lastCheck.Load(); ; {
+		before := p.lastProgress.Load()
+		if before == 0 || before >= checked || p.lastProgress.CompareAndSwap(before, checked) {
+			return
+		}
+	}
 }
 
 // CoarseNow returns the clock's elapsed time, at most [CoarseResolution] out of
@@ -208,7 +235,7 @@ func (p *PauseDetector) Since(m Instant) time.Duration {
 func (p *PauseDetector) recordPause(now int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	gap := time.Duration(now - p.lastCheck.Load())
+	gap := p.gapUntil(now)
 	if gap <= p.limit {
 		return
 	}
@@ -223,6 +250,7 @@ func (p *PauseDetector) recordPause(now int64) {
 	p.count.Add(1)
 	p.onPause(gap, starved)
 	p.lastCheck.Store(now)
+	p.advanceProgress()
 }
 
 // Guard returns a check function, which fails if the process has been stopped
@@ -232,7 +260,7 @@ func (p *PauseDetector) Guard() func() error {
 	p.Check()
 	initial := p.stops.Load()
 	return func() error {
-		p.Check()
+		p.recordProgress()
 		if p.stops.Load() != initial {
 			return errPaused
 		}

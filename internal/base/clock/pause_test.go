@@ -64,6 +64,34 @@ func TestCoarseNowDetectsPause(t *testing.T) {
 	require.Equal(t, 1, noticed)
 }
 
+// A starvedClock keeps PauseDetector.Run from running.
+type starvedClock struct{ Clock }
+
+func (starvedClock) Running(ctx context.Context) bool {
+	<-ctx.Done()
+	return false
+}
+
+// The application's calls must not hide that the node's own goroutines do not run.
+func TestCallsDoNotHideStarvation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var p PauseDetector
+		p.Init(starvedClock{NewSystem()}, time.Second, func(time.Duration, bool) {})
+		go p.Run(t.Context())
+		afterRead := p.Guard()
+		for range 15 {
+			time.Sleep(100 * time.Millisecond)
+			require.NoError(t, afterRead())
+		}
+		require.Zero(t, p.Check())
+		for range 15 {
+			time.Sleep(100 * time.Millisecond)
+			p.Check()
+		}
+		require.EqualValues(t, 1, p.Check())
+	})
+}
+
 type fakeElapsed struct{ at *time.Duration }
 
 func (f fakeElapsed) Running(context.Context) bool { return true }

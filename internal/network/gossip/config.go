@@ -116,6 +116,10 @@ type Config struct {
 	// last received from a member. A member that was seen recently is not
 	// treated as dead merely because another member declares it dead.
 	SinceLastSeen func(name string) time.Duration
+	// IsSending, if not nil, reports whether a member with the given metadata has
+	// recently sent requests or packets of its own. Such a member is kept for up to
+	// five Timeouts after it has been declared dead.
+	IsSending func(name string, meta []byte) bool
 	// SchedulerLag, if not nil, returns how much time this process recently
 	// spent too overloaded to handle incoming messages promptly. The argument
 	// says how far back to look. A suspected member gets that much extra time
@@ -191,6 +195,9 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.OnSuspect == nil {
 		c.OnSuspect = func(string) {}
+	}
+	if c.IsSending == nil {
+		c.IsSending = func(string, []byte) bool { return false }
 	}
 	if c.SinceLastSeen == nil {
 		c.SinceLastSeen = func(string) time.Duration { return math.MaxInt64 }

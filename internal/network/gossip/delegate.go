@@ -79,9 +79,10 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) { d.markUp(n) }
 // NotifyLeave is called when a member is declared dead or leaves gracefully.
 // Memberlist does not distinguish between the two cases.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
-	if grace := d.g.gracePeriod(n.Name); grace >= d.g.timing.minGrace() {
+	now := time.Now()
+	if grace := d.g.gracePeriod(n.Name); grace >= d.g.timing.minGrace() || d.g.keepsSending(n.Name, now) {
 		if e := d.g.table.startGrace(n.Name); e != nil {
-			d.g.markDownAfter(n.Name, e, grace)
+			d.g.markDownAfter(n.Name, e, now, grace)
 			return
 		}
 	}

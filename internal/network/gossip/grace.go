@@ -50,6 +50,22 @@ func (g *Gossip) gracePeriod(name string) time.Duration {
 	return max(g.cfg.SchedulerLag(g.timing.suspicion), g.timing.suspicion-g.cfg.SinceLastSeen(name))
 }
 
+// maxGraceTimeouts limits the effect of keepsSending, in multiples of Config.Timeout.
+const maxGraceTimeouts = 5
+
+// keepsSending reports whether a member that memberlist has declared dead at the given time
+// is still sending. Such a member is probably too overloaded to refute in time. It would
+// also be slow to learn of its removal, and would serve stale values meanwhile. It
+// therefore gets the time to give up its shards by itself.
+func (g *Gossip) keepsSending(name string, declared time.Time) bool {
+	if !g.callbacks.Enter() {
+		return false
+	}
+	defer g.callbacks.Leave()
+	isRecent := time.Since(declared) < maxGraceTimeouts*g.cfg.Timeout
+	return isRecent && g.cfg.IsSending(name, g.table.metaOf(name)) && !g.cfg.IsGone(name)
+}
+
 // overloadExplainsSilence reports whether this process is overloaded and has received
 // a response from the member within one suspicion timeout, not counting scheduler
 // lag. Behind thousands of runnable goroutines, a response can go unread for longer
@@ -76,18 +92,18 @@ func (p timing) minGrace() time.Duration { return p.interval / 2 }
 // markDownAfter removes a member from the member list when the rest of its
 // grace period has passed. It waits in steps of one Interval and multiplies
 // each step by the current Config.Slowdown, because overload also delays the
-// refutation. The grace period does not end while overloadExplainsSilence is true.
-// If the member refutes its death in the meantime, e is replaced by a new table
-// entry and the member stays in the list.
-func (g *Gossip) markDownAfter(name string, e *entry, rest time.Duration) {
+// refutation. The grace period does not end while overloadExplainsSilence or
+// keepsSending is true. If the member refutes its death in the meantime, e is replaced
+// by a new table entry and the member stays in the list.
+func (g *Gossip) markDownAfter(name string, e *entry, declared time.Time, rest time.Duration) {
 	step := min(rest, g.timing.interval)
 	time.AfterFunc(step*time.Duration(g.slowdown()), func() {
 		switch {
 		case g.lifecycle.ctx.Err() != nil || !g.table.stillInGrace(name, e):
 		case rest > step:
-			g.markDownAfter(name, e, rest-step)
-		case g.overloadExplainsSilence(name):
-			g.markDownAfter(name, e, g.timing.interval)
+			g.markDownAfter(name, e, declared, rest-step)
+		case g.overloadExplainsSilence(name) || g.keepsSending(name, declared):
+			g.markDownAfter(name, e, declared, g.timing.interval)
 		default:
 			g.table.markDown(name)
 			g.signalChange()
@@ -115,4 +131,14 @@ func (t *table) stillInGrace(name string, e *entry) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.members[name] == e && e.inGrace && e.live
+}
+
+// metaOf returns the metadata of a member, or nil. The caller must not modify it.
+func (t *table) metaOf(name string) []byte {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if e := t.members[name]; e != nil {
+		return e.meta
+	}
+	return nil
 }

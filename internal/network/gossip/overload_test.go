@@ -109,6 +109,9 @@ func TestGracePeriod(t *testing.T) {
 		"lag, but the member has exited": {
 			[]func(*Config){lag, func(c *Config) { c.IsGone = func(string) bool { return true } }}, 0,
 		},
+		"member keeps sending": {
+			[]func(*Config){func(c *Config) { c.IsSending = func(string, []byte) bool { return true } }}, 10 * time.Second,
+		},
 		"member responded during the suspicion": {
 			[]func(*Config){func(c *Config) { c.SinceLastSeen = func(string) time.Duration { return time.Second } }},
 			400 * time.Millisecond,
@@ -122,7 +125,7 @@ func TestGracePeriod(t *testing.T) {
 				time.Sleep(time.Second)
 				n.isolate(all[1], true)
 				all[0].suspect(all[1].name, 1<<20)
-				took := n.waitConverged(10*time.Second, all[:1])
+				took := n.waitConverged(20*time.Second, all[:1])
 				require.InDelta(t, all[0].timing.suspicion+test.want, took, float64(10*time.Millisecond))
 			})
 		})

@@ -139,6 +139,7 @@ func (ms *Membership) announce() error {
 		OnDeclaredDead: ms.node.OnDeclaredDead,
 		OnSuspect:      ms.peers.Suspected,
 		SinceLastSeen:  ms.peers.SinceHeard,
+		IsSending:      ms.isSending,
 		SchedulerLag:   ms.local.Pauses.LagWithin,
 		Slowdown:       ms.local.Pauses.Slowdown,
 		IsGone:         ms.peers.HasExited,

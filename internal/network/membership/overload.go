@@ -191,6 +191,18 @@ func (ms *Membership) Loads() map[uint64]protocol.MemberLoad {
 	return loads
 }
 
+// isSending implements [gossip.Config].IsSending. A member that has announced its lag may
+// be silent for longer. Any other member counts a longer gap as a pause, and rejoins.
+func (ms *Membership) isSending(name string, encodedMeta []byte) bool {
+	incarnation, _ := local.ParseIncarnation(name)
+	maxSilence := ms.local.Timeouts.Failure * 2 / 3
+	meta, err := protocol.DecodeNodeMeta(incarnation, encodedMeta, peer.CheckDialable)
+	if err == nil && meta.Load.Overload != protocol.NotOverloaded {
+		maxSilence = 2 * ms.local.Timeouts.Failure
+	}
+	return ms.peers.Inbound.SinceLastRead(incarnation) < maxSilence
+}
+
 // gossipMeta returns the metadata to publish. It shows that this member has stepped
 // aside only once its own view does, because the other members then assume that it has
 // only short leases.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math"
 	"net"
 	"net/http"
 	"runtime/pprof"
@@ -159,6 +160,20 @@ func (in *Inbound) evictableLocked(pick func(*inboundConn) bool) []*inboundConn 
 	}
 	slices.SortFunc(largest, func(a, b *inboundConn) int { return a.admission.start.Compare(b.admission.start) })
 	return largest
+}
+
+// SinceLastRead returns the time since data last arrived from the member with the given
+// incarnation. It returns the maximum Duration if the member has no inbound connection.
+func (in *Inbound) SinceLastRead(incarnation uint64) time.Duration {
+	since := time.Duration(math.MaxInt64)
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	for c := range in.conns {
+		if c.conn != nil && c.peer.Incarnation == incarnation {
+			since = min(since, c.conn.SinceLastRead())
+		}
+	}
+	return since
 }
 
 // ConnState is the [http.Server] ConnState hook of the node's own server. It
