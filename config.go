@@ -262,8 +262,10 @@ type Config struct {
 	// are logged, to [slog.Default]. Use [slog.DiscardHandler] to disable all
 	// logging.
 	//
-	// The node waits for the handler, so the handler must not call Shutdown,
-	// WaitReady or other methods that wait for the cluster.
+	// The handler runs on a separate goroutine, so a blocked log does not delay the
+	// node. If more than 1,024 records are queued, the oldest are dropped and counted
+	// in [Stats].LogRecordsDropped. Shutdown, Close and a failing Start wait up to one
+	// second for the queued records. The node logs nothing after that.
 	Logger *slog.Logger
 
 	// Events optionally specifies callbacks for changes to members, shards and

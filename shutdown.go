@@ -49,7 +49,8 @@ const loadDrainTimeout = 3 * time.Second
 // Shutdown waits for them to return until ctx is done, for at most 30 seconds,
 // and names the callbacks that are still running in its error. A callback that
 // needs to stop the node should call [Node.Close], because Shutdown would wait
-// for its own caller.
+// for its own caller. Finally, Shutdown flushes the log, even if ctx is done; see
+// [Config].Logger.
 //
 // Later calls wait for the first Shutdown or Close to finish and return nil, or
 // return the context's error if ctx is done first.
@@ -70,6 +71,7 @@ func (n *node) Shutdown(ctx context.Context) error {
 		}
 	}
 	defer close(n.closed)
+	defer n.local.LogQueue.Close()
 	defer n.restarter.Close()
 	defer n.store.Close() // after the final snapshot
 	n.restarter.BeginShutdown()
@@ -157,7 +159,7 @@ func (n *node) leave(ctx context.Context) error {
 // entries. It waits up to one more second for running callbacks, and then logs a
 // warning that names them. The callbacks' results are discarded, and callers
 // that were waiting for them get [ErrClosed]. A loader or callback may
-// therefore call Close.
+// therefore call Close. Finally, Close flushes the log; see [Config].Logger.
 //
 // Close always returns nil. Later calls wait for the first Shutdown or Close to
 // finish.
@@ -171,6 +173,7 @@ func (n *node) Close() error {
 		return nil
 	}
 	defer close(n.closed)
+	defer n.local.LogQueue.Close()
 	defer n.restarter.Close()
 	n.close()
 	n.store.Close()

@@ -95,6 +95,9 @@ type Stats struct {
 	// EventsDropped is the number of [Events] that were dropped because a
 	// callback was too slow.
 	EventsDropped uint64
+	// LogRecordsDropped is the number of log records that were dropped because
+	// the handler of [Config].Logger was too slow.
+	LogRecordsDropped uint64
 	// Seeds describes the addresses from Join and Discover, sorted by address.
 	// It is empty until the first round of join attempts has finished.
 	Seeds []SeedStats
@@ -178,6 +181,7 @@ func (n *node) Stats() Stats {
 		}
 	}
 	s.KeyEventsDropped = n.store.WatchDropped()
+	s.LogRecordsDropped = n.local.LogQueue.Dropped()
 	seeds, discoverErr := n.membership.Seeds()
 	s.Seeds = make([]SeedStats, 0, len(seeds))
 	for _, seed := range seeds {

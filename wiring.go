@@ -33,7 +33,7 @@ import (
 // later component reaches it through an upcall. The second half of this file
 // has the upcalls, and explains each cycle.
 
-// newNode builds a node. It starts no goroutine; see Start.
+// newNode builds a node. It starts no goroutine except the log's; see Start.
 func newNode(ctx context.Context, cfg Config, listener net.Listener) (*node, error) {
 	addr, err := advertisedAddr(&cfg, listener)
 	if err != nil {
@@ -60,6 +60,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*node, err
 	}
 	n.buildStore(ctx)
 	if err := n.fitNodeMeta(); err != nil {
+		n.local.LogQueue.Close()
 		return nil, err
 	}
 	n.buildCluster(link, listener)
@@ -67,7 +68,7 @@ func newNode(ctx context.Context, cfg Config, listener net.Listener) (*node, err
 	n.buildInspection()
 	n.buildAvailable(ctx)
 	n.buildBackup()
-	// The steps above may have waited for the application's logger.
+	// The steps above may have waited for the file system.
 	n.local.Pauses.Restart()
 	return n, nil
 }

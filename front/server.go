@@ -116,6 +116,8 @@ type Server struct {
 	Status status.Options
 
 	// Logger receives the server's log messages. If nil, they are discarded.
+	// As with peercache.Config.Logger, a blocked handler delays no request, and Close
+	// waits up to one second for the queued records.
 	Logger *slog.Logger
 
 	state serverState
@@ -131,7 +133,8 @@ type serverState struct {
 	redis     *redis.Handler
 	http      *httpapi.Handler
 
-	wg sync.WaitGroup // tracks the server's goroutines
+	wg   sync.WaitGroup // tracks the server's goroutines
+	logs task.LogQueue
 
 	mu        sync.Mutex
 	closing   atomic.Bool // set once shutdown has begun; may be read without mu
@@ -347,6 +350,7 @@ func (s *Server) Close() error {
 	st.memcached.Stop()
 	st.redis.Wait()
 	st.wg.Wait()
+	st.logs.Close()
 	return nil
 }
 
@@ -368,7 +372,7 @@ func (s *Server) log() *slog.Logger {
 	if s.Logger == nil {
 		return slog.New(slog.DiscardHandler)
 	}
-	return s.Logger.With("node", s.Cache.Node().Self().Name, "cache", s.Cache.Name())
+	return s.state.logs.Logger(s.Logger).With("node", s.Cache.Node().Self().Name, "cache", s.Cache.Name())
 }
 
 // isLocal reports whether addr is a loopback address or a Unix socket, which

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/network/peer"
 )
@@ -29,6 +30,7 @@ const (
 type backend struct {
 	node   *peercache.Node
 	log    *slog.Logger
+	logs   task.LogQueue
 	pool   *HTTPPool // nil for the standalone node
 	client bool
 	// previous is set when this process has changed from a member to a client.
@@ -84,9 +86,10 @@ func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*back
 	if err != nil {
 		return nil, err
 	}
-	b.node, b.log = node, log.With("node", node.Self().Name, "addr", node.Addr())
+	b.node = node
+	b.log = b.logs.Logger(log).With("node", node.Self().Name, "addr", node.Addr())
 	if unprotected {
-		cmp.Or(cfg.Logger, slog.Default()).Warn(peer.UnauthenticatedWarning,
+		b.logs.Logger(cmp.Or(cfg.Logger, slog.Default())).Warn(peer.UnauthenticatedWarning,
 			"node", node.Self().Name, "addr", node.Addr())
 	}
 	r.startStatsLocked()

@@ -202,6 +202,7 @@ func TestRemoteGetterPanics(t *testing.T) {
 				"the error should come from the local getter",
 			)
 		}
+		synctest.Wait() // for the queued log records
 		// Each panic in process 1 triggers a local retry, so process 0 logs a
 		// panic for every key.
 		require.Equal(t, keys, strings.Count(logs[0].String(), "TestRemoteGetterPanics"))

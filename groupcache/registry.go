@@ -243,7 +243,10 @@ func (r *registry) standaloneLocked() *backend {
 func (r *registry) closeStandaloneLocked() {
 	if standalone := r.standalone; standalone != nil {
 		r.standalone = nil
-		r.wg.Go(func() { standalone.node.Close() })
+		r.wg.Go(func() {
+			standalone.node.Close()
+			standalone.logs.Close()
+		})
 	}
 }
 

@@ -164,6 +164,7 @@ func (p *HTTPPool) retireLocked(b *backend) {
 	p.r.bindMu.Unlock()
 	ctx, cancel := context.WithTimeout(p.r.ctx, leaveTimeout)
 	b.node.Shutdown(ctx)
+	b.logs.Close()
 	cancel()
 	p.inbound.CompareAndSwap(b.node, nil)
 	close(b.closed)

@@ -66,7 +66,8 @@ type Config struct {
 	MaxLag time.Duration
 
 	// Logger receives changes of leadership, errors and the reason for each Clear. If nil,
-	// it is [slog.Default].
+	// it is [slog.Default]. Unlike a node, a Follower waits for the handler, so a blocked
+	// handler delays invalidations, even beyond MaxLag.
 	Logger *slog.Logger
 }
 

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -100,6 +101,7 @@ func (w *logBuffer) Write(b []byte) (int, error) {
 
 // count returns the number of times that part occurs in the log.
 func (w *logBuffer) count(part string) int {
+	synctest.Wait() // for the queued records
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return strings.Count(w.b.String(), part)

@@ -156,7 +156,8 @@ func TestShortSecretsLogWarning(t *testing.T) {
 		{long, []string{"efgh"}, "[AcceptSecrets[0]]"},
 	} {
 		var logs clustertest.LogRecorder
-		clustertest.StartNode(t, peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: logs.Logger()})
+		cfg := peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: logs.Logger()}
+		clustertest.StartNode(t, cfg).Close()
 		warnings := logs.Matching("secret is too short")
 		if c.fields == "" {
 			require.Empty(t, warnings)

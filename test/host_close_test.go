@@ -225,7 +225,11 @@ func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 		"a Logger": {
 			cfg: func(cfg *peercache.Config) {
 				cfg.Join = []string{"10.0.0.9:7600"}
-				cfg.Logger = slog.New(callbackHandler{slog.DiscardHandler, func(r slog.Record) { shut() }})
+				cfg.Logger = slog.New(callbackHandler{slog.DiscardHandler, func(r slog.Record) {
+					if r.Message == "panic in a loader" {
+						shut()
+					}
+				}})
 			},
 			run: func(t *testing.T) {
 				cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{

@@ -4,8 +4,10 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -34,5 +36,52 @@ func TestLogHandlerMayCallNodeMethods(t *testing.T) {
 		time.Sleep(time.Minute)
 		require.Positive(t, asked.Load())
 		require.Len(t, node.Load().Members(), 1)
+	})
+}
+
+// TestStoppingFlushesTheLog checks that a slow handler has received the node's
+// records when the node has stopped.
+func TestStoppingFlushesTheLog(t *testing.T) {
+	for name, run := range map[string]func(*testing.T, peercache.Config){
+		"Close": func(t *testing.T, cfg peercache.Config) { clustertest.StartNode(t, cfg).Close() },
+		"Shutdown": func(t *testing.T, cfg peercache.Config) {
+			require.NoError(t, clustertest.StartNode(t, cfg).Shutdown(t.Context()))
+		},
+		"failed Start": func(t *testing.T, cfg peercache.Config) {
+			cfg.Open = true
+			cfg.Name = strings.Repeat("n", 128)
+			cfg.Zone = strings.Repeat("z", 64)
+			cfg.Advertise = strings.Repeat("host.", 50) + "com:7600"
+			require.Error(t, clustertest.Err(peercache.Start(t.Context(), cfg)))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				var handled atomic.Int64
+				run(t, peercache.Config{Logger: slog.New(callbackHandler{slog.DiscardHandler, func(slog.Record) {
+					time.Sleep(100 * time.Millisecond)
+					handled.Add(1)
+				}})})
+				atStop := handled.Load()
+				time.Sleep(time.Minute)
+				require.Positive(t, atStop)
+				require.Equal(t, atStop, handled.Load())
+			})
+		})
+	}
+}
+
+func TestLogThatIsBlockedFromTheStart(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		blocked := callbackHandler{slog.DiscardHandler, func(slog.Record) { <-t.Context().Done() }}
+		n := clustertest.StartNode(t, peercache.Config{Logger: slog.New(blocked)})
+		synctest.Wait()
+		for range 2000 {
+			clustertest.InternalsOf(n).Local.Warn("filler")
+		}
+		require.GreaterOrEqual(t, n.Stats().LogRecordsDropped, uint64(2000-1024))
+		start := time.Now()
+		require.NoError(t, n.Shutdown(t.Context()))
+		require.Equal(t, time.Second, time.Since(start))
 	})
 }

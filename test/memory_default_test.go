@@ -60,10 +60,15 @@ func TestConfiguredMaxBytesIgnoresCgroup(t *testing.T) {
 	var logs clustertest.LogRecorder
 	n := startInContainer(t, peercache.Config{MaxBytes: 8 << 20, Logger: logs.Logger()})
 	require.Equal(t, int64(8<<20), n.Stats().MaxBytes)
+	n.Close() // flushes the log
 	require.Len(t, logs.Matching("memory limit chosen", "max_bytes=8388608 source=configured"), 1)
 }
 
 func TestCacheLimitsAboveDefaultMaxBytes(t *testing.T) {
+	synctest.Test(t, testCacheLimitsAboveDefaultMaxBytes)
+}
+
+func testCacheLimitsAboveDefaultMaxBytes(t *testing.T) {
 	logs := recordDefaultLog(t)
 	n := startInContainer(t, peercache.Config{})
 	_, err := peercache.New(n, "fits", peercache.Options[string]{MinBytes: 100 << 10, MaxBytes: 1 << 20})

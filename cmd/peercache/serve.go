@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/front"
+	"github.com/peercache/peercache/internal/base/task"
 	saved "github.com/peercache/peercache/internal/engine/backup"
 	"github.com/peercache/peercache/status"
 )
@@ -130,6 +131,10 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		Logger:        log,
 		Status:        status.Options{Keys: true},
 	}
+	// A blocked stderr must not keep the member from leaving.
+	var logs task.LogQueue
+	defer logs.Close()
+	log = logs.Logger(log)
 	ended := make(chan error, 1)
 	go func() { ended <- server.Serve(ln) }()
 	var waiting sync.WaitGroup

@@ -1,7 +1,6 @@
 package components
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -22,6 +21,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/peercachetest"
@@ -56,7 +56,7 @@ func TestAuditReportsLostWrite(t *testing.T) {
 	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		var found mismatchLog
-		var log bytes.Buffer
+		var log clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 3, found.everyWrite, func(i int, c *peercache.Config) {
 			if i == 0 {
 				c.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
@@ -94,10 +94,10 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		c.WaitFor("the mismatch is reported", 10*time.Second, func() bool { return len(found.list()) == 1 })
 		d := found.list()[0]
 		require.Equal(t, "users", d.Cache)
-		require.Contains(t, log.String(), "hash="+d.Hash)
-		require.NotContains(t, log.String(), fmt.Sprintf("%016x", ring.Hash(ring.Keyspace("users"), "42")))
+		require.Contains(t, log.Text(), "hash="+d.Hash)
+		require.NotContains(t, log.Text(), fmt.Sprintf("%016x", ring.Hash(ring.Keyspace("users"), "42")))
 		require.Contains(t, d.String(), "is missing on "+owners[1].Name+" but present on "+owners[0].Name)
-		require.Equal(t, 1, strings.Count(log.String(), "replica mismatch"), log.String())
+		require.Equal(t, 1, strings.Count(log.Text(), "replica mismatch"), log.Text())
 		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Mismatches: 1}, n.Stats().Audits[0])
 
 		r := c.Nodes[1].Report(ctx, report.Options{})
@@ -121,7 +121,7 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		replica.Store.Entries.Remove(replica.Store.LookupNamespace([]byte("others")).Key(key))
 		time.Sleep(10 * time.Second)
 		require.Len(t, found.list(), 2)
-		require.Equal(t, 1, strings.Count(log.String(), "replica mismatch"))
+		require.Equal(t, 1, strings.Count(log.Text(), "replica mismatch"))
 		time.Sleep(10 * time.Minute)
 		require.Len(t, found.list(), 2, "each mismatch is reported once")
 		require.Equal(t, int64(2), n.Stats().Audits[2].Mismatches)

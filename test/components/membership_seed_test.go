@@ -271,6 +271,7 @@ func TestSeedThatRefuses(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: logs.Logger()})
 	require.EqualError(t, n.Stats().Seeds[0].Err,
 		fmt.Sprintf("peercache: join %s: connect: connection refused", addr))
+	n.Close() // flushes the log
 	require.Len(t, logs.Matching("failed to join seed", "seed="+addr, "connection refused"), 1)
 }
 

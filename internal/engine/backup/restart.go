@@ -240,11 +240,7 @@ func (r *Restarter) Modified() {
 			marked.V = errDiskStalled
 		}
 		if marked.V != nil {
-			// Log in another goroutine, because the application's logger may
-			// write to the cache and re-enter Modified.
-			local.Go(func(context.Context) {
-				r.fail("cannot write dirty marker in SnapshotDir", string(r.dir), marked.V)
-			})
+			r.fail("cannot write dirty marker in SnapshotDir", string(r.dir), marked.V)
 		}
 	})
 }

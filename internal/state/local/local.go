@@ -36,7 +36,8 @@ type Member struct {
 	Tasks     *task.Group
 	Ctx       context.Context // context of Tasks; canceled when the node closes
 	Callbacks *task.Callbacks
-	Log       *slog.Logger
+	Log       *slog.Logger // never blocks
+	LogQueue  task.LogQueue
 	silent    bool // whether the application provided no logger
 
 	Tracer atomic.Pointer[tracing.Tracer] // nil if tracing is disabled

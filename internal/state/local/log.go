@@ -7,12 +7,9 @@ import (
 )
 
 // Logger returns a logger that adds this member's name and address to each
-// record and passes the record to the handler of the given logger.
+// record and queues the record for the handler of the given logger.
 func (l *Member) Logger(to *slog.Logger) *slog.Logger {
-	if handler := to.Handler(); handler != slog.DiscardHandler {
-		to = slog.New(task.Handler{Next: handler, Calls: l.Callbacks, Ctx: l.Ctx})
-	}
-	return to.With("node", l.Name, "addr", l.Addr)
+	return l.LogQueue.Logger(to).With("node", l.Name, "addr", l.Addr)
 }
 
 // Warn logs a condition that an operator should know about. If the application

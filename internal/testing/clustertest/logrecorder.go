@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"strings"
 	"sync"
+	"testing/synctest"
 )
 
 // A LogRecorder records a node's log output. The zero value is ready to use.
@@ -25,11 +26,18 @@ func (l *LogRecorder) Write(p []byte) (int, error) {
 	return l.b.Write(p)
 }
 
-// Text returns everything logged so far.
+// Text returns everything logged so far. In a synctest bubble, it first waits for
+// the queued records. In real time, the caller must first close the node.
 func (l *LogRecorder) Text() string {
+	waitIfInBubble()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.String()
+}
+
+func waitIfInBubble() {
+	defer func() { _ = recover() }() // synctest.Wait panics outside of a bubble.
+	synctest.Wait()
 }
 
 // Matching returns the lines above debug level that contain all of the given
