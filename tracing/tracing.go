@@ -10,8 +10,10 @@ import "context"
 // traced. Install a Tracer with
 // [github.com/peercache/peercache.Node.SetTracer].
 //
-// All three functions must be set and must be safe for concurrent use. They run
-// on the request path, so they must not block.
+// All three functions must be set and must be safe for concurrent use. Requests
+// wait for them, so they should not block. Each call runs on its own goroutine. If
+// a call takes more than 100 ms, its request continues, and the node traces no new
+// operations until the call has returned.
 type Tracer struct {
 	// Start is called before a request is sent or a loader is called. The
 	// operation runs with the returned context. When the operation finishes,

@@ -40,7 +40,9 @@ type Member struct {
 	LogQueue  task.LogQueue
 	silent    bool // whether the application provided no logger
 
-	Tracer atomic.Pointer[tracing.Tracer] // nil if tracing is disabled
+	Tracer        atomic.Pointer[tracing.Tracer] // nil if tracing is disabled
+	overdueTraces atomic.Int64                   // running calls of the tracer that have exceeded tracerTimeout
+	tracerWarning clock.Throttle
 
 	Clock  clock.Clock
 	Skew   clock.Skew
