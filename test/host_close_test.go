@@ -260,3 +260,28 @@ func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 		})
 	}
 }
+
+// TestCloseDoesNotWaitForBlockedCodec blocks Decode in a request that the node sends
+// for queued reads.
+func TestCloseDoesNotWaitForBlockedCodec(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		codec := callbackCodec{func() { <-t.Context().Done() }}
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Codec: codec})
+		key := clustertest.KeyOf(c, 1, 2)
+		require.NoError(t, all[1].Set(t.Context(), key, "v"))
+		c.WaitAgree()
+		c.Network.DelayAll(time.Millisecond)
+		first, cancel := context.WithCancel(t.Context())
+		go all[0].Get(first, key)
+		synctest.Wait()
+		go all[0].Get(t.Context(), key)
+		synctest.Wait()
+		cancel()
+		time.Sleep(time.Second)
+
+		var closed atomic.Bool
+		go func() { closed.Store(c.Nodes[0].Close() == nil) }()
+		c.WaitFor("Close returns", 2*time.Second, closed.Load)
+	})
+}

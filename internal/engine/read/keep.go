@@ -3,6 +3,7 @@ package read
 import (
 	"time"
 
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/cluster"
@@ -53,8 +54,31 @@ func (rd *Reader) endTurn(s *spec, t *turn, r *Result) {
 	}
 	r.TagEpoch = s.tagEpoch
 	var added bool
-	*r, added = s.Near.Offer(t.key.key, *r, t.ticket)
+	if t.cohort == nil {
+		*r, added = s.Near.Offer(t.key.key, *r, t.ticket)
+	} else {
+		*r, added = rd.offerForCohort(s.Near, t.key.flightKey, *r, t.ticket)
+	}
 	kept = kept || added
+}
+
+// offerForCohort stops waiting for Offer when the node closes. The application's codec
+// may block, and a cohort's turn runs on a goroutine that Node.Close waits for.
+func (rd *Reader) offerForCohort(near NearCache, k flightKey, r Result, t Ticket) (_ Result, added bool) {
+	var offered Result
+	done := task.Call(rd.local.Callbacks, task.Func{Name: "the Codec", Cache: k.ns.Name}, func() (added bool) {
+		task.GrowStack()
+		offered, added = near.Offer(k.key, r, t)
+		return added
+	}, rd.local.LogPanic)
+	outcome, ok := task.Await(rd.local.Ctx, done, 0)
+	switch {
+	case !ok:
+		return Result{Err: protocol.ErrClosed}, false
+	case outcome.Panicked != nil:
+		return r, false
+	}
+	return offered, outcome.V
 }
 
 // storeFill stores a loaded entry that this node has fetched in view v, if this node is a
