@@ -49,20 +49,24 @@ func (p *Pool) dialOrReverse(ctx context.Context, incarnation uint64, addr strin
 		}
 	}
 	timer := time.AfterFunc(reverseAfter, reverse)
-	conn, err := p.link.dialUpgraded(ctx, addr, "", p.Timeouts.Failure)
-	if err == nil {
+	// A dialer that ignores ctx must not hold up a reversed connection.
+	dialed := p.awaitDial(ctx, func(ctx context.Context) (d dialResult) {
+		d.conn, d.err = p.link.dialUpgraded(ctx, addr, "", p.Timeouts.Failure)
+		return d
+	})
+	if dialed.err == nil {
 		cancel()
 	}
 	if timer.Stop() {
 		reverse()
 	}
 	if reversed := <-result; reversed != nil {
-		if err == nil {
-			abortConn(conn)
+		if dialed.err == nil {
+			abortConn(dialed.conn)
 		}
 		return reversed, nil
 	}
-	return conn, err
+	return dialed.conn, dialed.err
 }
 
 // reverse asks a peer to connect to this node, and returns the upgraded connection.
