@@ -45,7 +45,7 @@ var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, executionMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
 	newcomerMutations, waitingMutations,
-	directMutations, batchMutations, updateMutations,
+	directMutations, batchMutations, updateMutations, hookMutations,
 )
 
 var mainMutations = []mutation{
