@@ -66,8 +66,8 @@ type Config struct {
 	MaxLag time.Duration
 
 	// Logger receives changes of leadership, errors and the reason for each Clear. If nil,
-	// it is [slog.Default]. Unlike a node, a Follower waits for the handler, so a blocked
-	// handler delays invalidations, even beyond MaxLag.
+	// it is [slog.Default]. The Follower does not wait for the handler, and drops records
+	// while 256 are queued. Close waits up to a second for the queued records.
 	Logger *slog.Logger
 }
 
@@ -96,7 +96,7 @@ type Follower struct {
 	name        string
 	maxLag      time.Duration
 	rules       []Rule
-	log         *slog.Logger
+	log         *logQueue
 	db          connection
 	leaderDB    connection              // connected only while this member creates the slot or leads
 	catalog     atomic.Pointer[catalog] // result of the last readCatalog
@@ -140,13 +140,14 @@ func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule
 		markers:    make(chan chan<- marker, maxSharedSyncs),
 		progressAt: time.Now(), syncedAt: slices.Repeat([]time.Time{time.Now()}, len(rules)),
 	}
-	f.log = cmp.Or(cfg.Logger, slog.Default()).With("slot", f.name)
 	if err := f.open(cfg.ConnString); err != nil {
 		return nil, err
 	}
+	f.log = newLogQueue(cmp.Or(cfg.Logger, slog.Default()), f.name)
 	if err := f.setUp(ctx); err != nil {
 		f.db.Close()
 		f.leaderDB.Close()
+		f.log.Close()
 		return nil, err
 	}
 	var cancel context.CancelFunc
@@ -161,6 +162,7 @@ func Follow(ctx context.Context, node *peercache.Node, cfg Config, rules ...Rule
 		f.db.Close()
 		f.leaderDB.Close()
 		f.checkpoints.Close()
+		f.log.Close()
 	})
 	return f, nil
 }

@@ -438,7 +438,9 @@ func TestLeaderLearnsWhyStreamEnded(t *testing.T) {
 		t.Skip("this version tolerates a missing publication")
 	}
 	x.exec("SELECT pg_create_logical_replication_slot('peercache', 'pgoutput')", "DELETE FROM orders", publishSQL)
-	l := &leader{Follower: &Follower{node: x.node, name: "peercache", rules: []Rule{x.byID()}, log: x.config.Logger}}
+	log := newLogQueue(x.config.Logger, "peercache")
+	defer log.Close()
+	l := &leader{Follower: &Follower{node: x.node, name: "peercache", rules: []Rule{x.byID()}, log: log}}
 	require.NoError(t, l.open(x.config.ConnString))
 	defer l.db.Close()
 	require.NoError(t, l.setUp(x.ctx()))
