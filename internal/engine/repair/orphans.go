@@ -39,15 +39,43 @@ type orphan struct {
 	lastHeld     time.Duration // when this node was last a replica
 	lastReceived time.Duration // when the last entry arrived
 	// successors lists the members that have been replicas of the shard ever
-	// since it was orphaned.
+	// since the orphan was last up to date.
 	successors []uint64
+	// isVacant is true if this node is excluded, and the shard has had no replica since the
+	// orphan was last up to date. The orphan then misses no writes.
+	isVacant bool
 	// isRedundant is true if another previous owner has remained a replica.
 	isRedundant bool
 }
 
-// pruneSuccessors removes the successors that are not replicas of the shard in v.
-func (l *orphan) pruneSuccessors(v *cluster.View, shard int) {
-	l.successors = slices.DeleteFunc(l.successors, func(id uint64) bool { return !v.IsWriteReplica(id, shard) })
+// pruneSuccessors removes the successors that are not replicas of the shard in v. An
+// excluded successor remains while the shard has no replica other than self, because the
+// two members then still have all writes between them.
+func (l *orphan) pruneSuccessors(v *cluster.View, shard int, self uint64) {
+	isOther := func(id uint64) bool { return id != self }
+	l.successors = slices.DeleteFunc(l.successors, func(id uint64) bool {
+		if m, alive := v.Find(id); alive && m.IsExcluded() {
+			return slices.ContainsFunc(v.WriteReplicaIncarnations(shard), isOther)
+		}
+		return !v.IsWriteReplica(id, shard)
+	})
+}
+
+// updateSuccessors returns l with its successors in the next view v. While the orphan of an
+// excluded node has missed no write, every new replica becomes a successor.
+func (s *Shards) updateSuccessors(l orphan, v *cluster.View, shard int) orphan {
+	now := s.local.Clock.Elapsed()
+	if l.isVacant {
+		l.lastHeld = now
+		l.isVacant = false
+	}
+	if !s.keepsOrphans() || now-l.lastHeld > s.local.Timeouts.Grace/2 {
+		l.pruneSuccessors(v, shard, s.local.Incarnation)
+		return l
+	}
+	l.successors = v.WriteReplicaIncarnations(shard)
+	l.isVacant = len(l.successors) == 0
+	return l
 }
 
 // RetainOrphan must be called before an entry from a peer is applied. If this
@@ -75,7 +103,7 @@ func (s *Shards) RetainOrphan(shard int, previousOwner bool) bool {
 	now := s.local.Clock.Elapsed()
 	l, orphaned := s.orphans[shard]
 	switch {
-	case len(l.successors) > 0 && s.keepsOrphans():
+	case l.isVacant, len(l.successors) > 0 && s.keepsOrphans():
 		// The sender has not seen the exclusion of this node yet, or has already seen
 		// its return. The successors may still need the shard's old entries.
 	case !previousOwner && !s.antiEntropy.pendingHandoff[shard].Load():
@@ -97,7 +125,7 @@ func (s *Shards) RetainOrphan(shard int, previousOwner bool) bool {
 // Previous owners receive writes only for a grace period. An orphan with a
 // pending handoff never counts as outdated.
 func (s *Shards) outdatedLocked(shard int, l orphan) bool {
-	return !s.antiEntropy.pendingHandoff[shard].Load() &&
+	return !s.antiEntropy.pendingHandoff[shard].Load() && !l.isVacant &&
 		s.local.Clock.Elapsed()-l.lastHeld > s.local.Timeouts.Grace/2
 }
 

@@ -2,7 +2,6 @@ package repair
 
 import (
 	"context"
-	"slices"
 	"sync"
 
 	"github.com/peercache/peercache/internal/base/task"
@@ -22,7 +21,7 @@ import (
 // as in a partition.
 //
 // After a process pause, ReadRepair retries until each owner has responded or
-// left the view, or the rejoin timeout expires. It also retries while it needs
+// left the view, or the rejoin timeout expires. It also retries while it may need
 // a member that has stepped aside. That member is slow but alive, and may have the only
 // copy, so giving up would report a stored value as missing.
 func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string, shard int) bool {
@@ -32,10 +31,15 @@ func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string
 			return false
 		}
 		afterPause := s.syncingAfterPause(shard)
-		if s.CopyFromCoOwners(ctx, ns, key, afterPause) {
+		neededExcluded := len(s.excludedSources(shard)) > 0
+		responded := s.CopyFromCoOwners(ctx, ns, key, afterPause)
+		if !neededExcluded && len(s.excludedSources(shard)) > 0 {
+			continue // The attempt has revealed that a source is unreachable.
+		}
+		if responded {
 			return true
 		}
-		mustRetry := afterPause || s.Synced(shard) || slices.ContainsFunc(s.sources(shard), s.isAside)
+		mustRetry := afterPause || s.Synced(shard) || s.mayDependOnAside(shard)
 		if !mustRetry || ctx.Err() != nil {
 			return false
 		}
@@ -43,8 +47,6 @@ func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string
 	}
 	return true
 }
-
-func (s *Shards) isAside(m ring.Member) bool { return s.local.View.Load().IsAside(m.Incarnation) }
 
 // FetchIfSyncing fetches key from the other owners, stores the newest entry and
 // returns it. ok is false if the key is absent, deleted or stale, or if its shard

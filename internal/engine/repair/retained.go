@@ -36,7 +36,7 @@ func (s *Shards) retainLocked(shard int) bool {
 // in v. The writes that have replaced these entries may be lost.
 func (s *Shards) pruneRetainedLocked(v *cluster.View) {
 	for shard, r := range s.retained {
-		r.pruneSuccessors(v, shard)
+		r.pruneSuccessors(v, shard, s.local.Incarnation)
 		if len(r.successors) > 0 {
 			s.retained[shard] = r
 			continue

@@ -5,7 +5,7 @@
 //   - anti-entropy and read repair (antientropy.go, readrepair.go)
 //   - merging and sweeping the tables of deleted tags (tags.go, tagsweep.go)
 //   - handoff from leaving members and previous owners (handoff.go, orphans.go,
-//     retained.go)
+//     retained.go, excluded.go)
 //   - rejoining after a process pause (rejoin.go)
 //   - reading and restoring shards for snapshots (snapshot.go)
 //   - replication of reads, TTL renewals and evictions (accesses.go,
@@ -190,6 +190,7 @@ func (s *Shards) Start() {
 type machineView struct {
 	view              *cluster.View
 	previousConverged bool
+	retained          map[int]retainedShard // Shards.retained
 }
 
 func (v machineView) Members() []shard.Member {
@@ -207,6 +208,8 @@ func (v machineView) IsWriteReplica(id uint64, shard int) bool {
 }
 
 func (v machineView) AppendPossibleReplicas(list []uint64, shard int) []uint64 {
+	// Retained entries are stale without the writes of a successor, even an excluded one.
+	list = append(list, v.retained[shard].successors...)
 	return v.view.AppendPossibleReplicas(list, shard)
 }
 
@@ -254,8 +257,7 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 		if s.viewSerial == 0 {
 			l.lastHeld = s.local.Clock.Elapsed()
 		}
-		l.pruneSuccessors(after, shard)
-		s.orphans[shard] = l
+		s.orphans[shard] = s.updateSuccessors(l, after, shard)
 	}
 	s.pruneRetainedLocked(after)
 	isReturning := before.IsExcludedOrReturning(s.local.Incarnation)
@@ -279,10 +281,12 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 		case was && !is:
 			lost.Add(shard)
 			now := s.local.Clock.Elapsed()
+			successors := after.WriteReplicaIncarnations(shard)
 			s.orphans[shard] = orphan{
 				lastHeld:     now,
 				lastReceived: now,
-				successors:   after.WriteReplicaIncarnations(shard),
+				successors:   successors,
+				isVacant:     len(successors) == 0 && after.IsExcludedOrReturning(s.local.Incarnation),
 				isRedundant: slices.ContainsFunc(after.Owners(shard), func(m ring.Member) bool {
 					return before.Owns(m.Incarnation, shard)
 				}),
@@ -290,7 +294,7 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 			delete(s.progress, shard)
 		}
 	}
-	s.machine.ApplyView(machineView{after, after.Since.Sub(before.Since) > s.local.Timeouts.Grace})
+	s.machine.ApplyView(machineView{after, after.Since.Sub(before.Since) > s.local.Timeouts.Grace, s.retained})
 	s.reportLocked()
 	s.viewSerial = after.Serial
 	s.wakeUp()

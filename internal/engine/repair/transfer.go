@@ -43,6 +43,11 @@ func (s *Shards) sources(shard int) (sources []ring.Member) {
 			sources = append(sources, m.Member)
 		}
 	}
+	for _, m := range s.excludedSources(shard) {
+		if !ring.Contains(sources, m.Incarnation) {
+			sources = append(sources, m)
+		}
+	}
 	return sources
 }
 
@@ -117,13 +122,8 @@ func (s *Shards) dueSources(r *syncWorker) (sources []sourceShards, ok bool) {
 		if s.Synced(shard) || s.machine.NeedsTransfer(shard) == r.repair {
 			continue
 		}
-		// Ask overloaded members last, because a synced replica makes them unnecessary.
-		pending := s.machine.PendingSources(shard)
-		onlyAside := !slices.ContainsFunc(pending, func(id uint64) bool { return !v.IsAside(id) })
-		for _, id := range pending {
-			if onlyAside || !v.IsAside(id) {
-				groups.Add(incarnation(id), shard, 0)
-			}
+		for _, id := range s.machine.DueSources(shard) {
+			groups.Add(incarnation(id), shard, 0)
 		}
 	}
 	for _, g := range groups.All {

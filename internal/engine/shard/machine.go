@@ -146,7 +146,8 @@ type state struct {
 }
 
 // A lastResponse is the most recent sync result from one member. ahead is true
-// if the member has since reported data that this node lacks.
+// if the member has since reported data that this node lacks, or is about to copy such
+// data from an excluded member.
 type lastResponse struct {
 	from    Member
 	ahead   bool
@@ -305,7 +306,11 @@ func (m *Machine) HandleResponse(a Response) {
 		return
 	}
 	s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return h.from.ID == a.From.ID })
-	s.responses = append(s.responses, lastResponse{from: a.From, pending: m.appendPeers(nil, a.Pending...)})
+	// An excluded member may give its entries to the source but not to this node, which
+	// must then sync from the source again.
+	ahead := s.fullSync && !s.hasSyncedSource && slices.ContainsFunc(a.Pending, m.isExcluded)
+	pending := m.appendPeers(nil, a.Pending...)
+	s.responses = append(s.responses, lastResponse{from: a.From, ahead: ahead, pending: pending})
 	m.updatePhase(a.Shard)
 }
 
@@ -347,13 +352,47 @@ func (m *Machine) PendingSources(shard int) []uint64 {
 	return slices.Clone(m.pendingSources(&m.shards[shard]))
 }
 
+// DueSources returns the pending sources to contact now. The members that have stepped aside
+// are due only when all other sources have responded, because a synced replica makes
+// them unnecessary.
+func (m *Machine) DueSources(shard int) []uint64 {
+	s := &m.shards[shard]
+	pending := m.PendingSources(shard)
+	if slices.ContainsFunc(pending, func(id uint64) bool { return !m.isAside(id) && s.find(id) == nil }) {
+		return slices.DeleteFunc(pending, m.isAside)
+	}
+	return pending
+}
+
+// StandbySources returns the members that have stepped aside, and that become pending
+// sources if the synced source of the shard dies.
+func (m *Machine) StandbySources(shard int) (standby []uint64) {
+	s := &m.shards[shard]
+	for _, id := range s.candidates {
+		if s.hasSyncedSource && m.isAside(id) && s.find(id) == nil {
+			standby = append(standby, id)
+		}
+	}
+	return standby
+}
+
+// MayDependOnAside reports whether a shard is in a full sync while a member has stepped aside.
+func (m *Machine) MayDependOnAside(shard int) bool {
+	return m.shards[shard].fullSync && slices.ContainsFunc(m.ids, m.isAside)
+}
+
+func (m *Machine) isAside(id uint64) bool { return m.alive[id].aside }
+
+func (m *Machine) isExcluded(id uint64) bool { return m.alive[id].excluded }
+
 // pendingSources is like PendingSources, but its result is valid only until the
 // next call.
 func (m *Machine) pendingSources(s *state) []uint64 {
 	missing, sources := m.missing[:0], m.appendCandidates(m.sources[:0], s)
 	for i := 0; i < len(sources); i++ {
 		h := s.find(sources[i])
-		if h == nil || h.ahead {
+		// A member that has returned offers the entries that it withheld while it was excluded.
+		if h == nil || h.ahead || (h.from.Excluded && !m.isExcluded(h.from.ID)) {
 			missing = append(missing, sources[i])
 		}
 		// A source may itself be waiting for other members. Those members
@@ -366,7 +405,7 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 	// An overloaded member may never finish a sync. It is needed only if neither this
 	// node nor another source has been a synced replica all along.
 	if !s.fullSync || s.hasSyncedSource {
-		missing = slices.DeleteFunc(missing, func(id uint64) bool { return m.alive[id].aside })
+		missing = slices.DeleteFunc(missing, m.isAside)
 	}
 	m.missing, m.sources = missing, sources
 	return missing
