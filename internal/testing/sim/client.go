@@ -101,6 +101,9 @@ func (r *caller) do(ctx context.Context, id string) {
 		v, source, err := r.cache.GetFrom(ctx, key)
 		if source == peercache.SourceNear && !r.owns(key) {
 			r.w.leasedHits.Add(1)
+			if r.m.isAside.Load() {
+				r.w.asideHits.Add(1)
+			}
 		}
 		if r.ranOutOfTime(err) {
 			r.finish()
@@ -195,6 +198,9 @@ func (r *caller) owns(key string) bool {
 func (r *caller) pad(value string) string {
 	if r.call.Cache == cacheFull {
 		return value + "|" + strings.Repeat(".", int(shardOf("", value)%8)*100)
+	}
+	if r.call.isBallast() {
+		return r.w.padBallast(value)
 	}
 	return r.w.pad(value)
 }

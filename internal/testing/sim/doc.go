@@ -65,6 +65,14 @@
 // Each run counts them in [Result.LeasedHits], so that the tests can detect a
 // plan that no longer exercises leases.
 //
+// The plan "lease-aside" does the same for the short leases of a member that has
+// stepped aside, and each of its runs must have [Result.AsideHits].
+//
+// The plan "state-crash" crashes one member shortly before or after a member
+// starts or finishes joining, leaving or returning, steps aside, or is excluded
+// for clock skew. Ballast (ballast.go) makes the transfers take seconds. No loss
+// is excused, and a member with a skewed clock stays in its domain.
+//
 // The plans in plans_source.go combine the faults of the other plans with tags,
 // source outages, refreshes and a lagging source. Some of their scripts have a
 // member without a loader, or a node with Config.Client. A value names its own

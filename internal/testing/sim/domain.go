@@ -73,6 +73,9 @@ func (m *member) hasData() bool {
 // recordLossLocked records that all earlier writes may have been lost, and
 // removes every member from its domain.
 func (w *World) recordLossLocked() {
+	if w.script.Lossless {
+		w.violateLocked("excused loss", "too many nodes are out for a lossless script")
+	}
 	w.faults.losses++
 	w.disturbLocked()
 	for _, m := range w.members {

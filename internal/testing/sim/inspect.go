@@ -61,6 +61,9 @@ func (w *World) inspect() {
 // order.
 func (s *Script) keys() [][2]string {
 	var keys [][2]string
+	for _, k := range s.ballastKeys() {
+		keys = append(keys, [2]string{cacheStore, k})
+	}
 	for _, c := range append(slices.Concat(s.Clients...), s.ClientNodeCalls...) {
 		for _, k := range c.Keys {
 			keys = append(keys, [2]string{c.Cache, k})

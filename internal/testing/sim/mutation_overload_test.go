@@ -20,7 +20,7 @@ var overloadMutations = []mutation{
 	sourceRule("overload: the leadership moves", "TestOverloadedMemberDoesNotDelayOthers",
 		"internal/engine/group/leader.go", "!v.IsAside(g.Incarnation)", "true"),
 	sourceRule("overload: read repair waits for the only copy", "TestTwoOwnersStepAside",
-		"internal/engine/repair/readrepair.go", "s.sources(shard), s.isAside)", "s.sources(shard)[:0], s.isAside)"),
+		"internal/engine/repair/readrepair.go", " || s.mayDependOnAside(shard)", ""),
 	{
 		name: "overload: the member remains a source",
 		// One run detects the mutation in about 70% of the cases.
@@ -33,6 +33,9 @@ var overloadMutations = []mutation{
 		"core_update.go", "c.n.local.Aside.Load()", "false"),
 	sourceRule("return: the member joins again", "TestCrashDuringReturn",
 		"internal/network/membership/return.go", "case r.wasExcluded:", "case false:"),
+	{name: "return: one crash loses nothing", plan: "state-crash", seeds: 100, edits: []edit{
+		{"internal/network/membership/return.go", "case r.wasExcluded:", "case false:"},
+	}},
 	sourceRule("return: the member stays ready", "TestCrashDuringReturn",
 		"internal/network/membership/ready.go", "self.Aside || self.Returning", "self.Aside"),
 	sourceRule("return: the member keeps its old entries", "TestReturningMemberKeepsOnlyCopy",
@@ -41,6 +44,24 @@ var overloadMutations = []mutation{
 		"internal/engine/repair/retained.go", "< r.regainedAt", "== 0"),
 	sourceRule("return: new entries need no successor", "TestReturningMemberOutlivesAllOwners",
 		"internal/engine/repair/retained.go", "< r.regainedAt", "> 0"),
+	{
+		name: "excluded: the member replaces an unreachable source",
+		// One run detects the mutation in about 80% of the cases.
+		test:  []string{"./test", "TestExcludedMemberHasOnlyCopy", "-test.count=6"},
+		edits: []edit{{"internal/engine/repair/excluded.go", "len(standby) > 0 &&", "false &&"}},
+	},
+	sourceRule("excluded: a successor passes on read repairs", "TestExcludedMemberHasOnlyCopy",
+		"internal/engine/repair/excluded.go", "len(sources) == 0", "true"),
+	{
+		name:  "excluded: a new replica waits for the successor",
+		test:  []string{"./internal/engine/shard", "TestScripts"},
+		edits: []edit{{"internal/engine/shard/machine.go", "ahead := s.fullSync &&", "ahead := false &&"}},
+	},
+	{
+		name:  "excluded: the last successor may be excluded",
+		test:  []string{"./internal/engine/repair", "TestRetainedShardSyncs"},
+		edits: []edit{{"internal/engine/repair/orphans.go", "m.IsExcluded() {", "m.IsExcluded() && false {"}},
+	},
 	sourceRule("short: a write waits out the lease", "TestAsideMemberHoldsShortLeases",
 		"internal/engine/coherence/invalidate.go", "ctx, b.LeaseEnd,", "ctx, 0,"),
 	sourceRule("short: rule 7 covers the member", "TestAsideMemberHoldsShortLeases",

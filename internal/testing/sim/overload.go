@@ -1,6 +1,10 @@
 package sim
 
-import "time"
+import (
+	"time"
+
+	"github.com/peercache/peercache/report"
+)
 
 // runTime is how long an overloaded node runs between two gaps.
 const runTime = 10 * time.Millisecond
@@ -19,7 +23,16 @@ func (w *World) overload(m *member, gap time.Duration) {
 	node := m.node
 	w.background.Go(func() {
 		// The routing tables may change at any time until the node has recovered.
-		for w.runWithGap(m) || (w.isRunning(m) && node.Stats().Overload != "") {
+		for {
+			stalled := w.runWithGap(m)
+			var state report.Overload
+			if w.isRunning(m) {
+				state = node.Stats().Overload
+			}
+			m.isAside.Store(state == report.SteppedAside)
+			if !stalled && state == "" {
+				break
+			}
 			w.disturb()
 			time.Sleep(runTime)
 		}

@@ -38,6 +38,7 @@ var plans = map[string]func(*generator){
 	"fast-timeout": (*generator).planFastTimeout,
 	"turnover":     (*generator).planTurnover,
 	"clocks":       (*generator).planClocks,
+	"state-crash":  (*generator).planStateCrash,
 	"large":        (*generator).planLarge,
 
 	"fleet":          (*generator).planFleet,
@@ -51,6 +52,7 @@ var plans = map[string]func(*generator){
 	"lease-absent":   (*generator).planLeaseAbsent,
 	"lease-writers":  (*generator).planLeaseWriters,
 	"lease-throttle": (*generator).planLeaseThrottle,
+	"lease-aside":    (*generator).planLeaseAside,
 	"lease-tiny":     (*generator).planLeaseTiny,
 	"lease-restore":  (*generator).planLeaseRestore,
 
@@ -101,7 +103,7 @@ var knownFailing = map[string]string{}
 // gigabytes. Seeds select them less often than other plans.
 var expensivePlans = []string{
 	"absence", "backup", "dead-conns", "fleet", "fleet-counters", "fleet-leases", "large",
-	"overload", "linear-overload", "overload-own", "overload-releases",
+	"overload", "linear-overload", "overload-own", "overload-releases", "lease-aside", "state-crash",
 }
 
 // linearPlan is the name of the plan for Linearizable caches. One seed in 25

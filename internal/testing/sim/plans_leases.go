@@ -134,7 +134,7 @@ func (g *generator) planLeaseWriters() {
 	}
 }
 
-// planLeaseThrottle stops a holder for 80 ms in every 100 ms, until it loses its leases.
+// planLeaseThrottle stops a holder for 80 ms in every 100 ms, until it gets short leases.
 func (g *generator) planLeaseThrottle() {
 	g.leaseCluster()
 	s, i := g.script, g.holderRank()

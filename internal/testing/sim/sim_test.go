@@ -45,6 +45,12 @@ func run(t *testing.T, seed uint64, allKeys bool) *sim.Result {
 	var result *sim.Result
 	s := script(seed)
 	synctest.Test(t, func(*testing.T) { result = sim.Run(s) })
+	if s.Plan == "lease-aside" {
+		t.Logf("%d leased hits on the member that stepped aside", result.AsideHits)
+		if result.AsideHits == 0 {
+			t.Error("no read was served under a short lease")
+		}
+	}
 	violations := result.Check()
 	if len(violations) == 0 {
 		return result

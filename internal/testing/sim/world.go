@@ -50,6 +50,7 @@ type Result struct {
 	Violations []Violation // violations detected during the run
 	Trace      []string    // log of node, link and membership events
 	LeasedHits int64       // number of Gets that were served from a leased copy
+	AsideHits  int64       // number of LeasedHits on a member that had stepped aside
 	ancestors  map[int]map[int]bool
 	// disturbed holds the times at which the cluster was disturbed by a fault
 	// or membership change, or converged again.
@@ -76,6 +77,7 @@ type member struct {
 	host     *memnet.Host
 	isClient bool         // whether the node has Config.Client
 	moves    atomic.Int64 // number of Move steps so far
+	isAside  atomic.Bool  // whether the node has stepped aside
 
 	// The following fields are guarded by World.mu.
 	node              *peercache.Node
@@ -116,6 +118,7 @@ type World struct {
 	// the first. Only the goroutine that executes the steps uses it.
 	ranks      []int
 	leasedHits atomic.Int64
+	asideHits  atomic.Int64
 	counters   sync.Map // for each node, a function that opens cacheCounters once
 
 	background sync.WaitGroup // starts, shutdowns, backups and restores in flight
@@ -193,6 +196,9 @@ func Run(script *Script) *Result {
 	w.faults.killedAt = make(map[[2]string][]time.Duration)
 	w.net.DelayAll(script.Delay)
 	w.net.RateAll(script.Rate)
+	if script.BallastSize > 0 {
+		w.net.SetBuffer(ballastBuffer)
+	}
 	w.net.JitterAll(script.Jitter, script.Seed)
 	for i := range script.Nodes {
 		w.members = append(w.members, &member{number: i, host: w.net.Host(hostOf(i))})
@@ -216,6 +222,7 @@ func Run(script *Script) *Result {
 		Violations: w.findings.violations,
 		Trace:      w.findings.trace,
 		LeasedHits: w.leasedHits.Load(),
+		AsideHits:  w.asideHits.Load(),
 		ancestors:  w.domains.ancestors,
 		disturbed:  w.faults.disturbed,
 		cut:        w.faults.cutAt,
@@ -240,6 +247,7 @@ func (w *World) play() {
 	}
 	defer w.watchGroups()()
 	w.writeStaticKeys()
+	w.writeBallast()
 	stop := make(chan struct{})
 	var watcher, clients sync.WaitGroup
 	watcher.Go(func() { w.watch(stop) })
@@ -292,6 +300,7 @@ func (w *World) heal() {
 	w.packets.lossPercent.Store(0)
 	w.endSlow()
 	w.net.DelayAll(w.script.Delay)
+	w.net.RateAll(w.script.Rate)
 	w.net.JitterAll(w.script.Jitter, w.script.Seed)
 	w.healLinks()
 	w.background.Wait()
