@@ -24,8 +24,7 @@ import (
 // All members should use the same values.
 //
 // A member that is overloaded but still responds is not removed. It gives up its
-// shards by itself until it has recovered; see [Stats].Overload. If such a member falls
-// silent, it is removed after twice the Timeout.
+// shards by itself until it has recovered; see [Stats].Overload.
 type Heartbeat struct {
 	// Interval is the time between probes. Each probe goes to one other member.
 	// It must be between 10 ms and one minute. If zero, it is 200 ms.

@@ -338,7 +338,7 @@ func TestFormerAddressLeadsToNewPrimary(t *testing.T) {
 	n.target.Store(standby)
 	x.sync(f)
 	x.awaitLog(formerWarning)
-	require.Contains(t, x.logs.String(), "its address leads to another server")
+	x.awaitLog("its address leads to another server")
 	x.on(standby).deletes(f, "DELETE FROM orders", "1", "2")
 	require.EqualValues(t, 2, f.Stats().Clears)
 }

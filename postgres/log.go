@@ -15,8 +15,6 @@ const (
 // A logQueue passes records to the application's handler on a separate goroutine, so that a
 // blocked log delays no invalidation. The queue of a node is not available to this module.
 type logQueue struct {
-	handler          slog.Handler
-	slot             string
 	records          chan slog.Record
 	dropped          atomic.Uint64 // records that have not been reported as dropped yet
 	closing, flushed chan struct{}
@@ -25,13 +23,11 @@ type logQueue struct {
 // newLogQueue returns a queue that adds the slot's name to each record. The caller must call Close.
 func newLogQueue(to *slog.Logger, slot string) *logQueue {
 	q := &logQueue{
-		handler: to.Handler(),
-		slot:    slot,
 		records: make(chan slog.Record, maxQueuedRecords),
 		closing: make(chan struct{}),
 		flushed: make(chan struct{}),
 	}
-	go q.run()
+	go func() { q.run(to.With("slot", slot).Handler()) }()
 	return q
 }
 
@@ -41,7 +37,6 @@ func (q *logQueue) Warn(msg string, args ...any) { q.push(slog.LevelWarn, msg, a
 
 func (q *logQueue) push(level slog.Level, msg string, args []any) {
 	r := slog.NewRecord(time.Now(), level, msg, 0)
-	r.Add("slot", q.slot)
 	r.Add(args...)
 	select {
 	case q.records <- r:
@@ -50,13 +45,13 @@ func (q *logQueue) push(level slog.Level, msg string, args []any) {
 	}
 }
 
-func (q *logQueue) run() {
+func (q *logQueue) run(handler slog.Handler) {
 	defer close(q.flushed)
 	for {
 		select {
 		case r := <-q.records:
-			if q.handler.Enabled(context.Background(), r.Level) {
-				_ = q.handler.Handle(context.Background(), r)
+			if handler.Enabled(context.Background(), r.Level) {
+				_ = handler.Handle(context.Background(), r)
 			}
 			if len(q.records) == 0 && q.dropped.Load() > 0 {
 				q.Warn("log records dropped", "records", q.dropped.Swap(0))

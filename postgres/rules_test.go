@@ -147,7 +147,7 @@ func TestClearsIfSlotIsAheadOfCheckpoint(t *testing.T) {
 
 	x.follow(x.byID())
 	require.Equal(t, "new", x.load("1"))
-	require.Contains(t, x.logs.String(), "the slot is ahead")
+	x.awaitLog("the slot is ahead")
 }
 
 // Neither the checkpoint nor the slot may pass a change before its Delete. Even

@@ -61,7 +61,7 @@ func TestSetupErrorFixesServer(t *testing.T) {
 	x.server.Start()
 	x.use(x.server)
 	x.deletes(x.follow(x.byID()), "DELETE FROM orders", "1", "2")
-	require.Contains(t, x.logs.String(), "max_slot_wal_keep_size is unlimited")
+	x.awaitLog("max_slot_wal_keep_size is unlimited")
 }
 
 func TestSetupErrorFixesTables(t *testing.T) {

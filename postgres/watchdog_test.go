@@ -120,6 +120,7 @@ func TestReportsSlotOfAnotherCluster(t *testing.T) {
 	a, b := x.twoMembers()
 	x.awaitReport("each cluster needs its own Config.Name", a.start(a.byID()), b.start(b.byID()))
 	require.NoError(t, first.Stats().Err)
+	x.await("the log", func() bool { return strings.Count(x.logs.String(), "cannot follow") >= 2 })
 	require.Equal(t, 2, strings.Count(x.logs.String(), "cannot follow"))
 }
 
@@ -184,7 +185,7 @@ func TestReplacesSlotThatCannotAdvance(t *testing.T) {
 	for range 2 {
 		b.clears(f, `UPDATE orders SET v = E'caf\xe9'`)
 	}
-	require.Contains(t, x.logs.String(), "dropped a slot that cannot advance")
+	x.awaitLog("dropped a slot that cannot advance")
 	b.put("bystander")
 	for range 3 { // An error that does not depend on the position may repeat.
 		b.awaitSQL("SELECT pg_terminate_backend(active_pid, 60000) FROM pg_replication_slots")

@@ -129,15 +129,46 @@ func TestReturningMemberOutlivesAllOwners(t *testing.T) {
 	})
 }
 
+// The owner, which is the only successor, fails while the returning member has old entries.
+func TestReturningMemberHidesOldEntries(t *testing.T) {
+	long.Medium(t)
+	for name, fault := range map[string]func(*overloadCluster){
+		"crash": func(c *overloadCluster) { c.Kill(1) },
+		"cut":   func(c *overloadCluster) { c.Network.Cut(c.Host(0), c.Host(1)) },
+		"join and crash": func(c *overloadCluster) {
+			c.Start(2)
+			time.Sleep(time.Second)
+			c.Kill(1)
+			c.WaitAgree()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newOverloadCluster(t, 2)
+				exclusions["overload"](c)()
+				time.Sleep(3 * time.Second)
+				c.rewriteSessions()
+				c.Network.RateAll(256 << 10)
+				c.waitReturning()
+				fault(c)
+				for key, want := range c.sessions {
+					got, found, _ := c.caches[0].Lookup(t.Context(), key)
+					require.False(t, found && got != want, "%s is stale", key)
+				}
+			})
+		})
+	}
+}
+
 // The member is away for so long that the other members discard the tombstones.
 func TestReturningMemberRevivesNothing(t *testing.T) {
-	long.Medium(t)
+	long.Test(t)
 	forEachExclusion(t, func(t *testing.T, exclude exclusion) {
 		c := newOverloadCluster(t, 3)
 		end := exclude(c)
 		time.Sleep(3 * time.Second)
 		require.NoError(t, c.caches[1].Delete(t.Context(), slices.Collect(maps.Keys(c.sessions))...))
-		time.Sleep(3 * time.Minute)
+		time.Sleep(7 * time.Minute)
 		end()
 		c.waitReturning()
 		c.WaitAgree()
@@ -180,7 +211,7 @@ func TestAsideMemberHoldsShortLeases(t *testing.T) {
 					}
 					start := time.Now()
 					require.NoError(t, write(ctx, c.caches[2], key))
-					require.Less(t, time.Since(start), 100*time.Millisecond)
+					require.Less(t, time.Since(start), 110*time.Millisecond) // A crash adds one retry.
 					got, _, err := c.caches[0].Lookup(ctx, key)
 					require.NoError(t, err)
 					require.NotEqual(t, "old", got)

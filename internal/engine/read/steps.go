@@ -173,7 +173,7 @@ func (f *fetch) eventAfterTimeout(op *operation) route.Event {
 // awaitFailover waits briefly for other members to replace the owners, unless the read has
 // waited for too long.
 func (f *fetch) awaitFailover(op *operation) {
-	if f.local.Clock.Elapsed()-f.start <= f.local.Timeouts.Failover && len(op.view.Target.Members) > 0 {
+	if f.local.Clock.Elapsed()-f.start <= f.local.Timeouts.Failover && op.view.ExpectsOwners() {
 		f.local.AwaitViewChange(op.ctx, op.view)
 		op.outcome = route.Changed
 	}
@@ -260,7 +260,7 @@ func (rd *Reader) lookupOnMembers(
 				get := protocol.Get{Mode: protocol.GetLookup, Key: key}
 				replies[i], errs[i] = rd.shards.FetchEntry(ctx, m, ns, get)
 			})
-		} else {
+		} else if !rd.shards.IsRetained(ring.ShardOf(ns.Keyspace, key)) {
 			replies[i].Entry, replies[i].Found = rd.store.Peek(ns, key)
 			if !replies[i].Found {
 				replies[i].Watermark = rd.store.MinVersion(ns, key).Order.Write

@@ -14,9 +14,10 @@ import (
 // because only they have the later writes. Other replicas get the entries through a
 // successor. See "Excluded members as sources" in docs/PROTOCOL.md.
 
-// excludedSources returns the excluded members from which this node needs the keys of a
-// shard. A synced source replaces a member that has stepped aside only while all sources
-// are reachable, because a crashed source stays in the view for seconds.
+// excludedSources returns the excluded or returning members from which this node needs
+// the keys of a shard. A synced source replaces a member that has stepped aside only
+// while all sources are reachable, because a crashed source stays in the view for
+// seconds.
 func (s *Shards) excludedSources(shard int) (sources []ring.Member) {
 	if s.Synced(shard) {
 		return nil
@@ -34,7 +35,7 @@ func (s *Shards) excludedSources(shard int) (sources []ring.Member) {
 		pending = append(pending, standby...)
 	}
 	for _, id := range pending {
-		if m, alive := v.Find(id); alive && m.IsExcluded() {
+		if m, alive := v.Find(id); alive && v.IsExcludedOrReturning(id) {
 			sources = append(sources, m.Member)
 		}
 	}
@@ -45,7 +46,11 @@ func (s *Shards) excludedSources(shard int) (sources []ring.Member) {
 // must be called before this node answers the read repair of the member requester, and
 // reports whether the excluded members have responded.
 func (s *Shards) CopyFromExcluded(ctx context.Context, ns *store.Namespace, key string, requester uint64) bool {
-	sources := s.excludedSources(ring.ShardOf(ns.Keyspace, key))
+	shard := ring.ShardOf(ns.Keyspace, key)
+	if s.local.View.Load().IsReturning(s.local.Incarnation) || s.IsRetained(shard) {
+		return true // Requests must not circle between returning members.
+	}
+	sources := s.excludedSources(shard)
 	sources = slices.DeleteFunc(sources, func(m ring.Member) bool { return m.Incarnation == requester })
 	if len(sources) == 0 {
 		return true

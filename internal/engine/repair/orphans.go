@@ -143,12 +143,13 @@ func (s *Shards) dropOutdatedLocked(shard int) {
 }
 
 // HasDataFor reports whether the given member may copy a shard from this node.
-// That is the case if this node is a replica of the shard. If the shard is
-// orphaned here, its data must still be current, or the member must have been a
-// replica ever since the shard was orphaned.
+// That is the case if this node is a replica of the shard. If the shard is orphaned or
+// retained here, its data must still be current, or the member must have been a replica
+// ever since the shard was orphaned.
 func (s *Shards) HasDataFor(member uint64, shard int) bool {
 	if s.holds(shard) {
-		return true
+		r, isRetained := s.retainedState(shard)
+		return !isRetained || slices.Contains(r.successors, member)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -54,10 +54,14 @@ func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string
 func (s *Shards) FetchIfSyncing(
 	ctx context.Context, ns *store.Namespace, key string,
 ) (e protocol.Entry, ok bool) {
-	if s.Synced(ring.ShardOf(ns.Keyspace, key)) {
+	shard := ring.ShardOf(ns.Keyspace, key)
+	if s.Synced(shard) {
 		return protocol.Entry{}, false
 	}
 	s.CopyFromCoOwners(ctx, ns, key, false)
+	if ctx.Err() != nil && s.IsRetained(shard) {
+		return protocol.Entry{}, false
+	}
 	return s.store.PeekFresh(ns, key)
 }
 
@@ -171,6 +175,9 @@ func (s *Shards) queryLoaders(
 		task.GrowStack()
 		copies = s.copyFromEach(ctx, sources, ns, key, protocol.GetBeforeLoad, false)
 	}
+	if ctx.Err() != nil && s.IsRetained(shard) {
+		return protocol.Entry{}, false
+	}
 	if e, ok = s.store.Peek(ns, key); ok {
 		return e, s.store.IsHit(&e, false)
 	}
@@ -271,6 +278,9 @@ func (s *Shards) copyFromEach(
 	}
 	wg.Wait()
 	s.applyUnlessDeleted(members, ns, key, copies)
+	if ctx.Err() == nil {
+		s.verifyRetained(members, ns, key, copies)
+	}
 	return copies
 }
 
@@ -310,6 +320,8 @@ func (s *Shards) applyCopy(m ring.Member, ns *store.Namespace, key string, e *pr
 type copyResult struct {
 	// responded is true if the member responded or is known to be gone.
 	responded bool
+	// isUnknown is true if the member's entry could not be read, although responded is true.
+	isUnknown bool
 	// held is true if the member has an entry for the key.
 	held bool
 	// watermark is the member's watermark for the key if it has no entry.
@@ -346,11 +358,12 @@ func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespac
 		if err == nil || peer.IsGone(err) {
 			return copyResult{
 				responded: true, held: got.Found, watermark: got.Watermark, applied: accepted, offered: offered,
+				isUnknown: err != nil,
 			}
 		}
 		if peer.IsPermanent(err) {
 			// An entry that is too large to fetch is treated as evicted.
-			return copyResult{responded: peer.IsTooLarge(err)}
+			return copyResult{responded: peer.IsTooLarge(err), isUnknown: true}
 		}
 		// A request before a load is not retried, because it may already have waited long.
 		if mode == protocol.GetBeforeLoad || s.local.Clock.Elapsed()-start >= s.local.Timeouts.SilenceTimeout {

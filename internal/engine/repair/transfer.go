@@ -30,7 +30,7 @@ func (s *Shards) wakeUp() {
 // there are none, it returns the shard's other replicas.
 func (s *Shards) sources(shard int) (sources []ring.Member) {
 	s.mu.Lock()
-	missing := s.machine.PendingSources(shard)
+	missing := append(s.machine.PendingSources(shard), s.retained[shard].successors...)
 	s.mu.Unlock()
 	v := s.local.View.Load()
 	if len(missing) == 0 {
@@ -39,7 +39,7 @@ func (s *Shards) sources(shard int) (sources []ring.Member) {
 		})
 	}
 	for _, id := range missing {
-		if m, alive := v.Find(id); alive {
+		if m, alive := v.Find(id); alive && !ring.Contains(sources, id) {
 			sources = append(sources, m.Member)
 		}
 	}

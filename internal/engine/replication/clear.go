@@ -55,7 +55,7 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 			return protocol.ErrClosed
 		case wr.local.Skew.Skewed() && errors.Is(err, protocol.ErrClockSkew):
 			return err
-		case len(v.Target.Members) == 0 || wr.local.Clock.Elapsed()-start > wr.local.Timeouts.Failover:
+		case !v.ExpectsOwners() || wr.local.Clock.Elapsed()-start > wr.local.Timeouts.Failover:
 			return err
 		default: // Wait for the failure detector to remove the dead owners, then retry.
 			wr.local.AwaitViewChange(ctx, v)

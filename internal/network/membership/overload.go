@@ -196,9 +196,11 @@ func (ms *Membership) Loads() map[uint64]protocol.MemberLoad {
 func (ms *Membership) isSending(name string, encodedMeta []byte) bool {
 	incarnation, _ := local.ParseIncarnation(name)
 	maxSilence := ms.local.Timeouts.Failure * 2 / 3
-	meta, err := protocol.DecodeNodeMeta(incarnation, encodedMeta, peer.CheckDialable)
-	if err == nil && meta.Load.Overload != protocol.NotOverloaded {
-		maxSilence = 2 * ms.local.Timeouts.Failure
+	switch meta, _ := protocol.DecodeNodeMeta(incarnation, encodedMeta, peer.CheckDialable); {
+	case meta.Aside: // No failover waits for the member's removal.
+		maxSilence = ms.local.Timeouts.Failure * 2
+	case meta.Load.Overload != protocol.NotOverloaded:
+		maxSilence = ms.local.Timeouts.Failure * 5 / 4
 	}
 	return ms.peers.Inbound.SinceLastRead(incarnation) < maxSilence
 }
@@ -225,9 +227,17 @@ func (ms *Membership) gossipMeta() []byte {
 // The recall must be part of the view that shows the other members leaving. Otherwise the
 // last owner could find no target for its handoff, and exit with the only copy of the data.
 func (ms *Membership) recallIfNeeded(members []protocol.NodeMeta) {
+	if isRecalled(members) {
+		ms.local.Aside.Store(false)
+		members[0] = ms.selfMeta()
+	}
+}
+
+// isRecalled reports whether the first of the members has stepped aside and must return.
+func isRecalled(members []protocol.NodeMeta) bool {
 	self := &members[0]
 	if !self.Aside || !self.IsActive() {
-		return
+		return false
 	}
 	active, olderAside := 0, 0
 	for _, m := range members {
@@ -239,8 +249,5 @@ func (ms *Membership) recallIfNeeded(members []protocol.NodeMeta) {
 			olderAside++
 		}
 	}
-	if olderAside >= maxAside(active) {
-		ms.local.Aside.Store(false)
-		*self = ms.selfMeta()
-	}
+	return olderAside >= maxAside(active)
 }

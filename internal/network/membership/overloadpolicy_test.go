@@ -9,7 +9,6 @@ import (
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
-	"github.com/peercache/peercache/internal/state/local"
 )
 
 // A loadPhase is a period with constant scheduler lag.
@@ -91,12 +90,8 @@ func TestRecall(t *testing.T) {
 		return protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: ring.Active}, Aside: aside}
 	}
 	for self, staysAside := range map[uint64]bool{1: true, 3: false} {
-		ms := &Membership{local: new(local.Member)}
-		ms.local.Aside.Store(true)
 		members := []protocol.NodeMeta{member(self, true), member(2, true), member(4, false)}
-		ms.recallIfNeeded(members)
-		require.Equal(t, staysAside, members[0].Aside)
-		require.Equal(t, staysAside, ms.local.Aside.Load())
+		require.Equal(t, !staysAside, isRecalled(members))
 	}
 }
 

@@ -244,6 +244,13 @@ func (v *View) Active() (count int) {
 	return count
 }
 
+// ExpectsOwners reports whether a call whose key has no owner should wait for another view.
+// An excluded member counts, because it returns when no other member can own the shards.
+func (v *View) ExpectsOwners() bool {
+	isActive := func(m protocol.NodeMeta) bool { return m.State == ring.Active }
+	return len(v.Target.Members) > 0 || slices.ContainsFunc(v.Members, isActive)
+}
+
 // IsAside reports whether a member has stepped aside because it is overloaded.
 func (v *View) IsAside(incarnation uint64) bool {
 	i, ok := v.index(incarnation)

@@ -89,6 +89,8 @@ var overloadMutations = []mutation{
 	{name: "short: the digest covers the member", test: []string{"./internal/state/lease", "TestDigest"}, edits: []edit{
 		{"internal/state/cluster/view.go", "v.Digest ^= ring.Mix(^m.Incarnation)", ""},
 	}},
+	sourceRule("return: only successors copy old entries", "TestReturningMemberHidesOldEntries",
+		"internal/engine/repair/retained.go", "\tif s.Synced(shard) {", "\tif true {"),
 	{
 		name: "minority: a primary confirms the size before it commits",
 		test: []string{"./test", "TestCountNeverFallsWithMinClusterSize", "-test.count=3"},

@@ -705,8 +705,8 @@ var mainMutations = []mutation{
 	{name: "pause: a process pause is detected", plan: "pause", seeds: 40, edits: []edit{
 		{
 			"internal/base/clock/pause.go",
-			"if time.Duration(now-before) > p.limit {",
-			"if time.Duration(now-before) > p.limit*1000000 {",
+			"if p.gapUntil(now) > p.limit {",
+			"if p.gapUntil(now) > p.limit*1000000 {",
 		},
 	}},
 	{name: "pause: a resumed node serves no requests until it has rejoined", plan: "stop", seeds: 400, edits: []edit{
