@@ -110,7 +110,8 @@ func TestGracePeriod(t *testing.T) {
 			[]func(*Config){lag, func(c *Config) { c.IsGone = func(string) bool { return true } }}, 0,
 		},
 		"member keeps sending": {
-			[]func(*Config){func(c *Config) { c.IsSending = func(string, []byte) bool { return true } }}, 10 * time.Second,
+			[]func(*Config){func(c *Config) { c.IsSending = func(string, []byte) bool { return true } }},
+			10 * time.Second,
 		},
 		"member responded during the suspicion": {
 			[]func(*Config){func(c *Config) { c.SinceLastSeen = func(string) time.Duration { return time.Second } }},

@@ -675,7 +675,7 @@ var mainMutations = []mutation{
 	},
 	{name: "read: a syncing owner fetches the key from the other replicas", plan: "storm", seeds: 60, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "for !s.Synced(shard) {", "for shard < 0 {"},
-		{"internal/engine/repair/readrepair.go", "if s.Synced(ring.ShardOf(ns.Keyspace, key)) {", "if key != \"\" {"},
+		{"internal/engine/repair/readrepair.go", "if s.Synced(shard) {", "if key != \"\" {"},
 	}},
 	{name: "expiry: expiry is sent as the remaining TTL", plan: "storm", seeds: 40, edits: []edit{
 		{
