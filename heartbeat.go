@@ -195,6 +195,7 @@ func (n *node) onPause(d time.Duration, starved bool) {
 // WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
 // done, it reports the current state without blocking or contacting other
 // members. A later membership change can give a ready node more shards to sync.
+// An overloaded member stays ready while it gives up its shards and takes them back.
 func (n *Node) WaitReady(ctx context.Context) error { return n.WaitMembers(ctx, 0) }
 
 // WaitMembers is like [Node.WaitReady], but also waits until at least the given

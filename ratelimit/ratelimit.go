@@ -55,7 +55,7 @@
 // The limiter can admit more than limit calls in a period of one window:
 //
 //   - A period that spans two windows can have up to twice the limit.
-//   - Local decisions add up to limit calls per process and window to the calls that the shared
+//   - Local decisions add at most limit calls per process and window to the calls that the shared
 //     counter has admitted. A client that stays on one process can thus get twice the limit, and
 //     a client that reaches n processes can get n+1 times the limit. Each restart, and each node
 //     with [peercache.Config].Client set, counts as a process.
@@ -148,7 +148,7 @@ type localCounter struct {
 // MaxBytes. Beyond these sizes, counters and records are evicted.
 //
 // New reads MaxBytes only once. After [peercache.Node.SetMaxBytes], close the Limiter and call
-// New again to apply the new size. The shared counters stay as far as they fit. Call New on
+// New again to apply the new size. The shared counters are kept if they fit. Call New on
 // at least one member, because the size limit of a client does not apply to the members.
 //
 // New fails if node is nil, if limit is less than 1, if window is less than a millisecond, or

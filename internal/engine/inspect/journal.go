@@ -129,7 +129,7 @@ func (s *Inspector) RecordPause(d time.Duration) {
 	})
 }
 
-// RecordSlowHolder records that this node has stopped granting leases to a slow holder.
+// RecordSlowHolder records that this node has shortened the leases of a slow holder.
 func (s *Inspector) RecordSlowHolder(holder ring.Member) {
 	s.journal.addUnlessRecent(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Slow, Member: idOf(holder.Incarnation),

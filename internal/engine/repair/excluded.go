@@ -44,7 +44,8 @@ func (s *Shards) excludedSources(shard int) (sources []ring.Member) {
 
 // CopyFromExcluded fetches key from the excluded members that may have its only copy. It
 // must be called before this node answers the read repair of the member requester, and
-// reports whether the excluded members have responded.
+// reports whether all members that it asked have responded. A node that is returning, or
+// that has retained the shard, asks no member.
 func (s *Shards) CopyFromExcluded(ctx context.Context, ns *store.Namespace, key string, requester uint64) bool {
 	shard := ring.ShardOf(ns.Keyspace, key)
 	if s.local.View.Load().IsReturning(s.local.Incarnation) || s.IsRetained(shard) {

@@ -14,7 +14,8 @@ import (
 // replica of the shard. The data soon becomes outdated, because writes no
 // longer reach this node. The members that took over the shard can still copy
 // from it, since they have received all later writes. This node may reuse the
-// data only if it becomes a replica again shortly afterwards.
+// data only if it becomes a replica again shortly afterwards, or if it is returning from
+// an exclusion (retained.go).
 //
 // If the current replicas may lack some of the data, the orphan has a pending
 // handoff, and stays valid until one of the replicas has caught up. This

@@ -85,8 +85,10 @@ func (s *Shards) IsRetained(shard int) bool {
 	return ok
 }
 
-// verifyRetained ends the read repair of key, in which copies holds the results of members.
-// If the local entry is old and no successor has confirmed it, the entry is dropped.
+// verifyRetained ends the read repair of key, where copies[i] is the result from
+// members[i]. If the successors that answered have no entry, it drops a local entry at or
+// below their watermark. If no successor answered and the local entry is old, it drops
+// all old entries of the shard.
 func (s *Shards) verifyRetained(members []ring.Member, ns *store.Namespace, key string, copies []copyResult) {
 	shard := ring.ShardOf(ns.Keyspace, key)
 	r, ok := s.retainedState(shard)
@@ -115,7 +117,7 @@ func (s *Shards) verifyRetained(members []ring.Member, ns *store.Namespace, key 
 }
 
 // postponesSync reports whether a member must wait until this node has synced a shard,
-// because the shard is retained and the member is no successor. If this node itself waits
+// because the shard is retained and the member is not a successor. If this node itself waits
 // for the member and for no successor, the member gets no data instead. Two returning
 // members would otherwise wait for each other.
 func (s *Shards) postponesSync(member uint64, shard int) bool {

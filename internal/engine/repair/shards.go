@@ -208,7 +208,7 @@ func (v machineView) IsWriteReplica(id uint64, shard int) bool {
 }
 
 func (v machineView) AppendPossibleReplicas(list []uint64, shard int) []uint64 {
-	// Retained entries are stale without the writes of a successor, even an excluded one.
+	// Retained entries are stale without the writes of a successor, even if it is excluded.
 	list = append(list, v.retained[shard].successors...)
 	return v.view.AppendPossibleReplicas(list, shard)
 }

@@ -31,7 +31,7 @@ type Member struct {
 	New bool
 	// Aside is true if the member has given up its shards because it is overloaded.
 	Aside bool
-	// Excluded is true if the member has given up its shards for any reason.
+	// Excluded is true if the member has stepped aside or has a skewed clock.
 	Excluded bool
 }
 

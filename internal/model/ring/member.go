@@ -8,7 +8,7 @@ import (
 // A State is the lifecycle stage of a member.
 type State uint8
 
-// Member states, in lifecycle order.
+// Member states, in lifecycle order. A returning member goes from Active back to Joining.
 const (
 	// Joining members receive writes but do not serve reads yet.
 	Joining State = iota + 1

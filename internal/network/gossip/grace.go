@@ -56,7 +56,7 @@ const maxGraceTimeouts = 5
 // keepsSending reports whether a member that memberlist has declared dead at the given time
 // is still sending. Such a member is probably too overloaded to refute in time. It would
 // also be slow to learn of its removal, and would serve stale values meanwhile. It
-// therefore gets the time to give up its shards by itself.
+// therefore gets time to give up its shards by itself.
 func (g *Gossip) keepsSending(name string, declared time.Time) bool {
 	if !g.callbacks.Enter() {
 		return false

@@ -192,7 +192,7 @@ func (ms *Membership) Loads() map[uint64]protocol.MemberLoad {
 }
 
 // isSending implements [gossip.Config].IsSending. A member that has announced its lag may
-// be silent for longer. Any other member counts a longer gap as a pause, and rejoins.
+// be silent for longer. Any other member that exceeds its limit detects a pause, and rejoins.
 func (ms *Membership) isSending(name string, encodedMeta []byte) bool {
 	incarnation, _ := local.ParseIncarnation(name)
 	maxSilence := ms.local.Timeouts.Failure * 2 / 3

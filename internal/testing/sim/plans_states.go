@@ -23,7 +23,7 @@ func (g *generator) stepAside(nodes ...int) {
 }
 
 // A stateChange adds the steps that change the state of nodes[0]. The last step is an
-// Await, which takes about as long as the result.
+// Await, and the result is the expected duration of that step.
 type stateChange func(g *generator, nodes []int) time.Duration
 
 // transferTime is about how long a member takes to copy its share of the ballast.
