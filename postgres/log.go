@@ -50,9 +50,7 @@ func (q *logQueue) run(handler slog.Handler) {
 	for {
 		select {
 		case r := <-q.records:
-			if handler.Enabled(context.Background(), r.Level) {
-				_ = handler.Handle(context.Background(), r)
-			}
+			deliver(handler, r)
 			if len(q.records) == 0 && q.dropped.Load() > 0 {
 				q.Warn("log records dropped", "records", q.dropped.Swap(0))
 			}
@@ -61,6 +59,13 @@ func (q *logQueue) run(handler slog.Handler) {
 				return
 			}
 		}
+	}
+}
+
+func deliver(handler slog.Handler, r slog.Record) {
+	defer func() { _ = recover() }() // There is no other log to report a panic to.
+	if handler.Enabled(context.Background(), r.Level) {
+		_ = handler.Handle(context.Background(), r)
 	}
 }
 

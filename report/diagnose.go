@@ -573,6 +573,9 @@ func (dg *diagnosis) checkLeaseWaits() {
 		}
 	}
 	for _, m := range dg.cluster.Members {
+		if m.Overload == SteppedAside {
+			continue // Short waits are expected, and checkOverload reports the member.
+		}
 		if n := delays[m.ID]; n >= minDelays {
 			dg.add(Warning, m.ID,
 				fmt.Sprintf("%s delayed writes %d times in the last %.0f minutes", m.Name, n, delayWindow.Minutes()),

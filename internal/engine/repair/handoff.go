@@ -3,6 +3,7 @@ package repair
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -31,9 +32,9 @@ const handoffTimeout = 30 * time.Second
 //     shard.
 //  3. B expects A to take over the shard. Both report that they are synced, but
 //     neither has copied it.
-func (s *Shards) Handoff(ctx context.Context) error {
+func (s *Shards) Handoff(parent context.Context) error {
 	limit := handoffTimeout + peer.MaxTransferTime(int(s.store.Bytes()))
-	ctx, cancel := task.WithProgressTimeout(ctx, handoffTimeout, limit, s.outgoingProgress)
+	ctx, cancel := task.WithProgressTimeout(parent, handoffTimeout, limit, s.outgoingProgress)
 	defer cancel()
 	// takenOverAt is when all members first reported being synced, or 0 if they
 	// have not yet.
@@ -48,6 +49,9 @@ func (s *Shards) Handoff(ctx context.Context) error {
 		}
 		wg.Wait()
 		if err := errors.Join(errs...); err != nil {
+			if ctx.Err() != nil && parent.Err() == nil {
+				return fmt.Errorf("%w, because the transfers made too little progress", err)
+			}
 			return err
 		}
 		now := s.local.Clock.Elapsed()
