@@ -196,11 +196,9 @@ func (ms *Membership) Loads() map[uint64]protocol.MemberLoad {
 func (ms *Membership) isSending(name string, encodedMeta []byte) bool {
 	incarnation, _ := local.ParseIncarnation(name)
 	maxSilence := ms.local.Timeouts.Failure * 2 / 3
-	switch meta, _ := protocol.DecodeNodeMeta(incarnation, encodedMeta, peer.CheckDialable); {
-	case meta.Aside: // No failover waits for the member's removal.
-		maxSilence = ms.local.Timeouts.Failure * 2
-	case meta.Load.Overload != protocol.NotOverloaded:
-		maxSilence = ms.local.Timeouts.Failure * 5 / 4
+	meta, err := protocol.DecodeNodeMeta(incarnation, encodedMeta, peer.CheckDialable)
+	if err == nil && meta.Load.Overload != protocol.NotOverloaded {
+		maxSilence = ms.local.Timeouts.Failure * 5 / 4 // A dead member must still be removed in time.
 	}
 	return ms.peers.Inbound.SinceLastRead(incarnation) < maxSilence
 }
