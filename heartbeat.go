@@ -24,7 +24,9 @@ import (
 // All members should use the same values.
 //
 // A member that is overloaded but still responds is not removed. It gives up its
-// shards by itself until it has recovered; see [Stats].Overload.
+// shards by itself until it has recovered; see [Stats].Overload. A member that no
+// longer responds but keeps sending is removed up to five Timeouts later than a silent
+// member.
 type Heartbeat struct {
 	// Interval is the time between probes. Each probe goes to one other member.
 	// It must be between 10 ms and one minute. If zero, it is 200 ms.
