@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/engine/read"
 )
 
@@ -31,7 +32,7 @@ func TestNearValueCopiesLoadedValue(t *testing.T) {
 	defer wg.Wait()
 	wg.Go(func() { loaded.Memo[1] = 1 })
 	r := read.Result{Decoded: &loaded}
-	r.Entry.Value, r.Entry.CodecID, err = c.values.encode(&profile{Name: "Ada"})
+	r.Entry.Value, r.Entry.CodecID, err = c.values.encode(&profile{Name: "Ada"}, codec.Limit{})
 	require.NoError(t, err)
 	v, size, ok := c.nearValue(1, c.near.Generation(1), &loaded, &r)
 	require.True(t, ok)

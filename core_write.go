@@ -294,7 +294,10 @@ func (c *core) encode(v any, o *setOptions) (value []byte, codecID uint16, borro
 	if isBytes && c.values.codecID == codec.BytesID && !c.linear && !o.cond {
 		return *raw, codec.BytesID, true, nil
 	}
-	value, codecID, err = c.values.encode(v)
+	value, codecID, err = c.values.encode(v, codec.Limit{Bytes: c.n.memory.ValueLimit()})
+	if errors.Is(err, codec.ErrLimit) {
+		err = c.n.memory.ValueLimitError()
+	}
 	return value, codecID, false, err
 }
 

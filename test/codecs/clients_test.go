@@ -105,7 +105,7 @@ func TestOtherLibraryReadsTheEncoding(t *testing.T) {
 	require.NoError(t, err)
 	text, err := cbor.Diagnose(data)
 	require.NoError(t, err)
-	require.Equal(t, `{"Name": "Ada", "Count": -300, "Ratio": 0.5, "Empty": [], "Data": h'01', `+
+	require.Equal(t, `{"Name": "Ada", "Count": -300, "Unset": 0, "Ratio": 0.5, "Empty": [], "Data": h'01', `+
 		`"Any": 27(["int8", 1]), "Created": 1001({1: 1800000000, -9: 5, -10: "Europe/Berlin", -100: 3600}), `+
 		`"Pointer": 22098(null)}`, text)
 

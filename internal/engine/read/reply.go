@@ -35,8 +35,14 @@ func (rd *Reader) ownerReply(from uint64, ns *store.Namespace, g *protocol.Get, 
 // isLeasable reports whether r is an entry or a miss.
 func (r *Result) isLeasable() bool { return r.Err == nil && r.claim == nil && !r.unclaimed }
 
+// lacksEncoding reports whether r has a loaded value that was too large to be encoded.
+func (r *Result) lacksEncoding() bool { return r.Err == nil && r.fill != nil && r.fill.Withheld }
+
 // resultReply returns the reply to an OpGet whose result is r.
 func (rd *Reader) resultReply(r Result) mux.Reply {
+	if r.lacksEncoding() {
+		r = Result{Err: protocol.ErrUnsendable}
+	}
 	switch code := r.replyCode(); {
 	case code == protocol.ReplyEntry || code == protocol.ReplyLoaded:
 		return rd.entryReplyIn(make([]byte, 0, replyHeaderSize), code, &r.Entry, r.grant)

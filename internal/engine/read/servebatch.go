@@ -402,6 +402,8 @@ func (rd *Reader) encodeBatchReply(ns *store.Namespace, q *batchRequest, results
 		overBatch := !fitsInBatch(len(body), size) && (rd.isCached(r) || len(body)+size > limit)
 		overBudget := len(body)+size > budget && size > entryOverhead
 		switch {
+		case r.lacksEncoding():
+			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), protocol.ErrUnsendable)
 		case r.Err == nil && size-entryOverhead > limit:
 			err := fmt.Errorf("%w: loaded value of %d bytes exceeds the reply limit of %d",
 				protocol.ErrTooLarge, size-entryOverhead, limit)

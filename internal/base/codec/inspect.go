@@ -1,0 +1,143 @@
+package codec
+
+import (
+	"reflect"
+	"sync"
+)
+
+// An inspector walks the parts of a value that its marshal methods are likely to read, and
+// finds the values that must not be passed to these methods.
+type inspector struct {
+	// open has the level at which each reference was entered, or closed.
+	open map[reference]int
+	// isLinked is set if two pointers lead to one node of a list or tree. Storing the fields
+	// of such a container would break it.
+	isLinked bool
+}
+
+const closed = -1
+
+// inspect returns errCycle if a marshal method would overflow the stack, errGuarded if
+// it might read a shared object without its lock, and errClient if it might write
+// credentials.
+//
+// level counts the exported fields and the structs with marshal methods on the way to v. A
+// cycle within one level is harmless: it consists of the private links of a container, which
+// the container's methods know.
+func (in *inspector) inspect(v reflect.Value, r reach, level int) error {
+	switch v.Kind() {
+	case reflect.Interface:
+		return in.inspect(v.Elem(), r, level)
+	case reflect.Struct:
+		return in.inspectStruct(v, r, level)
+	case reflect.Array:
+		return in.inspectElements(v, r, level)
+	case reflect.Pointer, reflect.Map, reflect.Slice:
+		if !v.IsNil() {
+			return in.inspectReference(v, r, level)
+		}
+	}
+	return nil
+}
+
+func (in *inspector) inspectStruct(v reflect.Value, r reach, level int) error {
+	s := structOf(v.Type())
+	if s.isClient && !v.IsZero() {
+		return errClient
+	}
+	if s.hasLock && !s.isOpaque && r == shared {
+		return errGuarded
+	}
+	if s.hasMethods || !s.isOpaque {
+		level++
+	}
+	for _, f := range s.fields {
+		if !f.isMarshaled {
+			continue
+		}
+		fieldReach := r
+		if f.isPrivate {
+			fieldReach = max(r, private)
+		}
+		if err := in.inspect(v.Field(f.index), fieldReach, level); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (in *inspector) inspectReference(v reflect.Value, r reach, level int) error {
+	ref := referenceOf(v)
+	if entered, seen := in.open[ref]; seen {
+		if entered != closed && entered < level {
+			return errCycle
+		}
+		if v.Kind() == reflect.Pointer && v.Elem().Kind() == reflect.Struct && structOf(v.Type().Elem()).isNode {
+			in.isLinked = true
+		}
+		return nil
+	}
+	if in.open == nil {
+		in.open = make(map[reference]int)
+	}
+	in.open[ref] = level
+	defer func() { in.open[ref] = closed }()
+	if v.Kind() == reflect.Pointer {
+		return in.inspect(v.Elem(), r.elem(v.Type()), level)
+	}
+	return in.inspectElements(v, r.elem(v.Type()), level)
+}
+
+func (in *inspector) inspectElements(v reflect.Value, r reach, level int) error {
+	if elem := v.Type().Elem(); !hasElem(elem) && elem.Kind() != reflect.Struct && elem.Kind() != reflect.Interface {
+		return nil
+	}
+	for _, elem := range v.Seq2() {
+		if err := in.inspect(elem, r, level); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// A structInfo describes a struct type to the inspector and the comparer.
+type structInfo struct {
+	isTime, isOpaque, isClient, hasLock, hasMethods bool
+
+	isNode bool        // whether it has a private pointer to its own type
+	fields []fieldInfo // all fields that hold data, even if they are excluded
+}
+
+type fieldInfo struct {
+	index int
+	name  string
+
+	isExported, isPrivate, isExcluded bool
+
+	isMarshaled bool // whether marshal methods are likely to read it without a lock
+}
+
+var structInfos sync.Map // reflect.Type to *structInfo
+
+func structOf(t reflect.Type) *structInfo {
+	if s, ok := structInfos.Load(t); ok {
+		return s.(*structInfo)
+	}
+	s := &structInfo{isTime: isTime(t), isOpaque: isOpaque(t), hasLock: hasLock(t), hasMethods: hasMarshalMethods(t)}
+	s.isClient = !s.isOpaque && whyLive(t, public) == errClient
+	readsPrivate := s.isOpaque && !s.hasLock && !hasStandardInternals(t)
+	for f := range t.Fields() {
+		if isIgnored(t, f) && !isExcluded(f) {
+			continue
+		}
+		s.isNode = s.isNode || (isPrivate(f) && f.Type == reflect.PointerTo(t) && !s.hasMethods)
+		isInJSON := isVisible(f) && f.Tag.Get("json") != "-"
+		s.fields = append(s.fields, fieldInfo{
+			index: f.Index[0], name: f.Name,
+			isExported: f.IsExported(), isPrivate: isPrivate(f), isExcluded: isExcluded(f),
+			isMarshaled: isInJSON || (readsPrivate && !isExcluded(f) && !isHandle(f.Type)),
+		})
+	}
+	structInfos.Store(t, s)
+	return s
+}

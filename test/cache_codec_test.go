@@ -1,0 +1,129 @@
+package test
+
+import (
+	"context"
+	"reflect"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// repeatedRows returns 100 KB of data whose encoding takes 100 MB.
+func repeatedRows() []*row { return slices.Repeat([]*row{{strings.Repeat("x", 100_000)}}, 1000) }
+
+func TestEncodingStopsNearTheLimit(t *testing.T) {
+	long.Medium(t)
+	rows := repeatedRows()
+	cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[[]*row]{
+		Load: func(context.Context, string) ([]*row, error) { return rows, nil },
+	})
+	requireRows := func(got []*row, err error) {
+		require.NoError(t, err)
+		require.Len(t, got, len(rows))
+	}
+	load := func(context.Context) ([]*row, error) { return rows, nil }
+	for name, call := range map[string]func(){
+		"Set":       func() { require.ErrorIs(t, cache.Set(t.Context(), "k", rows), peercache.ErrTooLarge) },
+		"Get":       func() { requireRows(cache.Get(t.Context(), "k")) },
+		"GetOrLoad": func() { requireRows(cache.GetOrLoad(t.Context(), "k", load)) },
+	} {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		call()
+		runtime.ReadMemStats(&after)
+		allocated := (after.TotalAlloc - before.TotalAlloc) >> 20
+		t.Logf("%s allocates %d MiB", name, allocated)
+		require.Less(t, allocated, uint64(100), name)
+	}
+	stats := cache.Stats()
+	require.EqualValues(t, 2, stats.Loads)
+	require.EqualValues(t, 2, stats.LoadsTooLarge)
+	require.Zero(t, stats.EncodeErrors+stats.LoadErrors)
+	require.Len(t, peercache.Clone(rows[:300]), 300)
+}
+
+// Member 3 has no loader, so it delegates its loads.
+func TestValueWithoutEncodingIsReturnedEverywhere(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		value := row{strings.Repeat("x", 30<<20)}
+		opts := peercache.Options[row]{Load: func(context.Context, string) (row, error) {
+			time.Sleep(time.Millisecond)
+			return value, nil
+		}}
+		c := peercachetest.NewCluster(t, 4)
+		keys := append(clustertest.KeysOf(c, 2, 0, 1), clustertest.KeyOf(c, 3, 1))
+		for _, node := range c.Nodes[:3] {
+			cache := clustertest.NewCache(t, node, opts)
+			var wg sync.WaitGroup
+			for _, key := range slices.Repeat(keys, 3) {
+				wg.Go(func() {
+					got, err := cache.Get(t.Context(), key)
+					assert.NoError(t, err)
+					assert.True(t, got == value)
+				})
+			}
+			wg.Wait()
+			values, err := cache.GetMany(t.Context(), keys)
+			require.NoError(t, err)
+			for _, key := range keys {
+				require.True(t, values[key] == value)
+			}
+			require.Zero(t, cache.Stats().DecodeErrors)
+		}
+	})
+}
+
+func TestCallersShareTheLoadOfALargeStruct(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		value := row{strings.Repeat("x", 30<<20)}
+		cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[row]{})
+		var loads atomic.Int64
+		var wg sync.WaitGroup
+		for range 5 {
+			wg.Go(func() {
+				got, err := cache.GetOrLoad(t.Context(), "k", func(context.Context) (row, error) {
+					loads.Add(1)
+					time.Sleep(time.Millisecond)
+					return value, nil
+				})
+				assert.NoError(t, err)
+				assert.True(t, got == value)
+			})
+		}
+		wg.Wait()
+		require.EqualValues(t, 1, loads.Load())
+	})
+}
+
+func TestNearCopyIsChargedForDataBesideAMutex(t *testing.T) {
+	type sparse struct {
+		A, B, C, D string `json:",omitempty"`
+	}
+	type table struct {
+		sync.Mutex
+		Rows []sparse
+	}
+	for _, codec := range []peercache.Codec[*table]{nil, peercache.JSON[*table]()} {
+		node := clustertest.StartNode(t, peercache.Config{})
+		cache := clustertest.NewCache(t, node, peercache.Options[*table]{Codec: codec})
+		require.NoError(t, cache.Set(t.Context(), "k", &table{Rows: make([]sparse, 1000)}))
+		for range 10 {
+			require.NoError(t, clustertest.Err(cache.Get(t.Context(), "k")))
+		}
+		require.GreaterOrEqual(t, cache.Stats().NearBytes, int64(1000*reflect.TypeFor[sparse]().Size()))
+	}
+}
