@@ -8,7 +8,8 @@ import (
 // An inspector walks the parts of a value that its marshal methods are likely to read, and
 // finds the values that must not be passed to these methods.
 type inspector struct {
-	// open has the level at which each reference was entered, or closed.
+	// open maps each reference to the level at which its inspection began, or to the
+	// constant closed once that inspection has ended.
 	open map[reference]int
 	// isLinked is set if two pointers lead to one node of a list or tree. Storing the fields
 	// of such a container would break it.
@@ -21,9 +22,9 @@ const closed = -1
 // it might read a shared object without its lock, and errClient if it might write
 // credentials.
 //
-// level counts the exported fields and the structs with marshal methods on the way to v. A
-// cycle within one level is harmless: it consists of the private links of a container, which
-// the container's methods know.
+// level counts the structs on the way to v that have visible fields or marshal methods.
+// A cycle within one level is harmless: it consists of the private links of a
+// container, which the container's methods know.
 func (in *inspector) inspect(v reflect.Value, r reach, level int) error {
 	switch v.Kind() {
 	case reflect.Interface:
@@ -104,7 +105,7 @@ func (in *inspector) inspectElements(v reflect.Value, r reach, level int) error 
 type structInfo struct {
 	isTime, isOpaque, isClient, hasLock, hasMethods bool
 
-	isNode bool        // whether it has a private pointer to its own type
+	isNode bool        // whether it has a private pointer to its own type, and no marshal methods
 	fields []fieldInfo // all fields that hold data, even if they are excluded
 }
 

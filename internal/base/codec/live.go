@@ -61,7 +61,8 @@ func whyLive(t reflect.Type, r reach) error {
 }
 
 // whyFieldLive returns the reason why the field f must be zero, or nil.
-// locked says whether its struct, or a struct that embeds that struct, has a lock.
+// locked says whether the struct that declares f has a lock, or is unexported and
+// embedded in a locked struct.
 func whyFieldLive(f reflect.StructField, locked bool) error {
 	switch {
 	case f.Type == onceType:
@@ -91,8 +92,8 @@ func isLock(t reflect.Type) bool {
 	}
 	t = elemOrSelf(t)
 	isData := func(f reflect.StructField) bool { return f.Name != "_" && !isBasic(indirect(f.Type)) }
-	isWrapper := !hasField(t, isData) && hasField(t, func(f reflect.StructField) bool { return f.Name != "_" })
-	return isBasic(t) || isWrapper
+	wrapsLocks := !hasField(t, isData) && hasField(t, func(f reflect.StructField) bool { return f.Name != "_" })
+	return isBasic(t) || wrapsLocks
 }
 
 // hasLock reports whether t is a struct that has a lock, possibly in an embedded struct.
