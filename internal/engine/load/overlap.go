@@ -42,7 +42,8 @@ func (w *waiter) isTooOldLocked(f *flight) bool {
 	case policy.Intent == protocol.HaveFallback && w.lastFailureLocked(f.flightKey) == nil:
 		return false // Only a failure of the newest flight lets callers return their fallbacks.
 	}
-	return limit != 0 && w.began.Sub(f.calledAt) >= max(limit, minLoadAge)
+	ageOnArrival := w.began.Sub(f.calledAt) - w.req.Paced
+	return limit != 0 && ageOnArrival >= max(limit, minLoadAge)
 }
 
 // isHeldAsideLocked reports whether the claim on f belongs to another member that has
