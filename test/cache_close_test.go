@@ -258,23 +258,26 @@ func TestClosedCacheRejectsAllCalls(t *testing.T) {
 // limit on caches.
 func TestClosedCachesReleaseTheirNamespaces(t *testing.T) {
 	long.Scale(t)
-	n, err := peercache.Start(t.Context(), peercache.Config{MaxBytes: 4 << 20})
-	require.NoError(t, err)
-	defer n.Close()
-	before := n.Stats().Bytes
-	for i := range 20_000 {
-		c, err := peercache.New(n, fmt.Sprint("cache-", i), peercache.Options[int]{})
+	// The size of the latency histograms depends on the latencies, so the test needs virtual time.
+	clustertest.Bubble(t, func(t *testing.T) {
+		n, err := peercache.Start(t.Context(), peercache.Config{MaxBytes: 4 << 20})
 		require.NoError(t, err)
-		if i%100 == 0 {
-			for range 600 { // Use the cache enough that it allocates its counters.
-				require.NoError(t, c.Set(t.Context(), "a", i))
-				_, err := c.Get(t.Context(), "a")
-				require.NoError(t, err)
+		defer n.Close()
+		before := n.Stats().Bytes
+		for i := range 20_000 {
+			c, err := peercache.New(n, fmt.Sprint("cache-", i), peercache.Options[int]{})
+			require.NoError(t, err)
+			if i%100 == 0 {
+				for range 600 { // Use the cache enough that it allocates its counters.
+					require.NoError(t, c.Set(t.Context(), "a", i))
+					_, err := c.Get(t.Context(), "a")
+					require.NoError(t, err)
+				}
+				require.NoError(t, c.Delete(t.Context(), "a"))
 			}
-			require.NoError(t, c.Delete(t.Context(), "a"))
+			require.NoError(t, c.Close())
 		}
-		require.NoError(t, c.Close())
-	}
-	// 200 of the closed caches still hold a tombstone.
-	require.Less(t, n.Stats().Bytes, before+1<<20)
+		// 200 of the closed caches still hold a tombstone.
+		require.Less(t, n.Stats().Bytes, before+1<<20)
+	})
 }
