@@ -104,6 +104,7 @@ type reader struct {
 	data   []byte
 	pos    int
 	failed bool
+	inKey  bool // whether the current item is part of a map key
 	// budget is the number of elements that arrays and maps may still announce. Every
 	// element takes a byte, so the allocations for corrupt input are proportional to
 	// its length.

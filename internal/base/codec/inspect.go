@@ -11,9 +11,9 @@ type inspector struct {
 	// open maps each reference to the level at which its inspection began, or to the
 	// constant closed once that inspection has ended.
 	open map[reference]int
-	// isLinked is set if two pointers lead to one node of a list or tree. Storing the fields
-	// of such a container would break it.
-	isLinked bool
+	// linkedIn is the package of a list or tree node to which two pointers lead. Storing the
+	// fields of a container from that package would break its links.
+	linkedIn string
 }
 
 const closed = -1
@@ -53,14 +53,10 @@ func (in *inspector) inspectStruct(v reflect.Value, r reach, level int) error {
 		level++
 	}
 	for _, f := range s.fields {
-		if !f.isMarshaled {
+		if !f.isInspected {
 			continue
 		}
-		fieldReach := r
-		if f.isPrivate {
-			fieldReach = max(r, private)
-		}
-		if err := in.inspect(v.Field(f.index), fieldReach, level); err != nil {
+		if err := in.inspect(v.Field(f.index), max(r, f.reach), level); err != nil {
 			return err
 		}
 	}
@@ -74,7 +70,7 @@ func (in *inspector) inspectReference(v reflect.Value, r reach, level int) error
 			return errCycle
 		}
 		if v.Kind() == reflect.Pointer && v.Elem().Kind() == reflect.Struct && structOf(v.Type().Elem()).isNode {
-			in.isLinked = true
+			in.linkedIn = v.Type().Elem().PkgPath()
 		}
 		return nil
 	}
@@ -90,7 +86,7 @@ func (in *inspector) inspectReference(v reflect.Value, r reach, level int) error
 }
 
 func (in *inspector) inspectElements(v reflect.Value, r reach, level int) error {
-	if elem := v.Type().Elem(); !hasElem(elem) && elem.Kind() != reflect.Struct && elem.Kind() != reflect.Interface {
+	if isScalar(v.Type().Elem()) {
 		return nil
 	}
 	for _, elem := range v.Seq2() {
@@ -113,9 +109,12 @@ type fieldInfo struct {
 	index int
 	name  string
 
-	isExported, isPrivate, isExcluded bool
+	reach reach // within its struct
 
-	isMarshaled bool // whether marshal methods are likely to read it without a lock
+	isExported, isExcluded bool
+
+	isInspected bool // whether it has parts that marshal methods may read without a lock
+	mayBeLazy   bool // whether a sync.Once may compute it again after unmarshaling
 }
 
 var structInfos sync.Map // reflect.Type to *structInfo
@@ -126,6 +125,7 @@ func structOf(t reflect.Type) *structInfo {
 	}
 	s := &structInfo{isTime: isTime(t), isOpaque: isOpaque(t), hasLock: hasLock(t), hasMethods: hasMarshalMethods(t)}
 	s.isClient = !s.isOpaque && whyLive(t, public) == errClient
+	isLazy := s.isOpaque && s.hasMethods && hasField(t, func(f reflect.StructField) bool { return f.Type == onceType })
 	readsPrivate := s.isOpaque && !s.hasLock && !hasStandardInternals(t)
 	for f := range t.Fields() {
 		if isIgnored(t, f) && !isExcluded(f) {
@@ -133,12 +133,22 @@ func structOf(t reflect.Type) *structInfo {
 		}
 		s.isNode = s.isNode || (isPrivate(f) && f.Type == reflect.PointerTo(t) && !s.hasMethods)
 		isInJSON := isVisible(f) && f.Tag.Get("json") != "-"
+		isLink := s.hasMethods && !s.hasLock && isPrivate(f) && elemOrSelf(f.Type) == t
+		isReadPrivately := (readsPrivate || isLink) && !isExcluded(f) && !isHandle(f.Type)
 		s.fields = append(s.fields, fieldInfo{
 			index: f.Index[0], name: f.Name,
-			isExported: f.IsExported(), isPrivate: isPrivate(f), isExcluded: isExcluded(f),
-			isMarshaled: isInJSON || (readsPrivate && !isExcluded(f) && !isHandle(f.Type)),
+			isExported: f.IsExported(), reach: public.field(f), isExcluded: isExcluded(f),
+			isInspected: (isInJSON || isReadPrivately) && !isLeaf(elemOrSelf(f.Type)),
+			mayBeLazy:   isLazy && (f.Type == onceType || !isLock(f.Type)),
 		})
 	}
 	structInfos.Store(t, s)
 	return s
+}
+
+// isLeaf reports whether values of type t contain nothing to inspect.
+func isLeaf(t reflect.Type) bool { return isScalar(t) || (isOpaque(t) && hasStandardInternals(t)) }
+
+func isScalar(t reflect.Type) bool {
+	return !hasElem(t) && t.Kind() != reflect.Struct && t.Kind() != reflect.Interface
 }

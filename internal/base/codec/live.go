@@ -3,6 +3,7 @@ package codec
 import (
 	"errors"
 	"reflect"
+	"strings"
 	"sync"
 )
 
@@ -51,18 +52,24 @@ func isPrivate(f reflect.StructField) bool {
 // whyLive returns the reason why no field of the struct t may be read, or nil.
 func whyLive(t reflect.Type, r reach) error {
 	holdsClient := func(f reflect.StructField) bool { return !isExcluded(f) && isHTTPClient(indirect(f.Type)) }
+	sharesLock := func(f reflect.StructField) bool { return f.Type.Kind() == reflect.Pointer && isLock(f.Type) }
+	containsLock := func(f reflect.StructField) bool { return !isIgnored(t, f) && !isHandle(f.Type) && hasLock(f.Type) }
 	switch {
+	case isLock(t):
+		return nil
 	case hasField(t, holdsClient):
 		return errClient
-	case hasLock(t) && !isLock(t) && (r == shared || isOpaque(t)):
+	case hasLock(t) && (r == shared || isOpaque(t)),
+		r == shared && hasField(t, containsLock),
+		r == private && hasField(t, sharesLock):
 		return errGuarded
 	}
 	return nil
 }
 
 // whyFieldLive returns the reason why the field f must be zero, or nil.
-// locked says whether the struct that declares f has a lock, or is unexported and
-// embedded in a locked struct.
+// locked says whether the struct that declares f has a lock, or is embedded in a locked
+// struct of the same package.
 func whyFieldLive(f reflect.StructField, locked bool) error {
 	switch {
 	case f.Type == onceType:
@@ -142,13 +149,19 @@ func isConnection(t reflect.Type) bool {
 func isHTTPClient(t reflect.Type) bool { return t.PkgPath() == "net/http" && t.Name() == "Client" }
 
 // hidesBehindLock reports whether t has a lock and, at any depth, private data that marshal
-// methods usually lose: an empty interface, or an exported field that is tagged json:"-". No
-// round trip can show whether the methods of t keep that data; see comparer.
+// methods usually lose: an empty interface, times as map keys, an exported field that
+// is tagged json:"-", or a private field of a type argument. No round trip can show
+// whether the methods of t keep that data; see comparer.
 func hidesBehindLock(t reflect.Type) bool {
 	isData := func(f reflect.StructField) bool { return !isExcluded(f) && !isHandle(f.Type) }
 	isHidden := func(f reflect.StructField) bool { return isData(f) && f.IsExported() && f.Tag.Get("json") == "-" }
-	hides := func(t reflect.Type) bool {
-		return (t.Kind() == reflect.Interface && t.NumMethod() == 0) || hasField(t, isHidden)
+	hides := func(part reflect.Type) bool {
+		isAny := part.Kind() == reflect.Interface && part.NumMethod() == 0
+		isArgument := part.Name() != "" && strings.Contains(t.Name(), part.PkgPath()+"."+part.Name())
+		hasPrivate := hasField(part, func(f reflect.StructField) bool { return isPrivate(f) && isData(f) })
+		hasTimeKeys := part.Kind() == reflect.Map && isTime(part.Key())
+		return isAny || hasTimeKeys || hasField(part, isHidden) ||
+			(isArgument && hasPrivate && !hasMarshalMethods(part))
 	}
 	return hasLock(t) && hasField(t, func(f reflect.StructField) bool {
 		return !f.IsExported() && isData(f) && reaches(f.Type, isData, hides)

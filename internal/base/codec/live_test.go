@@ -1,14 +1,18 @@
 package codec
 
 import (
+	"bytes"
 	"database/sql"
 	"encoding/json"
 	"hash/maphash"
 	"net/http"
 	"net/netip"
 	"net/url"
+	"reflect"
+	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -68,6 +72,15 @@ func TestGuardedMapIsNotRead(t *testing.T) {
 	requireLive(t, &guardedBy[[4]sync.Mutex]{names: s.Names}, errGuarded)
 	requireLive(t, &guardedBy[withMutex]{names: s.Names}, errGuarded)
 	requireLive(t, &guardedBy[chan int]{names: s.Names, lock: make(chan int)}, errNotData)
+
+	type view struct {
+		Names map[int]int
+		mu    *sync.Mutex
+	}
+	requireLive(t, row[view]{1, view{s.Names, &s.mu}}, errGuarded)
+	requireLive(t, row[*guardedBy[embedsMutex]]{1, &guardedBy[embedsMutex]{names: s.Names}}, errGuarded)
+	requireLive(t, asText[*service]{s}, errGuarded)
+	requireLive(t, &locked[*service]{data: s}, errGuarded)
 
 	type inheritsLock struct {
 		embedsMutex
@@ -215,4 +228,70 @@ func TestDecodingErrorsQuoteNoMapKey(t *testing.T) {
 	check(convert[wrapper[map[int]int]](t, wrapper[map[string]int]{data: m}))
 	check(convert[wrapper[map[netip.Addr]int]](t, wrapper[map[string]int]{data: m}))
 	check(JSON[map[netip.Addr]int]{}.Decode([]byte(`{"secret":1}`)))
+}
+
+// An asText passes its data to encoding/json from its text methods.
+type asText[T any] struct{ data T }
+
+func (a asText[T]) MarshalText() ([]byte, error)     { return json.Marshal(a.data) }
+func (a *asText[T]) UnmarshalText(text []byte) error { return json.Unmarshal(text, &a.data) }
+
+func TestCycleThroughTextMethods(t *testing.T) {
+	type node struct{ Next asText[*node] }
+	n := new(node)
+	n.Next.data = n
+	requireLive(t, n, errCycle)
+}
+
+// A locked takes its lock in MarshalJSON.
+type locked[T any] struct {
+	mu   sync.Mutex
+	data T
+}
+
+func (l *locked[T]) UnmarshalJSON(data []byte) error { return json.Unmarshal(data, &l.data) }
+func (l *locked[T]) MarshalJSON() ([]byte, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return json.Marshal(l.data)
+}
+
+func TestLockHidesNoChange(t *testing.T) {
+	type inner struct {
+		sync.Mutex
+		Any any
+	}
+	roundTrip(t, &row[asText[any]]{1, asText[any]{1}})
+	requireLive(t, asText[*inner]{&inner{Any: 1}}, errGuarded)
+	requireLive(t, &locked[map[time.Time]int]{data: map[time.Time]int{}}, errGuarded)
+	roundTrip(t, &locked[[]hidden]{data: []hidden{{1}}})
+	requireLive(t, &locked[[]halfSeen]{data: []halfSeen{{1, 2}}}, errGuarded)
+}
+
+// A lazy computes its length on first use.
+type lazy struct {
+	text   string
+	once   sync.Once
+	length int
+}
+
+func (l *lazy) MarshalText() ([]byte, error) { return []byte(l.text), nil }
+func (l *lazy) UnmarshalText(text []byte) error {
+	l.text = string(text)
+	return nil
+}
+
+func TestLazyValueIsStoredByItsMethods(t *testing.T) {
+	l := &lazy{text: "a"}
+	l.once.Do(func() { l.length++ })
+	require.Equal(t, &lazy{text: "a"}, requireAccepted(t, l))
+}
+
+func TestLocalKeyFromAnotherZone(t *testing.T) {
+	at := time.Unix(1e9, 0)
+	key := appendTime(nil, at.In(time.FixedZone("Local", 1234)))
+	key = bytes.Replace(key, appendInt(nil, keyFixedZone), appendInt(nil, keyZone), 1)
+	var m map[time.Time]int
+	require.NoError(t, layoutOf(reflect.TypeOf(m)).decode(slices.Concat([]byte{majorMap | 1}, key, []byte{7}), &m))
+	require.Equal(t, 7, m[at])
 }

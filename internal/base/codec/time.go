@@ -75,6 +75,9 @@ func (r *reader) time() time.Time {
 	case 0:
 		return t
 	case keyZone:
+		if zone == "Local" && r.inKey {
+			return t.Local() // No lookup would find a key in another location.
+		}
 		// This machine may have another local zone, other rules, or no zone database.
 		// The time then keeps only its offset.
 		inZone := t.In(loadLocation(zone))
