@@ -431,7 +431,7 @@ func ExampleCache_DeleteTag() {
 	fmt.Println(orders.GetMany(ctx, []string{"1", "2", "3"}))
 
 	addressOf["ada"] = "Paris" // Update the database first.
-	if err := orders.DeleteTag(ctx, "customer:ada"); err != nil {
+	if err := orders.DeleteTag(context.WithoutCancel(ctx), "customer:ada"); err != nil {
 		log.Fatal(err)
 	}
 	fmt.Println(orders.LookupMany(ctx, []string{"1", "2", "3"}))

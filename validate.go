@@ -37,9 +37,12 @@ func (f *problemList) Between(field string, v, lowest, limit int64) {
 // Negative records a problem if v is negative.
 func (f *problemList) Negative(field string, v int64) { f.If(v < 0, field, "%d is negative", v) }
 
-// NegativeDuration records a problem if d is negative.
-func (f *problemList) NegativeDuration(field string, d time.Duration) {
+// Duration records a problem if d is negative, or so short that its unit is probably
+// missing, as in "TTL: 300".
+func (f *problemList) Duration(field string, d time.Duration) {
 	f.If(d < 0, field, "%v is negative", d)
+	f.If(d > 0 && d < time.Millisecond,
+		field, "%v is less than 1ms; the unit is probably missing, as in %d * time.Second", d, int64(d))
 }
 
 // Listen records a problem if addr is not a valid TCP listen address.
@@ -129,14 +132,15 @@ func (f *problemList) Snapshots(dir string, every time.Duration, client bool) {
 // It returns a *ConfigError that lists every problem.
 func validateOptions(o *Options[any], n *node) error {
 	var f problemList
-	f.NegativeDuration("LoadTimeout", o.LoadTimeout)
-	f.NegativeDuration("TTL", o.TTL)
-	f.NegativeDuration("NegativeTTL", o.NegativeTTL)
-	f.NegativeDuration("NearTTL", o.NearTTL)
+	f.Duration("LoadTimeout", o.LoadTimeout)
+	f.Duration("TTL", o.TTL)
+	f.Duration("NegativeTTL", o.NegativeTTL)
+	f.Duration("NearTTL", o.NearTTL)
 	f.Negative("MaxBytes", o.MaxBytes)
 	f.Negative("MinBytes", o.MinBytes)
 	f.If(o.MaxBytes > 0 && o.MinBytes > o.MaxBytes, "MinBytes", "%d exceeds MaxBytes (%d)", o.MinBytes, o.MaxBytes)
-	f.If(o.IdleTTL != 0 && o.IdleTTL < time.Second, "IdleTTL", "%v is less than a second", o.IdleTTL)
+	f.Duration("IdleTTL", o.IdleTTL)
+	f.If(o.IdleTTL >= time.Millisecond && o.IdleTTL < time.Second, "IdleTTL", "%v is less than a second", o.IdleTTL)
 	f.Negative("MaxLoads", int64(o.MaxLoads))
 	f.Negative("LoadManyMax", int64(o.LoadManyMax))
 	f.If(o.LoadManyMax > 0 && o.LoadMany == nil, "LoadManyMax", "%d requires LoadMany", o.LoadManyMax)
@@ -168,7 +172,7 @@ func checkFreshness(o *Options[any], f *problemList) {
 		{"RefreshAfter", o.RefreshAfter}, {"StaleIfError", o.StaleIfError}, {"StaleTimeout", o.StaleTimeout},
 		{"ErrorBackoff", o.ErrorBackoff}, {"SourceLag", o.SourceLag},
 	} {
-		f.NegativeDuration(field.name, field.value)
+		f.Duration(field.name, field.value)
 		f.If(field.value > protocol.MaxTTL, field.name, "%v is more than 100 years", field.value)
 		f.If(field.value > 0 && o.Consistency == Linearizable, field.name, notLinearizable)
 	}

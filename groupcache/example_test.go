@@ -74,7 +74,7 @@ func ExampleHTTPPool() {
 	self := "http://" + listener.Addr().String()
 	pool := groupcache.NewHTTPPoolOpts(self, nil)
 	// Require peers to authenticate. The original cannot do this.
-	pool.Configure(func(c *peercache.Config) { c.Secret = os.Getenv("CACHE_SECRET") })
+	pool.Configure(func(c *peercache.Config) { c.Secret = os.Getenv("PEERCACHE_SECRET") })
 	// Keep serving old processes, which cannot authenticate, during the deploy.
 	pool.AllowOld = true
 	// A real program lists the URLs of all its peers here.

@@ -31,9 +31,15 @@ type Difference struct {
 // A Given is one value of a cache option, together with the members that are
 // configured with that value.
 type Given struct {
-	Value   string   `json:"value"`   // option value, formatted as text
+	Value   string   `json:"value"`   // option value, formatted as text, or "unset"
 	Members []string `json:"members"` // IDs of the members that use this value
 }
+
+// lifetimeOptions lists the options that count as different if only some members set them.
+// The lifetime of a value would then depend on the member that has stored it.
+var lifetimeOptions = []string{"TTL", "IdleTTL", "NegativeTTL", "StaleIfError", "SourceLag"}
+
+const unset = "unset"
 
 // Sum aggregates the members' cache statistics and returns one Total per cache,
 // sorted by name. Members that did not respond are skipped.
@@ -58,6 +64,11 @@ func Sum(members []Member) []Total {
 			t.Members++
 			for option, value := range c.Options {
 				options[c.Name][option] = addValue(options[c.Name][option], value, m.ID)
+			}
+			for _, option := range lifetimeOptions {
+				if _, isSet := c.Options[option]; !isSet {
+					options[c.Name][option] = addValue(options[c.Name][option], unset, m.ID)
+				}
 			}
 		}
 	}
@@ -87,7 +98,7 @@ func addValue(given []Given, value, member string) []Given {
 }
 
 // mergeOptions sets each option in t.Options to the value that is most common
-// among the members. Options that differ between members are recorded in
+// among the members that set it. Options that differ between members are recorded in
 // t.Mismatches.
 func (t *Total) mergeOptions(options map[string][]Given) {
 	if t.Members == 0 {
@@ -96,7 +107,9 @@ func (t *Total) mergeOptions(options map[string][]Given) {
 	t.Options = make(map[string]string, len(options))
 	for option, given := range options {
 		slices.SortStableFunc(given, func(a, b Given) int { return len(b.Members) - len(a.Members) })
-		t.Options[option] = given[0].Value
+		if i := slices.IndexFunc(given, func(g Given) bool { return g.Value != unset }); i >= 0 {
+			t.Options[option] = given[i].Value
+		}
 		if len(given) > 1 {
 			t.Mismatches = append(t.Mismatches, Difference{option, given})
 		}

@@ -8,8 +8,11 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"reflect"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -21,6 +24,8 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/report"
+	"github.com/peercache/peercache/status"
 )
 
 func TestConfigErrorListsAllProblems(t *testing.T) {
@@ -391,5 +396,90 @@ func TestReconfigurationDoesNotBlock(t *testing.T) {
 		n.Rediscover()
 		n.Stats()
 		require.Zero(t, time.Since(start))
+	})
+}
+
+func TestForgottenJoinWarnsOnce(t *testing.T) {
+	for name, tc := range map[string]struct {
+		members, warnings int
+		hasSeeds          bool
+	}{
+		"alone":               {members: 1, warnings: 1},
+		"contacted by a peer": {members: 2},
+		"lists itself":        {members: 1, hasSeeds: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				var logs clustertest.LogRecorder
+				peercachetest.NewCluster(t, tc.members, func(i int, cfg *peercache.Config) {
+					cfg.Secret = "sixteen bytes at"
+					cfg.Logger = logs.Logger()
+					if i == 0 && !tc.hasSeeds {
+						cfg.Join = nil
+					}
+				})
+				time.Sleep(2 * time.Minute)
+				require.Len(t, logs.Matching("has no seeds"), tc.warnings)
+			})
+		})
+	}
+}
+
+func TestListInOneJoinAddress(t *testing.T) {
+	for list, remedy := range map[string]string{
+		"a:7600,b:7600":                      "strings.Split",
+		"a,b:7600":                           "strings.Split",
+		strings.Repeat("10.0.0.1:7600,", 50): "strings.Split",
+		"a:7600 b:7600":                      "strings.Fields",
+	} {
+		_, err := peercache.Start(t.Context(), peercache.Config{Client: true, Join: []string{list}})
+		require.ErrorContains(t, err, remedy)
+	}
+}
+
+func TestDurationWithoutUnit(t *testing.T) {
+	node := clustertest.StartNode(t, peercache.Config{})
+	for field := range reflect.TypeFor[peercache.Options[string]]().Fields() {
+		if field.Type != reflect.TypeFor[time.Duration]() {
+			continue
+		}
+		var opts peercache.Options[string]
+		reflect.ValueOf(&opts).Elem().FieldByIndex(field.Index).SetInt(300)
+		_, err := peercache.New(node, "c", opts)
+		require.ErrorContains(t, err, field.Name+": 300ns is less than 1ms")
+		require.ErrorContains(t, err, "300 * time.Second")
+	}
+	cache := clustertest.NewCache(t, node, peercache.Options[string]{TTL: time.Millisecond})
+	require.NoError(t, cache.Set(t.Context(), "k", "v", peercache.WithTTL(300)))
+}
+
+func TestStartCopiesEvents(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		var sets atomic.Int64
+		events := &peercache.Events{Key: peercache.KeyEvents{Set: func(peercache.KeyEvent) { sets.Add(1) }}}
+		node := clustertest.StartNode(t, peercache.Config{Events: events})
+		*events = peercache.Events{}
+		require.NoError(t, clustertest.NewCache(t, node, peercache.Options[string]{}).Set(t.Context(), "k", "v"))
+		time.Sleep(time.Second)
+		require.EqualValues(t, 1, sets.Load())
+	})
+}
+
+func TestStatusPageMarksTTLOnSomeMembers(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		for i, ttl := range []time.Duration{0, 0, time.Minute} {
+			clustertest.NewCache(t, c.Nodes[i], peercache.Options[string]{TTL: ttl})
+		}
+		total := c.Nodes[0].Report(t.Context(), report.Options{}).Caches[0]
+		require.Len(t, total.Mismatches, 1)
+		require.Equal(t, "1m0s", total.Options["TTL"])
+		require.NotContains(t, total.Options, "IdleTTL")
+
+		page := httptest.NewRecorder()
+		request := httptest.NewRequest(http.MethodGet, "/", nil)
+		request.Header.Set("Accept", "text/html")
+		status.Handler(c.Nodes[0], status.Options{}).ServeHTTP(page, request)
+		require.Contains(t, page.Body.String(), "TTL differs: unset on")
 	})
 }

@@ -132,7 +132,7 @@ func testExampleProgram(t *testing.T, cp *controlPlane, spec podSpec) {
 	program := filepath.Join(t.TempDir(), "httpservice")
 	out, err := exec.Command("go", "build", "-o", program, "../../examples/httpservice").CombinedOutput()
 	require.NoError(t, err, "%s", out)
-	t.Setenv("CACHE_SECRET", "from the manifest's secretKeyRef")
+	t.Setenv("PEERCACHE_SECRET", "from the manifest's secretKeyRef")
 	for family, ip := range hostIPs(t) {
 		t.Log("example program on", ip)
 		// The manifest's Service would have the family of the cluster's pods.

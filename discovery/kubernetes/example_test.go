@@ -13,7 +13,7 @@ import (
 // This program discovers its peers through the Service "cache" in Kubernetes,
 // and runs as a single node elsewhere.
 func ExampleWatch() {
-	cfg := peercache.Config{Listen: ":7600", Secret: os.Getenv("CACHE_SECRET")}
+	cfg := peercache.Config{Listen: ":7600", Secret: os.Getenv("PEERCACHE_SECRET")}
 	pods, err := kubernetes.Watch(kubernetes.Config{Service: "cache"})
 	switch {
 	case err == nil:

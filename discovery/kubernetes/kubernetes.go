@@ -10,7 +10,7 @@
 //	node, err := peercache.Start(ctx, peercache.Config{
 //		Listen:   ":7600",
 //		Discover: pods.Discover,
-//		Secret:   os.Getenv("CACHE_SECRET"),
+//		Secret:   os.Getenv("PEERCACHE_SECRET"),
 //	})
 //
 // The program must run in a pod whose service account has this RBAC rule in the

@@ -2,7 +2,7 @@
 // is mounted on the service's own HTTP server, so it needs no extra port.
 //
 //	go build -o service ./examples/httpservice
-//	export CACHE_SECRET=$(openssl rand -hex 32)
+//	export PEERCACHE_SECRET=$(openssl rand -hex 32)
 //	./service -listen localhost:8080 &
 //	./service -listen localhost:8081 -join localhost:8080 &
 //	curl -X PUT -d '{"name": "Ada"}' localhost:8080/users/42
@@ -14,7 +14,7 @@
 // database. The database is a directory of files with an artificial delay.
 //
 // Any client that can reach the service's port can also reach the cache, so
-// the service does not start without CACHE_SECRET. Give every instance the same
+// the service does not start without PEERCACHE_SECRET. Give every instance the same
 // secret.
 //
 // In Kubernetes, use -kubernetes-service instead of -join, as
@@ -86,7 +86,7 @@ func run(ctx context.Context, opts options, db database) error {
 	cfg := peercache.Config{
 		// Peers connect to the service's own HTTP address.
 		Advertise: cmp.Or(opts.advertise, listener.Addr().String()),
-		Secret:    os.Getenv("CACHE_SECRET"),
+		Secret:    os.Getenv("PEERCACHE_SECRET"),
 		Zone:      opts.zone,
 	}
 	if opts.join != "" {
@@ -170,9 +170,9 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) {
 	id := r.PathValue("id")
 	err := s.db.save(id, user)
 	if err == nil {
-		// Invalidate the cache after updating the database. Once Delete
-		// returns, no instance serves the old user.
-		err = s.users.Delete(r.Context(), id)
+		// Invalidate the cache after updating the database, even if the client has hung up.
+		// Once Delete returns, no instance serves the old user.
+		err = s.users.Delete(context.WithoutCancel(r.Context()), id)
 	}
 	// During shutdown err is ErrClosed, and the client should retry on another
 	// instance.

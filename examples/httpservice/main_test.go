@@ -49,9 +49,9 @@ func call(method, addr, id, body string) (respBody string, status int, from stri
 
 func TestService(t *testing.T) {
 	db := database(t.TempDir())
-	t.Setenv("CACHE_SECRET", "")
+	t.Setenv("PEERCACHE_SECRET", "")
 	require.ErrorContains(t, run(t.Context(), options{listen: "127.0.0.1:0"}, db), "Secret: not set")
-	t.Setenv("CACHE_SECRET", rand.Text())
+	t.Setenv("PEERCACHE_SECRET", rand.Text())
 	first, stopFirst := start(t, "", db)
 	second, stopSecond := start(t, first, db)
 	_, status, _ := call("PUT", first, "42", `{"name": "Ada"}`)

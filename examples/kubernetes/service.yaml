@@ -94,7 +94,7 @@ spec:
           valueFrom:
             fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
         # The secret authenticates the pods to each other. The program does not start without it.
-        - name: CACHE_SECRET
+        - name: PEERCACHE_SECRET
           valueFrom:
             secretKeyRef: {name: users-cache, key: secret}
         # GOMEMLIMIT covers the program and the near caches, but not the stored entries, which are

@@ -52,7 +52,7 @@ func main() {
 		err = runDemo(ctx)
 	} else {
 		err = serve(ctx, *web, *file, peercache.Config{
-			Listen: *listen, Join: strings.Fields(*join), Secret: os.Getenv("CACHE_SECRET"),
+			Listen: *listen, Join: strings.Fields(*join), Secret: os.Getenv("PEERCACHE_SECRET"),
 			Consensus: consensus.New(consensus.Options{}), // The default MinMembers suits three processes.
 			Logger:    slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 		})

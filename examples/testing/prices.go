@@ -38,5 +38,6 @@ func (p *Prices) Of(ctx context.Context, product string) (int, error) {
 // Changed invalidates the cached price of a product. Call it after the price
 // changes in the source.
 func (p *Prices) Changed(ctx context.Context, product string) error {
-	return p.cache.Delete(ctx, product)
+	// The price has changed, so invalidate it even if the caller has gone away.
+	return p.cache.Delete(context.WithoutCancel(ctx), product)
 }

@@ -2,7 +2,6 @@ package process
 
 import (
 	"bytes"
-	"fmt"
 	"io"
 	"net/http"
 	"os"
@@ -10,7 +9,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -44,14 +42,6 @@ func followTutorial(t *testing.T, program []byte) {
 	out, err := exec.Command("go", "build", "-o", users, source).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 
-	var processes []*exec.Cmd
-	for _, number := range []string{"1", "2"} {
-		p := exec.Command(users, number)
-		require.NoError(t, p.Start())
-		defer p.Wait()
-		defer p.Process.Kill()
-		processes = append(processes, p)
-	}
 	// request returns the body of the response, or the text of the error.
 	request := func(method, url string) string {
 		req, err := http.NewRequest(method, "http://127.0.0.1:"+url, nil)
@@ -64,12 +54,16 @@ func followTutorial(t *testing.T, program []byte) {
 		body, _ := io.ReadAll(resp.Body)
 		return string(body)
 	}
-	id := 100
-	require.Eventually(t, func() bool {
-		id++
-		request("GET", fmt.Sprint("8601/", id))
-		return strings.Contains(request("GET", fmt.Sprint("8602/", id)), "from: cache")
-	}, 20*time.Second, 20*time.Millisecond, "the processes did not form a cluster")
+	var processes []*exec.Cmd
+	for _, number := range []string{"1", "2"} {
+		p := exec.Command(users, number)
+		require.NoError(t, p.Start())
+		defer p.Wait()
+		defer p.Process.Kill()
+		processes = append(processes, p)
+		isReady := func() bool { return request("GET", "860"+number+"/ready") == "ready\n" }
+		require.Eventually(t, isReady, 20*time.Second, 20*time.Millisecond)
+	}
 
 	require.Contains(t, request("GET", "8601/0"), "404 page not found")
 	require.Contains(t, request("GET", "8602/0"), "404 page not found")

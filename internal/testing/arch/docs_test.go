@@ -131,7 +131,7 @@ func TestReadmeProgramRunsTwice(t *testing.T) {
 	out, err := exec.Command("go", "build", "-o", program, source).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 
-	commands := regexp.MustCompile(`(?m)^(CACHE_.*) go run \.$`).FindAllStringSubmatch(string(readme), -1)
+	commands := regexp.MustCompile(`(?m)^(PEERCACHE_.*) go run \.$`).FindAllStringSubmatch(string(readme), -1)
 	require.Len(t, commands, 2)
 	addrs := strings.NewReplacer("127.0.0.1:7601", loopback.Addr(t), "127.0.0.1:7602", loopback.Addr(t))
 	for i, want := range [][]string{{"querying the database", "Ada"}, {"Ada"}} {
