@@ -43,6 +43,8 @@ func requireProblems(t *testing.T, err error, problems ...string) (e *SetupError
 func TestInvalidArguments(t *testing.T) {
 	_, err := Follow(t.Context(), nil, Config{ConnString: "?", Name: "Name", MaxLag: -1})
 	requireProblems(t, err, "node is nil", "no rules", "Config.ConnString", "Config.Name", "Config.MaxLag")
+	_, err = Follow(t.Context(), nil, Config{MaxLag: 30})
+	require.ErrorContains(t, err, "time.Second is probably missing")
 
 	node := startNode(t, peercache.Config{})
 	c, foreign := newCache(t, node, "orders"), newCache(t, startNode(t, peercache.Config{}), "orders")
