@@ -108,8 +108,10 @@ type shardsByTarget = []cluster.Batch[cluster.ReplicationTarget, int]
 func (r *Replicator) groupShardsByTarget(shards []int, sent sentSet) shardsByTarget {
 	var groups cluster.Batches[cluster.ReplicationTarget, int]
 	v, now := r.local.View.Load(), r.local.Clock.Now()
+	var targets []cluster.ReplicationTarget
 	for _, shard := range shards {
-		for _, to := range v.AppendReplicationTargets(nil, shard, now) {
+		targets = v.AppendReplicationTargets(targets[:0], shard, now)
+		for _, to := range targets {
 			if to.Incarnation == r.local.Incarnation || !sent.needs(to, shard) {
 				continue
 			}

@@ -376,8 +376,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/replication/watermark.go",
-				"for _, to := range v.AppendReplicationTargets(nil, shard, now) {",
-				"_ = now\n\t\tfor _, to := range cluster.ReplicationTargets(v.WriteReplicas(shard)) {",
+				"for _, to := range targets {",
+				"for _, to := range targets[:len(v.WriteReplicas(shard))] {",
 			},
 		},
 	},
