@@ -3,7 +3,9 @@ package front_test
 import (
 	"bytes"
 	"fmt"
+	"io"
 	"log/slog"
+	"runtime"
 	"strconv"
 	"strings"
 	"sync"
@@ -79,6 +81,35 @@ func TestDatabasesAndScriptsAreShared(t *testing.T) {
 		requireReply(t, second, ":5", "DBSIZE")
 		requireReply(t, dial(t, c, 2), "+OK", "FLUSHALL")
 		requireReply(t, second, ":0", "DBSIZE")
+	})
+}
+
+func TestRepeatedFlushAllocatesLittle(t *testing.T) {
+	long.Medium(t)
+	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
+		// In a new cluster, a Clear also goes to the previous owners of each shard.
+		for _, age := range []time.Duration{0, 30 * time.Second} {
+			time.Sleep(age)
+			for _, flush := range []struct {
+				request, reply string
+				maxBytes       uint64
+			}{
+				{"FLUSHALL", "+OK", 20 << 20},
+				{"FLUSHDB", "+OK", 2 << 20},
+				{"SCRIPT FLUSH", "+OK", 2 << 20},
+				{"flush_all", "OK", 2 << 20},
+			} {
+				conn := dial(t, c, 0)
+				requireReply(t, conn, flush.reply, "%s", flush.request)
+				synctest.Wait()
+				var before, after runtime.MemStats
+				runtime.ReadMemStats(&before)
+				requireReply(t, conn, flush.reply, "%s", flush.request)
+				runtime.ReadMemStats(&after)
+				allocated := after.TotalAlloc - before.TotalAlloc
+				require.LessOrEqual(t, allocated, flush.maxBytes, "%s after %v", flush.request, age)
+			}
+		}
 	})
 }
 
@@ -311,6 +342,49 @@ func TestInfoCountsKeysOfCluster(t *testing.T) {
 		reply, err := conn.roundTrip(9, "INFO memory keyspace")
 		require.NoError(t, err)
 		require.Regexp(t, `maxmemory:[1-9].*db0:keys=4,expires=1,avg_ttl=[1-9].*db3:keys=1,expires=0,`, reply)
+	})
+}
+
+// readInfo returns the reply to an INFO command.
+func readInfo(t *testing.T, conn *client) string {
+	t.Helper()
+	header, err := conn.roundTrip(1, "INFO")
+	require.NoError(t, err)
+	size, err := strconv.Atoi(strings.TrimPrefix(header, "$"))
+	require.NoError(t, err)
+	text := make([]byte, size+len("\r\n"))
+	_, err = io.ReadFull(conn.lines, text)
+	require.NoError(t, err)
+	return string(text)
+}
+
+// TestInfoHasColumnsOfStat checks the fields that "redis-cli --stat" prints.
+func TestInfoHasColumnsOfStat(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		startFronts(t, c)
+		conn := dial(t, c, 0)
+		words := []string{"MSET"}
+		for key := range 3000 { // enough keys for the count to be reused
+			words = append(words, strconv.Itoa(key), "v")
+		}
+		requireReply(t, conn, "+OK", "%s", encode(words...))
+		info := readInfo(t, conn)
+		for _, field := range []string{
+			`db0:keys=3000,.*`,
+			`used_memory:[1-9]\d*`,
+			`connected_clients:1`,
+			`blocked_clients:0`,
+			`total_commands_processed:2`,
+			`total_connections_received:1`,
+		} {
+			require.Regexp(t, "\n"+field+"\r\n", info)
+		}
+
+		requireReply(t, conn, ":1", "DEL 0")
+		require.Contains(t, readInfo(t, conn), "db0:keys=3000,")
+		time.Sleep(2 * time.Second)
+		require.Contains(t, readInfo(t, conn), "db0:keys=2999,")
 	})
 }
 

@@ -52,7 +52,7 @@ func (c call) cmdInfo(words [][]byte) (resp.Value, error) {
 	}
 	add("Server", "redis_version:%s\nredis_mode:standalone\nserver_name:peercache\n"+
 		"process_id:%d\nuptime_in_seconds:%d\nuptime_in_days:%d\n", redisVersion, os.Getpid(), uptime, uptime/86400)
-	add("Clients", "connected_clients:%d\nmaxclients:%d\n", open, c.Group.MaxConns)
+	add("Clients", "connected_clients:%d\nmaxclients:%d\nblocked_clients:0\n", open, c.Group.MaxConns)
 	add("Memory", "used_memory:%d\nmaxmemory:%d\nmaxmemory_policy:%s\n", node.Bytes, node.MaxBytes, c.evictionPolicy())
 	add("Persistence", "loading:0\n")
 	add("Stats", "total_connections_received:%d\ntotal_commands_processed:%d\n"+
@@ -105,8 +105,13 @@ const (
 	maxSampleKeys  = 2000
 	maxSampleBytes = 4 << 20
 
-	countWait  = time.Second      // how long INFO waits before it uses the previous count
-	countReuse = 30 * time.Second // how long the count of a large database is reused
+	countWait = time.Second // how long INFO waits before it uses the previous count
+
+	// The count of a database that exceeds the sample is reused. Counting visits
+	// every key, so the period grows with the number of keys.
+	countReusePerKey = time.Second / 10_000
+	minCountReuse    = time.Second
+	maxCountReuse    = 30 * time.Second
 )
 
 // A keyCounter produces the keyspace section of INFO. Counting involves all
@@ -182,7 +187,8 @@ func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n key
 			expiring, totalTTL = expiring+1, totalTTL+ttl.Milliseconds()
 		}
 		if sampled > maxSampleKeys || size > maxSampleBytes {
-			n.reuseUntil = time.Now().Add(countReuse)
+			reuse := min(max(time.Duration(n.keys)*countReusePerKey, minCountReuse), maxCountReuse)
+			n.reuseUntil = time.Now().Add(reuse)
 			break
 		}
 	}
