@@ -584,3 +584,27 @@ func TestGetAndTouchCountsAsAGet(t *testing.T) {
 func isErrorReply(reply string) bool {
 	return strings.HasPrefix(reply, "-") || strings.Contains(reply, "ERR")
 }
+
+// Values expire while the timers of a standalone node rest.
+func TestExpirationOnRestingNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 0)
+		node := clustertest.StartNode(t, peercache.Config{})
+		cache := clustertest.NewCache(t, node, peercache.Options[front.Item]{Codec: front.Codec{}})
+		server := &front.Server{Cache: cache, Open: true}
+		ln, err := c.Network.Host(c.Host(0)).Listen(c.Host(0) + ":" + port)
+		require.NoError(t, err)
+		go server.Serve(ln)
+		defer server.Close()
+
+		const redisGet = "*2\r\n$3\r\nGET\r\n$1\r\nk"
+		requireReply(t, dial(t, c, 0), "STORED", "set k 0 3600 1\r\nv")
+		time.Sleep(25 * time.Minute)
+		requireReply(t, dial(t, c, 0), "VALUE k 0 1|v|END", "get k")
+		time.Sleep(25 * time.Minute)
+		requireReply(t, dial(t, c, 0), "$1|v", redisGet)
+		time.Sleep(25 * time.Minute)
+		requireReply(t, dial(t, c, 0), "$-1", redisGet)
+		requireReply(t, dial(t, c, 0), "END", "get k")
+	})
+}

@@ -24,6 +24,15 @@
 // The nodes ignore the memory limit of the host's cgroup, so the default of
 // [peercache.Config].MaxBytes is always 256 MiB.
 //
+// # Virtual time
+//
+// The heartbeats and other timers of a cluster run throughout a sleep, so virtual
+// hours are slow. To test a long TTL, start a standalone node with the zero
+// [peercache.Config] instead. Its timers rest while it is idle.
+//
+// [net/http/httptest.NewServer] stops virtual time, as does any goroutine that waits
+// on a real socket. Call handlers with [net/http/httptest.NewRecorder] instead.
+//
 // # Repeatable placement
 //
 // A Cluster derives the placement of keys from a seed, so a test that starts and

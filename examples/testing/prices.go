@@ -3,9 +3,9 @@
 //
 //	go test -v ./examples/testing
 //
-// The tests run three instances of the service on an in-memory network, where
-// they partition the cluster and kill a node. They use virtual time, so they
-// open no ports and never really sleep.
+// Two tests run three instances of the service on an in-memory network, where
+// they partition the cluster and kill a node. Another test waits a day for a price
+// to expire. The tests use virtual time, so they open no ports and never really sleep.
 package prices
 
 import (
@@ -26,7 +26,7 @@ type Prices struct{ cache *peercache.Cache[int] }
 // New returns an instance of the service. It looks up prices in source and
 // caches them on the given node.
 func New(node *peercache.Node, source Source) (*Prices, error) {
-	cache, err := peercache.New(node, "prices", peercache.Options[int]{Load: source.Price, TTL: time.Hour})
+	cache, err := peercache.New(node, "prices", peercache.Options[int]{Load: source.Price, TTL: 24 * time.Hour})
 	return &Prices{cache}, err
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -50,6 +51,28 @@ func requirePrice(t *testing.T, cents int, p *Prices) {
 	got, err := p.Of(t.Context(), "tea")
 	require.NoError(t, err)
 	require.Equal(t, cents, got)
+}
+
+// TestPriceExpiresAfterADay uses a standalone node, whose timers rest while it is
+// idle. A cluster would be much slower, because it would send a day of heartbeats.
+//
+// Do not start an httptest.NewServer in such a test: its socket stops virtual time.
+func TestPriceExpiresAfterADay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node, err := peercache.Start(t.Context(), peercache.Config{})
+		require.NoError(t, err)
+		defer node.Close()
+		tea := &shop{cents: 300}
+		p, err := New(node, tea)
+		require.NoError(t, err)
+
+		requirePrice(t, 300, p)
+		tea.set(350)
+		time.Sleep(23 * time.Hour)
+		requirePrice(t, 300, p)
+		time.Sleep(time.Hour)
+		requirePrice(t, 350, p)
+	})
 }
 
 // TestPriceIsLoadedOnce checks that the source is called only once, even though

@@ -172,6 +172,13 @@ func (l *lagHistory) record(now time.Time, lost time.Duration) {
 	}
 }
 
+// suspend keeps the time until the next record call from counting as lag.
+func (l *lagHistory) suspend() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.lastTick = time.Time{}
+}
+
 // within returns the total scheduler lag during the most recent period of
 // length window, including lag that is still ongoing. The window should not
 // exceed lagRetention. The interval argument is the expected time between
