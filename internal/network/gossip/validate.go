@@ -13,7 +13,8 @@ import (
 
 // Message types, as defined in memberlist's net.go. The types that are omitted
 // (user messages, compression, encryption and labels) are unused and are
-// rejected.
+// rejected. Memberlist v0.6.0 does not limit the size of a user message or of
+// decompressed data, so accepting these types would require limits here.
 const (
 	kindPing         = 0
 	kindIndirectPing = 1
@@ -217,6 +218,10 @@ const (
 	maxDepth  = 8  // levels of arrays and maps in an unknown field
 )
 
+// versionBytes is the length of the field Vsn, which lists a member's protocol
+// versions. Memberlist checks this length itself only since v0.7.0.
+const versionBytes = 6
+
 // isKnownField reports whether key names a field of a message in memberlist
 // v0.7.0. These fields must be scalars, because memberlist could convert another
 // type to a value that this package has not checked.
@@ -259,6 +264,9 @@ func (r *msgpackReader) fields(f func(key []byte, v scalar)) {
 			continue
 		}
 		v := r.scalar(r.byte())
+		if string(key) == "Vsn" && len(v.bytes) < versionBytes {
+			r.failed = true
+		}
 		if r.failed {
 			return
 		}

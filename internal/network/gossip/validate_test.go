@@ -65,6 +65,8 @@ func TestValidatePacket(t *testing.T) {
 		"state exchange":              {encode(kindPushPull, "Nodes", 0), nil},
 		"user message":                {[]byte{8, 1, 2, 3}, nil},
 		"compressed":                  {encode(9, "Algo", 0, "Buf", []byte("x")), nil},
+		"compressed in a compound":    {compound(encode(9, "Algo", 0, "Buf", []byte("x"))), nil},
+		"compressed with a checksum":  {withCRC(encode(9, "Algo", 0, "Buf", []byte("x"))), nil},
 		"encrypted":                   {[]byte{10, 0, 0, 0, 1, 0}, nil},
 		"label":                       {[]byte{244, 1, 'x', kindPing, 0x80}, nil},
 		"nested array":                {[]byte{kindPing, 0x81, 0xa1, 'x', 0x91, 0x01}, []byte{kindPing}},
@@ -131,6 +133,20 @@ func TestValidateStream(t *testing.T) {
 		"too large":                  make([]byte, MaxStream+1),
 	} {
 		require.ErrorIs(t, validateStream(b, nil), errMalformed, name)
+	}
+}
+
+// TestVersionLength puts the field Vsn in a ping, where memberlist ignores it. All
+// message types share the check.
+func TestVersionLength(t *testing.T) {
+	for length := range 8 {
+		var want error
+		if length < 6 {
+			want = errMalformed
+		}
+		ping := encode(kindPing, "SeqNo", 1, "Vsn", make([]byte, length))
+		require.ErrorIs(t, validatePacket(ping, nil), want, "length %d", length)
+		require.ErrorIs(t, validateStream(ping, nil), want, "length %d", length)
 	}
 }
 
