@@ -21,8 +21,8 @@
 // or stall traffic, reset connections, and pause hosts together with their
 // clocks.
 //
-// The nodes ignore the memory limit of the host's cgroup, so the default of
-// [peercache.Config].MaxBytes is always 256 MiB.
+// The nodes ignore GOMEMLIMIT and the memory limit of the host's cgroup, so the
+// default of [peercache.Config].MaxBytes is always 256 MiB.
 //
 // # Virtual time
 //

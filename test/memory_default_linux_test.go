@@ -31,6 +31,7 @@ func TestDefaultMaxBytesFollowsCgroup(t *testing.T) {
 		v1NoLimit = "9223372036854771712"
 		fixed     = "max_bytes=268435456 source=default"
 		lowered   = ` source="default, from the cgroup's memory limit"`
+		fromGo    = ` source="default, from GOMEMLIMIT"`
 	)
 	v1 := func(pod, container string) map[string]string {
 		return map[string]string{
@@ -53,26 +54,36 @@ func TestDefaultMaxBytesFollowsCgroup(t *testing.T) {
 	ownNamespace := map[string]string{
 		"proc/self/mountinfo": v2Mount, "proc/self/cgroup": "0::/\n", "sys/fs/cgroup/memory.max": "268435456\n",
 	}
+	throttled := v2("max", "max")
+	throttled["sys/fs/cgroup/pod/container/memory.high"] = "268435456\n"
 	for _, tt := range []struct {
 		name       string
 		files      map[string]string
+		goMemLimit string
 		want       string
 		unreadable bool
 	}{
-		{"v1", v1("268435456", "268435456"), "max_bytes=67108864" + lowered, false},
-		{"v1 parent", v1("536870912", v1NoLimit), "max_bytes=134217728" + lowered, false},
-		{"v1 unlimited", v1(v1NoLimit, v1NoLimit), fixed, false},
-		{"v2", v2("max", "268435456"), "max_bytes=67108864" + lowered, false},
-		{"v2 parent", v2("536870912", "805306368"), "max_bytes=134217728" + lowered, false},
-		{"v2 namespace", ownNamespace, "max_bytes=67108864" + lowered, false},
-		{"v2 unlimited", v2("max", "max"), fixed, false},
-		{"v2 large", v2("max", "1073741824"), fixed, false},
-		{"v2 tiny", v2("max", "4096"), "max_bytes=65536" + lowered, false},
-		{"v2 malformed", v2("max", "much"), fixed, true},
-		{"no proc", nil, fixed, true},
+		{"v1", v1("268435456", "268435456"), "", "max_bytes=67108864" + lowered, false},
+		{"v1 parent", v1("536870912", v1NoLimit), "", "max_bytes=134217728" + lowered, false},
+		{"v1 unlimited", v1(v1NoLimit, v1NoLimit), "", fixed, false},
+		{"v2", v2("max", "268435456"), "", "max_bytes=67108864" + lowered, false},
+		{"v2 parent", v2("536870912", "805306368"), "", "max_bytes=134217728" + lowered, false},
+		{"v2 namespace", ownNamespace, "", "max_bytes=67108864" + lowered, false},
+		{"v2 unlimited", v2("max", "max"), "", fixed, false},
+		{"v2 large", v2("max", "1073741824"), "", fixed, false},
+		{"v2 tiny", v2("max", "4096"), "", "max_bytes=65536" + lowered, false},
+		{"v2 malformed", v2("max", "much"), "", fixed, true},
+		{"no proc", nil, "", fixed, true},
+		{"v2 high", throttled, "", "max_bytes=67108864" + lowered, false},
+		{"GOMEMLIMIT v1", v1(v1NoLimit, v1NoLimit), "256MiB", "max_bytes=67108864" + fromGo, false},
+		{"GOMEMLIMIT v2", v2("max", "max"), "256MiB", "max_bytes=67108864" + fromGo, false},
+		{"GOMEMLIMIT no proc", nil, "256MiB", "max_bytes=67108864" + fromGo, true},
+		{"GOMEMLIMIT large", v2("max", "max"), "2GiB", fixed, false},
+		{"GOMEMLIMIT in a container", v2("max", "536870912"), "256MiB", "max_bytes=134217728" + lowered, false},
+		{"GOMEMLIMIT in a large container", v2("max", "2147483648"), "256MiB", fixed, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			out := runInRoot(t, tt.files)
+			out := runInRoot(t, tt.files, tt.goMemLimit)
 			require.Contains(t, out, tt.want+"\n")
 			maxBytes, _, _ := strings.Cut(tt.want, " ")
 			require.Contains(t, out, "stats "+maxBytes+"\n")
@@ -82,7 +93,7 @@ func TestDefaultMaxBytesFollowsCgroup(t *testing.T) {
 }
 
 // runInRoot runs startInRoot in a child process, and returns the output.
-func runInRoot(t *testing.T, files map[string]string) string {
+func runInRoot(t *testing.T, files map[string]string, goMemLimit string) string {
 	root, tree := t.TempDir(), make(fstest.MapFS)
 	for name, text := range files {
 		tree[name] = &fstest.MapFile{Data: []byte(text)}
@@ -91,7 +102,7 @@ func runInRoot(t *testing.T, files map[string]string) string {
 	program, err := os.Executable()
 	require.NoError(t, err)
 	child := exec.Command(program, "-test.run=^TestDefaultMaxBytesFollowsCgroup$", "-test.v")
-	child.Env = append(os.Environ(), rootEnv+"="+root)
+	child.Env = append(os.Environ(), rootEnv+"="+root, "GOMEMLIMIT="+goMemLimit)
 	if os.Geteuid() != 0 { // Other users may call chroot only in a user namespace.
 		child.SysProcAttr = &syscall.SysProcAttr{
 			Cloneflags:  syscall.CLONE_NEWUSER,

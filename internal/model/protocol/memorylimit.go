@@ -13,9 +13,10 @@ type MemorySource uint8
 
 // The sources of a MemoryLimit.
 const (
-	MemoryConfigured MemorySource = iota // Config.MaxBytes or Node.SetMaxBytes
-	MemoryDefault                        // the fixed default
-	MemoryFromCgroup                     // a default that the cgroup's memory limit has lowered
+	MemoryConfigured  MemorySource = iota // Config.MaxBytes or Node.SetMaxBytes
+	MemoryDefault                         // the fixed default
+	MemoryFromCgroup                      // a default that the cgroup's memory limit has lowered
+	MemoryFromRuntime                     // a default that GOMEMLIMIT has lowered
 )
 
 // String describes the source for logs and errors.
@@ -25,6 +26,8 @@ func (s MemorySource) String() string {
 		return "configured"
 	case MemoryFromCgroup:
 		return "default, from the cgroup's memory limit"
+	case MemoryFromRuntime:
+		return "default, from GOMEMLIMIT"
 	default:
 		return "default"
 	}

@@ -2,45 +2,45 @@ package local
 
 import (
 	"context"
-	"errors"
-	"math"
+	"os"
+	"runtime"
+	"runtime/debug"
 
-	// The parent package sets GOMEMLIMIT when it is imported. This package does not.
-	"github.com/KimMachineGun/automemlimit/memlimit"
+	"github.com/peercache/peercache/internal/base/cgroup"
+	"github.com/peercache/peercache/internal/model/protocol"
 )
-
-// NoCgroupLimit is the memory limit of a process whose cgroups set no limit.
-const NoCgroupLimit uint64 = math.MaxUint64
 
 type cgroupLimitKey struct{}
 
 // WithCgroupLimit returns a context for peercache.Start that replaces the memory
-// limit of the process's cgroup, so that a test does not depend on its host.
-func WithCgroupLimit(ctx context.Context, bytes uint64) context.Context {
+// limit of the process's cgroup and hides GOMEMLIMIT, so that a test does not
+// depend on its host.
+func WithCgroupLimit(ctx context.Context, bytes int64) context.Context {
 	return context.WithValue(ctx, cgroupLimitKey{}, bytes)
 }
 
 // WithoutCgroupLimit returns a background context for peercache.Start in which the
 // process has no memory limit.
 func WithoutCgroupLimit() context.Context {
-	return WithCgroupLimit(context.Background(), NoCgroupLimit)
+	return WithCgroupLimit(context.Background(), cgroup.NoLimit)
 }
 
-// CgroupLimit returns the lowest memory limit of the process's cgroup and its
-// ancestors, in bytes. It supports cgroup v1 and v2. It returns NoCgroupLimit if
-// there is no limit or no cgroup, and also together with an error.
-func CgroupLimit(ctx context.Context) (uint64, error) {
-	if bytes, ok := ctx.Value(cgroupLimitKey{}).(uint64); ok {
-		return bytes, nil
+// ProcessLimit returns the memory limit of the process and its source. The limit is
+// math.MaxInt64 if there is none. An error means that the cgroup is unreadable; the
+// other results are still valid.
+//
+// GOMEMLIMIT counts only if no cgroup limit is visible. In a container, GOMEMLIMIT
+// should already leave room for the stored entries, which are outside the Go heap.
+func ProcessLimit(ctx context.Context) (bytes int64, source protocol.MemorySource, err error) {
+	if replaced, ok := ctx.Value(cgroupLimitKey{}).(int64); ok {
+		return replaced, protocol.MemoryFromCgroup, nil
 	}
-	bytes, err := memlimit.FromCgroup()
-	switch {
-	case err == nil:
-		return bytes, nil
-	case errors.Is(err, memlimit.ErrNoLimit), errors.Is(err, memlimit.ErrNoCgroup),
-		errors.Is(err, memlimit.ErrCgroupsNotSupported):
-		return NoCgroupLimit, nil
-	default:
-		return NoCgroupLimit, err
+	if runtime.GOOS == "linux" {
+		bytes, err = cgroup.MemoryLimit(os.DirFS("/"))
+		if bytes != cgroup.NoLimit {
+			return bytes, protocol.MemoryFromCgroup, nil
+		}
 	}
+	// A negative argument only reads the limit.
+	return debug.SetMemoryLimit(-1), protocol.MemoryFromRuntime, err
 }
