@@ -66,5 +66,6 @@
 // protocol version is therefore pinned, unknown fields are passed to memberlist
 // unchanged, and a warning is logged if memberlist's own messages fail
 // validation. testdata/v3 holds messages that every release must accept, and CI
-// runs the tests against the latest memberlist too.
+// runs the tests against the latest memberlist too. go.mod requires only v0.6.0,
+// because v0.7.0 would force a breaking release of go-metrics on every service.
 package gossip
