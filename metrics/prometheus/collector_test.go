@@ -66,7 +66,8 @@ var labelsOf = map[string]string{
 }
 
 // runWorkload starts a three-node cluster and performs a load, a hit, a
-// not-found load, a failed load and a Set.
+// not-found load, a failed load and a Set. The caller retries the failed load, because it
+// has failed on another member.
 func runWorkload(t *testing.T) *peercachetest.Cluster {
 	ctx := t.Context()
 	c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Name = string(rune('a' + i)) })
@@ -80,10 +81,10 @@ func runWorkload(t *testing.T) *peercachetest.Cluster {
 				switch key {
 				case "none":
 					return "", peercache.ErrNotFound
-				case "fail":
-					return "", errors.New("no database")
+				case "value":
+					return "v", nil
 				}
-				return "v", nil
+				return "", errors.New("no database")
 			}},
 		)
 		require.NoError(t, err)
@@ -91,7 +92,11 @@ func runWorkload(t *testing.T) *peercachetest.Cluster {
 			first = users
 		}
 	}
-	for _, key := range []string{"value", "value", "none", "fail"} {
+	failing := "fail"
+	for c.Nodes[0].Owners("users", failing)[0].Name == "a" {
+		failing += "!"
+	}
+	for _, key := range []string{"value", "value", "none", failing} {
 		_, _ = first.Get(ctx, key)
 	}
 	require.NoError(t, first.Set(ctx, "set", "v"))
@@ -166,7 +171,7 @@ func TestValues(t *testing.T) {
 # HELP peercache_loads_total Keys loaded by this process, by outcome.
 # TYPE peercache_loads_total counter
 peercache_loads_total{cache="users",outcome="absent"} 1
-peercache_loads_total{cache="users",outcome="error"} 1
+peercache_loads_total{cache="users",outcome="error"} 2
 peercache_loads_total{cache="users",outcome="ok"} 1
 # HELP peercache_members Number of cluster members known to this process, by state.
 # TYPE peercache_members gauge
@@ -226,18 +231,18 @@ func TestHistogram(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := runWorkload(t)
 		h := gather(t, NewCollector(c.Nodes...))["peercache_load_duration_seconds"].Metric[0].Histogram
-		require.EqualValues(t, 3, h.GetSampleCount())
-		require.InDelta(t, 0.09, h.GetSampleSum(), 1e-6)
+		require.EqualValues(t, 4, h.GetSampleCount())
+		require.InDelta(t, 0.12, h.GetSampleSum(), 1e-6)
 		require.Len(t, h.Bucket, len(durations))
 		for _, b := range h.Bucket {
 			if b.GetUpperBound() < 0.03 {
 				require.Zero(t, b.GetCumulativeCount())
 			} else {
-				require.EqualValues(t, 3, b.GetCumulativeCount())
+				require.EqualValues(t, 4, b.GetCumulativeCount())
 			}
 		}
 		require.EqualValues(t, nativeSchema, h.GetSchema())
-		require.Equal(t, []int64{3}, h.PositiveDelta)
+		require.Equal(t, []int64{4}, h.PositiveDelta)
 	})
 }
 
