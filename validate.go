@@ -42,7 +42,7 @@ func (f *problemList) Negative(field string, v int64) { f.If(v < 0, field, "%d i
 func (f *problemList) Duration(field string, d time.Duration) {
 	f.If(d < 0, field, "%v is negative", d)
 	f.If(d > 0 && d < time.Millisecond,
-		field, "%v is less than 1ms; the unit is probably missing, as in %d * time.Second", d, int64(d))
+		field, "%v is less than 1ms; the unit is probably missing (for seconds, write %d * time.Second)", d, int64(d))
 }
 
 // Listen records a problem if addr is not a valid TCP listen address.

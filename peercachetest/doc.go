@@ -28,7 +28,7 @@
 //
 // The heartbeats and other timers of a cluster run throughout a sleep, so virtual
 // hours are slow. To test a long TTL, start a standalone node with the zero
-// [peercache.Config] instead. Its timers rest while it is idle.
+// [peercache.Config] instead. An idle standalone node stops its periodic tasks.
 //
 // [net/http/httptest.NewServer] stops virtual time, as does any goroutine that waits
 // on a real socket. Call handlers with [net/http/httptest.NewRecorder] instead.

@@ -53,8 +53,9 @@ func requirePrice(t *testing.T, cents int, p *Prices) {
 	require.Equal(t, cents, got)
 }
 
-// TestPriceExpiresAfterADay uses a standalone node, whose timers rest while it is
-// idle. A cluster would be much slower, because it would send a day of heartbeats.
+// TestPriceExpiresAfterADay uses a standalone node, which stops its periodic tasks
+// while it is idle. A cluster would be much slower, because it would send a day of
+// heartbeats.
 //
 // Do not start an httptest.NewServer in such a test: its socket stops virtual time.
 func TestPriceExpiresAfterADay(t *testing.T) {

@@ -30,7 +30,7 @@ func (p *PauseDetector) Wake() {
 }
 
 // restIfIdle releases the tasks that wait for a tick. Unless Wake has been called
-// during that tick, it then blocks until Wake is called or ctx is done.
+// since the previous tick, it then blocks until Wake is called or ctx is done.
 func (p *PauseDetector) restIfIdle(ctx context.Context) {
 	p.ticked.Fire()
 	select {
@@ -39,7 +39,7 @@ func (p *PauseDetector) restIfIdle(ctx context.Context) {
 	default:
 	}
 	p.lags.suspend()
-	p.lastProgress.Store(math.MaxInt64) // No gap counts as a pause.
+	p.lastProgress.Store(math.MaxInt64) // The rest must not count as a pause.
 	select {
 	case <-p.used:
 	case <-ctx.Done():
@@ -63,8 +63,9 @@ func (p *PauseDetector) BeginRound() Round {
 	return Round{clock: p.clock, ticked: p.ticked.Next()}
 }
 
-// Rest blocks for as long as the node has been idle since the round began, or
-// until ctx is done. It returns at once on a node that never rests.
+// Rest blocks until PauseDetector.Run has ticked since BeginRound, or until ctx is
+// done. Run does not tick while the node is idle. Rest returns at once on a node that
+// never rests.
 func (r Round) Rest(ctx context.Context) {
 	if r.ticked == nil {
 		return

@@ -218,7 +218,7 @@ const (
 	maxDepth  = 8  // levels of arrays and maps in an unknown field
 )
 
-// versionBytes is the length of the field Vsn, which lists a member's protocol
+// versionBytes is the minimum length of the field Vsn, which lists a member's protocol
 // versions. Memberlist checks this length itself only since v0.7.0.
 const versionBytes = 6
 
