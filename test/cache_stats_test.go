@@ -43,7 +43,7 @@ func TestRequestsByResult(t *testing.T) {
 					switch {
 					case strings.HasPrefix(key, "none"):
 						return "", peercache.ErrNotFound
-					case key == "fail":
+					case strings.HasPrefix(key, "fail"):
 						return "", errors.New("failed")
 					}
 					return "value", nil
@@ -54,15 +54,19 @@ func TestRequestsByResult(t *testing.T) {
 		for clustertest.OwnersOf(c, none)[0] != 1 {
 			none += "."
 		}
+		failing := "fail"
+		for clustertest.OwnersOf(c, failing)[0] != 1 {
+			failing += "."
+		}
 		get := func(key string, times int) {
 			for range times {
 				_, _ = all[0].Get(ctx, key)
 			}
 		}
-		get(own, 4)    // one load, one store hit, two near cache hits
-		get(other, 4)  // one load on the owner, then three peer hits
-		get(none, 3)   // one load, then two negative cache hits
-		get("fail", 2) // two failed loads
+		get(own, 4)     // one load, one store hit, two near cache hits
+		get(other, 4)   // one load on the owner, then three peer hits
+		get(none, 3)    // one load, then two negative cache hits
+		get(failing, 2) // two failed loads on the owner, and one retry by the caller
 		_, err := all[0].GetMany(ctx, []string{own, other, "many " + own, "many " + other})
 		require.NoError(t, err)
 		_, ok, err := all[0].Lookup(ctx, "absent")
@@ -98,11 +102,11 @@ func TestRequestsByResult(t *testing.T) {
 		o := all[1].Stats()
 		require.Equal(
 			t,
-			[]int64{4, 1, 2},
+			[]int64{4, 1, 3},
 			[]int64{s.LoadsOK + o.LoadsOK, s.LoadsAbsent + o.LoadsAbsent, s.LoadErrors + o.LoadErrors},
 		)
 		both := s.Loads + o.Loads
-		require.EqualValues(t, 7, both)
+		require.EqualValues(t, 8, both)
 		require.EqualValues(t, both, s.LoadTime.Count+o.LoadTime.Count)
 		require.Zero(t, s.LoadsInFlight)
 		require.Zero(t, peercache.CacheStats{}.HitRatio())

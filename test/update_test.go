@@ -280,6 +280,7 @@ func TestTouchMovesNoValue(t *testing.T) {
 		}
 		value := clustertest.LargeValue(60<<10, 1)
 		require.NoError(t, caches[0].Set(t.Context(), "k", value, peercache.WithTTL(2*time.Second)))
+		time.Sleep(100 * time.Millisecond) // A linearizable Set does not wait for the third copy.
 		c.Network.RateAll(256 << 10)
 		start := time.Now()
 		for _, cache := range caches {
