@@ -127,3 +127,44 @@ func TestNearCopyIsChargedForDataBesideAMutex(t *testing.T) {
 		require.GreaterOrEqual(t, cache.Stats().NearBytes, int64(1000*reflect.TypeFor[sparse]().Size()))
 	}
 }
+
+func TestRefusedWriteKeepsTheOldValue(t *testing.T) {
+	for _, model := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
+		t.Run(model.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				ctx := t.Context()
+				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+				all := clustertest.NewCaches(t, c, peercache.Options[[]any]{Consistency: model})
+				old := []any{"old"}
+				large := []any{strings.Repeat("x", 17<<20)}
+				require.NoError(t, all[0].Set(ctx, "k", old))
+
+				require.ErrorIs(t, all[0].Set(ctx, "k", large), peercache.ErrTooLarge)
+				require.ErrorContains(t, all[0].Set(ctx, "k", []any{row{}}), "peercache.JSON")
+				err := all[0].SetMany(ctx, map[string][]any{"k": large, "other": old})
+				require.ErrorIs(t, err, peercache.ErrTooLarge)
+				_, err = all[0].Update(ctx, "k", func([]any, bool) ([]any, error) { return large, nil })
+				require.ErrorIs(t, err, peercache.ErrTooLarge)
+
+				got, err := all[1].GetMany(ctx, []string{"k", "other"})
+				require.NoError(t, err)
+				require.Equal(t, map[string][]any{"k": old, "other": old}, got)
+			})
+		})
+	}
+}
+
+func TestUpdateByAnOldReleaseErasesNewerFields(t *testing.T) {
+	type newRow struct{ Name, Locale string }
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		oldRelease := clustertest.NewCache(t, c.Nodes[0], peercache.Options[row]{})
+		newRelease := clustertest.NewCache(t, c.Nodes[1], peercache.Options[newRow]{})
+		require.NoError(t, newRelease.Set(t.Context(), "k", newRow{"Ada", "de"}))
+		_, err := oldRelease.Update(t.Context(), "k", func(r row, _ bool) (row, error) { return r, nil })
+		require.NoError(t, err)
+		got, err := newRelease.Get(t.Context(), "k")
+		require.NoError(t, err)
+		require.Equal(t, newRow{Name: "Ada"}, got)
+	})
+}

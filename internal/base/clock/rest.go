@@ -16,9 +16,10 @@ import (
 // the other periodic tasks wait for its next tick. The coarse clock does not
 // depend on the ticks, so entries still expire on time.
 
-// RestWhenIdle makes Run rest while nobody calls Wake or Check. Pauses and
-// scheduler lag during a rest go unnoticed, so the node must be unable to get
-// peers. RestWhenIdle must be called before p is shared.
+// RestWhenIdle makes Run stop ticking after an interval without a call of Wake or
+// Check, until the next such call. Pauses and scheduler lag during a rest go unnoticed,
+// so the node must be unable to get peers. RestWhenIdle must be called before p is
+// shared.
 func (p *PauseDetector) RestWhenIdle() { p.used = make(chan struct{}, 1) }
 
 // Wake ensures that Run ticks at least once more. It never blocks.
