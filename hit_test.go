@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/base/stats"
+	"github.com/peercache/peercache/internal/engine/core"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/near"
@@ -23,10 +24,14 @@ import (
 	"github.com/peercache/peercache/internal/testing/collide"
 )
 
-func coreOf[V any](c *Cache[V]) *core { return c.core.impl.(*core) }
+func registrationOf[V any](c *Cache[V]) *store.Registration {
+	return core.NamespaceOf(&c.core).Registration.Load()
+}
+
+func nearOf[V any](c *Cache[V]) *near.Cache { return registrationOf(c).Near.(*near.Cache) }
 
 func limitNear[V any](c *Cache[V], maxBytes int64) {
-	coreOf(c).n.memory.LimitNear(coreOf(c).reg, maxBytes)
+	c.node.impl.(*node).memory.LimitNear(registrationOf(c), maxBytes)
 }
 
 // A near cache hit must not allocate, a local store hit may allocate only the
@@ -57,11 +62,16 @@ func TestAllocations(t *testing.T) {
 	value := make([]byte, 128)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 2)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 3)
+	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Delete(ctx, "other") })), 3)
 
 	limitNear(bytes, 1)
 	limitNear(texts, 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getBytes)), 1)
 	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, getText)), 1)
+	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() {
+		load := func(context.Context) (string, error) { loads++; return "", nil }
+		_, _ = texts.GetOrLoad(ctx, "k", load, WithTTL(time.Duration(loads)))
+	})), 1)
 	v, from, err := bytes.GetFrom(ctx, "empty")
 	require.NoError(t, err)
 	require.Equal(t, SourceStore, from)
@@ -96,7 +106,7 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 			_, _ = cache.Get(context.Background(), "k")
 		}
 	}
-	sampled := func() int64 { return stats.Read(&coreOf(cache).ns.Timings.Load().AgeAtHit).Count }
+	sampled := func() int64 { return stats.Read(&core.NamespaceOf(&cache.core).Timings.Load().AgeAtHit).Count }
 	for depth := range 100 {
 		before := sampled()
 		read(depth)
@@ -116,18 +126,19 @@ func TestNearHitsDetectPause(t *testing.T) {
 		defer node.Close()
 		c, err := New(&Node{impl: node}, "c", Options[string]{})
 		require.NoError(t, err)
-		core := coreOf(c)
-		hash := core.near.Hash("k")
-		require.True(t, core.near.Put(hash, "k", new("v"), core.near.Generation(hash), near.Copy{Size: 1}))
-		core.hits.Burst.Count(node.local.Pauses.Ticks(), before)
+		nearCache := nearOf(c)
+		hits := c.core.Hits.(*read.Hits)
+		hash := nearCache.Hash("k")
+		require.True(t, nearCache.Put(hash, "k", new("v"), nearCache.Generation(hash), near.Copy{Size: 1}))
+		hits.Burst.Count(node.local.Pauses.Ticks(), before)
 
 		const limit = time.Millisecond
-		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration, bool) { core.near.Clear() })
+		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration, bool) { nearCache.Clear() })
 		time.Sleep(2 * limit) // the CPU cycle counter needs real time to pass
 		for range most - 1 {
-			core.hits.Near(t.Context(), "k", false)
+			hits.Near(t.Context(), "k", false)
 		}
-		hit, _ := core.hits.Near(t.Context(), "k", false)
+		hit, _ := hits.Near(t.Context(), "k", false)
 		require.Nil(t, hit)
 	}
 }
@@ -143,7 +154,7 @@ func TestWriteDuringLocalHitSkipsNearCache(t *testing.T) {
 	require.NoError(t, c.Set(t.Context(), "k", "old"))
 	// The first call of Generation calls AddOverhead, which injects the write
 	// at that point.
-	coreOf(c).near.AddOverhead = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) }
+	nearOf(c).AddOverhead = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) }
 	for _, want := range []string{"old", "new"} {
 		v, err := c.Get(t.Context(), "k")
 		require.NoError(t, err)

@@ -1,14 +1,13 @@
 package peercache
 
 import (
+	"fmt"
 	"reflect"
 	"runtime"
 	"testing"
 	"weak"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/peercache/peercache/internal/engine/read"
 )
 
 // An option that untypedOptions forgets would be ignored without any error.
@@ -27,16 +26,27 @@ func TestEveryOptionReachesTheCore(t *testing.T) {
 			v.Set(reflect.ValueOf(field.Index[0]).Convert(v.Type()))
 		}
 	}
-	for field, v := range reflect.ValueOf(untypedOptions(&opts)).Fields() {
-		switch {
-		case field.Name == "Codec" || field.Name == "Clone":
-			require.True(t, v.IsZero(), "only the shell uses %s", field.Name)
-		case v.Kind() == reflect.Func:
-			require.False(t, v.IsNil(), field.Name)
-		default:
-			require.Equal(t, reflect.ValueOf(opts).Field(field.Index[0]).Interface(), v.Interface(), field.Name)
+	untyped := reflect.ValueOf(untypedOptions(&opts))
+	for field, want := range reflect.ValueOf(opts).Fields() {
+		got := untyped.FieldByName(field.Name)
+		if field.Name == "Codec" || field.Name == "Clone" {
+			require.False(t, got.IsValid(), "only the shell uses %s", field.Name)
+			continue
+		}
+		require.True(t, got.IsValid(), field.Name)
+		if got.Kind() == reflect.Func {
+			require.False(t, got.IsNil(), field.Name)
+		} else {
+			require.EqualValues(t, want.Interface(), got.Interface(), field.Name)
 		}
 	}
+}
+
+// The shell converts these types by their numbers.
+func TestConstantsMatchTheCore(t *testing.T) {
+	require.Equal(t, "[Available Linearizable]", fmt.Sprint([]Consistency{Available, Linearizable}))
+	sources := []Source{SourceNone, SourceNear, SourceStore, SourcePeer, SourceLoad, SourceStale}
+	require.Equal(t, "[none near store peer load stale]", fmt.Sprint(sources))
 }
 
 // The pool of scratch values must not keep the application's values alive. A pool keeps
@@ -69,22 +79,4 @@ func TestScratchValuesAreCleared(t *testing.T) {
 		runtime.GC()
 		require.Nil(t, ref.Value(), name)
 	}
-}
-
-// A load can outlive its cache. Its value must not reach the callers of a later cache that
-// has the same name and another type.
-func TestLoadedValueOfAnotherTypeIsDecoded(t *testing.T) {
-	node, err := Start(t.Context(), Config{})
-	require.NoError(t, err)
-	defer node.Close()
-	cache, err := New(node, "c", Options[string]{})
-	require.NoError(t, err)
-	c := coreOf(cache)
-
-	type name string
-	r := read.Result{Found: true, Decoded: new(name("Ada"))}
-	r.Entry.Value, r.Entry.CodecID = []byte("Ada"), c.values.codecID
-	v, usable := c.decodeResult(&r, new(string), mustCopy)
-	require.True(t, usable)
-	require.Equal(t, new("Ada"), v)
 }

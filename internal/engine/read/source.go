@@ -5,53 +5,55 @@ import (
 	"slices"
 )
 
-// Sources of a value. The numbers must match the constants of
-// [peercache.Source].
+// A Source identifies where a read has found its value. It has the same values as
+// peercache.Source.
+type Source uint8
+
+// The sources of a value.
 const (
-	sourceNone uint8 = iota
-	_                // near cache; never returned by this package
-	sourceStore
-	sourcePeer
-	sourceLoad
-	sourceStale
+	SourceNone Source = iota
+	SourceNear
+	SourceStore
+	SourcePeer
+	SourceLoad
+	SourceStale
 )
 
 var sourceNames = [...]string{"none", "near", "store", "peer", "load", "stale"}
 
-// SourceName returns the human-readable name of a source.
-func SourceName(s uint8) string {
+// String returns the human-readable name of a source.
+func (s Source) String() string {
 	if int(s) < len(sourceNames) {
 		return sourceNames[s]
 	}
-	return fmt.Sprintf("Source(%d)", s)
+	return fmt.Sprintf("Source(%d)", uint8(s))
 }
 
 // ParseSource returns the source with the given name. It is the inverse of
-// SourceName.
-func ParseSource(name string) (uint8, error) {
+// String.
+func ParseSource(name string) (Source, error) {
 	i := slices.Index(sourceNames[:], name)
 	if i < 0 {
 		return 0, fmt.Errorf("peercache: unknown Source %q; valid values are %q", name, sourceNames)
 	}
-	return uint8(i), nil
+	return Source(i), nil
 }
 
-// Source returns the origin of the value in r, as the number of a
-// [peercache.Source].
-func (r *Result) Source() uint8 {
+// Source returns the origin of the value in r.
+func (r *Result) Source() Source {
 	// If the result skips the near cache, Decoded may hold a fetched value that was
 	// only decoded in this process.
 	loadedHere := r.direct || (r.Decoded != nil && (!r.SkipNear || r.fill != nil))
 	switch {
 	case !r.Found:
-		return sourceNone
+		return SourceNone
 	case r.Origin == FromFallback:
-		return sourceStale
+		return SourceStale
 	case r.Origin == FromLocalStore:
-		return sourceStore
+		return SourceStore
 	case loadedHere:
-		return sourceLoad
+		return SourceLoad
 	default:
-		return sourcePeer
+		return SourcePeer
 	}
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// An application compiles only the generic shell of a Cache; see core.go in the root
-// package. Each of its packages that can reach a Cache pays for every function that this
-// test counts. If the engine becomes reachable, the count grows by several hundred.
+// An application compiles only the generic shell of a Cache; see internal/engine/core.
+// Each of its packages that can reach a Cache pays for every function that this test
+// counts. If the engine becomes reachable, the count grows by several hundred.
 func TestCompileCost(t *testing.T) {
 	for pkg, limit := range map[string]int{"holder": 150, "creator": 350} {
 		t.Run(pkg, func(t *testing.T) {

@@ -25,35 +25,33 @@ func TestPicture(t *testing.T) {
 	require.Equal(t, picture, string(drawn), "run go test ./internal/testing/arch -draw")
 }
 
-// drawLayers draws one row per layer, with a box for each package.
+// drawLayers draws one row per layer, with a box for each package. The boxes of a
+// large layer take several lines.
 func drawLayers(t *testing.T) string {
-	const width, rowHeight, letterWidth = 1040, 62, 7.3
-	var b strings.Builder
-	height := (len(layers)+1)*rowHeight + 8
-	fmt.Fprintf(
-		&b,
-		`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="system-ui, sans-serif" font-size="12">
-<title>The layers of peercache. A package imports its own layer and lower layers.</title>
-<rect width="%[1]d" height="%[2]d" fill="#ffffff"/>
-`,
-		width,
-		height,
-	)
-	y := 8
-	row := func(l layer, boxes []string) {
-		fmt.Fprintf(&b, `<rect x="8" y="%d" width="%d" height="54" rx="8" fill="#ddf4ff"/>
-<text x="20" y="%d" font-size="15" font-weight="bold" fill="#1f2328">%s</text>
-<text x="20" y="%d" fill="#59636e">%s</text>
-`, y, width-16, y+23, l.name, y+41, l.purpose)
-		x := 230.0
-		for _, label := range boxes {
+	const width, lineHeight, letterWidth, left = 1040, 38, 7.3, 230.0
+	var rows strings.Builder
+	top := 8
+	row := func(l layer, labels []string) {
+		var boxes strings.Builder
+		x := left
+		y := top + 12
+		for _, label := range labels {
 			w := letterWidth*float64(len(label)) + 20
-			fmt.Fprintf(&b, `<rect x="%.1f" y="%d" width="%.1f" height="30" rx="6" fill="#ffffff" stroke="#0969da"/>
+			if x+w > width-16 {
+				x = left
+				y += lineHeight
+			}
+			fmt.Fprintf(&boxes, `<rect x="%.1f" y="%d" width="%.1f" height="30" rx="6" fill="#ffffff" stroke="#0969da"/>
 <text x="%.1f" y="%d" text-anchor="middle" font-family="ui-monospace, monospace" fill="#1f2328">%s</text>
-`, x, y+12, w, x+w/2, y+31, label)
+`, x, y, w, x+w/2, y+19, label)
 			x += w + 8
 		}
-		y += rowHeight
+		height := y + 42 - top
+		fmt.Fprintf(&rows, `<rect x="8" y="%d" width="%d" height="%d" rx="8" fill="#ddf4ff"/>
+<text x="20" y="%d" font-size="15" font-weight="bold" fill="#1f2328">%s</text>
+<text x="20" y="%d" fill="#59636e">%s</text>
+%s`, top, width-16, height, top+23, l.name, top+41, l.purpose, boxes.String())
+		top += height + 8
 	}
 	row(
 		layer{"API", "package peercache"},
@@ -68,5 +66,10 @@ func drawLayers(t *testing.T) string {
 		}
 		row(l, packages)
 	}
-	return b.String() + "</svg>\n"
+	return fmt.Sprintf(
+		`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="system-ui, sans-serif" font-size="12">
+<title>The layers of peercache. A package imports its own layer and lower layers.</title>
+<rect width="%[1]d" height="%[2]d" fill="#ffffff"/>
+%s</svg>
+`, width, top, rows.String())
 }

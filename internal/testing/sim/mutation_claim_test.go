@@ -11,7 +11,7 @@ var claimMutations = []mutation{
 	sourceRule("claim: an overdue attempt releases the fallback", "TestFallbackWhileOwnLoadsHang",
 		"internal/engine/load/delegate.go", "a != nil && !a.overdue", "false"),
 	sourceRule("claim: a withheld value is not shared", "TestUnencodableValue",
-		"core_load.go", "protocol.Loaded{Withheld: true, TTL: -1,", "protocol.Loaded{TTL: -1,"),
+		"internal/engine/core/load.go", "protocol.Loaded{Withheld: true, TTL: -1,", "protocol.Loaded{TTL: -1,"),
 	sourceRule("claim: abandoned loads are bounded", "TestAbandonedLoadsAreBounded",
 		"internal/engine/load/load.go", "!f.call.abandon()", "false"),
 	{
@@ -106,7 +106,7 @@ var waitingMutations = []mutation{
 	sourceRule("waiting: a key takes only a share of MaxLoads", "TestHungKeyLeavesSlots",
 		"internal/engine/load/shares.go", "l.slots.Size())/2", "l.slots.Size())"),
 	{name: "waiting: a private value is not shared", plan: "own-any", seeds: 40, edits: []edit{
-		{"core_load.go", "o.ownLoad && l.TTL < 0", "false"},
+		{"internal/engine/core/load.go", "o.ownLoad && l.TTL < 0", "false"},
 	}},
 	sourceRule("waiting: a private value removes the fallback", "TestPrivateValueInOtherSituations",
 		"internal/engine/load/delegate.go", "l.storeOutcomes(ns, flights, outcomes)", "l.storeOutcomes(ns, nil, nil)"),

@@ -54,7 +54,7 @@ var leaseMutations = []mutation{
 		test: coherenceTest("TestInvalidationOvertakesGrant"),
 		edits: []edit{
 			{
-				"core_near.go",
+				"internal/engine/core/near.go",
 				"\te := &r.Entry\n\tif c.linear ||",
 				"\tt.Generation = c.near.Generation(t.Hash)\n\te := &r.Entry\n\tif c.linear ||",
 			},
@@ -304,7 +304,7 @@ var leaseMutations = []mutation{
 		name: "lease: a copy dies after five minutes",
 		test: coherenceTest("TestCopyLifetime"),
 		edits: []edit{
-			{"core_near.go", "lease.CopyLifetime", "2*lease.CopyLifetime"},
+			{"internal/engine/core/near.go", "lease.CopyLifetime", "2*lease.CopyLifetime"},
 		},
 	},
 	{
@@ -409,7 +409,7 @@ var leaseMutations = []mutation{
 		name: "lease: a member stops holding before it leaves",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"shutdown.go", "\tn.leases.StopHolding()\n\tn.membership", "\tn.membership"},
+			{"node.go", "\tn.leases.StopHolding()\n\tn.membership", "\tn.membership"},
 			{"internal/state/lease/holder.go", "c.ends(grantor, h.agreement.self)", "c.ends(grantor, grantor)"},
 		},
 	},
@@ -417,7 +417,7 @@ var leaseMutations = []mutation{
 		name: "lease: a member stops holding before it closes",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"shutdown.go", "\tn.leases.StopHolding()\n\tn.local", "\tn.local"},
+			{"node.go", "\tn.leases.StopHolding()\n\tn.local", "\tn.local"},
 		},
 	},
 	{

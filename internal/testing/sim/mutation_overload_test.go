@@ -30,7 +30,7 @@ var overloadMutations = []mutation{
 	sourceRule("overload: nobody waits for the member's claim", "TestNobodyWaitsForAsideMember",
 		"internal/engine/load/overlap.go", "case w.isHeldAsideLocked(f):", "case false:"),
 	sourceRule("overload: the member keeps no turn", "TestNobodyWaitsForAsideMember",
-		"core_update.go", "c.n.local.Aside.Load()", "false"),
+		"internal/engine/core/update.go", "c.n.Local.Aside.Load()", "false"),
 	sourceRule("return: the member joins again", "TestCrashDuringReturn",
 		"internal/network/membership/return.go", "case r.wasExcluded:", "case false:"),
 	{name: "return: one crash loses nothing", plan: "state-crash", seeds: 100, edits: []edit{

@@ -11,7 +11,7 @@ var podMutations = []mutation{
 		edits: []edit{{"internal/network/membership/minsize.go", "if <-responded {", "if true {"}},
 	},
 	sourceRule("pods: a minority reports no miss", "TestMinClusterSize",
-		"core_read.go", "r.Err = c.confirmMiss(ctx, start)", "r.Err = nil"),
+		"internal/engine/core/read.go", "r.Err = c.confirmMiss(ctx, start)", "r.Err = nil"),
 	sourceRule("pods: replicas count the use of a counter", "TestOneOffKeys",
 		"internal/engine/replication/prepare.go", "wr.recordUse(ns, key)", ""),
 	sourceRule("sum: waiting increments share a write", "TestSharedCounter",

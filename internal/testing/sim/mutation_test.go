@@ -242,7 +242,7 @@ var mainMutations = []mutation{
 	{
 		name:  "load: a leaving primary finishes its loads",
 		test:  []string{"./test/components", "TestShutdownFinishesLoads"},
-		edits: []edit{{"shutdown.go", "\twithTimeout(loadDrainTimeout, n.loader.Drain)\n", ""}},
+		edits: []edit{{"node.go", "\twithTimeout(loadDrainTimeout, n.loader.Drain)\n", ""}},
 	},
 	{
 		name: "load: a new owner waits for a departed member's load",
@@ -307,7 +307,7 @@ var mainMutations = []mutation{
 		name: "read: an owner's near cache is never older than its store",
 		test: []string{"./test", "TestReplicaDoesNotNearCacheDeletedValue"},
 		edits: []edit{
-			{"core_near.go", "if r.Found && t.Owned && ", "if false && "},
+			{"internal/engine/core/near.go", "if r.Found && t.Owned && ", "if false && "},
 		},
 	},
 	{
@@ -1132,7 +1132,7 @@ var mainMutations = []mutation{
 		name: "linear: a new member exchanges cache lists before it writes",
 		test: []string{"./test", "TestAvailableCacheStopsOnMismatch"},
 		edits: []edit{
-			{"core_write.go", "c.n.linear.AwaitCacheLists(ctx)", "ctx.Err()"},
+			{"internal/engine/core/write.go", "c.n.Linear.AwaitCacheLists(ctx)", "ctx.Err()"},
 		},
 	},
 }

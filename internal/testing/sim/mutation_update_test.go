@@ -207,14 +207,14 @@ var updateMutations = []mutation{
 		name: "near update: the value of another codec is not decoded",
 		test: coherenceTest("TestUpdateFromOtherCodec"),
 		edits: []edit{
-			{"core_near.go", "c.values.decode(codecID, data, v)", "c.values.decode(c.values.codecID, data, v)"},
+			{"internal/engine/core/near.go", "c.values.decode(codecID, data, v)", "c.values.decode(c.values.codecID, data, v)"},
 		},
 	},
 	{
 		name: "near update: a failed write drops the writer's copy",
 		test: coherenceTest("TestUpdateMissesFailedWriter"),
 		edits: []edit{
-			{"core_write.go", "\t\t\tc.near.Invalidate(w.Key)\n", ""},
+			{"internal/engine/core/write.go", "\t\t\tc.near.Invalidate(w.Key)\n", ""},
 		},
 	},
 	{

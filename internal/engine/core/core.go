@@ -1,4 +1,4 @@
-package peercache
+package core
 
 import (
 	"context"
@@ -15,64 +15,82 @@ import (
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/heapsize"
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/combine"
+	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/membership"
+	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/bytestore"
+	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/state/near"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A Cache[V] is a thin typed shell around a core, which the files core*.go implement.
-// The shell documents the API, answers a near hit, and converts values. The core does
-// everything else, and never names V. In the core, a value is a *V in an interface, and
-// nil means no value; see values.go.
-//
-// The reason is the application's build time. Go compiles every method of Cache[V] again
-// for each V, in each package that can reach that type. Such a package also compiles
-// every other generic type that it can reach through fields and method signatures, such
-// as each atomic.Pointer in the engine (golang/go#56718). TestCompileCost in
-// internal/testing/arch limits the number of such functions. These rules keep it low:
-//
-//   - A Cache refers to its core only through a handle, and a Node refers to its node
-//     only through an interface.
-//   - The methods of handle are the entry points of the core. Their signatures must not
-//     mention the components of a node. Short methods are marked go:noinline, so that
-//     their bodies are not compiled into the application's packages.
-//   - No generic type embeds a type with methods, because the compiler generates a
-//     wrapper for each method.
+// A Node holds the components that the caches of one node share. Its fields must
+// not change after the first call of [Open].
+type Node struct {
+	Local      *local.Member
+	Memory     *store.Memory
+	Store      *store.Store
+	Peers      *peer.Pool
+	Membership *membership.Membership
+	Limits     *membership.Limits
+	Shards     *repair.Shards
+	Loader     *load.Loader
+	Reader     *read.Reader
+	Writer     *replication.Writer
+	Queues     *combine.Queues
+	Linear     *linear.Engine
 
-// A handle connects a Cache to its core. It is a struct and not an interface, because
-// the arguments of an interface's methods escape to the heap. Every hit of GetOrLoad
-// would then allocate the caller's function.
-type handle struct {
-	hits      nearHits
-	scratch   *sync.Pool // see Cache.borrow
-	hasLoader bool       // copy of core.hasLoader
-	linear    bool       // copy of core.linear
-	name      string
-	node      *Node
-	impl      any // the *core
+	Client bool // Config.Client
+	// PublicError converts the errors of package protocol to the exported types of
+	// package peercache, and returns other errors unchanged.
+	PublicError func(error) error
+
+	buffers sync.Pool // pool of *readBuffer
+	// scratch maps a type *V to its [Handle].Scratch. The caches of one type share
+	// a pool, because a pool takes 128 bytes per CPU.
+	scratch sync.Map
 }
 
-// nearHits is the method of *read.Hits that the shell calls.
-type nearHits interface {
+// A Handle connects a Cache to its core. [Open] fills it in, and it is then read-only
+// and safe for concurrent use.
+//
+// It is a struct and not an interface, because the arguments of an interface's methods
+// escape to the heap. Every hit of GetOrLoad would then allocate the caller's function.
+type Handle struct {
+	Hits NearHits
+	// Scratch is a pool of *V. A method with a scratch parameter takes such a pointer, and
+	// may decode a value into it. The core never keeps the pointer.
+	Scratch   *sync.Pool
+	HasLoader bool // whether Options.Load or Options.LoadMany is set
+	Linear    bool // whether the cache is Linearizable
+	Name      string
+
+	impl any // the *core
+}
+
+// NearHits is the method of [read.Hits] that the shell calls.
+type NearHits interface {
 	Near(ctx context.Context, key string, mayLoad bool) (e *near.Entry, hash uint64)
 }
 
 // A core is the part of a Cache that does not depend on the type of its values.
 type core struct {
-	n          *node
+	n          *Node
 	ns         *store.Namespace
 	reg        *store.Registration
 	engine     engine
-	opts       Options[any] // with the defaults applied; see untypedOptions
-	defaultSet setOptions   // options of a write without a SetOption; read-only
-	hasLoader  bool         // whether Options.Load or Options.LoadMany is set
-	linear     bool         // whether the cache is Linearizable
+	opts       Options
+	defaultSet SetOptions // options of a write without a SetOption; read-only
+	hasLoader  bool       // whether Options.Load or Options.LoadMany is set
+	linear     bool       // whether the cache is Linearizable
 
-	values  valueType
+	values  ValueType
 	sizer   *heapsize.Sizer
 	near    *near.Cache
 	hits    *read.Hits
@@ -106,40 +124,24 @@ type availableEngine struct {
 	*replication.Writer
 }
 
-// checkNew validates the arguments of New, and fills in the defaults of opts.
-func checkNew(n *Node, name string, opts *Options[any]) error {
-	if n == nil {
-		return fmt.Errorf("peercache: New %q: node is nil", name)
-	}
-	if name == "" || len(name) > protocol.MaxCacheName {
-		return fmt.Errorf("peercache: New: cache name must be 1 to %d bytes long, got %d",
-			protocol.MaxCacheName, len(name))
-	}
-	if err := validateOptions(opts, n.impl.(*node)); err != nil {
-		return protocol.Errorf("New %q: %w", name, err)
-	}
-	return nil
-}
-
-// openCore creates the core of h and adds it to a node. cache is the *Cache that contains h.
-func openCore(h *handle, public *Node, name string, opts Options[any], values valueType, cache any) error {
-	n := public.impl.(*node)
-	if n.local.Ctx.Err() != nil {
-		return ErrClosed
+// Open creates a core, adds it to n, and fills in h. cache is the *Cache that contains h.
+// The caller has validated name and opts.
+func Open(h *Handle, n *Node, name string, opts Options, values ValueType, cache any) error {
+	if n.Local.Ctx.Err() != nil {
+		return protocol.ErrClosed
 	}
 	scratch, _ := n.scratch.LoadOrStore(values.pointer, new(sync.Pool))
 	var c *core
-	err := n.store.Namespaces.Register(strings.Clone(name), func(ns *store.Namespace) *store.Registration {
+	err := n.Store.Namespaces.Register(strings.Clone(name), func(ns *store.Namespace) *store.Registration {
 		// Fill in the handle now, because LookupCache can find the cache as soon as this
 		// function returns.
 		c = newCore(n, ns, opts, values, cache)
-		*h = handle{
-			hits:      c.hits,
-			scratch:   scratch.(*sync.Pool),
-			hasLoader: c.hasLoader,
-			linear:    c.linear,
-			name:      ns.Name,
-			node:      public,
+		*h = Handle{
+			Hits:      c.hits,
+			Scratch:   scratch.(*sync.Pool),
+			HasLoader: c.hasLoader,
+			Linear:    c.linear,
+			Name:      ns.Name,
 			impl:      c,
 		}
 		return c.reg
@@ -148,49 +150,70 @@ func openCore(h *handle, public *Node, name string, opts Options[any], values va
 		return err
 	}
 	limits := protocol.CacheLimits{MinBytes: opts.MinBytes, MaxBytes: opts.MaxBytes}
-	n.limits.SetLocal(c.ns, limits)
+	n.Limits.SetLocal(c.ns, limits)
 	n.warnIfCacheExceedsDefault(name, limits)
-	n.memory.LimitNear(c.reg, opts.MaxBytes)
-	if err := n.linear.Register(c.ns); err != nil {
-		h.close()
+	n.Memory.LimitNear(c.reg, opts.MaxBytes)
+	if err := n.Linear.Register(c.ns); err != nil {
+		h.Close()
 		return protocol.Errorf("New %q: %w", name, err)
 	}
 	return nil
 }
 
+// warnIfCacheExceedsDefault warns if a new cache asks for more memory than the
+// node's default limit allows. That is not an error, because the default depends
+// on the container, and a smaller container must not keep a program from starting.
+//
+// The node's limit bounds the cache, whose own limits stay as they are. They thus
+// agree with the limits on larger members, and apply again after SetMaxBytes.
+func (n *Node) warnIfCacheExceedsDefault(name string, cache protocol.CacheLimits) {
+	limit := n.Memory.Limit()
+	if !limit.IsDefault() || n.Client {
+		return
+	}
+	if cache.MaxBytes > limit.Bytes {
+		n.Local.Warn("Options.MaxBytes lowered to the default Config.MaxBytes",
+			"cache", name, "bytes", cache.MaxBytes, "max_bytes", limit.Bytes, "source", limit.Source.String())
+	}
+	if cache.MinBytes > 0 && !n.Store.Entries.ReservesFit() {
+		n.Local.Warn("Options.MinBytes lowered to fit the default Config.MaxBytes",
+			"cache", name, "bytes", cache.MinBytes, "max_bytes", limit.Bytes, "source", limit.Source.String())
+	}
+}
+
 // newCore returns the core of a cache in the given namespace.
-func newCore(n *node, ns *store.Namespace, opts Options[any], values valueType, cache any) *core {
+func newCore(n *Node, ns *store.Namespace, opts Options, values ValueType, cache any) *core {
 	c := &core{
 		n:          n,
 		ns:         ns,
-		engine:     availableEngine{Reader: n.reader, Writer: n.writer},
+		engine:     availableEngine{Reader: n.Reader, Writer: n.Writer},
 		opts:       opts,
-		defaultSet: setOptions{ttl: opts.TTL},
+		defaultSet: SetOptions{TTL: opts.TTL},
 		hasLoader:  opts.Load != nil || opts.LoadMany != nil,
 		linear:     opts.Consistency == Linearizable,
 		values:     values,
 		sizer:      heapsize.For(values.pointer.Elem(), values.mayShare),
 	}
 	if c.linear {
-		c.engine = n.linear
+		c.engine = n.Linear
 	}
-	c.ctx, c.cancel = context.WithCancel(n.local.Ctx)
+	c.ctx, c.cancel = context.WithCancel(n.Local.Ctx)
 
 	// The registration and the near cache need each other: the store invalidates the
 	// near cache through the registration, which also accounts for the near cache's memory.
 	c.reg = c.newRegistration(cache)
 	c.near = near.New(near.Config{
 		Items:       values.items,
-		Now:         n.local.Clock.Elapsed,
+		Now:         n.Local.Clock.Elapsed,
 		Keyspace:    ns.Keyspace,
 		Raw:         values.codecID == codec.BytesID || values.codecID == codec.StringID,
 		Weak:        values.isPlainBytes(),
 		AddOverhead: c.reg.AddOverhead,
-		OnPut:       n.memory.NearGrew,
+		OnPut:       n.Memory.NearGrew,
 	})
 	c.reg.Near = c.near
 
-	c.hits = n.reader.NewHits(read.HitOptions{
+	c.hits = n.Reader.NewHits(read.HitOptions{
 		Namespace:     ns,
 		Cache:         c.near,
 		CodecID:       values.codecID,
@@ -198,7 +221,7 @@ func newCore(n *node, ns *store.Namespace, opts Options[any], values valueType, 
 		Ctx:           c.ctx,
 		Mismatched:    &c.reg.Mismatched,
 		Linear:        c.linear,
-		MayReportMiss: n.membership.IsSizeConfirmed,
+		MayReportMiss: n.Membership.IsSizeConfirmed,
 		Decoder:       nearCache{c},
 	})
 	return c
@@ -213,14 +236,14 @@ func (c *core) newRegistration(cache any) *store.Registration {
 		ErrorBackoff: c.opts.ErrorBackoff,
 		ReadReplicas: c.opts.ReadReplicas,
 		Linear:       c.linear,
-		UsesLeases:   !c.linear && !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.cfg.Client,
+		UsesLeases:   !c.linear && !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.Client,
 		Cache:        cache,
 		Options:      &c.opts,
 		Codec:        codec.NameOf(c.values.codecID),
 	}
 	reg.LoadSlots = task.NewSemaphore(c.opts.MaxLoads)
 	reg.Substitutes = sync.OnceValue(func() *store.Substitutes {
-		return store.NewSubstitutes(c.n.memory.Size(), c.n.local.Clock.Elapsed, reg.AddOverhead)
+		return store.NewSubstitutes(c.n.Memory.Size(), c.n.Local.Clock.Elapsed, reg.AddOverhead)
 	})
 	if c.hasLoader {
 		reg.Load, reg.RefreshSlots = c.load, load.NewRefreshSlots(c.opts.MaxLoads)
@@ -229,72 +252,63 @@ func (c *core) newRegistration(cache any) *store.Registration {
 		reg.LoadMany, reg.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
 	}
 	if c.linear {
-		reg.StorageStats = func() bytestore.NamespaceStats { return c.n.linear.LocalStats(c.ns.Name) }
+		reg.StorageStats = func() bytestore.NamespaceStats { return c.n.Linear.LocalStats(c.ns.Name) }
 	}
 	return reg
 }
 
-// lookupCache returns the *Cache with the given name, whatever the type of its values.
-func lookupCache(public *Node, name string) (any, error) {
-	if public == nil {
-		return nil, fmt.Errorf("peercache: LookupCache %q: node is nil", name)
-	}
-	n := public.impl.(*node)
-	if n.local.Ctx.Err() != nil {
-		return nil, ErrClosed
-	}
-	if ns := n.store.LookupNamespace([]byte(name)); ns != nil {
-		if reg := ns.Registration.Load(); reg != nil && reg.Ctx.Err() == nil {
-			return reg.Cache, nil
-		}
-	}
-	return nil, protocol.Errorf("cache %q: %w on this node", name, ErrNotFound)
-}
+// NamespaceOf returns the namespace of a cache, even after Close. It is not a method of
+// Handle, because its signature mentions the store; see the package documentation.
+func NamespaceOf(h *Handle) *store.Namespace { return h.impl.(*core).ns }
 
-// close implements Cache.Close.
+// Close implements Cache.Close.
 //
 //go:noinline
-func (h *handle) close() {
+func (h *Handle) Close() {
 	c := h.impl.(*core)
 	c.closeOnce.Do(func() {
 		c.cancel()
 		// Disable the near cache while it still receives invalidations. After
 		// Unregister, they are confirmed without dropping any copy.
-		c.n.memory.DisableNear(c.reg)
+		c.n.Memory.DisableNear(c.reg)
 		c.reg.Loads.Close()
 		if running := c.reg.Loads.Wait(time.After(task.CloseGrace)); running > 0 {
-			c.n.local.Log.Warn("cache closed with loader calls still running", "cache", c.ns.Name, "calls", running)
+			c.n.Local.Log.Warn("cache closed with loader calls still running", "cache", c.ns.Name, "calls", running)
 		}
-		c.n.loader.CacheClosed(c.ns)
-		c.n.limits.RemoveLocal(c.ns)
-		c.n.linear.Unregister(c.ns.Name)
-		c.n.store.Namespaces.Unregister(c.ns)
-		c.n.memory.Rebalance()
+		c.n.Loader.CacheClosed(c.ns)
+		c.n.Limits.RemoveLocal(c.ns)
+		c.n.Linear.Unregister(c.ns.Name)
+		c.n.Store.Namespaces.Unregister(c.ns)
+		c.n.Memory.Rebalance()
 	})
-}
-
-// stats implements Cache.Stats.
-//
-//go:noinline
-func (h *handle) stats() CacheStats {
-	c := h.impl.(*core)
-	return c.n.cacheStats(c.ns)
 }
 
 // checkServing returns an error if the cache is closed, or has stopped because
 // of a consistency mismatch.
 func (c *core) checkServing() error {
 	if c.ctx.Err() != nil {
-		return ErrClosed
+		return protocol.ErrClosed
 	}
-	return c.n.linear.CheckMismatch(c.ns)
+	return c.n.Linear.CheckMismatch(c.ns)
+}
+
+// KeyErrors maps each key that has failed in a batch to its error. It is nil if no key
+// has failed, so that a successful call allocates no map.
+type KeyErrors map[string]error
+
+// add records the error of a key.
+func (e *KeyErrors) add(key string, err error) {
+	if *e == nil {
+		*e = make(KeyErrors)
+	}
+	(*e)[key] = err
 }
 
 // checkKey returns an error that wraps ErrTooLarge if key is too long.
 func checkKey(key string) error {
 	if len(key) > protocol.MaxKeyBytes {
 		return fmt.Errorf("%w: key is %d bytes, limit is %d",
-			ErrTooLarge, len(key), protocol.MaxKeyBytes)
+			protocol.ErrTooLarge, len(key), protocol.MaxKeyBytes)
 	}
 	return nil
 }
@@ -313,10 +327,11 @@ func (c *core) wrapError(err error) error {
 			if sentinel.Local != nil {
 				target = errors.Join(target, sentinel.Local)
 			}
-			return &LoadError{Member: load.Member, Err: &protocol.RemoteError{Is: target, Text: sentinel.Text}}
+			cause := &protocol.RemoteError{Is: target, Text: sentinel.Text}
+			return c.n.PublicError(&protocol.LoadError{Member: load.Member, Err: cause})
 		}
 	}
-	if err = publicError(err); errors.Is(err, ErrLoad) || errors.Is(err, ErrClosed) {
+	if err = c.n.PublicError(err); errors.Is(err, protocol.ErrLoad) || errors.Is(err, protocol.ErrClosed) {
 		return err
 	}
 	return protocol.Errorf("cache %q: %w", c.ns.Name, err)
@@ -332,9 +347,9 @@ func (c *core) asListed(err error) *protocol.SentinelError {
 	return s
 }
 
-// callRecovering calls f, which runs a function of the application, and converts a
+// CallRecovering calls f, which runs a function of the application, and converts a
 // panic into an error. The cache and name arguments identify the function in the error.
-func callRecovering(cache, name string, f func() error) (err error) {
+func CallRecovering(cache, name string, f func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = protocol.Errorf("cache %q: %s: %w", cache, name, task.NewPanicError(p))

@@ -1,4 +1,4 @@
-package peercache
+package core
 
 import (
 	"cmp"
@@ -11,43 +11,50 @@ import (
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
 )
 
-// This file has the core's side of the calls in entries.go. The Value of an Entry[any] is
-// the scratch argument of the call, or nil if the entry has no value.
+// An Entry is a peercache.Entry whose Value is the scratch argument of the call, or nil
+// if the entry has no value.
+type Entry struct {
+	Key     string
+	Value   any
+	Version version.Version
+	Expires time.Time
+	Tags    protocol.Tags
+}
 
-// lookupEntry implements Cache.LookupEntry.
-func (h *handle) lookupEntry(ctx context.Context, key string, scratch any) (Entry[any], bool, error) {
+// LookupEntry implements Cache.LookupEntry.
+func (h *Handle) LookupEntry(ctx context.Context, key string, scratch any) (Entry, bool, error) {
 	c := h.impl.(*core)
 	if err := checkKey(key); err != nil {
-		return Entry[any]{}, false, err
+		return Entry{}, false, err
 	}
 	r := c.findEntry(ctx, key)
 	return c.entryFromResult(key, &r, scratch)
 }
 
-// lookupEntries calls found for each key that has a value, and returns the errors of the
+// LookupEntries calls found for each key that has a value, and returns the errors of the
 // keys that have failed.
-func (h *handle) lookupEntries(
-	ctx context.Context, keys []string, scratch any, found func(Entry[any]),
-) (failed map[string]error) {
+func (h *Handle) LookupEntries(
+	ctx context.Context, keys []string, scratch any, found func(Entry),
+) (failed KeyErrors) {
 	c := h.impl.(*core)
-	failed = make(map[string]error)
 	keys = clone.Packed(keys)
 	valid := keys[:0]
 	for _, key := range keys {
 		if err := checkKey(key); err != nil {
-			failed[key] = err
+			failed.add(key, err)
 			continue
 		}
 		valid = append(valid, key)
 	}
 	start, results := c.findMany(ctx, valid, read.Options{})
-	took := c.n.local.Pauses.Since(start.at)
+	took := c.n.Local.Pauses.Since(start.at)
 	for i, r := range results {
 		c.endRead(ctx, start, took, valid[i], &r)
 		if e, ok, err := c.entryFromResult(valid[i], &r, scratch); err != nil {
-			failed[valid[i]] = err
+			failed.add(valid[i], err)
 		} else if ok {
 			found(e)
 		}
@@ -57,9 +64,9 @@ func (h *handle) lookupEntries(
 
 // entryFromResult converts the result of a read to the return values of
 // LookupEntry.
-func (c *core) entryFromResult(key string, r *read.Result, scratch any) (Entry[any], bool, error) {
+func (c *core) entryFromResult(key string, r *read.Result, scratch any) (Entry, bool, error) {
 	if r.Err != nil || !r.Found {
-		return Entry[any]{}, false, c.wrapError(r.Err)
+		return Entry{}, false, c.wrapError(r.Err)
 	}
 	e, err := c.newEntry(strings.Clone(key), &r.Entry, scratch)
 	if err == errOtherType {
@@ -69,12 +76,12 @@ func (c *core) entryFromResult(key string, r *read.Result, scratch any) (Entry[a
 }
 
 // newEntry decodes a stored entry and converts its expiry to wall clock time.
-func (c *core) newEntry(key string, stored *protocol.Entry, scratch any) (Entry[any], error) {
+func (c *core) newEntry(key string, stored *protocol.Entry, scratch any) (Entry, error) {
 	if err := c.decode(stored, scratch, mustCopy); err != nil {
-		return Entry[any]{}, err
+		return Entry{}, err
 	}
-	return Entry[any]{
-		Key: key, Value: scratch, Version: Version{stored.Version()}, Expires: c.expiryOf(stored), tags: stored.Tags(),
+	return Entry{
+		Key: key, Value: scratch, Version: stored.Version(), Expires: c.expiryOf(stored), Tags: stored.Tags(),
 	}, nil
 }
 
@@ -94,7 +101,7 @@ func (c *core) expiryOf(stored *protocol.Entry) time.Time {
 	}
 	// If more than half of MaxTTL remains, the TTL may have been clamped to MaxTTL, so
 	// the two times cannot be compared.
-	clamped := given.After(computed) && stored.FreshUntil()-c.n.local.Clock.Elapsed() > protocol.MaxTTL/2
+	clamped := given.After(computed) && stored.FreshUntil()-c.n.Local.Clock.Elapsed() > protocol.MaxTTL/2
 	if clamped || given.Sub(computed).Abs() <= maxExpiryShift {
 		return given
 	}
@@ -106,11 +113,11 @@ func (c *core) wallTime(expires time.Duration) time.Time {
 	if expires == 0 {
 		return time.Time{}
 	}
-	return c.n.local.Clock.Now().Add(expires - c.n.local.Clock.Elapsed())
+	return c.n.Local.Clock.Now().Add(expires - c.n.Local.Clock.Elapsed())
 }
 
-// count implements Cache.Len.
-func (h *handle) count(ctx context.Context) (int, error) {
+// Count implements Cache.Len.
+func (h *Handle) Count(ctx context.Context) (int, error) {
 	c := h.impl.(*core)
 	start, r := c.beginRead(ctx)
 	if r.Err != nil {
@@ -120,8 +127,8 @@ func (h *handle) count(ctx context.Context) (int, error) {
 	return count, c.wrapError(cmp.Or(err, c.confirmMiss(ctx, start)))
 }
 
-// scan implements Cache.Scan.
-func (h *handle) scan(ctx context.Context, cursor uint64, limit int) (keys []string, next uint64, err error) {
+// Scan implements Cache.Scan.
+func (h *Handle) Scan(ctx context.Context, cursor uint64, limit int) (keys []string, next uint64, err error) {
 	c := h.impl.(*core)
 	for from := (protocol.Cursor{Hash: cursor}); ; {
 		page, after, err := c.scanPage(ctx, protocol.Scan{From: from, Limit: limit})
@@ -155,8 +162,8 @@ func (c *core) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanItem, 
 	return found, next, c.wrapError(cmp.Or(err, c.confirmMiss(ctx, start)))
 }
 
-// all runs the iterator of Cache.All. It may keep prefix.
-func (h *handle) all(ctx context.Context, prefix string, scratch any, yield func(Entry[any], error) bool) {
+// All runs the iterator of Cache.All. It may keep prefix.
+func (h *Handle) All(ctx context.Context, prefix string, scratch any, yield func(Entry, error) bool) {
 	c := h.impl.(*core)
 	err := c.forEach(ctx, protocol.Scan{Prefix: prefix, Values: true}, func(f *read.ScanItem) bool {
 		e, err := c.newEntry(f.Key, &f.Entry, scratch)
@@ -164,14 +171,14 @@ func (h *handle) all(ctx context.Context, prefix string, scratch any, yield func
 		return err == errOtherType || yield(e, c.wrapError(err))
 	})
 	if err != nil {
-		yield(Entry[any]{}, err)
+		yield(Entry{}, err)
 	}
 }
 
-// keys implements Cache.Keys.
+// Keys implements Cache.Keys.
 //
 //go:noinline
-func (h *handle) keys(ctx context.Context, prefix string) iter.Seq2[string, error] {
+func (h *Handle) Keys(ctx context.Context, prefix string) iter.Seq2[string, error] {
 	c := h.impl.(*core)
 	q := protocol.Scan{Prefix: strings.Clone(prefix)}
 	return func(yield func(string, error) bool) {

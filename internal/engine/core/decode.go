@@ -1,4 +1,4 @@
-package peercache
+package core
 
 import (
 	"context"
@@ -92,11 +92,11 @@ func (c *core) decodeFailed(e *protocol.Entry, err error) error {
 		return err
 	}
 	c.ns.Count.DecodeErrors.Add(1)
-	c.ns.Count.LastDecodeError.Store(&store.Failure{At: c.n.local.Clock.Elapsed(), Err: err})
+	c.ns.Count.LastDecodeError.Store(&store.Failure{At: c.n.Local.Clock.Elapsed(), Err: err})
 	if !c.decodeWarned.Swap(true) {
-		c.n.local.Warn("cached value cannot be decoded",
+		c.n.Local.Warn("cached value cannot be decoded",
 			"cache", c.ns.Name, "type", c.values.pointer.Elem().String(),
-			"peer", c.n.local.OriginOf(e.Order).String(), "err", err)
+			"peer", c.n.Local.OriginOf(e.Order).String(), "err", err)
 	}
 	if c.values.fingerprint.Rejects(e.Extensions()) {
 		return errOtherType
@@ -105,7 +105,7 @@ func (c *core) decodeFailed(e *protocol.Entry, err error) error {
 }
 
 // reloadKey is like reload for one key, which it does not keep.
-func (c *core) reloadKey(ctx context.Context, key string, r read.Result, how *loading) read.Result {
+func (c *core) reloadKey(ctx context.Context, key string, r read.Result, how *Loading) read.Result {
 	return c.reload(ctx, []string{strings.Clone(key)}, []read.Result{r}, r.Spent, how)[0]
 }
 
@@ -113,9 +113,9 @@ func (c *core) reloadKey(ctx context.Context, key string, r read.Result, how *lo
 // error. A new result that has a value also has Decoded set. spent is how long the call
 // has already waited for loads. The keys must be distinct, and reload may keep them.
 func (c *core) reload(
-	ctx context.Context, keys []string, results []read.Result, spent time.Duration, how *loading,
+	ctx context.Context, keys []string, results []read.Result, spent time.Duration, how *Loading,
 ) []read.Result {
-	q := read.Reload{Keys: keys, Spent: spent, Batch: how.batch}
+	q := read.Reload{Keys: keys, Spent: spent, Batch: how.Batch}
 	for i := range results {
 		r := &results[i]
 		load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
@@ -127,18 +127,18 @@ func (c *core) reload(
 		}
 	}
 	switch {
-	case how.own.isSet():
+	case how.Own.isSet():
 		o, call, err := c.ownCall(how)
 		q.Own = call
 		if err != nil {
 			return slices.Repeat([]read.Result{{Err: err}}, len(keys))
 		}
-		results = c.n.reader.Reload(ctx, c.ns, c.reg, q,
+		results = c.n.Reader.Reload(ctx, c.ns, c.reg, q,
 			func(ctx context.Context, keys []string) []protocol.Loaded {
-				return c.callOwnLoader(ctx, how.own, keys, &o)
+				return c.callOwnLoader(ctx, how.Own, keys, &o)
 			})
-	case how.load:
-		results = c.n.reader.Reload(ctx, c.ns, c.reg, q, nil)
+	case how.Load:
+		results = c.n.Reader.Reload(ctx, c.ns, c.reg, q, nil)
 	}
 	for i := range results {
 		r := &results[i]

@@ -1,4 +1,4 @@
-package peercache
+package core
 
 import (
 	"time"
@@ -18,7 +18,7 @@ import (
 // written in between, its generation changes and the stale value is not cached.
 func (c *core) ticket(hash uint64, key string, now time.Duration) read.Ticket {
 	t := read.Ticket{Hash: hash, Generation: c.near.Generation(hash), Start: now}
-	t.Owned = c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))
+	t.Owned = c.n.Shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))
 	return t
 }
 
@@ -45,7 +45,7 @@ func (c *core) storeNear(key string, v any, r *read.Result, t read.Ticket) bool 
 		cp.Expires = protocol.Earlier(cp.Expires, t.Start+c.opts.NearTTL)
 	}
 	stored := store.KeyVersion{Order: e.Order, HasEntry: true}
-	if r.Found && t.Owned && r.Origin != read.FromLocalStore && c.n.store.CurrentVersion(c.ns, key) != stored {
+	if r.Found && t.Owned && r.Origin != read.FromLocalStore && c.n.Store.CurrentVersion(c.ns, key) != stored {
 		// On an owner, the near cache must match the local store. If the store
 		// has a newer value, the invalidation has already happened and a stale
 		// copy would stay cached. If the store has evicted the value, the copy
@@ -84,7 +84,7 @@ func (c *core) storeAbsence(key string, r *read.Result, t read.Ticket) bool {
 type nearCache struct{ *core }
 
 func (c nearCache) Ticket(key string) read.Ticket {
-	return c.ticket(c.near.Hash(key), key, c.n.local.Clock.Elapsed())
+	return c.ticket(c.near.Hash(key), key, c.n.Local.Clock.Elapsed())
 }
 
 func (c nearCache) Offer(key string, r read.Result, t read.Ticket) (_ read.Result, added bool) {

@@ -1,10 +1,9 @@
-package peercache
+package core
 
 import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -13,11 +12,11 @@ import (
 	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
 )
 
-// This file has the core's side of writes, except for the read-modify-writes in
-// core_update.go. All writes of keys go through core.send, which passes them to the
-// engine of the cache.
+// All writes of keys, including the read-modify-writes in update.go, go through
+// core.send, which passes them to the engine of the cache.
 //
 // In an Available cache, this node coordinates the write: it sends the write to
 // the key's primary, retries, and fails over to a replica. The primary assigns a
@@ -25,8 +24,8 @@ import (
 // internal/engine/replication. In a Linearizable cache, a write is an entry of
 // the Raft log; see package internal/engine/linear.
 
-// set implements Cache.Set. It does not keep v.
-func (h *handle) set(ctx context.Context, key string, v any, opts []SetOption) error {
+// Set implements Cache.Set. It does not keep v.
+func (h *Handle) Set(ctx context.Context, key string, v any, opts ApplyOptions) error {
 	c := h.impl.(*core)
 	o, err := c.setOptions(opts)
 	if err != nil {
@@ -41,22 +40,22 @@ func (h *handle) set(ctx context.Context, key string, v any, opts []SetOption) e
 	return c.wrapError(w.Err)
 }
 
-// setMany implements Cache.SetMany. forEach calls add for each of the count values.
-// add does not keep v.
-func (h *handle) setMany(
-	ctx context.Context, count int, opts []SetOption, forEach func(add func(key string, v any)),
-) error {
+// SetMany implements Cache.SetMany. forEach calls add for each of the count values.
+// add does not keep v. An error means that opts is invalid, and that nothing was written.
+func (h *Handle) SetMany(
+	ctx context.Context, count int, opts ApplyOptions, forEach func(add func(key string, v any)),
+) (KeyErrors, error) {
 	c := h.impl.(*core)
 	o, err := c.setOptions(opts)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	failed := make(map[string]error)
+	var failed KeyErrors
 	writes := make([]*replication.Write, 0, count)
 	forEach(func(key string, v any) {
 		w, err := c.newWrite(key, v, o)
 		if err != nil {
-			failed[key] = err
+			failed.add(key, err)
 			return
 		}
 		writes = append(writes, w)
@@ -64,20 +63,19 @@ func (h *handle) setMany(
 	c.write(ctx, writes)
 	for _, w := range writes {
 		if w.Err != nil {
-			failed[w.Key] = c.wrapError(w.Err)
+			failed.add(w.Key, c.wrapError(w.Err))
 		}
 	}
-	return keysError(failed)
+	return failed, nil
 }
 
-// delete implements Cache.Delete.
-func (h *handle) delete(ctx context.Context, keys []string) error {
+// Delete implements Cache.Delete.
+func (h *Handle) Delete(ctx context.Context, keys []string) (failed KeyErrors) {
 	c := h.impl.(*core)
-	failed := make(map[string]error)
 	writes := make([]*replication.Write, 0, len(keys))
 	for _, key := range keys {
 		if err := checkKey(key); err != nil {
-			failed[key] = err
+			failed.add(key, err)
 			continue
 		}
 		writes = append(writes, replication.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone}))
@@ -85,46 +83,43 @@ func (h *handle) delete(ctx context.Context, keys []string) error {
 	c.write(ctx, writes)
 	for _, w := range writes {
 		if w.Err != nil {
-			failed[w.Key] = c.wrapError(w.Err)
+			failed.add(w.Key, c.wrapError(w.Err))
 		}
 	}
-	if len(keys) == 1 {
-		return failed[keys[0]]
-	}
-	return keysError(failed)
+	return failed
 }
 
-// deleteVersion implements Cache.DeleteVersion.
-func (h *handle) deleteVersion(ctx context.Context, key string, v Version) error {
+// DeleteVersion implements Cache.DeleteVersion.
+func (h *Handle) DeleteVersion(ctx context.Context, key string, v version.Version) error {
 	c := h.impl.(*core)
 	if err := checkKey(key); err != nil {
 		return err
 	}
-	w := replication.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v.inner})
+	w := replication.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v})
 	c.write(ctx, w.AsBatch())
 	return c.wrapError(w.Err)
 }
 
-// clear implements Cache.Clear.
-func (h *handle) clear(ctx context.Context) error {
+// Clear implements Cache.Clear.
+func (h *Handle) Clear(ctx context.Context) error {
 	c := h.impl.(*core)
-	err := cmp.Or(c.checkWritable(ctx), c.n.queues.Abandoned.BeforeClear(ctx, c.ns.Name))
+	err := cmp.Or(c.checkWritable(ctx), c.n.Queues.Abandoned.BeforeClear(ctx, c.ns.Name))
 	if err == nil {
 		c.near.Clear()
 		err = c.acknowledge(ctx, c.engine.Clear(ctx, c.ns))
 		c.near.Clear()
 	}
 	if err != nil {
-		return protocol.Errorf("cache %q: clear: %w", c.ns.Name, publicError(err))
+		return protocol.Errorf("cache %q: clear: %w", c.ns.Name, c.n.PublicError(err))
 	}
 	return nil
 }
 
-// deleteTag implements Cache.DeleteTag.
-func (h *handle) deleteTag(ctx context.Context, tags []string) error {
+// DeleteTag implements Cache.DeleteTag.
+func (h *Handle) DeleteTag(ctx context.Context, tags []string) error {
 	c := h.impl.(*core)
 	if err := c.deleteTags(ctx, tags); err != nil {
-		return protocol.Errorf("cache %q: delete tag: %w", c.ns.Name, publicError(err))
+		return protocol.Errorf("cache %q: delete tag: %w", c.ns.Name, c.n.PublicError(err))
 	}
 	return nil
 }
@@ -142,7 +137,7 @@ func (c *core) deleteTags(ctx context.Context, names []string) (err error) {
 	if err := c.checkWritable(ctx); err != nil {
 		return err
 	}
-	return c.acknowledge(ctx, c.n.writer.DeleteTags(ctx, c.ns, tags))
+	return c.acknowledge(ctx, c.n.Writer.DeleteTags(ctx, c.ns, tags))
 }
 
 // write executes the given writes and stores each result in the write's Err field.
@@ -151,7 +146,7 @@ func (c *core) write(ctx context.Context, writes []*replication.Write) {
 	for _, w := range writes {
 		w.Key = strings.Clone(w.Key) // The engine may keep the key.
 		if err == nil {
-			err = c.n.queues.Abandoned.BeforeWrite(ctx, c.ns.Name, w.Key)
+			err = c.n.Queues.Abandoned.BeforeWrite(ctx, c.ns.Name, w.Key)
 		}
 	}
 	if err != nil {
@@ -169,7 +164,7 @@ func (c *core) send(ctx context.Context, writes []*replication.Write) {
 	// A Delete proceeds in too small a cluster, so that this side stops serving the value.
 	needsSize := func(w *replication.Write) bool { return w.Cond || w.Flags&protocol.FlagTombstone == 0 }
 	if err == nil && !c.linear && slices.ContainsFunc(writes, needsSize) {
-		err = c.n.membership.CheckSize()
+		err = c.n.Membership.CheckSize()
 	}
 	if err != nil {
 		replication.Fail(writes, err)
@@ -200,9 +195,9 @@ func (c *core) acknowledge(ctx context.Context, err error) error {
 	switch {
 	case c.linear:
 	case combine.TookEffect(err):
-		return cmp.Or(c.n.membership.Acknowledge(ctx), err)
-	case errors.Is(err, ErrNotFound) || errors.Is(err, ErrConflict):
-		return cmp.Or(c.n.membership.ConfirmSize(ctx), err)
+		return cmp.Or(c.n.Membership.Acknowledge(ctx), err)
+	case errors.Is(err, protocol.ErrNotFound) || errors.Is(err, protocol.ErrConflict):
+		return cmp.Or(c.n.Membership.ConfirmSize(ctx), err)
 	}
 	return err
 }
@@ -212,45 +207,21 @@ func (c *core) acknowledge(ctx context.Context, err error) error {
 // it first waits for their lists of Linearizable caches. An Available cache
 // could otherwise grant a lock that is held in the Linearizable cache.
 func (c *core) checkWritable(ctx context.Context) error {
-	waitErr := c.n.linear.AwaitCacheLists(ctx)
-	return cmp.Or(c.checkServing(), waitErr, ctx.Err(), c.n.membership.CheckWritable())
-}
-
-// applyOptions applies opts to the cache's defaults. The caller must not modify
-// the result.
-func (c *core) applyOptions(opts []SetOption) *setOptions {
-	if len(opts) == 0 {
-		return &c.defaultSet
-	}
-	o := new(c.defaultSet)
-	for _, opt := range opts {
-		if opt.apply != nil {
-			opt.apply(o)
-		}
-	}
-	return o
-}
-
-// setOptions is like applyOptions, but also validates the options of a write.
-func (c *core) setOptions(opts []SetOption) (*setOptions, error) {
-	o := c.applyOptions(opts)
-	if o.ttl < 0 {
-		return o, fmt.Errorf("peercache: WithTTL: %v is negative", o.ttl)
-	}
-	return o, nil
+	waitErr := c.n.Linear.AwaitCacheLists(ctx)
+	return cmp.Or(c.checkServing(), waitErr, ctx.Err(), c.n.Membership.CheckWritable())
 }
 
 // newWrite validates key, encodes v, and returns the write that stores it.
-func (c *core) newWrite(key string, v any, o *setOptions) (*replication.Write, error) {
+func (c *core) newWrite(key string, v any, o *SetOptions) (*replication.Write, error) {
 	if err := checkKey(key); err != nil {
 		return nil, err
 	}
-	if o.keepTTL && !o.cond {
+	if o.KeepTTL && !o.Cond {
 		return nil, errors.New("peercache: KeepTTL requires IfVersion")
 	}
-	ttl := o.lifetime(c.n.local.Clock)
+	ttl := o.lifetime(c.n.Local.Clock)
 	if ttl < 0 {
-		removal := protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: o.cond, Base: o.base}
+		removal := protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: o.Cond, Base: o.Base}
 		return replication.NewWrite(removal), nil
 	}
 	value, codecID, borrowed, err := c.encode(v, o)
@@ -258,14 +229,14 @@ func (c *core) newWrite(key string, v any, o *setOptions) (*replication.Write, e
 		err = linear.CheckValue(value)
 	}
 	if err == nil {
-		err = c.n.memory.CheckWrite(value)
+		err = c.n.Memory.CheckWrite(value)
 	}
-	tags := o.keptTags
-	if err == nil && c.values.holds(o.keptFrom) {
-		tags, err = c.keptTags(key, tags, o.keptFrom)
+	tags := o.KeptTags
+	if err == nil && c.values.holds(o.KeptFrom) {
+		tags, err = c.keptTags(key, tags, o.KeptFrom)
 	}
 	if err == nil {
-		tags, err = c.tagsOf(key, v, tags, o.tags)
+		tags, err = c.tagsOf(key, v, tags, o.Tags)
 	}
 	if err != nil {
 		return nil, protocol.Errorf("cache %q: %w", c.ns.Name, err)
@@ -273,13 +244,13 @@ func (c *core) newWrite(key string, v any, o *setOptions) (*replication.Write, e
 	w := replication.NewWrite(protocol.Write{
 		Key: key, CodecID: codecID, Value: value,
 		TTL: ttl, Idle: c.opts.IdleTTL, StaleIfError: c.opts.StaleIfError, Tags: tags,
-		KeepTTL: o.keepTTL, Cond: o.cond, Base: o.base,
+		KeepTTL: o.KeepTTL, Cond: o.Cond, Base: o.Base,
 	})
-	if !o.hasTTL {
+	if !o.HasTTL {
 		w.TTL = shorten(w.TTL, c.opts.TTLJitter)
-	} else if !o.expiry.IsZero() && !o.keepTTL {
-		w.Expiry = c.n.local.Clock.Elapsed() + min(ttl, protocol.MaxTTL)
-		w.Extensions = protocol.WallExpiryField(o.expiry)
+	} else if !o.Expiry.IsZero() && !o.KeepTTL {
+		w.Expiry = c.n.Local.Clock.Elapsed() + min(ttl, protocol.MaxTTL)
+		w.Extensions = protocol.WallExpiryField(o.Expiry)
 	}
 	w.Borrowed = borrowed
 	return w, nil
@@ -289,14 +260,14 @@ func (c *core) newWrite(key string, v any, o *setOptions) (*replication.Write, e
 // an Available cache, it returns the slice itself without copying, and borrowed is
 // true. Such bytes belong to the caller of Set and are valid only until Set
 // returns.
-func (c *core) encode(v any, o *setOptions) (value []byte, codecID uint16, borrowed bool, err error) {
+func (c *core) encode(v any, o *SetOptions) (value []byte, codecID uint16, borrowed bool, err error) {
 	raw, isBytes := v.(*[]byte)
-	if isBytes && c.values.codecID == codec.BytesID && !c.linear && !o.cond {
+	if isBytes && c.values.codecID == codec.BytesID && !c.linear && !o.Cond {
 		return *raw, codec.BytesID, true, nil
 	}
-	value, codecID, err = c.values.encode(v, codec.Limit{Bytes: c.n.memory.ValueLimit()})
+	value, codecID, err = c.values.encode(v, codec.Limit{Bytes: c.n.Memory.ValueLimit()})
 	if errors.Is(err, codec.ErrLimit) {
-		err = c.n.memory.ValueLimitError()
+		err = c.n.Memory.ValueLimitError()
 	}
 	return value, codecID, false, err
 }
@@ -315,7 +286,7 @@ func (c *core) keptTags(key string, tags protocol.Tags, old any) (protocol.Tags,
 	return tags.Without(computed), err
 }
 
-// tagsOf returns the tags for a value: the kept tags, the named tags, and the
+// tagsOf returns the tags for a Value: the kept tags, the named tags, and the
 // result of Options.TagsFor.
 func (c *core) tagsOf(key string, v any, kept protocol.Tags, names []string) (protocol.Tags, error) {
 	if c.linear && len(names) > 0 {
@@ -325,7 +296,7 @@ func (c *core) tagsOf(key string, v any, kept protocol.Tags, names []string) (pr
 	if err != nil || c.opts.TagsFor == nil {
 		return tags, err
 	}
-	err = callRecovering(c.ns.Name, "TagsFor", func() error {
+	err = CallRecovering(c.ns.Name, "TagsFor", func() error {
 		names = c.opts.TagsFor(key, v)
 		return nil
 	})

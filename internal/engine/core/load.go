@@ -1,4 +1,4 @@
-package peercache
+package core
 
 import (
 	"cmp"
@@ -11,10 +11,7 @@ import (
 
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
-	"github.com/peercache/peercache/internal/engine/coherence"
 	"github.com/peercache/peercache/internal/engine/read"
-	"github.com/peercache/peercache/internal/engine/repair"
-	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
@@ -46,7 +43,7 @@ func (c *core) loadMany(ctx context.Context, keys []string) map[string]protocol.
 }
 
 // batchResult is like loadResult for one key of a batch.
-func (c *core) batchResult(key string, values map[string]any, err error, o *setOptions) protocol.Loaded {
+func (c *core) batchResult(key string, values map[string]any, err error, o *SetOptions) protocol.Loaded {
 	switch v, ok := values[key]; {
 	case ok:
 		return c.loadResult(key, v, nil, o)
@@ -54,18 +51,18 @@ func (c *core) batchResult(key string, values map[string]any, err error, o *setO
 		// Even ErrNotFound is a failure, because it does not say which key is absent.
 		return c.loaderFailure(err)
 	default:
-		return c.loadResult(key, v, ErrNotFound, o)
+		return c.loadResult(key, v, protocol.ErrNotFound, o)
 	}
 }
 
 // loadResult converts a loader's return values to the form that is stored and
 // sent to peers.
-func (c *core) loadResult(key string, v any, err error, o *setOptions) protocol.Loaded {
+func (c *core) loadResult(key string, v any, err error, o *SetOptions) protocol.Loaded {
 	switch {
-	case errors.Is(err, ErrNotFound):
+	case errors.Is(err, protocol.ErrNotFound):
 		l := protocol.Loaded{Absent: true, TTL: shorten(c.opts.NegativeTTL, c.opts.TTLJitter)}
 		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
-		l.Tags, _ = l.Tags.With(c.ns.Keyspace, o.tags...) // The call has checked the tags.
+		l.Tags, _ = l.Tags.With(c.ns.Keyspace, o.Tags...) // The call has checked the tags.
 		return l
 	case err != nil:
 		return c.loaderFailure(err)
@@ -79,18 +76,18 @@ func (c *core) loadResult(key string, v any, err error, o *setOptions) protocol.
 	// The limit is MaxBody, because a value that is too large to cache is still sent to
 	// waiting peers. Local callers that wait for another caller's function can decode a
 	// larger value, so with ownLoad only repeated data stops the encoder.
-	l.Value, l.CodecID, err = c.values.encode(v, codec.Limit{Bytes: c.n.memory.MaxBody(), OnlyRepeats: o.ownLoad})
+	l.Value, l.CodecID, err = c.values.encode(v, codec.Limit{Bytes: c.n.Memory.MaxBody(), OnlyRepeats: o.ownLoad})
 	if errors.Is(err, codec.ErrLimit) {
-		c.n.loader.RecordTooLarge(c.ns, c.n.memory.ValueLimitError())
+		c.n.Loader.RecordTooLarge(c.ns, c.n.Memory.ValueLimitError())
 		l.Withheld = true
 		l.TTL = -1
 		err = nil
 	}
 	if err == nil {
-		l.Tags, err = c.tagsOf(key, v, "", o.tags)
+		l.Tags, err = c.tagsOf(key, v, "", o.Tags)
 	}
 	if err != nil {
-		c.n.loader.RecordEncodeError(c.ns, err)
+		c.n.Loader.RecordEncodeError(c.ns, err)
 		l = c.loadFailure(err)
 		l.Withheld, l.Decoded = true, v
 		return l
@@ -100,7 +97,7 @@ func (c *core) loadResult(key string, v any, err error, o *setOptions) protocol.
 }
 
 // loadedLifetime returns a load result that has only the lifetime fields set.
-func (c *core) loadedLifetime(key string, v any, o *setOptions) protocol.Loaded {
+func (c *core) loadedLifetime(key string, v any, o *SetOptions) protocol.Loaded {
 	l := protocol.Loaded{
 		TTL:        c.opts.TTL,
 		Idle:       c.opts.IdleTTL,
@@ -111,15 +108,15 @@ func (c *core) loadedLifetime(key string, v any, o *setOptions) protocol.Loaded 
 	}
 	// An option of the call cannot make a private value cacheable. A refresh would replace
 	// the lifetime and the tags that the call has chosen.
-	if o.hasTTL && l.TTL >= 0 {
-		l.TTL = o.lifetime(c.n.local.Clock)
-		if l.TTL > 0 && !o.expiry.IsZero() {
-			l.Expiry = c.n.local.Clock.Elapsed() + min(l.TTL, protocol.MaxTTL)
+	if o.HasTTL && l.TTL >= 0 {
+		l.TTL = o.lifetime(c.n.Local.Clock)
+		if l.TTL > 0 && !o.Expiry.IsZero() {
+			l.Expiry = c.n.Local.Clock.Elapsed() + min(l.TTL, protocol.MaxTTL)
 		}
 		return l
 	}
 	l.TTL, l.RefreshAfter = c.jitterTimes(l.TTL)
-	if len(o.tags) > 0 {
+	if len(o.Tags) > 0 {
 		l.RefreshAfter = 0
 	}
 	return l
@@ -155,7 +152,7 @@ func shorten(d time.Duration, maxShare float64) time.Duration {
 // loaderFailure is like loadFailure, but also recognizes Options.Errors.
 func (c *core) loaderFailure(err error) protocol.Loaded {
 	for i, s := range c.opts.Errors {
-		if errors.Is(err, s) && !errors.Is(s, ErrNotFound) {
+		if errors.Is(err, s) && !errors.Is(s, protocol.ErrNotFound) {
 			return protocol.Loaded{Err: &protocol.SentinelError{
 				Index: i, Name: s.Error(), Text: err.Error(), Local: protocol.AsLocalError(err),
 			}}
@@ -167,63 +164,41 @@ func (c *core) loaderFailure(err error) protocol.Loaded {
 // loadFailure returns the result of a load whose loader, Codec or TagsFor failed
 // with err.
 func (c *core) loadFailure(err error) protocol.Loaded {
-	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
+	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, protocol.ErrLoad) {
 		// Log a panic of the Codec or TagsFor. A panic wrapped in ErrLoad came from a
 		// nested load and has already been logged.
-		c.n.loader.LogPanic(c.ns, p)
+		c.n.Loader.LogPanic(c.ns, p)
 	}
 	return protocol.Loaded{Err: protocol.NormalizeLoadError(err)}
 }
 
-// An ownLoader holds the function of one call of GetOrLoad or GetManyOrLoad. It must not
+// An OwnLoader holds the function of one call of GetOrLoad or GetManyOrLoad. It must not
 // be stored, or cache hits would allocate that function.
-type ownLoader struct {
-	one  func(ctx context.Context) (any, error)
-	many func(ctx context.Context, keys []string) (map[string]any, error)
+type OwnLoader struct {
+	One  func(ctx context.Context) (any, error)
+	Many func(ctx context.Context, keys []string) (map[string]any, error)
 }
 
-func (own ownLoader) isSet() bool { return own.one != nil || own.many != nil }
-
-var (
-	errNilLoad    = errors.New("peercache: load function is nil")
-	errLinearLoad = errors.New(
-		"peercache: GetOrLoad and GetManyOrLoad are not supported by Linearizable caches; use an Available cache")
-)
-
-// checkOwnLoad checks the arguments of GetOrLoad or GetManyOrLoad.
-func checkOwnLoad(isNil, linear bool, opts []SetOption) error {
-	switch {
-	case isNil:
-		return errNilLoad
-	case linear:
-		return errLinearLoad
-	}
-	for i := range opts {
-		if opts[i].notForLoads {
-			return errLoadOption
-		}
-	}
-	return nil
-}
+func (own OwnLoader) isSet() bool { return own.One != nil || own.Many != nil }
 
 // ownCall applies the options of a call that has its own function.
-func (c *core) ownCall(how *loading) (setOptions, read.OwnCall, error) {
-	o := *c.applyOptions(how.opts)
+func (c *core) ownCall(how *Loading) (SetOptions, read.OwnCall, error) {
+	o := *c.applyOptions(how.Opts)
 	o.ownLoad = true
-	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.tags...)
+	tags, err := protocol.Tags("").With(c.ns.Keyspace, o.Tags...)
 	return o, read.OwnCall{Cache: c.reg, Tags: tags, MoreTags: c.opts.TagsFor != nil, Values: c}, err
 }
 
 // findOrLoad is like find, for a call that has its own function.
-func (c *core) findOrLoad(ctx context.Context, key string, o read.Options, how *loading) read.Result {
+func (c *core) findOrLoad(ctx context.Context, key string, o read.Options, how *Loading) read.Result {
 	set, call, err := c.ownCall(how)
 	if err != nil {
 		return read.Result{Err: err}
 	}
 	task.GrowStack()
-	r := c.n.reader.FindOrLoad(ctx, c.ns, strings.Clone(key), o, call,
+	r := c.n.Reader.FindOrLoad(ctx, c.ns, strings.Clone(key), o, call,
 		func(ctx context.Context, keys []string) []protocol.Loaded {
-			return c.callOwnLoader(ctx, how.own, keys, &set)
+			return c.callOwnLoader(ctx, how.Own, keys, &set)
 		})
 	if r.Origin == read.FromLoader {
 		c.decodeAwaited(key, &r)
@@ -233,9 +208,9 @@ func (c *core) findOrLoad(ctx context.Context, key string, o read.Options, how *
 
 // findManyOrLoad is like findMany, but uses the call's own function if it has one.
 func (c *core) findManyOrLoad(
-	ctx context.Context, keys []string, o read.Options, how *loading,
+	ctx context.Context, keys []string, o read.Options, how *Loading,
 ) (readStart, []read.Result) {
-	if !how.own.isSet() {
+	if !how.Own.isSet() {
 		return c.findMany(ctx, keys, o)
 	}
 	start, r := c.beginRead(ctx)
@@ -243,19 +218,19 @@ func (c *core) findManyOrLoad(
 	if err = cmp.Or(r.Err, err); err != nil {
 		return start, slices.Repeat([]read.Result{{Err: err}}, len(keys))
 	}
-	return start, c.n.reader.FindManyOrLoad(ctx, c.ns, keys, o, call,
+	return start, c.n.Reader.FindManyOrLoad(ctx, c.ns, keys, o, call,
 		func(ctx context.Context, keys []string) []protocol.Loaded {
-			return c.callOwnLoader(ctx, how.own, keys, &set)
+			return c.callOwnLoader(ctx, how.Own, keys, &set)
 		})
 }
 
 // callOwnLoader calls the function of a caller, and encodes the results in the order of keys.
-func (c *core) callOwnLoader(ctx context.Context, own ownLoader, keys []string, o *setOptions) []protocol.Loaded {
-	if own.one != nil {
-		v, err := own.one(ctx)
+func (c *core) callOwnLoader(ctx context.Context, own OwnLoader, keys []string, o *SetOptions) []protocol.Loaded {
+	if own.One != nil {
+		v, err := own.One(ctx)
 		return []protocol.Loaded{c.ownResult(c.loadResult(keys[0], v, err, o), err)}
 	}
-	values, err := own.many(ctx, keys)
+	values, err := own.Many(ctx, keys)
 	outcomes := make([]protocol.Loaded, len(keys))
 	for i, key := range keys {
 		outcomes[i] = c.ownResult(c.batchResult(key, values, err, o), err)
@@ -292,13 +267,4 @@ func (c *core) readError(ctx context.Context, r *read.Result, own bool) error {
 		return c.opts.Errors[listed.Index]
 	}
 	return c.wrapError(r.Err)
-}
-
-// loaderCluster implements load.Cluster, through which package load contacts
-// the other owners of a key.
-type loaderCluster struct {
-	*repair.Shards
-	*replication.Replicator
-	*replication.Writer
-	*coherence.Leases
 }

@@ -1,4 +1,4 @@
-package peercache
+package core
 
 import (
 	"cmp"
@@ -17,14 +17,14 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// This file has the core's side of the read-modify-write operations. Package
+// This file has the read-modify-write operations. Package
 // internal/engine/combine merges the concurrent calls of this process, and package
 // internal/engine/turn keeps the members from starving each other.
 
-// update implements Cache.Update. f receives the old value, or nil if there is none, and
+// Update implements Cache.Update. f receives the old value, or nil if there is none, and
 // stores the new value in scratch. written reports whether that value has taken effect.
-func (h *handle) update(
-	ctx context.Context, key string, opts []SetOption, scratch any, f func(old any) error,
+func (h *Handle) Update(
+	ctx context.Context, key string, opts ApplyOptions, scratch any, f func(old any) error,
 ) (written bool, err error) {
 	c := h.impl.(*core)
 	o, err := c.setOptions(opts)
@@ -33,23 +33,23 @@ func (h *handle) update(
 	}
 	key = strings.Clone(key)
 	var w *replication.Write
-	alone := o.cond || o.versionOut != nil
+	alone := o.Cond || o.VersionOut != nil
 	err = c.applyStep(ctx, key, alone, func(r *read.Result) (*replication.Write, error) {
 		old, ok, err := c.entryFromResult(key, r, scratch)
 		if err != nil {
 			return nil, err
 		}
-		if o.cond && old.Version.inner != o.base {
-			return nil, c.wrapError(ErrConflict)
+		if o.Cond && old.Version != o.Base {
+			return nil, c.wrapError(protocol.ErrConflict)
 		}
 		conditional := *o
-		conditional.cond, conditional.keepTTL, conditional.keptFrom = true, ok && !o.hasTTL, nil
+		conditional.Cond, conditional.KeepTTL, conditional.KeptFrom = true, ok && !o.HasTTL, nil
 		// Do this first, because f may modify the old value in place.
-		conditional.keptTags, err = c.keptTags(key, old.tags, old.Value)
+		conditional.KeptTags, err = c.keptTags(key, old.Tags, old.Value)
 		if err != nil {
 			return nil, err
 		}
-		if err := callRecovering(c.ns.Name, "Update", func() error { return f(old.Value) }); err != nil {
+		if err := CallRecovering(c.ns.Name, "Update", func() error { return f(old.Value) }); err != nil {
 			return nil, err
 		}
 		w, err = c.newWrite(key, scratch, &conditional)
@@ -71,10 +71,10 @@ func (c *core) applyStep(ctx context.Context, key string, alone bool, step combi
 	if err := checkKey(key); err != nil {
 		return err
 	}
-	run := c.n.queues.Update
+	run := c.n.Queues.Update
 	// A loader must read the stored entry itself, to inherit its limits.
 	if alone || load.ReadsFrom(ctx) != nil {
-		run = c.n.queues.UpdateAlone
+		run = c.n.Queues.UpdateAlone
 	}
 	err := run(ctx, roundCache{c}, key, func(old *read.Result) (*replication.Write, error) {
 		w, err := step(old)
@@ -89,32 +89,34 @@ func (c *core) applyStep(ctx context.Context, key string, alone bool, step combi
 	return c.wrapError(err)
 }
 
-// increment implements Increment.
-func (c *core) increment(ctx context.Context, key string, delta int64, ttl time.Duration) (Entry[int64], error) {
+// Increment implements peercache.Increment, and returns the new value of the counter. The
+// Value of the entry is nil.
+func (h *Handle) Increment(ctx context.Context, key string, delta int64, ttl time.Duration) (int64, Entry, error) {
+	c := h.impl.(*core)
 	ttl = cmp.Or(ttl, shorten(c.opts.TTL, c.opts.TTLJitter))
 	w, err := c.derivedWrite(key, ttl, protocol.Modifier{Increment: true, Delta: delta})
 	if err != nil {
-		return Entry[int64]{}, err
+		return 0, Entry{}, err
 	}
-	var e Entry[int64]
-	if err = c.n.queues.Derive(ctx, roundCache{c}, w); combine.TookEffect(err) {
-		e.Key, e.Value, e.Version, e.Expires = w.Key, w.Count.Value, Version{w.Version()}, c.wallTime(w.Count.Expires)
+	if err = c.n.Queues.Derive(ctx, roundCache{c}, w); !combine.TookEffect(err) {
+		return 0, Entry{}, c.wrapError(err)
 	}
-	return e, c.wrapError(err)
+	e := Entry{Key: w.Key, Version: w.Version(), Expires: c.wallTime(w.Count.Expires)}
+	return w.Count.Value, e, c.wrapError(err)
 }
 
-// touch implements Cache.Touch.
-func (h *handle) touch(ctx context.Context, key string, ttl time.Duration) error {
+// Touch implements Cache.Touch.
+func (h *Handle) Touch(ctx context.Context, key string, ttl time.Duration) error {
 	c := h.impl.(*core)
 	w, err := c.derivedWrite(key, ttl, protocol.Modifier{Touch: true})
 	if err != nil {
 		return err
 	}
-	return c.wrapError(c.n.queues.Derive(ctx, roundCache{c}, w))
+	return c.wrapError(c.n.Queues.Derive(ctx, roundCache{c}, w))
 }
 
-// lookupAndTouch implements Cache.LookupAndTouch. It returns nil if no value was touched.
-func (h *handle) lookupAndTouch(ctx context.Context, key string, ttl time.Duration) (any, error) {
+// LookupAndTouch implements Cache.LookupAndTouch. It returns nil if no value was touched.
+func (h *Handle) LookupAndTouch(ctx context.Context, key string, ttl time.Duration) (any, error) {
 	c := h.impl.(*core)
 	touch, err := c.derivedWrite(key, ttl, protocol.Modifier{Touch: true})
 	if err != nil {
@@ -123,19 +125,19 @@ func (h *handle) lookupAndTouch(ctx context.Context, key string, ttl time.Durati
 	found := c.values.newValue()
 	err = c.applyStep(ctx, touch.Key, false, func(old *read.Result) (w *replication.Write, err error) {
 		if !old.Found {
-			return nil, ErrNotFound
+			return nil, protocol.ErrNotFound
 		}
 		w = replication.NewWrite(touch.Write)
 		w.CodecID, w.Value, w.Tags = old.Entry.CodecID, old.Entry.Value, old.Entry.Tags()
 		if err = c.decode(&old.Entry, found, mustCopy); err == errOtherType {
-			return nil, ErrNotFound
+			return nil, protocol.ErrNotFound
 		}
 		return w, c.wrapError(err)
 	})
 	switch {
 	case combine.TookEffect(err):
 		return found, err
-	case errors.Is(err, ErrNotFound):
+	case errors.Is(err, protocol.ErrNotFound):
 		return nil, nil
 	}
 	return nil, err
@@ -159,14 +161,14 @@ func (c *core) derivedWrite(key string, ttl time.Duration, m protocol.Modifier) 
 // turnFor returns the turn for a conditional write of key. After a conflict, the reply,
 // the next read and the next write take up to three round trips, and one more is spare.
 func (c *core) turnFor(ctx context.Context, key string) protocol.Turn {
-	if c.n.local.Aside.Load() {
+	if c.n.Local.Aside.Load() {
 		return protocol.Turn{} // The other members must not wait for an overloaded process.
 	}
 	t := turn.FromContext(ctx)
 	if t.ID != 0 && c.linear {
-		t.Limit += 4 * c.n.linear.Latency()
+		t.Limit += 4 * c.n.Linear.Latency()
 	} else if t.ID != 0 {
-		t.Limit += 4 * c.n.peers.Latency(c.n.local.View.Load().Primary(ring.ShardOf(c.ns.Keyspace, key)))
+		t.Limit += 4 * c.n.Peers.Latency(c.n.Local.View.Load().Primary(ring.ShardOf(c.ns.Keyspace, key)))
 	}
 	return t
 }

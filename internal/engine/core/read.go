@@ -1,4 +1,4 @@
-package peercache
+package core
 
 import (
 	"cmp"
@@ -20,7 +20,7 @@ import (
 	"github.com/peercache/peercache/internal/state/near"
 )
 
-// This file has the core's side of reads. A read tries these sources in order, and the
+// A read tries these sources in order, and the
 // functions below follow that order:
 //
 //  1. the near cache of decoded values, which Cache.Get has already checked;
@@ -28,35 +28,35 @@ import (
 //  3. the owners of the key, and then the loader (getFromEngine, read.Reader.Find).
 //
 // The hash parameter of these functions is the key's hash in the near cache. They may
-// decode a value into their scratch parameter; see Cache.borrow.
+// decode a value into their scratch parameter; see Handle.Scratch.
 
-// loading says how a read loads a missing key. The zero value does not load it.
-type loading struct {
-	load  bool // whether to use the cache's loader
-	batch bool // whether the call takes several keys
-	// own and opts are the caller's own function and options, which it has passed to
+// Loading says how a read loads a missing key. The zero value does not load it.
+type Loading struct {
+	Load  bool // whether to use the cache's loader
+	Batch bool // whether the call takes several keys
+	// Own and Opts are the caller's own function and options, which it has passed to
 	// GetOrLoad or GetManyOrLoad.
-	own  ownLoader
-	opts []SetOption
+	Own  OwnLoader
+	Opts ApplyOptions
 }
 
 // mayLoad reports whether the read loads a missing key, with either kind of loader.
-func (how *loading) mayLoad() bool { return how.load || how.own.isSet() }
+func (how *Loading) mayLoad() bool { return how.Load || how.Own.isSet() }
 
 // readOptions returns the options for a call that needs the engine from now on.
-func readOptions(how *loading) read.Options {
-	o := read.Options{Load: how.load, Lease: true}
+func readOptions(how *Loading) read.Options {
+	o := read.Options{Load: how.Load, Lease: true}
 	if how.mayLoad() {
 		o.Began = time.Now()
 	}
 	return o
 }
 
-// An answer is the result of reading one key. It is zero if no value was found.
-type answer struct {
-	value     any
-	from      Source
-	shared    bool // whether other callers may also receive the value
+// An Answer is the result of reading one key. It is zero if no value was found.
+type Answer struct {
+	Value     any
+	From      read.Source
+	Shared    bool // whether other callers may also receive the value
 	lookAgain bool // see read.Result.LookAgain
 }
 
@@ -64,12 +64,12 @@ type answer struct {
 // Constant writes could otherwise starve it.
 const maxSharedMisses = 3
 
-// get reads a key that was not in the near cache. After an error, the answer is zero.
-func (h *handle) get(ctx context.Context, hash uint64, key string, how loading, scratch any) (answer, error) {
+// Get reads a key that was not in the near cache. After an error, the answer is zero.
+func (h *Handle) Get(ctx context.Context, hash uint64, key string, how Loading, scratch any) (Answer, error) {
 	c := h.impl.(*core)
 	var o read.Options
 	for attempt := 0; ; attempt++ {
-		if a := c.getFromStore(ctx, hash, key, scratch); a.value != nil {
+		if a := c.getFromStore(ctx, hash, key, scratch); a.Value != nil {
 			return a, nil
 		}
 		if attempt == 0 {
@@ -90,11 +90,11 @@ func (h *handle) get(ctx context.Context, hash uint64, key string, how loading, 
 }
 
 // nearAnswer returns the answer for a hit in the near cache.
-func (c *core) nearAnswer(e *near.Entry) answer {
+func (c *core) nearAnswer(e *near.Entry) Answer {
 	if e.Absence != 0 {
-		return answer{}
+		return Answer{}
 	}
-	return answer{value: c.near.Value(e), from: SourceNear, shared: true}
+	return Answer{Value: c.near.Value(e), From: read.SourceNear, Shared: true}
 }
 
 // A readBuffer is pooled scratch space for an encoded value that is being
@@ -103,9 +103,9 @@ type readBuffer [4 << 10]byte
 
 // getFromStore reads a key from the local store. The answer is zero if this node cannot
 // serve the read by itself.
-func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratch any) answer {
+func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratch any) Answer {
 	if c.hits.Declines(ctx) {
-		return answer{}
+		return Answer{}
 	}
 	var hit read.LocalHit
 	if v, isBytes := scratch.(*[]byte); isBytes && c.values.codecID == codec.BytesID {
@@ -115,7 +115,7 @@ func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratc
 			return c.getLarge(ctx, hash, key, scratch)
 		}
 		if !ok {
-			return answer{}
+			return Answer{}
 		}
 		*v = slices.Clip(data) // callers may share the slice, so append must reallocate
 		return c.localAnswer(&hit, hash, key, v, len(data))
@@ -130,13 +130,13 @@ func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratc
 		return c.getLarge(ctx, hash, key, scratch)
 	}
 	if !ok {
-		return answer{}
+		return Answer{}
 	}
 	if len(data) > len(buf) && !c.near.Raw {
 		return c.decodeShared(hit, hash, key, data)
 	}
 	if err := c.values.decode(c.values.codecID, data, scratch); err != nil {
-		return answer{}
+		return Answer{}
 	}
 	return c.localAnswer(&hit, hash, key, scratch, len(data))
 }
@@ -145,7 +145,7 @@ func (c *core) getFromStore(ctx context.Context, hash uint64, key string, scratc
 // copies the value while the other callers wait. They receive the value only through an
 // ordinary hit, because the copy may be older than their calls. The answer is zero if
 // ctx ends a wait.
-func (c *core) getLarge(ctx context.Context, hash uint64, key string, scratch any) answer {
+func (c *core) getLarge(ctx context.Context, hash uint64, key string, scratch any) Answer {
 	done := make(chan struct{})
 	defer close(done)
 	defer c.copying.CompareAndDelete(hash, done)
@@ -155,7 +155,7 @@ func (c *core) getLarge(ctx context.Context, hash uint64, key string, scratch an
 			select {
 			case <-other.(chan struct{}):
 			case <-ctx.Done():
-				return answer{}
+				return Answer{}
 			}
 		}
 		// Look even without a wait, because another caller may have just finished.
@@ -170,19 +170,19 @@ func (c *core) getLarge(ctx context.Context, hash uint64, key string, scratch an
 	var hit read.LocalHit
 	data, ok := c.hits.Local(&hit, hash, key, nil, math.MaxInt)
 	if !ok {
-		return answer{}
+		return Answer{}
 	}
 	near.Alias(scratch, data)
 	c.near.Deduplicate(hash, scratch)
 	a := c.localAnswer(&hit, hash, key, scratch, len(data))
-	a.shared = true
+	a.Shared = true
 	return a
 }
 
 // localAnswer counts a hit in the local store, adds its value v to the near cache if the
 // key is hot, and returns the answer. size is the length of the encoded value.
-func (c *core) localAnswer(hit *read.LocalHit, hash uint64, key string, v any, size int) answer {
-	a := answer{value: v, from: SourceStore}
+func (c *core) localAnswer(hit *read.LocalHit, hash uint64, key string, v any, size int) Answer {
+	a := Answer{Value: v, From: read.SourceStore}
 	if !c.hits.Count(hit, size) {
 		return a
 	}
@@ -191,14 +191,14 @@ func (c *core) localAnswer(hit *read.LocalHit, hash uint64, key string, v any, s
 		cp.Size = c.heapSize(v, size)
 		cp.OwnBuffer = true
 		c.near.Put(hash, key, v, generation, cp)
-		a.shared = true
+		a.Shared = true
 	}
 	return a
 }
 
 // decodeShared decodes and counts a large value from the local store. Concurrent callers
 // that have read the same version share the work and the result.
-func (c *core) decodeShared(hit read.LocalHit, hash uint64, key string, data []byte) answer {
+func (c *core) decodeShared(hit read.LocalHit, hash uint64, key string, data []byte) Answer {
 	first := false
 	v, err, _ := c.decodes.Do(hit.ID(), func() (any, error) {
 		first = true
@@ -210,47 +210,47 @@ func (c *core) decodeShared(hit read.LocalHit, hash uint64, key string, data []b
 		return v, nil
 	})
 	if err != nil {
-		return answer{}
+		return Answer{}
 	}
 	if !first {
 		c.hits.Count(&hit, len(data))
 	}
-	return answer{value: v, from: SourceStore, shared: true}
+	return Answer{Value: v, From: read.SourceStore, Shared: true}
 }
 
 // getFromEngine reads a key from its owners, or loads it. If o.Near is set, the call may
 // wait for a concurrent call to fill the near cache, and then sets lookAgain.
 func (c *core) getFromEngine(
-	ctx context.Context, hash uint64, key string, how *loading, o read.Options, scratch any,
-) (answer, error) {
+	ctx context.Context, hash uint64, key string, how *Loading, o read.Options, scratch any,
+) (Answer, error) {
 	if err := checkKey(key); err != nil {
-		return answer{}, err
+		return Answer{}, err
 	}
-	ticket := c.ticket(hash, key, c.n.local.Clock.Elapsed())
+	ticket := c.ticket(hash, key, c.n.Local.Clock.Elapsed())
 	start, r := c.beginRead(ctx)
 	switch {
 	case r.Err != nil:
-	case how.own.isSet():
+	case how.Own.isSet():
 		r = c.findOrLoad(ctx, key, o, how)
 	default:
 		r = c.find(ctx, key, o)
 	}
 	if r.LookAgain {
-		return answer{lookAgain: true}, nil
+		return Answer{lookAgain: true}, nil
 	}
 
 	v, usable := c.decodeResult(&r, scratch, mayAlias)
 	if !usable {
 		if r.Origin == read.FromFallback {
-			r.Spent = c.n.local.Pauses.Since(start.at)
+			r.Spent = c.n.Local.Pauses.Since(start.at)
 		}
 		r = c.reloadKey(ctx, key, r, how)
 		v = r.Decoded
 	}
 
-	c.endRead(ctx, start, c.n.local.Pauses.Since(start.at), key, &r)
+	c.endRead(ctx, start, c.n.Local.Pauses.Since(start.at), key, &r)
 	if r.Err != nil || r.OwnErr() != nil {
-		return answer{}, c.readError(ctx, &r, how.own.isSet())
+		return Answer{}, c.readError(ctx, &r, how.Own.isSet())
 	}
 	if r.Found && r.Origin == read.FromOwnLoader && r.Lease != nil {
 		// v belongs to the caller, so the near cache decodes a copy.
@@ -261,19 +261,19 @@ func (c *core) getFromEngine(
 
 // engineAnswer adds the result r of a successful read to the near cache, if that is
 // allowed, and returns the answer. v is the decoded value of r.
-func (c *core) engineAnswer(key string, v any, r *read.Result, t read.Ticket) answer {
+func (c *core) engineAnswer(key string, v any, r *read.Result, t read.Ticket) Answer {
 	switch {
 	case !r.Found:
 		c.storeAbsence(key, r, t)
-		return answer{}
+		return Answer{}
 	case r.Origin == read.FromOwnLoader:
-		return answer{value: v, from: SourceLoad}
+		return Answer{Value: v, From: read.SourceLoad}
 	}
 	if r.Decoded == nil && !c.linear { // r.Decoded is already shared, and may be a loader's memory.
 		c.near.Deduplicate(t.Hash, v)
 	}
 	c.storeNear(key, v, r, t)
-	return answer{value: v, from: Source(r.Source()), shared: true}
+	return Answer{Value: v, From: r.Source(), Shared: true}
 }
 
 // A readStart is the state of the node at the start of a read.
@@ -286,9 +286,9 @@ type readStart struct {
 // if ctx is done or the cache cannot serve. Without this check, a fast request
 // or load could succeed for a caller that has already been canceled.
 func (c *core) beginRead(ctx context.Context) (start readStart, r read.Result) {
-	start.at = c.n.local.Pauses.Instant()
+	start.at = c.n.Local.Pauses.Instant()
 	if !c.linear {
-		start.recovered = c.n.membership.BeginRead(ctx)
+		start.recovered = c.n.Membership.BeginRead(ctx)
 	}
 	r.Err = cmp.Or(c.checkServing(), ctx.Err())
 	return start, r
@@ -300,7 +300,7 @@ func (c *core) confirmMiss(ctx context.Context, start readStart) error {
 	if c.linear {
 		return nil
 	}
-	return c.n.membership.ConfirmMiss(ctx, start.recovered)
+	return c.n.Membership.ConfirmMiss(ctx, start.recovered)
 }
 
 // endRead records a finished read in the statistics. If a loader has made the read, it
@@ -311,13 +311,13 @@ func (c *core) confirmMiss(ctx context.Context, start readStart) error {
 // Config.MinClusterSize members.
 func (c *core) endRead(ctx context.Context, start readStart, took time.Duration, key string, r *read.Result) {
 	if !r.Found && c.ctx.Err() != nil {
-		r.Err = ErrClosed
+		r.Err = protocol.ErrClosed
 		return
 	}
 	if r.Err == nil && !r.Found && r.Entry.Flags&protocol.FlagNegative == 0 {
 		r.Err = c.confirmMiss(ctx, start)
 	}
-	c.n.reader.RecordGet(c.ns, took, r)
+	c.n.Reader.RecordGet(c.ns, took, r)
 	c.ns.RecordRead(key, 1)
 	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 }
@@ -337,7 +337,7 @@ func (c *core) findEntry(ctx context.Context, key string) read.Result {
 	if r.Err == nil {
 		r = c.find(ctx, key, read.Options{})
 	}
-	c.endRead(ctx, start, c.n.local.Pauses.Since(start.at), key, &r)
+	c.endRead(ctx, start, c.n.Local.Pauses.Since(start.at), key, &r)
 	return r
 }
 
@@ -354,37 +354,29 @@ func (c *core) findMany(ctx context.Context, keys []string, o read.Options) (rea
 
 // A batch collects the outcomes of the keys of one getMany.
 type batch struct {
-	found  func(key string, a answer) error
-	failed map[string]error
+	found  func(key string, a Answer) error
+	failed KeyErrors
 }
 
 // add records the answer for a key.
-func (b *batch) add(key string, a answer) {
-	if a.value == nil {
+func (b *batch) add(key string, a Answer) {
+	if a.Value == nil {
 		return
 	}
 	if err := b.found(key, a); err != nil {
-		b.fail(key, err)
+		b.failed.add(key, err)
 	}
 }
 
-// fail records the error of a key.
-func (b *batch) fail(key string, err error) {
-	if b.failed == nil {
-		b.failed = make(map[string]error)
-	}
-	b.failed[key] = err
-}
-
-// getMany calls found for each key that has a value, and returns the errors of the other
+// GetMany calls found for each key that has a value, and returns the errors of the other
 // keys and of found. found may keep the key, but must copy the value out of the answer.
-func (h *handle) getMany(
-	ctx context.Context, keys []string, how loading, scratch any, found func(key string, a answer) error,
-) (failed map[string]error) {
+func (h *Handle) GetMany(
+	ctx context.Context, keys []string, how Loading, scratch any, found func(key string, a Answer) error,
+) KeyErrors {
 	c := h.impl.(*core)
 	b := batch{found: found}
-	c.n.local.Pauses.CoarseNow() // Detect a pause of the process before using the near cache.
-	now := c.n.local.Clock.Elapsed()
+	c.n.Local.Pauses.CoarseNow() // Detect a pause of the process before using the near cache.
+	now := c.n.Local.Clock.Elapsed()
 
 	keys = clone.Packed(keys)
 	missed := keys[:0]
@@ -396,7 +388,7 @@ func (h *handle) getMany(
 			continue
 		}
 		if err := checkKey(key); err != nil {
-			b.fail(key, err)
+			b.failed.add(key, err)
 			continue
 		}
 		if tickets == nil {
@@ -413,18 +405,18 @@ func (h *handle) getMany(
 
 // getManyFromEngine is like getFromEngine for several keys, and adds the outcomes to b.
 func (c *core) getManyFromEngine(
-	ctx context.Context, keys []string, tickets []read.Ticket, how *loading, scratch any, b *batch,
+	ctx context.Context, keys []string, tickets []read.Ticket, how *Loading, scratch any, b *batch,
 ) {
-	arena := c.n.reader.NewArena()
+	arena := c.n.Reader.NewArena()
 	defer arena.Release()
 	o := readOptions(how)
 	o.Arena = arena
 	start, results := c.findManyOrLoad(ctx, keys, o, how)
-	took := c.n.local.Pauses.Since(start.at)
+	took := c.n.Local.Pauses.Since(start.at)
 	finish := func(key string, v any, r *read.Result, t read.Ticket) {
 		c.endRead(ctx, start, took, key, r)
 		if r.Err != nil {
-			b.fail(key, c.readError(ctx, r, how.own.isSet()))
+			b.failed.add(key, c.readError(ctx, r, how.Own.isSet()))
 			return
 		}
 		b.add(key, c.engineAnswer(key, v, r, t))
@@ -434,7 +426,7 @@ func (c *core) getManyFromEngine(
 	unusable := make(map[string]int) // index in results; a map, because reload needs distinct keys
 	for i := range results {
 		r := &results[i]
-		timedOut := errors.Is(r.Err, ErrLoad) && errors.Is(r.Err, context.DeadlineExceeded)
+		timedOut := errors.Is(r.Err, protocol.ErrLoad) && errors.Is(r.Err, context.DeadlineExceeded)
 		if timedOut || r.Origin == read.FromFallback {
 			spent = took
 		}
@@ -455,14 +447,14 @@ func (c *core) getManyFromEngine(
 		reloaded = append(reloaded, results[i])
 	}
 	reloaded = c.reload(ctx, reloadKeys, reloaded, spent, how)
-	took = c.n.local.Pauses.Since(start.at)
+	took = c.n.Local.Pauses.Since(start.at)
 	for i, key := range reloadKeys {
 		finish(key, reloaded[i].Decoded, &reloaded[i], read.Ticket{})
 	}
 }
 
-// refresh implements Cache.Refresh, and returns a shared value.
-func (h *handle) refresh(ctx context.Context, key string) (any, error) {
+// Refresh implements Cache.Refresh, and returns a shared value.
+func (h *Handle) Refresh(ctx context.Context, key string) (any, error) {
 	c := h.impl.(*core)
 	switch {
 	case c.linear:
@@ -476,20 +468,20 @@ func (h *handle) refresh(ctx context.Context, key string) (any, error) {
 	if err := c.checkWritable(ctx); err != nil {
 		return nil, c.wrapError(err)
 	}
-	r := c.n.reader.Refresh(ctx, c.ns, strings.Clone(key))
+	r := c.n.Reader.Refresh(ctx, c.ns, strings.Clone(key))
 	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 	c.near.Invalidate(key)
 	r.Err = c.acknowledge(ctx, r.Err)
 	v, usable := c.decodeResult(&r, c.values.newValue(), mustCopy)
 	if !usable {
-		r = c.reloadKey(ctx, key, r, &loading{load: true})
+		r = c.reloadKey(ctx, key, r, &Loading{Load: true})
 		v = r.Decoded
 	}
 	switch {
 	case r.Err != nil:
 		return nil, c.wrapError(r.Err)
 	case !r.Found:
-		return nil, ErrNotFound
+		return nil, protocol.ErrNotFound
 	}
 	return v, nil
 }
