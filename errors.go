@@ -135,7 +135,7 @@ func publicError(err error) error {
 }
 
 // A PanicError reports a panic in a user-supplied function: a loader, a
-// [Codec], Options.TTLFor, Options.TagsFor, Options.Clone, the function passed
+// [Codec], Options.LoadTTL, Options.TagsFor, Options.Clone, the function passed
 // to Update, Config.Discover or Config.DialContext. It also reports a call of
 // [runtime.Goexit] on a goroutine that the node started.
 //

@@ -57,9 +57,9 @@ func ExampleCache_Get() {
 	// 44 does not exist
 }
 
-// GetFrom reports where a value was found, which is useful for metrics or a
+// GetWithSource reports where a value was found, which is useful for metrics or a
 // response header.
-func ExampleCache_GetFrom() {
+func ExampleCache_GetWithSource() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
@@ -73,7 +73,7 @@ func ExampleCache_GetFrom() {
 		log.Fatal(err)
 	}
 	for range 2 {
-		v, from, err := squares.GetFrom(ctx, "four")
+		v, from, err := squares.GetWithSource(ctx, "four")
 		fmt.Println(v, from, err)
 	}
 	// Output:
@@ -576,7 +576,7 @@ func ExampleOptions() {
 		},
 		TTL:         5 * time.Minute,
 		NegativeTTL: time.Minute, // remember that user 44 does not exist
-		TTLFor: func(id, name string) time.Duration {
+		LoadTTL: func(id, name string) time.Duration {
 			if name == "Ada" {
 				return time.Hour
 			}
@@ -619,11 +619,11 @@ func ExampleOptions_staleIfError() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(users.GetFrom(ctx, "42"))
+	fmt.Println(users.GetWithSource(ctx, "42"))
 
 	down.Store(true)
 	time.Sleep(50 * time.Millisecond) // The value expires.
-	fmt.Println(users.GetFrom(ctx, "42"))
+	fmt.Println(users.GetWithSource(ctx, "42"))
 
 	if err := users.Delete(ctx, "42"); err != nil {
 		log.Fatal(err)
@@ -674,7 +674,7 @@ func ExampleIncrement() {
 		log.Fatal(err)
 	}
 	for range 3 {
-		e, err := peercache.Increment(ctx, views, "/home", 1, time.Hour)
+		e, err := peercache.Increment(ctx, views, "/home", 1, peercache.WithTTL(time.Hour))
 		fmt.Println(e.Value, err)
 	}
 	// Output:

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/snapshot"
 )
 
 // This example starts two nodes on one machine. In production, each process
@@ -245,7 +246,7 @@ func ExampleNode_Snapshot() {
 	}
 	fmt.Println(users.SetMany(ctx, map[string]string{"42": "Ada", "43": "Alan"}))
 	var file bytes.Buffer // or an *os.File
-	saved, err := before.Snapshot(ctx, &file, peercache.SnapshotOptions{})
+	saved, err := before.Snapshot(ctx, &file, snapshot.Options{})
 	fmt.Println("saved:", saved.Entries, err)
 	before.Close()
 
@@ -254,7 +255,7 @@ func ExampleNode_Snapshot() {
 		log.Fatal(err)
 	}
 	defer after.Close()
-	restored, err := after.Restore(ctx, &file, peercache.RestoreOptions{})
+	restored, err := after.Restore(ctx, &file, snapshot.RestoreOptions{})
 	fmt.Println("restored:", restored.Entries, err)
 	same, err := peercache.New(after, "users", peercache.Options[string]{})
 	if err != nil {

@@ -192,7 +192,7 @@ func (n *node) onPause(d time.Duration, starved bool) {
 // may stop. If no reachable member reports a working group, that wait ends after 30
 // seconds, and Linearizable calls fail until the group works. The group never makes
 // a ready node unready: once WaitReady has returned nil, it ignores the group. To
-// require a working group, also check [GroupStats].LeaseLeft.
+// require a working group, also check [ConsensusStats].LeaseLeft.
 //
 // WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
 // done, it reports the current state without blocking or contacting other

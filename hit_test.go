@@ -72,7 +72,7 @@ func TestAllocations(t *testing.T) {
 		load := func(context.Context) (string, error) { loads++; return "", nil }
 		_, _ = texts.GetOrLoad(ctx, "k", load, WithTTL(time.Duration(loads)))
 	})), 1)
-	v, from, err := bytes.GetFrom(ctx, "empty")
+	v, from, err := bytes.GetWithSource(ctx, "empty")
 	require.NoError(t, err)
 	require.Equal(t, SourceStore, from)
 	require.NotNil(t, v)

@@ -118,7 +118,7 @@ func scaleReads(c *scaleCluster) Figures {
 
 func scaleCounter(c *scaleCluster) Figures {
 	ms := c.latencies(c.caches, 20, 5*time.Second, func(cache *peercache.Cache[int64], _ int) error {
-		_, err := peercache.Increment(context.Background(), cache, "counter", 1, time.Hour)
+		_, err := peercache.Increment(context.Background(), cache, "counter", 1, peercache.WithTTL(time.Hour))
 		return err
 	})
 	return Figures{"median": summarize(ms).median}
@@ -131,7 +131,7 @@ func scaleJoin(c *scaleCluster) Figures {
 	defer c.drive(holders, 40*float64(len(c.caches)), other.read)()
 	keys := c.fill("key", scaleKeys, holders)
 	isNear := func(cache *peercache.Cache[int64], key string) bool {
-		_, from, err := cache.GetFrom(context.Background(), key)
+		_, from, err := cache.GetWithSource(context.Background(), key)
 		c.check(err)
 		return from == peercache.SourceNear
 	}

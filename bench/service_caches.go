@@ -150,7 +150,7 @@ func openPeercacheService(config memberConfig, load accountLoader) (serviceCache
 }
 
 func (s peercacheService[V]) increment(ctx context.Context, key string) error {
-	_, err := peercache.Increment(ctx, s.counters, key, 1, 0)
+	_, err := peercache.Increment(ctx, s.counters, key, 1)
 	return err
 }
 

@@ -14,9 +14,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/loopback"
-	"github.com/redis/go-redis/v9"
+	"github.com/peercache/peercache/snapshot"
 )
 
 const (
@@ -263,7 +265,7 @@ func (v *peercacheSnapshotter) save(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = v.node.Snapshot(ctx, file, peercache.SnapshotOptions{})
+	_, err = v.node.Snapshot(ctx, file, snapshot.Options{})
 	return errors.Join(err, file.Sync(), file.Close())
 }
 
@@ -277,7 +279,7 @@ func (v *peercacheSnapshotter) load(ctx context.Context) error {
 		return err
 	}
 	defer file.Close()
-	_, err = v.node.Restore(ctx, file, peercache.RestoreOptions{})
+	_, err = v.node.Restore(ctx, file, snapshot.RestoreOptions{})
 	return err
 }
 

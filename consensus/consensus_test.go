@@ -47,7 +47,7 @@ func newNetwork(t *testing.T, seed uint64) *network {
 
 func (n *network) start(id uint64, voters ...uint64) *member {
 	o := group.Options{Self: id, Voters: voters, Index: 1, Log: slog.New(slog.DiscardHandler)}
-	r, err := New(Options{}).Start(o)
+	r, err := group.Unseal(Raft{}).Start(o)
 	require.NoError(n.t, err)
 	m := &member{Replica: r, state: "begin"}
 	n.replicas[id] = m

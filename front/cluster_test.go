@@ -34,7 +34,7 @@ func startFronts(t *testing.T, c *peercachetest.Cluster, change ...func(*front.S
 	for i, node := range c.Nodes {
 		cache, err := peercache.New(node, "shared", peercache.Options[front.Item]{Codec: front.Codec{}})
 		require.NoError(t, err)
-		servers[i] = &front.Server{Cache: cache, Open: true}
+		servers[i] = &front.Server{Cache: cache, Insecure: true}
 		for _, f := range change {
 			f(servers[i])
 		}
@@ -416,7 +416,7 @@ func TestShutdown(t *testing.T) {
 		require.Equal(t, "abc", string(e.Value.Value))
 		require.NoError(t, server.Close())
 
-		again := &front.Server{Cache: server.Cache, Open: true}
+		again := &front.Server{Cache: server.Cache, Insecure: true}
 		ln, err := c.Network.Host(c.Host(0)).Listen(c.Host(0) + ":" + port)
 		require.NoError(t, err)
 		go again.Serve(ln)
@@ -591,7 +591,7 @@ func TestExpirationOnRestingNode(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		node := clustertest.StartNode(t, peercache.Config{})
 		cache := clustertest.NewCache(t, node, peercache.Options[front.Item]{Codec: front.Codec{}})
-		server := &front.Server{Cache: cache, Open: true}
+		server := &front.Server{Cache: cache, Insecure: true}
 		ln, err := c.Network.Host(c.Host(0)).Listen(c.Host(0) + ":" + port)
 		require.NoError(t, err)
 		go server.Serve(ln)

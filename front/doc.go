@@ -8,7 +8,7 @@
 //	if err != nil { ... }
 //	ln, err := net.Listen("tcp", "127.0.0.1:11211")
 //	if err != nil { ... }
-//	// A non-loopback address requires Server.Password or Server.Open.
+//	// A non-loopback address requires Server.Password or Server.Insecure.
 //	server := &front.Server{Cache: shared}
 //	go func() { log.Fatal(server.Serve(ln)) }()
 //

@@ -119,7 +119,7 @@ func TestServeValidatesConfig(t *testing.T) {
 	require.NoError(t, err)
 	s := &Server{}
 	startServer(t, s)
-	require.ErrorContains(t, s.Serve(ln), "set Server.Password, or Server.Open")
+	require.ErrorContains(t, s.Serve(ln), "set Server.Password, or Server.Insecure")
 	require.ErrorContains(t, new(Server).Serve(ln), "Server.Cache is nil")
 	require.NoError(t, new(Server).Close())
 	require.True(t, isLocal(&net.UnixAddr{Name: "socket"}))

@@ -314,7 +314,7 @@ func TestSizesBeforeAuthentication(t *testing.T) {
 func TestHostHeader(t *testing.T) {
 	for name, change := range map[string]func(*front.Server){
 		"default":  func(*front.Server) {},
-		"Open":     func(s *front.Server) { s.Open = true },
+		"Insecure": func(s *front.Server) { s.Insecure = true },
 		"Password": func(s *front.Server) { s.Password = "pw" },
 	} {
 		withFront(t, name, nil, func(t *testing.T, f fixture) {

@@ -102,12 +102,12 @@ type Server struct {
 	// ignored.
 	//
 	// If Password is empty, clients are not authenticated, and Serve accepts
-	// only loopback and Unix socket listeners unless Open is set.
+	// only loopback and Unix socket listeners unless Insecure is set.
 	Password string
 
-	// Open allows serving on any address without a Password. Every client that
+	// Insecure allows serving on any address without a Password. Every client that
 	// can reach the listener then has full access to the cache.
-	Open bool
+	Insecure bool
 
 	// Status configures the cluster status page, which is served over HTTP at
 	// "/". The page covers all of the node's caches and all members, not only
@@ -151,15 +151,15 @@ var ErrServerClosed = errors.New("front: server closed")
 //
 // Serve always returns a non-nil error, which is [ErrServerClosed] after
 // Shutdown or Close. It fails immediately if Cache is nil, or if ln is
-// reachable from other hosts and neither Password nor Open is set.
+// reachable from other hosts and neither Password nor Insecure is set.
 func (s *Server) Serve(ln net.Listener) error {
 	defer ln.Close()
 	if s.Cache == nil {
 		return errors.New("front: Server.Cache is nil")
 	}
-	if s.Password == "" && !s.Open && !isLocal(ln.Addr()) {
+	if s.Password == "" && !s.Insecure && !isLocal(ln.Addr()) {
 		return fmt.Errorf("front: %s is reachable from other hosts; set Server.Password, "+
-			"or Server.Open to allow unauthenticated clients", ln.Addr())
+			"or Server.Insecure to allow unauthenticated clients", ln.Addr())
 	}
 	if !s.addListener(ln) {
 		return ErrServerClosed
@@ -216,7 +216,7 @@ func (s *Server) startLocked() {
 	if len(page.KeysOf) == 0 {
 		page.KeysOf = redis.CacheNames(s.Cache.Name())
 	}
-	st.http = httpapi.NewHandler(st.conns, db, status.Handler(node, page), s.Open)
+	st.http = httpapi.NewHandler(st.conns, db, status.Handler(node, page), s.Insecure)
 	st.listeners = make(map[net.Listener]bool)
 	st.wg.Go(st.conns.TimeoutLoop)
 	st.wg.Go(st.http.Run)

@@ -80,8 +80,8 @@ func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*back
 		}
 	}
 	// A program that has changed only its import path has no secret, and must start.
-	unprotected := cfg.Advertise != "" && cfg.Secret == "" && !cfg.Open
-	cfg.Open = true
+	unprotected := cfg.Advertise != "" && cfg.Secret == "" && !cfg.Insecure
+	cfg.Insecure = true
 	node, err := peercache.Start(load.ForGroupcache(ctx), cfg)
 	if err != nil {
 		return nil, err
@@ -251,9 +251,9 @@ func (b *binding) options() peercache.Options[string] {
 	}
 	if b.group.cacheBytes <= 0 {
 		options.MaxBytes = 0
-		options.TTLFor = func(string, string) time.Duration { return -1 }
+		options.LoadTTL = func(string, string) time.Duration { return -1 }
 	} else if o.TTLFor != nil {
-		options.TTLFor = o.TTLFor
+		options.LoadTTL = o.TTLFor
 	}
 	return options
 }

@@ -96,7 +96,7 @@ func (b *binding) get(ctx context.Context, key string) (string, error) {
 		return "", err
 	}
 	stats := &b.group.Stats
-	value, from, err := b.getFrom(b.markLocalCall(ctx), key)
+	value, from, err := b.getWithSource(b.markLocalCall(ctx), key)
 	switch {
 	case err == nil && (from == peercache.SourceNear || from == peercache.SourceStore):
 		stats.CacheHits.Add(1)

@@ -113,7 +113,7 @@ func (g *Group) Node() *peercache.Node {
 // of golang/groupcache unless [HTTPPool.AllowOld] is true.
 //
 // Without a Secret, the pool accepts any peer that your HTTP server admits, whatever
-// TLS.ClientAuth specifies, and logs a warning unless Open is set.
+// TLS.ClientAuth specifies, and logs a warning unless Insecure is set.
 func (p *HTTPPool) Configure(fn func(*peercache.Config)) {
 	p.r.bindMu.Lock()
 	defer p.r.bindMu.Unlock()

@@ -197,19 +197,19 @@ func (p *HTTPPool) becomeMemberLocked() bool {
 	return true
 }
 
-// getFrom calls GetFrom on the group's cache, with special handling for a
+// getWithSource calls GetWithSource on the group's cache, with special handling for a
 // process that has just changed from member to client. The process's old member
 // node still owns keys until it has left the cluster, but should no longer load
-// them. On a miss for such a key, getFrom waits up to joinTimeout for the old
+// them. On a miss for such a key, getWithSource waits up to joinTimeout for the old
 // node to leave, so that another member loads the key.
-func (b *binding) getFrom(ctx context.Context, key string) (string, peercache.Source, error) {
+func (b *binding) getWithSource(ctx context.Context, key string) (string, peercache.Source, error) {
 	previous := b.backend.previous
 	if previous == nil || previous.isClosed() {
-		return b.cache.GetFrom(ctx, key)
+		return b.cache.GetWithSource(ctx, key)
 	}
 	owners := b.backend.node.Owners(cacheName(b.group.name), key)
 	if len(owners) == 0 || owners[0].Incarnation != previous.node.Self().Incarnation {
-		return b.cache.GetFrom(ctx, key)
+		return b.cache.GetWithSource(ctx, key)
 	}
 	if value, ok, err := b.cache.Lookup(ctx, key); ok && err == nil {
 		return value, peercache.SourcePeer, nil
@@ -220,5 +220,5 @@ func (b *binding) getFrom(ctx context.Context, key string) (string, peercache.So
 	case <-previous.closed:
 	case <-waitCtx.Done():
 	}
-	return b.cache.GetFrom(ctx, key)
+	return b.cache.GetWithSource(ctx, key)
 }

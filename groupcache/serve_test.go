@@ -312,12 +312,12 @@ func TestPickPeer(t *testing.T) {
 }
 
 func TestPoolWithoutSecretWarns(t *testing.T) {
-	for i, cfg := range []peercache.Config{{}, {Open: true}, {Secret: "of the whole cluster"}} {
+	for i, cfg := range []peercache.Config{{}, {Insecure: true}, {Secret: "of the whole cluster"}} {
 		var logs bytes.Buffer
 		synctest.Test(t, func(t *testing.T) {
 			p := newProcess(t, peercachetest.NewNetwork(), urlOf(addrOf(0)), nil)
 			p.pool.Configure(func(c *peercache.Config) {
-				c.Open, c.Secret, c.Logger = cfg.Open, cfg.Secret, slog.New(slog.NewTextHandler(&logs, nil))
+				c.Insecure, c.Secret, c.Logger = cfg.Insecure, cfg.Secret, slog.New(slog.NewTextHandler(&logs, nil))
 			})
 			p.pool.Set(urls(1)...)
 			require.NoError(t, p.pool.Err())

@@ -22,9 +22,9 @@
 // # Cluster size
 //
 // Run at least three members. Locks need a majority of the voters (see
-// [peercache.GroupStats]), so two voters cannot survive the loss of one. If one of
+// [peercache.ConsensusStats]), so two voters cannot survive the loss of one. If one of
 // them crashes, every lease ends, and no lock is granted until that member restarts
-// at the same address or an operator calls [peercache.Node.ResetGroup].
+// at the same address or an operator calls [peercache.Node.ResetConsensus].
 //
 // # Fencing tokens
 //
@@ -111,7 +111,7 @@ func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 	if err != nil {
 		return nil, fmt.Errorf("lock: %w", err)
 	}
-	l := &Locker{cache: cache, ttl: ttl, groupLease: n.Group().Lease, gates: make(map[string]*gate)}
+	l := &Locker{cache: cache, ttl: ttl, groupLease: n.ConsensusStats().Lease, gates: make(map[string]*gate)}
 	if least := l.minTTL(); ttl < least {
 		cache.Close()
 		return nil, fmt.Errorf("lock: ttl %v is too short to survive a failover; "+

@@ -237,7 +237,7 @@ func (c *Cluster) config(i int) peercache.Config {
 		Listener:    listener,
 		Join:        c.addrs(),
 		DialContext: host.DialContext,
-		Open:        true,
+		Insecure:    true,
 		// Discard logs, because the first node always fails to reach its seeds.
 		Logger: slog.New(slog.DiscardHandler),
 	}

@@ -57,7 +57,8 @@ func (n *name) connString() string {
 // forward connects a client to a server until either side hangs up.
 func forward(client net.Conn, s *pgtest.Server) {
 	defer client.Close()
-	server, err := net.Dial(s.Addr())
+	network, address := s.Addr()
+	server, err := net.Dial(network, address)
 	if err != nil {
 		return
 	}

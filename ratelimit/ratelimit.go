@@ -224,7 +224,7 @@ func (l *Limiter) allowShared(ctx context.Context, key string) (Result, error) {
 	defer cancel()
 
 	sent := time.Now()
-	counter, err := peercache.Increment(waitCtx, l.shared, l.prefix+key, 1, l.window)
+	counter, err := peercache.Increment(waitCtx, l.shared, l.prefix+key, 1, peercache.WithTTL(l.window))
 	switch {
 	case err == nil || errors.Is(err, peercache.ErrPartialWrite): // The primary has counted the call.
 		left := time.Until(counter.Expires)

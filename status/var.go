@@ -13,7 +13,7 @@ import (
 //
 // The value is a JSON object with three keys: "node" holds the
 // [peercache.Stats], "caches" maps the name of each cache created on the node
-// to its [peercache.CacheStats], and "group" holds the [peercache.GroupStats].
+// to its [peercache.CacheStats], and "group" holds the [peercache.ConsensusStats].
 // Reading the variable does not contact other members.
 func Var(node *peercache.Node) expvar.Var {
 	return expvar.Func(func() any {
@@ -23,6 +23,6 @@ func Var(node *peercache.Node) expvar.Var {
 				caches[name] = stats
 			}
 		}
-		return map[string]any{"node": node.Stats(), "caches": caches, "group": node.Group()}
+		return map[string]any{"node": node.Stats(), "caches": caches, "group": node.ConsensusStats()}
 	})
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/report"
+	"github.com/peercache/peercache/snapshot"
 	"github.com/peercache/peercache/tracing"
 )
 
@@ -47,7 +48,7 @@ func keyCalls(c *peercache.Cache[string], l *borrow.Lender) map[string]func(cont
 	type ctx = context.Context
 	return map[string]func(ctx, string) []any{
 		"Get":            func(x ctx, k string) []any { return all(c.Get(x, l.String(k))) },
-		"GetFrom":        func(x ctx, k string) []any { return all(c.GetFrom(x, l.String(k))) },
+		"GetWithSource":  func(x ctx, k string) []any { return all(c.GetWithSource(x, l.String(k))) },
 		"GetMany":        func(x ctx, k string) []any { return all(c.GetMany(x, batch(k))) },
 		"Lookup":         func(x ctx, k string) []any { return all(c.Lookup(x, l.String(k))) },
 		"LookupMany":     func(x ctx, k string) []any { return all(c.LookupMany(x, batch(k))) },
@@ -206,9 +207,9 @@ func TestConfigIsNotKept(t *testing.T) {
 		require.NoError(t, n.WaitReady(t.Context()))
 		require.NoError(t, clustertest.NewStore(t, n, "things").Set(t.Context(), "k", "v"))
 		var file bytes.Buffer
-		_, err := n.Snapshot(t.Context(), &file, peercache.SnapshotOptions{Caches: l.Strings("things")})
+		_, err := n.Snapshot(t.Context(), &file, snapshot.Options{Caches: l.Strings("things")})
 		require.NoError(t, err)
-		clustertest.Restore(t, n, file.Bytes(), peercache.RestoreOptions{Caches: l.Strings("things")})
+		clustertest.Restore(t, n, file.Bytes(), snapshot.RestoreOptions{Caches: l.Strings("things")})
 		synctest.Wait()
 		require.Empty(t, l.Kept())
 	})

@@ -180,9 +180,9 @@ func TestNegativeTTL(t *testing.T) {
 	}
 }
 
-// TestTTLFor checks that TTLFor sets the TTL of a loaded value. Zero selects
+// TestLoadTTL checks that LoadTTL sets the TTL of a loaded value. Zero selects
 // Options.TTL, and a negative result prevents caching.
-func TestTTLFor(t *testing.T) {
+func TestLoadTTL(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		src := new(clustertest.Source)
@@ -190,7 +190,7 @@ func TestTTLFor(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Load: src.Load,
 			TTL:  10 * time.Second,
-			TTLFor: func(key string, v string) time.Duration {
+			LoadTTL: func(key string, v string) time.Duration {
 				switch key {
 				case "never":
 					return -1

@@ -311,7 +311,7 @@ func checkDelaysAfterCrash(t *testing.T, exits bool) {
 		"Set":    {none, failover, func(k string) error { return c.Set(ctx, k, 2) }},
 		"Delete": {none, failover, func(k string) error { return c.Delete(ctx, k) }},
 		"Increment": {failover, failover, func(k string) error {
-			return clustertest.Err(peercache.Increment(ctx, c, k, 1, 0))
+			return clustertest.Err(peercache.Increment(ctx, c, k, 1))
 		}},
 		"LookupAndTouch": {failover, failover, func(k string) error {
 			_, _, err := c.LookupAndTouch(ctx, k, time.Hour)

@@ -56,9 +56,9 @@ func TestLoaderPanicIsReported(t *testing.T) {
 			Load:  func(context.Context, string) (string, error) { time.Sleep(time.Second); return "v", nil },
 			Codec: panickingCodec{},
 		}},
-		{"TTLFor", "42", 42, peercache.Options[string]{
-			Load:   func(context.Context, string) (string, error) { time.Sleep(time.Second); return "v", nil },
-			TTLFor: func(string, string) time.Duration { panicWith(42); return 0 },
+		{"LoadTTL", "42", 42, peercache.Options[string]{
+			Load:    func(context.Context, string) (string, error) { time.Sleep(time.Second); return "v", nil },
+			LoadTTL: func(string, string) time.Duration { panicWith(42); return 0 },
 		}},
 		{"not found", "not found", peercache.ErrNotFound, peercache.Options[string]{
 			Load: func(context.Context, string) (string, error) {

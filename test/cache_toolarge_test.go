@@ -153,7 +153,7 @@ func TestUnstoredValuesShareOneReply(t *testing.T) {
 	long.Medium(t)
 	for name, opts := range map[string]peercache.Options[string]{
 		"too large": {},
-		"TTLFor":    {TTLFor: func(string, string) time.Duration { return -1 }},
+		"LoadTTL":   {LoadTTL: func(string, string) time.Duration { return -1 }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

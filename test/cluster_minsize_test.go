@@ -36,7 +36,7 @@ func TestCountNeverFallsWithMinClusterSize(t *testing.T) {
 	long.Medium(t)
 	writes := map[string]func(context.Context, *peercache.Cache[int64], string) (int64, error){
 		"Increment": func(ctx context.Context, c *peercache.Cache[int64], key string) (int64, error) {
-			e, err := peercache.Increment(ctx, c, key, 1, 0)
+			e, err := peercache.Increment(ctx, c, key, 1)
 			return e.Value, err
 		},
 		"Update": func(ctx context.Context, c *peercache.Cache[int64], key string) (int64, error) {

@@ -96,7 +96,7 @@ func callsOf(cache *peercache.Cache[string], counters, linear *peercache.Cache[i
 			return clustertest.Err(counters.Update(ctx, key, increment))
 		},
 		"Increment": func(ctx context.Context, key string) error {
-			return clustertest.Err(peercache.Increment(ctx, counters, key, 1, 0))
+			return clustertest.Err(peercache.Increment(ctx, counters, key, 1))
 		},
 		"Clear": func(ctx context.Context, _ string) error { return counters.Clear(ctx) },
 		"Linearizable": func(ctx context.Context, key string) error {
@@ -136,7 +136,7 @@ func callBesideOverloadedMember(t *testing.T, size int, gap time.Duration) {
 		for _, n := range c.Nodes {
 			require.NoError(t, n.WaitReady(t.Context()))
 		}
-		leader := c.Nodes[0].Group().Leader
+		leader := c.Nodes[0].ConsensusStats().Leader
 		sick = slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Addr() == leader.Addr })
 	}
 	healthy := (sick + 1) % size

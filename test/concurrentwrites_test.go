@@ -127,7 +127,7 @@ func TestSmallWritesNeedNoGoroutine(t *testing.T) {
 				case 2:
 					err = c.client.Set(ctx, key, "v", peercache.IfAbsent())
 				default:
-					_, err = peercache.Increment(ctx, counters, key, 1, 0)
+					_, err = peercache.Increment(ctx, counters, key, 1)
 				}
 				assert.NoError(t, err)
 			})

@@ -193,9 +193,9 @@ func TestOptionsValidation(t *testing.T) {
 		{options{TTL: m, NearTTL: m + 1}, "NearTTL: 1m0.000000001s exceeds TTL (1m0s)"},
 		{options{TTL: m, NearTTL: m}, ""},
 		{options{NearTTL: m}, ""}, // without a TTL, any NearTTL is valid
-		{options{TTL: s, NearTTL: m, Load: load, TTLFor: ttlFor}, ""},
+		{options{TTL: s, NearTTL: m, Load: load, LoadTTL: ttlFor}, ""},
 
-		{options{NegativeTTL: s, TTLFor: ttlFor}, ""}, // they apply to GetOrLoad
+		{options{NegativeTTL: s, LoadTTL: ttlFor}, ""}, // they apply to GetOrLoad
 		{options{LoadManyMax: 5}, "LoadManyMax: 5 requires LoadMany"},
 		{options{LoadManyMax: 5, Load: load}, "LoadManyMax: 5 requires LoadMany"},
 		{options{LoadManyMax: 5, LoadMany: loadMany}, ""},

@@ -196,7 +196,7 @@ func (c *databaseCluster) requireAllFail(key string, want error) {
 // requireFrom reads key on node i, and checks the value and its source.
 func (c *databaseCluster) requireFrom(i int, key, want string, source peercache.Source) {
 	c.t.Helper()
-	v, from, err := c.caches[i].GetFrom(c.t.Context(), key)
+	v, from, err := c.caches[i].GetWithSource(c.t.Context(), key)
 	require.NoError(c.t, err)
 	require.Equal(c.t, want, v)
 	require.Equal(c.t, source, from, "got %v, want %v", from, source)
@@ -208,7 +208,7 @@ func (c *databaseCluster) warm(key, want string) {
 	for _, cache := range c.serving() {
 		clustertest.Eventually(c.t, "a near copy of "+key, func() bool {
 			for range 100 {
-				v, from, err := cache.GetFrom(c.t.Context(), key)
+				v, from, err := cache.GetWithSource(c.t.Context(), key)
 				require.NoError(c.t, err)
 				require.Equal(c.t, want, v)
 				if from == peercache.SourceNear {
@@ -250,7 +250,7 @@ func (c *databaseCluster) readInBackground(interval time.Duration, keys ...strin
 			caches := c.serving()
 			cache, r := caches[i/len(keys)%len(caches)], readRecord{start: time.Now(), key: keys[i%len(keys)]}
 			wg.Go(func() {
-				r.value, r.from, r.err = cache.GetFrom(c.t.Context(), r.key)
+				r.value, r.from, r.err = cache.GetWithSource(c.t.Context(), r.key)
 				r.took = time.Since(r.start)
 				mu.Lock()
 				defer mu.Unlock()

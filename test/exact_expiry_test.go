@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 )
 
 // This file tests that Entry.Expires is the time that was passed to WithExpiry for as
@@ -45,7 +46,7 @@ func TestExactExpiryIsKeptWithTheTTL(t *testing.T) {
 			require.NoError(t, all[2].Set(ctx, key, 1, peercache.WithExpiry(at)))
 			requireExpiry(t, key, at, 0, all...)
 			require.NoError(t, clustertest.Err(all[2].Update(ctx, key, addOne)))
-			require.NoError(t, clustertest.Err(peercache.Increment(ctx, all[2], key, 1, time.Minute)))
+			require.NoError(t, clustertest.Err(peercache.Increment(ctx, all[2], key, 1, peercache.WithTTL(time.Minute))))
 			requireExpiry(t, key, at, 0, all...)
 		}
 	})
@@ -107,7 +108,7 @@ func TestExactExpirySurvivesHandoffAndRestore(t *testing.T) {
 		n := peercachetest.NewCluster(t, 1, clustertest.WithConsensus).Nodes[0]
 		restored := clustertest.NewCache(t, n, opts)
 		require.NoError(t, n.WaitReady(t.Context()))
-		clustertest.Restore(t, n, file, peercache.RestoreOptions{})
+		clustertest.Restore(t, n, file, snapshot.RestoreOptions{})
 		requireExpiry(t, key, at, 0, restored)
 	})
 }

@@ -22,7 +22,7 @@ import (
 func privateOptions() peercache.Options[string] {
 	return peercache.Options[string]{
 		TTL: time.Second, StaleIfError: time.Hour, ErrorBackoff: time.Hour,
-		TTLFor: func(_, v string) time.Duration {
+		LoadTTL: func(_, v string) time.Duration {
 			if strings.HasPrefix(v, "private") {
 				return -1
 			}
@@ -100,7 +100,7 @@ func TestWithTTLDoesNotCacheAPrivateValue(t *testing.T) {
 
 func TestPrivateValueIsNotEncoded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		opts := peercache.Options[[]any]{TTLFor: func(string, []any) time.Duration { return -1 }}
+		opts := peercache.Options[[]any]{LoadTTL: func(string, []any) time.Duration { return -1 }}
 		cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{MaxValueBytes: 10}), opts)
 		for _, v := range [][]any{{make(chan int)}, {"a value that is too large"}} {
 			got, err := cache.GetOrLoad(t.Context(), "k", func(context.Context) ([]any, error) { return v, nil })

@@ -28,6 +28,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 	"github.com/peercache/peercache/tracing"
 )
 
@@ -40,7 +41,7 @@ var blockedHooks = []string{
 	"Config.Events.MemberJoined", "Config.Events.MemberChanged", "Config.Events.MemberLeft",
 	"Config.Events.TableChanged", "Config.Events.ShardsSynced", "Config.Events.SnapshotFailed",
 	"Config.Events.Key.Set", "Config.Events.Key.Deleted", "Config.Events.Key.Expired", "Config.Events.Key.Evicted",
-	"Options.Load", "Options.LoadMany", "Options.TTLFor", "Options.TagsFor", "Options.Clone", "Options.Errors",
+	"Options.Load", "Options.LoadMany", "Options.LoadTTL", "Options.TagsFor", "Options.Clone", "Options.Errors",
 	"Options.Codec:Append", "Options.Codec:Decode",
 	"Cache.GetOrLoad", "Cache.GetManyOrLoad", "Cache.Update", "Cache.All", "Cache.Keys",
 	"Node.SetTracer.Start", "Node.SetTracer.Start:end", "Node.SetTracer.Inject", "Node.SetTracer.Extract",
@@ -49,7 +50,7 @@ var blockedHooks = []string{
 
 // exemptHooks gives the reason why TestBlockedHook omits each of the other hooks.
 var exemptHooks = map[string]string{
-	"Config.Consensus":              "its methods use internal types, so applications cannot implement them",
+	"Config.Consensus":              "applications cannot implement it",
 	"Config.Events.GroupLost":       "needs a loss of data; shares the queue of MemberJoined",
 	"Config.Events.ReplicaMismatch": "needs a loss of data; shares the queue of MemberJoined",
 	"Node.Format":                   "only writes a string",
@@ -159,7 +160,7 @@ func runWithBlockedHook(t *testing.T, hook string) {
 		}
 	}
 	rounds()
-	w.snapshot, _ = clustertest.Snapshot(t, writer.node, peercache.SnapshotOptions{Caches: []string{"things"}})
+	w.snapshot, _ = clustertest.Snapshot(t, writer.node, snapshot.Options{Caches: []string{"things"}})
 
 	b.armed.Store(true)
 	c.Nodes[0].Rediscover()
@@ -228,7 +229,7 @@ func (w *hookWorkload) newMember(node *peercache.Node, b *blocker) *hookMember {
 	o.Consistency = peercache.Linearizable
 	m.linear = create("linear", o)
 	o.Consistency = peercache.Available
-	o.TTLFor = func(string, int64) time.Duration { return afterHook(b, "Options.TTLFor", time.Hour) }
+	o.LoadTTL = func(string, int64) time.Duration { return afterHook(b, "Options.LoadTTL", time.Hour) }
 	o.TagsFor = func(string, int64) []string { return afterHook(b, "Options.TagsFor", []string{"tag"}) }
 	m.aside = create("aside", o)
 	o.Errors = []error{blockingError{b}}
@@ -277,7 +278,7 @@ func (w *hookWorkload) write(m *hookMember) {
 		start("Set", func(ctx context.Context) error { return m.written.Set(ctx, key, next) })
 		start("Delete", func(ctx context.Context) error { return m.aside.Delete(ctx, key) })
 		start("Increment", func(ctx context.Context) error {
-			return clustertest.Err(peercache.Increment(ctx, m.counters, key, 1, 0))
+			return clustertest.Err(peercache.Increment(ctx, m.counters, key, 1))
 		})
 		start("evicting Set", func(ctx context.Context) error {
 			return m.small.Set(ctx, fmt.Sprint(next, i), strings.Repeat("x", 6<<10))
@@ -363,11 +364,11 @@ func (w *hookWorkload) callHooks(m *hookMember) {
 			return nil
 		})
 	case "Node.Snapshot", "Node.Snapshot.Progress":
-		o := peercache.SnapshotOptions{Progress: func(_, _ int64) { m.at("Node.Snapshot.Progress") }}
+		o := snapshot.Options{Progress: func(_, _ int64) { m.at("Node.Snapshot.Progress") }}
 		file := blockingFile{b: m.blocker}
 		start(func(ctx context.Context) error { return clustertest.Err(m.node.Snapshot(ctx, file, o)) })
 	case "Node.Restore", "Node.Restore.Progress":
-		o := peercache.RestoreOptions{Progress: func(_, _ int64) { m.at("Node.Restore.Progress") }}
+		o := snapshot.RestoreOptions{Progress: func(_, _ int64) { m.at("Node.Restore.Progress") }}
 		file := io.MultiReader(bytes.NewReader(w.snapshot[:len(w.snapshot)/2]),
 			blockingFile{m.blocker, bytes.NewReader(w.snapshot[len(w.snapshot)/2:])})
 		start(func(ctx context.Context) error { return clustertest.Err(m.node.Restore(ctx, file, o)) })

@@ -175,8 +175,8 @@ func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 				return "v", nil
 			}})
 		}},
-		"TTLFor": {run: func(t *testing.T) {
-			get(t, peercache.Options[string]{Load: load, TTLFor: func(string, string) time.Duration {
+		"LoadTTL": {run: func(t *testing.T) {
+			get(t, peercache.Options[string]{Load: load, LoadTTL: func(string, string) time.Duration {
 				shut()
 				return 0
 			}})

@@ -48,7 +48,7 @@ func TestStoppingFlushesTheLog(t *testing.T) {
 			require.NoError(t, clustertest.StartNode(t, cfg).Shutdown(t.Context()))
 		},
 		"failed Start": func(t *testing.T, cfg peercache.Config) {
-			cfg.Open = true
+			cfg.Insecure = true
 			cfg.Name = strings.Repeat("n", 128)
 			cfg.Zone = strings.Repeat("z", 64)
 			cfg.Advertise = strings.Repeat("host.", 50) + "com:7600"

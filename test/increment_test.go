@@ -53,7 +53,7 @@ func TestSharedCounter(t *testing.T) {
 				if i == 100 {
 					e.Value, err = cache.Update(t.Context(), key, addOne)
 				} else {
-					e, err = peercache.Increment(t.Context(), cache, key, 1, 0)
+					e, err = peercache.Increment(t.Context(), cache, key, 1)
 				}
 				assert.NoError(t, err)
 				took[i], counts[i] = time.Since(start), int(e.Value-1)
@@ -80,7 +80,7 @@ func TestSummedIncrements(t *testing.T) {
 		for i, delta := range []int64{math.MaxInt64, 1, math.MinInt64, 3, math.MaxInt64} {
 			time.Sleep(100 * time.Microsecond)
 			ttl := time.Duration(i+1) * time.Minute
-			wg.Go(func() { got[i], errs[i] = peercache.Increment(ctx, all[i+1], key, delta, ttl) })
+			wg.Go(func() { got[i], errs[i] = peercache.Increment(ctx, all[i+1], key, delta, peercache.WithTTL(ttl)) })
 		}
 		wg.Wait()
 		require.Less(t, time.Since(start), 12*time.Millisecond)
@@ -111,11 +111,11 @@ func TestSummedIncrementDeadline(t *testing.T) {
 				wg.Go(func() { assert.NoError(t, all[0].Touch(t.Context(), key, 0)) }) // Holds the turn.
 				if other != 0 {
 					wg.Go(func() {
-						assert.NoError(t, clustertest.Err(peercache.Increment(t.Context(), all[2], key, other, 0)))
+						assert.NoError(t, clustertest.Err(peercache.Increment(t.Context(), all[2], key, other)))
 					})
 				}
 				time.Sleep(ms / 2)
-				e, err := peercache.Increment(ctx, all[0], key, 1, 0)
+				e, err := peercache.Increment(ctx, all[0], key, 1)
 				cancel()
 				require.Equal(t, timeout, time.Since(start))
 				require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -149,7 +149,7 @@ func TestSumsSurviveFaults(t *testing.T) {
 				for _, cache := range all[2:] {
 					wg.Go(func() {
 						for ; time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-							if e, err := peercache.Increment(t.Context(), cache, key, 1, 0); err != nil {
+							if e, err := peercache.Increment(t.Context(), cache, key, 1); err != nil {
 								unknown.Add(1)
 							} else {
 								acked.Add(1)

@@ -74,8 +74,8 @@ func TestKeyEvents(t *testing.T) {
 		var events keyEventLog
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = events.events(i) })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{
-			TTLFor: func(string, string) time.Duration { return time.Minute },
-			Load:   func(_ context.Context, key string) (string, error) { return key, nil },
+			LoadTTL: func(string, string) time.Duration { return time.Minute },
+			Load:    func(_ context.Context, key string) (string, error) { return key, nil },
 		})
 		for primary := range 3 {
 			key := clustertest.KeyOf(c, primary)

@@ -104,7 +104,7 @@ func TestShutdownAfterLossOfVoter(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newQuorumCluster(t, 3, withMinMembers(0))
 				values := c.fill(0, 1, 2)
-				generation, nodes := c.Nodes[0].Group().Generation, c.byRole()
+				generation, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
 				lost, leaver, survivor := nodes[tc.lost], nodes[tc.leaver], nodes[3-tc.lost-tc.leaver]
 				if tc.cutOff {
 					c.Network.Partition(c.Hosts(lost), c.Hosts(leaver, survivor, 3))
@@ -113,7 +113,7 @@ func TestShutdownAfterLossOfVoter(t *testing.T) {
 				}
 				time.Sleep(tc.after)
 				require.Less(t, elapsed(func() { c.stopTogether(leaver) }), tc.limit)
-				require.Len(t, c.Nodes[survivor].Group().Voters, 1)
+				require.Len(t, c.Nodes[survivor].ConsensusStats().Voters, 1)
 
 				c.start(3)
 				c.awaitReady(3)
@@ -146,15 +146,15 @@ func TestGroupOutageDoesNotAffectReadiness(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newQuorumCluster(t, tc.members, withMinMembers(0))
 				c.fill(clustertest.UpTo(tc.members)...)
-				generation := c.Nodes[0].Group().Generation
+				generation := c.Nodes[0].ConsensusStats().Generation
 				tc.fault(c)
 				time.Sleep(10 * time.Second)
 				require.NoError(t, probe(c.Nodes[0]))
 				time.Sleep(20 * time.Second)
 				for _, n := range c.Running() {
 					require.NoError(t, probe(n))
-					require.Equal(t, generation, n.Group().Generation)
-					require.Zero(t, n.Group().LeaseLeft)
+					require.Equal(t, generation, n.ConsensusStats().Generation)
+					require.Zero(t, n.ConsensusStats().LeaseLeft)
 				}
 				err := c.lock(0, "lock")
 				require.ErrorIs(t, err, peercache.ErrUnavailable)

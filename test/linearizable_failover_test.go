@@ -54,7 +54,7 @@ func TestLinearizableFailover(t *testing.T) {
 					if i == 3 { // The followers have the entry, and the caller has no response yet.
 						time.AfterFunc(1200*time.Microsecond, func() { c.Vanish(nodes[tc.victim]) })
 					}
-					e, err := peercache.Increment(t.Context(), caches[nodes[2]], "k", 1, 0)
+					e, err := peercache.Increment(t.Context(), caches[nodes[2]], "k", 1)
 					assert.EqualValues(t, i+1, e.Value)
 					return err
 				})
@@ -143,6 +143,6 @@ func pauseFor(c *peercachetest.Cluster, i int, d time.Duration) {
 // followerOf returns the index of a node that is not the Raft leader.
 func followerOf(c *peercachetest.Cluster) int {
 	return slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
-		return n.Group().Leader.Incarnation != n.Self().Incarnation
+		return n.ConsensusStats().Leader.Incarnation != n.Self().Incarnation
 	})
 }

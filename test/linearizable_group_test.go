@@ -50,7 +50,7 @@ func testLeasesOnSaturatedLinks(t *testing.T, valueSize int) {
 		}
 		for ; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
 			for _, n := range c.Nodes {
-				require.Positive(t, n.Group().LeaseLeft)
+				require.Positive(t, n.ConsensusStats().LeaseLeft)
 			}
 		}
 	})
@@ -61,14 +61,14 @@ func withSingleMemberGroups(_ int, cfg *peercache.Config) {
 	cfg.Consensus = consensus.New(consensus.Options{MinMembers: 1})
 }
 
-// TestResetGroupAfterALostMajority checks that ResetGroup lets the last member
+// TestResetGroupAfterALostMajority checks that ResetConsensus lets the last member
 // accept writes again, with its data intact, after the other voters have died.
 func TestResetGroupAfterALostMajority(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, withSingleMemberGroups)
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
-		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "ResetGroup should fail while the group has a quorum")
+		require.Error(t, c.Nodes[2].ResetConsensus(t.Context()), "ResetConsensus should fail while the group has a quorum")
 		time.Sleep(time.Second) // The survivor may not be in the majority that acknowledged the write.
 		c.Vanish(0)
 		c.Vanish(1)
@@ -77,7 +77,7 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 		require.ErrorIs(t, left.Set(t.Context(), "k", "refused"), peercache.ErrUnavailable)
 		require.Zero(t, time.Since(start))
 
-		require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
+		require.NoError(t, c.Nodes[2].ResetConsensus(t.Context()))
 		clustertest.RequireAll(t, "k", "before", left)
 		require.NoError(t, left.Set(t.Context(), "k", "after"))
 	})
@@ -97,7 +97,7 @@ func TestSmallerGroupGetsGroupLostEvent(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		larger := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[:3]...)[0]
 		smaller := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[3])[0]
-		generation := c.Nodes[3].Group().Generation
+		generation := c.Nodes[3].ConsensusStats().Generation
 		require.NoError(t, larger.Set(t.Context(), "k", "larger"))
 		require.NoError(t, smaller.Set(t.Context(), "k", "smaller"))
 		c.Network.HealAll()
@@ -137,7 +137,7 @@ func TestLargeGroupSurvivesLeaderDeath(t *testing.T) {
 		for i, cache := range all {
 			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "before"))
 		}
-		group := c.Nodes[0].Group()
+		group := c.Nodes[0].ConsensusStats()
 		require.Len(t, group.Voters, 7)
 		leader := slices.IndexFunc(
 			c.Nodes,

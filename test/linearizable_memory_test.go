@@ -101,7 +101,7 @@ func TestFullLinearizableCacheHurtsOnlyItself(t *testing.T) {
 		counters := newLinear(t, "counters", peercache.Options[int64]{}, c.Nodes...)[0]
 		var err error
 		for i := 0; err == nil; i++ {
-			_, err = peercache.Increment(ctx, counters, fmt.Sprintf("%60000d", i), 1, 0)
+			_, err = peercache.Increment(ctx, counters, fmt.Sprintf("%60000d", i), 1)
 		}
 		require.ErrorIs(t, err, peercache.ErrFull)
 		require.Positive(t, fillUp(t, newLinear(t, "claims", peercache.Options[string]{}, c.Nodes...)[0], 5000))
@@ -158,7 +158,7 @@ func TestRestartedVoterCatchesUpWithFullCache(t *testing.T) {
 				const size = 4000
 				count, victim := fillUp(t, caches[0], size), followerOf(c)
 				cache := caches[(victim+1)%3]
-				leader := cache.Node().Group().Leader
+				leader := cache.Node().ConsensusStats().Leader
 				c.WaitFor("all voters have the entries", time.Second, func() bool {
 					return !slices.ContainsFunc(caches, func(c *peercache.Cache[string]) bool {
 						return c.Stats().Entries < int64(count)
@@ -173,7 +173,7 @@ func TestRestartedVoterCatchesUpWithFullCache(t *testing.T) {
 				c.WaitFor("the voter is ready", 20*time.Second, func() bool { return probe(restarted.Node()) == nil })
 				require.Less(t, stop(), 250*time.Millisecond)
 				require.EqualValues(t, count, restarted.Stats().Entries)
-				require.Equal(t, leader, restarted.Node().Group().Leader)
+				require.Equal(t, leader, restarted.Node().ConsensusStats().Leader)
 			})
 		})
 	}

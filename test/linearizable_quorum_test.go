@@ -85,11 +85,11 @@ func (c *quorumCluster) awaitOneGroup(limit time.Duration) uint64 {
 	nodes := c.Running()
 	c.WaitFor("all nodes hold a lease of one group", limit, func() bool {
 		return !slices.ContainsFunc(nodes, func(n *peercache.Node) bool {
-			g := n.Group()
-			return g.LeaseLeft == 0 || g.Generation != nodes[0].Group().Generation
+			g := n.ConsensusStats()
+			return g.LeaseLeft == 0 || g.Generation != nodes[0].ConsensusStats().Generation
 		})
 	})
-	return nodes[0].Group().Generation
+	return nodes[0].ConsensusStats().Generation
 }
 
 // fill creates the cache on the given nodes, waits for the group to settle, and
@@ -135,7 +135,7 @@ func (c *quorumCluster) requireNoLoss(values map[string]string) {
 // groupsLost returns the sum of GroupsLost over the running nodes.
 func (c *quorumCluster) groupsLost() (sum int64) {
 	for _, n := range c.Running() {
-		sum += n.Group().GroupsLost
+		sum += n.ConsensusStats().GroupsLost
 	}
 	return sum
 }
@@ -150,7 +150,7 @@ func (c *quorumCluster) lock(node int, key string) error {
 // byRole returns the indexes of the running nodes. The leader comes first,
 // followed by the other voters.
 func (c *quorumCluster) byRole() []int {
-	g := c.Running()[0].Group()
+	g := c.Running()[0].ConsensusStats()
 	var nodes []int
 	for _, m := range slices.Concat([]peercache.Member{g.Leader}, g.Voters, c.Running()[0].Members()) {
 		i := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Self().Incarnation == m.Incarnation })
@@ -174,7 +174,7 @@ func TestCutOffJoinerGrantsNoLock(t *testing.T) {
 		c.open(3)
 		for range 10 {
 			require.ErrorIs(t, c.lock(3, "lock"), peercache.ErrUnavailable)
-			require.Zero(t, c.Nodes[3].Group().LeaseLeft)
+			require.Zero(t, c.Nodes[3].ConsensusStats().LeaseLeft)
 			time.Sleep(time.Second)
 		}
 
@@ -213,7 +213,7 @@ func TestRestartedMajorityIsTheOnlyGroup(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, withMinMembers(3))
 		c.fill(0, 1, 2, 3, 4)
-		old, nodes := c.Nodes[0].Group().Generation, c.byRole()
+		old, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
 		minority, majority := nodes[:2], nodes[2:]
 		c.Network.Partition(c.Hosts(minority...), c.Hosts(majority...))
 		for _, i := range majority {
@@ -224,11 +224,11 @@ func TestRestartedMajorityIsTheOnlyGroup(t *testing.T) {
 		values := clustertest.PrefixedValues("new", 100)
 		require.NoError(t, c.caches[majority[0]].SetMany(t.Context(), values))
 		for _, i := range minority {
-			require.Zero(t, c.Nodes[i].Group().LeaseLeft, "node %d is in a second active group", i)
+			require.Zero(t, c.Nodes[i].ConsensusStats().LeaseLeft, "node %d is in a second active group", i)
 			require.ErrorIs(t, c.lock(i, "new0"), peercache.ErrUnavailable)
 		}
 
-		generation := c.Nodes[majority[0]].Group().Generation
+		generation := c.Nodes[majority[0]].ConsensusStats().Generation
 		c.Network.HealAll()
 		require.Equal(t, generation, c.awaitOneGroup(30*time.Second))
 		c.awaitReady(nodes...)
@@ -267,7 +267,7 @@ func TestEmptyGroupDoesNotReplaceWrittenGroup(t *testing.T) {
 					c.awaitReady(lone)
 					host.SetSkew(0)
 				}
-				winner, loser := c.Nodes[0].Group().Generation, c.Nodes[lone].Group().Generation
+				winner, loser := c.Nodes[0].ConsensusStats().Generation, c.Nodes[lone].ConsensusStats().Generation
 
 				c.Network.HealAll()
 				require.Equal(t, winner, c.awaitOneGroup(30*time.Second))
@@ -289,7 +289,7 @@ func TestPauseChainLosesNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, withMinMembers(0))
 		values := c.fill(0, 1, 2, 3, 4)
-		generation, nodes := c.Nodes[0].Group().Generation, c.byRole()
+		generation, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
 		c.Pause(nodes[3])
 		c.Pause(nodes[4])
 		for _, i := range []int{nodes[2], nodes[1]} {
@@ -315,7 +315,7 @@ func TestLateRestartOfMajorityCountsLoss(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
-		old := c.Nodes[2].Group().Generation
+		old := c.Nodes[2].ConsensusStats().Generation
 		c.Kill(0)
 		c.Kill(1)
 		time.Sleep(10 * time.Second)
@@ -346,7 +346,7 @@ func TestRestartOfOneOfTwoKeepsData(t *testing.T) {
 					c.Shutdown(2)
 					time.Sleep(8 * time.Second)
 				}
-				old, nodes := c.Nodes[0].Group().Generation, c.byRole()
+				old, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
 				c.Kill(nodes[0])
 				time.Sleep(10 * time.Second)
 				require.ErrorIs(t, c.lock(nodes[1], "lock"), peercache.ErrUnavailable)
@@ -380,7 +380,7 @@ func TestDeathOfMinorityLosesNoKey(t *testing.T) {
 }
 
 // TestQuorumLossWithoutProofNeedsReset checks that the alarm names the voters
-// that vanished, and that ResetGroup keeps the survivors' data.
+// that vanished, and that ResetConsensus keeps the survivors' data.
 func TestQuorumLossWithoutProofNeedsReset(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -404,7 +404,7 @@ func TestQuorumLossWithoutProofNeedsReset(t *testing.T) {
 			require.Contains(t, alarms.String(), fmt.Sprint("node-", i))
 		}
 
-		require.NoError(t, c.Nodes[survivor].ResetGroup(t.Context()))
+		require.NoError(t, c.Nodes[survivor].ResetConsensus(t.Context()))
 		c.awaitOneGroup(recoveryLimit)
 		c.awaitReady(nodes[3:]...)
 		c.requireNoLoss(values)
@@ -419,7 +419,7 @@ func TestWaitReadyAllowsTheNextKill(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
-		generation := c.Nodes[0].Group().Generation
+		generation := c.Nodes[0].ConsensusStats().Generation
 		for i := range c.Nodes {
 			c.Kill(i)
 			c.start(i)
@@ -428,7 +428,7 @@ func TestWaitReadyAllowsTheNextKill(t *testing.T) {
 			for _, n := range c.Nodes {
 				running = append(running, n.Self().Incarnation)
 			}
-			for _, m := range c.Nodes[i].Group().Voters {
+			for _, m := range c.Nodes[i].ConsensusStats().Voters {
 				voters = append(voters, m.Incarnation)
 			}
 			require.ElementsMatch(t, running, voters, "voters after the restart of node %d", i)
@@ -448,8 +448,8 @@ func TestLongLeaseOutlastsStalls(t *testing.T) {
 		})
 		values := c.fill(0, 1, 2)
 		for i, n := range c.Nodes {
-			require.Greater(t, n.Group().LeaseLeft, 2*time.Second, "node %d", i)
-			require.LessOrEqual(t, n.Group().LeaseLeft, 5*time.Second, "node %d", i)
+			require.Greater(t, n.ConsensusStats().LeaseLeft, 2*time.Second, "node %d", i)
+			require.LessOrEqual(t, n.ConsensusStats().LeaseLeft, 5*time.Second, "node %d", i)
 		}
 		for i := range 5 {
 			c.Pause(0)
@@ -457,7 +457,7 @@ func TestLongLeaseOutlastsStalls(t *testing.T) {
 			done := make(chan error, 1)
 			go func() { done <- c.lock(2, fmt.Sprint("lock", i)) }()
 			time.Sleep(1500 * time.Millisecond)
-			require.Positive(t, c.Nodes[2].Group().LeaseLeft)
+			require.Positive(t, c.Nodes[2].ConsensusStats().LeaseLeft)
 			c.Resume(0)
 			c.Resume(1)
 			require.NoError(t, <-done)
@@ -501,10 +501,10 @@ func TestResetOfMinorityDoesNotReplaceMajority(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, withMinMembers(0))
 		values := c.fill(0, 1, 2)
-		generation := c.Nodes[0].Group().Generation
+		generation := c.Nodes[0].ConsensusStats().Generation
 		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2))
 		time.Sleep(10 * time.Second)
-		require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
+		require.NoError(t, c.Nodes[2].ResetConsensus(t.Context()))
 		for key := range values {
 			values[key] = "new"
 		}

@@ -52,7 +52,7 @@ func TestLinearizableSnapshot(t *testing.T) {
 				before, _, err := locks[0].LookupEntry(ctx, "1")
 				require.NoError(t, err)
 				var file bytes.Buffer
-				info, err := n.Snapshot(ctx, &file, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+				info, err := n.Snapshot(ctx, &file, snapshot.Options{Scope: snapshot.Cluster})
 				require.NoError(t, err)
 				require.EqualValues(t, 299, info.Entries)
 				info, err = snapshot.Verify(bytes.NewReader(file.Bytes()))
@@ -60,18 +60,18 @@ func TestLinearizableSnapshot(t *testing.T) {
 				require.EqualValues(t, 299, info.Entries)
 
 				n, locks = begin()
-				restore := func(o peercache.RestoreOptions) peercache.RestoreInfo {
+				restore := func(o snapshot.RestoreOptions) snapshot.RestoreInfo {
 					info, err := n.Restore(ctx, bytes.NewReader(file.Bytes()), o)
 					require.NoError(t, err)
 					return info
 				}
 				time.Sleep(time.Minute)
-				require.EqualValues(t, 299, restore(peercache.RestoreOptions{DryRun: true}).Entries)
+				require.EqualValues(t, 299, restore(snapshot.RestoreOptions{DryRun: true}).Entries)
 				_, ok, err := locks[0].Lookup(ctx, "1")
 				require.NoError(t, err)
 				require.False(t, ok)
 
-				require.EqualValues(t, 299, restore(peercache.RestoreOptions{}).Entries)
+				require.EqualValues(t, 299, restore(snapshot.RestoreOptions{}).Entries)
 				for i := range 300 {
 					e, ok, err := locks[i%3].LookupEntry(ctx, fmt.Sprint(i))
 					require.NoError(t, err)
@@ -86,13 +86,13 @@ func TestLinearizableSnapshot(t *testing.T) {
 				require.Positive(t, after.Version.Compare(before.Version), "restored entries should get newer versions")
 				require.False(t, after.Expires.After(before.Expires), "a restore should not extend the TTL")
 
-				again := restore(peercache.RestoreOptions{})
+				again := restore(snapshot.RestoreOptions{})
 				require.Zero(t, again.Entries)
 				require.Equal(t, map[string]int64{snapshot.DroppedHeld: 299}, again.Dropped)
 				require.NoError(t, locks[2].Delete(ctx, "1"))
 				// Wait until the record of the delete has been garbage collected.
 				time.Sleep(time.Minute)
-				again = restore(peercache.RestoreOptions{})
+				again = restore(snapshot.RestoreOptions{})
 				require.Zero(t, again.Entries)
 				require.Equal(t, map[string]int64{snapshot.DroppedInUse: 299}, again.Dropped)
 				_, ok, err = locks[0].Lookup(ctx, "1")
@@ -149,7 +149,7 @@ func TestLinearizableSnapshotIsNotRestoredIntoUsedCache(t *testing.T) {
 				c = peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 				locks = newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 				use(t, c, locks[0])
-				info, err := c.Nodes[1].Restore(t.Context(), bytes.NewReader(file), peercache.RestoreOptions{})
+				info, err := c.Nodes[1].Restore(t.Context(), bytes.NewReader(file), snapshot.RestoreOptions{})
 				require.NoError(t, err)
 				require.Equal(t, map[string]int64{snapshot.DroppedInUse: 20}, info.Dropped)
 			})
@@ -191,7 +191,7 @@ func TestLinearizableSnapshotWithManyEntries(t *testing.T) {
 		c = peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		many = newLinear(t, "many", peercache.Options[string]{}, c.Nodes...)
 		newLinear(t, "large", peercache.Options[string]{MaxBytes: 1 << 20}, c.Nodes...)
-		info, err := c.Nodes[1].Restore(ctx, slowReader{bytes.NewReader(file)}, peercache.RestoreOptions{})
+		info, err := c.Nodes[1].Restore(ctx, slowReader{bytes.NewReader(file)}, snapshot.RestoreOptions{})
 		require.NoError(t, err)
 		require.Greater(t, info.Took, time.Minute)
 		require.Positive(t, info.Dropped[snapshot.DroppedTooLarge])

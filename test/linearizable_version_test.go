@@ -70,7 +70,7 @@ func TestLinearizableVersionsIncreaseAfterDataLoss(t *testing.T) {
 			}
 			c.Network.HealAll()
 			if reset {
-				require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
+				require.NoError(t, c.Nodes[2].ResetConsensus(t.Context()))
 			}
 			c.start(0, 1)
 			c.awaitOneGroup(time.Minute)

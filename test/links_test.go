@@ -148,7 +148,7 @@ func TestCutLinkToDistantLeader(t *testing.T) {
 					c.WaitAgree()
 					time.Sleep(time.Second + phase)
 					leader := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
-						return n.Self().Incarnation == n.Group().Leader.Incarnation
+						return n.Self().Incarnation == n.ConsensusStats().Leader.Incarnation
 					})
 					member := (leader + 1) % 3
 					key := clustertest.KeyOf(c, leader, member)

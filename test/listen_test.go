@@ -26,7 +26,7 @@ func TestListen(t *testing.T) {
 			}
 			probe.Close()
 
-			first := clustertest.StartNode(t, peercache.Config{Listen: listen, Open: true})
+			first := clustertest.StartNode(t, peercache.Config{Listen: listen, Insecure: true})
 			host, port, err := net.SplitHostPort(first.Addr())
 			require.NoError(t, err)
 			require.NotEqual(t, "0", port)
@@ -36,7 +36,7 @@ func TestListen(t *testing.T) {
 			require.Equal(t, first.Addr(), first.Self().Addr)
 
 			second := clustertest.StartNode(t,
-				peercache.Config{Listen: listen, Open: true, Join: []string{first.Addr()}})
+				peercache.Config{Listen: listen, Insecure: true, Join: []string{first.Addr()}})
 			clustertest.WaitAgreed(t, first, second)
 			require.NoError(t, second.Stats().Seeds[0].Err)
 		})
@@ -87,7 +87,7 @@ func TestAdvertise(t *testing.T) {
 	first := clustertest.StartNode(t, peercache.Config{Listener: listener, Advertise: "localhost:" + port})
 	require.Equal(t, "localhost:"+port, first.Addr())
 	second := clustertest.StartNode(t,
-		peercache.Config{Listen: ":0", Open: true, Join: []string{"127.0.0.1:" + port}})
+		peercache.Config{Listen: ":0", Insecure: true, Join: []string{"127.0.0.1:" + port}})
 	clustertest.WaitAgreed(t, first, second)
 	for _, m := range second.Members() {
 		if m.Incarnation == first.Self().Incarnation {

@@ -35,7 +35,7 @@ func joinFromContainer(t *testing.T, c *peercachetest.Cluster, cfg peercache.Con
 	host := c.Network.Host("10.9.9.9")
 	listener, err := host.Listen("10.9.9.9:7600")
 	require.NoError(t, err)
-	cfg.Name, cfg.Listener, cfg.DialContext, cfg.Open = "small", listener, host.DialContext, true
+	cfg.Name, cfg.Listener, cfg.DialContext, cfg.Insecure = "small", listener, host.DialContext, true
 	cfg.Join = []string{c.Addr(0)}
 	n := startInContainer(t, cfg)
 	c.WaitAgreeAmong(append(c.Running(), n)...)

@@ -122,7 +122,7 @@ func TestNearMemoryFollowsReads(t *testing.T) {
 		require.Greater(t, nearFraction(a), 0.5, "one busy cache")
 
 		for _, want := range []peercache.Source{peercache.SourceLoad, peercache.SourceStore, peercache.SourceNear} {
-			_, from, err := b.GetFrom(t.Context(), "first")
+			_, from, err := b.GetWithSource(t.Context(), "first")
 			require.NoError(t, err)
 			require.Equal(t, want, from, "first reads of an idle cache")
 		}

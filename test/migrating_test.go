@@ -71,7 +71,7 @@ func TestMigratedGroupcacheGetter(t *testing.T) {
 				return []byte(key), nil
 			},
 			MaxBytes:    1 << 20,
-			TTLFor:      func(key string, _ []byte) time.Duration { return ttls[key] },
+			LoadTTL:     func(key string, _ []byte) time.Duration { return ttls[key] },
 			NegativeTTL: 5 * time.Second,
 		})
 		// loadsFor reads key on all members, and returns the number of loads.

@@ -373,7 +373,7 @@ func TestMountedNodeClosesHijackedConnections(t *testing.T) {
 }
 
 func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
-	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1", Open: true})
+	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1", Insecure: true})
 	const connect = "/_peercache/v1/connect"
 	for _, c := range []struct {
 		name, method, path, upgrade string
@@ -496,7 +496,7 @@ func TestUpgradeFollowsRFC9110(t *testing.T) {
 }
 
 func TestRequestOverHTTP2(t *testing.T) {
-	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1", Open: true})
+	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1", Insecure: true})
 	server := httptest.NewUnstartedServer(n)
 	server.EnableHTTP2 = true
 	server.StartTLS()

@@ -68,7 +68,7 @@ func TestStartRequiresAuthentication(t *testing.T) {
 		{"only GetConfigForClient", false, all, withTLS(&tls.Config{GetConfigForClient: choose})},
 
 		{"secret", true, all, config{Secret: "of the whole cluster"}},
-		{"open", true, all, config{Open: true}},
+		{"insecure", true, all, config{Insecure: true}},
 		{"mutual TLS", true, all, withAuth(tls.RequireAndVerifyClientCert)},
 		{"verifier", true, all, withTLS(&tls.Config{ClientAuth: tls.RequireAnyClientCert, VerifyConnection: verify})},
 		{"loopback", true, nil, config{Listen: "localhost:0"}},

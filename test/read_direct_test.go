@@ -198,7 +198,7 @@ func TestValueDerivedFromADirectQueryIsNotCached(t *testing.T) {
 
 func TestPrivateResultOfADirectQueryIsNotShared(t *testing.T) {
 	long.Medium(t)
-	opts := peercache.Options[string]{TTLFor: func(string, string) time.Duration { return -1 }}
+	opts := peercache.Options[string]{LoadTTL: func(string, string) time.Duration { return -1 }}
 	withOwnCallers(t, opts, func(c *ownCallers) {
 		c.Go(func() { _, _ = c.get(0, 2*time.Second, query(time.Hour, "")) })
 		time.Sleep(10 * time.Millisecond)

@@ -311,7 +311,7 @@ func TestPodsVanishOneAtATime(t *testing.T) {
 		c.Vanish(2)
 		time.Sleep(15 * time.Second)
 		require.Equal(t, c.values, c.read(3))
-		require.Len(t, c.Nodes[3].Group().Voters, 3)
+		require.Len(t, c.Nodes[3].ConsensusStats().Voters, 3)
 	})
 }
 
@@ -322,10 +322,10 @@ func TestDeadAfterRemovesOnlyVotes(t *testing.T) {
 		c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3, 4))
 		time.Sleep(15 * time.Second)
 		require.Equal(t, c.values, c.read(0))
-		require.Len(t, c.Nodes[0].Group().Voters, 3)
-		require.Len(t, c.Nodes[4].Group().Voters, 5, "nothing is automatic without a quorum")
+		require.Len(t, c.Nodes[0].ConsensusStats().Voters, 3)
+		require.Len(t, c.Nodes[4].ConsensusStats().Voters, 5, "nothing is automatic without a quorum")
 		c.Network.HealAll()
-		c.WaitFor("all members vote", time.Minute, func() bool { return len(c.Nodes[0].Group().Voters) == 5 })
+		c.WaitFor("all members vote", time.Minute, func() bool { return len(c.Nodes[0].ConsensusStats().Voters) == 5 })
 		require.Equal(t, c.values, c.read(4))
 	})
 }

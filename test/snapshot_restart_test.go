@@ -128,7 +128,7 @@ func TestRestoreAfterAnInterruptedStartIsSaved(t *testing.T) {
 		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000001.pcs"))
 		require.NoError(t, err)
 		n := startSingleNode(t, interruptedStart(t), cfg)
-		clustertest.Restore(t, n.node, file, peercache.RestoreOptions{})
+		clustertest.Restore(t, n.node, file, snapshot.RestoreOptions{})
 		n.shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs")
 		startSingleNode(t, t.Context(), cfg).requireLen(300)
@@ -185,7 +185,7 @@ func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 		require.EqualValues(
 			t,
 			300,
-			clustertest.Restore(t, startSingleNode(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries,
+			clustertest.Restore(t, startSingleNode(t, t.Context(), cfg).node, file, snapshot.RestoreOptions{}).Entries,
 		)
 	})
 }
@@ -364,13 +364,13 @@ func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 			_, info := clustertest.Snapshot(
 				t,
 				n,
-				peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty", "unknown"}},
+				snapshot.Options{Scope: snapshot.Cluster, Caches: []string{"a", "empty", "unknown"}},
 			)
 			require.EqualValues(t, 100, info.Entries)
 			_, err := n.Snapshot(
 				ctx,
 				new(bytes.Buffer),
-				peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "locks"}},
+				snapshot.Options{Scope: snapshot.Cluster, Caches: []string{"a", "locks"}},
 			)
 			require.ErrorIs(t, err, peercache.ErrUnavailable)
 		}
@@ -397,7 +397,7 @@ func TestRestoreIntoTheOtherConsistency(t *testing.T) {
 		newLinear(t, "was available", peercache.Options[string]{}, c.Nodes...)
 		clustertest.NewStore(t, c.Nodes[2], "was linearizable")
 		for i, n := range []*peercache.Node{c.Nodes[0], c.StartClient()} {
-			info, err := n.Restore(ctx, bytes.NewReader(file), peercache.RestoreOptions{DryRun: i == 0})
+			info, err := n.Restore(ctx, bytes.NewReader(file), snapshot.RestoreOptions{DryRun: i == 0})
 			require.ErrorContains(
 				t,
 				err,
@@ -423,10 +423,10 @@ func TestNodeWithSecretRejectsPlainSnapshot(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(cfg.SnapshotDir, "dirty"), nil, 0o600))
 
 		n := startSingleNode(t, t.Context(), cfg).requireLen(0)
-		_, err = n.node.Restore(t.Context(), bytes.NewReader(plain), peercache.RestoreOptions{})
+		_, err = n.node.Restore(t.Context(), bytes.NewReader(plain), snapshot.RestoreOptions{})
 		require.ErrorContains(t, err, "not encrypted")
 		n.requireLen(0)
-		clustertest.Restore(t, n.node, plain, peercache.RestoreOptions{Plain: true})
+		clustertest.Restore(t, n.node, plain, snapshot.RestoreOptions{Plain: true})
 		n.shutdown()
 		require.Contains(t, n.log.String(), "not encrypted")
 		for range 2 {

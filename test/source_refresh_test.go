@@ -410,7 +410,7 @@ func TestFreshnessOptionErrors(t *testing.T) {
 			},
 			{options{TTL: second, TTLJitter: 1.5}, []string{"TTLJitter"}},
 			{options{TTL: second, TTLJitter: math.NaN()}, []string{"TTLJitter"}},
-			{options{TTLJitter: 0.1}, []string{"TTLJitter", "TTLFor"}},
+			{options{TTLJitter: 0.1}, []string{"TTLJitter", "LoadTTL"}},
 			{
 				options{
 					Consistency: peercache.Linearizable, Load: load, TTL: time.Hour, RefreshAfter: second,

@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 )
 
 var staleOptions = peercache.Options[string]{TTL: 10 * time.Second, StaleIfError: time.Hour, TagsFor: tagByPrefix}
@@ -178,7 +179,7 @@ func TestNotFoundReplacesFallback(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				opts := staleOptions
 				opts.NegativeTTL = tc.negativeTTL
-				opts.TTLFor = func(_, v string) time.Duration { return map[string]time.Duration{"v2": -1}[v] }
+				opts.LoadTTL = func(_, v string) time.Duration { return map[string]time.Duration{"v2": -1}[v] }
 				c := newDatabaseCluster(t, opts)
 				c.expire("k")
 				// The replica misses the result, and returns long afterwards.
@@ -317,7 +318,7 @@ func TestFallbackAtDeadline(t *testing.T) {
 		readAll := func() {
 			for _, cache := range c.serving() {
 				ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-				v, from, err := cache.GetFrom(ctx, "k")
+				v, from, err := cache.GetWithSource(ctx, "k")
 				cancel()
 				require.NoError(t, err)
 				require.Equal(t, "v1", v)
@@ -444,9 +445,9 @@ func TestFallbacksInSnapshots(t *testing.T) {
 		c, restored := newDatabaseCluster(t, opts), newDatabaseCluster(t, opts)
 		c.expire("stale")
 		c.requireAll("fresh", "v1")
-		file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], snapshot.Options{Scope: snapshot.Cluster})
 		restored.db.setDown(true)
-		clustertest.Restore(t, restored.Nodes[0], file, peercache.RestoreOptions{})
+		clustertest.Restore(t, restored.Nodes[0], file, snapshot.RestoreOptions{})
 		restored.requireFrom(0, "stale", "v1", peercache.SourceStale)
 		clustertest.RequireHeld(t, restored.caches, "fresh", "v1")
 		time.Sleep(61 * time.Second)

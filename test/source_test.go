@@ -14,9 +14,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestGetFrom checks that GetFrom reports whether a value came from the loader,
+// TestGetWithSource checks that GetWithSource reports whether a value came from the loader,
 // the local store, the near cache or a peer.
-func TestGetFrom(t *testing.T) {
+func TestGetWithSource(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -32,7 +32,7 @@ func TestGetFrom(t *testing.T) {
 		}
 		from := func(i int, key string) peercache.Source {
 			t.Helper()
-			v, from, err := caches[i].GetFrom(ctx, key)
+			v, from, err := caches[i].GetWithSource(ctx, key)
 			require.NoError(t, err)
 			require.Equal(t, "value of "+key, v)
 			return from
@@ -67,12 +67,12 @@ func TestGetFrom(t *testing.T) {
 			}
 		}
 		for i := range 3 {
-			_, from, err := caches[i].GetFrom(ctx, "none")
+			_, from, err := caches[i].GetWithSource(ctx, "none")
 			require.ErrorIs(t, err, peercache.ErrNotFound)
 			require.Equal(t, peercache.SourceNone, from)
 		}
 		require.NoError(t, c.Nodes[0].Close())
-		_, source, err := caches[0].GetFrom(ctx, "other")
+		_, source, err := caches[0].GetWithSource(ctx, "other")
 		require.ErrorIs(t, err, peercache.ErrClosed)
 		require.Equal(t, peercache.SourceNone, source)
 	})
@@ -87,10 +87,10 @@ func TestSourceString(t *testing.T) {
 	)
 }
 
-// TestGetFromUndecodableValue checks that GetFrom reports SourceLoad if the
+// TestGetWithSourceUndecodableValue checks that GetWithSource reports SourceLoad if the
 // stored value cannot be decoded and is reloaded, and SourceNone if a load
 // fails.
-func TestGetFromUndecodableValue(t *testing.T) {
+func TestGetWithSourceUndecodableValue(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		old, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})
@@ -104,7 +104,7 @@ func TestGetFromUndecodableValue(t *testing.T) {
 			}},
 		)
 		require.NoError(t, err)
-		v, from, err := fresh.GetFrom(t.Context(), "k")
+		v, from, err := fresh.GetWithSource(t.Context(), "k")
 		require.NoError(t, err)
 		require.Equal(t, "text", v)
 		require.Equal(t, peercache.SourceLoad, from)
@@ -117,7 +117,7 @@ func TestGetFromUndecodableValue(t *testing.T) {
 			}},
 		)
 		require.NoError(t, err)
-		_, from, err = plain.GetFrom(t.Context(), "k")
+		_, from, err = plain.GetWithSource(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrLoad)
 		require.Equal(t, peercache.SourceNone, from)
 	})

@@ -18,6 +18,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/ratelimit"
 	"github.com/peercache/peercache/report"
+	"github.com/peercache/peercache/snapshot"
 )
 
 func ticksOf(n *peercache.Node) uint64 { return clustertest.InternalsOf(n).Local.Pauses.Ticks() }
@@ -46,7 +47,7 @@ func TestRestEndsWithEveryCall(t *testing.T) {
 		call func(t *testing.T, c cache) (any, error)
 	}{
 		"near hit": {peercache.SourceNear, func(_ *testing.T, c cache) (any, error) {
-			_, from, err := c.GetFrom(ctx, "kept")
+			_, from, err := c.GetWithSource(ctx, "kept")
 			return from, err
 		}},
 		"Get":        {"value of old", func(_ *testing.T, c cache) (any, error) { return c.Get(ctx, "old") }},
@@ -124,8 +125,8 @@ func TestRestKeepsSnapshots(t *testing.T) {
 		restFor(t, from, 2*time.Hour)
 
 		ticks := ticksOf(to)
-		file, _ := clustertest.Snapshot(t, from, peercache.SnapshotOptions{})
-		clustertest.Restore(t, to, file, peercache.RestoreOptions{})
+		file, _ := clustertest.Snapshot(t, from, snapshot.Options{})
+		clustertest.Restore(t, to, file, snapshot.RestoreOptions{})
 		restFor(t, to, time.Hour)
 		require.Greater(t, ticksOf(to), ticks)
 		require.Equal(t, []string{"kept"}, clustertest.Keys(t, restored))

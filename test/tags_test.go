@@ -18,6 +18,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 )
 
 var tagOptions = peercache.Options[string]{TagsFor: tagByPrefix, NegativeTTL: time.Hour}
@@ -303,7 +304,7 @@ func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newDatabaseCluster(t, tagOptions)
 		c.setAll(append(taggedKeys, "bob/1")...)
-		file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], snapshot.Options{Scope: snapshot.Cluster})
 		c.stop(4, c.Kill)
 		c.deleteTag(0, "ada")
 		c.requireGone(taggedKeys...)
@@ -314,7 +315,7 @@ func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
 			c.start(i)
 			c.requireGone(taggedKeys...)
 		}
-		clustertest.Restore(t, c.Nodes[0], file, peercache.RestoreOptions{})
+		clustertest.Restore(t, c.Nodes[0], file, snapshot.RestoreOptions{})
 		c.requireGone(taggedKeys...)
 		c.requireAll("bob/1", "old")
 	})
@@ -477,14 +478,14 @@ func TestSnapshotKeepsDeletions(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, restored := newDatabaseCluster(t, tagOptions), newDatabaseCluster(t, tagOptions)
 		c.setAll(append(taggedKeys, "bob/1", "eve/1")...)
-		o := peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"things"}}
+		o := snapshot.Options{Scope: snapshot.Cluster, Caches: []string{"things"}}
 		before, _ := clustertest.Snapshot(t, c.Nodes[0], o)
 		c.deleteTag(0, "ada")
 		after, info := clustertest.Snapshot(t, c.StartClient(), o)
 		require.EqualValues(t, 2, info.Entries)
 
-		clustertest.Restore(t, restored.Nodes[0], after, peercache.RestoreOptions{})
-		clustertest.Restore(t, restored.Nodes[0], before, peercache.RestoreOptions{})
+		clustertest.Restore(t, restored.Nodes[0], after, snapshot.RestoreOptions{})
+		clustertest.Restore(t, restored.Nodes[0], before, snapshot.RestoreOptions{})
 		restored.deleteTag(0, "eve")
 		restored.requireGone(append(taggedKeys, "eve/1")...)
 		restored.requireAll("bob/1", "old")

@@ -52,19 +52,18 @@ func TestIncrement(t *testing.T) {
 	withCounters(t, 3, 0, func(t *testing.T, c *peercachetest.Cluster, all counters) {
 		ctx, end := t.Context(), time.Now().Add(time.Minute)
 		for i, cache := range all {
-			e, err := peercache.Increment(ctx, cache, "k", -2, time.Minute)
+			e, err := peercache.Increment(ctx, cache, "k", -2, peercache.WithTTL(time.Minute))
 			require.NoError(t, err)
 			require.EqualValues(t, -2*(i+1), e.Value)
 			require.WithinDuration(t, end, e.Expires, 5*time.Millisecond)
 			stored, _, err := all[0].LookupEntry(ctx, "k")
 			require.NoError(t, err)
 			require.Equal(t, stored.Version, e.Version)
-			require.ErrorContains(t, clustertest.Err(peercache.Increment(ctx, cache, "k", math.MinInt64, 0)),
+			require.ErrorContains(t, clustertest.Err(peercache.Increment(ctx, cache, "k", math.MinInt64)),
 				"overflow")
-			require.ErrorContains(t, clustertest.Err(peercache.Increment(ctx, cache, "k", 1, -1)), "negative")
 			time.Sleep(21 * time.Second)
 		}
-		e, err := peercache.Increment(ctx, all[0], "k", 0, 0)
+		e, err := peercache.Increment(ctx, all[0], "k", 0)
 		require.NoError(t, err)
 		require.Zero(t, e.Value)
 		require.WithinDuration(t, time.Now().Add(time.Hour), e.Expires, 5*time.Millisecond)
@@ -74,7 +73,7 @@ func TestIncrement(t *testing.T) {
 		require.NoError(t, all[0].Set(ctx, "k", math.MaxInt64-5))
 		var wg sync.WaitGroup
 		for range 10 {
-			wg.Go(func() { _, _ = peercache.Increment(ctx, all[0], "k", 1, 0) })
+			wg.Go(func() { _, _ = peercache.Increment(ctx, all[0], "k", 1) })
 		}
 		wg.Wait()
 		requireCount(t, all[1], "k", math.MaxInt64)
@@ -83,7 +82,65 @@ func TestIncrement(t *testing.T) {
 			Load: func(context.Context, string) (int64, error) { return 7, nil },
 		})
 		require.NoError(t, err)
-		require.ErrorContains(t, clustertest.Err(peercache.Increment(ctx, loading, "k", 1, 0)), "Options.Load")
+		require.ErrorContains(t, clustertest.Err(peercache.Increment(ctx, loading, "k", 1)), "Options.Load")
+	})
+}
+
+// The cache's TTL is an hour. An option applies only if it creates the counter.
+func TestIncrementTTL(t *testing.T) {
+	withCounters(t, 3, 0, func(t *testing.T, _ *peercachetest.Cluster, all counters) {
+		ctx := t.Context()
+		never := peercache.WithTTL(0)
+		minute := peercache.WithTTL(time.Minute)
+		for name, c := range map[string]struct {
+			opts []peercache.SetOption
+			want time.Duration
+		}{
+			"no option":      {nil, time.Hour},
+			"zero option":    {[]peercache.SetOption{{}}, time.Hour},
+			"a minute":       {[]peercache.SetOption{minute}, time.Minute},
+			"never":          {[]peercache.SetOption{never}, 0},
+			"last TTL holds": {[]peercache.SetOption{minute, never}, 0},
+		} {
+			for i, cache := range all {
+				key := fmt.Sprint(name, i)
+				var want time.Time
+				if c.want != 0 {
+					want = time.Now().Add(c.want)
+				}
+				for _, opts := range [][]peercache.SetOption{c.opts, nil, {never}, {minute}} {
+					e, err := peercache.Increment(ctx, cache, key, 1, opts...)
+					require.NoError(t, err, name)
+					require.WithinDuration(t, want, e.Expires, 5*time.Millisecond, name)
+				}
+				stored, _, err := all[0].LookupEntry(ctx, key)
+				require.NoError(t, err, name)
+				require.EqualValues(t, 4, stored.Value, name)
+				require.WithinDuration(t, want, stored.Expires, 5*time.Millisecond, name)
+			}
+		}
+	})
+}
+
+func TestIncrementRejectsOptions(t *testing.T) {
+	withCounters(t, 1, 0, func(t *testing.T, _ *peercachetest.Cluster, all counters) {
+		ctx := t.Context()
+		require.NoError(t, all[0].Set(ctx, "k", 7))
+		for name, opt := range map[string]peercache.SetOption{
+			"negative TTL":  peercache.WithTTL(-1),
+			"WithExpiry":    peercache.WithExpiry(time.Now().Add(time.Hour)),
+			"WithTags":      peercache.WithTags("a"),
+			"KeepTTL":       peercache.KeepTTL(),
+			"KeepTags":      peercache.Entry[int64]{}.KeepTags(),
+			"IfAbsent":      peercache.IfAbsent(),
+			"IfVersion":     peercache.IfVersion(peercache.Version{}),
+			"ReportVersion": peercache.ReportVersion(new(peercache.Version)),
+		} {
+			e, err := peercache.Increment(ctx, all[0], "k", 1, peercache.WithTTL(time.Minute), opt)
+			require.ErrorContains(t, err, "WithTTL", name)
+			require.Zero(t, e, name)
+		}
+		requireCount(t, all[0], "k", 7)
 	})
 }
 
@@ -112,7 +169,7 @@ func TestIncrementCountsOnce(t *testing.T) {
 				for i := range 6 * keys {
 					wg.Go(func() {
 						for ; time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-							e, err := peercache.Increment(t.Context(), all[1+i%2], fmt.Sprint(i%keys), 1, 0)
+							e, err := peercache.Increment(t.Context(), all[1+i%2], fmt.Sprint(i%keys), 1)
 							if err != nil {
 								assert.ErrorIs(t, err, peercache.ErrUnavailable)
 								unknown[i%keys].Add(1)
@@ -147,7 +204,7 @@ func TestContendedKeyIsFair(t *testing.T) {
 		return 1, clustertest.Err(c.Update(ctx, "k", addOne))
 	}
 	increment := func(ctx context.Context, c cache) (int64, error) {
-		return 1, clustertest.Err(peercache.Increment(ctx, c, "k", 1, 0))
+		return 1, clustertest.Err(peercache.Increment(ctx, c, "k", 1))
 	}
 	touch := func(ctx context.Context, c cache) (int64, error) { return 0, c.Touch(ctx, "k", time.Hour) }
 	lookupAndTouch := func(ctx context.Context, c cache) (int64, error) {
@@ -256,11 +313,11 @@ func TestCanceledIncrementPrecedesLaterWrite(t *testing.T) {
 		for d := time.Millisecond; d < 30*time.Millisecond; d += time.Millisecond {
 			var wg sync.WaitGroup
 			for i := range 9 {
-				wg.Go(func() { _, _ = peercache.Increment(t.Context(), all[i%3], "k", 0, 0) })
+				wg.Go(func() { _, _ = peercache.Increment(t.Context(), all[i%3], "k", 0) })
 			}
 			synctest.Wait()
 			ctx, cancel := context.WithTimeout(t.Context(), d)
-			_, _ = peercache.Increment(ctx, all[0], "k", 1, 0)
+			_, _ = peercache.Increment(ctx, all[0], "k", 1)
 			cancel()
 			require.NoError(t, all[0].Set(t.Context(), "k", 0))
 			wg.Wait()
@@ -349,7 +406,7 @@ func TestOneOffKeysDoNotEvictBusyKeys(t *testing.T) {
 				require.NoError(t, cache.Set(ctx, "touched", 1))
 			}
 			time.Sleep(300 * time.Millisecond) // The owners exchange their accesses and evictions.
-			e, err := peercache.Increment(ctx, cache, "incremented", 1, time.Hour)
+			e, err := peercache.Increment(ctx, cache, "incremented", 1, peercache.WithTTL(time.Hour))
 			require.NoError(t, err)
 			require.Equal(t, i-99, e.Value)
 			n, err := cache.Update(ctx, "updated", func(n int64, _ bool) (int64, error) { return n + 1, nil })

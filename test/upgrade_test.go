@@ -25,6 +25,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/report"
+	"github.com/peercache/peercache/snapshot"
 )
 
 var createSnapshot = flag.Bool("golden", false, "create the snapshot of the current protocol version if it is missing")
@@ -55,7 +56,7 @@ func writeGoldenSnapshot(t *testing.T, file string) {
 	require.NoError(t, available.Delete(ctx, "deleted"))
 	require.NoError(t, available.DeleteTag(ctx, "b"))
 	var b bytes.Buffer
-	_, err := n.Snapshot(ctx, &b, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+	_, err := n.Snapshot(ctx, &b, snapshot.Options{Scope: snapshot.Cluster})
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(file, b.Bytes(), 0o644))
 }
@@ -78,7 +79,7 @@ func TestGoldenSnapshots(t *testing.T) {
 				time.Sleep(20 * time.Second) // Every bubble starts at the same time.
 				ctx, n := t.Context(), peercachetest.NewCluster(t, 1, withSecretAndConsensus).Nodes[0]
 				available, linear := openBothModes(t, n)
-				_, err = n.Restore(ctx, bytes.NewReader(data), peercache.RestoreOptions{})
+				_, err = n.Restore(ctx, bytes.NewReader(data), snapshot.RestoreOptions{})
 				require.NoError(t, err)
 				requireKeys := func(c *peercache.Cache[string], want ...string) {
 					var keys []string
@@ -130,9 +131,9 @@ func TestEntryKeepsUnknownFields(t *testing.T) {
 		c.Shutdown(1)
 		requireEntry(c.Nodes[2], "k")
 
-		file, _ := clustertest.Snapshot(t, c.Nodes[2], peercache.SnapshotOptions{})
+		file, _ := clustertest.Snapshot(t, c.Nodes[2], snapshot.Options{})
 		restored := peercachetest.NewCluster(t, 1).Nodes[0]
-		clustertest.Restore(t, restored, file, peercache.RestoreOptions{})
+		clustertest.Restore(t, restored, file, snapshot.RestoreOptions{})
 		requireEntry(restored, "k")
 	})
 }

@@ -155,7 +155,7 @@ func TestMisuse(t *testing.T) {
 		{"get -join nonsense a", 2, "Join"},
 		{"serve -front " + addr, 1, "-front " + addr + ": address already in use"},
 		{"serve -front 127.0.0.1:0 -listen " + addr, 1, "-listen " + addr + ": address already in use"},
-		{"serve -front :0 -listen 127.0.0.1:0", 2, "is not a loopback address; set -password, or -open"},
+		{"serve -front :0 -listen 127.0.0.1:0", 2, "is not a loopback address; set -password, or -insecure"},
 		{"serve -memory much", 2, `-memory: invalid size "much"; use a value such as 512MiB`},
 		{"serve -memory 1k", 2, "MaxBytes"},
 		{"serve -zone " + strings.Repeat("z", 65), 2, "Zone"},

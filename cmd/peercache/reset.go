@@ -41,7 +41,7 @@ func resetGroup(ctx context.Context, t *tool, args []string) error {
 		return usage("nothing was changed; if the unreachable members are dead, repeat the command with -yes " +
 			"(a reset may lose writes, and locks may be granted twice if those members are still running)")
 	}
-	if err := node.ResetGroup(ctx); err != nil {
+	if err := node.ResetConsensus(ctx); err != nil {
 		return err
 	}
 	fmt.Fprintln(t.out, "The consensus group has been reset.")

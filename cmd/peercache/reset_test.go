@@ -15,10 +15,10 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// TestResetGroup crashes two of three members and resets the group through the
+// TestResetConsensus crashes two of three members and resets the group through the
 // survivor, which has a copy of every key. MinMembers is 1 so that the survivor
 // can serve requests alone.
-func TestResetGroup(t *testing.T) {
+func TestResetConsensus(t *testing.T) {
 	long.Medium(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -65,7 +65,7 @@ func TestResetGroup(t *testing.T) {
 	// Unlike Shutdown, Close gives the survivor no proof of the members' deaths.
 	nodes[1].Close()
 	nodes[2].Close()
-	generation := survivor.Group().Generation
+	generation := survivor.ConsensusStats().Generation
 	var out string
 	require.Eventually(t, func() bool {
 		code, out, errs = reset()
@@ -74,7 +74,7 @@ func TestResetGroup(t *testing.T) {
 	require.Equal(t, 2, code)
 	require.Contains(t, errs, "repeat the command with -yes")
 	require.Contains(t, out, "Missing voter: node-1 ("+addrs[1]+")\nMissing voter: node-2 ("+addrs[2]+")\n")
-	require.Equal(t, generation, survivor.Group().Generation)
+	require.Equal(t, generation, survivor.ConsensusStats().Generation)
 
 	code, out, errs = reset("-yes")
 	require.Zero(t, code, errs)

@@ -74,9 +74,9 @@ func TestTLS(t *testing.T) {
 func TestServeProtectsThePeerPort(t *testing.T) {
 	t.Setenv("PEERCACHE_SECRET", "")
 	for flags, want := range map[string]string{
-		"-listen :0 -advertise a:1":             "PEERCACHE_SECRET.*openssl rand.*-tls-mutual.*-open",
-		"-listen 127.0.0.1:0 -password p":       "does not protect the peer port",
-		"-listen 127.0.0.1:0 -password p -open": "does not protect the peer port",
+		"-listen :0 -advertise a:1":                 "PEERCACHE_SECRET.*openssl rand.*-tls-mutual.*-insecure",
+		"-listen 127.0.0.1:0 -password p":           "does not protect the peer port",
+		"-listen 127.0.0.1:0 -password p -insecure": "does not protect the peer port",
 	} {
 		code, _, errs := runTool(t, "", strings.Fields("serve -front 127.0.0.1:0 "+flags)...)
 		require.Equal(t, 2, code)

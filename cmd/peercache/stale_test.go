@@ -38,7 +38,7 @@ func TestSnapshotWithStaleValuesAndTags(t *testing.T) {
 		require.NoError(t, cache.Set(ctx, "tagged", "v", peercache.WithTags("t")))
 		require.NoError(t, cache.DeleteTag(ctx, "t"))
 		var file bytes.Buffer
-		_, err := node.Snapshot(ctx, &file, peercache.SnapshotOptions{})
+		_, err := node.Snapshot(ctx, &file, snapshot.Options{})
 		require.NoError(t, err)
 
 		info, err := snapshot.Verify(bytes.NewReader(file.Bytes()))
@@ -65,14 +65,14 @@ func TestSnapshotWithStaleValuesAndTags(t *testing.T) {
 
 		node, cache = start()
 		time.Sleep(time.Second)
-		_, err = node.Restore(ctx, &file, peercache.RestoreOptions{})
+		_, err = node.Restore(ctx, &file, snapshot.RestoreOptions{})
 		require.NoError(t, err)
 		for key, want := range map[string]bool{"old": false, "new": true, "tagged": false} {
 			_, ok, err := cache.Lookup(ctx, key)
 			require.NoError(t, err)
 			require.Equal(t, want, ok, key)
 		}
-		_, source, err := cache.GetFrom(ctx, "old")
+		_, source, err := cache.GetWithSource(ctx, "old")
 		require.NoError(t, err)
 		require.Equal(t, peercache.SourceStale, source)
 	})

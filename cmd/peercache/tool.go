@@ -215,7 +215,7 @@ func asUsageError(err error) error {
 		return usage("%s", strings.NewReplacer(
 			"Secret: not set", "neither -secret nor $PEERCACHE_SECRET is set",
 			"TLS.ClientAuth and TLS.ClientCAs", "-tls-mutual",
-			"or Open", "or -open",
+			"or Insecure", "or -insecure",
 		).Replace(strings.Join(bad.Problems, "; ")))
 	}
 	return err

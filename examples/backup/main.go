@@ -24,6 +24,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/snapshot"
 )
 
 const (
@@ -49,14 +50,14 @@ func main() {
 
 // backUp writes a snapshot of the whole cluster to the named file. It can be
 // called on any node, and the cluster keeps serving reads and writes meanwhile.
-func backUp(ctx context.Context, node *peercache.Node, name string) (peercache.SnapshotInfo, error) {
+func backUp(ctx context.Context, node *peercache.Node, name string) (snapshot.Info, error) {
 	// Only the owner may read the file. An existing file would keep its mode.
 	file, err := os.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 	if err != nil {
-		return peercache.SnapshotInfo{}, err
+		return snapshot.Info{}, err
 	}
-	info, err := node.Snapshot(ctx, file, peercache.SnapshotOptions{
-		Scope:    peercache.SnapshotCluster,
+	info, err := node.Snapshot(ctx, file, snapshot.Options{
+		Scope:    snapshot.Cluster,
 		Progress: progress("backup"),
 	})
 	return info, errors.Join(err, file.Close())
@@ -64,13 +65,13 @@ func backUp(ctx context.Context, node *peercache.Node, name string) (peercache.S
 
 // restore loads the named snapshot file into the cluster. The cluster need not
 // have the same members as the one that was backed up.
-func restore(ctx context.Context, node *peercache.Node, name string) (peercache.RestoreInfo, error) {
+func restore(ctx context.Context, node *peercache.Node, name string) (snapshot.RestoreInfo, error) {
 	file, err := os.Open(name)
 	if err != nil {
-		return peercache.RestoreInfo{}, err
+		return snapshot.RestoreInfo{}, err
 	}
 	defer file.Close()
-	return node.Restore(ctx, file, peercache.RestoreOptions{Progress: progress("restore")})
+	return node.Restore(ctx, file, snapshot.RestoreOptions{Progress: progress("restore")})
 }
 
 // runDemo runs the demonstration in the parent process.

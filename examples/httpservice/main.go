@@ -145,7 +145,7 @@ type service struct {
 
 func (s *service) get(w http.ResponseWriter, r *http.Request) {
 	id := r.PathValue("id")
-	user, from, err := s.users.GetFrom(r.Context(), id)
+	user, from, err := s.users.GetWithSource(r.Context(), id)
 	if errors.Is(err, peercache.ErrClosed) { // shutting down; bypass the cache
 		user, err = s.db.load(r.Context(), id)
 	}

@@ -37,7 +37,7 @@ func responseTTL(_ string, r response) time.Duration {
 
 // CacheResponses serves the public responses of next from a cache.
 func CacheResponses(node *peercache.Node, name string, next http.Handler) (http.Handler, error) {
-	cache, err := peercache.New(node, name, peercache.Options[response]{TTLFor: responseTTL})
+	cache, err := peercache.New(node, name, peercache.Options[response]{LoadTTL: responseTTL})
 	if err != nil {
 		return nil, err
 	}

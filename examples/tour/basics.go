@@ -106,7 +106,7 @@ func (c *cluster) read(ctx context.Context, pkgs ...string) *report {
 		wg.Go(func() {
 			for _, pkg := range pkgs {
 				start := time.Now()
-				page, from, err := pages.GetFrom(ctx, pkg)
+				page, from, err := pages.GetWithSource(ctx, pkg)
 				elapsed := time.Since(start)
 				if err == nil && !strings.HasPrefix(page, "package "+path.Base(pkg)+" ") {
 					err = fmt.Errorf("wrong page for %s: starts with %.40q", pkg, page)

@@ -320,7 +320,7 @@ func (s *collection) addNode(node *peercache.Node) {
 		s.add("peercache.audit.checked", a.Checked, "after", after)
 		s.add("peercache.audit.mismatches", a.Mismatches, "after", after)
 	}
-	g, lease := node.Group(), int64(0)
+	g, lease := node.ConsensusStats(), int64(0)
 	if g.LeaseLeft > 0 {
 		lease = 1
 	}

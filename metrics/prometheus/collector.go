@@ -182,7 +182,7 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	states := make(map[uint64]peercache.MemberState)
 	for _, node := range c {
 		s.addNode(node.Stats())
-		s.addGroup(node.Group())
+		s.addGroup(node.ConsensusStats())
 		for _, name := range node.Caches() {
 			if stats, ok := node.CacheStats(name); ok {
 				s.addCache(name, stats)
@@ -232,7 +232,7 @@ func (s *scrape) addCache(name string, c peercache.CacheStats) {
 	s.histogram(ageAtEviction, ages, c.AgeAtEviction, name)
 }
 
-func (s *scrape) addGroup(g peercache.GroupStats) {
+func (s *scrape) addGroup(g peercache.ConsensusStats) {
 	lease := 0.0
 	if g.LeaseLeft > 0 {
 		lease = 1

@@ -42,7 +42,7 @@ func TestRestoreKeepsNewerWrites(t *testing.T) {
 		require.NoError(t, b[1].Clear(t.Context()))
 		want := map[string]int64{snapshot.DroppedHeld: 1, snapshot.DroppedNewer: 2, snapshot.DroppedCleared: 1}
 		for range 2 {
-			got := clustertest.Restore(t, c.Nodes[2], file, peercache.RestoreOptions{})
+			got := clustertest.Restore(t, c.Nodes[2], file, snapshot.RestoreOptions{})
 			require.Zero(t, got.Entries)
 			require.Equal(t, want, got.Dropped)
 			time.Sleep(2 * time.Second)
@@ -55,7 +55,7 @@ func TestRestoreKeepsNewerWrites(t *testing.T) {
 			// snapshots below trigger, replaces it with a GC watermark.
 			time.Sleep(6 * time.Minute)
 			for _, n := range c.Nodes {
-				clustertest.Snapshot(t, n, peercache.SnapshotOptions{})
+				clustertest.Snapshot(t, n, snapshot.Options{})
 			}
 			want[snapshot.DroppedNewer], want[snapshot.DroppedForgotten] = 1, 1
 		}
@@ -88,9 +88,9 @@ func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 				require.EqualValues(
 					t,
 					100,
-					clustertest.Restore(t, d.Nodes[0], newer, peercache.RestoreOptions{}).Entries,
+					clustertest.Restore(t, d.Nodes[0], newer, snapshot.RestoreOptions{}).Entries,
 				)
-				got := clustertest.Restore(t, d.Nodes[1], older, peercache.RestoreOptions{})
+				got := clustertest.Restore(t, d.Nodes[1], older, snapshot.RestoreOptions{})
 				require.Zero(t, got.Entries, got)
 				time.Sleep(2 * time.Second)
 				for i := range 200 {
@@ -119,7 +119,7 @@ func TestRestoreAdvancesClock(t *testing.T) {
 		require.NoError(t, err)
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		b := clustertest.NewStores(t, d, "a")
-		clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
+		clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{})
 		for i := range 100 {
 			require.NoError(t, b[0].Set(t.Context(), fmt.Sprint(i), "new"))
 			after, _, err := b[1].LookupEntry(t.Context(), fmt.Sprint(i))
@@ -136,7 +136,7 @@ func TestRestoreRejectsSnapshotFromFuture(t *testing.T) {
 		require.NoError(t, clustertest.NewStores(t, c, "a")[0].Set(t.Context(), "k", "v"))
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		clustertest.SetClock(c, 0, -time.Hour)
-		_, err := c.Nodes[0].Restore(t.Context(), bytes.NewReader(file), peercache.RestoreOptions{})
+		_, err := c.Nodes[0].Restore(t.Context(), bytes.NewReader(file), snapshot.RestoreOptions{})
 		require.ErrorContains(t, err, "snapshot is dated 1h0m0s in the future")
 	})
 }
@@ -161,7 +161,7 @@ func TestRestoreRejectsFutureVersions(t *testing.T) {
 		}
 		require.NoError(t, w.Close())
 		d := peercachetest.NewCluster(t, 1)
-		_, err = d.Nodes[0].Restore(t.Context(), &later, peercache.RestoreOptions{})
+		_, err = d.Nodes[0].Restore(t.Context(), &later, snapshot.RestoreOptions{})
 		require.ErrorContains(t, err, "versions that are 10m0s ahead of the local clock")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "k", "")
 	})
@@ -183,7 +183,7 @@ func TestRestoreNeverExtendsTTL(t *testing.T) {
 				time.Sleep(15 * time.Second)
 				d := peercachetest.NewCluster(t, 1)
 				clustertest.SetClock(d, 0, ahead)
-				got := clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
+				got := clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{})
 				require.Equal(t, map[string]int64{snapshot.DroppedExpired: 1}, got.Dropped)
 				b := clustertest.NewStores(t, d, "a")
 				clustertest.RequireHeld(t, b, "long", "v")
@@ -204,7 +204,7 @@ func TestRestoreWithLaggingClock(t *testing.T) {
 		a, b := clustertest.NewStores(t, c, "a"), clustertest.NewStores(t, d, "a")
 		require.NoError(t, a[0].Set(t.Context(), "brief", "v", peercache.WithTTL(time.Second)))
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
-		clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
+		clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{})
 		time.Sleep(990 * time.Millisecond)
 		clustertest.RequireHeld(t, b, "brief", "v")
 		time.Sleep(12 * time.Millisecond) // Set and Restore each round the expiry time up
@@ -231,14 +231,14 @@ func TestRestoreOfLoadedValues(t *testing.T) {
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		time.Sleep(5 * time.Minute)
 		for _, o := range []struct {
-			peercache.RestoreOptions
+			snapshot.RestoreOptions
 			entries, old int64
 		}{
-			{peercache.RestoreOptions{}, 2, 1},
-			{peercache.RestoreOptions{MaxAge: time.Hour}, 3, 0},
-			{peercache.RestoreOptions{MaxAge: time.Minute}, 1, 2},
-			{peercache.RestoreOptions{Loaded: peercache.RestoreAll}, 3, 0},
-			{peercache.RestoreOptions{Loaded: peercache.RestoreNone}, 1, 2},
+			{snapshot.RestoreOptions{}, 2, 1},
+			{snapshot.RestoreOptions{MaxAge: time.Hour}, 3, 0},
+			{snapshot.RestoreOptions{MaxAge: time.Minute}, 1, 2},
+			{snapshot.RestoreOptions{Loaded: snapshot.All}, 3, 0},
+			{snapshot.RestoreOptions{Loaded: snapshot.None}, 1, 2},
 		} {
 			d := peercachetest.NewCluster(t, 1)
 			things := clustertest.NewCache(t, d.Nodes[0], peercache.Options[string]{})
@@ -276,14 +276,14 @@ func TestSnapshotOfSomeCaches(t *testing.T) {
 		require.EqualValues(
 			t,
 			49,
-			clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{Caches: []string{"b", "c"}}).Entries,
+			clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{Caches: []string{"b", "c"}}).Entries,
 		)
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "1", "")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "b"), "1", "b")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "c"), "1", "")
 		// A full restore adds the entries of cache "a", which the first restore
 		// skipped.
-		require.EqualValues(t, 49, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 49, clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{}).Entries)
 	})
 }
 
@@ -301,7 +301,7 @@ func TestRestoredEntryIsReplicated(t *testing.T) {
 		}
 		time.Sleep(time.Second) // An eviction is complete when the owners have told each other.
 		clustertest.RequireHeld(t, a, "k", "")
-		require.EqualValues(t, 1, clustertest.Restore(t, c.Nodes[0], file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 1, clustertest.Restore(t, c.Nodes[0], file, snapshot.RestoreOptions{}).Entries)
 		time.Sleep(2 * time.Second)
 		primary := 0
 		if c.Nodes[0].Owners("a", "k")[0] != c.Nodes[0].Self() {
@@ -322,9 +322,9 @@ func TestRestoreBeforeCacheIsCreated(t *testing.T) {
 			t,
 			clustertest.NewCache(t, c.Nodes[0], peercache.Options[user]{}).Set(t.Context(), "1", user{"ada"}),
 		)
-		file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{})
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], snapshot.Options{})
 		d := peercachetest.NewCluster(t, 3)
-		require.EqualValues(t, 1, clustertest.Restore(t, d.Nodes[1], file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 1, clustertest.Restore(t, d.Nodes[1], file, snapshot.RestoreOptions{}).Entries)
 		time.Sleep(2 * time.Second)
 		for _, users := range clustertest.NewCaches(t, d, peercache.Options[user]{}) {
 			u, err := users.Get(t.Context(), "1")
@@ -386,7 +386,7 @@ func TestMemberFailsDuringSnapshot(t *testing.T) {
 				require.EqualValues(
 					t,
 					1000,
-					clustertest.Restore(t, into, file.Bytes(), peercache.RestoreOptions{}).Entries,
+					clustertest.Restore(t, into, file.Bytes(), snapshot.RestoreOptions{}).Entries,
 				)
 				clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "7", clustertest.LargeValue(10_000, 7))
 			})
@@ -405,7 +405,7 @@ func TestMemberFailsDuringRestore(t *testing.T) {
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		d := peercachetest.NewCluster(t, 4)
 		killed := false
-		clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{Progress: func(done, total int64) {
+		clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{Progress: func(done, total int64) {
 			require.EqualValues(t, len(file), total)
 			if !killed && done > total/2 {
 				killed = true
@@ -418,7 +418,7 @@ func TestMemberFailsDuringRestore(t *testing.T) {
 		require.NoError(t, err)
 		// Entries that had reached only the killed member are lost, like
 		// unacknowledged writes. A second restore adds exactly those entries.
-		require.EqualValues(t, 1000-n, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 1000-n, clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{}).Entries)
 	})
 }
 
@@ -431,7 +431,7 @@ func TestRestoreTruncatedFile(t *testing.T) {
 		}
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		d := peercachetest.NewCluster(t, 1)
-		info, err := d.Nodes[0].Restore(t.Context(), bytes.NewReader(file[:len(file)/2]), peercache.RestoreOptions{})
+		info, err := d.Nodes[0].Restore(t.Context(), bytes.NewReader(file[:len(file)/2]), snapshot.RestoreOptions{})
 		var damage *snapshot.Damage
 		require.ErrorAs(t, err, &damage)
 		require.EqualValues(t, len(file)/2, damage.Offset)
@@ -439,7 +439,7 @@ func TestRestoreTruncatedFile(t *testing.T) {
 		n, err := clustertest.NewStores(t, d, "a")[0].Len(t.Context())
 		require.NoError(t, err)
 		require.EqualValues(t, n, info.Entries)
-		_, err = d.Nodes[0].Restore(t.Context(), strings.NewReader("text"), peercache.RestoreOptions{})
+		_, err = d.Nodes[0].Restore(t.Context(), strings.NewReader("text"), snapshot.RestoreOptions{})
 		require.ErrorContains(t, err, "not a snapshot file")
 	})
 }
@@ -453,7 +453,7 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 		require.NoError(t, clustertest.NewStores(t, c, "a")[0].Set(t.Context(), "the key", "the value"))
 		encrypted, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		require.NotContains(t, string(encrypted), "the ")
-		plain, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Plain: true})
+		plain, _ := clustertest.Snapshot(t, c.Nodes[0], snapshot.Options{Plain: true})
 		_, err := snapshot.Verify(bytes.NewReader(plain))
 		require.NoError(t, err)
 		for _, d := range []struct {
@@ -465,13 +465,13 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 			{with("a secret that is newer", "a secret of the cluster"), ""},
 		} {
 			n := peercachetest.NewCluster(t, 1, d.config).Nodes[0]
-			_, err := n.Restore(t.Context(), bytes.NewReader(encrypted), peercache.RestoreOptions{})
+			_, err := n.Restore(t.Context(), bytes.NewReader(encrypted), snapshot.RestoreOptions{})
 			if d.err == "" {
 				require.NoError(t, err)
 			} else {
 				require.ErrorContains(t, err, d.err)
 			}
-			got := clustertest.Restore(t, n, plain, peercache.RestoreOptions{Plain: true})
+			got := clustertest.Restore(t, n, plain, snapshot.RestoreOptions{Plain: true})
 			require.Equal(t, d.err != "", got.Entries == 1, "the entry is new only if the first restore failed")
 		}
 	})
@@ -488,12 +488,12 @@ func TestSnapshotFails(t *testing.T) {
 		cancel()
 		_, err = n.Snapshot(ended, &bytes.Buffer{}, clustertest.WholeCluster)
 		require.ErrorIs(t, err, context.Canceled)
-		_, err = c.StartClient().Snapshot(t.Context(), &bytes.Buffer{}, peercache.SnapshotOptions{})
+		_, err = c.StartClient().Snapshot(t.Context(), &bytes.Buffer{}, snapshot.Options{})
 		require.ErrorContains(t, err, "a client stores no data")
 		c.Kill(0)
 		_, err = n.Snapshot(t.Context(), &bytes.Buffer{}, clustertest.WholeCluster)
 		require.ErrorIs(t, err, peercache.ErrClosed)
-		_, err = n.Restore(t.Context(), &bytes.Buffer{}, peercache.RestoreOptions{})
+		_, err = n.Restore(t.Context(), &bytes.Buffer{}, snapshot.RestoreOptions{})
 		require.ErrorIs(t, err, peercache.ErrClosed)
 	})
 }
@@ -538,7 +538,7 @@ func TestRestoreBuffersFewShards(t *testing.T) {
 		c.Network.DelayAll(100 * time.Millisecond)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		require.Error(t, clustertest.Err(client.Restore(ctx, file, peercache.RestoreOptions{})))
+		require.Error(t, clustertest.Err(client.Restore(ctx, file, snapshot.RestoreOptions{})))
 		require.Less(t, file.Len(), len(data))
 		require.Greater(t, file.Len(), len(data)/2, "the restore has read far ahead of the network")
 	})

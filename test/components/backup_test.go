@@ -33,7 +33,7 @@ func TestClusterSnapshotRoundTrip(t *testing.T) {
 				file, info := clustertest.Snapshot(
 					t,
 					c.Nodes[1],
-					peercache.SnapshotOptions{Scope: peercache.SnapshotCluster},
+					snapshot.Options{Scope: snapshot.Cluster},
 				)
 				require.EqualValues(t, 999, info.Entries)
 				require.EqualValues(t, 2, info.Tombstones)
@@ -46,7 +46,7 @@ func TestClusterSnapshotRoundTrip(t *testing.T) {
 
 				d := peercachetest.NewCluster(t, nodes)
 				b := clustertest.NewStores(t, d, "a")
-				got, err := d.Nodes[0].Restore(t.Context(), bytes.NewReader(file), peercache.RestoreOptions{})
+				got, err := d.Nodes[0].Restore(t.Context(), bytes.NewReader(file), snapshot.RestoreOptions{})
 				require.NoError(t, err)
 				require.EqualValues(t, 999, got.Entries, got)
 				require.Empty(t, got.Dropped)
@@ -100,8 +100,8 @@ func TestSnapshotHasHotEntriesFirst(t *testing.T) {
 			e.Frequency = 1
 			require.NoError(t, n.Store.Entries.Put(n.Namespace("a").Key(key), store.MetaOf(&e), e.Value))
 		}
-		for _, scope := range []snapshot.Scope{peercache.SnapshotLocal, peercache.SnapshotCluster} {
-			file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: scope})
+		for _, scope := range []snapshot.Scope{snapshot.Local, snapshot.Cluster} {
+			file, _ := clustertest.Snapshot(t, c.Nodes[0], snapshot.Options{Scope: scope})
 			r, err := snapshot.Open(bytes.NewReader(file))
 			require.NoError(t, err)
 			var order []string

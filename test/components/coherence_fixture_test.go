@@ -97,7 +97,7 @@ func (f *fixture) background(call func() error) (wait func()) {
 // read reads a key on node i, checks its value, and returns its source.
 func (f *fixture) read(i int, key, want string) peercache.Source {
 	f.t.Helper()
-	v, source, err := f.caches[i].GetFrom(f.t.Context(), key)
+	v, source, err := f.caches[i].GetWithSource(f.t.Context(), key)
 	require.NoError(f.t, err)
 	require.Equal(f.t, want, v, "node %d, source %v", i, source)
 	return source
@@ -116,7 +116,7 @@ func (f *fixture) hold(want string, keys ...string) {
 // read may fail, because the holder may be unable to reach the owners.
 func (f *fixture) requireNotStale() {
 	f.t.Helper()
-	v, source, _ := f.caches[holder].GetFrom(f.within(time.Millisecond), f.key)
+	v, source, _ := f.caches[holder].GetWithSource(f.within(time.Millisecond), f.key)
 	require.NotEqual(f.t, "old", v, "stale read from source %v", source)
 }
 

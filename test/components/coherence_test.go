@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 )
 
 // The tests in this file describe near copies as a user of the cache sees them.
@@ -166,11 +167,11 @@ func TestRestoreInvalidatesCopies(t *testing.T) {
 		f := newFixture(t, options{})
 		source := peercachetest.NewCluster(t, 1).Nodes[0]
 		require.NoError(t, clustertest.NewCache(t, source, options{}).Set(t.Context(), f.key, "new"))
-		var snapshot bytes.Buffer
-		_, err := source.Snapshot(t.Context(), &snapshot, peercache.SnapshotOptions{})
+		var file bytes.Buffer
+		_, err := source.Snapshot(t.Context(), &file, snapshot.Options{})
 		require.NoError(t, err)
 		f.hold("old", f.key)
-		_, err = f.Nodes[grantor].Restore(t.Context(), &snapshot, peercache.RestoreOptions{})
+		_, err = f.Nodes[grantor].Restore(t.Context(), &file, snapshot.RestoreOptions{})
 		require.NoError(t, err)
 		time.Sleep(time.Millisecond)
 		f.read(holder, f.key, "new")
@@ -344,7 +345,7 @@ func TestReadsWithoutLeases(t *testing.T) {
 	check := func(f *fixture, reader *peercache.Cache[string], want peercache.Source) {
 		var source peercache.Source
 		for range 100 {
-			_, source, _ = reader.GetFrom(f.t.Context(), f.key)
+			_, source, _ = reader.GetWithSource(f.t.Context(), f.key)
 		}
 		require.Equal(f.t, want, source)
 		f.set(grantor, f.key, "new")
@@ -483,7 +484,7 @@ func TestSlowServiceReadsLocally(t *testing.T) {
 		localShare := func(seconds int) float64 {
 			local := 0
 			for range seconds * perSecond {
-				_, source, err := cache.GetFrom(t.Context(), fmt.Sprint("key-", zipf.Uint64()))
+				_, source, err := cache.GetWithSource(t.Context(), fmt.Sprint("key-", zipf.Uint64()))
 				require.NoError(t, err)
 				if source == peercache.SourceNear || source == peercache.SourceStore {
 					local++

@@ -19,6 +19,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/report"
+	"github.com/peercache/peercache/snapshot"
 )
 
 // The tests in this file cover absent keys, concurrent misses and slow holders.
@@ -100,10 +101,10 @@ func TestRestoreEndsAbsence(t *testing.T) {
 		f := newFixture(t, options{})
 		f.key = clustertest.KeysOf(f.Cluster, 9, grantor, replica)[8]
 		source.set(grantor, f.key, "restored")
-		file, _ := clustertest.Snapshot(t, source.Nodes[0], peercache.SnapshotOptions{})
+		file, _ := clustertest.Snapshot(t, source.Nodes[0], snapshot.Options{})
 		require.False(t, f.finds(holder))
 		f.delay(grantor, holder, lag)
-		clustertest.Restore(t, f.Nodes[bystander], file, peercache.RestoreOptions{})
+		clustertest.Restore(t, f.Nodes[bystander], file, snapshot.RestoreOptions{})
 		require.True(t, f.finds(holder))
 	})
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 )
 
 func TestReplacedValueStaysGoneAfterEviction(t *testing.T) {
@@ -31,7 +32,7 @@ func TestReplacedValueStaysGoneAfterEviction(t *testing.T) {
 		_, err := all[0].GetMany(t.Context(), keys)
 		require.NoError(t, err)
 		time.Sleep(time.Second)
-		before, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+		before, _ := clustertest.Snapshot(t, c.Nodes[0], snapshot.Options{Scope: snapshot.Cluster})
 
 		c.Pause(2)
 		time.Sleep(11 * time.Second)
@@ -49,7 +50,7 @@ func TestReplacedValueStaysGoneAfterEviction(t *testing.T) {
 		}
 		c.Resume(2)
 		c.WaitAgree()
-		clustertest.Restore(t, c.Nodes[0], before, peercache.RestoreOptions{})
+		clustertest.Restore(t, c.Nodes[0], before, snapshot.RestoreOptions{})
 		for _, key := range keys {
 			clustertest.GetAll(t, 1, key, "new", all...)
 		}

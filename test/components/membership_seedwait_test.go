@@ -199,7 +199,7 @@ func TestPodsAreNotReadyBeforeTheirNameResolves(t *testing.T) {
 					cfg := peercache.Config{Join: []string{"cache.test:7600"}}
 					var n *peercache.Node
 					if mounted {
-						cfg.Advertise, cfg.DialContext, cfg.Open = addr, roundRobinDialer(nw, addr), true
+						cfg.Advertise, cfg.DialContext, cfg.Insecure = addr, roundRobinDialer(nw, addr), true
 						n = clustertest.StartNode(t, cfg)
 						clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: n})
 					} else {

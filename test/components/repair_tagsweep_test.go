@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 )
 
 // A tagCluster has members of 1 MiB, whose tag tables hold 341 rows. Each value is
@@ -114,7 +115,7 @@ func TestEntriesSurviveUnrelatedDeletions(t *testing.T) {
 		time.Sleep(time.Second)
 		c.requireCount("kept", keysPerTag)
 		for _, key := range keysOfTag("kept") {
-			_, from, _ := c.caches[0].GetFrom(t.Context(), key)
+			_, from, _ := c.caches[0].GetWithSource(t.Context(), key)
 			require.NotEqual(t, peercache.SourcePeer, from, "old entries must still have near copies")
 		}
 	})
@@ -172,14 +173,14 @@ func TestSnapshotsAndDroppedRows(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, restored := newTagCluster(t), newTagCluster(t)
 		c.fill("kept", "deleted")
-		o := peercache.SnapshotOptions{Scope: peercache.SnapshotCluster}
+		o := snapshot.Options{Scope: snapshot.Cluster}
 		before, _ := clustertest.Snapshot(t, c.Nodes[0], o)
 		c.deleteAndForget(0, "deleted")
 		time.Sleep(time.Second)
 		after, _ := clustertest.Snapshot(t, c.StartClient(), o)
 		for _, target := range []*tagCluster{c, restored} {
 			for _, file := range [][]byte{after, before} {
-				clustertest.Restore(t, target.Nodes[0], file, peercache.RestoreOptions{})
+				clustertest.Restore(t, target.Nodes[0], file, snapshot.RestoreOptions{})
 				target.requireCount("deleted", 0)
 				target.requireCount("kept", keysPerTag)
 			}

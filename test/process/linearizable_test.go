@@ -79,7 +79,7 @@ func TestHistoryProcess(t *testing.T) {
 	peers := strings.Split(addrs, ",")
 	n, err := peercache.Start(t.Context(), peercache.Config{
 		Name: fmt.Sprint(number), Listen: peers[number], Join: peers, Consensus: consensus.New(consensus.Options{}),
-		Open:              true,
+		Insecure:          true,
 		ReplicationFactor: 3, // The test kills two peers at once.
 	})
 	require.NoError(t, err)
@@ -91,7 +91,7 @@ func TestHistoryProcess(t *testing.T) {
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for ; ctx.Err() == nil; time.Sleep(50 * time.Millisecond) {
-			g := n.Group()
+			g := n.ConsensusStats()
 			soon, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
 			ready := n.WaitReady(soon) == nil
 			cancel()

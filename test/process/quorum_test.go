@@ -169,7 +169,7 @@ func TestQuorumProcess(t *testing.T) {
 		if err != nil {
 			resp.Err = fmt.Sprintf("%.500s", err)
 		}
-		g := n.Group()
+		g := n.ConsensusStats()
 		resp.Entries = cache.Stats().Entries
 		resp.Ready, resp.Leased = n.WaitReady(done) == nil, g.LeaseLeft > 0
 		resp.Generation, resp.GroupsLost, resp.Members = g.Generation, g.GroupsLost, len(n.Members())
@@ -383,7 +383,7 @@ func TestProcessesPausedInTurn(t *testing.T) {
 }
 
 // TestProcessesRecoverFromKilledMajority kills and restarts two of three
-// processes. The group must recover without ResetGroup. It restarts empty,
+// processes. The group must recover without ResetConsensus. It restarts empty,
 // and counts the loss.
 func TestProcessesRecoverFromKilledMajority(t *testing.T) {
 	long.Process(t)

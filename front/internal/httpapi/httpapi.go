@@ -41,21 +41,21 @@ const (
 // HTTP, the Handler passes it to an http.Server. It implements net.Listener
 // for that purpose.
 type Handler struct {
-	group  *clientconn.Group
-	db     *backend.DB
-	open   bool // see front.Server.Open
-	server *http.Server
-	status http.Handler // handler for the cluster status page
-	conns  chan net.Conn
-	closed chan struct{}
-	once   sync.Once
+	group    *clientconn.Group
+	db       *backend.DB
+	insecure bool // see front.Server.Insecure
+	server   *http.Server
+	status   http.Handler // handler for the cluster status page
+	conns    chan net.Conn
+	closed   chan struct{}
+	once     sync.Once
 }
 
 // NewHandler returns a handler that serves db, and serves statusPage at "/". The
 // caller must call Run.
-func NewHandler(group *clientconn.Group, db *backend.DB, statusPage http.Handler, open bool) *Handler {
+func NewHandler(group *clientconn.Group, db *backend.DB, statusPage http.Handler, insecure bool) *Handler {
 	h := &Handler{
-		group: group, db: db, open: open, status: statusPage,
+		group: group, db: db, insecure: insecure, status: statusPage,
 		conns: make(chan net.Conn), closed: make(chan struct{}),
 	}
 	h.server = &http.Server{
@@ -206,7 +206,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("WWW-Authenticate", `Basic realm="peercache"`)
 		writeProblem(w, http.StatusUnauthorized, "missing or incorrect password")
 		return
-	case h.group.Password == "" && !h.open && !isLocalName(r.Host):
+	case h.group.Password == "" && !h.insecure && !isLocalName(r.Host):
 		// Prevent DNS rebinding, in which a malicious web page points its own
 		// host name at this machine and sends requests through the user's
 		// browser.

@@ -9,7 +9,7 @@ import (
 )
 
 // A PanicError is a panic recovered from a user callback, such as a loader, a
-// Codec, TTLFor, Clone, the function passed to Update, Config.Discover or
+// Codec, LoadTTL, Clone, the function passed to Update, Config.Discover or
 // Config.DialContext. It also represents a call of runtime.Goexit in a callback
 // that runs in a dedicated goroutine.
 //

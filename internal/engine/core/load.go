@@ -103,8 +103,8 @@ func (c *core) loadedLifetime(key string, v any, o *SetOptions) protocol.Loaded 
 		Idle:       c.opts.IdleTTL,
 		LoadPolicy: protocol.LoadPolicy{StaleIfError: c.opts.StaleIfError, SourceLag: c.opts.SourceLag},
 	}
-	if c.opts.TTLFor != nil {
-		l.TTL = cmp.Or(c.opts.TTLFor(key, v), l.TTL)
+	if c.opts.LoadTTL != nil {
+		l.TTL = cmp.Or(c.opts.LoadTTL(key, v), l.TTL)
 	}
 	// An option of the call cannot make a private value cacheable. A refresh would replace
 	// the lifetime and the tags that the call has chosen.
@@ -133,7 +133,7 @@ func (c *core) jitterTimes(nominal time.Duration) (ttl, refreshAfter time.Durati
 	switch lead := nominal - c.opts.RefreshAfter; {
 	case nominal == 0 || refreshAfter == 0:
 		return ttl, refreshAfter
-	case lead <= 0: // TTLFor has returned a short TTL.
+	case lead <= 0: // LoadTTL has returned a short TTL.
 		return ttl, 0
 	default: // Leave time for the refresh before a shortened TTL ends.
 		return ttl, min(refreshAfter, ttl-min(lead, ttl/2))

@@ -25,7 +25,7 @@ type Options struct {
 	Consistency       Consistency
 	TTL               time.Duration
 	IdleTTL           time.Duration
-	TTLFor            func(key string, v any) time.Duration
+	LoadTTL           func(key string, v any) time.Duration
 	NegativeTTL       time.Duration
 	TTLJitter         float64
 	RefreshAfter      time.Duration

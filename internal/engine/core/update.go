@@ -1,7 +1,6 @@
 package core
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -91,9 +90,16 @@ func (c *core) applyStep(ctx context.Context, key string, alone bool, step combi
 
 // Increment implements peercache.Increment, and returns the new value of the counter. The
 // Value of the entry is nil.
-func (h *Handle) Increment(ctx context.Context, key string, delta int64, ttl time.Duration) (int64, Entry, error) {
+func (h *Handle) Increment(ctx context.Context, key string, delta int64, opts ApplyOptions) (int64, Entry, error) {
 	c := h.impl.(*core)
-	ttl = cmp.Or(ttl, shorten(c.opts.TTL, c.opts.TTLJitter))
+	o, err := c.setOptions(opts)
+	if err != nil {
+		return 0, Entry{}, err
+	}
+	ttl := o.TTL
+	if !o.HasTTL {
+		ttl = shorten(ttl, c.opts.TTLJitter)
+	}
 	w, err := c.derivedWrite(key, ttl, protocol.Modifier{Increment: true, Delta: delta})
 	if err != nil {
 		return 0, Entry{}, err

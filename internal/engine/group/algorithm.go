@@ -28,6 +28,28 @@ type Algorithm interface {
 	Settings() Settings
 }
 
+// Sealed is an Algorithm as it passes through the public API. Its method is unexported,
+// so that applications can neither call nor implement it.
+type Sealed interface {
+	algorithm() Algorithm
+}
+
+// A Seal implements Sealed. The zero Seal holds the zero A.
+type Seal[A Algorithm] struct{ inner A }
+
+// NewSeal returns a Seal that holds a.
+func NewSeal[A Algorithm](a A) Seal[A] { return Seal[A]{a} }
+
+func (s Seal[A]) algorithm() Algorithm { return s.inner }
+
+// Unseal returns the Algorithm in s, or nil if s is nil.
+func Unseal(s Sealed) Algorithm {
+	if s == nil {
+		return nil
+	}
+	return s.algorithm()
+}
+
 // Options configures a new [Replica].
 type Options struct {
 	// Self is the replica's ID. IDs are never reused, not even in a different

@@ -55,12 +55,12 @@ func (g *Group) Obstacle() error {
 	case g.hasQuorum() && len(g.latest.Members) < g.latest.MinMembers:
 		return tooFewError{len(g.latest.Members), g.latest.MinMembers}
 	case g.hasQuorum() && g.failingSince.Load() == 0:
-		return fmt.Errorf("%s is waiting for a lease from the group's leader (see Node.Group)", g.Self())
+		return fmt.Errorf("%s is waiting for a lease from the group's leader (see Node.ConsensusStats)", g.Self())
 	case !g.hasQuorum() && g.obstacle != nil:
 		return g.obstacle
 	case g.latest == nil:
 		return errNotFormed
 	default:
-		return fmt.Errorf("%s cannot reach a majority of the voters (see Node.Group)", g.Self())
+		return fmt.Errorf("%s cannot reach a majority of the voters (see Node.ConsensusStats)", g.Self())
 	}
 }

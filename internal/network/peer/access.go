@@ -15,13 +15,13 @@ import (
 // part of the handshake in package mux.
 
 // UnauthenticatedWarning is logged for a node that accepts any peer without
-// Config.Open.
+// Config.Insecure.
 const UnauthenticatedWarning = "peer port is unauthenticated; anyone who can connect can read and modify cached data " +
 	"(Config.Secret; SECURITY.md)"
 
 var (
-	errNotOpen = errors.New("a mounted node must authenticate its peers (Config.Secret, Config.Open)")
-	errNoTLS   = errors.New("client certificate required (Config.TLS), " +
+	errUnauthenticatedMount = errors.New("a mounted node must authenticate its peers (Config.Secret, Config.Insecure)")
+	errNoTLS                = errors.New("client certificate required (Config.TLS), " +
 		"but the HTTP server does not use TLS or hides the TLS state")
 	errNoClientCert = errors.New("client certificate required (Config.TLS), " +
 		"but the peer has none or the HTTP server did not request it")
@@ -30,11 +30,11 @@ var (
 )
 
 // MayExpose reports whether the node may accept connections from other hosts,
-// because it either authenticates its peers or is deliberately open.
+// because it either authenticates its peers or is deliberately insecure.
 func (c *Config) MayExpose() bool {
 	// configForClient checks the result of GetConfigForClient for each connection.
 	verifiesPerConn := requiresClientCerts(c.TLS) && c.TLS.GetConfigForClient != nil
-	return c.Open || c.Secret != "" || verifiesClientCerts(c.TLS) || verifiesPerConn
+	return c.Insecure || c.Secret != "" || verifiesClientCerts(c.TLS) || verifiesPerConn
 }
 
 // IsLocal reports whether listener is on a loopback address or a Unix socket. The
@@ -81,7 +81,7 @@ func (c *Config) configForClient(hello *tls.ClientHelloInfo) (*tls.Config, error
 		return nil, err
 	}
 	t = cmp.Or(t, c.TLS)
-	if !c.Open && c.Secret == "" && requiresClientCerts(c.TLS) && !verifiesClientCerts(t) {
+	if !c.Insecure && c.Secret == "" && requiresClientCerts(c.TLS) && !verifiesClientCerts(t) {
 		return nil, errUnverified
 	}
 	return t, nil
@@ -93,7 +93,7 @@ func (c *Config) configForClient(hello *tls.ClientHelloInfo) (*tls.Config, error
 // comes from the HTTP request and may be nil.
 func (c *Config) checkMounted(conn net.Conn, state *tls.ConnectionState) error {
 	if !c.MayExpose() {
-		return errNotOpen // the node has a local listener, but is also mounted
+		return errUnauthenticatedMount // the node has a local listener, but is also mounted
 	}
 	if !requiresClientCerts(c.TLS) {
 		return nil

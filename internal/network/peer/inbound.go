@@ -75,7 +75,7 @@ func (in *Inbound) admitMounted(conn net.Conn, r *http.Request) (ok bool) {
 	}
 	in.countRefused()
 	in.logRefused(r.RemoteAddr, err)
-	if err != errNotOpen && err != errNoTLS && err != errNoClientCert {
+	if err != errUnauthenticatedMount && err != errNoTLS && err != errNoClientCert {
 		err = errBadClientCert // a callback's error may name the accepted identities
 	}
 	forbidUpgrade(conn, err)

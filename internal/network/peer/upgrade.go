@@ -42,8 +42,8 @@ type Config struct {
 	AcceptSecrets []string
 	// TLS is the TLS configuration, or nil for plain TCP.
 	TLS *tls.Config
-	// Open allows a node without a Secret or client certificates to be exposed.
-	Open bool
+	// Insecure allows a node without a Secret or client certificates to be exposed.
+	Insecure bool
 	// Dial opens network connections. If it is nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Paced keeps large values from delaying other traffic on a slow link, at the cost of

@@ -177,7 +177,7 @@ func (p *peer) publish(ctx context.Context) {
 
 // role returns this peer's role in the Raft group.
 func (p *peer) role() uint64 {
-	g, self := p.node.Group(), p.node.Self()
+	g, self := p.node.ConsensusStats(), p.node.Self()
 	switch {
 	case g.Leader.Incarnation == self.Incarnation:
 		return roleLeader

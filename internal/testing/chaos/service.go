@@ -150,7 +150,7 @@ func (s *service) useSession(ctx context.Context) error {
 // began. Increment cannot retry a request that a dead primary may have counted.
 func (s *service) increment(ctx context.Context) error {
 	start := time.Now()
-	_, err := peercache.Increment(ctx, s.counters, recentKey(20, 1000), 1, time.Minute)
+	_, err := peercache.Increment(ctx, s.counters, recentKey(20, 1000), 1, peercache.WithTTL(time.Minute))
 	killedAt := time.Unix(0, s.board.killedAt.Load())
 	if errors.Is(err, peercache.ErrUnavailable) && start.Sub(killedAt).Abs() < time.Second {
 		s.logf("increment interrupted by a kill: %v", err)

@@ -8,13 +8,14 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
 )
 
 // WholeCluster selects a snapshot of the whole cluster.
-var WholeCluster = peercache.SnapshotOptions{Scope: peercache.SnapshotCluster}
+var WholeCluster = snapshot.Options{Scope: snapshot.Cluster}
 
 // Restore restores a snapshot on a node, and fails the test on an error.
-func Restore(t *testing.T, n *peercache.Node, file []byte, o peercache.RestoreOptions) peercache.RestoreInfo {
+func Restore(t *testing.T, n *peercache.Node, file []byte, o snapshot.RestoreOptions) snapshot.RestoreInfo {
 	t.Helper()
 	info, err := n.Restore(t.Context(), bytes.NewReader(file), o)
 	require.NoError(t, err)
@@ -49,7 +50,7 @@ func NewStore(t *testing.T, n *peercache.Node, name string) *peercache.Cache[str
 }
 
 // Snapshot takes a snapshot in memory, and fails the test on an error.
-func Snapshot(t *testing.T, n *peercache.Node, o peercache.SnapshotOptions) ([]byte, peercache.SnapshotInfo) {
+func Snapshot(t *testing.T, n *peercache.Node, o snapshot.Options) ([]byte, snapshot.Info) {
 	var file bytes.Buffer
 	info, err := n.Snapshot(t.Context(), &file, o)
 	require.NoError(t, err)

@@ -105,7 +105,7 @@ func (w *Cluster) Start(m *Member) *Member {
 	})
 	m.State.Store(uint32(ring.Active))
 	m.Group = group.New(m.Member, group.Config{
-		Algorithm:  consensus.New(consensus.Options{}),
+		Algorithm:  group.Unseal(consensus.New(consensus.Options{})),
 		Settings:   m.Settings,
 		SettleTime: 2 * time.Second,
 		CheckAddr:  func(string) error { return nil },

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/snapshot"
 )
 
 // backupState records the backups and restores of a run.
@@ -80,7 +81,7 @@ func (w *World) backUp(m *member) {
 	w.background.Go(func() {
 		var file bytes.Buffer
 		call, done, ok := w.runOnLiveNode(m, "backup", func(ctx context.Context, n *peercache.Node) error {
-			_, err := n.Snapshot(ctx, &file, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+			_, err := n.Snapshot(ctx, &file, snapshot.Options{Scope: snapshot.Cluster})
 			return err
 		})
 		if !ok {
@@ -104,7 +105,7 @@ func (w *World) restore(m *member) {
 	w.background.Go(func() {
 		w.setRestoreBusyUntil(forever)
 		call, done, ok := w.runOnLiveNode(m, "restore", func(ctx context.Context, n *peercache.Node) error {
-			info, err := n.Restore(ctx, bytes.NewReader(from.file), peercache.RestoreOptions{})
+			info, err := n.Restore(ctx, bytes.NewReader(from.file), snapshot.RestoreOptions{})
 			w.tracef("restored %d entries, dropped %v", info.Entries, info.Dropped)
 			return err
 		})

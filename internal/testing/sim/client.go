@@ -98,7 +98,7 @@ func (r *caller) do(ctx context.Context, id string) {
 	}
 	switch r.call.Kind {
 	case Get:
-		v, source, err := r.cache.GetFrom(ctx, key)
+		v, source, err := r.cache.GetWithSource(ctx, key)
 		if source == peercache.SourceNear && !r.owns(key) {
 			r.w.leasedHits.Add(1)
 			if r.m.isAside.Load() {

@@ -53,7 +53,7 @@ func (r *caller) increment(ctx context.Context, key string) {
 		return // The node has stopped.
 	}
 	op := r.newOp(Increment, key)
-	count, err := peercache.Increment(ctx, cache, key, r.w.script.deltaOf(r.client), 0)
+	count, err := peercache.Increment(ctx, cache, key, r.w.script.deltaOf(r.client))
 	op.Value = strconv.FormatInt(count.Value, 4)
 	op.recordWrite(err)
 	r.finish(op)

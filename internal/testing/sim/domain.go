@@ -434,7 +434,7 @@ func converged(nodes []*peercache.Node) bool {
 		if stats.State == peercache.MemberJoining { // A returning member is ready.
 			return false
 		}
-		if g := n.Group(); g.Lease != 0 && g.LeaseLeft == 0 { // A ready node ignores its group.
+		if g := n.ConsensusStats(); g.Lease != 0 && g.LeaseLeft == 0 { // A ready node ignores its group.
 			return false
 		}
 		digest = stats.TableDigest
@@ -458,7 +458,7 @@ func (w *World) describe() string {
 		for _, p := range m.node.Members() {
 			fmt.Fprintf(&b, " %s=%s", p.Name, p.State)
 		}
-		if g := m.node.Group(); g.Generation != 0 {
+		if g := m.node.ConsensusStats(); g.Generation != 0 {
 			fmt.Fprintf(&b, ", epoch %d, leader %s, voters %v", g.Epoch, g.Leader.Name, g.Voters)
 		}
 		if err := m.node.WaitReady(canceled); err != nil {

@@ -43,10 +43,10 @@ type groupLog struct {
 type process struct {
 	number     int
 	paused     bool
-	stats      peercache.GroupStats // latest sample
-	joined     bool                 // whether the process has ever held a lease
-	reached    bool                 // whether the process has learned of a group
-	isolatedAt time.Duration        // last time without contact to a group member
+	stats      peercache.ConsensusStats // latest sample
+	joined     bool                     // whether the process has ever held a lease
+	reached    bool                     // whether the process has learned of a group
+	isolatedAt time.Duration            // last time without contact to a group member
 }
 
 // A generation is the observed state of one consensus group.
@@ -89,9 +89,9 @@ func (w *World) sampleGroups() {
 	if !w.script.linearizable() {
 		return
 	}
-	stats := make(map[*peercache.Node]peercache.GroupStats)
+	stats := make(map[*peercache.Node]peercache.ConsensusStats)
 	for _, node := range w.activeNodes() {
-		stats[node] = node.Group()
+		stats[node] = node.ConsensusStats()
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -130,7 +130,7 @@ func (w *World) activeNodes() (nodes []*peercache.Node) {
 
 // recordSampleLocked stores s as the latest state of p, and records any new
 // group or data loss that s reveals.
-func (w *World) recordSampleLocked(p *process, s peercache.GroupStats) {
+func (w *World) recordSampleLocked(p *process, s peercache.ConsensusStats) {
 	log, now := &w.groups, time.Since(w.startTime)
 	if lost := s.GroupsLost - p.stats.GroupsLost; lost > 0 {
 		w.tracefLocked("n%d lost %d groups", p.number, lost)
@@ -321,7 +321,7 @@ func (w *World) groupStep(s Step) {
 		}
 	case AwaitLeases:
 		w.background.Wait()
-		lacksLease := func(n *peercache.Node) bool { return n.Group().LeaseLeft == 0 }
+		lacksLease := func(n *peercache.Node) bool { return n.ConsensusStats().LeaseLeft == 0 }
 		for start := time.Now(); slices.ContainsFunc(w.activeNodes(), lacksLease); time.Sleep(watchInterval) {
 			if time.Since(start) > s.Time {
 				w.violate("no recovery", "some nodes have no lease after %v:\n%s", s.Time, w.describe())

@@ -29,7 +29,7 @@ func (w *World) inspect() {
 		}
 		defer p.close()
 		probes[m.node.Self().Incarnation] = p
-		if lost := m.node.Group().GroupsLost; lost > 0 && !w.script.Group.MayLose {
+		if lost := m.node.ConsensusStats().GroupsLost; lost > 0 && !w.script.Group.MayLose {
 			w.violate("shards lost", "n%d reset %d shards although each had a surviving owner", m.number, lost)
 		}
 		if s := m.node.Stats(); s.Bytes > s.MaxBytes {

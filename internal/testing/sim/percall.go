@@ -126,7 +126,7 @@ func (g *generator) useListedErrors() {
 // errNoRows is the source's error for a missing key if SourceScript.ListsNotFound is set.
 var errNoRows = errors.New("no rows in result set")
 
-// privatePrefix starts the values that TTLFor declares uncacheable.
+// privatePrefix starts the values that LoadTTL declares uncacheable.
 const privatePrefix = "private "
 
 // hurry returns the context for a read with the fault loadHurried. The timeout is between

@@ -52,7 +52,7 @@ func (s *SourceScript) apply(o *peercache.Options[string], l *loader) {
 	switch {
 	case s.PerCall:
 		o.Errors = []error{errNoRows}
-		o.TTLFor = func(_, value string) time.Duration {
+		o.LoadTTL = func(_, value string) time.Duration {
 			if strings.HasPrefix(value, privatePrefix) {
 				return -1
 			}

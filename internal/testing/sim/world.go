@@ -352,7 +352,7 @@ func (w *World) config(m *member) (peercache.Config, error) {
 	c := peercache.Config{
 		Name:              fmt.Sprint("n", m.number),
 		Listener:          listener,
-		Open:              true,
+		Insecure:          true,
 		ReplicationFactor: w.script.ReplicationFactor,
 		MaxBytes:          w.script.MaxBytes,
 		DialContext:       w.packets.dialer(w.proxies.Dialer(m.host.DialContext)),

@@ -22,6 +22,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/model/snapfile"
+	"github.com/peercache/peercache/snapshot"
 )
 
 const secret = "the secret of the rolling upgrade"
@@ -60,7 +61,7 @@ func (m *Member) Extensions(prefix string, fields *map[string]string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
 	var b bytes.Buffer
-	_, err := m.node.Snapshot(ctx, &b, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+	_, err := m.node.Snapshot(ctx, &b, snapshot.Options{Scope: snapshot.Cluster})
 	check(err)
 	file, err := snapfile.NewReader(&b, secret)
 	check(err)
