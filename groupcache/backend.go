@@ -13,7 +13,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/task"
-	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/model/startup"
 	"github.com/peercache/peercache/internal/network/peer"
 )
 
@@ -82,7 +82,8 @@ func (r *registry) newBackendLocked(cfg peercache.Config, pool *HTTPPool) (*back
 	// A program that has changed only its import path has no secret, and must start.
 	unprotected := cfg.Advertise != "" && cfg.Secret == "" && !cfg.Insecure
 	cfg.Insecure = true
-	node, err := peercache.Start(load.ForGroupcache(ctx), cfg)
+	startup.SettingsOf(&cfg).Groupcache = true
+	node, err := peercache.Start(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}

@@ -15,7 +15,9 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/cgroup"
 	"github.com/peercache/peercache/internal/engine/linear"
+	"github.com/peercache/peercache/internal/model/startup"
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/peercachetest/memnet"
@@ -209,9 +211,12 @@ func (c *Cluster) StartTogether(indexes ...int) {
 	errs := make([]error, len(indexes))
 	var wg sync.WaitGroup
 	for k, i := range indexes {
-		ctx := local.WithSeed(local.WithoutCgroupLimit(), c.seed, i, c.starts[i])
+		*startup.SettingsOf(&configs[k]) = startup.Settings{
+			Seed:        local.NodeSeed(c.seed, i, c.starts[i]),
+			CgroupLimit: cgroup.NoLimit,
+		}
 		c.starts[i]++
-		wg.Go(func() { c.Nodes[i], errs[k] = peercache.Start(ctx, configs[k]) })
+		wg.Go(func() { c.Nodes[i], errs[k] = peercache.Start(context.Background(), configs[k]) })
 	}
 	wg.Wait()
 	for k, i := range indexes {
@@ -275,7 +280,8 @@ func (c *Cluster) StartClient(mutate ...func(*peercache.Config)) *peercache.Node
 			f(&config)
 		}
 	}
-	n, err := peercache.Start(local.WithoutCgroupLimit(), config)
+	startup.SettingsOf(&config).CgroupLimit = cgroup.NoLimit
+	n, err := peercache.Start(context.Background(), config)
 	if err != nil {
 		c.t.Fatalf("peercachetest: starting client: %v", err)
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/model/startup"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/report"
@@ -24,7 +24,8 @@ const fromCgroup = "1048576 (default, from the cgroup's memory limit)"
 
 // startInContainer starts a node whose cgroup has a memory limit of 4 MiB.
 func startInContainer(t *testing.T, cfg peercache.Config) *peercache.Node {
-	n, err := peercache.Start(local.WithCgroupLimit(t.Context(), 4<<20), cfg)
+	startup.SettingsOf(&cfg).CgroupLimit = 4 << 20
+	n, err := peercache.Start(t.Context(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { n.Close() })
 	return n

@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/engine/backup"
+	"github.com/peercache/peercache/internal/model/startup"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -77,17 +78,20 @@ func requireFiles(t *testing.T, dir string, want ...string) {
 	require.Equal(t, want, names)
 }
 
-// interruptedStart returns a context that is canceled while Start is loading
-// the snapshot.
-func interruptedStart(t *testing.T) context.Context {
+// startInterrupted is like startSingleNode, but cancels the context of Start while
+// it is loading the snapshot.
+func startInterrupted(t *testing.T, cfg peercache.Config) singleNode {
+	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
 	shards := 0
-	return backup.WithProgress(ctx, func(_, _ int64) {
+	startup.SettingsOf(&cfg).OnSnapshotProgress = func(_, _ int64) {
 		shards++
 		if shards == 20 {
 			cancel()
 		}
-	})
+	}
+	return startSingleNode(t, ctx, cfg)
 }
 
 func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
@@ -95,12 +99,12 @@ func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		for range 3 {
-			startSingleNode(t, interruptedStart(t), cfg).shutdown()
-			startSingleNode(t, interruptedStart(t), cfg).node.Close()
+			startInterrupted(t, cfg).shutdown()
+			startInterrupted(t, cfg).node.Close()
 		}
 		periodic := cfg
 		periodic.SnapshotEvery = time.Second
-		n := startSingleNode(t, interruptedStart(t), periodic)
+		n := startInterrupted(t, periodic)
 		time.Sleep(time.Minute)
 		n.shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs")
@@ -108,7 +112,7 @@ func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
 
 		// After a write, the partially loaded state is newer than the snapshot
 		// and replaces it.
-		n = startSingleNode(t, interruptedStart(t), cfg)
+		n = startInterrupted(t, cfg)
 		require.NoError(t, n.Clear(t.Context()))
 		n.shutdown()
 		requireFiles(
@@ -127,7 +131,7 @@ func TestRestoreAfterAnInterruptedStartIsSaved(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000001.pcs"))
 		require.NoError(t, err)
-		n := startSingleNode(t, interruptedStart(t), cfg)
+		n := startInterrupted(t, cfg)
 		clustertest.Restore(t, n.node, file, snapshot.RestoreOptions{})
 		n.shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs")

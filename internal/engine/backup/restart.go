@@ -73,21 +73,14 @@ func NewRestarter(b *Backup, path string, every time.Duration, report func(error
 	return &Restarter{backup: b, dir: dir(path), every: every, report: report, disk: make(chan struct{}, 1)}
 }
 
-type progressKey struct{}
-
-// WithProgress returns a context that makes [Restarter.Load] report its
-// progress, in bytes, to onProgress.
-func WithProgress(ctx context.Context, onProgress func(done, total int64)) context.Context {
-	return context.WithValue(ctx, progressKey{}, onProgress)
-}
-
 // Load locks the directory and loads its newest snapshot, stopping early if ctx
-// is done. It must be called once, before the node joins the cluster.
+// is done. It must be called once, before the node joins the cluster. If
+// onProgress is not nil, it receives the progress in bytes.
 //
 // Load returns an error only if another node is using the directory. Other
 // failures are passed to the report function, and the node starts with the
 // shards that were loaded before the failure.
-func (r *Restarter) Load(ctx context.Context) (err error) {
+func (r *Restarter) Load(ctx context.Context, onProgress func(done, total int64)) (err error) {
 	if r == nil {
 		return nil
 	}
@@ -111,7 +104,7 @@ func (r *Restarter) Load(ctx context.Context) (err error) {
 
 	crashed := r.dir.isDirty()
 	var loaded protocol.ShardSet
-	if err = r.loadFile(ctx, files[0].path, crashed && r.every == 0, &loaded); err == nil {
+	if err = r.loadFile(ctx, files[0].path, crashed && r.every == 0, &loaded, onProgress); err == nil {
 		return nil
 	}
 	r.fail("snapshot not loaded", files[0].path, err)
@@ -122,7 +115,7 @@ func (r *Restarter) Load(ctx context.Context) (err error) {
 	case errors.Is(err, snapfile.ErrTruncated) && crashed && r.every > 0 && len(files) > 1:
 		// On a disk that reorders writes, a crash can leave the newest file
 		// incomplete. Fall back to the previous snapshot.
-		if err = r.loadFile(ctx, files[1].path, false, &loaded); err == nil {
+		if err = r.loadFile(ctx, files[1].path, false, &loaded, onProgress); err == nil {
 			r.aside = files[:1]
 		} else {
 			r.fail("snapshot not loaded", files[1].path, err)
@@ -135,7 +128,9 @@ func (r *Restarter) Load(ctx context.Context) (err error) {
 // loadFile loads the shards of a snapshot that are not yet in the loaded set,
 // and adds them to the set. If outdated is true, loadFile only checks the
 // file's header and returns errOutdated if the header is valid.
-func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, loaded *protocol.ShardSet) error {
+func (r *Restarter) loadFile(
+	ctx context.Context, path string, outdated bool, loaded *protocol.ShardSet, onProgress func(done, total int64),
+) error {
 	f, err := os.Open(path)
 	if err != nil {
 		return err
@@ -168,7 +163,6 @@ func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, lo
 		r.backup.Shards.ApplyTagDeletions(d)
 		return nil
 	}
-	onProgress, _ := ctx.Value(progressKey{}).(func(done, total int64))
 	info, err := restore.run(ctx, func(s *snapfile.Shard) bool {
 		if onProgress != nil {
 			onProgress(restore.file.BytesRead(), size)

@@ -110,16 +110,6 @@ func (l *Loader) startAt(
 	}()
 }
 
-type groupcacheKey struct{}
-
-// ForGroupcache returns a context for peercache.Start that sets Options.Groupcache.
-func ForGroupcache(ctx context.Context) context.Context {
-	return context.WithValue(ctx, groupcacheKey{}, true)
-}
-
-// IsForGroupcache reports whether ctx comes from ForGroupcache.
-func IsForGroupcache(ctx context.Context) bool { return ctx.Value(groupcacheKey{}) != nil }
-
 // AllowsDirectQueries reports whether a call may stop waiting for a load, and run the loader
 // in this process.
 func (l *Loader) AllowsDirectQueries() bool { return !l.groupcache }

@@ -84,7 +84,7 @@ type Options struct {
 	Log               *slog.Logger  // if nil, only warnings and errors are logged
 	Clock             clock.Clock
 	// Seed, if not 0, replaces the random bits of the incarnation and is the default
-	// for Token. Only tests set it; see [WithSeed].
+	// for Token. Only tests set it; see [NodeSeed].
 	Seed uint64
 	// OnPause, if not nil, is called after the process has been paused for more than
 	// half of Timeout. It must not block.

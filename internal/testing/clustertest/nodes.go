@@ -11,9 +11,10 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/base/cgroup"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/linear"
-	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/model/startup"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -60,7 +61,8 @@ func WithConsensus(_ int, c *peercache.Config) {
 // memory limit of the host's cgroup.
 func StartNode(t testing.TB, cfg peercache.Config) *peercache.Node {
 	t.Helper()
-	n, err := peercache.Start(local.WithoutCgroupLimit(), cfg)
+	startup.SettingsOf(&cfg).CgroupLimit = cgroup.NoLimit
+	n, err := peercache.Start(context.Background(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { n.Close() })
 	return n

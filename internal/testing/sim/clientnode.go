@@ -1,10 +1,12 @@
 package sim
 
 import (
+	"context"
 	"log/slog"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/base/cgroup"
+	"github.com/peercache/peercache/internal/model/startup"
 )
 
 // startClientNode starts a node with Config.Client, which owns no data. No step
@@ -22,8 +24,9 @@ func (w *World) startClientNode() *member {
 	for i := range w.script.Nodes {
 		config.Join = append(config.Join, w.members[i].addr())
 	}
+	startup.SettingsOf(&config).CgroupLimit = cgroup.NoLimit
 	var err error
-	if m.node, err = peercache.Start(local.WithoutCgroupLimit(), config); err == nil {
+	if m.node, err = peercache.Start(context.Background(), config); err == nil {
 		m.caches, err = w.createCaches(m, m.node)
 	}
 	if err != nil {

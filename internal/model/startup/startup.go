@@ -1,0 +1,38 @@
+// Package startup defines the settings of a node that only the packages of this
+// module may set. They are a field of peercache.Config that applications can
+// neither see nor change:
+//
+//	startup.SettingsOf(&cfg).Groupcache = true
+//	node, err := peercache.Start(ctx, cfg)
+package startup
+
+// Settings holds the internal inputs of peercache.Start. The zero value is that of
+// an application's node.
+type Settings struct {
+	// Seed, if not 0, makes the node's placement repeatable in tests. Get it from
+	// local.NodeSeed.
+	Seed uint64
+
+	// CgroupLimit, if not 0, replaces the memory limit of the process's cgroup, in
+	// bytes, and hides GOMEMLIMIT. A test sets it so as not to depend on its host.
+	CgroupLimit int64
+
+	// Groupcache makes loads behave as in golang/groupcache; see load.Options.
+	Groupcache bool
+
+	// OnSnapshotProgress, if not nil, is called while Start loads the snapshot in
+	// Config.SnapshotDir. done and total are in bytes.
+	OnSnapshotProgress func(done, total int64)
+}
+
+// A Holder gives Settings to the struct that embeds it. It adds no exported field
+// or method to that struct.
+type Holder struct{ settings Settings }
+
+func (h *Holder) startupSettings() *Settings { return &h.settings }
+
+// SettingsOf returns the Settings within cfg, which is a *peercache.Config. The
+// caller may modify them until it passes the Config to Start.
+func SettingsOf(cfg interface{ startupSettings() *Settings }) *Settings {
+	return cfg.startupSettings()
+}
