@@ -72,7 +72,7 @@ var (
 //
 // A missing member may also be one that has a near copy of the key and has not
 // confirmed its invalidation. That member may return the older value until its
-// lease runs out, at most 525 ms after the write was applied.
+// near-copy lease runs out, at most 525 ms after the write was applied.
 type PartialWriteError struct {
 	Missing []Member // members that did not acknowledge the write
 	Err     error    // error that ended the wait for acknowledgements

@@ -136,7 +136,7 @@ func (n *node) awaitRefresh(ctx context.Context) {
 // table.
 func (n *node) onDeclaredDead() {
 	n.shards.DeclaredDead()
-	n.leases.Reset()
+	n.nearLeases.Reset()
 	n.clearNearCaches()
 }
 
@@ -152,7 +152,7 @@ func (n *node) onPause(d time.Duration, starved bool) {
 		n.inspector.RecordPause(d)
 	}
 	pause := n.shards.MarkStale()
-	n.leases.Reset()
+	n.nearLeases.Reset()
 	n.clearNearCaches()
 	before := n.local.View.Load().RecentMembers(n.local.Clock.Now())
 	n.local.Go(func(ctx context.Context) {
@@ -217,7 +217,7 @@ func (n *node) WaitMembers(ctx context.Context, members int) error {
 		return err
 	}
 	if ctx.Err() == nil && !n.cfg.Client {
-		n.leases.Confirm(ctx)
+		n.nearLeases.Confirm(ctx)
 	}
 	return n.linear.AwaitReady(ctx)
 }

@@ -239,9 +239,9 @@ func TestConcurrentCASHasOneWinner(t *testing.T) {
 	})
 }
 
-// TestOneClientWinsALease checks that exactly one client in the cluster wins
+// TestOneClientWinsTheRecacheToken checks that exactly one client in the cluster wins
 // the right to recache a missing item.
-func TestOneClientWinsALease(t *testing.T) {
+func TestOneClientWinsTheRecacheToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		startFronts(t, c)

@@ -13,7 +13,8 @@ type Item = struct {
 	// Flags holds memcached's opaque client flags. It is 0 for items written
 	// through the Redis protocol or HTTP.
 	Flags uint32
-	// Lease is the state of memcached's meta commands. Leave it zero in a new item.
+	// Lease is the state of memcached's meta commands, which choose one client to
+	// recompute an item. Leave it zero in a new item.
 	Lease struct {
 		State     uint8  // whether the item is stale or is being recomputed
 		CASUnique uint64 // explicit CAS unique, or 0 to derive it from the version

@@ -128,7 +128,7 @@ type serverState struct {
 	// The first call of Serve sets these fields while it holds mu. They do not
 	// change afterwards.
 	cancel    context.CancelFunc // cancels the requests in flight
-	conns     *clientconn.Group
+	conns     *clientconn.Manager
 	memcached *memcached.Handler
 	redis     *redis.Handler
 	http      *httpapi.Handler
@@ -207,7 +207,7 @@ func (s *Server) startLocked() {
 		cfg.TLS.NextProtos = []string{"http/1.1"}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	st.cancel, st.conns = cancel, clientconn.NewGroup(ctx, cfg)
+	st.cancel, st.conns = cancel, clientconn.NewManager(ctx, cfg)
 	db := backend.NewDB(s.Cache, s.ReadThrough, st.conns.Now)
 	memcachedLimit := min(orDefault(s.MaxValueBytes, defaultMemcachedValueBytes), cfg.MaxValueBytes)
 	st.memcached = memcached.NewHandler(db, memcachedLimit)

@@ -30,7 +30,7 @@ type GroupOptions struct {
 
 	// DisableNearLeases stops this process from caching hot keys that other
 	// members own, unless NearTTL is set. By default, a member caches such keys
-	// under a lease, and [Group.Set] and [Group.Remove] invalidate the copies
+	// under a near-copy lease, and [Group.Set] and [Group.Remove] invalidate the copies
 	// before they return. See [peercache.Options].DisableNearLeases.
 	DisableNearLeases bool
 

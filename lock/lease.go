@@ -14,8 +14,8 @@ import (
 // errUnlocked is the cause of a lease's context after Unlock.
 var errUnlocked = fmt.Errorf("lock: unlocked: %w", context.Canceled)
 
-// A Lease is one hold of a lock. It renews itself until it is unlocked or lost. It is safe
-// for concurrent use.
+// A Lease is a lock lease: one hold of a lock. It renews itself until it is
+// unlocked or lost. It is safe for concurrent use.
 type Lease struct {
 	locker *Locker
 	key    string
@@ -77,7 +77,7 @@ func (l *Lease) take(ctx context.Context) error {
 		}
 		l.version = e.Version
 		err = l.write(ctx)
-		// Write again if a failover has used up much of the lease.
+		// Write again if a failover has used up much of the lock lease.
 		acquired := err == nil && time.Since(l.writtenAt) < l.locker.validity()/2
 		failed := err != nil && !errors.Is(err, peercache.ErrConflict)
 		if acquired || failed {

@@ -1,7 +1,7 @@
 // Package lock provides distributed locks with fencing tokens. It uses only the public
 // API of a [peercache.Linearizable] cache, so every member needs
 // [peercache.Config].Consensus. Set consensus.Options.MinMembers to a majority of
-// the cluster. Otherwise a partition at startup can produce two groups that both
+// the cluster. Otherwise a partition at startup can produce two consensus groups that both
 // grant the same lock.
 //
 //	locks, err := lock.New(node, "jobs", 10*time.Second)
@@ -23,7 +23,7 @@
 //
 // Run at least three members. Locks need a majority of the voters (see
 // [peercache.ConsensusStats]), so two voters cannot survive the loss of one. If one of
-// them crashes, every lease ends, and no lock is granted until that member restarts
+// them crashes, every lock lease ends, and no lock is granted until that member restarts
 // at the same address or an operator calls [peercache.Node.ResetConsensus].
 //
 // # Fencing tokens
@@ -79,8 +79,9 @@ type Locker struct {
 	// claimKey to the ID of the call of Once that has won.
 	cache *peercache.Cache[string]
 	ttl   time.Duration
-	// groupLease is the consensus group's lease, which determines the length of a failover.
-	groupLease time.Duration
+	// consensusLease is the duration of the consensus lease, which determines the
+	// length of a failover.
+	consensusLease time.Duration
 
 	ctx    context.Context // canceled by Close, with mu held
 	cancel context.CancelFunc
@@ -103,7 +104,7 @@ func claimKey(key string) string  { return "claim/" + key }
 // how long a live process may hold a lock. Ten seconds suits most programs.
 //
 // New fails if n has no Config.Consensus, if n already has a cache with this name, or if
-// ttl is too short for a lease to survive a failover. With the default
+// ttl is too short for a lock lease to survive a failover. With the default
 // consensus.Options.Lease, the minimum is 3 seconds.
 func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 	options := peercache.Options[string]{Consistency: peercache.Linearizable, TTL: max(ttl, 0)}
@@ -111,25 +112,25 @@ func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 	if err != nil {
 		return nil, fmt.Errorf("lock: %w", err)
 	}
-	l := &Locker{cache: cache, ttl: ttl, groupLease: n.ConsensusStats().Lease, gates: make(map[string]*gate)}
+	l := &Locker{cache: cache, ttl: ttl, consensusLease: n.ConsensusStats().Lease, gates: make(map[string]*gate)}
 	if least := l.minTTL(); ttl < least {
 		cache.Close()
 		return nil, fmt.Errorf("lock: ttl %v is too short to survive a failover; "+
-			"set it to at least %v, or lower consensus.Options.Lease (%v)", ttl, least, l.groupLease)
+			"set it to at least %v, or lower consensus.Options.Lease (%v)", ttl, least, l.consensusLease)
 	}
 	l.removals = make(map[string]chan struct{})
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	return l, nil
 }
 
-// validity returns how long a lease lasts after the start of a successful write.
+// validity returns how long a lock lease lasts after the start of a successful write.
 func (l *Locker) validity() time.Duration { return l.ttl - l.ttl/driftDivisor - margin }
 
 // failover returns how long writes may stall when the leader dies.
-func (l *Locker) failover() time.Duration { return 2 * l.groupLease }
+func (l *Locker) failover() time.Duration { return 2 * l.consensusLease }
 
 // minTTL returns the shortest TTL that leaves time for a renewal before a failover.
-func (l *Locker) minTTL() time.Duration { return l.failover() + l.groupLease/2 + margin }
+func (l *Locker) minTTL() time.Duration { return l.failover() + l.consensusLease/2 + margin }
 
 // Lock waits until it has acquired the lock for key. ctx covers only the wait: the lease
 // continues after ctx has ended. The caller must call [Lease.Unlock].

@@ -55,7 +55,9 @@ func requireFailure(t *testing.T, result onceResult, want error) {
 
 // roles returns the indexes of the leader and the followers in a cluster of three.
 func roles(c *peercachetest.Cluster) (leader, follower, other int) {
-	leader = slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.ConsensusStats().Leader.Name == n.Self().Name })
+	leader = slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
+		return n.ConsensusStats().Leader.Name == n.Self().Name
+	})
 	return leader, (leader + 1) % 3, (leader + 2) % 3
 }
 

@@ -114,7 +114,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: a member has no lease and cannot serve linearizable caches"
+          summary: "{{ $labels.job }}: a member has no consensus lease and cannot serve linearizable caches"
           description: The member cannot reach a majority of the voters, or the consensus group has fewer than MinMembers members. The status page gives the reason and names any missing voters.
 
       - alert: PeercacheWritesPartial
@@ -130,5 +130,5 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: writes keep waiting for the lease of an unresponsive member"
+          summary: "{{ $labels.job }}: writes keep waiting for the near-copy lease of an unresponsive member"
           description: A member that holds near copies repeatedly stops responding, which delays writes by up to 525 ms. The status page names the member. Check its CPU limit and network, or set Options.DisableNearLeases in that process.

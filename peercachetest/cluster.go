@@ -434,7 +434,7 @@ func poll(timeout time.Duration, cond func() bool) (elapsed time.Duration, ok bo
 func converged(nodes []*peercache.Node) bool {
 	var digest uint64
 	for i, n := range nodes {
-		if len(parts.Of(n).Leases.Unconfirmed()) > 0 || !hasMembers(n, nodes) || notReadyReason(n) != "" {
+		if len(parts.Of(n).NearLeases.Unconfirmed()) > 0 || !hasMembers(n, nodes) || notReadyReason(n) != "" {
 			return false
 		}
 		stats := n.Stats()
@@ -491,7 +491,7 @@ func describe(nodes []*peercache.Node) string {
 		if reason := notReadyReason(n); reason != "" {
 			fmt.Fprintf(&b, "\n    not ready: %s", reason)
 		}
-		if members := parts.Of(n).Leases.Unconfirmed(); len(members) > 0 {
+		if members := parts.Of(n).NearLeases.Unconfirmed(); len(members) > 0 {
 			fmt.Fprintf(&b, "\n    routing table not confirmed by %v", members)
 		}
 		for _, s := range stats.Seeds {

@@ -49,7 +49,7 @@ func Diagnose(c *Cluster) []Problem {
 	dg.checkGroup()
 	dg.checkVoters()
 	dg.checkAudits()
-	dg.checkLeaseWaits()
+	dg.checkNearLeaseWaits()
 	dg.checkLoads()
 	dg.checkValues()
 	dg.checkEvictions()
@@ -251,7 +251,7 @@ func (dg *diagnosis) checkTables() {
 	dg.add(Alarm, "",
 		fmt.Sprintf("members report %d different routing tables: %s", len(digests), strings.Join(groups, " | ")),
 		dg.networkAction("The network may be partitioned. "+
-			"Check TCP connectivity between these groups in both directions.",
+			"Check TCP connectivity between these sets of members in both directions.",
 			slices.Collect(maps.Keys(dg.names))...)+dg.describeVisibility())
 }
 
@@ -450,7 +450,7 @@ func (dg *diagnosis) checkMemory() {
 	}
 }
 
-// checkGroup reports lost data and missing leases in the
+// checkGroup reports lost data and missing consensus leases in the
 // consensus group that manages linearizable caches.
 func (dg *diagnosis) checkGroup() {
 	var leased, unleased, missing []string
@@ -480,7 +480,7 @@ func (dg *diagnosis) checkGroup() {
 	switch {
 	case len(unleased) == 0:
 	case len(leased) > 0:
-		dg.add(Alarm, "", dg.joinNames(unleased)+" cannot serve linearizable caches: no lease",
+		dg.add(Alarm, "", dg.joinNames(unleased)+" cannot serve linearizable caches: no consensus lease",
 			dg.networkAction("Reachable members rejoin the consensus group within seconds. "+
 				"If the problem persists, check the network and the members' CPU usage.", unleased...))
 	default:
@@ -508,7 +508,7 @@ func (dg *diagnosis) checkVoters() {
 	}
 }
 
-// explainGroupOutage reports why no member has a lease. g is the latest group
+// explainGroupOutage reports why no member has a consensus lease. g is the latest group
 // state, members is the number of members that reported a state, and missing
 // lists the voters that those members are waiting for.
 func (dg *diagnosis) explainGroupOutage(g *Group, members int, missing []string) {
@@ -564,8 +564,8 @@ func (dg *diagnosis) checkAudits() {
 			"and report this as a peercache bug.")
 }
 
-// checkLeaseWaits reports members whose leases have repeatedly delayed writes.
-func (dg *diagnosis) checkLeaseWaits() {
+// checkNearLeaseWaits reports members whose near-copy leases have repeatedly delayed writes.
+func (dg *diagnosis) checkNearLeaseWaits() {
 	delays := make(map[string]int) // number of recent events, keyed by Member.ID
 	for _, e := range dg.cluster.Events {
 		if e.Kind == Delayed && dg.cluster.Time.Sub(e.Time) <= delayWindow {
@@ -585,7 +585,7 @@ func (dg *diagnosis) checkLeaseWaits() {
 		if slices.ContainsFunc(dg.cluster.Events, func(e Event) bool {
 			return e.Kind == Slow && e.Member == m.ID && dg.cluster.Time.Sub(e.Time) <= delayWindow
 		}) {
-			dg.add(Warning, m.ID, m.Name+" has recently been given short leases because it was slow",
+			dg.add(Warning, m.ID, m.Name+" has recently been given short near-copy leases because it was slow",
 				"The member keeps stalling, which delays writes of the keys that it reads. "+
 					"With short leases, more of its reads go to other members. Check its CPU limit.")
 		}

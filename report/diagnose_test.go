@@ -199,8 +199,8 @@ func TestGroup(t *testing.T) {
 	require.Equal(t, "voter", c.Members[2].PartInGroup())
 
 	c.Members[2].Node.Group.LeaseMs = 0
-	require.Equal(t, "no lease", c.Members[2].PartInGroup())
-	require.Equal(t, "c-3 cannot serve linearizable caches: no lease", Diagnose(c)[0].What)
+	require.Equal(t, "no consensus lease", c.Members[2].PartInGroup())
+	require.Equal(t, "c-3 cannot serve linearizable caches: no consensus lease", Diagnose(c)[0].What)
 
 	c = healthyCluster()
 	c.Members[0].Node.Group = &Group{Epoch: 1, LeaseMs: 900, GroupsLost: 2}
@@ -288,7 +288,7 @@ func TestStarvationIsNotBlamedOnTheNetwork(t *testing.T) {
 		"no response": func(c *Cluster) {
 			c.Members[1].Node, c.Members[1].Seen, c.Members[1].Absent = nil, nil, "no response within 100ms"
 		},
-		"no lease": func(c *Cluster) {
+		"no consensus lease": func(c *Cluster) {
 			c.Members[0].Node.Group, c.Members[1].Node.Group = &Group{}, &Group{LeaseMs: 1}
 		},
 	} {

@@ -140,8 +140,8 @@ const (
 )
 
 // PartInGroup returns the member's role in the consensus group that manages
-// linearizable caches. If the member holds a lease, the role is "leader",
-// "voter" or "non-voter". Otherwise the result is "no lease", and the member
+// linearizable caches. If the member holds a consensus lease, the role is "leader",
+// "voter" or "non-voter". Otherwise the result is "no consensus lease", and the member
 // cannot serve linearizable caches. The result is "" if there is no group or
 // the member did not respond.
 func (m *Member) PartInGroup() string {
@@ -149,7 +149,7 @@ func (m *Member) PartInGroup() string {
 	case m.Node == nil || m.Node.Group == nil:
 		return ""
 	case m.Node.Group.LeaseMs == 0:
-		return "no lease"
+		return "no consensus lease"
 	case m.Node.Group.Leader == m.ID:
 		return "leader"
 	case slices.Contains(m.Node.Group.Voters, m.ID):
@@ -195,12 +195,12 @@ type Group struct {
 	Voters []string `json:"voters"` // IDs of the voting members
 	// number of members that the group needs in order to serve requests
 	MinMembers int `json:"min_members"`
-	// why the member has no lease, or empty if it has one
+	// why the member has no consensus lease, or empty if it has one
 	Problem string `json:"problem,omitempty"`
 	// names and addresses of the voters that keep a group without a quorum from
 	// recovering, because they are neither reachable nor proven dead
 	Missing []string `json:"missing,omitempty"`
-	// remaining lease time, or 0 if the member has no lease
+	// remaining consensus lease time, or 0 if the member has no lease
 	LeaseMs float64 `json:"lease_ms"`
 	// number of times that this member has restarted the group empty, because most
 	// of the voters died
@@ -325,9 +325,9 @@ type Cache struct {
 	// NearInvalidations is the number of invalidations of near copies that were
 	// received from other members, with or without the new value.
 	NearInvalidations int64 `json:"near_invalidations"`
-	// LeaseRenewals is the number of lease renewals that reads have started.
+	// LeaseRenewals is the number of near-copy lease renewals that reads have started.
 	LeaseRenewals int64 `json:"lease_renewals"`
-	// LeaseWaits is the number of writes that were delayed until the lease of
+	// LeaseWaits is the number of writes that were delayed until the near-copy lease of
 	// an unresponsive member had expired.
 	LeaseWaits int64 `json:"lease_waits"`
 
@@ -453,10 +453,10 @@ const (
 
 	// an owner is still missing a write after repair had time to run
 	Mismatch Kind = "mismatch"
-	// Delayed means that writes waited for a member's lease to expire, because
+	// Delayed means that writes waited for a member's near-copy lease to expire, because
 	// the member did not confirm the invalidation of its near copies.
 	Delayed Kind = "delayed"
-	// Slow means that a member gets short leases for a while, because it confirmed
+	// Slow means that a member gets short near-copy leases for a while, because it confirmed
 	// invalidations much more slowly than the other members.
 	Slow Kind = "slow"
 	// Replaced means that a member discarded its consensus group, along with

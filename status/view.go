@@ -292,7 +292,7 @@ func (c cache) LocalShare() string {
 	return percent(100 * c.Reads.LocalShare())
 }
 
-// LeaseWaitsText returns the formatted number of lease waits, or "" if there
+// LeaseWaitsText returns the formatted number of near-copy lease waits, or "" if there
 // were none.
 func (c cache) LeaseWaitsText() string {
 	if c.LeaseWaits == 0 {

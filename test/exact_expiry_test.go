@@ -46,7 +46,8 @@ func TestExactExpiryIsKeptWithTheTTL(t *testing.T) {
 			require.NoError(t, all[2].Set(ctx, key, 1, peercache.WithExpiry(at)))
 			requireExpiry(t, key, at, 0, all...)
 			require.NoError(t, clustertest.Err(all[2].Update(ctx, key, addOne)))
-			require.NoError(t, clustertest.Err(peercache.Increment(ctx, all[2], key, 1, peercache.WithTTL(time.Minute))))
+			_, err := peercache.Increment(ctx, all[2], key, 1, peercache.WithTTL(time.Minute))
+			require.NoError(t, err)
 			requireExpiry(t, key, at, 0, all...)
 		}
 	})

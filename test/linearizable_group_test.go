@@ -19,9 +19,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestLeasesSurviveSaturatedLinks checks that no member loses its lease while
+// TestConsensusLeasesSurviveSaturatedLinks checks that no member loses its lease while
 // writes saturate the links. Raft and lease messages must not queue behind values.
-func TestLeasesSurviveSaturatedLinks(t *testing.T) {
+func TestConsensusLeasesSurviveSaturatedLinks(t *testing.T) {
 	long.Medium(t)
 	t.Run("paced values", func(t *testing.T) { testLeasesOnSaturatedLinks(t, 100_000) })
 	t.Run("small values", func(t *testing.T) {
@@ -61,14 +61,14 @@ func withSingleMemberGroups(_ int, cfg *peercache.Config) {
 	cfg.Consensus = consensus.New(consensus.Options{MinMembers: 1})
 }
 
-// TestResetGroupAfterALostMajority checks that ResetConsensus lets the last member
+// TestResetConsensusAfterALostMajority checks that ResetConsensus lets the last member
 // accept writes again, with its data intact, after the other voters have died.
-func TestResetGroupAfterALostMajority(t *testing.T) {
+func TestResetConsensusAfterALostMajority(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, withSingleMemberGroups)
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
-		require.Error(t, c.Nodes[2].ResetConsensus(t.Context()), "ResetConsensus should fail while the group has a quorum")
+		require.Error(t, c.Nodes[2].ResetConsensus(t.Context()), "a reset should fail while the group has a quorum")
 		time.Sleep(time.Second) // The survivor may not be in the majority that acknowledged the write.
 		c.Vanish(0)
 		c.Vanish(1)
@@ -83,7 +83,7 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 	})
 }
 
-// TestSmallerGroupGetsGroupLostEvent forms a Raft group on each side of a
+// TestSmallerGroupGetsGroupLostEvent forms a consensus group on each side of a
 // partition. When the partition heals, the larger group must win and the smaller
 // group's member must get a GroupLost event.
 func TestSmallerGroupGetsGroupLostEvent(t *testing.T) {

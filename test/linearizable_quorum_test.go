@@ -438,9 +438,9 @@ func TestWaitReadyAllowsTheNextKill(t *testing.T) {
 	})
 }
 
-// TestLongLeaseOutlastsStalls checks that the group uses the longest Lease of
+// TestLongConsensusLeaseOutlastsStalls checks that the group uses the longest Lease of
 // its members, and that writes then survive stalls like those of a CPU quota.
-func TestLongLeaseOutlastsStalls(t *testing.T) {
+func TestLongConsensusLeaseOutlastsStalls(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 3, func(i int) consensus.Options {
@@ -467,7 +467,7 @@ func TestLongLeaseOutlastsStalls(t *testing.T) {
 	})
 }
 
-func TestLeaseMustBeInRange(t *testing.T) {
+func TestConsensusLeaseMustBeInRange(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		network := peercachetest.NewNetwork()
 		defer network.Close()

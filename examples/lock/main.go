@@ -40,7 +40,8 @@ func run() error {
 	for i := range members { // A real service starts one node in each process.
 		node, err := peercache.Start(ctx, peercache.Config{
 			Name: fmt.Sprint("worker-", i), Listen: "127.0.0.1:0", Join: join,
-			// With a majority, a partition cannot produce two groups that both grant the lock.
+			// With a majority, a partition cannot produce two consensus groups
+			// that both grant the lock.
 			Consensus: consensus.New(consensus.Options{MinMembers: members/2 + 1}),
 			Logger:    slog.New(slog.DiscardHandler),
 		})

@@ -171,7 +171,7 @@ var observed = []struct {
 	},
 	{
 		"peercache.group.lease", upDownCounter, "1",
-		"1 if this process holds a lease to serve linearizable caches, otherwise 0",
+		"1 if this process holds a consensus lease to serve linearizable caches, otherwise 0",
 	},
 	{
 		"peercache.group.losses", counter, "{group}",

@@ -136,7 +136,7 @@ var (
 	groupVoters = describe("group_voters",
 		"Number of voters in the consensus group, of which a majority must be available.")
 	groupLease = describe("group_lease",
-		"1 if this process holds a lease to serve linearizable caches, otherwise 0.")
+		"1 if this process holds a consensus lease to serve linearizable caches, otherwise 0.")
 	groupLost = describe("group_losses_total",
 		"Times that the linearizable caches restarted empty because most of the voters died.")
 	descriptions = []*prometheus.Desc{

@@ -128,7 +128,7 @@ func TestHolderDropsCopiesOfMovedShards(t *testing.T) {
 				members[i].Weight *= 10_000
 			}
 		}
-		node.Leases.SetView(before, cluster.Next(members, before, time.Now(), time.Second))
+		node.NearLeases.SetView(before, cluster.Next(members, before, time.Now(), time.Second))
 		require.NotEqual(t, peercache.SourceNear, f.read(holder, f.key, "old"))
 	})
 }

@@ -27,13 +27,13 @@ import (
 func (f *fixture) grant(i int, member uint64) protocol.Grant {
 	n := f.internals(i)
 	e, _ := n.Peek("things", f.key)
-	return n.Leases.Grant(member, n.Namespace("things"), f.key, e.Order)
+	return n.NearLeases.Grant(member, n.Namespace("things"), f.key, e.Order)
 }
 
 // request prepares a lease request from the holder to the grantor.
 func (f *fixture) request() lease.Request {
 	n := f.internals(holder)
-	req := n.Leases.Request(n.Local.View.Load(), f.incarnation(grantor))
+	req := n.NearLeases.Request(n.Local.View.Load(), f.incarnation(grantor))
 	require.False(f.t, req.IsZero())
 	return req
 }
@@ -50,7 +50,7 @@ func TestGrantConditions(t *testing.T) {
 
 		old, _ := n.Peek("things", f.key)
 		f.set(grantor, f.key, "new")
-		require.Zero(t, n.Leases.Grant(member, n.Namespace("things"), f.key, old.Order), "replaced version")
+		require.Zero(t, n.NearLeases.Grant(member, n.Namespace("things"), f.key, old.Order), "replaced version")
 
 		n.Shards.MarkStale()
 		require.Zero(t, f.grant(grantor, member), "shard is syncing")
@@ -103,7 +103,7 @@ func TestGrantFromEarlierTableIsRejected(t *testing.T) {
 		req, grant := f.request(), f.grant(grantor, f.incarnation(holder))
 		f.Start(4)
 		f.WaitAgree()
-		require.Nil(t, f.internals(holder).Leases.Accept(req, grant))
+		require.Nil(t, f.internals(holder).NearLeases.Accept(req, grant))
 	})
 }
 
@@ -388,12 +388,12 @@ func TestSubscriptionEnds(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				f := newFixture(t, options{}, tc.config)
-				s := f.internals(holder).Leases.Accept(f.request(), f.grant(grantor, f.incarnation(holder)))
+				s := f.internals(holder).NearLeases.Accept(f.request(), f.grant(grantor, f.incarnation(holder)))
 				ended := s.Ended
 				if tc.side == grantor {
 					ended = func() bool {
-						req := &mux.Request{Body: protocol.EncodeRenewLease(s.Number)}
-						r := wire.NewReader(f.internals(grantor).Leases.ServeRenew(f.incarnation(holder), req).Body)
+						req := &mux.Request{Body: protocol.EncodeRenewNearLease(s.Number)}
+						r := wire.NewReader(f.internals(grantor).NearLeases.ServeRenew(f.incarnation(holder), req).Body)
 						return protocol.ReadGrant(&r).Subscription == 0
 					}
 				}
@@ -411,8 +411,8 @@ func TestLastLeaseOutlivesSubscription(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{})
 		f.hold("old", f.key)
-		f.internals(grantor).Leases.Reset()
-		f.internals(grantor).Leases.Confirm(t.Context()) // Rule 7 no longer applies.
+		f.internals(grantor).NearLeases.Reset()
+		f.internals(grantor).NearLeases.Confirm(t.Context()) // Rule 7 no longer applies.
 		f.delay(grantor, holder, lag)
 		f.set(grantor, f.key, "new")
 		f.requireNotStale()

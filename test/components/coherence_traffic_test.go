@@ -127,7 +127,7 @@ func TestAbsenceIsVerified(t *testing.T) {
 		f := newFixture(t, options{})
 		primary := f.internals(grantor)
 		ns := primary.Namespace(f.caches[0].Name())
-		require.Zero(t, primary.Leases.Grant(f.incarnation(holder), ns, f.key, version.Order{}))
+		require.Zero(t, primary.NearLeases.Grant(f.incarnation(holder), ns, f.key, version.Order{}))
 	})
 }
 

@@ -49,7 +49,7 @@ func (f *fixture) deliver(i int, e protocol.Entry) bool {
 		Invalidation: protocol.Invalidation{Cache: f.caches[holder].Name(), Key: f.key},
 		Entry:        codec.AppendEntry(nil, &e),
 	}})
-	reply := f.internals(holder).Leases.ServeInvalidate(f.incarnation(i), mux.Request{Body: body})
+	reply := f.internals(holder).NearLeases.ServeInvalidate(f.incarnation(i), mux.Request{Body: body})
 	require.EqualValues(f.t, protocol.ReplyOK, reply.Code)
 	return len(reply.Body) == 0
 }
@@ -193,7 +193,7 @@ func TestUpdateDeclinedBeforeNewGrant(t *testing.T) {
 		wait := f.setLater(grantor)
 		f.delay(holder, grantor, 0)
 		f.hold("new", f.key)
-		require.NotEmpty(t, f.internals(grantor).Leases.PendingFor(f.internals(grantor).Namespace("things"), f.key))
+		require.NotEmpty(t, f.internals(grantor).NearLeases.PendingFor(f.internals(grantor).Namespace("things"), f.key))
 		wait()
 		f.set(grantor, f.key, "newer")
 		f.requireUpdated("newer")

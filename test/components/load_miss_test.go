@@ -89,7 +89,7 @@ func TestReloadAfterExpirySendsNoInvalidation(t *testing.T) {
 				time.Sleep(1200 * time.Millisecond)
 				f.delay(grantor, holder, 5*time.Millisecond)
 				require.NoError(t, clustertest.Err(f.caches[grantor].GetOrLoad(t.Context(), f.key, loadOwnRow)))
-				require.NoError(t, f.internals(grantor).Leases.Flush(f.within(time.Millisecond)))
+				require.NoError(t, f.internals(grantor).NearLeases.Flush(f.within(time.Millisecond)))
 				f.hold("row", f.key)
 				f.set(grantor, f.key, "new")
 				f.read(holder, f.key, "new")

@@ -82,10 +82,10 @@ const (
 )
 
 // WithValue returns a new item that has the given value and keeps the client
-// flags of the item in entry. The LeaseStale and LeaseWon bits and any explicit CAS
+// flags of the item in entry. The MetaStale and MetaWon bits and any explicit CAS
 // unique are not carried over.
 func (entry *Entry) WithValue(value []byte) Item {
-	return Item{Value: value, Flags: entry.Flags, Lease: Lease{State: entry.Lease.State & LeaseBinary}}
+	return Item{Value: value, Flags: entry.Flags, Lease: MetaState{State: entry.Lease.State & MetaBinaryKey}}
 }
 
 // MaxTTL is the upper limit to which TTLs from Redis and HTTP clients are

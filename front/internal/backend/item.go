@@ -13,38 +13,38 @@ import (
 type Item = struct {
 	Value []byte // data stored by the client
 	Flags uint32 // memcached's opaque client flags
-	Lease Lease
+	Lease MetaState
 }
 
-// NewItem returns an item that has a lease.
-func NewItem(value []byte, flags uint32, lease Lease) Item { return Item{value, flags, lease} }
+// NewItem returns an item with the given meta state.
+func NewItem(value []byte, flags uint32, meta MetaState) Item { return Item{value, flags, meta} }
 
-// A Lease is the per-item state with which memcached's meta commands choose one
+// A MetaState is the per-item state with which memcached's meta commands choose one
 // client to recompute a stale or missing item. It is stored with the value, so
 // it is shared by the whole cluster.
-type Lease = struct {
-	State     uint8  // bit set of LeaseStale, LeaseWon and LeaseBinary
+type MetaState = struct {
+	State     uint8  // bit set of MetaStale, MetaWon and MetaBinaryKey
 	CASUnique uint64 // explicit CAS unique, or 0 to derive it from the version
 }
 
-// The bits of Lease.State.
+// The bits of MetaState.State.
 const (
-	LeaseStale  = 1 << iota // the item has been marked as stale
-	LeaseWon                // a client has won the right to recache the item
-	LeaseBinary             // the client sent the key in base64
+	MetaStale     = 1 << iota // the item has been marked as stale
+	MetaWon                   // a client has won the right to recache the item
+	MetaBinaryKey             // the client sent the key in base64
 )
 
 // Bits of the header byte of an encoded item. These bits indicate which
-// optional fields follow. The low bits of the header hold the lease state.
+// optional fields follow. The low bits of the header hold MetaState.State.
 const (
-	headerHasFlags  = 1 << 6
-	headerHasCAS    = 1 << 7
-	headerLeaseMask = LeaseStale | LeaseWon | LeaseBinary
+	headerHasFlags = 1 << 6
+	headerHasCAS   = 1 << 7
+	headerMetaMask = MetaStale | MetaWon | MetaBinaryKey
 )
 
 // AppendItem appends the encoded item to dst and returns the extended slice.
 func AppendItem(dst []byte, it Item) []byte {
-	head := it.Lease.State & headerLeaseMask
+	head := it.Lease.State & headerMetaMask
 	if it.Flags != 0 {
 		head |= headerHasFlags
 	}
@@ -73,7 +73,7 @@ func DecodeItem(data []byte) (it Item, err error) {
 		return it, errMalformedItem
 	}
 	head := data[0]
-	it.Lease.State = head & headerLeaseMask
+	it.Lease.State = head & headerMetaMask
 	data = data[1:]
 	if head&headerHasFlags != 0 {
 		if len(data) < 4 {
@@ -87,7 +87,7 @@ func DecodeItem(data []byte) (it Item, err error) {
 		}
 		it.Lease.CASUnique, data = binary.BigEndian.Uint64(data), data[8:]
 	}
-	if head&^(headerLeaseMask|headerHasFlags|headerHasCAS) != 0 {
+	if head&^(headerMetaMask|headerHasFlags|headerHasCAS) != 0 {
 		return Item{}, errMalformedItem
 	}
 	it.Value = make([]byte, len(data))

@@ -28,7 +28,7 @@ const (
 // BeginRequest and the addresses of Net.
 type Conn struct {
 	Net      net.Conn
-	Group    *Group
+	Manager  *Manager
 	ID       int64
 	Counters Counters
 	// Authenticated is set if the client has sent the password or no password
@@ -78,7 +78,7 @@ func (c *Conn) SetState(state State) { c.state.Store(int32(state)) }
 // do not read with Fill.
 func (c *Conn) BeginRequest() {
 	if c.State() == StateIdle {
-		c.requestStart.Store(c.Group.Now())
+		c.requestStart.Store(c.Manager.Now())
 		c.state.CompareAndSwap(int32(StateIdle), int32(StateReading))
 	}
 }
@@ -88,7 +88,7 @@ func (c *Conn) BeginRequest() {
 func (c *Conn) Trust() { c.trusted.Store(true) }
 
 // IdleSeconds returns the time since the last read or write.
-func (c *Conn) IdleSeconds() int64 { return c.Group.Now() - c.lastActive.Load() }
+func (c *Conn) IdleSeconds() int64 { return c.Manager.Now() - c.lastActive.Load() }
 
 // Errors that end a connection.
 var (
@@ -107,10 +107,10 @@ func (c *Conn) Handshake() bool {
 	if !ok {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(c.Group.Ctx, HandshakeTimeout)
+	ctx, cancel := context.WithTimeout(c.Manager.Ctx, HandshakeTimeout)
 	defer cancel()
 	if err := secure.HandshakeContext(ctx); err != nil {
-		c.Group.Log.Debug("front: TLS handshake failed", "client", c.Net.RemoteAddr(), "err", err)
+		c.Manager.Log.Debug("front: TLS handshake failed", "client", c.Net.RemoteAddr(), "err", err)
 		return false
 	}
 	return true
@@ -151,15 +151,15 @@ func (c *Conn) Fill(state State) error {
 	if state == StateIdle {
 		c.requestStart.Store(0)
 	} else {
-		c.requestStart.CompareAndSwap(0, c.Group.now.Load())
+		c.requestStart.CompareAndSwap(0, c.Manager.now.Load())
 	}
 	c.SetState(state)
-	if state == StateIdle && c.Group.closing.Load() {
+	if state == StateIdle && c.Manager.closing.Load() {
 		return ErrClosing
 	}
 	n, err := c.Net.Read(c.in[c.to:])
 	if n == 0 && state == StateReading && errors.Is(err, os.ErrDeadlineExceeded) {
-		// Group.Drain set a read deadline because this connection was idle, but
+		// Manager.Drain set a read deadline because this connection was idle, but
 		// a request has started since then. Clear the deadline so that the
 		// request can finish.
 		c.Net.SetReadDeadline(time.Time{})
@@ -177,7 +177,7 @@ func (c *Conn) Fill(state State) error {
 
 // MarkActive records that the connection has made progress, which restarts its
 // idle and stall timeouts.
-func (c *Conn) MarkActive() { c.lastActive.Store(c.Group.now.Load()) }
+func (c *Conn) MarkActive() { c.lastActive.Store(c.Manager.now.Load()) }
 
 // FindLine reads input until c.Buffered() contains a complete line at the given
 // starting offset. It returns the offset of the end of the line, excluding the
@@ -278,7 +278,7 @@ func (c *Conn) Reserve(size int) error {
 	if size <= MaxSmallBuffer || want <= 0 {
 		return nil
 	}
-	if err := c.Group.acquire(want); err != nil {
+	if err := c.Manager.acquire(want); err != nil {
 		return err
 	}
 	c.reserved += want
@@ -290,7 +290,7 @@ func (c *Conn) Reserve(size int) error {
 func (c *Conn) Release() {
 	c.releaseReply()
 	if c.reserved > 0 {
-		c.Group.budget.Release(c.reserved)
+		c.Manager.budget.Release(c.reserved)
 		c.reserved = 0
 	}
 }
@@ -301,7 +301,7 @@ func (c *Conn) Release() {
 func (c *Conn) Retain(n int) bool {
 	total := c.retained + int64(n)
 	charge := max(total, MaxSmallBuffer) - max(c.retained, MaxSmallBuffer)
-	if total > c.Group.BufferBudget()/4 || (charge > 0 && !c.Group.budget.TryAcquire(charge)) {
+	if total > c.Manager.BufferBudget()/4 || (charge > 0 && !c.Manager.budget.TryAcquire(charge)) {
 		return false
 	}
 	c.retained = total
@@ -311,26 +311,26 @@ func (c *Conn) Retain(n int) bool {
 // ReleaseRetained undoes all calls of Retain.
 func (c *Conn) ReleaseRetained() {
 	if c.retained > MaxSmallBuffer {
-		c.Group.budget.Release(c.retained - MaxSmallBuffer)
+		c.Manager.budget.Release(c.retained - MaxSmallBuffer)
 	}
 	c.retained = 0
 }
 
-// Close closes the connection and removes it from its group.
+// Close closes the connection and removes it from its manager.
 func (c *Conn) Close() {
 	c.Net.Close()
 	c.stopWriter()
 	c.Release()
 	c.ReleaseRetained()
-	c.Group.remove(c)
+	c.Manager.remove(c)
 }
 
 // WarnOnce logs a warning about the client, unless the same message has been
-// logged for any connection of the group. The group remembers every message, so
+// logged for any connection of the manager. The manager remembers every message, so
 // a message must not contain client input.
 func (c *Conn) WarnOnce(message string) {
-	if _, logged := c.Group.warned.LoadOrStore(message, true); !logged {
-		c.Group.Log.Warn("front: "+message, "client", c.Net.RemoteAddr())
+	if _, logged := c.Manager.warned.LoadOrStore(message, true); !logged {
+		c.Manager.Log.Warn("front: "+message, "client", c.Net.RemoteAddr())
 	}
 }
 

@@ -46,13 +46,13 @@ func (c *Counters) add(o *Counters) {
 // TotalCounters returns the sum of the counters of all open and closed
 // connections. It also returns how many connections are currently open, how
 // many have been accepted in total, and how many have been rejected.
-func (g *Group) TotalCounters() (sum *Counters, open int, total, rejected int64) {
+func (m *Manager) TotalCounters() (sum *Counters, open int, total, rejected int64) {
 	sum = new(Counters)
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	sum.add(&g.closedCounters)
-	for c := range g.conns {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	sum.add(&m.closedCounters)
+	for c := range m.conns {
 		sum.add(&c.Counters)
 	}
-	return sum, len(g.conns), g.lastID, g.rejected
+	return sum, len(m.conns), m.lastID, m.rejected
 }

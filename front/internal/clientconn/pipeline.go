@@ -96,7 +96,7 @@ func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
 // fetchItem reads key and reserves space for its value.
 func (c *Conn) fetchItem(db *backend.DB, key string) (it backend.Item, found bool, err error) {
 	it, err = Fetch(c, func() (it backend.Item, _ int, err error) {
-		it, found, err = db.Get(c.Group.Ctx, key)
+		it, found, err = db.Get(c.Manager.Ctx, key)
 		return it, len(it.Value), err
 	})
 	return it, found && err == nil, err
@@ -130,7 +130,7 @@ func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lif
 		c.RunQueued()
 	}
 	if !canQueue || (len(p.sets) == 0 && c.from == c.to) {
-		reply(db.Set(c.Group.Ctx, key, it, life))
+		reply(db.Set(c.Manager.Ctx, key, it, life))
 		return
 	}
 	if p.setKeys == nil {
@@ -145,7 +145,7 @@ func (c *Conn) RunQueued() {
 	if p := &c.pipeline; len(p.gets) > 0 {
 		c.runGets()
 	} else if len(p.sets) > 0 {
-		p.runSets(c.Group.Ctx)
+		p.runSets(c.Manager.Ctx)
 	}
 }
 
@@ -155,10 +155,10 @@ func (c *Conn) runGets() {
 	p.gets = keys[:0]
 	defer clear(keys)
 	start := time.Now()
-	items, err := p.db.GetMany(c.Group.Ctx, keys)
+	items, err := p.db.GetMany(c.Manager.Ctx, keys)
 	p.observe(len(keys), start)
 	if size := ReplySize(keys, items); size > MaxSmallBuffer {
-		if !c.Group.tryAcquireSpare(size) { // Drop the batch and read one key at a time.
+		if !c.Manager.tryAcquireSpare(size) { // Drop the batch and read one key at a time.
 			for _, key := range keys {
 				it, found, err := c.fetchItem(p.db, key)
 				p.replier.ReplyToGet(key, it, found, err)
@@ -166,7 +166,7 @@ func (c *Conn) runGets() {
 			}
 			return
 		}
-		defer c.Group.releaseSpare(size)
+		defer c.Manager.releaseSpare(size)
 	}
 	for _, key := range keys {
 		it, found := items[key]
@@ -185,9 +185,9 @@ func (p *pipeline) runSets(ctx context.Context) {
 		byTTL[sets[i].ttl] = append(byTTL[sets[i].ttl], &sets[i])
 	}
 	var wg sync.WaitGroup
-	for ttl, group := range byTTL {
+	for ttl, sameTTL := range byTTL {
 		if ttl != sets[0].ttl {
-			wg.Go(func() { p.setAll(ctx, group) })
+			wg.Go(func() { p.setAll(ctx, sameTTL) })
 		}
 	}
 	p.setAll(ctx, byTTL[sets[0].ttl])

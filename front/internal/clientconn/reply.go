@@ -40,7 +40,7 @@ func (c *Conn) ReserveReply(size int) bool {
 	if size <= MaxSmallBuffer || want <= 0 {
 		return true
 	}
-	if !c.Group.budget.TryAcquire(want) {
+	if !c.Manager.budget.TryAcquire(want) {
 		return false
 	}
 	c.replyReserved += want
@@ -60,7 +60,7 @@ func Fetch[T any](c *Conn, read func() (T, int, error)) (none T, _ error) {
 		if c.ReserveReply(size) {
 			return data, nil
 		}
-		if retried || c.Group.acquire(int64(size)) != nil {
+		if retried || c.Manager.acquire(int64(size)) != nil {
 			return none, ErrNoBufferSpace
 		}
 		c.replyReserved += int64(size)
@@ -78,7 +78,7 @@ func (c *Conn) finishReply() {
 
 func (c *Conn) releaseReply() {
 	if c.replyReserved > 0 {
-		c.Group.budget.Release(c.replyReserved)
+		c.Manager.budget.Release(c.replyReserved)
 		c.replyReserved = 0
 	}
 }
@@ -139,7 +139,7 @@ func (c *Conn) enqueue(chunk []byte) bool {
 		c.queue, c.writeErr = make(chan []byte, maxQueuedWrites), make(chan error, 1)
 		go c.writeLoop(c.queue, c.writeErr)
 	}
-	if c.failed != nil || len(c.queue) == cap(c.queue) || !c.Group.tryAcquireSpare(cap(chunk)) {
+	if c.failed != nil || len(c.queue) == cap(c.queue) || !c.Manager.tryAcquireSpare(cap(chunk)) {
 		return false
 	}
 	c.queue <- chunk
@@ -155,7 +155,7 @@ func (c *Conn) writeLoop(chunks <-chan []byte, result chan<- error) {
 		if err == nil {
 			err = c.write(chunk)
 		}
-		c.Group.releaseSpare(cap(chunk))
+		c.Manager.releaseSpare(cap(chunk))
 	}
 	result <- err
 }

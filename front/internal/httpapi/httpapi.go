@@ -41,7 +41,7 @@ const (
 // HTTP, the Handler passes it to an http.Server. It implements net.Listener
 // for that purpose.
 type Handler struct {
-	group    *clientconn.Group
+	manager  *clientconn.Manager
 	db       *backend.DB
 	insecure bool // see front.Server.Insecure
 	server   *http.Server
@@ -53,15 +53,15 @@ type Handler struct {
 
 // NewHandler returns a handler that serves db, and serves statusPage at "/". The
 // caller must call Run.
-func NewHandler(group *clientconn.Group, db *backend.DB, statusPage http.Handler, insecure bool) *Handler {
+func NewHandler(manager *clientconn.Manager, db *backend.DB, statusPage http.Handler, insecure bool) *Handler {
 	h := &Handler{
-		group: group, db: db, insecure: insecure, status: statusPage,
+		manager: manager, db: db, insecure: insecure, status: statusPage,
 		conns: make(chan net.Conn), closed: make(chan struct{}),
 	}
 	h.server = &http.Server{
 		Handler:           http.HandlerFunc(h.serve),
 		ReadHeaderTimeout: clientconn.HandshakeTimeout,
-		IdleTimeout:       group.IdleTimeout,
+		IdleTimeout:       manager.IdleTimeout,
 		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          log.New(io.Discard, "", 0),
 		// "OPTIONS *" must pass the checks in serve too.
@@ -202,11 +202,11 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) {
 	_, password, _ := r.BasicAuth()
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	switch {
-	case h.group.Password != "" && !h.group.CheckPassword([]byte(password)):
+	case h.manager.Password != "" && !h.manager.CheckPassword([]byte(password)):
 		w.Header().Set("WWW-Authenticate", `Basic realm="peercache"`)
 		writeProblem(w, http.StatusUnauthorized, "missing or incorrect password")
 		return
-	case h.group.Password == "" && !h.insecure && !isLocalName(r.Host):
+	case h.manager.Password == "" && !h.insecure && !isLocalName(r.Host):
 		// Prevent DNS rebinding, in which a malicious web page points its own
 		// host name at this machine and sends requests through the user's
 		// browser.
@@ -400,7 +400,7 @@ func (h *Handler) putKey(w http.ResponseWriter, r *http.Request, key string) {
 		writeProblem(w, http.StatusBadRequest, backend.OneLine(err))
 		return
 	}
-	value, err := h.readBody(w, r, h.group.MaxValueBytes)
+	value, err := h.readBody(w, r, h.manager.MaxValueBytes)
 	if err != nil {
 		writeCacheProblem(w, err)
 		return

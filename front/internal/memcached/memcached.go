@@ -249,7 +249,7 @@ func (c *conn) handleGet(keys [][]byte, unique bool) error {
 	if unique {
 		return c.handleGets(names)
 	}
-	items, err := c.FetchItems(c.Group.Ctx, c.db, names)
+	items, err := c.FetchItems(c.Manager.Ctx, c.db, names)
 	if err != nil {
 		return c.writeLine(errorReply(err))
 	}
@@ -294,11 +294,11 @@ type entryMap = map[string]peercache.Entry[backend.Item]
 func (c *conn) readEntries(keys []string) (entries entryMap, size int, err error) {
 	var loaded map[string]backend.Item
 	if c.db.ReadThrough { // Load missing keys first, because LookupEntries never loads.
-		if loaded, err = c.db.GetMany(c.Group.Ctx, keys); err != nil {
+		if loaded, err = c.db.GetMany(c.Manager.Ctx, keys); err != nil {
 			return nil, 0, err
 		}
 	}
-	if entries, err = c.db.Cache.LookupEntries(c.Group.Ctx, keys); err != nil {
+	if entries, err = c.db.Cache.LookupEntries(c.Manager.Ctx, keys); err != nil {
 		return nil, 0, err
 	}
 	for key, it := range loaded {
@@ -367,7 +367,7 @@ func (c *conn) handleGetAndTouch(words [][]byte, unique bool) error {
 // unique.
 func (c *conn) touch(key string, life backend.Lifetime) (backend.Entry, error) {
 	c.Counters[clientconn.Touches].Add(1)
-	entry, _, err := c.db.Update(c.Group.Ctx, key, func(entry *backend.Entry) backend.Mutation {
+	entry, _, err := c.db.Update(c.Manager.Ctx, key, func(entry *backend.Entry) backend.Mutation {
 		it := entry.Item
 		it.Lease.CASUnique = entry.CASUnique
 		if !entry.Found {
@@ -461,7 +461,7 @@ func (c *conn) handleDelete(words [][]byte) error {
 		return c.writeLineUnless(noreply, replyBadFormat)
 	}
 	c.Counters[clientconn.Deletes].Add(1)
-	deleted, err := c.db.Remove(c.Group.Ctx, []string{string(words[1])})
+	deleted, err := c.db.Remove(c.Manager.Ctx, []string{string(words[1])})
 	c.Counters[clientconn.DeleteHits].Add(int64(deleted))
 	return c.writeLineUnless(noreply, resultReply(err, deleted > 0, "DELETED", replyNotFound))
 }

@@ -15,9 +15,9 @@ import (
 // argument, called a token. Many flags request a field in the reply, and the
 // fields are returned in the order of the flags.
 //
-// Meta commands can grant a client a lease, which is the right to recompute
-// ("recache") an item. The lease state is stored in the item itself, so only
-// one client in the whole cluster wins the lease.
+// Meta commands can grant a client the recache token, which is the right to recompute
+// ("recache") an item. The meta state is stored in the item itself, so only
+// one client in the whole cluster wins the token.
 
 // A metaRequest is a parsed memcached meta command.
 type metaRequest struct {
@@ -166,14 +166,14 @@ func (m *metaRequest) hasAnyFlag(letters string) bool {
 	return false
 }
 
-// newLease returns the lease to store with an item written by this request. It
+// newMetaState returns the meta state to store with an item written by this request. It
 // combines the given state bits with the request's b flag (base64 key) and E
 // flag (explicit CAS unique).
-func (m *metaRequest) newLease(state uint8) backend.Lease {
+func (m *metaRequest) newMetaState(state uint8) backend.MetaState {
 	if m.binary {
-		state |= backend.LeaseBinary
+		state |= backend.MetaBinaryKey
 	}
-	return backend.Lease{State: state, CASUnique: m.newCAS}
+	return backend.MetaState{State: state, CASUnique: m.newCAS}
 }
 
 // A metaResult holds the item properties that the flags of a meta command can
@@ -242,18 +242,18 @@ func (c *conn) metaGet(words [][]byte) error {
 	c.Counters[clientconn.Metas].Add(1)
 	c.Counters[clientconn.Gets].Add(1)
 	if !m.hasAnyFlag("cCtTNRhlE") {
-		it, ok, err := c.db.Get(c.Group.Ctx, m.key)
+		it, ok, err := c.db.Get(c.Manager.Ctx, m.key)
 		if err != nil {
 			return c.writeLine(errorReply(err))
 		}
 		if !ok {
 			return c.metaMiss(&m)
 		}
-		if it.Lease.State&(backend.LeaseStale|backend.LeaseWon) != backend.LeaseStale {
+		if it.Lease.State&(backend.MetaStale|backend.MetaWon) != backend.MetaStale {
 			return c.metaHit(&m, &it, metaResult{}, false)
 		}
 	}
-	entry, unique, res, won, err := c.getWithLease(&m)
+	entry, unique, res, won, err := c.getOrWinRecache(&m)
 	switch {
 	case err != nil:
 		return c.writeLine(errorReply(err))
@@ -267,12 +267,14 @@ func (c *conn) metaGet(words [][]byte) error {
 	return c.metaHit(&m, &entry.Item, res, won)
 }
 
-// getWithLease looks up an item for the mg (meta get) command and applies the
+// getOrWinRecache looks up an item for the mg (meta get) command and applies the
 // command's side effects. These are creating a missing item, updating the TTL,
-// and granting a lease, which is the right to recompute the item. The "won"
-// result reports whether this client received the lease. Only one client in the
-// cluster wins each lease.
-func (c *conn) getWithLease(m *metaRequest) (entry backend.Entry, unique uint64, res metaResult, won bool, err error) {
+// and granting the recache token, which is the right to recompute the item. The "won"
+// result reports whether this client received the token. Only one client in the
+// cluster wins each token.
+func (c *conn) getOrWinRecache(
+	m *metaRequest,
+) (entry backend.Entry, unique uint64, res metaResult, won bool, err error) {
 	plan := func(entry *backend.Entry) backend.Mutation {
 		res.created, won = false, false
 		if !entry.Found {
@@ -280,30 +282,30 @@ func (c *conn) getWithLease(m *metaRequest) (entry backend.Entry, unique uint64,
 				return backend.Mutation{}
 			}
 			res.created, won = true, true
-			return backend.ReplaceWith(backend.NewItem([]byte{}, 0, m.newLease(backend.LeaseWon)), *m.vivify)
+			return backend.ReplaceWith(backend.NewItem([]byte{}, 0, m.newMetaState(backend.MetaWon)), *m.vivify)
 		}
 		state := entry.Lease.State
 		expiresSoon := m.recache != nil && !entry.Expires.IsZero() && entry.RemainingTTL() < m.recache.TTL
-		won = state&backend.LeaseWon == 0 && (state&backend.LeaseStale != 0 || expiresSoon)
+		won = state&backend.MetaWon == 0 && (state&backend.MetaStale != 0 || expiresSoon)
 		if !won && m.ttl == nil {
 			return backend.Mutation{}
 		}
 		v := backend.Mutation{Action: backend.ReplaceKeepTTL, Item: entry.Item}
 		v.Item.Lease.CASUnique = entry.CASUnique
 		if won {
-			v.Item.Lease.State |= backend.LeaseWon
+			v.Item.Lease.State |= backend.MetaWon
 		}
 		if m.ttl != nil {
 			v.Action, v.Life = backend.Replace, *m.ttl
 		}
 		return v
 	}
-	e, ok, err := c.db.Cache.LookupEntry(c.Group.Ctx, m.key)
+	e, ok, err := c.db.Cache.LookupEntry(c.Manager.Ctx, m.key)
 	if err != nil {
 		return backend.Entry{}, 0, res, false, err
 	}
 	if !ok && c.db.ReadThrough && m.vivify == nil {
-		if e, ok, err = c.db.LoadEntry(c.Group.Ctx, m.key); err != nil {
+		if e, ok, err = c.db.LoadEntry(c.Manager.Ctx, m.key); err != nil {
 			return backend.Entry{}, 0, res, false, err
 		}
 	}
@@ -313,12 +315,12 @@ func (c *conn) getWithLease(m *metaRequest) (entry backend.Entry, unique uint64,
 	// without applying the flags that would modify the item.
 	isFallback := entry.Found && entry.Version == peercache.Version{}
 	if !isFallback && plan(&entry).Action != backend.Keep {
-		if entry, unique, err = c.db.Update(c.Group.Ctx, m.key, plan); err != nil {
+		if entry, unique, err = c.db.Update(c.Manager.Ctx, m.key, plan); err != nil {
 			return backend.Entry{}, 0, res, false, err
 		}
 	}
 	if res.created {
-		entry = backend.Entry{Item: backend.NewItem([]byte{}, 0, m.newLease(0)), Found: true}
+		entry = backend.Entry{Item: backend.NewItem([]byte{}, 0, m.newMetaState(0)), Found: true}
 	}
 	if entry.Found && !m.noBump {
 		c.db.RecordRead(m.key)
@@ -348,12 +350,12 @@ func (c *conn) metaHit(m *metaRequest, it *backend.Item, res metaResult, won boo
 	} else {
 		c.Out = append(c.Out, "HD"...)
 	}
-	res.size, res.clientFlags, res.binary = len(it.Value), it.Flags, it.Lease.State&backend.LeaseBinary != 0
+	res.size, res.clientFlags, res.binary = len(it.Value), it.Flags, it.Lease.State&backend.MetaBinaryKey != 0
 	c.writeMetaFlags(m, res, false)
-	if it.Lease.State&backend.LeaseWon != 0 {
+	if it.Lease.State&backend.MetaWon != 0 {
 		c.Out = append(c.Out, " Z"...)
 	}
-	if it.Lease.State&backend.LeaseStale != 0 {
+	if it.Lease.State&backend.MetaStale != 0 {
 		c.Out = append(c.Out, " X"...)
 	}
 	if won {

@@ -48,7 +48,7 @@ func (c *conn) metaSet(words [][]byte) error {
 		// The new value was too large to store, so delete the old value, which
 		// is now stale.
 		if rejection == "" && int(size) > c.maxValue {
-			c.db.Cache.Delete(c.Group.Ctx, m.key)
+			c.db.Cache.Delete(c.Manager.Ctx, m.key)
 		}
 		return err
 	}
@@ -57,14 +57,14 @@ func (c *conn) metaSet(words [][]byte) error {
 	}
 	// Fast path: an unconditional set does not need to read the current item.
 	if mode == storeSet && !m.hasNewCAS && !m.hasAnyFlag("c") {
-		it := backend.NewItem(value, m.clientFlags, m.newLease(0))
-		if err := c.db.Set(c.Group.Ctx, m.key, it, m.life()); err != nil {
+		it := backend.NewItem(value, m.clientFlags, m.newMetaState(0))
+		if err := c.db.Set(c.Manager.Ctx, m.key, it, m.life()); err != nil {
 			return c.writeLine(errorReply(err))
 		}
 		return c.metaReply(&m, "HD", metaResult{size: len(value)}, false)
 	}
 	code, res := "", metaResult{}
-	_, unique, err := c.db.Update(c.Group.Ctx, m.key, func(entry *backend.Entry) backend.Mutation {
+	_, unique, err := c.db.Update(c.Manager.Ctx, m.key, func(entry *backend.Entry) backend.Mutation {
 		var v backend.Mutation
 		v, code = m.planSet(entry, mode, value, c.maxValue)
 		res.size = len(v.Item.Value)
@@ -105,7 +105,7 @@ func (m *metaRequest) life() backend.Lifetime {
 func (m *metaRequest) planSet(
 	entry *backend.Entry, mode storeMode, value []byte, limit int,
 ) (v backend.Mutation, code string) {
-	v = backend.ReplaceWith(backend.NewItem(value, m.clientFlags, m.newLease(0)), m.life())
+	v = backend.ReplaceWith(backend.NewItem(value, m.clientFlags, m.newMetaState(0)), m.life())
 	appends := mode == storeAppend || mode == storePrepend
 	if !entry.Found {
 		switch {
@@ -129,7 +129,7 @@ func (m *metaRequest) planSet(
 		// still replaces the item. The new item is marked as stale so that a
 		// client recomputes it.
 		v.Action = backend.ReplaceKeepTTL
-		v.Item.Lease.State |= backend.LeaseStale | entry.Lease.State&backend.LeaseWon
+		v.Item.Lease.State |= backend.MetaStale | entry.Lease.State&backend.MetaWon
 	case mismatch:
 		return backend.Mutation{}, "EX"
 	case appends && len(entry.Value)+len(value) > limit:
@@ -153,7 +153,7 @@ func (c *conn) metaDelete(words [][]byte) error {
 	c.Counters[clientconn.Metas].Add(1)
 	c.Counters[clientconn.Deletes].Add(1)
 	code := ""
-	_, _, err := c.db.Update(c.Group.Ctx, m.key, func(entry *backend.Entry) backend.Mutation {
+	_, _, err := c.db.Update(c.Manager.Ctx, m.key, func(entry *backend.Entry) backend.Mutation {
 		code = "HD"
 		switch {
 		case !entry.Found:
@@ -186,13 +186,13 @@ func (m *metaRequest) planInvalidate(entry *backend.Entry) backend.Mutation {
 	v := backend.Mutation{Action: backend.ReplaceKeepTTL, Item: entry.Item}
 	v.Item.Lease.CASUnique = m.newCAS
 	if m.removeValue {
-		v = backend.ReplaceWith(backend.NewItem([]byte{}, m.clientFlags, m.newLease(0)), m.life())
+		v = backend.ReplaceWith(backend.NewItem([]byte{}, m.clientFlags, m.newMetaState(0)), m.life())
 		if !m.hasNewCAS && !m.invalidate {
 			v.Item.Lease.CASUnique = entry.CASUnique
 		}
 	}
 	if m.invalidate {
-		v.Item.Lease.State = v.Item.Lease.State&^backend.LeaseWon | backend.LeaseStale
+		v.Item.Lease.State = v.Item.Lease.State&^backend.MetaWon | backend.MetaStale
 		if m.ttl != nil {
 			v.Action, v.Life = backend.Replace, *m.ttl
 		}
@@ -217,7 +217,7 @@ func (c *conn) metaArithmetic(words [][]byte) error {
 	var number uint64
 	var res metaResult
 	code := ""
-	entry, unique, err := c.db.Update(c.Group.Ctx, m.key, func(entry *backend.Entry) (v backend.Mutation) {
+	entry, unique, err := c.db.Update(c.Manager.Ctx, m.key, func(entry *backend.Entry) (v backend.Mutation) {
 		v, number, code = m.planArithmetic(entry, up)
 		res.created = !entry.Found
 		return v
@@ -259,7 +259,7 @@ func (m *metaRequest) planArithmetic(entry *backend.Entry, up bool) (v backend.M
 	case !entry.Found && m.vivify == nil:
 		return backend.Mutation{}, 0, "NF"
 	case !entry.Found:
-		it := backend.NewItem(strconv.AppendUint(nil, m.initial, 10), 0, m.newLease(0))
+		it := backend.NewItem(strconv.AppendUint(nil, m.initial, 10), 0, m.newMetaState(0))
 		return backend.ReplaceWith(it, *m.vivify), m.initial, "HD"
 	case m.hasCompareCAS && m.compareCAS != 0 && m.compareCAS != entry.CASUnique:
 		return backend.Mutation{}, 0, "EX"
@@ -290,7 +290,7 @@ func (c *conn) metaDebug(words [][]byte) error {
 		key = string(raw)
 	}
 	c.Counters[clientconn.Metas].Add(1)
-	e, ok, err := c.db.Cache.LookupEntry(c.Group.Ctx, key)
+	e, ok, err := c.db.Cache.LookupEntry(c.Manager.Ctx, key)
 	if err != nil {
 		return c.writeLine(errorReply(err))
 	}

@@ -34,14 +34,14 @@ func (c *conn) handleStats(words [][]byte) error {
 	case "settings":
 		return c.writeStats([]stat{
 			{"maxbytes", c.db.Cache.Node().Stats().MaxBytes},
-			{"maxconns", c.Group.MaxConns},
+			{"maxconns", c.Manager.MaxConns},
 			{"num_threads", runtime.GOMAXPROCS(0)},
 			{"cas_enabled", "yes"},
 			{"item_size_max", c.maxValue},
 			{"evictions", "on"},
-			{"idle_timeout", int(c.Group.IdleTimeout / time.Second)},
-			{"auth_enabled_ascii", yesOrNo(c.Group.Password != "")},
-			{"ssl_enabled", yesOrNo(c.Group.TLS != nil)},
+			{"idle_timeout", int(c.Manager.IdleTimeout / time.Second)},
+			{"auth_enabled_ascii", yesOrNo(c.Manager.Password != "")},
+			{"ssl_enabled", yesOrNo(c.Manager.TLS != nil)},
 			{"flush_enabled", "yes"},
 			{"dump_enabled", "no"},
 			{"detail_enabled", "no"},
@@ -80,16 +80,16 @@ func (c *conn) writeStats(stats []stat) error {
 // generalStats returns the general statistics under their memcached names. Item
 // statistics cover only the part of the cache that is stored on this node.
 func (c *conn) generalStats() []stat {
-	n, open, total, rejected := c.Group.TotalCounters()
+	n, open, total, rejected := c.Manager.TotalCounters()
 	stats := c.db.Cache.Stats()
 	of := func(i clientconn.Counter) int64 { return n[i].Load() }
 	return []stat{
 		{"pid", os.Getpid()},
-		{"uptime", int64(time.Since(c.Group.StartTime) / time.Second)},
+		{"uptime", int64(time.Since(c.Manager.StartTime) / time.Second)},
 		{"time", time.Now().Unix()},
 		{"version", version},
 		{"pointer_size", 32 << (^uint(0) >> 63)},
-		{"max_connections", c.Group.MaxConns},
+		{"max_connections", c.Manager.MaxConns},
 		{"curr_connections", open},
 		{"total_connections", total},
 		{"rejected_connections", rejected},
@@ -132,7 +132,7 @@ func (c *conn) generalStats() []stat {
 // connStats returns the address, state and idle time of each connection, for
 // the "stats conns" command.
 func (c *conn) connStats() (stats []stat) {
-	for _, other := range c.Group.Conns() {
+	for _, other := range c.Manager.Conns() {
 		state := "conn_parse_cmd"
 		switch other.State() {
 		case clientconn.StateIdle:

@@ -85,7 +85,7 @@ func (c *conn) handleStore(words [][]byte) error {
 		// is now stale.
 		if command == storeSet && rejection == "" && int(size) > c.maxValue {
 			c.RunQueued()
-			c.db.Cache.Delete(c.Group.Ctx, key)
+			c.db.Cache.Delete(c.Manager.Ctx, key)
 		}
 		return err
 	}
@@ -124,11 +124,11 @@ var storeModes = map[string]storeMode{
 func (c *conn) store(mode storeMode, key string, it backend.Item, life backend.Lifetime, unique uint64) string {
 	const stored, notStored = "STORED", "NOT_STORED"
 	if mode == storeAdd && !life.Expired {
-		added, err := c.db.Add(c.Group.Ctx, map[string]backend.Item{key: it}, life)
+		added, err := c.db.Add(c.Manager.Ctx, map[string]backend.Item{key: it}, life)
 		return resultReply(err, added, stored, notStored)
 	}
 	reply := stored
-	_, _, err := c.db.Update(c.Group.Ctx, key, func(entry *backend.Entry) backend.Mutation {
+	_, _, err := c.db.Update(c.Manager.Ctx, key, func(entry *backend.Entry) backend.Mutation {
 		reply = stored
 		switch {
 		case mode == storeCAS && !entry.Found:
@@ -188,7 +188,7 @@ func (c *conn) handleIncrDecr(words [][]byte) error {
 	}
 	var number uint64
 	var isNumber bool
-	entry, _, err := c.db.Update(c.Group.Ctx, string(words[1]), func(entry *backend.Entry) backend.Mutation {
+	entry, _, err := c.db.Update(c.Manager.Ctx, string(words[1]), func(entry *backend.Entry) backend.Mutation {
 		number, isNumber = parseCounter(entry.Value)
 		if !entry.Found || !isNumber {
 			return backend.Mutation{}
@@ -265,7 +265,7 @@ func (c *conn) handleAuth() error {
 	switch {
 	case !ok:
 		return c.writeLine("CLIENT_ERROR bad authentication token format")
-	case !c.Group.CheckPassword(password):
+	case !c.Manager.CheckPassword(password):
 		c.Counters[clientconn.AuthErrors].Add(1)
 		return c.writeLine("CLIENT_ERROR authentication failure")
 	default:
@@ -295,13 +295,13 @@ func (t *flushTimer) stop() {
 func (c *conn) flushAfter(d time.Duration) error {
 	c.flush.stop()
 	if d == 0 {
-		return c.db.Clear(c.Group.Ctx)
+		return c.db.Clear(c.Manager.Ctx)
 	}
 	c.flush.mu.Lock()
 	defer c.flush.mu.Unlock()
 	c.flush.pending = time.AfterFunc(d, func() {
-		if err := c.db.Clear(c.Group.Ctx); err != nil {
-			c.Group.Log.Warn("front: delayed flush_all failed", "err", err)
+		if err := c.db.Clear(c.Manager.Ctx); err != nil {
+			c.Manager.Log.Warn("front: delayed flush_all failed", "err", err)
 		}
 	})
 	return nil

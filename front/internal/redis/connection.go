@@ -35,7 +35,7 @@ func (c call) cmdQuit([][]byte) (resp.Value, error) {
 
 func (c call) cmdReset([][]byte) (resp.Value, error) {
 	c.endTransaction()
-	c.RESP3, c.settings, c.Authenticated = false, settings{}, c.Group.Password == ""
+	c.RESP3, c.settings, c.Authenticated = false, settings{}, c.Manager.Password == ""
 	return resp.Status("RESET"), nil
 }
 
@@ -62,8 +62,8 @@ const textWrongPassword = "WRONGPASS invalid username-password pair or user is d
 // on success.
 func (c *conn) authenticate(user, password []byte) (reason string) {
 	c.Counters[clientconn.Auths].Add(1)
-	if (c.Group.Password == "" && string(user) == "default") ||
-		(c.Group.Password != "" && c.Group.CheckPassword(password)) {
+	if (c.Manager.Password == "" && string(user) == "default") ||
+		(c.Manager.Password != "" && c.Manager.CheckPassword(password)) {
 		c.Authenticated = true
 		return ""
 	}
@@ -78,7 +78,7 @@ func (c call) cmdAuth(words [][]byte) (resp.Value, error) {
 		reason = textSyntax
 	case len(words) == 3:
 		reason = c.authenticate(words[1], words[2])
-	case c.Group.Password == "":
+	case c.Manager.Password == "":
 		reason = "ERR AUTH <password> called without any password configured for the default " +
 			"user. Are you sure your configuration is correct?"
 	default:

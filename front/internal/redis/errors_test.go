@@ -40,12 +40,12 @@ func TestUnsupportedCommandCodes(t *testing.T) {
 // TestContendedTransaction checks that a client is invited to retry a transaction
 // only if no part of it can have been written.
 func TestContendedTransaction(t *testing.T) {
-	reply := func(groups ...*group) string {
-		p := plan{stages: [][]*group{groups}}
+	reply := func(units ...*commitUnit) string {
+		p := plan{stages: [][]*commitUnit{units}}
 		return string(replyFor(resp.Null(), p.runError(backend.ErrContended)).Bytes)
 	}
-	require.Regexp(t, "^TRYAGAIN ", reply(&group{writes: true}))
-	require.Regexp(t, "^INCOMPLETE ", reply(&group{writes: true}, &group{writes: true}))
+	require.Regexp(t, "^TRYAGAIN ", reply(&commitUnit{writes: true}))
+	require.Regexp(t, "^INCOMPLETE ", reply(&commitUnit{writes: true}, &commitUnit{writes: true}))
 }
 
 func TestUnsupportedCommandOmitsKeys(t *testing.T) {

@@ -40,7 +40,7 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 	if err != nil {
 		return resp.Null(), err
 	}
-	ctx, cmd := c.Group.Ctx, c.lookup(words[0])
+	ctx, cmd := c.Manager.Ctx, c.lookup(words[0])
 	program := c.program
 	if program == nil {
 		program, err = c.scripts.resolve(ctx, request{cmd, words})
@@ -56,7 +56,7 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 			return err
 		}
 		defer c.scripts.running.Release(1)
-		limits := script.Limits{Time: scriptTimeout, StringBytes: max(c.Group.MaxValueBytes, 1<<20)}
+		limits := script.Limits{Time: scriptTimeout, StringBytes: max(c.Manager.MaxValueBytes, 1<<20)}
 		reply, err = program.Run(ctx, limits, keys, args, func(words [][]byte) (resp.Value, error) {
 			return c.callFromScript(d, !mayWrite(cmd, program), words)
 		})
@@ -132,7 +132,7 @@ func (c call) cmdScript(words [][]byte) (resp.Value, error) {
 	if err != nil {
 		return resp.Null(), err
 	}
-	switch ctx, sub, args := c.Group.Ctx, strings.ToLower(string(words[1])), words[2:]; {
+	switch ctx, sub, args := c.Manager.Ctx, strings.ToLower(string(words[1])), words[2:]; {
 	case sub == "load" && len(args) == 1:
 		sha := digest(args[0])
 		if _, err := c.scripts.compile(sha, args[0]); err != nil {

@@ -40,9 +40,9 @@ func (c call) cmdInfo(words [][]byte) (resp.Value, error) {
 			sections = append(sections, "# "+name+"\n"+fmt.Sprintf(format, args...))
 		}
 	}
-	counters, open, total, rejected := c.Group.TotalCounters()
+	counters, open, total, rejected := c.Manager.TotalCounters()
 	of := func(i clientconn.Counter) int64 { return counters[i].Load() }
-	node, uptime := c.databases.opened(0).Cache.Node().Stats(), int64(time.Since(c.Group.StartTime)/time.Second)
+	node, uptime := c.databases.opened(0).Cache.Node().Stats(), int64(time.Since(c.Manager.StartTime)/time.Second)
 	var expired, evicted int64
 	for index := range numDatabases {
 		if db := c.databases.opened(index); db != nil {
@@ -52,7 +52,7 @@ func (c call) cmdInfo(words [][]byte) (resp.Value, error) {
 	}
 	add("Server", "redis_version:%s\nredis_mode:standalone\nserver_name:peercache\n"+
 		"process_id:%d\nuptime_in_seconds:%d\nuptime_in_days:%d\n", redisVersion, os.Getpid(), uptime, uptime/86400)
-	add("Clients", "connected_clients:%d\nmaxclients:%d\nblocked_clients:0\n", open, c.Group.MaxConns)
+	add("Clients", "connected_clients:%d\nmaxclients:%d\nblocked_clients:0\n", open, c.Manager.MaxConns)
 	add("Memory", "used_memory:%d\nmaxmemory:%d\nmaxmemory_policy:%s\n", node.Bytes, node.MaxBytes, c.evictionPolicy())
 	add("Persistence", "loading:0\n")
 	add("Stats", "total_connections_received:%d\ntotal_commands_processed:%d\n"+
@@ -66,7 +66,7 @@ func (c call) cmdInfo(words [][]byte) (resp.Value, error) {
 	add("Replication", "role:master\nconnected_slaves:0\n")
 	add("Cluster", "cluster_enabled:0\n")
 	if wanted("Keyspace") {
-		add("Keyspace", "%s", c.keyCounts.report(c.Group.Ctx, c.databases))
+		add("Keyspace", "%s", c.keyCounts.report(c.Manager.Ctx, c.databases))
 	}
 	text := strings.ReplaceAll(strings.Join(sections, "\n"), "\n", "\r\n")
 	return resp.Value{Kind: resp.KindVerbatim, Bytes: []byte(text)}, nil
@@ -84,11 +84,11 @@ func (c call) cmdConfig(words [][]byte) (resp.Value, error) {
 	}
 	parameters := map[string]any{
 		"databases":          numDatabases,
-		"maxclients":         c.Group.MaxConns,
+		"maxclients":         c.Manager.MaxConns,
 		"maxmemory":          c.databases.opened(0).Cache.Node().Stats().MaxBytes,
 		"maxmemory-policy":   c.evictionPolicy(),
-		"proto-max-bulk-len": c.Group.MaxValueBytes,
-		"timeout":            int64(c.Group.IdleTimeout / time.Second),
+		"proto-max-bulk-len": c.Manager.MaxValueBytes,
+		"timeout":            int64(c.Manager.IdleTimeout / time.Second),
 	}
 	var pairs []resp.Value
 	for _, name := range slices.Sorted(maps.Keys(parameters)) {

@@ -15,7 +15,7 @@ import (
 // cmdDel handles the DEL and UNLINK commands.
 func (c call) cmdDel(words [][]byte) (resp.Value, error) {
 	c.Counters[clientconn.Deletes].Add(int64(len(words) - 1))
-	deleted, err := c.keys.Remove(c.Group.Ctx, keysOf(words[1:], 1))
+	deleted, err := c.keys.Remove(c.Manager.Ctx, keysOf(words[1:], 1))
 	if err != nil {
 		return resp.Null(), err
 	}
@@ -27,7 +27,7 @@ func (c call) cmdDel(words [][]byte) (resp.Value, error) {
 // is counted twice.
 func (c call) cmdExists(words [][]byte) (resp.Value, error) {
 	names := keysOf(words[1:], 1)
-	items, err := c.keys.GetMany(c.Group.Ctx, names)
+	items, err := c.keys.GetMany(c.Manager.Ctx, names)
 	if err != nil {
 		return resp.Null(), err
 	}
@@ -110,7 +110,7 @@ func (c call) cmdExpire(words [][]byte) (resp.Value, error) {
 // the key was changed, and 0 otherwise.
 func (c call) expire(key []byte, f func(entry *backend.Entry) backend.Mutation) (resp.Value, error) {
 	done := false
-	_, _, err := c.keys.Update(c.Group.Ctx, string(key), func(entry *backend.Entry) (v backend.Mutation) {
+	_, _, err := c.keys.Update(c.Manager.Ctx, string(key), func(entry *backend.Entry) (v backend.Mutation) {
 		if entry.Found {
 			v = f(entry)
 		}
@@ -131,7 +131,7 @@ func (c call) cmdPersist(words [][]byte) (resp.Value, error) {
 
 // cmdTTL handles the TTL, PTTL, EXPIRETIME and PEXPIRETIME commands.
 func (c call) cmdTTL(words [][]byte) (resp.Value, error) {
-	entry, err := c.keys.Lookup(c.Group.Ctx, string(words[1]))
+	entry, err := c.keys.Lookup(c.Manager.Ctx, string(words[1]))
 	switch {
 	case !entry.Found:
 		return resp.Int(-2), err
@@ -149,7 +149,7 @@ func (c call) cmdTTL(words [][]byte) (resp.Value, error) {
 }
 
 func (c call) cmdType(words [][]byte) (resp.Value, error) {
-	entry, err := c.keys.Lookup(c.Group.Ctx, string(words[1]))
+	entry, err := c.keys.Lookup(c.Manager.Ctx, string(words[1]))
 	switch {
 	case err != nil:
 		return resp.Null(), err
@@ -168,7 +168,7 @@ func (c call) cmdKeys(words [][]byte) (resp.Value, error) {
 	pattern := string(words[1])
 	var found []string
 	for cursor := uint64(0); ; {
-		keys, next, err := c.db.Cache.Scan(c.Group.Ctx, cursor, scanPageSize)
+		keys, next, err := c.db.Cache.Scan(c.Manager.Ctx, cursor, scanPageSize)
 		if err != nil {
 			return resp.Null(), err
 		}
@@ -217,7 +217,7 @@ func (c call) cmdScan(words [][]byte) (resp.Value, error) {
 	// keys.
 	for again := true; again; again = next != 0 && len(keys) < limit {
 		var page []string
-		if page, next, err = c.db.Cache.Scan(c.Group.Ctx, next, limit-len(keys)); err != nil {
+		if page, next, err = c.db.Cache.Scan(c.Manager.Ctx, next, limit-len(keys)); err != nil {
 			return resp.Null(), err
 		}
 		keys = append(keys, page...)
@@ -235,7 +235,7 @@ func (c call) cmdScan(words [][]byte) (resp.Value, error) {
 // found by scanning from a random cursor.
 func (c call) cmdRandomKey([][]byte) (resp.Value, error) {
 	for cursor, again := rand.Uint64(), true; ; {
-		keys, next, err := c.db.Cache.Scan(c.Group.Ctx, cursor, 1)
+		keys, next, err := c.db.Cache.Scan(c.Manager.Ctx, cursor, 1)
 		switch {
 		case err != nil:
 			return resp.Null(), err
@@ -251,7 +251,7 @@ func (c call) cmdRandomKey([][]byte) (resp.Value, error) {
 }
 
 func (c call) cmdDBSize([][]byte) (resp.Value, error) {
-	count, err := c.db.Cache.Len(c.Group.Ctx)
+	count, err := c.db.Cache.Len(c.Manager.Ctx)
 	if err != nil {
 		return resp.Null(), err
 	}
@@ -270,9 +270,9 @@ func (c call) cmdFlush(words [][]byte) (resp.Value, error) {
 	}
 	c.Counters[clientconn.Flushes].Add(1)
 	if isOption(words[0], "FLUSHDB") {
-		return okReply(), c.db.Clear(c.Group.Ctx)
+		return okReply(), c.db.Clear(c.Manager.Ctx)
 	}
-	return okReply(), c.databases.clearAll(c.Group.Ctx)
+	return okReply(), c.databases.clearAll(c.Manager.Ctx)
 }
 
 func (c call) cmdObject(words [][]byte) (resp.Value, error) {
@@ -287,7 +287,7 @@ func (c call) cmdObject(words [][]byte) (resp.Value, error) {
 		return fail(arityError("object|" + strings.ToLower(string(words[1]))))
 	}
 	key := string(words[2])
-	entry, err := c.keys.Lookup(c.Group.Ctx, key)
+	entry, err := c.keys.Lookup(c.Manager.Ctx, key)
 	switch {
 	case err != nil:
 		return resp.Null(), err

@@ -28,15 +28,15 @@ type Handler struct {
 }
 
 // NewHandler returns a handler that serves db as database 0. limitName is the name
-// of the setting that determines group.MaxValueBytes, for error replies.
-func NewHandler(group *clientconn.Group, db *backend.DB, limitName string) *Handler {
+// of the setting that determines manager.MaxValueBytes, for error replies.
+func NewHandler(manager *clientconn.Manager, db *backend.DB, limitName string) *Handler {
 	return &Handler{
 		commands:  newCommands(),
-		databases: newDatabases(db, group.Now),
+		databases: newDatabases(db, manager.Now),
 		scripts:   newScriptStore(db.Cache),
 		errTooLarge: replyError(fmt.Sprintf(
 			"TOOLARGE string exceeds maximum allowed size of %d bytes (%s; peercache serve -max-value)",
-			group.MaxValueBytes, limitName)),
+			manager.MaxValueBytes, limitName)),
 	}
 }
 

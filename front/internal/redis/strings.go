@@ -17,7 +17,7 @@ import (
 
 func (c call) cmdGet(words [][]byte) (resp.Value, error) {
 	c.Counters[clientconn.Gets].Add(1)
-	it, ok, err := c.keys.Get(c.Group.Ctx, string(words[1]))
+	it, ok, err := c.keys.Get(c.Manager.Ctx, string(words[1]))
 	return c.itemReply(&it, ok, err)
 }
 
@@ -128,7 +128,7 @@ func parseSet(name string, words [][]byte) (value []byte, f setFlags, reason str
 // isTooLarge reports whether a value from a request exceeds the size limit. See
 // resp.Conn.ReadRequest for the meaning of nil.
 func (c *conn) isTooLarge(value []byte) bool {
-	return value == nil || len(value) > c.Group.MaxValueBytes
+	return value == nil || len(value) > c.Manager.MaxValueBytes
 }
 
 // cmdSet handles the SET, SETEX, PSETEX, SETNX and GETSET commands.
@@ -155,7 +155,7 @@ func (c call) cmdSet(words [][]byte) (resp.Value, error) {
 // set writes an item if the options permit it. The old entry is valid only if
 // f.get is set.
 func (c call) set(key string, it backend.Item, f setFlags) (old backend.Entry, written bool, err error) {
-	ctx := c.Group.Ctx
+	ctx := c.Manager.Ctx
 	switch {
 	case c.isTooLarge(it.Value):
 		err = c.errTooLarge
@@ -187,7 +187,7 @@ func (c call) set(key string, it backend.Item, f setFlags) (old backend.Entry, w
 
 func (c call) cmdGetDel(words [][]byte) (resp.Value, error) {
 	c.Counters[clientconn.Gets].Add(1)
-	entry, _, err := c.keys.Update(c.Group.Ctx, string(words[1]), func(*backend.Entry) backend.Mutation {
+	entry, _, err := c.keys.Update(c.Manager.Ctx, string(words[1]), func(*backend.Entry) backend.Mutation {
 		return backend.Mutation{Action: backend.Delete}
 	})
 	return c.itemReply(&entry.Item, entry.Found, err)
@@ -198,7 +198,7 @@ func (c call) cmdGetEX(words [][]byte) (resp.Value, error) {
 	if reason := f.parse(words[2:], "getex"); reason != "" {
 		// Redis checks that the key exists before it validates the expiry time.
 		if reason != textSyntax {
-			if _, ok, err := c.keys.Get(c.Group.Ctx, string(words[1])); err == nil && !ok {
+			if _, ok, err := c.keys.Get(c.Manager.Ctx, string(words[1])); err == nil && !ok {
 				return resp.Null(), nil
 			}
 		}
@@ -208,7 +208,7 @@ func (c call) cmdGetEX(words [][]byte) (resp.Value, error) {
 		return c.cmdGet(words)
 	}
 	c.Counters[clientconn.Gets].Add(1)
-	entry, _, err := c.keys.Update(c.Group.Ctx, string(words[1]), func(entry *backend.Entry) backend.Mutation {
+	entry, _, err := c.keys.Update(c.Manager.Ctx, string(words[1]), func(entry *backend.Entry) backend.Mutation {
 		if !entry.Found || (entry.Expires.IsZero() && isOption(f.ttlOption, "PERSIST")) {
 			return backend.Mutation{}
 		}
@@ -229,7 +229,7 @@ func keysOf(words [][]byte, step int) []string {
 func (c call) cmdMGet(words [][]byte) (resp.Value, error) {
 	keys := keysOf(words[1:], 1)
 	c.Counters[clientconn.Gets].Add(int64(len(keys)))
-	items, err := c.keys.GetMany(c.Group.Ctx, keys)
+	items, err := c.keys.GetMany(c.Manager.Ctx, keys)
 	values := make([]resp.Value, len(keys))
 	for i, key := range keys {
 		it, found := items[key]
@@ -259,10 +259,10 @@ func (c call) cmdMSet(words [][]byte) (_ resp.Value, err error) {
 	for key, it := range items {
 		if c.isTooLarge(it.Value) {
 			delete(items, key)
-			err = c.keys.RejectTooLarge(c.Group.Ctx, key, c.errTooLarge)
+			err = c.keys.RejectTooLarge(c.Manager.Ctx, key, c.errTooLarge)
 		}
 	}
-	for _, keyErr := range c.keys.SetMany(c.Group.Ctx, items, 0) {
+	for _, keyErr := range c.keys.SetMany(c.Manager.Ctx, items, 0) {
 		err = keyErr
 	}
 	return okReply(), err
@@ -281,7 +281,7 @@ func (c call) cmdMSetNX(words [][]byte) (resp.Value, error) {
 			return resp.Null(), c.errTooLarge
 		}
 	}
-	added, err := c.keys.Add(c.Group.Ctx, items, backend.Lifetime{})
+	added, err := c.keys.Add(c.Manager.Ctx, items, backend.Lifetime{})
 	return resp.Bool(added), err
 }
 
@@ -292,13 +292,13 @@ func (c call) cmdMSetNX(words [][]byte) (resp.Value, error) {
 func (c call) editValue(key []byte, f func(old []byte) (value []byte, reason string)) error {
 	reason := ""
 	c.Counters[clientconn.Sets].Add(1)
-	_, _, err := c.keys.Update(c.Group.Ctx, string(key), func(entry *backend.Entry) backend.Mutation {
+	_, _, err := c.keys.Update(c.Manager.Ctx, string(key), func(entry *backend.Entry) backend.Mutation {
 		var value []byte
 		value, reason = f(entry.Value)
 		switch {
 		case reason != "" || value == nil:
 			return backend.Mutation{}
-		case len(value) > c.Group.MaxValueBytes:
+		case len(value) > c.Manager.MaxValueBytes:
 			reason = string(c.errTooLarge)
 			return backend.Mutation{}
 		case entry.Found:
@@ -324,7 +324,7 @@ func (c call) cmdAppend(words [][]byte) (resp.Value, error) {
 }
 
 func (c call) cmdStrLen(words [][]byte) (resp.Value, error) {
-	it, _, err := c.keys.Get(c.Group.Ctx, string(words[1]))
+	it, _, err := c.keys.Get(c.Manager.Ctx, string(words[1]))
 	if err != nil {
 		return resp.Null(), err
 	}
@@ -414,7 +414,7 @@ func (c call) cmdGetRange(words [][]byte) (resp.Value, error) {
 	if !ok || !toOK {
 		return fail(textNotInteger)
 	}
-	it, _, err := c.keys.Get(c.Group.Ctx, string(words[1]))
+	it, _, err := c.keys.Get(c.Manager.Ctx, string(words[1]))
 	if err != nil {
 		return resp.Null(), err
 	}
@@ -445,7 +445,7 @@ func (c call) cmdSetRange(words [][]byte) (resp.Value, error) {
 		return fail("ERR offset is out of range")
 	case len(words[3]) > 0 && at > int64(resp.MaxBulkLen-len(words[3])):
 		return fail("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
-	case len(words[3]) > 0 && at > int64(c.Group.MaxValueBytes-len(words[3])):
+	case len(words[3]) > 0 && at > int64(c.Manager.MaxValueBytes-len(words[3])):
 		return resp.Null(), c.errTooLarge
 	}
 	size := 0

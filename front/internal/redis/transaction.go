@@ -19,7 +19,7 @@ import (
 // This file implements MULTI, EXEC, DISCARD and WATCH.
 //
 // The cluster can change only one key atomically. EXEC therefore groups the queued
-// commands by key, and commits each group as one write. A command with several
+// commands by key, and commits each commit unit as one write. A command with several
 // keys, such as MSET, is first split into one command per key.
 //
 // WATCH records the version of a key. EXEC can check that version atomically with
@@ -128,7 +128,7 @@ func (c *conn) currentVersion(k dbKey) (peercache.Version, error) {
 	if err != nil {
 		return peercache.Version{}, err
 	}
-	entry, err := db.Lookup(c.Group.Ctx, k.key)
+	entry, err := db.Lookup(c.Manager.Ctx, k.key)
 	return entry.Version, err
 }
 
@@ -213,7 +213,7 @@ func (c *conn) exec() ([]resp.Value, error) {
 			return nil, err
 		}
 	}
-	writes := slices.ContainsFunc(slices.Concat(p.stages...), func(g *group) bool { return g.writes })
+	writes := slices.ContainsFunc(slices.Concat(p.stages...), func(u *commitUnit) bool { return u.writes })
 	if writes && len(c.tx.watches) > 0 && !p.writesOnlyWatchedKey() {
 		return nil, c.refuseWatched()
 	}
@@ -243,17 +243,17 @@ func (c *conn) refuseWatched() error {
 // A plan is a list of requests that have been arranged for execution.
 type plan struct {
 	*conn
-	// abortOnChange makes a group fail if its key does not have the watched
-	// version. Otherwise the group runs and sets sawChange.
+	// abortOnChange makes a commit unit fail if its key does not have the watched
+	// version. Otherwise the commit unit runs and sets sawChange.
 	abortOnChange bool
 	sawChange     atomic.Bool
 	replyBytes    atomic.Int64 // memory used by the replies of all steps
 
 	steps [][]*step // the steps of each request
-	// Stages run one after another, and the groups of a stage run concurrently. A
+	// Stages run one after another, and the commit units of a stage run concurrently. A
 	// request that cannot be split by key, such as FLUSHDB, has a stage of its own.
-	stages [][]*group
-	byKey  map[dbKey]*group // groups of the last stage, if it can take more steps
+	stages [][]*commitUnit
+	byKey  map[dbKey]*commitUnit // units of the last stage, if it can take more steps
 }
 
 // A step is a request, or the part of a request that concerns one key.
@@ -263,9 +263,9 @@ type step struct {
 	reply   resp.Value
 }
 
-// A group is a list of steps on one key that run atomically, or a single step that
+// A commitUnit is a list of steps on one key that run atomically, or a single step that
 // is not limited to one key.
-type group struct {
+type commitUnit struct {
 	dbKey
 	hasKey bool
 	writes bool
@@ -279,14 +279,14 @@ type group struct {
 func (p *plan) add(r request) (err error) {
 	keys, steps := r.cmd.keys(r.words), []*step{{request: r}}
 	if r.cmd.isScript() {
-		steps[0].program, err = p.scripts.resolve(p.Group.Ctx, r)
+		steps[0].program, err = p.scripts.resolve(p.Manager.Ctx, r)
 	}
 	switch {
 	case err != nil:
 		err = p.setReply(steps[0], resp.Null(), err)
 	case r.cmd.scope == databaseScope || (r.cmd.name == "msetnx" && !allEqual(keys)):
-		g := &group{dbKey: dbKey{index: p.selected}, writes: r.cmd.has("write"), steps: steps}
-		p.stages, p.byKey = append(p.stages, []*group{g}), nil
+		u := &commitUnit{dbKey: dbKey{index: p.selected}, writes: r.cmd.has("write"), steps: steps}
+		p.stages, p.byKey = append(p.stages, []*commitUnit{u}), nil
 	case len(keys) == 0:
 		reply, runErr := p.conn.run(p.selected, r)
 		err = p.setReply(steps[0], reply, runErr)
@@ -310,7 +310,7 @@ func (p *plan) setReply(s *step, reply resp.Value, err error) error {
 	if reply, err = inlineError(reply, err); err != nil {
 		return err
 	}
-	if p.replyBytes.Add(sizeOf(reply)-sizeOf(s.reply)) > p.Group.BufferBudget()/4 {
+	if p.replyBytes.Add(sizeOf(reply)-sizeOf(s.reply)) > p.Manager.BufferBudget()/4 {
 		return abortError("TOOLARGE the replies of the transaction are too large")
 	}
 	s.reply = reply
@@ -329,30 +329,30 @@ func sizeOf(v resp.Value) int64 {
 	return size
 }
 
-// addStep appends a step to the group of its key.
+// addStep appends a step to the commit unit of its key.
 func (p *plan) addStep(key string, s *step) {
 	if p.byKey == nil {
-		p.stages, p.byKey = append(p.stages, nil), make(map[dbKey]*group)
+		p.stages, p.byKey = append(p.stages, nil), make(map[dbKey]*commitUnit)
 	}
 	k, last := dbKey{p.selected, key}, len(p.stages)-1
-	g := p.byKey[k]
-	if g == nil {
-		g = &group{dbKey: k, hasKey: true}
-		p.byKey[k], p.stages[last] = g, append(p.stages[last], g)
+	u := p.byKey[k]
+	if u == nil {
+		u = &commitUnit{dbKey: k, hasKey: true}
+		p.byKey[k], p.stages[last] = u, append(p.stages[last], u)
 	}
-	g.steps, g.writes = append(g.steps, s), g.writes || mayWrite(s.cmd, s.program)
+	u.steps, u.writes = append(u.steps, s), u.writes || mayWrite(s.cmd, s.program)
 }
 
 // writesOnlyWatchedKey reports whether a single compare-and-swap can check all
 // watches and perform all writes.
 func (p *plan) writesOnlyWatchedKey() bool {
 	return len(p.tx.watches) == 1 && len(p.stages) == 1 &&
-		!slices.ContainsFunc(p.stages[0], func(g *group) bool { return g.writes && !p.isWatched(g) })
+		!slices.ContainsFunc(p.stages[0], func(u *commitUnit) bool { return u.writes && !p.isWatched(u) })
 }
 
-func (p *plan) isWatched(g *group) bool {
-	_, watched := p.tx.watches[g.dbKey]
-	return g.hasKey && watched
+func (p *plan) isWatched(u *commitUnit) bool {
+	_, watched := p.tx.watches[u.dbKey]
+	return u.hasKey && watched
 }
 
 // run executes the plan. If it fails, some keys may have been written.
@@ -360,44 +360,44 @@ func (p *plan) run() error {
 	for _, stage := range p.stages {
 		var tasks errgroup.Group
 		tasks.SetLimit(maxParallelKeys)
-		for _, g := range stage[1:] {
+		for _, u := range stage[1:] {
 			tasks.Go(func() (err error) {
 				defer func() {
 					if r := recover(); r != nil { // a panic must not end the host program
-						err = fmt.Errorf("panic in %s: %v", g.steps[0].cmd.name, r)
+						err = fmt.Errorf("panic in %s: %v", u.steps[0].cmd.name, r)
 					}
 				}()
-				return p.runGroup(g)
+				return p.runUnit(u)
 			})
 		}
-		if err := cmp.Or(p.runGroup(stage[0]), tasks.Wait()); err != nil {
+		if err := cmp.Or(p.runUnit(stage[0]), tasks.Wait()); err != nil {
 			return p.runError(err)
 		}
 	}
 	return nil
 }
 
-// runError returns the error of a plan in which a group has failed with err. Clients
-// repeat a request after TRYAGAIN, so that reply is allowed only if no other group
+// runError returns the error of a plan in which a commit unit has failed with err. Clients
+// repeat a request after TRYAGAIN, so that reply is allowed only if no other commit unit
 // can have written.
 func (p *plan) runError(err error) error {
-	groups := slices.Concat(p.stages...)
-	writes := slices.ContainsFunc(groups, func(g *group) bool { return g.writes })
-	if errors.Is(err, backend.ErrContended) && writes && len(groups) > 1 {
+	units := slices.Concat(p.stages...)
+	writes := slices.ContainsFunc(units, func(u *commitUnit) bool { return u.writes })
+	if errors.Is(err, backend.ErrContended) && writes && len(units) > 1 {
 		return abortError("INCOMPLETE a key is being modified by other clients; " +
 			"the other keys of the transaction may have been written")
 	}
 	return err
 }
 
-// runGroup executes the steps of a group and stores their replies.
-func (p *plan) runGroup(g *group) error {
-	db, err := p.databases.open(g.index)
+// runUnit executes the steps of a commit unit and stores their replies.
+func (p *plan) runUnit(u *commitUnit) error {
+	db, err := p.databases.open(u.index)
 	if err != nil {
 		return err
 	}
 	runSteps := func(keys keyspace) error {
-		for _, s := range g.steps {
+		for _, s := range u.steps {
 			reply, err := s.cmd.run(call{p.conn, db, keys, s.program}, s.words)
 			if err := p.setReply(s, reply, err); err != nil {
 				return err
@@ -405,16 +405,16 @@ func (p *plan) runGroup(g *group) error {
 		}
 		return nil
 	}
-	if len(g.steps) == 1 && !p.isWatched(g) {
+	if len(u.steps) == 1 && !p.isWatched(u) {
 		return runSteps(db)
 	}
-	if db.ReadThrough && g.steps[0].cmd.readsThrough() { // a draft cannot load its key
-		if _, _, err := db.Get(p.Group.Ctx, g.key); err != nil {
+	if db.ReadThrough && u.steps[0].cmd.readsThrough() { // a draft cannot load its key
+		if _, _, err := db.Get(p.Manager.Ctx, u.key); err != nil {
 			return err
 		}
 	}
-	return atomically(p.Group.Ctx, db, g.key, func(d *draft) error {
-		if p.isWatched(g) && d.entry.Version != p.tx.watches[g.dbKey] {
+	return atomically(p.Manager.Ctx, db, u.key, func(d *draft) error {
+		if p.isWatched(u) && d.entry.Version != p.tx.watches[u.dbKey] {
 			if p.abortOnChange {
 				return errWatchFailed
 			}

@@ -24,7 +24,7 @@ const (
 	maxLineLenUnauthenticated = 2 << 10
 	// MaxBulkLen is the maximum length of a bulk string in bytes. As in Redis,
 	// a longer string is a protocol error. A string that is within this limit
-	// but exceeds both Group.MaxValueBytes and maxInlineLen is read and
+	// but exceeds both Manager.MaxValueBytes and maxInlineLen is read and
 	// discarded.
 	MaxBulkLen   = 512 << 20
 	maxInlineLen = 64 << 10
@@ -129,7 +129,7 @@ func (c *Conn) readBulk(at int) (place span, next int, err error) {
 		return span{}, 0, ProtocolError("invalid bulk length")
 	case !c.Authenticated && (size > maxBulkLenUnauthenticated || next+int(size) > maxRequestUnauthenticated):
 		return span{}, 0, ProtocolError("unauthenticated bulk length")
-	case int(size) > max(c.Group.MaxValueBytes, maxInlineLen):
+	case int(size) > max(c.Manager.MaxValueBytes, maxInlineLen):
 		return span{}, next, c.Discard(next, int(size)+2)
 	}
 	place = span{next, next + int(size)}

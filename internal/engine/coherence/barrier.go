@@ -124,7 +124,7 @@ func (l *Leases) Await(ctx context.Context, ns *store.Namespace, pending Pending
 		case <-b.Done():
 			if b.Outcome() == lease.TimedOut {
 				timedOut = true
-				l.journal.RecordLeaseWait(b.To)
+				l.journal.RecordNearLeaseWait(b.To)
 			}
 		default:
 			if !ring.Contains(missing, b.To.Incarnation) {

@@ -44,7 +44,7 @@ func (l *Leases) startRenewal(s *lease.Subscription, ns *store.Namespace) {
 	l.local.Go(func(ctx context.Context) {
 		defer s.EndRenewal()
 		sent := l.local.Clock.Elapsed()
-		body := l.call(ctx, s.Grantor, protocol.OpRenewLease, protocol.EncodeRenewLease(s.Number))
+		body := l.call(ctx, s.Grantor, protocol.OpRenewNearLease, protocol.EncodeRenewNearLease(s.Number))
 		if grant, ok := readGrant(body); ok {
 			l.holder.Renewed(s, sent, grant)
 		} else {
@@ -61,10 +61,10 @@ func (l *Leases) startSummary(ns *store.Namespace, now time.Duration) {
 	}
 	ns.Count.LeaseRenewals.Add(1)
 	l.local.Go(func(ctx context.Context) {
-		body := l.call(ctx, req.To, protocol.OpLeaseSummary, protocol.EncodeRenewLease(req.Version))
-		summary, err := protocol.ReadLeaseSummary(body)
+		body := l.call(ctx, req.To, protocol.OpNearLeaseSummary, protocol.EncodeRenewNearLease(req.Version))
+		summary, err := protocol.ReadNearLeaseSummary(body)
 		if err != nil {
-			summary = protocol.LeaseSummary{}
+			summary = protocol.NearLeaseSummary{}
 		}
 		l.holder.Summarized(req, summary)
 	})
@@ -76,7 +76,7 @@ func (l *Leases) startPolls() {
 	grantors, excluded := l.aggregator.StartPolls(l.local.View.Load(), l.local.Clock.Elapsed())
 	for _, m := range grantors {
 		l.local.Go(func(ctx context.Context) {
-			grant, _ := readGrant(l.call(ctx, m, protocol.OpPollLeases, protocol.EncodePollLeases(excluded)))
+			grant, _ := readGrant(l.call(ctx, m, protocol.OpPollNearLeases, protocol.EncodePollNearLeases(excluded)))
 			l.aggregator.Polled(m.Incarnation, grant)
 		})
 	}
@@ -106,21 +106,21 @@ func readGrant(body []byte) (protocol.Grant, bool) {
 	return protocol.Grant{}, false
 }
 
-// ServeRenew handles OpRenewLease, OpLeaseSummary and OpPollLeases from the member with
-// the given incarnation. It does not block.
+// ServeRenew handles OpRenewNearLease, OpNearLeaseSummary and OpPollNearLeases
+// from the member with the given incarnation. It does not block.
 func (l *Leases) ServeRenew(from uint64, req *mux.Request) mux.Reply {
 	l.local.Pauses.CoarseNow() // Detect a pause, which ends all subscriptions.
-	if req.Op == protocol.OpPollLeases {
-		excluded, err := protocol.ReadPollLeases(req.Body)
+	if req.Op == protocol.OpPollNearLeases {
+		excluded, err := protocol.ReadPollNearLeases(req.Body)
 		if err != nil {
 			return mux.Reply{Code: protocol.ReplyMalformed}
 		}
 		return mux.Reply{Body: l.directory.RenewAll(excluded).Append(req.Scratch)}
 	}
-	switch number, err := protocol.ReadRenewLease(req.Body); {
+	switch number, err := protocol.ReadRenewNearLease(req.Body); {
 	case err != nil:
 		return mux.Reply{Code: protocol.ReplyMalformed}
-	case req.Op == protocol.OpLeaseSummary:
+	case req.Op == protocol.OpNearLeaseSummary:
 		l.startPolls()
 		return mux.Reply{Body: l.aggregator.Summary(from, number, l.local.Clock.Elapsed()).Append(req.Scratch)}
 	default:

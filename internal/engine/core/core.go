@@ -231,15 +231,15 @@ func newCore(n *Node, ns *store.Namespace, opts Options, values ValueType, cache
 func (c *core) newRegistration(cache any) *store.Registration {
 	reg := &store.Registration{Ctx: c.ctx}
 	reg.CacheSettings = store.CacheSettings{
-		Timeout:      c.opts.LoadTimeout,
-		StaleTimeout: c.opts.StaleTimeout,
-		ErrorBackoff: c.opts.ErrorBackoff,
-		ReadReplicas: c.opts.ReadReplicas,
-		Linear:       c.linear,
-		UsesLeases:   !c.linear && !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.Client,
-		Cache:        cache,
-		Options:      &c.opts,
-		Codec:        codec.NameOf(c.values.codecID),
+		Timeout:        c.opts.LoadTimeout,
+		StaleTimeout:   c.opts.StaleTimeout,
+		ErrorBackoff:   c.opts.ErrorBackoff,
+		ReadReplicas:   c.opts.ReadReplicas,
+		Linear:         c.linear,
+		UsesNearLeases: !c.linear && !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.Client,
+		Cache:          cache,
+		Options:        &c.opts,
+		Codec:          codec.NameOf(c.values.codecID),
 	}
 	reg.LoadSlots = task.NewSemaphore(c.opts.MaxLoads)
 	reg.Substitutes = sync.OnceValue(func() *store.Substitutes {

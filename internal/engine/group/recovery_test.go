@@ -205,7 +205,7 @@ func TestFrozenMember(t *testing.T) {
 		require.True(t, g.serveProposal(proposalTo(g, 1)))
 		g.Go(g.runTicker)
 		g.step(protocol.RaftMessage{Generation: 1})
-		granted, _ := g.handleLease(&protocol.LeaseResponse{Generation: 1, Granted: time.Second}, 1, 0)
+		granted, _ := g.handleLease(&protocol.ConsensusLeaseResponse{Generation: 1, Granted: time.Second}, 1, 0)
 		require.False(t, granted)
 		for range 3 {
 			g.withLock(func() { g.observeGroup(newState(1), true) })

@@ -36,7 +36,7 @@ func newIdleGroup(t *testing.T, state *protocol.Group) *Group {
 func TestLeaderWithUnknownAddress(t *testing.T) {
 	g := newIdleGroup(t, newState(5))
 	g.leader, g.term = 99, 3
-	_, leaderKnown := g.handleLease(&protocol.LeaseResponse{Generation: 1, Leader: 99, Term: 3}, 5, 0)
+	_, leaderKnown := g.handleLease(&protocol.ConsensusLeaseResponse{Generation: 1, Leader: 99, Term: 3}, 5, 0)
 	require.False(t, leaderKnown)
 }
 
@@ -45,17 +45,17 @@ func TestLeaderWithUnknownAddress(t *testing.T) {
 func TestResponseFromBeforeElection(t *testing.T) {
 	g := newIdleGroup(t, newState(5, 6))
 	g.leader, g.term = 5, 3
-	lease := &protocol.LeaseResponse{Generation: 1, Leader: 5, Term: 3}
-	g.handleLease(&protocol.LeaseResponse{Generation: 1, Term: 2}, 5, 0)
+	lease := &protocol.ConsensusLeaseResponse{Generation: 1, Leader: 5, Term: 3}
+	g.handleLease(&protocol.ConsensusLeaseResponse{Generation: 1, Term: 2}, 5, 0)
 	g.handleLease(lease, 5, 0)
 	require.EqualValues(t, 5, g.leader)
 
-	g.handleLease(&protocol.LeaseResponse{Generation: 1, Term: 4}, 5, 0)
+	g.handleLease(&protocol.ConsensusLeaseResponse{Generation: 1, Term: 4}, 5, 0)
 	g.handleLease(lease, 6, 0)
 	require.Zero(t, g.leader, "a stale response must not restore a leader that stepped down")
 
 	g.leader = g.Incarnation
-	g.handleLease(&protocol.LeaseResponse{Generation: 1, Term: 4}, g.Incarnation, 0)
+	g.handleLease(&protocol.ConsensusLeaseResponse{Generation: 1, Term: 4}, g.Incarnation, 0)
 	require.Equal(t, g.Incarnation, g.leader, "a member's own response must not depose it")
 }
 

@@ -55,7 +55,7 @@ func (g *Group) Obstacle() error {
 	case g.hasQuorum() && len(g.latest.Members) < g.latest.MinMembers:
 		return tooFewError{len(g.latest.Members), g.latest.MinMembers}
 	case g.hasQuorum() && g.failingSince.Load() == 0:
-		return fmt.Errorf("%s is waiting for a lease from the group's leader (see Node.ConsensusStats)", g.Self())
+		return fmt.Errorf("%s is waiting for a consensus lease from the leader (see Node.ConsensusStats)", g.Self())
 	case !g.hasQuorum() && g.obstacle != nil:
 		return g.obstacle
 	case g.latest == nil:

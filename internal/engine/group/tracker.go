@@ -14,7 +14,7 @@ import (
 // This file computes the leader's proposals for the group's members and settings.
 // It does no I/O.
 //
-// A member renews a lease with the leader. Leases tell the leader who is present,
+// A member renews a consensus lease with the leader. Leases tell the leader who is present,
 // and tell each member whether the group is working. The consistency of reads and
 // writes does not depend on them.
 
@@ -55,7 +55,7 @@ func NewTracker(now time.Duration) *Tracker {
 }
 
 // RecordRenewal records the state that a member reported in a lease request.
-func (l *Tracker) RecordRenewal(q *protocol.LeaseRequest, now time.Duration) {
+func (l *Tracker) RecordRenewal(q *protocol.ConsensusLeaseRequest, now time.Duration) {
 	r := l.records[q.Member.Incarnation]
 	if r == nil {
 		r = &memberRecord{firstRenewal: now}

@@ -52,7 +52,7 @@ func newScript(ids ...uint64) *script {
 // request records a lease request from a member, and returns the duration of the
 // lease that it is granted.
 func (s *script) request(id uint64, state ring.State) time.Duration {
-	s.RecordRenewal(&protocol.LeaseRequest{
+	s.RecordRenewal(&protocol.ConsensusLeaseRequest{
 		Settings: cmp.Or(s.settings[id], defaults), Member: nodeMeta(id, state),
 	}, s.now)
 	return s.Grant(s.group, id, s.now)
@@ -95,7 +95,7 @@ func TestSilentMemberIsRemovedUntilItReturns(t *testing.T) {
 func TestSmallestCapacityApplies(t *testing.T) {
 	s := newScript(1, 2)
 	report := func(id uint64, capacity int64) int64 {
-		q := protocol.LeaseRequest{Settings: defaults, Capacity: capacity, Member: nodeMeta(id, ring.Active)}
+		q := protocol.ConsensusLeaseRequest{Settings: defaults, Capacity: capacity, Member: nodeMeta(id, ring.Active)}
 		s.RecordRenewal(&q, 0)
 		s.advance(0)
 		return s.group.Capacity
@@ -138,7 +138,7 @@ func TestLeavingMemberStaysWhileItVotes(t *testing.T) {
 func TestNoRemovalWhileAllMembersLeave(t *testing.T) {
 	s := newScript(1, 2, 3)
 	for _, id := range s.members() {
-		s.RecordRenewal(&protocol.LeaseRequest{Member: nodeMeta(id, ring.Leaving)}, s.now)
+		s.RecordRenewal(&protocol.ConsensusLeaseRequest{Member: nodeMeta(id, ring.Leaving)}, s.now)
 	}
 	s.advance(0)
 	s.advance(0)

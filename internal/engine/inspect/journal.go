@@ -129,21 +129,22 @@ func (s *Inspector) RecordPause(d time.Duration) {
 	})
 }
 
-// RecordSlowHolder records that this node has shortened the leases of a slow holder.
+// RecordSlowHolder records that this node has shortened the near-copy leases of a
+// slow holder.
 func (s *Inspector) RecordSlowHolder(holder ring.Member) {
 	s.journal.addUnlessRecent(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Slow, Member: idOf(holder.Incarnation),
-		Text: fmt.Sprintf("%s confirmed invalidations slowly, so its leases were shortened", holder),
+		Text: fmt.Sprintf("%s confirmed invalidations slowly, so its near-copy leases were shortened", holder),
 	})
 }
 
-// RecordLeaseWait records that a write waited for the lease of an unresponsive
+// RecordNearLeaseWait records that a write waited for the near-copy lease of an unresponsive
 // holder to expire. The waits for one holder within mergeWindow are recorded as
 // a single event.
-func (s *Inspector) RecordLeaseWait(holder ring.Member) {
+func (s *Inspector) RecordNearLeaseWait(holder ring.Member) {
 	s.journal.addUnlessRecent(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Delayed, Member: idOf(holder.Incarnation),
-		Text: fmt.Sprintf("%s did not respond, so writes waited for its lease to expire", holder),
+		Text: fmt.Sprintf("%s did not respond, so writes waited for its near-copy lease to expire", holder),
 	})
 }
 
@@ -152,13 +153,13 @@ func (s *Inspector) RecordMismatch(text string) {
 	s.journal.add(report.Event{Time: s.Local.Clock.Now(), Kind: report.Mismatch, Text: text})
 }
 
-// RecordGroupReplaced records that this node has abandoned its Raft group and
+// RecordGroupReplaced records that this node has abandoned its consensus group and
 // joined another group.
 func (s *Inspector) RecordGroupReplaced() {
 	self := s.Local.Self()
 	s.journal.add(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Replaced, Member: idOf(self.Incarnation),
-		Text: fmt.Sprintf("%s joined another Raft group and discarded its linearizable data", self),
+		Text: fmt.Sprintf("%s joined another consensus group and discarded its linearizable data", self),
 	})
 }
 

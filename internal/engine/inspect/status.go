@@ -63,7 +63,7 @@ type Config struct {
 type Linear interface {
 	// Stored returns the usage of each cache that has entries on this member.
 	Stored() map[string]linear.Usage
-	// Report returns the status of the Raft group, or nil if there is none.
+	// Report returns the status of the consensus group, or nil if there is none.
 	Report() *report.Group
 }
 

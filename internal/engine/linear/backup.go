@@ -13,9 +13,9 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 )
 
-// This file reads and restores backups of linearizable caches. Any group member
-// can collect or restore the entries on behalf of another node, so snapshots
-// also work from a client that has no linearizable cache.
+// This file reads and restores backups of linearizable caches. Any member of the
+// consensus group can collect or restore the entries on behalf of another node,
+// so snapshots also work from a client that has no linearizable cache.
 
 // errNoGroup is returned by Restore if no member is configured to store
 // linearizable caches.

@@ -51,7 +51,7 @@ type EngineConfig struct {
 	SettleTime time.Duration
 }
 
-// An Observer is told about changes of the node's group.
+// An Observer is told about changes of the node's consensus group.
 type Observer interface {
 	// OnGroupKnown is called once, when KnowsGroup becomes true. It must not block.
 	OnGroupKnown()

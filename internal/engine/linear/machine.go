@@ -182,7 +182,7 @@ func (m *machine) Apply(g *protocol.Group, index uint64, now time.Duration, comm
 	}
 	m.timestamp = max(m.timestamp+1, c.Timestamp)
 	o := &outcome{op: c.OpID, index: index, at: m.now, retry: c.Retry}
-	v := version.InGroup(g.Founded, group.LogNumber(g.Generation), m.timestamp)
+	v := version.InConsensusGroup(g.Founded, group.LogNumber(g.Generation), m.timestamp)
 	o.counter, o.err = m.write(&c, v, g.Capacity)
 	if o.err == nil {
 		o.version = v

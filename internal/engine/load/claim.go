@@ -12,8 +12,8 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A caller that brings its own loader claims a key before it loads the key. This is
-// the lease of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013).
+// A caller that brings its own loader claims a key before it loads the key. Nishtala
+// et al., "Scaling Memcache at Facebook" (NSDI 2013), call a claim a lease.
 //
 // A claimed flight is a delegated flight, so writes invalidate it and other requests
 // wait for it in the usual way. It differs in that the delegation is the final reply to

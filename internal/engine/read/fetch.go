@@ -76,13 +76,15 @@ type epoch struct {
 
 // A stepKey identifies the keys that can share an operation.
 type stepKey struct {
-	step    route.Step
-	to      uint64 // incarnation of the receiver of a request
-	view    *cluster.View
-	epoch   epoch
-	mode    mode
-	hedge   bool
-	backoff bool
+	step  route.Step
+	to    uint64 // incarnation of the receiver of a request
+	view  *cluster.View
+	epoch epoch
+	mode  mode
+	// auxiliary is set for a stored-only request that runs beside the current step of its
+	// keys: a hedged read of the next owner, or a poll by collectLoaded.
+	auxiliary bool
+	backoff   bool
 	// afterReplica is set for the keys that a replica has not had. They wait for the other
 	// replicas of the batch, so that each primary loads them together.
 	afterReplica bool
@@ -424,7 +426,7 @@ func (f *fetch) advance(i int, e route.Event) { f.execute(i, f.states[i].machine
 func (f *fetch) execute(i int, d route.Decision) {
 	k := &f.states[i]
 	if d.Hedge != nil {
-		f.hedge(i, d.Hedge)
+		f.planAuxiliaryRead(i, d.Hedge)
 	}
 	isPlainMiss := d.Step == route.Resolve && !k.mode.load &&
 		(k.machine.Role() == route.Replica || f.shards.Synced(int(k.shard)))
@@ -450,10 +452,10 @@ func (f *fetch) execute(i int, d route.Decision) {
 	}
 }
 
-// hedge plans a request for the entry that member stores for the key at index i.
-func (f *fetch) hedge(i int, member *ring.Member) {
+// planAuxiliaryRead plans a request for the entry that member stores for the key at index i.
+func (f *fetch) planAuxiliaryRead(i int, member *ring.Member) {
 	k := &f.states[i]
-	f.addToOperation(i, stepKey{step: route.Ask, view: k.view, mode: k.mode, hedge: true}, member)
+	f.addToOperation(i, stepKey{step: route.Ask, view: k.view, mode: k.mode, auxiliary: true}, member)
 }
 
 // addToOperation adds the key at index i to a planned operation, and returns that operation.
@@ -493,7 +495,7 @@ func (f *fetch) flush() {
 		}
 		op := f.planned[i]
 		f.planned = slices.Delete(f.planned, i, i+1)
-		op.indexes = slices.DeleteFunc(op.indexes, func(i int) bool { return !op.hedge && f.states[i].op != op })
+		op.indexes = slices.DeleteFunc(op.indexes, func(i int) bool { return !op.auxiliary && f.states[i].op != op })
 		switch err := f.ended(); {
 		case len(op.indexes) == 0:
 		case err != nil && op.response == nil:
@@ -606,7 +608,7 @@ func (f *fetch) collectLoaded() {
 		}
 		for _, i := range f.waitingFor(op) {
 			if op.isRequest() {
-				f.hedge(i, op.member)
+				f.planAuxiliaryRead(i, op.member)
 			} else if f.shards.OwnsSynced(int(f.states[i].shard)) {
 				if e, ok := f.store.Lookup(f.ns, f.keys[i], false); ok {
 					f.accept(i, localResult(e))

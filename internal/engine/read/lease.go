@@ -8,8 +8,8 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A read requests a lease only from the primary in this node's routing table, and never
-// in a hedge.
+// A read requests a near-copy lease only from the primary in this node's routing
+// table, and never in a stored-only request.
 
 // leaseScope returns the results of the read s that this node wants to keep in its near
 // cache. A replica needs a lease only if the key has no entry, because its store provides
@@ -20,7 +20,7 @@ import (
 // has been read repeatedly. position is the number of earlier remote keys in the same batch.
 func (rd *Reader) leaseScope(s *spec, v *cluster.View, key string, shard, position int) protocol.LeaseScope {
 	reg := s.ns.Registration.Load()
-	if !s.Lease || reg == nil || !reg.UsesLeases {
+	if !s.Lease || reg == nil || !reg.UsesNearLeases {
 		return protocol.NoLease
 	}
 	scope := protocol.LeaseMissing

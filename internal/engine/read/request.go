@@ -41,7 +41,7 @@ type request struct {
 	err   error
 
 	sawProgress bool
-	timer       *task.Timer // for the hedge or for the load; may be nil
+	timer       *task.Timer // for the hedge delay or the load timeout; may be nil
 	loadTimer   loadTimer
 	superseded  bool // whether other members have answered all keys of the fetch
 }
@@ -71,7 +71,7 @@ func (s *spec) newGet(key string, m mode, lease protocol.LeaseScope) protocol.Ge
 
 // isStoredOnly reports whether the request neither loads nor claims, and its misses
 // prove nothing.
-func (op *operation) isStoredOnly() bool { return op.hedge || op.step == route.AskReplica }
+func (op *operation) isStoredOnly() bool { return op.auxiliary || op.step == route.AskReplica }
 
 // encode returns the message for op.
 func (f *fetch) encode(op *operation) mux.Request {
@@ -131,7 +131,7 @@ func (f *fetch) startRequest(op *operation) {
 		f.ns.Count.PeerGets.Add(int64(len(op.indexes)))
 	}
 	wait := f.ownerWait()
-	if !op.hedge {
+	if !op.auxiliary {
 		wait.OnProgress = func(r mux.Reply) { f.post(event{op, progressArrived, r.Code, r.Body}) }
 		wait.OnStall = func() {
 			f.local.Go(func(context.Context) { f.post(event{op: op, kind: memberStalled}) })
@@ -275,7 +275,7 @@ func (f *fetch) handleReply(op *operation) {
 		f.Arena.adoptBuffer(op.reply.Body)
 	}
 	isProgress := func(i int) bool { return f.results[i].Err != errDeferred }
-	if !slices.ContainsFunc(op.indexes, isProgress) && !op.hedge && !op.single {
+	if !slices.ContainsFunc(op.indexes, isProgress) && !op.auxiliary && !op.single {
 		f.splitRequest(op)
 		return
 	}
@@ -293,8 +293,8 @@ func (f *fetch) handleResult(op *operation, i int, r *Result) {
 		r.Lease = f.leases.Accept(op.lease, r.grant)
 		r.stored = f.storeFill(op.view, f.ns, f.keys[i], &r.Entry)
 		f.accept(i, *r)
-	case r.Err == errDeferred && op.hedge && f.isWorthRepeating(op):
-		f.hedge(i, op.member)
+	case r.Err == errDeferred && op.auxiliary && f.isWorthRepeating(op):
+		f.planAuxiliaryRead(i, op.member)
 	case f.states[i].op != op:
 	case op.isStoredOnly():
 		f.advance(i, route.Failed)
@@ -305,8 +305,8 @@ func (f *fetch) handleResult(op *operation, i int, r *Result) {
 	}
 }
 
-// isWorthRepeating reports whether the hedge op has answered its first key, so that
-// another hedge for the keys that did not fit into the reply makes progress.
+// isWorthRepeating reports whether the auxiliary read op has answered its first key, so that
+// another request for the keys that did not fit into the reply makes progress.
 func (f *fetch) isWorthRepeating(op *operation) bool {
 	return op.reply.Code == protocol.ReplyOK && op.reply.Body[0] != protocol.ReplyDeferred
 }

@@ -51,7 +51,8 @@ func (m mode) needsPrimary() bool {
 	return m.intent.IsRefresh() || m.intent == protocol.HaveFallback || m.claim == protocol.WaitOnly
 }
 
-// storedOnly returns the mode of a hedge for a request in mode m.
+// storedOnly returns mode m without loading or claiming, for an auxiliary read or
+// a read from a replica.
 func (m mode) storedOnly() mode { return mode{intent: m.intent} }
 
 // newSpec returns the spec for a call of the application.

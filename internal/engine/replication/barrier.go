@@ -31,7 +31,7 @@ func (wr *Writer) recordOutcome(ns *store.Namespace, w *Write, outcome *Outcome,
 
 // invalidate implements [primary.Invalidate].
 func (x *execution) invalidate() primary.Result {
-	barrier := x.wr.leases.NewBarrier(x.ns)
+	barrier := x.wr.nearLeases.NewBarrier(x.ns)
 	for _, w := range x.writes {
 		w.invalidations = nil
 		if !w.version.IsZero() { // A write without a version had no effect.
@@ -50,7 +50,7 @@ func (x *execution) invalidate() primary.Result {
 // is closed, so Await does not block.
 func (x *execution) finish(ctx context.Context) primary.Result {
 	for _, w := range x.writes {
-		err := x.wr.leases.Await(ctx, x.ns, w.invalidations)
+		err := x.wr.nearLeases.Await(ctx, x.ns, w.invalidations)
 		if w.Err == nil {
 			w.Err = err
 		}
@@ -65,10 +65,10 @@ func (x *execution) finish(ctx context.Context) primary.Result {
 func (wr *Writer) awaitClearInvalidations(ctx context.Context, ns *store.Namespace, shards []int) error {
 	ctx, cancel := withReplyMargin(ctx)
 	defer cancel()
-	barrier := wr.leases.NewBarrier(ns)
+	barrier := wr.nearLeases.NewBarrier(ns)
 	pending := barrier.Clear(shards)
 	barrier.Send()
-	return wr.leases.Await(ctx, ns, pending)
+	return wr.nearLeases.Await(ctx, ns, pending)
 }
 
 // withReplyMargin returns a child of ctx that ends early enough for a reply to
@@ -104,7 +104,7 @@ func (wr *Writer) ConfirmFill(ctx context.Context, ns *store.Namespace, key stri
 // isInvalidating reports whether a replicated item needs an acknowledgement
 // and its key has pending invalidations on this node.
 func (wr *Writer) isInvalidating(it *Item) bool {
-	return (it.OpID != 0 || it.Entry.Order.IsWrite()) && len(wr.leases.PendingFor(it.Namespace, it.Key)) > 0
+	return (it.OpID != 0 || it.Entry.Order.IsWrite()) && len(wr.nearLeases.PendingFor(it.Namespace, it.Key)) > 0
 }
 
 // awaitAsReplica waits for this node's own invalidations before it acknowledges
@@ -115,7 +115,7 @@ func (wr *Writer) isInvalidating(it *Item) bool {
 // crashed and invalidates the copies itself. An error reply would fail the
 // write.
 func (wr *Writer) awaitAsReplica(ctx context.Context, ns *store.Namespace, pending coherence.Pending) error {
-	err := wr.leases.Await(ctx, ns, pending)
+	err := wr.nearLeases.Await(ctx, ns, pending)
 	if err != nil {
 		<-ctx.Done()
 	}

@@ -116,12 +116,12 @@ func (wr *Writer) runRound(ctx context.Context, q protocol.DeleteTags) (highest 
 		ack := wr.forwardRound(ctx, q)
 		return max(highest, ack.timestamp), ack.err
 	}
-	pending := wr.leases.InvalidateTags(q.Deletions.Rows)
+	pending := wr.nearLeases.InvalidateTags(q.Deletions.Rows)
 	ack := wr.forwardRound(ctx, q)
 	if ack.err != nil {
 		return 0, ack.err
 	}
-	return highest, wr.leases.AwaitTagHolders(ctx, pending, ack.exited)
+	return highest, wr.nearLeases.AwaitTagHolders(ctx, pending, ack.exited)
 }
 
 // forwardRound sends a round to the members that are not in q.Covered, and combines their

@@ -10,7 +10,7 @@
 //	non-owner:  Ask each owner, AwaitRelay, AskPending, LoadAlone or AwaitFailover
 //
 // A read has at most one request at a time that may load or claim the key. If that
-// request is slow, the next owner gets a hedge (Dean and Barroso, "The Tail at Scale",
+// request is slow, the next owner gets a hedged read (Dean and Barroso, "The Tail at Scale",
 // 2013). A hedge only reads the owner's store. Its miss or failure proves nothing, and
 // is not an event.
 package route

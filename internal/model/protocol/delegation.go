@@ -63,7 +63,8 @@ type DelegatedResult struct {
 	// cannot use. It is the version of that entry.
 	Replaces version.Version
 	Loaded   Loaded
-	// Lease requests a lease on the entry that the primary makes from a claimed load.
+	// Lease requests a near-copy lease on the entry that the primary makes from a
+	// claimed load.
 	Lease LeaseScope
 }
 
@@ -113,7 +114,7 @@ type DelegateReply struct {
 type ClaimedFill struct {
 	Flight uint64
 	Entry  Entry // has no value
-	Grant  Grant // lease on Entry, if one was requested and granted
+	Grant  Grant // near-copy lease on Entry, if one was requested and granted
 }
 
 // Encode returns the reply to an OpDelegatedResult.

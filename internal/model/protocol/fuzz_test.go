@@ -72,8 +72,8 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(
 			t,
 			b,
-			func(b []byte) (LeaseRequest, error) { return ReadLeaseRequest(b, checkAddr) },
-			func(q LeaseRequest) []byte { return q.Append(nil) },
+			func(b []byte) (ConsensusLeaseRequest, error) { return ReadConsensusLeaseRequest(b, checkAddr) },
+			func(q ConsensusLeaseRequest) []byte { return q.Append(nil) },
 		)
 		checkRoundTrip(t, b, ReadRaftMessage, func(m RaftMessage) []byte { return m.Append(nil) })
 		checkRoundTrip(t, b, ReadRaftSnapshotPage, func(m RaftSnapshotPage) []byte { return m.Append(nil) })
@@ -85,8 +85,8 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadLinearSnapshot, func(q LinearSnapshot) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadGroupQuery, func(q GroupQuery) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b,
-			func(b []byte) (LeaseResponse, error) { return ReadLeaseResponse(b, checkAddr) },
-			func(a LeaseResponse) []byte { return a.Append(nil) })
+			func(b []byte) (ConsensusLeaseResponse, error) { return ReadConsensusLeaseResponse(b, checkAddr) },
+			func(a ConsensusLeaseResponse) []byte { return a.Append(nil) })
 		checkRoundTrip(t, b,
 			func(b []byte) (GroupStatus, error) { return ReadGroupStatus(b, checkAddr) },
 			func(s GroupStatus) []byte { return s.Append(nil) })
@@ -104,9 +104,9 @@ func FuzzBodies(f *testing.F) {
 				}
 				return reply
 			})
-		checkRoundTrip(t, b, ReadRenewLease, EncodeRenewLease)
-		checkRoundTrip(t, b, ReadPollLeases, EncodePollLeases)
-		checkRoundTrip(t, b, ReadLeaseSummary, func(s LeaseSummary) []byte { return s.Append(nil) })
+		checkRoundTrip(t, b, ReadRenewNearLease, EncodeRenewNearLease)
+		checkRoundTrip(t, b, ReadPollNearLeases, EncodePollNearLeases)
+		checkRoundTrip(t, b, ReadNearLeaseSummary, func(s NearLeaseSummary) []byte { return s.Append(nil) })
 		checkRoundTrip(t, b, ReadDeleteTags, func(q DeleteTags) []byte { return q.Encode() })
 		checkRoundTrip(t, b, ReadTimestamp, EncodeTimestamp)
 		checkRoundTrip(t, b, ReadSyncTags, SyncTags.Encode)

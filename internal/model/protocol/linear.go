@@ -251,7 +251,7 @@ func ReadLinearResponse(body []byte) (LinearResponse, error) {
 const LinearSnapshotBytes = 4 << 20
 
 // A LinearSnapshot is the body of an OpLinearSnapshot, which any member of the
-// Raft group can serve. The request either reads entries for a snapshot or
+// consensus group can serve. The request either reads entries for a snapshot or
 // restores entries from a snapshot. The reply to a read is a
 // LinearResponse, and the reply to a restore is a RestoreResponse.
 type LinearSnapshot struct {

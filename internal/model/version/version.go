@@ -19,18 +19,18 @@ import (
 // A version consists of a hybrid logical clock timestamp (Kulkarni et al.,
 // "Logical Physical Clocks", 2014) and the incarnation of the member that
 // issued it. The versions of linearizable caches have a different layout; see
-// [InGroup].
+// [InConsensusGroup].
 type Version struct {
 	Time        uint64 // 48 bits of Unix milliseconds, then a 16-bit counter
 	Incarnation uint64
 }
 
-// linearBit is set in the Time field of the versions that InGroup returns. No
+// linearBit is set in the Time field of the versions that InConsensusGroup returns. No
 // timestamp before the year 6429 has this bit.
 const linearBit = 1 << 63
 
-// InGroup returns a version for a linearizable cache. Such versions are ordered
-// by group, then by recovery, and only then by timestamp. They therefore increase
+// InConsensusGroup returns a version for a linearizable cache. Such versions are ordered
+// by consensus group, then by recovery, and only then by timestamp. They therefore increase
 // even if a reset loses the latest timestamps. From the most significant bit, the
 // version consists of:
 //
@@ -40,7 +40,7 @@ const linearBit = 1 << 63
 //   - the 64-bit timestamp, in place of the incarnation
 //
 // No incarnation is needed, because the timestamps in one log always increase.
-func InGroup(founded uint32, log, timestamp uint64) Version {
+func InConsensusGroup(founded uint32, log, timestamp uint64) Version {
 	const logBits = 31
 	return Version{linearBit | uint64(founded)<<logBits | log&(1<<logBits-1), timestamp}
 }
@@ -53,7 +53,7 @@ func (v Version) Before(n int) Version {
 	return Version{v.Time - borrow, low}
 }
 
-// IsLinear reports whether v was created by InGroup.
+// IsLinear reports whether v was created by InConsensusGroup.
 func (v Version) IsLinear() bool { return v.Time&linearBit != 0 }
 
 // Timestamp returns the hybrid logical clock timestamp of v, in either layout.

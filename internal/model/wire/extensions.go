@@ -6,7 +6,7 @@ import (
 )
 
 // Extensions is a list of optional, encoded fields of a frame or a record (an
-// entry, a write or the group state). A build keeps the fields that it does not
+// entry, a write or the consensus group's state). A build keeps the fields that it does not
 // know and passes them on unchanged, so a newer build can add fields. The zero
 // value is the empty list.
 //

@@ -15,7 +15,7 @@ import (
 
 // An overloaded process answers late but is never silent, so the failure detector keeps
 // it, and it delays every call that involves its shards. Such a member steps aside: it
-// owns no shards, and holds only short leases. This file connects the rules in
+// owns no shards, and holds only short near-copy leases. This file connects the rules in
 // overloadpolicy.go to gossip. See "Overloaded members" in docs/PROTOCOL.md.
 
 const (
@@ -205,7 +205,7 @@ func (ms *Membership) isSending(name string, encodedMeta []byte) bool {
 
 // gossipMeta returns the metadata to publish. It shows that this member has stepped
 // aside only once its own view does, because the other members then assume that it has
-// only short leases.
+// only short near-copy leases.
 func (ms *Membership) gossipMeta() []byte {
 	meta := ms.selfMeta()
 	if adopted, ok := ms.local.View.Load().Find(ms.local.Incarnation); ok && meta.Aside && !adopted.Aside {

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// A Budget limits the total memory that a group of connections holds on behalf
+// A Budget limits the total memory that a set of connections holds on behalf
 // of their peers. When the budget is exhausted, it closes the connection whose
 // peer has been stalled the longest, provided that the stall has lasted
 // slowPeerTimeout. A stalled peer therefore keeps its memory only until another

@@ -37,18 +37,18 @@ type Purpose uint8
 // Connection purposes. The values are part of the wire protocol and must not
 // change.
 const (
-	PurposeCalls  Purpose = 1 // requests, replies and gossip packets
-	PurposeGossip Purpose = 2 // gossip packets while the calls connection is congested
-	PurposeStream Purpose = 3 // unframed bytes for gossip state exchange
-	PurposeBulk   Purpose = 4 // shard transfers and large values
-	PurposeProbe  Purpose = 5 // identifies the node at an address, possibly this one
-	PurposeGroup  Purpose = 6 // leases and the Raft log of linearizable caches
-	purposeEnd    Purpose = 7
+	PurposeCalls     Purpose = 1 // requests, replies and gossip packets
+	PurposeGossip    Purpose = 2 // gossip packets while the calls connection is congested
+	PurposeStream    Purpose = 3 // unframed bytes for gossip state exchange
+	PurposeBulk      Purpose = 4 // shard transfers and large values
+	PurposeProbe     Purpose = 5 // identifies the node at an address, possibly this one
+	PurposeConsensus Purpose = 6 // consensus leases and the Raft log of linearizable caches
+	purposeEnd       Purpose = 7
 )
 
 // String returns a human-readable name for p.
 func (p Purpose) String() string {
-	names := [...]string{"", "calls", "gossip", "stream", "bulk", "probe", "group"}
+	names := [...]string{"", "calls", "gossip", "stream", "bulk", "probe", "consensus"}
 	if p > 0 && p < purposeEnd {
 		return names[p]
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestTry checks that Try returns a Pending when the hedge delay expires or a
+// TestTry checks that Try returns a Pending when the soft timeout expires or a
 // progress reply arrives, and that Wait then returns the reply.
 func TestTry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -32,16 +32,16 @@ func TestTry(t *testing.T) {
 		require.True(t, pending.IsZero())
 		require.Equal(t, uint8(1), reply.Code)
 
-		// Concurrent calls with different hedge delays share one timer.
+		// Concurrent calls with different soft timeouts share one timer.
 		var wg sync.WaitGroup
 		for i := range 20 {
 			wg.Go(func() {
-				hedgeDelay := time.Duration(1+(i*7)%20) * 20 * time.Millisecond
+				softTimeout := time.Duration(1+(i*7)%20) * 20 * time.Millisecond
 				start := time.Now()
-				_, pending, err := c.Try(t.Context(), Request{Op: 2}, hedgeDelay)
+				_, pending, err := c.Try(t.Context(), Request{Op: 2}, softTimeout)
 				require.NoError(t, err)
 				require.False(t, pending.IsZero())
-				require.Equal(t, hedgeDelay, time.Since(start))
+				require.Equal(t, softTimeout, time.Since(start))
 				reply, err := pending.Wait(t.Context(), nil)
 				require.NoError(t, err)
 				require.Equal(t, uint8(2), reply.Code)

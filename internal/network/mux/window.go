@@ -21,7 +21,7 @@ const (
 )
 
 // A sendWindow limits the unacknowledged bytes of chunked bodies. TCP alone fills the
-// queue of a slow link, and the lease renewals and pings of all other connections
+// queue of a slow link, and the consensus lease renewals and pings of all other connections
 // then wait for seconds. As in LEDBAT (RFC 6817), the window shrinks when
 // acknowledgements take longer than on the idle link. On a fast link, it stops being
 // a limit after a few round trips. Times are relative to Conn.start.

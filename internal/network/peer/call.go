@@ -239,9 +239,9 @@ func (p *Pool) callDirect(
 	return reply, err
 }
 
-// isGroupOp reports whether op is a lease or Raft log operation.
-func isGroupOp(op uint8) bool {
-	return op == protocol.OpLease || op == protocol.OpRaft
+// isConsensusOp reports whether op is a consensus lease or Raft log operation.
+func isConsensusOp(op uint8) bool {
+	return op == protocol.OpConsensusLease || op == protocol.OpRaft
 }
 
 // connectorFor returns the connector that should carry req.
@@ -249,10 +249,10 @@ func (r *Peer) connectorFor(req *mux.Request) *connector {
 	switch op := req.Op; {
 	case hasBulkResponse(op) || IsBulk(len(req.Body)+len(req.Tail)):
 		return &r.Bulk
-	case isGroupOp(op) && r.group.connectAsync():
-		// Use the dedicated connection for lease and Raft messages only once it
+	case isConsensusOp(op) && r.consensus.connectAsync():
+		// Use the dedicated connection for consensus lease and Raft messages only once it
 		// is established, so that an election never waits for the dial.
-		return &r.group
+		return &r.consensus
 	default:
 		return &r.Calls
 	}
@@ -281,8 +281,8 @@ func (p *Pool) send(
 		if err == nil {
 			return p.accept(ctx, r, link, req, reply, onProgress)
 		}
-		if link == &r.group && GaveUp(context.Cause(ctx)) && conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
-			// The connection for lease and Raft messages may be half-open, so
+		if link == &r.consensus && GaveUp(context.Cause(ctx)) && conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
+			// The connection for consensus lease and Raft messages may be half-open, so
 			// close it now. Link checks do not cover this connection, and a
 			// lease would expire before the keepalive detected the failure.
 			conn.Abort(mux.ErrSilent)

@@ -40,13 +40,13 @@ func (p *Pool) callVia(
 	link := &relay.Bulk
 	if f.Op == protocol.OpPing || f.Op == protocol.OpPacket {
 		link = &relay.Calls
-	} else if isGroupOp(f.Op) && relay.group.connectAsync() {
-		link = &relay.group
+	} else if isConsensusOp(f.Op) && relay.consensus.connectAsync() {
+		link = &relay.consensus
 	} else if !hasBulkResponse(f.Op) && !IsBulk(len(body)) && !relay.Bulk.connectAsync() {
 		link = &relay.Calls // A small request does not wait for the dial.
 	}
 	wait.OnStall, wait.Silence, wait.Limit = nil, cmp.Or(f.Silence, f.Limit), 0
-	if link == &relay.group {
+	if link == &relay.consensus {
 		wait.Limit = 2 * f.Limit // Pings do not show whether this connection works.
 	}
 	ctx, w := p.watch(ctx, relay, link, wait)
@@ -194,8 +194,8 @@ func (p *Pool) forwardDirect(
 	link := r.connectorFor(&req)
 	if f.Op == protocol.OpPing {
 		p.CheckLink(m)
-	} else if isGroupOp(f.Op) && !IsBulk(len(body)) && r.group.connectAsync() {
-		link = &r.group
+	} else if isConsensusOp(f.Op) && !IsBulk(len(body)) && r.consensus.connectAsync() {
+		link = &r.consensus
 	}
 	ctx, w := p.watch(ctx, r, link, wait)
 	defer func() { err = w.finish(err) }()

@@ -143,7 +143,8 @@ func (in *Inbound) evictIfFull() error {
 
 // evictableLocked returns candidates for eviction, oldest first. It considers
 // the authenticated non-member connections for which pick returns true, groups
-// them by source address, and returns the largest group. in.mu must be held.
+// them by source address, and returns the connections of the address that has the
+// most. in.mu must be held.
 func (in *Inbound) evictableLocked(pick func(*inboundConn) bool) []*inboundConn {
 	v := in.View.Load()
 	byAddress := make(map[string][]*inboundConn)

@@ -255,10 +255,10 @@ func (p *Pool) diagnoseRefusal(ctx context.Context, m ring.Member, r *Peer) int 
 // diagnosisScope returns the scope of the next refusal diagnosis for r. A few
 // random members cannot show that a process has exited:
 //
-//  1. A firewall resets all connections between two groups of members, and only
-//     one member still reaches both groups.
+//  1. A firewall resets all connections between two sets of members, and only
+//     one member still reaches both sets.
 //  2. A primary's search misses that member. The primary concludes that a replica
-//     in the other group has exited, and acknowledges a write without it.
+//     in the other set has exited, and acknowledges a write without it.
 //  3. The replica serves the previous value.
 //
 // The first diagnosis after the last contact with r therefore contacts all
@@ -309,7 +309,7 @@ func (r *Peer) switchToRelay(silence time.Duration) {
 	r.route.verdictAt = time.Time{}
 	r.route.mu.Unlock()
 	r.Calls.drop()
-	r.group.drop()
+	r.consensus.drop()
 	if conn := r.Bulk.Live.Load(); conn == nil || conn.SinceLastRead() >= silence {
 		r.Bulk.drop()
 	}

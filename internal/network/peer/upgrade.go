@@ -47,7 +47,7 @@ type Config struct {
 	// Dial opens network connections. If it is nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Paced keeps large values from delaying other traffic on a slow link, at the cost of
-	// extra round trips; see mux.Options. The leases of a consensus group need it.
+	// extra round trips; see mux.Options. Consensus leases need it.
 	Paced bool
 }
 

@@ -368,7 +368,7 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 	binary.BigEndian.PutUint64(both[8:], v.Target.Digest())
 	v.Digest = xxhash.Sum64(both[:])
 	for _, m := range members {
-		if m.Aside { // The member is in neither table, but holds leases.
+		if m.Aside { // The member is in neither table, but holds near-copy leases.
 			v.Digest ^= ring.Mix(^m.Incarnation)
 		}
 		if m.Rejoins > 0 {

@@ -116,10 +116,10 @@ func (a *Aggregator) Polled(grantor uint64, g protocol.Grant) {
 
 // Summary returns the leases for a holder that has the given version of the summary.
 // now must be a time after the holder's request arrived.
-func (a *Aggregator) Summary(holder, version uint64, now time.Duration) protocol.LeaseSummary {
+func (a *Aggregator) Summary(holder, version uint64, now time.Duration) protocol.NearLeaseSummary {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s := protocol.LeaseSummary{Duration: Duration, Complete: version < a.base}
+	s := protocol.NearLeaseSummary{Duration: Duration, Complete: version < a.base}
 	for id, p := range a.members {
 		var epoch uint64
 		if remaining := p.until - now; remaining >= minSummaryLease {

@@ -32,7 +32,7 @@ func newAggregation(t *testing.T) *aggregation {
 }
 
 // renew polls the grantors, and requests a summary after summaryInterval.
-func (a *aggregation) renew() protocol.LeaseSummary {
+func (a *aggregation) renew() protocol.NearLeaseSummary {
 	grantors, _ := a.aggregator.StartPolls(a.view, a.now)
 	a.now += summaryInterval
 	for _, m := range grantors {

@@ -244,7 +244,7 @@ func (n *scriptNode) runHolder(command string, args []string) string {
 		n.holder.Renewed(n.copies[args[0]], n.now-n.duration(args[1]), n.grant(args[2:]))
 		n.copies[args[0]].EndRenewal()
 	case "summary":
-		n.holder.Summarized(SummaryRequest{sent: n.now}, protocol.LeaseSummary{Duration: Duration})
+		n.holder.Summarized(SummaryRequest{sent: n.now}, protocol.NearLeaseSummary{Duration: Duration})
 	case "stop":
 		n.holder.Stop()
 	default:

@@ -2,7 +2,7 @@ package near
 
 import "math/rand/v2"
 
-// A lease saves one request for each hit, and costs one invalidation when the
+// A near-copy lease saves one request for each hit, and costs one invalidation when the
 // key is written. It does not pay for a key that is written about as often as
 // this process reads it. The cache detects such keys with waste scores, each of
 // which is shared by the keys of one generation counter:

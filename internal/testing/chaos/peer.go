@@ -32,7 +32,7 @@ const linearEnv = "PEERCACHE_CHAOS_LINEARIZABLE"
 // run.
 const soakEnv = "PEERCACHE_CHAOS_SOAK"
 
-// These are a peer's possible roles in the Raft group. Zero means non-voter.
+// These are a peer's possible roles in the consensus group. Zero means non-voter.
 const (
 	roleVoter = 1 + iota
 	roleLeader
@@ -175,7 +175,7 @@ func (p *peer) publish(ctx context.Context) {
 	}
 }
 
-// role returns this peer's role in the Raft group.
+// role returns this peer's role in the consensus group.
 func (p *peer) role() uint64 {
 	g, self := p.node.ConsensusStats(), p.node.Self()
 	switch {

@@ -75,7 +75,7 @@ func Agreed(nodes ...*peercache.Node) bool {
 	cancel()
 	for _, n := range nodes {
 		if len(n.Members()) != len(nodes) || n.WaitReady(linear.AsObserver(ended)) != nil ||
-			len(InternalsOf(n).Leases.Unconfirmed()) > 0 {
+			len(InternalsOf(n).NearLeases.Unconfirmed()) > 0 {
 			return false
 		}
 	}

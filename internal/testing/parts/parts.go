@@ -19,23 +19,23 @@ import (
 
 // Parts holds the internal components of a node.
 type Parts struct {
-	Local  *local.Member
-	Memory *store.Memory
-	Store  *store.Store
-	Peers  *peer.Pool
-	Shards *repair.Shards
-	Leases *coherence.Leases
-	Loader *load.Loader
-	Reader *read.Reader
-	Writer *replication.Writer
+	Local      *local.Member
+	Memory     *store.Memory
+	Store      *store.Store
+	Peers      *peer.Pool
+	Shards     *repair.Shards
+	NearLeases *coherence.Leases
+	Loader     *load.Loader
+	Reader     *read.Reader
+	Writer     *replication.Writer
 }
 
 // Of returns the components of a *peercache.Node. Each field of Parts is copied from
-// the field of the node that has the same name in lower case.
+// the field of the node that has the same name with a lower-case initial.
 func Of(node any) (p Parts) {
 	from := reflect.ValueOf(node).Elem().FieldByName("impl").Elem().Elem()
 	for field, value := range reflect.ValueOf(&p).Elem().Fields() {
-		component := from.FieldByName(strings.ToLower(field.Name))
+		component := from.FieldByName(strings.ToLower(field.Name[:1]) + field.Name[1:])
 		value.Set(reflect.NewAt(component.Type().Elem(), component.UnsafePointer()))
 	}
 	return p

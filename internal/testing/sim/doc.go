@@ -63,7 +63,7 @@
 //
 // Reads from near copies must satisfy the same properties as all other reads.
 // Each run counts them in [Result.LeasedHits], so that the tests can detect a
-// plan that no longer exercises leases.
+// plan that no longer exercises near-copy leases.
 //
 // The plan "lease-aside" does the same for the short leases of a member that has
 // stepped aside, and each of its runs must have [Result.AsideHits].
@@ -106,7 +106,7 @@
 // calls for a key must be consistent with a register whose value may expire. No
 // read may return a value that an acknowledged write has replaced.
 //
-// All running nodes that hold a lease must belong to the same consensus group,
+// All running nodes that hold a consensus lease must belong to the same consensus group,
 // unless MinMembers new processes founded a group without having reached the
 // existing group. A value may be lost only if processes died, the plan permits
 // a loss, and the nodes either counted the loss in GroupsLost or founded a new

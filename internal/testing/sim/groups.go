@@ -319,7 +319,7 @@ func (w *World) groupStep(s Step) {
 		if err := m.node.WaitReady(ctx); err != nil {
 			w.violate("not ready", "n%d: %v\n%s", m.number, err, w.describe())
 		}
-	case AwaitLeases:
+	case AwaitConsensusLeases:
 		w.background.Wait()
 		lacksLease := func(n *peercache.Node) bool { return n.ConsensusStats().LeaseLeft == 0 }
 		for start := time.Now(); slices.ContainsFunc(w.activeNodes(), lacksLease); time.Sleep(watchInterval) {

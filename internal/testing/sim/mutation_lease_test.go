@@ -194,7 +194,7 @@ var leaseMutations = []mutation{
 		name: "lease: a replica waits during a Clear",
 		test: coherenceTest("TestReplicaWaitsDuringClear"),
 		edits: []edit{
-			{"internal/engine/replication/clear.go", "wr.leases.PendingInCache(ns))", "nil)"},
+			{"internal/engine/replication/clear.go", "wr.nearLeases.PendingInCache(ns))", "nil)"},
 		},
 	},
 	{
@@ -395,21 +395,21 @@ var leaseMutations = []mutation{
 		name: "lease: a pause ends all subscriptions",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"heartbeat.go", "MarkStale()\n\tn.leases.Reset()\n", "MarkStale()\n"},
+			{"heartbeat.go", "MarkStale()\n\tn.nearLeases.Reset()\n", "MarkStale()\n"},
 		},
 	},
 	{
 		name: "lease: being declared dead ends all subscriptions",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"heartbeat.go", "DeclaredDead()\n\tn.leases.Reset()\n", "DeclaredDead()\n"},
+			{"heartbeat.go", "DeclaredDead()\n\tn.nearLeases.Reset()\n", "DeclaredDead()\n"},
 		},
 	},
 	{
 		name: "lease: a member stops holding before it leaves",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"node.go", "\tn.leases.StopHolding()\n\tn.membership", "\tn.membership"},
+			{"node.go", "\tn.nearLeases.StopHolding()\n\tn.membership", "\tn.membership"},
 			{"internal/state/lease/holder.go", "c.ends(grantor, h.agreement.self)", "c.ends(grantor, grantor)"},
 		},
 	},
@@ -417,7 +417,7 @@ var leaseMutations = []mutation{
 		name: "lease: a member stops holding before it closes",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"node.go", "\tn.leases.StopHolding()\n\tn.local", "\tn.local"},
+			{"node.go", "\tn.nearLeases.StopHolding()\n\tn.local", "\tn.local"},
 		},
 	},
 	{

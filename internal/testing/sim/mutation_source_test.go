@@ -83,7 +83,8 @@ var sourceMutations = []mutation{
 		"internal/model/protocol/metadata.go", "} else if end != 0", "}\n\tif end != 0"),
 	sourceRule("lag: a not-found result may have any tag", "TestSourceLagLimitsAbsenceAndFallback",
 		"internal/engine/load/fill.go", "tags = protocol.TagsOf(protocol.AnyTag(f.ns.Keyspace))", ""),
-	sourceRule("jitter: WithTTL is exact", "TestTTLJitter", "internal/engine/core/write.go", "if !o.HasTTL {", "if true {"),
+	sourceRule("jitter: WithTTL is exact", "TestTTLJitter",
+		"internal/engine/core/write.go", "if !o.HasTTL {", "if true {"),
 
 	sourceRule("wall expiry: KeepTTL keeps it", "TestExactExpiryIsKeptWithTheTTL",
 		"internal/engine/replication/unconditional.go", "w.Extensions, old.Extensions())", `w.Extensions, "")`),

@@ -1123,9 +1123,9 @@ var mainMutations = []mutation{
 	}},
 	{
 		name: "linear: lease requests do not queue behind values",
-		test: []string{"./test", "TestLeasesSurviveSaturatedLinks"},
+		test: []string{"./test", "TestConsensusLeasesSurviveSaturatedLinks"},
 		edits: []edit{
-			{"internal/network/peer/call.go", "return &r.group", "return &r.Calls"},
+			{"internal/network/peer/call.go", "return &r.consensus", "return &r.Calls"},
 		},
 	},
 	{

@@ -30,7 +30,7 @@ var trafficMutations = []mutation{
 		test: []string{"./test/components", "TestRestoreEndsAbsence"},
 		edits: []edit{{
 			"peers.go",
-			"n.leases.Flush(ctx)", "ctx.Err()",
+			"n.nearLeases.Flush(ctx)", "ctx.Err()",
 		}},
 	},
 	{

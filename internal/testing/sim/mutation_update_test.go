@@ -10,28 +10,28 @@ var updateMutations = []mutation{
 		name: "near update: only small values are sent",
 		test: coherenceTest("TestUpdateCarriesOnly"),
 		edits: []edit{
-			{"internal/model/protocol/lease.go", " && len(e.Value) <= MaxUpdateBytes", ""},
+			{"internal/model/protocol/nearlease.go", " && len(e.Value) <= MaxUpdateBytes", ""},
 		},
 	},
 	{
 		name: "near update: values with metadata are not sent",
 		test: coherenceTest("TestUpdateCarriesOnly"),
 		edits: []edit{
-			{"internal/model/protocol/lease.go", " && e.Meta == nil", ""},
+			{"internal/model/protocol/nearlease.go", " && e.Meta == nil", ""},
 		},
 	},
 	{
 		name: "near update: values with an idle TTL are not sent",
 		test: coherenceTest("TestUpdateCarriesOnly"),
 		edits: []edit{
-			{"internal/model/protocol/lease.go", " && e.Idle == 0", ""},
+			{"internal/model/protocol/nearlease.go", " && e.Idle == 0", ""},
 		},
 	},
 	{
 		name: "near update: a Delete is not sent as a value",
 		test: coherenceTest("TestUpdateIsCheckedByHolder"),
 		edits: []edit{
-			{"internal/model/protocol/lease.go", " && e.IsValue()", ""},
+			{"internal/model/protocol/nearlease.go", " && e.IsValue()", ""},
 		},
 	},
 	{
@@ -207,7 +207,10 @@ var updateMutations = []mutation{
 		name: "near update: the value of another codec is not decoded",
 		test: coherenceTest("TestUpdateFromOtherCodec"),
 		edits: []edit{
-			{"internal/engine/core/near.go", "c.values.decode(codecID, data, v)", "c.values.decode(c.values.codecID, data, v)"},
+			{
+				"internal/engine/core/near.go",
+				"c.values.decode(codecID, data, v)", "c.values.decode(c.values.codecID, data, v)",
+			},
 		},
 	},
 	{

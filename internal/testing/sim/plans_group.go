@@ -22,8 +22,8 @@ const (
 	KillLeader Action = "kill-leader"
 	// AwaitReady waits until WaitReady returns on Node.
 	AwaitReady Action = "await-ready"
-	// AwaitLeases waits for at most Time until all running nodes hold a lease.
-	AwaitLeases Action = "await-leases"
+	// AwaitConsensusLeases waits for at most Time until all running nodes hold a lease.
+	AwaitConsensusLeases Action = "await-consensus-leases"
 )
 
 // cacheStatic is the name of the Linearizable cache whose keys are written once
@@ -144,7 +144,7 @@ func (g *generator) maybeClients(mayFound bool) {
 // within five seconds. A lease longer than the default extends the limit.
 func (g *generator) awaitRecovery() {
 	extra := 2 * max(g.script.Group.Options.Lease-time.Second, 0)
-	g.step(Step{Action: AwaitLeases, Time: 5*time.Second + extra})
+	g.step(Step{Action: AwaitConsensusLeases, Time: 5*time.Second + extra})
 }
 
 // planOverlap injects faults without waiting for the cluster to recover from

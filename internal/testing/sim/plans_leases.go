@@ -45,7 +45,7 @@ func (g *generator) leaseCluster() {
 		s.Cacheless = nodes[:1]
 	}
 	if g.IntN(4) == 0 {
-		s.Leaseless = nodes[1:]
+		s.NoNearLeases = nodes[1:]
 	}
 }
 

@@ -7,9 +7,9 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// A Grant is a primary's promise to invalidate the near copies of a holder. It
-// accompanies a leased entry, and is the reply to an OpRenewLease. The zero
-// Grant means that no lease was granted.
+// A Grant is a near-copy lease: a primary's promise to invalidate the near copies
+// of a holder. It accompanies a leased entry, and is the reply to an
+// OpRenewNearLease. The zero Grant means that no lease was granted.
 type Grant struct {
 	// Subscription is the number of the holder's subscription on the primary.
 	Subscription uint64
@@ -32,42 +32,44 @@ func (g Grant) Append(b []byte) []byte {
 // ReadGrant decodes a Grant.
 func ReadGrant(r *wire.Reader) Grant { return Grant{r.Uvarint(), r.Duration(), r.Uvarint()} }
 
-// EncodeRenewLease returns the body of an OpRenewLease. An OpLeaseSummary has the
-// same body, with the version of the holder's summary as the number.
-func EncodeRenewLease(subscription uint64) []byte { return wire.AppendUvarint(nil, subscription) }
+// EncodeRenewNearLease returns the body of an OpRenewNearLease. An
+// OpNearLeaseSummary has the same body, with the version of the holder's summary
+// as the number.
+func EncodeRenewNearLease(subscription uint64) []byte { return wire.AppendUvarint(nil, subscription) }
 
-// ReadRenewLease decodes the body of an OpRenewLease.
-func ReadRenewLease(body []byte) (subscription uint64, err error) {
+// ReadRenewNearLease decodes the body of an OpRenewNearLease.
+func ReadRenewNearLease(body []byte) (subscription uint64, err error) {
 	r := wire.NewReader(body)
 	subscription = r.Uvarint()
 	return subscription, r.End()
 }
 
-// EncodePollLeases returns the body of an OpPollLeases, which lists the holders whose
-// leases are not renewed. The reply is a Grant without a subscription.
-func EncodePollLeases(excluded []uint64) []byte { return appendIncarnations(nil, excluded) }
+// EncodePollNearLeases returns the body of an OpPollNearLeases, which lists the
+// holders whose leases are not renewed. The reply is a Grant without a
+// subscription.
+func EncodePollNearLeases(excluded []uint64) []byte { return appendIncarnations(nil, excluded) }
 
-// ReadPollLeases decodes the body of an OpPollLeases.
-func ReadPollLeases(body []byte) (excluded []uint64, err error) {
+// ReadPollNearLeases decodes the body of an OpPollNearLeases.
+func ReadPollNearLeases(body []byte) (excluded []uint64, err error) {
 	r := wire.NewReader(body)
 	excluded = readIncarnations(&r)
 	return excluded, r.End()
 }
 
-// A LeaseSummary is the reply to an OpLeaseSummary. It updates the holder's table of
+// A NearLeaseSummary is the reply to an OpNearLeaseSummary. It updates the holder's table of
 // the grantors' epochs, and renews each subscription whose epoch is in that table.
-type LeaseSummary struct {
+type NearLeaseSummary struct {
 	Duration time.Duration // as in a Grant
 	Version  uint64        // of the updated table
 	Complete bool          // whether Changes replaces the table
 	Changes  []GrantorEpoch
 }
 
-// A GrantorEpoch is a row of a LeaseSummary. Epoch 0 renews no subscription.
+// A GrantorEpoch is a row of a NearLeaseSummary. Epoch 0 renews no subscription.
 type GrantorEpoch struct{ Grantor, Epoch uint64 }
 
 // Append appends the encoding of s.
-func (s LeaseSummary) Append(b []byte) []byte {
+func (s NearLeaseSummary) Append(b []byte) []byte {
 	b = wire.AppendBool(wire.AppendUvarint(wire.AppendDuration(b, s.Duration), s.Version), s.Complete)
 	b = wire.AppendUvarint(b, uint64(len(s.Changes)))
 	for _, c := range s.Changes {
@@ -76,10 +78,10 @@ func (s LeaseSummary) Append(b []byte) []byte {
 	return b
 }
 
-// ReadLeaseSummary decodes a LeaseSummary.
-func ReadLeaseSummary(body []byte) (LeaseSummary, error) {
+// ReadNearLeaseSummary decodes a NearLeaseSummary.
+func ReadNearLeaseSummary(body []byte) (NearLeaseSummary, error) {
 	r := wire.NewReader(body)
-	s := LeaseSummary{Duration: r.Duration(), Version: r.Uvarint(), Complete: r.Bool()}
+	s := NearLeaseSummary{Duration: r.Duration(), Version: r.Uvarint(), Complete: r.Bool()}
 	for range r.Count(MaxBatchItems, 9) {
 		s.Changes = append(s.Changes, GrantorEpoch{r.Uint64(), r.Uvarint()})
 	}

@@ -30,7 +30,7 @@ const (
 	tick       = time.Second
 )
 
-// Config holds the settings of a Group. See front.Server for their meanings.
+// Config holds the settings of a Manager. See front.Server for their meanings.
 // MaxConns and MaxValueBytes are the effective limits: zero does not select a
 // default.
 type Config struct {
@@ -42,9 +42,9 @@ type Config struct {
 	Log           *slog.Logger
 }
 
-// A Group is the set of client connections of one server, and the resources that
+// A Manager is the set of client connections of one server, and the resources that
 // they share. It is safe for concurrent use.
-type Group struct {
+type Manager struct {
 	Config
 	Ctx       context.Context // context for requests; canceled when the server closes
 	StartTime time.Time
@@ -63,57 +63,57 @@ type Group struct {
 	closedCounters Counters // sum of the counters of closed connections
 }
 
-// NewGroup returns an empty group. The caller must run its TimeoutLoop.
-func NewGroup(ctx context.Context, cfg Config) *Group {
-	g := &Group{Config: cfg, Ctx: ctx, StartTime: time.Now(), conns: make(map[*Conn]bool)}
-	g.budget = semaphore.NewWeighted(g.BufferBudget())
-	g.spare = semaphore.NewWeighted(g.BufferBudget() / 2)
-	return g
+// NewManager returns a Manager without connections. The caller must run its TimeoutLoop.
+func NewManager(ctx context.Context, cfg Config) *Manager {
+	m := &Manager{Config: cfg, Ctx: ctx, StartTime: time.Now(), conns: make(map[*Conn]bool)}
+	m.budget = semaphore.NewWeighted(m.BufferBudget())
+	m.spare = semaphore.NewWeighted(m.BufferBudget() / 2)
+	return m
 }
 
-// Now returns the number of seconds since the group was created. It is a coarse
+// Now returns the number of seconds since the manager was created. It is a coarse
 // clock that advances only while TimeoutLoop runs.
-func (g *Group) Now() int64 { return g.now.Load() }
+func (m *Manager) Now() int64 { return m.now.Load() }
 
-// Add adds a new connection to the group. At MaxConns, it evicts an inactive
+// Add adds a new connection to the manager. At MaxConns, it evicts an inactive
 // connection or, failing that, returns admitted == false. The caller must close
 // the result in either case.
-func (g *Group) Add(nc net.Conn) (c *Conn, admitted bool) {
-	c = &Conn{Net: nc, raw: nc, Group: g, Authenticated: g.Password == "", opened: g.Now()}
+func (m *Manager) Add(nc net.Conn) (c *Conn, admitted bool) {
+	c = &Conn{Net: nc, raw: nc, Manager: m, Authenticated: m.Password == "", opened: m.Now()}
 	c.trusted.Store(c.Authenticated)
-	if g.TLS != nil {
-		c.Net = tls.Server(nc, g.TLS)
+	if m.TLS != nil {
+		c.Net = tls.Server(nc, m.TLS)
 	}
 	c.MarkActive()
-	g.open.Add(1)
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if len(g.conns) >= g.MaxConns {
-		victim := g.evictionCandidateLocked()
+	m.open.Add(1)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if len(m.conns) >= m.MaxConns {
+		victim := m.evictionCandidateLocked()
 		if victim == nil {
-			g.rejected++
+			m.rejected++
 			return c, false
 		}
-		delete(g.conns, victim)
+		delete(m.conns, victim)
 		victim.raw.Close()
 	}
-	g.lastID++
-	c.ID = g.lastID
-	g.conns[c] = true
+	m.lastID++
+	c.ID = m.lastID
+	m.conns[c] = true
 	return c, true
 }
 
 // evictionCandidateLocked returns the connection that has spent the longest
 // time idle, unauthenticated or reading a single request. It returns nil if no
-// connection has done so for at least evictAfter. The caller must hold g.mu.
+// connection has done so for at least evictAfter. The caller must hold m.mu.
 //
 // An idle connection on which a memcached or Redis client has made an
 // authenticated request is never evicted. Some clients do not wait for the
 // reply to a write, and would lose their next write without noticing.
-func (g *Group) evictionCandidateLocked() (victim *Conn) {
-	now := g.now.Load()
+func (m *Manager) evictionCandidateLocked() (victim *Conn) {
+	now := m.now.Load()
 	longest := int64(evictAfter/tick) - 1
-	for c := range g.conns {
+	for c := range m.conns {
 		since := c.lastActive.Load()
 		if !c.trusted.Load() {
 			since = c.opened
@@ -130,52 +130,52 @@ func (g *Group) evictionCandidateLocked() (victim *Conn) {
 }
 
 // remove unregisters a closed connection and adds its counters to the totals.
-func (g *Group) remove(c *Conn) {
-	defer g.open.Done()
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.closedCounters.add(&c.Counters)
-	delete(g.conns, c)
+func (m *Manager) remove(c *Conn) {
+	defer m.open.Done()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.closedCounters.add(&c.Counters)
+	delete(m.conns, c)
 }
 
 // Conns returns the open connections.
-func (g *Group) Conns() []*Conn {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return slices.Collect(maps.Keys(g.conns))
+func (m *Manager) Conns() []*Conn {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return slices.Collect(maps.Keys(m.conns))
 }
 
 // TimeoutLoop advances the server's coarse clock once per tick and closes
 // connections that have exceeded the idle or stall timeout. It runs until the
 // server is closed.
-func (g *Group) TimeoutLoop() {
+func (m *Manager) TimeoutLoop() {
 	clock := time.NewTicker(tick)
 	defer clock.Stop()
 	for {
 		select {
 		case <-clock.C:
-		case <-g.Ctx.Done():
+		case <-m.Ctx.Done():
 			return
 		}
-		now := g.now.Add(1)
-		g.mu.Lock()
-		for c := range g.conns {
+		now := m.now.Add(1)
+		m.mu.Lock()
+		for c := range m.conns {
 			limit := StallTimeout
 			if c.State() == StateIdle {
-				limit = g.IdleTimeout
+				limit = m.IdleTimeout
 			}
 			if limit > 0 && c.State() != StateWorking && time.Duration(now-c.lastActive.Load())*tick > limit {
 				c.raw.Close()
 			}
 		}
-		g.mu.Unlock()
+		m.mu.Unlock()
 	}
 }
 
 // Drain makes each connection end as soon as it is idle.
-func (g *Group) Drain() {
-	g.closing.Store(true)
-	for _, c := range g.Conns() {
+func (m *Manager) Drain() {
+	m.closing.Store(true)
+	for _, c := range m.Conns() {
 		if c.State() == StateIdle {
 			c.Net.SetReadDeadline(time.Unix(1, 0)) // interrupt the blocked read
 		}
@@ -184,26 +184,26 @@ func (g *Group) Drain() {
 
 // Close disconnects all clients and waits until their connections have been
 // closed. Add must not be called during or after Close.
-func (g *Group) Close() {
-	for _, c := range g.Conns() {
+func (m *Manager) Close() {
+	for _, c := range m.Conns() {
 		c.raw.Close()
 	}
-	g.open.Wait()
+	m.open.Wait()
 }
 
 // BufferBudget returns the total number of bytes that all large requests and
 // replies may occupy.
-func (g *Group) BufferBudget() int64 { return max(256<<20, 8*int64(g.MaxValueBytes)) }
+func (m *Manager) BufferBudget() int64 { return max(256<<20, 8*int64(m.MaxValueBytes)) }
 
 // acquire takes n bytes from the buffer budget. It returns ErrNoBufferSpace if
 // they do not become available within budgetTimeout.
-func (g *Group) acquire(n int64) error {
-	if g.budget.TryAcquire(n) {
+func (m *Manager) acquire(n int64) error {
+	if m.budget.TryAcquire(n) {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(g.Ctx, budgetTimeout)
+	ctx, cancel := context.WithTimeout(m.Ctx, budgetTimeout)
 	defer cancel()
-	if g.budget.Acquire(ctx, n) != nil {
+	if m.budget.Acquire(ctx, n) != nil {
 		return ErrNoBufferSpace
 	}
 	return nil
@@ -212,24 +212,24 @@ func (g *Group) acquire(n int64) error {
 // tryAcquireSpare takes n bytes from the buffer budget for work that runs ahead of
 // a pipelining client, and reports whether it did. All such work shares half of
 // the budget, so that it leaves space for the replies that follow.
-func (g *Group) tryAcquireSpare(n int) bool {
-	if !g.spare.TryAcquire(int64(n)) {
+func (m *Manager) tryAcquireSpare(n int) bool {
+	if !m.spare.TryAcquire(int64(n)) {
 		return false
 	}
-	if !g.budget.TryAcquire(int64(n)) {
-		g.spare.Release(int64(n))
+	if !m.budget.TryAcquire(int64(n)) {
+		m.spare.Release(int64(n))
 		return false
 	}
 	return true
 }
 
-func (g *Group) releaseSpare(n int) {
-	g.budget.Release(int64(n))
-	g.spare.Release(int64(n))
+func (m *Manager) releaseSpare(n int) {
+	m.budget.Release(int64(n))
+	m.spare.Release(int64(n))
 }
 
 // CheckPassword reports whether the given password matches the server's
 // password. It uses a constant-time comparison to prevent timing attacks.
-func (g *Group) CheckPassword(given []byte) bool {
-	return subtle.ConstantTimeCompare(given, []byte(g.Password)) == 1
+func (m *Manager) CheckPassword(given []byte) bool {
+	return subtle.ConstantTimeCompare(given, []byte(m.Password)) == 1
 }
