@@ -49,7 +49,8 @@ func (n *node) loop(ctx context.Context) {
 	var installed time.Time     // when the current view was installed
 	var resume <-chan time.Time // while not nil, wakeCh is ignored until resume fires
 	for {
-		wake, before := n.wakeCh, n.local.View.Load()
+		wake := n.wakeCh
+		before := n.local.View.Load()
 		if resume != nil {
 			wake = nil
 		}
@@ -76,7 +77,8 @@ func (n *node) loop(ctx context.Context) {
 // again. The channel fires within a quarter of the grace period, because the
 // spacing can shrink when an empty node receives data.
 func (n *node) viewSpacingTimer(installed time.Time) <-chan time.Time {
-	timeouts, members := &n.local.Timeouts, len(n.local.View.Load().Members)
+	timeouts := &n.local.Timeouts
+	members := len(n.local.View.Load().Members)
 	rest := timeouts.ViewSpacing(members, n.local.Slowdown(), n.store.Entries.Len() > 0) - time.Since(installed)
 	if rest <= 0 {
 		return nil

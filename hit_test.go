@@ -201,7 +201,9 @@ func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]
 		limitNear(c, 8<<10)
 	}
 	const limit, count = 100_000, 1 << 20
-	keys, draws, value := make([]string, limit), make([]uint32, count), make([]byte, 128)
+	keys := make([]string, limit)
+	draws := make([]uint32, count)
+	value := make([]byte, 128)
 	for i := range keys {
 		keys[i] = "user:" + strconv.Itoa(1_000_000+i)
 		require.NoError(b, c.Set(ctx, keys[i], value, opts...))
@@ -211,7 +213,8 @@ func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]
 	}
 	random := rand.New(rand.NewPCG(1, 1))
 	// Shuffle the ranks so that hot keys are scattered across memory.
-	zipf, byRank := rand.NewZipf(random, 1.01, 1, limit-1), random.Perm(limit)
+	zipf := rand.NewZipf(random, 1.01, 1, limit-1)
+	byRank := random.Perm(limit)
 	for i := range draws {
 		draws[i] = uint32(byRank[zipf.Uint64()])
 	}

@@ -111,7 +111,9 @@ func withBatchTarget(contender string, members int, s Settings, measure func(*ba
 		defer func() { err = errors.Join(err, srv.stop()) }()
 		fields := strings.Fields(srv.readyLine)
 		pid, _ := strconv.Atoi(fields[1])
-		addrs, t.pids, t.redisAddr = append(addrs, fields[0]), append(t.pids, pid), fields[2]
+		addrs = append(addrs, fields[0])
+		t.pids = append(t.pids, pid)
+		t.redisAddr = fields[2]
 	}
 	if !isPeercache(contender) {
 		client := redis.NewClient(&redis.Options{Addr: addrs[0], PoolSize: writeCallers})
@@ -191,7 +193,8 @@ func (t *batchTarget) callLoop(
 		})
 	}
 	err := group.Wait()
-	calls, elapsed := float64(next.Load()), time.Since(start)
+	calls := float64(next.Load())
+	elapsed := time.Since(start)
 	serverEnd, _ := cpuTime(t.pids...)
 	clientEnd, _ := processTime()
 	runtime.ReadMemStats(&after)
@@ -225,8 +228,10 @@ func measureBatches(contender string, s Settings) (Figures, error) {
 			}
 			return err
 		})
-		f["set"], f["setCPU"] = set.perSecond*batchKeys/1000, set.serverCPU/batchKeys
-		f["get"], f["getKB"] = get.perSecond*batchKeys/1000, get.allocated/1000
+		f["set"] = set.perSecond * batchKeys / 1000
+		f["setCPU"] = set.serverCPU / batchKeys
+		f["get"] = get.perSecond * batchKeys / 1000
+		f["getKB"] = get.allocated / 1000
 		return err
 	})
 }
@@ -245,7 +250,9 @@ func measureReplicated(contender string, s Settings) (Figures, error) {
 		if err != nil {
 			return err
 		}
-		f["set"], f["setCPU"], f["lone"] = busy.perSecond/1000, busy.serverCPU+busy.clientCPU, 1e6/lone.perSecond
+		f["set"] = busy.perSecond / 1000
+		f["setCPU"] = busy.serverCPU + busy.clientCPU
+		f["lone"] = 1e6 / lone.perSecond
 		wait := contender == redisReplicated
 		f["SET16"], err = driveFront(t.redisAddr, frontPipeline, redisSet, len("+OK\r\n"), '+', wait, 4*s.Time)
 		return err

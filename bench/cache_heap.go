@@ -169,7 +169,8 @@ func (c *group) Get(k *Key, _ []byte) ([]byte, bool) {
 
 func (c *group) Set(k *Key, value []byte) {
 	c.mu.Lock()
-	c.value, c.load = value, true
+	c.value = value
+	c.load = true
 	c.mu.Unlock()
 	var v groupcache.ByteView
 	_ = c.g.Get(c.ctx, k.Name, groupcache.ByteViewSink(&v))

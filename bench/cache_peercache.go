@@ -97,7 +97,8 @@ func newHolder(s Size) (Cache, error) {
 	if err != nil {
 		return nil, err
 	}
-	config.Join, config.Weight = []string{owner.Addr()}, 1
+	config.Join = []string{owner.Addr()}
+	config.Weight = 1
 	n, err := peercache.Start(ctx, config)
 	if err != nil {
 		return nil, errors.Join(err, owner.Close())

@@ -80,7 +80,8 @@ func measureInSubprocess(
 	cmd := exec.CommandContext(ctx, os.Args[0],
 		"-measure", section, "-contender", contender, "-settings", string(arg))
 	var out, diag bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &diag
+	cmd.Stdout = &out
+	cmd.Stderr = &diag
 	if set.Verbose {
 		cmd.Stderr = io.MultiWriter(&diag, progress)
 	}

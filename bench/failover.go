@@ -64,9 +64,13 @@ func measureFailover(contender string, set Settings) (f Figures, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, s.stop()) }()
-	keys, before, after := failoverKeys, 2*time.Second, 8*time.Second
+	keys := failoverKeys
+	before := 2 * time.Second
+	after := 8 * time.Second
 	if set.Quick {
-		keys, before, after = 500, 200*time.Millisecond, 500*time.Millisecond
+		keys = 500
+		before = 200 * time.Millisecond
+		after = 500 * time.Millisecond
 	}
 	if err := warm(s.local, keys, name != linearizableType); err != nil {
 		return nil, err
@@ -166,7 +170,8 @@ func generateLoad(g Getter, keys int, length time.Duration) Figures {
 		"worst":  float64(gets.worst.Load()) / 1e6,
 	}
 	if canSet {
-		f["failed sets"], f["worst set"] = float64(sets.failed.Load()), float64(sets.worst.Load())/1e6
+		f["failed sets"] = float64(sets.failed.Load())
+		f["worst set"] = float64(sets.worst.Load()) / 1e6
 	}
 	return f
 }

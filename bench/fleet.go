@@ -69,7 +69,8 @@ func measureFleet(contender string, set Settings) (f Figures, err error) {
 	}
 	phase := 10 * time.Second
 	if set.Quick {
-		size, phase = 3, 100*time.Millisecond
+		size = 3
+		phase = 100 * time.Millisecond
 	}
 	var members fleet
 	defer func() { err = errors.Join(err, members.stop()) }()
@@ -79,7 +80,8 @@ func measureFleet(contender string, set Settings) (f Figures, err error) {
 		if err != nil {
 			return nil, err
 		}
-		members, seeds = append(members, member), append(seeds, member.readyLine)
+		members = append(members, member)
+		seeds = append(seeds, member.readyLine)
 	}
 
 	f = make(Figures)
@@ -123,7 +125,8 @@ func measureFleet(contender string, set Settings) (f Figures, err error) {
 		return nil, err
 	}
 	time.Sleep(phase / 2)
-	victims, survivors := members[:size*3/10], members[size*3/10:]
+	victims := members[:size*3/10]
+	survivors := members[size*3/10:]
 	step("killed", survivors, func() error {
 		for _, victim := range victims {
 			victim.kill()

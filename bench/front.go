@@ -68,7 +68,8 @@ func serveFront(contender string, join []string) error {
 	if len(join) > 0 && contender == frontProxy {
 		config = peercache.Config{Client: true, Join: join}
 	} else if len(join) > 0 {
-		config.Join, config.Weight = join, 1
+		config.Join = join
+		config.Weight = 1
 	}
 	return runFront(config, func(nodeAddr string, frontAddr net.Addr) { fmt.Println(frontAddr, nodeAddr) })
 }

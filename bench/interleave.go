@@ -20,7 +20,9 @@ func interleave(length time.Duration, a, b func() (float64, error)) (medianA, me
 		if err != nil {
 			return 0, 0, 0, err
 		}
-		as, bs, ratios = append(as, x), append(bs, y), append(ratios, x/y)
+		as = append(as, x)
+		bs = append(bs, y)
+		ratios = append(ratios, x/y)
 	}
 	return summarize(as).median, summarize(bs).median, summarize(ratios).median, nil
 }

@@ -86,7 +86,8 @@ func zipf(seed uint64, n, draws int, s float64) []uint32 {
 // decreasing popularity.
 func rankedZipf(seed uint64, n, draws int, s float64) ([]uint32, []int) {
 	r := rand.New(rand.NewPCG(seed, 1))
-	z, byRank := rand.NewZipf(r, s, 1, uint64(n-1)), r.Perm(n)
+	z := rand.NewZipf(r, s, 1, uint64(n-1))
+	byRank := r.Perm(n)
 	out := make([]uint32, draws)
 	for i := range out {
 		out[i] = uint32(byRank[z.Uint64()])
@@ -102,9 +103,11 @@ func newLoop(contender string, s Settings, writeEvery int) (*loop, error) {
 	if err != nil {
 		return nil, err
 	}
-	n, draws := localKeys, localDraws
+	n := localKeys
+	draws := localDraws
 	if s.Quick {
-		n, draws = 2000, 1<<14
+		n = 2000
+		draws = 1 << 14
 	}
 	c, err := m.New(Size{Entries: 2 * n, Bytes: localBytes})
 	if err != nil {
@@ -239,7 +242,8 @@ func (l *loop) run(goroutines int, length time.Duration) (ops int, took time.Dur
 	start := time.Now()
 	for g := range goroutines {
 		wg.Go(func() {
-			n, m := 0, 0
+			n := 0
+			m := 0
 			for from := g * 7919; n == 0 || time.Since(start) < length; from += batch {
 				m += l.runBatch(batch, from)
 				n += batch

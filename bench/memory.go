@@ -38,7 +38,8 @@ func measureMemory(contender string, s Settings) (Figures, error) {
 	if s.Quick {
 		entries = 20_000
 	}
-	heapBefore, rssBefore := heapBytes(), residentBytes()
+	heapBefore := heapBytes()
+	rssBefore := residentBytes()
 	c, err := m.New(Size{Entries: entries, Bytes: int64(entries) * 400})
 	if err != nil {
 		return nil, err
@@ -51,7 +52,8 @@ func measureMemory(contender string, s Settings) (Figures, error) {
 	}
 	took := time.Since(start)
 	n := c.Len()
-	heapAfter, rssAfter := heapBytes(), residentBytes()
+	heapAfter := heapBytes()
+	rssAfter := residentBytes()
 	best := time.Hour
 	for range 5 {
 		t := time.Now()

@@ -196,7 +196,9 @@ func measureFetch(section, contender string, size int, s Settings) (f Figures, e
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, client.stop()) }()
-	g, d, pid := client.Getter, client.data, client.pid
+	g := client.Getter
+	d := client.data
+	pid := client.pid
 
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)

@@ -95,7 +95,8 @@ func (b *bareConn) read(values map[string][]byte) {
 		if err != nil {
 			return
 		}
-		n, id := binary.BigEndian.Uint32(head)-4, binary.BigEndian.Uint32(head[4:])
+		n := binary.BigEndian.Uint32(head) - 4
+		id := binary.BigEndian.Uint32(head[4:])
 		_, _ = r.Discard(8)
 		body := make([]byte, n)
 		if _, err := io.ReadFull(r, body); err != nil {

@@ -117,7 +117,8 @@ func (d Data) values() map[string][]byte {
 func measureMany(contender string, cache *peercache.Cache[[]byte], d Data, length time.Duration) (Figures, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), length+time.Minute)
 	defer cancel()
-	keys, values := d.Keys, d.values()
+	keys := d.Keys
+	values := d.values()
 	var once func() error
 	switch _, verb, _ := strings.Cut(contender, " "); verb {
 	case "GetMany":

@@ -109,8 +109,10 @@ func hitRatio(m Factory, trace []uint32, keys []Key, capacity int) (ratio float6
 	// count does rise almost monotonically with the limit. The first few
 	// attempts scale the limit proportionally, and later attempts use
 	// bisection.
-	low, high := int64(capacity)*(ratioValue+16), int64(capacity)*(ratioValue+16+200)+16<<10
-	found, bound := -1, (low+high)/2
+	low := int64(capacity) * (ratioValue + 16)
+	high := int64(capacity)*(ratioValue+16+200) + 16<<10
+	found := -1
+	bound := (low + high) / 2
 	for try := range 12 {
 		hits, peak, err := replay(m, Size{Bytes: bound, Synchronous: true}, trace, keys)
 		if err != nil {
@@ -119,7 +121,8 @@ func hitRatio(m Factory, trace []uint32, keys []Key, capacity int) (ratio float6
 		if peak > capacity {
 			high = bound
 		} else {
-			found, low = hits, bound
+			found = hits
+			low = bound
 			if peak >= capacity-capacity/200 {
 				break
 			}
@@ -140,7 +143,8 @@ func replay(m Factory, size Size, trace []uint32, keys []Key) (hits, peak int, e
 		return 0, 0, err
 	}
 	defer c.Close()
-	value, buf := make([]byte, ratioValue), make([]byte, 0, ratioValue)
+	value := make([]byte, ratioValue)
+	buf := make([]byte, 0, ratioValue)
 	every := max(len(trace)/100, 1)
 	for i, n := range trace {
 		k := &keys[n]

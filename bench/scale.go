@@ -120,8 +120,10 @@ func measureScale(contender string, set Settings) (Figures, error) {
 func inVirtualTime(bubbles ...func(*testing.T)) {
 	runtime.GOMAXPROCS(1) // more processors mostly wait for each other
 	debug.SetGCPercent(300)
-	os.Args, os.Stdout = os.Args[:1], os.Stderr
-	done, never := make(chan struct{}), make(chan struct{})
+	os.Args = os.Args[:1]
+	os.Stdout = os.Stderr
+	done := make(chan struct{})
+	never := make(chan struct{})
 	test := func(t *testing.T) {
 		for i, f := range bubbles {
 			synctest.Test(t, func(t *testing.T) {
@@ -163,13 +165,15 @@ func measureShape(shape scaleShape, n int, set Settings) Figures {
 // scaleTables returns a table with a row for each metric and a column for each size.
 func scaleTables(r *Result) [][][]string {
 	shapes, sizes := selectedScale(r.Settings)
-	head, failed := []string{"shape", "members"}, []string{"all", "failed calls"}
+	head := []string{"shape", "members"}
+	failed := []string{"all", "failed calls"}
 	for _, n := range sizes {
 		sum := 0.0
 		for _, shape := range shapes {
 			sum += r.total(scaleContender, shape.figure("failed", n))
 		}
-		head, failed = append(head, strconv.Itoa(n)), append(failed, withCommas(sum))
+		head = append(head, strconv.Itoa(n))
+		failed = append(failed, withCommas(sum))
 	}
 	rows := [][]string{head}
 	for _, shape := range shapes {

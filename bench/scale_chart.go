@@ -23,10 +23,12 @@ func scaleChart(r *Result) ([]byte, error) {
 	text(16, 47, `class="note"`, "By number of members. Virtual time, 2 ms round trip. "+
 		"Lower is better, except for reads in process.")
 	shapes, sizes := selectedScale(r.Settings)
-	panel, height := 0, 0
+	panel := 0
+	height := 0
 	for _, shape := range shapes {
 		for _, m := range shape.metrics {
-			x, y := 16+panel%columns*panelWidth, 80+panel/columns*(56+lineHeight*len(sizes))
+			x := 16 + panel%columns*panelWidth
+			y := 80 + panel/columns*(56+lineHeight*len(sizes))
 			panel++
 			text(x, y, `font-weight="600"`, shape.title)
 			text(x, y+17, `class="note"`, m.Heading)

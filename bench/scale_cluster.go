@@ -100,7 +100,8 @@ func (c *scaleCluster) wait(d time.Duration) {
 
 // fill stores n keys and reads each key on the given members, which keep copies.
 func (c *scaleCluster) fill(prefix string, n int, readers []*peercache.Cache[int64]) []string {
-	keys, values := make([]string, n), map[string]int64{}
+	keys := make([]string, n)
+	values := map[string]int64{}
 	for i := range keys {
 		keys[i] = fmt.Sprint(prefix, i)
 		values[keys[i]] = 1
@@ -134,7 +135,8 @@ func (c *scaleCluster) drive(members []*peercache.Cache[int64], rate float64, ca
 		// time costs CPU.
 		for due := 0.0; !stopped.Load() && c.t.Context().Err() == nil; due-- {
 			for ; due < 1; due += random.ExpFloat64() * 1000 / (rate * float64(len(members))) {
-				cache, number := members[random.IntN(len(members))], random.Int()
+				cache := members[random.IntN(len(members))]
+				number := random.Int()
 				wg.Go(func() { c.check(call(cache, number)) })
 			}
 			time.Sleep(time.Millisecond)
@@ -164,7 +166,8 @@ type scaleTraffic struct {
 
 // observe returns the traffic while f runs.
 func (c *scaleCluster) observe(f func()) scaleTraffic {
-	start, before := time.Now(), c.bytesSent()
+	start := time.Now()
+	before := c.bytesSent()
 	c.mu.Lock()
 	clear(c.requests[:])
 	clear(c.writesTo)
@@ -174,7 +177,8 @@ func (c *scaleCluster) observe(f func()) scaleTraffic {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t.applies = c.requests[protocol.OpApply]
-	t.writesTo, c.writesTo = c.writesTo, map[string]float64{}
+	t.writesTo = c.writesTo
+	c.writesTo = map[string]float64{}
 	details := ""
 	for op, n := range c.requests {
 		t.requests += n

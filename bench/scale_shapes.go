@@ -170,10 +170,12 @@ func ownsKey(node *peercache.Node, key string) bool {
 func scaleDeploy(c *scaleCluster) Figures {
 	n := len(c.caches)
 	surge := (n + 3) / 4
-	r, w := scaleReader{keys: c.fill("key", scaleKeys, c.caches)}, scaleWriter{}
+	r := scaleReader{keys: c.fill("key", scaleKeys, c.caches)}
+	w := scaleWriter{}
 	var stops []func() // by wave
 	serve := func(wave []*peercache.Cache[int64]) {
-		stopReads, stopSets := c.drive(wave, scaleReadRate, r.read), c.drive(wave, 20/float64(n), w.set)
+		stopReads := c.drive(wave, scaleReadRate, r.read)
+		stopSets := c.drive(wave, 20/float64(n), w.set)
 		stops = append(stops, func() { stopSets(); stopReads() })
 	}
 	waves := slices.Collect(slices.Chunk(c.caches, surge))

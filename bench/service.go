@@ -206,9 +206,11 @@ func measureService(contender string, set Settings) (f Figures, err error) {
 	if err != nil {
 		return nil, err
 	}
-	keys, draws := serviceKeys, 1<<23
+	keys := serviceKeys
+	draws := 1 << 23
 	if set.Quick {
-		keys, draws = 500, 1<<14
+		keys = 500
+		draws = 1 << 14
 		set.Service.Time = 50 * time.Millisecond
 	}
 	rows := slices.DeleteFunc(slices.Clone(set.Service.Rows), func(r serviceRow) bool { return !c.runs(r) })
@@ -259,7 +261,8 @@ type serviceCluster struct {
 // start starts the processes and warms up their caches. The caller must call
 // stop, even if start fails.
 func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
-	start, processes := time.Now(), row.Processes
+	start := time.Now()
+	processes := row.Processes
 	file, err := os.CreateTemp("", "peercache-bench-")
 	if err != nil {
 		return err
@@ -311,7 +314,8 @@ func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
 		if err != nil {
 			return err
 		}
-		s.members, s.pids = append(s.members, member), append(s.pids, member.cmd.Process.Pid)
+		s.members = append(s.members, member)
+		s.pids = append(s.pids, member.cmd.Process.Pid)
 	}
 	var allocated int64
 	for _, step := range []memberStep{stepJoin, stepLoad} {
@@ -322,7 +326,8 @@ func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
 		if err != nil {
 			return err
 		}
-		s.loadBytes, allocated = (total.Work.Bytes-allocated)/int64(keys), total.Work.Bytes
+		s.loadBytes = (total.Work.Bytes - allocated) / int64(keys)
+		allocated = total.Work.Bytes
 		fmt.Fprintf(s.log, "  %d processes: %s took %.1f s\n", processes, step, time.Since(start).Seconds())
 		start = time.Now()
 	}
@@ -343,7 +348,8 @@ func (s *serviceCluster) startRedis() (addr string, err error) {
 	}
 	var pid int
 	_, err = fmt.Sscan(redis.readyLine, &addr, &pid)
-	s.redis, s.pids = append(s.redis, redis), append(s.pids, pid)
+	s.redis = append(s.redis, redis)
+	s.pids = append(s.pids, pid)
 	return addr, err
 }
 
@@ -354,7 +360,8 @@ func (s *serviceCluster) broadcast(req memberRequest) (total callCounts, err err
 	if err != nil {
 		return total, err
 	}
-	replies, errs := make([]callCounts, len(s.members)), make([]error, len(s.members))
+	replies := make([]callCounts, len(s.members))
+	errs := make([]error, len(s.members))
 	var wg sync.WaitGroup
 	for i, member := range s.members {
 		wg.Go(func() {
@@ -377,7 +384,8 @@ func (s *serviceCluster) broadcast(req memberRequest) (total callCounts, err err
 // measure runs one workload and adds its results to f. The workload first runs
 // unmeasured for half of the configured time.
 func (s *serviceCluster) measure(row serviceRow, f Figures) error {
-	req, length := memberRequest{Step: stepRun, Row: row}, s.settings.Time
+	req := memberRequest{Step: stepRun, Row: row}
+	length := s.settings.Time
 	if isPeercache(s.contender.name) {
 		req.Profile = s.settings.Profile
 	}

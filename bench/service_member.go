@@ -188,7 +188,8 @@ func (m *serviceMember) handle(req memberRequest) (callCounts, error) {
 		defer cancel()
 		return callCounts{}, m.cache.waitMembers(ctx, processes)
 	case stepLoad:
-		n, i := len(m.keys), m.config.Index
+		n := len(m.keys)
+		i := m.config.Index
 		return m.scan(n*i/processes, n*(i+1)/processes, math.MaxInt64)
 	case stepWarm:
 		return m.scan(0, warmPasses*len(m.keys), req.Limit)
@@ -236,10 +237,12 @@ func (m *serviceMember) run(req memberRequest) (total callCounts, err error) {
 		}()
 	}
 	var measuring atomic.Bool
-	remoteBefore, workBefore := m.cache.remoteReads(), m.work()
+	remoteBefore := m.cache.remoteReads()
+	workBefore := m.work()
 	onMeasure := func() {
 		if measuring.CompareAndSwap(false, true) {
-			remoteBefore, workBefore = m.cache.remoteReads(), m.work()
+			remoteBefore = m.cache.remoteReads()
+			workBefore = m.work()
 			if profile != nil {
 				err = pprof.StartCPUProfile(profile)
 			}
@@ -254,14 +257,16 @@ func (m *serviceMember) run(req memberRequest) (total callCounts, err error) {
 			onMeasure()
 			c.counts = callCounts{}
 			c.runPhase(phaseMeasure)
-			results[i], m.positions[i] = c.counts, c.position
+			results[i] = c.counts
+			m.positions[i] = c.position
 		})
 	}
 	wg.Wait()
 	for _, r := range results {
 		total.add(r)
 	}
-	total.Remote, total.Work = m.cache.remoteReads()-remoteBefore, m.work().plus(workBefore, -1)
+	total.Remote = m.cache.remoteReads() - remoteBefore
+	total.Work = m.work().plus(workBefore, -1)
 	return total, err
 }
 
@@ -323,7 +328,8 @@ func (c *caller) nextKey() uint32 {
 
 func (c *caller) read(ctx context.Context) {
 	k := c.nextKey()
-	key, acknowledged := c.keys[k], c.shared.acknowledged[k].Load()
+	key := c.keys[k]
+	acknowledged := c.shared.acknowledged[k].Load()
 	var start time.Time
 	if c.interval > 0 {
 		start = time.Now()

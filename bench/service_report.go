@@ -115,7 +115,8 @@ func serviceTables(r *Result) (tables [][][]string) {
 					cell(c, "load", 1), ratioCell(c, ratio),
 				})
 			}
-			flatOut, title = append(flatOut, line), ""
+			flatOut = append(flatOut, line)
+			title = ""
 		}
 	}
 	if len(flatOut) > 1 {
@@ -183,7 +184,8 @@ func serviceChart(r *Result) ([]byte, error) {
 	text(16, 28, heading, fmt.Sprintf("Reads per second in a service of %d processes", serviceProcesses))
 	text(16, 47, `class="note"`, "100,000 keys, Zipf 1.01, 600-byte structs, one machine. "+
 		"Higher is better. Each group of bars has its own scale.")
-	y, empty := 66, true
+	y := 66
+	empty := true
 	for _, row := range r.Settings.Service.Rows {
 		contenders := r.measuredIn(row)
 		if row.Rate > 0 || !row.sharesCluster(serviceRow{Processes: serviceProcesses}) || len(contenders) == 0 {
@@ -191,14 +193,17 @@ func serviceChart(r *Result) ([]byte, error) {
 		}
 		empty = false
 		text(16, y+14, heading, fmt.Sprintf("%v%% writes", row.Writes))
-		figure, highest := row.figure("throughput"), math.SmallestNonzeroFloat64
+		figure := row.figure("throughput")
+		highest := math.SmallestNonzeroFloat64
 		for _, c := range contenders {
 			highest = max(highest, r.summary(c, figure).median)
 		}
 		for _, c := range contenders {
-			class, weight := "other", `font-weight="400"`
+			class := "other"
+			weight := `font-weight="400"`
 			if isPeercache(c) {
-				class, weight = "peercache", `font-weight="600"`
+				class = "peercache"
+				weight = `font-weight="600"`
 			}
 			stale := `<tspan class="note" dx="10">0 stale</tspan>`
 			if share := r.staleShare(c, row); share != "0" {

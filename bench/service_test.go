@@ -17,7 +17,8 @@ func TestServiceWritesChartAndProfile(t *testing.T) {
 		t.Skip("shared memory is unavailable")
 	}
 	t.Parallel()
-	chart, profile := filepath.Join(t.TempDir(), "service.svg"), filepath.Join(t.TempDir(), "cpu.prof")
+	chart := filepath.Join(t.TempDir(), "service.svg")
+	profile := filepath.Join(t.TempDir(), "cpu.prof")
 	var out, diag bytes.Buffer
 	if err := command(t.Context(), []string{
 		"-only", "service", "-quick", "-rounds", "1", "-against", "none", "-v",

@@ -9,7 +9,10 @@ import (
 )
 
 // stopSignal suspends a process, and continueSignal resumes it.
-var stopSignal, continueSignal os.Signal = syscall.SIGSTOP, syscall.SIGCONT
+var (
+	stopSignal     os.Signal = syscall.SIGSTOP
+	continueSignal os.Signal = syscall.SIGCONT
+)
 
 // processTime returns the CPU time used by this process. The second result is
 // false if the system call fails.

@@ -139,7 +139,8 @@ func (r *Result) transposedRows() [][]string {
 	rows := [][]string{head}
 	row := func(title string, figures []string) {
 		cells := []string{title}
-		own, other := math.Inf(-1), math.Inf(-1)
+		own := math.Inf(-1)
+		other := math.Inf(-1)
 		for _, c := range measured {
 			sum := 0.0
 			for _, f := range figures {
@@ -220,7 +221,8 @@ func wrap(text string) string {
 			case line == "":
 				line = word
 			case utf8.RuneCountInString(line+" "+word) > width:
-				lines, line = append(lines, line), word
+				lines = append(lines, line)
+				line = word
 			default:
 				line += " " + word
 			}

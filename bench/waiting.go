@@ -53,7 +53,8 @@ func waitingWorkloads() []waitingWorkload {
 		{"deletes, 700 ms query", 5, 1, 0, 700 * ms, deletes},
 		{"missing row", 5, 1, 0, 200 * ms, (*waitingRun).readMissingRow},
 		{"hang, no deadlines", 5, 1, 0, 20 * ms, func(r *waitingRun) {
-			r.timeout, r.hangsUntil = 0, time.Now().Add(10*time.Second)
+			r.timeout = 0
+			r.hangsUntil = time.Now().Add(10 * time.Second)
 			r.readSteadily(13*time.Second, 1)
 		}},
 		{"after a hang", 5, 1, 0, 20 * ms, func(r *waitingRun) {
@@ -62,7 +63,8 @@ func waitingWorkloads() []waitingWorkload {
 			r.readSteadily(13300*ms, 1)
 		}},
 		{"two releases", 12, 2, time.Hour, 20 * ms, func(r *waitingRun) {
-			r.countsFrom, r.failsFrom = time.Now().Add(time.Minute), time.Now().Add(2*time.Minute)
+			r.countsFrom = time.Now().Add(time.Minute)
+			r.failsFrom = time.Now().Add(2 * time.Minute)
 			r.readSteadily(210*time.Second, 100)
 		}},
 		{"700 ms query", 5, 1, 5 * time.Second, 700 * ms, func(r *waitingRun) { r.readSteadily(30*time.Second, 1) }},
@@ -120,7 +122,8 @@ func (r *waitingRun) query(ctx context.Context, hung *atomic.Bool) error {
 
 // read starts a call on a random member.
 func (r *waitingRun) read(key string) {
-	member, counts := r.random.IntN(r.members), !time.Now().Before(r.countsFrom)
+	member := r.random.IntN(r.members)
+	counts := !time.Now().Before(r.countsFrom)
 	r.wg.Go(func() {
 		ctx := context.Background()
 		if r.timeout > 0 {
@@ -170,7 +173,8 @@ func (r *waitingRun) readMissingRow() {
 }
 
 func measureWaiting(contender string, set Settings) (Figures, error) {
-	workloads, f := waitingWorkloads(), Figures{}
+	workloads := waitingWorkloads()
+	f := Figures{}
 	if set.Quick {
 		workloads = workloads[:1]
 	}

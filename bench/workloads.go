@@ -25,7 +25,8 @@ func workloads() []workload {
 	}
 	scan := func(name string, s float64) workload {
 		return workload{name, func(length int) []uint32 {
-			next, once := zipfOf(7, s, popularKeys), uint32(firstOneHitKey)
+			next := zipfOf(7, s, popularKeys)
+			once := uint32(firstOneHitKey)
 			return generateTrace(length, func(i int) uint32 {
 				if i%12_000 < 9000 {
 					return next()
@@ -44,7 +45,9 @@ func workloads() []workload {
 		scan("zipf 1.1 and scans", 1.1),
 		scan("zipf 1.3 and scans", 1.3),
 		{"zipf and variable scans", func(length int) (out []uint32) {
-			next, r, once := zipfOf(4, 1.05, popularKeys), rand.New(rand.NewPCG(4, 2)), uint32(firstOneHitKey)
+			next := zipfOf(4, 1.05, popularKeys)
+			r := rand.New(rand.NewPCG(4, 2))
+			once := uint32(firstOneHitKey)
 			for len(out) < length {
 				out = append(out, generateTrace(20_000, func(int) uint32 { return next() })...)
 				scanLength := int(math.Pow(10, 1+4*r.Float64()))
@@ -74,7 +77,9 @@ func workloads() []workload {
 			return generateTrace(length, func(i int) uint32 { return next() + uint32(i/100_000)*500 })
 		}},
 		{"one-hit wonders", func(length int) []uint32 {
-			next, coin, once := zipfOf(5, 1.05, popularKeys), rand.New(rand.NewPCG(5, 2)), uint32(firstOneHitKey)
+			next := zipfOf(5, 1.05, popularKeys)
+			coin := rand.New(rand.NewPCG(5, 2))
+			once := uint32(firstOneHitKey)
 			return generateTrace(length, func(int) uint32 {
 				if coin.IntN(2) == 0 {
 					return next()
@@ -94,7 +99,8 @@ func files(length int) (out []uint32) {
 	r := rand.New(rand.NewPCG(2, 1))
 	var first, sizes [count]int
 	for i, at := 0, 0; i < count; i++ {
-		first[i], sizes[i] = at, int(minBlocks*math.Pow(maxBlocks/minBlocks, r.Float64()))
+		first[i] = at
+		sizes[i] = int(minBlocks * math.Pow(maxBlocks/minBlocks, r.Float64()))
 		at += sizes[i]
 	}
 	next := rand.NewZipf(r, 1.05, 1, count-1)

@@ -131,10 +131,12 @@ func (m *member) term() uint64 {
 // leader returns the current leader, running the network until one is elected.
 func (n *network) leader() (uint64, *member) {
 	for range 200 {
-		best, term := uint64(0), uint64(0)
+		best := uint64(0)
+		term := uint64(0)
 		for _, id := range n.ids() {
 			if leader, its := n.replicas[id].Leader(); leader == id && !n.cut[id] && its > term {
-				best, term = id, its
+				best = id
+				term = its
 			}
 		}
 		if best != 0 {
@@ -170,7 +172,8 @@ func TestConfirmWhileVotersChange(t *testing.T) {
 		n.run(20)
 		n.loss = 0.4
 		require.NoError(t, leader.Configure([]uint64{1}, nil))
-		tokens, term := []uint64{}, leader.term()
+		tokens := []uint64{}
+		term := leader.term()
 		for i := range uint64(30) {
 			leader.Confirm(i)
 			tokens = append(tokens, i)

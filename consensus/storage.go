@@ -39,7 +39,9 @@ func (s *storage) Snapshot() (*raftpb.Snapshot, error) {
 func (s *storage) restore(snapshot *raftpb.Snapshot) {
 	must(s.ApplySnapshot(snapshot))
 	meta := snapshot.GetMetadata()
-	s.conf, s.applied, s.bytes = meta.GetConfState(), meta.GetIndex(), 0
+	s.conf = meta.GetConfState()
+	s.applied = meta.GetIndex()
+	s.bytes = 0
 }
 
 // append adds entries to the log, and removes any entries that they overwrite.

@@ -270,7 +270,8 @@ func TestExpiration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		startFronts(t, c)
-		a, b := dial(t, c, 0), dial(t, c, 1)
+		a := dial(t, c, 0)
+		b := dial(t, c, 1)
 		requireReply(t, a, "STORED", "set a 0 60 1\r\n1")
 		requireReply(t, b, "+OK", "SET b 1 EX 60")
 		requireReply(t, a, "STORED", "set later 0 %d 1\r\n1", time.Now().Add(31*24*time.Hour).Unix())
@@ -298,14 +299,18 @@ func TestExpiration(t *testing.T) {
 func TestIdleAndStalledConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		startFronts(t, c, func(s *front.Server) { s.MaxConns, s.IdleTimeout = 4, 5*time.Minute })
+		startFronts(t, c, func(s *front.Server) {
+			s.MaxConns = 4
+			s.IdleTimeout = 5 * time.Minute
+		})
 		isOpen := func(c *client) bool {
 			c.SetReadDeadline(time.Now().Add(time.Millisecond))
 			_, err := c.lines.ReadByte()
 			timeout, ok := err.(net.Error)
 			return ok && timeout.Timeout()
 		}
-		idle, half := dial(t, c, 0), dial(t, c, 0)
+		idle := dial(t, c, 0)
+		half := dial(t, c, 0)
 		requireReply(t, idle, "+PONG", "PING")
 		_, err := fmt.Fprint(half, "set a 0 0 10\r\nhalf")
 		require.NoError(t, err)
@@ -394,7 +399,8 @@ func TestShutdown(t *testing.T) {
 		server := startFronts(t, c, func(s *front.Server) {
 			s.ReadThrough = true
 		})[0]
-		idle, busy := dial(t, c, 0), dial(t, c, 0)
+		idle := dial(t, c, 0)
+		busy := dial(t, c, 0)
 		requireReply(t, idle, "+PONG", "PING")
 		_, err := fmt.Fprint(busy, "set a 0 0 3\r\nab")
 		require.NoError(t, err)
@@ -551,7 +557,10 @@ func TestConnectionLimitErrorIsSentOverTLS(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		ca := clustertest.NewAuthority(t)
-		startFronts(t, c, func(s *front.Server) { s.MaxConns, s.TLS = 1, ca.OneWay(t, c.Host(0)) })
+		startFronts(t, c, func(s *front.Server) {
+			s.MaxConns = 1
+			s.TLS = ca.OneWay(t, c.Host(0))
+		})
 		dialTLS := func() *client {
 			nc := tls.Client(dial(t, c, 0).Conn, &tls.Config{RootCAs: ca.Pool(), ServerName: c.Host(0)})
 			return &client{nc, bufio.NewReader(nc)}

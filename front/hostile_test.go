@@ -47,7 +47,8 @@ func TestHostileInput(t *testing.T) {
 	addr := startServer(t, &Server{MaxValueBytes: 1 << 20})
 	const tooLarge = "-TOOLARGE string exceeds maximum allowed size of 1048576 bytes " +
 		"(Server.MaxValueBytes; peercache serve -max-value)\r\n"
-	large, many := strings.Repeat("x", 1<<20+1), 1_000_000
+	large := strings.Repeat("x", 1<<20+1)
+	many := 1_000_000
 	if !long.FullScale() {
 		many /= 20 // the full size is too slow under the race detector
 	}

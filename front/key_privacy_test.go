@@ -15,7 +15,8 @@ import (
 
 func TestStatusPageHidesKeysOfOtherCaches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, ctx := peercachetest.NewCluster(t, 2), t.Context()
+		c := peercachetest.NewCluster(t, 2)
+		ctx := t.Context()
 		served := startFronts(t, c, func(s *front.Server) { s.Status.Keys = true })[0].Cache
 		sessions := clustertest.NewStore(t, c.Nodes[1], "sessions")
 		require.NoError(t, served.Set(ctx, "own-key", front.Item{}))

@@ -150,7 +150,10 @@ func TestStalledRequests(t *testing.T) {
 		"HTTP GET":          httpHead("GET /v1/keys/a", basicAuth, body),
 		"HTTP live page":    httpHead("GET /?live", basicAuth, body),
 	} {
-		change := func(s *front.Server) { s.Password, s.MaxConns = "pw", 1 }
+		change := func(s *front.Server) {
+			s.Password = "pw"
+			s.MaxConns = 1
+		}
 		withFront(t, name, change, func(t *testing.T, f fixture) {
 			c := f.send(request)
 			time.Sleep(29 * time.Second)
@@ -166,7 +169,8 @@ func TestStalledRequests(t *testing.T) {
 		})
 	}
 	withFront(t, "HTTP header", nil, func(t *testing.T, f fixture) {
-		first, second := f.send("GET / HTTP/1.1\r\n"), f.send(httpHead("GET /"))
+		first := f.send("GET / HTTP/1.1\r\n")
+		second := f.send(httpHead("GET /"))
 		io.WriteString(second, "G")
 		time.Sleep(32 * time.Second)
 		require.False(t, first.isOpen())
@@ -193,7 +197,8 @@ func TestStalledReplies(t *testing.T) {
 // withSlowLoader makes a server load missing keys, and serve one connection.
 func withSlowLoader(t *testing.T, delay time.Duration) func(*front.Server) {
 	return func(s *front.Server) {
-		s.ReadThrough, s.MaxConns = true, 1
+		s.ReadThrough = true
+		s.MaxConns = 1
 		withOptions(t, peercache.Options[front.Item]{Load: func(ctx context.Context, _ string) (front.Item, error) {
 			task.Sleep(ctx, delay)
 			return front.Item{}, ctx.Err()
@@ -256,7 +261,10 @@ func TestIdleConnectionsOfEachProtocol(t *testing.T) {
 // TestClientsWithoutPassword checks that such clients can neither read nor write,
 // and cannot keep other clients out by staying active.
 func TestClientsWithoutPassword(t *testing.T) {
-	change := func(s *front.Server) { s.Password, s.MaxConns = "pw", 1 }
+	change := func(s *front.Server) {
+		s.Password = "pw"
+		s.MaxConns = 1
+	}
 	others := map[string]string{
 		"status page":    httpHead("GET /?live"),
 		"wrong password": httpHead("GET /v1/keys/a", "Authorization: Basic Onh4"),
@@ -318,7 +326,8 @@ func TestHostHeader(t *testing.T) {
 		"Password": func(s *front.Server) { s.Password = "pw" },
 	} {
 		withFront(t, name, nil, func(t *testing.T, f fixture) {
-			s, host := &front.Server{Cache: f.Cache}, f.cluster.Network.Host("127.0.0.1")
+			s := &front.Server{Cache: f.Cache}
+			host := f.cluster.Network.Host("127.0.0.1")
 			change(s)
 			ln, err := host.Listen("127.0.0.1:80")
 			require.NoError(t, err)
@@ -346,7 +355,10 @@ func TestHostHeader(t *testing.T) {
 func TestDisabledHTTPClosesConnection(t *testing.T) {
 	for _, protocols := range []front.Protocol{front.Memcached, front.RESP, front.Memcached | front.RESP} {
 		for _, password := range []string{"", "pw"} {
-			change := func(s *front.Server) { s.Protocols, s.Password = protocols, password }
+			change := func(s *front.Server) {
+				s.Protocols = protocols
+				s.Password = password
+			}
 			withFront(t, fmt.Sprint(protocols, password), change, func(t *testing.T, f fixture) {
 				for _, method := range []string{"GET", "POST", "PUT", "OPTIONS", "PROPFIND"} {
 					assert.False(t, f.send(method+" / HTTP/1.0\r\n\r\n").isOpen(), method)
@@ -358,7 +370,8 @@ func TestDisabledHTTPClosesConnection(t *testing.T) {
 
 func TestTLSIsRequiredOnEachProtocol(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, ca := peercachetest.NewCluster(t, 1), clustertest.NewAuthority(t)
+		c := peercachetest.NewCluster(t, 1)
+		ca := clustertest.NewAuthority(t)
 		f := fixture{startFronts(t, c, func(s *front.Server) { s.TLS = ca.OneWay(t, c.Host(0)) })[0], t, c}
 		for name, reply := range map[string]string{"get": "END", "GET": "$-1", "HTTP": "HTTP/1.1 404 Not Found"} {
 			require.False(t, f.send(reads()[name]).isOpen())

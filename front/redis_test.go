@@ -71,7 +71,8 @@ func encode(words ...string) string {
 func TestDatabasesAndScriptsAreShared(t *testing.T) {
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
 		const sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db"
-		first, second := dial(t, c, 0), dial(t, c, 1)
+		first := dial(t, c, 0)
+		second := dial(t, c, 1)
 		requireReply(t, first, "+OK|+OK|+OK", "SET a 0\nSELECT 1\nMSET a 1 b 1 c 1 d 1 e 1")
 		requireReply(t, first, "$40|"+sha, `SCRIPT LOAD "return 1"`)
 		c.Kill(0)
@@ -148,7 +149,8 @@ func TestReadsOfWatchedKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		startFronts(t, c, withOptions(t, peercache.Options[front.Item]{NearTTL: time.Hour}))
-		watcher, other := dial(t, c, 0), dial(t, c, 1)
+		watcher := dial(t, c, 0)
+		other := dial(t, c, 1)
 		for key := range 20 { // The watcher has stale near copies of some of these keys.
 			requireReply(t, other, "+OK", "SET %d old", key)
 			for range 5 {
@@ -216,7 +218,8 @@ func TestOversizedValues(t *testing.T) {
 	long.Medium(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
-			cfg.MaxBytes, cfg.MaxValueBytes = 6<<20, 2<<20
+			cfg.MaxBytes = 6 << 20
+			cfg.MaxValueBytes = 2 << 20
 		})
 		startFronts(t, c)
 		conn := dial(t, c, 0)
@@ -280,7 +283,8 @@ func TestEqualExpiryIsNeitherGreaterNorLess(t *testing.T) {
 func TestGoCodeReplacesAbsoluteExpiry(t *testing.T) {
 	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
-		conn, other := dial(t, c, 0), dial(t, c, 1)
+		conn := dial(t, c, 0)
+		other := dial(t, c, 1)
 		cache, err := peercache.LookupCache[front.Item](c.Nodes[2], "custom")
 		require.NoError(t, err)
 		const ttl = time.Minute + 300*time.Millisecond
@@ -303,7 +307,8 @@ func TestGoCodeReplacesAbsoluteExpiry(t *testing.T) {
 func TestExpiryBeyondMaxTTL(t *testing.T) {
 	long.Medium(t)
 	inBothModes(t, func(t *testing.T, c *peercachetest.Cluster) {
-		conn, other := dial(t, c, 0), dial(t, c, 1)
+		conn := dial(t, c, 0)
+		other := dial(t, c, 1)
 		for _, at := range []int64{6e9, 9999999999, 9e15} {
 			requireReply(t, conn, fmt.Sprint("+OK|+QUEUED|+QUEUED|*2|+OK|:", at),
 				"MULTI\nSET k 1 EXAT %d\nEXPIRETIME k\nEXEC", at)

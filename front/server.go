@@ -190,7 +190,8 @@ func (s *Server) Serve(ln net.Listener) error {
 // startLocked creates the protocol handlers and starts their background
 // goroutines. The caller must hold s.state.mu.
 func (s *Server) startLocked() {
-	st, node := &s.state, s.Cache.Node()
+	st := &s.state
+	node := s.Cache.Node()
 	cfg := clientconn.Config{
 		MaxConns:      orDefault(s.MaxConns, defaultMaxConns),
 		IdleTimeout:   max(s.IdleTimeout, 0),
@@ -200,14 +201,16 @@ func (s *Server) startLocked() {
 	}
 	limitName := "Config.MaxValueBytes"
 	if s.MaxValueBytes > 0 && s.MaxValueBytes <= cfg.MaxValueBytes {
-		cfg.MaxValueBytes, limitName = s.MaxValueBytes, "Server.MaxValueBytes"
+		cfg.MaxValueBytes = s.MaxValueBytes
+		limitName = "Server.MaxValueBytes"
 	}
 	if s.TLS != nil {
 		cfg.TLS = s.TLS.Clone()
 		cfg.TLS.NextProtos = []string{"http/1.1"}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	st.cancel, st.conns = cancel, clientconn.NewManager(ctx, cfg)
+	st.cancel = cancel
+	st.conns = clientconn.NewManager(ctx, cfg)
 	db := backend.NewDB(s.Cache, s.ReadThrough, st.conns.Now)
 	memcachedLimit := min(orDefault(s.MaxValueBytes, defaultMemcachedValueBytes), cfg.MaxValueBytes)
 	st.memcached = memcached.NewHandler(db, memcachedLimit)

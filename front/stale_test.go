@@ -29,7 +29,8 @@ func startOutage(t *testing.T) *peercachetest.Cluster {
 			Load: func(context.Context, string) (front.Item, error) { return front.Item{}, errors.New("down") },
 		})
 		require.NoError(t, err)
-		s.Cache, s.ReadThrough = cache, true
+		s.Cache = cache
+		s.ReadThrough = true
 	})
 	require.NoError(t, servers[0].Cache.Set(t.Context(), "k", front.Item{Value: []byte("7")}))
 	time.Sleep(2 * time.Second)
@@ -135,7 +136,8 @@ func TestDeleteCommandsRemoveFallback(t *testing.T) {
 
 func TestModifyingCommandsKeepTags(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ctx, c := t.Context(), peercachetest.NewCluster(t, 3)
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 3)
 		cache := startFronts(t, c)[0].Cache
 		for _, step := range [][2]string{
 			{"incr k 1", "8"},

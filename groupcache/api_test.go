@@ -155,11 +155,12 @@ func TestExportsMatchOriginal(t *testing.T) {
 	}
 	for subpackage, minCount := range minCounts {
 		both := loadPackages(t, oldPath+subpackage, newPath+subpackage)
-		old, ours := exportedAPI(
+		old := exportedAPI(
 			both[0],
 			oldPath+subpackage,
 			newPath+subpackage,
-		), exportedAPI(
+		)
+		ours := exportedAPI(
 			both[1],
 			oldPath+subpackage,
 			newPath+subpackage,
@@ -191,7 +192,8 @@ func TestDataTypesAliasOriginal(t *testing.T) {
 		"Getter", "GetterFunc", "Sink", "ByteView", "Stats", "AtomicInt", "CacheStats", "CacheType",
 		"ProtoGetter", "PeerPicker", "NoPeers", "HTTPPoolOptions", "Context",
 	} {
-		old, ours := both[0].Scope().Lookup(name).Type(), both[1].Scope().Lookup(name).Type()
+		old := both[0].Scope().Lookup(name).Type()
+		ours := both[1].Scope().Lookup(name).Type()
 		require.True(t, types.Identical(types.Unalias(old), types.Unalias(ours)), name)
 	}
 }

@@ -317,7 +317,8 @@ func TestPoolContext(t *testing.T) {
 			all[i] = p.serve(p.pool)
 		}
 		waitConverged(t, all...)
-		own, other := 0, 0
+		own := 0
+		other := 0
 		for i := range 40 {
 			var s string
 			k := fmt.Sprint("a b/", i)
@@ -362,7 +363,8 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newProcess(t, peercachetest.NewNetwork(), urlOf(addrOf(0)), nil)
 		p.pool.Configure(func(c *peercache.Config) {
-			c.Secret, c.AcceptSecrets = "s3cret of the cluster", []string{"s3cret before"}
+			c.Secret = "s3cret of the cluster"
+			c.AcceptSecrets = []string{"s3cret before"}
 		})
 		p.pool.Set(urls(1)...)
 		p.serve(p.pool)
@@ -410,7 +412,11 @@ func TestConfigure(t *testing.T) {
 		for i := range 3 {
 			p := newProcess(t, nw, urlOf(addrOf(i)), nil)
 			p.pool.Configure(
-				func(c *peercache.Config) { c.Secret, c.ReplicationFactor, c.MaxBytes = "s3cret", 3, 1<<20 },
+				func(c *peercache.Config) {
+					c.Secret = "s3cret"
+					c.ReplicationFactor = 3
+					c.MaxBytes = 1 << 20
+				},
 			)
 			p.pool.Set(urls(3)...)
 			all = append(all, p.serve(p.pool))

@@ -48,7 +48,8 @@ func parsePeer(s string) (p peerURL, ok bool) {
 	switch strings.ToLower(u.Scheme) {
 	case "http":
 	case "https":
-		p.secure, port = true, "443"
+		p.secure = true
+		port = "443"
 	default:
 		return p, false
 	}
@@ -70,7 +71,8 @@ func (p *HTTPPool) dial(ctx context.Context, network, addr string) (net.Conn, er
 	if !known {
 		secure = p.dialer.defaultSecure
 	}
-	dial, tlsConfig := p.dialer.dial, p.dialer.tls
+	dial := p.dialer.dial
+	tlsConfig := p.dialer.tls
 	p.mu.Unlock()
 
 	var httpTransport *http.Transport

@@ -226,7 +226,8 @@ func (p *HTTPPool) Set(peers ...string) {
 	if !p.state.setCalled {
 		p.state.setCalled = true
 		p.mu.Lock()
-		p.dialer.dial, p.dialer.tls = p.state.config().DialContext, p.state.config().TLS
+		p.dialer.dial = p.state.config().DialContext
+		p.dialer.tls = p.state.config().TLS
 		p.mu.Unlock()
 	}
 	p.reconcileLocked()
@@ -256,7 +257,8 @@ func (p *HTTPPool) setPeersLocked(peers []string) {
 		}
 		p.dialer.secure[u.addr] = u.secure
 		if first && !p.urls.known {
-			p.dialer.defaultSecure, p.prefix = u.secure, u.prefix
+			p.dialer.defaultSecure = u.secure
+			p.prefix = u.prefix
 		}
 		first = false
 	}

@@ -120,7 +120,9 @@ func (r *registry) newGroup(name string, cacheBytes int64, getter Getter, opts G
 	r.newGroupMu.Lock()
 	defer r.newGroupMu.Unlock()
 	r.mu.RLock()
-	onStart, onGroup, exists := r.onStart, r.onGroup, r.groups[name] != nil
+	onStart := r.onStart
+	onGroup := r.onGroup
+	exists := r.groups[name] != nil
 	r.mu.RUnlock()
 	r.startOnce.Do(func() {
 		if onStart != nil {
@@ -130,7 +132,8 @@ func (r *registry) newGroup(name string, cacheBytes int64, getter Getter, opts G
 	if exists {
 		panic("duplicate registration of group " + name)
 	}
-	name, opts.Errors = strings.Clone(name), slices.Clone(opts.Errors)
+	name = strings.Clone(name)
+	opts.Errors = slices.Clone(opts.Errors)
 	g := &Group{r: r, name: name, cacheBytes: cacheBytes, getter: getter, opts: opts}
 	if onGroup != nil {
 		onGroup(g)

@@ -81,9 +81,15 @@ func (p *HTTPPool) discover(context.Context) ([]string, error) {
 // held.
 func (p *HTTPPool) startBackendLocked(role int) (*backend, error) {
 	cfg := *p.state.config()
-	cfg.Listen, cfg.Listener, cfg.Join, cfg.TLS = "", nil, nil, nil
-	cfg.Path, cfg.Discover, cfg.DialContext = p.nodePath(), p.discover, p.dial
-	cfg.Client, cfg.Advertise = role == roleClient, ""
+	cfg.Listen = ""
+	cfg.Listener = nil
+	cfg.Join = nil
+	cfg.TLS = nil
+	cfg.Path = p.nodePath()
+	cfg.Discover = p.discover
+	cfg.DialContext = p.dial
+	cfg.Client = role == roleClient
+	cfg.Advertise = ""
 	if role == roleMember {
 		p.mu.Lock()
 		cfg.Advertise = p.urls.advertised.addr

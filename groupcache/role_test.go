@@ -37,7 +37,9 @@ func legacyTransport(t *testing.T) func(context.Context) http.RoundTripper {
 // itself.
 func TestGetUsesLatestPeerList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		self, old, older := urlOf(addrOf(0)), urlOf(addrOf(1)), urlOf(addrOf(2))
+		self := urlOf(addrOf(0))
+		old := urlOf(addrOf(1))
+		older := urlOf(addrOf(2))
 		p := newProcess(t, peercachetest.NewNetwork(), self, nil)
 		p.pool.Transport = legacyTransport(t)
 		p.serve(p.pool)

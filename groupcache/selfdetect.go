@@ -131,7 +131,9 @@ func (p *HTTPPool) recordSelfURL(peer string) {
 		return
 	}
 	if len(p.urls.aliases) == 0 {
-		p.urls.advertised, p.urls.known, p.prefix = u, true, u.prefix
+		p.urls.advertised = u
+		p.urls.known = true
+		p.prefix = u.prefix
 	}
 	p.urls.aliases[peer] = true
 	p.mu.Unlock()

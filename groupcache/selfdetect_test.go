@@ -104,7 +104,8 @@ func TestPeerGetterDetectsSelf(t *testing.T) {
 		getter, ok := p.pool.PickPeer("k")
 		require.True(t, ok)
 		p.serve(p.pool)
-		group, key := groupName, "k"
+		group := groupName
+		key := "k"
 		err := getter.Get(t.Context(), &pb.GetRequest{Group: &group, Key: &key}, new(pb.GetResponse))
 		require.ErrorIs(t, err, errSelfRequest)
 		require.Error(t, p.pool.Err())

@@ -109,7 +109,8 @@ func (p *HTTPPool) serveUpgrade(w http.ResponseWriter, r *http.Request) {
 	rest := r.URL.Path[len(p.opts.BasePath):]
 	nodeURL := *r.URL
 	// Restore any path prefix that a wrapping handler has stripped.
-	nodeURL.Path, nodeURL.RawPath = p.nodePath()+rest, ""
+	nodeURL.Path = p.nodePath() + rest
+	nodeURL.RawPath = ""
 	nodeReq := *r
 	nodeReq.URL = &nodeURL
 	node.ServeHTTP(w, &nodeReq)

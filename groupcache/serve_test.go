@@ -181,7 +181,8 @@ func TestLegacyProtocolWithSecret(t *testing.T) {
 					require.Zero(t, p.group.Stats.PeerErrors.Get())
 					getter, ok := p.pool.PickPeer("k")
 					require.True(t, ok)
-					group, key := groupName, "k"
+					group := groupName
+					key := "k"
 					err = getter.Get(t.Context(), &pb.GetRequest{Group: &group, Key: &key}, new(pb.GetResponse))
 					if open {
 						require.NoError(t, err)
@@ -317,7 +318,9 @@ func TestPoolWithoutSecretWarns(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			p := newProcess(t, peercachetest.NewNetwork(), urlOf(addrOf(0)), nil)
 			p.pool.Configure(func(c *peercache.Config) {
-				c.Insecure, c.Secret, c.Logger = cfg.Insecure, cfg.Secret, slog.New(slog.NewTextHandler(&logs, nil))
+				c.Insecure = cfg.Insecure
+				c.Secret = cfg.Secret
+				c.Logger = slog.New(slog.NewTextHandler(&logs, nil))
 			})
 			p.pool.Set(urls(1)...)
 			require.NoError(t, p.pool.Err())

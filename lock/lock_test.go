@@ -235,7 +235,8 @@ func TestNoWaiterStarves(t *testing.T) {
 		c, all := newLockers(t, 3)
 		far := c.StartClient(func(cfg *peercache.Config) { clustertest.WithConsensus(0, cfg) })
 		all = append(all, newLocker(t, far))
-		counts, end := make([]int, 12), time.Now().Add(5*time.Second)
+		counts := make([]int, 12)
+		end := time.Now().Add(5 * time.Second)
 		var wg sync.WaitGroup
 		for i := range counts {
 			wg.Go(func() {
@@ -270,7 +271,8 @@ func TestRandomFaults(t *testing.T) {
 				assert.True(t, before.Context().Err() != nil || dataLost, "leases overlap")
 				assert.Positive(t, lease.Token().Compare(before.Token()))
 			}
-			last[key], grants = lease, grants+1
+			last[key] = lease
+			grants = grants + 1
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup

@@ -108,7 +108,8 @@ func (w *waiter) poll(ctx context.Context) error {
 	}
 	place := slices.Index(strings.Fields(e.Value), w.ticket)
 	if place != w.place {
-		w.place, w.movedAt = place, time.Now()
+		w.place = place
+		w.movedAt = time.Now()
 	}
 	switch {
 	case place < 0:
@@ -143,7 +144,8 @@ func (w *waiter) dequeue() {
 	if w.ticket == "" {
 		return
 	}
-	key, done := w.lease.key, make(chan struct{})
+	key := w.lease.key
+	done := make(chan struct{})
 	w.mu.Lock()
 	previous := w.removals[key]
 	w.removals[key] = done

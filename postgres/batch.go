@@ -41,12 +41,14 @@ func (b *batch) add(rule int, name string) {
 		c.names = make(map[string]struct{})
 	}
 	c.names[name] = struct{}{}
-	b.items, b.bytes = b.items+1, b.bytes+len(name)+nameOverhead
+	b.items = b.items + 1
+	b.bytes = b.bytes + len(name) + nameOverhead
 }
 
 func (b *batch) clear(rule int, reason string) {
 	for name := range b.changes[rule].names {
-		b.items, b.bytes = b.items-1, b.bytes-len(name)-nameOverhead
+		b.items = b.items - 1
+		b.bytes = b.bytes - len(name) - nameOverhead
 	}
 	b.changes[rule] = changes{clearReason: reason}
 }
@@ -56,7 +58,9 @@ func (b *batch) merge(later *batch) bool {
 	if b.items+later.items+len(b.xids) > maxQueued || b.bytes+later.bytes > maxBatchBytes {
 		return false
 	}
-	b.end, b.xids, b.marked = max(b.end, later.end), append(b.xids, later.xids...), b.marked || later.marked
+	b.end = max(b.end, later.end)
+	b.xids = append(b.xids, later.xids...)
+	b.marked = b.marked || later.marked
 	for rule, c := range later.changes {
 		if c.clearReason != "" {
 			b.clear(rule, c.clearReason)

@@ -113,7 +113,8 @@ func BenchmarkMillionRows(b *testing.B) {
 func BenchmarkPartitions(b *testing.B) {
 	for _, partitions := range []int{0, 100, 365} {
 		b.Run(strconv.Itoa(partitions), func(b *testing.B) {
-			c, ctx := benchStart(b, 1, partitions, false), b.Context()
+			c := benchStart(b, 1, partitions, false)
+			ctx := b.Context()
 			// cost returns the buffer reads and the milliseconds of the followers' queries.
 			cost := func(work func()) (buffers, ms float64) {
 				_, err := c.db.Exec(ctx, "SELECT pg_stat_statements_reset()")
@@ -163,7 +164,9 @@ func benchEachRule(b *testing.B, rows int, run func(*testing.B, *benchCluster)) 
 
 func benchStart(b *testing.B, rows, partitions int, tags bool) *benchCluster {
 	server := pgtest.New(b, "shared_preload_libraries=pg_stat_statements")
-	ctx, connString, log := b.Context(), server.ConnString(), slog.New(slog.DiscardHandler)
+	ctx := b.Context()
+	connString := server.ConnString()
+	log := slog.New(slog.DiscardHandler)
 	db, err := pgxpool.New(ctx, connString)
 	require.NoError(b, err)
 	b.Cleanup(db.Close)
@@ -176,16 +179,19 @@ func benchStart(b *testing.B, rows, partitions int, tags bool) *benchCluster {
 		_, err = db.Exec(ctx, fmt.Sprintf("CREATE TABLE events_%d PARTITION OF events FOR VALUES IN (%[1]d)", i))
 		require.NoError(b, err)
 	}
-	rule, options := postgres.Keys[int64], peercache.Options[int64]{
+	rule := postgres.Keys[int64]
+	options := peercache.Options[int64]{
 		Load: func(ctx context.Context, id string) (version int64, err error) {
 			err = db.QueryRow(ctx, "SELECT version FROM orders WHERE id = $1", id).Scan(&version)
 			return version, err
 		},
 	}
 	if tags {
-		rule, options.TagsFor = postgres.Tags[int64], func(id string, _ int64) []string { return []string{id} }
+		rule = postgres.Tags[int64]
+		options.TagsFor = func(id string, _ int64) []string { return []string{id} }
 	}
-	c, addrs := &benchCluster{db: db}, loopback.Addrs(b, 3)
+	c := &benchCluster{db: db}
+	addrs := loopback.Addrs(b, 3)
 	for _, addr := range addrs {
 		node, err := peercache.Start(ctx, peercache.Config{Listen: addr, Join: addrs, Logger: log})
 		require.NoError(b, err)

@@ -222,13 +222,15 @@ func (t table) fingerprint() fingerprint {
 	var listings, altered []string
 	for _, c := range t[0].Columns {
 		output := strings.Replace(c.Output, "varcharout", "textout", 1)
-		shape, altered = append(shape, c.Number, c.Name, output, c.Collation, c.Expression), append(altered, c.Version)
+		shape = append(shape, c.Number, c.Name, output, c.Collation, c.Expression)
+		altered = append(altered, c.Version)
 	}
 	for i, r := range t {
 		direct := false
 		for _, l := range r.Listings {
 			if l.Own {
-				listings, direct = append(listings, l.Version), direct || l.Direct
+				listings = append(listings, l.Version)
+				direct = direct || l.Direct
 			}
 		}
 		// A new file is the only trace of a period as an unlogged table, which the server
@@ -287,7 +289,8 @@ func (f *Follower) readCatalog(ctx context.Context, db connection) (*catalog, er
 func (c *catalog) clearWithDerived(b *batch, rule int, reason string) {
 	b.clear(rule, reason)
 	for later := rule + 1; later < len(c.Tables); later++ {
-		t, u := c.Tables[rule], c.Tables[later]
+		t := c.Tables[rule]
+		u := c.Tables[later]
 		if len(t) > 0 && len(u) > 0 && (t.includes(u[0].OID) || u.includes(t[0].OID)) {
 			b.clear(later, reason)
 		}

@@ -378,7 +378,9 @@ func (c *chaosCluster) check(ctx context.Context, i int) {
 func chaosStale(tables []string, before, cached, after chaosVersions) (stale []string) {
 	for _, table := range tables {
 		for _, id := range chaosIDs() {
-			first, got, last := before[table][id], cached[table][id], after[table][id]
+			first := before[table][id]
+			got := cached[table][id]
+			last := after[table][id]
 			removed := first != 0 && last == 0
 			if got != last && (got < first || (got > last && !removed)) {
 				stale = append(stale, fmt.Sprintf("%s/%s: version %d, want %d to %d", table, id, got, first, last))
@@ -496,7 +498,9 @@ func (c *chaosCluster) spawn(i int) {
 	require.NoError(c.t, err)
 	cmd := exec.Command(os.Args[0], "-test.run=^TestChaosMemberProcess$")
 	cmd.Env = append(os.Environ(), chaosEnv+"="+string(config))
-	cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = c.log, c.log, []*os.File{replyWriter}
+	cmd.Stdout = c.log
+	cmd.Stderr = c.log
+	cmd.ExtraFiles = []*os.File{replyWriter}
 	requests, err := cmd.StdinPipe()
 	require.NoError(c.t, err)
 	require.NoError(c.t, errors.Join(cmd.Start(), replyWriter.Close()))
@@ -580,7 +584,8 @@ func TestChaosMemberProcess(t *testing.T) {
 	}
 	var config chaosConfig
 	require.NoError(t, json.Unmarshal([]byte(os.Getenv(chaosEnv)), &config))
-	ctx, db := t.Context(), chaosPool(t, config.Servers)
+	ctx := t.Context()
+	db := chaosPool(t, config.Servers)
 	log := slog.New(slog.NewTextHandler(os.Stderr, nil)).With("process", config.Index)
 	m := &chaosMember{caches: make(map[string]*peercache.Cache[int64])}
 	m.cut.Store(new([]string))
@@ -665,7 +670,8 @@ func (m *chaosMember) Read(_ bool, reply *chaosVersions) (err error) {
 }
 
 func (m *chaosMember) Status(_ bool, reply *chaosStatus) error {
-	f, n := m.follower.Stats(), m.node.Stats()
+	f := m.follower.Stats()
+	n := m.node.Stats()
 	*reply = chaosStatus{
 		Leader: f.Leader, Clears: f.Clears, Members: len(m.node.Members()), Routing: n.TableDigest,
 		Settled: n.ShardsOwned > 0 && n.ShardsSynced == n.ShardsOwned && n.ShardsSyncing+n.ReplicasBehind == 0,

@@ -78,7 +78,8 @@ func (l *leader) resume(ctx context.Context) error {
 			l.state.Isolation = old.Isolation
 		}
 	}
-	l.state.PID, l.state.Rules = l.conn.PID(), make(map[string]ruleState)
+	l.state.PID = l.conn.PID()
+	l.state.Rules = make(map[string]ruleState)
 	for _, r := range l.rules {
 		s, known := old.Rules[r.id()]
 		if gap != "" || !known {
@@ -108,7 +109,8 @@ func (l *leader) checkCatalog(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	watched, states := l.checked != nil, make(map[string]ruleState)
+	watched := l.checked != nil
+	states := make(map[string]ruleState)
 	for rule, t := range c.Tables {
 		id := l.rules[rule].id()
 		before := l.state.Rules[id]
@@ -134,7 +136,8 @@ func (l *leader) checkCatalog(ctx context.Context) error {
 		states[id] = s
 	}
 	limit := func(list []string) []string { return list[:min(len(list), maxStoredProblems)] }
-	l.checked, l.state.Rules = c, states
+	l.checked = c
+	l.state.Rules = states
 	l.state.Problems = SetupError{limit(c.problems.Problems), limit(c.problems.SQL)}
 	return nil
 }

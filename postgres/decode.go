@@ -61,7 +61,8 @@ func (d *decoder) decode(message pglogrepl.Message) (committed *batch) {
 			d.current.marked = true
 		}
 	case *pglogrepl.CommitMessage:
-		committed, d.current = d.current, nil
+		committed = d.current
+		d.current = nil
 		committed.end = m.TransactionEndLSN
 	}
 	return committed
@@ -77,7 +78,8 @@ func (d *decoder) bind(m *pglogrepl.RelationMessage) {
 		b := binding{rule: rule, hasOld: true}
 		for _, name := range d.rules[rule].template.columns {
 			i := slices.IndexFunc(m.Columns, func(c *pglogrepl.RelationMessageColumn) bool { return c.Name == name })
-			b.positions, b.hasOld = append(b.positions, i), b.hasOld && i >= 0 && m.Columns[i].Flags&1 != 0
+			b.positions = append(b.positions, i)
+			b.hasOld = b.hasOld && i >= 0 && m.Columns[i].Flags&1 != 0
 		}
 		if t.includes(m.RelationID) || (!known && b.hasOld && t.mayHaveIncluded(m)) {
 			d.bindings[m.RelationID] = append(d.bindings[m.RelationID], b)

@@ -125,7 +125,8 @@ func (f *Follower) connectReplication(ctx context.Context) (*pgconn.PgConn, erro
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	config := &f.db.Config().ConnConfig.Config // a copy
-	config.RuntimeParams["replication"], config.RuntimeParams["wal_sender_timeout"] = "database", senderTimeout
+	config.RuntimeParams["replication"] = "database"
+	config.RuntimeParams["wal_sender_timeout"] = senderTimeout
 	return pgconn.ConnectConfig(ctx, config)
 }
 

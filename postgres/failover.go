@@ -129,7 +129,8 @@ func (f *Follower) inspect(ctx context.Context) (slot slotStatus, err error) {
 	before := f.primary.Load()
 	changed := before != nil && before.History != now.History
 	if before != nil && !changed {
-		now.since, now.isSuccessor = before.since, before.isSuccessor
+		now.since = before.since
+		now.isSuccessor = before.isSuccessor
 	} else {
 		now.isSuccessor = changed
 	}
@@ -177,7 +178,8 @@ func (f *Follower) clearIfUnfollowed(ctx context.Context, p *primary, slot slotS
 		return false
 	}
 	// During a rollout, the members have different rules, and each set needs its own Clear.
-	b, ids := newBatch(len(f.rules)), []string(nil)
+	b := newBatch(len(f.rules))
+	ids := []string(nil)
 	for i, r := range f.rules {
 		b.clear(i, reasonNewHistory)
 		ids = append(ids, r.id())
@@ -209,7 +211,8 @@ func (f *Follower) clearIfUnfollowed(ctx context.Context, p *primary, slot slotS
 func (f *Follower) recordClear(ctx context.Context, h history, doneKey string) error {
 	_, err := f.checkpoints.Update(ctx, checkpointKey, func(c checkpoint, _ bool) (checkpoint, error) {
 		if c.History != h {
-			c.History, c.LSN = h, 0
+			c.History = h
+			c.LSN = 0
 		}
 		return c, nil
 	})

@@ -81,7 +81,8 @@ func bothHosts(first, second *pgtest.Server) string {
 // on returns a copy of x whose queries go to another server.
 func (x *fixture) on(s *pgtest.Server) *fixture {
 	y := *x
-	y.server, y.conn = s, x.connect(s.ConnString())
+	y.server = s
+	y.conn = x.connect(s.ConnString())
 	return &y
 }
 
@@ -115,14 +116,16 @@ func TestCutoverFromReadOnlyPrimary(t *testing.T) {
 	for _, route := range []string{"name", "", "target_session_attrs=read-write", "target_session_attrs=primary"} {
 		t.Run(route, func(t *testing.T) {
 			x := newFixture(t, ordersSQL+publishSQL)
-			standby, moveName := x.server.NewStandby(), func() {}
+			standby := x.server.NewStandby()
+			moveName := func() {}
 			x.config.ConnString = bothHosts(x.server, standby) + " " + route
 			if route == "name" {
 				n := x.useName()
 				moveName = func() { n.target.Store(standby) }
 			}
 			a, b := x.twoMembers()
-			first, second := a.follow(a.byID()), b.follow(b.byID())
+			first := a.follow(a.byID())
+			second := b.follow(b.byID())
 			require.Equal(t, "old", a.load("1"))
 
 			x.makeReadOnly()
@@ -158,7 +161,8 @@ func TestCutoverFromWritablePrimary(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
 	x.server.ListenOnTCP()
 	x.use(x.server)
-	standby, n := x.server.NewStandby(), x.useName()
+	standby := x.server.NewStandby()
+	n := x.useName()
 	f := x.follow(x.byID())
 	x.put("1")
 	standby.Promote()
@@ -177,7 +181,8 @@ func TestNameMovesBack(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
 	x.server.ListenOnTCP()
 	x.use(x.server)
-	standby, n := x.server.NewStandby(), x.useName()
+	standby := x.server.NewStandby()
+	n := x.useName()
 	f := x.follow(x.byID())
 	x.await("the first check", func() bool { return f.primary.Load() != nil })
 	standby.Promote()
@@ -196,7 +201,8 @@ func TestNameMovesBack(t *testing.T) {
 // On 15.18 and 18.6, the creation of a slot waits for open write transactions without a limit.
 func TestCutoverWhileSlotCreationIsBlocked(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
-	standby, n := x.server.NewStandby(), x.useName()
+	standby := x.server.NewStandby()
+	n := x.useName()
 	x.on(x.server).exec("BEGIN; DELETE FROM orders")
 	f := x.start(x.byID())
 	x.awaitReport("waits for open write transactions", f)
@@ -210,7 +216,8 @@ func TestCutoverWhileSlotCreationIsBlocked(t *testing.T) {
 // the timeline. A disk snapshot also keeps the slot.
 func TestRestoreOnSameTimelineClears(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
-	restored, n := x.server.NewBackup(), x.useName()
+	restored := x.server.NewBackup()
+	n := x.useName()
 	f := x.follow(x.byID())
 	restored.Start()
 	y := x.on(restored)
@@ -235,7 +242,8 @@ func TestRestoreOnSameTimelineClears(t *testing.T) {
 // higher wal_level.
 func TestFailoverToServerThatCannotBeFollowed(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
-	standby, n := x.server.NewStandby(), x.useName()
+	standby := x.server.NewStandby()
+	n := x.useName()
 	standby.Stop()
 	standby.Configure("wal_level=replica")
 	a, b := x.twoMembers()
@@ -305,7 +313,8 @@ func TestSwitchoverDropsSlotOnDemotedPrimary(t *testing.T) {
 				x.server.ListenOnTCP()
 				x.use(x.server)
 			}
-			former, standby := x.server, x.server.NewStandby()
+			former := x.server
+			standby := x.server.NewStandby()
 			x.awaitSQL("SELECT state = 'streaming' FROM pg_stat_replication")
 			x.exec("SELECT pg_create_logical_replication_slot('other', 'pgoutput')")
 			n := x.useName()
@@ -331,7 +340,8 @@ func TestSwitchoverDropsSlotOnDemotedPrimary(t *testing.T) {
 // primary now leads to the new primary.
 func TestFormerAddressLeadsToNewPrimary(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL)
-	standby, n := x.server.NewStandby(), x.useName()
+	standby := x.server.NewStandby()
+	n := x.useName()
 	f := x.follow(x.byID())
 	x.await("the first check", func() bool { return f.primary.Load() != nil })
 	x.server.Stop()

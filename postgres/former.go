@@ -37,7 +37,8 @@ var (
 func (f *Follower) dropFormerSlot(ctx context.Context, former *primary) {
 	ctx, cancel := context.WithTimeout(ctx, formerTimeout)
 	defer cancel()
-	start, warned := time.Now(), false
+	start := time.Now()
+	warned := false
 	// If the timeline is unchanged, no standby was promoted. An unreachable server has then
 	// probably just moved to a new address, which is no reason for a warning.
 	expectsFormer := !f.primary.Load().hasTimelineOf(former)

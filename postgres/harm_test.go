@@ -96,7 +96,8 @@ func TestSuggestedIndexSurvivesRetry(t *testing.T) {
 		t.Skip("this version needs no index")
 	}
 	x.exec("ALTER TABLE orders ALTER v SET NOT NULL, ADD g int GENERATED ALWAYS AS (id)", "SET lock_timeout = 10")
-	rule, writer := Keys(x.cache, "orders", "{v}"), x.otherSession()
+	rule := Keys(x.cache, "orders", "{v}")
+	writer := x.otherSession()
 	e := x.setupError(rule)
 	writer.exec("BEGIN; DELETE FROM orders")
 	_, err := x.conn.Exec(x.ctx(), e.SQL[0])

@@ -65,7 +65,8 @@ func newFixture(t *testing.T, schema string, settings ...string) *fixture {
 
 // use connects to a server, and directs later followers to it.
 func (x *fixture) use(s *pgtest.Server) {
-	x.server, x.config.ConnString = s, s.ConnString()+" user=follower"
+	x.server = s
+	x.config.ConnString = s.ConnString() + " user=follower"
 	x.conn = x.connect(s.ConnString())
 }
 
@@ -83,7 +84,8 @@ func (x *fixture) withNode(cfg peercache.Config) *fixture {
 func (x *fixture) twoMembers() (a, b *fixture) {
 	cfg := peercache.Config{Name: "a", Listen: "127.0.0.1:0", Secret: strings.Repeat("s", 32)}
 	a = x.withNode(cfg)
-	cfg.Name, cfg.Join = "b", []string{a.node.Members()[0].Addr}
+	cfg.Name = "b"
+	cfg.Join = []string{a.node.Members()[0].Addr}
 	b = x.withNode(cfg)
 	require.NoError(x.t, b.node.WaitReady(x.ctx()))
 	return a, b

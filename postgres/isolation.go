@@ -21,7 +21,8 @@ const reasonIsolated = "the leader was cut off from the other members"
 // trackIsolation updates l.state.Isolation, and clears the caches if a heal has
 // ended the isolation.
 func (l *leader) trackIsolation(ctx context.Context) error {
-	self, members := l.node.Self().Incarnation, l.node.Members()
+	self := l.node.Self().Incarnation
+	members := l.node.Members()
 	alone := len(members) == 1 && members[0].Incarnation == self
 	if wasAlone := l.state.Isolation.Leader == self; alone == wasAlone {
 		return nil

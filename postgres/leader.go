@@ -54,7 +54,8 @@ type leader struct {
 // run follows the stream until an error occurs or ctx is done.
 func (l *leader) run(parent context.Context) error {
 	g, ctx := errgroup.WithContext(parent)
-	socket, batches := l.conn.Conn(), make(queue, 1)
+	socket := l.conn.Conn()
+	batches := make(queue, 1)
 	g.Go(func() error { return l.confirm(ctx) })
 	g.Go(func() error {
 		if err := l.resume(ctx); err != nil {
@@ -119,7 +120,8 @@ func (l *leader) receive(ctx context.Context, start pglogrepl.LSN, batches queue
 				return err
 			}
 			b = newBatch(len(l.rules))
-			b.end, keepaliveAt = keepalive.ServerWALEnd, time.Now()
+			b.end = keepalive.ServerWALEnd
+			keepaliveAt = time.Now()
 		}
 		if b != nil && b.end > start {
 			batches.push(ctx, b)
@@ -286,9 +288,11 @@ func (f *Follower) invalidate(ctx context.Context, b *batch) error {
 			}
 			f.update(func(s *Stats) { s.Clears++ })
 		}
-		remove, counter := rule.cache.Delete, &f.stats.Keys
+		remove := rule.cache.Delete
+		counter := &f.stats.Keys
 		if rule.tags {
-			remove, counter = rule.cache.DeleteTag, &f.stats.Tags
+			remove = rule.cache.DeleteTag
+			counter = &f.stats.Tags
 		}
 		for names := range slices.Chunk(slices.Collect(maps.Keys(c.names)), maxNamesPerCall) {
 			if err := retry(ctx, func(ctx context.Context) error { return remove(ctx, names...) }); err != nil {

@@ -109,7 +109,8 @@ func parseTemplate(text string) (t template, ok bool) {
 		case token == "{{" || token == "}}":
 			*literal += token[:1]
 		case token[0] == '{':
-			t.columns, t.literals = append(t.columns, token[1:len(token)-1]), append(t.literals, "")
+			t.columns = append(t.columns, token[1:len(token)-1])
+			t.literals = append(t.literals, "")
 		default:
 			*literal += token
 		}

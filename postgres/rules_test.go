@@ -43,7 +43,8 @@ func TestFollow(t *testing.T) {
 // it, but other connections still read the old row.
 func TestInvalidatesOnlyVisibleCommits(t *testing.T) {
 	x := newFixture(t, ordersSQL+publishSQL, "synchronous_standby_names=standby", "synchronous_commit=local")
-	standby, writer := *x, x.otherSession()
+	standby := *x
+	writer := x.otherSession()
 	standby.use(x.server.NewStandby())
 	x.awaitSQL("SELECT sync_state = 'sync' FROM pg_stat_replication")
 	f := x.follow(x.byID())
@@ -218,7 +219,8 @@ func TestFailoverClears(t *testing.T) {
 // silent reader after its own wal_sender_timeout, which any role may set.
 func TestSlotElectsLeader(t *testing.T) {
 	a, b := newFixture(t, ordersSQL+publishSQL, "wal_sender_timeout=0").twoMembers()
-	first, second := a.follow(a.byID()), b.follow(b.byID())
+	first := a.follow(a.byID())
+	second := b.follow(b.byID())
 	require.True(t, first.Stats().Leader)
 	require.False(t, second.Stats().Leader)
 	require.NoError(t, second.Stats().Err)
@@ -497,7 +499,8 @@ func TestMaxLag(t *testing.T) {
 	x.config.MaxLag = 300 * time.Millisecond
 	began := time.Now()
 	a, b := x.twoMembers()
-	fa, fb := a.start(a.byID()), b.start(b.byID())
+	fa := a.start(a.byID())
+	fb := b.start(b.byID())
 	for range 8 {
 		a.put("1")
 		a.await("a Clear", func() bool { return !a.has("1") })

@@ -194,9 +194,13 @@ var standbyName = regexp.MustCompile(`"(?:[^"]|"")*"|[^\s,()]+`)
 // checkStandbyNames checks that the leader cannot become a synchronous standby. A commit
 // would wait for the leader, which waits for the commit to become visible.
 func checkStandbyNames(problems *SetupError, s *settings) {
-	prefix, list, suffix := "", s.StandbyNames, ""
+	prefix := ""
+	list := s.StandbyNames
+	suffix := ""
 	if method, rest, ok := strings.Cut(list, "("); ok && !strings.Contains(method, `"`) {
-		prefix, list, suffix = method+"(", rest, ")"
+		prefix = method + "("
+		list = rest
+		suffix = ")"
 	}
 	names := standbyName.FindAllString(list, -1)
 	others := slices.DeleteFunc(slices.Clone(names), func(name string) bool {
@@ -209,9 +213,11 @@ func checkStandbyNames(problems *SetupError, s *settings) {
 	for _, name := range s.Standbys {
 		others = appendNew(others, quote(name))
 	}
-	advice, value := "name the real standbys instead", prefix+strings.Join(others, ", ")+suffix
+	advice := "name the real standbys instead"
+	value := prefix + strings.Join(others, ", ") + suffix
 	if len(others) == 0 {
-		advice, value = advice+" (none is connected, so the SQL turns synchronous replication off)", ""
+		advice = advice + " (none is connected, so the SQL turns synchronous replication off)"
+		value = ""
 	}
 	problems.add("synchronous_standby_names matches the follower %q; %s", s.Application, advice)
 	problems.fix("ALTER SYSTEM SET synchronous_standby_names = '%s'", strings.ReplaceAll(value, "'", "''"))

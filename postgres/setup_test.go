@@ -47,7 +47,8 @@ func TestInvalidArguments(t *testing.T) {
 	require.ErrorContains(t, err, "time.Second is probably missing")
 
 	node := startNode(t, peercache.Config{})
-	c, foreign := newCache(t, node, "orders"), newCache(t, startNode(t, peercache.Config{}), "orders")
+	c := newCache(t, node, "orders")
+	foreign := newCache(t, startNode(t, peercache.Config{}), "orders")
 	_, err = Follow(t.Context(), node, Config{ConnString: "host=/nonexistent"},
 		Rule{}, Tags[int](nil, "t", ""), Keys(c, "t", "{id"), Keys(c, "t", "{}"), Keys(foreign, "t", "{id}"))
 	requireProblems(t, err, "rule 1 has no cache", "rule 2 has no cache", `"{id"`, `"{}"`, "another node")

@@ -110,7 +110,10 @@ func (f *Follower) finishSync(began time.Time, c checkpoint) error {
 	}
 	f.updateErr(func() {
 		if began.After(f.progressAt) {
-			f.progressAt, f.campaignErr, f.stallErr, f.rulesErr = began, nil, nil, errors.Join(setup, missing, overdue)
+			f.progressAt = began
+			f.campaignErr = nil
+			f.stallErr = nil
+			f.rulesErr = errors.Join(setup, missing, overdue)
 		}
 	})
 	return cmp.Or(waiting, setup, missing)

@@ -65,7 +65,10 @@ func (f *Follower) runWatchdog(ctx context.Context) {
 			f.clearLaggingRules(ctx)
 		}
 		var progressAt time.Time
-		f.update(func(*Stats) { progressAt, err = f.progressAt, cmp.Or(err, f.markerErr) })
+		f.update(func(*Stats) {
+			progressAt = f.progressAt
+			err = cmp.Or(err, f.markerErr)
+		})
 		if time.Since(progressAt) < stallTimeout {
 			continue
 		}

@@ -167,7 +167,8 @@ func TestKeepsStreamingWhileClearWaitsForWriter(t *testing.T) {
 func TestReportsCommitThatWaitsForStandby(t *testing.T) {
 	a, b := newFixture(t, ordersSQL+publishSQL,
 		"synchronous_standby_names=absent", "synchronous_commit=local").twoMembers()
-	first, second := a.follow(a.byID()), b.follow(b.byID())
+	first := a.follow(a.byID())
+	second := b.follow(b.byID())
 	a.otherSession().conn.PgConn().Exec(a.ctx(), "SET synchronous_commit = on; DELETE FROM orders")
 	a.awaitReport("waiting for a synchronous standby", first, second)
 }

@@ -55,7 +55,8 @@ func Sum(members []Member) []Total {
 			t := byName[c.Name]
 			if t == nil {
 				t = &Total{Cache: Cache{Name: c.Name, Hot: []Key{}}, Mismatches: []Difference{}}
-				byName[c.Name], options[c.Name] = t, make(map[string][]Given)
+				byName[c.Name] = t
+				options[c.Name] = make(map[string][]Given)
 			}
 			t.add(c)
 			if c.Options == nil {

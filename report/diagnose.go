@@ -261,7 +261,8 @@ func (dg *diagnosis) checkTables() {
 func (dg *diagnosis) describeVisibility() string {
 	var sentences []string
 	for _, m := range dg.cluster.Members {
-		seenBy, total := 0, 0
+		seenBy := 0
+		total := 0
 		for _, other := range dg.cluster.Members {
 			if other.ID == m.ID || other.Node == nil || len(other.Node.Peers) < other.Node.Members-1 {
 				continue
@@ -321,7 +322,8 @@ func (dg *diagnosis) checkLinks() {
 		}
 	}
 	for _, l := range links {
-		name, by := dg.names[l.to], dg.joinNames(from[l])
+		name := dg.names[l.to]
+		by := dg.joinNames(from[l])
 		ends := append([]string{l.to}, from[l]...)
 		switch {
 		case l.what == "unresponsive":
@@ -390,7 +392,8 @@ func (dg *diagnosis) timeInState(m *Member) time.Duration {
 // checkReplication reports conditions that reduce redundancy: slow joins,
 // shards that are still syncing, and single-member clusters.
 func (dg *diagnosis) checkReplication() {
-	missing, active := make(map[int]bool), 0
+	missing := make(map[int]bool)
+	active := 0
 	var syncing []string
 	for _, m := range dg.cluster.Members {
 		if m.State == "active" {

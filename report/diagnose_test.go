@@ -37,30 +37,36 @@ func TestDiagnose(t *testing.T) {
 	require.Empty(t, Diagnose(healthyCluster()))
 	for what, change := range map[string]func(c *Cluster){
 		"c-2 is not responding: no response within 100ms": func(c *Cluster) {
-			c.Members[1].Node, c.Members[1].Absent = nil, "no response within 100ms"
+			c.Members[1].Node = nil
+			c.Members[1].Absent = "no response within 100ms"
 			c.Members[1].Seen.LastHeard = c.Time.Add(-2 * time.Second)
 		},
 		"c-2 is slow: no response within 100ms": func(c *Cluster) {
-			c.Members[1].Node, c.Members[1].Absent = nil, "no response within 100ms"
+			c.Members[1].Node = nil
+			c.Members[1].Absent = "no response within 100ms"
 		},
 		"c-2 does not report its status": func(c *Cluster) {
-			c.Members[1].Node, c.Members[1].Absent = nil, Older
+			c.Members[1].Node = nil
+			c.Members[1].Absent = Older
 		},
 		"c-3 has not responded to requests from c-1 and c-2 for 1.2 s": func(c *Cluster) {
-			c.Members[2].Seen.Silent, c.Members[2].Seen.LastHeard = true, c.Time.Add(-1200*time.Millisecond)
+			c.Members[2].Seen.Silent = true
+			c.Members[2].Seen.LastHeard = c.Time.Add(-1200 * time.Millisecond)
 			c.Members[1].Node.Peers[1].Silent = true
 		},
 		"c-3 is reachable from c-2 only via relay c-1": func(c *Cluster) {
 			c.Members[1].Node.Peers[1].Via = "c-1"
 		},
 		"c-1 cannot connect to c-2: connection refused": func(c *Cluster) {
-			c.Members[1].Seen.Connected, c.Members[1].Seen.Error = false, "connection refused"
+			c.Members[1].Seen.Connected = false
+			c.Members[1].Seen.Error = "connection refused"
 		},
 		"clock on c-3 is 640ms ahead; member excluded from the routing table": func(c *Cluster) {
 			c.Members[2].Node.Clock = Clock{OffsetMs: 640, Off: true}
 		},
 		"c-3 is overloaded and has given up its shards": func(c *Cluster) {
-			c.Members[2].Overload, c.Members[2].Seen.Silent = SteppedAside, true
+			c.Members[2].Overload = SteppedAside
+			c.Members[2].Seen.Silent = true
 		},
 		"c-3 is overloaded and delays the other members, but must keep its shards: " +
 			"the other members would evict written values": func(c *Cluster) {
@@ -73,15 +79,18 @@ func TestDiagnose(t *testing.T) {
 			c.Members[2].Node.Digest = "b"
 		},
 		"members report 2 different routing tables": func(c *Cluster) {
-			c.Members[2].Node.Digest, c.Members[2].Node.ViewAgeMs = "b", 100
+			c.Members[2].Node.Digest = "b"
+			c.Members[2].Node.ViewAgeMs = 100
 		},
 		"c-2 and c-3 are syncing 2 shards": func(c *Cluster) {
-			c.Members[1].Node.Shards.Missing, c.Members[2].Node.Shards.Missing = []int{7}, []int{7, 8}
+			c.Members[1].Node.Shards.Missing = []int{7}
+			c.Members[2].Node.Shards.Missing = []int{7, 8}
 		},
 		"c-2 has been joining for 1h0m0s": func(c *Cluster) { c.Members[1].State = "joining" },
 		"cluster has only one member": func(c *Cluster) {
 			c.Members = c.Members[:1]
-			c.Members[0].Node.Peers, c.Members[0].Node.Members = nil, 1
+			c.Members[0].Node.Peers = nil
+			c.Members[0].Node.Members = 1
 		},
 		"no cluster members found": func(c *Cluster) { c.Members = nil },
 		"c-1 and c-3: 10.0.0.9:7600: connection refused": func(c *Cluster) {
@@ -268,7 +277,8 @@ func TestDiagnosePartialUpgrade(t *testing.T) {
 		c := healthyCluster()
 		c.Protocol = slices.Min(versions)
 		for i, version := range versions {
-			c.Members[i].MinProtocol, c.Members[i].MaxProtocol = 3, version
+			c.Members[i].MinProtocol = 3
+			c.Members[i].MaxProtocol = version
 		}
 		return Diagnose(c)
 	}
@@ -286,10 +296,13 @@ func TestStarvationIsNotBlamedOnTheNetwork(t *testing.T) {
 		"relay":  func(c *Cluster) { c.Members[2].Seen.Via = "c-2" },
 		"tables": func(c *Cluster) { c.Members[2].Node.Digest = "b" },
 		"no response": func(c *Cluster) {
-			c.Members[1].Node, c.Members[1].Seen, c.Members[1].Absent = nil, nil, "no response within 100ms"
+			c.Members[1].Node = nil
+			c.Members[1].Seen = nil
+			c.Members[1].Absent = "no response within 100ms"
 		},
 		"no consensus lease": func(c *Cluster) {
-			c.Members[0].Node.Group, c.Members[1].Node.Group = &Group{}, &Group{LeaseMs: 1}
+			c.Members[0].Node.Group = &Group{}
+			c.Members[1].Node.Group = &Group{LeaseMs: 1}
 		},
 	} {
 		const starved = "c-1 recently got too little CPU time"

@@ -61,7 +61,8 @@ func file(t testing.TB, secret string, shards, entries, size int) []byte {
 				Expires: time.Hour + time.Minute,
 			}
 			if i%4 == 3 {
-				rec.Entry.Flags, rec.Entry.Value = protocol.FlagTombstone, nil
+				rec.Entry.Flags = protocol.FlagTombstone
+				rec.Entry.Value = nil
 			}
 			s.Add(entryCodec.AppendSyncEntry(nil, rec.Cache, []byte(rec.Key), 1, &rec.Entry), rec)
 		}

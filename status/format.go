@@ -91,7 +91,8 @@ func offset(ms float64) string {
 func size(b float64) string {
 	unit := 0
 	for b >= 1000 && unit < 5 {
-		b, unit = b/1024, unit+1
+		b = b / 1024
+		unit = unit + 1
 	}
 	name := []string{"B", "KiB", "MiB", "GiB", "TiB", "PiB"}[unit]
 	if unit > 0 && b < 10 {
@@ -157,19 +158,23 @@ func plural(n int, words ...string) string {
 // before "c-10".
 func naturalCompare(a, b string) int {
 	for a != "" && b != "" {
-		m, n := digits(a), digits(b)
+		m := digits(a)
+		n := digits(b)
 		if m == 0 || n == 0 {
 			if a[0] != b[0] {
 				return cmp.Compare(a[0], b[0])
 			}
-			a, b = a[1:], b[1:]
+			a = a[1:]
+			b = b[1:]
 			continue
 		}
-		x, y := strings.TrimLeft(a[:m], "0"), strings.TrimLeft(b[:n], "0")
+		x := strings.TrimLeft(a[:m], "0")
+		y := strings.TrimLeft(b[:n], "0")
 		if c := cmp.Or(cmp.Compare(len(x), len(y)), strings.Compare(x, y)); c != 0 {
 			return c
 		}
-		a, b = a[m:], b[n:]
+		a = a[m:]
+		b = b[n:]
 	}
 	return cmp.Compare(len(a), len(b))
 }

@@ -263,7 +263,8 @@ type responses struct{ now, before response }
 
 // query collects a new report. p.mu must be held.
 func (p *page) query(ctx context.Context) {
-	p.before, p.now = p.now, p.node.Report(ctx, report.Options{Keys: p.options.Keys})
+	p.before = p.now
+	p.now = p.node.Report(ctx, report.Options{Keys: p.options.Keys})
 	p.options.restrict(p.now)
 	all := make(map[string]responses, len(p.now.Members))
 	for _, m := range p.now.Members {
@@ -305,7 +306,8 @@ func (p *page) assignColours() {
 		for taken[next] {
 			next++
 		}
-		p.colours[m.ID], taken[next] = next, true
+		p.colours[m.ID] = next
+		taken[next] = true
 	}
 }
 

@@ -133,8 +133,10 @@ func (v *view) setMembers(l sample) {
 			row.Out = perSecond(m.Seen.BytesOut, prev.Seen.BytesOut, elapsed)
 		}
 		if row.HasRates() {
-			now, before := readsOf(row.last.now.node), readsOf(row.last.before.node)
-			row.Gets, row.Served = row.last.rate(now.All, before.All), row.last.rate(now.Served, before.Served)
+			now := readsOf(row.last.now.node)
+			before := readsOf(row.last.before.node)
+			row.Gets = row.last.rate(now.All, before.All)
+			row.Served = row.last.rate(now.Served, before.Served)
 		}
 		row.Spark = spark{"m" + m.ID, row.Gets}
 		v.Members = append(v.Members, row)
@@ -231,7 +233,8 @@ func (v *view) setCaches() {
 	for _, t := range report.Sum(latest) {
 		row := cache{Total: t, Failed: t.Reads.Failed + t.Loads.Failed}
 		for _, m := range v.Members {
-			now, prev := cacheOf(m.last.now.node, t.Name), cacheOf(m.last.before.node, t.Name)
+			now := cacheOf(m.last.now.node, t.Name)
+			prev := cacheOf(m.last.before.node, t.Name)
 			if now != nil && prev != nil {
 				row.Gets += m.last.rate(now.Reads.All, prev.Reads.All)
 				row.LoadRate += m.last.rate(now.Loads.Calls, prev.Loads.Calls)
@@ -358,7 +361,9 @@ func (v *view) Sums() []sum {
 	var gets, loads, evicted, invalidations float64
 	var hitCount, localCount, all, keys, bytes, limit int64
 	for _, c := range v.Caches {
-		gets, loads, evicted = gets+c.Gets, loads+c.LoadRate, evicted+c.Evicted
+		gets = gets + c.Gets
+		loads = loads + c.LoadRate
+		evicted = evicted + c.Evicted
 		hitCount += c.Reads.Near + c.Reads.Own + c.Reads.Peer + c.Reads.Negative
 		localCount += c.Reads.Near + c.Reads.Own
 		invalidations += c.Invalidations
@@ -367,7 +372,8 @@ func (v *view) Sums() []sum {
 	}
 	for _, m := range v.Members {
 		if n := m.last.now.node; n != nil {
-			bytes, limit = bytes+n.Memory.Bytes, limit+n.Memory.MaxBytes
+			bytes = bytes + n.Memory.Bytes
+			limit = limit + n.Memory.MaxBytes
 		}
 	}
 	hits := part(float64(hitCount), float64(all))
@@ -477,8 +483,10 @@ func (v *view) shards() (s shards) {
 		}
 	}
 	s.Missing = len(missing)
-	full, hollow := make([]strings.Builder, len(v.Members)), make([]strings.Builder, len(v.Members))
-	primaries, copies := make([]float64, len(v.Members)), make([]float64, len(v.Members))
+	full := make([]strings.Builder, len(v.Members))
+	hollow := make([]strings.Builder, len(v.Members))
+	primaries := make([]float64, len(v.Members))
+	copies := make([]float64, len(v.Members))
 	for shard, owners := range v.Now.Shards {
 		for i, o := range owners {
 			copies[o]++
@@ -486,7 +494,8 @@ func (v *view) shards() (s shards) {
 				continue
 			}
 			primaries[o]++
-			x, y := shard%64, shard/64
+			x := shard % 64
+			y := shard / 64
 			if missing[shard] {
 				fmt.Fprintf(&hollow[o], "M%d.2 %dm0-.3h.6v.6h-.6z", x, y)
 			} else {
@@ -499,7 +508,8 @@ func (v *view) shards() (s shards) {
 		if copies[i] == 0 {
 			continue
 		}
-		primaryCounts, all = append(primaryCounts, primaries[i]), append(all, copies[i])
+		primaryCounts = append(primaryCounts, primaries[i])
+		all = append(all, copies[i])
 		if m.HasRates() {
 			served = append(served, m.Served)
 		}
@@ -509,15 +519,19 @@ func (v *view) shards() (s shards) {
 		s.Areas = append(s.Areas, area{m, full[i].String(), hollow[i].String()})
 	}
 	slices.SortStableFunc(s.Areas, func(a, b area) int { return naturalCompare(a.Name, b.Name) })
-	s.Primaries, s.Copies, s.Requests = maxOverMean(primaryCounts), maxOverMean(all), maxOverMean(served)
+	s.Primaries = maxOverMean(primaryCounts)
+	s.Copies = maxOverMean(all)
+	s.Requests = maxOverMean(served)
 	return s
 }
 
 // maxOverMean returns the formatted ratio of the largest value to the mean.
 func maxOverMean(all []float64) string {
-	largest, sum := 0.0, 0.0
+	largest := 0.0
+	sum := 0.0
 	for _, n := range all {
-		largest, sum = max(largest, n), sum+n
+		largest = max(largest, n)
+		sum = sum + n
 	}
 	if sum == 0 {
 		return "–"

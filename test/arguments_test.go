@@ -28,7 +28,8 @@ func TestReusedKeyBuffer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{Load: clustertest.EchoKey})
-		primary, buf := clustertest.OwnersOf(c, "ann")[0], []byte("ann")
+		primary := clustertest.OwnersOf(c, "ann")[0]
+		buf := []byte("ann")
 		_, err := caches[primary].Get(t.Context(), unsafe.String(&buf[0], len(buf)))
 		require.NoError(t, err)
 		copy(buf, "bob")
@@ -84,7 +85,8 @@ func keyCalls(c *peercache.Cache[string], l *borrow.Lender) map[string]func(cont
 			return all(tags, c.SetMany(x, map[string]string{l.String(k): k}, tags))
 		},
 		"Node": func(x ctx, k string) []any {
-			n, name := c.Node(), l.String(c.Name())
+			n := c.Node()
+			name := l.String(c.Name())
 			return all(n.Owners(name, l.String(k)), n.InspectKey(x, name, l.String(k)),
 				all(n.CacheStats(name)), all(peercache.LookupCache[string](n, name)))
 		},

@@ -56,11 +56,12 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 				ctx := t.Context()
 				_, dirs := snapshotDirs(t, 2*o.every)
 				c := peercachetest.NewCluster(t, 3, dirs, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
-				kept, cleared := clustertest.NewStore(
+				kept := clustertest.NewStore(
 					t,
 					c.Nodes[1],
 					"kept",
-				), clustertest.NewStore(
+				)
+				cleared := clustertest.NewStore(
 					t,
 					c.Nodes[1],
 					"cleared",

@@ -70,7 +70,8 @@ func TestMissesAreFastWhileOwnerIsPaused(t *testing.T) {
 func TestReplicaDoesNotNearCacheDeletedValue(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		all, key := clustertest.NewCaches(t, c, peercache.Options[string]{}), clustertest.KeysOf(c, 1, 0, 1)[0]
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeysOf(c, 1, 0, 1)[0]
 		require.NoError(t, all[0].Set(t.Context(), key, "old"))
 		deleted := protocol.Entry{
 			Flags: protocol.FlagTombstone,

@@ -27,7 +27,8 @@ type agingCluster struct {
 func newAgingCluster(t *testing.T, members, replicas int, withLoader bool) *agingCluster {
 	const maxBytes, valueBytes = 1 << 20, 1000
 	c := peercachetest.NewCluster(t, members, func(_ int, cfg *peercache.Config) {
-		cfg.MaxBytes, cfg.ReplicationFactor = maxBytes, replicas
+		cfg.MaxBytes = maxBytes
+		cfg.ReplicationFactor = replicas
 	})
 	a := &agingCluster{t: t, value: strings.Repeat("v", valueBytes)}
 	var options peercache.Options[string]

@@ -110,7 +110,9 @@ func TestCacheCanBeRecreatedUnderLoad(t *testing.T) {
 			closed[node] = recreate(node, round+1)
 			time.Sleep(10 * time.Millisecond)
 			if round == rounds/10 {
-				goroutines, heap, held = runtime.NumGoroutine(), liveHeap(), c.Nodes[0].Stats().Bytes
+				goroutines = runtime.NumGoroutine()
+				heap = liveHeap()
+				held = c.Nodes[0].Stats().Bytes
 			}
 		}
 		require.Less(t, runtime.NumGoroutine(), goroutines+50)
@@ -140,7 +142,8 @@ func TestCacheCloseCancelsLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
-		slow, quick := &clustertest.Source{Delay: time.Minute}, &clustertest.Source{Delay: time.Millisecond}
+		slow := &clustertest.Source{Delay: time.Minute}
+		quick := &clustertest.Source{Delay: time.Millisecond}
 		first, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: slow.Load})
 		require.NoError(t, err)
 		second, err := peercache.New(c.Nodes[1], "things", peercache.Options[string]{Load: quick.Load})

@@ -21,7 +21,8 @@ func TestValuesExpireOnAllNodes(t *testing.T) {
 		ctx := t.Context()
 		c := clustertest.NewSkewedCluster(t, -200*time.Millisecond, 200*time.Millisecond, 0, 100*time.Millisecond)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{TTL: 10 * time.Second, NearTTL: 10 * time.Second})
-		short, usual := clustertest.KeysOf(c, 3, 0, 1)[0], clustertest.KeysOf(c, 3, 0, 1)[1]
+		short := clustertest.KeysOf(c, 3, 0, 1)[0]
+		usual := clustertest.KeysOf(c, 3, 0, 1)[1]
 		forever := clustertest.KeysOf(c, 3, 1, 0)[2]
 		require.NoError(t, all[2].Set(ctx, short, "v", peercache.WithTTL(3*time.Second)))
 		require.NoError(t, all[2].Set(ctx, usual, "v"))

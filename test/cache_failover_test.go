@@ -154,7 +154,8 @@ func TestCallsSurviveDeathOfAllOwners(t *testing.T) {
 				defer wg.Wait()
 				for name, call := range calls {
 					for i := range 4 {
-						cache, key := all[2+i%2], keys[0]
+						cache := all[2+i%2]
+						key := keys[0]
 						keys = keys[1:]
 						wg.Go(func() {
 							time.Sleep(time.Millisecond)
@@ -188,7 +189,8 @@ func TestCallsFailAfterNodeIsClosed(t *testing.T) {
 				src := &clustertest.Source{Delay: time.Second}
 				c := peercachetest.NewCluster(t, 3)
 				cache := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})[0]
-				mine, others := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1, 2)
+				mine := clustertest.KeyOf(c, 0)
+				others := clustertest.KeyOf(c, 1, 2)
 				for _, key := range []string{mine, others} {
 					require.NoError(t, cache.Set(ctx, key, "here"))
 					clustertest.RequireAll(t, key, "here", cache)
@@ -243,7 +245,8 @@ func TestCloseFailsCallsInFlight(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[0]
-		keys, owned := clustertest.KeysOf(c, 5, 1, 2), clustertest.KeyOf(c, 0, 1)
+		keys := clustertest.KeysOf(c, 5, 1, 2)
+		owned := clustertest.KeyOf(c, 0, 1)
 		values := make(map[string]string)
 		for _, key := range keys {
 			values[key] = "value"
@@ -296,7 +299,8 @@ func TestDelaysAfterCrash(t *testing.T) {
 
 func checkDelaysAfterCrash(t *testing.T, exits bool) {
 	const none, load, failover = 100 * time.Millisecond, 1300 * time.Millisecond, 2800 * time.Millisecond
-	ctx, cluster := t.Context(), peercachetest.NewCluster(t, 4)
+	ctx := t.Context()
+	cluster := peercachetest.NewCluster(t, 4)
 	cluster.Network.DelayAll(time.Millisecond)
 	c := clustertest.NewCaches(t, cluster, peercache.Options[int64]{})[0]
 	one := func(context.Context) (int64, error) { return 1, nil }
@@ -335,7 +339,8 @@ func checkDelaysAfterCrash(t *testing.T, exits bool) {
 		time.Sleep(5 * time.Millisecond)
 		for name, tc := range calls {
 			wg.Go(func() {
-				start, limit := time.Now(), tc.afterSilence
+				start := time.Now()
+				limit := tc.afterSilence
 				if exits {
 					limit = tc.afterExit
 				}

@@ -497,7 +497,8 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 				wg.Go(func() {
 					for k := 0; !stop.Load(); k++ {
 						n := j*count + k%count
-						key, v := fmt.Sprint("written-", n), fmt.Sprint(i, " ", k)
+						key := fmt.Sprint("written-", n)
+						v := fmt.Sprint(i, " ", k)
 						digest := commonDigest(steady)
 						if err := cache.Set(context.Background(), key, v); err != nil {
 							t.Errorf("Set: %v", err)

@@ -410,10 +410,12 @@ func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 				start := time.Now()
 				_, err := all[1].Get(ctx, key)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
-				want, took := int64(1), time.Second
+				want := int64(1)
+				took := time.Second
 				if deleted {
 					require.NoError(t, all[1].Delete(t.Context(), key))
-					want, took = 2, 1100*time.Millisecond
+					want = 2
+					took = 1100 * time.Millisecond
 				}
 				clustertest.GetAll(t, 9, key, "value of "+key, all...)
 				require.EqualValues(t, want, all[0].Stats().Loads)

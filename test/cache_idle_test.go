@@ -132,7 +132,8 @@ func TestIdleTTLRenewsAllKeysOnReplicas(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
-		keys, values := clustertest.KeysOf(c, 20_000, 0), make(map[string]string)
+		keys := clustertest.KeysOf(c, 20_000, 0)
+		values := make(map[string]string)
 		for _, key := range keys {
 			values[key] = "v"
 		}

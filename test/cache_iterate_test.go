@@ -49,7 +49,8 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 						return
 					case <-time.After(10 * time.Millisecond):
 					}
-					stable, transient := i*7919%keys, fmt.Sprint("comes-", i)
+					stable := i * 7919 % keys
+					transient := fmt.Sprint("comes-", i)
 					if err := cache.SetMany(
 						ctx,
 						map[string]int{fmt.Sprint("stays-", stable): stable, transient: -1},
@@ -64,7 +65,9 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 		}
 
 		seen := make([]bool, keys)
-		count, yielded, peakHeap := 0, 0, uint64(0)
+		count := 0
+		yielded := 0
+		peakHeap := uint64(0)
 		before := liveHeap()
 		joined := make(chan struct{})
 		for key, e := range clustertest.Entries(t, all[1]) {
@@ -164,7 +167,9 @@ func TestAllUsesBoundedMemory(t *testing.T) {
 		for i := range keys {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), make([]byte, size)))
 		}
-		before, peakHeap, count := liveHeap(), uint64(0), 0
+		before := liveHeap()
+		peakHeap := uint64(0)
+		count := 0
 		for _, e := range clustertest.Entries(t, all[0]) {
 			require.Len(t, e.Value, size)
 			count++

@@ -85,7 +85,8 @@ func TestKnownLargeKeyTakesOneRoundTrip(t *testing.T) {
 				Load:              func(context.Context, string) (string, error) { return "loaded", nil },
 			},
 		)
-		key, large := clustertest.KeysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
+		key := clustertest.KeysOf(c, 1, 0, 1)[0]
+		large := strings.Repeat("v", 300_000)
 		clustertest.WaitGracePeriod(c)
 		c.Network.Delay(c.Host(2), c.Host(0), delay)
 		read := func(want string) time.Duration {
@@ -113,7 +114,8 @@ func TestCallerMayReuseBufferAfterSetReturns(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
-		key, value := clustertest.KeyOf(c, 0, 1), bytes.Repeat([]byte("v"), 4<<20)
+		key := clustertest.KeyOf(c, 0, 1)
+		value := bytes.Repeat([]byte("v"), 4<<20)
 		c.Network.Rate(c.Host(0), c.Host(1), 10<<20)
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()

@@ -53,7 +53,8 @@ func (s loadSetup) open(
 ) []*peercache.Cache[string] {
 	load := o.Load
 	if s.batch {
-		o.Load, o.LoadMany = nil, func(ctx context.Context, keys []string) (map[string]string, error) {
+		o.Load = nil
+		o.LoadMany = func(ctx context.Context, keys []string) (map[string]string, error) {
 			v, err := load(ctx, keys[0])
 			if err != nil {
 				return nil, err

@@ -46,7 +46,8 @@ func TestNearCacheSkipsValueChangedDuringDecode(t *testing.T) {
 	for _, change := range []string{"Set", "Delete", "Clear", "Touch"} {
 		t.Run(change, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				ctx, codec := t.Context(), gatedCodec{make(chan struct{})}
+				ctx := t.Context()
+				codec := gatedCodec{make(chan struct{})}
 				cache := clustertest.NewCache(
 					t,
 					clustertest.StartNode(t, peercache.Config{}),

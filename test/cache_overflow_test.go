@@ -37,14 +37,16 @@ func newOverfullCluster(t *testing.T, members, copies int) *overfullCluster {
 		}
 	}
 	c := peercachetest.NewCluster(t, members, func(_ int, cfg *peercache.Config) {
-		cfg.MaxBytes, cfg.ReplicationFactor = 2<<20, copies
+		cfg.MaxBytes = 2 << 20
+		cfg.ReplicationFactor = copies
 		cfg.Events = &peercache.Events{Key: peercache.KeyEvents{
 			Evicted: record("evicted"), Deleted: record("deleted"), Expired: record("expired"),
 		}}
 	})
 	o.caches = clustertest.NewCaches(t, c, peercache.Options[string]{TTL: time.Minute})
 	for i := range 4000 {
-		key, cache := fmt.Sprint(i), o.caches[i%members]
+		key := fmt.Sprint(i)
+		cache := o.caches[i%members]
 		require.NoError(t, cache.Set(t.Context(), key, strings.Repeat("v", 1000)))
 		o.written = append(o.written, key)
 		if i%5 == 0 { // Put every fifth key in the near cache.

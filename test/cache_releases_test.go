@@ -73,7 +73,8 @@ func (r *rollout) expect(cache *peercache.Cache[newUser], key string, want newUs
 
 func TestValueLoadedByOtherReleaseIsAMiss(t *testing.T) {
 	withRollout(t, peercache.Options[newUser]{}, func(r *rollout) {
-		ctx, keys := r.Context(), []string{r.loadOld("loaded"), r.loadOld("touched")}
+		ctx := r.Context()
+		keys := []string{r.loadOld("loaded"), r.loadOld("touched")}
 		require.NoError(r, r.old.Touch(ctx, "touched", time.Hour))
 		for _, cache := range r.next {
 			for _, key := range keys {
@@ -146,7 +147,8 @@ func TestReloadDoesNotOutliveAChange(t *testing.T) {
 			"DeleteTag": func(key string) error { return r.old.DeleteTag(r.Context(), key) },
 		} {
 			for i := range 6 {
-				cache, key := r.next[i%3], r.loadOld(fmt.Sprint(name, i))
+				cache := r.next[i%3]
+				key := r.loadOld(fmt.Sprint(name, i))
 				var wg sync.WaitGroup
 				wg.Go(func() { r.expect(cache, key, newUser{Name: "before"}, peercache.WithTags(key)) })
 				time.Sleep(100 * time.Millisecond)
@@ -215,7 +217,8 @@ func TestLoaderOfOldPrimaryIsNotTrusted(t *testing.T) {
 		return rows, nil
 	}}
 	withRollout(t, opts, func(r *rollout) {
-		cache, key := r.next[0], clustertest.KeyOf(r.cluster, 0)
+		cache := r.next[0]
+		key := clustertest.KeyOf(r.cluster, 0)
 		for _, read := range []func(context.Context, string) (newUser, error){cache.Get, cache.Refresh, cache.Get} {
 			v, err := read(r.Context(), key)
 			require.NoError(r, err)

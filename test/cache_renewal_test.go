@@ -178,7 +178,8 @@ func TestReadRepairKeepsEntryThatExpiredOnOneOwner(t *testing.T) {
 func TestEntryInUseSurvivesPurgeOnOneOwner(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		ctx, c := t.Context(), peercachetest.NewCluster(t, 2)
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 2)
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 10 * time.Second})
 		require.NoError(t, caches[0].SetMany(ctx, map[string]string{"session": "v", "replaced": "v"}))
 		c.Network.Partition(c.Hosts(0), c.Hosts(1))

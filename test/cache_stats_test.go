@@ -50,7 +50,9 @@ func TestRequestsByResult(t *testing.T) {
 				},
 			},
 		)
-		own, other, none := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1), "none"
+		own := clustertest.KeyOf(c, 0)
+		other := clustertest.KeyOf(c, 1)
+		none := "none"
 		for clustertest.OwnersOf(c, none)[0] != 1 {
 			none += "."
 		}

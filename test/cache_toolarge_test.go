@@ -38,7 +38,8 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 			t.Run(fmt.Sprintf("%s, LoadMany %v", tc.name, many), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
-						cfg.MaxBytes, cfg.MaxValueBytes = tc.config.MaxBytes, tc.config.MaxValueBytes
+						cfg.MaxBytes = tc.config.MaxBytes
+						cfg.MaxValueBytes = tc.config.MaxValueBytes
 					})
 					var loads atomic.Int64
 					value := clustertest.LargeValue(tc.size, 1)

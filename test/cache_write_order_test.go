@@ -122,9 +122,11 @@ func runWriteClient(
 		total += w
 	}
 	for i := range calls {
-		key, value := keys[random.IntN(len(keys))], fmt.Sprintf("c%d.%d", client, i)
+		key := keys[random.IntN(len(keys))]
+		value := fmt.Sprintf("c%d.%d", client, i)
 		one := []string{key}
-		kind, at := 0, random.IntN(total)
+		kind := 0
+		at := random.IntN(total)
 		for ; at >= weights[kind]; kind++ {
 			at -= weights[kind]
 		}

@@ -83,7 +83,8 @@ func TestReusedAddressDoesNotMergeClusters(t *testing.T) {
 			}
 			nw.SetName("production", "10.0.0.1", "10.0.0.2")
 			nw.SetName("staging", "10.0.1.1")
-			production, crashed := start("10.0.0.1", "production"), start("10.0.0.2", "production")
+			production := start("10.0.0.1", "production")
+			crashed := start("10.0.0.2", "production")
 			staging := start("10.0.1.1", "staging")
 			require.NoError(t, production.WaitMembers(t.Context(), 2))
 			nw.Cut("10.0.0.1", "10.0.0.2")

@@ -26,7 +26,8 @@ func TestBackgroundRequests(t *testing.T) {
 		c := peercachetest.NewCluster(t, 12, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		cache := clustertest.NewCaches(t, c, peercache.Options[string]{Load: clustertest.EchoKey})[0]
 		clustertest.WaitGracePeriod(c)
-		n, keys := clustertest.InternalsOf(c.Nodes[0]), clustertest.KeysOf(c, 40, 0)
+		n := clustertest.InternalsOf(c.Nodes[0])
+		keys := clustertest.KeysOf(c, 40, 0)
 		hash := func(key string) uint64 { return ring.Hash(n.Namespace("things").Keyspace, key) }
 		frames := func() (count int64) {
 			for _, m := range n.Peers.Members() {
@@ -76,8 +77,10 @@ func TestSkippedComparisons(t *testing.T) {
 func testSkippedComparison(t *testing.T, name string) {
 	c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 	cache := clustertest.NewCaches(t, c, peercache.Options[string]{Load: clustertest.EchoKey})[0]
-	origin, key := clustertest.InternalsOf(c.Nodes[0]), clustertest.KeyOf(c, 0)
-	second, last := clustertest.InternalsOf(c.Nodes[1]), clustertest.InternalsOf(c.Nodes[2])
+	origin := clustertest.InternalsOf(c.Nodes[0])
+	key := clustertest.KeyOf(c, 0)
+	second := clustertest.InternalsOf(c.Nodes[1])
+	last := clustertest.InternalsOf(c.Nodes[2])
 	clustertest.RequireAll(t, key, "value of "+key, cache)
 	entry, _ := origin.Peek("things", key)
 	switch name {
@@ -89,8 +92,10 @@ func testSkippedComparison(t *testing.T, name string) {
 	time.Sleep(10*time.Second + 2*time.Millisecond)
 
 	hash := ring.Hash(origin.Namespace("things").Keyspace, key)
-	shard, from := ring.ShardOfHash(hash), mux.Identity{Incarnation: origin.Local.Incarnation}
-	seq, fields := origin.Store.Vectors.LastSeq(shard)+1, wire.Fields{Digest: origin.Local.View.Load().Digest}
+	shard := ring.ShardOfHash(hash)
+	from := mux.Identity{Incarnation: origin.Local.Incarnation}
+	seq := origin.Store.Vectors.LastSeq(shard) + 1
+	fields := wire.Fields{Digest: origin.Local.View.Load().Digest}
 	want := []version.VectorEntry{{Origin: from.Incarnation, UpTo: seq}}
 	apply := func(to clustertest.Internals) {
 		codec := protocol.NewEntryCodec(&origin.Local.Skew, 0)
@@ -144,8 +149,10 @@ func TestFloodedOwnerFetchesReports(t *testing.T) {
 		clustertest.WaitGracePeriod(c)
 		owners := clustertest.OwnersOf(c, "k") // Not every pair of members shares a shard.
 		cache := caches[owners[0]]
-		primary, replica := clustertest.InternalsOf(c.Nodes[owners[0]]), clustertest.InternalsOf(c.Nodes[owners[1]])
-		ns, value := replica.Namespace("things"), make([]byte, 200)
+		primary := clustertest.InternalsOf(c.Nodes[owners[0]])
+		replica := clustertest.InternalsOf(c.Nodes[owners[1]])
+		ns := replica.Namespace("things")
+		value := make([]byte, 200)
 		flood := func(count int) {
 			for range count {
 				e := protocol.Entry{Order: version.Order{Load: replica.Local.HLC.Next()}, Value: value}

@@ -18,7 +18,8 @@ import (
 // injectRandomFault applies a random fault or recovery to a cluster of n nodes
 // and returns a description of the action.
 func injectRandomFault(c *peercachetest.Cluster, random *rand.Rand, n int, paused []bool) string {
-	i, j := random.IntN(n), random.IntN(n)
+	i := random.IntN(n)
+	j := random.IntN(n)
 	up := c.IsRunning(i)
 	switch what := random.IntN(10); {
 	case !up:

@@ -164,7 +164,8 @@ func TestClientCutOffFromItsMember(t *testing.T) {
 func TestTwoClientsTrackRestart(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		a, b := c.StartClient(), c.StartClient()
+		a := c.StartClient()
+		b := c.StartClient()
 		c.Restart(0)
 		c.WaitAgree()
 		waitClientView(c, a, clientFailoverTime)

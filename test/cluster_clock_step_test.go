@@ -87,7 +87,8 @@ func TestClockFarBehindFailsWritesWithSkewError(t *testing.T) {
 						}
 						ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 						defer cancel()
-						before, start := requestsServed(all), time.Now()
+						before := requestsServed(all)
+						start := time.Now()
 						err := change.call(ctx, all[3], key)
 						require.ErrorIs(t, err, peercache.ErrUnavailable)
 						require.ErrorContains(

@@ -32,7 +32,8 @@ type eventMirror struct {
 // events resets the mirror and returns the callbacks to configure on a new
 // node.
 func (r *eventMirror) events() *peercache.Events {
-	r.members, r.owned = make(map[uint64]peercache.Member), 0
+	r.members = make(map[uint64]peercache.Member)
+	r.owned = 0
 	expect := func(ok bool, format string, args ...any) {
 		if !ok {
 			r.violations = append(r.violations, fmt.Sprintf(format, args...))

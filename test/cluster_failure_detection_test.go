@@ -33,7 +33,8 @@ func TestSendPacketFailsOnlyIfMemberIsDead(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
-				n, other := c.Nodes[0], c.Nodes[1].Self()
+				n := c.Nodes[0]
+				other := c.Nodes[1].Self()
 				test.fault(c)
 				// Force the nodes to open new connections.
 				resetLinks(c, []int{0}, []int{1})
@@ -52,7 +53,8 @@ func TestSendPacketFailsOnlyIfMemberIsDead(t *testing.T) {
 func TestPendingCallFailsWhenMemberIsDeclaredDead(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		caller, silent := c.Nodes[0], c.Nodes[1].Self()
+		caller := c.Nodes[0]
+		silent := c.Nodes[1].Self()
 		require.NoError(t, clustertest.InternalsOf(caller).RequestView(context.Background(), silent))
 		c.Vanish(1)
 		start := time.Now()

@@ -91,7 +91,8 @@ func TestConcurrentLeavesLoseNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		keys, noise := clustertest.KeysOf(c, 100, 0), make([]byte, 10<<10)
+		keys := clustertest.KeysOf(c, 100, 0)
+		noise := make([]byte, 10<<10)
 		rand.NewChaCha8([32]byte{}).Read(noise)
 		value := string(noise)
 		for _, key := range keys {
@@ -168,7 +169,8 @@ func TestJoinThroughDepartedNodeFails(t *testing.T) {
 		require.NoError(t, err)
 		key := clustertest.KeyOf(c, 0)
 		c.Shutdown(3)
-		asked, left := make(chan error, 1), make(chan error, 1)
+		asked := make(chan error, 1)
+		left := make(chan error, 1)
 		go func() {
 			_, err := client.Get(context.Background(), key)
 			asked <- err

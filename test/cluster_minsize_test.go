@@ -66,7 +66,8 @@ func countAcrossPartition(
 	c := peercachetest.NewCluster(t, 5, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
 	caches := clustertest.NewCaches(t, c, peercache.Options[int64]{})
 	c.Network.DelayAll(time.Millisecond)
-	majority, minority := c.Hosts(0, 1, 2), c.Hosts(3, 4)
+	majority := c.Hosts(0, 1, 2)
+	minority := c.Hosts(3, 4)
 	setPartition := func(on bool) {
 		for _, a := range majority {
 			for _, b := range minority {
@@ -83,7 +84,8 @@ func countAcrossPartition(
 	}
 	inMajority := func(m peercache.Member) bool { return m.Addr != c.Addr(3) && m.Addr != c.Addr(4) }
 
-	highest, start := highestCounts{counts: make(map[string]int64)}, time.Now()
+	highest := highestCounts{counts: make(map[string]int64)}
+	start := time.Now()
 	var wg sync.WaitGroup
 	for k := range 24 {
 		key := fmt.Sprint("counter-", k)

@@ -121,7 +121,8 @@ func TestOverloadedMemberDoesNotDelayOthers(t *testing.T) {
 
 func callBesideOverloadedMember(t *testing.T, size int, gap time.Duration) {
 	c := newOverloadCluster(t, size, clustertest.WithConsensus)
-	counters, linear := make([]*peercache.Cache[int64], size), make([]*peercache.Cache[int64], size)
+	counters := make([]*peercache.Cache[int64], size)
+	linear := make([]*peercache.Cache[int64], size)
 	for i, n := range c.Nodes {
 		var err error
 		counters[i], err = peercache.New(n, "counters", peercache.Options[int64]{})
@@ -408,7 +409,8 @@ func fillSessions(c *overloadCluster) (cache *peercache.Cache[string], add func(
 		cache, err = peercache.New(n, "sessions", peercache.Options[string]{MinBytes: 2 << 20})
 		require.NoError(c.t, err)
 	}
-	next, value := 0, strings.Repeat("x", 950)
+	next := 0
+	value := strings.Repeat("x", 950)
 	return cache, func(count int) {
 		for range count {
 			require.NoError(c.t, cache.Set(c.t.Context(), fmt.Sprint(next), value))

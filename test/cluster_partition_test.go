@@ -29,7 +29,8 @@ func TestPartitionHeals(t *testing.T) {
 			}
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5)
-				few, many := c.Nodes[:2], c.Nodes[2:]
+				few := c.Nodes[:2]
+				many := c.Nodes[2:]
 				c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4))
 				end := time.Now().Add(clustertest.FailureDetectionTime)
 				waitTables(c, time.Until(end), few...)
@@ -194,7 +195,8 @@ func TestNoStaleReadsWhilePartitionHeals(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		owned := clustertest.KeysOf(c, 20, 0)
-		keys, deleted := owned[:10:10], owned[10:]
+		keys := owned[:10:10]
+		deleted := owned[10:]
 		for _, key := range owned {
 			require.NoError(t, all[1].Set(ctx, key, "before"))
 		}
@@ -234,7 +236,8 @@ func TestNoStaleReadsWhilePartitionHeals(t *testing.T) {
 						time.Since(start),
 					)
 				}
-				keys, deleted = append(keys[1:], keys[0]), append(deleted[1:], deleted[0])
+				keys = append(keys[1:], keys[0])
+				deleted = append(deleted[1:], deleted[0])
 			}
 			c.WaitAgree()
 			for _, key := range owned {

@@ -88,7 +88,9 @@ func TestShortPauseGoesUnnoticed(t *testing.T) {
 func TestPauseDetectedOnlyByPausedNode(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, eventLogs := newClusterWithEventLogs(t, 3)
-		caller, paused, third := c.Nodes[0], c.Nodes[1], c.Nodes[2]
+		caller := c.Nodes[0]
+		paused := c.Nodes[1]
+		third := c.Nodes[2]
 		ctx := context.Background()
 		require.NoError(t, clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()))
 		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, paused.Self()))
@@ -281,7 +283,8 @@ func TestNoStaleReadsAfterPause(t *testing.T) {
 			time.Sleep(time.Second)
 			c.Resume(0)
 			for i := range 100 {
-				key, value := keys[i%len(keys)], fmt.Sprint("value ", i)
+				key := keys[i%len(keys)]
+				value := fmt.Sprint("value ", i)
 				require.NoError(t, all[1].Set(ctx, key, value))
 				shortCtx, cancel := context.WithTimeout(ctx, time.Duration(i%7)*time.Millisecond)
 				v, ok, err := all[0].Lookup(shortCtx, key)
@@ -311,7 +314,8 @@ func TestClearRightAfterAPause(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys := append(clustertest.KeysOf(c, 20, 0), clustertest.KeysOf(c, 20, 1, 0)...)
-		cleared, failed := 0, 0
+		cleared := 0
+		failed := 0
 		timeouts := []time.Duration{
 			0, 3 * time.Millisecond, 30 * time.Millisecond, 300 * time.Millisecond, 3 * time.Second,
 		}

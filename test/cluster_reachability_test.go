@@ -58,7 +58,8 @@ func TestReadsWaitForRelayToOwners(t *testing.T) {
 		for _, delay := range []time.Duration{0, 5 * time.Millisecond, 20 * time.Millisecond} {
 			t.Run(fmt.Sprint(name, ", delay ", delay), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					ctx, src := t.Context(), new(clustertest.Source)
+					ctx := t.Context()
+					src := new(clustertest.Source)
 					c := peercachetest.NewCluster(t, top.nodes)
 					c.Network.DelayAll(delay)
 					time.Sleep(5 * time.Second)

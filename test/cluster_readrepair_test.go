@@ -32,7 +32,8 @@ func TestUnfinishedReadRepairServesNothing(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		cache, key := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{}), clustertest.KeyOf(c, 0, 1)
+		cache := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
 		clustertest.WaitGracePeriod(c)
 		require.NoError(t, cache.Set(t.Context(), key, "old"))
 		old, _ := clustertest.InternalsOf(c.Nodes[1]).Peek(cache.Name(), key)
@@ -60,7 +61,8 @@ func TestReadRepairTakesNoDeletedEntryFromJoiningMember(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
-		owner, repairer := clustertest.InternalsOf(c.Nodes[0]), clustertest.InternalsOf(c.Nodes[1])
+		owner := clustertest.InternalsOf(c.Nodes[0])
+		repairer := clustertest.InternalsOf(c.Nodes[1])
 		require.NoError(t, cache.Set(t.Context(), "k", "deleted"))
 		old, _ := owner.Peek(cache.Name(), "k")
 		require.NoError(t, cache.Delete(t.Context(), "k"))

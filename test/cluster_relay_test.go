@@ -188,7 +188,8 @@ func resetOneLink(t *testing.T, delay time.Duration) {
 	c.Network.Resets(c.Host(0), c.Host(1), true)
 	for round := range 20 {
 		for k := range 48 {
-			key, value := fmt.Sprint("key", k), fmt.Sprint("round ", round)
+			key := fmt.Sprint("key", k)
+			value := fmt.Sprint("round ", round)
 			writer := caches[k%3]
 			if k%5 == 0 && round%2 == 1 {
 				took := timed(func() { assert.NoError(t, writer.Delete(t.Context(), key)) })

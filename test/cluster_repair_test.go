@@ -179,10 +179,12 @@ func TestShardsSyncedEvent(t *testing.T) {
 		n := c.Restart(2)
 		c.WaitAgree()
 		synctest.Wait()
-		shards, bytes := 0, int64(0)
+		shards := 0
+		bytes := int64(0)
 		for len(events) > 0 {
 			f := <-events
-			shards, bytes = shards+f.Shards, bytes+f.Bytes
+			shards = shards + f.Shards
+			bytes = bytes + f.Bytes
 		}
 		require.GreaterOrEqual(t, shards, n.Stats().ShardsOwned)
 		require.Positive(t, bytes)
@@ -233,7 +235,8 @@ func TestReplicasKeepHotKeys(t *testing.T) {
 		})
 		return ratio
 	}
-	four, five := measure(t, 4, false), measure(t, 5, true)
+	four := measure(t, 4, false)
+	five := measure(t, 5, true)
 	t.Logf("four: %.4f, four of five: %.4f", four, five)
 	require.Greater(t, four, 0.5)
 	require.InEpsilon(t, four, five, 0.05)

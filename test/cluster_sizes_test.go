@@ -21,7 +21,8 @@ import (
 
 // allowLargeValues configures a node to accept values of up to 64 MiB.
 func allowLargeValues(i int, cfg *peercache.Config) {
-	cfg.MaxBytes, cfg.MaxValueBytes = 512<<20, 64<<20
+	cfg.MaxBytes = 512 << 20
+	cfg.MaxValueBytes = 64 << 20
 }
 
 // TestLargeValuesWithRaisedLimit checks that values above the default
@@ -50,7 +51,8 @@ func TestLargeValuesWithRaisedLimit(t *testing.T) {
 		var keys []string
 		for i := range count {
 			key := fmt.Sprint(i)
-			keys, values[key] = append(keys, key), clustertest.LargeValue(size, uint64(i))
+			keys = append(keys, key)
+			values[key] = clustertest.LargeValue(size, uint64(i))
 			start := time.Now()
 			require.NoError(t, all[i%2].Set(t.Context(), key, values[key]))
 			require.Less(t, time.Since(start), 100*time.Millisecond)

@@ -165,7 +165,8 @@ func TestLargeGetsOverSlowLinks(t *testing.T) {
 		c.Network.RateAll(32 * mbit)
 		read(2) // The primary loads the values and replicates them during this read.
 		time.Sleep(time.Minute)
-		before, hedges := bytesSent(c), c.Nodes[3].Stats().Hedges
+		before := bytesSent(c)
+		hedges := c.Nodes[3].Stats().Hedges
 		start := time.Now()
 		read(3)
 		require.InDelta(t, float64(count*size)/(32*mbit), time.Since(start).Seconds(), 1)

@@ -115,9 +115,11 @@ func TestMemberWithSmallerValueLimitSyncs(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var log logBuffer
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
-			cfg.MaxBytes, cfg.MaxValueBytes = 1<<30, 128<<20
+			cfg.MaxBytes = 1 << 30
+			cfg.MaxValueBytes = 128 << 20
 			if i == 1 {
-				cfg.MaxValueBytes, cfg.Logger = 1<<20, slog.New(
+				cfg.MaxValueBytes = 1 << 20
+				cfg.Logger = slog.New(
 					slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}),
 				)
 			}

@@ -59,7 +59,8 @@ func TestGCWatermarkAfterPartitionSparesOtherKeys(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4)
 				all := newPlainCaches(t, c)
-				before, meanwhile := uniformValues("before", 1000, "kept"), uniformValues("meanwhile", 1000, "kept")
+				before := uniformValues("before", 1000, "kept")
+				meanwhile := uniformValues("meanwhile", 1000, "kept")
 				require.NoError(t, all[0].SetMany(t.Context(), before))
 				require.NoError(t, all[0].SetMany(t.Context(), replaced))
 				c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3))

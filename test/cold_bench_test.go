@@ -32,7 +32,8 @@ func benchmarkLoads(b *testing.B, op func(cache *peercache.Cache[string], read f
 			b.Run(fmt.Sprintf("%s/members=%d", method, members), func(b *testing.B) {
 				all := startLoaders(b, members)
 				read := func(key string) error {
-					cache, ctx := all[rand.N(members)], context.Background()
+					cache := all[rand.N(members)]
+					ctx := context.Background()
 					if method == "Get" {
 						return clustertest.Err(cache.Get(ctx, key))
 					}

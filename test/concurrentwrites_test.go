@@ -80,7 +80,8 @@ func TestConcurrentWritesGetTheirOwnResults(t *testing.T) {
 		runInBubble(t, latency, func(t *testing.T) {
 			ctx := t.Context()
 			c := newWritersCluster(t, latency)
-			before, start := c.requests(), time.Now()
+			before := c.requests()
+			start := time.Now()
 			versions := make([]peercache.Version, 1000)
 			forEachAtOnce(func(i int, key string) {
 				assert.NoError(t, c.client.Set(ctx, key, "value of "+key, peercache.ReportVersion(&versions[i])))
@@ -218,7 +219,8 @@ func TestStalledReplicaBlocksNoOtherWrites(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newWritersCluster(t, time.Millisecond)
-		stalled, healthy := clustertest.KeyOf(c.Cluster, 0, 2), clustertest.KeyOf(c.Cluster, 0, 1)
+		stalled := clustertest.KeyOf(c.Cluster, 0, 2)
+		healthy := clustertest.KeyOf(c.Cluster, 0, 1)
 		c.Pause(2)
 		var wg sync.WaitGroup
 		for range 3 * peer.MaxCallsPerPeer / 2 {

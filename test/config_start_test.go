@@ -260,7 +260,8 @@ func TestStartCopiesConfig(t *testing.T) {
 		require.Nil(t, cfg.Logger)
 
 		// Changing the Config after Start must not affect the node.
-		cfg.Join[0], cfg.AcceptSecrets[0] = "10.0.0.3:7600", "secret c"
+		cfg.Join[0] = "10.0.0.3:7600"
+		cfg.AcceptSecrets[0] = "secret c"
 		cfg.TLS.Certificates = nil
 		cfg.TLS.RootCAs = nil
 		n.Rediscover()

@@ -77,7 +77,8 @@ func (db *fakeDatabase) Load(ctx context.Context, key string) (string, error) {
 	}
 	db.queries[key] = append(db.queries[key], time.Now())
 	value, changed := db.rows[key]
-	down, delay := db.down, db.delay
+	down := db.down
+	delay := db.delay
 	db.mu.Unlock()
 	task.Sleep(ctx, delay)
 	switch {
@@ -248,7 +249,8 @@ func (c *databaseCluster) readInBackground(interval time.Duration, keys ...strin
 	wg.Go(func() {
 		for i := 0; ctx.Err() == nil; i++ {
 			caches := c.serving()
-			cache, r := caches[i/len(keys)%len(caches)], readRecord{start: time.Now(), key: keys[i%len(keys)]}
+			cache := caches[i/len(keys)%len(caches)]
+			r := readRecord{start: time.Now(), key: keys[i%len(keys)]}
 			wg.Go(func() {
 				r.value, r.from, r.err = cache.GetWithSource(c.t.Context(), r.key)
 				r.took = time.Since(r.start)

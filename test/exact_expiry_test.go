@@ -39,7 +39,8 @@ func requireExpiry[V any](
 
 func TestExactExpiryIsKeptWithTheTTL(t *testing.T) {
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
-		ctx, key := t.Context(), clustertest.KeyOf(c, 0, 1)
+		ctx := t.Context()
+		key := clustertest.KeyOf(c, 0, 1)
 		for _, at := range []time.Time{time.Unix(1<<50, 1), time.Now().Add(time.Hour + 1)} {
 			require.NoError(t, all[2].SetMany(ctx, map[string]int64{"a": 1, "b": 1}, peercache.WithExpiry(at)))
 			requireExpiry(t, "b", at, 0, all...)
@@ -57,7 +58,9 @@ func TestExactExpiryIsReplacedWithTheTTL(t *testing.T) {
 	long.Medium(t)
 	const shift = 300 * time.Millisecond
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
-		ctx, key, cache := t.Context(), clustertest.KeyOf(c, 0, 1), all[2]
+		ctx := t.Context()
+		key := clustertest.KeyOf(c, 0, 1)
+		cache := all[2]
 		for _, replace := range []func(ttl time.Duration) error{
 			func(ttl time.Duration) error { return cache.Touch(ctx, key, ttl) },
 			func(ttl time.Duration) error { return cache.Set(ctx, key, 2, peercache.WithTTL(ttl)) },
@@ -83,7 +86,8 @@ func TestExactExpiryIsReplacedWithTheTTL(t *testing.T) {
 func TestExactExpiryOfSharedWrite(t *testing.T) {
 	long.Medium(t)
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
-		key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(time.Minute)
+		key := clustertest.KeyOf(c, 0, 1)
+		at := time.Now().Add(time.Minute)
 		var updates sync.WaitGroup
 		for _, opts := range [][]peercache.SetOption{nil, {peercache.WithExpiry(at)}, nil, nil} {
 			updates.Go(func() { assert.NoError(t, clustertest.Err(all[2].Update(t.Context(), key, addOne, opts...))) })
@@ -97,7 +101,9 @@ func TestExactExpiryOfSharedWrite(t *testing.T) {
 func TestExactExpirySurvivesHandoffAndRestore(t *testing.T) {
 	long.Medium(t)
 	withCounters(t, 3, oneWayDelay, func(t *testing.T, c *peercachetest.Cluster, all counters) {
-		key, at, opts := clustertest.KeyOf(c, 0, 1), time.Now().Add(time.Hour), all[0].Options()
+		key := clustertest.KeyOf(c, 0, 1)
+		at := time.Now().Add(time.Hour)
+		opts := all[0].Options()
 		require.NoError(t, all[2].Set(t.Context(), key, 1, peercache.WithExpiry(at)))
 		c.Shutdown(0)
 		joined := clustertest.NewCache(t, c.Start(3), opts)
@@ -122,7 +128,8 @@ func TestExactExpiryWithTagsFallbackAndIdleTTL(t *testing.T) {
 			Load: clustertest.EchoKey, StaleIfError: time.Hour, IdleTTL: idle, TagsFor: tagAllValues,
 		})
 		c.Network.DelayAll(oneWayDelay)
-		key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(idle/2)
+		key := clustertest.KeyOf(c, 0, 1)
+		at := time.Now().Add(idle / 2)
 		require.NoError(t, all[2].Set(t.Context(), key, "v", peercache.WithExpiry(at)))
 		requireExpiry(t, key, at, 0, all...)
 
@@ -135,7 +142,8 @@ func TestExactExpiryWithTagsFallbackAndIdleTTL(t *testing.T) {
 func TestSourceLagReplacesExactExpiry(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const lag = 10 * time.Second
-		ctx, c := t.Context(), peercachetest.NewCluster(t, 2)
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 2)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: clustertest.EchoKey, SourceLag: lag})
 		require.NoError(t, all[0].Delete(ctx, "k"))
 		require.NoError(t, clustertest.Err(all[0].Get(ctx, "k")))
@@ -177,10 +185,12 @@ func TestStalledWriteExpiresOnTime(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				ctx, c := t.Context(), peercachetest.NewCluster(t, 3)
+				ctx := t.Context()
+				c := peercachetest.NewCluster(t, 3)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				time.Sleep(5 * time.Second) // The members measure each other's clocks.
-				key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(tc.lifetime)
+				key := clustertest.KeyOf(c, 0, 1)
+				at := time.Now().Add(tc.lifetime)
 				c.Pause(tc.paused)
 				time.AfterFunc(600*time.Millisecond, func() { c.Resume(tc.paused) })
 				require.NoError(t, all[tc.writer].Set(ctx, key, "v", peercache.WithExpiry(at), tc.condition))
@@ -203,10 +213,12 @@ func TestStalledLoadExpiresOnTime(t *testing.T) {
 	for _, lifetime := range []time.Duration{500 * time.Millisecond, 5 * time.Second} {
 		t.Run(lifetime.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				ctx, c := t.Context(), peercachetest.NewCluster(t, 3)
+				ctx := t.Context()
+				c := peercachetest.NewCluster(t, 3)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				time.Sleep(5 * time.Second) // The members measure each other's clocks.
-				key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(lifetime)
+				key := clustertest.KeyOf(c, 0, 1)
+				at := time.Now().Add(lifetime)
 				v, err := all[2].GetOrLoad(ctx, key, func(context.Context) (string, error) {
 					c.Pause(0)
 					time.AfterFunc(600*time.Millisecond, func() { c.Resume(0) })
@@ -234,7 +246,8 @@ func TestExpiryAfterClockIsSetBack(t *testing.T) {
 		c := clustertest.NewSkewedCluster(t, 0, 0, 0)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		time.Sleep(5 * time.Second)
-		key, at := clustertest.KeyOf(c, 0, 1), time.Now().Add(time.Minute)
+		key := clustertest.KeyOf(c, 0, 1)
+		at := time.Now().Add(time.Minute)
 		clustertest.SetClock(c, 2, -back)
 		require.NoError(t, all[2].Set(t.Context(), key, "v", peercache.WithExpiry(at.Add(-back))))
 		requireExpiry(t, key, at, time.Second, all[0])

@@ -115,7 +115,9 @@ var errNoRows = errors.New("no rows in result set")
 
 // withFallback runs test with a key whose value "old" is past its TTL.
 func withFallback(t *testing.T, opts peercache.Options[string], test func(*ownCallers)) {
-	opts.TTL, opts.StaleIfError, opts.Errors = time.Second, time.Hour, []error{errNoRows}
+	opts.TTL = time.Second
+	opts.StaleIfError = time.Hour
+	opts.Errors = []error{errNoRows}
 	withOwnCallers(t, opts, func(c *ownCallers) {
 		requireLoads(c.T, c.all[0], c.key, "old", "old")
 		time.Sleep(2 * time.Second)

@@ -43,7 +43,8 @@ func withEachLoader(t *testing.T, test func(*hotKey)) {
 // withEachCacheLoader runs test for each setup of Options.Load.
 func withEachCacheLoader(t *testing.T, test func(*hotKey)) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-		k, c := &hotKey{T: t}, peercachetest.NewCluster(t, 4)
+		k := &hotKey{T: t}
+		c := peercachetest.NewCluster(t, 4)
 		all := s.open(t, c, peercache.Options[string]{
 			Load: func(ctx context.Context, _ string) (string, error) { return k.load(ctx) },
 		})
@@ -388,7 +389,8 @@ func TestSlowPrimaryFailsNoCall(t *testing.T) {
 			callSteadily(2*time.Second, func(i int) {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
-				load, cache := query(250*time.Millisecond, "row"), all[1+i%2]
+				load := query(250*time.Millisecond, "row")
+				cache := all[1+i%2]
 				if i%4 < 2 {
 					assert.NoError(t, clustertest.Err(cache.GetOrLoad(ctx, keys[i], load)))
 					return

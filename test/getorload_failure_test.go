@@ -337,7 +337,8 @@ func TestFallbackWhileOwnLoadsHang(t *testing.T) {
 			time.Sleep(61 * time.Second)
 			for i := range 200 {
 				c.Go(func() {
-					start, probed := time.Now(), false
+					start := time.Now()
+					probed := false
 					v, err := c.get(i, timeout, func(ctx context.Context) (string, error) {
 						probed = true
 						return query(time.Hour, "")(ctx)
@@ -401,7 +402,8 @@ func TestBatchOfOneMayCallGetOrLoad(t *testing.T) {
 	var opts peercache.Options[string]
 	withCallers(t, "cluster", opts, func(t *testing.T, _ *peercachetest.Cluster, all []*peercache.Cache[string]) {
 		for i, cache := range all {
-			keys, start := []string{fmt.Sprint(i)}, time.Now()
+			keys := []string{fmt.Sprint(i)}
+			start := time.Now()
 			var load func(context.Context, []string) (map[string]string, error)
 			load = func(ctx context.Context, missing []string) (map[string]string, error) {
 				require.ErrorIs(t, clustertest.Err(cache.GetManyOrLoad(ctx, missing, load)), peercache.ErrLoadCycle)

@@ -164,7 +164,8 @@ func TestGetOrLoadStoresNoStaleValue(t *testing.T) {
 				"Clear":     func(c cache, _ string) error { return c.Clear(ctx) },
 			} {
 				for i := range 16 {
-					key, start := fmt.Sprint(op, i), time.Now()
+					key := fmt.Sprint(op, i)
+					start := time.Now()
 					_, err := all[i%4].GetOrLoad(ctx, key, func(context.Context) (string, error) {
 						require.NoError(t, change(all[0], key))
 						if i >= 4 {
@@ -192,7 +193,8 @@ func TestGetManyOrLoad(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range 20 {
 			wg.Go(func() {
-				keys, calls := slices.Collect(maps.Keys(rows)), 0
+				keys := slices.Collect(maps.Keys(rows))
+				calls := 0
 				got, err := all[i%4].GetManyOrLoad(t.Context(), append(keys, keys[:5]...),
 					func(_ context.Context, missing []string) (map[string]string, error) {
 						calls++
@@ -212,7 +214,9 @@ func TestGetManyOrLoad(t *testing.T) {
 	})
 	withCallers(t, "nested", opts, func(t *testing.T, _ *peercachetest.Cluster, all []cache) {
 		for i, c := range all {
-			parent, child, start := fmt.Sprint("parent", i), fmt.Sprint("child", i), time.Now()
+			parent := fmt.Sprint("parent", i)
+			child := fmt.Sprint("child", i)
+			start := time.Now()
 			got, err := c.GetManyOrLoad(t.Context(), []string{parent, child, "absent"},
 				func(ctx context.Context, _ []string) (map[string]string, error) {
 					v, err := c.GetOrLoad(ctx, parent, func(ctx context.Context) (string, error) {
@@ -236,7 +240,9 @@ func TestGetOrLoadOptions(t *testing.T) {
 		ErrorBackoff: time.Second, SourceLag: time.Second,
 	}
 	withCallers(t, "cluster", opts, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
-		ctx, cache, errDown := t.Context(), all[3], errors.New("source is down")
+		ctx := t.Context()
+		cache := all[3]
+		errDown := errors.New("source is down")
 		for _, want := range []error{errDown, peercache.ErrNotFound} {
 			require.ErrorIs(t, clustertest.Err(cache.GetOrLoad(ctx, want.Error(), after(0, "", want))), want)
 			require.Error(t, clustertest.Err(all[0].GetOrLoad(ctx, want.Error(), after(0, "row", nil))))

@@ -71,7 +71,8 @@ func joinWithMeta(t testing.TB, nw *peercachetest.Network, addr string, incarnat
 
 func TestMalformedNodeMetaIsRejected(t *testing.T) {
 	long.Test(t)
-	addr, active := metaField(1, []byte("10.66.0.1:7600")...), metaField(7, byte(peercache.MemberActive))
+	addr := metaField(1, []byte("10.66.0.1:7600")...)
+	active := metaField(7, byte(peercache.MemberActive))
 	long := func(tag byte, size int) []byte { return metaField(tag, bytes.Repeat([]byte("x"), size)...) }
 	for name, meta := range map[string][]byte{
 		"empty":                     {},
@@ -125,7 +126,8 @@ func allList(nodes []*peercache.Node, incarnation uint64, listed bool) bool {
 // state once that member is declared dead.
 func TestUnusualNodeMetaIsAccepted(t *testing.T) {
 	long.Test(t)
-	addr, active := metaField(1, []byte("10.66.0.1:7600")...), metaField(7, byte(peercache.MemberActive))
+	addr := metaField(1, []byte("10.66.0.1:7600")...)
+	active := metaField(7, byte(peercache.MemberActive))
 	for name, meta := range map[string][]byte{
 		"minimal":                    encodeMeta(addr, active),
 		"joining":                    encodeMeta(addr, metaField(7, byte(peercache.MemberJoining))),

@@ -43,11 +43,13 @@ func withSharedCounter(
 func TestSharedCounter(t *testing.T) {
 	long.Medium(t)
 	withSharedCounter(t, 12, time.Millisecond, func(t *testing.T, _ *peercachetest.Cluster, all counters, key string) {
-		took, counts := make([]time.Duration, 400), make([]int, 400)
+		took := make([]time.Duration, 400)
+		counts := make([]int, 400)
 		var wg sync.WaitGroup
 		for i := range took {
 			wg.Go(func() {
-				start, cache := time.Now(), all[i%len(all)]
+				start := time.Now()
+				cache := all[i%len(all)]
 				var e peercache.Entry[int64]
 				var err error
 				if i == 100 {
@@ -56,7 +58,8 @@ func TestSharedCounter(t *testing.T) {
 					e, err = peercache.Increment(t.Context(), cache, key, 1)
 				}
 				assert.NoError(t, err)
-				took[i], counts[i] = time.Since(start), int(e.Value-1)
+				took[i] = time.Since(start)
+				counts[i] = int(e.Value - 1)
 			})
 			time.Sleep(500 * time.Microsecond)
 		}
@@ -72,7 +75,8 @@ func TestSharedCounter(t *testing.T) {
 func TestSummedIncrements(t *testing.T) {
 	long.Medium(t)
 	withSharedCounter(t, 6, time.Millisecond, func(t *testing.T, _ *peercachetest.Cluster, all counters, key string) {
-		ctx, start := t.Context(), time.Now()
+		ctx := t.Context()
+		start := time.Now()
 		var wg sync.WaitGroup
 		wg.Go(func() { assert.NoError(t, all[0].DeleteVersion(ctx, key, peercache.Version{})) }) // Holds the turn.
 		var got [5]peercache.Entry[int64]

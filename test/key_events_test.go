@@ -215,7 +215,8 @@ func TestKeyEventsDoNotBlockWrites(t *testing.T) {
 func TestKeyEventCallbackSeesCurrentValue(t *testing.T) {
 	var c *peercache.Cache[int]
 	const writes = 5000
-	made, done := make(chan struct{}), make(chan struct{})
+	made := make(chan struct{})
+	done := make(chan struct{})
 	var events int
 	var old []string
 	read := func(e peercache.KeyEvent) {

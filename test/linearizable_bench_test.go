@@ -26,7 +26,8 @@ func BenchmarkConsistency(b *testing.B) {
 		})
 		require.NoError(b, err)
 		defer node.Close()
-		nodes, join = append(nodes, node), append(join, node.Addr())
+		nodes = append(nodes, node)
+		join = append(join, node.Addr())
 	}
 	for _, node := range nodes {
 		require.NoError(b, node.WaitMembers(b.Context(), 3))
@@ -39,7 +40,8 @@ func BenchmarkConsistency(b *testing.B) {
 			caches = append(caches, cache)
 		}
 		require.NoError(b, nodes[0].WaitReady(b.Context()))
-		owned, others := make([]string, 0, 1000), make([]string, 0, 1000)
+		owned := make([]string, 0, 1000)
+		others := make([]string, 0, 1000)
 		for i := 0; len(owned) < 1000 || len(others) < 1000; i++ {
 			key := fmt.Sprint("key ", i)
 			require.NoError(b, caches[0].Set(b.Context(), key, fmt.Sprintf("%0128d", i)))
@@ -88,7 +90,8 @@ func BenchmarkRemoteSet(b *testing.B) {
 	var join []string
 	for range 3 {
 		node := start(peercache.Config{Listen: "127.0.0.1:0", Join: join})
-		nodes, join = append(nodes, node), append(join, node.Addr())
+		nodes = append(nodes, node)
+		join = append(join, node.Addr())
 	}
 	nodes = append(nodes, start(peercache.Config{Client: true, Join: join}))
 	keys := make([]string, 10_000)

@@ -104,8 +104,11 @@ func TestShutdownAfterLossOfVoter(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newQuorumCluster(t, 3, withMinMembers(0))
 				values := c.fill(0, 1, 2)
-				generation, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
-				lost, leaver, survivor := nodes[tc.lost], nodes[tc.leaver], nodes[3-tc.lost-tc.leaver]
+				generation := c.Nodes[0].ConsensusStats().Generation
+				nodes := c.byRole()
+				lost := nodes[tc.lost]
+				leaver := nodes[tc.leaver]
+				survivor := nodes[3-tc.lost-tc.leaver]
 				if tc.cutOff {
 					c.Network.Partition(c.Hosts(lost), c.Hosts(leaver, survivor, 3))
 				} else {

@@ -73,7 +73,8 @@ func TestLinearizableExpiryAcrossFailures(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newQuorumCluster(t, members, withMinMembers(0))
 				c.fill(clustertest.UpTo(members)...)
-				leader, expiry := c.byRole()[0], time.Now().Add(15*time.Second)
+				leader := c.byRole()[0]
+				expiry := time.Now().Add(15 * time.Second)
 				require.NoError(t, c.caches[leader].Set(t.Context(), "k", "v", peercache.WithTTL(time.Until(expiry))))
 				c.Kill(leader) // No follower knows that the write is committed.
 				time.Sleep(4 * time.Second)

@@ -113,7 +113,8 @@ func TestFullLinearizableCacheLosesNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := newLinear(t, "locks", peercache.Options[string]{MaxBytes: 256 << 10}, c.Nodes...)
-		value, taken := strings.Repeat("v", 10_000), 0
+		value := strings.Repeat("v", 10_000)
+		taken := 0
 		for ; ; taken++ {
 			require.Less(t, taken, 100)
 			if err := all[0].Set(t.Context(), fmt.Sprint(taken), value); err != nil {

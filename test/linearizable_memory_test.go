@@ -46,7 +46,8 @@ func TestLinearizableLocksDoNotFillTheCache(t *testing.T) {
 				all := newLinear(t, "locks", peercache.Options[string]{MaxBytes: tc.cacheBytes}, c.Nodes...)
 				for i := range tc.perSecond * tc.seconds {
 					var v peercache.Version
-					locks, key := all[i%3], fmt.Sprint(i)
+					locks := all[i%3]
+					key := fmt.Sprint(i)
 					err := locks.Set(t.Context(), key, "held", peercache.IfAbsent(), peercache.ReportVersion(&v))
 					require.NoError(t, err)
 					require.NoError(t, locks.DeleteVersion(t.Context(), key, v))
@@ -156,7 +157,8 @@ func TestRestartedVoterCatchesUpWithFullCache(t *testing.T) {
 					func(_ int, cfg *peercache.Config) { cfg.MaxBytes = tc.maxBytes })
 				caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
 				const size = 4000
-				count, victim := fillUp(t, caches[0], size), followerOf(c)
+				count := fillUp(t, caches[0], size)
+				victim := followerOf(c)
 				cache := caches[(victim+1)%3]
 				leader := cache.Node().ConsensusStats().Leader
 				c.WaitFor("all voters have the entries", time.Second, func() bool {

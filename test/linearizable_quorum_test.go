@@ -39,7 +39,8 @@ func newQuorumCluster(t *testing.T, nodes int, options func(node int) consensus.
 	c := &quorumCluster{t: t, caches: make(map[int]*peercache.Cache[string])}
 	c.Cluster = peercachetest.NewCluster(t, nodes, func(i int, cfg *peercache.Config) {
 		cfg.Consensus = consensus.New(options(i))
-		cfg.Logger, cfg.Events = c.log.Logger(), &peercache.Events{GroupLost: c.groupLost[i].Store}
+		cfg.Logger = c.log.Logger()
+		cfg.Events = &peercache.Events{GroupLost: c.groupLost[i].Store}
 	})
 	return c
 }
@@ -213,8 +214,10 @@ func TestRestartedMajorityIsTheOnlyGroup(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, withMinMembers(3))
 		c.fill(0, 1, 2, 3, 4)
-		old, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
-		minority, majority := nodes[:2], nodes[2:]
+		old := c.Nodes[0].ConsensusStats().Generation
+		nodes := c.byRole()
+		minority := nodes[:2]
+		majority := nodes[2:]
 		c.Network.Partition(c.Hosts(minority...), c.Hosts(majority...))
 		for _, i := range majority {
 			c.Kill(i)
@@ -267,7 +270,8 @@ func TestEmptyGroupDoesNotReplaceWrittenGroup(t *testing.T) {
 					c.awaitReady(lone)
 					host.SetSkew(0)
 				}
-				winner, loser := c.Nodes[0].ConsensusStats().Generation, c.Nodes[lone].ConsensusStats().Generation
+				winner := c.Nodes[0].ConsensusStats().Generation
+				loser := c.Nodes[lone].ConsensusStats().Generation
 
 				c.Network.HealAll()
 				require.Equal(t, winner, c.awaitOneGroup(30*time.Second))
@@ -289,7 +293,8 @@ func TestPauseChainLosesNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newQuorumCluster(t, 5, withMinMembers(0))
 		values := c.fill(0, 1, 2, 3, 4)
-		generation, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
+		generation := c.Nodes[0].ConsensusStats().Generation
+		nodes := c.byRole()
 		c.Pause(nodes[3])
 		c.Pause(nodes[4])
 		for _, i := range []int{nodes[2], nodes[1]} {
@@ -346,7 +351,8 @@ func TestRestartOfOneOfTwoKeepsData(t *testing.T) {
 					c.Shutdown(2)
 					time.Sleep(8 * time.Second)
 				}
-				old, nodes := c.Nodes[0].ConsensusStats().Generation, c.byRole()
+				old := c.Nodes[0].ConsensusStats().Generation
+				nodes := c.byRole()
 				c.Kill(nodes[0])
 				time.Sleep(10 * time.Second)
 				require.ErrorIs(t, c.lock(nodes[1], "lock"), peercache.ErrUnavailable)

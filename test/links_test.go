@@ -60,7 +60,8 @@ func forEngine(
 			})
 			options := peercache.Options[string]{Consistency: level}
 			if level == peercache.Available {
-				options.Load, options.DisableNearLeases = clustertest.EchoKey, true
+				options.Load = clustertest.EchoKey
+				options.DisableNearLeases = true
 			}
 			all := clustertest.NewCaches(t, c, options)
 			c.WaitAgree()
@@ -85,7 +86,8 @@ func TestOperationsOnSlowLinks(t *testing.T) {
 	} {
 		forBothEngines(t, link.name, nil, func(t *testing.T, c *peercachetest.Cluster, all []*peercache.Cache[string]) {
 			link.apply(c)
-			key, large := clustertest.KeyOf(c, 0, 1), clustertest.LargeValue(fitted(all[0], link.size), 1)
+			key := clustertest.KeyOf(c, 0, 1)
+			large := clustertest.LargeValue(fitted(all[0], link.size), 1)
 			for _, cache := range all {
 				requireOperations(t, cache, key)
 			}
@@ -217,7 +219,8 @@ func TestLargeValuesDoNotBlockSmallWrites(t *testing.T) {
 			large := strings.Repeat("v", size)
 			for primary := range 3 { // Any of the nodes may be the leader of the group.
 				require.Len(t, c.Nodes[0].Members(), 3)
-				keys, caller := clustertest.KeysOf(c, 2, primary, (primary+1)%3), all[(primary+2)%3]
+				keys := clustertest.KeysOf(c, 2, primary, (primary+1)%3)
+				caller := all[(primary+2)%3]
 				done := make(chan error, 1)
 				go func() {
 					err := caller.Set(t.Context(), keys[0], large)
@@ -272,9 +275,12 @@ func TestFailoverTimes(t *testing.T) {
 		{"Set", true, 2500, func(c cache, key string) error { return c.Set(ctx, key, "new") }},
 	} {
 		forBothEngines(t, op.name, nil, func(t *testing.T, c *peercachetest.Cluster, all []cache) {
-			key, limit, stored := clustertest.KeyOf(c, 0, 1), op.available, op.stored
+			key := clustertest.KeyOf(c, 0, 1)
+			limit := op.available
+			stored := op.stored
 			if all[0].Options().Consistency == peercache.Linearizable {
-				limit, stored = 2000, true // Every call waits for the election.
+				limit = 2000 // Every call waits for the election.
+				stored = true
 			}
 			if stored {
 				require.NoError(t, all[0].Set(ctx, key, "stored"))

@@ -22,7 +22,8 @@ func TestMembershipChangesAreLogged(t *testing.T) {
 				cfg.Logger = logs.Logger()
 			}
 		})
-		killed, left := c.Nodes[1].String(), c.Nodes[2].String()
+		killed := c.Nodes[1].String()
+		left := c.Nodes[2].String()
 		c.Kill(1)
 		c.WaitAgree()
 		c.Shutdown(2)

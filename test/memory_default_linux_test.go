@@ -94,7 +94,8 @@ func TestDefaultMaxBytesFollowsCgroup(t *testing.T) {
 
 // runInRoot runs startInRoot in a child process, and returns the output.
 func runInRoot(t *testing.T, files map[string]string, goMemLimit string) string {
-	root, tree := t.TempDir(), make(fstest.MapFS)
+	root := t.TempDir()
+	tree := make(fstest.MapFS)
 	for name, text := range files {
 		tree[name] = &fstest.MapFile{Data: []byte(text)}
 	}

@@ -36,7 +36,10 @@ func joinFromContainer(t *testing.T, c *peercachetest.Cluster, cfg peercache.Con
 	host := c.Network.Host("10.9.9.9")
 	listener, err := host.Listen("10.9.9.9:7600")
 	require.NoError(t, err)
-	cfg.Name, cfg.Listener, cfg.DialContext, cfg.Insecure = "small", listener, host.DialContext, true
+	cfg.Name = "small"
+	cfg.Listener = listener
+	cfg.DialContext = host.DialContext
+	cfg.Insecure = true
 	cfg.Join = []string{c.Addr(0)}
 	n := startInContainer(t, cfg)
 	c.WaitAgreeAmong(append(c.Running(), n)...)
@@ -47,7 +50,9 @@ func joinFromContainer(t *testing.T, c *peercachetest.Cluster, cfg peercache.Con
 // test must not be parallel.
 func recordDefaultLog(t *testing.T) *clustertest.LogRecorder {
 	logs := new(clustertest.LogRecorder)
-	before, output, flags := slog.Default(), log.Writer(), log.Flags()
+	before := slog.Default()
+	output := log.Writer()
+	flags := log.Flags()
 	slog.SetDefault(logs.Logger())
 	t.Cleanup(func() {
 		slog.SetDefault(before)
@@ -154,7 +159,8 @@ func TestWarningAboutSmallDefaultMaxBytes(t *testing.T) {
 			logs := recordDefaultLog(t)
 			synctest.Test(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
-					cfg.MaxBytes, cfg.Weight = tt.other.MaxBytes, tt.other.Weight
+					cfg.MaxBytes = tt.other.MaxBytes
+					cfg.Weight = tt.other.Weight
 				})
 				small := joinFromContainer(t, c, tt.small)
 				c.Shutdown(1) // A further change of the view does not repeat the warning.

@@ -117,7 +117,8 @@ func TestNearMemoryFollowsReads(t *testing.T) {
 		for i := range 21 {
 			caches = append(caches, newExpandingCache(t, node, fmt.Sprint("cache", i), 0))
 		}
-		a, b := caches[0], caches[1]
+		a := caches[0]
+		b := caches[1]
 		readFor(t, 3, a)
 		require.Greater(t, nearFraction(a), 0.5, "one busy cache")
 
@@ -153,7 +154,8 @@ func TestSetMaxBytesShrinksLeaseDirectory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		keys, values := clustertest.KeysOf(c, 8000, 0, 1), map[string]string{}
+		keys := clustertest.KeysOf(c, 8000, 0, 1)
+		values := map[string]string{}
 		for _, key := range keys {
 			values[key] = "old"
 		}

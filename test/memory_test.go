@@ -47,7 +47,8 @@ func TestCachesAreSmall(t *testing.T) {
 	const count = 2000
 	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 16 << 20})
 	ctx := context.Background()
-	used, counted := heapInUse(), node.Stats().Bytes
+	used := heapInUse()
+	counted := node.Stats().Bytes
 	caches := make([]*peercache.Cache[[]byte], count)
 	for i := range caches {
 		var err error
@@ -57,7 +58,8 @@ func TestCachesAreSmall(t *testing.T) {
 		_, err = caches[i].Get(ctx, "key")
 		require.NoError(t, err)
 	}
-	used, counted = heapInUse()-used, node.Stats().Bytes-counted
+	used = heapInUse() - used
+	counted = node.Stats().Bytes - counted
 	t.Logf("%d bytes of heap each, %d counted", used/count, counted/count)
 	require.Less(t, used/count, int64(6500), "the size varies by 2% from run to run")
 	require.Greater(t, counted, used*2/3)

@@ -108,7 +108,8 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 		const value = "what only those who know the secret may read"
 		require.NoError(t, cache.Set(t.Context(), "key-that-nobody-sees", value))
 		tampering.Store(true)
-		answers, start := 0, time.Now()
+		answers := 0
+		start := time.Now()
 		for i := range 200 {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			written := strings.Repeat("0123456789", 30)

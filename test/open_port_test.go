@@ -81,7 +81,8 @@ func TestStartRequiresAuthentication(t *testing.T) {
 			if c.addr != nil {
 				listener, err := net.Listen("tcp", "127.0.0.1:0")
 				require.NoError(t, err)
-				c.cfg.Listener, c.cfg.Advertise = fakeAddrListener{listener, c.addr}, listener.Addr().String()
+				c.cfg.Listener = fakeAddrListener{listener, c.addr}
+				c.cfg.Advertise = listener.Addr().String()
 			}
 			if c.starts {
 				clustertest.StartNode(t, c.cfg)
@@ -131,7 +132,8 @@ func TestClientCertificates(t *testing.T) {
 	long.Medium(t)
 	const host, addr, secret = "10.0.0.1", "10.0.0.1:443", "of the whole cluster"
 	ca := clustertest.NewAuthority(t)
-	member, foreign := ca.Mutual(t, host), clustertest.NewAuthority(t).OneWay(t, host)
+	member := ca.Mutual(t, host)
+	foreign := clustertest.NewAuthority(t).OneWay(t, host)
 	foreign.RootCAs = ca.Pool()
 	permissive := ca.OneWay(t, host)
 	permissive.ClientAuth = tls.RequestClientCert
@@ -142,7 +144,9 @@ func TestClientCertificates(t *testing.T) {
 		return nil
 	}
 	custom := func(c *tls.Config) *tls.Config {
-		c.Certificates, c.RootCAs, c.ClientAuth = member.Certificates, ca.Pool(), tls.RequireAnyClientCert
+		c.Certificates = member.Certificates
+		c.RootCAs = ca.Pool()
+		c.ClientAuth = tls.RequireAnyClientCert
 		return c
 	}
 	choosing := func(c *tls.Config) *tls.Config {
@@ -170,7 +174,8 @@ func TestClientCertificates(t *testing.T) {
 		for _, mode := range []string{"listening", "mounted", "wrapped", "hidden"} {
 			t.Run(name+"/"+mode, func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					nw, quiet := peercachetest.NewNetwork(), slog.New(slog.DiscardHandler)
+					nw := peercachetest.NewNetwork()
+					quiet := slog.New(slog.DiscardHandler)
 					cfg := clustertest.ListenAt(t, nw, addr,
 						peercache.Config{Advertise: addr, Secret: c.secret, TLS: c.tls, Logger: quiet})
 					l := tls.NewListener(cfg.Listener, permissive)
@@ -213,7 +218,9 @@ func TestWrapperProvidesChannelBinding(t *testing.T) {
 		require.NoError(t, err)
 		go server.Serve(stateListener{tls.NewListener(listener, cfg.TLS)})
 		proxy := &mitmProxy{dial: nw.DialContext, nodeTLS: cfg.TLS, peerTLS: cfg.TLS}
-		cfg.Client, cfg.Join, cfg.DialContext = true, []string{addr}, proxy.DialContext
+		cfg.Client = true
+		cfg.Join = []string{addr}
+		cfg.DialContext = proxy.DialContext
 		require.ErrorContains(t, clustertest.StartNode(t, cfg).Stats().Seeds[0].Err, "TLS is not end-to-end")
 	})
 }

@@ -108,7 +108,8 @@ func BenchmarkMany(b *testing.B) {
 		n, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Join: join})
 		require.NoError(b, err)
 		b.Cleanup(func() { n.Close() })
-		nodes, join = append(nodes, n), append(join, n.Addr())
+		nodes = append(nodes, n)
+		join = append(join, n.Addr())
 	}
 	client, err := peercache.Start(ctx, peercache.Config{Client: true, Join: join})
 	require.NoError(b, err)

@@ -45,7 +45,8 @@ func TestLimitsFollowConfig(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
-				cfg.MaxBytes, cfg.MaxValueBytes = int64(size.memory)<<20, max(i*size.peerValue, 1)<<20
+				cfg.MaxBytes = int64(size.memory) << 20
+				cfg.MaxValueBytes = max(i*size.peerValue, 1) << 20
 			})
 			n := clustertest.InternalsOf(c.Nodes[0])
 			require.Equal(t, size.body<<20, n.Shards.MaxBody())
@@ -57,7 +58,8 @@ func TestLimitsFollowConfig(t *testing.T) {
 
 func TestAddressChecksAreLimited(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		nw, outsider := peercachetest.NewNetwork(), outsiderIdentity("")
+		nw := peercachetest.NewNetwork()
+		outsider := outsiderIdentity("")
 		var dials atomic.Int64
 		cfg := clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{})
 		cfg.DialContext = func(ctx context.Context, _, addr string) (net.Conn, error) {
@@ -98,7 +100,8 @@ func TestSlowBufferedLink(t *testing.T) {
 		opts := mux.Options{Serve: func(context.Context, mux.Request, func(mux.Reply) bool) mux.Reply {
 			return mux.Reply{}
 		}}
-		client, server := mux.New(dialed, opts), mux.New(accepted, opts)
+		client := mux.New(dialed, opts)
+		server := mux.New(accepted, opts)
 		defer client.Close()
 		defer server.Close()
 		var wg sync.WaitGroup

@@ -182,7 +182,10 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 		},
 		"client": {
 			nil,
-			func(c *peercache.Config) { c.Client, c.Listener = true, nil },
+			func(c *peercache.Config) {
+				c.Client = true
+				c.Listener = nil
+			},
 			[]string{"refused"},
 		},
 	} {

@@ -110,7 +110,8 @@ func TestScaleBenchmark(t *testing.T) {
 			// The start includes the connections that are opened in the background.
 			time.Sleep(3*time.Second + time.Duration(size)*25*time.Millisecond)
 			perMember := func(total int64) int64 { return total / int64(size) }
-			dials, messages := m.dials.Load(), m.messages.Load()
+			dials := m.dials.Load()
+			messages := m.messages.Load()
 			const idleSeconds = 4
 			time.Sleep(idleSeconds * time.Second)
 			idle := (m.messages.Load() - messages) / idleSeconds
@@ -125,7 +126,8 @@ func TestScaleBenchmark(t *testing.T) {
 // timeTableBuild returns the average real time needed to build a routing table.
 func timeTableBuild(size int) time.Duration {
 	const rounds = 20
-	members, start := make([]ring.Member, size), time.Now()
+	members := make([]ring.Member, size)
+	start := time.Now()
 	for round := range rounds {
 		for i := range members {
 			members[i] = ring.Member{Incarnation: ring.Mix(uint64(round*size + i + 1)), Weight: 1}
@@ -177,7 +179,8 @@ func TestBulkConnectionsAreTemporary(t *testing.T) {
 		var m meter
 		c := peercachetest.NewCluster(t, 2, m.install)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		key, value := clustertest.KeyOf(c, 0, 1), clustertest.LargeValue(512<<10, 1)
+		key := clustertest.KeyOf(c, 0, 1)
+		value := clustertest.LargeValue(512<<10, 1)
 		for range 2 {
 			require.Equal(t, 2, connections(c))
 			// Each write arrives at the moment at which the connection would close.
@@ -202,7 +205,8 @@ func TestGossipBypassesRequestBacklog(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, m.install)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		c.Network.RateAll(1 << 20)
-		value, end := clustertest.LargeValue(60<<10, 1), time.Now().Add(8*time.Second)
+		value := clustertest.LargeValue(60<<10, 1)
+		end := time.Now().Add(8 * time.Second)
 		var wg sync.WaitGroup
 		for _, key := range clustertest.KeysOf(c, 16, 0, 1) {
 			wg.Go(func() {

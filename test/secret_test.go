@@ -68,7 +68,9 @@ func TestRequestsWithoutSecretGetNoResponse(t *testing.T) {
 		const secret = "of the cluster"
 		var logs clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
-			cfg.Name, cfg.Secret, cfg.Logger = "told-to-members", secret, logs.Logger()
+			cfg.Name = "told-to-members"
+			cfg.Secret = secret
+			cfg.Logger = logs.Logger()
 		})
 		dial := c.Network.Host("10.9.9.9").DialContext
 		for _, theirs := range []string{"", "another", secret + " ", secret[:len(secret)-1]} {
@@ -310,7 +312,8 @@ func TestSecretRotation(t *testing.T) {
 		var lost []uint64 // incarnations reported by MemberLeft
 		current := peercache.Config{Secret: "the old one"}
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
-			cfg.Secret, cfg.AcceptSecrets = current.Secret, current.AcceptSecrets
+			cfg.Secret = current.Secret
+			cfg.AcceptSecrets = current.AcceptSecrets
 			cfg.Events = &peercache.Events{MemberLeft: func(m peercache.Member) {
 				mu.Lock()
 				defer mu.Unlock()
@@ -375,7 +378,8 @@ func TestSecretOverHighLatencyLinks(t *testing.T) {
 		for _, n := range []*peercache.Node{client, c.Nodes[2]} {
 			cache := clustertest.NewCache(t, n, peercache.Options[string]{})
 			for i, size := range []int{10, 10, 900 << 10, 900 << 10} {
-				key, value := fmt.Sprint(i), strings.Repeat("x", size)
+				key := fmt.Sprint(i)
+				value := strings.Repeat("x", size)
 				require.NoError(t, cache.Set(t.Context(), key, value))
 				time.Sleep(15 * time.Second) // let idle connections close
 				requireLarge(t, cache, key, value)

@@ -64,7 +64,8 @@ func TestSessionsSurviveABusyCache(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				ctx, c := t.Context(), newSmallCluster(t)
+				ctx := t.Context()
+				c := newSmallCluster(t)
 				cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{MinBytes: tc.minBytes})
 				require.NoError(t, cache.SetMany(ctx, sessionsOf("old", tc.expired), peercache.WithTTL(5*time.Second)))
 				fillWithPages(t, c)
@@ -80,7 +81,8 @@ func TestSessionsSurviveABusyCache(t *testing.T) {
 func TestMembersAgreeOnEvictedSessions(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		ctx, c := t.Context(), newSmallCluster(t)
+		ctx := t.Context()
+		c := newSmallCluster(t)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{TTL: time.Hour})
 		sessions := sessionsOf("", 6000)
 		require.NoError(t, all[0].SetMany(ctx, sessions))

@@ -194,7 +194,8 @@ func TestMinClusterSize(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
-		own, cache := clustertest.KeyOf(c.Cluster, 0, 1), c.caches[0]
+		own := clustertest.KeyOf(c.Cluster, 0, 1)
+		cache := c.caches[0]
 		require.NoError(t, cache.Set(ctx, own, "v"))
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2, 3, 4))
 		var wg sync.WaitGroup
@@ -242,7 +243,8 @@ func TestMinorityGivesNoWrongAnswer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newPodCluster(t, 5, peercache.Available, func(_ int, cfg *peercache.Config) {
-					cfg.MinClusterSize, cfg.ReplicationFactor = 3, 3
+					cfg.MinClusterSize = 3
+					cfg.ReplicationFactor = 3
 				})
 				cut(c)
 				var wg sync.WaitGroup

@@ -176,7 +176,8 @@ func TestLargeRepliesAreDelivered(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const size, keys = 2 << 20, 18
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
-			cfg.MaxBytes, cfg.ReplicationFactor = 200<<20, 1
+			cfg.MaxBytes = 200 << 20
+			cfg.ReplicationFactor = 1
 		})
 		caches := make([]*peercache.Cache[[]byte], len(c.Nodes))
 		names := make([]string, keys)

@@ -26,7 +26,8 @@ import (
 func snapshotDirs(t *testing.T, every time.Duration) (string, func(int, *peercache.Config)) {
 	dir := t.TempDir()
 	return dir, func(i int, cfg *peercache.Config) {
-		cfg.SnapshotDir, cfg.SnapshotEvery = filepath.Join(dir, fmt.Sprint(i)), every
+		cfg.SnapshotDir = filepath.Join(dir, fmt.Sprint(i))
+		cfg.SnapshotEvery = every
 	}
 }
 
@@ -56,7 +57,8 @@ func TestFullClusterRestartKeepsData(t *testing.T) {
 					loads.Add(1)
 					return key, nil
 				}}
-				written, loaded := clustertest.NewStores(t, c, "written"), clustertest.NewCaches(t, c, load)
+				written := clustertest.NewStores(t, c, "written")
+				loaded := clustertest.NewCaches(t, c, load)
 				for i := range keys {
 					require.NoError(t, written[i%3].Set(t.Context(), fmt.Sprint(i), fmt.Sprint("v", i)))
 					_, err := loaded[i%3].Get(t.Context(), fmt.Sprint(i))
@@ -84,7 +86,8 @@ func TestFullClusterRestartKeepsData(t *testing.T) {
 				c.StartTogether(0, 1, 2)
 				c.WaitAgree()
 
-				written, loaded = clustertest.NewStores(t, c, "written"), clustertest.NewCaches(t, c, load)
+				written = clustertest.NewStores(t, c, "written")
+				loaded = clustertest.NewCaches(t, c, load)
 				loads.Store(0)
 				clustertest.RequireHeld(t, written, "0", "")
 				for i := range keys {
@@ -216,7 +219,8 @@ func TestLateRestartResurrectsNoKeys(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		_, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 3, dirs)
-		a, b := clustertest.NewStores(t, c, "a"), clustertest.NewStores(t, c, "b")
+		a := clustertest.NewStores(t, c, "a")
+		b := clustertest.NewStores(t, c, "b")
 		for i := range 100 {
 			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), "old"))
 			require.NoError(t, b[0].Set(t.Context(), fmt.Sprint(i), "old"))
@@ -228,11 +232,13 @@ func TestLateRestartResurrectsNoKeys(t *testing.T) {
 		require.NoError(t, b[0].Clear(t.Context()))
 		time.Sleep(time.Hour)
 		n := c.Start(1)
-		a[1], b[1] = clustertest.NewStore(t, n, "a"), clustertest.NewStore(t, n, "b")
+		a[1] = clustertest.NewStore(t, n, "a")
+		b[1] = clustertest.NewStore(t, n, "b")
 		c.WaitAgree()
 		c.Kill(0)
 		c.WaitAgree()
-		a, b = a[1:], b[1:]
+		a = a[1:]
+		b = b[1:]
 		for i := range 100 {
 			want := "old"
 			if i < 50 {
@@ -289,7 +295,8 @@ func TestUnwritableSnapshotDir(t *testing.T) {
 		require.NoError(t, os.WriteFile(file, nil, 0o600))
 		var reported atomic.Pointer[error]
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
-			cfg.SnapshotDir, cfg.SnapshotEvery = file, time.Minute
+			cfg.SnapshotDir = file
+			cfg.SnapshotEvery = time.Minute
 			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { reported.Store(&err) }}
 		})
 		synctest.Wait()

@@ -29,7 +29,8 @@ func TestSnapshotOnFullDisk(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var reported atomic.Pointer[error]
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
-			cfg.SnapshotDir, cfg.SnapshotEvery = disk, time.Minute
+			cfg.SnapshotDir = disk
+			cfg.SnapshotEvery = time.Minute
 			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { reported.Store(&err) }}
 		})
 		a := clustertest.NewStores(t, c, "a")

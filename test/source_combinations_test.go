@@ -132,7 +132,8 @@ func TestReadsRenewFallback(t *testing.T) {
 			TTL: 6 * time.Second, IdleTTL: 3 * time.Second, StaleIfError: time.Hour,
 		})
 		keys := clustertest.KeysOf(c.Cluster, 2, 0, 1)
-		read, unread := keys[0], keys[1]
+		read := keys[0]
+		unread := keys[1]
 		c.requireAll(read, "v1")
 		c.requireAll(unread, "v1")
 		c.db.setDown(true)
@@ -161,7 +162,8 @@ func TestRefreshDuringFailover(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newDatabaseCluster(t, peercache.Options[string]{})
-				key, caller := clustertest.KeyOf(c.Cluster, 0, 1), c.caches[4]
+				key := clustertest.KeyOf(c.Cluster, 0, 1)
+				caller := c.caches[4]
 				c.warm(key, "v1")
 				c.db.set(key, "v2")
 				c.db.setDelay(3 * time.Second)
@@ -262,7 +264,8 @@ func TestReturningMemberDropsFallback(t *testing.T) {
 func TestTouchCannotOutrunDeleteTag(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := clustertest.NewSkewedCluster(t, 200*time.Millisecond, 0, -200*time.Millisecond)
-		caches, ctx := clustertest.NewCaches(t, c, peercache.Options[string]{}), t.Context()
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		ctx := t.Context()
 		c.Network.DelayAll(time.Millisecond)
 		c.Network.JitterAll(3*time.Millisecond, 1)
 		for i, key := range numberedKeys("k", 30) {
@@ -288,12 +291,14 @@ func TestTouchCannotOutrunDeleteTag(t *testing.T) {
 // can have the largest metadata, and keeps its tags when it is handed off.
 func TestMetadataDoesNotCountAsValue(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		value, tags := clustertest.LargeValue(64<<10, 1), numberedKeys("tag", 16)
+		value := clustertest.LargeValue(64<<10, 1)
+		tags := numberedKeys("tag", 16)
 		c := newDatabaseCluster(t, peercache.Options[string]{
 			TTL: time.Hour, StaleIfError: time.Hour, RefreshAfter: time.Minute,
 			TagsFor: func(string, string) []string { return tags },
 		}, withReplicas(1), func(_ int, cfg *peercache.Config) { cfg.MaxValueBytes = len(value) })
-		keys, ctx := clustertest.KeysOf(c.Cluster, 2, 0), t.Context()
+		keys := clustertest.KeysOf(c.Cluster, 2, 0)
+		ctx := t.Context()
 		require.NoError(t, c.caches[4].Set(ctx, keys[0], value))
 		c.db.set(keys[1], value)
 		c.requireAll(keys[1], value)
@@ -337,11 +342,14 @@ func TestDelegatedLoadReplacesLargeValue(t *testing.T) {
 	for _, cause := range []string{"DeleteTag", "Refresh", "TTL"} {
 		t.Run(cause, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				ctx, c, db := t.Context(), peercachetest.NewCluster(t, 3), new(fakeDatabase)
+				ctx := t.Context()
+				c := peercachetest.NewCluster(t, 3)
+				db := new(fakeDatabase)
 				cache := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{
 					Load: db.Load, TTL: time.Second, StaleIfError: time.Hour, TagsFor: tagAllValues,
 				})
-				key, get := clustertest.KeyOf(c, 0, 1), cache.Get
+				key := clustertest.KeyOf(c, 0, 1)
+				get := cache.Get
 				db.set(key, clustertest.LargeValue(300<<10, 1))
 				_, err := get(ctx, key)
 				require.NoError(t, err)
@@ -368,7 +376,8 @@ func TestDelegatedLoadReplacesLargeValue(t *testing.T) {
 // a Get on the same node whose delegated load is still running.
 func TestFailedRefreshLeavesDelegatedLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, db := peercachetest.NewCluster(t, 3), &fakeDatabase{delay: time.Second}
+		c := peercachetest.NewCluster(t, 3)
+		db := &fakeDatabase{delay: time.Second}
 		cache := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: db.Load})
 		key := clustertest.KeyOf(c, 0, 1)
 		refreshed := make(chan error, 1)
@@ -407,7 +416,8 @@ func TestGetManyKeepsFallbackAtDeadline(t *testing.T) {
 // reloads of an entry that a process cannot decode.
 func TestUndecodableEntryRespectsBackoff(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, db := peercachetest.NewCluster(t, 3), &fakeDatabase{down: true}
+		c := peercachetest.NewCluster(t, 3)
+		db := &fakeDatabase{down: true}
 		key := clustertest.KeyOf(c, 1, 0)
 		require.NoError(t, clustertest.NewCache(t, c.Nodes[0], peercache.Options[int]{}).Set(t.Context(), key, 7))
 		for i, node := range c.Nodes[1:] {
@@ -432,7 +442,8 @@ func TestResumedOwnerDropsReplacedValue(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newDatabaseCluster(t, peercache.Options[string]{}, withReplicas(1))
-				ctx, key := t.Context(), clustertest.KeyOf(c.Cluster, 4)
+				ctx := t.Context()
+				key := clustertest.KeyOf(c.Cluster, 4)
 				require.NoError(t, c.caches[0].Set(ctx, key, "old"))
 				c.Pause(4)
 				c.WaitAgreeAmong(c.Nodes[:4]...)

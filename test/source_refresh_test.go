@@ -301,7 +301,8 @@ func TestSourceLag(t *testing.T) {
 			t.Run(name+"/"+delay.String(), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					opts := staleOptions
-					opts.SourceLag, opts.TTL = time.Second, time.Hour
+					opts.SourceLag = time.Second
+					opts.TTL = time.Hour
 					c := newDatabaseCluster(t, opts)
 					c.warm("ada/1", "v1")
 					c.db.setDelay(delay)
@@ -332,7 +333,8 @@ func TestSourceLag(t *testing.T) {
 func TestSourceLagLimitsAbsenceAndFallback(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := staleOptions
-		opts.SourceLag, opts.NegativeTTL = time.Second, time.Hour
+		opts.SourceLag = time.Second
+		opts.NegativeTTL = time.Hour
 		c := newDatabaseCluster(t, opts)
 		c.db.set("ada/new", noRow)
 		c.db.setAfter(500*time.Millisecond, "ada/new", "v2")
@@ -363,7 +365,8 @@ func TestTTLJitter(t *testing.T) {
 				e, _, err := cache.LookupEntry(ctx, key)
 				require.NoError(t, err)
 				ttl := time.Until(e.Expires).Seconds()
-				shortest, longest = min(shortest, ttl), max(longest, ttl)
+				shortest = min(shortest, ttl)
+				longest = max(longest, ttl)
 			}
 			return shortest, longest
 		}
@@ -391,7 +394,8 @@ func TestFreshnessOptionErrors(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		type options = peercache.Options[string]
 		n := peercachetest.NewCluster(t, 1, clustertest.WithConsensus).Nodes[0]
-		load, second := clustertest.EchoKey, time.Second
+		load := clustertest.EchoKey
+		second := time.Second
 		for _, tc := range []struct {
 			opts options
 			want []string

@@ -267,7 +267,8 @@ func TestExpiryWithoutFallback(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := staleOptions
-		opts.NegativeTTL, opts.IdleTTL = time.Second, 8*time.Second
+		opts.NegativeTTL = time.Second
+		opts.IdleTTL = 8 * time.Second
 		c := newDatabaseCluster(t, opts)
 		c.db.set("missing", noRow)
 		c.requireAllFail("missing", peercache.ErrNotFound)
@@ -417,7 +418,8 @@ func TestOutageWithDelegatedLoads(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := staleOptions
-		opts.RefreshAfter, opts.ErrorBackoff = 5*time.Second, 3*time.Second
+		opts.RefreshAfter = 5 * time.Second
+		opts.ErrorBackoff = 3 * time.Second
 		c := newDatabaseCluster(t, opts)
 		for _, i := range clustertest.OwnersOf(c.Cluster, "ada/1") {
 			require.NoError(t, c.caches[i].Close())
@@ -442,7 +444,8 @@ func TestFallbacksInSnapshots(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		opts := peercache.Options[string]{TTL: 10 * time.Second, StaleIfError: time.Minute}
-		c, restored := newDatabaseCluster(t, opts), newDatabaseCluster(t, opts)
+		c := newDatabaseCluster(t, opts)
+		restored := newDatabaseCluster(t, opts)
 		c.expire("stale")
 		c.requireAll("fresh", "v1")
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], snapshot.Options{Scope: snapshot.Cluster})

@@ -26,7 +26,8 @@ func TestStats(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = int64(i+1) << 20 })
 		// Wait for a seed poll that runs after all nodes have started.
 		time.Sleep(20 * time.Second)
-		owned, primary := 0, 0
+		owned := 0
+		primary := 0
 		for i, n := range c.Nodes {
 			s := n.Stats()
 			require.Equal(t, peercache.MemberActive, s.State)
@@ -34,7 +35,8 @@ func TestStats(t *testing.T) {
 			require.Equal(t, c.Nodes[0].Stats().TableDigest, s.TableDigest)
 			require.Equal(t, ring.Shards, s.Shards)
 			require.Equal(t, s.ShardsOwned, s.ShardsSynced)
-			owned, primary = owned+s.ShardsOwned, primary+s.ShardsPrimary
+			owned = owned + s.ShardsOwned
+			primary = primary + s.ShardsPrimary
 			require.NotZero(t, s.Views)
 			require.False(t, s.LastViewChange.Before(start))
 			require.False(t, s.ClockSkewed)
@@ -90,7 +92,9 @@ func TestReturnedSlicesAreCopies(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n := c.Nodes[0]
-		members, owners, stats := n.Members(), n.Owners("users", "42"), n.Stats()
+		members := n.Members()
+		owners := n.Owners("users", "42")
+		stats := n.Stats()
 		wreck := func(m []peercache.Member) {
 			for i := range m {
 				m[i] = peercache.Member{Name: "wrecked"}
@@ -136,7 +140,8 @@ func TestMethodsAfterClose(t *testing.T) {
 					c.Nodes[0], client, mounted, clustertest.StartNode(t, peercache.Config{}),
 				}
 				for _, n := range nodes {
-					addr, self := n.Addr(), n.Self()
+					addr := n.Addr()
+					self := n.Self()
 					waiting := make(chan error, 1)
 					if n == mounted {
 						go func() { waiting <- n.WaitReady(context.Background()) }()
@@ -206,7 +211,8 @@ func TestShardsSyncedCountsOnlyOwnedShards(t *testing.T) {
 		}
 		var mu sync.Mutex
 		nodes := slices.Clone(c.Nodes)
-		syncing, unsynced := 0, 0
+		syncing := 0
+		unsynced := 0
 		// watch samples the nodes' statistics until f has returned and no shard
 		// has been syncing for a second.
 		watch := func(f func()) {

@@ -146,7 +146,8 @@ func TestTagLimits(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := newDatabaseCluster(t, tagOptions)
-		cache, longest := c.caches[0], strings.Repeat("x", 255)
+		cache := c.caches[0]
+		longest := strings.Repeat("x", 255)
 		most := peercache.WithTags(append(numberedKeys("tag", 14), longest, longest, "ada")...)
 		require.NoError(t, cache.Set(ctx, "ada/1", "old", most))
 		update := func(string, bool) (string, error) { return "new", nil }
@@ -225,7 +226,8 @@ func TestDeleteTagWithSkewedClocks(t *testing.T) {
 		for i := range 20 {
 			// A replica of the write is the only other member that sees its version.
 			time.Sleep(time.Second)
-			key, tag := clustertest.KeyOf(c.Cluster, 1, 3), peercache.WithTags("ada")
+			key := clustertest.KeyOf(c.Cluster, 1, 3)
+			tag := peercache.WithTags("ada")
 			require.NoError(t, c.caches[1].Set(t.Context(), key, "old", tag))
 			c.deleteTag(i%5, "ada")
 			later := clustertest.KeyOf(c.Cluster, 2, 4)
@@ -463,7 +465,8 @@ func TestLateFirstRoundSparesLaterWrites(t *testing.T) {
 		time.Sleep(time.Millisecond)
 		c.setAll(taggedKeys...)
 		n.Writer.ServeDeleteTags(t.Context(), mux.Request{Body: q.Encode()})
-		q.OpID, q.Until = 3, n.Local.HLC.Read()-1
+		q.OpID = 3
+		q.Until = n.Local.HLC.Read() - 1
 		n.Writer.ServeDeleteTags(t.Context(), mux.Request{Body: q.Encode()})
 		for _, key := range taggedKeys {
 			c.requireAll(key, "old")
@@ -476,7 +479,8 @@ func TestLateFirstRoundSparesLaterWrites(t *testing.T) {
 func TestSnapshotKeepsDeletions(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, restored := newDatabaseCluster(t, tagOptions), newDatabaseCluster(t, tagOptions)
+		c := newDatabaseCluster(t, tagOptions)
+		restored := newDatabaseCluster(t, tagOptions)
 		c.setAll(append(taggedKeys, "bob/1", "eve/1")...)
 		o := snapshot.Options{Scope: snapshot.Cluster, Caches: []string{"things"}}
 		before, _ := clustertest.Snapshot(t, c.Nodes[0], o)

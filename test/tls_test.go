@@ -120,7 +120,8 @@ func TestMismatchedTLSConfig(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				ours, others := clustertest.NewAuthority(t), clustertest.NewAuthority(t)
+				ours := clustertest.NewAuthority(t)
+				others := clustertest.NewAuthority(t)
 				nw := peercachetest.NewNetwork()
 				var logs clustertest.LogRecorder
 				other := clustertest.StartNode(

@@ -50,7 +50,8 @@ func requireCount(t *testing.T, cache *peercache.Cache[int64], key string, want 
 
 func TestIncrement(t *testing.T) {
 	withCounters(t, 3, 0, func(t *testing.T, c *peercachetest.Cluster, all counters) {
-		ctx, end := t.Context(), time.Now().Add(time.Minute)
+		ctx := t.Context()
+		end := time.Now().Add(time.Minute)
 		for i, cache := range all {
 			e, err := peercache.Increment(ctx, cache, "k", -2, peercache.WithTTL(time.Minute))
 			require.NoError(t, err)
@@ -230,7 +231,9 @@ func TestContendedKeyIsFair(t *testing.T) {
 				})
 			}
 			wg.Wait()
-			a, b, c := done[0].Load(), done[1].Load(), done[2].Load()
+			a := done[0].Load()
+			b := done[1].Load()
+			c := done[2].Load()
 			t.Log(n, a, b, c)
 			require.Greater(t, min(a, b, c), (a+b+c)/6)
 			requireCount(t, all[0], "k", sum.Load())
@@ -249,7 +252,8 @@ func TestThousandUpdatesPerSecond(t *testing.T) {
 			}
 			return sum
 		}
-		took, before := make([]time.Duration, 2000), requests()
+		took := make([]time.Duration, 2000)
+		before := requests()
 		var wg sync.WaitGroup
 		for i := range took {
 			wg.Go(func() {
@@ -270,7 +274,8 @@ func TestThousandUpdatesPerSecond(t *testing.T) {
 func TestUpdatesThatShareAWrite(t *testing.T) {
 	long.Medium(t)
 	withCounters(t, 3, time.Millisecond, func(t *testing.T, _ *peercachetest.Cluster, all counters) {
-		ctx, errSoldOut := t.Context(), errors.New("sold out")
+		ctx := t.Context()
+		errSoldOut := errors.New("sold out")
 		var sold atomic.Int64
 		var wg sync.WaitGroup
 		for i := range 60 {
@@ -290,7 +295,8 @@ func TestUpdatesThatShareAWrite(t *testing.T) {
 		require.EqualValues(t, 25*26/2, sold.Load())
 
 		// A callback that is stuck during its turn blocks no other call.
-		runs, start := 0, time.Now()
+		runs := 0
+		start := time.Now()
 		_, err := all[0].Update(ctx, "k", func(old int64, _ bool) (int64, error) {
 			runs++
 			if runs < 3 {
@@ -354,7 +360,8 @@ func TestTouchMovesNoValue(t *testing.T) {
 
 func TestWithExpiryAndPrefixes(t *testing.T) {
 	withCounters(t, 3, 0, func(t *testing.T, _ *peercachetest.Cluster, all counters) {
-		ctx, soon := t.Context(), time.Now().Add(time.Minute)
+		ctx := t.Context()
+		soon := time.Now().Add(time.Minute)
 		require.NoError(t, all[0].SetMany(ctx, map[string]int64{"a/past": 1, "a/now": 1, "b": 1}))
 		want := map[string]time.Time{"a/past": time.Unix(1, 0), "a/now": time.Now(), "a/soon": soon, "a/never": {}}
 		for key, expiry := range want {
@@ -378,7 +385,8 @@ func TestExpirySurvivesFailover(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range 40 {
 			wg.Go(func() {
-				key, expiry := fmt.Sprint(i), time.Now().Add(time.Duration(i+1)*100*time.Millisecond)
+				key := fmt.Sprint(i)
+				expiry := time.Now().Add(time.Duration(i+1) * 100 * time.Millisecond)
 				assert.NoError(t, all[1].Set(t.Context(), key, 1, peercache.WithExpiry(expiry)))
 				time.Sleep(time.Until(expiry) + 150*time.Millisecond)
 				_, err := all[2].Get(t.Context(), key)
@@ -393,7 +401,8 @@ func TestOneOffKeysDoNotEvictBusyKeys(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 2 << 20 })
-		ctx, cache := t.Context(), clustertest.NewCaches(t, c, peercache.Options[int64]{})[0]
+		ctx := t.Context()
+		cache := clustertest.NewCaches(t, c, peercache.Options[int64]{})[0]
 		for i := range int64(300) {
 			flood := make(map[string]int64)
 			for k := range 100 {

@@ -31,7 +31,8 @@ import (
 var createSnapshot = flag.Bool("golden", false, "create the snapshot of the current protocol version if it is missing")
 
 func withSecretAndConsensus(_ int, cfg *peercache.Config) {
-	cfg.Secret, cfg.Consensus = "the secret of the golden snapshots", consensus.New(consensus.Options{MinMembers: 1})
+	cfg.Secret = "the secret of the golden snapshots"
+	cfg.Consensus = consensus.New(consensus.Options{MinMembers: 1})
 }
 
 // openBothModes opens an Available cache and a Linearizable cache on n.
@@ -46,7 +47,8 @@ func openBothModes(t *testing.T, n *peercache.Node) (available, linear *peercach
 
 // writeGoldenSnapshot saves a snapshot with one entry of each kind.
 func writeGoldenSnapshot(t *testing.T, file string) {
-	ctx, n := t.Context(), peercachetest.NewCluster(t, 1, withSecretAndConsensus).Nodes[0]
+	ctx := t.Context()
+	n := peercachetest.NewCluster(t, 1, withSecretAndConsensus).Nodes[0]
 	available, linear := openBothModes(t, n)
 	require.NoError(t, linear.Set(ctx, "plain", "value"))
 	require.NoError(t, available.SetMany(ctx, map[string]string{"plain": "value", "deleted": "value"}))
@@ -77,7 +79,8 @@ func TestGoldenSnapshots(t *testing.T) {
 				data, err := os.ReadFile(file)
 				require.NoError(t, err)
 				time.Sleep(20 * time.Second) // Every bubble starts at the same time.
-				ctx, n := t.Context(), peercachetest.NewCluster(t, 1, withSecretAndConsensus).Nodes[0]
+				ctx := t.Context()
+				n := peercachetest.NewCluster(t, 1, withSecretAndConsensus).Nodes[0]
 				available, linear := openBothModes(t, n)
 				_, err = n.Restore(ctx, bytes.NewReader(data), snapshot.RestoreOptions{})
 				require.NoError(t, err)

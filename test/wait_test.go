@@ -52,7 +52,8 @@ func TestWaitTellsSlowFromSilent(t *testing.T) {
 				blockHandlers(t, to)
 				c.StartTogether(1, 2)
 				c.WaitAgree()
-				pool, m := clustertest.InternalsOf(c.Nodes[1]).Peers, to.Local.Self()
+				pool := clustertest.InternalsOf(c.Nodes[1]).Peers
+				m := to.Local.Self()
 				link.apply(c)
 				if link.relayed {
 					pool.CheckLink(m)
@@ -142,7 +143,8 @@ func TestLargeReadLeavesHalfOpenConnection(t *testing.T) {
 				return conn, err
 			}
 		})
-		all, value := clustertest.NewCaches(t, c, peercache.Options[string]{}), clustertest.LargeValue(1<<20, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		value := clustertest.LargeValue(1<<20, 1)
 		for _, key := range clustertest.KeysOf(c, 2, 0, 1) {
 			require.NoError(t, all[0].Set(t.Context(), key, value))
 			time.Sleep(time.Second)

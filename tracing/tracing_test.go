@@ -70,7 +70,10 @@ func TestTracer(t *testing.T) {
 		c := peercachetest.NewCluster(
 			t,
 			2,
-			func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) },
+			func(i int, cfg *peercache.Config) {
+				cfg.ReplicationFactor = 1
+				cfg.Name = string(rune('a' + i))
+			},
 		)
 		load := func(_ context.Context, key string) (string, error) {
 			time.Sleep(time.Second) // longer than the hedge delay
@@ -86,7 +89,8 @@ func TestTracer(t *testing.T) {
 		}
 		time.Sleep(time.Minute) // wait until reads stop consulting previous owners
 		ctx := context.WithValue(t.Context(), pathKey{}, "user")
-		localKey, remoteKey := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1)
+		localKey := clustertest.KeyOf(c, 0)
+		remoteKey := clustertest.KeyOf(c, 1)
 
 		for range 2 {
 			_, err := all[0].Get(ctx, localKey)

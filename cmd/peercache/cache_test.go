@@ -17,7 +17,8 @@ import (
 )
 
 func startNode(t *testing.T, cfg peercache.Config) *peercache.Node {
-	cfg.Logger, cfg.Consensus = slog.New(slog.DiscardHandler), consensus.New(consensus.Options{})
+	cfg.Logger = slog.New(slog.DiscardHandler)
+	cfg.Consensus = consensus.New(consensus.Options{})
 	node, err := peercache.Start(t.Context(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { node.Close() })
@@ -64,7 +65,8 @@ func TestSetWritesReadableValuesOrRefuses(t *testing.T) {
 	t.Parallel()
 	node := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	join := " -join " + node.Addr()
-	available, linear := peercache.Options[string]{}, peercache.Options[string]{Consistency: peercache.Linearizable}
+	available := peercache.Options[string]{}
+	linear := peercache.Options[string]{Consistency: peercache.Linearizable}
 	require.Equal(t, "hello", setAndGet(t, join, newCache(t, node, "strings", available)))
 	require.Equal(t, "hello", setAndGet(t, join, newCache(t, node, "linear", linear)))
 	require.EqualValues(t, "hello", setAndGet(t, join, newCache(t, node, "bytes", peercache.Options[[]byte]{})))

@@ -93,13 +93,15 @@ func dispatch(ctx context.Context, t *tool, args []string) error {
 		help(t.errs)
 		return usage("no command specified")
 	}
-	name, args := args[0], args[1:]
+	name := args[0]
+	args = args[1:]
 	if name == "help" || name == "-h" || name == "-help" || name == "--help" {
 		if len(args) == 0 {
 			help(t.out)
 			return nil
 		}
-		name, args = args[0], []string{"-h"}
+		name = args[0]
+		args = []string{"-h"}
 	}
 	for _, c := range commands() {
 		if c.name == name {

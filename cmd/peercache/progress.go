@@ -69,9 +69,11 @@ func (b *bar) end() {
 // sizeOf formats a byte count in binary units, with up to three significant
 // digits.
 func sizeOf(bytes int64) string {
-	size, unit := float64(bytes), 0
+	size := float64(bytes)
+	unit := 0
 	for size >= 1000 && unit < 4 {
-		size, unit = size/1024, unit+1
+		size = size / 1024
+		unit = unit + 1
 	}
 	digits := 0
 	if unit > 0 && size < 10 {

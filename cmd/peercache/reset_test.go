@@ -35,7 +35,8 @@ func TestResetConsensus(t *testing.T) {
 		})
 		require.NoError(t, err)
 		defer node.Close()
-		nodes, addrs = append(nodes, node), append(addrs, node.Addr())
+		nodes = append(nodes, node)
+		addrs = append(addrs, node.Addr())
 	}
 	reset := func(flags ...string) (code int, out, errs string) {
 		return runTool(t, "", append([]string{"reset-group", "-join", addrs[0]}, flags...)...)
@@ -56,7 +57,8 @@ func TestResetConsensus(t *testing.T) {
 	for _, node := range nodes {
 		require.NoError(t, node.WaitReady(ctx))
 	}
-	survivor, locks := nodes[0], caches[0]
+	survivor := nodes[0]
+	locks := caches[0]
 	require.NoError(t, locks.Set(ctx, "door", "mine"))
 	code, _, errs = reset("-yes")
 	require.Equal(t, 1, code)

@@ -19,7 +19,8 @@ import (
 // startServer runs the serve command until the test ends, and sets the key "k".
 // It returns the -join flag for the server.
 func startServer(t *testing.T, serverFlags, clientFlags string) (join string) {
-	addr, ended := loopback.Addr(t), make(chan int, 1)
+	addr := loopback.Addr(t)
+	ended := make(chan int, 1)
 	args := strings.Fields("serve -front 127.0.0.1:0 -listen " + addr + serverFlags)
 	go func() { ended <- run(t.Context(), args, nil, io.Discard, t.Output()) }()
 	t.Cleanup(func() { require.Zero(t, <-ended) })

@@ -27,7 +27,8 @@ func TestBackup(t *testing.T) {
 	defer node.Close()
 	newItemCache(t, node, "shared")
 	newItemCache(t, node, "other")
-	file, shards := filepath.Join(t.TempDir(), "cache.pcs"), strconv.Itoa(ring.Shards)
+	file := filepath.Join(t.TempDir(), "cache.pcs")
+	shards := strconv.Itoa(ring.Shards)
 	for _, c := range []struct {
 		args string // "@" stands for the snapshot file; -join and -secret are appended
 		code int

@@ -136,10 +136,13 @@ func formatRate(now, before *report.Cluster, cache string, counter func(*report.
 		}
 		return counts
 	}
-	growth, known, previous := int64(0), false, byMember(before)
+	growth := int64(0)
+	known := false
+	previous := byMember(before)
 	for id, count := range byMember(now) {
 		if old, ok := previous[id]; ok {
-			growth, known = growth+max(count-old, 0), true
+			growth = growth + max(count-old, 0)
+			known = true
 		}
 	}
 	if !known {
@@ -209,7 +212,8 @@ func showMembers(ctx context.Context, t *tool, args []string) error {
 		if t.format != "json" && len(r.Caches) > 0 {
 			select {
 			case <-time.After(rateInterval):
-				before, r = r, fullReport(ctx, node)
+				before = r
+				r = fullReport(ctx, node)
 			case <-ctx.Done():
 			}
 		}

@@ -51,7 +51,8 @@ func (o *tlsFlags) config() (*tls.Config, error) {
 		}
 	}
 	if o.mutual {
-		cfg.ClientAuth, cfg.ClientCAs = tls.RequireAndVerifyClientCert, cfg.RootCAs
+		cfg.ClientAuth = tls.RequireAndVerifyClientCert
+		cfg.ClientCAs = cfg.RootCAs
 	}
 	return cfg, nil
 }

@@ -114,7 +114,8 @@ func (t *tool) parse(f *flag.FlagSet, args []string, minArgs, maxArgs int) (rest
 		if ended || len(args) == 0 {
 			break
 		}
-		rest, args = append(rest, args[0]), args[1:]
+		rest = append(rest, args[0])
+		args = args[1:]
 	}
 	rest = append(rest, args...)
 	if len(rest) < minArgs || (maxArgs >= 0 && len(rest) > maxArgs) {
@@ -169,7 +170,8 @@ func (t *tool) connect(ctx context.Context) (*peercache.Node, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Client, cfg.Consensus = true, consensus.New(consensus.Options{})
+	cfg.Client = true
+	cfg.Consensus = consensus.New(consensus.Options{})
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	node, err := peercache.Start(ctx, cfg)
 	if err != nil {

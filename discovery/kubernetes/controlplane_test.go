@@ -241,7 +241,8 @@ func awaitError(t *testing.T, w *Watcher, pattern string) {
 func startProcess(t *testing.T, program string, args ...string) (stop func()) {
 	var output strings.Builder
 	cmd := exec.Command(program, args...)
-	cmd.Stdout, cmd.Stderr = &output, &output
+	cmd.Stdout = &output
+	cmd.Stderr = &output
 	require.NoError(t, cmd.Start())
 	stop = sync.OnceFunc(func() {
 		cmd.Process.Kill()

@@ -21,8 +21,11 @@ func sliceOf(family IPFamily, ips string, ports ...port) endpointSlice {
 
 func TestAddresses(t *testing.T) {
 	type list = []endpointSlice
-	cache, web, udp := tcp("cache", 7600), tcp("http", 80), port{Name: "dns", Protocol: "UDP", Port: 53}
-	v4, v6 := sliceOf(IPv4, "10.0.0.1", cache), sliceOf(IPv6, "fd00::1", cache)
+	cache := tcp("cache", 7600)
+	web := tcp("http", 80)
+	udp := port{Name: "dns", Protocol: "UDP", Port: 53}
+	v4 := sliceOf(IPv4, "10.0.0.1", cache)
+	v6 := sliceOf(IPv6, "fd00::1", cache)
 	for _, tt := range []struct {
 		name    string
 		cfg     Config

@@ -72,7 +72,8 @@ func (f *fakeAPI) start() {
 
 // watch starts a Watcher on the host "pod", and closes it when the test ends.
 func (f *fakeAPI) watch(cfg Config) *Watcher {
-	cfg.Service, cfg.ServiceAccountDir = "cache", f.dir
+	cfg.Service = "cache"
+	cfg.ServiceAccountDir = f.dir
 	w, err := watch(cfg, f.nw.Host("pod").DialContext)
 	require.NoError(f.t, err)
 	f.t.Cleanup(func() { w.Close() })
@@ -124,7 +125,8 @@ func isWatch(r *http.Request) bool { return r.FormValue("watch") == "true" }
 func (f *fakeAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	f.mu.Lock()
 	f.requests++
-	token, intercept := f.token, f.intercept
+	token := f.token
+	intercept := f.intercept
 	f.mu.Unlock()
 	assert.Equal(f.t, "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices", r.URL.Path)
 	assert.Equal(f.t, "kubernetes.io/service-name=cache", r.FormValue("labelSelector"))

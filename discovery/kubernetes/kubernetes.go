@@ -174,7 +174,8 @@ func watch(cfg Config, dial dialFunc) (*Watcher, error) {
 		return nil, err
 	}
 	clone.InPlace(&cfg.Service, &cfg.Namespace, &cfg.Port, (*string)(&cfg.IPFamily), &cfg.ServiceAccountDir)
-	host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
+	host := os.Getenv("KUBERNETES_SERVICE_HOST")
+	port := os.Getenv("KUBERNETES_SERVICE_PORT")
 	if host == "" || port == "" {
 		return nil, ErrNotInCluster
 	}
@@ -312,7 +313,8 @@ func (w *Watcher) update(byName map[string]endpointSlice) {
 func (w *Watcher) publish(addrs []string, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.addrs, w.err = addrs, err
+	w.addrs = addrs
+	w.err = err
 	if !isClosed(w.published) {
 		close(w.published)
 	}

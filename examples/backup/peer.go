@@ -58,7 +58,8 @@ func startCluster(ctx context.Context, count int) (
 		if err != nil {
 			return peers, nil, nil, err
 		}
-		peers, join = append(peers, p), append(join, p.addr)
+		peers = append(peers, p)
+		join = append(join, p.addr)
 	}
 	node, err = peercache.Start(ctx, peercache.Config{
 		Client: true,

@@ -55,7 +55,8 @@ func newCache(addrs []string) *cache {
 	c := &cache{ports: addrs}
 	for _, addr := range addrs {
 		client := memcache.New(addr)
-		client.Timeout, client.MaxIdleConns = 10*time.Second, workers
+		client.Timeout = 10 * time.Second
+		client.MaxIdleConns = workers
 		c.servers = append(c.servers, client)
 	}
 	return c
@@ -167,8 +168,10 @@ func (c *cache) runWorkload(ctx context.Context, kill func()) (total stats) {
 	time.AfterFunc(killAfter, kill)
 	wg.Wait()
 	for _, t := range perWorker {
-		total.requests, total.failovers = total.requests+t.requests, total.failovers+t.failovers
-		total.failed, total.lost = total.failed+t.failed, total.lost+t.lost
+		total.requests = total.requests + t.requests
+		total.failovers = total.failovers + t.failovers
+		total.failed = total.failed + t.failed
+		total.lost = total.lost + t.lost
 		total.slowest = max(total.slowest, t.slowest)
 		if t.err != nil {
 			total.err = t.err
@@ -191,7 +194,8 @@ func (c *cache) runWorker(ctx context.Context, worker int) (t stats) {
 	}
 	for round := 1; ctx.Err() == nil; round++ {
 		for i := worker; i < keys && ctx.Err() == nil; i += workers {
-			key, value := keyOf(i), fmt.Sprint(round)
+			key := keyOf(i)
+			value := fmt.Sprint(round)
 			start := time.Now()
 			failovers, err := c.set(key, value)
 			record(start, failovers, err)

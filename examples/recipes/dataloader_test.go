@@ -49,7 +49,8 @@ func TestDataloader(t *testing.T) {
 			require.NoError(t, err)
 			caches = append(caches, cache)
 		}
-		a, b := NewLoader(caches[0], db.query), NewLoader(caches[1], db.query)
+		a := NewLoader(caches[0], db.query)
+		b := NewLoader(caches[1], db.query)
 
 		// A batch is one query, and another process queries only the other rows.
 		names, err := a.LoadAll(ctx, []string{"1", "2", "1"})
@@ -73,7 +74,8 @@ func TestDataloader(t *testing.T) {
 
 		// A failed query does not fail the cached rows of the same batch.
 		db.err = errors.New("database is down")
-		cached, uncached := b.LoadThunk(ctx, "2"), b.LoadThunk(ctx, "4")
+		cached := b.LoadThunk(ctx, "2")
+		uncached := b.LoadThunk(ctx, "4")
 		name, err = cached()
 		require.NoError(t, err)
 		assert.Equal(t, "Alan", name)

@@ -116,7 +116,8 @@ func TestSessionsSurviveDeployAndCrash(t *testing.T) {
 func TestUnusedSessionExpires(t *testing.T) {
 	sessionTest(t, func(t *testing.T, defaults scs.SessionManager) {
 		s := newSite(t, peercachetest.NewCluster(t, 1).Nodes[0], defaults)
-		used, unused := s.login(t), s.login(t)
+		used := s.login(t)
+		unused := s.login(t)
 		for range 3 {
 			time.Sleep(25 * time.Minute)
 			assert.Equal(t, "ada", s.visit(t, "/whoami", used))

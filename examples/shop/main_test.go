@@ -46,7 +46,8 @@ func startShop(t *testing.T) *shop {
 func TestOrdersAreLimited(t *testing.T) {
 	handler := startShop(t).handler()
 	post := func(path, cookie string) *httptest.ResponseRecorder {
-		r, w := httptest.NewRequest(http.MethodPost, path, nil), httptest.NewRecorder()
+		r := httptest.NewRequest(http.MethodPost, path, nil)
+		w := httptest.NewRecorder()
 		r.Header.Set("Cookie", cookie)
 		handler.ServeHTTP(w, r)
 		return w

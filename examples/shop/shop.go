@@ -111,7 +111,8 @@ func (s *shop) showProduct(w http.ResponseWriter, r *http.Request) error {
 // setPrice updates a product, and then invalidates it in all processes. A real shop would
 // allow only its staff to do this.
 func (s *shop) setPrice(w http.ResponseWriter, r *http.Request) error {
-	ctx, id := r.Context(), r.PathValue("id")
+	ctx := r.Context()
+	id := r.PathValue("id")
 	cents, err := strconv.Atoi(r.URL.Query().Get("cents"))
 	if err != nil || cents < 0 {
 		http.Error(w, "invalid price", http.StatusBadRequest)
@@ -126,7 +127,8 @@ func (s *shop) setPrice(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (s *shop) order(w http.ResponseWriter, r *http.Request) error {
-	ctx, id := r.Context(), r.PathValue("id")
+	ctx := r.Context()
+	id := r.PathValue("id")
 	customer := s.sessions.GetString(ctx, "customer")
 	if customer == "" {
 		http.Error(w, "please log in", http.StatusUnauthorized)

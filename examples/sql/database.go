@@ -35,7 +35,9 @@ func createTables(db *sql.DB) error {
 		}
 	}
 	for i := range numOrders {
-		id, item, customer := fmt.Sprint(i), fmt.Sprint("item ", i), customers[i%len(customers)]
+		id := fmt.Sprint(i)
+		item := fmt.Sprint("item ", i)
+		customer := customers[i%len(customers)]
 		if _, err := db.Exec("INSERT INTO orders VALUES ($1, $2, $3)", id, item, customer); err != nil {
 			return err
 		}

@@ -106,7 +106,8 @@ func withCluster(ctx context.Context, show func([]*peercache.Node) error) error 
 			return err
 		}
 		defer node.Close()
-		nodes, seeds = append(nodes, node), append(seeds, node.Addr())
+		nodes = append(nodes, node)
+		seeds = append(seeds, node.Addr())
 	}
 	for _, node := range nodes {
 		if err := node.WaitMembers(ctx, numNodes); err != nil {

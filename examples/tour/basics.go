@@ -67,7 +67,8 @@ func (c *cluster) start(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		c.nodes, join = append(c.nodes, node), append(join, node.Addr())
+		c.nodes = append(c.nodes, node)
+		join = append(join, node.Addr())
 		pages, err := peercache.New(node, "pages", peercache.Options[string]{Load: c.load})
 		if err != nil {
 			return err
@@ -139,7 +140,8 @@ func (c *cluster) warm(ctx context.Context) error {
 // peers own the page, and the third holds a near copy. As soon as Set has
 // returned, every peer must read the new text.
 func (c *cluster) write(ctx context.Context) error {
-	pkg, peers := packages[1], len(c.pages)
+	pkg := packages[1]
+	peers := len(c.pages)
 	// On a busy machine, the lease on the near copy may have expired since the
 	// previous step. Reading the page renews the lease.
 	before := c.read(ctx, pkg)

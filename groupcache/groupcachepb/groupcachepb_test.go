@@ -29,7 +29,9 @@ func (getter) Get(_ context.Context, in *groupcachepb.GetRequest, out *groupcach
 var _ groupcache.ProtoGetter = getter{}
 
 func TestMessages(t *testing.T) {
-	group, key, qps := "things", "k", 2.5
+	group := "things"
+	key := "k"
+	qps := 2.5
 	var out groupcachepb.GetResponse
 	require.NoError(t, getter{}.Get(t.Context(), &groupcachepb.GetRequest{Group: &group, Key: &key}, &out))
 	require.Equal(t, "things/k", string(out.GetValue()))

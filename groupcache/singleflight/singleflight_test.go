@@ -17,7 +17,9 @@ var _ *original.Group = (*singleflight.Group)(nil)
 func TestGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var g singleflight.Group
-		calls, release, got := 0, make(chan struct{}), make(chan any, 3)
+		calls := 0
+		release := make(chan struct{})
+		got := make(chan any, 3)
 		for range 3 {
 			go func() {
 				value, _ := g.Do("k", func() (any, error) {

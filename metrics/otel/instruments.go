@@ -209,7 +209,8 @@ func observe(m metric.Meter, node *peercache.Node) (metric.Registration, error) 
 	var all []metric.Observable
 	var errs []error
 	for _, in := range observed {
-		unit, description := metric.WithUnit(in.unit), metric.WithDescription(in.description)
+		unit := metric.WithUnit(in.unit)
+		description := metric.WithDescription(in.description)
 		var err error
 		switch in.kind {
 		case counter:
@@ -302,7 +303,8 @@ func (s *collection) addNode(node *peercache.Node) {
 	s.add("peercache.repair.io", n.SyncBytes, "direction", "received")
 	s.add("peercache.repair.io", n.SyncBytesSent, "direction", "sent")
 
-	replicas, replicasSynced := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
+	replicas := n.ShardsOwned - n.ShardsPrimary
+	replicasSynced := n.ShardsSynced - n.PrimaryShardsSynced
 	s.add("peercache.shards", int64(n.PrimaryShardsSynced), "role", "primary", "state", "synced")
 	s.add("peercache.shards", int64(n.ShardsPrimary-n.PrimaryShardsSynced), "role", "primary", "state", "syncing")
 	s.add("peercache.shards", int64(replicasSynced), "role", "replica", "state", "synced")
@@ -320,7 +322,8 @@ func (s *collection) addNode(node *peercache.Node) {
 		s.add("peercache.audit.checked", a.Checked, "after", after)
 		s.add("peercache.audit.mismatches", a.Mismatches, "after", after)
 	}
-	g, lease := node.ConsensusStats(), int64(0)
+	g := node.ConsensusStats()
+	lease := int64(0)
 	if g.LeaseLeft > 0 {
 		lease = 1
 	}

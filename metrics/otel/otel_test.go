@@ -37,7 +37,10 @@ func newFixture(t *testing.T, keys bool) *fixture {
 	c := peercachetest.NewCluster(
 		t,
 		2,
-		func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) },
+		func(i int, cfg *peercache.Config) {
+			cfg.ReplicationFactor = 1
+			cfg.Name = string(rune('a' + i))
+		},
 	)
 	w := &fixture{cluster: c, nodes: c.Nodes}
 	for _, node := range c.Nodes {
@@ -61,7 +64,8 @@ func newFixture(t *testing.T, keys bool) *fixture {
 		if w.user == nil {
 			w.user = provider.Tracer("program")
 		}
-		w.caches, w.spans = append(w.caches, users), append(w.spans, spans)
+		w.caches = append(w.caches, users)
+		w.spans = append(w.spans, spans)
 	}
 	time.Sleep(time.Minute) // wait until previous owners are no longer queried
 	return w
@@ -91,10 +95,12 @@ func TestTraceCrossesPeers(t *testing.T) {
 		user.End()
 		synctest.Wait()
 
-		a, b := w.spans[0].GetSpans(), w.spans[1].GetSpans()
+		a := w.spans[0].GetSpans()
+		b := w.spans[1].GetSpans()
 		require.Len(t, a, 2) // one request to b, plus the application's span
 		require.Len(t, b, 1) // only one load, because the second Get was a near hit
-		get, load := a[0], b[0]
+		get := a[0]
+		load := b[0]
 		require.Equal(t, "peercache.get", get.Name)
 		require.Equal(t, trace.SpanKindClient, get.SpanKind)
 		require.Equal(t, user.SpanContext().SpanID(), get.Parent.SpanID())

@@ -27,10 +27,14 @@ func (t *tracer) hooks() *tracing.Tracer {
 
 func (t *tracer) start(ctx context.Context, s tracing.Span) (context.Context, func(error)) {
 	start := time.Now()
-	kind, histogram, attr := trace.SpanKindInternal, t.loads, attribute.String("cache", s.Cache)
+	kind := trace.SpanKindInternal
+	histogram := t.loads
+	attr := attribute.String("cache", s.Cache)
 	attributes := []attribute.KeyValue{attribute.String("peercache.cache", s.Cache)}
 	if s.Peer != "" {
-		kind, histogram, attr = trace.SpanKindClient, t.peers, attribute.String("peer", s.Peer)
+		kind = trace.SpanKindClient
+		histogram = t.peers
+		attr = attribute.String("peer", s.Peer)
 		attributes = append(attributes, attribute.String("peercache.peer", s.Peer))
 	}
 	if s.Keys > 0 {
@@ -84,7 +88,8 @@ const parentBytes = 55
 func inject(ctx context.Context) string {
 	c := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, c)
-	parent, state := c["traceparent"], c["tracestate"]
+	parent := c["traceparent"]
+	state := c["tracestate"]
 	if len(parent)+len(state) > tracing.MaxCarried {
 		return parent
 	}

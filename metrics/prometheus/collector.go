@@ -248,7 +248,8 @@ func (s *scrape) addNode(n peercache.Stats) {
 	s.gauge(limit, float64(n.MaxBytes))
 	s.count(hedges, n.Hedges)
 	s.count(tagOverflows, n.TagOverflows)
-	replicas, replicasSynced := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
+	replicas := n.ShardsOwned - n.ShardsPrimary
+	replicasSynced := n.ShardsSynced - n.PrimaryShardsSynced
 	s.gauge(shards, float64(n.PrimaryShardsSynced), "primary", "synced")
 	s.gauge(shards, float64(n.ShardsPrimary-n.PrimaryShardsSynced), "primary", "syncing")
 	s.gauge(shards, float64(replicasSynced), "replica", "synced")

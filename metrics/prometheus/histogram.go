@@ -52,7 +52,8 @@ func (h *histogram) metric(desc *prometheus.Desc, labels []string) prometheus.Me
 		middle := (b.From.Seconds() + b.Below.Seconds()) / 2
 		native[int(math.Ceil(math.Log2(middle)*(1<<nativeSchema)))] += b.Count
 	}
-	count, sum := uint64(h.Count), h.Sum.Seconds()
+	count := uint64(h.Count)
+	sum := h.Sum.Seconds()
 	n, err := prometheus.NewConstNativeHistogram(desc, count, sum, native, nil, 0, nativeSchema,
 		prometheus.DefNativeHistogramZeroThreshold, time.Time{}, labels...)
 	if err != nil {

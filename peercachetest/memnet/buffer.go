@@ -33,7 +33,8 @@ func (b *buffer) grow(need int) {
 	ring := make([]byte, size)
 	held := copy(ring, b.ring[b.head:min(b.head+b.n, len(b.ring))])
 	copy(ring[held:], b.ring[:b.n-held])
-	b.ring, b.head = ring, 0
+	b.ring = ring
+	b.head = 0
 }
 
 // read moves up to limit bytes to p and returns the number of bytes moved. The

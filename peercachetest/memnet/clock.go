@@ -54,7 +54,8 @@ func (c *clock) elapsedLocked() time.Duration {
 func (c *clock) setRate(rate float64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.baseElapsed, c.rateSetAt = c.elapsedLocked(), c.instantLocked()
+	c.baseElapsed = c.elapsedLocked()
+	c.rateSetAt = c.instantLocked()
 	c.rate = rate
 }
 
@@ -68,7 +69,8 @@ func (c *clock) pause() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.paused {
-		c.paused, c.pausedAt = true, time.Now()
+		c.paused = true
+		c.pausedAt = time.Now()
 	}
 }
 

@@ -38,15 +38,21 @@ type conn struct {
 func (nw *Network) newConnsLocked(a *Host, aPort int, b *Host, bPort int) (*conn, *conn) {
 	x := &conn{nw: nw, host: a, local: makeAddr(a.name, aPort), remote: makeAddr(b.name, bPort)}
 	y := &conn{nw: nw, host: b, local: x.remote, remote: x.local}
-	x.peer, y.peer = y, x
+	x.peer = y
+	y.peer = x
 	forward := nw.newPipeLocked(x, y)
 	reverse := nw.newPipeLocked(y, x)
-	x.out, y.in = forward, forward
-	y.out, x.in = reverse, reverse
+	x.out = forward
+	y.in = forward
+	y.out = reverse
+	x.in = reverse
 	for _, c := range []*conn{x, y} {
-		c.readable.L, c.writable.L = &nw.mu, &nw.mu
-		c.readDeadline.nw, c.readDeadline.cond = nw, &c.readable
-		c.writeDeadline.nw, c.writeDeadline.cond = nw, &c.writable
+		c.readable.L = &nw.mu
+		c.writable.L = &nw.mu
+		c.readDeadline.nw = nw
+		c.readDeadline.cond = &c.readable
+		c.writeDeadline.nw = nw
+		c.writeDeadline.cond = &c.writable
 		c.host.conns[c] = struct{}{}
 	}
 	return x, y
@@ -87,7 +93,8 @@ func (c *conn) Read(b []byte) (int, error) {
 func (c *conn) Write(b []byte) (int, error) {
 	c.nw.mu.Lock()
 	defer c.nw.mu.Unlock()
-	n, ownsWrite := 0, false
+	n := 0
+	ownsWrite := false
 	defer func() {
 		if ownsWrite {
 			c.writing = false
@@ -109,7 +116,8 @@ func (c *conn) Write(b []byte) (int, error) {
 			return n, c.error("write", syscall.EPIPE)
 		case c.writing && !ownsWrite:
 		default:
-			c.writing, ownsWrite = true, true
+			c.writing = true
+			ownsWrite = true
 			if k := min(len(b)-n, c.out.limit-c.out.buf.n); k > 0 {
 				c.out.sendLocked(data, b[n:n+k])
 				n += k
@@ -150,7 +158,8 @@ func (c *conn) Close() error {
 	}
 	c.userClosed = true
 	if !c.closed {
-		c.writeClosed, c.closed = true, true
+		c.writeClosed = true
+		c.closed = true
 		c.sendCloseLocked()
 		c.finishCloseLocked()
 	}
@@ -180,7 +189,8 @@ func (c *conn) killLocked() {
 	if c.closed {
 		return
 	}
-	c.writeClosed, c.closed = true, true
+	c.writeClosed = true
+	c.closed = true
 	if c.in.ready > 0 {
 		c.resetLocked()
 	} else {
@@ -191,7 +201,8 @@ func (c *conn) killLocked() {
 
 // resetLocked sends a reset to the peer.
 func (c *conn) resetLocked() {
-	c.sentEOF, c.sentClose = true, true
+	c.sentEOF = true
+	c.sentClose = true
 	c.out.resetLocked()
 }
 
@@ -267,7 +278,8 @@ func (d *deadline) setLocked(t time.Time) {
 		d.cond.Broadcast()
 		return
 	}
-	d.set, d.at = true, d.nw.now()+left
+	d.set = true
+	d.at = d.nw.now() + left
 	if d.timer == nil {
 		d.timer = time.AfterFunc(left, d.fire)
 	} else {

@@ -260,7 +260,8 @@ func TestCloseUnblocksReads(t *testing.T) {
 				return err
 			})
 		}
-		here, there := read(a), read(b)
+		here := read(a)
+		there := read(b)
 		here.wantWaiting(t)
 		there.wantWaiting(t)
 		require.NoError(t, a.Close())

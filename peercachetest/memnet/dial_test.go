@@ -200,7 +200,8 @@ func TestNamesForSeveralHosts(t *testing.T) {
 }
 
 func TestLookupSRV(t *testing.T) {
-	nw, ctx := memnet.New(), t.Context()
+	nw := memnet.New()
+	ctx := t.Context()
 	record := net.SRV{Target: "node-1", Port: 7600}
 	nw.SetSRV("_cache._tcp.test", record)
 	_, records, err := nw.LookupSRV(ctx, "", "", "_cache._tcp.test")

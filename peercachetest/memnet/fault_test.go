@@ -277,7 +277,8 @@ func TestJitterKeepsTheOrderWithinAConnection(t *testing.T) {
 				return nil
 			})
 		}
-		first, second := readAll(b, 1), readAll(d, 2)
+		first := readAll(b, 1)
+		second := readAll(d, 2)
 		for i := range count {
 			write(t, a, string([]byte{byte(i)}))
 			write(t, c, string([]byte{byte(i)}))

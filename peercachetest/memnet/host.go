@@ -180,9 +180,11 @@ func (h *Host) Vanish() {
 	h.downLocked()
 	for c := range h.conns {
 		c.in.onCutLocked(now)
-		c.sentEOF, c.sentClose = true, true
+		c.sentEOF = true
+		c.sentClose = true
 		if !c.closed {
-			c.writeClosed, c.closed = true, true
+			c.writeClosed = true
+			c.closed = true
 			c.finishCloseLocked()
 		}
 	}

@@ -100,7 +100,8 @@ func (l *listener) removeLocked() {
 	delete(l.host.listeners, l.port)
 	for _, c := range l.queue {
 		if !c.closed {
-			c.closed, c.userClosed = true, true
+			c.closed = true
+			c.userClosed = true
 			c.resetLocked()
 			c.finishCloseLocked()
 		}

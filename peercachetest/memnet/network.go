@@ -287,7 +287,8 @@ func (nw *Network) Close() error {
 		}
 		for c := range h.conns {
 			if !c.closed {
-				c.writeClosed, c.closed = true, true
+				c.writeClosed = true
+				c.closed = true
 				c.finishCloseLocked()
 			}
 		}

@@ -99,7 +99,8 @@ func (p *pipe) sendLocked(kind segmentKind, b []byte) {
 
 // resetLocked drops the segments in flight and sends a reset.
 func (p *pipe) resetLocked() {
-	p.inFlight, p.unacked.pending = nil, false
+	p.inFlight = nil
+	p.unacked.pending = false
 	p.sendLocked(reset, nil)
 }
 
@@ -128,7 +129,8 @@ func (p *pipe) arriveLocked(s segment) {
 	case endOfWrite:
 		p.gotEOF = true
 	case endOfConn:
-		p.gotEOF, p.gotClose = true, true
+		p.gotEOF = true
+		p.gotClose = true
 		p.dst.writable.Broadcast()
 	case reset:
 		p.failLocked(syscall.ECONNRESET)
@@ -145,7 +147,9 @@ func (p *pipe) arriveLocked(s segment) {
 // and discards unread data.
 func (p *pipe) failLocked(err syscall.Errno) {
 	p.broken = err
-	p.buf, p.ready, p.inFlight = buffer{}, 0, nil
+	p.buf = buffer{}
+	p.ready = 0
+	p.inFlight = nil
 	p.dst.readable.Broadcast()
 	p.dst.writable.Broadcast()
 }
@@ -195,6 +199,8 @@ func (p *pipe) releaseLocked() {
 			t.Stop()
 		}
 	}
-	p.buf, p.ready, p.inFlight = buffer{}, 0, nil
+	p.buf = buffer{}
+	p.ready = 0
+	p.inFlight = nil
 	delete(p.link.pipes, p)
 }

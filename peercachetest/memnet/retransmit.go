@@ -78,7 +78,8 @@ func (p *pipe) recordSendLocked(now, due time.Duration) time.Duration {
 // starts the user timeout on the first loss.
 func (p *pipe) recordLossLocked(now time.Duration) {
 	if !p.unacked.pending {
-		p.unacked.pending, p.unacked.since = true, now
+		p.unacked.pending = true
+		p.unacked.since = now
 		p.armUserTimeoutLocked(now)
 	}
 	p.unacked.next = never
@@ -144,7 +145,8 @@ func (p *pipe) rtoLocked() time.Duration {
 // nextRetransmitLocked returns the time of the sender's first retransmission at
 // or after now.
 func (p *pipe) nextRetransmitLocked(now time.Duration) time.Duration {
-	at, timeout := p.unacked.since, p.rtoLocked()
+	at := p.unacked.since
+	timeout := p.rtoLocked()
 	for {
 		at += timeout
 		if at >= now {

@@ -123,7 +123,8 @@ func runFaults(t *testing.T, seed uint64, script []byte) {
 	for len(script) >= 2 {
 		op := binary.BigEndian.Uint16(script)
 		script = script[2:]
-		a, b := hosts[op%3], hosts[op/3%3]
+		a := hosts[op%3]
+		b := hosts[op/3%3]
 		h := nw.Host(a)
 		arg := time.Duration(op/9%50) * time.Millisecond
 		switch op / 450 % faults {

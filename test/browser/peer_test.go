@@ -107,7 +107,8 @@ type peer struct {
 // caller must call start on each peer.
 func startPeers(t *testing.T, count int) (peers []*peer) {
 	t.Helper()
-	pages, members := loopback.Addrs(t, count), loopback.Addrs(t, count)
+	pages := loopback.Addrs(t, count)
+	members := loopback.Addrs(t, count)
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)

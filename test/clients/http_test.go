@@ -28,7 +28,8 @@ func do(t *testing.T, method, url, body string, headers ...string) (*http.Respon
 
 func TestHTTP(t *testing.T) {
 	addrs := start(t, "")
-	one, other := "http://"+addrs[0]+"/v1/keys/", "http://"+addrs[1]+"/v1/keys/"
+	one := "http://" + addrs[0] + "/v1/keys/"
+	other := "http://" + addrs[1] + "/v1/keys/"
 	resp, _ := do(t, "PUT", one+"a/b%20c", "value", "Cache-Control", "max-age=60")
 	require.Equal(t, http.StatusNoContent, resp.StatusCode)
 	tag := resp.Header.Get("ETag")

@@ -42,8 +42,10 @@ func concurrently(t *testing.T, clients []*redis.Client, n int, f func(*redis.Cl
 }
 
 func goRedisTransactions(t *testing.T, addrs []string) {
-	ctx, clients := t.Context(), connect(t, addrs)
-	c, other := clients[0], clients[1]
+	ctx := t.Context()
+	clients := connect(t, addrs)
+	c := clients[0]
+	other := clients[1]
 
 	var count *redis.IntCmd
 	_, err := c.TxPipelined(ctx, func(p redis.Pipeliner) error {
@@ -97,7 +99,8 @@ func redsyncMutex(t *testing.T, addrs []string) {
 		require.NoError(t, err)
 		require.True(t, ok)
 	}
-	mine, theirs := mutex(clients[0]), mutex(clients[1])
+	mine := mutex(clients[0])
+	theirs := mutex(clients[1])
 	require.NoError(t, mine.Lock())
 	require.Error(t, theirs.TryLock())
 	succeeds(mine.Extend())
@@ -109,7 +112,8 @@ func redsyncMutex(t *testing.T, addrs []string) {
 }
 
 func redislockLock(t *testing.T, addrs []string) {
-	ctx, clients := t.Context(), connect(t, addrs)
+	ctx := t.Context()
+	clients := connect(t, addrs)
 	lock, err := redislock.Obtain(ctx, clients[0], "lock", time.Hour, nil)
 	require.NoError(t, err)
 	_, err = redislock.Obtain(ctx, clients[1], "lock", time.Hour, nil)
@@ -134,7 +138,8 @@ func redislockLock(t *testing.T, addrs []string) {
 }
 
 func redisRateLimiter(t *testing.T, addrs []string) {
-	ctx, clients := t.Context(), connect(t, addrs)
+	ctx := t.Context()
+	clients := connect(t, addrs)
 	limit := redis_rate.Limit{Rate: 1, Period: time.Hour, Burst: 10}
 	var allowed atomic.Int64
 	concurrently(t, clients, 20, func(c *redis.Client) error {

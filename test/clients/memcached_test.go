@@ -11,7 +11,8 @@ import (
 
 func TestGomemcache(t *testing.T) {
 	addrs := start(t, "")
-	c, other := memcache.New(addrs...), memcache.New(addrs[2])
+	c := memcache.New(addrs...)
+	other := memcache.New(addrs[2])
 	require.NoError(t, c.Ping())
 	require.NoError(t, c.Set(&memcache.Item{Key: "a", Value: []byte("1"), Flags: 7, Expiration: 100}))
 	item, err := other.Get("a")
@@ -36,7 +37,8 @@ func TestGomemcache(t *testing.T) {
 	require.NoError(t, err)
 	theirs, err := other.Get("a")
 	require.NoError(t, err)
-	mine.Value, theirs.Value = []byte("mine"), []byte("theirs")
+	mine.Value = []byte("mine")
+	theirs.Value = []byte("theirs")
 	require.NoError(t, c.CompareAndSwap(mine))
 	require.ErrorIs(t, other.CompareAndSwap(theirs), memcache.ErrCASConflict)
 	require.NoError(t, c.Delete("a"))

@@ -14,7 +14,8 @@ import (
 func TestGoRedis(t *testing.T) {
 	for _, protocol := range []int{2, 3} {
 		t.Run(fmt.Sprint("RESP", protocol), func(t *testing.T) {
-			ctx, addrs := t.Context(), start(t, "open sesame")
+			ctx := t.Context()
+			addrs := start(t, "open sesame")
 			wrong := redis.NewClient(
 				&redis.Options{Addr: addrs[0], Protocol: protocol, Password: "wrong", MaxRetries: -1},
 			)
@@ -89,7 +90,8 @@ func goRedisStrings(ctx context.Context, t *testing.T, c, other *redis.Client) {
 }
 
 func TestRueidis(t *testing.T) {
-	ctx, addrs := t.Context(), start(t, "open sesame")
+	ctx := t.Context()
+	addrs := start(t, "open sesame")
 	c, err := rueidis.NewClient(
 		rueidis.ClientOption{
 			InitAddress:       addrs[:1],

@@ -34,7 +34,9 @@ func startProcess(t *testing.T, program string, args ...string) *process {
 	require.NoError(t, err)
 	defer log.Close()
 	p := &process{cmd: exec.Command(program, args...), logFile: log.Name(), exited: make(chan struct{})}
-	p.cmd.Dir, p.cmd.Stdout, p.cmd.Stderr = dir, log, log
+	p.cmd.Dir = dir
+	p.cmd.Stdout = log
+	p.cmd.Stderr = log
 	p.cmd.Env = append(os.Environ(), "PEERCACHE_PASSWORD=")
 	require.NoError(t, p.cmd.Start())
 	go func() {
@@ -99,7 +101,8 @@ func buildPeercache(t *testing.T) string {
 // returns the processes and their client addresses once all are ready.
 func startMembers(t *testing.T, program string, flags ...string) (members []*process, addrs []string) {
 	free := loopback.Addrs(t, 6)
-	addrs, peers := free[:3], free[3:]
+	addrs = free[:3]
+	peers := free[3:]
 	for i, addr := range addrs {
 		args := []string{"serve", "-front", addr, "-listen", peers[i], "-join", strings.Join(peers[:i], ",")}
 		members = append(members, startProcess(t, program, append(args, flags...)...))

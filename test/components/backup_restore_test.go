@@ -26,7 +26,8 @@ func TestRestoreKeepsNewerWrites(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		a, b := clustertest.NewStores(t, c, "a"), clustertest.NewStores(t, c, "b")
+		a := clustertest.NewStores(t, c, "a")
+		b := clustertest.NewStores(t, c, "b")
 		set := func(keys ...string) {
 			for _, key := range keys {
 				require.NoError(t, a[0].Set(t.Context(), key, "old"))
@@ -57,7 +58,8 @@ func TestRestoreKeepsNewerWrites(t *testing.T) {
 			for _, n := range c.Nodes {
 				clustertest.Snapshot(t, n, snapshot.Options{})
 			}
-			want[snapshot.DroppedNewer], want[snapshot.DroppedForgotten] = 1, 1
+			want[snapshot.DroppedNewer] = 1
+			want[snapshot.DroppedForgotten] = 1
 		}
 	})
 }
@@ -109,7 +111,8 @@ func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 // higher versions than every entry in the snapshot.
 func TestRestoreAdvancesClock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 2)
+		c := peercachetest.NewCluster(t, 1)
+		d := peercachetest.NewCluster(t, 2)
 		clustertest.SetClock(c, 0, 400*time.Millisecond)
 		a := clustertest.NewStores(t, c, "a")
 		for i := range 50 {
@@ -152,7 +155,8 @@ func TestRestoreRejectsFutureVersions(t *testing.T) {
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		r, err := snapfile.NewReader(bytes.NewReader(file))
 		require.NoError(t, err)
-		r.Header.Time, r.Header.Clock = time.Now(), 0
+		r.Header.Time = time.Now()
+		r.Header.Clock = 0
 		var later bytes.Buffer
 		w, err := snapfile.NewWriter(&later, r.Header, "")
 		require.NoError(t, err)
@@ -199,9 +203,11 @@ func TestRestoreNeverExtendsTTL(t *testing.T) {
 // was taken.
 func TestRestoreWithLaggingClock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 1)
+		c := peercachetest.NewCluster(t, 1)
+		d := peercachetest.NewCluster(t, 1)
 		clustertest.SetClock(d, 0, -400*time.Millisecond)
-		a, b := clustertest.NewStores(t, c, "a"), clustertest.NewStores(t, d, "a")
+		a := clustertest.NewStores(t, c, "a")
+		b := clustertest.NewStores(t, d, "a")
 		require.NoError(t, a[0].Set(t.Context(), "brief", "v", peercache.WithTTL(time.Second)))
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		clustertest.Restore(t, d.Nodes[0], file, snapshot.RestoreOptions{})
@@ -446,7 +452,10 @@ func TestRestoreTruncatedFile(t *testing.T) {
 
 func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 	with := func(secret string, accept ...string) func(int, *peercache.Config) {
-		return func(_ int, cfg *peercache.Config) { cfg.Secret, cfg.AcceptSecrets = secret, accept }
+		return func(_ int, cfg *peercache.Config) {
+			cfg.Secret = secret
+			cfg.AcceptSecrets = accept
+		}
 	}
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, with("a secret of the cluster"))
@@ -516,7 +525,8 @@ func TestSnapshotRespectsMaxRate(t *testing.T) {
 		var last, all int64
 		o.Progress = func(done, total int64) {
 			require.GreaterOrEqual(t, done, last)
-			last, all = done, total
+			last = done
+			all = total
 		}
 		_, info := clustertest.Snapshot(t, c.Nodes[0], o)
 		require.InDelta(t, 10, info.Took.Seconds(), 2)
@@ -534,7 +544,8 @@ func TestRestoreBuffersFewShards(t *testing.T) {
 			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), value))
 		}
 		data, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
-		client, file := c.StartClient(), bytes.NewReader(data)
+		client := c.StartClient()
+		file := bytes.NewReader(data)
 		c.Network.DelayAll(100 * time.Millisecond)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()

@@ -46,7 +46,8 @@ func newFixture(t *testing.T, opts options, configs ...config) *fixture {
 	f := &fixture{Cluster: c, t: t, caches: clustertest.NewCaches(t, c, opts)}
 	clustertest.WaitGracePeriod(c) // A holder must not also be a previous owner.
 	keys := f.newKeys(2)
-	f.key, f.sibling = keys[0], keys[1]
+	f.key = keys[0]
+	f.sibling = keys[1]
 	return f
 }
 

@@ -69,7 +69,8 @@ func TestAggregatorFails(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				f := newFleet(t)
-				reader, key := f.after(1), f.keys[f.after(2)]
+				reader := f.after(1)
+				key := f.keys[f.after(2)]
 				f.poll(reader, key, time.Second)
 				fail(f, f.aggregator)
 				f.poll(reader, key, 4*time.Second)
@@ -85,7 +86,8 @@ func TestSilentHolderSoonStopsDelayingWrites(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFleet(t)
 		f.poll(f.after(1), f.keys[f.after(2)], time.Second)
-		silent, key := f.after(6), f.keys[f.after(3)]
+		silent := f.after(6)
+		key := f.keys[f.after(3)]
 		f.Pause(silent)
 		f.poll(f.after(1), f.keys[f.after(2)], 2*lease.Duration-50*time.Millisecond)
 		require.Zero(t, f.set(f.after(3), key, "new"))

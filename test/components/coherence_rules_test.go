@@ -43,7 +43,8 @@ func (f *fixture) request() lease.Request {
 func TestGrantConditions(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{})
-		n, member := f.internals(grantor), f.incarnation(holder)
+		n := f.internals(grantor)
+		member := f.incarnation(holder)
 		require.NotZero(t, f.grant(grantor, member))
 		require.Zero(t, f.grant(replica, member), "not the primary")
 		require.Zero(t, f.grant(grantor, 12345), "not a member")
@@ -100,7 +101,8 @@ func TestInvalidationOvertakesGrant(t *testing.T) {
 func TestGrantFromEarlierTableIsRejected(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{})
-		req, grant := f.request(), f.grant(grantor, f.incarnation(holder))
+		req := f.request()
+		grant := f.grant(grantor, f.incarnation(holder))
 		f.Start(4)
 		f.WaitAgree()
 		require.Nil(t, f.internals(holder).NearLeases.Accept(req, grant))

@@ -162,7 +162,8 @@ func (c *slowCodec) Decode(data []byte) (string, error) {
 
 func TestCallersShareMiss(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		codec, value := new(slowCodec), clustertest.LargeValue(10<<10, 1)
+		codec := new(slowCodec)
+		value := clustertest.LargeValue(10<<10, 1)
 		f := newFixture(t, options{Codec: codec})
 		f.Network.DelayAll(time.Millisecond)
 		f.set(grantor, f.key, value)

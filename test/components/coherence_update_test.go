@@ -81,7 +81,8 @@ func TestUpdateServesAllReads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		f := newFixture(t, options{})
 		f.hold("old", f.key)
-		ctx, c := t.Context(), f.caches[holder]
+		ctx := t.Context()
+		c := f.caches[holder]
 		for name, read := range map[string]func() (string, error){
 			"Get":       func() (string, error) { return c.Get(ctx, f.key) },
 			"GetOrLoad": func() (string, error) { return c.GetOrLoad(ctx, f.key, returnUnused) },
@@ -143,7 +144,8 @@ func TestUpdateNeedsAppliedWrite(t *testing.T) {
 
 		primary := f.internals(grantor)
 		e := f.stored()
-		e.Order, e.Value = version.OfWrite(primary.Local.HLC.Next()), []byte("new")
+		e.Order = version.OfWrite(primary.Local.HLC.Next())
+		e.Value = []byte("new")
 		ns := primary.Namespace(f.caches[grantor].Name())
 		_, applied, err := primary.Store.CompareAndApply(ns, f.key, e, store.FromRequest, &store.KeyVersion{})
 		require.NoError(t, err)

@@ -310,7 +310,8 @@ func TestNoResetWhileAnotherMemberHasALease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
 		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
-		leader, one := leaderOf(w), w.Start(&grouptest.Member{})
+		leader := leaderOf(w)
+		one := w.Start(&grouptest.Member{})
 		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(one))
 		w.CutLinks(func(from, to *grouptest.Member) bool { return from == one && to == leader })
 		time.Sleep(3 * time.Second)

@@ -50,7 +50,8 @@ func TestRecoveryAfterRestarts(t *testing.T) {
 	for members, keepsData := range map[int]bool{2: true, 3: false} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newGroup(t, members)
-			survivor, victims := w.Members[0], w.Members[1:]
+			survivor := w.Members[0]
+			victims := w.Members[1:]
 			for _, m := range victims {
 				w.Kill(m)
 			}
@@ -117,7 +118,8 @@ func TestCoordinatorFailsAfterAcceptance(t *testing.T) {
 				return reply, err
 			}
 		}
-		coordinator, other := w.Start(&grouptest.Member{}), w.Start(&grouptest.Member{})
+		coordinator := w.Start(&grouptest.Member{})
+		other := w.Start(&grouptest.Member{})
 		w.Await(5*time.Second, "the log starts", func() bool { return coordinator.Group.Committed() != nil })
 		w.Kill(coordinator)
 		w.Start(&grouptest.Member{})
@@ -133,7 +135,8 @@ func TestCoordinatorFailsAfterAcceptance(t *testing.T) {
 func TestOverlappingViewsFoundOneGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
-		a, b := w.Members[0], w.Members[1]
+		a := w.Members[0]
+		b := w.Members[1]
 		apart := func(x, y *grouptest.Member) bool { return (x == a && y == b) || (x == b && y == a) }
 		w.CutLinks(apart)
 		w.SetViews(func(x, y *grouptest.Member) bool { return !apart(x, y) })

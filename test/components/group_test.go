@@ -226,7 +226,8 @@ func TestLogsAgree(t *testing.T) {
 					w.Heal()
 				}
 				for end := time.Now().Add(time.Duration(r.IntN(3000)) * time.Millisecond); time.Now().Before(end); {
-					writer, command := alive[r.IntN(len(alive))], fmt.Sprint(r.IntN(10))
+					writer := alive[r.IntN(len(alive))]
+					command := fmt.Sprint(r.IntN(10))
 					writer.Go(func(context.Context) { _ = writer.Execute(command) })
 					time.Sleep(7 * time.Millisecond)
 					w.Check()

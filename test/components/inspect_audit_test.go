@@ -49,7 +49,8 @@ func (t *mismatchLog) list() []report.Disagreement {
 // everyWrite configures a node to audit every write and to report mismatches to
 // t.
 func (t *mismatchLog) everyWrite(_ int, c *peercache.Config) {
-	c.AuditSampleEvery, c.Events = 1, &peercache.Events{ReplicaMismatch: t.add}
+	c.AuditSampleEvery = 1
+	c.Events = &peercache.Events{ReplicaMismatch: t.add}
 }
 
 func TestAuditReportsLostWrite(t *testing.T) {
@@ -62,7 +63,8 @@ func TestAuditReportsLostWrite(t *testing.T) {
 				c.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 			}
 		})
-		n, ctx := c.Nodes[0], t.Context()
+		n := c.Nodes[0]
+		ctx := t.Context()
 		users, err := peercache.New(n, "users", peercache.Options[string]{})
 		require.NoError(t, err)
 		owners := n.Owners("users", "42")

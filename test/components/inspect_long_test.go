@@ -43,7 +43,8 @@ func TestLongRun(t *testing.T) {
 		defer n.Close()
 		cache, err := peercache.New(n, "users", peercache.Options[string]{})
 		require.NoError(t, err)
-		nodes, caches = append(nodes, n), append(caches, cache)
+		nodes = append(nodes, n)
+		caches = append(caches, cache)
 	}
 	for _, n := range nodes {
 		require.NoError(t, n.WaitMembers(t.Context(), len(nodes)))

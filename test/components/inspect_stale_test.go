@@ -18,7 +18,8 @@ import (
 
 func TestReportDuringSourceOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ctx, c := t.Context(), peercachetest.NewCluster(t, 3)
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 3)
 		var down atomic.Bool
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{
 			TTL: 10 * time.Second, RefreshAfter: 5 * time.Second, StaleIfError: time.Hour,
@@ -74,7 +75,8 @@ func TestReportDuringSourceOutage(t *testing.T) {
 
 func TestInspectExpiredNegativeEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ctx, c := t.Context(), peercachetest.NewCluster(t, 1)
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 1)
 		cache, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{
 			TTL: time.Hour, NegativeTTL: time.Second,
 			Load: func(context.Context, string) (string, error) { return "", peercache.ErrNotFound },

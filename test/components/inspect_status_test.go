@@ -73,7 +73,8 @@ func TestReportNearCopies(t *testing.T) {
 			caches[i], err = peercache.New(node, "users", peercache.Options[string]{DisableNearLeases: i == 1})
 			require.NoError(t, err)
 		}
-		writer, holder := caches[0], caches[2]
+		writer := caches[0]
+		holder := caches[2]
 		key := "k"
 		for slices.ContainsFunc(c.Nodes[0].Owners("users", key), func(m peercache.Member) bool {
 			return m.Name == c.Nodes[2].Self().Name
@@ -173,7 +174,8 @@ func TestReportFromClient(t *testing.T) {
 func TestInspectKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		n, ctx := c.Nodes[0], context.Background()
+		n := c.Nodes[0]
+		ctx := context.Background()
 		for _, h := range n.InspectKey(ctx, "none", "42") {
 			require.Equal(t, report.Nothing, h.State)
 		}

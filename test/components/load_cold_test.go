@@ -34,7 +34,8 @@ func TestColdStartCosts(t *testing.T) {
 		const keys = 500
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: coldLoad})
-		before, start := runtime.NumGoroutine(), time.Now()
+		before := runtime.NumGoroutine()
+		start := time.Now()
 		var wg sync.WaitGroup
 		for _, key := range clustertest.KeysOf(c, keys, 1) {
 			wg.Go(func() { assert.NoError(t, clustertest.Err(all[0].Get(t.Context(), key))) })
@@ -90,7 +91,8 @@ func TestKeyQueryReportsKnownKeys(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		cache := clustertest.NewCaches(t, c, peercache.Options[string]{Load: coldLoad})[0]
-		n, ns := clustertest.InternalsOf(cache.Node()), namespaceOf(cache)
+		n := clustertest.InternalsOf(cache.Node())
+		ns := namespaceOf(cache)
 		require.NoError(t, cache.Clear(t.Context()))
 		require.NoError(t, cache.Set(t.Context(), "stored", "value"))
 		require.NoError(t, cache.Delete(t.Context(), "deleted"))
@@ -116,7 +118,8 @@ func TestFastLoadNeedsNoProgressReply(t *testing.T) {
 		cache := clustertest.NewCaches(t, peercachetest.NewCluster(t, 1), peercache.Options[string]{Load: load})[0]
 		progressTimes := func(key string) (times []time.Duration) {
 			var mu sync.Mutex
-			get, start := protocol.Get{Mode: protocol.GetLoad, Cache: cache.Name(), Key: key}, time.Now()
+			get := protocol.Get{Mode: protocol.GetLoad, Cache: cache.Name(), Key: key}
+			start := time.Now()
 			progress := func(mux.Reply) bool {
 				mu.Lock()
 				defer mu.Unlock()
@@ -145,7 +148,8 @@ func TestCallerKeepsItsOwnValue(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 				time.Sleep(5 * time.Second) // The members confirm the view, and stop their queries.
-				ctx, key := t.Context(), clustertest.KeyOf(c, 0, 1)
+				ctx := t.Context()
+				key := clustertest.KeyOf(c, 0, 1)
 				getOrLoad := func(value string, during func()) []byte {
 					v, err := all[caller].GetOrLoad(ctx, key, func(context.Context) ([]byte, error) {
 						during()

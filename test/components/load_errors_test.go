@@ -19,7 +19,8 @@ import (
 func TestLoadErrorsAreTheSameOnAllMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		listed, unlisted := errors.New("listed"), errors.New("unlisted")
+		listed := errors.New("listed")
+		unlisted := errors.New("unlisted")
 		loaded := map[string]error{
 			"listed":   fmt.Errorf("wrapped: %w", listed),
 			"unlisted": fmt.Errorf("wrapped: %w", unlisted),

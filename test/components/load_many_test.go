@@ -37,8 +37,10 @@ func (m *batchLoader) load(ctx context.Context, keys []string) (map[string]strin
 	if m.count == nil {
 		m.count = make(map[string]int)
 	}
-	m.calls, m.running = m.calls+1, m.running+1
-	m.peakRunning, m.largestBatch = max(m.peakRunning, m.running), max(m.largestBatch, len(keys))
+	m.calls = m.calls + 1
+	m.running = m.running + 1
+	m.peakRunning = max(m.peakRunning, m.running)
+	m.largestBatch = max(m.largestBatch, len(keys))
 	for _, key := range keys {
 		m.count[key]++
 	}

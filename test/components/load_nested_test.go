@@ -99,7 +99,8 @@ func TestBatchLoadersOfTwoCachesReadEachOther(t *testing.T) {
 				return stringOptions{LoadMany: inBatches(new(atomic.Int64), readParent(other, i, clustertest.EchoKey))}
 			}
 		}
-		a, b = d.open(t, "a", reading(&b)), d.open(t, "b", reading(&a))
+		a = d.open(t, "a", reading(&b))
+		b = d.open(t, "b", reading(&a))
 		getConcurrently(t, families(100, 2), a[0], b[1])
 	})
 }

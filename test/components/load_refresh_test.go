@@ -129,7 +129,9 @@ func TestBackgroundRefreshesAreBounded(t *testing.T) {
 			}
 			source := &clustertest.Source{Delay: time.Second}
 			options := func(int) stringOptions { return stringOptions{Load: source.Load, RefreshAfter: time.Minute} }
-			a, b, keys := d.open(t, "a", options)[0], d.open(t, "b", options)[0], keysWithPrefix("k", 300)
+			a := d.open(t, "a", options)[0]
+			b := d.open(t, "b", options)[0]
+			keys := keysWithPrefix("k", 300)
 			read := func(cache stringCache) {
 				_, err := cache.GetMany(t.Context(), keys)
 				require.NoError(t, err)

@@ -351,8 +351,10 @@ func TestPeerWithMismatchedConfig(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
 				var mine, theirs clustertest.LogRecorder
-				c.mine.Logger, c.theirs.Logger = mine.Logger(), theirs.Logger()
-				c.mine.Name, c.mine.Join = "mine", []string{"10.0.0.2:7600"}
+				c.mine.Logger = mine.Logger()
+				c.theirs.Logger = theirs.Logger()
+				c.mine.Name = "mine"
+				c.mine.Join = []string{"10.0.0.2:7600"}
 				other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.2:7600", c.theirs))
 				n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", c.mine))
 				err := n.Stats().Seeds[0].Err

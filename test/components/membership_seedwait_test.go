@@ -199,7 +199,9 @@ func TestPodsAreNotReadyBeforeTheirNameResolves(t *testing.T) {
 					cfg := peercache.Config{Join: []string{"cache.test:7600"}}
 					var n *peercache.Node
 					if mounted {
-						cfg.Advertise, cfg.DialContext, cfg.Insecure = addr, roundRobinDialer(nw, addr), true
+						cfg.Advertise = addr
+						cfg.DialContext = roundRobinDialer(nw, addr)
+						cfg.Insecure = true
 						n = clustertest.StartNode(t, cfg)
 						clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: n})
 					} else {

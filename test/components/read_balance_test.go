@@ -317,7 +317,8 @@ func TestHotKey(t *testing.T) {
 			wg.Wait()
 			for _, cache := range caches {
 				served := cache.Stats().ServerRequests
-				hottest, all = max(hottest, served), all+served
+				hottest = max(hottest, served)
+				all = all + served
 			}
 		})
 		t.Log("requests served by the hottest of", nodes, "members:", hottest, "total:", all)

@@ -188,7 +188,8 @@ func TestGetManyReadsFromReplicas(t *testing.T) {
 		getAll()
 		time.Sleep(time.Second)
 		served := func(i int) int64 { return all[i].Stats().ServerRequests }
-		primary, replica := served(0), served(1)
+		primary := served(0)
+		replica := served(1)
 		for range 10 {
 			getAll()
 		}

@@ -69,7 +69,8 @@ func TestDistantOwnersDoNotTimeOutWhileConnecting(t *testing.T) {
 }
 
 func requireNoTimeout(t *testing.T, delay time.Duration, secure, checked bool) {
-	src, ca := new(clustertest.Source), clustertest.NewAuthority(t)
+	src := new(clustertest.Source)
+	ca := clustertest.NewAuthority(t)
 	c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 		if secure {
 			cfg.TLS = ca.OneWay(t, clustertest.HostOf(t, cfg))

@@ -171,7 +171,8 @@ func TestSlowLoadCannotOutlastDroppedRow(t *testing.T) {
 func TestSnapshotsAndDroppedRows(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, restored := newTagCluster(t), newTagCluster(t)
+		c := newTagCluster(t)
+		restored := newTagCluster(t)
 		c.fill("kept", "deleted")
 		o := snapshot.Options{Scope: snapshot.Cluster}
 		before, _ := clustertest.Snapshot(t, c.Nodes[0], o)

@@ -239,10 +239,12 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 			e, ok, err := all[0].LookupEntry(t.Context(), fmt.Sprint("counter-", k))
 			require.NoError(t, err)
 			require.True(t, ok)
-			a, u := acked[k].Load(), unknown[k].Load()
+			a := acked[k].Load()
+			u := unknown[k].Load()
 			require.GreaterOrEqual(t, int64(e.Value), a, "acknowledged updates are lost")
 			require.LessOrEqual(t, int64(e.Value), a+u, "updates were applied twice")
-			sumAcked, sumUnknown = sumAcked+a, sumUnknown+u
+			sumAcked = sumAcked + a
+			sumUnknown = sumUnknown + u
 		}
 		t.Log(sumAcked, "acknowledged,", sumUnknown, "unknown")
 		require.Greater(t, sumAcked, 2*sumUnknown)
@@ -320,7 +322,9 @@ func TestConditionalWritesAroundGCWatermark(t *testing.T) {
 			peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }},
 		)
 		keys := clustertest.KeysOf(c, 3, 0, 1)
-		written, loaded, expired := keys[0], keys[1], keys[2]
+		written := keys[0]
+		loaded := keys[1]
+		expired := keys[2]
 		require.NoError(t, all[2].Set(ctx, written, "old"))
 		_, err := all[2].Get(ctx, loaded)
 		require.NoError(t, err)

@@ -124,7 +124,8 @@ func TestClearedWriteGetsNoNewVersion(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		key, template := clustertest.KeyOf(c, 0, 1), clustertest.KeyOf(c, 1)
+		key := clustertest.KeyOf(c, 0, 1)
+		template := clustertest.KeyOf(c, 1)
 		require.NoError(t, all[1].Set(t.Context(), template, "planted"))
 		clustertest.InternalsOf(c.Nodes[1]).InjectEntry("things", key, template, true, 20*time.Second)
 		c.Network.Delay(c.Host(0), c.Host(1), 100*time.Millisecond)
@@ -378,7 +379,8 @@ func TestWriteDuringLoad(t *testing.T) {
 						var wg sync.WaitGroup
 						for i := range 6 {
 							wg.Go(func() {
-								values, err := map[string]string(nil), error(nil)
+								values := map[string]string(nil)
+								err := error(nil)
 								if many {
 									values, err = all[i%3].GetMany(ctx, []string{key})
 								} else {

@@ -25,7 +25,8 @@ func TestGettingStarted(t *testing.T) {
 	require.NoError(t, err)
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(text, -1)
 	require.Len(t, blocks, 2)
-	program, loader := blocks[0][1], blocks[1][1]
+	program := blocks[0][1]
+	loader := blocks[1][1]
 	t.Run("GetOrLoad", func(t *testing.T) { followTutorial(t, program) })
 	t.Run("with Options.Load", func(t *testing.T) {
 		options := []byte("Options[User]{\n")
@@ -37,7 +38,8 @@ func TestGettingStarted(t *testing.T) {
 
 func followTutorial(t *testing.T, program []byte) {
 	dir := t.TempDir()
-	source, users := filepath.Join(dir, "main.go"), filepath.Join(dir, "users")
+	source := filepath.Join(dir, "main.go")
+	users := filepath.Join(dir, "users")
 	require.NoError(t, os.WriteFile(source, program, 0o600))
 	out, err := exec.Command("go", "build", "-o", users, source).CombinedOutput()
 	require.NoError(t, err, "%s", out)

@@ -278,7 +278,8 @@ func TestGroupcacheMixedFleet(t *testing.T) {
 	for i, kind := range []string{"old", "old", "new", "new"} {
 		all = append(all, startChild(t, kind, addrs[i], addrs))
 	}
-	old, fresh := all[:2], all[2:]
+	old := all[:2]
+	fresh := all[2:]
 	waitChildrenConverged(fresh...)
 	for round := range 3 {
 		for _, key := range mixedKeys {
@@ -298,7 +299,8 @@ func TestGroupcacheMixedFleet(t *testing.T) {
 		}
 	}
 	all[0].await("all loads reported", func() bool { return loadCount(fresh...) >= len(mixedKeys) })
-	loaded, twice := make(map[string]bool), 0
+	loaded := make(map[string]bool)
+	twice := 0
 	for _, c := range fresh {
 		for range loadCount(c) {
 			key := <-c.loads

@@ -43,7 +43,9 @@ func newLAN(t *testing.T, hosts int) *lan {
 	t.Cleanup(func() { l.ip("netns", "del", router) })
 	l.ip("netns", "exec", router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
 	for i := range hosts {
-		host, link, gateway := l.namespace(i), fmt.Sprint("to", i), fmt.Sprintf("10.77.%d.1", i)
+		host := l.namespace(i)
+		link := fmt.Sprint("to", i)
+		gateway := fmt.Sprintf("10.77.%d.1", i)
 		l.ip("netns", "add", host)
 		t.Cleanup(func() { l.ip("netns", "del", host) })
 		l.ip("-n", router, "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", host)

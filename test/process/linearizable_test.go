@@ -116,7 +116,8 @@ func TestHistoryProcess(t *testing.T) {
 			}
 			writeRecord(file, &call)
 			call.execute(t.Context(), cache)
-			call.Time, call.Ended = hostTime(), true
+			call.Time = hostTime()
+			call.Ended = true
 			writeRecord(file, &call)
 		}
 	})
@@ -151,7 +152,8 @@ func (c *callRecord) execute(ctx context.Context, cache *peercache.Cache[string]
 		err = cache.Set(ctx, key, c.Value)
 	case "add":
 		if err = cache.Set(ctx, key, c.Value, peercache.IfAbsent()); errors.Is(err, peercache.ErrConflict) {
-			c.Conflict, err = true, nil
+			c.Conflict = true
+			err = nil
 		}
 	case "delete":
 		err = cache.Delete(ctx, key)
@@ -165,7 +167,8 @@ func (c *callRecord) execute(ctx context.Context, cache *peercache.Cache[string]
 var registerModel = porcupine.Model{
 	Init: func() any { return "" },
 	Step: func(state, _, output any) (bool, any) {
-		has, c := state.(string), output.(callRecord)
+		has := state.(string)
+		c := output.(callRecord)
 		switch {
 		case c.Kind == "get":
 			return c.Value == has, has
@@ -216,7 +219,8 @@ func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer
 		for lines := bufio.NewScanner(out); lines.Scan(); {
 			if words := strings.Fields(lines.Text()); len(words) > 3 && words[0] == "status" {
 				p.mu.Lock()
-				p.ready, p.voters = words[1] == "true", words[3:]
+				p.ready = words[1] == "true"
+				p.voters = words[3:]
 				fmt.Sscan(words[2], &p.members)
 				p.mu.Unlock()
 			}
@@ -231,7 +235,8 @@ func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer
 // restart, and scales the cluster up to twelve members and back to three.
 func TestLinearizableProcesses(t *testing.T) {
 	long.Process(t)
-	dir, lan := t.TempDir(), newLAN(t, historyPeers)
+	dir := t.TempDir()
+	lan := newLAN(t, historyPeers)
 	peers := make(map[int]*historyPeer)
 	start := func(numbers ...int) {
 		for _, i := range numbers {
@@ -372,7 +377,8 @@ func checkHistories(t *testing.T, dir string, deployed [2]int64) {
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
 	calls := make([][]porcupine.Operation, historyKeys)
-	kinds, failed := make(map[string]int), 0
+	kinds := make(map[string]int)
+	failed := 0
 	for client, path := range files {
 		data, err := os.ReadFile(path)
 		require.NoError(t, err)

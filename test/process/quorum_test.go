@@ -124,7 +124,8 @@ func TestQuorumProcess(t *testing.T) {
 		t.Skip("runs only as a child process")
 	}
 	dialer := &blockingDialer{blocked: config.Blocked, conns: make(map[string][]net.Conn)}
-	listen, model := config.Addrs, peercache.Linearizable
+	listen := config.Addrs
+	model := peercache.Linearizable
 	if config.Backends != nil {
 		listen = config.Backends
 	}
@@ -171,8 +172,11 @@ func TestQuorumProcess(t *testing.T) {
 		}
 		g := n.ConsensusStats()
 		resp.Entries = cache.Stats().Entries
-		resp.Ready, resp.Leased = n.WaitReady(done) == nil, g.LeaseLeft > 0
-		resp.Generation, resp.GroupsLost, resp.Members = g.Generation, g.GroupsLost, len(n.Members())
+		resp.Ready = n.WaitReady(done) == nil
+		resp.Leased = g.LeaseLeft > 0
+		resp.Generation = g.Generation
+		resp.GroupsLost = g.GroupsLost
+		resp.Members = len(n.Members())
 		for _, m := range append([]peercache.Member{g.Leader}, g.Voters...) {
 			resp.Voters = append(resp.Voters, m.Addr)
 		}
@@ -221,16 +225,19 @@ func (c *quorumProcesses) start(peers, blocked []int) {
 	require.NoError(c.t, err)
 	for _, i := range peers {
 		config := c.config
-		config.Index, config.Blocked = i, c.addrs(blocked)
+		config.Index = i
+		config.Blocked = c.addrs(blocked)
 		text, err := json.Marshal(config)
 		require.NoError(c.t, err)
 		p := &quorumPeer{cmd: exec.Command(self, "-test.run=^TestQuorumProcess$")}
-		p.cmd.Env, p.cmd.Stderr = append(os.Environ(), quorumProcessEnv+"="+string(text)), os.Stderr
+		p.cmd.Env = append(os.Environ(), quorumProcessEnv+"="+string(text))
+		p.cmd.Stderr = os.Stderr
 		p.in, err = p.cmd.StdinPipe()
 		require.NoError(c.t, err)
 		out, err := p.cmd.StdoutPipe()
 		require.NoError(c.t, err)
-		p.out, c.peers[i] = bufio.NewReader(out), p
+		p.out = bufio.NewReader(out)
+		c.peers[i] = p
 		require.NoError(c.t, p.cmd.Start())
 		c.t.Cleanup(p.kill)
 	}
@@ -339,7 +346,8 @@ func TestProcessesRestartedInPartition(t *testing.T) {
 	c := startQuorumProcesses(t, 5)
 	c.set(0, clustertest.PrefixedValues("old", 100))
 	peers := c.byRole()
-	minority, majority := peers[:2], peers[2:]
+	minority := peers[:2]
+	majority := peers[2:]
 	c.block(minority, majority)
 	c.block(majority, minority)
 	for _, i := range majority {

@@ -71,7 +71,8 @@ func TestRestartedProcess(t *testing.T) {
 // reloaded.
 func TestRestartOfAllProcesses(t *testing.T) {
 	long.Process(t)
-	addrs, dirs := loopback.Addrs(t, 3), []string{t.TempDir(), t.TempDir(), t.TempDir()}
+	addrs := loopback.Addrs(t, 3)
+	dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
 	runCluster := func() (loaded int) {
 		type peer struct {
 			cmd *exec.Cmd

@@ -110,7 +110,8 @@ func TestBehindHAProxy(t *testing.T) {
 // Members run in short bursts, as under a tight CPU quota, and one of them is restarted.
 func TestRestartOfStarvedMember(t *testing.T) {
 	long.Scale(t)
-	c, values := startQuorumProcesses(t, 3), clustertest.PrefixedValues("k", 200)
+	c := startQuorumProcesses(t, 3)
+	values := clustertest.PrefixedValues("k", 200)
 	require.Empty(t, c.call(0, quorumRequest{Set: values}).Err)
 	peers := c.byRole()
 	for round := range 4 {

@@ -85,7 +85,8 @@ func nextRelease() []patch {
 // a file for go build -overlay. The build cache ignores the location of the copies.
 func writeOverlay(t *testing.T, patches []patch) string {
 	t.Helper()
-	dir, copies := t.TempDir(), make(map[string]string)
+	dir := t.TempDir()
+	copies := make(map[string]string)
 	for i, p := range patches {
 		path, err := filepath.Abs(filepath.Join("../..", p.file))
 		require.NoError(t, err)

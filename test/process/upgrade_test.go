@@ -37,7 +37,8 @@ var rollingCaches = [...]string{"available", "linear"}
 func TestRollingUpgrade(t *testing.T) {
 	long.Scale(t)
 	const low, high, last = protocol.MaxVersion, protocol.MaxVersion + 1, rollingMembers - 1
-	current, next := buildMember(t, nil), buildMember(t, nextRelease())
+	current := buildMember(t, nil)
+	next := buildMember(t, nextRelease())
 	c := &rollingCluster{t: t}
 	for i := range rollingMembers {
 		c.start(i, current, loopback.Addr(t))
@@ -228,12 +229,14 @@ func (c *rollingCluster) startLoad() (stop func()) {
 // runWorker reads and writes through random members. The worker is the only writer
 // of its keys, so every read must return the value that the worker wrote last.
 func (c *rollingCluster) runWorker(ctx context.Context, worker int) {
-	cache, written := rollingCaches[worker%len(rollingCaches)], make(map[string]string)
+	cache := rollingCaches[worker%len(rollingCaches)]
+	written := make(map[string]string)
 	expect := func(key, want string) {
 		assert.Equal(c.t, want, c.callAny("Get", cache, key, ""), "read of %s/%s", cache, key)
 	}
 	for round := 0; ctx.Err() == nil && !c.t.Failed(); round++ {
-		key, loaded := fmt.Sprint("written", worker, "-", round%rollingKeys), fmt.Sprint("loaded", round%rollingKeys)
+		key := fmt.Sprint("written", worker, "-", round%rollingKeys)
+		loaded := fmt.Sprint("loaded", round%rollingKeys)
 		if value, ok := written[key]; ok {
 			expect(key, value)
 		}

@@ -33,7 +33,8 @@ func Start(env ...string) (*Process, error) {
 		return nil, err
 	}
 	cmd := exec.Command(self)
-	cmd.Env, cmd.Stderr = append(os.Environ(), env...), os.Stderr
+	cmd.Env = append(os.Environ(), env...)
+	cmd.Stderr = os.Stderr
 	p := &Process{wait: sync.OnceValue(cmd.Wait)}
 	if p.Stdin, err = cmd.StdinPipe(); err != nil {
 		return nil, err
@@ -44,7 +45,8 @@ func Start(env ...string) (*Process, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
-	p.os, p.Pid = cmd.Process, cmd.Process.Pid
+	p.os = cmd.Process
+	p.Pid = cmd.Process.Pid
 	return p, nil
 }
 

@@ -73,7 +73,8 @@ func (db *DB) LoadEntry(ctx context.Context, key string) (e peercache.Entry[Item
 		return e, false, err
 	}
 	if e, ok, err = db.Cache.LookupEntry(ctx, key); !ok {
-		e.Value, e.Expires = it, time.Now()
+		e.Value = it
+		e.Expires = time.Now()
 	}
 	return e, err == nil, err
 }
@@ -190,7 +191,8 @@ func (db *DB) Update(
 		if err != nil {
 			return Entry{}, 0, err
 		}
-		entry, read := NewEntry(e, ok), time.Since(began)
+		entry := NewEntry(e, ok)
+		read := time.Since(began)
 		change := decide(&entry)
 		ctx := loop.Attempt(ctx, read, time.Since(began)-read)
 		var newVersion peercache.Version

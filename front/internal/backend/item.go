@@ -79,13 +79,15 @@ func DecodeItem(data []byte) (it Item, err error) {
 		if len(data) < 4 {
 			return Item{}, errMalformedItem
 		}
-		it.Flags, data = binary.BigEndian.Uint32(data), data[4:]
+		it.Flags = binary.BigEndian.Uint32(data)
+		data = data[4:]
 	}
 	if head&headerHasCAS != 0 {
 		if len(data) < 8 {
 			return Item{}, errMalformedItem
 		}
-		it.Lease.CASUnique, data = binary.BigEndian.Uint64(data), data[8:]
+		it.Lease.CASUnique = binary.BigEndian.Uint64(data)
+		data = data[8:]
 	}
 	if head&^(headerMetaMask|headerHasFlags|headerHasCAS) != 0 {
 		return Item{}, errMalformedItem

@@ -132,7 +132,8 @@ func (c *Conn) Fill(state State) error {
 		return err
 	}
 	if c.from == c.to {
-		c.from, c.to = 0, 0
+		c.from = 0
+		c.to = 0
 	}
 	switch {
 	case c.in == nil:
@@ -258,7 +259,8 @@ func (c *Conn) FinishRequest() error {
 		c.RunQueued()
 		c.Words = nil
 		c.in = append(make([]byte, 0, max(c.to-c.from, initialBufferSize)), c.Buffered()...)
-		c.from, c.to = 0, len(c.in)
+		c.from = 0
+		c.to = len(c.in)
 		c.in = c.in[:cap(c.in)]
 	}
 	if cap(c.Words) > MaxSmallBuffer/24 {

@@ -123,7 +123,8 @@ func (m *Manager) evictionCandidateLocked() (victim *Conn) {
 			continue
 		}
 		if now-since > longest {
-			victim, longest = c, now-since
+			victim = c
+			longest = now - since
 		}
 	}
 	return victim

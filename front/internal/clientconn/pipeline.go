@@ -76,7 +76,9 @@ func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
 	}
 	pipelined := c.from < c.to
 	if len(p.gets) > 0 || (pipelined && p.remote) {
-		p.db, p.replier, p.gets = db, replier, append(p.gets, key)
+		p.db = db
+		p.replier = replier
+		p.gets = append(p.gets, key)
 		return
 	}
 	var start time.Time
@@ -136,7 +138,8 @@ func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lif
 	if p.setKeys == nil {
 		p.setKeys = make(map[string]bool)
 	}
-	p.db, p.setKeys[key] = db, true
+	p.db = db
+	p.setKeys[key] = true
 	p.sets = append(p.sets, queuedSet{key: key, item: it, ttl: life.TTL, reply: reply})
 }
 

@@ -117,7 +117,8 @@ func (c *Conn) stopWriter() error {
 	c.SetState(StateWriting)
 	err := <-c.writeErr
 	c.SetState(StateWorking)
-	c.queue, c.writeErr = nil, nil
+	c.queue = nil
+	c.writeErr = nil
 	return err
 }
 
@@ -136,7 +137,8 @@ func (c *Conn) flushAsync() {
 // buffer budget is exhausted.
 func (c *Conn) enqueue(chunk []byte) bool {
 	if c.queue == nil {
-		c.queue, c.writeErr = make(chan []byte, maxQueuedWrites), make(chan error, 1)
+		c.queue = make(chan []byte, maxQueuedWrites)
+		c.writeErr = make(chan error, 1)
 		go c.writeLoop(c.queue, c.writeErr)
 	}
 	if c.failed != nil || len(c.queue) == cap(c.queue) || !c.Manager.tryAcquireSpare(cap(chunk)) {

@@ -316,7 +316,8 @@ func deadlineFor(size int) time.Time {
 // version. The zero version requires that the key does not exist. mustExist is
 // true for "If-Match: *", which accepts any existing version.
 func parsePrecondition(r *http.Request) (ifVersion *peercache.Version, mustExist bool, err error) {
-	match, none := r.Header.Get("If-Match"), r.Header.Get("If-None-Match")
+	match := r.Header.Get("If-Match")
+	none := r.Header.Get("If-None-Match")
 	switch {
 	case match != "" && none != "":
 		return nil, false, errors.New("If-Match and If-None-Match are mutually exclusive")
@@ -367,7 +368,8 @@ func (h *Handler) readBody(w http.ResponseWriter, r *http.Request, limit int) ([
 		size = int64(limit)
 	}
 	http.NewResponseController(w).SetReadDeadline(deadlineFor(int(size)))
-	c, in := connOf(r), http.MaxBytesReader(w, r.Body, int64(limit))
+	c := connOf(r)
+	in := http.MaxBytesReader(w, r.Body, int64(limit))
 	body := make([]byte, 0, 512)
 	for {
 		if len(body) == cap(body) {
@@ -406,7 +408,8 @@ func (h *Handler) putKey(w http.ResponseWriter, r *http.Request, key string) {
 		return
 	}
 	var newVersion peercache.Version
-	it, options := backend.Item{Value: value}, []peercache.SetOption{peercache.ReportVersion(&newVersion)}
+	it := backend.Item{Value: value}
+	options := []peercache.SetOption{peercache.ReportVersion(&newVersion)}
 	if ifVersion != nil {
 		options = append(options, peercache.IfVersion(*ifVersion))
 	}
@@ -493,7 +496,8 @@ func (h *Handler) serveMGet(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/json")
 	http.NewResponseController(w).SetWriteDeadline(deadlineFor(clientconn.ReplySize(req.Keys, items)))
 	// Package json would hold an encoded copy of all values.
-	out, separator := bufio.NewWriterSize(w, 16<<10), ""
+	out := bufio.NewWriterSize(w, 16<<10)
+	separator := ""
 	out.WriteString(`{"values":{`)
 	for _, key := range slices.Sorted(maps.Keys(items)) {
 		name, _ := json.Marshal(key) // cannot fail for a string

@@ -25,7 +25,8 @@ func RefuseBinary(c *clientconn.Conn) {
 		return
 	}
 	var header [binaryHeaderLen]byte
-	header[0], header[1] = binaryResponse, request[1] // echo the opcode
+	header[0] = binaryResponse
+	header[1] = request[1] // echo the opcode
 	binary.BigEndian.PutUint16(header[6:], binaryNotSupported)
 	binary.BigEndian.PutUint32(header[8:], uint32(len(text)))
 	copy(header[12:16], request[12:16]) // echo the opaque request ID

@@ -178,7 +178,8 @@ func splitWords(words [][]byte, line []byte) [][]byte {
 		if i < 0 {
 			return append(words, line)
 		}
-		words, line = append(words, line[:i]), line[i:]
+		words = append(words, line[:i])
+		line = line[i:]
 	}
 }
 

@@ -65,7 +65,8 @@ func parseMeta(key []byte, flags [][]byte) (m metaRequest, reason string) {
 	}
 	var seen [128]bool
 	for _, flag := range flags {
-		letter, token := flag[0], flag[1:]
+		letter := flag[0]
+		token := flag[1:]
 		if letter >= 127 || seen[letter] {
 			return m, badDuplicateFlag
 		}
@@ -105,7 +106,8 @@ func (m *metaRequest) parseFlag(letter byte, token []byte) (reason string) {
 		if err != nil || len(key) == 0 {
 			return badKey
 		}
-		m.key, m.binary = string(key), true
+		m.key = string(key)
+		m.binary = true
 	case 'N':
 		return life(&m.vivify)
 	case 'T':
@@ -263,7 +265,8 @@ func (c *conn) metaGet(words [][]byte) error {
 	if unique != 0 {
 		entry.CASUnique = unique
 	}
-	res.casUnique, res.ttl = entry.CASUnique, entry.RemainingTTL()
+	res.casUnique = entry.CASUnique
+	res.ttl = entry.RemainingTTL()
 	return c.metaHit(&m, &entry.Item, res, won)
 }
 
@@ -276,12 +279,14 @@ func (c *conn) getOrWinRecache(
 	m *metaRequest,
 ) (entry backend.Entry, unique uint64, res metaResult, won bool, err error) {
 	plan := func(entry *backend.Entry) backend.Mutation {
-		res.created, won = false, false
+		res.created = false
+		won = false
 		if !entry.Found {
 			if m.vivify == nil {
 				return backend.Mutation{}
 			}
-			res.created, won = true, true
+			res.created = true
+			won = true
 			return backend.ReplaceWith(backend.NewItem([]byte{}, 0, m.newMetaState(backend.MetaWon)), *m.vivify)
 		}
 		state := entry.Lease.State
@@ -296,7 +301,8 @@ func (c *conn) getOrWinRecache(
 			v.Item.Lease.State |= backend.MetaWon
 		}
 		if m.ttl != nil {
-			v.Action, v.Life = backend.Replace, *m.ttl
+			v.Action = backend.Replace
+			v.Life = *m.ttl
 		}
 		return v
 	}
@@ -350,7 +356,9 @@ func (c *conn) metaHit(m *metaRequest, it *backend.Item, res metaResult, won boo
 	} else {
 		c.Out = append(c.Out, "HD"...)
 	}
-	res.size, res.clientFlags, res.binary = len(it.Value), it.Flags, it.Lease.State&backend.MetaBinaryKey != 0
+	res.size = len(it.Value)
+	res.clientFlags = it.Flags
+	res.binary = it.Lease.State&backend.MetaBinaryKey != 0
 	c.writeMetaFlags(m, res, false)
 	if it.Lease.State&backend.MetaWon != 0 {
 		c.Out = append(c.Out, " Z"...)

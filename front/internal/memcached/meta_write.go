@@ -63,7 +63,8 @@ func (c *conn) metaSet(words [][]byte) error {
 		}
 		return c.metaReply(&m, "HD", metaResult{size: len(value)}, false)
 	}
-	code, res := "", metaResult{}
+	code := ""
+	res := metaResult{}
 	_, unique, err := c.db.Update(c.Manager.Ctx, m.key, func(entry *backend.Entry) backend.Mutation {
 		var v backend.Mutation
 		v, code = m.planSet(entry, mode, value, c.maxValue)
@@ -135,7 +136,8 @@ func (m *metaRequest) planSet(
 	case appends && len(entry.Value)+len(value) > limit:
 		return backend.Mutation{}, "NS"
 	case appends:
-		v.Action, v.Item = backend.ReplaceKeepTTL, concat(entry, value, mode == storePrepend)
+		v.Action = backend.ReplaceKeepTTL
+		v.Item = concat(entry, value, mode == storePrepend)
 		v.Item.Lease.CASUnique = m.newCAS
 	}
 	return v, "HD"
@@ -194,7 +196,8 @@ func (m *metaRequest) planInvalidate(entry *backend.Entry) backend.Mutation {
 	if m.invalidate {
 		v.Item.Lease.State = v.Item.Lease.State&^backend.MetaWon | backend.MetaStale
 		if m.ttl != nil {
-			v.Action, v.Life = backend.Replace, *m.ttl
+			v.Action = backend.Replace
+			v.Life = *m.ttl
 		}
 	}
 	return v
@@ -235,7 +238,9 @@ func (c *conn) metaArithmetic(words [][]byte) error {
 	if m.quiet {
 		return nil
 	}
-	res.casUnique, res.ttl, res.binary = unique, entry.RemainingTTL(), m.binary
+	res.casUnique = unique
+	res.ttl = entry.RemainingTTL()
+	res.binary = m.binary
 	text := strconv.FormatUint(number, 10)
 	if m.value {
 		c.Out = append(append(c.Out, "VA "...), strconv.Itoa(len(text))...)
@@ -268,9 +273,11 @@ func (m *metaRequest) planArithmetic(entry *backend.Entry, up bool) (v backend.M
 	default:
 		number = applyDelta(number, m.delta, up)
 		v = backend.Mutation{Action: backend.ReplaceKeepTTL, Item: entry.Item}
-		v.Item.Value, v.Item.Lease.CASUnique = strconv.AppendUint(nil, number, 10), m.newCAS
+		v.Item.Value = strconv.AppendUint(nil, number, 10)
+		v.Item.Lease.CASUnique = m.newCAS
 		if m.ttl != nil {
-			v.Action, v.Life = backend.Replace, *m.ttl
+			v.Action = backend.Replace
+			v.Life = *m.ttl
 		}
 		return v, number, "HD"
 	}

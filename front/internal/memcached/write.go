@@ -164,9 +164,11 @@ func (c *conn) store(mode storeMode, key string, it backend.Item, life backend.L
 // concat returns the item in entry with the given bytes appended to its value. If
 // the before argument is true, the bytes are prepended instead.
 func concat(entry *backend.Entry, more []byte, before bool) backend.Item {
-	first, second := entry.Value, more
+	first := entry.Value
+	second := more
 	if before {
-		first, second = more, entry.Value
+		first = more
+		second = entry.Value
 	}
 	value := make([]byte, 0, len(first)+len(second))
 	return entry.WithValue(append(append(value, first...), second...))
@@ -207,9 +209,11 @@ func (c *conn) handleIncrDecr(words [][]byte) error {
 // recordIncrDecr updates the statistics for an increment or a decrement. The up
 // argument is true for an increment.
 func (c *conn) recordIncrDecr(up, hit bool) {
-	all, hits := clientconn.Decrs, clientconn.DecrHits
+	all := clientconn.Decrs
+	hits := clientconn.DecrHits
 	if up {
-		all, hits = clientconn.Incrs, clientconn.IncrHits
+		all = clientconn.Incrs
+		hits = clientconn.IncrHits
 	}
 	c.Counters[all].Add(1)
 	if hit {

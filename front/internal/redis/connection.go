@@ -35,7 +35,9 @@ func (c call) cmdQuit([][]byte) (resp.Value, error) {
 
 func (c call) cmdReset([][]byte) (resp.Value, error) {
 	c.endTransaction()
-	c.RESP3, c.settings, c.Authenticated = false, settings{}, c.Manager.Password == ""
+	c.RESP3 = false
+	c.settings = settings{}
+	c.Authenticated = c.Manager.Password == ""
 	return resp.Status("RESET"), nil
 }
 
@@ -139,7 +141,8 @@ func (c call) cmdHello(words [][]byte) (resp.Value, error) {
 			"otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate " +
 			"the client and select the RESP protocol version at the same time")
 	}
-	c.RESP3, c.name = resp3, string(name)
+	c.RESP3 = resp3
+	c.name = string(name)
 	proto := 2
 	if resp3 {
 		proto = 3

@@ -67,14 +67,18 @@ func (d *draft) apply(m backend.Mutation) {
 	switch {
 	case m.Action == backend.Keep:
 	case m.Action == backend.Delete || m.Life.Expired:
-		d.entry, d.change = backend.Entry{}, backend.Mutation{Action: backend.Delete}
+		d.entry = backend.Entry{}
+		d.change = backend.Mutation{Action: backend.Delete}
 	case m.Action == backend.ReplaceKeepTTL:
 		// If an earlier mutation has set a TTL, that TTL still has to be written.
 		d.change.Action = cmp.Or(d.change.Action, backend.ReplaceKeepTTL)
-		d.entry.Item, d.change.Item = m.Item, m.Item
+		d.entry.Item = m.Item
+		d.change.Item = m.Item
 	default:
 		d.change = m
-		d.entry.Item, d.entry.Found, d.entry.Expires = m.Item, true, m.Life.Deadline
+		d.entry.Item = m.Item
+		d.entry.Found = true
+		d.entry.Expires = m.Life.Deadline
 		if m.Life.Deadline.IsZero() && m.Life.TTL > 0 {
 			d.entry.Expires = d.now.Add(m.Life.TTL)
 		}

@@ -40,7 +40,8 @@ func (c call) cmdEval(words [][]byte) (reply resp.Value, err error) {
 	if err != nil {
 		return resp.Null(), err
 	}
-	ctx, cmd := c.Manager.Ctx, c.lookup(words[0])
+	ctx := c.Manager.Ctx
+	cmd := c.lookup(words[0])
 	program := c.program
 	if program == nil {
 		program, err = c.scripts.resolve(ctx, request{cmd, words})
@@ -132,7 +133,10 @@ func (c call) cmdScript(words [][]byte) (resp.Value, error) {
 	if err != nil {
 		return resp.Null(), err
 	}
-	switch ctx, sub, args := c.Manager.Ctx, strings.ToLower(string(words[1])), words[2:]; {
+	ctx := c.Manager.Ctx
+	sub := strings.ToLower(string(words[1]))
+	args := words[2:]
+	switch {
 	case sub == "load" && len(args) == 1:
 		sha := digest(args[0])
 		if _, err := c.scripts.compile(sha, args[0]); err != nil {

@@ -42,12 +42,14 @@ func (c call) cmdInfo(words [][]byte) (resp.Value, error) {
 	}
 	counters, open, total, rejected := c.Manager.TotalCounters()
 	of := func(i clientconn.Counter) int64 { return counters[i].Load() }
-	node, uptime := c.databases.opened(0).Cache.Node().Stats(), int64(time.Since(c.Manager.StartTime)/time.Second)
+	node := c.databases.opened(0).Cache.Node().Stats()
+	uptime := int64(time.Since(c.Manager.StartTime) / time.Second)
 	var expired, evicted int64
 	for index := range numDatabases {
 		if db := c.databases.opened(index); db != nil {
 			stats := db.Cache.Stats()
-			expired, evicted = expired+stats.Expirations, evicted+stats.Evictions
+			expired = expired + stats.Expirations
+			evicted = evicted + stats.Evictions
 		}
 	}
 	add("Server", "redis_version:%s\nredis_mode:standalone\nserver_name:peercache\n"+
@@ -169,7 +171,8 @@ func (k *keyCounter) refresh(ctx context.Context, dbs *databases, counts [numDat
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	close(k.done)
-	k.done, k.counts = nil, counts
+	k.done = nil
+	k.counts = counts
 }
 
 func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n keyCount, err error) {
@@ -181,10 +184,12 @@ func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n key
 		if err != nil {
 			return n, err
 		}
-		sampled, size = sampled+1, size+int64(len(entry.Value.Value))
+		sampled = sampled + 1
+		size = size + int64(len(entry.Value.Value))
 		if !entry.Expires.IsZero() {
 			ttl := backend.TimeLeft(time.Now(), entry.Expires)
-			expiring, totalTTL = expiring+1, totalTTL+ttl.Milliseconds()
+			expiring = expiring + 1
+			totalTTL = totalTTL + ttl.Milliseconds()
 		}
 		if sampled > maxSampleKeys || size > maxSampleBytes {
 			reuse := min(max(time.Duration(n.keys)*countReusePerKey, minCountReuse), maxCountReuse)
@@ -193,7 +198,8 @@ func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n key
 		}
 	}
 	if expiring > 0 {
-		n.expiring, n.averageTTL = int(int64(n.keys)*expiring/sampled), totalTTL/expiring
+		n.expiring = int(int64(n.keys) * expiring / sampled)
+		n.averageTTL = totalTTL / expiring
 	}
 	return n, err
 }

@@ -189,12 +189,16 @@ func (c call) cmdScan(words [][]byte) (resp.Value, error) {
 	if err != nil {
 		return fail("ERR invalid cursor")
 	}
-	pattern, count, kind := "*", int64(10), "string"
+	pattern := "*"
+	count := int64(10)
+	kind := "string"
 	for i := 2; i < len(words); i += 2 {
 		if i+1 == len(words) {
 			return fail(textSyntax)
 		}
-		switch option, value := words[i], words[i+1]; {
+		option := words[i]
+		value := words[i+1]
+		switch {
 		case isOption(option, "MATCH"):
 			pattern = string(value)
 		case isOption(option, "COUNT"):
@@ -212,7 +216,8 @@ func (c call) cmdScan(words [][]byte) (resp.Value, error) {
 		}
 	}
 	var keys []string
-	next, limit := cursor, int(min(count, 100*scanPageSize))
+	next := cursor
+	limit := int(min(count, 100*scanPageSize))
 	// A busy member may return a short page, so scan until there are enough
 	// keys.
 	for again := true; again; again = next != 0 && len(keys) < limit {

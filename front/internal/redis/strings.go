@@ -55,11 +55,13 @@ func (f *setFlags) parse(words [][]byte, name string) (reason string) {
 		case f.ttlOption != nil && !bytes.EqualFold(w, f.ttlOption):
 			return textSyntax
 		case isSet && isOption(w, "KEEPTTL"), !isSet && isOption(w, "PERSIST"):
-			f.ttlOption, f.keepTTL = w, isSet
+			f.ttlOption = w
+			f.keepTTL = isSet
 		case i+1 < len(words) &&
 			(isOption(w, "EX") || isOption(w, "PX") || isOption(w, "EXAT") || isOption(w, "PXAT")):
 			i++
-			f.ttlOption, expiry = w, words[i]
+			f.ttlOption = w
+			expiry = words[i]
 		default:
 			return textSyntax
 		}
@@ -87,7 +89,8 @@ func parseExpiry(
 	if !ok {
 		return life, textNotInteger
 	}
-	msPerUnit, now := int64(unit/time.Millisecond), time.Now().UnixMilli()
+	msPerUnit := int64(unit / time.Millisecond)
+	now := time.Now().UnixMilli()
 	overflowsMillis := n > math.MaxInt64/msPerUnit || n < math.MinInt64/msPerUnit
 	overflowsDeadline := !date && n*msPerUnit > math.MaxInt64-now
 	if overflowsMillis || overflowsDeadline || (positive && n <= 0) {
@@ -95,7 +98,8 @@ func parseExpiry(
 	}
 	n *= msPerUnit
 	if n > 0 && date {
-		life.Deadline, n = time.UnixMilli(n), n-now
+		life.Deadline = time.UnixMilli(n)
+		n = n - now
 	}
 	if n <= 0 {
 		return backend.Lifetime{Expired: true}, ""
@@ -120,7 +124,8 @@ func parseSet(name string, words [][]byte) (value []byte, f setFlags, reason str
 		f.life, reason = parseExpiry(words[2], unitOf(words[0]), false, true, name)
 		return words[3], f, reason
 	}
-	f.nx, f.get = name == "setnx", name == "getset"
+	f.nx = name == "setnx"
+	f.get = name == "getset"
 	reason = f.parse(words[3:], "set")
 	return words[2], f, reason
 }

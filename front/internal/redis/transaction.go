@@ -187,10 +187,12 @@ func (c call) cmdExec([][]byte) (resp.Value, error) {
 	if c.tx.rejected {
 		return fail("EXECABORT Transaction discarded because of previous errors.")
 	}
-	settings, resp3 := c.settings, c.RESP3
+	settings := c.settings
+	resp3 := c.RESP3
 	replies, err := c.exec()
 	if err != nil {
-		c.settings, c.RESP3 = settings, resp3
+		c.settings = settings
+		c.RESP3 = resp3
 	}
 	if err == errWatchFailed {
 		return resp.Value{Kind: resp.KindNullArray}, nil
@@ -277,7 +279,8 @@ type commitUnit struct {
 // LOAD affect the requests that follow. For the same reason, add looks up the
 // script of an EVAL or EVALSHA request immediately.
 func (p *plan) add(r request) (err error) {
-	keys, steps := r.cmd.keys(r.words), []*step{{request: r}}
+	keys := r.cmd.keys(r.words)
+	steps := []*step{{request: r}}
 	if r.cmd.isScript() {
 		steps[0].program, err = p.scripts.resolve(p.Manager.Ctx, r)
 	}
@@ -286,7 +289,8 @@ func (p *plan) add(r request) (err error) {
 		err = p.setReply(steps[0], resp.Null(), err)
 	case r.cmd.scope == databaseScope || (r.cmd.name == "msetnx" && !allEqual(keys)):
 		u := &commitUnit{dbKey: dbKey{index: p.selected}, writes: r.cmd.has("write"), steps: steps}
-		p.stages, p.byKey = append(p.stages, []*commitUnit{u}), nil
+		p.stages = append(p.stages, []*commitUnit{u})
+		p.byKey = nil
 	case len(keys) == 0:
 		reply, runErr := p.conn.run(p.selected, r)
 		err = p.setReply(steps[0], reply, runErr)
@@ -332,15 +336,19 @@ func sizeOf(v resp.Value) int64 {
 // addStep appends a step to the commit unit of its key.
 func (p *plan) addStep(key string, s *step) {
 	if p.byKey == nil {
-		p.stages, p.byKey = append(p.stages, nil), make(map[dbKey]*commitUnit)
+		p.stages = append(p.stages, nil)
+		p.byKey = make(map[dbKey]*commitUnit)
 	}
-	k, last := dbKey{p.selected, key}, len(p.stages)-1
+	k := dbKey{p.selected, key}
+	last := len(p.stages) - 1
 	u := p.byKey[k]
 	if u == nil {
 		u = &commitUnit{dbKey: k, hasKey: true}
-		p.byKey[k], p.stages[last] = u, append(p.stages[last], u)
+		p.byKey[k] = u
+		p.stages[last] = append(p.stages[last], u)
 	}
-	u.steps, u.writes = append(u.steps, s), u.writes || mayWrite(s.cmd, s.program)
+	u.steps = append(u.steps, s)
+	u.writes = u.writes || mayWrite(s.cmd, s.program)
 }
 
 // writesOnlyWatchedKey reports whether a single compare-and-swap can check all
@@ -435,7 +443,8 @@ func (p *plan) replies() []resp.Value {
 			if s.reply.Kind == resp.KindError {
 				reply = s.reply
 			} else if reply.Kind != resp.KindError {
-				reply.Int, reply.Elems = reply.Int+s.reply.Int, append(reply.Elems, s.reply.Elems...)
+				reply.Int = reply.Int + s.reply.Int
+				reply.Elems = append(reply.Elems, s.reply.Elems...)
 			}
 		}
 		replies[i] = reply

@@ -86,7 +86,8 @@ func (c *Conn) ReadRequest() error {
 		if err != nil {
 			return err
 		}
-		places, at = append(places, place), next
+		places = append(places, place)
+		at = next
 	}
 	b := c.Buffered()
 	for _, p := range places {
@@ -218,7 +219,8 @@ func SplitQuoted(line []byte) (words [][]byte, ok bool) {
 		if word == nil {
 			word = []byte{}
 		}
-		words, line = append(words, word), line[i:]
+		words = append(words, word)
+		line = line[i:]
 	}
 }
 

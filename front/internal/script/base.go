@@ -65,7 +65,8 @@ func (r *run) protect() lua.LValue {
 		state.SetMetatable(lua.LString(""), r.stringMeta)
 		r.pcallStates = append(r.pcallStates, state)
 	}
-	outer, inner := r.LState, r.pcallStates[r.pcallDepth]
+	outer := r.LState
+	inner := r.pcallStates[r.pcallDepth]
 	inner.SetTop(0)
 	outer.XMoveTo(inner, outer.GetTop())
 	r.LState = inner
@@ -120,7 +121,8 @@ func (r *run) iterator(next builtin, start lua.LValue) int {
 }
 
 func (r *run) next() int {
-	t, previous := r.CheckTable(1), r.Get(2)
+	t := r.CheckTable(1)
+	previous := r.Get(2)
 	key, value := t.Next(previous)
 	if arrayIndex(previous) > 0 && arrayIndex(key) == 0 {
 		// If table.remove has shrunk the array below previous, gopher-lua skips
@@ -181,7 +183,8 @@ func (r *run) baseToNumber() int {
 			digits = strings.TrimPrefix(strings.TrimPrefix(digits, "0x"), "0X")
 		}
 		u, err := strconv.ParseUint(digits, base, 64)
-		n, ok = float64(u), !errors.Is(err, strconv.ErrSyntax)
+		n = float64(u)
+		ok = !errors.Is(err, strconv.ErrSyntax)
 	}
 	if !ok {
 		return r.results(lua.LNil)
@@ -199,7 +202,8 @@ func (r *run) baseToString() int {
 
 func (r *run) unpack() int {
 	t := r.CheckTable(1)
-	first, last := r.optionalInt(2, 1), r.optionalInt(3, t.Len())
+	first := r.optionalInt(2, 1)
+	last := r.optionalInt(3, t.Len())
 	if last-first >= maxResults {
 		r.failf("too many results to unpack")
 	}

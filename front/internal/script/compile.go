@@ -60,7 +60,8 @@ func Compile(source []byte) (*Script, error) {
 	text := " " + err.Error()
 	if e, ok := errors.AsType[*parse.Error](err); ok {
 		if e.Pos.Line == parse.EOF {
-			e.Pos.Line, e.Token = 1+bytes.Count(source, []byte("\n")), "<eof>"
+			e.Pos.Line = 1 + bytes.Count(source, []byte("\n"))
+			e.Token = "<eof>"
 		}
 		text = fmt.Sprintf("%d: %s near '%.80s'", e.Pos.Line, e.Message, e.Token)
 	}
@@ -152,11 +153,16 @@ func (w *rewriter) block(stmts []ast.Stmt) (out []ast.Stmt) {
 			s.Condition = at(s, &ast.LogicalOpExpr{Operator: "and", Lhs: ident(s, opSet), Rhs: w.expr(s.Condition)})
 			s.Stmts = w.loopBody(s, s.Stmts)
 		case *ast.RepeatStmt:
-			s.Condition, s.Stmts = w.expr(s.Condition), w.loopBody(s, s.Stmts)
+			s.Condition = w.expr(s.Condition)
+			s.Stmts = w.loopBody(s, s.Stmts)
 		case *ast.IfStmt:
-			s.Condition, s.Then, s.Else = w.expr(s.Condition), w.block(s.Then), w.block(s.Else)
+			s.Condition = w.expr(s.Condition)
+			s.Then = w.block(s.Then)
+			s.Else = w.block(s.Else)
 		case *ast.NumberForStmt:
-			s.Init, s.Limit, s.Step = w.operand(s.Init), w.operand(s.Limit), w.operand(s.Step)
+			s.Init = w.operand(s.Init)
+			s.Limit = w.operand(s.Limit)
+			s.Step = w.operand(s.Step)
 			s.Stmts = w.loopBody(s, s.Stmts)
 		case *ast.GenericForStmt:
 			stmt = w.genericFor(s)
@@ -195,7 +201,8 @@ func (w *rewriter) loopBody(loop ast.Stmt, body []ast.Stmt) []ast.Stmt {
 // variables. gopher-lua would adjust them to the number of loop variables.
 func (w *rewriter) genericFor(s *ast.GenericForStmt) ast.Stmt {
 	locals := at(s, &ast.LocalAssignStmt{Names: []string{"(next)", "(state)", "(start)"}, Exprs: w.exprs(s.Exprs)})
-	s.Exprs, s.Stmts = nil, w.loopBody(s, s.Stmts)
+	s.Exprs = nil
+	s.Stmts = w.loopBody(s, s.Stmts)
 	for _, name := range locals.Names {
 		s.Exprs = append(s.Exprs, ident(s, name))
 	}
@@ -221,18 +228,24 @@ func (w *rewriter) expr(expr ast.Expr) ast.Expr {
 		}
 		e.Value = strconv.FormatFloat(n, 'g', -1, 64)
 	case *ast.AttrGetExpr:
-		e.Object, e.Key = w.expr(e.Object), w.expr(e.Key)
+		e.Object = w.expr(e.Object)
+		e.Key = w.expr(e.Key)
 	case *ast.FuncCallExpr:
-		e.Func, e.Receiver, e.Args = w.expr(e.Func), w.expr(e.Receiver), w.exprs(e.Args)
+		e.Func = w.expr(e.Func)
+		e.Receiver = w.expr(e.Receiver)
+		e.Args = w.exprs(e.Args)
 	case *ast.LogicalOpExpr:
-		e.Lhs, e.Rhs = w.expr(e.Lhs), w.expr(e.Rhs)
+		e.Lhs = w.expr(e.Lhs)
+		e.Rhs = w.expr(e.Rhs)
 	case *ast.RelationalOpExpr:
-		e.Lhs, e.Rhs = w.expr(e.Lhs), w.expr(e.Rhs)
+		e.Lhs = w.expr(e.Lhs)
+		e.Rhs = w.expr(e.Rhs)
 	case *ast.ArithmeticOpExpr:
 		if e.Operator == "%" {
 			return callExpr(opModulo, w.expr(e.Lhs), w.expr(e.Rhs))
 		}
-		e.Lhs, e.Rhs = w.operand(e.Lhs), w.operand(e.Rhs)
+		e.Lhs = w.operand(e.Lhs)
+		e.Rhs = w.operand(e.Rhs)
 	case *ast.UnaryMinusOpExpr:
 		e.Expr = w.operand(e.Expr)
 	case *ast.UnaryNotOpExpr:
@@ -272,9 +285,11 @@ func (w *rewriter) table(t *ast.TableExpr) ast.Expr {
 	if len(t.Fields) > maxFields {
 		panic(&LimitError{"table constructor has too many fields"})
 	}
-	size, items := objectBytes, 0
+	size := objectBytes
+	items := 0
 	for i, f := range t.Fields {
-		f.Key, f.Value = w.expr(f.Key), w.expr(f.Value)
+		f.Key = w.expr(f.Key)
+		f.Value = w.expr(f.Value)
 		expands := i == len(t.Fields)-1 && isMultiValued(f.Value)
 		if items > 0 && items%lua.FieldsPerFlush == 0 && (expands || f.Key != nil) {
 			// gopher-lua stores list items in batches of 50, and would
@@ -336,7 +351,8 @@ func assignAll(targets, values []ast.Expr) ast.Stmt {
 	for _, target := range targets {
 		if field, ok := target.(*ast.AttrGetExpr); ok {
 			locals.Exprs = append(locals.Exprs, field.Object, field.Key)
-			field.Object, field.Key = temporary(), temporary()
+			field.Object = temporary()
+			field.Key = temporary()
 		}
 	}
 	locals.Exprs = append(locals.Exprs, values...)
@@ -408,7 +424,8 @@ func operators() library {
 }
 
 func (r *run) concat() int {
-	left, right := r.Get(1), r.Get(2)
+	left := r.Get(1)
+	right := r.Get(2)
 	if lua.LVCanConvToString(left) && lua.LVCanConvToString(right) {
 		var b strings.Builder
 		r.write(&b, toString(left), toString(right))

@@ -82,13 +82,15 @@ func (r *run) encodeTable(b *strings.Builder, t *lua.LTable, depth int) {
 
 // jsonArrayLength returns the length of t as an array, or 0 for an object.
 func (r *run) jsonArrayLength(t *lua.LTable) int {
-	length, count := 0, 0
+	length := 0
+	count := 0
 	for key := range r.entries(t) {
 		i := arrayIndex(key)
 		if i == 0 {
 			return 0
 		}
-		length, count = max(length, i), count+1
+		length = max(length, i)
+		count = count + 1
 	}
 	if length > max(10, 2*count) {
 		r.failf("Cannot serialise table: excessively sparse array")

@@ -129,7 +129,8 @@ func log10(n float64) float64 {
 // modulo implements the % operator of Lua 5.1. gopher-lua uses math.Mod, which
 // rounds differently.
 func (r *run) modulo() int {
-	left, right := r.Get(1), r.Get(2)
+	left := r.Get(1)
+	right := r.Get(2)
 	a, leftOK := r.toNumber(left)
 	b, rightOK := r.toNumber(right)
 	if leftOK && rightOK {
@@ -163,9 +164,11 @@ func (r *run) mathRandom() int {
 	if r.GetTop() == 0 {
 		return r.results(lua.LNumber(source.Float64()))
 	}
-	low, high := 1, r.intArg(1)
+	low := 1
+	high := r.intArg(1)
 	if r.GetTop() > 1 {
-		low, high = high, r.intArg(2)
+		low = high
+		high = r.intArg(2)
 	}
 	if low > high {
 		r.argError(r.GetTop(), "interval is empty")
@@ -194,9 +197,11 @@ func (r *run) openBit() *lua.LTable {
 		"rol":     shift(bits.RotateLeft32),
 		"ror":     shift(func(x uint32, n int) uint32 { return bits.RotateLeft32(x, -n) }),
 		"tohex": func(r *run) int {
-			digits, n := fmt.Sprintf("%08x", uint32(r.bitArg(1))), r.optionalInt(2, 8)
+			digits := fmt.Sprintf("%08x", uint32(r.bitArg(1)))
+			n := r.optionalInt(2, 8)
 			if n < 0 {
-				digits, n = strings.ToUpper(digits), -n
+				digits = strings.ToUpper(digits)
+				n = -n
 			}
 			return r.results(lua.LString(digits[8-min(n, 8):]))
 		},

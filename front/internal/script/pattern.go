@@ -44,7 +44,8 @@ func (r *run) startOffset(s string) int {
 }
 
 func (r *run) stringFind() int {
-	m, text := r.newMatcher(), r.stringArg(2)
+	m := r.newMatcher()
+	text := r.stringArg(2)
 	from := r.startOffset(m.subject)
 	if r.ToBool(4) || !strings.ContainsAny(text, "^$*+?.([%-") {
 		for i := from; i+len(text) <= len(m.subject); i++ {
@@ -67,7 +68,8 @@ func (r *run) stringMatch() int {
 
 func (r *run) stringGmatch() int {
 	r.allocate(maxCaptures, slotBytes)
-	m, from := &matcher{run: r, subject: r.stringArg(1), pattern: r.stringArg(2)}, 0
+	m := &matcher{run: r, subject: r.stringArg(1), pattern: r.stringArg(2)}
+	from := 0
 	return r.results(r.function(func(r *run) int {
 		if !m.search(from) {
 			return 0
@@ -85,11 +87,13 @@ func (r *run) stringGsub() int {
 		limit = min(limit, 1)
 	}
 	var b strings.Builder
-	count, copied := 0, 0
+	count := 0
+	copied := 0
 	for from := 0; count < limit && m.search(from); count++ {
 		r.write(&b, m.subject[copied:m.start])
 		m.replace(&b, r.Get(3))
-		copied, from = m.end, max(m.end, m.start+1)
+		copied = m.end
+		from = max(m.end, m.start+1)
 	}
 	r.write(&b, m.subject[copied:])
 	return r.results(lua.LString(b.String()), lua.LNumber(count))
@@ -190,7 +194,8 @@ func (m *matcher) match(i int, p string, depth int) int {
 			if len(p) < 4 {
 				m.run.failf("unbalanced pattern")
 			}
-			i, p = m.balanced(i, p[2], p[3]), p[4:]
+			i = m.balanced(i, p[2], p[3])
+			p = p[4:]
 		case strings.HasPrefix(p, "%f"):
 			if !strings.HasPrefix(p, "%f[") {
 				m.run.failf("missing '[' after '%%f' in pattern")
@@ -201,7 +206,8 @@ func (m *matcher) match(i int, p string, depth int) int {
 			}
 			p = rest
 		case len(p) > 1 && p[0] == '%' && isDigit(p[1]):
-			i, p = m.backReference(i, int(p[1])-'1'), p[2:]
+			i = m.backReference(i, int(p[1])-'1')
+			p = p[2:]
 		default:
 			class, rest := m.cutClass(p)
 			if rest != "" && strings.Contains("?*+-", rest[:1]) {
@@ -210,7 +216,8 @@ func (m *matcher) match(i int, p string, depth int) int {
 			if !m.hasClass(i, class) {
 				return noMatch
 			}
-			i, p = i+1, rest
+			i = i + 1
+			p = rest
 		}
 	}
 	return i
@@ -246,7 +253,8 @@ func (m *matcher) startCapture(i int, p string, depth int) int {
 	}
 	c := capture{i, openCapture}
 	if strings.HasPrefix(p, ")") {
-		c.end, p = positionCapture, p[1:]
+		c.end = positionCapture
+		p = p[1:]
 	}
 	m.captures = append(m.captures, c)
 	end := m.match(i, p, depth)
@@ -359,11 +367,14 @@ func inSet(c byte, set string) bool {
 	for set != "" && !found {
 		switch {
 		case len(set) > 1 && set[0] == '%':
-			found, set = inClass(c, set[1]), set[2:]
+			found = inClass(c, set[1])
+			set = set[2:]
 		case len(set) > 2 && set[1] == '-':
-			found, set = set[0] <= c && c <= set[2], set[3:]
+			found = set[0] <= c && c <= set[2]
+			set = set[3:]
 		default:
-			found, set = set[0] == c, set[1:]
+			found = set[0] == c
+			set = set[1:]
 		}
 	}
 	return found != negated

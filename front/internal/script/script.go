@@ -95,7 +95,9 @@ func (s *Script) Run(ctx context.Context, limits Limits, keys, args [][]byte, ca
 	deadline, cancel := context.WithTimeout(ctx, cmp.Or(limits.Time, 5*time.Second))
 	defer cancel()
 	r := newRun(ctx, deadline, cmp.Or(limits.StringBytes, 1<<20))
-	r.keys, r.args, r.call = keys, args, call
+	r.keys = keys
+	r.args = args
+	r.call = call
 	return r.execute(s)
 }
 

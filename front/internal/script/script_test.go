@@ -219,7 +219,9 @@ func TestLimits(t *testing.T) {
 				"%s", "return {pcall(function() %s end)}", "return {xpcall(error,function() %s end)}",
 			} {
 				r := newRun(t.Context(), t.Context(), 1000)
-				r.call, r.steps, r.memory = fakeCall, 20_000, 100_000
+				r.call = fakeCall
+				r.steps = 20_000
+				r.memory = 100_000
 				_, err := r.execute(mustCompile(t, "local s=('x'):rep(600) "+fmt.Sprintf(form, source)))
 				assert.Equal(t, exceeded(resource), err, form, source)
 			}
@@ -267,7 +269,9 @@ func TestRunsAreIsolated(t *testing.T) {
 }
 
 func BenchmarkThreeCalls(b *testing.B) {
-	s, keys, args := mustCompile(b, readFile(b, "gcra.lua")), words("k"), words("4 4 2 1")
+	s := mustCompile(b, readFile(b, "gcra.lua"))
+	keys := words("k")
+	args := words("4 4 2 1")
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := s.Run(b.Context(), Limits{}, keys, args, fakeCall); err != nil {

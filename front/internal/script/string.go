@@ -43,7 +43,8 @@ func substring(s string, first, last int) string {
 	if last < 0 {
 		last += len(s) + 1
 	}
-	first, last = max(first, 1), min(last, len(s))
+	first = max(first, 1)
+	last = min(last, len(s))
 	if first > last {
 		return ""
 	}
@@ -86,7 +87,8 @@ func (r *run) stringChar() int {
 }
 
 func (r *run) stringRep() int {
-	s, count := r.stringArg(1), max(r.intArg(2), 0)
+	s := r.stringArg(1)
+	count := max(r.intArg(2), 0)
 	length := int64(min(float64(len(s))*float64(count), 1<<62))
 	r.checkLength(length)
 	r.allocate(int(length), 1)
@@ -102,7 +104,8 @@ type directive struct {
 
 func (r *run) stringFormat() int {
 	var b strings.Builder
-	format, arg := r.stringArg(1), 1
+	format := r.stringArg(1)
+	arg := 1
 	// consume removes up to limit leading characters of set from format.
 	consume := func(set string, limit int) string {
 		prefix := format[:min(limit, len(format)-len(strings.TrimLeft(format, set)))]
@@ -128,7 +131,8 @@ func (r *run) stringFormat() int {
 		if format == "" {
 			r.failf("invalid option '%%' to 'format'")
 		}
-		d.verb, format = format[0], format[1:]
+		d.verb = format[0]
+		format = format[1:]
 		arg++
 		r.formatArg(&b, d, arg)
 	}

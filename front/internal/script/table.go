@@ -44,7 +44,9 @@ func (r *run) store(t *lua.LTable, key, value lua.LValue) {
 
 // setIndex implements assignment to a field, including __newindex.
 func (r *run) setIndex() int {
-	object, key, value := r.Get(1), r.Get(2), r.Get(3)
+	object := r.Get(1)
+	key := r.Get(2)
+	value := r.Get(3)
 	for range lua.MaxTableGetLoop {
 		t, ok := object.(*lua.LTable)
 		if !ok {
@@ -97,7 +99,8 @@ func (r *run) openTable() *lua.LTable {
 }
 
 func (r *run) tableConcat() int {
-	t, separator := r.CheckTable(1), ""
+	t := r.CheckTable(1)
+	separator := ""
 	if r.Get(2) != lua.LNil {
 		separator = r.stringArg(2)
 	}
@@ -153,7 +156,8 @@ func (r *run) tableRemove() int {
 }
 
 func (r *run) tableSort() int {
-	t, less := r.writableArg(), r.OptFunction(2, nil)
+	t := r.writableArg()
+	less := r.OptFunction(2, nil)
 	r.allocate(t.Len(), slotBytes)
 	values := make([]lua.LValue, t.Len())
 	for i := range values {

@@ -14,6 +14,7 @@ type Throttle struct {
 // Allow reports whether the action may run now. It returns true at most once in
 // each period of length every.
 func (r *Throttle) Allow(c Clock, every time.Duration) bool {
-	now, last := max(c.Elapsed(), 1), time.Duration(r.last.Load())
+	now := max(c.Elapsed(), 1)
+	last := time.Duration(r.last.Load())
 	return (last == 0 || now-last >= every) && r.last.CompareAndSwap(int64(last), int64(now))
 }

@@ -113,7 +113,10 @@ type reader struct {
 
 func newReader(data []byte) reader { return reader{data: data, budget: uint64(len(data))} }
 
-func (r *reader) fail() { r.failed, r.pos = true, len(r.data) }
+func (r *reader) fail() {
+	r.failed = true
+	r.pos = len(r.data)
+}
 
 // isDone reports whether all data has been read without an error.
 func (r *reader) isDone() bool { return !r.failed && r.pos == len(r.data) }

@@ -18,7 +18,8 @@ const (
 )
 
 func appendTime(b []byte, t time.Time) []byte {
-	isUTC, keys := t.Location() == time.UTC, byte(4)
+	isUTC := t.Location() == time.UTC
+	keys := byte(4)
 	if isUTC {
 		keys = 2
 	}
@@ -28,7 +29,8 @@ func appendTime(b []byte, t time.Time) []byte {
 	if isUTC {
 		return b
 	}
-	key, zone := int64(keyZone), t.Location().String()
+	key := int64(keyZone)
+	zone := t.Location().String()
 	if t.Location() == time.Local {
 		zone = "Local" // With $TZ, the location has the name of that zone.
 	} else if hasFixedZone(t) {
@@ -65,7 +67,8 @@ func (r *reader) time() time.Time {
 		case keyOffset:
 			offset = r.int()
 		case keyZone, keyFixedZone:
-			zone, zoneKey = string(r.text()), key
+			zone = string(r.text())
+			zoneKey = key
 		default:
 			r.skip()
 		}

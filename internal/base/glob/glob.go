@@ -7,12 +7,15 @@ package glob
 func Match(pattern, key string) bool {
 	// For backtracking, star is the pattern offset after the most recent '*',
 	// and at is the key offset at which the rest of the pattern was last tried.
-	star, at := -1, 0
-	p, k := 0, 0
+	star := -1
+	at := 0
+	p := 0
+	k := 0
 	for {
 		if p < len(pattern) && pattern[p] == '*' {
 			p++
-			star, at = p, k
+			star = p
+			at = k
 			continue
 		}
 		if k == len(key) {
@@ -20,7 +23,8 @@ func Match(pattern, key string) bool {
 		}
 		if p < len(pattern) {
 			if ok, size := matchByte(pattern[p:], key[k]); ok {
-				p, k = p+size, k+1
+				p = p + size
+				k = k + 1
 				continue
 			}
 		}
@@ -28,7 +32,8 @@ func Match(pattern, key string) bool {
 			return false
 		}
 		at++
-		p, k = star, at
+		p = star
+		k = at
 	}
 }
 
@@ -63,7 +68,8 @@ func matchClass(pattern string, b byte) (ok bool, size int) {
 			i++
 			ok = ok || pattern[i] == b
 		case i+2 < len(pattern) && pattern[i+1] == '-':
-			low, high := min(pattern[i], pattern[i+2]), max(pattern[i], pattern[i+2])
+			low := min(pattern[i], pattern[i+2])
+			high := max(pattern[i], pattern[i+2])
 			ok = ok || (low <= b && b <= high)
 			i += 2
 		default:

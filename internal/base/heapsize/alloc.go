@@ -60,7 +60,8 @@ type mapLayout struct {
 }
 
 func layoutOf(t reflect.Type) (l mapLayout) {
-	slot, align := 0, 1
+	slot := 0
+	align := 1
 	for _, part := range []reflect.Type{t.Key(), t.Elem()} {
 		if part.Size() > maxInlineBytes {
 			l.indirectBytes += Alloc(int(part.Size()), hasPointers(part))

@@ -28,7 +28,9 @@ func isRecycled(b []byte) bool {
 }
 
 func TestHeapFallback(t *testing.T) {
-	tiny, closed, failing := new(Arena), new(Arena), &Arena{spans: newSpanTable(&fakeSource{})}
+	tiny := new(Arena)
+	closed := new(Arena)
+	failing := &Arena{spans: newSpanTable(&fakeSource{})}
 	tiny.SetCapacity(minCapacity - 1)
 	closed.SetCapacity(minCapacity)
 	closed.Close()
@@ -50,7 +52,8 @@ func TestTable(t *testing.T) {
 	for range 2 { // the second table reuses the memory of the first
 		table := AllocTable[uint32](&a, 33)
 		require.Equal(t, make([]uint32, 33), table)
-		table[0], table[32] = 1, 1
+		table[0] = 1
+		table[32] = 1
 		FreeTable(&a, table)
 	}
 	FreeTable[uint64](&a, nil)

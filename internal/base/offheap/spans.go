@@ -163,7 +163,8 @@ func (t *spanTable) release(keep int64) {
 		offset, size := t.wholePages(id)
 		var head spanID
 		if skip := offset - t.spans[id].offset; skip > 0 {
-			head, id = id, t.split(id, skip)
+			head = id
+			id = t.split(id, skip)
 		}
 		tail := t.split(id, size)
 		r := &t.regions[t.spans[id].region]
@@ -195,7 +196,8 @@ func (t *spanTable) memory(id spanID) []byte {
 // wholePages returns the part of a span that consists of whole pages.
 func (t *spanTable) wholePages(id spanID) (offset, size uint32) {
 	s := &t.spans[id]
-	start, end := roundUp(s.offset, t.pageSize), (s.offset+s.size)&^(t.pageSize-1)
+	start := roundUp(s.offset, t.pageSize)
+	end := (s.offset + s.size) &^ (t.pageSize - 1)
 	return start, max(end, start) - start
 }
 
@@ -224,7 +226,8 @@ func (t *spanTable) split(id spanID, size uint32) spanID {
 	if s.after != 0 {
 		t.spans[s.after].before = rest
 	}
-	t.spans[id].size, t.spans[id].after = size, rest
+	t.spans[id].size = size
+	t.spans[id].after = rest
 	return rest
 }
 
@@ -267,8 +270,10 @@ func (t *spanTable) addFree(id spanID, resident bool) spanID {
 		s.state = fragment
 	}
 	t.count(id, 1)
-	lists, class := &t.lists[s.state], classOf(s.size)
-	s.prevFree, s.nextFree = 0, lists.heads[class]
+	lists := &t.lists[s.state]
+	class := classOf(s.size)
+	s.prevFree = 0
+	s.nextFree = lists.heads[class]
 	if s.nextFree != 0 {
 		t.spans[s.nextFree].prevFree = id
 	}
@@ -304,7 +309,8 @@ func (t *spanTable) count(id spanID, sign int64) {
 // find returns a small span in the given state that has at least size bytes, or
 // 0 if it finds none.
 func (t *spanTable) find(state spanState, size uint32) spanID {
-	lists, class := &t.lists[state], classOf(size)
+	lists := &t.lists[state]
+	class := classOf(size)
 	// Only some spans of the same class are large enough. Try a few, because an
 	// allocation often replaces one of the same size.
 	const maxTries = 8

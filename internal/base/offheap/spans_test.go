@@ -141,7 +141,8 @@ func TestSpansSteadyState(t *testing.T) {
 				table.release(capacity / idleShare)
 				queue = queue[1:]
 			}
-			queue, written = append(queue, table.alloc(n)), written+n
+			queue = append(queue, table.alloc(n))
+			written = written + n
 		}
 		return table.usedBytes + table.freeBytes + source.releasedBytes - before
 	}

@@ -13,7 +13,8 @@ import (
 // bounds.
 func TestBuckets(t *testing.T) {
 	for i := range bucketOf(math.MaxInt64) {
-		from, below := lowerBound(i), lowerBound(i+1)
+		from := lowerBound(i)
+		below := lowerBound(i + 1)
 		require.Less(t, from, below)
 		require.Equal(t, i, bucketOf(from))
 		require.Equal(t, i, bucketOf(below-1))

@@ -32,7 +32,8 @@ func (e *PanicError) As(target any) bool { return ConvertError(e, target) }
 // counterpart with the same fields. It stores err in *target if Go's conversion rules
 // allow that.
 func ConvertError(err error, target any) bool {
-	from, to := reflect.ValueOf(err), reflect.ValueOf(target).Elem()
+	from := reflect.ValueOf(err)
+	to := reflect.ValueOf(target).Elem()
 	if !from.CanConvert(to.Type()) {
 		return false
 	}

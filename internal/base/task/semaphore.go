@@ -118,7 +118,8 @@ func (c *waiter) acquire(ctx context.Context, priority *atomic.Int32) error {
 		p.mu.Unlock()
 		return nil
 	}
-	c.since, c.granted = time.Now(), make(chan struct{})
+	c.since = time.Now()
+	c.granted = make(chan struct{})
 	c.priority = Priority(priority.Load())
 	c.elem = p.queues[c.priority].PushBack(c)
 	p.mu.Unlock()
@@ -148,7 +149,8 @@ func (c *waiter) raise(to Priority) {
 	defer c.sem.mu.Unlock()
 	if c.elem != nil && c.priority < to {
 		c.sem.queues[c.priority].Remove(c.elem)
-		c.elem, c.priority = c.sem.queues[to].PushBack(c), to
+		c.elem = c.sem.queues[to].PushBack(c)
+		c.priority = to
 	}
 }
 

@@ -82,7 +82,8 @@ func (w *Workers) retireIdle() {
 	if w.retire != nil {
 		w.retire.Stop()
 	}
-	w.idle, w.retire = nil, nil
+	w.idle = nil
+	w.retire = nil
 }
 
 // StopReuse makes the idle goroutines exit, and makes every other goroutine exit as

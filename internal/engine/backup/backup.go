@@ -194,7 +194,8 @@ func (w *writeJob) copyFrom(
 	put func(*snapfile.Shard) error,
 ) (skipped []int, err error) {
 	var partial *snapfile.Shard // part of shards[0] received so far
-	after, limit := uint64(0), len(shards)
+	after := uint64(0)
+	limit := len(shards)
 	for len(shards) > 0 {
 		if ctx.Err() != nil {
 			return append(skipped, shards...), ctx.Err()
@@ -208,8 +209,10 @@ func (w *writeJob) copyFrom(
 			limit = 1 // Request one shard at a time to find the shard that m cannot serve.
 			continue
 		case !ok:
-			skipped, shards = append(skipped, shards[0]), shards[1:]
-			partial, after = nil, 0
+			skipped = append(skipped, shards[0])
+			shards = shards[1:]
+			partial = nil
+			after = 0
 			continue
 		}
 		if m.Incarnation == w.Local.Incarnation && throttle {
@@ -236,7 +239,9 @@ func (w *writeJob) copyFrom(
 			}
 			shards = shards[1:]
 		}
-		partial, after, limit = nil, page.After, len(shards)
+		partial = nil
+		after = page.After
+		limit = len(shards)
 		if after != 0 && len(read) > page.Done {
 			partial = read[page.Done]
 		}
@@ -249,7 +254,8 @@ func (w *writeJob) copyFrom(
 func (w *writeJob) readPage(
 	records []byte, at time.Time, partial *snapfile.Shard,
 ) (all []*snapfile.Shard, err error) {
-	r, t := wire.NewReader(records), protocol.NewEntryCodec(&w.Local.Skew, 0)
+	r := wire.NewReader(records)
+	t := protocol.NewEntryCodec(&w.Local.Skew, 0)
 	var current *snapfile.Shard
 	for r.Len() > 0 {
 		rest := records[len(records)-r.Len():]
@@ -258,7 +264,8 @@ func (w *writeJob) readPage(
 		case r.Err() != nil:
 			return nil, r.Err()
 		case rec.Kind == protocol.SyncHead && partial != nil && partial.Number == rec.Shard:
-			current, partial = partial, nil
+			current = partial
+			partial = nil
 			all = append(all, current)
 		case rec.Kind == protocol.SyncHead:
 			current = &snapfile.Shard{Number: rec.Shard, Time: at, VersionVector: rec.VersionVector}
@@ -278,7 +285,8 @@ func (w *writeJob) readPage(
 		// Version vectors and GC watermarks cover all caches, so they are
 		// invalid in a snapshot of only some caches.
 		for _, s := range all {
-			s.VersionVector, s.Watermarks.GC = nil, version.Watermarks{}
+			s.VersionVector = nil
+			s.Watermarks.GC = version.Watermarks{}
 			for name := range s.Watermarks.Clear {
 				if !w.includes(name) {
 					delete(s.Watermarks.Clear, name)

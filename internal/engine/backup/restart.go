@@ -108,7 +108,8 @@ func (r *Restarter) Load(ctx context.Context, onProgress func(done, total int64)
 		return nil
 	}
 	r.fail("snapshot not loaded", files[0].path, err)
-	r.aside, r.asideSuffix = files, unloadedSuffix
+	r.aside = files
+	r.asideSuffix = unloadedSuffix
 	switch {
 	case errors.Is(err, errOutdated):
 		r.asideSuffix = outdatedSuffix

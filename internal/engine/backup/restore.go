@@ -64,7 +64,8 @@ func (b *Backup) Read(
 	if err != nil {
 		return snapshot.RestoreInfo{}, err
 	}
-	r.send, r.sendTags = r.sendToOwner, b.Writer.RecordTagDeletions
+	r.send = r.sendToOwner
+	r.sendTags = b.Writer.RecordTagDeletions
 	r.consistency = make(map[string]*consistencyLookup)
 	return r.run(ctx, func(*snapfile.Shard) bool {
 		if o.Progress != nil {
@@ -138,7 +139,8 @@ func (r *restoreJob) observe(timestamp uint64) error {
 // run reads the snapshot file and restores its contents: the tag table, the
 // linearizable entries, and the shards that the include function selects.
 func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
-	r.info.Dropped, r.info.Missing = make(map[string]int64), slices.Clone(r.Caches)
+	r.info.Dropped = make(map[string]int64)
+	r.info.Missing = slices.Clone(r.Caches)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var wg sync.WaitGroup
@@ -298,9 +300,11 @@ func (r *restoreJob) buildRequests(
 	for from := 0; from < len(records) || len(parts) == 0; q.Part++ {
 		to := from
 		for len(ends) > 0 && (to == from || ends[0]-from <= store.MaxPageBytes) {
-			to, ends = ends[0], ends[1:]
+			to = ends[0]
+			ends = ends[1:]
 		}
-		q.Records, q.Last = slices.Concat(head, records[from:to]), to == len(records)
+		q.Records = slices.Concat(head, records[from:to])
+		q.Last = to == len(records)
 		parts = append(parts, q)
 		from = to
 	}
@@ -352,10 +356,13 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 	if end := protocol.Earlier(e.Expires, e.MaxExpires); end != 0 && end <= now {
 		return snapshot.DroppedExpired
 	}
-	e.Expires, e.MaxExpires = convert(e.Expires), convert(e.MaxExpires)
+	e.Expires = convert(e.Expires)
+	e.MaxExpires = convert(e.MaxExpires)
 	if m := e.Meta; m != nil {
 		e.Meta = new(*m)
-		e.Meta.StaleAt, e.Meta.RefreshAt, e.Meta.LagEnd = convert(m.StaleAt), convert(m.RefreshAt), convert(m.LagEnd)
+		e.Meta.StaleAt = convert(m.StaleAt)
+		e.Meta.RefreshAt = convert(m.RefreshAt)
+		e.Meta.LagEnd = convert(m.LagEnd)
 	}
 	return ""
 }

@@ -59,7 +59,8 @@ func (l *Leases) Unconfirmed() []ring.Member { return l.agreement.Round().Unconf
 // records their confirmations. It may skip the remaining members once a member
 // reports a different routing table.
 func (l *Leases) pingUnconfirmed(ctx context.Context, round *lease.Round, timeout time.Duration) {
-	members, wait := round.Unconfirmed(), peer.Wait{Limit: timeout}
+	members := round.Unconfirmed()
+	wait := peer.Wait{Limit: timeout}
 	l.peers.CompareDigests(ctx, members, round.View.Digest, wait, func(m ring.Member, same bool, _ error) {
 		if same {
 			l.agreement.Confirm(round, m.Incarnation, round.View.Digest)

@@ -184,7 +184,8 @@ func (q *Queues) finish(err error, calls ...*call) {
 		if !c.left {
 			c.round.dropWaiterLocked()
 		}
-		c.round, c.err = nil, err
+		c.round = nil
+		c.err = err
 		close(c.done)
 	}
 }
@@ -199,7 +200,8 @@ func (r *round) dropWaiterLocked() {
 // leave removes c after its context has ended, and returns the error for its caller.
 func (q *Queues) leave(c *call) error {
 	q.mu.Lock()
-	r, last := c.round, false
+	r := c.round
+	last := false
 	c.left = true
 	if r != nil {
 		r.dropWaiterLocked()

@@ -108,7 +108,8 @@ func updateAlone(ctx context.Context, cache Cache, key string, step Step, old re
 
 // conditional returns a write that executes w only if the key's entry is still old.
 func conditional(w protocol.Write, old *read.Result) *replication.Write {
-	w.Cond, w.Base = true, version.Version{}
+	w.Cond = true
+	w.Base = version.Version{}
 	if old.Found {
 		w.Base = old.Entry.Version()
 	}
@@ -155,7 +156,9 @@ func (q *Queues) runUpdates(r *round) {
 // write. It keeps only the calls in r whose results depend on that write, and returns the
 // errors of their steps.
 func (q *Queues) runSteps(r *round, old read.Result) (merged protocol.Write, errs []error) {
-	calls, start, current := r.calls, time.Now(), input{old, true}
+	calls := r.calls
+	start := time.Now()
+	current := input{old, true}
 	r.calls = nil
 	for i, c := range calls {
 		if time.Since(start) > maxSharedWork {
@@ -167,7 +170,8 @@ func (q *Queues) runSteps(r *round, old read.Result) (merged protocol.Write, err
 			q.finish(next.err, c)
 			continue
 		}
-		r.calls, errs = append(r.calls, c), append(errs, next.err)
+		r.calls = append(r.calls, c)
+		errs = append(errs, next.err)
 		if next.err != nil {
 			continue
 		}
@@ -175,11 +179,14 @@ func (q *Queues) runSteps(r *round, old read.Result) (merged protocol.Write, err
 		if !current.committed {
 			w.Touch = w.Touch && merged.Touch
 			if w.KeepTTL {
-				w.TTL, w.Expiry, w.KeepTTL = merged.TTL, merged.Expiry, merged.KeepTTL
+				w.TTL = merged.TTL
+				w.Expiry = merged.Expiry
+				w.KeepTTL = merged.KeepTTL
 				w.Extensions = protocol.InheritWallExpiry(w.Extensions, merged.Extensions)
 			}
 		}
-		merged, current = w, input{}
+		merged = w
+		current = input{}
 		current.Found = w.Flags&protocol.FlagTombstone == 0
 		current.Entry = protocol.Entry{CodecID: w.CodecID, Value: w.Value, Meta: &protocol.Metadata{Tags: w.Tags}}
 	}

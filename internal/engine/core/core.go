@@ -246,10 +246,12 @@ func (c *core) newRegistration(cache any) *store.Registration {
 		return store.NewSubstitutes(c.n.Memory.Size(), c.n.Local.Clock.Elapsed, reg.AddOverhead)
 	})
 	if c.hasLoader {
-		reg.Load, reg.RefreshSlots = c.load, load.NewRefreshSlots(c.opts.MaxLoads)
+		reg.Load = c.load
+		reg.RefreshSlots = load.NewRefreshSlots(c.opts.MaxLoads)
 	}
 	if c.opts.LoadMany != nil {
-		reg.LoadMany, reg.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
+		reg.LoadMany = c.loadMany
+		reg.MaxBatchKeys = c.opts.LoadManyMax
 	}
 	if c.linear {
 		reg.StorageStats = func() bytestore.NamespaceStats { return c.n.Linear.LocalStats(c.ns.Name) }

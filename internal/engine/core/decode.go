@@ -147,7 +147,8 @@ func (c *core) reload(
 			r.Err = c.decode(&r.Entry, r.Decoded, mustCopy)
 		}
 		// No invalidation would reach a near copy of the result.
-		r.Found, r.SkipNear = r.Found && r.Err == nil, true
+		r.Found = r.Found && r.Err == nil
+		r.SkipNear = true
 	}
 	return results
 }

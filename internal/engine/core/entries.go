@@ -154,7 +154,8 @@ func (c *core) scanPage(ctx context.Context, q protocol.Scan) ([]read.ScanItem, 
 	if err := cmp.Or(r.Err, checkKey(q.Prefix)); err != nil {
 		return nil, q.From, c.wrapError(err)
 	}
-	q.Cache, q.Limit = c.ns.Name, min(max(q.Limit, 1), protocol.MaxScanKeys)
+	q.Cache = c.ns.Name
+	q.Limit = min(max(q.Limit, 1), protocol.MaxScanKeys)
 	found, next, err := c.engine.Scan(ctx, c.ns, q)
 	for i, reads := 0, load.ReadsFrom(ctx); reads != nil && i < len(found); i++ {
 		reads.Add(c.ns, &found[i].Entry)

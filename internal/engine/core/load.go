@@ -61,7 +61,8 @@ func (c *core) loadResult(key string, v any, err error, o *SetOptions) protocol.
 	switch {
 	case errors.Is(err, protocol.ErrNotFound):
 		l := protocol.Loaded{Absent: true, TTL: shorten(c.opts.NegativeTTL, c.opts.TTLJitter)}
-		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
+		l.SourceLag = c.opts.SourceLag
+		l.StaleIfError = c.opts.StaleIfError
 		l.Tags, _ = l.Tags.With(c.ns.Keyspace, o.Tags...) // The call has checked the tags.
 		return l
 	case err != nil:
@@ -89,7 +90,8 @@ func (c *core) loadResult(key string, v any, err error, o *SetOptions) protocol.
 	if err != nil {
 		c.n.Loader.RecordEncodeError(c.ns, err)
 		l = c.loadFailure(err)
-		l.Withheld, l.Decoded = true, v
+		l.Withheld = true
+		l.Decoded = v
 		return l
 	}
 	l.Fingerprint = c.values.fingerprint
@@ -129,7 +131,8 @@ const refreshJitter = 0.1
 // jitterTimes returns the TTL and the time until the refresh for a loaded value
 // whose nominal TTL is given. refreshAfter is 0 if the value is not refreshed.
 func (c *core) jitterTimes(nominal time.Duration) (ttl, refreshAfter time.Duration) {
-	ttl, refreshAfter = shorten(nominal, c.opts.TTLJitter), shorten(c.opts.RefreshAfter, refreshJitter)
+	ttl = shorten(nominal, c.opts.TTLJitter)
+	refreshAfter = shorten(c.opts.RefreshAfter, refreshJitter)
 	switch lead := nominal - c.opts.RefreshAfter; {
 	case nominal == 0 || refreshAfter == 0:
 		return ttl, refreshAfter
@@ -250,7 +253,8 @@ func (c *core) ownResult(l protocol.Loaded, err error) protocol.Loaded {
 	}
 	if listed, ok := errors.AsType[*protocol.SentinelError](l.Err); ok {
 		listed.Answer = true
-		l.SourceLag, l.StaleIfError = c.opts.SourceLag, c.opts.StaleIfError
+		l.SourceLag = c.opts.SourceLag
+		l.StaleIfError = c.opts.StaleIfError
 	}
 	return l
 }

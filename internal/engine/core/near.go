@@ -100,7 +100,8 @@ func (c nearCache) Offer(key string, r read.Result, t read.Ticket) (_ read.Resul
 	c.near.Deduplicate(t.Hash, v)
 	r.Decoded = nil // v is a new value, so storeNear need not decode a copy.
 	added = c.storeNear(key, v, &r, t)
-	r.Decoded, r.SkipNear = v, true
+	r.Decoded = v
+	r.SkipNear = true
 	return r, added
 }
 

@@ -42,7 +42,9 @@ func (h *Handle) Update(
 			return nil, c.wrapError(protocol.ErrConflict)
 		}
 		conditional := *o
-		conditional.Cond, conditional.KeepTTL, conditional.KeptFrom = true, ok && !o.HasTTL, nil
+		conditional.Cond = true
+		conditional.KeepTTL = ok && !o.HasTTL
+		conditional.KeptFrom = nil
 		// Do this first, because f may modify the old value in place.
 		conditional.KeptTags, err = c.keptTags(key, old.Tags, old.Value)
 		if err != nil {
@@ -134,7 +136,9 @@ func (h *Handle) LookupAndTouch(ctx context.Context, key string, ttl time.Durati
 			return nil, protocol.ErrNotFound
 		}
 		w = replication.NewWrite(touch.Write)
-		w.CodecID, w.Value, w.Tags = old.Entry.CodecID, old.Entry.Value, old.Entry.Tags()
+		w.CodecID = old.Entry.CodecID
+		w.Value = old.Entry.Value
+		w.Tags = old.Entry.Tags()
 		if err = c.decode(&old.Entry, found, mustCopy); err == errOtherType {
 			return nil, protocol.ErrNotFound
 		}

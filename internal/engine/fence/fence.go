@@ -81,7 +81,8 @@ func (t *Table) Add(a *Abandoned) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.requests == nil {
-		t.requests, t.byTarget = make(map[*Abandoned]*time.Timer), make(map[target][]*Abandoned)
+		t.requests = make(map[*Abandoned]*time.Timer)
+		t.byTarget = make(map[target][]*Abandoned)
 	}
 	t.requests[a] = time.AfterFunc(a.TTL, func() { t.remove(a) })
 	t.size.Store(int64(len(t.requests)))

@@ -21,7 +21,10 @@ func TestAbortsOnlyAffectedRequests(t *testing.T) {
 		}})
 		return aborts
 	}
-	ab, c, wholeCache, otherCache := add("users", "a", "b"), add("users", "c"), add("users"), add("orders", "a")
+	ab := add("users", "a", "b")
+	c := add("users", "c")
+	wholeCache := add("users")
+	otherCache := add("orders", "a")
 	aborts := func() []int64 { return []int64{ab.Load(), c.Load(), wholeCache.Load(), otherCache.Load()} }
 
 	require.NoError(t, table.BeforeWrite(ctx, "users", "a", "b"))

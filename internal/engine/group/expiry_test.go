@@ -10,7 +10,8 @@ import (
 // newExpiryScript returns a script whose members have a DeadAfter of one minute.
 func newExpiryScript(minMembers int, ids ...uint64) *script {
 	s := newScript(ids...)
-	s.group.MinMembers, s.group.DeadAfter = minMembers, time.Minute
+	s.group.MinMembers = minMembers
+	s.group.DeadAfter = time.Minute
 	for _, id := range ids {
 		s.settings[id] = s.group.GroupSettings
 	}

@@ -88,7 +88,8 @@ func (g *Group) checkHealth() {
 		return
 	}
 	if g.epoch != g.latest.Epoch {
-		g.epoch, g.epochSince = g.latest.Epoch, g.Clock.Elapsed()
+		g.epoch = g.latest.Epoch
+		g.epochSince = g.Clock.Elapsed()
 	}
 	// Use this member's own minimum, with which it would found a group after a restart.
 	members := len(g.latest.Members)

@@ -106,7 +106,8 @@ func (g *Group) startReplica(first *snapshot) {
 	o := Options{Self: g.Incarnation, Log: g.Log}
 	if first != nil {
 		g.logData = first.logData
-		o.Voters, o.Index = targetVoters(g.committed.Voters), firstIndex(g.committed.Generation)
+		o.Voters = targetVoters(g.committed.Voters)
+		o.Index = firstIndex(g.committed.Generation)
 	}
 	g.replica = must(g.Algorithm.Start(o))
 }

@@ -30,17 +30,22 @@ func statusOf(id uint64, state *protocol.Group, dead ...uint64) protocol.GroupSt
 		Group: state, Dead: dead,
 	}
 	if state != nil {
-		s.Generation, s.Serial, s.Required = state.Generation, state.Serial, processes(targetVoters(state.Voters)...)
+		s.Generation = state.Generation
+		s.Serial = state.Serial
+		s.Required = processes(targetVoters(state.Voters)...)
 	}
 	return s
 }
 
 func TestPlanRecovery(t *testing.T) {
 	type survey = []protocol.GroupStatus
-	old, strict := newState(1, 2, 3), newState(1, 2, 3)
+	old := newState(1, 2, 3)
+	strict := newState(1, 2, 3)
 	strict.MinMembers = 3
-	leaving, led := statusOf(5, nil), statusOf(2, old)
-	leaving.Member.State, led.HasQuorum = ring.Leaving, true
+	leaving := statusOf(5, nil)
+	led := statusOf(2, old)
+	leaving.Member.State = ring.Leaving
+	led.HasQuorum = true
 	for name, c := range map[string]struct {
 		survey survey
 		want   error
@@ -70,8 +75,10 @@ func TestPlanRecovery(t *testing.T) {
 	require.NoError(t, err)
 	require.Same(t, &later, r.members[0].Group, "the member with the latest state coordinates")
 
-	longer, newer := statusOf(1, &later, 3), statusOf(2, old)
-	longer.LogEnd, newer.LogEnd = protocol.LogEnd{Term: 1, Index: 9}, protocol.LogEnd{Term: 2, Index: 5}
+	longer := statusOf(1, &later, 3)
+	newer := statusOf(2, old)
+	longer.LogEnd = protocol.LogEnd{Term: 1, Index: 9}
+	newer.LogEnd = protocol.LogEnd{Term: 2, Index: 5}
 	r, err = planRecovery(survey{longer, newer}, 1, nil)
 	require.NoError(t, err)
 	require.Equal(t, newer, r.members[0], "the log with the later term takes precedence")
@@ -93,13 +100,15 @@ func TestIsCurrent(t *testing.T) {
 		require.Equal(t, c.want, r.isCurrent(c.base, Status{}), name)
 	}
 
-	base, other := newState(1, 2, 3), newState(2)
+	base := newState(1, 2, 3)
+	other := newState(2)
 	other.Generation = 1 << lineageShift
 	r := recovery{members: []protocol.GroupStatus{statusOf(1, base), statusOf(2, other)}}
 	require.False(t, r.isCurrent(base, Status{}), "a voter that has moved to another group is no survivor")
 
 	// The survivor is handing its vote to member 3.
-	base.Voters[0].Role, base.Voters[2].Role = protocol.Outgoing, protocol.Incoming
+	base.Voters[0].Role = protocol.Outgoing
+	base.Voters[2].Role = protocol.Incoming
 	require.True(t, r.isCurrent(base, Status{Voters: []uint64{1, 2}}))
 	require.False(t, r.isCurrent(base, Status{Voters: []uint64{1, 2}, Changing: true}))
 	require.False(t, r.isCurrent(base, Status{Voters: []uint64{1, 2, 3}}))
@@ -127,14 +136,16 @@ func proposalTo(g *Group, ids ...uint64) *protocol.GroupProposal {
 	p := &protocol.GroupProposal{Members: processes(ids...), Group: newState(ids...)}
 	p.Group.Generation = ids[0] << lineageShift
 	if g.latest != nil {
-		p.Generation, p.Serial = g.latest.Generation, g.latest.Serial
+		p.Generation = g.latest.Generation
+		p.Serial = g.latest.Serial
 	}
 	return p
 }
 
 func TestProposalMustIncludeRequiredProcesses(t *testing.T) {
 	t.Run("witness", func(t *testing.T) {
-		g, witness := newIdleGroup(t, nil), nodeMeta(1, ring.Active)
+		g := newIdleGroup(t, nil)
+		witness := nodeMeta(1, ring.Active)
 		witness.KnowsGroup = true
 		g.View.Swap(cluster.Next([]protocol.NodeMeta{*witness}, nil, time.Now(), time.Second))
 		g.ObserveView()
@@ -175,7 +186,8 @@ func (r idleReplica) Tail() (protocol.LogEnd, []Entry) { return r.end, nil }
 func TestVoterRejectsProposalWithoutItsData(t *testing.T) {
 	g := newIdleGroup(t, nil)
 	p := proposalTo(g, g.Incarnation)
-	p.Snapshot, g.incoming = 1, &snapshot{id: 2}
+	p.Snapshot = 1
+	g.incoming = &snapshot{id: 2}
 	require.False(t, g.serveProposal(p))
 	p.Snapshot = 2
 	require.True(t, g.serveProposal(p))
@@ -226,7 +238,8 @@ func TestPromiseSurvivesNewsOfAnEarlierRecovery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newIdleGroup(t, newState(1))
 		earlier := newState(1, g.Incarnation)
-		earlier.Generation, earlier.Voters = nextGeneration(1), earlier.Voters[:1]
+		earlier.Generation = nextGeneration(1)
+		earlier.Voters = earlier.Voters[:1]
 		require.True(t, g.serveProposal(proposalTo(g, 1)))
 		g.observeGroup(earlier, false)
 		for range 3 {
@@ -261,8 +274,10 @@ func TestYieldsTo(t *testing.T) {
 		g := newIdleGroup(t, nil)
 		g.latest = newState([]uint64{g.Incarnation, 1, 2, 3, 4}[:c.own.members]...)
 		other := newState([]uint64{5, 6, 7, 8, 9}[:c.other.members]...)
-		g.latest.InUse, g.latest.Dead = c.own.inUse, c.dead
-		other.InUse, other.Generation = c.other.inUse, 1<<lineageShift
+		g.latest.InUse = c.own.inUse
+		g.latest.Dead = c.dead
+		other.InUse = c.other.inUse
+		other.Generation = 1 << lineageShift
 		if c.hasQuorum {
 			g.quorumUntil = g.Clock.Elapsed() + time.Hour
 		}

@@ -35,7 +35,8 @@ func newIdleGroup(t *testing.T, state *protocol.Group) *Group {
 // tight loop.
 func TestLeaderWithUnknownAddress(t *testing.T) {
 	g := newIdleGroup(t, newState(5))
-	g.leader, g.term = 99, 3
+	g.leader = 99
+	g.term = 3
 	_, leaderKnown := g.handleLease(&protocol.ConsensusLeaseResponse{Generation: 1, Leader: 99, Term: 3}, 5, 0)
 	require.False(t, leaderKnown)
 }
@@ -44,7 +45,8 @@ func TestLeaderWithUnknownAddress(t *testing.T) {
 // was elected does not invalidate that member's term.
 func TestResponseFromBeforeElection(t *testing.T) {
 	g := newIdleGroup(t, newState(5, 6))
-	g.leader, g.term = 5, 3
+	g.leader = 5
+	g.term = 3
 	lease := &protocol.ConsensusLeaseResponse{Generation: 1, Leader: 5, Term: 3}
 	g.handleLease(&protocol.ConsensusLeaseResponse{Generation: 1, Term: 2}, 5, 0)
 	g.handleLease(lease, 5, 0)
@@ -74,9 +76,11 @@ func TestLeaseRequestsSkipDeadVoters(t *testing.T) {
 // TestDormantGroupKeepsItsLog checks that a voter that moves to another group
 // still has its log when it returns.
 func TestDormantGroupKeepsItsLog(t *testing.T) {
-	first, other := newState(5), newState(6)
+	first := newState(5)
+	other := newState(6)
 	other.Generation = 1 << lineageShift
-	g, replica := newIdleGroup(t, first), new(struct{ Replica })
+	g := newIdleGroup(t, first)
+	replica := new(struct{ Replica })
 	g.replica = replica
 	g.join(other)
 	g.step(protocol.RaftMessage{Generation: first.Generation})

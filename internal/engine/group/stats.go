@@ -29,7 +29,9 @@ func (g *Group) Stats() Stats {
 	s := Stats{Settings: g.Settings, LeaseLeft: max(g.leaseLeft(), 0), GroupsLost: g.lostGroups.Load()}
 	s.Leader, _ = g.find(g.leader)
 	if g.latest != nil {
-		s.Generation, s.Epoch, s.Settings = g.latest.Generation, g.latest.Epoch, g.latest.GroupSettings
+		s.Generation = g.latest.Generation
+		s.Epoch = g.latest.Epoch
+		s.Settings = g.latest.GroupSettings
 		// A member counts as a voter from the end of the change that adds it.
 		for _, v := range g.latest.Voters {
 			if v.Role != protocol.Incoming {

@@ -61,7 +61,10 @@ func (l *Tracker) RecordRenewal(q *protocol.ConsensusLeaseRequest, now time.Dura
 		r = &memberRecord{firstRenewal: now}
 		l.records[q.Member.Incarnation] = r
 	}
-	r.member, r.settings, r.capacity, r.lastRenewal = *q.Member, q.Settings, q.Capacity, now
+	r.member = *q.Member
+	r.settings = q.Settings
+	r.capacity = q.Capacity
+	r.lastRenewal = now
 }
 
 // RecordDeath records that a process has been proven or declared dead.
@@ -74,7 +77,8 @@ func (l *Tracker) Grant(g *protocol.Group, id uint64, received time.Duration) ti
 		return 0
 	}
 	r := l.records[id]
-	r.grantedAt, r.granted = received, g.Lease
+	r.grantedAt = received
+	r.granted = g.Lease
 	return g.Lease
 }
 
@@ -134,7 +138,8 @@ func (l *Tracker) Next(g *protocol.Group, raft Status, now time.Duration) *proto
 	if !slices.Equal(next.Members, g.Members) {
 		next.Epoch++
 	}
-	next.Capacity, next.InUse = l.nextCapacity(&next), g.InUse || l.inUse
+	next.Capacity = l.nextCapacity(&next)
+	next.InUse = g.InUse || l.inUse
 	dead := slices.AppendSeq(slices.Clone(g.Dead), maps.Keys(l.dead))
 	next.Dead = slices.DeleteFunc(dead, func(id uint64) bool { return !next.Lists(id) })
 	if sameState(&next, g) {

@@ -35,7 +35,8 @@ func newState(ids ...uint64) *protocol.Group {
 	g := &protocol.Group{Generation: 1, Serial: 1, GroupSettings: defaults, Epoch: 1}
 	for _, id := range ids {
 		m := ring.Member{Incarnation: id}
-		g.Members, g.Voters = append(g.Members, m), append(g.Voters, protocol.Voter{Member: m})
+		g.Members = append(g.Members, m)
+		g.Voters = append(g.Voters, protocol.Voter{Member: m})
 	}
 	return g
 }

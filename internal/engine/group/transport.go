@@ -154,9 +154,11 @@ func (l *leaderState) sendNext(ctx context.Context, g *Group, f *follower) bool 
 			data = g.snapshot()
 			m.Snapshot = data.id
 		}
-		m.Generation, m.Body = g.generation(), body
+		m.Generation = g.generation()
+		m.Body = body
 		if body == nil {
-			f.sending, f.debt = false, 0
+			f.sending = false
+			f.debt = 0
 		}
 	})
 	delivered := func(bytes int) bool {
@@ -210,7 +212,8 @@ func (g *Group) sendSnapshot(ctx context.Context, to ring.Member, s *snapshot, p
 			return errSnapshotEnded
 		}
 		window.Observe(len(page.Data), g.Clock.Elapsed()-start)
-		page.Number, page.Data = page.Number+1, page.Data[:0]
+		page.Number = page.Number + 1
+		page.Data = page.Data[:0]
 		return err
 	}
 	for record := range s.machine.Records() {
@@ -236,13 +239,16 @@ func (g *Group) receivePage(page *protocol.RaftSnapshotPage) (ok bool) {
 		s := g.takeSnapshot(page.ID)
 		if page.Number == 0 {
 			state, err := protocol.ReadGroup(page.Data, g.CheckAddr)
-			s, ok = &snapshot{id: page.ID, logData: logData{committed: state, machine: g.NewMachine()}}, err == nil
+			s = &snapshot{id: page.ID, logData: logData{committed: state, machine: g.NewMachine()}}
+			ok = err == nil
 		} else {
 			ok = s != nil && s.pages == page.Number && s.machine.Load(page.Data) == nil
 		}
 		now := g.Clock.Elapsed()
 		if ok {
-			s.pages, s.receivedAt, s.clock.offset = s.pages+1, now, page.Time-now
+			s.pages = s.pages + 1
+			s.receivedAt = now
+			s.clock.offset = page.Time - now
 			g.incoming = s
 		}
 	})
@@ -253,7 +259,8 @@ func (g *Group) receivePage(page *protocol.RaftSnapshotPage) (ok bool) {
 // it returns nil. g.mu must be held.
 func (g *Group) takeSnapshot(id uint64) (s *snapshot) {
 	if g.incoming != nil && g.incoming.id == id {
-		s, g.incoming = g.incoming, nil
+		s = g.incoming
+		g.incoming = nil
 	}
 	return s
 }

@@ -25,7 +25,8 @@ func (s *script) voters() []uint64 { return targetVoters(s.group.Voters) }
 
 // limitVoters takes the vote from all but the first count members.
 func (s *script) limitVoters(count int) {
-	s.group.Voters, s.raft.Voters = s.group.Voters[:count], s.raft.Voters[:count]
+	s.group.Voters = s.group.Voters[:count]
+	s.raft.Voters = s.raft.Voters[:count]
 }
 
 // newScriptWithMinimum returns a script in which members 1 to 9 have the given
@@ -94,7 +95,8 @@ func TestZonesDoNotGiveNewMembersTheMajority(t *testing.T) {
 		ids := upTo(len(zones))
 		s := newScript(ids...)
 		for i := range ids {
-			s.group.Members[i].Zone, s.group.Voters[i].Zone = zones[i:i+1], zones[i:i+1]
+			s.group.Members[i].Zone = zones[i : i+1]
+			s.group.Voters[i].Zone = zones[i : i+1]
 		}
 		s.limitVoters(1)
 		s.run(2*time.Second, ids...)
@@ -218,7 +220,8 @@ func TestVotersSpreadOverZones(t *testing.T) {
 		ids := []uint64{1, 2, 3, 4, 5, 6, 7, 8, 9}[:len(zones)]
 		s := newScript(ids...)
 		for i := range ids {
-			s.group.Members[i].Zone, s.group.Voters[i].Zone = zones[i:i+1], zones[i:i+1]
+			s.group.Members[i].Zone = zones[i : i+1]
+			s.group.Voters[i].Zone = zones[i : i+1]
 		}
 		s.limitVoters(maxVoters)
 		s.run(2*time.Second, ids...)

@@ -203,7 +203,8 @@ func (a *Auditor) requeue(writes []*sample, freed int64) {
 // evaluate updates the counters from the replicas' responses for a sample, and
 // schedules the sample's next check.
 func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
-	now, grace := a.Local.Clock.Elapsed(), a.Local.Timeouts.Convergence
+	now := a.Local.Clock.Elapsed()
+	grace := a.Local.Timeouts.Convergence
 	retryAt := now + grace/5
 	// Stop auditing a write that is about to expire. A member that syncs the
 	// shard after the expiry has no record of the write, and would wrongly
@@ -220,7 +221,8 @@ func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
 		// Allow a grace period for repair, and for a newer write that has
 		// reached only some of the owners.
 		if w.missingSince == 0 || w.missingCount != missing {
-			w.missingSince, w.missingCount = now, missing
+			w.missingSince = now
+			w.missingCount = missing
 		}
 		if now-w.missingSince < grace {
 			w.due = retryAt
@@ -259,7 +261,8 @@ const (
 // write. The verdict is unknown unless all responding owners are synced and use
 // the same routing table.
 func compareReplicas(version string, replicas []report.Holder) (v verdict, missing int) {
-	table, unreachable := "", false
+	table := ""
+	unreachable := false
 	for _, h := range replicas {
 		switch {
 		case h.Owner == 0:

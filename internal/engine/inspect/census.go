@@ -33,7 +33,8 @@ func (s *Inspector) takeCensus() *census {
 		available:    make(map[uint32]tally),
 		primaryShare: float64(primary) / float64(max(owned, 1)),
 	}
-	visited, shards := 0, 0
+	visited := 0
+	shards := 0
 	add := func(id uint32, live bool) {
 		visited++
 		t := c.available[id]

@@ -11,6 +11,7 @@ func TestPartialCensus(t *testing.T) {
 	require.EqualValues(t, 3000, c.availableKeys(1, 8000))
 	require.EqualValues(t, 5, c.availableKeys(2, 10), "a small cache outside the sample")
 
-	c.available[3], c.scale = tally{entries: 2000, live: 1500}, 10
+	c.available[3] = tally{entries: 2000, live: 1500}
+	c.scale = 10
 	require.EqualValues(t, 15_000, c.availableKeys(3, 60_000), "a third of the entries were handed off")
 }

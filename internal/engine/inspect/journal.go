@@ -181,7 +181,8 @@ func (s *Inspector) collectEvents(c *report.Cluster) []report.Event {
 	var all []report.Event
 	collect := func(by string, events []report.Event, offset time.Duration) {
 		for _, e := range events {
-			e.Time, e.By = e.Time.Add(-offset), []string{by}
+			e.Time = e.Time.Add(-offset)
+			e.By = []string{by}
 			all = append(all, e)
 		}
 	}

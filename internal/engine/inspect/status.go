@@ -108,13 +108,15 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 
 		SingleZoneShards: v.Current.SingleZoneShards(),
 	}
-	indexes, overloads := make(map[uint64]int, len(v.Members)), s.Overloads()
+	indexes := make(map[uint64]int, len(v.Members))
+	overloads := s.Overloads()
 	for i, m := range v.Members {
 		indexes[m.Incarnation] = i
 		c.Members[i] = memberOf(v, m.Member)
 		c.Members[i].Overload = overloads[m.Incarnation]
 		versions := m.SupportedVersions()
-		c.Members[i].MinProtocol, c.Members[i].MaxProtocol = int(versions.Min), int(versions.Max)
+		c.Members[i].MinProtocol = int(versions.Min)
+		c.Members[i].MaxProtocol = int(versions.Max)
 	}
 	for shard := range c.Shards {
 		owners := v.Current.Owners(shard)
@@ -186,7 +188,8 @@ func memberOf(v *cluster.View, m ring.Member) report.Member {
 // distinctName returns a name that tells m apart from the other members. Names
 // default to the host name, so members on one host need their port as well.
 func distinctName(v *cluster.View, m ring.Member) string {
-	name, port := m.Name, m.Addr[max(strings.LastIndexByte(m.Addr, ':'), 0):]
+	name := m.Name
+	port := m.Addr[max(strings.LastIndexByte(m.Addr, ':'), 0):]
 	for i := range v.Members {
 		if other := &v.Members[i]; other.Name == m.Name && other.Addr != m.Addr {
 			if strings.HasSuffix(other.Addr, port) {
@@ -269,14 +272,16 @@ func (s *Inspector) InspectKey(ctx context.Context, cache, key string) []report.
 	var wg sync.WaitGroup
 	for i, m := range members {
 		wg.Go(func() {
-			h, err := s.localKeyState(cache, key), error(nil)
+			h := s.localKeyState(cache, key)
+			err := error(nil)
 			if m.Incarnation != s.Local.Incarnation {
 				h, err = query[report.Holder](ctx, s, m, &protocol.ReportRequest{Cache: cache, Key: key})
 			}
 			if err != nil {
 				h = &report.Holder{State: report.Unknown, Absent: errorText(err)}
 			}
-			h.Member, h.Name = idOf(m.Incarnation), distinctName(v, m)
+			h.Member = idOf(m.Incarnation)
+			h.Name = distinctName(v, m)
 			h.Owner = v.ReplicaIndex(m.Incarnation, shard) + 1
 			replicas[i] = *h
 		})
@@ -287,7 +292,8 @@ func (s *Inspector) InspectKey(ctx context.Context, cache, key string) []report.
 
 // localKeyState returns the state of a key on this node.
 func (s *Inspector) localKeyState(cache, key string) *report.Holder {
-	v, shard := s.Local.View.Load(), ring.ShardOf(ring.Keyspace(cache), key)
+	v := s.Local.View.Load()
+	shard := ring.ShardOf(ring.Keyspace(cache), key)
 	h := &report.Holder{
 		State:    report.Nothing,
 		Digest:   FormatDigest(v.Digest),
@@ -303,8 +309,10 @@ func (s *Inspector) localKeyState(cache, key string) *report.Holder {
 	if !ok {
 		return h
 	}
-	h.Version, h.Size = e.Version().String(), len(e.Value)
-	now, until := s.Local.Clock.Elapsed(), e.FreshUntil()
+	h.Version = e.Version().String()
+	h.Size = len(e.Value)
+	now := s.Local.Clock.Elapsed()
+	until := e.FreshUntil()
 	isStale := e.Meta.IsStale(now)
 	if isStale {
 		until = e.Expires

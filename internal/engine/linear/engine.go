@@ -80,8 +80,10 @@ type Engine struct {
 // linearizable cache is first used.
 func NewEngine(p EngineConfig) *Engine {
 	s := &Engine{EngineConfig: p}
-	s.registry.lists, s.registry.mismatches = make(map[uint64]cacheList), make(map[string]ring.Member)
-	s.registry.claimed, s.registry.exchanged = make(map[string]int64), make(chan struct{})
+	s.registry.lists = make(map[uint64]cacheList)
+	s.registry.mismatches = make(map[string]ring.Member)
+	s.registry.claimed = make(map[string]int64)
+	s.registry.exchanged = make(chan struct{})
 	s.broadcast = p.Peers.NewBroadcast(protocol.OpLinearCaches, s.encodeCacheList, s.handleListReply)
 	return s
 }

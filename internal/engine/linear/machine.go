@@ -218,7 +218,8 @@ func (m *machine) write(c *protocol.LinearCommand, v version.Version, capacity i
 	default:
 		next.version = v
 		if c.KeepTTL && old != nil {
-			next.expires, next.extensions = old.expires, protocol.InheritWallExpiry(c.Extensions, old.extensions)
+			next.expires = old.expires
+			next.extensions = protocol.InheritWallExpiry(c.Extensions, old.extensions)
 		}
 		if c.DerivesValue() {
 			if next.codecID, next.value, err = c.Apply(old != nil, current.codecID, current.value); err != nil {
@@ -260,7 +261,9 @@ func (m *machine) makeRoom(t *table, c *protocol.LinearCommand, growth, capacity
 // share, or two if it sets MaxBytes. When the shares are used up, the reserve still gives
 // every cache some room.
 func (m *machine) limit(t *table, c *protocol.LinearCommand, capacity int64) int64 {
-	share, reserve, unused := capacity/16*5, capacity/16, capacity-(m.bytes-t.bytes)
+	share := capacity / 16 * 5
+	reserve := capacity / 16
+	unused := capacity - (m.bytes - t.bytes)
 	if c.Action != protocol.LinearRestore { // A backup includes the entries in the reserve.
 		unused -= reserve
 	}
@@ -291,7 +294,8 @@ func (m *machine) replace(t *table, old, next *entry) {
 		t.byCursor.Delete(old)
 	}
 	growth := next.size() - old.size()
-	t.bytes, m.bytes = t.bytes+growth, m.bytes+growth
+	t.bytes = t.bytes + growth
+	m.bytes = m.bytes + growth
 }
 
 // firstToExpire returns the entry with the earliest expiry time, or nil.
@@ -308,7 +312,10 @@ func (m *machine) removeExpired(t *table, limit int) (removed int) {
 	return removed
 }
 
-func (m *machine) remember(o *outcome) { m.outcomes[o.op], m.history = o, append(m.history, o) }
+func (m *machine) remember(o *outcome) {
+	m.outcomes[o.op] = o
+	m.history = append(m.history, o)
+}
 
 // forgetOutcomes removes the outcomes that are too old or exceed the given number.
 func (m *machine) forgetOutcomes(limit int64) {
@@ -318,7 +325,8 @@ func (m *machine) forgetOutcomes(limit int64) {
 		if m.history[0].retry {
 			m.forgottenRetry = m.forgotten
 		}
-		m.history[0], m.history = nil, m.history[1:]
+		m.history[0] = nil
+		m.history = m.history[1:]
 	}
 }
 
@@ -356,8 +364,10 @@ func scanQuery(q protocol.LinearScan) query {
 		if t == nil || t.firstToExpire().expired(start) {
 			return a, t == nil
 		}
-		a.Count, a.InUse = int64(t.byCursor.Len()), t.inUse
-		size, visits := 0, 0
+		a.Count = int64(t.byCursor.Len())
+		a.InUse = t.inUse
+		size := 0
+		visits := 0
 		t.byCursor.AscendGreaterOrEqual(&entry{Cursor: q.From.Cursor}, func(e *entry) bool {
 			visits++
 			if len(a.Entries) == q.Limit || size >= maxPageBytes || visits > maxPageVisits {
@@ -369,7 +379,8 @@ func scanQuery(q protocol.LinearScan) query {
 				if !q.Values {
 					found.Value = nil
 				}
-				a.Entries, size = append(a.Entries, found), size+len(cache)+len(e.Key)+len(found.Value)
+				a.Entries = append(a.Entries, found)
+				size = size + len(cache) + len(e.Key) + len(found.Value)
 			}
 			return true
 		})
@@ -399,7 +410,9 @@ func (m *machine) Bytes() int64 { return m.bytes + int64(len(m.history))*outcome
 // Clone implements [group.Machine].
 func (m *machine) Clone() group.Machine {
 	c := *m
-	c.tables, c.outcomes, c.history = make(map[string]*table), maps.Clone(m.outcomes), slices.Clone(m.history)
+	c.tables = make(map[string]*table)
+	c.outcomes = maps.Clone(m.outcomes)
+	c.history = slices.Clone(m.history)
 	for name, t := range m.tables {
 		c.tables[name] = &table{t.byCursor.Clone(), t.byExpiry.Clone(), t.bytes, t.inUse}
 	}
@@ -444,7 +457,10 @@ func (m *machine) Load(records []byte) error {
 	for r.Err() == nil && r.Len() > 0 {
 		switch r.Byte() {
 		case recordHeader:
-			m.now, m.timestamp, m.forgotten, m.forgottenRetry = r.Duration(), r.Uint64(), r.Uvarint(), r.Uvarint()
+			m.now = r.Duration()
+			m.timestamp = r.Uint64()
+			m.forgotten = r.Uvarint()
+			m.forgottenRetry = r.Uvarint()
 		case recordOutcome:
 			m.remember(&outcome{
 				op: r.Uint64(), index: r.Uvarint(), at: r.Duration(), retry: r.Bool(),

@@ -34,7 +34,10 @@ func (s *script) command(key, value string, ttl time.Duration) *protocol.LinearC
 	c := new(protocol.LinearCommand)
 	c.Cache, c.Key, _ = strings.Cut(key, "/")
 	s.index++
-	c.OpID, c.After.Index, c.Value, c.TTL = s.index, s.index, []byte(value), ttl
+	c.OpID = s.index
+	c.After.Index = s.index
+	c.Value = []byte(value)
+	c.TTL = ttl
 	return c
 }
 
@@ -72,7 +75,9 @@ func (s *script) step(verb, key, value, lifetime string) string {
 	case "add":
 		c.Cond = true
 	case "increment":
-		c.Increment, c.Delta, c.KeepTTL = true, 1, true
+		c.Increment = true
+		c.Delta = 1
+		c.KeepTTL = true
 	case "touch":
 		c.Touch = true
 	case "delete":
@@ -80,7 +85,8 @@ func (s *script) step(verb, key, value, lifetime string) string {
 	case "clear":
 		c.Action = protocol.LinearClear
 	case "restore":
-		c.Action, c.Cond = protocol.LinearRestore, true
+		c.Action = protocol.LinearRestore
+		c.Cond = true
 	}
 	if s.apply(c).err != nil {
 		return "fails"
@@ -166,9 +172,11 @@ func TestRetriesAreAppliedOnce(t *testing.T) {
 		},
 	} {
 		s := newScript()
-		write, aborted := s.command("a/k", "1", 0), s.command("a/k", "2", 0)
+		write := s.command("a/k", "1", 0)
+		aborted := s.command("a/k", "2", 0)
 		abort := *aborted
-		abort.Action, abort.Retry = protocol.LinearAbort, true
+		abort.Action = protocol.LinearAbort
+		abort.Retry = true
 		first := s.apply(write)
 		s.apply(&abort)
 		s.run(t, "set a/k 3")
@@ -177,7 +185,8 @@ func TestRetriesAreAppliedOnce(t *testing.T) {
 		forget(s)
 		require.Nil(t, s.apply(aborted), name)
 
-		write, delayed := s.command("a/k", "3", 0), s.command("a/l", "4", 0)
+		write = s.command("a/k", "3", 0)
+		delayed := s.command("a/l", "4", 0)
 		s.apply(write)
 		forget(s)
 		write.Retry = true
@@ -192,7 +201,8 @@ func TestVersionsIncreaseWithAnyClock(t *testing.T) {
 	var last version.Version
 	for _, timestamp := range []uint64{5000, 5000, 10} {
 		c := s.command("a/k", "", 0)
-		c.Timestamp, c.Increment = timestamp, true
+		c.Timestamp = timestamp
+		c.Increment = true
 		v := s.apply(c).version
 		require.Positive(t, v.Before(protocol.MaxCombined).Compare(last))
 		last = v
@@ -207,7 +217,8 @@ func TestCachesShareTheCapacity(t *testing.T) {
 	fill := func(cache string, maxBytes int64) int64 {
 		for i := 0; ; i++ {
 			c := s.command(fmt.Sprint(cache, "/", i), "", time.Minute)
-			c.MaxBytes, c.Increment = maxBytes, true
+			c.MaxBytes = maxBytes
+			c.Increment = true
 			if err := s.apply(c).err; err != nil {
 				require.ErrorIs(t, err, protocol.ErrFull)
 				return s.tables[cache].bytes
@@ -235,8 +246,11 @@ func records(m group.Machine) (all []byte) {
 
 // A machine that is rebuilt from snapshots behaves like a machine that applies every command.
 func TestSnapshotsAreComplete(t *testing.T) {
-	r, original, copied := rand.New(rand.NewPCG(1, 2)), newScript(), newScript()
-	original.group.Capacity, copied.group.Capacity = 8<<10, 8<<10
+	r := rand.New(rand.NewPCG(1, 2))
+	original := newScript()
+	copied := newScript()
+	original.group.Capacity = 8 << 10
+	copied.group.Capacity = 8 << 10
 	verbs := strings.Fields("set set set add add increment increment touch delete restore get scan tick clear")
 	for range 200 {
 		frozen := copied.Clone()
@@ -244,8 +258,10 @@ func TestSnapshotsAreComplete(t *testing.T) {
 		for range 20 {
 			original.time += time.Duration(r.IntN(30)) * time.Millisecond
 			copied.time = original.time
-			verb, key := verbs[r.IntN(len(verbs))], fmt.Sprint(r.IntN(3), "/", r.IntN(20))
-			value, ttl := strings.Repeat("v", r.IntN(500)), fmt.Sprint(r.IntN(3), "s")
+			verb := verbs[r.IntN(len(verbs))]
+			key := fmt.Sprint(r.IntN(3), "/", r.IntN(20))
+			value := strings.Repeat("v", r.IntN(500))
+			ttl := fmt.Sprint(r.IntN(3), "s")
 			require.Equal(t, original.step(verb, key, value, ttl), copied.step(verb, key, value, ttl))
 		}
 		require.Equal(t, before, records(frozen), "a clone is independent")

@@ -171,7 +171,8 @@ func (s *Engine) recordList(from ring.Member, list protocol.CacheList) (stopped 
 // A list expires only if its sender has left the view while other peers remain.
 // A member that is alone may be partitioned from the peers that use the cache.
 func (s *Engine) updateStoreLocked() {
-	linear, limits := make(map[string]time.Duration), maps.Clone(s.registry.claimed)
+	linear := make(map[string]time.Duration)
+	limits := maps.Clone(s.registry.claimed)
 	for id, t := range s.registry.lists {
 		_, isMember := s.Local.View.Load().Find(id)
 		if s.Local.Clock.Elapsed()-t.received > cacheListTTL && !isMember && s.hasPeers() {

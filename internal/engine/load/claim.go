@@ -181,7 +181,8 @@ func (w *waiter) grant() {
 	var created []*flight
 	for i := range w.flights {
 		if f := &w.flights[i]; f.claims != nil && f.claims.first == f.bid {
-			f.taken, created = true, append(created, f.flight)
+			f.taken = true
+			created = append(created, f.flight)
 		}
 	}
 	// A previous primary may have a flight that hangs.
@@ -388,7 +389,8 @@ type Func func(ctx context.Context, keys []string) []protocol.Loaded
 func (l *Loader) CallOwn(
 	ctx, needed context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool, own Func,
 ) (outcomes []protocol.Loaded, err error) {
-	chain, batchOfOne := peer.ChainFromContext(ctx), batch && len(keys) == 1
+	chain := peer.ChainFromContext(ctx)
+	batchOfOne := batch && len(keys) == 1
 	if chain.Contains(ns.Keyspace, keys...) || (batchOfOne && chain.ContainsBatchOfOne(ns.Keyspace, keys[0])) {
 		return nil, protocol.ErrLoadCycle
 	}

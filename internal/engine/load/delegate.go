@@ -38,7 +38,8 @@ func (w *waiter) delegate(taken []*joined) {
 	w.mu.Lock()
 	for _, f := range taken {
 		// A flight may have ended, for example because another owner has the value.
-		f.phase, f.delegate = delegated, w.req.Delegate
+		f.phase = delegated
+		f.delegate = w.req.Delegate
 		if !hasEnded(f.flight) && w.willWaitFor(f.flight) {
 			f.heardAt = w.local.Clock.Elapsed()
 			f.delegatedTo = w.req.Delegate.Member
@@ -159,7 +160,8 @@ func (l *Loader) StoreReport(ns *store.Namespace, from uint64, report *protocol.
 	l.mu.Lock()
 	for _, id := range report.Running {
 		if a := l.attempts[id]; a != nil {
-			a.missed, id = 0, a.flight.id
+			a.missed = 0
+			id = a.flight.id
 		}
 		if f := l.byID[id]; f != nil {
 			f.heardAt = l.local.Clock.Elapsed()
@@ -220,7 +222,8 @@ func (l *Loader) removeOutdatedValues(ns *store.Namespace, results []protocol.De
 	l.mu.Lock()
 	for _, r := range results {
 		if a := l.attempts[r.Flight]; a != nil && r.Loaded.Withheld && a.flight.cacheKey == (cacheKey{ns, r.Key}) {
-			flights, outcomes = append(flights, a.flight), append(outcomes, protocol.Loaded{TTL: -1})
+			flights = append(flights, a.flight)
+			outcomes = append(outcomes, protocol.Loaded{TTL: -1})
 		}
 	}
 	l.mu.Unlock()
@@ -233,7 +236,8 @@ func (l *Loader) acceptLocked(key cacheKey, r *protocol.DelegatedResult) *flight
 	if !r.Replaces.IsZero() {
 		return l.beginReplacementLocked(key, r.Replaces, r.Loaded.IsMissing())
 	}
-	a, f := l.attempts[r.Flight], l.byID[r.Flight]
+	a := l.attempts[r.Flight]
+	f := l.byID[r.Flight]
 	if a != nil {
 		f = a.flight
 	}

@@ -73,7 +73,8 @@ func (l *Loader) storeOutcomes(
 	var fills []Fill
 	for i, f := range flights {
 		loaded := &outcomes[i]
-		results[i].Loaded, results[i].Err = loaded, loaded.Err
+		results[i].Loaded = loaded
+		results[i].Err = loaded.Err
 		results[i].asOf = f.asOf
 		if protocol.IsAnswer(loaded.Err) { // Remove the old value, but cache nothing.
 			loaded = &protocol.Loaded{Absent: true, TTL: -1, LoadPolicy: loaded.LoadPolicy, Inputs: loaded.Inputs}
@@ -81,7 +82,8 @@ func (l *Loader) storeOutcomes(
 			continue
 		}
 		if fill, ok := l.fill(f, loaded, &results[i]); ok {
-			fill.Key, fill.Seq = f.key, l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key))
+			fill.Key = f.key
+			fill.Seq = l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key))
 			fills = append(fills, fill)
 		}
 	}
@@ -97,13 +99,17 @@ func (l *Loader) storeOutcomes(
 // result displaces an older entry but cannot be cached itself.
 func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill, stored bool) {
 	l.mu.Lock()
-	order, replacesValue := f.order, f.replacesValue
+	order := f.order
+	replacesValue := f.replacesValue
 	l.mu.Unlock()
-	now, e := l.local.Clock.Elapsed(), &r.Entry
+	now := l.local.Clock.Elapsed()
+	e := &r.Entry
 	e.Order = order
-	e.CodecID, e.Value = loaded.CodecID, loaded.Value
+	e.CodecID = loaded.CodecID
+	e.Value = loaded.Value
 	if loaded.Absent {
-		e.Flags, e.Value = protocol.FlagNegative, nil
+		e.Flags = protocol.FlagNegative
+		e.Value = nil
 	}
 	meta := protocol.Metadata{Tags: loaded.Tags, LagEnd: loaded.Inputs.LagEnd, Extensions: loaded.Fingerprint.AddTo("")}
 	// The version of a Refresh may rise after its load has started; see overtakeTouch.

@@ -82,7 +82,8 @@ func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
 		}
 		return untilOverdue
 	}
-	backoff, limit := timeout, max(maxCallDelay, timeout)
+	backoff := timeout
+	limit := max(maxCallDelay, timeout)
 	for i := 1; i < len(r.calls) && backoff < limit; i++ {
 		backoff *= 2
 	}
@@ -134,7 +135,8 @@ func (c *keyCalls) begin(flights []*flight, cancel context.CancelFunc) (returned
 			r = new(runningCalls)
 			c.byKey[f.cacheKey] = r
 		}
-		r.calls, records[i] = append(r.calls, call), r
+		r.calls = append(r.calls, call)
+		records[i] = r
 	}
 	return func() {
 		c.mu.Lock()

@@ -87,9 +87,11 @@ type splitter struct {
 // takes three calls, and each later batch takes one call.
 func (s *splitter) run() {
 	s.failed = make(map[*flight]protocol.Loaded)
-	rest, probes := slices.Clone(s.flights), 1
+	rest := slices.Clone(s.flights)
+	probes := 1
 	if !s.reg.SourceDown.Load() {
-		rest, probes = s.try(rest), 2 // The first probe may pick the bad key.
+		rest = s.try(rest)
+		probes = 2 // The first probe may pick the bad key.
 	}
 	rand.Shuffle(len(rest), func(i, j int) { rest[i], rest[j] = rest[j], rest[i] })
 	for ; !s.succeeded && probes > 0 && len(rest) > 0; rest = rest[1:] {
@@ -133,9 +135,14 @@ func (s *splitter) try(flights []*flight) (failed []*flight) {
 	s.streak++
 	for i, f := range called {
 		if outcomes[i].Err != nil {
-			failed, s.failed[f], s.lastFailure = append(failed, f), outcomes[i], outcomes[i]
+			failed = append(failed, f)
+			s.failed[f] = outcomes[i]
+			s.lastFailure = outcomes[i]
 		} else {
-			loaded, values, s.succeeded, s.streak = append(loaded, f), append(values, outcomes[i]), true, 0
+			loaded = append(loaded, f)
+			values = append(values, outcomes[i])
+			s.succeeded = true
+			s.streak = 0
 		}
 	}
 	s.finishCall(s.ns, loaded, values)

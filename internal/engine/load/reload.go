@@ -78,10 +78,13 @@ func (l *Loader) beginReplacementLocked(key cacheKey, old version.Version, absen
 		l.endLocked(f, Result{Err: errShed})
 		return nil
 	}
-	f.phase, f.finishing, f.order = delegated, true, version.Order{Write: e.Order.Write, Load: l.local.HLC.Next()}
+	f.phase = delegated
+	f.finishing = true
+	f.order = version.Order{Write: e.Order.Write, Load: l.local.HLC.Next()}
 	// This node has not seen the reload start. It knows only that the old entry existed
 	// by then, so any later deletion of a tag applies to the new value.
-	f.asOf, f.isReplacement = old.Time, true
+	f.asOf = old.Time
+	f.isReplacement = true
 	return f
 }
 

@@ -42,7 +42,8 @@ func (l *Loader) start(
 	for _, f := range flights {
 		switch {
 		case f.notBefore != 0:
-			deferred, notBefore = append(deferred, f), max(notBefore, f.notBefore)
+			deferred = append(deferred, f)
+			notBefore = max(notBefore, f.notBefore)
 		case isBackground(f):
 			refreshes = append(refreshes, f)
 		default:
@@ -147,9 +148,11 @@ func (l *Loader) schedule(
 		l.fail(reg, flights, l.loadError(err))
 		return
 	}
-	size, concurrency := 1, Concurrency
+	size := 1
+	concurrency := Concurrency
 	if batch {
-		size, concurrency = reg.MaxBatchKeys, batchConcurrency
+		size = reg.MaxBatchKeys
+		concurrency = batchConcurrency
 	}
 	var calls sync.WaitGroup
 	defer calls.Wait()
@@ -247,7 +250,8 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight, limit time.Dura
 // hasLostPrimary reports whether this node was the primary of the key of f in the view
 // before, but no longer is.
 func (l *Loader) hasLostPrimary(before *cluster.View, f *flight) bool {
-	now, shard := l.local.View.Load(), ring.ShardOf(f.ns.Keyspace, f.key)
+	now := l.local.View.Load()
+	shard := ring.ShardOf(f.ns.Keyspace, f.key)
 	return now != before && before.Primary(shard) == l.local.Incarnation && now.Primary(shard) != l.local.Incarnation
 }
 
@@ -340,7 +344,8 @@ func (l *Loader) callAndWait(
 	defer cancel()
 	finished := make(chan struct{})
 	go l.call(ctx, cancel, reg, ns, flights, batch, func(f []*flight, o []protocol.Loaded) {
-		called, outcomes = f, o
+		called = f
+		outcomes = o
 		close(finished)
 	})
 	<-finished
@@ -608,7 +613,8 @@ func (l *Loader) beginCall(c *loaderCall, flights []*flight) []*flight {
 	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
 	c.flights = len(flights)
 	for _, f := range flights {
-		f.phase, f.call = running, c
+		f.phase = running
+		f.call = c
 		f.calledAt = cmp.Or(f.calledAt, time.Now())
 	}
 	return flights
@@ -639,7 +645,8 @@ func (l *Loader) invoke(
 	defer l.calling.Add(-1)
 	reads := &Reads{keyspace: ns.Keyspace}
 	ctx = context.WithValue(ctx, readsKey{}, reads)
-	count, start := int64(len(keys)), l.local.Clock.Elapsed()
+	count := int64(len(keys))
+	start := l.local.Clock.Elapsed()
 	ns.Count.Loading.Add(count)
 	ctx, endSpan := l.local.Trace(ctx, tracing.Span{Op: "load", Cache: ns.Name, Key: keys[0], Keys: len(keys)})
 	defer func() {
@@ -652,7 +659,8 @@ func (l *Loader) invoke(
 		}
 		endSpan(err)
 		ns.Count.Loading.Add(-count)
-		times, took := ns.Timings.Load(), l.local.Clock.Elapsed()-start
+		times := ns.Timings.Load()
+		took := l.local.Clock.Elapsed() - start
 		times.Add(&times.Loads, took, count)
 		recordQuery(ctx, reg, start, took, err)
 		if err == nil {

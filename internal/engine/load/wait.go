@@ -47,7 +47,11 @@ type joined struct {
 // for a refresh that is not due. It never returns the flight avoid. b is nil unless
 // the request is for a claim.
 func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
-	l, ctx, key, req, intent := w.Loader, w.ctx, k.cacheKey, &w.req, w.req.Policy.Intent
+	l := w.Loader
+	ctx := w.ctx
+	key := k.cacheKey
+	req := &w.req
+	intent := w.req.Policy.Intent
 	if intent == protocol.RefreshIfDue && !l.needsRefresh(key) {
 		return nil, Result{}
 	}
@@ -77,7 +81,9 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 		// If two loads overlap, the store keeps the value of the load that started last.
 		superseded := f
 		f = l.newFlightLocked(k, intent)
-		f.notBefore, f.superseded, l.flights[k] = notBefore, superseded, f
+		f.notBefore = notBefore
+		f.superseded = superseded
+		l.flights[k] = f
 		if superseded != nil && w.isTooOldLocked(superseded) {
 			l.extendSeriesLocked(superseded, f)
 		}
@@ -85,7 +91,8 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 			f.batch = w.batch
 		}
 		if b != nil {
-			f.claims, f.batch = l.newClaimsLocked(k, b), w.batch
+			f.claims = l.newClaimsLocked(k, b)
+			f.batch = w.batch
 			f.takeToken()
 		}
 		l.orderLocked(f)
@@ -137,7 +144,8 @@ func (w *waiter) await() []Result {
 
 	results := make([]Result, len(w.flights))
 	for ; w.next < len(w.flights); w.next++ {
-		f, r := &w.flights[w.next], &results[w.next]
+		f := &w.flights[w.next]
+		r := &results[w.next]
 		switch limit := w.req.Policy.StaleTimeout; {
 		case f.bid != nil && f.bid.Mode == protocol.ClaimOnly:
 			r.Unclaimed = true
@@ -194,7 +202,9 @@ func (w *waiter) take(held *joined) bool {
 		}
 		hasToken := f == held || f.takeToken()
 		if hasToken || (reg == nil && held == nil && w.redelegateLocked(f.flight)) {
-			f.taken, f.tookOver, taken = true, !hasToken, append(taken, f)
+			f.taken = true
+			f.tookOver = !hasToken
+			taken = append(taken, f)
 		}
 	}
 	w.mu.Unlock()
@@ -288,7 +298,8 @@ func (w *waiter) wait(ctx context.Context, f *joined) Result {
 		case <-w.interrupted:
 			return Result{Unclaimed: true}
 		case <-enqueued:
-			enqueued, shed = nil, w.shedTimer()
+			enqueued = nil
+			shed = w.shedTimer()
 		case <-shed:
 			if w.phaseOf(f.flight) == queued {
 				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded)
@@ -302,7 +313,8 @@ func (w *waiter) wait(ctx context.Context, f *joined) Result {
 			return Result{Err: ctx.Err()}
 		case <-nested:
 			limit := batchWaitLimit(peer.ChainFromContext(ctx), w.ns.Keyspace)
-			nested, blocked = nil, time.After(limit-time.Since(f.created))
+			nested = nil
+			blocked = time.After(limit - time.Since(f.created))
 		case <-blocked:
 			return Result{blockedBy: f.flight}
 		case <-f.token:

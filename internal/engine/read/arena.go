@@ -38,7 +38,8 @@ func (a *Arena) Release() {
 	clear(a.states)
 	a.states = a.states[:0]
 	clear(a.results)
-	a.results, a.free = a.results[:0], append(a.free, a.used...)
+	a.results = a.results[:0]
+	a.free = append(a.free, a.used...)
 	clear(a.used)
 	a.used = a.used[:0]
 	a.pool.Put(a)
@@ -91,7 +92,9 @@ func (a *Arena) takeBuffer() (buf []byte) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if n := len(a.free); n > 0 {
-		buf, a.free[n-1], a.free = a.free[n-1], nil, a.free[:n-1]
+		buf = a.free[n-1]
+		a.free[n-1] = nil
+		a.free = a.free[:n-1]
 	}
 	return buf
 }

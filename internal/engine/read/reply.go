@@ -17,7 +17,8 @@ import (
 // e.Value without copying it.
 func (rd *Reader) entryReplyIn(head []byte, code uint8, e *protocol.Entry, grant protocol.Grant) mux.Reply {
 	if grant.Subscription != 0 {
-		head, code = append(grant.Append(head), code), protocol.ReplyLeased
+		head = append(grant.Append(head), code)
+		code = protocol.ReplyLeased
 	}
 	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	return mux.Reply{Code: code, Body: t.AppendEntryHead(head, e), Tail: e.Value}

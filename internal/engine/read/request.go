@@ -105,7 +105,7 @@ func (f *fetch) encode(op *operation) mux.Request {
 func (f *fetch) requestLeases(op *operation) (scopes []protocol.LeaseScope) {
 	for position, i := range op.indexes {
 		if k := &f.states[i]; k.lease != protocol.NoLease && op.view.Primary(int(k.shard)) == op.to {
-			op.indexes[len(scopes)], op.indexes[position] = i, op.indexes[len(scopes)]
+			op.indexes[len(scopes)], op.indexes[position] = op.indexes[position], op.indexes[len(scopes)]
 			scopes = append(slices.Grow(scopes, len(op.indexes)-position), k.lease)
 		}
 	}

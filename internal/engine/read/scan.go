@@ -59,7 +59,8 @@ func (rd *Reader) scanShards(
 		ctx context.Context, m ring.Member, shards *protocol.ShardSet,
 	) ([]int, error) {
 		part := q
-		part.Limit, part.Shards = q.Limit*shards.Len()/q.Shards.Len()+scanExtraKeys, *shards
+		part.Limit = q.Limit*shards.Len()/q.Shards.Len() + scanExtraKeys
+		part.Shards = *shards
 		s, err := rd.scanMember(ctx, m, ns, &part)
 		if err != nil {
 			return nil, err
@@ -109,7 +110,8 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 	err = rd.eachOwner(ctx, shardsFrom(protocol.Cursor{}), func(
 		ctx context.Context, m ring.Member, shards *protocol.ShardSet,
 	) (refused []int, err error) {
-		memberCounts, counted := make(map[int]protocol.ShardCount), *shards
+		memberCounts := make(map[int]protocol.ShardCount)
+		counted := *shards
 		for q := (protocol.Scan{Cache: ns.Name, Shards: *shards}); ; {
 			s, err := rd.scanMember(ctx, m, ns, &q)
 			if err != nil {
@@ -152,7 +154,8 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 		if err != nil {
 			return 0, err
 		}
-		total, from = total+len(found), next
+		total = total + len(found)
+		from = next
 		if next == (protocol.Cursor{}) {
 			break
 		}
@@ -252,7 +255,8 @@ func (rd *Reader) EachShard(ctx context.Context, pending protocol.ShardSet, quer
 				mu.Lock()
 				defer mu.Unlock()
 				if err != nil {
-					last, remoteErr = err, cmp.Or(remoteErr, protocol.DefinitiveError(err))
+					last = err
+					remoteErr = cmp.Or(remoteErr, protocol.DefinitiveError(err))
 				}
 				for _, shard := range refused {
 					pending.Add(shard)
@@ -337,7 +341,8 @@ func (rd *Reader) ServeScan(ctx context.Context, req mux.Request, progress func(
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	s, t := rd.scanLocal(ns, &q), protocol.NewEntryCodec(&rd.local.Skew, 0)
+	s := rd.scanLocal(ns, &q)
+	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	body := s.Append(nil, &t)
 	if err := peer.ReserveReply(ctx, &req, len(body), progress); err != nil {
 		return peer.ErrorReply(err)
@@ -351,8 +356,10 @@ func (rd *Reader) ServeScan(ctx context.Context, req mux.Request, progress func(
 // scanLocal runs a scan request against the local store. If q.Limit is 0, it
 // returns the number of keys in each shard instead of the keys.
 func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.ScanResponse) {
-	v, start := rd.local.View.Load(), rd.local.Clock.Elapsed()
-	size, scanned := 0, false
+	v := rd.local.View.Load()
+	start := rd.local.Clock.Elapsed()
+	size := 0
+	scanned := false
 	for shard := ring.ShardOfHash(q.From.Hash); shard < ring.Shards; shard++ {
 		switch {
 		case !q.Shards.Has(shard):

@@ -59,10 +59,12 @@ func (rd *Reader) GetFast(from uint64, req *mux.Request) (mux.Reply, bool) {
 		return mux.Reply{}, false // The local copy may be stale.
 	}
 	scratch := slices.Grow(req.Scratch, replyHeaderSize)
-	head, buf := scratch[:0:replyHeaderSize], scratch[replyHeaderSize:replyHeaderSize]
+	head := scratch[:0:replyHeaderSize]
+	buf := scratch[replyHeaderSize:replyHeaderSize]
 	value, meta, pin, found := rd.store.Entries.ReadPinned(key, buf)
 	defer pin.Release()
-	e, size := store.EntryOf(meta, value), len(value)
+	e := store.EntryOf(meta, value)
+	size := len(value)
 	found = found && rd.store.IsHit(&e, g.Policy.AcceptsStale())
 	isAgreedPrimary := index == 0 && req.Fields.Digest == v.Digest
 	needsLoad := !found && g.Mode == protocol.GetLoad

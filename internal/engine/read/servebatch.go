@@ -265,7 +265,9 @@ func (r *replyBudget) grow(size, part int) error {
 
 // addReserved raises the limit after a successful reservation.
 func (r *replyBudget) addReserved(more int) {
-	r.limit, r.unreserved, r.reserved = r.limit+more, 0, true
+	r.limit = r.limit + more
+	r.unreserved = 0
+	r.reserved = true
 }
 
 // lookupBatch looks up the keys of q in the local store and sets their states.
@@ -274,7 +276,9 @@ func (r *replyBudget) addReserved(more int) {
 func (rd *Reader) lookupBatch(ns *store.Namespace, q *batchRequest, budget *replyBudget) (err error) {
 	q.ends = make([]int, len(q.keys))
 	q.states = make([]keyState, len(q.keys))
-	q.missing, q.owned, q.syncing = nil, nil, nil
+	q.missing = nil
+	q.owned = nil
+	q.syncing = nil
 	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	for i, name := range q.keys {
 		if next := i + prefetchDistance; next < len(q.keys) {

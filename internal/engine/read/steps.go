@@ -252,7 +252,8 @@ func (f *fetch) reconcile(op *operation, key string, r Result) Result {
 func (rd *Reader) lookupOnMembers(
 	ctx context.Context, ns *store.Namespace, key string, members []ring.Member,
 ) (r Result, watermark version.Version, all bool) {
-	replies, errs := make([]peer.GetResult, len(members)), make([]error, len(members))
+	replies := make([]peer.GetResult, len(members))
+	errs := make([]error, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
 		if m.Incarnation != rd.local.Incarnation {

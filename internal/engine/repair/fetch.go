@@ -333,7 +333,9 @@ func (s *Shards) throttle(ctx context.Context, size, slowdown int, onProgress fu
 func (s *Shards) buildPage(
 	q *protocol.Sync, to *ring.Member, has func(member uint64, shard int) bool,
 ) []byte {
-	done, next, after := 0, uint64(0), q.After
+	done := 0
+	next := uint64(0)
+	after := q.After
 	t := protocol.NewEntryCodec(&s.local.Skew, 0)
 	var records []byte
 	for _, want := range q.Shards {
@@ -383,7 +385,8 @@ func (s *Shards) applyPage(
 	body []byte, source, tagEpoch uint64, requested []protocol.ShardInventory, fetches map[int]*shardFetch,
 ) (p syncPage, err error) {
 	r := wire.NewReader(body)
-	p.done, p.after = int(r.Uvarint()), r.Uint64()
+	p.done = int(r.Uvarint())
+	p.after = r.Uint64()
 	if p.done > len(requested) || (p.done == 0 && p.after == 0) {
 		r.Fail("invalid sync page header")
 	}
@@ -450,7 +453,8 @@ func (s *Shards) beginFetch(
 
 // applyEntry stores an entry received in a shard transfer.
 func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
-	key, e := rec.Key, rec.Entry
+	key := rec.Key
+	e := rec.Entry
 	ns, err := s.store.Namespace(rec.Cache)
 	if err != nil {
 		return
@@ -480,7 +484,8 @@ func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
 // applyOmitted handles the record of an entry that was too large to send. The
 // entry supersedes any older local value and is then treated as evicted.
 func (s *Shards) applyOmitted(rec *protocol.SyncRecord, f *shardFetch) {
-	key, e := rec.Key, rec.Entry
+	key := rec.Key
+	e := rec.Entry
 	ns, err := s.store.Namespace(rec.Cache)
 	if err != nil || !s.local.HLC.ObserveTimestamp(e.Order.Latest()) {
 		return
@@ -558,7 +563,9 @@ func (s *Shards) finishSync(shard int, fetches []*shardFetch) {
 			holds[i] = f.sourceFingerprints()
 		}
 		s.store.DropIf(shard, func(e *bytestore.Entry) bool {
-			fingerprint, order, scope := store.Fingerprint(e), store.OrderOf(e.Version), s.store.Scope(&e.Key)
+			fingerprint := store.Fingerprint(e)
+			order := store.OrderOf(e.Version)
+			scope := s.store.Scope(&e.Key)
 			name := s.store.KeyID(e.Namespace, e.Bytes)
 			for i, f := range fetches {
 				_, hasOlder := f.keyIDs[name]

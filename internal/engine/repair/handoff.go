@@ -42,7 +42,8 @@ func (s *Shards) Handoff(parent context.Context) error {
 	for backoff := (task.Backoff{Min: minSyncBackoff, Max: maxSyncBackoff}); ; backoff.Sleep(ctx) {
 		v := s.local.View.Load()
 		members := s.peers.Members()
-		tables, errs := make([]uint64, len(members)), make([]error, len(members))
+		tables := make([]uint64, len(members))
+		errs := make([]error, len(members))
 		var wg sync.WaitGroup
 		for i, m := range members {
 			wg.Go(func() { tables[i], errs[i] = s.awaitTakeover(ctx, m) })

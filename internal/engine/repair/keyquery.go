@@ -65,7 +65,8 @@ func (s *Shards) filterSources(
 	for i, m := range members {
 		positions[i].batch, positions[i].index = s.enqueueQuery(m, ns, queried)
 	}
-	responded, known := members[:0], false
+	responded := members[:0]
+	known := false
 	for i, p := range positions {
 		select {
 		case <-p.batch.done:
@@ -85,7 +86,8 @@ func (s *Shards) filterSources(
 
 // enqueueQuery adds key to the next batch for m, and returns its index in that batch.
 func (s *Shards) enqueueQuery(m ring.Member, ns *store.Namespace, key protocol.QueriedKey) (q *keyQuery, index int) {
-	qs, target := &s.queries, queryTarget{m.Incarnation, ns}
+	qs := &s.queries
+	target := queryTarget{m.Incarnation, ns}
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
 	if qs.latest == nil {
@@ -93,12 +95,14 @@ func (s *Shards) enqueueQuery(m ring.Member, ns *store.Namespace, key protocol.Q
 	}
 	q = qs.latest[target]
 	if q == nil || q.sent || len(q.keys) == protocol.MaxQueriedKeys || q.size >= maxQueryBytes {
-		previous, next := q, &keyQuery{done: make(chan struct{})}
+		previous := q
+		next := &keyQuery{done: make(chan struct{})}
 		if !s.local.Go(func(ctx context.Context) { s.runQuery(ctx, m, ns, previous, next) }) {
 			close(next.done)
 			return next, 0
 		}
-		q, qs.latest[target] = next, next
+		q = next
+		qs.latest[target] = next
 	}
 	q.keys = append(q.keys, key)
 	q.size += len(key.Key)
@@ -108,7 +112,8 @@ func (s *Shards) enqueueQuery(m ring.Member, ns *store.Namespace, key protocol.Q
 // runQuery sends the batch q to m. previous is the batch that was still in progress when
 // q was created, or nil.
 func (s *Shards) runQuery(ctx context.Context, m ring.Member, ns *store.Namespace, previous, q *keyQuery) {
-	qs, target := &s.queries, queryTarget{m.Incarnation, ns}
+	qs := &s.queries
+	target := queryTarget{m.Incarnation, ns}
 	if previous != nil {
 		task.SleepOr(ctx, maxQueryDelay, previous.done)
 	}

@@ -115,9 +115,11 @@ func (s *Shards) appendEntry(
 	if ns == nil {
 		return b // the namespace has been removed
 	}
-	held, name := store.EntryOf(e.Meta, e.Value), ns.Name
+	held := store.EntryOf(e.Meta, e.Value)
+	name := ns.Name
 	extended := t.AppendSyncEntry(b, name, e.Bytes, e.Frequency, &held)
-	limit, v := s.MaxBody()-maxPageOverhead, s.local.View.Load()
+	limit := s.MaxBody() - maxPageOverhead
+	v := s.local.View.Load()
 	kept := len(held.Value) <= v.MinValueLimit || len(held.Value) <= v.ValueLimit(to.Incarnation)
 	if kept && (len(extended)-len(b) <= limit || len(deflate(extended[len(b):])) <= limit) {
 		return extended

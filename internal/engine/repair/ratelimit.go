@@ -56,7 +56,8 @@ func (p *rateLimiter) busy(inFlight, served int64) bool {
 	now := time.Now()
 	if elapsed := now.Sub(p.sampledAt); elapsed >= rateWindow {
 		p.rate = float64(served-p.served) / elapsed.Seconds()
-		p.sampledAt, p.served = now, served
+		p.sampledAt = now
+		p.served = served
 	}
 	return inFlight > busyInFlight || p.rate > busyRate
 }

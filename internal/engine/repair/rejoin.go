@@ -118,7 +118,8 @@ func (s *Shards) setStage(pause uint64, stage int32) {
 // same routing table as this node. It returns false if ctx ends first or there
 // is no other member.
 func (s *Shards) awaitAgreement(ctx context.Context) bool {
-	contacts, discovered := s.node.JoinCount(), make(chan struct{})
+	contacts := s.node.JoinCount()
+	discovered := make(chan struct{})
 	if !s.local.Go(func(nodeCtx context.Context) {
 		defer close(discovered)
 		s.node.JoinSeeds(nodeCtx)
@@ -131,7 +132,8 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 	for ctx.Err() == nil {
 		changed := s.local.View.Changed()
 		if current := s.local.View.Load(); current != v {
-			v, agreeing = current, make(map[uint64]bool)
+			v = current
+			agreeing = make(map[uint64]bool)
 		}
 		others, agreed := s.checkAgreement(ctx, v, agreeing, discovering == nil)
 		if others && agreed && s.local.View.Load() == v {

@@ -37,7 +37,8 @@ type renewals struct {
 // RecordRenewal records that a read has renewed the entry with the given hash.
 // It is called with the entry's lock held.
 func (s *Shards) RecordRenewal(hash uint64) {
-	r, shard := &s.renewals, ring.ShardOfHash(hash)
+	r := &s.renewals
+	shard := ring.ShardOfHash(hash)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.hashes == nil {
@@ -59,8 +60,11 @@ func (s *Shards) RecordRenewal(hash uint64) {
 func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]protocol.Renewals {
 	r := &s.renewals
 	r.mu.Lock()
-	byShard, incomplete := r.hashes, r.incomplete
-	r.hashes, r.count, r.incomplete = nil, 0, protocol.ShardSet{}
+	byShard := r.hashes
+	incomplete := r.incomplete
+	r.hashes = nil
+	r.count = 0
+	r.incomplete = protocol.ShardSet{}
 	r.mu.Unlock()
 
 	byOwner := make(map[uint64][]protocol.Renewals)
@@ -105,7 +109,8 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 	}
 	for _, batch := range batches {
 		dropped := s.store.Vectors.DropCount(batch.Shard)
-		complete, synced := s.holds(batch.Shard), s.Synced(batch.Shard)
+		complete := s.holds(batch.Shard)
+		synced := s.Synced(batch.Shard)
 		for _, hash := range batch.Hashes {
 			// If an entry is missing from a synced shard, it was evicted and
 			// needs no renewal. If it has expired or has not been transferred

@@ -169,7 +169,8 @@ func New(member *local.Member, st *store.Store, peers *peer.Pool, node Node, max
 	}
 	s.machine.OnSynced = s.finishSyncLocked
 	s.Accesses.shards = s
-	s.evictions.nonEmpty, s.evictions.full = make(chan struct{}, 1), make(chan struct{}, 1)
+	s.evictions.nonEmpty = make(chan struct{}, 1)
+	s.evictions.full = make(chan struct{}, 1)
 	s.antiEntropy = &antiEntropy{shards: s, acked: make(map[uint64]*[ring.Shards]uint32)}
 	return s
 }
@@ -262,7 +263,8 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost protocol.ShardSet)
 	s.pruneRetainedLocked(after)
 	isReturning := before.IsExcludedOrReturning(s.local.Incarnation)
 	for shard := range ring.Shards {
-		was, is := s.holds(shard), after.IsWriteReplica(s.local.Incarnation, shard)
+		was := s.holds(shard)
+		is := after.IsWriteReplica(s.local.Incarnation, shard)
 		retained, isRetained := s.retained[shard]
 		if was && len(healed) > 0 && !isRetained {
 			s.antiEntropy.pendingHandoff[shard].Store(true)

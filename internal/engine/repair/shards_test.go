@@ -106,7 +106,8 @@ func TestJoinerAfterAllOwnersDie(t *testing.T) {
 func TestRestoredShardIsKeptUntilHandoff(t *testing.T) {
 	h := newTestShards()
 	self := testMeta(h.local.Incarnation, ring.Joining)
-	one, two := testMeta(self.Incarnation-2, ring.Active), testMeta(self.Incarnation-1, ring.Active)
+	one := testMeta(self.Incarnation-2, ring.Active)
+	two := testMeta(self.Incarnation-1, ring.Active)
 	for shard := range ring.Shards {
 		h.RetainOrphan(shard, false)
 		h.store.Vectors.NextSeq(shard)
@@ -163,7 +164,8 @@ func TestUntrackedEntriesGetSequenceNumber(t *testing.T) {
 // would briefly make the sender appear to be behind.
 func TestOnlyPullCompareCoversUntrackedEntries(t *testing.T) {
 	h := newTestShards()
-	self, other := testMeta(h.local.Incarnation, ring.Joining), testMeta(h.local.Incarnation-1, ring.Active)
+	self := testMeta(h.local.Incarnation, ring.Joining)
+	other := testMeta(h.local.Incarnation-1, ring.Active)
 	h.installMembers(self)
 	h.installMembers(other, self)
 	const shard = 5
@@ -182,7 +184,8 @@ func TestOnlyPullCompareCoversUntrackedEntries(t *testing.T) {
 // watermark.
 func TestCompareDetectsDataWithoutVector(t *testing.T) {
 	h := newTestShards()
-	self, other := testMeta(h.local.Incarnation, ring.Active), testMeta(h.local.Incarnation+1, ring.Active)
+	self := testMeta(h.local.Incarnation, ring.Active)
+	other := testMeta(h.local.Incarnation+1, ring.Active)
 	h.installMembers(self, other)
 	ns, err := h.store.Namespace("c")
 	require.NoError(t, err)
@@ -229,7 +232,8 @@ func TestTrustedShards(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newTestShards()
 		self := testMeta(h.local.Incarnation, ring.Active)
-		one, two := testMeta(1, ring.Active), testMeta(2, ring.Active)
+		one := testMeta(1, ring.Active)
+		two := testMeta(2, ring.Active)
 		ask := func(v *cluster.View) mux.Reply {
 			var req mux.Request
 			req.Fields.Digest = v.Digest
@@ -265,7 +269,8 @@ func TestTrustedShards(t *testing.T) {
 // A primary may crash after its write has reached only this replica.
 func TestViewChangeMakesSkippedComparisons(t *testing.T) {
 	h := newTestShards()
-	c, self := h.antiEntropy, h.local.Incarnation
+	c := h.antiEntropy
+	self := h.local.Incarnation
 	due := func() []comparison { return c.skipDeliveredLocked(c.dueLocked(0)) }
 	v := h.installMembers(testMeta(self, ring.Active), testMeta(self+1, ring.Active), testMeta(self+2, ring.Active))
 	require.Empty(t, due())

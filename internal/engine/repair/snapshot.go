@@ -112,7 +112,8 @@ func (s *Shards) RestoreOwn(q *protocol.Restore) (a protocol.RestoreResponse, er
 func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.RestoreResponse, err error) {
 	s.untracked.restores.mu.Lock()
 	defer s.untracked.restores.mu.Unlock()
-	r, t := wire.NewReader(q.Records), protocol.NewEntryCodec(&s.local.Skew, 0)
+	r := wire.NewReader(q.Records)
+	t := protocol.NewEntryCodec(&s.local.Skew, 0)
 	head := t.ReadSyncRecord(&r)
 	watermarks := t.ReadSyncRecord(&r)
 	if r.Err() != nil || head.Kind != protocol.SyncHead || head.Shard != watermarks.Shard {
@@ -192,7 +193,8 @@ func (rs *restoreTable) advance(
 	if f == nil || f.next != q.Part {
 		return nil
 	}
-	f.next, f.at = q.Part+1, now
+	f.next = q.Part + 1
+	f.at = now
 	return f
 }
 
@@ -201,7 +203,8 @@ func (rs *restoreTable) advance(
 func (s *Shards) restoreEntry(
 	rec *protocol.SyncRecord, f *restoreProgress, dry bool,
 ) (result int, err error) {
-	key, e := rec.Key, rec.Entry
+	key := rec.Key
+	e := rec.Entry
 	ns, err := s.store.Namespace(rec.Cache)
 	if err != nil {
 		return 0, err

@@ -198,7 +198,8 @@ func (s *Shards) applyTagWatermarks(watermarks []protocol.TagWatermark) {
 	if len(missed) == 0 {
 		return
 	}
-	v, lost := s.local.View.Load(), false
+	v := s.local.View.Load()
+	lost := false
 	for shard := range ring.Shards {
 		if !s.store.DropTagged(shard, missed) {
 			continue

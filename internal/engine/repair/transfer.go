@@ -231,7 +231,8 @@ func (s *Shards) handleResponse(a shard.Response, f *shardFetch) {
 			s.progress[a.Shard] = c
 		}
 		if c.round != a.Round {
-			c.round, c.fetches = a.Round, nil
+			c.round = a.Round
+			c.fetches = nil
 		}
 		c.fetches = slices.DeleteFunc(c.fetches, func(o *shardFetch) bool { return o.source == f.source })
 		c.fetches = append(c.fetches, f)

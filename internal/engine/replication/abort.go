@@ -49,9 +49,11 @@ func (wr *Writer) abandon(
 
 // abandonWrites calls abandon with the keys and operation IDs of writes.
 func (wr *Writer) abandonWrites(owner ring.Member, ns *store.Namespace, writes []*Write, ttl time.Duration) {
-	keys, ops := make([]string, len(writes)), make([]uint64, len(writes))
+	keys := make([]string, len(writes))
+	ops := make([]uint64, len(writes))
 	for i, w := range writes {
-		keys[i], ops[i] = w.Key, w.OpID
+		keys[i] = w.Key
+		ops[i] = w.OpID
 	}
 	wr.abandon(owner, ns, keys, ops, ttl)
 }

@@ -23,7 +23,8 @@ import (
 // recordOutcome sets the result of a write from the outcome of its replication,
 // in which the write was item i.
 func (wr *Writer) recordOutcome(ns *store.Namespace, w *Write, outcome *Outcome, i int) {
-	w.Err, w.ackedBy = outcome.ErrorOf(i), 0
+	w.Err = outcome.ErrorOf(i)
+	w.ackedBy = 0
 	if owner := wr.local.View.Load().Primary(ring.ShardOf(ns.Keyspace, w.Key)); outcome.isAcked(i, owner) {
 		w.ackedBy = owner
 	}

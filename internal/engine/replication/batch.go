@@ -47,7 +47,9 @@ type batchTable struct {
 
 // awaitSum implements [primary.AwaitSum].
 func (x *execution) awaitSum(ctx context.Context) primary.Result {
-	wr, w, key := x.wr, x.writes[0], x.condition.batch.batchKey
+	wr := x.wr
+	w := x.writes[0]
+	key := x.condition.batch.batchKey
 	b := wr.joinBatch(ctx, key, w)
 	if b == nil {
 		w.Err = protocol.ErrClosed
@@ -156,7 +158,9 @@ func (wr *Writer) leaveBatch(b *batch, w *Write, err error) {
 // returns the resulting entry without an Order. It skips the writes that fail or have
 // been abandoned, and sets their errors. If no write is left, it returns errAllFailed.
 func (wr *Writer) evaluateLocked(b *batch, old *protocol.Entry) (protocol.Entry, error) {
-	e, exists, err := *old, !old.Version().IsZero(), errAllFailed
+	e := *old
+	exists := !old.Version().IsZero()
+	err := errAllFailed
 	now := wr.local.HLC.Read()
 	for _, w := range b.writes {
 		var next protocol.Entry
@@ -165,7 +169,9 @@ func (wr *Writer) evaluateLocked(b *batch, old *protocol.Entry) (protocol.Entry,
 		} else {
 			next, w.Err = wr.successor(w, &e, exists)
 			if w.Err == nil {
-				e, exists, err = next, true, nil
+				e = next
+				exists = true
+				err = nil
 				if w.Increment {
 					w.Count.Value, _ = protocol.ParseCounter(e.CodecID, e.Value)
 					w.Count.Expires = e.FreshUntil()

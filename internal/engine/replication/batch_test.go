@@ -23,7 +23,8 @@ func TestSummedIncrementIsNotRepeated(t *testing.T) {
 	abandoned := b.writes[3]
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	abandoned.deadline, abandoned.sender = 1, contextSender{ended}
+	abandoned.deadline = 1
+	abandoned.sender = contextSender{ended}
 	base, old := primary.currentValue(primary.ns, "k")
 	it, err := primary.commit(b, base, &old, primary.local.HLC.Next())
 	require.NoError(t, err)
@@ -34,7 +35,8 @@ func TestSummedIncrementIsNotRepeated(t *testing.T) {
 
 	for _, fast := range []bool{false, true} {
 		replica := newWriterFixture(t, true)
-		from, req := mux.Identity{Incarnation: primary.local.Incarnation}, d.request()
+		from := mux.Identity{Incarnation: primary.local.Incarnation}
+		req := d.request()
 		req.Fields.Digest = replica.local.View.Load().Digest
 		if fast {
 			_, answered := replica.ApplyFast(&from, &req)

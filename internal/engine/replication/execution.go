@@ -90,7 +90,10 @@ func (wr *Writer) newExecution(kind primary.Kind, ns *store.Namespace, writes []
 }
 
 func (x *execution) init(wr *Writer, kind primary.Kind, ns *store.Namespace, writes []*Write) {
-	x.wr, x.ns, x.writes, x.machine = wr, ns, writes, primary.Start(kind)
+	x.wr = wr
+	x.ns = ns
+	x.writes = writes
+	x.machine = primary.Start(kind)
 	if kind == primary.Conditional || kind == primary.Increment {
 		key := batchKey{preparedKey{ns, writes[0].Key}, wr.local.Pauses.Check()}
 		x.condition = &condition{batch: &batch{batchKey: key, first: writes[0].Write, writes: writes}}

@@ -86,10 +86,12 @@ func (f *fillQueue) sendNow(ctx context.Context, items []Item) {
 func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 	f.mu.Lock()
 	items := f.pending
-	f.pending, f.flushScheduled = nil, false
+	f.pending = nil
+	f.flushScheduled = false
 	f.mu.Unlock()
 	for len(items) > 0 {
-		size, i := 0, 0
+		size := 0
+		i := 0
 		for ; i < len(items) && (i == 0 || size < protocol.MaxBatchBytes); i++ {
 			size += len(items[i].Key) + len(items[i].Entry.Value)
 		}

@@ -72,7 +72,8 @@ func (h *history) find(id uint64) *result {
 // add appends a record, and grows the buffer if it is full.
 func (h *history) add(r result) {
 	if h.len() == len(h.records) {
-		old, size := *h, max(2*len(h.records), minHistory)
+		old := *h
+		size := max(2*len(h.records), minHistory)
 		*h = history{records: make([]result, size), buckets: make([]bucket, size)}
 		for old.len() > 0 {
 			h.add(*old.oldest())
@@ -80,12 +81,15 @@ func (h *history) add(r result) {
 		}
 	}
 	h.added++
-	b, filter := h.bucket(r.id), filterOf(r.id)
+	b := h.bucket(r.id)
+	filter := filterOf(r.id)
 	r.older = 0
 	if b.newest() > h.dropped {
-		r.older, filter = uint32(h.added-b.newest()), filter|*b&(1<<filterBits-1)
+		r.older = uint32(h.added - b.newest())
+		filter = filter | *b&(1<<filterBits-1)
 	}
-	*b, *h.record(h.added) = bucket(h.added<<filterBits)|filter, r
+	*b = bucket(h.added<<filterBits) | filter
+	*h.record(h.added) = r
 }
 
 // oldest returns the oldest record. The history must not be empty.

@@ -43,7 +43,8 @@ func (wr *Writer) laneOf(ctx context.Context, ns *store.Namespace, to ring.Membe
 	if wr.peers.HasSpareCalls(to.Incarnation) || peer.ChainFromContext(ctx) != nil {
 		return laneKey{}, false
 	}
-	key, table := laneKey{primary: to.Incarnation}, wr.local.View.Load().Current
+	key := laneKey{primary: to.Incarnation}
+	table := wr.local.View.Load().Current
 	for _, w := range writes {
 		for _, i := range table.Owners(ring.ShardOf(ns.Keyspace, w.Key)) {
 			key.owners |= 1 << (i % 64)

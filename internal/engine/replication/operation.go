@@ -97,7 +97,8 @@ func (o *operationLog) begin(writes []*Write) {
 	for i, w := range writes {
 		w.op = nil
 		if o.findLocked(w.OpID) == nil {
-			w.op, o.byID[w.OpID] = &ops[i], &ops[i]
+			w.op = &ops[i]
+			o.byID[w.OpID] = &ops[i]
 		}
 	}
 }
@@ -146,7 +147,10 @@ func (o *operationLog) end(writes []*Write) {
 }
 
 func (o *operationLog) endLocked(op *operation, w *Write, now time.Duration) {
-	op.version, op.count, op.err, op.ended = w.version, w.Count, w.Err, true
+	op.version = w.version
+	op.count = w.Count
+	op.err = w.Err
+	op.ended = true
 	if op.done != nil {
 		close(op.done)
 	}
@@ -241,6 +245,8 @@ func (o *operationLog) await(ctx context.Context, w *Write) (replicated bool) {
 		w.Err = errOutcomeUnknown
 		return false
 	}
-	w.version, w.Count, w.Err = op.version, op.count, op.err
+	w.version = op.version
+	w.Count = op.count
+	w.Err = op.err
 	return op.replicated
 }

@@ -64,7 +64,8 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 	wr := NewWriter(member, held, peers, shards, replicator, leases, noMinimum, nil, func([]byte) error { return nil })
 
 	self := protocol.NodeMeta{Member: member.Self(), ReplicationFactor: 1, Algorithm: ring.Algorithm}
-	self.State, self.Weight = ring.Active, 1
+	self.State = ring.Active
+	self.Weight = 1
 	var members []protocol.NodeMeta
 	if holds {
 		members = append(members, self)

@@ -23,7 +23,8 @@ type replication struct {
 
 // replicate implements [primary.Replicate].
 func (x *execution) replicate(ctx context.Context) primary.Result {
-	wr, r := x.wr, &x.replication
+	wr := x.wr
+	r := &x.replication
 	// After a pause, the local routing table is stale until this node has rejoined.
 	if wr.shards.IsRejoining() && wr.interruption(ctx) == nil {
 		return primary.MustWait
@@ -45,7 +46,8 @@ func (x *execution) awaitRejoin(ctx context.Context) primary.Result {
 
 // collect implements [primary.Collect].
 func (x *execution) collect(ctx context.Context) primary.Result {
-	wr, r := x.wr, &x.replication
+	wr := x.wr
+	r := &x.replication
 	for _, d := range r.deliveries {
 		r.outcome.add(d, wr.interruption(ctx))
 		d.detach()

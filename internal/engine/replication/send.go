@@ -43,7 +43,8 @@ func (wr *Writer) attempt(
 	ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write,
 ) (retry []*Write) {
 	if key, ok := wr.laneOf(ctx, ns, owner, writes); ok {
-		view, wasHealthy := wr.local.View.Load(), wr.peers.Healthy(owner)
+		view := wr.local.View.Load()
+		wasHealthy := wr.peers.Healthy(owner)
 		leave, err := wr.lanes.enter(ctx, key)
 		if err != nil {
 			Fail(writes, err)
@@ -73,7 +74,8 @@ func (wr *Writer) attempt(
 	if deadline, ok := ctx.Deadline(); ok {
 		s.timeout = min(s.timeout, time.Until(deadline))
 	}
-	s.req, s.start = newWriteRequest(ns, writes, wr.peers.DeadlineOn(owner, s.timeout)), time.Now()
+	s.req = newWriteRequest(ns, writes, wr.peers.DeadlineOn(owner, s.timeout))
+	s.start = time.Now()
 	ctx, end := wr.local.Trace(ctx, tracing.Span{
 		Op:    "write",
 		Cache: ns.Name,
@@ -95,7 +97,8 @@ func (wr *Writer) attempt(
 // request's deadline. The value of the last write is referenced rather than
 // copied, unless the write has Borrowed set.
 func newWriteRequest(ns *store.Namespace, writes []*Write, until uint64) mux.Request {
-	size, last := 64+sizeOf(writes), writes[len(writes)-1]
+	size := 64 + sizeOf(writes)
+	last := writes[len(writes)-1]
 	if !last.Borrowed {
 		size -= len(last.Value)
 	}
@@ -315,7 +318,8 @@ func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux
 		w.needsBackoff = false
 		lateCount := w.lateCount
 		w.lateCount = 0
-		w.version, w.Err = outcomes[i].Version, outcomes[i].Err
+		w.version = outcomes[i].Version
+		w.Err = outcomes[i].Err
 		if w.Increment {
 			w.Count = CountOf(outcomes[i].Counter, wr.local.Clock.Elapsed())
 		}

@@ -36,7 +36,8 @@ func (wr *Writer) ServeWrite(
 	ctx context.Context, from uint64, req mux.Request, progress func(mux.Reply) bool,
 ) mux.Reply {
 	r, cache, until, count := protocol.ReadWrites(req.Body)
-	all, writes := make([]Write, count), make([]*Write, count)
+	all := make([]Write, count)
+	writes := make([]*Write, count)
 	for i := range all {
 		all[i].Read(&r)
 		all[i].RestoreExpiry(&wr.local.Skew, from)
@@ -74,13 +75,15 @@ func (wr *Writer) ServeWrite(
 // execute the write. A write that this node has already executed is recognized by its
 // operation ID, and is admitted so that it gets its original result.
 func (wr *Writer) admit(request *writeRequest, w *Write) error {
-	w.deadline, w.sender = request.until, request.sender
+	w.deadline = request.until
+	w.sender = request.sender
 	// The coordinator checks the size too, but its view may not include the member with
 	// the lowest size limit.
 	if err := wr.checkSize(w.Value); err != nil {
 		return err
 	}
-	v, late := wr.local.View.Load(), wr.local.HLC.Read() > request.until
+	v := wr.local.View.Load()
+	late := wr.local.HLC.Read() > request.until
 	known := func() bool { return wr.operations.contains(w.OpID) }
 	switch {
 	case w.Increment && w.Retry && wr.operations.mayHaveForgotten(w.OpID):
@@ -238,7 +241,8 @@ func (wr *Writer) remoteError(err error) error {
 }
 
 func (wr *Writer) writeReply(writes []*Write) mux.Reply {
-	outcomes, now := make([]protocol.WriteOutcome, 0, len(writes)), wr.local.Clock.Elapsed()
+	outcomes := make([]protocol.WriteOutcome, 0, len(writes))
+	now := wr.local.Clock.Elapsed()
 	for _, w := range writes {
 		outcomes = append(outcomes, protocol.WriteOutcome{
 			Kind:    protocol.OutcomeOf(w.Err),

@@ -214,7 +214,8 @@ func (wr *Writer) pickTimestamp(ctx context.Context, q *protocol.DeleteTags) (ui
 	w.version = wr.local.HLC.Next()
 	defer wr.operations.end(w.AsBatch())
 	if q.Until != 0 && w.version.Time > q.Until {
-		w.version, w.Err = version.Version{}, protocol.ErrWriteExpired
+		w.version = version.Version{}
+		w.Err = protocol.ErrWriteExpired
 		return 0, w.Err
 	}
 	d := q.Deletions
@@ -241,14 +242,16 @@ func (wr *Writer) sendRound(ctx context.Context, m ring.Member, q protocol.Delet
 	// allowed is the time that the request may take to arrive. It starts small,
 	// because a member that never responds could apply the request at any time
 	// before the deadline in expires, and sendRound has to wait for that deadline.
-	allowed, expires := lease.Duration, time.Duration(0)
+	allowed := lease.Duration
+	expires := time.Duration(0)
 	for {
 		if _, inView := wr.local.View.Load().Find(m.Incarnation); !inView {
 			task.Sleep(ctx, expires-wr.local.Clock.Elapsed())
 			return roundAck{leftView: true, err: ctx.Err()}
 		}
 		if q.OpID != 0 {
-			q.Until, expires = wr.peers.DeadlineOn(m, allowed), wr.local.Clock.Elapsed()+allowed
+			q.Until = wr.peers.DeadlineOn(m, allowed)
+			expires = wr.local.Clock.Elapsed() + allowed
 		}
 		req := mux.Request{Op: protocol.OpDeleteTags, Body: q.Encode()}
 		reply, err := wr.peers.Call(ctx, m, req, peer.Wait{Limit: wr.local.Timeouts.Delivery})
@@ -289,7 +292,8 @@ func (wr *Writer) roundError(targets []ring.Member, acks []roundAck) error {
 		errors.As(ack.err, &missing) // The target may report members to which it forwarded the round.
 		for _, m := range missing.Missing {
 			if !ring.Contains(all.Missing, m.Incarnation) {
-				all.Missing, all.Err = append(all.Missing, m), missing.Err
+				all.Missing = append(all.Missing, m)
+				all.Err = missing.Err
 			}
 		}
 	}

@@ -64,9 +64,11 @@ func (r *Replicator) deliverWatermark(
 		switch {
 		case d.to.PreviousOwner:
 		case !d.finished.Load():
-			missing, cause = append(missing, d.to.Member), ctx.Err()
+			missing = append(missing, d.to.Member)
+			cause = ctx.Err()
 		case d.err != nil:
-			missing, cause = append(missing, d.to.Member), d.err
+			missing = append(missing, d.to.Member)
+			cause = d.err
 		}
 	}
 	return missing, cause
@@ -107,7 +109,8 @@ type shardsByTarget = []cluster.Batch[cluster.ReplicationTarget, int]
 // with an older routing table may still read from them.
 func (r *Replicator) groupShardsByTarget(shards []int, sent sentSet) shardsByTarget {
 	var groups cluster.Batches[cluster.ReplicationTarget, int]
-	v, now := r.local.View.Load(), r.local.Clock.Now()
+	v := r.local.View.Load()
+	now := r.local.Clock.Now()
 	var targets []cluster.ReplicationTarget
 	for _, shard := range shards {
 		targets = v.AppendReplicationTargets(targets[:0], shard, now)

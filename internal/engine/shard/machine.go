@@ -186,7 +186,8 @@ func (m *Machine) SyncingCount() int { return m.syncing }
 // ApplyView updates all shards for a new view. It must be called before other
 // members can learn that this node has adopted the view.
 func (m *Machine) ApplyView(v View) {
-	before, now := m.alive, make(map[uint64]member)
+	before := m.alive
+	now := make(map[uint64]member)
 	members := v.Members()
 	// Detect a healed partition. After the first view, it shows up as an
 	// unknown member that is not joining for the first time. All members that
@@ -201,7 +202,9 @@ func (m *Machine) ApplyView(v View) {
 		known := before[o.ID]
 		if known.rejoins != o.Rejoins {
 			if known.rejoins > 0 || healed {
-				known.rejoinedAt, m.lastRejoin, changed = m.serial+1, m.serial+1, true
+				known.rejoinedAt = m.serial + 1
+				m.lastRejoin = m.serial + 1
+				changed = true
 			}
 			known.rejoins = o.Rejoins
 		}
@@ -248,7 +251,10 @@ func (m *Machine) ApplyView(v View) {
 	if v.PreviousConverged() {
 		m.converged = m.serial
 	}
-	m.view, m.serial, m.alive, m.ids = v, m.serial+1, now, slices.Sorted(maps.Keys(now))
+	m.view = v
+	m.serial = m.serial + 1
+	m.alive = now
+	m.ids = slices.Sorted(maps.Keys(now))
 	for i := range m.shards {
 		if s := &m.shards[i]; changed || s.fullSync || m.Phase(i) == Syncing {
 			m.addHolders(i)
@@ -280,7 +286,8 @@ func (m *Machine) DeclaredDead() {
 	for i := range m.shards {
 		if s := &m.shards[i]; s.held {
 			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return !h.ahead })
-			s.fullSync, s.hasSyncedSource = true, false
+			s.fullSync = true
+			s.hasSyncedSource = false
 			s.round++
 			m.addHolders(i)
 			m.updatePhase(i)
@@ -388,7 +395,8 @@ func (m *Machine) isExcluded(id uint64) bool { return m.alive[id].excluded }
 // pendingSources is like PendingSources, but its result is valid only until the
 // next call.
 func (m *Machine) pendingSources(s *state) []uint64 {
-	missing, sources := m.missing[:0], m.appendCandidates(m.sources[:0], s)
+	missing := m.missing[:0]
+	sources := m.appendCandidates(m.sources[:0], s)
 	for i := 0; i < len(sources); i++ {
 		h := s.find(sources[i])
 		// A member that has returned offers the entries that it withheld while it was excluded.
@@ -407,7 +415,8 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 	if !s.fullSync || s.hasSyncedSource {
 		missing = slices.DeleteFunc(missing, m.isAside)
 	}
-	m.missing, m.sources = missing, sources
+	m.missing = missing
+	m.sources = sources
 	return missing
 }
 
@@ -452,7 +461,10 @@ func (m *Machine) appendPeers(list []uint64, members ...uint64) []uint64 {
 // reset starts a full sync in a new round, which invalidates all responses,
 // including any that are in flight.
 func (s *state) reset() {
-	s.responses, s.candidates, s.fullSync, s.hasSyncedSource = nil, nil, true, false
+	s.responses = nil
+	s.candidates = nil
+	s.fullSync = true
+	s.hasSyncedSource = false
 	s.round++
 }
 
@@ -466,14 +478,16 @@ func (s *state) find(id uint64) *lastResponse {
 
 // updatePhase recomputes the phase of a shard from its pending sources.
 func (m *Machine) updatePhase(shard int) {
-	s, phase := &m.shards[shard], Synced
+	s := &m.shards[shard]
+	phase := Synced
 	switch {
 	case !s.held:
 		// This node does not hold the shard. The shard's replicas are
 		// responsible for syncing from members that rejoined in or before the
 		// last view that all members adopted. If this node becomes a replica,
 		// it needs to sync directly only from members that rejoined later.
-		phase, s.since = NotHeld, m.converged
+		phase = NotHeld
+		s.since = m.converged
 	case len(m.pendingSources(s)) > 0:
 		phase = Syncing
 	default:
@@ -483,7 +497,11 @@ func (m *Machine) updatePhase(shard int) {
 		s.since = m.serial
 	}
 	if phase != Syncing {
-		s.afterPause, s.fullSync, s.candidates, s.transfer, s.responses = false, false, nil, false, nil
+		s.afterPause = false
+		s.fullSync = false
+		s.candidates = nil
+		s.transfer = false
+		s.responses = nil
 		s.hasSyncedSource = false
 	}
 	if phase == Syncing {

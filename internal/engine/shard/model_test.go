@@ -76,7 +76,8 @@ func (w *world) newView(states memberStates) *modelView {
 			target = append(target, id)
 		}
 	}
-	p.owners, p.target = w.pickOwners(current), w.pickOwners(target)
+	p.owners = w.pickOwners(current)
+	p.target = w.pickOwners(target)
 	return p
 }
 
@@ -210,7 +211,8 @@ func (d *data) apply(w *world, number int) bool {
 // merge merges another member's copy of the shard into d.
 func (d *data) merge(o data) {
 	for key := range keys {
-		mine, theirs := d.entries[key], o.entries[key]
+		mine := d.entries[key]
+		theirs := o.entries[key]
 		switch {
 		case theirs > mine && d.seen&(1<<theirs) == 0:
 			// The entry is new to this node. If it is at or below the
@@ -286,7 +288,8 @@ func (n *node) installView(states memberStates) {
 		n.previousOwners = nil
 	}
 	n.view = n.w.newView(states)
-	n.view.node, n.view.previousConverged = n, lasted
+	n.view.node = n
+	n.view.previousConverged = lasted
 	n.m.ApplyView(n.view)
 }
 

@@ -160,7 +160,8 @@ func (w *world) sendRequests(n *node) {
 				break
 			}
 		}
-		n.dead, n.left = true, true
+		n.dead = true
+		n.left = true
 		if len(n.view.target) < w.replicationFactor {
 			// Too few members remain, so one copy of the data is lost.
 			w.unavailable |= n.bit()
@@ -507,7 +508,8 @@ func TestModel(t *testing.T) {
 			count = 10_000
 		}
 	}
-	served, checked := 0, 0
+	served := 0
+	checked := 0
 	for seed := range count {
 		w, violation, s := runScript(nil, seed, rules{})
 		if violation != "" {

@@ -45,7 +45,8 @@ func AppendApply(b []byte, h ApplyHeader, count int) []byte {
 // positioned at the first item.
 func ReadApply(body []byte) (r wire.Reader, h ApplyHeader, count int) {
 	r = wire.NewReader(body)
-	h, count = ApplyHeader{r.Bool(), readIncarnations(&r)}, r.Count(MaxBatchItems, 20)
+	h = ApplyHeader{r.Bool(), readIncarnations(&r)}
+	count = r.Count(MaxBatchItems, 20)
 	return r, h, count
 }
 

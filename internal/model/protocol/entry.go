@@ -50,7 +50,9 @@ type Entry struct {
 // now and end are times on the node's monotonic clock. Passing 0 for end or
 // idle disables that limit.
 func (e *Entry) SetExpiry(now, end, idle time.Duration) {
-	e.Expires, e.Idle, e.MaxExpires = end, idle, 0
+	e.Expires = end
+	e.Idle = idle
+	e.MaxExpires = 0
 	if idle == 0 {
 		return
 	}
@@ -83,7 +85,8 @@ func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
 // and has FlagOmitted set.
 func OmitLargeValue(e Entry, limit int) Entry {
 	if len(e.Value) > limit {
-		e.Flags, e.Value = e.Flags|FlagOmitted, nil
+		e.Flags = e.Flags | FlagOmitted
+		e.Value = nil
 	}
 	return e
 }
@@ -123,17 +126,23 @@ func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	rec.Kind = r.Byte()
 	switch rec.Kind {
 	case SyncHead:
-		rec.Shard, rec.VersionVector = readShard(r), readVersionVector(r)
+		rec.Shard = readShard(r)
+		rec.VersionVector = readVersionVector(r)
 	case SyncAwaiting:
-		rec.Shard, rec.Awaiting = readShard(r), readIncarnations(r)
+		rec.Shard = readShard(r)
+		rec.Awaiting = readIncarnations(r)
 	case SyncEntry:
-		rec.Cache, rec.Key, rec.Frequency = r.String(MaxCacheName), r.String(MaxKeyBytes), r.Byte()
+		rec.Cache = r.String(MaxCacheName)
+		rec.Key = r.String(MaxKeyBytes)
+		rec.Frequency = r.Byte()
 		rec.Entry = t.ReadEntry(r)
 	case SyncOmitted, SyncExpiry:
-		rec.Cache, rec.Key = r.String(MaxCacheName), r.String(MaxKeyBytes)
+		rec.Cache = r.String(MaxCacheName)
+		rec.Key = r.String(MaxKeyBytes)
 		rec.Entry = t.ReadEntry(r)
 	case syncTail, syncLongTail:
-		rec.Shard, rec.Watermarks.GC.All = readShard(r), ReadVersion(r)
+		rec.Shard = readShard(r)
+		rec.Watermarks.GC.All = ReadVersion(r)
 		rec.Watermarks.Clear = readCleared(r)
 		rec.Missing = make([]uint64, r.Count(maxFingerprints, 8))
 		for i := range rec.Missing {
@@ -208,7 +217,8 @@ func (t *EntryCodec) sampleClocks() {
 	if t.sampled {
 		return
 	}
-	t.sampled, t.elapsed = true, t.clocks.Elapsed()
+	t.sampled = true
+	t.elapsed = t.clocks.Elapsed()
 	if t.peer == 0 {
 		t.wall = t.clocks.Wall(t.elapsed)
 		return
@@ -306,7 +316,8 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 	e.Expires = t.readExpiry(r)
 	if e.Flags&flagIdle != 0 {
 		e.Flags &^= flagIdle
-		e.Idle, e.MaxExpires = readIdle(r), t.readExpiry(r)
+		e.Idle = readIdle(r)
+		e.MaxExpires = t.readExpiry(r)
 		if e.Idle == 0 {
 			e.MaxExpires = 0
 		}
@@ -316,12 +327,14 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 		meta = t.readMetadata(r)
 	}
 	if e.Flags&flagLimits != 0 {
-		meta.LagEnd, meta.AsOf = t.readExpiry(r), r.Uint64()
+		meta.LagEnd = t.readExpiry(r)
+		meta.AsOf = r.Uint64()
 	}
 	if e.Flags&flagExtended != 0 {
 		meta.Extensions = r.Extensions()
 	}
-	e.Flags, e.Meta = e.Flags&^(flagMetadata|flagLimits|flagExtended), meta.OrNil()
+	e.Flags = e.Flags &^ (flagMetadata | flagLimits | flagExtended)
+	e.Meta = meta.OrNil()
 	e.Value = r.Bytes(MaxValueBytes)
 	return e
 }

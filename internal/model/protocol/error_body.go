@@ -41,7 +41,8 @@ func AppendError(b []byte, err error) []byte {
 	var load *LoadError
 	var sentinel *SentinelError
 	var partial *PartialWriteError
-	kind, member := wireOther, ""
+	kind := wireOther
+	member := ""
 	switch {
 	case err == nil:
 		return wire.AppendByte(b, wireNoError)
@@ -113,7 +114,8 @@ func ReadError(r *wire.Reader) error {
 	case wireOverflow:
 		return ErrOverflow
 	}
-	member, text := r.String(MaxErrorText), r.String(MaxErrorText)
+	member := r.String(MaxErrorText)
+	text := r.String(MaxErrorText)
 	switch kind {
 	case wireLoad:
 		return &LoadError{Member: member, Err: &RemoteError{nil, text}, Retryable: r.Bool()}

@@ -61,8 +61,11 @@ func ReadForward(body []byte) (f Forward, inner []byte, err error) {
 	for i := range f.Via {
 		f.Via[i] = r.Uint64()
 	}
-	f.Op, f.Digest, f.Clock = r.Byte(), r.Uint64(), r.Uint64()
-	f.Silence, f.Limit = r.Duration(), r.Duration()
+	f.Op = r.Byte()
+	f.Digest = r.Uint64()
+	f.Clock = r.Uint64()
+	f.Silence = r.Duration()
+	f.Limit = r.Duration()
 	if f.Op == OpForward {
 		r.Fail("nested forward request")
 	}

@@ -13,7 +13,8 @@ func TestMembersRoundTrip(t *testing.T) {
 	var members []NodeMeta
 	for i := range 2000 {
 		a := largestNodeMeta()
-		a.Addr, a.Incarnation = fmt.Sprintf("host-%d:7600", i), uint64(i)<<40
+		a.Addr = fmt.Sprintf("host-%d:7600", i)
+		a.Incarnation = uint64(i) << 40
 		members = append(members, a)
 		if i == 0 || i == 1 || i == 1999 {
 			decoded, err := DecodeMembers(EncodeMembers(members), checkAddr)

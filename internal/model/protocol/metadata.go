@@ -72,7 +72,8 @@ func (e *Entry) SetLifetime(now, end, idle, staleIfError time.Duration, meta Met
 		}
 		end = Earlier(end, meta.LagEnd)
 	} else if end != 0 && staleIfError != 0 {
-		meta.StaleAt, end = end, min(end+min(staleIfError, MaxTTL), now+MaxTTL)
+		meta.StaleAt = end
+		end = min(end+min(staleIfError, MaxTTL), now+MaxTTL)
 	}
 	e.SetExpiry(now, end, idle)
 	e.Meta = meta.OrNil()

@@ -34,7 +34,8 @@ func requireRoundTrip[T any](t *testing.T, want T, body []byte, read func([]byte
 }
 
 func readEntry(body []byte) (Entry, error) {
-	codec, r := NewEntryCodec(frozenClocks{}, 1), wire.NewReader(body)
+	codec := NewEntryCodec(frozenClocks{}, 1)
+	r := wire.NewReader(body)
 	e := codec.ReadEntry(&r)
 	return e, r.End()
 }

@@ -31,7 +31,8 @@ func ReadLimits(body []byte) (map[string]CacheLimits, error) {
 	count := r.Count(maxNamespaces, 3)
 	limits := make(map[string]CacheLimits, count)
 	for range count {
-		name, l := r.String(MaxCacheName), CacheLimits{int64(r.Uvarint()), int64(r.Uvarint()), r.Bool()}
+		name := r.String(MaxCacheName)
+		l := CacheLimits{int64(r.Uvarint()), int64(r.Uvarint()), r.Bool()}
 		if l.MinBytes < 0 || l.MaxBytes < 0 || name == "" {
 			r.Fail("invalid cache name or size limit")
 		}
@@ -99,7 +100,8 @@ func EncodeExtendDeadline(op, until uint64) []byte {
 // ReadExtendDeadline decodes the body of an OpExtendDeadline.
 func ReadExtendDeadline(body []byte) (op, until uint64, err error) {
 	r := wire.NewReader(body)
-	op, until = r.Uint64(), r.Uint64()
+	op = r.Uint64()
+	until = r.Uint64()
 	return op, until, r.End()
 }
 

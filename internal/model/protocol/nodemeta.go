@@ -267,7 +267,8 @@ func DecodeNodeMeta(incarnation uint64, b []byte, checkAddr func(string) error) 
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
 			return a, errBadNodeMeta
 		}
-		tag, value := b[0], b[2:2+int(b[1])]
+		tag := b[0]
+		value := b[2 : 2+int(b[1])]
 		b = b[2+len(value):]
 		if err := a.decodeField(tag, value); err != nil {
 			return a, err

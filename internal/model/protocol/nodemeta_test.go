@@ -77,7 +77,8 @@ func TestNodeMetaRoundTrip(t *testing.T) {
 func field(tag byte, value ...byte) []byte { return append([]byte{tag, byte(len(value))}, value...) }
 
 func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
-	addr, active := field(tagAddr, []byte("a:1")...), field(tagState, byte(ring.Active))
+	addr := field(tagAddr, []byte("a:1")...)
+	active := field(tagState, byte(ring.Active))
 	good := slices.Concat([]byte{nodeMetaVersion}, addr, active)
 	_, err := DecodeNodeMeta(1, good, checkAddr)
 	require.NoError(t, err)

@@ -30,9 +30,13 @@ func (q *Restore) Append(b []byte) []byte {
 // ReadRestore decodes the body of an OpRestore. The Records field aliases body.
 func ReadRestore(body []byte) (q Restore, err error) {
 	r := wire.NewReader(body)
-	q.ID, q.Part = r.Uint64(), int(min(r.Uvarint(), 1<<32))
-	q.Last, q.Partial, q.DryRun = r.Bool(), r.Bool(), r.Bool()
-	q.TagDigest, q.Records = r.Uint64(), r.Rest()
+	q.ID = r.Uint64()
+	q.Part = int(min(r.Uvarint(), 1<<32))
+	q.Last = r.Bool()
+	q.Partial = r.Bool()
+	q.DryRun = r.Bool()
+	q.TagDigest = r.Uint64()
+	q.Records = r.Rest()
 	return q, r.End()
 }
 

@@ -84,7 +84,9 @@ func (s *Scan) Append(b []byte) []byte {
 // ReadScan decodes the body of an OpScan.
 func ReadScan(body []byte) (s Scan, err error) {
 	r := wire.NewReader(body)
-	s.Cache, s.Prefix, s.From = r.String(MaxCacheName), r.String(MaxKeyBytes), readCursor(&r)
+	s.Cache = r.String(MaxCacheName)
+	s.Prefix = r.String(MaxKeyBytes)
+	s.From = readCursor(&r)
 	s.Limit = int(min(r.Uvarint(), MaxScanKeys))
 	for i := range s.Shards {
 		s.Shards[i] = r.Byte()

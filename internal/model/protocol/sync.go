@@ -75,7 +75,9 @@ func (q *Sync) Append(b []byte) []byte {
 // ReadSync decodes the body of an OpSync or OpSnapshot.
 func ReadSync(body []byte) (q Sync, err error) {
 	r := wire.NewReader(body)
-	q.Rejoins, q.After, q.Hot = readRejoins(&r), r.Uint64(), r.Bool()
+	q.Rejoins = readRejoins(&r)
+	q.After = r.Uint64()
+	q.Hot = r.Bool()
 	q.Shards = make([]ShardInventory, r.Count(MaxSyncShards, 4))
 	for i := range q.Shards {
 		s := &q.Shards[i]
@@ -162,9 +164,11 @@ func readVersionVector(r *wire.Reader) []version.VectorEntry {
 	vector := make([]version.VectorEntry, r.Count(version.MaxOrigins, 10))
 	for i := range vector {
 		m := &vector[i]
-		m.Origin, m.UpTo = r.Uint64(), r.Uvarint()
+		m.Origin = r.Uint64()
+		m.UpTo = r.Uvarint()
 		for range r.Count(version.MaxSpans, 2) {
-			first, more := r.Uvarint(), r.Uvarint()
+			first := r.Uvarint()
+			more := r.Uvarint()
 			if first+more < first {
 				r.Fail("sequence number span overflows")
 			}
@@ -265,7 +269,9 @@ func readWatermarks(r *wire.Reader) []version.Watermark {
 	watermarks := make([]version.Watermark, r.Count(version.MaxWatermarks, 24))
 	for i := range watermarks {
 		f := &watermarks[i]
-		f.Cache, f.Key, f.At = r.Uint32(), r.Uint32(), ReadVersion(r)
+		f.Cache = r.Uint32()
+		f.Key = r.Uint32()
+		f.At = ReadVersion(r)
 	}
 	return watermarks
 }
@@ -313,7 +319,8 @@ func (q *Compare) Append(b []byte) []byte {
 // ReadCompare decodes the body of an OpCompare.
 func ReadCompare(body []byte) (q Compare, err error) {
 	r := wire.NewReader(body)
-	q.Rejoins, q.Notify = readRejoins(&r), r.Bool()
+	q.Rejoins = readRejoins(&r)
+	q.Notify = r.Bool()
 	q.Shards = make([]ShardVector, r.Count(MaxCompareShards, 11))
 	for i := range q.Shards {
 		q.Shards[i] = ShardVector{readShard(&r), r.Uint64(), readVersionVector(&r)}

@@ -7,13 +7,15 @@ import (
 )
 
 func BenchmarkRingLookup(b *testing.B) {
-	tb, keyspace := New(1, 2, ringMembers(30, 1)), Keyspace("users")
+	tb := New(1, 2, ringMembers(30, 1))
+	keyspace := Keyspace("users")
 	keys := make([]string, 1024)
 	for i := range keys {
 		keys[i] = fmt.Sprintf("user:%d", i)
 	}
 	b.ReportAllocs()
-	i, sum := 0, 0
+	i := 0
+	sum := 0
 	for b.Loop() {
 		sum += int(tb.Owners(ShardOf(keyspace, keys[i&1023]))[0])
 		i++

@@ -33,8 +33,10 @@ func TestRingHashGolden(t *testing.T) {
 // keys in different caches must be independent.
 func TestRingHashIsUniform(t *testing.T) {
 	const keys = 64 * Shards
-	users, orders := Keyspace("users"), Keyspace("orders")
-	count, same := make([]int, Shards), 0
+	users := Keyspace("users")
+	orders := Keyspace("orders")
+	count := make([]int, Shards)
+	same := 0
 	for i := range keys {
 		key := fmt.Sprintf("user:%d", i)
 		s := ShardOf(users, key)

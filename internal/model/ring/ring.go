@@ -114,7 +114,8 @@ func New(algorithm uint8, copies int, members []Member, earlier ...*Table) *Tabl
 	t.Members = t.Members[:min(len(t.Members), maxRingMembers)]
 	t.replicationFactor = min(max(copies, 1), len(t.Members))
 	if i := slices.IndexFunc(earlier, t.hasSamePlacement); i >= 0 {
-		t.flat, t.counts = earlier[i].flat, earlier[i].counts
+		t.flat = earlier[i].flat
+		t.counts = earlier[i].counts
 		return t
 	}
 	if t.replicationFactor > 0 {
@@ -192,7 +193,8 @@ func (t *Table) Digest() uint64 { return t.digest }
 // first, followed by the replicas in failover order. The caller must not modify
 // the slice.
 func (t *Table) Owners(shard int) []uint16 {
-	lo, hi := shard*t.replicationFactor, (shard+1)*t.replicationFactor
+	lo := shard * t.replicationFactor
+	hi := (shard + 1) * t.replicationFactor
 	return t.flat[lo:hi:hi]
 }
 
@@ -433,7 +435,8 @@ func drawShards(draws *[Shards]uint32, token uint64) {
 // rate is the member's weight, and is independent of all other members.
 func (b *placement) score(shard int, m uint16) uint64 {
 	d := b.draws[m][shard]
-	rank, fraction := d>>drawBits, uint64(d&(1<<drawBits-1))
+	rank := d >> drawBits
+	fraction := uint64(d & (1<<drawBits - 1))
 	q := b.curve[rank] + (b.curve[rank+1]-b.curve[rank])*fraction>>drawBits
 	return q * b.inverseWeights[m]
 }
@@ -457,21 +460,24 @@ func (b *placement) pickOwners() {
 	}
 	for i := range b.zones {
 		m := uint16(i)
-		draws, inverseWeight := &b.draws[m], b.inverseWeights[m]
+		draws := &b.draws[m]
+		inverseWeight := b.inverseWeights[m]
 		for s := range Shards {
 			// The rank of the draw gives a lower bound on the score, which is
 			// enough to rule out most members.
 			if b.curve[draws[s]>>drawBits]*inverseWeight >= worst[s] {
 				continue
 			}
-			set, score := best[s*b.copies:(s+1)*b.copies], b.score(s, m)
+			set := best[s*b.copies : (s+1)*b.copies]
+			score := b.score(s, m)
 			if score >= set[b.copies-1].score {
 				continue
 			}
 			// Find the owner that m would replace. This is the owner in the
 			// last slot, unless m's zone has reached its limit. In that case it
 			// is the last owner from the same zone.
-			at, inZone := b.copies-1, 0
+			at := b.copies - 1
+			inZone := 0
 			for p := b.copies - 1; p >= 0; p-- {
 				if set[p].score != free && b.zones[set[p].m] == b.zones[m] {
 					inZone++
@@ -510,7 +516,8 @@ func (b *placement) setShares() {
 	open := b.allMembers
 	for len(open) > 0 {
 		b.distribute(open, total, perMember)
-		sums, full := make([]uint64, b.zoneCount), make([][]int, b.zoneCount)
+		sums := make([]uint64, b.zoneCount)
+		full := make([][]int, b.zoneCount)
 		for _, i := range open {
 			sums[b.zones[i]] += b.shares[i]
 		}
@@ -596,7 +603,8 @@ func (b *placement) distribute(members []int, total uint64, limit func(int) uint
 		if len(rest) == 0 || len(rest) == len(members) {
 			return
 		}
-		members, total = rest, left
+		members = rest
+		total = left
 	}
 }
 
@@ -613,7 +621,8 @@ func (b *placement) distribute(members []int, total uint64, limit func(int) uint
 func (b *placement) setBounds(capped []int) {
 	const fractionMask = 1<<shareBits - 1
 	for i, share := range b.shares {
-		up, down := int((share+fractionMask)>>shareBits), int(share>>shareBits)
+		up := int((share + fractionMask) >> shareBits)
+		down := int(share >> shareBits)
 		slack := 1
 		if len(b.shares) > 64 {
 			// Sqrt is correctly rounded on all architectures
@@ -701,7 +710,8 @@ func (b *placement) relieveCapped(capped []int, zoneLimit int) {
 			move, ok := b.bestMove(false, s, from, zoneLimit)
 			move.key = move.key/2 + (math.MaxUint64-b.score(s, from))/2 // the difference, without overflow
 			if ok && (!found || move.key < best.key) {
-				best, found = move, true
+				best = move
+				found = true
 			}
 		}
 		return best, found
@@ -714,7 +724,8 @@ func (b *placement) bestMove(primaries bool, shard int, from uint16, zoneLimit i
 	for i := range b.zones {
 		if to := uint16(i); b.load[i] < b.hi[i] && b.allowed(primaries, shard, from, to, zoneLimit) {
 			if score := b.score(shard, to); !ok || score < move.key {
-				move, ok = transfer{score, shard, from, to}, true
+				move = transfer{score, shard, from, to}
+				ok = true
 			}
 		}
 	}
@@ -789,7 +800,8 @@ func (b *placement) allowed(primaries bool, shard int, from, to uint16, zoneLimi
 	if primaries {
 		return set[0] == from && slices.Contains(set[1:], to)
 	}
-	holds, inZone := false, 0
+	holds := false
+	inZone := 0
 	for _, m := range set {
 		switch {
 		case m == to:

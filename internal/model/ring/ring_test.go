@@ -33,7 +33,8 @@ func ringWithout(members []Member, i int) []Member {
 // ringLoads returns the number of copies and primaries of each member, by
 // member index.
 func ringLoads(t *Table) (copies, primaries []int) {
-	copies, primaries = make([]int, len(t.Members)), make([]int, len(t.Members))
+	copies = make([]int, len(t.Members))
+	primaries = make([]int, len(t.Members))
 	for s := range Shards {
 		for p, o := range t.Owners(s) {
 			copies[o]++
@@ -98,7 +99,8 @@ func incarnations(t *Table, shard int) (owners []uint64) {
 func ringTransitionOf(with, without *Table, gone uint64) ringTransition {
 	var tr ringTransition
 	for s := range Shards {
-		before, after := incarnations(with, s), incarnations(without, s)
+		before := incarnations(with, s)
+		after := incarnations(without, s)
 		if slices.Contains(before, gone) {
 			tr.owned++
 		}
@@ -262,7 +264,9 @@ func TestRingInfeasibleWeights(t *testing.T) {
 		require.InEpsilon(t, Shards/2, c, 0.13)
 	}
 
-	members[0].Weight, members[1].Weight, members[2].Weight = math.MaxInt, math.MinInt, 1
+	members[0].Weight = math.MaxInt
+	members[1].Weight = math.MinInt
+	members[2].Weight = 1
 	requireValidTable(t, New(1, 2, members), 2, 3)
 }
 
@@ -412,7 +416,8 @@ func TestRingIsPure(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	members := ringMembers(12, 1)
 	for i := range members {
-		members[i].Weight, members[i].Zone = 1+i%3, "z"+strconv.Itoa(i%4)
+		members[i].Weight = 1 + i%3
+		members[i].Zone = "z" + strconv.Itoa(i%4)
 	}
 	want := New(1, 2, members)
 	for range 5 {
@@ -449,9 +454,15 @@ func TestRingDigest(t *testing.T) {
 		"state":       func(m []Member) { m[1].State = Leaving },
 		"token":       func(m []Member) { m[1].Token = 7 },
 		"joining":     func(m []Member) { m[1].State = Joining },
-		"zone moved":  func(m []Member) { m[0].Zone, m[1].Zone = "", "a" },
+		"zone moved": func(m []Member) {
+			m[0].Zone = ""
+			m[1].Zone = "a"
+		},
 		"other names": func(m []Member) { m[0].Name, m[1].Name = m[1].Name, m[0].Name },
-		"split":       func(m []Member) { m[0].Name, m[0].Zone = m[0].Name+"a", "" },
+		"split": func(m []Member) {
+			m[0].Name = m[0].Name + "a"
+			m[0].Zone = ""
+		},
 	} {
 		d := digest(2, edit)
 		require.NotContains(t, seen, d, name)
@@ -509,7 +520,8 @@ func TestRingGolden(t *testing.T) {
 	require.Equal(t, uint64(0x45083aa4d48dbddd), flat(tb))
 
 	for i := range members {
-		members[i].Weight, members[i].Zone = 1+i%4, string(rune('a'+i%5))
+		members[i].Weight = 1 + i%4
+		members[i].Zone = string(rune('a' + i%5))
 	}
 	tb = New(1, 3, members)
 	require.Equal(t, uint64(0x9534af60dfe2a5e6), tb.Digest())
@@ -519,7 +531,8 @@ func TestRingGolden(t *testing.T) {
 	for i := range members {
 		members[i].Zone = string(rune('a' + max(i-9, 0)))
 	}
-	members[10].Weight, members[11].Weight = 2, 1
+	members[10].Weight = 2
+	members[11].Weight = 1
 	require.Equal(t, uint64(0xa6d7e966ef99f70b), flat(New(1, 3, members)))
 
 	// Use enough members that balance moves both copies and primaries.

@@ -14,9 +14,11 @@ func TestTokensPreservePlacement(t *testing.T) {
 	before := ringMembers(5, 3)
 	after := slices.Clone(before)
 	for i := range after {
-		after[i].Token, after[i].Incarnation = before[i].Incarnation, Mix(before[i].Incarnation)
+		after[i].Token = before[i].Incarnation
+		after[i].Incarnation = Mix(before[i].Incarnation)
 	}
-	oldTable, newTable := New(1, 2, before), New(1, 2, after)
+	oldTable := New(1, 2, before)
+	newTable := New(1, 2, after)
 	moved := 0
 	for shard := range Shards {
 		for i := range before {

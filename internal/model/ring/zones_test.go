@@ -127,7 +127,8 @@ func TestRingCapFollowsWeight(t *testing.T) {
 	require.Zero(t, New(1, 2, members).SingleZoneShards())
 
 	members = zonedMembers(1, 1, 1, 1)
-	members[0].Weight, members[1].Weight = 10, 10
+	members[0].Weight = 10
+	members[1].Weight = 10
 	members[1].Zone = members[0].Zone
 	copies, _ = New(1, 2, members).Count(members[2].Incarnation)
 	require.InDelta(t, 1.5*2*Shards/21, copies, 1, "a light member in a zone of its own")

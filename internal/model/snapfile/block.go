@@ -95,10 +95,12 @@ func (w *blockWriter) flush() error {
 	if len(w.raw) == 0 || w.err != nil {
 		return w.err
 	}
-	flags, payload := uint8(0), w.raw
+	flags := uint8(0)
+	payload := w.raw
 	w.compressed = w.encoder.EncodeAll(w.raw, w.compressed[:0])
 	if len(w.compressed) < len(w.raw) {
-		flags, payload = flagZstd, w.compressed
+		flags = flagZstd
+		payload = w.compressed
 	}
 	err := w.writeBlock(kindData, flags, len(w.raw), payload)
 	w.raw = w.raw[:0]
@@ -199,7 +201,8 @@ func (r *blockReader) next() error {
 	if len(payload) != size || size == 0 {
 		return fmt.Errorf("%w: invalid block length", errCorrupt)
 	}
-	r.unread, r.size = payload, size
+	r.unread = payload
+	r.size = size
 	return nil
 }
 
@@ -212,8 +215,10 @@ func (r *blockReader) readBlock() (kind, flags uint8, size int, payload []byte, 
 	if err := r.readFull(head[:]); err != nil {
 		return fail(err)
 	}
-	kind, flags = head[0], head[1]
-	size, encodedSize := int(binary.BigEndian.Uint32(head[2:])), int(binary.BigEndian.Uint32(head[6:]))
+	kind = head[0]
+	flags = head[1]
+	size = int(binary.BigEndian.Uint32(head[2:]))
+	encodedSize := int(binary.BigEndian.Uint32(head[6:]))
 	if size > maxBlockSize || encodedSize > maxBlockSize+gcmTagSize {
 		return fail(fmt.Errorf("%w: invalid block length", errCorrupt))
 	}

@@ -79,10 +79,15 @@ func (h *Header) encode(secret string) (payload []byte, aead cipher.AEAD, err er
 // secrets is empty.
 func readHeader(payload []byte, secrets []string) (h Header, aead cipher.AEAD, err error) {
 	r := wire.NewReader(payload)
-	hash, shards := r.Byte(), r.Uint16()
-	h.Node, h.Incarnation, h.Token = r.String(len(payload)), r.Uint64(), r.Uint64()
-	h.Time, h.Clock = time.UnixMicro(int64(r.Uint64())), r.Uint64()
-	h.Cluster, h.Encrypted = r.Bool(), r.Bool()
+	hash := r.Byte()
+	shards := r.Uint16()
+	h.Node = r.String(len(payload))
+	h.Incarnation = r.Uint64()
+	h.Token = r.Uint64()
+	h.Time = time.UnixMicro(int64(r.Uint64()))
+	h.Clock = r.Uint64()
+	h.Cluster = r.Bool()
+	h.Encrypted = r.Bool()
 	if r.Err() == nil && (hash != hashXX || shards != ring.Shards) {
 		return h, nil, fmt.Errorf("incompatible shard layout: hash function %d, %d shards",
 			hash, shards)
@@ -96,7 +101,8 @@ func readHeader(payload []byte, secrets []string) (h Header, aead cipher.AEAD, e
 	if r.Err() != nil || len(secrets) == 0 {
 		return h, nil, r.Err()
 	}
-	signed, tag := payload[:len(payload)-gcmTagSize], payload[len(payload)-gcmTagSize:]
+	signed := payload[:len(payload)-gcmTagSize]
+	tag := payload[len(payload)-gcmTagSize:]
 	for _, secret := range secrets {
 		if secret == "" {
 			continue // anyone can derive this key

@@ -106,9 +106,11 @@ func readShard(r *fieldReader) (*Shard, error) {
 	s := &Shard{Time: time.UnixMicro(int64(r.uint64()))}
 	head := wire.NewReader(r.bytes(r.uvarint()))
 	t := protocol.NewEntryCodec(fileTime(0), 1)
-	first, second := t.ReadSyncRecord(&head), t.ReadSyncRecord(&head)
+	first := t.ReadSyncRecord(&head)
+	second := t.ReadSyncRecord(&head)
 	s.Records = r.bytes(r.uvarint())
-	entries, tombstones := int64(r.uvarint()), int64(r.uvarint())
+	entries := int64(r.uvarint())
+	tombstones := int64(r.uvarint())
 	sum := r.uint64()
 	if r.err != nil {
 		return nil, r.err
@@ -119,7 +121,9 @@ func readShard(r *fieldReader) (*Shard, error) {
 	if sum != xxhash.Sum64(s.Records) {
 		return nil, fmt.Errorf("%w: checksum mismatch in shard %d", errCorrupt, first.Shard)
 	}
-	s.Number, s.VersionVector, s.Watermarks = first.Shard, first.VersionVector, second.Watermarks
+	s.Number = first.Shard
+	s.VersionVector = first.VersionVector
+	s.Watermarks = second.Watermarks
 	for rec, err := range s.All() {
 		if err != nil {
 			return nil, err

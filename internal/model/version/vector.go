@@ -47,7 +47,8 @@ func (m *VectorEntry) insert(n Span) {
 	}
 	j := i // Beyond[i:j] are the spans that overlap or adjoin n
 	for j < len(m.Beyond) && m.Beyond[j].First <= n.Last+1 {
-		n.First, n.Last = min(n.First, m.Beyond[j].First), max(n.Last, m.Beyond[j].Last)
+		n.First = min(n.First, m.Beyond[j].First)
+		n.Last = max(n.Last, m.Beyond[j].Last)
 		j++
 	}
 	if i == j && len(m.Beyond) == MaxSpans {

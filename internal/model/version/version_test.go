@@ -28,7 +28,8 @@ func TestVersionsAreTotallyOrdered(t *testing.T) {
 	versions := []Version{{}, {1, 0}, {1, 7}, {2, 0}, {2, 1}, {1 << 63, 0}}
 	for i, v := range versions {
 		for j, w := range versions {
-			sa, sb := v.Bytes(), w.Bytes()
+			sa := v.Bytes()
+			sb := w.Bytes()
 			require.Equal(t, v.Compare(w), slices.Compare([]int{i}, []int{j}))
 			require.Equal(t, v.Compare(w), slices.Compare(sa[:], sb[:]))
 		}
@@ -52,7 +53,8 @@ func TestOrderOfWritesAndFills(t *testing.T) {
 func TestHybridClock(t *testing.T) {
 	now := time.UnixMilli(1_000_000)
 	c := &Clock{Now: func() time.Time { return now }, Incarnation: 7}
-	a, b := c.Next(), c.Next()
+	a := c.Next()
+	b := c.Next()
 	require.Positive(t, b.Compare(a), "versions must increase within one millisecond")
 	now = now.Add(-time.Hour)
 	d := c.Next()

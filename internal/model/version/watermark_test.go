@@ -16,7 +16,9 @@ func watermarkAt(cache, key uint32, time uint64) Watermark {
 func TestWatermarksMatchModel(t *testing.T) {
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 0))
-		capacity, caches, keys := r.IntN(MaxWatermarks+1), 1+r.Uint32N(8), 1+r.Uint32N(12)
+		capacity := r.IntN(MaxWatermarks + 1)
+		caches := 1 + r.Uint32N(8)
+		keys := 1 + r.Uint32N(12)
 		var replicas [2]Watermarks
 		discarded := make(map[Scope]Version)
 		for range r.IntN(200) {

@@ -106,9 +106,12 @@ func Parse(b []byte, max int, f *Frame) (size int, err error) {
 // parse decodes the frame of the given size at the start of b. The body in b
 // may be incomplete.
 func parse(b []byte, size int, f *Frame) (int, error) {
-	w0, w1 := binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])
-	f.Kind, f.Code = Kind(w0>>24), uint8(w0>>16)
-	f.Flags, f.Call = Flags(w1>>56), w1&MaxCall
+	w0 := binary.BigEndian.Uint64(b)
+	w1 := binary.BigEndian.Uint64(b[8:])
+	f.Kind = Kind(w0 >> 24)
+	f.Code = uint8(w0 >> 16)
+	f.Flags = Flags(w1 >> 56)
+	f.Call = w1 & MaxCall
 	f.Fields = Fields{}
 	fields := int(w0 & 0xffff)
 	if !f.Kind.Valid() {

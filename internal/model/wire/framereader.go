@@ -66,7 +66,10 @@ func (r *FrameReader) Partial(f *Frame) (missing int, ok bool) {
 
 // Skip discards the buffered data. It is called after consuming the frame
 // returned by Partial; the rest of that frame must then be read with ReadInto.
-func (r *FrameReader) Skip() { r.at, r.end = 0, 0 }
+func (r *FrameReader) Skip() {
+	r.at = 0
+	r.end = 0
+}
 
 // ReadInto reads part of the current frame's body directly into p, bypassing
 // the buffer. It reads from the stream once and at most len(p) bytes.
@@ -115,7 +118,8 @@ func (r *FrameReader) prepareBuffer() error {
 	if err != nil {
 		return err
 	}
-	kept, size := r.end-r.at, len(r.buf)
+	kept := r.end - r.at
+	size := len(r.buf)
 	if size <= ReadBufferSize || need > ReadBufferSize {
 		r.oversizedFills = 0
 	}
@@ -136,13 +140,17 @@ func (r *FrameReader) prepareBuffer() error {
 	case size != len(r.buf):
 		buf := make([]byte, size)
 		copy(buf, r.buf[r.at:r.end])
-		r.buf, r.at, r.end = buf, 0, kept
+		r.buf = buf
+		r.at = 0
+		r.end = kept
 	case kept == 0:
-		r.at, r.end = 0, 0
+		r.at = 0
+		r.end = 0
 	case r.at > 0 && (size-r.at < max(need, HeaderSize) || size-r.end < size/4):
 		// Move the incomplete frame to the front of the buffer.
 		copy(r.buf, r.buf[r.at:r.end])
-		r.at, r.end = 0, kept
+		r.at = 0
+		r.end = kept
 	}
 	r.full = false
 	return nil

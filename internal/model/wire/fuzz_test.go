@@ -29,7 +29,8 @@ func FuzzFrames(f *testing.F) {
 		pieces := NewFrameReader(iotest.HalfReader(bytes.NewReader(data)), bound)
 		for {
 			var a, b Frame
-			errA, errB := whole.Read(&a), pieces.Read(&b)
+			errA := whole.Read(&a)
+			errB := pieces.Read(&b)
 			require.LessOrEqual(t, len(whole.buf), bound)
 			require.LessOrEqual(t, len(pieces.buf), bound)
 			if errA != nil && !errors.Is(errA, ErrCritical) {

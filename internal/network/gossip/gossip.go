@@ -102,7 +102,10 @@ func Start(cfg Config) (*Gossip, error) {
 	g.conf = g.timing.memberlistConfig(cfg.Name, newLogger(cfg.Logger))
 	g.conf.Transport = g.transport
 	d := delegate{g}
-	g.conf.Delegate, g.conf.Events, g.conf.Alive, g.conf.Ping = d, d, d, d
+	g.conf.Delegate = d
+	g.conf.Events = d
+	g.conf.Alive = d
+	g.conf.Ping = d
 	if g.list, err = memberlist.Create(g.conf); err != nil {
 		g.lifecycle.cancel()
 		return nil, fmt.Errorf("peercache: gossip: %w", err)
@@ -357,7 +360,9 @@ func (g *Gossip) receiveLoop() {
 		case <-g.lifecycle.ctx.Done():
 			return
 		case p := <-g.inbox:
-			relay, downgraded, resend := false, false, false
+			relay := false
+			downgraded := false
+			resend := false
 			if validatePacket(p.b, func(m message) {
 				relay = relay || m.kind == kindIndirectPing
 				downgraded = g.downgradeToSuspect(&m) || downgraded

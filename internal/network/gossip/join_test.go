@@ -14,7 +14,8 @@ func TestSeedKnowsJoinerWhenJoinReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		for range 300 {
-			seed, joiner := n.add(), n.add()
+			seed := n.add()
+			joiner := n.add()
 			require.NoError(t, joiner.Join(t.Context(), seed.addr))
 			require.Equal(t, names([]*peer{seed, joiner}), seed.list())
 			seed.Close()

@@ -29,7 +29,9 @@ func (l slowLink) Send(to Peer, packet []byte) error {
 // overloadedCluster starts a cluster that is overloaded after its first ten
 // seconds. Packets then take 600 ms, and the members report the given slowdown.
 func overloadedCluster(t *testing.T, members, slowdown int) (*network, []*peer) {
-	n, pending, start := newNetwork(t), new(sync.WaitGroup), time.Now()
+	n := newNetwork(t)
+	pending := new(sync.WaitGroup)
+	start := time.Now()
 	t.Cleanup(pending.Wait)
 	whenOverloaded := func(value int) int {
 		if time.Since(start) < 10*time.Second {
@@ -71,7 +73,8 @@ func TestOverloadedMembersDoLess(t *testing.T) {
 				time.Sleep(seconds * time.Second)
 			}
 			packets, streams = n.traffic()
-			packets, streams = packets-packetsBefore, streams-streamsBefore
+			packets = packets - packetsBefore
+			streams = streams - streamsBefore
 		})
 		return packets, streams
 	}

@@ -77,7 +77,8 @@ func (o *refutation) needsResend(m message, now time.Time, p timing) bool {
 	case (m.kind != kindSuspect && m.kind != kindDead) || m.left:
 		return false
 	case o.at.IsZero() || m.incarnation > o.incarnation:
-		o.incarnation, o.at = m.incarnation, now
+		o.incarnation = m.incarnation
+		o.at = now
 		return false
 	case now.Sub(o.at) < p.interval*3/4:
 		return false

@@ -47,7 +47,8 @@ func (s *stream) Read(p []byte) (int, error) {
 			s.err = io.EOF
 			if err := validateStream(s.in, s.g.observe); err != nil {
 				s.g.drops.malformed.Add(1)
-				s.in, s.err = nil, err
+				s.in = nil
+				s.err = err
 			}
 		}
 	}

@@ -168,7 +168,8 @@ func (t *table) planSweep(now time.Time, timeout time.Duration) (s sweepPlan) {
 		case e.pingedAt.IsZero() && now.Sub(e.lastSeen) < period:
 			s.relays = append(s.relays, name)
 		case e.pingedAt.IsZero():
-			e.pingedAt, e.relayed = now, false
+			e.pingedAt = now
+			e.relayed = false
 			s.ping = append(s.ping, name)
 		case now.Sub(e.pingedAt) < timeout:
 		case !e.relayed:
@@ -191,7 +192,8 @@ func (t *table) recordPing(name string, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.members[name]; e != nil && e.pingedAt.IsZero() {
-		e.pingedAt, e.relayed = now, false
+		e.pingedAt = now
+		e.relayed = false
 	}
 }
 

@@ -88,7 +88,10 @@ func (t *table) markUp(name, addr string, meta []byte) {
 		t.numLive++
 	}
 	if old != nil {
-		e.incarnation, e.lastSeen, e.pingedAt, e.relayed = old.incarnation, old.lastSeen, old.pingedAt, old.relayed
+		e.incarnation = old.incarnation
+		e.lastSeen = old.lastSeen
+		e.pingedAt = old.pingedAt
+		e.relayed = old.relayed
 	}
 	e.incarnation = max(e.incarnation, t.pendingAlive[name])
 	delete(t.pendingAlive, name)
@@ -103,7 +106,9 @@ func (t *table) markDown(name string) {
 		if e.live {
 			t.numLive--
 		}
-		e.live, e.meta, e.since = false, nil, time.Now()
+		e.live = false
+		e.meta = nil
+		e.since = time.Now()
 	}
 }
 
@@ -125,7 +130,8 @@ func (t *table) observe(m message) {
 	case m.left:
 		e.left = true
 	case m.alive && m.incarnation > e.incarnation:
-		e.incarnation, e.accusation = m.incarnation, nil
+		e.incarnation = m.incarnation
+		e.accusation = nil
 	case (m.kind == kindSuspect || m.kind == kindDead) && m.incarnation >= e.incarnation:
 		isLocal := m.kind == kindSuspect && string(m.from) == t.self
 		confirmation := !isLocal && m.kind == kindSuspect && m.incarnation == e.incarnation
@@ -160,7 +166,8 @@ func (t *table) recordPacket(name, addr string) (lost bool, accusation []byte) {
 		t.members[name] = &entry{addr: addr, since: now, lastSeen: now}
 		return true, nil
 	}
-	e.lastSeen, e.pingedAt = now, time.Time{}
+	e.lastSeen = now
+	e.pingedAt = time.Time{}
 	if !e.live && addr != "" {
 		e.addr = addr
 	}

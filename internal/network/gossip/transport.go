@@ -173,12 +173,14 @@ func (t *transport) leaveProgress(members []Member) (sent int, all bool) {
 // key of an in-flight join.
 func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	t.g.waitIfPaused()
-	ctx, to := t.g.lifecycle.ctx, Peer{Name: a.Name}
+	ctx := t.g.lifecycle.ctx
+	to := Peer{Name: a.Name}
 	t.mu.Lock()
 	j := t.joins[a.Name]
 	t.mu.Unlock()
 	if j != nil {
-		ctx, to = j.ctx, j.to
+		ctx = j.ctx
+		to = j.to
 	} else {
 		to.Addr = t.g.table.addr(a.Name)
 	}

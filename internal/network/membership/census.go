@@ -46,7 +46,8 @@ func (c *census) observe(before, after *cluster.View, now time.Duration) {
 	}
 	for _, id := range after.Lost(before) {
 		m, _ := before.Find(id)
-		c.missing, c.changedAt = append(c.missing, m.Member), now
+		c.missing = append(c.missing, m.Member)
+		c.changedAt = now
 		c.unsettled.Store(true)
 	}
 	for _, m := range after.Members {
@@ -54,7 +55,8 @@ func (c *census) observe(before, after *cluster.View, now time.Duration) {
 	}
 	// Members that leave gracefully do not turn a majority into a minority.
 	if size := len(after.Members); size > c.size || len(after.Lost(before)) > 0 || !c.unsettled.Load() {
-		c.size, c.changedAt = size, now
+		c.size = size
+		c.changedAt = now
 		c.maxSize.Store(max(c.maxSize.Load(), int64(size)))
 	}
 }
@@ -63,7 +65,8 @@ func (c *census) isCutOffLocked() bool { return len(c.missing) >= c.size }
 
 func (c *census) settleLocked(now time.Duration) {
 	if !c.isCutOffLocked() && now >= c.changedAt+c.settleTime {
-		c.missing, c.writes = nil, 0
+		c.missing = nil
+		c.writes = 0
 		c.unsettled.Store(false)
 	}
 }
@@ -89,7 +92,9 @@ func (ms *Membership) Acknowledge(ctx context.Context) error {
 func (ms *Membership) AwaitDelivery(ctx context.Context) error {
 	c := &ms.census
 	c.mu.Lock()
-	writes, cutOff, missing := c.writes, c.isCutOffLocked(), fmt.Sprint(c.missing)
+	writes := c.writes
+	cutOff := c.isCutOffLocked()
+	missing := fmt.Sprint(c.missing)
 	wait := c.deliveredAt - ms.local.Clock.Elapsed()
 	c.mu.Unlock()
 	switch {

@@ -140,7 +140,10 @@ type roundSchedule struct {
 }
 
 // resetBackoff restarts the schedule at seedMinBackoff.
-func (p *roundSchedule) resetBackoff() { p.backoff, p.fast = seedMinBackoff, true }
+func (p *roundSchedule) resetBackoff() {
+	p.backoff = seedMinBackoff
+	p.fast = true
+}
 
 // next returns the delay until the next round. alone reports whether this node
 // currently knows no other member.
@@ -158,7 +161,8 @@ func (p *roundSchedule) next(alone bool) time.Duration {
 		wait := p.backoff
 		p.backoff *= 2
 		if alone && time.Since(p.aloneSince) < alonePeriod {
-			wait, p.backoff = min(wait, seedAloneBackoff), min(p.backoff, 2*seedAloneBackoff)
+			wait = min(wait, seedAloneBackoff)
+			p.backoff = min(p.backoff, 2*seedAloneBackoff)
 		}
 		return task.Jitter(wait)
 	}
@@ -182,7 +186,8 @@ func (d *discovery) round(ctx context.Context) {
 	slices.Sort(addrs)
 	addrs = slices.Compact(addrs)
 	joined := d.joined.Load()
-	results, seeds := make([]seedResult, len(addrs)), make([]Seed, len(addrs))
+	results := make([]seedResult, len(addrs))
+	seeds := make([]Seed, len(addrs))
 	var g errgroup.Group
 	g.SetLimit(seedConcurrency)
 	// A random order spreads the load of many starting nodes over the seeds.
@@ -269,9 +274,11 @@ func (d *discovery) callDiscover(call *discoverCall) {
 // endDiscover publishes the result of call and allows the next call to start.
 func (d *discovery) endDiscover(call *discoverCall, found []string, err error) {
 	if err != nil {
-		found, err = nil, protocol.Errorf("Discover: %w", err)
+		found = nil
+		err = protocol.Errorf("Discover: %w", err)
 	}
-	call.found, call.err = found, err
+	call.found = found
+	call.err = err
 	d.mu.Lock()
 	d.inFlight = nil
 	d.mu.Unlock()
@@ -335,7 +342,8 @@ const aloneWarnInterval = time.Minute
 func (d *discovery) warnIfAlone(alone bool) {
 	failures := d.failures()
 	d.mu.Lock()
-	warnedAt, now := d.warnedAt, time.Now()
+	warnedAt := d.warnedAt
+	now := time.Now()
 	switch {
 	case !alone:
 		d.warnedAt = time.Time{}
@@ -383,7 +391,8 @@ func (d *discovery) joinSeed(ctx context.Context, seed string, dynamic bool) see
 	if dynamic && d.ms.seedWait.pending() != nil {
 		dials = selfDials
 	}
-	self, errs := make([]bool, len(addrs)), make([]error, len(addrs))
+	self := make([]bool, len(addrs))
+	errs := make([]error, len(addrs))
 	var g errgroup.Group
 	for _, i := range rand.Perm(len(addrs)) {
 		g.Go(func() error {
@@ -392,7 +401,8 @@ func (d *discovery) joinSeed(ctx context.Context, seed string, dynamic bool) see
 		})
 	}
 	g.Wait()
-	r.self, r.joinErrs = r.self || slices.Contains(self, true), errs
+	r.self = r.self || slices.Contains(self, true)
+	r.joinErrs = errs
 	if slices.Contains(errs, nil) {
 		r.LastContact = d.ms.local.Clock.Now()
 	} else {

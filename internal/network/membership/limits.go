@@ -112,7 +112,8 @@ func greatest(limits map[uint64]remoteLimit, relayed bool, now time.Duration) (g
 		if now-t.at > limitTTL {
 			delete(limits, member)
 		} else if t.Relayed == relayed {
-			g.MinBytes, g.MaxBytes = max(g.MinBytes, t.MinBytes), max(g.MaxBytes, t.MaxBytes)
+			g.MinBytes = max(g.MinBytes, t.MinBytes)
+			g.MaxBytes = max(g.MaxBytes, t.MaxBytes)
 		}
 	}
 	return g
@@ -138,7 +139,8 @@ func (l *Limits) HasRemote(ns *store.Namespace) bool {
 func (l *Limits) encode() []byte {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	all, now := maps.Clone(l.own), l.local.Clock.Elapsed()
+	all := maps.Clone(l.own)
+	now := l.local.Clock.Elapsed()
 	for _, limits := range l.remote {
 		for _, t := range limits {
 			if !t.Relayed && now-t.at <= limitTTL && t.MinBytes > all[t.cache].MinBytes {

@@ -101,7 +101,8 @@ type Node interface {
 // New returns a Membership that has not joined a cluster yet.
 func New(member *local.Member, peers *peer.Pool, shards Shards, node Node, cfg Config) *Membership {
 	ms := &Membership{local: member, cfg: cfg, node: node, peers: peers, shards: shards, dialBack: newDialBack()}
-	ms.discovery, ms.seedWait = newDiscovery(ms), newSeedWait(ms)
+	ms.discovery = newDiscovery(ms)
+	ms.seedWait = newSeedWait(ms)
 	ms.census.settleTime = member.Timeouts.Convergence
 	return ms
 }

@@ -57,7 +57,8 @@ type liveView struct{ serial, failedDials, hash uint64 }
 // The hash also changes with each loss, so that the size is confirmed again even if the
 // same members return.
 func (ms *Membership) liveMembers() (count int, hash uint64) {
-	v, failedDials := ms.local.View.Load(), ms.peers.FailedDials.Load()
+	v := ms.local.View.Load()
+	failedDials := ms.peers.FailedDials.Load()
 	if l := ms.size.allLive.Load(); l != nil && l.serial == v.Serial && l.failedDials == failedDials {
 		return len(v.Members), l.hash + ms.size.losses.Load()
 	}
@@ -66,7 +67,8 @@ func (ms *Membership) liveMembers() (count int, hash uint64) {
 		id := v.Members[i].Incarnation
 		suspect := ms.peers.Find(id).MayHaveExited()
 		if !suspect || !ms.peers.Find(id).HasExited() {
-			count, hash = count+1, hash+ring.Mix(id)
+			count = count + 1
+			hash = hash + ring.Mix(id)
 		}
 		allLive = allLive && !suspect
 	}
@@ -154,9 +156,11 @@ func (ms *Membership) ConfirmMiss(ctx context.Context, recovered uint64) error {
 
 // countResponses pings all members, and counts the responses up to Config.MinClusterSize.
 func (ms *Membership) countResponses() (count int) {
-	members, loads := ms.local.View.Load().Members, ms.Loads()
+	members := ms.local.View.Load().Members
+	loads := ms.Loads()
 	recovered := ms.size.recovered.Load()
-	hadLoss, wasCutOff := recovered < ms.size.losses.Load(), recovered < ms.size.cutOffAt.Load()
+	hadLoss := recovered < ms.size.losses.Load()
+	wasCutOff := recovered < ms.size.cutOffAt.Load()
 	responded := make(chan bool, len(members))
 	for _, m := range members {
 		sameView := wasCutOff || (hadLoss && loads[m.Incarnation].Overload == protocol.NotOverloaded)

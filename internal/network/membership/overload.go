@@ -50,7 +50,8 @@ func (ms *Membership) WatchLoad(ctx context.Context, memory Memory) {
 		if !ms.announced.Load() || (ms.local.Self().State != ring.Active && !isReturning) {
 			continue
 		}
-		before, now := load, ms.local.Clock.Elapsed()
+		before := load
+		now := ms.local.Clock.Elapsed()
 		if now >= nextRoomCheck {
 			load.MaxShards = ms.maxShards(before.MaxShards, memory)
 			nextRoomCheck = now + roomCheckInterval
@@ -105,7 +106,8 @@ func nextMaxShards(published, owned int, headroom float64) int {
 // assess returns SteppedAside if the other members can take over this member's shards,
 // and otherwise the reason why they cannot.
 func (ms *Membership) assess(memory Memory) protocol.Overload {
-	v, loads := ms.local.View.Load(), ms.Loads()
+	v := ms.local.View.Load()
+	loads := ms.Loads()
 	staying := slices.DeleteFunc(slices.Clone(v.Members), func(m protocol.NodeMeta) bool {
 		isLagging := m.Incarnation == ms.local.Incarnation || loads[m.Incarnation].Overload != protocol.NotOverloaded
 		return !m.IsActive() || m.Aside || m.Returning || isLagging
@@ -151,7 +153,8 @@ func hasRoom(t *ring.Table, copies int, loads map[uint64]protocol.MemberLoad, to
 
 // logOverload logs a change of this member's state. Brief lag is too common to log.
 func (ms *Membership) logOverload(before, after protocol.Overload, lag time.Duration) {
-	lost, reason := fmt.Sprintf("%d%%", 100*lag/lagWindow), ""
+	lost := fmt.Sprintf("%d%%", 100*lag/lagWindow)
+	reason := ""
 	switch {
 	case after == protocol.SteppedAside:
 		v := ms.local.View.Load()
@@ -237,7 +240,8 @@ func isRecalled(members []protocol.NodeMeta) bool {
 	if !self.Aside || !self.IsActive() {
 		return false
 	}
-	active, olderAside := 0, 0
+	active := 0
+	olderAside := 0
 	for _, m := range members {
 		if !m.IsActive() {
 			continue

@@ -63,7 +63,8 @@ func (p *overloadPolicy) update(now, lag time.Duration, assess func() protocol.O
 	case lag > overloadedLag:
 		p.overloaded(now, assess)
 	default:
-		p.assessAt, p.wasBlocked = 0, false
+		p.assessAt = 0
+		p.wasBlocked = false
 		if now-p.calmSince >= lagWindow {
 			p.state = protocol.NotOverloaded
 		} else if lag > laggingLag && p.state == protocol.NotOverloaded {
@@ -87,19 +88,24 @@ func (p *overloadPolicy) overloaded(now time.Duration, assess func() protocol.Ov
 	p.assessAt = now + stepAsideAfter
 	switch verdict := assess(); {
 	case verdict != protocol.SteppedAside:
-		p.state, p.wasBlocked = verdict, true
+		p.state = verdict
+		p.wasBlocked = true
 	case p.wasBlocked:
 		// A spike does not end on all members at once, and the last member must not
 		// step aside just before it recovers too.
 		p.wasBlocked = false
 	case p.calmTime == 0 || now-p.returnedAt > maxCalmTime:
-		p.state, p.calmTime = protocol.SteppedAside, minCalmTime
+		p.state = protocol.SteppedAside
+		p.calmTime = minCalmTime
 	default:
-		p.state, p.calmTime = protocol.SteppedAside, min(2*p.calmTime, maxCalmTime)
+		p.state = protocol.SteppedAside
+		p.calmTime = min(2*p.calmTime, maxCalmTime)
 	}
 }
 
 // takeBackShards ends the state SteppedAside.
 func (p *overloadPolicy) takeBackShards(now time.Duration) {
-	p.state, p.assessAt, p.returnedAt = protocol.NotOverloaded, 0, now
+	p.state = protocol.NotOverloaded
+	p.assessAt = 0
+	p.returnedAt = now
 }

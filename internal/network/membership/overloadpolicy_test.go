@@ -98,7 +98,8 @@ func TestRecall(t *testing.T) {
 // TestMaxShardsChangesRarely fills a member of a large cluster, and counts the gossip updates.
 func TestMaxShardsChangesRarely(t *testing.T) {
 	const owned = 80
-	published, updates := 0, 0
+	published := 0
+	updates := 0
 	for headroom := 1000.0; headroom > 1; headroom *= 0.999 {
 		next := nextMaxShards(published, owned, headroom)
 		if next != published {

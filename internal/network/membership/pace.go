@@ -81,7 +81,8 @@ func (p *joinPacer) needsResync(ctx context.Context, addr string) bool {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if rejoins := p.ms.local.Rejoins.Load(); rejoins != p.rejoins {
-			p.rejoins, p.resyncs = rejoins, 0
+			p.rejoins = rejoins
+			p.resyncs = 0
 		}
 		p.resyncs++
 		return p.resyncs <= maxActiveJoins

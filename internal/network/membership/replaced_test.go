@@ -13,7 +13,9 @@ func TestReplacedMembersStayExcluded(t *testing.T) {
 	at := func(incarnation uint64, state ring.State) protocol.NodeMeta {
 		return protocol.NodeMeta{Member: ring.Member{Addr: "a:1", Incarnation: incarnation, State: state}}
 	}
-	crashed, next, leaving := at(1, ring.Active), at(2, ring.Active), at(2, ring.Leaving)
+	crashed := at(1, ring.Active)
+	next := at(2, ring.Active)
+	leaving := at(2, ring.Leaving)
 	other := protocol.NodeMeta{Member: ring.Member{Addr: "b:1", Incarnation: 3, State: ring.Leaving}}
 
 	var r replacedSet
@@ -30,7 +32,8 @@ func TestReplacedMembersStayExcluded(t *testing.T) {
 
 	// The newer process is killed while leaving and restarts with its clock set
 	// back, so it gets a lower incarnation.
-	starts, runs := at(1, ring.Joining), at(1, ring.Active)
+	starts := at(1, ring.Joining)
+	runs := at(1, ring.Active)
 	require.Equal(t, []protocol.NodeMeta{leaving}, left(leaving, starts))
 	require.Equal(
 		t,

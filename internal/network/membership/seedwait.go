@@ -126,7 +126,8 @@ func (w *seedWait) run(ctx context.Context) {
 // node or the node has not started gossip and may yet be rejected.
 func (w *seedWait) giveUpIfExpired() {
 	w.mu.Lock()
-	reason, expired := w.reason, w.expired
+	reason := w.reason
+	expired := w.expired
 	w.mu.Unlock()
 	if !expired || reason == nil || errors.Is(reason, errRejected) || w.ms.gossip.Load() == nil {
 		return
@@ -179,7 +180,8 @@ func (w *seedWait) checkListed(results []seedResult, roundErr error) error {
 	for _, r := range results {
 		failures = append(failures, r.lookupErr)
 		if r.dynamic {
-			listed, unanswered = listed || r.self, append(unanswered, r.joinErrs...)
+			listed = listed || r.self
+			unanswered = append(unanswered, r.joinErrs...)
 		}
 		if !isStatic(r.Addr) && slices.Contains(w.ms.cfg.Join, r.Addr) {
 			sources = append(sources, r.Addr)

@@ -107,7 +107,8 @@ func (c *Conn) growBuffer(a *assembly) error {
 		c.mu.Lock()
 		switch {
 		case a.abandoned || c.err != nil:
-			a.body, a.discard = nil, true
+			a.body = nil
+			a.discard = true
 			c.mu.Unlock()
 			return nil
 		case c.reserveBodyLocked(next-cap(a.body), a.header.Kind == wire.KindReply):
@@ -121,7 +122,8 @@ func (c *Conn) growBuffer(a *assembly) error {
 			break
 		}
 	}
-	a.body, a.discard = nil, true
+	a.body = nil
+	a.discard = true
 	return c.refuseBody(a)
 }
 
@@ -181,7 +183,8 @@ const unbudgetedBodyBytes = 16 << 10
 // succeeded. Replies may exceed the budget by a quarter, so that this side's
 // calls can complete even when the peer's requests have exhausted the budget.
 func (c *Conn) reserveBodyLocked(n int, reply bool) bool {
-	in, overdraft := &c.in, 0
+	in := &c.in
+	overdraft := 0
 	if reply && c.accounts.received.budget != nil {
 		overdraft = c.accounts.received.budget.limit() / 4
 	}
@@ -330,7 +333,8 @@ func (c *Conn) onRequestBody(id uint64, a *assembly) {
 		c.mu.Unlock()
 		return
 	}
-	s.in, s.bodyReserved = nil, a.reserved
+	s.in = nil
+	s.bodyReserved = a.reserved
 	c.mu.Unlock()
 	h := a.header
 	if h.Fields.Deadline != 0 {

@@ -141,7 +141,8 @@ func TestDeferredRequestEndsOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				h, flusher := newDeferrer(limit), newTestFlusher(t)
+				h := newDeferrer(limit)
+				flusher := newTestFlusher(t)
 				client, server := pair(t, Options{}, Options{Fast: h.fast, Flusher: flusher})
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()

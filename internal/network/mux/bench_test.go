@@ -88,7 +88,8 @@ func (b *bareConn) read(value []byte) {
 		if err != nil {
 			return
 		}
-		n, id := binary.BigEndian.Uint32(head)-4, binary.BigEndian.Uint32(head[4:])
+		n := binary.BigEndian.Uint32(head) - 4
+		id := binary.BigEndian.Uint32(head[4:])
 		_, _ = r.Discard(8)
 		body := make([]byte, n)
 		if _, err := io.ReadFull(r, body); err != nil {
@@ -151,7 +152,10 @@ func runConcurrently(b *testing.B, n int, call func()) {
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "calls/s")
 }
 
-var benchKey, benchValue = make([]byte, 24), make([]byte, 128)
+var (
+	benchKey   = make([]byte, 24)
+	benchValue = make([]byte, 128)
+)
 
 func benchBare(b *testing.B, n int) {
 	cn, sn := tcpPair(b)

@@ -129,7 +129,8 @@ func TestLargeAndSmall(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range 12 {
 		wg.Go(func() {
-			from, body := c, pattern(10<<(i+7))
+			from := c
+			body := pattern(10 << (i + 7))
 			if i%2 == 0 {
 				from = s
 			}

@@ -196,7 +196,8 @@ func (b *Budget) evictSlowest() bool {
 	longest := slowPeerTimeout
 	for _, t := range all {
 		if stalled := t.stalledFor(time.Since(t.start)); stalled >= longest {
-			slowest, longest = t, stalled
+			slowest = t
+			longest = stalled
 		}
 	}
 	if slowest == nil {

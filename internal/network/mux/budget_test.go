@@ -348,7 +348,8 @@ func TestSlowLink(t *testing.T) {
 		budget := budgetOf(64 << 20)
 		const size = 600 << 10
 		opts := Options{Serve: echo, ReceiveBudget: budget, WriteTimeout: time.Minute}
-		c, s := New(throttled{cn, 10 << 10}, opts), New(throttled{sn, 10 << 10}, opts)
+		c := New(throttled{cn, 10 << 10}, opts)
+		s := New(throttled{sn, 10 << 10}, opts)
 		defer c.Close()
 		defer s.Close()
 		var wg sync.WaitGroup
@@ -378,7 +379,8 @@ func testSlowLink(t *testing.T, over func(cn, sn net.Conn) (net.Conn, net.Conn))
 			cn, sn := net.Pipe()
 			a, b := over(throttled{cn, 10 << 10}, throttled{sn, 10 << 10})
 			opts := Options{Serve: echo, WriteTimeout: time.Minute, SilenceTimeout: 2 * time.Second}
-			c, s := New(a, opts), New(b, opts)
+			c := New(a, opts)
+			s := New(b, opts)
 			defer c.Close()
 			defer s.Close()
 			var wg sync.WaitGroup
@@ -584,7 +586,8 @@ func TestFastRepliesUseBudget(t *testing.T) {
 		}
 		synctest.Wait()
 		require.LessOrEqual(t, budget.Used(), 1<<20)
-		answered, busy := 0, 0
+		answered := 0
+		busy := 0
 		for range 500 {
 			var f wire.Frame
 			require.NoError(t, r.fr.Read(&f))

@@ -27,7 +27,8 @@ func TestManyCalls(t *testing.T) {
 		return Reply{Code: req.Op, Body: append(req.Scratch, req.Body...)}, req.Op%2 == 0
 	}
 	opts := Options{Serve: echo, Fast: fast}
-	c, s := New(cn, opts), New(sn, opts)
+	c := New(cn, opts)
+	s := New(sn, opts)
 	defer c.Close()
 	defer s.Close()
 	var wg sync.WaitGroup
@@ -49,7 +50,8 @@ func TestManyCalls(t *testing.T) {
 	// The writer updates its counters after Write returns, which may be after
 	// the replies have arrived.
 	eventually(t, func() bool {
-		out, in := c.Stats(), s.Stats()
+		out := c.Stats()
+		in := s.Stats()
 		return out.FramesOut == in.FramesIn && out.BytesOut == in.BytesIn
 	})
 	st := c.Stats()

@@ -122,7 +122,8 @@ func TestNoFrameIsHandledAfterAbort(t *testing.T) {
 // connection is aborted during the read that completes its body.
 func TestNoRequestIsServedAfterAbort(t *testing.T) {
 	var c *Conn
-	served, ready := false, make(chan struct{})
+	served := false
+	ready := make(chan struct{})
 	const size = 4 * minDirectRead
 	c, r := newRawPeer(t, Options{
 		Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
@@ -155,7 +156,10 @@ func TestPackets(t *testing.T) {
 		var digests []uint64
 		digest := uint64(0)
 		c, _ := pair(t, Options{PacketDigest: func() uint64 { digest++; return digest }}, Options{
-			OnPacket: func(p []byte, d uint64) { got, digests = append(got, string(p)), append(digests, d) },
+			OnPacket: func(p []byte, d uint64) {
+				got = append(got, string(p))
+				digests = append(digests, d)
+			},
 		})
 		for _, p := range []string{"one", "", "three"} {
 			b := []byte(p)
@@ -284,7 +288,9 @@ func TestPeerSendsRequestsWithoutReading(t *testing.T) {
 		"serve":    {Fast: func(*Request) (Reply, bool) { return Reply{Body: make([]byte, 1000)}, true }, Serve: echo},
 	} {
 		t.Run(name, func(t *testing.T) {
-			opts.MaxQueue, opts.MaxInFlight, opts.WriteTimeout = 10_000, 10, time.Hour
+			opts.MaxQueue = 10_000
+			opts.MaxInFlight = 10
+			opts.WriteTimeout = time.Hour
 			c, r := newRawPeer(t, opts)
 			var b []byte
 			for i := range 100 {

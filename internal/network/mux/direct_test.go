@@ -24,7 +24,8 @@ func runOverSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
 			if name == "records" {
 				o := runHandshake(cn, sn, local(1), local(2), PurposeCalls, 0, nil)
 				require.NoError(t, o.clientErr)
-				cn, sn = o.client.Conn, o.server.Conn
+				cn = o.client.Conn
+				sn = o.server.Conn
 			}
 			test(t, cn, sn)
 		})

@@ -41,7 +41,8 @@ func newDirectWriter(nc net.Conn) *directWriter {
 // bytes written. Errors are ignored, because the blocking write of the
 // remainder will report them.
 func (d *directWriter) write(b []byte) int {
-	d.buf, d.n = b, 0
+	d.buf = b
+	d.n = 0
 	err := d.raw.Write(d.try)
 	d.buf = nil
 	if err != nil {
@@ -87,7 +88,8 @@ func (d *directWriter) socket() io.ReadWriter {
 }
 
 func (s *directSocket) Read(b []byte) (int, error) {
-	s.call, s.buf = sysRead, b
+	s.call = sysRead
+	s.buf = b
 	n, err := s.result("read", s.raw.Read(s.try))
 	if n == 0 && err == nil && len(b) > 0 {
 		return 0, io.EOF
@@ -97,7 +99,8 @@ func (s *directSocket) Read(b []byte) (int, error) {
 
 func (s *directSocket) Write(b []byte) (written int, err error) {
 	for n := 0; written < len(b) && err == nil; written += n {
-		s.call, s.buf = sysWrite, b[written:]
+		s.call = sysWrite
+		s.buf = b[written:]
 		n, err = s.result("write", s.raw.Write(s.try))
 	}
 	return written, err

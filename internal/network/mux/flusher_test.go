@@ -40,7 +40,8 @@ func batches(c *Conn) uint64 {
 }
 
 func TestLoneCallIsWrittenByItsCaller(t *testing.T) {
-	c, then := flushedConn(t, newTestFlusher(t)), newCompletion()
+	c := flushedConn(t, newTestFlusher(t))
+	then := newCompletion()
 	require.NoError(t, c.Start(&Request{}, time.Hour, then))
 	require.Positive(t, c.Stats().BytesOut)
 	<-then.replies
@@ -96,7 +97,9 @@ func TestSlowReaderDelaysNoCaller(t *testing.T) {
 }
 
 func TestPanicInJobIsReported(t *testing.T) {
-	f, panics, ran := newTestFlusher(t), make(chan any, 1), make(chan struct{})
+	f := newTestFlusher(t)
+	panics := make(chan any, 1)
+	ran := make(chan struct{})
 	f.onPanic = func(value any, _ []byte) { panics <- value }
 	f.Post(jobFunc(func() { panic("fault") }))
 	f.Post(jobFunc(func() { close(ran) }))

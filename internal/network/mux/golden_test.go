@@ -28,7 +28,8 @@ func golden(t *testing.T, version string, names ...string) (messages []byte) {
 
 // version3 makes the handshake messages of l deterministic.
 func version3(l *Local) {
-	l.MinVersion, l.MaxVersion = 3, 3
+	l.MinVersion = 3
+	l.MaxVersion = 3
 	l.Now = func() time.Time { return time.UnixMicro(0x0006010203040506) }
 }
 

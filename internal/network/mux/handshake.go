@@ -127,7 +127,8 @@ type handshake struct {
 
 func newHandshake(nc net.Conn, deadline time.Time, local Local) (*handshake, *HandshakeError) {
 	if local.MaxVersion == 0 {
-		local.MinVersion, local.MaxVersion = defaultVersion, defaultVersion
+		local.MinVersion = defaultVersion
+		local.MaxVersion = defaultVersion
 	}
 	if local.Now == nil {
 		local.Now = time.Now
@@ -367,7 +368,8 @@ type mismatch struct {
 // peer to have. The remote argument is the incarnation that the peer expects
 // this side to have. Zero matches any incarnation.
 func (s *handshake) checkIdentity(purpose Purpose, expected, remote uint64) *mismatch {
-	self, peer := &s.local.Self, &s.peer
+	self := &s.local.Self
+	peer := &s.peer
 	switch {
 	case peer.Cluster != self.Cluster:
 		const format = "peer is in cluster %q, this node is in %q"
@@ -488,7 +490,8 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 	}
 
 	own := s.hello()
-	own.min, own.max = version, version
+	own.min = version
+	own.max = version
 	own.purpose = remote.purpose
 	own.clock = s.nowMicros()
 	serverHello := own.append(nil)
@@ -512,10 +515,12 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 	}
 	if admit != nil {
 		if err := admit(client.id, remote.purpose); err != nil {
-			code, text := RefusedOther, err.Error()
+			code := RefusedOther
+			text := err.Error()
 			var refusal *HandshakeError
 			if errors.As(err, &refusal) && refusal.Code != Broken {
-				code, text = refusal.Code, refusal.Text
+				code = refusal.Code
+				text = refusal.Text
 			}
 			return nil, s.refuse(code, text, text)
 		}

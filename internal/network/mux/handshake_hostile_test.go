@@ -62,7 +62,8 @@ func unmodified(_ byte, body []byte) []byte { return body }
 // session, and that the attacker learns neither identity nor the server's proof.
 func TestInnerTLSTerminatedByAttacker(t *testing.T) {
 	for _, unavailable := range []bool{false, true} {
-		client, server := identifiableLocal(1, "secret"), identifiableLocal(2, "secret")
+		client := identifiableLocal(1, "secret")
+		server := identifiableLocal(2, "secret")
 		server.BindingUnavailable = unavailable
 		if unavailable {
 			withBinding(&client)
@@ -275,13 +276,25 @@ func requireIdentityHidden(t testing.TB, id Identity, sent []byte, name string) 
 // eavesdropper.
 func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 	for name, outsider := range map[string]Local{
-		"no secret":         identifiableLocal(1, ""),
-		"another secret":    identifiableLocal(1, "other"),
-		"another version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 1, 1 }),
-		"a later version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = defaultVersion+1, 9 }),
-		"another cluster":   local(1, func(l *Local) { l.Secret, l.Self.Cluster = "other", "prod" }),
-		"same incarnation":  identifiableLocal(2, "other"),
-		"wrong shard count": local(1, func(l *Local) { l.Secret, l.Self.Shards = "other", 1 }),
+		"no secret":      identifiableLocal(1, ""),
+		"another secret": identifiableLocal(1, "other"),
+		"another version": local(1, func(l *Local) {
+			l.MinVersion = 1
+			l.MaxVersion = 1
+		}),
+		"a later version": local(1, func(l *Local) {
+			l.MinVersion = defaultVersion + 1
+			l.MaxVersion = 9
+		}),
+		"another cluster": local(1, func(l *Local) {
+			l.Secret = "other"
+			l.Self.Cluster = "prod"
+		}),
+		"same incarnation": identifiableLocal(2, "other"),
+		"wrong shard count": local(1, func(l *Local) {
+			l.Secret = "other"
+			l.Self.Shards = 1
+		}),
 	} {
 		for purpose := range purposeEnd + 1 {
 			for _, expect := range []uint64{0, 77} {
@@ -327,7 +340,8 @@ func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 	for _, admit := range []error{nil, Refuse(RefusedBusy, "host-name"), errors.New("10.11.12.13:1415")} {
 		var there, back []byte
 		cn, sn := net.Pipe()
-		client, server := identifiableLocal(1, "secret"), identifiableLocal(2, "secret")
+		client := identifiableLocal(1, "secret")
+		server := identifiableLocal(2, "secret")
 		o := runHandshake(
 			recorder{cn, &there},
 			recorder{sn, &back},
@@ -358,7 +372,8 @@ func readAnyMessage(nc net.Conn) (byte, []byte, error) {
 // role, the channel binding and every byte of both hello messages.
 func TestMACCoversTranscript(t *testing.T) {
 	h := hello{min: 2, max: 2, purpose: PurposeCalls}
-	a, b := h.append(nil), h.append(nil)
+	a := h.append(nil)
+	b := h.append(nil)
 	sums := map[string]bool{}
 	add := func(secret, role string, clientHello, serverHello, binding []byte) {
 		var s handshake

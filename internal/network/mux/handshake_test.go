@@ -86,7 +86,8 @@ func TestHandshake(t *testing.T) {
 	cn, sn := net.Pipe()
 	defer cn.Close()
 	defer sn.Close()
-	client, server := local(1), local(2)
+	client := local(1)
+	server := local(2)
 	o := runHandshake(cn, sn, client, server, PurposeBulk, 2, func(id Identity, p Purpose) error {
 		require.Equal(t, client.Self, id)
 		require.Equal(t, PurposeBulk, p)
@@ -103,7 +104,8 @@ func TestHandshake(t *testing.T) {
 	require.Equal(t, server.Self, o.client.Peer)
 	require.Equal(t, client.Self, o.server.Peer)
 	// The handshake must not have read extra bytes or left a deadline set.
-	c, s := New(o.client.Conn, Options{}), New(o.server.Conn, Options{Serve: echo})
+	c := New(o.client.Conn, Options{})
+	s := New(o.server.Conn, Options{Serve: echo})
 	defer c.Close()
 	defer s.Close()
 	_, err := c.Call(t.Context(), Request{}, nil)
@@ -112,10 +114,16 @@ func TestHandshake(t *testing.T) {
 
 func TestHandshakeTable(t *testing.T) {
 	secrets := func(secret string, accept ...string) func(*Local) {
-		return func(l *Local) { l.Secret, l.AcceptSecrets = secret, accept }
+		return func(l *Local) {
+			l.Secret = secret
+			l.AcceptSecrets = accept
+		}
 	}
 	versions := func(low, high uint16) func(*Local) {
-		return func(l *Local) { l.MinVersion, l.MaxVersion = low, high }
+		return func(l *Local) {
+			l.MinVersion = low
+			l.MaxVersion = high
+		}
 	}
 	type sides struct{ client, server HandshakeCode }
 	for name, c := range map[string]struct {
@@ -235,7 +243,9 @@ func TestHandshakeTable(t *testing.T) {
 func longNames(l *Local) {
 	// quoting makes it four times as long
 	long := string(bytes.Repeat([]byte{0}, maxIdentity))
-	l.Self.Cluster, l.Self.Name, l.Self.Addr = long, long, long
+	l.Self.Cluster = long
+	l.Self.Name = long
+	l.Self.Addr = long
 }
 
 func TestHandshakeNamesTooLong(t *testing.T) {

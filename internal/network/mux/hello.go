@@ -86,7 +86,8 @@ func (h *hello) parse(b []byte, common func(min, max uint16) bool) (bool, error)
 		return false, errors.New("not a peercache handshake")
 	}
 	r := wire.NewReader(b[len(helloMagic):])
-	h.min, h.max = r.Uint16(), r.Uint16()
+	h.min = r.Uint16()
+	h.max = r.Uint16()
 	if r.Err() == nil && !common(h.min, h.max) {
 		return false, nil
 	}

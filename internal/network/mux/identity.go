@@ -51,7 +51,8 @@ func (w *clientPayload) append(b []byte) []byte {
 func (w *clientPayload) parse(b []byte) error {
 	r := wire.NewReader(b)
 	w.id.read(&r)
-	w.expect, w.clock = r.Uint64(), r.Uint64()
+	w.expect = r.Uint64()
+	w.clock = r.Uint64()
 	return r.Err()
 }
 

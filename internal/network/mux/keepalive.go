@@ -57,7 +57,8 @@ func (c *Conn) requirePingLocked() {
 // response stops the keepalive timer, so the timer never fires on a healthy
 // connection that carries only occasional packets.
 func (c *Conn) pingWithPacketLocked() {
-	s, now := &c.keepalive, time.Since(c.start)
+	s := &c.keepalive
+	now := time.Since(c.start)
 	if c.opts.SilenceTimeout <= 0 || now < s.nextPacketPing || c.awaitsPongLocked() {
 		s.unconfirmedAt = now
 		return
@@ -91,8 +92,10 @@ func (c *Conn) awaitsPongLocked() bool {
 // timeout for the response runs from the given time.
 func (c *Conn) startPingLocked(from time.Duration) *wire.Header {
 	s := &c.keepalive
-	s.needsPing, s.waitingSince = false, from
-	s.bytesIn, s.pongs = c.traffic.bytesIn.Load(), c.traffic.pongs.Load()
+	s.needsPing = false
+	s.waitingSince = from
+	s.bytesIn = c.traffic.bytesIn.Load()
+	s.pongs = c.traffic.pongs.Load()
 	return &wire.Header{Kind: wire.KindVoid, Flags: wire.FlagPing}
 }
 
@@ -107,7 +110,8 @@ func (c *Conn) startKeepaliveLocked() {
 }
 
 func (c *Conn) scheduleKeepaliveLocked(now time.Duration) {
-	s, wait := &c.keepalive, c.opts.SilenceTimeout/checksPerTimeout
+	s := &c.keepalive
+	wait := c.opts.SilenceTimeout / checksPerTimeout
 	s.due = now + wait
 	if s.timer == nil {
 		s.timer = time.AfterFunc(wait, c.checkKeepalive)
@@ -132,7 +136,8 @@ func (c *Conn) checkKeepaliveLocked() error {
 	if c.err != nil || s.due == 0 {
 		return nil
 	}
-	now, interval := time.Since(c.start), c.opts.SilenceTimeout/checksPerTimeout
+	now := time.Since(c.start)
+	interval := c.opts.SilenceTimeout / checksPerTimeout
 	// If the timer fired late, this process was paused and may have unread data
 	// waiting.
 	paused := now-s.due > interval
@@ -140,7 +145,8 @@ func (c *Conn) checkKeepaliveLocked() error {
 	switch {
 	case c.awaitsPongLocked():
 		if bytes := c.traffic.bytesIn.Load(); paused || bytes != s.bytesIn {
-			s.waitingSince, s.bytesIn = now, bytes
+			s.waitingSince = now
+			s.bytesIn = bytes
 		} else if elapsed := now - s.waitingSince; elapsed-c.opts.SchedulerLag(elapsed) >= timeout {
 			return ErrSilent
 		}
@@ -151,7 +157,8 @@ func (c *Conn) checkKeepaliveLocked() error {
 	case c.calls.used > 0:
 		s.waitingSince = 0
 	default:
-		s.waitingSince, s.due = 0, 0
+		s.waitingSince = 0
+		s.due = 0
 		return nil
 	}
 	c.scheduleKeepaliveLocked(now)
@@ -173,7 +180,8 @@ func (c *Conn) onVoid(f *wire.Frame) error {
 	}
 	c.traffic.pongs.Add(1)
 	if s := &c.keepalive; s.due != 0 && !s.needsPing && c.calls.used == 0 {
-		s.waitingSince, s.due = 0, 0
+		s.waitingSince = 0
+		s.due = 0
 		s.timer.Stop()
 	}
 	return nil
@@ -187,7 +195,8 @@ const partialAckInterval = 50 * time.Millisecond
 // body is arriving. Without them, the sender could time out: it gets no reply until
 // it has sent the whole message, and its pings wait behind that message.
 func (c *Conn) ackPartialRead(completedFrame bool) error {
-	h, now := wire.Header{Kind: wire.KindVoid}, c.traffic.lastRead.Load()
+	h := wire.Header{Kind: wire.KindVoid}
+	now := c.traffic.lastRead.Load()
 	if c.in.chunk.assembly != nil || c.in.streaming {
 		c.traffic.lastChunk.Store(now)
 		h.Flags = wire.FlagAck

@@ -25,7 +25,8 @@ func memnetPair(t *testing.T, client, server Options) (nw *memnet.Network, c, s 
 	require.NoError(t, err)
 	sn, err := ln.Accept()
 	require.NoError(t, err)
-	c, s = New(cn, client), New(sn, server)
+	c = New(cn, client)
+	s = New(sn, server)
 	t.Cleanup(func() {
 		c.Close()
 		s.Close()
@@ -266,7 +267,8 @@ func TestKeepaliveDuringLargeTransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cn, sn := net.Pipe()
 		opts := Options{SilenceTimeout: testSilenceTimeout, WriteTimeout: time.Hour, Serve: echo}
-		c, s := New(slowConn{cn, 100_000}, opts), New(slowConn{sn, 100_000}, opts)
+		c := New(slowConn{cn, 100_000}, opts)
+		s := New(slowConn{sn, 100_000}, opts)
 		defer c.Close()
 		defer s.Close()
 		body := pattern(5 << 20)

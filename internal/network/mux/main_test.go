@@ -18,7 +18,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // pair returns two Conns connected by an unbuffered in-memory pipe.
 func pair(t testing.TB, client, server Options) (c, s *Conn) {
 	cn, sn := net.Pipe()
-	c, s = New(cn, client), New(sn, server)
+	c = New(cn, client)
+	s = New(sn, server)
 	t.Cleanup(func() {
 		c.Close()
 		s.Close()
@@ -29,7 +30,8 @@ func pair(t testing.TB, client, server Options) (c, s *Conn) {
 // loopback is like pair, but uses a TCP connection.
 func loopback(t testing.TB, client, server Options) (c, s *Conn) {
 	cn, sn := tcpPair(t)
-	c, s = New(cn, client), New(sn, server)
+	c = New(cn, client)
+	s = New(sn, server)
 	t.Cleanup(func() {
 		c.Close()
 		s.Close()

@@ -47,7 +47,9 @@ func (c *Conn) checkStalled() {
 // whenever a body completes, because the remaining bodies may only have been
 // waiting for their turn.
 func (c *Conn) stalledForLocked(now time.Duration) time.Duration {
-	stalled, open, oldest := time.Duration(-1), 0, now
+	stalled := time.Duration(-1)
+	open := 0
+	oldest := now
 	if at := time.Duration(c.in.partialProgress.Load()); at != 0 {
 		stalled = max(now-at, 0)
 	}

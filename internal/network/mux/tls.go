@@ -96,7 +96,8 @@ func startTLS(nc net.Conn, role string, certificate func() (*tls.Certificate, er
 	if err := c.session.Handshake(); err != nil {
 		return nil, markTampered(err)
 	}
-	c.transport.source, c.transport.established = nc, true
+	c.transport.source = nc
+	c.transport.established = true
 	return c, nil
 }
 
@@ -158,7 +159,8 @@ var sealBuffers = sync.Pool{New: func() any { return new([]byte) }}
 func (c *tlsConn) writeParts(socket io.Writer, parts ...[]byte) (sent int, err error) {
 	buf := sealBuffers.Get().(*[]byte)
 	defer sealBuffers.Put(buf)
-	records, buffered := (*buf)[:0], 0
+	records := (*buf)[:0]
+	buffered := 0
 	flush := func() {
 		if c.writeErr == nil {
 			_, c.writeErr = socket.Write(records)
@@ -166,13 +168,15 @@ func (c *tlsConn) writeParts(socket io.Writer, parts ...[]byte) (sent int, err e
 		if c.writeErr == nil {
 			sent += buffered
 		}
-		records, buffered = records[:0], 0
+		records = records[:0]
+		buffered = 0
 	}
 	for _, part := range parts {
 		for len(part) > 0 && c.writeErr == nil {
 			n := min(len(part), sealBatchSize-buffered)
 			records, c.writeErr = c.seal(records, part[:n])
-			part, buffered = part[n:], buffered+n
+			part = part[n:]
+			buffered = buffered + n
 			if buffered == sealBatchSize {
 				flush()
 			}
@@ -249,13 +253,16 @@ func (t *tlsTransport) Write(p []byte) (int, error) {
 func (t *tlsTransport) beginBatch(buf []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.pending, t.inBatch = append(buf, t.pending...), true
+	t.pending = append(buf, t.pending...)
+	t.inBatch = true
 }
 
 // endBatch returns the extended buffer to the caller of beginBatch.
 func (t *tlsTransport) endBatch() (buf []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	buf, t.pending, t.inBatch = t.pending, nil, false
+	buf = t.pending
+	t.pending = nil
+	t.inBatch = false
 	return buf
 }

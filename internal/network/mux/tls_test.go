@@ -71,8 +71,14 @@ func deliverRecords(to, below net.Conn, records []byte) ([]byte, error) {
 // TestRecords checks that data of various sizes arrives intact in both
 // directions, including during secret rotation.
 func TestRecords(t *testing.T) {
-	older := local(1, func(l *Local) { l.Secret, l.AcceptSecrets = "older", []string{"newer"} })
-	newer := local(2, func(l *Local) { l.Secret, l.AcceptSecrets = "newer", []string{"older"} })
+	older := local(1, func(l *Local) {
+		l.Secret = "older"
+		l.AcceptSecrets = []string{"newer"}
+	})
+	newer := local(2, func(l *Local) {
+		l.Secret = "newer"
+		l.AcceptSecrets = []string{"older"}
+	})
 	for name, sides := range map[string][2]Local{
 		"one secret": {local(1), local(2)}, "old secret dials new": {older, newer},
 		"new secret dials old": {newer, older},
@@ -210,7 +216,8 @@ func TestInnerTLSParameters(t *testing.T) {
 func TestTruncationAtARecordBoundary(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, belowA, belowB := recordPair(t, local(1), local(2))
-		client, server := New(a, Options{}), New(b, Options{Serve: echo})
+		client := New(a, Options{})
+		server := New(b, Options{Serve: echo})
 		defer client.Close()
 		defer server.Close()
 		go io.Copy(belowB, belowA)
@@ -323,7 +330,10 @@ func TestChannelBinding(t *testing.T) {
 		require.True(t, usesInnerTLS(o.server.Conn))
 	})
 	t.Run("without a secret", func(t *testing.T) {
-		plain := func(l *Local) { l.Secret, l.ChannelBinding = "", []byte("one") }
+		plain := func(l *Local) {
+			l.Secret = ""
+			l.ChannelBinding = []byte("one")
+		}
 		o := runPipeHandshake(local(1, plain), local(2, func(l *Local) { l.Secret = "" }), PurposeCalls, 0, nil)
 		require.NoError(t, o.clientErr)
 		require.False(t, usesInnerTLS(o.client.Conn))

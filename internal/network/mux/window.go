@@ -56,7 +56,9 @@ func (w *sendWindow) add(size int, now time.Duration) {
 // ack records the acknowledgement of the oldest portion.
 func (w *sendWindow) ack(now time.Duration) {
 	p := w.sent[0]
-	w.sent, w.inFlight, w.ackedAt = w.sent[1:], w.inFlight-p.size, now
+	w.sent = w.sent[1:]
+	w.inFlight = w.inFlight - p.size
+	w.ackedAt = now
 	rtt := now - p.at
 	w.baseRTT = min(w.baseRTT, rtt)
 	jitter := min(w.baseRTT/4, targetQueueDelay) // allowance for a distant link
@@ -99,7 +101,9 @@ func (c *Conn) canWriteLocked() bool {
 
 // addChunksLocked adds the next portion of a chunked body to b.
 func (c *Conn) addChunksLocked(b *batch) {
-	o, w, now := &c.out, &c.out.window, time.Since(c.start)
+	o := &c.out
+	w := &c.out.window
+	now := time.Since(c.start)
 	portion := max(o.portion, c.opts.ChunkSize)
 	if c.opts.Paced {
 		w.size = w.sizeAt(now)
@@ -110,7 +114,8 @@ func (c *Conn) addChunksLocked(b *batch) {
 	} else {
 		o.advance(b, portion, 0)
 	}
-	b.stream.writing, b.start = true, now
+	b.stream.writing = true
+	b.start = now
 }
 
 // ackChunk acknowledges a chunk if its sender has asked for that.

@@ -129,7 +129,8 @@ func (l *admissionLimiter) add(conn net.Conn, address string, http bool) *unauth
 func (l *admissionLimiter) victimLocked() (oldest *unauthConn) {
 	maxCount := 0
 	for _, conns := range l.pending {
-		first, count := (*unauthConn)(nil), 0
+		first := (*unauthConn)(nil)
+		count := 0
 		for _, u := range conns {
 			if u.known {
 				continue
@@ -140,7 +141,8 @@ func (l *admissionLimiter) victimLocked() (oldest *unauthConn) {
 			}
 		}
 		if first != nil && (count > maxCount || (count == maxCount && first.start.Before(oldest.start))) {
-			oldest, maxCount = first, count
+			oldest = first
+			maxCount = count
 		}
 	}
 	return oldest

@@ -19,7 +19,8 @@ func TestAdmissionLimits(t *testing.T) {
 	}
 
 	l = newAdmissionLimiter()
-	oldest, crowd := add("peer", 1)[0], add("crowd", 129)
+	oldest := add("peer", 1)[0]
+	crowd := add("crowd", 129)
 	require.True(t, crowd[0].removed, "an address loses its oldest connection")
 	for i := range 512 - 129 {
 		add(fmt.Sprint(i), 1)

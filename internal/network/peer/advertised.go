@@ -124,7 +124,8 @@ func bestAddress(addrs []hostAddress, accepted families) (best netip.Addr) {
 	bestRank := 0
 	for _, a := range addrs {
 		if rank := a.rank(accepted); rank > bestRank {
-			best, bestRank = a.ip, rank
+			best = a.ip
+			bestRank = rank
 		}
 	}
 	return best

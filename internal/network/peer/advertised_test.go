@@ -16,7 +16,9 @@ func TestBestAddress(t *testing.T) {
 	route := func(ip string) hostAddress {
 		return hostAddress{ip: netip.MustParseAddr(ip), running: true, defaultRoute: true}
 	}
-	both, v4, v6 := families{true, true}, families{v4: true}, families{v6: true}
+	both := families{true, true}
+	v4 := families{v4: true}
+	v6 := families{v6: true}
 	loopback := []hostAddress{up("127.0.0.1"), up("::1")}
 	for name, c := range map[string]struct {
 		addrs    []hostAddress

@@ -61,7 +61,8 @@ func (p *Pool) Pick(v *cluster.View, owners []uint16) int {
 	if j >= i {
 		j++
 	}
-	a, b := candidates[i], candidates[j]
+	a := candidates[i]
+	b := candidates[j]
 	if p.cost(v, owners[b]) < p.cost(v, owners[a])*switchCostRatio {
 		return b
 	}

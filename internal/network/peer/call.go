@@ -130,7 +130,8 @@ func (p *Pool) IsBacklogged(m ring.Member) bool {
 // context and the chain of enclosing loads come from ctx. The clock reading and
 // the view digest are this node's.
 func (p *Pool) setRequestFields(ctx context.Context, req *mux.Request) {
-	req.Fields.Chain, req.Fields.Trace = ChainFromContext(ctx).Encode(), p.InjectTrace(ctx)
+	req.Fields.Chain = ChainFromContext(ctx).Encode()
+	req.Fields.Trace = p.InjectTrace(ctx)
 	req.Fields.Clock = p.HLC.Read()
 	req.Fields.Digest = p.View.Load().Digest
 }
@@ -269,7 +270,8 @@ func (p *Pool) send(
 			// Two members whose listeners are both draining cannot open another connection,
 			// but must still hand off their shards. A Get can go to another owner.
 			if calls := r.Calls.live(); calls != nil {
-				conn, err = calls, nil
+				conn = calls
+				err = nil
 			}
 		}
 		if err != nil {

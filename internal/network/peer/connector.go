@@ -235,13 +235,16 @@ func (c *connector) attempt(ctx context.Context, d *dialAttempt) {
 	d.err = err
 	defer close(d.done)
 	queued := c.queued
-	c.queued, c.queuedBytes = nil, 0
-	c.err, c.attemptedAt = err, d.start
+	c.queued = nil
+	c.queuedBytes = 0
+	c.err = err
+	c.attemptedAt = d.start
 	if err != nil {
 		if c.failures != nil {
 			c.failures.Add(1)
 		}
-		c.backoff.Min, c.backoff.Max = DialBackoff, maxBackoff
+		c.backoff.Min = DialBackoff
+		c.backoff.Max = maxBackoff
 		c.retryAt = time.Now().Add(task.Jitter(c.backoff.Next()))
 		c.mu.Unlock()
 		return
@@ -418,7 +421,8 @@ func (c *connector) drop() {
 	c.mu.Lock()
 	conn := c.detachLocked()
 	c.err = nil
-	c.queued, c.queuedBytes = nil, 0
+	c.queued = nil
+	c.queuedBytes = 0
 	if c.dialing != nil {
 		c.abortDialLocked(ErrDialAborted)
 	}

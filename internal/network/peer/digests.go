@@ -45,7 +45,8 @@ func (p *Pool) CompareDigests(
 	rand.Shuffle(len(waiting), func(i, j int) { waiting[i], waiting[j] = waiting[j], waiting[i] })
 	// Start with members that need no dial.
 	slices.SortStableFunc(waiting, func(a, b ring.Member) int { return cmp.Compare(p.dialsTo(a), p.dialsTo(b)) })
-	results, inFlight := make(chan result), 0
+	results := make(chan result)
+	inFlight := 0
 	ping := func(count int) {
 		for ; count > 0 && len(waiting) > 0; count-- {
 			m := waiting[0]

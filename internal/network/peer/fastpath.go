@@ -131,9 +131,14 @@ func (p *Pool) Start(call *AsyncCall, m ring.Member, req mux.Request, then Conti
 	}
 	p.forceAcquire(r)
 	r.stats.countRequest(req.Op)
-	call.pool, call.peer, call.op, call.then = p, r, req.Op, then
+	call.pool = p
+	call.peer = r
+	call.op = req.Op
+	call.then = then
 	sent := req
-	sent.Fields.Clock, sent.Fields.Digest, sent.Scratch = p.HLC.Read(), p.View.Load().Digest, call.scratch[:0]
+	sent.Fields.Clock = p.HLC.Read()
+	sent.Fields.Digest = p.View.Load().Digest
+	sent.Scratch = call.scratch[:0]
 	switch err := conn.Start(&sent, InlineTimeout, call); {
 	case errors.Is(err, mux.ErrFull):
 		p.release(r)

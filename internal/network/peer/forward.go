@@ -27,7 +27,9 @@ func (p *Pool) callVia(
 	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
-	f.To, f.Silence, f.Limit = r.Incarnation, wait.Silence, wait.Limit
+	f.To = r.Incarnation
+	f.Silence = wait.Silence
+	f.Limit = wait.Limit
 	req := mux.Request{Op: protocol.OpForward, Body: f.Append(make([]byte, 0, 128+len(body)))}
 	req.Fields.Extensions = f.Extensions
 	if len(body) <= mux.MaxFrameBody/2 {
@@ -45,7 +47,9 @@ func (p *Pool) callVia(
 	} else if !hasBulkResponse(f.Op) && !IsBulk(len(body)) && !relay.Bulk.connectAsync() {
 		link = &relay.Calls // A small request does not wait for the dial.
 	}
-	wait.OnStall, wait.Silence, wait.Limit = nil, cmp.Or(f.Silence, f.Limit), 0
+	wait.OnStall = nil
+	wait.Silence = cmp.Or(f.Silence, f.Limit)
+	wait.Limit = 0
 	if link == &relay.consensus {
 		wait.Limit = 2 * f.Limit // Pings do not show whether this connection works.
 	}
@@ -123,8 +127,10 @@ func (p *Pool) ServeForward(
 	}
 	f.Extensions = req.Fields.Extensions
 	inner := req // the copy shares req's reply reservation
-	inner.Op, inner.Body = f.Op, body
-	inner.Fields.Digest, inner.Fields.Clock = f.Digest, f.Clock
+	inner.Op = f.Op
+	inner.Body = body
+	inner.Fields.Digest = f.Digest
+	inner.Fields.Clock = f.Clock
 	if f.To == p.Incarnation {
 		// The sender could not reach this node directly, so the reverse direction is
 		// probably down as well.
@@ -161,7 +167,8 @@ func (p *Pool) forward(
 	}
 	p.forceAcquire(r)
 	defer p.release(r)
-	f.To, f.Via = m.Incarnation, append(f.Via, p.Incarnation)
+	f.To = m.Incarnation
+	f.Via = append(f.Via, p.Incarnation)
 	via := r.relay.Load()
 	if via == nil {
 		reply, err := p.forwardDirect(ctx, m, r, f, body, wait)

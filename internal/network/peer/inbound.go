@@ -232,10 +232,13 @@ func (in *Inbound) countRefused() {
 // logRefused logs a rejected connection. Repeated rejections with the same host
 // and reason are logged at debug level.
 func (in *Inbound) logRefused(remote string, err error) {
-	level, code, from := slog.LevelInfo, mux.Broken, mux.Identity{}
+	level := slog.LevelInfo
+	code := mux.Broken
+	from := mux.Identity{}
 	var refusal *mux.HandshakeError
 	if errors.As(err, &refusal) {
-		code, from = refusal.Code, refusal.Peer
+		code = refusal.Code
+		from = refusal.Peer
 	}
 	host, _, splitErr := net.SplitHostPort(remote)
 	if splitErr != nil {
@@ -283,8 +286,11 @@ func (in *Inbound) handshake(c *inboundConn) error {
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	c.peer, c.purpose, c.session = session.Peer, session.Purpose, session.Conn
-	c.authenticated, c.member = true, member
+	c.peer = session.Peer
+	c.purpose = session.Purpose
+	c.session = session.Conn
+	c.authenticated = true
+	c.member = member
 	return nil
 }
 
@@ -382,7 +388,9 @@ func (in *Inbound) packetHandler(from mux.Identity) func(stamped []byte, digest 
 func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	count, closing, streams := 0, 0, 0
+	count := 0
+	closing := 0
+	streams := 0
 	for other := range in.conns {
 		if other.purpose != c.purpose {
 			continue

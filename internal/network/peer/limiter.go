@@ -95,7 +95,8 @@ func (l *callLimiter) release() {
 func (l *callLimiter) admitLocked() {
 	for len(l.queue) > 0 && l.tryAcquire() {
 		l.queue[0] <- true
-		l.queue[0], l.queue = nil, l.queue[1:]
+		l.queue[0] = nil
+		l.queue = l.queue[1:]
 		l.waiters.Add(-1)
 	}
 }

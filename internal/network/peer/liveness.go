@@ -129,7 +129,8 @@ type waitState struct {
 // error that ends the call, or nil.
 func (w *waitState) advance(l *liveness, k tick, t *thresholds) error {
 	if k.heard {
-		w.quiet, w.OnStall = 0, nil
+		w.quiet = 0
+		w.OnStall = nil
 	}
 	if k.transferring {
 		w.waited = max(w.waited-k.ran, 0) // Progress makes up for earlier gaps.
@@ -274,19 +275,26 @@ func (l *liveness) pingFailed(dialFailed bool, t *thresholds) {
 func (l *liveness) searchEnded(found *ring.Member, delay time.Duration) {
 	l.search = job{}
 	if l.probe == probeLink {
-		l.candidate, l.search.delay = found, delay
+		l.candidate = found
+		l.search.delay = delay
 	}
 }
 
 // useRelay routes requests through a member until the direct link recovers.
 func (l *liveness) useRelay(relay *ring.Member) {
-	l.status, l.probe, l.broken = responsive, probeLink, true
-	l.relay, l.candidate, l.quiet = relay, nil, 0
+	l.status = responsive
+	l.probe = probeLink
+	l.broken = true
+	l.relay = relay
+	l.candidate = nil
+	l.quiet = 0
 }
 
 // relayFailed stops using a relay, unless it has been replaced already.
 func (l *liveness) relayFailed(relay *ring.Member) {
 	if l.relay == relay {
-		l.relay, l.ping.delay, l.search.delay = nil, 0, 0
+		l.relay = nil
+		l.ping.delay = 0
+		l.search.delay = 0
 	}
 }

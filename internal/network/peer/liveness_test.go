@@ -135,7 +135,9 @@ func TestOverloadDelaysRelays(t *testing.T) {
 }
 
 func TestRelayLifeCycle(t *testing.T) {
-	s, first, second := newScript(t, Wait{}), new(ring.Member), new(ring.Member)
+	s := newScript(t, Wait{})
+	first := new(ring.Member)
+	second := new(ring.Member)
 	s.run(300*ms, nothing, "250 ping", "300 search")
 	s.searchEnded(first, 250*ms)
 	s.run(200*ms, nothing, "500 relayed")

@@ -70,7 +70,8 @@ func (w *waiter) onProgress(progress mux.Reply) {
 	case progress.Code == protocol.ProgressBulk:
 		w.link = &w.r.Bulk
 		if w.Silence != 0 {
-			w.Limit, w.waited = bulkReplyLimit, 0
+			w.Limit = bulkReplyLimit
+			w.waited = 0
 		}
 	case w.Silence != 0:
 		delete(w.r.waiters, w) // If the peer falls silent, the keepalive ends the call.
@@ -139,7 +140,8 @@ func (p *Pool) runMonitor(ctx context.Context) {
 // tickLocked advances the state of r and of the calls that wait for r.
 func (r *Peer) tickLocked(ran time.Duration, t *thresholds) {
 	heardAt := r.lastHeard()
-	now, heard := time.Now(), heardAt.After(r.heardAt)
+	now := time.Now()
+	heard := heardAt.After(r.heardAt)
 	quiet := min(ran, now.Sub(heardAt))
 	r.heardAt = heardAt
 	r.state.advance(tick{ran: ran, quiet: quiet, heard: heard})
@@ -174,7 +176,8 @@ func (p *Pool) update(r *Peer, event func(*liveness, *thresholds)) {
 	m, inView := p.View.Load().Find(r.Incarnation)
 
 	p.monitor.mu.Lock()
-	l, before := &r.state, r.state
+	l := &r.state
+	before := r.state
 	event(l, &t)
 	if !inView && len(r.waiters) == 0 {
 		l.reset()

@@ -53,7 +53,10 @@ func (a *packetAge) fresh(now time.Duration, stamped []byte) (packet []byte, ok 
 	defer a.mu.Unlock()
 	minDelay := a.minDelay + (now-a.at)/driftDivisor
 	if !a.known || delay < minDelay {
-		a.known, a.minDelay, a.at, minDelay = true, delay, now, delay
+		a.known = true
+		a.minDelay = delay
+		a.at = now
+		minDelay = delay
 	}
 	return stamped[8:], delay-minDelay <= maxPacketAge
 }

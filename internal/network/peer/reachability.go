@@ -27,7 +27,8 @@ func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since,
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for v := p.View.Load(); ; {
-		found, changed := p.routeChanged.Next(), p.View.Changed()
+		found := p.routeChanged.Next()
+		changed := p.View.Changed()
 		if p.View.Load() != v {
 			return false // the caller should pick members from the new view
 		}

@@ -75,7 +75,8 @@ func unreachedReply(err error) mux.Reply {
 	case IsGone(err):
 		u.Kind = protocol.UnreachableGone
 	case errors.As(err, &remote):
-		u.Kind, u.Code = protocol.UnreachableRejected, uint8(remote.Code)
+		u.Kind = protocol.UnreachableRejected
+		u.Code = uint8(remote.Code)
 	case errors.As(err, &call) && !call.Sent:
 		u.Kind = protocol.UnreachableNotSent
 	}
@@ -296,7 +297,8 @@ func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, 
 	r.route.mu.Lock()
 	defer r.route.mu.Unlock()
 	if via == nil {
-		r.route.verdictAt, r.route.verdict = time.Now(), verdict
+		r.route.verdictAt = time.Now()
+		r.route.verdict = verdict
 	}
 	r.route.diagnosing = nil
 	close(done)

@@ -62,7 +62,9 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	s.Load = int(r.stats.load.Load())
 	s.Unresponsive = !r.is(responsive)
 	s.UnresponsiveCount = r.stats.stalls.Load()
-	s.Answers, s.Failures, s.Time = r.stats.responses.Load(), r.stats.failures.Load(), stats.Read(&r.stats.times)
+	s.Answers = r.stats.responses.Load()
+	s.Failures = r.stats.failures.Load()
+	s.Time = stats.Read(&r.stats.times)
 	return s
 }
 

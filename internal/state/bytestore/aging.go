@@ -75,7 +75,8 @@ func (a *aging) recordWrite(size float64, afterMiss bool) (blind bool) {
 // the lap is complete, overdue starts the next one.
 func (a *aging) overdue(r *ring) bool {
 	if r.tail >= a.lapEnd {
-		a.lapEnd, a.lapAge = r.head, 0
+		a.lapEnd = r.head
+		a.lapAge = 0
 	}
 	return a.lapAge > maxLapAge
 }
@@ -104,7 +105,8 @@ func (t *missTable) slot(tag uint32) (slot *uint16, fingerprint uint16) {
 // add adds a tag to the table and reports whether it was absent.
 func (t *missTable) add(tag uint32) (added bool) {
 	slot, fingerprint := t.slot(tag)
-	added, *slot = *slot != fingerprint, fingerprint
+	added = *slot != fingerprint
+	*slot = fingerprint
 	return added
 }
 

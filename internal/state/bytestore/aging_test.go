@@ -189,7 +189,8 @@ func TestSessionStore(t *testing.T) {
 				f := newFullStore(maxBytes, valueBytes, 5)
 				random := rand.New(rand.NewPCG(1, 2))
 				due := make(map[int][]int) // keys to read, by index of the write
-				hits, reads := 0, 0
+				hits := 0
+				reads := 0
 				f.flood(func(i int) {
 					at := i + int((delay.min+random.Float64()*(delay.max-delay.min))*float64(f.capacity))
 					due[at] = append(due[at], newKeys+i)

@@ -122,7 +122,9 @@ func BenchmarkInsert(b *testing.B) {
 func BenchmarkLargeValues(b *testing.B) {
 	for _, size := range []int{4 << 10, 100 << 10, 1 << 20} {
 		const limit = 64 << 20
-		s, value, next := New(Options{MaxBytes: limit}), make([]byte, size), 0
+		s := New(Options{MaxBytes: limit})
+		value := make([]byte, size)
+		next := 0
 		insert := func() {
 			next++
 			_ = s.Put(Key{Hash: uint64(next), Name: "key"}, Meta{}, value)

@@ -43,7 +43,9 @@ func check(t testing.TB, s *Store) {
 					}
 				}
 			}
-			blocks, dead, tombstones := 0, uint64(0), int32(0)
+			blocks := 0
+			dead := uint64(0)
+			tombstones := int32(0)
 			if !r.empty() {
 				require.NotEqual(t, r.tail, r.head)
 				blocks = int((r.head-1)>>lay.blockShift - r.tail>>lay.blockShift + 1)

@@ -21,7 +21,8 @@ func countProbes(s *Store, k Key) (slots, records int) {
 		places = []uint64{s.mixKey(&k), h}
 	}
 	for _, h := range places {
-		g, tag := s.segment(h), tagOf(h)
+		g := s.segment(h)
+		tag := tagOf(h)
 		x := &g.index
 		for i := x.home(tag); x.slots[i] != 0; i = (i + 1) % len(x.slots) {
 			slots++
@@ -75,7 +76,9 @@ func TestCollidingKeys(t *testing.T) {
 			check(t, s)
 			for i := range n {
 				sl, rec := countProbes(s, key(i))
-				slots, records, maxRecords = slots+sl, records+rec, max(maxRecords, rec)
+				slots = slots + sl
+				records = records + rec
+				maxRecords = max(maxRecords, rec)
 				v, _, ok := s.Read(key(i), nil)
 				require.True(t, ok)
 				require.Equal(t, key(i).Name, string(v))

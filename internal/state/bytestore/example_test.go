@@ -56,7 +56,8 @@ func ExampleStore_SetNamespaceLimit() {
 		_ = store.Put(key(1, fmt.Sprint(i)), bytestore.Meta{}, make([]byte, 100))
 		_ = store.Put(key(2, fmt.Sprint(i)), bytestore.Meta{}, make([]byte, 100))
 	}
-	limited, free := store.NamespaceStats(1), store.NamespaceStats(2)
+	limited := store.NamespaceStats(1)
+	free := store.NamespaceStats(2)
 	fmt.Println(limited.Bytes <= limited.MaxBytes, limited.Entries < 1000, free.Entries)
 	// Output: true true 5000
 }

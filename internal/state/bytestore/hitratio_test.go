@@ -124,7 +124,8 @@ func TestHitRatio(t *testing.T) {
 	for name, tr := range syntheticTraces(n) {
 		for _, percent := range []int{1, 10} {
 			capacity := distinct(tr) * percent / 100
-			l, f := ratio(newLRUModel(capacity), tr), ratio(newS3Model(capacity), tr)
+			l := ratio(newLRUModel(capacity), tr)
+			f := ratio(newS3Model(capacity), tr)
 			o := 0.0
 			// Find the memory limit at which the Store holds as many entries as
 			// the models.
@@ -137,7 +138,9 @@ func TestHitRatio(t *testing.T) {
 			}
 			t.Logf("%-14s %2d%%: LRU %5.2f, S3-FIFO %5.2f, Store %5.2f", name, percent, l, f, o)
 			require.Greater(t, o, max(l, f)-1, "%s at %d%%", name, percent)
-			own, lru, s3 = own+o, lru+l, s3+f
+			own = own + o
+			lru = lru + l
+			s3 = s3 + f
 		}
 	}
 	require.Greater(t, own, lru)

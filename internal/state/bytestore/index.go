@@ -23,7 +23,8 @@ func homeOf(tag uint32, slots int) int { return int(uint64(tag) * uint64(slots) 
 
 // reset empties the index and makes it use slots, which must be zeroed.
 func (x *index) reset(slots []uint64) {
-	x.slots, x.n = slots, 0
+	x.slots = slots
+	x.n = 0
 	x.addr.set(slots)
 }
 

@@ -76,14 +76,17 @@ func (it *Iterator) Entry() Entry { return it.entry }
 // Close releases the current entry. It is idempotent.
 func (it *Iterator) Close() {
 	it.pin.Release()
-	it.entry, it.pin = Entry{}, Pin{}
+	it.entry = Entry{}
+	it.pin = Pin{}
 }
 
 // gather collects the next batch of candidates and reports whether it found
 // any.
 func (it *Iterator) gather() bool {
 	s := it.s
-	it.found, it.next, it.duplicates = it.found[:0], 0, 0
+	it.found = it.found[:0]
+	it.next = 0
+	it.duplicates = 0
 	for len(it.found) < gatherEntries {
 		i := s.shardBitmap.next(it.shard, it.segment)
 		if i == len(s.segments) {
@@ -104,7 +107,8 @@ func (it *Iterator) gather() bool {
 // reports whether it loaded an entry, and whether it must be called again for
 // the same candidate.
 func (it *Iterator) load(e candidate) (loaded, more bool) {
-	g, tag := &it.s.segments[e.segment], e.tag
+	g := &it.s.segments[e.segment]
+	tag := e.tag
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if it.duplicates == 0 {
@@ -151,7 +155,8 @@ func (it *Iterator) setEntry(g *segment, r record, ref uint32) bool {
 	}
 	it.buf = append(append(it.buf[:0], it.entry.Bytes...), it.entry.Value...)
 	n := len(it.entry.Bytes)
-	it.entry.Bytes, it.entry.Value = it.buf[:n:n], it.buf[n:]
+	it.entry.Bytes = it.buf[:n:n]
+	it.entry.Value = it.buf[n:]
 	return true
 }
 
@@ -227,7 +232,9 @@ func (g *segment) walkOnce(
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	top := [2]uint64{g.rings[small].head, g.rings[main].head}
-	held, steps, found := true, 0, *seen != [2]uint64{}
+	held := true
+	steps := 0
+	found := *seen != [2]uint64{}
 	for ring := main; ring >= small; ring-- {
 		if g.heads[ring] == nil {
 			continue
@@ -246,12 +253,14 @@ func (g *segment) walkOnce(
 			}
 			steps++
 			if steps == walkSteps && !hold {
-				steps, held = 0, false
+				steps = 0
+				held = false
 				g.mu.Unlock()
 				g.mu.Lock()
 				in = in && before >= r.tail
 			}
-			pos, ok = before, in
+			pos = before
+			ok = in
 		}
 	}
 	*seen = top

@@ -113,7 +113,8 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	if !g.overflow.has(h) {
 		g.mu.Lock()
 		if !g.overflow.has(h) {
-			d.tag, d.secondary = tagOf(h), false
+			d.tag = tagOf(h)
+			d.secondary = false
 			d.slot, _ = g.find(d.tag, d.key)
 			if d.slot >= 0 || g.index.count(d.tag) < maxPerTag {
 				return g, nil
@@ -124,7 +125,8 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	}
 	h2 := s.mixKey(d.key)
 	g2 := s.segment(h2)
-	d.tag, d.secondary = tagOf(h2), true
+	d.tag = tagOf(h2)
+	d.secondary = true
 	g2.mu.Lock()
 	d.slot, _ = g2.find(d.tag, d.key)
 	if d.slot >= 0 {
@@ -132,16 +134,20 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	}
 	if g2 == g {
 		if slot, _ := g.find(tagOf(h), d.key); slot >= 0 {
-			d.tag, d.secondary, d.slot = tagOf(h), false, slot
+			d.tag = tagOf(h)
+			d.secondary = false
+			d.slot = slot
 		}
 		return g, nil
 	}
 	// Acquire both locks in segment order to avoid deadlock. Then repeat the
 	// lookups, because the key may have been inserted in the meantime.
 	g2.mu.Unlock()
-	first, last := g, g2
+	first := g
+	last := g2
 	if g.id > g2.id {
-		first, last = g2, g
+		first = g2
+		last = g
 	}
 	first.mu.Lock()
 	last.mu.Lock()
@@ -152,7 +158,9 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	}
 	if slot, _ := g.find(tagOf(h), d.key); slot >= 0 {
 		g2.mu.Unlock()
-		d.tag, d.secondary, d.slot = tagOf(h), false, slot
+		d.tag = tagOf(h)
+		d.secondary = false
+		d.slot = slot
 		return g, nil
 	}
 	return g2, g

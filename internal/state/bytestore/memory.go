@@ -30,7 +30,8 @@ func heapBytes(n int) int64 {
 	if n > 32<<10 {
 		return (int64(n) + 8191) &^ 8191
 	}
-	lo, hi := 0, len(sizeClasses)-1
+	lo := 0
+	hi := len(sizeClasses) - 1
 	for lo < hi {
 		if mid := (lo + hi) / 2; int(sizeClasses[mid]) < n {
 			lo = mid + 1
@@ -85,7 +86,8 @@ func (p *pool) reset(lay *layout) {
 	for _, b := range p.free {
 		p.arena.Free(b)
 	}
-	p.layout, p.free = lay, nil
+	p.layout = lay
+	p.free = nil
 }
 
 // usable returns the limit for Store.used. Memory that the arena has lost to
@@ -140,7 +142,8 @@ func (g *segment) discard(s *Store) (freed int64) {
 		c.add(-c.entries, -c.bytes)
 	}
 	g.startRings(g.rings)
-	g.dead, g.ringExternal = [2]uint64{}, [2]int64{}
+	g.dead = [2]uint64{}
+	g.ringExternal = [2]int64{}
 	s.inline.Add(-g.inline.Load())
 	return g.inline.Swap(0) + g.external.Swap(0) + g.releaseTables(s)
 }

@@ -212,7 +212,8 @@ func (m *tinyModel) access(k uint64) bool {
 		if v == nil {
 			v = m.lists[2].Back()
 		}
-		ct, vt := c.Value.(*tinyEntry), v.Value.(*tinyEntry)
+		ct := c.Value.(*tinyEntry)
+		vt := v.Value.(*tinyEntry)
 		if m.count(ct.key, false) > m.count(vt.key, false) {
 			m.lists[vt.in].Remove(v)
 			delete(m.at, vt.key)

@@ -296,7 +296,8 @@ func (s *Store) fullestForNamespace(ns uint32, g *segment, fair int64) *segment 
 		g := &s.segments[i]
 		g.mu.Lock()
 		if c := g.namespaces.lookup(ns); c != nil && c.bytes > bestBytes {
-			best, bestBytes = g, c.bytes
+			best = g
+			bestBytes = c.bytes
 		}
 		g.mu.Unlock()
 	}

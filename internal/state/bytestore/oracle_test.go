@@ -71,7 +71,8 @@ func (m *oracle) key(rng *rand.Rand) Key {
 	k.Hash = mix(uint64(n)*0x9e3779b97f4a7c15+1) & m.mask
 	k.Shard = uint16(n % m.s.shards)
 	if n%2 == 0 {
-		k.Bytes, k.Name = []byte(k.Name), ""
+		k.Bytes = []byte(k.Name)
+		k.Name = ""
 	}
 	return k
 }
@@ -146,7 +147,8 @@ func (m *oracle) read(k Key, steps uint32) {
 	now := (m.now + time.Millisecond - 1) / time.Millisecond * time.Millisecond
 	until := now + time.Duration(h.meta.Idle)*time.Millisecond
 	if last := h.meta.MaxExpires; last != 0 && until >= last {
-		until, steps = last, 0
+		until = last
+		steps = 0
 	}
 	if steps == 0 || until-h.meta.Expires >= time.Duration(h.meta.Idle/steps)*time.Millisecond {
 		h.meta.Expires = max(h.meta.Expires, until)
@@ -162,7 +164,8 @@ func (m *oracle) requireEqual(h *oracleEntry, meta Meta, v []byte) {
 }
 
 func (m *oracle) step(rng *rand.Rand) {
-	t, s := m.t, m.s
+	t := m.t
+	s := m.s
 	k := m.key(rng)
 	switch op := rng.IntN(100); {
 	case op < 30:
@@ -196,7 +199,8 @@ func (m *oracle) step(rng *rand.Rand) {
 		meta, v := m.randomEntry(rng)
 		want := Action(rng.IntN(3))
 		changed := meta
-		changed.Flags, changed.Version.Load[3] = 77, 9
+		changed.Flags = 77
+		changed.Version.Load[3] = 9
 		calls := 0
 		got, err := s.Apply(&k, &meta, v, func(old Existing) Action {
 			calls++
@@ -237,10 +241,14 @@ func (m *oracle) step(rng *rand.Rand) {
 		var meta Meta
 		var v []byte
 		m.read(k, renewSteps)
-		ok := s.View(k, func(value []byte, found Meta) { meta, v = found, bytes.Clone(value) })
+		ok := s.View(k, func(value []byte, found Meta) {
+			meta = found
+			v = bytes.Clone(value)
+		})
 		m.compare(k, ok, meta, v)
 	case op < 86:
-		h, old := m.entries[id(k)], s.Stat(k)
+		h := m.entries[id(k)]
+		old := s.Stat(k)
 		require.Equal(t, h != nil, old.Exists)
 		if h != nil {
 			require.Equal(t, m.expired(h), old.Expired)
@@ -274,7 +282,8 @@ func (m *oracle) compare(k Key, ok bool, meta Meta, v []byte) {
 // bulkOp occasionally runs an operation that affects a whole shard, a namespace
 // or the Store.
 func (m *oracle) bulkOp(rng *rand.Rand, k Key) {
-	t, s := m.t, m.s
+	t := m.t
+	s := m.s
 	if rng.IntN(20) != 0 {
 		return
 	}

@@ -149,7 +149,8 @@ func (r record) idle() (idle uint32, maxExpires uint64) {
 // divided by steps, unless the new expiry is the record's maximum expiry time.
 func (r record) renew(now time.Duration, steps uint32) bool {
 	idle, maxExpires := r.idle()
-	until, old := millis(now)+uint64(idle), r.expires()
+	until := millis(now) + uint64(idle)
+	old := r.expires()
 	if maxExpires != 0 {
 		until = min(until, maxExpires)
 	}
@@ -196,7 +197,9 @@ func (r record) readVersion(v *Version) {
 // readMeta decodes the metadata of a record in the given ring into *m, which
 // must be zero.
 func (r record) readMeta(m *Meta, ring int) {
-	m.CodecID, m.Flags, m.Frequency = le.Uint16(r[recCodecID:]), r[recFlags], r.freq()
+	m.CodecID = le.Uint16(r[recCodecID:])
+	m.Flags = r[recFlags]
+	m.Frequency = r.freq()
 	if ring == main {
 		m.Frequency += maxFreq + 1
 	}
@@ -208,7 +211,8 @@ func (r record) readMeta(m *Meta, ring int) {
 			}
 			if r.hasIdle() {
 				idle, maxExpires := r.idle()
-				m.Idle, m.MaxExpires = idle, time.Duration(maxExpires)*time.Millisecond
+				m.Idle = idle
+				m.MaxExpires = time.Duration(maxExpires) * time.Millisecond
 			}
 		}
 		r.readVersion(&m.Version)
@@ -217,7 +221,8 @@ func (r record) readMeta(m *Meta, ring int) {
 
 // readBrief decodes the record's BriefMeta into *b, which must be zero.
 func (r record) readBrief(b *BriefMeta) {
-	b.CodecID, b.Flags = le.Uint16(r[recCodecID:]), r[recFlags]
+	b.CodecID = le.Uint16(r[recCodecID:])
+	b.Flags = r[recFlags]
 	if r[recKind]&kindWrite != 0 {
 		// The last timestamp before the body is Version.Load, whether or not
 		// kindLoad is set.

@@ -61,7 +61,8 @@ func (s *Store) NamespaceReserve(ns uint32) (bytes int64, isExplicit bool) {
 
 // reserveOf returns the effective reserve of a namespace.
 func (s *Store) reserveOf(l *namespaceLimit) int64 {
-	room, explicit := maxReservedShare*float64(s.limit.Load()), s.reserves.explicit.Load()
+	room := maxReservedShare * float64(s.limit.Load())
+	explicit := s.reserves.explicit.Load()
 	if own := l.min.Load(); own != 0 {
 		return int64(float64(own) * min(room/float64(explicit), 1))
 	}
@@ -80,7 +81,8 @@ func (g *segment) protectedBytes(s *Store) int64 {
 	t := &g.namespaces
 	t.protectedAge++
 	if t.protectedAge >= len(t.list) {
-		t.protectedBytes, t.protectedAge = 0, 0
+		t.protectedBytes = 0
+		t.protectedAge = 0
 		for i := range t.list {
 			if s.isProtected(&t.list[i]) {
 				t.protectedBytes += t.list[i].bytes

@@ -14,7 +14,8 @@ func (s *Store) SetMaxBytes(n int64) {
 	s.resizeMu.Lock()
 	defer s.resizeMu.Unlock()
 	n = s.clampMaxBytes(n)
-	lay, old := newLayout(&s.geometry, n), s.layout.Load()
+	lay := newLayout(&s.geometry, n)
+	old := s.layout.Load()
 	if b := old.blockBytes; lay.blockBytes < 4*b && b < 4*lay.blockBytes {
 		s.setLimit(n, old)
 		s.enforceLimit()
@@ -59,7 +60,8 @@ func (g *segment) relayout(s *Store, lay *layout) (freed int64) {
 		g.startRings(g.rings)
 		return freed
 	}
-	old, rings := g.layout, g.rings
+	old := g.layout
+	rings := g.rings
 	freed += old.headBytes() - lay.headBytes()
 	g.layout = lay
 	g.startRings(rings)
@@ -108,7 +110,8 @@ func (g *segment) migrate(s *Store, rec record, to int) (freed int64) {
 		g.index.add(tag, ref)
 		return freed
 	}
-	key, value := rec.inlineKey(), rec.inlineValue()
+	key := rec.inlineKey()
+	value := rec.inlineValue()
 	data := newExtent(g.arena, &Key{Bytes: key}, value)
 	body := rec.body()
 	counts := g.namespaces.getOrCreate(s, rec.namespace())

@@ -29,7 +29,8 @@ func (r *ring) open(lay *layout, block []byte) {
 	if r.count == 0 {
 		r.tail = r.head
 	}
-	first, next := r.tail>>lay.blockShift, r.head>>lay.blockShift
+	first := r.tail >> lay.blockShift
+	next := r.head >> lay.blockShift
 	if held := int(next - first); held == len(r.blocks) {
 		blocks := make([][]byte, max(2*held, minBlocks))
 		for i := first; i < next; i++ {

@@ -321,7 +321,8 @@ func (g *segment) prepare(s *Store, exists bool, reserved *int64) {
 		g.heads = newHeads(g.layout)
 	}
 	if !exists && g.index.full() {
-		old, next := len(g.index.slots), g.index.nextSize()
+		old := len(g.index.slots)
+		next := g.index.nextSize()
 		*reserved -= heapBytes(next * slotBytes)
 		g.index.resize(g.arena, next)
 		if old > 0 {

@@ -84,7 +84,8 @@ func TestWraparoundSoak(t *testing.T) {
 	s := New(Options{MaxBytes: MinMaxBytes, Shards: 3})
 	g := &s.segments[0]
 	rng := rand.New(rand.NewPCG(2, 2))
-	value, buf := make([]byte, 64), make([]byte, 64)
+	value := make([]byte, 64)
+	buf := make([]byte, 64)
 	start := time.Now()
 	i := 0
 	for ; i%1000 != 0 || time.Since(start) < *soak; i++ {

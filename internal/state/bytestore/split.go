@@ -45,7 +45,8 @@ func newSplit() split {
 func (s *split) recordInsert(entries int) {
 	s.keys++
 	if s.keys > entries/periodDivisor {
-		s.periodStart, s.keys = s.fraction, 0
+		s.periodStart = s.fraction
+		s.keys = 0
 	}
 }
 

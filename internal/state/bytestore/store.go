@@ -182,7 +182,8 @@ func (s *Store) View(k Key, f func(value []byte, m Meta)) bool {
 // access. It also reports expired entries that have not been reclaimed. The
 // Value field of the result is nil.
 func (s *Store) Stat(k Key) (e Existing) {
-	s.Inspect(k, func(old Existing) { e, e.Value = old, nil })
+	s.Inspect(k, func(old Existing) { e = old })
+	e.Value = nil
 	return e
 }
 
@@ -217,7 +218,8 @@ func (s *Store) Put(k Key, m Meta, value []byte) error {
 func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) Action) (Action, error) {
 	if shard := s.shard(k.Shard); shard != k.Shard {
 		clamped := *k // copy, because the caller may share *k
-		clamped.Shard, k = shard, &clamped
+		clamped.Shard = shard
+		k = &clamped
 	}
 	d := &pendingPut{key: k, meta: m, value: value, klen: k.len(), frequency: min(m.Frequency, MaxFrequency)}
 	if d.klen > MaxKeyBytes || int64(len(value)) > s.maxBytes.Load()/3 {
@@ -261,7 +263,8 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 			if !s.acquire(g, need-reserved) {
 				s.used.Add(-reserved)
 				s.arena.Free(data)
-				reserved, data = 0, nil
+				reserved = 0
+				data = nil
 				if !res.upgrade() {
 					return Keep, ErrTooLarge
 				}
@@ -287,7 +290,9 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 		if d.slot >= 0 {
 			old := g.at(uint32(g.index.slots[d.slot]))
 			old.readMeta(&o.Meta, d.ring)
-			o.Value, o.Exists, o.Expired = g.value(old), true, old.expired(s.now)
+			o.Value = g.value(old)
+			o.Exists = true
+			o.Expired = old.expired(s.now)
 		}
 		action = decide(o)
 	}

@@ -255,12 +255,14 @@ func TestCollisions(t *testing.T) {
 	s := New(Options{MaxBytes: 4 << 20})
 	for i := range 2000 {
 		k := numbered(i % 1000)
-		k.Hash, k.Namespace = 5, uint32(i/1000)
+		k.Hash = 5
+		k.Namespace = uint32(i / 1000)
 		require.NoError(t, s.Put(k, Meta{}, fmt.Append(nil, i)))
 	}
 	for i := range 2000 {
 		k := numbered(i % 1000)
-		k.Hash, k.Namespace = 5, uint32(i/1000)
+		k.Hash = 5
+		k.Namespace = uint32(i / 1000)
 		v, _, ok := s.Read(k, nil)
 		require.True(t, ok)
 		require.Equal(t, fmt.Sprint(i), string(v))

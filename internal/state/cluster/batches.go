@@ -36,7 +36,8 @@ func (bs *Batches[M, T]) Add(to M, item T, size int) {
 		if tooMany || tooLarge {
 			break
 		}
-		g.Items, g.Size = append(g.Items, item), g.Size+size
+		g.Items = append(g.Items, item)
+		g.Size = g.Size + size
 		return
 	}
 	bs.All = append(bs.All, Batch[M, T]{To: to, Items: append(make([]T, 0, max(bs.Expected, 1)), item), Size: size})

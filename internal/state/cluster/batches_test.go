@@ -9,7 +9,8 @@ import (
 )
 
 func TestBatches(t *testing.T) {
-	a, b := ring.Member{Incarnation: 1, State: ring.Joining}, ring.Member{Incarnation: 2}
+	a := ring.Member{Incarnation: 1, State: ring.Joining}
+	b := ring.Member{Incarnation: 2}
 	all := Batches[ring.Member, string]{MaxItems: 2, MaxSize: 10}
 	all.Add(a, "1", 4)
 	all.Add(b, "2", 20) // a single item may exceed MaxSize

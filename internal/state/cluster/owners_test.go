@@ -104,7 +104,8 @@ func TestNewcomerReceivesTrustedShards(t *testing.T) {
 			foreign = append(foreign, shard)
 		}
 	}
-	listed, unlisted := foreign[0], foreign[1]
+	listed := foreign[0]
+	unlisted := foreign[1]
 	receives := func(shard int) bool {
 		return slices.ContainsFunc(v.AppendReplicationTargets(nil, shard, now), func(t ReplicationTarget) bool {
 			return t.Incarnation == 2
@@ -115,7 +116,8 @@ func TestNewcomerReceivesTrustedShards(t *testing.T) {
 
 	var trusted protocol.ShardSet
 	trusted.Add(listed)
-	asked, digest := v.UnconfirmedNewcomers(now)[0], v.Digest
+	asked := v.UnconfirmedNewcomers(now)[0]
+	digest := v.Digest
 	asked.Trusted.Store(&trusted)
 	require.Len(t, v.RecentReplicationTargets(unlisted, now), 2, "the newcomer may know of an earlier attempt")
 	install(ring.Active, ring.Active, ring.Joining)

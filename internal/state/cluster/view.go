@@ -171,7 +171,8 @@ type Change struct {
 func (v *View) Change(before *View, incarnation uint64) Change {
 	c := Change{Digest: v.Digest}
 	for shard := range ring.Shards {
-		oldIndex, newIndex := -1, v.Current.ReplicaIndex(incarnation, shard)
+		oldIndex := -1
+		newIndex := v.Current.ReplicaIndex(incarnation, shard)
 		if before != nil {
 			oldIndex = before.Current.ReplicaIndex(incarnation, shard)
 		}
@@ -223,10 +224,12 @@ func (v *View) RecentlyHealed(shard int, now time.Duration) bool {
 // preceding view. It must be called before v is published.
 func (v *View) RecordHeal(before *View, healed []ring.Member, now time.Duration) {
 	if now < before.healedUntil {
-		v.healed, v.healedUntil = before.healed, before.healedUntil
+		v.healed = before.healed
+		v.healedUntil = before.healedUntil
 	}
 	if len(healed) > 0 {
-		v.healed, v.healedUntil = slices.Clone(v.healed), now+v.grace
+		v.healed = slices.Clone(v.healed)
+		v.healedUntil = now + v.grace
 		for _, m := range healed {
 			v.healed = append(v.healed, m.Incarnation)
 		}
@@ -313,7 +316,8 @@ func (v *View) Undersized(incarnation uint64) (larger protocol.NodeMeta, ok bool
 	for _, m := range v.Members {
 		isLargest := m.Memory.Bytes > max(small.Memory.Bytes, larger.Memory.Bytes)
 		if isLargest && bytesPerWeight(m) > bytesPerWeight(small) {
-			larger, ok = m, true
+			larger = m
+			ok = true
 		}
 	}
 	return larger, ok
@@ -329,14 +333,17 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 		return before
 	}
 	v := &View{grace: grace, Members: members, Since: now, MinValueLimit: protocol.MaxValueBytes}
-	v.Versions, v.Incompatible = versions, incompatible
+	v.Versions = versions
+	v.Incompatible = incompatible
 
-	algorithm, copies := uint8(ring.Algorithm), 1
+	algorithm := uint8(ring.Algorithm)
+	copies := 1
 	var current, target []ring.Member
 	for _, m := range members {
 		v.MinValueLimit = min(v.MinValueLimit, m.ValueLimit())
 		v.MaxValueLimit = max(v.MaxValueLimit, m.ValueLimit())
-		algorithm, copies = min(algorithm, m.Algorithm), max(copies, m.ReplicationFactor)
+		algorithm = min(algorithm, m.Algorithm)
+		copies = max(copies, m.ReplicationFactor)
 		if m.IsExcluded() {
 			continue
 		}
@@ -347,7 +354,8 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 			target = append(target, m.Member)
 		}
 	}
-	v.algorithm, v.replicationFactor = algorithm, copies
+	v.algorithm = algorithm
+	v.replicationFactor = copies
 	// Most changes affect only one of the two tables, or only a member's state.
 	var earlier []*ring.Table
 	if before != nil {
@@ -394,7 +402,8 @@ func withoutIncompatible(
 	kept = members[:0]
 	for _, m := range members {
 		if narrowed, ok := common.Intersect(m.SupportedVersions()); ok {
-			kept, common = append(kept, m), narrowed
+			kept = append(kept, m)
+			common = narrowed
 		} else {
 			incompatible = append(incompatible, fmt.Sprintf("%s supports versions %v, the cluster supports %v",
 				m.Addr, m.SupportedVersions(), common))

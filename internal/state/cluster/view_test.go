@@ -45,7 +45,9 @@ func TestViewOmitsReplacedAndDuplicateMembers(t *testing.T) {
 }
 
 func TestViewChange(t *testing.T) {
-	a, b, c := member(1, "a:1", "a"), member(2, "b:1", "b"), member(3, "c:1", "c")
+	a := member(1, "a:1", "a")
+	b := member(2, "b:1", "b")
+	c := member(3, "c:1", "c")
 	three := Next([]protocol.NodeMeta{a, b, c}, nil, time.Time{}, time.Second)
 	copies, primaries := three.Current.Count(1)
 	require.Equal(t, Change{Digest: three.Digest, Gained: copies, Promoted: primaries}, three.Change(nil, 1))

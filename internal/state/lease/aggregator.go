@@ -96,10 +96,13 @@ func (a *Aggregator) StartPolls(v *cluster.View, now time.Duration) (grantors []
 			a.members[m.Incarnation] = p
 		}
 		if p.failed || (p.polling && now-p.sent >= silentAfter) {
-			excluded, p.excludedUntil = append(excluded, m.Incarnation), now+Duration
+			excluded = append(excluded, m.Incarnation)
+			p.excludedUntil = now + Duration
 		}
 		if !p.polling {
-			grantors, p.polling, p.sent = append(grantors, m.Member), true, now
+			grantors = append(grantors, m.Member)
+			p.polling = true
+			p.sent = now
 		}
 	}
 	return grantors, excluded
@@ -110,8 +113,10 @@ func (a *Aggregator) Polled(grantor uint64, g protocol.Grant) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	p := a.members[grantor]
-	p.polling, p.failed = false, g.Epoch == 0
-	p.epoch, p.until = g.Epoch, p.sent+min(g.Duration, Duration)
+	p.polling = false
+	p.failed = g.Epoch == 0
+	p.epoch = g.Epoch
+	p.until = p.sent + min(g.Duration, Duration)
 }
 
 // Summary returns the leases for a holder that has the given version of the summary.
@@ -123,11 +128,13 @@ func (a *Aggregator) Summary(holder, version uint64, now time.Duration) protocol
 	for id, p := range a.members {
 		var epoch uint64
 		if remaining := p.until - now; remaining >= minSummaryLease {
-			epoch, s.Duration = p.epoch, min(s.Duration, remaining)
+			epoch = p.epoch
+			s.Duration = min(s.Duration, remaining)
 		}
 		if epoch != p.listed {
 			a.version++
-			p.listed, p.changed = epoch, a.version
+			p.listed = epoch
+			p.changed = a.version
 		}
 		if s.Complete || p.changed > version {
 			s.Changes = append(s.Changes, protocol.GrantorEpoch{Grantor: id, Epoch: epoch})

@@ -75,12 +75,14 @@ func TestSummaryRenewsListedEpochs(t *testing.T) {
 
 func TestSummaryForgetsGrantors(t *testing.T) {
 	for _, replaced := range []bool{false, true} {
-		a, other := newAggregation(t), newScriptNode(t)
+		a := newAggregation(t)
+		other := newScriptNode(t)
 		a.renew()
 		other.setView([]string{"1", "2", "3", "4", "5"})
 		a.view = other.view
 		if replaced { // Only the aggregator has lost member 6.
-			a.aggregator, a.holder.aggregator = new(Aggregator), 9
+			a.aggregator = new(Aggregator)
+			a.holder.aggregator = 9
 		}
 		a.renew()
 		require.Equal(t, "2345", a.renewed())

@@ -53,7 +53,8 @@ func (a *Agreement) Round() *Round { return a.round.Load() }
 func (a *Agreement) SetView(c *ViewChange) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	old, moved := a.round.Load(), c.moved
+	old := a.round.Load()
+	moved := c.moved
 	switch {
 	case old == nil || c.healed:
 		moved = allShards()

@@ -172,7 +172,8 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 		var list []string
 		var size int64
 		for r := d.byAge.next; r != &d.byAge; r = r.next {
-			list, size = append(list, r.key), size+r.size()
+			list = append(list, r.key)
+			size = size + r.size()
 		}
 		require.Equal(n.t, size, d.Bytes())
 		return formatList(list)
@@ -389,7 +390,8 @@ func TestUpdateBacklogIsBounded(t *testing.T) {
 		n.directory.Grant(2, "c", strconv.Itoa(i), n.shardOf(nil))
 		n.directory.Update("c", strconv.Itoa(i), func() []byte { return entry })
 	}
-	sent, updates := 0, 0
+	sent := 0
+	updates := 0
 	for b := n.heads[2]; b != nil; b = n.directory.Finish(b, Confirmed, nil) {
 		for _, item := range n.take(b) {
 			isUpdate := len(item.Entry) > 0

@@ -60,8 +60,11 @@ func (s *StallDetector) Confirmed(member uint64, delay, now time.Duration, usual
 		c = new(confirmations)
 		s.holders[member] = c
 	}
-	decay, d := math.Exp(min(float64(c.updated-now), 0)/float64(delayMemory)), float64(delay)
-	c.sum, c.sumOfSquares, c.updated = c.sum*decay+d, c.sumOfSquares*decay+d*d, now
+	decay := math.Exp(min(float64(c.updated-now), 0) / float64(delayMemory))
+	d := float64(delay)
+	c.sum = c.sum*decay + d
+	c.sumOfSquares = c.sumOfSquares*decay + d*d
+	c.updated = now
 	if delay < minStall || c.delay() < minStall || now < c.nextProbe {
 		return false
 	}
@@ -93,14 +96,17 @@ func (s *StallDetector) Probed(member uint64, delay, roundTrip, now time.Duratio
 	}
 	if delay <= stallFactor*roundTrip {
 		if c.stalls > 0 {
-			c.stalls, c.nextProbe = c.stalls-1, now
+			c.stalls = c.stalls - 1
+			c.nextProbe = now
 		}
 		return false
 	}
 	if now-c.stalledAt > stallMemory {
 		c.stalls = 0
 	}
-	c.stalls, c.stalledAt, c.nextProbe = (c.stalls+1)%maxStalls, now, now
+	c.stalls = (c.stalls + 1) % maxStalls
+	c.stalledAt = now
+	c.nextProbe = now
 	return c.stalls == 0
 }
 

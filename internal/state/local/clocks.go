@@ -42,7 +42,8 @@ func (l *Member) AcceptsReading(reading uint64) bool {
 // rate. If a comparison with the cluster's median clock shows whether the local
 // clock or the peer's clock is wrong, the message names the wrong clock.
 func (l *Member) ClockSkewError(other ring.Member, reading uint64) error {
-	self, ahead := l.Self(), l.HLC.Ahead(reading).Round(100*time.Millisecond)
+	self := l.Self()
+	ahead := l.HLC.Ahead(reading).Round(100 * time.Millisecond)
 	known, _ := l.View.Load().Find(other.Incarnation)
 	var err error
 	switch {

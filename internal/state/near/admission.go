@@ -67,7 +67,8 @@ func (n *Cache) admits(hash uint64, size int, sample uint64) bool {
 func (n *Cache) isFrequent(hash uint64) bool {
 	// The table is sized for the memory in use. The capacity may be far larger,
 	// because every near cache is offered all of the free memory.
-	v, used := n.frequencies.Load(), max(n.bytes.Load(), min(n.maxBytes.Load(), minTrackedBytes))
+	v := n.frequencies.Load()
+	used := max(n.bytes.Load(), min(n.maxBytes.Load(), minTrackedBytes))
 	if v == nil || 2*len(v.slots) < frequencySlots(used) {
 		larger := newFrequencyTable(used)
 		if !n.frequencies.CompareAndSwap(v, larger) {

@@ -71,7 +71,8 @@ func TestChurn(t *testing.T) {
 	for _, raw := range []bool{true, false} {
 		n := newTyped[string](1<<20, func() time.Duration { return 0 })
 		n.Raw = raw
-		hash, reads := n.Hash("key"), int64(0)
+		hash := n.Hash("key")
+		reads := int64(0)
 		putsOf1000 := func(drop func()) (puts int) {
 			for range 1000 {
 				reads++

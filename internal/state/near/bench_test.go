@@ -71,7 +71,8 @@ func benchmarkHit(b *testing.B, goroutines int, expires time.Duration) {
 	b.ReportAllocs()
 	b.ResetTimer()
 	b.RunParallel(func(pb *testing.PB) {
-		i, missed := int(starts.Add(1))*7919, int64(0)
+		i := int(starts.Add(1)) * 7919
+		missed := int64(0)
 		for pb.Next() {
 			k := &keys[draws[i%benchDraws]]
 			if _, ok := n.get(k.hash, k.key, p.CoarseNow()); !ok {
@@ -94,7 +95,8 @@ func BenchmarkNearPut(b *testing.B) {
 		maxBytes int64
 	}{{"fits", 256 << 20}, {"evicts", 2 << 20}} {
 		b.Run(c.name, func(b *testing.B) {
-			keys, value := testKeys(benchKeys), make([]byte, 128)
+			keys := testKeys(benchKeys)
+			value := make([]byte, 128)
 			n := newTyped[[]byte](c.maxBytes, stoppedClock)
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {

@@ -54,7 +54,8 @@ func (n *Cache) evict(i int, need int64, now time.Duration) {
 			return
 		}
 		s.hand = (s.hand + 1) % (wayCount * len(t.buckets))
-		b, way := &t.buckets[s.hand/wayCount], s.hand%wayCount
+		b := &t.buckets[s.hand/wayCount]
+		way := s.hand % wayCount
 		if e := b.ways[way].Load(); e == nil || e.ticket != 0 {
 			continue
 		} else if u := e.liveUses(now); u > 0 {

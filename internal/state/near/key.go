@@ -40,7 +40,8 @@ func word(s string) uint64 {
 // setKey sets the entry's hash and key. It copies key, which may be a substring
 // of a much larger string.
 func (e *Entry) setKey(hash uint64, key string) {
-	e.hash, e.short = hash, pack(key)
+	e.hash = hash
+	e.short = pack(key)
 	if len(key) > maxShortKey {
 		e.long = strings.Clone(key)
 	}

@@ -35,7 +35,8 @@ func (n *Cache) WantsLease(key string, hotOnly bool) bool {
 		return false // Put would fail, because the cache is disabled.
 	}
 	s.mu.Lock()
-	waste, recent := s.wasteScore(mixed), s.ghosts.has(mixed)
+	waste := s.wasteScore(mixed)
+	recent := s.ghosts.has(mixed)
 	wasteful := *waste > wasteThreshold
 	if wasteful {
 		*waste--

@@ -84,7 +84,8 @@ func TestWantsLease(t *testing.T) {
 // invalidation ever finds a copy of it.
 func TestOversizedValueGetsFewLeases(t *testing.T) {
 	n := newLeasedCache(1 << 20)
-	hash, leases := n.Hash("k"), 0
+	hash := n.Hash("k")
+	leases := 0
 	for range 900 {
 		generation := n.Generation(hash)
 		if n.WantsLease("k", false) {
@@ -98,7 +99,8 @@ func TestOversizedValueGetsFewLeases(t *testing.T) {
 
 // Two keys that share a slot and are read in turn both become frequent.
 func TestAlternatingKeysBecomeFrequent(t *testing.T) {
-	table, frequent := newFrequencyTable(0), map[uint64]bool{}
+	table := newFrequencyTable(0)
+	frequent := map[uint64]bool{}
 	for i := range uint64(10_000) {
 		if key := (1 + i%2) << 50; table.observe(key) {
 			frequent[key] = true

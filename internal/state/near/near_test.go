@@ -326,10 +326,12 @@ func TestNearStress(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			n := newTyped[uint64](c.maxBytes, stoppedClock)
 			// Put all keys in one stripe to maximize contention.
-			names, hashes := make([]string, c.keys), make([]uint64, c.keys)
+			names := make([]string, c.keys)
+			hashes := make([]uint64, c.keys)
 			for i, h := 0, uint64(1); i < c.keys; h++ {
 				if hash := h * 0xd6e8feb86659fd93 % c.hashes; c.hashes == 1 || mixHash(hash)>>58 == 5 {
-					names[i], hashes[i] = "key"+strconv.Itoa(i), hash
+					names[i] = "key" + strconv.Itoa(i)
+					hashes[i] = hash
 					i++
 				}
 			}
@@ -510,7 +512,8 @@ func TestNearKeepsEntriesBelowCapacity(t *testing.T) {
 // keys.
 func TestNearScanResistance(t *testing.T) {
 	n := newTyped[int](256<<10, stoppedClock)
-	hot, scanned := testKeys(500), testKeys(50_000)[500:]
+	hot := testKeys(500)
+	scanned := testKeys(50_000)[500:]
 	use := func(k testKey) bool {
 		_, ok := n.read(k.hash, k.key)
 		if !ok {

@@ -26,13 +26,15 @@ func (n *Cache) shrinkTable(i int) {
 	// their entries do not fit, the least used entries are evicted.
 	t := &table{mask: old.mask >> 1, buckets: make([]bucket, len(old.buckets)/2)}
 	for j := range t.buckets {
-		to, filled := &t.buckets[j], 0
+		to := &t.buckets[j]
+		filled := 0
 		// Copy the most used entries first. moved records the entries that
 		// earlier passes have copied.
 		var moved [2 * wayCount]bool
 		for uses := maxUses; uses >= 0; uses-- {
 			for k := range moved {
-				from, way := &old.buckets[j+k/wayCount*len(t.buckets)], k%wayCount
+				from := &old.buckets[j+k/wayCount*len(t.buckets)]
+				way := k % wayCount
 				switch e := from.ways[way].Load(); {
 				case e == nil || moved[k] || int(e.uses.Load()) < uses:
 				case filled == wayCount:

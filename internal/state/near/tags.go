@@ -44,7 +44,8 @@ func (e *Entry) NeedsTagCheck(t *tagtable.Table) bool {
 // only if NeedsTagCheck has returned true.
 func (e *Entry) TagDeleted(t *tagtable.Table) bool {
 	// Read the state first. A concurrent deletion then causes another check.
-	state, tagged := tableState(t), e.tagged()
+	state := tableState(t)
+	tagged := e.tagged()
 	if t.Covers(tagged.tags, tagged.timestamp) || t.MayHaveDropped(tagged.tags, tagged.timestamp, tagged.epoch) {
 		return true
 	}

@@ -26,7 +26,8 @@ func deleteTag(table *tagtable.Table, tag protocol.Tag, at uint64) {
 // every size and alignment of V.
 func checkTaggedCopy[V any](t *testing.T, v V) {
 	t.Helper()
-	n, table := newTyped[V](1<<20, stoppedClock), newTagTable()
+	n := newTyped[V](1<<20, stoppedClock)
+	table := newTagTable()
 	require.True(t, n.Put(1, "tagged", v, n.Generation(1), Copy{Timestamp: 10, Tags: protocol.TagsOf(7, 8)}))
 	require.True(t, n.Put(2, "plain", v, n.Generation(2), Copy{Timestamp: 10}))
 	runtime.GC()
@@ -70,7 +71,8 @@ func TestTaggedCopies(t *testing.T) {
 }
 
 func TestCopyAddedAfterItsTagWasDeleted(t *testing.T) {
-	n, table := newTyped[int](1<<20, stoppedClock), newTagTable()
+	n := newTyped[int](1<<20, stoppedClock)
+	table := newTagTable()
 	gen := n.Generation(1)
 	table.MergeWatermarks([]protocol.TagWatermark{{Seq: 1, DeletedAt: 10}}, nil)
 	require.True(t, n.Put(1, "k", 1, gen, Copy{Timestamp: 10, Tags: protocol.TagsOf(7)}))

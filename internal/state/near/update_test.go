@@ -157,7 +157,8 @@ func TestUpdateIsDeclined(t *testing.T) {
 			readCopy(f.typedCache, "k")
 		},
 		"expired value": func(f *holderFixture, next *protocol.Entry) {
-			f.now, next.Expires = time.Second, time.Second
+			f.now = time.Second
+			next.Expires = time.Second
 		},
 		"no lease": func(f *holderFixture, _ *protocol.Entry) {
 			f.copy.Lease = nil

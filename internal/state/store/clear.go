@@ -79,7 +79,8 @@ func (sv *shardVersions) set(shard int, v version.Version) (grown int64) {
 	if !v.IsZero() {
 		i := slices.IndexFunc(sv.groups, func(g *shardGroup) bool { return g.version == v })
 		if i < 0 {
-			i, sv.groups = len(sv.groups), append(sv.groups, &shardGroup{version: v})
+			i = len(sv.groups)
+			sv.groups = append(sv.groups, &shardGroup{version: v})
 		}
 		sv.groups[i].shards.Add(shard)
 		sv.groups[i].count++

@@ -31,9 +31,12 @@ func MetaOf(e *protocol.Entry) (m bytestore.Meta) {
 func setMeta(m *bytestore.Meta, e *protocol.Entry) {
 	e.Order.Write.Put(m.Version.Write[:])
 	e.Order.Load.Put(m.Version.Load[:])
-	m.Expires, m.MaxExpires = e.Expires, e.MaxExpires
+	m.Expires = e.Expires
+	m.MaxExpires = e.MaxExpires
 	m.Idle = uint32(min(e.Idle, protocol.MaxIdle) / time.Millisecond)
-	m.CodecID, m.Flags, m.Frequency = e.CodecID, e.Flags&^internalFlags, e.Frequency
+	m.CodecID = e.CodecID
+	m.Flags = e.Flags &^ internalFlags
+	m.Frequency = e.Frequency
 	if e.Meta != nil {
 		m.Flags |= flagMetadata
 	}
@@ -90,12 +93,14 @@ func storedValue(e *protocol.Entry) []byte {
 	var timesSize, limitsSize byte
 	if m.StaleAt != 0 || m.RefreshAt != 0 {
 		b = binary.LittleEndian.AppendUint64(b, uint64(m.StaleAt))
-		b, timesSize = binary.LittleEndian.AppendUint64(b, uint64(m.RefreshAt)), timesBytes
+		b = binary.LittleEndian.AppendUint64(b, uint64(m.RefreshAt))
+		timesSize = timesBytes
 	}
 	b = append(append(b, m.Tags...), m.Extensions...)
 	if m.HasLimits() {
 		b = binary.LittleEndian.AppendUint64(b, uint64(m.LagEnd))
-		b, limitsSize = binary.LittleEndian.AppendUint64(b, m.AsOf), limitsBytes
+		b = binary.LittleEndian.AppendUint64(b, m.AsOf)
+		limitsSize = limitsBytes
 	}
 	return append(b, timesSize, byte(len(m.Tags)), byte(len(m.Extensions)), limitsSize)
 }
@@ -111,8 +116,10 @@ func SplitValue(flags uint8, stored []byte) (value []byte, m protocol.Metadata) 
 		return stored, m
 	}
 	last := len(stored) - sizesBytes
-	timesSize, tagsSize := int(stored[last]), int(stored[last+1])
-	extensionsSize, limitsSize := int(stored[last+2]), int(stored[last+3])
+	timesSize := int(stored[last])
+	tagsSize := int(stored[last+1])
+	extensionsSize := int(stored[last+2])
+	limitsSize := int(stored[last+3])
 	end := last - timesSize - tagsSize - extensionsSize - limitsSize
 	trailer := stored[end:]
 	if timesSize != 0 {
@@ -120,10 +127,12 @@ func SplitValue(flags uint8, stored []byte) (value []byte, m protocol.Metadata) 
 		m.RefreshAt = time.Duration(binary.LittleEndian.Uint64(trailer[8:]))
 	}
 	lists := unsafe.String(&trailer[timesSize], tagsSize+extensionsSize)
-	m.Tags, m.Extensions = protocol.Tags(lists[:tagsSize]), wire.Extensions(lists[tagsSize:])
+	m.Tags = protocol.Tags(lists[:tagsSize])
+	m.Extensions = wire.Extensions(lists[tagsSize:])
 	limits := stored[last-limitsSize : last]
 	if limitsSize != 0 {
-		m.LagEnd, m.AsOf = time.Duration(binary.LittleEndian.Uint64(limits)), binary.LittleEndian.Uint64(limits[8:])
+		m.LagEnd = time.Duration(binary.LittleEndian.Uint64(limits))
+		m.AsOf = binary.LittleEndian.Uint64(limits[8:])
 	}
 	return stored[:end:end], m
 }

@@ -112,9 +112,13 @@ type namespaceTable struct {
 }
 
 func (s *namespaceTable) init(st *Store, o Options) {
-	s.store, s.sweepAt, s.lastSweep = st, minSweepThreshold, -sweepInterval
-	s.nodeLimit, s.addOverhead = o.NodeLimit, o.AddOverhead
-	s.byName, s.byID = make(map[string]*namespaceRef), make(map[uint32]*namespaceRef)
+	s.store = st
+	s.sweepAt = minSweepThreshold
+	s.lastSweep = -sweepInterval
+	s.nodeLimit = o.NodeLimit
+	s.addOverhead = o.AddOverhead
+	s.byName = make(map[string]*namespaceRef)
+	s.byID = make(map[uint32]*namespaceRef)
 	s.timings.Store(&map[uint32]*Timings{})
 	s.registrations.Store(&map[uint32]*Registration{})
 }
@@ -268,10 +272,13 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name), EarlyEvictions: new(EarlyEvictions)}
 	s.identities.Store(ns.ID, &identity{name, ns.Keyspace, ns.EarlyEvictions})
 	ns.report = s.addOverhead
-	ns.Count.NearNegative.OnAlloc, ns.Count.NearMissing.OnAlloc = ns.AddOverhead, ns.AddOverhead
-	ns.Count.NearHits.OnAlloc, ns.Count.LocalHits.OnAlloc = ns.AddOverhead, ns.AddOverhead
+	ns.Count.NearNegative.OnAlloc = ns.AddOverhead
+	ns.Count.NearMissing.OnAlloc = ns.AddOverhead
+	ns.Count.NearHits.OnAlloc = ns.AddOverhead
+	ns.Count.LocalHits.OnAlloc = ns.AddOverhead
 	ref := &namespaceRef{strong: ns, id: ns.ID}
-	s.byName[name], s.byID[ns.ID] = ref, ref
+	s.byName[name] = ref
+	s.byID[ns.ID] = ref
 	s.numRemote++
 	return ns, ns.record(namespaceBytes + int64(len(name)))
 }
@@ -323,7 +330,8 @@ func (s *namespaceTable) retainLocked(ref *namespaceRef, ns *Namespace) int64 {
 	if ref.strong != nil {
 		return 0
 	}
-	ref.strong, ref.retired = ns, weak.Pointer[Namespace]{}
+	ref.strong = ns
+	ref.retired = weak.Pointer[Namespace]{}
 	ns.retired.Store(false)
 	s.numRemote++
 	setEntry(&s.timings, ns.ID, ns.Timings.Load())
@@ -350,7 +358,8 @@ func (s *namespaceTable) sweepLocked() (cost int64) {
 			ns.retired.Store(false)
 			continue
 		}
-		ref.strong, ref.retired = nil, weak.Make(ns)
+		ref.strong = nil
+		ref.retired = weak.Make(ns)
 		setEntry(&s.timings, ns.ID, nil)
 		cost -= ns.close()
 		s.retiredRequests += ns.Count.ServerRequests.Swap(0)

@@ -119,7 +119,8 @@ func (c *ShardPage) Trim() {
 		from += p.size
 	}
 	slices.SortFunc(all, func(a, b located) int { return cmp.Compare(a.position, b.position) })
-	kept, size := 0, 0
+	kept := 0
+	size := 0
 	for kept < len(all) && (size+all[kept].size <= c.MaxBytes || (kept == 0 && c.AllowOversize)) {
 		size += all[kept].size
 		kept++

@@ -81,7 +81,8 @@ func (s *Store) Keys(
 	})
 	trim()
 	if len(found) > limit {
-		next, found = found[limit], found[:limit]
+		next = found[limit]
+		found = found[:limit]
 	}
 	keys = make([]string, len(found))
 	for i, p := range found {

@@ -32,7 +32,8 @@ func divideNear(claims []nearClaim, total int64) {
 	// The other claims, whose weights add up to weightFrom[k], divide the
 	// remainder.
 	n := len(claims)
-	bytesBefore, weightFrom := make([]int64, n+1), make([]float64, n+1)
+	bytesBefore := make([]int64, n+1)
+	weightFrom := make([]float64, n+1)
 	for k := range n {
 		bytesBefore[k+1] = bytesBefore[k] + claims[k].bytes
 		weightFrom[n-1-k] = weightFrom[n-k] + claims[n-1-k].weight

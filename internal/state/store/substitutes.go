@@ -44,8 +44,10 @@ func (s *Substitutes) Get(key string, of version.Version) (protocol.Entry, bool)
 // too large, the key is left without a substitute. An idle TTL does not apply, because the
 // key's entry has its own.
 func (s *Substitutes) Put(key string, of version.Version, e protocol.Entry) {
-	e.Order.Write, e.Expires = of, e.HardExpiry()
-	e.Idle, e.MaxExpires = 0, 0
+	e.Order.Write = of
+	e.Expires = e.HardExpiry()
+	e.Idle = 0
+	e.MaxExpires = 0
 	if s.entries.Put(s.entries.KeyOf(key), MetaOf(&e), storedValue(&e)) != nil {
 		s.entries.Delete(key)
 	}

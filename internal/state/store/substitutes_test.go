@@ -13,14 +13,16 @@ import (
 )
 
 func newTestSubstitutes(nodeMaxBytes int64) (s *Substitutes, charged *int64) {
-	start, charged := time.Now(), new(int64)
+	start := time.Now()
+	charged = new(int64)
 	now := func() time.Duration { return time.Since(start) }
 	return NewSubstitutes(nodeMaxBytes, now, func(bytes int64) { *charged += bytes }), charged
 }
 
 func TestSubstituteAppliesToOneVersion(t *testing.T) {
 	s, _ := newTestSubstitutes(64 << 20)
-	v1, v2 := version.Version{Time: 1, Incarnation: 7}, version.Version{Time: 2, Incarnation: 7}
+	v1 := version.Version{Time: 1, Incarnation: 7}
+	v2 := version.Version{Time: 2, Incarnation: 7}
 	e := protocol.Entry{Value: []byte("v"), CodecID: 5, Meta: &protocol.Metadata{Tags: protocol.TagsOf(1)}}
 	s.Put("k", v1, e)
 	got, ok := s.Get("k", v1)

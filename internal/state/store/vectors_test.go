@@ -11,7 +11,8 @@ import (
 )
 
 func TestVectors(t *testing.T) {
-	a, b := &Vectors{self: 1}, &Vectors{self: 2}
+	a := &Vectors{self: 1}
+	b := &Vectors{self: 2}
 	for range 3 {
 		a.NextSeq(7)
 	}
@@ -67,7 +68,8 @@ func TestVectorsForgetLeastRecentOrigin(t *testing.T) {
 // Replicas that received the same writes in a slightly different order forget different
 // origins. They must not repair each other.
 func TestFullVectorsWithTheSameWritesCoverEachOther(t *testing.T) {
-	a, b := &Vectors{self: 1}, &Vectors{self: 2}
+	a := &Vectors{self: 1}
+	b := &Vectors{self: 2}
 	a.Record(0, 0, 3, 1)
 	for origin := uint64(10); origin < 10+version.MaxOrigins; origin++ {
 		a.Record(0, 0, origin, 1)
@@ -93,9 +95,11 @@ func TestRepairsConvergeAfterManyOrigins(t *testing.T) {
 		for write := range writes {
 			at := rng.IntN(1 + rng.IntN(3))
 			lastOrigin++
-			origin, seq := lastOrigin, uint64(1)
+			origin := lastOrigin
+			seq := uint64(1)
 			if rng.IntN(2+round%30) == 0 {
-				origin, seq = vectors[at].self, vectors[at].NextSeq(0)
+				origin = vectors[at].self
+				seq = vectors[at].NextSeq(0)
 			}
 			for i, v := range vectors {
 				if sides[i] == sides[at] {
@@ -108,7 +112,8 @@ func TestRepairsConvergeAfterManyOrigins(t *testing.T) {
 			require.Less(t, passes, 10, "round %d: the repairs do not end", round)
 			repaired = false
 			for _, pair := range rng.Perm(9) {
-				to, from := pair/3, pair%3
+				to := pair / 3
+				from := pair % 3
 				if source := vectors[from].VersionVector(0); !version.Covers(vectors[to].VersionVector(0), source) {
 					maps.Copy(stored[to], stored[from])
 					vectors[to].Merge(0, source)

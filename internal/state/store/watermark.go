@@ -41,7 +41,8 @@ func (s *Store) RaiseKeyWatermark(k *bytestore.Key, write version.Version) {
 	if write.IsZero() || s.isCleared(k, version.OfWrite(write)) {
 		return
 	}
-	watermark, f := version.Watermark{Scope: s.Scope(k), At: write}, s.gcStateOf(int(k.Shard))
+	watermark := version.Watermark{Scope: s.Scope(k), At: write}
+	f := s.gcStateOf(int(k.Shard))
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.watermarks.Raise(watermark, s.maxWatermarks())
@@ -51,7 +52,8 @@ func (s *Store) RaiseKeyWatermark(k *bytestore.Key, write version.Version) {
 func (s *Store) recordSwept(e *bytestore.Entry) {
 	if OrderOf(e.Version).IsWrite() && s.storedFreshness(&e.Meta, e.Value) == TagDeleted {
 		_, m := SplitValue(e.Flags, e.Value)
-		deletedAt, f := s.Tags.DeletedAt(m.Tags), s.gcStateOf(int(e.Shard))
+		deletedAt := s.Tags.DeletedAt(m.Tags)
+		f := s.gcStateOf(int(e.Shard))
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		f.sweptAt = max(f.sweptAt, deletedAt)

@@ -17,7 +17,8 @@ import (
 func TestWatermarkOfDroppedWrite(t *testing.T) {
 	written := func(ms uint64) version.Order { return version.OfWrite(version.Version{Time: ms << 16, Incarnation: 7}) }
 	later := protocol.Entry{Order: written(3), Value: []byte("later")}
-	expired, deleted := later, protocol.Entry{Order: written(3), Flags: protocol.FlagTombstone}
+	expired := later
+	deleted := protocol.Entry{Order: written(3), Flags: protocol.FlagTombstone}
 	expired.Expires = -time.Second // already expired
 	dropOld := func(s *Store, ns *Namespace) { s.DropAtOrBelow(ns, "key", written(5).Write) }
 	for name, c := range map[string]struct {
@@ -92,7 +93,8 @@ func TestSkewedClearDoesNotReplaceGCWatermark(t *testing.T) {
 	s, _ := newTestStore()
 	ns, err := s.Namespace("things")
 	require.NoError(t, err)
-	k, write := ns.Key("key"), s.clock.Next()
+	k := ns.Key("key")
+	write := s.clock.Next()
 	s.Clear(ns, int(k.Shard), version.Version{Time: version.After(write.Time, time.Hour)})
 	s.RaiseKeyWatermark(&k, write)
 	require.Equal(t, write, s.gcWatermark(&k))

@@ -126,7 +126,8 @@ func (t *Table) lookup(tags protocol.Tags) (deletedAt, horizon uint64) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for tag := range tags.All() {
-		deletedAt, horizon = max(deletedAt, t.rows[tag].deletedAt), t.horizons[tag.Cache()]
+		deletedAt = max(deletedAt, t.rows[tag].deletedAt)
+		horizon = t.horizons[tag.Cache()]
 	}
 	return deletedAt, horizon
 }
@@ -191,7 +192,8 @@ func (t *Table) isObsoleteLocked(c change) bool { return t.rows[c.tag].seq != c.
 func (t *Table) setLocked(tag protocol.Tag, deletedAt uint64) {
 	t.rowDigest += hashRow(tag, deletedAt) - hashRow(tag, t.rows[tag].deletedAt)
 	seq := t.seq.Add(1)
-	t.rows[tag], t.log = row{deletedAt, seq}, append(t.log, change{tag, seq})
+	t.rows[tag] = row{deletedAt, seq}
+	t.log = append(t.log, change{tag, seq})
 }
 
 // hashRow returns the contribution of a row to the digest, which is 0 for an
@@ -217,7 +219,8 @@ func (t *Table) digestLocked() uint64 { return t.rowDigest + t.watermarkDigest }
 func (t *Table) Changes(q protocol.SyncTags) (page protocol.TagPage, same bool) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	page.After, page.Seq = q.After, t.seq.Load()
+	page.After = q.After
+	page.Seq = t.seq.Load()
 	if q.Digest == t.digestLocked() {
 		return page, true
 	}
@@ -232,7 +235,8 @@ func (t *Table) Changes(q protocol.SyncTags) (page protocol.TagPage, same bool) 
 			continue
 		}
 		if len(page.Deletions.Rows) == protocol.MaxTagRows {
-			page.Seq, page.More = c.seq-1, true
+			page.Seq = c.seq - 1
+			page.More = true
 			break
 		}
 		r := protocol.TagRow{Tag: c.tag, DeletedAt: t.rows[c.tag].deletedAt}

@@ -40,7 +40,8 @@ func (tt *testTable) pull(src *testTable) {
 		missed := tt.MergeWatermarks(page.Deletions.Watermarks, tt.merged)
 		maps.DeleteFunc(tt.entries, func(tag protocol.Tag, at uint64) bool { return at <= missed[tag.Cache()] })
 		tt.Merge(page.Deletions.Rows)
-		tt.merged[src.id], more = page.Seq, page.More
+		tt.merged[src.id] = page.Seq
+		more = page.More
 	}
 }
 
@@ -91,7 +92,8 @@ func TestCovers(t *testing.T) {
 func TestMergeKeepsTheMaximum(t *testing.T) {
 	tt := newTable(minRows)
 	tt.Merge(deletion(1, 10))
-	seq, digest := tt.Seq(), tt.Digest()
+	seq := tt.Seq()
+	digest := tt.Digest()
 	for _, old := range [][]protocol.TagRow{nil, deletion(1, 10), deletion(1, 9)} {
 		tt.Merge(old)
 		require.Equal(t, seq, tt.Seq(), old)
@@ -135,7 +137,8 @@ func TestDigestDependsOnContents(t *testing.T) {
 }
 
 func TestShrinkDropsOldestRowsOfBusiestCache(t *testing.T) {
-	tt, quiet := newTable(100), protocol.AnyTag(1)
+	tt := newTable(100)
+	quiet := protocol.AnyTag(1)
 	tt.Merge(deletion(quiet|5, 1))
 	for i := uint64(1); i <= 75; i++ {
 		require.False(t, tt.IsCrowded())
@@ -156,7 +159,8 @@ func TestShrinkDropsOldestRowsOfBusiestCache(t *testing.T) {
 }
 
 func TestWatermarkPrecedesLaterRows(t *testing.T) {
-	src, dst := newTable(4*protocol.MaxTagRows), newTable(MaxRows)
+	src := newTable(4 * protocol.MaxTagRows)
+	dst := newTable(MaxRows)
 	dst.entries[1] = 1
 	for i := range uint64(4 * protocol.MaxTagRows) {
 		src.Merge(deletion(protocol.Tag(i), 10+i))
@@ -167,7 +171,8 @@ func TestWatermarkPrecedesLaterRows(t *testing.T) {
 }
 
 func TestWatermarksAreBounded(t *testing.T) {
-	tt, quiet := newTable(minRows), protocol.TagWatermark{Cache: protocol.AnyTag(1), Seq: 1, DeletedAt: 1}
+	tt := newTable(minRows)
+	quiet := protocol.TagWatermark{Cache: protocol.AnyTag(1), Seq: 1, DeletedAt: 1}
 	all := []protocol.TagWatermark{quiet}
 	for i := range uint64(protocol.MaxTagWatermarks + 10) {
 		all = append(all, protocol.TagWatermark{Origin: i, Seq: 1, DeletedAt: 2 + i})
@@ -186,7 +191,8 @@ func TestCapacityIsBounded(t *testing.T) {
 }
 
 func TestChangesArePaged(t *testing.T) {
-	src, dst := newTable(MaxRows), newTable(MaxRows)
+	src := newTable(MaxRows)
+	dst := newTable(MaxRows)
 	for i := range uint64(2*protocol.MaxTagRows + 1) {
 		src.Merge(deletion(protocol.Tag(i), 10+i))
 	}
@@ -217,7 +223,8 @@ func TestChangesArePaged(t *testing.T) {
 
 func TestClamp(t *testing.T) {
 	for _, watermark := range []uint64{0, 5, 50, 60} {
-		tt, peer := newTable(minRows), newTable(minRows)
+		tt := newTable(minRows)
+		peer := newTable(minRows)
 		tt.MergeWatermarks([]protocol.TagWatermark{{Seq: 1, DeletedAt: watermark}}, nil)
 		tt.Merge(deletion(1, 10))
 		tt.Merge(deletion(2, 100))
@@ -239,7 +246,8 @@ func TestModel(t *testing.T) {
 	long.Medium(t)
 	const tags = 300
 	for seed := range uint64(10) {
-		r, connected := rand.New(rand.NewPCG(seed, 0)), seed%2 == 0
+		r := rand.New(rand.NewPCG(seed, 0))
+		connected := seed%2 == 0
 		tables := []*testTable{newTable(minRows), newTable(100), newTable(tags)}
 		var deleted [3][tags]bool
 		learn := func(i, j int) {
@@ -251,7 +259,10 @@ func TestModel(t *testing.T) {
 			tables[i%3].entries[protocol.Tag(i/3)] = 1
 		}
 		for now := uint64(2); now < 500; now++ {
-			switch i, j, tag := r.IntN(3), r.IntN(3), r.IntN(tags); {
+			i := r.IntN(3)
+			j := r.IntN(3)
+			tag := r.IntN(tags)
+			switch {
 			case tables[i].IsCrowded() && connected:
 				tables[i].shrink(tables...)
 				for j := range tables {

@@ -70,7 +70,9 @@ func (t *Table) Shrink(self, seq uint64, sweep func()) {
 		// Raise the horizons first, so that no deleted entry is stored behind the sweep.
 		for cache, changes := range t.excessLocked(seq) {
 			w := t.watermarks[watermarkKey{cache, self}].TagWatermark
-			w.Cache, w.Origin, w.Seq = cache, self, changes[len(changes)-1].seq
+			w.Cache = cache
+			w.Origin = self
+			w.Seq = changes[len(changes)-1].seq
 			for _, c := range changes {
 				w.DeletedAt = max(w.DeletedAt, t.rows[c.tag].deletedAt)
 			}
@@ -180,7 +182,8 @@ func (t *Table) trimWatermarksLocked() {
 		if seen[w.Cache] {
 			older = append(older, k)
 		} else {
-			newest, seen[w.Cache] = append(newest, k), true
+			newest = append(newest, k)
+			seen[w.Cache] = true
 		}
 	}
 	for _, k := range slices.Concat(newest, older)[protocol.MaxTagWatermarks:] {

@@ -4,6 +4,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"go/types"
 	"io/fs"
 	"path/filepath"
 	"slices"
@@ -17,7 +18,9 @@ import (
 const (
 	hiddenStep = "move this step to its own line; the header of an if or switch may only " +
 		"declare a variable that it tests, or assign and test err or ok"
-	mixedOperators = "put parentheses around this && expression, because it is an operand of ||"
+	mixedOperators     = "put parentheses around this && expression, because it is an operand of ||"
+	parallelAssignment = "assign these values on separate lines; only a swap, or the header of a " +
+		"for loop, may assign several values at once"
 )
 
 // TestOneStepPerLine checks the statements of all Go files that are not
@@ -60,6 +63,10 @@ func TestStatementRules(t *testing.T) {
 		{"for i++; i < n; i++ {}", accepted},
 		{"_ = a || (b && c)", accepted},
 		{"_ = (a || b) && c", accepted},
+		{"a, b = f()", accepted},
+		{"s[i], s[j] = s[j], s[i]", accepted},
+		{"a, b = b, a+b", accepted},
+		{"for i, j := 0, n; i < j; i, j = i+1, j-1 {}", accepted},
 
 		{"if count++; count > 1 {}", hiddenStep},
 		{"if close(c); done {}", hiddenStep},
@@ -75,6 +82,12 @@ func TestStatementRules(t *testing.T) {
 		{"switch f(); v.(type) {}", hiddenStep},
 		{"_ = a || b && c", mixedOperators},
 		{"f(a && b || c)", mixedOperators},
+		{"a, b := f(), g()", parallelAssignment},
+		{"var a, b = f(), g()", parallelAssignment},
+		{"a, b = a+1, b+1", parallelAssignment},
+		{"old, s.v = s.v, nil", parallelAssignment},
+		{"a, b, c = b, a, 0", parallelAssignment},
+		{"if a, b := f(), g(); a < b {}", parallelAssignment},
 	} {
 		source := "package p; func _() { " + c.statement + " }"
 		file, err := parser.ParseFile(token.NewFileSet(), "", source, parser.SkipObjectResolution)
@@ -86,9 +99,26 @@ func TestStatementRules(t *testing.T) {
 }
 
 // checkStatements calls report for each statement whose header hides a step,
-// and for each && expression that needs parentheses.
+// for each parallel assignment that is not a swap, and for each && expression
+// that needs parentheses.
 func checkStatements(file *ast.File, report func(n ast.Node, advice string)) {
+	inLoopHeader := make(map[ast.Stmt]bool)
 	ast.Inspect(file, func(n ast.Node) bool {
+		switch n := n.(type) {
+		case *ast.ForStmt:
+			inLoopHeader[n.Init] = true
+			inLoopHeader[n.Post] = true
+		case *ast.AssignStmt:
+			if len(n.Rhs) > 1 && !inLoopHeader[n] && !isSwap(n) {
+				report(n, parallelAssignment)
+			}
+		case *ast.GenDecl:
+			for _, spec := range n.Specs {
+				if n.Tok == token.VAR && len(spec.(*ast.ValueSpec).Values) > 1 {
+					report(spec, parallelAssignment)
+				}
+			}
+		}
 		step, tests := splitHeader(n)
 		if step != nil && !belongsInHeader(step, tests) {
 			report(n, hiddenStep)
@@ -102,6 +132,25 @@ func checkStatements(file *ast.File, report func(n ast.Node, advice string)) {
 		}
 		return true
 	})
+}
+
+// isSwap reports whether each target of a parallel assignment is part of the
+// value of another target.
+func isSwap(assignment *ast.AssignStmt) bool {
+	for i, target := range assignment.Lhs {
+		isRead := false
+		for j, value := range assignment.Rhs {
+			ast.Inspect(value, func(n ast.Node) bool {
+				part, ok := n.(ast.Expr)
+				isRead = isRead || (ok && j != i && types.ExprString(part) == types.ExprString(target))
+				return !isRead
+			})
+		}
+		if !isRead {
+			return false
+		}
+	}
+	return true
 }
 
 // splitHeader returns the initial statement of an if or switch, and the

@@ -24,7 +24,8 @@ type loan struct {
 func (l *Lender) Bytes(s string) []byte {
 	// The runtime combines allocations below 16 bytes, which would mislead Kept.
 	b := append(make([]byte, 0, len(s)+16), s...)
-	l.buffers, l.loans = append(l.buffers, b), append(l.loans, loan{s, weak.Make(unsafe.SliceData(b))})
+	l.buffers = append(l.buffers, b)
+	l.loans = append(l.loans, loan{s, weak.Make(unsafe.SliceData(b))})
 	return b
 }
 

@@ -177,7 +177,8 @@ func (p *peer) publish(ctx context.Context) {
 
 // role returns this peer's role in the consensus group.
 func (p *peer) role() uint64 {
-	g, self := p.node.ConsensusStats(), p.node.Self()
+	g := p.node.ConsensusStats()
+	self := p.node.Self()
 	switch {
 	case g.Leader.Incarnation == self.Incarnation:
 		return roleLeader
@@ -283,9 +284,11 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 
 // write sets and deletes the keys assigned to this peer until ctx is canceled.
 func (p *peer) write(ctx context.Context) {
-	interval, keys := p.slowdown*writeInterval, writeKeys
+	interval := p.slowdown * writeInterval
+	keys := writeKeys
 	if p.release != "" {
-		interval, keys = hotInterval, hotKeys
+		interval = hotInterval
+		keys = hotKeys
 	}
 	for ctx.Err() == nil {
 		sleep(ctx, interval)

@@ -77,7 +77,8 @@ func (p *process) kill() {
 	p.board.killedAt.Store(time.Now().UnixNano())
 	_ = p.cmd.Process.Kill()
 	_ = p.cmd.Wait()
-	p.cmd, p.paused = nil, false
+	p.cmd = nil
+	p.paused = false
 	p.stats.members.Store(0)
 }
 

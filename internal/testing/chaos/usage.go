@@ -125,7 +125,8 @@ func (u *Usage) growth() (found []string) {
 	}
 	for peer := range permanentPeers {
 		for r := range resources {
-			early, late := u.median(peer, r, 2), u.median(peer, r, 4)
+			early := u.median(peer, r, 2)
+			late := u.median(peer, r, 4)
 			if late > 1.1*early || (r == liveHeap && late > early+maxHeapGrowth) {
 				found = append(found, fmt.Sprintf("%q of peer %d grew from %.1f to %.1f", r, peer, early, late))
 			}

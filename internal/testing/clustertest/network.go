@@ -28,7 +28,8 @@ func RequestUpgrade(h http.Handler, path, upgrade string) *httptest.ResponseReco
 // AdvertiseAt returns a copy of cfg for a node that advertises addr on an
 // in-memory network. The caller must serve the node's handler at that address.
 func AdvertiseAt(nw *peercachetest.Network, addr string, cfg peercache.Config) peercache.Config {
-	cfg.Advertise, cfg.DialContext = addr, nw.Host(addr).DialContext
+	cfg.Advertise = addr
+	cfg.DialContext = nw.Host(addr).DialContext
 	return cfg
 }
 
@@ -55,7 +56,8 @@ func ListenAt(t testing.TB, nw *peercachetest.Network, addr string, cfg peercach
 	host := nw.Host(addr)
 	listener, err := host.Listen(addr)
 	require.NoError(t, err)
-	cfg.Listener, cfg.DialContext = listener, host.DialContext
+	cfg.Listener = listener
+	cfg.DialContext = host.DialContext
 	return cfg
 }
 

@@ -30,7 +30,8 @@ func NewAuthority(t testing.TB) *Authority {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(t, err)
 	template := validCertificate("authority")
-	template.IsCA, template.BasicConstraintsValid = true, true
+	template.IsCA = true
+	template.BasicConstraintsValid = true
 	template.KeyUsage = x509.KeyUsageCertSign
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	require.NoError(t, err)
@@ -88,7 +89,8 @@ func (a *Authority) OneWay(t testing.TB, hosts ...string) *tls.Config {
 // certificate.
 func (a *Authority) Mutual(t testing.TB, hosts ...string) *tls.Config {
 	c := a.OneWay(t, hosts...)
-	c.ClientAuth, c.ClientCAs = tls.RequireAndVerifyClientCert, a.Pool()
+	c.ClientAuth = tls.RequireAndVerifyClientCert
+	c.ClientCAs = a.Pool()
 	return c
 }
 

@@ -291,7 +291,8 @@ func (w *Cluster) Check() {
 	longest := make(map[uint64]string)
 	for _, m := range w.Alive() {
 		generation := m.Group.Stats().Generation
-		a, b := longest[generation], m.Applied()
+		a := longest[generation]
+		b := m.Applied()
 		require.True(w.T, strings.HasPrefix(a, b) || strings.HasPrefix(b, a), "the log of %s has diverged", m.Name)
 		longest[generation] = max(a, b)
 	}

@@ -165,7 +165,8 @@ func (s *Server) run(program string, args ...string) {
 // try runs a program on the server's directory.
 func (s *Server) try(program string, args ...string) error {
 	cmd := exec.Command(filepath.Join(s.programs(), program), append([]string{"-D", s.Dir}, args...)...)
-	cmd.Dir, cmd.SysProcAttr = s.Dir, &syscall.SysProcAttr{Credential: s.user}
+	cmd.Dir = s.Dir
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: s.user}
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", program, err, out)
 	}

@@ -58,7 +58,8 @@ func (w *World) runOnLiveNode(
 		}
 		m = w.members[i]
 	}
-	node, call := m.node, w.nowLocked(m)
+	node := m.node
+	call = w.nowLocked(m)
 	w.mu.Unlock()
 	ctx, cancel := context.WithTimeout(context.Background(), backupTimeout)
 	defer cancel()
@@ -146,7 +147,8 @@ func (c *checker) restoredBefore(w, r *Op) bool {
 // b. This requires that the backup was taken in a's domain or a descendant, and
 // restored into b's domain or an ancestor.
 func (c *checker) linkedByRestore(x restoreRecord, a, b *Op) bool {
-	from, into := domainBetween(x.backup.call, x.backup.done), domainBetween(x.call, x.done)
+	from := domainBetween(x.backup.call, x.backup.done)
+	into := domainBetween(x.call, x.done)
 	return a.domain() != 0 && c.result.ancestors[from][a.domain()] &&
 		into != 0 && c.result.ancestors[b.domain()][into]
 }

@@ -63,7 +63,8 @@ func (c *checker) linearizableHistory(reads int) (history []porcupine.Operation)
 		case reads > 0 && c.likelyRejected(op):
 			o.Input = maybeWrite{op}
 		default:
-			o.Input, o.Return = maybeWrite{op}, c.afterReads(op.Return.Seq, reads)
+			o.Input = maybeWrite{op}
+			o.Return = c.afterReads(op.Return.Seq, reads)
 		}
 		history = append(history, o)
 	}

@@ -22,7 +22,8 @@ func (c *checker) checkRegister() {
 	if c.evicts() {
 		return
 	}
-	domain, writers := 0, c.writers()
+	domain := 0
+	writers := c.writers()
 	var history, repeats []porcupine.Operation
 	for _, op := range c.ops {
 		if op.Kind == Load || op.isFinalRead() || mayHaveQueriedDirectly(op, writers[op.Value]) {
@@ -171,7 +172,8 @@ func withDuplicateWrites(history []porcupine.Operation) []porcupine.Operation {
 	more := slices.Clone(history)
 	for _, o := range history {
 		if op, ok := o.Input.(*Op); ok && !op.conditional() && op.writes() {
-			o.Input, o.ClientId = maybeWrite{op}, len(more)
+			o.Input = maybeWrite{op}
+			o.ClientId = len(more)
 			more = append(more, o)
 		}
 	}

@@ -241,7 +241,8 @@ func (c *checker) checkBatchRetries() {
 		return
 	}
 	pace := cmp.Or(s.ErrorBackoff, defaultBackoff) + c.result.Script.MaxLoadTime + loadReplicationTime
-	writers, retries := c.writers(), make(map[string]int)
+	writers := c.writers()
+	retries := make(map[string]int)
 	var next time.Duration
 	for _, r := range c.ops {
 		writer := writers[r.Value]

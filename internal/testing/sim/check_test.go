@@ -101,7 +101,8 @@ func TestCheck(t *testing.T) {
 		"write with unknown outcome reaches the owners one by one": {build: func(b *historyBuilder) {
 			b.call(Set, "a")
 			write := b.call(Update, "b")
-			write.Old, write.Outcome = "a", Unknown
+			write.Old = "a"
+			write.Outcome = Unknown
 			b.call(Get, "b")
 			b.call(Get, "a")
 			b.call(Update, "c").Old = "b"
@@ -110,7 +111,8 @@ func TestCheck(t *testing.T) {
 		"write with unknown outcome is read after being overwritten": {build: func(b *historyBuilder) {
 			b.call(Set, "a")
 			write := b.call(Update, "b")
-			write.Old, write.Outcome = "a", Unknown
+			write.Old = "a"
+			write.Outcome = Unknown
 			b.call(Update, "c").Old = "b"
 			b.call(Get, "b")
 		}, want: []string{"not linearizable"}},
@@ -307,7 +309,8 @@ func TestCheckLinearizableExpiryAndLoads(t *testing.T) {
 			want: []string{"not linearizable"},
 			build: func(b *historyBuilder) {
 				write := b.call(IfVersion, "x")
-				write.Old, write.Outcome = "y", Unknown
+				write.Old = "y"
+				write.Outcome = Unknown
 				b.call(IfAbsent, "a").TTL = time.Minute
 				b.call(IfAbsent, "b")
 			},
@@ -350,7 +353,8 @@ func TestCheckDerived(t *testing.T) {
 			for layer := range strings.SplitSeq(call, ",") {
 				op := b.call(Delete, "")
 				last = append(last, op)
-				op.Key, op.Call = layer+"/0", last[0].Call
+				op.Key = layer + "/0"
+				op.Call = last[0].Call
 			}
 		}
 		b.call(Load, "L2<L1").Key = "fragment/0"
@@ -367,7 +371,8 @@ func TestCheckDerived(t *testing.T) {
 // if an owner of the same key is killed before the write returns.
 func TestReadsLostAttempt(t *testing.T) {
 	b := new(historyBuilder)
-	write, read := b.call(Set, "a"), b.call(Get, "a")
+	write := b.call(Set, "a")
+	read := b.call(Get, "a")
 	write.Return = b.now()
 	key := [2]string{read.Cache, read.Key}
 	excuses := func(killed [2]string, at time.Duration) bool {

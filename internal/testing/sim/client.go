@@ -78,7 +78,8 @@ func (r *caller) finish(ops ...*Op) {
 }
 
 func (r *caller) do(ctx context.Context, id string) {
-	key, value := r.call.Keys[0], withTags(id, r.call.Tags)
+	key := r.call.Keys[0]
+	value := withTags(id, r.call.Tags)
 	mayLoad := r.call.Kind == Get || r.call.Kind == GetMany
 	if mayLoad && r.call.Fault == loadHurried {
 		var cancel context.CancelFunc
@@ -122,7 +123,8 @@ func (r *caller) do(ctx context.Context, id string) {
 		r.finishGetMany(r.cache.GetMany(ctx, r.call.Keys))
 	case Set:
 		op := r.newOp(Set, key)
-		op.Value, op.TTL = value, r.call.TTL
+		op.Value = value
+		op.TTL = r.call.TTL
 		op.recordWrite(r.cache.Set(ctx, key, r.pad(value), r.options()...))
 		r.finish(op)
 	case Increment:
@@ -151,7 +153,8 @@ func (r *caller) do(ctx context.Context, id string) {
 		r.finish(op)
 	case IfAbsent:
 		op := r.newOp(IfAbsent, key)
-		op.Value, op.TTL = value, r.call.TTL
+		op.Value = value
+		op.TTL = r.call.TTL
 		op.recordWrite(r.cache.Set(ctx, key, r.pad(value), append(r.options(), peercache.IfAbsent())...))
 		r.finish(op)
 	case IfVersion:
@@ -258,7 +261,9 @@ func (r *caller) ifVersion(ctx context.Context, key, value string) {
 		return
 	}
 	op := r.newOp(IfVersion, key)
-	op.Value, op.Old, op.TTL = value, unpad(e.Value), r.call.TTL
+	op.Value = value
+	op.Old = unpad(e.Value)
+	op.TTL = r.call.TTL
 	op.recordWrite(r.cache.Set(ctx, key, r.pad(value), append(r.options(), peercache.IfVersion(e.Version))...))
 	r.finish(op)
 }
@@ -283,7 +288,8 @@ func (op *Op) recordRead(value string, ok bool, err error) {
 		op.Value = unpad(value)
 	case err == nil, errors.Is(err, peercache.ErrNotFound), errors.Is(err, errNoRows):
 	default:
-		op.Outcome, op.Err = NoEffect, err
+		op.Outcome = NoEffect
+		op.Err = err
 	}
 }
 

@@ -41,7 +41,8 @@ func (w *World) startClientNode() *member {
 // members. It has no domain while a link is cut or the members have different
 // domains, because it could be using either side of a partition.
 func (w *World) updateClientDomainLocked(m *member) {
-	domain, split := 0, len(w.links.cuts) > 0
+	domain := 0
+	split := len(w.links.cuts) > 0
 	for _, other := range w.members {
 		if other.domain != 0 {
 			split = split || (domain != 0 && domain != other.domain)
@@ -52,5 +53,6 @@ func (w *World) updateClientDomainLocked(m *member) {
 		domain = 0
 	}
 	// The members' domains may have changed and changed back since the last call.
-	m.domain, m.domainChanges = domain, w.faults.losses+len(w.faults.cutAt)
+	m.domain = domain
+	m.domainChanges = w.faults.losses + len(w.faults.cutAt)
 }

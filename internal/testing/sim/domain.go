@@ -21,14 +21,16 @@ func (w *World) setDomainLocked(m *member, domain int) {
 	m.domain = domain
 	m.domainChanges++
 	if domain != 0 {
-		m.lastDomain, m.resumeDomain = domain, 0
+		m.lastDomain = domain
+		m.resumeDomain = 0
 	}
 }
 
 // markOutLocked records that m is killed, paused or excluded from the cluster.
 // It must be called before the fault is injected.
 func (w *World) markOutLocked(m *member) {
-	m.out, m.resumeDomain = true, 0
+	m.out = true
+	m.resumeDomain = 0
 	w.disturbLocked()
 	w.setDomainLocked(m, 0)
 	outs := 0
@@ -80,7 +82,8 @@ func (w *World) recordLossLocked() {
 	w.disturbLocked()
 	for _, m := range w.members {
 		w.setDomainLocked(m, 0)
-		m.lastDomain, m.resumeDomain = 0, 0
+		m.lastDomain = 0
+		m.resumeDomain = 0
 	}
 	w.tracefLocked("too many nodes are out; acknowledged writes may be lost")
 }
@@ -252,7 +255,8 @@ func (w *World) watch(stop <-chan struct{}) {
 // not be called from a goroutine that convergence is waiting for.
 func (w *World) pollConvergence() bool {
 	w.mu.Lock()
-	unsettled, fingerprint := w.faults.unsettled, w.fingerprintLocked()
+	unsettled := w.faults.unsettled
+	fingerprint := w.fingerprintLocked()
 	since := w.sinceLinkChangeLocked()
 	sides := w.sidesLocked()
 	if w.multipleSlowLinksLocked() {
@@ -357,7 +361,8 @@ func (w *World) markConvergedLocked(side []*member, entireCluster bool) {
 		}
 		return !m.running || m.paused
 	})
-	domain, same := 0, true
+	domain := 0
+	same := true
 	for _, m := range side {
 		if m.domain == 0 {
 			continue
@@ -369,7 +374,8 @@ func (w *World) markConvergedLocked(side []*member, entireCluster bool) {
 		for _, m := range w.members {
 			m.out = false
 		}
-		w.faults.unsettled, w.faults.weak = false, false
+		w.faults.unsettled = false
+		w.faults.weak = false
 		w.faults.disturbed = append(w.faults.disturbed, time.Since(w.startTime))
 	} else if same && domain != 0 && !slices.ContainsFunc(side, func(m *member) bool { return m.domain == 0 }) {
 		return

@@ -62,7 +62,8 @@ func (w *World) watchGroups() (stop func()) {
 		return func() {}
 	}
 	w.mu.Lock()
-	w.groups.processes, w.groups.generations = make(map[*peercache.Node]*process), make(map[uint64]*generation)
+	w.groups.processes = make(map[*peercache.Node]*process)
+	w.groups.generations = make(map[uint64]*generation)
 	w.mu.Unlock()
 	done := make(chan struct{})
 	var wg sync.WaitGroup
@@ -131,7 +132,8 @@ func (w *World) activeNodes() (nodes []*peercache.Node) {
 // recordSampleLocked stores s as the latest state of p, and records any new
 // group or data loss that s reveals.
 func (w *World) recordSampleLocked(p *process, s peercache.ConsensusStats) {
-	log, now := &w.groups, time.Since(w.startTime)
+	log := &w.groups
+	now := time.Since(w.startTime)
 	if lost := s.GroupsLost - p.stats.GroupsLost; lost > 0 {
 		w.tracefLocked("n%d lost %d groups", p.number, lost)
 		log.groupsLost += lost
@@ -162,7 +164,8 @@ func (w *World) recordSampleLocked(p *process, s peercache.ConsensusStats) {
 				log.losses = append(log.losses, now)
 			}
 		}
-		p.joined, g.leased = true, true
+		p.joined = true
+		g.leased = true
 	}
 }
 
@@ -170,7 +173,8 @@ func (w *World) recordSampleLocked(p *process, s peercache.ConsensusStats) {
 // They may if no member of a group is alive, or if MinMembers of them have never
 // reached such a member.
 func (w *World) recordIsolationLocked(running []*process) {
-	now, isolated := time.Since(w.startTime), 0
+	now := time.Since(w.startTime)
+	isolated := 0
 	for _, p := range running {
 		inContact := slices.ContainsFunc(running, func(o *process) bool {
 			return o.joined && !o.paused && !w.isCutLocked(w.members[p.number], w.members[o.number])
@@ -336,7 +340,9 @@ func (w *World) renumber(s Step) Step {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if ranking := w.groups.ranking; ranking != nil {
-		s.Node, s.Other, s.Nodes = ranking[s.Node], ranking[s.Other], slices.Clone(s.Nodes)
+		s.Node = ranking[s.Node]
+		s.Other = ranking[s.Other]
+		s.Nodes = slices.Clone(s.Nodes)
 		for k, i := range s.Nodes {
 			s.Nodes[k] = ranking[i]
 		}
@@ -348,7 +354,8 @@ func (w *World) renumber(s Step) Step {
 // without them.
 func (w *World) createDeferredCaches(m *member) {
 	w.mu.Lock()
-	node, deferred := m.node, m.running && m.caches == nil
+	node := m.node
+	deferred := m.running && m.caches == nil
 	w.mu.Unlock()
 	if !deferred {
 		return

@@ -37,7 +37,8 @@ func (w *World) inspect() {
 		}
 	}
 	for _, cache := range cacheNames {
-		one, other := keyName(cache, 0), keyName(cache, 1)
+		one := keyName(cache, 0)
+		other := keyName(cache, 1)
 		if node := w.members[0].node; !slices.Equal(node.Owners(cache, one), node.Owners(cache, other)) {
 			w.violate("shard placement",
 				"keys %s and %s of cache %s share a shard but have different owners", one, other, cache)

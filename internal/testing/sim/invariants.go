@@ -66,7 +66,8 @@ func (w *World) checkHalfOpenConns() {
 	defer w.mu.Unlock()
 	limit := w.script.timeout() + halfOpenSlack
 	for link, at := range w.links.changedAt {
-		a, b := w.members[link[0]], w.members[link[1]]
+		a := w.members[link[0]]
+		b := w.members[link[1]]
 		if w.isCutLocked(a, b) || time.Since(w.startTime)-at < limit ||
 			!w.isStableLocked(a) || !w.isStableLocked(b) {
 			continue
@@ -92,7 +93,8 @@ const (
 // returned in that period. The period is normally one second. For the first
 // check it covers the cluster's startup, which takes longer over slow links.
 func (w *World) checkRequestRate(calls int64) {
-	sent, now := w.packets.frames.Load(), time.Since(w.startTime)
+	sent := w.packets.frames.Load()
+	now := time.Since(w.startTime)
 	limit := idleFrames*max(int64((now-w.framesAt)/time.Second), 1) + callFrames*calls
 	w.framesAt = now
 	if w.script.linearizable() {

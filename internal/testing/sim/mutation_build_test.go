@@ -62,7 +62,8 @@ func listPackages(t *testing.T) goPackages {
 		} else {
 			require.NoError(t, err)
 		}
-		packages[p.Dir], packages[p.ImportPath] = p, p
+		packages[p.Dir] = p
+		packages[p.ImportPath] = p
 	}
 	require.NoError(t, list.Wait())
 	return packages

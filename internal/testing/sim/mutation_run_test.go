@@ -87,7 +87,8 @@ func (m *mutation) branches(t *testing.T) (branches []branch, ok bool) {
 	for path, edited := range m.apply(t) {
 		original, err := os.ReadFile(path)
 		require.NoError(t, err)
-		before, after := parseSource(t, original), parseSource(t, edited)
+		before := parseSource(t, original)
+		after := parseSource(t, edited)
 		if len(before.Decls) != len(after.Decls) {
 			return nil, false
 		}

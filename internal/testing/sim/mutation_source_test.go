@@ -73,7 +73,7 @@ var sourceMutations = []mutation{
 	sourceRule("refresh: Refresh starts a new load", "TestRefreshOvertakesOlderLoad",
 		"internal/engine/load/wait.go", "f.intent != intent || f.phase >= running", "f.intent != intent"),
 	sourceRule("refresh: Refresh does not overwrite a later write", "TestRefreshYieldsToLaterWrite",
-		"internal/engine/load/load.go", "req.Policy.Intent, retry = protocol.WantFresh, append", "retry = append"),
+		"internal/engine/load/load.go", "req.Policy.Intent = protocol.WantFresh\n\t\t\t\tretry", "retry"),
 
 	sourceRule("lag: the result expires when the source has caught up", "TestSourceLag",
 		"internal/engine/load/fill.go", "loaded.SourceLag == 0", "true"),

@@ -499,8 +499,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/network/peer/liveness.go",
-				"l.quiet = relay, nil, 0",
-				"l.quiet = nil, nil, 0",
+				"l.broken = true\n\tl.relay = relay",
+				"l.broken = true\n\tl.relay = nil",
 			},
 		},
 	},
@@ -530,7 +530,7 @@ var mainMutations = []mutation{
 	{
 		name:  "network: large bodies are paced",
 		test:  []string{"./test", "TestLargeValuesDoNotBlockSmallWrites"},
-		edits: []edit{{"internal/network/peer/dial.go", "p.Tasks, p.link.Paced", "p.Tasks, false"}},
+		edits: []edit{{"internal/network/peer/dial.go", "Paced = p.link.Paced", "Paced = false"}},
 	},
 	{
 		name:  "network: closed connections count while their handlers run",

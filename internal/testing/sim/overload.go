@@ -38,7 +38,8 @@ func (w *World) overload(m *member, gap time.Duration) {
 		}
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		m.overloaded, m.gap = false, 0
+		m.overloaded = false
+		m.gap = 0
 		w.disturbLocked()
 	})
 }
@@ -61,7 +62,8 @@ func (w *World) runWithGap(m *member) bool {
 
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	m.paused, m.lastDisturbed = false, time.Since(w.startTime)
+	m.paused = false
+	m.lastDisturbed = time.Since(w.startTime)
 	w.changedLocked()
 	return true
 }
@@ -71,9 +73,11 @@ func (w *World) runWithGap(m *member) bool {
 // which the node steps aside.
 func (g *generator) overloadFaults() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = 2+g.IntN(6), 2
+	s.Nodes = 2 + g.IntN(6)
+	s.ReplicationFactor = 2
 	nodes := g.pickNodes(2)
-	sick, other := nodes[0], nodes[1]
+	sick := nodes[0]
+	other := nodes[1]
 	gap := func() time.Duration { return g.between(100*time.Millisecond, 800*time.Millisecond) }
 	if g.IntN(3) == 0 {
 		g.step(Step{Action: Skew, Node: sick, Time: g.between(-maxTolerableSkew, maxTolerableSkew)})
@@ -106,8 +110,10 @@ const returnTime = 18 * time.Second
 // planLinearOverload overloads a voter, which is often the leader.
 func (g *generator) planLinearOverload() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = 3+2*g.IntN(2), 2
-	sick, gap := g.IntN(s.Nodes), g.between(100*time.Millisecond, 800*time.Millisecond)
+	s.Nodes = 3 + 2*g.IntN(2)
+	s.ReplicationFactor = 2
+	sick := g.IntN(s.Nodes)
+	gap := g.between(100*time.Millisecond, 800*time.Millisecond)
 	g.step(Step{After: g.between(shortWait, longWait), Action: Overload, Node: sick, Time: gap})
 	g.step(Step{After: g.between(3*time.Second, 8*time.Second), Action: Overload, Node: sick})
 	g.linearClients()

@@ -86,15 +86,20 @@ func (c *lossyConn) Write(b []byte) (int, error) {
 // packet or a frame header.
 func (c *lossyConn) filter(b []byte) (kept []byte) {
 	n := min(c.missing, len(b))
-	kept, b, c.missing = slices.Clone(b[:n]), b[n:], c.missing-n
-	onlyGossip, afterPacket := n == 0, false
+	kept = slices.Clone(b[:n])
+	b = b[n:]
+	c.missing = c.missing - n
+	onlyGossip := n == 0
+	afterPacket := false
 	for len(b) > 0 {
-		size, kind := 4+int(binary.BigEndian.Uint32(b)), wire.Kind(b[4])
+		size := 4 + int(binary.BigEndian.Uint32(b))
+		kind := wire.Kind(b[4])
 		n := min(size, len(b))
 		if kind != wire.KindPacket || !c.packets.shouldDrop() {
 			kept = append(kept, b[:n]...)
 		}
-		b, c.missing = b[n:], size-n
+		b = b[n:]
+		c.missing = size - n
 		onlyGossip = onlyGossip && (kind == wire.KindPacket || (kind == wire.KindVoid && afterPacket))
 		afterPacket = kind == wire.KindPacket
 	}

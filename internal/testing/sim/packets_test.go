@@ -21,7 +21,8 @@ func TestOnlyGossipIsDropped(t *testing.T) {
 	frame := func(kind wire.Kind, body string) string {
 		return string(wire.AppendFrame(nil, &wire.Header{Kind: kind}, []byte(body), nil))
 	}
-	request, packet := frame(wire.KindRequest, "request"), frame(wire.KindPacket, "packet")
+	request := frame(wire.KindRequest, "request")
+	packet := frame(wire.KindPacket, "packet")
 	chunk := frame(wire.KindChunk, packet)
 	delivered := map[mux.Purpose]string{
 		mux.PurposeGossip: request + chunk + packet,

@@ -37,7 +37,8 @@ func perCall(feature, faults func(*generator)) func(*generator) {
 	return func(g *generator) {
 		s := g.script
 		combine(feature, faults)(g)
-		s.Source.PerCall, s.Loaderless = true, nil
+		s.Source.PerCall = true
+		s.Loaderless = nil
 		for _, calls := range append([][]Call{s.ClientNodeCalls}, s.Clients...) {
 			for i := range calls {
 				if calls[i].Cache == cacheMixed && g.IntN(6) == 0 {
@@ -204,13 +205,15 @@ func (r *caller) getOrLoad(ctx context.Context, id string) {
 			time.Sleep(stallTime)
 		}
 	}
-	ownErr, ownValue := errors.New("connection reset"), privatePrefix+id
+	ownErr := errors.New("connection reset")
+	ownValue := privatePrefix + id
 	values := make(map[string]string)
 	var err error
 	key := r.call.Keys[0]
 	if r.call.Kind == Get {
 		r.call.Keys = r.call.Keys[:1]
-		start, nearHits := time.Now(), r.cache.Stats().NearHits
+		start := time.Now()
+		nearHits := r.cache.Stats().NearHits
 		values[key], err = r.cache.GetOrLoad(ctx, key, func(ctx context.Context) (string, error) {
 			defer misbehave()
 			if r.call.Fault == loadFails {

@@ -196,12 +196,14 @@ func (g *generator) planStop() {
 	s := g.script
 	s.Nodes = max(s.Nodes, 4)
 	nodes := g.pickNodes(s.Nodes)
-	count, replaced := 1+g.IntN(s.Nodes-2), 0
+	count := 1 + g.IntN(s.Nodes-2)
+	replaced := 0
 	if g.IntN(2) == 0 {
 		count = 1 + g.IntN(2)
 		replaced = 1 + g.IntN(s.Nodes-count)
 	}
-	stopped, others := nodes[:count], nodes[count:]
+	stopped := nodes[:count]
+	others := nodes[count:]
 	g.step(Step{After: g.between(shortWait, longWait), Action: Wait})
 	for _, i := range stopped {
 		g.step(Step{After: g.between(0, shortWait), Action: Pause, Node: i})
@@ -248,11 +250,13 @@ func (g *generator) planStorm() {
 // writes while nodes, including the keys' primary, leave and rejoin.
 func (g *generator) planReadModifyWrite() {
 	s := g.script
-	s.Delay, s.Jitter = g.between(0, 5*time.Millisecond), g.between(0, 10*time.Millisecond)
+	s.Delay = g.between(0, 5*time.Millisecond)
+	s.Jitter = g.between(0, 10*time.Millisecond)
 	var length time.Duration
 	for range 3 {
 		nodes := g.pickNodes(1)
-		leave, join := g.between(shortWait, 300*time.Millisecond), g.between(200*time.Millisecond, longWait)
+		leave := g.between(shortWait, 300*time.Millisecond)
+		join := g.between(200*time.Millisecond, longWait)
 		g.step(Step{After: leave, Action: Leave, Nodes: nodes})
 		g.step(Step{After: join, Action: Join, Nodes: nodes})
 		length += leave + join
@@ -303,8 +307,10 @@ func (g *generator) planPartition() {
 // after the link is cut.
 func (g *generator) cutWithShortDeadlines() {
 	s := g.script
-	s.Nodes, s.WriteTimeout = max(s.Nodes, 3), g.between(500*time.Millisecond, time.Second)
-	pair, at := g.pickNodes(2), g.between(shortWait, longWait)
+	s.Nodes = max(s.Nodes, 3)
+	s.WriteTimeout = g.between(500*time.Millisecond, time.Second)
+	pair := g.pickNodes(2)
+	at := g.between(shortWait, longWait)
 	g.step(Step{After: at, Action: Cut, Node: pair[0], Other: pair[1]})
 	g.step(Step{After: g.between(5*time.Second, 7*time.Second), Action: Wait})
 	g.clients(at + time.Second)
@@ -331,10 +337,12 @@ func (g *generator) planLinks() {
 		case 2:
 			s.Action = Reset
 		case 3:
-			s.Action, s.Time = Slow, g.between(slowest/20, slowest)
+			s.Action = Slow
+			s.Time = g.between(slowest/20, slowest)
 			slowest -= s.Time
 		case 4:
-			s.Action, s.Count = DropGossip, g.IntN(40)
+			s.Action = DropGossip
+			s.Count = g.IntN(40)
 		}
 		g.step(s)
 		if s.Action == Cut || s.Action == CutOneWay {
@@ -353,7 +361,8 @@ func (g *generator) planSkew() {
 	}
 	i := g.IntN(g.script.Nodes)
 	if g.IntN(2) == 0 {
-		after, offset := g.between(shortWait, longWait), g.between(-3*time.Second, 3*time.Second)
+		after := g.between(shortWait, longWait)
+		offset := g.between(-3*time.Second, 3*time.Second)
 		g.step(Step{After: after, Action: Skew, Node: i, Time: offset})
 		g.step(Step{After: g.between(shortWait, 3*time.Second), Action: Skew, Node: i})
 		g.step(Step{Action: Converge})

@@ -55,7 +55,8 @@ func (g *generator) derivedClients(cache string, pace time.Duration, kinds []Kin
 	s.Source.Batched = g.IntN(2) == 0
 	// With short loads and uneven delays, a nested read fits between the moments at
 	// which an invalidation reaches two members.
-	s.MaxLoadTime, s.Jitter = min(s.MaxLoadTime, 50*time.Millisecond), max(s.Jitter, 5*time.Millisecond)
+	s.MaxLoadTime = min(s.MaxLoadTime, 50*time.Millisecond)
+	s.Jitter = max(s.Jitter, 5*time.Millisecond)
 	var keys []string
 	for i := range chains {
 		keys = append(keys, chainKeys(i)...)

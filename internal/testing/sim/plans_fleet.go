@@ -25,7 +25,8 @@ func (g *generator) fleetFaults() {
 
 // surge replaces a quarter of the nodes at a time, so that joins and leaves overlap.
 func (g *generator) surge() {
-	nodes, size := g.pickNodes(g.script.Nodes), g.script.Nodes/4
+	nodes := g.pickNodes(g.script.Nodes)
+	size := g.script.Nodes / 4
 	g.step(Step{Action: DropGossip, Count: g.IntN(20)})
 	for wave := range 2 {
 		replaced := nodes[wave*size:][:size]
@@ -48,7 +49,8 @@ func (g *generator) planFleet() {
 // renewing its lease, and may then disturb the aggregator too.
 func (g *generator) aggregatorFaults() {
 	aggregator := g.script.ReplicationFactor
-	holder, length := aggregator+1, g.between(lease.Duration, 3*time.Second)
+	holder := aggregator + 1
+	length := g.between(lease.Duration, 3*time.Second)
 	g.step(Step{After: longWait, Action: Rank})
 	g.step(Step{Action: Slow, Node: grantorRank, Other: holder, Time: g.between(unresponsiveDelay, longWait)})
 	g.step(Step{After: g.between(0, longWait), Action: Wait})

@@ -119,7 +119,8 @@ func (g *generator) makeGroupPlan(plan string) bool {
 // majority of the nodes in three scripts out of four.
 func (g *generator) groupOf(nodes int) {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = nodes, 2
+	s.Nodes = nodes
+	s.ReplicationFactor = 2
 	if nodes > 2 && g.IntN(4) == 0 {
 		s.ReplicationFactor = 3
 	}
@@ -215,7 +216,8 @@ func (g *generator) planKillMinority() {
 	for range 2 {
 		g.step(Step{After: g.between(shortWait, longWait), Action: AwaitVoters})
 		nodes := g.pickNodes(s.Nodes/2 + 1)
-		laggard, victims := nodes[:1], nodes[1:]
+		laggard := nodes[:1]
+		victims := nodes[1:]
 		g.step(Step{Action: Partition, Nodes: laggard})
 		g.step(Step{After: g.between(0, 2*time.Second), Action: Wait})
 		for _, i := range victims {
@@ -233,7 +235,8 @@ func (g *generator) planKillMinority() {
 // may be lost.
 func (g *generator) planResize() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = 4+g.IntN(6), 2
+	s.Nodes = 4 + g.IntN(6)
+	s.ReplicationFactor = 2
 	nodes := g.pickNodes(s.Nodes)
 	for _, leavers := range [][]int{nodes[2:], nodes[:2]} {
 		g.step(Step{After: g.between(shortWait, longWait), Action: Leave, Nodes: leavers})
@@ -350,7 +353,8 @@ func (g *generator) planPair() {
 	g.groupOf(2)
 	both := []int{0, 1}
 	for range 2 + g.IntN(3) {
-		i, length := g.IntN(2), g.between(0, 6*time.Second)
+		i := g.IntN(2)
+		length := g.between(0, 6*time.Second)
 		fault := []Action{KillLeader, Kill, Vanish, Leave, Pause, Partition}[g.IntN(6)]
 		g.step(Step{After: g.between(shortWait, longWait), Action: fault, Node: i, Nodes: []int{i}})
 		switch fault {
@@ -374,8 +378,10 @@ func (g *generator) planPair() {
 // leases by then, and the writes to the new group must survive the heal.
 func (g *generator) fixedRestartInPartition() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = 5, 2
-	s.Group.Options.MinMembers, s.Group.MayLose = 3, true
+	s.Nodes = 5
+	s.ReplicationFactor = 2
+	s.Group.Options.MinMembers = 3
+	s.Group.MayLose = true
 	s.Steps = []Step{
 		{After: 3 * time.Second, Action: RankByRole},
 		{Action: Partition, Nodes: []int{0, 1}},
@@ -393,7 +399,8 @@ func (g *generator) fixedRestartInPartition() {
 // survive.
 func (g *generator) fixedPauseChain() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = 5, 2
+	s.Nodes = 5
+	s.ReplicationFactor = 2
 	s.Steps = []Step{
 		{After: 3 * time.Second, Action: RankByRole},
 		{Action: Pause, Node: 4},

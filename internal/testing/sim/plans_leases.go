@@ -87,7 +87,8 @@ func (g *generator) planLeaseNodes() {
 // of its holders. All other links stay healthy.
 func (g *generator) planLeaseLinks() {
 	g.leaseFaults(func() {
-		from, to := grantorRank, g.holderRank()
+		from := grantorRank
+		to := g.holderRank()
 		if g.IntN(2) == 0 {
 			from, to = to, from
 		}
@@ -137,8 +138,10 @@ func (g *generator) planLeaseWriters() {
 // planLeaseThrottle stops a holder for 80 ms in every 100 ms, until it gets short leases.
 func (g *generator) planLeaseThrottle() {
 	g.leaseCluster()
-	s, i := g.script, g.holderRank()
-	s.Delay, s.Jitter = min(s.Delay, time.Millisecond), 0
+	s := g.script
+	i := g.holderRank()
+	s.Delay = min(s.Delay, time.Millisecond)
+	s.Jitter = 0
 	g.step(Step{Action: Rank})
 	for range 30 {
 		g.step(Step{After: 20 * time.Millisecond, Action: Pause, Node: i})
@@ -166,7 +169,8 @@ func (g *generator) planLeaseRetries() {
 // is slow, so that the members adopt each routing table at different times.
 func (g *generator) planLeaseChurn() {
 	g.leaseFaults(func() {
-		nodes, link := []int{g.anyRank()}, g.pickNodes(2)
+		nodes := []int{g.anyRank()}
+		link := g.pickNodes(2)
 		g.step(Step{Action: DropGossip, Count: g.IntN(40)})
 		g.step(Step{Action: Slow, Node: link[0], Other: link[1], Time: g.between(0, 200*time.Millisecond)})
 		g.step(Step{Action: Leave, Nodes: nodes})
@@ -180,7 +184,8 @@ func (g *generator) planLeaseChurn() {
 // directories. In some scripts the stores overflow as well.
 func (g *generator) planLeaseTiny() {
 	s := g.script
-	s.MaxBytes, s.ValueSize = 128<<10, []int{0, 0, 700}[g.IntN(3)]
+	s.MaxBytes = 128 << 10
+	s.ValueSize = []int{0, 0, 700}[g.IntN(3)]
 	[]func(){g.planLeaseNodes, g.planLeaseLinks, g.planLeaseChurn}[g.IntN(3)]()
 	const batches, batchSize = 10, 40
 	for range 2 {

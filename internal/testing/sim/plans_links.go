@@ -11,7 +11,8 @@ func (g *generator) disableDeadlines() { g.script.NoDeadline = true }
 // stall until the next TCP retransmission.
 func (g *generator) planDeadConns() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = 4+g.IntN(3), 2
+	s.Nodes = 4 + g.IntN(3)
+	s.ReplicationFactor = 2
 	side := g.pickNodes(2 + g.IntN(s.Nodes-3))
 	lengths := []time.Duration{
 		5 * time.Second,
@@ -67,7 +68,8 @@ func (g *generator) connectedLinkFaults(fault func(one, other int)) {
 		nodes := g.pickNodes(s.Nodes)
 		switch kind := g.IntN(5); {
 		case kind == 0:
-			bridge, rest := nodes[0], nodes[1:]
+			bridge := nodes[0]
+			rest := nodes[1:]
 			for i, one := range rest {
 				for j, other := range rest[:i] {
 					if i%2 != j%2 && one != bridge {

@@ -48,7 +48,8 @@ func (g *generator) planLongTimeout() {
 // planFastTimeout uses a heartbeat timeout of half a second, which shortens all
 // derived timeouts in proportion.
 func (g *generator) planFastTimeout() {
-	g.script.Timeout, g.script.Interval = 500*time.Millisecond, 50*time.Millisecond
+	g.script.Timeout = 500 * time.Millisecond
+	g.script.Interval = 50 * time.Millisecond
 	g.unresponsiveNodes()
 }
 
@@ -110,7 +111,9 @@ func (g *generator) planClocks() {
 func (g *generator) planLarge() {
 	const mega = 1 << 20
 	s := g.script
-	s.Large, s.Nodes, s.ReplicationFactor = true, 3, 2
+	s.Large = true
+	s.Nodes = 3
+	s.ReplicationFactor = 2
 	s.ValueSize = []int{mega / 3, 2 * mega, 9 * mega, 16*mega - 100, 18 * mega}[g.IntN(5)]
 	s.Rate = []int{0, 0, 16e6, 125e6}[g.IntN(4)]
 	i := g.IntN(s.Nodes)
@@ -154,8 +157,10 @@ func (g *generator) planLarge() {
 // nodes join or leave in between.
 func (g *generator) planTurnover() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor = 5+g.IntN(4), 3
-	s.Delay, s.Jitter = g.between(5*time.Millisecond, 20*time.Millisecond), g.between(0, 5*time.Millisecond)
+	s.Nodes = 5 + g.IntN(4)
+	s.ReplicationFactor = 3
+	s.Delay = g.between(5*time.Millisecond, 20*time.Millisecond)
+	s.Jitter = g.between(0, 5*time.Millisecond)
 	for range 2 {
 		nodes := g.pickNodes(4)
 		g.step(Step{

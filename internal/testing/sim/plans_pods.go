@@ -16,7 +16,8 @@ const (
 
 // planSidecars runs proxyFaults against Available caches.
 func (g *generator) planSidecars() {
-	g.script.Nodes, g.script.ReplicationFactor = 4+g.IntN(2), 2
+	g.script.Nodes = 4 + g.IntN(2)
+	g.script.ReplicationFactor = 2
 	g.proxyFaults()
 	g.clientsWith(g.script.length(), 80+g.IntN(80))
 }
@@ -54,8 +55,11 @@ func (g *generator) proxyFaults() {
 // shards keep moving before they are copied. One process restarts, and no data may be lost.
 func (g *generator) planStarved() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor, s.Rate = 3+g.IntN(2), 2, 64<<10
-	s.Group.Options.MinMembers, s.Group.Options.Lease = s.Nodes/2+1, 500*time.Millisecond
+	s.Nodes = 3 + g.IntN(2)
+	s.ReplicationFactor = 2
+	s.Rate = 64 << 10
+	s.Group.Options.MinMembers = s.Nodes/2 + 1
+	s.Group.Options.Lease = 500 * time.Millisecond
 	for range 3 + g.IntN(8) {
 		i := g.IntN(s.Nodes)
 		g.step(Step{After: g.between(0, 700*time.Millisecond), Action: Pause, Node: i})

@@ -51,7 +51,8 @@ func combine(feature, faults func(*generator)) func(*generator) {
 			i := slices.IndexFunc(s.Clients, func(calls []Call) bool {
 				return slices.ContainsFunc(calls, func(c Call) bool { return !c.Kind.reads() })
 			})
-			s.ClientNodeCalls, s.Clients[i] = s.Clients[i], slices.DeleteFunc(slices.Clone(s.Clients[i]),
+			s.ClientNodeCalls = s.Clients[i]
+			s.Clients[i] = slices.DeleteFunc(slices.Clone(s.Clients[i]),
 				func(c Call) bool { return !c.Kind.reads() })
 		}
 	}
@@ -95,7 +96,9 @@ func (g *generator) useTags() {
 		if g.IntN(4) > 0 {
 			return
 		}
-		c.Kind, c.Tags, c.Keys = DeleteTag, []string{"a", "a", "b", "ab"}[g.IntN(4)], nil
+		c.Kind = DeleteTag
+		c.Tags = []string{"a", "a", "b", "ab"}[g.IntN(4)]
+		c.Keys = nil
 		for i := range writtenKeys {
 			c.Keys = append(c.Keys, keyName(c.Cache, i))
 		}
@@ -116,7 +119,8 @@ func (g *generator) useRefresh() {
 	g.ensureClients()
 	g.eachCall(func(c *Call) {
 		if c.Cache == cacheMixed && !c.Kind.reads() && g.IntN(3) == 0 {
-			c.Kind, c.Keys = Refresh, c.Keys[:1]
+			c.Kind = Refresh
+			c.Keys = c.Keys[:1]
 		}
 	})
 	if g.IntN(3) == 0 {
@@ -241,7 +245,8 @@ func (g *generator) useFailingBatches() {
 			s.Clients[i] = append(s.Clients[i], c)
 		}
 		c := &s.Clients[i][g.IntN(calls)]
-		c.Kind, c.Keys = []Kind{Set, Delete, Refresh}[g.IntN(3)], []string{keys[g.IntN(len(keys))]}
+		c.Kind = []Kind{Set, Delete, Refresh}[g.IntN(3)]
+		c.Keys = []string{keys[g.IntN(len(keys))]}
 	}
 }
 
@@ -249,7 +254,9 @@ func (g *generator) useFailingBatches() {
 // old values. The new values are evicted or expire before the old values return.
 func (g *generator) planRefreshEvict() {
 	s := g.script
-	s.Nodes, s.ReplicationFactor, s.MaxLoadTime = 3, 2, min(s.MaxLoadTime, 5*time.Millisecond)
+	s.Nodes = 3
+	s.ReplicationFactor = 2
+	s.MaxLoadTime = min(s.MaxLoadTime, 5*time.Millisecond)
 	nodes := g.pickNodes(2)
 	actions := [][2]Action{{Pause, Resume}, {Partition, Heal}, {Backup, Restore}, {Kill, Start}}[g.IntN(4)]
 	if actions[0] == Kill {
@@ -268,9 +275,11 @@ func (g *generator) planRefreshEvict() {
 	calls[1].Think = 5 * time.Second // By then, the other nodes have converged.
 	if g.IntN(4) == 0 {
 		// With this much jitter, some new values expire before the old values.
-		s.Source.TTL, s.Source.TTLJitter = 20*time.Second, 0.99
+		s.Source.TTL = 20 * time.Second
+		s.Source.TTLJitter = 0.99
 	} else {
-		s.MaxBytes, s.ValueSize = 128<<10, 1000
+		s.MaxBytes = 128 << 10
+		s.ValueSize = 1000
 		for cold := range slices.Chunk(numberedKeys("cold", 200), 10) {
 			// Read the keys repeatedly, because the store resists a scan.
 			calls = append(calls, slices.Repeat([]Call{{Kind: GetMany, Cache: cacheMixed, Keys: cold}}, 3)...)

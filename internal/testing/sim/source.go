@@ -63,8 +63,13 @@ func (s *SourceScript) apply(o *peercache.Options[string], l *loader) {
 	default:
 		o.Load = l.load
 	}
-	o.TTL, o.NegativeTTL, o.TTLJitter, o.RefreshAfter = s.TTL, s.NegativeTTL, s.TTLJitter, s.RefreshAfter
-	o.StaleIfError, o.StaleTimeout, o.ErrorBackoff = s.StaleIfError, s.StaleTimeout, s.ErrorBackoff
+	o.TTL = s.TTL
+	o.NegativeTTL = s.NegativeTTL
+	o.TTLJitter = s.TTLJitter
+	o.RefreshAfter = s.RefreshAfter
+	o.StaleIfError = s.StaleIfError
+	o.StaleTimeout = s.StaleTimeout
+	o.ErrorBackoff = s.ErrorBackoff
 	o.SourceLag = s.Lag
 	o.LoadTimeout = s.loadTimeout(l.name)
 	if s.Tagged {
@@ -192,10 +197,12 @@ func (l *loader) run(ctx context.Context, keys []string) (ops []*Op) {
 	w.mu.Lock()
 	for _, key := range keys {
 		op := &Op{Client: -1, Node: l.m.number, Kind: Load, Cache: l.name, Key: key, Call: w.nowLocked(l.m)}
-		op.Fault, op.Requested = l.fault, l.requested
+		op.Fault = l.fault
+		op.Requested = l.requested
 		op.BatchSize = len(keys)
 		op.MayBeDirect = w.mayBeDirectLocked(l.m, op)
-		ops, duration = append(ops, op), w.planLoadLocked(op, keys)
+		ops = append(ops, op)
+		duration = w.planLoadLocked(op, keys)
 	}
 	w.mu.Unlock()
 	inputs, inputErr := l.readInputs(ctx, keys)
@@ -214,9 +221,12 @@ func (l *loader) run(ctx context.Context, keys []string) (ops []*Op) {
 	for _, op := range ops {
 		switch input := inputKey(op.Key); {
 		case canceled != nil:
-			op.Outcome, op.Err = Unknown, canceled
+			op.Outcome = Unknown
+			op.Err = canceled
 		case inputErr != nil:
-			op.Outcome, op.Err, op.Value = NoEffect, inputErr, ""
+			op.Outcome = NoEffect
+			op.Err = inputErr
+			op.Value = ""
 		case input != "" && op.Value != "":
 			op.Value = withInput(op.Value, unpad(inputs[input]))
 		}
@@ -263,7 +273,8 @@ func (w *World) planLoadLocked(op *Op, batch []string) (duration time.Duration) 
 	fails := func(o outage) bool { return op.Call.At < o.until && (!o.partial || slices.Contains(batch, badKey)) }
 	switch i := slices.IndexFunc(w.faults.outages, fails); {
 	case i >= 0:
-		op.Outcome, op.Err = NoEffect, errSourceDown
+		op.Outcome = NoEffect
+		op.Err = errSourceDown
 		if source.WrapsNotFound {
 			op.Err = fmt.Errorf("%w: %w", errSourceDown, peercache.ErrNotFound)
 		}

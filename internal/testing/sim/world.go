@@ -191,7 +191,8 @@ func Run(script *Script) *Result {
 		packets:   &packetFilter{random: rand.New(rand.NewPCG(script.Seed, 2))},
 	}
 	w.links.cuts = make(map[[2]int]bool)
-	w.links.slowUntil, w.links.changedAt = make(map[[2]int]time.Duration), make(map[[2]int]time.Duration)
+	w.links.slowUntil = make(map[[2]int]time.Duration)
+	w.links.changedAt = make(map[[2]int]time.Duration)
 	w.domains.ancestors = make(map[int]map[int]bool)
 	w.faults.killedAt = make(map[[2]string][]time.Duration)
 	w.net.DelayAll(script.Delay)
@@ -307,7 +308,8 @@ func (w *World) heal() {
 	for _, m := range w.members {
 		w.mu.Lock()
 		if m.skewed {
-			m.skewed, m.lastDisturbed = false, time.Since(w.startTime)
+			m.skewed = false
+			m.lastDisturbed = time.Since(w.startTime)
 		}
 		w.mu.Unlock()
 		w.start(m)
@@ -381,10 +383,12 @@ func (w *World) config(m *member) (peercache.Config, error) {
 		c.Consensus = consensus.New(w.script.Group.Options)
 	}
 	if w.backups.dirs != "" {
-		c.SnapshotDir, c.SnapshotEvery = filepath.Join(w.backups.dirs, c.Name), w.script.SnapshotEvery
+		c.SnapshotDir = filepath.Join(w.backups.dirs, c.Name)
+		c.SnapshotEvery = w.script.SnapshotEvery
 	}
 	if w.script.Large {
-		c.MaxBytes, c.MaxValueBytes = 1<<30, max(w.script.ValueSize+1<<10, 16<<20)
+		c.MaxBytes = 1 << 30
+		c.MaxValueBytes = max(w.script.ValueSize+1<<10, 16<<20)
 	}
 	for i := range w.script.Nodes {
 		if i == m.number || !slices.Contains(w.script.Unlisted, i) {
@@ -475,7 +479,8 @@ func (w *World) beginCall(m *member) (caches map[string]*peercache.Cache[string]
 			w.mu.Unlock()
 			return nil, instant, false
 		case m.running && !m.paused && m.caches != nil:
-			caches, instant = m.caches, w.nowLocked(m)
+			caches = m.caches
+			instant = w.nowLocked(m)
 			w.mu.Unlock()
 			return caches, instant, true
 		}
@@ -499,7 +504,8 @@ func (w *World) endCall(m *member) Instant {
 func (w *World) awaitResumed(m *member, cancel <-chan struct{}) {
 	for {
 		w.mu.Lock()
-		paused, changed := m.paused, w.changed
+		paused := m.paused
+		changed := w.changed
 		w.mu.Unlock()
 		if !paused {
 			return

@@ -106,7 +106,9 @@ type status struct {
 // printStatus updates s and prints it.
 func (m *Member) printStatus(s *status) {
 	stats := m.node.Stats()
-	s.Digest, s.Loads, s.Members = stats.TableDigest, m.loads.Value(), nil
+	s.Digest = stats.TableDigest
+	s.Loads = m.loads.Value()
+	s.Members = nil
 	for _, member := range m.node.Members() {
 		s.Members = append(s.Members, member.Incarnation)
 	}
@@ -144,7 +146,8 @@ func main() {
 	check(rpc.Register(m))
 	go rpc.Accept(listener)
 
-	ready, ended := make(chan error), make(chan struct{})
+	ready := make(chan error)
+	ended := make(chan struct{})
 	go func() { ready <- node.WaitReady(ctx) }()
 	go func() {
 		defer close(ended)
