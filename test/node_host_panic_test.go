@@ -35,7 +35,7 @@ func TestEventsContinueAfterPanicOrGoexit(t *testing.T) {
 				}})
 				time.Sleep(time.Second)
 				require.Greater(t, calls.Load(), int64(1))
-				require.Len(t, logs.Matching("panic in a callback", "host_panic_test.go"), 1)
+				require.Len(t, logs.Matching("panic in a callback", "node_host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -66,8 +66,8 @@ func TestDialContextAndDiscoverPanicOrGoexit(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, stats.Seeds[0].Err, &p)
 				require.ErrorAs(t, stats.DiscoverErr, &p)
-				require.Len(t, logs.Matching("panic in a callback", "host_panic_test.go"), 1, "DialContext")
-				require.Len(t, logs.Matching("Discover failed", "host_panic_test.go"), 1)
+				require.Len(t, logs.Matching("panic in a callback", "node_host_panic_test.go"), 1, "DialContext")
+				require.Len(t, logs.Matching("Discover failed", "node_host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -118,7 +118,7 @@ func TestLoggerAndListenerPanicOrGoexit(t *testing.T) {
 				cfg.Listener = panickingListener{cfg.Listener, end}
 				clustertest.StartNode(t, cfg)
 				synctest.Wait()
-				require.Len(t, logs.Matching("stopped accepting peer connections", "host_panic_test.go"), 1)
+				require.Len(t, logs.Matching("stopped accepting peer connections", "node_host_panic_test.go"), 1)
 			})
 		})
 	}
