@@ -13,7 +13,7 @@
 //	}
 //
 // A file is read sequentially, and only one of its 4,096 shards is in memory at
-// a time. docs/PROTOCOL.md describes the file format.
+// a time. docs/design/snapshots.md describes the file format.
 package snapshot
 
 import (

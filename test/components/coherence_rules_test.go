@@ -20,7 +20,7 @@ import (
 )
 
 // Each test in this file builds the race that one rule of the lease protocol
-// prevents. The rules are numbered as in docs/PROTOCOL.md.
+// prevents. The rules are numbered as in docs/design/near-copies.md.
 
 // grant asks node i directly for a lease on the stored version of f.key, on
 // behalf of the member with the given incarnation.

@@ -25,7 +25,7 @@ const unknownField = "\x7f\x03new"
 type patch struct{ file, anchor, text string }
 
 // nextRelease returns the patches that turn the current code into an imaginary next
-// release. That release follows "Changing the protocol" in docs/PROTOCOL.md. Its
+// release. That release follows "Changing the protocol" in docs/design/wire-protocol.md. Its
 // feature is a critical frame field in direct requests and their replies.
 func nextRelease() []patch {
 	const (

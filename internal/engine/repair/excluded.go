@@ -12,7 +12,7 @@ import (
 // A member that is excluded from the routing tables has the only copy of a shard if the
 // other owner crashes during the transfer. It gives that copy only to its successors,
 // because only they have the later writes. Other replicas get the entries through a
-// successor. See "Excluded members as sources" in docs/PROTOCOL.md.
+// successor. See "Excluded members as sources" in docs/design/membership.md.
 
 // excludedSources returns the excluded or returning members from which this node needs
 // the keys of a shard. A synced source replaces a member that has stepped aside only

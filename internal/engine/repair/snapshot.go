@@ -20,7 +20,7 @@ import (
 // A snapshot is restored as if it were a member that returns from a partition.
 // Like such a member, the snapshot has version vectors that describe the writes
 // it contains and watermarks that cover the entries it has discarded, and it
-// has missed all later writes. See "Snapshots" in docs/PROTOCOL.md.
+// has missed all later writes. See "Snapshots" in docs/design/snapshots.md.
 
 // restorePartTimeout is how long a partially restored shard waits for its next
 // part.

@@ -13,7 +13,7 @@ import (
 
 // A batch is a sequence of conditional writes of one key that share a turn, a prepare
 // round and an entry. Increments join a batch while it waits for its turn. Any other
-// conditional write is a batch of one. See "Summed increments" in docs/PROTOCOL.md.
+// conditional write is a batch of one. See "Summed increments" in docs/design/writes.md.
 type batch struct {
 	batchKey
 	// first is the request that opened the batch. It provides the condition, the turn,

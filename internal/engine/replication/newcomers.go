@@ -13,7 +13,7 @@ import (
 // AskNewcomers asks the members that have just entered the routing table which
 // shards they trust, so that they no longer need the writes of all shards. Each
 // round of requests follows a replicated item, so an idle node does not keep
-// asking. AskNewcomers returns when ctx ends. See "Newcomers" in docs/PROTOCOL.md.
+// asking. AskNewcomers returns when ctx ends. See "Newcomers" in docs/design/membership.md.
 func (r *Replicator) AskNewcomers(ctx context.Context) {
 	for {
 		select {

@@ -254,7 +254,7 @@ func (n *node) bit() uint64 { return 1 << n.id }
 // mergeView merges another member's view into n's view. A node that learns that
 // it was declared dead rejoins as if it had been paused. The real
 // implementation instead keeps its rejoin count and syncs only from the other
-// replicas; see [Machine.DeclaredDead] and docs/PROTOCOL.md.
+// replicas; see [Machine.DeclaredDead] and docs/design/repair.md.
 func (n *node) mergeView(o *modelView) {
 	if n.view.includes(o) {
 		return

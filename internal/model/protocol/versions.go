@@ -3,7 +3,8 @@ package protocol
 import "fmt"
 
 // The range of protocol versions that this build supports. See "Changing the
-// protocol" in docs/PROTOCOL.md before you change an encoding or these constants.
+// protocol" in docs/design/wire-protocol.md before you change an encoding or
+// these constants.
 const (
 	MinVersion = 4
 	MaxVersion = 4

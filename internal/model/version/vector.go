@@ -84,7 +84,7 @@ func IndexOf(vector []VectorEntry, origin uint64) int {
 // Covers reports whether the first version vector includes every write that the
 // second includes. If the first vector is full, it is assumed to have forgotten the
 // origins that it lacks, unless they are [Recent] in the second vector. See "Version
-// vectors" in docs/PROTOCOL.md.
+// vectors" in docs/design/versions.md.
 func Covers(mine, theirs []VectorEntry) bool {
 	old := len(theirs) - len(Recent(theirs))
 	for position, t := range theirs {

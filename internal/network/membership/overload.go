@@ -16,7 +16,7 @@ import (
 // An overloaded process answers late but is never silent, so the failure detector keeps
 // it, and it delays every call that involves its shards. Such a member steps aside: it
 // owns no shards, and holds only short near-copy leases. This file connects the rules in
-// overloadpolicy.go to gossip. See "Overloaded members" in docs/PROTOCOL.md.
+// overloadpolicy.go to gossip. See "Overloaded members" in docs/design/membership.md.
 
 const (
 	// lagCheckInterval is the time between checks of the scheduler lag.

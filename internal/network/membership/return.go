@@ -16,7 +16,7 @@ import (
 //  2. Owner A crashes.
 //  3. B gets the shard back, but drops its copy, which may have missed writes.
 //
-// See "Returning members" in docs/PROTOCOL.md.
+// See "Returning members" in docs/design/membership.md.
 
 // returnState tracks this member's way back into the routing tables.
 type returnState struct {

@@ -19,7 +19,8 @@ import (
 // replies may then be waiting to be read.
 //
 // The times below assume the default heartbeat and a fast network, and are derived in
-// the section "Timeouts" of docs/PROTOCOL.md. If a peer stops responding to a read:
+// the section "Timeouts" of docs/design/assumptions.md. If a peer stops responding to
+// a read:
 //
 //	 20 ms  The peer is marked as stalled, so reads also go to the next owner. The
 //	        peer is pinged. A peer that is merely slow answers, which ends the silence.

@@ -3,7 +3,8 @@ package lease
 import "time"
 
 // This file decides which holders are slow. A slow holder gets short leases, so that it
-// neither delays writes for long nor loses its hits. See "Short leases" in docs/PROTOCOL.md.
+// neither delays writes for long nor loses its hits. See "Short leases" in
+// docs/design/near-copies.md.
 
 // The times for which a holder stays slow.
 const (

@@ -7,7 +7,7 @@ import (
 )
 
 // This file has the grantor's side of updates, which are invalidations that carry
-// the new entry. See "Updates of copies" in docs/PROTOCOL.md.
+// the new entry. See "Updates of copies" in docs/design/near-copies.md.
 
 // maxUpdateBacklog is the size of a holder's queue, in bytes, from which the holder
 // gets plain invalidations. Without a limit, the values could fill the memory, and

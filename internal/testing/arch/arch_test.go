@@ -3,6 +3,7 @@
 package arch_test
 
 import (
+	"io/fs"
 	"os"
 	"os/exec"
 	"path"
@@ -66,16 +67,41 @@ func TestLayers(t *testing.T) {
 	}
 }
 
+// filesWithExtension returns the paths of the matching files in all modules.
+func filesWithExtension(t *testing.T, extension string) (names []string) {
+	require.NoError(t, filepath.WalkDir(root, func(name string, entry fs.DirEntry, err error) error {
+		if err != nil || name == root {
+			return err
+		}
+		if entry.IsDir() && (strings.HasPrefix(entry.Name(), ".") || entry.Name() == "node_modules") {
+			return filepath.SkipDir
+		}
+		if !entry.IsDir() && filepath.Ext(name) == extension {
+			names = append(names, name)
+		}
+		return nil
+	}))
+	return names
+}
+
 // TestDocReferencesExist checks that every file named in the documents on the
 // design exists, and contains the identifier that is cited with it.
 func TestDocReferencesExist(t *testing.T) {
-	for _, doc := range []string{"PROTOCOL.md", "ARCHITECTURE.md"} {
-		t.Run(doc, func(t *testing.T) { checkReferences(t, doc) })
+	for _, doc := range append(designChapters(t), path.Join(root, "docs/ARCHITECTURE.md")) {
+		t.Run(filepath.Base(doc), func(t *testing.T) { checkReferences(t, doc) })
 	}
 }
 
+// designChapters returns the paths of the files in docs/design.
+func designChapters(t *testing.T) []string {
+	chapters, err := filepath.Glob(path.Join(root, "docs/design/*.md"))
+	require.NoError(t, err)
+	require.NotEmpty(t, chapters)
+	return chapters
+}
+
 func checkReferences(t *testing.T, doc string) {
-	text, err := os.ReadFile(path.Join(root, "docs", doc))
+	text, err := os.ReadFile(doc)
 	require.NoError(t, err)
 	read := func(name string) string {
 		candidates, err := filepath.Glob(path.Join(root, "internal/*", name))

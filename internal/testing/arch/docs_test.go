@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -77,9 +78,8 @@ func TestExportedNamesAreDocumented(t *testing.T) {
 	}))
 }
 
-// TestProtocolDocTestsExist checks that every test named in docs/PROTOCOL.md
-// exists.
-func TestProtocolDocTestsExist(t *testing.T) {
+// TestDesignTestsExist checks that every test named in docs/design exists.
+func TestDesignTestsExist(t *testing.T) {
 	var tests strings.Builder
 	for _, dir := range []string{"test", "test/components", "test/process", "internal/*/*"} {
 		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
@@ -90,10 +90,49 @@ func TestProtocolDocTestsExist(t *testing.T) {
 			tests.Write(text)
 		}
 	}
-	page, err := os.ReadFile(filepath.Join(root, "docs/PROTOCOL.md"))
-	require.NoError(t, err)
-	for _, name := range regexp.MustCompile(`\bTest[A-Z]\w+`).FindAllString(string(page), -1) {
-		assert.True(t, strings.Contains(tests.String(), "func "+name+"("), name)
+	for _, chapter := range designChapters(t) {
+		page, err := os.ReadFile(chapter)
+		require.NoError(t, err)
+		for _, name := range regexp.MustCompile(`\bTest[A-Z]\w+`).FindAllString(string(page), -1) {
+			assert.True(t, strings.Contains(tests.String(), "func "+name+"("), name)
+		}
+	}
+}
+
+var (
+	fencedCode   = regexp.MustCompile("(?s)```.*?```")
+	relativeLink = regexp.MustCompile(`\]\(([\w./-]*)(?:#([\w-]+))?\)`)
+	inlineCode   = regexp.MustCompile("`[^`]*`")
+	heading      = regexp.MustCompile(`(?m)^#+ (.*)`)
+	notInAnchor  = regexp.MustCompile(`[^\w -]`)
+)
+
+// TestLinksExist checks that the file and the heading of every relative link in the
+// Markdown files exist.
+func TestLinksExist(t *testing.T) {
+	prose := func(name string) string {
+		text, err := os.ReadFile(name)
+		require.NoError(t, err)
+		return fencedCode.ReplaceAllString(string(text), "")
+	}
+	anchorsOf := func(name string) (anchors []string) {
+		for _, m := range heading.FindAllStringSubmatch(prose(name), -1) {
+			words := notInAnchor.ReplaceAllString(strings.ToLower(m[1]), "")
+			anchors = append(anchors, strings.ReplaceAll(words, " ", "-"))
+		}
+		return anchors
+	}
+	for _, name := range filesWithExtension(t, ".md") {
+		for _, link := range relativeLink.FindAllStringSubmatch(inlineCode.ReplaceAllString(prose(name), ""), -1) {
+			target := name
+			if link[1] != "" {
+				target = filepath.Join(filepath.Dir(name), link[1])
+			}
+			_, err := os.Stat(target)
+			if assert.NoError(t, err, name) && link[2] != "" {
+				assert.True(t, slices.Contains(anchorsOf(target), link[2]), "%s: no heading for %s", name, link[0])
+			}
+		}
 	}
 }
 

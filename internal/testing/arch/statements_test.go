@@ -5,10 +5,7 @@ import (
 	"go/parser"
 	"go/token"
 	"go/types"
-	"io/fs"
-	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -26,26 +23,17 @@ const (
 // TestOneStepPerLine checks the statements of all Go files that are not
 // generated, whatever their module and build constraints.
 func TestOneStepPerLine(t *testing.T) {
-	require.NoError(t, filepath.WalkDir(root, func(name string, entry fs.DirEntry, err error) error {
-		if err != nil || name == root {
-			return err
-		}
-		if entry.IsDir() && (strings.HasPrefix(entry.Name(), ".") || entry.Name() == "node_modules") {
-			return filepath.SkipDir
-		}
-		if entry.IsDir() || filepath.Ext(name) != ".go" {
-			return nil
-		}
+	for _, name := range filesWithExtension(t, ".go") {
 		fset := token.NewFileSet()
 		file, err := parser.ParseFile(fset, name, nil, parser.ParseComments|parser.SkipObjectResolution)
-		if err != nil || ast.IsGenerated(file) {
-			return err
+		require.NoError(t, err)
+		if ast.IsGenerated(file) {
+			continue
 		}
 		checkStatements(file, func(n ast.Node, advice string) {
 			t.Errorf("%s: %s", fset.Position(n.Pos()), advice)
 		})
-		return nil
-	}))
+	}
 }
 
 // TestStatementRules shows which statements TestOneStepPerLine accepts.

@@ -10,7 +10,7 @@ var leaseScripts = []string{"./internal/state/lease", "TestScripts"}
 var summaryTests = []string{"./internal/state/lease", "TestSummary"}
 
 // leaseMutations lists the rules that keep near copies coherent, in the order
-// of docs/PROTOCOL.md.
+// of docs/design/near-copies.md.
 var leaseMutations = []mutation{
 	{
 		name: "lease: a grant verifies the stored version",

@@ -4,7 +4,7 @@ package sim_test
 func nearTest(name string) []string { return []string{"./internal/state/near", name} }
 
 // updateMutations lists the rules for invalidations that carry the new value, in the
-// order of docs/PROTOCOL.md.
+// order of docs/design/near-copies.md.
 var updateMutations = []mutation{
 	{
 		name: "near update: only small values are sent",
