@@ -18,9 +18,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/testing/loopback"
-	"github.com/peercache/peercache/internal/testing/pgtest"
 	"github.com/peercache/peercache/postgres"
+	"github.com/peercache/peercache/postgres/internal/pgtest"
 )
 
 // BenchmarkKeepUp commits single-row updates as fast as the server can without
@@ -191,7 +190,7 @@ func benchStart(b *testing.B, rows, partitions int, tags bool) *benchCluster {
 		options.TagsFor = func(id string, _ int64) []string { return []string{id} }
 	}
 	c := &benchCluster{db: db}
-	addrs := loopback.Addrs(b, 3)
+	addrs := pgtest.ReserveAddrs(b, 3)
 	for _, addr := range addrs {
 		node, err := peercache.Start(ctx, peercache.Config{Listen: addr, Join: addrs, Logger: log})
 		require.NoError(b, err)

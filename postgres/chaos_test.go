@@ -29,10 +29,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/testing/long"
-	"github.com/peercache/peercache/internal/testing/loopback"
-	"github.com/peercache/peercache/internal/testing/pgtest"
 	"github.com/peercache/peercache/postgres"
+	"github.com/peercache/peercache/postgres/internal/pgtest"
 )
 
 // Each test in this file runs three member processes, which keep reading and
@@ -301,10 +299,10 @@ type chaosProcess struct {
 }
 
 func chaosNew(t *testing.T) *chaosCluster {
-	long.Process(t)
+	pgtest.SkipUnlessSelected(t)
 	t.Parallel()
 	c := &chaosCluster{t: t, server: pgtest.New(t)}
-	c.config = chaosConfig{Addrs: loopback.Addrs(t, 3), Servers: []string{c.server.Dir}, Tables: chaosTables}
+	c.config = chaosConfig{Addrs: pgtest.ReserveAddrs(t, 3), Servers: []string{c.server.Dir}, Tables: chaosTables}
 	c.isolated.Store(chaosNobody)
 	var err error
 	c.log, err = os.Create(filepath.Join(t.TempDir(), "log"))

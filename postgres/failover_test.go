@@ -16,7 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/testing/pgtest"
+	"github.com/peercache/peercache/postgres/internal/pgtest"
 )
 
 // A name stands for a DNS name or a proxy that can move to another server. Open connections

@@ -17,8 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/testing/long"
-	"github.com/peercache/peercache/internal/testing/pgtest"
+	"github.com/peercache/peercache/postgres/internal/pgtest"
 )
 
 // patience bounds every wait. Only a failing test reaches it.
@@ -49,7 +48,7 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T, schema string, settings ...string) *fixture {
-	long.Process(t)
+	pgtest.SkipUnlessSelected(t)
 	t.Parallel()
 	x := &fixture{t: t, logs: new(logBuffer)}
 	x.config.Logger = slog.New(slog.NewTextHandler(x.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))

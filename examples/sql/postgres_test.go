@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/testing/long"
-	"github.com/peercache/peercache/internal/testing/pgtest"
 	"github.com/peercache/peercache/postgres"
+	"github.com/peercache/peercache/postgres/internal/pgtest"
 )
 
 // TestPostgreSQLOutage runs the example against a PostgreSQL server, which it

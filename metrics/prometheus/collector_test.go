@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/base/stats"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -249,9 +248,8 @@ func TestHistogram(t *testing.T) {
 // TestUpTo checks that counts are interpolated when a classic bucket boundary
 // falls inside one of the node's buckets.
 func TestUpTo(t *testing.T) {
-	var r stats.Recorder
-	r.Add(time.Nanosecond<<30, 16) // this bucket's upper bound is 12.5% higher
-	h := histogram{Histogram: peercache.Histogram(stats.Read(&r))}
+	bucket := peercache.Bucket{From: 1 << 30, Below: 1<<30 + 1<<27, Count: 16}
+	h := histogram{Histogram: peercache.Histogram{Count: 16, Buckets: []peercache.Bucket{bucket}}}
 	second := float64(1<<30) / 1e9
 	for part, n := range map[float64]uint64{0.5: 0, 1: 0, 1.0625: 8, 1.125: 16, 2: 16} {
 		require.Equal(t, n, h.upTo(part*second), part)

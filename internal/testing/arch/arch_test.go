@@ -3,6 +3,8 @@
 package arch_test
 
 import (
+	"go/parser"
+	"go/token"
 	"io/fs"
 	"os"
 	"os/exec"
@@ -63,6 +65,28 @@ func TestLayers(t *testing.T) {
 			if strings.HasPrefix(imported, module) && !slices.Contains(sharedTypes, imported) {
 				assert.GreaterOrEqual(t, depth(imported), depth(pkg), "%s imports %s", pkg, imported)
 			}
+		}
+	}
+}
+
+// TestReleasedModulesUseOnlyThePublicAPI covers the tests of these modules too. A user
+// may combine such a module with a newer root module, and "go mod tidy" then fails if a
+// test imports an internal package that has been renamed.
+func TestReleasedModulesUseOnlyThePublicAPI(t *testing.T) {
+	script, err := os.ReadFile(path.Join(root, ".ci/release"))
+	require.NoError(t, err)
+	list := regexp.MustCompile(`(?m)^modules=\(\. (.+)\)`).FindSubmatch(script)
+	require.NotNil(t, list)
+	released := strings.Fields(string(list[1]))
+	for _, name := range filesWithExtension(t, ".go") {
+		contains := func(dir string) bool { return strings.HasPrefix(filepath.ToSlash(name), root+"/"+dir+"/") }
+		if !slices.ContainsFunc(released, contains) {
+			continue
+		}
+		file, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ImportsOnly)
+		require.NoError(t, err)
+		for _, imported := range file.Imports {
+			assert.NotContains(t, imported.Path.Value, module+"/internal/", name)
 		}
 	}
 }

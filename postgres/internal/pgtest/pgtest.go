@@ -2,10 +2,15 @@
 
 // Package pgtest runs temporary PostgreSQL servers for tests. It uses the programs in the
 // directory that PEERCACHE_POSTGRES names, or else the installed programs.
+//
+// The tests of this module must not import the internal packages of the root module. A
+// user's "go mod tidy" resolves their imports, possibly in a newer release of that module.
 package pgtest
 
 import (
+	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -16,10 +21,35 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-
-	"github.com/peercache/peercache/internal/testing/external"
-	"github.com/peercache/peercache/internal/testing/loopback"
 )
+
+// SkipUnlessSelected skips the test unless PEERCACHE_TESTS selects the tests that run real
+// processes.
+func SkipUnlessSelected(t testing.TB) {
+	t.Helper()
+	if kind := os.Getenv("PEERCACHE_TESTS"); kind != "process" && kind != "all" {
+		t.Skip("process test; set PEERCACHE_TESTS=process to run it")
+	}
+}
+
+// ReserveAddrs returns count addresses on 127.0.0.1, on which servers can listen any number
+// of times. Until the test ends, an open connection keeps the system from assigning their
+// ports to other sockets.
+func ReserveAddrs(t testing.TB, count int) []string {
+	addrs := make([]string, count)
+	for i := range addrs {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		require.NoError(t, err)
+		addrs[i] = listener.Addr().String()
+		dialed, err := net.Dial("tcp", addrs[i])
+		require.NoError(t, err)
+		accepted, err := listener.Accept()
+		require.NoError(t, err)
+		require.NoError(t, listener.Close())
+		t.Cleanup(func() { assert.NoError(t, errors.Join(dialed.Close(), accepted.Close())) })
+	}
+	return addrs
+}
 
 // A Server listens on a Unix socket in its directory, and trusts all connections. It is
 // stopped and removed when the test ends.
@@ -95,7 +125,7 @@ func (s *Server) ListenOnTCP() {
 	if s.running {
 		s.Stop()
 	}
-	s.Port = int(netip.MustParseAddrPort(loopback.Addrs(s.t, 1)[0]).Port())
+	s.Port = int(netip.MustParseAddrPort(ReserveAddrs(s.t, 1)[0]).Port())
 	s.Start()
 }
 
@@ -179,7 +209,8 @@ func (s *Server) programs() string {
 	if err != nil { // Debian does not put the programs on the PATH.
 		paths, _ := filepath.Glob("/usr/lib/postgresql/*/bin/initdb")
 		if len(paths) == 0 || os.Getenv("PEERCACHE_POSTGRES") != "" {
-			external.Missing(s.t, "PostgreSQL is not installed")
+			require.Empty(s.t, os.Getenv("PEERCACHE_TEST_STRICT"), "PostgreSQL is not installed")
+			s.t.Skip("PostgreSQL is not installed")
 		}
 		path = paths[len(paths)-1]
 	}
