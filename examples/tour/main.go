@@ -21,11 +21,16 @@
 //
 // With -soak=1h, the chaos part looks for leaks instead of injecting the faults
 // above. The processes fill their memory, and use sessions, counters, locks and
-// tags. Two processes stay up, and one of the other three is replaced every
-// minute. A run of at least 40 minutes fails if memory, goroutines or sockets keep
-// growing. Such a run takes about six extra minutes, because it first fills the
-// nodes' records of past members, keys and tags to their size limits. A soak run
-// requires Linux and 2 GB of memory.
+// tags. They also make batch calls, and keep loading changed and absent rows; the
+// results are checked for staleness. Two processes stay up, and one of the other
+// three is replaced every minute, alternately after a shutdown and after SIGKILL.
+// Every three minutes, one process has a CPU spike. It then gives up its shards
+// for a while, unless the other processes have no room for them.
+//
+// A soak run of at least 40 minutes also fails if memory, goroutines or sockets
+// keep growing. Such a run takes about six extra minutes, because it first fills
+// the nodes' records of past members, keys and tags to their size limits. A soak
+// run requires Linux and 2 GB of memory.
 package main
 
 import (
@@ -113,7 +118,8 @@ func runChaos(ctx context.Context, options chaos.Options, chart string) error {
 			report.FailedAfterResume)
 	}
 	if options.Soak > 0 {
-		fmt.Printf("%d calls for pages, tags, sessions, counters and locks\n\n", report.Calls)
+		fmt.Printf("%d calls for batch reads, pages, rows, tags, sessions, counters and locks\n\n", report.Calls)
+		fmt.Println(report.Coverage)
 		report.Usage.PrintTable(os.Stdout)
 		if options.Soak < chaos.MinGrowthCheck {
 			fmt.Printf("\nGrowth was not checked, because the run was shorter than %v.\n", chaos.MinGrowthCheck)

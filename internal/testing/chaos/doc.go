@@ -9,6 +9,7 @@
 // writes.
 //
 // A soak run looks for leaks instead. It adds the workload of a typical service,
-// keeps replacing three of the five peers, and records the memory, goroutines and
-// sockets of each process.
+// with batch calls and cache misses. It keeps replacing three of the five peers,
+// by shutdown or SIGKILL, and gives each peer a CPU spike in turn. It records the
+// memory, goroutines and sockets of each process.
 package chaos

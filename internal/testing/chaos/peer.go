@@ -57,6 +57,7 @@ func IsPeer() bool { return os.Getenv(peerEnv) != "" }
 type peer struct {
 	number   int
 	linear   bool          // whether the cache of written keys is Linearizable
+	soak     bool          // whether the peer takes part in a soak run
 	slowdown time.Duration // factor for the intervals of reads, writes and state updates
 	release  string        // value of releaseEnv; empty unless the run has hot keys
 	board    *scoreboard
@@ -83,6 +84,7 @@ func RunPeer() error {
 	}
 	p := &peer{number: number, linear: os.Getenv(linearEnv) != "", board: board, stats: &board.peers[number]}
 	p.release = os.Getenv(releaseEnv)
+	p.soak = os.Getenv(soakEnv) != ""
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	p.node, err = peercache.Start(ctx, peercache.Config{
@@ -114,7 +116,7 @@ func RunPeer() error {
 	}
 	var wg sync.WaitGroup
 	p.slowdown = 1
-	if os.Getenv(soakEnv) != "" {
+	if p.soak {
 		p.slowdown = 10 // Leave the CPU to the service.
 		s, err := newService(p)
 		if err != nil {
@@ -127,6 +129,7 @@ func RunPeer() error {
 		}
 		wg.Go(func() { s.run(ctx) })
 		wg.Go(func() { p.publishUsage(ctx) })
+		wg.Go(func() { p.runSpikes(ctx) })
 	}
 	wg.Go(func() { p.publish(ctx) })
 	for range readers {
@@ -144,6 +147,8 @@ func RunPeer() error {
 }
 
 func loadedKey(i int) string { return fmt.Sprint("loaded-", i) }
+
+func writtenKey(i int) string { return fmt.Sprint("written-", i) }
 
 func loadedValue(key string) string { return "value of " + key }
 
@@ -243,7 +248,7 @@ func (p *peer) readLoaded(ctx context.Context, i int) {
 func (p *peer) readWritten(ctx context.Context, i int) {
 	acked := p.board.acked[i].Load()
 	var v string
-	key := fmt.Sprint("written-", i)
+	key := writtenKey(i)
 	timeout := getTimeout
 	if p.linear {
 		timeout = 2 * time.Second // A read may have to wait for an election.
@@ -255,6 +260,16 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 	if valid {
 		p.stats.recordGet(elapsed)
 	}
+	err = p.checkRead(key, i, acked, v, err)
+	if err != nil && valid {
+		p.recordFailure(&p.stats.failedGets, "Get", key, err)
+	}
+}
+
+// checkRead counts a violation unless v and err are a legal result of a read of
+// key, whose index in the scoreboard is i. acked is the key's last acknowledged
+// write before the read began. checkRead returns err if the read failed.
+func (p *peer) checkRead(key string, i int, acked uint64, v string, err error) error {
 	attempted := p.board.attempted[i].Load()
 	switch {
 	case errors.Is(err, peercache.ErrNotFound):
@@ -268,9 +283,7 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 			p.logf("stale read: %s is of another release, but write %d was acknowledged", key, acked)
 		}
 	case err != nil:
-		if valid {
-			p.recordFailure(&p.stats.failedGets, "Get", key, err)
-		}
+		return err
 	default:
 		seq, parseErr := strconv.ParseUint(v, 10, 64)
 		if parseErr != nil || seq > attempted {
@@ -280,24 +293,35 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 			p.logf("stale read: %s is %d, but write %d was acknowledged", key, seq, acked)
 		}
 	}
+	return nil
+}
+
+// writtenKeys returns the number of keys that the peers write in this run.
+func (p *peer) writtenKeys() int {
+	if p.release != "" {
+		return hotKeys
+	}
+	return writeKeys
 }
 
 // write sets and deletes the keys assigned to this peer until ctx is canceled.
 func (p *peer) write(ctx context.Context) {
 	interval := p.slowdown * writeInterval
-	keys := writeKeys
 	if p.release != "" {
 		interval = hotInterval
-		keys = hotKeys
 	}
 	for ctx.Err() == nil {
 		sleep(ctx, interval)
 		if p.board.idle.Load() {
 			continue
 		}
-		i := rand.IntN(keys/maxPeers)*maxPeers + p.number
+		if p.soak && rand.IntN(writesPerBatch) == 0 {
+			p.writeBatch(ctx)
+			continue
+		}
+		i := rand.IntN(p.writtenKeys()/maxPeers)*maxPeers + p.number
 		seq := p.board.attempted[i].Add(1)
-		key := fmt.Sprint("written-", i)
+		key := writtenKey(i)
 		elapsed, err, valid := p.timed(ctx, setTimeout, func(ctx context.Context) error {
 			if isDelete(seq) {
 				return p.writes.Delete(ctx, key)
@@ -310,8 +334,7 @@ func (p *peer) write(ctx context.Context) {
 		if !valid {
 			continue
 		}
-		p.stats.sets.Add(1)
-		storeMax(&p.stats.slowestSet, uint64(elapsed.Microseconds()))
+		p.stats.recordSet(elapsed)
 		if err != nil {
 			p.recordFailure(&p.stats.failedSets, "Set", key, err)
 		}

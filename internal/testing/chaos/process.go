@@ -117,7 +117,8 @@ func (p *process) resume() error {
 }
 
 // converged reports whether all running, unpaused peers are ready and agree
-// that the cluster consists of exactly these peers.
+// that the cluster consists of exactly these peers. A peer with a CPU spike
+// must also have recovered.
 func (r *run) converged() bool {
 	var digest uint64
 	running := uint64(0)
@@ -132,6 +133,9 @@ func (r *run) converged() bool {
 		}
 		b := p.stats
 		if b.ready.Load() == 0 || b.members.Load() != running || (digest != 0 && b.digest.Load() != digest) {
+			return false
+		}
+		if b.spiking.Load() {
 			return false
 		}
 		digest = b.digest.Load()

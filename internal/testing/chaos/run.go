@@ -50,7 +50,8 @@ type Report struct {
 	Phases                 []Phase
 
 	// These fields are set only by a soak run.
-	Calls, FailedCalls uint64 // calls for pages, tags, sessions, counters and locks
+	Calls, FailedCalls uint64 // calls for batch reads, pages, rows, tags, sessions, counters and locks
+	Coverage           Coverage
 	Usage              Usage
 }
 
@@ -302,6 +303,7 @@ func (r *run) warm(ctx context.Context) error {
 func (r *run) report() *Report {
 	report := r.board.counts().report
 	report.Phases = r.phases
+	report.Coverage = r.board.coverage()
 	report.Usage.samples = r.samples
 	for res := range resources {
 		report.Usage.peak[res] = res.scale(r.board.peak[res].Load())

@@ -16,6 +16,7 @@ const (
 	maxPeers       = 8
 	loadedKeys     = 2000 // number of keys in the cache with a loader
 	writeKeys      = 400  // number of written keys; each has a single writer
+	rowKeys        = 400  // number of rows in a soak run; their indexes follow the written keys
 	latencyBuckets = 32   // bucket n counts reads that took under 2^n microseconds
 )
 
@@ -25,14 +26,17 @@ type scoreboard struct {
 	peers [maxPeers]peerStats
 	loads [loadedKeys]atomic.Uint64 // number of loader calls, per key
 	// sequence number of the last attempted write, per key
-	attempted [writeKeys]atomic.Uint64
+	attempted [writeKeys + rowKeys]atomic.Uint64
 	// sequence number of the last acknowledged write, per key
-	acked [writeKeys]atomic.Uint64
+	acked [writeKeys + rowKeys]atomic.Uint64
 	idle  atomic.Bool // whether the peers should suspend their reads and writes
 	aging atomic.Bool // whether a new peer should call fillTables before it reports ready
 
 	killedAt atomic.Int64             // time of the last SIGKILL, in Unix nanoseconds
 	peak     [resources]atomic.Uint64 // highest usage of any peer
+
+	events     [events]atomic.Uint64 // number of occurrences of each event
+	spikeDelay atomic.Uint64         // longest scheduling delay in a CPU spike, in microseconds
 }
 
 // peerStats is one peer's section of the scoreboard.
@@ -55,6 +59,10 @@ type peerStats struct {
 	// These fields are written by the peer in a soak run.
 	calls, failedCalls atomic.Uint64
 	usage              [resources]atomic.Uint64
+
+	// spiking is set by the parent to start a CPU spike, and cleared by the peer
+	// when it has recovered.
+	spiking atomic.Bool
 }
 
 // openScoreboard maps the scoreboard file at path into memory, creating and
@@ -82,6 +90,12 @@ func (p *peerStats) recordGet(elapsed time.Duration) {
 	micros := uint64(elapsed.Microseconds())
 	storeMax(&p.slowestGet, micros)
 	p.latency[min(bits.Len64(micros), latencyBuckets-1)].Add(1)
+}
+
+// recordSet counts a write and records its latency.
+func (p *peerStats) recordSet(elapsed time.Duration) {
+	p.sets.Add(1)
+	storeMax(&p.slowestSet, uint64(elapsed.Microseconds()))
 }
 
 // recentlyResumed reports whether the peer received SIGCONT less than

@@ -26,6 +26,7 @@ import (
 type service struct {
 	*peer
 	pages    *peercache.Cache[string]
+	rows     *peercache.Cache[string]
 	sessions *peercache.Cache[string]
 	counters *peercache.Cache[int64]
 	locks    *lock.Locker
@@ -33,13 +34,18 @@ type service struct {
 
 func newService(p *peer) (*service, error) {
 	s := &service{peer: p}
-	var errs [4]error
+	var errs [5]error
 	s.pages, errs[0] = peercache.New(p.node, "pages", peercache.Options[string]{
 		TagsFor: func(key, _ string) []string { return []string{pageTag(key)} },
 	})
 	s.sessions, errs[1] = peercache.New(p.node, "sessions", peercache.Options[string]{IdleTTL: time.Minute})
 	s.counters, errs[2] = peercache.New(p.node, "counters", peercache.Options[int64]{})
 	s.locks, errs[3] = lock.New(p.node, "locks", 10*time.Second)
+	s.rows, errs[4] = peercache.New(p.node, "rows", peercache.Options[string]{
+		Load:        s.rowLoader(loadCalls),
+		LoadMany:    s.rowsLoader(loadManyCalls),
+		NegativeTTL: 10 * time.Second,
+	})
 	return s, errors.Join(errs[:]...)
 }
 
@@ -54,6 +60,10 @@ func (s *service) run(ctx context.Context) {
 		{"read page", 50, s.readPage},
 		{"write page", 5, s.writePage},
 		{"delete tag", 1, func(ctx context.Context) error { return s.pages.DeleteTag(ctx, pageTag(pageKey())) }},
+		{"read written keys", 2, s.readWrittenBatch},
+		{"read row", 20, s.readRow},
+		{"read rows", 2, s.readRows},
+		{"update rows", 1, s.updateRows},
 		{"use session", 20, s.useSession},
 		{"increment counter", 10, s.increment},
 		{"hold lock", 2, s.holdLock},

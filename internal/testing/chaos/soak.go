@@ -21,6 +21,10 @@ const (
 
 	samplesPerReplacement = 6
 
+	// replacementsPerSpike spaces the CPU spikes so that each peer has one in every
+	// quarter of an hour. The quarters of a one-hour run thus remain comparable.
+	replacementsPerSpike = 3
+
 	// agingRounds is the number of replacements with which age fills the version
 	// vectors. Each new peer enters the vectors of the shards whose primary it is.
 	agingRounds = basePeers * version.MaxOrigins
@@ -55,7 +59,8 @@ func (r *run) age(ctx context.Context) error {
 }
 
 // runSoak replaces all peers except the permanent peers in turn, and samples the
-// resource usage of every peer.
+// resource usage of every peer. Every second replacement is a kill. Between some
+// replacements, one peer has a CPU spike.
 func (r *run) runSoak(ctx context.Context) error {
 	replaced := r.processes[permanentPeers:basePeers]
 	interval := min(maxReplaceInterval, r.options.Soak/time.Duration(len(replaced)+1))
@@ -69,9 +74,15 @@ func (r *run) runSoak(ctx context.Context) error {
 	for round := range rounds {
 		if round > 0 {
 			p := replaced[round%len(replaced)]
-			replace := func() error { return r.replace(p, addrs[round], round%2 == 0) }
+			crash := round%2 == 0
+			replace := func() error { return r.replace(p, addrs[round], crash) }
 			if err := r.runPhase(ctx, fmt.Sprint("replace peer ", p.number), replace); err != nil {
 				return err
+			}
+			if crash {
+				r.board.count(kills)
+			} else {
+				r.board.count(shutdowns)
 			}
 		}
 		r.setPhase("steady")
@@ -82,6 +93,13 @@ func (r *run) runSoak(ctx context.Context) error {
 				return ctx.Err()
 			}
 			r.samples = append(r.samples, r.board.sample(time.Since(start)))
+		}
+		// The spike comes last, because no peer steps aside while the new peer is
+		// full but has evicted only a few pages. The next round is shorter instead.
+		if round%replacementsPerSpike == 1 {
+			if err := r.spike(ctx, r.processes[round/replacementsPerSpike%basePeers]); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
