@@ -258,7 +258,7 @@ func TestOnlyStallingHolderIsSlow(t *testing.T) {
 				}
 				problems := fmt.Sprint(f.Nodes[grantor].Report(ctx, report.Options{}).Problems)
 				if name != "throttled" {
-					require.NotContains(t, problems, "short leases")
+					require.NotContains(t, problems, "short near-copy leases")
 					return
 				}
 				require.Contains(t, problems, f.Nodes[holder].Self().Name+" has recently been given short near-copy leases")

@@ -54,7 +54,7 @@ func TestMutations(t *testing.T) {
 			require.Error(t, err, "mutation was not detected:\n%s", output)
 			require.Regexp(t, `--- FAIL|panic: |fatal error: `, output,
 				"test binary exited with an error, but no test failed")
-			t.Log("detected:", firstFailure(output))
+			t.Logf("detected %q: %s", m.name, firstFailure(output))
 			if _, done := checked.LoadOrStore(fmt.Sprint(pkg, args), true); !done && !*trusted {
 				output, err = shared.run(t, "", pkg, args)
 				require.NoError(t, err, "test also fails without the mutation:\n%s", output)
