@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"runtime"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -83,4 +84,41 @@ func TestCacheCountIsLimited(t *testing.T) {
 	require.NoError(t, err)
 	_, err = peercache.New(node, "another", peercache.Options[string]{})
 	require.ErrorIs(t, err, peercache.ErrExists)
+}
+
+// The index of a near cache and the histograms grow with use. Many busy caches must still
+// fit into MaxBytes, keep some values, and count their requests exactly.
+func TestBusyCachesStayWithinMaxBytes(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		const keys = 200
+		ctx := t.Context()
+		node := clustertest.StartNode(t, peercache.Config{MaxBytes: 256 << 10})
+		var caches []*peercache.Cache[string]
+		for i := range 30 {
+			cache, err := peercache.New(node, fmt.Sprint("cache", i), peercache.Options[string]{})
+			require.NoError(t, err)
+			caches = append(caches, cache)
+		}
+		for _, cache := range caches {
+			for i := range keys {
+				_, err := cache.GetOrLoad(ctx, fmt.Sprint(i), func(context.Context) (string, error) {
+					time.Sleep(1 << (i % 24)) // Each range of durations needs more buckets.
+					return "value", nil
+				})
+				require.NoError(t, err)
+			}
+			require.NoError(t, cache.Set(ctx, "written", "value"))
+			require.NoError(t, clustertest.Err(cache.Get(ctx, "written")))
+			require.LessOrEqual(t, node.Stats().Bytes, node.Stats().MaxBytes)
+			require.EqualValues(t, keys, cache.Stats().Misses)
+			require.EqualValues(t, 1, cache.Stats().Sets)
+		}
+
+		last := caches[len(caches)-1]
+		require.Zero(t, last.Stats().LoadTime.Count)
+		require.NoError(t, node.SetMaxBytes(8<<20))
+		_, err := last.GetOrLoad(ctx, "new", func(context.Context) (string, error) { return "value", nil })
+		require.NoError(t, err)
+		require.EqualValues(t, 1, last.Stats().LoadTime.Count, "the histograms resume")
+	})
 }

@@ -182,8 +182,10 @@ func (s *Store) View(k Key, f func(value []byte, m Meta)) bool {
 // access. It also reports expired entries that have not been reclaimed. The
 // Value field of the result is nil.
 func (s *Store) Stat(k Key) (e Existing) {
-	s.Inspect(k, func(old Existing) { e = old })
-	e.Value = nil
+	s.Inspect(k, func(old Existing) {
+		e = old
+		e.Value = nil
+	})
 	return e
 }
 

@@ -98,6 +98,8 @@ type namespaceTable struct {
 	// identities maps each namespace ID to its *identity, for callers that cannot
 	// acquire mu.
 	identities sync.Map
+	// overheadFull is set by Memory while the overhead must not grow; see maxOverhead.
+	overheadFull atomic.Bool
 
 	// mu guards the fields below.
 	mu              sync.RWMutex
@@ -213,7 +215,7 @@ func (s *namespaceTable) register(
 // initTimingsLocked creates the Timings of ns and returns the added memory
 // overhead.
 func (s *namespaceTable) initTimingsLocked(ns *Namespace) int64 {
-	ns.Timings.Store(&Timings{addOverhead: ns.AddOverhead})
+	ns.Timings.Store(&Timings{frozen: &s.overheadFull, addOverhead: ns.AddOverhead})
 	setEntry(&s.timings, ns.ID, ns.Timings.Load())
 	return ns.record(timingsBytes)
 }

@@ -3,6 +3,7 @@ package store
 import (
 	"sync/atomic"
 	"time"
+	"unsafe"
 
 	"github.com/peercache/peercache/internal/base/stats"
 )
@@ -44,6 +45,12 @@ type Timings struct {
 	AgeAtHit      stats.Recorder // age of entries when hit; sampled
 	AgeAtEviction stats.Recorder
 
+	// frozen is set while the node has no memory for the histograms to grow. They then
+	// record nothing, and untimed keeps the counts of requests exact. Few nodes ever
+	// need untimed, so it is allocated on first use.
+	frozen  *atomic.Bool
+	untimed atomic.Pointer[[numOutcomes]atomic.Int64]
+
 	// addOverhead receives the memory allocated by the histograms. It must be
 	// called with no lock held.
 	addOverhead func(bytes int64)
@@ -53,18 +60,31 @@ type Timings struct {
 }
 
 // timingsBytes is the memory used by a Timings with empty histograms.
-const timingsBytes = 640
+const timingsBytes = int64(unsafe.Sizeof(Timings{}))
 
 // RecordRequest records a request with outcome o and latency d. The weight is
 // the number of requests that this sample represents.
 func (t *Timings) RecordRequest(o Outcome, d time.Duration, weight int64) {
-	t.Add(&t.requests[o], d, weight)
+	if !t.frozen.Load() {
+		t.add(&t.requests[o], d, weight)
+		return
+	}
+	if t.untimed.Load() == nil {
+		t.untimed.CompareAndSwap(nil, new([numOutcomes]atomic.Int64))
+	}
+	t.untimed.Load()[o].Add(weight)
 }
 
 // Add records the duration d in r, which must be one of the histograms of t.
 // The weight is the number of times to count d. The caller must not hold any
 // lock.
 func (t *Timings) Add(r *stats.Recorder, d time.Duration, weight int64) {
+	if !t.frozen.Load() {
+		t.add(r, d, weight)
+	}
+}
+
+func (t *Timings) add(r *stats.Recorder, d time.Duration, weight int64) {
 	if allocated := r.Add(d, weight); allocated != 0 || t.unreported.Load() != 0 {
 		t.addOverhead(allocated + t.unreported.Swap(0))
 	}
@@ -72,7 +92,20 @@ func (t *Timings) Add(r *stats.Recorder, d time.Duration, weight int64) {
 
 // RecordEviction records the age of an evicted entry. It may be called with
 // locks held.
-func (t *Timings) RecordEviction(age time.Duration) { t.unreported.Add(t.AgeAtEviction.Add(age, 1)) }
+func (t *Timings) RecordEviction(age time.Duration) {
+	if !t.frozen.Load() {
+		t.unreported.Add(t.AgeAtEviction.Add(age, 1))
+	}
+}
+
+// count returns the number of requests that were recorded with outcome o.
+func (t *Timings) count(o Outcome) int64 {
+	count := stats.Read(&t.requests[o]).Count
+	if untimed := t.untimed.Load(); untimed != nil {
+		count += untimed[o].Load()
+	}
+	return count
+}
 
 // Misses returns the number of reads that were not answered with a fresh entry
 // from any member's cache.
@@ -97,7 +130,7 @@ func (s *Namespace) Deletes() int64 { return s.countOutcomes(DeleteOK, DeleteCon
 func (s *Namespace) countOutcomes(outcomes ...Outcome) (count int64) {
 	if t := s.Timings.Load(); t != nil {
 		for _, o := range outcomes {
-			count += stats.Read(&t.requests[o]).Count
+			count += t.count(o)
 		}
 	}
 	return count
@@ -156,7 +189,7 @@ func (s *Namespace) Requests() (all []RequestStats) {
 			case GotLocal:
 				r.Count += s.Count.LocalHits.Sum()
 			default:
-				r.Count += stats.Read(&t.requests[o]).Count
+				r.Count += t.count(o)
 			}
 		}
 		if r.Count > 0 {

@@ -12,6 +12,8 @@ var podMutations = []mutation{
 	},
 	sourceRule("pods: a minority reports no miss", "TestMinClusterSize",
 		"internal/engine/core/read.go", "r.Err = c.confirmMiss(ctx, start)", "r.Err = nil"),
+	sourceRule("memory: the bookkeeping of busy caches is bounded", "TestBusyCachesStayWithinMaxBytes",
+		"internal/state/store/memory.go", "overheadFull.Store(overheadFull)", "overheadFull.Store(false)"),
 	sourceRule("pods: replicas count the use of a counter", "TestOneOffKeys",
 		"internal/engine/replication/prepare.go", "wr.recordUse(ns, key)", ""),
 	sourceRule("sum: waiting increments share a write", "TestSharedCounter",
