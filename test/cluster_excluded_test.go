@@ -1,6 +1,7 @@
 package test
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"sync"
@@ -84,5 +85,39 @@ func TestExclusionPassesToSuccessor(t *testing.T) {
 		c.Network.RateAll(0)
 		time.Sleep(5 * time.Second)
 		c.requireSessions(0)
+	})
+}
+
+// While the exclusion passes to the successor, the shards have no owner, and the returning
+// member is their only pending owner. The successor must not read that member's old entries.
+func TestExcludedSuccessorReadsNoOldEntry(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 3)
+		clustertest.SetClock(c.Cluster, 0, -2*time.Second)
+		c.WaitFor("member 0 is excluded", time.Minute, func() bool { return c.Nodes[0].Stats().ClockSkewed })
+		time.Sleep(2 * time.Second)
+		keys := slices.Sorted(maps.Keys(c.sessions))[:20]
+		for _, key := range keys {
+			require.NoError(t, c.caches[1].Set(t.Context(), key, "new"))
+		}
+		c.Network.DelayAll(20 * time.Millisecond)
+		c.Kill(2)
+		var wg sync.WaitGroup
+		for end := time.Now().Add(4 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+			wg.Go(func() {
+				values, _ := c.caches[1].LookupMany(t.Context(), keys)
+				for key, value := range values {
+					assert.Equal(t, "new", value, key)
+				}
+			})
+			wg.Go(func() {
+				load := func(context.Context) (string, error) { return "loaded", nil }
+				value, _ := c.caches[1].GetOrLoad(t.Context(), keys[0], load)
+				assert.Equal(t, "new", value)
+			})
+		}
+		wg.Wait()
+		require.True(t, c.Nodes[1].Stats().ClockSkewed)
 	})
 }

@@ -33,6 +33,8 @@ var overloadMutations = []mutation{
 		"internal/engine/core/update.go", "c.n.Local.Aside.Load()", "false"),
 	sourceRule("return: the member joins again", "TestCrashDuringReturn",
 		"internal/network/membership/return.go", "case r.wasExcluded:", "case false:"),
+	sourceRule("return: a read does not use old entries", "TestExcludedSuccessorReadsNoOldEntry",
+		"internal/engine/read/fetch.go", "k.view.ExpectsReturn(shard)", "false"),
 	{name: "return: one crash loses nothing", plan: "state-crash", seeds: 100, edits: []edit{
 		{"internal/network/membership/return.go", "case r.wasExcluded:", "case false:"},
 	}},
