@@ -252,6 +252,18 @@ func TestTwoOwnersStepAside(t *testing.T) {
 		c.overload(1, 800*time.Millisecond)
 		c.waitAside(0, 6)
 		c.waitAside(1, 6)
+		// The new owners must not report a miss while they wait for the only copies.
+		var wg sync.WaitGroup
+		for _, cache := range c.caches[2:] {
+			for key, want := range c.sessions {
+				wg.Go(func() {
+					got, err := cache.Get(t.Context(), key)
+					assert.NoError(t, err)
+					assert.Equal(t, want, got)
+				})
+			}
+		}
+		wg.Wait()
 		c.requireSessions(6)
 		c.overload(2, 600*time.Millisecond)
 		time.Sleep(15 * time.Second)
