@@ -3,9 +3,11 @@ package test
 import (
 	"context"
 	"strconv"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
@@ -170,5 +172,31 @@ func TestTwoClientsTrackRestart(t *testing.T) {
 		c.WaitAgree()
 		waitClientView(c, a, clientFailoverTime)
 		waitClientView(c, b, clientFailoverTime)
+	})
+}
+
+// A client must not keep polling a member that has left, or it would miss the next steps of a
+// fast deploy, and could be left with no member that it knows.
+func TestClientFollowsFastDeploy(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		c.Network.DelayAll(time.Millisecond)
+		var clients []*peercache.Node // Each client polls a random member.
+		for range 8 {
+			clients = append(clients, c.StartClient())
+		}
+		time.Sleep(5 * time.Second)
+		leaving := c.Nodes[0]
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { assert.NoError(t, leaving.Shutdown(t.Context())) })
+		c.WaitFor("the member has left", time.Second, func() bool { return len(c.Nodes[1].Members()) == 1 })
+		joined := c.Start(2)
+		require.NoError(t, joined.WaitMembers(t.Context(), 2))
+		time.Sleep(20 * time.Millisecond)
+		for _, client := range clients {
+			require.Contains(t, client.Members(), joined.Self())
+		}
 	})
 }

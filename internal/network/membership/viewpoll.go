@@ -26,7 +26,9 @@ import (
 const (
 	viewPollHold    = time.Second     // maximum time a member holds a poll open
 	viewPollTimeout = 3 * time.Second // time before the caller tries another member
-	viewPollRetry   = 200 * time.Millisecond
+	// viewPollRetry is the minimum time from starting to poll one member to starting to
+	// poll the next member.
+	viewPollRetry = 200 * time.Millisecond
 	// viewPollRounds is the number of times the caller retries all known
 	// members before it discards its member list.
 	viewPollRounds = 2
@@ -138,6 +140,7 @@ func (ms *Membership) pollView(ctx context.Context) {
 			continue
 		}
 		m := members[rand.N(len(members))]
+		start := time.Now()
 		if err := ms.pollMember(ctx, m); err != nil {
 			ms.local.Log.Debug("failed to fetch member list", "peer", m.String(), "err", err)
 		} else {
@@ -145,13 +148,13 @@ func (ms *Membership) pollView(ctx context.Context) {
 			clear(failed)
 		}
 		failed[m.Incarnation] = true
-		task.Sleep(ctx, task.Jitter(viewPollRetry))
+		task.Sleep(ctx, task.Jitter(viewPollRetry)-time.Since(start))
 	}
 }
 
-// pollMember polls m repeatedly until a poll fails, ctx is done or this node
-// starts getting the member list from gossip. It returns an error only if the
-// first poll fails.
+// pollMember polls m repeatedly until a poll fails, m has left, ctx is done or
+// this node starts getting the member list from gossip. It returns an error only
+// if the first poll fails.
 func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
 	for responses := 0; ; responses++ {
 		conn, err := ms.peers.Conn(ctx, m)
@@ -170,6 +173,12 @@ func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
 		}
 		if err != nil {
 			return err
+		}
+		// A member that has left still responds while it drains its requests, but it no
+		// longer learns of changes.
+		isPolled := func(listed protocol.NodeMeta) bool { return listed.Incarnation == m.Incarnation }
+		if polled := ms.polled.Load(); polled != nil && !slices.ContainsFunc(polled.members, isPolled) {
+			return nil
 		}
 	}
 }

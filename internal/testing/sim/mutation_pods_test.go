@@ -14,6 +14,8 @@ var podMutations = []mutation{
 		"internal/engine/core/read.go", "r.Err = c.confirmMiss(ctx, start)", "r.Err = nil"),
 	sourceRule("memory: the bookkeeping of busy caches is bounded", "TestBusyCachesStayWithinMaxBytes",
 		"internal/state/store/memory.go", "overheadFull.Store(overheadFull)", "overheadFull.Store(false)"),
+	sourceRule("pods: a client stops polling a member that has left", "TestClientFollowsFastDeploy",
+		"internal/network/membership/viewpoll.go", "polled != nil && !slices", "false && !slices"),
 	sourceRule("pods: replicas count the use of a counter", "TestOneOffKeys",
 		"internal/engine/replication/prepare.go", "wr.recordUse(ns, key)", ""),
 	sourceRule("sum: waiting increments share a write", "TestSharedCounter",
