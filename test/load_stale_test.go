@@ -360,11 +360,15 @@ func TestRetriesRunInBackground(t *testing.T) {
 // TestErrorBackoff checks the backoff for a key without a value, and each event
 // that ends it.
 func TestErrorBackoff(t *testing.T) {
+	// The primary has further rules for ending the backoff of a listed error.
+	t.Run("listed error", func(t *testing.T) { testErrorBackoff(t, []error{errDatabaseDown}, errDatabaseDown) })
+	t.Run("other error", func(t *testing.T) { testErrorBackoff(t, nil, peercache.ErrLoad) })
+}
+
+func testErrorBackoff(t *testing.T, listed []error, want error) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := newDatabaseCluster(t, peercache.Options[string]{
-			ErrorBackoff: 5 * time.Second, Errors: []error{errDatabaseDown},
-		})
+		c := newDatabaseCluster(t, peercache.Options[string]{ErrorBackoff: 5 * time.Second, Errors: listed})
 		c.db.setDown(true)
 		for i, end := range []func(){
 			func() {},
@@ -377,9 +381,9 @@ func TestErrorBackoff(t *testing.T) {
 			},
 		} {
 			end()
-			c.requireAllFail("k", errDatabaseDown)
+			c.requireAllFail("k", want)
 			time.Sleep(2 * time.Second)
-			c.requireAllFail("k", errDatabaseDown)
+			c.requireAllFail("k", want)
 			require.Equal(t, i+1, c.db.count("k"))
 		}
 	})
