@@ -175,8 +175,8 @@ func TestTwoClientsTrackRestart(t *testing.T) {
 	})
 }
 
-// A client must not keep polling a member that has left, or it would miss the next steps of a
-// fast deploy, and could be left with no member that it knows.
+// A client must not keep polling a member that has left, or it would miss the
+// next steps of a fast deploy, and could be left with no member that it knows.
 func TestClientFollowsFastDeploy(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
