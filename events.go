@@ -121,6 +121,9 @@ type TableChange struct {
 	Promoted int    // number of shards for which this node became the primary
 }
 
+// maxQueuedEvents is the capacity of the queue of Events callbacks.
+const maxQueuedEvents = 1024
+
 var eventsFunc = task.Func{Name: "an Events callback"}
 
 // queueEvent queues the call f(arg) on the event goroutine. It does nothing if
@@ -185,6 +188,3 @@ func (n *node) notifyShardsSynced(shards int, bytes int64) {
 	n.inspector.RecordSynced(shards)
 	queueEvent(n, n.cfg.Events.ShardsSynced, ShardsSynced{Shards: shards, Bytes: bytes})
 }
-
-// maxQueuedEvents is the capacity of the queue of Events callbacks.
-const maxQueuedEvents = 1024

@@ -13,9 +13,9 @@ import (
 // changes its metadata, gossip wakes node.loop, which installs a new view
 // (ring.go).
 //
-// This file also handles the two cases in which the other members may have
-// removed this node although it is alive: a pause of the process, and a false
-// positive of the failure detector.
+// This file has that loop and WaitReady. It also handles the two cases in which
+// the other members may have removed this node although it is alive: a pause of
+// the process, and a false positive of the failure detector.
 
 // Heartbeat configures the SWIM failure detector. With the zero Heartbeat, a
 // dead member is removed from all routing tables within 3 seconds. A member
@@ -165,6 +165,13 @@ func (n *node) onPause(d time.Duration, starved bool) {
 		n.membership.Rejoin(ctx)
 		n.shards.Rejoin(ctx, pause, before)
 	})
+}
+
+// clearNearCaches empties the near caches of all caches on this node.
+func (n *node) clearNearCaches() {
+	for _, reg := range n.store.Namespaces.Registrations() {
+		reg.Near.Clear()
+	}
 }
 
 // WaitReady blocks until this node is ready to serve: it is active, its shards

@@ -30,7 +30,7 @@ func TestEveryOptionReachesTheCore(t *testing.T) {
 	for field, want := range reflect.ValueOf(opts).Fields() {
 		got := untyped.FieldByName(field.Name)
 		if field.Name == "Codec" || field.Name == "Clone" {
-			require.False(t, got.IsValid(), "only the shell uses %s", field.Name)
+			require.False(t, got.IsValid(), "the core needs no field %s", field.Name)
 			continue
 		}
 		require.True(t, got.IsValid(), field.Name)
@@ -44,9 +44,9 @@ func TestEveryOptionReachesTheCore(t *testing.T) {
 
 // The shell converts these types by their numbers.
 func TestConstantsMatchTheCore(t *testing.T) {
-	require.Equal(t, "[Available Linearizable]", fmt.Sprint([]Consistency{Available, Linearizable}))
-	sources := []Source{SourceNone, SourceNear, SourceStore, SourcePeer, SourceLoad, SourceStale}
-	require.Equal(t, "[none near store peer load stale]", fmt.Sprint(sources))
+	require.Equal(t, "Available Linearizable", fmt.Sprint(Available, Linearizable))
+	sources := []any{SourceNone, SourceNear, SourceStore, SourcePeer, SourceLoad, SourceStale}
+	require.Equal(t, "none near store peer load stale", fmt.Sprint(sources...))
 }
 
 // The pool of scratch values must not keep the application's values alive. A pool keeps

@@ -14,7 +14,7 @@ import (
 // errUnlocked is the cause of a lease's context after Unlock.
 var errUnlocked = fmt.Errorf("lock: unlocked: %w", context.Canceled)
 
-// A Lease is a lock lease: one hold of a lock. It renews itself until it is
+// A Lease represents a held lock. It renews itself until it is
 // unlocked or lost. It is safe for concurrent use.
 type Lease struct {
 	locker *Locker

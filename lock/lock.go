@@ -1,8 +1,8 @@
 // Package lock provides distributed locks with fencing tokens. It uses only the public
 // API of a [peercache.Linearizable] cache, so every member needs
 // [peercache.Config].Consensus. Set consensus.Options.MinMembers to a majority of
-// the cluster. Otherwise a partition at startup can produce two consensus groups that both
-// grant the same lock.
+// the cluster. Otherwise a partition at startup can produce two consensus groups
+// that both grant the same lock.
 //
 //	locks, err := lock.New(node, "jobs", 10*time.Second)
 //	...
@@ -123,7 +123,8 @@ func New(n *peercache.Node, name string, ttl time.Duration) (*Locker, error) {
 	return l, nil
 }
 
-// validity returns how long a lock lease lasts after the start of a successful write.
+// validity returns how long a lock lease lasts after the start of a successful
+// write.
 func (l *Locker) validity() time.Duration { return l.ttl - l.ttl/driftDivisor - margin }
 
 // failover returns how long writes may stall when the leader dies.

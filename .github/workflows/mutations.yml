@@ -9,7 +9,7 @@ permissions:
 jobs:
   mutations:
     runs-on: ubuntu-latest
-    timeout-minutes: 330
+    timeout-minutes: 130
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5

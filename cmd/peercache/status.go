@@ -80,7 +80,8 @@ func printMembers(w io.Writer, all []member, r *report.Cluster) {
 
 // printCaches prints one row for each cache in the report now. Rates are
 // measured since the report before, and are omitted if before is nil. The
-// columns of near-copy lease waits, stale hits and refreshes appear only if there were any.
+// columns of near-copy lease waits, stale hits and refreshes appear only if there
+// were any.
 func printCaches(w io.Writer, now, before *report.Cluster) {
 	if len(now.Caches) == 0 {
 		return

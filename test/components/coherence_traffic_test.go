@@ -261,7 +261,8 @@ func TestOnlyStallingHolderIsSlow(t *testing.T) {
 					require.NotContains(t, problems, "short near-copy leases")
 					return
 				}
-				require.Contains(t, problems, f.Nodes[holder].Self().Name+" has recently been given short near-copy leases")
+				require.Contains(t, problems,
+					f.Nodes[holder].Self().Name+" has recently been given short near-copy leases")
 				require.LessOrEqual(t, slices.Max(times[20:]), lease.ShortWait)
 				require.LessOrEqual(t, f.grant(grantor, f.incarnation(holder)).Duration, lease.ShortDuration)
 			})

@@ -19,8 +19,8 @@ import (
 // This file implements MULTI, EXEC, DISCARD and WATCH.
 //
 // The cluster can change only one key atomically. EXEC therefore groups the queued
-// commands by key, and commits each commit unit as one write. A command with several
-// keys, such as MSET, is first split into one command per key.
+// commands by key into commit units, and commits each unit as one write. A command
+// with several keys, such as MSET, is first split into one command per key.
 //
 // WATCH records the version of a key. EXEC can check that version atomically with
 // a write of the same key, but not with a write of any other key. It refuses a

@@ -9,7 +9,7 @@ import (
 	"sync"
 )
 
-// A Group is a task group: a set of goroutines that are stopped together. Each goroutine
+// A Group is a set of goroutines that are stopped together. Each goroutine
 // receives the group's context and must return promptly when it is cancelled. A
 // Group is safe for concurrent use.
 type Group struct {

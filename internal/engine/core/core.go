@@ -74,7 +74,7 @@ type Handle struct {
 	impl any // the *core
 }
 
-// NearHits is the method of [read.Hits] that the shell calls.
+// NearHits is the part of [read.Hits] that the shell calls.
 type NearHits interface {
 	Near(ctx context.Context, key string, mayLoad bool) (e *near.Entry, hash uint64)
 }
@@ -227,7 +227,8 @@ func newCore(n *Node, ns *store.Namespace, opts Options, values ValueType, cache
 	return c
 }
 
-// newRegistration returns the registration through which the internal packages see the cache.
+// newRegistration returns the registration through which the store and the
+// engines reach the cache.
 func (c *core) newRegistration(cache any) *store.Registration {
 	reg := &store.Registration{Ctx: c.ctx}
 	reg.CacheSettings = store.CacheSettings{

@@ -15,8 +15,8 @@
 // of Cache[V] again for each V, in each package that can reach that type. Such a
 // package also compiles every other generic type that it can reach through fields and
 // method signatures, such as each atomic.Pointer in the engine (golang/go#56718).
-// TestCompileCost in internal/testing/arch limits the number of such functions. These
-// rules keep it low:
+// TestCompileCost in internal/testing/arch limits the number of generic functions
+// that an application's package has to compile. These rules keep it low:
 //
 //   - A Cache refers to its core only through a [Handle], and a peercache.Node refers
 //     to its components only through an interface.

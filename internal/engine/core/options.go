@@ -14,8 +14,9 @@ import (
 )
 
 // Options holds the fields of peercache.Options that a core uses, with the defaults
-// applied. The functions take and return the values of a core. The fields must have
-// the public names, because the status page lists them by reflection.
+// applied. In the function fields, a value is a *V in an interface. Each field must
+// have the same name as in peercache.Options, because the status page lists the
+// fields by reflection.
 type Options struct {
 	Load              func(ctx context.Context, key string) (any, error)
 	LoadMany          func(ctx context.Context, keys []string) (map[string]any, error)

@@ -34,7 +34,7 @@ func ReadGrant(r *wire.Reader) Grant { return Grant{r.Uvarint(), r.Duration(), r
 
 // EncodeRenewNearLease returns the body of an OpRenewNearLease. An
 // OpNearLeaseSummary has the same body, with the version of the holder's summary
-// as the number.
+// in place of the subscription.
 func EncodeRenewNearLease(subscription uint64) []byte { return wire.AppendUvarint(nil, subscription) }
 
 // ReadRenewNearLease decodes the body of an OpRenewNearLease.

@@ -6,15 +6,15 @@
 //	node, err := peercache.Start(ctx, cfg)
 package startup
 
-// Settings holds the internal inputs of peercache.Start. The zero value is that of
-// an application's node.
+// Settings holds the internal inputs of peercache.Start. An application's node uses
+// the zero value.
 type Settings struct {
-	// Seed, if not 0, makes the node's placement repeatable in tests. Get it from
-	// local.NodeSeed.
+	// Seed is a random seed that, if not 0, makes the node's placement repeatable
+	// in tests. Get it from local.NodeSeed.
 	Seed uint64
 
 	// CgroupLimit, if not 0, replaces the memory limit of the process's cgroup, in
-	// bytes, and hides GOMEMLIMIT. A test sets it so as not to depend on its host.
+	// bytes, and GOMEMLIMIT is then ignored. A test sets it so as not to depend on its host.
 	CgroupLimit int64
 
 	// Groupcache makes loads behave as in golang/groupcache; see load.Options.
@@ -25,8 +25,8 @@ type Settings struct {
 	OnSnapshotProgress func(done, total int64)
 }
 
-// A Holder gives Settings to the struct that embeds it. It adds no exported field
-// or method to that struct.
+// A Holder gives Settings to the struct that embeds it. Embed it through an
+// unexported alias, so that the struct gains no exported field or method.
 type Holder struct{ settings Settings }
 
 func (h *Holder) startupSettings() *Settings { return &h.settings }

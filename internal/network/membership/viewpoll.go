@@ -26,8 +26,7 @@ import (
 const (
 	viewPollHold    = time.Second     // maximum time a member holds a poll open
 	viewPollTimeout = 3 * time.Second // time before the caller tries another member
-	// viewPollRetry is the minimum time from starting to poll one member to starting to
-	// poll the next member.
+	// viewPollRetry is the minimum interval between switches to another member.
 	viewPollRetry = 200 * time.Millisecond
 	// viewPollRounds is the number of times the caller retries all known
 	// members before it discards its member list.

@@ -94,8 +94,9 @@ func (r *run) runSoak(ctx context.Context) error {
 			}
 			r.samples = append(r.samples, r.board.sample(time.Since(start)))
 		}
-		// The spike comes last, because no peer steps aside while the new peer is
-		// full but has evicted only a few pages. The next round is shorter instead.
+		// The spike comes at the end of the round, because a peer cannot step
+		// aside until the new peer has evicted a tenth of its entries. The spike
+		// shortens the next round.
 		if round%replacementsPerSpike == 1 {
 			if err := r.spike(ctx, r.processes[round/replacementsPerSpike%basePeers]); err != nil {
 				return err

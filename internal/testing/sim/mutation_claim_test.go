@@ -62,7 +62,8 @@ var waitingMutations = []mutation{
 		"\tf := l.flights[k]\n\tfor _, old := range l.byID {\n"+
 			"\t\tif old.flightKey == k && f == nil {\n\t\t\tf = old\n\t\t}\n\t}\n"),
 	{
-		name: "waiting: a Refresh starts over after a write", test: []string{"./test", "TestRefreshYieldsToLaterWrite"},
+		name: "waiting: a Refresh starts over after a write",
+		test: []string{"./test", "TestRefreshYieldsToLaterWrite", "-test.timeout=30s"}, // The mutant never ends.
 		edits: []edit{
 			{"internal/engine/load/wait.go", "\treturn Result{Err: errInvalidated}", ""},
 			{"internal/engine/load/wait.go", "&& isInvalid(f.flight)", "&& false"},
