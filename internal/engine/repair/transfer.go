@@ -216,7 +216,7 @@ func (s *Shards) newSyncRequest(m *protocol.NodeMeta, shards []int) syncRequest 
 func (s *Shards) recordSyncedSource(req syncRequest, shardNum int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.machine.SourceIsSynced(shardNum, req.rounds[shardNum])
+	s.machine.SourceIsSynced(shardNum, req.source.ID, req.rounds[shardNum])
 }
 
 // handleResponse records that a shard has been synced from one source. f is the

@@ -139,10 +139,9 @@ type state struct {
 	since                int
 	afterPause, fullSync bool
 	candidates           []uint64
-	// hasSyncedSource is true if a source in the current round has itself synced the
-	// shard. That source has all acknowledged writes, so the members that have stepped
-	// aside are no longer needed.
-	hasSyncedSource bool
+	// syncedSources lists the sources in the current round that have themselves synced
+	// the shard; see Machine.hasSyncedSource.
+	syncedSources []uint64
 }
 
 // A lastResponse is the most recent sync result from one member. ahead is true
@@ -287,7 +286,7 @@ func (m *Machine) DeclaredDead() {
 		if s := &m.shards[i]; s.held {
 			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return !h.ahead })
 			s.fullSync = true
-			s.hasSyncedSource = false
+			s.syncedSources = nil
 			s.round++
 			m.addHolders(i)
 			m.updatePhase(i)
@@ -315,7 +314,7 @@ func (m *Machine) HandleResponse(a Response) {
 	s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return h.from.ID == a.From.ID })
 	// An excluded member may give its entries to the source but not to this node, which
 	// must then sync from the source again.
-	ahead := s.fullSync && !s.hasSyncedSource && slices.ContainsFunc(a.Pending, m.isExcluded)
+	ahead := s.fullSync && !m.hasSyncedSource(s) && slices.ContainsFunc(a.Pending, m.isExcluded)
 	pending := m.appendPeers(nil, a.Pending...)
 	s.responses = append(s.responses, lastResponse{from: a.From, ahead: ahead, pending: pending})
 	m.updatePhase(a.Shard)
@@ -323,10 +322,18 @@ func (m *Machine) HandleResponse(a Response) {
 
 // SourceIsSynced records that a source of the given round is a synced replica of the
 // shard, and is replicating the shard's writes to this node.
-func (m *Machine) SourceIsSynced(shard int, round Round) {
+func (m *Machine) SourceIsSynced(shard int, source uint64, round Round) {
 	if s := &m.shards[shard]; s.fullSync && round == s.round {
-		s.hasSyncedSource = true
+		s.syncedSources = m.appendPeers(s.syncedSources, source)
 	}
+}
+
+// hasSyncedSource reports whether this node has copied, or will copy, the shard from a
+// synced replica. That replica has all acknowledged writes, so the members that have
+// stepped aside are no longer needed. A replica that itself steps aside before its
+// transfer has ended does not count, or this node would wait for no source at all.
+func (m *Machine) hasSyncedSource(s *state) bool {
+	return slices.ContainsFunc(s.syncedSources, func(id uint64) bool { return !m.isAside(id) || s.find(id) != nil })
 }
 
 // PeerAhead records that the given member has data for a shard that this node
@@ -376,7 +383,7 @@ func (m *Machine) DueSources(shard int) []uint64 {
 func (m *Machine) StandbySources(shard int) (standby []uint64) {
 	s := &m.shards[shard]
 	for _, id := range s.candidates {
-		if s.hasSyncedSource && m.isAside(id) && s.find(id) == nil {
+		if m.hasSyncedSource(s) && m.isAside(id) && s.find(id) == nil {
 			standby = append(standby, id)
 		}
 	}
@@ -412,7 +419,7 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 	}
 	// An overloaded member may never finish a sync. It is needed only if neither this
 	// node nor another source has been a synced replica all along.
-	if !s.fullSync || s.hasSyncedSource {
+	if !s.fullSync || m.hasSyncedSource(s) {
 		missing = slices.DeleteFunc(missing, m.isAside)
 	}
 	m.missing = missing
@@ -464,7 +471,7 @@ func (s *state) reset() {
 	s.responses = nil
 	s.candidates = nil
 	s.fullSync = true
-	s.hasSyncedSource = false
+	s.syncedSources = nil
 	s.round++
 }
 
@@ -502,7 +509,7 @@ func (m *Machine) updatePhase(shard int) {
 		s.candidates = nil
 		s.transfer = false
 		s.responses = nil
-		s.hasSyncedSource = false
+		s.syncedSources = nil
 	}
 	if phase == Syncing {
 		m.syncing++

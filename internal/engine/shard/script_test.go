@@ -47,7 +47,7 @@ func TestScripts(t *testing.T) {
 		case "request":
 			asked = m.Round(0)
 		case "synced":
-			m.SourceIsSynced(0, m.Round(0))
+			m.SourceIsSynced(0, parseMember(words[1]).ID, m.Round(0))
 		case "ahead":
 			m.PeerAhead(0, parseMember(words[1]))
 		case "response":

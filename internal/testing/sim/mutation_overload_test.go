@@ -33,6 +33,9 @@ var overloadMutations = []mutation{
 		"internal/engine/core/update.go", "c.n.Local.Aside.Load()", "false"),
 	sourceRule("return: the member joins again", "TestCrashDuringReturn",
 		"internal/network/membership/return.go", "case r.wasExcluded:", "case false:"),
+	{name: "overload: a source that steps aside is still awaited", test: rule, edits: []edit{
+		{"internal/engine/shard/machine.go", "!m.isAside(id) || s.find(id) != nil", "true"},
+	}},
 	sourceRule("return: a read does not use old entries", "TestExcludedSuccessorReadsNoOldEntry",
 		"internal/engine/read/fetch.go", "k.view.ExpectsReturn(shard)", "false"),
 	{name: "return: one crash loses nothing", plan: "state-crash", seeds: 100, edits: []edit{
