@@ -265,7 +265,8 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 		// since w, and the loaded value may rightly be the newest surviving
 		// entry.
 		loaded := writer != nil && writer.Kind == Load && c.inAncestorDomain(w, r) && !mayHaveQueriedDirectly(r, writer)
-		if r.domain() != 0 && !w.deletes() && (writer == nil || loaded) && c.mustBeVisible(w, r) {
+		missed := writer == nil && !c.mayHaveMissedDirectly(r)
+		if r.domain() != 0 && !w.deletes() && (missed || loaded) && c.mustBeVisible(w, r) {
 			c.violate("lost write", "%v\nacknowledged write: %v", r, w)
 			return
 		}

@@ -26,7 +26,8 @@ func (c *checker) checkRegister() {
 	writers := c.writers()
 	var history, repeats []porcupine.Operation
 	for _, op := range c.ops {
-		if op.Kind == Load || op.isFinalRead() || mayHaveQueriedDirectly(op, writers[op.Value]) {
+		isDirect := mayHaveQueriedDirectly(op, writers[op.Value]) || c.mayHaveMissedDirectly(op)
+		if op.Kind == Load || op.isFinalRead() || isDirect {
 			continue
 		}
 		if op.Call.Slow || op.Return.Slow {

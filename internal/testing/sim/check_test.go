@@ -32,6 +32,14 @@ func (b *historyBuilder) call(kind Kind, value string) *Op {
 	return op
 }
 
+// missDuringGet adds a write, and a Get that returns the miss of a load.
+func (b *historyBuilder) missDuringGet(mayBeDirect bool) {
+	b.call(Set, "a")
+	get := b.call(Get, "")
+	b.call(Load, "").MayBeDirect = mayBeDirect
+	get.Return = b.now()
+}
+
 // kinds checks the history and returns the distinct kinds of violations found.
 func (b *historyBuilder) kinds(ancestors map[int]map[int]bool) []string {
 	if ancestors == nil {
@@ -135,6 +143,9 @@ func TestCheck(t *testing.T) {
 			b.call(Set, "a")
 			b.call(Get, "")
 		}, want: []string{"lost write", "not linearizable"}},
+		"direct query finds no row": {build: func(b *historyBuilder) { b.missDuringGet(true) }},
+		"ordinary load finds no row": {want: []string{"lost write", "not linearizable"},
+			build: func(b *historyBuilder) { b.missDuringGet(false) }},
 		"lost update": {build: func(b *historyBuilder) {
 			b.call(Set, "a")
 			b.call(Update, "b").Old = "a"

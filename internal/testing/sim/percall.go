@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -172,6 +173,16 @@ func (op *Op) mayStayLocal() bool {
 // newer than the write.
 func mayHaveQueriedDirectly(r, writer *Op) bool {
 	return writer != nil && writer.MayBeDirect && writer.Node == r.Node && r.Call.Seq < writer.Call.Seq
+}
+
+// mayHaveMissedDirectly is like mayHaveQueriedDirectly for a read r that has found no
+// value. A load that found no row has no value by which r could name it, so any such load
+// of the same node counts that began and ended during r.
+func (c *checker) mayHaveMissedDirectly(r *Op) bool {
+	mayLoad := r.Kind == Get || r.Kind == GetMany
+	return mayLoad && r.Value == "" && slices.ContainsFunc(c.ops, func(load *Op) bool {
+		return load.isNotFound() && mayHaveQueriedDirectly(r, load) && load.Return.Seq < r.Return.Seq
+	})
 }
 
 // checkPrivate checks that the private values among values are own, and reports whether

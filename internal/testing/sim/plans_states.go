@@ -63,11 +63,24 @@ func (g *generator) returnsWhenCalm(nodes []int) time.Duration {
 
 // isRecalled makes two of six members step aside. That is one too many when a third
 // member leaves, so the younger of the two returns.
+//
+// The crash does not fall into the transfers of both exclusions at once. The second
+// exclusion changes the new owners of the first member's shards, and a crash may then lose
+// data; see "Excluded members as sources" in docs/design/membership.md.
 func (g *generator) isRecalled(nodes []int) time.Duration {
-	g.stepAside(nodes[:2]...)
+	const transfersEnd = 3 * transferTime
+	untilLeave := g.between(0, transfersEnd)
+	if g.IntN(2) == 0 {
+		g.stepAside(nodes[:2]...)
+		untilLeave += transfersEnd
+	} else {
+		g.stepAside(nodes[0])
+		g.step(Step{After: transfersEnd, Action: Wait})
+		g.stepAside(nodes[1])
+	}
 	g.step(Step{Action: Overload, Node: nodes[0]})
 	g.step(Step{Action: Overload, Node: nodes[1]})
-	g.step(Step{After: g.between(0, 3*transferTime), Action: Leave, Nodes: nodes[2:3]})
+	g.step(Step{After: untilLeave, Action: Leave, Nodes: nodes[2:3]})
 	g.step(Step{Action: Await, Nodes: nodes[:2], States: []State{Joining, Active}})
 	return 0
 }
