@@ -50,6 +50,42 @@ func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 	})
 }
 
+// A hedged read must neither load nor claim its keys. The replica would forward such a
+// request to the primary, which is already slow.
+func TestHedgedReadOnlyReadsTheStore(t *testing.T) {
+	type cache = *peercache.Cache[string]
+	load := func(context.Context) (string, error) { return "value", nil }
+	loadMany := func(context.Context, []string) (map[string]string, error) { return nil, nil }
+	for name, read := range map[string]func(context.Context, cache, []string){
+		"Get":       func(ctx context.Context, c cache, keys []string) { _, _ = c.Get(ctx, keys[0]) },
+		"GetMany":   func(ctx context.Context, c cache, keys []string) { _, _ = c.GetMany(ctx, keys) },
+		"GetOrLoad": func(ctx context.Context, c cache, keys []string) { _, _ = c.GetOrLoad(ctx, keys[0], load) },
+		"GetManyOrLoad": func(ctx context.Context, c cache, keys []string) {
+			_, _ = c.GetManyOrLoad(ctx, keys, loadMany)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				const caller, primary, replica = 0, 1, 2
+				c := peercachetest.NewCluster(t, 3)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadMany: loadMany})
+				clustertest.WaitGracePeriod(c)
+				for i := range 100 { // Establish connections to all nodes.
+					_, _, err := all[caller].Lookup(t.Context(), fmt.Sprint("warm-", i))
+					require.NoError(t, err)
+				}
+				c.Network.Delay(c.Host(caller), c.Host(primary), 30*time.Millisecond)
+				before := all[replica].Stats()
+				read(t.Context(), all[caller], clustertest.KeysOf(c, 5, primary, replica))
+				after := all[replica].Stats()
+				require.Greater(t, after.ServerRequests, before.ServerRequests, "the read was not hedged")
+				require.Equal(t, before.PeerGets, after.PeerGets)
+				require.Zero(t, after.Loads)
+			})
+		})
+	}
+}
+
 // Connecting takes several round trips, which on a high-latency link exceeds
 // the silence timeout. The owners must not be considered unresponsive during that
 // time, and a check of the link must not abort the dial.

@@ -54,6 +54,8 @@ var directMutations = []mutation{
 		"internal/engine/load/wait.go", " && !w.mayHaveLostDelegationLocked(f.flight)", ""),
 }
 
+var hedgeTest = []string{"./test/components", "TestHedgedReadOnlyReadsTheStore"}
+
 // batchMutations lists the rules by which a batch behaves like a single read.
 var batchMutations = []mutation{
 	sourceRule("batch: keys fail over together", "TestBatchFailsOverAsABatch",
@@ -92,7 +94,7 @@ var batchMutations = []mutation{
 		{"internal/engine/read/servebatch.go", "case own.needsRepair:", "case false:"},
 		{"internal/engine/read/fetch.go", "p.Syncing = k.view", "p.Syncing = !f.batch && k.view"},
 	}},
-	{name: "batch: a hedge claims no key", plan: "wide-own", seeds: 40, edits: []edit{
+	{name: "batch: a hedge claims no key", test: hedgeTest, edits: []edit{
 		{"internal/engine/read/request.go", "m = m.storedOnly()", "m.load = m.load && f.batch"},
 	}},
 }

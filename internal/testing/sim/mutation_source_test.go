@@ -124,8 +124,14 @@ var sourceMutations = []mutation{
 		"internal/engine/replication/prepare.go", "!wr.hasFreshValue(ns, key) {", "false {"),
 	sourceRule("tags: a deletion outlasts the leases of removed members", "TestDeleteTagOutlastsLeaseOfRemovedMember",
 		"internal/engine/coherence/barrier.go", "l.lostLeasesEnd.Load()", "0"),
-	sourceRule("tags: read repair merges the table", "TestReturningMemberLearnsDeletions",
-		"internal/engine/repair/tags.go", "seq <= s.tags.mergedFrom(m.Incarnation)", "seq != math.MaxUint64"),
+	{
+		name: "tags: read repair merges the table",
+		// Anti-entropy sometimes merges the table before the first read.
+		test: []string{"./test", "TestReturningMemberLearnsDeletions", "-test.count=20"},
+		edits: []edit{
+			{"internal/engine/repair/tags.go", "seq <= s.tags.mergedFrom(m.Incarnation)", "seq != math.MaxUint64"},
+		},
+	},
 	sourceRule("tags: anti-entropy merges the table", "TestAntiEntropySpreadsDeletion",
 		"internal/engine/repair/tags.go", "isMember && !same && q.Digest != 0", "isMember && !same && false"),
 	sourceRule("tags: a round is forwarded", "TestDeleteTagIsForwarded",
