@@ -3,6 +3,7 @@ package sim
 import (
 	"context"
 	"log/slog"
+	"time"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/cgroup"
@@ -39,7 +40,9 @@ func (w *World) startClientNode() *member {
 
 // updateClientDomainLocked puts the client node m into the domain of the
 // members. It has no domain while a link is cut or the members have different
-// domains, because it could be using either side of a partition.
+// domains, because it could be using either side of a partition. It also has
+// none while it returns to the seeds after the death of all members; see "Failures"
+// in docs/LIMITS.md.
 func (w *World) updateClientDomainLocked(m *member) {
 	domain := 0
 	split := len(w.links.cuts) > 0
@@ -49,7 +52,9 @@ func (w *World) updateClientDomainLocked(m *member) {
 			domain = other.domain
 		}
 	}
-	if split {
+	const rediscoveryTime = 2 * time.Second
+	isLost := w.faults.restartedAt != 0 && time.Since(w.startTime) < w.faults.restartedAt+rediscoveryTime
+	if split || isLost {
 		domain = 0
 	}
 	// The members' domains may have changed and changed back since the last call.

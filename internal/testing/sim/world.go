@@ -164,6 +164,10 @@ type faultLog struct {
 	killedAt  map[[2]string][]time.Duration
 	cutAt     []time.Duration
 	outages   []outage
+	// allKilled is set from the death of the last member until a member has started again.
+	// restartedAt is the time of that start, or 0.
+	allKilled   bool
+	restartedAt time.Duration
 }
 
 // domains allocates domain numbers and records the ancestors of each domain.
