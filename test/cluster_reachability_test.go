@@ -146,7 +146,8 @@ func TestReplicaCutOffFromPrimaryDoesNotLoad(t *testing.T) {
 }
 
 // TestFallbackLoadWhenOwnersAreUnreachable checks that a node promptly loads a
-// key itself if no member can reach the key's owners.
+// key itself if no member can reach the key's owners. Only the first read waits
+// for the search for a relay.
 func TestFallbackLoadWhenOwnersAreUnreachable(t *testing.T) {
 	long.Medium(t)
 	kill := func(c *peercachetest.Cluster) { c.Kill(0); c.Kill(2) }
@@ -158,10 +159,10 @@ func TestFallbackLoadWhenOwnersAreUnreachable(t *testing.T) {
 		first, second time.Duration // maximum latency of the first read and of later reads
 	}{
 		"killed":           {5, kill, 50 * time.Millisecond, 50 * time.Millisecond},
-		"vanished":         {5, vanish, 850 * time.Millisecond, 850 * time.Millisecond},
-		"cut off from all": {5, alone, 850 * time.Millisecond, 850 * time.Millisecond},
+		"vanished":         {5, vanish, 850 * time.Millisecond, 600 * time.Millisecond},
+		"cut off from all": {5, alone, 850 * time.Millisecond, 600 * time.Millisecond},
 		"three, killed":    {3, kill, 50 * time.Millisecond, 50 * time.Millisecond},
-		"three, vanished":  {3, vanish, 850 * time.Millisecond, 850 * time.Millisecond},
+		"three, vanished":  {3, vanish, 850 * time.Millisecond, 600 * time.Millisecond},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {

@@ -92,13 +92,12 @@ func (p *Pool) checkReachability(ctx context.Context, m ring.Member, since time.
 func (p *Pool) searchRelay(
 	ctx context.Context, m ring.Member, r *Peer, scope searchScope,
 ) (via *ring.Member, gone bool) {
-	start := max(p.Clock.Elapsed(), 1)
 	via, gone = p.findRelay(ctx, m, r, scope)
 	r.route.mu.Lock()
 	if via != nil {
 		r.route.searchFailedAt = 0
 	} else if ctx.Err() == nil {
-		r.route.searchFailedAt = start
+		r.route.searchFailedAt = max(p.Clock.Elapsed(), 1)
 	}
 	r.route.mu.Unlock()
 	p.routeChanged.Fire()
@@ -106,5 +105,7 @@ func (p *Pool) searchRelay(
 }
 
 // UnreachableTTL returns how long the result of a failed relay search remains
-// valid. The next search finishes within that time.
+// valid after the search has ended. The next search starts and finishes within
+// that time, so that only the first read of an unreachable member waits for a
+// search.
 func (p *Pool) UnreachableTTL() time.Duration { return p.Timeouts.Route + 2*p.Timeouts.SilenceTimeout }

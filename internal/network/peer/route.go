@@ -40,7 +40,7 @@ type route struct {
 
 	// mu guards the fields below.
 	mu sync.Mutex
-	// searchFailedAt is the start time of the last relay search, as a
+	// searchFailedAt is the time at which the last relay search ended, as a
 	// Clock.Elapsed value. It is 0 unless that search failed.
 	searchFailedAt time.Duration
 	verdictAt      time.Time // verdictAt is the time at which verdict was determined.
