@@ -105,7 +105,7 @@ func (p *Pool) searchRelay(
 }
 
 // UnreachableTTL returns how long the result of a failed relay search remains
-// valid after the search has ended. The next search starts and finishes within
-// that time, so that only the first read of an unreachable member waits for a
-// search.
+// valid after the search has ended. Unless this node is overloaded, the next
+// search starts and finishes within that time, so only the first read from an
+// unreachable member waits for a search.
 func (p *Pool) UnreachableTTL() time.Duration { return p.Timeouts.Route + 2*p.Timeouts.SilenceTimeout }
