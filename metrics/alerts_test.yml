@@ -80,7 +80,7 @@ tests:
           - exp_labels: {job: web, peer: b, severity: warning}
             exp_annotations:
               summary: "web: clock on b differs from a peer's by 640ms"
-              description: A member with a clock offset above 500 ms is excluded from the routing table. Check NTP.
+              description: Versions follow the median clock, but absolute expiry times and snapshots use the clock of each member. Check NTP.
 
   - name: stale values during a ten-minute outage
     interval: 1m

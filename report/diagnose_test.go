@@ -61,7 +61,7 @@ func TestDiagnose(t *testing.T) {
 			c.Members[1].Seen.Connected = false
 			c.Members[1].Seen.Error = "connection refused"
 		},
-		"clock on c-3 is 640ms ahead; member excluded from the routing table": func(c *Cluster) {
+		"clock on c-3 is 640ms ahead": func(c *Cluster) {
 			c.Members[2].Node.Clock = Clock{OffsetMs: 640, Off: true}
 		},
 		"c-3 is overloaded and has given up its shards": func(c *Cluster) {

@@ -163,6 +163,8 @@ func readsOf(n *report.Node) (all report.Reads) {
 // StateText returns the label for the member's State column.
 func (m member) StateText() string {
 	switch {
+	case m.Overload == report.HandingOff:
+		return "handing off"
 	case m.Overload == report.SteppedAside:
 		return "stepped aside"
 	case m.Overload != "" && m.Overload != report.Lagging:

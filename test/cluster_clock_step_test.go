@@ -48,89 +48,30 @@ func writeCalls() []writeCall {
 	}
 }
 
-// requestsServed returns the total number of peer requests that the caches have
-// served.
-func requestsServed(all []*peercache.Cache[string]) (count int64) {
-	for _, cache := range all {
-		count += cache.Stats().ServerRequests
-	}
-	return count
-}
-
-// TestClockFarBehindFailsWritesWithSkewError checks that writes from a node
-// whose clock is more than a minute behind fail after only a few requests, with
-// an error that names the clock. The owners cannot interpret that node's
-// deadlines.
-func TestClockFarBehindFailsWritesWithSkewError(t *testing.T) {
+// TestClockFarBehindCanWrite checks every kind of write on a node whose clock has been set
+// back, either before or after its start.
+func TestClockFarBehindCanWrite(t *testing.T) {
 	long.Test(t)
-	for _, behind := range []time.Duration{61 * time.Second, 5 * time.Minute, time.Hour} {
-		for _, known := range []bool{false, true} {
-			for _, change := range writeCalls() {
-				t.Run(fmt.Sprint(change.name, " ", behind, " known ", known), func(t *testing.T) {
-					clustertest.Bubble(t, func(t *testing.T) {
-						c := peercachetest.NewCluster(t, 4)
-						c.Network.DelayAll(400 * time.Microsecond)
-						all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-						key := clustertest.KeyOf(c, 0, 1)
-						if !known {
-							// Stop node 3 so that it can be restarted with a skewed clock.
-							c.Vanish(3)
-							c.WaitAgree()
-						}
-						clustertest.SetClock(c, 3, -behind)
-						if known {
-							waitTableMembers(c, skewDetectionTime, "node-0", "node-1", "node-2")
-							time.Sleep(5 * time.Second)
-						} else {
-							c.Start(3)
-							all[3] = clustertest.NewCache(t, c.Nodes[3], peercache.Options[string]{})
-						}
-						ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
-						defer cancel()
-						before := requestsServed(all)
-						start := time.Now()
-						err := change.call(ctx, all[3], key)
-						require.ErrorIs(t, err, peercache.ErrUnavailable)
-						require.ErrorContains(
-							t,
-							err,
-							"the clock of node-3 (10.0.0.4:7600) is wrong: it is "+behind.String()+" behind",
-						)
-						require.LessOrEqual(t, requestsServed(all)-before, int64(20))
-						require.Less(t, time.Since(start), time.Second)
-						require.True(t, c.Nodes[3].Stats().ClockSkewed)
-						require.InDelta(t, -behind, c.Nodes[3].Stats().ClockOffset, float64(time.Second))
-
-						clustertest.SetClock(c, 3, 0)
-						c.WaitAgree()
-						require.NoError(
-							t,
-							change.call(ctx, all[3], key),
-							"the write should succeed after the clock is corrected",
-						)
-					})
-				})
-			}
-		}
-	}
-}
-
-// TestClockUnderOneMinuteBehindCanWrite checks that a node whose clock is less
-// than a minute behind can still write, by adopting the time of the owners'
-// clocks.
-func TestClockUnderOneMinuteBehindCanWrite(t *testing.T) {
-	long.Test(t)
-	for _, behind := range []time.Duration{3 * time.Second, 30 * time.Second, 59 * time.Second} {
-		for _, change := range writeCalls() {
-			t.Run(fmt.Sprint(change.name, " ", behind), func(t *testing.T) {
+	for _, behind := range []time.Duration{3 * time.Second, 61 * time.Second, time.Hour} {
+		for _, restarts := range []bool{false, true} {
+			t.Run(fmt.Sprint(behind, " restarts ", restarts), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4)
+					c.Network.DelayAll(400 * time.Microsecond)
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					clustertest.SetClock(c, 3, -behind)
-					waitTableMembers(c, skewDetectionTime, "node-0", "node-1", "node-2")
-					for i := range 10 {
-						require.NoError(t, change.call(t.Context(), all[3], fmt.Sprint("key-", i)))
+					if restarts {
+						c.Vanish(3)
+						c.WaitAgree()
+						all[3] = clustertest.NewCache(t, c.Start(3), peercache.Options[string]{})
 					}
+					for _, change := range writeCalls() {
+						for i := range 10 {
+							require.NoError(t, change.call(t.Context(), all[3], fmt.Sprint("key-", i)), change.name)
+						}
+					}
+					waitSkewed(c, 3)
+					require.InDelta(t, -behind, c.Nodes[3].Stats().ClockOffset, float64(time.Second))
 				})
 			})
 		}
@@ -208,8 +149,7 @@ func TestClockWithinMaxOffsetFailsNoWrites(t *testing.T) {
 }
 
 // TestClockStepUnderLoad steps a node's clock and later corrects it while all
-// nodes are writing. Writes may fail with a clock error while the node is still
-// an owner, and must succeed again soon afterward.
+// nodes are writing. No write may fail.
 func TestClockStepUnderLoad(t *testing.T) {
 	long.Scale(t)
 	steps := []time.Duration{
@@ -225,30 +165,14 @@ func TestClockStepUnderLoad(t *testing.T) {
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					stop := startWriters(t, all)
 					time.Sleep(time.Second)
-					failed, _ := stop()
-					require.Empty(t, failed)
-
-					stop = startWriters(t, all)
 					clustertest.SetClock(c, 3, step)
 					time.Sleep(long)
-					failed, _ = stop()
-					if step > 0 {
-						require.Empty(t, failed, "a forward clock step should not affect timestamps")
-					}
-					for _, err := range failed {
-						t.Log(err)
-						require.ErrorContains(t, err, "the clock of node-3")
-					}
-					requireWritable(t, all[:3], long > skewDetectionTime)
-
 					clustertest.SetClock(c, 3, 0)
-					c.WaitAgree()
-					stop = startWriters(t, all)
 					time.Sleep(3 * time.Second)
 					failed, longest := stop()
 					require.Empty(t, failed)
 					require.Less(t, longest, time.Second)
-					requireWritable(t, all, true)
+					requireWritable(t, all)
 				})
 			})
 		}
@@ -256,12 +180,9 @@ func TestClockStepUnderLoad(t *testing.T) {
 }
 
 // requireWritable writes keys through each cache in turn and checks that all
-// caches see each write. It does nothing if good is false.
-func requireWritable(t *testing.T, all []*peercache.Cache[string], good bool) {
+// caches see each write.
+func requireWritable(t *testing.T, all []*peercache.Cache[string]) {
 	t.Helper()
-	if !good {
-		return
-	}
 	for i := range 30 {
 		key := fmt.Sprint("key-", i)
 		for k, cache := range all {
@@ -296,7 +217,7 @@ func TestAllClocksStepTogether(t *testing.T) {
 				failed, longest := stop()
 				require.Empty(t, failed)
 				require.Less(t, longest, time.Second)
-				requireWritable(t, all, true)
+				requireWritable(t, all)
 
 				for i := range 4 {
 					clustertest.SetClock(c, i, step)
@@ -307,7 +228,7 @@ func TestAllClocksStepTogether(t *testing.T) {
 				time.Sleep(3 * time.Second)
 				failed, _ = stop()
 				require.Empty(t, failed)
-				requireWritable(t, append(all, late), true)
+				requireWritable(t, append(all, late))
 			})
 		})
 	}

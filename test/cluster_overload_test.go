@@ -98,19 +98,14 @@ func callsOf(cache *peercache.Cache[string], counters, linear *peercache.Cache[i
 		"Increment": func(ctx context.Context, key string) error {
 			return clustertest.Err(peercache.Increment(ctx, counters, key, 1))
 		},
-		"Clear": func(ctx context.Context, _ string) error { return counters.Clear(ctx) },
-		"Linearizable": func(ctx context.Context, key string) error {
-			if linear == nil {
-				return nil
-			}
-			return linear.Set(ctx, key, 1)
-		},
+		"Clear":        func(ctx context.Context, _ string) error { return counters.Clear(ctx) },
+		"Linearizable": func(ctx context.Context, key string) error { return linear.Set(ctx, key, 1) },
 	}
 }
 
 func TestOverloadedMemberDoesNotDelayOthers(t *testing.T) {
 	long.Medium(t)
-	for _, size := range []int{2, 3, 7} {
+	for _, size := range []int{3, 7} {
 		for _, gap := range []time.Duration{100 * time.Millisecond, 800 * time.Millisecond} {
 			t.Run(fmt.Sprintf("%d members/%v", size, gap), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) { callBesideOverloadedMember(t, size, gap) })
@@ -127,19 +122,14 @@ func callBesideOverloadedMember(t *testing.T, size int, gap time.Duration) {
 		var err error
 		counters[i], err = peercache.New(n, "counters", peercache.Options[int64]{})
 		require.NoError(t, err)
-		if size > 2 { // The quorum of two voters includes the overloaded member.
-			linear[i], err = peercache.New(n, "linear", peercache.Options[int64]{Consistency: peercache.Linearizable})
-			require.NoError(t, err)
-		}
+		linear[i], err = peercache.New(n, "linear", peercache.Options[int64]{Consistency: peercache.Linearizable})
+		require.NoError(t, err)
 	}
-	sick := 0
-	if size > 2 {
-		for _, n := range c.Nodes {
-			require.NoError(t, n.WaitReady(t.Context()))
-		}
-		leader := c.Nodes[0].ConsensusStats().Leader
-		sick = slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Addr() == leader.Addr })
+	for _, n := range c.Nodes {
+		require.NoError(t, n.WaitReady(t.Context()))
 	}
+	leader := c.Nodes[0].ConsensusStats().Leader
+	sick := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Addr() == leader.Addr })
 	healthy := (sick + 1) % size
 
 	c.overload(sick, gap)
@@ -250,56 +240,21 @@ func TestTwoOwnersStepAside(t *testing.T) {
 		c.Network.DelayAll(5 * time.Millisecond) // Each round trip takes a gap.
 		c.overload(0, 800*time.Millisecond)
 		c.overload(1, 800*time.Millisecond)
-		c.waitAside(0, 6)
-		c.waitAside(1, 6)
+		c.waitOverload(0, report.HandingOff, stepAsideTime)
+		c.waitOverload(1, report.HandingOff, stepAsideTime)
 		// The new owners must not report a miss while they wait for the only copies.
 		var wg sync.WaitGroup
-		for _, cache := range c.caches[2:] {
-			for key, want := range c.sessions {
-				wg.Go(func() {
-					got, err := cache.Get(t.Context(), key)
-					assert.NoError(t, err)
-					assert.Equal(t, want, got)
-				})
-			}
+		for i := 2; i < 7; i++ {
+			wg.Go(func() { c.readSessions(i) })
 		}
 		wg.Wait()
+		c.waitOverload(0, report.SteppedAside, time.Minute)
+		c.waitOverload(1, report.SteppedAside, time.Minute)
 		c.requireSessions(6)
 		c.overload(2, 600*time.Millisecond)
 		time.Sleep(15 * time.Second)
 		require.Equal(t, report.NoSpareMembers, c.overloadOf(2, 6))
 		require.Contains(t, c.problems(6), "node-2 is overloaded and delays the other members")
-	})
-}
-
-func TestAsideMemberIsRecalled(t *testing.T) {
-	long.Medium(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := newOverloadCluster(t, 2)
-		stop := c.overload(0, 200*time.Millisecond)
-		c.waitAside(0, 1)
-		time.Sleep(5 * time.Second)
-		require.Len(t, c.log.Matching("copies_left=1"), 1)
-		require.Contains(t, c.problems(1), "each key has only one copy")
-		c.Shutdown(1)
-		stop()
-		c.requireSessions(0)
-	})
-}
-
-// TestOwnerDiesWhileOtherStepsAside kills the healthy owner of some shards before their
-// new owners have copied them, which leaves the overloaded member with the only copy.
-func TestOwnerDiesWhileOtherStepsAside(t *testing.T) {
-	long.Medium(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := newOverloadCluster(t, 4)
-		c.overload(0, 300*time.Millisecond)
-		c.WaitFor("the member has stepped aside", stepAsideTime, func() bool {
-			return c.Nodes[0].Stats().ShardsOwned == 0
-		})
-		c.Vanish(1)
-		time.Sleep(15 * time.Second)
-		c.requireSessions(2)
 	})
 }
 

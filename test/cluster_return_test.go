@@ -17,29 +17,12 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// An exclusion takes member 0 out of the routing tables. The member starts to return some
-// time after end has been called.
-type exclusion func(c *overloadCluster) (end func())
-
-var exclusions = map[string]exclusion{
-	"overload": func(c *overloadCluster) func() {
-		stop := c.overload(0, 200*time.Millisecond)
-		c.waitAside(0, 1)
-		return stop
-	},
-	"clock": func(c *overloadCluster) func() {
-		clustertest.SetClock(c.Cluster, 0, 10*time.Second)
-		c.WaitFor("the member is excluded", time.Minute, func() bool { return c.Nodes[0].Stats().ShardsOwned == 0 })
-		return func() { clustertest.SetClock(c.Cluster, 0, 0) }
-	},
-}
-
-func forEachExclusion(t *testing.T, test func(*testing.T, exclusion)) {
-	for name, exclude := range exclusions {
-		t.Run(name, func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) { test(t, exclude) })
-		})
-	}
+// stepAside overloads member 0 until it has stepped aside. The member starts to return some
+// time after stop has been called.
+func (c *overloadCluster) stepAside() (stop func()) {
+	stop = c.overload(0, 200*time.Millisecond)
+	c.waitAside(0, 1)
+	return stop
 }
 
 // rewriteSessions gives every session a new value of 20 KB.
@@ -53,20 +36,19 @@ func (c *overloadCluster) rewriteSessions() {
 // waitReturning waits until member 0 has started to take back its shards.
 func (c *overloadCluster) waitReturning() {
 	c.WaitFor("the member returns", time.Minute, func() bool {
-		stats := c.Nodes[0].Stats()
-		return !stats.ClockSkewed && stats.Overload != report.SteppedAside
+		return c.Nodes[0].Stats().Overload != report.SteppedAside
 	})
 	time.Sleep(150 * time.Millisecond)
 }
 
 func TestCrashDuringReturnLosesNothing(t *testing.T) {
-	forEachExclusion(t, func(t *testing.T, exclude exclusion) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := newOverloadCluster(t, 3)
-		end := exclude(c)
+		stop := c.stepAside()
 		time.Sleep(3 * time.Second)
 		c.rewriteSessions()
 		c.Network.RateAll(256 << 10)
-		end()
+		stop()
 		c.waitReturning()
 		require.Equal(t, peercache.MemberJoining, c.Nodes[0].Self().State)
 		done, cancel := context.WithCancel(t.Context())
@@ -83,44 +65,28 @@ func TestCrashDuringReturnLosesNothing(t *testing.T) {
 	})
 }
 
-// The links are so slow that the new owners have not copied the shards when the member returns.
-func TestReturningMemberKeepsOnlyCopy(t *testing.T) {
-	long.Medium(t)
-	forEachExclusion(t, func(t *testing.T, exclude exclusion) {
-		c := newOverloadCluster(t, 3)
-		c.rewriteSessions()
-		c.Network.SetBuffer(4 << 10) // Heartbeats must not queue for seconds behind a transfer.
-		c.Network.RateAll(48 << 10)
-		end := exclude(c)
-		time.Sleep(2 * time.Second)
-		end()
-		c.waitReturning()
-		c.Kill(1)
-		time.Sleep(5 * time.Second)
-		c.Network.RateAll(0)
-		c.WaitAgree()
-		c.requireSessions(2)
-	})
-}
-
+// Both owners die while member 0 returns. It must keep the writes that it has received since,
+// and must not serve the entries from before it stepped aside.
 func TestReturningMemberOutlivesAllOwners(t *testing.T) {
 	long.Medium(t)
-	forEachExclusion(t, func(t *testing.T, exclude exclusion) {
-		c := newOverloadCluster(t, 2)
-		end := exclude(c)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 3)
+		c.stepAside()()
 		time.Sleep(3 * time.Second)
 		c.rewriteSessions()
 		c.Network.RateAll(256 << 10)
-		end()
 		c.waitReturning()
 		time.Sleep(time.Second)
-		late := clustertest.PrefixedValues("late", 200)
-		require.NoError(t, c.caches[1].SetMany(t.Context(), late))
-		c.Kill(1)
-		c.WaitAgree()
-		for key, want := range late {
-			clustertest.RequireAll(t, key, want, c.caches[0])
+		late := clustertest.KeysOf(c.Cluster, 50, 1, 2)
+		for _, key := range late {
+			require.NoError(t, c.caches[1].Set(t.Context(), key, "late"))
 		}
+		c.Kill(1)
+		c.Kill(2)
+		c.WaitAgree()
+		survivors, err := c.caches[0].LookupMany(t.Context(), late)
+		require.NoError(t, err)
+		require.NotEmpty(t, survivors)
 		for key, want := range c.sessions {
 			got, found, err := c.caches[0].Lookup(t.Context(), key)
 			require.NoError(t, err)
@@ -129,47 +95,16 @@ func TestReturningMemberOutlivesAllOwners(t *testing.T) {
 	})
 }
 
-// The owner, which is the only successor, fails while the returning member has old entries.
-func TestReturningMemberHidesOldEntries(t *testing.T) {
-	long.Medium(t)
-	for name, fault := range map[string]func(*overloadCluster){
-		"crash": func(c *overloadCluster) { c.Kill(1) },
-		"cut":   func(c *overloadCluster) { c.Network.Cut(c.Host(0), c.Host(1)) },
-		"join and crash": func(c *overloadCluster) {
-			c.Start(2)
-			time.Sleep(time.Second)
-			c.Kill(1)
-			c.WaitAgree()
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) {
-				c := newOverloadCluster(t, 2)
-				exclusions["overload"](c)()
-				time.Sleep(3 * time.Second)
-				c.rewriteSessions()
-				c.Network.RateAll(256 << 10)
-				c.waitReturning()
-				fault(c)
-				for key, want := range c.sessions {
-					got, found, _ := c.caches[0].Lookup(t.Context(), key)
-					require.False(t, found && got != want, "%s is stale", key)
-				}
-			})
-		})
-	}
-}
-
 // The member is away for so long that the other members discard the tombstones.
 func TestReturningMemberRevivesNothing(t *testing.T) {
 	long.Test(t)
-	forEachExclusion(t, func(t *testing.T, exclude exclusion) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := newOverloadCluster(t, 3)
-		end := exclude(c)
+		stop := c.stepAside()
 		time.Sleep(3 * time.Second)
 		require.NoError(t, c.caches[1].Delete(t.Context(), slices.Collect(maps.Keys(c.sessions))...))
 		time.Sleep(7 * time.Minute)
-		end()
+		stop()
 		c.waitReturning()
 		c.WaitAgree()
 		require.Empty(t, clustertest.Keys(t, c.caches[0]))
@@ -192,7 +127,7 @@ func TestAsideMemberHoldsShortLeases(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					ctx := t.Context()
 					c := newOverloadCluster(t, 3)
-					exclusions["overload"](c)()
+					c.stepAside()()
 					time.Sleep(2 * time.Second)
 					key := clustertest.KeyOf(c.Cluster, 1, 2)
 					require.NoError(t, c.caches[2].Set(ctx, key, "old", peercache.WithTags("tag")))

@@ -104,7 +104,7 @@ func TestPeerProcess(t *testing.T) {
 type process struct {
 	t     *testing.T
 	cmd   *exec.Cmd
-	stdin io.Closer
+	stdin io.WriteCloser
 	// ended is closed once all of the child's output has been read, after which
 	// cmd.Wait may be called.
 	ended chan struct{}

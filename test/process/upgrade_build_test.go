@@ -37,9 +37,9 @@ func nextRelease() []patch {
 	optional := func(variable string) string { return fmt.Sprintf("\n%s = %q", variable, unknownField) }
 	return []patch{
 		// Rule 1: optional fields are always sent.
-		{call, "req.Fields.Clock = p.HLC.Read()", optional("req.Fields.Extensions")},
+		{call, "req.Fields.Clock = p.HLC.Reading()", optional("req.Fields.Extensions")},
 		{"internal/engine/read/fastpath.go", "Body: *buffer}", optional("req.Fields.Extensions")},
-		{"internal/network/peer/inbound.go", "Fields.Clock = in.HLC.Read()", optional("reply.Fields.Extensions")},
+		{"internal/network/peer/inbound.go", "Fields.Clock = in.HLC.Reading()", optional("reply.Fields.Extensions")},
 		{"internal/engine/replication/coordinator.go", "req.OpID = newOperationID()", optional("req.Extensions")},
 		{"heartbeat.go", "protocol.Supported(),", fmt.Sprintf("\nUnknown: %q,", unknownField)},
 

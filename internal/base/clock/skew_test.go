@@ -45,3 +45,32 @@ func TestAdvertisedOffsetsAreBounded(t *testing.T) {
 	s.Advertise()
 	require.Equal(t, c.offset, time.Duration(s.maxAdvertised.Load()), "the earlier offset should have expired")
 }
+
+func TestMedianTime(t *testing.T) {
+	const start = 1000 * time.Hour
+	c := &settableClock{offset: start}
+	var s Skew
+	s.Init(c)
+	requireMedian := func(want time.Duration, why string) {
+		t.Helper()
+		elapsed, median := s.MedianTime()
+		require.Equal(t, want, median-elapsed-start, why)
+	}
+	s.SetMembers(4, func(uint64) bool { return false })
+	s.Observe(1, 0, 0)
+	s.Observe(2, time.Hour, 0)
+	s.Observe(3, time.Hour, 0)
+	requireMedian(0, "the earlier of the middle clocks counts")
+
+	s.SetMembers(4, func(id uint64) bool { return id == 1 })
+	requireMedian(0, "a replacement has not been sampled yet")
+	s.Observe(4, time.Hour, 0)
+	requireMedian(time.Hour, "a majority is ahead")
+	require.True(t, s.Skewed())
+
+	s.SetMembers(1, func(uint64) bool { return true })
+	requireMedian(time.Hour, "a node without peers keeps the median at first")
+	require.False(t, s.Skewed())
+	c.elapsed += sampleTTL
+	requireMedian(0, "it then uses its own clock")
+}

@@ -145,6 +145,8 @@ func (r *Restarter) loadFile(
 	if outdated {
 		return errOutdated
 	}
+	// The cluster's logical clock may have been ahead of the wall clocks.
+	restore.Local.HLC.Follow(restore.file.Header.Clock)
 	// The node kept receiving invalidations until it wrote the snapshot, so any
 	// values that came from a loader were still valid at that time.
 	restore.validUntil = restore.file.Header.Time

@@ -163,6 +163,8 @@ func (s *Inspector) Overloads() map[uint64]report.Overload {
 	for id, load := range s.Membership.Loads() {
 		switch load.Overload {
 		case protocol.NotOverloaded:
+		case protocol.HandingOff:
+			overloads[id] = report.HandingOff
 		case protocol.SteppedAside:
 			overloads[id] = report.SteppedAside
 		case protocol.NoSpareMembers:

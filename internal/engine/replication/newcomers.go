@@ -3,6 +3,7 @@ package replication
 import (
 	"context"
 	"sync"
+	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -23,7 +24,7 @@ func (r *Replicator) AskNewcomers(ctx context.Context) {
 		}
 		var newcomers []*cluster.Newcomer
 		r.local.View.Await(ctx, func(v *cluster.View) bool {
-			newcomers = v.UnconfirmedNewcomers(r.local.Clock.Now())
+			newcomers = v.UnconfirmedNewcomers(time.Now())
 			return len(newcomers) > 0
 		})
 		var wg sync.WaitGroup

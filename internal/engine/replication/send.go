@@ -219,7 +219,7 @@ func (c *slowCall) onProgress(r mux.Reply) {
 	// The owner requests a later deadline. Grant it, and do not fail over before
 	// that deadline.
 	wr := c.wr
-	wr.local.HLC.ObserveReading(r.Fields.Clock)
+	wr.peers.ObserveReading(c.owner.Incarnation, r.Fields.Clock)
 	until := wr.peers.DeadlineOn(c.owner, c.timeout)
 	c.validUntil.Store(int64(wr.local.Clock.Elapsed() + c.timeout))
 	c.idleTimer.Reset(c.timeout)
@@ -329,7 +329,7 @@ func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux
 			retry = append(retry, w)
 		case protocol.OutcomeExpired:
 			retry = append(retry, w)
-			if clock := reply.Fields.Clock; !wr.local.AcceptsReading(clock) {
+			if clock := reply.Fields.Clock; !wr.local.HLC.Accepts(clock) {
 				w.markFailed(owner, wr.local.ClockSkewError(owner, clock))
 				continue
 			}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -51,11 +52,10 @@ func (r *Replicator) deliverWatermark(
 	deliveries := make([]*delivery, 0, len(groups))
 	for _, g := range groups {
 		d := &delivery{
-			r:            r,
-			to:           g.To,
-			op:           protocol.OpWatermark,
-			body:         protocol.EncodeWatermark(ns.Name, watermark, g.Items),
-			maxTimestamp: watermark.Time,
+			r:    r,
+			to:   g.To,
+			op:   protocol.OpWatermark,
+			body: protocol.EncodeWatermark(ns.Name, watermark, g.Items),
 		}
 		deliveries = append(deliveries, d)
 	}
@@ -110,7 +110,7 @@ type shardsByTarget = []cluster.Batch[cluster.ReplicationTarget, int]
 func (r *Replicator) groupShardsByTarget(shards []int, sent sentSet) shardsByTarget {
 	var groups cluster.Batches[cluster.ReplicationTarget, int]
 	v := r.local.View.Load()
-	now := r.local.Clock.Now()
+	now := time.Now()
 	var targets []cluster.ReplicationTarget
 	for _, shard := range shards {
 		targets = v.AppendReplicationTargets(targets[:0], shard, now)

@@ -10,6 +10,9 @@ const (
 	// Lagging means that the member loses part of its time to scheduler lag, but not
 	// enough or not for long enough to step aside.
 	Lagging
+	// HandingOff means that the member serves its shards until the other members have
+	// copied them.
+	HandingOff
 	// SteppedAside means that the member has given up its shards.
 	SteppedAside
 	// NoSpareMembers means that the member is overloaded, but keeps its shards because
@@ -18,8 +21,8 @@ const (
 	// NoSpareMemory means that the member is overloaded, but keeps its shards because
 	// the other members would have to evict written values.
 	NoSpareMemory
-	// OnlyCopy means that the member is overloaded, but keeps its shards because it has
-	// the only copy of written values.
+	// OnlyCopy means that the member is overloaded, but keeps its shards because written
+	// values have only one copy, or would be left with one.
 	OnlyCopy
 )
 
@@ -31,4 +34,7 @@ type MemberLoad struct {
 	// MaxShards is the number of shards that the member could own without evicting
 	// written values, or 0 if it could own all shards.
 	MaxShards int
+	// HasWrittenValues is set if the member stores values that no loader can recreate,
+	// and the cluster has at most three active members.
+	HasWrittenValues bool
 }

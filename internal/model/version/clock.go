@@ -12,145 +12,166 @@ const (
 	// epoch.
 	CounterBits = 16
 	// MaxAhead is the maximum clock offset: a timestamp that is further ahead
-	// of the local clock is rejected. Members whose clocks are off by more than
-	// clock.MaxSkew are excluded from the routing tables, so such a timestamp
-	// must be corrupt.
+	// of the local clock is rejected.
 	MaxAhead = time.Minute
-	// maxFollow is like MaxAhead, but applies to the clock readings that
+	// MaxFollow is like MaxAhead, but applies to the clock readings that
 	// accompany every request and reply. It is much smaller than MaxAhead. A
-	// node that advances its clock by maxFollow therefore still issues
-	// timestamps that every member with a correct clock accepts.
-	maxFollow = 5 * time.Second
+	// node that advances its clock by MaxFollow therefore still issues
+	// timestamps that all other members accept.
+	MaxFollow = 5 * time.Second
+	// maxTimestamp is a time in the year 2223. Later times would soon overflow
+	// a time.Duration since the Unix epoch.
+	maxTimestamp = 8_000_000_000_000 << CounterBits
 )
 
-// A Clock is a hybrid logical clock that issues versions. It follows the wall
-// clock, but never falls behind a timestamp that it has observed. It is safe
-// for concurrent use.
+// A Clock is a hybrid logical clock that issues versions (Kulkarni et al.,
+// "Logical Physical Clocks", 2014). It follows the wall time, but never falls
+// behind a timestamp that it has issued or observed. It is safe for concurrent
+// use.
+//
+// Unlike the clock in the paper, a Clock does not stop while it is ahead of the
+// wall time, because write deadlines would then never pass. It runs at 98% of
+// the speed of the monotonic clock until the wall time has caught up.
 type Clock struct {
-	Now func() time.Time
-	// Bound returns the highest plausible value of Now, in Unix milliseconds.
-	// If Bound is nil, Now is always trusted.
-	Bound       func() int64
+	// Now returns a reading of the monotonic clock, and the wall time as the
+	// duration since the Unix epoch.
+	Now         func() (elapsed, wall time.Duration)
 	Incarnation uint64
-	maxWall     atomic.Uint64 // highest wall clock reading seen, capped by Bound
-	Rejected    atomic.Int64  // number of peer readings rejected as too far ahead
+	Rejected    atomic.Int64 // number of peer timestamps rejected as too far ahead
+
+	// base is the highest time that the clock has shown, minus the slowed
+	// monotonic time of that moment. It is 0 until the clock is first used.
+	base atomic.Int64
 
 	_    [64]byte // padding that isolates the frequently written field below
 	last atomic.Uint64
 }
 
-// rawWall returns the wall clock as a timestamp, ignoring Bound.
-func (c *Clock) rawWall() uint64 { return uint64(max(c.Now().UnixMilli(), 0)) << CounterBits }
+// slowed returns 98% of a monotonic time. With that margin, a member whose
+// monotonic clock is 2% fast does not pull the cluster away from the wall time.
+func slowed(elapsed time.Duration) time.Duration { return elapsed - elapsed/50 }
 
-// wall returns the wall clock as a timestamp, capped by Bound. The cap matters
-// if the wall clock is set too far forward. Without the cap, this node would
-// issue timestamps that peers reject, and its limit for accepting timestamps
-// would be raised permanently.
-func (c *Clock) wall() uint64 {
-	wall := c.rawWall()
-	for {
-		seen := c.maxWall.Load()
-		if wall <= seen {
-			return wall
-		}
-		if c.Bound != nil {
-			wall = min(wall, uint64(max(c.Bound(), 0))<<CounterBits)
-		}
-		if wall <= seen || c.maxWall.CompareAndSwap(seen, wall) {
-			return wall
-		}
-	}
+// timestampOf converts a duration since the Unix epoch to a timestamp.
+func timestampOf(t time.Duration) uint64 { return After(0, t) }
+
+// timeOf is the inverse of timestampOf. The timestamp must not exceed maxTimestamp.
+func timeOf(timestamp uint64) time.Duration {
+	return time.Duration(timestamp>>CounterBits) * time.Millisecond
 }
 
-// limit returns the wall clock plus offset, as a timestamp. If the wall clock
-// was set back, limit uses the highest earlier reading instead. Members whose
-// clocks are set back together thus keep accepting each other's timestamps.
-func (c *Clock) limit(offset time.Duration) uint64 {
-	c.wall()
-	return After(max(c.rawWall(), c.maxWall.Load()), offset)
+// physical returns the current time without the logical counter.
+func (c *Clock) physical() uint64 { return c.advance(c.Now()) }
+
+// advance raises the time at the monotonic time elapsed to t, which is a duration
+// since the Unix epoch. It returns the resulting time.
+func (c *Clock) advance(elapsed, t time.Duration) uint64 {
+	for {
+		base := c.base.Load()
+		running := time.Duration(base) + slowed(elapsed)
+		// Ignoring gains below a millisecond avoids a contended write on every call.
+		if t-running < time.Millisecond || c.base.CompareAndSwap(base, int64(t-slowed(elapsed))) {
+			return timestampOf(max(t, running))
+		}
+	}
 }
 
 // Next returns a version greater than every version that the clock has issued
 // or observed.
 func (c *Clock) Next() Version {
-	for wall := c.wall(); ; {
+	for physical := c.physical(); ; {
 		last := c.last.Load()
-		next := max(last+1, wall)
+		next := max(last+1, physical)
 		if c.last.CompareAndSwap(last, next) {
 			return Version{next, c.Incarnation}
 		}
 	}
 }
 
-// Read returns the current timestamp without advancing the clock.
-func (c *Clock) Read() uint64 { return max(c.last.Load(), c.wall()) }
+// Read returns the current timestamp without issuing it.
+func (c *Clock) Read() uint64 { return max(c.last.Load(), c.physical()) }
+
+// Reading returns the timestamp to send to a peer. It is like Read, but returns 0
+// if the clock has never been used. The wrong wall clock of a node that has
+// started alone thus does not affect the cluster unless the node has data.
+func (c *Clock) Reading() uint64 {
+	if c.base.Load() == 0 {
+		return 0
+	}
+	return c.Read()
+}
 
 // ObserveTimestamp advances the clock to a timestamp issued by a peer. It
 // returns false and leaves the clock unchanged if the timestamp is more than
 // MaxAhead in the future.
-func (c *Clock) ObserveTimestamp(timestamp uint64) bool { return c.advanceTo(timestamp, MaxAhead) }
+func (c *Clock) ObserveTimestamp(timestamp uint64) bool { return c.observe(timestamp, MaxAhead) }
 
-// ObserveReading advances the clock to a peer's clock reading. It returns false
-// and does not advance the clock if the reading is more than maxFollow in the
-// future.
-//
-// ObserveReading rewinds the local logical clock if that clock is far ahead of
-// the peer's reading while the local wall clock is not. This happens after a
-// wall clock that ran fast has been corrected.
+// ObserveReading advances the clock to a peer's clock reading, unless the reading
+// is more than MaxFollow in the future. It returns false in that case, and also
+// if the reading is so far in the past that the peer rejects this clock's timestamps.
 func (c *Clock) ObserveReading(reading uint64) bool {
-	if c.last.Load() > After(reading, MaxAhead) && c.wall() <= After(reading, MaxAhead) {
-		c.rewind()
-	}
-	return c.advanceTo(reading, maxFollow)
+	return reading == 0 || (c.observe(reading, MaxFollow) && c.last.Load() <= After(reading, MaxAhead))
 }
 
-func (c *Clock) advanceTo(reading uint64, offset time.Duration) bool {
+// observe advances the clock to a timestamp that is at most limit in the future.
+func (c *Clock) observe(timestamp uint64, limit time.Duration) bool {
+	if timestamp <= c.last.Load() {
+		return true
+	}
+	elapsed, wall := c.Now()
+	if timestamp > After(c.advance(elapsed, wall), limit) {
+		c.Rejected.Add(1)
+		return false
+	}
+	c.follow(elapsed, timestamp)
+	return true
+}
+
+// Follow advances the clock to a timestamp from a trusted source, however far
+// ahead the timestamp is. It ignores a timestamp after the year 2223.
+func (c *Clock) Follow(timestamp uint64) {
+	if timestamp <= maxTimestamp {
+		elapsed, _ := c.Now()
+		c.follow(elapsed, timestamp)
+	}
+}
+
+func (c *Clock) follow(elapsed time.Duration, timestamp uint64) {
+	c.advance(elapsed, timeOf(timestamp))
 	for {
 		last := c.last.Load()
-		if reading <= last {
-			return true
+		if timestamp <= last || c.last.CompareAndSwap(last, timestamp) {
+			return
 		}
-		if reading > c.limit(offset) {
-			c.Rejected.Add(1)
-			return false
-		}
-		if c.last.CompareAndSwap(last, reading) {
-			return true
-		}
+	}
+}
+
+// Rewind sets the clock back to the reading of a peer that rejects its
+// timestamps. It does nothing if the wall time is too far ahead of the reading as
+// well, because the clock would then issue the same timestamps again.
+func (c *Clock) Rewind(reading uint64) {
+	elapsed, wall := c.Now()
+	limit := After(reading, MaxAhead)
+	if last := c.last.Load(); last > limit && timestampOf(wall) <= limit {
+		c.base.Store(int64(timeOf(reading) - slowed(elapsed)))
+		c.last.CompareAndSwap(last, reading)
 	}
 }
 
 // Accepts reports whether timestamp is within the maximum clock offset. Unlike
 // ObserveTimestamp, it does not advance the clock.
 func (c *Clock) Accepts(timestamp uint64) bool {
-	return timestamp <= c.last.Load() || timestamp <= c.limit(MaxAhead)
+	return timestamp <= c.last.Load() || timestamp <= After(c.physical(), MaxAhead)
 }
 
-// rewind resets the logical clock if it is so far ahead of the wall clock that
-// peers reject its timestamps. The new value is still above the timestamps
-// issued before the wall clock jumped forward.
-func (c *Clock) rewind() {
-	for wall := c.wall(); ; {
-		last := c.last.Load()
-		if last <= After(wall, MaxAhead) {
-			return
-		}
-		if c.last.CompareAndSwap(last, After(wall, maxFollow)) {
-			c.maxWall.Store(wall)
-			return
-		}
-	}
-}
-
-// Ahead returns how far a reading is ahead of the wall clock.
+// Ahead returns how far a reading is ahead of the clock, with millisecond precision.
 func (c *Clock) Ahead(reading uint64) time.Duration {
 	const maxMillis = int64(math.MaxInt64 / time.Millisecond)
-	ms := int64(reading>>CounterBits) - int64(c.rawWall()>>CounterBits)
+	ms := int64(reading>>CounterBits) - int64(c.physical()>>CounterBits)
 	return time.Duration(max(min(ms, maxMillis), -maxMillis)) * time.Millisecond
 }
 
 // Age returns the time since timestamp was issued, with millisecond precision.
-// It returns 0 if timestamp is ahead of the wall clock.
+// It returns 0 if timestamp is ahead of the clock.
 func (c *Clock) Age(timestamp uint64) time.Duration { return max(-c.Ahead(timestamp), 0) }
 
 // After returns the clock reading that results from adding d to the given

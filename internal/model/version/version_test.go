@@ -50,47 +50,70 @@ func TestOrderOfWritesAndFills(t *testing.T) {
 	}
 }
 
+// A fakeTime is the time source of a Clock.
+type fakeTime struct{ elapsed, offset time.Duration }
+
+func (f *fakeTime) now() (elapsed, wall time.Duration) { return f.elapsed, f.offset + f.elapsed }
+
+func newFakeClock() (*Clock, *fakeTime) {
+	f := &fakeTime{offset: 1000 * time.Hour}
+	return &Clock{Now: f.now, Incarnation: 7}, f
+}
+
 func TestHybridClock(t *testing.T) {
-	now := time.UnixMilli(1_000_000)
-	c := &Clock{Now: func() time.Time { return now }, Incarnation: 7}
+	c, _ := newFakeClock()
+	require.Zero(t, c.Reading(), "an unused clock must not affect peers")
 	a := c.Next()
-	b := c.Next()
-	require.Positive(t, b.Compare(a), "versions must increase within one millisecond")
-	now = now.Add(-time.Hour)
-	d := c.Next()
-	require.Positive(t, d.Compare(b), "versions must increase after the wall clock is set back")
-	now = time.UnixMilli(1_000_000)
+	require.Equal(t, a.Time, c.Reading())
+	require.Positive(t, c.Next().Compare(a), "versions must increase within one millisecond")
 	ahead := After(c.Read(), 400*time.Millisecond)
 	require.True(t, c.ObserveReading(ahead))
 	require.Positive(t, c.Next().Compare(Version{ahead, ^uint64(0)}), "versions must exceed an observed reading")
-	require.False(t, c.ObserveTimestamp(After(c.Read(), 2*MaxAhead)), "a timestamp beyond MaxAhead must be rejected")
+	require.False(t, c.ObserveReading(After(c.Read(), 2*MaxFollow)))
+	require.False(t, c.ObserveTimestamp(After(c.Read(), 2*MaxAhead)))
+	c.Follow(^uint64(0))
 	require.Less(t, c.Read(), After(ahead, time.Second))
 }
 
-// A wall clock that jumps forward must not produce timestamps that peers
-// reject, and must have no lasting effect once it is corrected.
-func TestHybridClockRespectsBound(t *testing.T) {
-	const maxSkew = 500 * time.Millisecond
-	start := time.UnixMilli(1_000_000)
-	for _, ahead := range []time.Duration{50 * time.Second, 70 * time.Second, time.Hour} {
-		now := start
-		c := &Clock{Incarnation: 7, Now: func() time.Time { return now }, Bound: start.Add(maxSkew).UnixMilli}
-		correct := c.Read()
-		now = start.Add(ahead)
-		require.LessOrEqual(t, c.Next().Time, After(correct, maxSkew)+1)
-		require.LessOrEqual(t, c.Read(), After(correct, maxSkew)+1)
-		require.True(
-			t,
-			c.ObserveTimestamp(After(correct, ahead+30*time.Second)),
-			"a fast clock must accept timestamps near its own reading",
-		)
-		c.last.Store(correct)
-		now = start
-		require.False(
-			t,
-			c.ObserveTimestamp(After(correct, MaxAhead+2*maxSkew)),
-			"a corrected clock must reject timestamps that its peers reject",
-		)
-		require.True(t, c.ObserveTimestamp(After(correct, MaxAhead-maxSkew)))
+func TestHybridClockKeepsRunningAheadOfWallTime(t *testing.T) {
+	c, f := newFakeClock()
+	start := c.Next().Time
+	f.offset -= time.Hour
+	f.elapsed += 100 * time.Second
+	require.Equal(t, After(start, 98*time.Second), c.Read())
+	require.True(t, c.Accepts(After(c.Read(), MaxAhead)))
+
+	f.elapsed = 51 * time.Hour
+	require.Equal(t, After(start, 50*time.Hour), c.Read(), "the wall time must catch up")
+}
+
+// Clocks that keep following each other must not gain time through rounding.
+func TestHybridClocksDoNotRunAway(t *testing.T) {
+	a, timeA := newFakeClock()
+	b, timeB := newFakeClock()
+	timeB.elapsed = 500 * time.Microsecond
+	start := After(a.Read(), time.Second)
+	a.Follow(start)
+	for range 10_000 {
+		timeA.elapsed += 100 * time.Microsecond
+		timeB.elapsed += 100 * time.Microsecond
+		b.ObserveReading(a.Reading())
+		a.ObserveReading(b.Reading())
 	}
+	require.Less(t, a.Read(), After(start, time.Second))
+}
+
+func TestHybridClockRewinds(t *testing.T) {
+	c, f := newFakeClock()
+	correct := c.Read()
+	f.offset += time.Hour
+	wrong := c.Next().Time
+	require.False(t, c.ObserveReading(correct))
+	c.Rewind(correct)
+	require.Greater(t, c.Next().Time, wrong, "the wall time is still ahead")
+
+	f.offset -= time.Hour
+	c.Rewind(correct)
+	require.Equal(t, correct, c.Read())
+	require.False(t, c.Accepts(wrong))
 }

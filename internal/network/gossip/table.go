@@ -63,6 +63,7 @@ type entry struct {
 	incarnation      uint64
 	accusedAt        time.Time
 	localSuspicion   bool      // whether this member raised the suspicion
+	declaredByPeer   bool      // whether another member has declared the member dead
 	accusationSentAt time.Time // time the accusation was last resent
 }
 
@@ -132,7 +133,9 @@ func (t *table) observe(m message) {
 	case m.alive && m.incarnation > e.incarnation:
 		e.incarnation = m.incarnation
 		e.accusation = nil
+		e.declaredByPeer = false
 	case (m.kind == kindSuspect || m.kind == kindDead) && m.incarnation >= e.incarnation:
+		e.declaredByPeer = e.declaredByPeer || (m.dead && string(m.from) != t.self)
 		isLocal := m.kind == kindSuspect && string(m.from) == t.self
 		confirmation := !isLocal && m.kind == kindSuspect && m.incarnation == e.incarnation
 		if e.accusation != nil && e.localSuspicion && confirmation {

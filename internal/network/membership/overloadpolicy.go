@@ -16,12 +16,13 @@ const (
 	laggingLag    = lagWindow / 4
 	overloadedLag = lagWindow / 2
 
-	// stepAsideAfter is how long a member must be overloaded before it steps aside. It
-	// exceeds lagWindow, so that a single long stop has no effect, and leaves time for
-	// the announcements of other lagging members to arrive.
-	stepAsideAfter = 2500 * time.Millisecond
+	// minHandoffDelay is how long a member must be overloaded before it starts a handoff.
+	// It exceeds lagWindow, so that a single long stop has no effect, and leaves time for
+	// the announcements of other lagging members to arrive. Each abandoned handoff doubles
+	// the delay, up to maxCalmTime.
+	minHandoffDelay = 2500 * time.Millisecond
 	// A member returns when it has been calm for minCalmTime. That time doubles, up to
-	// maxCalmTime, whenever the member steps aside again within maxCalmTime of its return.
+	// maxCalmTime, whenever the member starts a handoff within maxCalmTime of its return.
 	minCalmTime = 15 * time.Second
 	maxCalmTime = 4 * time.Minute
 )
@@ -34,8 +35,8 @@ func maxAside(active int) int {
 	return max(active/3, 1)
 }
 
-// An overloadPolicy decides when a member steps aside and when it returns. It has no
-// clock and does no I/O. The zero value describes a healthy member.
+// An overloadPolicy decides when a member gives up its shards and when it takes them back.
+// It has no clock and does no I/O. The zero value describes a healthy member.
 type overloadPolicy struct {
 	state     protocol.Overload
 	calmSince time.Duration
@@ -46,17 +47,24 @@ type overloadPolicy struct {
 
 	calmTime   time.Duration // how long the member must be calm to return, or 0
 	returnedAt time.Duration
+	// handoffDelay replaces minHandoffDelay after an abandoned handoff. Otherwise it is 0.
+	handoffDelay time.Duration
+}
+
+// givesUpShards reports whether the member is handing off its shards, or has done so.
+func (p *overloadPolicy) givesUpShards() bool {
+	return p.state == protocol.HandingOff || p.state == protocol.SteppedAside
 }
 
 // update returns the member's state at the time now. lag is the scheduler lag within the
-// last lagWindow. assess returns SteppedAside if the other members can take over the
+// last lagWindow. assess returns HandingOff if the other members can take over the
 // shards, and otherwise the reason to stay.
 func (p *overloadPolicy) update(now, lag time.Duration, assess func() protocol.Overload) protocol.Overload {
 	if lag > calmLag {
 		p.calmSince = now
 	}
 	switch {
-	case p.state == protocol.SteppedAside:
+	case p.givesUpShards():
 		if now-p.calmSince >= p.calmTime {
 			p.takeBackShards(now)
 		}
@@ -65,6 +73,9 @@ func (p *overloadPolicy) update(now, lag time.Duration, assess func() protocol.O
 	default:
 		p.assessAt = 0
 		p.wasBlocked = false
+		if now-max(p.calmSince, p.returnedAt) > maxCalmTime {
+			p.handoffDelay = 0
+		}
 		if now-p.calmSince >= lagWindow {
 			p.state = protocol.NotOverloaded
 		} else if lag > laggingLag && p.state == protocol.NotOverloaded {
@@ -80,31 +91,40 @@ func (p *overloadPolicy) overloaded(now time.Duration, assess func() protocol.Ov
 		p.state = protocol.Lagging
 	}
 	if p.assessAt == 0 {
-		p.assessAt = now + stepAsideAfter
+		p.assessAt = now + max(p.handoffDelay, minHandoffDelay)
 	}
 	if now < p.assessAt {
 		return
 	}
-	p.assessAt = now + stepAsideAfter
+	p.assessAt = now + minHandoffDelay
 	switch verdict := assess(); {
-	case verdict != protocol.SteppedAside:
+	case verdict != protocol.HandingOff:
 		p.state = verdict
 		p.wasBlocked = true
 	case p.wasBlocked:
 		// A spike does not end on all members at once, and the last member must not
-		// step aside just before it recovers too.
+		// start a handoff just before it recovers too.
 		p.wasBlocked = false
 	case p.calmTime == 0 || now-p.returnedAt > maxCalmTime:
-		p.state = protocol.SteppedAside
+		p.state = protocol.HandingOff
 		p.calmTime = minCalmTime
 	default:
-		p.state = protocol.SteppedAside
+		p.state = protocol.HandingOff
 		p.calmTime = min(2*p.calmTime, maxCalmTime)
 	}
 }
 
-// takeBackShards ends the state SteppedAside.
+// steppedAside records that the handoff is complete.
+func (p *overloadPolicy) steppedAside() {
+	p.state = protocol.SteppedAside
+	p.handoffDelay = 0
+}
+
+// takeBackShards ends the state HandingOff or SteppedAside.
 func (p *overloadPolicy) takeBackShards(now time.Duration) {
+	if p.state == protocol.HandingOff {
+		p.handoffDelay = min(2*max(p.handoffDelay, minHandoffDelay), maxCalmTime)
+	}
 	p.state = protocol.NotOverloaded
 	p.assessAt = 0
 	p.returnedAt = now

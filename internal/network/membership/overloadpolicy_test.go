@@ -16,22 +16,31 @@ type loadPhase struct {
 	length  time.Duration
 	percent time.Duration // share of the time that is lost
 	blocked bool          // whether the other members cannot take over
+	stalled bool          // whether a handoff makes no progress
 }
 
-// changesOf runs a policy through phases, and lists the changes of its state.
+// changesOf runs a policy through phases, and lists the changes of its state. A handoff
+// ends at once, or fails after 30 seconds if it is stalled.
 func changesOf(phases ...loadPhase) (changes []string) {
-	names := []string{"calm", "lagging", "aside", "blocked"}
+	names := []string{"calm", "lagging", "handoff", "aside", "blocked"}
 	var p overloadPolicy
-	now := time.Duration(0)
+	var now, changedAt time.Duration
 	for _, phase := range phases {
-		verdict := protocol.SteppedAside
+		verdict := protocol.HandingOff
 		if phase.blocked {
 			verdict = protocol.NoSpareMembers
 		}
 		for end := now + phase.length; now < end; now += lagCheckInterval {
 			before := p.state
-			after := p.update(now, lagWindow*phase.percent/100, func() protocol.Overload { return verdict })
-			if after != before {
+			if before == protocol.HandingOff && now-changedAt >= 30*time.Second {
+				p.takeBackShards(now)
+			}
+			p.update(now, lagWindow*phase.percent/100, func() protocol.Overload { return verdict })
+			if p.state == protocol.HandingOff && !phase.stalled {
+				p.steppedAside()
+			}
+			if after := p.state; after != before {
+				changedAt = now
 				changes = append(changes, fmt.Sprint(names[after], " ", now))
 			}
 		}
@@ -43,6 +52,10 @@ func TestOverloadPolicy(t *testing.T) {
 	const s = time.Second
 	busy := func(d time.Duration) loadPhase { return loadPhase{length: d, percent: 90} }
 	calm := func(d time.Duration) loadPhase { return loadPhase{length: d} }
+	stalled := func(p loadPhase) loadPhase {
+		p.stalled = true
+		return p
+	}
 	spike := loadPhase{length: 10 * s, percent: 90, blocked: true}
 	for name, tc := range map[string]struct {
 		phases []loadPhase
@@ -64,6 +77,18 @@ func TestOverloadPolicy(t *testing.T) {
 		"an old overload is forgotten": {
 			[]loadPhase{busy(4 * s), calm(296 * s), busy(4 * s), calm(time.Minute)},
 			[]string{"lagging 0s", "aside 2.5s", "calm 18.75s", "lagging 5m0s", "aside 5m2.5s", "calm 5m18.75s"},
+		},
+		"a calm member abandons its handoff": {
+			[]loadPhase{stalled(busy(4 * s)), stalled(calm(16 * s)), busy(6 * s)},
+			[]string{"lagging 0s", "handoff 2.5s", "calm 18.75s", "lagging 20s", "aside 25s"},
+		},
+		"each failed handoff doubles the delay": {
+			[]loadPhase{stalled(busy(80 * s))},
+			[]string{"lagging 0s", "handoff 2.5s", "lagging 32.5s", "handoff 37.5s", "lagging 1m7.5s", "handoff 1m17.5s"},
+		},
+		"an old failure is forgotten": {
+			[]loadPhase{stalled(busy(35 * s)), calm(265 * s), busy(4 * s)},
+			[]string{"lagging 0s", "handoff 2.5s", "lagging 32.5s", "calm 36.75s", "lagging 5m0s", "aside 5m2.5s"},
 		},
 		"the last member of a spike": {
 			[]loadPhase{spike, busy(2 * s), calm(10 * s)},
@@ -91,8 +116,11 @@ func TestRecall(t *testing.T) {
 	}
 	for self, staysAside := range map[uint64]bool{1: true, 3: false} {
 		members := []protocol.NodeMeta{member(self, true), member(2, true), member(4, false)}
-		require.Equal(t, !staysAside, isRecalled(members))
+		require.Equal(t, !staysAside, isRecalled(members, 1))
 	}
+	pair := []protocol.NodeMeta{member(1, true), member(2, false)}
+	require.False(t, isRecalled(pair, 1))
+	require.True(t, isRecalled(pair, 2), "written values need two owners")
 }
 
 // TestMaxShardsChangesRarely fills a member of a large cluster, and counts the gossip updates.

@@ -37,3 +37,14 @@ func (s *Store) Headroom() float64 {
 	}
 	return headroom
 }
+
+// HasWrittenValues reports whether any cache that has stored a written value still has
+// entries.
+func (s *Store) HasWrittenValues() bool {
+	for _, ns := range s.Namespaces.All() {
+		if ns.hasWrites.Load() && s.Entries.NamespaceStats(ns.ID).Entries > 0 {
+			return true
+		}
+	}
+	return false
+}

@@ -29,7 +29,7 @@ func newTestStore() (s *Store, cost *atomic.Int64) {
 	start := time.Now()
 	return New(Options{
 		MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(start) },
-		Clock:       &version.Clock{Now: time.Now, Incarnation: 1},
+		Clock:       &version.Clock{Now: systemTime, Incarnation: 1},
 		NodeLimit:   func() protocol.MemoryLimit { return protocol.MemoryLimit{Bytes: 256 << 20} },
 		AddOverhead: func(bytes int64) { cost.Add(bytes) },
 		Observer:    testObserver{},
@@ -151,3 +151,6 @@ func TestRemoteNamesUseAQuarterOfMemory(t *testing.T) {
 	}
 	require.LessOrEqual(t, cost.Load(), int64(maxBytes/4))
 }
+
+// systemTime implements version.Clock.Now.
+func systemTime() (elapsed, wall time.Duration) { return 0, time.Duration(time.Now().UnixNano()) }

@@ -94,7 +94,7 @@ func WaitAgreed(t testing.TB, nodes ...*peercache.Node) {
 func WaitGracePeriod(c *peercachetest.Cluster) {
 	for _, n := range c.Running() {
 		l := InternalsOf(n).Local
-		time.Sleep(l.View.Load().Since.Add(l.Timeouts.Grace).Sub(l.Clock.Now()))
+		time.Sleep(l.Timeouts.Grace - time.Since(l.View.Load().Since))
 	}
 }
 

@@ -13,6 +13,9 @@ import (
 const (
 	ballastPrefix = "ballast"
 	ballastCount  = 360
+	// fullBallastCount replaces ballastCount if the stores are full. With fewer values, the
+	// shares of the nodes would differ too much.
+	fullBallastCount = 2400
 	// ballastRate is the bandwidth of each link, in bytes per second.
 	ballastRate = 128 << 10
 	// ballastBuffer is the buffer size of each connection. Heartbeats would queue behind a
@@ -25,7 +28,20 @@ func (s *Script) ballastKeys() []string {
 	if s.BallastSize == 0 {
 		return nil
 	}
+	if s.IsFull {
+		return numberedKeys(ballastPrefix, fullBallastCount)
+	}
 	return numberedKeys(ballastPrefix, ballastCount)
+}
+
+// maxBytes returns the Config.MaxBytes of the nodes, or 0 for the default.
+func (s *Script) maxBytes() int64 {
+	if !s.IsFull {
+		return s.MaxBytes
+	}
+	const entryOverhead = 100
+	share := fullBallastCount * (s.BallastSize + entryOverhead) * s.ReplicationFactor / s.Nodes
+	return int64(share) * 10 / 7 * 16 / 13 // Entries may use 13/16 of MaxBytes.
 }
 
 // isBallast reports whether c is a call for a ballast key.
@@ -45,6 +61,11 @@ func (w *World) writeBallast() {
 	keys := w.script.ballastKeys()
 	if keys == nil {
 		return
+	}
+	if w.script.IsFull {
+		// The ballast takes almost no virtual time. Within the grace period of the start,
+		// every node would store all of it.
+		time.Sleep(w.script.timeout())
 	}
 	number := len(w.script.Clients) + 1 // follows the client of ClientNodeCalls
 	w.client(number, w.members[0], []Call{{Kind: SetMany, Cache: cacheStore, Keys: keys}})

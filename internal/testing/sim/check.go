@@ -118,7 +118,7 @@ func (c *checker) check() {
 			}, writers)
 		case (op.reads() || op.Kind == Refresh) && op.Outcome == Done:
 			c.checkRead(op, writers)
-		case op.domain() == 0 || op.Call.Weak || op.Return.Weak || op.Call.Slow:
+		case op.domain() == 0 || op.Call.Weak || op.Return.Weak || op.Call.Slow || op.Call.Rediscovering:
 		case c.failedInOutage(op):
 			if p := c.fallbackFor(op); p != nil && op.reads() {
 				c.violate("no fallback", "%v\nvalue to serve: %v", op, p)

@@ -69,9 +69,10 @@
 // stepped aside, and each of its runs must have [Result.AsideHits].
 //
 // The plan "state-crash" crashes one member shortly before or after a member
-// starts or finishes joining, leaving or returning, steps aside, or is excluded
-// for clock skew. Ballast (ballast.go) makes the transfers take seconds. No loss
-// is excused, and a member with a skewed clock stays in its domain.
+// starts or finishes joining, leaving or returning, steps aside, or gets a wrong
+// clock. Ballast (ballast.go) makes the transfers take seconds, and no loss is
+// excused. The plan "handoff" does the same with crashes and deploys during the
+// handoff of an overloaded member, and the plan "full" with stores that are 70% full.
 //
 // The plans in plans_source.go combine the faults of the other plans with tags,
 // source outages, refreshes and a lagging source. Some of their scripts have a

@@ -26,7 +26,7 @@ func (w *World) setDomainLocked(m *member, domain int) {
 	}
 }
 
-// markOutLocked records that m is killed, paused or excluded from the cluster.
+// markOutLocked records that m is killed or paused.
 // It must be called before the fault is injected.
 func (w *World) markOutLocked(m *member) {
 	m.out = true
@@ -48,8 +48,8 @@ func (w *World) markOutLocked(m *member) {
 }
 
 // smallestSideLocked counts the members that hold data on each side of the
-// current partition, and returns the smallest count. Members that are killed,
-// paused or excluded are counted too.
+// current partition, and returns the smallest count. Members that are killed
+// or paused are counted too.
 func (w *World) smallestSideLocked() int {
 	smallest := w.script.Nodes
 	for _, side := range append(w.sidesLocked(), w.members) {
@@ -267,7 +267,7 @@ func (w *World) pollConvergence() bool {
 		if m.paused {
 			nonePaused = false // the other members may converge without m
 		}
-		if m.starting || m.leaving || m.skewed || m.overloaded {
+		if m.starting || m.leaving || m.overloaded {
 			sides = slices.DeleteFunc(sides, func(side []*member) bool { return slices.Contains(side, m) })
 			if len(w.links.cuts) == 0 {
 				sides = nil
@@ -340,7 +340,7 @@ func (w *World) fingerprintLocked() int64 {
 	sum := int64(w.faults.losses)<<32 + int64(len(w.links.cuts))
 	for _, m := range w.members {
 		sum += int64(m.domainChanges) << 8
-		for _, b := range []bool{m.running, m.starting, m.leaving, m.paused, m.skewed, m.overloaded} {
+		for _, b := range []bool{m.running, m.starting, m.leaving, m.paused, m.overloaded} {
 			sum *= 3
 			if b {
 				sum++

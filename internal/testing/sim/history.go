@@ -54,8 +54,11 @@ type Instant struct {
 	Losses       int  // number of possible data loss events so far
 	Weak         bool // whether replicas may return stale values
 	Slow         bool // whether a link is slow enough to appear dead
-	AnyPaused    bool // whether at least one node is paused
-	Unsettled    bool // whether the cluster has yet to converge after a fault
+	// Rediscovering is set while a client node looks for a restarted cluster. Its calls may
+	// fail, but must not return stale values.
+	Rediscovering bool
+	AnyPaused     bool // whether at least one node is paused
+	Unsettled     bool // whether the cluster has yet to converge after a fault
 }
 
 // An Op records one call for one key.

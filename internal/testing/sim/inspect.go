@@ -199,7 +199,7 @@ func leakedGoroutines() string {
 
 // onReplicaMismatch records a mismatch found by m's audit as a violation,
 // unless data loss explains it. A write may be missing from all owners if at
-// least ReplicationFactor nodes were killed, paused or excluded at once, or if
+// least ReplicationFactor nodes were killed or paused at once, or if
 // that many nodes are on the other side of a partition.
 func (w *World) onReplicaMismatch(m *member, d report.Disagreement) {
 	w.tracef("n%d: %v", m.number, d)

@@ -32,7 +32,7 @@ func (w *World) faultWindow() time.Duration { return 5 * w.script.timeout() }
 // isStableLocked reports whether m has been running without faults for longer
 // than faultWindow.
 func (w *World) isStableLocked(m *member) bool {
-	return m.running && !m.paused && !m.leaving && !m.skewed &&
+	return m.running && !m.paused && !m.leaving &&
 		time.Since(w.startTime)-m.lastDisturbed > w.faultWindow()
 }
 

@@ -234,7 +234,7 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/readrepair.go",
-				"range v.PossibleLoaders(shard, s.local.Clock.Now())",
+				"range v.PossibleLoaders(shard, time.Now())",
 				"range v.PendingOwners(shard)",
 			},
 		},
@@ -645,7 +645,7 @@ var mainMutations = []mutation{
 	{name: "shard: a response from before its sender rejoined is ignored", test: rule, edits: []edit{
 		{
 			"internal/engine/shard/machine.go",
-			" || m.alive[a.From.ID].rejoins != a.From.Rejoins {\n\t\treturn\n\t}\n\ts.responses = slices",
+			" || !m.alive[a.From.ID].matches(a.From) {\n\t\treturn\n\t}\n\ts.responses = slices",
 			" {\n\t\treturn\n\t}\n\ts.responses = slices",
 		},
 	}},
@@ -705,8 +705,8 @@ var mainMutations = []mutation{
 	{name: "pause: a process pause is detected", plan: "pause", seeds: 40, edits: []edit{
 		{
 			"internal/base/clock/pause.go",
-			"if p.gapUntil(now) > p.limit {",
-			"if p.gapUntil(now) > p.limit*1000000 {",
+			"if p.gapUntil(now) > p.limit {\n\t\tp.recordPause",
+			"if p.gapUntil(now) > p.limit*1000000 {\n\t\tp.recordPause",
 		},
 	}},
 	{name: "pause: a resumed node serves no requests until it has rejoined", plan: "stop", seeds: 400, edits: []edit{
@@ -741,20 +741,19 @@ var mainMutations = []mutation{
 			},
 		},
 	},
-	{
-		name: "clock: a node with excessive clock skew is excluded",
-		test: []string{"./test", "TestLargeClockSkewExcludesNode"},
-		edits: []edit{
-			{"internal/base/clock/skew.go", "is := distance > MaxSkew ||", "is := distance > MaxSkew*1000000 ||"},
-		},
-	},
-	{
-		name: "clock: a clock jump does not advance timestamps beyond the skew bound",
-		test: []string{"./test", "TestClockStepUnderLoad"},
-		edits: []edit{
-			{"internal/model/version/clock.go", "if c.Bound != nil {", "if false {"},
-		},
-	},
+	sourceRule("clock: a wrong clock is reported", "TestWrongClockMovesNoShard",
+		"internal/base/clock/skew.go", "is := distance > MaxSkew ||", "is := distance > MaxSkew*1000000 ||"),
+	sourceRule("clock: versions follow the median", "TestWrongClockMovesNoShard",
+		"internal/base/clock/skew.go", "int64(elapsed) >= s.medianUntil.Load()", "true"),
+	{name: "clock: a majority moves the median", test: []string{"./internal/base/clock", "TestMedianTime"}, edits: []edit{
+		{"internal/base/clock/skew.go", "min(median, limit)", "median"},
+	}},
+	sourceRule("clock: an unused clock affects no peer", "TestStartWithWrongClock",
+		"internal/model/version/clock.go", "if c.base.Load() == 0 {", "if false {"),
+	sourceRule("clock: a new member follows the cluster", "TestNewMembersFollowVersionsOfCluster",
+		"internal/network/peer/clocks.go", "p.HLC.Follow(slices.Min(ahead))", ""),
+	sourceRule("clock: a lone clock is rewound", "TestLoneWrongClockIsRewound",
+		"internal/network/peer/clocks.go", "p.HLC.Rewind(slices.Max(behind))", ""),
 	{
 		name: "membership: the size of node metadata is limited",
 		test: []string{

@@ -80,7 +80,7 @@ func (g *generator) overloadFaults() {
 	other := nodes[1]
 	gap := func() time.Duration { return g.between(100*time.Millisecond, 800*time.Millisecond) }
 	if g.IntN(3) == 0 {
-		g.step(Step{Action: Skew, Node: sick, Time: g.between(-maxTolerableSkew, maxTolerableSkew)})
+		g.step(Step{Action: Skew, Node: sick, Time: g.between(-time.Second, time.Second)})
 	}
 	g.step(Step{After: g.between(shortWait, longWait), Action: Overload, Node: sick, Time: gap()})
 	g.step(Step{After: g.between(2*time.Second, 7*time.Second), Action: Wait})
@@ -94,9 +94,7 @@ func (g *generator) overloadFaults() {
 	case 3:
 		g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: sick})
 	case 4:
-		if s.Nodes > 2 { // With two nodes, the other node has the only copy.
-			g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: other})
-		}
+		g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: other})
 	}
 	g.step(Step{After: g.between(3*time.Second, 6*time.Second), Action: Overload, Node: sick})
 	g.step(Step{Action: Overload, Node: other})

@@ -39,6 +39,8 @@ var plans = map[string]func(*generator){
 	"turnover":     (*generator).planTurnover,
 	"clocks":       (*generator).planClocks,
 	"state-crash":  (*generator).planStateCrash,
+	"handoff":      (*generator).planHandoff,
+	"full":         (*generator).planFull,
 	"large":        (*generator).planLarge,
 
 	"fleet":          (*generator).planFleet,
@@ -104,6 +106,7 @@ var knownFailing = map[string]string{}
 var expensivePlans = []string{
 	"absence", "backup", "dead-conns", "fleet", "fleet-counters", "fleet-leases", "large",
 	"overload", "linear-overload", "overload-own", "overload-releases", "lease-aside", "state-crash",
+	"handoff", "full",
 }
 
 // linearPlan is the name of the plan for Linearizable caches. One seed in 25

@@ -12,10 +12,20 @@ func (g *generator) await(node int, states ...State) {
 	g.step(Step{Action: Await, Nodes: []int{node}, States: states})
 }
 
+// overload adds a step that overloads a node.
+func (g *generator) overload(node int) {
+	g.step(Step{Action: Overload, Node: node, Time: g.between(100*time.Millisecond, 400*time.Millisecond)})
+}
+
+// crash adds a step that kills a node, or cuts its power, after a delay.
+func (g *generator) crash(after time.Duration, node int) {
+	g.step(Step{After: after, Action: []Action{Kill, Vanish}[g.IntN(2)], Node: node})
+}
+
 // stepAside overloads nodes, and waits until they have stepped aside.
 func (g *generator) stepAside(nodes ...int) {
 	for _, i := range nodes {
-		g.step(Step{Action: Overload, Node: i, Time: g.between(100*time.Millisecond, 400*time.Millisecond)})
+		g.overload(i)
 	}
 	for _, i := range nodes {
 		g.await(i, Aside)
@@ -63,29 +73,16 @@ func (g *generator) returnsWhenCalm(nodes []int) time.Duration {
 
 // isRecalled makes two of six members step aside. That is one too many when a third
 // member leaves, so the younger of the two returns.
-//
-// The crash does not fall into the transfers of both exclusions at once. The second
-// exclusion changes the new owners of the first member's shards, and a crash may then lose
-// data; see "Excluded members as sources" in docs/design/membership.md.
 func (g *generator) isRecalled(nodes []int) time.Duration {
-	const transfersEnd = 3 * transferTime
-	untilLeave := g.between(0, transfersEnd)
-	if g.IntN(2) == 0 {
-		g.stepAside(nodes[:2]...)
-		untilLeave += transfersEnd
-	} else {
-		g.stepAside(nodes[0])
-		g.step(Step{After: transfersEnd, Action: Wait})
-		g.stepAside(nodes[1])
-	}
+	g.stepAside(nodes[:2]...)
 	g.step(Step{Action: Overload, Node: nodes[0]})
 	g.step(Step{Action: Overload, Node: nodes[1]})
-	g.step(Step{After: untilLeave, Action: Leave, Nodes: nodes[2:3]})
+	g.step(Step{After: g.between(0, 3*transferTime), Action: Leave, Nodes: nodes[2:3]})
 	g.step(Step{Action: Await, Nodes: nodes[:2], States: []State{Joining, Active}})
 	return 0
 }
 
-func (g *generator) isExcludedForSkew(nodes []int) time.Duration {
+func (g *generator) hasWrongClock(nodes []int) time.Duration {
 	offset := g.between(time.Second, 3*time.Second)
 	g.step(Step{Action: Skew, Node: nodes[0], Time: []time.Duration{offset, -offset}[g.IntN(2)]})
 	g.await(nodes[0], Skewed)
@@ -93,7 +90,7 @@ func (g *generator) isExcludedForSkew(nodes []int) time.Duration {
 }
 
 func (g *generator) returnsWithCorrectClock(nodes []int) time.Duration {
-	g.isExcludedForSkew(nodes)
+	g.hasWrongClock(nodes)
 	g.step(Step{After: g.between(0, 3*transferTime), Action: Skew, Node: nodes[0]})
 	g.await(nodes[0], Joining, Active)
 	return 2 * time.Second
@@ -122,7 +119,7 @@ func (g *generator) planStateCrash() {
 		joins = append(joins, (*generator).isRecalled, (*generator).isRecalled)
 	}
 	changes := []stateChange{
-		(*generator).startsLeaving, (*generator).hasLeft, (*generator).stepsAside, (*generator).isExcludedForSkew,
+		(*generator).startsLeaving, (*generator).hasLeft, (*generator).stepsAside, (*generator).hasWrongClock,
 	}
 	for _, join := range joins {
 		changes = append(changes, join, thenActive(join))
@@ -141,6 +138,76 @@ func (g *generator) planStateCrash() {
 	const length = 35 * time.Second // The clients stop early if the steps take less time.
 	g.hotClients(length)
 	g.ballastClients(length)
+}
+
+// planHandoff crashes one member at a random moment of an overloaded member's handoff. In
+// most scripts, a second handoff, a deploy or a recovery falls into the same period.
+func (g *generator) planHandoff() {
+	s := g.script
+	s.Nodes = 3 + g.IntN(5)
+	s.ReplicationFactor = 2
+	s.Lossless = true
+	nodes := g.pickNodes(s.Nodes)
+	sick := nodes[0]
+	other := nodes[1]
+	moment := func() time.Duration { return g.between(0, 2*transferTime) }
+
+	g.step(Step{After: g.between(shortWait, longWait), Action: Wait})
+	g.overload(sick)
+	if s.Nodes >= 6 && g.IntN(2) == 0 {
+		g.step(Step{After: g.between(0, transferTime), Action: Wait})
+		g.overload(nodes[2])
+	}
+	g.step(Step{Action: Await, Nodes: []int{sick, nodes[2]}, States: []State{HandingOff, Aside}})
+	switch g.IntN(5) {
+	case 0, 1:
+		replaced := []int{sick, other, other}[g.IntN(3)]
+		g.step(Step{After: moment(), Action: Leave, Nodes: []int{replaced}})
+		g.step(Step{Action: Start, Node: replaced}) // The node starts when it has left.
+	case 2:
+		g.step(Step{After: moment(), Action: Wait})
+		g.overload(other)
+	case 3:
+		g.step(Step{After: moment(), Action: Overload, Node: sick})
+	}
+	g.crash(moment(), g.IntN(s.Nodes))
+	g.step(Step{After: s.timeout() + 2*transferTime, Action: Wait})
+
+	const length = 25 * time.Second
+	g.hotClients(length)
+	g.ballastClients(length)
+}
+
+// planFull overloads a member or sets its clock wrong while the stores are 70% full. A
+// cluster that has room for the loss of a member then loses a member too.
+func (g *generator) planFull() {
+	s := g.script
+	s.Nodes = []int{2, 3, 3, 4, 5, 7, 10, 10}[g.IntN(8)]
+	s.ReplicationFactor = 2
+	s.Lossless = true
+	s.IsFull = true
+	sick := g.IntN(s.Nodes)
+
+	g.step(Step{After: g.between(longWait, 2*longWait), Action: Wait})
+	if g.IntN(2) == 0 {
+		g.overload(sick)
+	} else {
+		g.step(Step{Action: Skew, Node: sick, Time: []time.Duration{time.Second, -time.Hour}[g.IntN(2)]})
+	}
+	g.step(Step{After: g.between(0, 4*transferTime), Action: Wait})
+	lost := g.IntN(s.Nodes)
+	hasRoom := s.Nodes >= 10
+	if hasRoom && g.IntN(2) == 0 {
+		g.crash(0, lost)
+	} else if hasRoom {
+		g.step(Step{Action: Leave, Nodes: []int{lost}})
+	}
+	g.step(Step{After: s.timeout() + 2*transferTime, Action: Wait})
+
+	const length = 20 * time.Second
+	g.hotClients(length)
+	g.ballastClients(length)
+	s.BallastSize = 400 * s.Nodes // MaxBytes is about 4 MiB.
 }
 
 // planLeaseAside tests the short leases of a holder that has stepped aside, in a cluster

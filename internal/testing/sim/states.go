@@ -13,12 +13,13 @@ type State string
 
 // States that an Await step can wait for.
 const (
-	Stopped State = "stopped"
-	Joining State = "joining"
-	Active  State = "active"
-	Leaving State = "leaving"
-	Aside   State = "aside"
-	Skewed  State = "skewed"
+	Stopped    State = "stopped"
+	Joining    State = "joining"
+	Active     State = "active"
+	Leaving    State = "leaving"
+	HandingOff State = "handing-off"
+	Aside      State = "aside"
+	Skewed     State = "skewed"
 )
 
 // stateOf returns the current state of m.
@@ -35,6 +36,8 @@ func (w *World) stateOf(m *member) State {
 		return Leaving
 	case stats.ClockSkewed:
 		return Skewed
+	case stats.Overload == report.HandingOff:
+		return HandingOff
 	case stats.Overload == report.SteppedAside:
 		return Aside
 	case stats.State == peercache.MemberJoining:

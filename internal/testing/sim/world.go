@@ -93,8 +93,7 @@ type member struct {
 	paused            bool
 	gap               time.Duration   // see World.overload
 	overloaded        bool            // overloaded, or not yet recovered
-	skewed            bool            // excluded from the routing table for clock skew
-	out               bool            // killed, paused or excluded since the last convergence
+	out               bool            // killed or paused since the last convergence
 	sees              map[uint64]bool // incarnations in the node's view, from its events
 	domain            int
 	// lastDomain is the member's latest nonzero domain. For a paused member, it
@@ -310,12 +309,6 @@ func (w *World) heal() {
 	w.healLinks()
 	w.background.Wait()
 	for _, m := range w.members {
-		w.mu.Lock()
-		if m.skewed {
-			m.skewed = false
-			m.lastDisturbed = time.Since(w.startTime)
-		}
-		w.mu.Unlock()
 		w.start(m)
 		w.createDeferredCaches(m)
 	}
@@ -360,7 +353,7 @@ func (w *World) config(m *member) (peercache.Config, error) {
 		Listener:          listener,
 		Insecure:          true,
 		ReplicationFactor: w.script.ReplicationFactor,
-		MaxBytes:          w.script.MaxBytes,
+		MaxBytes:          w.script.maxBytes(),
 		DialContext:       w.packets.dialer(w.proxies.Dialer(m.host.DialContext)),
 		Events: &peercache.Events{
 			MemberJoined: func(p peercache.Member) {
@@ -468,6 +461,7 @@ func (w *World) nowLocked(m *member) Instant {
 		Losses:        w.faults.losses,
 		Weak:          w.faults.weak || m.leaving,
 		Slow:          w.links.slow,
+		Rediscovering: w.isRediscoveringLocked(m),
 		AnyPaused:     anyPaused,
 		Unsettled:     w.faults.unsettled,
 	}

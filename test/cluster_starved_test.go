@@ -1,0 +1,158 @@
+package test
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// A member that hardly runs hears nothing from its peers. These tests check that it does not
+// take that silence for a partition.
+
+// TestStarvedMemberReadsAreRightOrFail stops a member again and again, while another member
+// counts up the values of some keys.
+func TestStarvedMemberReadsAreRightOrFail(t *testing.T) {
+	long.Medium(t)
+	for _, size := range []int{2, 3, 5} {
+		for _, gap := range []time.Duration{1100 * time.Millisecond, 2500 * time.Millisecond} {
+			t.Run(fmt.Sprintf("%d members/%v", size, gap), func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) { readOnStarvedMember(t, size, gap) })
+			})
+		}
+	}
+}
+
+func readOnStarvedMember(t *testing.T, size int, gap time.Duration) {
+	c := peercachetest.NewCluster(t, size)
+	c.Network.DelayAll(2 * time.Millisecond) // A new connection needs several periods of running.
+	caches := clustertest.NewCaches(t, c, peercache.Options[int64]{})
+	acknowledged := make([]atomic.Int64, 12)
+	for i := range acknowledged {
+		require.NoError(t, caches[1].Set(t.Context(), fmt.Sprint(i), 0))
+	}
+	stop := clustertest.Overload(t, c, 0, gap)
+	end := time.Now().Add(30 * time.Second)
+	var wg sync.WaitGroup
+	for i := range acknowledged {
+		key := fmt.Sprint(i)
+		wg.Go(func() {
+			for count := int64(1); time.Now().Before(end); count++ {
+				if caches[1].Set(t.Context(), key, count) == nil {
+					acknowledged[i].Store(count)
+				}
+				time.Sleep(300 * time.Millisecond)
+			}
+		})
+		wg.Go(func() {
+			for ; time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+				c.Network.Host(c.Host(0)).Running(t.Context()) // A stopped process makes no calls.
+				want := acknowledged[i].Load()
+				ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+				if i%2 == 0 {
+					if got, found, err := caches[0].Lookup(ctx, key); err == nil {
+						assert.True(t, found && got >= want, "Lookup: %d, found %v, want %d", got, found, want)
+					}
+				} else if all, err := caches[0].LookupMany(ctx, []string{key, "absent"}); err == nil {
+					got, found := all[key]
+					assert.True(t, found && got >= want, "LookupMany: %d, found %v, want %d", got, found, want)
+				}
+				cancel()
+			}
+		})
+	}
+	time.Sleep(time.Until(end) - 5*time.Second)
+	require.Len(t, c.Nodes[0].Members(), size)
+	stop()
+	wg.Wait()
+	c.WaitAgree()
+}
+
+// A starved member is cut off, and its peer changes a key. The member's reads must wait or
+// fail until the link is back.
+func TestStarvedMemberGivesUpNoReadRepair(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 2)
+		c.Network.Cut(c.Host(0), c.Host(1))
+		c.Pause(0)
+		time.Sleep(4 * time.Second)
+		for key := range c.sessions {
+			c.sessions[key] = "new"
+		}
+		require.NoError(t, c.caches[1].SetMany(t.Context(), c.sessions))
+		c.Resume(0)
+		stop := c.overload(0, 200*time.Millisecond)
+		time.Sleep(4 * time.Second) // The rejoin times out.
+		var wg sync.WaitGroup
+		for key := range c.sessions {
+			wg.Go(func() {
+				got, found, err := c.caches[0].Lookup(t.Context(), key)
+				assert.True(t, err != nil || (found && got == "new"), "got %q, found %v", got, found)
+			})
+		}
+		time.Sleep(10 * time.Second)
+		c.Network.HealAll()
+		stop()
+		wg.Wait()
+		c.requireSessions(0)
+	})
+}
+
+// The other member of a pair has lost power.
+func TestStarvedMemberRemovesSilentPeerAfterRecovery(t *testing.T) {
+	long.Medium(t)
+	for _, gap := range []time.Duration{200 * time.Millisecond, 1100 * time.Millisecond} {
+		t.Run(gap.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newOverloadCluster(t, 2)
+				stop := c.overload(0, gap)
+				time.Sleep(3 * time.Second)
+				c.Vanish(1)
+				time.Sleep(20 * time.Second)
+				require.Len(t, c.Nodes[0].Members(), 2)
+				stop()
+				waitTables(c.Cluster, 5*time.Second, c.Nodes[0])
+				c.requireSessions(0)
+			})
+		})
+	}
+}
+
+func TestStarvedMemberRemovesExitedPeer(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 2)
+		c.overload(0, 200*time.Millisecond)
+		time.Sleep(3 * time.Second)
+		c.Kill(1)
+		waitTables(c.Cluster, 10*time.Second, c.Nodes[0])
+	})
+}
+
+// The two survivors hear each other, so they are a majority.
+func TestOverloadedSurvivorsRemoveVanishedMember(t *testing.T) {
+	long.Medium(t)
+	for _, gap := range []time.Duration{100 * time.Millisecond, 300 * time.Millisecond, 800 * time.Millisecond} {
+		t.Run(gap.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newOverloadCluster(t, 3)
+				c.overload(0, gap)
+				c.overload(1, gap+10*time.Millisecond)
+				time.Sleep(3 * time.Second)
+				c.Vanish(2)
+				waitTables(c.Cluster, 8*time.Second, c.Running()...)
+			})
+		})
+	}
+}
