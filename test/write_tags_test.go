@@ -519,9 +519,9 @@ func TestRefreshAcrossDeleteTag(t *testing.T) {
 	})
 }
 
-// TestClientDeleteTagAvoidsSkewedMember checks that a client does not have its
-// DeleteTag run by a member that is excluded for clock skew.
-func TestClientDeleteTagAvoidsSkewedMember(t *testing.T) {
+// TestClientDeleteTagWithSkewedMember checks that any member can run a client's
+// DeleteTag, even if its clock is wrong.
+func TestClientDeleteTagWithSkewedMember(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)

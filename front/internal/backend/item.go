@@ -121,5 +121,5 @@ func timestampOf(v peercache.Version) uint64 {
 	return binary.BigEndian.Uint64(raw[:8])
 }
 
-// timeOf returns the wall-clock time at which version v was written.
+// timeOf returns the time at which version v was written, by the cluster's logical clock.
 func timeOf(v peercache.Version) time.Time { return time.UnixMilli(int64(timestampOf(v) >> 16)) }

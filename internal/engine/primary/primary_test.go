@@ -14,7 +14,7 @@ import (
 var (
 	kinds = strings.Fields("Unconditional Applied Conditional Increment Summed Repeated Stored")
 	steps = strings.Fields(`TakeTurn Check Apply Evaluate Prepare Commit Replicate Collect EndTurn Invalidate
-		Finish Done AwaitEarlier AwaitTurn AwaitSum CatchUp AwaitApply AwaitClock RecoverKey CopyKey BackOff
+		Finish Done AwaitEarlier AwaitTurn AwaitSum CatchUp RecoverKey CopyKey BackOff
 		AwaitRejoin Reassign`)
 	results = strings.Fields("OK Failed MustWait ViewChanged Rejected Overtaken KeyMissing StaleBase")
 )

@@ -210,10 +210,10 @@ func TestReassignVersionIgnoresTooLarge(t *testing.T) {
 	a := newWriterFixture(t, true)
 	s := new(localWrite)
 	a.initLocalWrite(s, a.ns, &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: make([]byte, 2<<20)}})
-	require.False(t, a.assignVersion(t.Context(), s))
+	require.False(t, a.assignVersion(s))
 	require.ErrorIs(t, s.write.Err, protocol.ErrTooLarge)
 	s.write.Err = nil
-	require.False(t, a.reassignVersion(t.Context(), s))
+	require.False(t, a.reassignVersion(s))
 	require.NoError(t, s.write.Err)
 }
 

@@ -27,8 +27,8 @@ var (
 	ErrLoadCycle    = errors.New("peercache: the load waits for itself")
 )
 
-// ErrClockSkew indicates that the clocks of two members differ by more than the
-// maximum clock offset. Retries fail until the clocks are corrected.
+// ErrClockSkew indicates that the logical clocks of two members, or of a member and a
+// snapshot, differ by more than the maximum clock offset.
 var ErrClockSkew = fmt.Errorf("%w: clocks are too far apart", ErrUnavailable)
 
 // Errors that make the coordinator of a write retry it.

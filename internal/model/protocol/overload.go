@@ -8,7 +8,7 @@ const (
 	// NotOverloaded means that the member's goroutines are scheduled in time.
 	NotOverloaded Overload = iota
 	// Lagging means that the member loses part of its time to scheduler lag, but not
-	// enough or not for long enough to step aside.
+	// enough or not for long enough to start a handoff.
 	Lagging
 	// HandingOff means that the member serves its shards until the other members have
 	// copied them.

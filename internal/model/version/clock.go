@@ -25,16 +25,16 @@ const (
 )
 
 // A Clock is a hybrid logical clock that issues versions (Kulkarni et al.,
-// "Logical Physical Clocks", 2014). It follows the wall time, but never falls
-// behind a timestamp that it has issued or observed. It is safe for concurrent
-// use.
+// "Logical Physical Clocks", 2014). It follows the wall time, but only Rewind
+// puts it behind a timestamp that it has issued or observed. It is safe for
+// concurrent use.
 //
 // Unlike the clock in the paper, a Clock does not stop while it is ahead of the
 // wall time, because write deadlines would then never pass. It runs at 98% of
 // the speed of the monotonic clock until the wall time has caught up.
 type Clock struct {
 	// Now returns a reading of the monotonic clock, and the wall time as the
-	// duration since the Unix epoch.
+	// duration since the Unix epoch. A node uses the median of the members' clocks.
 	Now         func() (elapsed, wall time.Duration)
 	Incarnation uint64
 	Rejected    atomic.Int64 // number of peer timestamps rejected as too far ahead
@@ -62,8 +62,8 @@ func timeOf(timestamp uint64) time.Duration {
 // physical returns the current time without the logical counter.
 func (c *Clock) physical() uint64 { return c.advance(c.Now()) }
 
-// advance raises the time at the monotonic time elapsed to t, which is a duration
-// since the Unix epoch. It returns the resulting time.
+// advance ensures that the clock shows at least t, a duration since the Unix epoch,
+// and returns the resulting time. elapsed is the current monotonic time.
 func (c *Clock) advance(elapsed, t time.Duration) uint64 {
 	for {
 		base := c.base.Load()
@@ -92,7 +92,7 @@ func (c *Clock) Read() uint64 { return max(c.last.Load(), c.physical()) }
 
 // Reading returns the timestamp to send to a peer. It is like Read, but returns 0
 // if the clock has never been used. The wrong wall clock of a node that has
-// started alone thus does not affect the cluster unless the node has data.
+// started alone thus does not affect the cluster while that node is idle.
 func (c *Clock) Reading() uint64 {
 	if c.base.Load() == 0 {
 		return 0

@@ -50,9 +50,9 @@ func (p *Pool) estimateClock(m ring.Member) (reading uint64, known bool) {
 }
 
 // reconcileClocks is called when a peer's logical clock is far from this node's
-// clock. It follows the members that are ahead, unless a single member is ahead of
-// several members. That member rewinds its clock instead, because no peer has
-// accepted its timestamps. A client or a new member has no say.
+// clock. It advances this node's clock if at least two members, or the only other
+// member, are ahead. It rewinds the clock if all other members reject its timestamps.
+// The readings of clients and new members are ignored.
 func (p *Pool) reconcileClocks() {
 	now := p.HLC.Read()
 	var ahead, behind []uint64

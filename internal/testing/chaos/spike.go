@@ -14,8 +14,7 @@ import (
 )
 
 const (
-	// spikeLength is about twice the time that an overloaded member takes to step
-	// aside.
+	// spikeLength exceeds the time that an overloaded member takes to step aside.
 	spikeLength = 8 * time.Second
 
 	// spinners is the number of busy goroutines in a CPU spike. They cause scheduling
