@@ -340,6 +340,97 @@ func TestLoneWrongClockIsRewound(t *testing.T) {
 	}
 }
 
+// Two of five clocks are ahead. No event may let these two members move the versions, which
+// would also end every SourceLag period.
+func TestMinorityOfClocksMovesNoVersion(t *testing.T) {
+	long.Medium(t)
+	for name, event := range map[string]func(c *peercachetest.Cluster){
+		"restart": func(c *peercachetest.Cluster) { c.Restart(4) },
+		"partition": func(c *peercachetest.Cluster) {
+			c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3, 4))
+			time.Sleep(5 * time.Second)
+			c.Network.HealAll()
+		},
+	} {
+		for _, off := range []time.Duration{4 * time.Second, 30 * time.Second, time.Hour} {
+			t.Run(fmt.Sprint(name, "/", off), func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
+					c := newOverloadCluster(t, 5)
+					c.Network.DelayAll(5 * time.Millisecond)
+					c.Network.Delay(c.Host(3), c.Host(4), 0) // The two members sample each other first.
+					c.Network.Delay(c.Host(4), c.Host(3), 0)
+					clustertest.SetClock(c.Cluster, 3, off)
+					clustertest.SetClock(c.Cluster, 4, off)
+					waitSkewed(c.Cluster, 3, 4)
+					event(c.Cluster)
+					time.Sleep(10 * time.Second)
+					for i := range c.Nodes {
+						require.Less(t, versionLead(t, c.caches[0], clustertest.KeyOf(c.Cluster, i)).Abs(), time.Second)
+					}
+				})
+			})
+		}
+	}
+}
+
+// The versions of a cluster are ahead. Two new members that start while the last old member is
+// paused must not outvote it.
+func TestOldestMemberKeepsItsVersions(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := clustertest.NewSkewedCluster(t, 0)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		clustertest.SetClock(c, 0, time.Hour)
+		probe := newVersionProbe(t)
+		probe.check(caches)
+		clustertest.SetClock(c, 0, 0)
+		c.Pause(0)
+		time.Sleep(time.Second)
+		c.StartTogether(1, 2)
+		time.Sleep(8 * time.Second)
+		c.Resume(0)
+		c.WaitAgree()
+		time.Sleep(skewDetectionTime)
+		probe.check(append(caches, clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})))
+	})
+}
+
+// A member reboots with a clock that is ahead, so the values in its snapshot seem to expire early.
+func TestRebootWithWrongClockLosesNothing(t *testing.T) {
+	long.Medium(t)
+	for _, ttl := range []time.Duration{20 * time.Minute, time.Hour + time.Minute} {
+		t.Run(ttl.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
+				c := newOverloadCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.SnapshotDir = dirs[i] })
+				require.NoError(t, c.caches[0].SetMany(t.Context(), c.sessions, peercache.WithTTL(ttl)))
+				c.Shutdown(1)
+				clustertest.SetClock(c.Cluster, 1, time.Hour)
+				c.Start(1)
+				time.Sleep(2 * time.Minute)
+				c.requireSessions(0)
+			})
+		})
+	}
+}
+
+// The versions are ahead of the corrected clock when the whole cluster restarts.
+func TestSnapshotWithVersionsAheadIsLoaded(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		dir := t.TempDir()
+		c := newOverloadCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.SnapshotDir = dir })
+		clustertest.SetClock(c.Cluster, 0, time.Hour)
+		probe := newVersionProbe(t)
+		probe.check(c.caches)
+		clustertest.SetClock(c.Cluster, 0, 0)
+		c.Shutdown(0)
+		c.caches[0] = clustertest.NewCache(t, c.Start(0), peercache.Options[string]{})
+		c.requireSessions(0)
+		probe.check(c.caches)
+	})
+}
+
 func TestStatsReportClockOffsets(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)

@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/report"
 )
 
 // A member that hardly runs hears nothing from its peers. These tests check that it does not
@@ -106,6 +107,19 @@ func TestStarvedMemberGivesUpNoReadRepair(t *testing.T) {
 		stop()
 		wg.Wait()
 		c.requireSessions(0)
+	})
+}
+
+// Every pause breaks the connections of the member, including those that its handoff uses.
+func TestMemberThatKeepsPausingStepsAside(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 5)
+		c.overload(0, 1100*time.Millisecond)
+		c.waitOverload(0, report.SteppedAside, 25*time.Second)
+		c.waitAside(0, 1)
+		c.Shutdown(1) // A leaving member does not wait for it.
+		c.requireSessions(2)
 	})
 }
 

@@ -71,6 +71,12 @@ func TestMedianTime(t *testing.T) {
 	s.SetMembers(1, func(uint64) bool { return true })
 	requireMedian(time.Hour, "a node without peers keeps the median at first")
 	require.False(t, s.Skewed())
-	c.elapsed += sampleTTL
+	s.SetMembers(2, func(uint64) bool { return false })
+	c.offset += 2 * time.Hour
+	s.Observe(5, 0, 0)
+	requireMedian(time.Hour, "two of the four recent members are no majority")
+	s.SetMembers(1, func(uint64) bool { return true })
+	c.offset = start
+	c.elapsed += lostMemberTTL
 	requireMedian(0, "it then uses its own clock")
 }

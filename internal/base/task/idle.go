@@ -71,14 +71,19 @@ func WithProgressTimeout(
 	ctx context.Context, idle, limit time.Duration, progress func() int64,
 ) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
+	const checks = 8 // per idle duration
 	last := progress()
-	timer := NewIdleTimer(idle, func() time.Duration {
-		now := progress()
-		if now == last {
+	idleChecks := 0
+	timer := NewIdleTimer(idle/checks, func() time.Duration {
+		idleChecks++
+		if now := progress(); now != last {
+			last = now
+			idleChecks = 0
+		}
+		if idleChecks == checks {
 			return 0
 		}
-		last = now
-		return idle
+		return idle / checks
 	}, cancel)
 	return ctx, func() {
 		timer.Stop()

@@ -15,10 +15,9 @@ const (
 	// of the local clock is rejected.
 	MaxAhead = time.Minute
 	// MaxFollow is like MaxAhead, but applies to the clock readings that
-	// accompany every request and reply. It is much smaller than MaxAhead. A
-	// node that advances its clock by MaxFollow therefore still issues
-	// timestamps that all other members accept.
-	MaxFollow = 5 * time.Second
+	// accompany every request and reply. Members use the same median clock, so
+	// their readings normally differ by less.
+	MaxFollow = 500 * time.Millisecond
 	// maxTimestamp is a time in the year 2223. Later times would soon overflow
 	// a time.Duration since the Unix epoch.
 	maxTimestamp = 8_000_000_000_000 << CounterBits
@@ -145,13 +144,13 @@ func (c *Clock) follow(elapsed time.Duration, timestamp uint64) {
 	}
 }
 
-// Rewind sets the clock back to the reading of a peer that rejects its
-// timestamps. It does nothing if the wall time is too far ahead of the reading as
-// well, because the clock would then issue the same timestamps again.
-func (c *Clock) Rewind(reading uint64) {
+// Rewind sets the clock back to a peer's reading, if the clock is ahead by more than
+// tolerance. It does nothing if the wall time is that far ahead as well, because the
+// clock would then issue the same timestamps again.
+func (c *Clock) Rewind(reading uint64, tolerance time.Duration) {
 	elapsed, wall := c.Now()
-	limit := After(reading, MaxAhead)
-	if last := c.last.Load(); last > limit && timestampOf(wall) <= limit {
+	limit := After(reading, tolerance)
+	if last := c.last.Load(); c.Read() > limit && timestampOf(wall) <= limit {
 		c.base.Store(int64(timeOf(reading) - slowed(elapsed)))
 		c.last.CompareAndSwap(last, reading)
 	}

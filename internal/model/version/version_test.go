@@ -109,11 +109,11 @@ func TestHybridClockRewinds(t *testing.T) {
 	f.offset += time.Hour
 	wrong := c.Next().Time
 	require.False(t, c.ObserveReading(correct))
-	c.Rewind(correct)
+	c.Rewind(correct, MaxAhead)
 	require.Greater(t, c.Next().Time, wrong, "the wall time is still ahead")
 
 	f.offset -= time.Hour
-	c.Rewind(correct)
+	c.Rewind(correct, MaxAhead)
 	require.Equal(t, correct, c.Read())
 	require.False(t, c.Accepts(wrong))
 }

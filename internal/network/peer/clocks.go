@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 )
@@ -19,7 +20,7 @@ func (p *Pool) ObserveReading(from, reading uint64) {
 	}
 	if r := p.Find(from); r != nil {
 		p.recordReading(r, reading)
-		p.reconcileClocks()
+		p.ReconcileClocks()
 	}
 }
 
@@ -27,7 +28,7 @@ func (p *Pool) ObserveReading(from, reading uint64) {
 func (p *Pool) observeClock(r *Peer, reading uint64) {
 	p.recordReading(r, reading)
 	if !p.HLC.ObserveReading(reading) {
-		p.reconcileClocks()
+		p.ReconcileClocks()
 	}
 }
 
@@ -49,36 +50,46 @@ func (p *Pool) estimateClock(m ring.Member) (reading uint64, known bool) {
 	return uint64(max(lead+p.Clock.Elapsed().Milliseconds(), 0)) << version.CounterBits, lead != 0
 }
 
-// reconcileClocks is called when a peer's logical clock is far from this node's
-// clock. It advances this node's clock if at least two members, or the only other
-// member, are ahead. It rewinds the clock if all other members reject its timestamps.
-// The readings of clients and new members are ignored.
-func (p *Pool) reconcileClocks() {
-	now := p.HLC.Read()
-	var ahead, behind []uint64
-	others := 0
+// ReconcileClocks is called when a peer's logical clock is far from this node's clock,
+// and before a new member becomes active. It follows the members that are ahead, or
+// rewinds this node's clock if all other members are behind. The readings of clients and
+// new members are ignored.
+func (p *Pool) ReconcileClocks() {
+	now := p.HLC.Reading()
+	if now == 0 {
+		return
+	}
+	v := p.View.Load()
+	joined := slices.DeleteFunc(slices.Clone(v.Members), func(m protocol.NodeMeta) bool { return m.IsNew() })
+	others := len(joined)
 	witnesses := 1 // how many members must agree to overrule this node
-	for _, m := range p.View.Load().Members {
-		if m.IsNew() {
-			continue
-		}
-		if m.Incarnation == p.Incarnation {
-			witnesses = 2
-			continue
-		}
-		others++
+	tolerance := version.MaxFollow
+	if self, ok := v.Find(p.Incarnation); ok && !self.IsNew() { // This node may have issued versions.
+		others--
+		witnesses = 2
+		tolerance = version.MaxAhead
+	}
+	median := version.After(0, time.Duration(p.Clock.Now().UnixNano())-p.Skew.Offset())
+	var ahead, behind []uint64
+	for i, m := range joined {
 		switch reading, known := p.estimateClock(m.Member); {
-		case known && reading > version.After(now, version.MaxFollow):
+		case !known:
+		case reading > version.After(now, version.MaxFollow):
 			ahead = append(ahead, reading)
-		case known && now > version.After(reading, version.MaxAhead):
+			// The oldest member may have the versions of members that have left. A member
+			// at the median of the current members has no reason to rewind.
+			if i == 0 || reading <= version.After(median, version.MaxFollow) {
+				witnesses = 1
+			}
+		case now > version.After(reading, tolerance):
 			behind = append(behind, reading)
 		}
 	}
 	switch {
 	case len(ahead) > 0 && len(ahead) >= min(witnesses, others):
 		p.HLC.Follow(slices.Min(ahead))
-	case len(behind) == others && others >= witnesses:
-		p.HLC.Rewind(slices.Max(behind))
+	case len(behind) == others && others >= witnesses && joined[0].Incarnation != p.Incarnation:
+		p.HLC.Rewind(slices.Max(behind), tolerance)
 	}
 }
 

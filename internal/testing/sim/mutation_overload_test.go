@@ -48,7 +48,7 @@ var overloadMutations = []mutation{
 	sourceRule("overload: nobody waits for the member's claim", "TestNobodyWaitsForAsideMember",
 		"internal/engine/load/overlap.go", "case w.isHeldAsideLocked(f):", "case false:"),
 	sourceRule("overload: the member keeps no turn", "TestNobodyWaitsForAsideMember",
-		"internal/engine/core/update.go", "c.n.Local.Aside.Load()", "false"),
+		"internal/engine/core/update.go", "c.n.Local.View.Load().IsAside(c.n.Local.Incarnation)", "false"),
 	sourceRule("return: the member joins again", "TestCrashDuringReturn",
 		"internal/network/membership/role.go", "ms.setRoleLocked(returning)", "ms.setRoleLocked(owner)"),
 	{name: "overload: a source that hands off is still awaited", test: rule, edits: []edit{

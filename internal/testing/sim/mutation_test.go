@@ -710,7 +710,7 @@ var mainMutations = []mutation{
 		},
 	}},
 	{name: "pause: a resumed node serves no requests until it has rejoined", plan: "stop", seeds: 400, edits: []edit{
-		{"internal/engine/repair/rejoin.go", "s.pause.stage.Store(stageRejoining)", "s.pause.stage.Store(stageNormal)"},
+		{"internal/engine/repair/rejoin.go", "s.pause.isRejoining.Store(true)", ""},
 	}},
 	{
 		name: "pause: a resumed node looks for replacements of members that are gone",
@@ -752,8 +752,14 @@ var mainMutations = []mutation{
 		"internal/model/version/clock.go", "if c.base.Load() == 0 {", "if false {"),
 	sourceRule("clock: a new member follows the cluster", "TestNewMembersFollowVersionsOfCluster",
 		"internal/network/peer/clocks.go", "p.HLC.Follow(slices.Min(ahead))", ""),
+	sourceRule("clock: the oldest member is followed", "TestOldestMemberKeepsItsVersions",
+		"internal/network/peer/clocks.go", "if i == 0 ||", "if i < 0 ||"),
+	sourceRule("clock: lost members count toward the majority", "TestMinorityOfClocksMovesNoVersion",
+		"internal/base/clock/skew.go", "max(members, s.peak)", "s.members"),
+	sourceRule("clock: a snapshot that was loaded with a wrong clock is replaced", "TestRebootWithWrongClock",
+		"internal/engine/repair/fetch.go", "s.dropIfRestoredWithWrongClock(part[i])", ""),
 	sourceRule("clock: a lone clock is rewound", "TestLoneWrongClockIsRewound",
-		"internal/network/peer/clocks.go", "p.HLC.Rewind(slices.Max(behind))", ""),
+		"internal/network/peer/clocks.go", "p.HLC.Rewind(slices.Max(behind), tolerance)", ""),
 	{
 		name: "membership: the size of node metadata is limited",
 		test: []string{
