@@ -135,7 +135,8 @@ func startStarvedProcess(t *testing.T, seed string, waitingCalls int) (starve fu
 	require.NoError(t, err)
 	path := filepath.Join(t.TempDir(), "result")
 	cmd := exec.Command(self, "-test.run=^TestStarvedProcess$")
-	cmd.Env = append(os.Environ(), fmt.Sprintf("%s=%s %s %s %d", starvedEnv, loopback.Addr(t), seed, path, waitingCalls))
+	args := fmt.Sprintf("%s %s %s %d", loopback.Addr(t), seed, path, waitingCalls)
+	cmd.Env = append(os.Environ(), starvedEnv+"="+args)
 	p := startCommand(t, cmd)
 	return func() (result starvedResult) {
 		_, err := p.stdin.Write([]byte{1})

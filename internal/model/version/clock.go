@@ -150,7 +150,8 @@ func (c *Clock) follow(elapsed time.Duration, timestamp uint64) {
 func (c *Clock) Rewind(reading uint64, tolerance time.Duration) {
 	elapsed, wall := c.Now()
 	limit := After(reading, tolerance)
-	if last := c.last.Load(); c.Read() > limit && timestampOf(wall) <= limit {
+	last := c.last.Load()
+	if c.Read() > limit && timestampOf(wall) <= limit {
 		c.base.Store(int64(timeOf(reading) - slowed(elapsed)))
 		c.last.CompareAndSwap(last, reading)
 	}

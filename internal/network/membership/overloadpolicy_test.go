@@ -84,7 +84,9 @@ func TestOverloadPolicy(t *testing.T) {
 		},
 		"each failed handoff doubles the delay": {
 			[]loadPhase{stalled(busy(80 * s))},
-			[]string{"lagging 0s", "handoff 2.5s", "lagging 32.5s", "handoff 37.5s", "lagging 1m7.5s", "handoff 1m17.5s"},
+			[]string{
+				"lagging 0s", "handoff 2.5s", "lagging 32.5s", "handoff 37.5s", "lagging 1m7.5s", "handoff 1m17.5s",
+			},
 		},
 		"an old failure is forgotten": {
 			[]loadPhase{stalled(busy(35 * s)), calm(265 * s), busy(4 * s)},

@@ -745,7 +745,7 @@ var mainMutations = []mutation{
 		"internal/base/clock/skew.go", "is := distance > MaxSkew ||", "is := distance > MaxSkew*1000000 ||"),
 	sourceRule("clock: versions follow the median", "TestWrongClockMovesNoShard",
 		"internal/base/clock/skew.go", "int64(elapsed) >= s.medianUntil.Load()", "true"),
-	{name: "clock: a majority moves the median", test: []string{"./internal/base/clock", "TestMedianTime"}, edits: []edit{
+	{name: "clock: a majority is needed", test: []string{"./internal/base/clock", "TestMedianTime"}, edits: []edit{
 		{"internal/base/clock/skew.go", "min(median, limit)", "median"},
 	}},
 	sourceRule("clock: an unused clock affects no peer", "TestStartWithWrongClock",
