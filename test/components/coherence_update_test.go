@@ -224,7 +224,7 @@ func TestUpdateNeedsGrantorClock(t *testing.T) {
 		f.hold("old", f.key)
 		e := f.stored()
 		e.Order = version.OfWrite(f.internals(grantor).Local.HLC.Next())
-		f.internals(holder).Local.Skew.SetMembers(0, func(uint64) bool { return true })
+		f.internals(holder).Local.Skew.SetMembers(nil)
 		require.False(t, f.deliver(grantor, e))
 	})
 }

@@ -56,26 +56,29 @@ func TestMedianTime(t *testing.T) {
 		elapsed, median := s.MedianTime()
 		require.Equal(t, want, median-elapsed-start, why)
 	}
-	s.SetMembers(4, func(uint64) bool { return false })
+	s.SetMembers([]uint64{0, 1, 2, 3})
 	s.Observe(1, 0, 0)
 	s.Observe(2, time.Hour, 0)
 	s.Observe(3, time.Hour, 0)
 	requireMedian(0, "the earlier of the middle clocks counts")
 
-	s.SetMembers(4, func(id uint64) bool { return id == 1 })
+	s.Observe(9, time.Hour, 0)
+	requireMedian(0, "only members count")
+
+	s.SetMembers([]uint64{0, 4, 2, 3})
 	requireMedian(0, "a replacement has not been sampled yet")
 	s.Observe(4, time.Hour, 0)
 	requireMedian(time.Hour, "a majority is ahead")
 	require.True(t, s.Skewed())
 
-	s.SetMembers(1, func(uint64) bool { return true })
+	s.SetMembers([]uint64{0})
 	requireMedian(time.Hour, "a node without peers keeps the median at first")
 	require.False(t, s.Skewed())
-	s.SetMembers(2, func(uint64) bool { return false })
+	s.SetMembers([]uint64{0, 5})
 	c.offset += 2 * time.Hour
 	s.Observe(5, 0, 0)
 	requireMedian(time.Hour, "two of the four recent members are no majority")
-	s.SetMembers(1, func(uint64) bool { return true })
+	s.SetMembers([]uint64{0})
 	c.offset = start
 	c.elapsed += lostMemberTTL
 	requireMedian(0, "it then uses its own clock")

@@ -235,7 +235,7 @@ var mainMutations = []mutation{
 			{
 				"internal/engine/repair/readrepair.go",
 				"range v.PossibleLoaders(shard, time.Now())",
-				"range v.PendingOwners(shard)",
+				"range v.PossibleLoaders(shard, time.Now())[:0]",
 			},
 		},
 	},
@@ -675,7 +675,7 @@ var mainMutations = []mutation{
 	},
 	{name: "read: a syncing owner fetches the key from the other replicas", plan: "storm", seeds: 60, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "for !s.Synced(shard) {", "for shard < 0 {"},
-		{"internal/engine/repair/readrepair.go", "if s.Synced(shard) {", "if key != \"\" {"},
+		{"internal/engine/repair/readrepair.go", "if s.Synced(shard) {", "if shard >= 0 {"},
 	}},
 	{name: "expiry: expiry is sent as the remaining TTL", plan: "storm", seeds: 40, edits: []edit{
 		{
@@ -755,7 +755,7 @@ var mainMutations = []mutation{
 	sourceRule("clock: the oldest member is followed", "TestOldestMemberKeepsItsVersions",
 		"internal/network/peer/clocks.go", "if i == 0 ||", "if i < 0 ||"),
 	sourceRule("clock: lost members count toward the majority", "TestMinorityOfClocksMovesNoVersion",
-		"internal/base/clock/skew.go", "max(members, s.peak)", "s.members"),
+		"internal/base/clock/skew.go", "max(members, s.peak)", "len(s.members)"),
 	sourceRule("clock: a snapshot that was loaded with a wrong clock is replaced", "TestRebootWithWrongClock",
 		"internal/engine/repair/fetch.go", "s.dropIfRestoredWithWrongClock(part[i])", ""),
 	sourceRule("clock: a lone clock is rewound", "TestLoneWrongClockIsRewound",
