@@ -20,8 +20,13 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// stepAsideTime is how long an overloaded member may delay the healthy members.
-const stepAsideTime = 8 * time.Second
+const (
+	// stepAsideTime is how long the handoff of an overloaded member with little data may take,
+	// from the start of the overload.
+	stepAsideTime = 8 * time.Second
+	// reliefTime adds the grace period, in which writes still wait for the previous owner.
+	reliefTime = stepAsideTime + time.Second
+)
 
 // An overloadCluster is a cluster with a cache of sessions, which must not get lost.
 type overloadCluster struct {
@@ -138,12 +143,12 @@ func callBesideOverloadedMember(t *testing.T, size int, gap time.Duration) {
 	for _, i := range []int{sick, healthy, (sick + size - 1) % size} {
 		for name, call := range callsOf(c.caches[i], counters[i], linear[i]) {
 			wg.Go(func() {
-				for ; time.Since(start) < stepAsideTime+4*time.Second; time.Sleep(110 * time.Millisecond) {
+				for ; time.Since(start) < reliefTime+3*time.Second; time.Sleep(110 * time.Millisecond) {
 					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 					began := time.Now()
 					err := call(ctx, fmt.Sprint(rand.N(5)))
 					cancel()
-					if i != sick && began.Sub(start) >= stepAsideTime {
+					if i != sick && began.Sub(start) >= reliefTime {
 						assert.NoError(t, err, name)
 						assert.Less(t, time.Since(began), 100*time.Millisecond, name)
 					}
@@ -151,6 +156,7 @@ func callBesideOverloadedMember(t *testing.T, size int, gap time.Duration) {
 			})
 		}
 	}
+	c.waitOverload(sick, report.SteppedAside, stepAsideTime)
 	wg.Wait()
 	c.requireSessions(healthy)
 }
@@ -444,7 +450,7 @@ func TestSteppingAsideLeavesRoomForALoss(t *testing.T) {
 func TestMinClusterSizeWithAsideMember(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newOverloadCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 2 })
+		c := newOverloadCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
 		c.overload(0, 200*time.Millisecond)
 		time.Sleep(stepAsideTime)
 		c.Vanish(2)

@@ -110,6 +110,30 @@ func TestStarvedMemberGivesUpNoReadRepair(t *testing.T) {
 	})
 }
 
+// A starved member has gained shards, and loses contact with their only source.
+func TestStarvedMemberReportsNoFalseMiss(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 3)
+		refuseTransfers(c.Nodes[1])
+		c.Kill(2)
+		waitTables(c.Cluster, clustertest.FailureDetectionTime, c.Running()...)
+		c.overload(0, 200*time.Millisecond)
+		time.Sleep(2 * time.Second)
+		c.Network.Cut(c.Host(0), c.Host(1))
+		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+		defer cancel()
+		var wg sync.WaitGroup
+		for key := range c.sessions {
+			wg.Go(func() {
+				_, found, err := c.caches[0].Lookup(ctx, key)
+				assert.True(t, found || err != nil, key)
+			})
+		}
+		wg.Wait()
+	})
+}
+
 // Every pause breaks the connections of the member, including those that its handoff uses.
 func TestMemberThatKeepsPausingStepsAside(t *testing.T) {
 	long.Medium(t)
@@ -154,18 +178,24 @@ func TestStarvedMemberRemovesExitedPeer(t *testing.T) {
 	})
 }
 
-// The two survivors hear each other, so they are a majority.
+// The two survivors hear each other, so they are a majority. A survivor that only has its
+// own verdict first discounts its scheduler lag, of which it remembers ten seconds.
 func TestOverloadedSurvivorsRemoveVanishedMember(t *testing.T) {
 	long.Medium(t)
-	for _, gap := range []time.Duration{100 * time.Millisecond, 300 * time.Millisecond, 800 * time.Millisecond} {
+	for _, gap := range []time.Duration{100 * time.Millisecond, 395 * time.Millisecond, 795 * time.Millisecond} {
 		t.Run(gap.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newOverloadCluster(t, 3)
+				time.Sleep(20 * time.Millisecond) // The members do not run when their probes are due.
 				c.overload(0, gap)
-				c.overload(1, gap+10*time.Millisecond)
+				time.Sleep(20 * time.Millisecond)
+				c.overload(1, gap)
 				time.Sleep(3 * time.Second)
 				c.Vanish(2)
-				waitTables(c.Cluster, 8*time.Second, c.Running()...)
+				c.WaitFor("a survivor has removed the member", 8*time.Second, func() bool {
+					return len(c.Nodes[0].Stats().Peers) == 2 || len(c.Nodes[1].Stats().Peers) == 2
+				})
+				waitTables(c.Cluster, 12*time.Second, c.Running()...)
 			})
 		})
 	}

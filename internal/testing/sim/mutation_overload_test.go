@@ -39,7 +39,7 @@ var overloadMutations = []mutation{
 	}},
 	sourceRule("starved: the member keeps its silent peers", "TestStarvedMemberReadsAreRightOrFail",
 		"internal/network/gossip/grace.go", "return !g.cfg.IsSteady() &&", "return false &&"),
-	sourceRule("starved: the member gives up no read repair", "TestStarvedMemberGivesUpNoReadRepair",
+	sourceRule("starved: the member gives up no read repair", "TestStarvedMemberReportsNoFalseMiss",
 		"internal/engine/repair/readrepair.go", " || !s.local.IsSteady()", ""),
 	sourceRule("starved: late ticks count towards a suspicion", "TestOverloadedSurvivorsRemoveVanishedMember",
 		"internal/network/gossip/sweep.go", "g.table.postponePings(passed - every)", "g.table.resetPings()"),

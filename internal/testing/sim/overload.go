@@ -3,6 +3,7 @@ package sim
 import (
 	"time"
 
+	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/report"
 )
 
@@ -24,9 +25,9 @@ func (w *World) overload(m *member, gap time.Duration) {
 	w.background.Go(func() {
 		// The routing tables may change at any time until the node has recovered.
 		for {
-			stalled := w.runWithGap(m)
+			stalled := w.isRunningNode(m, node) && w.runWithGap(m)
 			var state report.Overload
-			if w.isRunning(m) {
+			if w.isRunningNode(m, node) {
 				state = node.Stats().Overload
 			}
 			m.isAside.Store(state == report.SteppedAside)
@@ -42,6 +43,13 @@ func (w *World) overload(m *member, gap time.Duration) {
 		m.gap = 0
 		w.disturbLocked()
 	})
+}
+
+// isRunningNode reports whether m still runs the given node, and has not restarted.
+func (w *World) isRunningNode(m *member, node *peercache.Node) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return m.running && m.node == node
 }
 
 // runWithGap stops m for one gap. It returns false if the overload has ended.
