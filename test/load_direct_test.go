@@ -261,7 +261,7 @@ func TestCallersShareAQueryThatIsKnownToBeSlow(t *testing.T) {
 
 func TestBrakedCallQueriesOnceTheSamplesExpire(t *testing.T) {
 	long.Medium(t)
-	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+	withOwnCallers(t, peercache.Options[string]{LoadTimeout: 6 * time.Second}, func(c *ownCallers) {
 		for _, key := range []string{"a", "b"} {
 			c.Go(func() { _, _ = c.all[1].GetOrLoad(c.Context(), key, query(4*time.Second, "row")) })
 		}

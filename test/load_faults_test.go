@@ -20,6 +20,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/collide"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -54,6 +55,13 @@ func (m readMethod) read(
 ) (values map[string]string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
+	return m.readWith(ctx, c, db, keys...)
+}
+
+// readWith is like read, but takes a context.
+func (m readMethod) readWith(
+	ctx context.Context, c *peercache.Cache[string], db rowSource, keys ...string,
+) (values map[string]string, err error) {
 	key := keys[0]
 	values = make(map[string]string)
 	switch m {
@@ -231,14 +239,20 @@ func compareReadMethods(t *testing.T, fault memberFault, state string, caller in
 			}
 		}
 		for n := 0; len(tr.keys) == 0 || (m.isBatch() && len(tr.keys) < 20); n++ {
-			key := fmt.Sprint(n)
-			if owners := c.Nodes[0].Owners(string(m), key); owners[0].Name != "node-0" || owners[1].Name != "node-1" {
-				continue
+			// The keys of a pair have the same placement hash.
+			pair := collide.Keys(uint64(n), 2)
+			if owners := c.Nodes[0].Owners(string(m), pair[0]); owners[0].Name == "node-0" && owners[1].Name == "node-1" {
+				tr.keys = append(tr.keys, pair...)
 			}
-			tr.keys = append(tr.keys, key)
+		}
+		for i, key := range tr.keys {
+			tr.db.versions[key] = i
 			if state == "cached" {
-				require.NoError(t, tr.cache.Set(t.Context(), key, "written"))
+				require.NoError(t, tr.cache.Set(t.Context(), key, fmt.Sprint("written ", i)))
 			}
+		}
+		if !m.isBatch() {
+			tr.keys = tr.keys[:1]
 		}
 	}
 	c.Network.DelayAll(time.Millisecond / 2)
@@ -250,18 +264,20 @@ func compareReadMethods(t *testing.T, fault memberFault, state string, caller in
 	for _, tr := range trials {
 		wg.Go(func() {
 			timeout := time.Second
-			want := ""
 			if state == "cached" {
 				timeout = 150 * time.Millisecond
-				want = "written"
-			} else if slices.Contains(loadingMethods, tr.method) {
-				want = rowValue(0)
 			}
 			start := time.Now()
 			values, err := tr.method.read(tr.cache, tr.db.query, timeout, tr.keys...)
 			tr.took = time.Since(start)
 			assert.NoError(t, err, tr.method)
-			for _, key := range tr.keys {
+			for i, key := range tr.keys {
+				want := ""
+				if state == "cached" {
+					want = fmt.Sprint("written ", i)
+				} else if slices.Contains(loadingMethods, tr.method) {
+					want = rowValue(i)
+				}
 				assert.Equal(t, want, values[key], tr.method)
 			}
 		})
@@ -375,13 +391,19 @@ func TestRandomReadsKeepThePromise(t *testing.T) {
 	}
 }
 
-var promiseSeeds = flag.Int("promise.seeds", 7, "number of seeds for TestRandomReadsKeepThePromise")
+var promiseSeeds = flag.Int("promise.seeds", 14, "number of seeds for TestRandomReadsKeepThePromise")
 
 func runRandomReads(t *testing.T, seed uint64) {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	members := 3 + rng.IntN(3)
 	timeout := time.Duration(300+rng.IntN(1700)) * time.Millisecond
 	queryTime := timeout * time.Duration(10+rng.IntN(30)) / 100
+	interval := 5 * time.Millisecond // average time between two calls
+	if seed%2 == 1 {                 // The query is expensive.
+		timeout = 30 * time.Second
+		queryTime = time.Duration(3000+rng.IntN(11000)) * time.Millisecond
+		interval = 30 * time.Millisecond
+	}
 	db := newPooledDatabase(1000, queryTime)
 	c, all := startWithSource(t, members, db.query, peercache.Options[string]{ReadReplicas: rng.IntN(3) == 0})
 	aside := &cacheAside{queryTime: queryTime, started: make(map[string]map[int]time.Time)}
@@ -399,7 +421,7 @@ func runRandomReads(t *testing.T, seed uint64) {
 	var failed atomic.Int64
 	var wg sync.WaitGroup
 	for i := range calls {
-		time.Sleep(time.Duration(rng.ExpFloat64() * float64(5*time.Millisecond)))
+		time.Sleep(time.Duration(rng.ExpFloat64() * float64(interval)))
 		if hasFault && i == faultAt {
 			defer memberFaults[faultIndex].start(c, 1)()
 		}

@@ -160,7 +160,7 @@ func TestLaterCallerGetsNoErrorFromBeforeAWrite(t *testing.T) {
 
 func TestWaitersRecoverSoonAfterAHang(t *testing.T) {
 	long.Medium(t)
-	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+	withOwnCallers(t, peercache.Options[string]{LoadTimeout: 6 * time.Second}, func(c *ownCallers) {
 		recovery := time.Now().Add(10 * time.Second)
 		for i := range 100 {
 			c.Go(func() {
@@ -452,7 +452,7 @@ func TestLateClaimIsDropped(t *testing.T) {
 
 func TestCallersShareTheirDirectQueries(t *testing.T) {
 	long.Medium(t)
-	withOwnCallers(t, peercache.Options[string]{}, func(c *ownCallers) {
+	withOwnCallers(t, peercache.Options[string]{LoadTimeout: 6 * time.Second}, func(c *ownCallers) {
 		for i := range 40 {
 			c.expect("row", i, 20*time.Second, func(ctx context.Context) (string, error) {
 				return query(11*time.Second, "row")(ctx)

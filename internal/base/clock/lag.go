@@ -153,22 +153,24 @@ type lagHistory struct {
 	lastTick time.Time // time of the last record call, or zero; guarded by mu
 }
 
-// A lagSpan is a period of scheduler lag, described by its end time and its
-// length.
+// A lagSpan is a period in which the process did not run, described by its end time and
+// its length.
 type lagSpan struct {
 	at   time.Time
 	lost time.Duration
+	// stopped is set if the process was stopped, which does not count as scheduler lag.
+	stopped bool
 }
 
-// record adds the time lost to scheduler lag between the last two ticks of a
-// LagClock.
-func (l *lagHistory) record(now time.Time, lost time.Duration) {
+// record adds the time lost between the last two ticks of a LagClock. stopped is as in
+// lagSpan.
+func (l *lagHistory) record(now time.Time, lost time.Duration, stopped bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lastTick = now
 	l.spans = slices.DeleteFunc(l.spans, func(s lagSpan) bool { return now.Sub(s.at) > lagRetention })
 	if lost > 0 {
-		l.spans = append(l.spans, lagSpan{now, lost})
+		l.spans = append(l.spans, lagSpan{now, lost, stopped})
 	}
 }
 
@@ -180,20 +182,24 @@ func (l *lagHistory) suspend() {
 }
 
 // within returns the total scheduler lag during the most recent period of
-// length window, including lag that is still ongoing. The window should not
-// exceed lagRetention. The interval argument is the expected time between
-// ticks.
-func (l *lagHistory) within(window, interval time.Duration) (lag time.Duration) {
+// length window, including lag that is still ongoing, and the total time for which
+// the process was stopped. The window should not exceed lagRetention. The interval
+// argument is the expected time between ticks.
+func (l *lagHistory) within(window, interval time.Duration) (lag, stopped time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
 	for _, s := range l.spans {
-		if age := now.Sub(s.at); age < window {
+		switch age := now.Sub(s.at); {
+		case age >= window:
+		case s.stopped:
+			stopped += min(s.lost, window-age)
+		default:
 			lag += min(s.lost, window-age)
 		}
 	}
 	if ongoing := now.Sub(l.lastTick) - 2*interval; !l.lastTick.IsZero() && ongoing > 0 {
 		lag += ongoing
 	}
-	return min(lag, window)
+	return min(lag, window), stopped
 }

@@ -29,23 +29,27 @@ func TestLagHistory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const ms = time.Millisecond
 		var l lagHistory
+		within := func(window time.Duration) time.Duration {
+			lag, _ := l.within(window, PauseInterval)
+			return lag
+		}
 		// no tick has been recorded yet
-		require.Zero(t, l.within(time.Second, PauseInterval))
-		tick := func(lost time.Duration) { l.record(time.Now(), lost) }
+		require.Zero(t, within(time.Second))
+		tick := func(lost time.Duration) { l.record(time.Now(), lost, false) }
 		tick(0)
 		time.Sleep(400 * ms)
-		require.Equal(t, 300*ms, l.within(time.Second, PauseInterval), "ongoing lag should count")
+		require.Equal(t, 300*ms, within(time.Second), "ongoing lag should count")
 		tick(350 * ms)
-		require.Equal(t, 350*ms, l.within(time.Second, PauseInterval))
-		require.Equal(t, 200*ms, l.within(200*ms, PauseInterval), "lag should be capped at the window")
+		require.Equal(t, 350*ms, within(time.Second))
+		require.Equal(t, 200*ms, within(200*ms), "lag should be capped at the window")
 		for range 10 {
 			time.Sleep(PauseInterval)
 			tick(0)
 		}
-		require.Zero(t, l.within(500*ms, PauseInterval), "lag before the window should not count")
-		require.Equal(t, 350*ms, l.within(time.Second, PauseInterval))
+		require.Zero(t, within(500*ms), "lag before the window should not count")
+		require.Equal(t, 350*ms, within(time.Second))
 		time.Sleep(lagRetention)
 		tick(0)
-		require.Zero(t, l.within(lagRetention, PauseInterval))
+		require.Zero(t, within(lagRetention))
 	})
 }

@@ -301,7 +301,7 @@ func (l *Loader) AwaitForPeer(
 	waiting()
 	poll := time.NewTicker(l.local.Timeouts.SilenceTimeout)
 	defer poll.Stop()
-	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < MaxClaimWait) {
+	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < maxClaimAge(ns)) {
 		select {
 		case <-f.ctx.Done():
 			return f.result, f.result.Err == nil && !isInvalid(f) && !l.store.Tags.MayCover(&f.result.Entry)

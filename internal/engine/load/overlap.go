@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // A load that hangs must not keep its key out of the cache. A new request therefore does not
@@ -17,13 +18,17 @@ import (
 // be slow. The flights between the oldest and the newest are dropped once they have
 // outlasted their waiters. The first successful result ends the whole series.
 
-const (
-	// minLoadAge keeps callers with very short timeouts from starting many loads.
-	minLoadAge = 100 * time.Millisecond
-	// MaxClaimWait is the longest time that a caller with its own loader waits for the
-	// cluster while the source is healthy.
-	MaxClaimWait = 3 * time.Second
-)
+// minLoadAge keeps callers with very short timeouts from starting many loads.
+const minLoadAge = 100 * time.Millisecond
+
+// maxClaimAge returns the age from which a request without a MaxLoadAge does not wait for a
+// claimed flight of ns, which no LoadTimeout ends. It is the wait of a call without a deadline.
+func maxClaimAge(ns *store.Namespace) time.Duration {
+	if reg := ns.Registration.Load(); reg != nil {
+		return reg.Timeout / 2
+	}
+	return DefaultTimeout / 2
+}
 
 // isTooOldLocked reports whether the request must start the next flight of the series of f.
 func (w *waiter) isTooOldLocked(f *flight) bool {
@@ -34,7 +39,7 @@ func (w *waiter) isTooOldLocked(f *flight) bool {
 		return false
 	case f.claims == nil:
 	case !policy.HasOwnLoader():
-		limit = cmp.Or(limit, MaxClaimWait) // LoadTimeout does not end a claimed flight.
+		limit = cmp.Or(limit, maxClaimAge(f.ns))
 	case f.claims.released:
 		return false // The request gets a claim on f at once.
 	case w.isHeldAsideLocked(f):

@@ -39,7 +39,7 @@ func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 	require.True(t, c.coalescer.tryStart(&c.first))
 	require.True(t, c.isBusy())
 	for range coalescedCallers {
-		q := c.coalescer.join(ctx, 0, queueKey{}, c.fetch)
+		q := c.coalescer.join(ctx, 0, queueKey{}, 0, c.fetch)
 		go func() {
 			r, _ := c.coalescer.await(ctx, q, 0)
 			c.results <- r
@@ -59,6 +59,8 @@ func (c *coalescerFixture) fetch(_ context.Context, t *turn) Result {
 }
 
 func (c *coalescerFixture) mayOvertake(int) bool { return true }
+
+func (c *coalescerFixture) isAnyOwnerSending(int) bool { return false }
 
 func (c *coalescerFixture) dropClaims(_ *store.Namespace, results ...Result) {
 	c.dropped += results[0].claim.Count

@@ -4,6 +4,8 @@ import (
 	"context"
 	"encoding/binary"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/ring"
@@ -30,30 +32,53 @@ type LoadChain struct {
 	NeededBy time.Time
 
 	// yield implements Yield. It is nil if the innermost load runs on another node.
-	yield  func() (resume func())
-	hashes []uint64   // hashes of loader calls and of their caches
-	inline [2]uint64  // backing array of hashes for a local call
-	outer  *LoadChain // enclosing load, or nil
+	yield func() (resume func())
+	outer *LoadChain // enclosing load, or nil
+	// returned is set once the innermost loader has returned. It may have kept its context.
+	returned atomic.Bool
+
+	// Most loaders read no key, so the hashes of a local call are computed on first use.
+	keyspace uint64
+	keys     []string // nil if the innermost load runs on another node
+	once     sync.Once
+	hashes   []uint64 // hashes of loader calls and of their caches
 }
 
 type chainKey struct{}
 
 // ChainFromContext returns the load chain in ctx, or nil if ctx does not belong
-// to a loader.
+// to a running loader.
 func ChainFromContext(ctx context.Context) *LoadChain {
 	c, _ := ctx.Value(chainKey{}).(*LoadChain)
+	return c.ifRunning()
+}
+
+// ifRunning returns c, or nil if its innermost loader has returned. The enclosing loads can
+// then no longer be waiting for a read with that chain either.
+func (c *LoadChain) ifRunning() *LoadChain {
+	if c == nil || c.returned.Load() {
+		return nil
+	}
 	return c
 }
 
 // WithLoad returns the context for a loader call. It adds the call to the
-// context's load chain. yield implements [LoadChain.Yield] for the call.
+// context's load chain. yield implements [LoadChain.Yield] for the call. The caller must not
+// modify keys, and must call [LoadChain.End] when the loader has returned.
 func WithLoad(ctx context.Context, yield func() (resume func()), keyspace uint64, keys ...string) context.Context {
-	c := &LoadChain{yield: yield, outer: ChainFromContext(ctx)}
-	c.hashes = append(c.inline[:0], hashCall(keyspace, keys))
-	if !c.outer.ContainsCache(keyspace) {
-		c.hashes = append(c.hashes, keyspace)
-	}
+	c := &LoadChain{yield: yield, outer: ChainFromContext(ctx), keyspace: keyspace, keys: keys}
 	return context.WithValue(ctx, chainKey{}, c)
+}
+
+// End records that the innermost loader has returned.
+func (c *LoadChain) End() { c.returned.Store(true) }
+
+// innermostHashes returns the hashes of c without those of c.outer.
+func (c *LoadChain) innermostHashes() []uint64 {
+	if c.keys != nil {
+		c.once.Do(func() { c.hashes = []uint64{hashCall(c.keyspace, c.keys), c.keyspace} })
+	}
+	return c.hashes
 }
 
 // WithBatchOfOne is like WithLoad, for a call of a batch function with a single key. The
@@ -71,7 +96,7 @@ func (c *LoadChain) ContainsBatchOfOne(keyspace uint64, key string) bool {
 // hashCall returns a hash of a set of keys that does not depend on their order.
 func hashCall(keyspace uint64, keys []string) (sum uint64) {
 	for _, key := range keys {
-		sum += ring.Mix(ring.Hash(keyspace, key))
+		sum += ring.KeyID(keyspace, key)
 	}
 	return sum
 }
@@ -95,8 +120,8 @@ func (c *LoadChain) Contains(keyspace uint64, keys ...string) bool {
 func (c *LoadChain) ContainsCache(keyspace uint64) bool { return c.has(keyspace) }
 
 func (c *LoadChain) has(hash uint64) bool {
-	for ; c != nil; c = c.outer {
-		if slices.Contains(c.hashes, hash) {
+	for ; c != nil; c = c.outer.ifRunning() {
+		if slices.Contains(c.innermostHashes(), hash) {
 			return true
 		}
 	}
@@ -109,13 +134,14 @@ func (c *LoadChain) Encode() string {
 	if c == nil {
 		return ""
 	}
+	hashes := make([]uint64, 0, maxChainLen)
 	b := make([]byte, 0, 8*maxChainLen)
-	for ; c != nil; c = c.outer {
-		for _, hash := range c.hashes {
-			if len(b) == cap(b) {
-				return string(b)
+	for ; c != nil; c = c.outer.ifRunning() {
+		for _, hash := range c.innermostHashes() {
+			if len(hashes) < maxChainLen && !slices.Contains(hashes, hash) {
+				hashes = append(hashes, hash)
+				b = binary.BigEndian.AppendUint64(b, hash)
 			}
-			b = binary.BigEndian.AppendUint64(b, hash)
 		}
 	}
 	return string(b)

@@ -9,18 +9,14 @@ import (
 
 const wait = 500 * time.Millisecond
 
-func TestTwoOfEightSlowQueriesEngageTheBrake(t *testing.T) {
-	var h History
-	h.Add(0, wait+1, Succeeded)
-	h.Add(0, time.Second, Failed)
-	require.True(t, h.Allow(time.Second, wait))
-	h.Add(0, wait+1, Succeeded)
-	require.True(t, h.Allow(time.Second, wait+1), "a call with a longer wait")
-	for range 7 {
-		require.False(t, h.Allow(time.Second, wait))
-		h.Add(0, wait, Succeeded)
+// allow reports whether a call whose wait has just ended starts a direct query.
+func allow(h *History, now, wait time.Duration) bool {
+	call := Call{Waited: wait, Wait: wait, Timeout: 2 * wait, LoadTimeout: 2 * wait}
+	d := Decide(&call, Key{}, &Process{Recent: h.Summarize(now, wait)})
+	if d.IsProbe {
+		h.UseProbe(now, wait)
 	}
-	require.True(t, h.Allow(time.Second, wait))
+	return d.Action != Wait
 }
 
 func TestTimeoutAllowsOneQueryPerInterval(t *testing.T) {
@@ -29,12 +25,12 @@ func TestTimeoutAllowsOneQueryPerInterval(t *testing.T) {
 		h.Add(2, wait, TimedOut)
 		h.Add(1, wait+1, Succeeded) // This query is older, although it has ended later.
 		now := 2 * wait
-		require.True(t, h.Allow(now, wait))
-		require.False(t, h.Allow(now+interval-1, wait))
+		require.True(t, allow(&h, now, wait))
+		require.False(t, allow(&h, now+interval-1, wait))
 		now += interval
-		require.True(t, h.Allow(now, wait))
+		require.True(t, allow(&h, now, wait))
 		h.Add(now, now, Succeeded)
-		require.True(t, h.Allow(now, wait))
+		require.True(t, allow(&h, now, wait))
 	}
 }
 
@@ -45,10 +41,10 @@ func TestQueriesExpire(t *testing.T) {
 		for _, outcome := range []Outcome{Succeeded, Succeeded, TimedOut} {
 			h.Add(0, took, outcome)
 		}
-		require.Equal(t, Summary{Newest: TimedOut, Slow: true, Fastest: took}, h.Summarize(took+lifetime-1, wait))
+		require.Equal(t, Summary{Newest: TimedOut, Slow: true, Fastest: took, ProbeDue: true}, h.Summarize(took+lifetime-1, wait))
 		require.Zero(t, h.Summarize(took+lifetime, wait))
-		require.True(t, h.Allow(took+lifetime, wait))
-		require.True(t, h.Allow(took+lifetime, wait))
+		require.True(t, allow(&h, took+lifetime, wait))
+		require.True(t, allow(&h, took+lifetime, wait))
 	}
 }
 
@@ -57,7 +53,7 @@ func TestProbesBackOffWhileTheyTimeOut(t *testing.T) {
 	h.Add(0, wait, TimedOut)
 	var probes []float64
 	for now := wait; now < 30*time.Second; now += wait {
-		if h.Allow(now, wait) {
+		if allow(&h, now, wait) {
 			probes = append(probes, now.Seconds())
 			h.Add(now, now+wait, TimedOut)
 		}
@@ -67,14 +63,14 @@ func TestProbesBackOffWhileTheyTimeOut(t *testing.T) {
 	now := 30 * time.Second
 	h.Add(now, now, Succeeded)
 	h.Add(now, now+wait, TimedOut)
-	require.True(t, h.Allow(now+wait, wait))
-	require.True(t, h.Allow(now+2*wait, wait))
+	require.True(t, allow(&h, now+wait, wait))
+	require.True(t, allow(&h, now+2*wait, wait))
 }
 
 func TestShortTimeoutDoesNotBrakePatientCalls(t *testing.T) {
 	var h History
 	h.Add(0, wait/2, TimedOut)
 	require.Equal(t, TimedOut, h.Summarize(wait, wait/2).Newest)
-	require.True(t, h.Allow(wait, wait))
-	require.True(t, h.Allow(wait, wait))
+	require.True(t, allow(&h, wait, wait))
+	require.True(t, allow(&h, wait, wait))
 }

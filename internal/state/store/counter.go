@@ -32,6 +32,9 @@ type Counters struct {
 	// The most recent of the EncodeErrors, DecodeErrors and LoadsTooLarge, or nil.
 	LastEncodeError, LastDecodeError, LastTooLarge atomic.Pointer[Failure]
 
+	DirectQueries, LoadPauses atomic.Int64
+	LastPause                 atomic.Pointer[Failure] // start of the most recent pause, or nil
+
 	LoadsQueued, LoadsWaiting atomic.Int64
 	Loading                   atomic.Int64 // number of keys being loaded
 }

@@ -1,0 +1,157 @@
+package brake
+
+import "time"
+
+const (
+	// maxCheckInterval is the longest time between two decisions for a key that is held back.
+	maxCheckInterval = 250 * time.Millisecond
+	// minLastResort is the minimum time after which a caller runs its own loader regardless
+	// of other queries. The caller may hold a resource, such as a connection, that all these
+	// queries are waiting for.
+	minLastResort = 30 * time.Second
+)
+
+// A Call describes a read that may load its keys.
+type Call struct {
+	Waited      time.Duration // time since the start of the call
+	Wait        time.Duration // how long the call waits for the cluster; positive
+	Timeout     time.Duration // time from the start to the deadline, or very long if there is none
+	LoadTimeout time.Duration // Options.LoadTimeout
+	OwnLoader   bool          // whether the caller has brought its own loader
+	Nested      bool          // whether the caller is itself a loader
+	// NextQuery is the expected duration of the query for the call's claimed keys, or 0 if it
+	// has none. A caller runs one query at a time, so a key whose wait would end during that
+	// query must be part of it.
+	NextQuery time.Duration
+}
+
+// A Key describes one key of a call.
+type Key struct {
+	Answer      Answer
+	WaitEnd     time.Duration // extends Call.Wait for this key, if it is later
+	HasFallback bool          // whether the call has a stale value
+	// ClaimDelay is how long a Claim has waited for other callers. It is 0 if the call has
+	// other claims, so that this claim adds no query.
+	ClaimDelay time.Duration
+	// Queried is set if a direct query with the cache's loader has had its chance.
+	Queried bool
+	// Joined is set while the key waits for a direct query. Outlasted is set too if that query
+	// has run for so long that it may hang.
+	Joined, Outlasted bool
+}
+
+// An Answer tells what the cluster has said about a key.
+type Answer uint8
+
+// The answers of the cluster.
+const (
+	NoAnswer        Answer = iota
+	Arriving               // a large reply, which may have the value, is making progress
+	Claim                  // the primary wants this caller to load the key
+	Unavailable            // no owner is reachable, or the value cannot be sent
+	FailedElsewhere        // the query of another member has failed
+)
+
+// A Process describes this process. The zero value holds no query back.
+type Process struct {
+	Recent Summary // of the cache's queries, for the call's wait
+	Pause  Pause
+	// Lag is the share of the call's wait in which the process has not been running.
+	Lag float64
+	// CanShare is set if there is a direct query for the key whose result the call may use.
+	CanShare bool
+}
+
+// An Action is the next step of a call for a key.
+type Action uint8
+
+// The actions of a Decision.
+const (
+	Wait   Action = iota // keep waiting, for the reason in the Decision
+	GiveUp               // return the fallback or the error, for the reason in the Decision
+	Share                // wait for the direct query of another call
+	Query                // query the source now
+)
+
+// A Reason tells why a call may not query the source.
+type Reason uint8
+
+// The reasons, in the order in which Decide checks them.
+const (
+	LoaderHadItsTurn Reason = iota + 1 // the cache's loader would fare no better a second time
+	HasFallback                        // a background load will replace the stale value
+	WithinWait                         // the cluster still has time to answer
+	ReplyArriving                      // the value may be on its way
+	Sharing                            // the key already waits for a direct query
+	FailsHereToo                       // the newest query of this process has failed as well
+	Paused                             // see Pause
+	ShortOfCPU                         // this process has caused the delay itself
+	SourceSlow                         // recent queries took longer than the wait
+	SourceTimesOut                     // queries time out, and no probe is due
+)
+
+// A Decision is the result of Decide.
+type Decision struct {
+	Action Action
+	Reason Reason // 0 unless Action is Wait or GiveUp
+	// Until is the value of Call.Waited at which the call must ask again, or 0 if time alone
+	// will not change the decision.
+	Until time.Duration
+	// IsProbe is set for a Query that requires a call of History.UseProbe.
+	IsProbe bool
+}
+
+// Decide tells whether the call c may query the source for the key k now. The table in
+// docs/design/reads.md has the same rules in the same order.
+//
+// If the action is Wait for the zero Process, and k.Outlasted is not set, the action is Wait for
+// every Process. A call thus needs the state of its process only for the other keys.
+func Decide(c *Call, k Key, p *Process) Decision {
+	waitEnd := max(c.Wait, k.WaitEnd)
+	retryAt := c.Waited + min(max(c.Wait/8, time.Millisecond), maxCheckInterval)
+	waitFor := func(r Reason) Decision { return Decision{Action: Wait, Reason: r, Until: retryAt} }
+	isPending := k.Answer == NoAnswer || k.Answer == Arriving
+	isLastResort := c.OwnLoader && c.Waited >= max(2*c.LoadTimeout, minLastResort)
+	// While queries time out, each waiter would inherit a claim in turn, and add a query that
+	// has even less time than the last.
+	isTakeover := k.Answer == Claim && k.ClaimDelay >= c.Timeout/8
+	isPaused := p.Pause.holdsBack(c)
+	switch {
+	// The call needs no query yet.
+	case !c.OwnLoader && (k.Queried || c.Waited >= c.LoadTimeout):
+		return Decision{Action: Wait, Reason: LoaderHadItsTurn}
+	case !c.OwnLoader && k.HasFallback:
+		return Decision{Action: Wait, Reason: HasFallback}
+	case isPending && c.Waited+c.NextQuery < waitEnd:
+		return Decision{Action: Wait, Reason: WithinWait, Until: waitEnd}
+	case k.Answer == Arriving:
+		return waitFor(ReplyArriving)
+	case isLastResort:
+		return Decision{Action: Query}
+
+	// Another query makes this query unnecessary.
+	case k.Joined && (!k.Outlasted || (!c.OwnLoader && !isPending)):
+		return waitFor(Sharing)
+	case k.Answer == FailedElsewhere && (p.Recent.Newest == Failed || p.Recent.Newest == TimedOut):
+		return Decision{Action: GiveUp, Reason: FailsHereToo}
+	case p.CanShare:
+		return Decision{Action: Share, Until: retryAt}
+	case k.Joined && !c.OwnLoader: // The same loader would have less than the wait to succeed.
+		return waitFor(Sharing)
+
+	// The query would do more harm than good.
+	case isPaused && k.HasFallback:
+		return Decision{Action: GiveUp, Reason: Paused}
+	case isPaused:
+		return Decision{Action: Wait, Reason: Paused, Until: min(retryAt, c.Waited+p.Pause.Left)}
+	case !isPending && !k.Joined && !isTakeover: // Waiting cannot bring a value.
+		return Decision{Action: Query}
+	case p.Lag >= 0.25 && k.Answer != Claim:
+		return waitFor(ShortOfCPU)
+	case p.Recent.Slow && k.Answer != Claim:
+		return waitFor(SourceSlow)
+	case p.Recent.Newest == TimedOut && !p.Recent.ProbeDue:
+		return waitFor(SourceTimesOut)
+	}
+	return Decision{Action: Query, IsProbe: p.Recent.Newest == TimedOut}
+}
