@@ -11,7 +11,9 @@ const MaxWatermarks = 31
 
 // A Scope is the set of keys that a watermark applies to: either one key or all
 // keys of a cache within a shard. Caches and keys are identified by their
-// hashes. Keys with colliding hashes share a watermark, which is safe.
+// hashes. Keys with colliding hashes share a watermark. That never revives a
+// discarded write, but like any wider scope it can make the other key lose its
+// value; see [Watermarks]. An end user can choose such a key; see SECURITY.md.
 type Scope struct {
 	Cache uint32
 	Key   uint32 // key hash, or 0 for all keys of the cache
