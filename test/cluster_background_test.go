@@ -52,7 +52,9 @@ func TestBackgroundRequests(t *testing.T) {
 		require.Less(t, perCall(func(key string) {
 			require.NoError(t, cache.Set(t.Context(), key, "v"))
 		}), limit, "writes")
-		require.Less(t, perCall(func(key string) { n.Shards.RecordRenewal(hash(key)) }), limit, "renewals")
+		require.Less(t, perCall(func(key string) {
+			n.Shards.RecordRenewal(ring.ShardOfHash(hash(key)), "things", []byte(key))
+		}), limit, "renewals")
 		require.Less(t, perCall(func(string) {
 			for _, key := range keys {
 				n.Shards.Accesses.Record(hash(key))
@@ -104,7 +106,7 @@ func testSkippedComparison(t *testing.T, name string) {
 		to.Writer.ServeApply(t.Context(), from, mux.Request{Body: body, Fields: fields})
 	}
 	renew := func(to clustertest.Internals) {
-		batch := protocol.Renewals{Shard: shard, Seq: seq, Hashes: []uint64{hash}}
+		batch := protocol.Renewals{Shard: shard, Seq: seq, Keys: protocol.RenewedKeys{}.Add("things", []byte(key))}
 		to.Shards.ServeRenewals(from, mux.Request{Body: batch.Append(nil), Fields: fields})
 	}
 	origin.Store.Vectors.NextSeq(shard)

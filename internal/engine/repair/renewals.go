@@ -16,42 +16,46 @@ import (
 // expiry on the owner that serves the read. The other owners must renew the
 // entry too, or they would expire it while it is in use.
 //
+// A renewal names the cache and the key. A hash would be shorter, but an end user
+// could choose a key with the same hash, and read it to keep another entry alive.
+//
 // Renewals are replicated asynchronously, in batches. Each shard's batch takes
 // a sequence number, as a write does. An owner that misses a batch because of a
 // pause, a partition or a restart therefore has a gap in its version vector.
 // The resulting repair transfers the current expiry times.
 
-// maxRenewals limits the number of queued renewals. Further renewals reach the
-// other owners through repair.
-const maxRenewals = 1 << 17
+// maxRenewalBytes limits the encoded size of the queued renewals, which can exceed it
+// by one key. Further renewals reach the other owners through repair. A request holds
+// at most the whole queue, so the limit must be well below the maximum message size.
+const maxRenewalBytes = 4 << 20
 
 // renewals collects the TTL renewals made since the last batch was sent. The
 // zero value is ready to use.
 type renewals struct {
 	mu         sync.Mutex
-	hashes     map[int][]uint64 // hashes of the renewed keys, by shard
-	count      int
-	incomplete protocol.ShardSet // shards with dropped renewals
+	keys       map[int]protocol.RenewedKeys // by shard
+	bytes      int                          // total length of keys
+	incomplete protocol.ShardSet            // shards with dropped renewals
 }
 
-// RecordRenewal records that a read has renewed the entry with the given hash.
-// It is called with the entry's lock held.
-func (s *Shards) RecordRenewal(hash uint64) {
+// RecordRenewal records that a read has renewed the entry of a key. It is called
+// with the entry's lock held, and does not retain key.
+func (s *Shards) RecordRenewal(shard int, cache string, key []byte) {
 	r := &s.renewals
-	shard := ring.ShardOfHash(hash)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.hashes == nil {
-		r.hashes = make(map[int][]uint64)
+	if r.keys == nil {
+		r.keys = make(map[int]protocol.RenewedKeys)
 	}
-	hashes := r.hashes[shard]
-	r.count++
-	if r.count <= maxRenewals {
-		hashes = append(hashes, hash)
+	keys := r.keys[shard]
+	if r.bytes < maxRenewalBytes {
+		keys = keys.Add(cache, key)
+		r.bytes += len(keys) - len(r.keys[shard])
 	} else {
 		r.incomplete.Add(shard)
 	}
-	r.hashes[shard] = hashes
+	// An incomplete shard needs a batch even if it has no keys.
+	r.keys[shard] = keys
 }
 
 // takeRenewals empties the queue of TTL renewals and assigns a sequence number
@@ -60,16 +64,16 @@ func (s *Shards) RecordRenewal(hash uint64) {
 func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]protocol.Renewals {
 	r := &s.renewals
 	r.mu.Lock()
-	byShard := r.hashes
+	byShard := r.keys
 	incomplete := r.incomplete
-	r.hashes = nil
-	r.count = 0
+	r.keys = nil
+	r.bytes = 0
 	r.incomplete = protocol.ShardSet{}
 	r.mu.Unlock()
 
 	byOwner := make(map[uint64][]protocol.Renewals)
-	for shard, hashes := range byShard {
-		batch := protocol.Renewals{Shard: shard, Seq: s.store.Vectors.NextSeq(shard), Hashes: hashes}
+	for shard, keys := range byShard {
+		batch := protocol.Renewals{Shard: shard, Seq: s.store.Vectors.NextSeq(shard), Keys: keys}
 		if incomplete.Has(shard) {
 			// Omit the sequence number, so that the receivers see a gap and run
 			// a repair.
@@ -111,13 +115,14 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 		dropped := s.store.Vectors.DropCount(batch.Shard)
 		complete := s.holds(batch.Shard)
 		synced := s.Synced(batch.Shard)
-		for _, hash := range batch.Hashes {
+		// ReadRenewals has validated the keys.
+		_ = batch.Keys.Each(func(cache, key []byte) {
 			// If an entry is missing from a synced shard, it was evicted and
 			// needs no renewal. If it has expired or has not been transferred
 			// yet, leave a gap in the version vector so that repair fetches it.
-			renewed, expired := s.store.RenewHash(hash)
+			renewed, expired := s.store.Renew(cache, key)
 			complete = complete && !expired && (renewed || synced)
-		}
+		})
 		if complete {
 			s.store.Vectors.Record(batch.Shard, dropped, from.Incarnation, batch.Seq)
 		} else {

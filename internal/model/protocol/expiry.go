@@ -8,34 +8,53 @@ import (
 // Renewals lists the entries of a shard whose idle timeout was restarted by a
 // read. The body of an OpRenewals is a sequence of Renewals.
 type Renewals struct {
-	Shard  int
-	Seq    uint64   // sender's sequence number for the shard; 0 if Hashes is incomplete
-	Hashes []uint64 // hashes of the renewed keys
+	Shard int
+	Seq   uint64 // sender's sequence number for the shard; 0 if Keys is incomplete
+	Keys  RenewedKeys
 }
 
 // Append appends r to the body of an OpRenewals.
 func (r *Renewals) Append(b []byte) []byte {
 	b = wire.AppendUint16(b, uint16(r.Shard))
 	b = wire.AppendUvarint(b, r.Seq)
-	b = wire.AppendUvarint(b, uint64(len(r.Hashes)))
-	for _, hash := range r.Hashes {
-		b = wire.AppendUint64(b, hash)
-	}
-	return b
+	return wire.AppendBytes(b, r.Keys)
 }
 
-// ReadRenewals decodes the body of an OpRenewals.
+// ReadRenewals decodes the body of an OpRenewals. The keys alias body.
 func ReadRenewals(body []byte) (all []Renewals, err error) {
 	r := wire.NewReader(body)
 	for r.Err() == nil && r.Len() > 0 && len(all) < MaxBatchItems {
-		batch := Renewals{Shard: readShard(&r), Seq: r.Uvarint()}
-		batch.Hashes = make([]uint64, r.Count(r.Len(), 8))
-		for i := range batch.Hashes {
-			batch.Hashes[i] = r.Uint64()
+		batch := Renewals{Shard: readShard(&r), Seq: r.Uvarint(), Keys: r.Bytes(r.Len())}
+		if err := batch.Keys.Each(func(_, _ []byte) {}); err != nil {
+			return nil, err
 		}
 		all = append(all, batch)
 	}
 	return all, r.End()
+}
+
+// RenewedKeys is an encoded list of keys, each with the name of its cache. The
+// zero value is an empty list.
+type RenewedKeys []byte
+
+// Add appends a key to the list and returns the extended list.
+func (k RenewedKeys) Add(cache string, key []byte) RenewedKeys {
+	return wire.AppendBytes(wire.AppendString(k, cache), key)
+}
+
+// Each calls f for each key, with slices that alias k. It stops with an error at
+// a malformed key, which a list from Add or ReadRenewals does not contain.
+func (k RenewedKeys) Each(f func(cache, key []byte)) error {
+	r := wire.NewReader(k)
+	for r.Len() > 0 {
+		cache := r.Bytes(MaxCacheName)
+		key := r.Bytes(MaxKeyBytes)
+		if r.Err() != nil {
+			break
+		}
+		f(cache, key)
+	}
+	return r.End()
 }
 
 // Evicted identifies a value that the sender has evicted. The body of OpEvicted

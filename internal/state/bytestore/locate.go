@@ -12,10 +12,15 @@ import (
 //
 // A key's primary location, which consists of a segment and a tag in that
 // segment's index, is a keyed permutation of Key.Hash. If maxPerTag other keys
-// have, or once had, the same primary location, the key is stored at its
+// have the same primary location when the key is inserted, it is stored at its
 // secondary location, which is a keyed hash of the key's name. Each segment's
 // overflowBits record the hashes that have overflowed. For those hashes, the
 // secondary location is searched first.
+//
+// Many hashes share an overflow bit, so an attacker can set all of the bits. A new
+// key therefore takes its primary location whenever there is room, even if its bit
+// is set. Otherwise TouchHash, which cannot compute a secondary location, would
+// miss every key that is inserted after such an attack.
 
 // maxPerTag is the maximum number of records in an index that share a primary
 // tag.
@@ -133,11 +138,7 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 		return g2, nil
 	}
 	if g2 == g {
-		if slot, _ := g.find(tagOf(h), d.key); slot >= 0 {
-			d.tag = tagOf(h)
-			d.secondary = false
-			d.slot = slot
-		}
+		d.choosePrimary(g, tagOf(h))
 		return g, nil
 	}
 	// Acquire both locks in segment order to avoid deadlock. Then repeat the
@@ -156,14 +157,29 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 		g.mu.Unlock()
 		return g2, nil
 	}
-	if slot, _ := g.find(tagOf(h), d.key); slot >= 0 {
+	if !d.choosePrimary(g, tagOf(h)) {
+		return g2, g
+	}
+	if d.slot >= 0 {
 		g2.mu.Unlock()
-		d.tag = tagOf(h)
-		d.secondary = false
-		d.slot = slot
 		return g, nil
 	}
-	return g2, g
+	return g, g2
+}
+
+// choosePrimary selects the key's primary location, which is the given tag in g, if
+// the key is stored there or there is room for it. It reports whether it has done so.
+// The key must be absent from its secondary location, and the segments of both
+// locations must be locked, so that the key is never stored twice.
+func (d *pendingPut) choosePrimary(g *segment, tag uint32) bool {
+	slot, _ := g.find(tag, d.key)
+	if slot < 0 && g.index.count(tag) >= maxPerTag {
+		return false
+	}
+	d.tag = tag
+	d.secondary = false
+	d.slot = slot
+	return true
 }
 
 // unlock releases the locks acquired by pendingPut.lock.

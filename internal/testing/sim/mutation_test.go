@@ -697,8 +697,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/renewals.go",
-				"for shard, hashes := range byShard {",
-				"clear(byShard)\n\tfor shard, hashes := range byShard {",
+				"for shard, keys := range byShard {",
+				"clear(byShard)\n\tfor shard, keys := range byShard {",
 			},
 		},
 	},
