@@ -131,6 +131,7 @@ func (t *Total) add(c *Cache) {
 	t.LeaseWaits += c.LeaseWaits
 	t.LastStaleHit = moreRecent(t.LastStaleHit, c.LastStaleHit)
 	t.LastRefreshError = moreRecent(t.LastRefreshError, c.LastRefreshError)
+	t.LastLoadPause = moreRecent(t.LastLoadPause, c.LastLoadPause)
 	t.LastEncodeError = moreRecent(t.LastEncodeError, c.LastEncodeError)
 	t.LastDecodeError = moreRecent(t.LastDecodeError, c.LastDecodeError)
 	t.LastTooLarge = moreRecent(t.LastTooLarge, c.LastTooLarge)
@@ -178,6 +179,8 @@ func (l *Loads) add(o *Loads) {
 	l.Failed += o.Failed
 	l.Refreshes += o.Refreshes
 	l.RefreshErrors += o.RefreshErrors
+	l.Direct += o.Direct
+	l.Pauses += o.Pauses
 	l.P50Ms = max(l.P50Ms, o.P50Ms)
 	l.P99Ms = max(l.P99Ms, o.P99Ms)
 }

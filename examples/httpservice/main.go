@@ -106,6 +106,7 @@ func run(ctx context.Context, opts options, db database) error {
 	}
 	users, err := peercache.New(node, "users", peercache.Options[User]{
 		Load:        db.load,
+		MaxLoads:    8,
 		TTL:         time.Minute,
 		NegativeTTL: time.Second,
 	})

@@ -131,6 +131,7 @@ func startPeer(ctx context.Context, name string, first *peer, spans io.Writer) (
 
 	users, err := peercache.New(node, "users", peercache.Options[string]{
 		Load:        queryDatabase,
+		MaxLoads:    8,
 		TTL:         30 * time.Second,
 		NegativeTTL: time.Second,
 	})

@@ -48,6 +48,7 @@ type shop struct {
 func newShop(node *peercache.Node, db *sql.DB) (*shop, error) {
 	products, err1 := peercache.New(node, "products", peercache.Options[Product]{
 		TTL: time.Hour, NegativeTTL: time.Minute,
+		MaxLoads: 4, // leaves half of the connection pool to other queries
 	})
 	// MinBytes keeps a large catalog from evicting sessions.
 	sessions, err2 := peercache.New(node, "sessions", peercache.Options[[]byte]{MinBytes: 16 << 20})

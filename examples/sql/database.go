@@ -45,6 +45,13 @@ func createTables(db *sql.DB) error {
 	return nil
 }
 
+const (
+	// maxLoads limits the concurrent queries of a node, for all of its caches.
+	maxLoads = 4
+	// poolSize limits the connections to the database. In this example, the nodes share a pool.
+	poolSize = 2 * maxLoads * numNodes
+)
+
 // A sqliteFile is a SQLite database. SQLite has no server to stop, so Stop takes
 // an exclusive lock on the file instead, which makes every query fail.
 type sqliteFile struct {
@@ -58,6 +65,7 @@ func openSQLite(path string) (*sqliteFile, error) {
 	if err != nil {
 		return nil, err
 	}
+	db.SetMaxOpenConns(poolSize)
 	admin, err := sql.Open("sqlite", path+"?_txlock=exclusive&_pragma=busy_timeout(10000)")
 	if err != nil {
 		return nil, errors.Join(err, db.Close())

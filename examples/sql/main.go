@@ -98,9 +98,10 @@ func withCluster(ctx context.Context, show func([]*peercache.Node) error) error 
 	var seeds []string
 	for range numNodes {
 		node, err := peercache.Start(ctx, peercache.Config{
-			Listen: "127.0.0.1:0",
-			Join:   seeds,
-			Logger: slog.New(slog.DiscardHandler), // omit the warnings about stale values
+			Listen:   "127.0.0.1:0",
+			Join:     seeds,
+			MaxLoads: maxLoads,
+			Logger:   slog.New(slog.DiscardHandler), // omit the warnings about stale values
 		})
 		if err != nil {
 			return err

@@ -28,6 +28,7 @@ func runWithPostgres(ctx context.Context, connString string) (err error) {
 	config.RuntimeParams["search_path"] = exampleName
 	db := stdlib.OpenDB(*config)
 	defer db.Close()
+	db.SetMaxOpenConns(poolSize)
 
 	// The two statements form one transaction, which fails if either name is taken.
 	if _, err := db.ExecContext(ctx, "CREATE SCHEMA "+exampleName+"; CREATE PUBLICATION "+exampleName); err != nil {

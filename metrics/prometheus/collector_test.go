@@ -28,6 +28,8 @@ var labelsOf = map[string]string{
 	"peercache_loads_coalesced_total":         "cache",
 	"peercache_loads_in_flight":               "cache",
 	"peercache_stale_hits_total":              "cache",
+	"peercache_direct_queries_total":          "cache",
+	"peercache_load_pauses_total":             "cache",
 	"peercache_refreshes_total":               "cache",
 	"peercache_refresh_errors_total":          "cache",
 	"peercache_value_errors_total":            "cache reason",
@@ -199,11 +201,12 @@ peercache_shards{role="replica",state="syncing"} 0
 
 func TestOutageAndTagCounters(t *testing.T) {
 	s := newScrape()
-	s.addCache("users", peercache.CacheStats{StaleHits: 5, Refreshes: 4, RefreshErrors: 3})
+	s.addCache("users", peercache.CacheStats{StaleHits: 5, Refreshes: 4, RefreshErrors: 3, DirectQueries: 6, LoadPauses: 7})
 	s.addNode(peercache.Stats{TagOverflows: 2})
 	all := gather(t, prometheus.CollectorFunc(s.send))
 	for name, want := range map[string]float64{
 		"stale_hits": 5, "refreshes": 4, "refresh_errors": 3, "tag_overflows": 2,
+		"direct_queries": 6, "load_pauses": 7,
 	} {
 		require.Equal(t, want, all["peercache_"+name+"_total"].Metric[0].Counter.GetValue(), name)
 	}

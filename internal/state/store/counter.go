@@ -33,7 +33,7 @@ type Counters struct {
 	LastEncodeError, LastDecodeError, LastTooLarge atomic.Pointer[Failure]
 
 	DirectQueries, LoadPauses atomic.Int64
-	LastPause                 atomic.Pointer[Failure] // start of the most recent pause, or nil
+	LastLoadPause             atomic.Pointer[Failure] // start of the most recent pause, or nil
 
 	LoadsQueued, LoadsWaiting atomic.Int64
 	Loading                   atomic.Int64 // number of keys being loaded

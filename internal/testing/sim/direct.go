@@ -43,9 +43,6 @@ func (w *World) beginRead(ctx context.Context, m *member, cache string, keys []s
 func (s *Script) waitOf(ctx context.Context, cache string, keys []string) time.Duration {
 	loadTimeout := cmp.Or(s.Source.loadTimeout(cache), 30*time.Second)
 	wait := loadTimeout / 2
-	if s.Source.PerCall {
-		wait = min(loadTimeout, 3*time.Second)
-	}
 	if deadline, ok := ctx.Deadline(); ok {
 		wait = min(wait, time.Until(deadline)/2)
 	}
