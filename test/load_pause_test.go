@@ -18,6 +18,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/report"
 )
 
 // This file tests the pause, which holds back the functions of GetOrLoad.
@@ -236,7 +237,7 @@ func TestAbandonedDirectQueriesCauseNoPause(t *testing.T) {
 	})
 }
 
-func TestFirstPauseIsLogged(t *testing.T) {
+func TestPausesAreReported(t *testing.T) {
 	long.Medium(t)
 	for _, maxLoads := range []int{0, 8} {
 		t.Run(fmt.Sprint(maxLoads), func(t *testing.T) {
@@ -249,6 +250,9 @@ func TestFirstPauseIsLogged(t *testing.T) {
 					time.Sleep(2 * time.Second)
 				}
 				require.EqualValues(t, 2, cache.Stats().LoadPauses)
+				status := c.Nodes[0].Report(t.Context(), report.Options{})
+				require.EqualValues(t, 2, status.Caches[0].Loads.Pauses)
+				require.Equal(t, "cache things is pausing its loads", status.Problems[0].What)
 				require.Len(t, logs.Matching("pausing loads"), 1)
 				require.Equal(t, maxLoads == 0, len(logs.Matching("set MaxLoads")) == 1)
 			})

@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/collide"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/report"
 )
 
 // This file tests that a read asks the data source last.
@@ -80,6 +81,7 @@ func TestCallWithoutDeadlineWaitsForHalfOfLoadTimeout(t *testing.T) {
 			require.InDelta(t, wait, took, float64(10*time.Millisecond))
 			require.EqualValues(t, 1, all[1].Stats().DirectQueries)
 			require.Zero(t, all[0].Stats().DirectQueries)
+			require.EqualValues(t, 1, all[0].Node().Report(t.Context(), report.Options{}).Caches[0].Loads.Direct)
 		})
 	}
 }

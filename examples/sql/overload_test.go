@@ -20,8 +20,8 @@ import (
 )
 
 // Four nodes with 20 connections each get 240 requests per second for 400 keys, with timeouts
-// of one second. The database finishes 40 queries per second. Without the pause of GetOrLoad,
-// or with a MaxLoads of 16, hardly any query finishes in time, and the cache stays empty.
+// of one second. The database finishes 40 queries per second. Without the pause of GetOrLoad
+// and without MaxLoads, hardly any query finishes in time, and the cache stays empty.
 func TestPostgreSQLFillsAColdCache(t *testing.T) {
 	const keys, requestsPerSecond = 400, 240
 	for name, maxLoads := range map[string]int{"default options": 0, "MaxLoads": 4} {
@@ -96,13 +96,16 @@ func startPoolNode(t *testing.T, connString string, cfg peercache.Config) *poolN
 	return &poolNode{pool, cache}
 }
 
-// get reads a key whose query occupies one of four advisory locks for 100 ms. The locks stand
-// for the server's processors.
+// busyQuery holds one of four advisory locks for 100 ms, in five slices. The locks stand for
+// the server's processors, which the running queries share.
+const busyQuery = `SELECT pg_advisory_lock($1), pg_sleep(0.02), pg_advisory_unlock($1)
+	FROM generate_series(1, 5)`
+
 func (n *poolNode) get(ctx context.Context, key uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	_, err := n.cache.GetOrLoad(ctx, fmt.Sprint(key), func(ctx context.Context) (string, error) {
-		_, err := n.pool.Exec(ctx, "SELECT pg_advisory_xact_lock($1), pg_sleep(0.1)", rand.Int64N(4))
+		_, err := n.pool.Exec(ctx, busyQuery, rand.Int64N(4))
 		return "row", err
 	})
 	return err
