@@ -23,9 +23,10 @@ func ExampleFollow() {
 		loadOrder func(context.Context, string) (Order, error) // queries the primary database
 	)
 	orders, err := peercache.New(node, "orders", peercache.Options[Order]{
-		TTL:     time.Hour,
-		Load:    loadOrder,
-		TagsFor: func(_ string, o Order) []string { return []string{"customer:" + o.Customer} },
+		TTL:      time.Hour,
+		Load:     loadOrder,
+		MaxLoads: 4,
+		TagsFor:  func(_ string, o Order) []string { return []string{"customer:" + o.Customer} },
 	})
 	if err != nil {
 		log.Fatal(err)

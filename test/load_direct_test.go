@@ -61,8 +61,8 @@ func TestDatabaseRecoversFromAnOverload(t *testing.T) {
 	}
 }
 
-// The database finishes 10 queries in a quarter of the timeout, so DATABASES.md advises a
-// MaxLoads of 3 for each of three processes. Options.Load needs no limit.
+// The database finishes 10 queries in a quarter of the timeout, so the formula in DATABASES.md
+// gives a MaxLoads of 3 for each of three processes. Options.Load recovers without a limit.
 func TestExpiringHotKeysRecoverFromAnOverload(t *testing.T) {
 	long.Medium(t)
 	for m, maxLoads := range map[readMethod]int{"GetOrLoad": 3, "Get": 0} {

@@ -98,7 +98,7 @@ func eachLoadingMethod(t *testing.T, test func(*testing.T, readMethod)) {
 }
 
 // A pooledDatabase runs queries in the order of their arrival on a fixed number of
-// connections. Like a real server, it finishes the queries that their callers have abandoned.
+// connections. Like some databases, it finishes the queries that their callers have abandoned.
 // The value of a row is its version.
 type pooledDatabase struct {
 	queries, rows atomic.Int64

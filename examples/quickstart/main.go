@@ -33,7 +33,7 @@ func startPeer(ctx context.Context, name string, join ...string) peer {
 		Join:   join,
 	})
 	check(err)
-	users, err := peercache.New(node, "users", peercache.Options[string]{TTL: 5 * time.Minute})
+	users, err := peercache.New(node, "users", peercache.Options[string]{TTL: 5 * time.Minute, MaxLoads: 4})
 	check(err)
 	return peer{node, users}
 }

@@ -21,8 +21,9 @@ import (
 // minLoadAge keeps callers with very short timeouts from starting many loads.
 const minLoadAge = 100 * time.Millisecond
 
-// maxClaimAge returns the age from which a request without a MaxLoadAge does not wait for a
-// claimed flight of ns, which no LoadTimeout ends. It is the wait of a call without a deadline.
+// maxClaimAge returns the age at which a claimed flight of ns is too old to join, for a request
+// without a MaxLoadAge. LoadTimeout does not end such a flight. The age equals the wait of a
+// call without a deadline.
 func maxClaimAge(ns *store.Namespace) time.Duration {
 	if reg := ns.Registration.Load(); reg != nil {
 		return reg.Timeout / 2

@@ -30,10 +30,10 @@ type Key struct {
 	Answer      Answer
 	WaitEnd     time.Duration // extends Call.Wait for this key, if it is later
 	HasFallback bool          // whether the call has a stale value
-	// ClaimDelay is how long a Claim has waited for other callers. It is 0 if the call has
-	// other claims, so that this claim adds no query.
+	// ClaimDelay is how long the call has waited for its claim while other callers held it. It
+	// is 0 if the call has other claims, so that this claim adds no query.
 	ClaimDelay time.Duration
-	// Queried is set if a direct query with the cache's loader has had its chance.
+	// Queried is set if the call has already run or shared a direct query with the cache's loader.
 	Queried bool
 	// Joined is set while the key waits for a direct query. Outlasted is set too if that query
 	// has run for so long that it may hang.
@@ -78,16 +78,16 @@ type Reason uint8
 
 // The reasons, in the order in which Decide checks them.
 const (
-	LoaderHadItsTurn Reason = iota + 1 // the cache's loader would fare no better a second time
-	HasFallback                        // a background load will replace the stale value
-	WithinWait                         // the cluster still has time to answer
-	ReplyArriving                      // the value may be on its way
-	Sharing                            // the key already waits for a direct query
-	FailsHereToo                       // the newest query of this process has failed as well
-	Paused                             // see Pause
-	ShortOfCPU                         // this process has caused the delay itself
-	SourceSlow                         // recent queries took longer than the wait
-	SourceTimesOut                     // queries time out, and no probe is due
+	AlreadyQueried Reason = iota + 1 // a Get has had its direct query, or has reached LoadTimeout
+	HasFallback                      // a background load will replace the stale value
+	WithinWait                       // the cluster still has time to answer
+	ReplyArriving                    // the value may be on its way
+	Sharing                          // the key already waits for a direct query
+	FailsHereToo                     // the newest query of this process has failed as well
+	Paused                           // see Pause
+	ShortOfCPU                       // this process has caused the delay itself
+	SourceSlow                       // recent queries took longer than the wait
+	SourceTimesOut                   // queries time out, and no probe is due
 )
 
 // A Decision is the result of Decide.
@@ -119,7 +119,7 @@ func Decide(c *Call, k Key, p *Process) Decision {
 	switch {
 	// The call needs no query yet.
 	case !c.OwnLoader && (k.Queried || c.Waited >= c.LoadTimeout):
-		return Decision{Action: Wait, Reason: LoaderHadItsTurn}
+		return Decision{Action: Wait, Reason: AlreadyQueried}
 	case !c.OwnLoader && k.HasFallback:
 		return Decision{Action: Wait, Reason: HasFallback}
 	case isPending && c.Waited+c.NextQuery < waitEnd:
@@ -136,7 +136,7 @@ func Decide(c *Call, k Key, p *Process) Decision {
 		return Decision{Action: GiveUp, Reason: FailsHereToo}
 	case p.CanShare:
 		return Decision{Action: Share, Until: retryAt}
-	case k.Joined && !c.OwnLoader: // The same loader would have less than the wait to succeed.
+	case k.Joined && !c.OwnLoader: // A second run of the same loader would have too little time.
 		return waitFor(Sharing)
 
 	// The query would do more harm than good.

@@ -63,7 +63,7 @@ var directMutations = []mutation{
 	sourceRule("load pause: a later answer prevents it", "TestPauseFailsNoCall",
 		"internal/state/brake/pause.go", "start < p.since || ", ""),
 	sourceRule("load pause: direct queries do not count", "TestAbandonedDirectQueries",
-		"internal/state/brake/pause.go", "took < min(c.Wait, fairChance) || took < c.Waited/8*5", "false"),
+		"internal/state/brake/pause.go", "took < min(c.Wait, minAbandonedRun) || took < c.Waited/8*5", "false"),
 	sourceRule("load pause: the wait starts over", "TestCallThatOutlastsAPause",
 		"internal/engine/read/claim.go", "c.restartWait(k, d.Until)", ""),
 	sourceRule("waiting: a caller's deadline starts no backoff", "TestDeadlineOfOneCaller",
