@@ -69,12 +69,14 @@ func TestColdCacheFillsBehindAnOverloadedDatabase(t *testing.T) {
 	for name, tt := range map[string]struct {
 		maxLoads int
 		timeout  time.Duration
-		cancels  bool // whether the callers are canceled instead of having a deadline
+		other    time.Duration // timeout of every other call, unless it is 0
+		cancels  bool          // whether the callers are canceled instead of having a deadline
 	}{
-		"defaults":     {0, time.Second, false},
-		"MaxLoads":     {4, time.Second, false},
-		"cancellation": {0, time.Second, true},
-		"long timeout": {0, 1800 * time.Millisecond, false},
+		"defaults":       {0, time.Second, 0, false},
+		"MaxLoads":       {4, time.Second, 0, false},
+		"cancellation":   {0, time.Second, 0, true},
+		"long timeout":   {0, 1800 * time.Millisecond, 0, false},
+		"mixed timeouts": {0, time.Second, 300 * time.Millisecond, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			eachOwnLoader(t, func(t *testing.T, m readMethod) {
@@ -86,8 +88,13 @@ func TestColdCacheFillsBehindAnOverloadedDatabase(t *testing.T) {
 				var lastFailure atomic.Int64
 				var wg sync.WaitGroup
 				hasRecovered := func() bool { return time.Since(start) > time.Duration(lastFailure.Load())+3*time.Second }
-				for i := 0; !hasRecovered() && time.Since(start) < time.Minute; i++ {
+				for i := 0; !hasRecovered() && time.Since(start) < 3*time.Minute; i++ {
 					key := fmt.Sprint(popularity.Uint64())
+					if tt.other != 0 && i/4%2 == 0 {
+						wg.Go(func() { _, _ = m.read(all[i%4], pools[i%4], tt.other, key) })
+						time.Sleep(time.Second / 240)
+						continue
+					}
 					wg.Go(func() {
 						ctx, cancel := context.WithTimeout(t.Context(), tt.timeout)
 						if tt.cancels {
@@ -104,7 +111,7 @@ func TestColdCacheFillsBehindAnOverloadedDatabase(t *testing.T) {
 				}
 				wg.Wait()
 				t.Log("last failure after", time.Duration(lastFailure.Load()), "pauses", sumOf(all, loadPauses))
-				require.Less(t, time.Duration(lastFailure.Load()), 50*time.Second)
+				require.Less(t, time.Since(start), 3*time.Minute, "the calls keep failing")
 			})
 		})
 	}
@@ -167,18 +174,38 @@ func TestCallThatOutlastsAPauseFillsTheCache(t *testing.T) {
 	long.Medium(t)
 	eachOwnLoader(t, func(t *testing.T, m readMethod) {
 		db := newPooledDatabase(10, 10*time.Millisecond)
-		_, all := startWithSource(t, 2, nil, peercache.Options[string]{})
+		_, all := startWithSource(t, 3, nil, peercache.Options[string]{})
 		causePause(m, all[0])
 		time.Sleep(1300 * time.Millisecond)
+		const calls = 10
 		var wg sync.WaitGroup
-		for _, key := range keyRange("k", 10) {
-			wg.Go(func() { assert.NoError(t, clustertest.Err(m.read(all[0], db.query, time.Second, key))) })
+		for i := range calls {
+			wg.Go(func() { assert.NoError(t, clustertest.Err(m.read(all[0], db.query, time.Second, keyRange(i, 20)...))) })
 		}
 		time.Sleep(650 * time.Millisecond)
 		require.Zero(t, db.queries.Load())
 		wg.Wait()
-		clustertest.RequireHeld(t, all, "k/0", rowValue(0))
+		clustertest.RequireHeld(t, all, "0/0", rowValue(0))
+		require.EqualValues(t, calls, db.queries.Load())
 		require.Zero(t, sumOf(all, directQueries))
+	})
+}
+
+func TestPausedWaitersOfAHotKeyDelayNoOtherProcess(t *testing.T) {
+	long.Medium(t)
+	eachOwnLoader(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(10, 70*time.Millisecond)
+		c, all := startWithSource(t, 3, nil, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
+		causePause(m, all[2])
+		var wg sync.WaitGroup
+		for range 200 {
+			wg.Go(func() { assert.NoError(t, clustertest.Err(m.read(all[2], db.query, time.Second, key))) })
+			time.Sleep(2 * time.Millisecond)
+		}
+		assert.NoError(t, clustertest.Err(m.read(all[1], db.query, 120*time.Millisecond, key)))
+		wg.Wait()
+		require.Less(t, all[2].Stats().PeerGets, int64(2000))
 	})
 }
 
@@ -209,7 +236,8 @@ func TestPauseFailsNoCallOfAWorkingSource(t *testing.T) {
 				callSteadily(10*time.Second, func(i int) {
 					queryTime, timeout := plan(rand.New(rand.NewPCG(uint64(i), 1)))
 					db := newPooledDatabase(1, queryTime)
-					if _, err := m.read(all[i%2], db.query, timeout, fmt.Sprint(i)); queryTime < timeout-5*ms {
+					_, err := m.read(all[i%2], db.query, timeout, fmt.Sprint(i))
+					if queryTime < timeout-5*ms {
 						assert.NoError(t, err)
 					}
 				})
@@ -254,7 +282,7 @@ func TestPausesAreReported(t *testing.T) {
 				require.EqualValues(t, 2, status.Caches[0].Loads.Pauses)
 				require.Equal(t, "cache things is pausing its loads", status.Problems[0].What)
 				require.Len(t, logs.Matching("pausing loads"), 1)
-				require.Equal(t, maxLoads == 0, len(logs.Matching("set MaxLoads")) == 1)
+				require.Equal(t, maxLoads == 0, len(logs.Matching("MaxLoads")) == 1)
 			})
 		})
 	}

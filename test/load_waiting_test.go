@@ -103,6 +103,7 @@ func TestReplicaIsAskedBeforeTheSource(t *testing.T) {
 				}
 				for i := 1; i < len(all); i++ {
 					c.Network.Delay(c.Host(0), c.Host(i), 30*time.Millisecond)
+					c.Network.Delay(c.Host(i), c.Host(0), 30*time.Millisecond)
 				}
 				callSteadily(5*time.Second, func(i int) {
 					wanted := keys[i/100%2:]
@@ -129,6 +130,45 @@ func TestPromptOwnerCausesNoHedge(t *testing.T) {
 		before := c.Nodes[2].Stats().Hedges
 		callSteadily(2500*time.Millisecond, func(i int) { read(250 + i) })
 		require.LessOrEqual(t, c.Nodes[2].Stats().Hedges-before, int64(2*250/50), "2% of two requests per call")
+	})
+}
+
+// On a narrow link, the progress reply to a batch is queued behind the values of other batches.
+func TestLargeValuesOnANarrowLinkAreNotHedged(t *testing.T) {
+	long.Medium(t)
+	const size = 300 << 10
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(10, time.Millisecond)
+		c, all := startWithSource(t, 3, db.query, peercache.Options[string]{DisableNearLeases: true})
+		key := clustertest.KeyOf(c, 0, 1)
+		require.NoError(t, all[0].Set(t.Context(), key, clustertest.LargeValue(size, 1)))
+		c.Network.RateAll(4 << 20)
+		before := c.Network.Bytes(c.Host(1), c.Host(2))
+		for range 30 {
+			var wg sync.WaitGroup
+			for range 5 {
+				wg.Go(func() { _, _ = m.read(all[2], db.query, 200*time.Millisecond, key) })
+				time.Sleep(3 * time.Millisecond)
+			}
+			wg.Wait()
+			time.Sleep(400 * time.Millisecond)
+		}
+		require.Less(t, c.Network.Bytes(c.Host(1), c.Host(2))-before, int64(30*size), "of 150 reads")
+	})
+}
+
+func TestQueriesWithoutAnOwnerAreCounted(t *testing.T) {
+	long.Medium(t)
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(10, time.Millisecond)
+		c, _ := startWithSource(t, 1, db.query, peercache.Options[string]{})
+		client := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{LoadMany: db.query})
+		c.Kill(0)
+		for round := range 2 { // In the second round, the client knows no member.
+			require.NoError(t, clustertest.Err(m.read(client, db.query, time.Second, keyRange(round, 3)...)))
+			time.Sleep(30 * time.Second)
+		}
+		require.Equal(t, db.rows.Load(), client.Stats().DirectQueries)
 	})
 }
 

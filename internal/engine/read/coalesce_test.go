@@ -60,7 +60,7 @@ func (c *coalescerFixture) fetch(_ context.Context, t *turn) Result {
 
 func (c *coalescerFixture) mayOvertake(int) bool { return true }
 
-func (c *coalescerFixture) isAnyOwnerSending(int) bool { return false }
+func (c *coalescerFixture) isPrimarySending(int) bool { return false }
 
 func (c *coalescerFixture) dropClaims(_ *store.Namespace, results ...Result) {
 	c.dropped += results[0].claim.Count

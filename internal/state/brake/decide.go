@@ -108,7 +108,8 @@ type Decision struct {
 // every Process. A call thus needs the state of its process only for the other keys.
 func Decide(c *Call, k Key, p *Process) Decision {
 	waitEnd := max(c.Wait, k.WaitEnd)
-	retryAt := c.Waited + min(max(c.Wait/8, time.Millisecond), maxCheckInterval)
+	interval := min(max(c.Wait/8, time.Millisecond), maxCheckInterval)
+	retryAt := c.Waited + interval
 	waitFor := func(r Reason) Decision { return Decision{Action: Wait, Reason: r, Until: retryAt} }
 	isPending := k.Answer == NoAnswer || k.Answer == Arriving
 	isLastResort := c.OwnLoader && c.Waited >= max(2*c.LoadTimeout, minLastResort)
@@ -142,8 +143,11 @@ func Decide(c *Call, k Key, p *Process) Decision {
 	// The query would do more harm than good.
 	case isPaused && k.HasFallback:
 		return Decision{Action: GiveUp, Reason: Paused}
+	case isPaused && p.Pause.Left < 2*interval:
+		// No request is then in flight when the pause ends, so a batch claims its keys together.
+		return Decision{Action: Wait, Reason: Paused, Until: c.Waited + p.Pause.Left}
 	case isPaused:
-		return Decision{Action: Wait, Reason: Paused, Until: min(retryAt, c.Waited+p.Pause.Left)}
+		return waitFor(Paused)
 	case !isPending && !k.Joined && !isTakeover: // Waiting cannot bring a value.
 		return Decision{Action: Query}
 	case p.Lag >= 0.25 && k.Answer != Claim:
