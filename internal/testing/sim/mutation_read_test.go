@@ -119,7 +119,7 @@ var batchMutations = []mutation{
 	sourceRule("direct: probes back off", "TestDatabaseRecoversFromAnOverload/12",
 		"internal/state/brake/brake.go", "Interval), backoff)", "Interval), 0*backoff)"),
 	sourceRule("direct: a withdrawn key is requested again", "TestBrakedWaiterAsks",
-		"internal/engine/read/claim.go", "k.askAgainAt = d.Until", "k.askAgainAt = time.Hour"),
+		"internal/engine/read/claim.go", "protocol.Earlier(c.askAgainAt, d.Until)", "time.Hour"),
 	sourceRule("direct: a queued query is withdrawn", "TestQueuedDirectQueryEnds",
 		"internal/engine/read/direct.go", "append(c.dequeue, dequeue)", "append(c.dequeue, dequeue)[:0]"),
 	sourceRule("direct: a resumed load takes its key's share", "TestHungKeyWithNested",
