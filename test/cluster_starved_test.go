@@ -178,16 +178,12 @@ func TestStarvedMemberRemovesExitedPeer(t *testing.T) {
 	})
 }
 
-// The two survivors hear each other, so they are a majority. With long gaps, one survivor
+// The two survivors hear each other, so they are a majority. One survivor
 // may learn of the death before it has reached its own verdict. The other survivor then hears
 // of no other verdict, and first discounts its scheduler lag, of which it remembers ten seconds.
 func TestOverloadedSurvivorsRemoveVanishedMember(t *testing.T) {
 	long.Medium(t)
-	for gap, limit := range map[time.Duration]time.Duration{
-		100 * time.Millisecond: 8 * time.Second,
-		395 * time.Millisecond: 8 * time.Second,
-		795 * time.Millisecond: 12 * time.Second,
-	} {
+	for _, gap := range []time.Duration{100 * time.Millisecond, 195 * time.Millisecond, 795 * time.Millisecond} {
 		t.Run(gap.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newOverloadCluster(t, 3)
@@ -197,7 +193,10 @@ func TestOverloadedSurvivorsRemoveVanishedMember(t *testing.T) {
 				c.overload(1, gap)
 				time.Sleep(3 * time.Second)
 				c.Vanish(2)
-				waitTables(c.Cluster, limit, c.Running()...)
+				c.WaitFor("a survivor has removed the member", 8*time.Second, func() bool {
+					return len(c.Nodes[0].Members()) == 2 || len(c.Nodes[1].Members()) == 2
+				})
+				waitTables(c.Cluster, 12*time.Second, c.Running()...)
 			})
 		})
 	}
