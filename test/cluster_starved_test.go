@@ -178,9 +178,9 @@ func TestStarvedMemberRemovesExitedPeer(t *testing.T) {
 	})
 }
 
-// The two survivors hear each other, so they are a majority. One survivor
-// may learn of the death before it has reached its own verdict. The other survivor then hears
-// of no other verdict, and first discounts its scheduler lag, of which it remembers ten seconds.
+// The two survivors hear each other, so they are a majority. One survivor may learn of the
+// death before it has reached its own verdict. The other survivor then hears of no other
+// verdict, and first discounts its scheduler lag, of which it remembers ten seconds.
 func TestOverloadedSurvivorsRemoveVanishedMember(t *testing.T) {
 	long.Medium(t)
 	for _, gap := range []time.Duration{100 * time.Millisecond, 195 * time.Millisecond, 795 * time.Millisecond} {

@@ -42,7 +42,7 @@ var overloadMutations = []mutation{
 	sourceRule("starved: the member gives up no read repair", "TestStarvedMemberReportsNoFalseMiss",
 		"internal/engine/repair/readrepair.go", " || !s.local.IsSteady()", ""),
 	sourceRule("starved: late ticks count towards a suspicion", "TestOverloadedSurvivorsRemoveVanishedMember",
-		"internal/network/gossip/sweep.go", "case passed > g.cfg.Timeout/2:", "case passed > 3*every:"),
+		"internal/network/gossip/sweep.go", "g.waitIfPaused()\n", "if g.waitIfPaused() {\ng.table.resetPings()\ncontinue\n}\n"),
 	sourceRule("starved: a peer's verdict ends the grace period", "TestOverloadedSurvivorsRemoveVanishedMember",
 		"internal/network/gossip/grace.go", "if g.table.isDeclaredByPeer(name) &&", "if false &&"),
 	sourceRule("overload: nobody waits for the member's claim", "TestNobodyWaitsForAsideMember",
