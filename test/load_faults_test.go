@@ -241,7 +241,8 @@ func compareReadMethods(t *testing.T, fault memberFault, state string, caller in
 		for n := 0; len(tr.keys) == 0 || (m.isBatch() && len(tr.keys) < 20); n++ {
 			// The keys of a pair have the same placement hash.
 			pair := collide.Keys(uint64(n), 2)
-			if owners := c.Nodes[0].Owners(string(m), pair[0]); owners[0].Name == "node-0" && owners[1].Name == "node-1" {
+			owners := c.Nodes[0].Owners(string(m), pair[0])
+			if owners[0].Name == "node-0" && owners[1].Name == "node-1" {
 				tr.keys = append(tr.keys, pair...)
 			}
 		}

@@ -87,7 +87,9 @@ func TestColdCacheFillsBehindAnOverloadedDatabase(t *testing.T) {
 				start := time.Now()
 				var lastFailure atomic.Int64
 				var wg sync.WaitGroup
-				hasRecovered := func() bool { return time.Since(start) > time.Duration(lastFailure.Load())+3*time.Second }
+				hasRecovered := func() bool {
+					return time.Since(start) > time.Duration(lastFailure.Load())+3*time.Second
+				}
 				for i := 0; !hasRecovered() && time.Since(start) < 3*time.Minute; i++ {
 					key := fmt.Sprint(popularity.Uint64())
 					if tt.other != 0 && i/4%2 == 0 {
@@ -180,7 +182,8 @@ func TestCallThatOutlastsAPauseFillsTheCache(t *testing.T) {
 		const calls = 10
 		var wg sync.WaitGroup
 		for i := range calls {
-			wg.Go(func() { assert.NoError(t, clustertest.Err(m.read(all[0], db.query, time.Second, keyRange(i, 20)...))) })
+			keys := keyRange(i, 20)
+			wg.Go(func() { assert.NoError(t, clustertest.Err(m.read(all[0], db.query, time.Second, keys...))) })
 		}
 		time.Sleep(650 * time.Millisecond)
 		require.Zero(t, db.queries.Load())

@@ -44,7 +44,8 @@ func TestExpensiveQueryRunsOnce(t *testing.T) {
 					for first := range keys {
 						if first == 0 || !m.isBatch() {
 							wg.Go(func() {
-								assert.NoError(t, clustertest.Err(m.read(all[i%5], db.query, 30*time.Second, keys[first:]...)))
+								_, err := m.read(all[i%5], db.query, 30*time.Second, keys[first:]...)
+								assert.NoError(t, err)
 							})
 						}
 					}
@@ -63,7 +64,8 @@ func TestExpensiveQueryRunsOnce(t *testing.T) {
 
 func TestCallWithoutDeadlineWaitsForHalfOfLoadTimeout(t *testing.T) {
 	long.Medium(t)
-	for loadTimeout, wait := range map[time.Duration]time.Duration{0: 15 * time.Second, 4 * time.Second: 2 * time.Second} {
+	waits := map[time.Duration]time.Duration{0: 15 * time.Second, 4 * time.Second: 2 * time.Second}
+	for loadTimeout, wait := range waits {
 		eachLoadingMethod(t, func(t *testing.T, m readMethod) {
 			var queries atomic.Int64
 			source := func(ctx context.Context, keys []string) (map[string]string, error) {
@@ -274,7 +276,10 @@ func TestLoaderMayReadACollidingKey(t *testing.T) {
 // One of the keys has no row, and only the other key has a tag.
 func TestCollidingKeysOfABatchStayApart(t *testing.T) {
 	long.Medium(t)
-	opts := peercache.Options[string]{NegativeTTL: time.Hour, TagsFor: func(_, row string) []string { return []string{row} }}
+	opts := peercache.Options[string]{
+		NegativeTTL: time.Hour,
+		TagsFor:     func(_, row string) []string { return []string{row} },
+	}
 	for _, m := range []readMethod{"GetMany", "GetManyOrLoad"} {
 		for caller := range 3 {
 			t.Run(fmt.Sprint(m, " ", caller), func(t *testing.T) {

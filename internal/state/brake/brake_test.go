@@ -41,7 +41,8 @@ func TestQueriesExpire(t *testing.T) {
 		for _, outcome := range []Outcome{Succeeded, Succeeded, TimedOut} {
 			h.Add(0, took, outcome)
 		}
-		require.Equal(t, Summary{Newest: TimedOut, Slow: true, Fastest: took, ProbeDue: true}, h.Summarize(took+lifetime-1, wait))
+		want := Summary{Newest: TimedOut, Slow: true, Fastest: took, ProbeDue: true}
+		require.Equal(t, want, h.Summarize(took+lifetime-1, wait))
 		require.Zero(t, h.Summarize(took+lifetime, wait))
 		require.True(t, allow(&h, took+lifetime, wait))
 		require.True(t, allow(&h, took+lifetime, wait))
