@@ -201,7 +201,9 @@ peercache_shards{role="replica",state="syncing"} 0
 
 func TestOutageAndTagCounters(t *testing.T) {
 	s := newScrape()
-	s.addCache("users", peercache.CacheStats{StaleHits: 5, Refreshes: 4, RefreshErrors: 3, DirectQueries: 6, LoadPauses: 7})
+	s.addCache("users", peercache.CacheStats{
+		StaleHits: 5, Refreshes: 4, RefreshErrors: 3, DirectQueries: 6, LoadPauses: 7,
+	})
 	s.addNode(peercache.Stats{TagOverflows: 2})
 	all := gather(t, prometheus.CollectorFunc(s.send))
 	for name, want := range map[string]float64{
