@@ -73,7 +73,8 @@ func WithLoad(ctx context.Context, yield func() (resume func()), keyspace uint64
 // End records that the innermost loader has returned.
 func (c *LoadChain) End() { c.returned.Store(true) }
 
-// innermostHashes returns the hashes of c without those of c.outer.
+// innermostHashes returns the hashes of the innermost load, or all hashes of a chain that a
+// peer has sent.
 func (c *LoadChain) innermostHashes() []uint64 {
 	if c.keys != nil {
 		c.once.Do(func() { c.hashes = []uint64{hashCall(c.keyspace, c.keys), c.keyspace} })

@@ -40,7 +40,7 @@ type Key struct {
 	Joined, Outlasted bool
 }
 
-// An Answer tells what the cluster has said about a key.
+// An Answer is the cluster's response so far to the request for a key.
 type Answer uint8
 
 // The answers of the cluster.
