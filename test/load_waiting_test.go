@@ -119,6 +119,26 @@ func TestReplicaIsAskedBeforeTheSource(t *testing.T) {
 	}
 }
 
+// The slow primary keeps sending the values of earlier reads, which puts off the hedges.
+func TestReplicaIsAskedForLargeValuesBeforeTheSource(t *testing.T) {
+	long.Medium(t)
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(100, time.Millisecond)
+		c, all := startWithSource(t, 3, db.query, peercache.Options[string]{DisableNearLeases: true})
+		keys := clustertest.KeysOf(c, 3, 0, 1)
+		value := clustertest.LargeValue(300<<10, 1)
+		for _, key := range keys {
+			require.NoError(t, all[1].Set(t.Context(), key, value))
+		}
+		c.Network.Delay(c.Host(0), c.Host(2), 30*time.Millisecond)
+		c.Network.Delay(c.Host(2), c.Host(0), 30*time.Millisecond)
+		callSteadily(2*time.Second, func(i int) {
+			assert.NoError(t, clustertest.Err(m.read(all[2], db.query, 100*time.Millisecond, keys[i%3:]...)))
+		})
+		require.Zero(t, db.queries.Load())
+	})
+}
+
 // A round trip takes a fifth of the wait, and the owner reports its loads in that time.
 func TestPromptOwnerCausesNoHedge(t *testing.T) {
 	long.Medium(t)

@@ -71,7 +71,7 @@ var directMutations = []mutation{
 	sourceRule("load pause: a batch claims its keys together", "TestCallThatOutlastsAPause",
 		"internal/engine/read/claim.go", "max(end, c.wait, k.waitsUntil)", "max(end, c.wait)"),
 	sourceRule("direct: a large transfer is not hedged", "TestLargeValuesOnANarrowLink",
-		"internal/engine/read/request.go", "case f.isSending(*op.member):", "case false:"),
+		"internal/engine/read/request.go", "case f.peers.SinceLastChunk(op.to) < gap:", "case false:"),
 	sourceRule("waiting: a caller's deadline starts no backoff", "TestDeadlineOfOneCaller",
 		"internal/engine/load/failures.go", "&& errors.Is(last.err, errOverdue)", "&& false"),
 	sourceRule("waiting: a closed cache is no absence", "TestRowSurvivesTheClosing",
