@@ -245,7 +245,8 @@ func (b *binding) options() peercache.Options[string] {
 		MaxBytes:    b.group.cacheBytes,
 		Errors:      o.Errors,
 
-		DisableNearLeases: o.DisableNearLeases,
+		DisableNearLeases:  o.DisableNearLeases,
+		DisableCompression: o.DisableCompression,
 	}
 	if options.LoadTimeout == 0 {
 		options.LoadTimeout = defaultLoadTimeout

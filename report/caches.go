@@ -121,6 +121,7 @@ func (t *Total) mergeOptions(options map[string][]Given) {
 // add adds one member's statistics for the cache to t.
 func (t *Total) add(c *Cache) {
 	t.Linearizable = t.Linearizable || c.Linearizable
+	t.Compresses = t.Compresses || c.Compresses
 	t.Keys += c.Keys
 	t.Entries += c.Entries
 	t.Bytes += c.Bytes

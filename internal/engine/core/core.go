@@ -222,6 +222,7 @@ func newCore(n *Node, ns *store.Namespace, opts Options, values ValueType, cache
 		Mismatched:    &c.reg.Mismatched,
 		Linear:        c.linear,
 		MayReportMiss: n.Membership.IsSizeConfirmed,
+		ReadLimit:     n.Memory.ReadLimit,
 		Decoder:       nearCache{c},
 	})
 	return c
@@ -238,6 +239,7 @@ func (c *core) newRegistration(cache any) *store.Registration {
 		ReadReplicas:   c.opts.ReadReplicas,
 		Linear:         c.linear,
 		UsesNearLeases: !c.linear && !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.Client,
+		MayCompress:    !c.linear && !c.opts.DisableCompression,
 		Cache:          cache,
 		Options:        &c.opts,
 		Codec:          codec.NameOf(c.values.codecID),

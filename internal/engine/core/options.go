@@ -18,29 +18,30 @@ import (
 // have the same name as in peercache.Options, because the status page lists the
 // fields by reflection.
 type Options struct {
-	Load              func(ctx context.Context, key string) (any, error)
-	LoadMany          func(ctx context.Context, keys []string) (map[string]any, error)
-	LoadManyMax       int
-	LoadTimeout       time.Duration
-	MaxLoads          int
-	Consistency       Consistency
-	TTL               time.Duration
-	IdleTTL           time.Duration
-	LoadTTL           func(key string, v any) time.Duration
-	NegativeTTL       time.Duration
-	TTLJitter         float64
-	RefreshAfter      time.Duration
-	StaleIfError      time.Duration
-	StaleTimeout      time.Duration
-	ErrorBackoff      time.Duration
-	SourceLag         time.Duration
-	TagsFor           func(key string, v any) []string
-	DisableNearLeases bool
-	NearTTL           time.Duration
-	ReadReplicas      bool
-	MaxBytes          int64
-	MinBytes          int64
-	Errors            []error
+	Load               func(ctx context.Context, key string) (any, error)
+	LoadMany           func(ctx context.Context, keys []string) (map[string]any, error)
+	LoadManyMax        int
+	LoadTimeout        time.Duration
+	MaxLoads           int
+	Consistency        Consistency
+	TTL                time.Duration
+	IdleTTL            time.Duration
+	LoadTTL            func(key string, v any) time.Duration
+	NegativeTTL        time.Duration
+	TTLJitter          float64
+	RefreshAfter       time.Duration
+	StaleIfError       time.Duration
+	StaleTimeout       time.Duration
+	ErrorBackoff       time.Duration
+	SourceLag          time.Duration
+	TagsFor            func(key string, v any) []string
+	DisableNearLeases  bool
+	NearTTL            time.Duration
+	ReadReplicas       bool
+	MaxBytes           int64
+	MinBytes           int64
+	DisableCompression bool
+	Errors             []error
 }
 
 // Consistency has the same values as peercache.Consistency.

@@ -312,7 +312,7 @@ func (s *Inspector) localKeyState(cache, key string) *report.Holder {
 		return h
 	}
 	h.Version = e.Version().String()
-	h.Size = len(e.Value)
+	h.Size = e.ValueLen()
 	now := s.Local.Clock.Elapsed()
 	until := e.FreshUntil()
 	isStale := e.Meta.IsStale(now)

@@ -227,7 +227,7 @@ func (l *Loader) lagEnd(
 // is the only error. storeFill may increase e.Order.
 func (l *Loader) storeFill(f *flight, e *protocol.Entry) (bool, error) {
 	for l.isValid(f) {
-		err := l.memory.CheckValue(e.Value)
+		err := l.memory.CheckValueLen(e.ValueLen())
 		var current store.KeyVersion
 		var stored bool
 		if err == nil && f.intent == protocol.RefreshNow {

@@ -55,7 +55,7 @@ func (*fixture) ConfirmFill(context.Context, *store.Namespace, string, protocol.
 	return nil
 }
 
-func (*fixture) CheckValue([]byte) error { return nil }
+func (*fixture) CheckValueLen(int) error { return nil }
 func (*fixture) Size() int64             { return 1 << 20 }
 func (*fixture) AddOverhead(int64)       {}
 

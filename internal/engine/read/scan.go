@@ -391,7 +391,7 @@ func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.S
 					continue // removed since the keys were listed
 				}
 			}
-			size += len(key) + len(e.Value)
+			size += len(key) + e.ValueLen()
 			if size > maxScanBytes && len(s.Keys) > 0 {
 				next = protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}
 				break

@@ -120,7 +120,7 @@ func (s *Shards) appendEntry(
 	extended := t.AppendSyncEntry(b, name, e.Bytes, e.Frequency, &held)
 	limit := s.MaxBody() - maxPageOverhead
 	v := s.local.View.Load()
-	kept := len(held.Value) <= v.MinValueLimit || len(held.Value) <= v.ValueLimit(to.Incarnation)
+	kept := held.ValueLen() <= v.MinValueLimit || held.ValueLen() <= v.ValueLimit(to.Incarnation)
 	if kept && (len(extended)-len(b) <= limit || len(deflate(extended[len(b):])) <= limit) {
 		return extended
 	}

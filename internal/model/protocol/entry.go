@@ -3,6 +3,7 @@ package protocol
 import (
 	"time"
 
+	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/model/wire"
 )
@@ -39,9 +40,9 @@ type Entry struct {
 	// there is no limit. It is used only if Idle is nonzero.
 	MaxExpires time.Duration
 	Flags      uint8
-	Frequency  uint8  // access frequency; see bytestore.Meta.Frequency
-	CodecID    uint16 // ID of the codec that encoded Value
-	Value      []byte
+	Frequency  uint8     // access frequency; see bytestore.Meta.Frequency
+	CodecID    uint16    // ID of the codec that encoded Value
+	Value      []byte    // compressed if CodecID is codec.CompressedID
 	Meta       *Metadata // nil for most entries
 }
 
@@ -76,6 +77,10 @@ func (e *Entry) HardExpiry() time.Duration {
 // a cached "not found" result.
 func (e *Entry) IsValue() bool { return e.Flags&(FlagTombstone|FlagNegative) == 0 }
 
+// ValueLen returns the length of the value without compression. Size limits apply to
+// this length.
+func (e *Entry) ValueLen() int { return codec.PlainLen(e.Value, e.CodecID) }
+
 // IsTombstone reports whether the entry records that its key was deleted. A
 // tombstone has a version like any write, so that an older value cannot return.
 func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
@@ -84,7 +89,7 @@ func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
 // size is limit bytes. If the value exceeds the limit, the result has no value
 // and has FlagOmitted set.
 func OmitLargeValue(e Entry, limit int) Entry {
-	if len(e.Value) > limit {
+	if e.ValueLen() > limit {
 		e.Flags = e.Flags | FlagOmitted
 		e.Value = nil
 	}

@@ -147,9 +147,9 @@ func Earlier(a, b time.Duration) time.Duration {
 // and metadata.
 func (e *Entry) PayloadSize() int {
 	if e.Meta == nil {
-		return len(e.Value)
+		return e.ValueLen()
 	}
-	return len(e.Value) + MaxMetadataBytes + len(e.Meta.Extensions)
+	return e.ValueLen() + MaxMetadataBytes + len(e.Meta.Extensions)
 }
 
 func (t *EntryCodec) appendMetadata(b []byte, m *Metadata) []byte {

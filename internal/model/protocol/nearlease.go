@@ -108,7 +108,7 @@ const MaxUpdateHeadBytes = 48
 // written value, and its near copies must need nothing but an expiry time.
 func (e *Entry) FitsUpdate() bool {
 	isWrittenValue := e.Order.IsWrite() && e.IsValue() && e.Flags&FlagOmitted == 0
-	return isWrittenValue && e.Meta == nil && e.Idle == 0 && len(e.Value) <= MaxUpdateBytes
+	return isWrittenValue && e.Meta == nil && e.Idle == 0 && e.ValueLen() <= MaxUpdateBytes
 }
 
 // An InvalidateItem is one item of an OpInvalidate.

@@ -72,7 +72,7 @@ func (c *counts) add(rec *protocol.SyncRecord) {
 		c.caches[rec.Cache] = stats
 	}
 	stats.Entries++
-	stats.Bytes += int64(len(rec.Key) + len(rec.Entry.Value))
+	stats.Bytes += int64(len(rec.Key) + rec.Entry.ValueLen())
 }
 
 // maxFieldSize is larger than any field that could fit in memory. A greater

@@ -40,6 +40,7 @@ func newOracle(t testing.TB, o Options, mask uint64, names, maxSize int) *oracle
 	m := &oracle{t: t, mask: mask, names: names, maxSize: maxSize, entries: map[string]*oracleEntry{}, now: time.Hour}
 	o.Now = func() time.Duration { return m.now }
 	o.TombstoneFlag = 1
+	o.IsSpare = func(shard int) bool { return (uint64(shard)+m.clock/1000)%2 == 0 }
 	o.OnEvict = func(e Entry, reason Reason) {
 		m.evicted++
 		h := m.entries[id(e.Key)]

@@ -1,6 +1,6 @@
 package bytestore
 
-// A split adaptively divides a segment's memory between its two rings. If a key
+// A split adaptively divides a segment's memory between its small and main rings. If a key
 // is read or inserted just after it was evicted from a ring, a slightly larger
 // ring would have produced a hit, so that ring grows at the expense of the
 // other. This is hill climbing with shadow queues (Cidon, Eisenman, Alizadeh and

@@ -1,0 +1,105 @@
+package repair
+
+import (
+	"context"
+	"slices"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/cluster"
+)
+
+// A replica that is short of memory evicts its spare copies of loaded values. Its version
+// vector does not show that, so the shard stays synced. If the replica is about to become
+// the primary, it therefore fetches the loaded values that it lacks from the current
+// primary. Otherwise each deploy would lose them.
+//
+// The fetch only saves loads. It does not involve the state machine of package shard, so
+// the replica keeps serving, and it is abandoned after a few attempts. A leaving primary
+// waits for the fetch, but an overloaded primary does not; see hasTakenOver.
+
+// maxPromotionAttempts limits the attempts to fetch the shards of a promotion.
+const maxPromotionAttempts = 8
+
+// A promotion is the running fetch of the shards in which this node succeeds one member as
+// the primary.
+type promotion struct {
+	source ring.Member
+	shards []int
+	cancel context.CancelFunc
+}
+
+// updatePromotionsLocked cancels the fetches that a new view makes unnecessary, and starts
+// the fetches that it requires. It must be called before the state machine learns of the
+// shards that this node gains, because those shards get an ordinary transfer.
+func (s *Shards) updatePromotionsLocked(before, after *cluster.View) {
+	self := s.local.Incarnation
+	willBePrimary := func(shard int) bool { return after.Target.ReplicaIndex(self, shard) == 0 }
+	for _, p := range s.promotions {
+		if _, alive := after.Find(p.source.Incarnation); !alive || !slices.ContainsFunc(p.shards, willBePrimary) {
+			p.cancel()
+		}
+	}
+	if after.Target == after.Current || s.store.Entries.Stats().Evictions == 0 {
+		return
+	}
+	var sources cluster.Batches[ring.Member, int]
+	for shard := range ring.Shards {
+		primary := after.Primary(shard)
+		if primary == self || !willBePrimary(shard) || !s.holds(shard) {
+			continue
+		}
+		hasStarted := before.Target.ReplicaIndex(self, shard) == 0 && before.Primary(shard) == primary
+		if source, alive := after.Find(primary); alive && !hasStarted {
+			sources.Add(source.Member, shard, 0)
+		}
+	}
+	for _, source := range sources.All {
+		ctx, cancel := context.WithCancel(s.local.Ctx)
+		p := &promotion{source: source.To, shards: source.Items, cancel: cancel}
+		s.promotions = append(s.promotions, p)
+		s.local.Go(func(context.Context) {
+			s.fetchLoadedValues(ctx, p.source, p.shards)
+			s.endPromotion(p)
+		})
+	}
+}
+
+// fetchLoadedValues copies the loaded values of the given shards that this node lacks.
+func (s *Shards) fetchLoadedValues(ctx context.Context, source ring.Member, shards []int) {
+	remaining := shards
+	backoff := task.Backoff{Min: minSyncBackoff, Max: maxSyncBackoff}
+	for range maxPromotionAttempts {
+		copied := make(map[int]bool)
+		s.fetchFrom(ctx, source, remaining, onlyLoadedValues, func(shard int, f *shardFetch) {
+			copied[shard] = f == nil || !f.rejected
+		})
+		remaining = slices.DeleteFunc(slices.Clone(remaining), func(shard int) bool { return copied[shard] })
+		if len(remaining) == 0 || ctx.Err() != nil {
+			break
+		}
+		backoff.Sleep(ctx)
+	}
+	for _, shard := range shards {
+		if s.isSyncedReplica(shard) { // A syncing shard does this at the end of its sync.
+			s.coverUntracked(shard, nil)
+		}
+	}
+}
+
+// endPromotion forgets p, and wakes a handoff that is waiting for it.
+func (s *Shards) endPromotion(p *promotion) {
+	p.cancel()
+	s.mu.Lock()
+	s.promotions = slices.DeleteFunc(s.promotions, func(other *promotion) bool { return other == p })
+	s.mu.Unlock()
+	s.local.View.Notify()
+}
+
+// isPromotedFrom reports whether this node is still fetching loaded values from a member
+// that it succeeds as the primary.
+func (s *Shards) isPromotedFrom(member uint64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.ContainsFunc(s.promotions, func(p *promotion) bool { return p.source.Incarnation == member })
+}
