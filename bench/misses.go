@@ -31,7 +31,8 @@ type missesWorkload struct {
 	NewPercent int           // share of reads of a key that was never read before
 	Keys       int           // size of the Zipf key set of the other reads
 	Preload    bool          // whether each process first reads the whole key set
-	Padding    int           // bytes added to each account
+	Padding    int           // bytes of text added to each account
+	HTML       bool          // whether that text is HTML instead of random characters
 	TTL        time.Duration // if zero, nothing expires during the workload
 	MaxBytes   int64         // cache size of each process, or 0 for the default
 	Interval   time.Duration // time between a caller's reads, or 0 for flat out
@@ -51,9 +52,13 @@ func missesWorkloads(contender string) []missesWorkload {
 		})
 	}
 	if contender != missesTwoTier { // Its local tier would add to the memory of Redis.
-		workloads = append(workloads, missesWorkload{
-			Name: "full", Keys: 4000, Padding: 14_400, MaxBytes: 8 << 20, WarmReads: 800, Reads: 300,
-		})
+		full := missesWorkload{
+			Name: "random", Keys: 4000, Padding: 14_400, MaxBytes: 8 << 20, WarmReads: 800, Reads: 300,
+		}
+		html := full
+		html.Name = "html"
+		html.HTML = true
+		workloads = append(workloads, full, html)
 	}
 	return workloads
 }
@@ -65,14 +70,16 @@ func missesSection() *Section {
 		Title: "Misses",
 		Text: "Five processes run 16 callers each. A query takes 2 ms, every call has a deadline, and values " +
 			"are structs of about 600 bytes as JSON. CPU time includes Redis. The full cache has 40 MiB in " +
-			"total for 4,000 values of 15 KB (Zipf 1.01). Lower is better in all columns.",
+			"total for 4,000 values of 15 KB (Zipf 1.01), which are either random or excerpts of the HTML " +
+			"of Go's trace viewer. Only peercache compresses. Lower is better in all columns.",
 		Contenders: []string{missesGetOrLoad, missesGet, missesGroupcache},
 		Columns: []Column{
 			{Figure: "new cpu", Heading: "all misses: CPU per read, µs"},
 			{Figure: "new allocations", Heading: "allocations per miss", NoRatio: true},
 			{Figure: "mixed cpu", Heading: "90% hits: CPU per read, µs", Digits: 1},
 			{Figure: "ttl requests", Heading: "TTL of 1 s: requests per load", Digits: 1},
-			{Figure: "full loads", Heading: "full cache: reads that load, %", Digits: 1},
+			{Figure: "random loads", Heading: "full cache, random: reads that load, %", Digits: 1},
+			{Figure: "html loads", Heading: "the same with HTML", Digits: 1},
 		},
 		DefaultRounds: 3,
 		Measure:       measureMisses,

@@ -4,11 +4,14 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"runtime"
 	"runtime/pprof"
 	"strconv"
@@ -30,8 +33,8 @@ type missesConfig struct {
 type missesMember struct {
 	missesConfig
 	cache   serviceCache
-	keys    []Key // the Zipf key set, most popular first
-	padding string
+	keys    []Key        // the Zipf key set, most popular first
+	text    string       // source of the accounts' padding
 	streams uint64       // random sequences used so far
 	newKeys atomic.Int64 // new keys read so far
 	loads   atomic.Int64
@@ -45,7 +48,9 @@ func serveMisses(contender string, args []string) (err error) {
 		return err
 	}
 	m.keys = numberedKeys(m.Workload.Keys)
-	m.padding = strings.Repeat("x", m.Workload.Padding)
+	if m.text, err = paddingText(m.Workload.HTML); err != nil {
+		return err
+	}
 	if m.cache, err = m.open(contender); err != nil {
 		return err
 	}
@@ -65,6 +70,28 @@ func serveMisses(contender string, args []string) (err error) {
 		}
 	}
 	return in.Err()
+}
+
+// paddingText returns HTML, or random characters that S2 cannot compress. It replaces the
+// characters that JSON would escape, so that all contenders store values of the same size.
+func paddingText(html bool) (string, error) {
+	if !html {
+		noise := make([]byte, 100_000)
+		_, err := rand.NewChaCha8([32]byte{}).Read(noise)
+		return base64.StdEncoding.EncodeToString(noise), err
+	}
+	root, err := exec.Command("go", "env", "GOROOT").Output()
+	if err != nil {
+		return "", err
+	}
+	const path = "src/internal/trace/traceviewer/static/trace_viewer_full.html"
+	page, err := os.ReadFile(filepath.Join(strings.TrimSpace(string(root)), path))
+	return strings.Map(func(r rune) rune {
+		if i := strings.IndexRune("<>&\"\\", r); i >= 0 {
+			return rune("[]+'|"[i])
+		}
+		return min(max(r, ' '), '~')
+	}, string(page)), err
 }
 
 func (m *missesMember) open(contender string) (serviceCache, error) {
@@ -122,7 +149,8 @@ func (m *missesMember) load(_ context.Context, key string) (account, error) {
 	m.loads.Add(1)
 	time.Sleep(missesQuery)
 	v := newAccount(id, 1)
-	v.Bio += m.padding
+	start := id * 7919 % (len(m.text) - m.Workload.Padding)
+	v.Bio += m.text[start:][:m.Workload.Padding]
 	return v, nil
 }
 

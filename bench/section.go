@@ -84,6 +84,7 @@ func sections() []*Section {
 	return slices.Concat([]*Section{
 		serviceSection(),
 		missesSection(),
+		capacitySection(),
 		freshSection(),
 		duelSection(),
 		hitSection(),

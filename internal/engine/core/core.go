@@ -222,8 +222,8 @@ func newCore(n *Node, ns *store.Namespace, opts Options, values ValueType, cache
 		Mismatched:    &c.reg.Mismatched,
 		Linear:        c.linear,
 		MayReportMiss: n.Membership.IsSizeConfirmed,
-		ReadLimit:     n.Memory.ReadLimit,
 		Decoder:       nearCache{c},
+		Memory:        n.Memory,
 	})
 	return c
 }

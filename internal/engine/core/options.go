@@ -37,10 +37,10 @@ type Options struct {
 	TagsFor            func(key string, v any) []string
 	DisableNearLeases  bool
 	NearTTL            time.Duration
+	DisableCompression bool
 	ReadReplicas       bool
 	MaxBytes           int64
 	MinBytes           int64
-	DisableCompression bool
 	Errors             []error
 }
 

@@ -103,3 +103,28 @@ func (s *Shards) isPromotedFrom(member uint64) bool {
 	defer s.mu.Unlock()
 	return slices.ContainsFunc(s.promotions, func(p *promotion) bool { return p.source.Incarnation == member })
 }
+
+// demoteShards tells the store about the shards whose primary this node has ceased to be,
+// so that their loaded values are evicted first.
+func (s *Shards) demoteShards(before, after *cluster.View) {
+	self := s.local.Incarnation
+	if _, remains := after.Target.Index(self); !remains {
+		return // The node is about to drop all its shards.
+	}
+	var demoted []int
+	for shard := range ring.Shards {
+		if !before.IsSpare(self, shard) && after.IsSpare(self, shard) {
+			demoted = append(demoted, shard)
+		}
+	}
+	if len(demoted) == 0 {
+		return
+	}
+	s.local.Go(func(ctx context.Context) {
+		// The store consults the published view.
+		s.local.View.Await(ctx, func(v *cluster.View) bool { return v.Serial >= after.Serial })
+		for _, shard := range demoted {
+			s.store.Entries.DemoteSpares(uint16(shard))
+		}
+	})
+}

@@ -127,6 +127,10 @@ func (n Internals) Namespace(cache string) *store.Namespace {
 	return ns
 }
 
+// StartCompressing makes the node compress the values that it loads for a cache, as it
+// does after an eviction.
+func (n Internals) StartCompressing(cache string) { n.Namespace(cache).Evictions.HasLoaded.Store(true) }
+
 // Peek returns the node's local entry for a key, if there is one.
 func (n Internals) Peek(cache, key string) (protocol.Entry, bool) {
 	if ns := n.Namespace(cache); ns != nil {

@@ -10,7 +10,7 @@ var updateMutations = []mutation{
 		name: "near update: only small values are sent",
 		test: coherenceTest("TestUpdateCarriesOnly"),
 		edits: []edit{
-			{"internal/model/protocol/nearlease.go", " && len(e.Value) <= MaxUpdateBytes", ""},
+			{"internal/model/protocol/nearlease.go", " && e.ValueLen() <= MaxUpdateBytes", ""},
 		},
 	},
 	{
@@ -209,7 +209,7 @@ var updateMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/core/near.go",
-				"c.values.decode(codecID, data, v)", "c.values.decode(c.values.codecID, data, v)",
+				"c.decodeValue(codecID, data, v)", "c.values.decode(c.values.codecID, data, v)",
 			},
 		},
 	},
