@@ -4,6 +4,7 @@ import (
 	"container/list"
 	"context"
 	"encoding/binary"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -21,8 +22,6 @@ const (
 	capacityMembers   = 5
 	capacityBytes     = 8 << 20 // Config.MaxBytes of each member
 	capacityTotal     = capacityMembers * capacityBytes
-	// maxTraceReads limits the part of a trace that is replayed.
-	maxTraceReads = 1_000_000
 )
 
 func capacitySection() *Section {
@@ -31,7 +30,7 @@ func capacitySection() *Section {
 		Title: "Loads from the same memory",
 		Text: "Five members of 8 MiB in virtual time, with random values that do not compress. The LRU is " +
 			"one ideal cache of 40 MiB that is charged only for keys and values. For a trace, the values are " +
-			"sized so that 40 MiB hold a quarter of them, and at most a million reads are replayed. The " +
+			"sized so that 40 MiB hold a quarter of the keys that the replayed part reads. The " +
 			"share of first copies is for three members of 64 MiB and values of 100 to 1,000 bytes.",
 		Contenders:    []string{capacityContender},
 		DefaultRounds: 1,
@@ -65,8 +64,13 @@ func measureCapacity(_ string, set Settings) (Figures, error) {
 	}
 	if set.Traces != "" {
 		err := eachTrace(set.Traces, func(name string, trace []uint32) error {
-			trace = trace[:min(len(trace), maxTraceReads/scale/scale)]
-			workloads = append(workloads, func(t *testing.T) { measureTrace(t, f, name, trace) })
+			for _, reads := range []int{100_000, 1_000_000} {
+				part := trace[:min(len(trace), reads/scale)]
+				workloads = append(workloads, func(t *testing.T) { measureTrace(t, f, name, part) })
+				if len(part) == len(trace) || set.Quick {
+					break
+				}
+			}
 			return nil
 		})
 		if err != nil {
@@ -133,7 +137,8 @@ func measureTrace(t *testing.T, f Figures, name string, trace []uint32) {
 	}
 	size := min(4*capacityTotal/int(last+1), 64<<10)
 	c := newCapacityCluster(t, capacityMembers, capacityBytes, func(uint32) int { return size })
-	f["trace "+name+": loads relative to the LRU"] = float64(c.replay(trace)) / float64(lruLoads(trace, size))
+	figure := fmt.Sprintf("trace %s, %s reads: loads relative to the LRU", name, withCommas(float64(len(trace))))
+	f[figure] = float64(c.replay(trace)) / float64(lruLoads(trace, size))
 }
 
 // sequence returns a trace that reads each of n keys once.

@@ -39,12 +39,19 @@ func compressedCopies(c *peercachetest.Cluster, key string) (n int) {
 	return n
 }
 
-func TestCompressionStartsWithTheFirstEviction(t *testing.T) {
-	for _, disabled := range []bool{false, true} {
-		t.Run(fmt.Sprint("disabled=", disabled), func(t *testing.T) {
+func TestCompressionStartsAtHalfFull(t *testing.T) {
+	const room = 4 << 20
+	for name, options := range map[string]peercache.Options[string]{
+		"node's limit":  {},
+		"cache's limit": {MaxBytes: room},
+		"disabled":      {DisableCompression: true},
+	} {
+		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 8 << 20 })
-				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{DisableCompression: disabled})
+				c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
+					cfg.MaxBytes = room + 8*options.MaxBytes
+				})
+				cache := clustertest.NewCache(t, c.Nodes[0], options)
 				isCompressed := func(key string, size int) bool {
 					_, err := cache.GetOrLoad(t.Context(), key, func(context.Context) (string, error) {
 						return compressibleText(key, size), nil
@@ -60,20 +67,17 @@ func TestCompressionStartsWithTheFirstEviction(t *testing.T) {
 					return strings.Contains(page.Body.String(), ">compressing<")
 				}
 
-				for i := 0; cache.Stats().Evictions == 0; i++ {
-					require.NoError(t, cache.Set(t.Context(), fmt.Sprint("written", i), compressibleText("w", 50_000)))
+				for i := range room / 3 / 50_000 {
+					require.False(t, isCompressed(fmt.Sprint("early", i), 50_000))
 				}
-				require.False(t, isCompressed("first", 4000), "only written values were evicted")
-				require.NoError(t, cache.Clear(t.Context()))
 				require.False(t, pageSaysSo())
-
-				evictions := cache.Stats().Evictions
-				for i := 0; cache.Stats().Evictions == evictions; i++ {
-					require.False(t, isCompressed(fmt.Sprint("loaded", i), 50_000))
+				for i := range room / 4 / 50_000 {
+					isCompressed(fmt.Sprint("late", i), 50_000)
 				}
-				require.NoError(t, cache.Clear(t.Context()))
-				require.Equal(t, !disabled, isCompressed("large", 1024))
-				require.Equal(t, !disabled, pageSaysSo())
+
+				require.NoError(t, cache.Clear(t.Context())) // The process does not switch back.
+				require.Equal(t, !options.DisableCompression, isCompressed("large", 1024))
+				require.Equal(t, !options.DisableCompression, pageSaysSo())
 				require.False(t, isCompressed("small", 1023))
 				require.NoError(t, cache.Set(t.Context(), "written", compressibleText("w", 4000)))
 				require.Zero(t, compressedCopies(c, "written"))

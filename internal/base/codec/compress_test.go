@@ -25,6 +25,7 @@ func TestCompress(t *testing.T) {
 	}{
 		{"too small", partlyRandom(1023, 0), false},
 		{"smallest", partlyRandom(1024, 0), true},
+		{"too large", partlyRandom(MaxCompressBytes+1, 0), false},
 		{"saves a quarter", partlyRandom(4000, 72), true},
 		{"saves too little", partlyRandom(4000, 81), false},
 		{"random", partlyRandom(4000, 100), false},

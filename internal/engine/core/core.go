@@ -239,7 +239,6 @@ func (c *core) newRegistration(cache any) *store.Registration {
 		ReadReplicas:   c.opts.ReadReplicas,
 		Linear:         c.linear,
 		UsesNearLeases: !c.linear && !c.opts.DisableNearLeases && c.opts.NearTTL == 0 && !c.n.Client,
-		MayCompress:    !c.linear && !c.opts.DisableCompression,
 		Cache:          cache,
 		Options:        &c.opts,
 		Codec:          codec.NameOf(c.values.codecID),

@@ -45,10 +45,9 @@ type Failure struct {
 	Err error
 }
 
-// An EvictionHistory records the evictions of a cache that show a shortage of memory.
-type EvictionHistory struct {
-	// Early counts the written values that were evicted in the first half of their lifetime.
-	Early       atomic.Int64
-	LastEarlyAt atomic.Int64 // time of the latest such eviction on the node's monotonic clock
-	HasLoaded   atomic.Bool  // whether a loaded value or its spare copy has been evicted
+// EarlyEvictions counts the written values that were evicted in the first half of their
+// lifetime.
+type EarlyEvictions struct {
+	Count  atomic.Int64
+	LastAt atomic.Int64 // time of the latest eviction on the node's monotonic clock
 }

@@ -39,8 +39,8 @@ type Namespace struct {
 	Keyspace uint64
 	Count    Counters
 	Hot      HotKeyTracker
-	// Evictions is a pointer, so that eviction can reach it without a lock.
-	Evictions *EvictionHistory
+	// EarlyEvictions is a pointer, so that eviction can reach it without a lock.
+	EarlyEvictions *EarlyEvictions
 	// NextProbe is the elapsed time from which a caller that has a fallback may retry a
 	// load that has hung. It is 0 if a load has succeeded since.
 	NextProbe atomic.Int64
@@ -271,8 +271,8 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 		s.deleteLocked(name)
 	}
 	s.lastID++
-	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name), Evictions: new(EvictionHistory)}
-	s.identities.Store(ns.ID, &identity{name, ns.Keyspace, ns.Evictions})
+	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name), EarlyEvictions: new(EarlyEvictions)}
+	s.identities.Store(ns.ID, &identity{name, ns.Keyspace, ns.EarlyEvictions})
 	ns.report = s.addOverhead
 	ns.Count.NearNegative.OnAlloc = ns.AddOverhead
 	ns.Count.NearMissing.OnAlloc = ns.AddOverhead
@@ -297,9 +297,9 @@ func (s *namespaceTable) deleteLocked(name string) {
 // An identity holds the name and keyspace of a namespace, without keeping the
 // namespace alive.
 type identity struct {
-	name      string
-	keyspace  uint64
-	evictions *EvictionHistory
+	name     string
+	keyspace uint64
+	early    *EarlyEvictions
 }
 
 // identity returns the identity of the namespace with the given ID, which must

@@ -128,8 +128,10 @@ func (n Internals) Namespace(cache string) *store.Namespace {
 }
 
 // StartCompressing makes the node compress the values that it loads for a cache, as it
-// does after an eviction.
-func (n Internals) StartCompressing(cache string) { n.Namespace(cache).Evictions.HasLoaded.Store(true) }
+// does once its memory is half full.
+func (n Internals) StartCompressing(cache string) {
+	n.Namespace(cache).Registration.Load().Compresses.Store(true)
+}
 
 // Peek returns the node's local entry for a key, if there is one.
 func (n Internals) Peek(cache, key string) (protocol.Entry, bool) {

@@ -104,8 +104,6 @@ var batchMutations = []mutation{
 	componentRule("miss: a report that must wait leaves the reader", "TestWaitingReportDoesNot",
 		"internal/engine/read/servereport.go", "if in.stored.MustWait() {",
 		"in.mu.Unlock()\ndefer in.mu.Lock()\nif false {"),
-	sourceRule("miss: a replica evicts its loaded values first", "TestFullCacheEvictsSpareCopiesFirst",
-		"internal/state/bytestore/spare.go", "return isLoaded &&", "return false && isLoaded &&"),
 	sourceRule("miss: large values are kept weakly", "TestBlobIs",
 		"internal/state/near/weak.go", "if !n.Weak || !c.OwnBuffer ||", "if true ||"),
 	componentRule("miss: a copy allows for clock drift", "TestHolderWithASlowClock",

@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
 	"github.com/peercache/peercache/internal/testing/sidecar"
@@ -523,7 +525,8 @@ func (w *World) stop() {
 	w.changedLocked()
 }
 
-// pad extends value to the script's ValueSize.
+// pad extends value to the script's ValueSize. Half of the values are padded with random
+// letters, so that a cache still evicts once it compresses the other half.
 func (w *World) pad(value string) string {
 	n := w.script.ValueSize - len(value) - 1
 	if w.script.Large {
@@ -534,7 +537,14 @@ func (w *World) pad(value string) string {
 	}
 	b := make([]byte, 0, len(value)+1+n)
 	b = append(append(b, value...), '|')
-	return string(append(b, strings.Repeat(".", n)...))
+	seed := xxhash.Sum64String(value)
+	if seed%2 == 0 || w.script.MaxBytes == 0 {
+		return string(append(b, strings.Repeat(".", n)...))
+	}
+	for random := rand.NewPCG(seed, 0); n > 0; n-- {
+		b = append(b, 'a'+byte(random.Uint64()%26))
+	}
+	return string(b)
 }
 
 func unpad(value string) string {
