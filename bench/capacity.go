@@ -31,7 +31,7 @@ func capacitySection() *Section {
 		Text: "Five members of 8 MiB in virtual time, with random values that do not compress. The LRU is " +
 			"one ideal cache of 40 MiB that is charged only for keys and values. For a trace, the values are " +
 			"sized so that 40 MiB hold a quarter of the keys that the replayed part reads. The " +
-			"share of first copies is for three members of 64 MiB and values of 100 to 1,000 bytes.",
+			"share of MaxBytes is for three members of 64 MiB and values of 100 to 1,000 bytes.",
 		Contenders:    []string{capacityContender},
 		DefaultRounds: 1,
 		Tables:        capacityTables,
@@ -107,7 +107,7 @@ func measureFitsOnce(t *testing.T, f Figures, scale int) {
 		trace[i] = uint32(zipf.Uint64())
 	}
 	extra := c.replay(trace) - lruLoads(trace, size)
-	f["data of 55% of the memory: reads that load above the LRU's, points"] = percent(extra, int64(len(trace)))
+	f["data of 55% of the memory: more loads than the LRU, % of reads"] = percent(extra, int64(len(trace)))
 }
 
 func measureFirstCopies(t *testing.T, f Figures, scale int) {
@@ -127,7 +127,7 @@ func measureFirstCopies(t *testing.T, f Figures, scale int) {
 		}
 		held += int64(len(e.Key) + len(e.Value))
 	}
-	f["share of MaxBytes in first copies, %"] = percent(held, members*maxBytes)
+	f["share of MaxBytes that holds distinct keys and values, %"] = percent(held, members*maxBytes)
 }
 
 func measureTrace(t *testing.T, f Figures, name string, trace []uint32) {

@@ -24,7 +24,7 @@ func fillWithPages(t *testing.T, c *peercachetest.Cluster) {
 	var pages []*peercache.Cache[string]
 	for _, n := range c.Nodes {
 		cache, err := peercache.New(n, "pages", peercache.Options[string]{
-			Load: func(context.Context, string) (string, error) { return strings.Repeat("p", 20_000), nil },
+			Load: func(context.Context, string) (string, error) { return clustertest.LargeValue(20_000, 1), nil },
 		})
 		require.NoError(t, err)
 		defer cache.Close()

@@ -5,8 +5,10 @@ import (
 	"slices"
 
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // A replica that is short of memory evicts its spare copies of loaded values. Its version
@@ -85,6 +87,16 @@ func (s *Shards) fetchLoadedValues(ctx context.Context, source ring.Member, shar
 			s.coverUntracked(shard, nil)
 		}
 	}
+}
+
+// wantsBack reports whether a promoted replica stores an entry that it lacks. If there is no
+// room, only a recently read value may displace other values.
+func (s *Shards) wantsBack(ns *store.Namespace, rec *protocol.SyncRecord, f *shardFetch) bool {
+	if rec.Entry.Order.IsWrite() {
+		return false
+	}
+	hasRoom := s.store.Entries.EvictSparesFor(ns.ID, len(rec.Key)+len(rec.Entry.Value))
+	return hasRoom || (rec.Frequency > 0 && !f.endangersWrites)
 }
 
 // endPromotion forgets p, and wakes a handoff that is waiting for it.

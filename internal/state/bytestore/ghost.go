@@ -8,7 +8,7 @@ import (
 
 // A ghost table remembers the tags of recently evicted entries. It is
 // set-associative, and each set fills one cache line. A set has one FIFO queue
-// per ring, ordered from newest to oldest.
+// for the small ring and one for the main ring, ordered from newest to oldest.
 type ghost struct {
 	tags []uint32
 }

@@ -338,6 +338,7 @@ func (m *oracle) bulkOp(rng *rand.Rand, k Key) {
 		require.Empty(t, want)
 	case 4:
 		s.DemoteSpares(k.Shard)
+		s.EvictSparesFor(k.Namespace, 1000)
 		before := s.Stats().MaxBytes
 		n := before * int64(rng.IntN(12)+1) / 6
 		s.SetMaxBytes(min(n, 4<<20))

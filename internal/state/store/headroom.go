@@ -1,6 +1,9 @@
 package store
 
-import "math"
+import (
+	"math"
+	"slices"
+)
 
 // fullShare is the part of a memory limit from which a store or cache counts as full.
 // Eviction starts a little below the limit, the shards differ in size, and the data may
@@ -47,4 +50,13 @@ func (s *Store) HasWrittenValues() bool {
 		}
 	}
 	return false
+}
+
+// MayEvictWrittenValues reports whether a cache that has stored a written value exceeds its
+// reserve, so that any new entry may displace such a value.
+func (s *Store) MayEvictWrittenValues() bool {
+	return slices.ContainsFunc(s.Namespaces.All(), func(ns *Namespace) bool {
+		reserve, _ := s.Entries.NamespaceReserve(ns.ID)
+		return ns.hasWrites.Load() && s.Entries.NamespaceStats(ns.ID).Bytes > reserve
+	})
 }
