@@ -25,6 +25,10 @@ type Lease struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 
+	// unlocked ends when Unlock is called, even if the lease has been lost.
+	unlocked     context.Context
+	markUnlocked context.CancelFunc
+
 	released   chan struct{} // closed when releaseErr is set
 	releaseErr error
 	dequeuing  sync.WaitGroup // tracks the removal of the ticket from the queue
@@ -37,7 +41,8 @@ type Lease struct {
 
 // Context returns a context that ends before another caller can get the lock; see the
 // package documentation for the exceptions. [context.Cause] returns [ErrLost] unless the
-// lease was ended by Unlock. The context has no values and no deadline.
+// lease was ended by Unlock. The holder of a lost lease has at least half a second to stop,
+// and should then call Unlock. The context has no values and no deadline.
 func (l *Lease) Context() context.Context { return l.ctx }
 
 // Token returns the fencing token, which is constant for this lease and greater than the
@@ -53,6 +58,7 @@ func (l *Lease) Token() peercache.Version { return l.token }
 // lock becomes free when its ttl has passed.
 func (l *Lease) Unlock(ctx context.Context) error {
 	l.cancel(errUnlocked)
+	l.markUnlocked()
 	if errors.Is(context.Cause(l.ctx), ErrLost) {
 		return ErrLost
 	}
@@ -113,8 +119,25 @@ func (l *Lease) hold() {
 		}
 		expiry.Reset(validity - time.Since(l.writtenAt))
 	}
+	if errors.Is(context.Cause(l.ctx), ErrLost) {
+		l.awaitHolder()
+	}
 	if l.mayHold {
 		l.releaseErr = l.release()
+	}
+}
+
+// awaitHolder gives the holder of a lost lease time to stop before the lock is released. It
+// waits until Unlock is called, or for as long as an entry outlives its lease. Close waits
+// only for margin, because the allowance for drift can be minutes.
+func (l *Lease) awaitHolder() {
+	if sleep(l.unlocked, margin) != nil {
+		return
+	}
+	select {
+	case <-time.After(l.locker.ttl / driftDivisor):
+	case <-l.unlocked.Done():
+	case <-l.locker.ctx.Done():
 	}
 }
 
@@ -147,7 +170,7 @@ func (l *Lease) retry(ctx context.Context, write func(context.Context) error) (i
 			}
 			err = cmp.Or(err, ErrLost)
 		}
-		if !errors.Is(err, peercache.ErrUnavailable) || sleep(ctx, maxPoll) != nil {
+		if !errors.Is(err, peercache.ErrUnavailable) || sleep(ctx, retryDelay) != nil {
 			return inDoubt, err
 		}
 		inDoubt = true

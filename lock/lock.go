@@ -67,9 +67,12 @@ const (
 	// 2% per clock.
 	margin       = 500 * time.Millisecond
 	driftDivisor = 20
-	// minPoll and maxPoll bound the delay between two checks of a held lock.
+	// minPoll and maxPoll bound the delay between two checks of a held lock. The standbys
+	// of an election check at the slowest rate for as long as they run.
 	minPoll = time.Millisecond
-	maxPoll = 50 * time.Millisecond
+	maxPoll = 250 * time.Millisecond
+	// retryDelay is the delay before a request is repeated if the cluster was unavailable.
+	retryDelay = 50 * time.Millisecond
 )
 
 // A Locker grants the locks of one name space. All Lockers with the same name in a cluster
@@ -137,7 +140,8 @@ func (l *Locker) minTTL() time.Duration { return l.failover() + l.consensusLease
 // continues after ctx has ended. The caller must call [Lease.Unlock].
 //
 // Processes get the lock in turn, and the callers in one process in order of arrival, so
-// no caller starves. Lock keeps waiting while the cluster is unavailable. It returns an
+// no caller starves. A waiter polls, so it gets a lock that was held for long up to 250 ms
+// after its release. Lock keeps waiting while the cluster is unavailable. It returns an
 // error that wraps the context's error, [peercache.ErrClosed], or a permanent error of the
 // cache such as [peercache.ErrFull].
 func (l *Locker) Lock(ctx context.Context, key string) (*Lease, error) {
@@ -182,6 +186,7 @@ func (l *Locker) acquire(ctx context.Context, key string, get func(context.Conte
 	defer cancel()
 	defer context.AfterFunc(l.ctx, cancel)()
 	lease := &Lease{locker: l, key: strings.Clone(key), id: rand.Text(), released: make(chan struct{})}
+	lease.unlocked, lease.markUnlocked = context.WithCancel(context.Background())
 	lease.ctx, lease.cancel = context.WithCancelCause(context.Background())
 	err := get(ctx, lease)
 	if l.ctx.Err() != nil {
@@ -217,8 +222,9 @@ func (l *Locker) try(ctx context.Context, lease *Lease) error {
 // its node, or the locks stay held until their ttl has passed. The claims of
 // [Locker.Once] stay in the cluster.
 //
-// Close blocks for a few seconds if the cluster is unavailable. It returns nil, and may
-// be called more than once.
+// Close gives each holder half a second to stop and call [Lease.Unlock]. It blocks for a
+// few seconds if the cluster is unavailable. It returns nil, and may be called more than
+// once.
 func (l *Locker) Close() error {
 	l.mu.Lock()
 	l.cancel()

@@ -331,3 +331,75 @@ func TestRandomFaults(t *testing.T) {
 		requireProgress()
 	})
 }
+
+// The network heals just when the lease is lost, so the release would succeed at once.
+func TestHolderOfLostLeaseHasTimeToStop(t *testing.T) {
+	for _, unlocks := range []bool{false, true} {
+		t.Run(fmt.Sprint("unlocks=", unlocks), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c, all := newLockers(t, 3)
+				lease := mustLock(t, all[0], "k")
+				c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
+				<-lease.Context().Done()
+				c.Network.HealAll()
+				lostAt := time.Now()
+				if unlocks {
+					require.ErrorIs(t, lease.Unlock(t.Context()), lock.ErrLost)
+				}
+
+				mustLock(t, all[1], "k")
+				require.Equal(t, unlocks, time.Since(lostAt) < 500*time.Millisecond, time.Since(lostAt))
+			})
+		})
+	}
+}
+
+func TestCloseGivesHoldersTimeToStop(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, all := newLockers(t, 3)
+		closeTime := func(l *lock.Locker) time.Duration {
+			start := time.Now()
+			require.NoError(t, l.Close())
+			return time.Since(start)
+		}
+		mustLock(t, all[0], "k")
+		require.InDelta(t, 550*time.Millisecond, closeTime(all[0]), float64(50*time.Millisecond))
+
+		lease, err := all[1].TryLock(t.Context(), "k")
+		require.NoError(t, err)
+		context.AfterFunc(lease.Context(), func() { lease.Unlock(context.Background()) })
+		require.Less(t, closeTime(all[1]), 100*time.Millisecond)
+	})
+}
+
+func TestStandbysCauseLittleTraffic(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const locks, seconds = 12, 10
+		c, all := newLockers(t, 3)
+		bytesPerSecond := func() (rate int64) {
+			total := func() (sum int64) {
+				for i := range c.Nodes {
+					for k := range c.Nodes {
+						sum += c.Network.Bytes(c.Host(i), c.Host(k))
+					}
+				}
+				return sum
+			}
+			time.Sleep(3 * time.Second)
+			before := total()
+			time.Sleep(seconds * time.Second)
+			return (total() - before) / seconds
+		}
+		for i := range locks {
+			mustLock(t, all[i%3], fmt.Sprint(i))
+		}
+		idle := bytesPerSecond()
+		for i := range locks {
+			go all[(i+1)%3].Lock(t.Context(), fmt.Sprint(i))
+			go all[(i+2)%3].Lock(t.Context(), fmt.Sprint(i))
+		}
+		perWaiter := (bytesPerSecond() - idle) / (2 * locks)
+		t.Logf("%d bytes a second for each waiter", perWaiter)
+		require.Less(t, perWaiter, int64(4000))
+	})
+}

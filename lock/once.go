@@ -113,7 +113,7 @@ func (l *Locker) claim(ctx context.Context, key string, ttl time.Duration) (bool
 		} else if err == nil || ctx.Err() == nil {
 			return won, err
 		}
-		if sleep(ctx, maxPoll) != nil {
+		if sleep(ctx, retryDelay) != nil {
 			return false, cmp.Or(unavailable, err)
 		}
 	}

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
+
+	"github.com/peercache/peercache/internal/base/task"
 )
 
 const (
@@ -55,6 +57,7 @@ type Manager struct {
 	closing atomic.Bool         // set by Drain
 	warned  sync.Map            // set of the messages logged by Conn.WarnOnce
 	open    sync.WaitGroup      // connections that have not been closed
+	workers task.Workers        // runs the updates of pipelines
 
 	mu             sync.Mutex
 	conns          map[*Conn]bool
@@ -190,6 +193,8 @@ func (m *Manager) Close() {
 		c.raw.Close()
 	}
 	m.open.Wait()
+	m.workers.StopReuse()
+	m.workers.Wait()
 }
 
 // BufferBudget returns the total number of bytes that all large requests and

@@ -38,8 +38,8 @@ type GetReplier interface {
 	ReplyToGet(key string, it backend.Item, found bool, err error)
 }
 
-// A pipeline holds the queued reads or the queued writes of a connection, but
-// never both.
+// A pipeline holds the queued reads, writes or updates of a connection, but only one of
+// these at a time.
 type pipeline struct {
 	db *backend.DB
 
@@ -50,6 +50,9 @@ type pipeline struct {
 
 	sets    []queuedSet
 	setKeys map[string]bool
+
+	updates    []queuedUpdate
+	updateKind UpdateKind
 }
 
 // A queuedSet is an unconditional write that has been parsed but not executed.
@@ -68,10 +71,10 @@ func (p *pipeline) observe(reads int, start time.Time) {
 
 // Get reads key and passes the result to replier, either now or as part of a
 // batch. The caller must call RunQueued before it executes a request without
-// Get or Set, writes a reply directly, or switches to another db.
+// Get, Set or Update, writes a reply directly, or switches to another db.
 func (c *Conn) Get(db *backend.DB, key string, replier GetReplier) {
 	p := &c.pipeline
-	if len(p.sets) > 0 || len(p.gets) == maxQueuedGets {
+	if len(p.sets) > 0 || len(p.updates) > 0 || len(p.gets) == maxQueuedGets {
 		c.RunQueued()
 	}
 	pipelined := c.from < c.to
@@ -128,7 +131,7 @@ func ReplySize(keys []string, items map[string]backend.Item) (size int) {
 func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lifetime, reply func(error)) {
 	p := &c.pipeline
 	canQueue := !life.Expired && life.Deadline.IsZero()
-	if !canQueue || len(p.gets) > 0 || p.setKeys[key] || len(p.sets) == maxQueuedSets {
+	if !canQueue || len(p.gets) > 0 || len(p.updates) > 0 || p.setKeys[key] || len(p.sets) == maxQueuedSets {
 		c.RunQueued()
 	}
 	if !canQueue || (len(p.sets) == 0 && c.from == c.to) {
@@ -145,10 +148,13 @@ func (c *Conn) Set(db *backend.DB, key string, it backend.Item, life backend.Lif
 
 // RunQueued executes the queued requests and appends their replies.
 func (c *Conn) RunQueued() {
-	if p := &c.pipeline; len(p.gets) > 0 {
+	switch p := &c.pipeline; {
+	case len(p.gets) > 0:
 		c.runGets()
-	} else if len(p.sets) > 0 {
+	case len(p.sets) > 0:
 		p.runSets(c.Manager.Ctx)
+	case len(p.updates) > 0:
+		c.runUpdates()
 	}
 }
 

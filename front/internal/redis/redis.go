@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 
 	"github.com/peercache/peercache/front/internal/backend"
 	"github.com/peercache/peercache/front/internal/clientconn"
@@ -141,6 +142,11 @@ func (c *conn) handle(words [][]byte) {
 	default:
 		reply, err = c.run(c.selected, r)
 	}
+	c.writeResult(reply, err)
+}
+
+// writeResult writes the reply for the results of a command.
+func (c *conn) writeResult(reply resp.Value, err error) {
 	reply = replyFor(reply, err)
 	if !c.ReserveReply(replySize(reply)) {
 		reply = resp.Error("OOM not enough buffer space for the reply; the command has been executed")
@@ -192,8 +198,8 @@ func (c *conn) run(index int, r request) (resp.Value, error) {
 	return r.cmd.run(call{conn: c, db: db, keys: db}, r.words)
 }
 
-// pipeline passes a plain read or write to the connection, which may batch it with
-// the requests that follow. It reports false for any other request.
+// pipeline passes a plain read, write or update to the connection, which may batch it
+// with the requests that follow. It reports false for any other request.
 func (c *conn) pipeline(r request) bool {
 	db := c.databases.opened(c.selected)
 	if db == nil || c.tx.open || len(c.tx.watches) > 0 {
@@ -214,10 +220,39 @@ func (c *conn) pipeline(r request) bool {
 			c.Write(replyFor(okReply(), err))
 		})
 		return true
+	case "incr", "decr", "incrby", "decrby", "incrbyfloat", "expire", "pexpire", "expireat", "pexpireat", "persist":
+		return c.queueUpdate(clientconn.CounterUpdate, db, r)
+	case "del", "unlink":
+		return len(r.words) == 2 && c.queueUpdate(clientconn.Deletion, db, r)
 	default:
 		return false
 	}
 }
+
+// queueUpdate queues a request that changes the key in its first argument. It reports
+// false if the request is not part of a pipeline.
+func (c *conn) queueUpdate(kind clientconn.UpdateKind, db *backend.DB, r request) bool {
+	if !c.IsPipelining() {
+		return false
+	}
+	r.words = slices.Clone(r.words) // The connection reuses the slice, but not the bytes.
+	c.Update(kind, string(r.words[1]), &update{call: call{conn: c, db: db, keys: db}, request: r})
+	return true
+}
+
+// An update implements clientconn.Update.
+type update struct {
+	call    call
+	request request
+	reply   resp.Value
+}
+
+func (u *update) Run() (err error) {
+	u.reply, err = u.request.cmd.run(u.call, u.request.words)
+	return err
+}
+
+func (u *update) Reply(err error) { u.call.writeResult(u.reply, err) }
 
 // ReplyToGet implements clientconn.GetReplier.
 func (c *conn) ReplyToGet(_ string, it backend.Item, found bool, err error) {

@@ -164,6 +164,9 @@ func explainNoResponse(err error) error {
 
 var errHangup = errors.New("connection closed by peer")
 
+// isHangup reports whether the peer has closed a connection, during or after the handshake.
+func isHangup(err error) bool { return mux.IsHangup(err) || errors.Is(err, errHangup) }
+
 func (c *Config) explainStatus(response *http.Response, text string) error {
 	switch {
 	case response.StatusCode == http.StatusBadRequest && c.TLS == nil && strings.Contains(text, "HTTPS"):

@@ -198,11 +198,19 @@ func (s *Store) ClearedSince(ns *Namespace, key string, since version.Version) b
 	return watermark.Compare(since) > 0 && s.clock.Accepts(watermark.Time)
 }
 
-// isCleared reports whether an entry for k with order o is at or below the
+// IsCleared reports whether an entry of a shard with order o is at or below the
 // watermark of a Clear. It ignores a watermark that is further in the future
 // than the maximum clock offset.
+func (s *Store) IsCleared(ns *Namespace, shard int, o version.Order) bool {
+	return s.isBelow(s.ClearWatermark(ns, shard), o)
+}
+
+// isCleared is like IsCleared, for the entry of k.
 func (s *Store) isCleared(k *bytestore.Key, o version.Order) bool {
-	watermark := s.keyClearWatermark(k)
+	return s.isBelow(s.keyClearWatermark(k), o)
+}
+
+func (s *Store) isBelow(watermark version.Version, o version.Order) bool {
 	return o.CoveredBy(watermark) && s.clock.Accepts(watermark.Time)
 }
 

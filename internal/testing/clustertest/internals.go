@@ -127,6 +127,12 @@ func (n Internals) Namespace(cache string) *store.Namespace {
 	return ns
 }
 
+// ClearLocally applies a Clear of a cache to this node only, as if its watermark had not yet
+// reached the other owners.
+func (n Internals) ClearLocally(cache string) {
+	n.Shards.ApplyClear(n.Namespace(cache), n.Local.HLC.Next(), UpTo(ring.Shards))
+}
+
 // StartCompressing makes the node compress the values that it loads for a cache, as it
 // does once its memory is half full.
 func (n Internals) StartCompressing(cache string) {
