@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"os/exec"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,9 +20,11 @@ import (
 
 const (
 	frontConns    = 64
+	frontFewConns = 4 // connections of the increments
 	frontKeys     = 10_000
-	frontValue    = 128 // value size in bytes
-	frontPipeline = 16  // requests per pipelined batch
+	frontValue    = 128             // value size in bytes
+	frontSettle   = 6 * time.Second // time until previous owners no longer receive writes
+	frontPipeline = 16              // requests per pipelined batch
 )
 
 // Contender names for the front section.
@@ -29,6 +32,7 @@ const (
 	frontLocal     = "peercache, local keys"
 	frontRemote    = "peercache, remote keys"
 	frontProxy     = "peercache, proxy"
+	frontCluster   = "peercache, 3 members"
 	frontMemcached = "memcached"
 	frontRedis     = "redis"
 )
@@ -41,15 +45,18 @@ func frontSection() *Section {
 		Title: "memcached and Redis protocols",
 		Text: fmt.Sprintf("Thousands of requests per second over %d connections, with %d-byte values and "+
 			"pipelines of %d. With \"remote keys\", another member stores the keys. A \"proxy\" is a "+
-			"client node.",
-			frontConns, frontValue, frontPipeline),
-		Contenders: []string{frontLocal, frontRemote, frontProxy, frontMemcached, frontRedis},
+			"client node. Only \"3 members\" stores two copies. The increments use %d "+
+			"connections, and their CPU time excludes the client.",
+			frontConns, frontValue, frontPipeline, frontFewConns),
+		Contenders: []string{frontLocal, frontRemote, frontProxy, frontCluster, frontMemcached, frontRedis},
 		Columns: []Column{
 			{Figure: "get", Heading: "memcached get", Digits: 0, HigherIsBetter: true},
 			{Figure: "GET", Heading: "Redis GET", Digits: 0, HigherIsBetter: true},
 			{Figure: "GET16", Heading: "Redis GET, pipelined", Digits: 0, HigherIsBetter: true},
 			{Figure: "set", Heading: "memcached set", Digits: 0, HigherIsBetter: true},
 			{Figure: "SET", Heading: "Redis SET", Digits: 0, HigherIsBetter: true},
+			{Figure: "INCR16", Heading: "Redis INCR, pipelined", Digits: 0, HigherIsBetter: true},
+			{Figure: "INCR16 cpu", Heading: "the same per CPU second", Digits: 1, HigherIsBetter: true},
 		},
 		Measure: measureFront,
 		Serve:   serveFront,
@@ -65,9 +72,12 @@ func serveFront(contender string, join []string) error {
 		return externalBackends()[0].Serve(Data{}, ready)
 	}
 	config := peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1, Weight: 99}
-	if len(join) > 0 && contender == frontProxy {
+	switch {
+	case contender == frontCluster:
+		config = peercache.Config{Listen: "127.0.0.1:0", Join: join}
+	case len(join) > 0 && contender == frontProxy:
 		config = peercache.Config{Client: true, Join: join}
-	} else if len(join) > 0 {
+	case len(join) > 0:
 		config.Join = join
 		config.Weight = 1
 	}
@@ -118,13 +128,21 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 	}
 	defer func() { err = errors.Join(err, srv.stop()) }()
 	addr, members, _ := strings.Cut(srv.readyLine, " ")
-	if contender == frontRemote || contender == frontProxy {
-		proxy, err2 := startServer("front", contender, nil, members)
-		if err2 != nil {
-			return nil, err2
+	pids := []int{srv.cmd.Process.Pid}
+	if pid, err := strconv.Atoi(members); err == nil { // An external server is a further process.
+		pids = append(pids, pid)
+	}
+	for range map[string]int{frontRemote: 1, frontProxy: 1, frontCluster: 2}[contender] {
+		other, startErr := startServer("front", contender, nil, members)
+		if startErr != nil {
+			return nil, startErr
 		}
-		defer func() { err = errors.Join(err, proxy.stop()) }()
-		addr, _, _ = strings.Cut(proxy.readyLine, " ")
+		defer func() { err = errors.Join(err, other.stop()) }()
+		addr, _, _ = strings.Cut(other.readyLine, " ")
+		pids = append(pids, other.cmd.Process.Pid)
+	}
+	if contender == frontCluster && !s.Quick {
+		time.Sleep(frontSettle)
 	}
 	value := strings.Repeat("v", frontValue)
 	memcached := func(i int) string { return "get " + frontKey(i) + "\r\n" }
@@ -133,9 +151,10 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 		return fmt.Sprintf("set %s 0 0 %d\r\n%s\r\n", frontKey(i), frontValue, value)
 	}
 	f = Figures{}
+	conns := frontConns
 	measure := func(name string, depth int, request func(int) string, reply string) {
 		if err == nil {
-			f[name], err = driveFront(addr, depth, request, len(reply), reply[0], false, s.Time)
+			f[name], err = driveFront(addr, conns, depth, request, len(reply), reply[0], false, s.Time)
 		}
 	}
 	if contender != frontRedis {
@@ -147,17 +166,29 @@ func measureFront(contender string, s Settings) (f Figures, err error) {
 		measure("SET", 1, redisSet, "+OK\r\n")
 		measure("GET", 1, redis, fmt.Sprintf("$%d\r\n%s\r\n", frontValue, value))
 		measure("GET16", frontPipeline, redis, fmt.Sprintf("$%d\r\n%s\r\n", frontValue, value))
+
+		const count = "1000000000" // The replies keep their length.
+		reset := func(i int) string { return "SET " + frontKey(i) + " " + count + "\r\n" }
+		incr := func(i int) string { return "INCR " + frontKey(i) + "\r\n" }
+		measure("reset", frontPipeline, reset, "+OK\r\n")
+		conns = frontFewConns
+		start := time.Now()
+		before, hasCPU := cpuTime(pids...)
+		measure("INCR16", frontPipeline, incr, ":"+count+"\r\n")
+		if after, _ := cpuTime(pids...); hasCPU && after > before {
+			f["INCR16 cpu"] = f["INCR16"] * float64(time.Since(start)) / float64(after-before)
+		}
 	}
 	return f, err
 }
 
-// driveFront sends requests to addr over frontConns connections and returns the
+// driveFront sends requests to addr over conns connections and returns the
 // throughput in thousands of requests per second. Together, the connections
 // request every key at least once. The size and first arguments are the
 // expected length and first byte of each reply. If wait is true, each pipeline ends
 // with a WAIT for one Redis replica.
 func driveFront(
-	addr string, depth int, request func(int) string, size int, first byte, wait bool, length time.Duration,
+	addr string, conns, depth int, request func(int) string, size int, first byte, wait bool, length time.Duration,
 ) (float64, error) {
 	requests := make([][]byte, frontKeys/depth)
 	for i := range requests {
@@ -174,7 +205,7 @@ func driveFront(
 	var failed atomic.Pointer[error]
 	var wg sync.WaitGroup
 	start := time.Now()
-	for c := range frontConns {
+	for c := range conns {
 		conn, err := net.Dial("tcp", addr)
 		if err != nil {
 			return 0, err
@@ -182,8 +213,8 @@ func driveFront(
 		defer conn.Close()
 		wg.Go(func() {
 			in := bufio.NewReader(conn)
-			for i := 0; i < len(requests)/frontConns+1 || time.Since(start) < length; i++ {
-				if _, err := conn.Write(requests[(c*len(requests)/frontConns+i)%len(requests)]); err != nil {
+			for i := 0; i < len(requests)/conns+1 || time.Since(start) < length; i++ {
+				if _, err := conn.Write(requests[(c*len(requests)/conns+i)%len(requests)]); err != nil {
 					failed.Store(&err)
 					return
 				}

@@ -45,10 +45,12 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 		{Processes: serviceProcesses, Writes: 1, Rate: 10_000},
 		{Processes: serviceProcesses, Writes: 1},
 		{Processes: serviceProcesses, Writes: 10},
+		{Processes: serviceProcesses, Writes: 100},
 		{Processes: 10, Writes: 1},
 		{Processes: serviceProcesses, Shape: shapeBytes},
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeBytes},
 		{Processes: serviceProcesses, Writes: 10, Shape: shapeBytes},
+		{Processes: serviceProcesses, Writes: 100, Shape: shapeBytes},
 		{Processes: serviceProcesses, Shape: shapeAbsent},
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeDelete},
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeLarge},
@@ -101,6 +103,9 @@ var serviceShapes = map[string]struct {
 	shapeUniform: {scaleKeys, "1,000 equally popular keys"},
 }
 
+// onlyWrites reports whether the workload has no reads.
+func (r serviceRow) onlyWrites() bool { return r.Counters > 0 || r.Writes == 100 }
+
 // sharesCluster reports whether two workloads can run on the same cluster.
 func (r serviceRow) sharesCluster(o serviceRow) bool {
 	return r.Processes == o.Processes && r.Counters == o.Counters && r.Shape == o.Shape
@@ -140,7 +145,7 @@ func (f *rowsFlag) String() string {
 
 func (f *rowsFlag) Set(list string) error {
 	syntax := regexp.MustCompile(
-		`^(\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|bytes|delete|large|small|uniform))?$`)
+		`^(100|\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|bytes|delete|large|small|uniform))?$`)
 	*f = nil
 	for spec := range strings.SplitSeq(list, ",") {
 		if n, ok := strings.CutPrefix(spec, "incr"); ok {

@@ -79,8 +79,8 @@ func (c serviceContender) runs(r serviceRow) bool {
 	case c.name == servicePeercache:
 		return true
 	case c.name == redisReplicated:
-		return r.Counters > 0 || (r.Writes > 0 && r.Shape == "" && r.Processes == serviceProcesses)
-	case r.Counters > 0:
+		return r.onlyWrites() || (r.Writes > 0 && r.Shape == "" && r.Processes == serviceProcesses)
+	case r.onlyWrites():
 		return c.name == serviceRedis
 	case r.Shape == shapeBytes, r.Shape == shapeUniform:
 		return c.needsRedis

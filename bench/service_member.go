@@ -287,7 +287,10 @@ type caller struct {
 }
 
 func (m *serviceMember) newCaller(i int, row serviceRow) *caller {
-	c := &caller{serviceMember: m, position: m.positions[i], writeBelow: uint64(row.Writes / 100 * (1 << 64))}
+	c := &caller{serviceMember: m, position: m.positions[i], writeBelow: math.MaxUint64}
+	if row.Writes < 100 {
+		c.writeBelow = uint64(row.Writes / 100 * (1 << 64))
+	}
 	c.counting = row.Counters > 0
 	c.random.Seed(uint64(m.callerID(i)), uint64(c.position))
 	if row.Rate > 0 {

@@ -41,13 +41,13 @@ func (r *Result) staleShare(contender string, row serviceRow) string {
 }
 
 // serviceTables returns two tables of the flat-out workloads, followed by one
-// table for each fixed-rate workload, and a table of the increments.
+// table for each fixed-rate workload, and a table of the workloads without reads.
 func serviceTables(r *Result) (tables [][][]string) {
 	flatOut := [][]string{{
 		"flat out", "", "thousand reads/s", "local, %", "stale reads", "failed",
 		"× " + serviceTwoTier, "× " + serviceRedis,
 	}}
-	counting := [][]string{{"increments", "", "thousand/s", "CPU, µs each", "failed",
+	counting := [][]string{{"only writes", "", "thousand/s", "CPU, µs each", "failed",
 		"× " + serviceRedis + ", by CPU"}}
 	costs := [][]string{{
 		"costs", "", "requests per write", "decodes per write", "KB allocated per write", "KB per cold load",
@@ -60,11 +60,15 @@ func serviceTables(r *Result) (tables [][][]string) {
 			return r.cell(contender, Column{Figure: row.figure(metric), Digits: digits, NoRatio: true})
 		}
 		failed := func(contender string) string { return withCommas(r.total(contender, row.figure("failed"))) }
-		if row.Counters > 0 {
+		if row.onlyWrites() {
+			title = "Sets of " + cmp.Or(serviceShapes[row.Shape].title, "structs")
+			if row.Counters > 0 {
+				title = "increments, keys: " + withCommas(float64(row.Counters))
+			}
 			for _, c := range r.measuredIn(row) {
 				ratio := r.summary(serviceRedis, row.figure("cpu")).median / r.summary(c, row.figure("cpu")).median
 				counting = append(counting, []string{
-					"keys: " + withCommas(float64(row.Counters)), displayName(c),
+					title, displayName(c),
 					cell(c, "writes", 0), cell(c, "cpu", 1), failed(c), ratioCell(c, ratio),
 				})
 			}

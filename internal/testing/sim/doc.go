@@ -74,6 +74,9 @@
 // excused. The plan "handoff" does the same with crashes and deploys during the
 // handoff of an overloaded member, and the plan "full" with stores that are 70% full.
 //
+// The plan "instant" has no network delay, so that conditional writes can commit while a
+// member is applying a Clear.
+//
 // The plans in plans_source.go combine the faults of the other plans with tags,
 // source outages, refreshes and a lagging source. Some of their scripts have a
 // member without a loader, or a node with Config.Client. A value names its own

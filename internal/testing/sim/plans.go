@@ -26,6 +26,7 @@ var plans = map[string]func(*generator){
 	"tiny":        (*generator).planTiny,
 	"absence":     (*generator).planAbsence,
 	"rmw":         (*generator).planReadModifyWrite,
+	"instant":     (*generator).planInstant,
 	"backup":      (*generator).planBackup,
 	"linear":      (*generator).planLinear,
 
@@ -275,6 +276,30 @@ func (g *generator) planReadModifyWrite() {
 		}
 		s.Clients = append(s.Clients, client)
 	}
+}
+
+// planInstant runs bursts of Updates on a network without delay, and a Clear at the
+// instant of each burst. Only then can an Update commit while a member is applying
+// the removal.
+func (g *generator) planInstant() {
+	const bursts, updates, pause = 12, 40, 50 * time.Millisecond
+	s := g.script
+	s.Delay = 0
+	s.Jitter = 0
+	g.step(Step{After: (bursts + 1) * pause, Action: Wait})
+	var keys []string
+	for i := range writtenKeys {
+		keys = append(keys, keyName(cacheStore, i))
+	}
+	for i := range s.Nodes {
+		update := Call{Kind: Update, Cache: cacheStore, Keys: keys[i%len(keys):][:1]}
+		first := update
+		first.Think = pause
+		burst := append([]Call{first}, slices.Repeat([]Call{update}, updates)...)
+		s.Clients = append(s.Clients, slices.Repeat(burst, bursts))
+	}
+	removal := Call{Think: pause, Kind: Clear, Cache: cacheStore, Keys: keys}
+	s.Clients = append(s.Clients, slices.Repeat([]Call{removal}, bursts))
 }
 
 // planPartition splits the cluster in two, usually for long enough that both
