@@ -20,7 +20,7 @@ import (
 
 const (
 	frontConns    = 64
-	frontFewConns = 4 // connections of the increments
+	frontFewConns = 4 // number of connections that send INCR
 	frontKeys     = 10_000
 	frontValue    = 128             // value size in bytes
 	frontSettle   = 6 * time.Second // time until previous owners no longer receive writes
@@ -45,7 +45,7 @@ func frontSection() *Section {
 		Title: "memcached and Redis protocols",
 		Text: fmt.Sprintf("Thousands of requests per second over %d connections, with %d-byte values and "+
 			"pipelines of %d. With \"remote keys\", another member stores the keys. A \"proxy\" is a "+
-			"client node. Only \"3 members\" stores two copies. The increments use %d "+
+			"client node. Only the cluster of 3 members stores two copies. The increments use %d "+
 			"connections, and their CPU time excludes the client.",
 			frontConns, frontValue, frontPipeline, frontFewConns),
 		Contenders: []string{frontLocal, frontRemote, frontProxy, frontCluster, frontMemcached, frontRedis},
@@ -56,7 +56,7 @@ func frontSection() *Section {
 			{Figure: "set", Heading: "memcached set", Digits: 0, HigherIsBetter: true},
 			{Figure: "SET", Heading: "Redis SET", Digits: 0, HigherIsBetter: true},
 			{Figure: "INCR16", Heading: "Redis INCR, pipelined", Digits: 0, HigherIsBetter: true},
-			{Figure: "INCR16 cpu", Heading: "the same per CPU second", Digits: 1, HigherIsBetter: true},
+			{Figure: "INCR16 cpu", Heading: "INCR per CPU second", Digits: 1, HigherIsBetter: true},
 		},
 		Measure: measureFront,
 		Serve:   serveFront,

@@ -22,7 +22,9 @@ func TestCommandsSeeThePlainFormOfCompressedValues(t *testing.T) {
 		startFronts(t, c, func(s *front.Server) {
 			s.Cache = clustertest.NewCache(t, s.Cache.Node(), peercache.Options[front.Item]{
 				Codec: front.Codec{},
-				Load:  func(context.Context, string) (front.Item, error) { return front.Item{Value: []byte(page)}, nil },
+				Load: func(context.Context, string) (front.Item, error) {
+					return front.Item{Value: []byte(page)}, nil
+				},
 			})
 			s.ReadThrough = true
 			clustertest.InternalsOf(s.Cache.Node()).StartCompressing("things")

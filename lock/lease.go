@@ -128,8 +128,8 @@ func (l *Lease) hold() {
 }
 
 // awaitHolder gives the holder of a lost lease time to stop before the lock is released. It
-// waits until Unlock is called, or for as long as an entry outlives its lease. Close waits
-// only for margin, because the allowance for drift can be minutes.
+// waits until Unlock is called, for at most margin + ttl/driftDivisor. If the Locker is
+// closed, it waits at most margin, because ttl/driftDivisor can be minutes.
 func (l *Lease) awaitHolder() {
 	if sleep(l.unlocked, margin) != nil {
 		return

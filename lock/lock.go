@@ -67,8 +67,8 @@ const (
 	// 2% per clock.
 	margin       = 500 * time.Millisecond
 	driftDivisor = 20
-	// minPoll and maxPoll bound the delay between two checks of a held lock. The standbys
-	// of an election check at the slowest rate for as long as they run.
+	// minPoll and maxPoll bound the delay between two checks of a held lock. A process that
+	// waits to become a leader checks at the slowest rate for as long as it runs.
 	minPoll = time.Millisecond
 	maxPoll = 250 * time.Millisecond
 	// retryDelay is the delay before a request is repeated if the cluster was unavailable.
@@ -140,7 +140,7 @@ func (l *Locker) minTTL() time.Duration { return l.failover() + l.consensusLease
 // continues after ctx has ended. The caller must call [Lease.Unlock].
 //
 // Processes get the lock in turn, and the callers in one process in order of arrival, so
-// no caller starves. A waiter polls, so it gets a lock that was held for long up to 250 ms
+// no caller starves. A waiter polls, so after a long wait it may get the lock up to 250 ms
 // after its release. Lock keeps waiting while the cluster is unavailable. It returns an
 // error that wraps the context's error, [peercache.ErrClosed], or a permanent error of the
 // cache such as [peercache.ErrFull].

@@ -210,7 +210,8 @@ func TestSizeLimitsCountThePlainValue(t *testing.T) {
 					key := clustertest.KeyOf(c, 0, 1)
 					want := compressibleText(key, 2*limit)
 
-					v, err := loader.GetOrLoad(t.Context(), key, func(context.Context) (string, error) { return want, nil })
+					load := func(context.Context) (string, error) { return want, nil }
+					v, err := loader.GetOrLoad(t.Context(), key, load)
 					require.NoError(t, err)
 					require.Equal(t, want, v)
 					time.Sleep(10 * time.Second)

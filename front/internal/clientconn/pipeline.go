@@ -13,8 +13,8 @@ import (
 // member, takes a round trip, so executing a pipeline one request at a time would
 // be slow.
 //
-// Consecutive reads, or consecutive unconditional writes of different keys, are
-// queued and then executed together. The queue is executed before any other
+// Consecutive reads, unconditional writes of different keys, or updates of one kind (see
+// updates.go) are queued and then executed together. The queue is executed before any other
 // request, and before the connection waits for more input. A client therefore
 // receives its replies in order, and sees its own writes as if the requests had run
 // one at a time. The keys of one batch are read or written in no particular order.

@@ -6,7 +6,8 @@ import (
 	"sync"
 )
 
-// An update reads its key before it writes the key, so it takes up to four round trips.
+// In this package, an update is an increment, an expiry change or a deletion of one key.
+// It reads the key before it writes the key, so it takes up to four round trips.
 // Consecutive updates of the same kind are queued like reads and writes; see pipeline.go.
 // The updates of each key then run in order, and different keys run concurrently.
 
@@ -17,7 +18,8 @@ const (
 	workerBytes = 64 << 10
 )
 
-// An UpdateKind identifies the updates of different keys that may overtake each other.
+// An UpdateKind classifies updates. Consecutive updates run concurrently only if they have
+// the same kind and different keys.
 type UpdateKind uint8
 
 // The kinds of updates.

@@ -18,12 +18,15 @@ import (
 //  2. An increment reads the old count, and commits with a version above the watermark.
 //  3. The Clear reaches the shard, and spares the new entry.
 //
-// A conditional write takes its version before it checks the removalTable. Either it finds
-// the removal there, or the removal picks a higher version and covers the write too.
+// A conditional write takes its version before it calls isCleared. If the removal picked
+// its version first, the write finds the Clear in the removalTable or the store, or finds
+// the DeleteTag's timestamp in the store. Otherwise the removal has the higher version, and
+// covers the write too.
 
 // A removalTable holds the Clears that have a watermark and are not yet in the store.
 type removalTable struct {
-	// mu is held while a Clear or DeleteTag picks its version.
+	// mu guards clears. A Clear holds it while it picks its watermark, and a DeleteTag
+	// until it has recorded its timestamp.
 	mu     sync.RWMutex
 	clears []*pendingClear
 }
