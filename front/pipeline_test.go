@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/front"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -42,5 +43,18 @@ func TestPipelinedUpdatesOverlap(t *testing.T) {
 			t.Log(step[0], time.Since(start))
 			require.LessOrEqual(t, time.Since(start), roundTrip*9/2, step[0])
 		}
+	})
+}
+
+// Expiry changes of large values leave the group, and must keep their place in the order.
+func TestPipelinedUpdatesOfLargeValues(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		servers := startFronts(t, c)
+		large := front.Item{Value: make([]byte, 100_000)}
+		require.NoError(t, servers[0].Cache.SetMany(t.Context(), map[string]front.Item{"a": large, "b": large}))
+		requireReply(t, dial(t, c, 0), ":1|:1|:1|:1|:0|:1|:1|:-1|:50", "%s", strings.Join([]string{
+			"EXPIRE a 100", "EXPIRE b 50", "INCR n", "PERSIST a", "PERSIST a", "EXPIRE n 0", "INCR n", "TTL a", "TTL b",
+		}, "\r\n"))
 	})
 }

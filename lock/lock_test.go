@@ -403,3 +403,27 @@ func TestStandbysCauseLittleTraffic(t *testing.T) {
 		require.Less(t, perWaiter, int64(4000))
 	})
 }
+
+// Each hand-over takes so long that a series of them outlasts the TTL of the queue.
+func TestWaitersKeepTheirOrderOnSlowLinks(t *testing.T) {
+	long.Medium(t)
+	synctest.Test(t, func(t *testing.T) {
+		c, all := newLockers(t, 5)
+		c.Network.DelayAll(40 * time.Millisecond)
+		first := mustLock(t, all[0], "k")
+		granted := make(chan int, len(all))
+		for i := 1; i < len(all); i++ {
+			go func() {
+				if lease, err := all[i].Lock(t.Context(), "k"); err == nil {
+					granted <- i
+					lease.Unlock(t.Context())
+				}
+			}()
+			time.Sleep(1500 * time.Millisecond)
+		}
+		require.NoError(t, first.Unlock(t.Context()))
+		for i := 1; i < len(all); i++ {
+			require.Equal(t, i, <-granted)
+		}
+	})
+}

@@ -102,6 +102,9 @@ func (l *Locker) wait(ctx context.Context, lease *Lease) error {
 // poll keeps the waiter in the queue, and takes the lock if it is the waiter's turn.
 // Otherwise it returns ErrHeld.
 func (w *waiter) poll(ctx context.Context) error {
+	if time.Since(w.touchedAt) < queueTTL/3 { // The waiter was first a moment ago.
+		return w.lease.take(ctx)
+	}
 	e, _, err := w.cache.LookupEntry(ctx, queueKey(w.lease.key))
 	if err != nil {
 		return err
@@ -117,7 +120,7 @@ func (w *waiter) poll(ctx context.Context) error {
 	case place > 0:
 		return ErrHeld
 	}
-	if err = w.lease.take(ctx); errors.Is(err, ErrHeld) && time.Since(w.touchedAt) > queueTTL/4 {
+	if err = w.lease.take(ctx); errors.Is(err, ErrHeld) {
 		w.touchedAt = time.Now()
 		_ = w.cache.Touch(ctx, e.Key, queueTTL) // If the queue expires, the waiters rebuild it.
 	}
@@ -144,6 +147,10 @@ func (w *waiter) dequeue() {
 	if w.ticket == "" {
 		return
 	}
+	var options []peercache.SetOption
+	if w.place == 0 { // The next waiter needs time to notice that it must extend the TTL.
+		options = append(options, peercache.WithTTL(queueTTL))
+	}
 	key := w.lease.key
 	done := make(chan struct{})
 	w.mu.Lock()
@@ -154,7 +161,7 @@ func (w *waiter) dequeue() {
 		ctx, cancel := context.WithTimeout(context.Background(), queueTTL)
 		defer cancel()
 		// A ticket that stays behind expires with the queue.
-		_ = w.changeQueue(ctx, func(others []string) []string { return others })
+		_ = w.changeQueue(ctx, func(others []string) []string { return others }, options...)
 		if previous != nil {
 			<-previous
 		}
@@ -182,8 +189,11 @@ func (l *Locker) awaitRemovals(ctx context.Context, key string) {
 }
 
 // changeQueue replaces the queue with the result of change, which receives the tickets of
-// the other waiters. An existing queue keeps its expiry time, and a new queue gets queueTTL.
-func (w *waiter) changeQueue(ctx context.Context, change func(others []string) []string) error {
+// the other waiters. An existing queue keeps its expiry time unless the options change it,
+// and a new queue gets queueTTL.
+func (w *waiter) changeQueue(
+	ctx context.Context, change func(others []string) []string, options ...peercache.SetOption,
+) error {
 	key := queueKey(w.lease.key)
 	changed := func(queue string) string {
 		tickets := change(slices.DeleteFunc(strings.Fields(queue), func(t string) bool { return t == w.ticket }))
@@ -196,7 +206,7 @@ func (w *waiter) changeQueue(ctx context.Context, change func(others []string) [
 				return "", peercache.ErrNotFound
 			}
 			return changed(queue), nil
-		})
+		}, options...)
 		if errors.Is(err, peercache.ErrNotFound) {
 			err = w.cache.Set(ctx, key, changed(""), peercache.IfAbsent(), peercache.WithTTL(queueTTL))
 		}

@@ -130,3 +130,32 @@ func TestReadModifyWriteDoesNotUndoExpiry(t *testing.T) {
 		}
 	}
 }
+
+// The value that an Update has read always expires before the Update can commit, and the
+// increments create it again.
+func TestShortTTLDoesNotStarveUpdate(t *testing.T) {
+	for _, ttl := range []time.Duration{12 * time.Millisecond, 19 * time.Millisecond, 25 * time.Millisecond} {
+		t.Run(ttl.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3)
+				caches := clustertest.NewCaches(t, c, peercache.Options[int64]{TTL: ttl})
+				c.Network.DelayAll(5 * time.Millisecond)
+				key := clustertest.KeyOf(c, 0, 1)
+				ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+				defer cancel()
+				for _, cache := range caches {
+					go func() {
+						for ctx.Err() == nil {
+							peercache.Increment(ctx, cache, key, 1)
+						}
+					}()
+				}
+				time.Sleep(100 * time.Millisecond)
+				for _, cache := range caches {
+					_, err := cache.Update(ctx, key, func(old int64, _ bool) (int64, error) { return old + 1, nil })
+					require.NoError(t, err)
+				}
+			})
+		})
+	}
+}

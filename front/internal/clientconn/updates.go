@@ -1,6 +1,7 @@
 package clientconn
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -12,11 +13,18 @@ import (
 // The updates of each key then run in order, and different keys run concurrently.
 
 const (
-	maxQueuedUpdates = 64
+	maxQueuedUpdates = 32
 	// workerBytes is the part of the buffer budget that is charged for each goroutine that
 	// runs updates. It limits the number of such goroutines in the server.
 	workerBytes = 64 << 10
+	// MaxOverlappingValue is the size of the largest value that such a goroutine may write.
+	// A write holds several copies of its value.
+	MaxOverlappingValue = workerBytes / 4
 )
+
+// ErrRunAlone means that an update has changed nothing, because its value is larger than
+// MaxOverlappingValue. The connection runs it again without other updates.
+var ErrRunAlone = errors.New("update must run alone")
 
 // An UpdateKind classifies updates. Consecutive updates run concurrently only if they have
 // the same kind and different keys.
@@ -30,8 +38,9 @@ const (
 
 // An Update is a request that changes one key, and has been parsed but not executed.
 type Update interface {
-	// Run executes the request. It may be called on any goroutine.
-	Run() error
+	// Run executes the request. It may be called on any goroutine. Unless alone is set,
+	// it may return ErrRunAlone.
+	Run(alone bool) error
 	// Reply writes the reply, given the result of Run. It is called on the connection's
 	// goroutine.
 	Reply(err error)
@@ -41,6 +50,7 @@ type queuedUpdate struct {
 	Update
 	key  string
 	next *queuedUpdate // the following update of the same key, or nil
+	done bool
 	err  error
 }
 
@@ -84,30 +94,34 @@ func (c *Conn) runUpdates() {
 		firsts[0].runAll()
 		wg.Wait()
 		c.Manager.releaseSpare(size)
-	} else {
-		for i := range updates {
-			updates[i].run()
-		}
 	}
 
 	for i := range updates {
-		updates[i].Reply(updates[i].err)
+		u := &updates[i]
+		if !u.done {
+			u.run(true)
+		}
+		u.Reply(u.err)
 		c.finishReply()
 	}
 }
 
-// runAll runs u and the later updates of its key.
+// runAll runs u and the later updates of its key, up to an update that must run alone.
 func (u *queuedUpdate) runAll() {
 	for ; u != nil; u = u.next {
-		u.run()
+		u.run(false)
+		if errors.Is(u.err, ErrRunAlone) {
+			return
+		}
+		u.done = true
 	}
 }
 
-func (u *queuedUpdate) run() {
+func (u *queuedUpdate) run(alone bool) {
 	defer func() {
 		if r := recover(); r != nil { // a panic must not end the host program
 			u.err = fmt.Errorf("panic in pipelined write: %v", r)
 		}
 	}()
-	u.err = u.Run()
+	u.err = u.Run(alone)
 }

@@ -7,6 +7,7 @@
 package redis
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math"
@@ -247,12 +248,37 @@ type update struct {
 	reply   resp.Value
 }
 
-func (u *update) Run() (err error) {
-	u.reply, err = u.request.cmd.run(u.call, u.request.words)
+func (u *update) Run(alone bool) (err error) {
+	c := u.call
+	if !alone {
+		c.keys = smallWrites{c.db}
+	}
+	u.reply, err = u.request.cmd.run(c, u.request.words)
 	return err
 }
 
 func (u *update) Reply(err error) { u.call.writeResult(u.reply, err) }
+
+// smallWrites is the keyspace of the updates that run concurrently.
+type smallWrites struct{ *backend.DB }
+
+// Update is like DB.Update, but returns clientconn.ErrRunAlone instead of writing a large
+// value.
+func (s smallWrites) Update(ctx context.Context, key string, decide decideFunc) (backend.Entry, uint64, error) {
+	isLarge := false
+	last, unique, err := s.DB.Update(ctx, key, func(entry *backend.Entry) backend.Mutation {
+		change := decide(entry)
+		isLarge = len(change.Item.Value) > clientconn.MaxOverlappingValue
+		if isLarge {
+			return backend.Mutation{}
+		}
+		return change
+	})
+	if isLarge {
+		return backend.Entry{}, 0, clientconn.ErrRunAlone
+	}
+	return last, unique, err
+}
 
 // ReplyToGet implements clientconn.GetReplier.
 func (c *conn) ReplyToGet(_ string, it backend.Item, found bool, err error) {

@@ -12,6 +12,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
@@ -151,7 +152,7 @@ func decodeReplicaState(body []byte) (h replicaState, err error) {
 	r := wire.NewReader(body)
 	h.Found = true
 	h.Flags = r.Byte()
-	r.Uint16() // skip the codec ID
+	codecID := r.Uint16()
 	write := r.Bool()
 	h.Write = [2]uint64{r.Uint64(), r.Uint64()}
 	h.Load = h.Write
@@ -176,6 +177,7 @@ func decodeReplicaState(body []byte) (h replicaState, err error) {
 	if h.Flags&flagExtended != 0 {
 		r.Extensions()
 	}
-	h.Value = unpad(string(r.Bytes(len(body))))
-	return h, r.End()
+	value, _, err := codec.Decompress(r.Bytes(len(body)), codecID, codec.MaxCompressBytes)
+	h.Value = unpad(string(value))
+	return h, errors.Join(err, r.End())
 }
