@@ -254,7 +254,8 @@ func measureReplicated(contender string, s Settings) (Figures, error) {
 		f["setCPU"] = busy.serverCPU + busy.clientCPU
 		f["lone"] = 1e6 / lone.perSecond
 		wait := contender == redisReplicated
-		f["SET16"], err = driveFront(t.redisAddr, frontConns, frontPipeline, redisSet, len("+OK\r\n"), '+', wait, 4*s.Time)
+		f["SET16"], err = driveFront(
+			t.redisAddr, frontConns, frontPipeline, redisSet, len("+OK\r\n"), '+', wait, 4*s.Time)
 		return err
 	})
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/raw"
 	"github.com/peercache/peercache/snapshot"
@@ -87,6 +88,7 @@ func TestCompressionStartsAtHalfFull(t *testing.T) {
 }
 
 func TestCompressedValuesBehaveLikePlainValues(t *testing.T) {
+	long.Medium(t)
 	type page struct{ Text string }
 	// The sizes cover near updates, pooled buffers and values that callers share.
 	for _, size := range []int{1500, 20_000, 300_000} {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"runtime"
+	"runtime/debug"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -40,6 +42,10 @@ var readModifyWrites = map[string]func(ctx context.Context, c *peercache.Cache[i
 
 // The network has no delay, so that writes can commit while a member applies the removal.
 func TestReadModifyWriteDoesNotUndoRemoval(t *testing.T) {
+	info, _ := debug.ReadBuildInfo()
+	if slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
+		t.Skip("the race detector can crash if a bubble runs on several threads")
+	}
 	removals := map[string]func(ctx context.Context, c *peercache.Cache[int64]) error{
 		"Clear":     func(ctx context.Context, c *peercache.Cache[int64]) error { return c.Clear(ctx) },
 		"DeleteTag": func(ctx context.Context, c *peercache.Cache[int64]) error { return c.DeleteTag(ctx, "tag") },
@@ -47,7 +53,7 @@ func TestReadModifyWriteDoesNotUndoRemoval(t *testing.T) {
 	for removal, remove := range removals {
 		t.Run(removal, func(t *testing.T) {
 			defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(4))
-			clustertest.Bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 2)
 				caches := clustertest.NewCaches(t, c, peercache.Options[int64]{})
