@@ -76,7 +76,7 @@ func TestServiceRowsFlag(t *testing.T) {
 	if err := rows.Set(list); err != nil || !slices.Equal(rows, want) || rows.String() != list {
 		t.Fatal(rows, err)
 	}
-	for _, bad := range []string{"", "100", "1x0", "1@", "1@5x3"} {
+	for _, bad := range []string{"", "101", "1x0", "1@", "1@5x3"} {
 		if rows.Set(bad) == nil {
 			t.Errorf("-service-rows accepted %q", bad)
 		}

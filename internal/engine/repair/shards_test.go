@@ -55,6 +55,7 @@ func (s *Shards) installMembers(members ...protocol.NodeMeta) *cluster.View {
 	v := cluster.Next(members, before, time.Now(), time.Second)
 	s.ApplyView(before, v)
 	s.local.View.Swap(v)
+	s.local.View.Notify()
 	return v
 }
 
