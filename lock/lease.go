@@ -41,8 +41,9 @@ type Lease struct {
 
 // Context returns a context that ends before another caller can get the lock; see the
 // package documentation for the exceptions. [context.Cause] returns [ErrLost] unless the
-// lease was ended by Unlock. The holder of a lost lease has at least half a second to stop,
-// and should then call Unlock. The context has no values and no deadline.
+// lease was ended by Unlock. Apart from these exceptions, the holder of a lost lease has
+// at least half a second to stop, and should then call Unlock. The context has no values
+// and no deadline.
 func (l *Lease) Context() context.Context { return l.ctx }
 
 // Token returns the fencing token, which is constant for this lease and greater than the

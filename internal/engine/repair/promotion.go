@@ -33,7 +33,7 @@ type promotion struct {
 
 // updatePromotionsLocked cancels the fetches that a new view makes unnecessary, and starts
 // the fetches that it requires. It must be called before the state machine learns of the
-// shards that this node gains, because those shards get an ordinary transfer.
+// shards that this node gains, because a gained shard gets an ordinary transfer.
 func (s *Shards) updatePromotionsLocked(before, after *cluster.View) {
 	self := s.local.Incarnation
 	willBePrimary := func(shard int) bool { return after.Target.ReplicaIndex(self, shard) == 0 }
