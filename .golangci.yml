@@ -2,12 +2,15 @@ version: "2"
 
 linters:
   default: none
-  enable: [errorlint, govet, lll, misspell, revive, staticcheck, unused]
+  enable: [errorlint, gocritic, govet, lll, misspell, revive, staticcheck, unused]
   settings:
     errorlint:
       # Internal sentinels and the errors of package context are compared with ==
       # on purpose, to tell them from a user's error that wraps them.
       comparison: false
+    gocritic:
+      disable-all: true
+      enabled-checks: [assignOp] # n += 2 instead of n = n + 2
     lll:
       line-length: 120
       tab-width: 4
@@ -15,6 +18,7 @@ linters:
       rules:
         - name: exported
           arguments: [disableStutteringCheck]
+        - name: increment-decrement
         - name: package-comments
     staticcheck:
       checks:

@@ -272,7 +272,7 @@ func TestRandomFaults(t *testing.T) {
 				assert.Positive(t, lease.Token().Compare(before.Token()))
 			}
 			last[key] = lease
-			grants = grants + 1
+			grants++
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup

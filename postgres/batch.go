@@ -41,14 +41,14 @@ func (b *batch) add(rule int, name string) {
 		c.names = make(map[string]struct{})
 	}
 	c.names[name] = struct{}{}
-	b.items = b.items + 1
-	b.bytes = b.bytes + len(name) + nameOverhead
+	b.items++
+	b.bytes += len(name) + nameOverhead
 }
 
 func (b *batch) clear(rule int, reason string) {
 	for name := range b.changes[rule].names {
-		b.items = b.items - 1
-		b.bytes = b.bytes - len(name) - nameOverhead
+		b.items--
+		b.bytes -= len(name) + nameOverhead
 	}
 	b.changes[rule] = changes{clearReason: reason}
 }

@@ -216,7 +216,7 @@ func checkStandbyNames(problems *SetupError, s *settings) {
 	advice := "name the real standbys instead"
 	value := prefix + strings.Join(others, ", ") + suffix
 	if len(others) == 0 {
-		advice = advice + " (none is connected, so the SQL turns synchronous replication off)"
+		advice += " (none is connected, so the SQL turns synchronous replication off)"
 		value = ""
 	}
 	problems.add("synchronous_standby_names matches the follower %q; %s", s.Application, advice)

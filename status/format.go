@@ -91,8 +91,8 @@ func offset(ms float64) string {
 func size(b float64) string {
 	unit := 0
 	for b >= 1000 && unit < 5 {
-		b = b / 1024
-		unit = unit + 1
+		b /= 1024
+		unit++
 	}
 	name := []string{"B", "KiB", "MiB", "GiB", "TiB", "PiB"}[unit]
 	if unit > 0 && b < 10 {

@@ -363,9 +363,9 @@ func (v *view) Sums() []sum {
 	var gets, loads, evicted, invalidations float64
 	var hitCount, localCount, all, keys, bytes, limit int64
 	for _, c := range v.Caches {
-		gets = gets + c.Gets
-		loads = loads + c.LoadRate
-		evicted = evicted + c.Evicted
+		gets += c.Gets
+		loads += c.LoadRate
+		evicted += c.Evicted
 		hitCount += c.Reads.Near + c.Reads.Own + c.Reads.Peer + c.Reads.Negative
 		localCount += c.Reads.Near + c.Reads.Own
 		invalidations += c.Invalidations
@@ -374,8 +374,8 @@ func (v *view) Sums() []sum {
 	}
 	for _, m := range v.Members {
 		if n := m.last.now.node; n != nil {
-			bytes = bytes + n.Memory.Bytes
-			limit = limit + n.Memory.MaxBytes
+			bytes += n.Memory.Bytes
+			limit += n.Memory.MaxBytes
 		}
 	}
 	hits := part(float64(hitCount), float64(all))
@@ -533,7 +533,7 @@ func maxOverMean(all []float64) string {
 	sum := 0.0
 	for _, n := range all {
 		largest = max(largest, n)
-		sum = sum + n
+		sum += n
 	}
 	if sum == 0 {
 		return "–"

@@ -183,8 +183,8 @@ func TestShardsSyncedEvent(t *testing.T) {
 		bytes := int64(0)
 		for len(events) > 0 {
 			f := <-events
-			shards = shards + f.Shards
-			bytes = bytes + f.Bytes
+			shards += f.Shards
+			bytes += f.Bytes
 		}
 		require.GreaterOrEqual(t, shards, n.Stats().ShardsOwned)
 		require.Positive(t, bytes)

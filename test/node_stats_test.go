@@ -35,8 +35,8 @@ func TestStats(t *testing.T) {
 			require.Equal(t, c.Nodes[0].Stats().TableDigest, s.TableDigest)
 			require.Equal(t, ring.Shards, s.Shards)
 			require.Equal(t, s.ShardsOwned, s.ShardsSynced)
-			owned = owned + s.ShardsOwned
-			primary = primary + s.ShardsPrimary
+			owned += s.ShardsOwned
+			primary += s.ShardsPrimary
 			require.NotZero(t, s.Views)
 			require.False(t, s.LastViewChange.Before(start))
 			require.False(t, s.ClockSkewed)

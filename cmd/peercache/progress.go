@@ -72,8 +72,8 @@ func sizeOf(bytes int64) string {
 	size := float64(bytes)
 	unit := 0
 	for size >= 1000 && unit < 4 {
-		size = size / 1024
-		unit = unit + 1
+		size /= 1024
+		unit++
 	}
 	digits := 0
 	if unit > 0 && size < 10 {

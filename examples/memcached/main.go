@@ -168,10 +168,10 @@ func (c *cache) runWorkload(ctx context.Context, kill func()) (total stats) {
 	time.AfterFunc(killAfter, kill)
 	wg.Wait()
 	for _, t := range perWorker {
-		total.requests = total.requests + t.requests
-		total.failovers = total.failovers + t.failovers
-		total.failed = total.failed + t.failed
-		total.lost = total.lost + t.lost
+		total.requests += t.requests
+		total.failovers += t.failovers
+		total.failed += t.failed
+		total.lost += t.lost
 		total.slowest = max(total.slowest, t.slowest)
 		if t.err != nil {
 			total.err = t.err

@@ -37,8 +37,8 @@ func (m *batchLoader) load(ctx context.Context, keys []string) (map[string]strin
 	if m.count == nil {
 		m.count = make(map[string]int)
 	}
-	m.calls = m.calls + 1
-	m.running = m.running + 1
+	m.calls++
+	m.running++
 	m.peakRunning = max(m.peakRunning, m.running)
 	m.largestBatch = max(m.largestBatch, len(keys))
 	for _, key := range keys {

@@ -318,7 +318,7 @@ func TestHotKey(t *testing.T) {
 			for _, cache := range caches {
 				served := cache.Stats().ServerRequests
 				hottest = max(hottest, served)
-				all = all + served
+				all += served
 			}
 		})
 		t.Log("requests served by the hottest of", nodes, "members:", hottest, "total:", all)

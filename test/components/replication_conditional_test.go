@@ -243,8 +243,8 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 			u := unknown[k].Load()
 			require.GreaterOrEqual(t, int64(e.Value), a, "acknowledged updates are lost")
 			require.LessOrEqual(t, int64(e.Value), a+u, "updates were applied twice")
-			sumAcked = sumAcked + a
-			sumUnknown = sumUnknown + u
+			sumAcked += a
+			sumUnknown += u
 		}
 		t.Log(sumAcked, "acknowledged,", sumUnknown, "unknown")
 		require.Greater(t, sumAcked, 2*sumUnknown)

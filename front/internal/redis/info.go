@@ -48,8 +48,8 @@ func (c call) cmdInfo(words [][]byte) (resp.Value, error) {
 	for index := range numDatabases {
 		if db := c.databases.opened(index); db != nil {
 			stats := db.Cache.Stats()
-			expired = expired + stats.Expirations
-			evicted = evicted + stats.Evictions
+			expired += stats.Expirations
+			evicted += stats.Evictions
 		}
 	}
 	add("Server", "redis_version:%s\nredis_mode:standalone\nserver_name:peercache\n"+
@@ -184,12 +184,12 @@ func countKeys(ctx context.Context, cache *peercache.Cache[backend.Item]) (n key
 		if err != nil {
 			return n, err
 		}
-		sampled = sampled + 1
-		size = size + int64(len(entry.Value.Value))
+		sampled++
+		size += int64(len(entry.Value.Value))
 		if !entry.Expires.IsZero() {
 			ttl := backend.TimeLeft(time.Now(), entry.Expires)
-			expiring = expiring + 1
-			totalTTL = totalTTL + ttl.Milliseconds()
+			expiring++
+			totalTTL += ttl.Milliseconds()
 		}
 		if sampled > maxSampleKeys || size > maxSampleBytes {
 			reuse := min(max(time.Duration(n.keys)*countReusePerKey, minCountReuse), maxCountReuse)

@@ -99,7 +99,7 @@ func parseExpiry(
 	n *= msPerUnit
 	if n > 0 && date {
 		life.Deadline = time.UnixMilli(n)
-		n = n - now
+		n -= now
 	}
 	if n <= 0 {
 		return backend.Lifetime{Expired: true}, ""

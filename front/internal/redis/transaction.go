@@ -443,7 +443,7 @@ func (p *plan) replies() []resp.Value {
 			if s.reply.Kind == resp.KindError {
 				reply = s.reply
 			} else if reply.Kind != resp.KindError {
-				reply.Int = reply.Int + s.reply.Int
+				reply.Int += s.reply.Int
 				reply.Elems = append(reply.Elems, s.reply.Elems...)
 			}
 		}

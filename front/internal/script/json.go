@@ -90,7 +90,7 @@ func (r *run) jsonArrayLength(t *lua.LTable) int {
 			return 0
 		}
 		length = max(length, i)
-		count = count + 1
+		count++
 	}
 	if length > max(10, 2*count) {
 		r.failf("Cannot serialise table: excessively sparse array")

@@ -216,7 +216,7 @@ func (m *matcher) match(i int, p string, depth int) int {
 			if !m.hasClass(i, class) {
 				return noMatch
 			}
-			i = i + 1
+			i++
 			p = rest
 		}
 	}

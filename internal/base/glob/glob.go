@@ -23,8 +23,8 @@ func Match(pattern, key string) bool {
 		}
 		if p < len(pattern) {
 			if ok, size := matchByte(pattern[p:], key[k]); ok {
-				p = p + size
-				k = k + 1
+				p += size
+				k++
 				continue
 			}
 		}

@@ -142,7 +142,7 @@ func TestSpansSteadyState(t *testing.T) {
 				queue = queue[1:]
 			}
 			queue = append(queue, table.alloc(n))
-			written = written + n
+			written += n
 		}
 		return table.usedBytes + table.freeBytes + source.releasedBytes - before
 	}

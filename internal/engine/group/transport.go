@@ -212,7 +212,7 @@ func (g *Group) sendSnapshot(ctx context.Context, to ring.Member, s *snapshot, p
 			return errSnapshotEnded
 		}
 		window.Observe(len(page.Data), g.Clock.Elapsed()-start)
-		page.Number = page.Number + 1
+		page.Number++
 		page.Data = page.Data[:0]
 		return err
 	}
@@ -246,7 +246,7 @@ func (g *Group) receivePage(page *protocol.RaftSnapshotPage) (ok bool) {
 		}
 		now := g.Clock.Elapsed()
 		if ok {
-			s.pages = s.pages + 1
+			s.pages++
 			s.receivedAt = now
 			s.clock.offset = page.Time - now
 			g.incoming = s

@@ -294,8 +294,8 @@ func (m *machine) replace(t *table, old, next *entry) {
 		t.byCursor.Delete(old)
 	}
 	growth := next.size() - old.size()
-	t.bytes = t.bytes + growth
-	m.bytes = m.bytes + growth
+	t.bytes += growth
+	m.bytes += growth
 }
 
 // firstToExpire returns the entry with the earliest expiry time, or nil.
@@ -380,7 +380,7 @@ func scanQuery(q protocol.LinearScan) query {
 					found.Value = nil
 				}
 				a.Entries = append(a.Entries, found)
-				size = size + len(cache) + len(e.Key) + len(found.Value)
+				size += len(cache) + len(e.Key) + len(found.Value)
 			}
 			return true
 		})

@@ -154,7 +154,7 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 		if err != nil {
 			return 0, err
 		}
-		total = total + len(found)
+		total += len(found)
 		from = next
 		if next == (protocol.Cursor{}) {
 			break

@@ -265,7 +265,7 @@ func (r *replyBudget) grow(size, part int) error {
 
 // addReserved raises the limit after a successful reservation.
 func (r *replyBudget) addReserved(more int) {
-	r.limit = r.limit + more
+	r.limit += more
 	r.unreserved = 0
 	r.reserved = true
 }

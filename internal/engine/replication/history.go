@@ -86,7 +86,7 @@ func (h *history) add(r result) {
 	r.older = 0
 	if b.newest() > h.dropped {
 		r.older = uint32(h.added - b.newest())
-		filter = filter | *b&(1<<filterBits-1)
+		filter |= *b & (1<<filterBits - 1)
 	}
 	*b = bucket(h.added<<filterBits) | filter
 	*h.record(h.added) = r

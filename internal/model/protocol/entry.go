@@ -90,7 +90,7 @@ func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
 // and has FlagOmitted set.
 func OmitLargeValue(e Entry, limit int) Entry {
 	if e.ValueLen() > limit {
-		e.Flags = e.Flags | FlagOmitted
+		e.Flags |= FlagOmitted
 		e.Value = nil
 	}
 	return e
@@ -338,7 +338,7 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 	if e.Flags&flagExtended != 0 {
 		meta.Extensions = r.Extensions()
 	}
-	e.Flags = e.Flags &^ (flagMetadata | flagLimits | flagExtended)
+	e.Flags &^= (flagMetadata | flagLimits | flagExtended)
 	e.Meta = meta.OrNil()
 	e.Value = r.Bytes(MaxValueBytes)
 	return e

@@ -460,7 +460,7 @@ func TestRingDigest(t *testing.T) {
 		},
 		"other names": func(m []Member) { m[0].Name, m[1].Name = m[1].Name, m[0].Name },
 		"split": func(m []Member) {
-			m[0].Name = m[0].Name + "a"
+			m[0].Name += "a"
 			m[0].Zone = ""
 		},
 	} {

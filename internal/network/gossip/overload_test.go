@@ -73,8 +73,8 @@ func TestOverloadedMembersDoLess(t *testing.T) {
 				time.Sleep(seconds * time.Second)
 			}
 			packets, streams = n.traffic()
-			packets = packets - packetsBefore
-			streams = streams - streamsBefore
+			packets -= packetsBefore
+			streams -= streamsBefore
 		})
 		return packets, streams
 	}

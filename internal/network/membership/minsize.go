@@ -67,8 +67,8 @@ func (ms *Membership) liveMembers() (count int, hash uint64) {
 		id := v.Members[i].Incarnation
 		suspect := ms.peers.Find(id).MayHaveExited()
 		if !suspect || !ms.peers.Find(id).HasExited() {
-			count = count + 1
-			hash = hash + ring.Mix(id)
+			count++
+			hash += ring.Mix(id)
 		}
 		allLive = allLive && !suspect
 	}

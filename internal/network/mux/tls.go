@@ -176,7 +176,7 @@ func (c *tlsConn) writeParts(socket io.Writer, parts ...[]byte) (sent int, err e
 			n := min(len(part), sealBatchSize-buffered)
 			records, c.writeErr = c.seal(records, part[:n])
 			part = part[n:]
-			buffered = buffered + n
+			buffered += n
 			if buffered == sealBatchSize {
 				flush()
 			}

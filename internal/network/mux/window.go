@@ -57,7 +57,7 @@ func (w *sendWindow) add(size int, now time.Duration) {
 func (w *sendWindow) ack(now time.Duration) {
 	p := w.sent[0]
 	w.sent = w.sent[1:]
-	w.inFlight = w.inFlight - p.size
+	w.inFlight -= p.size
 	w.ackedAt = now
 	rtt := now - p.at
 	w.baseRTT = min(w.baseRTT, rtt)

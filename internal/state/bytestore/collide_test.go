@@ -76,8 +76,8 @@ func TestCollidingKeys(t *testing.T) {
 			check(t, s)
 			for i := range n {
 				sl, rec := countProbes(s, key(i))
-				slots = slots + sl
-				records = records + rec
+				slots += sl
+				records += rec
 				maxRecords = max(maxRecords, rec)
 				v, _, ok := s.Read(key(i), nil)
 				require.True(t, ok)

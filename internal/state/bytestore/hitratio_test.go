@@ -138,9 +138,9 @@ func TestHitRatio(t *testing.T) {
 			}
 			t.Logf("%-14s %2d%%: LRU %5.2f, S3-FIFO %5.2f, Store %5.2f", name, percent, l, f, o)
 			require.Greater(t, o, max(l, f)-1, "%s at %d%%", name, percent)
-			own = own + o
-			lru = lru + l
-			s3 = s3 + f
+			own += o
+			lru += l
+			s3 += f
 		}
 	}
 	require.Greater(t, own, lru)

@@ -37,7 +37,7 @@ func (bs *Batches[M, T]) Add(to M, item T, size int) {
 			break
 		}
 		g.Items = append(g.Items, item)
-		g.Size = g.Size + size
+		g.Size += size
 		return
 	}
 	bs.All = append(bs.All, Batch[M, T]{To: to, Items: append(make([]T, 0, max(bs.Expected, 1)), item), Size: size})

@@ -173,7 +173,7 @@ func (n *scriptNode) runGrantor(command string, args []string) string {
 		var size int64
 		for r := d.byAge.next; r != &d.byAge; r = r.next {
 			list = append(list, r.key)
-			size = size + r.size()
+			size += r.size()
 		}
 		require.Equal(n.t, size, d.Bytes())
 		return formatList(list)

@@ -96,7 +96,7 @@ func (s *StallDetector) Probed(member uint64, delay, roundTrip, now time.Duratio
 	}
 	if delay <= stallFactor*roundTrip {
 		if c.stalls > 0 {
-			c.stalls = c.stalls - 1
+			c.stalls--
 			c.nextProbe = now
 		}
 		return false

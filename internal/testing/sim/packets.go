@@ -88,7 +88,7 @@ func (c *lossyConn) filter(b []byte) (kept []byte) {
 	n := min(c.missing, len(b))
 	kept = slices.Clone(b[:n])
 	b = b[n:]
-	c.missing = c.missing - n
+	c.missing -= n
 	onlyGossip := n == 0
 	afterPacket := false
 	for len(b) > 0 {

@@ -90,8 +90,8 @@ func (l *leaseTally) check(t *testing.T) {
 		if l.runs[plan] >= enoughRunsOfPlan && l.hits[plan] == 0 && plan != "tiny" {
 			t.Errorf("plan %s served no read from a leased copy", plan)
 		}
-		runs = runs + l.runs[plan]
-		hits = hits + l.hits[plan]
+		runs += l.runs[plan]
+		hits += l.hits[plan]
 	}
 	if runs >= enoughRuns && hits == 0 {
 		t.Error("no run served a read from a leased copy")
