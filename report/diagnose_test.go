@@ -228,7 +228,7 @@ func TestGroupOutage(t *testing.T) {
 			Group{Epoch: 4, MinMembers: 4, Missing: []string{"g (g:1)", "d (d:1)", "e (e:1)", "f (f:1)"}},
 			"has lost quorum", "Missing voters: d (d:1), e (e:1), f (f:1) and g (g:1). ",
 		},
-		{Group{Epoch: 4, Missing: []string{"d (d:1)"}}, "has lost quorum", "peercache reset-group"},
+		{Group{Epoch: 4, Missing: []string{"d (d:1)"}}, "has lost quorum", "peercache reset-consensus"},
 		{Group{Epoch: 4, MinMembers: 4}, "has 3 of the 4 members", "MinMembers"},
 		{Group{MinMembers: 4}, "has 3 of the 4 members", "MinMembers"},
 		{Group{MinMembers: 2, Problem: "the reason"}, "has not formed", "the reason"},

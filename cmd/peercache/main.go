@@ -52,7 +52,7 @@ func commands() []command {
 		{"restore", "FILE", "restore a snapshot, keeping newer data; - reads standard input", restore},
 		{"verify", "FILE", "check a snapshot's integrity and print a summary", verify},
 		{"cat", "FILE", "list the keys in a snapshot with their sizes and expiry times", cat},
-		{"reset-group", "", "declare unreachable members dead, so that linearizable caches recover", resetGroup},
+		{"reset-consensus", "", "declare unreachable members dead to recover linearizable caches", resetConsensus},
 		{"version", "", "print the version of this program and of its peer protocol", version},
 	}
 }
@@ -115,7 +115,7 @@ func dispatch(ctx context.Context, t *tool, args []string) error {
 func help(w io.Writer) {
 	fmt.Fprint(w, "usage: peercache COMMAND [FLAGS] [ARGUMENTS]\n\n")
 	for _, c := range commands() {
-		fmt.Fprintf(w, "  %-11s %-10s %s\n", c.name, c.args, c.about)
+		fmt.Fprintf(w, "  %-15s %-10s %s\n", c.name, c.args, c.about)
 	}
 	fmt.Fprint(w, "\nRun 'peercache help COMMAND' to list a command's flags.\n")
 }

@@ -11,9 +11,9 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// resetGroup lists the missing voters. With -yes, it
+// resetConsensus lists the missing voters. With -yes, it
 // then declares the unreachable members dead.
-func resetGroup(ctx context.Context, t *tool, args []string) error {
+func resetConsensus(ctx context.Context, t *tool, args []string) error {
 	f := t.clusterFlags()
 	f.Lookup("join").Usage += " (default 127.0.0.1:7600)"
 	f.DurationVar(&t.timeout, "timeout", time.Minute, "timeout for the whole command")

@@ -39,7 +39,7 @@ func TestResetConsensus(t *testing.T) {
 		addrs = append(addrs, node.Addr())
 	}
 	reset := func(flags ...string) (code int, out, errs string) {
-		return runTool(t, "", append([]string{"reset-group", "-join", addrs[0]}, flags...)...)
+		return runTool(t, "", append([]string{"reset-consensus", "-join", addrs[0]}, flags...)...)
 	}
 	code, _, errs := reset("-yes")
 	require.Equal(t, 1, code)
