@@ -338,7 +338,7 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 	if e.Flags&flagExtended != 0 {
 		meta.Extensions = r.Extensions()
 	}
-	e.Flags &^= (flagMetadata | flagLimits | flagExtended)
+	e.Flags &^= flagMetadata | flagLimits | flagExtended
 	e.Meta = meta.OrNil()
 	e.Value = r.Bytes(MaxValueBytes)
 	return e
