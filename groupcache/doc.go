@@ -87,7 +87,7 @@
 //     later Get is called again. Unlike in package peercache, a Get that is already
 //     waiting for a slow load does not run the getter in its own process.
 //   - Keys are assigned to owners by the cluster's routing table, not by a hash
-//     ring over URLs. [HTTPPoolOptions].Replicas and HashFn affect only
+//     ring over URLs. Replicas and HashFn in [HTTPPoolOptions] affect only
 //     [HTTPPool.PickPeer], which groups do not use.
 //   - The original keeps one in ten remote values in its hot cache. In this
 //     package, a member caches the remote values that it reads most often, and

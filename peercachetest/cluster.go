@@ -298,7 +298,7 @@ func (c *Cluster) addrs() []string {
 }
 
 // Hosts returns the host names of the given nodes, for use with
-// [Network.Partition]:
+// [memnet.Network.Partition]:
 //
 //	c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4))
 //	...

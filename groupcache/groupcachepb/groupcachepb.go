@@ -1,10 +1,7 @@
 // Package groupcachepb defines the request and response messages of a
-// [ProtoGetter]. It re-exports github.com/golang/groupcache/groupcachepb with
-// type aliases, so that a migrating program only has to replace one import
-// prefix.
-//
-// [ProtoGetter]:
-// https://pkg.go.dev/github.com/peercache/peercache/groupcache#ProtoGetter
+// groupcache.ProtoGetter. It re-exports
+// [github.com/golang/groupcache/groupcachepb] with type aliases, so that a
+// migrating program only has to replace one import prefix.
 package groupcachepb
 
 import original "github.com/golang/groupcache/groupcachepb"

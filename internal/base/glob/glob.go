@@ -1,9 +1,12 @@
 // Package glob matches keys against the patterns of the Redis KEYS command.
 package glob
 
-// Match reports whether key matches a Redis glob pattern. In a pattern, *
-// matches any sequence of bytes, ? matches any single byte, [ab], [a-c] and
-// [^a] are character classes, and \ escapes the next byte.
+// Match reports whether key matches a Redis glob pattern. The syntax is:
+//
+//	?                any single byte
+//	*                any sequence of bytes
+//	[ab] [a-c] [^a]  character classes
+//	\                escapes the next byte
 func Match(pattern, key string) bool {
 	// For backtracking, star is the pattern offset after the most recent '*',
 	// and at is the key offset at which the rest of the pattern was last tried.

@@ -88,7 +88,7 @@ func lowerBound(bucket int) time.Duration {
 	return time.Duration(1<<stepBits+bucket&(1<<stepBits-1)) << shift
 }
 
-// A Histogram is a snapshot of one or more Recorders. See [peercache.Histogram]
+// A Histogram is a snapshot of one or more Recorders. See peercache.Histogram
 // for its fields.
 type Histogram struct {
 	Count   int64

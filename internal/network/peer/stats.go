@@ -9,7 +9,7 @@ import (
 )
 
 // Stats describes the connections to a member. The fields are documented on
-// [peercache.PeerStats].
+// peercache.PeerStats.
 type Stats struct {
 	Connected         bool
 	Via               string

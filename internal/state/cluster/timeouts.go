@@ -60,7 +60,7 @@ func NewTimeouts(interval, timeout time.Duration) Timeouts {
 
 // ViewSpacing returns how long a node waits after installing a view with the
 // given number of members before it installs the next view. slowdown is the
-// result of [clock.PauseDetector.Slowdown], and hasData reports whether the node
+// result of clock.PauseDetector.Slowdown, and hasData reports whether the node
 // stores any entries.
 //
 // Both the number of changes in a burst and the cost of a view grow with the
