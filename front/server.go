@@ -10,7 +10,6 @@ import (
 	"runtime/debug"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -19,6 +18,7 @@ import (
 	"github.com/peercache/peercache/front/internal/httpapi"
 	"github.com/peercache/peercache/front/internal/memcached"
 	"github.com/peercache/peercache/front/internal/redis"
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/status"
 )
@@ -174,7 +174,7 @@ func (s *Server) Serve(ln net.Listener) error {
 			return ErrServerClosed
 		}
 		var timeout net.Error
-		if (errors.As(err, &timeout) && timeout.Timeout()) || isResourceExhausted(err) {
+		if (errors.As(err, &timeout) && timeout.Timeout()) || sockerr.IsOutOfResources(err) {
 			s.log().Warn("front: accept failed; retrying", "err", err)
 			time.Sleep(backoff.Next())
 			continue
@@ -390,11 +390,4 @@ func isLocal(addr net.Addr) bool {
 	host, _, err := net.SplitHostPort(addr.String())
 	ip := net.ParseIP(host)
 	return err == nil && ip != nil && ip.IsLoopback()
-}
-
-// isResourceExhausted reports whether an Accept error means that the system has
-// run out of file descriptors or memory.
-func isResourceExhausted(err error) bool {
-	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) ||
-		errors.Is(err, syscall.ENOBUFS) || errors.Is(err, syscall.ENOMEM)
 }

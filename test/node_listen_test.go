@@ -3,14 +3,15 @@ package test
 import (
 	"context"
 	"net"
+	"os"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/internal/testing/loopback"
@@ -65,18 +66,17 @@ func TestListenOnPortInUse(t *testing.T) {
 		peercache.Config{Listen: taken.Addr().String(), Join: []string{"127.0.0.1:1"}},
 	)
 	require.Nil(t, n)
-	require.ErrorIs(t, err, syscall.EADDRINUSE)
-	require.Equal(
-		t,
-		"peercache: Listen: listen tcp "+taken.Addr().String()+": bind: address already in use",
-		err.Error(),
-	)
+	require.True(t, sockerr.IsAddrInUse(err), err)
+	_, cause := net.Listen("tcp", taken.Addr().String())
+	require.EqualError(t, err, "peercache: Listen: "+cause.Error())
 	back()
 }
 
 func TestListenOnNonLocalAddress(t *testing.T) {
 	_, err := peercache.Start(context.Background(), peercache.Config{Listen: "192.0.2.1:7600"})
-	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
+	var cause *os.SyscallError
+	require.ErrorAs(t, err, &cause)
+	require.Equal(t, "bind", cause.Syscall)
 	require.ErrorContains(t, err, "192.0.2.1:7600")
 }
 

@@ -10,11 +10,11 @@ import (
 	"log/slog"
 	"os"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/base/sockerr"
 )
 
 // A tool holds the I/O streams and flag values for one invocation of the
@@ -198,7 +198,7 @@ func noMembersError(seeds []peercache.SeedStats) error {
 				"Config.Path", "-path",
 			).Replace(why)
 		}
-		if errors.Is(s.Err, syscall.ECONNREFUSED) {
+		if sockerr.IsRefused(s.Err) {
 			why = "connection refused; -join must be the -listen address of a running member"
 		}
 		all = append(all, fmt.Sprintf("cannot reach a member at %s: %s", s.Addr, why))

@@ -6,13 +6,13 @@ import (
 	"fmt"
 	"net"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -43,7 +43,7 @@ func TestSeedStartsLater(t *testing.T) {
 		early := c.Start(1)
 		require.Zero(t, c.WaitAgree(), "a lone node should be active when Start returns")
 		s := seed(t, early, c.Addr(0))
-		require.ErrorIs(t, s.Err, syscall.ECONNREFUSED)
+		require.True(t, sockerr.IsRefused(s.Err), s.Err)
 		require.Zero(t, s.LastContact)
 
 		time.Sleep(time.Minute)
@@ -143,7 +143,7 @@ func TestDiscoverRecoversFromErrorsAndWrongAddresses(t *testing.T) {
 		phase.Store(1)
 		time.Sleep(clustertest.MaxSeedInterval)
 		require.NoError(t, late.Stats().DiscoverErr)
-		require.ErrorIs(t, seed(t, late, "10.0.9.9:7600").Err, syscall.ECONNREFUSED)
+		require.True(t, sockerr.IsRefused(seed(t, late, "10.0.9.9:7600").Err))
 		require.Len(t, late.Members(), 1)
 
 		phase.Store(2)
@@ -302,7 +302,7 @@ func TestSeedErrors(t *testing.T) {
 		)
 		require.NoError(t, seed(t, n, c.Addr(0)).Err, "the node's own address should not be an error")
 		require.NoError(t, seed(t, n, c.Addr(1)).Err)
-		require.ErrorIs(t, seed(t, n, refuses).Err, syscall.ECONNREFUSED)
+		require.True(t, sockerr.IsRefused(seed(t, n, refuses).Err))
 		require.ErrorIs(t, seed(t, n, hangs).Err, context.DeadlineExceeded)
 		require.ErrorContains(t, seed(t, n, bad).Err, "missing port")
 		for _, s := range n.Stats().Seeds {
@@ -315,7 +315,7 @@ func TestSeedErrors(t *testing.T) {
 		c.WaitAgree()
 		time.Sleep(clustertest.MaxSeedInterval + 3*time.Second)
 		gone := seed(t, n, c.Addr(1))
-		require.ErrorIs(t, gone.Err, syscall.ECONNREFUSED)
+		require.True(t, sockerr.IsRefused(gone.Err), gone.Err)
 		require.False(t, gone.LastContact.Before(met), "LastContact should be kept after a failure")
 	})
 }

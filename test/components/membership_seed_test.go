@@ -9,6 +9,7 @@ import (
 	"log"
 	"net"
 	"net/http"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -20,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
@@ -269,10 +271,13 @@ func TestSeedThatRefuses(t *testing.T) {
 	var logs clustertest.LogRecorder
 	addr := loopback.Addr(t)
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: logs.Logger()})
-	require.EqualError(t, n.Stats().Seeds[0].Err,
-		fmt.Sprintf("peercache: join %s: connect: connection refused", addr))
+	err := n.Stats().Seeds[0].Err
+	require.True(t, sockerr.IsRefused(err), err)
+	var cause *os.SyscallError // Its text depends on the platform.
+	require.ErrorAs(t, err, &cause)
+	require.EqualError(t, err, fmt.Sprintf("peercache: join %s: %v", addr, cause))
 	n.Close() // flushes the log
-	require.Len(t, logs.Matching("failed to join seed", "seed="+addr, "connection refused"), 1)
+	require.Len(t, logs.Matching("failed to join seed", "seed="+addr, cause.Error()), 1)
 }
 
 func TestSeedThatDoesNotResolve(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
@@ -245,7 +246,7 @@ func TestHangupOnWriteUpdatesLastRead(t *testing.T) {
 		time.Sleep(time.Second)
 		require.True(t, c.Send(nil))
 		synctest.Wait()
-		require.ErrorIs(t, c.Err(), syscall.EPIPE)
+		require.True(t, sockerr.IsBrokenPipe(c.Err()), c.Err())
 		require.Zero(t, c.SinceLastRead())
 	})
 }

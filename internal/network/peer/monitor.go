@@ -6,10 +6,10 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
@@ -248,7 +248,7 @@ func (p *Pool) search(ctx context.Context, r *Peer) {
 	m, inView := p.View.Load().Find(r.Incarnation)
 	switch _, dialErr := r.Calls.state(); {
 	case !inView || r.relay.Load() != nil || ctx.Err() != nil:
-	case !errors.Is(dialErr, syscall.ECONNREFUSED):
+	case !sockerr.IsRefused(dialErr):
 		found, _ = p.searchRelay(ctx, m.Member, r, searchLimited)
 	case p.diagnoseRefusal(ctx, m.Member, r) == refusedGone:
 		delay = p.Timeouts.Failure // The member will have left the view by then.

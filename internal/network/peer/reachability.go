@@ -2,10 +2,9 @@ package peer
 
 import (
 	"context"
-	"errors"
-	"syscall"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
@@ -69,7 +68,7 @@ func (p *Pool) checkReachability(ctx context.Context, m ring.Member, since time.
 		return reachYes
 	case conn != nil && conn.SinceLastRead() < min(p.Clock.Elapsed()-since, p.Timeouts.SilenceTimeout):
 		return reachYes
-	case conn == nil && errors.Is(failed, syscall.ECONNREFUSED):
+	case conn == nil && sockerr.IsRefused(failed):
 		if p.diagnoseRefusal(ctx, m, r) == refusedReachable {
 			return reachYes
 		}

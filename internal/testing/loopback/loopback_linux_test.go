@@ -2,17 +2,18 @@ package loopback
 
 import (
 	"net"
-	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/sockerr"
 )
 
 func TestServerRestartsOnReservedPort(t *testing.T) {
 	addr := Addr(t)
 	for range 2 {
 		_, err := net.Dial("tcp", addr)
-		require.ErrorIs(t, err, syscall.ECONNREFUSED)
+		require.True(t, sockerr.IsRefused(err), err)
 		listener, err := net.Listen("tcp", addr)
 		require.NoError(t, err)
 		require.NoError(t, listener.Close())
