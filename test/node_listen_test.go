@@ -5,6 +5,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -54,6 +55,29 @@ func TestConfigListener(t *testing.T) {
 
 	require.NoError(t, first.Close())
 	require.ErrorIs(t, listener.Close(), net.ErrClosed, "Close should have closed the listener")
+}
+
+// An exhaustedListener fails its first Accept for lack of buffers.
+type exhaustedListener struct {
+	net.Listener
+	failed bool
+}
+
+func (l *exhaustedListener) Accept() (net.Conn, error) {
+	if !l.failed {
+		l.failed = true
+		return nil, &net.OpError{Op: "accept", Err: syscall.ENOBUFS}
+	}
+	return l.Listener.Accept()
+}
+
+func TestListenerSurvivesLackOfResources(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	first := clustertest.StartNode(t, peercache.Config{Listener: &exhaustedListener{Listener: listener}})
+	second := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
+	require.NoError(t, second.Stats().Seeds[0].Err)
+	clustertest.WaitAgreed(t, first, second)
 }
 
 func TestListenOnPortInUse(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/sockerr"
 	"github.com/peercache/peercache/internal/base/task"
 )
 
@@ -36,7 +37,7 @@ func (in *Inbound) NewServer(handler http.Handler) *http.Server {
 // Listen serves s on listener in the background until s is closed. It uses TLS
 // if TLS is configured.
 func (in *Inbound) Listen(s *http.Server, listener net.Listener) {
-	listener = comparableListener{listener}
+	listener = httpListener{listener}
 	if config := in.p.link.TLS.Clone(); config != nil {
 		config.GetConfigForClient = in.p.link.configForClient
 		listener = tls.NewListener(listener, config)
@@ -52,18 +53,30 @@ func (in *Inbound) Listen(s *http.Server, listener net.Listener) {
 	})
 }
 
-// A comparableListener wraps accepted connections where necessary so that they
-// can be used as map keys.
-type comparableListener struct{ net.Listener }
+// An httpListener adapts a listener to [http.Server]. It wraps accepted
+// connections where necessary so that they can be used as map keys, and it
+// reports a lack of resources as a temporary error.
+type httpListener struct{ net.Listener }
 
 // Accept implements [net.Listener].
-func (l comparableListener) Accept() (net.Conn, error) {
+func (l httpListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
+	if sockerr.IsOutOfResources(err) {
+		return nil, temporaryError{err}
+	}
 	if err == nil && !reflect.TypeOf(conn).Comparable() {
 		conn = &struct{ net.Conn }{conn}
 	}
 	return conn, err
 }
+
+// A temporaryError makes [http.Server] call Accept again after a delay. The
+// server would otherwise stop for good when the system is short of memory or
+// buffers, and on Windows also when the process has too many sockets.
+type temporaryError struct{ error }
+
+func (temporaryError) Temporary() bool { return true }
+func (temporaryError) Timeout() bool   { return false }
 
 // debugLogWriter logs net/http's error messages, such as reports of malformed
 // requests, at debug level.
