@@ -1,9 +1,6 @@
-//go:build !unix
+//go:build !unix && !windows
 
 package peer
 
-import "net"
-
-// onlyIPv6 reports whether a wildcard listener rejects IPv4 connections. This
-// platform offers no way to check, so it returns false.
-func onlyIPv6(net.Listener) bool { return false }
+// hasV6Only returns false, because this platform has no socket options.
+func hasV6Only(uintptr) bool { return false }
