@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -274,7 +275,7 @@ func TestSnapshotDirKeepsTwoFiles(t *testing.T) {
 		c.Kill(0)
 		info, err := os.Stat(files[1])
 		require.NoError(t, err)
-		require.Equal(t, os.FileMode(0o600), info.Mode().Perm())
+		require.True(t, info.Mode() == 0o600 || runtime.GOOS == "windows", info.Mode())
 		require.NoError(t, os.Truncate(files[1], info.Size()/2))
 		require.Zero(t, failed.Load())
 		c.Start(0)

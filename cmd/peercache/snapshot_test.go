@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -58,11 +59,11 @@ func TestBackup(t *testing.T) {
 
 		{args: "backup", code: 2, errs: "-o is required"},
 		{args: "backup -o @ -rate fast", code: 2, errs: `-rate: invalid size "fast"`},
-		{args: "backup -o @/none", code: 1, errs: "@/none.part: not a directory"},
+		{args: "backup -o @/none", code: 1, errs: "@/none.part: " + syscall.ENOTDIR.Error()},
 		{args: "restore", code: 2, errs: "usage: peercache restore [FLAGS] FILE"},
 		{args: "restore -loaded some @", code: 2, errs: `-loaded must be fresh, all or none, not "some"`},
 		{args: "restore -caches other,shraed @", code: 1, out: "1 skipped: held", errs: `no entries of ["shraed"]`},
-		{args: "restore none.pcs", code: 1, errs: "none.pcs: no such file"},
+		{args: "restore none.pcs", code: 1, errs: "none.pcs: " + syscall.ENOENT.Error()},
 	} {
 		args := strings.Fields(strings.ReplaceAll(c.args, "@", file))
 		args = append(args, "-secret="+secret)
