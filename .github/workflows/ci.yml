@@ -1,5 +1,6 @@
 # Runs every stage of ".ci/run full" as a job of its own. Each stage installs the
-# programs that it needs.
+# programs that it needs. Further jobs run the quick tests on macOS and Windows, and
+# look for known vulnerabilities.
 name: CI
 on:
   push:
@@ -48,3 +49,30 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run ${{ matrix.stage }}
+  system:
+    name: quick tests (${{ matrix.os }})
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with:
+          go-version: stable
+      - run: go run ./examples/quickstart
+      - run: go test -short -timeout 30m ./...
+  govulncheck:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with:
+          go-version: stable
+      - run: go install golang.org/x/vuln/cmd/govulncheck@v1.11.0
+      - name: Check the released modules
+        shell: bash
+        run: .ci/release list | xargs -I {} govulncheck -C {} ./...
