@@ -86,7 +86,7 @@ func TestInMemoryNetwork(t *testing.T) {
 }
 
 func testNetwork(t *testing.T, n network) {
-	listener, err := n.listen(n.ip+":0")
+	listener, err := n.listen(n.ip + ":0")
 	require.NoError(t, err)
 	defer listener.Close()
 	connect := func() (dialed, accepted net.Conn) {
