@@ -23,9 +23,10 @@ const (
 	getManyOrLoadLoads // calls of the function passed to GetManyOrLoad for rows
 	absentRows         // rows that a loader did not find
 
-	spikes
-	stepAsides // spikes that made the peer step aside
-	returns    // spikes after which the peer took its shards back
+	sessionReads
+
+	stepAsides      // spikes that made the peer step aside
+	starvedFailures // calls that failed in a peer during its own spike
 
 	kills
 	shutdowns
@@ -38,19 +39,36 @@ func (b *scoreboard) count(e event) { b.events[e].Add(1) }
 
 // Coverage tells how often a soak run exercised each kind of call and fault.
 type Coverage struct {
-	counts     [events]uint64
-	spikeDelay time.Duration
+	counts [events]uint64
+	spikes []spikeDelays
+
+	increments, ackedIncrements uint64
 }
 
-func (b *scoreboard) coverage() (c Coverage) {
+func (b *scoreboard) coverage(spikes []spikeDelays) (c Coverage) {
 	for e := range events {
 		c.counts[e] = b.events[e].Load()
 	}
-	c.spikeDelay = time.Duration(b.spikeDelay.Load()) * time.Microsecond
+	for i := range b.counters {
+		c.increments += b.counters[i].attempted.Load()
+		c.ackedIncrements += b.counters[i].acked.Load()
+	}
+	c.spikes = spikes
 	return c
 }
 
-// String returns one line each for batches, loads, CPU spikes and replacements.
+// badSpikes describes each CPU spike that did not starve exactly one peer.
+func (c Coverage) badSpikes() (found []string) {
+	for i, d := range c.spikes {
+		if d.starved <= starvedDelay || d.others > starvedDelay {
+			found = append(found, fmt.Sprintf("spike %d delayed its peer by %v and the others by %v, "+
+				"but must exceed %v in its peer alone", i+1, d.starved, d.others, starvedDelay))
+		}
+	}
+	return found
+}
+
+// String describes the calls, CPU spikes and replacements in several lines.
 func (c Coverage) String() string {
 	var b strings.Builder
 	n := c.counts
@@ -58,8 +76,14 @@ func (c Coverage) String() string {
 		n[getManyCalls], n[getManyOrLoadCalls], n[setManyCalls], n[deleteManyCalls])
 	fmt.Fprintf(&b, "Loader calls for rows: %d Load, %d LoadMany, %d GetOrLoad, %d GetManyOrLoad; %d absent rows\n",
 		n[loadCalls], n[loadManyCalls], n[getOrLoadLoads], n[getManyOrLoadLoads], n[absentRows])
-	fmt.Fprintf(&b, "CPU spikes: %d; the peer stepped aside in %d and returned in %d; longest scheduling delay %v\n",
-		n[spikes], n[stepAsides], n[returns], c.spikeDelay.Round(time.Millisecond))
+	fmt.Fprintf(&b, "Checked for loss: %d reads of sessions, %d increments (%d with an unknown outcome)\n",
+		n[sessionReads], c.increments, c.increments-c.ackedIncrements)
+	fmt.Fprintf(&b, "CPU spikes: %d; the starved peer stepped aside in %d, and failed %d of its own calls\n",
+		len(c.spikes), n[stepAsides], n[starvedFailures])
+	for i, d := range c.spikes {
+		fmt.Fprintf(&b, "  spike %d: longest scheduling delay %v in the starved peer, %v in the others\n",
+			i+1, d.starved.Round(time.Millisecond), d.others.Round(time.Millisecond))
+	}
 	fmt.Fprintf(&b, "Replacements: %d after kill -9, %d after a graceful shutdown\n", n[kills], n[shutdowns])
 	return b.String()
 }

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -39,14 +40,13 @@ const (
 )
 
 const (
-	replicationFactor = 3
-	readers           = 4
-	readInterval      = 4 * time.Millisecond // mean delay between a reader's Gets
-	writeInterval     = 20 * time.Millisecond
-	getTimeout        = time.Second
-	setTimeout        = 10 * time.Second
-	resumeGrace       = 3 * time.Second // time allowed for a resumed peer to rejoin
-	publishInterval   = 10 * time.Millisecond
+	readers         = 4
+	readInterval    = 4 * time.Millisecond // mean delay between a reader's Gets
+	writeInterval   = 20 * time.Millisecond
+	getTimeout      = time.Second
+	setTimeout      = 10 * time.Second
+	resumeGrace     = 3 * time.Second // time allowed for a resumed peer to rejoin
+	publishInterval = 10 * time.Millisecond
 )
 
 // IsPeer reports whether Run started this process as a peer. If so, main should
@@ -65,6 +65,8 @@ type peer struct {
 	node     *peercache.Node
 	loads    *peercache.Cache[string] // cache populated by a loader
 	writes   *peercache.Cache[string] // cache populated by Set, with no loader
+
+	starvations atomic.Uint64 // number of starts and ends of CPU spikes; odd during a spike
 }
 
 // RunPeer runs a node and its workload until standard input is closed, and then
@@ -87,6 +89,10 @@ func RunPeer() error {
 	p.soak = os.Getenv(soakEnv) != ""
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
+	replicationFactor := 3 // The fault scenario kills two peers at once.
+	if p.soak {
+		replicationFactor = soakCopies
+	}
 	p.node, err = peercache.Start(ctx, peercache.Config{
 		Name:              fmt.Sprintf("peer-%d@%s", number, args[2]),
 		Listen:            args[2],
@@ -115,10 +121,11 @@ func RunPeer() error {
 		return err
 	}
 	var wg sync.WaitGroup
+	var s *service
 	p.slowdown = 1
 	if p.soak {
 		p.slowdown = 10 // Leave the CPU to the service.
-		s, err := newService(p)
+		s, err = newService(p)
 		if err != nil {
 			return err
 		}
@@ -129,6 +136,7 @@ func RunPeer() error {
 		}
 		wg.Go(func() { s.run(ctx) })
 		wg.Go(func() { p.publishUsage(ctx) })
+		wg.Go(func() { p.measureDelay(ctx) })
 		wg.Go(func() { p.runSpikes(ctx) })
 	}
 	wg.Go(func() { p.publish(ctx) })
@@ -140,7 +148,10 @@ func RunPeer() error {
 	}
 	wg.Go(func() { p.write(ctx) })
 	_, _ = io.Copy(io.Discard, os.Stdin)
-	err = p.node.Shutdown(context.Background())
+	if board.ending.Load() {
+		err = s.readAll(ctx)
+	}
+	err = errors.Join(err, p.node.Shutdown(context.Background()))
 	cancel()
 	wg.Wait()
 	return err
@@ -168,7 +179,9 @@ func (p *peer) publish(ctx context.Context) {
 	cancel()
 	p.stats.incarnation.Store(p.node.Self().Incarnation)
 	for ctx.Err() == nil {
-		p.stats.digest.Store(p.node.Stats().TableDigest)
+		stats := p.node.Stats()
+		p.stats.syncedShards.Store(syncedShards(stats))
+		p.stats.digest.Store(stats.TableDigest)
 		p.stats.members.Store(uint64(len(p.node.Members())))
 		ready := uint64(0)
 		if p.node.WaitReady(canceled) == nil {
@@ -209,19 +222,24 @@ func (p *peer) read(ctx context.Context) {
 }
 
 // timed runs the given function with a timeout and measures its latency. The
-// result is not valid, and should not be counted, if the process was paused
-// during the call or is shutting down.
+// result is not valid, and should not be counted, if the process was paused or
+// starved during the call, or is shutting down.
 func (p *peer) timed(
 	ctx context.Context, timeout time.Duration, call func(context.Context) error,
 ) (elapsed time.Duration, err error, valid bool) {
 	stops := p.stats.stops.Load()
+	starvations := p.starvations.Load()
 	limited, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	start := time.Now()
 	err = call(limited)
 	elapsed = time.Since(start)
 	paused := stops != p.stats.stops.Load() || stops%2 != 0
-	valid = !paused && ctx.Err() == nil && !errors.Is(err, peercache.ErrClosed)
+	starved := starvations != p.starvations.Load() || starvations%2 != 0
+	if starved && err != nil && !errors.Is(err, peercache.ErrNotFound) {
+		p.board.count(starvedFailures)
+	}
+	valid = !paused && !starved && ctx.Err() == nil && !errors.Is(err, peercache.ErrClosed)
 	return elapsed, err, valid
 }
 
@@ -232,14 +250,15 @@ func (p *peer) readLoaded(ctx context.Context, i int) {
 		v, err = p.loads.Get(ctx, key)
 		return err
 	})
+	if err == nil && v != loadedValue(key) {
+		p.stats.wrong.Add(1)
+	}
 	if !valid {
 		return
 	}
 	p.stats.recordGet(elapsed)
 	if err != nil {
 		p.recordFailure(&p.stats.failedGets, "Get", key, err)
-	} else if v != loadedValue(key) {
-		p.stats.wrong.Add(1)
 	}
 }
 
@@ -352,9 +371,11 @@ func (p *peer) recordFailure(counter interface{ Add(uint64) uint64 }, op, key st
 	p.logf("%s %s: %v", op, key, err)
 }
 
-// logf prints a message to standard error, prefixed with the peer's number.
+// logf prints a message to standard error, prefixed with the time and the
+// peer's number.
 func (p *peer) logf(format string, args ...any) {
-	fmt.Fprintf(os.Stderr, "peer %d: %s\n", p.number, fmt.Sprintf(format, args...))
+	now := time.Now().Format("15:04:05.000")
+	fmt.Fprintf(os.Stderr, "%s peer %d: %s\n", now, p.number, fmt.Sprintf(format, args...))
 }
 
 func sleep(ctx context.Context, d time.Duration) {

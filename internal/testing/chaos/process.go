@@ -149,10 +149,15 @@ const convergeTimeout = time.Minute
 
 // waitConverged waits until membership converges or convergeTimeout elapses.
 func (r *run) waitConverged(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, convergeTimeout,
-		fmt.Errorf("membership did not converge within %v", convergeTimeout))
+	return r.waitFor(ctx, r.converged, "membership did not converge")
+}
+
+// waitFor waits until condition holds. After convergeTimeout, it returns an error
+// with the text failure.
+func (r *run) waitFor(ctx context.Context, condition func() bool, failure string) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, convergeTimeout, fmt.Errorf("%s within %v", failure, convergeTimeout))
 	defer cancel()
-	for !r.converged() {
+	for !condition() {
 		if ctx.Err() != nil {
 			return fmt.Errorf("%s: %w", r.phase, context.Cause(ctx))
 		}

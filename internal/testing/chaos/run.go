@@ -43,7 +43,7 @@ type Report struct {
 	FailedGets, FailedSets uint64
 	FailedAfterResume      uint64 // calls that failed within 3 s of the peer's SIGCONT
 	Reloads                uint64 // loads of keys that had already been loaded
-	Lost                   uint64 // reads that found no value despite an acknowledged Set
+	Lost                   uint64 // calls that found an acknowledged Set or Increment missing
 	Stale                  uint64 // reads older than an acknowledged write
 	Wrong                  uint64 // reads of a value that was never written
 	SlowestGet, SlowestSet time.Duration
@@ -73,7 +73,7 @@ func (r *Report) Violations() []string {
 		{r.FailedSets, "Sets or Deletes failed"},
 		{r.FailedCalls, "other calls failed"},
 		{r.Reloads, "keys were loaded again"},
-		{r.Lost, "reads found no value despite an acknowledged write"},
+		{r.Lost, "calls found an acknowledged write missing"},
 		{r.Stale, "reads returned a value older than an acknowledged write"},
 		{r.Wrong, "reads returned a value that was never written"},
 	} {
@@ -81,7 +81,7 @@ func (r *Report) Violations() []string {
 			violations = append(violations, fmt.Sprint(p.count, " ", p.what))
 		}
 	}
-	return append(violations, r.Usage.growth()...)
+	return slices.Concat(violations, r.Coverage.badSpikes(), r.Usage.growth())
 }
 
 // A run holds the parent process's state during a call to Run.
@@ -93,6 +93,7 @@ type run struct {
 	startTime time.Time
 	phases    []Phase
 	samples   []sample
+	spikes    []spikeDelays
 
 	mu    sync.Mutex
 	phase string // name of the current phase; guarded by mu
@@ -303,7 +304,7 @@ func (r *run) warm(ctx context.Context) error {
 func (r *run) report() *Report {
 	report := r.board.counts().report
 	report.Phases = r.phases
-	report.Coverage = r.board.coverage()
+	report.Coverage = r.board.coverage(r.spikes)
 	report.Usage.samples = r.samples
 	for res := range resources {
 		report.Usage.peak[res] = res.scale(r.board.peak[res].Load())

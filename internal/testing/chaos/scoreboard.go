@@ -17,6 +17,8 @@ const (
 	loadedKeys     = 2000 // number of keys in the cache with a loader
 	writeKeys      = 400  // number of written keys; each has a single writer
 	rowKeys        = 400  // number of rows in a soak run; their indexes follow the written keys
+	sessionKeys    = 4000 // number of sessions in a soak run; their indexes follow the rows
+	counterKeys    = 1000 // number of counters in a soak run
 	latencyBuckets = 32   // bucket n counts reads that took under 2^n microseconds
 )
 
@@ -26,17 +28,19 @@ type scoreboard struct {
 	peers [maxPeers]peerStats
 	loads [loadedKeys]atomic.Uint64 // number of loader calls, per key
 	// sequence number of the last attempted write, per key
-	attempted [writeKeys + rowKeys]atomic.Uint64
+	attempted [writeKeys + rowKeys + sessionKeys]atomic.Uint64
 	// sequence number of the last acknowledged write, per key
-	acked [writeKeys + rowKeys]atomic.Uint64
-	idle  atomic.Bool // whether the peers should suspend their reads and writes
-	aging atomic.Bool // whether a new peer should call fillTables before it reports ready
+	acked    [writeKeys + rowKeys + sessionKeys]atomic.Uint64
+	counters [counterKeys]counterStats
+
+	idle   atomic.Bool // whether the peers should suspend their reads and writes
+	aging  atomic.Bool // whether a new peer should call fillTables before it reports ready
+	ending atomic.Bool // whether a peer should call readAll before it leaves
 
 	killedAt atomic.Int64             // time of the last SIGKILL, in Unix nanoseconds
 	peak     [resources]atomic.Uint64 // highest usage of any peer
 
-	events     [events]atomic.Uint64 // number of occurrences of each event
-	spikeDelay atomic.Uint64         // longest scheduling delay in a CPU spike, in microseconds
+	events [events]atomic.Uint64 // number of occurrences of each event
 }
 
 // peerStats is one peer's section of the scoreboard.
@@ -59,6 +63,8 @@ type peerStats struct {
 	// These fields are written by the peer in a soak run.
 	calls, failedCalls atomic.Uint64
 	usage              [resources]atomic.Uint64
+	syncedShards       atomic.Uint64 // see the function syncedShards
+	delay              atomic.Uint64 // longest scheduling delay in nanoseconds; reset by the parent
 
 	// spiking is set by the parent to start a CPU spike, and cleared by the peer
 	// when it has recovered.

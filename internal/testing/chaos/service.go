@@ -27,6 +27,8 @@ type service struct {
 	*peer
 	pages    *peercache.Cache[string]
 	rows     *peercache.Cache[string]
+	visits   *peercache.Cache[string]
+	rates    *peercache.Cache[int64]
 	sessions *peercache.Cache[string]
 	counters *peercache.Cache[int64]
 	locks    *lock.Locker
@@ -34,18 +36,20 @@ type service struct {
 
 func newService(p *peer) (*service, error) {
 	s := &service{peer: p}
-	var errs [5]error
+	var errs [7]error
 	s.pages, errs[0] = peercache.New(p.node, "pages", peercache.Options[string]{
 		TagsFor: func(key, _ string) []string { return []string{pageTag(key)} },
 	})
-	s.sessions, errs[1] = peercache.New(p.node, "sessions", peercache.Options[string]{IdleTTL: time.Minute})
-	s.counters, errs[2] = peercache.New(p.node, "counters", peercache.Options[int64]{})
+	s.visits, errs[1] = peercache.New(p.node, "visits", peercache.Options[string]{IdleTTL: time.Minute})
+	s.rates, errs[2] = peercache.New(p.node, "rates", peercache.Options[int64]{})
 	s.locks, errs[3] = lock.New(p.node, "locks", 10*time.Second)
 	s.rows, errs[4] = peercache.New(p.node, "rows", peercache.Options[string]{
 		Load:        s.rowLoader(loadCalls),
 		LoadMany:    s.rowsLoader(loadManyCalls),
 		NegativeTTL: 10 * time.Second,
 	})
+	s.sessions, errs[5] = peercache.New(p.node, "sessions", peercache.Options[string]{MinBytes: reservedBytes})
+	s.counters, errs[6] = peercache.New(p.node, "counters", peercache.Options[int64]{MinBytes: reservedBytes})
 	return s, errors.Join(errs[:]...)
 }
 
@@ -65,7 +69,9 @@ func (s *service) run(ctx context.Context) {
 		{"read rows", 2, s.readRows},
 		{"update rows", 1, s.updateRows},
 		{"use session", 20, s.useSession},
-		{"increment counter", 10, s.increment},
+		{"use counter", 10, s.useCounter},
+		{"track visit", 20, s.trackVisit},
+		{"count request", 10, s.countRequest},
 		{"hold lock", 2, s.holdLock},
 	} {
 		wg.Go(func() {
@@ -102,7 +108,7 @@ func (s *service) fillTables(ctx context.Context) error {
 	for i := range tags {
 		tags[i] = fmt.Sprint("old-", rand.Uint64())
 	}
-	return errors.Join(s.counters.SetMany(ctx, values, peercache.WithTTL(time.Second)), s.pages.DeleteTag(ctx, tags...))
+	return errors.Join(s.rates.SetMany(ctx, values, peercache.WithTTL(time.Second)), s.pages.DeleteTag(ctx, tags...))
 }
 
 // recentKey returns one of the n newest keys of a sequence that grows by
@@ -141,26 +147,36 @@ func (s *service) writePage(ctx context.Context) error {
 	return s.pages.Set(ctx, key, pageValue(key))
 }
 
-// useSession logs a user in, continues the user's session or ends it.
-func (s *service) useSession(ctx context.Context) error {
+// trackVisit starts, continues or ends a visit. Unlike sessions, visits keep using
+// new keys and expire, so they are not checked.
+func (s *service) trackVisit(ctx context.Context) error {
 	key := recentKey(20, 2000)
-	_, ok, err := s.sessions.Lookup(ctx, key)
+	_, ok, err := s.visits.Lookup(ctx, key)
 	switch {
 	case err != nil:
 		return err
 	case !ok:
-		return s.sessions.Set(ctx, key, strings.Repeat(key, 30))
+		return s.visits.Set(ctx, key, strings.Repeat(key, 30))
 	case rand.IntN(20) == 0:
-		return s.sessions.Delete(ctx, key)
+		return s.visits.Delete(ctx, key)
 	}
 	return nil
 }
 
-// increment accepts an unknown outcome if a peer was killed just as the call
-// began. Increment cannot retry a request that a dead primary may have counted.
-func (s *service) increment(ctx context.Context) error {
+// countRequest increments a short-lived counter, as a rate limiter does.
+func (s *service) countRequest(ctx context.Context) error {
+	return s.tolerateKill(func() error {
+		_, err := peercache.Increment(ctx, s.rates, recentKey(20, 1000), 1, peercache.WithTTL(time.Minute))
+		return err
+	})
+}
+
+// tolerateKill calls increment, and accepts an unknown outcome if a peer was killed
+// just as the call began. Increment cannot retry a request that a dead primary may
+// have counted.
+func (s *service) tolerateKill(increment func() error) error {
 	start := time.Now()
-	_, err := peercache.Increment(ctx, s.counters, recentKey(20, 1000), 1, peercache.WithTTL(time.Minute))
+	err := increment()
 	killedAt := time.Unix(0, s.board.killedAt.Load())
 	if errors.Is(err, peercache.ErrUnavailable) && start.Sub(killedAt).Abs() < time.Second {
 		s.logf("increment interrupted by a kill: %v", err)

@@ -5,13 +5,19 @@ package chaos
 import (
 	"context"
 	"fmt"
+	"sync"
 	"time"
 
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
 const (
+	// soakCopies is the ReplicationFactor of a soak run, which is the default.
+	soakCopies = 2
+
 	// permanentPeers is the number of peers that a soak run never replaces.
 	permanentPeers = 2
 
@@ -71,10 +77,20 @@ func (r *run) runSoak(ctx context.Context) error {
 	}
 	defer release()
 	start := time.Now()
+	var sampler sync.WaitGroup
+	defer sampler.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	sampler.Go(func() { r.sampleUsage(ctx, rounds*samplesPerReplacement, interval/samplesPerReplacement) })
 	for round := range rounds {
 		if round > 0 {
 			p := replaced[round%len(replaced)]
 			crash := round%2 == 0
+			if crash {
+				if err := r.waitFor(ctx, r.replicated, "shards did not regain two copies"); err != nil {
+					return err
+				}
+			}
 			replace := func() error { return r.replace(p, addrs[round], crash) }
 			if err := r.runPhase(ctx, fmt.Sprint("replace peer ", p.number), replace); err != nil {
 				return err
@@ -86,13 +102,9 @@ func (r *run) runSoak(ctx context.Context) error {
 			}
 		}
 		r.setPhase("steady")
-		for range samplesPerReplacement {
-			due := start.Add(time.Duration(len(r.samples)+1) * interval / samplesPerReplacement)
-			sleep(ctx, time.Until(due))
-			if ctx.Err() != nil {
-				return ctx.Err()
-			}
-			r.samples = append(r.samples, r.board.sample(time.Since(start)))
+		sleep(ctx, time.Until(start.Add(time.Duration(round+1)*interval)))
+		if ctx.Err() != nil {
+			return ctx.Err()
 		}
 		// The spike comes at the end of the round, because a peer cannot step
 		// aside until the new peer has evicted a tenth of its entries. The spike
@@ -103,7 +115,37 @@ func (r *run) runSoak(ctx context.Context) error {
 			}
 		}
 	}
+	sampler.Wait()
+	r.board.ending.Store(true)
 	return nil
+}
+
+// sampleUsage takes n samples at the given interval, unless ctx is canceled.
+func (r *run) sampleUsage(ctx context.Context, n int, interval time.Duration) {
+	start := time.Now()
+	for i := 1; i <= n && ctx.Err() == nil; i++ {
+		sleep(ctx, time.Until(start.Add(time.Duration(i)*interval)))
+		r.samples = append(r.samples, r.board.sample(time.Since(start)))
+	}
+}
+
+// replicated reports whether the cluster must survive a kill: the peers agree on
+// the owners, no peer has a CPU spike, and every shard has two complete copies.
+func (r *run) replicated() bool {
+	copies := uint64(0)
+	for _, p := range r.processes[:basePeers] {
+		copies += p.stats.syncedShards.Load()
+	}
+	return r.converged() && copies == soakCopies*ring.Shards
+}
+
+// syncedShards returns the number of shards of which a node has a complete copy.
+// It returns 0 while the node copies shards, or has data that a replica may lack.
+func syncedShards(stats peercache.Stats) uint64 {
+	if stats.ShardsSyncing > 0 || stats.ReplicasBehind > 0 {
+		return 0
+	}
+	return uint64(stats.ShardsSynced)
 }
 
 // replace stops p and starts a successor at addr. Like a new pod, the successor

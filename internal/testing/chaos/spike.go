@@ -14,23 +14,54 @@ import (
 )
 
 const (
-	// spikeLength exceeds the time that an overloaded member takes to step aside.
-	spikeLength = 8 * time.Second
+	// spikeLength exceeds the time that a starved member takes to step aside.
+	spikeLength = 30 * time.Second
 
-	// spinners is the number of busy goroutines in a CPU spike. They cause scheduling
-	// delays of about 0.1 s, which is enough for a member to step aside. With longer
-	// delays, a Get would reach half of getTimeout and load its key again.
-	spinners = 4
+	// spinners is the number of busy goroutines in a CPU spike. Each of them runs
+	// for at least 10 ms before it is preempted.
+	spinners = 250
+
+	// starvedDelay is the scheduling delay that every CPU spike must exceed in the
+	// starved peer, and in no other peer.
+	starvedDelay = 2 * time.Second
 
 	spikePollInterval = 100 * time.Millisecond
 )
 
-// spike requests a CPU spike from p, and waits until p has recovered.
+// spikeDelays holds the longest scheduling delays during one CPU spike.
+type spikeDelays struct {
+	starved time.Duration // in the starved peer
+	others  time.Duration // in any other peer
+}
+
+// spike requests a CPU spike from p, records the scheduling delays of all peers,
+// and waits until p has recovered.
 func (r *run) spike(ctx context.Context, p *process) error {
 	return r.runPhase(ctx, fmt.Sprint("spike on peer ", p.number), func() error {
+		for _, each := range r.processes {
+			each.stats.delay.Store(0)
+		}
 		p.stats.spiking.Store(true)
+		sleep(ctx, spikeLength)
+		delays := spikeDelays{starved: time.Duration(p.stats.delay.Load())}
+		for _, other := range r.processes {
+			if other != p {
+				delays.others = max(delays.others, time.Duration(other.stats.delay.Load()))
+			}
+		}
+		r.spikes = append(r.spikes, delays)
 		return nil
 	})
+}
+
+// measureDelay records how late this process wakes from a sleep, until ctx is
+// canceled.
+func (p *peer) measureDelay(ctx context.Context) {
+	for ctx.Err() == nil {
+		due := time.Now().Add(spikePollInterval)
+		time.Sleep(spikePollInterval)
+		storeMax(&p.stats.delay, uint64(time.Since(due)))
+	}
 }
 
 // runSpikes overloads this process whenever the parent requests a CPU spike,
@@ -40,48 +71,44 @@ func (p *peer) runSpikes(ctx context.Context) {
 		if !p.stats.spiking.Load() {
 			continue
 		}
-		p.board.count(spikes)
 		p.starve(ctx)
-		// A member stays aside for at least 15 seconds after its overload.
-		if p.node.Stats().Overload == report.SteppedAside {
-			p.board.count(stepAsides)
-			p.waitReturned(ctx)
-		}
+		p.waitRecovered(ctx)
 		p.stats.spiking.Store(false)
 	}
 }
 
-// starve runs busy goroutines for spikeLength, and records the longest scheduling
-// delay. It limits the process to one processor meanwhile, so that the other
-// peers on this machine do not starve too.
+// starve runs busy goroutines for spikeLength. It limits the process to one
+// processor meanwhile, so that the other peers on this machine do not starve too.
 func (p *peer) starve(ctx context.Context) {
+	p.starvations.Add(1)
+	defer p.starvations.Add(1)
 	procs := runtime.GOMAXPROCS(1)
 	defer runtime.GOMAXPROCS(procs)
 	end := time.Now().Add(spikeLength)
-	isOver := func() bool { return ctx.Err() != nil || time.Now().After(end) }
 	var wg sync.WaitGroup
 	for range spinners {
 		wg.Go(func() {
-			for !isOver() {
+			for ctx.Err() == nil && time.Now().Before(end) {
 			}
 		})
-	}
-	for !isOver() {
-		start := time.Now()
-		time.Sleep(time.Millisecond)
-		storeMax(&p.board.spikeDelay, uint64(time.Since(start).Microseconds()))
 	}
 	wg.Wait()
 }
 
-// waitReturned waits until the node has taken its shards back, or ctx is canceled.
-func (p *peer) waitReturned(ctx context.Context) {
+// waitRecovered waits until the node owns shards and is no longer overloaded, or
+// ctx is canceled. A node may step aside even after its spike has ended.
+func (p *peer) waitRecovered(ctx context.Context) {
+	steppedAside := false
 	for ; ctx.Err() == nil; sleep(ctx, spikePollInterval) {
 		stats := p.node.Stats()
-		isBack := stats.Overload != report.SteppedAside && stats.State == peercache.MemberActive
-		if isBack && stats.ShardsOwned > 0 {
-			p.board.count(returns)
-			return
+		if stats.Overload == report.SteppedAside {
+			steppedAside = true
 		}
+		if stats.Overload == "" && stats.State == peercache.MemberActive && stats.ShardsOwned > 0 {
+			break
+		}
+	}
+	if steppedAside {
+		p.board.count(stepAsides)
 	}
 }
