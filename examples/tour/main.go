@@ -24,8 +24,12 @@
 // tags. They also make batch calls, and keep loading changed and absent rows; the
 // results are checked for staleness. Two processes stay up, and one of the other
 // three is replaced every minute, alternately after a shutdown and after SIGKILL.
-// Every three minutes, one process has a CPU spike. It then gives up its shards
-// for a while, unless the other processes have no room for them.
+// Each key has two copies, and the run fails if a session or an increment is lost.
+//
+// Every three minutes, one process has a CPU spike of 30 seconds, which must delay
+// that process, and no other, by over two seconds. Its own calls may fail meanwhile,
+// but their results are still checked. A kill waits until that process has
+// recovered and every shard has two copies again.
 //
 // A soak run of at least 40 minutes also fails if memory, goroutines or sockets
 // keep growing. Such a run takes about six extra minutes, because it first fills

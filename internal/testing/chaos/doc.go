@@ -8,8 +8,9 @@
 // each key, which lets a reader in any process detect stale reads and lost
 // writes.
 //
-// A soak run looks for leaks instead. It adds the workload of a typical service,
-// with batch calls and cache misses. It keeps replacing three of the five peers,
-// by shutdown or SIGKILL, and gives each peer a CPU spike in turn. It records the
-// memory, goroutines and sockets of each process.
+// A soak run looks for leaks, and for data loss under pressure. It keeps two copies
+// and adds the workload of a typical service, with batch calls, cache misses,
+// sessions and counters. It keeps replacing three of the five peers, by shutdown or
+// SIGKILL, and starves each peer of CPU time in turn. It records the memory,
+// goroutines and sockets of each process.
 package chaos
