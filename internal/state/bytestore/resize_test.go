@@ -66,3 +66,18 @@ func TestLimitTooSmallForSegments(t *testing.T) {
 	require.NoError(t, s.Put(numbered(1), Meta{}, make([]byte, 100)))
 	check(t, s)
 }
+
+func TestLowerLimitKeepsEntriesThatFit(t *testing.T) {
+	const limit = 4 << 20
+	for _, size := range []int{200, 2000, 40_000} {
+		s := New(Options{MaxBytes: 256 << 20, Shards: 4096})
+		count := limit / 2 / size
+		for i := range count {
+			require.NoError(t, s.Put(numbered(i), Meta{}, make([]byte, size)))
+		}
+		s.SetMaxBytes(limit)
+		require.EqualValues(t, count, s.Len(), "values of %d bytes", size)
+		require.LessOrEqual(t, s.Bytes(), int64(limit))
+		check(t, s)
+	}
+}
