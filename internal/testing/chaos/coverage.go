@@ -27,6 +27,8 @@ const (
 
 	stepAsides      // spikes that made the peer step aside
 	starvedFailures // calls that failed in a peer during its own spike
+	slowReads       // reads without a loader that another peer's spike delayed beyond getTimeout
+	spikeQueries    // repeated queries for loaded keys during a spike
 
 	kills
 	shutdowns
@@ -80,6 +82,8 @@ func (c Coverage) String() string {
 		n[sessionReads], c.increments, c.increments-c.ackedIncrements)
 	fmt.Fprintf(&b, "CPU spikes: %d; the starved peer stepped aside in %d, and failed %d of its own calls\n",
 		len(c.spikes), n[stepAsides], n[starvedFailures])
+	fmt.Fprintf(&b, "During the spikes: %d reads without a loader took over %v on other peers; %d repeated queries\n",
+		n[slowReads], getTimeout, n[spikeQueries])
 	for i, d := range c.spikes {
 		fmt.Fprintf(&b, "  spike %d: longest scheduling delay %v in the starved peer, %v in the others\n",
 			i+1, d.starved.Round(time.Millisecond), d.others.Round(time.Millisecond))

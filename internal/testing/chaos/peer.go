@@ -165,7 +165,9 @@ func loadedValue(key string) string { return "value of " + key }
 
 func (p *peer) load(_ context.Context, key string) (string, error) {
 	if i, err := strconv.Atoi(strings.TrimPrefix(key, "loaded-")); err == nil && i >= 0 && i < loadedKeys {
-		if times := p.board.loads[i].Add(1); times > 1 {
+		if p.board.hadSpikeWithin(getTimeout) {
+			p.board.count(spikeQueries) // A call that waits for a starved peer queries the source.
+		} else if times := p.board.loads[i].Add(1); times > 1 {
 			p.logf("%s was loaded %d times", key, times)
 		}
 	}
@@ -272,12 +274,18 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 	if p.linear {
 		timeout = 2 * time.Second // A read may have to wait for an election.
 	}
+	if p.board.hadSpikeWithin(0) {
+		timeout = setTimeout // Without a loader, a read may have to wait for a starved owner.
+	}
 	elapsed, err, valid := p.timed(ctx, timeout, func(ctx context.Context) (err error) {
 		v, err = p.writes.Get(ctx, key)
 		return err
 	})
 	if valid {
 		p.stats.recordGet(elapsed)
+		if elapsed > getTimeout && timeout == setTimeout {
+			p.board.count(slowReads)
+		}
 	}
 	err = p.checkRead(key, i, acked, v, err)
 	if err != nil && valid {

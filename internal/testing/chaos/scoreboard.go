@@ -37,8 +37,9 @@ type scoreboard struct {
 	aging  atomic.Bool // whether a new peer should call fillTables before it reports ready
 	ending atomic.Bool // whether a peer should call readAll before it leaves
 
-	killedAt atomic.Int64             // time of the last SIGKILL, in Unix nanoseconds
-	peak     [resources]atomic.Uint64 // highest usage of any peer
+	starvedUntil atomic.Int64             // end of the latest CPU spike, in Unix nanoseconds
+	killedAt     atomic.Int64             // time of the last SIGKILL, in Unix nanoseconds
+	peak         [resources]atomic.Uint64 // highest usage of any peer
 
 	events [events]atomic.Uint64 // number of occurrences of each event
 }

@@ -165,21 +165,22 @@ func (s *service) trackVisit(ctx context.Context) error {
 
 // countRequest increments a short-lived counter, as a rate limiter does.
 func (s *service) countRequest(ctx context.Context) error {
-	return s.tolerateKill(func() error {
+	return s.tolerateFault(func() error {
 		_, err := peercache.Increment(ctx, s.rates, recentKey(20, 1000), 1, peercache.WithTTL(time.Minute))
 		return err
 	})
 }
 
-// tolerateKill calls increment, and accepts an unknown outcome if a peer was killed
-// just as the call began. Increment cannot retry a request that a dead primary may
-// have counted.
-func (s *service) tolerateKill(increment func() error) error {
+// tolerateFault calls increment, and accepts an unknown outcome if a peer was killed just
+// as the call began, or was starved during the call. Increment cannot retry a request
+// that a dead or silent primary may have counted.
+func (s *service) tolerateFault(increment func() error) error {
 	start := time.Now()
 	err := increment()
 	killedAt := time.Unix(0, s.board.killedAt.Load())
-	if errors.Is(err, peercache.ErrUnavailable) && start.Sub(killedAt).Abs() < time.Second {
-		s.logf("increment interrupted by a kill: %v", err)
+	hadFault := start.Sub(killedAt).Abs() < time.Second || s.board.hadSpikeWithin(time.Since(start))
+	if errors.Is(err, peercache.ErrUnavailable) && hadFault {
+		s.logf("increment with an unknown outcome: %v", err)
 		return nil
 	}
 	return err

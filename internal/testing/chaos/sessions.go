@@ -106,7 +106,7 @@ func (s *service) incrementCounter(ctx context.Context, i int) error {
 
 // useCounter increments a random counter, and reads another.
 func (s *service) useCounter(ctx context.Context) error {
-	err := s.tolerateKill(func() error { return s.incrementCounter(ctx, rand.IntN(counterKeys)) })
+	err := s.tolerateFault(func() error { return s.incrementCounter(ctx, rand.IntN(counterKeys)) })
 	return errors.Join(err, s.readCounter(ctx, rand.IntN(counterKeys)))
 }
 

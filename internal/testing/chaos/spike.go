@@ -85,6 +85,7 @@ func (p *peer) starve(ctx context.Context) {
 	procs := runtime.GOMAXPROCS(1)
 	defer runtime.GOMAXPROCS(procs)
 	end := time.Now().Add(spikeLength)
+	p.board.starvedUntil.Store(end.UnixNano())
 	var wg sync.WaitGroup
 	for range spinners {
 		wg.Go(func() {
@@ -93,6 +94,12 @@ func (p *peer) starve(ctx context.Context) {
 		})
 	}
 	wg.Wait()
+}
+
+// hadSpikeWithin reports whether any peer has been starved within the last d. A
+// starved peer delays the other peers' calls for its keys.
+func (b *scoreboard) hadSpikeWithin(d time.Duration) bool {
+	return time.Since(time.Unix(0, b.starvedUntil.Load())) < d
 }
 
 // waitRecovered waits until the node owns shards and is no longer overloaded, or
