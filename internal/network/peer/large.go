@@ -72,15 +72,19 @@ func (p *Pool) SinceTransfer(m ring.Member) time.Duration {
 }
 
 // SinceLastChunk returns the time since a large message last made progress on a
-// connection to the member with the given incarnation.
+// connection that carries reads to the member with the given incarnation. A shard
+// transfer alone does not count, because it brings no caller closer to its value.
 func (p *Pool) SinceLastChunk(member uint64) time.Duration {
 	since := time.Hour
-	if r := p.Find(member); r != nil {
-		for _, conn := range []*mux.Conn{r.Calls.Live.Load(), r.Bulk.Live.Load()} {
-			if conn != nil {
-				since = min(since, conn.SinceLastChunk())
-			}
-		}
+	r := p.Find(member)
+	if r == nil {
+		return since
+	}
+	if conn := r.Calls.Live.Load(); conn != nil {
+		since = conn.SinceLastChunk()
+	}
+	if conn := r.Bulk.Live.Load(); conn != nil && r.bulkReads.Load() > 0 {
+		since = min(since, conn.SinceLastChunk())
 	}
 	return since
 }
