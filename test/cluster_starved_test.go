@@ -201,3 +201,54 @@ func TestOverloadedSurvivorsRemoveVanishedMember(t *testing.T) {
 		})
 	}
 }
+
+// After a crash, a starved member has the only copy of some shards. It is not handing off,
+// because the values would be left with one copy.
+func TestNewOwnerWaitsForStarvedSource(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 3)
+		refuseTransfers(c.Nodes[0])
+		c.Kill(2)
+		waitTables(c.Cluster, clustertest.FailureDetectionTime, c.Running()...)
+		c.overload(0, 900*time.Millisecond)
+		time.Sleep(time.Millisecond)
+		c.readSessions(1)
+	})
+}
+
+// A starved member rejoins after a stall, which makes it a source of all shards, and then
+// stalls again.
+func TestStarvedMemberDelaysOnlyItsOwnKeys(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 5)
+		c.Network.DelayAll(2 * time.Millisecond)
+		keys := clustertest.KeysOf(c.Cluster, 2, 1, 2) // The second key stays absent.
+		require.NoError(t, c.caches[1].Set(t.Context(), keys[0], "v"))
+		stop := c.overload(0, 200*time.Millisecond)
+		c.waitOverload(0, report.HandingOff, stepAsideTime)
+		stop()
+		c.Pause(0)
+		time.Sleep(6 * time.Second)
+		c.Resume(0)
+		for len(c.Nodes[1].Members()) < 5 || len(c.Nodes[2].Members()) < 5 {
+			time.Sleep(time.Millisecond)
+		}
+		c.Pause(0)
+		require.Positive(t, c.Nodes[1].Stats().ShardsSyncing)
+
+		ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+		defer cancel()
+		for _, cache := range c.caches[1:] {
+			for i, key := range keys {
+				_, found, err := cache.Lookup(ctx, key)
+				require.NoError(t, err)
+				require.Equal(t, i == 0, found)
+			}
+			all, err := cache.LookupMany(ctx, keys)
+			require.NoError(t, err)
+			require.Len(t, all, 1)
+		}
+	})
+}
