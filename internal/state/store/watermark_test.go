@@ -156,3 +156,20 @@ func TestExtendInvalidatesRevivedEntry(t *testing.T) {
 		require.Equal(t, []string{"key"}, invalidated)
 	})
 }
+
+// Another owner lacks a loaded value, because it has evicted its copy or has not received
+// the value yet. Its watermark is the deletion that preceded the load.
+func TestWatermarkKeepsValueLoadedAfterIt(t *testing.T) {
+	deleted := version.Version{Time: 3 << 16, Incarnation: 7}
+	loaded := version.Order{Write: deleted, Load: version.Version{Time: 4 << 16, Incarnation: 7}}
+	s, _ := newTestStore()
+	ns, err := s.Namespace("things")
+	require.NoError(t, err)
+	_, _, err = s.Apply(ns, "key", protocol.Entry{Order: loaded, Value: []byte("v")}, FromRequest)
+	require.NoError(t, err)
+
+	s.DropAtOrBelow(ns, "key", deleted)
+	require.False(t, s.IsMissing(ns, "key"))
+	s.DropAtOrBelow(ns, "key", deleted.Successor())
+	require.True(t, s.IsMissing(ns, "key"))
+}
