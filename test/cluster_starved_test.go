@@ -252,3 +252,29 @@ func TestStarvedMemberDelaysOnlyItsOwnKeys(t *testing.T) {
 		}
 	})
 }
+
+// A member that has paused long ago lags when a partition heals. It is not starved, and
+// has the only copy of the writes on its side.
+func TestLaggingMemberIsAskedAfterPartition(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 2)
+		c.Pause(0)
+		time.Sleep(1500 * time.Millisecond)
+		c.Resume(0)
+		time.Sleep(15 * time.Second)
+		c.Network.Cut(c.Host(0), c.Host(1))
+		time.Sleep(5 * time.Second)
+		for key := range c.sessions {
+			c.sessions[key] = "new"
+		}
+		require.NoError(t, c.caches[0].SetMany(t.Context(), c.sessions))
+		refuseTransfers(c.Nodes[0])
+		c.overload(0, 100*time.Millisecond)
+		time.Sleep(2 * time.Second)
+		c.Network.HealAll()
+		waitTables(c.Cluster, clustertest.RejoinDetectionTime, c.Running()...)
+		time.Sleep(2 * time.Second) // Until then, reads compare the answers of both sides.
+		c.readSessions(1)
+	})
+}
