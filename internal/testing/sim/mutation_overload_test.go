@@ -10,7 +10,7 @@ var overloadMutations = []mutation{
 	sourceRule("overload: the member returns before the others evict", "TestAsideMemberReturnsWhenDataGrows",
 		"internal/network/membership/overload.go", "&& ms.isNeededForRoom()", "&& false"),
 	sourceRule("overload: a full member drops the shards that it has lost", "TestFullMemberDropsLostShards",
-		"internal/engine/repair/orphans.go", "s.store.Headroom() < 1", "false"),
+		"internal/engine/repair/orphans.go", "s.store.Headroom() < growth", "growth < 0"),
 	sourceRule("overload: the size check accepts the member's old view", "TestMinClusterSizeWithAsideMember",
 		"internal/network/membership/minsize.go", "Overload == protocol.NotOverloaded", "Overload < 99"),
 	sourceRule("overload: the last member takes back its shards", "TestLastOwnerRecallsMemberOfPair",
@@ -24,7 +24,21 @@ var overloadMutations = []mutation{
 	sourceRule("overload: the leadership moves", "TestOverloadedMemberDoesNotDelayOthers",
 		"internal/engine/group/leader.go", "!v.GivesUpShards(g.Incarnation)", "true"),
 	sourceRule("overload: read repair waits for the only copy", "TestReadWaitsForOverloadedSource",
-		"internal/engine/repair/readrepair.go", "meta.HandingOff ||", "meta.Unannounced ||"),
+		"internal/engine/repair/readrepair.go", "s.machine.InFullSync(shard) ||", ""),
+	sourceRule("pressure: a new owner waits for a silent source", "TestNewOwnerWaitsForStarvedSource",
+		"internal/engine/repair/readrepair.go", "s.machine.InFullSync(shard) ||", ""),
+	sourceRule("pressure: read repair skips a starved member", "TestStarvedMemberDelaysOnlyItsOwnKeys",
+		"internal/engine/repair/readrepair.go", " || s.isStarved(m)", ""),
+	sourceRule("pressure: a miss needs no starved member", "TestStarvedMemberDelaysOnlyItsOwnKeys",
+		"internal/engine/read/serve.go", " && !rd.shards.AwaitsOnlyStarvedMembers(shard)", ""),
+	sourceRule("pressure: lag alone is not starvation", "TestLaggingMemberIsAskedAfterPartition",
+		"internal/engine/repair/starved.go", "return hasJustPaused &&", "return hasJustPaused ||"),
+	promiseRule("pressure: a previous owner stores no new key", "5/deploy",
+		"internal/engine/replication/replica.go", "if wr.isExtraCopy(it) {", "if false {"),
+	promiseRule("pressure: a transfer waits for the room of orphans", "5/deploy",
+		"internal/engine/repair/transfer.go", "s.awaitRoom(ctx)", ""),
+	promiseRule("pressure: a transfer holds back no direct query", "3/kill",
+		"internal/network/peer/large.go", " && r.bulkReads.Load() > 0", ""),
 	sourceRule("overload: the member hands off first", "TestOverloadedMemberServesUntilHandoffEnds",
 		"internal/network/membership/role.go", "ms.setRoleLocked(handingOff)", "ms.setRoleLocked(aside)"),
 	sourceRule("overload: copies from other replicas count as progress", "TestOverloadedMemberServesUntilHandoffEnds",
@@ -95,4 +109,10 @@ var overloadMutations = []mutation{
 			{"internal/engine/replication/conditional.go", "if wr.mayBeInMinority(b)", "if false"},
 		},
 	},
+}
+
+// promiseRule is like sourceRule, for a cell in the sample of TestPromises.
+func promiseRule(name, cell, file, old, replacement string) mutation {
+	test := []string{"./test/promises", "TestPromises/" + cell}
+	return mutation{name: name, test: test, edits: []edit{{file, old, replacement}}}
 }

@@ -1,0 +1,140 @@
+package promises
+
+import (
+	"cmp"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/stretchr/testify/require"
+)
+
+var cellsFlag = flag.String("cells", "sample", "the cells that TestPromises runs: sample or all")
+
+// sample has every size, event and pressure at least once.
+var sample = []string{
+	"2/none/overload",
+	"2/power_loss/wrong_clock",
+	"2/deploy/overflow",
+	"2/kill/slow_queries",
+	"3/kill/overflow,slow_links",
+	"3/power_loss/short_timeouts",
+	"3/grow/slow_links",
+	"3/clear/overload,wrong_clock",
+	"3/delete_tag/slow_queries,short_timeouts",
+	"3/shrink/none",
+	"5/deploy/mostly_full,overflow",
+}
+
+// A cell is one scenario. The pressures set the fields below event.
+type cell struct {
+	name  string
+	rand  *rand.Rand // seeded with name and PEERCACHE_TEST_SEED
+	size  int        // number of members before the event
+	event event
+
+	sessionShare  float64       // part of each store that sessions fill
+	rowShare      float64       // part of each store that rows fill
+	archiveBytes  int           // size of the additional rows, which do not fit
+	stall         time.Duration // scheduling delay of the overloaded member
+	roundTrip     time.Duration // on the slowest link
+	skew          time.Duration // offset of the wrong clock
+	queryFraction float64       // duration of a query, as a part of timeout
+	timeout       time.Duration // of each call
+}
+
+type pressure struct {
+	name  string
+	apply func(*cell)
+}
+
+type event struct {
+	name        string
+	movesShards bool
+	invalidates bool // whether running loads may have to start over
+	crash       bool // whether a member fails
+	removes     int  // number of members that the cluster loses
+	run         func(*service)
+}
+
+type exception struct {
+	name     string
+	sentence string
+	promises []promise
+	covers   func(*cell, violation) bool
+}
+
+func newCell(size int, e event, pressures ...pressure) *cell {
+	var names []string
+	for _, p := range pressures {
+		names = append(names, p.name)
+	}
+	name := fmt.Sprintf("%d/%s/%s", size, e.name, cmp.Or(strings.Join(names, ","), "none"))
+	seed := cmp.Or(os.Getenv("PEERCACHE_TEST_SEED"), "1")
+	c := &cell{
+		name:          name,
+		rand:          rand.New(rand.NewPCG(xxhash.Sum64String(name), xxhash.Sum64String(seed))),
+		size:          size,
+		event:         e,
+		sessionShare:  0.05,
+		rowShare:      0.05,
+		roundTrip:     fastRoundTrip,
+		queryFraction: 0.01,
+		timeout:       time.Second,
+	}
+	for _, p := range pressures {
+		p.apply(c)
+	}
+	return c
+}
+
+// oneOf returns a random choice, which is the same in every run of the cell with
+// the same seed.
+func oneOf[T any](c *cell, choices ...T) T { return choices[c.rand.IntN(len(choices))] }
+
+func (c *cell) queryTime() time.Duration { return time.Duration(c.queryFraction * float64(c.timeout)) }
+
+// storeShareWith returns the part of each store that the sessions and rows need if
+// the given number of members hold them.
+func (c *cell) storeShareWith(members int) float64 {
+	return (c.sessionShare + c.rowShare) * float64(c.size) / float64(max(members, copies))
+}
+
+// selectedCells returns the cells that the flag -cells asks for.
+func selectedCells(t *testing.T) []*cell {
+	var cells []*cell
+	for _, size := range sizes {
+		for _, e := range events {
+			cells = append(cells, newCell(size, e))
+			for i, first := range pressures {
+				cells = append(cells, newCell(size, e, first))
+				for _, second := range pressures[i+1:] {
+					cells = append(cells, newCell(size, e, first, second))
+				}
+			}
+		}
+	}
+	require.Contains(t, []string{"sample", "all"}, *cellsFlag, "-cells")
+	if *cellsFlag == "sample" {
+		cells = slices.DeleteFunc(cells, func(c *cell) bool { return !slices.Contains(sample, c.name) })
+		require.Len(t, cells, len(sample), "the sample names an unknown cell")
+	}
+	return cells
+}
+
+func TestExceptionsAreDocumented(t *testing.T) {
+	limits, err := os.ReadFile("../../docs/LIMITS.md")
+	require.NoError(t, err)
+	text := strings.Join(strings.Fields(string(limits)), " ")
+	for _, e := range exceptions {
+		if !strings.Contains(text, e.sentence) {
+			t.Errorf("LIMITS.md lacks the sentence of the exception %q: %s", e.name, e.sentence)
+		}
+	}
+}
