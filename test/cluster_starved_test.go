@@ -3,6 +3,7 @@ package test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -277,4 +278,45 @@ func TestLaggingMemberIsAskedAfterPartition(t *testing.T) {
 		time.Sleep(2 * time.Second) // Until then, reads compare the answers of both sides.
 		c.readSessions(1)
 	})
+}
+
+// A member stalls, too briefly for a pause, just as a new member takes over its shards.
+func TestStalledPreviousOwnerIsNotStale(t *testing.T) {
+	long.Medium(t)
+	for name, remove := range map[string]func(context.Context, *peercache.Cache[string], []string) error{
+		"Delete": func(ctx context.Context, c *peercache.Cache[string], keys []string) error {
+			return c.Delete(ctx, keys[0])
+		},
+		"batch": func(ctx context.Context, c *peercache.Cache[string], keys []string) error {
+			return c.Delete(ctx, keys...)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newOverloadCluster(t, 2)
+				c.Network.DelayAll(5 * time.Millisecond)
+				clustertest.WaitGracePeriod(c.Cluster)
+				for joiner := c.Start(2); joiner.Self().State != peercache.MemberActive; {
+					time.Sleep(time.Millisecond)
+				}
+				c.Pause(1)
+				c.WaitFor("member 0 has the new table", 300*time.Millisecond, func() bool {
+					return c.Nodes[0].Stats().TableDigest == c.Nodes[2].Stats().TableDigest
+				})
+				var moved []string
+				for key := range c.sessions {
+					if slices.Equal(clustertest.OwnersOf(c.Cluster, key), []int{0, 2}) {
+						moved = append(moved, key)
+					}
+				}
+
+				ctx, cancel := context.WithTimeout(t.Context(), 650*time.Millisecond)
+				defer cancel()
+				require.ErrorIs(t, remove(ctx, c.caches[0], moved), peercache.ErrPartialWrite)
+				c.Resume(1)
+				require.NoError(t, remove(t.Context(), c.caches[0], moved))
+				clustertest.RequireHeld(t, c.caches, moved[0], "")
+			})
+		})
+	}
 }

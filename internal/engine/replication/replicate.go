@@ -107,7 +107,7 @@ func (o *Outcome) add(d *delivery, interruption error) {
 	if errors.Is(err, protocol.ErrClockSkew) {
 		o.addClockRejected(d.indexes)
 	}
-	if d.to.PreviousOwner {
+	if d.isOptional() {
 		return
 	}
 	for _, i := range d.indexes {

@@ -45,7 +45,7 @@ func (r *Replicator) ForwardWatermark(
 
 // deliverWatermark sends the watermark of a Clear to each member in groups. It
 // returns the replicas that did not acknowledge the watermark, and the reason.
-// It ignores previous owners that fail or are silent.
+// It ignores previous owners that fail, or that are silent and have adopted the view.
 func (r *Replicator) deliverWatermark(
 	ctx context.Context, ns *store.Namespace, watermark version.Version, groups shardsByTarget,
 ) (missing []ring.Member, cause error) {
@@ -62,7 +62,7 @@ func (r *Replicator) deliverWatermark(
 	r.deliver(ctx, deliveries)
 	for _, d := range deliveries {
 		switch {
-		case d.to.PreviousOwner:
+		case d.isOptional():
 		case !d.finished.Load():
 			missing = append(missing, d.to.Member)
 			cause = ctx.Err()

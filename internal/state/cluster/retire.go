@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -12,7 +13,14 @@ type adoption struct {
 	seen     []atomic.Bool // indexed like View.Members; nil if tracking is disabled
 	count    atomic.Int32  // number of true elements in seen
 	retireAt atomic.Pointer[time.Time]
+	// inUse holds the replaced tables that a member may still use until it has
+	// adopted the view.
+	inUse []previousTable
 }
+
+// maxAdoptionGraces is the number of grace periods for which a previous owner keeps
+// receiving writes if it does not adopt a view.
+const maxAdoptionGraces = 10
 
 // trackAdoption starts tracking which members have adopted the new view v.
 // Tracking stays disabled if v readmits a member that had been removed. In that
@@ -30,6 +38,43 @@ func (v *View) trackAdoption(before *View) {
 		}
 	}
 	v.adoption.seen = make([]atomic.Bool, len(v.Members))
+	if before.adoption.retireAt.Load() == nil {
+		v.adoption.inUse = slices.DeleteFunc(slices.Clone(before.adoption.inUse), func(t previousTable) bool {
+			return !t.until.After(v.Since)
+		})
+	}
+	if before.Current != v.Current {
+		until := v.Since.Add(maxAdoptionGraces * v.grace)
+		v.adoption.inUse = append(v.adoption.inUse, previousTable{before.Current, until})
+	}
+}
+
+// withUnawareOwners adds the previous owners of a shard that have not adopted the view to
+// targets, or marks them if they are listed already. That prevents this race:
+//
+//  1. An owner stalls, but too briefly to count as paused.
+//  2. A new member takes over the shard, and a write does not wait for the owner.
+//  3. The owner continues with its old table, and serves the old value.
+func (v *View) withUnawareOwners(targets []ReplicationTarget, shard int, now time.Time) []ReplicationTarget {
+	if v.adoption.retireAt.Load() != nil {
+		return targets
+	}
+	for _, t := range v.adoption.inUse {
+		if !t.until.After(now) {
+			continue
+		}
+		for _, owner := range t.Owners(shard) {
+			id := t.Member(int(owner)).Incarnation
+			// A member adopts the view in which it steps aside before any other member.
+			i, listed := v.index(id)
+			if !listed || v.adoption.seen[i].Load() || v.Members[i].Aside || v.IsWriteReplica(id, shard) {
+				continue
+			}
+			targets = slices.DeleteFunc(targets, func(t ReplicationTarget) bool { return t.Incarnation == id })
+			targets = append(targets, ReplicationTarget{Member: v.Members[i].Member, PreviousOwner: true, Unaware: true})
+		}
+	}
+	return targets
 }
 
 // AdoptedBy records that a member uses this view. The member is either this

@@ -31,7 +31,17 @@ func TestPreviousTablesRetireAfterAdoption(t *testing.T) {
 			v.AdoptedBy(id, func() time.Time { return changed.Add(100 * time.Millisecond) })
 		}
 	}
+	moved := 0 // a shard that member 1 has lost
+	for v.Owns(1, moved) {
+		moved++
+	}
+	unaware := ReplicationTarget{Member: members[0].Member, PreviousOwner: true, Unaware: true}
+	require.Contains(t, v.AppendReplicationTargets(nil, moved, changed), unaware)
+	require.Contains(t, v.AppendReplicationTargets(nil, moved, changed.Add(9*time.Second)), unaware)
+	require.Len(t, v.AppendReplicationTargets(nil, moved, changed.Add(10*time.Second)), 2)
+
 	adoptedBy(1, 2, 2, 99)
+	require.NotContains(t, v.AppendReplicationTargets(nil, moved, changed), unaware)
 	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a member may still use the previous table")
 	require.Equal(t, 2, targetsAfter(time.Second), "the previous table must expire after the grace period")
 	adoptedBy(3)

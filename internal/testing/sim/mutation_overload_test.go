@@ -33,6 +33,8 @@ var overloadMutations = []mutation{
 		"internal/engine/read/serve.go", " && !rd.shards.AwaitsOnlyStarvedMembers(shard)", ""),
 	sourceRule("pressure: lag alone is not starvation", "TestLaggingMemberIsAskedAfterPartition",
 		"internal/engine/repair/starved.go", "return hasJustPaused &&", "return hasJustPaused ||"),
+	sourceRule("pressure: a write waits for an unaware previous owner", "TestStalledPreviousOwnerIsNotStale",
+		"internal/state/cluster/retire.go", "Unaware: true", "Unaware: false"),
 	promiseRule("pressure: a previous owner stores no new key", "5/deploy",
 		"internal/engine/replication/replica.go", "if wr.isExtraCopy(it) {", "if false {"),
 	promiseRule("pressure: a transfer waits for the room of orphans", "5/deploy",
