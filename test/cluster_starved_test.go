@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -227,6 +228,7 @@ func TestStarvedMemberDelaysOnlyItsOwnKeys(t *testing.T) {
 		c.Network.DelayAll(2 * time.Millisecond)
 		keys := clustertest.KeysOf(c.Cluster, 2, 1, 2) // The second key stays absent.
 		require.NoError(t, c.caches[1].Set(t.Context(), keys[0], "v"))
+		refuseRequests(c.Nodes[0], protocol.OpCompare) // No sync ends between the stalls.
 		stop := c.overload(0, 200*time.Millisecond)
 		c.waitOverload(0, report.HandingOff, stepAsideTime)
 		stop()
