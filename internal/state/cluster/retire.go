@@ -71,7 +71,8 @@ func (v *View) withUnawareOwners(targets []ReplicationTarget, shard int, now tim
 				continue
 			}
 			targets = slices.DeleteFunc(targets, func(t ReplicationTarget) bool { return t.Incarnation == id })
-			targets = append(targets, ReplicationTarget{Member: v.Members[i].Member, PreviousOwner: true, Unaware: true})
+			unaware := ReplicationTarget{Member: v.Members[i].Member, PreviousOwner: true, Unaware: true}
+			targets = append(targets, unaware)
 		}
 	}
 	return targets
