@@ -108,6 +108,9 @@ func (p *overloadPolicy) overloaded(now time.Duration, assess func() protocol.Ov
 	case p.calmTime == 0 || now-p.returnedAt > maxCalmTime:
 		p.state = protocol.HandingOff
 		p.calmTime = minCalmTime
+	case p.handoffDelay != 0:
+		// The last handoff was abandoned, so the member has not returned too early.
+		p.state = protocol.HandingOff
 	default:
 		p.state = protocol.HandingOff
 		p.calmTime = min(2*p.calmTime, maxCalmTime)

@@ -88,6 +88,10 @@ func TestOverloadPolicy(t *testing.T) {
 				"lagging 0s", "handoff 2.5s", "lagging 32.5s", "handoff 37.5s", "lagging 1m7.5s", "handoff 1m17.5s",
 			},
 		},
+		"a failed handoff is no relapse": {
+			[]loadPhase{stalled(busy(35 * s)), busy(5 * s), calm(time.Minute)},
+			[]string{"lagging 0s", "handoff 2.5s", "lagging 32.5s", "aside 37.5s", "calm 54.75s"},
+		},
 		"an old failure is forgotten": {
 			[]loadPhase{stalled(busy(35 * s)), calm(265 * s), busy(4 * s)},
 			[]string{"lagging 0s", "handoff 2.5s", "lagging 32.5s", "calm 36.75s", "lagging 5m0s", "aside 5m2.5s"},
