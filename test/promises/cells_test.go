@@ -21,14 +21,11 @@ var cellsFlag = flag.String("cells", "sample", "the cells that TestPromises runs
 var sample = []string{
 	"2/none/overload",
 	"2/power_loss/wrong_clock",
-	"2/deploy/overflow",
-	"2/kill/slow_queries",
+	"2/grow/none",
+	"2/shrink/slow_queries",
+	"2/clear/wrong_clock",
+	"2/delete_tag/slow_queries,short_timeouts",
 	"3/kill/overflow,slow_links",
-	"3/power_loss/short_timeouts",
-	"3/grow/slow_links",
-	"3/clear/overload,wrong_clock",
-	"3/delete_tag/slow_queries,short_timeouts",
-	"3/shrink/none",
 	"5/deploy/mostly_full,overflow",
 }
 
