@@ -2,7 +2,7 @@
 //
 // On Windows, constants such as [syscall.ECONNREFUSED] are numbers that Go has
 // invented, and no real socket returns them. The functions of this package
-// recognize the system's own codes as well as those constants, which the
+// recognize the system's own codes and the syscall constants, which the
 // in-memory network returns on every platform. They all accept wrapped errors,
 // and return false for nil.
 package sockerr

@@ -155,8 +155,8 @@ func prose(blocks []comment.Block) (spans []comment.Text) {
 }
 
 // publishedComments returns the comments on the page of pkg. They include the
-// comments inside declarations, as on fields. pkg.go.dev shows those as source
-// code, but editors follow their links.
+// comments inside declarations, as on fields. pkg.go.dev shows such comments as
+// source code, but editors follow their links.
 func publishedComments(pkg *doc.Package) []string {
 	texts := []string{pkg.Doc}
 	add := func(text string, decl ast.Node) {

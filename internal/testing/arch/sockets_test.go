@@ -52,8 +52,8 @@ func TestSocketErrorRules(t *testing.T) {
 	}
 }
 
-// comparedSocketCodes returns all uses of socket error codes, except for those
-// that make an error, as a fake connection does.
+// comparedSocketCodes returns all uses of socket error codes, except for the uses
+// that construct an error, as a fake connection does.
 func comparedSocketCodes(file *ast.File) (codes []ast.Expr) {
 	var made []ast.Expr
 	for n := range ast.Preorder(file) {
