@@ -282,6 +282,38 @@ func TestLaggingMemberIsAskedAfterPartition(t *testing.T) {
 	})
 }
 
+// A member is starved before it has synced the writes from the other side of a healed
+// partition. Its peer may then seem silent, but is not partitioned from it.
+func TestStarvedMemberAwaitsSourceAfterPartition(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 2)
+		c.Network.Cut(c.Host(0), c.Host(1))
+		time.Sleep(5 * time.Second)
+		for key := range c.sessions {
+			c.sessions[key] = "new"
+		}
+		require.NoError(t, c.caches[1].SetMany(t.Context(), c.sessions))
+		refuseTransfers(c.Nodes[1])
+		c.Network.HealAll()
+		waitTables(c.Cluster, clustertest.RejoinDetectionTime, c.Running()...)
+		c.overload(0, 200*time.Millisecond)
+		time.Sleep(2 * time.Second)
+		c.Pause(1)
+		defer c.Resume(1)
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		var wg sync.WaitGroup
+		for key := range c.sessions {
+			wg.Go(func() {
+				value, _, err := c.caches[0].Lookup(ctx, key)
+				assert.True(t, value == "new" || err != nil, key)
+			})
+		}
+		wg.Wait()
+	})
+}
+
 // A member stalls, too briefly for a pause, just as a new member takes over its shards.
 func TestStalledPreviousOwnerIsNotStale(t *testing.T) {
 	long.Medium(t)

@@ -32,6 +32,13 @@ type ShardSet [ring.Shards / 8]byte
 // Add adds shard to the set.
 func (s *ShardSet) Add(shard int) { s[shard/8] |= 1 << (shard % 8) }
 
+// AddAll adds the shards of other to the set.
+func (s *ShardSet) AddAll(other *ShardSet) {
+	for i, b := range other {
+		s[i] |= b
+	}
+}
+
 // Remove removes shard from the set.
 func (s *ShardSet) Remove(shard int) { s[shard/8] &^= 1 << (shard % 8) }
 

@@ -4,49 +4,63 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 )
 
 // adoption tracks which members are known to use a view. Once all members do,
 // no member reads according to a previous table, and the previous tables can be
 // retired early.
 type adoption struct {
-	seen     []atomic.Bool // indexed like View.Members; nil if tracking is disabled
-	count    atomic.Int32  // number of true elements in seen
-	retireAt atomic.Pointer[time.Time]
-	// inUse holds the replaced tables that a member may still use until it has
-	// adopted the view.
-	inUse []previousTable
+	seen  []atomic.Bool // indexed like View.Members
+	count atomic.Int32  // number of true elements in seen
+	// formerShards is indexed like View.Members. It holds the shards that a member owned in
+	// the last view that it adopted, or in any later view that precedes this view.
+	formerShards []protocol.ShardSet
+
+	canRetire bool
+	retireAt  atomic.Pointer[time.Time]
 }
 
-// maxAdoptionGraces is the number of grace periods for which a previous owner keeps
-// receiving writes if it does not adopt a view.
-const maxAdoptionGraces = 10
-
 // trackAdoption starts tracking which members have adopted the new view v.
-// Tracking stays disabled if v readmits a member that had been removed. In that
-// case an earlier view had the same digest as v, so a delayed message sent
-// under the earlier view would be mistaken for adoption of v.
 func (v *View) trackAdoption(before *View) {
+	a := &v.adoption
+	a.seen = make([]atomic.Bool, len(v.Members))
+	a.formerShards = make([]protocol.ShardSet, len(v.Members))
 	if before == nil {
 		return
 	}
-	for _, m := range v.Members {
-		old, known := before.Find(m.Incarnation)
-		isReadmitted := (old.IsExcluded() && !m.IsExcluded()) || (old.Returning && !m.Returning)
-		if (!known && !m.IsNew()) || isReadmitted {
-			return
+	a.canRetire = !v.readmitsMember(before)
+	owned := make([]protocol.ShardSet, len(before.Current.Members))
+	for shard := range ring.Shards {
+		for _, owner := range before.Current.Owners(shard) {
+			owned[owner].Add(shard)
 		}
 	}
-	v.adoption.seen = make([]atomic.Bool, len(v.Members))
-	if before.adoption.retireAt.Load() == nil {
-		v.adoption.inUse = slices.DeleteFunc(slices.Clone(before.adoption.inUse), func(t previousTable) bool {
-			return !t.until.After(v.Since)
-		})
+	for i, m := range v.Members {
+		old, known := before.index(m.Incarnation)
+		// A member adopts the view in which it steps aside before any other member.
+		if !known || m.Aside {
+			continue
+		}
+		if owner, ok := before.Current.Index(m.Incarnation); ok {
+			a.formerShards[i] = owned[owner]
+		}
+		if !before.adoption.seen[old].Load() {
+			a.formerShards[i].AddAll(&before.adoption.formerShards[old])
+		}
 	}
-	if before.Current != v.Current {
-		until := v.Since.Add(maxAdoptionGraces * v.grace)
-		v.adoption.inUse = append(v.adoption.inUse, previousTable{before.Current, until})
-	}
+}
+
+// readmitsMember reports whether v restores a member that had been removed. In that case
+// an earlier view had the same digest as v, so a delayed message sent under the earlier view
+// can be mistaken for adoption of v. The previous tables must then not be retired early.
+func (v *View) readmitsMember(before *View) bool {
+	return slices.ContainsFunc(v.Members, func(m protocol.NodeMeta) bool {
+		old, known := before.Find(m.Incarnation)
+		return (!known && !m.IsNew()) || (old.IsExcluded() && !m.IsExcluded()) || (old.Returning && !m.Returning)
+	})
 }
 
 // withUnawareOwners adds the previous owners of a shard that have not adopted the view to
@@ -55,28 +69,24 @@ func (v *View) trackAdoption(before *View) {
 //  1. An owner stalls, but too briefly to count as paused.
 //  2. A new member takes over the shard, and a write does not wait for the owner.
 //  3. The owner continues with its old table, and serves the old value.
-func (v *View) withUnawareOwners(targets []ReplicationTarget, shard int, now time.Time) []ReplicationTarget {
-	if v.adoption.retireAt.Load() != nil {
+func (v *View) withUnawareOwners(targets []ReplicationTarget, shard int) []ReplicationTarget {
+	a := &v.adoption
+	if a.isComplete() {
 		return targets
 	}
-	for _, t := range v.adoption.inUse {
-		if !t.until.After(now) {
+	for i := range v.Members {
+		m := &v.Members[i].Member
+		if a.seen[i].Load() || !a.formerShards[i].Has(shard) || v.IsWriteReplica(m.Incarnation, shard) {
 			continue
 		}
-		for _, owner := range t.Owners(shard) {
-			id := t.Member(int(owner)).Incarnation
-			// A member adopts the view in which it steps aside before any other member.
-			i, listed := v.index(id)
-			if !listed || v.adoption.seen[i].Load() || v.Members[i].Aside || v.IsWriteReplica(id, shard) {
-				continue
-			}
-			targets = slices.DeleteFunc(targets, func(t ReplicationTarget) bool { return t.Incarnation == id })
-			unaware := ReplicationTarget{Member: v.Members[i].Member, PreviousOwner: true, Unaware: true}
-			targets = append(targets, unaware)
-		}
+		targets = slices.DeleteFunc(targets, func(t ReplicationTarget) bool { return t.Incarnation == m.Incarnation })
+		targets = append(targets, ReplicationTarget{Member: *m, PreviousOwner: true, Unaware: true})
 	}
 	return targets
 }
+
+// isComplete reports whether all members have adopted the view.
+func (a *adoption) isComplete() bool { return int(a.count.Load()) == len(a.seen) }
 
 // AdoptedBy records that a member uses this view. The member is either this
 // node or a peer that has sent a message with the view's digest.
@@ -86,13 +96,17 @@ func (v *View) withUnawareOwners(targets []ReplicationTarget, shard int, now tim
 // shard is still up to date, in case it becomes an owner again. It must
 // therefore keep receiving the shard's writes.
 func (v *View) AdoptedBy(incarnation uint64, now func() time.Time) {
-	e := &v.adoption
-	if e.seen == nil || e.retireAt.Load() != nil {
+	a := &v.adoption
+	if a.isComplete() {
 		return
 	}
 	i, ok := v.index(incarnation)
-	if ok && !e.seen[i].Load() && !e.seen[i].Swap(true) && int(e.count.Add(1)) == len(v.Members) {
-		e.retireAt.Store(new(now().Add(v.grace / 2)))
+	if !ok || a.seen[i].Load() || a.seen[i].Swap(true) {
+		return
+	}
+	isLast := int(a.count.Add(1)) == len(v.Members)
+	if isLast && a.canRetire {
+		a.retireAt.Store(new(now().Add(v.grace / 2)))
 	}
 }
 

@@ -12,12 +12,52 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-func TestPreviousTablesRetireAfterAdoption(t *testing.T) {
-	var members []protocol.NodeMeta
+// threeMembers returns active members with the incarnations 1 to 3.
+func threeMembers() (members []protocol.NodeMeta) {
 	for id := range uint64(3) {
 		m := ring.Member{Incarnation: id + 1, Addr: fmt.Sprint("host:", id), State: ring.Active, Weight: 1}
 		members = append(members, protocol.NodeMeta{Member: m, ReplicationFactor: 2, Algorithm: ring.Algorithm})
 	}
+	return members
+}
+
+func TestPreviousOwnerIsUnawareUntilItAdopts(t *testing.T) {
+	members := threeMembers()
+	joining := threeMembers()
+	joining[2].State = ring.Joining
+	rejoined := threeMembers()
+	rejoined[1].Rejoins++
+	aside := threeMembers()
+	aside[0].Aside = true
+	now := time.Now()
+	next := func(members []protocol.NodeMeta, before *View) *View { return Next(members, before, now, time.Second) }
+
+	for name, before := range map[string][]protocol.NodeMeta{"join": joining, "readmission": members[:2]} {
+		t.Run(name, func(t *testing.T) {
+			v := next(members, next(before, nil))
+			moved := 0 // a shard that member 1 has lost
+			for v.Owns(1, moved) {
+				moved++
+			}
+			waits := func(v *View, after time.Duration) bool {
+				targets := v.AppendReplicationTargets(nil, moved, now.Add(after))
+				return slices.ContainsFunc(targets, func(t ReplicationTarget) bool { return t.Unaware })
+			}
+			require.True(t, waits(v, 0))
+			require.True(t, waits(v, time.Hour), "the member may use its old table for any time")
+			require.True(t, waits(next(rejoined, v), time.Hour), "the member may miss several views")
+			require.False(t, waits(next(members[1:], v), 0), "the member has been removed")
+			require.False(t, waits(next(aside, v), 0), "the member has stepped aside")
+
+			v.AdoptedBy(1, time.Now)
+			require.False(t, waits(v, 0))
+			require.False(t, waits(next(rejoined, v), 0), "the member did not own the shard in the view that it adopted")
+		})
+	}
+}
+
+func TestPreviousTablesRetireAfterAdoption(t *testing.T) {
+	members := threeMembers()
 	changed := time.Now()
 	joining := slices.Clone(members)
 	joining[2].State = ring.Joining
@@ -31,17 +71,7 @@ func TestPreviousTablesRetireAfterAdoption(t *testing.T) {
 			v.AdoptedBy(id, func() time.Time { return changed.Add(100 * time.Millisecond) })
 		}
 	}
-	moved := 0 // a shard that member 1 has lost
-	for v.Owns(1, moved) {
-		moved++
-	}
-	unaware := ReplicationTarget{Member: members[0].Member, PreviousOwner: true, Unaware: true}
-	require.Contains(t, v.AppendReplicationTargets(nil, moved, changed), unaware)
-	require.Contains(t, v.AppendReplicationTargets(nil, moved, changed.Add(9*time.Second)), unaware)
-	require.Len(t, v.AppendReplicationTargets(nil, moved, changed.Add(10*time.Second)), 2)
-
 	adoptedBy(1, 2, 2, 99)
-	require.NotContains(t, v.AppendReplicationTargets(nil, moved, changed), unaware)
 	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a member may still use the previous table")
 	require.Equal(t, 2, targetsAfter(time.Second), "the previous table must expire after the grace period")
 	adoptedBy(3)

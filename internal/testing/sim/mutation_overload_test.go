@@ -55,7 +55,7 @@ var overloadMutations = []mutation{
 	}},
 	sourceRule("starved: the member keeps its silent peers", "TestStarvedMemberReadsAreRightOrFail",
 		"internal/network/gossip/grace.go", "return !g.cfg.IsSteady() &&", "return false &&"),
-	sourceRule("starved: the member gives up no read repair", "TestStarvedMemberReportsNoFalseMiss",
+	sourceRule("starved: the member gives up no read repair", "TestStarvedMemberAwaitsSourceAfterPartition",
 		"internal/engine/repair/readrepair.go", " || !s.local.IsSteady()", ""),
 	sourceRule("starved: late ticks count towards a suspicion", "TestOverloadedSurvivorsRemoveVanishedMember",
 		"internal/network/gossip/sweep.go", "g.waitIfPaused()\n",
