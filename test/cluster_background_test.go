@@ -155,11 +155,19 @@ func TestFloodedOwnerFetchesReports(t *testing.T) {
 		replica := clustertest.InternalsOf(c.Nodes[owners[1]])
 		ns := replica.Namespace("things")
 		value := make([]byte, 200)
+		view := replica.Local.View.Load()
+		// The flood consists of the replica's own primary keys. Any other loaded value is a
+		// spare copy, and would displace only spare copies.
 		flood := func(count int) {
-			for range count {
+			for count > 0 {
 				e := protocol.Entry{Order: version.Order{Load: replica.Local.HLC.Next()}, Value: value}
-				_, _, err := replica.Store.Apply(ns, fmt.Sprint(e.Order.Load.Time), e, store.FromRequest)
+				key := fmt.Sprint(e.Order.Load.Time)
+				if view.Primary(ring.ShardOf(ns.Keyspace, key)) != replica.Local.Incarnation {
+					continue
+				}
+				_, _, err := replica.Store.Apply(ns, key, e, store.FromRequest)
 				require.NoError(t, err)
+				count--
 			}
 		}
 		flood(20_000)
@@ -176,6 +184,10 @@ func TestFloodedOwnerFetchesReports(t *testing.T) {
 			flood(300)
 		}
 		require.NotZero(t, replica.Store.Entries.Stats().Evictions)
+		for _, key := range busy {
+			_, stored := replica.Store.Peek(ns, key)
+			require.True(t, stored, "the replica has evicted %s", key)
+		}
 	})
 }
 

@@ -2,10 +2,12 @@ package test
 
 import (
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -244,6 +246,41 @@ func TestNoStaleReadsWhilePartitionHeals(t *testing.T) {
 				require.NoError(t, all[1].Set(ctx, key, "before"))
 			}
 		}
+	})
+}
+
+// TestNoStaleReadFromOwnerThatHealsLate forces the order of events that
+// TestNoStaleReadsWhilePartitionHeals leaves to chance.
+func TestNoStaleReadFromOwnerThatHealsLate(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeysOf(c, 1, 0, 1)[0]
+		require.NoError(t, all[1].Set(t.Context(), key, "before"))
+
+		// Block the loop that installs the views of member 0 once that member is alone.
+		release := make(chan struct{})
+		defer close(release)
+		block := func(r slog.Record) {
+			if r.Message == "view changed" && len(c.Nodes[0].Members()) == 1 {
+				<-release
+			}
+		}
+		synctest.Wait()
+		clustertest.InternalsOf(c.Nodes[0]).Local.Log = slog.New(callbackHandler{slog.DiscardHandler, block})
+		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[0])
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
+		clustertest.WaitGracePeriod(c)
+		require.NoError(t, all[1].Set(t.Context(), key, "after"))
+
+		c.Network.HealAll()
+		c.WaitFor("member 2 sees member 0", clustertest.RejoinDetectionTime, func() bool {
+			return len(c.Nodes[2].Members()) == 3
+		})
+		clustertest.RequireAll(t, key, "after", all[2])
+		require.Len(t, c.Nodes[0].Members(), 1)
 	})
 }
 

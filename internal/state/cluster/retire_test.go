@@ -51,7 +51,7 @@ func TestPreviousOwnerIsUnawareUntilItAdopts(t *testing.T) {
 
 			v.AdoptedBy(1, time.Now)
 			require.False(t, waits(v, 0))
-			require.False(t, waits(next(rejoined, v), 0), "the member did not own the shard in the view that it adopted")
+			require.False(t, waits(next(rejoined, v), 0), "an adopted view must not be forgotten")
 		})
 	}
 }

@@ -35,6 +35,11 @@ var overloadMutations = []mutation{
 		"internal/engine/repair/starved.go", "return hasJustPaused &&", "return hasJustPaused ||"),
 	sourceRule("pressure: a write waits for an unaware previous owner", "TestStalledPreviousOwnerIsNotStale",
 		"internal/state/cluster/retire.go", "Unaware: true", "Unaware: false"),
+	{
+		name:  "pressure: a previous owner may miss several views",
+		test:  []string{"./internal/state/cluster", "TestPreviousOwnerIsUnawareUntilItAdopts"},
+		edits: []edit{{"internal/state/cluster/retire.go", "if !before.adoption.seen[old].Load() {", "if false {"}},
+	},
 	promiseRule("pressure: a previous owner stores no new key", "5/deploy",
 		"internal/engine/replication/replica.go", "if wr.isExtraCopy(it) {", "if false {"),
 	promiseRule("pressure: a transfer waits for the room of orphans", "5/deploy",

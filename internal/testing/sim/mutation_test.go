@@ -577,8 +577,8 @@ var mainMutations = []mutation{
 		},
 	},
 	{
-		name: "repair: shards are resynced after a partition heals",
-		test: []string{"./test", "TestNoStaleReadsWhilePartitionHeals"},
+		name: "repair: reads ask both sides after a partition heals",
+		test: []string{"./test", "TestNoStaleReadFromOwnerThatHealsLate"},
 		edits: []edit{
 			{
 				"internal/engine/repair/shards.go",
