@@ -11,9 +11,9 @@ import (
 
 // A starved member rejoins after each of its stalls, and thus keeps becoming a source of all
 // shards. If read repairs waited for it, it would delay even the keys that it has never
-// owned. They can skip it, because a starved member removes no silent peer, and therefore
-// acknowledges no write that the other owners lack. A member that returns from a partition
-// does have such writes, and must not be mistaken for a starved member.
+// owned. Read repairs can skip a starved member: it removes a silent peer only if it hears
+// from a majority, so it does not acknowledge writes alone. A member that returns from a
+// partition does have such writes, and must not be mistaken for a starved member.
 
 // maxStall is the longest time between two rejoins of a starved member.
 const maxStall = 10 * time.Second
@@ -40,7 +40,8 @@ func (s *Shards) recordRejoinsLocked(before, after *cluster.View) {
 	}
 }
 
-// isStarved reports whether m has just paused, and is still short of CPU time.
+// isStarved reports whether m has rejoined within maxStall, and announces that it is still
+// short of CPU time.
 func (s *Shards) isStarved(m ring.Member) bool {
 	s.mu.Lock()
 	hasJustPaused := s.local.Clock.Elapsed() < s.rejoins[m.Incarnation].recentUntil

@@ -15,8 +15,9 @@ import (
 type adoption struct {
 	seen  []atomic.Bool // indexed like View.Members
 	count atomic.Int32  // number of true elements in seen
-	// formerShards is indexed like View.Members. It holds the shards that a member owned in
-	// the last view that it adopted, or in any later view that precedes this view.
+	// formerShards is indexed like View.Members. Each element holds the shards that the
+	// member may still serve under an earlier view. Views that the member is known to have
+	// replaced do not count.
 	formerShards []protocol.ShardSet
 
 	canRetire bool
@@ -40,7 +41,8 @@ func (v *View) trackAdoption(before *View) {
 	}
 	for i, m := range v.Members {
 		old, known := before.index(m.Incarnation)
-		// A member adopts the view in which it steps aside before any other member.
+		// A member announces that it has stepped aside only after it has updated its own
+		// view, so writes need not wait for that member.
 		if !known || m.Aside {
 			continue
 		}
@@ -91,10 +93,10 @@ func (a *adoption) isComplete() bool { return int(a.count.Load()) == len(a.seen)
 // AdoptedBy records that a member uses this view. The member is either this
 // node or a peer that has sent a message with the view's digest.
 //
-// The previous tables are retired half a grace period after the last member has
-// adopted the view. For that long, a previous owner assumes that its copy of a
-// shard is still up to date, in case it becomes an owner again. It must
-// therefore keep receiving the shard's writes.
+// Unless the view readmits a member, the previous tables are retired half a grace
+// period after the last member has adopted the view. For that long, a previous owner
+// assumes that its copy of a shard is still up to date, in case it becomes an owner
+// again. It must therefore keep receiving the shard's writes.
 func (v *View) AdoptedBy(incarnation uint64, now func() time.Time) {
 	a := &v.adoption
 	if a.isComplete() {
