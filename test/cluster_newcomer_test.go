@@ -26,7 +26,8 @@ func TestNewcomerReceivesItsShareOfWrites(t *testing.T) {
 		var received, share int
 		for i := range 400 {
 			key := fmt.Sprint(i)
-			require.NoError(t, cache.Set(t.Context(), key, "value"))
+			// A member stores every tombstone that it receives, but not every value.
+			require.NoError(t, cache.Delete(t.Context(), key))
 			if _, ok := clustertest.InternalsOf(newcomer).Peek("things", key); ok {
 				received++
 			}

@@ -224,6 +224,23 @@ func TestMinClusterSize(t *testing.T) {
 	})
 }
 
+// A member that is cut off knows of one failed peer so far, and still lists a majority.
+func TestMinorityCountsOnlyResponsiveMembers(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 5, func(_ int, cfg *peercache.Config) { cfg.MinClusterSize = 3 })
+		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
+		remoteKey := clustertest.KeyOf(c, 1, 0)
+		clustertest.WaitGracePeriod(c)
+		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4))
+		c.Kill(1)
+		_, _, _ = cache.Lookup(t.Context(), remoteKey) // The dial to member 1 fails.
+		_, _, err := cache.Lookup(t.Context(), key)
+		require.ErrorIs(t, err, peercache.ErrUnavailable)
+	})
+}
+
 // TestMinorityGivesNoWrongAnswer makes calls from the moment at which members are cut off.
 func TestMinorityGivesNoWrongAnswer(t *testing.T) {
 	long.Medium(t)

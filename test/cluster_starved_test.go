@@ -235,8 +235,12 @@ func TestStarvedMemberDelaysOnlyItsOwnKeys(t *testing.T) {
 		c.Pause(0)
 		time.Sleep(6 * time.Second)
 		c.Resume(0)
-		for len(c.Nodes[1].Members()) < 5 || len(c.Nodes[2].Members()) < 5 {
-			time.Sleep(time.Millisecond)
+		starved := clustertest.InternalsOf(c.Nodes[0]).Local.Self()
+		for _, owner := range c.Nodes[1:3] {
+			// A read repair would skip a member that still counts as silent anyway.
+			for len(owner.Members()) < 5 || !clustertest.InternalsOf(owner).Peers.Healthy(starved) {
+				time.Sleep(time.Millisecond)
+			}
 		}
 		c.Pause(0)
 		require.Positive(t, c.Nodes[1].Stats().ShardsSyncing)

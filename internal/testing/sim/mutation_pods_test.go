@@ -7,7 +7,7 @@ var podMutations = []mutation{
 		"internal/network/membership/minsize.go", "!ms.peers.Find(id).HasExited()", "true"),
 	{
 		name:  "pods: the remaining members must respond",
-		test:  []string{"./test", "TestMinorityGivesNoWrongAnswer/partition", "-test.count=20"},
+		test:  []string{"./test", "TestMinorityCountsOnlyResponsiveMembers"},
 		edits: []edit{{"internal/network/membership/minsize.go", "if <-responded {", "if true {"}},
 	},
 	sourceRule("pods: a minority reports no miss", "TestMinClusterSize",
