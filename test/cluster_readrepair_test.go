@@ -2,14 +2,19 @@ package test
 
 import (
 	"context"
+	"fmt"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/internal/testing/clustertest"
@@ -85,4 +90,165 @@ func TestReadRepairTakesNoDeletedEntryFromJoiningMember(t *testing.T) {
 		e, _ := repairer.Peek(cache.Name(), "k")
 		require.Empty(t, e.Value)
 	})
+}
+
+// deleteWithoutTombstone deletes key through cache. The given members then evict the
+// tombstone, as a full store would, so that only their GC watermarks record the deletion.
+func deleteWithoutTombstone(t *testing.T, cache *peercache.Cache[string], key string, members []*peercache.Node) {
+	require.NoError(t, cache.Delete(t.Context(), key))
+	for _, n := range members {
+		if _, ok := clustertest.InternalsOf(n).Peek(cache.Name(), key); ok {
+			clustertest.InternalsOf(n).Evict(cache.Name(), key)
+		}
+	}
+}
+
+// requireNeverOld reads key in every way. The reads may time out, but must not return "old".
+func requireNeverOld(t *testing.T, cache *peercache.Cache[string], key string) {
+	load := func(context.Context) (string, error) { return "new", nil }
+	for _, read := range []func(context.Context) string{
+		func(ctx context.Context) string { v, _, _ := cache.Lookup(ctx, key); return v },
+		func(ctx context.Context) string { v, _ := cache.LookupMany(ctx, []string{key, "other"}); return v[key] },
+		func(ctx context.Context) string { v, _ := cache.GetOrLoad(ctx, key, load); return v },
+	} {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		require.NotEqual(t, "old", read(ctx))
+		cancel()
+	}
+}
+
+// Member 0 misses a deletion during a pause, and cannot finish its sync afterwards.
+func TestUnfinishedSyncServesNoDeletedEntry(t *testing.T) {
+	long.Medium(t)
+	syncOnlyFromOwners := func(c *peercachetest.Cluster, interimOwners []int) int {
+		for i := 1; i < len(c.Nodes); i++ {
+			if !slices.Contains(interimOwners, i) {
+				refuseRequests(c.Nodes[i], protocol.OpCompare)
+			}
+		}
+		c.Resume(0)
+		return 0
+	}
+	for name, tc := range map[string]struct {
+		copies int
+		// resume resumes member 0, and returns the member through which to read.
+		resume func(c *peercachetest.Cluster, interimOwners []int) int
+	}{
+		"the owners have sent the shard": {2, syncOnlyFromOwners},
+		"an owner sends the shard and dies": {2, func(c *peercachetest.Cluster, interimOwners []int) int {
+			syncOnlyFromOwners(c, interimOwners)
+			time.Sleep(5 * time.Second)
+			c.Kill(1)
+			return 0
+		}},
+		"only a previous owner has seen the deletion": {1, func(c *peercachetest.Cluster, interimOwners []int) int {
+			refuseTransfers(c.Nodes[interimOwners[0]])
+			c.Resume(0)
+			return 0
+		}},
+		"a new owner copies the entry": {3, func(c *peercachetest.Cluster, _ []int) int {
+			for _, n := range c.Nodes[1:] {
+				refuseTransfers(n)
+			}
+			c.Resume(0)
+			time.Sleep(time.Minute) // Member 3 drops the shard, and with it the watermark.
+			c.Kill(2)
+			return 3
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) {
+					cfg.ReplicationFactor = tc.copies
+				})
+				caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, []int{0, 1, 2}[:tc.copies]...)
+				require.NoError(t, caches[1].Set(t.Context(), key, "old"))
+				c.Pause(0)
+				time.Sleep(8 * time.Second)
+				deleteWithoutTombstone(t, caches[1], key, c.Nodes[1:])
+				var interimOwners []int
+				for i, n := range c.Nodes {
+					if i > 0 && slices.Contains(n.Owners(caches[i].Name(), key), n.Self()) {
+						interimOwners = append(interimOwners, i)
+					}
+				}
+
+				reader := tc.resume(c, interimOwners)
+				time.Sleep(5 * time.Second)
+				require.Positive(t, c.Nodes[reader].Stats().ShardsSyncing)
+				requireNeverOld(t, caches[reader], key)
+			})
+		})
+	}
+}
+
+// A watermark that covers a whole shard must not hide the entries that its source has.
+func TestUnfinishedSyncKeepsEntryOfCompletedSource(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
+		require.NoError(t, caches[1].Set(t.Context(), key, "v"))
+		clustertest.WaitGracePeriod(c)
+		refuseRequests(c.Nodes[2], protocol.OpCompare)
+		c.Pause(0)
+		source := clustertest.InternalsOf(c.Nodes[1])
+		shard := ring.ShardOf(ring.Keyspace(caches[1].Name()), key)
+		source.Store.MergeGCWatermarks(shard, version.Watermarks{All: source.Local.HLC.Next()})
+		source.Store.Vectors.NextSeq(shard)
+		time.Sleep(1500 * time.Millisecond)
+		c.Resume(0)
+
+		time.Sleep(time.Second)
+		require.Positive(t, c.Nodes[0].Stats().ShardsSyncing)
+		clustertest.RequireAll(t, key, "v", caches[0])
+	})
+}
+
+// A primary misses a deletion during a pause, while it is loading the key.
+func TestReadJoinsNoLoadFromBeforePause(t *testing.T) {
+	long.Medium(t)
+	for _, tc := range []struct{ ownLoader, syncing bool }{{false, false}, {true, false}, {false, true}, {true, true}} {
+		t.Run(fmt.Sprintf("%+v", tc), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 2)
+				start := time.Now()
+				load := func(ctx context.Context) (string, error) {
+					if time.Since(start) > 3*time.Second {
+						return "new", nil
+					}
+					task.Sleep(ctx, 6200*time.Millisecond)
+					return "old", nil
+				}
+				caches := clustertest.NewCaches(t, c, peercache.Options[string]{
+					Load: func(ctx context.Context, _ string) (string, error) { return load(ctx) },
+				})
+				key := clustertest.KeyOf(c, 0, 1)
+				get := func() (string, error) {
+					if tc.ownLoader {
+						return caches[0].GetOrLoad(t.Context(), key, load)
+					}
+					return caches[0].Get(t.Context(), key)
+				}
+				var wg sync.WaitGroup
+				defer wg.Wait()
+				wg.Go(func() { _, _ = get() })
+				time.Sleep(100 * time.Millisecond)
+				c.Pause(0)
+				time.Sleep(4 * time.Second)
+				deleteWithoutTombstone(t, caches[1], key, c.Nodes[1:])
+				if tc.syncing {
+					refuseTransfers(c.Nodes[1])
+				}
+				c.Resume(0)
+
+				time.Sleep(2 * time.Second)
+				got, err := get()
+				require.NoError(t, err)
+				require.Equal(t, "new", got)
+			})
+		})
+	}
 }

@@ -46,8 +46,10 @@ func newTestShardsOfSize(maxBytes int64) *Shards {
 // quietNode is a Node that ignores notifications and has no seeds.
 type quietNode struct{ Node }
 
-func (quietNode) OnSynced(int, int64)                           {}
-func (quietNode) OnCleared(*store.Namespace, func(string) bool) {}
+func (quietNode) OnSynced(int, int64)                                      {}
+func (quietNode) OnCleared(*store.Namespace, func(string) bool)            {}
+func (quietNode) OnShardWatermarks(int, version.Watermarks)                {}
+func (quietNode) OnKeyWatermark(*store.Namespace, string, version.Version) {}
 
 // installMembers applies and publishes a view that consists of members.
 func (s *Shards) installMembers(members ...protocol.NodeMeta) *cluster.View {

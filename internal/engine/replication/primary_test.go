@@ -262,5 +262,7 @@ func TestOwnerTimeoutIsErrUnavailable(t *testing.T) {
 // quietNode is a repair.Node that ignores notifications and has no seeds.
 type quietNode struct{ repair.Node }
 
-func (quietNode) OnSynced(int, int64)                           {}
-func (quietNode) OnCleared(*store.Namespace, func(string) bool) {}
+func (quietNode) OnSynced(int, int64)                                      {}
+func (quietNode) OnCleared(*store.Namespace, func(string) bool)            {}
+func (quietNode) OnShardWatermarks(int, version.Watermarks)                {}
+func (quietNode) OnKeyWatermark(*store.Namespace, string, version.Version) {}

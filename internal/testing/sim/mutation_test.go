@@ -736,8 +736,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/readrepair.go",
-				"return all && !(afterPause && held && s.possiblyDeleted(ns, key, watermark))",
-				"return all",
+				"isSuspect := s.possiblyDeleted(ns, key, watermark) ||",
+				"isSuspect :=",
 			},
 		},
 	},
