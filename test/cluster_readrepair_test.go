@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
@@ -177,6 +178,21 @@ func TestUnfinishedSyncServesNoDeletedEntry(t *testing.T) {
 				reader := tc.resume(c, interimOwners)
 				time.Sleep(5 * time.Second)
 				require.Positive(t, c.Nodes[reader].Stats().ShardsSyncing)
+
+				// These steps follow a miss. The entry may have arrived since the read repair.
+				n := clustertest.InternalsOf(c.Nodes[reader])
+				ns := n.Namespace(caches[reader].Name())
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				var wg sync.WaitGroup
+				wg.Go(func() {
+					_, found := n.Shards.FindBeforeLoad(ctx, ns, key)
+					assert.False(t, found, "FindBeforeLoad")
+				})
+				_, found := n.Shards.FetchIfSyncing(ctx, ns, key)
+				assert.False(t, found, "FetchIfSyncing")
+				wg.Wait()
+
 				requireNeverOld(t, caches[reader], key)
 			})
 		})

@@ -44,6 +44,8 @@ var overloadMutations = []mutation{
 		"internal/engine/repair/readrepair.go", "; !wasAsked {", "; wasAsked {"),
 	sourceRule("pressure: read repair keeps an entry that a transfer confirms", "TestUnfinishedSyncKeepsEntry",
 		"internal/engine/repair/fetch.go", "return bothHad ||", "return bothHad &&"),
+	sourceRule("pressure: a value that follows a miss is repaired", "TestUnfinishedSync/new_owner",
+		"internal/engine/repair/readrepair.go", "return s.ReadRepair(ctx, ns, key, shard)", "return true"),
 	sourceRule("pressure: a previous owner's watermark counts", "TestUnfinishedSync/previous_owner",
 		"internal/engine/repair/readrepair.go", " || s.possiblyDeleted(ns, key, ofPreviousOwners)", ""),
 	sourceRule("pressure: only a synced source confirms an entry", "TestUnfinishedSync/new_owner",
