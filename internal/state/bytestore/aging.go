@@ -21,6 +21,9 @@ package bytestore
 // read is evicted within maxFreq+1 full laps. A workload that consists of fills
 // does not age the main ring at all. A namespace with a limit of its own follows
 // the same rule, relative to its own size (see evictNamespace).
+//
+// Compaction never evicts, because the live entries may all fit. It can carry an
+// unread entry past a lap, so frequent updates can delay that entry's eviction.
 const (
 	// maxLapAge is the total size of blind writes, as a multiple of the cache
 	// size, after which a lap of the main ring is overdue.
