@@ -33,7 +33,10 @@ type fixture struct {
 	replicated []string
 	peerKey    string        // key that another owner already has
 	findDelay  time.Duration // duration of FindBeforeLoad
+	isSyncing  bool
 }
+
+func (f *fixture) Synced(int) bool { return !f.isSyncing }
 
 func (*fixture) NeedsQuery(*store.Namespace, string) bool { return true }
 
@@ -260,3 +263,42 @@ func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 }
 
 func (f *fixture) PendingAbsences(*store.Namespace, []Fill) func() { return nil }
+
+// storeUnconfirmed stores a value in a syncing shard. The other owners do not confirm the value.
+func (f *fixture) storeUnconfirmed(key string) {
+	f.isSyncing = true
+	f.findDelay = 100 * time.Millisecond
+	written := protocol.Entry{Value: []byte("unconfirmed")}
+	written.Order.Write = f.local.HLC.Next()
+	_, _, err := f.store.Apply(f.ns, key, written, store.FromPeer)
+	require.NoError(f.t, err)
+}
+
+func TestUnconfirmedValueIsNeitherServedNorReplaced(t *testing.T) {
+	for _, keys := range [][]string{{"k"}, {"k", "other"}} {
+		run(t, 0, sleepFor(time.Second), func(f *fixture) {
+			f.storeUnconfirmed("k")
+			r := f.Load(f.t.Context(), f.ns, keys, Request{Batch: len(keys) > 1})[0]
+			require.NoError(f.t, r.Err)
+			require.Equal(f.t, "k", string(r.Entry.Value))
+			stored, _ := f.store.Peek(f.ns, "k")
+			require.Equal(f.t, "unconfirmed", string(stored.Value))
+		})
+	}
+}
+
+// Callers with their own loader cannot use an unconfirmed value, so they keep sharing a claim.
+func TestUnconfirmedValueEndsNoClaim(t *testing.T) {
+	run(t, 0, sleepFor(0), func(f *fixture) {
+		f.storeUnconfirmed("k")
+		claimFrom := func(node uint64) <-chan Result {
+			claim := protocol.ClaimRequest{Mode: protocol.ClaimOrWait, Callers: 1, Node: node}
+			return f.getAsync("k", Request{Policy: protocol.ReadPolicy{Claim: claim}})
+		}
+		first := claimFrom(1)
+		second := claimFrom(2)
+		require.NotNil(f.t, (<-first).Claim)
+		time.Sleep(2 * KeepaliveInterval)
+		require.Empty(f.t, second)
+	})
+}

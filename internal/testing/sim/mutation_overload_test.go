@@ -46,6 +46,21 @@ var overloadMutations = []mutation{
 		"internal/engine/repair/fetch.go", "return bothHad ||", "return bothHad &&"),
 	sourceRule("pressure: a value that follows a miss is repaired", "TestUnfinishedSync/new_owner",
 		"internal/engine/repair/readrepair.go", "return s.ReadRepair(ctx, ns, key, shard)", "return true"),
+	{
+		name:  "pressure: a load serves no unconfirmed value",
+		test:  []string{"./internal/engine/load", "TestUnconfirmedValue"},
+		edits: []edit{{"internal/engine/load/run.go", "case !l.isSynced(f):", "case false:"}},
+	},
+	{
+		name:  "pressure: a load is shared despite an unconfirmed value",
+		test:  []string{"./internal/engine/load", "TestUnconfirmedValue"},
+		edits: []edit{{"internal/engine/load/claim.go", " && l.isSynced(f)", ""}},
+	},
+	{
+		name:  "pressure: a load replaces no unconfirmed value",
+		test:  []string{"./internal/engine/load", "TestUnconfirmedValue"},
+		edits: []edit{{"internal/engine/load/run.go", "; isStored {", "; isStored && false {"}},
+	},
 	sourceRule("pressure: a previous owner's watermark counts", "TestUnfinishedSync/previous_owner",
 		"internal/engine/repair/readrepair.go", " || s.possiblyDeleted(ns, key, ofPreviousOwners)", ""),
 	sourceRule("pressure: only a synced source confirms an entry", "TestUnfinishedSync/new_owner",
