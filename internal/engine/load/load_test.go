@@ -287,7 +287,7 @@ func TestUnconfirmedValueIsNeitherServedNorReplaced(t *testing.T) {
 	}
 }
 
-// Callers with their own loader cannot use an unconfirmed value, so they keep sharing a claim.
+// An unconfirmed value cannot be served, so the second caller keeps waiting for the first load.
 func TestUnconfirmedValueEndsNoClaim(t *testing.T) {
 	run(t, 0, sleepFor(0), func(f *fixture) {
 		f.storeUnconfirmed("k")

@@ -22,8 +22,9 @@ package bytestore
 // does not age the main ring at all. A namespace with a limit of its own follows
 // the same rule, relative to its own size (see evictNamespace).
 //
-// Compaction never evicts, because the live entries may all fit. It can carry an
-// unread entry past a lap, so frequent updates can delay that entry's eviction.
+// Frequent updates can delay an eviction beyond that bound. Compaction frees the
+// overwritten records by reinserting the live entries, even if they are unread. It
+// must not evict them, because it also runs when all entries fit.
 const (
 	// maxLapAge is the total size of blind writes, as a multiple of the cache
 	// size, after which a lap of the main ring is overdue.

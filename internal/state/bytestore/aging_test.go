@@ -29,7 +29,7 @@ type fullStore struct {
 // newFullStore fills a Store and reads each entry the given number of times.
 func newFullStore(maxBytes int64, valueBytes, reads int) *fullStore {
 	f := &fullStore{storeModel: storeModel{s: New(Options{MaxBytes: maxBytes}), value: make([]byte, valueBytes)}}
-	// The shares that the tests measure vary by a few percent with the hash seeds.
+	// Use fixed hash seeds, because the share of surviving entries varies with the seeds.
 	f.s.xor = 0
 	f.s.factor = 0xbf58476d1ce4e5b9 // as in splitmix64
 	n := int(maxBytes) / valueBytes
