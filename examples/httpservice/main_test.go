@@ -14,23 +14,32 @@ import (
 	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
-// start runs an instance of the service in the test process. It returns the
-// instance's address and a function that shuts it down.
+// start runs an instance of the service in the test process, and waits until
+// it is ready. It returns the instance's address and a function that shuts it
+// down.
 func start(t *testing.T, join string, db database) (addr string, stop func()) {
 	addr = loopback.Addr(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- run(ctx, options{listen: addr, join: join}, db) }()
-	require.Eventually(
-		t,
-		func() bool { _, status, _ := call("GET", addr, "nobody", ""); return status == http.StatusNotFound },
-		10*time.Second,
-		10*time.Millisecond,
-	)
+	require.Eventually(t, func() bool { return isReady(addr) }, 10*time.Second, 10*time.Millisecond)
+	_, status, _ := call("GET", addr, "nobody", "")
+	require.Equal(t, http.StatusNotFound, status)
 	return addr, func() {
 		cancel()
 		require.NoError(t, <-done)
 	}
+}
+
+// isReady runs the readiness probe. An instance that is still joining the
+// cluster already answers requests, but cannot take over from its peers.
+func isReady(addr string) bool {
+	resp, err := http.Get("http://" + addr + "/ready")
+	if err != nil {
+		return false
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode == http.StatusOK
 }
 
 func call(method, addr, id, body string) (respBody string, status int, from string) {
