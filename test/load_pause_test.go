@@ -71,12 +71,14 @@ func TestColdCacheFillsBehindAnOverloadedDatabase(t *testing.T) {
 		timeout  time.Duration
 		other    time.Duration // timeout of every other call, unless it is 0
 		cancels  bool          // whether the callers are canceled instead of having a deadline
+		stagger  time.Duration // how much later two of the processes get their first calls
 	}{
-		"defaults":       {0, time.Second, 0, false},
-		"MaxLoads":       {4, time.Second, 0, false},
-		"cancellation":   {0, time.Second, 0, true},
-		"long timeout":   {0, 1800 * time.Millisecond, 0, false},
-		"mixed timeouts": {0, time.Second, 300 * time.Millisecond, false},
+		"defaults":       {timeout: time.Second},
+		"MaxLoads":       {timeout: time.Second, maxLoads: 4},
+		"cancellation":   {timeout: time.Second, cancels: true},
+		"out of phase":   {timeout: time.Second, cancels: true, stagger: 1500 * time.Millisecond},
+		"long timeout":   {timeout: 1800 * time.Millisecond},
+		"mixed timeouts": {timeout: time.Second, other: 300 * time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
 			eachOwnLoader(t, func(t *testing.T, m readMethod) {
@@ -92,6 +94,10 @@ func TestColdCacheFillsBehindAnOverloadedDatabase(t *testing.T) {
 				}
 				for i := 0; !hasRecovered() && time.Since(start) < 3*time.Minute; i++ {
 					key := fmt.Sprint(popularity.Uint64())
+					if i%4 >= 2 && time.Since(start) < tt.stagger {
+						time.Sleep(time.Second / 240)
+						continue
+					}
 					if tt.other != 0 && i/4%2 == 0 {
 						wg.Go(func() { _, _ = m.read(all[i%4], pools[i%4], tt.other, key) })
 						time.Sleep(time.Second / 240)
