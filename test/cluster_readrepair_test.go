@@ -186,7 +186,7 @@ func TestUnfinishedSyncServesNoDeletedEntry(t *testing.T) {
 				defer cancel()
 				var wg sync.WaitGroup
 				wg.Go(func() {
-					_, found := n.Shards.FindBeforeLoad(ctx, ns, key)
+					_, found := n.Shards.FindBeforeLoad(ctx, ns, key, nil)
 					assert.False(t, found, "FindBeforeLoad")
 				})
 				_, found := n.Shards.FetchIfSyncing(ctx, ns, key)

@@ -37,6 +37,10 @@ func (w *waiter) delegate(taken []*joined) {
 	var loads []protocol.Delegation
 	w.mu.Lock()
 	for _, f := range taken {
+		if f.detached {
+			f.taken = false
+			continue
+		}
 		// A flight may have ended, for example because another owner has the value.
 		f.phase = delegated
 		f.delegate = w.req.Delegate
@@ -295,13 +299,16 @@ func (l *Loader) AwaitForPeer(
 		return Result{}, false
 	}
 	defer l.leave(f)
-	if (l.phaseOf(f) == preparing && l.local.Incarnation < from) || f.mayWaitFor(ctx) {
+	isInProgress := func() bool {
+		return len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < maxClaimAge(ns))
+	}
+	if (l.phaseOf(f) == preparing && l.local.Incarnation < from) || f.mayWaitFor(ctx) || !isInProgress() {
 		return Result{}, false
 	}
 	waiting()
 	poll := time.NewTicker(l.local.Timeouts.SilenceTimeout)
 	defer poll.Stop()
-	for len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < maxClaimAge(ns)) {
+	for isInProgress() {
 		select {
 		case <-f.ctx.Done():
 			return f.result, f.result.Err == nil && !isInvalid(f) && !l.store.Tags.MayCover(&f.result.Entry)

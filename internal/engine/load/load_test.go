@@ -40,7 +40,7 @@ func (f *fixture) Synced(int) bool { return !f.isSyncing }
 
 func (*fixture) NeedsQuery(*store.Namespace, string) bool { return true }
 
-func (f *fixture) FindBeforeLoad(ctx context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
+func (f *fixture) FindBeforeLoad(ctx context.Context, _ *store.Namespace, key string, _ func()) (protocol.Entry, bool) {
 	task.Sleep(ctx, f.findDelay)
 	return protocol.Entry{Value: []byte("from a peer")}, key == f.peerKey
 }

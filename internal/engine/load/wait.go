@@ -1,6 +1,7 @@
 package load
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,11 +16,12 @@ import (
 // not safe for concurrent use.
 type waiter struct {
 	*Loader
-	ctx   context.Context
-	ns    *store.Namespace
-	req   Request
-	began time.Time // start of the request
-	batch *batch    // batch of the flights that this waiter creates, or nil
+	ctx     context.Context
+	ns      *store.Namespace
+	req     Request
+	began   time.Time // start of the request
+	batch   *batch    // batch of the flights that this waiter creates, or nil
+	isRetry bool      // whether the request has had an earlier round
 
 	flights []joined // flights in the order in which they are awaited
 	next    int      // index of the flight that is being awaited
@@ -95,6 +97,7 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 			f.batch = w.batch
 			f.takeToken()
 		}
+		f.detachable = f.batch != nil && w.mayDetach()
 		l.orderLocked(f)
 	}
 	f.maxAge = max(f.maxAge, req.Policy.MaxLoadAge)
@@ -105,6 +108,17 @@ func (w *waiter) join(k flightKey, b *bid, avoid *flight) (*flight, Result) {
 		l.addBidLocked(f, b)
 	}
 	return f, Result{}
+}
+
+// mayDetach reports whether the new flights of w may be detached from their batch. A detached
+// flight never loads its key, so repeated detaching could starve the caller. Only the first
+// round of a request detaches. A caller with its own loader sends a new request for each retry,
+// so its limit is the time that it has waited.
+func (w *waiter) mayDetach() bool {
+	if policy := &w.req.Policy; policy.HasOwnLoader() {
+		return policy.Claim.Waited < cmp.Or(policy.MaxLoadAge, maxClaimAge(w.ns))
+	}
+	return !w.isRetry
 }
 
 // orderLocked orders f, which has just been added to l.flights, with the writes of its key.
