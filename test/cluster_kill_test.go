@@ -2,6 +2,7 @@ package test
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -29,14 +30,23 @@ func TestKillDoesNotDelayWrites(t *testing.T) {
 					c := peercachetest.NewCluster(t, members)
 					caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					clustertest.WaitGracePeriod(c)
-					c.Network.Delay(c.Host(link[0]), c.Host(link[1]), 5*time.Millisecond)
-					keys := append(clustertest.KeysOf(c, 2, 0), clustertest.KeysOf(c, 2, 1, 0)...)
+					// In a large cluster, two given members may share no shard, so a key selects them.
+					owners := clustertest.OwnersOf(c, "key")
+					primary := owners[0]
+					killed := owners[1]
+					other := 0
+					for slices.Contains(owners, other) {
+						other++
+					}
+					roles := []int{killed, primary, other}
+					c.Network.Delay(c.Host(roles[link[0]]), c.Host(roles[link[1]]), 5*time.Millisecond)
+					keys := append(clustertest.KeysOf(c, 2, killed), clustertest.KeysOf(c, 2, primary, killed)...)
 
-					c.Kill(0)
+					c.Kill(killed)
 					start := time.Now()
 					var wg sync.WaitGroup
 					for i, key := range keys {
-						wg.Go(func() { assert.NoError(t, caches[1+i%2].Set(t.Context(), key, "v")) })
+						wg.Go(func() { assert.NoError(t, caches[roles[1+i%2]].Set(t.Context(), key, "v")) })
 					}
 					wg.Wait()
 					require.Less(t, time.Since(start), 100*time.Millisecond)

@@ -20,16 +20,23 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// withSharedCounter runs test with a key that members 0 and 1 own. delay is the one-way
-// latency.
+// withSharedCounter runs test with the caches of n members, starting with the key's primary
+// and its replica. delay is the one-way latency.
 func withSharedCounter(
 	t *testing.T, n int, delay time.Duration, test func(*testing.T, *peercachetest.Cluster, counters, string),
 ) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, n)
-		all := clustertest.NewCaches(t, c, peercache.Options[int64]{})
+		caches := clustertest.NewCaches(t, c, peercache.Options[int64]{})
 		clustertest.WaitGracePeriod(c)
-		key := clustertest.KeyOf(c, 0, 1)
+		const key = "counter"
+		owners := clustertest.OwnersOf(c, key)
+		all := counters{caches[owners[0]], caches[owners[1]]}
+		for i, cache := range caches {
+			if !slices.Contains(owners, i) {
+				all = append(all, cache)
+			}
+		}
 		for _, cache := range all { // Connect to the primary.
 			require.NoError(t, cache.Delete(t.Context(), key))
 		}
@@ -164,7 +171,7 @@ func TestSumsSurviveFaults(t *testing.T) {
 					})
 				}
 				time.Sleep(time.Second / 2)
-				fault(c, owner)
+				fault(c, clustertest.OwnersOf(c, key)[owner])
 				wg.Wait()
 				total, err := all[2].Get(t.Context(), key)
 				require.NoError(t, err)
