@@ -33,6 +33,7 @@ type fixture struct {
 	replicated []string
 	peerKey    string        // key that another owner already has
 	findDelay  time.Duration // duration of FindBeforeLoad
+	loadingKey string        // key for which another member always reports a load that returns no value
 	isSyncing  bool
 }
 
@@ -40,7 +41,12 @@ func (f *fixture) Synced(int) bool { return !f.isSyncing }
 
 func (*fixture) NeedsQuery(*store.Namespace, string) bool { return true }
 
-func (f *fixture) FindBeforeLoad(ctx context.Context, _ *store.Namespace, key string, _ func()) (protocol.Entry, bool) {
+func (f *fixture) FindBeforeLoad(
+	ctx context.Context, _ *store.Namespace, key string, onLoading func(),
+) (protocol.Entry, bool) {
+	if key == f.loadingKey {
+		onLoading()
+	}
 	task.Sleep(ctx, f.findDelay)
 	return protocol.Entry{Value: []byte("from a peer")}, key == f.peerKey
 }
@@ -300,5 +306,41 @@ func TestUnconfirmedValueEndsNoClaim(t *testing.T) {
 		require.NotNil(f.t, (<-first).Claim)
 		time.Sleep(2 * KeepaliveInterval)
 		require.Empty(f.t, second)
+	})
+}
+
+// A batch loads a key itself if another member's loads of that key keep failing.
+func TestDetachingEnds(t *testing.T) {
+	run(t, 0, sleepFor(0), func(f *fixture) {
+		f.loadingKey = "k"
+		f.findDelay = time.Second / 10
+		// The key is listed twice, so that the retry is a batch too.
+		r := f.Load(f.t.Context(), f.ns, []string{"k", "k"}, Request{Batch: true})[0]
+		require.NoError(f.t, r.Err)
+		require.Equal(f.t, "k", string(r.Entry.Value))
+	})
+	run(t, 0, sleepFor(0), func(f *fixture) {
+		f.loadingKey = "k"
+		f.findDelay = time.Second / 10
+		policy := protocol.ReadPolicy{
+			MaxLoadAge: time.Second,
+			Claim:      protocol.ClaimRequest{Mode: protocol.ClaimOnly, Callers: 1},
+		}
+		require.True(f.t, f.get("k", time.Hour, Request{Policy: policy}).Unclaimed)
+		time.Sleep(policy.MaxLoadAge)
+		policy.Claim.Waited = policy.MaxLoadAge
+		require.NotNil(f.t, f.get("k", time.Hour, Request{Policy: policy}).Claim)
+	})
+}
+
+// A flight that outlived its callers would delay Drain while the other member's load hangs.
+func TestDetachedFlightEndsWithItsCallers(t *testing.T) {
+	run(t, 0, sleepFor(0), func(f *fixture) {
+		f.loadingKey = "k"
+		f.findDelay = time.Minute
+		ctx, cancel := context.WithTimeout(f.t.Context(), time.Second/10)
+		defer cancel()
+		f.Load(ctx, f.ns, []string{"k", "other"}, Request{Batch: true})
+		require.Zero(f.t, f.InFlight())
 	})
 }

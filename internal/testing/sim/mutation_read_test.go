@@ -60,6 +60,21 @@ var directMutations = []mutation{
 		"internal/engine/load/run.go", "if f.detachable {", "if false {"),
 	sourceRule("detach: the callers start over after a failure", "TestBatchDoesNotWaitForPrevious",
 		"internal/engine/load/run.go", "if f.detached {", "if false {"),
+	{
+		name:  "detach: a retry is not detached",
+		test:  []string{"./internal/engine/load", "TestDetachingEnds"},
+		edits: []edit{{"internal/engine/load/wait.go", "return !w.isRetry", "return true"}},
+	},
+	{
+		name:  "detach: a caller that has waited gets a claim",
+		test:  []string{"./internal/engine/load", "TestDetachingEnds"},
+		edits: []edit{{"internal/engine/load/wait.go", "policy.Claim.Waited <", "0 <"}},
+	},
+	{
+		name:  "detach: the flight ends with its callers",
+		test:  []string{"./internal/engine/load", "TestDetachedFlightEnds"},
+		edits: []edit{{"internal/engine/load/run.go", "if f.claims != nil {", "if true {"}},
+	},
 	sourceRule("detach: the key is not delegated", "TestBatchDoesNotWaitForPrevious",
 		"internal/engine/load/delegate.go", "if f.detached {", "if false {"),
 	{
