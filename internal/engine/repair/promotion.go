@@ -14,7 +14,8 @@ import (
 // A replica that is short of memory evicts its spare copies of loaded values. Its version
 // vector does not show that, so the shard stays synced. If the replica is about to become
 // the primary, it therefore fetches the loaded values that it lacks from the current
-// primary. Otherwise each deploy would lose them.
+// primary. Otherwise each deploy would lose them. Even a replica that has evicted nothing can
+// lack values, because it may have copied the shard from a replica that was short of memory.
 //
 // The fetch only saves loads. It does not involve the state machine of package shard, so
 // the replica keeps serving, and it is abandoned after a few attempts. A leaving primary
@@ -42,7 +43,7 @@ func (s *Shards) updatePromotionsLocked(before, after *cluster.View) {
 			p.cancel()
 		}
 	}
-	if after.Target == after.Current || s.store.Entries.Stats().Evictions == 0 {
+	if after.Target == after.Current {
 		return
 	}
 	var sources cluster.Batches[ring.Member, int]
