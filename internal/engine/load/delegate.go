@@ -302,7 +302,7 @@ func (l *Loader) AwaitForPeer(
 	isInProgress := func() bool {
 		return len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < maxClaimAge(ns))
 	}
-	if (l.phaseOf(f) == preparing && l.local.Incarnation < from) || f.mayWaitFor(ctx) || !isInProgress() {
+	if (l.local.Incarnation < from && l.yield(f)) || f.mayWaitFor(ctx) || !isInProgress() {
 		return Result{}, false
 	}
 	waiting()
@@ -320,4 +320,16 @@ func (l *Loader) AwaitForPeer(
 		}
 	}
 	return Result{}, false
+}
+
+// yield records that a peer will load the key of f; see repeatLookupsLocked. It returns false if
+// this node has already committed to f.
+func (l *Loader) yield(f *flight) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if f.phase != preparing {
+		return false
+	}
+	f.yielded = true
+	return true
 }

@@ -47,8 +47,9 @@ func (f *fixture) FindBeforeLoad(
 	if key == f.loadingKey {
 		onLoading()
 	}
+	found := key == f.peerKey
 	task.Sleep(ctx, f.findDelay)
-	return protocol.Entry{Value: []byte("from a peer")}, key == f.peerKey
+	return protocol.Entry{Value: []byte("from a peer")}, found
 }
 
 func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) func() {

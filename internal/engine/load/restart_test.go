@@ -2,6 +2,8 @@ package load
 
 import (
 	"context"
+	"math"
+	"sync"
 	"testing"
 	"time"
 
@@ -102,4 +104,44 @@ func TestPeerGetsNoOutdatedResult(t *testing.T) {
 			require.NoError(f.t, (<-waiter).Err)
 		})
 	}
+}
+
+// The peer starts its load after it has answered this node's lookup, but before this node has
+// committed to its own load. This node must ask again instead of loading the key.
+func TestYieldingNodeAsksPeerAgain(t *testing.T) {
+	claim := func(mode protocol.ClaimMode) protocol.ReadPolicy {
+		return protocol.ReadPolicy{Claim: protocol.ClaimRequest{Mode: mode, Callers: 1}}
+	}
+	for name, request := range map[string]Request{
+		"Get":           {},
+		"GetMany":       {Batch: true},
+		"GetOrLoad":     {Policy: claim(protocol.ClaimOrWait)},
+		"GetManyOrLoad": {Policy: claim(protocol.ClaimOnly), Batch: true},
+	} {
+		run(t, 0, sleepFor(0), func(f *fixture) {
+			f.findDelay = time.Second / 10
+			result := f.getAsync("k", request)
+			f.peerKey = "k"
+			_, ok := f.AwaitForPeer(f.t.Context(), f.ns, "k", math.MaxUint64, func() {})
+			require.False(f.t, ok, name)
+			require.Equal(f.t, "from a peer", string((<-result).Entry.Value), name)
+			require.Zero(f.t, f.callCount(), name)
+		})
+	}
+}
+
+// A peer whose loads keep failing must neither hold up a batch for long nor split it.
+func TestYieldingEnds(t *testing.T) {
+	run(t, 0, sleepFor(0), func(f *fixture) {
+		f.findDelay = time.Second / 10
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { f.Load(f.t.Context(), f.ns, []string{"k", "other"}, Request{Batch: true}) })
+		for range 10 {
+			time.Sleep(30 * time.Millisecond)
+			f.AwaitForPeer(f.t.Context(), f.ns, "k", math.MaxUint64, func() {})
+		}
+		require.Equal(f.t, 1, f.callCount())
+		require.Equal(f.t, []string{"k", "other"}, f.calls[0])
+	})
 }
