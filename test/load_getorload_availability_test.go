@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -409,6 +410,38 @@ func TestSlowPrimaryFailsNoCall(t *testing.T) {
 			assert.NoError(c, clustertest.Err(c.get(1+i%2, time.Second, query(200*time.Millisecond, "row"))))
 		})
 		require.Less(c, c.loads.Load(), int64(40), "callers must share their queries")
+	})
+}
+
+// One key of the batch needs a direct query before the wait has ended, because its value is too
+// large to send. The load of the other key hangs, and the timeout leaves no time for two queries.
+func TestEarlyDirectQueryIncludesWaitingKeys(t *testing.T) {
+	long.Medium(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		large := clustertest.KeyOf(c, 0, 1)
+		hung := clustertest.KeyOf(c, 1, 0)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
+			Load: func(ctx context.Context, key string) (string, error) {
+				if key == hung {
+					return query(time.Hour, "")(ctx)
+				}
+				return query(300*time.Millisecond, clustertest.LargeValue(25<<20, 1))(ctx)
+			},
+		})
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		go all[0].Get(ctx, large)
+		go all[1].Get(ctx, hung)
+		synctest.Wait()
+
+		var queries [][]string
+		load := func(ctx context.Context, keys []string) (map[string]string, error) {
+			queries = append(queries, keys)
+			return nil, clustertest.Err(query(400*time.Millisecond, "")(ctx))
+		}
+		require.NoError(t, clustertest.Err(all[2].GetManyOrLoad(ctx, []string{large, hung}, load)))
+		require.Equal(t, [][]string{{large, hung}}, queries)
 	})
 }
 

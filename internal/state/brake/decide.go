@@ -19,9 +19,9 @@ type Call struct {
 	LoadTimeout time.Duration // Options.LoadTimeout
 	OwnLoader   bool          // whether the caller has brought its own loader
 	Nested      bool          // whether the caller is itself a loader
-	// NextQuery is the expected duration of the query for the call's claimed keys, or 0 if it
-	// has none. A caller runs one query at a time, so a key whose wait would end during that
-	// query must be part of it.
+	// NextQuery is the expected duration of the query that the caller's own loader is about to
+	// run, or 0 if no query is planned yet. A caller runs one query at a time, so a key whose wait
+	// would end during that query must be part of it.
 	NextQuery time.Duration
 }
 

@@ -47,7 +47,7 @@ func (s *Script) waitOf(ctx context.Context, cache string, keys []string) time.D
 		wait = min(wait, time.Until(deadline)/2)
 	}
 	if s.Source.PerCall && len(keys) > 1 {
-		// A query for claimed keys that may outlast the wait includes the other keys.
+		// A query that may outlast the wait includes the other keys of the batch.
 		wait -= max(wait*3/4, s.MaxLoadTime+stallTime)
 	}
 	return wait

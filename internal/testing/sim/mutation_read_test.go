@@ -4,6 +4,8 @@ package sim_test
 var directMutations = []mutation{
 	sourceRule("direct: a call stops waiting", "TestSlowPrimaryFailsNoCall",
 		"internal/state/brake/decide.go", "isPending && c.Waited+c.NextQuery < waitEnd", "isPending"),
+	sourceRule("direct: an early query includes the waiting keys", "TestEarlyDirectQueryIncludes",
+		"internal/engine/read/direct.go", "len(queries) == c.unfinished", "true"),
 	sourceRule("direct: earlier calls share a query", "TestEachProcessQueriesOncePerWait",
 		"internal/state/brake/decide.go", "case p.CanShare:", "case false:"),
 	sourceRule("direct: later calls do not share a query", "TestDirectQueryIsSharedOnly",
@@ -69,6 +71,11 @@ var directMutations = []mutation{
 		name:  "detach: a caller that has waited gets a claim",
 		test:  []string{"./internal/engine/load", "TestDetachingEnds"},
 		edits: []edit{{"internal/engine/load/wait.go", "policy.Claim.Waited <", "0 <"}},
+	},
+	{
+		name:  "yield: a primary that has yielded asks again",
+		test:  []string{"./internal/engine/load", "TestYieldingNodeAsksPeerAgain"},
+		edits: []edit{{"internal/engine/load/delegate.go", "f.yielded = true", ""}},
 	},
 	{
 		name:  "detach: the flight ends with its callers",
