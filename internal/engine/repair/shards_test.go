@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
@@ -32,6 +33,9 @@ func newTestShardsOfSize(maxBytes int64) *Shards {
 			Clock:    clock.NewSystem(),
 		},
 	)
+	// Background fetches need a network, so they must not start. member.Ctx stays active.
+	member.Tasks = task.NewGroup()
+	member.Tasks.Close()
 	held := store.New(store.Options{
 		Self:        member.Incarnation,
 		MaxBytes:    maxBytes,
