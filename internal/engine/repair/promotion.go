@@ -46,6 +46,9 @@ func (s *Shards) updatePromotionsLocked(before, after *cluster.View) {
 	if after.Target == after.Current {
 		return
 	}
+	if stats := s.store.Entries.Stats(); stats.Entries == 0 && stats.Evictions == 0 {
+		return // The members of a new cluster would open connections to fetch nothing.
+	}
 	var sources cluster.Batches[ring.Member, int]
 	for shard := range ring.Shards {
 		primary := after.Primary(shard)
