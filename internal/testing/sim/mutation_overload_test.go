@@ -78,7 +78,9 @@ var overloadMutations = []mutation{
 	sourceRule("overload: the member hands off first", "TestOverloadedMemberServesUntilHandoffEnds",
 		"internal/network/membership/role.go", "ms.setRoleLocked(handingOff)", "ms.setRoleLocked(aside)"),
 	sourceRule("overload: copies from other replicas count as progress", "TestOverloadedMemberServesUntilHandoffEnds",
-		"internal/engine/repair/handoff.go", "progress.Add(1)", ""),
+		"internal/engine/repair/handoff.go", "s.handoffProgress.Add(1)", ""),
+	sourceRule("overload: the member passes its progress on", "TestShutdownBehindHandoff/slow",
+		"internal/engine/repair/handoff.go", "Load() > handoffBefore", "Load() < handoffBefore"),
 	sourceRule("overload: a stalled handoff is abandoned", "TestStalledHandoffIsAbandoned",
 		"internal/network/membership/role.go", "\t\t\treturn abandoning", "\t\t\treturn aside"),
 	{name: "overload: a member that has rejoined is a source", test: rule, edits: []edit{
