@@ -200,3 +200,35 @@ func TestClientFollowsFastDeploy(t *testing.T) {
 		}
 	})
 }
+
+// A member that has left still responds while it finishes its loads, but its member list
+// lacks the members that have joined since.
+func TestClientIgnoresSeedThatHasLeft(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		client := c.StartClient()
+		leaving := c.Nodes[0]
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{
+			Load: func(context.Context, string) (string, error) {
+				time.Sleep(2500 * time.Millisecond)
+				return "v", nil
+			},
+		})
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		key := clustertest.KeyOf(c, 0)
+		wg.Go(func() { assert.NoError(t, clustertest.Err(caches[0].Get(t.Context(), key))) })
+		time.Sleep(time.Millisecond)
+		wg.Go(func() { assert.NoError(t, leaving.Shutdown(t.Context())) })
+		c.WaitFor("the member has left", time.Second, func() bool { return len(c.Nodes[1].Members()) == 1 })
+		time.Sleep(500 * time.Millisecond)
+		joined := c.Start(2)
+		require.NoError(t, joined.WaitMembers(t.Context(), 2))
+		for range 10 {
+			time.Sleep(50 * time.Millisecond)
+			require.Contains(t, client.Members(), joined.Self())
+			client.Rediscover()
+		}
+	})
+}

@@ -63,9 +63,15 @@ type polledList struct {
 	hash    uint64 // hash of the latest response, even if its list was ignored
 }
 
-// fetchView polls for the member list on conn and stores the result. If wait is
-// true, the member delays its response while its list equals the stored list.
-func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, wait bool) error {
+// has reports whether the list contains the member with the given incarnation.
+func (l *polledList) has(member uint64) bool {
+	return slices.ContainsFunc(l.members, func(m protocol.NodeMeta) bool { return m.Incarnation == member })
+}
+
+// fetchView requests the member list on conn. If wait is true, the member delays its
+// response while its list equals the stored list. The result is nil if the list has not
+// changed.
+func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, wait bool) (*polledList, error) {
 	var known uint64
 	if polled := ms.polled.Load(); wait && polled != nil {
 		known = polled.hash
@@ -75,24 +81,28 @@ func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, wait bool) 
 	reply, err := conn.Call(ctx, mux.Request{Op: protocol.OpView, Body: protocol.EncodeDigest(known)}, nil)
 	switch {
 	case err != nil:
-		return err
+		return nil, err
 	case reply.Code == protocol.ReplyUnchanged:
-		return nil
+		return nil, nil
 	case reply.Code != protocol.ReplyOK:
-		return fmt.Errorf("peercache: fetch member list: %v", protocol.ReplyText(reply.Code))
+		return nil, fmt.Errorf("peercache: fetch member list: %v", protocol.ReplyText(reply.Code))
 	}
 	members, err := protocol.DecodeMembers(reply.Body, peer.CheckDialable)
 	if err != nil {
-		return err
+		return nil, err
 	}
+	return &polledList{members, xxhash.Sum64(reply.Body)}, nil
+}
+
+// storeList makes a fetched list the source of this node's next view.
+func (ms *Membership) storeList(list *polledList) {
 	// A seed that is still starting lists only itself. That list must not replace
 	// the list of a running cluster.
-	if old := ms.polled.Load(); old != nil && hasJoinedMember(old.members) && !hasJoinedMember(members) {
-		members = old.members
+	if old := ms.polled.Load(); old != nil && hasJoinedMember(old.members) && !hasJoinedMember(list.members) {
+		list.members = old.members
 	}
-	ms.polled.Store(&polledList{members, xxhash.Sum64(reply.Body)})
+	ms.polled.Store(list)
 	ms.node.Wake()
-	return nil
 }
 
 // hasJoinedMember reports whether any of the members has finished joining.
@@ -100,14 +110,23 @@ func hasJoinedMember(members []protocol.NodeMeta) bool {
 	return slices.ContainsFunc(members, func(m protocol.NodeMeta) bool { return !m.IsNew() })
 }
 
-// fetchViewFrom fetches the member list from the member at addr.
+// fetchViewFrom fetches and stores the member list of the seed at addr.
 func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
-	conn, _, err := ms.peers.DialCalls(ctx, mux.PurposeCalls, 0, addr)
+	conn, session, err := ms.peers.DialCalls(ctx, mux.PurposeCalls, 0, addr)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	return ms.fetchView(ctx, conn, false)
+	list, err := ms.fetchView(ctx, conn, false)
+	if list == nil {
+		return err
+	}
+	// A seed that has left omits itself, and no longer learns of changes. Its list is
+	// only better than no list.
+	if list.has(session.Peer.Incarnation) || ms.polled.Load() == nil {
+		ms.storeList(list)
+	}
+	return nil
 }
 
 // pollView keeps the member list up to date by polling a random member, and
@@ -156,9 +175,13 @@ func (ms *Membership) pollView(ctx context.Context) {
 // if the first poll fails.
 func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
 	for responses := 0; ; responses++ {
+		var list *polledList
 		conn, err := ms.peers.Conn(ctx, m)
 		if err == nil {
-			err = ms.fetchView(ctx, conn, responses > 0)
+			list, err = ms.fetchView(ctx, conn, responses > 0)
+		}
+		if list != nil {
+			ms.storeList(list)
 		}
 		if conn != nil && errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil &&
 			conn.SinceLastRead() >= viewPollTimeout {
@@ -175,8 +198,7 @@ func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
 		}
 		// A member that has left still responds while it drains its requests, but it no
 		// longer learns of changes.
-		isPolled := func(listed protocol.NodeMeta) bool { return listed.Incarnation == m.Incarnation }
-		if polled := ms.polled.Load(); polled != nil && !slices.ContainsFunc(polled.members, isPolled) {
+		if polled := ms.polled.Load(); polled != nil && !polled.has(m.Incarnation) {
 			return nil
 		}
 	}
