@@ -69,8 +69,8 @@ func (l *polledList) has(member uint64) bool {
 }
 
 // fetchView requests the member list on conn. If wait is true, the member delays its
-// response while its list equals the stored list. The result is nil if the list has not
-// changed.
+// response while its list equals the stored list. If the list is still unchanged when
+// that delay ends, fetchView returns nil, nil.
 func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, wait bool) (*polledList, error) {
 	var known uint64
 	if polled := ms.polled.Load(); wait && polled != nil {
@@ -110,7 +110,8 @@ func hasJoinedMember(members []protocol.NodeMeta) bool {
 	return slices.ContainsFunc(members, func(m protocol.NodeMeta) bool { return !m.IsNew() })
 }
 
-// fetchViewFrom fetches and stores the member list of the seed at addr.
+// fetchViewFrom fetches the member list of the seed at addr. It stores the list, unless the
+// seed has left and this node already has a list.
 func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 	conn, session, err := ms.peers.DialCalls(ctx, mux.PurposeCalls, 0, addr)
 	if err != nil {
@@ -121,8 +122,7 @@ func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 	if list == nil {
 		return err
 	}
-	// A seed that has left omits itself, and no longer learns of changes. Its list is
-	// only better than no list.
+	// A seed that has left omits itself from its list, and no longer learns of changes.
 	if list.has(session.Peer.Incarnation) || ms.polled.Load() == nil {
 		ms.storeList(list)
 	}

@@ -79,7 +79,7 @@ var overloadMutations = []mutation{
 		"internal/network/membership/role.go", "ms.setRoleLocked(handingOff)", "ms.setRoleLocked(aside)"),
 	sourceRule("overload: copies from other replicas count as progress", "TestOverloadedMemberServesUntilHandoffEnds",
 		"internal/engine/repair/handoff.go", "s.handoffProgress.Add(1)", ""),
-	sourceRule("overload: the member passes its progress on", "TestShutdownBehindHandoff/slow",
+	sourceRule("overload: the member forwards its progress", "TestShutdownBehindHandoff/slow",
 		"internal/engine/repair/handoff.go", "Load() > handoffBefore", "Load() < handoffBefore"),
 	sourceRule("overload: a stalled handoff is abandoned", "TestStalledHandoffIsAbandoned",
 		"internal/network/membership/role.go", "\t\t\treturn abandoning", "\t\t\treturn aside"),
