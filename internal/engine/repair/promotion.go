@@ -19,7 +19,7 @@ import (
 //
 // The fetch only saves loads. It does not involve the state machine of package shard, so
 // the replica keeps serving, and it is abandoned after a few attempts. A leaving primary
-// waits for the fetch, but an overloaded primary does not; see hasTakenOver.
+// waits for the fetch, but a primary that steps aside does not; see hasTakenOver.
 
 // maxPromotionAttempts limits the attempts to fetch the shards of a promotion.
 const maxPromotionAttempts = 8
