@@ -4,6 +4,7 @@ import (
 	"context"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -201,27 +202,33 @@ func TestClientFollowsFastDeploy(t *testing.T) {
 	})
 }
 
-// A member that has left still responds while it finishes its loads, but its member list
-// lacks the members that have joined since.
+// leaveSlowly makes member i leave, and returns when member by has noticed. For two more
+// seconds, member i then finishes a load and responds to clients.
+func leaveSlowly(t *testing.T, c *peercachetest.Cluster, i, by int) (wait func()) {
+	leaving := c.Nodes[i]
+	cache := clustertest.NewCache(t, leaving, peercache.Options[string]{
+		Load: func(context.Context, string) (string, error) {
+			time.Sleep(2500 * time.Millisecond)
+			return "v", nil
+		},
+	})
+	key := clustertest.KeyOf(c, i)
+	var wg sync.WaitGroup
+	wg.Go(func() { _, _ = cache.Get(t.Context(), key) }) // The node may close before Get returns.
+	time.Sleep(time.Millisecond)
+	wg.Go(func() { assert.NoError(t, leaving.Shutdown(t.Context())) })
+	c.WaitFor("the member has left", time.Second, func() bool { return len(c.Nodes[by].Members()) == 1 })
+	return wg.Wait
+}
+
+// The list of a seed that has left lacks the members that have joined since.
 func TestClientIgnoresSeedThatHasLeft(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		client := c.StartClient()
-		leaving := c.Nodes[0]
-		caches := clustertest.NewCaches(t, c, peercache.Options[string]{
-			Load: func(context.Context, string) (string, error) {
-				time.Sleep(2500 * time.Millisecond)
-				return "v", nil
-			},
-		})
-		var wg sync.WaitGroup
-		defer wg.Wait()
-		key := clustertest.KeyOf(c, 0)
-		wg.Go(func() { assert.NoError(t, clustertest.Err(caches[0].Get(t.Context(), key))) })
-		time.Sleep(time.Millisecond)
-		wg.Go(func() { assert.NoError(t, leaving.Shutdown(t.Context())) })
-		c.WaitFor("the member has left", time.Second, func() bool { return len(c.Nodes[1].Members()) == 1 })
+		wait := leaveSlowly(t, c, 0, 1)
+		defer wait()
 		time.Sleep(500 * time.Millisecond)
 		joined := c.Start(2)
 		require.NoError(t, joined.WaitMembers(t.Context(), 2))
@@ -230,5 +237,29 @@ func TestClientIgnoresSeedThatHasLeft(t *testing.T) {
 			require.Contains(t, client.Members(), joined.Self())
 			client.Rediscover()
 		}
+	})
+}
+
+// The client knows only a member that has vanished, and its only other seed has left.
+func TestClientUsesSeedThatHasLeftIfItKnowsNoListedMember(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		var seed atomic.Int32
+		client := c.StartClient(func(cfg *peercache.Config) {
+			cfg.Join = nil
+			cfg.Discover = func(context.Context) ([]string, error) { return []string{c.Addr(int(seed.Load()))}, nil }
+		})
+		c.Vanish(0)
+		c.StartTogether(1, 2)
+		c.WaitAgree()
+		wait := leaveSlowly(t, c, 1, 2)
+		defer wait()
+		require.Len(t, client.Members(), 1, "the client has already dropped its list")
+
+		seed.Store(1)
+		client.Rediscover()
+		time.Sleep(100 * time.Millisecond)
+		require.Equal(t, c.Nodes[2].Members(), client.Members())
 	})
 }

@@ -68,6 +68,12 @@ func (l *polledList) has(member uint64) bool {
 	return slices.ContainsFunc(l.members, func(m protocol.NodeMeta) bool { return m.Incarnation == member })
 }
 
+// overlaps reports whether the lists have a member in common. other may be nil.
+func (l *polledList) overlaps(other *polledList) bool {
+	isInOther := func(m protocol.NodeMeta) bool { return other.has(m.Incarnation) }
+	return other != nil && slices.ContainsFunc(l.members, isInOther)
+}
+
 // fetchView requests the member list on conn. If wait is true, the member delays its
 // response while its list equals the stored list. If the list is still unchanged when
 // that delay ends, fetchView returns nil, nil.
@@ -111,7 +117,7 @@ func hasJoinedMember(members []protocol.NodeMeta) bool {
 }
 
 // fetchViewFrom fetches the member list of the seed at addr. It stores the list, unless the
-// seed has left and this node already has a list.
+// seed has left and this node already knows one of the listed members.
 func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 	conn, session, err := ms.peers.DialCalls(ctx, mux.PurposeCalls, 0, addr)
 	if err != nil {
@@ -123,7 +129,8 @@ func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 		return err
 	}
 	// A seed that has left omits itself from its list, and no longer learns of changes.
-	if list.has(session.Peer.Incarnation) || ms.polled.Load() == nil {
+	hasLeft := !list.has(session.Peer.Incarnation)
+	if !hasLeft || !list.overlaps(ms.polled.Load()) {
 		ms.storeList(list)
 	}
 	return nil
