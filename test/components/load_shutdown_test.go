@@ -102,6 +102,25 @@ func TestShutdownFinishesLoads(t *testing.T) {
 	}
 }
 
+// A primary removes itself from its own table before its peers learn that it has left. The
+// callers that it rejects meanwhile must not make its successors load the keys again.
+func TestSuccessorAsksLeavingPrimary(t *testing.T) {
+	forEachLoadKind(t, 300*time.Millisecond, func(t *testing.T, c *leaverCluster) {
+		clustertest.WaitGracePeriod(c.Cluster)
+		succeeds := func(_ string, err error) { assert.NoError(t, err) }
+		c.readAll(t.Context(), succeeds)
+		time.Sleep(20 * time.Millisecond)
+		leaving := c.Nodes[2]
+		c.callers.Go(func() { c.Shutdown(2) })
+		for len(leaving.Members()) == 3 {
+			time.Sleep(time.Millisecond)
+		}
+		c.readAll(t.Context(), succeeds)
+		c.callers.Wait()
+		require.EqualValues(t, leaverKeys, c.source.Calls.Load())
+	})
+}
+
 // A member that has left does not learn of writes. If a key is deleted while that
 // member loads it, the result must not be stored or returned to later reads.
 func TestDeleteDuringShutdownOutdatesLoad(t *testing.T) {

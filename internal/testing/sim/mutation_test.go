@@ -234,10 +234,15 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/readrepair.go",
-				"range v.PossibleLoaders(shard, time.Now())",
-				"range v.PossibleLoaders(shard, time.Now())[:0]",
+				"loaders := v.PossibleLoaders(shard, time.Now())",
+				"loaders := v.PossibleLoaders(shard, time.Now())[:0]",
 			},
 		},
+	},
+	{
+		name:  "load: a successor asks a leaving primary",
+		test:  []string{"./test/components", "TestSuccessorAsksLeavingPrimary"},
+		edits: []edit{{"internal/engine/repair/readrepair.go", "m.State == ring.Leaving {", "m.Aside {"}},
 	},
 	{
 		name:  "load: a leaving primary finishes its loads",
