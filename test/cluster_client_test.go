@@ -202,9 +202,9 @@ func TestClientFollowsFastDeploy(t *testing.T) {
 	})
 }
 
-// leaveSlowly makes member i leave, and returns when member by has noticed. For two more
-// seconds, member i then finishes a load and responds to clients.
-func leaveSlowly(t *testing.T, c *peercachetest.Cluster, i, by int) (wait func()) {
+// leaveSlowly shuts member i down, and returns once the observer has noticed. A load keeps
+// member i responding to clients for about two more seconds. wait blocks until it has closed.
+func leaveSlowly(t *testing.T, c *peercachetest.Cluster, i, observer int) (wait func()) {
 	leaving := c.Nodes[i]
 	cache := clustertest.NewCache(t, leaving, peercache.Options[string]{
 		Load: func(context.Context, string) (string, error) {
@@ -217,7 +217,7 @@ func leaveSlowly(t *testing.T, c *peercachetest.Cluster, i, by int) (wait func()
 	wg.Go(func() { _, _ = cache.Get(t.Context(), key) }) // The node may close before Get returns.
 	time.Sleep(time.Millisecond)
 	wg.Go(func() { assert.NoError(t, leaving.Shutdown(t.Context())) })
-	c.WaitFor("the member has left", time.Second, func() bool { return len(c.Nodes[by].Members()) == 1 })
+	c.WaitFor("the member has left", time.Second, func() bool { return len(c.Nodes[observer].Members()) == 1 })
 	return wg.Wait
 }
 

@@ -501,3 +501,46 @@ func TestSuccessivePrimariesRetryLoadOnce(t *testing.T) {
 		})
 	}
 }
+
+// Member 1 waits for the first primary's load for so long that the next primaries no longer
+// ask member 1 before they load. When the first load fails, member 1 must ask them.
+func TestLongWaitingPrimaryAsksItsSuccessor(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		const keys = 100
+		var loads [keys]atomic.Int32
+		firstLoad, failFirstLoad := context.WithCancel(t.Context())
+		defer failFirstLoad()
+		c := peercachetest.NewCluster(t, 0)
+		var gets sync.WaitGroup
+		for i := range 5 {
+			cache := clustertest.NewCache(t, c.Start(i), peercache.Options[string]{
+				Errors: []error{assert.AnError}, // Otherwise the callers would add direct queries.
+				Load: func(_ context.Context, key string) (string, error) {
+					if i == 0 && firstLoad.Err() == nil {
+						<-firstLoad.Done()
+						return "", assert.AnError
+					}
+					k, _ := strconv.Atoi(key)
+					loads[k].Add(1)
+					time.Sleep(time.Second)
+					return "v", nil
+				},
+			})
+			c.WaitAgree()
+			if i == 2 || i == 3 {
+				clustertest.WaitGracePeriod(c)
+				continue
+			}
+			for k := range keys {
+				gets.Go(func() { cache.Get(t.Context(), strconv.Itoa(k)) })
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
+		failFirstLoad()
+		gets.Wait()
+		for k := range keys {
+			require.LessOrEqual(t, loads[k].Load(), int32(1), "key %d", k)
+		}
+	})
+}

@@ -129,6 +129,7 @@ func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 		return err
 	}
 	// A seed that has left omits itself from its list, and no longer learns of changes.
+	// A list of unknown members is still useful, because the known members may all be gone.
 	hasLeft := !list.has(session.Peer.Incarnation)
 	if !hasLeft || !list.overlaps(ms.polled.Load()) {
 		ms.storeList(list)

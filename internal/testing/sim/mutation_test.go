@@ -51,7 +51,7 @@ var table = slices.Concat(
 var mainMutations = []mutation{
 	{
 		name:  "handoff: the query before a load is repeated for a new primary",
-		test:  []string{"./test", "TestSuccessivePrimariesRetryLoadOnce", "-test.count=5"},
+		test:  []string{"./test", "TestLongWaitingPrimaryAsksItsSuccessor"},
 		edits: []edit{{"internal/engine/repair/readrepair.go", "if ok || ctx.Err() != nil ||", "if true ||"}},
 	},
 	{
@@ -242,7 +242,7 @@ var mainMutations = []mutation{
 	{
 		name:  "load: a successor asks a leaving primary",
 		test:  []string{"./test/components", "TestSuccessorAsksLeavingPrimary"},
-		edits: []edit{{"internal/engine/repair/readrepair.go", "m.State == ring.Leaving {", "m.Aside {"}},
+		edits: []edit{{"internal/engine/repair/readrepair.go", "m.State == ring.Leaving &&", "m.Aside &&"}},
 	},
 	{
 		name:  "load: a leaving primary finishes its loads",
