@@ -19,7 +19,7 @@ var memoryMutations = []mutation{
 	sourceRule("spare: a leaving primary waits for the fetch", "TestLeavingPrimaryWaits",
 		"internal/engine/repair/handoff.go", "m.State == ring.Leaving && s.isPromoted", "false && s.isPromoted"),
 	sourceRule("spare: an overloaded primary waits if it leaves", "TestOverloadedPrimaryThatLeaves",
-		"internal/engine/repair/handoff.go", "m.State == ring.Leaving && s.isPromoted", "!m.HandingOff && s.isPromoted"),
+		"internal/engine/repair/handoff.go", "m.State == ring.Leaving && s.is", "!m.HandingOff && s.is"),
 	sourceRule("spare: the fetch brings back no written value", "TestPromotionFetchesOnly",
 		"internal/engine/repair/promotion.go", "if rec.Entry.Order.IsWrite() {", "if false {"),
 	sourceRule("spare: the fetch displaces no written value", "TestPromotionDisplacesNo",
