@@ -130,6 +130,14 @@ var exceptions = []exception{{
 		return c.storeShareWith(remaining) > 1
 	},
 }, {
+	name:     "no room while aside",
+	sentence: "A full cache loses the share of a member that has stepped aside",
+	promises: []promise{staysFull},
+	covers: func(c *cell, v violation) bool {
+		remainingMemory := float64(max(c.size-1, copies)) / float64(c.size)
+		return v.afterStepAside && v.archiveKept >= minArchiveKept*remainingMemory
+	},
+}, {
 	name:     "two failures",
 	sentence: "A starved member that its peers have declared dead counts as a failed member",
 	promises: []promise{notStale, survives, handedOff},

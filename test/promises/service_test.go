@@ -63,6 +63,8 @@ type service struct {
 	overloaded           *process
 	overloadedOwnerUntil time.Time // until when the overloaded member may delay its peers
 	falseDeath           bool      // whether a peer has removed the overloaded member
+	steppedAside         bool      // whether the overloaded member has ever stepped aside
+	archiveKept          float64   // part of archiveCached that was cached after the deploy
 	violations           []violation
 	calls                int
 	failures             int
@@ -195,14 +197,18 @@ func (s *service) applyPressure() {
 		s.now(), skewed.index, s.skew, s.slowMember, s.roundTrip)
 }
 
-// watchOverload excuses repeated loads while p has not stepped aside.
+// watchOverload excuses repeated loads while p has not stepped aside, and records that it has.
 func (p *process) watchOverload() {
 	for ; p.serving.Err() == nil; sleep(p.serving, time.Second/2) {
 		if p.rowCache.Node().Stats().Overload != report.SteppedAside {
 			// The peers may learn of a change one stall later, and then keep asking the
 			// previous owner for the grace period of one second.
 			p.excuseLoadsFor(2*time.Second + p.stall)
+			continue
 		}
+		p.mu.Lock()
+		p.steppedAside = true
+		p.mu.Unlock()
 	}
 }
 
@@ -381,10 +387,18 @@ func (p *process) lookUpAllValues() {
 	}
 }
 
-// checkArchive checks that the cache has at least 80% as many archive rows as at
-// the start. A full cache keeps evicting, so no particular row has to be cached.
+// minArchiveKept is the number of archive rows that must be cached after a deploy, as a
+// part of the number at the start. A full cache keeps evicting, so no particular row has
+// to be cached.
+const minArchiveKept = 0.8
+
+// checkArchive checks that the cache is still full.
 func (s *service) checkArchive() {
-	if count := s.countArchive(); count < s.archiveCached*8/10 {
+	count := s.countArchive()
+	if float64(count) < minArchiveKept*float64(s.archiveCached) {
+		s.mu.Lock()
+		s.archiveKept = float64(count) / float64(s.archiveCached)
+		s.mu.Unlock()
 		p := s.processes[len(s.processes)-1]
 		p.violate(staysFull, time.Now(), "the cached rows fell from %d to %d", s.archiveCached, count)
 	}
@@ -399,7 +413,10 @@ type violation struct {
 	duringFailover   bool // a member had crashed within the last 3 s
 	ownerOverloaded  bool // an overloaded member had not stepped aside
 	afterFalseDeath  bool // the overloaded member had been declared dead
+	afterStepAside   bool // the overloaded member had stepped aside
 	callerOverloaded bool // the call was made by the overloaded process
+
+	archiveKept float64 // for staysFull, the part of the archive's cached rows that remained
 }
 
 // violate records a violation by a call or query that began at start.
@@ -417,7 +434,9 @@ func (p *process) violate(broken promise, start time.Time, format string, args .
 		duringFailover:   p.event.crash && p.overlapsEventLocked(start),
 		ownerOverloaded:  start.Before(p.overloadedOwnerUntil),
 		afterFalseDeath:  p.falseDeath,
+		afterStepAside:   p.steppedAside,
 		callerOverloaded: p == p.overloaded,
+		archiveKept:      p.archiveKept,
 	})
 }
 
