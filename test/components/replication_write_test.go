@@ -328,7 +328,9 @@ func TestWriteIsSentOnce(t *testing.T) {
 				for _, from := range []int{0, 3} {
 					require.NoError(t, all[from].Set(t.Context(), key, strings.Repeat("x", size)))
 				}
-				require.InDelta(t, 2*size, sent()-before, size/2)
+				// The remainder of the division is other traffic, such as the gossip about
+				// a failed link, which can exceed half of a value.
+				require.EqualValues(t, 2, (sent()-before)/size, "values sent for two writes")
 			})
 		})
 	}
