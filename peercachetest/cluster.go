@@ -211,10 +211,9 @@ func (c *Cluster) StartTogether(indexes ...int) {
 	errs := make([]error, len(indexes))
 	var wg sync.WaitGroup
 	for k, i := range indexes {
-		*startup.SettingsOf(&configs[k]) = startup.Settings{
-			Seed:        local.NodeSeed(c.seed, i, c.starts[i]),
-			CgroupLimit: cgroup.NoLimit,
-		}
+		settings := startup.SettingsOf(&configs[k])
+		settings.Seed = local.NodeSeed(c.seed, i, c.starts[i])
+		settings.CgroupLimit = cgroup.NoLimit
 		c.starts[i]++
 		wg.Go(func() { c.Nodes[i], errs[k] = peercache.Start(context.Background(), configs[k]) })
 	}

@@ -2,17 +2,17 @@ package test
 
 import (
 	"fmt"
-	"log/slog"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/startup"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -254,21 +254,23 @@ func TestNoStaleReadsWhilePartitionHeals(t *testing.T) {
 func TestNoStaleReadFromOwnerThatHealsLate(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3)
+		// Member 0 installs no further view once the partition has left it alone.
+		var partitioned atomic.Bool
+		blockWhenAlone := func(members int) {
+			if members == 1 && partitioned.Load() {
+				<-t.Context().Done()
+			}
+		}
+		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
+			if i == 0 {
+				startup.SettingsOf(cfg).OnView = blockWhenAlone
+			}
+		})
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		key := clustertest.KeysOf(c, 1, 0, 1)[0]
 		require.NoError(t, all[1].Set(t.Context(), key, "before"))
 
-		// Block the loop that installs the views of member 0 once that member is alone.
-		release := make(chan struct{})
-		defer close(release)
-		block := func(r slog.Record) {
-			if r.Message == "view changed" && len(c.Nodes[0].Members()) == 1 {
-				<-release
-			}
-		}
-		synctest.Wait()
-		clustertest.InternalsOf(c.Nodes[0]).Local.Log = slog.New(callbackHandler{slog.DiscardHandler, block})
+		partitioned.Store(true)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
 		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[0])
 		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)

@@ -23,6 +23,10 @@ type Settings struct {
 	// OnSnapshotProgress, if not nil, is called while Start loads the snapshot in
 	// Config.SnapshotDir. done and total are in bytes.
 	OnSnapshotProgress func(done, total int64)
+
+	// OnView, if not nil, is called with the number of members after the node has
+	// installed a view. A test blocks in OnView to delay the next view.
+	OnView func(members int)
 }
 
 // A Holder gives Settings to the struct that embeds it. Embed it through an
