@@ -168,7 +168,7 @@ func TestReadRepairKeepsEntryThatExpiredOnOneOwner(t *testing.T) {
 		e.Expires += time.Second // The other owner misses this extension.
 		owner.Store.Extend(ns, "session", &e)
 		time.Sleep(1200 * time.Millisecond)
-		isCurrent, _ := owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false)
+		isCurrent := owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false)
 		require.True(t, isCurrent)
 		clustertest.RequireAll(t, "session", "v", caches[0])
 	})

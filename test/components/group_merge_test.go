@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/engine/group"
-	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/lifecycle"
 	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
@@ -115,7 +115,7 @@ func TestLastMemberWaitsForJoiners(t *testing.T) {
 		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(w.Members...))
 		last := w.Members[0]
 		joiner := w.Start(&grouptest.Member{})
-		last.State.Store(uint32(ring.Leaving))
+		last.State.Store(lifecycle.LeavingWithShards)
 		require.NoError(t, last.Group.Leave(t.Context()))
 		w.Kill(last)
 		w.UpdateViews()
@@ -251,7 +251,7 @@ func TestLeaveWithoutAMajority(t *testing.T) {
 		w.Start(&grouptest.Member{})
 		time.Sleep(time.Second)
 		last := w.Members[2]
-		last.State.Store(uint32(ring.Leaving))
+		last.State.Store(lifecycle.LeavingWithShards)
 		w.UpdateViews()
 		start := time.Now()
 		require.NoError(t, last.Group.Leave(t.Context()))

@@ -13,6 +13,7 @@ import (
 
 	"github.com/peercache/peercache/internal/engine/group"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/lifecycle"
 	"github.com/peercache/peercache/internal/testing/grouptest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
@@ -147,7 +148,7 @@ func TestLeave(t *testing.T) {
 		for range 3 {
 			leaver := leaderOf(w)
 			others := slices.DeleteFunc(w.Alive(), func(m *grouptest.Member) bool { return m == leaver })
-			leaver.State.Store(uint32(ring.Leaving))
+			leaver.State.Store(lifecycle.LeavingWithShards)
 			start := time.Now()
 			require.NoError(t, leaver.Group.Leave(t.Context()))
 			t.Log(time.Since(start))

@@ -75,7 +75,7 @@ func (g *Group) checkHealth() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	switch {
-	case !g.updateReadiness() || g.State.Load() == uint32(ring.Leaving):
+	case !g.updateReadiness() || g.State.Load().Stage() == ring.Leaving:
 	case !g.inOutage && g.QuorumLost():
 		g.inOutage = true
 		g.Warn("linearizable caches are unavailable", "err", reason)

@@ -2,6 +2,7 @@ package load
 
 import (
 	"context"
+	"errors"
 	"math"
 	"sync"
 	"testing"
@@ -10,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/state/store"
 )
@@ -144,4 +146,57 @@ func TestYieldingEnds(t *testing.T) {
 		require.Equal(f.t, 1, f.callCount())
 		require.Equal(f.t, []string{"k", "other"}, f.calls[0])
 	})
+}
+
+// The store has a removal of the key, but has yet to invalidate the running load.
+func TestRequestJoinsNoLoadThatPredatesStoredRemoval(t *testing.T) {
+	for name, tc := range map[string]struct {
+		store func(*fixture)
+		loads int
+	}{
+		"Delete": {loads: 2, store: func(f *fixture) {
+			e := protocol.Entry{Order: version.OfWrite(f.local.HLC.Next()), Flags: protocol.FlagTombstone}
+			f.store.Apply(f.ns, "k", e, store.FromRequest)
+		}},
+		"Clear": {loads: 2, store: func(f *fixture) {
+			f.store.Clear(f.ns, ring.ShardOf(f.ns.Keyspace, "k"), f.local.HLC.Next())
+		}},
+		"eviction of another key": {loads: 1, store: func(f *fixture) {
+			var watermarks version.Watermarks
+			watermarks.All = f.local.HLC.Next()
+			f.store.MergeGCWatermarks(ring.ShardOf(f.ns.Keyspace, "k"), watermarks)
+		}},
+	} {
+		run(t, 0, sleepFor(time.Second), func(f *fixture) {
+			results := []<-chan Result{f.getAsync("k", Request{})}
+			tc.store(f)
+			results = append(results, f.getAsync("k", Request{}), f.getAsync("k", Request{}))
+			for _, r := range results {
+				require.NoError(f.t, (<-r).Err, name)
+			}
+			require.Equal(f.t, tc.loads, f.callCount(), name)
+		})
+	}
+}
+
+// The requests that arrive during a local load share the next load, unless the load fails.
+func TestLaterRequestsShareNextLocalLoad(t *testing.T) {
+	for failure, loads := range map[error]int{nil: 2, errors.New("no connection"): 1} {
+		run(t, 0, sleepFor(time.Second), func(f *fixture) {
+			load := f.reg.Load
+			f.reg.Load = func(ctx context.Context, key string) protocol.Loaded {
+				loaded := load(ctx, key)
+				loaded.Err = failure
+				return loaded
+			}
+			var results []<-chan Result
+			for range 50 {
+				results = append(results, f.getAsync("k", Request{Mode: LocalOnly}))
+			}
+			for _, r := range results {
+				require.ErrorIs(f.t, (<-r).Err, failure)
+			}
+			require.Equal(f.t, loads, f.callCount())
+		})
+	}
 }

@@ -113,7 +113,7 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 	}
 	for _, batch := range batches {
 		dropped := s.store.Vectors.DropCount(batch.Shard)
-		complete := s.holds(batch.Shard)
+		complete := s.Holds(batch.Shard)
 		synced := s.Synced(batch.Shard)
 		// ReadRenewals has validated the keys.
 		_ = batch.Keys.Each(func(cache, key []byte) {

@@ -207,7 +207,7 @@ func (s *Shards) applyTagWatermarks(watermarks []protocol.TagWatermark) {
 		lost = true
 		s.tags.lostEntries[shard].Store(true)
 		for _, id := range v.WriteReplicaIncarnations(shard) {
-			if m, ok := v.Find(id); ok && id != s.local.Incarnation && s.holds(shard) {
+			if m, ok := v.Find(id); ok && id != s.local.Incarnation && s.Holds(shard) {
 				s.markBehind(&m, []int{shard})
 			}
 		}

@@ -26,6 +26,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/lifecycle"
 	"github.com/peercache/peercache/internal/state/local"
 )
 
@@ -103,7 +104,7 @@ func (w *Cluster) Start(m *Member) *Member {
 		Name: fmt.Sprint("m", number), Zone: m.Zone, Addr: addr, Weight: 1,
 		Interval: 100 * time.Millisecond, Timeout: 2 * time.Second, Clock: clock{m.ClockRate},
 	})
-	m.State.Store(uint32(ring.Active))
+	m.State.Store(lifecycle.Active)
 	m.Group = group.New(m.Member, group.Config{
 		Algorithm:  group.Unseal(consensus.New(consensus.Options{})),
 		Settings:   m.Settings,

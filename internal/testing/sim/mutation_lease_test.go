@@ -409,7 +409,7 @@ var leaseMutations = []mutation{
 		name: "lease: a member stops holding before it leaves",
 		test: coherenceTest("TestSubscriptionEnds"),
 		edits: []edit{
-			{"node.go", "\tn.nearLeases.StopHolding()\n\tn.membership", "\tn.membership"},
+			{"node.go", "\tn.nearLeases.StopHolding()\n\tn.backup", "\tn.backup"},
 			{"internal/state/lease/holder.go", "c.ends(grantor, h.agreement.self)", "c.ends(grantor, grantor)"},
 		},
 	},

@@ -44,6 +44,7 @@ var table = slices.Concat(
 	backgroundMutations,
 	mainMutations, leaseMutations, sourceMutations, executionMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
+	behindMutations,
 	newcomerMutations, waitingMutations, memoryMutations, removalMutations,
 	directMutations, batchMutations, updateMutations, hookMutations,
 )
@@ -458,8 +459,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/network/membership/membership.go",
-				"case ms.left.Load() && purpose == mux.PurposeStream:",
-				"case ms.left.Load() && purpose == 0:",
+				"case ms.hasLeft() && purpose == mux.PurposeStream:",
+				"case ms.hasLeft() && purpose == 0:",
 			},
 		},
 	},
@@ -650,8 +651,8 @@ var mainMutations = []mutation{
 	{name: "shard: a response from before its sender rejoined is ignored", test: rule, edits: []edit{
 		{
 			"internal/engine/shard/machine.go",
-			" || !m.alive[a.From.ID].matches(a.From) {\n\t\treturn\n\t}\n\ts.responses = slices",
-			" {\n\t\treturn\n\t}\n\ts.responses = slices",
+			"isSameMember := m.alive[a.From.ID].matches(a.From) ||",
+			"isSameMember := true ||",
 		},
 	}},
 	{name: "shard: a full sync inherits the pending sources of its sources", test: rule, edits: []edit{
@@ -680,7 +681,7 @@ var mainMutations = []mutation{
 	},
 	{name: "read: a syncing owner fetches the key from the other replicas", plan: "storm", seeds: 60, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "for !s.Synced(shard) {", "for shard < 0 {"},
-		{"internal/engine/repair/readrepair.go", "if s.Synced(shard) {", "if shard >= 0 {"},
+		{"internal/engine/repair/readrepair.go", "if !s.Syncing(shard) {", "if shard >= 0 {"},
 	}},
 	{name: "expiry: expiry is sent as the remaining TTL", plan: "storm", seeds: 40, edits: []edit{
 		{
@@ -1063,8 +1064,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/snapshot.go",
-				"\t\tif s.holds(shard) {\n\t\t\theld",
-				"\t\tif s.holds(shard) || s.orphans[shard].lastHeld != 0 {\n\t\t\theld",
+				"\t\tif s.Holds(shard) {\n\t\t\theld",
+				"\t\tif s.Holds(shard) || s.orphans[shard].lastHeld != 0 {\n\t\t\theld",
 			},
 		},
 	},
