@@ -317,3 +317,26 @@ func TestStarvationIsNotBlamedOnTheNetwork(t *testing.T) {
 		require.Contains(t, Diagnose(c)[0].Action, starved, name)
 	}
 }
+
+func TestDiagnoseLostShards(t *testing.T) {
+	c := healthyCluster()
+	c.Shards = make([][]int, 4096)
+	c.Events = []Event{
+		{Time: c.Time, Kind: Promoted, Shards: 1600},
+		{Time: c.Time, Kind: Lost, Member: "4"},
+	}
+	require.Empty(t, Diagnose(c))
+
+	c.Events = append(c.Events,
+		Event{Time: c.Time, Kind: Lost, Member: "5", Shards: 400},
+		Event{Time: c.Time.Add(-time.Minute), Kind: Lost, Member: "6", Shards: 10})
+	problems := Diagnose(c)
+	require.Len(t, problems, 1)
+	require.Equal(t, Alarm, problems[0].Severity)
+	require.Equal(t, "410 of 4096 shards have lost all their copies", problems[0].What)
+
+	c.Time = c.Time.Add(lossWindow)
+	require.Equal(t, "400 of 4096 shards have lost all their copies", Diagnose(c)[0].What)
+	c.Time = c.Time.Add(time.Second)
+	require.Empty(t, Diagnose(c))
+}

@@ -40,6 +40,7 @@ const queryTimeout = 100 * time.Millisecond
 type Inspector struct {
 	Config
 	journal    journal
+	losses     lossTracker
 	hashSecret []byte // HMAC key of keyedHash
 
 	hotMu    sync.Mutex

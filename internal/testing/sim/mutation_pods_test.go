@@ -95,4 +95,44 @@ var podMutations = []mutation{
 	sourceRule("sides: a late poll response is ignored", "TestClientIgnoresLatePoll",
 		"internal/network/membership/viewpoll.go",
 		"bool { return false })", "bool { return true })"),
+	{
+		name: "losses: an owner that returns has its copy",
+		test: []string{"./test/components", "TestAlarmForLostShards"},
+		edits: []edit{{
+			"internal/engine/inspect/losses.go",
+			"return slices.ContainsFunc(l.owners, isMember)", "return false",
+		}},
+	},
+	{
+		name: "losses: only the primary counts a shard",
+		test: []string{"./test/components", "TestAlarmForLostShards"},
+		edits: []edit{{
+			"internal/engine/inspect/losses.go",
+			"after.ReplicaIndex(self, shard) == 0", "true",
+		}},
+	},
+	{
+		name: "losses: an unsynced owner has no copy",
+		test: []string{"./test/components", "TestAlarmForLostShards"},
+		edits: []edit{{
+			"internal/engine/inspect/losses.go",
+			"return !isUnsynced", "return !isUnsynced || true",
+		}},
+	},
+	{
+		name: "losses: a pause does not undo a transfer",
+		test: []string{"./test/components", "TestAlarmForLostShards"},
+		edits: []edit{{
+			"internal/engine/inspect/losses.go",
+			"clear(t.sources)", "",
+		}},
+	},
+	{
+		name: "losses: the alarm ends",
+		test: []string{"./report", "TestDiagnoseLostShards"},
+		edits: []edit{{
+			"report/diagnose.go",
+			" && dg.cluster.Time.Sub(e.Time) <= lossWindow", "",
+		}},
+	},
 }

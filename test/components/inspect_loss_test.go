@@ -1,0 +1,170 @@
+package components
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/report"
+)
+
+// lossAlarm returns the text of the alarm about lost shards in the report of n, or "".
+func lossAlarm(t *testing.T, n *peercache.Node) string {
+	for _, p := range n.Report(t.Context(), report.Options{}).Problems {
+		if p.Severity == report.Alarm && strings.Contains(p.What, "lost all") {
+			return p.What
+		}
+	}
+	return ""
+}
+
+// alarmFor returns the alarm that the loss of the given members must cause.
+func alarmFor(t *testing.T, c *peercachetest.Cluster, members ...int) string {
+	r := c.Nodes[0].Report(t.Context(), report.Options{})
+	survives := func(owner int) bool {
+		return !slices.ContainsFunc(members, func(i int) bool { return c.Addr(i) == r.Members[owner].Addr })
+	}
+	lost := 0
+	for _, owners := range r.Shards {
+		if !slices.ContainsFunc(owners, survives) {
+			lost++
+		}
+	}
+	require.Positive(t, lost)
+	return fmt.Sprintf("%d of %d shards have lost all their copies", lost, len(r.Shards))
+}
+
+func TestAlarmForLostSessions(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 5)
+		sessions := clustertest.NewStore(t, c.Nodes[0], "sessions")
+		for i := range 300 {
+			require.NoError(t, sessions.Set(t.Context(), fmt.Sprint(i), "v"))
+		}
+		want := alarmFor(t, c, 3, 4)
+		c.Kill(3)
+		c.Kill(4)
+		c.WaitAgree()
+		require.Less(t, len(clustertest.Keys(t, sessions)), 300)
+		for _, n := range append(c.Running(), c.StartClient()) {
+			require.Equal(t, want, lossAlarm(t, n))
+		}
+	})
+}
+
+func TestAlarmForLostShards(t *testing.T) {
+	long.Medium(t)
+	type cluster = peercachetest.Cluster
+	each := func(f func(*cluster, int), members ...int) func(*cluster) {
+		return func(c *cluster) {
+			for _, i := range members {
+				f(c, i)
+			}
+		}
+	}
+	kill := (*cluster).Kill
+	killAndWait := func(c *cluster, i int) {
+		c.Kill(i)
+		c.WaitAgree()
+		time.Sleep(time.Second)
+	}
+	for name, tt := range map[string]struct {
+		members, copies, zones int
+		fail                   func(*cluster)
+		lost                   []int // members whose common shards are lost
+	}{
+		"two vanish":              {5, 2, 0, each((*cluster).Vanish, 3, 4), []int{3, 4}},
+		"two of three":            {3, 2, 0, each(kill, 1, 2), []int{1, 2}},
+		"one copy":                {3, 1, 0, each(kill, 2), []int{2}},
+		"one copy in a pair":      {2, 1, 0, each(kill, 1), []int{1}},
+		"three with three copies": {5, 3, 0, each((*cluster).Vanish, 2, 3, 4), []int{2, 3, 4}},
+		"replaced at the same addresses": {5, 2, 0, func(c *cluster) {
+			each(kill, 3, 4)(c)
+			c.StartTogether(3, 4)
+		}, []int{3, 4}},
+		"second crash before the copy": {5, 2, 0, func(c *cluster) {
+			c.Vanish(3)
+			time.Sleep(time.Second)
+			c.Vanish(4)
+		}, []int{3, 4}},
+
+		"one crash":                      {5, 2, 0, each(kill, 4), nil},
+		"one crash in a pair":            {2, 2, 0, each(kill, 1), nil},
+		"two with three copies":          {5, 3, 0, each(kill, 3, 4), nil},
+		"two of three with three copies": {3, 3, 0, each(kill, 1, 2), nil},
+		"two in one zone":                {4, 2, 2, each(kill, 1, 3), nil},
+		"shutdowns":                      {3, 1, 0, each((*cluster).Shutdown, 1, 2), nil},
+		"second crash after the copy":    {5, 2, 0, each(killAndWait, 2, 3, 4), nil},
+		"second crash after a pause": {3, 2, 0, func(c *cluster) {
+			killAndWait(c, 2)
+			c.Pause(0)
+			time.Sleep(1500 * time.Millisecond)
+			c.Vanish(1)
+			c.Resume(0)
+		}, nil},
+		"healed partition, then shutdowns": {3, 2, 0, func(c *cluster) {
+			c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
+			time.Sleep(10 * time.Second)
+			c.Network.HealAll()
+			c.WaitAgree()
+			each((*cluster).Shutdown, 1, 2)(c)
+		}, nil},
+		"one of two owners returns": {5, 2, 0, func(c *cluster) {
+			c.Pause(3)
+			time.Sleep(time.Second)
+			c.Vanish(4)
+			time.Sleep(10 * time.Second)
+			c.Resume(3)
+		}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, tt.members, func(i int, cfg *peercache.Config) {
+					cfg.ReplicationFactor = tt.copies
+					if tt.zones > 0 {
+						cfg.Zone = fmt.Sprint(i % tt.zones)
+					}
+				})
+				want := ""
+				if tt.lost != nil {
+					want = alarmFor(t, c, tt.lost...)
+				}
+				tt.fail(c)
+				c.WaitAgree()
+				time.Sleep(5 * time.Second)
+				require.Equal(t, want, lossAlarm(t, c.Nodes[0]))
+			})
+		})
+	}
+}
+
+func TestAlarmForLostShardsEnds(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		want := alarmFor(t, c, 1, 2)
+		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
+		time.Sleep(10 * time.Second)
+		require.Equal(t, want, lossAlarm(t, c.Nodes[0]))
+		require.Empty(t, lossAlarm(t, c.Nodes[1]))
+		c.Network.HealAll()
+		c.WaitAgree()
+		require.Empty(t, lossAlarm(t, c.Nodes[0]))
+
+		time.Sleep(10 * time.Second)
+		c.Kill(1)
+		c.Kill(2)
+		time.Sleep(9 * time.Minute)
+		require.Equal(t, want, lossAlarm(t, c.Nodes[0]))
+		time.Sleep(2 * time.Minute)
+		require.Empty(t, lossAlarm(t, c.Nodes[0]))
+	})
+}
