@@ -12,7 +12,7 @@ import (
 //	expvar.Publish("peercache", status.Var(node))
 //
 // The value is a JSON object with three keys: "node" holds the
-// [peercache.Stats], "caches" maps the name of each cache created on the node
+// [peercache.Stats], "caches" maps the name of each cache in [peercache.Node.Caches]
 // to its [peercache.CacheStats], and "group" holds the [peercache.ConsensusStats].
 // Reading the variable does not contact other members.
 func Var(node *peercache.Node) expvar.Var {

@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/report"
 )
 
 // requestCounts returns the number of requests, keyed by operation and result.
@@ -285,4 +286,60 @@ func TestStatsJSONRoundTrip(t *testing.T) {
 			require.Equal(t, err.Error(), words)
 		}
 	})
+}
+
+// Only a client opens the cache, so only the members can report its evictions.
+func TestMembersReportCacheOfClient(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 4 << 20 })
+		member := c.Nodes[0]
+		sessions, err := peercache.New(c.StartClient(), "sessions", peercache.Options[string]{TTL: time.Hour})
+		require.NoError(t, err)
+		require.ErrorIs(t, clustertest.Err(sessions.Get(ctx, "0")), peercache.ErrNotFound)
+		require.Empty(t, member.Caches(), "a read alone must not create metrics")
+		for i := range 1000 {
+			require.NoError(t, sessions.Set(ctx, fmt.Sprint(i), clustertest.LargeValue(8000, 1)))
+			time.Sleep(time.Millisecond)
+		}
+		require.Equal(t, []string{"sessions"}, member.Caches())
+		full, ok := member.CacheStats("sessions")
+		require.True(t, ok)
+		require.Greater(t, full.Evictions, int64(500))
+		require.Equal(t, full.Evictions, full.EarlyEvictions)
+		require.Equal(t, full.Evictions, full.AgeAtEviction.Count)
+
+		requireSameCounters := func() {
+			t.Helper()
+			require.Equal(t, []string{"sessions"}, member.Caches())
+			s, _ := member.CacheStats("sessions")
+			require.Equal(t, full.Evictions, s.Evictions)
+			require.Equal(t, full.AgeAtEviction, s.AgeAtEviction)
+			caches := member.Report(ctx, report.Options{}).Caches
+			require.Len(t, caches, 1)
+			require.Equal(t, full.Evictions, caches[0].Gone.Evicted)
+			require.Positive(t, caches[0].Gone.EvictedAgeMs)
+		}
+		requireSameCounters()
+		opened := clustertest.NewStore(t, member, "sessions")
+		requireSameCounters()
+		require.NoError(t, opened.Close())
+		requireSameCounters()
+		require.NoError(t, sessions.Clear(ctx))
+		empty, _ := member.CacheStats("sessions")
+		require.Zero(t, empty.Entries)
+		requireSameCounters()
+	})
+}
+
+func TestClosedCacheIsListedWhileItHasEntries(t *testing.T) {
+	node := clustertest.StartNode(t, peercache.Config{})
+	empty := clustertest.NewStore(t, node, "empty")
+	used := clustertest.NewStore(t, node, "used")
+	require.NoError(t, used.Set(t.Context(), "k", "v"))
+	require.NoError(t, empty.Close())
+	require.NoError(t, used.Close())
+	require.Equal(t, []string{"used"}, node.Caches())
+	_, ok := node.CacheStats("empty")
+	require.False(t, ok)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -271,5 +272,24 @@ func TestOddNames(t *testing.T) {
 		all := gather(t, NewCollector(c.Nodes[0]))
 		require.Len(t, all["peercache_peer_latency_seconds"].Metric, 1)
 		require.Equal(t, "\uFFFD odd", all["peercache_entries"].Metric[0].Label[0].GetValue())
+	})
+}
+
+// The alerts PeercacheTooSmall and PeercacheEarlyEvictions need these series from a member
+// that has never opened the cache.
+func TestCacheOfClient(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 4 << 20 })
+		sessions, err := peercache.New(c.StartClient(), "sessions", peercache.Options[[]byte]{TTL: time.Hour})
+		require.NoError(t, err)
+		for i := range 1000 {
+			require.NoError(t, sessions.Set(t.Context(), strconv.Itoa(i), make([]byte, 8000)))
+		}
+		all := gather(t, NewCollector(c.Nodes...))
+		evictions := all["peercache_evictions_total"].Metric[0].Counter.GetValue()
+		require.Greater(t, evictions, 500.0)
+		require.InDelta(t, evictions, all["peercache_early_evictions_total"].Metric[0].Counter.GetValue(), 0)
+		ages := all["peercache_entry_age_at_eviction_seconds"].Metric[0].Histogram
+		require.InDelta(t, evictions, ages.GetSampleCount(), 0)
 	})
 }

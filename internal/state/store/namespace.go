@@ -11,6 +11,7 @@ import (
 	"weak"
 
 	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/stats"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/bytestore"
@@ -26,7 +27,7 @@ const (
 	sweepInterval = time.Second
 	// namespaceBytes and registrationBytes estimate the fixed memory overhead
 	// of a Namespace and of a Registration.
-	namespaceBytes    = int64(unsafe.Sizeof(Namespace{})) + 400
+	namespaceBytes    = int64(unsafe.Sizeof(Namespace{})) + 500
 	registrationBytes = 1792
 )
 
@@ -39,8 +40,10 @@ type Namespace struct {
 	Keyspace uint64
 	Count    Counters
 	Hot      HotKeyTracker
-	// EarlyEvictions is a pointer, so that eviction can reach it without a lock.
+	// EarlyEvictions, AgeAtEviction and memAccount are pointers, so that eviction can
+	// reach them without a lock.
 	EarlyEvictions *EarlyEvictions
+	AgeAtEviction  *stats.Recorder
 	// NextProbe is the elapsed time from which a caller that has a fallback may retry a
 	// load that has hung. It is 0 if a load has succeeded since.
 	NextProbe atomic.Int64
@@ -57,7 +60,7 @@ type Namespace struct {
 	retired atomic.Bool
 	// The account tracks the namespace's memory overhead. It is closed while
 	// the namespace is retired.
-	memAccount
+	*memAccount
 }
 
 // Key returns the bytestore key for a key in this namespace.
@@ -89,9 +92,6 @@ type namespaceTable struct {
 	nodeLimit   func() protocol.MemoryLimit // see Options.NodeLimit
 	addOverhead func(bytes int64)           // see Options.AddOverhead
 
-	// timings holds the Timings of the caches that have been opened in this
-	// process, by namespace ID. The map is copied on write while mu is held.
-	timings atomic.Pointer[map[uint32]*Timings]
 	// registrations holds the registrations of the open caches, by namespace
 	// ID. The map is copied on write while mu is held.
 	registrations atomic.Pointer[map[uint32]*Registration]
@@ -100,6 +100,9 @@ type namespaceTable struct {
 	identities sync.Map
 	// overheadFull is set by Memory while the overhead must not grow; see maxOverhead.
 	overheadFull atomic.Bool
+	// unreported is the overhead that evictions have recorded while locks were held, and
+	// that has not been passed to addOverhead yet.
+	unreported atomic.Int64
 
 	// mu guards the fields below.
 	mu              sync.RWMutex
@@ -121,7 +124,6 @@ func (s *namespaceTable) init(st *Store, o Options) {
 	s.addOverhead = o.AddOverhead
 	s.byName = make(map[string]*namespaceRef)
 	s.byID = make(map[uint32]*namespaceRef)
-	s.timings.Store(&map[uint32]*Timings{})
 	s.registrations.Store(&map[uint32]*Registration{})
 }
 
@@ -201,7 +203,8 @@ func (s *namespaceTable) register(
 		cost += createCost
 	}
 	if ns.Timings.Load() == nil {
-		cost += s.initTimingsLocked(ns)
+		ns.Timings.Store(&Timings{frozen: &s.overheadFull, addOverhead: ns.AddOverhead})
+		cost += ns.record(timingsBytes)
 	}
 	reg := newRegistration(ns)
 	reg.report = s.addOverhead
@@ -210,14 +213,6 @@ func (s *namespaceTable) register(
 	s.numRemote--
 	s.numLocal++
 	return cost + reg.record(registrationBytes), nil
-}
-
-// initTimingsLocked creates the Timings of ns and returns the added memory
-// overhead.
-func (s *namespaceTable) initTimingsLocked(ns *Namespace) int64 {
-	ns.Timings.Store(&Timings{frozen: &s.overheadFull, addOverhead: ns.AddOverhead})
-	setEntry(&s.timings, ns.ID, ns.Timings.Load())
-	return ns.record(timingsBytes)
 }
 
 // setEntry sets an entry of a copy-on-write map, or deletes the entry if v is
@@ -271,9 +266,12 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 		s.deleteLocked(name)
 	}
 	s.lastID++
-	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name), EarlyEvictions: new(EarlyEvictions)}
-	s.identities.Store(ns.ID, &identity{name, ns.Keyspace, ns.EarlyEvictions})
-	ns.report = s.addOverhead
+	ns = &Namespace{
+		Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name),
+		EarlyEvictions: new(EarlyEvictions), AgeAtEviction: new(stats.Recorder),
+		memAccount: &memAccount{report: s.addOverhead},
+	}
+	s.identities.Store(ns.ID, &identity{name, ns.Keyspace, ns.EarlyEvictions, ns.AgeAtEviction, ns.memAccount})
 	ns.Count.NearNegative.OnAlloc = ns.AddOverhead
 	ns.Count.NearMissing.OnAlloc = ns.AddOverhead
 	ns.Count.NearHits.OnAlloc = ns.AddOverhead
@@ -294,12 +292,14 @@ func (s *namespaceTable) deleteLocked(name string) {
 	s.store.Entries.RemoveNamespace(ref.id)
 }
 
-// An identity holds the name and keyspace of a namespace, without keeping the
-// namespace alive.
+// An identity holds the name, keyspace and eviction statistics of a namespace,
+// without keeping the namespace alive.
 type identity struct {
 	name     string
 	keyspace uint64
 	early    *EarlyEvictions
+	ages     *stats.Recorder
+	account  *memAccount
 }
 
 // identity returns the identity of the namespace with the given ID, which must
@@ -309,6 +309,24 @@ func (s *namespaceTable) identity(id uint32) identity {
 		return *found.(*identity)
 	}
 	return identity{}
+}
+
+// recordEviction records the age of an evicted entry. It may be called with locks held.
+func (s *namespaceTable) recordEviction(ns identity, age time.Duration) {
+	if s.overheadFull.Load() {
+		return
+	}
+	if allocated := ns.ages.Add(age, 1); allocated != 0 {
+		s.unreported.Add(ns.account.record(allocated))
+	}
+}
+
+// reportEvictions reports the memory that recordEviction has allocated. The caller must
+// not hold any lock.
+func (s *namespaceTable) reportEvictions() {
+	if s.unreported.Load() != 0 {
+		s.addOverhead(s.unreported.Swap(0))
+	}
 }
 
 // retain reactivates ns if a sweep has retired it, so that ns cannot be garbage
@@ -336,7 +354,6 @@ func (s *namespaceTable) retainLocked(ref *namespaceRef, ns *Namespace) int64 {
 	ref.retired = weak.Pointer[Namespace]{}
 	ns.retired.Store(false)
 	s.numRemote++
-	setEntry(&s.timings, ns.ID, ns.Timings.Load())
 	return ns.reopen()
 }
 
@@ -362,7 +379,6 @@ func (s *namespaceTable) sweepLocked() (cost int64) {
 		}
 		ref.strong = nil
 		ref.retired = weak.Make(ns)
-		setEntry(&s.timings, ns.ID, nil)
 		cost -= ns.close()
 		s.retiredRequests += ns.Count.ServerRequests.Swap(0)
 		s.numRemote--
@@ -438,6 +454,17 @@ func (s *Store) Namespace(name string) (*Namespace, error) {
 	ns, cost, err := s.Namespaces.getOrCreateRemote(name)
 	s.Namespaces.addOverhead(cost)
 	return ns, err
+}
+
+// HasStats reports whether a cache appears in the statistics of this node. A remote-only
+// cache appears from its first entry on. If it has evicted or expired entries, it remains
+// when it is empty, so that these counters can be read until its namespace is retired.
+func (s *Store) HasStats(ns *Namespace) bool {
+	if ns.Registration.Load() != nil {
+		return true
+	}
+	stored := s.StatsOf(ns)
+	return stored.Entries > 0 || stored.Evictions > 0 || stored.Expirations > 0
 }
 
 var errConsistencyMismatch = errors.New("peercache: consistency mismatch: " +

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/base/stats"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/version"
@@ -154,3 +155,23 @@ func TestRemoteNamesUseAQuarterOfMemory(t *testing.T) {
 
 // systemTime implements version.Clock.Now.
 func systemTime() (elapsed, wall time.Duration) { return 0, time.Duration(time.Now().UnixNano()) }
+
+// Peers choose the number of remote-only caches and the ages of their entries, so the
+// histograms of ages must count toward the memory limit.
+func TestEvictionAgesOfRemoteCachesAreAccounted(t *testing.T) {
+	s, cost := newTestStore()
+	ns, err := s.Namespace("remote")
+	require.NoError(t, err)
+	empty := cost.Load()
+	s.Namespaces.recordEviction(s.Namespaces.identity(ns.ID), time.Second)
+	put(t, s, ns, "key")
+	require.Greater(t, cost.Load(), empty)
+
+	s.Namespaces.overheadFull.Store(true)
+	s.Namespaces.recordEviction(s.Namespaces.identity(ns.ID), time.Hour)
+	require.EqualValues(t, 1, stats.Read(ns.AgeAtEviction).Count)
+
+	s.Entries.RemoveIf(ns.Key("key").Shard, func(bytestore.Entry) bool { return true })
+	s.Namespaces.Sweep()
+	require.Zero(t, cost.Load())
+}

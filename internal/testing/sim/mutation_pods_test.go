@@ -135,4 +135,12 @@ var podMutations = []mutation{
 			" && dg.cluster.Time.Sub(e.Time) <= lossWindow", "",
 		}},
 	},
+	{
+		name: "memory: the ages of evicted entries are accounted",
+		test: []string{"./internal/state/store", "TestEvictionAges"},
+		edits: []edit{{
+			"internal/state/store/store.go",
+			"s.Namespaces.reportEvictions()", "",
+		}},
+	},
 }
