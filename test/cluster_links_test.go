@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -235,6 +236,45 @@ func TestLargeValuesDoNotBlockSmallWrites(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestShardTransferDoesNotStarveCalls checks that the transfers after a crash leave room
+// for calls on a slow link, and that they still use at least half of the link.
+func TestShardTransferDoesNotStarveCalls(t *testing.T) {
+	long.Medium(t)
+	synctest.Test(t, func(t *testing.T) {
+		const values, valueBytes, rate = 1000, 12_000, 1_000_000
+		c := peercachetest.NewCluster(t, 3)
+		var caches []*peercache.Cache[string]
+		for _, node := range c.Nodes {
+			cache, err := peercache.New(node, "values", peercache.Options[string]{})
+			require.NoError(t, err)
+			caches = append(caches, cache)
+		}
+		value := clustertest.LargeValue(valueBytes, 1)
+		for i := range values {
+			require.NoError(t, caches[0].Set(t.Context(), fmt.Sprint(i), value))
+		}
+		c.Network.DelayAll(10 * time.Millisecond)
+		c.Network.RateAll(rate)
+		c.Kill(0)
+		survivor := c.Nodes[1]
+		c.WaitFor("the transfer has started", time.Minute, func() bool { return survivor.Stats().ShardsSyncing > 0 })
+		var slowest time.Duration
+		transfer := timed(func() {
+			for i := 0; survivor.Stats().ShardsSyncing > 0; i++ {
+				key := fmt.Sprint("small-", i)
+				took := timed(func() { require.NoError(t, caches[1].Set(t.Context(), key, "small")) })
+				slowest = max(slowest, took)
+				time.Sleep(100 * time.Millisecond)
+			}
+		})
+		t.Logf("the transfer took %v, and the slowest write %v", transfer, slowest)
+		require.Less(t, slowest, 400*time.Millisecond)
+		linkTime := values / 3 * valueBytes * time.Second / rate // Each survivor lacks a third of the values.
+		require.Greater(t, transfer, linkTime/2, "the writes must overlap a long transfer")
+		require.Less(t, transfer, 2*linkTime)
+	})
 }
 
 // TestConcurrentWritesShareASlowLink checks that writes succeed although they take much

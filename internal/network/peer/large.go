@@ -30,6 +30,11 @@ func hasBulkResponse(op uint8) bool {
 	return op == protocol.OpSync || op == protocol.OpSnapshot || op == protocol.OpLinearSnapshot
 }
 
+// isPaced reports whether the large bodies of op must not fill the queue of a slow link.
+// Pages are always paced, because a shard transfer would otherwise delay all calls on the
+// link until they time out.
+func (p *Pool) isPaced(op uint8) bool { return p.link.Paced || hasBulkResponse(op) }
+
 // maxLargeWriteBytes limits the total size of the large writes that this node,
 // as their coordinator, has in flight to one member. A write that exceeds the
 // limit by itself is sent alone. The member's receive budget is twice this

@@ -47,7 +47,8 @@ type Config struct {
 	// Dial opens network connections. If it is nil, a net.Dialer is used.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Paced keeps large values from delaying other traffic on a slow link, at the cost of
-	// extra round trips; see mux.Options. Consensus leases need it.
+	// extra round trips; see mux.Options. Consensus leases need it. Pages of entries are
+	// paced even if it is false.
 	Paced bool
 }
 

@@ -536,7 +536,12 @@ var mainMutations = []mutation{
 	{
 		name:  "network: large bodies are paced",
 		test:  []string{"./test", "TestLargeValuesDoNotBlockSmallWrites"},
-		edits: []edit{{"internal/network/peer/dial.go", "Paced = p.link.Paced", "Paced = false"}},
+		edits: []edit{{"internal/network/peer/large.go", "p.link.Paced || ", ""}},
+	},
+	{
+		name:  "network: shard transfers are paced",
+		test:  []string{"./test", "TestShardTransferDoesNotStarveCalls"},
+		edits: []edit{{"internal/network/peer/large.go", "p.link.Paced || hasBulkResponse(op)", "p.link.Paced"}},
 	},
 	{
 		name:  "network: closed connections count while their handlers run",
