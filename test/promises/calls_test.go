@@ -166,7 +166,7 @@ func (p *process) checkQuery(key string, version int) {
 	case kindOf(key) == "new" && repeated && !invalidated:
 		p.violate(loadedOnce, first, "%s was queried again", key)
 	case kindOf(key) == "hot" && version == 0 && warm:
-		p.violate(notReloaded, time.Now().Add(-p.timeout), "%s was queried again", key)
+		p.violateFor(key, notReloaded, time.Now().Add(-p.timeout), "was queried again")
 	}
 }
 
@@ -205,10 +205,34 @@ func (p *process) readRows(method string, keys []string, read func() (map[string
 
 func (p *process) checkRows(rows map[string][]byte, start time.Time) {
 	for key, row := range rows {
-		if version := p.versionOf(key, row); p.history.isStaleRow(key, version, start) {
-			p.violate(notStale, start, "%s has the old version %d", key, version)
-		}
+		version := p.versionOf(key, row)
+		p.checkRead(key, start, func(h *history) (promise, string) {
+			if h.isStaleRow(key, version, start) {
+				return notStale, fmt.Sprint("has the old version ", version)
+			}
+			return "", ""
+		})
 	}
+}
+
+// checkRead checks a read of key that began at start. judge returns the promise that
+// the read breaks in a history and a description, or empty strings.
+func (p *process) checkRead(key string, start time.Time, judge func(*history) (promise, string)) {
+	broken, detail := judge(&p.history)
+	if broken == "" {
+		return
+	}
+	isCorrectWithout := func(lost []*change) bool {
+		stillBroken, _ := judge(p.history.without(key, lost))
+		return stillBroken == ""
+	}
+	onNoSurvivor, onNoHealthy := p.copyLog.lostWrites(key)
+	p.record(violation{
+		promise:                 broken,
+		key:                     key,
+		missesOnlyLostWrites:    isCorrectWithout(onNoSurvivor),
+		missesOnlyStarvedWrites: isCorrectWithout(onNoHealthy),
+	}, start, key+" "+detail)
 }
 
 func (p *process) lookUpSessions(ctx context.Context, keys []string) error {
@@ -216,12 +240,15 @@ func (p *process) lookUpSessions(ctx context.Context, keys []string) error {
 	sessions, err := lookUp(ctx, p.sessionCache, keys)
 	for _, key := range keys {
 		session, found := sessions[key]
-		switch {
-		case found && p.history.isStaleSession(key, p.versionOf(key, session), start):
-			p.violate(notStale, start, "%s has the old version %d", key, p.versionOf(key, session))
-		case !found && err == nil && !p.history.mayBeAbsent(key, start):
-			p.violate(survives, start, "%s is missing", key)
-		}
+		p.checkRead(key, start, func(h *history) (promise, string) {
+			switch {
+			case found && h.isStaleSession(key, p.versionOf(key, session), start):
+				return notStale, fmt.Sprint("has the old version ", p.versionOf(key, session))
+			case !found && err == nil && !h.mayBeAbsent(key, start):
+				return survives, "is missing"
+			}
+			return "", ""
+		})
 	}
 	return err
 }
@@ -239,12 +266,15 @@ func (p *process) lookUpCounters(ctx context.Context, keys []string) error {
 }
 
 func (p *process) checkCounter(key string, count int64, start time.Time) {
-	switch low, high := p.history.counterRange(key, start); {
-	case count < low:
-		p.violate(survives, start, "%s is %d; want at least %d", key, count, low)
-	case count > high:
-		p.violate(notStale, start, "%s is %d; want at most %d", key, count, high)
-	}
+	p.checkRead(key, start, func(h *history) (promise, string) {
+		switch low, high := h.counterRange(key, start); {
+		case count < low:
+			return survives, fmt.Sprintf("is %d; want at least %d", count, low)
+		case count > high:
+			return notStale, fmt.Sprintf("is %d; want at most %d", count, high)
+		}
+		return "", ""
+	})
 }
 
 func lookUp[V any](ctx context.Context, cache *peercache.Cache[V], keys []string) (map[string]V, error) {
@@ -265,7 +295,11 @@ func batchOfOne[V any](key string, value V, found bool) map[string]V {
 // write records a change of the keys, which apply makes in the cache.
 func (p *process) write(c *change, keys []string, apply func(versions map[string]int) error) error {
 	err := apply(p.history.begin(c, keys))
-	p.history.finish(c, err == nil && p.alive.Err() == nil)
+	acknowledged := err == nil && p.alive.Err() == nil
+	if acknowledged {
+		p.logCopies(c, keys)
+	}
+	p.history.finish(c, acknowledged)
 	return err
 }
 

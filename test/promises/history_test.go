@@ -55,6 +55,20 @@ func (h *history) finish(c *change, acknowledged bool) {
 	}
 }
 
+// without returns the history of one key, in which the lost changes were never
+// acknowledged.
+func (h *history) without(key string, lost []*change) *history {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	var changes []*change
+	for _, c := range h.changes[key] {
+		clone := *c
+		clone.acknowledged = c.acknowledged && !slices.Contains(lost, c)
+		changes = append(changes, &clone)
+	}
+	return &history{changes: map[string][]*change{key: changes}}
+}
+
 // latest returns the version of a row in the database.
 func (h *history) latest(key string) int {
 	h.mu.Lock()

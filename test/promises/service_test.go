@@ -22,12 +22,19 @@ const (
 	storeBytes = maxBytes * 13 / 16 // see "Memory" in docs/CONFIGURATION.md
 	copies     = 2                  // the default ReplicationFactor
 
+	// usableShare is the part of a store that sessions and rows can fill. Eviction starts
+	// a little below the limit, and the counters and stampedes need room too.
+	usableShare = 0.95
+
 	valueBytes        = 2 << 10
 	archiveValueBytes = 8 << 10
 	entryBytes        = 2360 // memory of an entry with valueBytes
 
 	fastRoundTrip = time.Millisecond
 	slowLinkRate  = 1_000_000 // bytes per second
+
+	// gracePeriod is how long the members keep asking the previous owners of a shard.
+	gracePeriod = time.Second
 )
 
 func TestMain(m *testing.M) { clustertest.Main(m) }
@@ -54,17 +61,20 @@ type service struct {
 	archiveCached int // number of the archive's rows that were cached at the start
 	slowMember    int // index of the member on slow links
 	stopOverload  func()
+	copyLog       copyLog
 
 	mu                   sync.Mutex
 	queried              map[rowVersion]time.Time // start of the first query
 	warm                 bool                     // whether the caches have been filled
 	eventStart           time.Time
 	eventEnd             time.Time
+	shardsMovedAt        time.Time // when the shards had stopped moving after the event
 	overloaded           *process
-	overloadedOwnerUntil time.Time // until when the overloaded member may delay its peers
-	falseDeath           bool      // whether a peer has removed the overloaded member
-	steppedAside         bool      // whether the overloaded member has ever stepped aside
-	archiveKept          float64   // part of archiveCached that was cached after the deploy
+	overloadedOwnerUntil time.Time       // until when the overloaded member may delay its peers
+	falseDeath           bool            // whether a peer has removed the overloaded member
+	steppedAside         bool            // whether the overloaded member has ever stepped aside
+	archiveKept          float64         // part of archiveCached that was cached after the deploy
+	lostValues           map[string]bool // keys whose values have been missed
 	violations           []violation
 	calls                int
 	failures             int
@@ -74,6 +84,7 @@ type service struct {
 type process struct {
 	*service
 	index        int
+	node         *peercache.Node
 	host         *peercachetest.Host
 	rowCache     *peercache.Cache[[]byte]
 	sessionCache *peercache.Cache[[]byte]
@@ -88,19 +99,18 @@ type process struct {
 
 // startService starts the processes, fills the caches, and starts the calls.
 func startService(t *testing.T, c *cell) *service {
-	count := func(share float64) int {
-		return int(share*storeBytes) * c.size / copies / entryBytes
-	}
 	s := &service{
 		cell:         c,
 		t:            t,
 		history:      history{changes: make(map[string][]*change)},
 		queried:      make(map[rowVersion]time.Time),
+		lostValues:   make(map[string]bool),
+		copyLog:      copyLog{writes: make(map[string][]loggedWrite)},
 		hotRows:      numbered("hot", activeKeys),
 		changingRows: numbered("changing", activeKeys),
-		idleRows:     numbered("idle", count(c.rowShare)-2*activeKeys),
+		idleRows:     numbered("idle", valuesIn(c.rowShare, c.size)-2*activeKeys),
 		archive:      numbered("archive", c.archiveBytes/archiveValueBytes),
-		sessions:     numbered("session", count(c.sessionShare)),
+		sessions:     numbered("session", valuesIn(c.sessionShare, c.size)),
 		counters:     numbered("counter", activeKeys),
 		stopOverload: func() {},
 		epoch:        time.Now(),
@@ -132,7 +142,7 @@ func numbered(prefix string, count int) []string {
 
 // newProcess creates the caches on node i.
 func (s *service) newProcess(i int) *process {
-	p := &process{service: s, index: i, host: s.cluster.Network.Host(s.cluster.Host(i))}
+	p := &process{service: s, index: i, node: s.cluster.Nodes[i], host: s.cluster.Network.Host(s.cluster.Host(i))}
 	p.alive, p.die = context.WithCancel(s.t.Context())
 	p.serving, p.drain = context.WithCancel(p.alive)
 	tags := func(key string, _ []byte) []string { return tagsOf(key) }
@@ -144,7 +154,7 @@ func (s *service) newProcess(i int) *process {
 }
 
 func newCache[V any](p *process, name string, opts peercache.Options[V]) *peercache.Cache[V] {
-	cache, err := peercache.New(p.cluster.Nodes[p.index], name, opts)
+	cache, err := peercache.New(p.node, name, opts)
 	require.NoError(p.t, err)
 	return cache
 }
@@ -200,7 +210,7 @@ func (s *service) applyPressure() {
 // watchOverload excuses repeated loads while p has not stepped aside, and records that it has.
 func (p *process) watchOverload() {
 	for ; p.serving.Err() == nil; sleep(p.serving, time.Second/2) {
-		if p.rowCache.Node().Stats().Overload != report.SteppedAside {
+		if p.node.Stats().Overload != report.SteppedAside {
 			// The peers may learn of a change one stall later, and then keep asking the
 			// previous owner for the grace period of one second.
 			p.excuseLoadsFor(2*time.Second + p.stall)
@@ -248,6 +258,36 @@ func (s *service) runEvent() {
 	s.mark(&s.eventStart, "the event starts")
 	s.event.run(s)
 	s.mark(&s.eventEnd, "the event has ended")
+	if s.event.movesShards {
+		nodes := s.cluster.Running()
+		p := s.processes[slices.Index(s.cluster.Nodes, nodes[0])]
+		p.running.Go(func() { s.watchShards(p.serving, nodes) })
+	}
+}
+
+// watchShards records when the shards have stopped moving between the nodes.
+func (s *service) watchShards(ctx context.Context, nodes []*peercache.Node) {
+	isMoving := func(n *peercache.Node) bool {
+		stats := n.Stats()
+		agrees := len(n.Members()) == len(nodes) && stats.TableDigest == nodes[0].Stats().TableDigest
+		return !agrees || stats.ShardsSyncing > 0
+	}
+	for slices.ContainsFunc(nodes, isMoving) {
+		if !sleep(ctx, 500*time.Millisecond) {
+			return
+		}
+	}
+	time.Sleep(gracePeriod)
+	s.mark(&s.shardsMovedAt, "the shards have stopped moving")
+}
+
+// serveAfterShardsMoved returns once the shards have not moved for d.
+func (s *service) serveAfterShardsMoved(d time.Duration) {
+	s.cluster.WaitFor("the shards have stopped moving", time.Minute, func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return !s.event.movesShards || (!s.shardsMovedAt.IsZero() && time.Since(s.shardsMovedAt) >= d)
+	})
 }
 
 func (s *service) mark(at *time.Time, message string) {
@@ -257,16 +297,21 @@ func (s *service) mark(at *time.Time, message string) {
 	s.t.Logf("%v: %s", s.now(), message)
 }
 
-// add starts a process, and sends it calls once it is ready.
-func (s *service) add() {
+// start starts a new process.
+func (s *service) start() *process {
 	i := len(s.processes)
 	s.slowDownLink(i)
-	node := s.cluster.Start(i)
-	p := s.newProcess(i)
+	s.cluster.Start(i)
+	return s.newProcess(i)
+}
+
+// add starts a process, and sends it calls once it is ready.
+func (s *service) add() {
+	p := s.start()
 	ctx, cancel := context.WithTimeout(p.alive, 5*time.Minute)
 	defer cancel()
-	require.NoError(s.t, node.WaitReady(ctx))
-	s.t.Logf("%v: process %d is ready", s.now(), i)
+	require.NoError(s.t, p.node.WaitReady(ctx))
+	s.t.Logf("%v: process %d is ready", s.now(), p.index)
 	p.startCalls()
 }
 
@@ -277,8 +322,17 @@ func (s *service) shutDown(i int) {
 	p.excuseLoadsFor(time.Hour) // until the process has exited
 	p.running.Wait()
 	start := time.Now()
-	if err := s.cluster.Nodes[i].Shutdown(p.alive); err != nil {
-		p.violate(handedOff, start, "%v", err)
+	isInPair := len(s.cluster.Running()) == 2
+	if isInPair {
+		s.logStoppingProcess()
+	}
+	if err := p.node.Shutdown(p.alive); err != nil {
+		// A handoff waits for all members, and each of them may copy from the overloaded one.
+		involvesOverloaded := p == s.overloaded || (s.overloaded != nil && s.cluster.IsRunning(s.overloaded.index))
+		p.record(violation{promise: handedOff, involvesOverloaded: involvesOverloaded}, start, err.Error())
+		if isInPair {
+			s.logSurvivors()
+		}
 	}
 	s.cluster.Kill(i) // The process exits.
 	p.excuseLoadsFor(clustertest.FailureDetectionTime)
@@ -293,6 +347,8 @@ func (s *service) cutPower() { s.crash(0, s.cluster.Vanish) }
 func (s *service) crash(i int, stop func(int)) {
 	s.processes[i].host.Pause() // Canceling the calls must not notify the peers.
 	s.processes[i].die()
+	s.logStoppingProcess()
+	s.logSurvivors()
 	stop(i)
 	time.Sleep(clustertest.FailureDetectionTime)
 }
@@ -382,20 +438,26 @@ func (p *process) lookUpAllValues() {
 	p.checkRows(rows, start)
 	for _, key := range keys {
 		if rows[key] == nil && s.history.latest(key) == 0 && s.archiveBytes == 0 {
-			p.violate(staysWarm, start, "%s is no longer cached", key)
+			p.violateFor(key, staysWarm, start, "is no longer cached")
 		}
 	}
 }
 
-// minArchiveKept is the number of archive rows that must be cached after a deploy, as a
+// minArchiveKept returns the number of archive rows that must be cached after a deploy, as a
 // part of the number at the start. A full cache keeps evicting, so no particular row has
 // to be cached.
-const minArchiveKept = 0.8
+func (c *cell) minArchiveKept() float64 {
+	if c.stall > 0 {
+		return 0.8
+	}
+	return 0.9
+}
 
 // checkArchive checks that the cache is still full.
 func (s *service) checkArchive() {
 	count := s.countArchive()
-	if float64(count) < minArchiveKept*float64(s.archiveCached) {
+	s.t.Logf("%v: %d rows of the archive are cached, and %d were at the start", s.now(), count, s.archiveCached)
+	if float64(count) < s.minArchiveKept()*float64(s.archiveCached) {
 		s.mu.Lock()
 		s.archiveKept = float64(count) / float64(s.archiveCached)
 		s.mu.Unlock()
@@ -410,34 +472,54 @@ type violation struct {
 	detail  string
 
 	afterEvent       bool // the event had started
+	whileShardsMove  bool // the shards had not stopped moving after the start of the event
 	duringFailover   bool // a member had crashed within the last 3 s
 	ownerOverloaded  bool // an overloaded member had not stepped aside
 	afterFalseDeath  bool // the overloaded member had been declared dead
 	afterStepAside   bool // the overloaded member had stepped aside
 	callerOverloaded bool // the call was made by the overloaded process
 
-	archiveKept float64 // for staysFull, the part of the archive's cached rows that remained
+	key                     string  // the key whose value was wrong or missing, if any
+	valuesLost              int     // number of different values that had been missed so far
+	missesOnlyStarvedWrites bool    // the read is correct apart from writes that no healthy member stored
+	missesOnlyLostWrites    bool    // the read is correct apart from writes that no surviving member stored
+	involvesOverloaded      bool    // for handedOff, the overloaded member had not exited yet
+	archiveKept             float64 // for staysFull, the part of the archive's cached rows that remained
 }
 
 // violate records a violation by a call or query that began at start.
 func (p *process) violate(broken promise, start time.Time, format string, args ...any) {
+	p.record(violation{promise: broken}, start, fmt.Sprintf(format, args...))
+}
+
+// violateFor is like violate, for a violation that concerns the value of one key.
+func (p *process) violateFor(key string, broken promise, start time.Time, detail string) {
+	p.record(violation{promise: broken, key: key}, start, key+" "+detail)
+}
+
+// record adds the state of the service to v, and records v.
+func (p *process) record(v violation, start time.Time, detail string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.alive.Err() != nil {
 		return // The goroutines of a crashed process keep running in the test.
 	}
 	call := fmt.Sprintf("%v to %v, process %d: ", start.Sub(p.epoch).Round(time.Millisecond), p.now(), p.index)
-	p.violations = append(p.violations, violation{
-		promise:          broken,
-		detail:           call + fmt.Sprintf(format, args...),
-		afterEvent:       !p.eventStart.IsZero(),
-		duringFailover:   p.event.crash && p.overlapsEventLocked(start),
-		ownerOverloaded:  start.Before(p.overloadedOwnerUntil),
-		afterFalseDeath:  p.falseDeath,
-		afterStepAside:   p.steppedAside,
-		callerOverloaded: p == p.overloaded,
-		archiveKept:      p.archiveKept,
-	})
+	v.detail = call + detail
+	v.afterEvent = !p.eventStart.IsZero()
+	shardsHadMoved := !p.shardsMovedAt.IsZero() && !start.Before(p.shardsMovedAt)
+	v.whileShardsMove = p.event.movesShards && v.afterEvent && !shardsHadMoved
+	v.duringFailover = p.event.crash && p.overlapsEventLocked(start)
+	v.ownerOverloaded = start.Before(p.overloadedOwnerUntil)
+	v.afterFalseDeath = p.falseDeath
+	v.afterStepAside = p.steppedAside
+	v.callerOverloaded = p == p.overloaded
+	v.archiveKept = p.archiveKept
+	if v.key != "" && p.applies(v) {
+		p.lostValues[v.key] = true
+	}
+	v.valuesLost = len(p.lostValues)
+	p.violations = append(p.violations, v)
 }
 
 // overlapsEventLocked reports whether the event has been running at any time
@@ -450,15 +532,24 @@ func (s *service) overlapsEventLocked(start time.Time) bool {
 func (s *service) report() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.t.Logf("%v: %d calls, of which %d failed", s.now(), s.calls, s.failures)
+	s.t.Logf("%v: %d calls, of which %d failed; %d values were missed", s.now(), s.calls, s.failures, len(s.lostValues))
 	broken := make(map[promise][]string)
+	covered := make(map[string][]string)
 	for _, v := range s.violations {
-		excepted := slices.ContainsFunc(exceptions, func(e exception) bool {
+		if !s.applies(v) {
+			continue
+		}
+		i := slices.IndexFunc(exceptions, func(e exception) bool {
 			return slices.Contains(e.promises, v.promise) && e.covers(s.cell, v)
 		})
-		if s.applies(v) && !excepted {
+		if i < 0 {
 			broken[v.promise] = append(broken[v.promise], v.detail)
+		} else {
+			covered[exceptions[i].name] = append(covered[exceptions[i].name], v.detail)
 		}
+	}
+	for name, details := range covered {
+		s.t.Logf("%q covers %d violations, such as %s", name, len(details), details[0])
 	}
 	for p, details := range broken {
 		s.t.Errorf("%q was broken %d times:\n%s", p, len(details), strings.Join(details[:min(len(details), 5)], "\n"))
