@@ -58,8 +58,9 @@ type service struct {
 	sessions     []string
 	counters     []string
 
-	archiveCached int // number of the archive's rows that were cached at the start
-	slowMember    int // index of the member on slow links
+	archiveCached int      // number of the archive's rows that were cached at the start
+	slowMember    int      // index of the member on slow links
+	seeds         []string // replaces Config.Join if it is not nil
 	stopOverload  func()
 	copyLog       copyLog
 
@@ -117,6 +118,9 @@ func startService(t *testing.T, c *cell) *service {
 	}
 	s.cluster = peercachetest.NewCluster(t, c.size, func(_ int, cfg *peercache.Config) {
 		cfg.MaxBytes = maxBytes
+		if s.seeds != nil {
+			cfg.Join = s.seeds
+		}
 		cfg.Events = &peercache.Events{MemberLeft: s.onMemberLeft}
 	})
 	s.cluster.Network.DelayAll(fastRoundTrip / 2)
@@ -313,6 +317,39 @@ func (s *service) add() {
 	require.NoError(s.t, p.node.WaitReady(ctx))
 	s.t.Logf("%v: process %d is ready", s.now(), p.index)
 	p.startCalls()
+}
+
+// abortDeploy starts a process, and shuts it down when it has received its first page
+// of shard data. The data arrives at slowLinkRate, so that the copy takes a while.
+func (s *service) abortDeploy() {
+	for i := range s.size {
+		s.cluster.Network.Rate(s.cluster.Host(i), s.cluster.Host(s.size), slowLinkRate)
+	}
+	s.seeds = []string{s.cluster.Addr(0)} // Start would wait for a slow seed while the copy runs.
+	p := s.start()
+	// The next page takes at least another round trip.
+	for start := time.Now(); p.node.Stats().SyncBytes == 0; time.Sleep(fastRoundTrip / 2) {
+		require.Less(s.t, time.Since(start), time.Minute, "the new process copies no shards")
+	}
+	require.Equal(s.t, peercache.MemberJoining, p.node.Stats().State)
+	observer := s.processes[0]
+	observer.running.Go(func() { observer.watchOwners(p) })
+	s.shutDown(p.index)
+	p.die()
+}
+
+// watchOwners checks that the aborted process owns no hot row in p's view, until
+// that process has exited.
+func (p *process) watchOwners(aborted *process) {
+	isAborted := func(m peercache.Member) bool { return m.Addr == p.cluster.Addr(aborted.index) }
+	for sleep(aborted.alive, 10*time.Millisecond) {
+		for _, key := range p.hotRows {
+			if slices.ContainsFunc(p.node.Owners("rows", key), isAborted) {
+				p.violate(ownsNothing, time.Now(), "process %d owns %s", aborted.index, key)
+				return
+			}
+		}
+	}
 }
 
 // shutDown lets process i finish its calls and leave the cluster.

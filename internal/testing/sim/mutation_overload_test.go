@@ -73,6 +73,8 @@ var overloadMutations = []mutation{
 		"internal/engine/replication/replica.go", "if wr.isExtraCopy(it) {", "if false {"),
 	promiseRule("pressure: a transfer waits for the room of orphans", "5/deploy",
 		"internal/engine/repair/transfer.go", "s.awaitRoom(ctx)", ""),
+	promiseRule("pressure: a promoted replica fetches the loaded values", "3/deploy",
+		"internal/engine/repair/promotion.go", "s.fetchLoadedValues(ctx, p.source, p.shards)", "_ = ctx"),
 	promiseRule("pressure: a transfer holds back no direct query", "3/kill",
 		"internal/network/peer/large.go", " && r.bulkReads.Load() > 0", ""),
 	sourceRule("overload: the member hands off first", "TestOverloadedMemberServesUntilHandoffEnds",
