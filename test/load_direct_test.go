@@ -11,12 +11,15 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -483,5 +486,41 @@ func TestImpatientCallersDoNotCancelTheLoadOfAPatientCaller(t *testing.T) {
 				_, _ = readMethod("Get").read(client, nil, 300*time.Millisecond, "k")
 			}
 		})
+	})
+}
+
+// The pages of a shard transfer arrive from a primary that does not answer the read. Unlike
+// the chunks of a large value, they are no reason to keep waiting.
+func TestShardTransferHoldsBackNoDirectQuery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		load := func(_ context.Context, key string) (string, error) { return "value of " + key, nil }
+		cache, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: load})
+		require.NoError(t, err)
+		for i := range 40 {
+			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(100_000, 1)))
+		}
+		primary := clustertest.InternalsOf(c.Nodes[0])
+		serve := primary.Peers.Inbound.Handler.Serve
+		primary.ReplaceServe(func(
+			ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
+		) mux.Reply {
+			if req.Op == protocol.OpGet {
+				<-ctx.Done()
+			}
+			return serve(ctx, from, req, progress)
+		})
+		c.Network.RateAll(1_000_000)
+		joining := c.Start(1)
+		cache, err = peercache.New(joining, "things", peercache.Options[string]{Load: load})
+		require.NoError(t, err)
+		time.Sleep(time.Second)
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		value, err := cache.Get(ctx, "missing")
+		require.NoError(t, err)
+		require.Equal(t, "value of missing", value)
+		require.Equal(t, peercache.MemberJoining, joining.Stats().State, "the transfer must still be running")
 	})
 }

@@ -75,7 +75,7 @@ var overloadMutations = []mutation{
 		"internal/engine/repair/transfer.go", "s.awaitRoom(ctx)", ""),
 	promiseRule("pressure: a promoted replica fetches the loaded values", "3/deploy",
 		"internal/engine/repair/promotion.go", "s.fetchLoadedValues(ctx, p.source, p.shards)", "_ = ctx"),
-	promiseRule("pressure: a transfer holds back no direct query", "3/kill",
+	sourceRule("pressure: a transfer holds back no direct query", "TestShardTransferHoldsBackNoDirectQuery",
 		"internal/network/peer/large.go", " && r.bulkReads.Load() > 0", ""),
 	sourceRule("overload: the member hands off first", "TestOverloadedMemberServesUntilHandoffEnds",
 		"internal/state/lifecycle/lifecycle.go", "{Overloaded: HandingOff,", "{Overloaded: Aside,"),
