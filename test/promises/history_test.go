@@ -92,11 +92,15 @@ func (h *history) isStaleSession(key string, version int, read time.Time) bool {
 	return isReplaced(h.changes[key][version-1], h.changes[key], read)
 }
 
-// mayBeAbsent reports whether a removal explains that a read found no session.
+// mayBeAbsent reports whether a read may find no session, because no write of the
+// session had been acknowledged, or because of a removal.
 func (h *history) mayBeAbsent(key string, read time.Time) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	changes := h.changes[key]
+	if !slices.ContainsFunc(changes, func(c *change) bool { return c.acknowledgedBefore(read) }) {
+		return true
+	}
 	return slices.ContainsFunc(changes, func(c *change) bool { return c.removal && !isReplaced(c, changes, read) })
 }
 
