@@ -136,6 +136,26 @@ func TestGracePeriod(t *testing.T) {
 	}
 }
 
+// TestCrashedMemberIsNoPartOfMajority checks that a process that is not steady keeps a
+// silent member if the only other member has crashed just before the declaration of death.
+// The process would otherwise remove both members, and serve on its own.
+func TestCrashedMemberIsNoPartOfMajority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork(t)
+		all := n.cluster(3, func(c *Config) {
+			c.IsSteady = func() bool { return false }
+			c.SchedulerLag = func(time.Duration) time.Duration { return 300 * time.Millisecond }
+		})
+		time.Sleep(time.Second)
+		n.isolate(all[1], true)
+		all[0].suspect(all[1].name, 1<<20)
+		time.Sleep(all[0].timing.suspicion - 100*time.Millisecond)
+		n.isolate(all[2], true)
+		time.Sleep(10 * time.Second)
+		require.Len(t, all[0].list(), 3)
+	})
+}
+
 // TestGracePeriodLastsThroughOverload checks that an overloaded process keeps a member
 // whose silence is explained by scheduler lag, and removes it after the overload.
 func TestGracePeriodLastsThroughOverload(t *testing.T) {

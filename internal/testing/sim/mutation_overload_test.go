@@ -93,6 +93,11 @@ var overloadMutations = []mutation{
 	}},
 	sourceRule("starved: the member keeps its silent peers", "TestStarvedMemberReadsAreRightOrFail",
 		"internal/network/gossip/grace.go", "return !g.cfg.IsSteady() &&", "return false &&"),
+	{
+		name:  "starved: a crashed member is no part of the majority",
+		test:  []string{"./internal/network/gossip", "TestCrashedMemberIsNoPartOfMajority"},
+		edits: []edit{{"internal/network/gossip/grace.go", "min(time.Since(declared), ", "min("}},
+	},
 	sourceRule("starved: the member gives up no read repair", "TestStarvedMemberAwaitsSourceAfterPartition",
 		"internal/engine/repair/readrepair.go", " || !s.local.IsSteady()", ""),
 	sourceRule("starved: late ticks count towards a suspicion", "TestOverloadedSurvivorsRemoveVanishedMember",
