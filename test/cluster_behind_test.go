@@ -37,8 +37,8 @@ func pauseUntilRemoved(c *peercachetest.Cluster) {
 }
 
 // Member 2 takes the place of the paused member 0. After member 0 has returned, the other
-// owner crashes, so only the stand-in has the writes that member 0 has yet to copy.
-func TestStandInKeepsCopyUntilAllOwnersHaveCaughtUp(t *testing.T) {
+// owner crashes, so only the temporary owner has the writes that member 0 has yet to copy.
+func TestTemporaryOwnerKeepsCopyUntilAllOwnersHaveCaughtUp(t *testing.T) {
 	long.Medium(t)
 	for _, size := range []int{3, 5} {
 		t.Run(fmt.Sprint(size, " members"), func(t *testing.T) {
@@ -93,7 +93,7 @@ func returnWithoutCatchingUp(c *overloadCluster, write func()) {
 	})
 }
 
-func TestStandInDropsCopyIfOwnerNeverCatchesUp(t *testing.T) {
+func TestTemporaryOwnerDropsCopyIfOwnerNeverCatchesUp(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := newOverloadCluster(t, 3)
@@ -414,7 +414,8 @@ func TestReadJoinsNoLocalLoadFromBeforeDelete(t *testing.T) {
 						return "old", oldErr
 					}
 					c := peercachetest.NewCluster(t, 3)
-					caches := clustertest.NewCaches(t, c, peercache.Options[string]{Load: load, Errors: []error{errMissing}})
+					options := peercache.Options[string]{Load: load, Errors: []error{errMissing}}
+					caches := clustertest.NewCaches(t, c, options)
 					key := clustertest.KeyOf(c, 0, 1)
 					clustertest.WaitGracePeriod(c)
 					var wg sync.WaitGroup

@@ -263,3 +263,26 @@ func TestClientUsesSeedThatHasLeftIfItKnowsNoListedMember(t *testing.T) {
 		require.Equal(t, c.Nodes[2].Members(), client.Members())
 	})
 }
+
+// The client's only seed is the member that is cut off, and the client polls that member.
+func TestClientLeavesIsolatedSeed(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		refuse := func(on bool) {
+			c.Network.Refuse(c.Host(1), on)
+			c.Network.Refuse(c.Host(2), on)
+		}
+		refuse(true)
+		client := c.StartClient(func(cfg *peercache.Config) { cfg.Join = []string{c.Addr(0)} })
+		time.Sleep(2 * time.Second)
+		refuse(false)
+		time.Sleep(5 * time.Second)
+		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
+		time.Sleep(2 * clustertest.FailureDetectionTime)
+		for range 30 {
+			require.Equal(t, c.Nodes[1].Members(), client.Members())
+			time.Sleep(time.Second)
+		}
+	})
+}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -152,7 +153,9 @@ func TestFallbackLoadWhenOwnersAreUnreachable(t *testing.T) {
 	long.Medium(t)
 	kill := func(c *peercachetest.Cluster) { c.Kill(0); c.Kill(2) }
 	vanish := func(c *peercachetest.Cluster) { c.Vanish(0); c.Vanish(2) }
-	alone := func(c *peercachetest.Cluster) { c.Network.Partition([]string{c.Host(1)}) }
+	alone := func(c *peercachetest.Cluster) {
+		c.Network.Partition(c.Hosts(1), slices.Delete(c.Hosts(clustertest.UpTo(len(c.Nodes))...), 1, 2))
+	}
 	tests := map[string]struct {
 		nodes         int
 		fault         func(c *peercachetest.Cluster)

@@ -3,6 +3,7 @@ package test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -105,7 +106,7 @@ func TestShutdownInEachState(t *testing.T) {
 	}
 }
 
-// The member is stopped until its peers have removed it, and misses a write of every session.
+// The member is cut off until its peers have removed it, and misses a write of every session.
 func TestFalseDeathInEachState(t *testing.T) {
 	long.Test(t)
 	for state, enter := range enterState {
@@ -117,9 +118,12 @@ func TestFalseDeathInEachState(t *testing.T) {
 				if i == 3 {
 					cache = clustertest.NewCache(t, c.Nodes[i], peercache.Options[string]{})
 				}
-				c.Network.Partition(c.Hosts(i))
+				others := slices.DeleteFunc(clustertest.UpTo(len(c.Nodes)), func(j int) bool { return j == i })
+				c.Network.Partition(c.Hosts(i), c.Hosts(others...))
 				c.Network.RateAll(0)
-				time.Sleep(2 * clustertest.FailureDetectionTime)
+				c.WaitFor("the member is removed", time.Minute, func() bool {
+					return !slices.ContainsFunc(c.Nodes[2].Members(), func(m peercache.Member) bool { return m.Addr == c.Addr(i) })
+				})
 				for key := range c.sessions {
 					c.sessions[key] = "new"
 				}
@@ -214,7 +218,7 @@ func TestHandoffWithoutShardsTimesOut(t *testing.T) {
 			refuseRequests(n, protocol.OpCompare, joiner)
 		}
 		start := time.Now()
-		require.ErrorContains(t, joiner.Shutdown(t.Context()), "the owners have not confirmed the writes")
+		require.ErrorContains(t, joiner.Shutdown(t.Context()), "no replica has acknowledged the writes")
 		require.Less(t, time.Since(start), 40*time.Second)
 	})
 }

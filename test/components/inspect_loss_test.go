@@ -1,6 +1,7 @@
 package components
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -76,6 +77,12 @@ func TestAlarmForLostShards(t *testing.T) {
 		c.WaitAgree()
 		time.Sleep(time.Second)
 	}
+	// Member 0 is away while members 3 and 4 hand off their shards.
+	missShutdowns := func(c *cluster) {
+		c.WaitAgreeAmong(c.Nodes[1:]...)
+		each((*cluster).Shutdown, 3, 4)(c)
+		time.Sleep(2 * time.Second)
+	}
 	for name, tt := range map[string]struct {
 		members, copies, zones int
 		fail                   func(*cluster)
@@ -95,7 +102,28 @@ func TestAlarmForLostShards(t *testing.T) {
 			time.Sleep(time.Second)
 			c.Vanish(4)
 		}, []int{3, 4}},
+		"killed during the handoff": {3, 1, 0, func(c *cluster) {
+			c.Network.DelayAll(100 * time.Millisecond)
+			go c.Nodes[2].Shutdown(context.Background())
+			c.WaitFor("member 2 is leaving", time.Second, func() bool {
+				return slices.ContainsFunc(c.Nodes[0].Members(), func(m peercache.Member) bool {
+					return m.State == peercache.MemberLeaving
+				})
+			})
+			c.Kill(2)
+			c.Network.DelayAll(0)
+		}, []int{2}},
 
+		"shutdowns during a pause": {5, 2, 0, func(c *cluster) {
+			c.Pause(0)
+			missShutdowns(c)
+			c.Resume(0)
+		}, nil},
+		"shutdowns during a partition": {5, 2, 0, func(c *cluster) {
+			c.Network.Partition(c.Hosts(0), c.Hosts(1, 2, 3, 4))
+			missShutdowns(c)
+			c.Network.HealAll()
+		}, nil},
 		"one crash":                      {5, 2, 0, each(kill, 4), nil},
 		"one crash in a pair":            {2, 2, 0, each(kill, 1), nil},
 		"two with three copies":          {5, 3, 0, each(kill, 3, 4), nil},

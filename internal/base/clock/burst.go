@@ -6,10 +6,10 @@ import "sync/atomic"
 // corresponds to 200,000 calls per second.
 const burstCalls = 10_000
 
-// A BurstDetector detects call rates so high that even a coarse clock read per
-// call is a significant cost. It counts the calls in each tick of [PauseDetector], and
-// a burst lasts until the end of the tick. It is safe for concurrent use, and
-// the zero value is ready to use.
+// A BurstDetector detects call rates so high that bookkeeping for each call is a
+// significant cost, and a sample of the calls is enough. It counts the calls in each
+// tick of [PauseDetector], and a burst lasts until the end of the tick. It is safe for
+// concurrent use, and the zero value is ready to use.
 type BurstDetector struct {
 	until atomic.Uint64 // first tick after the current burst
 

@@ -41,7 +41,8 @@ func newSyncingPair(t *testing.T, h *Shards) (self, peer protocol.NodeMeta, ns *
 	h.DeclaredDead()
 	ns, err := h.store.Namespace("c")
 	require.NoError(t, err)
-	_, applied, err := h.store.Apply(ns, "k", protocol.Entry{Order: version.OfWrite(h.local.HLC.Next())}, store.FromPeer)
+	e := protocol.Entry{Order: version.OfWrite(h.local.HLC.Next())}
+	_, applied, err := h.store.Apply(ns, "k", e, store.FromPeer)
 	require.NoError(t, err)
 	require.True(t, applied)
 	return self, peer, ns

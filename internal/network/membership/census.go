@@ -63,6 +63,19 @@ func (c *census) observe(before, after *cluster.View, now time.Duration) {
 
 func (c *census) isCutOffLocked() bool { return len(c.missing) >= c.size }
 
+// missingIfCutOff returns the lost members if this node is cut off, and otherwise nil.
+func (c *census) missingIfCutOff() []ring.Member {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.isCutOffLocked() {
+		return nil
+	}
+	return slices.Clone(c.missing)
+}
+
+// IsCutOff reports whether at least half of the cluster has disappeared from this node's view.
+func (ms *Membership) IsCutOff() bool { return len(ms.census.missingIfCutOff()) > 0 }
+
 func (c *census) settleLocked(now time.Duration) {
 	if !c.isCutOffLocked() && now >= c.changedAt+c.settleTime {
 		c.missing = nil

@@ -30,6 +30,12 @@ func hasBulkResponse(op uint8) bool {
 	return op == protocol.OpSync || op == protocol.OpSnapshot || op == protocol.OpLinearSnapshot
 }
 
+// minPageWindow is the number of bytes of pages that may be in flight despite delays, unless
+// consensus leases need a shorter queue. The window mistakes jitter for a queue, so a smaller minimum would
+// stall the transfers from and to a process that is short of CPU time. On the slowest supported
+// link, this amount delays other traffic by about 130 ms.
+const minPageWindow = 128 << 10
+
 // isPaced reports whether the large bodies of op must not fill the queue of a slow link.
 // Pages are always paced, because a shard transfer would otherwise delay all calls on the
 // link until they time out.

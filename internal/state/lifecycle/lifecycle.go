@@ -21,7 +21,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// A State is a stage in the life of a member. The zero value is Starting.
+// A State is the state of a member. The zero value is Starting.
 type State uint32
 
 // The states.
@@ -109,7 +109,7 @@ var transitions = [numStates][numEvents]State{
 // has no effect.
 func (s State) After(e Event) State { return cmp.Or(transitions[s][e], s) }
 
-// Stage returns the part of s that applications see.
+// Stage returns the coarser state that applications see: joining, active or leaving.
 func (s State) Stage() ring.State {
 	switch s {
 	case Starting, Joining, Returning:

@@ -116,7 +116,7 @@ var podMutations = []mutation{
 		test: []string{"./test/components", "TestAlarmForLostShards"},
 		edits: []edit{{
 			"internal/engine/inspect/losses.go",
-			"return !isUnsynced", "return !isUnsynced || true",
+			"return !lacking.Has(shard) }", "return true }",
 		}},
 	},
 	{
