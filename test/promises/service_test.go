@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -331,9 +332,13 @@ func (s *service) abortDeploy() {
 	for start := time.Now(); p.node.Stats().SyncBytes == 0; time.Sleep(fastRoundTrip / 2) {
 		require.Less(s.t, time.Since(start), time.Minute, "the new process copies no shards")
 	}
-	require.Equal(s.t, peercache.MemberJoining, p.node.Stats().State)
-	observer := s.processes[0]
-	observer.running.Go(func() { observer.watchOwners(p) })
+	// If Start has waited for an overloaded member, a small cache may be copied already.
+	synctest.Wait()
+	if s.stall == 0 || p.node.Stats().State == peercache.MemberJoining {
+		require.Equal(s.t, peercache.MemberJoining, p.node.Stats().State)
+		observer := s.processes[0]
+		observer.running.Go(func() { observer.watchOwners(p) })
+	}
 	s.shutDown(p.index)
 	p.die()
 }
