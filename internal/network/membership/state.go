@@ -14,14 +14,15 @@ import (
 // local.Member.State, and only changeLocked changes it.
 //
 // A member gossips a state only after its own view has that state. Its peers assume that a
-// member without shards serves none, and stop sending it their writes.
+// member without shards serves none, and stop sending it their writes. Active is the exception,
+// because a synced pending owner already serves the peers that take it for an owner.
 
 // A stateDriver serializes the changes of this member's state.
 type stateDriver struct {
 	mu sync.Mutex
 	// cancel stops the wait for the end of the current state. It may be nil.
 	cancel context.CancelFunc
-	// gossiped is the last state that has reached this member's view. It is never Gone.
+	// gossiped is the last state that the peers may learn of. It is never Gone.
 	gossiped lifecycle.Atomic
 }
 
@@ -32,8 +33,7 @@ func (ms *Membership) handle(e lifecycle.Event) {
 	ms.changeLocked(e)
 }
 
-// changeLocked applies an event. In the background, it then publishes the new state, and
-// waits for the transfers that end that state.
+// changeLocked applies an event, and publishes the new state in the background.
 func (ms *Membership) changeLocked(e lifecycle.Event) {
 	d := &ms.driver
 	next := ms.local.State.Load().After(e)
@@ -46,15 +46,30 @@ func (ms *Membership) changeLocked(e lifecycle.Event) {
 	ctx, cancel := context.WithCancel(ms.local.Ctx)
 	d.cancel = cancel
 	ms.local.State.Store(next)
-	ms.local.Go(func(context.Context) {
-		ms.publishState()
-		end, hasEnded := ms.awaitEnd(ctx, next)
-		d.mu.Lock()
-		defer d.mu.Unlock()
-		if hasEnded && ctx.Err() == nil { // Otherwise the state has changed meanwhile.
-			ms.changeLocked(end)
-		}
-	})
+	switch next {
+	case lifecycle.Joining: // The gossiped fields are the same as for Starting.
+		ms.node.Wake()
+	case lifecycle.Active:
+		d.gossiped.Store(next)
+		ms.local.Go(func(context.Context) {
+			ms.Reannounce()
+			ms.local.View.Notify() // AwaitReady depends on the state even if the view is unchanged.
+		})
+	default:
+		ms.local.Go(func(context.Context) { ms.runState(ctx, next) })
+	}
+}
+
+// runState publishes a state, waits for its transfers, and then goes on to the next state. ctx
+// ends when the state changes.
+func (ms *Membership) runState(ctx context.Context, state lifecycle.State) {
+	ms.publishState()
+	end, hasEnded := ms.awaitEnd(ctx, state)
+	ms.driver.mu.Lock()
+	defer ms.driver.mu.Unlock()
+	if hasEnded && ctx.Err() == nil {
+		ms.changeLocked(end)
+	}
 }
 
 // publishState waits until this member's view has its current state, and then gossips that
@@ -71,7 +86,6 @@ func (ms *Membership) publishState() {
 	if isCurrent {
 		ms.Reannounce()
 	}
-	ms.local.View.Notify() // AwaitReady depends on the state even if the view is unchanged.
 }
 
 // awaitEnd waits for the transfers of a state, and returns the event that ends the state. It
