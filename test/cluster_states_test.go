@@ -121,8 +121,9 @@ func TestFalseDeathInEachState(t *testing.T) {
 				others := slices.DeleteFunc(clustertest.UpTo(len(c.Nodes)), func(j int) bool { return j == i })
 				c.Network.Partition(c.Hosts(i), c.Hosts(others...))
 				c.Network.RateAll(0)
+				isCutOff := func(m peercache.Member) bool { return m.Addr == c.Addr(i) }
 				c.WaitFor("the member is removed", time.Minute, func() bool {
-					return !slices.ContainsFunc(c.Nodes[2].Members(), func(m peercache.Member) bool { return m.Addr == c.Addr(i) })
+					return !slices.ContainsFunc(c.Nodes[2].Members(), isCutOff)
 				})
 				for key := range c.sessions {
 					c.sessions[key] = "new"
