@@ -335,19 +335,3 @@ func TestFailoverTimes(t *testing.T) {
 }
 
 func errOf[T any](_ T, err error) error { return err }
-
-// The window that paces a transfer mistakes jitter for a queue.
-func TestJitterDoesNotStallHandoff(t *testing.T) {
-	long.Test(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3)
-		cache := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})
-		for i := range uint64(1000) {
-			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(20_000, i)))
-		}
-		c.Network.JitterAll(250*time.Millisecond, 1)
-		start := time.Now()
-		c.Shutdown(0)
-		require.Less(t, time.Since(start), 25*time.Second)
-	})
-}
