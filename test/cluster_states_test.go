@@ -95,6 +95,8 @@ func TestShutdownInEachState(t *testing.T) {
 				require.Equal(t, state, stateOf(c.Nodes[i]))
 				wasOwner := c.Nodes[i].Stats().ShardsOwned > 0
 				hasOwned := c.watchOwnership(c.Nodes[i])
+				// The links are far slower than supported, only to hold the member in its state.
+				time.AfterFunc(time.Second, func() { c.Network.RateAll(0) })
 				c.Shutdown(i)
 				require.Equal(t, lifecycle.Gone, stateOf(c.Nodes[i]))
 				c.Network.RateAll(0)
