@@ -73,7 +73,7 @@ type Event uint8
 const (
 	// Announced means that the member has joined the gossip.
 	Announced Event = iota
-	// Synced means that the member has copied its shards, has nobody to copy them from,
+	// Synced means that the member has copied its shards, has no source to copy them from,
 	// or has stopped waiting for the transfers.
 	Synced
 	// Overloaded means that the member should give up its shards.
