@@ -95,8 +95,6 @@ func TestShutdownInEachState(t *testing.T) {
 				require.Equal(t, state, stateOf(c.Nodes[i]))
 				wasOwner := c.Nodes[i].Stats().ShardsOwned > 0
 				hasOwned := c.watchOwnership(c.Nodes[i])
-				// The links are far slower than supported, only to hold the member in its state.
-				time.AfterFunc(time.Second, func() { c.Network.RateAll(0) })
 				c.Shutdown(i)
 				require.Equal(t, lifecycle.Gone, stateOf(c.Nodes[i]))
 				c.Network.RateAll(0)
@@ -106,6 +104,25 @@ func TestShutdownInEachState(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A crash makes member 2 the next primary of shards that it is still copying from member 0.
+func TestHandoffSendsEachValueOnce(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 3)
+		i := enterState[lifecycle.Abandoning](c)
+		successor := c.Nodes[2]
+		var missingBytes int
+		for key, value := range c.sessions {
+			if _, isStored := clustertest.InternalsOf(successor).Peek("things", key); !isStored {
+				missingBytes += len(value)
+			}
+		}
+		before := successor.Stats().SyncBytes
+		c.Shutdown(i)
+		require.InEpsilon(t, missingBytes, successor.Stats().SyncBytes-before, 0.2)
+	})
 }
 
 // The member is cut off until its peers have removed it, and misses a write of every session.

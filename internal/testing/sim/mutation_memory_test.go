@@ -22,6 +22,8 @@ var memoryMutations = []mutation{
 		"internal/engine/repair/handoff.go", "m.State == ring.Leaving && s.is", "!m.HandingOff && s.is"),
 	sourceRule("spare: the fetch brings back no written value", "TestPromotionFetchesOnly",
 		"internal/engine/repair/promotion.go", "if rec.Entry.Order.IsWrite() {", "if false {"),
+	sourceRule("spare: the fetch waits for the transfer of its shards", "TestHandoffSendsEachValueOnce",
+		"internal/engine/repair/promotion.go", "s.Holds(shard) && !s.HasCopy(shard)", "false"),
 	sourceRule("spare: the fetch displaces no written value", "TestPromotionDisplacesNo",
 		"internal/engine/repair/promotion.go", "return hasRoom ||", "return hasRoom || true ||"),
 	sourceRule("spare: a cache at its limit evicts expired entries first", "TestBurstAfterExpiry",
