@@ -7,6 +7,7 @@ func unitRule(name, pkg, test, file, old, replacement string) mutation {
 
 const (
 	repairPackage = "./internal/engine/repair"
+	readPackage   = "./internal/engine/read"
 	loadPackage   = "./internal/engine/load"
 )
 
@@ -17,6 +18,12 @@ var behindMutations = []mutation{
 		"internal/engine/repair/shards.go", "Phase(shardNum) == shard.Synced", "Phase(shardNum) != shard.Syncing"),
 	unitRule("steps: a read repair waits for the view", repairPackage, "TestLostShardIsNotServed",
 		"internal/engine/repair/readrepair.go", "\t\t\ts.awaitLoss(ctx, shard)\n", ""),
+	unitRule("steps: a miss is rechecked on the fast path", readPackage, "TestFastMissOfLostShard",
+		"internal/engine/read/serve.go", "case !found && !rd.shards.Synced(shard):", "case false:"),
+	unitRule("steps: a miss is rechecked for a peer", readPackage, "TestMissOfLostShard",
+		"internal/engine/read/serve.go", ".incomplete || !rd.shards.Holds(shard)", ".incomplete"),
+	unitRule("steps: a miss is rechecked for a local read", readPackage, "TestLocalMissOfLostShard",
+		"internal/engine/read/steps.go", "else if !f.shards.Holds(", "else if false && !f.shards.Holds("),
 	unitRule("steps: a load uses no entry of a lost shard", repairPackage, "TestLoadDoesNotUseEntryOfLostShard",
 		"internal/engine/repair/readrepair.go", "(shard) && s.Holds(shard))", "(shard))"),
 	unitRule("steps: the sources come from the applied view", repairPackage, "TestReadRepairAsksSource",
