@@ -131,13 +131,72 @@ func hang(ctx context.Context, _ []string) (map[string]string, error) {
 	return nil, ctx.Err()
 }
 
-// causePause returns when eight functions with a timeout of one second have started a pause.
-func causePause(m readMethod, cache *peercache.Cache[string]) {
+// timeOutBurst returns when eight concurrent functions have reached their timeout of one second.
+func timeOutBurst(m readMethod, cache *peercache.Cache[string]) {
 	var wg sync.WaitGroup
 	for _, key := range keyRange(rand.Int(), 8) {
 		wg.Go(func() { _, _ = m.read(cache, hang, time.Second, key) })
 	}
 	wg.Wait()
+}
+
+// causePause returns when functions with a timeout of one second have started a pause. A single
+// burst would not suffice, so a later function is still running when the burst times out.
+func causePause(m readMethod, cache *peercache.Cache[string]) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var later sync.WaitGroup
+	later.Go(func() {
+		time.Sleep(900 * time.Millisecond)
+		_, _ = m.readWith(ctx, cache, hang, fmt.Sprint(rand.Int()))
+	})
+	timeOutBurst(m, cache)
+	cancel()
+	later.Wait()
+}
+
+// The burst stands for one page with eight slow panels.
+func TestSingleBurstCausesNoPause(t *testing.T) {
+	eachOwnLoader(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(10, 10*time.Millisecond)
+		_, all := startWithSource(t, 2, nil, peercache.Options[string]{})
+		timeOutBurst(m, all[0])
+		require.NoError(t, clustertest.Err(m.read(all[0], db.query, time.Second, "cold")))
+		require.Zero(t, all[0].Stats().LoadPauses)
+	})
+}
+
+// A client starts eight slow calls, cancels them after 510 ms, and starts over.
+func TestClientThatKeepsCancelingFailsFewCalls(t *testing.T) {
+	long.Medium(t)
+	for name, timeoutOf := range map[string]func(round int) time.Duration{
+		"the timeout of the other calls": func(int) time.Duration { return 550 * time.Millisecond },
+		"a long timeout":                 func(int) time.Duration { return time.Minute },
+		"changing timeouts":              func(round int) time.Duration { return time.Second << (round % 10) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachOwnLoader(t, func(t *testing.T, m readMethod) {
+				db := newPooledDatabase(10, 10*time.Millisecond)
+				_, all := startWithSource(t, 1, nil, peercache.Options[string]{})
+				var client sync.WaitGroup
+				defer client.Wait()
+				client.Go(func() {
+					for round := range 120 {
+						ctx, cancel := context.WithTimeout(t.Context(), timeoutOf(round))
+						for _, key := range keyRange(round, 8) {
+							client.Go(func() { _, _ = m.readWith(ctx, all[0], hang, key) })
+						}
+						time.AfterFunc(510*time.Millisecond, cancel)
+						time.Sleep(505 * time.Millisecond)
+					}
+				})
+				time.Sleep(600 * time.Millisecond) // The first round has then started a pause.
+				calls := callAtRate(10, time.Minute, func(i int) error {
+					return clustertest.Err(m.read(all[0], db.query, 550*time.Millisecond, fmt.Sprint(i)))
+				})
+				require.Less(t, calls.failed.Load(), calls.total()/50)
+			})
+		})
+	}
 }
 
 func TestPauseHoldsBackOnlyItsOwnKindOfCall(t *testing.T) {
@@ -276,7 +335,7 @@ func TestAbandonedDirectQueriesCauseNoPause(t *testing.T) {
 
 func TestPausesAreReported(t *testing.T) {
 	long.Medium(t)
-	for _, maxLoads := range []int{0, 8} {
+	for _, maxLoads := range []int{0, 16} {
 		t.Run(fmt.Sprint(maxLoads), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var logs clustertest.LogRecorder

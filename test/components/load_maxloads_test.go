@@ -35,7 +35,7 @@ func (s *concurrencyMeter) work(ctx context.Context, d time.Duration) {
 
 // TestMaxLoads loads 10,000 keys on three nodes, each with two levels of nested
 // loads in another cache. All loads must succeed without any node exceeding
-// MaxLoads.
+// MaxLoads and the spare slot for loaders that continue after a nested read.
 func TestMaxLoads(t *testing.T) {
 	long.Test(t)
 	const limit, keys = 10, 10_000
@@ -84,7 +84,7 @@ func TestMaxLoads(t *testing.T) {
 		}
 		wg.Wait()
 		for i := range meters {
-			require.LessOrEqual(t, meters[i].peak.Load(), int64(limit), "node %d", i)
+			require.LessOrEqual(t, meters[i].peak.Load(), int64(limit+1), "node %d", i)
 			require.GreaterOrEqual(t, meters[i].peak.Load(), int64(limit-2), "node %d", i)
 			s := orders[i].Stats()
 			require.Positive(t, s.LoadsQueued)
@@ -221,7 +221,7 @@ func TestMaxLoadsReacquiresSlotAfterNestedTimeout(t *testing.T) {
 			go orders.Get(ctx, k)
 		}
 		time.Sleep(time.Minute)
-		require.EqualValues(t, 2, s.peak.Load())
+		require.EqualValues(t, 2+1, s.peak.Load(), "MaxLoads and the spare slot")
 	})
 }
 

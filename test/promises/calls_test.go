@@ -4,8 +4,10 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"time"
 
@@ -172,30 +174,65 @@ func (p *process) checkQuery(key string, version int) {
 
 // get reads rows with the cache's loader.
 func (p *process) get(ctx context.Context, keys []string) error {
-	return p.readRows("Get", keys, func() (map[string][]byte, error) {
-		if len(keys) > 1 {
-			return p.rowCache.GetMany(ctx, keys)
-		}
-		row, err := p.rowCache.Get(ctx, keys[0])
-		return batchOfOne(keys[0], row, err == nil), err
-	})
+	start := time.Now()
+	if len(keys) > 1 {
+		rows, err := p.rowCache.GetMany(ctx, keys)
+		return p.checkAnswer("GetMany", keys, start, rows, err)
+	}
+	row, err := p.rowCache.Get(ctx, keys[0])
+	return p.checkAnswer("Get", keys, start, batchOfOne(keys[0], row, err == nil), err)
 }
 
 // getOrLoad reads rows with the caller's loader.
 func (p *process) getOrLoad(ctx context.Context, keys []string) error {
-	return p.readRows("GetOrLoad", keys, func() (map[string][]byte, error) {
-		if len(keys) > 1 {
-			return p.rowCache.GetManyOrLoad(ctx, keys, p.queryMany)
+	start := time.Now()
+	lostConnection := errors.New("connection lost") // Each call has its own error.
+	queryMany := func(ctx context.Context, keys []string) (map[string][]byte, error) {
+		// A direct query leaves no time for a retry, so only an earlier query may fail.
+		if time.Since(start) < p.timeout/2 && p.mustFail(keys) {
+			sleep(ctx, p.queryTime())
+			return nil, lostConnection
 		}
-		query := func(ctx context.Context) ([]byte, error) { return p.query(ctx, keys[0]) }
-		row, err := p.rowCache.GetOrLoad(ctx, keys[0], query)
-		return batchOfOne(keys[0], row, err == nil), err
-	})
+		return p.queryMany(ctx, keys)
+	}
+	var rows map[string][]byte
+	var err error
+	if len(keys) > 1 {
+		rows, err = p.rowCache.GetManyOrLoad(ctx, keys, queryMany)
+	} else {
+		var row []byte
+		row, err = p.rowCache.GetOrLoad(ctx, keys[0], func(ctx context.Context) ([]byte, error) {
+			rows, err := queryMany(ctx, keys)
+			return rows[keys[0]], err
+		})
+		rows = batchOfOne(keys[0], row, err == nil)
+	}
+	if errors.Is(err, lostConnection) {
+		p.checkRows(rows, start)
+		return nil
+	}
+	return p.checkAnswer("GetOrLoad", keys, start, rows, err)
 }
 
-func (p *process) readRows(method string, keys []string, read func() (map[string][]byte, error)) error {
-	start := time.Now()
-	rows, err := read()
+// mustFail reports whether a query must fail because it is the first query for some new rows.
+func (p *process) mustFail(keys []string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	wasQueried := func(key string) bool {
+		_, ok := p.queried[rowVersion{key, 0}]
+		return ok || p.failed[key]
+	}
+	if !p.firstQueryFails || kindOf(keys[0]) != "new" || slices.ContainsFunc(keys, wasQueried) {
+		return false
+	}
+	for _, key := range keys {
+		p.failed[key] = true
+	}
+	return true
+}
+
+// checkAnswer checks the results of a read with a loader that began at start, and returns err.
+func (p *process) checkAnswer(method string, keys []string, start time.Time, rows map[string][]byte, err error) error {
 	if err != nil || len(rows) < len(keys) {
 		p.violate(answered, start, "%s of %v returned %d rows: %v", method, keys, len(rows), err)
 	}

@@ -67,6 +67,7 @@ type service struct {
 
 	mu                   sync.Mutex
 	queried              map[rowVersion]time.Time // start of the first query
+	failed               map[string]bool          // rows for which a query has failed
 	warm                 bool                     // whether the caches have been filled
 	eventStart           time.Time
 	eventEnd             time.Time
@@ -106,6 +107,7 @@ func startService(t *testing.T, c *cell) *service {
 		t:            t,
 		history:      history{changes: make(map[string][]*change)},
 		queried:      make(map[rowVersion]time.Time),
+		failed:       make(map[string]bool),
 		lostValues:   make(map[string]bool),
 		copyLog:      copyLog{writes: make(map[string][]loggedWrite)},
 		hotRows:      numbered("hot", activeKeys),

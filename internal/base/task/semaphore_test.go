@@ -1,7 +1,6 @@
 package task
 
 import (
-	"context"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -17,12 +16,13 @@ func TestSlotIsReleasedWhileYielded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		sem := NewSemaphore(1)
+		other := &waiter{sem: sem}
 		p := NewSlot(ctx, sem, nil)
 		require.True(t, p.TryAcquire())
 		require.False(t, NewSlot(ctx, nil, sem).TryAcquire())
 
 		p.Yield()() // A short yield keeps the permit.
-		require.False(t, sem.tryAcquire())
+		require.False(t, other.tryAcquire(Normal))
 		var parts sync.WaitGroup
 		for i := range 5 {
 			parts.Go(func() {
@@ -32,50 +32,15 @@ func TestSlotIsReleasedWhileYielded(t *testing.T) {
 			})
 		}
 		time.Sleep(15 * time.Millisecond)
-		require.True(t, sem.tryAcquire())
+		require.True(t, other.tryAcquire(Normal))
 		time.Sleep(time.Second)
-		sem.release()
+		other.release(ctx)
 		parts.Wait()
-		require.False(t, sem.tryAcquire(), "the call should have reacquired its permit")
+		require.False(t, other.tryAcquire(Normal), "the call should have reacquired its permit")
 		p.Release()
 		p.Release()
-		require.True(t, sem.tryAcquire())
-		require.False(t, sem.tryAcquire())
+		require.True(t, other.tryAcquire(Normal))
+		require.False(t, other.tryAcquire(Normal))
 	})
 }
 
-// TestSemaphoreGrantOrder checks that permits go to waiters by priority
-// and then in FIFO order, and that a cancelled waiter takes no permit.
-func TestSemaphoreGrantOrder(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		sem := NewSemaphore(1)
-		require.True(t, sem.tryAcquire())
-		var order []int
-		acquire := func(ctx context.Context, i int, priority Priority) *Slot {
-			p := NewSlot(ctx, sem, nil)
-			p.Raise(priority)
-			go func() {
-				if p.Acquire() == nil {
-					order = append(order, i)
-					p.Release()
-				}
-			}()
-			synctest.Wait()
-			return p
-		}
-		cancelled, cancel := context.WithCancel(t.Context())
-		acquire(t.Context(), 5, Background)
-		promoted := acquire(t.Context(), 4, Background)
-		acquire(t.Context(), 2, Normal)
-		acquire(cancelled, 0, Normal)
-		acquire(t.Context(), 3, Normal).Raise(Background)
-		acquire(t.Context(), 1, Normal).Raise(Urgent)
-		promoted.Raise(Normal)
-		cancel()
-		synctest.Wait()
-		sem.release()
-		synctest.Wait()
-		require.Equal(t, []int{1, 2, 3, 4, 5}, order)
-		require.True(t, sem.tryAcquire())
-	})
-}

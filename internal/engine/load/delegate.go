@@ -251,10 +251,10 @@ func (l *Loader) acceptLocked(key cacheKey, r *protocol.DelegatedResult) *flight
 	case a == nil && (f.mode != Owner || f.claims != nil):
 		return nil
 	case a != nil && r.Loaded.Withheld:
-		l.releaseLocked(a, nil)
+		l.endUnsharedLocked(a, nil)
 		return nil
 	case a != nil && !r.Loaded.IsShared():
-		l.releaseLocked(a, r.Loaded.Err)
+		l.endUnsharedLocked(a, r.Loaded.Err)
 		return nil
 	}
 	f.finishing = true

@@ -41,7 +41,7 @@ func (w *waiter) isTooOldLocked(f *flight) bool {
 	case f.claims == nil:
 	case !policy.HasOwnLoader():
 		limit = cmp.Or(limit, maxClaimAge(f.ns))
-	case f.claims.released:
+	case f.claims.isReleased():
 		return false // The request gets a claim on f at once.
 	case w.isHeldAsideLocked(f):
 		return true

@@ -54,7 +54,6 @@ func (s *keyShares) newPermit(ctx context.Context, key shareKey, size int) *task
 	}
 	share.users++
 	permit := task.NewSlot(ctx, share.permits, nil)
-	permit.Raise(task.Normal)
 	permit.OnRelease(func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -70,7 +69,7 @@ func (s *keyShares) newPermit(ctx context.Context, key shareKey, size int) *task
 // done. It calls onWait before it blocks. It holds no permit while it waits, so a full
 // key does not block the other keys of a batch, and batches cannot deadlock.
 func (s *keyShares) acquire(
-	ctx context.Context, reg *store.Registration, keys []string, size int, onWait func(),
+	ctx context.Context, reg *store.Registration, keys []string, size int, priority task.Priority, onWait func(),
 ) (release func(), err error) {
 	held := make(map[string]*task.Slot, len(keys))
 	release = func() {
@@ -86,6 +85,7 @@ func (s *keyShares) acquire(
 				continue
 			}
 			permit := s.newPermit(ctx, shareKey{reg, key}, size)
+			permit.Raise(priority)
 			if !permit.TryAcquire() {
 				complete = false
 				release()
