@@ -170,11 +170,9 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) {
 	}
 	id := r.PathValue("id")
 	err := s.db.save(id, user)
-	if err == nil {
-		// Invalidate the cache after updating the database, even if the client has hung up.
-		// Once Delete returns, no instance serves the old user.
-		err = s.users.Delete(context.WithoutCancel(r.Context()), id)
-	}
+	// Delete even after an error or a hang-up, because the user may have changed.
+	// Once Delete returns, no instance serves the old user.
+	err = errors.Join(err, s.users.Delete(context.WithoutCancel(r.Context()), id))
 	// During shutdown err is ErrClosed, and the client should retry on another
 	// instance.
 	if err != nil {

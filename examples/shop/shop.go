@@ -119,12 +119,27 @@ func (s *shop) setPrice(w http.ResponseWriter, r *http.Request) error {
 		http.Error(w, "invalid price", http.StatusBadRequest)
 		return nil
 	}
-	_, err = s.db.ExecContext(ctx, "UPDATE products SET cents = ? WHERE id = ?", cents, id)
-	// The row may have changed even if the request was canceled, so always delete the key.
+	err = s.exec(ctx, "UPDATE products SET cents = ? WHERE id = ?", cents, id)
+	// Delete even after an error or a hang-up, because the row may have changed.
 	if err := errors.Join(err, s.products.Delete(context.WithoutCancel(ctx), id)); err != nil {
 		return err
 	}
 	return s.showProduct(w, r)
+}
+
+// exec runs a write. The caller can cancel the wait for a connection, but not the
+// write, which could otherwise commit after the cache has been invalidated.
+func (s *shop) exec(ctx context.Context, query string, args ...any) error {
+	conn, err := s.db.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	// The timeout must be longer than the busy_timeout in openDatabase.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 15*time.Second)
+	defer cancel()
+	_, err = conn.ExecContext(ctx, query, args...)
+	return err
 }
 
 func (s *shop) order(w http.ResponseWriter, r *http.Request) error {

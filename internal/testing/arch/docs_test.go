@@ -195,20 +195,23 @@ var (
 )
 
 // TestRecipesMatchExamples checks that the code of each recipe is the code that
-// an example module tests, apart from its indentation.
+// a nested module tests, apart from its indentation.
 func TestRecipesMatchExamples(t *testing.T) {
 	unindent := func(code []byte) string { return strings.ReplaceAll(string(code), "\t", "") }
 	for _, recipes := range []struct {
-		guide   string
-		section *regexp.Regexp
-		files   string
+		guide string
+		files []string
 	}{
-		{"DATABASES.md", ormRecipes, "examples/gorm/users.go"},
-		{"RECIPES.md", regexp.MustCompile("(?s).*"), "examples/recipes/*.go"},
+		{"DATABASES.md", []string{"examples/gorm/users.go", "test/databases/guide_test.go"}},
+		{"RECIPES.md", []string{"examples/recipes/*.go"}},
 	} {
 		t.Run(recipes.guide, func(t *testing.T) {
-			names, err := filepath.Glob(filepath.Join(root, recipes.files))
-			require.NoError(t, err)
+			var names []string
+			for _, pattern := range recipes.files {
+				matches, err := filepath.Glob(filepath.Join(root, pattern))
+				require.NoError(t, err)
+				names = append(names, matches...)
+			}
 			var tested string
 			for _, name := range names {
 				code, err := os.ReadFile(name)
@@ -217,7 +220,7 @@ func TestRecipesMatchExamples(t *testing.T) {
 			}
 			guide, err := os.ReadFile(filepath.Join(root, "docs", recipes.guide))
 			require.NoError(t, err)
-			blocks := goBlock.FindAllSubmatch(recipes.section.Find(guide), -1)
+			blocks := goBlock.FindAllSubmatch(guide, -1)
 			require.NotEmpty(t, blocks)
 			for _, block := range blocks {
 				found := strings.Contains(tested, unindent(block[1]))
@@ -232,7 +235,7 @@ func TestRecipesMatchExamples(t *testing.T) {
 func TestGuideCodeCompiles(t *testing.T) {
 	long.Medium(t)
 	imports := []string{
-		"context", "database/sql", "errors", "fmt", "net/http", "time",
+		"context", "database/sql", "errors", "fmt", "net/http", "strconv", "time",
 		"github.com/peercache/peercache", "github.com/peercache/peercache/raw",
 		"github.com/peercache/peercache/postgres",
 	}
