@@ -19,7 +19,7 @@ func ExampleCache_Get() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 
@@ -38,7 +38,7 @@ func ExampleCache_Get() {
 		Errors: []error{errArchived}, // errors.Is matches even if Load ran on another member
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for _, id := range []string{"42", "43", "44"} {
 		name, err := users.Get(ctx, id)
@@ -63,14 +63,14 @@ func ExampleCache_GetWithSource() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	squares, err := peercache.New(node, "squares", peercache.Options[int]{
 		Load: func(ctx context.Context, n string) (int, error) { return len(n) * len(n), nil },
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for range 2 {
 		v, from, err := squares.GetWithSource(ctx, "four")
@@ -86,11 +86,11 @@ func ExampleLookupCache() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	if _, err := peercache.New(node, "names", peercache.Options[string]{}); err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	names, err := peercache.LookupCache[string](node, "names")
 	fmt.Println(names.Name(), err)
@@ -105,12 +105,12 @@ func ExampleCache_GetMany() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	ages, err := peercache.New(node, "ages", peercache.Options[int]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(ages.SetMany(ctx, map[string]int{"ada": 36, "alan": 41}))
 	fmt.Println(ages.GetMany(ctx, []string{"ada", "alan", "nobody"}))
@@ -123,17 +123,17 @@ func ExampleCache_Keys() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	ages, err := peercache.New(node, "ages", peercache.Options[int]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(ages.SetMany(ctx, map[string]int{"ada": 36, "alan": 41, "grace": 85}))
 	for key, err := range ages.Keys(ctx, "a") {
 		if err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		fmt.Println(key)
 	}
@@ -148,14 +148,14 @@ func ExampleCache_Lookup() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	pages, err := peercache.New(node, "pages", peercache.Options[string]{
 		Load: func(ctx context.Context, path string) (string, error) { return "page " + path, nil },
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(pages.Lookup(ctx, "/home"))
 	fmt.Println(pages.Get(ctx, "/home"))
@@ -172,12 +172,12 @@ func ExampleCache_LookupEntry() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	docs, err := peercache.New(node, "docs", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(docs.Set(ctx, "readme", "draft"))
 	entry, found, err := docs.LookupEntry(ctx, "readme")
@@ -186,7 +186,7 @@ func ExampleCache_LookupEntry() {
 
 	var seen peercache.Version
 	if err := seen.UnmarshalText([]byte(etag)); err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(docs.Set(ctx, "readme", "second draft", peercache.IfVersion(seen)))
 	err = docs.Set(ctx, "readme", "another second draft", peercache.IfVersion(seen))
@@ -202,12 +202,12 @@ func ExampleCache_Set() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	sessions, err := peercache.New(node, "sessions", peercache.Options[string]{TTL: time.Hour})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(sessions.Set(ctx, "long", "Ada"))
 	fmt.Println(sessions.Set(ctx, "short", "Alan", peercache.WithTTL(time.Minute)))
@@ -228,12 +228,12 @@ func ExampleIfAbsent() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	themes, err := peercache.New(node, "themes", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for _, theme := range []string{"light", "dark"} {
 		err := themes.Set(ctx, "anna", theme, peercache.IfAbsent())
@@ -250,12 +250,12 @@ func ExampleReportVersion() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	leases, err := peercache.New(node, "leases", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	var mine peercache.Version
 	fmt.Println(leases.Set(ctx, "printer", "anna", peercache.ReportVersion(&mine)))
@@ -273,12 +273,12 @@ func ExampleCache_Update() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	seats, err := peercache.New(node, "seats", peercache.Options[int]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(seats.Set(ctx, "tonight", 1))
 	errSoldOut := errors.New("sold out")
@@ -302,12 +302,12 @@ func ExampleCache_LookupAndTouch() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	drafts, err := peercache.New(node, "drafts", peercache.Options[string]{TTL: time.Minute})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(drafts.Set(ctx, "d1", "Hello"))
 	fmt.Println(drafts.LookupAndTouch(ctx, "d1", time.Hour))
@@ -325,12 +325,12 @@ func ExampleCache_LookupMany() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	pages, err := peercache.New(node, "pages", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(pages.Set(ctx, "/", "home"))
 	fmt.Println(pages.LookupMany(ctx, []string{"/", "/about"}))
@@ -344,12 +344,12 @@ func ExampleCache_Touch() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	sessions, err := peercache.New(node, "sessions", peercache.Options[string]{TTL: time.Minute})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(sessions.Set(ctx, "s-1", "ada"))
 	fmt.Println(sessions.Touch(ctx, "s-1", time.Hour))
@@ -366,12 +366,12 @@ func ExampleKeepTTL() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	codes, err := peercache.New(node, "codes", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(codes.Set(ctx, "ada", "1234", peercache.WithTTL(time.Hour)))
 	entry, _, _ := codes.LookupEntry(ctx, "ada")
@@ -388,12 +388,12 @@ func ExampleCache_Delete() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	users, err := peercache.New(node, "users", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(users.Set(ctx, "42", "Ada"))
 	// deleting the missing key "43" is not an error
@@ -412,7 +412,7 @@ func ExampleCache_DeleteTag() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 
@@ -426,13 +426,13 @@ func ExampleCache_DeleteTag() {
 		TagsFor: func(id string, o Order) []string { return []string{"customer:" + o.Customer} },
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(orders.GetMany(ctx, []string{"1", "2", "3"}))
 
 	addressOf["ada"] = "Paris" // Update the database first.
 	if err := orders.DeleteTag(context.WithoutCancel(ctx), "customer:ada"); err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(orders.LookupMany(ctx, []string{"1", "2", "3"}))
 	fmt.Println(orders.Get(ctx, "1"))
@@ -446,12 +446,12 @@ func ExampleCache_Clear() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	pages, err := peercache.New(node, "pages", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(pages.SetMany(ctx, map[string]string{"/": "home", "/about": "about"}))
 	fmt.Println(pages.Clear(ctx))
@@ -467,17 +467,17 @@ func ExampleCache_All() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	ages, err := peercache.New(node, "ages", peercache.Options[int]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(ages.SetMany(ctx, map[string]int{"ada": 36, "alan": 41, "grace": 85}))
 	for entry, err := range ages.All(ctx, "") {
 		if err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		if entry.Value > 40 {
 			fmt.Println(entry.Key, entry.Value)
@@ -495,19 +495,19 @@ func ExampleCache_Scan() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	ages, err := peercache.New(node, "ages", peercache.Options[int]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(ages.SetMany(ctx, map[string]int{"ada": 36, "alan": 41, "grace": 85}))
 	var all []string
 	for cursor := uint64(0); ; {
 		keys, next, err := ages.Scan(ctx, cursor, 2)
 		if err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		all = append(all, keys...)
 		cursor = next
@@ -527,7 +527,7 @@ func ExampleCache_Close() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 
@@ -536,7 +536,7 @@ func ExampleCache_Close() {
 			Load: func(ctx context.Context, item string) (string, error) { return item + " from " + source, nil },
 		})
 		if err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		return c
 	}
@@ -557,7 +557,7 @@ func ExampleOptions() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 
@@ -584,7 +584,7 @@ func ExampleOptions() {
 		},
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(users.GetMany(ctx, []string{"42", "43", "44"}))
 	_, err = users.Get(ctx, "44") // served from the negative cache, without a query
@@ -601,7 +601,7 @@ func ExampleOptions_staleIfError() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 
@@ -617,7 +617,7 @@ func ExampleOptions_staleIfError() {
 		StaleIfError: time.Hour,
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(users.GetWithSource(ctx, "42"))
 
@@ -626,7 +626,7 @@ func ExampleOptions_staleIfError() {
 	fmt.Println(users.GetWithSource(ctx, "42"))
 
 	if err := users.Delete(ctx, "42"); err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	_, err = users.Get(ctx, "42")
 	fmt.Println(errors.Is(err, peercache.ErrLoad))
@@ -641,12 +641,12 @@ func ExampleCache_GetOrLoad() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	names, err := peercache.New(node, "names", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for request := range 2 {
 		fmt.Println(names.GetOrLoad(ctx, "42", func(context.Context) (string, error) {
@@ -666,12 +666,12 @@ func ExampleIncrement() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	views, err := peercache.New(node, "views", peercache.Options[int64]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for range 3 {
 		e, err := peercache.Increment(ctx, views, "/home", 1, peercache.WithTTL(time.Hour))

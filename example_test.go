@@ -25,7 +25,7 @@ func ExampleStart() {
 	ctx := context.Background()
 	anna, err := peercache.Start(ctx, peercache.Config{Name: "anna", Listen: "127.0.0.1:0"})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer anna.Shutdown(ctx)
 	bert, err := peercache.Start(
@@ -33,12 +33,12 @@ func ExampleStart() {
 		peercache.Config{Name: "bert", Listen: "127.0.0.1:0", Join: []string{anna.Addr()}},
 	)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer bert.Shutdown(ctx)
 
 	if err := bert.WaitReady(ctx); err != nil { // wait until bert has copied its shards
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for _, m := range bert.Members() {
 		fmt.Println(m.Name, m.State)
@@ -56,12 +56,12 @@ func ExampleNew() {
 	ctx := context.Background()
 	anna, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer anna.Close()
 	bert, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Join: []string{anna.Addr()}})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer bert.Close()
 
@@ -78,16 +78,16 @@ func ExampleNew() {
 	var callers sync.WaitGroup
 	for _, node := range []*peercache.Node{anna, bert} {
 		if err := node.WaitMembers(ctx, 2); err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		users, err := peercache.New(node, "users", options)
 		if err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		for range 100 {
 			callers.Go(func() {
 				if _, err := users.Get(ctx, "42"); err != nil {
-					log.Fatal(err)
+					fmt.Println(err)
 				}
 			})
 		}
@@ -103,23 +103,23 @@ func ExampleConfig_client() {
 	ctx := context.Background()
 	server, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer server.Close()
 	users, err := peercache.New(server, "users", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(users.Set(ctx, "42", "Ada"))
 
 	tool, err := peercache.Start(ctx, peercache.Config{Client: true, Join: []string{server.Addr()}})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer tool.Close()
 	same, err := peercache.New(tool, "users", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(same.Get(ctx, "42"))
 	// Output:
@@ -138,7 +138,7 @@ func ExampleConfig_events() {
 		Events: &peercache.Events{MemberJoined: func(m peercache.Member) { joined <- m.Name }},
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer anna.Close()
 	bert, err := peercache.Start(
@@ -146,7 +146,7 @@ func ExampleConfig_events() {
 		peercache.Config{Name: "bert", Listen: "127.0.0.1:0", Join: []string{anna.Addr()}},
 	)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer bert.Close()
 	fmt.Println(<-joined, "and", <-joined)
@@ -158,7 +158,7 @@ func ExampleNode_ServeHTTP() {
 	ctx := context.Background()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	// Advertise is the address at which peers reach the HTTP server.
 	node, err := peercache.Start(ctx, peercache.Config{
@@ -166,7 +166,7 @@ func ExampleNode_ServeHTTP() {
 		Secret:    rand.Text(), // in a cluster, give every node the same secret
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 
@@ -181,7 +181,7 @@ func ExampleNode_ServeHTTP() {
 	fmt.Println(node.WaitReady(ctx))
 	response, err := http.Get("http://" + node.Addr() + "/hello")
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer response.Body.Close()
 	body, err := io.ReadAll(response.Body)
@@ -197,15 +197,15 @@ func ExampleNode_Shutdown() {
 	ctx := context.Background()
 	anna, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	names, err := peercache.New(anna, "names", peercache.Options[int]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for i := range 100 {
 		if err := names.Set(ctx, fmt.Sprint(i), i); err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 	}
 	bert, err := peercache.Start(
@@ -213,7 +213,7 @@ func ExampleNode_Shutdown() {
 		peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1, Join: []string{anna.Addr()}},
 	)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer bert.Close()
 
@@ -224,7 +224,7 @@ func ExampleNode_Shutdown() {
 	fmt.Println(anna.Shutdown(soon))
 	same, err := peercache.New(bert, "names", peercache.Options[int]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(same.Len(ctx))
 	// Output:
@@ -238,11 +238,11 @@ func ExampleNode_Snapshot() {
 	ctx := context.Background()
 	before, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	users, err := peercache.New(before, "users", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(users.SetMany(ctx, map[string]string{"42": "Ada", "43": "Alan"}))
 	var file bytes.Buffer // or an *os.File
@@ -252,14 +252,14 @@ func ExampleNode_Snapshot() {
 
 	after, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer after.Close()
 	restored, err := after.Restore(ctx, &file, snapshot.RestoreOptions{})
 	fmt.Println("restored:", restored.Entries, err)
 	same, err := peercache.New(after, "users", peercache.Options[string]{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	fmt.Println(same.Get(ctx, "42"))
 	// Output:

@@ -10,7 +10,7 @@
 //	if err != nil { ... }
 //	// A non-loopback address requires Server.Password or Server.Insecure.
 //	server := &front.Server{Cache: shared}
-//	go func() { log.Fatal(server.Serve(ln)) }()
+//	go func() { log.Print(server.Serve(ln)) }()
 //
 // Every member of the cluster can run a Server, and all of them serve the same
 // data. A value written through one server can be read through any other, so

@@ -17,18 +17,18 @@ func Example() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{Consensus: consensus.New(consensus.Options{})})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	locks, err := lock.New(node, "jobs", 10*time.Second)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer locks.Close()
 
 	lease, err := locks.Lock(ctx, "invoices")
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	_, err = locks.TryLock(ctx, "invoices")
 	fmt.Println(err)
@@ -43,12 +43,12 @@ func ExampleLocker_Once() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{Consensus: consensus.New(consensus.Options{})})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	locks, err := lock.New(node, "jobs", 10*time.Second)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer locks.Close()
 
@@ -59,7 +59,7 @@ func ExampleLocker_Once() {
 		key := "report/" + now.Truncate(time.Hour).UTC().Format(time.RFC3339)
 		first, err := locks.Once(ctx, key, 24*time.Hour)
 		if err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		fmt.Println(key, first)
 	}
@@ -74,12 +74,12 @@ func ExampleLocker_Once() {
 func Example_leaderElection() {
 	node, err := peercache.Start(context.Background(), peercache.Config{Consensus: consensus.New(consensus.Options{})})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	locks, err := lock.New(node, "elections", 10*time.Second)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer locks.Close()
 

@@ -29,7 +29,7 @@ func ExampleFollow() {
 		TagsFor:  func(_ string, o Order) []string { return []string{"customer:" + o.Customer} },
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 
 	config := postgres.Config{ConnString: os.Getenv("DATABASE_URL")}
@@ -37,7 +37,7 @@ func ExampleFollow() {
 		postgres.Keys(orders, "orders", "{id}"),
 		postgres.Tags(orders, "customers", "customer:{id}"))
 	if err != nil {
-		log.Fatal(err) // A *SetupError includes the SQL that fixes the set-up.
+		log.Panic(err) // A *SetupError includes the SQL that fixes the set-up.
 	}
 	defer follower.Close()
 

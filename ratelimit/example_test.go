@@ -14,18 +14,18 @@ func Example() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{}) // add Listen, Join and Secret for a cluster
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 
 	logins, err := ratelimit.New(node, "logins", 2, time.Hour)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for range 3 {
 		result, err := logins.Allow(ctx, "anna")
 		if err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 		fmt.Println(result.Allowed, result.Remaining, result.RetryAfter.Round(time.Hour))
 	}

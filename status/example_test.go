@@ -18,7 +18,7 @@ import (
 func Example() {
 	node, err := peercache.Start(context.Background(), peercache.Config{Name: "cart-1"})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	mux := http.NewServeMux()
@@ -30,7 +30,7 @@ func Example() {
 	mux.ServeHTTP(reply, request)
 	var cluster report.Cluster
 	if err := json.Unmarshal(reply.Body.Bytes(), &cluster); err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for _, m := range cluster.Members {
 		fmt.Println(m.Name, m.State)

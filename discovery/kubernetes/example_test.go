@@ -20,11 +20,11 @@ func ExampleWatch() {
 		defer pods.Close()
 		cfg.Discover = pods.Discover
 	case !errors.Is(err, kubernetes.ErrNotInCluster):
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	node, err := peercache.Start(context.Background(), cfg)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 }

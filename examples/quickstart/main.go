@@ -33,7 +33,7 @@ func startPeer(ctx context.Context, name string, join ...string) peer {
 		Join:   join,
 	})
 	check(err)
-	users, err := peercache.New(node, "users", peercache.Options[string]{TTL: 5 * time.Minute, MaxLoads: 4})
+	users, err := peercache.New(node, "users", peercache.Options[string]{TTL: 5 * time.Minute})
 	check(err)
 	return peer{node, users}
 }
@@ -65,7 +65,7 @@ func main() {
 	read(ctx, slices.Delete(peers, i, i+1)...)
 
 	if n := queries.Load(); n != 2 {
-		log.Fatalf("the database got %d queries, want 2", n)
+		log.Panicf("the database got %d queries, want 2", n)
 	}
 }
 
@@ -82,6 +82,6 @@ func read(ctx context.Context, peers ...peer) {
 
 func check(err error) {
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err) // log.Fatal would skip the deferred calls
 	}
 }

@@ -16,7 +16,7 @@ func ExampleStart() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	// a real program would export to a collector
@@ -25,7 +25,7 @@ func ExampleStart() {
 		TracerProvider: sdktrace.NewTracerProvider(sdktrace.WithSyncer(exporter)),
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer stop()
 
@@ -33,11 +33,11 @@ func ExampleStart() {
 		Load: func(ctx context.Context, id string) (string, error) { return "user " + id, nil },
 	})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for range 10 { // the first Get loads the value; the other nine are hits
 		if _, err := users.Get(ctx, "42"); err != nil {
-			log.Fatal(err)
+			log.Panic(err)
 		}
 	}
 	for _, span := range exporter.GetSpans() {

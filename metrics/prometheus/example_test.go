@@ -19,7 +19,7 @@ import (
 func ExampleNewCollector() {
 	node, err := peercache.Start(context.Background(), peercache.Config{MaxBytes: 64 << 20})
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer node.Close()
 	registry := prometheus.NewRegistry()
@@ -29,12 +29,12 @@ func ExampleNewCollector() {
 
 	reply, err := http.Get(server.URL)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	defer reply.Body.Close()
 	page, err := io.ReadAll(reply.Body)
 	if err != nil {
-		log.Fatal(err)
+		log.Panic(err)
 	}
 	for line := range strings.Lines(string(page)) {
 		if strings.HasPrefix(line, "peercache_limit") || strings.HasPrefix(line, "peercache_members") {
