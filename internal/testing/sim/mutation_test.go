@@ -45,6 +45,7 @@ var table = slices.Concat(
 	mainMutations, leaseMutations, sourceMutations, executionMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
 	behindMutations,
+	queueMutations,
 	newcomerMutations, waitingMutations, memoryMutations, removalMutations,
 	directMutations, batchMutations, updateMutations, hookMutations,
 )

@@ -1,0 +1,39 @@
+package sim_test
+
+const (
+	taskPackage  = "./internal/base/task"
+	brakePackage = "./internal/state/brake"
+)
+
+// queueMutations lists the rules for the queue of MaxLoads, and for loaders that fail or are
+// cut short.
+var queueMutations = []mutation{
+	sourceRule("queue: the oldest waiter gets a turn", "TestQueueStarvesNoWorker",
+		"internal/base/task/queue.go", "if !q.isNewestsTurn {", "if false {"),
+	sourceRule("queue: the newest waiter gets a turn", "TestFastCachePassesTheBacklog",
+		"internal/base/task/queue.go", "if !q.isNewestsTurn {", "if true {"),
+	sourceRule("queue: a late waiter loses its turn", "TestOverloadedQueueKeepsServing",
+		"internal/base/task/queue.go", "return q.patience != 0 &&", "return false &&"),
+	unitRule("queue: a patient waiter gets its turn back", taskPackage, "TestQueueScripts",
+		"internal/base/task/queue.go", " && -margin < left", ""),
+	sourceRule("queue: a resumed call has a spare permit", "TestLoadersThatHoldConnections",
+		"internal/base/task/semaphore.go", " || (p.free == 0 && priority == Resumed)", ""),
+	sourceRule("queue: refreshes leave slots", "TestRefreshesLeaveSlots",
+		"internal/engine/load/refresh.go", "maxLoads-maxLoads/4", "maxLoads"),
+	sourceRule("queue: a direct query goes after a load", "TestDirectQueriesDoNotDelay",
+		"internal/engine/load/load.go", "return task.Uncached", "return task.Normal"),
+	sourceRule("failure: one caller retries", "TestOneFailureCostsOneQuery",
+		"internal/engine/load/claim.go", "if t == firstTurn {", "if false {"),
+	sourceRule("failure: a direct query is retried once", "TestOneFailedDirectQuery",
+		"internal/engine/read/claim.go", "q.failed = r.Err != nil", ""),
+	sourceRule("failure: an incomplete result is discarded", "TestResultAfter",
+		"internal/engine/load/run.go", "call.discardIncomplete(outcomes)", ""),
+	sourceRule("failure: a loader that ignores its context keeps its result", "TestFunctionThatIgnoresItsContext",
+		"internal/engine/load/context.go", " || !c.isWatched.Load()", ""),
+	sourceRule("failure: an early timeout belongs to the caller", "TestEarlyTimeoutOfAnImpatientCaller",
+		"internal/engine/load/context.go", "< deadlineMargin", "< 0"),
+	sourceRule("failure: a single burst starts no pause", "TestSingleBurstCausesNoPause",
+		"internal/state/brake/pause.go", "< now-took/2 {", "< 0 {"),
+	unitRule("failure: canceled calls do not renew a pause", brakePackage, "TestScripts",
+		"internal/state/brake/pause.go", " || p.cause.predicts(c.Waited)", ""),
+}
