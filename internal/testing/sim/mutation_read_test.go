@@ -154,7 +154,7 @@ var batchMutations = []mutation{
 	sourceRule("direct: a queued query is withdrawn", "TestQueuedDirectQueryEnds",
 		"internal/engine/read/direct.go", "append(c.dequeue, dequeue)", "append(c.dequeue, dequeue)[:0]"),
 	sourceRule("direct: a resumed load takes its key's share", "TestHungKeyWithNested",
-		"internal/engine/load/run.go", "return takeShares(func() {})", "return nil"),
+		"internal/engine/load/run.go", "return takeShares(task.Resumed, func() {})", "return nil"),
 	sourceRule("batch: loaded keys need no direct query", "TestSlowKeyDoesNotRepeat",
 		"internal/engine/read/call.go", "c.collectLoaded()", ""),
 	{name: "batch: a syncing owner repairs its keys", plan: "wide", seeds: 200, edits: []edit{
