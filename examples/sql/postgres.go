@@ -26,6 +26,7 @@ func runWithPostgres(ctx context.Context, connString string) (err error) {
 		return err
 	}
 	config.RuntimeParams["search_path"] = exampleName
+	config.RuntimeParams["statement_timeout"] = "5s" // see OrderService.exec
 	db := stdlib.OpenDB(*config)
 	defer db.Close()
 	db.SetMaxOpenConns(poolSize)

@@ -24,9 +24,9 @@ type queue struct {
 	// unless it is the oldest.
 	skipped, rest list.List
 	isNewestsTurn bool
-	// patience is the age at which the oldest call last gave up, or 0 if no call has. The queue
-	// measures it because a deadline does not show when a caller will be canceled.
-	patience time.Duration
+	// observedTimeout is the age at which the oldest call last gave up, or 0 if no call has.
+	// The queue measures it because a deadline does not show when a caller will be canceled.
+	observedTimeout time.Duration
 }
 
 // A queueEntry is the position of a waiter in a queue. It is zero if the waiter is not queued.
@@ -85,12 +85,12 @@ func (q *queue) oldestNotLate(now time.Time) *waiter {
 }
 
 // isLate reports whether w is likely to give up before its call has finished. That is the case
-// if less than a third of q.patience is left, or too little time for two calls. A waiter that
-// has outlasted q.patience by a third is evidently more patient, and is no longer late.
+// if less than a third of the observed timeout is left, or too little time for two calls. A waiter
+// that has outlasted that timeout by a third evidently has a longer one, and is no longer late.
 func (q *queue) isLate(w *waiter, now time.Time) bool {
-	left := q.patience - now.Sub(w.since)
-	margin := q.patience / 3
-	return q.patience != 0 && -margin < left && left < max(margin, 2*w.callTime)
+	left := q.observedTimeout - now.Sub(w.since)
+	margin := q.observedTimeout / 3
+	return q.observedTimeout != 0 && -margin < left && left < max(margin, 2*w.callTime)
 }
 
 // recordGiveUp records that the context of w has ended, either in the queue or after w has
@@ -99,7 +99,7 @@ func (q *queue) isLate(w *waiter, now time.Time) bool {
 func (q *queue) recordGiveUp(w *waiter, now time.Time) {
 	oldest := firstWaiter(q.skipped.Front(), q.rest.Front())
 	if oldest == nil || !oldest.since.Before(w.since) {
-		q.patience = now.Sub(w.since)
+		q.observedTimeout = now.Sub(w.since)
 	}
 }
 

@@ -113,12 +113,12 @@ func (s *queueScript) duration(text string) time.Duration {
 
 // lateQueue returns a queue of count waiters, which are all late at the returned time.
 func lateQueue(count int) (*queue, time.Time) {
-	q := &queue{patience: time.Second}
+	q := &queue{observedTimeout: time.Second}
 	start := time.Now()
 	for range count {
 		q.push(new(waiter), start)
 	}
-	return q, start.Add(q.patience)
+	return q, start.Add(q.observedTimeout)
 }
 
 // A turn visits the front of each list, and the waiters that it moves to skipped.

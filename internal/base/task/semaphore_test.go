@@ -43,4 +43,3 @@ func TestSlotIsReleasedWhileYielded(t *testing.T) {
 		require.False(t, other.tryAcquire(Normal))
 	})
 }
-

@@ -64,10 +64,10 @@ func (c *loaderContext) discardIncomplete(outcomes []protocol.Loaded) {
 // Some drivers, such as MongoDB's, reserve the time for a round trip.
 const deadlineMargin = 25 * time.Millisecond
 
-// CutShort returns the error of ctx if a loader that has just returned outcomes has run until the
-// end of ctx. It also returns context.DeadlineExceeded if the loader has timed out just before the
-// deadline. In both cases, a failure says little about the source, and nothing about a caller that
-// has more time.
+// CutShort reports whether the end of ctx may have ended a loader that has just returned outcomes.
+// It returns the error of ctx if ctx has ended, context.DeadlineExceeded if the loader has timed out
+// just before the deadline, and otherwise nil. A loader that was cut short does not show that the
+// source is failing, or that a caller with more time would fail.
 func CutShort(ctx context.Context, outcomes []protocol.Loaded) error {
 	if err := task.Ended(ctx); err != nil {
 		return err

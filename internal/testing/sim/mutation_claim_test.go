@@ -3,7 +3,7 @@ package sim_test
 // claimMutations lists the rules for the attempts of GetOrLoad, and for reloads.
 var claimMutations = []mutation{
 	sourceRule("claim: a second failure releases all callers", "TestEachCallerGetsItsOwnError",
-		"internal/engine/load/claim.go", "if t == firstTurn {", "if t != Released {"),
+		"internal/engine/load/claim.go", "if s == firstAttempt {", "if s != Released {"),
 	sourceRule("claim: a release ends with the failures", "TestReleaseEndsWithTheFailures",
 		"internal/engine/load/claim.go", " && b.began() < last.at+returnTime", ""),
 	sourceRule("claim: one request gets several attempts", "TestPrivateValueGoesOnly",
