@@ -141,27 +141,47 @@ func timeOutBurst(m readMethod, cache *peercache.Cache[string]) {
 }
 
 // causePause returns when functions with a timeout of one second have started a pause. A single
-// burst would not suffice, so a later function is still running when the burst times out.
+// burst would not suffice, so later functions are still running when the burst times out.
 func causePause(m readMethod, cache *peercache.Cache[string]) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var later sync.WaitGroup
-	later.Go(func() {
-		time.Sleep(900 * time.Millisecond)
-		_, _ = m.readWith(ctx, cache, hang, fmt.Sprint(rand.Int()))
-	})
+	for _, key := range keyRange(rand.Int(), 4) {
+		later.Go(func() {
+			time.Sleep(900 * time.Millisecond)
+			_, _ = m.readWith(ctx, cache, hang, key)
+		})
+	}
 	timeOutBurst(m, cache)
 	cancel()
 	later.Wait()
 }
 
-// The burst stands for one page with eight slow panels.
+// The burst stands for one page with eight slow panels. Another page has one slow panel.
 func TestSingleBurstCausesNoPause(t *testing.T) {
 	eachOwnLoader(t, func(t *testing.T, m readMethod) {
 		db := newPooledDatabase(10, 10*time.Millisecond)
 		_, all := startWithSource(t, 2, nil, peercache.Options[string]{})
+		var otherPage sync.WaitGroup
+		defer otherPage.Wait()
+		otherPage.Go(func() {
+			time.Sleep(900 * time.Millisecond)
+			_, _ = m.read(all[0], hang, time.Second, "slow")
+		})
 		timeOutBurst(m, all[0])
 		require.NoError(t, clustertest.Err(m.read(all[0], db.query, time.Second, "cold")))
 		require.Zero(t, all[0].Stats().LoadPauses)
+	})
+}
+
+// The workers of a batch job call on the same tick, so no query starts during a burst.
+func TestRepeatedBurstsCauseAPause(t *testing.T) {
+	eachOwnLoader(t, func(t *testing.T, m readMethod) {
+		_, all := startWithSource(t, 1, nil, peercache.Options[string]{})
+		for range 2 {
+			timeOutBurst(m, all[0])
+			time.Sleep(time.Millisecond)
+		}
+		require.EqualValues(t, 1, all[0].Stats().LoadPauses)
 	})
 }
 

@@ -235,31 +235,40 @@ func TestFastCachePassesTheBacklogOfASlowCache(t *testing.T) {
 	})
 }
 
-// Each loader holds one of four connections while it reads another cache.
+// Each loader holds one of four connections while it reads another cache, once or repeatedly.
 func TestLoadersThatHoldConnectionsDoNotDeadlock(t *testing.T) {
 	long.Medium(t)
-	eachLimit(t, func(t *testing.T, m readMethod, n *limitedNode) {
-		prices := n.newCache("prices", idleSource(30*time.Millisecond), peercache.Options[string]{})
-		pool := semaphore.NewWeighted(4)
-		db := func(ctx context.Context, keys []string) (map[string]string, error) {
-			if err := pool.Acquire(ctx, 1); err != nil {
-				return nil, err
-			}
-			defer pool.Release(1)
-			return prices.GetMany(ctx, keys)
-		}
-		orders := n.newCache("orders", db, peercache.Options[string]{})
-		read := func(key string) error { return clustertest.Err(m.read(orders, db, time.Second, key)) }
-		var burst callCounts
-		var wg sync.WaitGroup
-		for _, key := range keyRange("burst", 8) {
-			wg.Go(func() { burst.add(read(key)) })
-		}
-		calls := callAtRate(10, 5*time.Second, func(i int) error { return read(fmt.Sprint(i)) })
-		wg.Wait()
-		require.Zero(t, burst.failed.Load())
-		require.Zero(t, calls.failed.Load())
-	})
+	for _, reads := range []int{1, 2} {
+		t.Run(fmt.Sprint(reads, " reads"), func(t *testing.T) {
+			eachLimit(t, func(t *testing.T, m readMethod, n *limitedNode) {
+				prices := n.newCache("prices", idleSource(30*time.Millisecond), peercache.Options[string]{})
+				pool := semaphore.NewWeighted(4)
+				db := func(ctx context.Context, keys []string) (map[string]string, error) {
+					if err := pool.Acquire(ctx, 1); err != nil {
+						return nil, err
+					}
+					defer pool.Release(1)
+					for _, key := range keyRange(keys[0], reads) {
+						if _, err := prices.Get(ctx, key); err != nil {
+							return nil, err
+						}
+					}
+					return map[string]string{keys[0]: "order"}, nil
+				}
+				orders := n.newCache("orders", db, peercache.Options[string]{})
+				read := func(key string) error { return clustertest.Err(m.read(orders, db, time.Second, key)) }
+				var burst callCounts
+				var wg sync.WaitGroup
+				for _, key := range keyRange("burst", 8) {
+					wg.Go(func() { burst.add(read(key)) })
+				}
+				calls := callAtRate(10, 5*time.Second, func(i int) error { return read(fmt.Sprint(i)) })
+				wg.Wait()
+				require.Zero(t, burst.failed.Load())
+				require.Zero(t, calls.failed.Load())
+			})
+		})
+	}
 }
 
 // If a loader kept its slot while it reads another cache, the orders would hold all slots that
@@ -302,8 +311,26 @@ func TestRefreshesLeaveSlotsForMisses(t *testing.T) {
 			_, _ = cache.Get(t.Context(), hot[i%len(hot)])
 			return clustertest.Err(m.read(cache, db, time.Second, fmt.Sprint(i)))
 		})
-		require.Greater(t, cache.Stats().Refreshes, int64(20))
+		require.GreaterOrEqual(t, cache.Stats().Refreshes, int64(20), "two slots for 20 s")
 		require.Zero(t, calls.failed.Load())
+	})
+}
+
+func TestSlowRefreshesLeaveSlotsForOtherCaches(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := newLimitedNode(t, "Config.MaxLoads")
+		opts := peercache.Options[string]{RefreshAfter: time.Second}
+		slow := n.newCache("slow", idleSource(2*time.Second), opts)
+		fast := n.newCache("fast", idleSource(5*time.Millisecond), opts)
+		hot := keyRange("hot", 60)
+		require.NoError(t, clustertest.Err(slow.GetMany(t.Context(), hot)))
+		const keys, seconds = 10, 20
+		callAtRate(20, seconds*time.Second, func(i int) error {
+			_, _ = slow.Get(t.Context(), hot[i%len(hot)])
+			return clustertest.Err(fast.Get(t.Context(), fmt.Sprint(i%keys)))
+		})
+		require.Greater(t, fast.Stats().Refreshes, int64(keys*seconds/2))
 	})
 }
 

@@ -24,8 +24,9 @@ type queue struct {
 	// unless it is the oldest.
 	skipped, rest list.List
 	isNewestsTurn bool
-	// observedTimeout is the age at which the oldest call last gave up, or 0 if no call has.
-	// The queue measures it because a deadline does not show when a caller will be canceled.
+	// observedTimeout is the age at which the oldest call last gave up, or 0 if no call has
+	// since the queue was last empty. The queue measures it because a deadline does not show
+	// when a caller will be canceled.
 	observedTimeout time.Duration
 }
 
@@ -50,6 +51,7 @@ func (q *queue) isEmpty() bool { return q.skipped.Len() == 0 && q.rest.Len() == 
 func (q *queue) push(w *waiter, now time.Time) {
 	if q.isEmpty() {
 		q.isNewestsTurn = false
+		q.observedTimeout = 0
 	}
 	w.since = now
 	w.appendTo(&q.rest)

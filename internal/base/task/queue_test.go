@@ -113,11 +113,12 @@ func (s *queueScript) duration(text string) time.Duration {
 
 // lateQueue returns a queue of count waiters, which are all late at the returned time.
 func lateQueue(count int) (*queue, time.Time) {
-	q := &queue{observedTimeout: time.Second}
+	q := new(queue)
 	start := time.Now()
 	for range count {
 		q.push(new(waiter), start)
 	}
+	q.observedTimeout = time.Second
 	return q, start.Add(q.observedTimeout)
 }
 

@@ -249,7 +249,7 @@ func (c *core) newRegistration(cache any) *store.Registration {
 	})
 	if c.hasLoader {
 		reg.Load = c.load
-		reg.RefreshSlots = load.NewRefreshSlots(c.opts.MaxLoads)
+		reg.RefreshSlots = c.n.Loader.NewRefreshSlots(c.opts.MaxLoads)
 	}
 	if c.opts.LoadMany != nil {
 		reg.LoadMany = c.loadMany

@@ -60,9 +60,9 @@ func (c *loaderContext) discardIncomplete(outcomes []protocol.Loaded) {
 	}
 }
 
-// deadlineMargin is how long before its deadline a loader may give up because of that deadline.
+// DeadlineMargin is how long before its deadline a loader may give up because of that deadline.
 // Some drivers, such as MongoDB's, reserve the time for a round trip.
-const deadlineMargin = 25 * time.Millisecond
+const DeadlineMargin = 25 * time.Millisecond
 
 // CutShort reports whether the end of ctx may have ended a loader that has just returned outcomes.
 // It returns the error of ctx if ctx has ended, context.DeadlineExceeded if the loader has timed out
@@ -76,7 +76,7 @@ func CutShort(ctx context.Context, outcomes []protocol.Loaded) error {
 	if !slices.ContainsFunc(outcomes, isTimeout) {
 		return nil
 	}
-	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < deadlineMargin {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < DeadlineMargin {
 		return context.DeadlineExceeded
 	}
 	return nil
