@@ -242,6 +242,8 @@ func (c *core) newRegistration(cache any) *store.Registration {
 		Cache:          cache,
 		Options:        &c.opts,
 		Codec:          codec.NameOf(c.values.codecID),
+
+		DisableCompression: c.opts.DisableCompression,
 	}
 	reg.LoadSlots = task.NewSemaphore(c.opts.MaxLoads)
 	reg.Substitutes = sync.OnceValue(func() *store.Substitutes {

@@ -13,7 +13,7 @@ type Timestamp [16]byte
 // Write and Load differ, the eviction policy treats the entry as a loaded value
 // rather than a write. A Version is otherwise opaque to the Store. The zero
 // Version means that the entry is unversioned and takes no space. A Version
-// takes 16 bytes if Write equals Load, and 32 bytes otherwise.
+// takes 16 bytes if Write is zero or equals Load, and 32 bytes otherwise.
 type Version struct {
 	Write, Load Timestamp
 }
@@ -107,7 +107,8 @@ const MaxFrequency = 7
 
 // An Entry is a stored entry as presented to iterators and callbacks. The key
 // is in Key.Bytes, and Key.Name is empty. The key and the value point into memory
-// that the Store reuses, so they must be copied to be retained.
+// that the Store reuses, so they must be copied to be retained. If the value is
+// packed, callbacks receive only its trailer; see Options.PackableLen.
 type Entry struct {
 	Key
 	Meta
@@ -119,7 +120,8 @@ type Entry struct {
 type Existing struct {
 	Meta
 	// Value is valid only until the decide function returns, and must not be
-	// modified.
+	// modified. If the value is packed, Value holds only its trailer; see
+	// Options.PackableLen.
 	Value []byte
 	// Exists reports whether the key has an entry. An expired entry exists
 	// until its memory is reclaimed, so its version can still be compared.

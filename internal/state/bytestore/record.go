@@ -14,7 +14,7 @@ import (
 //	16 shard      uint16
 //	18 size       uint16  size of the whole record, in units
 //	20 klen       uint16
-//	22 vlen       uint16
+//	22 vlen       uint16  and packedBit
 //	24 kind       uint8
 //	25 flags      uint8
 //	26 codec ID   uint16
@@ -24,7 +24,7 @@ import (
 //	expiry           6 bytes   if kindExpiry
 //	idle timeout     4 bytes   if the expiry has idleBit set
 //	maximum expiry   6 bytes   if the expiry has idleBit set; 0 means no limit
-//	Version.Write    16 bytes  if kindWrite
+//	Version.Write    16 bytes  if kindWrite; otherwise zero
 //	Version.Load     16 bytes  if kindLoad; otherwise equal to Version.Write
 //	key and value              unless kindExternal
 //	extent index     4 bytes   if kindExternal
@@ -51,7 +51,12 @@ const (
 	maxOptionBytes = expiryBytes + idleBytes + 2*timestampBytes
 
 	noLink = ^uint32(0)
+	// packedBit marks a packed value; see pack.go.
+	packedBit = 1 << 15
 )
+
+// Assert at compile time that the length of an inline value never includes packedBit.
+const _ = uint(packedBit - maxBlockBytes/8)
 
 // Bits of a record's kind byte. The low two bits count reads, and the rest are
 // flags.
@@ -83,6 +88,8 @@ func (r record) kind() byte        { return r[recKind] }
 func (r record) dead() bool        { return r[recKind]&kindDead != 0 }
 func (r record) external() bool    { return r[recKind]&kindExternal != 0 }
 func (r record) secondary() bool   { return r[recKind]&kindSecondary != 0 }
+func (r record) packed() bool      { return le.Uint16(r[recValLen:])&packedBit != 0 }
+func (r record) setPacked()        { le.PutUint16(r[recValLen:], le.Uint16(r[recValLen:])|packedBit) }
 func (r record) freq() byte        { return r[recKind] & kindFreq }
 func (r record) setFreq(f byte)    { r[recKind] = r[recKind]&^kindFreq | f }
 func (r record) setLink(l uint32)  { le.PutUint32(r[recLink:], l) }
@@ -108,7 +115,7 @@ func (r record) inlineKey() []byte {
 
 // inlineValue returns the value of a record that is not external.
 func (r record) inlineValue() []byte {
-	n := le.Uint16(r[recValLen:])
+	n := le.Uint16(r[recValLen:]) &^ packedBit
 	return r[r.body()+int(le.Uint16(r[recKeyLen:])):][:n:n]
 }
 
@@ -180,17 +187,20 @@ func millis(d time.Duration) uint64 {
 // readVersion decodes the record's version into *v, which must be zero.
 func (r record) readVersion(v *Version) {
 	k := r[recKind]
-	if k&kindWrite == 0 {
+	if k&(kindWrite|kindLoad) == 0 {
 		return
 	}
 	n := recHeader
 	if k&kindExpiry != 0 {
 		n += r.expiryBytes()
 	}
-	v.Write = Timestamp(r[n : n+timestampBytes])
+	if k&kindWrite != 0 {
+		v.Write = Timestamp(r[n:])
+		n += timestampBytes
+	}
 	v.Load = v.Write
 	if k&kindLoad != 0 {
-		v.Load = Timestamp(r[n+timestampBytes : n+2*timestampBytes])
+		v.Load = Timestamp(r[n:])
 	}
 }
 
@@ -223,7 +233,7 @@ func (r record) readMeta(m *Meta, ring int) {
 func (r record) readBrief(b *BriefMeta) {
 	b.CodecID = le.Uint16(r[recCodecID:])
 	b.Flags = r[recFlags]
-	if r[recKind]&kindWrite != 0 {
+	if r[recKind]&(kindWrite|kindLoad) != 0 {
 		// The last timestamp before the body is Version.Load, whether or not
 		// kindLoad is set.
 		b.Load = Timestamp(r[r.body()-timestampBytes:])
@@ -240,13 +250,13 @@ func optionsOf(m *Meta) (kind byte, n int) {
 			n += idleBytes
 		}
 	}
-	if !m.Version.IsZero() {
+	if m.Version.Write != (Timestamp{}) {
 		kind |= kindWrite
 		n += timestampBytes
-		if m.Version.Write != m.Version.Load {
-			kind |= kindLoad
-			n += timestampBytes
-		}
+	}
+	if m.Version.Write != m.Version.Load {
+		kind |= kindLoad
+		n += timestampBytes
 	}
 	return kind, n
 }
@@ -254,7 +264,9 @@ func optionsOf(m *Meta) (kind byte, n int) {
 // write encodes all fields of the record except the link to the previous record
 // in the chain. An external record gets the index of the extent that holds its
 // key and value. Any other record gets the key and value themselves.
-func (r record) write(k *Key, m *Meta, kind byte, units uint64, value []byte, extent uint32) {
+func (r record) write(d *pendingPut, kind byte, units uint64, extent uint32) {
+	k := d.key
+	m := d.meta
 	le.PutUint32(r[recNamespace:], k.Namespace)
 	le.PutUint64(r[recHash:], k.Hash)
 	le.PutUint16(r[recShard:], k.Shard)
@@ -282,10 +294,13 @@ func (r record) write(k *Key, m *Meta, kind byte, units uint64, value []byte, ex
 	if kind&kindExternal != 0 {
 		le.PutUint32(r[recKeyLen:], 0)
 		le.PutUint32(r[n:], extent)
-		return
+	} else {
+		le.PutUint16(r[recKeyLen:], uint16(d.klen))
+		le.PutUint16(r[recValLen:], uint16(len(d.value)))
+		n += k.copyTo(r[n:])
+		copy(r[n:], d.value)
 	}
-	le.PutUint16(r[recKeyLen:], uint16(k.len()))
-	le.PutUint16(r[recValLen:], uint16(len(value)))
-	n += k.copyTo(r[n:])
-	copy(r[n:], value)
+	if d.isPacked {
+		r.setPacked()
+	}
 }
