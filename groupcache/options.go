@@ -41,8 +41,8 @@ type GroupOptions struct {
 	// TTLFor is set.
 	NearTTL time.Duration
 
-	// DisableCompression stops this process from compressing loaded values once its
-	// memory has been half full. See [peercache.Options].DisableCompression.
+	// DisableCompression stops this process from compressing loaded values.
+	// See [peercache.Options].DisableCompression.
 	DisableCompression bool
 
 	// LoadTimeout limits the duration of one getter call. If zero, the limit is

@@ -87,6 +87,22 @@ func TestCompressionStartsAtHalfFull(t *testing.T) {
 	}
 }
 
+// A client cannot tell how full the members are.
+func TestClientAlwaysCompresses(t *testing.T) {
+	for _, isDisabled := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := peercachetest.NewCluster(t, 2)
+			cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{DisableCompression: isDisabled})
+			want := compressibleText("page", 20_000)
+			got, err := cache.GetOrLoad(t.Context(), "page", func(context.Context) (string, error) { return want, nil })
+			require.NoError(t, err)
+			require.Equal(t, want, got)
+			require.Equal(t, isDisabled, compressedCopies(c, "page") == 0)
+			clustertest.RequireHeld(t, []*peercache.Cache[string]{cache}, "page", want)
+		})
+	}
+}
+
 func TestCompressedValuesBehaveLikePlainValues(t *testing.T) {
 	long.Medium(t)
 	type page struct{ Text string }

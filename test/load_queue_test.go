@@ -238,7 +238,7 @@ func TestFastCachePassesTheBacklogOfASlowCache(t *testing.T) {
 // Each loader holds one of four connections while it reads another cache, once or repeatedly.
 func TestLoadersThatHoldConnectionsDoNotDeadlock(t *testing.T) {
 	long.Medium(t)
-	for _, reads := range []int{1, 2} {
+	for _, reads := range []int{1, 3} {
 		t.Run(fmt.Sprint(reads, " reads"), func(t *testing.T) {
 			eachLimit(t, func(t *testing.T, m readMethod, n *limitedNode) {
 				prices := n.newCache("prices", idleSource(30*time.Millisecond), peercache.Options[string]{})
@@ -248,6 +248,7 @@ func TestLoadersThatHoldConnectionsDoNotDeadlock(t *testing.T) {
 						return nil, err
 					}
 					defer pool.Release(1)
+					time.Sleep(20 * time.Millisecond)
 					for _, key := range keyRange(keys[0], reads) {
 						if _, err := prices.Get(ctx, key); err != nil {
 							return nil, err

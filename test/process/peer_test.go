@@ -33,6 +33,10 @@ const peerProcessEnv = "PEERCACHE_TEST_PEER"
 // Config.ReplicationFactor in TestPeerProcess.
 const replicationFactorEnv = "PEERCACHE_TEST_COPIES"
 
+// maxBytesEnv is the environment variable that optionally sets Config.MaxBytes in
+// TestPeerProcess.
+const maxBytesEnv = "PEERCACHE_TEST_MAX_BYTES"
+
 // A peerStatus is the state of a child process. The child prints it as a line
 // of JSON whenever it changes.
 type peerStatus struct {
@@ -58,9 +62,10 @@ func TestPeerProcess(t *testing.T) {
 	}
 	spinOnSignal(t.Context())
 	copies, _ := strconv.Atoi(os.Getenv(replicationFactorEnv))
+	maxBytes, _ := strconv.ParseInt(os.Getenv(maxBytesEnv), 10, 64)
 	n, err := peercache.Start(
 		context.Background(),
-		peercache.Config{Listen: addrs[0], Join: addrs[1:], ReplicationFactor: copies},
+		peercache.Config{Listen: addrs[0], Join: addrs[1:], ReplicationFactor: copies, MaxBytes: maxBytes},
 	)
 	require.NoError(t, err)
 	things := clustertest.NewCache(t, n, peercache.Options[string]{Load: clustertest.EchoKey})

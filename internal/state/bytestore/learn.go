@@ -15,7 +15,7 @@ import (
 //     expected packed size. The sum never falls below zero, as in the CUSUM test
 //     (Page, Biometrika 1954), so it grows only while the table suits the values
 //     poorly or there is no table.
-//  2. Once the waste would pay for a table, Apply records the hashes of the next
+//  2. Once the waste has reached minWaste, Apply records the hashes of the next
 //     sampleCount keys, and then signals PackingWanted.
 //  3. ImprovePacking learns a table from the values of these keys. If the table
 //     saves too little, it is dropped and the next attempt needs twice the waste.
@@ -30,7 +30,7 @@ const (
 	sampleBytes = sampleCount * 8 // size of the hashes
 
 	// minWaste and maxWaste bound the waste that starts an attempt to learn.
-	minWaste = 2 * phrase.TableBytes
+	minWaste = phrase.TableBytes / 2
 	maxWaste = 4 << 20
 	// maxExpectedRatio is the expected packed size of a value, relative to its plain
 	// size, if the namespace has no table or a table that saves little.

@@ -17,7 +17,8 @@ const (
 func Account(id int) string {
 	r := rand.New(rand.NewPCG(uint64(id), 1))
 	timestamp := func() string {
-		return fmt.Sprintf("2026-%02d-%02dT%02d:%02d:%02dZ", 1+r.IntN(12), 1+r.IntN(28), r.IntN(24), r.IntN(60), r.IntN(60))
+		return fmt.Sprintf("2026-%02d-%02dT%02d:%02d:%02dZ",
+			1+r.IntN(12), 1+r.IntN(28), r.IntN(24), r.IntN(60), r.IntN(60))
 	}
 	return fmt.Sprintf(`{"id":%d,"public_id":%q,"email":"%s@mail.example","display_name":%q,`+
 		`"password_hash":%q,"role":%q,"login_count":%d,"email_verified":%t,`+

@@ -1,5 +1,10 @@
 package sim_test
 
+const (
+	bytestorePackage = "./internal/state/bytestore"
+	phrasePackage    = "./internal/base/phrase"
+)
+
 // memoryMutations lists the rules for spare copies and compression.
 var memoryMutations = []mutation{
 	sourceRule("spare: a replica evicts its loaded values first", "TestDataThatFitsOnce",
@@ -31,4 +36,19 @@ var memoryMutations = []mutation{
 	sourceRule("compression: limits count the plain value", "TestSizeLimitsCountThePlainValue",
 		"internal/model/protocol/entry.go", "return codec.PlainLen(e.Value, e.CodecID)",
 		"return codec.PlainLen(e.Value, 0)"),
+	sourceRule("compression: a client always compresses", "TestClientAlwaysCompresses",
+		"internal/engine/core/load.go", "!c.n.Client && ", ""),
+	sourceRule("packing: a member can disable it", "TestDisableCompressionAppliesToOneMember",
+		"internal/state/store/packing.go", "reg != nil && reg.Disable", "false && reg.Disable"),
+	unitRule("packing: written values stay plain", bytestorePackage, "TestWhichValuesArePacked",
+		"internal/state/bytestore/pack.go", " && m.Version.Write != m.Version.Load", ""),
+	unitRule("packing: a declined value releases its table", bytestorePackage, "TestTableIsFreed",
+		"internal/state/bytestore/pack.go", "if action != Put {", "if false {"),
+	unitRule("packing: a few values do not keep a table", bytestorePackage, "TestNewFormatGetsANewTable",
+		"internal/state/bytestore/repack.go", "old.saved.Load() >= phrase.TableBytes", "phrase.TableBytes > 0"),
+	unitRule("packing: failed attempts back off", bytestorePackage, "TestRandomValuesAreRarelySampled",
+		"internal/state/bytestore/learn.go", "min(p.failures.Load(), 16)", "0"),
+	unitRule("packing: equal samples count once", phrasePackage, "TestEqualSamplesCountOnce",
+		"internal/base/phrase/learn.go", "bytes.Compare), bytes.Equal)",
+		"bytes.Compare), func(_, _ []byte) bool { return false })"),
 }
