@@ -59,7 +59,8 @@ func TestResultAfterATimeoutIsNotCached(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			eachLoadingMethod(t, func(t *testing.T, m readMethod) {
 				db := carelessSource(wait)
-				_, all := startWithSource(t, 2, db, peercache.Options[string]{NegativeTTL: time.Hour, LoadTimeout: timeout})
+				opts := peercache.Options[string]{NegativeTTL: time.Hour, LoadTimeout: timeout}
+				_, all := startWithSource(t, 2, db, opts)
 				keys := keyRange("k", 10)
 				values, err := m.read(all[0], db, 2*timeout, keys...)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -84,7 +85,8 @@ func TestResultAfterAHangUpIsNotCached(t *testing.T) {
 
 func TestResultAfterCloseIsNotCached(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, all := startWithSource(t, 2, carelessSource(waysToWatch["Done"]), peercache.Options[string]{NegativeTTL: time.Hour})
+		db := carelessSource(waysToWatch["Done"])
+		c, all := startWithSource(t, 2, db, peercache.Options[string]{NegativeTTL: time.Hour})
 		keys := clustertest.KeysOf(c, 10, 0)
 		time.AfterFunc(100*time.Millisecond, func() { _ = all[0].Close() })
 		_, err := all[0].GetMany(t.Context(), keys)

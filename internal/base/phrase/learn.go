@@ -10,23 +10,22 @@ import (
 )
 
 const (
-	// A phrase must occur in 1/commonShare of the distinct samples, and in at least
-	// minCommonSamples of them.
-	commonShare      = 16
+	// minCommonSamples is the number of distinct samples in which a phrase must occur.
 	minCommonSamples = 16
 	// growthRounds is the number of times that Learn joins adjacent tokens. Each
 	// round can double the length of a phrase.
 	growthRounds = 5
 )
 
-// Learn returns a Table for values that resemble the samples. Equal samples count
-// once. It takes about 100 ns for each byte of the samples, and does not retain them.
+// Learn returns a Table for values that resemble the samples. It is tuned for 256
+// samples, of which a sixteenth must then contain each phrase. Equal samples count once.
+// It takes 50 to 300 ns for each byte of the samples, and does not retain them.
 func Learn(samples [][]byte) *Table {
 	samples = slices.CompactFunc(slices.SortedFunc(slices.Values(samples), bytes.Compare), bytes.Equal)
 	t := newTable(nil)
 	for round := range growthRounds + 1 {
 		// The last round only drops the phrases that longer phrases have replaced.
-		phrases := bestPhrases(t.candidates(samples, round < growthRounds), len(samples))
+		phrases := bestPhrases(t.candidates(samples, round < growthRounds))
 		t = newTable(phrases)
 		if len(phrases) == 0 {
 			break
@@ -78,9 +77,7 @@ func (t *Table) candidates(samples [][]byte, grow bool) iter.Seq2[int, []byte] {
 }
 
 // bestPhrases returns the common candidates that cover the most bytes.
-func bestPhrases(candidates iter.Seq2[int, []byte], sampleCount int) []string {
-	common := max((sampleCount+commonShare-1)/commonShare, minCommonSamples)
-
+func bestPhrases(candidates iter.Seq2[int, []byte]) []string {
 	// Most candidates are rare. Counting them by hash first keeps them out of the map.
 	byHash := make([]uint8, 1<<17)
 	counter := func(phrase []byte) *uint8 { return &byHash[xxhash.Sum64(phrase)%uint64(len(byHash))] }
@@ -106,7 +103,7 @@ func bestPhrases(candidates iter.Seq2[int, []byte], sampleCount int) []string {
 		if u.lastSample != sample {
 			u.lastSample = sample
 			u.samples++
-			if u.samples == common {
+			if u.samples == minCommonSamples {
 				best = append(best, string(phrase))
 			}
 		}

@@ -8,7 +8,7 @@
 //
 // A packed value refers only to its Table, never to its own bytes or to one
 // other value. Its length therefore does not show whether one of its fields
-// equals a secret, unless the secret is so common that it has become a phrase.
+// equals a secret, unless so many samples contain the secret that it is a phrase.
 // A dictionary for S2 or zstd would not have this property.
 package phrase
 

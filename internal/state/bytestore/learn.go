@@ -241,7 +241,7 @@ func (s *Store) betterTable(l *namespaceLimit, hashes []uint64) *phraseTable {
 			}
 		})
 	}
-	t := &phraseTable{Table: phrase.Learn(bodies), namespace: &l.packer}
+	t := &phraseTable{Table: phrase.Learn(bodies), packer: &l.packer}
 	var packed int
 	var buf []byte
 	for _, body := range bodies {
@@ -277,7 +277,7 @@ func (s *Store) addTable(t *phraseTable) bool {
 	p.tables.Store(&tables)
 	t.retain(1)
 	p.fresh = append(p.fresh, freshTable{t, p.repacked + len(s.segments)})
-	t.namespace.table.Store(t)
+	t.packer.table.Store(t)
 	p.signal()
 	return true
 }
@@ -287,7 +287,7 @@ func (s *Store) freeTable(t *phraseTable) {
 	p := &s.packing
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	t.namespace.table.CompareAndSwap(t, nil)
+	t.packer.table.CompareAndSwap(t, nil)
 	tables := slices.Clone(*p.tables.Load())
 	tables[t.id] = nil
 	p.tables.Store(&tables)
@@ -306,7 +306,7 @@ func (s *Store) releaseFresh(repacked int) {
 	}
 	p.mu.Unlock()
 	for _, f := range due {
-		s.releaseTable(f.table, 1)
+		s.releasePhraseTable(f.table, 1)
 	}
 }
 

@@ -13,7 +13,8 @@ import (
 // Small loaded values are packed with a phrase table that the Store has learned
 // from the values of their namespace; see package phrase and learn.go. Apply packs
 // a value and every read unpacks it. A packed value therefore never leaves the
-// Store, and Stores need not agree on their tables.
+// Store, and Stores need not agree on their tables. The guides for users call both
+// packing and S2 compression, but in the code, compression means only S2.
 //
 // Options.PackableLen divides a value into a body and a trailer. The trailer stays
 // plain, so eviction and scans can read it without unpacking the body. The record of
@@ -39,8 +40,8 @@ const (
 // A phraseTable is a phrase.Table with the state that a Store keeps for it.
 type phraseTable struct {
 	*phrase.Table
-	id        int
-	namespace *packer
+	id     int
+	packer *packer // of the namespace that has learned the table
 	// expectedRatio is the packed size, relative to the plain size, above which a
 	// value counts as evidence that the table no longer suits its namespace.
 	expectedRatio float64
@@ -56,9 +57,9 @@ const freedTable = math.MinInt64 / 2
 // retain adds n bytes to t.saved. It returns false if the table has been freed.
 func (t *phraseTable) retain(n int) bool { return t.saved.Add(int64(n)) > 0 }
 
-// releaseTable reverses retain, and frees the table if nothing uses it any more.
+// releasePhraseTable reverses retain, and frees the table if nothing uses it any more.
 // The caller may hold a segment's lock, but not packing.mu.
-func (s *Store) releaseTable(t *phraseTable, n int) {
+func (s *Store) releasePhraseTable(t *phraseTable, n int) {
 	if t.saved.Add(-int64(n)) == 0 && t.saved.CompareAndSwap(0, freedTable) {
 		s.freeTable(t)
 	}
@@ -118,7 +119,7 @@ var packBuffers = sync.Pool{New: func() any { return new(packBuffer) }}
 
 // pack packs b.plain into b.packed, and returns the number of bytes that this
 // saves. It returns 0 if the saving is too small or t is nil or has been freed.
-// Otherwise the caller must store b.packed or release the result.
+// Otherwise the caller must store b.packed or call releasePhraseTable(t, saved).
 func (b *packBuffer) pack(t *phraseTable, bodyLen int) (saved int) {
 	if t == nil || bodyLen == 0 {
 		return 0
@@ -134,7 +135,8 @@ func (b *packBuffer) pack(t *phraseTable, bodyLen int) (saved int) {
 // isPackCandidate reports whether an entry is a loaded value of a suitable size.
 // It is a cheap check that comes before packableLen.
 func isPackCandidate(m *Meta, valueLen int) bool {
-	return valueLen >= minPackBytes && valueLen <= maxPackBytes+maxTrailerBytes && m.Version.Write != m.Version.Load
+	isLoaded := m.Version.Write != m.Version.Load
+	return isLoaded && valueLen >= minPackBytes && valueLen <= maxPackBytes+maxTrailerBytes
 }
 
 // packableLen returns the length of the body of a value, or 0 if the value must
@@ -183,10 +185,12 @@ func (s *Store) packAndPut(l *namespaceLimit, d *pendingPut, decide func(Existin
 		packed.isPacked = true
 		action, err = s.put(l, &packed, decide)
 		if action != Put {
-			s.releaseTable(t, saved)
+			s.releasePhraseTable(t, saved)
 		}
 	}
-	if saved == 0 || err != nil { // A Store that has shrunk may have no room for the table.
+	// A packed value retains its table, which a Store that has shrunk may need to free.
+	// The plain value can then still fit.
+	if saved == 0 || err != nil {
 		action, err = s.put(l, d, decide)
 	}
 	if action == Put && bodyLen > 0 {
@@ -225,7 +229,7 @@ func (g *segment) plainPart(s *Store, r record) []byte {
 func (g *segment) releaseValue(s *Store, r record) {
 	if r.packed() {
 		v := s.parsePacked(g.value(r))
-		s.releaseTable(v.table, v.saved)
+		s.releasePhraseTable(v.table, v.saved)
 	}
 }
 

@@ -52,7 +52,7 @@ func (g *segment) lockAndRepack(s *Store, ring int, end uint64, b *packBuffer) (
 }
 
 // repack packs the value of rec with the current table of its namespace, if the
-// value is plain or uses an old table that saves less memory than it takes. In the
+// value is plain or uses an old table whose total saving is below its size. In the
 // second case, the value becomes plain if the current table does not suit it. repack
 // returns the number of bytes freed, which may be negative.
 func (g *segment) repack(s *Store, rec record, ref uint32, b *packBuffer) (freed int64) {

@@ -9,8 +9,8 @@ import (
 )
 
 // packableLen implements [bytestore.Options.PackableLen]. The metadata of an entry
-// stays plain. A cache that is not open in this process is packed, because a new
-// member receives values before its program opens their cache.
+// stays plain. Values are packed even if their cache is not open in this process,
+// because a new member receives values before its program opens their cache.
 func (s *Store) packableLen(ns uint32, codecID uint16, flags uint8, stored []byte) int {
 	reg := (*s.Namespaces.registrations.Load())[ns]
 	if codecID == codec.CompressedID || (reg != nil && reg.DisableCompression) {
@@ -24,8 +24,8 @@ func (s *Store) packableLen(ns uint32, codecID uint16, flags uint8, stored []byt
 // it works. It limits RunPacking to an eighth of a core.
 const packingRestFactor = 7
 
-// RunPacking learns phrase tables and repacks values until ctx is done. It never
-// wakes up unless values are being stored.
+// RunPacking learns phrase tables and repacks values until ctx is done. It sleeps
+// while no values are stored.
 func (s *Store) RunPacking(ctx context.Context) {
 	for {
 		select {

@@ -41,7 +41,7 @@ var memoryMutations = []mutation{
 	sourceRule("packing: a member can disable it", "TestDisableCompressionAppliesToOneMember",
 		"internal/state/store/packing.go", "reg != nil && reg.Disable", "false && reg.Disable"),
 	unitRule("packing: written values stay plain", bytestorePackage, "TestWhichValuesArePacked",
-		"internal/state/bytestore/pack.go", " && m.Version.Write != m.Version.Load", ""),
+		"internal/state/bytestore/pack.go", ":= m.Version.Write != m.Version.Load", ":= true"),
 	unitRule("packing: a declined value releases its table", bytestorePackage, "TestTableIsFreed",
 		"internal/state/bytestore/pack.go", "if action != Put {", "if false {"),
 	unitRule("packing: a few values do not keep a table", bytestorePackage, "TestNewFormatGetsANewTable",
