@@ -37,7 +37,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	against := flags.String("against", "",
 		"run only competitors whose names contain one of these comma-separated `strings`")
 	rounds := flags.Int("rounds", 0,
-		"number of times to measure each contender (default 5; service and misses: 3; capacity and scale: 1)")
+		"number of times to measure each contender (default 5; service and misses: 3; capacity, rows and scale: 1)")
 	write := flags.String("write", "",
 		"update the measured sections in this Markdown `file` instead of printing them")
 	chart := flags.String("chart", "", "draw the first selected section that has a chart in this SVG `file`")
@@ -47,7 +47,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	flags.BoolVar(&set.Verbose, "v", false, "print details of each measurement, such as the share of local reads")
 	flags.DurationVar(&set.Time, "time", 500*time.Millisecond, "duration of each timed loop")
 	flags.StringVar(&set.Traces, "traces", "",
-		"`directory` of traces for the sections ratio and capacity: *.trace (4-byte big-endian keys),\n"+
+		"`directory` of traces for the sections ratio, capacity and rows: *.trace (4-byte big-endian keys),\n"+
 			"*.arc or *.lis (ARC text format), optionally as .gz or .xz (requires xz)")
 	flags.BoolVar(&set.Quick, "quick", false, "run a small smoke test; the results are not meaningful")
 	measure := flags.String("measure", "", "internal: section to measure in a child process")

@@ -149,15 +149,15 @@ func (w missesWorkload) start(cluster *serviceCluster, contender string, process
 		return err
 	}
 	if config.Member.Redis != "" && w.MaxBytes > 0 {
-		return limitRedis(config.Member)
+		return limitRedis(config.Member.Redis, w.MaxBytes*int64(processes), "allkeys-lfu")
 	}
 	return nil
 }
 
-// limitRedis gives an empty Redis as much memory for data as all processes
-// would have together, in addition to the memory that it already uses.
-func limitRedis(config memberConfig) error {
-	redis, err := newRedisService(config, nil, false)
+// limitRedis gives an empty Redis an eviction policy and maxBytes of memory for
+// data, in addition to the memory that it already uses.
+func limitRedis(addr string, maxBytes int64, policy string) error {
+	redis, err := newRedisService(memberConfig{Redis: addr}, nil, false)
 	if err != nil {
 		return err
 	}
@@ -173,9 +173,9 @@ func limitRedis(config memberConfig) error {
 	if _, err := fmt.Sscan(field, &used); err != nil {
 		return fmt.Errorf("reading the memory use of Redis: %w", err)
 	}
-	limit := used + config.MaxBytes*int64(len(config.Addrs))
+	limit := used + maxBytes
 	return redis.pipeline(ctx,
-		client.B().ConfigSet().ParameterValue().ParameterValue("maxmemory-policy", "allkeys-lfu").Build(),
+		client.B().ConfigSet().ParameterValue().ParameterValue("maxmemory-policy", policy).Build(),
 		client.B().ConfigSet().ParameterValue().ParameterValue("maxmemory", strconv.FormatInt(limit, 10)).Build())
 }
 

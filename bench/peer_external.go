@@ -15,6 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/loopback"
 )
 
+const memcachedBackend = "memcached, gomemcache"
+
 // externalBackends returns Redis and memcached, paired with their common Go
 // clients.
 func externalBackends() []Backend {
@@ -42,7 +44,7 @@ func externalBackends() []Backend {
 			Dial:     dialGoRedis,
 		},
 		{
-			Name:     "memcached, gomemcache",
+			Name:     memcachedBackend,
 			Requires: "memcached",
 			Serve:    serveProgram("memcached", memcachedArgs),
 			Dial:     dialMemcached,

@@ -28,9 +28,13 @@ func residentBytes() int64 {
 
 // peakResidentBytes returns the largest resident set size that this process has
 // had. It returns 0 if /proc is unavailable.
-func peakResidentBytes() int64 {
-	data, _ := os.ReadFile("/proc/self/status")
-	_, line, _ := strings.Cut(string(data), "VmHWM:")
+func peakResidentBytes() int64 { return statusBytes(os.Getpid(), "VmHWM") }
+
+// statusBytes returns a size from the status of a process, such as "VmRSS". It
+// returns 0 if /proc is unavailable.
+func statusBytes(pid int, name string) int64 {
+	data, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/status")
+	_, line, _ := strings.Cut(string(data), name+":")
 	fields := strings.Fields(line)
 	if len(fields) == 0 {
 		return 0

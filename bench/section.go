@@ -85,6 +85,7 @@ func sections() []*Section {
 		serviceSection(),
 		missesSection(),
 		capacitySection(),
+		rowsSection(),
 		freshSection(),
 		duelSection(),
 		hitSection(),
