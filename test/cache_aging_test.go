@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -30,7 +29,7 @@ func newAgingCluster(t *testing.T, members, replicas int, withLoader bool) *agin
 		cfg.MaxBytes = maxBytes
 		cfg.ReplicationFactor = replicas
 	})
-	a := &agingCluster{t: t, value: strings.Repeat("v", valueBytes)}
+	a := &agingCluster{t: t, value: clustertest.LargeValue(valueBytes, 1)}
 	var options peercache.Options[string]
 	if withLoader {
 		options.Load = func(context.Context, string) (string, error) { return a.value, nil }

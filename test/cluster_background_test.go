@@ -154,7 +154,7 @@ func TestFloodedOwnerFetchesReports(t *testing.T) {
 		primary := clustertest.InternalsOf(c.Nodes[owners[0]])
 		replica := clustertest.InternalsOf(c.Nodes[owners[1]])
 		ns := replica.Namespace("things")
-		value := make([]byte, 200)
+		value := []byte(clustertest.LargeValue(200, 1))
 		view := replica.Local.View.Load()
 		// The flood consists of the replica's own primary keys. Any other loaded value is a
 		// spare copy, and would displace only spare copies.

@@ -277,7 +277,7 @@ func TestOverloadedMemberKeepsOnlyCopy(t *testing.T) {
 func TestSteppingAsideEvictsNoWrittenValue(t *testing.T) {
 	long.Medium(t)
 	const maxBytes = 4 << 20
-	value := strings.Repeat("x", 950)
+	value := clustertest.LargeValue(950, 1)
 	for name, tc := range map[string]struct {
 		sessions  int // of about 1 KiB; each member holds two thirds of them
 		options   peercache.Options[string]

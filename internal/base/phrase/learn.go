@@ -13,13 +13,13 @@ const (
 	// minCommonSamples is the number of distinct samples in which a phrase must occur.
 	minCommonSamples = 16
 	// growthRounds is the number of times that Learn joins adjacent tokens. Each
-	// round can double the length of a phrase.
-	growthRounds = 5
+	// round can double the length of a phrase, which frees tokens for other text.
+	growthRounds = 8
 )
 
 // Learn returns a Table for values that resemble the samples. It is tuned for 256
 // samples, of which a sixteenth must then contain each phrase. Equal samples count once.
-// It takes 50 to 300 ns for each byte of the samples, and does not retain them.
+// It takes 100 to 500 ns for each byte of the samples, and does not retain them.
 func Learn(samples [][]byte) *Table {
 	samples = slices.CompactFunc(slices.SortedFunc(slices.Values(samples), bytes.Compare), bytes.Equal)
 	t := newTable(nil)
@@ -55,7 +55,7 @@ func newTable(phrases []string) *Table {
 
 // candidates cuts the samples into tokens, and yields each occurrence of a phrase
 // with the index of its sample. If grow is set, it also yields each token joined
-// with the text that follows it.
+// with the tokens that follow it.
 func (t *Table) candidates(samples [][]byte, grow bool) iter.Seq2[int, []byte] {
 	return func(yield func(int, []byte) bool) {
 		for i, rest := range samples {
@@ -65,8 +65,11 @@ func (t *Table) candidates(samples [][]byte, grow bool) iter.Seq2[int, []byte] {
 					return
 				}
 				if grow && n < len(rest) && n < maxPhraseBytes {
-					joined := n + int(t.textLen[t.match(rest[n:])])
-					if !yield(i, rest[:min(max(joined, minPhraseBytes), maxPhraseBytes)]) {
+					joined := n
+					for joined == n || joined < minPhraseBytes {
+						joined += int(t.textLen[t.match(rest[joined:])])
+					}
+					if !yield(i, rest[:min(joined, maxPhraseBytes)]) {
 						return
 					}
 				}

@@ -45,6 +45,17 @@ func TestRowsPackToLessThanHalf(t *testing.T) {
 	}
 }
 
+// A new member receives the rows of all formats at once, which an old member has seen in turn.
+func TestOneTableSuitsSeveralFormats(t *testing.T) {
+	for formats := 1; formats <= 5; formats++ {
+		row := func(id int) string { return rows.OfFormat(id%formats, id) }
+		table := phrase.Learn(samplesOf(row))
+		for id := 1000; id < 1100; id++ {
+			require.Less(t, requireRoundTrip(t, table, []byte(row(id))), len(row(id))/3, "%d formats", formats)
+		}
+	}
+}
+
 func TestAnyTablePacksAnyValue(t *testing.T) {
 	kinds := map[string]func(id int) string{
 		"accounts": rows.Account,

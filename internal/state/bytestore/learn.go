@@ -20,11 +20,12 @@ import (
 //  3. ImprovePacking learns a table from the values of these keys. If the table
 //     saves too little, it is dropped and the next attempt needs twice the waste.
 //  4. Further calls of ImprovePacking repack the segments, one at a time. They pack
-//     the values that are still plain, and move values off old tables that no
-//     longer pay for themselves.
+//     the values that are still plain, and move values off wasteful tables, which
+//     save less memory than their own size.
 //
-// A table is freed as soon as no value uses it. Tables and samples are charged to
-// the Store, but not to the limit of their namespace.
+// A table is freed as soon as no value uses it. A few long-lived values could keep
+// many wasteful tables, so such tables also start step 4 once they add up. Tables
+// and samples are charged to the Store, but not to the limit of their namespace.
 const (
 	sampleCount = 256
 	sampleBytes = sampleCount * 8 // size of the hashes
@@ -37,8 +38,9 @@ const (
 	maxExpectedRatio = 5.0 / 8
 	// minNamespaceBytes is the size below which a namespace cannot pay for a table.
 	minNamespaceBytes = 4 * phrase.TableBytes
-	// Tables and samples may use 1/maxPackingShare of the Store.
-	maxPackingShare = 4
+	// Repacking visits the whole Store, so it frees wasteful tables only once they
+	// take 1/maxWastefulShare of the Store.
+	maxWastefulShare = 64
 )
 
 // packing holds the phrase tables and samples of a Store.
@@ -60,10 +62,11 @@ type packing struct {
 	complete []*namespaceLimit // namespaces whose samples are complete, oldest first
 	fresh    []freshTable      // oldest first
 	repacked int               // number of times that a segment has been repacked
+	lapEnd   int               // value of repacked at which repacking stops
 }
 
 // A freshTable is a table that is retained until each segment has been repacked,
-// because no value uses it at first.
+// because no value uses it at first. It is not wasteful during that time.
 type freshTable struct {
 	table *phraseTable
 	until int // value of packing.repacked at which the table is released
@@ -108,7 +111,7 @@ func (s *Store) addSample(l *namespaceLimit, k *Key) {
 	s.packing.mu.Lock()
 	defer s.packing.mu.Unlock()
 	if p.samples == nil {
-		if !p.isSampling() || s.limitOf(l.id) != l || !s.hasRoomForPacking(sampleBytes) {
+		if !p.isSampling() || s.limitOf(l.id) != l || s.closed.Load() {
 			return
 		}
 		s.chargePacking(sampleBytes)
@@ -137,10 +140,6 @@ func (s *Store) dropSamples(l *namespaceLimit) {
 	s.packing.complete = slices.DeleteFunc(s.packing.complete, func(c *namespaceLimit) bool { return c == l })
 }
 
-func (s *Store) hasRoomForPacking(n int64) bool {
-	return !s.closed.Load() && s.packing.bytes.Load()+n <= s.limit.Load()/maxPackingShare
-}
-
 func (s *Store) chargePacking(n int64) {
 	s.packing.bytes.Add(n)
 	s.used.Add(n)
@@ -164,11 +163,30 @@ func (s *Store) ImprovePacking() (more bool) {
 	if l, _ := s.packing.work(); l != nil {
 		s.learn(l)
 	}
-	if _, needsRepack := s.packing.work(); needsRepack {
+	if _, needsRepack := s.packing.work(); needsRepack || s.startLapForWastefulTables() {
 		s.repackNextSegment()
 	}
 	l, needsRepack := s.packing.work()
 	return l != nil || needsRepack
+}
+
+// startLapForWastefulTables starts to repack all segments if that frees enough tables, and
+// reports whether it has done so.
+func (s *Store) startLapForWastefulTables() bool {
+	p := &s.packing
+	var wasted int64
+	for _, t := range *p.tables.Load() {
+		if t != nil && t.isWasteful() {
+			wasted += phrase.TableBytes
+		}
+	}
+	if wasted*maxWastefulShare < s.limit.Load() {
+		return false
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lapEnd = p.repacked + len(s.segments)
+	return true
 }
 
 // work returns the next namespace to learn from, or nil, and reports whether a
@@ -179,7 +197,7 @@ func (p *packing) work() (l *namespaceLimit, needsRepack bool) {
 	if len(p.complete) > 0 {
 		l = p.complete[0]
 	}
-	return l, len(p.fresh) > 0
+	return l, p.repacked < p.lapEnd
 }
 
 // AwaitFirstTable learns the first table of a namespace if its samples are complete,
@@ -249,8 +267,9 @@ func (s *Store) betterTable(l *namespaceLimit, hashes []uint64) *phraseTable {
 		packed += min(len(buf), len(body))
 	}
 	saved := stored - packed
-	// The samples stand for all records of the namespace.
-	paysOff := float64(saved)*float64(l.bytes.Load()) > float64(cost*phrase.TableBytes)
+	// The samples stand for all records of the namespace. The factor keeps a new table
+	// from being wasteful soon.
+	paysOff := float64(saved)*float64(l.bytes.Load()) > float64(cost*2*phrase.TableBytes)
 	if saved*minSavingShare < stored || !paysOff {
 		return nil
 	}
@@ -260,7 +279,7 @@ func (s *Store) betterTable(l *namespaceLimit, hashes []uint64) *phraseTable {
 
 // addTable makes t the table of its namespace, if there is room for it.
 func (s *Store) addTable(t *phraseTable) bool {
-	if !s.hasRoomForPacking(phrase.TableBytes) || !s.acquire(s.fullest(), phrase.TableBytes) {
+	if s.closed.Load() || !s.acquire(s.fullest(), phrase.TableBytes) {
 		return false
 	}
 	p := &s.packing
@@ -275,8 +294,9 @@ func (s *Store) addTable(t *phraseTable) bool {
 	}
 	tables[t.id] = t
 	p.tables.Store(&tables)
-	t.retain(1)
-	p.fresh = append(p.fresh, freshTable{t, p.repacked + len(s.segments)})
+	t.retain(int(phrase.TableBytes))
+	p.lapEnd = p.repacked + len(s.segments)
+	p.fresh = append(p.fresh, freshTable{t, p.lapEnd})
 	t.packer.table.Store(t)
 	p.signal()
 	return true
@@ -306,12 +326,12 @@ func (s *Store) releaseFresh(repacked int) {
 	}
 	p.mu.Unlock()
 	for _, f := range due {
-		s.releasePhraseTable(f.table, 1)
+		s.releasePhraseTable(f.table, int(phrase.TableBytes))
 	}
 }
 
-// abandonLearning discards all samples and stops repacking. Afterwards, evicting all
-// entries frees all memory of packing.
+// abandonLearning discards all samples and releases the fresh tables. Afterwards,
+// evicting all entries frees all memory of packing.
 func (s *Store) abandonLearning() {
 	s.releaseFresh(math.MaxInt)
 	if limits := s.limits.Load(); limits != nil {

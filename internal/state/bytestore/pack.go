@@ -46,8 +46,8 @@ type phraseTable struct {
 	// value counts as evidence that the table no longer suits its namespace.
 	expectedRatio float64
 	// saved is the number of bytes that the table saves in all values that use it,
-	// plus 1 while the table is in packing.fresh. Each value saves some bytes, so
-	// saved also serves as a reference count. It is negative once the table is freed.
+	// plus the table's size while it is in packing.fresh. Each value saves some bytes,
+	// so saved also serves as a reference count. It is negative once the table is freed.
 	saved atomic.Int64
 }
 
@@ -57,11 +57,17 @@ const freedTable = math.MinInt64 / 2
 // retain adds n bytes to t.saved. It returns false if the table has been freed.
 func (t *phraseTable) retain(n int) bool { return t.saved.Add(int64(n)) > 0 }
 
+// isWasteful reports whether t saves less memory than its own size.
+func (t *phraseTable) isWasteful() bool { return t.saved.Load() < phrase.TableBytes }
+
 // releasePhraseTable reverses retain, and frees the table if nothing uses it any more.
 // The caller may hold a segment's lock, but not packing.mu.
 func (s *Store) releasePhraseTable(t *phraseTable, n int) {
-	if t.saved.Add(-int64(n)) == 0 && t.saved.CompareAndSwap(0, freedTable) {
+	switch saved := t.saved.Add(-int64(n)); {
+	case saved == 0 && t.saved.CompareAndSwap(0, freedTable):
 		s.freeTable(t)
+	case saved < phrase.TableBytes && saved+int64(n) >= phrase.TableBytes:
+		s.packing.signal() // The table has become wasteful.
 	}
 }
 

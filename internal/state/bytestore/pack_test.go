@@ -236,7 +236,7 @@ func TestManyFormats(t *testing.T) {
 		for old := range format {
 			s.Read(inNamespace(1, old*perFormat), nil)
 		}
-		require.LessOrEqual(t, s.packing.bytes.Load(), s.limit.Load()/maxPackingShare)
+		require.LessOrEqual(t, s.packing.bytes.Load(), s.limit.Load()/4)
 	}
 	last := (formats - 1) * perFormat
 	_, packed := s.count(1, last, last+perFormat, ofFormat(formats-1))
@@ -262,6 +262,29 @@ func TestNewFormatGetsANewTable(t *testing.T) {
 	require.Equal(t, 2, s.tables())
 	stored, _ := s.count(1, 0, 10, ofFormat(1))
 	require.Equal(t, 10, stored)
+}
+
+// Each namespace keeps one row, which its share of the reserve protects from eviction.
+func TestIdleNamespacesGiveUpTheirTables(t *testing.T) {
+	long.Medium(t)
+	const namespaces, ids = 12, 1500
+	s := newPackingStore(t, Options{MaxBytes: 4 << 20})
+	for ns := range uint32(namespaces) {
+		s.load(ns, 0, ids, rows.Account)
+	}
+	require.Equal(t, namespaces, s.tables())
+	for ns := range uint32(namespaces) {
+		for id := 1; id < ids; id++ {
+			s.Remove(inNamespace(ns, id))
+			s.improve()
+		}
+	}
+	require.Less(t, s.packing.bytes.Load(), s.limit.Load()/maxWastefulShare)
+	for ns := range uint32(namespaces) {
+		stored, _ := s.count(ns, 0, ids, rows.Account)
+		require.Equal(t, 1, stored)
+	}
+	require.False(t, s.ImprovePacking())
 }
 
 func TestStableRowsAreLearnedOnce(t *testing.T) {

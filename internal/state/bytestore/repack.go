@@ -1,10 +1,6 @@
 package bytestore
 
-import (
-	"slices"
-
-	"github.com/peercache/peercache/internal/base/phrase"
-)
+import "slices"
 
 // repackSteps is the maximum number of records that repacking examines per lock
 // acquisition.
@@ -52,9 +48,9 @@ func (g *segment) lockAndRepack(s *Store, ring int, end uint64, b *packBuffer) (
 }
 
 // repack packs the value of rec with the current table of its namespace, if the
-// value is plain or uses an old table whose total saving is below its size. In the
-// second case, the value becomes plain if the current table does not suit it. repack
-// returns the number of bytes freed, which may be negative.
+// value is plain or uses a wasteful table. In the second case, the value becomes plain
+// unless another table suits it. repack returns the number of bytes freed, which may
+// be negative.
 func (g *segment) repack(s *Store, rec record, ref uint32, b *packBuffer) (freed int64) {
 	l := g.namespaces.lookup(rec.namespace()).limit
 	if l == nil {
@@ -63,8 +59,13 @@ func (g *segment) repack(s *Store, rec record, ref uint32, b *packBuffer) (freed
 	t := l.packer.table.Load()
 	m := g.meta(rec, ringOfRef(ref))
 	if rec.packed() {
-		if old := s.parsePacked(g.value(rec)).table; old == t || old.saved.Load() >= phrase.TableBytes {
+		old := s.parsePacked(g.value(rec)).table
+		if !old.isWasteful() {
 			return 0
+		}
+		if old == t {
+			l.packer.table.CompareAndSwap(t, nil)
+			t = nil
 		}
 	} else if t == nil || !isPackCandidate(&m, len(g.value(rec))) {
 		return 0
