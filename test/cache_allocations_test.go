@@ -3,15 +3,22 @@
 package test
 
 import (
+	"context"
 	"math"
 	"runtime"
+	"strconv"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
 )
 
 // TestRemoteGetAllocations checks that a remote Get allocates only the reply
@@ -57,6 +64,32 @@ func TestRemoteSetAllocations(t *testing.T) {
 	require.Eventually(t, func() bool {
 		return testing.AllocsPerRun(1, func() { err = cache.Set(ctx, "some key", value) }) <= 51 && err == nil
 	}, time.Minute, time.Millisecond)
+}
+
+// One member runs the query, and the other four wait for it on the fast path.
+func TestReloadAllocations(t *testing.T) {
+	long.Medium(t)
+	synctest.Test(t, func(t *testing.T) {
+		caches := clustertest.NewCaches(t, peercachetest.NewCluster(t, 5), peercache.Options[string]{TTL: time.Hour})
+		time.Sleep(30 * time.Second)
+		query := func(context.Context) (string, error) {
+			time.Sleep(2 * time.Millisecond)
+			return "row", nil
+		}
+		round := 0
+		reload := func() {
+			round++
+			key := strconv.Itoa(round % 7)
+			assert.NoError(t, caches[round%len(caches)].Delete(context.Background(), key))
+			var wg sync.WaitGroup
+			for _, cache := range caches {
+				wg.Go(func() { assert.NoError(t, clustertest.Err(cache.GetOrLoad(context.Background(), key, query))) })
+			}
+			wg.Wait()
+		}
+		testing.AllocsPerRun(100, reload)
+		require.LessOrEqual(t, testing.AllocsPerRun(500, reload), 295.0, "about 250, and 390 on the slow path")
+	})
 }
 
 // drainSyncPools drops the large buffers that earlier tests left in sync.Pools.

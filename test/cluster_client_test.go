@@ -2,6 +2,7 @@ package test
 
 import (
 	"context"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -253,6 +254,11 @@ func TestClientUsesSeedThatHasLeftIfItKnowsNoListedMember(t *testing.T) {
 		c.Vanish(0)
 		c.StartTogether(1, 2)
 		c.WaitAgree()
+		// Otherwise the client would first wait for the member to answer a ping.
+		c.WaitFor("the client knows that the member is unreachable", 3*time.Second, func() bool {
+			peers := clustertest.InternalsOf(client).Peers
+			return !slices.ContainsFunc(peers.Members(), peers.Healthy)
+		})
 		wait := leaveSlowly(t, c, 1, 2)
 		defer wait()
 		require.Len(t, client.Members(), 1, "the client has already dropped its list")

@@ -2,6 +2,7 @@ package test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -12,6 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -81,6 +84,37 @@ func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 			require.Equal(t, "12", e.Value)
 			require.InDelta(t, time.Hour, time.Until(e.Expires), float64(time.Minute))
 		}
+	})
+}
+
+// The primary has also evicted a value that was written before the load. Its watermark then
+// makes the replica's loaded value look stale, although the replica keeps serving that value.
+func TestUpdateOfLoadedValueThatThePrimaryHasEvicted(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: clustertest.EchoKey})
+		key := clustertest.KeyOf(c, 0, 1)
+		primary := clustertest.InternalsOf(c.Nodes[0])
+		earlierWrite := primary.Local.HLC.Next()
+		loaded, err := all[0].Get(t.Context(), key)
+		require.NoError(t, err)
+		time.Sleep(time.Second) // The load reaches the replica.
+		primary.Evict("things", key)
+		shard := ring.ShardOf(primary.Namespace("things").Keyspace, key)
+		primary.Store.MergeGCWatermarks(shard, version.Watermarks{All: earlierWrite})
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		calls := 0
+		updated, err := all[1].Update(ctx, key, func(old string, _ bool) (string, error) {
+			calls++
+			if calls > 3 {
+				return "", errors.New("too many conflicts")
+			}
+			return old + " updated", nil
+		})
+		require.NoError(t, err)
+		require.Equal(t, loaded+" updated", updated)
 	})
 }
 

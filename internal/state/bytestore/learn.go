@@ -200,13 +200,12 @@ func (p *packing) work() (l *namespaceLimit, needsRepack bool) {
 	return l, p.repacked < p.lapEnd
 }
 
-// AwaitFirstTable learns the first table of a namespace if its samples are complete,
-// which takes some milliseconds. Otherwise it returns at once. A caller that copies
-// many entries into the Store calls it before each entry, because the plain values
-// could fill the Store before ImprovePacking gets its turn.
-func (s *Store) AwaitFirstTable(ns uint32) {
-	l := s.limitOf(ns)
-	if l != nil && l.packer.table.Load() == nil && l.packer.isSampling() && s.completeSamples(&l.packer) != nil {
+// AwaitTable learns a table for a namespace if its samples are complete, which takes
+// as long as ImprovePacking. Otherwise it returns at once. A caller that copies many
+// entries into the Store calls it before each entry, because the plain values could
+// fill the Store before ImprovePacking gets its turn.
+func (s *Store) AwaitTable(ns uint32) {
+	if l := s.limitOf(ns); l != nil && l.packer.isSampling() && s.completeSamples(&l.packer) != nil {
 		s.learn(l)
 	}
 }

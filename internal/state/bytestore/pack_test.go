@@ -354,7 +354,7 @@ func TestResizeWithTables(t *testing.T) {
 func TestFirstTableIsLearnedWithoutTheGoroutine(t *testing.T) {
 	s := newPackingStore(t, Options{MaxBytes: 2 << 20})
 	for id := range 7000 {
-		s.AwaitFirstTable(1)
+		s.AwaitTable(1)
 		require.NoError(t, s.Put(inNamespace(1, id), loadedMeta, []byte(rows.Account(id)+trailer)))
 	}
 	require.Zero(t, s.Stats().Evictions, "about 5,000 plain rows fit")
@@ -389,7 +389,7 @@ func TestPackingUnderConcurrentUse(t *testing.T) {
 					format := 1 + step/3000
 					var m Meta
 					binary.BigEndian.PutUint64(m.Version.Load[:], uint64(format))
-					s.AwaitFirstTable(k.Namespace)
+					s.AwaitTable(k.Namespace)
 					assert.NoError(t, s.Put(k, m, []byte(rows.OfFormat(format, id)+trailer)))
 				default:
 					if value, m, ok := s.Read(k, nil); ok {

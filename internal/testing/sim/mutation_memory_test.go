@@ -33,6 +33,8 @@ var memoryMutations = []mutation{
 		"internal/engine/repair/promotion.go", "return hasRoom ||", "return hasRoom || true ||"),
 	sourceRule("spare: a cache at its limit evicts expired entries first", "TestBurstAfterExpiry",
 		"internal/state/bytestore/namespace.go", "g.evictExpiredAtHand(s, c); found", "int64(0), false; found"),
+	sourceRule("spare: a primary recovers the loaded base of a write", "TestUpdateOfLoadedValueThat",
+		"internal/engine/replication/conditional.go", "if !b.first.Base.IsZero() &&", "if false &&"),
 	sourceRule("compression: limits count the plain value", "TestSizeLimitsCountThePlainValue",
 		"internal/model/protocol/entry.go", "return codec.PlainLen(e.Value, e.CodecID)",
 		"return codec.PlainLen(e.Value, 0)"),
