@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -235,11 +236,12 @@ func TestFastCachePassesTheBacklogOfASlowCache(t *testing.T) {
 	})
 }
 
-// Each loader holds one of four connections while it reads another cache, once or repeatedly.
+// Each loader holds one of four connections while it reads another cache. If it first waits for
+// a key that all loaders share, the load of its own key needs a slot while none is free.
 func TestLoadersThatHoldConnectionsDoNotDeadlock(t *testing.T) {
 	long.Medium(t)
-	for _, reads := range []int{1, 3} {
-		t.Run(fmt.Sprint(reads, " reads"), func(t *testing.T) {
+	for name, shared := range map[string][]string{"own key": nil, "shared key first": {"rates"}} {
+		t.Run(name, func(t *testing.T) {
 			eachLimit(t, func(t *testing.T, m readMethod, n *limitedNode) {
 				prices := n.newCache("prices", idleSource(30*time.Millisecond), peercache.Options[string]{})
 				pool := semaphore.NewWeighted(4)
@@ -248,8 +250,7 @@ func TestLoadersThatHoldConnectionsDoNotDeadlock(t *testing.T) {
 						return nil, err
 					}
 					defer pool.Release(1)
-					time.Sleep(20 * time.Millisecond)
-					for _, key := range keyRange(keys[0], reads) {
+					for _, key := range slices.Concat(shared, keys) {
 						if _, err := prices.Get(ctx, key); err != nil {
 							return nil, err
 						}
