@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -148,6 +149,21 @@ func TestDisableCompressionAppliesToOneMember(t *testing.T) {
 		require.Greater(t, c.fullness(2), 0.45)
 		c.Shutdown(0)
 		require.Zero(t, c.read(0, ids))
+	})
+}
+
+// Even after S2, these values share enough text for a table.
+func TestValuesInS2FormatAreNotPacked(t *testing.T) {
+	long.Medium(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := newRowCluster(t, 1, peercache.Options[string]{})
+		clustertest.InternalsOf(c.Nodes[0]).StartCompressing("things")
+		for id := range 3000 {
+			load := func(context.Context) (string, error) { return strings.Repeat(rows.Account(id), 4), nil }
+			require.NoError(t, clustertest.Err(c.caches[0].GetOrLoad(t.Context(), strconv.Itoa(id), load)))
+		}
+		require.Equal(t, 1, compressedCopies(c.Cluster, "0"))
+		require.False(t, c.isPacking(0))
 	})
 }
 

@@ -11,14 +11,14 @@ import (
 
 // A namespace gets a phrase table, and later a new table, in four steps:
 //
-//  1. Apply adds up the waste, which is the size by which new values exceed their
+//  1. Apply adds up the excess, which is the size by which new values exceed their
 //     expected packed size. The sum never falls below zero, as in the CUSUM test
 //     (Page, Biometrika 1954), so it grows only while the table suits the values
 //     poorly or there is no table.
-//  2. Once the waste has reached minWaste, Apply records the hashes of the next
+//  2. Once the excess has reached minExcess, Apply records the hashes of the next
 //     sampleCount keys, and then signals PackingWanted.
 //  3. ImprovePacking learns a table from the values of these keys. If the table
-//     saves too little, it is dropped and the next attempt needs twice the waste.
+//     saves too little, it is dropped and the next attempt needs twice the excess.
 //  4. Further calls of ImprovePacking repack the segments, one at a time. They pack
 //     the values that are still plain, and move values off wasteful tables, which
 //     save less memory than their own size.
@@ -30,9 +30,9 @@ const (
 	sampleCount = 256
 	sampleBytes = sampleCount * 8 // size of the hashes
 
-	// minWaste and maxWaste bound the waste that starts an attempt to learn.
-	minWaste = phrase.TableBytes / 2
-	maxWaste = 4 << 20
+	// minExcess and maxExcess bound the excess that starts an attempt to learn.
+	minExcess = phrase.TableBytes / 2
+	maxExcess = 4 << 20
 	// maxExpectedRatio is the expected packed size of a value, relative to its plain
 	// size, if the namespace has no table or a table that saves little.
 	maxExpectedRatio = 5.0 / 8
@@ -74,15 +74,15 @@ type freshTable struct {
 
 // A packer holds the state of packing for one namespace.
 type packer struct {
-	table atomic.Pointer[phraseTable] // table for new values, or nil
-	waste atomic.Int64                // in bytes
+	table  atomic.Pointer[phraseTable] // table for new values, or nil
+	excess atomic.Int64                // in bytes
 	// failures counts the attempts to learn since the last success.
 	failures atomic.Int32
 	samples  []uint64 // key hashes; guarded by packing.mu
 }
 
 func (p *packer) isSampling() bool {
-	return p.waste.Load() >= min(minWaste<<min(p.failures.Load(), 16), maxWaste)
+	return p.excess.Load() >= min(minExcess<<min(p.failures.Load(), 16), maxExcess)
 }
 
 // observe records that a value has been stored under k, and that t, which may be
@@ -98,9 +98,9 @@ func (s *Store) observe(l *namespaceLimit, k *Key, t *phraseTable, bodyLen, save
 	if t != nil {
 		expectedRatio = t.expectedRatio
 	}
-	excess := int64(bodyLen-saved) - int64(expectedRatio*float64(bodyLen))
-	if change := max(excess, -p.waste.Load()); change != 0 {
-		p.waste.Add(change)
+	difference := int64(bodyLen-saved) - int64(expectedRatio*float64(bodyLen))
+	if change := max(difference, -p.excess.Load()); change != 0 {
+		p.excess.Add(change)
 	}
 }
 
@@ -127,7 +127,7 @@ func (s *Store) addSample(l *namespaceLimit, k *Key) {
 	}
 }
 
-// dropSamples discards the samples of a namespace, and resets its waste.
+// dropSamples discards the samples of a namespace, and resets its excess.
 func (s *Store) dropSamples(l *namespaceLimit) {
 	p := &l.packer
 	s.packing.mu.Lock()
@@ -136,7 +136,7 @@ func (s *Store) dropSamples(l *namespaceLimit) {
 		s.chargePacking(-sampleBytes)
 	}
 	p.samples = nil
-	p.waste.Store(0)
+	p.excess.Store(0)
 	s.packing.complete = slices.DeleteFunc(s.packing.complete, func(c *namespaceLimit) bool { return c == l })
 }
 
@@ -170,8 +170,8 @@ func (s *Store) ImprovePacking() (more bool) {
 	return l != nil || needsRepack
 }
 
-// startLapForWastefulTables starts to repack all segments if that frees enough tables, and
-// reports whether it has done so.
+// startLapForWastefulTables starts a lap, which repacks each segment once, if the wasteful
+// tables take enough memory. It reports whether it has started a lap.
 func (s *Store) startLapForWastefulTables() bool {
 	p := &s.packing
 	var wasted int64

@@ -60,7 +60,8 @@ func (s packingStore) improve() {
 	}
 }
 
-// count returns how many of the rows are stored, and how many of those rows are packed.
+// count returns the number of stored rows and the number of packed rows with the IDs from
+// first up to end. It also checks the value of each stored row.
 func (s packingStore) count(ns uint32, first, end int, row func(id int) string) (stored, packed int) {
 	for id := first; id < end; id++ {
 		value, _, ok := s.Peek(inNamespace(ns, id), nil)
@@ -216,7 +217,7 @@ func TestRemovedNamespaceKeepsNoSamples(t *testing.T) {
 	s.RemoveNamespace(1)
 	require.Zero(t, s.packing.bytes.Load())
 
-	l.packer.waste.Store(maxWaste) // A Put has looked up the namespace before its removal.
+	l.packer.excess.Store(maxExcess) // A Put has looked up the namespace before its removal.
 	s.addSample(l, new(inNamespace(1, 0)))
 	require.Zero(t, s.packing.bytes.Load())
 }
