@@ -28,13 +28,18 @@
 //
 // Every three minutes, one process has a CPU spike of 30 seconds, which must delay
 // that process, and no other, by over two seconds. Its own calls may fail meanwhile,
-// but their results are still checked. A kill waits until that process has
-// recovered and every shard has two copies again.
+// but their results are still checked. Just as often, one process is stopped with
+// SIGSTOP for 0.7 to 20 seconds. During half of the spikes and stops, a sixth
+// process starts. A kill or a stop waits until the cluster has recovered from the
+// previous fault, and every shard has two copies again.
 //
 // A soak run of at least 40 minutes also fails if memory, goroutines or sockets
 // keep growing. Such a run takes about six extra minutes, because it first fills
 // the nodes' records of past members, keys and tags to their size limits. A soak
-// run requires Linux and 2 GB of memory.
+// run requires Linux and 2.5 GB of memory.
+//
+// If the chaos part fails, it keeps the logs of all processes and prints their
+// directory. They include the history of each key, and the views of each process.
 package main
 
 import (
@@ -98,22 +103,31 @@ func run() error {
 	return err
 }
 
-// runChaos runs the scenario and prints the results. It returns an error if a
-// guarantee was violated.
+// runChaos runs the chaos part in a temporary directory, which it keeps if the run fails.
 func runChaos(ctx context.Context, options chaos.Options, chart string) error {
 	dir, err := os.MkdirTemp("", "peercache-chaos-")
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(dir)
 	options.Dir = dir
+	if err := runScenario(ctx, options, chart); err != nil {
+		fmt.Printf("\nThe logs are in %s. This command prints the history of a key:\n", dir)
+		fmt.Printf("  grep -h ' key=KEY ' %s/*.log | sort\n", dir)
+		return err
+	}
+	return os.RemoveAll(dir)
+}
+
+// runScenario runs the scenario and prints the results. It returns an error if a
+// guarantee was violated.
+func runScenario(ctx context.Context, options chaos.Options, chart string) error {
 	report, err := chaos.Run(ctx, options)
 	if err != nil {
 		return err
 	}
 	fmt.Println()
 	for _, p := range report.Phases {
-		fmt.Printf("%-18s converged after %v\n", p.Name, p.Convergence.Round(time.Millisecond))
+		fmt.Printf("%-22s converged after %v\n", p.Name, p.Convergence.Round(time.Millisecond))
 	}
 	fmt.Printf("\n%d Gets (slowest %v); %d Sets and Deletes (slowest %v)\n",
 		report.Gets, report.SlowestGet, report.Sets, report.SlowestSet)

@@ -47,18 +47,18 @@ func errorOf(key string, err error) error {
 	return err
 }
 
-// readBatch calls read with the keys of b, and checks the result for each key like
+// readBatch calls getMany with the keys of b, and checks the result for each key like
 // the result of a Get. It returns the errors of the keys that failed.
-func (p *peer) readBatch(b batch, read func(keys []string) (map[string]string, error)) error {
-	acked := make(map[string]uint64)
+func (p *peer) readBatch(cache string, b batch, getMany func(keys []string) (map[string]string, error)) error {
+	reads := make(map[string]read)
 	for key, i := range b {
-		acked[key] = p.board.acked[i].Load()
+		reads[key] = p.beginRead(cache, key, i)
 	}
-	values, batchErr := read(b.keys())
+	values, batchErr := getMany(b.keys())
 	var errs []error
 	for key, i := range b {
 		v, err := resultOf(key, values, batchErr)
-		errs = append(errs, p.checkRead(key, i, acked[key], v, err))
+		errs = append(errs, p.checkRead(reads[key], i, v, err))
 	}
 	return errors.Join(errs...)
 }
@@ -70,7 +70,9 @@ func (p *peer) readWrittenBatch(ctx context.Context) error {
 		b[writtenKey(i)] = i
 	}
 	p.board.count(getManyCalls)
-	return p.readBatch(b, func(keys []string) (map[string]string, error) { return p.writes.GetMany(ctx, keys) })
+	return p.readBatch(p.writes.Name(), b, func(keys []string) (map[string]string, error) {
+		return p.writes.GetMany(ctx, keys)
+	})
 }
 
 // writeBatch makes the next write of several keys that are assigned to this peer,
@@ -84,7 +86,7 @@ func (p *peer) writeBatch(ctx context.Context) {
 	for _, n := range own[:min(batchSize, len(own))] {
 		i := n*maxPeers + p.number
 		key := writtenKey(i)
-		seq := p.board.attempted[i].Add(1)
+		seq := p.beginWrite(key, i)
 		if isDelete(seq) {
 			deletes[key] = i
 		} else {
@@ -110,15 +112,13 @@ func (p *peer) writeBatch(ctx context.Context) {
 func (p *peer) applyBatch(ctx context.Context, op string, b batch, write func(context.Context) error) {
 	elapsed, err, valid := p.timed(ctx, setTimeout, write)
 	for key, i := range b {
-		if errorOf(key, err) == nil {
-			storeMax(&p.board.acked[i], p.board.attempted[i].Load())
-		}
+		p.endWrite(key, i, p.board.attempted[i].Load(), errorOf(key, err))
 	}
 	if !valid {
 		return
 	}
 	p.stats.recordSet(elapsed)
 	if err != nil {
-		p.recordFailure(&p.stats.failedSets, op, fmt.Sprint(b.keys()), err)
+		p.recordFailure(&p.stats.failedSets, fmt.Sprint(op, " ", b.keys()), err)
 	}
 }

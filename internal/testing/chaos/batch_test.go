@@ -11,14 +11,14 @@ import (
 )
 
 func TestReadBatchChecksEachKey(t *testing.T) {
-	board := new(scoreboard)
-	p := &peer{board: board, stats: &board.peers[0]}
+	p := startService(t)
+	board := p.board
 	b := batch{"current": 0, "stale": 1, "wrong": 2, "lost": 3, "failed": 4, "overtaken": 5}
 	for _, i := range b {
 		board.attempted[i].Store(2)
 		board.acked[i].Store(2)
 	}
-	err := p.readBatch(b, func([]string) (map[string]string, error) {
+	err := p.readBatch("rows", b, func([]string) (map[string]string, error) {
 		// A write that is acknowledged during the read need not be visible.
 		board.attempted[b["overtaken"]].Store(3)
 		board.acked[b["overtaken"]].Store(3)

@@ -28,7 +28,10 @@ const (
 	stepAsides      // spikes that made the peer step aside
 	starvedFailures // calls that failed in a peer during its own spike
 	slowReads       // reads without a loader that another peer's spike delayed beyond getTimeout
-	spikeQueries    // repeated queries for loaded keys during a spike
+	stallQueries    // repeated queries for loaded keys during a spike or a stop
+
+	sigstops
+	joinsDuringStalls // peers that were started during a spike or a stop
 
 	kills
 	shutdowns
@@ -70,7 +73,7 @@ func (c Coverage) badSpikes() (found []string) {
 	return found
 }
 
-// String describes the calls, CPU spikes and replacements in several lines.
+// String describes the calls, CPU spikes, stops and replacements in several lines.
 func (c Coverage) String() string {
 	var b strings.Builder
 	n := c.counts
@@ -82,12 +85,15 @@ func (c Coverage) String() string {
 		n[sessionReads], c.increments, c.increments-c.ackedIncrements)
 	fmt.Fprintf(&b, "CPU spikes: %d; the starved peer stepped aside in %d, and failed %d of its own calls\n",
 		len(c.spikes), n[stepAsides], n[starvedFailures])
-	fmt.Fprintf(&b, "During the spikes: %d reads without a loader took over %v on other peers; %d repeated queries\n",
-		n[slowReads], getTimeout, n[spikeQueries])
+	fmt.Fprintf(&b, "During the spikes: %d reads without a loader took over %v on other peers\n",
+		n[slowReads], getTimeout)
 	for i, d := range c.spikes {
 		fmt.Fprintf(&b, "  spike %d: longest scheduling delay %v in the starved peer, %v in the others\n",
 			i+1, d.starved.Round(time.Millisecond), d.others.Round(time.Millisecond))
 	}
+	fmt.Fprintf(&b, "Stops with SIGSTOP: %d\n", n[sigstops])
+	fmt.Fprintf(&b, "During the spikes and stops: %d peers started; %d repeated queries\n",
+		n[joinsDuringStalls], n[stallQueries])
 	fmt.Fprintf(&b, "Replacements: %d after kill -9, %d after a graceful shutdown\n", n[kills], n[shutdowns])
 	return b.String()
 }

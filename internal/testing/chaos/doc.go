@@ -11,6 +11,10 @@
 // A soak run looks for leaks, and for data loss under pressure. It keeps two copies
 // and adds the workload of a typical service, with batch calls, cache misses,
 // sessions and counters. It keeps replacing three of the five peers, by shutdown or
-// SIGKILL, and starves each peer of CPU time in turn. It records the memory,
+// SIGKILL. In turn, it stops each peer with SIGSTOP and starves it of CPU time, and
+// it starts an additional peer during half of these stalls. It records the memory,
 // goroutines and sockets of each process.
+//
+// Every run keeps the evidence for a wrong read in log files: the key's writes and
+// queries, the views and messages of all peers, and the key's state on its owners.
 package chaos

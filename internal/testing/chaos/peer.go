@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"os"
 	"slices"
@@ -21,8 +22,8 @@ import (
 )
 
 // peerEnv names the environment variable that makes a process run as a peer.
-// Its value is a space-separated list of the peer's number, the scoreboard
-// path, the listen address, and the addresses of all peers.
+// Its value is a space-separated list of the peer's number, the directory of the
+// run, the listen address, and the addresses of all peers.
 const peerEnv = "PEERCACHE_CHAOS_PEER"
 
 // linearEnv names the environment variable that makes a peer use Linearizable
@@ -62,6 +63,7 @@ type peer struct {
 	release  string        // value of releaseEnv; empty unless the run has hot keys
 	board    *scoreboard
 	stats    *peerStats
+	log      *slog.Logger // writes to the log file of this process
 	node     *peercache.Node
 	loads    *peercache.Cache[string] // cache populated by a loader
 	writes   *peercache.Cache[string] // cache populated by Set, with no loader
@@ -84,7 +86,14 @@ func RunPeer() error {
 	if err != nil {
 		return err
 	}
+	logFile, err := os.CreateTemp(args[1], fmt.Sprintf("peer-%d-*.log", number))
+	if err != nil {
+		return err
+	}
+	defer logFile.Close()
+	name := fmt.Sprintf("peer-%d@%s", number, args[2])
 	p := &peer{number: number, linear: os.Getenv(linearEnv) != "", board: board, stats: &board.peers[number]}
+	p.log = newLogger(logFile, name)
 	p.release = os.Getenv(releaseEnv)
 	p.soak = os.Getenv(soakEnv) != ""
 	ctx, cancel := context.WithCancel(context.Background())
@@ -94,11 +103,12 @@ func RunPeer() error {
 		replicationFactor = soakCopies
 	}
 	p.node, err = peercache.Start(ctx, peercache.Config{
-		Name:              fmt.Sprintf("peer-%d@%s", number, args[2]),
+		Name:              name,
 		Listen:            args[2],
 		Join:              args[3:],
 		ReplicationFactor: replicationFactor,
 		Consensus:         consensus.New(consensus.Options{}),
+		Logger:            p.log,
 	})
 	if err != nil {
 		return err
@@ -165,8 +175,8 @@ func loadedValue(key string) string { return "value of " + key }
 
 func (p *peer) load(_ context.Context, key string) (string, error) {
 	if i, err := strconv.Atoi(strings.TrimPrefix(key, "loaded-")); err == nil && i >= 0 && i < loadedKeys {
-		if p.board.hadSpikeWithin(getTimeout) {
-			p.board.count(spikeQueries) // A call that waits for a starved peer queries the source.
+		if p.board.hadStallWithin(getTimeout) {
+			p.board.count(stallQueries) // A call that waits for a stalled peer queries the source.
 		} else if times := p.board.loads[i].Add(1); times > 1 {
 			p.logf("%s was loaded %d times", key, times)
 		}
@@ -247,29 +257,30 @@ func (p *peer) timed(
 
 func (p *peer) readLoaded(ctx context.Context, i int) {
 	key := loadedKey(i)
+	r := read{cache: p.loads.Name(), key: key, began: time.Now()}
 	var v string
 	elapsed, err, valid := p.timed(ctx, getTimeout, func(ctx context.Context) (err error) {
 		v, err = p.loads.Get(ctx, key)
 		return err
 	})
 	if err == nil && v != loadedValue(key) {
-		p.stats.wrong.Add(1)
+		p.reportWrongRead(&p.stats.wrong, r, "the value is not the loaded value")
 	}
 	if !valid {
 		return
 	}
 	p.stats.recordGet(elapsed)
 	if err != nil {
-		p.recordFailure(&p.stats.failedGets, "Get", key, err)
+		p.recordFailure(&p.stats.failedGets, "Get "+key, err)
 	}
 }
 
 // readWritten reads key i from p.writes and checks that the result is no older
 // than the last write acknowledged before the read began.
 func (p *peer) readWritten(ctx context.Context, i int) {
-	acked := p.board.acked[i].Load()
-	var v string
 	key := writtenKey(i)
+	r := p.beginRead(p.writes.Name(), key, i)
+	var v string
 	timeout := getTimeout
 	if p.linear {
 		timeout = 2 * time.Second // A read may have to wait for an election.
@@ -287,37 +298,38 @@ func (p *peer) readWritten(ctx context.Context, i int) {
 			p.board.count(slowReads)
 		}
 	}
-	err = p.checkRead(key, i, acked, v, err)
+	err = p.checkRead(r, i, v, err)
 	if err != nil && valid {
-		p.recordFailure(&p.stats.failedGets, "Get", key, err)
+		p.recordFailure(&p.stats.failedGets, "Get "+key, err)
 	}
 }
 
-// checkRead counts a violation unless v and err are a legal result of a read of
-// key, whose index in the scoreboard is i. acked is the key's last acknowledged
-// write before the read began. checkRead returns err if the read failed.
-func (p *peer) checkRead(key string, i int, acked uint64, v string, err error) error {
+// checkRead reports a wrong read unless v and err are a legal result of r. i is the
+// key's index in the scoreboard. checkRead returns err if the read failed.
+func (p *peer) checkRead(r read, i int, v string, err error) error {
 	attempted := p.board.attempted[i].Load()
+	report := func(counter *atomic.Uint64, result string) {
+		problem := fmt.Sprintf("the value is %s; write %d was acknowledged, and write %d is the last",
+			result, r.acked, attempted)
+		p.reportWrongRead(counter, r, problem)
+	}
 	switch {
 	case errors.Is(err, peercache.ErrNotFound):
-		if !mayBeAbsent(acked, attempted) {
-			p.stats.lost.Add(1)
-			p.logf("lost write: %s is absent, but write %d was acknowledged", key, acked)
+		if !mayBeAbsent(r.acked, attempted) {
+			report(&p.stats.lost, "absent")
 		}
 	case errors.Is(err, errOtherRelease):
-		if !mayBePrivate(acked, attempted) {
-			p.stats.stale.Add(1)
-			p.logf("stale read: %s is of another release, but write %d was acknowledged", key, acked)
+		if !mayBePrivate(r.acked, attempted) {
+			report(&p.stats.stale, "of another release")
 		}
 	case err != nil:
 		return err
 	default:
 		seq, parseErr := strconv.ParseUint(v, 10, 64)
 		if parseErr != nil || seq > attempted {
-			p.stats.wrong.Add(1)
-		} else if seq < acked {
-			p.stats.stale.Add(1)
-			p.logf("stale read: %s is %d, but write %d was acknowledged", key, seq, acked)
+			report(&p.stats.wrong, v)
+		} else if seq < r.acked {
+			report(&p.stats.stale, v)
 		}
 	}
 	return nil
@@ -347,36 +359,34 @@ func (p *peer) write(ctx context.Context) {
 			continue
 		}
 		i := rand.IntN(p.writtenKeys()/maxPeers)*maxPeers + p.number
-		seq := p.board.attempted[i].Add(1)
 		key := writtenKey(i)
+		seq := p.beginWrite(key, i)
 		elapsed, err, valid := p.timed(ctx, setTimeout, func(ctx context.Context) error {
 			if isDelete(seq) {
 				return p.writes.Delete(ctx, key)
 			}
 			return p.writes.Set(ctx, key, strconv.FormatUint(seq, 10))
 		})
-		if err == nil {
-			storeMax(&p.board.acked[i], seq)
-		}
+		p.endWrite(key, i, seq, err)
 		if !valid {
 			continue
 		}
 		p.stats.recordSet(elapsed)
 		if err != nil {
-			p.recordFailure(&p.stats.failedSets, "Set", key, err)
+			p.recordFailure(&p.stats.failedSets, "Set "+key, err)
 		}
 	}
 }
 
 // recordFailure counts and logs a failed call. Failures just after SIGCONT are
 // counted separately, because the peer must first rejoin the cluster.
-func (p *peer) recordFailure(counter interface{ Add(uint64) uint64 }, op, key string, err error) {
+func (p *peer) recordFailure(counter *atomic.Uint64, call string, err error) {
 	if p.stats.recentlyResumed() {
 		p.stats.failedAfterResume.Add(1)
 		return
 	}
 	counter.Add(1)
-	p.logf("%s %s: %v", op, key, err)
+	p.logf("%s: %v", call, err)
 }
 
 // logf prints a message to standard error, prefixed with the time and the

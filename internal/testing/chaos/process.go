@@ -36,7 +36,7 @@ func (r *run) start(p *process) error {
 	if err != nil {
 		return err
 	}
-	args := []string{fmt.Sprint(p.number), r.path, p.addr}
+	args := []string{fmt.Sprint(p.number), r.options.Dir, p.addr}
 	for _, other := range r.processes {
 		args = append(args, other.addr)
 	}

@@ -49,6 +49,7 @@ func (s *service) query(ctx context.Context, keys []string) map[string]string {
 			i = missingRow
 		}
 		seq := s.board.attempted[i].Load()
+		s.log.Debug("query", "key", key, "seq", seq)
 		if seq == 0 || isDelete(seq) {
 			s.board.count(absentRows)
 			continue
@@ -78,7 +79,7 @@ func (s *service) rowsLoader(e event) func(context.Context, []string) (map[strin
 // readRow reads a row with Get or GetOrLoad, and checks the result.
 func (s *service) readRow(ctx context.Context) error {
 	key, i := rowToRead()
-	acked := s.board.acked[i].Load()
+	r := s.beginRead(s.rows.Name(), key, i)
 	var v string
 	var err error
 	if rand.IntN(2) == 0 {
@@ -87,7 +88,7 @@ func (s *service) readRow(ctx context.Context) error {
 		load := s.rowLoader(getOrLoadLoads)
 		v, err = s.rows.GetOrLoad(ctx, key, func(ctx context.Context) (string, error) { return load(ctx, key) })
 	}
-	return s.checkRead(key, i, acked, v, err)
+	return s.checkRead(r, i, v, err)
 }
 
 // readRows reads rows with GetMany or GetManyOrLoad, and checks the results.
@@ -97,7 +98,7 @@ func (s *service) readRows(ctx context.Context) error {
 		key, i := rowToRead()
 		b[key] = i
 	}
-	return s.readBatch(b, func(keys []string) (map[string]string, error) {
+	return s.readBatch(s.rows.Name(), b, func(keys []string) (map[string]string, error) {
 		if rand.IntN(2) == 0 {
 			s.board.count(getManyCalls)
 			return s.rows.GetMany(ctx, keys)
@@ -117,14 +118,12 @@ func (s *service) updateRows(ctx context.Context) error {
 	}
 	seqs := make(map[string]uint64)
 	for key, i := range b {
-		seqs[key] = s.board.attempted[i].Add(1)
+		seqs[key] = s.beginWrite(key, i)
 	}
 	s.board.count(deleteManyCalls)
 	err := s.rows.Delete(ctx, b.keys()...)
 	for key, i := range b {
-		if errorOf(key, err) == nil {
-			storeMax(&s.board.acked[i], seqs[key])
-		}
+		s.endWrite(key, i, seqs[key], errorOf(key, err))
 	}
 	return err
 }

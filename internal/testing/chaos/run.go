@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -19,7 +20,7 @@ import (
 
 // Options configures [Run].
 type Options struct {
-	Dir    string    // directory for the scoreboard file; the caller removes it
+	Dir    string    // empty directory for the scoreboard and the logs; the caller removes it
 	Out    io.Writer // destination of the timeline
 	Errors io.Writer // destination of the peers' standard error
 	Short  bool      // whether to run a reduced scenario of a few seconds
@@ -87,7 +88,7 @@ func (r *Report) Violations() []string {
 // A run holds the parent process's state during a call to Run.
 type run struct {
 	options   Options
-	path      string
+	log       *slog.Logger // writes the phases to the parent's log file
 	board     *scoreboard
 	processes []*process
 	startTime time.Time
@@ -102,18 +103,23 @@ type run struct {
 // Run starts a cluster and runs the fault scenario against it. It returns an
 // error if the scenario could not be completed. Violated guarantees are not
 // errors; see [Report.Violations].
+//
+// Each process writes a file *.log in options.Dir. Sorting the lines of all these
+// files merges them in the order of time.
 func Run(ctx context.Context, options Options) (*Report, error) {
 	if options.Soak > 0 && runtime.GOOS != "linux" {
 		return nil, errors.New("a soak run requires Linux")
 	}
-	r := &run{options: options, path: filepath.Join(options.Dir, "board"), startTime: time.Now()}
-	if err := os.RemoveAll(r.path); err != nil {
+	board, err := openScoreboard(options.Dir)
+	if err != nil {
 		return nil, err
 	}
-	var err error
-	if r.board, err = openScoreboard(r.path); err != nil {
+	logFile, err := os.Create(filepath.Join(options.Dir, "parent.log"))
+	if err != nil {
 		return nil, err
 	}
+	defer logFile.Close()
+	r := &run{options: options, log: newLogger(logFile, "parent"), board: board, startTime: time.Now()}
 	addrs, release, err := loopback.Reserve(maxPeers)
 	if err != nil {
 		return nil, err
@@ -251,6 +257,7 @@ func (r *run) setPhase(phase string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.phase = phase
+	r.log.Info("phase began", "phase", phase)
 }
 
 // runPhase calls do, waits for membership to converge, and records how long

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/bits"
 	"os"
+	"path/filepath"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -38,6 +39,7 @@ type scoreboard struct {
 	ending atomic.Bool // whether a peer should call readAll before it leaves
 
 	starvedUntil atomic.Int64             // end of the latest CPU spike, in Unix nanoseconds
+	stoppedUntil atomic.Int64             // end of the latest stop of a soak run, in Unix nanoseconds
 	killedAt     atomic.Int64             // time of the last SIGKILL, in Unix nanoseconds
 	peak         [resources]atomic.Uint64 // highest usage of any peer
 
@@ -72,9 +74,10 @@ type peerStats struct {
 	spiking atomic.Bool
 }
 
-// openScoreboard maps the scoreboard file at path into memory, creating and
-// sizing the file if necessary.
-func openScoreboard(path string) (*scoreboard, error) {
+// openScoreboard maps the scoreboard file in dir into memory, creating and sizing
+// the file if necessary.
+func openScoreboard(dir string) (*scoreboard, error) {
+	path := filepath.Join(dir, "board")
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		return nil, err

@@ -83,8 +83,7 @@ func (s *service) run(ctx context.Context) {
 				if _, err, valid := s.timed(ctx, setTimeout, op.call); valid {
 					s.stats.calls.Add(1)
 					if err != nil {
-						s.stats.failedCalls.Add(1)
-						s.logf("%s: %v", op.name, err)
+						s.recordFailure(&s.stats.failedCalls, op.name, err)
 					}
 				}
 			}
@@ -135,9 +134,10 @@ func pageValue(key string) string {
 func (s *service) readPage(ctx context.Context) error {
 	key := pageKey()
 	want := pageValue(key)
+	r := read{cache: s.pages.Name(), key: key, began: time.Now()}
 	got, err := s.pages.GetOrLoad(ctx, key, func(context.Context) (string, error) { return want, nil })
 	if err == nil && got != want {
-		s.stats.wrong.Add(1)
+		s.reportWrongRead(&s.stats.wrong, r, "the value is not the page")
 	}
 	return err
 }
@@ -172,13 +172,13 @@ func (s *service) countRequest(ctx context.Context) error {
 }
 
 // tolerateFault calls increment, and accepts an unknown outcome if a peer was killed just
-// as the call began, or was starved during the call. Increment cannot retry a request
+// as the call began, or was stalled during the call. Increment cannot retry a request
 // that a dead or silent primary may have counted.
 func (s *service) tolerateFault(increment func() error) error {
 	start := time.Now()
 	err := increment()
 	killedAt := time.Unix(0, s.board.killedAt.Load())
-	hadFault := start.Sub(killedAt).Abs() < time.Second || s.board.hadSpikeWithin(time.Since(start))
+	hadFault := start.Sub(killedAt).Abs() < time.Second || s.board.hadStallWithin(time.Since(start))
 	if errors.Is(err, peercache.ErrUnavailable) && hadFault {
 		s.logf("increment with an unknown outcome: %v", err)
 		return nil

@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/peercache/peercache"
 )
@@ -27,10 +28,10 @@ func counterKey(i int) string { return fmt.Sprint("counter-", i) }
 
 // readSession reads the session with index i, and checks the result.
 func (s *service) readSession(ctx context.Context, i int) error {
-	acked := s.board.acked[i].Load()
-	v, err := s.sessions.Get(ctx, sessionKey(i))
+	r := s.beginRead(s.sessions.Name(), sessionKey(i), i)
+	v, err := s.sessions.Get(ctx, r.key)
 	s.board.count(sessionReads)
-	return s.checkRead(sessionKey(i), i, acked, v, err)
+	return s.checkRead(r, i, v, err)
 }
 
 // useSession reads a random session. If this peer is the session's single writer,
@@ -42,15 +43,13 @@ func (s *service) useSession(ctx context.Context) error {
 	if err != nil || i%basePeers != s.number {
 		return err
 	}
-	seq := s.board.attempted[i].Add(1)
+	seq := s.beginWrite(sessionKey(i), i)
 	if isDelete(seq) {
 		err = s.sessions.Delete(ctx, sessionKey(i))
 	} else {
 		err = s.sessions.Set(ctx, sessionKey(i), strconv.FormatUint(seq, 10))
 	}
-	if err == nil {
-		storeMax(&s.board.acked[i], seq)
-	}
+	s.endWrite(sessionKey(i), i, seq, err)
 	return err
 }
 
@@ -66,25 +65,28 @@ type counterStats struct {
 // minimum returns the lowest value that the counter may have from now on.
 func (c *counterStats) minimum() uint64 { return max(c.acked.Load(), c.highest.Load()) }
 
-// checkCounter counts a violation unless v, a value of counter i, lies between
-// minimum and the number of attempted increments.
-func (s *service) checkCounter(i int, minimum, v uint64) {
+// beginCounterRead must be called just before counter i is read or incremented.
+func (s *service) beginCounterRead(i int) read {
+	return read{cache: s.counters.Name(), key: counterKey(i), began: time.Now(), acked: s.board.counters[i].minimum()}
+}
+
+// checkCounter reports a wrong read unless v, the result of r for counter i, lies
+// between r.acked and the number of attempted increments.
+func (s *service) checkCounter(r read, i int, v uint64) {
 	attempted := s.board.counters[i].attempted.Load()
-	if v < minimum {
-		s.stats.lost.Add(1)
-		s.logf("lost increment: %s is %d, but must be at least %d", counterKey(i), v, minimum)
+	if v < r.acked {
+		s.reportWrongRead(&s.stats.lost, r, fmt.Sprintf("the counter is %d, but must be at least %d", v, r.acked))
 	} else if v > attempted {
-		s.stats.wrong.Add(1)
-		s.logf("wrong value: %s is %d after %d increments", counterKey(i), v, attempted)
+		s.reportWrongRead(&s.stats.wrong, r, fmt.Sprintf("the counter is %d after %d increments", v, attempted))
 	}
 }
 
 // readCounter reads counter i, and checks the result. A missing counter is 0.
 func (s *service) readCounter(ctx context.Context, i int) error {
-	minimum := s.board.counters[i].minimum()
-	v, _, err := s.counters.Lookup(ctx, counterKey(i))
+	r := s.beginCounterRead(i)
+	v, _, err := s.counters.Lookup(ctx, r.key)
 	if err == nil {
-		s.checkCounter(i, minimum, uint64(v))
+		s.checkCounter(r, i, uint64(v))
 	}
 	return err
 }
@@ -92,15 +94,19 @@ func (s *service) readCounter(ctx context.Context, i int) error {
 // incrementCounter increments counter i, and checks the result.
 func (s *service) incrementCounter(ctx context.Context, i int) error {
 	c := &s.board.counters[i]
-	minimum := c.minimum() + 1
-	c.attempted.Add(1)
-	entry, err := peercache.Increment(ctx, s.counters, counterKey(i), 1)
+	r := s.beginCounterRead(i)
+	r.acked++ // The result includes this increment.
+	attempt := c.attempted.Add(1)
+	s.log.Debug("increment began", "key", r.key, "attempt", attempt)
+	entry, err := peercache.Increment(ctx, s.counters, r.key, 1)
+	s.log.Debug("increment ended", "key", r.key, "attempt", attempt,
+		"value", entry.Value, "version", entry.Version, "err", err)
 	if err != nil {
 		return err
 	}
 	c.acked.Add(1)
 	storeMax(&c.highest, uint64(entry.Value))
-	s.checkCounter(i, minimum, uint64(entry.Value))
+	s.checkCounter(r, i, uint64(entry.Value))
 	return nil
 }
 

@@ -3,6 +3,7 @@
 package chaos
 
 import (
+	"log/slog"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -17,7 +18,7 @@ func startService(t *testing.T) *service {
 	require.NoError(t, err)
 	t.Cleanup(func() { node.Close() })
 	board := new(scoreboard)
-	s, err := newService(&peer{board: board, stats: &board.peers[0], node: node})
+	s, err := newService(&peer{board: board, stats: &board.peers[0], node: node, log: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
 	return s
 }

@@ -5,6 +5,7 @@ package chaos
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -27,14 +28,23 @@ const (
 
 	samplesPerReplacement = 6
 
-	// replacementsPerSpike spaces the CPU spikes so that each peer has one in every
-	// quarter of an hour. The quarters of a one-hour run thus remain comparable.
-	replacementsPerSpike = 3
+	// roundsPerCycle spaces the stalls. A cycle has one stop and one CPU spike, so each
+	// peer has both in every quarter of an hour. The quarters of a one-hour run thus
+	// remain comparable.
+	roundsPerCycle = 3
 
 	// agingRounds is the number of replacements with which age fills the version
 	// vectors. Each new peer enters the vectors of the shards whose primary it is.
 	agingRounds = basePeers * version.MaxOrigins
 )
+
+// stopLengths are the lengths of the stops, which are used in turn. They range from a stop
+// that only outlasts the near-copy leases, through stops around the time at which a peer is
+// declared dead, to a stop during which the other peers replace the stopped peer's copies.
+var stopLengths = [...]time.Duration{
+	10 * time.Second, 2500 * time.Millisecond, 700 * time.Millisecond, 4 * time.Second,
+	1800 * time.Millisecond, 20 * time.Second, 3 * time.Second,
+}
 
 // age gives a new cluster the history of a cluster that has run for hours. The
 // version vectors, GC watermarks and tag table have size limits, but the workload
@@ -66,16 +76,17 @@ func (r *run) age(ctx context.Context) error {
 
 // runSoak replaces all peers except the permanent peers in turn, and samples the
 // resource usage of every peer. Every second replacement is a kill. Between some
-// replacements, one peer has a CPU spike.
+// replacements, one peer is stalled by SIGSTOP or by a CPU spike.
 func (r *run) runSoak(ctx context.Context) error {
 	replaced := r.processes[permanentPeers:basePeers]
 	interval := min(maxReplaceInterval, r.options.Soak/time.Duration(len(replaced)+1))
 	rounds := int(r.options.Soak / interval)
-	addrs, release, err := loopback.Reserve(rounds)
+	addrs, release, err := loopback.Reserve(2 * rounds)
 	if err != nil {
 		return err
 	}
 	defer release()
+	visitorAddrs := addrs[rounds:]
 	start := time.Now()
 	var sampler sync.WaitGroup
 	defer sampler.Wait()
@@ -87,7 +98,7 @@ func (r *run) runSoak(ctx context.Context) error {
 			p := replaced[round%len(replaced)]
 			crash := round%2 == 0
 			if crash {
-				if err := r.waitFor(ctx, r.replicated, "shards did not regain two copies"); err != nil {
+				if err := r.waitReplicated(ctx); err != nil {
 					return err
 				}
 			}
@@ -106,17 +117,80 @@ func (r *run) runSoak(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		// The spike comes at the end of the round, because a peer cannot step
-		// aside until the new peer has evicted a tenth of its entries. The spike
-		// shortens the next round.
-		if round%replacementsPerSpike == 1 {
-			if err := r.spike(ctx, r.processes[round/replacementsPerSpike%basePeers]); err != nil {
-				return err
-			}
+		// A stall comes at the end of the round, because a peer cannot step aside
+		// until the new peer has evicted a tenth of its entries. The stall shortens
+		// the next round.
+		if err := r.stall(ctx, round, visitorAddrs[round]); err != nil {
+			return err
 		}
 	}
 	sampler.Wait()
 	r.board.ending.Store(true)
+	return nil
+}
+
+// stall stops or starves one peer, if the round has a stall, and waits until that peer
+// has recovered. In every second cycle, an additional peer starts at visitorAddr during
+// the stall, and leaves after the recovery.
+func (r *run) stall(ctx context.Context, round int, visitorAddr string) error {
+	cycle := round / roundsPerCycle
+	stalled := r.processes[cycle%basePeers]
+	visitor := r.processes[basePeers]
+	meanwhile := func() error {
+		if cycle%2 == 1 {
+			return nil
+		}
+		r.board.count(joinsDuringStalls)
+		visitor.addr = visitorAddr
+		return r.start(visitor)
+	}
+
+	var err error
+	switch round % roundsPerCycle {
+	case 0:
+		err = r.stop(ctx, stalled, stopLengths[cycle%len(stopLengths)], meanwhile)
+	case 1:
+		err = r.spike(ctx, stalled, meanwhile)
+	}
+	if err != nil || visitor.cmd == nil {
+		return err
+	}
+	return r.runPhase(ctx, "visitor leaves", visitor.leave)
+}
+
+// stop suspends p with SIGSTOP for the given length of time, and waits until it has
+// rejoined. It calls meanwhile during the stop.
+func (r *run) stop(ctx context.Context, p *process, length time.Duration, meanwhile func() error) error {
+	if err := r.waitReplicated(ctx); err != nil {
+		return err
+	}
+	r.board.count(sigstops)
+	return r.runPhase(ctx, fmt.Sprintf("stop peer %d for %v", p.number, length), func() error {
+		r.board.stoppedUntil.Store(time.Now().Add(length).UnixNano())
+		if err := p.pause(); err != nil {
+			return err
+		}
+		if err := sleepAndCall(ctx, length, meanwhile); err != nil {
+			return err
+		}
+		if err := p.resume(); err != nil {
+			return err
+		}
+		// Until the peer has run for a while, the scoreboard shows its state before the stop.
+		sleep(ctx, resumeGrace)
+		return nil
+	})
+}
+
+// sleepAndCall sleeps for the given length of time, and calls f at a random moment
+// within that time.
+func sleepAndCall(ctx context.Context, length time.Duration, f func() error) error {
+	end := time.Now().Add(length)
+	sleep(ctx, rand.N(length))
+	if err := f(); err != nil {
+		return err
+	}
+	sleep(ctx, time.Until(end))
 	return nil
 }
 
@@ -127,6 +201,11 @@ func (r *run) sampleUsage(ctx context.Context, n int, interval time.Duration) {
 		sleep(ctx, time.Until(start.Add(time.Duration(i)*interval)))
 		r.samples = append(r.samples, r.board.sample(time.Since(start)))
 	}
+}
+
+// waitReplicated waits until the cluster has recovered from all earlier faults.
+func (r *run) waitReplicated(ctx context.Context) error {
+	return r.waitFor(ctx, r.replicated, "shards did not regain two copies")
 }
 
 // replicated reports whether the cluster must survive a kill: the peers agree on

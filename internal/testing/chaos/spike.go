@@ -35,14 +35,16 @@ type spikeDelays struct {
 }
 
 // spike requests a CPU spike from p, records the scheduling delays of all peers,
-// and waits until p has recovered.
-func (r *run) spike(ctx context.Context, p *process) error {
+// and waits until p has recovered. It calls meanwhile during the spike.
+func (r *run) spike(ctx context.Context, p *process, meanwhile func() error) error {
 	return r.runPhase(ctx, fmt.Sprint("spike on peer ", p.number), func() error {
 		for _, each := range r.processes {
 			each.stats.delay.Store(0)
 		}
 		p.stats.spiking.Store(true)
-		sleep(ctx, spikeLength)
+		if err := sleepAndCall(ctx, spikeLength, meanwhile); err != nil {
+			return err
+		}
 		delays := spikeDelays{starved: time.Duration(p.stats.delay.Load())}
 		for _, other := range r.processes {
 			if other != p {
@@ -100,6 +102,11 @@ func (p *peer) starve(ctx context.Context) {
 // starved peer delays the other peers' calls for its keys.
 func (b *scoreboard) hadSpikeWithin(d time.Duration) bool {
 	return time.Since(time.Unix(0, b.starvedUntil.Load())) < d
+}
+
+// hadStallWithin reports whether any peer has been starved or stopped within the last d.
+func (b *scoreboard) hadStallWithin(d time.Duration) bool {
+	return b.hadSpikeWithin(d) || time.Since(time.Unix(0, b.stoppedUntil.Load())) < d
 }
 
 // waitRecovered waits until the node owns shards and is no longer overloaded, or

@@ -26,7 +26,7 @@ type timeline struct {
 func (r *run) newTimeline() *timeline {
 	ctx, cancel := context.WithCancel(context.Background())
 	l := &timeline{r: r, cancel: cancel}
-	fmt.Fprintf(r.options.Out, "%5s  %-18s %-8s %7s %6s %7s %7s %8s %8s %6s %6s\n",
+	fmt.Fprintf(r.options.Out, "%5s  %-22s %-8s %7s %6s %7s %7s %8s %8s %6s %6s\n",
 		"time", "phase", "members", "Gets", "failed", "p50", "p99", "max", "reloads", "Sets", "stale")
 	interval := time.Second
 	if r.options.Soak > 0 {
@@ -65,7 +65,7 @@ func (l *timeline) printLine() {
 	cur := now.report
 	failed := cur.FailedGets + cur.FailedSets + cur.FailedCalls - last.FailedGets - last.FailedSets - last.FailedCalls
 	stale := cur.Stale + cur.Lost + cur.Wrong - last.Stale - last.Lost - last.Wrong
-	fmt.Fprintf(r.options.Out, "%4.0fs  %-18s %-8s %7d %6d %7s %7s %8s %8d %6d %6d\n",
+	fmt.Fprintf(r.options.Out, "%4.0fs  %-22s %-8s %7d %6d %7s %7s %8s %8d %6d %6d\n",
 		time.Since(r.startTime).Seconds(), phase, now.members, cur.Gets-last.Gets, failed,
 		latencyBound(since[:], gets/2),
 		latencyBound(since[:], gets-gets/100),
