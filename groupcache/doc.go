@@ -79,9 +79,9 @@
 //
 // # Differences from the original
 //
-//   - Each key has two owners instead of one, so each value is stored in two
-//     processes. If one owner dies, the other serves its keys without reloading
-//     them.
+//   - Each key has two owners instead of one. If one owner dies, the other serves
+//     its keys without reloading them. A full group keeps the second copy only of
+//     its hottest values.
 //   - A missing key is loaded once per cluster, by its primary, even while
 //     members join and leave. A getter that runs for longer than the timeout of a
 //     later Get is called again. Unlike in package peercache, a Get that is already

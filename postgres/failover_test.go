@@ -382,9 +382,9 @@ func TestKeepsSlotsOfOtherStandbys(t *testing.T) {
 // On 18.6, pg_upgrade refuses a cluster whose logical slot has unread changes. On 15.18 and
 // 18.6, it copies neither postgresql.conf nor the settings of ALTER SYSTEM.
 func TestGuideUpgradesServer(t *testing.T) {
-	guide, err := os.ReadFile("../docs/DATABASES.md")
+	guide, err := os.ReadFile("../docs/POSTGRESQL.md")
 	require.NoError(t, err)
-	script := regexp.MustCompile("(?s)#### Major upgrades.*?```sql(.*?)```").FindSubmatch(guide)[1]
+	script := regexp.MustCompile("(?s)### Major upgrades.*?```sql(.*?)```").FindSubmatch(guide)[1]
 	before, after, _ := strings.Cut(string(script), "-- Run pg_upgrade")
 	_, after, _ = strings.Cut(after, "\n")
 	run := func(x *fixture, statements string) {

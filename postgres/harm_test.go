@@ -108,11 +108,11 @@ func TestSuggestedIndexSurvivesRetry(t *testing.T) {
 }
 
 func TestGuideRetiresWholeSetup(t *testing.T) {
-	guide, err := os.ReadFile("../docs/DATABASES.md")
+	guide, err := os.ReadFile("../docs/POSTGRESQL.md")
 	require.NoError(t, err)
 	x := newFixture(t, ordersSQL+"CREATE TABLE customers (id int PRIMARY KEY)")
 	run := func(heading string) {
-		script := regexp.MustCompile("(?s)### " + heading + ".*?```sql(.*?)```").FindSubmatch(guide)[1]
+		script := regexp.MustCompile("(?s)## " + heading + ".*?```sql(.*?)```").FindSubmatch(guide)[1]
 		x.fix(&SetupError{SQL: strings.Split(string(script), "\n")}, "UPDATE orders SET id = id")
 	}
 	const state = `SELECT (ARRAY(SELECT relname || relreplident::text FROM pg_class ORDER BY 1),

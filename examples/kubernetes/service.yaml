@@ -89,7 +89,7 @@ spec:
           valueFrom:
             fieldRef: {fieldPath: status.podIP}
         # Kubernetes 1.35 and later copy this label from the node to the pod. Without the label,
-        # ZONE is empty and the cache ignores zones. See "Zones" in docs/OPERATIONS.md.
+        # ZONE is empty and the cache ignores zones. See "Zones" in docs/KUBERNETES.md.
         - name: ZONE
           valueFrom:
             fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}

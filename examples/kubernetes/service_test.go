@@ -1,5 +1,5 @@
-// Package kubernetes validates the manifests in service.yaml against the
-// Kubernetes API types.
+// Package kubernetes validates the manifests in service.yaml and in
+// docs/DEPLOYING.md against the Kubernetes API types.
 package kubernetes
 
 import (
@@ -15,11 +15,24 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// TestManifests decodes each manifest into its API type and fails on unknown
-// fields.
 func TestManifests(t *testing.T) {
 	file, err := os.ReadFile("service.yaml")
 	require.NoError(t, err)
+	deployment := decodeManifests(t, file, 6)
+	requireZone(t, deployment.Spec.Template.Spec.Containers[0])
+}
+
+func TestManifestsOfChecklist(t *testing.T) {
+	page, err := os.ReadFile("../../docs/DEPLOYING.md")
+	require.NoError(t, err)
+	_, rest, _ := bytes.Cut(page, []byte("```yaml\n"))
+	file, _, _ := bytes.Cut(rest, []byte("```"))
+	decodeManifests(t, file, 3)
+}
+
+// decodeManifests decodes each of the wantCount manifests in file into its API type,
+// and fails on unknown fields. It returns the Deployment.
+func decodeManifests(t *testing.T, file []byte, wantCount int) (deployment *appsv1.Deployment) {
 	count := 0
 	for part := range bytes.SplitSeq(file, []byte("\n---\n")) {
 		var header struct{ Kind string }
@@ -33,11 +46,13 @@ func TestManifests(t *testing.T) {
 		require.NoError(t, yaml.UnmarshalStrict(part, object), header.Kind)
 		if d, ok := object.(*appsv1.Deployment); ok {
 			require.Equal(t, d.Spec.Selector.MatchLabels, d.Spec.Template.Labels)
-			requireZone(t, d.Spec.Template.Spec.Containers[0])
+			deployment = d
 		}
 		count++
 	}
-	require.Equal(t, 6, count)
+	require.Equal(t, wantCount, count)
+	require.NotNil(t, deployment)
+	return deployment
 }
 
 // requireZone checks that the container passes the pod's zone label to the program.

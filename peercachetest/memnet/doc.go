@@ -55,5 +55,5 @@
 // modeled, not its retransmissions. A dial over a cut link therefore continues
 // as soon as the link heals. UDP is not supported.
 //
-// [compatibility promise]: https://github.com/peercache/peercache#compatibility
+// [compatibility promise]: https://github.com/peercache/peercache/blob/main/docs/UPGRADING.md#compatibility
 package memnet

@@ -162,7 +162,7 @@ func TestAuditSampleRate(t *testing.T) {
 }
 
 // TestRestartRepairsLostWrite checks that restarting a member restores a write
-// that it had lost, as docs/OPERATIONS.md recommends.
+// that it had lost, as docs/TROUBLESHOOTING.md recommends.
 func TestRestartRepairsLostWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)

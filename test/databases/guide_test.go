@@ -2,8 +2,8 @@
 
 package databases
 
-// This file is a copy of the code in docs/DATABASES.md, except for the ORM
-// recipes. TestRecipesMatchExamples fails if the page has other code.
+// This file is a copy of the code in docs/DATABASES.md and docs/POSTGRESQL.md, except
+// for the ORM recipes. TestRecipesMatchExamples fails if the pages have other code.
 
 import (
 	"context"

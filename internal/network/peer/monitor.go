@@ -207,7 +207,7 @@ func (p *Pool) update(r *Peer, event func(*liveness, *thresholds)) {
 		}
 	}
 	if before.relay == nil && after.relay != nil {
-		p.Log.Warn("peer unreachable directly; using a relay", "peer", m.String(), "through", after.relay.String())
+		p.Log.Warn("peer unreachable directly; using a relay", "peer", m.String(), "via", after.relay.String())
 		r.switchToRelay(t.silence)
 	}
 	if after.relay != before.relay || after.probe < before.probe {

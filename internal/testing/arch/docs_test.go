@@ -203,6 +203,7 @@ func TestRecipesMatchExamples(t *testing.T) {
 		files []string
 	}{
 		{"DATABASES.md", []string{"examples/gorm/users.go", "test/databases/guide_test.go"}},
+		{"POSTGRESQL.md", []string{"test/databases/guide_test.go"}},
 		{"RECIPES.md", []string{"examples/recipes/*.go"}},
 	} {
 		t.Run(recipes.guide, func(t *testing.T) {
@@ -231,23 +232,27 @@ func TestRecipesMatchExamples(t *testing.T) {
 }
 
 // TestGuideCodeCompiles vets the Go code blocks of the guides that consist of
-// complete declarations. The blocks of each guide form one file.
+// complete declarations. The blocks of each guide form one file, except that
+// POSTGRESQL.md continues the code of DATABASES.md.
 func TestGuideCodeCompiles(t *testing.T) {
 	long.Medium(t)
 	imports := []string{
-		"context", "database/sql", "errors", "fmt", "net/http", "strconv", "time",
+		"context", "database/sql", "errors", "fmt", "log/slog", "net/http", "os", "strconv", "time",
 		"github.com/peercache/peercache", "github.com/peercache/peercache/raw",
 		"github.com/peercache/peercache/postgres",
 	}
-	for _, guide := range []string{"DATABASES.md", "CODECS.md"} {
-		t.Run(guide, func(t *testing.T) {
-			text, err := os.ReadFile(filepath.Join(root, "docs", guide))
-			require.NoError(t, err)
+	for _, guides := range [][]string{{"DATABASES.md", "POSTGRESQL.md"}, {"CODECS.md"}, {"DEPLOYING.md"}} {
+		t.Run(guides[0], func(t *testing.T) {
 			var code string
-			for _, block := range goBlock.FindAllSubmatch(ormRecipes.ReplaceAll(text, nil), -1) {
-				code += string(block[1])
+			for _, guide := range guides {
+				text, err := os.ReadFile(filepath.Join(root, "docs", guide))
+				require.NoError(t, err)
+				blocks := goBlock.FindAllSubmatch(ormRecipes.ReplaceAll(text, nil), -1)
+				require.NotEmpty(t, blocks, guide)
+				for _, block := range blocks {
+					code += string(block[1])
+				}
 			}
-			require.NotEmpty(t, code)
 			header := "package guide\n"
 			for _, name := range imports {
 				if regexp.MustCompile(`\b` + filepath.Base(name) + `\.[A-Z]`).MatchString(code) {

@@ -40,9 +40,9 @@ var logCalls = map[string]int{
 var forwarders = []string{"warn"}
 
 // TestLogAttributesAreDocumented checks that the log attribute keys used in the
-// code are exactly the keys listed in docs/OPERATIONS.md.
+// code are exactly the keys listed in docs/MONITORING.md.
 func TestLogAttributesAreDocumented(t *testing.T) {
-	text, err := os.ReadFile(path.Join(root, "docs/OPERATIONS.md"))
+	text, err := os.ReadFile(path.Join(root, "docs/MONITORING.md"))
 	require.NoError(t, err)
 	_, section, _ := strings.Cut(string(text), "\n## Logs\n")
 	section, _, _ = strings.Cut(section, "\n## ")
@@ -55,7 +55,8 @@ func TestLogAttributesAreDocumented(t *testing.T) {
 	require.NotEmpty(t, used)
 
 	require.NoError(t, filepath.WalkDir(root, func(name string, entry fs.DirEntry, err error) error {
-		if entry != nil && entry.IsDir() && (entry.Name() == "examples" || entry.Name() == "bench") {
+		// The programs in these directories have logs of their own.
+		if entry != nil && entry.IsDir() && slices.Contains([]string{"examples", "bench", "chaos"}, entry.Name()) {
 			return filepath.SkipDir
 		}
 		if err != nil || path.Ext(name) != ".go" || strings.HasSuffix(name, "_test.go") {
@@ -70,7 +71,7 @@ func TestLogAttributesAreDocumented(t *testing.T) {
 			if assert.True(
 				t,
 				ok && known,
-				"%s: log attribute is not documented in docs/OPERATIONS.md: %q",
+				"%s: log attribute is not documented in docs/MONITORING.md: %q",
 				fset.Position(e.Pos()),
 				word,
 			) {
@@ -92,14 +93,14 @@ func TestLogAttributesAreDocumented(t *testing.T) {
 		return nil
 	}))
 	for word, isUsed := range used {
-		assert.True(t, isUsed, "docs/OPERATIONS.md documents unused log attribute %q", word)
+		assert.True(t, isUsed, "docs/MONITORING.md documents unused log attribute %q", word)
 	}
 }
 
 // TestDocumentedMessagesExist checks that every message explained in
-// docs/OPERATIONS.md appears in the source code.
+// docs/TROUBLESHOOTING.md appears in the source code.
 func TestDocumentedMessagesExist(t *testing.T) {
-	text, err := os.ReadFile(path.Join(root, "docs/OPERATIONS.md"))
+	text, err := os.ReadFile(path.Join(root, "docs/TROUBLESHOOTING.md"))
 	require.NoError(t, err)
 	_, section, _ := strings.Cut(string(text), "\n## Messages, and what to do\n")
 	section, _, _ = strings.Cut(section, "\n## ")
@@ -119,7 +120,7 @@ func TestDocumentedMessagesExist(t *testing.T) {
 			assert.True(
 				t,
 				strings.Contains(product.String(), message[1]),
-				"%q: docs/OPERATIONS.md documents a message that is not in the code",
+				"%q: docs/TROUBLESHOOTING.md documents a message that is not in the code",
 				message[1],
 			)
 		}
