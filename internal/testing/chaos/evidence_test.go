@@ -3,6 +3,7 @@
 package chaos
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 
@@ -24,7 +25,7 @@ func TestWrongReadLeavesEvidence(t *testing.T) {
 	require.NoError(t, s.readSession(ctx, firstSession))
 	require.Equal(t, Report{Stale: 1}, s.board.counts().report)
 
-	lines := strings.Split(strings.TrimSpace(log.String()), "\n")
+	lines := regexp.MustCompile(".* key="+key+" .*").FindAllString(log.String(), -1)
 	want := [][]string{
 		{"write began", "seq=1"},
 		{"write ended", "seq=1"},
@@ -35,7 +36,6 @@ func TestWrongReadLeavesEvidence(t *testing.T) {
 	}
 	require.Len(t, lines, len(want))
 	for i, parts := range want {
-		require.Contains(t, lines[i], " key="+key+" ")
 		for _, part := range parts {
 			require.Contains(t, lines[i], part)
 		}

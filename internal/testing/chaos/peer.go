@@ -178,7 +178,8 @@ func (p *peer) load(_ context.Context, key string) (string, error) {
 		if p.board.hadStallWithin(getTimeout) {
 			p.board.count(stallQueries) // A call that waits for a stalled peer queries the source.
 		} else if times := p.board.loads[i].Add(1); times > 1 {
-			p.logf("%s was loaded %d times", key, times)
+			p.logf("%s was loaded %d times; this peer has sent %d direct queries",
+				key, times, p.loads.Stats().DirectQueries)
 		}
 	}
 	return loadedValue(key), nil
@@ -389,11 +390,12 @@ func (p *peer) recordFailure(counter *atomic.Uint64, call string, err error) {
 	p.logf("%s: %v", call, err)
 }
 
-// logf prints a message to standard error, prefixed with the time and the
-// peer's number.
+// logf writes a message to the peer's log. It also prints the message to standard
+// error, prefixed with the time and the peer's number.
 func (p *peer) logf(format string, args ...any) {
-	now := time.Now().Format("15:04:05.000")
-	fmt.Fprintf(os.Stderr, "%s peer %d: %s\n", now, p.number, fmt.Sprintf(format, args...))
+	message := fmt.Sprintf(format, args...)
+	p.log.Warn(message)
+	fmt.Fprintf(os.Stderr, "%s peer %d: %s\n", time.Now().Format("15:04:05.000"), p.number, message)
 }
 
 func sleep(ctx context.Context, d time.Duration) {
