@@ -341,14 +341,14 @@ func TestAbandonedDirectQueriesCauseNoPause(t *testing.T) {
 		db := newPooledDatabase(100, 900*time.Millisecond)
 		_, all := startWithSource(t, 2, nil, peercache.Options[string]{})
 		var wg sync.WaitGroup
-		for _, cache := range all {
-			for _, key := range keyRange("k", 10) {
+		for _, key := range keyRange("k", 25) { // The keys follow each other, unlike in a single burst.
+			for _, cache := range all {
 				wg.Go(func() { _, _ = m.read(cache, db.query, time.Second, key) })
+				time.Sleep(10 * time.Millisecond)
 			}
-			time.Sleep(10 * time.Millisecond)
 		}
 		wg.Wait()
-		require.EqualValues(t, 10, all[1].Stats().DirectQueries)
+		require.EqualValues(t, 25, all[1].Stats().DirectQueries)
 		require.Zero(t, sumOf(all, loadPauses))
 	})
 }

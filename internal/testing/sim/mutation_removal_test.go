@@ -9,8 +9,12 @@ var removalMutations = []mutation{
 		"internal/engine/replication/prepare.go", "isCleared := p.HasValue &&", "isCleared := false &&"),
 	sourceRule("removal: a commit requires a fresh base", "TestReadModifyWriteDoesNotUndoExpiry",
 		"internal/state/store/store.go", "expired := base.IsFresh &&", "expired := false &&"),
-	sourceRule("removal: an Update keeps its turn after an expiry", "TestShortTTLDoesNotStarveUpdate",
-		"internal/engine/replication/conditional.go", "c.turn.Renew()", ""),
+	{
+		name: "removal: an Update keeps its turn after an expiry",
+		// Without the rule, the Update still wins the race in about one run of five.
+		test:  []string{"./test", "TestShortTTLDoesNotStarveUpdate", "-test.count=10"},
+		edits: []edit{{"internal/engine/replication/conditional.go", "c.turn.Renew()", ""}},
+	},
 	sourceRule("removal: a relay dials again after a hangup", "TestKillDoesNotDelayWrites/3",
 		"internal/network/peer/forward.go", "(IsGone(err) || isHangup(err))", "IsGone(err)"),
 	{

@@ -161,6 +161,7 @@ var mainMutations = []mutation{
 	},
 	{name: "load: a write detaches the key's in-flight loads", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/state/store/store.go", "if e.Order.IsWrite() && !onlyTouches", "if false && !onlyTouches"},
+		{"internal/engine/load/wait.go", "f != nil && l.predatesWriteLocked(f)", "f != nil && false"},
 	}},
 	{
 		name:  "load: a loaded value is older than writes made since the load started",
