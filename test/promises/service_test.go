@@ -218,9 +218,9 @@ func (s *service) applyPressure() {
 func (p *process) watchOverload() {
 	for ; p.serving.Err() == nil; sleep(p.serving, time.Second/2) {
 		if p.node.Stats().Overload != report.SteppedAside {
-			// The peers may learn of a change one stall later, and then keep asking the
+			// The peers may learn of a change two stalls later, and then keep asking the
 			// previous owner for the grace period of one second.
-			p.excuseLoadsFor(2*time.Second + p.stall)
+			p.excuseLoadsFor(2*time.Second + 2*p.stall)
 			continue
 		}
 		p.mu.Lock()
