@@ -311,7 +311,7 @@ func TestWriteIsSentOnce(t *testing.T) {
 		"a slow link": func(c *peercachetest.Cluster) { c.Network.Delay(c.Host(0), c.Host(2), 100*time.Millisecond) },
 		"a failed link": func(c *peercachetest.Cluster) {
 			c.Network.Cut(c.Host(0), c.Host(1))
-			c.Network.Cut(c.Host(1), c.Host(2)) // forces node 3 to be the relay
+			c.Network.Cut(c.Host(1), c.Host(2)) // Only node 3 reaches node 1.
 			time.Sleep(time.Second)
 		},
 	} {
@@ -324,13 +324,21 @@ func TestWriteIsSentOnce(t *testing.T) {
 				inject(c)
 				sent := func() int64 { return c.Network.Bytes(c.Host(0), c.Host(2)) }
 				const size = 7 << 10
+				// The route to node 1 can have two relays, nodes 2 and 3. The value for node 1
+				// then crosses the measured link too.
+				isViaNode2 := func(p peercache.PeerStats) bool { return p.Via == c.Nodes[2].Self().String() }
 				before := sent()
+				want := 0
 				for _, from := range []int{0, 3} {
 					require.NoError(t, all[from].Set(t.Context(), key, strings.Repeat("x", size)))
+					want++
+					if slices.ContainsFunc(c.Nodes[0].Stats().Peers, isViaNode2) {
+						want++
+					}
 				}
 				// The remainder of the division is other traffic, such as the gossip about
 				// a failed link, which can exceed half of a value.
-				require.EqualValues(t, 2, (sent()-before)/size, "values sent for two writes")
+				require.EqualValues(t, want, (sent()-before)/size, "values sent for two writes")
 			})
 		})
 	}
