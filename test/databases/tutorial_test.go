@@ -105,6 +105,7 @@ func followTutorial(t *testing.T, program string) {
 	first := startTutorial(t, program, 1)
 	require.Equal(t, notFound, request(ctx, "GET", 1, "42")) // The INSERT must invalidate this result.
 	require.Equal(t, "saved", request(ctx, "PUT", 1, "42?name=Ada"))
+	require.Equal(t, "name is missing", request(ctx, "PUT", 1, "42"))
 	second := startTutorial(t, program, 2)
 	require.Equal(t, "Ada from database", request(ctx, "GET", 2, "42"))
 	require.Equal(t, "Ada from cache", request(ctx, "GET", 1, "42"))

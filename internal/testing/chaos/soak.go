@@ -130,8 +130,8 @@ func (r *run) runSoak(ctx context.Context) error {
 }
 
 // stall stops or starves one peer, if the round has a stall, and waits until that peer
-// has recovered. In every second cycle, an additional peer starts at visitorAddr during
-// the stall, and leaves after the recovery.
+// has recovered. In every second cycle, an additional peer, the visitor, starts at
+// visitorAddr during the stall, and leaves after the recovery.
 func (r *run) stall(ctx context.Context, round int, visitorAddr string) error {
 	cycle := round / roundsPerCycle
 	stalled := r.processes[cycle%basePeers]
