@@ -170,6 +170,7 @@ func (r *Reads) add(o *Reads) {
 	r.Stale += o.Stale
 	r.Load += o.Load
 	r.Absent += o.Absent
+	r.Canceled += o.Canceled
 	r.Failed += o.Failed
 	r.Served += o.Served
 }
@@ -177,6 +178,7 @@ func (r *Reads) add(o *Reads) {
 func (l *Loads) add(o *Loads) {
 	l.Calls += o.Calls
 	l.Coalesced += o.Coalesced
+	l.Canceled += o.Canceled
 	l.Failed += o.Failed
 	l.Refreshes += o.Refreshes
 	l.RefreshErrors += o.RefreshErrors

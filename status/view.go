@@ -262,8 +262,8 @@ func cacheOf(n *report.Node, name string) *report.Cache {
 	return nil
 }
 
-// sources breaks down successful reads by result, from the fastest kind of
-// result to the slowest. Results that never occurred are omitted.
+// sources breaks down the reads by result, from the fastest kind of result to the
+// slowest. Errors, and results that never occurred, are omitted.
 func sources(r report.Reads) (list []source) {
 	from := 0.0
 	all := r.All - r.Failed
@@ -278,6 +278,7 @@ func sources(r report.Reads) (list []source) {
 		{"load", "loaded", r.Load},
 		{"stale", "stale", r.Stale},
 		{"absent", "miss", r.Absent},
+		{"canceled", "canceled", r.Canceled},
 	} {
 		if s.count > 0 {
 			p := 100 * float64(s.count) / float64(all)

@@ -103,11 +103,14 @@ type Bucket = struct {
 	Count       int64
 }
 
-// Read returns the merged contents of the recorders. The snapshot is not
-// atomic, so a concurrent Add may be reflected in only one of Sum and Count.
+// Read returns the merged contents of the recorders. A nil recorder is empty. The
+// snapshot is not atomic, so a concurrent Add may be reflected in only one of Sum and Count.
 func Read(recorders ...*Recorder) (h Histogram) {
 	var counts [pageCount << pageBits]int64
 	for _, r := range recorders {
+		if r == nil {
+			continue
+		}
 		for i := range r.stripes {
 			if p := r.stripes[i].Load(); p != nil {
 				h.Sum += time.Duration(p.sum.Load())

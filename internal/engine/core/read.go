@@ -317,7 +317,7 @@ func (c *core) endRead(ctx context.Context, start readStart, took time.Duration,
 	if r.Err == nil && !r.Found && r.Entry.Flags&protocol.FlagNegative == 0 {
 		r.Err = c.confirmMiss(ctx, start)
 	}
-	c.n.Reader.RecordGet(c.ns, took, r)
+	c.n.Reader.RecordGet(ctx, c.ns, took, r)
 	c.ns.RecordRead(key, 1)
 	load.ReadsFrom(ctx).Add(c.ns, &r.Entry)
 }

@@ -7,12 +7,14 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/engine/combine"
 	"github.com/peercache/peercache/internal/engine/linear"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // All writes of keys, including the read-modify-writes in update.go, go through
@@ -103,12 +105,14 @@ func (h *Handle) DeleteVersion(ctx context.Context, key string, v version.Versio
 // Clear implements Cache.Clear.
 func (h *Handle) Clear(ctx context.Context) error {
 	c := h.impl.(*core)
+	start := c.n.Local.Pauses.Instant()
 	err := cmp.Or(c.checkWritable(ctx), c.n.Queues.Abandoned.BeforeClear(ctx, c.ns.Name))
 	if err == nil {
 		c.near.Clear()
 		err = c.acknowledge(ctx, c.engine.Clear(ctx, c.ns))
 		c.near.Clear()
 	}
+	c.recordRequest(start, outcomeOf(ctx, err, store.ClearOK, store.ClearCanceled, store.ClearError))
 	if err != nil {
 		return protocol.Errorf("cache %q: clear: %w", c.ns.Name, c.n.PublicError(err))
 	}
@@ -118,7 +122,10 @@ func (h *Handle) Clear(ctx context.Context) error {
 // DeleteTag implements Cache.DeleteTag.
 func (h *Handle) DeleteTag(ctx context.Context, tags []string) error {
 	c := h.impl.(*core)
-	if err := c.deleteTags(ctx, tags); err != nil {
+	start := c.n.Local.Pauses.Instant()
+	err := c.deleteTags(ctx, tags)
+	c.recordRequest(start, outcomeOf(ctx, err, store.DeleteTagOK, store.DeleteTagCanceled, store.DeleteTagError))
+	if err != nil {
 		return protocol.Errorf("cache %q: delete tag: %w", c.ns.Name, c.n.PublicError(err))
 	}
 	return nil
@@ -142,6 +149,7 @@ func (c *core) deleteTags(ctx context.Context, names []string) (err error) {
 
 // write executes the given writes and stores each result in the write's Err field.
 func (c *core) write(ctx context.Context, writes []*replication.Write) {
+	defer c.recordWrites(ctx, c.n.Local.Pauses.Instant(), writes)
 	var err error
 	for _, w := range writes {
 		w.Key = strings.Clone(w.Key) // The engine may keep the key.
@@ -187,6 +195,45 @@ func (c *core) send(ctx context.Context, writes []*replication.Write) {
 		}
 		w.Err = c.acknowledge(ctx, w.Err)
 	}
+}
+
+// recordWrites records the results and the latency of finished writes in the statistics.
+func (c *core) recordWrites(ctx context.Context, start clock.Instant, writes []*replication.Write) {
+	took := c.n.Local.Pauses.Since(start)
+	for _, w := range writes {
+		c.ns.Timings.Load().RecordRequest(writeOutcome(ctx, w), took, int64(1+w.Shared))
+	}
+}
+
+// recordRequest records a finished DeleteTag or Clear in the statistics.
+func (c *core) recordRequest(start clock.Instant, o store.Outcome) {
+	c.ns.Timings.Load().RecordRequest(o, c.n.Local.Pauses.Since(start), 1)
+}
+
+// writeOutcome classifies a finished write for the statistics.
+func writeOutcome(ctx context.Context, w *replication.Write) store.Outcome {
+	isDelete := w.Flags&protocol.FlagTombstone != 0
+	isConflict := errors.Is(w.Err, protocol.ErrConflict) || errors.Is(w.Err, protocol.ErrNotFound)
+	switch {
+	case isDelete && isConflict:
+		return store.DeleteConflict
+	case isDelete:
+		return outcomeOf(ctx, w.Err, store.DeleteOK, store.DeleteCanceled, store.DeleteError)
+	case isConflict:
+		return store.SetConflict
+	}
+	return outcomeOf(ctx, w.Err, store.SetOK, store.SetCanceled, store.SetError)
+}
+
+// outcomeOf chooses the outcome of a request that has ended with err. ctx is the caller's context.
+func outcomeOf(ctx context.Context, err error, ok, canceled, failed store.Outcome) store.Outcome {
+	switch {
+	case err == nil:
+		return ok
+	case ctx.Err() == context.Canceled:
+		return canceled
+	}
+	return failed
 }
 
 // acknowledge returns the result of a write for which the engine has returned err. The

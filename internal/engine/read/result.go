@@ -1,6 +1,7 @@
 package read
 
 import (
+	"context"
 	"time"
 
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -102,10 +103,14 @@ func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }
 // isCachedAnswer reports whether r has a value or a negative entry.
 func (r *Result) isCachedAnswer() bool { return r.Found || r.Entry.Flags&protocol.FlagNegative != 0 }
 
-// outcome classifies r for the request statistics.
-func (r *Result) outcome() store.Outcome {
+// outcome classifies r for the request statistics. ctx is the caller's context.
+func (r *Result) outcome(ctx context.Context) store.Outcome {
 	isCachedNegative := r.Entry.Flags&protocol.FlagNegative != 0 && !r.isLoaded()
 	switch {
+	case r.Err != nil && protocol.IsAnswer(r.Err):
+		return store.GotAbsent
+	case r.Err != nil && ctx.Err() == context.Canceled:
+		return store.GotCanceled
 	case r.Err != nil:
 		return store.GotError
 	case !r.Found && isCachedNegative:

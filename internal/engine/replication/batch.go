@@ -150,7 +150,7 @@ func (wr *Writer) leaveBatch(b *batch, w *Write, err error) {
 		w.Err = err
 	} else if replicas := wr.otherReplicas(nil, b.ns, b.key); len(replicas) > 0 {
 		w.Err = &protocol.PartialWriteError{Missing: replicas, Err: err}
-		wr.replicator.partial.Add(1)
+		wr.replicator.countPartial(1, err)
 	}
 }
 

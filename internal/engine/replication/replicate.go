@@ -55,7 +55,7 @@ func (x *execution) collect(ctx context.Context) primary.Result {
 	switch {
 	case len(r.deliveries) == 0:
 	case wr.interruption(ctx) != nil:
-		wr.replicator.partial.Add(int64(len(r.outcome.missing)))
+		wr.replicator.countPartial(len(r.outcome.missing), wr.interruption(ctx))
 	case wr.shards.IsRejoining() || wr.local.View.Load() != r.view:
 		// A member that became an owner has not received the items from any node.
 		return primary.ViewChanged

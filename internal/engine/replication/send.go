@@ -135,7 +135,9 @@ func (wr *Writer) awaitAttempt(
 	ctx context.Context, s writeCall, response peer.Response,
 ) (retry []*Write, err error) {
 	c := &slowCall{writeCall: s, wr: wr, op: s.writes[0].OpID}
-	c.ctx, c.cancel = context.WithCancel(ctx)
+	ctx, cancel := context.WithCancelCause(ctx)
+	c.ctx = ctx
+	c.cancel = func() { cancel(context.DeadlineExceeded) } // The owner has run out of time.
 	defer c.cancel()
 	remaining := c.timeout - time.Since(c.start)
 	// The owner may execute the writes until their deadline, so this wait runs in real
@@ -180,6 +182,10 @@ func (c *slowCall) await(response peer.Response) (retry []*Write, err error) {
 		}
 		if c.canFailOver(err, isRemote) {
 			return c.failOver(err), err
+		}
+		if c.ctx.Err() == context.Canceled && context.Cause(c.ctx) != context.DeadlineExceeded {
+			Fail(c.writes, context.Canceled) // The caller has hung up.
+			return nil, err
 		}
 		if c.ctx.Err() != nil {
 			return c.giveUp(), err

@@ -45,7 +45,9 @@ var (
 // wraps Err and, if Sent is false, [ErrNotSent].
 type CallError struct {
 	Sent bool // whether any part of the request may have been written
-	Err  error
+	// HadProgress reports whether a progress reply had arrived when the call's context ended.
+	HadProgress bool
+	Err         error
 }
 
 func (e *CallError) Error() string {

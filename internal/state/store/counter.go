@@ -19,6 +19,7 @@ type Counters struct {
 
 	Hits, PeerGets, PeerErrors                         atomic.Int64
 	Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors atomic.Int64
+	LoadsCanceled                                      atomic.Int64
 	DecodeErrors, EncodeErrors                         atomic.Int64
 	LoadsTooLarge, ServerRequests                      atomic.Int64
 
