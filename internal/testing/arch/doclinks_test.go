@@ -8,6 +8,7 @@ import (
 	"go/parser"
 	"go/token"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -22,7 +23,7 @@ import (
 // also uses. A link must resolve, and its target must exist. Targets in
 // third-party modules are not checked, because that could need a download.
 func TestDocLinks(t *testing.T) {
-	links := linkChecker{t, make(map[string]*doc.Package)}
+	links := newLinkChecker(t)
 	dirs := make(map[string]bool)
 	for _, name := range filesWithExtension(t, ".go") {
 		dirs[filepath.Dir(name)] = true
@@ -40,7 +41,7 @@ func TestDocLinks(t *testing.T) {
 }
 
 func TestDocLinkRules(t *testing.T) {
-	links := linkChecker{t, make(map[string]*doc.Package)}
+	links := newLinkChecker(t)
 	pkg := links.load(root)
 	for _, text := range []string{
 		"[Cache.Get]", "[*Node]", "[Config].Join", "[report.Cluster]", "[io.EOF]", "[" + module + "/lock]",
@@ -59,7 +60,15 @@ func TestDocLinkRules(t *testing.T) {
 
 type linkChecker struct {
 	t        *testing.T
+	goroot   string
 	packages map[string]*doc.Package // by directory
+}
+
+func newLinkChecker(t *testing.T) linkChecker {
+	// A test binary that was built with -trimpath does not know its GOROOT.
+	goroot, err := exec.Command("go", "env", "GOROOT").Output()
+	require.NoError(t, err)
+	return linkChecker{t, strings.TrimSpace(string(goroot)), make(map[string]*doc.Package)}
 }
 
 // load returns the documentation of the package in dir, for linux/amd64. Its
@@ -132,7 +141,7 @@ func (c linkChecker) exists(pkg *doc.Package, link *comment.DocLink) bool {
 	case strings.Contains(link.ImportPath, "."):
 		return true // a third-party module
 	case link.ImportPath != "":
-		pkg = c.load(filepath.Join(build.Default.GOROOT, "src", link.ImportPath))
+		pkg = c.load(filepath.Join(c.goroot, "src", link.ImportPath))
 	}
 	return pkg.Name != "" && (link.Name == "" || pkg.Parser().LookupSym(link.Recv, link.Name))
 }
