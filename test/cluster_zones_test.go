@@ -101,6 +101,8 @@ func TestUnequalZonesAreReported(t *testing.T) {
 
 		c.Start(3)
 		c.WaitAgree()
+		require.Empty(t, logs.Matching(warning), "a deploy may unbalance the zones")
+		time.Sleep(3 * time.Minute)
 		require.Len(t, logs.Matching("WARN", warning, fmt.Sprint("shards=", ring.Shards/4)), 1)
 		diagnosis := fmt.Sprintf("%d of %d shards have all copies in one zone", ring.Shards/4, ring.Shards)
 		require.Contains(t, problems(), diagnosis)
