@@ -121,7 +121,7 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr, token string)
 	}
 	response, err := http.ReadResponse(br, &http.Request{Method: http.MethodGet})
 	if err != nil && limited.N == 0 {
-		return nil, fmt.Errorf("invalid HTTP response: header is longer than %d bytes", maxResponseHeader)
+		return nil, foreignError{fmt.Errorf("invalid HTTP response: header is longer than %d bytes", maxResponseHeader)}
 	}
 	if err != nil {
 		return nil, explainNoResponse(err)
@@ -129,7 +129,11 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr, token string)
 	if !switched(response) {
 		conn.SetReadDeadline(time.Now().Add(refusalTextTimeout))
 		text, _ := io.ReadAll(io.LimitReader(response.Body, maxRefusalText))
-		return nil, c.explainStatus(response, strings.TrimSpace(string(text)))
+		err := c.explainStatus(response, strings.TrimSpace(string(text)))
+		if response.StatusCode >= http.StatusInternalServerError {
+			return nil, err // A closing node responds in this way, and so does a proxy without a backend.
+		}
+		return nil, foreignError{err}
 	}
 	early, _ := br.Peek(br.Buffered())
 	return withPrefix(conn, early), nil
@@ -158,9 +162,23 @@ func explainNoResponse(err error) error {
 		return fmt.Errorf("this node uses TLS but the peer does not (Config.TLS): %w", err)
 	case mux.IsHangup(err):
 		return errHangup
-	default:
+	case errors.As(err, new(net.Error)):
 		return fmt.Errorf("no valid HTTP response: %w", err)
+	default:
+		return foreignError{fmt.Errorf("no valid HTTP response: %w", err)}
 	}
+}
+
+// A foreignError describes a response that no member of this cluster would send.
+type foreignError struct{ error }
+
+func (e foreignError) Unwrap() error { return e.error }
+
+// IsForeignServer reports whether err, the error of a dial, shows that the server
+// at the address does not serve the peer protocol at Config.Path.
+func IsForeignServer(err error) bool {
+	refusal, ok := errors.AsType[*mux.HandshakeError](err)
+	return (ok && refusal.Code == mux.RefusedMalformed) || errors.As(err, new(foreignError))
 }
 
 var errHangup = errors.New("connection closed by peer")
