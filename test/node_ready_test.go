@@ -223,7 +223,11 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 				n, err := peercache.Start(t.Context(), cfg)
 				require.NoError(t, err)
 				defer n.Close()
-				records := logs.Matching(append(c.text, "level=WARN", "no member reachable")...)
+				level := "level=WARN"
+				if c.there == nil {
+					level = "level=INFO" // The seed may be about to start.
+				}
+				records := logs.Matching(append(c.text, level, "no member reachable")...)
 				require.Len(t, records, 1, logs.Text())
 
 				time.Sleep(5 * time.Minute)

@@ -179,25 +179,24 @@ func (c *cluster) remove(ctx context.Context) error {
 
 // joinWrongAddress starts a node whose join address is unreachable. Start
 // succeeds anyway, because the first node of any cluster has no peer to reach.
-// The node logs a warning with the cause. If Config.Logger were nil, the
-// warning would go to slog.Default.
+// The node logs the cause, and repeats it as a warning if it stays alone.
 func joinWrongAddress(ctx context.Context) error {
 	var logs bytes.Buffer
 	node, err := peercache.Start(ctx, peercache.Config{
 		Name:   "dora",
 		Listen: "127.0.0.1:0",
 		Join:   []string{"127.0.0.1:1"},
-		Logger: slog.New(slog.NewTextHandler(&logs, &slog.HandlerOptions{Level: slog.LevelWarn})),
+		Logger: slog.New(slog.NewTextHandler(&logs, nil)),
 	})
 	if err != nil {
 		return err
 	}
 	node.Close() // stops all logging, so the log buffer is safe to read
 	for line := range strings.Lines(logs.String()) {
-		if _, text, ok := strings.Cut(line, "level=WARN "); ok && strings.Contains(text, "single-node cluster") {
-			fmt.Printf("\nA node with a wrong join address still starts, and logs a warning:\n%s", text)
+		if _, text, ok := strings.Cut(line, "level=INFO "); ok && strings.Contains(text, "single-node cluster") {
+			fmt.Printf("\nA node with a wrong join address still starts, and logs the cause:\n%s", text)
 			return nil
 		}
 	}
-	return fmt.Errorf("no warning about the unreachable join address in the log: %s", logs.String())
+	return fmt.Errorf("no record of the unreachable join address in the log: %s", logs.String())
 }

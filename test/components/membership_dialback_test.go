@@ -56,9 +56,11 @@ func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
 				require.Len(t, second.Members(), 1)
 				require.NotEmpty(
 					t,
-					logs[1].Matching("level=WARN", "single-node cluster", "Config.Advertise", c.text),
+					logs[1].Matching("level=WARN", "no member reachable", "Config.Advertise", c.text),
 					logs[1].Text(),
 				)
+				require.Equal(t, c.wrong == 0, len(logs[1].Matching("single-node cluster")) > 0,
+					"only a node that is ready runs as a cluster")
 				if c.wrong == 0 {
 					require.NotEmpty(
 						t,

@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -246,12 +247,12 @@ func TestForeignServerAtSeedAddressOnLoopback(t *testing.T) {
 				time.Sleep(time.Millisecond)
 			}
 			require.NoError(t, n.Close())
-			require.Len(
-				t,
-				logs.Matching("failed to join seed", "seed="+addr),
-				1,
-				"should be logged once, not every round",
-			)
+			require.Equal(t, 1, strings.Count(logs.Text(), "seed unreachable"), "should be logged once")
+			warnings := 1
+			if slices.Contains(s.texts, "connection closed by peer") {
+				warnings = 0 // A member that exits hangs up too.
+			}
+			require.Len(t, logs.Matching("failed to join seed", "seed="+addr), warnings)
 		})
 	}
 }
@@ -277,7 +278,7 @@ func TestSeedThatRefuses(t *testing.T) {
 	require.ErrorAs(t, err, &cause)
 	require.EqualError(t, err, fmt.Sprintf("peercache: join %s: %v", addr, cause))
 	n.Close() // flushes the log
-	require.Len(t, logs.Matching("failed to join seed", "seed="+addr, cause.Error()), 1)
+	require.Len(t, logs.Matching("level=INFO", "no member reachable", addr, cause.Error()), 1)
 }
 
 func TestSeedThatDoesNotResolve(t *testing.T) {

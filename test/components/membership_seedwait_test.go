@@ -152,7 +152,7 @@ func TestReadinessOfNodeWithoutPeers(t *testing.T) {
 					return
 				}
 				require.ErrorContains(t, readyNow(n), c.reason)
-				require.Len(t, logs.Matching("level=WARN", waitingLog, c.reason), 1, logs.Text())
+				require.Len(t, logs.Matching("level=INFO", waitingLog, c.reason), 1, logs.Text())
 
 				cache, err := peercache.New(n, "users", peercache.Options[string]{})
 				require.NoError(t, err)

@@ -132,8 +132,11 @@ func (w *seedWait) giveUpIfExpired() {
 	if !expired || reason == nil || errors.Is(reason, errRejected) || w.ms.gossip.Load() == nil {
 		return
 	}
-	w.ms.local.Warn("gave up waiting for the seeds; ready as a single-node cluster",
-		"err", reason, "duration", maxSeedWait)
+	message := "gave up waiting for the seeds"
+	if w.ms.hasReachedMinSize() {
+		message += "; ready as a single-node cluster"
+	}
+	w.ms.local.Warn(message, "err", reason, "duration", maxSeedWait)
 	w.update(nil)
 }
 
@@ -151,8 +154,7 @@ func (w *seedWait) observe(results []seedResult, roundErr error) {
 	case errors.Is(reason, errRejected):
 		w.ms.local.Error("not ready: the cluster rejects this node", "err", reason)
 	default:
-		w.ms.local.Warn("not ready: waiting until a peer responds or the seeds list only this node",
-			"err", reason, "duration", maxSeedWait)
+		w.ms.local.Log.Info("not ready: waiting until a peer responds or the seeds list only this node", "err", reason)
 	}
 	w.giveUpIfExpired()
 }
