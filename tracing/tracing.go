@@ -18,6 +18,11 @@ type Tracer struct {
 	// Start is called before a request is sent or a loader is called. The
 	// operation runs with the returned context. When the operation finishes,
 	// the returned function is called with the operation's error.
+	//
+	// An error that wraps [context.Canceled] is no failure: the caller has hung
+	// up, or no longer needs the result. A loader's error is wrapped accordingly,
+	// whatever the database driver returns. A load that had run for 3 seconds
+	// when it was canceled has failed.
 	Start func(ctx context.Context, s Span) (spanCtx context.Context, end func(error))
 
 	// Inject serializes the trace context of ctx, such as a trace ID, for an

@@ -5,10 +5,17 @@
 //
 // # Metrics
 //
-// Most metrics are read from the node's counters at collection time. The two
-// histograms, peercache.load.duration and peercache.peer.duration, are updated
-// on every load and every peer request. Attributes have the same names as the
-// labels in metrics/prometheus, such as cache, op, result and peer.
+// OpenTelemetry's Prometheus exporter translates the metrics to the names and
+// labels that the module metrics/prometheus exports, so the same dashboard and
+// alerts work with both modules. For example, the instrument peercache.requests
+// becomes peercache_requests_total, and peercache.clock_offset becomes
+// peercache_clock_offset_seconds.
+//
+// The histogram peercache.load_duration is updated after each loader call, once
+// for each key. All other metrics are read from the node's counters at
+// collection time. The histograms of request duration, peer latency and entry
+// age are not exported, because OpenTelemetry has no instrument for a histogram
+// that is already aggregated. See "OpenTelemetry" in docs/MONITORING.md.
 //
 // # Traces
 //
@@ -18,6 +25,10 @@
 // another member becomes a child of the request that triggered it, provided
 // that the member has also called Start. Replication has no spans of its own,
 // but the span of a write lasts until the replicas have acknowledged it.
+//
+// The span of a canceled call has the attribute peercache.canceled, and is not an
+// error. A call whose deadline passes is an error, and so is a load that had
+// already run for 3 seconds when it was canceled.
 package peercacheotel
 
 import (
@@ -56,12 +67,7 @@ func Start(node *peercache.Node, opts Options) (stop func(), err error) {
 		opts.TracerProvider = otel.GetTracerProvider()
 	}
 	meter := opts.MeterProvider.Meter(scope)
-	loads, err := newHistogram(meter, "peercache.load.duration", "Duration of loader calls")
-	if err != nil {
-		return nil, fmt.Errorf("peercacheotel: %w", err)
-	}
-	peers, err := newHistogram(meter, "peercache.peer.duration",
-		"Duration of peer requests, including any load on the peer")
+	loads, err := newLoadHistogram(meter)
 	if err != nil {
 		return nil, fmt.Errorf("peercacheotel: %w", err)
 	}
@@ -69,7 +75,7 @@ func Start(node *peercache.Node, opts Options) (stop func(), err error) {
 	if err != nil {
 		return nil, fmt.Errorf("peercacheotel: %w", err)
 	}
-	t := &tracer{spans: opts.TracerProvider.Tracer(scope), keys: opts.Keys, loads: loads, peers: peers}
+	t := &tracer{spans: opts.TracerProvider.Tracer(scope), keys: opts.Keys, loads: loads}
 	node.SetTracer(t.hooks())
 	return func() {
 		node.SetTracer(nil)

@@ -2,16 +2,19 @@ package peercacheotel
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
+	"unicode/utf8"
 
 	"github.com/stretchr/testify/require"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
+	"go.opentelemetry.io/otel/metric"
 	"go.opentelemetry.io/otel/metric/noop"
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
@@ -47,8 +50,15 @@ func newFixture(t *testing.T, keys bool) *fixture {
 		users, err := peercache.New(
 			node,
 			"users",
-			peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+			peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
 				time.Sleep(20 * time.Millisecond)
+				if strings.HasPrefix(key, "slow") {
+					select {
+					case <-time.After(2 * time.Second):
+					case <-ctx.Done():
+						return hungQuery(ctx)
+					}
+				}
 				if strings.HasPrefix(key, "fail") {
 					return "", fmt.Errorf("no user %s", key)
 				}
@@ -164,10 +174,10 @@ func TestMetrics(t *testing.T) {
 		for _, m := range all.ScopeMetrics[0].Metrics {
 			found[m.Name] = m
 		}
-		require.Len(t, found, len(observed)+2)
-		require.Equal(t, "{request}", found["peercache.cache.requests"].Unit)
-		require.Equal(t, "s", found["peercache.load.duration"].Unit)
-		requests := found["peercache.cache.requests"].Data.(metricdata.Sum[int64])
+		require.Len(t, found, len(observed)+1)
+		require.Equal(t, "{request}", found["peercache.requests"].Unit)
+		require.Equal(t, "s", found["peercache.load_duration"].Unit)
+		requests := found["peercache.requests"].Data.(metricdata.Sum[int64])
 		require.True(t, requests.IsMonotonic)
 		ended := make(map[string]int64)
 		for _, p := range requests.DataPoints {
@@ -175,11 +185,78 @@ func TestMetrics(t *testing.T) {
 			ended[result.AsString()] += p.Value
 		}
 		require.Equal(t, map[string]int64{"load": 1, "ok": 1}, ended)
-		loads := found["peercache.load.duration"].Data.(metricdata.Histogram[float64]).DataPoints
+		loads := found["peercache.load_duration"].Data.(metricdata.Histogram[float64]).DataPoints
 		require.Len(t, loads, 1)
 		require.InDelta(t, 0.02, loads[0].Sum, 1e-3)
 		limit := found["peercache.limit"].Data.(metricdata.Sum[int64]).DataPoints
 		require.EqualValues(t, w.nodes[0].Stats().MaxBytes+w.nodes[1].Stats().MaxBytes, limit[0].Value)
+	})
+}
+
+// TestOldSeriesEnd checks that the oldest supported SDK stops exporting a peer
+// that has left, and the previous digest of the routing table.
+func TestOldSeriesEnd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t, false)
+		reader := sdkmetric.NewManualReader()
+		stop, err := Start(w.nodes[0], Options{MeterProvider: sdkmetric.NewMeterProvider(sdkmetric.WithReader(reader))})
+		require.NoError(t, err)
+		defer stop()
+		collect := func() string {
+			var all metricdata.ResourceMetrics
+			require.NoError(t, reader.Collect(t.Context(), &all))
+			text, err := json.Marshal(all.ScopeMetrics)
+			require.NoError(t, err)
+			return string(text)
+		}
+		_, err = w.caches[0].Get(t.Context(), w.keyOf(1, "k"))
+		require.NoError(t, err)
+		require.Contains(t, collect(), `"Key":"peer"`)
+
+		w.cluster.Shutdown(1)
+		time.Sleep(time.Minute)
+		text := collect()
+		require.NotContains(t, text, `"Key":"peer"`)
+		require.Equal(t, 1, strings.Count(text, `"Key":"digest"`))
+	})
+}
+
+// TestPeersWithOneName checks that the gauges of peers with the same name show
+// the worst value, in whichever order the peers are listed.
+func TestPeersWithOneName(t *testing.T) {
+	twin := peercache.Member{Name: "twin"}
+	good := peercache.PeerStats{Member: twin, ClockOffset: time.Millisecond, Latency: time.Millisecond}
+	bad := peercache.PeerStats{Member: twin, ClockOffset: -time.Second, Latency: 2 * time.Second}
+	for _, peers := range [][]peercache.PeerStats{{good, bad}, {bad, good}} {
+		observer := new(floatRecorder)
+		s := collection{Observer: observer}
+		s.addPeers(peers)
+		require.ElementsMatch(t, []float64{-1, 2}, observer.values)
+	}
+}
+
+// A floatRecorder records the observations of floating-point instruments.
+type floatRecorder struct {
+	noop.Observer
+	values []float64
+}
+
+func (r *floatRecorder) ObserveFloat64(_ metric.Float64Observable, v float64, _ ...metric.ObserveOption) {
+	r.values = append(r.values, v)
+}
+
+// TestSpansAreValidUTF8 checks that a binary key cannot fail an OTLP export.
+func TestSpansAreValidUTF8(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t, true)
+		_, err := w.caches[0].Get(t.Context(), w.keyOf(0, "fail\xff"))
+		require.ErrorIs(t, err, peercache.ErrLoad)
+		synctest.Wait()
+		span := w.spans[0].GetSpans()[0]
+		require.True(t, utf8.ValidString(span.Status.Description))
+		for _, a := range span.Attributes {
+			require.True(t, utf8.ValidString(a.Value.AsString()), a.Key)
+		}
 	})
 }
 

@@ -16,9 +16,9 @@ import (
 )
 
 type tracer struct {
-	spans        trace.Tracer
-	keys         bool
-	loads, peers metric.Float64Histogram
+	spans trace.Tracer
+	keys  bool
+	loads metric.Float64Histogram
 }
 
 func (t *tracer) hooks() *tracing.Tracer {
@@ -28,37 +28,40 @@ func (t *tracer) hooks() *tracing.Tracer {
 func (t *tracer) start(ctx context.Context, s tracing.Span) (context.Context, func(error)) {
 	start := time.Now()
 	kind := trace.SpanKindInternal
-	histogram := t.loads
-	attr := attribute.String("cache", s.Cache)
-	attributes := []attribute.KeyValue{attribute.String("peercache.cache", s.Cache)}
+	attributes := []attribute.KeyValue{attribute.String("peercache.cache", validUTF8(s.Cache))}
 	if s.Peer != "" {
 		kind = trace.SpanKindClient
-		histogram = t.peers
-		attr = attribute.String("peer", s.Peer)
-		attributes = append(attributes, attribute.String("peercache.peer", s.Peer))
+		attributes = append(attributes, attribute.String("peercache.peer", validUTF8(s.Peer)))
 	}
 	if s.Keys > 0 {
 		attributes = append(attributes, attribute.Int("peercache.keys", s.Keys))
 	}
 	if s.Keys > 0 && t.keys {
-		attributes = append(attributes, attribute.String("peercache.key", s.Key))
+		attributes = append(attributes, attribute.String("peercache.key", validUTF8(s.Key)))
 	}
 	ctx, span := t.spans.Start(ctx, "peercache."+s.Op,
 		trace.WithSpanKind(kind), trace.WithAttributes(attributes...))
 	return ctx, func(err error) {
-		outcome := "ok"
 		switch {
 		case errors.Is(err, context.Canceled):
 			// the caller canceled, or another member responded first
-			outcome = "canceled"
 			span.SetAttributes(attribute.Bool("peercache.canceled", true))
 		case err != nil:
-			outcome = "error"
 			span.SetStatus(codes.Error, t.errorText(err))
 		}
 		span.End()
-		histogram.Record(ctx, time.Since(start).Seconds(),
-			metric.WithAttributes(attr, attribute.String("outcome", outcome)))
+		if s.Op == "load" {
+			t.recordLoad(ctx, s, time.Since(start))
+		}
+	}
+}
+
+// recordLoad records one sample for each key of a loader call, like
+// [peercache.CacheStats].LoadTime.
+func (t *tracer) recordLoad(ctx context.Context, s tracing.Span, took time.Duration) {
+	options := []metric.RecordOption{with("cache", s.Cache)}
+	for range s.Keys {
+		t.loads.Record(ctx, took.Seconds(), options...)
 	}
 }
 
@@ -67,7 +70,7 @@ func (t *tracer) start(ctx context.Context, s tracing.Span) (context.Context, fu
 // key.
 func (t *tracer) errorText(err error) string {
 	if t.keys {
-		return err.Error()
+		return validUTF8(err.Error())
 	}
 	kinds := []error{
 		context.DeadlineExceeded, peercache.ErrTooLarge, peercache.ErrLoad,

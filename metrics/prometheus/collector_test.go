@@ -24,6 +24,7 @@ import (
 var labelsOf = map[string]string{
 	"peercache_requests_total":                "cache op result",
 	"peercache_request_duration_seconds":      "cache op result",
+	"peercache_request_time_seconds_total":    "cache op result",
 	"peercache_loads_total":                   "cache outcome",
 	"peercache_load_duration_seconds":         "cache",
 	"peercache_loads_coalesced_total":         "cache",
@@ -48,6 +49,7 @@ var labelsOf = map[string]string{
 	"peercache_entry_age_at_eviction_seconds": "cache",
 	"peercache_peer_requests_total":           "outcome peer",
 	"peercache_peer_latency_seconds":          "peer",
+	"peercache_peer_smoothed_latency_seconds": "peer",
 	"peercache_hedges_total":                  "",
 	"peercache_members":                       "state",
 	"peercache_shards":                        "role state",

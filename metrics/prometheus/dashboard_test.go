@@ -15,9 +15,9 @@ import (
 
 // valuesOf lists the valid values of each label that has a fixed set of values.
 var valuesOf = map[string]string{
-	"op":        "get set delete",
-	"result":    "near store peer negative stale load absent error ok conflict",
-	"outcome":   "ok absent error",
+	"op":        "get set delete delete_tag clear",
+	"result":    "near store peer negative stale load absent error canceled ok conflict",
+	"outcome":   "ok absent error canceled",
 	"reason":    "encode decode size",
 	"tier":      "store near",
 	"state":     "joining active leaving synced syncing lagging",

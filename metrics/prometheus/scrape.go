@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"strings"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -46,6 +47,11 @@ func (s *scrape) find(desc *prometheus.Desc, labels []string) series {
 func (s *scrape) count(desc *prometheus.Desc, n int64, labels ...string) {
 	s.counters[desc] = true
 	s.values[s.find(desc, labels)] += float64(n)
+}
+
+func (s *scrape) countSeconds(desc *prometheus.Desc, d time.Duration, labels ...string) {
+	s.counters[desc] = true
+	s.values[s.find(desc, labels)] += d.Seconds()
 }
 
 func (s *scrape) gauge(desc *prometheus.Desc, v float64, labels ...string) {

@@ -89,6 +89,9 @@ func (wr *Writer) attempt(
 		return wr.handleWriteReply(owner, writes, reply)
 	}
 	retry, err := wr.awaitAttempt(ctx, s, rest)
+	if errors.Is(err, context.Canceled) && ctx.Err() != context.Canceled {
+		err = context.DeadlineExceeded // The attempt's timer has canceled the request.
+	}
 	end(err)
 	return retry
 }
