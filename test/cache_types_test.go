@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -84,6 +85,33 @@ func TestTypeMismatchIsLogged(t *testing.T) {
 		require.Contains(t, logged, "peer=")
 		require.Contains(t, logged, "cache=users")
 	}
+}
+
+// After a deploy, the values that the old release has loaded are plain misses. Its written values
+// are lost, so they still count as errors.
+func TestValuesOfRetiredReleaseAreNoErrors(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 1)
+		old, err := peercache.New(c.Nodes[0], "users", peercache.Options[oldUser]{})
+		require.NoError(t, err)
+		_, err = old.GetOrLoad(ctx, "loaded", func(context.Context) (oldUser, error) { return oldUser{"Ada"}, nil })
+		require.NoError(t, err)
+		require.NoError(t, old.Set(ctx, "written", oldUser{"Ada"}))
+		time.Sleep(time.Second)
+		users, err := peercache.New(c.Start(1), "users", peercache.Options[otherUser]{})
+		require.NoError(t, err)
+		c.WaitAgree()
+		c.Shutdown(0)
+
+		load := func(context.Context) (otherUser, error) { return otherUser{1}, nil }
+		_, err = users.GetOrLoad(ctx, "loaded", load)
+		require.NoError(t, err)
+		require.Zero(t, users.Stats().DecodeErrors)
+		_, err = users.GetOrLoad(ctx, "written", load)
+		require.NoError(t, err)
+		require.Positive(t, users.Stats().DecodeErrors)
+	})
 }
 
 // TestTypeMismatchIsLoggedToDefaultLogger checks that the warning goes to

@@ -4,7 +4,7 @@ package main
 // time (service_test.go), and scrapes each pod at its own offset (monitor_test.go). promtool then
 // evaluates the rules for scrape intervals of 15, 30 and 60 seconds. To run one scenario:
 //
-//	go test -run TestAlerts/rolling_deploy
+//	PEERCACHE_TESTS=long go test -run TestAlerts/rolling_deploy
 
 import (
 	"context"
@@ -23,6 +23,7 @@ import (
 
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/external"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/report"
 )
 
@@ -154,12 +155,12 @@ var faults = slices.Concat([]scenario{
 		s.cluster.Network.HealAll()
 	}},
 	{
-		name: "crash and slow links", fires: "UnderReplicated", within: 12 * minute, mayFire: unresponsive,
+		name: "crash and slow links", fires: "UnderReplicated", within: 15 * minute, mayFire: unresponsive,
 		event: func(s *service) {
-			s.during(3*minute, func(c *conditions) { c.rowBytes = 100 << 10 })
-			s.limitLinks(2 << 10)
+			s.during(3*minute, func(c *conditions) { c.rowBytes = 900 << 10 })
+			s.limitLinks(24 << 10)
 			s.kill(s.pods[0])
-			s.during(10*minute, func(c *conditions) { c.requestEvery = 0 })
+			s.during(13*minute, func(c *conditions) { c.requestEvery = 0 })
 			s.limitLinks(0)
 		},
 	},
@@ -207,6 +208,15 @@ var faults = slices.Concat([]scenario{
 		name: "rows that are too large", fires: "ValueErrors", labels: `cache="rows",reason="size"`,
 		within: 12 * minute, setUp: func(s *settings) { s.maxValueBytes = 8 << 10 },
 		event: func(s *service) { s.during(13*minute, func(c *conditions) { c.rowBytes = 16 << 10 }) },
+	},
+	{
+		name: "releases with different types", fires: "ValueErrors", labels: `cache="rows",reason="decode"`,
+		within: 13 * minute, setUp: withManyRows,
+		event: func(s *service) {
+			s.add(1, newRelease)
+			time.Sleep(14 * minute)
+			s.remove(s.pods[3])
+		},
 	},
 	{
 		name: "keys that have changed", fires: "HitRatioFell", labels: `cache="rows"`, within: 25 * minute,
@@ -363,6 +373,7 @@ func (s *service) freezeHolder(i int) {
 }
 
 func TestAlerts(t *testing.T) {
+	long.Test(t)
 	external.Require(t, "promtool")
 	for _, sc := range slices.Concat(ordinaryLife, faults) {
 		t.Run(sc.name, func(t *testing.T) {

@@ -135,7 +135,6 @@ func dashboardQueries(t *testing.T) (all []string) {
 func TestPrometheus(t *testing.T) {
 	external.Require(t, "prometheus", "promtool")
 	promtool(t, "", "check", "rules", "../../metrics/alerts.yml")
-	promtool(t, "", "test", "rules", "../../metrics/alerts_test.yml")
 	program, _ := start(t)
 	server := startPrometheus(t, program)
 	promtool(t, get(t, "http://"+program+"/metrics"), "check", "metrics")

@@ -1,0 +1,74 @@
+package load
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// Statistics and spans tell a canceled load from a failed load. A load is canceled if it ends only
+// because it is no longer needed, which says nothing about the source. A load whose context is
+// canceled has nevertheless failed if a caller has run out of time while waiting for it.
+
+// isOutOfTime reports whether a caller that stops waiting now has run out of time, as opposed to
+// hanging up early. ctx is its context, and began is the start of its call. The caller's clock may
+// have started a little earlier, in another process.
+func isOutOfTime(ctx context.Context, began time.Time) bool {
+	deadline, ok := ctx.Deadline()
+	return (ok && time.Until(deadline) < DeadlineMargin) || time.Since(began) > minCanceledQuery-DeadlineMargin
+}
+
+// recordTimeout records that this waiter has run out of time while it waited for f.
+func (w *waiter) recordTimeout(f *flight) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	f.waiterTimedOut = true
+}
+
+// isCanceled reports whether a call of the cache's loader for flights counts as canceled. ended is
+// the error that has ended the call or its wait for MaxLoads, or nil.
+func (l *Loader) isCanceled(ended error, flights []*flight) bool {
+	if !errors.Is(ended, context.Canceled) {
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, f := range flights {
+		if f.waiterTimedOut || (!f.calledAt.IsZero() && time.Since(f.calledAt) >= minCanceledQuery) {
+			return false
+		}
+	}
+	return true
+}
+
+// isCanceled is like [Loader.isCanceled] for a caller's own loader. ctx is the caller's context.
+func (q *OwnQuery) isCanceled(ctx context.Context, ended error) bool {
+	return errors.Is(ended, context.Canceled) && !isOutOfTime(ctx, q.Began)
+}
+
+// countFailedLoads counts loads that have produced no answer.
+func countFailedLoads(ns *store.Namespace, count int, isCanceled bool) {
+	if isCanceled {
+		ns.Count.LoadsCanceled.Add(int64(count))
+	} else {
+		ns.Count.LoadErrors.Add(int64(count))
+	}
+}
+
+// spanError returns the error with which the span of a failed loader call ends. It wraps
+// context.Canceled if and only if the call counts as canceled. The loader's error err does not
+// show that, because drivers such as lib/pq report a cancellation in their own words.
+func spanError(err error, isCanceled bool) error {
+	switch {
+	case err == task.ErrGoexit, isCanceled == errors.Is(err, context.Canceled):
+		return err
+	case isCanceled:
+		return fmt.Errorf("%w: %w", context.Canceled, err)
+	default:
+		return fmt.Errorf("load timed out: %s", fmt.Sprint(err)) // must not wrap err
+	}
+}
