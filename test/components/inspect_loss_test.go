@@ -3,14 +3,19 @@ package components
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -195,4 +200,108 @@ func TestAlarmForLostShardsEnds(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		require.Empty(t, lossAlarm(t, c.Nodes[0]))
 	})
+}
+
+// setEveryShard writes one key to each shard of a cache named "sessions". It returns a
+// function that counts the shards whose key is gone.
+func setEveryShard(t *testing.T, n *peercache.Node) (countLost func() int) {
+	sessions := clustertest.NewStore(t, n, "sessions")
+	var keys []string
+	var written protocol.ShardSet
+	for i := 0; len(keys) < ring.Shards; i++ {
+		key := fmt.Sprint(i)
+		if shard := ring.ShardOf(ring.Keyspace("sessions"), key); !written.Has(shard) {
+			written.Add(shard)
+			keys = append(keys, key)
+			require.NoError(t, sessions.Set(t.Context(), key, "v"))
+		}
+	}
+	return func() int {
+		found, err := sessions.LookupMany(t.Context(), keys)
+		require.NoError(t, err)
+		return len(keys) - len(found)
+	}
+}
+
+func withCopies(copies int) func(int, *peercache.Config) {
+	return func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = copies }
+}
+
+// Members start and shut down at random, without waiting for each other. That includes surges,
+// scaling in both directions, and members that are shut down while they are joining.
+func TestNoLossAlarmInOverlappingDeploys(t *testing.T) {
+	long.Medium(t)
+	for seed := range uint64(12) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				const delay = 5 * time.Millisecond
+				c := peercachetest.NewCluster(t, 3, withCopies(1))
+				if seed%2 == 0 { // Empty shards are handed off faster.
+					setEveryShard(t, c.Nodes[0])
+				}
+				c.Network.DelayAll(delay)
+				random := rand.New(rand.NewPCG(seed, 1))
+				running := slices.Clone(c.Nodes[1:]) // oldest first; member 0 stays
+				var shutdowns sync.WaitGroup
+				for range 8 {
+					if len(running) < 2 || (len(running) < 5 && random.IntN(2) == 0) {
+						running = append(running, c.Start(len(c.Nodes)))
+					} else {
+						i := 0
+						if random.IntN(5) == 0 {
+							i = len(running) - 1
+						}
+						n := running[i]
+						running = slices.Delete(running, i, i+1)
+						shutdowns.Go(func() { assert.NoError(t, n.Shutdown(context.Background())) })
+					}
+					time.Sleep(delay * time.Duration(random.IntN(2<<random.IntN(5))))
+				}
+				shutdowns.Wait()
+				c.WaitAgreeAmong(append(running, c.Nodes[0])...)
+				require.Empty(t, lossAlarm(t, c.Nodes[0]))
+			})
+		})
+	}
+}
+
+func TestAlarmForCrashDuringJoin(t *testing.T) {
+	long.Medium(t)
+	for name, tt := range map[string]struct {
+		members, copies int
+		joining         []int
+		killed          []int
+		isLoss          bool
+	}{
+		"one copy":            {3, 1, []int{3}, []int{1}, true},
+		"two members join":    {3, 1, []int{3, 4}, []int{1}, true},
+		"two copies":          {4, 2, []int{4}, []int{1, 2}, true},
+		"the joining member":  {3, 1, []int{3}, []int{3}, false},
+		"one of two replicas": {3, 2, []int{3}, []int{1}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, tt.members, withCopies(tt.copies))
+				countLost := setEveryShard(t, c.Nodes[0])
+				c.Network.DelayAll(20 * time.Millisecond)
+				c.StartTogether(tt.joining...)
+				c.WaitFor("all members know each other", time.Second, func() bool {
+					return !slices.ContainsFunc(c.Nodes, func(n *peercache.Node) bool {
+						return len(n.Members()) < len(c.Nodes)
+					})
+				})
+				for _, i := range tt.killed {
+					c.Kill(i)
+				}
+				c.Network.DelayAll(0)
+				c.WaitAgree()
+
+				want := ""
+				if tt.isLoss {
+					want = fmt.Sprintf("%d of %d shards have lost all their copies", countLost(), ring.Shards)
+				}
+				require.Equal(t, want, lossAlarm(t, c.Nodes[0]))
+			})
+		})
+	}
 }

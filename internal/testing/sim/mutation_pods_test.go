@@ -104,11 +104,11 @@ var podMutations = []mutation{
 		}},
 	},
 	{
-		name: "losses: only the primary counts a shard",
+		name: "losses: only one member counts a shard",
 		test: []string{"./test/components", "TestAlarmForLostShards"},
 		edits: []edit{{
 			"internal/engine/inspect/losses.go",
-			"after.ReplicaIndex(self, shard) == 0", "true",
+			"lossReporter(before, after, shard) == self", "true",
 		}},
 	},
 	{
