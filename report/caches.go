@@ -2,6 +2,7 @@ package report
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"strings"
 )
@@ -147,6 +148,7 @@ func (t *Total) add(c *Cache) {
 	for _, k := range c.Hot {
 		if i := slices.IndexFunc(t.Hot, func(o Key) bool { return o.Hash == k.Hash }); i >= 0 {
 			t.Hot[i].PerSecond += k.PerSecond
+			t.Hot[i].StdErr = math.Hypot(t.Hot[i].StdErr, k.StdErr)
 		} else {
 			t.Hot = append(t.Hot, k)
 		}

@@ -171,10 +171,11 @@ func TestSum(t *testing.T) {
 	total := Sum([]Member{
 		{ID: "1", Node: &Node{Caches: []Cache{{Name: "b"}, {
 			Name: "a", Entries: 1, Options: map[string]string{"TTL": "1m0s"}, Loads: Loads{Calls: 1, P99Ms: 3},
-			Hot: []Key{{Hash: "x", PerSecond: 2}, {Hash: "y", Key: &name, PerSecond: 1}},
+			Hot: []Key{{Hash: "x", PerSecond: 2}, {Hash: "y", Key: &name, PerSecond: 1, StdErr: 0.75}},
 		}}}},
 		{ID: "2", Node: &Node{Caches: []Cache{{
-			Name: "a", Entries: 2, Loads: Loads{Calls: 2, P99Ms: 2}, Hot: []Key{{Hash: "y", Key: &name, PerSecond: 5}},
+			Name: "a", Entries: 2, Loads: Loads{Calls: 2, P99Ms: 2},
+			Hot: []Key{{Hash: "y", Key: &name, PerSecond: 5, StdErr: 1}},
 		}}}},
 		{ID: "3"},
 	})
@@ -185,7 +186,7 @@ func TestSum(t *testing.T) {
 	require.Equal(t, Loads{Calls: 3, P99Ms: 3}, a.Loads)
 	require.Equal(t, 1, a.Members)
 	require.Empty(t, a.Mismatches)
-	require.Equal(t, []Key{{Hash: "y", Key: &name, PerSecond: 6}, {Hash: "x", PerSecond: 2}}, a.Hot)
+	require.Equal(t, []Key{{Hash: "y", Key: &name, PerSecond: 6, StdErr: 1.25}, {Hash: "x", PerSecond: 2}}, a.Hot)
 }
 
 // TestGroup checks the reported consensus group roles, and the problems that

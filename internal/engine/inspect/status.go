@@ -153,6 +153,7 @@ func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluste
 		}
 	}
 	c.Caches = report.Sum(c.Members)
+	dropUncertainHotKeys(c)
 	c.Events = s.collectEvents(c)
 	c.Problems = report.Diagnose(c)
 	return c

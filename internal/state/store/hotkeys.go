@@ -39,10 +39,13 @@ type HotKey struct {
 	Hash  uint64
 	Name  string // the key, truncated to 128 bytes
 	Reads int64
+	// Variance is the variance of Reads as an estimate. It is the sum of the squared weights
+	// of the samples, as for a compound Poisson process.
+	Variance float64
 }
 
-// RecordRead counts the given number of reads of key, if hot key tracking is
-// active.
+// RecordRead records one sample that stands for the given number of reads of key, if hot
+// key tracking is active.
 func (s *Namespace) RecordRead(key string, reads int64) {
 	if k := s.Hot.keys.Load(); k != nil {
 		k.add(ring.Hash(s.Keyspace, key), key, reads)
@@ -52,8 +55,10 @@ func (s *Namespace) RecordRead(key string, reads int64) {
 func (k *hotKeyCounts) add(hash uint64, key string, reads int64) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	variance := float64(reads * reads)
 	if known := k.reads[hash]; known != nil {
 		known.Reads += reads
+		known.Variance += variance
 		return
 	}
 	if len(k.reads) >= maxHotKeys {
@@ -72,7 +77,7 @@ func (k *hotKeyCounts) add(hash uint64, key string, reads int64) {
 			return
 		}
 	}
-	k.reads[hash] = &HotKey{hash, strings.Clone(key[:min(len(key), maxHotKeyBytes)]), reads}
+	k.reads[hash] = &HotKey{hash, strings.Clone(key[:min(len(key), maxHotKeyBytes)]), reads, variance}
 }
 
 // Top returns up to limit keys in descending order of reads, and the length of
@@ -98,6 +103,7 @@ func (h *HotKeyTracker) Top(limit int, now time.Duration) (top []HotKey, window 
 		k.start += window / 2
 		for hash, key := range k.reads {
 			key.Reads /= 2
+			key.Variance /= 4
 			if key.Reads == 0 {
 				delete(k.reads, hash)
 			}

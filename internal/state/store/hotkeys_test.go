@@ -41,6 +41,7 @@ func TestHotKeysAreFoundAmongMany(t *testing.T) {
 	again, _ := h.Top(1, 21*time.Second)
 	later, counted := h.Top(1, 22*time.Second)
 	require.Equal(t, again[0].Reads/2, later[0].Reads)
+	require.Equal(t, again[0].Variance/4, later[0].Variance)
 	require.Equal(t, 11500*time.Millisecond, counted)
 	h.Stop()
 	top, _ = h.Top(1, 23*time.Second)
