@@ -14,17 +14,17 @@ import (
 
 // functions holds the helper functions available to the page template.
 var functions = template.FuncMap{
-	"file":        func(name string) string { return "?file=" + name + "&v=" + assets[name].hash },
-	"clock":       func(t time.Time) string { return t.UTC().Format(time.TimeOnly) },
-	"size":        func(n any) string { return size(number(n)) },
-	"count":       func(n any) string { return count(int64(number(n))) },
-	"age":         age,
-	"duration":    longDuration,
-	"rate":        rate,
-	"percentiles": percentiles,
-	"offset":      offset,
-	"part":        part,
-	"key":         key,
+	"file":         func(name string) string { return "?file=" + name + "&v=" + assets[name].hash },
+	"clock":        func(t time.Time) string { return t.UTC().Format(time.TimeOnly) },
+	"size":         func(n any) string { return size(number(n)) },
+	"count":        func(n any) string { return count(int64(number(n))) },
+	"age":          age,
+	"duration":     longDuration,
+	"rate":         rate,
+	"milliseconds": milliseconds,
+	"offset":       offset,
+	"part":         part,
+	"key":          key,
 }
 
 // number converts a template value of any numeric type to float64.
@@ -68,15 +68,6 @@ func milliseconds(ms float64) string {
 		return fmt.Sprintf("%.0f ms", ms)
 	}
 	return fmt.Sprintf("%.1f s", ms/1000)
-}
-
-// percentiles formats a median and a 99th percentile, both given in
-// milliseconds.
-func percentiles(p50, p99 float64) string {
-	if p99 == 0 {
-		return "–"
-	}
-	return milliseconds(p50) + " / " + milliseconds(p99)
 }
 
 // offset formats a clock offset in milliseconds, with its sign.

@@ -202,20 +202,12 @@ func (m member) MemoryPercent() float64 {
 	return part(float64(m.Node.Memory.Bytes), float64(m.Node.Memory.MaxBytes))
 }
 
-// Latency returns the formatted round-trip time of requests to the member.
-func (m member) Latency() string {
-	if m.Seen.P99Ms == 0 {
-		return milliseconds(m.Seen.LatencyMs)
-	}
-	return percentiles(m.Seen.P50Ms, m.Seen.P99Ms)
-}
-
 // LatencyTitle returns the tooltip for the RTT column.
 func (m member) LatencyTitle() string {
 	if m.Seen.P99Ms == 0 {
 		return "Smoothed round-trip time"
 	}
-	return "p50 / p99 since startup; recent average: " + milliseconds(m.Seen.LatencyMs)
+	return "Median (p50) and 99th percentile (p99) since startup; recent average: " + milliseconds(m.Seen.LatencyMs)
 }
 
 // LastSeen returns the formatted time since data was last received from the

@@ -1,7 +1,9 @@
 package status
 
 import (
+	"context"
 	"net/url"
+	"regexp"
 	"strconv"
 	"testing"
 	"testing/synctest"
@@ -74,6 +76,32 @@ func TestRatesSurviveAMissedQuery(t *testing.T) {
 			require.Equal(t, missed, v.Rows()[1].Absent != "")
 			require.InDelta(t, 100, v.Rows()[1].Gets, 20)
 			require.InDelta(t, 100, v.Caches[0].Gets, 20)
+		}
+	})
+}
+
+func TestPercentilesAreLabeled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
+		c.Network.DelayAll(time.Millisecond)
+		cache, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{
+			Load: func(_ context.Context, key string) (string, error) {
+				time.Sleep(20 * time.Millisecond)
+				return key, nil
+			},
+		})
+		require.NoError(t, err)
+		for i := range 30 {
+			_, err := cache.Get(t.Context(), strconv.Itoa(i))
+			require.NoError(t, err)
+			_, _, err = cache.Lookup(t.Context(), "missing-"+strconv.Itoa(i)) // A load has no RTT.
+			require.NoError(t, err)
+		}
+		html := request(Handler(c.Nodes[0], Options{}), "GET", "/").Body.String()
+		tags := regexp.MustCompile(`<[^>]*>`)
+		for _, column := range []string{"RTT", "Load time"} {
+			cell := regexp.MustCompile(`<td data-l="` + column + `".*`).FindString(html)
+			require.Regexp(t, `^p50 [\d.]+ ms p99 [\d.]+ ms$`, tags.ReplaceAllString(cell, ""), column)
 		}
 	})
 }

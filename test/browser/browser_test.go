@@ -225,7 +225,7 @@ func TestPageInABrowser(t *testing.T) {
 		time.Sleep(time.Minute) // let the sparklines fill up for the screenshots
 	}
 	screenshot(t, ctx, "status.png", 1360, 1580, "light")
-	screenshot(t, ctx, "status-top.png", 1360, 950, "light")
+	screenshot(t, ctx, "status-top.png", 1360, 975, "light")
 	screenshot(t, ctx, "status-dark.png", 1360, 1580, "dark")
 	screenshot(t, ctx, "status-phone.png", 360, 1200, "light")
 	if wide := get(t, ctx, chromedp.Evaluate[int](`document.documentElement.scrollWidth`)); wide > 360 {
