@@ -15,8 +15,9 @@ import (
 // canceled has nevertheless failed if a caller has run out of time while waiting for it.
 
 // isOutOfTime reports whether a caller that stops waiting now has run out of time, as opposed to
-// hanging up early. ctx is its context, and began is the start of its call. The caller's clock may
-// have started a little earlier, in another process.
+// hanging up early. ctx is its context, and began is the start of its call. It has run out of time
+// if its deadline has passed or it has waited for minCanceledQuery. Both tests allow for
+// DeadlineMargin, because the call may have begun slightly earlier in another process.
 func isOutOfTime(ctx context.Context, began time.Time) bool {
 	deadline, ok := ctx.Deadline()
 	return (ok && time.Until(deadline) < DeadlineMargin) || time.Since(began) > minCanceledQuery-DeadlineMargin
