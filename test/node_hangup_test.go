@@ -263,3 +263,51 @@ func TestRefusedWritesAreCounted(t *testing.T) {
 		require.Equal(t, map[string]int64{"set error": 1}, signals(c))
 	})
 }
+
+// The cache's loader goes on after its callers have left. Its success is an error if a caller has
+// timed out, unless another caller was still waiting.
+func TestStatsOfLateLoads(t *testing.T) {
+	for name, tt := range map[string]struct {
+		hangUpAfter []time.Duration
+		errors      int64
+	}{
+		"hang up":         {[]time.Duration{time.Second}, 0},
+		"hang up late":    {[]time.Duration{4 * time.Second}, 1},
+		"another is left": {[]time.Duration{4 * time.Second, time.Minute}, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				source := &clustertest.Source{Delay: 5 * time.Second}
+				c := peercachetest.NewCluster(t, 1)
+				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{Load: source.Load})
+				for _, d := range tt.hangUpAfter {
+					ctx, cancel := hangUpAfter(t.Context(), d)
+					defer cancel()
+					go cache.Get(ctx, "key")
+				}
+				time.Sleep(6 * time.Second)
+				require.Equal(t, tt.errors, cache.Stats().LoadErrors)
+				require.Equal(t, 1-tt.errors, cache.Stats().LoadsOK)
+				clustertest.RequireAll(t, "key", "value of key", cache)
+				require.EqualValues(t, 1, source.Calls.Load())
+			})
+		})
+	}
+}
+
+// A member is not to blame for a request that was sent just before its deadline.
+func TestRequestWithoutTimeIsNoPeerFailure(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[0]
+		key := clustertest.KeyOf(c, 1, 2)
+		require.NoError(t, cache.Set(t.Context(), key, "value"))
+		c.Network.DelayAll(2 * time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		_, _, err := cache.Lookup(ctx, key)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		time.Sleep(time.Second)
+		require.Equal(t, map[string]int64{"set ok": 1, "get error": 1, "misses": 1}, signals(c))
+	})
+}

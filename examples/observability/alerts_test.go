@@ -164,6 +164,14 @@ var faults = slices.Concat([]scenario{
 			s.limitLinks(0)
 		},
 	},
+	{
+		name: "queries that ignore their contexts", fires: "LoadsFail", labels: `cache="rows"`, within: 8 * minute,
+		event: func(s *service) {
+			recovered := make(chan struct{})
+			s.during(8*minute, func(c *conditions) { c.queriesWaitFor = recovered })
+			close(recovered)
+		},
+	},
 	{name: "wrong clock", fires: "ClockSkew", labels: `peer="node-1"`, within: 4 * minute, event: func(s *service) {
 		clustertest.SetClock(s.cluster, 1, 2*time.Second)
 		time.Sleep(5 * minute)
@@ -183,6 +191,11 @@ var faults = slices.Concat([]scenario{
 		name: "slow member", fires: "MemberFails", within: 7 * minute,
 		mayFire: unresponsive, setUp: withShortTimeouts, event: slowMember,
 	},
+	{name: "slow network and a healthy database", mayFire: unresponsive, setUp: withShortTimeouts, event: func(s *service) {
+		s.cluster.Network.DelayAll(40 * time.Millisecond)
+		time.Sleep(8 * minute)
+		s.cluster.Network.DelayAll(0)
+	}},
 	{
 		name: "slow replica", fires: "WritesPartial", within: 3 * minute,
 		mayFire: unresponsive, setUp: withShortTimeouts, event: slowMember,
@@ -270,6 +283,12 @@ func databaseFaults() (all []scenario) {
 		"failing database": func(c *conditions) { c.queryErr = errDatabase },
 		"slow database":    func(c *conditions) { c.queryTime = 2 * c.timeout },
 		"hung database":    func(c *conditions) { c.queryTime = time.Hour },
+		"slow database without deadlines": func(c *conditions) {
+			c.queryTime = 10 * time.Second
+			c.timeout = 0
+			c.hangUpShare = 1
+			c.hangUpAfter = 3 * time.Second
+		},
 		"hung database without deadlines": func(c *conditions) {
 			c.queryTime = time.Hour
 			c.timeout = 0

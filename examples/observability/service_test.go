@@ -60,6 +60,8 @@ type conditions struct {
 	sessionBytes int
 	queryTime    time.Duration
 	queryErr     error
+	// queriesWaitFor, if not nil, blocks all queries until it is closed, whatever their contexts do.
+	queriesWaitFor chan struct{}
 
 	timeout time.Duration // deadline of each request, or 0
 
@@ -247,6 +249,9 @@ func (p *pod) open(r release) {
 func cacheRows[V any](p *pod, newValue func(text []byte) V) {
 	queryMany := func(ctx context.Context, keys []string) (map[string]V, error) {
 		c := p.conditions.Load()
+		if c.queriesWaitFor != nil {
+			<-c.queriesWaitFor
+		}
 		if !sleep(ctx, c.queryTime) {
 			return nil, errors.New("canceling statement due to user request") // as in lib/pq
 		}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -46,9 +47,30 @@ func (l *Loader) isCanceled(ended error, flights []*flight) bool {
 	return true
 }
 
+// isTooLate reports whether the cache's loader has returned for f after all callers had left, and
+// one of them had run out of time. The load then counts as failed, although its value is cached.
+// Otherwise a source that is too slow for every caller would look healthy.
+func (l *Loader) isTooLate(f *flight) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return f.waiterTimedOut && f.waiters == 0 && !f.unattended
+}
+
 // isCanceled is like [Loader.isCanceled] for a caller's own loader. ctx is the caller's context.
 func (q *OwnQuery) isCanceled(ctx context.Context, ended error) bool {
 	return errors.Is(ended, context.Canceled) && !isOutOfTime(ctx, q.Began)
+}
+
+// countLoad counts a result of the loader. isCanceled matters only if the loader has failed.
+func countLoad(ns *store.Namespace, loaded *protocol.Loaded, isCanceled bool) {
+	switch {
+	case loaded.IsMissing():
+		ns.Count.LoadsAbsent.Add(1)
+	case loaded.Err != nil:
+		countFailedLoads(ns, 1, isCanceled)
+	default:
+		ns.Count.LoadsOK.Add(1)
+	}
 }
 
 // countFailedLoads counts loads that have produced no answer.

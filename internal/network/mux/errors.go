@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/peercache/peercache/internal/model/wire"
 )
@@ -45,9 +46,10 @@ var (
 // wraps Err and, if Sent is false, [ErrNotSent].
 type CallError struct {
 	Sent bool // whether any part of the request may have been written
-	// HadProgress reports whether a progress reply had arrived when the call's context ended.
-	HadProgress bool
-	Err         error
+	// Unanswered is how long a call that has ended with its context had been waiting for the
+	// peer's first response. It is 0 if the request was not sent, or a progress reply had arrived.
+	Unanswered time.Duration
+	Err        error
 }
 
 func (e *CallError) Error() string {
