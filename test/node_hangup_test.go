@@ -100,7 +100,9 @@ func TestStatsOfUnfinishedQueries(t *testing.T) {
 						c.Network.DelayAll(time.Millisecond)
 						opts := peercache.Options[string]{MaxLoads: maxLoads}
 						if !strings.HasSuffix(name, "OrLoad") {
-							opts.Load = func(ctx context.Context, _ string) (string, error) { return "", hungQuery(ctx) }
+							opts.Load = func(ctx context.Context, _ string) (string, error) {
+								return "", hungQuery(ctx)
+							}
 						}
 						caches := clustertest.NewCaches(t, c, opts)
 						clustertest.WaitGracePeriod(c)
