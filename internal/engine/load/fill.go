@@ -132,10 +132,10 @@ func (l *Loader) fill(f *flight, loaded *protocol.Loaded, r *Result) (fill Fill,
 		old, hasOld := l.store.Head(f.ns, f.key)
 		displaces := hasOld && !old.IsTombstone()
 		if !hasOld {
-			// This node may have evicted a value that the replicas still have. If the key
-			// is absent, that value must not become a fallback.
+			// This node may lack a value that the replicas still have. If the key is absent, that value must
+			// not become a fallback.
 			forbidsFallback := loaded.Absent && loaded.StaleIfError != 0
-			displaces = replacesValue || (forbidsFallback && l.store.StatsOf(f.ns).Evictions > 0)
+			displaces = replacesValue || (forbidsFallback && l.store.MayLackLoadedValues(f.ns))
 		}
 		if displaces && old.Order.Load.Compare(order.Load) < 0 {
 			e.Order.Write = order.Write.Successor()

@@ -124,7 +124,7 @@ func TestSyncDoesNotEndDuringClear(t *testing.T) {
 	})
 	_, peer, ns := newSyncingPair(t, h)
 	shard := ring.ShardOf(ns.Keyspace, "k")
-	response := h.newSyncRequest(&peer, []int{shard}).response(shard, nil)
+	response := syncRequest{machineMember(&peer), h.machine.Round(shard)}.response(shard, nil)
 	var wg sync.WaitGroup
 	isStale := true
 	onWatermark = func() {

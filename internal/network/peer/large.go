@@ -100,6 +100,17 @@ func (p *Pool) SinceLastChunk(member uint64) time.Duration {
 	return since
 }
 
+// SinceBulkChunk returns the time since any large message, such as a page of a shard transfer,
+// last made progress on the direct bulk connection to m.
+func (p *Pool) SinceBulkChunk(m ring.Member) time.Duration {
+	if r := p.Find(m.Incarnation); r != nil {
+		if conn := r.Bulk.Live.Load(); conn != nil {
+			return conn.SinceLastChunk()
+		}
+	}
+	return time.Hour
+}
+
 // bulkReplyLimit is the Limit of a request that fetches a stored value over the bulk
 // connection. Pings use another connection, and do not show that this one is half-open.
 const bulkReplyLimit = 500 * time.Millisecond

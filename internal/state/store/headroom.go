@@ -56,7 +56,11 @@ func (s *Store) HasWrittenValues() bool {
 // reserve, so that any new entry may displace such a value.
 func (s *Store) MayEvictWrittenValues() bool {
 	return slices.ContainsFunc(s.Namespaces.All(), func(ns *Namespace) bool {
-		reserve, _ := s.Entries.NamespaceReserve(ns.ID)
-		return ns.hasWrites.Load() && s.Entries.NamespaceStats(ns.ID).Bytes > reserve
+		return ns.hasWrites.Load() && s.exceedsReserve(ns)
 	})
+}
+
+func (s *Store) exceedsReserve(ns *Namespace) bool {
+	reserve, _ := s.Entries.NamespaceReserve(ns.ID)
+	return s.Entries.NamespaceStats(ns.ID).Bytes > reserve
 }

@@ -55,6 +55,8 @@ type Namespace struct {
 	Timings atomic.Pointer[Timings]
 	// hasWrites is set once a written value, as opposed to a loaded value, has been stored.
 	hasWrites atomic.Bool
+	// mayHaveSkipped is set once a shard transfer has been allowed to skip loaded values.
+	mayHaveSkipped atomic.Bool
 	// retired is set when a sweep finds the namespace empty and unused, which
 	// allows it to be garbage collected. See namespaceTable.
 	retired atomic.Bool

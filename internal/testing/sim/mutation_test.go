@@ -1122,7 +1122,7 @@ var mainMutations = []mutation{
 		name: "expiry: repair transfers renewed expiry times",
 		test: []string{"./test", "TestIdleTTLSurvives"},
 		edits: []edit{
-			{"internal/engine/repair/page.go", "hot || e.Idle == 0", "true"},
+			{"internal/engine/repair/page.go", "requested.writesOnly || e.Idle == 0", "true"},
 		},
 	},
 	{
