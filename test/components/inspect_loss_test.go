@@ -236,8 +236,9 @@ func TestNoLossAlarmInOverlappingDeploys(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				const delay = 5 * time.Millisecond
 				c := peercachetest.NewCluster(t, 3, withCopies(1))
+				countLost := func() int { return 0 }
 				if seed%2 == 0 { // Empty shards are handed off faster.
-					setEveryShard(t, c.Nodes[0])
+					countLost = setEveryShard(t, c.Nodes[0])
 				}
 				c.Network.DelayAll(delay)
 				random := rand.New(rand.NewPCG(seed, 1))
@@ -260,6 +261,8 @@ func TestNoLossAlarmInOverlappingDeploys(t *testing.T) {
 				shutdowns.Wait()
 				c.WaitAgreeAmong(append(running, c.Nodes[0])...)
 				require.Empty(t, lossAlarm(t, c.Nodes[0]))
+				c.Network.DelayAll(0)
+				require.Zero(t, countLost())
 			})
 		})
 	}
