@@ -142,7 +142,8 @@ func measureFleet(contender string, set Settings) (f Figures, err error) {
 	return f, err
 }
 
-// A fleet is a set of processes that run serveFleetMember.
+// A fleet is a set of processes that run serveFleetMember or
+// serveScaleDownMember.
 type fleet []*server
 
 // A memberStatus is a member's reply to the "view" or "usage" command.
@@ -167,10 +168,15 @@ func (f fleet) send(command string) error {
 	return nil
 }
 
-// statuses sends a command to all members concurrently and returns their
-// replies.
+// statuses returns the members' replies to the "view" or "usage" command.
 func (f fleet) statuses(command string) ([]memberStatus, error) {
-	statuses := make([]memberStatus, len(f))
+	return requestAll[memberStatus](f, command)
+}
+
+// requestAll sends a command to all members concurrently and decodes their
+// replies, which are JSON.
+func requestAll[Reply any](f fleet, command string) ([]Reply, error) {
+	replies := make([]Reply, len(f))
 	var g errgroup.Group
 	for i, member := range f {
 		g.Go(func() error {
@@ -178,10 +184,10 @@ func (f fleet) statuses(command string) ([]memberStatus, error) {
 			if err != nil {
 				return err
 			}
-			return json.Unmarshal([]byte(reply), &statuses[i])
+			return json.Unmarshal([]byte(reply), &replies[i])
 		})
 	}
-	return statuses, g.Wait()
+	return replies, g.Wait()
 }
 
 // total returns the sum of the members' counters.

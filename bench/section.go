@@ -16,8 +16,9 @@ type Settings struct {
 	Quick   bool          // whether to run only a small smoke test
 	Verbose bool          // whether to print details to standard error
 
-	Service ServiceSettings
-	Scale   ScaleSettings
+	Service   ServiceSettings
+	Scale     ScaleSettings
+	ScaleDown ScaleDownSettings
 }
 
 // A Section is one benchmark. It produces one table in the results.
@@ -105,6 +106,7 @@ func sections() []*Section {
 		failoverSection(),
 		fleetSection(),
 		scaleSection(),
+		scaleDownSection(),
 		frontSection(),
 		snapshotSection(),
 		restartSection(),
