@@ -1,5 +1,5 @@
-// Package kubernetes validates the manifests in service.yaml and in
-// docs/DEPLOYING.md against the Kubernetes API types.
+// Package kubernetes validates the manifests in service.yaml,
+// docs/DEPLOYING.md and docs/KUBERNETES.md against the Kubernetes API types.
 package kubernetes
 
 import (
@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	appsv1 "k8s.io/api/apps/v1"
+	autoscalingv2 "k8s.io/api/autoscaling/v2"
 	corev1 "k8s.io/api/core/v1"
 	policyv1 "k8s.io/api/policy/v1"
 	rbacv1 "k8s.io/api/rbac/v1"
@@ -23,11 +24,40 @@ func TestManifests(t *testing.T) {
 }
 
 func TestManifestsOfChecklist(t *testing.T) {
-	page, err := os.ReadFile("../../docs/DEPLOYING.md")
+	decodeManifests(t, firstYAMLBlock(t, "../../docs/DEPLOYING.md"), 3)
+}
+
+// TestAutoscaler checks that the autoscaler in docs/KUBERNETES.md suits both
+// Deployments, and lets the leaving pods exit before it removes more pods.
+func TestAutoscaler(t *testing.T) {
+	var autoscaler autoscalingv2.HorizontalPodAutoscaler
+	require.NoError(t, yaml.UnmarshalStrict(firstYAMLBlock(t, "../../docs/KUBERNETES.md"), &autoscaler))
+	kind := autoscalingv2.SchemeGroupVersion.WithKind("HorizontalPodAutoscaler")
+	require.Equal(t, kind, autoscaler.GroupVersionKind())
+	policies := autoscaler.Spec.Behavior.ScaleDown.Policies
+	require.Len(t, policies, 1)
+	require.Equal(t, autoscalingv2.PodsScalingPolicy, policies[0].Type)
+	require.Contains(t, []int32{1, 2}, policies[0].Value)
+
+	file, err := os.ReadFile("service.yaml")
+	require.NoError(t, err)
+	for _, d := range []*appsv1.Deployment{
+		decodeManifests(t, file, 6),
+		decodeManifests(t, firstYAMLBlock(t, "../../docs/DEPLOYING.md"), 3),
+	} {
+		target := autoscalingv2.CrossVersionObjectReference{APIVersion: d.APIVersion, Kind: d.Kind, Name: d.Name}
+		require.Equal(t, target, autoscaler.Spec.ScaleTargetRef)
+		require.Greater(t, int64(policies[0].PeriodSeconds), *d.Spec.Template.Spec.TerminationGracePeriodSeconds)
+	}
+}
+
+// firstYAMLBlock returns the first block of YAML in a Markdown file.
+func firstYAMLBlock(t *testing.T, path string) []byte {
+	page, err := os.ReadFile(path)
 	require.NoError(t, err)
 	_, rest, _ := bytes.Cut(page, []byte("```yaml\n"))
-	file, _, _ := bytes.Cut(rest, []byte("```"))
-	decodeManifests(t, file, 3)
+	block, _, _ := bytes.Cut(rest, []byte("```"))
+	return block
 }
 
 // decodeManifests decodes each of the wantCount manifests in file into its API type,
