@@ -653,7 +653,7 @@ var mainMutations = []mutation{
 		{"internal/engine/shard/machine.go", "\t\ts.afterPause = true\n", ""},
 	}},
 	{name: "shard: a response from an earlier round is ignored", test: rule, edits: []edit{
-		{"internal/engine/shard/machine.go", "a.Round != s.round || ", ""},
+		{"internal/engine/shard/machine.go", "a.Round == s.round && ", ""},
 	}},
 	{name: "shard: a response from before its sender rejoined is ignored", test: rule, edits: []edit{
 		{
