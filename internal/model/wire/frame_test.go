@@ -52,6 +52,8 @@ var goldenFrames = map[string]Frame{
 	"packet":      {Header{Kind: KindPacket}, []byte{0, 1, 2, 255}},
 	"chunk":       {Header{Kind: KindChunk, Call: 8}, []byte("piece")},
 	"chunk_reply": {Header{Kind: KindChunk, Flags: FlagReply, Call: 8}, []byte("piece")},
+	"chunk_ack":   {Header{Kind: KindVoid, Flags: FlagAck | FlagReply}, nil},
+	"lagging_ack": {Header{Kind: KindVoid, Flags: FlagAck | FlagReply | FlagLagging}, nil},
 	"goaway":      {Header{Kind: KindGoaway}, nil},
 	"goaway_ack":  {Header{Kind: KindGoaway, Flags: FlagAck}, nil},
 	"void":        {Header{Kind: KindVoid, Call: 9}, []byte("withdrawn")},

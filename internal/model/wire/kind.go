@@ -65,6 +65,9 @@ const (
 	// FlagPing marks a void frame as a ping. The receiver responds with a void
 	// frame without the flag. On a chunk, it asks for an acknowledgement.
 	FlagPing Flags = 1 << 2
+	// FlagLagging on the acknowledgement of a chunk reports that the receiver of the
+	// chunk is short of CPU time, so that the delay says nothing about the link.
+	FlagLagging Flags = 1 << 3
 )
 
 // ErrorCode is the Code of an error frame and gives the reason the call failed.

@@ -31,15 +31,17 @@ func hasBulkResponse(op uint8) bool {
 }
 
 // minPageWindow is the number of bytes of pages that may be in flight despite delays, unless
-// consensus leases need a shorter queue. The window mistakes jitter for a queue, so a smaller minimum would
-// stall the transfers from and to a process that is short of CPU time. On the slowest supported
-// link, this amount delays other traffic by about 130 ms.
+// consensus leases need a shorter queue. It keeps a transfer moving on a link with much
+// jitter, or with a queue that other traffic has filled. On the slowest supported link,
+// this amount delays other traffic by about 130 ms.
 const minPageWindow = 128 << 10
 
 // isPaced reports whether the large bodies of op must not fill the queue of a slow link.
 // Pages are always paced, because a shard transfer would otherwise delay all calls on the
-// link until they time out.
-func (p *Pool) isPaced(op uint8) bool { return p.link.Paced || hasBulkResponse(op) }
+// link until they time out. Any relayed call may carry a page.
+func (p *Pool) isPaced(op uint8) bool {
+	return p.link.Paced || hasBulkResponse(op) || op == protocol.OpForward
+}
 
 // maxLargeWriteBytes limits the total size of the large writes that this node,
 // as their coordinator, has in flight to one member. A write that exceeds the

@@ -7,6 +7,7 @@ func unitRule(name, pkg, test, file, old, replacement string) mutation {
 
 const (
 	repairPackage = "./internal/engine/repair"
+	muxPackage    = "./internal/network/mux"
 	readPackage   = "./internal/engine/read"
 	loadPackage   = "./internal/engine/load"
 )
@@ -82,8 +83,24 @@ var behindMutations = []mutation{
 		"internal/engine/inspect/losses.go", "(isMember || len(owners) > 1)", "isMember"),
 	sourceRule("sides: a client asks the members that it has lost", "TestClientLeavesIsolatedSeed",
 		"internal/network/membership/discovery.go", "d.ms.askLostMember()", ""),
-	unitRule("pacing: jitter does not stall a transfer", "./internal/network/mux", "TestWindowFloor",
+	unitRule("pacing: jitter does not stall a transfer", muxPackage, "TestWindowFloor",
 		"internal/network/mux/window.go", "max(w.size-p.size/2, floor)", "w.size - p.size/2"),
+	unitRule("pacing: the receiver reports its lag", "./test/components", "TestLagDoesNotSlowPages",
+		"internal/network/mux/window.go", "h.Flags |= wire.FlagLagging", ""),
+	unitRule("pacing: the sender's lag suspends the window", muxPackage, "TestLagSuspendsWindow",
+		"internal/network/mux/window.go", "!= 0 || c.isLagging()", "!= 0"),
+	unitRule("pacing: a lagging sender needs no chunks", muxPackage, "TestChunksOfLaggingSender",
+		"internal/network/mux/window.go", " && !c.isLagging()", ""),
+	unitRule("pacing: the suspension ends with the lag", "./test/components", "TestPacingResumesAfterLag",
+		"internal/network/mux/window.go", "w.suspended = lagging", "w.suspended = w.suspended || lagging"),
+	unitRule("pacing: an idle window forgets the lag", muxPackage, "TestSuspensionExpires",
+		"internal/network/mux/window.go", "w.suspended = false", ""),
+	unitRule("pacing: lag does not resize the window", muxPackage, "TestSuspendedWindowKeepsItsSize",
+		"internal/network/mux/window.go", "lagging || p.unpaced", "p.unpaced"),
+	unitRule("pacing: the queue after a lag is no baseline", muxPackage, "TestSuspendedWindowKeepsItsSize",
+		"internal/network/mux/window.go", "lagging || p.unpaced", "lagging"),
+	unitRule("pacing: relayed pages are paced", "./test/components", "TestPacingResumesAfterLag",
+		"internal/network/peer/large.go", " || op == protocol.OpForward", ""),
 	sourceRule("states: a joining member leaves without shards", "TestMemberThatLeavesWhileJoining",
 		"internal/state/lifecycle/lifecycle.go", "meta.Unplaced = s == LeavingWithoutShards ||", "meta.Unplaced ="),
 	sourceRule("states: a member without shards hands over its writes", "TestMemberWithoutShardsHandsOver",

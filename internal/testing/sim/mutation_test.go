@@ -543,7 +543,7 @@ var mainMutations = []mutation{
 	{
 		name:  "network: shard transfers are paced",
 		test:  []string{"./test", "TestShardTransferDoesNotStarveCalls"},
-		edits: []edit{{"internal/network/peer/large.go", "p.link.Paced || hasBulkResponse(op)", "p.link.Paced"}},
+		edits: []edit{{"internal/network/peer/large.go", " || hasBulkResponse(op)", ""}},
 	},
 	{
 		name:  "network: closed connections count while their handlers run",

@@ -1,0 +1,168 @@
+package components
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// The roles of the members of a pageCluster.
+const (
+	pageSender = iota
+	pageReceiver
+	pageRelay
+)
+
+// A pagePath describes how pages travel, and which member may lag.
+type pagePath struct {
+	name      string
+	lagging   int
+	consensus bool
+	relayed   bool
+}
+
+var pagePaths = []pagePath{
+	{name: "sender", lagging: pageSender},
+	{name: "receiver", lagging: pageReceiver},
+	{name: "sender with consensus", lagging: pageSender, consensus: true},
+	{name: "receiver with consensus", lagging: pageReceiver, consensus: true},
+	{name: "relayed receiver", lagging: pageReceiver, relayed: true},
+	{name: "relay", lagging: pageRelay, relayed: true},
+}
+
+// A pageCluster has a member that replies to each OpSnapshot with a page.
+type pageCluster struct {
+	*peercachetest.Cluster
+	scheduler        clustertest.LateScheduler
+	sender, receiver clustertest.Internals
+}
+
+func newPageCluster(t *testing.T, path pagePath, pageBytes int) *pageCluster {
+	c := new(pageCluster)
+	members := 2 // With a third member, calls could avoid a full link.
+	if path.relayed {
+		members = 3
+	}
+	c.Cluster = peercachetest.NewCluster(t, members, func(i int, cfg *peercache.Config) {
+		if path.consensus {
+			clustertest.WithConsensus(i, cfg)
+		}
+		if i == path.lagging {
+			c.scheduler.Attach(cfg)
+		}
+	})
+	c.Network.SetBuffer(4 << 20) // the limit of TCP's send buffer on Linux
+	c.Network.DelayAll(200 * time.Microsecond)
+	c.sender = clustertest.InternalsOf(c.Nodes[pageSender])
+	c.receiver = clustertest.InternalsOf(c.Nodes[pageReceiver])
+	if path.relayed {
+		c.Network.Cut(c.Host(pageSender), c.Host(pageReceiver))
+		c.WaitFor("the receiver has found the relay", time.Minute, func() bool {
+			return clustertest.Err(c.call(t.Context(), protocol.OpPing)) == nil
+		})
+		time.Sleep(5 * time.Second)
+	}
+	page := make([]byte, pageBytes)
+	handler := c.sender.Peers.Inbound.Handler
+	c.sender.ReplaceServe(func(
+		ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
+	) mux.Reply {
+		if req.Op == protocol.OpSnapshot {
+			return mux.Reply{Body: page}
+		}
+		return handler.Serve(ctx, from, req, progress)
+	})
+	return c
+}
+
+// call sends a request from the receiver of the pages to their sender, and returns its duration.
+func (c *pageCluster) call(ctx context.Context, op uint8) (time.Duration, error) {
+	start := time.Now()
+	_, err := c.receiver.Peers.Call(ctx, c.sender.Peers.Self(), mux.Request{Op: op}, peer.Wait{Limit: time.Minute})
+	return time.Since(start), err
+}
+
+// On a fast link, a lagging receiver needs as many delays for a page as without pacing. It
+// waits for a processor when it writes the request, and when the page arrives.
+func TestLagDoesNotSlowPages(t *testing.T) {
+	long.Medium(t)
+	for _, path := range pagePaths {
+		if path.lagging != pageReceiver {
+			continue // The late writes of a sender dominate, with or without pacing.
+		}
+		for _, delay := range []time.Duration{30 * time.Millisecond, 100 * time.Millisecond, 300 * time.Millisecond} {
+			t.Run(fmt.Sprint(path.name, "/", delay), func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
+					c := newPageCluster(t, path, store.MaxPageBytes)
+					c.scheduler.SetLimit(delay)
+					time.Sleep(time.Second)
+					const pages, delaysPerPage, delaysToConnect = 5, 2, 10
+					var total time.Duration
+					for range pages {
+						took, err := c.call(t.Context(), protocol.OpSnapshot)
+						require.NoError(t, err)
+						total += took
+					}
+					c.scheduler.SetLimit(0)
+					require.Less(t, total, (delaysToConnect+pages*delaysPerPage)*delay)
+				})
+			})
+		}
+	}
+}
+
+// Pages leave room for calls on a slow link, both before a lag and after it.
+func TestPacingResumesAfterLag(t *testing.T) {
+	long.Medium(t)
+	for _, path := range pagePaths {
+		t.Run(path.name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				// A larger page could fill the link until the members drop their connections,
+				// and a new connection would have a new window.
+				c := newPageCluster(t, path, 700_000)
+				c.Network.RateAll(1_000_000)
+				ctx, cancel := context.WithCancel(t.Context())
+				var transfer sync.WaitGroup
+				defer transfer.Wait()
+				defer cancel()
+				transfer.Go(func() {
+					for ctx.Err() == nil {
+						if _, err := c.call(ctx, protocol.OpSnapshot); ctx.Err() == nil && !assert.NoError(t, err) {
+							return
+						}
+					}
+				})
+				requireFastCalls := func() {
+					t.Helper()
+					for range 50 {
+						took, err := c.call(ctx, protocol.OpPing)
+						require.NoError(t, err)
+						require.Less(t, took, 300*time.Millisecond)
+						time.Sleep(100 * time.Millisecond)
+					}
+				}
+				requireFastCalls()
+
+				c.scheduler.SetLimit(100 * time.Millisecond)
+				time.Sleep(10 * time.Second)
+				c.scheduler.SetLimit(0)
+				time.Sleep(4 * time.Second) // The lag counts for a second, and the queues have to drain.
+				requireFastCalls()
+			})
+		})
+	}
+}
