@@ -1,0 +1,69 @@
+package test
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// Six full members shrink to two over fast links, while the goroutines of the survivors wait
+// for a processor. Neither pacing nor restarted syncs may keep the other members from leaving.
+func TestScaleDownToLaggingMembers(t *testing.T) {
+	long.Test(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		const members, survivors, maxBytes, rowBytes = 6, 2, 16 << 20, 4 << 10
+		var scheduler clustertest.LateScheduler
+		c := peercachetest.NewCluster(t, members, func(i int, cfg *peercache.Config) {
+			cfg.MaxBytes = maxBytes
+			if i < survivors {
+				scheduler.Attach(cfg)
+			}
+		})
+		row := clustertest.LargeValue(rowBytes, 1)
+		rows := clustertest.NewCaches(t, c, peercache.Options[string]{
+			Load: func(context.Context, string) (string, error) { return row, nil },
+		})
+		var sessions []*peercache.Cache[string]
+		for _, n := range c.Nodes {
+			cache, err := peercache.New(n, "sessions", peercache.Options[string]{MinBytes: 2 << 20})
+			require.NoError(t, err)
+			sessions = append(sessions, cache)
+		}
+		written := clustertest.PrefixedValues("session", 2000)
+		require.NoError(t, sessions[0].SetMany(t.Context(), written))
+		for i := range members * maxBytes / rowBytes {
+			require.NoError(t, clustertest.Err(rows[i%members].Get(t.Context(), fmt.Sprint(i))))
+		}
+		time.Sleep(10 * time.Second) // The loaded values are replicated in the background.
+		c.Network.DelayAll(200 * time.Microsecond)
+		scheduler.SetLimit(300 * time.Millisecond)
+
+		ctx, cancel := context.WithTimeout(t.Context(), 120*time.Second)
+		defer cancel()
+		start := time.Now()
+		var leaving sync.WaitGroup
+		for _, n := range c.Nodes[survivors:] {
+			leaving.Go(func() { assert.NoError(t, n.Shutdown(ctx)) })
+		}
+		leaving.Wait()
+		t.Logf("Shutdown took %v", time.Since(start))
+		assert.Less(t, time.Since(start), 35*time.Second)
+
+		scheduler.SetLimit(0)
+		c.WaitAgreeAmong(c.Nodes[:survivors]...)
+		time.Sleep(5 * time.Second) // The timers of memberlist's indirect pings outlive Close.
+		for key, want := range written {
+			clustertest.RequireAll(t, key, want, sessions[:survivors]...)
+		}
+	})
+}
