@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -65,5 +66,35 @@ func TestScaleDownToLaggingMembers(t *testing.T) {
 		for key, want := range written {
 			clustertest.RequireAll(t, key, want, sessions[:survivors]...)
 		}
+	})
+}
+
+// A member leaves once the others have its data, even if they still wait for another source. If
+// that source crashes, the watermarks of the departed member must still remove deleted values.
+func TestLeavingMemberWaitsForNoOtherSource(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		const behind, leaving, crashing = 0, 1, 2
+		c := peercachetest.NewCluster(t, 3)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, leaving, behind)
+		require.NoError(t, caches[leaving].Set(t.Context(), key, "deleted"))
+		c.Pause(behind)
+		c.WaitAgreeAmong(c.Nodes[leaving], c.Nodes[crashing])
+		require.NoError(t, caches[leaving].Delete(t.Context(), key))
+		for _, i := range []int{leaving, crashing} {
+			clustertest.InternalsOf(c.Nodes[i]).Evict("things", key)
+		}
+		refuseRequests(c.Nodes[crashing], protocol.OpCompare, c.Nodes[behind])
+		c.Resume(behind)
+		time.Sleep(clustertest.RejoinDetectionTime)
+		require.Positive(t, c.Nodes[behind].Stats().ShardsSyncing)
+
+		c.Shutdown(leaving)
+		c.Kill(crashing)
+		c.WaitAgree()
+		value, found, err := caches[behind].Lookup(t.Context(), key)
+		require.NoError(t, err)
+		require.False(t, found, value)
 	})
 }
