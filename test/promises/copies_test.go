@@ -10,7 +10,7 @@ import (
 )
 
 // A copyLog records which members store the acknowledged writes, in order to find the
-// writes that are lost when process 0 stops while another member is starved. A member
+// writes that are lost when the event stops processes while a member is starved. A member
 // that stores a later write of a key counts as storing the earlier writes too.
 //
 // The log looks into the stores, because a starved member does not respond to
@@ -18,10 +18,10 @@ import (
 type copyLog struct {
 	mu        sync.Mutex
 	writes    map[string][]loggedWrite
-	stoppedAt time.Time // zero unless process 0 has stopped without a handoff
+	stoppedAt time.Time // zero unless processes have stopped without a handoff
 
-	// The newest version of each key at the time when process 0 stopped.
-	onStopped   map[string]version.Version // on process 0
+	// The newest version of each key at the time when the processes stopped.
+	onStopped   map[string]version.Version // on the stopped processes
 	onSurvivors map[string]version.Version // on the other members
 	onHealthy   map[string]version.Version // on the other members that are not starved
 }
@@ -29,12 +29,12 @@ type copyLog struct {
 type loggedWrite struct {
 	change     *change
 	version    version.Version
-	onSurvivor bool // whether another member than process 0 stored it when it was acknowledged
+	onSurvivor bool // whether a surviving member stored it when it was acknowledged
 }
 
 // lostWrites returns the writes of key that no surviving member stored, neither when
-// they were acknowledged nor when process 0 stopped. The second result lists the writes
-// that no healthy member stored when process 0 stopped, and includes the first.
+// they were acknowledged nor when the processes stopped. The second result lists the
+// writes that no healthy member stored when the processes stopped, and includes the first.
 func (l *copyLog) lostWrites(key string) (onNoSurvivor, onNoHealthy []*change) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -58,27 +58,27 @@ func (s *service) logCopies(c *change, keys []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	startedAfterStop := !l.stoppedAt.IsZero() && c.start.After(l.stoppedAt)
-	if !s.starves() || s.event.removes == 0 || startedAfterStop {
+	if !s.starves() || s.removed == 0 || startedAfterStop {
 		return
 	}
 	for _, key := range keys {
-		// The acknowledgement may arrive after process 0 has closed its store.
+		// The acknowledgement may arrive after a stopped process has closed its store.
 		written := version.Later(newestVersion(s.processes, key), l.onStopped[key])
-		onSurvivor := newestVersion(s.processes[1:], key) == written
+		onSurvivor := newestVersion(s.processes[s.removed:], key) == written
 		l.writes[key] = append(l.writes[key], loggedWrite{c, written, onSurvivor})
 	}
 }
 
-// logStoppingProcess must be called before process 0 closes its store.
-func (s *service) logStoppingProcess() {
+// logStoppingProcesses must be called before the removed processes close their stores.
+func (s *service) logStoppingProcesses() {
 	s.copyLog.mu.Lock()
 	defer s.copyLog.mu.Unlock()
-	s.copyLog.onStopped = s.newestVersions(s.processes[:1])
+	s.copyLog.onStopped = s.newestVersions(s.processes[:s.removed])
 }
 
-// logSurvivors must be called when process 0 has stopped without a handoff.
+// logSurvivors must be called when the removed processes have stopped without a handoff.
 func (s *service) logSurvivors() {
-	survivors := s.processes[1:]
+	survivors := s.processes[s.removed:]
 	healthy := slices.DeleteFunc(slices.Clone(survivors), func(p *process) bool { return p == s.overloaded })
 	s.copyLog.mu.Lock()
 	defer s.copyLog.mu.Unlock()

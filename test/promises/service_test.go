@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -359,29 +360,46 @@ func (p *process) watchOwners(aborted *process) {
 	}
 }
 
-// shutDown lets process i finish its calls and leave the cluster.
-func (s *service) shutDown(i int) {
-	p := s.processes[i]
-	p.drain()
-	p.excuseLoadsFor(time.Hour) // until the process has exited
-	p.running.Wait()
+// shutDown lets processes finish their calls and leave the cluster, all at once.
+func (s *service) shutDown(indexes ...int) {
+	for _, i := range indexes {
+		s.processes[i].drain()
+		s.processes[i].excuseLoadsFor(time.Hour) // until the process has exited
+	}
+	for _, i := range indexes {
+		s.processes[i].running.Wait()
+	}
 	start := time.Now()
-	isInPair := len(s.cluster.Running()) == 2
-	if isInPair {
-		s.logStoppingProcess()
+	leavesOneMember := len(s.cluster.Running()) == len(indexes)+1
+	if leavesOneMember {
+		s.logStoppingProcesses()
 	}
-	if err := p.node.Shutdown(p.alive); err != nil {
-		// A handoff waits for all members, and each of them may copy from the overloaded one.
-		involvesOverloaded := p == s.overloaded || (s.overloaded != nil && s.cluster.IsRunning(s.overloaded.index))
-		p.record(violation{promise: handedOff, involvesOverloaded: involvesOverloaded}, start, err.Error())
-		if isInPair {
-			s.logSurvivors()
-		}
+	// A handoff waits for all members, and each of them may copy from the overloaded one.
+	involvesOverloaded := s.overloaded != nil && s.cluster.IsRunning(s.overloaded.index)
+	var hasFailed atomic.Bool
+	var leaving sync.WaitGroup
+	for _, i := range indexes {
+		p := s.processes[i]
+		leaving.Go(func() {
+			if err := p.node.Shutdown(p.alive); err != nil {
+				p.record(violation{promise: handedOff, involvesOverloaded: involvesOverloaded}, start, err.Error())
+				hasFailed.Store(true)
+			}
+			p.host.Crash() // The process exits.
+			p.excuseLoadsFor(clustertest.FailureDetectionTime)
+			s.t.Logf("%v: process %d has left", s.now(), i)
+		})
 	}
-	s.cluster.Kill(i) // The process exits.
-	p.excuseLoadsFor(clustertest.FailureDetectionTime)
-	s.t.Logf("%v: process %d has left", s.now(), i)
+	leaving.Wait()
+	if leavesOneMember && hasFailed.Load() {
+		s.logSurvivors()
+	}
+	for _, i := range indexes {
+		s.cluster.Kill(i)
+	}
 }
+
+func (s *service) scaleDown() { s.shutDown(clustertest.UpTo(s.removed)...) }
 
 func (s *service) kill() { s.crash(0, s.cluster.Kill) }
 
@@ -391,7 +409,7 @@ func (s *service) cutPower() { s.crash(0, s.cluster.Vanish) }
 func (s *service) crash(i int, stop func(int)) {
 	s.processes[i].host.Pause() // Canceling the calls must not notify the peers.
 	s.processes[i].die()
-	s.logStoppingProcess()
+	s.logStoppingProcesses()
 	s.logSurvivors()
 	stop(i)
 	time.Sleep(clustertest.FailureDetectionTime)
