@@ -74,6 +74,9 @@
 // excused. The plan "handoff" does the same with crashes and deploys during the
 // handoff of an overloaded member, and the plan "full" with stores that are 70% full.
 //
+// In the plan "skip", some members have little memory, so that transfers to them skip
+// loaded values. Such a member misses Deletes during a pause, or survives a scale-down.
+//
 // The plan "instant" has no network delay, so that conditional writes can commit while a
 // member is applying a Clear.
 //

@@ -42,6 +42,7 @@ var plans = map[string]func(*generator){
 	"state-crash":  (*generator).planStateCrash,
 	"handoff":      (*generator).planHandoff,
 	"full":         (*generator).planFull,
+	"skip":         (*generator).planSkip,
 	"large":        (*generator).planLarge,
 
 	"fleet":          (*generator).planFleet,
@@ -107,7 +108,7 @@ var knownFailing = map[string]string{}
 var expensivePlans = []string{
 	"absence", "backup", "dead-conns", "fleet", "fleet-counters", "fleet-leases", "large",
 	"overload", "linear-overload", "overload-own", "overload-releases", "lease-aside", "state-crash",
-	"handoff", "full",
+	"handoff", "full", "skip",
 }
 
 // linearPlan is the name of the plan for Linearizable caches. One seed in 25

@@ -385,6 +385,9 @@ func (w *World) config(m *member) (peercache.Config, error) {
 		c.SnapshotDir = filepath.Join(w.backups.dirs, c.Name)
 		c.SnapshotEvery = w.script.SnapshotEvery
 	}
+	if slices.Contains(w.script.Small, m.number) {
+		c.MaxBytes /= 8
+	}
 	if w.script.Large {
 		c.MaxBytes = 1 << 30
 		c.MaxValueBytes = max(w.script.ValueSize+1<<10, 16<<20)

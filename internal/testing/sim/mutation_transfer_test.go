@@ -1,0 +1,36 @@
+package sim_test
+
+// dropSkippedVersion makes a source send nothing for a value that it skips.
+var dropSkippedVersion = []edit{
+	{"internal/engine/repair/page.go", "c.Add(pos, s.appendOmitted(c.Records, t, &e))", ""},
+}
+
+// transferMutations lists the rules for the order of a transfer, and for skipped values.
+var transferMutations = []mutation{
+	sourceRule("transfer: written entries go first", "TestJoinCopiesSessionsFirst",
+		"internal/engine/repair/transfer.go", "kind: writtenEntries, source: source, shards: ahead,",
+		"kind: writtenEntries, source: source,"),
+	sourceRule("transfer: a silent source loses its slot", "TestSilentSourcesDelayNoOtherSource",
+		"internal/engine/repair/slots.go", "}, sl.release)", "}, func() {})"),
+	sourceRule("transfer: a temporary owner keeps an awaited copy", "TestFullTemporaryOwnerKeeps",
+		"internal/engine/repair/orphans.go", ".Load() && !isGaining", ".Load() && false"),
+	sourceRule("transfer: a full member sets a budget", "TestScaleDownKeepsFrequentlyRead",
+		"internal/engine/repair/budget.go", "if !isFull {", "if !isFull || true {"),
+	sourceRule("transfer: a member with room sets no budget", "TestRowsThatFitKeepAllCopies",
+		"internal/engine/repair/budget.go", "if !isFull {", "if !isFull && false {"),
+	sourceRule("transfer: the budget goes to frequently read values", "TestScaleDownKeepsFrequentlyRead",
+		"internal/engine/repair/budget.go", "uint64(e.Reads())<<56 | ", ""),
+	sourceRule("transfer: values within a reserve are sent", "TestScaleDownKeepsFrequentlyRead",
+		"internal/state/store/page.go", "if s.exceedsReserve(ns) {", "if true {"),
+	{
+		name:  "transfer: the version of a skipped value is sent",
+		test:  []string{"./test", "TestSkippedValueRemovesDeletedRow"},
+		edits: dropSkippedVersion,
+	},
+	{name: "transfer: the simulation skips values", plan: "skip", seeds: 60, edits: dropSkippedVersion},
+	sourceRule("transfer: Touch finds a skipped value", "TestWritesFindValueThatThePrimaryHasSkipped",
+		"internal/engine/replication/conditional.go", "wr.store.MayLackLoadedValues(ns)",
+		"wr.store.StatsOf(ns).Evictions > 0"),
+	sourceRule("transfer: a skipped value is no fallback for an absent key", "TestValueThatThePrimaryHasSkipped",
+		"internal/engine/load/fill.go", "l.store.MayLackLoadedValues(f.ns)", "l.store.StatsOf(f.ns).Evictions > 0"),
+}
