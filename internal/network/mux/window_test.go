@@ -70,9 +70,9 @@ func TestSuspendedWindowKeepsItsSize(t *testing.T) {
 		for _, size := range []int{minWindow, 1 << 20} {
 			w := sendWindow{size: size, baseRTT: time.Millisecond}
 			w.roundTrip(1, 0, rtt, true)
-			require.Equal(t, maxWindow, w.limit())
+			require.Equal(t, suspendedWindow, w.limit())
 			w.roundTrip(500, time.Second, rtt, true)
-			require.Equal(t, maxWindow, w.limit())
+			require.Equal(t, suspendedWindow, w.limit())
 
 			// The lag ends while the link is full.
 			w.roundTrip(500, 2*time.Second, rtt, false)
@@ -93,7 +93,7 @@ func TestSuspensionExpires(t *testing.T) {
 	var w sendWindow
 	w.roundTrip(1, 0, time.Second, true)
 	w.expire(time.Second + suspensionIdleTime)
-	require.Equal(t, maxWindow, w.limit())
+	require.Equal(t, suspendedWindow, w.limit())
 	w.expire(2*time.Second + suspensionIdleTime)
 	require.Equal(t, minWindow, w.limit())
 }

@@ -8,8 +8,8 @@ var dropSkippedVersion = []edit{
 // transferMutations lists the rules for the order of a transfer, and for skipped values.
 var transferMutations = []mutation{
 	sourceRule("transfer: written entries go first", "TestJoinCopiesSessionsFirst",
-		"internal/engine/repair/transfer.go", "kind: writtenEntries, source: source, shards: ahead,",
-		"kind: writtenEntries, source: source,"),
+		"internal/engine/repair/transfer.go", "kind: writtenEntries, source: j.source, shards: ahead,",
+		"kind: writtenEntries, source: j.source,"),
 	sourceRule("transfer: a silent source loses its slot", "TestSilentSourcesDelayNoOtherSource",
 		"internal/engine/repair/slots.go", "}, sl.release)", "}, func() {})"),
 	sourceRule("transfer: a temporary owner keeps an awaited copy", "TestFullTemporaryOwnerKeeps",
