@@ -96,8 +96,8 @@ func (c *pageCluster) call(ctx context.Context, op uint8) (time.Duration, error)
 	return time.Since(start), err
 }
 
-// On a fast link, a lagging receiver needs as many delays for a page as without pacing. It
-// waits for a processor when it writes the request, and when the page arrives.
+// On a fast link, a lagging receiver waits for a processor only three times for a page: when it
+// writes the request, and when each MiB of the page arrives.
 func TestLagDoesNotSlowPages(t *testing.T) {
 	long.Medium(t)
 	for _, path := range pagePaths {
@@ -110,7 +110,7 @@ func TestLagDoesNotSlowPages(t *testing.T) {
 					c := newPageCluster(t, path, store.MaxPageBytes)
 					c.scheduler.SetLimit(delay)
 					time.Sleep(time.Second)
-					const pages, delaysPerPage, delaysToConnect = 5, 2, 10
+					const pages, delaysPerPage, delaysToConnect = 5, 3, 14
 					var total time.Duration
 					for range pages {
 						took, err := c.call(t.Context(), protocol.OpSnapshot)
@@ -125,15 +125,14 @@ func TestLagDoesNotSlowPages(t *testing.T) {
 	}
 }
 
-// Pages leave room for calls on a slow link, both before a lag and after it.
+// Pages leave room for calls on a slow link, both before a lag and after it. During the lag, they
+// must not fill the link until the members drop their connections.
 func TestPacingResumesAfterLag(t *testing.T) {
 	long.Medium(t)
 	for _, path := range pagePaths {
 		t.Run(path.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				// A larger page could fill the link until the members drop their connections,
-				// and a new connection would have a new window.
-				c := newPageCluster(t, path, 700_000)
+				c := newPageCluster(t, path, store.MaxPageBytes)
 				c.Network.RateAll(1_000_000)
 				ctx, cancel := context.WithCancel(t.Context())
 				var transfer sync.WaitGroup
