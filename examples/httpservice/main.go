@@ -133,9 +133,10 @@ func run(ctx context.Context, opts options, db database) error {
 	case <-ctx.Done():
 	}
 	// Drain the HTTP server first, because its handlers use the cache.
-	shutdownCtx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	drainCtx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	return errors.Join(server.Shutdown(shutdownCtx), node.Shutdown(shutdownCtx))
+	// The handoff may use all the time until the process is killed.
+	return errors.Join(server.Shutdown(drainCtx), node.Shutdown(context.Background()))
 }
 
 // A service implements the HTTP handlers of the API.

@@ -56,7 +56,7 @@ spec:
       labels: {app: users}
     spec:
       serviceAccountName: users
-      # Shutdown hands off the pod's data, which takes a few seconds per GB.
+      # Shutdown hands off the pod's data; see docs/KUBERNETES.md for the time that it takes.
       terminationGracePeriodSeconds: 60
       # Spread the pods over the zones. If ZONE is set below, every key is in two zones,
       # unless one zone has more than two thirds of the pods.
