@@ -323,7 +323,12 @@ func TestFullTemporaryOwnerKeepsSessionsForReturningMember(t *testing.T) {
 	long.Medium(t)
 	const maxBytes = 16 << 20
 	// Over the slow link, member 0 may have copied the sessions by the time of the crash.
-	for name, isStalled := range map[string]bool{"slow link": false, "stalled transfer": true} {
+	for name, tt := range map[string]struct{ isStalled, isDeclaredDead bool }{
+		"slow link":        {},
+		"stalled transfer": {isStalled: true},
+		// The temporary owner syncs all its shards again, but they need no further room.
+		"false death": {isStalled: true, isDeclaredDead: true},
+	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := newServiceCluster(t, 3, 0, withMaxBytes(maxBytes))
@@ -341,11 +346,16 @@ func TestFullTemporaryOwnerKeepsSessionsForReturningMember(t *testing.T) {
 				time.Sleep(time.Until(resumeAt))
 				c.Network.RateAll(slowLinkRate)
 				resume := func() {}
-				if isStalled {
+				if tt.isStalled {
 					resume = c.stallRequests(protocol.OpSync, 1, 2)
 				}
 				c.Resume(0)
-				time.Sleep(4 * time.Second)
+				time.Sleep(2 * time.Second)
+				if tt.isDeclaredDead {
+					refuseRequests(c.Nodes[1], protocol.OpCompare, c.Nodes[2])
+					clustertest.InternalsOf(c.Nodes[2]).Shards.DeclaredDead()
+				}
+				time.Sleep(2 * time.Second)
 				c.Kill(1)
 				time.Sleep(clustertest.FailureDetectionTime)
 				resume()

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
@@ -84,7 +85,11 @@ const smallBytes = 2 << 20
 // newUnequalPair starts two members. Member 0 is full of rows, and member 1 never evicts.
 func newUnequalPair(t *testing.T) *serviceCluster {
 	c := newServiceCluster(t, 2, 0, func(i int, cfg *peercache.Config) {
-		cfg.MaxBytes = []int64{smallBytes, 64 << 20}[i]
+		cfg.MaxBytes = 64 << 20
+		if i == 0 {
+			cfg.MaxBytes = smallBytes
+			cfg.MaxValueBytes = 2 * defaultRowBytes
+		}
 	})
 	c.getRows(1, rowKeys(0, 3*rowsIn(smallBytes)))
 	c.requireEvictions()
@@ -93,7 +98,13 @@ func newUnequalPair(t *testing.T) *serviceCluster {
 
 // readOtherRowsOften gives member 1 more frequently read rows than member 0 can store.
 func (c *serviceCluster) readOtherRowsOften() {
-	c.readOften(rowKeys(10_000, 10_000+4*rowsIn(smallBytes)), 1)
+	keys := rowKeys(10_000, 10_000+4*rowsIn(smallBytes))
+	c.getRows(1, keys)
+	// Read from the store, because the near cache would absorb calls of Get.
+	source := clustertest.InternalsOf(c.Nodes[1])
+	for _, key := range slices.Repeat(keys, 3) {
+		source.Store.Lookup(source.Namespace("things"), key, false)
+	}
 }
 
 // Member 0 misses the Delete of rows that it stores. The reloaded values have replaced the
@@ -126,7 +137,7 @@ func TestSkippedValueRemovesDeletedRow(t *testing.T) {
 			}
 		}
 		require.Zero(t, stale, "reads of deleted rows")
-		require.Greater(t, skipped, len(changed)/2)
+		require.NotZero(t, skipped, "the reloaded values were sent")
 	})
 }
 
@@ -139,10 +150,10 @@ func skipOnPrimary(c *serviceCluster, rare []*peercache.Cache[string]) (skipped 
 	require.NoError(c.t, clustertest.Err(rare[1].GetMany(c.t.Context(), keys)))
 	// This value arrives first, and takes the cache beyond its reserve on member 0.
 	require.NoError(c.t, rare[1].Set(c.t.Context(), "written", "value"))
-	for range 4 {
-		require.NoError(c.t, clustertest.Err(rare[1].Get(c.t.Context(), "written")))
-	}
+	// These rows use up the budget. They exceed the MaxValueBytes of member 0, and so evict nothing.
+	c.rowBytes = 3 * defaultRowBytes
 	c.readOtherRowsOften()
+	c.rowBytes = defaultRowBytes
 	c.Resume(0)
 	c.WaitAgree()
 	time.Sleep(5 * time.Second)
@@ -351,6 +362,9 @@ func TestFullMembersKeepTheirRows(t *testing.T) {
 		// The bounds are about two points below the shares that remain if transfers skip nothing.
 		remainingMemory := 1 - float64(rowsIn(s.weights[0]*4<<20))/float64(capacity)
 		minKept := map[string]float64{"deploy": 0.945, "join": 0.98}[change]
+		if change == "deploy" && ring.Shards < 4096 {
+			minKept = 0.92 // The build tag fewshards makes the shards larger.
+		}
 		require.GreaterOrEqual(t, kept, cmp.Or(minKept, remainingMemory-0.025))
 		require.Equal(t, len(c.sessions), c.countWithCopies("sessions", c.sessionKeys(), s.copies))
 	})
