@@ -15,6 +15,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/report"
 )
 
 // Six full members shrink to two over fast links, while the goroutines of the survivors wait
@@ -69,9 +70,38 @@ func TestScaleDownToLaggingMembers(t *testing.T) {
 	})
 }
 
-// A member leaves once the others have its data, even if they still wait for another source. If
-// that source crashes, the watermarks of the departed member must still remove deleted values.
+// Members leave once the survivors have their data, even if the survivors still wait for each
+// other. No shard counts as lost then.
 func TestLeavingMemberWaitsForNoOtherSource(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 4)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		written := clustertest.PrefixedValues("session", 500)
+		require.NoError(t, caches[0].SetMany(t.Context(), written))
+		clustertest.WaitGracePeriod(c)
+		refuseRequests(c.Nodes[0], protocol.OpCompare, c.Nodes[1])
+		refuseRequests(c.Nodes[1], protocol.OpCompare, c.Nodes[0])
+
+		var leaving sync.WaitGroup
+		for _, n := range c.Nodes[2:] {
+			leaving.Go(func() { assert.NoError(t, n.Shutdown(t.Context())) })
+		}
+		leaving.Wait()
+		time.Sleep(clustertest.LeaveDetectionTime)
+		require.Positive(t, c.Nodes[0].Stats().ShardsSyncing)
+		for _, p := range c.Nodes[0].Report(t.Context(), report.Options{}).Problems {
+			require.NotContains(t, p.What, "lost")
+		}
+		for key, want := range written {
+			clustertest.RequireAll(t, key, want, caches[:2]...)
+		}
+	})
+}
+
+// The watermarks of a source take effect only at the end of a sync. A leaving source must therefore
+// stay until then, in case another source crashes and the sync starts again.
+func TestLeavingMemberWithWatermarksWaits(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const behind, leaving, crashing = 0, 1, 2
@@ -90,9 +120,12 @@ func TestLeavingMemberWaitsForNoOtherSource(t *testing.T) {
 		time.Sleep(clustertest.RejoinDetectionTime)
 		require.Positive(t, c.Nodes[behind].Stats().ShardsSyncing)
 
-		c.Shutdown(leaving)
+		var shutdown sync.WaitGroup
+		shutdown.Go(func() { assert.NoError(t, c.Nodes[leaving].Shutdown(t.Context())) })
+		time.Sleep(10 * time.Second)
 		c.Kill(crashing)
-		c.WaitAgree()
+		shutdown.Wait()
+		c.WaitAgreeAmong(c.Nodes[behind])
 		value, found, err := caches[behind].Lookup(t.Context(), key)
 		require.NoError(t, err)
 		require.False(t, found, value)

@@ -376,14 +376,21 @@ func (s *service) shutDown(indexes ...int) {
 	}
 	// A handoff waits for all members, and each of them may copy from the overloaded one.
 	involvesOverloaded := s.overloaded != nil && s.cluster.IsRunning(s.overloaded.index)
-	var hasFailed atomic.Bool
+	var hasNoHandoff atomic.Bool
 	var leaving sync.WaitGroup
 	for _, i := range indexes {
 		p := s.processes[i]
 		leaving.Go(func() {
 			if err := p.node.Shutdown(p.alive); err != nil {
 				p.record(violation{promise: handedOff, involvesOverloaded: involvesOverloaded}, start, err.Error())
-				hasFailed.Store(true)
+				hasNoHandoff.Store(true)
+			}
+			// Several members that have declared the only survivor dead cannot tell that from a crash.
+			// They stop like a whole cluster, without a successor and without an error.
+			survivor := s.processes[len(s.processes)-1].node.Self().Incarnation
+			isSurvivor := func(m peercache.Member) bool { return m.Incarnation == survivor }
+			if len(indexes) > 1 && !slices.ContainsFunc(p.node.Members(), isSurvivor) {
+				hasNoHandoff.Store(true)
 			}
 			p.host.Crash() // The process exits.
 			p.excuseLoadsFor(clustertest.FailureDetectionTime)
@@ -391,7 +398,7 @@ func (s *service) shutDown(indexes ...int) {
 		})
 	}
 	leaving.Wait()
-	if leavesOneMember && hasFailed.Load() {
+	if leavesOneMember && hasNoHandoff.Load() {
 		s.logSurvivors()
 	}
 	for _, i := range indexes {
