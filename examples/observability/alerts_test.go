@@ -191,11 +191,14 @@ var faults = slices.Concat([]scenario{
 		name: "slow member", fires: "MemberFails", within: 7 * minute,
 		mayFire: unresponsive, setUp: withShortTimeouts, event: slowMember,
 	},
-	{name: "slow network and a healthy database", mayFire: unresponsive, setUp: withShortTimeouts, event: func(s *service) {
-		s.cluster.Network.DelayAll(40 * time.Millisecond)
-		time.Sleep(8 * minute)
-		s.cluster.Network.DelayAll(0)
-	}},
+	{
+		name: "slow network and a healthy database", mayFire: unresponsive, setUp: withShortTimeouts,
+		event: func(s *service) {
+			s.cluster.Network.DelayAll(40 * time.Millisecond)
+			time.Sleep(8 * minute)
+			s.cluster.Network.DelayAll(0)
+		},
+	},
 	{
 		name: "slow replica", fires: "WritesPartial", within: 3 * minute,
 		mayFire: unresponsive, setUp: withShortTimeouts, event: slowMember,

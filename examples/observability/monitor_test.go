@@ -189,7 +189,8 @@ func formatValues(name string, scrapes []scrape, shift time.Duration) string {
 func evaluate(t *testing.T, every time.Duration, input []inputSeries, queries []query) {
 	rules, err := filepath.Abs(rulesFile)
 	require.NoError(t, err)
-	text, err := yaml.Marshal(ruleTests{[]string{rules}, seconds(every), []ruleTest{{seconds(resolution), input, queries}}})
+	tests := []ruleTest{{seconds(resolution), input, queries}}
+	text, err := yaml.Marshal(ruleTests{[]string{rules}, seconds(every), tests})
 	require.NoError(t, err)
 	file := filepath.Join(t.TempDir(), "test.yml")
 	require.NoError(t, os.WriteFile(file, text, 0o644))

@@ -233,7 +233,8 @@ func (s *service) during(d time.Duration, change func(*conditions)) {
 func (p *pod) open(r release) {
 	r(p)
 	var err error
-	p.sessionCache, err = peercache.New(p.node, "sessions", peercache.Options[[]byte]{TTL: 24 * time.Hour, MinBytes: 256 << 10})
+	sessions := peercache.Options[[]byte]{TTL: 24 * time.Hour, MinBytes: 256 << 10}
+	p.sessionCache, err = peercache.New(p.node, "sessions", sessions)
 	require.NoError(p.t, err)
 	p.limiter, err = ratelimit.New(p.node, "limits", 1000, time.Minute)
 	require.NoError(p.t, err)

@@ -8,9 +8,9 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// pageSlots is a semaphore that limits the memory and CPU time of concurrent requests to sources.
+// requestSlots is a semaphore that limits the memory and CPU time of concurrent requests to sources.
 // The sources take turns, one request at a time. A nil value imposes no limit.
-type pageSlots chan struct{}
+type requestSlots chan struct{}
 
 // maxSlotSilence is how long a request keeps its slot while its source sends nothing.
 const maxSlotSilence = 250 * time.Millisecond
@@ -23,7 +23,7 @@ type slot struct {
 
 // takeSlot waits for a free slot. The wait needs no context, because the running requests end
 // when the node is closed.
-func (s *Shards) takeSlot(slots pageSlots, source ring.Member) slot {
+func (s *Shards) takeSlot(slots requestSlots, source ring.Member) slot {
 	release := func() {}
 	if slots != nil {
 		slots <- struct{}{}
@@ -36,6 +36,7 @@ func (s *Shards) takeSlot(slots pageSlots, source ring.Member) slot {
 // a source that does not answer delays no other source. The request goes on. The caller must
 // call stop when the reply has arrived.
 func (sl slot) releaseIfSilent() (stop func()) {
-	timer := task.NewIdleTimer(maxSlotSilence, func() time.Duration { return maxSlotSilence - sl.silence() }, sl.release)
+	timeLeft := func() time.Duration { return maxSlotSilence - sl.silence() }
+	timer := task.NewIdleTimer(maxSlotSilence, timeLeft, sl.release)
 	return func() { timer.Stop() }
 }

@@ -11,7 +11,7 @@ var transferMutations = []mutation{
 		"internal/engine/repair/transfer.go", "kind: writtenEntries, source: j.source, shards: ahead,",
 		"kind: writtenEntries, source: j.source,"),
 	sourceRule("transfer: a silent source loses its slot", "TestSilentSourcesDelayNoOtherSource",
-		"internal/engine/repair/slots.go", "}, sl.release)", "}, func() {})"),
+		"internal/engine/repair/slots.go", "timeLeft, sl.release)", "timeLeft, func() {})"),
 	sourceRule("transfer: a temporary owner keeps an awaited copy", "TestFullTemporaryOwnerKeeps",
 		"internal/engine/repair/orphans.go", ".Load() && !isGaining", ".Load() && false"),
 	sourceRule("transfer: a full member sets a budget", "TestScaleDownKeepsFrequentlyRead",
