@@ -166,6 +166,10 @@ func runWithBlockedHook(t *testing.T, hook string) {
 	c.Nodes[0].Rediscover()
 	round()
 	c.Start(4)
+	if hook == "Config.Logger:Default" {
+		// The default logger receives only warnings, and the warning about the zones is delayed.
+		c.WaitFor("member 0 warns", 5*time.Minute, b.reached.Load)
+	}
 	rounds()
 	clustertest.WaitGracePeriod(c)
 	rounds()

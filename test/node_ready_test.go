@@ -1,6 +1,7 @@
 package test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -129,12 +130,18 @@ func TestWaitMembers(t *testing.T) {
 }
 
 // TestNodeWarnsIfNoSeedIsReachable checks that a node that cannot reach any
-// seed logs a warning with the cause before it becomes ready on its own, and
-// repeats the warning periodically.
+// seed logs the cause before Start returns, and repeats it periodically as a
+// warning. The first record is a warning only if waiting cannot help.
 func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 	long.Test(t)
 	ca := clustertest.NewAuthority(t)
 	const there, here = "10.0.0.1:7600", "10.0.0.2:7600"
+	const warning = `level=WARN msg="no member reachable`
+	firstRecords := map[string]string{ // by test case; the default is warning
+		"seed not running": `level=INFO msg="no member reachable`,
+		"client":           `level=INFO msg="no member reachable`,
+		"no such host":     `level=INFO msg="not ready`,
+	}
 	for name, c := range map[string]struct {
 		// there configures the seed and here configures the node under test. If
 		// there is nil, no seed is started.
@@ -223,15 +230,11 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 				n, err := peercache.Start(t.Context(), cfg)
 				require.NoError(t, err)
 				defer n.Close()
-				level := "level=WARN"
-				if c.there == nil {
-					level = "level=INFO" // The seed may be about to start.
-				}
-				records := logs.Matching(append(c.text, level, "no member reachable")...)
+				records := logs.Matching(append(c.text, cmp.Or(firstRecords[name], warning))...)
 				require.Len(t, records, 1, logs.Text())
 
 				time.Sleep(5 * time.Minute)
-				records = logs.Matching(append(c.text, "level=WARN", "no member reachable")...)
+				records = logs.Matching(append(c.text, warning)...)
 				require.GreaterOrEqual(t, len(records), 4, "the warning should be repeated periodically")
 				require.LessOrEqual(t, len(records), 6)
 			})
