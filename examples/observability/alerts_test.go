@@ -155,12 +155,18 @@ var faults = slices.Concat([]scenario{
 		s.cluster.Network.HealAll()
 	}},
 	{
-		name: "crash and slow links", fires: "UnderReplicated", within: 15 * minute, mayFire: unresponsive,
+		name: "crash and slow links", fires: "UnderReplicated", within: 16 * minute, mayFire: unresponsive,
+		// With the default timeout, the survivors would keep declaring each other dead on such links.
+		setUp: func(s *settings) { s.heartbeatTimeout = 2 * minute },
 		event: func(s *service) {
-			s.during(3*minute, func(c *conditions) { c.rowBytes = 900 << 10 })
+			// Each survivor must copy about 36 MB, which takes at least 25 minutes.
+			s.during(2*minute, func(c *conditions) {
+				c.coldShare = 1
+				c.rowBytes = 900 << 10
+			})
 			s.limitLinks(24 << 10)
 			s.kill(s.pods[0])
-			s.during(13*minute, func(c *conditions) { c.requestEvery = 0 })
+			s.during(15*minute, func(c *conditions) { c.requestEvery = 0 })
 			s.limitLinks(0)
 		},
 	},
@@ -488,7 +494,8 @@ func (sc *scenario) queries(r recording, interval, shift time.Duration) []query 
 	isFiring := []sample{{"{}", 1}}
 	return append(queries,
 		query{"group(" + firing(wanted) + ")", at(r.eventStart + within), isFiring},
-		query{"group(" + firing(wanted) + ")", at(r.eventEnd), isFiring},
+		// A scrape at eventEnd may already see the recovery.
+		query{"group(" + firing(wanted) + ")", at(r.eventEnd - time.Second), isFiring},
 		query{Expr: firing(name), At: at(r.eventEnd + endsWithin[sc.fires])},
 		// The alert names no other member or cache.
 		query{Expr: everFiring(name) + " unless " + everFiring(wanted), At: at(r.end)},

@@ -48,6 +48,8 @@ type settings struct {
 	linearizable  bool // whether the pods also have a Linearizable cache
 	hasClient     bool // whether the job also has a client node
 	initial       conditions
+
+	heartbeatTimeout time.Duration
 }
 
 // The conditions of a service are its traffic and the state of its database.
@@ -142,6 +144,7 @@ func (s *service) configure(cfg *peercache.Config) {
 	cfg.MaxBytes = s.maxBytes
 	cfg.MaxValueBytes = s.maxValueBytes
 	cfg.ReplicationFactor = s.copies
+	cfg.Heartbeat.Timeout = s.heartbeatTimeout
 	if s.linearizable {
 		cfg.Consensus = consensus.New(consensus.Options{})
 	}
