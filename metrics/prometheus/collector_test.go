@@ -175,6 +175,7 @@ func TestValues(t *testing.T) {
 # HELP peercache_loads_total Keys loaded by this process, by outcome.
 # TYPE peercache_loads_total counter
 peercache_loads_total{cache="users",outcome="absent"} 1
+peercache_loads_total{cache="users",outcome="canceled"} 0
 peercache_loads_total{cache="users",outcome="error"} 2
 peercache_loads_total{cache="users",outcome="ok"} 1
 # HELP peercache_members Number of cluster members known to this process, by state.
