@@ -194,8 +194,8 @@ func (m *scaleDownMember) loadRows(ctx context.Context) error {
 	return nil
 }
 
-// readRows reads rows with a Zipf distribution, so that some rows are more
-// popular than others. All members together make one read for every five rows.
+// readRows reads rows with a Zipf distribution, so that a few rows get most of the reads.
+// The number of reads in the whole cluster is a fifth of the number of rows.
 func (m *scaleDownMember) readRows(ctx context.Context) error {
 	const callers = 8
 	var g errgroup.Group

@@ -39,7 +39,7 @@ func (c *serviceCluster) newLoadingCaches(name string, o peercache.Options[strin
 }
 
 // Six full members shrink to two. Both the frequently read rows and the values of a cache
-// within its MinBytes must arrive, although nobody reads the latter.
+// within its MinBytes must arrive, although nobody reads that cache.
 func TestScaleDownKeepsFrequentlyReadAndReservedValues(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {

@@ -35,7 +35,8 @@ type service struct {
 	lastKey    atomic.Int64 // number of the latest key that has been read only once
 }
 
-// The settings of a service are fixed when it starts. All others are the library's defaults.
+// The settings of a service are fixed when it starts. Options that are not listed here have
+// the library's defaults.
 type settings struct {
 	size          int   // number of pods
 	copies        int   // Config.ReplicationFactor

@@ -51,7 +51,7 @@ const (
 	declaredDead
 )
 
-// An addrHistory is what this node remembers about an address that has no member.
+// An addrHistory records the last departure and the failed joins at an address that has no member.
 type addrHistory struct {
 	departure    departure
 	failingSince time.Time // first of the consecutive failures, or zero
