@@ -140,6 +140,26 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 	})
 }
 
+// The only seed leaves before the server of a mounted node serves. The node joins through the
+// members that it has polled, instead of becoming a single-node cluster.
+func TestMountedNodeOutlivesItsSeed(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		const addr = "10.1.0.1:80"
+		var logs clustertest.LogRecorder
+		cfg := peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()}
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, cfg))
+		c.Shutdown(0)
+		clustertest.Eventually(t, "the node removes its seed", func() bool { return len(n.Members()) == 3 })
+		time.Sleep(time.Second)
+		dead := len(logs.Matching("member declared dead")) // A poll may miss the state leaving.
+
+		clustertest.ServeHTTP(t, c.Network, addr, newServer(n))
+		clustertest.WaitAgreed(t, c.Nodes[1], c.Nodes[2], n)
+		require.Len(t, logs.Matching("member declared dead"), dead)
+	})
+}
+
 // TestUnreachableMountedNodeWarns checks that a node that is unreachable at its
 // advertised address logs a warning, even without a Logger, but only after a
 // grace period for startup. The test replaces slog's default logger, so it must
