@@ -495,3 +495,22 @@ func TestFaultsAreLogged(t *testing.T) {
 		}
 	}
 }
+
+// The members find a misconfigured node through their seeds, and must not let it displace the
+// member whose address it advertises.
+func TestNodeWithAddressOfMemberIsNotAdmitted(t *testing.T) {
+	for source, seeds := range seedSources {
+		t.Run(source, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				d := newDeployment(t, seeds)
+				d.publish(0, 1, 2)
+				d.add(0, 1)
+				n := d.start(2, func(_ *deployment, _ int, cfg *peercache.Config) { cfg.Advertise = hostAddr(0) })
+				time.Sleep(2 * registryLag)
+				require.Len(t, n.Members(), 1)
+				require.Empty(t, d.logs.Matching("member joined", `peer="node-2`))
+				clustertest.WaitAgreed(t, d.nodes[0], d.nodes[1])
+			})
+		})
+	}
+}
