@@ -1,6 +1,7 @@
 package recipes
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"log/slog"
@@ -43,16 +44,13 @@ func CacheResponses(node *peercache.Node, name string, next http.Handler) (http.
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		personal := r.Header["Authorization"] != nil || r.Header["Cookie"] != nil
-		if r.Method != http.MethodGet || personal {
+		if r.Method != http.MethodGet || personal || r.Header["Range"] != nil {
 			next.ServeHTTP(w, r)
 			return
 		}
 		key := r.Host + " " + r.URL.RequestURI()
 		resp, err := cache.GetOrLoad(r.Context(), key, func(ctx context.Context) (response, error) {
-			recorder := httptest.NewRecorder()
-			next.ServeHTTP(recorder, r.WithContext(ctx))
-			resp := response{recorder.Code, http.Header{}, recorder.Body.Bytes(), time.Now()}
-			addHeaders(resp.Header, recorder.Result().Header)
+			resp := record(next, r.Clone(ctx))
 			return resp, ctx.Err() // A canceled handler may have written half a response.
 		})
 		switch {
@@ -64,12 +62,43 @@ func CacheResponses(node *peercache.Node, name string, next http.Handler) (http.
 		case err != nil: // The cache is unavailable.
 			next.ServeHTTP(w, r)
 		default:
-			addHeaders(w.Header(), resp.Header)
-			w.Header().Set("Age", strconv.Itoa(max(0, int(time.Since(resp.Created).Seconds()))))
-			w.WriteHeader(resp.Status)
-			w.Write(resp.Body)
+			resp.send(w, r)
 		}
 	}), nil
+}
+
+// record returns the response of h to r. It removes the validators from r, because
+// a response with status 304 has no body to cache.
+func record(h http.Handler, r *http.Request) response {
+	r.Header.Del("If-None-Match")
+	r.Header.Del("If-Modified-Since")
+	w := recorder{httptest.NewRecorder()}
+	h.ServeHTTP(w, r)
+	resp := response{w.Code, http.Header{}, w.Body.Bytes(), time.Now()}
+	addHeaders(resp.Header, w.Result().Header)
+	return resp
+}
+
+// A recorder records the final status, and ignores 103 Early Hints.
+type recorder struct{ *httptest.ResponseRecorder }
+
+func (w recorder) WriteHeader(status int) {
+	if status >= http.StatusOK {
+		w.ResponseRecorder.WriteHeader(status)
+	}
+}
+
+// send answers r with resp, or with status 304 if the validators of r match.
+func (resp response) send(w http.ResponseWriter, r *http.Request) {
+	addHeaders(w.Header(), resp.Header)
+	w.Header().Set("Age", strconv.Itoa(max(0, int(time.Since(resp.Created).Seconds()))))
+	if resp.Status != http.StatusOK {
+		w.WriteHeader(resp.Status)
+		w.Write(resp.Body)
+		return
+	}
+	modified, _ := http.ParseTime(resp.Header.Get("Last-Modified")) // zero if absent
+	http.ServeContent(w, r, "", modified, bytes.NewReader(resp.Body))
 }
 
 // addHeaders copies the values, and gives their names the canonical spelling.

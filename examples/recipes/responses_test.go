@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -66,6 +67,73 @@ func TestPublicResponseIsShared(t *testing.T) {
 
 		time.Sleep(31 * time.Second)
 		assert.Equal(t, "6", get(processes[2], "/a").Body.String())
+	})
+}
+
+// A request with a validator or a range gets the same response as without the cache, whether or
+// not the page is cached.
+func TestConditionalRequests(t *testing.T) {
+	modified := time.Date(1999, 1, 1, 0, 0, 0, 0, time.UTC)
+	for name, c := range map[string]struct {
+		request http.Header
+		status  int
+		runs    int32 // runs of the handler for 20 requests, if the page is public
+	}{
+		"matching ETag":    {http.Header{"If-None-Match": {`"v2"`}}, http.StatusNotModified, 1},
+		"weak ETag":        {http.Header{"If-None-Match": {`"v1", W/"v2"`}}, http.StatusNotModified, 1},
+		"outdated ETag":    {http.Header{"If-None-Match": {`"v1"`}}, http.StatusOK, 1},
+		"matching date":    {http.Header{"If-Modified-Since": {"Fri, 01 Jan 1999 00:00:00 GMT"}}, http.StatusNotModified, 1},
+		"outdated date":    {http.Header{"If-Modified-Since": {"Thu, 01 Jan 1998 00:00:00 GMT"}}, http.StatusOK, 1},
+		"failing If-Match": {http.Header{"If-Match": {`"v1"`}}, http.StatusPreconditionFailed, 20},
+		"range":            {http.Header{"Range": {"bytes=2-4"}}, http.StatusPartialContent, 20},
+		"outdated range":   {http.Header{"Range": {"bytes=2-4"}, "If-Range": {`"v1"`}}, http.StatusOK, 20},
+	} {
+		for _, control := range []string{public, "private"} {
+			t.Run(name+"/"+control, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					page := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+						w.Header().Set("Cache-Control", control)
+						w.Header().Set("ETag", `"v2"`)
+						http.ServeContent(w, r, "page.txt", modified, strings.NewReader("the whole page"))
+					})
+					var runs atomic.Int32
+					_, processes := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+						runs.Add(1)
+						page(w, r)
+					})
+					r := httptest.NewRequest("GET", "/", nil)
+					r.Header = c.request
+					want := serve(page, r)
+					require.Equal(t, c.status, want.Code)
+					check := func(process http.Handler) {
+						got := serve(process, r)
+						require.Equal(t, want.Code, got.Code)
+						require.Equal(t, want.Body.String(), got.Body.String())
+						for name, values := range want.Header() {
+							require.Equal(t, values, got.Header()[name], name)
+						}
+					}
+					for i := range 20 {
+						check(processes[i%3])
+					}
+					if control == public {
+						require.Equal(t, c.runs, runs.Load())
+					}
+					require.Equal(t, "the whole page", get(processes[0], "/").Body.String())
+					check(processes[1])
+				})
+			})
+		}
+	}
+}
+
+func TestEarlyHintsDoNotHideTheStatus(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, processes := cacheOnAll(t, func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(http.StatusEarlyHints)
+			http.Error(w, "failed", http.StatusInternalServerError)
+		})
+		assert.Equal(t, http.StatusInternalServerError, get(processes[0], "/").Code)
 	})
 }
 
