@@ -170,6 +170,104 @@ func TestTagLimits(t *testing.T) {
 	})
 }
 
+// pageOptions gives a value a tag for each of its words.
+var pageOptions = peercache.Options[string]{TagsFor: func(_, page string) []string { return strings.Fields(page) }}
+
+// pageOf returns a value that has count tags under pageOptions.
+func pageOf(count int) string { return strings.Join(numberedKeys("row", count), " ") }
+
+// TestLoadedValueWithTooManyTags checks that such a value is loaded once, and that every DeleteTag
+// of its cache removes it.
+func TestLoadedValueWithTooManyTags(t *testing.T) {
+	long.Medium(t)
+	type cache = *peercache.Cache[string]
+	for name, read := range map[string]func(c *databaseCluster, from cache) (string, error){
+		"Get": func(c *databaseCluster, from cache) (string, error) { return from.Get(c.t.Context(), "page") },
+		"GetMany": func(c *databaseCluster, from cache) (string, error) {
+			pages, err := from.GetMany(c.t.Context(), []string{"page", "other"})
+			return pages["page"], err
+		},
+		"GetOrLoad": func(c *databaseCluster, from cache) (string, error) {
+			return from.GetOrLoad(c.t.Context(), "page", func(ctx context.Context) (string, error) {
+				return c.db.Load(ctx, "page")
+			}, peercache.WithTags("category"))
+		},
+		"GetManyOrLoad": func(c *databaseCluster, from cache) (string, error) {
+			pages, err := from.GetManyOrLoad(c.t.Context(), []string{"page", "other"}, c.db.LoadMany)
+			return pages["page"], err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := newDatabaseCluster(t, pageOptions)
+				client := clustertest.NewCache(t, c.StartClient(), c.opts)
+				c.db.set("page", pageOf(20))
+				unrelated := clustertest.NewStore(t, c.Nodes[0], "unrelated")
+				for i, tag := range []string{"row0", "row19", "category", "unused"} {
+					for _, from := range append(c.serving(), client) {
+						page, err := read(c, from)
+						require.NoError(t, err)
+						require.Equal(t, pageOf(20), page)
+						require.NoError(t, unrelated.DeleteTag(t.Context(), tag))
+					}
+					c.warm("page", pageOf(20))
+					require.Equal(t, i+1, c.db.count("page"))
+					c.deleteTag(i, tag)
+					c.requireGone("page")
+				}
+				require.Len(t, c.logs.Matching("level=WARN", "too many tags", "cache=things", "tags="), 1)
+				require.Zero(t, c.total(func(s peercache.CacheStats) int64 { return s.EncodeErrors }))
+			})
+		})
+	}
+}
+
+// TestWritesToValueWithTooManyTags checks that the limit applies to the written value, and that a
+// modified value still depends on every tag.
+func TestWritesToValueWithTooManyTags(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := newDatabaseCluster(t, pageOptions)
+		cache := c.caches[0]
+		c.db.set("page", pageOf(20))
+		for _, modify := range []func(page string, opts ...peercache.SetOption) error{
+			func(page string, opts ...peercache.SetOption) error {
+				replace := func(string, bool) (string, error) { return page, nil }
+				return clustertest.Err(cache.Update(ctx, "page", replace, opts...))
+			},
+			func(page string, opts ...peercache.SetOption) error {
+				e, _, err := cache.LookupEntry(ctx, "page")
+				require.NoError(t, err)
+				return cache.Set(ctx, "page", page, append(opts, peercache.IfVersion(e.Version), e.KeepTags())...)
+			},
+		} {
+			c.requireAll("page", pageOf(20))
+			require.ErrorIs(t, modify(pageOf(17)), peercache.ErrTooLarge)
+			require.ErrorIs(t, modify(pageOf(16), peercache.WithTags("one more")), peercache.ErrTooLarge)
+			c.requireAll("page", pageOf(20))
+			for _, count := range []int{16, 1} {
+				require.NoError(t, modify(pageOf(count)))
+				c.requireAll("page", pageOf(count))
+			}
+			c.deleteTag(1, "unused")
+			c.requireGone("page")
+		}
+
+		c.requireAll("page", pageOf(20))
+		require.ErrorIs(t, cache.Set(ctx, "page", pageOf(17)), peercache.ErrTooLarge)
+		require.NoError(t, cache.Set(ctx, "page", pageOf(16)))
+		c.deleteTag(1, "unused")
+		c.requireAll("page", pageOf(16))
+
+		_, err := cache.GetOrLoad(ctx, "new", after(0, "v", nil), peercache.WithTags(numberedKeys("tag", 17)...))
+		require.ErrorIs(t, err, peercache.ErrTooLarge)
+		c.db.set("overlong", pageOf(20)+" "+strings.Repeat("x", 256))
+		_, err = cache.Get(ctx, "overlong")
+		require.ErrorContains(t, err, "tag is 256 bytes")
+	})
+}
+
 // TestDeleteTagDuringLoad checks that the result of a load in flight is not kept,
 // and is returned only to the callers that joined the load before the deletion.
 func TestDeleteTagDuringLoad(t *testing.T) {

@@ -208,25 +208,100 @@ func TestDerivedValueInheritsLagLimit(t *testing.T) {
 // A DeleteTag may pick its timestamp before a load starts, and reach the members
 // only after the load has ended.
 func TestDerivedValueInheritsAge(t *testing.T) {
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2)
-		var source clustertest.Source
-		all := make([]stringCache, 1)
-		all[0] = clustertest.NewCache(t, c.StartClient(), stringOptions{
-			Load: readParent(&all, 0, source.Load), TagsFor: func(string, string) []string { return []string{"tag"} },
+	few := []string{"tag"}
+	tooMany := append(families(protocol.MaxTags, 1), "tag")
+	for name, tags := range map[string]struct{ root, derived []string }{
+		"same tag":                     {few, few},
+		"too many tags on the input":   {tooMany, few},
+		"too many tags on the value":   {few, tooMany},
+		"too many tags on both values": {tooMany, tooMany},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 2)
+				var source clustertest.Source
+				all := make([]stringCache, 1)
+				all[0] = clustertest.NewCache(t, c.StartClient(), stringOptions{
+					Load: readParent(&all, 0, source.Load),
+					TagsFor: func(key, _ string) []string {
+						if key == "k" {
+							return tags.root
+						}
+						return tags.derived
+					},
+				})
+				source.Set("old")
+				clustertest.GetAll(t, 1, "k", "old", all...)
+				finishDeletion := startDeleteTag(t, c, "tag")
+				source.Set("new")
+				clustertest.GetAll(t, 1, "page/fragment/k", "old", all...)
+				finishDeletion()
+				clustertest.GetAll(t, 1, "page/fragment/k", "new", all...)
+			})
 		})
-		source.Set("old")
-		clustertest.GetAll(t, 1, "k", "old", all...)
-		time.Sleep(time.Second)
+	}
+}
 
-		n := clustertest.InternalsOf(c.Nodes[0])
-		tag, err := protocol.TagOf(n.Namespace("things").Keyspace, "tag")
-		require.NoError(t, err)
-		deletion := protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: tag, DeletedAt: n.Local.HLC.Next().Time}}}
-		source.Set("new")
-		time.Sleep(time.Second)
-		clustertest.GetAll(t, 1, "page/fragment/k", "old", all...)
-		require.NoError(t, n.Writer.RecordTagDeletions(t.Context(), deletion))
-		clustertest.GetAll(t, 1, "page/fragment/k", "new", all...)
-	})
+// startDeleteTag picks the timestamp of a deletion in the cache "things". The returned function
+// records the deletion on the members.
+func startDeleteTag(t *testing.T, c *peercachetest.Cluster, name string) (finish func()) {
+	time.Sleep(time.Second)
+	n := clustertest.InternalsOf(c.Nodes[0])
+	keyspace := n.Namespace("things").Keyspace
+	tag, err := protocol.TagOf(keyspace, name)
+	require.NoError(t, err)
+	deletion := protocol.TagDeletions{Rows: []protocol.TagRow{{Tag: protocol.AnyTag(keyspace)}, {Tag: tag}}}
+	deletion.SetTime(n.Local.HLC.Next().Time)
+	time.Sleep(time.Second)
+	return func() { require.NoError(t, n.Writer.RecordTagDeletions(t.Context(), deletion)) }
+}
+
+// A page has a tag for each of the rows that its loader reads from the same cache.
+func TestPageOfCachedRows(t *testing.T) {
+	long.Medium(t)
+	for _, count := range []int{20, protocol.MaxTagRows + 1} {
+		t.Run(fmt.Sprint(count), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 2)
+				rows := families(count, 1)
+				var source clustertest.Source
+				var cache stringCache
+				cache = clustertest.NewCache(t, c.StartClient(), stringOptions{
+					Load: func(ctx context.Context, key string) (string, error) {
+						if key != "page" {
+							return source.Load(ctx, key)
+						}
+						values, err := cache.GetMany(ctx, rows)
+						return values[rows[0]], err
+					},
+					TagsFor: func(key, _ string) []string {
+						if key != "page" {
+							return []string{key}
+						}
+						return rows
+					},
+				})
+				isCached := func() bool {
+					_, found, err := cache.Lookup(t.Context(), "page")
+					require.NoError(t, err)
+					return found
+				}
+				source.Set("old")
+				require.NoError(t, clustertest.Err(cache.GetMany(t.Context(), rows)))
+				finishDeletion := startDeleteTag(t, c, rows[0])
+				source.Set("new")
+				clustertest.GetAll(t, 1, "page", "old", cache)
+				require.True(t, isCached())
+				finishDeletion()
+				clustertest.GetAll(t, 1, "page", "new", cache)
+
+				// The other rows are older than the deletion. The larger page is cached again only
+				// when they have been replaced.
+				require.Equal(t, count == 20, isCached())
+				require.NoError(t, cache.DeleteTag(t.Context(), rows...))
+				clustertest.GetAll(t, 1, "page", "new", cache)
+				require.True(t, isCached())
+			})
+		})
+	}
 }

@@ -102,6 +102,7 @@ type core struct {
 	cancel       context.CancelFunc
 	closeOnce    sync.Once
 	decodeWarned atomic.Bool // whether a decoding failure has been logged
+	tagsWarned   atomic.Bool // whether a loaded value with too many tags has been logged
 }
 
 // An engine implements the reads and writes of one consistency model.

@@ -324,10 +324,10 @@ var errLinearTags = errors.New("tags are not supported by Linearizable caches")
 // keptTags returns the tags that a write keeps when it replaces the value old,
 // which has the given tags. It leaves out the tags that Options.TagsFor derives
 // from old. Those tags would otherwise accumulate until every update exceeded
-// the tag limit.
+// the tag limit. AnyTag is always kept, because it may stand for tags from WithTags.
 func (c *core) keptTags(key string, tags protocol.Tags, old any) (protocol.Tags, error) {
-	if tags == "" {
-		return "", nil
+	if tags == "" || tags.Has(protocol.AnyTag(c.ns.Keyspace)) {
+		return tags, nil
 	}
 	computed, err := c.tagsOf(key, old, "", nil)
 	return tags.Without(computed), err
@@ -339,16 +339,16 @@ func (c *core) tagsOf(key string, v any, kept protocol.Tags, names []string) (pr
 	if c.linear && len(names) > 0 {
 		return "", errLinearTags
 	}
-	tags, err := kept.With(c.ns.Keyspace, names...)
-	if err != nil || c.opts.TagsFor == nil {
-		return tags, err
+	if c.opts.TagsFor == nil {
+		return kept.With(c.ns.Keyspace, names...)
 	}
-	err = CallRecovering(c.ns.Name, "TagsFor", func() error {
-		names = c.opts.TagsFor(key, v)
+	var all []string
+	err := CallRecovering(c.ns.Name, "TagsFor", func() error {
+		all = slices.Clip(c.opts.TagsFor(key, v))
 		return nil
 	})
 	if err != nil {
 		return "", err
 	}
-	return tags.With(c.ns.Keyspace, names...)
+	return kept.With(c.ns.Keyspace, append(all, names...)...)
 }

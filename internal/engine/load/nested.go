@@ -3,7 +3,9 @@ package load
 import (
 	"cmp"
 	"context"
+	"maps"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -124,11 +126,35 @@ func (r *Reads) apply(loaded *protocol.Loaded) {
 		return
 	}
 	loaded.Tags += protocol.TagsOf(protocol.DerivedTag(r.keyspace))
-	for tag := range loaded.Tags.All() {
-		if timestamp, shared := r.oldest[tag]; shared {
-			loaded.Inputs.Tags = append(loaded.Inputs.Tags, protocol.TagRow{Tag: tag, DeletedAt: timestamp})
+	loaded.Inputs.Tags = r.sharedLocked(loaded.Tags)
+}
+
+// sharedLocked returns the rows of r.oldest whose tags a value with the given tags shares.
+// AnyTag, on either side, matches every tag.
+func (r *Reads) sharedLocked(tags protocol.Tags) (rows []protocol.TagRow) {
+	anyTag := protocol.AnyTag(r.keyspace)
+	add := func(tag protocol.Tag) {
+		if timestamp, ok := r.oldest[tag]; ok {
+			rows = append(rows, protocol.TagRow{Tag: tag, DeletedAt: timestamp})
 		}
 	}
+	switch {
+	case !tags.Has(anyTag):
+		add(anyTag)
+		for tag := range tags.All() {
+			add(tag)
+		}
+	case len(r.oldest) <= protocol.MaxTagRows:
+		for tag := range r.oldest {
+			add(tag)
+		}
+	default:
+		// The rows do not fit into a message. With this row instead, the value is not cached
+		// if any tag has been deleted since the oldest entry was loaded.
+		oldest := slices.Min(slices.Collect(maps.Values(r.oldest)))
+		rows = []protocol.TagRow{{Tag: anyTag, DeletedAt: oldest}}
+	}
+	return rows
 }
 
 // inheritedAge returns the timestamp with which deletions of a loaded value's tags

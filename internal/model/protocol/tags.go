@@ -28,8 +28,9 @@ const (
 type Tag uint64
 
 const (
-	tagBytes    = 8
-	tagHashBits = 48
+	tagBytes     = 8
+	tagHashBits  = 48
+	reservedTags = 2 // AnyTag and DerivedTag
 )
 
 // TagOf returns the Tag for a tag name in the cache with the given keyspace. It
@@ -38,12 +39,13 @@ func TagOf(keyspace uint64, name string) (Tag, error) {
 	if len(name) > MaxTagBytes {
 		return 0, fmt.Errorf("%w: tag is %d bytes, limit is %d", ErrTooLarge, len(name), MaxTagBytes)
 	}
-	return AnyTag(keyspace) | Tag(max(ring.Hash(keyspace, name)>>(64-tagHashBits), 2)), nil
+	return AnyTag(keyspace) | Tag(max(ring.Hash(keyspace, name)>>(64-tagHashBits), reservedTags)), nil
 }
 
 // AnyTag returns a reserved Tag that is deleted together with every other tag
-// of a cache. No entry carries it. Its row in the tag table therefore records
-// the cache's most recent DeleteTag.
+// of a cache, so its row in the tag table records the cache's most recent
+// DeleteTag. A loaded value with more than MaxTags tags carries it instead of
+// these tags.
 func AnyTag(keyspace uint64) Tag { return Tag(keyspace << tagHashBits) }
 
 // DerivedTag returns a reserved Tag for the values whose loaders have read other
@@ -53,6 +55,9 @@ func DerivedTag(keyspace uint64) Tag { return AnyTag(keyspace) | 1 }
 // Cache returns the AnyTag of the cache to which t belongs. One pair of caches
 // in 65,536 has the same result.
 func (t Tag) Cache() Tag { return t >> tagHashBits << tagHashBits }
+
+// IsReserved reports whether t is an AnyTag or a DerivedTag.
+func (t Tag) IsReserved() bool { return t-t.Cache() < reservedTags }
 
 // Tags is an immutable set of tags of one cache, in its encoded form. The zero
 // value is the empty set.
@@ -69,9 +74,31 @@ func (s Tags) All() iter.Seq[Tag] {
 	}
 }
 
+// Has reports whether s contains tag.
+func (s Tags) Has(tag Tag) bool {
+	for t := range s.All() {
+		if t == tag {
+			return true
+		}
+	}
+	return false
+}
+
+// A TooManyTagsError is the number of tags of a value that has more than MaxTags.
+type TooManyTagsError int
+
+// Error implements error.
+func (e TooManyTagsError) Error() string {
+	return fmt.Sprintf("%v: value has %d tags, limit is %d", ErrTooLarge, int(e), MaxTags)
+}
+
+// Unwrap returns ErrTooLarge.
+func (TooManyTagsError) Unwrap() error { return ErrTooLarge }
+
 // With returns the union of s and the named tags of the cache with the given
-// keyspace. It returns an error that wraps ErrTooLarge if a name is too long or
-// the union has more than MaxTags elements.
+// keyspace. If s has AnyTag, which stands for all named tags, the result is s.
+// With returns an error that wraps ErrTooLarge if a name is too long, and otherwise
+// a TooManyTagsError if the union has more than MaxTags tags that are not reserved.
 func (s Tags) With(keyspace uint64, names ...string) (Tags, error) {
 	if len(names) == 0 {
 		return s, nil
@@ -86,14 +113,20 @@ func (s Tags) With(keyspace uint64, names ...string) (Tags, error) {
 	}
 	slices.Sort(all)
 	all = slices.Compact(all)
-	count := len(all)
-	if all[0] == DerivedTag(keyspace) {
-		count--
+	count := 0
+	for _, tag := range all {
+		if !tag.IsReserved() {
+			count++
+		}
 	}
-	if count > MaxTags {
-		return "", fmt.Errorf("%w: value has %d tags, limit is %d", ErrTooLarge, count, MaxTags)
+	switch {
+	case count > MaxTags:
+		return "", TooManyTagsError(count)
+	case s.Has(AnyTag(keyspace)):
+		return s, nil
+	default:
+		return TagsOf(all...), nil
 	}
-	return TagsOf(all...), nil
 }
 
 // Without returns the tags of s that are not in other.
@@ -131,6 +164,9 @@ type TagRow struct {
 	DeletedAt uint64
 }
 
+// TagRowBytes is the encoded size of a TagRow.
+const TagRowBytes = 16
+
 func appendTagRows(b []byte, rows []TagRow) []byte {
 	b = wire.AppendUvarint(b, uint64(len(rows)))
 	for _, row := range rows {
@@ -140,7 +176,7 @@ func appendTagRows(b []byte, rows []TagRow) []byte {
 }
 
 func readTagRows(r *wire.Reader) (rows []TagRow) {
-	for range r.Count(MaxTagRows, 16) {
+	for range r.Count(MaxTagRows, TagRowBytes) {
 		rows = append(rows, TagRow{Tag(r.Uint64()), r.Uint64()})
 	}
 	return rows
