@@ -100,10 +100,11 @@ func serve(ctx context.Context, addr, file string, cfg peercache.Config) error {
 	group.Go(server.ListenAndServe)
 	s.runJobs(ctx)
 
-	// Finish the requests, and then hand the data off to the peers.
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	// Finish the requests, and then hand the data off to the peers. The handoff may use all
+	// the time until the process is killed.
+	drainCtx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	err = errors.Join(server.Shutdown(ctx), node.Shutdown(ctx))
+	err = errors.Join(server.Shutdown(drainCtx), node.Shutdown(context.Background()))
 	if serveErr := group.Wait(); !errors.Is(serveErr, http.ErrServerClosed) {
 		return serveErr
 	}
