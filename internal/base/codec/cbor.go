@@ -12,6 +12,7 @@ import (
 //
 //	nil of any type    null
 //	struct             map by Go field name, without the fields that are zero
+//	protobuf message   map by Go field name, with the fields that are set; see message.go
 //	string             text, or bytes if it is not valid UTF-8
 //	time               tagTime; see time.go
 //	marshal methods    text, bytes or tagJSON, depending on the form

@@ -2,6 +2,7 @@ package codec
 
 import (
 	"reflect"
+	"sync/atomic"
 	"time"
 	"unsafe"
 )
@@ -13,6 +14,11 @@ import (
 // puts on unexported fields.
 func exposed(v reflect.Value) reflect.Value {
 	return reflect.NewAt(v.Type(), unsafe.Pointer(v.UnsafeAddr())).Elem()
+}
+
+// loadPointer atomically reads the addressable pointer v.
+func loadPointer(v reflect.Value) reflect.Value {
+	return reflect.NewAt(v.Type().Elem(), atomic.LoadPointer((*unsafe.Pointer)(unsafe.Pointer(v.UnsafeAddr()))))
 }
 
 // timeAt returns the address of v, which must be addressable and satisfy isTime.
