@@ -4,11 +4,11 @@ import (
 	"math"
 	"math/rand/v2"
 	"reflect"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
@@ -242,12 +242,17 @@ func TestOneofWithNilPointer(t *testing.T) {
 // the first read of a lazy field writes to its message.
 func TestConcurrentReadOfLazyField(t *testing.T) {
 	want := parse[*opaquepb.ProductV1](t, `becomes_eager { cents: 1 }`)
+	c := codecFor[*opaquepb.ProductV1](t)
 	for range 100 {
 		m := lazyCopy(t, want)
 		var wg sync.WaitGroup
-		wg.Go(func() { assert.EqualValues(t, 1, m.GetBecomesEager().GetCents()) })
-		got := convert[*opaquepb.ProductV1](t, m)
+		wg.Go(func() { m.GetBecomesEager() })
+		runtime.Gosched() // The reader goes first, without synchronization.
+		data, err := c.Append(nil, m)
 		wg.Wait()
+		require.NoError(t, err)
+		got, err := c.Decode(data)
+		require.NoError(t, err)
 		requireSame(t, want, got)
 	}
 }
