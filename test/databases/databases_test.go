@@ -41,7 +41,9 @@ func testGuide(t *testing.T, s *server) {
 	require.NoError(t, err)
 	require.Contains(t, string(guide), "`"+s.limit+"`")
 
-	recipes := map[string]recipe{"key": keyRecipe, "tag": tagRecipe, "GORM": gormRecipe}
+	recipes := map[string]recipe{
+		"key": keyRecipe, "tag": tagRecipe, "transaction": transactionRecipe, "GORM": gormRecipe,
+	}
 	run := func(name, settings string, test func(*testing.T, *fixture)) {
 		t.Run(name, func(t *testing.T) {
 			for name, r := range recipes {
@@ -60,6 +62,7 @@ func testGuide(t *testing.T, s *server) {
 	t.Run("no queue at a frozen server", func(t *testing.T) { testNoQueueAtFrozenServer(t, s, recipes) })
 	t.Run("mistake: the caller cannot cancel the wait", func(t *testing.T) { testUnlimitedWait(t, s) })
 	t.Run("one key per row", func(t *testing.T) { testOneKeyPerRow(t, s) })
+	t.Run("lists", func(t *testing.T) { testLists(t, s) })
 }
 
 // testRandomHangUps writes each cached row once. The caller hangs up before, during

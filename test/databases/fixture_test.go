@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/rand"
 	"database/sql"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -29,6 +30,7 @@ const numRows = 100
 type instance struct {
 	*Shop
 	*users.Store
+	catalog *Catalog
 }
 
 // A recipe writes one column, and reads it through the cache.
@@ -58,6 +60,17 @@ var (
 			o, err := in.orders.Get(ctx, fmt.Sprint(id))
 			return o.Address, err
 		},
+	}
+	transactionRecipe = recipe{
+		table: "orders", column: "item",
+		write: func(ctx context.Context, in instance, id int64, value string) error {
+			err := in.catalog.transaction(ctx, func(ctx context.Context, tx *sql.Tx) error {
+				_, err := tx.ExecContext(ctx, updateItem, value, id)
+				return err
+			})
+			return errors.Join(err, in.orders.Delete(context.WithoutCancel(ctx), fmt.Sprint(id)))
+		},
+		read: keyRecipe.read,
 	}
 	gormRecipe = recipe{
 		table: "users", column: "name",
@@ -128,6 +141,11 @@ func (f *fixture) startInstance(t *testing.T, settings string, join ...string) (
 	in.Shop, err = NewShop(node, db)
 	require.NoError(t, err)
 	in.Store, err = users.NewStore(node, openORM(t, f.server, db))
+	require.NoError(t, err)
+	in.catalog = &Catalog{db: db}
+	in.catalog.products, err = peercache.New(node, "products", peercache.Options[Product]{TTL: time.Hour})
+	require.NoError(t, err)
+	in.catalog.pages, err = peercache.New(node, "pages", peercache.Options[[]string]{TTL: time.Hour})
 	require.NoError(t, err)
 	return in
 }

@@ -11,7 +11,9 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -85,6 +87,142 @@ func (s *Shop) SetAddress(ctx context.Context, customer int64, address string) e
 	err := s.exec(ctx, "UPDATE customers SET address = $1 WHERE id = $2", address, customer)
 	tag := fmt.Sprint("customer:", customer)
 	return errors.Join(err, s.orders.DeleteTag(context.WithoutCancel(ctx), tag))
+}
+
+type Product struct {
+	ID, Category int64
+	Name         string
+}
+
+type Catalog struct {
+	db       *sql.DB                    // with a limited pool
+	products *peercache.Cache[Product]  // with a TTL
+	pages    *peercache.Cache[[]string] // with a TTL; a page lists keys of products
+}
+
+// scoped returns the key of a product, or the tag of a category.
+func scoped(tenant, id int64) string { return fmt.Sprint(tenant, ":", id) }
+
+// List returns a page of a category. The first page is 0.
+func (c *Catalog) List(ctx context.Context, tenant, category int64, page int) ([]Product, error) {
+	tag := scoped(tenant, category)
+	keys, err := c.pages.GetOrLoad(ctx, fmt.Sprint(tag, ":", page),
+		func(ctx context.Context) ([]string, error) {
+			return c.loadPage(ctx, tenant, category, page)
+		}, peercache.WithTags(tag))
+	if err != nil {
+		return nil, err
+	}
+	found, err := c.products.GetManyOrLoad(ctx, keys,
+		func(ctx context.Context, missing []string) (map[string]Product, error) {
+			return c.loadProducts(ctx, tenant, missing)
+		})
+	if err != nil {
+		return nil, err
+	}
+	var list []Product
+	for _, key := range keys { // in the order of the page
+		// Skip a product that was deleted or moved after the page was read.
+		if p, ok := found[key]; ok && p.Category == category {
+			list = append(list, p)
+		}
+	}
+	return list, nil
+}
+
+func (c *Catalog) loadPage(
+	ctx context.Context, tenant, category int64, page int,
+) ([]string, error) {
+	rows, err := c.db.QueryContext(ctx, `
+		SELECT id FROM products WHERE tenant = $1 AND category = $2
+		ORDER BY name, id LIMIT 20 OFFSET $3`, tenant, category, 20*page)
+	if err != nil {
+		return nil, err
+	}
+	defer rows.Close()
+	var keys []string
+	for rows.Next() {
+		var id int64
+		if err := rows.Scan(&id); err != nil {
+			return nil, err
+		}
+		keys = append(keys, scoped(tenant, id))
+	}
+	return keys, rows.Err()
+}
+
+func (c *Catalog) loadProducts(
+	ctx context.Context, tenant int64, keys []string,
+) (map[string]Product, error) {
+	args := []any{tenant}
+	var placeholders []string
+	for _, key := range keys {
+		_, id, _ := strings.Cut(key, ":")
+		args = append(args, id)
+		placeholders = append(placeholders, fmt.Sprint("$", len(args)))
+	}
+	rows, err := c.db.QueryContext(ctx, `
+		SELECT id, category, name FROM products
+		WHERE tenant = $1 AND id IN (`+strings.Join(placeholders, ", ")+`)`, args...)
+	if err != nil {
+		return nil, err
+	}
+	defer rows.Close()
+	found := map[string]Product{}
+	for rows.Next() {
+		var p Product
+		if err := rows.Scan(&p.ID, &p.Category, &p.Name); err != nil {
+			return nil, err
+		}
+		found[scoped(tenant, p.ID)] = p
+	}
+	return found, rows.Err()
+}
+
+// Move moves all of the products to a category, or none of them.
+func (c *Catalog) Move(ctx context.Context, tenant, category int64, ids ...int64) error {
+	var keys, tags []string
+	err := c.transaction(ctx, func(ctx context.Context, tx *sql.Tx) error {
+		for _, id := range slices.Sorted(slices.Values(ids)) { // one lock order avoids deadlocks
+			const lock = "SELECT category FROM products WHERE tenant = $1 AND id = $2 FOR UPDATE"
+			var old int64
+			if err := tx.QueryRowContext(ctx, lock, tenant, id).Scan(&old); err != nil {
+				return err
+			}
+			keys = append(keys, scoped(tenant, id))
+			tags = append(tags, scoped(tenant, old), scoped(tenant, category))
+			const update = "UPDATE products SET category = $1 WHERE tenant = $2 AND id = $3"
+			if _, err := tx.ExecContext(ctx, update, category, tenant, id); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	// Delete even after an error or a hang-up, because a failed Commit may have taken effect.
+	ctx = context.WithoutCancel(ctx)
+	return errors.Join(err, c.products.Delete(ctx, keys...), c.pages.DeleteTag(ctx, tags...))
+}
+
+// transaction runs f. The caller can cancel the wait for a connection, but not the commit.
+func (c *Catalog) transaction(ctx context.Context, f func(context.Context, *sql.Tx) error) error {
+	conn, err := c.db.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 20*time.Second)
+	defer cancel()
+	statements, cancel := context.WithTimeout(ctx, 10*time.Second) // leaves 10 s for the commit
+	defer cancel()
+	tx, err := conn.BeginTx(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer tx.Rollback()
+	if err := f(statements, tx); err != nil {
+		return err
+	}
+	return tx.Commit()
 }
 
 func (s *Shop) Follow(ctx context.Context, connString string) (*postgres.Follower, error) {

@@ -19,6 +19,8 @@ import (
 	"time"
 
 	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	gormmysql "gorm.io/driver/mysql"
@@ -34,12 +36,23 @@ type server struct {
 	admin *sql.DB
 	// limit is the guide's limit on a statement, as a part of a connection string.
 	limit string
-	// countUpdates counts the running UPDATE statements in the database $1.
+	// countUpdates counts the running UPDATE and SELECT FOR UPDATE statements in the
+	// database $1.
 	countUpdates string
-	open         func(t *testing.T, database, settings string) *sql.DB
+	connector    func(t *testing.T, database, settings string) driver.Connector
 	dialect      func(*sql.DB) gorm.Dialector
 	// freeze stops all processes of the server with SIGSTOP, until t ends.
 	freeze func(t *testing.T)
+}
+
+func (s *server) open(t *testing.T, database, settings string) *sql.DB {
+	return openPool(t, s.connector(t, database, settings))
+}
+
+func openPool(t *testing.T, connector driver.Connector) *sql.DB {
+	db := sql.OpenDB(connector)
+	t.Cleanup(func() { assert.NoError(t, db.Close()) })
+	return db
 }
 
 func startPostgreSQL(t *testing.T) *server {
@@ -47,12 +60,11 @@ func startPostgreSQL(t *testing.T) *server {
 	s := &server{
 		limit: "statement_timeout=5s",
 		countUpdates: `SELECT count(*) FROM pg_stat_activity
-			WHERE datname = $1 AND state = 'active' AND query LIKE 'UPDATE%'`,
-		open: func(t *testing.T, database, settings string) *sql.DB {
-			db, err := sql.Open("pgx", pg.ConnString()+" dbname="+database+" "+settings)
+			WHERE datname = $1 AND state = 'active' AND query LIKE '%UPDATE%'`,
+		connector: func(t *testing.T, database, settings string) driver.Connector {
+			config, err := pgx.ParseConfig(pg.ConnString() + " dbname=" + database + " " + settings)
 			require.NoError(t, err)
-			t.Cleanup(func() { assert.NoError(t, db.Close()) })
-			return db
+			return stdlib.GetConnector(*config)
 		},
 		dialect: func(db *sql.DB) gorm.Dialector { return gormpostgres.New(gormpostgres.Config{Conn: db}) },
 	}
@@ -100,16 +112,14 @@ func startMariaDB(t *testing.T) *server {
 	t.Cleanup(func() { _ = cmd.Wait() }) // The end of the test's context kills the process.
 	s := &server{
 		limit:        "max_statement_time=5",
-		countUpdates: "SELECT count(*) FROM information_schema.processlist WHERE db = $1 AND info LIKE 'UPDATE%'",
-		open: func(t *testing.T, database, settings string) *sql.DB {
+		countUpdates: "SELECT count(*) FROM information_schema.processlist WHERE db = $1 AND info LIKE '%UPDATE%'",
+		connector: func(t *testing.T, database, settings string) driver.Connector {
 			config, err := mysql.ParseDSN(fmt.Sprintf("root@unix(%s)/%s?parseTime=true&%s", socket, database, settings))
 			require.NoError(t, err)
 			config.Logger = new(mysql.NopLogger)
 			connector, err := mysql.NewConnector(config)
 			require.NoError(t, err)
-			db := sql.OpenDB(dollarConnector{connector})
-			t.Cleanup(func() { assert.NoError(t, db.Close()) })
-			return db
+			return dollarConnector{connector}
 		},
 		dialect: func(db *sql.DB) gorm.Dialector { return gormmysql.New(gormmysql.Config{Conn: db}) },
 		freeze:  func(t *testing.T) { freezeProcess(t, cmd.Process.Pid) },
@@ -157,7 +167,7 @@ type mysqlConn interface {
 
 type dollarConn struct{ mysqlConn }
 
-var placeholder = regexp.MustCompile(`\$\d`)
+var placeholder = regexp.MustCompile(`\$\d+`)
 
 func (c dollarConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
 	return c.mysqlConn.PrepareContext(ctx, placeholder.ReplaceAllString(query, "?"))

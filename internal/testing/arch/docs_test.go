@@ -237,7 +237,8 @@ func TestRecipesMatchExamples(t *testing.T) {
 func TestGuideCodeCompiles(t *testing.T) {
 	long.Medium(t)
 	imports := []string{
-		"context", "database/sql", "errors", "fmt", "log/slog", "net/http", "os", "strconv", "time",
+		"context", "database/sql", "errors", "fmt", "log/slog", "net/http", "os", "slices", "strconv",
+		"strings", "time",
 		"github.com/peercache/peercache", "github.com/peercache/peercache/raw",
 		"github.com/peercache/peercache/postgres",
 	}
