@@ -506,7 +506,10 @@ func TestNodeWithAddressOfMemberIsNotAdmitted(t *testing.T) {
 				d.publish(0, 1, 2)
 				d.add(0, 1)
 				n := d.start(2, func(_ *deployment, _ int, cfg *peercache.Config) { cfg.Advertise = hostAddr(0) })
-				time.Sleep(2 * registryLag)
+				time.Sleep(registryLag)
+				d.nw.Host(hostAddr(0)).Pause() // No process responds at the address.
+				time.Sleep(registryLag)
+				d.nw.Host(hostAddr(0)).Resume()
 				require.Len(t, n.Members(), 1)
 				require.Empty(t, d.logs.Matching("member joined", `peer="node-2`))
 				clustertest.WaitAgreed(t, d.nodes[0], d.nodes[1])

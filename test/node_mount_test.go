@@ -160,6 +160,33 @@ func TestMountedNodeOutlivesItsSeed(t *testing.T) {
 	})
 }
 
+// The address of a polled member passes to another deployment just before a mounted node joins.
+func TestMountedNodeDoesNotMergeClusters(t *testing.T) {
+	long.Medium(t)
+	for _, delay := range []time.Duration{300 * time.Millisecond, time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			const productionSeed, stagingSeed, reused, addr = "10.0.0.1:80", "10.0.1.1:80", "10.0.0.2:80", "10.0.0.3:80"
+			nw := peercachetest.NewNetwork()
+			start := func(addr, seed string) *peercache.Node {
+				return clustertest.StartNode(t, clustertest.ListenAt(t, nw, addr, peercache.Config{Join: []string{seed}}))
+			}
+			production := start(productionSeed, productionSeed)
+			crashed := start(reused, productionSeed)
+			staging := start(stagingSeed, stagingSeed)
+			clustertest.WaitAgreed(t, production, crashed)
+			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{productionSeed}}))
+			time.Sleep(100 * time.Millisecond)
+			crashed.Close()
+			start(reused, stagingSeed)
+			time.Sleep(delay)
+			clustertest.ServeHTTP(t, nw, addr, newServer(n))
+			time.Sleep(40 * time.Second)
+			require.Len(t, production.Members(), 2)
+			require.Len(t, staging.Members(), 2)
+		})
+	}
+}
+
 // TestUnreachableMountedNodeWarns checks that a node that is unreachable at its
 // advertised address logs a warning, even without a Logger, but only after a
 // grace period for startup. The test replaces slog's default logger, so it must

@@ -180,6 +180,9 @@ func (g *Gossip) Join(ctx context.Context, addr string) error {
 	return g.pushPull(ctx, Peer{Addr: addr})
 }
 
+// JoinPeer is like Join, but fails if a process other than to listens at its address.
+func (g *Gossip) JoinPeer(ctx context.Context, to Peer) error { return g.pushPull(ctx, to) }
+
 // pushPull exchanges the full membership state with a peer by calling
 // memberlist's Join.
 //
