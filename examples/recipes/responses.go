@@ -1,7 +1,6 @@
 package recipes
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"log/slog"
@@ -53,6 +52,7 @@ func CacheResponses(node *peercache.Node, name string, next http.Handler) (http.
 			resp := record(next, r.Clone(ctx))
 			return resp, ctx.Err() // A canceled handler may have written half a response.
 		})
+		conditional := r.Header["If-None-Match"] != nil || r.Header["If-Modified-Since"] != nil
 		switch {
 		case errors.Is(err, peercache.ErrLoad): // The handler has panicked.
 			slog.Error("handler failed", "err", err)
@@ -61,8 +61,17 @@ func CacheResponses(node *peercache.Node, name string, next http.Handler) (http.
 			http.Error(w, "request canceled", http.StatusServiceUnavailable)
 		case err != nil: // The cache is unavailable.
 			next.ServeHTTP(w, r)
+		case conditional && resp.Status == http.StatusOK && responseTTL(key, resp) < 0:
+			next.ServeHTTP(w, r) // Only the handler knows how to validate a private response.
 		default:
-			resp.send(w, r)
+			addHeaders(w.Header(), resp.Header)
+			w.Header().Set("Age", strconv.Itoa(max(0, int(time.Since(resp.Created).Seconds()))))
+			if conditional && resp.Status == http.StatusOK && resp.isNotModified(r) {
+				w.WriteHeader(http.StatusNotModified)
+				return
+			}
+			w.WriteHeader(resp.Status)
+			w.Write(resp.Body)
 		}
 	}), nil
 }
@@ -88,17 +97,13 @@ func (w recorder) WriteHeader(status int) {
 	}
 }
 
-// send answers r with resp, or with status 304 if the validators of r match.
-func (resp response) send(w http.ResponseWriter, r *http.Request) {
-	addHeaders(w.Header(), resp.Header)
-	w.Header().Set("Age", strconv.Itoa(max(0, int(time.Since(resp.Created).Seconds()))))
-	if resp.Status != http.StatusOK {
-		w.WriteHeader(resp.Status)
-		w.Write(resp.Body)
-		return
-	}
+// isNotModified reports whether the validators of r match resp.
+func (resp response) isNotModified(r *http.Request) bool {
+	w := httptest.NewRecorder()
+	w.Header().Set("ETag", resp.Header.Get("ETag"))
 	modified, _ := http.ParseTime(resp.Header.Get("Last-Modified")) // zero if absent
-	http.ServeContent(w, r, "", modified, bytes.NewReader(resp.Body))
+	http.ServeContent(w, r, "", modified, strings.NewReader(""))
+	return w.Code == http.StatusNotModified
 }
 
 // addHeaders copies the values, and gives their names the canonical spelling.

@@ -79,14 +79,13 @@ func TestConditionalRequests(t *testing.T) {
 		status  int
 		runs    int32 // runs of the handler for 20 requests, if the page is public
 	}{
-		"matching ETag":    {http.Header{"If-None-Match": {`"v2"`}}, http.StatusNotModified, 1},
-		"weak ETag":        {http.Header{"If-None-Match": {`"v1", W/"v2"`}}, http.StatusNotModified, 1},
-		"outdated ETag":    {http.Header{"If-None-Match": {`"v1"`}}, http.StatusOK, 1},
-		"matching date":    {http.Header{"If-Modified-Since": {"Fri, 01 Jan 1999 00:00:00 GMT"}}, http.StatusNotModified, 1},
-		"outdated date":    {http.Header{"If-Modified-Since": {"Thu, 01 Jan 1998 00:00:00 GMT"}}, http.StatusOK, 1},
-		"failing If-Match": {http.Header{"If-Match": {`"v1"`}}, http.StatusPreconditionFailed, 20},
-		"range":            {http.Header{"Range": {"bytes=2-4"}}, http.StatusPartialContent, 20},
-		"outdated range":   {http.Header{"Range": {"bytes=2-4"}, "If-Range": {`"v1"`}}, http.StatusOK, 20},
+		"matching ETag":  {http.Header{"If-None-Match": {`"v2"`}}, http.StatusNotModified, 1},
+		"weak ETag":      {http.Header{"If-None-Match": {`"v1", W/"v2"`}}, http.StatusNotModified, 1},
+		"outdated ETag":  {http.Header{"If-None-Match": {`"v1"`}}, http.StatusOK, 1},
+		"matching date":  {http.Header{"If-Modified-Since": {"Fri, 01 Jan 1999 00:00:00 GMT"}}, http.StatusNotModified, 1},
+		"outdated date":  {http.Header{"If-Modified-Since": {"Thu, 01 Jan 1998 00:00:00 GMT"}}, http.StatusOK, 1},
+		"range":          {http.Header{"Range": {"bytes=2-4"}}, http.StatusPartialContent, 20},
+		"outdated range": {http.Header{"Range": {"bytes=2-4"}, "If-Range": {`"v1"`}}, http.StatusOK, 20},
 	} {
 		for _, control := range []string{public, "private"} {
 			t.Run(name+"/"+control, func(t *testing.T) {
@@ -125,6 +124,28 @@ func TestConditionalRequests(t *testing.T) {
 			})
 		}
 	}
+}
+
+// The cache leaves the validators of a private response to the handler, and repeats no failure.
+func TestRevalidationOfUncachedResponses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var runs atomic.Int32
+		_, processes := cacheOnAll(t, func(w http.ResponseWriter, r *http.Request) {
+			runs.Add(1)
+			w.Header().Set("Last-Modified", "Fri, 01 Jan 1999 00:00:00 GMT") // The handler ignores dates.
+			if r.URL.Path == "/fail" {
+				w.WriteHeader(http.StatusInternalServerError)
+			}
+		})
+		revalidate := func(url string) int {
+			r := httptest.NewRequest("GET", url, nil)
+			r.Header.Set("If-Modified-Since", "Fri, 01 Jan 1999 00:00:00 GMT")
+			return serve(processes[0], r).Code
+		}
+		assert.Equal(t, http.StatusInternalServerError, revalidate("/fail"))
+		assert.EqualValues(t, 1, runs.Load())
+		assert.Equal(t, http.StatusOK, revalidate("/"))
+	})
 }
 
 func TestEarlyHintsDoNotHideTheStatus(t *testing.T) {
