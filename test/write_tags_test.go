@@ -215,7 +215,7 @@ func TestLoadedValueWithTooManyTags(t *testing.T) {
 					c.deleteTag(i, tag)
 					c.requireGone("page")
 				}
-				require.Len(t, c.logs.Matching("level=WARN", "too many tags", "cache=things", "tags="), 1)
+				require.Len(t, c.logs.Matching("level=WARN", "too many tags", "cache=things", "limit is 16"), 1)
 				require.Zero(t, c.total(func(s peercache.CacheStats) int64 { return s.EncodeErrors }))
 			})
 		})
