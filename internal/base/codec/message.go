@@ -42,6 +42,9 @@ type presence struct {
 	bitmap     []int // index of the bitmap in the message
 	bit        int
 	descriptor reflect.Value // protoreflect.FieldDescriptor
+
+	// unsetIfEmpty is true for a field of type []byte with implicit presence.
+	unsetIfEmpty bool
 }
 
 // label describes p for a fingerprint. It does not depend on the order of fields.
@@ -87,6 +90,10 @@ func (f *field) get(v reflect.Value) (value reflect.Value, isSet bool) {
 		if f.op == opPointer {
 			value = p.loadLazy(message, value)
 		}
+	case p.unsetIfEmpty:
+		return value, value.Len() > 0
+	case value.CanInt(): // isOmitted keeps the zero of an enum with marshal methods.
+		return value, value.Int() != 0
 	default:
 		return value, !f.isOmitted(value)
 	}
@@ -139,6 +146,7 @@ func (c compiler) messageFields(message *layout, f reflect.StructField, plain fi
 		plain.layout = &layout{typ: f.Type, op: opMap, key: plain.layout.key, elem: refused}
 	case f.Tag.Get("protobuf") != "":
 		p := message.bits[f.Name]
+		p.unsetIfEmpty = isBytes(f.Type) && hasImplicitPresence(message.typ, f)
 		plain.presence = &p
 	case f.Tag.Get("protobuf_oneof") != "":
 		if cases := c.oneofCases(message.typ, f, plain); len(cases) > 0 {
@@ -237,11 +245,24 @@ func isKnownInternal(f reflect.StructField) bool {
 // setField sets the field f of message to an empty value, and returns its descriptor.
 func setField(message reflect.Value, f reflect.StructField) reflect.Value {
 	m := protoReflect(message)
-	fields := m.MethodByName("Descriptor").Call(nil)[0].MethodByName("Fields").Call(nil)[0]
-	byNumber := fields.MethodByName("ByNumber")
-	number, _ := strconv.Atoi(strings.Split(f.Tag.Get("protobuf"), ",")[1]) // No field has the number 0.
-	descriptor := byNumber.Call([]reflect.Value{reflect.ValueOf(number).Convert(byNumber.Type().In(0))})[0]
+	descriptor := descriptorOf(m, f)
 	value := m.MethodByName("NewField").Call([]reflect.Value{descriptor})[0]
 	m.MethodByName("Set").Call([]reflect.Value{descriptor, value})
 	return descriptor
+}
+
+// hasImplicitPresence reports whether the schema of the message t says that its field f is unset
+// when it is empty. It returns false if t is not generated code.
+func hasImplicitPresence(t reflect.Type, f reflect.StructField) bool {
+	defer func() { _ = recover() }()
+	descriptor := descriptorOf(protoReflect(reflect.New(t).Elem()), f)
+	return !descriptor.MethodByName("HasPresence").Call(nil)[0].Bool()
+}
+
+// descriptorOf returns the protoreflect.FieldDescriptor of the field f of the protoreflect.Message m.
+func descriptorOf(m reflect.Value, f reflect.StructField) reflect.Value {
+	fields := m.MethodByName("Descriptor").Call(nil)[0].MethodByName("Fields").Call(nil)[0]
+	byNumber := fields.MethodByName("ByNumber")
+	number, _ := strconv.Atoi(strings.Split(f.Tag.Get("protobuf"), ",")[1]) // No field has the number 0.
+	return byNumber.Call([]reflect.Value{reflect.ValueOf(number).Convert(byNumber.Type().In(0))})[0]
 }

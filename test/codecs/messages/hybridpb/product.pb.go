@@ -86,6 +86,8 @@ type ProductV1 struct {
 	ByRegion      map[string]*ProductV1 `protobuf:"bytes,14,rep,name=by_region,json=byRegion" json:"by_region,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Image         []byte                `protobuf:"bytes,15,opt,name=image" json:"image,omitempty"`
 	Color         *Color                `protobuf:"varint,16,opt,name=color,enum=hybridpb.Color" json:"color,omitempty"`
+	Thumbnail     []byte                `protobuf:"bytes,19,opt,name=thumbnail" json:"thumbnail,omitempty"`
+	Tint          Color                 `protobuf:"varint,20,opt,name=tint,enum=hybridpb.Color" json:"tint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -242,6 +244,20 @@ func (x *ProductV1) GetColor() Color {
 	return Color_COLOR_UNSPECIFIED
 }
 
+func (x *ProductV1) GetThumbnail() []byte {
+	if x != nil {
+		return x.Thumbnail
+	}
+	return nil
+}
+
+func (x *ProductV1) GetTint() Color {
+	if x != nil {
+		return x.Tint
+	}
+	return Color_COLOR_UNSPECIFIED
+}
+
 func (x *ProductV1) SetRemoved(v string) {
 	x.Removed = &v
 }
@@ -314,6 +330,17 @@ func (x *ProductV1) SetImage(v []byte) {
 
 func (x *ProductV1) SetColor(v Color) {
 	x.Color = &v
+}
+
+func (x *ProductV1) SetThumbnail(v []byte) {
+	if v == nil {
+		v = []byte{}
+	}
+	x.Thumbnail = v
+}
+
+func (x *ProductV1) SetTint(v Color) {
+	x.Tint = v
 }
 
 func (x *ProductV1) HasRemoved() bool {
@@ -527,6 +554,8 @@ type ProductV1_builder struct {
 	ByRegion      map[string]*ProductV1
 	Image         []byte
 	Color         *Color
+	Thumbnail     []byte
+	Tint          Color
 }
 
 func (b0 ProductV1_builder) Build() *ProductV1 {
@@ -557,6 +586,8 @@ func (b0 ProductV1_builder) Build() *ProductV1 {
 	x.ByRegion = b.ByRegion
 	x.Image = b.Image
 	x.Color = b.Color
+	x.Thumbnail = b.Thumbnail
+	x.Tint = b.Tint
 	return m0
 }
 
@@ -622,6 +653,8 @@ type ProductV2 struct {
 	ByRegion      map[string]*ProductV2 `protobuf:"bytes,14,rep,name=by_region,json=byRegion" json:"by_region,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	LosesPresence string                `protobuf:"bytes,10,opt,name=loses_presence,json=losesPresence" json:"loses_presence,omitempty"`
 	GainsPresence *int32                `protobuf:"varint,9,opt,name=gains_presence,json=gainsPresence" json:"gains_presence,omitempty"`
+	Thumbnail     []byte                `protobuf:"bytes,19,opt,name=thumbnail" json:"thumbnail,omitempty"`
+	Tint          *Color                `protobuf:"varint,20,opt,name=tint,enum=hybridpb.Color" json:"tint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -785,6 +818,20 @@ func (x *ProductV2) GetGainsPresence() int32 {
 	return 0
 }
 
+func (x *ProductV2) GetThumbnail() []byte {
+	if x != nil {
+		return x.Thumbnail
+	}
+	return nil
+}
+
+func (x *ProductV2) GetTint() Color {
+	if x != nil && x.Tint != nil {
+		return *x.Tint
+	}
+	return Color_COLOR_UNSPECIFIED
+}
+
 func (x *ProductV2) SetInserted(v bool) {
 	x.Inserted = &v
 }
@@ -854,6 +901,17 @@ func (x *ProductV2) SetLosesPresence(v string) {
 
 func (x *ProductV2) SetGainsPresence(v int32) {
 	x.GainsPresence = &v
+}
+
+func (x *ProductV2) SetThumbnail(v []byte) {
+	if v == nil {
+		v = []byte{}
+	}
+	x.Thumbnail = v
+}
+
+func (x *ProductV2) SetTint(v Color) {
+	x.Tint = &v
 }
 
 func (x *ProductV2) HasInserted() bool {
@@ -965,6 +1023,20 @@ func (x *ProductV2) HasGainsPresence() bool {
 	return x.GainsPresence != nil
 }
 
+func (x *ProductV2) HasThumbnail() bool {
+	if x == nil {
+		return false
+	}
+	return x.Thumbnail != nil
+}
+
+func (x *ProductV2) HasTint() bool {
+	if x == nil {
+		return false
+	}
+	return x.Tint != nil
+}
+
 func (x *ProductV2) ClearInserted() {
 	x.Inserted = nil
 }
@@ -1033,6 +1105,14 @@ func (x *ProductV2) ClearGainsPresence() {
 	x.GainsPresence = nil
 }
 
+func (x *ProductV2) ClearThumbnail() {
+	x.Thumbnail = nil
+}
+
+func (x *ProductV2) ClearTint() {
+	x.Tint = nil
+}
+
 const ProductV2_Shipping_not_set_case case_ProductV2_Shipping = 0
 const ProductV2_EntersOneof_case case_ProductV2_Shipping = 8
 const ProductV2_InsertedCase_case case_ProductV2_Shipping = 18
@@ -1092,6 +1172,8 @@ type ProductV2_builder struct {
 	ByRegion      map[string]*ProductV2
 	LosesPresence string
 	GainsPresence *int32
+	Thumbnail     []byte
+	Tint          *Color
 }
 
 func (b0 ProductV2_builder) Build() *ProductV2 {
@@ -1122,6 +1204,8 @@ func (b0 ProductV2_builder) Build() *ProductV2 {
 	x.ByRegion = b.ByRegion
 	x.LosesPresence = b.LosesPresence
 	x.GainsPresence = b.GainsPresence
+	x.Thumbnail = b.Thumbnail
+	x.Tint = b.Tint
 	return m0
 }
 
@@ -1181,7 +1265,7 @@ var File_hybridpb_product_proto protoreflect.FileDescriptor
 
 const file_hybridpb_product_proto_rawDesc = "" +
 	"\n" +
-	"\x16hybridpb/product.proto\x12\bhybridpb\"\xdf\x05\n" +
+	"\x16hybridpb/product.proto\x12\bhybridpb\"\xb0\x06\n" +
 	"\tProductV1\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\tR\aremoved\x12\x14\n" +
 	"\x05cents\x18\x02 \x01(\x03R\x05cents\x12\x18\n" +
@@ -1199,11 +1283,13 @@ const file_hybridpb_product_proto_rawDesc = "" +
 	"\bvariants\x18\r \x03(\v2\x13.hybridpb.ProductV1B\x02(\x01R\bvariants\x12>\n" +
 	"\tby_region\x18\x0e \x03(\v2!.hybridpb.ProductV1.ByRegionEntryR\bbyRegion\x12\x14\n" +
 	"\x05image\x18\x0f \x01(\fR\x05image\x12%\n" +
-	"\x05color\x18\x10 \x01(\x0e2\x0f.hybridpb.ColorR\x05color\x1aP\n" +
+	"\x05color\x18\x10 \x01(\x0e2\x0f.hybridpb.ColorR\x05color\x12#\n" +
+	"\tthumbnail\x18\x13 \x01(\fB\x05\xaa\x01\x02\b\x02R\tthumbnail\x12*\n" +
+	"\x04tint\x18\x14 \x01(\x0e2\x0f.hybridpb.ColorB\x05\xaa\x01\x02\b\x02R\x04tint\x1aP\n" +
 	"\rByRegionEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.hybridpb.ProductV1R\x05value:\x028\x01B\a\n" +
-	"\x05offer\"\xef\x05\n" +
+	"\x05offer\"\xb2\x06\n" +
 	"\tProductV2\x12\x1a\n" +
 	"\binserted\x18\x11 \x01(\bR\binserted\x12%\n" +
 	"\x05color\x18\x10 \x01(\x0e2\x0f.hybridpb.ColorR\x05color\x12\x14\n" +
@@ -1221,7 +1307,9 @@ const file_hybridpb_product_proto_rawDesc = "" +
 	"\tby_region\x18\x0e \x03(\v2!.hybridpb.ProductV2.ByRegionEntryR\bbyRegion\x12,\n" +
 	"\x0eloses_presence\x18\n" +
 	" \x01(\tB\x05\xaa\x01\x02\b\x02R\rlosesPresence\x12%\n" +
-	"\x0egains_presence\x18\t \x01(\x05R\rgainsPresence\x1aP\n" +
+	"\x0egains_presence\x18\t \x01(\x05R\rgainsPresence\x12\x1c\n" +
+	"\tthumbnail\x18\x13 \x01(\fR\tthumbnail\x12#\n" +
+	"\x04tint\x18\x14 \x01(\x0e2\x0f.hybridpb.ColorR\x04tint\x1aP\n" +
 	"\rByRegionEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.hybridpb.ProductV2R\x05value:\x028\x01B\n" +
@@ -1248,19 +1336,21 @@ var file_hybridpb_product_proto_depIdxs = []int32{
 	1,  // 3: hybridpb.ProductV1.variants:type_name -> hybridpb.ProductV1
 	3,  // 4: hybridpb.ProductV1.by_region:type_name -> hybridpb.ProductV1.ByRegionEntry
 	0,  // 5: hybridpb.ProductV1.color:type_name -> hybridpb.Color
-	0,  // 6: hybridpb.ProductV2.color:type_name -> hybridpb.Color
-	2,  // 7: hybridpb.ProductV2.variants:type_name -> hybridpb.ProductV2
-	2,  // 8: hybridpb.ProductV2.becomes_eager:type_name -> hybridpb.ProductV2
-	2,  // 9: hybridpb.ProductV2.becomes_lazy:type_name -> hybridpb.ProductV2
-	2,  // 10: hybridpb.ProductV2.bundle:type_name -> hybridpb.ProductV2
-	4,  // 11: hybridpb.ProductV2.by_region:type_name -> hybridpb.ProductV2.ByRegionEntry
-	1,  // 12: hybridpb.ProductV1.ByRegionEntry.value:type_name -> hybridpb.ProductV1
-	2,  // 13: hybridpb.ProductV2.ByRegionEntry.value:type_name -> hybridpb.ProductV2
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	0,  // 6: hybridpb.ProductV1.tint:type_name -> hybridpb.Color
+	0,  // 7: hybridpb.ProductV2.color:type_name -> hybridpb.Color
+	2,  // 8: hybridpb.ProductV2.variants:type_name -> hybridpb.ProductV2
+	2,  // 9: hybridpb.ProductV2.becomes_eager:type_name -> hybridpb.ProductV2
+	2,  // 10: hybridpb.ProductV2.becomes_lazy:type_name -> hybridpb.ProductV2
+	2,  // 11: hybridpb.ProductV2.bundle:type_name -> hybridpb.ProductV2
+	4,  // 12: hybridpb.ProductV2.by_region:type_name -> hybridpb.ProductV2.ByRegionEntry
+	0,  // 13: hybridpb.ProductV2.tint:type_name -> hybridpb.Color
+	1,  // 14: hybridpb.ProductV1.ByRegionEntry.value:type_name -> hybridpb.ProductV1
+	2,  // 15: hybridpb.ProductV2.ByRegionEntry.value:type_name -> hybridpb.ProductV2
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_hybridpb_product_proto_init() }

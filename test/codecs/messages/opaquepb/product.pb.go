@@ -78,6 +78,8 @@ type ProductV1 struct {
 	xxx_hidden_ByRegion      map[string]*ProductV1  `protobuf:"bytes,14,rep,name=by_region,json=byRegion" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	xxx_hidden_Image         []byte                 `protobuf:"bytes,15,opt,name=image"`
 	xxx_hidden_Color         Color                  `protobuf:"varint,16,opt,name=color,enum=opaquepb.Color"`
+	xxx_hidden_Thumbnail     []byte                 `protobuf:"bytes,19,opt,name=thumbnail"`
+	xxx_hidden_Tint          Color                  `protobuf:"varint,20,opt,name=tint,enum=opaquepb.Color"`
 	// Deprecated: Do not use. This will be deleted in the near future.
 	XXX_lazyUnmarshalInfo  protoimpl.LazyUnmarshalInfo
 	XXX_raceDetectHookData protoimpl.RaceDetectHookData
@@ -253,14 +255,28 @@ func (x *ProductV1) GetColor() Color {
 	return Color_COLOR_UNSPECIFIED
 }
 
+func (x *ProductV1) GetThumbnail() []byte {
+	if x != nil {
+		return x.xxx_hidden_Thumbnail
+	}
+	return nil
+}
+
+func (x *ProductV1) GetTint() Color {
+	if x != nil {
+		return x.xxx_hidden_Tint
+	}
+	return Color_COLOR_UNSPECIFIED
+}
+
 func (x *ProductV1) SetRemoved(v string) {
 	x.xxx_hidden_Removed = &v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 0, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 0, 15)
 }
 
 func (x *ProductV1) SetCents(v int64) {
 	x.xxx_hidden_Cents = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 1, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 1, 15)
 }
 
 func (x *ProductV1) SetCoupon(v string) {
@@ -288,12 +304,12 @@ func (x *ProductV1) SetRemovedCase(v []byte) {
 
 func (x *ProductV1) SetStock(v int32) {
 	x.xxx_hidden_Stock = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 3, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 3, 15)
 }
 
 func (x *ProductV1) SetEntersOneof(v float64) {
 	x.xxx_hidden_EntersOneof = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 4, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 4, 15)
 }
 
 func (x *ProductV1) SetGainsPresence(v int32) {
@@ -302,7 +318,7 @@ func (x *ProductV1) SetGainsPresence(v int32) {
 
 func (x *ProductV1) SetLosesPresence(v string) {
 	x.xxx_hidden_LosesPresence = &v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 6, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 6, 15)
 }
 
 func (x *ProductV1) SetBecomesLazy(v *ProductV1) {
@@ -314,7 +330,7 @@ func (x *ProductV1) SetBecomesEager(v *ProductV1) {
 	if v == nil {
 		protoimpl.X.ClearPresent(&(x.XXX_presence[0]), 8)
 	} else {
-		protoimpl.X.SetPresent(&(x.XXX_presence[0]), 8, 13)
+		protoimpl.X.SetPresent(&(x.XXX_presence[0]), 8, 15)
 	}
 }
 
@@ -326,7 +342,7 @@ func (x *ProductV1) SetVariants(v []*ProductV1) {
 		protoimpl.X.AtomicInitializePointer(protoimpl.Pointer(&x.xxx_hidden_Variants), protoimpl.Pointer(&sv))
 	}
 	*sv = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 9, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 9, 15)
 }
 
 func (x *ProductV1) SetByRegion(v map[string]*ProductV1) {
@@ -338,12 +354,23 @@ func (x *ProductV1) SetImage(v []byte) {
 		v = []byte{}
 	}
 	x.xxx_hidden_Image = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 11, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 11, 15)
 }
 
 func (x *ProductV1) SetColor(v Color) {
 	x.xxx_hidden_Color = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 12, 13)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 12, 15)
+}
+
+func (x *ProductV1) SetThumbnail(v []byte) {
+	if v == nil {
+		v = []byte{}
+	}
+	x.xxx_hidden_Thumbnail = v
+}
+
+func (x *ProductV1) SetTint(v Color) {
+	x.xxx_hidden_Tint = v
 }
 
 func (x *ProductV1) HasRemoved() bool {
@@ -565,6 +592,8 @@ type ProductV1_builder struct {
 	ByRegion      map[string]*ProductV1
 	Image         []byte
 	Color         *Color
+	Thumbnail     []byte
+	Tint          Color
 }
 
 func (b0 ProductV1_builder) Build() *ProductV1 {
@@ -572,11 +601,11 @@ func (b0 ProductV1_builder) Build() *ProductV1 {
 	b, x := &b0, m0
 	_, _ = b, x
 	if b.Removed != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 0, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 0, 15)
 		x.xxx_hidden_Removed = b.Removed
 	}
 	if b.Cents != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 1, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 1, 15)
 		x.xxx_hidden_Cents = *b.Cents
 	}
 	if b.Coupon != nil {
@@ -592,36 +621,38 @@ func (b0 ProductV1_builder) Build() *ProductV1 {
 		x.xxx_hidden_Offer = &productV1_RemovedCase{b.RemovedCase}
 	}
 	if b.Stock != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 3, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 3, 15)
 		x.xxx_hidden_Stock = *b.Stock
 	}
 	if b.EntersOneof != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 4, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 4, 15)
 		x.xxx_hidden_EntersOneof = *b.EntersOneof
 	}
 	x.xxx_hidden_GainsPresence = b.GainsPresence
 	if b.LosesPresence != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 6, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 6, 15)
 		x.xxx_hidden_LosesPresence = b.LosesPresence
 	}
 	x.xxx_hidden_BecomesLazy = b.BecomesLazy
 	if b.BecomesEager != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 8, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 8, 15)
 		x.xxx_hidden_BecomesEager = b.BecomesEager
 	}
 	if b.Variants != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 9, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 9, 15)
 		x.xxx_hidden_Variants = &b.Variants
 	}
 	x.xxx_hidden_ByRegion = b.ByRegion
 	if b.Image != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 11, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 11, 15)
 		x.xxx_hidden_Image = b.Image
 	}
 	if b.Color != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 12, 13)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 12, 15)
 		x.xxx_hidden_Color = *b.Color
 	}
+	x.xxx_hidden_Thumbnail = b.Thumbnail
+	x.xxx_hidden_Tint = b.Tint
 	return m0
 }
 
@@ -679,6 +710,8 @@ type ProductV2 struct {
 	xxx_hidden_ByRegion      map[string]*ProductV2  `protobuf:"bytes,14,rep,name=by_region,json=byRegion" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	xxx_hidden_LosesPresence string                 `protobuf:"bytes,10,opt,name=loses_presence,json=losesPresence"`
 	xxx_hidden_GainsPresence int32                  `protobuf:"varint,9,opt,name=gains_presence,json=gainsPresence"`
+	xxx_hidden_Thumbnail     []byte                 `protobuf:"bytes,19,opt,name=thumbnail"`
+	xxx_hidden_Tint          Color                  `protobuf:"varint,20,opt,name=tint,enum=opaquepb.Color"`
 	// Deprecated: Do not use. This will be deleted in the near future.
 	XXX_lazyUnmarshalInfo  protoimpl.LazyUnmarshalInfo
 	XXX_raceDetectHookData protoimpl.RaceDetectHookData
@@ -848,19 +881,35 @@ func (x *ProductV2) GetGainsPresence() int32 {
 	return 0
 }
 
+func (x *ProductV2) GetThumbnail() []byte {
+	if x != nil {
+		return x.xxx_hidden_Thumbnail
+	}
+	return nil
+}
+
+func (x *ProductV2) GetTint() Color {
+	if x != nil {
+		if protoimpl.X.Present(&(x.XXX_presence[0]), 15) {
+			return x.xxx_hidden_Tint
+		}
+	}
+	return Color_COLOR_UNSPECIFIED
+}
+
 func (x *ProductV2) SetInserted(v bool) {
 	x.xxx_hidden_Inserted = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 0, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 0, 16)
 }
 
 func (x *ProductV2) SetColor(v Color) {
 	x.xxx_hidden_Color = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 1, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 1, 16)
 }
 
 func (x *ProductV2) SetStock(v int32) {
 	x.xxx_hidden_Stock = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 2, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 2, 16)
 }
 
 func (x *ProductV2) SetEntersOneof(v float64) {
@@ -879,17 +928,17 @@ func (x *ProductV2) SetVariants(v []*ProductV2) {
 		protoimpl.X.AtomicInitializePointer(protoimpl.Pointer(&x.xxx_hidden_Variants), protoimpl.Pointer(&sv))
 	}
 	*sv = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 4, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 4, 16)
 }
 
 func (x *ProductV2) SetCents(v int64) {
 	x.xxx_hidden_Cents = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 5, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 5, 16)
 }
 
 func (x *ProductV2) SetLeavesOneof(v int32) {
 	x.xxx_hidden_LeavesOneof = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 6, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 6, 16)
 }
 
 func (x *ProductV2) SetBecomesEager(v *ProductV2) {
@@ -901,7 +950,7 @@ func (x *ProductV2) SetBecomesLazy(v *ProductV2) {
 	if v == nil {
 		protoimpl.X.ClearPresent(&(x.XXX_presence[0]), 8)
 	} else {
-		protoimpl.X.SetPresent(&(x.XXX_presence[0]), 8, 14)
+		protoimpl.X.SetPresent(&(x.XXX_presence[0]), 8, 16)
 	}
 }
 
@@ -922,7 +971,7 @@ func (x *ProductV2) SetImage(v []byte) {
 		v = []byte{}
 	}
 	x.xxx_hidden_Image = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 10, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 10, 16)
 }
 
 func (x *ProductV2) SetByRegion(v map[string]*ProductV2) {
@@ -935,7 +984,20 @@ func (x *ProductV2) SetLosesPresence(v string) {
 
 func (x *ProductV2) SetGainsPresence(v int32) {
 	x.xxx_hidden_GainsPresence = v
-	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 13, 14)
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 13, 16)
+}
+
+func (x *ProductV2) SetThumbnail(v []byte) {
+	if v == nil {
+		v = []byte{}
+	}
+	x.xxx_hidden_Thumbnail = v
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 14, 16)
+}
+
+func (x *ProductV2) SetTint(v Color) {
+	x.xxx_hidden_Tint = v
+	protoimpl.X.SetPresent(&(x.XXX_presence[0]), 15, 16)
 }
 
 func (x *ProductV2) HasInserted() bool {
@@ -1047,6 +1109,20 @@ func (x *ProductV2) HasGainsPresence() bool {
 	return protoimpl.X.Present(&(x.XXX_presence[0]), 13)
 }
 
+func (x *ProductV2) HasThumbnail() bool {
+	if x == nil {
+		return false
+	}
+	return protoimpl.X.Present(&(x.XXX_presence[0]), 14)
+}
+
+func (x *ProductV2) HasTint() bool {
+	if x == nil {
+		return false
+	}
+	return protoimpl.X.Present(&(x.XXX_presence[0]), 15)
+}
+
 func (x *ProductV2) ClearInserted() {
 	protoimpl.X.ClearPresent(&(x.XXX_presence[0]), 0)
 	x.xxx_hidden_Inserted = false
@@ -1123,6 +1199,16 @@ func (x *ProductV2) ClearGainsPresence() {
 	x.xxx_hidden_GainsPresence = 0
 }
 
+func (x *ProductV2) ClearThumbnail() {
+	protoimpl.X.ClearPresent(&(x.XXX_presence[0]), 14)
+	x.xxx_hidden_Thumbnail = nil
+}
+
+func (x *ProductV2) ClearTint() {
+	protoimpl.X.ClearPresent(&(x.XXX_presence[0]), 15)
+	x.xxx_hidden_Tint = Color_COLOR_UNSPECIFIED
+}
+
 const ProductV2_Shipping_not_set_case case_ProductV2_Shipping = 0
 const ProductV2_EntersOneof_case case_ProductV2_Shipping = 8
 const ProductV2_InsertedCase_case case_ProductV2_Shipping = 18
@@ -1182,6 +1268,8 @@ type ProductV2_builder struct {
 	ByRegion      map[string]*ProductV2
 	LosesPresence string
 	GainsPresence *int32
+	Thumbnail     []byte
+	Tint          *Color
 }
 
 func (b0 ProductV2_builder) Build() *ProductV2 {
@@ -1189,15 +1277,15 @@ func (b0 ProductV2_builder) Build() *ProductV2 {
 	b, x := &b0, m0
 	_, _ = b, x
 	if b.Inserted != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 0, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 0, 16)
 		x.xxx_hidden_Inserted = *b.Inserted
 	}
 	if b.Color != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 1, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 1, 16)
 		x.xxx_hidden_Color = *b.Color
 	}
 	if b.Stock != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 2, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 2, 16)
 		x.xxx_hidden_Stock = *b.Stock
 	}
 	if b.EntersOneof != nil {
@@ -1207,20 +1295,20 @@ func (b0 ProductV2_builder) Build() *ProductV2 {
 		x.xxx_hidden_Shipping = &productV2_InsertedCase{*b.InsertedCase}
 	}
 	if b.Variants != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 4, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 4, 16)
 		x.xxx_hidden_Variants = &b.Variants
 	}
 	if b.Cents != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 5, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 5, 16)
 		x.xxx_hidden_Cents = *b.Cents
 	}
 	if b.LeavesOneof != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 6, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 6, 16)
 		x.xxx_hidden_LeavesOneof = *b.LeavesOneof
 	}
 	x.xxx_hidden_BecomesEager = b.BecomesEager
 	if b.BecomesLazy != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 8, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 8, 16)
 		x.xxx_hidden_BecomesLazy = b.BecomesLazy
 	}
 	if b.Bundle != nil {
@@ -1230,14 +1318,22 @@ func (b0 ProductV2_builder) Build() *ProductV2 {
 		x.xxx_hidden_Offer = &productV2_Coupon{*b.Coupon}
 	}
 	if b.Image != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 10, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 10, 16)
 		x.xxx_hidden_Image = b.Image
 	}
 	x.xxx_hidden_ByRegion = b.ByRegion
 	x.xxx_hidden_LosesPresence = b.LosesPresence
 	if b.GainsPresence != nil {
-		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 13, 14)
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 13, 16)
 		x.xxx_hidden_GainsPresence = *b.GainsPresence
+	}
+	if b.Thumbnail != nil {
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 14, 16)
+		x.xxx_hidden_Thumbnail = b.Thumbnail
+	}
+	if b.Tint != nil {
+		protoimpl.X.SetPresentNonAtomic(&(x.XXX_presence[0]), 15, 16)
+		x.xxx_hidden_Tint = *b.Tint
 	}
 	return m0
 }
@@ -1298,7 +1394,7 @@ var File_opaquepb_product_proto protoreflect.FileDescriptor
 
 const file_opaquepb_product_proto_rawDesc = "" +
 	"\n" +
-	"\x16opaquepb/product.proto\x12\bopaquepb\"\xdf\x05\n" +
+	"\x16opaquepb/product.proto\x12\bopaquepb\"\xb0\x06\n" +
 	"\tProductV1\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\tR\aremoved\x12\x14\n" +
 	"\x05cents\x18\x02 \x01(\x03R\x05cents\x12\x18\n" +
@@ -1316,11 +1412,13 @@ const file_opaquepb_product_proto_rawDesc = "" +
 	"\bvariants\x18\r \x03(\v2\x13.opaquepb.ProductV1B\x02(\x01R\bvariants\x12>\n" +
 	"\tby_region\x18\x0e \x03(\v2!.opaquepb.ProductV1.ByRegionEntryR\bbyRegion\x12\x14\n" +
 	"\x05image\x18\x0f \x01(\fR\x05image\x12%\n" +
-	"\x05color\x18\x10 \x01(\x0e2\x0f.opaquepb.ColorR\x05color\x1aP\n" +
+	"\x05color\x18\x10 \x01(\x0e2\x0f.opaquepb.ColorR\x05color\x12#\n" +
+	"\tthumbnail\x18\x13 \x01(\fB\x05\xaa\x01\x02\b\x02R\tthumbnail\x12*\n" +
+	"\x04tint\x18\x14 \x01(\x0e2\x0f.opaquepb.ColorB\x05\xaa\x01\x02\b\x02R\x04tint\x1aP\n" +
 	"\rByRegionEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.opaquepb.ProductV1R\x05value:\x028\x01B\a\n" +
-	"\x05offer\"\xef\x05\n" +
+	"\x05offer\"\xb2\x06\n" +
 	"\tProductV2\x12\x1a\n" +
 	"\binserted\x18\x11 \x01(\bR\binserted\x12%\n" +
 	"\x05color\x18\x10 \x01(\x0e2\x0f.opaquepb.ColorR\x05color\x12\x14\n" +
@@ -1338,7 +1436,9 @@ const file_opaquepb_product_proto_rawDesc = "" +
 	"\tby_region\x18\x0e \x03(\v2!.opaquepb.ProductV2.ByRegionEntryR\bbyRegion\x12,\n" +
 	"\x0eloses_presence\x18\n" +
 	" \x01(\tB\x05\xaa\x01\x02\b\x02R\rlosesPresence\x12%\n" +
-	"\x0egains_presence\x18\t \x01(\x05R\rgainsPresence\x1aP\n" +
+	"\x0egains_presence\x18\t \x01(\x05R\rgainsPresence\x12\x1c\n" +
+	"\tthumbnail\x18\x13 \x01(\fR\tthumbnail\x12#\n" +
+	"\x04tint\x18\x14 \x01(\x0e2\x0f.opaquepb.ColorR\x04tint\x1aP\n" +
 	"\rByRegionEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.opaquepb.ProductV2R\x05value:\x028\x01B\n" +
@@ -1365,19 +1465,21 @@ var file_opaquepb_product_proto_depIdxs = []int32{
 	1,  // 3: opaquepb.ProductV1.variants:type_name -> opaquepb.ProductV1
 	3,  // 4: opaquepb.ProductV1.by_region:type_name -> opaquepb.ProductV1.ByRegionEntry
 	0,  // 5: opaquepb.ProductV1.color:type_name -> opaquepb.Color
-	0,  // 6: opaquepb.ProductV2.color:type_name -> opaquepb.Color
-	2,  // 7: opaquepb.ProductV2.variants:type_name -> opaquepb.ProductV2
-	2,  // 8: opaquepb.ProductV2.becomes_eager:type_name -> opaquepb.ProductV2
-	2,  // 9: opaquepb.ProductV2.becomes_lazy:type_name -> opaquepb.ProductV2
-	2,  // 10: opaquepb.ProductV2.bundle:type_name -> opaquepb.ProductV2
-	4,  // 11: opaquepb.ProductV2.by_region:type_name -> opaquepb.ProductV2.ByRegionEntry
-	1,  // 12: opaquepb.ProductV1.ByRegionEntry.value:type_name -> opaquepb.ProductV1
-	2,  // 13: opaquepb.ProductV2.ByRegionEntry.value:type_name -> opaquepb.ProductV2
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	0,  // 6: opaquepb.ProductV1.tint:type_name -> opaquepb.Color
+	0,  // 7: opaquepb.ProductV2.color:type_name -> opaquepb.Color
+	2,  // 8: opaquepb.ProductV2.variants:type_name -> opaquepb.ProductV2
+	2,  // 9: opaquepb.ProductV2.becomes_eager:type_name -> opaquepb.ProductV2
+	2,  // 10: opaquepb.ProductV2.becomes_lazy:type_name -> opaquepb.ProductV2
+	2,  // 11: opaquepb.ProductV2.bundle:type_name -> opaquepb.ProductV2
+	4,  // 12: opaquepb.ProductV2.by_region:type_name -> opaquepb.ProductV2.ByRegionEntry
+	0,  // 13: opaquepb.ProductV2.tint:type_name -> opaquepb.Color
+	1,  // 14: opaquepb.ProductV1.ByRegionEntry.value:type_name -> opaquepb.ProductV1
+	2,  // 15: opaquepb.ProductV2.ByRegionEntry.value:type_name -> opaquepb.ProductV2
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_opaquepb_product_proto_init() }

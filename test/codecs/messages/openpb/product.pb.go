@@ -90,6 +90,8 @@ type ProductV1 struct {
 	ByRegion      map[string]*ProductV1 `protobuf:"bytes,14,rep,name=by_region,json=byRegion" json:"by_region,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Image         []byte                `protobuf:"bytes,15,opt,name=image" json:"image,omitempty"`
 	Color         *Color                `protobuf:"varint,16,opt,name=color,enum=openpb.Color" json:"color,omitempty"`
+	Thumbnail     []byte                `protobuf:"bytes,19,opt,name=thumbnail" json:"thumbnail,omitempty"`
+	Tint          Color                 `protobuf:"varint,20,opt,name=tint,enum=openpb.Color" json:"tint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -251,6 +253,20 @@ func (x *ProductV1) GetColor() Color {
 	return Color_COLOR_UNSPECIFIED
 }
 
+func (x *ProductV1) GetThumbnail() []byte {
+	if x != nil {
+		return x.Thumbnail
+	}
+	return nil
+}
+
+func (x *ProductV1) GetTint() Color {
+	if x != nil {
+		return x.Tint
+	}
+	return Color_COLOR_UNSPECIFIED
+}
+
 type isProductV1_Offer interface {
 	isProductV1_Offer()
 }
@@ -303,6 +319,8 @@ type ProductV2 struct {
 	ByRegion      map[string]*ProductV2 `protobuf:"bytes,14,rep,name=by_region,json=byRegion" json:"by_region,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	LosesPresence string                `protobuf:"bytes,10,opt,name=loses_presence,json=losesPresence" json:"loses_presence,omitempty"`
 	GainsPresence *int32                `protobuf:"varint,9,opt,name=gains_presence,json=gainsPresence" json:"gains_presence,omitempty"`
+	Thumbnail     []byte                `protobuf:"bytes,19,opt,name=thumbnail" json:"thumbnail,omitempty"`
+	Tint          *Color                `protobuf:"varint,20,opt,name=tint,enum=openpb.Color" json:"tint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -471,6 +489,20 @@ func (x *ProductV2) GetGainsPresence() int32 {
 	return 0
 }
 
+func (x *ProductV2) GetThumbnail() []byte {
+	if x != nil {
+		return x.Thumbnail
+	}
+	return nil
+}
+
+func (x *ProductV2) GetTint() Color {
+	if x != nil && x.Tint != nil {
+		return *x.Tint
+	}
+	return Color_COLOR_UNSPECIFIED
+}
+
 type isProductV2_Shipping interface {
 	isProductV2_Shipping()
 }
@@ -507,7 +539,7 @@ var File_openpb_product_proto protoreflect.FileDescriptor
 
 const file_openpb_product_proto_rawDesc = "" +
 	"\n" +
-	"\x14openpb/product.proto\x12\x06openpb\"\xd1\x05\n" +
+	"\x14openpb/product.proto\x12\x06openpb\"\xa0\x06\n" +
 	"\tProductV1\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\tR\aremoved\x12\x14\n" +
 	"\x05cents\x18\x02 \x01(\x03R\x05cents\x12\x18\n" +
@@ -525,11 +557,13 @@ const file_openpb_product_proto_rawDesc = "" +
 	"\bvariants\x18\r \x03(\v2\x11.openpb.ProductV1B\x02(\x01R\bvariants\x12<\n" +
 	"\tby_region\x18\x0e \x03(\v2\x1f.openpb.ProductV1.ByRegionEntryR\bbyRegion\x12\x14\n" +
 	"\x05image\x18\x0f \x01(\fR\x05image\x12#\n" +
-	"\x05color\x18\x10 \x01(\x0e2\r.openpb.ColorR\x05color\x1aN\n" +
+	"\x05color\x18\x10 \x01(\x0e2\r.openpb.ColorR\x05color\x12#\n" +
+	"\tthumbnail\x18\x13 \x01(\fB\x05\xaa\x01\x02\b\x02R\tthumbnail\x12(\n" +
+	"\x04tint\x18\x14 \x01(\x0e2\r.openpb.ColorB\x05\xaa\x01\x02\b\x02R\x04tint\x1aN\n" +
 	"\rByRegionEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.openpb.ProductV1R\x05value:\x028\x01B\a\n" +
-	"\x05offer\"\xe1\x05\n" +
+	"\x05offer\"\xa2\x06\n" +
 	"\tProductV2\x12\x1a\n" +
 	"\binserted\x18\x11 \x01(\bR\binserted\x12#\n" +
 	"\x05color\x18\x10 \x01(\x0e2\r.openpb.ColorR\x05color\x12\x14\n" +
@@ -547,7 +581,9 @@ const file_openpb_product_proto_rawDesc = "" +
 	"\tby_region\x18\x0e \x03(\v2\x1f.openpb.ProductV2.ByRegionEntryR\bbyRegion\x12,\n" +
 	"\x0eloses_presence\x18\n" +
 	" \x01(\tB\x05\xaa\x01\x02\b\x02R\rlosesPresence\x12%\n" +
-	"\x0egains_presence\x18\t \x01(\x05R\rgainsPresence\x1aN\n" +
+	"\x0egains_presence\x18\t \x01(\x05R\rgainsPresence\x12\x1c\n" +
+	"\tthumbnail\x18\x13 \x01(\fR\tthumbnail\x12!\n" +
+	"\x04tint\x18\x14 \x01(\x0e2\r.openpb.ColorR\x04tint\x1aN\n" +
 	"\rByRegionEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.openpb.ProductV2R\x05value:\x028\x01B\n" +
@@ -586,19 +622,21 @@ var file_openpb_product_proto_depIdxs = []int32{
 	1,  // 3: openpb.ProductV1.variants:type_name -> openpb.ProductV1
 	3,  // 4: openpb.ProductV1.by_region:type_name -> openpb.ProductV1.ByRegionEntry
 	0,  // 5: openpb.ProductV1.color:type_name -> openpb.Color
-	0,  // 6: openpb.ProductV2.color:type_name -> openpb.Color
-	2,  // 7: openpb.ProductV2.variants:type_name -> openpb.ProductV2
-	2,  // 8: openpb.ProductV2.becomes_eager:type_name -> openpb.ProductV2
-	2,  // 9: openpb.ProductV2.becomes_lazy:type_name -> openpb.ProductV2
-	2,  // 10: openpb.ProductV2.bundle:type_name -> openpb.ProductV2
-	4,  // 11: openpb.ProductV2.by_region:type_name -> openpb.ProductV2.ByRegionEntry
-	1,  // 12: openpb.ProductV1.ByRegionEntry.value:type_name -> openpb.ProductV1
-	2,  // 13: openpb.ProductV2.ByRegionEntry.value:type_name -> openpb.ProductV2
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	0,  // 6: openpb.ProductV1.tint:type_name -> openpb.Color
+	0,  // 7: openpb.ProductV2.color:type_name -> openpb.Color
+	2,  // 8: openpb.ProductV2.variants:type_name -> openpb.ProductV2
+	2,  // 9: openpb.ProductV2.becomes_eager:type_name -> openpb.ProductV2
+	2,  // 10: openpb.ProductV2.becomes_lazy:type_name -> openpb.ProductV2
+	2,  // 11: openpb.ProductV2.bundle:type_name -> openpb.ProductV2
+	4,  // 12: openpb.ProductV2.by_region:type_name -> openpb.ProductV2.ByRegionEntry
+	0,  // 13: openpb.ProductV2.tint:type_name -> openpb.Color
+	1,  // 14: openpb.ProductV1.ByRegionEntry.value:type_name -> openpb.ProductV1
+	2,  // 15: openpb.ProductV2.ByRegionEntry.value:type_name -> openpb.ProductV2
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_openpb_product_proto_init() }
