@@ -168,13 +168,15 @@ func TestMountedNodeDoesNotMergeClusters(t *testing.T) {
 			const productionSeed, stagingSeed, reused, addr = "10.0.0.1:80", "10.0.1.1:80", "10.0.0.2:80", "10.0.0.3:80"
 			nw := peercachetest.NewNetwork()
 			start := func(addr, seed string) *peercache.Node {
-				return clustertest.StartNode(t, clustertest.ListenAt(t, nw, addr, peercache.Config{Join: []string{seed}}))
+				cfg := peercache.Config{Join: []string{seed}}
+				return clustertest.StartNode(t, clustertest.ListenAt(t, nw, addr, cfg))
 			}
 			production := start(productionSeed, productionSeed)
 			crashed := start(reused, productionSeed)
 			staging := start(stagingSeed, stagingSeed)
 			clustertest.WaitAgreed(t, production, crashed)
-			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{productionSeed}}))
+			cfg := peercache.Config{Join: []string{productionSeed}}
+			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, cfg))
 			time.Sleep(100 * time.Millisecond)
 			crashed.Close()
 			start(reused, stagingSeed)
