@@ -488,10 +488,13 @@ func (sc *scenario) queries(r recording, interval, shift time.Duration) []query 
 	name := `alertname="Peercache` + sc.fires + `"`
 	wanted := name + "," + sc.labels
 	within := sc.within
+	isFiring := []sample{{"{}", 1}}
 	if sc.fires == "Partition" {
 		within = max(3*minute, 5*interval)
+		for d := r.eventStart + within; d < r.eventEnd; d += shortestInterval { // The alert does not flap.
+			queries = append(queries, query{"group(" + firing(wanted) + ")", at(d), isFiring})
+		}
 	}
-	isFiring := []sample{{"{}", 1}}
 	return append(queries,
 		query{"group(" + firing(wanted) + ")", at(r.eventStart + within), isFiring},
 		// A scrape at eventEnd may already see the recovery.
