@@ -74,6 +74,7 @@ func TestPublicResponseIsShared(t *testing.T) {
 // not the page is cached.
 func TestConditionalRequests(t *testing.T) {
 	modified := time.Date(1999, 1, 1, 0, 0, 0, 0, time.UTC)
+	modifiedSince := func(date string) http.Header { return http.Header{"If-Modified-Since": {date}} }
 	for name, c := range map[string]struct {
 		request http.Header
 		status  int
@@ -82,8 +83,8 @@ func TestConditionalRequests(t *testing.T) {
 		"matching ETag":  {http.Header{"If-None-Match": {`"v2"`}}, http.StatusNotModified, 1},
 		"weak ETag":      {http.Header{"If-None-Match": {`"v1", W/"v2"`}}, http.StatusNotModified, 1},
 		"outdated ETag":  {http.Header{"If-None-Match": {`"v1"`}}, http.StatusOK, 1},
-		"matching date":  {http.Header{"If-Modified-Since": {"Fri, 01 Jan 1999 00:00:00 GMT"}}, http.StatusNotModified, 1},
-		"outdated date":  {http.Header{"If-Modified-Since": {"Thu, 01 Jan 1998 00:00:00 GMT"}}, http.StatusOK, 1},
+		"matching date":  {modifiedSince("Fri, 01 Jan 1999 00:00:00 GMT"), http.StatusNotModified, 1},
+		"outdated date":  {modifiedSince("Thu, 01 Jan 1998 00:00:00 GMT"), http.StatusOK, 1},
 		"range":          {http.Header{"Range": {"bytes=2-4"}}, http.StatusPartialContent, 20},
 		"outdated range": {http.Header{"Range": {"bytes=2-4"}, "If-Range": {`"v1"`}}, http.StatusOK, 20},
 	} {
