@@ -145,15 +145,9 @@ var faults = slices.Concat([]scenario{
 		time.Sleep(7 * minute)
 		s.cluster.Network.HealAll()
 	}},
-	{name: "partition during deploys", fires: "Partition", mayFire: unresponsive, event: func(s *service) {
-		const deploys = 8
-		s.cluster.Network.Partition(s.cluster.Hosts(0), s.cluster.Hosts(clustertest.UpTo(3 + 2*deploys)[1:]...))
-		time.Sleep(clustertest.FailureDetectionTime)
-		for range deploys {
-			s.deploy(s.running()[1:], oldRelease, 50*time.Second)
-		}
-		s.cluster.Network.HealAll()
-	}},
+	{name: "partition during deploys", fires: "Partition", mayFire: unresponsive, event: partitionAndDeploy(1)},
+	// Over a minute can pass between the last scrape of a pod and the first scrape of its successor.
+	{name: "partition during restarts", fires: "Partition", mayFire: unresponsive, event: partitionAndDeploy(2)},
 	{
 		name: "crash and slow links", fires: "UnderReplicated", within: 16 * minute, mayFire: unresponsive,
 		// With the default timeout, the survivors would keep declaring each other dead on such links.
@@ -349,6 +343,21 @@ func withLittleMemory(s *settings) {
 
 func deployIn(total time.Duration) func(*service) {
 	return func(s *service) { s.deploy(s.running(), oldRelease, total) }
+}
+
+// partitionAndDeploy cuts off the given number of pods, and keeps replacing the other pods.
+func partitionAndDeploy(cutOff int) func(*service) {
+	return func(s *service) {
+		const deploys = 12
+		hosts := s.cluster.Hosts(clustertest.UpTo(3 + (3-cutOff)*deploys)...)
+		s.cluster.Network.Partition(hosts[:cutOff], hosts[cutOff:])
+		s.mayBeMinority = cutOff > 1
+		time.Sleep(clustertest.FailureDetectionTime)
+		for range deploys {
+			s.deploy(s.running()[cutOff:], oldRelease, 50*time.Second)
+		}
+		s.cluster.Network.HealAll()
+	}
 }
 
 // hangUps lets a share of the clients hang up after the time d, while queries take 150 ms.

@@ -33,6 +33,8 @@ type service struct {
 
 	conditions atomic.Pointer[conditions]
 	lastKey    atomic.Int64 // number of the latest key that has been read only once
+	// mayBeMinority is set if Shutdown may report writes that the other side of a partition lacks.
+	mayBeMinority bool
 }
 
 // The settings of a service are fixed when it starts. Options that are not listed here have
@@ -192,7 +194,8 @@ func (s *service) remove(pods ...*pod) {
 		wg.Go(func() {
 			p.stopTraffic()
 			p.requests.Wait()
-			if err := p.node.Shutdown(s.t.Context()); err != nil {
+			err := p.node.Shutdown(s.t.Context())
+			if err != nil && (!s.mayBeMinority || !errors.Is(err, peercache.ErrUnavailable)) {
 				s.t.Errorf("pod %d: %v", p.index, err)
 			}
 			p.exit()
