@@ -15,7 +15,7 @@ func TestEveryOptionReachesTheCore(t *testing.T) {
 	var opts Options[int]
 	for field, v := range reflect.ValueOf(&opts).Elem().Fields() {
 		switch v.Kind() {
-		case reflect.Interface:
+		case reflect.Interface, reflect.Struct:
 		case reflect.Func:
 			v.Set(reflect.MakeFunc(v.Type(), nil))
 		case reflect.Slice:
@@ -29,7 +29,7 @@ func TestEveryOptionReachesTheCore(t *testing.T) {
 	untyped := reflect.ValueOf(untypedOptions(&opts))
 	for field, want := range reflect.ValueOf(opts).Fields() {
 		got := untyped.FieldByName(field.Name)
-		if field.Name == "Codec" || field.Name == "Clone" {
+		if field.Name == "Codec" || field.Name == "Clone" || !field.IsExported() {
 			require.False(t, got.IsValid(), "the core needs no field %s", field.Name)
 			continue
 		}

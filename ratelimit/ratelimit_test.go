@@ -166,6 +166,7 @@ func TestFailedOwner(t *testing.T) {
 				ofPrimary := keyWithOwners(c, time.Minute, 3, 1)
 				healthy := keyWithOwners(c, time.Minute, 1, 2)
 				require.Equal(t, 2, admitted(t, all[0], ofPrimary, 2, false))
+				time.Sleep(25 * time.Millisecond) // The counts reach the replica.
 				fail(c, 3)
 
 				start := time.Now()

@@ -24,5 +24,5 @@
 //     mention the components of a node. Short methods are marked go:noinline, so that
 //     their bodies are not compiled into the application's packages.
 //   - No generic type embeds a type with methods, because the compiler generates a
-//     wrapper for each method.
+//     wrapper for each method. The exception is startup.CacheHolder, with one method.
 package core

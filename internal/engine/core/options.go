@@ -10,6 +10,7 @@ import (
 	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/startup"
 	"github.com/peercache/peercache/internal/model/version"
 )
 
@@ -42,6 +43,9 @@ type Options struct {
 	MaxBytes           int64
 	MinBytes           int64
 	Errors             []error
+
+	// Startup holds the settings that applications cannot see. The status page omits them.
+	Startup startup.CacheSettings
 }
 
 // Consistency has the same values as peercache.Consistency.

@@ -37,6 +37,7 @@ type batch struct {
 type batchKey struct {
 	preparedKey
 	pauses uint64 // number of process pauses before the writes arrived
+	async  bool   // see protocol.Write.Async
 }
 
 // A batchTable holds the latest unfinished batch of increments of each key.

@@ -1,6 +1,6 @@
-// Package startup defines the settings of a node that only the packages of this
-// module may set. They are a field of peercache.Config that applications can
-// neither see nor change:
+// Package startup defines the settings of a node or a cache that only the packages
+// of this module may set. They are fields of peercache.Config and peercache.Options
+// that applications can neither see nor change:
 //
 //	startup.SettingsOf(&cfg).Groupcache = true
 //	node, err := peercache.Start(ctx, cfg)
@@ -39,4 +39,23 @@ func (h *Holder) startupSettings() *Settings { return &h.settings }
 // caller may modify them until it passes the Config to Start.
 func SettingsOf(cfg interface{ startupSettings() *Settings }) *Settings {
 	return cfg.startupSettings()
+}
+
+// CacheSettings holds the internal inputs of peercache.New. An application's cache uses
+// the zero value.
+type CacheSettings struct {
+	// AsyncIncrements makes the cache's increments asynchronous; see
+	// protocol.Write.Async.
+	AsyncIncrements bool
+}
+
+// A CacheHolder is like a [Holder] for CacheSettings.
+type CacheHolder struct{ settings CacheSettings }
+
+func (h *CacheHolder) cacheSettings() *CacheSettings { return &h.settings }
+
+// CacheSettingsOf is like SettingsOf for a *peercache.Options. The caller may modify the
+// result until it passes the Options to New.
+func CacheSettingsOf(opts interface{ cacheSettings() *CacheSettings }) *CacheSettings {
+	return opts.cacheSettings()
 }

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/startup"
 )
 
 // Each increment of a counter adds a different power of four. The digits of a result in
@@ -20,7 +22,7 @@ const cacheCounters = "counters"
 // the primary sums the increments. Each node increments each counter twice, about a
 // second apart.
 func (g *generator) planFleetCounters() {
-	const pace, lag = 100 * time.Millisecond, 10
+	const pace = 100 * time.Millisecond
 	s := g.script
 	g.fleetCluster()
 	g.fleetFaults()
@@ -28,13 +30,38 @@ func (g *generator) planFleetCounters() {
 	if g.IntN(3) == 0 {
 		s.WriteTimeout = g.between(4*s.Delay, 12*s.Delay+4*s.Jitter)
 	}
-	ticks := min(int(s.length()/pace), 60)
-	for tick := range ticks { // A call has its own client, so a slow call delays no other call.
-		for digit := range 2 * s.Nodes {
-			at := time.Duration(tick+digit/s.Nodes*lag) * pace
-			s.Clients = append(s.Clients, []Call{{
-				Think: at, Kind: Increment, Cache: cacheCounters, Keys: []string{fmt.Sprint("n", tick)},
-			}})
+	for tick := range min(int(s.length()/pace), 60) {
+		g.incrementTwice(fmt.Sprint("n", tick), time.Duration(tick)*pace, time.Second)
+	}
+}
+
+// planAsyncCounters runs asynchronous increments. A new counter starts so often that some
+// counts are always queued for the replicas. Its second increments come before or after the
+// queue is flushed.
+func (g *generator) planAsyncCounters() {
+	const pace = replication.FillDelay / 2
+	s := g.script
+	s.AsyncIncrements = true
+	g.step(Step{After: asyncWarmUp, Action: Wait})
+	g.oneOf(g.planDeploy, g.planDeploy, g.planStorm, g.planPause, g.planCrash, g.planPartition, g.planLinkRelay)
+	for tick := range min(int((s.length()-asyncWarmUp)/pace), 400) {
+		lag := []time.Duration{pace, 3 * pace, time.Second}[g.IntN(3)]
+		g.incrementTwice(fmt.Sprint("n", tick), asyncWarmUp+time.Duration(tick)*pace, lag)
+	}
+}
+
+// asyncWarmUp outlasts the grace period of the cluster's start, in which the shards count as
+// moving and all increments wait for the replicas.
+const asyncWarmUp = 6 * time.Second
+
+// incrementTwice makes each node increment a counter at the given time, and again after lag. A
+// call has its own client, so a slow call delays no other call.
+func (g *generator) incrementTwice(key string, at, lag time.Duration) {
+	s := g.script
+	for _, think := range []time.Duration{at, at + lag} {
+		for range s.Nodes {
+			call := Call{Think: think, Kind: Increment, Cache: cacheCounters, Keys: []string{key}}
+			s.Clients = append(s.Clients, []Call{call})
 		}
 	}
 }
@@ -46,7 +73,9 @@ func (s *Script) deltaOf(client int) int64 { return 1 << (2 * (client % (2 * s.N
 
 func (r *caller) increment(ctx context.Context, key string) {
 	open, _ := r.w.counters.LoadOrStore(r.cache.Node(), sync.OnceValues(func() (*peercache.Cache[int64], error) {
-		return peercache.New(r.cache.Node(), cacheCounters, peercache.Options[int64]{})
+		var opts peercache.Options[int64]
+		startup.CacheSettingsOf(&opts).AsyncIncrements = r.w.script.AsyncIncrements
+		return peercache.New(r.cache.Node(), cacheCounters, opts)
 	}))
 	cache, err := open.(func() (*peercache.Cache[int64], error))()
 	if err != nil {
@@ -87,6 +116,16 @@ func (c *checker) mustInclude(op *Op, result int64, earlier *Op) bool {
 		return c.result.Script.digitOf(result, x.Client) > 0 &&
 			!c.inAncestorDomain(x, earlier) && !c.inAncestorDomain(earlier, x)
 	}
-	return c.orderedBefore(earlier, op) && earlier.Call.Losses == op.Return.Losses &&
+	return c.orderedBefore(earlier, op) && earlier.Call.Losses == op.Return.Losses && !c.mayBeUnreplicated(earlier) &&
 		(len(c.result.cut) == 0 || c.result.cut[0] > op.Return.At || !slices.ContainsFunc(c.ops, fromOtherSide))
+}
+
+// mayBeUnreplicated reports whether an acknowledged increment is asynchronous, and its primary
+// may have been killed, paused or cut off before the count reached the replicas.
+func (c *checker) mayBeUnreplicated(op *Op) bool {
+	s := c.result.Script
+	replicatedAt := op.Return.At + replication.FillDelay + s.Delay + s.Jitter
+	inTransit := func(at time.Duration) bool { return op.Call.At <= at && at <= replicatedAt }
+	faults := slices.Concat(c.result.killed[c.key], c.result.paused, c.result.cut)
+	return s.AsyncIncrements && slices.ContainsFunc(faults, inTransit)
 }

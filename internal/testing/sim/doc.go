@@ -77,6 +77,9 @@
 // In the plan "skip", some members have little memory, so that transfers to them skip
 // loaded values. Such a member misses Deletes during a pause, or survives a scale-down.
 //
+// The plan "async-counters" runs the asynchronous increments of package ratelimit. A count
+// may be lost only if a kill, a pause or a cut occurs before it can have reached the replicas.
+//
 // The plan "instant" has no network delay, so that conditional writes can commit while a
 // member is applying a Clear.
 //

@@ -47,6 +47,7 @@ var plans = map[string]func(*generator){
 
 	"fleet":          (*generator).planFleet,
 	"fleet-counters": (*generator).planFleetCounters,
+	"async-counters": (*generator).planAsyncCounters,
 	"fleet-leases":   (*generator).planFleetLeases,
 
 	"lease-nodes":    (*generator).planLeaseNodes,

@@ -58,6 +58,7 @@ type Result struct {
 	// or membership change, or converged again.
 	disturbed []time.Duration
 	cut       []time.Duration // times at which links were cut or healed
+	paused    []time.Duration // times at which a node was paused
 	// killed holds, for each key, the times at which one of its owners was
 	// killed.
 	killed   map[[2]string][]time.Duration
@@ -164,6 +165,7 @@ type faultLog struct {
 	disturbed []time.Duration // times of faults and membership changes
 	killedAt  map[[2]string][]time.Duration
 	cutAt     []time.Duration
+	pausedAt  []time.Duration
 	outages   []outage
 	// allKilled is set from the death of the last member until a member has started again.
 	// restartedAt is the time of that start, or 0.
@@ -232,6 +234,7 @@ func Run(script *Script) *Result {
 		ancestors:  w.domains.ancestors,
 		disturbed:  w.faults.disturbed,
 		cut:        w.faults.cutAt,
+		paused:     w.faults.pausedAt,
 		killed:     w.faults.killedAt,
 		restores:   w.backups.restores,
 		outages:    w.faults.outages,
