@@ -253,8 +253,7 @@ func (c *core) getFromEngine(
 		return Answer{}, c.readError(ctx, &r, how.Own.isSet())
 	}
 	if r.Found && r.Origin == read.FromOwnLoader && r.Lease != nil {
-		// v belongs to the caller, so the near cache decodes a copy.
-		nearCache{c}.Offer(key, r, ticket)
+		c.storeOwnValue(key, &r, ticket)
 	}
 	return c.engineAnswer(key, v, &r, ticket), nil
 }

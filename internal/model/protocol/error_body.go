@@ -38,14 +38,15 @@ const MaxErrorText = 4 << 10
 // AppendError appends the wire encoding of err, which consists of its kind and
 // its text. err may be nil.
 func AppendError(b []byte, err error) []byte {
+	if err == nil { // Return before the targets of errors.As are allocated.
+		return wire.AppendByte(b, wireNoError)
+	}
 	var load *LoadError
 	var sentinel *SentinelError
 	var partial *PartialWriteError
 	kind := wireOther
 	member := ""
 	switch {
-	case err == nil:
-		return wire.AppendByte(b, wireNoError)
 	case errors.As(err, &load):
 		member = load.Member
 		kind = wireLoad

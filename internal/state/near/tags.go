@@ -26,6 +26,14 @@ func (e *Entry) tagged() *taggedEntry { return (*taggedEntry)(unsafe.Pointer(e))
 // rounded up for the allocator's size classes.
 const taggedOverhead = int(unsafe.Sizeof(taggedEntry{})-unsafe.Sizeof(Entry{})) + costUnit
 
+// tagsSize returns the number of bytes that tags add to an entry.
+func tagsSize(tags protocol.Tags) int {
+	if tags == "" {
+		return 0
+	}
+	return taggedOverhead + len(tags)
+}
+
 // tagsUnchecked is the initial value of Entry.tagCheck for an entry with tags.
 // It is even, so it never equals a result of tableState.
 const tagsUnchecked = 2

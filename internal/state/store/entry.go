@@ -3,7 +3,9 @@ package store
 import (
 	"cmp"
 	"encoding/binary"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 	"unsafe"
 
@@ -81,15 +83,20 @@ const (
 // Assert at compile time that each size fits in one byte.
 const _ = uint8(max(protocol.MaxTagsBytes, wire.MaxRecordExtensions))
 
+// A valueBuffer is scratch space for storedValue.
+type valueBuffer [4 << 10]byte
+
+var valueBuffers = sync.Pool{New: func() any { return new(valueBuffer) }}
+
 // storedValue returns the bytes to store for e. It copies the value only if e
-// has metadata.
-func storedValue(e *protocol.Entry) []byte {
+// has metadata, and then uses buf if that is large enough.
+func storedValue(buf []byte, e *protocol.Entry) []byte {
 	m := e.Meta
 	if m == nil {
 		return e.Value
 	}
 	size := timesBytes + len(m.Tags) + len(m.Extensions) + limitsBytes + sizesBytes
-	b := append(make([]byte, 0, len(e.Value)+size), e.Value...)
+	b := append(slices.Grow(buf[:0], len(e.Value)+size), e.Value...)
 	var timesSize, limitsSize byte
 	if m.StaleAt != 0 || m.RefreshAt != 0 {
 		b = binary.LittleEndian.AppendUint64(b, uint64(m.StaleAt))

@@ -48,7 +48,7 @@ func (s *Substitutes) Put(key string, of version.Version, e protocol.Entry) {
 	e.Expires = e.HardExpiry()
 	e.Idle = 0
 	e.MaxExpires = 0
-	if s.entries.Put(s.entries.KeyOf(key), MetaOf(&e), storedValue(&e)) != nil {
+	if s.entries.Put(s.entries.KeyOf(key), MetaOf(&e), storedValue(nil, &e)) != nil {
 		s.entries.Delete(key)
 	}
 	s.charge()
