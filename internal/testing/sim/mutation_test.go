@@ -44,7 +44,7 @@ var table = slices.Concat(
 	backgroundMutations,
 	mainMutations, leaseMutations, sourceMutations, executionMutations, freshnessMutations, groupMutations,
 	nestedMutations, podMutations, trafficMutations, logMutations, claimMutations, overloadMutations,
-	behindMutations, transferMutations,
+	behindMutations, transferMutations, asyncMutations,
 	queueMutations,
 	newcomerMutations, waitingMutations, memoryMutations, removalMutations,
 	directMutations, batchMutations, updateMutations, hookMutations,

@@ -1,0 +1,26 @@
+package sim_test
+
+const limiterPackage = "./ratelimit"
+
+// ignoreMovingShards lets asynchronous increments skip the replicas while their shard moves.
+var ignoreMovingShards = []edit{
+	{"internal/state/cluster/owners.go", "return !slices.EqualFunc(t.Owners", "return false && !slices.EqualFunc(t.Owners"},
+}
+
+// asyncMutations lists the rules for asynchronous increments.
+var asyncMutations = []mutation{
+	unitRule("async: the limiter waits for no replica", limiterPackage, "TestFrozenReplicaDelaysNoCall",
+		"internal/model/protocol/write.go", "w.Async = r.Bool()", "r.Bool()"),
+	unitRule("async: other increments wait for the replicas", limiterPackage, "TestOrdinaryIncrementWaits",
+		"internal/engine/replication/conditional.go", "return b.async && ", "return "),
+	unitRule("async: the count is queued for the replicas", limiterPackage, "TestFailedOwner",
+		"internal/engine/replication/conditional.go", "wr.replicator.fills.add(", "_ = ("),
+	unitRule("async: a replica records the use of a counter", limiterPackage, "TestFloodOfKeysEvictsNoBusyCounter",
+		"internal/engine/replication/replica.go", "if it.OpID == 0 && it.Entry.Order.IsWrite() {", "if false {"),
+	{
+		name:  "async: a moving shard waits for the replicas",
+		test:  []string{limiterPackage, "TestDeployUnderTrafficLosesNoCount"},
+		edits: ignoreMovingShards,
+	},
+	{name: "async: the simulation moves counters", plan: "async-counters", seeds: 60, edits: ignoreMovingShards},
+}
