@@ -24,6 +24,8 @@ const (
 	serviceCallers   = 16 // goroutines in each process
 	serviceProcesses = 5  // default cluster size
 	serviceTTL       = 5 * time.Minute
+	sessionIdleTTL   = time.Hour
+	serviceSettle    = 3 * time.Second // time for the handoffs of the last joins
 
 	// fixedRateFactor multiplies the duration of fixed-rate workloads, which
 	// need more time to collect enough writes for a 99th percentile.
@@ -54,15 +56,18 @@ func (s *ServiceSettings) register(flags *flag.FlagSet) {
 		{Processes: serviceProcesses, Shape: shapeAbsent},
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeDelete},
 		{Processes: serviceProcesses, Writes: 1, Shape: shapeLarge},
+		{Processes: serviceProcesses, Shape: shapeSessions},
 		{Processes: serviceProcesses, Counters: 5000},
 		{Processes: serviceProcesses, Counters: 1},
+		{Processes: serviceProcesses, Counters: 20_000, Shape: shapeLimiter},
 		{Processes: 20, Rate: 20 * scaleReadRate, Shape: shapeUniform},
 	}
 	flags.Var((*rowsFlag)(&s.Rows), "service-rows",
 		"comma-separated `workloads` of the service section, each WRITES[xPROCESSES][@RATE][/SHAPE]:\n"+
 			"the percentage of writes, the cluster size, the cluster's operations per second,\n"+
-			"and the shape absent, bytes, delete, large, small or uniform;\n"+
-			"or incrKEYS, which only increments that number of counters")
+			"and the shape absent, bytes, delete, large, sessions, small or uniform;\n"+
+			"or incrKEYS, which only increments that number of counters;\n"+
+			"or limitKEYS, which only calls a rate limiter with that number of keys")
 	flags.DurationVar(&s.Time, "service-time", 1500*time.Millisecond,
 		fmt.Sprintf("measured period of each service workload (%d times as long at a fixed rate)", fixedRateFactor))
 	flags.DurationVar(&s.Warm, "service-warm", 12*time.Second,
@@ -78,33 +83,41 @@ type serviceRow struct {
 	Processes int
 	Rate      int    // operations per second in the whole cluster, or 0 for flat out
 	Counters  int    // if not 0, every operation increments one of this many counters
-	Shape     string // key of serviceShapes, or empty for the default data
+	Shape     string // one of the shapes below, or empty for the default data
 }
 
 // The variations of the service workload.
 const (
-	shapeAbsent  = "absent"
-	shapeBytes   = "bytes"
-	shapeDelete  = "delete"
-	shapeLarge   = "large"
-	shapeSmall   = "small"
-	shapeUniform = "uniform"
+	shapeAbsent   = "absent"
+	shapeBytes    = "bytes"
+	shapeDelete   = "delete"
+	shapeLarge    = "large"
+	shapeLimiter  = "limiter" // only with Counters, which then belong to a rate limiter
+	shapeSessions = "sessions"
+	shapeSmall    = "small"
+	shapeUniform  = "uniform"
 )
 
 var serviceShapes = map[string]struct {
 	keys  int
 	title string
 }{
-	shapeAbsent:  {5000, "5,000 keys, 20% absent"},
-	shapeBytes:   {serviceKeys, "bytes"},
-	shapeDelete:  {5000, "5,000 keys, Delete and reload"},
-	shapeLarge:   {200, "200 values of 100 KB"},
-	shapeSmall:   {5000, "5,000 keys"},
-	shapeUniform: {scaleKeys, "1,000 equally popular keys"},
+	shapeAbsent:   {5000, "5,000 keys, 20% absent"},
+	shapeBytes:    {serviceKeys, "bytes"},
+	shapeDelete:   {5000, "5,000 keys, Delete and reload"},
+	shapeLarge:    {200, "200 values of 100 KB"},
+	shapeSessions: {20_000, "20,000 sessions, IdleTTL"},
+	shapeSmall:    {5000, "5,000 keys"},
+	shapeUniform:  {scaleKeys, "1,000 equally popular keys"},
 }
 
 // onlyWrites reports whether the workload has no reads.
 func (r serviceRow) onlyWrites() bool { return r.Counters > 0 || r.Writes == 100 }
+
+// isUniform reports whether all keys of the workload are equally popular.
+func (r serviceRow) isUniform() bool {
+	return r.Shape == shapeUniform || r.Shape == shapeSessions || r.Shape == shapeLimiter
+}
 
 // sharesCluster reports whether two workloads can run on the same cluster.
 func (r serviceRow) sharesCluster(o serviceRow) bool {
@@ -113,6 +126,9 @@ func (r serviceRow) sharesCluster(o serviceRow) bool {
 
 // String returns the row in the syntax of the -service-rows flag.
 func (r serviceRow) String() string {
+	if r.Shape == shapeLimiter {
+		return fmt.Sprint("limit", r.Counters)
+	}
 	if r.Counters > 0 {
 		return fmt.Sprint("incr", r.Counters)
 	}
@@ -145,7 +161,8 @@ func (f *rowsFlag) String() string {
 
 func (f *rowsFlag) Set(list string) error {
 	syntax := regexp.MustCompile(
-		`^(100|\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?(?:/(absent|bytes|delete|large|small|uniform))?$`)
+		`^(100|\d\d?(?:\.\d+)?)(?:x([1-9]\d?))?(?:@([1-9]\d{0,7}))?` +
+			`(?:/(absent|bytes|delete|large|sessions|small|uniform))?$`)
 	*f = nil
 	for spec := range strings.SplitSeq(list, ",") {
 		if n, ok := strings.CutPrefix(spec, "incr"); ok {
@@ -154,9 +171,15 @@ func (f *rowsFlag) Set(list string) error {
 				continue
 			}
 		}
+		if n, ok := strings.CutPrefix(spec, "limit"); ok {
+			if keys, _ := strconv.Atoi(n); keys > 0 {
+				*f = append(*f, serviceRow{Processes: serviceProcesses, Counters: keys, Shape: shapeLimiter})
+				continue
+			}
+		}
 		m := syntax.FindStringSubmatch(spec)
 		if m == nil {
-			return fmt.Errorf("workload %q is not of the form WRITES[xPROCESSES][@RATE][/SHAPE] or incrKEYS", spec)
+			return fmt.Errorf("workload %q is not WRITES[xPROCESSES][@RATE][/SHAPE], incrKEYS or limitKEYS", spec)
 		}
 		// The pattern admits only valid numbers.
 		r := serviceRow{Processes: serviceProcesses, Shape: m[4]}
@@ -181,7 +204,9 @@ func serviceSection() *Section {
 		Text: "Each process runs 16 callers on 100,000 keys (Zipf 1.01). Values are structs of about 600 " +
 			"bytes as JSON, which only peercache and otter keep decoded; nobody decodes \"bytes\". A read " +
 			"is stale if it misses a write that had returned before the read began. Only peercache and " +
-			"Redis with WAIT store two copies.",
+			"Redis with WAIT store two copies.\n\n" +
+			"Sessions are 600 bytes long, and Redis reads them with `GETEX`. The rate limiter allows every " +
+			"call, and is compared with a bare `INCR`. In both workloads, all keys are equally popular.",
 		DefaultRounds: 3,
 		Measure:       measureService,
 		Serve:         serveService,
@@ -236,8 +261,11 @@ func measureService(contender string, set Settings) (f Figures, err error) {
 		err := s.start(first, cmp.Or(rows[0].Counters, min(serviceShapes[rows[0].Shape].keys, keys), keys), draws)
 		if err == nil && first.Shape == shapeUniform && !set.Quick {
 			// The last joins drop near copies, and a low rate would take long to restore them.
-			time.Sleep(3 * time.Second)
+			time.Sleep(serviceSettle)
 			_, err = s.broadcast(memberRequest{Step: stepWarm, Limit: s.settings.Warm})
+		}
+		if err == nil && first.Shape == shapeLimiter && isPeercache(contender) && !set.Quick {
+			time.Sleep(serviceSettle)
 		}
 		for i := 0; i < n && err == nil; i++ {
 			err = s.measure(rows[i], f)
@@ -281,7 +309,7 @@ func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
 		return err
 	}
 	sequence, byRank := rankedZipf(1, keys, draws, 1.01)
-	if row.Shape == shapeUniform {
+	if row.isUniform() {
 		random := rand.New(rand.NewPCG(1, 1))
 		for i := range sequence {
 			sequence[i] = random.Uint32N(uint32(keys))
@@ -336,7 +364,7 @@ func (s *serviceCluster) start(row serviceRow, keys, draws int) error {
 		fmt.Fprintf(s.log, "  %d processes: %s took %.1f s\n", processes, step, time.Since(start).Seconds())
 		start = time.Now()
 	}
-	if s.contender.noLocalTier {
+	if s.contender.noLocalTier || row.Shape == shapeLimiter {
 		return nil
 	}
 	total, err := s.broadcast(memberRequest{Step: stepWarm, Limit: s.settings.Warm})

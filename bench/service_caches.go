@@ -6,9 +6,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/golang/groupcache"
 	"github.com/maypok86/otter/v2"
@@ -16,6 +18,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/ratelimit"
 )
 
 // Names of the contenders that the service section reports ratios for.
@@ -78,6 +81,8 @@ func (c serviceContender) runs(r serviceRow) bool {
 	switch {
 	case c.name == servicePeercache:
 		return true
+	case r.Shape == shapeLimiter, r.Shape == shapeSessions:
+		return c.name == serviceRedis
 	case c.name == redisReplicated:
 		return r.onlyWrites() || (r.Writes > 0 && r.Shape == "" && r.Processes == serviceProcesses)
 	case r.onlyWrites():
@@ -111,6 +116,24 @@ type structService struct{ peercacheService[account] }
 // A bytesService stores accounts in peercache as raw bytes.
 type bytesService struct{ peercacheService[[]byte] }
 
+var errNotCounted = errors.New("the rate limiter denied a call or decided locally")
+
+// A limiterService increments its counters by calling a rate limiter.
+type limiterService struct {
+	structService
+	limiter *ratelimit.Limiter
+}
+
+// increment fails unless the shared counter has allowed the call, because the
+// other outcomes can be much cheaper.
+func (s limiterService) increment(ctx context.Context, key string) error {
+	result, err := s.limiter.Allow(ctx, key)
+	if err == nil && (result.Local || !result.Allowed) {
+		return errNotCounted
+	}
+	return err
+}
+
 // A countingCodec counts the calls of Decode.
 type countingCodec struct{ codec.Codec[account] }
 
@@ -124,6 +147,10 @@ func openPeercacheService(config memberConfig, load accountLoader) (serviceCache
 		peercache.Config{Listen: config.Addrs[config.Index], Join: config.Addrs})
 	if err != nil {
 		return nil, err
+	}
+	if config.Shape == shapeSessions {
+		cache, err := peercache.New(node, "sessions", peercache.Options[[]byte]{IdleTTL: sessionIdleTTL})
+		return bytesService{peercacheService[[]byte]{cache: cache}}, err
 	}
 	if config.Shape == shapeBytes {
 		cache, err := peercache.New(node, "accounts", peercache.Options[[]byte]{
@@ -144,6 +171,10 @@ func openPeercacheService(config memberConfig, load accountLoader) (serviceCache
 	})
 	if err != nil {
 		return nil, errors.Join(err, node.Close())
+	}
+	if config.Shape == shapeLimiter {
+		limiter, err := ratelimit.New(node, "limits", math.MaxInt32, time.Minute)
+		return limiterService{structService{peercacheService[account]{cache: cache}}, limiter}, err
 	}
 	counters, err := peercache.New(node, "counters", peercache.Options[int64]{})
 	return structService{peercacheService[account]{cache, counters}}, err
@@ -205,6 +236,7 @@ type redisService struct {
 	clientSide bool         // whether to use server-assisted client-side caching
 	wait       bool         // whether writes wait for a replica
 	raw        bool         // whether values are raw bytes instead of JSON
+	sessions   bool         // whether a read extends the expiry
 	remote     atomic.Int64 // reads sent to Redis
 	writes     atomic.Int64 // other round trips
 }
@@ -218,7 +250,13 @@ func newRedisService(config memberConfig, load accountLoader, clientSide bool) (
 	if err != nil {
 		return nil, err
 	}
-	return &redisService{client: client, load: load, clientSide: clientSide, raw: config.Shape == shapeBytes}, nil
+	return &redisService{
+		client:     client,
+		load:       load,
+		clientSide: clientSide,
+		raw:        config.Shape == shapeBytes || config.Shape == shapeSessions,
+		sessions:   config.Shape == shapeSessions,
+	}, nil
 }
 
 func openReplicatedService(config memberConfig, load accountLoader) (serviceCache, error) {
@@ -251,9 +289,12 @@ func (s *redisService) decode(data []byte) (account, error) {
 // fetch reads an account from Redis, or from the database on a miss.
 func (s *redisService) fetch(ctx context.Context, key string) (v account, err error) {
 	var reply rueidis.RedisResult
-	if s.clientSide {
+	switch {
+	case s.clientSide:
 		reply = s.client.DoCache(ctx, s.client.B().Get().Key(key).Cache(), serviceTTL)
-	} else {
+	case s.sessions:
+		reply = s.client.Do(ctx, s.client.B().Getex().Key(key).Ex(sessionIdleTTL).Build())
+	default:
 		reply = s.client.Do(ctx, s.client.B().Get().Key(key).Build())
 	}
 	if !reply.IsCacheHit() {
@@ -330,6 +371,7 @@ func (s *redisService) increment(ctx context.Context, key string) error {
 	if s.wait {
 		return s.pipeline(ctx, incr)
 	}
+	s.writes.Add(1)
 	return s.client.Do(ctx, incr).Error()
 }
 

@@ -190,9 +190,9 @@ func (m *serviceMember) handle(req memberRequest) (callCounts, error) {
 	case stepLoad:
 		n := len(m.keys)
 		i := m.config.Index
-		return m.scan(n*i/processes, n*(i+1)/processes, math.MaxInt64)
+		return m.scan(n*i/processes, n*(i+1)/processes, math.MaxInt64, m.createKey)
 	case stepWarm:
-		return m.scan(0, warmPasses*len(m.keys), req.Limit)
+		return m.scan(0, warmPasses*len(m.keys), req.Limit, m.readKey)
 	case stepCount:
 		return callCounts{Work: m.work()}, nil
 	case stepRun:
@@ -201,9 +201,30 @@ func (m *serviceMember) handle(req memberRequest) (callCounts, error) {
 	return callCounts{}, fmt.Errorf("unknown step %q", req.Step)
 }
 
-// scan reads the keys with popularity ranks in [from, to), modulo the number of
+// createKey puts the key with index k into the cache.
+func (m *serviceMember) createKey(k uint32) error {
+	switch m.config.Shape {
+	case shapeLimiter:
+		err := m.cache.increment(context.Background(), m.keys[k])
+		if errors.Is(err, errNotCounted) { // The handoffs of the joins can delay a call.
+			return nil
+		}
+		return err
+	case shapeSessions:
+		return m.cache.set(context.Background(), m.keys[k], m.shared.account(int(k), 0))
+	}
+	return m.readKey(k)
+}
+
+// readKey reads the key with index k, and loads it if necessary.
+func (m *serviceMember) readKey(k uint32) error {
+	_, err := m.cache.get(context.Background(), m.keys[k])
+	return err
+}
+
+// scan visits the keys with popularity ranks in [from, to), modulo the number of
 // keys. It stops early when the time limit expires.
-func (m *serviceMember) scan(from, to int, limit time.Duration) (callCounts, error) {
+func (m *serviceMember) scan(from, to int, limit time.Duration, visit func(k uint32) error) (callCounts, error) {
 	var next atomic.Int64
 	errs := make([]error, warmCallers)
 	var wg sync.WaitGroup
@@ -215,7 +236,7 @@ func (m *serviceMember) scan(from, to int, limit time.Duration) (callCounts, err
 				if k >= to {
 					return
 				}
-				_, errs[i] = m.cache.get(context.Background(), m.keys[m.shared.byRank[k%len(m.keys)]])
+				errs[i] = visit(m.shared.byRank[k%len(m.keys)])
 			}
 		})
 	}

@@ -47,7 +47,7 @@ func serviceTables(r *Result) (tables [][][]string) {
 		"flat out", "", "thousand reads/s", "local, %", "stale reads", "failed",
 		"× " + serviceTwoTier, "× " + serviceRedis,
 	}}
-	counting := [][]string{{"only writes", "", "thousand/s", "CPU, µs each", "failed",
+	counting := [][]string{{"only writes", "", "thousand/s", "CPU, µs each", "requests each", "failed",
 		"× " + serviceRedis + ", by CPU"}}
 	costs := [][]string{{
 		"costs", "", "requests per write", "decodes per write", "KB allocated per write", "KB per cold load",
@@ -62,14 +62,16 @@ func serviceTables(r *Result) (tables [][][]string) {
 		failed := func(contender string) string { return withCommas(r.total(contender, row.figure("failed"))) }
 		if row.onlyWrites() {
 			title = "Sets of " + cmp.Or(serviceShapes[row.Shape].title, "structs")
-			if row.Counters > 0 {
+			if row.Shape == shapeLimiter {
+				title = "rate limiter, keys: " + withCommas(float64(row.Counters))
+			} else if row.Counters > 0 {
 				title = "increments, keys: " + withCommas(float64(row.Counters))
 			}
 			for _, c := range r.measuredIn(row) {
 				ratio := r.summary(serviceRedis, row.figure("cpu")).median / r.summary(c, row.figure("cpu")).median
 				counting = append(counting, []string{
 					title, displayName(c),
-					cell(c, "writes", 0), cell(c, "cpu", 1), failed(c), ratioCell(c, ratio),
+					cell(c, "writes", 0), cell(c, "cpu", 1), cell(c, "requests", 2), failed(c), ratioCell(c, ratio),
 				})
 			}
 			continue
@@ -112,7 +114,7 @@ func serviceTables(r *Result) (tables [][][]string) {
 				ratio := r.summary(c, figure).median / r.summary(other, figure).median
 				line = append(line, ratioCell(c, ratio))
 			}
-			if c == servicePeercache || c == serviceTwoTier {
+			if row.Shape != shapeSessions && (c == servicePeercache || c == serviceTwoTier) {
 				ratio := r.summary(serviceTwoTier, row.figure("cpu")).median / r.summary(c, row.figure("cpu")).median
 				costs = append(costs, []string{
 					title, displayName(c), cell(c, "requests", 1), cell(c, "decodes", 1), cell(c, "allocated", 0),
@@ -123,8 +125,11 @@ func serviceTables(r *Result) (tables [][][]string) {
 			title = ""
 		}
 	}
+	if len(costs) > 1 {
+		tables = slices.Insert(tables, 0, costs)
+	}
 	if len(flatOut) > 1 {
-		tables = slices.Insert(tables, 0, flatOut, costs)
+		tables = slices.Insert(tables, 0, flatOut)
 	}
 	if len(counting) > 1 {
 		tables = append(tables, counting)

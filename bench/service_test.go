@@ -70,13 +70,16 @@ func TestCallerCountsStaleReads(t *testing.T) {
 }
 
 func TestServiceRowsFlag(t *testing.T) {
-	const list = "0/absent,0.5x10,1@10000,incr7"
+	const list = "0/absent,0.5x10,1@10000,incr7,limit9,0/sessions"
 	var rows rowsFlag
-	want := rowsFlag{{0, 5, 0, 0, "absent"}, {0.5, 10, 0, 0, ""}, {1, 5, 10_000, 0, ""}, {0, 5, 0, 7, ""}}
+	want := rowsFlag{
+		{0, 5, 0, 0, "absent"}, {0.5, 10, 0, 0, ""}, {1, 5, 10_000, 0, ""}, {0, 5, 0, 7, ""},
+		{0, 5, 0, 9, "limiter"}, {0, 5, 0, 0, "sessions"},
+	}
 	if err := rows.Set(list); err != nil || !slices.Equal(rows, want) || rows.String() != list {
 		t.Fatal(rows, err)
 	}
-	for _, bad := range []string{"", "101", "1x0", "1@", "1@5x3"} {
+	for _, bad := range []string{"", "101", "1x0", "1@", "1@5x3", "limit0", "0/limiter"} {
 		if rows.Set(bad) == nil {
 			t.Errorf("-service-rows accepted %q", bad)
 		}
