@@ -10,12 +10,13 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"time"
 )
 
 // A Result holds the measurements of one section. Figures maps each contender
-// to its results, with one element per round.
+// to its results, with one element per round and per turn of Section.Alternate.
 type Result struct {
 	Section  *Section
 	Settings Settings
@@ -53,6 +54,19 @@ func run(
 			}
 			r.Figures[c] = append(r.Figures[c], f)
 		}
+	}
+	if s.Alternate == nil {
+		return r, nil
+	}
+	measured := slices.DeleteFunc(slices.Clone(s.Contenders), func(c string) bool {
+		return len(r.Figures[c]) == 0 || r.Failed[c] != nil
+	})
+	turns, err := s.Alternate(ctx, measured, set, progress)
+	if err != nil {
+		return r, fmt.Errorf("%s: %w", s.Name, err)
+	}
+	for c, figures := range turns {
+		r.Figures[c] = append(r.Figures[c], figures...)
 	}
 	return r, nil
 }

@@ -38,7 +38,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		"run only competitors whose names contain one of these comma-separated `strings`")
 	rounds := flags.Int("rounds", 0,
 		"number of times to measure each contender\n"+
-			"(default 5; service and misses: 3; capacity, rows, scale and scaledown: 1)")
+			"(default 5; service: 3; misses, capacity, rows, scale and scaledown: 1)")
 	write := flags.String("write", "",
 		"update the measured sections in this Markdown `file` instead of printing them")
 	chart := flags.String("chart", "", "draw the first selected section that has a chart in this SVG `file`")
@@ -46,6 +46,8 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	set.Service.register(flags)
 	set.Scale.register(flags)
 	set.ScaleDown.register(flags)
+	flags.IntVar(&set.MissesTurns, "misses-turns", 15,
+		"number of turns in which the misses section measures the CPU time of each contender")
 	flags.BoolVar(&set.Verbose, "v", false, "print details of each measurement, such as the share of local reads")
 	flags.DurationVar(&set.Time, "time", 500*time.Millisecond, "duration of each timed loop")
 	flags.StringVar(&set.Traces, "traces", "",

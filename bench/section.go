@@ -1,7 +1,9 @@
 package main
 
 import (
+	"context"
 	"fmt"
+	"io"
 	"slices"
 	"time"
 )
@@ -15,6 +17,8 @@ type Settings struct {
 	Traces  string        // directory of trace files, if any
 	Quick   bool          // whether to run only a small smoke test
 	Verbose bool          // whether to print details to standard error
+
+	MissesTurns int // measured turns of each contender in the misses section
 
 	Service   ServiceSettings
 	Scale     ScaleSettings
@@ -50,6 +54,13 @@ type Section struct {
 
 	// Measure measures a contender once. It runs in a separate process.
 	Measure func(contender string, s Settings) (Figures, error)
+
+	// Alternate, if not nil, measures further metrics after the last round, with
+	// all contenders running side by side. It runs in the main process, and
+	// returns the results of each contender, with one element per turn.
+	Alternate func(
+		ctx context.Context, contenders []string, s Settings, progress io.Writer,
+	) (map[string][]Figures, error)
 
 	// Serve, if not nil, runs the server side of a measurement. It runs in a
 	// child process, which Measure starts by calling startServer. Serve must

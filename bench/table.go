@@ -82,7 +82,7 @@ func (r *Result) print(w io.Writer) {
 	case s.Transposed:
 		printRows(w, r.transposedRows())
 	default:
-		printRows(w, r.contenderRows())
+		printRows(w, r.contenderRows(s.Columns))
 	}
 	for _, c := range s.Contenders {
 		if err := r.Failed[c]; err != nil {
@@ -93,10 +93,10 @@ func (r *Result) print(w io.Writer) {
 }
 
 // contenderRows returns a table with one row for each measured contender.
-func (r *Result) contenderRows() [][]string {
+func (r *Result) contenderRows(columns []Column) [][]string {
 	s := r.Section
 	head := []string{""}
-	for _, col := range s.Columns {
+	for _, col := range columns {
 		head = append(head, col.Heading)
 	}
 	rows := [][]string{head}
@@ -105,7 +105,7 @@ func (r *Result) contenderRows() [][]string {
 			continue
 		}
 		row := []string{displayName(c)}
-		for _, col := range s.Columns {
+		for _, col := range columns {
 			row = append(row, r.cell(c, col))
 		}
 		rows = append(rows, row)
