@@ -125,6 +125,24 @@ func TestReplicaCatchesUp(t *testing.T) {
 	}
 }
 
+// In virtual time, the calls arrive at once, so their counts do not all fit in the primary's queue.
+func TestBurstReachesTheReplica(t *testing.T) {
+	long.Medium(t)
+	synctest.Test(t, func(t *testing.T) {
+		const calls, limit = 5000, 10_000
+		c, all := newLimiters(t, 3, limit, time.Hour)
+		c.Network.DelayAll(0)
+		key := keyWithOwners(c, time.Hour, 1, 2)
+		for range calls {
+			allow(t, all[1], key)
+		}
+		time.Sleep(25 * time.Millisecond)
+		c.Kill(1)
+		c.WaitAgree()
+		require.Equal(t, limit-calls-1, allow(t, all[0], key).Remaining)
+	})
+}
+
 // A counter that is rarely used has its last count in the primary's queue when its shard moves.
 func TestDeployUnderTrafficLosesNoCount(t *testing.T) {
 	long.Medium(t)

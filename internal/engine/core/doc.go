@@ -24,5 +24,6 @@
 //     mention the components of a node. Short methods are marked go:noinline, so that
 //     their bodies are not compiled into the application's packages.
 //   - No generic type embeds a type with methods, because the compiler generates a
-//     wrapper for each method. The exception is startup.CacheHolder, with one method.
+//     wrapper for each method. The exception is peercache.Options, which embeds
+//     startup.CacheHolder and its one method.
 package core

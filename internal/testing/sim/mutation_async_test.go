@@ -15,6 +15,8 @@ var asyncMutations = []mutation{
 		"internal/engine/replication/conditional.go", "return b.async && ", "return "),
 	unitRule("async: the count is queued for the replicas", limiterPackage, "TestFailedOwner",
 		"internal/engine/replication/conditional.go", "wr.replicator.fills.add(", "_ = ("),
+	unitRule("async: increments leave room in the queue", limiterPackage, "TestBurstReachesTheReplica",
+		"internal/engine/replication/fills.go", "return len(f.pending) >= maxPendingFills/2", "return false"),
 	unitRule("async: a replica records the use of a counter", limiterPackage, "TestFloodOfKeysEvictsNoBusyCounter",
 		"internal/engine/replication/replica.go", "if it.OpID == 0 && it.Entry.Order.IsWrite() {", "if false {"),
 	{
