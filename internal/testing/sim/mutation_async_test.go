@@ -4,7 +4,7 @@ const limiterPackage = "./ratelimit"
 
 // ignoreMovingShards lets asynchronous increments skip the replicas while their shard moves.
 var ignoreMovingShards = []edit{
-	{"internal/state/cluster/owners.go", "return !slices.EqualFunc(t.Owners", "return false && !slices.EqualFunc(t.Owners"},
+	{"internal/state/cluster/owners.go", "return !slices.EqualFunc(", "return false && !slices.EqualFunc("},
 }
 
 // asyncMutations lists the rules for asynchronous increments.

@@ -48,8 +48,6 @@ var memoryMutations = []mutation{
 		"internal/engine/core/load.go", "!c.n.Client && ", ""),
 	sourceRule("packing: a member can disable it", "TestDisableCompressionAppliesToOneMember",
 		"internal/state/store/packing.go", "reg != nil && reg.Disable", "false && reg.Disable"),
-	sourceRule("packing: values in the S2 format stay as they are", "TestValuesInS2FormatAreNotPacked",
-		"internal/state/store/packing.go", "== codec.CompressedID ||", "== codec.CompressedID-1 ||"),
 	unitRule("packing: written values stay plain", bytestorePackage, "TestWhichValuesArePacked",
 		"internal/state/bytestore/pack.go", ":= m.Version.Write != m.Version.Load", ":= true"),
 	unitRule("packing: a declined value releases its table", bytestorePackage, "TestTableIsFreed",

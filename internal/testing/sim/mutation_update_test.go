@@ -6,6 +6,8 @@ func nearTest(name string) []string { return []string{"./internal/state/near", n
 // updateMutations lists the rules for invalidations that carry the new value, in the
 // order of docs/design/near-copies.md.
 var updateMutations = []mutation{
+	sourceRule("near update: a decoded copy keeps its tags", "TestOwnCopyIsInvalidated",
+		"internal/state/near/update.go", "e.tagCheck.Store(tagsUnchecked)", ""),
 	{
 		name: "near update: only small values are sent",
 		test: coherenceTest("TestUpdateCarriesOnly"),

@@ -1,3 +1,4 @@
+// Package openpb has the messages that are generated with the open API.
 package openpb
 
 // MarshalText implements encoding.TextMarshaler. Applications add such methods to generated
