@@ -10,8 +10,12 @@ var transferMutations = []mutation{
 	sourceRule("transfer: written entries go first", "TestJoinCopiesSessionsFirst",
 		"internal/engine/repair/transfer.go", "kind: writtenEntries, source: j.source, shards: ahead,",
 		"kind: writtenEntries, source: j.source,"),
-	sourceRule("transfer: a silent source loses its slot", "TestSilentSourcesDelayNoOtherSource",
-		"internal/engine/repair/slots.go", "timeLeft, sl.release)", "timeLeft, func() {})"),
+	{
+		name: "transfer: a silent source loses its slot",
+		// In about one run of six, the answering sources are the first to get a slot.
+		test:  []string{"./test", "TestSilentSourcesDelayNoOtherSource", "-test.count=10", "-test.failfast"},
+		edits: []edit{{"internal/engine/repair/slots.go", "timeLeft, sl.release)", "timeLeft, func() {})"}},
+	},
 	sourceRule("transfer: a temporary owner keeps an awaited copy", "TestFullTemporaryOwnerKeeps",
 		"internal/engine/repair/orphans.go", ".Load() && !isGaining", ".Load() && false"),
 	sourceRule("transfer: a full member sets a budget", "TestScaleDownKeepsFrequentlyRead",
