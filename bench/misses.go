@@ -133,7 +133,7 @@ func missesTables(r *Result) [][][]string {
 }
 
 // speedFigure returns the key in Figures of a contender's reads per second of
-// CPU time, relative to those of baseline.
+// CPU time, relative to the reads of baseline.
 func speedFigure(workload, baseline string) string { return workload + " speed / " + baseline }
 
 // measureMisses runs each counted workload of one contender on a new cluster.
