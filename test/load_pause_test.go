@@ -335,7 +335,7 @@ func TestPauseFailsNoCallOfAWorkingSource(t *testing.T) {
 }
 
 // The waiters of a query that takes most of the timeout send direct queries, which time out.
-func TestAbandonedDirectQueriesCauseNoPause(t *testing.T) {
+func TestCutShortDirectQueriesCauseNoPause(t *testing.T) {
 	long.Medium(t)
 	eachOwnLoader(t, func(t *testing.T, m readMethod) {
 		db := newPooledDatabase(100, 900*time.Millisecond)

@@ -35,9 +35,9 @@ type Cache interface {
 
 // Queues holds the queues of a node. It is safe for concurrent use.
 type Queues struct {
-	// Abandoned lists the rounds that continue after one of their callers has left. Every
+	// Fence lists the rounds that continue after one of their callers has left. Every
 	// write of the node must wait for these rounds.
-	Abandoned fence.Table
+	Fence fence.Table
 
 	local *local.Member
 
@@ -98,7 +98,7 @@ type round struct {
 
 	// The remaining fields are guarded by Queues.mu.
 	waiters int
-	fenced  bool // whether the round is in Queues.Abandoned
+	fenced  bool // whether the round is in Queues.Fence
 }
 
 // abandonedTTL is an upper bound on the duration of a write.
@@ -208,7 +208,7 @@ func (q *Queues) leave(c *call) error {
 		last = r.waiters == 0
 		if !last && !r.fenced {
 			r.fenced = true
-			q.Abandoned.Add(&fence.Abandoned{
+			q.Fence.Add(&fence.Abandoned{
 				Cache: r.cache.Name(), Keys: []string{r.key}, TTL: abandonedTTL, Abort: r.wait,
 			})
 		}

@@ -13,7 +13,7 @@ import (
 // Derive executes an increment or a touch. The version and the count in w may be read
 // only if TookEffect is true for the returned error.
 func (q *Queues) Derive(ctx context.Context, cache Cache, w *replication.Write) error {
-	if err := cmp.Or(ctx.Err(), q.Abandoned.BeforeWrite(ctx, cache.Name(), w.Key)); err != nil {
+	if err := cmp.Or(ctx.Err(), q.Fence.BeforeWrite(ctx, cache.Name(), w.Key)); err != nil {
 		return err
 	}
 	k := queueKey{cache, w.Key, increment}

@@ -45,7 +45,7 @@ func (step Step) run(old *read.Result) change {
 // several times, and only its last result counts. Its input may be the uncommitted result
 // of another call, and then has no version.
 func (q *Queues) Update(ctx context.Context, cache Cache, key string, step Step) error {
-	if err := cmp.Or(ctx.Err(), q.Abandoned.BeforeWrite(ctx, cache.Name(), key)); err != nil {
+	if err := cmp.Or(ctx.Err(), q.Fence.BeforeWrite(ctx, cache.Name(), key)); err != nil {
 		return err
 	}
 	c := &call{ctx: ctx, input: make(chan input), output: make(chan change, 1), done: make(chan struct{})}
@@ -74,7 +74,7 @@ func (q *Queues) Update(ctx context.Context, cache Cache, key string, step Step)
 // UpdateAlone is like Update, but shares no request. step sees only committed entries,
 // and its last write receives the new version.
 func (q *Queues) UpdateAlone(ctx context.Context, cache Cache, key string, step Step) error {
-	if err := q.Abandoned.BeforeWrite(ctx, cache.Name(), key); err != nil {
+	if err := q.Fence.BeforeWrite(ctx, cache.Name(), key); err != nil {
 		return err
 	}
 	return updateAlone(ctx, cache, key, step, read.Result{}, change{})

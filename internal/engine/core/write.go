@@ -106,7 +106,7 @@ func (h *Handle) DeleteVersion(ctx context.Context, key string, v version.Versio
 func (h *Handle) Clear(ctx context.Context) error {
 	c := h.impl.(*core)
 	start := c.n.Local.Pauses.Instant()
-	err := cmp.Or(c.checkWritable(ctx), c.n.Queues.Abandoned.BeforeClear(ctx, c.ns.Name))
+	err := cmp.Or(c.checkWritable(ctx), c.n.Queues.Fence.BeforeClear(ctx, c.ns.Name))
 	if err == nil {
 		c.near.Clear()
 		err = c.acknowledge(ctx, c.engine.Clear(ctx, c.ns))
@@ -154,7 +154,7 @@ func (c *core) write(ctx context.Context, writes []*replication.Write) {
 	for _, w := range writes {
 		w.Key = strings.Clone(w.Key) // The engine may keep the key.
 		if err == nil {
-			err = c.n.Queues.Abandoned.BeforeWrite(ctx, c.ns.Name, w.Key)
+			err = c.n.Queues.Fence.BeforeWrite(ctx, c.ns.Name, w.Key)
 		}
 	}
 	if err != nil {

@@ -66,8 +66,8 @@ type Engine struct {
 	broadcast *peer.Broadcast
 	registry  registry
 
-	turns     turn.Table
-	abandoned fence.Table
+	turns turn.Table
+	fence fence.Table
 
 	knowsGroup atomic.Bool
 	wasReady   atomic.Bool // whether AwaitReady has reported this node as ready

@@ -17,11 +17,10 @@ import (
 // before the write took effect.
 var errAborted = fmt.Errorf("%w: write abandoned by its coordinator", protocol.ErrUnavailable)
 
-// abandon records a request that this node has stopped waiting for, but that
-// the given owner may still execute within ttl. This node aborts the request
-// before writing the same keys again. keys is nil for a Clear. See package
-// fence.
-func (wr *Writer) abandon(
+// recordAbandoned records a request that this node has stopped waiting for, but
+// that the given owner may still execute within ttl. This node aborts the request
+// before writing the same keys again. keys is nil for a Clear. See package fence.
+func (wr *Writer) recordAbandoned(
 	owner ring.Member, ns *store.Namespace, keys []string, ops []uint64, ttl time.Duration,
 ) *fence.Abandoned {
 	// Keep ttl positive, so that an abort is attempted even after the request's
@@ -43,33 +42,33 @@ func (wr *Writer) abandon(
 			}
 		}
 	}}
-	wr.abandoned.Add(a)
+	wr.fence.Add(a)
 	return a
 }
 
-// abandonWrites calls abandon with the keys and operation IDs of writes.
-func (wr *Writer) abandonWrites(owner ring.Member, ns *store.Namespace, writes []*Write, ttl time.Duration) {
+// recordAbandonedWrites calls recordAbandoned with the keys and operation IDs of writes.
+func (wr *Writer) recordAbandonedWrites(owner ring.Member, ns *store.Namespace, writes []*Write, ttl time.Duration) {
 	keys := make([]string, len(writes))
 	ops := make([]uint64, len(writes))
 	for i, w := range writes {
 		keys[i] = w.Key
 		ops[i] = w.OpID
 	}
-	wr.abandon(owner, ns, keys, ops, ttl)
+	wr.recordAbandoned(owner, ns, keys, ops, ttl)
 }
 
 // abortAbandoned aborts this node's abandoned requests for the keys of the
 // given writes. Those requests could otherwise take effect after the new
 // writes.
 func (wr *Writer) abortAbandoned(ctx context.Context, ns *store.Namespace, writes []*Write) error {
-	if wr.abandoned.Empty() {
+	if wr.fence.Empty() {
 		return nil
 	}
 	keys := make([]string, len(writes))
 	for i, w := range writes {
 		keys[i] = w.Key
 	}
-	return wr.abandoned.BeforeWrite(ctx, ns.Name, keys...)
+	return wr.fence.BeforeWrite(ctx, ns.Name, keys...)
 }
 
 // ServeAbort handles OpAbort. A listed operation that has not arrived yet is

@@ -157,7 +157,7 @@ func (wr *Writer) leaveBatch(b *batch, w *Write, err error) {
 
 // evaluateLocked applies the writes of b in order, starting from the entry old, and
 // returns the resulting entry without an Order. It skips the writes that fail or have
-// been abandoned, and sets their errors. If no write is left, it returns errAllFailed.
+// become unwanted, and sets their errors. If no write is left, it returns errAllFailed.
 func (wr *Writer) evaluateLocked(b *batch, old *protocol.Entry) (protocol.Entry, error) {
 	e := *old
 	exists := !old.Version().IsZero()
@@ -165,7 +165,7 @@ func (wr *Writer) evaluateLocked(b *batch, old *protocol.Entry) (protocol.Entry,
 	now := wr.local.HLC.Read()
 	for _, w := range b.writes {
 		var next protocol.Entry
-		if w.abandoned(now) {
+		if w.isUnwanted(now) {
 			w.Err = errAborted
 		} else {
 			next, w.Err = wr.successor(w, &e, exists)

@@ -20,15 +20,15 @@ func TestSummedIncrementIsNotRepeated(t *testing.T) {
 	}
 	b.first = b.writes[0].Write
 	primary.operations.begin(b.writes)
-	abandoned := b.writes[3]
+	unwanted := b.writes[3]
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	abandoned.deadline = 1
-	abandoned.sender = contextSender{ended}
+	unwanted.deadline = 1
+	unwanted.sender = contextSender{ended}
 	base, old := primary.currentValue(primary.ns, "k")
 	it, err := primary.commit(b, base, &old, primary.local.HLC.Next())
 	require.NoError(t, err)
-	require.Equal(t, errAborted, abandoned.Err)
+	require.Equal(t, errAborted, unwanted.Err)
 	it.Borrowed = true // Encode the value into the body.
 	d := &delivery{batch: []Item{it}, indexes: []int{0}}
 	primary.replicator.encodeApply(d, 100)

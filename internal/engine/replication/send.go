@@ -152,7 +152,7 @@ func (wr *Writer) awaitAttempt(
 	retry, err = c.await(response)
 	mayStillExecute := c.maybeSent && !peer.IsGone(err)
 	if mayStillExecute && (len(retry) > 0 || slices.ContainsFunc(c.writes, hasFailed)) {
-		wr.abandonWrites(c.owner, c.ns, c.writes, c.validFor())
+		wr.recordAbandonedWrites(c.owner, c.ns, c.writes, c.validFor())
 	}
 	return retry, err
 }

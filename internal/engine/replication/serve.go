@@ -200,10 +200,10 @@ func (d *deferredWrite) Resume(ctx context.Context, progress func(mux.Reply) boo
 // the coordinator may have failed over to another owner.
 func (w *Write) pastDeadline(now uint64) bool { return w.deadline != 0 && now > w.deadline }
 
-// abandoned reports whether the coordinator has stopped waiting for the write.
-// If so, the coordinator may have started a later write of the key without
-// aborting w.
-func (w *Write) abandoned(now uint64) bool {
+// isUnwanted reports whether the deadline of w has passed, its coordinator has
+// stopped waiting, and no retry waits for its result. If so, the coordinator may
+// have started a later write of the key without aborting w.
+func (w *Write) isUnwanted(now uint64) bool {
 	return w.pastDeadline(now) && w.sender.Abandoned() && w.op.waiters.Load() == 0
 }
 

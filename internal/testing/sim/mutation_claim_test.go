@@ -13,7 +13,7 @@ var claimMutations = []mutation{
 	sourceRule("claim: a withheld value is not shared", "TestUnencodableValue",
 		"internal/engine/core/load.go", "protocol.Loaded{Withheld: true, TTL: -1,", "protocol.Loaded{TTL: -1,"),
 	sourceRule("claim: abandoned loads are bounded", "TestAbandonedLoadsAreBounded",
-		"internal/engine/load/load.go", "!f.call.abandon()", "false"),
+		"internal/engine/load/load.go", "!f.call.tryKeepRunning()", "false"),
 	{
 		name: "query: a key that is being loaded is known",
 		test: []string{"./test/components", "TestKeyQueryReportsKnownKeys"},

@@ -38,7 +38,7 @@ var podMutations = []mutation{
 	{
 		name:  "sum: an abandoned increment does not count",
 		test:  []string{"./internal/engine/replication", "TestSummedIncrementIsNotRepeated"},
-		edits: []edit{{"internal/engine/replication/batch.go", "if w.abandoned(now)", "if now == 0"}},
+		edits: []edit{{"internal/engine/replication/batch.go", "if w.isUnwanted(now)", "if now == 0"}},
 	},
 	{
 		name: "pods: a member that cannot be dialed dials back",
