@@ -253,8 +253,8 @@ func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 			return true
 		}}}
 		deliver := func(key string) {
-			result := protocol.DelegatedResult{Key: key, Flight: id, Loaded: protocol.Loaded{Value: []byte("v")}}
-			f.HandleReport(f.ns, 7, &protocol.DelegateReport{Results: []protocol.DelegatedResult{result}})
+			result := protocol.ReportedLoad{Key: key, LoadID: id, Loaded: protocol.Loaded{Value: []byte("v")}}
+			f.HandleReport(f.ns, 7, &protocol.LoadReport{Results: []protocol.ReportedLoad{result}})
 		}
 		require.ErrorIs(f.t, f.get("k", time.Second, peer).Err, context.DeadlineExceeded)
 		deliver("k")

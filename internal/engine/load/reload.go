@@ -78,7 +78,7 @@ func (l *Loader) beginReplacementLocked(key cacheKey, old version.Version, absen
 		l.endLocked(f, Result{Err: errShed})
 		return nil
 	}
-	f.phase = delegated
+	f.phase = external
 	f.finishing = true
 	f.order = version.Order{Write: e.Order.Write, Load: l.local.HLC.Next()}
 	// This node has not seen the reload start. It knows only that the old entry existed

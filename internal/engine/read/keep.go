@@ -57,14 +57,14 @@ func (rd *Reader) endTurn(s *spec, t *turn, r *Result) {
 	if t.cohort == nil {
 		*r, added = s.Near.Offer(t.key.key, *r, t.ticket)
 	} else {
-		*r, added = rd.offerForCohort(s.Near, t.key.flightKey, *r, t.ticket)
+		*r, added = rd.offerForCohort(s.Near, t.key.cacheKey, *r, t.ticket)
 	}
 	kept = kept || added
 }
 
 // offerForCohort stops waiting for Offer when the node closes. The application's codec
 // may block, and a cohort's turn runs on a goroutine that Node.Close waits for.
-func (rd *Reader) offerForCohort(near NearCache, k flightKey, r Result, t Ticket) (_ Result, added bool) {
+func (rd *Reader) offerForCohort(near NearCache, k cacheKey, r Result, t Ticket) (_ Result, added bool) {
 	var offered Result
 	done := task.Call(rd.local.Callbacks, task.Func{Name: "the Codec", Cache: k.ns.Name}, func() (added bool) {
 		task.GrowStack()

@@ -92,7 +92,7 @@ func (rd *Reader) substituteFor(reg *store.Registration, key string, e *protocol
 // caller's next read finds them.
 func (rd *Reader) replace(ctx context.Context, ns *store.Namespace, q *Reload, results []Result) {
 	v := rd.local.View.Load()
-	groups := cluster.Batches[ring.Member, protocol.DelegatedResult]{MaxItems: protocol.MaxDelegations}
+	groups := cluster.Batches[ring.Member, protocol.ReportedLoad]{MaxItems: protocol.MaxDelegations}
 	for i, key := range q.Keys {
 		fill := results[i].fill
 		primary, ok := v.Find(v.Primary(ring.ShardOf(ns.Keyspace, key)))
@@ -100,7 +100,7 @@ func (rd *Reader) replace(ctx context.Context, ns *store.Namespace, q *Reload, r
 			continue
 		}
 		if fill.IsMissing() || (results[i].Err == nil && fill.TTL >= 0) {
-			result := protocol.DelegatedResult{Key: key, Replaces: q.Replaces[i].Order.Load, Loaded: *fill}
+			result := protocol.ReportedLoad{Key: key, Replaces: q.Replaces[i].Order.Load, Loaded: *fill}
 			groups.Add(primary.Member, result, 0)
 		}
 	}
@@ -109,7 +109,7 @@ func (rd *Reader) replace(ctx context.Context, ns *store.Namespace, q *Reload, r
 		defer close(done)
 		var wg sync.WaitGroup
 		for _, g := range groups.All {
-			wg.Go(func() { rd.deliverAll(ctx, g.To, protocol.DelegateReport{Cache: ns.Name, Results: g.Items}) })
+			wg.Go(func() { rd.deliverAll(ctx, g.To, protocol.LoadReport{Cache: ns.Name, Results: g.Items}) })
 		}
 		wg.Wait()
 	}) {

@@ -19,18 +19,18 @@ type inboundReport struct {
 	rd     *Reader
 	from   uint64 // incarnation of the peer
 	ns     *store.Namespace
-	report protocol.DelegateReport
+	report protocol.LoadReport
 
 	deferred mux.Deferred
 
-	mu       sync.Mutex // held by DelegatedFast until Resume may run
+	mu       sync.Mutex // held by LoadReportFast until Resume may run
 	stored   load.StoredReport
 	reply    mux.Reply
 	finished bool // whether reply is set
 }
 
-// ServeDelegated handles a peer's OpDelegatedResult. from is the peer's incarnation.
-func (rd *Reader) ServeDelegated(from uint64, req mux.Request) mux.Reply {
+// ServeLoadReport handles a peer's OpLoadReport. from is the peer's incarnation.
+func (rd *Reader) ServeLoadReport(from uint64, req mux.Request) mux.Reply {
 	in, rejection := rd.readReport(from, &req)
 	if in == nil {
 		return rejection
@@ -40,9 +40,9 @@ func (rd *Reader) ServeDelegated(from uint64, req mux.Request) mux.Reply {
 	return in.reply
 }
 
-// DelegatedFast is the non-blocking fast path of ServeDelegated. It returns true if it has
+// LoadReportFast is the non-blocking fast path of ServeLoadReport. It returns true if it has
 // deferred the request. Otherwise it has had no effect.
-func (rd *Reader) DelegatedFast(from uint64, req *mux.Request) bool {
+func (rd *Reader) LoadReportFast(from uint64, req *mux.Request) bool {
 	if len(req.Body) > load.MaxQuickReport {
 		return false
 	}
@@ -79,7 +79,7 @@ func (in *inboundReport) Resume(context.Context, func(mux.Reply) bool) mux.Reply
 
 // readReport decodes req. If it returns nil, rejection is the reply.
 func (rd *Reader) readReport(from uint64, req *mux.Request) (_ *inboundReport, rejection mux.Reply) {
-	report, err := protocol.ReadDelegateReport(req.Body, new(protocol.NewEntryCodec(&rd.local.Skew, from)))
+	report, err := protocol.ReadLoadReport(req.Body, new(protocol.NewEntryCodec(&rd.local.Skew, from)))
 	if err != nil {
 		return nil, mux.Reply{Code: protocol.ReplyMalformed}
 	}
@@ -108,7 +108,7 @@ func (in *inboundReport) finish() {
 		if r.Lease == protocol.NoLease {
 			continue
 		}
-		i := slices.IndexFunc(reply.Fills, func(fill protocol.ClaimedFill) bool { return fill.Flight == r.Flight })
+		i := slices.IndexFunc(reply.Fills, func(fill protocol.ClaimedFill) bool { return fill.LoadID == r.LoadID })
 		if i >= 0 && rd.isCached(&Result{Entry: reply.Fills[i].Entry}) {
 			reply.Fills[i].Grant = rd.grant(in.from, r.Lease, in.ns, r.Key, &reply.Fills[i].Entry)
 		}

@@ -85,18 +85,18 @@ type refresher struct {
 
 	mu     sync.Mutex
 	queued map[*store.Namespace][]string // keys of each cache's next batch
-	active map[flightKey]bool            // keys that are queued or in a request
+	active map[cacheKey]bool             // keys that are queued or in a request
 }
 
 func newRefresher(rd *Reader) *refresher {
-	return &refresher{rd: rd, queued: make(map[*store.Namespace][]string), active: make(map[flightKey]bool)}
+	return &refresher{rd: rd, queued: make(map[*store.Namespace][]string), active: make(map[cacheKey]bool)}
 }
 
 // add queues a key for a refresh. It does not block.
 func (f *refresher) add(ns *store.Namespace, key string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	k := flightKey{ns, key}
+	k := cacheKey{ns, key}
 	if f.active[k] || len(f.active) == maxQueuedRefreshes {
 		return
 	}
@@ -124,6 +124,6 @@ func (f *refresher) send(ctx context.Context, ns *store.Namespace) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, key := range keys {
-		delete(f.active, flightKey{ns, key})
+		delete(f.active, cacheKey{ns, key})
 	}
 }

@@ -131,7 +131,7 @@ func FuzzBodies(f *testing.F) {
 		_, _ = ReadClearResponse(b)
 		_, _ = ReadOutcomes(ReplyOK, b, 1)
 		_, _ = ReadLimits(b)
-		_, _ = ReadDelegateReply(b, &EntryCodec{sampled: true})
+		_, _ = ReadLoadReportReply(b, &EntryCodec{sampled: true})
 		_, _ = ReadReport[report.Node](b)
 		_, _ = ReadReport[report.Holder](b)
 		_, _, _ = ReadExtendDeadline(b)

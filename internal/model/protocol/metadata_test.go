@@ -46,13 +46,13 @@ func encodeEntry(e Entry) []byte {
 }
 
 func encodeResult(l Loaded) []byte {
-	m := DelegateReport{Cache: "users", Results: []DelegatedResult{{Key: "42", Flight: 77, Loaded: l}}}
+	m := LoadReport{Cache: "users", Results: []ReportedLoad{{Key: "42", LoadID: 77, Loaded: l}}}
 	return m.Encode(new(NewEntryCodec(frozenClocks{}, 0)))
 }
 
 func readFirstResult(body []byte) (Loaded, error) {
-	m, err := ReadDelegateReport(body, new(NewEntryCodec(frozenClocks{}, 1)))
-	return append(m.Results, DelegatedResult{})[0].Loaded, err
+	m, err := ReadLoadReport(body, new(NewEntryCodec(frozenClocks{}, 1)))
+	return append(m.Results, ReportedLoad{})[0].Loaded, err
 }
 
 func TestEntryMetadataRoundTrip(t *testing.T) {

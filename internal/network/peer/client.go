@@ -67,46 +67,47 @@ func (p *Pool) decodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 	}
 }
 
-// CallDelegated reports to the primary m on loads that m has delegated to this node.
-func (p *Pool) CallDelegated(
-	ctx context.Context, m ring.Member, report *protocol.DelegateReport,
-) (protocol.DelegateReply, error) {
-	reply, err := p.Call(ctx, m, p.delegatedRequest(report), Wait{Limit: p.Timeouts.Failover})
-	return p.delegatedReply(m, reply, err)
+// CallLoadReport reports to the primary m on the loads that this node has claimed, or that m has
+// delegated to it.
+func (p *Pool) CallLoadReport(
+	ctx context.Context, m ring.Member, report *protocol.LoadReport,
+) (protocol.LoadReportReply, error) {
+	reply, err := p.Call(ctx, m, p.loadReportRequest(report), Wait{Limit: p.Timeouts.Failover})
+	return p.loadReportReply(m, reply, err)
 }
 
 // A ReportResponse waits for the reply to a report that has been started.
-type ReportResponse func(context.Context) (protocol.DelegateReply, error)
+type ReportResponse func(context.Context) (protocol.LoadReportReply, error)
 
-// TryDelegated is the fast path of CallDelegated; see [Pool.Try].
-func (p *Pool) TryDelegated(
-	ctx context.Context, m ring.Member, report *protocol.DelegateReport, timeout time.Duration,
-) (protocol.DelegateReply, ReportResponse) {
-	reply, rest := p.Try(ctx, m, p.delegatedRequest(report), timeout)
+// TryLoadReport is the fast path of CallLoadReport; see [Pool.Try].
+func (p *Pool) TryLoadReport(
+	ctx context.Context, m ring.Member, report *protocol.LoadReport, timeout time.Duration,
+) (protocol.LoadReportReply, ReportResponse) {
+	reply, rest := p.Try(ctx, m, p.loadReportRequest(report), timeout)
 	if rest == nil {
-		if decoded, err := p.delegatedReply(m, reply, nil); err == nil {
+		if decoded, err := p.loadReportReply(m, reply, nil); err == nil {
 			return decoded, nil
 		}
 		rest = Completed(reply, nil)
 	}
-	return protocol.DelegateReply{}, func(ctx context.Context) (protocol.DelegateReply, error) {
+	return protocol.LoadReportReply{}, func(ctx context.Context) (protocol.LoadReportReply, error) {
 		reply, err := rest(ctx, Wait{Limit: p.Timeouts.Failover})
-		return p.delegatedReply(m, reply, err)
+		return p.loadReportReply(m, reply, err)
 	}
 }
 
-func (p *Pool) delegatedRequest(report *protocol.DelegateReport) mux.Request {
-	return mux.Request{Op: protocol.OpDelegatedResult, Body: report.Encode(new(protocol.NewEntryCodec(&p.Skew, 0)))}
+func (p *Pool) loadReportRequest(report *protocol.LoadReport) mux.Request {
+	return mux.Request{Op: protocol.OpLoadReport, Body: report.Encode(new(protocol.NewEntryCodec(&p.Skew, 0)))}
 }
 
-func (p *Pool) delegatedReply(m ring.Member, reply mux.Reply, err error) (protocol.DelegateReply, error) {
+func (p *Pool) loadReportReply(m ring.Member, reply mux.Reply, err error) (protocol.LoadReportReply, error) {
 	switch {
 	case err != nil:
-		return protocol.DelegateReply{}, err
+		return protocol.LoadReportReply{}, err
 	case reply.Code != protocol.ReplyOK:
-		return protocol.DelegateReply{}, ReplyError(reply)
+		return protocol.LoadReportReply{}, ReplyError(reply)
 	}
-	return protocol.ReadDelegateReply(reply.Body, new(protocol.NewEntryCodec(&p.Skew, m.Incarnation)))
+	return protocol.ReadLoadReportReply(reply.Body, new(protocol.NewEntryCodec(&p.Skew, m.Incarnation)))
 }
 
 // CallCompare sends m this node's version vectors for the given shards, and

@@ -9,7 +9,7 @@ var claimMutations = []mutation{
 	sourceRule("claim: one request gets several attempts", "TestPrivateValueGoesOnly",
 		"internal/engine/load/claim.go", "claim.Count = b.Callers", ""),
 	sourceRule("claim: an overdue attempt releases the fallback", "TestFallbackWhileOwnLoadsHang",
-		"internal/engine/load/delegate.go", "a != nil && !a.overdue", "false"),
+		"internal/engine/load/report.go", "a != nil && !a.overdue", "false"),
 	sourceRule("claim: a withheld value is not shared", "TestUnencodableValue",
 		"internal/engine/core/load.go", "protocol.Loaded{Withheld: true, TTL: -1,", "protocol.Loaded{TTL: -1,"),
 	sourceRule("claim: abandoned loads are bounded", "TestAbandonedLoadsAreBounded",
@@ -110,7 +110,7 @@ var waitingMutations = []mutation{
 		{"internal/engine/core/load.go", "o.ownLoad && l.TTL < 0", "false"},
 	}},
 	sourceRule("waiting: a private value removes the fallback", "TestPrivateValueInOtherSituations",
-		"internal/engine/load/delegate.go", "l.storeOutcomes(ns, flights, outcomes)", "l.storeOutcomes(ns, nil, nil)"),
+		"internal/engine/load/report.go", "l.storeOutcomes(ns, flights, outcomes)", "l.storeOutcomes(ns, nil, nil)"),
 	sourceRule("waiting: a listed error is not hidden by a fallback", "TestListedErrorDropsTheFallback",
 		"internal/engine/read/stale.go", " && !protocol.IsAnswer(err)", ""),
 	{name: "waiting: a listed error removes the fallback", plan: "own-listed", seeds: 60, edits: []edit{

@@ -49,7 +49,7 @@ var sourceMutations = []mutation{
 	sourceRule("backoff: cancellation is not a failure", "TestNoBackoffWithoutValueOrFailure",
 		"internal/model/protocol/errors.go", "!errors.Is(err, context.Canceled)", "err != context.Canceled"),
 	sourceRule("backoff: a delegated load brings its options", "TestOutageWithDelegatedLoads",
-		"internal/model/protocol/delegation.go", "l.LoadPolicy.append(b)", "new(LoadPolicy).append(b)"),
+		"internal/model/protocol/loadreport.go", "l.LoadPolicy.append(b)", "new(LoadPolicy).append(b)"),
 
 	sourceRule("refresh: a near copy expires when its refresh is due", "TestReadOnAnyNodeRefreshes",
 		"internal/state/near/age.go", "return protocol.Earlier(expires, e.Meta.RefreshAt)", "return expires"),

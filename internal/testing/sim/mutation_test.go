@@ -212,7 +212,7 @@ var mainMutations = []mutation{
 		test: []string{"./test", "TestLongLoadWithoutCallers"},
 		edits: []edit{
 			{
-				"internal/engine/load/delegate.go",
+				"internal/engine/load/report.go",
 				"f != nil {\n\t\t\tf.heardAt",
 				"false {\n\t\t\tf.heardAt",
 			},
