@@ -30,7 +30,7 @@ func (w *waiter) delegate(taken []*joined) {
 	if w.ctx.Err() != nil {
 		// The wait for a previous primary's load was cut short, so the other waiters start over.
 		for _, f := range prepared {
-			w.end(f, Result{Err: errShed})
+			w.end(f, Result{Err: errRestart})
 		}
 	}
 

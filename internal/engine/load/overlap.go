@@ -69,7 +69,7 @@ func (l *Loader) extendSeriesLocked(slow, next *flight) {
 		// A caller's timeout is usually twice its MaxLoadAge. The factor is slightly lower,
 		// to allow for callers whose timeouts differ only by the time that they were queued.
 		if f.claims == nil && time.Since(f.calledAt) >= f.maxAge/4*7 {
-			l.endLocked(f, Result{Err: errShed})
+			l.endLocked(f, Result{Err: errRestart})
 		}
 	}
 }

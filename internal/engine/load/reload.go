@@ -75,7 +75,7 @@ func (l *Loader) beginReplacementLocked(key cacheKey, old version.Version, absen
 	l.publishJoinableLocked() // As in join, this must precede the read of the store.
 	e, ok := l.store.Head(key.ns, key.key)
 	if !ok || e.Version() != old || !l.mayReplace(&e, absent) {
-		l.endLocked(f, Result{Err: errShed})
+		l.endLocked(f, Result{Err: errRestart})
 		return nil
 	}
 	f.phase = external
