@@ -20,8 +20,8 @@ import (
 // callers queued behind it.
 type coalescerFixture struct {
 	coalescer *coalescer
-	first     turn         // of the request in flight
-	requests  atomic.Int64 // number of requests sent for the queued callers
+	first     sharedRequest // in flight
+	requests  atomic.Int64  // number of requests sent for the queued callers
 	results   chan Result
 	claim     *protocol.Claim // if not nil, the answer to the first of these requests
 	dropped   int             // number of dropped attempts
@@ -49,12 +49,12 @@ func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 	return c
 }
 
-func (c *coalescerFixture) fetch(_ context.Context, t *turn) Result {
+func (c *coalescerFixture) fetch(_ context.Context, shared *sharedRequest) Result {
 	r := resultOf(protocol.Entry{Value: []byte("new")})
 	if c.requests.Add(1) == 1 && c.claim != nil {
 		r = Result{claim: c.claim}
 	}
-	c.coalescer.finish(t, &r, false)
+	c.coalescer.finish(shared, &r, false)
 	return r
 }
 
@@ -66,7 +66,7 @@ func (c *coalescerFixture) dropClaims(_ *store.Namespace, results ...Result) {
 	c.dropped += results[0].claim.Count
 }
 
-func (c *coalescerFixture) isBusy() bool { return !c.coalescer.tryStart(new(turn)) }
+func (c *coalescerFixture) isBusy() bool { return !c.coalescer.tryStart(new(sharedRequest)) }
 
 func TestEachAttemptGoesToOneCaller(t *testing.T) {
 	for _, attempts := range []int{1, coalescedCallers, coalescedCallers + 2} {

@@ -32,38 +32,38 @@ type Ticket struct {
 	Start            time.Duration
 }
 
-// endTurn keeps the result *r of a turn in this process if possible, and then lets the
-// queued reads continue.
-func (rd *Reader) endTurn(s *spec, t *turn, r *Result) {
+// finishShared keeps the result *r of a shared request in this process if possible, and then lets
+// the queued reads continue.
+func (rd *Reader) finishShared(s *spec, shared *sharedRequest, r *Result) {
 	kept := false
-	defer func() { rd.coalescer.finish(t, r, kept) }()
-	if r.Err != nil || r.claim != nil || r.unclaimed || rd.isRecentlyHealed(t.shard) {
+	defer func() { rd.coalescer.finish(shared, r, kept) }()
+	if r.Err != nil || r.claim != nil || r.unclaimed || rd.isRecentlyHealed(shared.shard) {
 		return
 	}
 	kept = r.stored
-	worthOffering := r.stored || r.Lease != nil || t.cohort != nil
+	worthOffering := r.stored || r.Lease != nil || shared.cohort != nil
 	if s.Near == nil || !worthOffering {
 		return
 	}
 	if r.stored { // Storing the entry has invalidated the ticket.
-		t.ticket = s.Near.Ticket(t.key.key)
+		shared.ticket = s.Near.Ticket(shared.key.key)
 		r.Lease = nil
-		if !t.ticket.Owned {
+		if !shared.ticket.Owned {
 			return
 		}
 	}
 	r.TagEpoch = s.tagEpoch
 	var added bool
-	if t.cohort == nil {
-		*r, added = s.Near.Offer(t.key.key, *r, t.ticket)
+	if shared.cohort == nil {
+		*r, added = s.Near.Offer(shared.key.key, *r, shared.ticket)
 	} else {
-		*r, added = rd.offerForCohort(s.Near, t.key.cacheKey, *r, t.ticket)
+		*r, added = rd.offerForCohort(s.Near, shared.key.cacheKey, *r, shared.ticket)
 	}
 	kept = kept || added
 }
 
 // offerForCohort stops waiting for Offer when the node closes. The application's codec
-// may block, and a cohort's turn runs on a goroutine that Node.Close waits for.
+// may block, and a cohort's request runs on a goroutine that Node.Close waits for.
 func (rd *Reader) offerForCohort(near NearCache, k cacheKey, r Result, t Ticket) (_ Result, added bool) {
 	var offered Result
 	done := task.Call(rd.local.Callbacks, task.Func{Name: "the Codec", Cache: k.ns.Name}, func() (added bool) {

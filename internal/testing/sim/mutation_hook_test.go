@@ -11,7 +11,7 @@ var hookMutations = []mutation{
 	sourceRule("hooks: requests stop waiting for the tracer", "TestBlockedHook/Inject",
 		"internal/state/local/trace.go", "time.After(tracerTimeout)", "time.After(time.Hour)"),
 	sourceRule("hooks: Close does not wait for the codec of a shared read", "TestCloseDoesNotWaitForBlockedCodec",
-		"internal/engine/read/keep.go", "if t.cohort == nil {", "if true {"),
+		"internal/engine/read/keep.go", "if shared.cohort == nil {", "if true {"),
 	sourceRule("hooks: a reversal does not wait for the dialer", "TestBlockedHook/DialContext",
 		"internal/network/peer/reverse.go", "p.awaitDial(ctx,", "p.awaitDial(p.Ctx,"),
 }

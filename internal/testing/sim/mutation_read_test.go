@@ -53,7 +53,7 @@ var directMutations = []mutation{
 	sourceRule("direct: a replica is asked first", "TestReplicaIsAskedBefore",
 		"internal/engine/read/spec.go", "(s.wait + 3) / 4", "s.wait * 4"),
 	sourceRule("direct: a shared request has the shortest wait", "TestReplicaIsAskedBefore",
-		"internal/engine/read/fastpath.go", "s.hedgeLimit = t.hedgeLimit", ""),
+		"internal/engine/read/fastpath.go", "s.hedgeLimit = shared.hedgeLimit", ""),
 	sourceRule("direct: a read overtakes a patient read", "TestReplicaIsAskedBefore",
 		"internal/engine/read/coalesce.go", "2 * q.hedgeLimit", "8 * q.hedgeLimit"),
 	sourceRule("direct: a new primary waits for a claim", "TestExpensiveQueryRunsOnce",
