@@ -48,14 +48,14 @@ func (u *untrackedSources) take(shard int) []uint64 {
 
 // coverUntracked makes a shard's version vector account for entries that were
 // copied from a source whose vector has not been merged. If there is such a
-// source and it is not in fetches, coverUntracked takes a new sequence number
+// source and it is not in transfers, coverUntracked takes a new sequence number
 // for the shard.
 //
-// When a shard becomes synced, fetches holds the completed transfers. Before a
+// When a shard becomes synced, transfers lists the completed transfers. Before a
 // peer copies the shard from this node, the method is called with nil.
-func (s *Shards) coverUntracked(shard int, fetches []*shardFetch) {
+func (s *Shards) coverUntracked(shard int, transfers []*shardTransfer) {
 	for _, source := range s.untracked.take(shard) {
-		if !slices.ContainsFunc(fetches, func(f *shardFetch) bool { return f.source == source }) {
+		if !slices.ContainsFunc(transfers, func(t *shardTransfer) bool { return t.source == source }) {
 			s.store.Vectors.NextSeq(shard)
 			return
 		}

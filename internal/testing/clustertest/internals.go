@@ -207,7 +207,7 @@ func (n Internals) ExpiresIn(cache, key string) (time.Duration, bool) {
 }
 
 // Synced reports whether all of the node's shards are synced.
-func (n Internals) Synced() bool { return n.Shards.TransferCount() == 0 }
+func (n Internals) Synced() bool { return n.Shards.MembershipSyncCount() == 0 }
 
 // LoadsInFlight returns the number of in-flight loads on the node that new
 // requests can share.

@@ -28,7 +28,7 @@ var behindMutations = []mutation{
 	unitRule("steps: a load uses no entry of a lost shard", repairPackage, "TestLoadDoesNotUseEntryOfLostShard",
 		"internal/engine/repair/readrepair.go", "(shard) && s.Holds(shard))", "(shard))"),
 	unitRule("steps: the sources come from the applied view", repairPackage, "TestReadRepairAsksSource",
-		"internal/engine/repair/transfer.go", "cmp.Or(s.view, s.local", "cmp.Or(s.local"),
+		"internal/engine/repair/sync.go", "cmp.Or(s.view, s.local", "cmp.Or(s.local"),
 	unitRule("steps: a Clear holds up the end of a sync", repairPackage, "TestSyncDoesNotEndDuringClear",
 		"internal/engine/repair/readrepair.go",
 		"if s.Syncing(shard) {\n\t\ts.mu.Lock()", "if false {\n\t\ts.mu.Lock()"),

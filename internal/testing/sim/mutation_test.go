@@ -676,14 +676,14 @@ var mainMutations = []mutation{
 		name: "repair: an entry that all sources have garbage-collected is dropped",
 		test: []string{"./test", "TestDeleteOutlivesTombstoneForPausedNode"},
 		edits: []edit{
-			{"internal/engine/repair/fetch.go", "\tif mayHaveDeletes {\n", "\tif mayHaveDeletes && shard < 0 {\n"},
+			{"internal/engine/repair/transfer.go", "\tif mayHaveDeletes {\n", "\tif mayHaveDeletes && shard < 0 {\n"},
 		},
 	},
 	{
 		name: "repair: the version vector of a fully fetched source is merged",
 		test: []string{"./internal/engine/repair", "TestUntrackedEntriesGetSequenceNumber"},
 		edits: []edit{
-			{"internal/engine/repair/fetch.go", "\t\ts.store.Vectors.Merge(shard, f.vector)\n", "\t\t_ = f\n"},
+			{"internal/engine/repair/transfer.go", "\t\ts.store.Vectors.Merge(shard, t.vector)\n", "\t\t_ = t\n"},
 		},
 	},
 	{name: "read: a syncing owner fetches the key from the other replicas", plan: "storm", seeds: 60, edits: []edit{
@@ -770,7 +770,7 @@ var mainMutations = []mutation{
 	sourceRule("clock: lost members count toward the majority", "TestMinorityOfClocksMovesNoVersion",
 		"internal/base/clock/skew.go", "max(members, s.peak)", "len(s.members)"),
 	sourceRule("clock: a snapshot that was loaded with a wrong clock is replaced", "TestRebootWithWrongClock",
-		"internal/engine/repair/fetch.go", "s.dropIfRestoredWithWrongClock(part[i])", ""),
+		"internal/engine/repair/transfer.go", "s.dropIfRestoredWithWrongClock(part[i])", ""),
 	sourceRule("clock: a lone clock is rewound", "TestLoneWrongClockIsRewound",
 		"internal/network/peer/clocks.go", "p.HLC.Rewind(slices.Max(behind), tolerance)", ""),
 	{
@@ -1030,7 +1030,7 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/snapshot.go",
-				"\ts.finishSync(f.shard, []*shardFetch{&f.shardFetch})\n",
+				"\ts.finishSync(f.shard, []*shardTransfer{&f.shardTransfer})\n",
 				"\ts.coverUntracked(f.shard, nil)\n",
 			},
 		},

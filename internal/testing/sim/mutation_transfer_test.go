@@ -8,7 +8,7 @@ var dropSkippedVersion = []edit{
 // transferMutations lists the rules for the order of a transfer, and for skipped values.
 var transferMutations = []mutation{
 	sourceRule("transfer: written entries go first", "TestJoinCopiesSessionsFirst",
-		"internal/engine/repair/transfer.go", "kind: writtenEntries, source: j.source, shards: ahead,",
+		"internal/engine/repair/sync.go", "kind: writtenEntries, source: j.source, shards: ahead,",
 		"kind: writtenEntries, source: j.source,"),
 	{
 		name: "transfer: a silent source loses its slot",
