@@ -43,26 +43,26 @@ func (t *loadTimer) elapsed() time.Duration {
 	return max(t.conn.LastRead().Sub(t.since), 0)
 }
 
-// timeLoad starts or stops the load timer of op after a progress reply with the given code.
-func (f *fetch) timeLoad(op *operation, code uint8) {
-	continuesLoad := code == protocol.ProgressDelegate && !op.loadTimer.since.IsZero()
+// timeLoad starts or stops the load timer of job after a progress reply with the given code.
+func (f *fetch) timeLoad(job *stepJob, code uint8) {
+	continuesLoad := code == protocol.ProgressDelegate && !job.loadTimer.since.IsZero()
 	switch {
-	case !op.loading || f.loadTimeout == 0:
-		op.timer.Stop()
-		op.loadTimer = loadTimer{}
+	case !job.loading || f.loadTimeout == 0:
+		job.timer.Stop()
+		job.loadTimer = loadTimer{}
 	case !continuesLoad:
-		op.loadTimer = loadTimer{time.Now(), f.peers.LiveConn(*op.member)}
-		limit := max(min(f.loadTimeout, protocol.MaxTTL)-f.spentBy(op), 0) + loadGrace
-		if !op.single { // The owner has its own grace, and then replies with the loaded keys.
+		job.loadTimer = loadTimer{time.Now(), f.peers.LiveConn(*job.member)}
+		limit := max(min(f.loadTimeout, protocol.MaxTTL)-f.spentBy(job), 0) + loadGrace
+		if !job.single { // The owner has its own grace, and then replies with the loaded keys.
 			limit += loadGrace
 		}
-		f.setTimer(op, limit, loadTimeoutPassed)
+		f.setTimer(job, limit, loadTimeoutPassed)
 	}
 }
 
-// spentBy returns the longest time that any key of op has already waited for loads.
-func (f *fetch) spentBy(op *operation) (spent time.Duration) {
-	for _, i := range op.indexes {
+// spentBy returns the longest time that any key of job has already waited for loads.
+func (f *fetch) spentBy(job *stepJob) (spent time.Duration) {
+	for _, i := range job.indexes {
 		spent = max(spent, f.states[i].spent)
 	}
 	return spent

@@ -110,8 +110,8 @@ func TestMissOfLostShardIsNotConfirmedToPeer(t *testing.T) {
 func TestLocalMissOfLostShardIsNotFinal(t *testing.T) {
 	o := newSoleOwner(t)
 	f := &fetch{Reader: o.Reader, spec: spec{ns: o.ns}, keys: []string{"k"}}
-	op := &operation{ctx: t.Context(), indexes: []int{0}}
-	require.NoError(t, f.resolve(op, 0)[0].Err)
+	job := &stepJob{ctx: t.Context(), indexes: []int{0}}
+	require.NoError(t, f.resolve(job, 0)[0].Err)
 	o.loseShards()
-	require.ErrorIs(t, f.resolve(op, 0)[0].Err, errNoOwner)
+	require.ErrorIs(t, f.resolve(job, 0)[0].Err, errNoOwner)
 }

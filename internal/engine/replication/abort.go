@@ -21,14 +21,14 @@ var errAborted = fmt.Errorf("%w: write abandoned by its coordinator", protocol.E
 // that the given owner may still execute within ttl. This node aborts the request
 // before writing the same keys again. keys is nil for a Clear. See package fence.
 func (wr *Writer) recordAbandoned(
-	owner ring.Member, ns *store.Namespace, keys []string, ops []uint64, ttl time.Duration,
+	owner ring.Member, ns *store.Namespace, keys []string, opIDs []uint64, ttl time.Duration,
 ) *fence.Abandoned {
 	// Keep ttl positive, so that an abort is attempted even after the request's
 	// deadline. The request may still take effect then: clocks may be skewed,
 	// and an owner that has started the request continues until it sees the
 	// cancellation.
 	ttl = max(ttl, wr.local.Timeouts.SilenceTimeout)
-	req := mux.Request{Op: protocol.OpAbort, Body: protocol.EncodeAttempts(ops)}
+	req := mux.Request{Op: protocol.OpAbort, Body: protocol.EncodeOpIDs(opIDs)}
 	a := &fence.Abandoned{Cache: ns.Name, Keys: keys, TTL: ttl, Abort: func(ctx context.Context) error {
 		for backoff := peer.BusyBackoff(); ; {
 			reply, err := wr.peers.Call(ctx, owner, req, peer.Wait{})
@@ -49,12 +49,12 @@ func (wr *Writer) recordAbandoned(
 // recordAbandonedWrites calls recordAbandoned with the keys and operation IDs of writes.
 func (wr *Writer) recordAbandonedWrites(owner ring.Member, ns *store.Namespace, writes []*Write, ttl time.Duration) {
 	keys := make([]string, len(writes))
-	ops := make([]uint64, len(writes))
+	opIDs := make([]uint64, len(writes))
 	for i, w := range writes {
 		keys[i] = w.Key
-		ops[i] = w.OpID
+		opIDs[i] = w.OpID
 	}
-	wr.recordAbandoned(owner, ns, keys, ops, ttl)
+	wr.recordAbandoned(owner, ns, keys, opIDs, ttl)
 }
 
 // abortAbandoned aborts this node's abandoned requests for the keys of the
@@ -75,7 +75,7 @@ func (wr *Writer) abortAbandoned(ctx context.Context, ns *store.Namespace, write
 // prevented from ever executing. If an operation has already arrived,
 // ServeAbort waits for it to finish.
 func (wr *Writer) ServeAbort(ctx context.Context, req mux.Request) mux.Reply {
-	ids, err := protocol.ReadAttempts(req.Body)
+	ids, err := protocol.ReadOpIDs(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}

@@ -28,9 +28,9 @@ func mayExtend(size int) bool { return size > mux.MaxFrameBody/8 }
 // are waiting for the coordinator to grant a new one.
 type deadlineExtensions struct {
 	mu sync.Mutex
-	// byOp is keyed by the operation ID of a request's first write. Each
+	// byOpID is keyed by the operation ID of a request's first write. Each
 	// channel receives at most one deadline. It is guarded by mu.
-	byOp map[uint64]chan uint64
+	byOpID map[uint64]chan uint64
 }
 
 // requestExtension asks the coordinator of a large, late write for a new
@@ -41,21 +41,21 @@ type deadlineExtensions struct {
 //  2. Another owner applies the write, and then a newer write of the same key.
 //  3. The rest of the original request arrives and overwrites the newer write.
 func (wr *Writer) requestExtension(
-	ctx context.Context, op uint64, progress func(mux.Reply) bool,
+	ctx context.Context, opID uint64, progress func(mux.Reply) bool,
 ) (until uint64) {
 	response := make(chan uint64, 1)
 	r := &wr.extensions
 	r.mu.Lock()
-	if r.byOp == nil {
-		r.byOp = make(map[uint64]chan uint64)
+	if r.byOpID == nil {
+		r.byOpID = make(map[uint64]chan uint64)
 	}
-	r.byOp[op] = response
+	r.byOpID[opID] = response
 	r.mu.Unlock()
 	defer func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		if r.byOp[op] == response {
-			delete(r.byOp, op)
+		if r.byOpID[opID] == response {
+			delete(r.byOpID, opID)
 		}
 	}()
 	late := mux.Reply{Code: protocol.ProgressExpired}
@@ -74,26 +74,26 @@ func (wr *Writer) requestExtension(
 }
 
 // extendDeadline sends a new deadline for a write request to the given owner.
-// op is the operation ID of the first write in the request.
-func (wr *Writer) extendDeadline(ctx context.Context, owner ring.Member, op, until uint64) {
-	req := mux.Request{Op: protocol.OpExtendDeadline, Body: protocol.EncodeExtendDeadline(op, until)}
+// opID is the operation ID of the first write in the request.
+func (wr *Writer) extendDeadline(ctx context.Context, owner ring.Member, opID, until uint64) {
+	req := mux.Request{Op: protocol.OpExtendDeadline, Body: protocol.EncodeExtendDeadline(opID, until)}
 	wr.peers.Call(ctx, owner, req, peer.Wait{})
 }
 
 // ServeExtendDeadline handles OpExtendDeadline. It passes the new deadline to
 // the write that is waiting in requestExtension.
 func (wr *Writer) ServeExtendDeadline(req mux.Request) mux.Reply {
-	op, until, err := protocol.ReadExtendDeadline(req.Body)
+	opID, until, err := protocol.ReadExtendDeadline(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
 	wr.extensions.mu.Lock()
 	defer wr.extensions.mu.Unlock()
-	response := wr.extensions.byOp[op]
+	response := wr.extensions.byOpID[opID]
 	if response == nil {
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
-	delete(wr.extensions.byOp, op)
+	delete(wr.extensions.byOpID, opID)
 	response <- until
 	return mux.Reply{}
 }

@@ -118,8 +118,8 @@ func newWriteRequest(ns *store.Namespace, writes []*Write, until uint64) mux.Req
 // A slowCall is a writeCall that did not complete on the fast path.
 type slowCall struct {
 	writeCall
-	wr *Writer
-	op uint64 // operation ID of the writes
+	wr   *Writer
+	opID uint64 // operation ID of the writes
 
 	// ctx ends when the caller's context does, or when idleTimer fires.
 	ctx       context.Context
@@ -137,7 +137,7 @@ type slowCall struct {
 func (wr *Writer) awaitAttempt(
 	ctx context.Context, s writeCall, response peer.Response,
 ) (retry []*Write, err error) {
-	c := &slowCall{writeCall: s, wr: wr, op: s.writes[0].OpID}
+	c := &slowCall{writeCall: s, wr: wr, opID: s.writes[0].OpID}
 	ctx, cancel := context.WithCancelCause(ctx)
 	c.ctx = ctx
 	c.cancel = func() { cancel(context.DeadlineExceeded) } // The owner has run out of time.
@@ -232,7 +232,7 @@ func (c *slowCall) onProgress(r mux.Reply) {
 	until := wr.peers.DeadlineOn(c.owner, c.timeout)
 	c.validUntil.Store(int64(wr.local.Clock.Elapsed() + c.timeout))
 	c.idleTimer.Reset(c.timeout)
-	wr.local.Go(func(context.Context) { wr.extendDeadline(c.ctx, c.owner, c.op, until) })
+	wr.local.Go(func(context.Context) { wr.extendDeadline(c.ctx, c.owner, c.opID, until) })
 }
 
 // validFor returns how much longer the owner may execute the writes.

@@ -52,10 +52,10 @@ func (r *Replicator) deliverWatermark(
 	deliveries := make([]*delivery, 0, len(groups))
 	for _, g := range groups {
 		d := &delivery{
-			r:    r,
-			to:   g.To,
-			op:   protocol.OpWatermark,
-			body: protocol.EncodeWatermark(ns.Name, watermark, g.Items),
+			r:      r,
+			to:     g.To,
+			opcode: protocol.OpWatermark,
+			body:   protocol.EncodeWatermark(ns.Name, watermark, g.Items),
 		}
 		deliveries = append(deliveries, d)
 	}

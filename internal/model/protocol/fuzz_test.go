@@ -53,7 +53,7 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadCompare, func(q Compare) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, func(b []byte) ([]Verdict, error) { return ReadVerdicts(b, 2) }, EncodeVerdicts)
 		checkRoundTrip(t, b, ReadSync, func(q Sync) []byte { return q.Append(nil) })
-		checkRoundTrip(t, b, ReadAttempts, EncodeAttempts)
+		checkRoundTrip(t, b, ReadOpIDs, EncodeOpIDs)
 		checkRoundTrip(t, b, ReadText, EncodeText)
 		checkRoundTrip(t, b, ReadDigest, EncodeDigest)
 		checkRoundTrip(

@@ -91,23 +91,23 @@ func readNames(r *wire.Reader) []string {
 }
 
 // EncodeExtendDeadline returns the body of an OpExtendDeadline, which extends
-// the deadline for assigning a version to a write. The op argument is the
-// write's idempotency key, and until is the new deadline as a clock reading.
-func EncodeExtendDeadline(op, until uint64) []byte {
-	return wire.AppendUint64(wire.AppendUint64(nil, op), until)
+// the deadline for assigning a version to a write. The opID argument is the
+// write's operation ID, and until is the new deadline as a clock reading.
+func EncodeExtendDeadline(opID, until uint64) []byte {
+	return wire.AppendUint64(wire.AppendUint64(nil, opID), until)
 }
 
 // ReadExtendDeadline decodes the body of an OpExtendDeadline.
-func ReadExtendDeadline(body []byte) (op, until uint64, err error) {
+func ReadExtendDeadline(body []byte) (opID, until uint64, err error) {
 	r := wire.NewReader(body)
-	op = r.Uint64()
+	opID = r.Uint64()
 	until = r.Uint64()
-	return op, until, r.End()
+	return opID, until, r.End()
 }
 
-// EncodeAttempts encodes a list of idempotency keys as the body of an
+// EncodeOpIDs encodes a list of operation IDs as the body of an
 // OpAttempts or OpAbort.
-func EncodeAttempts(ids []uint64) []byte {
+func EncodeOpIDs(ids []uint64) []byte {
 	b := wire.AppendUvarint(make([]byte, 0, 8*len(ids)+4), uint64(len(ids)))
 	for _, id := range ids {
 		b = wire.AppendUint64(b, id)
@@ -115,9 +115,9 @@ func EncodeAttempts(ids []uint64) []byte {
 	return b
 }
 
-// ReadAttempts decodes the idempotency keys in the body of an OpAttempts or
+// ReadOpIDs decodes the operation IDs in the body of an OpAttempts or
 // OpAbort.
-func ReadAttempts(body []byte) ([]uint64, error) {
+func ReadOpIDs(body []byte) ([]uint64, error) {
 	r := wire.NewReader(body)
 	ids := make([]uint64, r.Count(MaxBatchItems, 8))
 	for i := range ids {

@@ -297,7 +297,7 @@ var mainMutations = []mutation{
 		name: "write: a primary waits for prepared writes before evaluating a condition",
 		test: []string{"./internal/engine/replication", "TestNewPrimaryWaitsForPreparedWrite"},
 		edits: []edit{
-			{"internal/engine/replication/prepare.go", "return ok && st.opID != op &&", "return ok && false &&"},
+			{"internal/engine/replication/prepare.go", "return ok && st.opID != opID &&", "return ok && false &&"},
 		},
 	},
 	{
