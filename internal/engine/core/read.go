@@ -91,7 +91,7 @@ func (h *Handle) Get(ctx context.Context, hash uint64, key string, how Loading, 
 
 // nearAnswer returns the answer for a hit in the near cache.
 func (c *core) nearAnswer(e *near.Entry) Answer {
-	if e.Absence != 0 {
+	if e.Kind != near.Plain {
 		return Answer{}
 	}
 	return Answer{Value: c.near.Value(e), From: read.SourceNear, Shared: true}

@@ -57,7 +57,7 @@ func decodeInt(_ uint16, data []byte) (value, size int, err error) {
 // readCopy returns the value of key, or 0 after a miss.
 func readCopy(n *typedCache[int], key string) int {
 	e, _ := n.Find(n.Hash(key), key)
-	if e != nil && e.Absence == Encoded {
+	if e != nil && e.Kind == Encoded {
 		e = n.Decode(e, decodeInt)
 	}
 	if e == nil {
@@ -137,7 +137,7 @@ func TestUpdateReplacesCopy(t *testing.T) {
 		clear(next.Value) // The buffer of the request is reused.
 		require.Equal(t, 11, readCopy(f.typedCache, key))
 		decoded, _ := f.Find(f.Hash(key), key)
-		require.Zero(t, decoded.Absence, "the value is decoded only once")
+		require.Equal(t, Plain, decoded.Kind, "the value is decoded only once")
 		require.Same(t, f.copy.Lease, decoded.Lease)
 		require.Equal(t, old.RingHash, decoded.RingHash)
 		require.Equal(t, size, f.Bytes())
@@ -169,7 +169,7 @@ func TestUpdateIsDeclined(t *testing.T) {
 			f.putCopy("k")
 		},
 		"absence": func(f *holderFixture, _ *protocol.Entry) {
-			f.copy.Absence = Missing
+			f.copy.Kind = Missing
 			f.putCopy("k")
 		},
 		"tags": func(f *holderFixture, _ *protocol.Entry) {
@@ -336,7 +336,7 @@ func TestUpdatesUnderStress(t *testing.T) {
 		if e != nil && (e.Lease.Ended() || e.Removed()) {
 			e = nil
 		}
-		if e != nil && e.Absence == Encoded {
+		if e != nil && e.Kind == Encoded {
 			e = n.Decode(e, decode)
 		}
 		if e != nil {

@@ -16,7 +16,7 @@ import (
 // MinWeakBytes is the size of the smallest value that is kept weakly.
 const MinWeakBytes = 64 << 10
 
-// A weakEntry is an Entry whose Absence is Weak. It is not part of an item.
+// A weakEntry is an Entry whose Kind is Weak. It is not part of an item.
 type weakEntry struct {
 	taggedEntry
 	data   weak.Pointer[byte]
@@ -30,7 +30,7 @@ type weakEntry struct {
 // exceed an item.
 const weakOverhead = 96
 
-// weak returns the weakEntry that contains e, whose Absence must be Weak.
+// weak returns the weakEntry that contains e, whose Kind must be Weak.
 func (e *Entry) weak() *weakEntry { return (*weakEntry)(unsafe.Pointer(e)) }
 
 // WeakThreshold returns the size in bytes from which values are currently kept weakly,
@@ -58,13 +58,13 @@ func newWeakEntry(v any, c *Copy) *Entry {
 	data := contents(v)
 	w := &weakEntry{data: weak.Make(unsafe.StringData(data)), length: len(data)}
 	w.describe(c)
-	w.Absence = Weak
-	w.expires = cmp.Or(w.expires, math.MaxInt64) // A hit checks Absence only if the entry expires.
+	w.Kind = Weak
+	w.expires = cmp.Or(w.expires, math.MaxInt64) // A hit checks Kind only if the entry expires.
 	return &w.Entry
 }
 
 // Resolve returns an entry that has the value, the age and the RingHash of e, or nil if
-// the value has been collected. The Absence of e must be Weak.
+// the value has been collected. The Kind of e must be Weak.
 func (n *Cache) Resolve(e *Entry) *Entry {
 	w := e.weak()
 	if latest := w.resolved.Load(); latest != nil {

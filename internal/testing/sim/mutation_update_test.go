@@ -138,7 +138,7 @@ var updateMutations = []mutation{
 		name: "near update: an absence is not replaced",
 		test: coherenceTest("TestUpdateArrivesLate"),
 		edits: []edit{
-			{"internal/state/near/update.go", "case e.Absence == Negative || e.Absence == Missing:", "case false:"},
+			{"internal/state/near/update.go", "case e.Kind == Negative || e.Kind == Missing:", "case false:"},
 		},
 	},
 	{
