@@ -94,13 +94,13 @@ func (rd *Reader) replace(ctx context.Context, ns *store.Namespace, q *Reload, r
 	v := rd.local.View.Load()
 	groups := cluster.Batches[ring.Member, protocol.ReportedLoad]{MaxItems: protocol.MaxDelegations}
 	for i, key := range q.Keys {
-		fill := results[i].fill
+		loaded := results[i].loaded
 		primary, ok := v.Find(v.Primary(ring.ShardOf(ns.Keyspace, key)))
-		if !ok || fill == nil {
+		if !ok || loaded == nil {
 			continue
 		}
-		if fill.IsMissing() || (results[i].Err == nil && fill.TTL >= 0) {
-			result := protocol.ReportedLoad{Key: key, Replaces: q.Replaces[i].Order.Load, Loaded: *fill}
+		if loaded.IsMissing() || (results[i].Err == nil && loaded.TTL >= 0) {
+			result := protocol.ReportedLoad{Key: key, Replaces: q.Replaces[i].Order.Load, Loaded: *loaded}
 			groups.Add(primary.Member, result, 0)
 		}
 	}

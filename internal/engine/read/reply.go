@@ -37,7 +37,7 @@ func (rd *Reader) ownerReply(from uint64, ns *store.Namespace, g *protocol.Get, 
 func (r *Result) isLeasable() bool { return r.Err == nil && r.claim == nil && !r.unclaimed }
 
 // lacksEncoding reports whether r has a loaded value that was too large to be encoded.
-func (r *Result) lacksEncoding() bool { return r.Err == nil && r.fill != nil && r.fill.Withheld }
+func (r *Result) lacksEncoding() bool { return r.Err == nil && r.loaded != nil && r.loaded.Withheld }
 
 // resultReply returns the reply to an OpGet whose result is r.
 func (rd *Reader) resultReply(r Result) mux.Reply {

@@ -36,9 +36,9 @@ type Result struct {
 	// Spent is the time spent on unfinished loads; see loadTimer.
 	Spent time.Duration
 
-	cause error            // error of a load; see OwnErr and FallbackErr
-	fill  *protocol.Loaded // loader's result, if the key was loaded in this process
-	grant protocol.Grant   // grant in the owner's reply, before it is accepted
+	cause  error            // error of a load; see OwnErr and FallbackErr
+	loaded *protocol.Loaded // the loader's output, which may be an error
+	grant  protocol.Grant   // grant in the owner's reply, before it is accepted
 
 	// An owner may answer a request for a claim with claim or unclaimed instead of an entry;
 	// see load.Result. Such a result never leaves this package.

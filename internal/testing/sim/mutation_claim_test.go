@@ -41,7 +41,7 @@ var claimMutations = []mutation{
 	sourceRule("reload: a returning member drops tagged substitutes", "TestReturningMemberDoesNotTrust",
 		"internal/engine/load/reload.go", "l.store.Tags.PredatesGap(&e) || ", ""),
 	sourceRule("reload: an absence replaces a loaded value", "TestReloadOfDeletedRow",
-		"internal/engine/read/reload.go", "fill.IsMissing() ||", "!fill.Absent &&"),
+		"internal/engine/read/reload.go", "loaded.IsMissing() ||", "!loaded.Absent &&"),
 	sourceRule("reload: the primary replaces a key once per interval", "TestPrimaryReplacesAKeyOnce",
 		"internal/engine/load/reload.go", "return !protocol.IsReplacement(e.Extensions())", "return true"),
 	sourceRule("reload: a substitute lasts for its TTL", "TestTwoReleasesStopLoading",
