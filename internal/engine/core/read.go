@@ -241,7 +241,7 @@ func (c *core) getFromEngine(
 
 	v, usable := c.decodeResult(&r, scratch, mayAlias)
 	if !usable {
-		if r.Origin == read.FromFallback {
+		if r.Provenance == read.FromFallback {
 			r.Spent = c.n.Local.Pauses.Since(start.at)
 		}
 		r = c.reloadKey(ctx, key, r, how)
@@ -252,7 +252,7 @@ func (c *core) getFromEngine(
 	if r.Err != nil || r.OwnErr() != nil {
 		return Answer{}, c.readError(ctx, &r, how.Own.isSet())
 	}
-	if r.Found && r.Origin == read.FromOwnLoader && r.Lease != nil {
+	if r.Found && r.Provenance == read.FromOwnLoader && r.Lease != nil {
 		c.storeOwnValue(key, &r, ticket)
 	}
 	return c.engineAnswer(key, v, &r, ticket), nil
@@ -265,7 +265,7 @@ func (c *core) engineAnswer(key string, v any, r *read.Result, t read.Ticket) An
 	case !r.Found:
 		c.storeAbsence(key, r, t)
 		return Answer{}
-	case r.Origin == read.FromOwnLoader:
+	case r.Provenance == read.FromOwnLoader:
 		return Answer{Value: v, From: read.SourceLoad}
 	}
 	if r.Decoded == nil && !c.linear { // r.Decoded is already shared, and may be a loader's memory.
@@ -426,7 +426,7 @@ func (c *core) getManyFromEngine(
 	for i := range results {
 		r := &results[i]
 		timedOut := errors.Is(r.Err, protocol.ErrLoad) && errors.Is(r.Err, context.DeadlineExceeded)
-		if timedOut || r.Origin == read.FromFallback {
+		if timedOut || r.Provenance == read.FromFallback {
 			spent = took
 		}
 		if v, usable := c.decodeResult(r, scratch, mustCopy); usable {

@@ -100,7 +100,7 @@ func (r *Result) decode(code uint8, body *wire.Reader, t *protocol.EntryCodec) {
 		r.Entry = t.ReadEntry(body)
 		r.Found = r.Entry.IsValue()
 		if code == protocol.ReplyLoaded {
-			r.Origin = FromLoader
+			r.Provenance = FromLoader
 		}
 	case protocol.ReplyClaimed:
 		r.claim = protocol.ReadClaim(body)

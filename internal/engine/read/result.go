@@ -13,10 +13,10 @@ import (
 // failed. Otherwise, if Found is set, Entry holds the value. Otherwise the key
 // is absent, and Entry is a negative entry, a tombstone or zero.
 type Result struct {
-	Err    error
-	Entry  protocol.Entry
-	Found  bool
-	Origin Origin
+	Err        error
+	Entry      protocol.Entry
+	Found      bool
+	Provenance Provenance
 
 	// LookAgain is set instead of any other field if a concurrent read has brought the key
 	// into this process. The caller must repeat its read, starting with the near cache.
@@ -49,13 +49,13 @@ type Result struct {
 	direct    bool // whether the result comes from a direct query
 }
 
-// An Origin tells where a Result came from.
-type Origin uint8
+// A Provenance tells where a Result came from.
+type Provenance uint8
 
 const (
 	// FromOwner means that an owner of the key has answered without a load. As
-	// the zero value, it is also the origin of most failed reads.
-	FromOwner Origin = iota
+	// the zero value, it is also the provenance of most failed reads.
+	FromOwner Provenance = iota
 	// FromLocalStore means that the entry was read from this node's store.
 	FromLocalStore
 	// FromLoader means that a loader has run, in this process or on another
@@ -72,7 +72,7 @@ const (
 // OwnErr returns the unchanged error of the caller's own loader, or nil. If that
 // loader has reported the key as absent, OwnErr returns its error although r.Err is nil.
 func (r *Result) OwnErr() error {
-	if r.Origin != FromOwnLoader {
+	if r.Provenance != FromOwnLoader {
 		return nil
 	}
 	return r.cause
@@ -81,14 +81,14 @@ func (r *Result) OwnErr() error {
 // FallbackErr returns the error that the read would have returned without its
 // fallback. It returns nil if r is not a fallback.
 func (r *Result) FallbackErr() error {
-	if r.Origin != FromFallback {
+	if r.Provenance != FromFallback {
 		return nil
 	}
 	return r.cause
 }
 
 // isLoaded reports whether r is the outcome of a load.
-func (r *Result) isLoaded() bool { return r.Origin == FromLoader || r.Origin == FromOwnLoader }
+func (r *Result) isLoaded() bool { return r.Provenance == FromLoader || r.Provenance == FromOwnLoader }
 
 func resultOf(e protocol.Entry) Result {
 	if !e.IsValue() {
@@ -117,9 +117,9 @@ func (r *Result) outcome(ctx context.Context) store.Outcome {
 		return store.GotNegative
 	case !r.Found:
 		return store.GotAbsent
-	case r.Origin == FromFallback:
+	case r.Provenance == FromFallback:
 		return store.GotStale
-	case r.Origin == FromLocalStore:
+	case r.Provenance == FromLocalStore:
 		return store.GotLocalSlow
 	case r.isLoaded():
 		return store.GotLoad
@@ -131,6 +131,6 @@ func (r *Result) outcome(ctx context.Context) store.Outcome {
 // localResult returns the Result for an entry from the local store.
 func localResult(e protocol.Entry) Result {
 	r := resultOf(e)
-	r.Origin = FromLocalStore
+	r.Provenance = FromLocalStore
 	return r
 }

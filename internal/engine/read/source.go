@@ -39,7 +39,7 @@ func ParseSource(name string) (Source, error) {
 	return Source(i), nil
 }
 
-// Source returns the origin of the value in r.
+// Source returns the source of the value in r.
 func (r *Result) Source() Source {
 	// If the result skips the near cache, Decoded may hold a fetched value that was
 	// only decoded in this process.
@@ -47,9 +47,9 @@ func (r *Result) Source() Source {
 	switch {
 	case !r.Found:
 		return SourceNone
-	case r.Origin == FromFallback:
+	case r.Provenance == FromFallback:
 		return SourceStale
-	case r.Origin == FromLocalStore:
+	case r.Provenance == FromLocalStore:
 		return SourceStore
 	case loadedHere:
 		return SourceLoad

@@ -45,7 +45,7 @@ func (rd *Reader) chooseFallback(ctx context.Context, ns *store.Namespace, r, fa
 		r.Err = &protocol.LoadError{Member: rd.local.Name, Err: load.ErrStaleTimeout}
 	}
 	rd.loader.WarnStale(ns, r.Err)
-	return Result{Entry: fallback.Entry, Found: true, Origin: FromFallback, cause: r.Err}
+	return Result{Entry: fallback.Entry, Found: true, Provenance: FromFallback, cause: r.Err}
 }
 
 // mayFallBack reports whether a read that has ended with err may return its fallback.

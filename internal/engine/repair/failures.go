@@ -46,7 +46,7 @@ type transferFailures struct {
 	mu sync.Mutex
 	// shards holds the recent failures. It is guarded by mu.
 	shards map[sourceShard]transferFailure
-	// large holds the fingerprints of the entries that were too large to send.
+	// large holds the hashes of the entries that were too large to send.
 	// It is guarded by mu.
 	large map[uint64]bool
 }
@@ -97,12 +97,12 @@ func (fs *transferFailures) recordShard(source ring.Member, shard int, err error
 // recordOmitted logs and counts an entry that is too large to send to a member.
 // It does nothing if the same key and version have been recorded before.
 func (fs *transferFailures) recordOmitted(
-	fingerprint uint64, cache string, e *bytestore.Entry, to *ring.Member,
+	hash uint64, cache string, e *bytestore.Entry, to *ring.Member,
 ) {
 	fs.mu.Lock()
-	known := fs.large[fingerprint]
+	known := fs.large[hash]
 	if !known && len(fs.large) < maxOmittedEntries {
-		fs.large[fingerprint] = true
+		fs.large[hash] = true
 	}
 	fs.mu.Unlock()
 	if !known {

@@ -149,7 +149,7 @@ func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 		rec.Shard = readShard(r)
 		rec.Watermarks.GC.All = ReadVersion(r)
 		rec.Watermarks.Clear = readCleared(r)
-		rec.Missing = make([]uint64, r.Count(maxFingerprints, 8))
+		rec.Missing = make([]uint64, r.Count(maxEntryHashes, 8))
 		for i := range rec.Missing {
 			rec.Missing[i] = r.Uint64()
 		}
