@@ -46,7 +46,7 @@ type Result struct {
 	cohort    *cohort // other reads that have shared the request for the claim, or nil
 	unclaimed bool
 	stored    bool // whether this node, a replica, has stored the fetched entry
-	direct    bool // whether the result comes from a direct query
+	isDirect  bool // whether the result comes from a direct query
 }
 
 // A Provenance tells where a Result came from.

@@ -43,7 +43,7 @@ func ParseSource(name string) (Source, error) {
 func (r *Result) Source() Source {
 	// If the result skips the near cache, Decoded may hold a fetched value that was
 	// only decoded in this process.
-	loadedHere := r.direct || (r.Decoded != nil && (!r.SkipNear || r.loaded != nil))
+	loadedHere := r.isDirect || (r.Decoded != nil && (!r.SkipNear || r.loaded != nil))
 	switch {
 	case !r.Found:
 		return SourceNone
