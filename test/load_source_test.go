@@ -4,9 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
@@ -121,4 +125,95 @@ func TestGetWithSourceUndecodableValue(t *testing.T) {
 		require.ErrorIs(t, err, peercache.ErrLoad)
 		require.Equal(t, peercache.SourceNone, from)
 	})
+}
+
+// A sourceCase is a cluster in which member 0 is the primary of key, member 1 is its replica, and
+// member 2 does not own it.
+type sourceCase struct {
+	*peercachetest.Cluster
+	t      *testing.T
+	caches []*peercache.Cache[account]
+	key    string
+}
+
+// An account is a value that must be decoded.
+type account struct{ Name string }
+
+func loadAccount(context.Context) (account, error) {
+	time.Sleep(10 * time.Millisecond)
+	return account{"Ann"}, nil
+}
+
+// burst returns the sources that concurrent reads on member i report.
+func (c *sourceCase) burst(i int) map[peercache.Source]int {
+	var mu sync.Mutex
+	counts := make(map[peercache.Source]int)
+	var wg sync.WaitGroup
+	for range 5 {
+		wg.Go(func() {
+			ctx, cancel := context.WithTimeout(c.t.Context(), 400*time.Millisecond)
+			defer cancel()
+			v, source, err := c.caches[i].GetWithSource(ctx, c.key)
+			assert.NoError(c.t, err)
+			assert.Equal(c.t, account{"Ann"}, v)
+			mu.Lock()
+			defer mu.Unlock()
+			counts[source]++
+		})
+	}
+	wg.Wait()
+	return counts
+}
+
+// TestSourceTellsWhereTheLoaderRan checks that GetWithSource reports SourceLoad if and only if a
+// loader in the caller's process has produced the value. That a value has been decoded or offered
+// to the near cache on the caller's behalf must make no difference.
+func TestSourceTellsWhereTheLoaderRan(t *testing.T) {
+	const load, peer = peercache.SourceLoad, peercache.SourcePeer
+	startGetOrLoad := func(i int) func(*sourceCase) {
+		return func(c *sourceCase) {
+			go c.caches[i].GetOrLoad(c.t.Context(), c.key, loadAccount)
+			time.Sleep(5 * time.Millisecond)
+		}
+	}
+	storeOtherType := func(c *sourceCase) {
+		other := clustertest.NewCache(c.t, c.StartClient(), peercache.Options[int]{})
+		require.NoError(c.t, other.Set(c.t.Context(), c.key, 1))
+	}
+	pauseOwners := func(c *sourceCase) {
+		c.Pause(0)
+		c.Pause(1)
+	}
+	for name, test := range map[string]struct {
+		prepare func(*sourceCase)
+		reader  int
+		want    peercache.Source
+	}{
+		"load on the primary":           {reader: 0, want: load},
+		"load for a replica":            {reader: 1, want: peer},
+		"load for a non-owner":          {reader: 2, want: peer},
+		"GetOrLoad on another member":   {startGetOrLoad(2), 0, peer},
+		"reload on the primary":         {storeOtherType, 0, load},
+		"reload on a non-owner":         {storeOtherType, 2, load},
+		"direct query, owners are slow": {pauseOwners, 2, load},
+	} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := &sourceCase{Cluster: peercachetest.NewCluster(t, 3), t: t}
+				c.caches = clustertest.NewCaches(t, c.Cluster, peercache.Options[account]{
+					Load: func(ctx context.Context, _ string) (account, error) { return loadAccount(ctx) },
+				})
+				c.key = clustertest.KeyOf(c.Cluster, 0, 1)
+				clustertest.WaitGracePeriod(c.Cluster)
+				if test.prepare != nil {
+					test.prepare(c)
+				}
+				counts := c.burst(test.reader)
+				// A read that has waited for another read may find the value that this read has kept.
+				delete(counts, peercache.SourceNear)
+				delete(counts, peercache.SourceStore)
+				require.Equal(t, []peercache.Source{test.want}, slices.Collect(maps.Keys(counts)))
+			})
+		})
+	}
 }
