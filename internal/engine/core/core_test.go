@@ -46,11 +46,11 @@ func TestNearValueCopiesLoadedValue(t *testing.T) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { loaded.Memo[1] = 1 })
-	r := read.Result{Decoded: &loaded}
+	var r read.Result
 	var err error
 	r.Entry.Value, r.Entry.CodecID, err = c.values.encode(&profile{Name: "Ada"}, codec.Limit{})
 	require.NoError(t, err)
-	v, size, ok := c.nearValue(1, c.near.Generation(1), &loaded, &r)
+	v, size, ok := c.nearValue(1, c.near.Generation(1), &loaded, false, &r.Entry)
 	require.True(t, ok)
 	require.Equal(t, &profile{Name: "Ada"}, v)
 	require.Equal(t, len(r.Entry.Value), size)
@@ -64,7 +64,7 @@ func TestNearValueChargesReplyBuffer(t *testing.T) {
 	r.Entry.CodecID = c.values.codecID
 	v := new([]byte)
 	require.NoError(t, c.decode(&r.Entry, v, mayAlias))
-	_, size, ok := c.nearValue(1, c.near.Generation(1), v, &r)
+	_, size, ok := c.nearValue(1, c.near.Generation(1), v, true, &r.Entry)
 	require.True(t, ok)
 	require.GreaterOrEqual(t, size, 4*minZeroCopyBytes)
 }

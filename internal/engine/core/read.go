@@ -268,10 +268,11 @@ func (c *core) engineAnswer(key string, v any, r *read.Result, t read.Ticket) An
 	case r.Provenance == read.FromOwnLoader:
 		return Answer{Value: v, From: read.SourceLoad}
 	}
-	if r.Decoded == nil && !c.linear { // r.Decoded is already shared, and may be a loader's memory.
+	isNew := r.Decoded == nil // Otherwise v is already shared, and may be a loader's memory.
+	if isNew && !c.linear {
 		c.near.Deduplicate(t.Hash, v)
 	}
-	c.storeNear(key, v, r, t)
+	c.storeNear(key, v, isNew, r, t)
 	return Answer{Value: v, From: r.Source(), Shared: true}
 }
 

@@ -74,6 +74,7 @@ func (l *Loader) storeOutcomes(
 	for i, f := range flights {
 		loaded := &outcomes[i]
 		results[i].Loaded = loaded
+		results[i].LoadedHere = loaded.Decoded != nil || f.mode == Reload
 		results[i].Err = loaded.Err
 		results[i].asOf = f.asOf
 		if protocol.IsAnswer(loaded.Err) { // Remove the old value, but cache nothing.

@@ -31,7 +31,7 @@ type Result struct {
 	// TagEpoch is the epoch of the tag table before the read.
 	TagEpoch uint64
 	// Decoded is a pointer to the decoded value, or nil if Entry has not been
-	// decoded yet.
+	// decoded yet. Other callers may share the value, and it may be a loader's memory.
 	Decoded any
 	// Spent is the time spent on unfinished loads; see loadTimer.
 	Spent time.Duration
@@ -40,13 +40,14 @@ type Result struct {
 	loaded *protocol.Loaded // the loader's output, which may be an error
 	grant  protocol.Grant   // grant in the owner's reply, before it is accepted
 
+	loadedHere bool // whether a loader has run in this process for the result; see Source
+	stored     bool // whether this node, a replica, has stored the fetched entry
+
 	// An owner may answer a request for a claim with claim or unclaimed instead of an entry;
 	// see load.Result. Such a result never leaves this package.
 	claim     *protocol.Claim
 	cohort    *cohort // other reads that have shared the request for the claim, or nil
 	unclaimed bool
-	stored    bool // whether this node, a replica, has stored the fetched entry
-	isDirect  bool // whether the result comes from a direct query
 }
 
 // A Provenance tells where a Result came from.

@@ -41,9 +41,6 @@ func ParseSource(name string) (Source, error) {
 
 // Source returns the source of the value in r.
 func (r *Result) Source() Source {
-	// If the result skips the near cache, Decoded may hold a fetched value that was
-	// only decoded in this process.
-	loadedHere := r.isDirect || (r.Decoded != nil && (!r.SkipNear || r.loaded != nil))
 	switch {
 	case !r.Found:
 		return SourceNone
@@ -51,7 +48,7 @@ func (r *Result) Source() Source {
 		return SourceStale
 	case r.Provenance == FromLocalStore:
 		return SourceStore
-	case loadedHere:
+	case r.loadedHere:
 		return SourceLoad
 	default:
 		return SourcePeer

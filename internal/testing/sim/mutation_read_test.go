@@ -139,6 +139,8 @@ var batchMutations = []mutation{
 		"in.mu.Unlock()\ndefer in.mu.Lock()\nif false {"),
 	sourceRule("miss: large values are kept weakly", "TestBlobIs",
 		"internal/state/near/weak.go", "if !n.Weak || !c.OwnBuffer ||", "if true ||"),
+	sourceRule("miss: a loader's memory is not kept weakly", "TestBlobFromStaticData",
+		"internal/engine/core/read.go", "isNew := r.Decoded == nil", "isNew := true"),
 	componentRule("miss: a copy allows for clock drift", "TestHolderWithASlowClock",
 		"internal/state/lease/lease.go", "(expires-now)/25", "0"),
 	componentRule("miss: a claim is granted once", "TestFirstClaimNeedsNo",
