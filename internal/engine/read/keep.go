@@ -37,7 +37,7 @@ type Ticket struct {
 func (rd *Reader) finishShared(s *spec, shared *sharedRequest, r *Result) {
 	kept := false
 	defer func() { rd.coalescer.finish(shared, r, kept) }()
-	if r.Err != nil || r.claim != nil || r.unclaimed || rd.isRecentlyHealed(shared.shard) {
+	if !r.isConclusive() || rd.isRecentlyHealed(shared.shard) {
 		return
 	}
 	kept = r.stored

@@ -96,7 +96,7 @@ func (rd *Reader) replace(ctx context.Context, ns *store.Namespace, q *Reload, r
 	for i, key := range q.Keys {
 		loaded := results[i].loaded
 		primary, ok := v.Find(v.Primary(ring.ShardOf(ns.Keyspace, key)))
-		if !ok || loaded == nil {
+		if !ok || !results[i].isReportable() {
 			continue
 		}
 		if loaded.IsMissing() || (results[i].Err == nil && loaded.TTL >= 0) {

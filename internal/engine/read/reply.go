@@ -27,14 +27,11 @@ func (rd *Reader) entryReplyIn(head []byte, code uint8, e *protocol.Entry, grant
 // ownerReply is like resultReply, but also grants a lease if g requests one.
 // from is the incarnation of the requester.
 func (rd *Reader) ownerReply(from uint64, ns *store.Namespace, g *protocol.Get, r Result) mux.Reply {
-	if r.isLeasable() {
+	if r.isConclusive() {
 		r.grant = rd.grant(from, g.Lease, ns, g.Key, &r.Entry)
 	}
 	return rd.resultReply(r)
 }
-
-// isLeasable reports whether r is an entry or a miss.
-func (r *Result) isLeasable() bool { return r.Err == nil && r.claim == nil && !r.unclaimed }
 
 // lacksEncoding reports whether r has a loaded value that was too large to be encoded.
 func (r *Result) lacksEncoding() bool { return r.Err == nil && r.loaded != nil && r.loaded.Withheld }

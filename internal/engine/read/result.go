@@ -37,7 +37,7 @@ type Result struct {
 	Spent time.Duration
 
 	cause  error            // error of a load; see OwnErr and FallbackErr
-	loaded *protocol.Loaded // the loader's output, which may be an error
+	loaded *protocol.Loaded // the loader's output, which may be an error; see isReportable
 	grant  protocol.Grant   // grant in the owner's reply, before it is accepted
 
 	loadedHere bool // whether a loader has run in this process for the result; see Source
@@ -97,6 +97,19 @@ func resultOf(e protocol.Entry) Result {
 	}
 	return Result{Entry: e, Found: true}
 }
+
+// isConclusive reports whether r is an entry or a miss, as opposed to an error, a claim or the
+// denial of a claim.
+func (r *Result) isConclusive() bool { return r.Err == nil && r.claim == nil && !r.unclaimed }
+
+// isReportable reports whether r has a loader's output that may be passed on to the key's primary
+// and to other callers. A caller's own loader has no such output if it has not run, or if the
+// caller's context or the closing of the cache has ended it. The result of a direct query is
+// passed on only through directQuery.result.
+func (r *Result) isReportable() bool { return r.loaded != nil }
+
+// makeUnreportable removes the loader's output from r.
+func (r *Result) makeUnreportable() { r.loaded = nil }
 
 // hasNoEntry reports whether r has no value, negative entry or tombstone.
 func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }

@@ -420,7 +420,7 @@ func (rd *Reader) encodeBatchReply(ns *store.Namespace, q *batchRequest, results
 		default:
 			code := r.replyCode()
 			body = r.appendBody(wire.AppendByte(body, code), code, &t)
-			if r.isLeasable() {
+			if r.isConclusive() {
 				q.noteEntry(i, &r.Entry)
 			}
 		}

@@ -17,7 +17,7 @@ var directMutations = []mutation{
 	sourceRule("direct: pacing does not age a load", "TestLoadTimeoutBoundsTotalWait",
 		"internal/engine/load/overlap.go", " - w.req.Paced", ""),
 	sourceRule("direct: a private result is not shared", "TestPrivateResultOfADirect",
-		"internal/engine/read/claim.go", "r.loaded != nil && r.loaded.IsShared()", "r.loaded != nil"),
+		"internal/engine/read/claim.go", "r.isReportable() && r.loaded.IsShared()", "r.isReportable()"),
 	sourceRule("direct: nested reads share no query", "TestValueDerivedFromADirect",
 		"internal/engine/read/direct.go", "if c.chain != nil {", "if false {"),
 	sourceRule("direct: a derived value is not cached", "TestValueDerivedFromADirect",
