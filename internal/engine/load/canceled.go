@@ -26,8 +26,8 @@ func isOutOfTime(ctx context.Context, began time.Time) bool {
 
 // recordTimeout records that this waiter has run out of time while it waited for f.
 func (w *waiter) recordTimeout(f *flight) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
+	w.loader.mu.Lock()
+	defer w.loader.mu.Unlock()
 	f.waiterTimedOut = true
 }
 

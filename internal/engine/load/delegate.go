@@ -22,20 +22,20 @@ import (
 func (w *waiter) delegate(taken []*joined) {
 	var unprepared []*flight
 	for _, f := range taken {
-		if w.phaseOf(f.flight) == preparing {
+		if w.loader.phaseOf(f.flight) == preparing {
 			unprepared = append(unprepared, f.flight)
 		}
 	}
-	prepared := w.prepare(w.ctx, unprepared, maxCallDelay)
+	prepared := w.loader.prepare(w.ctx, unprepared, maxCallDelay)
 	if w.ctx.Err() != nil {
 		// The wait for a previous primary's load was cut short, so the other waiters start over.
 		for _, f := range prepared {
-			w.end(f, Result{Err: errRestart})
+			w.loader.end(f, Result{Err: errRestart})
 		}
 	}
 
 	var loads []protocol.Delegation
-	w.mu.Lock()
+	w.loader.mu.Lock()
 	for _, f := range taken {
 		if f.detached {
 			f.taken = false
@@ -45,17 +45,17 @@ func (w *waiter) delegate(taken []*joined) {
 		f.phase = external
 		f.delegate = w.req.Delegate
 		if !hasEnded(f.flight) && w.willWaitFor(f.flight) {
-			f.heardAt = w.local.Clock.Elapsed()
+			f.heardAt = w.loader.local.Clock.Elapsed()
 			f.delegatedTo = w.req.Delegate.Member
 			f.calledAt = cmp.Or(f.calledAt, time.Now())
 			f.batch.markNested() // This node cannot see the reads of the peer's loader.
 			loads = append(loads, protocol.Delegation{
 				Index: f.index, Flight: f.id, Batched: f.batch != nil,
-				Overlaps: f.superseded != nil || w.invalid[f.flightKey] > 0,
+				Overlaps: f.superseded != nil || w.loader.invalid[f.flightKey] > 0,
 			})
 		}
 	}
-	w.mu.Unlock()
+	w.loader.mu.Unlock()
 	if len(loads) > 0 && !w.req.Delegate.Start(loads) {
 		w.delegateErr = fmt.Errorf("%w: cannot ask the requesting node to run its loader", protocol.ErrUnavailable)
 	}
@@ -88,8 +88,8 @@ func (w *waiter) releaseDelegations() {
 	if w.req.Delegate == nil {
 		return
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
+	w.loader.mu.Lock()
+	defer w.loader.mu.Unlock()
 	for _, f := range w.flights {
 		if f.delegate == w.req.Delegate {
 			f.undelegateLocked()

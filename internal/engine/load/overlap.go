@@ -45,7 +45,7 @@ func (w *waiter) isTooOldLocked(f *flight) bool {
 		return false // The request gets a claim on f at once.
 	case w.isHeldAsideLocked(f):
 		return true
-	case policy.Intent == protocol.HaveFallback && w.lastFailureLocked(f.flightKey) == nil:
+	case policy.Intent == protocol.HaveFallback && w.loader.lastFailureLocked(f.flightKey) == nil:
 		return false // Only a failure of the newest flight lets callers return their fallbacks.
 	}
 	ageOnArrival := w.began.Sub(f.calledAt) - w.req.Paced
@@ -56,7 +56,7 @@ func (w *waiter) isTooOldLocked(f *flight) bool {
 // stepped aside. No caller waits for an overloaded process.
 func (w *waiter) isHeldAsideLocked(f *flight) bool {
 	return slices.ContainsFunc(f.claims.attempts, func(a *attempt) bool {
-		return a.node != w.req.Policy.Claim.Node && w.local.View.Load().IsAside(a.node)
+		return a.node != w.req.Policy.Claim.Node && w.loader.local.View.Load().IsAside(a.node)
 	})
 }
 

@@ -51,7 +51,7 @@ func (f *fetch) timeLoad(job *stepJob, code uint8) {
 		job.timer.Stop()
 		job.loadTimer = loadTimer{}
 	case !continuesLoad:
-		job.loadTimer = loadTimer{time.Now(), f.peers.LiveConn(*job.member)}
+		job.loadTimer = loadTimer{time.Now(), f.rd.peers.LiveConn(*job.member)}
 		limit := max(min(f.loadTimeout, protocol.MaxTTL)-f.spentBy(job), 0) + loadGrace
 		if !job.single { // The owner has its own grace, and then replies with the loaded keys.
 			limit += loadGrace

@@ -109,7 +109,7 @@ func TestMissOfLostShardIsNotConfirmedToPeer(t *testing.T) {
 
 func TestLocalMissOfLostShardIsNotFinal(t *testing.T) {
 	o := newSoleOwner(t)
-	f := &fetch{Reader: o.Reader, spec: spec{ns: o.ns}, keys: []string{"k"}}
+	f := &fetch{rd: o.Reader, spec: spec{ns: o.ns}, keys: []string{"k"}}
 	job := &stepJob{ctx: t.Context(), indexes: []int{0}}
 	require.NoError(t, f.resolve(job, 0)[0].Err)
 	o.loseShards()
