@@ -43,15 +43,15 @@ func (w *waiter) delegate(taken []*joined) {
 		}
 		// A flight may have ended, for example because another owner has the value.
 		f.phase = external
-		f.delegate = w.req.Delegate
+		f.external.delegate = w.req.Delegate
 		if !hasEnded(f.flight) && w.willWaitFor(f.flight) {
-			f.heardAt = w.loader.local.Clock.Elapsed()
-			f.delegatedTo = w.req.Delegate.Member
+			f.external.heardAt = w.loader.local.Clock.Elapsed()
+			f.external.delegatedTo = w.req.Delegate.Member
 			f.calledAt = cmp.Or(f.calledAt, time.Now())
 			f.batch.markNested() // This node cannot see the reads of the peer's loader.
 			loads = append(loads, protocol.Delegation{
 				Index: f.index, Flight: f.id, Batched: f.batch != nil,
-				Overlaps: f.superseded != nil || w.loader.invalid[f.flightKey] > 0,
+				Overlaps: f.previous != nil || w.loader.invalid[f.flightKey] > 0,
 			})
 		}
 	}
@@ -75,10 +75,11 @@ func (w *waiter) willWaitFor(f *flight) bool {
 // member ignores its repetition.
 func (w *waiter) redelegateLocked(f *flight) bool {
 	d := w.req.Delegate
-	if d.Member == 0 || f.delegate == nil || f.delegate == d || f.delegate.Member != d.Member || w.mayDeadlockWith(f) {
+	earlier := f.external.delegate
+	if d.Member == 0 || earlier == nil || earlier == d || earlier.Member != d.Member || w.mayDeadlockWith(f) {
 		return false
 	}
-	f.delegate = d
+	f.external.delegate = d
 	return true
 }
 
@@ -91,20 +92,20 @@ func (w *waiter) releaseDelegations() {
 	w.loader.mu.Lock()
 	defer w.loader.mu.Unlock()
 	for _, f := range w.flights {
-		if f.delegate == w.req.Delegate {
+		if f.external.delegate == w.req.Delegate {
 			f.undelegateLocked()
 		}
 	}
 }
 
 func (f *flight) undelegateLocked() {
-	f.delegate = nil
+	f.external.delegate = nil
 	f.returnToken()
 }
 
 // isDelegateAliveLocked reports whether a peer is known to be running f.
 func (l *Loader) isDelegateAliveLocked(f *flight) bool {
-	return f.heardAt != 0 && l.local.Clock.Elapsed()-f.heardAt < 2*KeepaliveInterval
+	return f.external.heardAt != 0 && l.local.Clock.Elapsed()-f.external.heardAt < 2*KeepaliveInterval
 }
 
 // mayHaveLostDelegationLocked reports whether f was last delegated to an earlier request of
@@ -113,7 +114,7 @@ func (l *Loader) isDelegateAliveLocked(f *flight) bool {
 // repetition.
 func (w *waiter) mayHaveLostDelegationLocked(f *flight) bool {
 	d := w.req.Delegate
-	return d != nil && d.Member != 0 && d.Member == f.delegatedTo && !w.ns.CanLoad()
+	return d != nil && d.Member != 0 && d.Member == f.external.delegatedTo && !w.ns.CanLoad()
 }
 
 // IsLoading reports whether key has a load for which AwaitForPeer might wait.
@@ -141,7 +142,7 @@ func (l *Loader) AwaitForPeer(
 	}
 	defer l.leave(f)
 	isInProgress := func() bool {
-		return len(f.token) == 0 && (f.claims == nil || time.Since(f.created) < maxClaimAge(ns))
+		return f.isTaken() && (f.claims == nil || time.Since(f.created) < maxClaimAge(ns))
 	}
 	if (l.local.Incarnation < from && l.yield(f)) || f.mayWaitFor(ctx) || !isInProgress() {
 		return Result{}, false

@@ -46,8 +46,8 @@ func (l *Loader) endWith(flights []*flight, outcomes []protocol.Loaded, results 
 			l.endSeriesLocked(f, results[i])
 			// Once the load of a Refresh has succeeded, the older loads of the key are
 			// outdated.
-			for f.intent == protocol.RefreshNow && f.superseded != nil {
-				l.invalidateLocked(f.superseded)
+			for f.intent == protocol.RefreshNow && f.previous != nil {
+				l.invalidateLocked(f.previous)
 			}
 		}
 		l.endLocked(f, results[i])
@@ -278,7 +278,7 @@ func (l *Loader) overtakeTouch(f *flight, held store.KeyVersion) version.Order {
 	defer l.mu.Unlock()
 	if touched && !cleared && !isInvalid(f) && !hasEnded(f) && held.Order.Write.Time >= f.order.Load.Time {
 		var newer []*flight
-		for other := l.flights[f.flightKey]; other != f; other = other.superseded {
+		for other := l.flights[f.flightKey]; other != f; other = other.previous {
 			newer = append(newer, other)
 		}
 		for _, other := range slices.Backward(append(newer, f)) {

@@ -68,7 +68,7 @@ func (w *waiter) mayDeadlockWith(f *flight) bool { return f.batch != w.batch && 
 
 // overlaps returns the number of older flights of the key. Loader.mu must be held.
 func (f *flight) overlaps() (count int) {
-	for ; f.superseded != nil; f = f.superseded {
+	for ; f.previous != nil; f = f.previous {
 		count++
 	}
 	return count

@@ -77,7 +77,7 @@ func (l *Loader) extendSeriesLocked(slow, next *flight) {
 // seriesLocked returns the flights of the series of f, newest first. An invalidated flight
 // is alone in its series.
 func (l *Loader) seriesLocked(f *flight) (series []*flight) {
-	for other := l.flights[f.flightKey]; other != nil; other = other.superseded {
+	for other := l.flights[f.flightKey]; other != nil; other = other.previous {
 		if other.series == f.series {
 			series = append(series, other)
 		}

@@ -79,7 +79,7 @@ func (l *Loader) beginReplacementLocked(key cacheKey, old version.Version, absen
 		return nil
 	}
 	f.phase = external
-	f.finishing = true
+	f.external.finishing = true
 	f.order = version.Order{Write: e.Order.Write, Load: l.local.HLC.Next()}
 	// This node has not seen the reload start. It knows only that the old entry existed
 	// by then, so any later deletion of a tag applies to the new value.

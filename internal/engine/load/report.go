@@ -62,7 +62,7 @@ func (l *Loader) StoreReport(ns *store.Namespace, from uint64, report *protocol.
 			id = a.flight.id
 		}
 		if f := l.byID[id]; f != nil {
-			f.heardAt = l.local.Clock.Elapsed()
+			f.external.heardAt = l.local.Clock.Elapsed()
 			l.renewExpiryLocked(f)
 		} else {
 			s.reply.Ended = append(s.reply.Ended, id)
@@ -78,7 +78,7 @@ func (l *Loader) StoreReport(ns *store.Namespace, from uint64, report *protocol.
 	for _, id := range report.Dropped {
 		if a := l.attempts[id]; a != nil {
 			l.dropLocked(a)
-		} else if f := l.byID[id]; f != nil && f.delegate != nil && f.delegate.Member == from {
+		} else if f := l.byID[id]; f != nil && f.external.delegate != nil && f.external.delegate.Member == from {
 			f.undelegateLocked()
 		}
 	}
@@ -140,7 +140,7 @@ func (l *Loader) acceptLocked(key cacheKey, r *protocol.ReportedLoad) *flight {
 		f = a.flight
 	}
 	switch {
-	case f == nil || f.cacheKey != key || f.finishing:
+	case f == nil || f.cacheKey != key || f.external.finishing:
 		return nil
 	case a == nil && (f.mode != Owner || f.claims != nil):
 		return nil
@@ -151,7 +151,7 @@ func (l *Loader) acceptLocked(key cacheKey, r *protocol.ReportedLoad) *flight {
 		l.endUnsharedLocked(a, r.Loaded.Err)
 		return nil
 	}
-	f.finishing = true
+	f.external.finishing = true
 	return f
 }
 
@@ -159,8 +159,8 @@ func (l *Loader) acceptLocked(key cacheKey, r *protocol.ReportedLoad) *flight {
 // externalTimeout. If f has a waiter or is running locally when the timer
 // fires, f is not abandoned.
 func (l *Loader) renewExpiryLocked(f *flight) {
-	stopTimer(f.expiry)
-	f.expiry = time.AfterFunc(externalTimeout, func() {
+	stopTimer(f.external.expiry)
+	f.external.expiry = time.AfterFunc(externalTimeout, func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		if f.waiters == 0 && f.phase != running {

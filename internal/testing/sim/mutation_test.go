@@ -213,8 +213,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/load/report.go",
-				"f != nil {\n\t\t\tf.heardAt",
-				"false {\n\t\t\tf.heardAt",
+				"f != nil {\n\t\t\tf.external.heardAt",
+				"false {\n\t\t\tf.external.heardAt",
 			},
 		},
 	},
