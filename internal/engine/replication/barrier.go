@@ -24,9 +24,9 @@ import (
 // in which the write was item i.
 func (wr *Writer) recordOutcome(ns *store.Namespace, w *Write, outcome *Outcome, i int) {
 	w.Err = outcome.ErrorOf(i)
-	w.ackedBy = 0
+	w.onPrimary.ackedBy = 0
 	if owner := wr.local.View.Load().Primary(ring.ShardOf(ns.Keyspace, w.Key)); outcome.isAcked(i, owner) {
-		w.ackedBy = owner
+		w.onPrimary.ackedBy = owner
 	}
 }
 
@@ -34,11 +34,11 @@ func (wr *Writer) recordOutcome(ns *store.Namespace, w *Write, outcome *Outcome,
 func (x *execution) invalidate() primary.Result {
 	barrier := x.wr.nearLeases.NewBarrier(x.ns)
 	for _, w := range x.writes {
-		w.invalidations = nil
+		w.onPrimary.invalidations = nil
 		if !w.version.IsZero() { // A write without a version had no effect.
-			w.invalidations = barrier.Write(w.Key, w.ackedBy)
+			w.onPrimary.invalidations = barrier.Write(w.Key, w.onPrimary.ackedBy)
 		}
-		for _, b := range w.invalidations {
+		for _, b := range w.onPrimary.invalidations {
 			b.Notify(x)
 		}
 	}
@@ -51,7 +51,7 @@ func (x *execution) invalidate() primary.Result {
 // is closed, so Await does not block.
 func (x *execution) finish(ctx context.Context) primary.Result {
 	for _, w := range x.writes {
-		err := x.wr.nearLeases.Await(ctx, x.ns, w.invalidations)
+		err := x.wr.nearLeases.Await(ctx, x.ns, w.onPrimary.invalidations)
 		if w.Err == nil {
 			w.Err = err
 		}

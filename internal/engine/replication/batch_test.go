@@ -23,8 +23,8 @@ func TestSummedIncrementIsNotRepeated(t *testing.T) {
 	unwanted := b.writes[3]
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	unwanted.deadline = 1
-	unwanted.sender = contextSender{ended}
+	unwanted.onPrimary.deadline = 1
+	unwanted.onPrimary.sender = contextSender{ended}
 	base, old := primary.currentValue(primary.ns, "k")
 	it, err := primary.commit(b, base, &old, primary.local.HLC.Next())
 	require.NoError(t, err)

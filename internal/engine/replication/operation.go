@@ -88,27 +88,31 @@ func (o *operationLog) finishLocked(r result) {
 	o.finished.add(r)
 }
 
-// begin adds a new operation for each write and sets the write's op field. The field
-// is nil if the write's ID is already in the log. The caller must later call end.
+// begin adds a new operation for each write, unless the write's ID is already in the
+// log. The caller must later call end.
 func (o *operationLog) begin(writes []*Write) {
 	ops := make([]operation, len(writes))
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for i, w := range writes {
-		w.op = nil
+		w.onPrimary.op = nil
 		if o.findLocked(w.OpID) == nil {
-			w.op = &ops[i]
+			w.onPrimary.op = &ops[i]
 			o.byID[w.OpID] = &ops[i]
 		}
 	}
 }
+
+// isRepeated reports whether operationLog.begin has found an earlier attempt of w. It must not
+// be called before begin.
+func (w *Write) isRepeated() bool { return w.onPrimary.op == nil }
 
 // beginOne is like begin for an operation that is not a write of a key. It returns
 // the Write that must be passed to end, or nil if the ID is already in the log.
 func (o *operationLog) beginOne(id uint64) *Write {
 	w := &Write{Write: protocol.Write{OpID: id}}
 	o.begin(w.AsBatch())
-	if w.op == nil {
+	if w.isRepeated() {
 		return nil
 	}
 	return w
@@ -140,8 +144,8 @@ func (o *operationLog) end(writes []*Write) {
 	defer o.mu.Unlock()
 	now := o.now()
 	for _, w := range writes {
-		if w.op != nil {
-			o.endLocked(w.op, w, now)
+		if !w.isRepeated() {
+			o.endLocked(w.onPrimary.op, w, now)
 		}
 	}
 }

@@ -324,9 +324,9 @@ func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux
 		return nil
 	}
 	for i, w := range writes {
-		w.needsBackoff = false
-		lateCount := w.lateCount
-		w.lateCount = 0
+		w.onCoordinator.needsBackoff = false
+		lateCount := w.onCoordinator.lateCount
+		w.onCoordinator.lateCount = 0
 		w.version = outcomes[i].Version
 		w.Err = outcomes[i].Err
 		if w.Increment {
@@ -342,13 +342,13 @@ func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux
 				w.markFailed(owner, wr.local.ClockSkewError(owner, clock))
 				continue
 			}
-			w.lateCount = lateCount + 1
+			w.onCoordinator.lateCount = lateCount + 1
 			// Retry immediately the first time that the write arrives late. The
 			// likely cause is a deadline that did not account for the owner's
 			// clock offset, and that offset is now known.
-			w.needsBackoff = lateCount > 0
+			w.onCoordinator.needsBackoff = lateCount > 0
 		case protocol.OutcomeViewMismatch:
-			w.needsBackoff = true
+			w.onCoordinator.needsBackoff = true
 			retry = append(retry, w)
 		}
 	}

@@ -17,7 +17,7 @@ import (
 type writeRequest struct {
 	ns     *store.Namespace
 	digest uint64 // digest of the coordinator's view
-	until  uint64 // see Write.deadline
+	until  uint64 // see primaryState.deadline
 	sender sender
 }
 
@@ -75,8 +75,8 @@ func (wr *Writer) ServeWrite(
 // execute the write. A write that this node has already executed is recognized by its
 // operation ID, and is admitted so that it gets its original result.
 func (wr *Writer) admit(request *writeRequest, w *Write) error {
-	w.deadline = request.until
-	w.sender = request.sender
+	w.onPrimary.deadline = request.until
+	w.onPrimary.sender = request.sender
 	// The coordinator checks the size too, but its view may not include the member with
 	// the lowest size limit.
 	if err := wr.checkSize(w.Value); err != nil {
@@ -198,13 +198,15 @@ func (d *deferredWrite) Resume(ctx context.Context, progress func(mux.Reply) boo
 
 // pastDeadline reports whether the write's deadline has passed, in which case
 // the coordinator may have failed over to another owner.
-func (w *Write) pastDeadline(now uint64) bool { return w.deadline != 0 && now > w.deadline }
+func (w *Write) pastDeadline(now uint64) bool {
+	return w.onPrimary.deadline != 0 && now > w.onPrimary.deadline
+}
 
 // isUnwanted reports whether the deadline of w has passed, its coordinator has
 // stopped waiting, and no retry waits for its result. If so, the coordinator may
 // have started a later write of the key without aborting w.
 func (w *Write) isUnwanted(now uint64) bool {
-	return w.pastDeadline(now) && w.sender.Abandoned() && w.op.waiters.Load() == 0
+	return w.pastDeadline(now) && w.onPrimary.sender.Abandoned() && w.onPrimary.op.waiters.Load() == 0
 }
 
 // executionContext returns the context in which to execute a peer's write

@@ -92,14 +92,14 @@ var leaseMutations = []mutation{
 		name: "lease: the primary waits for invalidations",
 		test: coherenceTest("TestWritesAreSeenAtOnce"),
 		edits: []edit{
-			{barrierFile, "if !w.version.IsZero() {", "if w.op == nil && !w.version.IsZero() {"},
+			{barrierFile, "if !w.version.IsZero() {", "if w.isRepeated() && !w.version.IsZero() {"},
 		},
 	},
 	{
 		name: "lease: the primary's fast path waits for invalidations",
 		test: coherenceTest("TestWritesAreSeenAtOnce"),
 		edits: []edit{
-			{barrierFile, "if !w.version.IsZero() {", "if w.op != nil && !w.version.IsZero() {"},
+			{barrierFile, "if !w.version.IsZero() {", "if !w.isRepeated() && !w.version.IsZero() {"},
 		},
 	},
 	{

@@ -82,8 +82,8 @@ var mainMutations = []mutation{
 			},
 			{
 				"internal/engine/replication/serve.go",
-				"w.deadline != 0 && now > w.deadline",
-				"w.deadline != 0 && now > w.deadline && false",
+				"w.onPrimary.deadline != 0 && now > w.onPrimary.deadline",
+				"w.onPrimary.deadline != 0 && now > w.onPrimary.deadline && false",
 			},
 			{
 				"internal/engine/replication/operation.go",
