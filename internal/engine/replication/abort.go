@@ -96,13 +96,10 @@ func (o *operationLog) abort(ctx context.Context, id uint64) error {
 			o.end(w.AsBatch())
 			return nil
 		}
-		op, done := o.waitFor(id)
+		op, done := o.watch(id) // An abort is no waiter, because it does not want the write to succeed.
 		if op == nil {
 			continue
 		}
-		// An abort must not count as a retry that is waiting for the write to
-		// succeed.
-		op.waiters.Add(-1)
 		if done == nil {
 			return nil
 		}

@@ -206,19 +206,18 @@ func (o *operationLog) recordReplicated(id uint64, v version.Version) bool {
 	}
 }
 
-// waitFor registers a waiter for an operation, and returns the operation and a
-// channel that is closed when it ends. The channel is nil if the operation has
-// already ended, and both results are nil if the ID is unknown. The caller must
-// decrement the operation's waiters when it is done.
-func (o *operationLog) waitFor(id uint64) (*operation, <-chan struct{}) {
+// watch returns an operation and a channel that is closed when it ends. The channel
+// is nil if the operation has already ended, and both results are nil if the ID is
+// unknown.
+func (o *operationLog) watch(id uint64) (*operation, <-chan struct{}) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+	return o.watchLocked(id)
+}
+
+func (o *operationLog) watchLocked(id uint64) (*operation, <-chan struct{}) {
 	op := o.findLocked(id)
-	if op == nil {
-		return nil, nil
-	}
-	op.waiters.Add(1)
-	if op.ended {
+	if op == nil || op.ended {
 		return op, nil
 	}
 	if op.done == nil {
@@ -227,11 +226,23 @@ func (o *operationLog) waitFor(id uint64) (*operation, <-chan struct{}) {
 	return op, op.done
 }
 
+// addWaiter is like watch, but also counts the caller as a waiter, which keeps the write
+// wanted; see Write.isUnwanted. The caller must decrement the operation's waiters when it is done.
+func (o *operationLog) addWaiter(id uint64) (*operation, <-chan struct{}) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	op, done := o.watchLocked(id)
+	if op != nil {
+		op.waiters.Add(1)
+	}
+	return op, done
+}
+
 // await waits for the earlier attempt of the write w and copies that attempt's
 // result to w. It reports whether this node received the attempt as a replica.
 // If so, the other replicas may not have received the write.
 func (o *operationLog) await(ctx context.Context, w *Write) (replicated bool) {
-	op, done := o.waitFor(w.OpID)
+	op, done := o.addWaiter(w.OpID)
 	if op == nil {
 		w.Err = errOutcomeUnknown
 		return false
