@@ -7,6 +7,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/lease"
 	"github.com/peercache/peercache/internal/state/store"
 )
 
@@ -79,6 +80,13 @@ func (rd *Reader) offerForCohort(near NearCache, k cacheKey, r Result, t Ticket)
 		return r, false
 	}
 	return offered, outcome.V
+}
+
+// acceptAnswer takes the steps that follow an owner's answer r for key, on the fast path and in a
+// fetch. v is the view in which the owner was asked, and request is the request for a lease.
+func (rd *Reader) acceptAnswer(v *cluster.View, ns *store.Namespace, key string, request lease.Request, r *Result) {
+	r.Lease = rd.leases.Accept(request, r.grant)
+	r.stored = rd.storeFill(v, ns, key, &r.Entry)
 }
 
 // storeFill stores a loaded entry that this node has fetched in view v, if this node is a
