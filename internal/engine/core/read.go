@@ -403,7 +403,13 @@ func (h *Handle) GetMany(
 	return b.failed
 }
 
-// getManyFromEngine is like getFromEngine for several keys, and adds the outcomes to b.
+// getManyFromEngine is like getFromEngine for several keys, and adds the outcomes to b. It differs
+// in three ways:
+//
+//   - Its keys are reloaded together. If the load of any key has timed out or has left a fallback,
+//     the whole time of the call counts as spent on loads.
+//   - A key that the caller's own loader has omitted is absent, and needs no Result.OwnErr.
+//   - It does not call storeOwnValue, because the report of a batch requests no leases.
 func (c *core) getManyFromEngine(
 	ctx context.Context, keys []string, tickets []read.Ticket, how *Loading, scratch any, b *batch,
 ) {
