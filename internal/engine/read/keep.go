@@ -42,11 +42,15 @@ func (rd *Reader) finishShared(s *spec, shared *sharedRequest, r *Result) {
 		return
 	}
 	kept = r.stored
+	// Offer also decodes the value, so a cohort gains from it even if the near cache cannot keep
+	// the value. Each of its reads would otherwise decode the value again.
 	worthOffering := r.stored || r.Lease != nil || shared.cohort != nil
 	if s.Near == nil || !worthOffering {
 		return
 	}
-	if r.stored { // Storing the entry has invalidated the ticket.
+	if r.stored {
+		// Storing the entry has invalidated the ticket. The store now invalidates the near copy
+		// on every write, so a lease would only make the copy expire.
 		shared.ticket = s.Near.Ticket(shared.key.key)
 		r.Lease = nil
 		if !shared.ticket.Owned {
