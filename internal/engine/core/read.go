@@ -242,6 +242,8 @@ func (c *core) getFromEngine(
 	v, usable := c.decodeResult(&r, scratch, mayAlias)
 	if !usable {
 		if r.Provenance == read.FromFallback {
+			// The call has waited for a load that has failed, which Spent does not count. The
+			// reload must not get a second LoadTimeout.
 			r.Spent = c.n.Local.Pauses.Since(start.at)
 		}
 		r = c.reloadKey(ctx, key, r, how)

@@ -33,7 +33,8 @@ type Result struct {
 	// Decoded is a pointer to the decoded value, or nil if Entry has not been
 	// decoded yet. Other callers may share the value, and it may be a loader's memory.
 	Decoded any
-	// Spent is the time spent on unfinished loads; see loadTimer.
+	// Spent is the part of LoadTimeout that is no longer available for a reload. This
+	// package counts only the loads whose result never arrived; see loadTimer.
 	Spent time.Duration
 
 	cause  error            // error of a load; see OwnErr and FallbackErr
