@@ -52,7 +52,8 @@ func (wr *Writer) ServeWrite(
 	}
 	ns.Count.ServerRequests.Add(1)
 	known := func(w *Write) bool { return wr.operations.contains(w.OpID) }
-	lateFromTransit := wr.local.HLC.Read() > until && (mayExtend(len(req.Body)) || !peer.IsFromCallsConn(ctx))
+	// A request that is late only because of its transit may get a new deadline; see deadline.go.
+	lateFromTransit := wr.local.HLC.Read() > until && mayExtend(len(req.Body))
 	if lateFromTransit && len(writes) > 0 && !slices.ContainsFunc(writes, known) {
 		until = max(until, wr.requestExtension(ctx, writes[0].OpID, progress))
 	}
