@@ -168,7 +168,7 @@ func TestRelaysKeepUnknownFields(t *testing.T) {
 		const opEcho = 200
 		c := peercachetest.NewCluster(t, 1)
 		to := clustertest.InternalsOf(c.Nodes[0])
-		serve := to.Peers.Inbound.Handler.Serve
+		serve := to.Peers.Inbound.Handler().Serve
 		to.ReplaceServe(func(
 			ctx context.Context, from mux.Identity, req mux.Request, p func(mux.Reply) bool,
 		) mux.Reply {

@@ -26,7 +26,7 @@ var stuckRequest = mux.Request{Op: 250}
 func blockHandlers(t *testing.T, n clustertest.Internals) (release func()) {
 	released, release := context.WithCancel(t.Context())
 	synctest.Wait()
-	serve := n.Peers.Inbound.Handler.Serve
+	serve := n.Peers.Inbound.Handler().Serve
 	n.ReplaceServe(func(
 		ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
 	) mux.Reply {

@@ -180,7 +180,7 @@ func (c *serviceCluster) stallRequests(op uint8, members ...int) (resume func())
 	stalled, resume := context.WithCancel(c.t.Context())
 	for _, member := range members {
 		n := clustertest.InternalsOf(c.Nodes[member])
-		serve := n.Peers.Inbound.Handler.Serve
+		serve := n.Peers.Inbound.Handler().Serve
 		n.ReplaceServe(func(
 			ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
 		) mux.Reply {

@@ -501,7 +501,7 @@ func TestShardTransferHoldsBackNoDirectQuery(t *testing.T) {
 			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(100_000, 1)))
 		}
 		primary := clustertest.InternalsOf(c.Nodes[0])
-		serve := primary.Peers.Inbound.Handler.Serve
+		serve := primary.Peers.Inbound.Handler().Serve
 		primary.ReplaceServe(func(
 			ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
 		) mux.Reply {

@@ -77,7 +77,7 @@ func newPageCluster(t *testing.T, path pagePath, pageBytes int) *pageCluster {
 		time.Sleep(5 * time.Second)
 	}
 	page := make([]byte, pageBytes)
-	handler := c.sender.Peers.Inbound.Handler
+	handler := c.sender.Peers.Inbound.Handler()
 	c.sender.ReplaceServe(func(
 		ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
 	) mux.Reply {

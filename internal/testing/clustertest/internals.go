@@ -101,9 +101,9 @@ func (n Internals) SetMaxBody(limit int) { n.Shards.MaxBody = func() int { retur
 type ServeFunc func(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
 
 // ReplaceServe makes serve handle the peer requests that the node's fast path has
-// declined. The node must be idle.
+// declined.
 func (n Internals) ReplaceServe(serve ServeFunc) {
-	n.Peers.Inbound.Handler = replacedServe{n.Peers.Inbound.Handler, serve}
+	n.Peers.Inbound.SetHandler(replacedServe{n.Peers.Inbound.Handler(), serve})
 }
 
 type replacedServe struct {
