@@ -69,6 +69,35 @@ func TestLayers(t *testing.T) {
 	}
 }
 
+// TestRootLinksNoOptionalModules checks the README's promise that a program that
+// imports only the root package links none of these modules.
+func TestRootLinksNoOptionalModules(t *testing.T) {
+	optional := []string{
+		"go.etcd.io/raft/v3",
+		"github.com/yuin/gopher-lua",
+		"github.com/bradfitz/gomemcache",
+		"github.com/golang/groupcache",
+	}
+	goMod, err := os.ReadFile(path.Join(root, "go.mod"))
+	require.NoError(t, err)
+	for _, name := range optional {
+		assert.True(t, slices.Contains(strings.Fields(string(goMod)), name),
+			"go.mod no longer lists %s; update this test and the README", name)
+	}
+	for _, goos := range []string{"linux", "darwin", "windows"} {
+		list := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}", ".")
+		list.Dir = root
+		list.Env = append(os.Environ(), "GOOS="+goos, "GOARCH=amd64")
+		out, err := list.Output()
+		require.NoError(t, err)
+		linked := strings.Fields(string(out))
+		require.Contains(t, linked, module)
+		for _, name := range optional {
+			assert.False(t, slices.Contains(linked, name), "the root package links %s on %s", name, goos)
+		}
+	}
+}
+
 // TestReleasedModulesUseOnlyThePublicAPI covers the tests of these modules too. A user
 // may combine such a module with a newer root module, and "go mod tidy" then fails if a
 // test imports an internal package that has been renamed.
