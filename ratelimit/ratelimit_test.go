@@ -270,7 +270,7 @@ func TestNewWindowLengthStartsNewCounters(t *testing.T) {
 		for i := range 3 {
 			require.Equal(t, 10, admitted(t, updated, "k", 15, false))
 			require.Equal(t, 10_000-51-i, allow(t, old[1], "k").Remaining, "the old release keeps its count")
-			time.Sleep(time.Second)
+			time.Sleep(time.Second + time.Millisecond) // The end of a window is rounded up to a millisecond.
 		}
 	})
 }
