@@ -3,6 +3,7 @@ package test
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -507,5 +508,47 @@ func TestLargeValueInTransitNeedsNoQuery(t *testing.T) {
 		require.NoError(c, err)
 		require.Len(c, v, len(value))
 		require.Zero(c, c.loads.Load())
+	})
+}
+
+// TestLastQueryOfBatchDoesNotRelyOnAnotherCall checks that a batch whose query leaves no time for
+// a second query also loads the key that another call is querying, because that query may fail.
+func TestLastQueryOfBatchDoesNotRelyOnAnotherCall(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		const queryTime = 450 * time.Millisecond
+		c := peercachetest.NewCluster(t, 3)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 4, 0, 1)
+		getMany := func(result error, keys ...string) error {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			query := func(ctx context.Context, keys []string) (map[string]string, error) {
+				task.Sleep(ctx, queryTime)
+				if err := cmp.Or(ctx.Err(), result); err != nil {
+					return nil, err
+				}
+				rows := make(map[string]string)
+				for _, key := range keys {
+					rows[key] = "row"
+				}
+				return rows, nil
+			}
+			return clustertest.Err(caches[2].GetManyOrLoad(ctx, keys, query))
+		}
+		require.NoError(t, getMany(nil, keys[0])) // The process learns how long a query takes.
+
+		// Another member keeps the claim on the common key, and the other claims arrive late.
+		common := keys[1]
+		go caches[0].GetOrLoad(t.Context(), common, func(ctx context.Context) (string, error) {
+			<-ctx.Done()
+			return "", ctx.Err()
+		})
+		c.Network.DelayAll(75 * time.Millisecond)
+		errLost := errors.New("connection lost")
+		var wg sync.WaitGroup
+		wg.Go(func() { assert.ErrorIs(t, getMany(errLost, common, keys[2]), errLost) })
+		time.Sleep(10 * time.Millisecond)
+		assert.NoError(t, getMany(nil, common, keys[3]))
+		wg.Wait()
 	})
 }

@@ -117,6 +117,7 @@ func Decide(c *Call, k Key, p *Process) Decision {
 	// has even less time than the last.
 	isTakeover := k.Answer == Claim && k.ClaimDelay >= c.Timeout/8
 	isPaused := p.Pause.holdsBack(c)
+	isLastQuery := c.NextQuery != 0 && c.Waited+2*c.NextQuery >= c.Timeout
 	switch {
 	// The call needs no query yet.
 	case !c.OwnLoader && (k.Queried || c.Waited >= c.LoadTimeout):
@@ -128,6 +129,11 @@ func Decide(c *Call, k Key, p *Process) Decision {
 	case k.Answer == Arriving:
 		return waitFor(ReplyArriving)
 	case isLastResort:
+		return Decision{Action: Query}
+
+	// The query of another call may fail, and this call would have no time to repeat it. One more
+	// key in the query that this call runs anyway costs the source little.
+	case isLastQuery && (k.Joined || p.CanShare):
 		return Decision{Action: Query}
 
 	// Another query makes this query unnecessary.

@@ -4,6 +4,8 @@ package sim_test
 var directMutations = []mutation{
 	sourceRule("direct: a call stops waiting", "TestSlowPrimaryFailsNoCall",
 		"internal/state/brake/decide.go", "isPending && c.Waited+c.NextQuery < waitEnd", "isPending"),
+	sourceRule("direct: the last query of a batch relies on no other call", "TestLastQueryOfBatch",
+		"internal/state/brake/decide.go", "case isLastQuery &&", "case false && isLastQuery &&"),
 	sourceRule("direct: an early query includes the waiting keys", "TestEarlyDirectQueryIncludes",
 		"internal/engine/read/direct.go", "len(queries) == c.unfinished", "true"),
 	sourceRule("direct: earlier calls share a query", "TestEachProcessQueriesOncePerWait",
