@@ -511,6 +511,26 @@ func TestLargeValueInTransitNeedsNoQuery(t *testing.T) {
 	})
 }
 
+// getManyWithQuery calls GetManyOrLoad with a timeout of one second. Its query takes queryTime, and
+// then fails with queryErr unless that is nil.
+func getManyWithQuery(
+	t *testing.T, cache *peercache.Cache[string], queryTime time.Duration, queryErr error, keys ...string,
+) (map[string]string, error) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	return cache.GetManyOrLoad(ctx, keys, func(ctx context.Context, missing []string) (map[string]string, error) {
+		task.Sleep(ctx, queryTime)
+		if err := cmp.Or(ctx.Err(), queryErr); err != nil {
+			return nil, err
+		}
+		rows := make(map[string]string)
+		for _, key := range missing {
+			rows[key] = "row"
+		}
+		return rows, nil
+	})
+}
+
 // TestLastQueryOfBatchDoesNotRelyOnAnotherCall checks that a batch whose query leaves no time for
 // a second query also loads the key that another call is querying, because that query may fail.
 func TestLastQueryOfBatchDoesNotRelyOnAnotherCall(t *testing.T) {
@@ -519,21 +539,8 @@ func TestLastQueryOfBatchDoesNotRelyOnAnotherCall(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys := clustertest.KeysOf(c, 4, 0, 1)
-		getMany := func(result error, keys ...string) error {
-			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			defer cancel()
-			query := func(ctx context.Context, keys []string) (map[string]string, error) {
-				task.Sleep(ctx, queryTime)
-				if err := cmp.Or(ctx.Err(), result); err != nil {
-					return nil, err
-				}
-				rows := make(map[string]string)
-				for _, key := range keys {
-					rows[key] = "row"
-				}
-				return rows, nil
-			}
-			return clustertest.Err(caches[2].GetManyOrLoad(ctx, keys, query))
+		getMany := func(queryErr error, keys ...string) error {
+			return clustertest.Err(getManyWithQuery(t, caches[2], queryTime, queryErr, keys...))
 		}
 		require.NoError(t, getMany(nil, keys[0])) // The process learns how long a query takes.
 
@@ -550,5 +557,27 @@ func TestLastQueryOfBatchDoesNotRelyOnAnotherCall(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 		assert.NoError(t, getMany(nil, common, keys[3]))
 		wg.Wait()
+	})
+}
+
+// TestFailedBatchStillSharesQueries checks that a batch whose function has failed, and will not be
+// called again, still takes the result of another call's direct query.
+func TestFailedBatchStillSharesQueries(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 3, 0, 1)
+		clustertest.WaitGracePeriod(c)
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		// Another member holds two of the claims until the waits of the other calls have ended.
+		wg.Go(func() { getManyWithQuery(t, caches[1], 900*time.Millisecond, nil, keys[:2]...) })
+		time.Sleep(10 * time.Millisecond)
+		wg.Go(func() { getManyWithQuery(t, caches[2], 100*time.Millisecond, nil, keys[0]) })
+		time.Sleep(20 * time.Millisecond)
+		errLost := errors.New("connection lost")
+		rows, err := getManyWithQuery(t, caches[2], 300*time.Millisecond, errLost, keys...)
+		require.ErrorIs(t, err, errLost)
+		require.Equal(t, map[string]string{keys[0]: "row"}, rows)
 	})
 }

@@ -59,7 +59,8 @@ type Process struct {
 	// Lag is the share of the call's wait in which the process has not been running.
 	Lag float64
 	// CanShare is set if there is a direct query for the key whose result the call may use.
-	CanShare bool
+	// HasResult is set too if that query has already ended.
+	CanShare, HasResult bool
 }
 
 // An Action is the next step of a call for a key.
@@ -133,7 +134,7 @@ func Decide(c *Call, k Key, p *Process) Decision {
 
 	// The query of another call may fail, and this call would have no time to repeat it. One more
 	// key in the query that this call runs anyway costs the source little.
-	case isLastQuery && (k.Joined || p.CanShare):
+	case isLastQuery && (k.Joined || p.CanShare) && !p.HasResult:
 		return Decision{Action: Query}
 
 	// Another query makes this query unnecessary.
