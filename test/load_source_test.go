@@ -165,9 +165,9 @@ func (c *sourceCase) burst(i int) map[peercache.Source]int {
 	return counts
 }
 
-// TestSourceTellsWhereTheLoaderRan checks that GetWithSource reports SourceLoad if and only if a
-// loader in the caller's process has produced the value. That a value has been decoded or offered
-// to the near cache on the caller's behalf must make no difference.
+// TestSourceTellsWhereTheLoaderRan checks that GetWithSource reports SourceLoad if a loader in the
+// caller's process has produced the value, and SourcePeer if another member has. That a value has
+// been decoded or offered to the near cache on the caller's behalf must make no difference.
 func TestSourceTellsWhereTheLoaderRan(t *testing.T) {
 	const load, peer = peercache.SourceLoad, peercache.SourcePeer
 	startGetOrLoad := func(i int) func(*sourceCase) {
@@ -192,6 +192,7 @@ func TestSourceTellsWhereTheLoaderRan(t *testing.T) {
 		"load on the primary":           {reader: 0, want: load},
 		"load for a replica":            {reader: 1, want: peer},
 		"load for a non-owner":          {reader: 2, want: peer},
+		"GetOrLoad on the primary":      {startGetOrLoad(0), 0, load},
 		"GetOrLoad on another member":   {startGetOrLoad(2), 0, peer},
 		"reload on the primary":         {storeOtherType, 0, load},
 		"reload on a non-owner":         {storeOtherType, 2, load},

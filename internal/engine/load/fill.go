@@ -17,7 +17,7 @@ import (
 // finish stores and replicates the loaded values, and ends their flights. It returns an
 // error for each value that was too large to be stored.
 func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) (tooLarge []error) {
-	results, pending := l.storeOutcomes(ns, flights, outcomes)
+	results, pending := l.storeOutcomes(ns, flights, outcomes, true)
 	pending.wait()
 	return l.endWith(flights, outcomes, results)
 }
@@ -65,16 +65,17 @@ func (l *Loader) endWith(flights []*flight, outcomes []protocol.Loaded, results 
 }
 
 // storeOutcomes stores and replicates the outcomes of flights, and returns the results for
-// their waiters. The caller must call pending.wait.
+// their waiters. loadedHere tells whether the loader has run in this process. The caller must call
+// pending.wait.
 func (l *Loader) storeOutcomes(
-	ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded,
+	ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded, loadedHere bool,
 ) (results []Result, pending pendingFills) {
 	results = make([]Result, len(flights))
 	var fills []Fill
 	for i, f := range flights {
 		loaded := &outcomes[i]
 		results[i].Loaded = loaded
-		results[i].LoadedHere = loaded.Decoded != nil || f.mode == Reload
+		results[i].LoadedHere = loadedHere
 		results[i].Err = loaded.Err
 		results[i].asOf = f.asOf
 		if protocol.IsAnswer(loaded.Err) { // Remove the old value, but cache nothing.

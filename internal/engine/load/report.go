@@ -90,7 +90,7 @@ func (l *Loader) StoreReport(ns *store.Namespace, from uint64, report *protocol.
 		}
 	}
 	l.mu.Unlock()
-	s.results, s.pending = l.storeOutcomes(ns, s.flights, s.outcomes)
+	s.results, s.pending = l.storeOutcomes(ns, s.flights, s.outcomes, from == l.local.Incarnation)
 	return s
 }
 
@@ -125,7 +125,7 @@ func (l *Loader) removeOutdatedValues(ns *store.Namespace, results []protocol.Re
 		}
 	}
 	l.mu.Unlock()
-	_, pending := l.storeOutcomes(ns, flights, outcomes)
+	_, pending := l.storeOutcomes(ns, flights, outcomes, false)
 	pending.wait()
 }
 

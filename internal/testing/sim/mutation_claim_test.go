@@ -110,7 +110,7 @@ var waitingMutations = []mutation{
 		{"internal/engine/core/load.go", "o.ownLoad && l.TTL < 0", "false"},
 	}},
 	sourceRule("waiting: a private value removes the fallback", "TestPrivateValueInOtherSituations",
-		"internal/engine/load/report.go", "l.storeOutcomes(ns, flights, outcomes)", "l.storeOutcomes(ns, nil, nil)"),
+		"internal/engine/load/report.go", "l.storeOutcomes(ns, flights, outcomes,", "l.storeOutcomes(ns, nil, nil,"),
 	sourceRule("waiting: a listed error is not hidden by a fallback", "TestListedErrorDropsTheFallback",
 		"internal/engine/read/stale.go", " && !protocol.IsAnswer(err)", ""),
 	{name: "waiting: a listed error removes the fallback", plan: "own-listed", seeds: 60, edits: []edit{
