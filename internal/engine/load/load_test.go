@@ -169,7 +169,7 @@ func TestBatchSharesFlightsAndChecksEveryKey(t *testing.T) {
 
 func TestOnlyOwnerLoadsAreStored(t *testing.T) {
 	run(t, 0, sleepFor(time.Second), func(f *fixture) {
-		for _, mode := range []Mode{Owner, LocalOnly} {
+		for _, mode := range []Mode{Owner, Uncached} {
 			key := fmt.Sprint(mode)
 			require.NoError(f.t, f.get(key, timeout, Request{Mode: mode}).Err)
 			require.Equal(f.t, mode == Owner, f.isStored(key))

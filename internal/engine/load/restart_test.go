@@ -52,7 +52,7 @@ func TestLocalLoadRestartsOnlyForLaterTagDeletions(t *testing.T) {
 			row := protocol.TagRow{Tag: tag, DeletedAt: f.local.HLC.Next().Time}
 			f.store.Tags.Merge([]protocol.TagRow{row})
 		}
-		request := Request{Mode: LocalOnly}
+		request := Request{Mode: Uncached}
 
 		deleteTag()
 		first := f.getAsync("k", request)
@@ -191,7 +191,7 @@ func TestLaterRequestsShareNextLocalLoad(t *testing.T) {
 			}
 			var results []<-chan Result
 			for range 50 {
-				results = append(results, f.getAsync("k", Request{Mode: LocalOnly}))
+				results = append(results, f.getAsync("k", Request{Mode: Uncached}))
 			}
 			for _, r := range results {
 				require.ErrorIs(f.t, (<-r).Err, failure)

@@ -17,7 +17,10 @@ type Counters struct {
 	// Gets counts the reads that are not counted in NearHits or LocalHits.
 	Gets atomic.Int64
 
-	Hits, PeerGets, PeerErrors                         atomic.Int64
+	// SlowStoreHits counts the hits in the local store that are not counted in LocalHits.
+	SlowStoreHits atomic.Int64
+
+	PeerGets, PeerErrors                               atomic.Int64
 	Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors atomic.Int64
 	LoadsCanceled                                      atomic.Int64
 	DecodeErrors, EncodeErrors                         atomic.Int64

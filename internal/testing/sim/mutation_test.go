@@ -329,8 +329,8 @@ var mainMutations = []mutation{
 		name: "read: the near cache generation is read before the store is rechecked",
 		test: []string{".", "TestWriteDuringLocalHitSkipsNearCache"},
 		edits: []edit{
-			{"internal/engine/read/hits.go", "token = h.Cache.Generation(o.nearHash)", ""},
-			{"internal/engine/read/hits.go", "return token, c,", "return h.Cache.Generation(o.nearHash), c,"},
+			{"internal/engine/read/hits.go", "generation = h.Cache.Generation(o.nearHash)", ""},
+			{"internal/engine/read/hits.go", "return generation, c,", "return h.Cache.Generation(o.nearHash), c,"},
 		},
 	},
 	{

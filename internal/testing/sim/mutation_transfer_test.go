@@ -2,7 +2,7 @@ package sim_test
 
 // dropSkippedVersion makes a source send nothing for a value that it skips.
 var dropSkippedVersion = []edit{
-	{"internal/engine/repair/page.go", "c.Add(pos, s.appendOmitted(c.Records, t, &e))", ""},
+	{"internal/engine/repair/page.go", "c.Add(pos, s.appendOmitted(c.Records, codec, &e))", ""},
 }
 
 // transferMutations lists the rules for the order of a transfer, and for skipped values.
