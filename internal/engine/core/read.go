@@ -20,8 +20,7 @@ import (
 	"github.com/peercache/peercache/internal/state/near"
 )
 
-// A read tries these sources in order, and the
-// functions below follow that order:
+// A read tries these places in order, and the functions below follow that order:
 //
 //  1. the near cache of decoded values, which Cache.Get has already checked;
 //  2. the local store, if this node owns the key (getFromStore);

@@ -333,7 +333,7 @@ func (c *core) keptTags(key string, tags protocol.Tags, old any) (protocol.Tags,
 	return tags.Without(computed), err
 }
 
-// tagsOf returns the tags for a Value: the kept tags, the named tags, and the
+// tagsOf returns the tags for the value v: the kept tags, the named tags, and the
 // result of Options.TagsFor.
 func (c *core) tagsOf(key string, v any, kept protocol.Tags, names []string) (protocol.Tags, error) {
 	if c.linear && len(names) > 0 {

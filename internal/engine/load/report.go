@@ -10,8 +10,7 @@ import (
 // This file handles the reports on the flights in the phase external, whose loaders run under
 // a claim (claim.go) or on a delegate (delegate.go). The sender's side is in read/report.go.
 
-// HandleReport processes the report of the peer with the given incarnation on the
-// loads that it has claimed, or that were delegated to it.
+// HandleReport is StoreReport followed by Finish.
 func (l *Loader) HandleReport(
 	ns *store.Namespace, from uint64, report *protocol.LoadReport,
 ) protocol.LoadReportReply {
@@ -51,7 +50,8 @@ type StoredReport struct {
 	results  []Result
 }
 
-// StoreReport is the first step of HandleReport. The caller must call Finish once.
+// StoreReport processes a report on claimed or delegated loads, and stores their values. from is
+// the incarnation of its sender, which may be this node. The caller must call Finish once.
 func (l *Loader) StoreReport(ns *store.Namespace, from uint64, report *protocol.LoadReport) StoredReport {
 	s := StoredReport{loader: l}
 	l.removeOutdatedValues(ns, report.Results)

@@ -38,7 +38,7 @@ type syncWorker struct {
 //
 // A source can have several jobs, so that the written entries of shards that become due do not wait
 // for the remaining entries of earlier shards. When many members leave within a few seconds, the
-// sessions of the later members would otherwise wait for the rows of the first member.
+// written entries of the later members would otherwise wait for the loaded values of the first.
 type syncJob struct {
 	source   ring.Member
 	previous <-chan struct{} // closed when the source's previous job has ended; nil if it had none

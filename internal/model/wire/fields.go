@@ -22,7 +22,7 @@ const (
 	tagTrace    = 6  // trace context, at most MaxTrace bytes
 	tagBodySize = 7  // uint64, critical: size of a chunked body
 	tagLoad     = 8  // uint64: the sender's in-flight requests plus one
-	tagChain    = 9  // 8-byte load IDs, at most MaxChain bytes
+	tagChain    = 9  // 8-byte IDs of the enclosing loader calls, at most MaxChain bytes
 	tagTagSeq   = 10 // uint64: sequence number of the sender's tag table
 
 	tagCritical = 0x80
