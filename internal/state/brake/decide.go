@@ -23,6 +23,8 @@ type Call struct {
 	// run, or 0 if no query is planned yet. A caller runs one query at a time, so a key whose wait
 	// would end during that query must be part of it.
 	NextQuery time.Duration
+	// IsMeasured is set if NextQuery is the duration of a recent query, and not a guess.
+	IsMeasured bool
 }
 
 // A Key describes one key of a call.
@@ -118,7 +120,7 @@ func Decide(c *Call, k Key, p *Process) Decision {
 	// has even less time than the last.
 	isTakeover := k.Answer == Claim && k.ClaimDelay >= c.Timeout/8
 	isPaused := p.Pause.holdsBack(c)
-	isLastQuery := c.NextQuery != 0 && c.Waited+2*c.NextQuery >= c.Timeout
+	isLastQuery := c.IsMeasured && c.Waited+2*c.NextQuery >= c.Timeout
 	switch {
 	// The call needs no query yet.
 	case !c.OwnLoader && (k.Queried || c.Waited >= c.LoadTimeout):

@@ -6,6 +6,8 @@ var directMutations = []mutation{
 		"internal/state/brake/decide.go", "isPending && c.Waited+c.NextQuery < waitEnd", "isPending"),
 	sourceRule("direct: the last query of a batch relies on no other call", "TestLastQueryOfBatch",
 		"internal/state/brake/decide.go", "case isLastQuery &&", "case false && isLastQuery &&"),
+	sourceRule("direct: a guess does not keep a batch from sharing", "TestDirectQueryIsSharedOnlyWithEarlierCalls",
+		"internal/engine/read/direct.go", "return guess, false", "return guess, true"),
 	sourceRule("direct: a failed batch plans no further query", "TestFailedBatchStillShares",
 		"internal/engine/read/direct.go", "if c.ownFailure != nil {", "if false {"),
 	sourceRule("direct: an early query includes the waiting keys", "TestEarlyDirectQueryIncludes",
