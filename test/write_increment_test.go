@@ -139,6 +139,56 @@ func TestSummedIncrementDeadline(t *testing.T) {
 	})
 }
 
+// incrementSteadily starts 300 increments, one every 10 ms and on each cache in turn, and
+// returns the number of calls that failed.
+func incrementSteadily(t *testing.T, caches counters, key string, timeout time.Duration) int64 {
+	var failed atomic.Int64
+	var wg sync.WaitGroup
+	for i := range 300 {
+		wg.Go(func() {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			defer cancel()
+			if _, err := peercache.Increment(ctx, caches[i%len(caches)], key, 1); err != nil {
+				failed.Add(1)
+			}
+		})
+		time.Sleep(10 * time.Millisecond)
+	}
+	wg.Wait()
+	return failed.Load()
+}
+
+// With round trips of 100 ms, the timeout is long enough for one write of a busy key, but not
+// for two writes in a row.
+func TestQueuedIncrementsMeetDeadlinesOnSlowLinks(t *testing.T) {
+	const delay = 50 * time.Millisecond
+	withSharedCounter(t, 4, delay, func(t *testing.T, _ *peercachetest.Cluster, all counters, key string) {
+		var wg sync.WaitGroup
+		for _, cache := range all { // Reads measure the round trips.
+			wg.Go(func() {
+				for i := range 60 {
+					_, _, err := cache.Lookup(t.Context(), fmt.Sprint(i))
+					assert.NoError(t, err)
+				}
+			})
+		}
+		wg.Wait()
+		require.Zero(t, incrementSteadily(t, all, key, 750*time.Millisecond))
+		requireCount(t, all[0], key, 300)
+	})
+}
+
+// Only the first increment is sent to the frozen primary. The queued increments wait for the
+// next primary.
+func TestQueuedIncrementsOutlastFrozenPrimary(t *testing.T) {
+	withSharedCounter(t, 3, time.Millisecond, func(t *testing.T, c *peercachetest.Cluster, all counters, key string) {
+		primary := clustertest.OwnersOf(c, key)[0]
+		c.Pause(primary)
+		defer c.Resume(primary)
+		require.LessOrEqual(t, incrementSteadily(t, all[2:], key, 4*time.Second), int64(1))
+	})
+}
+
 func TestSumsSurviveFaults(t *testing.T) {
 	long.Test(t)
 	for name, fault := range map[string]func(c *peercachetest.Cluster, owner int){

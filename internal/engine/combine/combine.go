@@ -3,8 +3,9 @@
 //
 // The calls queue per key. A round takes the queued calls, makes one write for all of
 // them, and gives each call its own result. Calls that arrive meanwhile wait for the next
-// round. This is flat combining (Hendler et al., SPAA 2010). Increments and touches are
-// in derive.go, and updates with a callback are in update.go. Package turn keeps the
+// round. This is flat combining (Hendler et al., SPAA 2010). The rounds of a queue run one
+// after another, except for increments on slow links; see queueLimit. Increments and touches
+// are in derive.go, and updates with a callback are in update.go. Package turn keeps the
 // rounds of different members fair.
 package combine
 
@@ -31,6 +32,12 @@ type Cache interface {
 	Read(ctx context.Context, key string) read.Result
 	// Write executes w and sets its result.
 	Write(ctx context.Context, w *replication.Write)
+	// SumsIncrements reports whether the increments that wait on a key's primary share a
+	// turn. Otherwise each request lengthens the key's queue.
+	SumsIncrements() bool
+	// RoundTrip returns the measured round-trip time to the most distant owner of a key, or
+	// 0 if it is unknown.
+	RoundTrip(key string) time.Duration
 }
 
 // Queues holds the queues of a node. It is safe for concurrent use.
@@ -43,6 +50,7 @@ type Queues struct {
 
 	mu sync.Mutex
 	// waiting has an element, which may be empty, while a round of the queue is running.
+	// An early round does not count, because no call waits for its end; see runEarlyRound.
 	waiting map[queueKey][]*call
 }
 
@@ -135,13 +143,7 @@ func (q *Queues) runRounds(k queueKey) {
 	}
 	run := func(context.Context) {
 		for r := first; r != nil; r = q.nextRound(k) {
-			if k.kind == update {
-				q.runUpdates(r)
-			} else {
-				q.runDerived(r)
-			}
-			r.cancel()
-			close(r.done)
+			q.run(r)
 			runtime.Gosched() // Let the callers of this round join the next round.
 		}
 	}
@@ -150,14 +152,34 @@ func (q *Queues) runRounds(k queueKey) {
 	}
 }
 
+// run executes r and finishes its calls.
+func (q *Queues) run(r *round) {
+	if r.kind == update {
+		q.runUpdates(r)
+	} else {
+		q.runDerived(r)
+	}
+	r.cancel()
+	close(r.done)
+}
+
 // nextRound takes calls from a queue. If there are none, it marks the queue as idle and
 // returns nil.
 func (q *Queues) nextRound(k queueKey) *round {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	r := q.takeRoundLocked(k)
+	if r == nil {
+		delete(q.waiting, k)
+	}
+	return r
+}
+
+// takeRoundLocked moves the oldest calls of a queue into a new round. It returns nil if no
+// call is waiting.
+func (q *Queues) takeRoundLocked(k queueKey) *round {
 	calls := slices.DeleteFunc(q.waiting[k], func(c *call) bool { return c.left })
 	if len(calls) == 0 {
-		delete(q.waiting, k)
 		return nil
 	}
 	n := min(len(calls), protocol.MaxCombined)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -31,13 +32,59 @@ func (q *Queues) Derive(ctx context.Context, cache Cache, w *replication.Write) 
 	return w.Err
 }
 
+// await queues c, and returns its result.
 func (q *Queues) await(k queueKey, c *call) error {
 	q.enqueue(k, c)
+	if limit, ok := queueLimit(c.ctx, k); ok {
+		timer := time.AfterFunc(limit, func() {
+			q.local.Go(func(context.Context) { q.runEarlyRound(k, c) })
+		})
+		defer timer.Stop()
+	}
 	select {
 	case <-c.done:
 		return c.err
 	case <-c.ctx.Done():
 		return q.leave(c)
+	}
+}
+
+// incrementRoundTrips is the number of round trips that an increment of a busy key can take:
+// one to the primary, two for the turn before it, two for its own turn, and one to
+// invalidate the near copies.
+const incrementRoundTrips = 6
+
+// queueLimit returns how long a call may wait for the running round of its queue, or false
+// if the call must wait until that round ends.
+//
+// A queued call normally waits for two writes: the running round's write and its own. If
+// the links are too slow for that, an increment waits for only a quarter of its time, which
+// still lets the calls of a busy key share their requests. Other calls have no limit:
+//
+//   - On a fast link, a slow round indicates a failed owner. The queued calls will succeed
+//     after the failover, whereas a request to a frozen primary has an unknown outcome.
+//   - A write that the primary does not sum needs a turn of its own, so more requests would
+//     lengthen the wait on the primary.
+func queueLimit(ctx context.Context, k queueKey) (time.Duration, bool) {
+	deadline, ok := ctx.Deadline()
+	if !ok || k.kind == touch || !k.cache.SumsIncrements() {
+		return 0, false
+	}
+	timeLeft := time.Until(deadline)
+	return timeLeft / 4, timeLeft < 2*incrementRoundTrips*k.cache.RoundTrip(k.key)
+}
+
+// runEarlyRound runs the next round of a queue beside its running round, if c is still
+// queued.
+func (q *Queues) runEarlyRound(k queueKey, c *call) {
+	var r *round
+	q.mu.Lock()
+	if !c.left && slices.Contains(q.waiting[k], c) {
+		r = q.takeRoundLocked(k)
+	}
+	q.mu.Unlock()
+	if r != nil {
+		q.run(r)
 	}
 }
 
