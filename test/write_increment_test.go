@@ -139,8 +139,8 @@ func TestSummedIncrementDeadline(t *testing.T) {
 	})
 }
 
-// incrementSteadily starts 300 increments, one every 10 ms and on each cache in turn, and
-// returns the number of calls that failed.
+// incrementSteadily starts 300 increments 10 ms apart, round-robin across caches, and returns
+// the number that failed.
 func incrementSteadily(t *testing.T, caches counters, key string, timeout time.Duration) int64 {
 	var failed atomic.Int64
 	var wg sync.WaitGroup
@@ -180,7 +180,7 @@ func TestQueuedIncrementsMeetDeadlinesOnSlowLinks(t *testing.T) {
 
 // Only the first increment is sent to the frozen primary. The queued increments wait for the
 // next primary.
-func TestQueuedIncrementsOutlastFrozenPrimary(t *testing.T) {
+func TestQueuedIncrementsSucceedAfterPrimaryFreezes(t *testing.T) {
 	withSharedCounter(t, 3, time.Millisecond, func(t *testing.T, c *peercachetest.Cluster, all counters, key string) {
 		primary := clustertest.OwnersOf(c, key)[0]
 		c.Pause(primary)

@@ -33,10 +33,10 @@ type Cache interface {
 	// Write executes w and sets its result.
 	Write(ctx context.Context, w *replication.Write)
 	// SumsIncrements reports whether the increments that wait on a key's primary share a
-	// turn. Otherwise each request lengthens the key's queue.
+	// turn. If not, each request needs its own turn on the primary.
 	SumsIncrements() bool
-	// RoundTrip returns the measured round-trip time to the most distant owner of a key, or
-	// 0 if it is unknown.
+	// RoundTrip returns the longest measured round-trip time to a current or pending owner of
+	// key, or 0 if none has been measured.
 	RoundTrip(key string) time.Duration
 }
 
@@ -50,7 +50,7 @@ type Queues struct {
 
 	mu sync.Mutex
 	// waiting has an element, which may be empty, while a round of the queue is running.
-	// An early round does not count, because no call waits for its end; see runEarlyRound.
+	// Early rounds are not tracked, because they do not delay the next round; see runEarlyRound.
 	waiting map[queueKey][]*call
 }
 

@@ -50,19 +50,21 @@ func (q *Queues) await(k queueKey, c *call) error {
 }
 
 // incrementRoundTrips is the number of round trips that an increment of a busy key can take:
-// one to the primary, two for the turn before it, two for its own turn, and one to
+// one to the primary, two waiting for the previous turn, two for its own turn, and one to
 // invalidate the near copies.
 const incrementRoundTrips = 6
 
-// queueLimit returns how long a call may wait for the running round of its queue, or false
-// if the call must wait until that round ends.
+// queueLimit returns how long a call stays queued before it starts an early round, or false
+// if it never starts one.
 //
-// A queued call normally waits for two writes: the running round's write and its own. If
-// the links are too slow for that, an increment waits for only a quarter of its time, which
-// still lets the calls of a busy key share their requests. Other calls have no limit:
+// A queued call normally waits for two writes: the running round's write and its own. If the
+// time until its deadline is too short for both, an increment stays queued for at most a
+// quarter of that time, which still lets the calls of a busy key share their requests. Other
+// calls have no limit:
 //
-//   - On a fast link, a slow round indicates a failed owner. The queued calls will succeed
-//     after the failover, whereas a request to a frozen primary has an unknown outcome.
+//   - If there is time for both writes, a late round suggests that an owner has failed. Calls
+//     that stay queued can succeed after the failover, whereas a request to a frozen primary
+//     has an unknown outcome.
 //   - A write that the primary does not sum needs a turn of its own, so more requests would
 //     lengthen the wait on the primary.
 func queueLimit(ctx context.Context, k queueKey) (time.Duration, bool) {
@@ -74,8 +76,8 @@ func queueLimit(ctx context.Context, k queueKey) (time.Duration, bool) {
 	return timeLeft / 4, timeLeft < 2*incrementRoundTrips*k.cache.RoundTrip(k.key)
 }
 
-// runEarlyRound runs the next round of a queue beside its running round, if c is still
-// queued.
+// runEarlyRound runs an early round, which does not wait for the queue's running round to
+// end. It does nothing if c is no longer queued.
 func (q *Queues) runEarlyRound(k queueKey, c *call) {
 	var r *round
 	q.mu.Lock()

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/assert"
 )
 
-// A distantCache is a Cache whose owners have round trips of 100 ms.
+// A distantCache is a Cache that reports a round-trip time of 100 ms for every key.
 type distantCache struct {
 	Cache
 	sumsIncrements bool
