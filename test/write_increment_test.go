@@ -158,33 +158,47 @@ func incrementSteadily(t *testing.T, caches counters, key string, timeout time.D
 	return failed.Load()
 }
 
+// measureRoundTrips makes each member read from the others, because only reads measure round trips.
+func measureRoundTrips(t *testing.T, all counters) {
+	var wg sync.WaitGroup
+	for _, cache := range all {
+		wg.Go(func() {
+			for i := range 60 {
+				_, _, err := cache.Lookup(t.Context(), fmt.Sprint(i))
+				assert.NoError(t, err)
+			}
+		})
+	}
+	wg.Wait()
+}
+
 // With round trips of 100 ms, the timeout is long enough for one write of a busy key, but not
 // for two writes in a row.
 func TestQueuedIncrementsMeetDeadlinesOnSlowLinks(t *testing.T) {
 	const delay = 50 * time.Millisecond
 	withSharedCounter(t, 4, delay, func(t *testing.T, _ *peercachetest.Cluster, all counters, key string) {
-		var wg sync.WaitGroup
-		for _, cache := range all { // Reads measure the round trips.
-			wg.Go(func() {
-				for i := range 60 {
-					_, _, err := cache.Lookup(t.Context(), fmt.Sprint(i))
-					assert.NoError(t, err)
-				}
-			})
-		}
-		wg.Wait()
+		measureRoundTrips(t, all)
 		require.Zero(t, incrementSteadily(t, all, key, 750*time.Millisecond))
 		requireCount(t, all[0], key, 300)
 	})
 }
 
-// Only the first increment is sent to the frozen primary. The queued increments wait for the
-// next primary.
+// Increments with time for two writes stay queued behind a request to a frozen primary, and
+// succeed on the next primary. A call with a short timeout does not take them along.
 func TestQueuedIncrementsSucceedAfterPrimaryFreezes(t *testing.T) {
 	withSharedCounter(t, 3, time.Millisecond, func(t *testing.T, c *peercachetest.Cluster, all counters, key string) {
+		measureRoundTrips(t, all)
 		primary := clustertest.OwnersOf(c, key)[0]
 		c.Pause(primary)
 		defer c.Resume(primary)
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() {
+			time.Sleep(time.Second / 5)
+			ctx, cancel := context.WithTimeout(t.Context(), 18*time.Millisecond) // Nine round trips.
+			defer cancel()
+			assert.Error(t, clustertest.Err(peercache.Increment(ctx, all[2], key, 1)))
+		})
 		require.LessOrEqual(t, incrementSteadily(t, all[2:], key, 4*time.Second), int64(1))
 	})
 }

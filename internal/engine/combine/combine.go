@@ -81,6 +81,8 @@ const (
 type call struct {
 	ctx   context.Context
 	write *replication.Write // an increment or touch, which also receives the result
+	// hasLimit reports whether the call may take part in an early round; see queueLimit.
+	hasLimit bool
 	// An update receives the value to change from input, and sends its change to output.
 	input  chan input
 	output chan change
@@ -168,23 +170,19 @@ func (q *Queues) run(r *round) {
 func (q *Queues) nextRound(k queueKey) *round {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	r := q.takeRoundLocked(k)
-	if r == nil {
-		delete(q.waiting, k)
-	}
-	return r
-}
-
-// takeRoundLocked moves the oldest calls of a queue into a new round. It returns nil if no
-// call is waiting.
-func (q *Queues) takeRoundLocked(k queueKey) *round {
 	calls := slices.DeleteFunc(q.waiting[k], func(c *call) bool { return c.left })
 	if len(calls) == 0 {
+		delete(q.waiting, k)
 		return nil
 	}
 	n := min(len(calls), protocol.MaxCombined)
-	r := &round{queueKey: k, calls: calls[:n:n], waiters: n, done: make(chan struct{})}
 	q.waiting[k] = calls[n:]
+	return newRoundLocked(k, calls[:n:n])
+}
+
+// newRoundLocked returns a round for calls that have been removed from their queue.
+func newRoundLocked(k queueKey, calls []*call) *round {
+	r := &round{queueKey: k, calls: calls, waiters: len(calls), done: make(chan struct{})}
 	// The round gets the values and the deadline of the caller that can wait longest.
 	patient := calls[0].ctx
 	for _, c := range r.calls {

@@ -34,8 +34,10 @@ func (q *Queues) Derive(ctx context.Context, cache Cache, w *replication.Write) 
 
 // await queues c, and returns its result.
 func (q *Queues) await(k queueKey, c *call) error {
+	limit, hasLimit := queueLimit(c.ctx, k)
+	c.hasLimit = hasLimit
 	q.enqueue(k, c)
-	if limit, ok := queueLimit(c.ctx, k); ok {
+	if hasLimit {
 		timer := time.AfterFunc(limit, func() {
 			q.local.Go(func(context.Context) { q.runEarlyRound(k, c) })
 		})
@@ -57,14 +59,16 @@ const incrementRoundTrips = 6
 // queueLimit returns how long a call stays queued before it starts an early round, or false
 // if it never starts one.
 //
-// A queued call normally waits for two writes: the running round's write and its own. If the
-// time until its deadline is too short for both, an increment stays queued for at most a
-// quarter of that time, which still lets the calls of a busy key share their requests. Other
-// calls have no limit:
+// A queued call normally waits for two writes: the running round's write and its own. If an
+// increment has time for one write but not for both, it stays queued for at most a quarter of
+// that time, which still lets the calls of a busy key share their requests. Other calls have
+// no limit:
 //
 //   - If there is time for both writes, a late round suggests that an owner has failed. Calls
 //     that stay queued can succeed after the failover, whereas a request to a frozen primary
 //     has an unknown outcome.
+//   - If there is no time for one write, the call would leave its round before the end. The
+//     process's next writes of the key would then have to wait for that round; see Fence.
 //   - A write that the primary does not sum needs a turn of its own, so more requests would
 //     lengthen the wait on the primary.
 func queueLimit(ctx context.Context, k queueKey) (time.Duration, bool) {
@@ -73,21 +77,30 @@ func queueLimit(ctx context.Context, k queueKey) (time.Duration, bool) {
 		return 0, false
 	}
 	timeLeft := time.Until(deadline)
-	return timeLeft / 4, timeLeft < 2*incrementRoundTrips*k.cache.RoundTrip(k.key)
+	writeTime := incrementRoundTrips * k.cache.RoundTrip(k.key)
+	return timeLeft / 4, writeTime <= timeLeft && timeLeft < 2*writeTime
 }
 
-// runEarlyRound runs an early round, which does not wait for the queue's running round to
-// end. It does nothing if c is no longer queued.
+// runEarlyRound runs a round for the queued calls that have a limit, without waiting for the
+// queue's running round to end. It does nothing if c is no longer queued.
 func (q *Queues) runEarlyRound(k queueKey, c *call) {
-	var r *round
 	q.mu.Lock()
-	if !c.left && slices.Contains(q.waiting[k], c) {
-		r = q.takeRoundLocked(k)
+	if c.left || !slices.Contains(q.waiting[k], c) {
+		q.mu.Unlock()
+		return
 	}
+	var early, rest []*call
+	for _, queued := range q.waiting[k] {
+		if queued.hasLimit && !queued.left && len(early) < protocol.MaxCombined {
+			early = append(early, queued)
+		} else {
+			rest = append(rest, queued)
+		}
+	}
+	q.waiting[k] = rest
+	r := newRoundLocked(k, early)
 	q.mu.Unlock()
-	if r != nil {
-		q.run(r)
-	}
+	q.run(r)
 }
 
 // runDerived makes one write for the increments or touches of r. The calls are

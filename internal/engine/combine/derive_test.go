@@ -30,6 +30,7 @@ func TestQueueLimit(t *testing.T) {
 		{"increment", queueKey{summing, "k", increment}, time.Second, 250 * time.Millisecond},
 		{"decrement", queueKey{summing, "k", decrement}, time.Second, 250 * time.Millisecond},
 		{"time for two writes", queueKey{summing, "k", increment}, 1200 * time.Millisecond, 0},
+		{"no time for one write", queueKey{summing, "k", increment}, 500 * time.Millisecond, 0},
 		{"no deadline", queueKey{summing, "k", increment}, 0, 0},
 		{"touch", queueKey{summing, "k", touch}, time.Second, 0},
 		{"increment that is not summed", queueKey{distantCache{}, "k", increment}, time.Second, 0},
