@@ -566,8 +566,10 @@ func TestFailedBatchStillSharesQueries(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		keys := clustertest.KeysOf(c, 3, 0, 1)
+		keys := clustertest.KeysOf(c, 4, 0, 1)
 		clustertest.WaitGracePeriod(c)
+		// The process learns that half of a call's timeout leaves no time for two queries.
+		require.NoError(t, clustertest.Err(getManyWithQuery(t, caches[2], 300*time.Millisecond, nil, keys[3])))
 		var wg sync.WaitGroup
 		defer wg.Wait()
 		// Another member holds two of the claims until the waits of the other calls have ended.
@@ -576,7 +578,7 @@ func TestFailedBatchStillSharesQueries(t *testing.T) {
 		wg.Go(func() { getManyWithQuery(t, caches[2], 100*time.Millisecond, nil, keys[0]) })
 		time.Sleep(20 * time.Millisecond)
 		errLost := errors.New("connection lost")
-		rows, err := getManyWithQuery(t, caches[2], 300*time.Millisecond, errLost, keys...)
+		rows, err := getManyWithQuery(t, caches[2], 300*time.Millisecond, errLost, keys[:3]...)
 		require.ErrorIs(t, err, errLost)
 		require.Equal(t, map[string]string{keys[0]: "row"}, rows)
 	})

@@ -55,8 +55,8 @@ var leaseMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/core/near.go",
-				"\te := &r.Entry\n\tif c.linear ||",
-				"\tt.Generation = c.near.Generation(t.Hash)\n\te := &r.Entry\n\tif c.linear ||",
+				"\tswitch e := &r.Entry; {",
+				"\tt.Generation = c.near.Generation(t.Hash)\n\tswitch e := &r.Entry; {",
 			},
 		},
 	},
