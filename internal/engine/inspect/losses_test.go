@@ -38,13 +38,12 @@ func TestLossTracker(t *testing.T) {
 
 	for name, tt := range map[string]struct {
 		self  uint64
-		views []string // or the events "synced" and "paused" on self
+		views []string // or the event "synced" on self
 		lost  bool
 	}{
 		"the owner crashes":                      {'c', []string{"b c", "c"}, true},
 		"the owner is killed during its handoff": {'c', []string{"b c", "b- c", "c"}, true},
 		"the owner completes its handoff":        {'c', []string{"b c", "b- c", "synced", "c"}, false},
-		"a pause follows the handoff":            {'c', []string{"b c", "b- c", "synced", "paused", "c"}, false},
 
 		"a joining member has the copy":      {'c', []string{"a+ b c", "a+ b- c", "a+ c"}, false},
 		"that joining member crashes":        {'c', []string{"a+ b c", "a+ b- c", "a+ c", "c"}, true},
@@ -68,17 +67,13 @@ func TestLossTracker(t *testing.T) {
 			before := viewOf(tt.views[0])
 			hasCopy := before.Owns(tt.self, shard)
 			for _, step := range tt.views[1:] {
-				switch step {
-				case "synced":
+				if step == "synced" {
 					hasCopy = true
-					tracker.synced()
-				case "paused":
-					hasCopy = false
-				default:
-					after := viewOf(step)
-					tracker.observe(before, after, tt.self, func(int) bool { return hasCopy })
-					before = after
+					continue
 				}
+				after := viewOf(step)
+				tracker.observe(before, after, tt.self, func(int) bool { return hasCopy })
+				before = after
 			}
 			_, lost := tracker.lost[shard]
 			require.Equal(t, tt.lost, lost)

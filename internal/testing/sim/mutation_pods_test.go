@@ -129,8 +129,8 @@ var podMutations = []mutation{
 		name: "losses: a pause does not undo a transfer",
 		test: []string{"./test/components", "TestAlarmForLostShards"},
 		edits: []edit{{
-			"internal/engine/inspect/losses.go",
-			"clear(t.sources)", "",
+			"internal/engine/repair/shards.go",
+			"return s.Holds(shard) && !s.gained.Has(shard)", "return s.Synced(shard)",
 		}},
 	},
 	{
