@@ -158,7 +158,8 @@ func incrementSteadily(t *testing.T, caches counters, key string, timeout time.D
 	return failed.Load()
 }
 
-// measureRoundTrips makes each member read from the others, because only reads measure round trips.
+// measureRoundTrips looks up keys on every member, so that each member has a round-trip time for
+// each of its peers. Writes do not update these times.
 func measureRoundTrips(t *testing.T, all counters) {
 	var wg sync.WaitGroup
 	for _, cache := range all {
