@@ -10,7 +10,7 @@ var overloadMutations = []mutation{
 	sourceRule("overload: the member returns before the others evict", "TestAsideMemberReturnsWhenDataGrows",
 		"internal/network/membership/overload.go", "&& ms.isNeededForRoom()", "&& false"),
 	sourceRule("overload: a full member drops the shards that it has lost", "TestFullMemberDropsLostShards",
-		"internal/engine/repair/orphans.go", "s.store.Headroom() < growth", "growth < 0"),
+		"internal/engine/repair/orphans.go", "headroom < growth", "growth < 0"),
 	sourceRule("overload: the size check accepts the member's old view", "TestMinClusterSizeWithAsideMember",
 		"internal/network/membership/minsize.go", "Overload == protocol.NotOverloaded", "Overload < 99"),
 	sourceRule("overload: the last member takes back its shards", "TestLastOwnerRecallsMemberOfPair",
