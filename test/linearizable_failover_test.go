@@ -120,6 +120,49 @@ func TestResumedMemberReportsNoLostQuorum(t *testing.T) {
 	}
 }
 
+// A starved member's lease requests time out although the quorum is intact. The calls that
+// follow the overload must wait for the member's readmission instead of failing.
+func TestStarvedMemberReportsNoLostQuorum(t *testing.T) {
+	long.Medium(t)
+	for _, gap := range []time.Duration{200 * time.Millisecond, 1300 * time.Millisecond} {
+		t.Run(gap.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+				caches := newLinear(t, "things", peercache.Options[string]{}, c.Nodes...)
+				member := followerOf(c)
+				require.NoError(t, caches[member].Set(t.Context(), "k", "v"))
+				c.Network.DelayAll(30 * time.Millisecond)
+				stop := clustertest.Overload(t, c, member, gap)
+				time.Sleep(30 * time.Second)
+				stop()
+				require.NoError(t, errOf(caches[member].Get(t.Context(), "k")))
+				require.NoError(t, caches[member].Set(t.Context(), "k", "new"))
+			})
+		})
+	}
+}
+
+// A starved member cannot tell that it is cut off, so its calls fail only after their retries.
+// They fail at once again when the member has recovered.
+func TestStarvedMemberInPartitionFailsItsCalls(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+		cache := newLinear(t, "things", peercache.Options[string]{}, c.Nodes...)[0]
+		requireUnavailable := func() {
+			require.ErrorIs(t, errOf(cache.Get(t.Context(), "k")), peercache.ErrUnavailable)
+		}
+		stop := clustertest.Overload(t, c, 0, 200*time.Millisecond)
+		time.Sleep(3 * time.Second)
+		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
+		time.Sleep(10 * time.Second)
+		require.Less(t, elapsed(requireUnavailable), 7*time.Second)
+		stop()
+		time.Sleep(3 * time.Second)
+		require.Zero(t, elapsed(requireUnavailable))
+	})
+}
+
 func TestPartitionedMemberStillFailsAtOnceAfterPause(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {

@@ -495,6 +495,8 @@ var mainMutations = []mutation{
 		test:  []string{"./test", "TestResumedMemberReportsNoLostQuorum"},
 		edits: []edit{{"internal/engine/group/group.go", "2*g.tickInterval()", "time.Hour"}},
 	},
+	sourceRule("group: starvation does not count as time without a quorum", "TestStarvedMemberReportsNoLostQuorum",
+		"internal/engine/group/group.go", "if g.IsSteady() {", "if true {"),
 	{
 		name:  "membership: a missed broadcast is repaired within the grace period",
 		test:  []string{"./internal/state/cluster", "TestNoteMismatch"},
