@@ -421,6 +421,32 @@ func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
 	})
 }
 
+// A read repair merges the tag table of each member that it asks, even for a key without tags.
+// A large table must not cost the read a long series of round trips.
+func TestReadRepairWithLargeTagTable(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 256 << 20 })
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := numberedKeys("key", 40)
+		for _, key := range keys {
+			require.NoError(t, caches[1].Set(t.Context(), key, "v"))
+		}
+		c.Pause(0)
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
+		require.NoError(t, caches[1].DeleteTag(t.Context(), numberedKeys("tag", 45_000)...))
+		const roundTrip = 20 * time.Millisecond
+		c.Network.DelayAll(roundTrip / 2)
+		c.Resume(0)
+		took := elapsed(func() {
+			values, err := caches[0].GetMany(t.Context(), keys)
+			require.NoError(t, err)
+			require.Len(t, values, len(keys))
+		})
+		require.Less(t, took, 25*roundTrip)
+	})
+}
+
 // TestDeleteTagWaitsForSilentMember checks the delay and the error that a member
 // without power causes.
 func TestDeleteTagWaitsForSilentMember(t *testing.T) {
@@ -582,7 +608,8 @@ func TestSnapshotKeepsDeletions(t *testing.T) {
 		c.setAll(append(taggedKeys, "bob/1", "eve/1")...)
 		o := snapshot.Options{Scope: snapshot.Cluster, Caches: []string{"things"}}
 		before, _ := clustertest.Snapshot(t, c.Nodes[0], o)
-		c.deleteTag(0, "ada")
+		// The tag is in the last part of the snapshot's table.
+		c.deleteTag(0, append(numberedKeys("other", protocol.MaxTagRows), "ada")...)
 		after, info := clustertest.Snapshot(t, c.StartClient(), o)
 		require.EqualValues(t, 2, info.Entries)
 

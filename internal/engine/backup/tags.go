@@ -30,9 +30,7 @@ func (w *writeJob) writeTags(ctx context.Context) (err error) {
 			continue
 		}
 		w.tagSeqs[m.Incarnation] = page.Seq
-		if d := selectTags(page.Deletions, w.Caches); !d.IsZero() {
-			err = w.file.WriteTags(&d)
-		}
+		err = w.writeTagPage(selectTags(page.Deletions, w.Caches))
 		if err != nil || !page.More {
 			return err
 		}
@@ -41,6 +39,19 @@ func (w *writeJob) writeTags(ctx context.Context) (err error) {
 		err = fmt.Errorf("%w: no member sent its table of deleted tags: %w", protocol.ErrUnavailable, err)
 	}
 	return cmp.Or(ctx.Err(), err)
+}
+
+// writeTagPage writes d in parts that a restore can send as one deletion each. The
+// watermarks are in the first part.
+func (w *writeJob) writeTagPage(d protocol.TagDeletions) error {
+	for !d.IsZero() {
+		n := min(len(d.Rows), protocol.MaxTagRows)
+		if err := w.file.WriteTags(&protocol.TagDeletions{Watermarks: d.Watermarks, Rows: d.Rows[:n]}); err != nil {
+			return err
+		}
+		d = protocol.TagDeletions{Rows: d.Rows[n:]}
+	}
+	return nil
 }
 
 // selectTags returns the deletions that concern the given caches, or all of them

@@ -140,7 +140,7 @@ func (t *EntryCodec) readLoaded(r *wire.Reader) Loaded {
 	return Loaded{
 		Absent: r.Bool(), Withheld: r.Bool(), CodecID: r.Uint16(), Fingerprint: Fingerprint(r.Uvarint()),
 		TTL: readLimit(r), Expiry: t.readExpiry(r), Idle: readIdle(r),
-		LoadPolicy: readLoadPolicy(r), Inputs: Inputs{t.readExpiry(r), readTagRows(r)},
+		LoadPolicy: readLoadPolicy(r), Inputs: Inputs{t.readExpiry(r), readTagRows(r, MaxTagRows)},
 		Err: ReadError(r), Value: r.Bytes(MaxValueBytes),
 	}
 }

@@ -181,10 +181,10 @@ func TestTagMessagesRoundTrip(t *testing.T) {
 	page.Deletions.SetTime(20)
 	require.EqualValues(t, 20, page.Deletions.Rows[1].DeletedAt)
 	require.EqualValues(t, 4, d.Rows[1].DeletedAt, "rows are shared between messages")
-	for _, rows := range []int{MaxTagRows, MaxTagRows + 1} {
+	for _, rows := range []int{MaxTagPageRows, MaxTagPageRows + 1} {
 		page.Deletions.Rows = make([]TagRow, rows)
 		_, err := ReadTagPage(page.Encode())
-		require.Equal(t, rows > MaxTagRows, err != nil)
+		require.Equal(t, rows > MaxTagPageRows, err != nil)
 	}
 }
 

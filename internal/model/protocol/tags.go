@@ -16,8 +16,12 @@ const (
 	MaxTagBytes = 255 // length of one tag
 	// MaxTagsBytes is the maximum length of a Tags, including a DerivedTag.
 	MaxTagsBytes = (MaxTags + 1) * tagBytes
-	// MaxTagRows is the maximum number of rows in one message.
+	// MaxTagRows is the maximum number of rows in a deletion, a load report or a
+	// part of a snapshot.
 	MaxTagRows = 1 << 10
+	// MaxTagPageRows is the maximum number of rows in a TagPage. A read repair may
+	// wait for all pages of a table, so a full table must take few round trips.
+	MaxTagPageRows = 1 << 13
 	// MaxTagWatermarks is the maximum number of watermarks in a tag table.
 	MaxTagWatermarks = 1 << 10
 )
@@ -175,8 +179,8 @@ func appendTagRows(b []byte, rows []TagRow) []byte {
 	return b
 }
 
-func readTagRows(r *wire.Reader) (rows []TagRow) {
-	for range r.Count(MaxTagRows, TagRowBytes) {
+func readTagRows(r *wire.Reader, maxRows int) (rows []TagRow) {
+	for range r.Count(maxRows, TagRowBytes) {
 		rows = append(rows, TagRow{Tag(r.Uint64()), r.Uint64()})
 	}
 	return rows
@@ -201,7 +205,7 @@ func (w TagWatermark) Hash() uint64 {
 // idempotent and commutative.
 type TagDeletions struct {
 	Watermarks []TagWatermark // at most MaxTagWatermarks
-	Rows       []TagRow       // at most MaxTagRows
+	Rows       []TagRow       // at most MaxTagRows, or MaxTagPageRows in a TagPage
 }
 
 // IsZero reports whether d deletes nothing.
@@ -244,8 +248,8 @@ func (d *TagDeletions) Append(b []byte) []byte {
 	return appendTagRows(b, d.Rows)
 }
 
-// ReadTagDeletions decodes a TagDeletions.
-func ReadTagDeletions(r *wire.Reader) (d TagDeletions) {
+// ReadTagDeletions decodes a TagDeletions with at most maxRows rows.
+func ReadTagDeletions(r *wire.Reader, maxRows int) (d TagDeletions) {
 	count := r.Uint64()
 	if count > MaxTagWatermarks {
 		r.Fail("too many tag watermarks")
@@ -253,7 +257,7 @@ func ReadTagDeletions(r *wire.Reader) (d TagDeletions) {
 	for ; count > 0 && r.Err() == nil; count-- {
 		d.Watermarks = append(d.Watermarks, TagWatermark{Tag(r.Uint64()), r.Uint64(), r.Uvarint(), r.Uint64()})
 	}
-	d.Rows = readTagRows(r)
+	d.Rows = readTagRows(r, maxRows)
 	return d
 }
 
@@ -282,7 +286,9 @@ func (q *DeleteTags) Encode() []byte {
 // ReadDeleteTags decodes the body of an OpDeleteTags.
 func ReadDeleteTags(body []byte) (DeleteTags, error) {
 	r := wire.NewReader(body)
-	q := DeleteTags{OpID: r.Uint64(), Until: r.Uint64(), Deletions: ReadTagDeletions(&r), Covered: readIncarnations(&r)}
+	q := DeleteTags{
+		OpID: r.Uint64(), Until: r.Uint64(), Deletions: ReadTagDeletions(&r, MaxTagRows), Covered: readIncarnations(&r),
+	}
 	return q, r.End()
 }
 
@@ -340,6 +346,6 @@ func (p *TagPage) Encode() []byte {
 // ReadTagPage decodes a TagPage.
 func ReadTagPage(body []byte) (TagPage, error) {
 	r := wire.NewReader(body)
-	p := TagPage{Deletions: ReadTagDeletions(&r), After: r.Uvarint(), Seq: r.Uvarint(), More: r.Bool()}
+	p := TagPage{Deletions: ReadTagDeletions(&r, MaxTagPageRows), After: r.Uvarint(), Seq: r.Uvarint(), More: r.Bool()}
 	return p, r.End()
 }

@@ -272,7 +272,7 @@ func (r *Reader) next() (*Shard, error) {
 		return s, nil
 	case kind == partTags:
 		page := wire.NewReader(in.bytes(in.uvarint()))
-		d := protocol.ReadTagDeletions(&page)
+		d := protocol.ReadTagDeletions(&page, protocol.MaxTagRows)
 		if err := cmp.Or(in.err, page.End()); err != nil {
 			return nil, err
 		}

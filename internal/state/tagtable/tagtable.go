@@ -234,7 +234,7 @@ func (t *Table) Changes(q protocol.SyncTags) (page protocol.TagPage, same bool) 
 		if t.isObsoleteLocked(c) {
 			continue
 		}
-		if len(page.Deletions.Rows) == protocol.MaxTagRows {
+		if len(page.Deletions.Rows) == protocol.MaxTagPageRows {
 			page.Seq = c.seq - 1
 			page.More = true
 			break

@@ -159,10 +159,10 @@ func TestShrinkDropsOldestRowsOfBusiestCache(t *testing.T) {
 }
 
 func TestWatermarkPrecedesLaterRows(t *testing.T) {
-	src := newTable(4 * protocol.MaxTagRows)
+	src := newTable(4 * protocol.MaxTagPageRows)
 	dst := newTable(MaxRows)
 	dst.entries[1] = 1
-	for i := range uint64(4 * protocol.MaxTagRows) {
+	for i := range uint64(4 * protocol.MaxTagPageRows) {
 		src.Merge(deletion(protocol.Tag(i), 10+i))
 	}
 	src.shrink()
@@ -193,13 +193,13 @@ func TestCapacityIsBounded(t *testing.T) {
 func TestChangesArePaged(t *testing.T) {
 	src := newTable(MaxRows)
 	dst := newTable(MaxRows)
-	for i := range uint64(2*protocol.MaxTagRows + 1) {
+	for i := range uint64(2*protocol.MaxTagPageRows + 1) {
 		src.Merge(deletion(protocol.Tag(i), 10+i))
 	}
 	page, same := src.Changes(protocol.SyncTags{})
 	require.False(t, same)
 	require.True(t, page.More)
-	require.Len(t, page.Deletions.Rows, protocol.MaxTagRows)
+	require.Len(t, page.Deletions.Rows, protocol.MaxTagPageRows)
 	dst.Merge(page.Deletions.Rows)
 	dst.merged[src.id] = page.Seq
 
