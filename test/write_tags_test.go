@@ -608,7 +608,7 @@ func TestSnapshotKeepsDeletions(t *testing.T) {
 		c.setAll(append(taggedKeys, "bob/1", "eve/1")...)
 		o := snapshot.Options{Scope: snapshot.Cluster, Caches: []string{"things"}}
 		before, _ := clustertest.Snapshot(t, c.Nodes[0], o)
-		// The tag is in the last part of the snapshot's table.
+		// The other tags make the snapshot split the table, with "ada" in the last part.
 		c.deleteTag(0, append(numberedKeys("other", protocol.MaxTagRows), "ada")...)
 		after, info := clustertest.Snapshot(t, c.StartClient(), o)
 		require.EqualValues(t, 2, info.Entries)

@@ -41,8 +41,8 @@ func (w *writeJob) writeTags(ctx context.Context) (err error) {
 	return cmp.Or(ctx.Err(), err)
 }
 
-// writeTagPage writes d in parts that a restore can send as one deletion each. The
-// watermarks are in the first part.
+// writeTagPage writes d in parts of at most MaxTagRows rows, so that a restore can send
+// each part in one OpDeleteTags. The watermarks are in the first part.
 func (w *writeJob) writeTagPage(d protocol.TagDeletions) error {
 	for !d.IsZero() {
 		n := min(len(d.Rows), protocol.MaxTagRows)

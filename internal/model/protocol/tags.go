@@ -16,8 +16,8 @@ const (
 	MaxTagBytes = 255 // length of one tag
 	// MaxTagsBytes is the maximum length of a Tags, including a DerivedTag.
 	MaxTagsBytes = (MaxTags + 1) * tagBytes
-	// MaxTagRows is the maximum number of rows in a deletion, a load report or a
-	// part of a snapshot.
+	// MaxTagRows is the maximum number of rows in a DeleteTags, a load report or
+	// one part of a snapshot.
 	MaxTagRows = 1 << 10
 	// MaxTagPageRows is the maximum number of rows in a TagPage. A read repair may
 	// wait for all pages of a table, so a full table must take few round trips.
