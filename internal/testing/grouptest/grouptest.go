@@ -128,6 +128,7 @@ func (w *Cluster) Start(m *Member) *Member {
 	w.Members = append(w.Members, m)
 	w.mu.Unlock()
 	w.UpdateViews()
+	m.Go(m.Pauses.Run)
 	m.Go(m.Group.Run)
 	w.T.Cleanup(func() { m.Tasks.Close(); m.Tasks.Wait() })
 	return m
