@@ -219,6 +219,27 @@ func TestStarvedProcessSendsNoDirectQuery(t *testing.T) {
 	}
 }
 
+// A process that lags, as it does while it copies shards on a busy machine, is not starved. Its
+// calls wait longer for the cluster, but do not fail because of another member.
+func TestLaggingProcessSendsLateDirectQuery(t *testing.T) {
+	long.Medium(t)
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(10, time.Millisecond)
+		c, all := startWithBrokenPrimary(t, db.query, nil, peercache.Options[string]{})
+		clustertest.WaitGracePeriod(c)
+		key := clustertest.KeyOf(c, 0, 1)
+		defer clustertest.Overload(t, c, 2, 50*time.Millisecond)() // The process loses about 40% of its time.
+		time.Sleep(time.Second)
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { _, _ = readMethod("Get").read(all[0], nil, 30*time.Second, key) })
+		time.Sleep(10 * time.Millisecond)
+		took := elapsed(func() { require.NoError(t, clustertest.Err(m.read(all[2], db.query, 2*time.Second, key))) })
+		require.GreaterOrEqual(t, took, 1500*time.Millisecond)
+		require.EqualValues(t, 1, all[2].Stats().DirectQueries)
+	})
+}
+
 func TestRowSurvivesTheClosingOfThePrimarysCache(t *testing.T) {
 	long.Medium(t)
 	eachLoadingMethod(t, func(t *testing.T, m readMethod) {

@@ -88,7 +88,7 @@ const (
 	Sharing                          // the key already waits for a direct query
 	FailsHereToo                     // the newest query of this process has failed as well
 	Paused                           // see Pause
-	ShortOfCPU                       // this process has caused the delay itself
+	ShortOfCPU                       // this process may have caused the delay itself
 	SourceSlow                       // recent queries took longer than the wait
 	SourceTimesOut                   // queries time out, and no probe is due
 )
@@ -159,7 +159,7 @@ func Decide(c *Call, k Key, p *Process) Decision {
 		return waitFor(Paused)
 	case !isPending && !k.Joined && !isTakeover: // Waiting cannot bring a value.
 		return Decision{Action: Query}
-	case p.Lag >= 0.25 && k.Answer != Claim:
+	case isShortOfCPU(c, p) && k.Answer != Claim:
 		return waitFor(ShortOfCPU)
 	case p.Recent.Slow && k.Answer != Claim:
 		return waitFor(SourceSlow)
@@ -167,4 +167,17 @@ func Decide(c *Call, k Key, p *Process) Decision {
 		return waitFor(SourceTimesOut)
 	}
 	return Decision{Action: Query, IsProbe: p.Recent.Newest == TimedOut}
+}
+
+// isShortOfCPU reports whether the lag of the process is a reason for c to keep waiting. A process
+// that hardly runs is the likely cause of the delay. With less lag, another member may be the cause
+// too, so the call waits only half as long again, provided that a query then still has enough time.
+func isShortOfCPU(c *Call, p *Process) bool {
+	switch {
+	case p.Lag < 0.25:
+		return false
+	case p.Lag >= 0.75:
+		return true
+	}
+	return c.Waited < c.Wait+c.Wait/2 || p.Recent.Longest >= c.Wait/2
 }
