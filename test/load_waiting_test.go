@@ -240,6 +240,26 @@ func TestLaggingProcessSendsLateDirectQuery(t *testing.T) {
 	})
 }
 
+// If the database causes the delay, late queries time out. They must then stop, so that they do
+// not keep the database overloaded.
+func TestLateDirectQueriesStopAfterTimeout(t *testing.T) {
+	long.Medium(t)
+	eachLoadingMethod(t, func(t *testing.T, m readMethod) {
+		db := newPooledDatabase(1000, 3*time.Second)
+		c, all := startWithSource(t, 3, db.query, peercache.Options[string]{})
+		defer clustertest.Overload(t, c, 2, 50*time.Millisecond)()
+		time.Sleep(time.Second)
+		var wg sync.WaitGroup
+		for _, key := range clustertest.KeysOf(c, 50, 0, 1) {
+			wg.Go(func() { _, _ = m.read(all[2], db.query, 2*time.Second, key) })
+			time.Sleep(100 * time.Millisecond)
+		}
+		wg.Wait()
+		// The first late query times out after half a second, in which five calls reach their limit.
+		require.LessOrEqual(t, all[2].Stats().DirectQueries, int64(7))
+	})
+}
+
 func TestRowSurvivesTheClosingOfThePrimarysCache(t *testing.T) {
 	long.Medium(t)
 	eachLoadingMethod(t, func(t *testing.T, m readMethod) {

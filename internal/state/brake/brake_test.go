@@ -41,7 +41,7 @@ func TestQueriesExpire(t *testing.T) {
 		for _, outcome := range []Outcome{Succeeded, Succeeded, TimedOut} {
 			h.Add(0, took, outcome)
 		}
-		want := Summary{Newest: TimedOut, Slow: true, Fastest: took, ProbeDue: true}
+		want := Summary{Newest: TimedOut, Slow: true, Fastest: took, LateQueryFails: true, ProbeDue: true}
 		require.Equal(t, want, h.Summarize(took+lifetime-1, wait))
 		require.Zero(t, h.Summarize(took+lifetime, wait))
 		require.True(t, allow(&h, took+lifetime, wait))

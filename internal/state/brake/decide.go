@@ -171,7 +171,7 @@ func Decide(c *Call, k Key, p *Process) Decision {
 
 // isShortOfCPU reports whether the lag of the process is a reason for c to keep waiting. A process
 // that hardly runs is the likely cause of the delay. With less lag, another member may be the cause
-// too, so the call waits only half as long again, provided that a query then still has enough time.
+// too, so the call queries after 1.5 times its wait, unless such a late query would probably fail.
 func isShortOfCPU(c *Call, p *Process) bool {
 	switch {
 	case p.Lag < 0.25:
@@ -179,5 +179,5 @@ func isShortOfCPU(c *Call, p *Process) bool {
 	case p.Lag >= 0.75:
 		return true
 	}
-	return c.Waited < c.Wait+c.Wait/2 || p.Recent.Longest >= c.Wait/2
+	return c.Waited < c.Wait+c.Wait/2 || p.Recent.LateQueryFails
 }

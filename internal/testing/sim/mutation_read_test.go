@@ -58,6 +58,8 @@ var directMutations = []mutation{
 		"internal/state/brake/decide.go", "isShortOfCPU(c, p) &&", "false &&"),
 	sourceRule("direct: moderate lag only extends the wait", "TestLaggingProcessSendsLate",
 		"internal/state/brake/decide.go", "p.Lag >= 0.75", "p.Lag >= 0.25"),
+	sourceRule("direct: late queries stop after a timeout", "TestLateDirectQueriesStop",
+		"internal/state/brake/decide.go", " || p.Recent.LateQueryFails", ""),
 	sourceRule("direct: a replica is asked first", "TestReplicaIsAskedBefore",
 		"internal/engine/read/spec.go", "(s.wait + 3) / 4", "s.wait * 4"),
 	sourceRule("direct: a shared request has the shortest wait", "TestReplicaIsAskedBefore",
