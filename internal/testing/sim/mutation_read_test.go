@@ -3,7 +3,7 @@ package sim_test
 // directMutations lists the rules for direct queries and their brake.
 var directMutations = []mutation{
 	sourceRule("direct: a call stops waiting", "TestSlowPrimaryFailsNoCall",
-		"internal/state/brake/decide.go", "isPending && c.Waited+c.NextQuery < waitEnd", "isPending"),
+		"internal/state/brake/decide.go", "waitEnd := max(c.Wait, k.WaitEnd)", "waitEnd := time.Hour"),
 	sourceRule("direct: the last query of a batch relies on no other call", "TestLastQueryOfBatch",
 		"internal/state/brake/decide.go", "case isLastQuery &&", "case false && isLastQuery &&"),
 	sourceRule("direct: a guess does not keep a batch from sharing", "TestDirectQueryIsSharedOnlyWithEarlierCalls",
