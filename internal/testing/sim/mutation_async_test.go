@@ -17,8 +17,14 @@ var asyncMutations = []mutation{
 		"internal/engine/replication/conditional.go", "wr.replicator.fills.add(", "_ = ("),
 	unitRule("async: increments leave room in the queue", limiterPackage, "TestBurstReachesTheReplica",
 		"internal/engine/replication/fills.go", "return len(f.pending) >= maxPendingFills/2", "return false"),
-	unitRule("async: a replica records the use of a counter", limiterPackage, "TestFloodOfKeysEvictsNoBusyCounter",
-		"internal/engine/replication/replica.go", "if it.OpID == 0 && it.Entry.Order.IsWrite() {", "if false {"),
+	{
+		name: "async: a replica records the use of a counter",
+		// Without the rule, one run in four still evicts no busy counter.
+		test: []string{limiterPackage, "TestFloodOfKeysEvictsNoBusyCounter", "-test.count=10"},
+		edits: []edit{
+			{"internal/engine/replication/replica.go", "if it.OpID == 0 && it.Entry.Order.IsWrite() {", "if false {"},
+		},
+	},
 	{
 		name:  "async: a moving shard waits for the replicas",
 		test:  []string{limiterPackage, "TestDeployUnderTrafficLosesNoCount"},
