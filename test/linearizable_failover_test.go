@@ -163,6 +163,32 @@ func TestStarvedMemberInPartitionFailsItsCalls(t *testing.T) {
 	})
 }
 
+// A pause that is too short for the pause detector follows a failed lease request. The member has
+// then been failing only briefly, so its calls must wait for its readmission.
+func TestShortPauseAfterFailedRenewal(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus,
+			func(_ int, cfg *peercache.Config) { cfg.Heartbeat.Timeout = 10 * time.Second })
+		caches := newLinear(t, "things", peercache.Options[string]{}, c.Nodes...)
+		member := followerOf(c)
+		require.NoError(t, caches[member].Set(t.Context(), "k", "v"))
+		c.Network.DelayAll(30 * time.Millisecond)
+		c.Network.Partition(c.Hosts(member), c.Hosts((member+1)%3, (member+2)%3))
+		time.Sleep(600 * time.Millisecond)
+		c.Pause(member)
+		c.Network.HealAll()
+		time.Sleep(3 * time.Second)
+		c.Resume(member)
+		var reads sync.WaitGroup
+		for range 100 {
+			reads.Go(func() { assert.NoError(t, errOf(caches[member].Get(t.Context(), "k"))) })
+			time.Sleep(10 * time.Millisecond)
+		}
+		reads.Wait()
+	})
+}
+
 func TestPartitionedMemberStillFailsAtOnceAfterPause(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {

@@ -492,7 +492,7 @@ var mainMutations = []mutation{
 	},
 	{
 		name:  "group: a pause does not count as time without a quorum",
-		test:  []string{"./test", "TestResumedMemberReportsNoLostQuorum"},
+		test:  []string{"./test", "TestShortPauseAfterFailedRenewal", "-test.count=40"},
 		edits: []edit{{"internal/engine/group/group.go", "2*g.tickInterval()", "time.Hour"}},
 	},
 	sourceRule("group: starvation does not count as time without a quorum", "TestStarvedMemberReportsNoLostQuorum",
