@@ -422,29 +422,47 @@ func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
 }
 
 // A read repair merges the tag table of each member that it asks, even for a key without tags.
-// A large table must not cost the read a long series of round trips.
+// A large table must not cost the read a long series of round trips. The read does not wait for
+// the table at all if the deleted tags belong to another cache.
 func TestReadRepairWithLargeTagTable(t *testing.T) {
 	long.Medium(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 256 << 20 })
-		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		keys := numberedKeys("key", 40)
-		for _, key := range keys {
-			require.NoError(t, caches[1].Set(t.Context(), key, "v"))
-		}
-		c.Pause(0)
-		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
-		require.NoError(t, caches[1].DeleteTag(t.Context(), numberedKeys("tag", 45_000)...))
-		const roundTrip = 20 * time.Millisecond
-		c.Network.DelayAll(roundTrip / 2)
-		c.Resume(0)
-		took := elapsed(func() {
-			values, err := caches[0].GetMany(t.Context(), keys)
-			require.NoError(t, err)
-			require.Len(t, values, len(keys))
+	for _, tc := range []struct {
+		name          string
+		isOtherCache  bool
+		maxRoundTrips time.Duration // including the rejoin after the pause
+	}{
+		{"same cache", false, 25},
+		{"other cache", true, 12},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 256 << 20 })
+				caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				tagged := caches[1]
+				if tc.isOtherCache {
+					var err error
+					tagged, err = peercache.New(c.Nodes[1], "other", peercache.Options[string]{})
+					require.NoError(t, err)
+				}
+				keys := numberedKeys("key", 40)
+				for _, key := range keys {
+					require.NoError(t, caches[1].Set(t.Context(), key, "v"))
+				}
+				c.Pause(0)
+				waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
+				require.NoError(t, tagged.DeleteTag(t.Context(), numberedKeys("tag", 45_000)...))
+				const roundTrip = 20 * time.Millisecond
+				c.Network.DelayAll(roundTrip / 2)
+				c.Resume(0)
+				took := elapsed(func() {
+					values, err := caches[0].GetMany(t.Context(), keys)
+					require.NoError(t, err)
+					require.Len(t, values, len(keys))
+				})
+				require.Less(t, took, tc.maxRoundTrips*roundTrip)
+			})
 		})
-		require.Less(t, took, 25*roundTrip)
-	})
+	}
 }
 
 // TestDeleteTagWaitsForSilentMember checks the delay and the error that a member

@@ -189,10 +189,13 @@ func TestMissBeforeLoadNeedsNoHandler(t *testing.T) {
 
 		req.Fields.Digest = n.Peers.View.Load().Digest
 		want := n.Reader.ServeGet(t.Context(), 1, req, nil)
-		want.Fields.TagSeq = n.Store.Tags.Seq()
+		require.Equal(t, n.Store.Tags.Seq(), want.Fields.TagSeq)
 		got, ok := n.Reader.GetFast(1, &req)
 		require.True(t, ok)
 		require.Equal(t, want, got)
+		query := protocol.KeyQuery{Cache: cache.Name()}
+		got = n.Reader.ServeQueryKeys(&mux.Request{Op: protocol.OpQueryKeys, Body: query.Encode()})
+		require.Equal(t, want.Fields.TagSeq, got.Fields.TagSeq)
 
 		go cache.Get(t.Context(), "key")
 		synctest.Wait()

@@ -56,7 +56,8 @@ type Fields struct {
 	// distinguish an idle sender from an absent field.
 	Load uint64
 	// TagSeq is the sequence number of the last change of the sender's table of
-	// deleted cache tags.
+	// deleted cache tags. A reply about the keys of one cache may ignore the changes
+	// that concern other caches.
 	TagSeq uint64
 	// Chain lists the 8-byte IDs of the loader calls that led to this request.
 	// It is truncated to MaxChain bytes when sent.

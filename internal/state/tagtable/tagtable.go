@@ -28,6 +28,9 @@ const (
 	rowBytes = 96
 	// memoryShare limits a table to 1/memoryShare of the node's memory.
 	memoryShare = 32
+	// cacheBucketBits is the number of high bits of a tag that select an element of
+	// Table.cacheSeqs.
+	cacheBucketBits = 8
 )
 
 // A Table maps tags to the timestamps of their last deletions. It is safe for
@@ -42,6 +45,10 @@ type Table struct {
 	// seq counts the changes of the table, and latest is its highest timestamp.
 	// They and epoch are written under mu.
 	seq, latest, epoch atomic.Uint64
+	// cacheSeqs holds the sequence number of the last change for each cache; see SeqOf.
+	// Caches may share an element, so that the memory does not grow with their number.
+	// It is written under mu.
+	cacheSeqs [1 << cacheBucketBits]atomic.Uint64
 	// gapEnd is the timestamp that was last passed to NoteGap.
 	gapEnd atomic.Uint64
 
@@ -80,6 +87,22 @@ func New(maxBytes func() int64, addOverhead func(bytes int64)) *Table {
 // Seq returns the sequence number of the table's last change, or 0 if no tag has
 // ever been deleted. It takes no lock.
 func (t *Table) Seq() uint64 { return t.seq.Load() }
+
+// SeqOf returns a sequence number up to which another member must merge this table to
+// have all deletions of the cache with the given keyspace. Changes that concern other caches
+// rarely raise the number. SeqOf takes no lock.
+func (t *Table) SeqOf(keyspace uint64) uint64 { return t.cacheSeq(protocol.AnyTag(keyspace)).Load() }
+
+func (t *Table) cacheSeq(tag protocol.Tag) *atomic.Uint64 {
+	return &t.cacheSeqs[tag>>(64-cacheBucketBits)]
+}
+
+// nextSeqLocked returns the sequence number for a change that concerns the cache of tag.
+func (t *Table) nextSeqLocked(tag protocol.Tag) uint64 {
+	seq := t.seq.Add(1)
+	t.cacheSeq(tag).Store(seq)
+	return seq
+}
 
 // Latest returns the timestamp of the most recent deletion of any tag, or 0 if
 // there is none. It takes no lock.
@@ -191,7 +214,7 @@ func (t *Table) isObsoleteLocked(c change) bool { return t.rows[c.tag].seq != c.
 
 func (t *Table) setLocked(tag protocol.Tag, deletedAt uint64) {
 	t.rowDigest += hashRow(tag, deletedAt) - hashRow(tag, t.rows[tag].deletedAt)
-	seq := t.seq.Add(1)
+	seq := t.nextSeqLocked(tag)
 	t.rows[tag] = row{deletedAt, seq}
 	t.log = append(t.log, change{tag, seq})
 }

@@ -105,6 +105,30 @@ func TestMergeKeepsTheMaximum(t *testing.T) {
 	require.NotEqual(t, digest, tt.Digest())
 }
 
+func TestSeqOf(t *testing.T) {
+	const quiet, busy, unused = 0x100, 0x200, 0x300 // keyspaces
+	tt := newTable(minRows)
+	tt.Merge(deletion(protocol.AnyTag(quiet), 1))
+	for i := range protocol.Tag(2 * minRows) {
+		tt.Merge(deletion(protocol.AnyTag(busy)+i, 2))
+	}
+	require.Equal(t, tt.Seq(), tt.SeqOf(busy))
+	require.EqualValues(t, 1, tt.SeqOf(quiet))
+	require.Zero(t, tt.SeqOf(unused))
+
+	tt.shrink()
+	require.Equal(t, tt.Seq(), tt.SeqOf(busy), "a watermark is a change")
+	require.EqualValues(t, 1, tt.SeqOf(quiet))
+
+	// A table that has only the watermark must pass it on too.
+	watermarks, _ := tt.Watermarks()
+	other := newTable(minRows)
+	other.MergeWatermarks(watermarks, nil)
+	page, _ := other.Changes(protocol.SyncTags{After: other.SeqOf(busy)})
+	require.NotZero(t, other.SeqOf(busy))
+	require.True(t, page.Deletions.IsZero())
+}
+
 func TestMergeIsOrderIndependent(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	var all []protocol.TagRow

@@ -151,7 +151,7 @@ func (t *Table) raiseHorizonLocked(w protocol.TagWatermark) {
 func (t *Table) addWatermarkLocked(w protocol.TagWatermark) {
 	if k := (watermarkKey{w.Cache, w.Origin}); w.Seq > t.watermarks[k].Seq {
 		t.removeWatermarkLocked(k)
-		t.watermarks[k] = watermark{w, t.seq.Add(1)}
+		t.watermarks[k] = watermark{w, t.nextSeqLocked(w.Cache)}
 		t.watermarkDigest += w.Hash()
 	}
 }

@@ -132,6 +132,11 @@ var sourceMutations = []mutation{
 			{"internal/engine/repair/tags.go", "seq <= s.tags.mergedFrom(m.Incarnation)", "seq != math.MaxUint64"},
 		},
 	},
+	{
+		name:  "tags: a lookup reports the deletions of its cache",
+		test:  []string{"./test", "TestReturningMemberLearnsDeletions", "-test.count=20"},
+		edits: []edit{{"internal/state/tagtable/tagtable.go", "t.cacheSeq(tag).Store(seq)", ""}},
+	},
 	sourceRule("tags: anti-entropy merges the table", "TestAntiEntropySpreadsDeletion",
 		"internal/engine/repair/tags.go", "isMember && !same && q.Digest != 0", "isMember && !same && false"),
 	sourceRule("tags: a round is forwarded", "TestDeleteTagIsForwarded",

@@ -38,6 +38,8 @@ var transferMutations = []mutation{
 	{name: "transfer: the simulation skips values", plan: "skip", seeds: 60, edits: dropSkippedVersion},
 	sourceRule("transfer: a large tag table takes few round trips", "TestReadRepairWithLargeTagTable",
 		"internal/model/protocol/tags.go", "MaxTagPageRows = 1 << 13", "MaxTagPageRows = 1 << 10"),
+	sourceRule("transfer: a read repair does not wait for the tags of other caches", "TestReadRepairWithLargeTagTable",
+		"internal/state/tagtable/tagtable.go", "return t.cacheSeq(protocol.AnyTag(keyspace)).Load()", "return t.Seq()"),
 	sourceRule("transfer: Touch finds a skipped value", "TestWritesFindValueThatThePrimaryHasSkipped",
 		"internal/engine/replication/conditional.go", "wr.store.MayLackLoadedValues(ns)",
 		"wr.store.StatsOf(ns).Evictions > 0"),
