@@ -421,9 +421,9 @@ func TestDeleteTagSurvivesMembershipChanges(t *testing.T) {
 	})
 }
 
-// A read repair merges the tag table of each member that it asks, even for a key without tags.
-// A large table must not cost the read a long series of round trips. The read does not wait for
-// the table at all if the deleted tags belong to another cache.
+// A read repair merges the tag table of each member that has new deletions for the key's cache,
+// even if the key has no tags. A large table must not cost the read a long series of round trips.
+// The read does not wait for the table at all if the deleted tags belong to another cache.
 func TestReadRepairWithLargeTagTable(t *testing.T) {
 	long.Medium(t)
 	for _, tc := range []struct {

@@ -23,7 +23,7 @@ const (
 	tagBodySize = 7  // uint64, critical: size of a chunked body
 	tagLoad     = 8  // uint64: the sender's in-flight requests plus one
 	tagChain    = 9  // 8-byte IDs of the enclosing loader calls, at most MaxChain bytes
-	tagTagSeq   = 10 // uint64: sequence number of the sender's tag table
+	tagTagSeq   = 10 // uint64: sequence number in the sender's tag table
 
 	tagCritical = 0x80
 )
@@ -55,9 +55,9 @@ type Fields struct {
 	// Load is the number of requests that the sender is serving, plus one to
 	// distinguish an idle sender from an absent field.
 	Load uint64
-	// TagSeq is the sequence number of the last change of the sender's table of
-	// deleted cache tags. A reply about the keys of one cache may ignore the changes
-	// that concern other caches.
+	// TagSeq is the sequence number up to which the requester must merge the sender's
+	// table of deleted cache tags. In a reply to OpCompare, it covers all caches. In a reply
+	// to OpQueryKeys, or to an OpGet for the sender's own copy, it covers the requested cache.
 	TagSeq uint64
 	// Chain lists the 8-byte IDs of the loader calls that led to this request.
 	// It is truncated to MaxChain bytes when sent.

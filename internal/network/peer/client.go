@@ -23,7 +23,7 @@ type GetResult struct {
 	// member has no entry for the key.
 	Watermark      version.Version
 	ClearWatermark version.Version // watermark of the last Clear; set with Watermark
-	TagSeq         uint64          // sequence number of the member's tag table
+	TagSeq         uint64          // see wire.Fields.TagSeq
 }
 
 // CallGet sends the request g for a key of ns to m. It sets g.Cache. The mode of g must

@@ -29,7 +29,7 @@ const (
 	// memoryShare limits a table to 1/memoryShare of the node's memory.
 	memoryShare = 32
 	// cacheBucketBits is the number of high bits of a tag that select an element of
-	// Table.cacheSeqs.
+	// Table.cacheSeqs. All tags of a cache have the same high bits.
 	cacheBucketBits = 8
 )
 
@@ -46,8 +46,8 @@ type Table struct {
 	// They and epoch are written under mu.
 	seq, latest, epoch atomic.Uint64
 	// cacheSeqs holds the sequence number of the last change for each cache; see SeqOf.
-	// Caches may share an element, so that the memory does not grow with their number.
-	// It is written under mu.
+	// Several caches may share an element, so that the array has a fixed size. The elements
+	// are written under mu.
 	cacheSeqs [1 << cacheBucketBits]atomic.Uint64
 	// gapEnd is the timestamp that was last passed to NoteGap.
 	gapEnd atomic.Uint64
@@ -89,15 +89,16 @@ func New(maxBytes func() int64, addOverhead func(bytes int64)) *Table {
 func (t *Table) Seq() uint64 { return t.seq.Load() }
 
 // SeqOf returns a sequence number up to which another member must merge this table to
-// have all deletions of the cache with the given keyspace. Changes that concern other caches
-// rarely raise the number. SeqOf takes no lock.
+// have all deletions of the cache with the given keyspace. A change of another cache raises
+// the result only if both caches share an element of cacheSeqs. SeqOf takes no lock.
 func (t *Table) SeqOf(keyspace uint64) uint64 { return t.cacheSeq(protocol.AnyTag(keyspace)).Load() }
 
 func (t *Table) cacheSeq(tag protocol.Tag) *atomic.Uint64 {
 	return &t.cacheSeqs[tag>>(64-cacheBucketBits)]
 }
 
-// nextSeqLocked returns the sequence number for a change that concerns the cache of tag.
+// nextSeqLocked assigns the next sequence number to a change, records it as the last change
+// of the cache to which tag belongs, and returns it.
 func (t *Table) nextSeqLocked(tag protocol.Tag) uint64 {
 	seq := t.seq.Add(1)
 	t.cacheSeq(tag).Store(seq)
