@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/state/tagtable"
 )
 
 // A goroutine can be stopped between any two statements. Each test in this file performs the
@@ -154,4 +155,29 @@ func TestTagMergeWaitsForRemovalOfEntries(t *testing.T) {
 	wg.Wait()
 	require.Zero(t, merged)
 	require.EqualValues(t, seq, h.tags.mergedFrom(peer))
+}
+
+// A tag that is deleted again during a merge moves from an earlier page to the final page.
+func TestUnfinishedTagMergeIsNoCatchUp(t *testing.T) {
+	h := newTestShards()
+	const peer = 7
+	source := tagtable.New(func() int64 { return 1 << 30 }, func(int64) {})
+	tag := protocol.AnyTag(1)
+	deleteTag := func(tag protocol.Tag) {
+		source.Merge([]protocol.TagRow{{Tag: tag, DeletedAt: h.local.HLC.Next().Time}})
+	}
+	deleteTag(tag)
+	reported := source.SeqOf(1)
+	for i := range protocol.Tag(protocol.MaxTagPageRows) {
+		deleteTag(protocol.AnyTag(0x100) + i)
+	}
+	deleteTag(tag)
+
+	for _, isFinal := range []bool{false, true} {
+		page, _ := source.Changes(protocol.SyncTags{After: h.tags.mergedFrom(peer)})
+		require.True(t, h.applyTagPage(peer, &page))
+		require.Greater(t, page.Seq, reported)
+		require.Equal(t, isFinal, h.store.Tags.DeletedAt(protocol.TagsOf(tag)) > 0)
+		require.Equal(t, isFinal, h.tags.hasCaughtUp(peer, reported))
+	}
 }

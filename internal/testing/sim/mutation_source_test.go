@@ -129,14 +129,13 @@ var sourceMutations = []mutation{
 		// Anti-entropy sometimes merges the table before the first read.
 		test: []string{"./test", "TestReturningMemberLearnsDeletions", "-test.count=20"},
 		edits: []edit{
-			{"internal/engine/repair/tags.go", "seq <= s.tags.mergedFrom(m.Incarnation)", "seq != math.MaxUint64"},
+			{"internal/engine/repair/tags.go", "if s.tags.hasCaughtUp(m.Incarnation, seq)", "if seq != math.MaxUint64"},
 		},
 	},
-	{
-		name:  "tags: a lookup reports the deletions of its cache",
-		test:  []string{"./test", "TestReturningMemberLearnsDeletions", "-test.count=20"},
-		edits: []edit{{"internal/state/tagtable/tagtable.go", "t.cacheSeq(tag).Store(seq)", ""}},
-	},
+	unitRule("tags: a lookup reports the deletions of its cache", "./test/components", "TestMissBeforeLoad",
+		"internal/state/tagtable/tagtable.go", "t.cacheSeq(tag).Store(seq)", ""),
+	unitRule("tags: a catch-up needs the final page", repairPackage, "TestUnfinishedTagMerge",
+		"internal/engine/repair/tags.go", "if !page.More {", "{"),
 	sourceRule("tags: anti-entropy merges the table", "TestAntiEntropySpreadsDeletion",
 		"internal/engine/repair/tags.go", "isMember && !same && q.Digest != 0", "isMember && !same && false"),
 	sourceRule("tags: a round is forwarded", "TestDeleteTagIsForwarded",
