@@ -465,6 +465,28 @@ func TestReadRepairWithLargeTagTable(t *testing.T) {
 	}
 }
 
+// A member that is starved of CPU time can take seconds to read a request, and then rejects the
+// first round as too late. The first retry must allow for that delay.
+func TestDeleteTagWithSlowMember(t *testing.T) {
+	for _, delay := range []time.Duration{600 * time.Millisecond, 1200 * time.Millisecond, 2500 * time.Millisecond} {
+		t.Run(delay.String(), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
+					cfg.Heartbeat.Interval = 200 * time.Millisecond
+					cfg.Heartbeat.Timeout = 20 * time.Second // keeps the slow member in the view
+				})
+				caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				require.NoError(t, caches[0].Set(t.Context(), "key", "v", peercache.WithTags("tag")))
+				c.Network.Delay(c.Host(0), c.Host(1), delay)
+				took := elapsed(func() { require.NoError(t, caches[0].DeleteTag(t.Context(), "tag")) })
+				require.Less(t, took, 4*delay, "a rejected first round, its retry, and the second round")
+				c.Network.Delay(c.Host(0), c.Host(1), 0)
+				require.ErrorIs(t, clustertest.Err(caches[1].Get(t.Context(), "key")), peercache.ErrNotFound)
+			})
+		})
+	}
+}
+
 // TestDeleteTagWaitsForSilentMember checks the delay and the error that a member
 // without power causes.
 func TestDeleteTagWaitsForSilentMember(t *testing.T) {

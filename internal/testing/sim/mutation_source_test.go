@@ -146,6 +146,8 @@ var sourceMutations = []mutation{
 		"internal/engine/replication/tags.go", "beginOne(q.OpID)", "beginOne(newOperationID())"),
 	sourceRule("tags: a late first round picks no timestamp", "TestLateFirstRoundSparesLaterWrites",
 		"internal/engine/replication/tags.go", "q.Until != 0 && w.version.Time > q.Until", "false"),
+	sourceRule("tags: a retry allows for the delay of a slow member", "TestDeleteTagWithSlowMember",
+		"internal/engine/replication/tags.go", "2*max(allowed, roundTrip)", "2*max(allowed, 0*roundTrip)"),
 	sourceRule("tags: a snapshot has the table", "TestSnapshotKeepsDeletions",
 		"internal/engine/backup/tags.go", "return r.sendTags(ctx, d)", "return nil"),
 }
