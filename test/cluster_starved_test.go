@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -216,6 +217,36 @@ func TestNewOwnerWaitsForStarvedSource(t *testing.T) {
 		c.overload(0, 900*time.Millisecond)
 		time.Sleep(time.Millisecond)
 		c.readSessions(1)
+	})
+}
+
+// The removal of a member ends the requests to it. A read repair that then tried the member
+// again would wait for the dial timeout, which a starved process stretches to many seconds.
+func TestReadRepairEndsWhenSourceIsRemoved(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newOverloadCluster(t, 4)
+		key := clustertest.KeyOf(c.Cluster, 3, 1)
+		require.NoError(t, c.caches[0].Set(t.Context(), key, "v"))
+		refuseTransfers(c.Nodes[1])
+		c.Kill(3)
+		waitTables(c.Cluster, clustertest.FailureDetectionTime, c.Running()...)
+		newOwner := clustertest.OwnersOf(c.Cluster, key)[1]
+		n := clustertest.InternalsOf(c.Nodes[newOwner])
+		ns := n.Namespace("things")
+		shard := ring.ShardOf(ns.Keyspace, key)
+		c.overload(newOwner, 200*time.Millisecond)
+		time.Sleep(2 * time.Second)
+		require.True(t, n.Shards.Syncing(shard))
+
+		c.Vanish(1)
+		var repairs sync.WaitGroup
+		for ; len(c.Nodes[newOwner].Members()) > 2; time.Sleep(50 * time.Millisecond) {
+			repairs.Go(func() { n.Shards.ReadRepair(t.Context(), ns, key, shard) })
+		}
+		removed := time.Now()
+		repairs.Wait()
+		require.Less(t, time.Since(removed), 2*time.Second)
 	})
 }
 

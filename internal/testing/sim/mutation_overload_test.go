@@ -27,6 +27,8 @@ var overloadMutations = []mutation{
 		"internal/engine/repair/readrepair.go", "return s.machine.InFullSync(shard) ||", "return"),
 	sourceRule("pressure: a new owner waits for a silent source", "TestNewOwnerWaitsForStarvedSource",
 		"internal/engine/repair/readrepair.go", "return s.machine.InFullSync(shard) ||", "return"),
+	sourceRule("pressure: read repair does not wait for a removed member", "TestReadRepairEndsWhenSourceIsRemoved",
+		"internal/engine/repair/readrepair.go", "return s.hasDeparted(m)", "return false"),
 	sourceRule("pressure: read repair skips a starved member", "TestStarvedMemberDelaysOnlyItsOwnKeys",
 		"internal/engine/repair/readrepair.go", " || s.isStarved(m)", ""),
 	sourceRule("pressure: a miss needs no starved member", "TestStarvedMemberDelaysOnlyItsOwnKeys",
