@@ -309,7 +309,8 @@ func TestRefreshesLeaveSlotsForMisses(t *testing.T) {
 		}
 		cache := n.newCache("rows", db, peercache.Options[string]{RefreshAfter: 10 * time.Second})
 		require.NoError(t, clustertest.Err(cache.GetMany(t.Context(), hot)))
-		// RefreshAfter has jitter. At the latest, the second slot starts to refresh after 10.1 s.
+		// Depending on the jitter of RefreshAfter, the second refresh may start as late as 10.1 s.
+		// The calls run for 31 s, so that 20 refreshes can finish.
 		calls := callAtRate(10, 31*time.Second, func(i int) error {
 			_, _ = cache.Get(t.Context(), hot[i%len(hot)])
 			return clustertest.Err(m.read(cache, db, time.Second, fmt.Sprint(i)))
