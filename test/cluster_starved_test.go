@@ -250,6 +250,42 @@ func TestReadRepairEndsWhenSourceIsRemoved(t *testing.T) {
 	})
 }
 
+// A starved member tolerates more silence from its peers. That must not shorten its wait for a
+// load of the previous primary.
+func TestStarvedPrimaryWaitsForSlowLoad(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		source := &clustertest.Source{Delay: 8 * time.Second}
+		opts := peercache.Options[string]{Load: source.Load, LoadTimeout: time.Minute}
+		caches := clustertest.NewCaches(t, c, opts)
+		clustertest.WaitGracePeriod(c)
+		keys := clustertest.KeysOf(c, 30, 0)
+		var wg sync.WaitGroup
+		getAll := func(cache *peercache.Cache[string]) {
+			for _, key := range keys {
+				wg.Go(func() { assert.NoError(t, clustertest.Err(cache.Get(t.Context(), key))) })
+			}
+		}
+
+		// Member 2 cannot finish its join until it is starved and the loads have started.
+		allowCompare := refuseRequests(c.Nodes[0], protocol.OpCompare)
+		joiner := clustertest.NewCache(t, c.Start(2), opts)
+		stop := clustertest.Overload(t, c, 2, 100*time.Millisecond)
+		time.Sleep(2 * time.Second)
+		getAll(caches[0])
+		allowCompare()
+		c.WaitFor("member 2 is active", 3*time.Second, func() bool {
+			return c.Nodes[2].Self().State == peercache.MemberActive
+		})
+		stop()
+		require.False(t, clustertest.InternalsOf(c.Nodes[2]).Local.IsSteady())
+		getAll(joiner)
+		wg.Wait()
+		require.EqualValues(t, len(keys), source.Calls.Load())
+	})
+}
+
 // A starved member rejoins after a stall, which makes it a source of all shards, and then
 // stalls again.
 func TestStarvedMemberDelaysOnlyItsOwnKeys(t *testing.T) {
