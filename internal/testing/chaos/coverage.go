@@ -29,6 +29,7 @@ const (
 	starvedFailures // calls that failed in a peer during its own spike
 	slowReads       // reads without a loader that another peer's spike delayed beyond getTimeout
 	stallQueries    // repeated queries for loaded keys during a spike or a stop
+	recoveryQueries // direct queries for loaded keys within recoveryTime after a spike or a stop
 
 	sigstops
 	joinsDuringStalls // peers that were started during a spike or a stop
@@ -94,6 +95,8 @@ func (c Coverage) String() string {
 	fmt.Fprintf(&b, "Stops with SIGSTOP: %d\n", n[sigstops])
 	fmt.Fprintf(&b, "During the spikes and stops: %d peers started; %d repeated queries\n",
 		n[joinsDuringStalls], n[stallQueries])
+	fmt.Fprintf(&b, "In the %v after them: %d direct queries (at most %d are allowed)\n",
+		recoveryTime, n[recoveryQueries], maxRecoveryQueries)
 	fmt.Fprintf(&b, "Replacements: %d after kill -9, %d after a graceful shutdown\n", n[kills], n[shutdowns])
 	return b.String()
 }

@@ -68,7 +68,8 @@ type peer struct {
 	loads    *peercache.Cache[string] // cache populated by a loader
 	writes   *peercache.Cache[string] // cache populated by Set, with no loader
 
-	starvations atomic.Uint64 // number of starts and ends of CPU spikes; odd during a spike
+	starvations   atomic.Uint64 // number of starts and ends of CPU spikes; odd during a spike
+	directQueries atomic.Int64  // number of direct queries that takeDirectQuery has reported
 }
 
 // RunPeer runs a node and its workload until standard input is closed, and then
@@ -175,14 +176,26 @@ func loadedValue(key string) string { return "value of " + key }
 
 func (p *peer) load(_ context.Context, key string) (string, error) {
 	if i, err := strconv.Atoi(strings.TrimPrefix(key, "loaded-")); err == nil && i >= 0 && i < loadedKeys {
-		if p.board.hadStallWithin(getTimeout) {
-			p.board.count(stallQueries) // A call that waits for a stalled peer queries the source.
-		} else if times := p.board.loads[i].Add(1); times > 1 {
+		if times := p.board.recordLoad(i, p.takeDirectQuery); times > 1 {
 			p.logf("%s was loaded %d times; this peer has sent %d direct queries",
 				key, times, p.loads.Stats().DirectQueries)
 		}
 	}
 	return loadedValue(key), nil
+}
+
+// takeDirectQuery reports whether the cache has started a direct query for which no earlier
+// call has returned true.
+func (p *peer) takeDirectQuery() bool {
+	for {
+		taken := p.directQueries.Load()
+		if taken >= p.loads.Stats().DirectQueries {
+			return false
+		}
+		if p.directQueries.CompareAndSwap(taken, taken+1) {
+			return true
+		}
+	}
 }
 
 // publish periodically writes the node's membership state to the scoreboard

@@ -124,6 +124,29 @@ func storeMax(a *atomic.Uint64, v uint64) {
 	}
 }
 
+// After a stall, the stalled peer rejoins, and the peers copy shards while they share the
+// machine's cores. A Get can then take half of its timeout, and sends a direct query, as
+// documented. These constants bound that exception.
+const (
+	recoveryTime       = 15 * time.Second
+	maxRecoveryQueries = 5 // per run
+)
+
+// recordLoad records a call of the loader for the loaded key i. It returns how often the key
+// has been loaded, or 0 if a stall explains the call. isDirect reports whether the call is
+// a direct query, and is called at most once.
+func (b *scoreboard) recordLoad(i int, isDirect func() bool) (times uint64) {
+	directAfterStall := b.hadStallWithin(recoveryTime) && isDirect()
+	switch {
+	case b.hadStallWithin(getTimeout): // A call that waits for a stalled peer queries the source.
+		b.count(stallQueries)
+		return 0
+	case directAfterStall && b.events[recoveryQueries].Add(1) <= maxRecoveryQueries:
+		return 0
+	}
+	return b.loads[i].Add(1)
+}
+
 // reloads returns the total number of loads beyond the first load of each key.
 func (b *scoreboard) reloads() (count uint64) {
 	for i := range b.loads {
