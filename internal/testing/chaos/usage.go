@@ -116,9 +116,15 @@ const MinGrowthCheck = 40 * time.Minute
 // heap, so a relative limit alone would hide small leaks.
 const maxHeapGrowth = 2.5
 
-// growth describes each resource of a permanent peer that grew by more than a
-// tenth between the second and the last quarter of the run. It also reports a live
-// heap that grew by more than maxHeapGrowth.
+// fluctuation returns how much a peer's median usage of r may rise without a leak. The
+// medians of a healthy peer move up and down by several connections and their goroutines,
+// which is more than a tenth. In an hour-long run, a leak of one socket or goroutine for
+// each replacement adds 30 between the compared quarters.
+func (r resource) fluctuation() float64 { return [resources]float64{goroutines: 18, sockets: 6}[r] }
+
+// growth describes each resource of a permanent peer that grew by more than a tenth, and
+// by more than its fluctuation, between the second and the last quarter of the run. It also
+// reports a live heap that grew by more than maxHeapGrowth.
 func (u *Usage) growth() (found []string) {
 	if len(u.samples) == 0 || u.samples[len(u.samples)-1].at < MinGrowthCheck {
 		return nil
@@ -127,7 +133,7 @@ func (u *Usage) growth() (found []string) {
 		for r := range resources {
 			early := u.median(peer, r, 2)
 			late := u.median(peer, r, 4)
-			if late > 1.1*early || (r == liveHeap && late > early+maxHeapGrowth) {
+			if late > max(1.1*early, early+r.fluctuation()) || (r == liveHeap && late > early+maxHeapGrowth) {
 				found = append(found, fmt.Sprintf("%q of peer %d grew from %.1f to %.1f", r, peer, early, late))
 			}
 		}
