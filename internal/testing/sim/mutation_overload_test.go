@@ -28,7 +28,7 @@ var overloadMutations = []mutation{
 	sourceRule("pressure: a new owner waits for a silent source", "TestNewOwnerWaitsForStarvedSource",
 		"internal/engine/repair/readrepair.go", "return s.machine.InFullSync(shard) ||", "return"),
 	sourceRule("pressure: read repair does not wait for a removed member", "TestReadRepairEndsWhenSourceIsRemoved",
-		"internal/engine/repair/readrepair.go", "return s.hasDeparted(s.local.View.Load(), m)", "return false"),
+		"internal/engine/repair/readrepair.go", "return s.isOutOfReach(s.local.View.Load(), m)", "return false"),
 	sourceRule("pressure: a starved primary waits for a slow load", "TestStarvedPrimaryWaitsForSlowLoad",
 		"internal/engine/repair/readrepair.go", "wait.Silence = wait.Limit", "wait.Silence = 0"),
 	sourceRule("pressure: read repair skips a starved member", "TestStarvedMemberDelaysOnlyItsOwnKeys",
