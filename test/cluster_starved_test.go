@@ -250,40 +250,63 @@ func TestReadRepairEndsWhenSourceIsRemoved(t *testing.T) {
 	})
 }
 
-// A starved member tolerates more silence from its peers. That must not shorten its wait for a
-// load of the previous primary.
+// A member that is starved, or is still copying a shard, tolerates more silence from its peers.
+// That must not shorten its wait for a load of the previous primary.
 func TestStarvedPrimaryWaitsForSlowLoad(t *testing.T) {
 	long.Medium(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2)
-		source := &clustertest.Source{Delay: 8 * time.Second}
-		opts := peercache.Options[string]{Load: source.Load, LoadTimeout: time.Minute}
-		caches := clustertest.NewCaches(t, c, opts)
-		clustertest.WaitGracePeriod(c)
+	run := func(t *testing.T, method readMethod, isStarved bool) {
+		db := newPooledDatabase(100, 8*time.Second)
+		opts := peercache.Options[string]{LoadMany: db.query, LoadTimeout: time.Minute}
+		c, caches := startWithSource(t, 2, db.query, opts)
 		keys := clustertest.KeysOf(c, 30, 0)
+		keysPerCall := 1
+		if method.isBatch() {
+			keysPerCall = len(keys)
+		}
 		var wg sync.WaitGroup
-		getAll := func(cache *peercache.Cache[string]) {
-			for _, key := range keys {
-				wg.Go(func() { assert.NoError(t, clustertest.Err(cache.Get(t.Context(), key))) })
+		readAll := func(cache *peercache.Cache[string]) {
+			for part := range slices.Chunk(keys, keysPerCall) {
+				wg.Go(func() {
+					_, err := method.readWith(t.Context(), cache, db.query, part...)
+					assert.NoError(t, err)
+				})
 			}
 		}
+		waitUntilActive := func() {
+			c.WaitFor("member 2 is active", 5*time.Second, func() bool {
+				return c.Nodes[2].Self().State == peercache.MemberActive
+			})
+		}
 
-		// Member 2 cannot finish its join until it is starved and the loads have started.
+		// Member 2 cannot finish its join before the loads have started.
 		allowCompare := refuseRequests(c.Nodes[0], protocol.OpCompare)
+		defer allowCompare()
 		joiner := clustertest.NewCache(t, c.Start(2), opts)
-		stop := clustertest.Overload(t, c, 2, 100*time.Millisecond)
-		time.Sleep(2 * time.Second)
-		getAll(caches[0])
-		allowCompare()
-		c.WaitFor("member 2 is active", 3*time.Second, func() bool {
-			return c.Nodes[2].Self().State == peercache.MemberActive
-		})
-		stop()
-		require.False(t, clustertest.InternalsOf(c.Nodes[2]).Local.IsSteady())
-		getAll(joiner)
+		if isStarved {
+			stop := clustertest.Overload(t, c, 2, 100*time.Millisecond)
+			time.Sleep(2 * time.Second)
+			readAll(caches[0])
+			allowCompare()
+			waitUntilActive()
+			stop()
+			require.False(t, clustertest.InternalsOf(c.Nodes[2]).Local.IsSteady())
+		} else {
+			time.Sleep(29 * time.Second) // After 30 s, the member becomes active without its shards.
+			readAll(caches[0])
+			waitUntilActive()
+		}
+		readAll(joiner)
 		wg.Wait()
-		require.EqualValues(t, len(keys), source.Calls.Load())
-	})
+		require.EqualValues(t, len(keys), db.rows.Load())
+	}
+	for _, method := range loadingMethods {
+		t.Run(string(method)+"/starved", func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) { run(t, method, true) })
+		})
+		t.Run(string(method)+"/copying", func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) { run(t, method, false) })
+		})
+	}
 }
 
 // A starved member rejoins after a stall, which makes it a source of all shards, and then
