@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -80,6 +81,38 @@ func TestBatchDoesNotWaitForPreviousPrimary(t *testing.T) {
 					clustertest.RequireHeld(t, all, key, rowValue(0))
 				}
 				require.Zero(t, clustertest.InternalsOf(joiner).LoadsInFlight())
+			})
+		})
+	}
+}
+
+// The new primary of a key waits for a load of the previous primary, which hangs.
+func TestCacheCloseEndsWaitForPreviousPrimary(t *testing.T) {
+	hang := func(ctx context.Context, _ []string) (map[string]string, error) {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	for _, method := range loadingMethods {
+		t.Run(string(method), func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c, all := startWithSource(t, 2, hang, peercache.Options[string]{})
+				keys := keyRange("key", 30)
+				go func() { _, _ = all[0].GetMany(t.Context(), keys) }()
+				time.Sleep(10 * time.Millisecond)
+				joiner := clustertest.NewCache(t, c.Start(2), peercache.Options[string]{LoadMany: hang})
+				c.WaitAgree()
+
+				hasNotMoved := func(key string) bool { return clustertest.OwnersOf(c, key)[0] != 2 }
+				moved := slices.DeleteFunc(slices.Clone(keys), hasNotMoved)
+				result := make(chan error, 1)
+				go func() { result <- clustertest.Err(method.readWith(t.Context(), joiner, hang, moved...)) }()
+				time.Sleep(500 * time.Millisecond)
+				require.Zero(t, joiner.Stats().Loads)
+
+				require.NoError(t, joiner.Close())
+				synctest.Wait()
+				require.Len(t, result, 1, "the call is still waiting")
+				require.ErrorIs(t, <-result, peercache.ErrClosed)
 			})
 		})
 	}

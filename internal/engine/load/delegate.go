@@ -26,7 +26,7 @@ func (w *waiter) delegate(taken []*joined) {
 			unprepared = append(unprepared, f.flight)
 		}
 	}
-	prepared := w.loader.prepare(w.ctx, unprepared, maxCallDelay)
+	prepared := w.loader.prepare(w.ctx, w.loader.local.Ctx, unprepared, maxCallDelay)
 	if w.ctx.Err() != nil {
 		// The wait for a previous primary's load was cut short, so the other waiters start over.
 		for _, f := range prepared {

@@ -92,6 +92,8 @@ var directMutations = []mutation{
 		test:  []string{"./internal/engine/load", "TestDetachedFlightEnds"},
 		edits: []edit{{"internal/engine/load/run.go", "if f.claims != nil {", "if true {"}},
 	},
+	sourceRule("detach: the flight ends with its cache", "TestCacheCloseEndsWaitForPreviousPrimary",
+		"internal/engine/load/run.go", "l.prepare(ctx, reg.Ctx,", "l.prepare(ctx, l.local.Ctx,"),
 	sourceRule("detach: the key is not delegated", "TestBatchDoesNotWaitForPrevious",
 		"internal/engine/load/delegate.go", "if f.detached {", "if false {"),
 	{
