@@ -2,13 +2,13 @@ package phrase_test
 
 import (
 	"bytes"
+	"compress/flate"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/klauspost/compress/s2"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/base/phrase"
@@ -114,9 +114,15 @@ func phraseTable(samples [][]byte) func([]byte) int {
 	return func(value []byte) int { return len(table.Pack(nil, value)) }
 }
 
-func s2Dictionary(samples [][]byte) func([]byte) int {
-	dict := s2.MakeDict(slices.Concat(samples[:100]...), nil)
-	return func(value []byte) int { return len(dict.EncodeBest(nil, value)) }
+func flateDictionary(samples [][]byte) func([]byte) int {
+	dict := slices.Concat(samples[:100]...)
+	return func(value []byte) int {
+		var out bytes.Buffer
+		w, _ := flate.NewWriterDict(&out, flate.BestCompression, dict) // The level is valid.
+		w.Write(value)
+		w.Close()
+		return out.Len()
+	}
 }
 
 // revealsSecret reports whether a row is shorter if its guess equals a secret than if the guess
@@ -152,7 +158,7 @@ func TestLengthRevealsNoSecret(t *testing.T) {
 	for name, sharedBy := range map[string]int{"in the same row": 0, "in one sample": 1, "in 12 of 256 samples": 12} {
 		t.Run(name, func(t *testing.T) {
 			require.False(t, revealsSecret(phraseTable, sharedBy))
-			require.True(t, revealsSecret(s2Dictionary, sharedBy), "the test must detect the leak of a dictionary")
+			require.True(t, revealsSecret(flateDictionary, sharedBy), "the test must detect the leak of a dictionary")
 		})
 	}
 }
