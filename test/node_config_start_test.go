@@ -86,13 +86,12 @@ func TestStartOnTCPWithCanceledContext(t *testing.T) {
 // secrets returns a Config that has secrets, and the substrings that must never
 // appear when it is printed.
 func secrets() (peercache.Config, []string) {
-	return peercache.Config{
-			Name:          "n",
-			Secret:        "s3cret-one",
-			AcceptSecrets: []string{"s3cret-two", "s3cret-three"},
-		}, []string{
-			"s3cret",
-		}
+	config := peercache.Config{
+		Name:          "n",
+		Secret:        "s3cret-one",
+		AcceptSecrets: []string{"s3cret-two", "s3cret-three"},
+	}
+	return config, []string{"s3cret"}
 }
 
 func TestSecretsAreNeverPrinted(t *testing.T) {

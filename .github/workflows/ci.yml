@@ -24,18 +24,17 @@ jobs:
           stages=$(.ci/run list | jq -cnR '[inputs]')
           echo "stages=$stages" >> "$GITHUB_OUTPUT"
   stage:
-    name: ${{ matrix.stage }} (Go ${{ matrix.go }})
+    name: ${{ matrix.stage }}
     needs: list
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: node:22-bookworm # Debian 12 with gcc and npm
+      image: node:26-bookworm # Debian 12 with gcc and npm
       options: --init --privileged # The process tests create network namespaces.
     strategy:
       fail-fast: false
       matrix:
         stage: ${{ fromJSON(needs.list.outputs.stages) }}
-        go: ['1.26.0', stable] # minimum version in go.mod, and latest release
     env:
       GOFLAGS: -buildvcs=false # The checkout belongs to another user than the container's.
       PEERCACHE_TEST_STRICT: 1
@@ -43,7 +42,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
         with:
-          go-version: ${{ matrix.go }}
+          go-version: stable # Stage oldest-go downloads its own toolchain.
       - if: matrix.stage == 'kubernetes' || matrix.stage == 'postgres'
         uses: mamba-org/setup-micromamba@v2
         with:
