@@ -21,7 +21,7 @@ const defaultVersion = 4
 type Local struct {
 	Self Identity
 	// MinVersion and MaxVersion are the range of supported protocol versions.
-	// Both default to 3. The handshake selects the highest version that
+	// Both default to 4. The handshake selects the highest version that
 	// both sides support.
 	MinVersion, MaxVersion uint16
 	// Secret is the shared secret with which this side authenticates itself.

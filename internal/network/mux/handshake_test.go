@@ -417,7 +417,9 @@ func TestSlowHandshakeTimesOut(t *testing.T) {
 // TestFutureHello checks that trailing fields added by a later protocol version
 // are accepted and authenticated.
 func TestFutureHello(t *testing.T) {
-	a, b := net.Pipe()
+	// An ordinary TLS client may need a HelloRetryRequest. Both sides then write
+	// at once, which would block on a net.Pipe.
+	a, b := tcpPair(t)
 	defer a.Close()
 	var wg sync.WaitGroup
 	var err error
