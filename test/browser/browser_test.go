@@ -112,11 +112,13 @@ func write(t *testing.T, name string, png []byte) {
 }
 
 // await polls a JavaScript expression in the page until it is true, and fails
-// the test after one minute.
+// the test after one minute. An undefined result counts as false, so that the
+// expression can use "?." on an element that has not appeared yet.
 func await(t *testing.T, ctx context.Context, what, expression string) {
 	t.Helper()
+	isTrue := chromedp.Evaluate[bool]("(" + expression + ") === true")
 	until := time.Now().Add(time.Minute)
-	for ; !get(t, ctx, chromedp.Evaluate[bool](expression)); time.Sleep(100 * time.Millisecond) {
+	for ; !get(t, ctx, isTrue); time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(until) {
 			png := get(t, ctx, chromedp.FullScreenshot(100))
 			name := filepath.Join(t.ArtifactDir(), "failed.png")
