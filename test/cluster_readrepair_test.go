@@ -179,19 +179,13 @@ func TestUnfinishedSyncServesNoDeletedEntry(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				require.Positive(t, c.Nodes[reader].Stats().ShardsSyncing)
 
-				// These steps follow a miss. The entry may have arrived since the read repair.
+				// This step follows a miss. The entry may have arrived since the read repair.
 				n := clustertest.InternalsOf(c.Nodes[reader])
 				ns := n.Namespace(caches[reader].Name())
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
-				var wg sync.WaitGroup
-				wg.Go(func() {
-					_, found := n.Shards.FindBeforeLoad(ctx, ns, key, nil)
-					assert.False(t, found, "FindBeforeLoad")
-				})
-				_, found := n.Shards.FetchIfSyncing(ctx, ns, key)
-				assert.False(t, found, "FetchIfSyncing")
-				wg.Wait()
+				_, found := n.Shards.FindBeforeLoad(ctx, ns, key, nil)
+				assert.False(t, found)
 
 				requireNeverOld(t, caches[reader], key)
 			})
@@ -267,4 +261,65 @@ func TestReadJoinsNoLoadFromBeforePause(t *testing.T) {
 			})
 		})
 	}
+}
+
+// While shard transfers saturate the processors, each round trip can take hundreds of
+// milliseconds. A read repair needs only one round trip, also for a key without a value, and
+// also if another cache has tag watermarks that the source has not confirmed.
+func TestReadRepairTakesOneRoundTrip(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 12, 0, 1)
+		stored := keys[:4]
+		deleted := keys[4:8]
+		neverWritten := keys[8:]
+		for _, key := range slices.Concat(stored, deleted) {
+			require.NoError(t, caches[1].Set(t.Context(), key, "v"))
+		}
+		clustertest.WaitGracePeriod(c)
+		for _, n := range c.Nodes[1:] {
+			refuseRequests(n, protocol.OpCompare)
+			refuseRequests(n, protocol.OpPushTags)
+		}
+		c.Pause(0)
+		time.Sleep(1500 * time.Millisecond)
+		c.Resume(0)
+		time.Sleep(time.Second)
+		require.NoError(t, caches[1].Delete(t.Context(), deleted...))
+		primary := clustertest.InternalsOf(c.Nodes[0])
+		primary.Store.Tags.MergeWatermarks([]protocol.TagWatermark{{
+			Cache: protocol.AnyTag(ring.Keyspace("other")).Cache(), Origin: 1, Seq: 1, DeletedAt: 1,
+		}}, nil)
+		const roundTrip = 20 * time.Millisecond
+		c.Network.DelayAll(roundTrip / 2)
+
+		for name, keys := range map[string][]string{"stored": stored, "deleted": deleted, "never written": neverWritten} {
+			// Member 2 owns none of the keys, and needs a further round trip to the primary.
+			for i, tc := range []struct {
+				reader  int
+				isBatch bool
+				want    time.Duration
+			}{
+				{0, false, roundTrip}, {0, true, roundTrip}, {2, false, 2 * roundTrip}, {2, true, 2 * roundTrip},
+			} {
+				var found bool
+				var err error
+				took := elapsed(func() {
+					if tc.isBatch {
+						var values map[string]string
+						values, err = caches[tc.reader].LookupMany(t.Context(), keys[i:i+1])
+						found = len(values) == 1
+					} else {
+						_, found, err = caches[tc.reader].Lookup(t.Context(), keys[i])
+					}
+				})
+				require.NoError(t, err)
+				assert.Equal(t, name == "stored", found, "%s: %+v", name, tc)
+				assert.Less(t, took, tc.want+roundTrip/2, "%s: %+v", name, tc)
+			}
+		}
+		require.True(t, primary.Shards.Syncing(ring.ShardOf(ring.Keyspace(caches[0].Name()), keys[0])))
+	})
 }

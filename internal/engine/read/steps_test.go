@@ -101,7 +101,7 @@ func TestFastMissOfLostShardIsDeclined(t *testing.T) {
 func TestMissOfLostShardIsNotConfirmedToPeer(t *testing.T) {
 	o := newSoleOwner(t)
 	owned := []ownership{o.checkOwnership(ring.ShardOf(o.ns.Keyspace, "k"), 0)}
-	confirm := func() error { return o.confirmMisses(t.Context(), o.ns, []string{"k"}, []int{0}, owned)[0].Err }
+	confirm := func() error { return o.confirmMisses(o.ns, []string{"k"}, []int{0}, owned)[0].Err }
 	require.NoError(t, confirm())
 	o.loseShards()
 	require.ErrorIs(t, confirm(), errSyncing)

@@ -121,7 +121,7 @@ func (s *Shards) runQuery(ctx context.Context, m ring.Member, ns *store.Namespac
 	q.sent = true
 	qs.mu.Unlock()
 
-	q.known = s.callQuery(ctx, m, &protocol.KeyQuery{Cache: ns.Name, Keys: q.keys})
+	q.known = s.callQuery(ctx, m, ns, q.keys)
 
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
@@ -131,17 +131,19 @@ func (s *Shards) runQuery(ctx context.Context, m ring.Member, ns *store.Namespac
 	close(q.done)
 }
 
-// callQuery returns the reply of m to q, or nil if m is unhealthy or does not respond.
-func (s *Shards) callQuery(ctx context.Context, m ring.Member, q *protocol.KeyQuery) []byte {
+// callQuery asks m which of the keys it knows. It returns the reply, or nil if m is
+// unhealthy or does not respond.
+func (s *Shards) callQuery(ctx context.Context, m ring.Member, ns *store.Namespace, keys []protocol.QueriedKey) []byte {
 	if !s.peers.Healthy(m) {
 		return nil
 	}
+	q := &protocol.KeyQuery{Cache: ns.Name, Keys: keys}
 	reply, err := s.peers.Call(ctx, m, mux.Request{Op: protocol.OpQueryKeys, Body: q.Encode()}, s.peers.Brief())
 	if err != nil || reply.Code != protocol.ReplyOK || len(reply.Body) != len(q.Keys) {
 		return nil
 	}
 	// Either node may have missed deletions of tags. A failure does not affect the answer.
-	s.ShareTagWatermarks(ctx, m)
+	s.shareTagWatermarksFor(ctx, m, ns)
 	_ = s.CatchUpTags(ctx, m, reply.Fields.TagSeq)
 	return reply.Body
 }

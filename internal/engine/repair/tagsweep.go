@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
 	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // This file frees the entries whose tags were deleted, and keeps the tag table
@@ -183,6 +184,16 @@ func (s *Shards) ShareTagWatermarks(ctx context.Context, m ring.Member) (epoch u
 		}
 	}
 	return shared.Load()
+}
+
+// shareTagWatermarksFor is like ShareTagWatermarks, for a request about the keys of one
+// cache. If this node knows of no deleted tag in that cache, no watermark applies to the
+// keys. It then saves the round trip, and returns the earliest epoch.
+func (s *Shards) shareTagWatermarksFor(ctx context.Context, m ring.Member, ns *store.Namespace) (epoch uint64) {
+	if s.store.Tags.SeqOf(ns.Keyspace) == 0 {
+		return 0
+	}
+	return s.ShareTagWatermarks(ctx, m)
 }
 
 // applyTagWatermarks merges the watermarks of another table. If this node has

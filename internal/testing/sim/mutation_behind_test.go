@@ -24,7 +24,7 @@ var behindMutations = []mutation{
 	unitRule("steps: a miss is rechecked for a peer", readPackage, "TestMissOfLostShard",
 		"internal/engine/read/serve.go", ".incomplete || !rd.shards.Holds(shard)", ".incomplete"),
 	unitRule("steps: a miss is rechecked for a local read", readPackage, "TestLocalMissOfLostShard",
-		"internal/engine/read/steps.go", "else if !f.rd.shards.Holds(", "else if false && !f.rd.shards.Holds("),
+		"internal/engine/read/steps.go", "if !f.rd.shards.Holds(", "if false && !f.rd.shards.Holds("),
 	unitRule("steps: a load uses no entry of a lost shard", repairPackage, "TestLoadDoesNotUseEntryOfLostShard",
 		"internal/engine/repair/readrepair.go", "(shard) && s.Holds(shard))", "(shard))"),
 	unitRule("steps: the sources come from the applied view", repairPackage, "TestReadRepairAsksSource",

@@ -40,6 +40,8 @@ var transferMutations = []mutation{
 		"internal/model/protocol/tags.go", "MaxTagPageRows = 1 << 13", "MaxTagPageRows = 1 << 10"),
 	sourceRule("transfer: a read repair does not wait for the tags of other caches", "TestReadRepairWithLargeTagTable",
 		"internal/state/tagtable/tagtable.go", "return t.cacheSeq(protocol.AnyTag(keyspace)).Load()", "return t.Seq()"),
+	sourceRule("transfer: a read repair sends no watermarks of other caches", "TestReadRepairTakesOneRoundTrip",
+		"internal/engine/repair/tagsweep.go", "s.store.Tags.SeqOf(ns.Keyspace) == 0", "false"),
 	sourceRule("transfer: Touch finds a skipped value", "TestWritesFindValueThatThePrimaryHasSkipped",
 		"internal/engine/replication/conditional.go", "wr.store.MayLackLoadedValues(ns)",
 		"wr.store.StatsOf(ns).Evictions > 0"),
