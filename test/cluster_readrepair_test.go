@@ -323,3 +323,63 @@ func TestReadRepairTakesOneRoundTrip(t *testing.T) {
 		require.True(t, primary.Shards.Syncing(ring.ShardOf(ring.Keyspace(caches[0].Name()), keys[0])))
 	})
 }
+
+// A primary misses a Set during a pause. Before it has synced the shard, so many later writes
+// expire that its GC watermark covers all keys of the cache.
+func TestReadRepairFindsValueBelowWatermark(t *testing.T) {
+	long.Medium(t)
+	for name, read := range map[string]func(context.Context, *peercache.Cache[string], string) (string, error){
+		"Lookup": func(ctx context.Context, cache *peercache.Cache[string], key string) (string, error) {
+			v, _, err := cache.Lookup(ctx, key)
+			return v, err
+		},
+		"LookupMany": func(ctx context.Context, cache *peercache.Cache[string], key string) (string, error) {
+			values, err := cache.LookupMany(ctx, []string{key})
+			return values[key], err
+		},
+		"GetOrLoad": func(ctx context.Context, cache *peercache.Cache[string], key string) (string, error) {
+			return cache.GetOrLoad(ctx, key, func(context.Context) (string, error) { return "loaded", nil })
+		},
+	} {
+		for _, tc := range []struct {
+			reader     int
+			canCompare bool // whether the replica answers the primary's comparisons at first
+		}{{0, true}, {2, true}, {0, false}, {2, false}} {
+			t.Run(fmt.Sprintf("%s/%+v", name, tc), func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
+					c := peercachetest.NewCluster(t, 3)
+					caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+					key := clustertest.KeyOf(c, 0, 1)
+					c.Pause(0)
+					waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
+					require.NoError(t, caches[1].Set(t.Context(), key, "v"))
+					refuseTransfers(c.Nodes[1])
+					refuseTransfers(c.Nodes[2])
+					c.Resume(0)
+					time.Sleep(5 * time.Second)
+
+					primary := clustertest.InternalsOf(c.Nodes[0])
+					ns := primary.Namespace(caches[0].Name())
+					shard := ring.ShardOf(ns.Keyspace, key)
+					for i := 0; primary.Store.MinVersion(ns, key).Order.Write.IsZero(); i++ {
+						if other := fmt.Sprint("other-", i); ring.ShardOf(ns.Keyspace, other) == shard {
+							require.NoError(t, caches[1].Set(t.Context(), other, "v", peercache.WithTTL(time.Millisecond)))
+							time.Sleep(2 * time.Millisecond)
+							primary.Store.Purge(shard, nil)
+						}
+					}
+					if !tc.canCompare {
+						time.AfterFunc(time.Second, refuseRequests(c.Nodes[1], protocol.OpCompare))
+					}
+
+					ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+					defer cancel()
+					v, err := read(ctx, caches[tc.reader], key)
+					require.NoError(t, err)
+					require.Equal(t, "v", v)
+					require.True(t, primary.Shards.Syncing(shard))
+				})
+			})
+		}
+	}
+}
