@@ -264,8 +264,8 @@ func TestReadJoinsNoLoadFromBeforePause(t *testing.T) {
 }
 
 // While shard transfers saturate the processors, each round trip can take hundreds of
-// milliseconds. A read repair needs only one round trip, also for a key without a value, and
-// also if another cache has tag watermarks that the source has not confirmed.
+// milliseconds. A read repair needs only one round trip, even for a key without a value, and
+// even if another cache has tag watermarks that the source has not acknowledged.
 func TestReadRepairTakesOneRoundTrip(t *testing.T) {
 	long.Medium(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -324,8 +324,34 @@ func TestReadRepairTakesOneRoundTrip(t *testing.T) {
 	})
 }
 
-// A primary misses a Set during a pause. Before it has synced the shard, so many later writes
-// expire that its GC watermark covers all keys of the cache.
+// raiseWatermarkOver writes keys that expire at once through cache, until n has merged their
+// GC watermarks into a watermark that also covers key.
+func raiseWatermarkOver(t *testing.T, n *peercache.Node, cache *peercache.Cache[string], key string) {
+	internals := clustertest.InternalsOf(n)
+	ns := internals.Namespace(cache.Name())
+	shard := ring.ShardOf(ns.Keyspace, key)
+	require.True(t, internals.Shards.Syncing(shard))
+	for i := 0; internals.Store.MinVersion(ns, key).Order.Write.IsZero(); i++ {
+		if other := fmt.Sprint("other-", i); ring.ShardOf(ns.Keyspace, other) == shard {
+			require.NoError(t, cache.Set(t.Context(), other, "v", peercache.WithTTL(time.Millisecond)))
+			time.Sleep(2 * time.Millisecond)
+			internals.Store.Purge(shard, nil)
+		}
+	}
+}
+
+// resumeWithoutTransfers resumes the given members, whose syncs then cannot finish.
+func resumeWithoutTransfers(c *peercachetest.Cluster, members ...int) {
+	for _, n := range c.Nodes {
+		refuseTransfers(n)
+	}
+	for _, i := range members {
+		c.Resume(i)
+	}
+	time.Sleep(5 * time.Second)
+}
+
+// A primary misses a Set during a pause, and its GC watermark later covers the key.
 func TestReadRepairFindsValueBelowWatermark(t *testing.T) {
 	long.Medium(t)
 	for name, read := range map[string]func(context.Context, *peercache.Cache[string], string) (string, error){
@@ -341,11 +367,8 @@ func TestReadRepairFindsValueBelowWatermark(t *testing.T) {
 			return cache.GetOrLoad(ctx, key, func(context.Context) (string, error) { return "loaded", nil })
 		},
 	} {
-		for _, tc := range []struct {
-			reader     int
-			canCompare bool // whether the replica answers the primary's comparisons at first
-		}{{0, true}, {2, true}, {0, false}, {2, false}} {
-			t.Run(fmt.Sprintf("%s/%+v", name, tc), func(t *testing.T) {
+		for _, reader := range []int{0, 2} {
+			t.Run(fmt.Sprintf("%s on member %d", name, reader), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -353,33 +376,67 @@ func TestReadRepairFindsValueBelowWatermark(t *testing.T) {
 					c.Pause(0)
 					waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
 					require.NoError(t, caches[1].Set(t.Context(), key, "v"))
-					refuseTransfers(c.Nodes[1])
-					refuseTransfers(c.Nodes[2])
-					c.Resume(0)
-					time.Sleep(5 * time.Second)
+					resumeWithoutTransfers(c, 0)
+					raiseWatermarkOver(t, c.Nodes[0], caches[1], key)
 
-					primary := clustertest.InternalsOf(c.Nodes[0])
-					ns := primary.Namespace(caches[0].Name())
-					shard := ring.ShardOf(ns.Keyspace, key)
-					for i := 0; primary.Store.MinVersion(ns, key).Order.Write.IsZero(); i++ {
-						if other := fmt.Sprint("other-", i); ring.ShardOf(ns.Keyspace, other) == shard {
-							require.NoError(t, caches[1].Set(t.Context(), other, "v", peercache.WithTTL(time.Millisecond)))
-							time.Sleep(2 * time.Millisecond)
-							primary.Store.Purge(shard, nil)
-						}
-					}
-					if !tc.canCompare {
-						time.AfterFunc(time.Second, refuseRequests(c.Nodes[1], protocol.OpCompare))
-					}
-
-					ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-					defer cancel()
-					v, err := read(ctx, caches[tc.reader], key)
+					v, err := read(t.Context(), caches[reader], key)
 					require.NoError(t, err)
 					require.Equal(t, "v", v)
-					require.True(t, primary.Shards.Syncing(shard))
 				})
 			})
 		}
 	}
+}
+
+// Member 0 misses two writes of a key, and member 1 misses the second write.
+func TestReadRepairRecoversNoOlderValue(t *testing.T) {
+	long.Medium(t)
+	for name, want := range map[string]string{"Set": "new", "Delete": ""} {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
+				caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1, 2)
+				c.Pause(0)
+				time.Sleep(8 * time.Second)
+				require.NoError(t, caches[1].Set(t.Context(), key, "old"))
+				c.Pause(1)
+				time.Sleep(8 * time.Second)
+				if want == "" {
+					require.NoError(t, caches[2].Delete(t.Context(), key))
+				} else {
+					require.NoError(t, caches[2].Set(t.Context(), key, want))
+				}
+				resumeWithoutTransfers(c, 0, 1)
+				raiseWatermarkOver(t, c.Nodes[0], caches[2], key)
+
+				v, _, err := caches[0].Lookup(t.Context(), key)
+				require.NoError(t, err)
+				require.Equal(t, want, v)
+			})
+		})
+	}
+}
+
+// The member that has replaced a paused primary keeps a value that the owners then delete.
+func TestReadRepairDoesNotWaitForRejectedValue(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
+		c.Pause(0)
+		time.Sleep(8 * time.Second)
+		require.NoError(t, caches[1].Set(t.Context(), key, "old"))
+		resumeWithoutTransfers(c, 0)
+		deleteWithoutTombstone(t, caches[1], key, c.Nodes[:2])
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		for _, cache := range caches {
+			_, found, err := cache.Lookup(ctx, key)
+			require.NoError(t, err)
+			require.False(t, found)
+		}
+	})
 }

@@ -187,8 +187,8 @@ func (s *Shards) ShareTagWatermarks(ctx context.Context, m ring.Member) (epoch u
 }
 
 // shareTagWatermarksFor is like ShareTagWatermarks, for a request about the keys of one
-// cache. If this node knows of no deleted tag in that cache, no watermark applies to the
-// keys. It then saves the round trip, and returns the earliest epoch.
+// cache. If this node knows of no deleted tag in that cache, no tag watermark applies to
+// the keys, so shareTagWatermarksFor sends nothing and returns epoch 0.
 func (s *Shards) shareTagWatermarksFor(ctx context.Context, m ring.Member, ns *store.Namespace) (epoch uint64) {
 	if s.store.Tags.SeqOf(ns.Keyspace) == 0 {
 		return 0

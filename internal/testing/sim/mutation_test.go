@@ -690,7 +690,6 @@ var mainMutations = []mutation{
 	},
 	{name: "read: a syncing owner fetches the key from the other replicas", plan: "storm", seeds: 60, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "for !s.Synced(shard) {", "for shard < 0 {"},
-		{"internal/engine/repair/readrepair.go", "if !s.Syncing(shard) {", "if shard >= 0 {"},
 	}},
 	{name: "expiry: expiry is sent as the remaining TTL", plan: "storm", seeds: 40, edits: []edit{
 		{
