@@ -295,7 +295,8 @@ func TestReadRepairTakesOneRoundTrip(t *testing.T) {
 		const roundTrip = 20 * time.Millisecond
 		c.Network.DelayAll(roundTrip / 2)
 
-		for name, keys := range map[string][]string{"stored": stored, "deleted": deleted, "never written": neverWritten} {
+		kinds := map[string][]string{"stored": stored, "deleted": deleted, "never written": neverWritten}
+		for name, keys := range kinds {
 			// Member 2 owns none of the keys, and needs a further round trip to the primary.
 			for i, tc := range []struct {
 				reader  int
@@ -391,8 +392,8 @@ func TestReadRepairFindsValueBelowWatermark(t *testing.T) {
 // Member 0 misses two writes of a key, and member 1 misses the second write.
 func TestReadRepairRecoversNoOlderValue(t *testing.T) {
 	long.Medium(t)
-	for name, want := range map[string]string{"Set": "new", "Delete": ""} {
-		t.Run(name, func(t *testing.T) {
+	for write, want := range map[string]string{"Set": "new", "Delete": "", "Delete without tombstone": ""} {
+		t.Run(write, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -402,15 +403,20 @@ func TestReadRepairRecoversNoOlderValue(t *testing.T) {
 				require.NoError(t, caches[1].Set(t.Context(), key, "old"))
 				c.Pause(1)
 				time.Sleep(8 * time.Second)
-				if want == "" {
-					require.NoError(t, caches[2].Delete(t.Context(), key))
-				} else {
+				switch write {
+				case "Set":
 					require.NoError(t, caches[2].Set(t.Context(), key, want))
+				case "Delete":
+					require.NoError(t, caches[2].Delete(t.Context(), key))
+				default:
+					deleteWithoutTombstone(t, caches[2], key, c.Nodes[2:])
 				}
 				resumeWithoutTransfers(c, 0, 1)
 				raiseWatermarkOver(t, c.Nodes[0], caches[2], key)
 
-				v, _, err := caches[0].Lookup(t.Context(), key)
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				v, _, err := caches[0].Lookup(ctx, key)
 				require.NoError(t, err)
 				require.Equal(t, want, v)
 			})

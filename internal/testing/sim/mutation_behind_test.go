@@ -22,7 +22,7 @@ var behindMutations = []mutation{
 	unitRule("steps: a miss is rechecked on the fast path", readPackage, "TestFastMissOfLostShard",
 		"internal/engine/read/serve.go", "case !found && !rd.shards.Synced(shard):", "case false:"),
 	unitRule("steps: a miss is rechecked for a peer", readPackage, "TestMissOfLostShard",
-		"internal/engine/read/serve.go", ".incomplete || !rd.shards.Holds(shard)", ".incomplete"),
+		"internal/engine/read/serve.go", "|| !rd.shards.Holds(shard) {", "|| shard < 0 {"),
 	unitRule("steps: a miss is rechecked for a local read", readPackage, "TestLocalMissOfLostShard",
 		"internal/engine/read/steps.go", "if !f.rd.shards.Holds(", "if false && !f.rd.shards.Holds("),
 	unitRule("steps: a load uses no entry of a lost shard", repairPackage, "TestLoadDoesNotUseEntryOfLostShard",

@@ -46,6 +46,8 @@ var transferMutations = []mutation{
 		"internal/engine/repair/readrepair.go", "\ts.recoverRejected(ctx, v, ns, key, copies)\n", ""),
 	sourceRule("transfer: a read repair recovers only the newest entry", "TestReadRepairRecoversNoOlderValue",
 		"internal/engine/repair/readrepair.go", "e == nil || e.Order != newest.Order", "e == nil"),
+	sourceRule("transfer: a read repair recovers no value below a watermark", "TestReadRepairRecoversNoOlderValue",
+		"internal/engine/repair/readrepair.go", "isCovered(newest, c.watermark)", "false"),
 	sourceRule("transfer: Touch finds a skipped value", "TestWritesFindValueThatThePrimaryHasSkipped",
 		"internal/engine/replication/conditional.go", "wr.store.MayLackLoadedValues(ns)",
 		"wr.store.StatsOf(ns).Evictions > 0"),
