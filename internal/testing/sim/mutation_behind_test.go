@@ -62,8 +62,11 @@ var behindMutations = []mutation{
 		"internal/network/membership/digest.go", "isOwner && !ms.local.IsSteady()", "isOwner && false"),
 	sourceRule("behind: a steady member with an old view does not sync", "TestSyncsOfOutdatedMember",
 		"internal/network/membership/digest.go", " && !ms.local.IsSteady()", ""),
-	sourceRule("behind: a member that was aside is a source", "TestPausedMemberAsksMemberThatWasAside",
-		"internal/engine/shard/machine.go", "else if s.afterPause &&", "else if false &&"),
+	{
+		name:  "behind: a member that was aside is a source",
+		test:  []string{"./test", "TestPausedMemberAsksMemberThatWasAside", "-test.count=10"},
+		edits: []edit{{"internal/engine/shard/machine.go", "else if s.afterPause &&", "else if false &&"}},
+	},
 	{name: "behind: a replica replaces the member that is aside", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", " && !s.hasHeardFromReplica()", ""},
 	}},
