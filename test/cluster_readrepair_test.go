@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -444,5 +445,23 @@ func TestReadRepairDoesNotWaitForRejectedValue(t *testing.T) {
 			require.NoError(t, err)
 			require.False(t, found)
 		}
+	})
+}
+
+// During a pause, a small primary misses a Set whose value is too large for its store.
+func TestReadRepairOfOversizedValueDropsOlderValue(t *testing.T) {
+	long.Medium(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
+			cfg.MaxBytes = []int64{1 << 20, 256 << 20}[i]
+		})
+		caches := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
+		require.NoError(t, caches[1].Set(t.Context(), key, "old"))
+		c.Pause(0)
+		time.Sleep(8 * time.Second)
+		require.NoError(t, caches[1].Set(t.Context(), key, strings.Repeat("x", 512<<10)))
+		resumeWithoutTransfers(c, 0)
+		requireNeverOld(t, caches[0], key)
 	})
 }

@@ -48,6 +48,8 @@ var transferMutations = []mutation{
 		"internal/engine/repair/readrepair.go", "e == nil || e.Order != newest.Order", "e == nil"),
 	sourceRule("transfer: a read repair recovers no value below a watermark", "TestReadRepairRecoversNoOlderValue",
 		"internal/engine/repair/readrepair.go", "isCovered(newest, c.watermark)", "false"),
+	sourceRule("transfer: a read repair of an oversized value drops the older value", "TestReadRepairOfOversizedValue",
+		"internal/engine/repair/readrepair.go", "\t\ts.store.Supersede(ns, key, e.Order)\n", ""),
 	sourceRule("transfer: Touch finds a skipped value", "TestWritesFindValueThatThePrimaryHasSkipped",
 		"internal/engine/replication/conditional.go", "wr.store.MayLackLoadedValues(ns)",
 		"wr.store.StatsOf(ns).Evictions > 0"),
