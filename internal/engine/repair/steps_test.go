@@ -181,3 +181,31 @@ func TestUnfinishedTagMergeIsNoCatchUp(t *testing.T) {
 		require.Equal(t, isFinal, h.tags.hasCaughtUp(peer, reported))
 	}
 }
+
+// A member that has seen all owners die marks the shard as synced. It may respond to this node
+// before this node has seen the last death.
+func TestEmptyResponseOfAnotherNewOwnerIsNoCopy(t *testing.T) {
+	h := newTestShards()
+	self := testMeta(h.local.Incarnation, ring.Active)
+	others := []protocol.NodeMeta{testMeta(1, ring.Active), testMeta(2, ring.Active), testMeta(3, ring.Active)}
+	h.installMembers(testMeta(h.local.Incarnation, ring.Joining))
+	before := h.installMembers(self, others[0], others[1], others[2])
+	h.installMembers(self, others[0], others[1])
+	respond := func(shard int, source *protocol.NodeMeta) {
+		req := syncRequest{machineMember(source), h.machine.Round(shard)}
+		h.recordSyncedSource(req, shard)
+		h.handleResponse(req.response(shard, nil), nil)
+	}
+	checked := 0
+	for shard := range ring.Shards {
+		if !h.Holds(shard) || !before.Owns(1, shard) || !before.Owns(3, shard) {
+			continue
+		}
+		respond(shard, &others[1])
+		require.False(t, h.HasCopy(shard))
+		respond(shard, &others[0])
+		require.True(t, h.HasCopy(shard))
+		checked++
+	}
+	require.Positive(t, checked)
+}

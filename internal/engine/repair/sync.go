@@ -361,13 +361,27 @@ func (s *Shards) handleResponse(a shard.Response, t *shardTransfer) {
 		c.transfers = slices.DeleteFunc(c.transfers, func(o *shardTransfer) bool { return o.source == t.source })
 		c.transfers = append(c.transfers, t)
 	}
-	// A new member may have marked the shard as synced after all copies of the shard were lost.
-	// That member's response therefore does not show that this node has the shard's data.
-	if s.machine.Accepts(a) && s.machine.IsSyncedSource(a.Shard, a.From.ID) && !a.From.New {
-		s.gained.Remove(a.Shard)
+	if s.providesCopyLocked(a, t) {
+		delete(s.gained, a.Shard)
 	}
 	s.machine.HandleResponse(a)
 	s.reportLocked()
+}
+
+// providesCopyLocked reports whether a response and its transfer t, which may be nil, show
+// that this node has the data of a gained shard. The source must have synced the shard. But
+// a source may have marked the shard as synced because all copies were lost, before this node
+// has learned of the loss. Two kinds of response therefore show nothing:
+//
+//   - The response of a new member.
+//   - A response without a transfer, from a member that has gained the shard no earlier than
+//     this node.
+func (s *Shards) providesCopyLocked(a shard.Response, t *shardTransfer) bool {
+	if !s.machine.Accepts(a) || !s.machine.IsSyncedSource(a.Shard, a.From.ID) || a.From.New {
+		return false
+	}
+	previous := s.gained[a.Shard] // empty if this node has just discovered the cluster
+	return t != nil || len(previous) == 0 || slices.Contains(previous, a.From.ID)
 }
 
 // reportLocked calls Node.OnSynced if shards have been synced since the last
@@ -393,7 +407,7 @@ func (s *Shards) transfersLocked(shard int) []*shardTransfer {
 func (s *Shards) finishSyncLocked(shard int) {
 	s.finishSync(shard, s.transfersLocked(shard))
 	delete(s.progress, shard)
-	s.gained.Remove(shard)
+	delete(s.gained, shard)
 	s.tags.lostEntries[shard].Store(false)
 	s.restored[shard].Store(false)
 	// Do not count a shard that never entered the syncing phase because it had

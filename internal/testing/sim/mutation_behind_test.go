@@ -72,6 +72,8 @@ var behindMutations = []mutation{
 	}},
 	sourceRule("behind: a read joins no earlier local load", "TestReadJoinsNoLocalLoad",
 		"internal/engine/load/load.go", "return isAnswer &&", "return false && isAnswer &&"),
+	unitRule("losses: another new owner provides no copy", repairPackage, "TestEmptyResponseOfAnotherNewOwner",
+		"internal/engine/repair/sync.go", "return t != nil || len(previous) == 0", "return true || len(previous) == 0"),
 	unitRule("losses: a paused member counts no missed departure", "./test/components", "TestAlarmForLostShards",
 		"internal/engine/inspect/journal.go", "if d > s.Local.Timeouts.Failure {", "if false {"),
 	unitRule("losses: the smaller side forgets its losses", "./test/components", "TestAlarmForLostShards",

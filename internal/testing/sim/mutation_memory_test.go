@@ -34,7 +34,7 @@ var memoryMutations = []mutation{
 	sourceRule("transfer: a source with watermarks stays", "TestLeavingMemberWithWatermarksWaits",
 		"internal/engine/repair/sync.go", "return t.source == source &&", "return false &&"),
 	sourceRule("transfer: a copy from a synced source is not lost", "TestLeavingMemberWaitsForNoOtherSource",
-		"internal/engine/repair/sync.go", "s.gained.Remove(a.Shard)", ""),
+		"internal/engine/repair/sync.go", "delete(s.gained, a.Shard)", ""),
 	sourceRule("spare: a promotion displaces no written value", "TestPromotionDisplacesNo",
 		"internal/engine/repair/promotion.go", "return hasRoom ||", "return hasRoom || true ||"),
 	sourceRule("spare: a cache at its limit evicts expired entries first", "TestBurstAfterExpiry",

@@ -130,7 +130,7 @@ var podMutations = []mutation{
 		test: []string{"./test/components", "TestAlarmForLostShards"},
 		edits: []edit{{
 			"internal/engine/repair/shards.go",
-			"return s.Holds(shard) && !s.gained.Has(shard)", "return s.Synced(shard)",
+			"return s.Holds(shard) && !s.isGainedLocked(shard)", "return s.Synced(shard)",
 		}},
 	},
 	{

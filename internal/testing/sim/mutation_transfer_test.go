@@ -25,7 +25,7 @@ var transferMutations = []mutation{
 	unitRule("transfer: spare copies do not make a member full", "./internal/state/bytestore", "TestCopyBudgets",
 		"internal/state/bytestore/spare.go", "s.used.Load()-s.spareBytes.Load() >=", "s.used.Load() >="),
 	sourceRule("transfer: a false death gains no shards", "TestFullTemporaryOwnerKeeps",
-		"internal/engine/repair/orphans.go", "case s.gained.Has(shard):", "case s.machine.InFullSync(shard):"),
+		"internal/engine/repair/orphans.go", "case s.isGainedLocked(shard):", "case s.machine.InFullSync(shard):"),
 	sourceRule("transfer: the budget goes to frequently read values", "TestScaleDownKeepsFrequentlyRead",
 		"internal/engine/repair/budget.go", "uint64(e.Reads())<<56 | ", ""),
 	sourceRule("transfer: values within a reserve are sent", "TestScaleDownKeepsFrequentlyRead",
