@@ -26,8 +26,9 @@ var asyncMutations = []mutation{
 		},
 	},
 	{
-		name:  "async: a moving shard waits for the replicas",
-		test:  []string{limiterPackage, "TestDeployUnderTrafficLosesNoCount"},
+		name: "async: a moving shard waits for the replicas",
+		// Without the rule, one run in 25 still loses no count.
+		test:  []string{limiterPackage, "TestDeployUnderTrafficLosesNoCount", "-test.count=5"},
 		edits: ignoreMovingShards,
 	},
 	{name: "async: the simulation moves counters", plan: "async-counters", seeds: 60, edits: ignoreMovingShards},
