@@ -168,8 +168,9 @@ func TestReadRepairKeepsEntryThatExpiredOnOneOwner(t *testing.T) {
 		e.Expires += time.Second // The other owner misses this extension.
 		owner.Store.Extend(ns, "session", &e)
 		time.Sleep(1200 * time.Millisecond)
-		isCurrent := owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false)
-		require.True(t, isCurrent)
+		allResponded, isSuspect := owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false)
+		require.True(t, allResponded)
+		require.False(t, isSuspect)
 		clustertest.RequireAll(t, "session", "v", caches[0])
 	})
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
@@ -90,49 +89,4 @@ func TestGCWatermarkAfterPartitionSparesOtherKeys(t *testing.T) {
 			})
 		})
 	}
-}
-
-// TestDeletionSurvivesReadsDuringLateSync deletes keys whose owners are both on the other
-// side of a partition, which outlasts the tombstones. Until the owners have synced, they may
-// serve the old values, as they did during the partition. These reads must not spread the
-// values, and the sync must remove them from the owners and from all near caches.
-func TestDeletionSurvivesReadsDuringLateSync(t *testing.T) {
-	long.Test(t)
-	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 4)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		keys := clustertest.KeysOf(c, 20, 0, 1)
-		for _, key := range keys {
-			require.NoError(t, all[2].Set(t.Context(), key, "old"))
-		}
-		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3))
-		c.WaitAgreeAmong(c.Nodes[:2]...)
-		c.WaitAgreeAmong(c.Nodes[2:]...)
-		require.NoError(t, all[2].Delete(t.Context(), keys...))
-		time.Sleep(7 * time.Minute)
-
-		var allowSyncs []func()
-		for _, n := range c.Nodes {
-			allowSyncs = append(allowSyncs, refuseRequests(n, protocol.OpSync))
-		}
-		c.Network.HealAll()
-		for range 10 {
-			time.Sleep(time.Second)
-			for _, cache := range all {
-				_, err := cache.GetMany(t.Context(), keys)
-				require.NoError(t, err)
-			}
-		}
-		owner := clustertest.InternalsOf(c.Nodes[0])
-		require.True(t, owner.Shards.Syncing(ring.ShardOf(owner.Namespace(all[0].Name()).Keyspace, keys[0])))
-
-		for _, allow := range allowSyncs {
-			allow()
-		}
-		c.WaitAgree()
-		time.Sleep(repairTime)
-		for _, key := range keys {
-			clustertest.RequireHeld(t, all, key, "")
-		}
-	})
 }

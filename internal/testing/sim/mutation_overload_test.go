@@ -49,7 +49,7 @@ var overloadMutations = []mutation{
 	sourceRule("pressure: read repair keeps an entry that a transfer confirms", "TestUnfinishedSyncKeepsEntry",
 		"internal/engine/repair/transfer.go", "return bothHad ||", "return bothHad &&"),
 	sourceRule("pressure: a value that follows a miss is repaired", "TestUnfinishedSync/new_owner",
-		"internal/engine/repair/readrepair.go", "if hasAllWrites || !ok", "if true || hasAllWrites || !ok"),
+		"internal/engine/repair/readrepair.go", "if isSynced || !ok", "if true || isSynced || !ok"),
 	{
 		name:  "pressure: a load serves no unconfirmed value",
 		test:  []string{"./internal/engine/load", "TestUnconfirmedValue"},
@@ -66,7 +66,7 @@ var overloadMutations = []mutation{
 		edits: []edit{{"internal/engine/load/run.go", "; isStored {", "; isStored && false {"}},
 	},
 	sourceRule("pressure: a previous owner's watermark counts", "TestUnfinishedSync/previous_owner",
-		"internal/engine/repair/readrepair.go", " || s.possiblyDeleted(ns, key, ofPreviousOwners)", ""),
+		"internal/engine/repair/readrepair.go", "watermark, nil)", "ofReplicas, nil)"),
 	sourceRule("pressure: only a synced source confirms an entry", "TestUnfinishedSync/new_owner",
 		"internal/engine/repair/readrepair.go", "return s.machine.IsSyncedSource(shard, id)", "return true"),
 	sourceRule("pressure: a source's watermark invalidates a load", "TestReadJoinsNoLoadFromBeforePause",

@@ -750,8 +750,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/readrepair.go",
-				"isSuspect := s.possiblyDeleted(ns, key, watermark) ||",
-				"isSuspect :=",
+				"if isConfirmed {",
+				"if isConfirmed || len(holders) > 0 {",
 			},
 		},
 	},

@@ -1,0 +1,260 @@
+package test
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// In the tests of this file, the last member deletes or overwrites a key during a long
+// partition. The partition heals, but the syncs that would remove the old value are late.
+
+// A split describes a partition that separates the primary of a key, which is member 0,
+// from the last member.
+type split struct {
+	members int
+	owners  []int
+	sides   [][]int
+}
+
+var splits = map[string]split{
+	"no owner sees the deletion":  {4, []int{0, 1}, [][]int{{0, 1}, {2, 3}}},
+	"one of three owners sees it": {3, []int{0, 1, 2}, [][]int{{0, 1}, {2}}},
+	"three sides":                 {3, []int{0, 1}, [][]int{{0}, {1}, {2}}},
+}
+
+// A lateSync is a cluster in one of the splits.
+type lateSync struct {
+	*peercachetest.Cluster
+	split
+	key string
+}
+
+// forEachSplit runs test with a new cluster for each of the splits.
+func forEachSplit(t *testing.T, test func(*testing.T, *lateSync)) {
+	for name, s := range splits {
+		t.Run(name, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) { test(t, newLateSync(t, s)) })
+		})
+	}
+}
+
+func newLateSync(t *testing.T, s split) *lateSync {
+	c := peercachetest.NewCluster(t, s.members, func(_ int, cfg *peercache.Config) {
+		cfg.ReplicationFactor = len(s.owners)
+	})
+	clustertest.WaitGracePeriod(c)
+	return &lateSync{Cluster: c, split: s, key: clustertest.KeyOf(c, s.owners...)}
+}
+
+func (c *lateSync) partition() {
+	for i, side := range c.sides {
+		for _, other := range c.sides[:i] {
+			c.Network.Partition(c.Hosts(side...), c.Hosts(other...))
+		}
+	}
+	for _, side := range c.sides {
+		c.WaitAgreeAmong(c.Nodes[side[0] : side[0]+len(side)]...)
+	}
+}
+
+// heal ends the partition, and waits until all members see each other. No shard is
+// transferred until allowSyncs is called.
+func (c *lateSync) heal(t *testing.T, cache string) (allowSyncs func()) {
+	var allows []func()
+	for _, n := range c.Nodes {
+		allows = append(allows, refuseRequests(n, protocol.OpSync))
+	}
+	c.Network.HealAll()
+	clustertest.Eventually(t, "all members see each other", func() bool {
+		for _, n := range c.Nodes {
+			if len(n.Members()) < c.members {
+				return false
+			}
+		}
+		return true
+	})
+	time.Sleep(2 * time.Second)
+	primary := clustertest.InternalsOf(c.Nodes[0])
+	require.True(t, primary.Shards.Syncing(ring.ShardOf(primary.Namespace(cache).Keyspace, c.key)))
+	return func() {
+		for _, allow := range allows {
+			allow()
+		}
+	}
+}
+
+// outlastTombstones is longer than the lifetime of a tombstone. It is also so long that the
+// members forget each other, so that most owners are not told that they were declared dead.
+const outlastTombstones = 7 * time.Minute
+
+// deleteDuringPartition partitions the cluster, deletes the key, waits until its tombstone has
+// expired, and heals the partition.
+func deleteDuringPartition[V any](t *testing.T, c *lateSync, all []*peercache.Cache[V]) (allowSyncs func()) {
+	c.partition()
+	require.NoError(t, all[c.members-1].Delete(t.Context(), c.key))
+	time.Sleep(outlastTombstones)
+	return c.heal(t, all[0].Name())
+}
+
+// TestLateSyncServesNoOldNearCopy keeps a key in the near caches of its owners, while the other
+// side overwrites the key.
+func TestLateSyncServesNoOldNearCopy(t *testing.T) {
+	long.Test(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newLateSync(t, splits["no owner sees the deletion"])
+		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
+		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
+		c.partition()
+		require.NoError(t, all[3].Set(t.Context(), c.key, "new"))
+		time.Sleep(outlastTombstones)
+		for range 100 {
+			clustertest.RequireAll(t, c.key, "old", all[:2]...)
+		}
+		c.heal(t, all[0].Name())
+		clustertest.RequireAll(t, c.key, "new", all...)
+	})
+}
+
+func TestLateSyncServesNoDeletedValue(t *testing.T) {
+	long.Test(t)
+	forEachSplit(t, func(t *testing.T, c *lateSync) {
+		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
+		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
+		clustertest.RequireAll(t, c.key, "old", all...)
+		allowSyncs := deleteDuringPartition(t, c, all)
+
+		var wg sync.WaitGroup
+		for _, cache := range all {
+			wg.Go(func() {
+				_, found, err := cache.Lookup(t.Context(), c.key)
+				assert.NoError(t, err)
+				assert.False(t, found)
+			})
+			wg.Go(func() {
+				values, err := cache.GetMany(t.Context(), []string{c.key, "other"})
+				assert.NoError(t, err)
+				assert.Empty(t, values)
+			})
+		}
+		time.Sleep(2 * time.Second)
+		allowSyncs()
+		wg.Wait()
+		c.WaitAgree()
+		time.Sleep(repairTime)
+		clustertest.RequireHeld(t, all, c.key, "")
+	})
+}
+
+func TestLateSyncIncrementsNoDeletedValue(t *testing.T) {
+	long.Test(t)
+	for name, store := range map[string]func(context.Context, *peercache.Cache[int64], string) error{
+		"written": func(ctx context.Context, cache *peercache.Cache[int64], key string) error {
+			return cache.Set(ctx, key, 100)
+		},
+		"loaded": func(ctx context.Context, cache *peercache.Cache[int64], key string) error {
+			return clustertest.Err(cache.GetOrLoad(ctx, key, func(context.Context) (int64, error) { return 100, nil }))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			forEachSplit(t, func(t *testing.T, c *lateSync) {
+				all := clustertest.NewCaches(t, c.Cluster, peercache.Options[int64]{})
+				require.NoError(t, store(t.Context(), all[0], c.key))
+				allowSyncs := deleteDuringPartition(t, c, all)
+
+				defer time.AfterFunc(5*time.Second, allowSyncs).Stop()
+				e, err := peercache.Increment(t.Context(), all[0], c.key, 1)
+				require.NoError(t, err)
+				require.EqualValues(t, 1, e.Value)
+			})
+		})
+	}
+}
+
+// TestLateSyncRecoversNoDeletedValue makes a conditional write for the old version. The primary
+// has dropped that version, but the replica on its side of the partition still has it.
+func TestLateSyncRecoversNoDeletedValue(t *testing.T) {
+	long.Test(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newLateSync(t, splits["one of three owners sees it"])
+		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
+		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
+		old, _, err := all[0].LookupEntry(t.Context(), c.key)
+		require.NoError(t, err)
+		deleteDuringPartition(t, c, all)
+
+		err = all[0].Set(t.Context(), c.key, "based on old", peercache.IfVersion(old.Version))
+		require.ErrorIs(t, err, peercache.ErrConflict)
+	})
+}
+
+// TestLateSyncLoadsDeletedValueOnce checks that a loaded value needs no sync: the key is
+// loaded again, and the new value is served although the watermark covers it too.
+func TestLateSyncLoadsDeletedValueOnce(t *testing.T) {
+	long.Test(t)
+	for _, loader := range []string{"Options.Load", "GetOrLoad"} {
+		t.Run(loader, func(t *testing.T) {
+			forEachSplit(t, func(t *testing.T, c *lateSync) {
+				var source clustertest.Source
+				var opts peercache.Options[string]
+				if loader == "Options.Load" {
+					opts.Load = source.Load
+				}
+				all := clustertest.NewCaches(t, c.Cluster, opts)
+				get := func(cache *peercache.Cache[string]) (string, error) {
+					if opts.Load != nil {
+						return cache.Get(t.Context(), c.key)
+					}
+					return cache.GetOrLoad(t.Context(), c.key, func(ctx context.Context) (string, error) {
+						return source.Load(ctx, c.key)
+					})
+				}
+				source.Set("old")
+				require.NoError(t, clustertest.Err(get(all[0])))
+				source.Set("new")
+				deleteDuringPartition(t, c, all)
+
+				for range 3 {
+					for _, cache := range all {
+						value, err := get(cache)
+						require.NoError(t, err)
+						require.Equal(t, "new", value)
+						time.Sleep(time.Second / 4) // The loaded value reaches the replicas.
+					}
+				}
+				require.EqualValues(t, 2, source.Calls.Load())
+			})
+		})
+	}
+}
+
+// TestLateSyncWaitEndsWithSilentSource cuts the deleting side off again. The owners then serve
+// their value, as in any partition.
+func TestLateSyncWaitEndsWithSilentSource(t *testing.T) {
+	long.Test(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newLateSync(t, splits["no owner sees the deletion"])
+		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
+		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
+		deleteDuringPartition(t, c, all)
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, _, err := all[0].Lookup(ctx, c.key)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+
+		time.AfterFunc(time.Second, func() { c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3)) })
+		clustertest.RequireAll(t, c.key, "old", all[0])
+	})
+}
