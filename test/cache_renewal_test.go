@@ -168,9 +168,9 @@ func TestReadRepairKeepsEntryThatExpiredOnOneOwner(t *testing.T) {
 		e.Expires += time.Second // The other owner misses this extension.
 		owner.Store.Extend(ns, "session", &e)
 		time.Sleep(1200 * time.Millisecond)
-		allResponded, isSuspect := owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false)
+		allResponded, mustWait := owner.Shards.CopyFromCoOwners(t.Context(), ns, "session", false)
 		require.True(t, allResponded)
-		require.False(t, isSuspect)
+		require.False(t, mustWait)
 		clustertest.RequireAll(t, "session", "v", caches[0])
 	})
 }

@@ -2,6 +2,7 @@ package test
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"testing"
 	"time"
@@ -20,42 +21,42 @@ import (
 // In the tests of this file, the last member deletes or overwrites a key during a long
 // partition. The partition heals, but the syncs that would remove the old value are late.
 
-// A split describes a partition that separates the primary of a key, which is member 0,
+// A layout describes a partition that separates the primary of a key, which is member 0,
 // from the last member.
-type split struct {
+type layout struct {
 	members int
 	owners  []int
 	sides   [][]int
 }
 
-var splits = map[string]split{
-	"no owner sees the deletion":  {4, []int{0, 1}, [][]int{{0, 1}, {2, 3}}},
-	"one of three owners sees it": {3, []int{0, 1, 2}, [][]int{{0, 1}, {2}}},
-	"three sides":                 {3, []int{0, 1}, [][]int{{0}, {1}, {2}}},
+var layouts = map[string]layout{
+	"both owners on one side": {4, []int{0, 1}, [][]int{{0, 1}, {2, 3}}},
+	"owners on both sides":    {3, []int{0, 1, 2}, [][]int{{0, 1}, {2}}},
+	"three sides":             {3, []int{0, 1}, [][]int{{0}, {1}, {2}}},
 }
 
-// A lateSync is a cluster in one of the splits.
+// A lateSync is a cluster that will be partitioned as its layout describes.
 type lateSync struct {
 	*peercachetest.Cluster
-	split
+	layout
 	key string
 }
 
-// forEachSplit runs test with a new cluster for each of the splits.
-func forEachSplit(t *testing.T, test func(*testing.T, *lateSync)) {
-	for name, s := range splits {
+// forEachLayout runs test with a new cluster for each of the layouts.
+func forEachLayout(t *testing.T, test func(*testing.T, *lateSync)) {
+	for name, s := range layouts {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) { test(t, newLateSync(t, s)) })
 		})
 	}
 }
 
-func newLateSync(t *testing.T, s split) *lateSync {
+func newLateSync(t *testing.T, s layout) *lateSync {
 	c := peercachetest.NewCluster(t, s.members, func(_ int, cfg *peercache.Config) {
 		cfg.ReplicationFactor = len(s.owners)
 	})
 	clustertest.WaitGracePeriod(c)
-	return &lateSync{Cluster: c, split: s, key: clustertest.KeyOf(c, s.owners...)}
+	return &lateSync{Cluster: c, layout: s, key: clustertest.KeyOf(c, s.owners...)}
 }
 
 func (c *lateSync) partition() {
@@ -95,8 +96,7 @@ func (c *lateSync) heal(t *testing.T, cache string) (allowSyncs func()) {
 	}
 }
 
-// outlastTombstones is longer than the lifetime of a tombstone. It is also so long that the
-// members forget each other, so that most owners are not told that they were declared dead.
+// outlastTombstones is longer than the lifetime of a tombstone.
 const outlastTombstones = 7 * time.Minute
 
 // deleteDuringPartition partitions the cluster, deletes the key, waits until its tombstone has
@@ -113,7 +113,7 @@ func deleteDuringPartition[V any](t *testing.T, c *lateSync, all []*peercache.Ca
 func TestLateSyncServesNoOldNearCopy(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newLateSync(t, splits["no owner sees the deletion"])
+		c := newLateSync(t, layouts["both owners on one side"])
 		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
 		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
 		c.partition()
@@ -129,7 +129,7 @@ func TestLateSyncServesNoOldNearCopy(t *testing.T) {
 
 func TestLateSyncServesNoDeletedValue(t *testing.T) {
 	long.Test(t)
-	forEachSplit(t, func(t *testing.T, c *lateSync) {
+	forEachLayout(t, func(t *testing.T, c *lateSync) {
 		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
 		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
 		clustertest.RequireAll(t, c.key, "old", all...)
@@ -168,7 +168,7 @@ func TestLateSyncIncrementsNoDeletedValue(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			forEachSplit(t, func(t *testing.T, c *lateSync) {
+			forEachLayout(t, func(t *testing.T, c *lateSync) {
 				all := clustertest.NewCaches(t, c.Cluster, peercache.Options[int64]{})
 				require.NoError(t, store(t.Context(), all[0], c.key))
 				allowSyncs := deleteDuringPartition(t, c, all)
@@ -182,12 +182,12 @@ func TestLateSyncIncrementsNoDeletedValue(t *testing.T) {
 	}
 }
 
-// TestLateSyncRecoversNoDeletedValue makes a conditional write for the old version. The primary
-// has dropped that version, but the replica on its side of the partition still has it.
+// TestLateSyncRecoversNoDeletedValue checks that a write with IfVersion of the deleted value fails.
+// The primary has dropped that value, but the replica on its side of the partition still has it.
 func TestLateSyncRecoversNoDeletedValue(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newLateSync(t, splits["one of three owners sees it"])
+		c := newLateSync(t, layouts["owners on both sides"])
 		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
 		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
 		old, _, err := all[0].LookupEntry(t.Context(), c.key)
@@ -199,13 +199,13 @@ func TestLateSyncRecoversNoDeletedValue(t *testing.T) {
 	})
 }
 
-// TestLateSyncLoadsDeletedValueOnce checks that a loaded value needs no sync: the key is
-// loaded again, and the new value is served although the watermark covers it too.
+// TestLateSyncLoadsDeletedValueOnce checks that a read of a deleted loaded value does not wait
+// for the sync. The key is loaded once more, although the watermark covers the new value too.
 func TestLateSyncLoadsDeletedValueOnce(t *testing.T) {
 	long.Test(t)
 	for _, loader := range []string{"Options.Load", "GetOrLoad"} {
 		t.Run(loader, func(t *testing.T) {
-			forEachSplit(t, func(t *testing.T, c *lateSync) {
+			forEachLayout(t, func(t *testing.T, c *lateSync) {
 				var source clustertest.Source
 				var opts peercache.Options[string]
 				if loader == "Options.Load" {
@@ -244,7 +244,7 @@ func TestLateSyncLoadsDeletedValueOnce(t *testing.T) {
 func TestLateSyncWaitEndsWithSilentSource(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := newLateSync(t, splits["no owner sees the deletion"])
+		c := newLateSync(t, layouts["both owners on one side"])
 		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
 		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
 		deleteDuringPartition(t, c, all)
@@ -256,5 +256,39 @@ func TestLateSyncWaitEndsWithSilentSource(t *testing.T) {
 
 		time.AfterFunc(time.Second, func() { c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3)) })
 		clustertest.RequireAll(t, c.key, "old", all[0])
+	})
+}
+
+// TestSlowSyncOutlastsOrphanRetention lets the other side load so many values that their transfer
+// takes longer than a member normally keeps the shards that it has lost.
+func TestSlowSyncOutlastsOrphanRetention(t *testing.T) {
+	long.Test(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := newLateSync(t, layouts["both owners on one side"])
+		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c.Cluster, 50, 0, 1)
+		for _, key := range keys {
+			require.NoError(t, all[0].Set(t.Context(), key, "old"))
+		}
+		c.partition()
+		require.NoError(t, all[2].Delete(t.Context(), keys...))
+		for i := range 6000 {
+			_, err := all[2].GetOrLoad(t.Context(), fmt.Sprint("row-", i), func(context.Context) (string, error) {
+				return clustertest.LargeValue(16<<10, uint64(i)), nil
+			})
+			require.NoError(t, err)
+		}
+		time.Sleep(outlastTombstones)
+
+		c.Network.RateAll(256 << 10)
+		c.Network.HealAll()
+		time.Sleep(orphanRetention)
+		require.False(t, clustertest.InternalsOf(c.Nodes[0]).Synced())
+		c.WaitFor("the owners have synced", 10*time.Minute, func() bool {
+			return clustertest.InternalsOf(c.Nodes[0]).Synced() && clustertest.InternalsOf(c.Nodes[1]).Synced()
+		})
+		values, err := all[0].GetMany(t.Context(), keys)
+		require.NoError(t, err)
+		require.Empty(t, values)
 	})
 }

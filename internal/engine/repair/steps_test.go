@@ -209,3 +209,23 @@ func TestEmptyResponseOfAnotherNewOwnerIsNoCopy(t *testing.T) {
 	}
 	require.Positive(t, checked)
 }
+
+// After a partition, a member may be told that it was declared dead. The other replica on its
+// side may still count as synced, because it has not seen the other side yet.
+func TestSyncedReplicaConfirmsSuspectEntryOnlyAfterPause(t *testing.T) {
+	h := newTestShards()
+	_, peer, ns := newSyncingPair(t, h)
+	shard := ring.ShardOf(ns.Keyspace, "k")
+	request := func() syncRequest { return syncRequest{machineMember(&peer), h.machine.Round(shard)} }
+	mustWait := func() bool {
+		h.recordSyncedSource(request(), shard)
+		return h.resolveSuspect(ns, "k", h.local.HLC.Next(), []uint64{peer.Incarnation})
+	}
+	h.handleResponse(request().response(shard, nil), nil)
+	require.True(t, h.Synced(shard))
+
+	h.DeclaredDead()
+	require.True(t, mustWait())
+	h.MarkStale()
+	require.False(t, mustWait())
+}

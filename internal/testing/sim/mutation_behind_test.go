@@ -26,7 +26,7 @@ var behindMutations = []mutation{
 	unitRule("steps: a miss is rechecked for a local read", readPackage, "TestLocalMissOfLostShard",
 		"internal/engine/read/steps.go", "if !f.rd.shards.Holds(", "if false && !f.rd.shards.Holds("),
 	unitRule("steps: a load uses no entry of a lost shard", repairPackage, "TestLoadDoesNotUseEntryOfLostShard",
-		"internal/engine/repair/readrepair.go", "isUsable = allResponded && !isSuspect", "isUsable = allResponded || !isSuspect"),
+		"internal/engine/repair/readrepair.go", "= allResponded && !mustWait", "= allResponded || !mustWait"),
 	unitRule("steps: the sources come from the applied view", repairPackage, "TestReadRepairAsksSource",
 		"internal/engine/repair/sync.go", "cmp.Or(s.view, s.local", "cmp.Or(s.local"),
 	unitRule("steps: a Clear holds up the end of a sync", repairPackage, "TestSyncDoesNotEndDuringClear",

@@ -750,8 +750,8 @@ var mainMutations = []mutation{
 		edits: []edit{
 			{
 				"internal/engine/repair/readrepair.go",
-				"if isConfirmed {",
-				"if isConfirmed || len(holders) > 0 {",
+				"return !isOnSyncedReplica",
+				"return !isOnSyncedReplica && len(holders) == 0",
 			},
 		},
 	},
