@@ -239,6 +239,63 @@ func TestLateSyncLoadsDeletedValueOnce(t *testing.T) {
 	}
 }
 
+func TestLateSyncDelaysNoOverwrite(t *testing.T) {
+	long.Test(t)
+	forEachLayout(t, func(t *testing.T, c *lateSync) {
+		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{})
+		require.NoError(t, all[0].Set(t.Context(), c.key, "old"))
+		allowSyncs := deleteDuringPartition(t, c, all)
+
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		require.NoError(t, all[0].Set(ctx, c.key, "new"))
+		clustertest.RequireAll(t, c.key, "new", all...)
+		allowSyncs()
+		c.WaitAgree()
+		clustertest.RequireAll(t, c.key, "new", all...)
+	})
+}
+
+// TestLateSyncLosesNoWriteToReloads reloads more keys of a shard than the shard has watermarks.
+// The sync must still copy the older sessions that only the other side has.
+func TestLateSyncLosesNoWriteToReloads(t *testing.T) {
+	long.Test(t)
+	forEachLayout(t, func(t *testing.T, c *lateSync) {
+		all := clustertest.NewCaches(t, c.Cluster, peercache.Options[string]{Load: clustertest.EchoKey})
+		keyspace := clustertest.InternalsOf(c.Nodes[0]).Namespace(all[0].Name()).Keyspace
+		var keys []string
+		for i := 0; len(keys) < 110; i++ {
+			if key := fmt.Sprint(i); ring.ShardOf(keyspace, key) == ring.ShardOf(keyspace, c.key) {
+				keys = append(keys, key)
+			}
+		}
+		sessions := keys[:10]
+		rows := keys[10:]
+		last := all[c.members-1]
+		c.partition()
+		for _, key := range sessions {
+			require.NoError(t, last.Set(t.Context(), key, "session"))
+		}
+		time.Sleep(time.Second)
+		require.NoError(t, all[0].Delete(t.Context(), rows...))
+		require.NoError(t, clustertest.Err(all[0].GetMany(t.Context(), rows)))
+		time.Sleep(time.Second)
+		require.NoError(t, last.Delete(t.Context(), rows...))
+		time.Sleep(outlastTombstones)
+		allowSyncs := c.heal(t, all[0].Name())
+
+		for _, owner := range all[:2] {
+			require.NoError(t, clustertest.Err(owner.GetMany(t.Context(), rows)))
+		}
+		allowSyncs()
+		c.WaitAgree()
+		time.Sleep(repairTime)
+		for _, key := range sessions {
+			clustertest.RequireAll(t, key, "session", all...)
+		}
+	})
+}
+
 // TestLateSyncWaitEndsWithSilentSource cuts the deleting side off again. The owners then serve
 // their value, as in any partition.
 func TestLateSyncWaitEndsWithSilentSource(t *testing.T) {
