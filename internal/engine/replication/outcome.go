@@ -14,12 +14,7 @@ type Rejection struct {
 	item   int
 	member ring.Member
 	By     version.Order
-	// IsEntry is true if the newer version, By, belongs to a stored entry
-	// rather than to a watermark or a prepared write.
-	IsEntry bool
-	// AppliedBefore is true if the replica had applied the write before the
-	// newer version replaced it.
-	AppliedBefore bool
+	Reason uint8 // one of the Rejected constants of package protocol
 	// clockErr is non-nil if the newer version, By, is ahead of the local clock
 	// by more than the maximum clock offset. This node then cannot assign a
 	// higher version.

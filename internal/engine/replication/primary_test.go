@@ -19,6 +19,7 @@ import (
 	"github.com/peercache/peercache/internal/network/membership"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/bytestore"
 	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/internal/state/local"
 	"github.com/peercache/peercache/internal/state/store"
@@ -197,7 +198,7 @@ func TestDelayedNewerWriteSupersedes(t *testing.T) {
 			a.superseded(
 				t.Context(),
 				&it,
-				[]Rejection{{By: a.item.Entry.Order, IsEntry: true}},
+				[]Rejection{{By: a.item.Entry.Order, Reason: protocol.RejectedByEntry}},
 				a.local.Clock.Elapsed()+a.local.Timeouts.SilenceTimeout,
 			),
 		)
@@ -266,3 +267,76 @@ func (quietNode) OnSynced(int, int64)                                      {}
 func (quietNode) OnCleared(*store.Namespace, func(string) bool)            {}
 func (quietNode) OnShardWatermarks(int, version.Watermarks)                {}
 func (quietNode) OnKeyWatermark(*store.Namespace, string, version.Version) {}
+
+// A rejected write keeps its version if the primary has replaced or evicted it, unless a prepared
+// write has caused the rejection. A write that a repair has dropped gets a higher version.
+func TestSupersededByRejectionReason(t *testing.T) {
+	later := func(a *writerFixture) version.Version { return a.local.HLC.Next() }
+	keep := func(*writerFixture) {}
+	overwrite := func(a *writerFixture) {
+		a.execute(t.Context(), a.ns, []*Write{{Write: protocol.Write{Key: "k", OpID: 2, Value: []byte("later")}}})
+	}
+	evict := func(a *writerFixture) {
+		a.store.EvictVersion(a.ns, "k", a.store.CurrentVersion(a.ns, "k").Order, false)
+	}
+	readRepair := func(a *writerFixture) { a.store.DropAtOrBelow(a.ns, "k", later(a)) }
+	sync := func(a *writerFixture) { a.store.DropIf(a.shard, func(*bytestore.Entry) bool { return true }) }
+	loseShard := func(a *writerFixture) { a.store.Drop(a.shard) }
+
+	for name, test := range map[string]struct {
+		change func(*writerFixture)
+		reason uint8
+		want   bool
+	}{
+		"still stored":                          {keep, protocol.RejectedByWatermark, false},
+		"overwritten":                           {overwrite, protocol.RejectedByWatermark, true},
+		"evicted":                               {evict, protocol.RejectedByWatermark, true},
+		"removed by a read repair":              {readRepair, protocol.RejectedByWatermark, false},
+		"removed by a sync":                     {sync, protocol.RejectedByWatermark, false},
+		"removed with its shard":                {loseShard, protocol.RejectedByWatermark, false},
+		"evicted, rejected by a prepared write": {evict, protocol.RejectedByPreparedWrite, false},
+		"evicted, rejected by a fill":           {evict, protocol.RejectedByEntry, true},
+		"still stored, rejected by a fill":      {keep, protocol.RejectedByEntry, false},
+		"read repaired, rejected by a fill":     {readRepair, protocol.RejectedByEntry, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			a := newWriterFixture(t, true)
+			a.execute(t.Context(), a.ns, []*Write{{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("own")}}})
+			e, _ := a.store.Peek(a.ns, "k")
+			test.change(a)
+			by := version.OfWrite(later(a))
+			if test.reason == protocol.RejectedByEntry {
+				by.Write = e.Order.Write
+			}
+			it := Item{Namespace: a.ns, Key: "k", OpID: 1, Entry: e}
+			require.Equal(t, test.want, a.superseded(t.Context(), &it, []Rejection{{By: by, Reason: test.reason}}, -1))
+		})
+	}
+}
+
+func TestReplicaTellsWatermarkFromPreparedWrite(t *testing.T) {
+	for name, test := range map[string]struct {
+		block func(*writerFixture, version.Version)
+		want  uint8
+	}{
+		"GC watermark": {func(a *writerFixture, v version.Version) {
+			a.store.RaiseKeyWatermark(new(a.ns.Key("k")), v)
+		}, protocol.RejectedByWatermark},
+		"Clear": {func(a *writerFixture, v version.Version) {
+			a.store.Clear(a.ns, a.shard, v)
+		}, protocol.RejectedByWatermark},
+		"prepared write": {func(a *writerFixture, v version.Version) {
+			a.prepared.put(preparedKey{a.ns, "k"}, preparedWrite{opID: 9, version: v})
+		}, protocol.RejectedByPreparedWrite},
+	} {
+		t.Run(name, func(t *testing.T) {
+			a := newWriterFixture(t, true)
+			a.local.HLC.ObserveTimestamp(a.item.Entry.Order.Latest())
+			test.block(a, a.local.HLC.Next())
+			rejected, _, err := a.receiveItem(new(Item), &mux.Identity{Incarnation: primaryID}, &a.item, false)
+			require.NoError(t, err)
+			require.NotNil(t, rejected)
+			require.Equal(t, test.want, rejected.Reason)
+		})
+	}
+}

@@ -53,8 +53,9 @@ func ReadApply(body []byte) (r wire.Reader, h ApplyHeader, count int) {
 // Reasons for rejecting an item of an OpApply. The values are part of the wire
 // format and must not change.
 const (
-	// RejectedByWatermark means that a watermark or a prepared write is newer
-	// than the item.
+	// RejectedByWatermark means that a watermark covers the item, or that the
+	// receiver can no longer tell whether one of the item's tags was deleted. The
+	// receiver then has no older value of the key either.
 	RejectedByWatermark uint8 = iota
 	// RejectedByEntry means that the stored entry is newer than the item.
 	RejectedByEntry
@@ -62,6 +63,9 @@ const (
 	// the item has since been superseded by a newer entry, watermark or
 	// prepared write.
 	RejectedSuperseded
+	// RejectedByPreparedWrite means that another primary has prepared a newer
+	// conditional write. The receiver keeps its older value if that write fails.
+	RejectedByPreparedWrite
 )
 
 // A Rejection describes an item of an OpApply that the receiver did not apply.

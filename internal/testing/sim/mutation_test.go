@@ -131,11 +131,35 @@ var mainMutations = []mutation{
 		name: "write: a write that was applied and then superseded gets no new version",
 		test: []string{"./test/components", "TestPausedPrimaryDoesNotRepeatWrite"},
 		edits: []edit{
-			{
-				"internal/engine/replication/replica.go",
-				"rejectionReason(held.HasEntry, wr.operations.wasApplied(it.OpID))",
-				"rejectionReason(held.HasEntry, false)",
-			},
+			{"internal/engine/replication/replica.go", "case wr.operations.wasApplied(it.OpID):", "case false:"},
+		},
+	},
+	{
+		name: "write: a watermark does not bring back a replaced write",
+		test: []string{"./test/components", "TestRejectedWriteStaysReplacedAfterEviction"},
+		edits: []edit{
+			{"internal/engine/replication/unconditional.go", "if !wr.isReplacedOrDiscarded(it) {", "if true {"},
+		},
+	},
+	{
+		name: "write: a stored write gets a version above a watermark",
+		test: []string{"./test/components", "TestRejectedWriteReachesSuccessor"},
+		edits: []edit{
+			{"internal/engine/replication/unconditional.go", "if !wr.isReplacedOrDiscarded(it) {", "if false {"},
+		},
+	},
+	{
+		name: "write: a write that a repair has removed gets a new version",
+		test: []string{"./internal/engine/replication", "TestSupersededByRejectionReason"},
+		edits: []edit{
+			{"internal/state/store/store.go", ".Load() >= v.Time", ".Load() == 1"},
+		},
+	},
+	{
+		name: "write: the watermark of an expired load supersedes a write",
+		test: []string{"./internal/engine/replication", "TestSupersededByRejectionReason"},
+		edits: []edit{
+			{"internal/engine/replication/unconditional.go", ">= 0 && wr.isReplacedOrDiscarded(rejected))", ">= 0 && false)"},
 		},
 	},
 	{
