@@ -61,7 +61,7 @@ func (x *execution) collect(ctx context.Context) primary.Result {
 		return primary.ViewChanged
 	}
 	x.recordOutcomes()
-	if len(r.outcome.Rejections) > 0 || len(r.outcome.ClockRejected) > 0 {
+	if len(r.outcome.Rejections) > 0 || len(r.outcome.ClockRejected) > 0 || len(x.unconfirmed) > 0 {
 		return primary.Rejected
 	}
 	return primary.OK

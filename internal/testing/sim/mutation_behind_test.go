@@ -55,7 +55,7 @@ var behindMutations = []mutation{
 	unitRule("behind: a full temporary owner keeps the only copy", repairPackage, "TestPendingHandoff",
 		"internal/engine/repair/shards.go", " && !s.antiEntropy.pendingHandoff[shard].Load(),", ","),
 	sourceRule("behind: a displaced pending owner keeps its copy", "TestDeployWithOwnerThatNeverCatchesUp",
-		"internal/engine/repair/shards.go", "isReplacedOrDiscarded := !is &&", "isReplacedOrDiscarded := false &&"),
+		"internal/engine/repair/shards.go", "isDisplaced := !is &&", "isDisplaced := false &&"),
 	sourceRule("behind: a read repair replaces a source that is gone", "TestDeployWithOwnerThatNeverCatchesUp",
 		"internal/engine/repair/readrepair.go", "responded: true, isGone: true", "responded: true"),
 	sourceRule("behind: a starved member with an old view syncs", "TestSyncsOfOutdatedMember",

@@ -159,7 +159,35 @@ var mainMutations = []mutation{
 		name: "write: the watermark of an expired load supersedes a write",
 		test: []string{"./internal/engine/replication", "TestSupersededByRejectionReason"},
 		edits: []edit{
-			{"internal/engine/replication/unconditional.go", ">= 0 && wr.isReplacedOrDiscarded(rejected))", ">= 0 && false)"},
+			{"internal/engine/replication/unconditional.go", "&& wr.isReplacedOrDiscarded(rejected))", "&& false)"},
+		},
+	},
+	{
+		name: "write: a superseded write waits for its replacement to reach the replica",
+		test: []string{"./test/components", "TestRejectedWriteNeedsReplacement"},
+		edits: []edit{
+			{"internal/engine/replication/replacement.go", "if !hasWrittenValue || ", "if hasWrittenValue || "},
+		},
+	},
+	{
+		name: "write: a batch confirms replacements after its last round",
+		test: []string{"./test/components", "TestRejectedWriteNeedsReplacement"},
+		edits: []edit{
+			{"internal/engine/replication/replicate.go", " || len(x.unconfirmed) > 0 {", " {"},
+		},
+	},
+	{
+		name: "write: a batch does not wait for replacements before it resends its writes",
+		test: []string{"./test/components", "TestRejectedBatchesDoNotWaitForEachOther"},
+		edits: []edit{
+			{"internal/engine/replication/unconditional.go", "if len(retry) == 0 {", "if true {"},
+		},
+	},
+	{
+		name: "write: a rejected write invalidates the replica's load",
+		test: []string{"./test/components", "TestRejectedWriteInvalidatesLoadOnReplica"},
+		edits: []edit{
+			{"internal/engine/replication/replica.go", "if !applied && !held.HasEntry && it.OpID != 0 {", "if false {"},
 		},
 	},
 	{
