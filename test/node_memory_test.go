@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"runtime"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -45,27 +46,31 @@ func TestLargestValueIsAlwaysStored(t *testing.T) {
 // memory, and that Stats.Bytes accounts for most of it.
 func TestCachesAreSmall(t *testing.T) {
 	long.Medium(t)
-	const count = 2000
-	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 16 << 20})
-	ctx := context.Background()
-	used := heapInUse()
-	counted := node.Stats().Bytes
-	caches := make([]*peercache.Cache[[]byte], count)
-	for i := range caches {
-		var err error
-		caches[i], err = peercache.New(node, fmt.Sprint("cache", i), peercache.Options[[]byte]{})
-		require.NoError(t, err)
-		require.NoError(t, caches[i].Set(ctx, "key", []byte("value")))
-		_, err = caches[i].Get(ctx, "key")
-		require.NoError(t, err)
-	}
-	used = heapInUse() - used
-	counted = node.Stats().Bytes - counted
-	t.Logf("%d bytes of heap each, %d counted", used/count, counted/count)
-	require.Less(t, used/count, int64(6500), "the size varies by 2% from run to run")
-	require.Greater(t, counted, used*2/3)
-	require.LessOrEqual(t, node.Stats().Bytes, node.Stats().MaxBytes)
-	runtime.KeepAlive(caches)
+	// This test measures the heap, so it must not run in parallel.
+	synctest.Test(t, func(t *testing.T) {
+		const count = 2000
+		node := clustertest.StartNode(t, peercache.Config{MaxBytes: 16 << 20})
+		ctx := context.Background()
+		synctest.Wait() // The node's goroutines allocate memory when they start.
+		used := heapInUse()
+		counted := node.Stats().Bytes
+		caches := make([]*peercache.Cache[[]byte], count)
+		for i := range caches {
+			var err error
+			caches[i], err = peercache.New(node, fmt.Sprint("cache", i), peercache.Options[[]byte]{})
+			require.NoError(t, err)
+			require.NoError(t, caches[i].Set(ctx, "key", []byte("value")))
+			_, err = caches[i].Get(ctx, "key")
+			require.NoError(t, err)
+		}
+		used = heapInUse() - used
+		counted = node.Stats().Bytes - counted
+		t.Logf("%d bytes of heap each, %d counted", used/count, counted/count)
+		require.Less(t, used/count, int64(6500), "the size varies by 2% from run to run")
+		require.Greater(t, counted, used*2/3)
+		require.LessOrEqual(t, node.Stats().Bytes, node.Stats().MaxBytes)
+		runtime.KeepAlive(caches)
+	})
 }
 
 // TestCacheCountIsLimited checks that New fails once the per-cache overhead
