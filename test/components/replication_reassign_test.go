@@ -86,12 +86,15 @@ func (s *stalledWrites) successor() clustertest.Internals {
 func (s *stalledWrites) finish(t *testing.T) {
 	allowTransfers := refuseTransfers(s.Cluster)
 	defer allowTransfers()
-	// A member discards the watermarks of a shard that it does not own, so the successor gets its
-	// watermark after the view has changed, while the writes are on a slow link.
+	// The successor needs a watermark before the writes arrive, which may be before its own view
+	// changes. It also needs a watermark after that change, because a member discards the watermarks
+	// of a shard that it does not own. The slow link delays the writes for longer than one poll.
 	last := len(s.Nodes) - 1
 	s.Network.Delay(s.Host(0), s.Host(last), 100*time.Millisecond)
-	s.WaitFor("node 1 is declared dead", 5*time.Second, func() bool { return len(s.Nodes[last].Members()) == last })
-	s.successor().RaiseGCWatermark("things", s.key)
+	s.WaitFor("node 1 is declared dead", 5*time.Second, func() bool {
+		s.successor().RaiseGCWatermark("things", s.key)
+		return len(s.Nodes[last].Members()) == last
+	})
 	for _, result := range s.results {
 		require.NoError(t, <-result)
 	}
