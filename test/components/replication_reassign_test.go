@@ -86,9 +86,9 @@ func (s *stalledWrites) successor() clustertest.Internals {
 func (s *stalledWrites) finish(t *testing.T) {
 	allowTransfers := refuseTransfers(s.Cluster)
 	defer allowTransfers()
-	// The successor needs a watermark before the writes arrive, which may be before its own view
-	// changes. It also needs a watermark after that change, because a member discards the watermarks
-	// of a shard that it does not own. The slow link delays the writes for longer than one poll.
+	// Raise the watermark at every poll. The writes may arrive before the successor's view changes,
+	// but a member discards the watermarks of a shard that it does not own. After the view has
+	// changed, the slow link delays the writes until the next poll.
 	last := len(s.Nodes) - 1
 	s.Network.Delay(s.Host(0), s.Host(last), 100*time.Millisecond)
 	s.WaitFor("node 1 is declared dead", 5*time.Second, func() bool {
