@@ -363,7 +363,9 @@ func TestFullMembersKeepTheirRows(t *testing.T) {
 		remainingMemory := 1 - float64(rowsIn(s.weights[0]*4<<20))/float64(capacity)
 		minKept := map[string]float64{"deploy": 0.945, "join": 0.98}[change]
 		if change == "deploy" && ring.Shards < 4096 {
-			minKept = 0.92 // The build tag fewshards makes the shards larger.
+			// The build tag fewshards makes the shards larger, so the share depends more on
+			// the placement: its mean is 94.4%, and its standard deviation is 0.9 points.
+			minKept = 0.90
 		}
 		require.GreaterOrEqual(t, kept, cmp.Or(minKept, remainingMemory-0.025))
 		require.Equal(t, len(c.sessions), c.countWithCopies("sessions", c.sessionKeys(), s.copies))
