@@ -27,7 +27,8 @@ jobs:
     name: ${{ matrix.stage }}
     needs: list
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    # Stage race-all takes about 50 minutes, and up to twice as long on a busy machine.
+    timeout-minutes: ${{ matrix.stage == 'race-all' && 120 || 60 }}
     container:
       image: node:26-bookworm # Debian 12 with gcc and npm
       options: --init --privileged # The process tests create network namespaces.
