@@ -363,8 +363,9 @@ func TestFullMembersKeepTheirRows(t *testing.T) {
 		remainingMemory := 1 - float64(rowsIn(s.weights[0]*4<<20))/float64(capacity)
 		minKept := map[string]float64{"deploy": 0.945, "join": 0.98}[change]
 		if change == "deploy" && ring.Shards < 4096 {
-			// The build tag fewshards makes the shards larger, so the share depends more on
-			// the placement: its mean is 94.4%, and its standard deviation is 0.9 points.
+			// The build tag fewshards needs a wider margin, because its larger shards make the
+			// share depend more on the placement. If transfers skip nothing, the share is 94.4%
+			// on average, with a standard deviation of 0.9 points.
 			minKept = 0.90
 		}
 		require.GreaterOrEqual(t, kept, cmp.Or(minKept, remainingMemory-0.025))
