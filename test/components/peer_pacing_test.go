@@ -96,21 +96,26 @@ func (c *pageCluster) call(ctx context.Context, op uint8) (time.Duration, error)
 	return time.Since(start), err
 }
 
-// On a fast link, a lagging receiver waits for a processor only three times for a page: when it
-// writes the request, and when each MiB of the page arrives.
+// On a fast link, a lagging receiver waits for a processor at most six times for a page. For each
+// of the two MiB, it writes the request or an acknowledgement, and then reads the data. The write
+// can also wait for an earlier write, which is common if the receiver runs on two threads.
+//
+// A window that took the lag for a queue would need over 20 delays for a page. Whether such a
+// window shrinks depends on the random part of the delays, so several cases have long delays.
 func TestLagDoesNotSlowPages(t *testing.T) {
 	long.Medium(t)
+	const ms = time.Millisecond
 	for _, path := range pagePaths {
 		if path.lagging != pageReceiver {
 			continue // The late writes of a sender dominate, with or without pacing.
 		}
-		for _, delay := range []time.Duration{30 * time.Millisecond, 100 * time.Millisecond, 300 * time.Millisecond} {
+		for _, delay := range []time.Duration{30 * ms, 100 * ms, 300 * ms, 400 * ms, 500 * ms} {
 			t.Run(fmt.Sprint(path.name, "/", delay), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := newPageCluster(t, path, store.MaxPageBytes)
 					c.scheduler.SetLimit(delay)
 					time.Sleep(time.Second)
-					const pages, delaysPerPage, delaysToConnect = 5, 3, 14
+					const pages, delaysPerPage, delaysToConnect = 5, 6, 14
 					var total time.Duration
 					for range pages {
 						took, err := c.call(t.Context(), protocol.OpSnapshot)
