@@ -96,12 +96,13 @@ func (c *pageCluster) call(ctx context.Context, op uint8) (time.Duration, error)
 	return time.Since(start), err
 }
 
-// On a fast link, a lagging receiver waits for a processor at most six times for a page. For each
-// of the two MiB, it writes the request or an acknowledgement, and then reads the data. The write
-// can also wait for an earlier write, which is common if the receiver runs on two threads.
+// On a fast link, a lagging receiver waits for a processor at most six times for a page. The send
+// window is suspended during the lag, and lets a page of 2 MiB pass in two round trips. In each
+// round trip, the receiver can wait three times: for an earlier write to finish, to write the
+// request or an acknowledgement, and to read the data.
 //
-// A window that took the lag for a queue would need over 20 delays for a page. Whether such a
-// window shrinks depends on the random part of the delays, so several cases have long delays.
+// If the send window mistook the lag for a full link, it would shrink until a page took over 20
+// delays. It shrinks only if the random delays differ enough, so several cases have long delays.
 func TestLagDoesNotSlowPages(t *testing.T) {
 	long.Medium(t)
 	const ms = time.Millisecond
