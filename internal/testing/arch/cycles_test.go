@@ -26,6 +26,6 @@ func TestNoTestImportCycles(t *testing.T) {
 		compiled, binary, _ := strings.Cut(strings.TrimSpace(line), " [")
 		tested := strings.TrimSuffix(binary, ".test]")
 		assert.True(t, compiled == tested || compiled == tested+"_test",
-			"the tests of %s compile %s again; move the cluster tests to test/components or test", tested, compiled)
+			"the tests of %s compile %s again; move the cluster tests to a topic in test", tested, compiled)
 	}
 }

@@ -81,7 +81,7 @@ func TestExportedNamesAreDocumented(t *testing.T) {
 // TestDesignTestsExist checks that every test named in docs/design exists.
 func TestDesignTestsExist(t *testing.T) {
 	var tests strings.Builder
-	for _, dir := range []string{".", "test", "test/components", "test/process", "internal/*/*"} {
+	for _, dir := range []string{".", "test/*", "internal/*/*"} {
 		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
 		require.NoError(t, err)
 		for _, name := range names {

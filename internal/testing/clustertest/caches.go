@@ -143,3 +143,29 @@ func PrefixedValues(prefix string, count int) map[string]string {
 	}
 	return values
 }
+
+// RequireLarge checks that key has the given value, without printing the value
+// on failure.
+func RequireLarge(t *testing.T, cache *peercache.Cache[string], key, value string) {
+	t.Helper()
+	v, err := cache.Get(t.Context(), key)
+	require.NoError(t, err)
+	require.True(t, v == value, "value mismatch: got %d bytes, want %d", len(v), len(value))
+}
+
+func NumberedKeys(prefix string, count int) (keys []string) {
+	for i := range count {
+		keys = append(keys, fmt.Sprint(prefix, i))
+	}
+	return keys
+}
+
+// NumberedValues returns a map with the keys "0" to count-1, all with the value
+// "v".
+func NumberedValues(count int) map[string]string {
+	values := make(map[string]string)
+	for i := range count {
+		values[fmt.Sprint(i)] = "v"
+	}
+	return values
+}

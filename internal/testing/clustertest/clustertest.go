@@ -60,3 +60,20 @@ func GoroutineLeakCheck(t testing.TB) func() {
 		Eventually(t, "no leaked goroutines", func() bool { return runtime.NumGoroutine() <= before })
 	}
 }
+
+// Elapsed returns the virtual time that f takes.
+func Elapsed(f func()) time.Duration {
+	start := time.Now()
+	f()
+	return time.Since(start)
+}
+
+// HeapInUse runs the garbage collector and returns the size of the live heap in
+// bytes.
+func HeapInUse() int64 {
+	runtime.GC()
+	runtime.GC() // The second collection empties sync.Pools.
+	var m runtime.MemStats
+	runtime.ReadMemStats(&m)
+	return int64(m.HeapAlloc)
+}

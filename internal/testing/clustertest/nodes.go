@@ -118,3 +118,34 @@ func Overload(t *testing.T, c *peercachetest.Cluster, i int, gap time.Duration) 
 		wg.Wait()
 	}
 }
+
+// HasMember reports whether other is in the member list of n.
+func HasMember(n, other *peercache.Node) bool {
+	return slices.ContainsFunc(
+		n.Members(),
+		func(m peercache.Member) bool { return m.Incarnation == other.Self().Incarnation },
+	)
+}
+
+// WaitTables waits until the given nodes list exactly each other as members and
+// have the same routing table. Unlike [peercachetest.Cluster.WaitAgree], it
+// does not wait for shard transfers.
+func WaitTables(c *peercachetest.Cluster, within time.Duration, nodes ...*peercache.Node) {
+	c.WaitFor("the nodes have equal routing tables and list only each other", within, func() bool {
+		for _, n := range nodes {
+			if len(n.Members()) != len(nodes) || n.Stats().TableDigest != nodes[0].Stats().TableDigest ||
+				slices.ContainsFunc(nodes, func(other *peercache.Node) bool { return !HasMember(n, other) }) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// RequireReady waits up to a minute for n to become ready.
+func RequireReady(t *testing.T, n *peercache.Node) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	require.NoError(t, n.WaitReady(ctx))
+}

@@ -2,7 +2,10 @@ package clustertest
 
 import (
 	"bytes"
+	"fmt"
+	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -56,4 +59,23 @@ func Snapshot(t *testing.T, n *peercache.Node, o snapshot.Options) ([]byte, snap
 	require.NoError(t, err)
 	require.EqualValues(t, file.Len(), info.Bytes)
 	return file.Bytes(), info
+}
+
+// ClusterSnapshot returns a snapshot of the whole cluster, taken on n.
+func ClusterSnapshot(t *testing.T, n *peercache.Node) []byte {
+	t.Helper()
+	var file bytes.Buffer
+	_, err := n.Snapshot(t.Context(), &file, WholeCluster)
+	require.NoError(t, err)
+	return file.Bytes()
+}
+
+// SnapshotDirs returns a temporary directory and a cluster option that gives
+// each node its own SnapshotDir inside it.
+func SnapshotDirs(t *testing.T, every time.Duration) (string, func(int, *peercache.Config)) {
+	dir := t.TempDir()
+	return dir, func(i int, cfg *peercache.Config) {
+		cfg.SnapshotDir = filepath.Join(dir, fmt.Sprint(i))
+		cfg.SnapshotEvery = every
+	}
 }
